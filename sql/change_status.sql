@@ -41,10 +41,17 @@ SELECT * FROM ruststream.why(subscription => 'items', key => '101');
 SELECT count(*) FROM ruststream.stat_queue WHERE queue = 'ruststream_internal.change'::regclass;
 
 --
--- A failed key waits.  The remedy tries it again.
+-- A failed key waits, and keeps the age of its change.  The remedy tries it again.
 --
+CREATE VIEW age AS SELECT waiting, date_trunc('day', oldest) AS oldest FROM ruststream.status WHERE subscription = 'items';
+UPDATE ruststream_internal.change SET at = at - interval '49 h';
 CALL ruststream.drain('items');
 TABLE shown;
+TABLE age;
+-- A newer change of the key does not hide the older one.
+UPDATE item SET kind = 0 WHERE id = 0;
+CALL ruststream.drain('items');
+TABLE age;
 SELECT regexp_replace(explanation, ' at .*', '') AS explanation, cause, remedy FROM ruststream.why(subscription => 'items', key => '0');
 -- So does resume.
 SELECT ruststream.resume('items');
@@ -62,6 +69,22 @@ SELECT ruststream.on_change('kind', 'handle', name => 'items', key_query => 'SEL
 INSERT INTO kind VALUES (1);
 SELECT explanation FROM ruststream.why(subscription => 'items', key => '7');
 CALL ruststream.drain('items');
+-- A row for which key_query fails keeps its age, and passes it on to its key.
+SELECT ruststream.on_change('kind', 'handle', name => 'items', key_query => 'SELECT 1 / i.kind FROM changed AS c JOIN item AS i ON i.id = c.id', backfill => false);
+CALL ruststream.drain('items');
+CREATE OR REPLACE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS 'SELECT 1 / (id + 1)';
+INSERT INTO kind VALUES (0);
+UPDATE ruststream_internal.change SET at = at - interval '73 h';
+CALL ruststream.drain('items');
+TABLE age;
+UPDATE item SET kind = -1 WHERE id = 0;
+SELECT ruststream.resume('items');
+CALL ruststream.drain('items');
+SELECT cause('-1'), * FROM age;
+CREATE OR REPLACE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.resume('items');
+CALL ruststream.drain('items');
+TABLE age;
 SELECT ruststream.on_change('item', 'handle', name => 'items', workers => 0, min_interval => '1 h');
 DELETE FROM item WHERE id = 6;
 CALL ruststream.drain('items');

@@ -156,6 +156,9 @@ for (1 .. 2)
 }
 is(run_as('app', q{CALL ruststream.drain('see')}, 'TABLE seen', 'SELECT id, sqlstate FROM ruststream.failure'), "14\n13|57014",
 	'a key whose function hangs does not stop the others');
+is(run_as('app', $age_counts, q{SELECT state, oldest > '2 min' FROM ruststream.status},
+		q{UPDATE ruststream_internal.waiting SET due = now() - interval '2 min'}, $state),
+	"external|t\nunserved", 'status misses work for a failed key only after its retry was due');
 
 is(run_as($superuser, q{SELECT ruststream.run_pending('see')}), 'ERROR:  must be the owner of subscription "see"', "a superuser does not run the owner's function");
 is(run_as('app', 'DROP TABLE item', $work, q{SELECT (SELECT count(*) FROM ruststream_internal.change), count(*) FROM pg_proc WHERE proname ~ '^recorder_'}),

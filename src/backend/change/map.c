@@ -246,12 +246,12 @@ rs_old_rows(RsRun *run, const RsSource *source)
 #define ROWS_PER_HALVING 1000
 
 static RsWaitingKey *
-create_item(const RsSource *source, FullTransactionId cause, Oid table, Datum texts)
+create_item(const RsSource *source, RsTries tries, Oid table, Datum texts)
 {
 	RsWaitingKey *item = palloc(sizeof(RsWaitingKey));
 
 	*item = (RsWaitingKey){.hash = texts != 0 ? datum_image_hash(texts, false, -1) : table,
-						   .tries.cause = cause,
+						   .tries = tries,
 						   .source = source->id,
 						   .part = texts == 0 && table != source->relation ? table : InvalidOid,
 						   .texts = texts};
@@ -262,7 +262,7 @@ create_item(const RsSource *source, FullTransactionId cause, Oid table, Datum te
  * Let the rows of a failed mapping wait, so that later runs find those that have caused the error.
  */
 static void
-isolate(RsRun *run, const RsChanges *changes, FullTransactionId cause, const ErrorData *error)
+isolate(RsRun *run, const RsChanges *changes, RsTries tries, const ErrorData *error)
 {
 	MemoryContext context =
 		AllocSetContextCreate(CurrentMemoryContext, "ruststream rows", ALLOCSET_DEFAULT_SIZES);
@@ -273,7 +273,7 @@ isolate(RsRun *run, const RsChanges *changes, FullTransactionId cause, const Err
 	while (entry != NULL)
 	{
 		if (entry->tts_isnull[VALUES])
-			items = lappend(items, create_item(changes->source, cause,
+			items = lappend(items, create_item(changes->source, tries,
 											   DatumGetObjectId(entry->tts_values[TABLE]), 0));
 		else
 		{
@@ -283,7 +283,7 @@ isolate(RsRun *run, const RsChanges *changes, FullTransactionId cause, const Err
 			bool isnull;
 
 			while (array_iterate(rows, &row, &isnull))
-				items = lappend(items, create_item(changes->source, cause, InvalidOid, row));
+				items = lappend(items, create_item(changes->source, tries, InvalidOid, row));
 		}
 		entry = rs_rows_next(changes->entries);
 		if (entry == NULL || list_length(items) >= ROWS_PER_HALVING)
@@ -348,13 +348,13 @@ try_map(RsRun *run, Mapping *mapping)
 }
 
 RsRows *
-rs_try_map_changes(RsRun *run, const RsChanges *changes, FullTransactionId cause)
+rs_try_map_changes(RsRun *run, const RsChanges *changes, const RsTaken *taken)
 {
 	Mapping mapping = {.changes = changes};
 	ErrorData *error = try_map(run, &mapping);
 
 	if (error != NULL)
-		isolate(run, changes, cause, error);
+		isolate(run, changes, (RsTries){.cause = taken->cause, .since = taken->oldest}, error);
 	if (mapping.keys == NULL)
 		return NULL;
 	return rs_rows_distinct(&run->scope, mapping.keys->columns, list_make1(mapping.keys));
@@ -363,6 +363,7 @@ rs_try_map_changes(RsRun *run, const RsChanges *changes, FullTransactionId cause
 void
 rs_try_map_table(RsRun *run, const RsSource *source, RsRange range, RsRows *keys)
 {
+	const RsRefresh *refresh = &run->progress.refresh;
 	RsChanges *changes = create_changes(run, source, true);
 	Mapping mapping = {.changes = changes, .range = range};
 	ErrorData *error;
@@ -370,7 +371,7 @@ rs_try_map_table(RsRun *run, const RsSource *source, RsRange range, RsRows *keys
 	add_entry(changes, 0, false, InvalidOid);
 	error = try_map(run, &mapping);
 	if (error != NULL)
-		isolate(run, changes, run->progress.refresh.cause, error);
+		isolate(run, changes, (RsTries){.cause = refresh->cause, .since = refresh->since}, error);
 	if (mapping.keys == NULL)
 		return;
 	rs_each_stored_row (key, mapping.keys)

@@ -321,6 +321,7 @@ extern ErrorData *rs_attempt(RsRun *run, void (*work)(RsRun *run, void *arg), vo
 typedef struct RsTries
 {
 	FullTransactionId cause;
+	TimestampTz since; /* the time of their oldest change, for ruststream.status */
 	int failures;
 	int waits; /* how often their runs have given way */
 } RsTries;
@@ -376,7 +377,7 @@ typedef struct RsWaitingKey
 	Datum texts; /* 0: all rows of the source or of that partition */
 } RsWaitingKey;
 
-/* Add keys to the set, with the other fields of "model". */
+/* Add keys to the set, with the other fields of "model".  Its "due" is the time of their change. */
 extern void rs_waiting_add_keys(RsRun *run, RsRows *keys, RsWaitingKey model);
 
 /* Return an RsWaitingKey for each of these keys.  They are not in the set yet. */
@@ -389,10 +390,11 @@ extern void rs_waiting_put_back(RsRun *run, List *items, const ErrorData *error)
 extern List *rs_waiting_pick(RsRun *run, RsLane lane, int limit);
 
 /*
- * Prepare a write of keys that are not from the set: remove them from it, and lower *cause to
- * theirs. Return the keys to write.  A key that has failed stays in the set, and is due now.
+ * Prepare a write of keys that are not from the set: remove them from it, and lower the cause and
+ * the time in *tries to theirs.  Return the keys to write.  A key that has failed stays in the set,
+ * and is due now.
  */
-extern RsRows *rs_waiting_absorb(RsRun *run, RsRows *keys, FullTransactionId *cause);
+extern RsRows *rs_waiting_absorb(RsRun *run, RsRows *keys, RsTries *tries);
 
 /* Remove the bulk lane, or all lanes.  Return the oldest cause. */
 extern FullTransactionId rs_waiting_clear(RsRun *run, bool only_bulk);
@@ -438,7 +440,7 @@ extern void rs_map_changes(RsRun *run, const RsChanges *changes, RsRows *keys);
  * Do that in a subtransaction, and return the distinct keys.  After an error, return NULL.  A
  * subscription with a target must then refresh all keys.  For others, the rows have joined the set.
  */
-extern RsRows *rs_try_map_changes(RsRun *run, const RsChanges *changes, FullTransactionId cause);
+extern RsRows *rs_try_map_changes(RsRun *run, const RsChanges *changes, const RsTaken *taken);
 
 /* The same for all rows of a source in a range, and for items of one source. */
 extern void rs_try_map_table(RsRun *run, const RsSource *source, RsRange range, RsRows *keys);

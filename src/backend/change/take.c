@@ -44,7 +44,7 @@ map_all(RsRun *run, Keys *keys)
 
 	foreach (cell, run->changes)
 	{
-		RsRows *found = rs_try_map_changes(run, lfirst(cell), keys->taken.cause);
+		RsRows *found = rs_try_map_changes(run, lfirst(cell), &keys->taken);
 
 		if (found == NULL && OidIsValid(run->compiled->target))
 		{

@@ -47,11 +47,13 @@ enum
 	SOURCE_ID,
 	PART,
 	VALS,
+	SINCE,
 	NATTS
 };
 
-static const Oid types[NATTS] = {INT4OID, TEXTOID, TIMESTAMPTZOID, INT4OID,     XID8OID,
-								 INT4OID, INT4OID, INT4OID,        REGCLASSOID, TEXTARRAYOID};
+static const Oid types[NATTS] = {INT4OID,     TEXTOID,      TIMESTAMPTZOID, INT4OID,
+								 XID8OID,     INT4OID,      INT4OID,        INT4OID,
+								 REGCLASSOID, TEXTARRAYOID, TIMESTAMPTZOID};
 static const RsStoreShape shape = {"waiting", NATTS, types};
 
 static const char *const lane_words[] = {[RS_LANE_LIVE] = "live",
@@ -107,6 +109,7 @@ item_of(const TupleTableSlot *row)
 		.due = DatumGetTimestampTz(values[DUE]),
 		.hash = DatumGetInt32(values[HASH]),
 		.tries.cause = DatumGetFullTransactionId(values[CAUSE]),
+		.tries.since = DatumGetTimestampTz(values[SINCE]),
 		.tries.failures = DatumGetInt32(values[FAILURES]),
 		.tries.waits = DatumGetInt32(values[WAITS]),
 		.source = row->tts_isnull[SOURCE_ID] ? 0 : DatumGetInt32(values[SOURCE_ID]),
@@ -134,6 +137,7 @@ insert(Set *set, const RsWaitingKey *item)
 		[SOURCE_ID] = Int32GetDatum(item->source),
 		[PART] = ObjectIdGetDatum(item->part),
 		[VALS] = item->texts,
+		[SINCE] = TimestampTzGetDatum(item->tries.since),
 	};
 	bool nulls[NATTS] = {[SOURCE_ID] = item->source == 0,
 						 [PART] = !OidIsValid(item->part),
@@ -207,6 +211,7 @@ merge(Set *set, const RsWaitingKey *twin, RsWaitingKey item)
 	bool is_faster = item.lane == RS_LANE_LIVE && twin->lane == RS_LANE_BULK;
 
 	item.tries.cause = rs_older_cause(item.tries.cause, twin->tries.cause);
+	item.tries.since = Min(item.tries.since, twin->tries.since);
 	item.tries.failures = Max(item.tries.failures, twin->tries.failures);
 	item.tries.waits = Max(item.tries.waits, twin->tries.waits);
 	if (!is_retry && twin->lane == RS_LANE_FAILED)
@@ -294,6 +299,7 @@ rs_waiting_add_keys(RsRun *run, RsRows *keys, RsWaitingKey model)
 
 	if (keys->count == 0)
 		return;
+	model.tries.since = model.due;
 	for_each_key(run, keys, model, add_key, &was_empty);
 	if (!run->is_alone)
 		rs_wake_subscription_at_commit(rs_objects(false)->change, run->compiled->subscription->id);
@@ -414,7 +420,7 @@ rs_waiting_pick(RsRun *run, RsLane lane, int limit)
 typedef struct Absorption
 {
 	RsRows *remaining;
-	FullTransactionId cause;
+	RsTries *tries;
 } Absorption;
 
 static void
@@ -431,23 +437,23 @@ absorb_key(Set *set, const RsWaitingKey *item, TupleTableSlot *key, void *arg)
 	}
 	if (has_twin)
 	{
-		absorption->cause = rs_older_cause(absorption->cause, twin.tries.cause);
+		absorption->tries->cause = rs_older_cause(absorption->tries->cause, twin.tries.cause);
+		absorption->tries->since = Min(absorption->tries->since, twin.tries.since);
 		remove_row(set, set->twins, &twin);
 	}
 	rs_rows_add(key, absorption->remaining);
 }
 
 RsRows *
-rs_waiting_absorb(RsRun *run, RsRows *keys, FullTransactionId *cause)
+rs_waiting_absorb(RsRun *run, RsRows *keys, RsTries *tries)
 {
-	Absorption absorption = {.cause = *cause};
+	Absorption absorption = {.tries = tries};
 
 	Assert(run->is_alone);
 	if (!run->progress.has_waiting)
 		return keys;
 	absorption.remaining = rs_rows_create(&run->scope, keys->columns);
-	for_each_key(run, keys, (RsWaitingKey){.tries.cause = *cause}, absorb_key, &absorption);
-	*cause = absorption.cause;
+	for_each_key(run, keys, (RsWaitingKey){.tries = *tries}, absorb_key, &absorption);
 	return absorption.remaining;
 }
 

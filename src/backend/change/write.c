@@ -218,6 +218,7 @@ void
 rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz since)
 {
 	bool is_few = keys->count <= Max(rs_short_run_keys(run), RS_LIVE_KEYS);
+	RsTries tries = {.cause = cause, .since = since};
 	ErrorData *error;
 
 	if (keys->count == 0)
@@ -230,10 +231,10 @@ rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz s
 										   .tries.cause = cause});
 		return;
 	}
-	keys = rs_waiting_absorb(run, keys, &cause);
-	error = rs_write_keys(run, keys, cause);
+	keys = rs_waiting_absorb(run, keys, &tries);
+	error = rs_write_keys(run, keys, tries.cause);
 	if (error != NULL)
-		rs_waiting_put_back(run, rs_waiting_of_keys(keys, (RsTries){.cause = cause}), error);
+		rs_waiting_put_back(run, rs_waiting_of_keys(keys, tries), error);
 }
 
 bool
@@ -241,7 +242,7 @@ rs_write_portion(RsRun *run, RsLane lane)
 {
 	List *items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.portion_keys));
 	FullTransactionId cause = InvalidFullTransactionId;
-	const RsWaitingKey *first;
+	TimestampTz since = DT_NOEND;
 	ErrorData *error;
 	RsRows *keys;
 	ListCell *cell;
@@ -250,14 +251,18 @@ rs_write_portion(RsRun *run, RsLane lane)
 		return false;
 	/* The keys are locked now. */
 	rs_scope_renew(&run->scope);
-	first = linitial(items);
 	foreach (cell, items)
-		cause = rs_older_cause(cause, ((RsWaitingKey *) lfirst(cell))->tries.cause);
+	{
+		const RsWaitingKey *item = lfirst(cell);
+
+		cause = rs_older_cause(cause, item->tries.cause);
+		since = Min(since, item->tries.since);
+	}
 	keys = rs_try_map_waiting(run, items);
 	if (keys == NULL)
 		return true;
-	if (first->source != 0)
-		rs_write_or_add(run, keys, cause, first->due);
+	if (((RsWaitingKey *) linitial(items))->source != 0)
+		rs_write_or_add(run, keys, cause, since);
 	else if ((error = rs_write_keys(run, keys, cause)) != NULL)
 		rs_waiting_put_back(run, items, error);
 	return true;

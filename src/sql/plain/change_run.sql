@@ -21,6 +21,7 @@ DECLARE
 BEGIN
 	model.source_id := NULL;
 	model.part := NULL;
+	model.due := model.since;
 	model.lane := CASE WHEN items IS NULL THEN 'bulk' ELSE 'live' END;
 	FOR keys IN
 		SELECT array_agg(k.item ORDER BY k.n)
@@ -71,7 +72,7 @@ DECLARE
 BEGIN
 	model.subscription_id := plan.subscription_id;
 	model.lane := 'split';
-	FOR model.source_id, model.part, model.cause, model.due, items IN
+	FOR model.source_id, model.part, model.cause, model.since, items IN
 		SELECT * FROM ruststream_internal.take_entries(plan)
 	LOOP
 		BEGIN
@@ -157,7 +158,8 @@ DECLARE
 BEGIN
 	done := 0;
 	has_failed := false;
-	SELECT array_agg(w.vals::text), min(w.cause) INTO items, model.cause FROM unnest(portion) AS w;
+	SELECT array_agg(w.vals::text), min(w.cause), min(w.since) INTO items, model.cause, model.since
+		FROM unnest(portion) AS w;
 	IF model.source_id IS NULL THEN
 		PERFORM ruststream_internal.call_function(plan, items, model.cause, is_inline);
 		done := cardinality(items);

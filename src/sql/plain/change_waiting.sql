@@ -126,8 +126,9 @@ BEGIN
 		WHERE w.ctid = i.twin AND (i.is_faster OR w.lane = 'failed' OR w.cause > model.cause)
 		RETURNING i.is_faster),
 	added AS (
-		INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, cause, source_id, part, vals)
-		SELECT model.subscription_id, model.lane, model.due, i.hash, model.cause, model.source_id, model.part, i.vals
+		INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, cause, source_id, part, vals, since)
+		SELECT model.subscription_id, model.lane, model.due, i.hash, model.cause, model.source_id, model.part, i.vals,
+			model.since
 		FROM item AS i WHERE i.twin IS NULL
 		RETURNING lane)
 	UPDATE ruststream_internal.progress AS p
@@ -219,8 +220,8 @@ BEGIN
 	END IF;
 	-- The rows of one half have the same time.
 	INSERT INTO ruststream_internal.waiting
-		(subscription_id, lane, due, hash, cause, failures, waits, source_id, part, vals)
+		(subscription_id, lane, due, hash, cause, failures, waits, source_id, part, vals, since)
 	SELECT p.subscription_id, w.lane, w.due - (p.ordinality <= size / 2)::integer * interval '1 us', p.hash, p.cause,
-		p.failures, p.waits, p.source_id, p.part, p.vals
+		p.failures, p.waits, p.source_id, p.part, p.vals, p.since
 	FROM unnest(portion) WITH ORDINALITY AS p;
 END $$;

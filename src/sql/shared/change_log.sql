@@ -145,9 +145,9 @@ AS $$
 UPDATE ruststream_internal.change AS c SET writer = DEFAULT, cause = DEFAULT WHERE c.subscription_id = $1;
 
 WITH gone AS (DELETE FROM ruststream_internal.waiting AS w WHERE w.subscription_id = $1 RETURNING w.*)
-INSERT INTO ruststream_internal.change (subscription_id, kind, source_id, part, rows, vals)
+INSERT INTO ruststream_internal.change (subscription_id, kind, source_id, part, rows, vals, at)
 SELECT $1, CASE WHEN g.source_id IS NULL THEN 'keys' WHEN g.vals IS NULL THEN 'table' ELSE 'rows' END, g.source_id,
-	g.part, num_nonnulls(g.vals), CASE WHEN g.vals IS NOT NULL THEN ARRAY[g.vals] END
+	g.part, num_nonnulls(g.vals), CASE WHEN g.vals IS NOT NULL THEN ARRAY[g.vals] END, g.since
 FROM gone AS g;
 
 WITH gone AS (DELETE FROM ruststream_internal.progress AS p WHERE p.subscription_id = $1 RETURNING p.refresh_cause)

@@ -5,6 +5,7 @@
 /*
  * How often the work of each subscription has failed or given way in a row.  "failure" is a sentence about the key that
  * has failed most often.  is_stopped is true if work fails that cannot be split, so that no key gets past it.
+ * is_resting is true if keys have failed, and no work has been due for a minute.
  */
 CREATE OR REPLACE VIEW ruststream_internal.setback WITH (security_barrier) AS
 SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
@@ -13,7 +14,15 @@ SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
 		WHERE o.subscription_id = v.id AND o.lane = l LIMIT 1000) AS w)) AS waits,
 	CASE WHEN v.is_member AND f.id IS NOT NULL THEN format('Key %s has failed%s', f.id, coalesce((
 		SELECT ': ' || h.message FROM ruststream_internal.failure_history AS h
-		WHERE h.subscription_id = v.id AND h.row_id = f.id ORDER BY h.id DESC LIMIT 1), '.')) END AS failure
+		WHERE h.subscription_id = v.id AND h.row_id = f.id ORDER BY h.id DESC LIMIT 1), '.')) END AS failure,
+	f.failures IS NOT NULL AND NOT EXISTS (
+		SELECT FROM (
+			(SELECT c.at FROM ruststream_internal.change AS c WHERE c.subscription_id = v.id LIMIT 1000)
+			UNION ALL
+			(SELECT o.due FROM unnest('{live, split, bulk, failed}'::text[]) AS l, LATERAL (
+				SELECT w.due FROM ruststream_internal.waiting AS w
+				WHERE w.subscription_id = v.id AND w.lane = l ORDER BY w.due LIMIT 1) AS o)) AS d (at)
+		WHERE d.at < clock_timestamp() - interval '1 min') AS is_resting
 FROM ruststream_internal.visible_subscription AS v
 	LEFT JOIN ruststream_internal.progress AS p ON p.subscription_id = v.id
 	LEFT JOIN LATERAL (
@@ -68,6 +77,9 @@ END $$;
  * Count the recorded rows and the waiting keys, for depth.  A key may be counted twice, and running keys are included.
  * An entry for a whole table counts as one.  Read at most 100,000 entries, and 10,000 keys per lane.
  *
+ * oldest is the age of the oldest change that no run has committed, even if its key has failed and is not due.  The
+ * changes that a refresh has replaced count from its beginning.
+ *
  * progress and time_left are about a refresh, or else about the bulk lane.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.log_depth(subscription_id integer, OUT ready bigint, OUT waiting bigint,
@@ -95,8 +107,8 @@ BEGIN
 		sum(w.rows) FILTER (WHERE l = 'bulk') AS bulk
 	INTO keys FROM unnest('{live, split, bulk, failed}'::text[]) AS l, LATERAL (
 		SELECT count(*) AS rows, count(*) FILTER (WHERE l <> 'failed' OR k.due <= now) AS due,
-			min(k.due) FILTER (WHERE k.due <= now AND isfinite(k.due)) AS since
-		FROM (SELECT o.due FROM ruststream_internal.waiting AS o
+			min(k.since) AS since
+		FROM (SELECT o.due, o.since FROM ruststream_internal.waiting AS o
 			WHERE o.subscription_id = $1 AND o.lane = l ORDER BY o.due LIMIT 10000) AS k) AS w;
 	ready := log.rows + keys.due + CASE WHEN keys.bulk = 10000 THEN greatest(p.added - p.handled - 10000, 0) ELSE 0 END;
 	waiting := keys.later;

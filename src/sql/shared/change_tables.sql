@@ -86,7 +86,8 @@ CREATE TABLE ruststream_internal.waiting (
 	waits integer NOT NULL DEFAULT 0, -- how often in a row its run has given way
 	source_id integer,
 	part regclass,
-	vals text[] -- by columns
+	vals text[], -- by columns
+	since timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp() -- the time of its oldest change
 );
 ALTER TABLE ruststream_internal.waiting REPLICA IDENTITY FULL;
 CREATE INDEX waiting_order ON ruststream_internal.waiting (subscription_id, lane, due);

@@ -61,7 +61,7 @@ FROM ruststream_internal.visible_subscription AS s
 			-- A standby, and a server that has not preloaded the library, cannot see the workers.
 			WHEN (s.is_claimed OR n.no_workers = 'plain' AND s.workers > 0)
 				AND n.no_workers IS DISTINCT FROM 'not_preloaded' AND NOT pg_is_in_recovery()
-				AND d.oldest > '1 min' AND w.running = 0
+				AND d.oldest > '1 min' AND b.is_resting IS NOT TRUE AND w.running = 0
 				AND coalesce(c.served_at, '-infinity') < clock_timestamp() - interval '1 min'
 			THEN ARRAY['unserved', 'tasks are due, but no worker has asked for them for a minute: start '
 				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim'

@@ -1,4 +1,5 @@
 # status and why wait neither for a run of on_change nor for a locked source, and keep no lock.
+# A change that a run has taken has an age until that run commits.
 
 setup
 {
@@ -24,7 +25,7 @@ step commit { COMMIT; }
 
 session reader
 setup { BEGIN; }
-step look { SELECT s.state, w.cause FROM ruststream.status AS s, ruststream.why(subscription => s.subscription, key => '1') AS w WHERE s.subscription = 'follow'; }
+step look { SELECT s.state, w.cause, s.oldest IS NOT NULL AS has_age FROM ruststream.status AS s, ruststream.why(subscription => s.subscription, key => '1') AS w WHERE s.subscription = 'follow'; }
 teardown { COMMIT; }
 
 permutation look run look lock look commit look
