@@ -51,7 +51,7 @@ INSERT INTO shape VALUES
 	('collation', '{name}', 'SELECT name COLLATE "POSIX" AS name, count(*) FROM cust GROUP BY 1'),
 	('window_by_other', '{id}', 'SELECT c.id, max(r) FROM cust c JOIN (SELECT staff, rank() OVER (PARTITION BY staff ORDER BY at) r FROM ord) o
 		ON o.staff = length(c.name) GROUP BY 1');
-CREATE VIEW advice AS SELECT subscription, source, missing_index, note FROM ruststream.sources WHERE coalesce(missing_index, note) IS NOT NULL
+CREATE VIEW advice AS SELECT subscription, source, cost, missing_index, note FROM ruststream.sources WHERE coalesce(missing_index, note) IS NOT NULL
 	ORDER BY subscription COLLATE "C", source::text COLLATE "C";
 CREATE PROCEDURE derive_shapes() LANGUAGE plpgsql SET client_min_messages = error AS $$
 DECLARE
@@ -64,10 +64,10 @@ BEGIN
 END $$;
 BEGIN;
 CALL derive_shapes();
-TABLE advice;
+SELECT subscription, source, cost, missing_index FROM advice;
 DO $$ BEGIN EXECUTE (SELECT string_agg(DISTINCT i, '; ') FROM advice, string_to_table(missing_index, '; ') AS i); END $$;
 CALL derive_shapes();
-SELECT subscription, source, missing_index FROM advice WHERE missing_index IS NOT NULL;
+TABLE advice;
 ROLLBACK;
 
 --
@@ -78,7 +78,9 @@ CREATE TABLE actor (actor_id int PRIMARY KEY, name text);
 CREATE TABLE film_actor (film_id int, actor_id int, PRIMARY KEY (film_id, actor_id));
 CREATE VIEW document AS SELECT film_id, title, max(name) FROM film LEFT JOIN film_actor USING (film_id) LEFT JOIN actor USING (actor_id) GROUP BY film_id;
 CREATE FUNCTION search() RETURNS regclass RETURN ruststream.derive('search', 'document', '{film_id}', workers => 0);
+\set VERBOSITY default
 SELECT search();
+\set VERBOSITY terse
 SELECT search();
 TABLE advice;
 CREATE INDEX ON film_actor (actor_id);

@@ -1,15 +1,15 @@
 /*-------------------------------------------------------------------------
  *
  * advice.c
- *	  Find the indexes that a derived table lacks, and the tables that each run reads completely.
+ *	  Find what a change of each source costs: its keys, a whole table, or everything.
  *
  * A run follows conditions from a changed row to its keys, and from a key to its rows in each
- *table. The steps of the mappings have the first.  For the second, we plan the view for one key,
- *because only the planner knows how far it can carry that key.  The catalog says if an index serves
- *a step.
+ * table.  The steps of the mappings have the first.  For the second, we plan the view for one key,
+ * because only the planner knows how far it can carry that key.  The catalog says if an index
+ * serves a step.
  *
  * The chosen plan depends on today's sizes, and a changed advice makes workers compile again.  So
- *we ignore that plan, and take the conditions that the planner considers for each scan.
+ * we ignore that plan, and take the conditions that the planner considers for each scan.
  *
  *-------------------------------------------------------------------------
  */
@@ -23,7 +23,6 @@
 #include "optimizer/pathnode.h"
 #include "optimizer/paths.h"
 #include "optimizer/restrictinfo.h"
-#include "utils/builtins.h"
 #include "utils/lsyscache.h"
 
 /* The stmt_len of our query.  While the planner folds constants, it can plan other queries. */
@@ -36,7 +35,7 @@ typedef struct ViewScan
 	int id;            /* the relation by which conditions of that query read it */
 	Oid table;         /* InvalidOid for a subquery, a function and the like */
 	List *accesses;
-	const char *advice; /* how to rewrite the view if it has no access */
+	const char *remedy; /* how to rewrite the view if it has no access */
 } ViewScan;
 
 /* The scans that the hook has seen so far, and their memory, or NULL. */
@@ -44,6 +43,36 @@ static List *seen_scans;
 static MemoryContext scan_context;
 
 static set_rel_pathlist_hook_type previous_hook;
+
+/*
+ * Add the cost of finding rows of a table by these accesses.  Return the statement for the index
+ * that they lack, as a list, or NIL.  "remedy" applies if there are no accesses.
+ */
+static List *
+add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
+{
+	char *index;
+	const char *why = "no condition that an index can serve selects the rows";
+
+	if (rs_has_index(accesses))
+		return NIL;
+	if ((index = rs_index_statement(table, accesses)) != NULL)
+	{
+		why = "an index is missing";
+		remedy = NULL;
+	}
+	else if (accesses != NIL)
+	{
+		const RsAccess *access = linitial(accesses);
+
+		why = psprintf("%s is not immutable, and so can have no index", access->column);
+		remedy = rs_remedy_for_term(access->mutable);
+	}
+	rs_cost_add(cost, RS_COST_TABLE,
+				psprintf("A run reads all of table %s, because %s.", rs_relation_label(table), why),
+				remedy);
+	return index != NULL ? list_make1(makeString(index)) : NIL;
+}
 
 /* ------------------------------------------------- from a changed row to keys */
 
@@ -70,15 +99,16 @@ select_one_key(Oid relation, List *names, List *matched)
 }
 
 static void
-advise_step(RsTracedSource *source, Oid table, int id, List *conditions)
+advise_step(RsCost *cost, Oid table, int id, List *conditions)
 {
 	/* The expressions of indexes are simplified too. */
-	conditions = (List *) expression_planner((Expr *) conditions);
-	rs_require_index(source, table, rs_find_accesses(table, id, conditions));
+	List *accesses = rs_find_accesses(table, id, (List *) expression_planner((Expr *) conditions));
+
+	cost->indexes = list_concat_unique(cost->indexes, add_read(cost, table, accesses, NULL));
 }
 
 static void
-advise_mapping(const RsDefinition *definition, RsTracedSource *source, const RsMapping *mapping)
+advise_mapping(const RsDefinition *definition, RsCost *cost, const RsMapping *mapping)
 {
 	List *found = rs_found_columns(definition, mapping);
 	ListCell *cell;
@@ -88,53 +118,15 @@ advise_mapping(const RsDefinition *definition, RsTracedSource *source, const RsM
 		const RsStep *step = lfirst(cell);
 
 		if (step->call == NULL)
-			advise_step(source, step->table, step->relation, step->conditions);
+			advise_step(cost, step->table, step->relation, step->conditions);
 	}
 	/* These columns are among those of the run key, so their index also serves that. */
 	if (!equal(found, definition->key))
-		advise_step(source, definition->target, 1,
+		advise_step(cost, definition->target, 1,
 					select_one_key(definition->target, NIL, found)->conditions);
 }
 
 /* ---------------------------------------------------- from a key to its rows */
-
-/* Return how to rewrite the outermost part of the view that can keep the key from a relation. */
-static const char *
-rewrite_for(const PlannerInfo *level, const RelOptInfo *relation)
-{
-	const char *advice = "Join this table to the key by an equality.";
-	ListCell *cell;
-
-	foreach (cell, level->join_info_list)
-	{
-		const SpecialJoinInfo *join = lfirst(cell);
-
-		if (join->jointype == JOIN_FULL &&
-			bms_overlap(relation->relids, bms_union(join->syn_lefthand, join->syn_righthand)))
-			advice = "Replace the FULL JOIN of the view by UNION ALL and GROUP BY.";
-	}
-	for (const PlannerInfo *outer; (outer = level->parent_root) != NULL; level = outer)
-	{
-		/* The planner begins a query with its CTEs, and counts those that it has finished. */
-		int finished = list_length(outer->cte_plan_ids);
-		const CommonTableExpr *cte = finished < list_length(outer->parse->cteList)
-										 ? list_nth(outer->parse->cteList, finished)
-										 : NULL;
-
-		if (cte != NULL && !cte->cterecursive)
-			advice = psprintf("Write WITH %s AS NOT MATERIALIZED in the view.",
-							  quote_identifier(cte->ctename));
-		else if (level->parse->hasWindowFuncs)
-			advice =
-				"Partition the window of the view by the key, or compute it in a second view on "
-				"top of the derived table.";
-		else if (level->parse->groupClause != NIL && bms_num_members(outer->all_baserels) > 1)
-			advice =
-				"Write the subquery that groups this table as LATERAL, with the join condition "
-				"inside.";
-	}
-	return advice;
-}
 
 /* Accept each class of equal terms once. */
 static bool
@@ -229,7 +221,7 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 	if (entry->rtekind == RTE_RELATION)
 	{
 		scan->table = entry->relid;
-		scan->advice = rewrite_for(level, relation);
+		scan->remedy = rs_remedy_for_scan(level, relation);
 		scan->accesses = rs_find_accesses(entry->relid, id, conditions);
 	}
 	else if (is_restricted(level, relation))
@@ -310,27 +302,26 @@ rank(const ViewScan *scan, const List *remaining)
 	return result;
 }
 
+/* Each run for keys does this scan, whichever source has changed. */
 static void
-advise_scan(RsTracedSource *source, const ViewScan *scan, const List *accesses)
+advise_scan(const RsDerived *derived, const ViewScan *scan, const List *accesses)
 {
-	const char *advice = scan->advice;
+	ListCell *source;
 	ListCell *cell;
 
-	rs_require_index(source, scan->table, accesses);
-	foreach (cell, accesses)
-	{
-		const RsAccess *access = lfirst(cell);
+	foreach (source, derived->costs)
+		foreach (cell, derived->costs)
+		{
+			RsCost *own = lfirst(source);
+			/* If no condition leads from a table to the key, no rewrite finds one that leads back.
+			 */
+			const char *remedy = own->level != RS_COST_EVERYTHING ? scan->remedy : NULL;
 
-		if (!access->is_mutable)
-			return;
-		advice =
-			psprintf("Make %s immutable in the view, for example with AT TIME ZONE, so that it "
-					 "can have an index.",
-					 access->column);
-	}
-	/* A source that cannot be traced is often a few rows that every key needs. */
-	if (source->mappings != NIL && source->advice == NULL)
-		source->advice = pstrdup(advice);
+			if (own->relation == scan->table &&
+				((RsCost *) lfirst(cell))->level != RS_COST_EVERYTHING)
+				own->indexes = list_concat_unique(
+					own->indexes, add_read(lfirst(cell), scan->table, accesses, remedy));
+		}
 }
 
 /* Visit the scans in an order in which a run could get from the key to each of them. */
@@ -350,18 +341,15 @@ advise_scans(const RsDerived *derived, List *remaining)
 			next = value > best ? lfirst(cell) : next;
 			best = Max(best, value);
 		}
-		foreach (cell, derived->sources)
-		{
-			if (((RsTracedSource *) lfirst(cell))->relation == next->table)
-				advise_scan(lfirst(cell), next, usable_accesses(next, remaining));
-		}
+		if (OidIsValid(next->table))
+			advise_scan(derived, next, usable_accesses(next, remaining));
 		remaining = list_delete_ptr(remaining, next);
 	}
 }
 
 /* ---------------------------------------------------------------- interface */
 
-void
+bool
 rs_try_advice(void (*work)(void *arg), void *arg)
 {
 	MemoryContext context = CurrentMemoryContext;
@@ -388,23 +376,60 @@ rs_try_advice(void (*work)(void *arg), void *arg)
 						  ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_TRANSACTION_ROLLBACK ||
 						  ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_OPERATOR_INTERVENTION))
 		ReThrowError(error);
+	return error == NULL;
 }
 
 static void
 advise(void *arg)
 {
 	const RsDerived *derived = arg;
+	bool is_traced = false;
 	ListCell *source;
+	ListCell *cost;
 	ListCell *mapping;
 
-	foreach (source, derived->sources)
+	forboth(source, derived->sources, cost, derived->costs)
 		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
-			advise_mapping(&derived->definition, lfirst(source), lfirst(mapping));
-	advise_scans(derived, plan_scans(&derived->definition));
+	{
+		advise_mapping(&derived->definition, lfirst(cost), lfirst(mapping));
+		is_traced = true;
+	}
+	if (is_traced)
+		advise_scans(derived, plan_scans(&derived->definition));
+}
+
+static RsCost *
+cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
+{
+	RsCost *cost = palloc0(sizeof(RsCost));
+
+	cost->relation = source->relation;
+	if (source->mappings == NIL && source->reason == NULL)
+		rs_cost_add(cost, RS_COST_EVERYTHING, "Each change refreshes all keys.", NULL);
+	else if (source->mappings == NIL)
+		rs_cost_add(cost, RS_COST_EVERYTHING,
+					psprintf("Each change refreshes all keys, because %s.", source->reason),
+					rs_remedy_for_source(derived, source));
+	else if (source->reason != NULL)
+		rs_cost_add(cost, RS_COST_KEYS,
+					psprintf("A change leads to a part of the key, because %s.", source->reason),
+					NULL);
+	return cost;
 }
 
 void
 rs_advise(RsDerived *derived)
 {
-	rs_try_advice(advise, derived);
+	ListCell *cell;
+
+	derived->costs = NIL;
+	foreach (cell, derived->sources)
+		derived->costs = lappend(derived->costs, cost_of_tracing(derived, lfirst(cell)));
+	if (rs_try_advice(advise, derived))
+		return;
+	foreach (cell, derived->costs)
+		rs_cost_add(
+			lfirst(cell), RS_COST_TABLE,
+			"A run computes the whole view, because the planner fails to restrict it to a key.",
+			NULL);
 }

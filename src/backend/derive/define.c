@@ -224,56 +224,11 @@ store_definition(const RsDerived *derived, bool is_stale)
 												  {BoolGetDatum(is_stale)}});
 }
 
-/* Return what the view ruststream.sources says about a source, or NULL. */
-static char *
-note_of(const RsTracedSource *source)
-{
-	char *note = NULL;
-
-	if (source->reason != NULL)
-		note = psprintf("%s, because %s.",
-						source->mappings == NIL ? "Each change refreshes all keys"
-												: "A change leads to a part of the key",
-						source->reason);
-	if (source->advice != NULL)
-		note = psprintf("%s%sEach run reads the whole table. %s", note != NULL ? note : "",
-						note != NULL ? " " : "", source->advice);
-	return note;
-}
-
-static bool
-has_text(const RsRow *row, AttrNumber column, const char *value)
-{
-	if (rs_row_isnull(row, column) || value == NULL)
-		return rs_row_isnull(row, column) && value == NULL;
-	return strcmp(TextDatumGetCString(rs_row_get(row, column)), value) == 0;
-}
-
 static void
 store_advice(RsDerived *derived)
 {
-	List *rows = rs_source_rows(derived->definition.subscription);
-	ListCell *cell;
-
 	rs_advise(derived);
-	foreach (cell, derived->sources)
-	{
-		const RsTracedSource *source = lfirst(cell);
-		const RsRow *row = row_of_source(rows, source->relation);
-		const char *index = source->missing_index;
-		const char *note = note_of(source);
-
-		if (row == NULL ||
-			(has_text(row, RS_SOURCE_MISSING_INDEX, index) && has_text(row, RS_SOURCE_NOTE, note)))
-			continue;
-		(void) rs_catalog_execute(
-			"UPDATE ruststream_internal.source SET missing_index = $2, note = $3 WHERE id = $1", 3,
-			(Oid[]){INT4OID, TEXTOID, TEXTOID},
-			(Datum[]){rs_row_get(row, RS_SOURCE_ID),
-					  CStringGetTextDatum(index != NULL ? index : ""),
-					  CStringGetTextDatum(note != NULL ? note : "")},
-			(char[]){' ', index != NULL ? ' ' : 'n', note != NULL ? ' ' : 'n'});
-	}
+	rs_store_costs(derived);
 }
 
 /* ----------------------------------------------------------------- defining */

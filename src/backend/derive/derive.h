@@ -12,8 +12,10 @@
  *	target.c	creates the target, and keeps its columns in step with the view
  *	sources.c	the sources, their mappings and their columns
  *	indexes.c	says if an index serves a condition
- *	advice.c	finds missing indexes, and tables that each run reads completely
- *	notices.c	reports those, and other surprises
+ *	advice.c	finds the cost of a change of each source
+ *	remedies.c	says how another view or key would lower that cost
+ *	costs.c		stores and reports the costs
+ *	notices.c	reports other surprises
  *	define.c	stores all that, for a call of derive or after DDL
  *	lookup.c	reads the rows of given keys from the view or the target
  *	mapping.c	maps changed rows to keys, and says why no key is missed
@@ -28,6 +30,8 @@
 
 #include "backend/change/run.h"
 #include "backend/trace/trace.h"
+
+#include "nodes/pathnodes.h"
 
 /* ------------------------------------------------------------------ view.c */
 
@@ -126,11 +130,6 @@ typedef struct RsTracedSource
 	List *recorded;     /* the numbers of those that mappings read */
 	List *mappings;     /* of RsMapping; NIL: a change affects all keys */
 	const char *reason; /* why it has no mappings, or why they find only a part of the run key */
-
-	/* rs_advise sets these. */
-	List *indexes;       /* the missing ones, as String nodes like "table (column)" */
-	char *missing_index; /* their CREATE INDEX statements, or NULL */
-	char *advice;        /* how to keep a run from reading the whole table, or NULL */
 } RsTracedSource;
 
 /* A derived table, as the catalog shows it now. */
@@ -139,6 +138,7 @@ typedef struct RsDerived
 	RsDefinition definition;
 	const RsView *view;
 	List *sources; /* of RsTracedSource */
+	List *costs;   /* of RsCost; rs_advise sets them */
 } RsDerived;
 
 /* Trace the view, which this locks.  Set the sources and the run key. */
@@ -154,27 +154,74 @@ typedef struct RsAccess
 {
 	Bitmapset *needs; /* the relations that the other side reads */
 	bool is_indexed;
-	bool is_mutable;
-	char *column; /* the table's side, for CREATE INDEX; NULL unless it is an equality */
+	bool is_equality;
+	Node *mutable; /* the table's side, if that is not immutable and so can have no index */
+	char *column;  /* the table's side, for CREATE INDEX; NULL if no B-tree serves the condition */
 } RsAccess;
 
 /* Return the accesses among simplified conditions, in which the table is relation "id". */
 extern List *rs_find_accesses(Oid table, int id, List *conditions);
 
-/* Add an index for these accesses to the missing ones of a source, unless one of them has an index.
- */
-extern void rs_require_index(RsTracedSource *source, Oid table, const List *accesses);
+/* Return true if one of these accesses has an index. */
+extern bool rs_has_index(const List *accesses);
+
+/* Return the statement that creates an index for these accesses, or NULL if none can serve them. */
+extern char *rs_index_statement(Oid table, const List *accesses);
+
+/* ----------------------------------------------------------------- costs.c */
+
+typedef enum RsCostLevel
+{
+	RS_COST_KEYS,
+	RS_COST_TABLE,     /* a run reads some whole table */
+	RS_COST_EVERYTHING /* all keys are refreshed */
+} RsCostLevel;
+
+/* What a change of a source costs.  The lists have distinct String nodes. */
+typedef struct RsCost
+{
+	Oid relation;
+	RsCostLevel level;
+	List *reasons;  /* sentences */
+	List *remedies; /* sentences */
+	List *indexes;  /* the statements that create the missing ones */
+} RsCost;
+
+/* Raise a cost to at least this level.  Each sentence may be NULL. */
+extern void rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *remedy);
+
+/* Store the costs for ruststream.sources.  Write nothing if they have not changed. */
+extern void rs_store_costs(const RsDerived *derived);
+
+/* Return a list of String nodes as one text, or NULL if it is empty. */
+extern char *rs_joined(const List *strings, const char *separator);
+
+/* Report all costs in one notice. */
+extern void rs_report_costs(const RsDerived *derived);
 
 /* ---------------------------------------------------------------- advice.c */
 
-/* Set the advice of each source.  This plans the view, so it must run as the owner. */
+/* Set the costs.  This plans the view, so it must run as the owner. */
 extern void rs_advise(RsDerived *derived);
 
 /*
- * Call a function in a subtransaction, and roll back.  Ignore its error, because advice must not
- * refuse a view.  Only a cancel or a conflict with another transaction is raised.
+ * Call a function in a subtransaction, and roll back.  Return false after an error, because advice
+ * must not refuse a view.  Only a cancel or a conflict with another transaction is raised.
  */
-extern void rs_try_advice(void (*work)(void *arg), void *arg);
+extern bool rs_try_advice(void (*work)(void *arg), void *arg);
+
+/* -------------------------------------------------------------- remedies.c */
+
+/* Each of these returns a sentence, or NULL if we know of no remedy. */
+
+/* Return how the key could reach a relation that the planner reads completely. */
+extern const char *rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation);
+
+/* Return how a term that is not immutable could be replaced by one that an index serves. */
+extern const char *rs_remedy_for_term(Node *term);
+
+/* Return how the key could be extended, so that a source without mappings gets some. */
+extern const char *rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source);
 
 /* --------------------------------------------------------------- notices.c */
 

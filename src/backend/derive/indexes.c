@@ -84,15 +84,16 @@ is_indexed(Oid relid, int id, const OpExpr *test, List *conditions)
 	return result;
 }
 
-static bool
-is_default_equality(Oid operator, const Node * term)
+/* Return the strategy of an operator in the default B-tree for a term, or 0. */
+static int
+default_strategy(Oid opno, const Node *term)
 {
 	Oid family = lookup_type_cache(exprType(term), TYPECACHE_BTREE_OPFAMILY)->btree_opf;
 
-	return get_op_opfamily_strategy(operator, family) == BTEqualStrategyNumber;
+	return get_op_opfamily_strategy(opno, family);
 }
 
-/* Return the left side of an equality as a column of CREATE INDEX, or NULL for another test. */
+/* Return the left side of a test as a column of CREATE INDEX, or NULL if no B-tree serves it. */
 static char *
 index_column(Oid table, int id, const OpExpr *test)
 {
@@ -100,9 +101,9 @@ index_column(Oid table, int id, const OpExpr *test)
 	char *column;
 
 	/* An index on varchar serves the equality of text, but one on citext does not. */
-	if (is_default_equality(test->opno, rs_term_bare(term)))
+	if (default_strategy(test->opno, rs_term_bare(term)) != 0)
 		term = rs_term_bare(term);
-	else if (!is_default_equality(test->opno, term))
+	else if (default_strategy(test->opno, term) == 0)
 		return NULL;
 	ChangeVarNodes(term, id, 1, 0);
 	column = deparse_expression(term, deparse_context_for(get_rel_name(table), table), false, true);
@@ -145,7 +146,8 @@ side_of(Node *term)
 static List *
 add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditions)
 {
-	Side own = side_of(linitial(test->args));
+	Node *term = linitial(test->args);
+	Side own = side_of(term);
 	Side other = side_of(lsecond(test->args));
 	RsAccess *access;
 
@@ -153,9 +155,10 @@ add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditio
 		bms_is_member(id, other.relations) || (other.relations == NULL && !other.is_variable))
 		return accesses;
 	access = palloc(sizeof(RsAccess));
-	*access =
-		(RsAccess){other.relations, is_indexed(table, id, test, conditions),
-				   contain_mutable_functions(linitial(test->args)), index_column(table, id, test)};
+	*access = (RsAccess){other.relations, is_indexed(table, id, test, conditions),
+						 get_mergejoin_opfamilies(test->opno) != NIL,
+						 contain_mutable_functions(term) ? rs_copy_node(term) : NULL,
+						 index_column(table, id, test)};
 	return access->is_indexed || access->column != NULL ? lappend(accesses, access) : accesses;
 }
 
@@ -196,39 +199,38 @@ compare_columns(const ListCell *one, const ListCell *other)
 	return (*left == '(') != (*right == '(') ? (*left == '(' ? 1 : -1) : strcmp(left, right);
 }
 
-static char *
-joined(const List *strings, const char *separator)
+bool
+rs_has_index(const List *accesses)
 {
-	char *result = NULL;
 	ListCell *cell;
 
-	foreach (cell, strings)
-		result = result == NULL ? strVal(lfirst(cell))
-								: psprintf("%s%s%s", result, separator, strVal(lfirst(cell)));
-	return result;
+	foreach (cell, accesses)
+	{
+		if (((RsAccess *) lfirst(cell))->is_indexed)
+			return true;
+	}
+	return false;
 }
 
-void
-rs_require_index(RsTracedSource *source, Oid table, const List *accesses)
+char *
+rs_index_statement(Oid table, const List *accesses)
 {
 	List *columns = NIL;
+	List *range = NIL;
 	ListCell *cell;
 
 	foreach (cell, accesses)
 	{
 		const RsAccess *access = lfirst(cell);
 
-		if (access->is_indexed)
-			return;
-		if (access->column != NULL && !access->is_mutable)
+		if (access->mutable == NULL && access->is_equality)
 			columns = list_append_unique(columns, makeString(access->column));
+		else if (access->mutable == NULL && range == NIL)
+			range = list_make1(makeString(access->column));
 	}
 	list_sort(columns, compare_columns);
+	columns = list_concat_unique(columns, range);
 	if (columns == NIL)
-		return;
-	source->indexes = list_append_unique(
-		source->indexes,
-		makeString(psprintf("%s (%s)", rs_relation_label(table), joined(columns, ", "))));
-	source->missing_index =
-		psprintf("CREATE INDEX ON %s", joined(source->indexes, "; CREATE INDEX ON "));
+		return NULL;
+	return psprintf("CREATE INDEX ON %s (%s)", rs_relation_label(table), rs_joined(columns, ", "));
 }

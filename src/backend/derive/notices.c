@@ -97,34 +97,6 @@ report_aggregates(const RsView *view)
 					strVal(lfirst(cell))));
 }
 
-static void
-report_sources(const List *sources, const char *target)
-{
-	List *indexes = NIL;
-	ListCell *cell;
-
-	foreach (cell, sources)
-	{
-		const RsTracedSource *source = lfirst(cell);
-		const char *table = rs_relation_label(source->relation);
-
-		if (source->mappings == NIL && source->reason != NULL)
-			ereport(
-				NOTICE, errmsg("each change of table %s refreshes all of table %s", table, target),
-				errdetail("Its rows cannot be traced to the key, because %s.", source->reason),
-				errhint("If that is too slow, set min_interval, or move that part into a second "
-						"view on top of the derived table."));
-		if (source->advice != NULL)
-			ereport(NOTICE, errmsg("each run for table %s reads all of table %s", target, table),
-					errhint("%s", source->advice));
-		indexes = list_concat_unique(indexes, source->indexes);
-	}
-	foreach (cell, indexes)
-		ereport(NOTICE, errmsg("table %s needs an index on %s", target, strVal(lfirst(cell))),
-				errdetail("Without it, a small change can read that whole table."),
-				errhint("Run CREATE INDEX ON %s.", strVal(lfirst(cell))));
-}
-
 /* Return true if the planner has proved that a plan returns no row. */
 static bool
 is_empty(const Plan *plan)
@@ -206,7 +178,7 @@ rs_report_advice(const RsDerived *derived)
 
 	report_functions(derived->view, target);
 	report_aggregates(derived->view);
-	report_sources(derived->sources, target);
+	rs_report_costs(derived);
 	rs_try_advice(report_null_keys, (void *) &derived->definition);
 }
 

@@ -231,7 +231,7 @@ CREATE OR REPLACE FUNCTION ruststream_internal.definition_of(s ruststream_intern
 RETURNS jsonb
 LANGUAGE sql STABLE
 AS $$
-SELECT to_jsonb(s) - '{recorded, partitions, shape, backfill, key_types, missing_index, note}'::text[]
+SELECT to_jsonb(s) - '{recorded, partitions, shape, backfill, key_types, cost, missing_index, note}'::text[]
 	|| jsonb_build_object('relation', s.relation::oid);
 $$;
 

@@ -16,7 +16,8 @@ CREATE TABLE ruststream_internal.source (
 	watched name[], -- NULL: every column
 	watched_numbers smallint[],
 	is_traced boolean NOT NULL, -- it belongs to a derived table, whose view says how its rows lead to keys
-	missing_index text, -- this and the next are the advice for a traced source
+	cost text, -- this and the next two are the advice for a traced source
+	missing_index text,
 	note text,
 	partitions oid[] NOT NULL DEFAULT '{}', -- the tables that held its rows when we last looked
 	shape jsonb, -- what else we saw in the catalog then

@@ -133,12 +133,13 @@ SELECT v.name AS subscription, s.relation AS source, ruststream_internal.watched
 	CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN ruststream_internal.missing_index(s.relation, s.recorded)
 		WHEN v.is_member THEN s.missing_index END AS missing_index,
 	s.note,
-	(SELECT d.target FROM ruststream_internal.derived AS d WHERE d.subscription_id = v.id) AS target
+	(SELECT d.target FROM ruststream_internal.derived AS d WHERE d.subscription_id = v.id) AS target,
+	s.cost
 FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.source AS s ON s.subscription_id = v.id
 OFFSET 0;
 
 COMMENT ON VIEW ruststream.sources
-	IS 'one row per table that a subscription follows: its watched columns, and how its keys are found';
+	IS 'one row per table that a subscription follows: its watched columns, how its keys are found, and their cost';
 
 /*
  * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows
