@@ -257,6 +257,7 @@ typedef struct RsDelivery
 #ifdef RUSTSTREAM_FAILPOINTS
 extern void rs_failpoint_init(void);
 extern void rs_failpoint_reached(const char *name);
+extern void rs_set_test_clock(void);
 extern char *rs_defect;
 extern int rs_key_limit;
 #define RS_FAILPOINT(name) rs_failpoint_reached(name)
@@ -264,6 +265,7 @@ extern int rs_key_limit;
 #define RS_LIMITED(keys) Min(keys, rs_key_limit)
 #else
 #define rs_failpoint_init() ((void) 0)
+#define rs_set_test_clock() ((void) 0)
 #define RS_FAILPOINT(name) ((void) 0)
 #define RS_DEFECT(name) false
 #define RS_LIMITED(keys) (keys)

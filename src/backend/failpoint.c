@@ -16,8 +16,12 @@
 #include <signal.h>
 #include <unistd.h>
 
+#include "access/xact.h"
+#include "executor/executor.h"
 #include "miscadmin.h"
+#include "utils/builtins.h"
 #include "utils/guc.h"
+#include "utils/timestamp.h"
 
 /*
  * The setting ruststream.failpoint:
@@ -28,6 +32,9 @@
  */
 static char *failpoint;
 static int reached;
+
+static char *test_clock;
+static ExecutorStart_hook_type previous_hook;
 
 char *rs_defect;
 int rs_key_limit = INT_MAX;
@@ -40,9 +47,33 @@ assign_failpoint(const char *value, void *extra)
 		reached = 0;
 }
 
+/* Let now() and its relatives return the time in ruststream.clock, unless that is empty. */
+void
+rs_set_test_clock(void)
+{
+	TimestampTz now;
+
+	if (test_clock[0] == '\0')
+		return;
+	now = DatumGetTimestampTz(DirectFunctionCall3(timestamptz_in, CStringGetDatum(test_clock),
+												  ObjectIdGetDatum(InvalidOid), Int32GetDatum(-1)));
+	SetParallelStartTimestamps(now, now);
+}
+
+static void
+start_executor(QueryDesc *query, int flags)
+{
+	rs_set_test_clock();
+	(previous_hook != NULL ? previous_hook : standard_ExecutorStart)(query, flags);
+}
+
 void
 rs_failpoint_init(void)
 {
+	previous_hook = ExecutorStart_hook;
+	ExecutorStart_hook = start_executor;
+	DefineCustomStringVariable("ruststream.clock", "Sets the time of now() (test builds only).",
+							   NULL, &test_clock, "", PGC_USERSET, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("ruststream.failpoint",
 							   "Kills a process at a named point (test builds only).",
 							   "\"name:n\" sends SIGKILL to the process at its n-th visit; "

@@ -64,6 +64,7 @@ enum
 	SHORTEST,
 	PAGE_TIME,
 	TAKEN_AT,
+	TICKED_AT,
 	HAS_WAITING,
 	ADDED,
 	HANDLED,
@@ -84,9 +85,9 @@ enum
 };
 
 static const Oid types[NATTS] = {
-	INT4OID, INT4OID,        INT8OID, FLOAT8OID, TIMESTAMPTZOID, BOOLOID,        INT8OID,
-	INT8OID, TIMESTAMPTZOID, XID8OID, XID8OID,   TIMESTAMPTZOID, INT4OID,        TEXTOID,
-	INT8OID, INT8OID,        INT8OID, INT4OID,   INT4OID,        TIMESTAMPTZOID, TIMESTAMPTZOID};
+	INT4OID, INT4OID,        INT8OID, FLOAT8OID, TIMESTAMPTZOID, TIMESTAMPTZOID, BOOLOID, INT8OID,
+	INT8OID, TIMESTAMPTZOID, XID8OID, XID8OID,   TIMESTAMPTZOID, INT4OID,        TEXTOID, INT8OID,
+	INT8OID, INT8OID,        INT4OID, INT4OID,   TIMESTAMPTZOID, TIMESTAMPTZOID};
 static const RsStoreShape shape = {"progress", NATTS, types};
 
 FullTransactionId
@@ -115,6 +116,7 @@ progress_of(const TupleTableSlot *row)
 		.pace.shortest = DatumGetInt64(values[SHORTEST]),
 		.pace.page_time = DatumGetFloat8(values[PAGE_TIME]),
 		.taken_at = DatumGetTimestampTz(values[TAKEN_AT]),
+		.ticked_at = DatumGetTimestampTz(values[TICKED_AT]),
 		.has_waiting = DatumGetBool(values[HAS_WAITING]),
 		.added = DatumGetInt64(values[ADDED]),
 		.handled = DatumGetInt64(values[HANDLED]),
@@ -162,6 +164,7 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[SHORTEST] = Int64GetDatum(progress->pace.shortest),
 		[PAGE_TIME] = Float8GetDatum(progress->pace.page_time),
 		[TAKEN_AT] = TimestampTzGetDatum(progress->taken_at),
+		[TICKED_AT] = TimestampTzGetDatum(progress->ticked_at),
 		[HAS_WAITING] = BoolGetDatum(progress->has_waiting),
 		[ADDED] = Int64GetDatum(progress->added),
 		[HANDLED] = Int64GetDatum(progress->handled),

@@ -120,6 +120,7 @@ typedef struct RsRunProgress
 	bool is_changed;
 	RsPace pace;
 	TimestampTz taken_at;
+	TimestampTz ticked_at;
 	bool has_waiting;
 	int64 added;
 	int64 handled;

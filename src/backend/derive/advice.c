@@ -78,14 +78,14 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 
 /* SELECT * FROM relation WHERE matched = $1 AND .. */
 static RsSelect *
-select_one_key(Oid relation, List *names, List *matched)
+select_one_key(RsSide side, List *names, List *matched)
 {
-	RsSelect *select = rs_select_columns(relation, names);
+	RsSelect *select = rs_select_columns(side, names);
 	ListCell *cell;
 
 	foreach (cell, matched)
 	{
-		Node *column = rs_column(select, 1, get_attnum(relation, strVal(lfirst(cell))));
+		Node *column = rs_column(select, 1, get_attnum(side.relation, strVal(lfirst(cell))));
 		Param *value = makeNode(Param);
 
 		value->paramkind = PARAM_EXTERN;
@@ -123,7 +123,7 @@ advise_mapping(const RsDefinition *definition, RsCost *cost, const RsMapping *ma
 	/* These columns are among those of the run key, so their index also serves that. */
 	if (!equal(found, definition->key))
 		advise_step(cost, definition->target, 1,
-					select_one_key(definition->target, NIL, found)->conditions);
+					select_one_key(rs_target_side(definition), NIL, found)->conditions);
 }
 
 /* ---------------------------------------------------- from a key to its rows */
@@ -239,8 +239,8 @@ static List *
 plan_scans(const RsDefinition *definition)
 {
 	static bool has_hook;
-	Query *query =
-		rs_select_end(select_one_key(definition->view, definition->columns, definition->run_key));
+	Query *query = rs_select_end(
+		select_one_key(rs_view_side(definition), definition->columns, definition->run_key));
 
 	if (!has_hook)
 	{

@@ -31,14 +31,16 @@ rs_comparer_create(const RsDefinition *definition, TupleDesc run_key, bool is_tr
 	RsComparer *comparer = palloc(sizeof(RsComparer));
 	List *names = list_concat_unique(list_copy(definition->key), definition->columns);
 
-	*comparer = (RsComparer){
-		.definition = definition,
-		.names = names,
-		.columns = columns_of(rs_select_columns(definition->view, names)),
-		.view = is_traced
-					? rs_lookup_create(definition->view, names, definition->run_key, run_key)
-					: rs_lookup_create_whole(definition->view, names, definition->run_key, run_key),
-		.target = rs_lookup_create(definition->target, names, definition->run_key, run_key)};
+	*comparer =
+		(RsComparer){.definition = definition,
+					 .names = names,
+					 .columns = columns_of(rs_select_columns(rs_view_side(definition), names)),
+					 .view = is_traced ? rs_lookup_create(rs_view_side(definition), names,
+														  definition->run_key, run_key)
+									   : rs_lookup_create_whole(rs_view_side(definition), names,
+																definition->run_key, run_key),
+					 .target = rs_lookup_create(rs_target_side(definition), names,
+												definition->run_key, run_key)};
 	return comparer;
 }
 
@@ -53,11 +55,12 @@ read_side(const RsScope *scope, const RsComparer *comparer, bool is_view, RsRows
 		rs_lookup_run(scope, is_view ? comparer->view : comparer->target, keys, rs_sorter_add,
 					  rows);
 	else
-		rs_statement_read(scope,
-						  rs_range_statement(definition,
-											 is_view ? definition->view : definition->target,
-											 comparer->names, range),
-						  NULL, NULL, rs_sorter_add, rows);
+		rs_statement_read(
+			scope,
+			rs_range_statement(definition,
+							   is_view ? rs_view_side(definition) : rs_target_side(definition),
+							   comparer->names, range),
+			NULL, NULL, rs_sorter_add, rows);
 	return rows;
 }
 
@@ -154,7 +157,7 @@ rs_probe_duplicates(const RsDefinition *definition)
 	RsScope scope;
 
 	rs_scope_begin(&scope);
-	select = rs_select_columns(definition->view, definition->key);
+	select = rs_select_columns(rs_view_side(definition), definition->key);
 	keys = rs_sorter_begin(columns_of(select), list_length(definition->key));
 	rs_select_limit(select, 0, PROBED_ROWS);
 	rs_statement_read(&scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL,

@@ -146,7 +146,9 @@ is_stored(const RsDefinition *stored, const RsDerived *derived)
 	return list_length(rows) == list_length(derived->sources) &&
 		   stored->view == new->view &&equal(stored->key, new->key) &&
 		   equal(stored->reset, new->reset) && equal(stored->numbers, new->numbers) &&
-		   equal(stored->run_key, new->run_key) && stored->is_consistent == new->is_consistent;
+		   equal(stored->run_key, new->run_key) &&
+		   stored->is_consistent == new->is_consistent &&rs_refresh_interval(stored) ==
+			   rs_refresh_interval(new);
 }
 
 /* Return the derived table if the stored definition is the wanted one and up to date, or NULL. */
@@ -210,7 +212,7 @@ store_definition(const RsDerived *derived, bool is_stale)
 
 	for (int i = 0; i < run_key->natts; i++)
 		types = lappend_oid(types, TupleDescAttr(run_key, i)->atttypid);
-	(void) rs_call_as_extension("store_derived", 11,
+	(void) rs_call_as_extension("store_derived", 12,
 								(NullableDatum[]){{Int32GetDatum(definition->subscription)},
 												  {ObjectIdGetDatum(definition->target)},
 												  {ObjectIdGetDatum(definition->view)},
@@ -220,6 +222,8 @@ store_definition(const RsDerived *derived, bool is_stale)
 												  {rs_list_array(definition->numbers, INT2OID)},
 												  {rs_list_array(definition->run_key, NAMEOID)},
 												  {BoolGetDatum(definition->is_consistent)},
+												  {IntervalPGetDatum(definition->refresh_interval),
+												   definition->refresh_interval == NULL},
 												  {rs_list_array(types, REGTYPEOID)},
 												  {BoolGetDatum(is_stale)}});
 }

@@ -84,14 +84,18 @@ typedef struct RsDefinition
 	Oid view; /* InvalidOid: it was dropped */
 	List *key;
 	List *reset;
-	List *columns; /* those of the view */
-	List *numbers; /* their numbers in the target; NIL after a restore */
-	List *run_key; /* the columns of the key that mappings find */
+	List *columns;              /* those of the view */
+	List *numbers;              /* their numbers in the target; NIL after a restore */
+	List *run_key;              /* the columns of the key that mappings find */
+	Interval *refresh_interval; /* NULL: it was not given */
 	bool is_consistent;
 } RsDefinition;
 
 /* Return the stored definition, or NULL. */
 extern RsDefinition *rs_definition_read(int32 subscription);
+
+/* Return its refresh_interval in microseconds, or 0.  Error: 22023 if that is out of range. */
+extern int64 rs_refresh_interval(const RsDefinition *definition);
 
 /* Return these columns of a view, without domains.  Raise an error unless they can be a key. */
 extern TupleDesc rs_key_columns(Oid view, List *names);
@@ -250,26 +254,37 @@ extern List *rs_derived_settings(int32 subscription);
 
 typedef struct RsLookup RsLookup;
 
-/* Return a SELECT of these columns of a view or a table. */
-extern RsSelect *rs_select_columns(Oid relation, List *names);
+/* The view or the target, as statements read it.  For a materialized view, they are one relation.
+ */
+typedef struct RsSide
+{
+	Oid relation; /* it names and numbers the columns */
+	Query *query; /* if set, statements read this in its place */
+} RsSide;
+
+extern RsSide rs_view_side(const RsDefinition *definition);
+extern RsSide rs_target_side(const RsDefinition *definition);
+
+/* Return a SELECT of these columns of a side, which is its first FROM item. */
+extern RsSelect *rs_select_columns(RsSide side, List *names);
 
 /*
  * Return a lookup of the columns "names" in those rows whose columns "matched" have given values.
  */
-extern RsLookup *rs_lookup_create(Oid relation, List *names, List *matched, TupleDesc key);
+extern RsLookup *rs_lookup_create(RsSide side, List *names, List *matched, TupleDesc key);
 
 /*
  * The same for columns that were not traced.  The view is computed as a whole, because a condition
  * on such a column can change its result: the planner moves "n::text = '1.0'" below "GROUP BY n".
  */
-extern RsLookup *rs_lookup_create_whole(Oid relation, List *names, List *matched, TupleDesc key);
+extern RsLookup *rs_lookup_create_whole(RsSide side, List *names, List *matched, TupleDesc key);
 
 /* The keys must be distinct. */
 extern void rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink,
 						  void *arg);
 
 /* Return the statement for these columns of the rows in a range of the run key. */
-extern RsStatement *rs_range_statement(const RsDefinition *definition, Oid relation, List *names,
+extern RsStatement *rs_range_statement(const RsDefinition *definition, RsSide side, List *names,
 									   RsRange range);
 
 /* --------------------------------------------------------------- mapping.c */

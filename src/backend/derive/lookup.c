@@ -38,32 +38,49 @@ struct RsLookup
 	Choice choices[RS_SIZE_CLASSES];
 };
 
+RsSide
+rs_view_side(const RsDefinition *definition)
+{
+	return (RsSide){definition->view, definition->view == definition->target
+										  ? rs_view_query(definition->view)
+										  : NULL};
+}
+
+RsSide
+rs_target_side(const RsDefinition *definition)
+{
+	return (RsSide){definition->target};
+}
+
 /* Return a column of the first FROM item of rs_select_columns. */
 static Node *
-named_column(const RsSelect *select, Oid relation, const void *name)
+named_column(const RsSelect *select, RsSide side, const void *name)
 {
-	return rs_column(select, 1, get_attnum(relation, strVal((void *) name)));
+	return rs_column(select, 1, get_attnum(side.relation, strVal((void *) name)));
 }
 
 RsSelect *
-rs_select_columns(Oid relation, List *names)
+rs_select_columns(RsSide side, List *names)
 {
 	RsSelect *select = rs_select_begin();
 	ListCell *cell;
 
-	(void) rs_from_relation(select, relation, true);
+	if (side.query != NULL)
+		(void) rs_from_subquery(select, rs_copy_node(side.query), false);
+	else
+		(void) rs_from_relation(select, side.relation, true);
 	foreach (cell, names)
-		rs_select_value(select, named_column(select, relation, lfirst(cell)));
+		rs_select_value(select, named_column(select, side, lfirst(cell)));
 	return select;
 }
 
 RsStatement *
-rs_range_statement(const RsDefinition *definition, Oid relation, List *names, RsRange range)
+rs_range_statement(const RsDefinition *definition, RsSide side, List *names, RsRange range)
 {
-	RsSelect *select = rs_select_columns(relation, names);
+	RsSelect *select = rs_select_columns(side, names);
 
-	rs_select_range(
-		select, named_column(select, relation, list_nth(definition->run_key, range.column)), range);
+	rs_select_range(select, named_column(select, side, list_nth(definition->run_key, range.column)),
+					range);
 	return rs_statement_of_tree(rs_select_end(select), NULL, NULL);
 }
 
@@ -71,10 +88,10 @@ rs_range_statement(const RsDefinition *definition, Oid relation, List *names, Rs
  * SELECT r.* FROM changed AS k, LATERAL (SELECT names FROM relation WHERE matched = k.* OFFSET 0) r
  */
 static Query *
-select_per_key(Oid relation, List *names, List *matched, TupleDesc key)
+select_per_key(RsSide side, List *names, List *matched, TupleDesc key)
 {
 	RsSelect *outer = rs_select_begin();
-	RsSelect *inner = rs_select_columns(relation, names);
+	RsSelect *inner = rs_select_columns(side, names);
 	int keys = rs_from_input(outer, RS_FIRST_INPUT, key);
 	ListCell *cell;
 	int rows;
@@ -84,7 +101,7 @@ select_per_key(Oid relation, List *names, List *matched, TupleDesc key)
 		Var *value = (Var *) rs_column(outer, keys, foreach_current_index(cell) + 1);
 
 		value->varlevelsup = 1;
-		rs_select_where(inner, rs_comparison(named_column(inner, relation, lfirst(cell)),
+		rs_select_where(inner, rs_comparison(named_column(inner, side, lfirst(cell)),
 											 BTEqualStrategyNumber, (Node *) value));
 	}
 	rs_select_limit(inner, 0, -1);
@@ -118,9 +135,9 @@ is_among_keys(Node *value, TupleDesc key, AttrNumber column)
 
 /* Without "filters", there is only a join, which the planner does not move into the view. */
 static Query *
-select_at_once(Oid relation, List *names, List *matched, TupleDesc key, bool filters)
+select_at_once(RsSide side, List *names, List *matched, TupleDesc key, bool filters)
 {
-	RsSelect *select = rs_select_columns(relation, names);
+	RsSelect *select = rs_select_columns(side, names);
 	/* With several columns, the arrays also allow combinations that are no keys. */
 	int keys = key->natts > 1 || !filters ? rs_from_input(select, RS_FIRST_INPUT, key) : 0;
 	ListCell *cell;
@@ -130,35 +147,34 @@ select_at_once(Oid relation, List *names, List *matched, TupleDesc key, bool fil
 		AttrNumber column = foreach_current_index(cell) + 1;
 
 		if (filters)
-			rs_select_where(
-				select, is_among_keys(named_column(select, relation, lfirst(cell)), key, column));
+			rs_select_where(select,
+							is_among_keys(named_column(select, side, lfirst(cell)), key, column));
 		if (keys > 0)
 			rs_select_where(select,
-							rs_comparison(named_column(select, relation, lfirst(cell)),
+							rs_comparison(named_column(select, side, lfirst(cell)),
 										  BTEqualStrategyNumber, rs_column(select, keys, column)));
 	}
 	return rs_select_end(select);
 }
 
 RsLookup *
-rs_lookup_create(Oid relation, List *names, List *matched, TupleDesc key)
+rs_lookup_create(RsSide side, List *names, List *matched, TupleDesc key)
 {
 	RsLookup *lookup = palloc0(sizeof(RsLookup));
 
-	lookup->per_key =
-		rs_statement_of_tree(select_per_key(relation, names, matched, key), key, NULL);
+	lookup->per_key = rs_statement_of_tree(select_per_key(side, names, matched, key), key, NULL);
 	lookup->at_once =
-		rs_statement_of_tree(select_at_once(relation, names, matched, key, true), key, NULL);
+		rs_statement_of_tree(select_at_once(side, names, matched, key, true), key, NULL);
 	return lookup;
 }
 
 RsLookup *
-rs_lookup_create_whole(Oid relation, List *names, List *matched, TupleDesc key)
+rs_lookup_create_whole(RsSide side, List *names, List *matched, TupleDesc key)
 {
 	RsLookup *lookup = palloc0(sizeof(RsLookup));
 
 	lookup->at_once =
-		rs_statement_of_tree(select_at_once(relation, names, matched, key, false), key, NULL);
+		rs_statement_of_tree(select_at_once(side, names, matched, key, false), key, NULL);
 	return lookup;
 }
 

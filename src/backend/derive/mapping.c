@@ -282,8 +282,9 @@ build_route(const RsCompiled *compiled, const RsDefinition *definition, const Rs
 	if (!equal(found, definition->run_key))
 	{
 		((Step *) llast(route->steps))->result = key;
-		route->view = rs_lookup_create(definition->view, definition->run_key, found, key);
-		route->target = rs_lookup_create(definition->target, definition->run_key, found, key);
+		route->view = rs_lookup_create(rs_view_side(definition), definition->run_key, found, key);
+		route->target =
+			rs_lookup_create(rs_target_side(definition), definition->run_key, found, key);
 	}
 	route->queries = lappend(route->queries, found);
 	return route;

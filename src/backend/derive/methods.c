@@ -166,11 +166,11 @@ static void
 list_range(RsRun *run, RsRange range, RsRows *keys)
 {
 	const RsDefinition *definition = &((const Writer *) run->compiled->data)->definition;
-	const Oid relations[] = {definition->view, definition->target};
+	const RsSide sides[] = {rs_view_side(definition), rs_target_side(definition)};
 
-	for (int i = 0; i < (int) lengthof(relations); i++)
+	for (int i = 0; i < (int) lengthof(sides); i++)
 		rs_statement_read(&run->scope,
-						  rs_range_statement(definition, relations[i], definition->run_key, range),
+						  rs_range_statement(definition, sides[i], definition->run_key, range),
 						  NULL, NULL, rs_rows_add, keys);
 }
 
@@ -178,7 +178,8 @@ static Cost
 cost_of_range(const RsDefinition *definition, RsRange range)
 {
 	return rs_statement_plan(
-			   rs_range_statement(definition, definition->view, definition->columns, range), 0)
+			   rs_range_statement(definition, rs_view_side(definition), definition->columns, range),
+			   0)
 		->planTree->total_cost;
 }
 

@@ -151,7 +151,7 @@ report_null_keys(void *arg)
 	rs_use_setting("enable_mergejoin", "off");
 	foreach (cell, definition->key)
 	{
-		RsSelect *select = rs_select_columns(definition->view, NIL);
+		RsSelect *select = rs_select_columns(rs_view_side(definition), NIL);
 		NullTest *test = makeNode(NullTest);
 
 		test->arg =

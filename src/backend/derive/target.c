@@ -56,7 +56,19 @@ rs_definition_read(int32 subscription)
 		.run_key = rs_row_names(row, RS_DERIVED_RUN_KEY),
 		.is_consistent = DatumGetBool(rs_row_get(row, RS_DERIVED_CONSISTENT)),
 	};
+	if (!rs_row_isnull(row, RS_DERIVED_REFRESH_INTERVAL))
+		definition->refresh_interval =
+			DatumGetIntervalP(rs_row_get(row, RS_DERIVED_REFRESH_INTERVAL));
 	return definition;
+}
+
+int64
+rs_refresh_interval(const RsDefinition *definition)
+{
+	if (definition->refresh_interval == NULL)
+		return 0;
+	return rs_interval_microseconds(definition->refresh_interval, "refresh_interval", 1000,
+									RS_MAX_INTERVAL);
 }
 
 /* Return the column of a relation that has this name, or NULL. */

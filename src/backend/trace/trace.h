@@ -111,6 +111,7 @@ extern List *rs_trace_view(Oid view, List *key);
 extern List *rs_mapping_columns(const RsMapping *mapping, int first_step);
 
 /* tree.c */
+extern Query *rs_view_query(Oid view);
 extern RsTree *rs_trace_tree(Oid view);
 extern RangeTblEntry *rs_trace_table(const RsTree *tree, int id);
 
@@ -120,6 +121,10 @@ extern Node *rs_term_bare(Node *term);
 extern Node *rs_term_collate(Node *term, Oid collation);
 extern bool rs_equal_is_identical(Node *term);
 extern bool rs_collation_is_exact(Oid collation);
+
+/* clock.c */
+extern bool rs_reads_clock(Node *node);
+extern bool rs_has_clock(Node *node);
 
 /* facts.c */
 extern RsFacts *rs_trace_facts(const RsTree *tree, const RsPart *source, List *key,

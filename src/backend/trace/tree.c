@@ -10,7 +10,7 @@
 #include "access/relation.h"
 #include "nodes/nodeFuncs.h"
 #include "parser/parsetree.h"
-#include "rewrite/rewriteHandler.h"
+#include "utils/rel.h"
 
 #include "backend/backend.h"
 #include "backend/compat.h"
@@ -81,15 +81,28 @@ add_sublinks(RsTree *tree, RsPart *parent, void *expression)
 	find_sublinks(expression, &(SublinkSearch){tree, parent});
 }
 
+/* Return a copy of the stored query of a view or a materialized view, and lock that relation. */
+Query *
+rs_view_query(Oid view)
+{
+	Relation relation = relation_open(view, AccessShareLock);
+	const RuleLock *rules = relation->rd_rules;
+	Query *query = NULL;
+
+	for (int i = 0; i < rules->numLocks; i++)
+	{
+		if (rules->rules[i]->event == CMD_SELECT)
+			query = rs_copy_node(linitial(rules->rules[i]->actions));
+	}
+	relation_close(relation, NoLock);
+	return query;
+}
+
 static RsPart *
 add_view(RsTree *tree, RsPart *parent, Oid view)
 {
-	Relation relation = relation_open(view, AccessShareLock);
-	Query *query = rs_copy_node(get_view_query(relation));
-
-	relation_close(relation, NoLock);
 	tree->views = list_append_unique_oid(tree->views, view);
-	return add_level(tree, parent, NULL, query);
+	return add_level(tree, parent, NULL, rs_view_query(view));
 }
 
 static RsPart *

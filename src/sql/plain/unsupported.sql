@@ -32,9 +32,10 @@ END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.derive(
 	target text,
-	view regclass,
-	key name[],
+	view regclass DEFAULT NULL,
+	key name[] DEFAULT NULL,
 	reset name[] DEFAULT NULL,
+	refresh_interval interval DEFAULT NULL,
 	consistent boolean DEFAULT false,
 	workers integer DEFAULT NULL,
 	min_interval interval DEFAULT NULL,

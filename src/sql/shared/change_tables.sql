@@ -37,6 +37,7 @@ CREATE TABLE ruststream_internal.derived (
 	numbers smallint[], -- their numbers in the target; NULL: not known, as in a copy
 	run_key name[] NOT NULL, -- the columns of the key that runs get; a run replaces all rows with these values
 	consistent boolean NOT NULL,
+	refresh_interval interval, -- NULL: the default, and the view must have no input that we cannot watch
 	run_types regtype[] NOT NULL,
 	shape bigint -- what we saw in the catalog when we last looked
 );
@@ -101,6 +102,7 @@ CREATE TABLE ruststream_internal.progress (
 	shortest bigint NOT NULL DEFAULT 0, -- the microseconds that a write of hardly any keys takes
 	page_time float8 NOT NULL DEFAULT 0, -- those of a write of all keys, per page of the sources; 0: not known
 	taken_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, the end of the last take
+	ticked_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the now() of the last tick
 	has_waiting boolean NOT NULL DEFAULT true, -- false: the set is empty, so runs need not read it
 	added bigint NOT NULL DEFAULT 0, -- the keys that have joined the bulk lane since it was last empty
 	handled bigint NOT NULL DEFAULT 0, -- those that have left it

@@ -69,6 +69,7 @@ SELECT s.id, concat(
 		WHEN s.queue = 'ruststream_internal.change'::regclass THEN coalesce((
 			SELECT ruststream_internal.call('derive', json_build_object(
 				'target', d.target, 'view', d.view, 'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
+				'refresh_interval', d.refresh_interval,
 				'consistent', nullif(d.consistent, false), 'workers', s.workers, 'min_interval', s.min_interval,
 				'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
 			FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id), (

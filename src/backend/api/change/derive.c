@@ -34,6 +34,7 @@ enum
 	VIEW,
 	KEY,
 	RESET,
+	REFRESH_INTERVAL,
 	CONSISTENT,
 	WORKERS,
 	MIN_INTERVAL,
@@ -196,10 +197,13 @@ read_arguments(FunctionCallInfo fcinfo)
 	if (!PG_ARGISNULL(RESET))
 		wanted.reset = list_concat_unique(NIL, rs_array_names(PG_GETARG_DATUM(RESET)));
 	list_sort(wanted.reset, compare_names);
+	if (!PG_ARGISNULL(REFRESH_INTERVAL))
+		wanted.refresh_interval = PG_GETARG_INTERVAL_P(REFRESH_INTERVAL);
+	(void) rs_refresh_interval(&wanted);
 	return wanted;
 }
 
-/* ruststream.derive(target, view, key, reset, consistent, ..) */
+/* ruststream.derive(target, view, key, reset, refresh_interval, consistent, ..) */
 Datum
 rs_sql_derive(PG_FUNCTION_ARGS)
 {
