@@ -10,6 +10,8 @@
  *	view.c		what the view reads, and why it may be refused
  *	shape.c		notices DDL that can make the target differ from the view
  *	target.c	creates the target, and keeps its columns in step with the view
+ *	unique.c	proves that columns identify the rows of the view
+ *	key.c		infers the key
  *	sources.c	the sources, their mappings and their columns
  *	indexes.c	says if an index serves a condition
  *	advice.c	finds the cost of a change of each source
@@ -97,6 +99,9 @@ extern RsDefinition *rs_definition_read(int32 subscription);
 /* Return its refresh_interval in microseconds, or 0.  Error: 22023 if that is out of range. */
 extern int64 rs_refresh_interval(const RsDefinition *definition);
 
+/* Return true if the type and the collation of a column allow it in a key. */
+extern bool rs_can_be_key(Form_pg_attribute column);
+
 /* Return these columns of a view, without domains.  Raise an error unless they can be a key. */
 extern TupleDesc rs_key_columns(Oid view, List *names);
 
@@ -117,6 +122,25 @@ extern void rs_target_check(const RsDefinition *definition, Oid owner);
 
 /* Raise an error if a derived column has got another name, so that nothing would write it. */
 extern void rs_target_check_names(const RsDefinition *stored);
+
+/* ---------------------------------------------------------------- unique.c */
+
+/* Return the Form_pg_index of each unique index on columns and all rows, the primary key first. */
+extern List *rs_unique_indexes(Oid relid);
+
+/*
+ * Return true if no two rows of a view can agree in these columns.  Unless "rules" is NULL, then
+ * set it to the names of the clauses and constraints that prove this, as String nodes.
+ */
+extern bool rs_is_unique(const RsTree *tree, const Bitmapset *columns, List **rules);
+
+/* ------------------------------------------------------------------- key.c */
+
+/*
+ * Return the key for a call of derive that names none.  That is the stored key if it is still
+ * valid.  Otherwise infer one and report it, or raise an error.  The target may be InvalidOid.
+ */
+extern List *rs_choose_key(Oid view, Oid target);
 
 /* ----------------------------------------------------------------- shape.c */
 

@@ -82,14 +82,15 @@ find_column(Oid relid, const String *name)
 	return (Form_pg_attribute) GETSTRUCT(tuple);
 }
 
-static bool
-can_be_key(Oid type, Oid collation)
+bool
+rs_can_be_key(Form_pg_attribute column)
 {
+	Oid type = getBaseType(column->atttypid);
 	char category = TypeCategory(type);
 
 	return category != TYPCATEGORY_ARRAY && category != TYPCATEGORY_COMPOSITE && type != MONEYOID &&
 		   (type >= FirstNormalObjectId || strncmp(format_type_be(type), "reg", 3) != 0) &&
-		   rs_collation_is_exact(collation);
+		   rs_collation_is_exact(column->attcollation);
 }
 
 TupleDesc
@@ -108,7 +109,7 @@ rs_key_columns(Oid view, List *names)
 					errmsg("view %s has no column \"%s\", or key names it twice",
 						   rs_relation_label(view), strVal(lfirst(cell))),
 					errhint("Write the names in key as they are stored, without SQL quotes."));
-		if (!can_be_key(getBaseType(column->atttypid), column->attcollation))
+		if (!rs_can_be_key(column))
 			ereport(
 				ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
 				errmsg("column \"%s\" of view %s cannot be a part of the key", strVal(lfirst(cell)),

@@ -107,17 +107,9 @@ fail(const Use *use, const char *reason)
 }
 
 static bool
-contains(const RsPart *part, const RsPart *inner)
-{
-	while (inner != NULL && inner != part)
-		inner = inner->parent;
-	return inner != NULL;
-}
-
-static bool
 is_on_path(const Search *search, const RsPart *part)
 {
-	return contains(part, search->facts->source);
+	return rs_part_contains(part, search->facts->source);
 }
 
 /* Rule 1. */
@@ -175,8 +167,9 @@ rs_next_choices(RsChoices *choices)
 static bool
 can_be_nulled(const RsPart *part, const RsPart *place)
 {
-	for (; !contains(part, place); part = part->parent)
-		if (part->optional && !(IsA(part->parent->node, JoinExpr) && contains(part->parent, place)))
+	for (; !rs_part_contains(part, place); part = part->parent)
+		if (part->optional &&
+			!(IsA(part->parent->node, JoinExpr) && rs_part_contains(part->parent, place)))
 			return true;
 	return false;
 }
@@ -551,29 +544,6 @@ make_term(Node *expression, int column, Use use)
 	return check_term(term, &use);
 }
 
-/* Return the conditions that a condition combines with AND. */
-static List *
-conjuncts(Node *condition)
-{
-	List *result = NIL;
-	ListCell *cell;
-
-	check_stack_depth();
-	if (!is_andclause(condition))
-		return condition != NULL ? list_make1(condition) : NIL;
-	foreach (cell, ((BoolExpr *) condition)->args)
-		result = list_concat(result, conjuncts(lfirst(cell)));
-	return result;
-}
-
-static Node *
-condition_of(const RsPart *part)
-{
-	if (IsA(part->node, JoinExpr))
-		return ((JoinExpr *) part->node)->quals;
-	return IsA(part->node, FromExpr) ? ((FromExpr *) part->node)->quals : NULL;
-}
-
 static bool
 is_not_null_column(const RsTree *tree, Node *term)
 {
@@ -598,10 +568,10 @@ add_comparison(Search *search, const RsPart *level)
 {
 	const RsPart *place = level->parent;
 	RsFacts *facts = search->facts;
-	bool alone = list_member_ptr(conjuncts(condition_of(place)), level->sublink);
+	bool alone = list_member_ptr(rs_conjuncts(rs_part_condition(place)), level->sublink);
 	ListCell *cell;
 
-	foreach (cell, conjuncts(level->sublink->testexpr))
+	foreach (cell, rs_conjuncts(level->sublink->testexpr))
 	{
 		Node *term = make_term(lfirst(cell), 0, (Use){search, place->level, place, level, alone});
 		const OpExpr *test = (OpExpr *) term;
@@ -659,9 +629,10 @@ add_conditions(Search *search)
 		const RsPart *part = list_nth(facts->tree->parts, i);
 		ListCell *cell;
 
-		if (condition_of(part) == NULL || bms_is_member(i, added) || !condition_holds(search, part))
+		if (rs_part_condition(part) == NULL || bms_is_member(i, added) ||
+			!condition_holds(search, part))
 			continue;
-		foreach (cell, conjuncts(condition_of(part)))
+		foreach (cell, rs_conjuncts(rs_part_condition(part)))
 		{
 			Node *term = make_term(lfirst(cell), 0, (Use){search, part->level, part, NULL, true});
 

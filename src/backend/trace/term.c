@@ -10,6 +10,7 @@
 #include "access/nbtree.h"
 #include "access/transam.h"
 #include "catalog/pg_collation.h"
+#include "miscadmin.h"
 #include "nodes/nodeFuncs.h"
 #include "optimizer/optimizer.h"
 #include "utils/fmgroids.h"
@@ -82,4 +83,19 @@ rs_equal_is_identical(Node *term)
 		return false;
 	return declared == F_BTEQUALIMAGE ||
 		   (declared == F_BTVARSTREQUALIMAGE && rs_collation_is_exact(exprCollation(term)));
+}
+
+/* Return the conditions that a condition combines with AND. */
+List *
+rs_conjuncts(Node *condition)
+{
+	List *result = NIL;
+	ListCell *cell;
+
+	check_stack_depth();
+	if (!is_andclause(condition))
+		return condition != NULL ? list_make1(condition) : NIL;
+	foreach (cell, ((BoolExpr *) condition)->args)
+		result = list_concat(result, rs_conjuncts(lfirst(cell)));
+	return result;
 }

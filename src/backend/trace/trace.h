@@ -114,8 +114,13 @@ extern List *rs_mapping_columns(const RsMapping *mapping, int first_step);
 extern Query *rs_view_query(Oid view);
 extern RsTree *rs_trace_tree(Oid view);
 extern RangeTblEntry *rs_trace_table(const RsTree *tree, int id);
+extern bool rs_part_contains(const RsPart *part, const RsPart *inner);
+extern Node *rs_part_condition(const RsPart *part);
+extern Node *rs_level_bare(const RsPart *level, Node *expression);
+extern const RsPart *rs_part_of_column(const RsPart *level, const Node *bare);
 
 /* term.c */
+extern List *rs_conjuncts(Node *condition);
 extern Bitmapset *rs_term_relations(Node *term);
 extern Node *rs_term_bare(Node *term);
 extern Node *rs_term_collate(Node *term, Oid collation);

@@ -239,3 +239,47 @@ rs_trace_table(const RsTree *tree, int id)
 		return entry;
 	return NULL;
 }
+
+/* Return true if a part is another one, or has it below it.  Either may be NULL. */
+bool
+rs_part_contains(const RsPart *part, const RsPart *inner)
+{
+	while (inner != NULL && inner != part)
+		inner = inner->parent;
+	return inner != NULL;
+}
+
+/* Return the ON or WHERE of a part, or NULL. */
+Node *
+rs_part_condition(const RsPart *part)
+{
+	if (IsA(part->node, JoinExpr))
+		return ((JoinExpr *) part->node)->quals;
+	return IsA(part->node, FromExpr) ? ((FromExpr *) part->node)->quals : NULL;
+}
+
+/* Return an expression of a level without the aliases of joins and the idle casts at its top. */
+Node *
+rs_level_bare(const RsPart *level, Node *expression)
+{
+	const Var *var = (Var *) rs_term_bare(expression);
+	const RangeTblEntry *entry;
+
+	if (!IsA(var, Var) || var->varlevelsup > 0 || var->varattno <= 0)
+		return (Node *) var;
+	entry = rt_fetch(var->varno, ((Query *) level->node)->rtable);
+	return entry->rtekind == RTE_JOIN
+			   ? rs_level_bare(level, list_nth(entry->joinaliasvars, var->varattno - 1))
+			   : (Node *) var;
+}
+
+/* Return the part of a level of which such a bare expression is a column, or NULL. */
+const RsPart *
+rs_part_of_column(const RsPart *level, const Node *bare)
+{
+	const Var *var = (const Var *) bare;
+
+	if (!IsA(bare, Var) || var->varlevelsup > 0 || var->varattno <= 0)
+		return NULL;
+	return level->entries[var->varno];
+}

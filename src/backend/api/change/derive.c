@@ -189,7 +189,7 @@ read_arguments(FunctionCallInfo fcinfo)
 
 	if (!PG_ARGISNULL(KEY))
 		wanted.key = rs_array_names(PG_GETARG_DATUM(KEY));
-	if (PG_ARGISNULL(TARGET) || PG_ARGISNULL(VIEW) || wanted.key == NIL)
+	if (PG_ARGISNULL(TARGET) || PG_ARGISNULL(VIEW) || (!PG_ARGISNULL(KEY) && wanted.key == NIL))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("derive needs a target, a view and a key"),
 				errhint("Write ruststream.derive('table', 'view', key => '{column}')."));
@@ -223,8 +223,10 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 				errhint("Create an ordinary view with the query, and pass its name as the second "
 						"argument."));
 	rs_flush_changes();
-	(void) rs_key_columns(wanted.view, wanted.key);
 	wanted.target = RangeVarGetRelid(target, NoLock, true);
+	if (PG_ARGISNULL(KEY))
+		wanted.key = rs_choose_key(wanted.view, wanted.target);
+	(void) rs_key_columns(wanted.view, wanted.key);
 	if (!OidIsValid(wanted.target))
 		wanted.target = rs_target_create(target, wanted.view, wanted.key, &is_created);
 	check_target_name(wanted.target, view);

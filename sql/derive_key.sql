@@ -1,0 +1,134 @@
+-- The key that derive infers if the call names none.
+\pset format unaligned
+\pset tuples_only on
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE SCHEMA rs_key;
+SET search_path = rs_key;
+
+CREATE TABLE shop (id int PRIMARY KEY, code text NOT NULL UNIQUE, mail text UNIQUE, town text, tags text[]);
+CREATE TABLE sale (id bigint PRIMARY KEY, shop int NOT NULL, mail text, at timestamp NOT NULL, amount numeric);
+CREATE TABLE stock (shop int, item int, count int, PRIMARY KEY (shop, item)) PARTITION BY HASH (shop);
+CREATE TABLE deferred (id int PRIMARY KEY DEFERRABLE);
+CREATE TABLE parent (id int PRIMARY KEY);
+CREATE TABLE child () INHERITS (parent);
+CREATE TABLE loose (id int NOT NULL, once int UNIQUE NULLS NOT DISTINCT);
+CREATE UNIQUE INDEX ON loose (id) WHERE id > 0;
+CREATE UNIQUE INDEX ON loose (id, abs(once));
+CREATE INDEX ON sale (shop);
+CREATE VIEW revenue AS SELECT shop, sum(amount) FROM sale GROUP BY 1;
+
+CREATE FUNCTION stored_key(target text) RETURNS text LANGUAGE sql AS $$
+SELECT substring(d FROM 'derive\(.*key => ''({[^}]*})') FROM ruststream.definitions() AS d WHERE d ~ ('rs_key\.' || target || '\M')
+$$;
+
+-- Return the inferred key of a query, or the columns that the error suggests.
+CREATE FUNCTION key_of(query text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+	hint text;
+BEGIN
+	EXECUTE 'CREATE VIEW tried AS ' || query;
+	PERFORM ruststream.derive('kept', 'tried', workers => 0);
+	RAISE USING MESSAGE = stored_key('kept');
+EXCEPTION WHEN OTHERS THEN
+	GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
+	RETURN CASE WHEN sqlerrm LIKE 'could not infer%' THEN concat('ask ', substring(hint FROM '{[^}]*}')) ELSE sqlerrm END;
+END $$;
+
+CREATE TABLE shape (key text, query text);
+INSERT INTO shape VALUES
+	-- Tables.
+	('{id}', 'SELECT town, id, code FROM shop'),
+	('{code}', 'SELECT town, code FROM shop'),
+	('ask {mail}', 'SELECT town, mail FROM shop'),
+	('{once}', 'SELECT id, once FROM loose'),
+	('ask {id}', 'SELECT id FROM loose'),
+	('ask {id}', 'SELECT id FROM deferred'),
+	('ask {id}', 'SELECT id FROM parent'),
+	('{shop,item}', 'SELECT * FROM stock'),
+	('{item}', 'SELECT * FROM stock WHERE shop = 1'),
+	('ask {shop,item}', 'SELECT shop, item FROM stock, generate_series(1, 2)'),
+	-- Joins.
+	('{id}', 'SELECT town, s.id FROM sale s JOIN shop ON shop.id = s.shop'),
+	('{id}', 'SELECT town, s.id FROM shop RIGHT JOIN sale s USING (mail)'),
+	('{id,item}', 'SELECT shop.id, item FROM shop, stock WHERE shop = shop.id'),
+	('{id,item}', 'SELECT shop.id, item FROM shop LEFT JOIN stock ON shop = shop.id'),
+	('ask {shop,item}', 'SELECT shop, item FROM shop LEFT JOIN stock ON shop = shop.id'),
+	('ask {id}', 'SELECT s.id FROM sale s JOIN shop ON shop.id = s.shop OR shop.id = 1'),
+	('ask {id}', 'SELECT s.id FROM sale s JOIN shop ON shop.id <= s.shop'),
+	('ask {id}', 'SELECT s.id FROM shop LEFT JOIN sale s ON shop.id = s.shop'),
+	('ask {id}', 'SELECT shop.id FROM shop CROSS JOIN sale LEFT JOIN loose ON sale.id = shop.id AND once = 1'),
+	('{id}', 'SELECT shop.id FROM shop LEFT JOIN sale s ON s.shop = shop.id WHERE s.id IS NULL'),
+	('ask {id}', 'SELECT id, town FROM shop FULL JOIN sale USING (id)'),
+	('{id}', 'SELECT sum, id FROM shop LEFT JOIN revenue ON shop = id'),
+	('{id}', 'WITH t AS (SELECT max(at) FROM sale) SELECT max, id FROM shop, t'),
+	('{id}', 'SELECT l.*, id FROM shop, LATERAL (SELECT at FROM sale WHERE shop = shop.id ORDER BY id LIMIT 1) l'),
+	('ask {id}', 'SELECT l.*, id FROM shop, LATERAL (SELECT at FROM sale WHERE shop = shop.id ORDER BY id LIMIT 2) l'),
+	('ask {id}', 'SELECT id FROM shop, LATERAL (SELECT FROM sale ORDER BY at FETCH FIRST ROW WITH TIES) l'),
+	('ask {at}', 'SELECT l.* FROM shop, LATERAL (SELECT at FROM sale WHERE shop = shop.id ORDER BY id LIMIT 1) l'),
+	('{id}', 'SELECT shop.id, at FROM shop JOIN sale ON sale.id = (SELECT max(id) FROM sale WHERE shop = shop.id)'),
+	-- Groups.
+	('{shop,date}', 'SELECT count(*), shop, date(at), shop + 1 AS next FROM sale GROUP BY 2, 3, 4'),
+	('{amount,text}', 'SELECT amount, amount::text AS text FROM sale GROUP BY 1, 2'),
+	('{id}', 'SELECT town, shop.id, count(*) FROM shop JOIN sale ON shop = shop.id GROUP BY 1, 2'),
+	('{id}', 'SELECT town, s.id FROM sale s LEFT JOIN shop ON shop.id = s.shop GROUP BY 1, 2'),
+	('ask {shop}', 'SELECT shop, count(*) FROM sale GROUP BY shop, at'),
+	('{shop,mail}', 'SELECT DISTINCT shop, mail FROM sale'),
+	('{shop}', 'SELECT DISTINCT ON (shop) id, shop FROM sale ORDER BY shop, at'),
+	('{code}', 'SELECT l.id, code FROM (SELECT DISTINCT ON (shop) id, shop FROM sale) l JOIN shop ON shop.id = shop'),
+	('{id}', 'SELECT DISTINCT ON (shop) id FROM sale ORDER BY shop, at'),
+	('{id,mail}', 'SELECT id, mail FROM shop UNION SELECT shop, mail FROM sale'),
+	('ask {kind,id}', 'SELECT 1 AS kind, id, mail || 1 AS m FROM shop UNION ALL SELECT 2, id, mail FROM sale'),
+	('ask {mail}', 'SELECT mail, count(*) FROM sale GROUP BY ROLLUP (mail)'),
+	('{mail,grouping}', 'SELECT mail, grouping(mail), count(*) FROM sale GROUP BY ROLLUP (mail)'),
+	('ask {shop}', 'SELECT shop, count(*) FROM sale GROUP BY GROUPING SETS (shop, shop)'),
+	-- Functions that return sets, and windows.
+	('ask {id,tag}', 'SELECT id, unnest(tags) AS tag FROM shop'),
+	('{tag}', 'SELECT unnest(tags) AS tag, count(*) FROM shop GROUP BY 1'),
+	('ask {id,tag}', 'SELECT id, unnest(tags) AS tag FROM shop GROUP BY id'),
+	('ask {id}', 'SELECT DISTINCT ON (id) id, unnest(tags) AS tag FROM shop'),
+	('{shop,id}', 'SELECT row_number() OVER (PARTITION BY shop ORDER BY at), id, shop FROM sale'),
+	('{shop}', 'SELECT at, shop FROM (SELECT *, row_number() OVER (PARTITION BY shop ORDER BY at) n FROM sale) s WHERE n = 1'),
+	('ask {at,shop}', 'SELECT at, shop FROM (SELECT *, rank() OVER (PARTITION BY shop ORDER BY at) n FROM sale) s WHERE n = 1');
+SELECT count(*) FROM shape;
+SELECT query, key, key_of(query) FROM shape WHERE key_of(query) IS DISTINCT FROM key;
+
+--
+-- The messages.  A repeated call keeps a valid key, and says nothing.
+--
+SET client_min_messages = notice;
+\set SHOW_CONTEXT never
+CREATE VIEW everything AS SELECT 'shop' AS kind, id FROM shop UNION ALL SELECT 'sale', id FROM sale;
+SELECT ruststream.derive('everything_kept', 'everything', workers => 0);
+CREATE VIEW by_tags AS SELECT tags, count(*) FROM shop GROUP BY 1;
+SELECT ruststream.derive('by_tags_kept', 'by_tags', workers => 0);
+CREATE VIEW by_shop AS SELECT shop, min(at) AS at, count(*) FROM sale GROUP BY shop;
+SELECT ruststream.derive('by_shop_kept', 'by_shop', workers => 0);
+SELECT ruststream.run_pending('by_shop_kept') \gset
+SELECT ruststream.derive('by_shop_kept', 'by_shop', workers => 0);
+SELECT ruststream.run_pending('by_shop_kept');
+
+-- Another GROUP BY gives another key, which the table must enforce.
+SET client_min_messages = warning;
+CREATE OR REPLACE VIEW by_shop AS SELECT shop, at, count(*) FROM sale GROUP BY shop, at;
+SELECT ruststream.derive('by_shop_kept', 'by_shop', workers => 0);
+ALTER TABLE by_shop_kept DROP CONSTRAINT by_shop_kept_pkey, ADD PRIMARY KEY (shop, at);
+SELECT ruststream.derive('by_shop_kept', 'by_shop', workers => 0);
+SELECT stored_key('by_shop_kept');
+
+-- A given key stays if the view shows no other.
+SELECT ruststream.derive('everything_kept', 'everything', '{id, kind}', workers => 0);
+SELECT ruststream.derive('everything_kept', 'everything', workers => 0);
+SELECT stored_key('everything_kept');
+
+-- An existing table gives the key if the view shows none, or if the table's key is unique too.
+CREATE TABLE listed (serial serial PRIMARY KEY, kind text NOT NULL, id bigint NOT NULL, UNIQUE (id, kind));
+SELECT ruststream.derive('listed', 'everything', workers => 0);
+CREATE VIEW shops AS SELECT id, code, town FROM shop;
+CREATE TABLE by_code (id int, code text PRIMARY KEY, town text);
+SET client_min_messages = notice;
+SELECT ruststream.derive('by_code', 'shops', workers => 0);
+SET client_min_messages = warning;
+SELECT stored_key('listed'), stored_key('by_code');
+
+DROP SCHEMA rs_key CASCADE;
