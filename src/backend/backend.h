@@ -145,6 +145,7 @@ typedef struct RsSubscription
 	char *search_path;         /* for the handler; NULL: the session's */
 	bool has_runs;             /* it was made by on_change, and has runs instead of deliveries */
 	List *relations;           /* the OIDs of its sources, and of its target and view */
+	Oid in_place;              /* its target, if that is a materialized view */
 	bool has_leaves;           /* engines search the leaves, even if there are none */
 	bool claims_whole;         /* if a leaf has a due row, they claim from the whole queue */
 	List *leaves;              /* of RsLeaf */

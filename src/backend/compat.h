@@ -195,4 +195,31 @@ typedef const struct JumbleState *RsJumble;
 #define rs_finish_columns(columns) TupleDescFinalize(columns)
 #endif
 
+/*
+ * Add the index entries that a new row version needs.  From PostgreSQL 16 on, an update may need
+ * them only in summarizing indexes.  PostgreSQL 19 takes flags.
+ */
+#if PG_VERSION_NUM < 160000
+typedef bool RsIndexesToUpdate;
+#define RS_NO_INDEXES false
+#define RS_ALL_INDEXES true
+#define rs_insert_index_tuples(result, row, state, is_update, indexes)                             \
+	ExecInsertIndexTuples(result, row, state, is_update, false, NULL, NIL)
+#else
+typedef TU_UpdateIndexes RsIndexesToUpdate;
+#define RS_NO_INDEXES TU_None
+#define RS_ALL_INDEXES TU_All
+#if PG_VERSION_NUM < 190000
+#define rs_insert_index_tuples(result, row, state, is_update, indexes)                             \
+	ExecInsertIndexTuples(result, row, state, is_update, false, NULL, NIL,                         \
+						  (indexes) == TU_Summarizing)
+#else
+#define rs_insert_index_tuples(result, row, state, is_update, indexes)                             \
+	ExecInsertIndexTuples(result, state,                                                           \
+						  ((is_update) ? EIIT_IS_UPDATE : 0) |                                     \
+							  ((indexes) == TU_Summarizing ? EIIT_ONLY_SUMMARIZING : 0),           \
+						  row, NIL, NULL)
+#endif
+#endif
+
 #endif /* RUSTSTREAM_COMPAT_H */

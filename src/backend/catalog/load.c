@@ -416,9 +416,14 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 				errdetail("Its runs are never split."),
 				errhint("Leave out either consistent, or timeout and workers. Reset earlier "
 						"settings with ruststream.alter_subscription."));
-	if (derived != NULL)
-		bind_relation(subscription, derived, RS_DERIVED_TARGET);
-	if (derived != NULL && !rs_row_isnull(derived, RS_DERIVED_VIEW))
+	if (derived == NULL || rs_row_isnull(derived, RS_DERIVED_TARGET))
+		return;
+	bind_relation(subscription, derived, RS_DERIVED_TARGET);
+	if (rs_row_isnull(derived, RS_DERIVED_VIEW))
+		return;
+	if (rs_row_get(derived, RS_DERIVED_VIEW) == rs_row_get(derived, RS_DERIVED_TARGET))
+		subscription->in_place = DatumGetObjectId(rs_row_get(derived, RS_DERIVED_TARGET));
+	else
 		bind_relation(subscription, derived, RS_DERIVED_VIEW);
 }
 

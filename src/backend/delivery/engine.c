@@ -84,7 +84,8 @@ lock_relations(const RsEngine *engine, const RsSubscription *subscription)
 		if (!rs_engine_lock_table(engine, lfirst_oid(cell), AccessShareLock))
 			return false;
 	}
-	return true;
+	return !OidIsValid(subscription->in_place) ||
+		   rs_engine_lock_table(engine, subscription->in_place, RowExclusiveLock);
 }
 
 /* Lock the queue as a delivery does, unless another session alters it. */

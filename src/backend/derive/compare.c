@@ -30,6 +30,8 @@ rs_comparer_create(const RsDefinition *definition, TupleDesc run_key, bool is_tr
 {
 	RsComparer *comparer = palloc(sizeof(RsComparer));
 	List *names = list_concat_unique(list_copy(definition->key), definition->columns);
+	List *target_names =
+		rs_is_in_place(definition) ? lappend(list_copy(names), makeString("ctid")) : names;
 
 	*comparer =
 		(RsComparer){.definition = definition,
@@ -39,8 +41,11 @@ rs_comparer_create(const RsDefinition *definition, TupleDesc run_key, bool is_tr
 														  definition->run_key, run_key)
 									   : rs_lookup_create_whole(rs_view_side(definition), names,
 																definition->run_key, run_key),
-					 .target = rs_lookup_create(rs_target_side(definition), names,
+					 .target = rs_lookup_create(rs_target_side(definition), target_names,
 												definition->run_key, run_key)};
+	comparer->target_names = target_names;
+	comparer->target_columns =
+		columns_of(rs_select_columns(rs_target_side(definition), target_names));
 	return comparer;
 }
 
@@ -49,7 +54,8 @@ read_side(const RsScope *scope, const RsComparer *comparer, bool is_view, RsRows
 		  RsRange range)
 {
 	const RsDefinition *definition = comparer->definition;
-	RsSorter *rows = rs_sorter_begin(comparer->columns, list_length(definition->key));
+	RsSorter *rows = rs_sorter_begin(is_view ? comparer->columns : comparer->target_columns,
+									 list_length(definition->key));
 
 	if (keys != NULL)
 		rs_lookup_run(scope, is_view ? comparer->view : comparer->target, keys, rs_sorter_add,
@@ -59,7 +65,7 @@ read_side(const RsScope *scope, const RsComparer *comparer, bool is_view, RsRows
 			scope,
 			rs_range_statement(definition,
 							   is_view ? rs_view_side(definition) : rs_target_side(definition),
-							   comparer->names, range),
+							   is_view ? comparer->names : comparer->target_names, range),
 			NULL, NULL, rs_sorter_add, rows);
 	return rows;
 }
@@ -73,6 +79,13 @@ rs_comparison_begin(const RsScope *scope, const RsComparer *comparer, RsRows *ke
 	comparison->view = read_side(scope, comparer, true, keys, range);
 	comparison->target = read_side(scope, comparer, false, keys, range);
 	return comparison;
+}
+
+ItemPointer
+rs_place_of(const TupleTableSlot *target_row)
+{
+	return (ItemPointer) DatumGetPointer(
+		target_row->tts_values[target_row->tts_tupleDescriptor->natts - 1]);
 }
 
 bool

@@ -100,7 +100,9 @@ describe(RsDerived *derived)
 	RsDefinition *definition = &derived->definition;
 	ListCell *cell;
 
-	rs_target_check(definition, rs_subscription_owner(subscription_row(definition->subscription)));
+	if (!rs_is_in_place(definition))
+		rs_target_check(definition,
+						rs_subscription_owner(subscription_row(definition->subscription)));
 	definition->numbers = NIL;
 	foreach (cell, definition->columns)
 		definition->numbers =

@@ -7,6 +7,8 @@
  * methods of its runs (change/run.h) follow from the view, so a worker finds them again each time
  * it compiles the subscription.
  *
+ * A materialized view is derived "in place".  It is then both the view and the target.
+ *
  *	view.c		what the view reads, and why it may be refused
  *	shape.c		notices DDL that can make the target differ from the view
  *	target.c	creates the target, and keeps its columns in step with the view
@@ -22,7 +24,8 @@
  *	lookup.c	reads the rows of given keys from the view or the target
  *	mapping.c	maps changed rows to keys, and says why no key is missed
  *	compare.c	finds the differences between the view and the target
- *	methods.c	compiles the subscription, and writes the differences
+ *	methods.c	compiles the subscription, and writes the differences into a table
+ *	matview.c	writes them into a materialized view
  *	verify.c	reports them
  *
  *-------------------------------------------------------------------------
@@ -82,8 +85,8 @@ extern List *rs_column_names(Oid relid);
 typedef struct RsDefinition
 {
 	int32 subscription;
-	Oid target;
-	Oid view; /* InvalidOid: it was dropped */
+	Oid target; /* InvalidOid: it was a materialized view, and was dropped */
+	Oid view;   /* InvalidOid: it was dropped */
 	List *key;
 	List *reset;
 	List *columns;              /* those of the view */
@@ -92,6 +95,8 @@ typedef struct RsDefinition
 	Interval *refresh_interval; /* NULL: it was not given */
 	bool is_consistent;
 } RsDefinition;
+
+#define rs_is_in_place(definition) ((definition)->view == (definition)->target)
 
 /* Return the stored definition, or NULL. */
 extern RsDefinition *rs_definition_read(int32 subscription);
@@ -107,6 +112,12 @@ extern TupleDesc rs_key_columns(Oid view, List *names);
 
 /* Create a table for a view, unless another session has just done so.  Return its OID. */
 extern Oid rs_target_create(RangeVar *name, Oid view, List *key, bool *is_created);
+
+/* Refresh a materialized view that has not been populated, and say so. */
+extern void rs_target_populate(Oid target);
+
+/* Create an index on the key of a materialized view, unless it has one, and say so. */
+extern void rs_target_index(const RsDefinition *definition, const RsView *view);
 
 /* Return true if rs_target_fit has nothing to do. */
 extern bool rs_target_fits(const RsDefinition *old, const RsDefinition *new);
@@ -329,6 +340,8 @@ typedef struct RsComparer
 	const RsDefinition *definition;
 	List *names;
 	TupleDesc columns;
+	List *target_names; /* the same as "names", and for a materialized view also its ctid */
+	TupleDesc target_columns;
 	RsLookup *view;
 	RsLookup *target;
 } RsComparer;
@@ -363,6 +376,9 @@ extern RsComparison *rs_comparison_begin(const RsScope *scope, const RsComparer 
 extern bool rs_comparison_next(RsComparison *comparison, RsDifference *difference);
 extern void rs_comparison_end(RsComparison *comparison);
 
+/* Return the ctid of a row of a materialized view. */
+extern ItemPointer rs_place_of(const TupleTableSlot *target_row);
+
 /* Return true if two rows have the same bytes in a column, which counts from 0. */
 extern bool rs_is_same_value(const TupleTableSlot *left, const TupleTableSlot *right, int column);
 
@@ -387,6 +403,11 @@ extern const RsComparer *rs_comparer_of(const RsCompiled *compiled);
  * memory.  The current user must be its owner.
  */
 extern RsCompiled *rs_compile(RsSubscription *subscription, uint64 generation);
+
+/* --------------------------------------------------------------- matview.c */
+
+/* Write all differences of a comparison.  Error: 42501 unless the current user owns the view. */
+extern void rs_matview_write(const RsScope *scope, RsComparison *comparison);
 
 /* ---------------------------------------------------------------- verify.c */
 

@@ -41,9 +41,8 @@ struct RsLookup
 RsSide
 rs_view_side(const RsDefinition *definition)
 {
-	return (RsSide){definition->view, definition->view == definition->target
-										  ? rs_view_query(definition->view)
-										  : NULL};
+	return (RsSide){definition->view,
+					rs_is_in_place(definition) ? rs_view_query(definition->view) : NULL};
 }
 
 RsSide

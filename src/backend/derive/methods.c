@@ -115,17 +115,12 @@ build_statements(Writer *writer)
 
 /* ------------------------------------------------------------------ methods */
 
-/*
- * Make the target equal to the view for these keys, or else for a range.  Return the view's rows.
- */
-static int64
-write_differences(RsRun *run, RsRows *keys, RsRange range)
+static void
+write_table(RsRun *run, RsComparison *comparison)
 {
 	const Writer *writer = run->compiled->data;
-	RsComparison *comparison = rs_comparison_begin(&run->scope, writer->comparer, keys, range);
 	RsRows *differences = rs_rows_create(&run->scope, writer->differences);
 	RsStatement *statement = comparison->target->count == 0 ? writer->insert : writer->merge;
-	int64 rows = comparison->view->count;
 	int count = writer->comparer->columns->natts;
 	Datum *values = palloc(sizeof(Datum) * (count + 1));
 	bool *nulls = palloc0(sizeof(bool) * (count + 1));
@@ -143,10 +138,26 @@ write_differences(RsRun *run, RsRows *keys, RsRange range)
 		values[count] = BoolGetDatum(difference.view_row == NULL);
 		rs_rows_add_values(differences, values, nulls);
 	}
-	rs_comparison_end(comparison);
 	if (differences->count > 0)
 		rs_statement_write(statement, differences);
 	rs_rows_free(differences);
+}
+
+/*
+ * Make the target equal to the view for these keys, or else for a range.  Return the view's rows.
+ */
+static int64
+write_differences(RsRun *run, RsRows *keys, RsRange range)
+{
+	const Writer *writer = run->compiled->data;
+	RsComparison *comparison = rs_comparison_begin(&run->scope, writer->comparer, keys, range);
+	int64 rows = comparison->view->count;
+
+	if (rs_is_in_place(&writer->definition))
+		rs_matview_write(&run->scope, comparison);
+	else
+		write_table(run, comparison);
+	rs_comparison_end(comparison);
 	return rows;
 }
 
@@ -328,7 +339,8 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	choose_range_column(compiled, derived);
 	writer->comparer =
 		rs_comparer_create(definition, compiled->key->columns, has_mappings(derived));
-	build_statements(writer);
+	if (!rs_is_in_place(definition))
+		build_statements(writer);
 	return compiled;
 }
 
@@ -357,6 +369,9 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	if (view != NULL)
 		watch_view(view);
 	(void) rs_call_as_extension("follow", 1, &id);
+	/* Only this check knows the name of a dropped materialized view. */
+	if (stored != NULL && !OidIsValid(stored->target))
+		(void) rs_call_as_extension("check_sources", 1, &id);
 	if (stored != NULL)
 		derived = rs_derived_follow(subscription->id);
 	(void) rs_call_as_extension("check_sources", 1, &id);

@@ -171,6 +171,11 @@ mix_target(uint64 *hash, Oid view, Oid target)
 		if (list_member(names, makeString(NameStr(((Form_pg_attribute) lfirst(cell))->attname))))
 			mix_column(hash, lfirst(cell));
 	}
+	/*
+	 * A REFRESH takes its snapshot before its lock, so it may have overwritten newer rows.  It also
+	 * uses the settings of its own session.
+	 */
+	mix_last_refresh(hash, target);
 	/* A table gets a new file if it is truncated or rewritten. */
 	list_sort(tables, list_oid_cmp);
 	foreach (cell, tables)

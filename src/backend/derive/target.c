@@ -16,6 +16,7 @@
 #include "access/genam.h"
 #include "access/htup_details.h"
 #include "access/relation.h"
+#include "catalog/index.h"
 #include "catalog/namespace.h"
 #include "catalog/pg_namespace_d.h"
 #include "catalog/pg_type_d.h"
@@ -34,6 +35,12 @@
 #include "utils/syscache.h"
 #include "utils/typcache.h"
 
+static Oid
+relation_in(const RsRow *row, AttrNumber column)
+{
+	return rs_row_isnull(row, column) ? InvalidOid : DatumGetObjectId(rs_row_get(row, column));
+}
+
 RsDefinition *
 rs_definition_read(int32 subscription)
 {
@@ -45,10 +52,8 @@ rs_definition_read(int32 subscription)
 	definition = palloc(sizeof(RsDefinition));
 	*definition = (RsDefinition){
 		.subscription = subscription,
-		.target = DatumGetObjectId(rs_row_get(row, RS_DERIVED_TARGET)),
-		.view = rs_row_isnull(row, RS_DERIVED_VIEW)
-					? InvalidOid
-					: DatumGetObjectId(rs_row_get(row, RS_DERIVED_VIEW)),
+		.target = relation_in(row, RS_DERIVED_TARGET),
+		.view = relation_in(row, RS_DERIVED_VIEW),
 		.key = rs_row_names(row, RS_DERIVED_KEY),
 		.reset = rs_row_names(row, RS_DERIVED_RESET),
 		.columns = rs_row_names(row, RS_DERIVED_COLUMNS),
@@ -123,6 +128,25 @@ rs_key_columns(Oid view, List *names)
 	return rs_key_codec_create(rs_columns_like(values))->columns;
 }
 
+/* Return true if one of the indexes of a relation passes a test for a key. */
+static bool
+has_index(Oid relid, List *key, bool (*fits)(Relation table, Relation index, List *key))
+{
+	Relation table = relation_open(relid, AccessShareLock);
+	bool is_found = false;
+	ListCell *cell;
+
+	foreach (cell, RelationGetIndexList(table))
+	{
+		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
+
+		is_found |= fits(table, index, key);
+		index_close(index, NoLock);
+	}
+	relation_close(table, NoLock);
+	return is_found;
+}
+
 /* ----------------------------------------------------------------- commands */
 
 static void
@@ -140,9 +164,9 @@ run_command(void *command)
 }
 
 static RangeVar *
-lock_for_command(Oid target)
+lock_for_command(Oid target, LOCKMODE mode)
 {
-	LockRelationOid(target, AccessExclusiveLock);
+	LockRelationOid(target, mode);
 	return makeRangeVar(rs_hold_schema_name(get_rel_namespace(target)), get_rel_name(target), -1);
 }
 
@@ -187,7 +211,7 @@ alter_column(Oid target, AlterTableType kind, ColumnDef *column)
 	command->subtype = kind;
 	command->name = column->colname;
 	command->def = (Node *) column;
-	alter->relation = lock_for_command(target);
+	alter->relation = lock_for_command(target, AccessExclusiveLock);
 	alter->objtype = OBJECT_TABLE;
 	alter->cmds = list_make1(command);
 	run_command(alter);
@@ -200,7 +224,7 @@ rename_column(Oid target, char *from, char *to)
 
 	rename->renameType = OBJECT_COLUMN;
 	rename->relationType = OBJECT_TABLE;
-	rename->relation = lock_for_command(target);
+	rename->relation = lock_for_command(target, AccessExclusiveLock);
 	rename->subname = from;
 	rename->newname = to;
 	run_command(rename);
@@ -257,6 +281,103 @@ convert_column(const RsDefinition *definition, Form_pg_attribute wanted)
 																				  : "that column"));
 	}
 	PG_END_TRY();
+}
+
+/* ------------------------------------------------------- materialized views */
+
+void
+rs_target_populate(Oid target)
+{
+	Relation view = relation_open(target, AccessShareLock);
+	bool is_populated = RelationIsPopulated(view);
+	RefreshMatViewStmt *refresh = makeNode(RefreshMatViewStmt);
+
+	relation_close(view, NoLock);
+	if (is_populated)
+		return;
+	refresh->relation = lock_for_command(target, AccessExclusiveLock);
+	run_command(refresh);
+	ereport(NOTICE, errmsg("materialized view %s had no data, so derive has refreshed it",
+						   rs_relation_label(target)));
+}
+
+/* Return true if an index begins with all columns of the key, or makes some of them unique. */
+static bool
+finds_key(Relation view, Relation index, List *key)
+{
+	List *names = NIL;
+
+	for (int i = 0; i < index->rd_index->indnkeyatts && index->rd_index->indkey.values[i] > 0; i++)
+	{
+		Form_pg_attribute column =
+			TupleDescAttr(RelationGetDescr(view), index->rd_index->indkey.values[i] - 1);
+		String *name = makeString(NameStr(column->attname));
+
+		if (!list_member(key, name) || index->rd_indcollation[i] != column->attcollation ||
+			index->rd_opfamily[i] !=
+				lookup_type_cache(column->atttypid, TYPECACHE_BTREE_OPFAMILY)->btree_opf)
+			break;
+		names = lappend(names, name);
+	}
+	return index->rd_index->indisvalid && RelationGetIndexPredicate(index) == NIL &&
+		   (list_difference(key, names) == NIL ||
+			(index->rd_index->indisunique && list_length(names) == index->rd_index->indnkeyatts));
+}
+
+static void
+create_unique_index(Oid target, List *columns)
+{
+	MemoryContext context = CurrentMemoryContext;
+	char *label = rs_relation_label(target);
+	IndexStmt *create = makeNode(IndexStmt);
+	ListCell *cell;
+
+	create->relation = lock_for_command(target, ShareLock);
+	create->accessMethod = DEFAULT_INDEX_TYPE;
+	create->unique = true;
+	foreach (cell, columns)
+	{
+		IndexElem *element = makeNode(IndexElem);
+
+		element->name = strVal(lfirst(cell));
+		create->indexParams = lappend(create->indexParams, element);
+	}
+	PG_TRY();
+	{
+		run_command(create);
+	}
+	PG_CATCH();
+	{
+		ErrorData *error;
+
+		MemoryContextSwitchTo(context);
+		error = CopyErrorData();
+		FlushErrorState();
+		if (error->sqlerrcode == ERRCODE_UNIQUE_VIOLATION)
+			error->hint = psprintf("Name all columns that identify a row in key. If only the old "
+								   "rows have duplicates, run REFRESH MATERIALIZED VIEW %s first.",
+								   label);
+		ReThrowError(error);
+	}
+	PG_END_TRY();
+}
+
+void
+rs_target_index(const RsDefinition *definition, const RsView *view)
+{
+	RsDerived derived = {.definition = *definition, .view = view};
+	List *columns;
+
+	if (definition->key == NIL || has_index(definition->target, definition->key, finds_key))
+		return;
+	/* Runs search by the run key, so its columns come first. */
+	rs_find_sources(&derived);
+	columns = list_union(derived.definition.run_key, definition->key);
+	create_unique_index(definition->target, columns);
+	ereport(NOTICE,
+			errmsg("created a unique index on (%s) of materialized view %s",
+				   rs_quoted_names(columns), rs_relation_label(definition->target)),
+			errdetail("Runs find its rows by their key."));
 }
 
 /* ------------------------------------------------------------------ fitting */
@@ -398,17 +519,7 @@ is_index_of_key(Relation table, Relation index, List *key)
 static void
 check_key(Relation table, List *key)
 {
-	bool is_found = false;
-	ListCell *cell;
-
-	foreach (cell, RelationGetIndexList(table))
-	{
-		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
-
-		is_found |= is_index_of_key(table, index, key);
-		index_close(index, NoLock);
-	}
-	if (!is_found)
+	if (!has_index(RelationGetRelid(table), key, is_index_of_key))
 		ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
 				errmsg("table %s has no primary key on (%s)",
 					   rs_relation_label(RelationGetRelid(table)), rs_quoted_names(key)),

@@ -343,7 +343,8 @@ add_relations(Query *query, Walk *walk)
 		RangeTblEntry *entry = lfirst(cell);
 		RsRead *read;
 
-		if (entry->rtekind != RTE_RELATION)
+		/* In PostgreSQL 15, a stored query has the entries OLD and NEW for its own relation. */
+		if (entry->rtekind != RTE_RELATION || entry->relid == walk->reader)
 			continue;
 		if (entry->relkind == RELKIND_VIEW)
 		{
@@ -378,7 +379,7 @@ rs_view_read(Oid oid)
 	RsView *view = palloc0(sizeof(RsView));
 
 	view->oid = oid;
-	if (get_rel_relkind(oid) == RELKIND_VIEW)
+	if (get_rel_relkind(oid) == RELKIND_VIEW || get_rel_relkind(oid) == RELKIND_MATVIEW)
 		add_view(view, oid);
 	list_sort(view->tables, list_oid_cmp);
 	return view->views != NIL ? view : NULL;

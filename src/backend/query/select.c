@@ -89,8 +89,11 @@ Node *
 rs_column(const RsSelect *select, int item, AttrNumber number)
 {
 	const ParseNamespaceItem *from = list_nth(select->state->p_namespace, item - 1);
-	const ParseNamespaceColumn *column = &from->p_nscolumns[number - 1];
+	const ParseNamespaceColumn *column;
 
+	if (number == SelfItemPointerAttributeNumber)
+		return (Node *) makeVar(item, number, TIDOID, -1, InvalidOid, 0);
+	column = &from->p_nscolumns[number - 1];
 	Assert(from->p_rtindex == item && column->p_varattno == number);
 	return (Node *) makeVar(item, number, column->p_vartype, column->p_vartypmod,
 							column->p_varcollid, 0);

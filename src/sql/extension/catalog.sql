@@ -65,6 +65,7 @@ BEGIN
 			OR EXISTS (SELECT FROM ruststream_internal.derived AS d
 				WHERE d.target = ANY (dropped) OR d.view = ANY (dropped))
 		THEN
+			PERFORM ruststream_internal.forget_matviews();
 			PERFORM ruststream_internal.forget_sources();
 		END IF;
 	END IF;

@@ -63,9 +63,11 @@ BEGIN
 	is_doubtful := is_doubtful
 		OR TG_TAG IN ('CREATE VIEW', 'CREATE RULE') AND EXISTS (SELECT FROM ruststream_internal.derived);
 	tables := ruststream_internal.concerned_tables(TG_EVENT, TG_TAG);
-	FOR id IN SELECT DISTINCT s.subscription_id FROM ruststream_internal.source AS s
+	FOR id IN SELECT s.subscription_id FROM ruststream_internal.source AS s
 		WHERE TG_TAG = 'ALTER TYPE' OR s.relation = ANY (tables) OR s.shape -> 'tables' ?| tables::text[]
 			OR s.shape ? 'gap' AND TG_EVENT <> 'ddl_command_start'
+		UNION SELECT d.subscription_id FROM ruststream_internal.derived AS d
+		WHERE TG_TAG = 'REFRESH MATERIALIZED VIEW' AND d.target = ANY (tables)
 		ORDER BY 1
 	LOOP
 		BEGIN
@@ -144,5 +146,6 @@ EXCEPTION
 		NULL; -- the role may not use our schema, or our library is missing
 END $$;
 
-CREATE EVENT TRIGGER ruststream_follow_views ON ddl_command_end WHEN TAG IN ('CREATE VIEW', 'ALTER VIEW')
+CREATE EVENT TRIGGER ruststream_follow_views ON ddl_command_end
+	WHEN TAG IN ('CREATE VIEW', 'ALTER VIEW', 'ALTER MATERIALIZED VIEW')
 	EXECUTE FUNCTION ruststream_internal.follow_views();

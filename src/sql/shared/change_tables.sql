@@ -29,8 +29,8 @@ CREATE TABLE ruststream_internal.source (
 -- A table that a subscription keeps equal to a view.  The plain SQL edition has no such rows.
 CREATE TABLE ruststream_internal.derived (
 	subscription_id integer PRIMARY KEY,
-	target regclass NOT NULL UNIQUE,
-	view regclass, -- NULL: it was dropped
+	target regclass UNIQUE, -- NULL: it was a materialized view (see extension/matview.sql)
+	view regclass, -- the target, if that is a materialized view; NULL: it was dropped
 	key name[] NOT NULL,
 	reset name[] NOT NULL,
 	columns name[] NOT NULL, -- those of the view
@@ -39,7 +39,8 @@ CREATE TABLE ruststream_internal.derived (
 	consistent boolean NOT NULL,
 	refresh_interval interval, -- NULL: the default, and the view must have no input that we cannot watch
 	run_types regtype[] NOT NULL,
-	shape bigint -- what we saw in the catalog when we last looked
+	shape bigint, -- what we saw in the catalog when we last looked
+	names text[] -- those of a materialized view: at the last call of derive, and when it was dropped or dumped
 );
 
 /*

@@ -68,7 +68,8 @@ SELECT s.id, concat(
 	'SELECT ', CASE
 		WHEN s.queue = 'ruststream_internal.change'::regclass THEN coalesce((
 			SELECT ruststream_internal.call('derive', json_build_object(
-				'target', d.target, 'view', d.view, 'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
+				'target', coalesce(d.target::text, d.names[cardinality(d.names)]), 'view', nullif(d.view, d.target),
+				'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
 				'refresh_interval', d.refresh_interval,
 				'consistent', nullif(d.consistent, false), 'workers', s.workers, 'min_interval', s.min_interval,
 				'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
@@ -112,7 +113,8 @@ SELECT s.id, concat(
 		WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END),
 	CASE WHEN s.handler <> '' AND p.oid IS NULL THEN format('the handler of subscription "%s"', s.name) ELSE (
 		SELECT format('the view of subscription "%s"', s.name) FROM ruststream_internal.derived AS d
-		WHERE d.subscription_id = s.id AND NOT EXISTS (SELECT FROM pg_class AS o WHERE o.oid = d.view)) END
+		WHERE d.subscription_id = s.id AND NOT EXISTS (SELECT FROM pg_class AS o WHERE o.oid = d.view)
+			AND (d.target IS NOT NULL OR d.columns = '{}')) END -- a restored materialized view has only its name
 FROM ruststream_internal.subscription AS s
 	JOIN ruststream_internal.visible_subscription AS v ON v.id = s.id
 	JOIN pg_class AS c ON c.oid = s.queue

@@ -53,7 +53,12 @@ check_target_name(Oid target, const RsView *view)
 {
 	char kind = get_rel_relkind(target);
 
-	if (kind != RELKIND_RELATION && kind != RELKIND_PARTITIONED_TABLE)
+	if (kind == RELKIND_MATVIEW && target != view->oid)
+		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+				errmsg("target %s is a materialized view", rs_relation_label(target)),
+				errhint("Leave out the view to keep it equal to its own query. For a table, pass a "
+						"new name as the first argument."));
+	if (kind != RELKIND_RELATION && kind != RELKIND_PARTITIONED_TABLE && kind != RELKIND_MATVIEW)
 		ereport(
 			ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 			errmsg("target %s is not a table", rs_relation_label(target)),
@@ -84,7 +89,8 @@ check_source_owner(const RsView *view, Oid owner, Oid table)
 					   rs_relation_label(table)),
 				errdetail("If a superuser calls derive, the view's owner %s owns the subscription.",
 						  rs_role_label(owner)),
-				errhint("Run ALTER VIEW %s OWNER TO %s, or ALTER TABLE %s OWNER TO %s.",
+				errhint("Run ALTER %sVIEW %s OWNER TO %s, or ALTER TABLE %s OWNER TO %s.",
+						get_rel_relkind(view->oid) == RELKIND_MATVIEW ? "MATERIALIZED " : "",
 						rs_relation_label(view->oid), rs_role_label(table_owner),
 						rs_relation_label(table), rs_role_label(owner)));
 }
@@ -147,6 +153,18 @@ subscribe(const NullableDatum *arguments, NullableDatum path, NullableDatum name
 			.value);
 }
 
+/* This may take long, so it comes before any source is locked against writers. */
+static void
+prepare_matview(const RsDefinition *wanted, const RsView *view)
+{
+	int nest_level = NewGUCNestLevel();
+
+	rs_use_settings(rs_derived_settings(wanted->subscription));
+	rs_target_populate(wanted->target);
+	rs_target_index(wanted, view);
+	AtEOXact_GUC(false, nest_level);
+}
+
 /* The part of derive that runs the view. */
 static void
 define(RsDefinition *wanted, const RsView *view, NullableDatum path)
@@ -170,7 +188,16 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path)
 		rs_probe_duplicates(wanted);
 		AtEOXact_GUC(false, nest_level);
 	}
+	if (rs_is_in_place(wanted))
+		prepare_matview(wanted, view);
 	rs_derived_define(wanted);
+	(void) rs_call_for(id, "store_name");
+	if (old != NULL && OidIsValid(old->target) && old->target != wanted->target)
+		ereport(NOTICE,
+				errmsg("materialized view %s is no longer derived", rs_relation_label(old->target)),
+				errdetail("Its subscription has passed to %s, which has taken its name.",
+						  rs_relation_label(wanted->target)),
+				errhint("Call ruststream.derive for it if you still need it."));
 	(void) rs_call_for(id, "check_sources");
 	(void) rs_load_as_member(id);
 }
@@ -181,6 +208,37 @@ compare_names(const ListCell *left, const ListCell *right)
 	return strcmp(strVal(lfirst(left)), strVal(lfirst(right)));
 }
 
+static RangeVar *
+target_name(FunctionCallInfo fcinfo)
+{
+	return makeRangeVarFromNameList(textToQualifiedNameList(PG_GETARG_TEXT_PP(TARGET)));
+}
+
+/* Return the target of a call without a view. */
+static Oid
+find_matview(FunctionCallInfo fcinfo)
+{
+	Oid target = RangeVarGetRelid(target_name(fcinfo), AccessShareLock, false);
+	char *label = rs_relation_label(target);
+	char kind = get_rel_relkind(target);
+
+	if (kind != RELKIND_MATVIEW)
+		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+				errmsg("%s is not a materialized view", label),
+				kind == RELKIND_VIEW
+					? errhint("Create a materialized view with its query, or let derive create a "
+							  "table: ruststream.derive('new_table', %s).",
+							  quote_literal_cstr(label))
+					: errhint("Name the view that a table should equal: ruststream.derive(%s, "
+							  "'view').",
+							  quote_literal_cstr(label)));
+	if (!PG_ARGISNULL(RESET))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("a materialized view has no further columns to reset"),
+				errhint("Leave out reset, or derive a table from an ordinary view."));
+	return target;
+}
+
 static RsDefinition
 read_arguments(FunctionCallInfo fcinfo)
 {
@@ -189,11 +247,11 @@ read_arguments(FunctionCallInfo fcinfo)
 
 	if (!PG_ARGISNULL(KEY))
 		wanted.key = rs_array_names(PG_GETARG_DATUM(KEY));
-	if (PG_ARGISNULL(TARGET) || PG_ARGISNULL(VIEW) || (!PG_ARGISNULL(KEY) && wanted.key == NIL))
+	if (PG_ARGISNULL(TARGET) || (!PG_ARGISNULL(KEY) && wanted.key == NIL))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("derive needs a target, a view and a key"),
 				errhint("Write ruststream.derive('table', 'view', key => '{column}')."));
-	wanted.view = PG_GETARG_OID(VIEW);
+	wanted.view = PG_ARGISNULL(VIEW) ? find_matview(fcinfo) : PG_GETARG_OID(VIEW);
 	if (!PG_ARGISNULL(RESET))
 		wanted.reset = list_concat_unique(NIL, rs_array_names(PG_GETARG_DATUM(RESET)));
 	list_sort(wanted.reset, compare_names);
@@ -208,7 +266,7 @@ Datum
 rs_sql_derive(PG_FUNCTION_ARGS)
 {
 	RsDefinition wanted = read_arguments(fcinfo);
-	RangeVar *target = makeRangeVarFromNameList(textToQualifiedNameList(PG_GETARG_TEXT_PP(TARGET)));
+	RangeVar *target = target_name(fcinfo);
 	NullableDatum path = {CStringGetTextDatum(namespace_search_path)};
 	const RsView *view = rs_view_read(wanted.view);
 	bool is_created = false;
@@ -217,13 +275,16 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	Oid role;
 
 	PreventCommandIfReadOnly("ruststream.derive");
-	if (view == NULL)
+	if (view == NULL || (!PG_ARGISNULL(VIEW) && get_rel_relkind(view->oid) == RELKIND_MATVIEW))
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("%s is not a view", rs_relation_label(wanted.view)),
-				errhint("Create an ordinary view with the query, and pass its name as the second "
-						"argument."));
+				view != NULL
+					? errhint("Run SELECT ruststream.derive(%s) to keep it fresh in place.",
+							  quote_literal_cstr(rs_relation_label(wanted.view)))
+					: errhint("Create an ordinary view with the query, and pass its name as the "
+							  "second argument."));
 	rs_flush_changes();
-	wanted.target = RangeVarGetRelid(target, NoLock, true);
+	wanted.target = PG_ARGISNULL(VIEW) ? wanted.view : RangeVarGetRelid(target, NoLock, true);
 	if (PG_ARGISNULL(KEY))
 		wanted.key = rs_choose_key(wanted.view, wanted.target);
 	(void) rs_key_columns(wanted.view, wanted.key);

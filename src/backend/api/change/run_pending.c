@@ -14,6 +14,7 @@
 #include "backend/change/change.h"
 
 #include "miscadmin.h"
+#include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/inval.h"
@@ -82,6 +83,8 @@ prepare(int32 id, RsCompiled *compiled)
 		MemoryContextDelete(compiled->subscription->context);
 	subscription = rs_load_as_member(id);
 	rs_lock_relations(subscription);
+	if (OidIsValid(subscription->in_place))
+		LockRelationOid(subscription->in_place, RowExclusiveLock);
 	rs_stop_runs(id);
 	compiled = rs_compile(subscription, generation);
 	rs_lock_relations(subscription);

@@ -1,0 +1,103 @@
+/*
+ * Follow the life of a materialized view that is derived in place: its drop, its replacement and its restore.
+ *
+ * Its row in ruststream_internal.derived has the same target and view.  Both are NULL after a DROP, and in a restored
+ * dump until resume.  "names" then leads to its successor.
+ */
+
+-- After a call of derive, store the name by which a later call finds the subscription for a successor.
+CREATE OR REPLACE FUNCTION ruststream_internal.store_name(subscription_id integer)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	d ruststream_internal.derived := (SELECT o FROM ruststream_internal.derived AS o WHERE o.subscription_id = $1);
+	wanted pg_catalog.text[] := CASE WHEN d.target = d.view THEN ARRAY[d.target::text] END;
+BEGIN
+	IF d.names IS DISTINCT FROM wanted THEN
+		UPDATE ruststream_internal.derived AS o SET names = wanted WHERE o.subscription_id = $1;
+	END IF;
+END $$;
+
+-- Raise an error with a hint if a subscription has no materialized view that it can write.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_matview(subscription text, d ruststream_internal.derived)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF d.target IS NULL THEN
+		RAISE undefined_table USING MESSAGE = format('materialized view %s was dropped', d.names[1]),
+			HINT = format('Create it again and call ruststream.derive for it, '
+				'or run SELECT ruststream.unsubscribe(%L).', subscription);
+	ELSIF NOT (SELECT c.relispopulated FROM pg_class AS c WHERE c.oid = d.target) THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('materialized view %s has not been populated', d.target),
+			HINT = format('Run REFRESH MATERIALIZED VIEW %s.', d.target);
+	END IF;
+END $$;
+
+/*
+ * Remove the triggers and the sources of dropped materialized views.  Their subscriptions stay, and are broken, because
+ * a migration that creates the view again would otherwise leave it stale in silence.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.forget_matviews()
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	gone pg_catalog.record;
+BEGIN
+	FOR gone IN SELECT u.id, u.name, o.objid, o.object_identity
+		FROM pg_event_trigger_dropped_objects() AS o JOIN ruststream_internal.derived AS d ON d.target = o.objid
+			JOIN ruststream_internal.subscription AS u ON u.id = d.subscription_id
+		WHERE o.object_type = 'materialized view' ORDER BY u.id
+	LOOP
+		UPDATE ruststream_internal.derived AS d
+		SET target = NULL, view = NULL, columns = '{}', numbers = NULL, names = d.names || gone.object_identity
+		WHERE d.subscription_id = gone.id AND d.target = gone.objid;
+		CONTINUE WHEN NOT FOUND;
+		PERFORM ruststream_internal.drop_triggers(gone.name, current_user, NULL);
+		DELETE FROM ruststream_internal.source AS s WHERE s.subscription_id = gone.id;
+		RAISE NOTICE 'subscription "%" is broken without materialized view %', gone.name, gone.object_identity USING
+			HINT = format('Call ruststream.derive for its successor, or run SELECT ruststream.unsubscribe(%L).',
+				gone.name);
+	END LOOP;
+END $$;
+
+/*
+ * When a restored subscription is resumed, find its materialized view by name.  A view without columns had been dropped
+ * before the dump.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.resume_matview()
+RETURNS trigger
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	UPDATE ruststream_internal.derived AS d SET target = c.oid, view = c.oid FROM pg_class AS c
+	WHERE d.subscription_id = new.id AND d.target IS NULL AND d.columns <> '{}'
+		AND c.oid = to_regclass(d.names[cardinality(d.names)]) AND c.relkind = 'm'
+		AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS o WHERE o.target = c.oid);
+	RETURN NULL;
+END $$;
+
+-- Triggers fire in the order of their names, so this one precedes resume_sources.
+CREATE OR REPLACE TRIGGER resume_matview AFTER UPDATE ON ruststream_internal.subscription FOR EACH ROW
+	WHEN (new.queue = 'ruststream_internal.change'::regclass
+		AND (old.database, old.catalog, old.system_identifier) <> (new.database, new.catalog, new.system_identifier))
+	EXECUTE FUNCTION ruststream_internal.resume_matview();
+ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER resume_matview;
+
+/*
+ * A dump has the name of a materialized view in place of its regclass.  If its query relies on a primary key, as GROUP
+ * BY may, a restore creates it only after all rows have been loaded.  pg_dump appends this text to its SELECT.
+ */
+SELECT pg_catalog.pg_extension_config_dump('ruststream_internal.derived', $filter$
+	WHERE (target = view) IS NOT TRUE
+	UNION ALL
+	SELECT r.* FROM ruststream_internal.derived AS d, pg_catalog.jsonb_populate_record(d, pg_catalog.jsonb_build_object(
+		'target', NULL, 'view', NULL, 'names', d.names || d.target::pg_catalog.text)) AS r
+	WHERE d.target = d.view $filter$);
