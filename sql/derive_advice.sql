@@ -41,7 +41,7 @@ INSERT INTO shape VALUES
 		SELECT c.id, x.n, y.n m FROM cust c LEFT JOIN t x ON x.cust = c.id AND x.big LEFT JOIN t y ON y.cust = c.id AND NOT y.big'),
 	('full_join', '{id}', 'SELECT coalesce(c.id, -o.id) AS id FROM cust c FULL JOIN ord o ON o.cust = c.id'),
 	('rank', '{id}', 'SELECT id, rank() OVER (ORDER BY amount) FROM ord'),
-	('time_zone', '{day}', 'SELECT date(paid) AS day, sum(amount) FROM ord GROUP BY 1'),
+	('time_zone', '{day}', 'SELECT extract(doy FROM paid) AS day, sum(amount) FROM ord GROUP BY 1'),
 	('varchar', '{name}', 'SELECT name, count(*) FROM cust WHERE id > 0 AND name <> ''a = (cust.id'' GROUP BY 1'),
 	('partitions', '{id}', 'SELECT c.id, count("N".cust) FROM cust c JOIN note "N" ON "N"."Odd Name" = c.name GROUP BY 1'),
 	('exists', '{id}', 'SELECT id FROM ord WHERE staff IN (SELECT store FROM staff)'),

@@ -80,7 +80,9 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 static RsSelect *
 select_one_key(RsSide side, List *names, List *matched)
 {
-	RsSelect *select = rs_select_columns(side, names);
+	const RsSelect *select = rs_select_columns(side, NIL);
+	List *values = NIL;
+	List *buckets;
 	ListCell *cell;
 
 	foreach (cell, matched)
@@ -93,9 +95,9 @@ select_one_key(RsSide side, List *names, List *matched)
 		value->paramtype = getBaseType(exprType(column));
 		value->paramtypmod = value->location = -1;
 		value->paramcollid = exprCollation(column);
-		rs_select_where(select, rs_comparison(column, BTEqualStrategyNumber, (Node *) value));
+		values = lappend(values, value);
 	}
-	return select;
+	return rs_select_key(side, names, matched, values, &buckets);
 }
 
 static void
@@ -297,7 +299,7 @@ rank(const ViewScan *scan, const List *remaining)
 
 		if (access->is_indexed)
 			return INT_MAX;
-		result += access->column[0] == '(' ? 2 : 3;
+		result += !access->is_equality ? 1 : access->column[0] == '(' ? 2 : 3;
 	}
 	return result;
 }

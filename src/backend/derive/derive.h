@@ -21,6 +21,7 @@
  *	costs.c		stores and reports the costs
  *	notices.c	reports other surprises
  *	define.c	stores all that, for a call of derive or after DDL
+ *	bucket.c	adds a range of time to the view, for a key such as date_trunc('day', at)
  *	lookup.c	reads the rows of given keys from the view or the target
  *	mapping.c	maps changed rows to keys, and says why no key is missed
  *	compare.c	finds the differences between the view and the target
@@ -303,6 +304,10 @@ extern RsSide rs_target_side(const RsDefinition *definition);
 /* Return a SELECT of these columns of a side, which is its first FROM item. */
 extern RsSelect *rs_select_columns(RsSide side, List *names);
 
+/* The same for the rows whose columns "matched" have these values.  See rs_restrict_buckets. */
+extern RsSelect *rs_select_key(RsSide side, List *names, List *matched, List *values,
+							   List **buckets);
+
 /*
  * Return a lookup of the columns "names" in those rows whose columns "matched" have given values.
  */
@@ -321,6 +326,18 @@ extern void rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, 
 /* Return the statement for these columns of the rows in a range of the run key. */
 extern RsStatement *rs_range_statement(const RsDefinition *definition, RsSide side, List *names,
 									   RsRange range);
+
+/* ---------------------------------------------------------------- bucket.c */
+
+/* The location of the comparisons that rs_restrict_buckets adds. */
+#define RS_BUCKET_BOUND (-2)
+
+/*
+ * Return a side that has the same rows in which the columns "names" are equal to "values", but
+ * reads only a range of time for each column that is a bucket.  Set "buckets" to their names.  The
+ * values are expressions of the query that reads the side.  A NULL in that list skips its column.
+ */
+extern RsSide rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets);
 
 /* --------------------------------------------------------------- mapping.c */
 

@@ -142,6 +142,23 @@ side_of(Node *term)
 	return side;
 }
 
+/* Return true if a term is a bucket of time, and the conditions have a range for its column. */
+static bool
+is_bounded(Node *term, const List *conditions)
+{
+	ListCell *cell;
+
+	foreach (cell, conditions)
+	{
+		const OpExpr *bound = lfirst(cell);
+
+		if (IsA(term, FuncExpr) && IsA(bound, OpExpr) && bound->location == RS_BUCKET_BOUND &&
+			list_member(pull_var_clause(term, 0), rs_term_bare(linitial(bound->args))))
+			return true;
+	}
+	return false;
+}
+
 /* Add an access if a test compares a term of the table with the key or with other relations. */
 static List *
 add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditions)
@@ -159,7 +176,9 @@ add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditio
 						 get_mergejoin_opfamilies(test->opno) != NIL,
 						 contain_mutable_functions(term) ? rs_copy_node(term) : NULL,
 						 index_column(table, id, test)};
-	return access->is_indexed || access->column != NULL ? lappend(accesses, access) : accesses;
+	if (access->is_indexed || (access->column != NULL && !is_bounded(term, conditions)))
+		return lappend(accesses, access);
+	return accesses;
 }
 
 List *

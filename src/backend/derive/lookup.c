@@ -17,6 +17,7 @@
 
 #include "catalog/pg_type_d.h"
 #include "nodes/nodeFuncs.h"
+#include "rewrite/rewriteManip.h"
 #include "utils/lsyscache.h"
 
 /* The estimates for = ANY assume only ten keys, so it has to look this much cheaper. */
@@ -83,6 +84,20 @@ rs_range_statement(const RsDefinition *definition, RsSide side, List *names, RsR
 	return rs_statement_of_tree(rs_select_end(select), NULL, NULL);
 }
 
+RsSelect *
+rs_select_key(RsSide side, List *names, List *matched, List *values, List **buckets)
+{
+	RsSelect *select =
+		rs_select_columns(rs_restrict_buckets(side, matched, values, buckets), names);
+	ListCell *name;
+	ListCell *value;
+
+	forboth(name, matched, value, values)
+		rs_select_where(select, rs_comparison(named_column(select, side, lfirst(name)),
+											  BTEqualStrategyNumber, lfirst(value)));
+	return select;
+}
+
 /*
  * SELECT r.* FROM changed AS k, LATERAL (SELECT names FROM relation WHERE matched = k.* OFFSET 0) r
  */
@@ -90,19 +105,16 @@ static Query *
 select_per_key(RsSide side, List *names, List *matched, TupleDesc key)
 {
 	RsSelect *outer = rs_select_begin();
-	RsSelect *inner = rs_select_columns(side, names);
 	int keys = rs_from_input(outer, RS_FIRST_INPUT, key);
-	ListCell *cell;
+	List *values = NIL;
+	List *buckets;
+	RsSelect *inner;
 	int rows;
 
-	foreach (cell, matched)
-	{
-		Var *value = (Var *) rs_column(outer, keys, foreach_current_index(cell) + 1);
-
-		value->varlevelsup = 1;
-		rs_select_where(inner, rs_comparison(named_column(inner, side, lfirst(cell)),
-											 BTEqualStrategyNumber, (Node *) value));
-	}
+	for (int i = 1; i <= key->natts; i++)
+		values = lappend(values, rs_column(outer, keys, i));
+	IncrementVarSublevelsUp((Node *) values, 1, 0);
+	inner = rs_select_key(side, names, matched, values, &buckets);
 	rs_select_limit(inner, 0, -1);
 	rows = rs_from_subquery(outer, rs_select_end(inner), true);
 	for (int i = 1; i <= list_length(names); i++)

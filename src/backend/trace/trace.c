@@ -104,7 +104,13 @@ map_occurrence(const Occurrence *occurrence)
 List *
 rs_trace_view(Oid view, List *key)
 {
-	Occurrence occurrence = {rs_trace_tree(view), NULL, view, key, CurrentMemoryContext};
+	return rs_trace_mappings(rs_trace_tree(view), view, key);
+}
+
+List *
+rs_trace_mappings(const RsTree *tree, Oid view, List *key)
+{
+	Occurrence occurrence = {tree, NULL, view, key, CurrentMemoryContext};
 	MemoryContext scratch =
 		AllocSetContextCreate(CurrentMemoryContext, "ruststream trace", ALLOCSET_DEFAULT_SIZES);
 	List *mappings = NIL;

@@ -107,12 +107,16 @@ typedef struct RsMapping
 /* Return the mappings of all occurrences of tables in a view.  This locks its views and tables. */
 extern List *rs_trace_view(Oid view, List *key);
 
+/* The same for a tree of the view that the caller has made. */
+extern List *rs_trace_mappings(const RsTree *tree, Oid view, List *key);
+
 /* Return the distinct Vars that the key of a mapping needs, and its steps from this one on. */
 extern List *rs_mapping_columns(const RsMapping *mapping, int first_step);
 
 /* tree.c */
 extern Query *rs_view_query(Oid view);
 extern RsTree *rs_trace_tree(Oid view);
+extern RsTree *rs_trace_query(Query *query);
 extern RangeTblEntry *rs_trace_table(const RsTree *tree, int id);
 extern bool rs_part_contains(const RsPart *part, const RsPart *inner);
 extern Node *rs_part_condition(const RsPart *part);

@@ -213,16 +213,22 @@ add_level(RsTree *tree, RsPart *parent, RsPart *outer, Query *query)
 	return level;
 }
 
-/* Return the tree of a view, and lock its views and tables. */
+/* Return the tree of a query, which this may change, and lock its views and tables. */
 RsTree *
-rs_trace_tree(Oid view)
+rs_trace_query(Query *query)
 {
 	RsTree *tree = palloc0(sizeof(RsTree));
-	RsPart *top = add_view(tree, NULL, view);
+	RsPart *top = add_level(tree, NULL, NULL, query);
 
 	if (is_too_large(tree))
 		top->opaque = "the view has too many joins and subqueries";
 	return tree;
+}
+
+RsTree *
+rs_trace_tree(Oid view)
+{
+	return rs_trace_query(rs_view_query(view));
 }
 
 /* Return the table that has this id, or NULL if the id is that of something else. */
