@@ -68,7 +68,8 @@ SELECT s.id, concat(
 	'SELECT ', CASE
 		WHEN s.queue = 'ruststream_internal.change'::regclass THEN coalesce((
 			SELECT ruststream_internal.call('derive', json_build_object(
-				'target', coalesce(d.target::text, d.names[cardinality(d.names)]), 'view', nullif(d.view, d.target),
+				'target', coalesce(d.target::text, d.names[cardinality(d.names)]),
+				'view', CASE WHEN d.view <> d.target THEN d.view END,
 				'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
 				'refresh_interval', d.refresh_interval,
 				'consistent', nullif(d.consistent, false), 'workers', s.workers, 'min_interval', s.min_interval,
