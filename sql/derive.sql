@@ -318,19 +318,15 @@ CREATE FUNCTION since(timestamptz, timestamptz DEFAULT now()) RETURNS interval I
 CREATE FUNCTION today(date DEFAULT current_date) RETURNS date IMMUTABLE LANGUAGE sql AS 'SELECT $1';
 CREATE AGGREGATE folded(int) (sfunc = step, stype = bigint);
 CREATE OPERATOR ~~~ (function = near, leftarg = int, rightarg = int);
-CREATE VIEW recent AS SELECT id FROM t WHERE at > now();
+CREATE VIEW recent AS SELECT id FROM t WHERE current_user <> '';
 CREATE TABLE parted (id int) PARTITION BY LIST (id);
 CREATE TABLE part PARTITION OF parted DEFAULT;
 CREATE TABLE ancestor (id int);
 CREATE TABLE heir () INHERITS (ancestor);
 SELECT refused(format($$CREATE VIEW x AS %s; SELECT ruststream.derive('y', 'x', '{id}')$$, query)) FROM unnest(ARRAY[
 	'SELECT id FROM t JOIN recent USING (id)',
-	'SELECT id FROM t WHERE at > current_date',
-	'SELECT id, age(at) FROM t',
 	'SELECT id, since(at) FROM t',
 	'SELECT id, today() FROM t',
-	$$SELECT id, 'now'::text::date FROM t$$,
-	'SELECT id, at::time::timetz FROM t',
 	'SELECT id, id::regclass::text AS name FROM t',
 	'SELECT id, pg_typeof(id)::text AS name FROM t',
 	'SELECT id, random() FROM t',

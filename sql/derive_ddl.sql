@@ -56,7 +56,7 @@ CALL ruststream.drain('target');
 CREATE OR REPLACE VIEW v AS   SELECT id, price, price > 15 AS is_dear FROM inner_view;
 SELECT ruststream.run_pending('target');
 -- A definition that cannot be followed breaks the subscription until the next one.
-CREATE OR REPLACE VIEW inner_view AS SELECT id, price FROM item WHERE now() > '2000-01-01';
+CREATE OR REPLACE VIEW inner_view AS SELECT id, price FROM item WHERE current_user <> '';
 SELECT outcome();
 TABLE state;
 CREATE OR REPLACE VIEW inner_view AS SELECT id, price FROM item;

@@ -46,6 +46,7 @@ static const RsStoreShape shape = {"change", NATTS, types};
 static const char *const kind_words[] = {[RS_ENTRY_KEYS] = "keys",
 										 [RS_ENTRY_ROWS] = "rows",
 										 [RS_ENTRY_TABLE] = "table",
+										 [RS_ENTRY_CLOCK] = "clock",
 										 [RS_ENTRY_REFRESH] = "refresh"};
 
 void
@@ -64,9 +65,9 @@ rs_log_append(const RsLogEntry *entry)
 		[VALS] = entry->values,
 		[HAS_OLD] = BoolGetDatum(entry->has_old),
 	};
-	bool nulls[NATTS] = {[SOURCE_ID] = entry->kind == RS_ENTRY_KEYS, [PART] = true};
+	bool nulls[NATTS] = {[SOURCE_ID] = entry->kind != RS_ENTRY_ROWS, [PART] = true};
 
-	Assert(entry->kind == RS_ENTRY_KEYS || entry->kind == RS_ENTRY_ROWS);
+	Assert(entry->values != 0);
 	rs_store_insert(log, values, nulls);
 	rs_wake_subscription_at_commit(RelationGetRelid(log->table), entry->subscription);
 	rs_store_close(log);

@@ -55,6 +55,26 @@ rs_stop_runs(int32 subscription)
 	AcceptInvalidationMessages();
 }
 
+void
+rs_set_awaited(int32 subscription, bool is_awaited)
+{
+	LOCKTAG tag = tag_of(subscription, RS_LOCK_AWAITED);
+
+	if (is_awaited)
+		(void) LockAcquire(&tag, RowShareLock, true, false);
+	else
+		(void) LockRelease(&tag, RowShareLock, true);
+}
+
+bool
+rs_is_awaited(int32 subscription)
+{
+	if (!rs_lock_run(subscription, RS_LOCK_AWAITED, ExclusiveLock, false))
+		return true;
+	rs_unlock_run(subscription, RS_LOCK_AWAITED);
+	return false;
+}
+
 /* ------------------------------------------------------------------ the row */
 
 enum
@@ -65,12 +85,16 @@ enum
 	PAGE_TIME,
 	TAKEN_AT,
 	TICKED_AT,
+	CLOCK,
 	HAS_WAITING,
 	ADDED,
 	HANDLED,
 	ADDED_SINCE,
 	REFRESH_CAUSE,
 	NEXT_CAUSE,
+	REFRESH_RESTS,
+	NEXT_RESTS,
+	REST_UNTIL,
 	REFRESH_SINCE,
 	REFRESH_COLUMN,
 	REFRESH_POSITION,
@@ -84,10 +108,12 @@ enum
 	NATTS
 };
 
-static const Oid types[NATTS] = {
-	INT4OID, INT4OID,        INT8OID, FLOAT8OID, TIMESTAMPTZOID, TIMESTAMPTZOID, BOOLOID, INT8OID,
-	INT8OID, TIMESTAMPTZOID, XID8OID, XID8OID,   TIMESTAMPTZOID, INT4OID,        TEXTOID, INT8OID,
-	INT8OID, INT8OID,        INT4OID, INT4OID,   TIMESTAMPTZOID, TIMESTAMPTZOID};
+static const Oid types[NATTS] = {INT4OID,        INT4OID,        INT8OID, FLOAT8OID, TIMESTAMPTZOID,
+								 TIMESTAMPTZOID, TEXTARRAYOID,   BOOLOID, INT8OID,   INT8OID,
+								 TIMESTAMPTZOID, XID8OID,        XID8OID, BOOLOID,   BOOLOID,
+								 TIMESTAMPTZOID, TIMESTAMPTZOID, INT4OID, TEXTOID,   INT8OID,
+								 INT8OID,        INT8OID,        INT4OID, INT4OID,   TIMESTAMPTZOID,
+								 TIMESTAMPTZOID};
 static const RsStoreShape shape = {"progress", NATTS, types};
 
 FullTransactionId
@@ -117,12 +143,17 @@ progress_of(const TupleTableSlot *row)
 		.pace.page_time = DatumGetFloat8(values[PAGE_TIME]),
 		.taken_at = DatumGetTimestampTz(values[TAKEN_AT]),
 		.ticked_at = DatumGetTimestampTz(values[TICKED_AT]),
+		.clock = row->tts_isnull[CLOCK] ? (Datum) 0
+										: PointerGetDatum(PG_DETOAST_DATUM_COPY(values[CLOCK])),
 		.has_waiting = DatumGetBool(values[HAS_WAITING]),
 		.added = DatumGetInt64(values[ADDED]),
 		.handled = DatumGetInt64(values[HANDLED]),
 		.added_since = DatumGetTimestampTz(values[ADDED_SINCE]),
 		.refresh.cause = cause_in(row, REFRESH_CAUSE),
 		.refresh.next_cause = cause_in(row, NEXT_CAUSE),
+		.refresh.rests = DatumGetBool(values[REFRESH_RESTS]),
+		.refresh.next_rests = DatumGetBool(values[NEXT_RESTS]),
+		.rest_until = DatumGetTimestampTz(values[REST_UNTIL]),
 		.refresh.since = DatumGetTimestampTz(values[REFRESH_SINCE]),
 		.refresh.column = DatumGetInt32(values[REFRESH_COLUMN]),
 		.refresh.position = row->tts_isnull[REFRESH_POSITION]
@@ -165,12 +196,16 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[PAGE_TIME] = Float8GetDatum(progress->pace.page_time),
 		[TAKEN_AT] = TimestampTzGetDatum(progress->taken_at),
 		[TICKED_AT] = TimestampTzGetDatum(progress->ticked_at),
+		[CLOCK] = progress->clock,
 		[HAS_WAITING] = BoolGetDatum(progress->has_waiting),
 		[ADDED] = Int64GetDatum(progress->added),
 		[HANDLED] = Int64GetDatum(progress->handled),
 		[ADDED_SINCE] = TimestampTzGetDatum(progress->added_since),
 		[REFRESH_CAUSE] = FullTransactionIdGetDatum(progress->refresh.cause),
 		[NEXT_CAUSE] = FullTransactionIdGetDatum(progress->refresh.next_cause),
+		[REFRESH_RESTS] = BoolGetDatum(progress->refresh.rests),
+		[NEXT_RESTS] = BoolGetDatum(progress->refresh.next_rests),
+		[REST_UNTIL] = TimestampTzGetDatum(progress->rest_until),
 		[REFRESH_SINCE] = TimestampTzGetDatum(progress->refresh.since),
 		[REFRESH_COLUMN] = Int32GetDatum(progress->refresh.column),
 		[REFRESH_POSITION] = position != NULL ? CStringGetTextDatum(position) : (Datum) 0,
@@ -182,7 +217,8 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[FAILED_AT] = TimestampTzGetDatum(progress->failed_at),
 		[RETRY_AT] = TimestampTzGetDatum(progress->retry_at),
 	};
-	bool nulls[NATTS] = {[REFRESH_CAUSE] = !FullTransactionIdIsValid(progress->refresh.cause),
+	bool nulls[NATTS] = {[CLOCK] = progress->clock == 0,
+						 [REFRESH_CAUSE] = !FullTransactionIdIsValid(progress->refresh.cause),
 						 [NEXT_CAUSE] = !FullTransactionIdIsValid(progress->refresh.next_cause),
 						 [REFRESH_POSITION] = position == NULL};
 	RsRunProgress present;

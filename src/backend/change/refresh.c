@@ -19,13 +19,19 @@
 
 #define FIRST_RANGE_ROWS 100
 
+/* A rest is this many times as long as the refresh before it. */
+#define REST_FACTOR 4
+
 void
-rs_refresh_request(RsRun *run, FullTransactionId cause)
+rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_rest)
 {
 	RsRunProgress *progress = &run->progress;
-	FullTransactionId *wanted = progress->refresh.position != NULL ? &progress->refresh.next_cause
-																   : &progress->refresh.cause;
+	bool has_begun = progress->refresh.position != NULL;
+	FullTransactionId *wanted =
+		has_begun ? &progress->refresh.next_cause : &progress->refresh.cause;
+	bool *rests = has_begun ? &progress->refresh.next_rests : &progress->refresh.rests;
 
+	*rests = may_rest && (*rests || !FullTransactionIdIsValid(*wanted));
 	if (!FullTransactionIdIsValid(progress->refresh.cause))
 		progress->refresh.since = GetCurrentTimestamp();
 	*wanted = rs_older_cause(*wanted, cause);
@@ -39,10 +45,27 @@ rs_refresh_end(RsRun *run)
 {
 	RsRunProgress *progress = &run->progress;
 
-	progress->refresh =
-		(RsRefresh){.cause = progress->refresh.next_cause, .since = GetCurrentTimestamp()};
+	progress->refresh = (RsRefresh){.cause = progress->refresh.next_cause,
+									.rests = progress->refresh.next_rests,
+									.since = GetCurrentTimestamp()};
 	progress->is_changed = true;
 	run->compiled->range_rows = 0;
+}
+
+void
+rs_rest_begin(RsRun *run, int64 duration)
+{
+	run->progress.rest_until = GetCurrentTimestamp() + REST_FACTOR * duration;
+	run->progress.is_changed = true;
+}
+
+bool
+rs_rest_is_over(RsRun *run)
+{
+	const RsCompiled *compiled = run->compiled;
+
+	return compiled->min_interval > 0 || rs_is_due(run, run->progress.rest_until) ||
+		   run->host->is_awaited || rs_is_awaited(compiled->subscription->id);
 }
 
 /* ------------------------------------------------------------------- ranges */
@@ -157,7 +180,7 @@ write_by_keys(RsRun *run, Step *step)
 	error = rs_attempt(run, list_range, step);
 	if (error != NULL)
 		return error;
-	keys = rs_rows_distinct(&run->scope, step->keys->columns, list_make1(step->keys));
+	keys = step->keys = rs_rows_distinct(&run->scope, step->keys->columns, list_make1(step->keys));
 	if (run->is_alone && keys->count <= rs_short_run_keys(run))
 		rs_write_or_add(run, keys, refresh->cause, refresh->since);
 	else
@@ -185,6 +208,9 @@ advance(RsRun *run, const Step *step, int64 duration)
 		/* Ranges list no keys, so they may have written keys that still count as failed. */
 		if (run->is_alone && OidIsValid(compiled->target))
 			rs_waiting_hasten(run);
+		if (refresh->rests)
+			rs_rest_begin(run, run->is_alone ? refresh->duration
+											 : rs_time_of_keys(run, step->keys->count));
 		rs_refresh_end(run);
 		return;
 	}
@@ -210,6 +236,9 @@ rs_refresh_range(RsRun *run)
 
 	if (!FullTransactionIdIsValid(run->progress.refresh.cause) ||
 		!rs_is_due(run, run->progress.retry_at))
+		return false;
+	if (run->progress.refresh.rests && run->progress.refresh.position == NULL &&
+		!rs_rest_is_over(run))
 		return false;
 	run->progress.is_changed = true;
 	error = rs_attempt(run, choose_range, &step);

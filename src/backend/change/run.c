@@ -184,6 +184,7 @@ lock_and_work(RsRun *run)
 		return;
 	begin_pace(run);
 	run->result.has_run = do_next_work(run);
+	rs_note_clock(run);
 	save_progress(run);
 	run->result.is_last = run->has_taken && run->is_alone && !run->progress.has_waiting &&
 						  !FullTransactionIdIsValid(run->progress.refresh.cause) &&

@@ -9,6 +9,8 @@
  *	a portion	writes some of the keys that takes have left in the set of waiting keys (waiting.c)
  *	a range		writes the next range of a refresh (refresh.c)
  *
+ * From time to time, a take of a view that uses the clock includes a tick (tick.c).
+ *
  * write.c has what they share: the subtransaction around the user's code, and its failures.  What
  * it means to map and to write is up to the methods of the compiled subscription: function.c for
  * on_change, and derive/ for derive.
@@ -81,9 +83,10 @@ extern void rs_log_keys(int32 subscription, RsRows *keys);
 /* The locks of a subscription.  No role can take them with SQL. */
 typedef enum RsRunLock
 {
-	RS_LOCK_TAKE,  /* to take from the log, and to change the progress */
-	RS_LOCK_WRITE, /* to write keys.  Only portions share it */
-	RS_LOCK_SET    /* to read or change the waiting keys.  It is held only for a moment */
+	RS_LOCK_TAKE,   /* to take from the log, and to change the progress */
+	RS_LOCK_WRITE,  /* to write keys.  Only portions share it */
+	RS_LOCK_SET,    /* to read or change the waiting keys.  It is held only for a moment */
+	RS_LOCK_AWAITED /* sessions in wait_for share it */
 } RsRunLock;
 
 /* Return false if "waits" is false and another session holds the lock. */
@@ -92,6 +95,10 @@ extern void rs_unlock_run(int32 subscription, RsRunLock lock);
 
 /* Wait for the runs in progress, and keep new ones from starting until the transaction ends. */
 extern void rs_stop_runs(int32 subscription);
+
+/* Show that this session waits for a subscription, until the next call or an abort. */
+extern void rs_set_awaited(int32 subscription, bool is_awaited);
+extern bool rs_is_awaited(int32 subscription);
 
 /* What runs have learned about their speed.  Times are in microseconds. */
 typedef struct RsPace
@@ -105,6 +112,8 @@ typedef struct RsRefresh
 {
 	FullTransactionId cause; /* invalid: no refresh is wanted */
 	FullTransactionId next_cause;
+	bool rests;
+	bool next_rests;
 	TimestampTz since;
 	int column;
 	char *position; /* NULL: it has not begun */
@@ -121,11 +130,13 @@ typedef struct RsRunProgress
 	RsPace pace;
 	TimestampTz taken_at;
 	TimestampTz ticked_at;
+	Datum clock;
 	bool has_waiting;
 	int64 added;
 	int64 handled;
 	TimestampTz added_since;
 	RsRefresh refresh;
+	TimestampTz rest_until;
 	int failures;
 	int waits;
 	TimestampTz failed_at;
@@ -170,6 +181,22 @@ typedef struct RsKeyColumn
 	AttrNumber number;
 } RsKeyColumn;
 
+/* The values from "low" to "high", which count too. */
+typedef struct RsSpan
+{
+	Const *low;
+	Const *high;
+} RsSpan;
+
+/* What the ticks of a subscription need. */
+typedef struct RsClock
+{
+	int64 interval;      /* in microseconds; 0: there are no ticks */
+	RsStatement *values; /* selects the expressions of the clock.  NULL: each tick needs all keys */
+	RsCodec *codec;      /* their values */
+	List *uses;          /* for the method "map_span" */
+} RsClock;
+
 /* All methods run in a subtransaction, with the subscription's settings. */
 typedef struct RsMethods
 {
@@ -190,6 +217,12 @@ typedef struct RsMethods
 	int64 (*write_range)(RsRun *run, RsRange range);
 	bool (*is_selective)(RsRun *run, RsRange range);
 
+	/*
+	 * Add the keys that can differ between the values in a span of one expression of the clock.
+	 * Return false if that may be any key.
+	 */
+	bool (*map_span)(RsRun *run, int expression, RsSpan span, RsRows *keys);
+
 	int first_portion; /* the number of keys in a portion, until one has been measured */
 	int largest_portion;
 } RsMethods;
@@ -208,6 +241,7 @@ typedef struct RsCompiled
 	int range_column;    /* the column of the key by which a refresh goes through ranges */
 	List *range_columns; /* of RsKeyColumn, to find the ends of ranges; NIL: one range has all */
 	Oid target;          /* InvalidOid: only the function knows it */
+	RsClock clock;
 	const RsMethods *methods;
 	void *data; /* for the methods */
 
@@ -256,6 +290,8 @@ typedef struct RsRunHost
 
 	/* Return true if an error must end the run, whichever key has caused it. */
 	bool (*is_fatal)(const ErrorData *error);
+
+	bool is_awaited; /* its caller waits until all work is done */
 } RsRunHost;
 
 /* What a run has done, or why it has not. */
@@ -279,8 +315,10 @@ struct RsRun
 	bool is_alone;   /* it holds both locks exclusively, so it may write any key */
 	bool holds_take; /* it holds RS_LOCK_TAKE */
 	bool has_taken;
+	bool has_ticked;
 	RsRunProgress progress;
-	List *changes; /* of RsChanges: the entries that it has read */
+	List *changes;       /* of RsChanges: the entries that it has read */
+	List *clock_entries; /* the values of those of the kind "clock" */
 	RsRunResult result;
 };
 
@@ -307,8 +345,31 @@ extern bool rs_take(RsRun *run);
 extern bool rs_refresh_range(RsRun *run);
 
 /* Ask for a refresh.  If one has begun, the new one follows it. */
-extern void rs_refresh_request(RsRun *run, FullTransactionId cause);
+extern void rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_rest);
 extern void rs_refresh_end(RsRun *run);
+
+/*
+ * Untraced sources and ticks could keep a worker refreshing all the time.  So after such a refresh
+ * of this duration, the next one rests.  min_interval replaces that, and wait_for ends it.
+ */
+extern void rs_rest_begin(RsRun *run, int64 duration);
+extern bool rs_rest_is_over(RsRun *run);
+
+/* ------------------------------------------------------------------ tick.c */
+
+/* The cause of a tick's work.  It is newer than all transactions, so wait_for ignores it. */
+#define RS_TICK_CAUSE FullTransactionIdFromU64(PG_INT64_MAX)
+
+extern bool rs_tick_is_due(RsRun *run);
+
+/*
+ * Return the distinct keys that the passing of time may have changed since the last tick, or NULL
+ * for all keys.  The run must have read the log.  This changes nothing.
+ */
+extern RsRows *rs_tick_keys(RsRun *run);
+
+/* Remember the values of the clock that a run has used.  Call this at the end of each run. */
+extern void rs_note_clock(RsRun *run);
 
 /* ----------------------------------------------------------------- attempt.c */
 
@@ -427,6 +488,7 @@ typedef struct RsTaken
 {
 	int64 entries;
 	bool wants_all; /* an entry asks for a refresh, or changes a source that is not traced */
+	bool is_urgent; /* that refresh must not rest */
 	FullTransactionId cause;
 	TimestampTz oldest;
 } RsTaken;

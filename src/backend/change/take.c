@@ -24,6 +24,7 @@ typedef struct Keys
 	RsTaken taken;
 	RsRows *live; /* those of the sources and sizes of changes that have led to few keys */
 	RsRows *bulk;
+	bool tick_wants_all;
 } Keys;
 
 /* Return the union of sets of keys, each of which is distinct and sorted. */
@@ -35,22 +36,47 @@ unite(RsRun *run, List *sets)
 	return rs_rows_distinct(&run->scope, run->compiled->key->columns, sets);
 }
 
+/* Read the log.  Return false if there is nothing to do. */
+static bool
+read_log(RsRun *run, Keys *keys)
+{
+	keys->taken = rs_read_changes(run, true);
+	if (keys->taken.entries == 0)
+	{
+		keys->taken.cause = RS_TICK_CAUSE;
+		keys->taken.oldest = GetCurrentTimestamp();
+	}
+	run->has_ticked = rs_tick_is_due(run);
+	run->has_taken = keys->taken.entries > 0 || run->has_ticked;
+	return run->has_taken;
+}
+
 static void
 map_all(RsRun *run, Keys *keys)
 {
+	List *sets = NIL;
 	List *live = NIL;
 	List *bulk = NIL;
 	ListCell *cell;
 
 	foreach (cell, run->changes)
 	{
-		RsRows *found = rs_try_map_changes(run, lfirst(cell), &keys->taken);
-
-		if (found == NULL && OidIsValid(run->compiled->target))
+		sets = lappend(sets, rs_try_map_changes(run, lfirst(cell), &keys->taken));
+		if (llast(sets) == NULL && OidIsValid(run->compiled->target))
 		{
-			keys->taken.wants_all = true;
+			keys->taken.wants_all = keys->taken.is_urgent = true;
 			break;
 		}
+	}
+	if (run->has_ticked)
+	{
+		sets = lappend(sets, rs_tick_keys(run));
+		keys->tick_wants_all = llast(sets) == NULL;
+	}
+	foreach (cell, sets)
+	{
+		RsRows *found = lfirst(cell);
+
 		if (found != NULL && found->count > Max(rs_short_run_keys(run), RS_LIVE_KEYS))
 			bulk = lappend(bulk, found);
 		else if (found != NULL && found->count > 0)
@@ -78,7 +104,8 @@ time_of_cheaper_whole(const RsRun *run, int64 keys)
 static void
 write_whole(RsRun *run, void *arg)
 {
-	FullTransactionId cause = ((const Keys *) arg)->taken.cause;
+	const RsTaken *taken = &((const Keys *) arg)->taken;
+	FullTransactionId cause = taken->cause;
 	RsRefresh *refresh = &run->progress.refresh;
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
@@ -92,6 +119,8 @@ write_whole(RsRun *run, void *arg)
 	if (error != NULL)
 		ReThrowError(error);
 	rs_note_time_of_all(run, rs_steady_now() - began);
+	if (taken->wants_all && !taken->is_urgent)
+		rs_rest_begin(run, rs_steady_now() - began);
 	rs_end_postponement(run);
 	refresh->next_cause = InvalidFullTransactionId;
 	if (FullTransactionIdIsValid(refresh->cause))
@@ -124,13 +153,15 @@ write_soon(RsRun *run, Keys *keys)
 		rs_attempt(run, write_whole, keys) == NULL)
 		return;
 	if (taken->wants_all)
-		rs_refresh_request(run, taken->cause);
+		rs_refresh_request(run, taken->cause, !taken->is_urgent);
+	if (keys->tick_wants_all)
+		rs_refresh_request(run, RS_TICK_CAUSE, true);
 	rs_write_or_add(run, keys->live, taken->cause, taken->oldest);
 	if (keys->bulk->count == 0)
 		return;
 	if (run->is_alone && (taken->wants_all || is_most_of_target(run, count + waiting)) &&
 		OidIsValid(run->compiled->target))
-		rs_refresh_request(run, rs_older_cause(taken->cause, rs_waiting_clear(run, true)));
+		rs_refresh_request(run, rs_older_cause(taken->cause, rs_waiting_clear(run, true)), false);
 	else
 		rs_waiting_add_keys(run, keys->bulk,
 							(RsWaitingKey){.lane = RS_LANE_BULK,
@@ -141,8 +172,7 @@ write_soon(RsRun *run, Keys *keys)
 static void
 take_and_split(RsRun *run, Keys *keys)
 {
-	keys->taken = rs_read_changes(run, true);
-	if (keys->taken.entries == 0)
+	if (!read_log(run, keys))
 		return;
 	map_all(run, keys);
 	write_soon(run, keys);
@@ -178,14 +208,13 @@ take_and_write(RsRun *run, void *arg)
 	Keys *keys = arg;
 	RsRows *all;
 
-	keys->taken = rs_read_changes(run, true);
-	if (keys->taken.entries == 0)
+	if (!read_log(run, keys))
 		return;
 	if (!has_target || !keys->taken.wants_all)
 		map_all(run, keys);
 	if (RS_DEFECT("write_in_new_snapshot"))
 		rs_scope_renew(&run->scope);
-	if (has_target && keys->taken.wants_all)
+	if (has_target && (keys->taken.wants_all || keys->tick_wants_all))
 	{
 		write_whole(run, keys);
 		return;
@@ -225,7 +254,7 @@ take_consistently(RsRun *run, Keys *keys)
 
 /* ----------------------------------------------------------------- the take */
 
-/* Return true if the entries have to wait, for min_interval or after an error. */
+/* Return true if the entries have to wait, for min_interval, a rest or after an error. */
 static bool
 is_resting(RsRun *run)
 {
@@ -237,6 +266,8 @@ is_resting(RsRun *run)
 	if (compiled->is_consistent && !rs_is_due(run, progress->retry_at))
 		return !rs_log_has_newer(&search, progress->failed_at) ||
 			   !rs_is_due(run, progress->failed_at + compiled->subscription->policy.retry_delay);
+	if (compiled->is_consistent && !rs_rest_is_over(run))
+		return true;
 	/* The clock may have gone back. */
 	return compiled->min_interval > 0 && progress->taken_at <= GetCurrentTimestamp() &&
 		   !rs_is_due(run, progress->taken_at + compiled->min_interval) &&
@@ -277,7 +308,7 @@ rs_take(RsRun *run)
 		return false;
 	if (!run->is_alone && reads_target(run->compiled))
 	{
-		if (!has_entries(run))
+		if (!has_entries(run) && !rs_tick_is_due(run))
 			return false;
 		rs_await_portions(run);
 	}
@@ -297,6 +328,5 @@ rs_take(RsRun *run)
 		run->progress.taken_at = GetCurrentTimestamp();
 		run->progress.is_changed = true;
 	}
-	run->has_taken = keys.taken.entries > 0;
 	return run->has_taken;
 }

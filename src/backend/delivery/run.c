@@ -67,8 +67,6 @@ fail(const RsRun *run, char *id, int attempt, const ErrorData *error)
 					  &(RsDelivery){.row.id_text = id, .row.attempt = attempt}, error);
 }
 
-static const RsRunHost host = {.watch = watch, .fail = fail, .is_fatal = rs_is_session_cancel};
-
 static void
 count_run(RsEngine *engine, const RsRunResult *result)
 {
@@ -86,13 +84,14 @@ RsProgress
 rs_run(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
+	RsRunHost host = {watch, fail, rs_is_session_cancel, engine->is_drain};
 	RsRunResult result = rs_run_once(engine->compiled, &host);
 
 	rs_engine_commit(engine, false);
 	engine->compiled->horizon = result.horizon;
+	claim->outlook.next_due = result.next_due;
 	if (!result.has_run)
 	{
-		claim->outlook.next_due = result.next_due;
 		claim->outlook.was_blocked = result.was_blocked;
 		return RS_PROGRESS_NOTHING;
 	}

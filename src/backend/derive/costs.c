@@ -41,15 +41,21 @@ rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *rem
 	cost->remedies = add_line(cost->remedies, remedy);
 }
 
+/* Update the three columns of a row from "first" on.  Without a cost, they are NULL. */
 static void
-store_cost(const RsRow *row, const RsCost *cost)
+store_cost(const RsRow *row, AttrNumber first, const char *update, const RsCost *cost)
 {
-	const char *texts[] = {level_names[cost->level], rs_joined(cost->indexes, "; "),
-						   rs_joined(list_concat_copy(cost->reasons, cost->remedies), " ")};
-	Datum values[] = {rs_row_get(row, RS_SOURCE_ID), 0, 0, 0};
+	const char *texts[3] = {NULL};
+	Datum values[] = {rs_row_get(row, 1), 0, 0, 0};
 	char nulls[] = " nnn";
 	bool is_same = true;
 
+	if (cost != NULL)
+	{
+		texts[0] = level_names[cost->level];
+		texts[1] = rs_joined(cost->indexes, "; ");
+		texts[2] = rs_joined(list_concat_copy(cost->reasons, cost->remedies), " ");
+	}
 	for (int i = 0; i < (int) lengthof(texts); i++)
 	{
 		if (texts[i] != NULL)
@@ -57,32 +63,47 @@ store_cost(const RsRow *row, const RsCost *cost)
 			values[i + 1] = CStringGetTextDatum(texts[i]);
 			nulls[i + 1] = ' ';
 		}
-		if (rs_row_isnull(row, RS_SOURCE_COST + i) || texts[i] == NULL)
-			is_same &= rs_row_isnull(row, RS_SOURCE_COST + i) && texts[i] == NULL;
+		if (rs_row_isnull(row, first + i) || texts[i] == NULL)
+			is_same &= rs_row_isnull(row, first + i) && texts[i] == NULL;
 		else
-			is_same &=
-				strcmp(TextDatumGetCString(rs_row_get(row, RS_SOURCE_COST + i)), texts[i]) == 0;
+			is_same &= strcmp(TextDatumGetCString(rs_row_get(row, first + i)), texts[i]) == 0;
 	}
 	if (!is_same)
-		(void) rs_catalog_execute("UPDATE ruststream_internal.source SET cost = $2, missing_index "
-								  "= $3, note = $4 WHERE id = $1",
-								  lengthof(values), (Oid[]){INT4OID, TEXTOID, TEXTOID, TEXTOID},
-								  values, nulls);
+		(void) rs_catalog_execute(update, lengthof(values),
+								  (Oid[]){INT4OID, TEXTOID, TEXTOID, TEXTOID}, values, nulls);
+}
+
+RsCost *
+rs_cost_of(const RsDerived *derived, Oid relation)
+{
+	ListCell *cell;
+
+	foreach (cell, derived->costs)
+	{
+		if (((RsCost *) lfirst(cell))->relation == relation)
+			return lfirst(cell);
+	}
+	return NULL;
 }
 
 void
 rs_store_costs(const RsDerived *derived)
 {
-	ListCell *row;
-	ListCell *cost;
+	int32 subscription = derived->definition.subscription;
+	const RsRow *row = rs_derived_row(subscription);
+	ListCell *cell;
 
-	foreach (row, rs_source_rows(derived->definition.subscription))
-		foreach (cost, derived->costs)
-		{
-			if (DatumGetObjectId(rs_row_get(lfirst(row), RS_SOURCE_RELATION)) ==
-				((RsCost *) lfirst(cost))->relation)
-				store_cost(lfirst(row), lfirst(cost));
-		}
+	foreach (cell, rs_source_rows(subscription))
+		store_cost(
+			lfirst(cell), RS_SOURCE_COST,
+			"UPDATE ruststream_internal.source SET (cost, missing_index, note) = ($2, $3, $4) "
+			"WHERE id = $1",
+			rs_cost_of(derived, DatumGetObjectId(rs_row_get(lfirst(cell), RS_SOURCE_RELATION))));
+	if (row != NULL)
+		store_cost(row, RS_DERIVED_CLOCK_COST,
+				   "UPDATE ruststream_internal.derived SET (clock_cost, clock_index, clock_note) = "
+				   "($2, $3, $4) WHERE subscription_id = $1",
+				   rs_cost_of(derived, InvalidOid));
 }
 
 /* Return the line of the notice for all sources that have the same cost for the same reasons. */
@@ -97,7 +118,8 @@ line_for(const RsCost *cost, const List *costs)
 		const RsCost *other = lfirst(cell);
 
 		if (other->level == cost->level && equal(other->reasons, cost->reasons))
-			names = add_line(names, rs_relation_label(other->relation));
+			names = add_line(names, OidIsValid(other->relation) ? rs_relation_label(other->relation)
+																: "ticks");
 	}
 	return psprintf("Cost \"%s\" for %s.%s%s", level_names[cost->level], rs_joined(names, ", "),
 					cost->reasons != NIL ? " " : "",
@@ -119,7 +141,8 @@ rs_report_costs(const RsDerived *derived)
 	{
 		const RsCost *cost = lfirst(cell);
 
-		worst = Max(worst, cost->level);
+		if (OidIsValid(cost->relation))
+			worst = Max(worst, cost->level);
 		lines = add_line(lines, line_for(cost, derived->costs));
 		hints = list_concat_unique(hints, cost->remedies);
 		foreach (index, cost->indexes)

@@ -82,7 +82,7 @@ read_view(const RsDefinition *wanted, bool is_call)
 		foreach (cell, derived->view->views)
 			LockRelationOid(lfirst_oid(cell), AccessShareLock);
 	}
-	rs_view_check(derived->view, wanted->target,
+	rs_view_check(derived->view, wanted,
 				  rs_subscription_owner(subscription_row(wanted->subscription)));
 	definition->columns = rs_column_names(wanted->view);
 	if (!is_call)
@@ -234,6 +234,7 @@ static void
 store_advice(RsDerived *derived)
 {
 	rs_advise(derived);
+	rs_advise_clock(derived);
 	rs_store_costs(derived);
 }
 

@@ -24,6 +24,7 @@
  *	bucket.c	adds a range of time to the view, for a key such as date_trunc('day', at)
  *	lookup.c	reads the rows of given keys from the view or the target
  *	mapping.c	maps changed rows to keys, and says why no key is missed
+ *	clock.c		maps the passing of time to keys
  *	compare.c	finds the differences between the view and the target
  *	methods.c	compiles the subscription, and writes the differences into a table
  *	matview.c	writes them into a materialized view
@@ -39,6 +40,8 @@
 
 #include "nodes/pathnodes.h"
 
+struct RsDefinition;
+
 /* ------------------------------------------------------------------ view.c */
 
 /* The use of a table by one view. */
@@ -48,6 +51,13 @@ typedef struct RsRead
 	Oid reader;
 	Bitmapset *columns; /* offset by FirstLowInvalidHeapAttributeNumber; 0 is the whole row */
 } RsRead;
+
+/* Why the result of a view can change without a write. */
+typedef struct RsObstacle
+{
+	const char *reason; /* NULL: there is none */
+	const char *remedy;
+} RsObstacle;
 
 /* A view with all that is below it.  The lists hold OIDs unless they say otherwise. */
 typedef struct RsView
@@ -61,15 +71,16 @@ typedef struct RsView
 	List *called; /* those of the functions that are not only called by other functions */
 	List *types;  /* those that are not built in, with their elements, base types and fields */
 	bool has_in;  /* it has an IN or ANY with a subquery */
-	const char *problem; /* why its result can change without a write, or NULL */
-	const char *remedy;
+	bool has_clock;
+	RsObstacle input;   /* the first of those that cannot be watched, apart from the clock */
+	RsObstacle problem; /* the first reason to refuse it even with refresh_interval */
 } RsView;
 
 /* Read a view from the catalog, without locks.  Return NULL if the relation is no view. */
 extern RsView *rs_view_read(Oid view);
 
 /* Raise an error with a hint unless a subscription of this owner can keep the target equal. */
-extern void rs_view_check(const RsView *view, Oid target, Oid owner);
+extern void rs_view_check(const RsView *view, const struct RsDefinition *definition, Oid owner);
 
 /* Return true if a view reads a column of a table.  The number 0 stands for the whole row. */
 extern bool rs_view_reads_column(const RsView *view, Oid table, AttrNumber number);
@@ -178,10 +189,11 @@ typedef struct RsDerived
 	RsDefinition definition;
 	const RsView *view;
 	List *sources; /* of RsTracedSource */
+	List *clock;   /* of RsClockUse */
 	List *costs;   /* of RsCost; rs_advise sets them */
 } RsDerived;
 
-/* Trace the view, which this locks.  Set the sources and the run key. */
+/* Trace the view, which this locks.  Set the sources, the clock and the run key. */
 extern void rs_find_sources(RsDerived *derived);
 
 /* Return the names of the columns of the key that a mapping finds. */
@@ -220,7 +232,7 @@ typedef enum RsCostLevel
 /* What a change of a source costs.  The lists have distinct String nodes. */
 typedef struct RsCost
 {
-	Oid relation;
+	Oid relation; /* InvalidOid: it is the cost of a tick */
 	RsCostLevel level;
 	List *reasons;  /* sentences */
 	List *remedies; /* sentences */
@@ -229,6 +241,9 @@ typedef struct RsCost
 
 /* Raise a cost to at least this level.  Each sentence may be NULL. */
 extern void rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *remedy);
+
+/* Return the cost of a source or of a tick, or NULL. */
+extern RsCost *rs_cost_of(const RsDerived *derived, Oid relation);
 
 /* Store the costs for ruststream.sources.  Write nothing if they have not changed. */
 extern void rs_store_costs(const RsDerived *derived);
@@ -346,8 +361,20 @@ extern void rs_compile_changed_rows(RsSource *source);
 extern void rs_compile_mappings(const RsCompiled *compiled, const RsDefinition *definition,
 								const RsTracedSource *traced, RsSource *source);
 
+extern const RsSource *rs_source_of(const RsCompiled *compiled, Oid table);
+
 /* The method "map" of a derived table. */
 extern void rs_map_traced(RsRun *run, const RsSource *source, RsRows *changed, RsRows *keys);
+
+/* ----------------------------------------------------------------- clock.c */
+
+extern RsClock rs_compile_clock(const RsDerived *derived);
+
+/* Add the cost of a tick to those of the sources, if the derived table has ticks. */
+extern void rs_advise_clock(RsDerived *derived);
+
+/* The method "map_span" of a derived table. */
+extern bool rs_map_span(RsRun *run, int expression, RsSpan span, RsRows *keys);
 
 /* --------------------------------------------------------------- compare.c */
 

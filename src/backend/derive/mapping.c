@@ -157,8 +157,8 @@ end_statement(Builder *builder, List *conditions, List *results)
 	return rs_select_end(builder->select);
 }
 
-static const RsSource *
-source_of(const RsCompiled *compiled, Oid table)
+const RsSource *
+rs_source_of(const RsCompiled *compiled, Oid table)
 {
 	ListCell *cell;
 
@@ -192,7 +192,7 @@ add_step(Route *route, const RsCompiled *compiled, List *known, const RsStep *jo
 	if (join == NULL || join->call != NULL)
 		return;
 
-	step->table = source_of(compiled, join->table);
+	step->table = rs_source_of(compiled, join->table);
 	builder = begin_statement(known, true);
 	builder.joined = recorded_columns(step->table, join->relation);
 	(void) rs_from_input(builder.select, RS_SECOND_INPUT, step->table->codec->columns);

@@ -216,6 +216,7 @@ static const RsMethods methods = {.map = rs_map_traced,
 								  .list_range = list_range,
 								  .write_range = write_range,
 								  .is_selective = is_selective,
+								  .map_span = rs_map_span,
 								  .first_portion = 250,
 								  .largest_portion = 10000};
 
@@ -322,6 +323,7 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	compiled->target = definition->target;
 	compiled->is_consistent = definition->is_consistent;
 	compiled->writes_sets = true;
+	compiled->clock = rs_compile_clock(derived);
 	compiled->key = rs_key_codec_create(rs_key_columns(definition->view, definition->run_key));
 	/*
 	 * A run locks these before its snapshot, because a table that is rewritten after that looks

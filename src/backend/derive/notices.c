@@ -12,14 +12,36 @@
 
 #include "access/relation.h"
 #include "catalog/dependency.h"
+#include "catalog/pg_collation_d.h"
 #include "catalog/pg_proc.h"
 #include "nodes/nodeFuncs.h"
+#include "regex/regex.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
 #include "utils/regproc.h"
 #include "utils/rel.h"
 #include "utils/syscache.h"
+
+#define CLOCK_WORDS                                                                                \
+	"\\m(now\\s*\\(|current_(date|time)|localtime|(clock|statement|transaction)_timestamp)|'(now|" \
+	"today)'"
+
+/* Return true if the body of a function visibly uses the clock. */
+static bool
+mentions_clock(Oid function)
+{
+	HeapTuple tuple = SearchSysCacheCopy1(PROCOID, ObjectIdGetDatum(function));
+	bool isnull;
+	Datum body = SysCacheGetAttr(PROCOID, tuple, Anum_pg_proc_prosqlbody, &isnull);
+	char *source;
+
+	if (!isnull)
+		return rs_has_clock(stringToNode(TextDatumGetCString(body)));
+	source = TextDatumGetCString(SysCacheGetAttr(PROCOID, tuple, Anum_pg_proc_prosrc, &isnull));
+	return RE_compile_and_execute(cstring_to_text(CLOCK_WORDS), source, strlen(source),
+								  REG_ADVANCED | REG_ICASE, C_COLLATION_OID, 0, NULL);
+}
 
 static void
 report_functions(const RsView *view, const char *target)
@@ -30,8 +52,18 @@ report_functions(const RsView *view, const char *target)
 	{
 		Oid function = lfirst_oid(cell);
 
-		if (function >= FirstNormalObjectId && get_func_prokind(function) != PROKIND_AGGREGATE &&
-			!OidIsValid(getExtensionOfObject(ProcedureRelationId, function)))
+		if (function < FirstNormalObjectId || get_func_prokind(function) == PROKIND_AGGREGATE ||
+			func_volatile(function) != PROVOLATILE_IMMUTABLE ||
+			OidIsValid(getExtensionOfObject(ProcedureRelationId, function)))
+			continue;
+		if (mentions_clock(function))
+			ereport(WARNING,
+					errmsg("function %s is declared immutable, but seems to use the clock",
+						   format_procedure_qualified(function)),
+					errdetail("Table %s does not change when only time passes.", target),
+					errhint("Pass now() to it as an argument, or declare it STABLE and give derive "
+							"a refresh_interval."));
+		else
 			ereport(WARNING,
 					errmsg("table %s is only right if function %s is really immutable", target,
 						   format_procedure_qualified(function)),
@@ -179,6 +211,9 @@ rs_report_advice(const RsDerived *derived)
 	report_functions(derived->view, target);
 	report_aggregates(derived->view);
 	rs_report_costs(derived);
+	if (derived->definition.refresh_interval != NULL && rs_cost_of(derived, InvalidOid) == NULL)
+		ereport(NOTICE, errmsg("refresh_interval has no effect for %s", target),
+				errdetail("The view uses neither the clock nor an input that cannot be watched."));
 	rs_try_advice(report_null_keys, (void *) &derived->definition);
 }
 

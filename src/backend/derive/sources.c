@@ -145,6 +145,7 @@ rs_find_sources(RsDerived *derived)
 								   column->atttypid, -1, column->attcollation, 0));
 	}
 	mappings = rs_trace_view(definition->view, key);
+	derived->clock = derived->view->has_clock ? rs_trace_clock(definition->view) : NIL;
 	derived->sources = NIL;
 	foreach (cell, derived->view->tables)
 		derived->sources =

@@ -5,7 +5,8 @@
  *
  * In any snapshot, a key whose rows differ because of a change is among the waiting keys, or the
  * mapping of the log finds it (mapping.c).  What a run has taken stays visible until that run
- * commits.  So this compares all rows in one snapshot, and skips those keys.
+ * commits.  So this compares all rows in one snapshot, and skips those keys.  It also skips
+ * the keys that a tick would find now.
  *
  *-------------------------------------------------------------------------
  */
@@ -28,6 +29,7 @@ typedef struct Verification
 	RsRun run; /* it only reads */
 	const RsComparer *comparer;
 	RsKeySet *waiting; /* NULL until a row differs */
+	bool awaits_tick;  /* any row may differ until the next tick */
 	RsRows *repairs;
 	int64 skipped;
 } Verification;
@@ -52,23 +54,39 @@ map_log(RsRun *run, void *keys)
 	rs_waiting_read(run, keys);
 }
 
-static RsKeySet *
-find_waiting(RsRun *run)
+/* Return the distinct keys of a set, and those that a tick would find. */
+static RsRows *
+add_tick(Verification *verification, RsRows *keys)
 {
+	RsRun *run = &verification->run;
+	RsRows *ticked = run->compiled->clock.interval > 0 ? rs_tick_keys(run) : NULL;
+
+	verification->awaits_tick |= run->compiled->clock.interval > 0 && ticked == NULL;
+	return rs_rows_distinct(&run->scope, keys->columns,
+							ticked != NULL ? list_make2(keys, ticked) : list_make1(keys));
+}
+
+static RsKeySet *
+find_waiting(Verification *verification)
+{
+	RsRun *run = &verification->run;
 	const RsCompiled *compiled = run->compiled;
 	RsRows *keys = rs_rows_create(&run->scope, compiled->key->columns);
 	const char *reason = NULL;
+	const RsRefresh *refresh = &run->progress.refresh;
 	const ErrorData *error;
+	FullTransactionId cause;
 
 	rs_progress_read(compiled->subscription->id, run->scope.snapshot, &run->progress);
+	cause = rs_older_cause(refresh->cause, refresh->next_cause);
+	verification->awaits_tick = FullTransactionIdEquals(cause, RS_TICK_CAUSE);
 	if (rs_read_changes(run, false).wants_all ||
-		FullTransactionIdIsValid(run->progress.refresh.cause))
+		(FullTransactionIdIsValid(cause) && !verification->awaits_tick))
 		reason = "Rows differ, and a refresh of all keys waits.";
 	else if ((error = rs_attempt(run, map_log, keys)) != NULL)
 		reason = psprintf("Rows differ, and the keys of the waiting changes cannot be found: %s.",
 						  error->message);
-	else if ((keys = rs_rows_distinct(&run->scope, keys->columns, list_make1(keys)))->count >
-			 MOST_WAITING)
+	else if ((keys = add_tick(verification, keys))->count > MOST_WAITING)
 		reason = psprintf("Rows differ, and more than %d keys wait.", MOST_WAITING);
 	if (reason != NULL)
 		rs_refuse_verify(compiled->subscription, compiled->target, reason);
@@ -137,7 +155,7 @@ report(Verification *verification, const RsDifference *difference, ReturnSetInfo
 
 	foreach (cell, run_key)
 		key[foreach_current_index(cell)] = row->tts_values[position_of(comparer, lfirst(cell))];
-	is_waiting = rs_key_set_has(verification->waiting, key);
+	is_waiting = verification->awaits_tick || rs_key_set_has(verification->waiting, key);
 	/* No run can fix a duplicate. */
 	if (is_waiting && !difference->is_duplicate)
 	{
@@ -156,7 +174,13 @@ report(Verification *verification, const RsDifference *difference, ReturnSetInfo
 static void
 report_notices(const Verification *verification, int64 keyless)
 {
-	if (verification->skipped > 0)
+	if (verification->awaits_tick)
+		ereport(
+			NOTICE,
+			errmsg("differing rows that cannot be judged: " INT64_FORMAT, verification->skipped),
+			errdetail("The clock or an input that cannot be watched may have changed any row. The "
+					  "next tick refreshes all keys."));
+	else if (verification->skipped > 0)
 		ereport(NOTICE,
 				errmsg("differing rows that were skipped because their keys wait or keep "
 					   "failing: " INT64_FORMAT,
@@ -188,7 +212,7 @@ rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result)
 	while (rs_comparison_next(comparison, &difference))
 	{
 		if (verification.waiting == NULL)
-			verification.waiting = find_waiting(&verification.run);
+			verification.waiting = find_waiting(&verification);
 		MemoryContextSwitchTo(row_context);
 		report(&verification, &difference, result);
 		MemoryContextSwitchTo(scope->context);

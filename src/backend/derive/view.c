@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * view.c
- *	  Find what a view reads, and refuse a view whose result can change without a write.
+ *	  Find what a view reads, and refuse a view whose changes we could miss.
  *
  * This reads only the catalog, and locks nothing, so ruststream.status can use it during DDL.
  *
@@ -16,6 +16,7 @@
 #include "access/htup_details.h"
 #include "access/reloptions.h"
 #include "access/table.h"
+#include "catalog/dependency.h"
 #include "catalog/pg_collation_d.h"
 #include "catalog/pg_depend.h"
 #include "catalog/pg_inherits.h"
@@ -23,8 +24,8 @@
 #include "catalog/pg_proc.h"
 #include "catalog/pg_rewrite.h"
 #include "catalog/pg_type_d.h"
+#include "commands/extension.h"
 #include "nodes/nodeFuncs.h"
-#include "parser/parse_coerce.h"
 #include "parser/parse_relation.h"
 #include "regex/regex.h"
 #include "rewrite/rewriteSupport.h"
@@ -35,16 +36,14 @@
 #include "utils/rel.h"
 #include "utils/syscache.h"
 
-#define STORE_IT                                                                                   \
-	"Store that value in a table and join it, or use it in a second view on top of the derived "   \
-	"table."
+#define STORE_IT "Store that value in a table, and join it."
 
 /*
- * The built-in stable functions that read the clock, the session or the catalog.  The others read
+ * The built-in stable functions that read the session or the catalog.  The others read
  * only settings, which runs fix.
  */
 #define READS_OUTSIDE                                                                              \
-	"^(now|(transaction|statement)_timestamp|current_.*|(session|system)_user|getpgusername"       \
+	"^(current_.*|(session|system)_user|getpgusername"                                             \
 	"|version|inet_(client|server)_.*|pg_(?!input_|collation_for|column_size).*|has_.*|txid_.*"    \
 	"|mxid_age|row_security_active|.*_description|format_type|oidvectortypes"                      \
 	"|(to_)?reg(class|type|proc|role|namespace|oper|collation).*|.*_to_xml.*"                      \
@@ -60,12 +59,10 @@ typedef struct Walk
 static bool walk_node(Node *node, Walk *walk);
 
 static void
-note_problem(RsView *view, const char *problem, const char *remedy)
+note(RsObstacle *obstacle, const char *reason, const char *remedy)
 {
-	if (view->problem != NULL)
-		return;
-	view->problem = problem;
-	view->remedy = remedy;
+	if (obstacle->reason == NULL)
+		*obstacle = (RsObstacle){reason, remedy};
 }
 
 /* Return a column of a catalog that holds a tree, or NULL. */
@@ -156,15 +153,22 @@ function_label(Oid function)
 }
 
 static bool
-reads_outside(Oid function, Form_pg_proc form)
+reads_outside(Form_pg_proc form)
 {
 	char *name = NameStr(form->proname);
 
-	/* A time without a date gets today's offset. */
-	return function == F_TIMETZ_TIME || function == F_TIMEZONE_TEXT_TIMETZ ||
-		   (strcmp(name, "age") == 0 && form->pronargs == 1) ||
-		   RE_compile_and_execute(cstring_to_text(READS_OUTSIDE), name, strlen(name), REG_ADVANCED,
+	return RE_compile_and_execute(cstring_to_text(READS_OUTSIDE), name, strlen(name), REG_ADVANCED,
 								  C_COLLATION_OID, 0, NULL);
+}
+
+/* unaccent is stable only because its dictionary can change, like that of to_tsvector. */
+static bool
+is_unaccent(Oid function)
+{
+	Oid extension = get_extension_oid("unaccent", true);
+
+	return OidIsValid(extension) &&
+		   getExtensionOfObject(ProcedureRelationId, function) == extension;
 }
 
 static void
@@ -175,15 +179,15 @@ check_volatility(RsView *view, Oid function, Form_pg_proc form)
 
 	if (form->provolatile == PROVOLATILE_VOLATILE)
 		reason = "which is volatile";
-	else if (form->provolatile == PROVOLATILE_STABLE && !is_built_in)
+	else if (form->provolatile == PROVOLATILE_STABLE && !is_built_in && !is_unaccent(function))
 		reason = "which is not immutable, so it may read tables";
-	else if (form->provolatile == PROVOLATILE_STABLE && reads_outside(function, form))
-		reason = "which reads the clock, the session or the catalog";
+	else if (form->provolatile == PROVOLATILE_STABLE &&
+			 (function == F_AGE_XID || reads_outside(form)))
+		reason = "which reads the session or the catalog";
 	else
 		return;
-	note_problem(view, psprintf("it calls function %s, %s", function_label(function), reason),
-				 is_built_in
-					 ? STORE_IT
+	note(&view->input, psprintf("it calls function %s, %s", function_label(function), reason),
+		 is_built_in ? STORE_IT
 					 : "Move the function's query into the view. If its result depends only "
 					   "on its arguments, declare it IMMUTABLE, or call it through such a "
 					   "function.");
@@ -238,6 +242,7 @@ add_function(Oid function, void *arg)
 	Walk below = *walk;
 	HeapTuple tuple;
 	Form_pg_proc form;
+	Node *defaults;
 	ListCell *cell;
 
 	if (list_member_oid(walk->is_called ? view->called : view->functions, function) ||
@@ -250,13 +255,19 @@ add_function(Oid function, void *arg)
 		view->called = lappend_oid(view->called, function);
 		check_volatility(view, function, form);
 	}
-	(void) walk_node(stored_tree(PROCOID, tuple, Anum_pg_proc_proargdefaults), walk);
+	defaults = stored_tree(PROCOID, tuple, Anum_pg_proc_proargdefaults);
+	(void) walk_node(defaults, walk);
+	if (walk->is_called && rs_has_clock(defaults))
+		note(&view->input,
+			 psprintf("it calls function %s, which has the clock as a default",
+					  function_label(function)),
+			 "Call a function without that default, and pass now() to it.");
 	if (function < FirstNormalObjectId)
 		return false;
 	if (has_table(stored_tree(PROCOID, tuple, Anum_pg_proc_prosqlbody), NULL))
-		note_problem(
-			view, psprintf("it calls function %s, which reads a table", function_label(function)),
-			"Move the function's query into the view.");
+		note(&view->input,
+			 psprintf("it calls function %s, which reads a table", function_label(function)),
+			 "Move the function's query into the view.");
 	/* An immutable function vouches for those that it calls, but an aggregate does not. */
 	below.is_called &= form->prokind == PROKIND_AGGREGATE;
 	foreach (cell, functions_below(function))
@@ -266,13 +277,19 @@ add_function(Oid function, void *arg)
 
 /* -------------------------------------------------------------- expressions */
 
+/* Return true for current_setting('TimeZone'), which is the same in all runs. */
 static bool
-is_time_of_text(const Node *node)
+reads_time_zone(const Node *node)
 {
-	const CoerceViaIO *cast = (const CoerceViaIO *) node;
+	const FuncExpr *call = (const FuncExpr *) node;
+	const Const *name;
 
-	return IsA(node, CoerceViaIO) && IsA(cast->arg, Const) &&
-		   TypeCategory(cast->resulttype) == TYPCATEGORY_DATETIME;
+	if (!IsA(node, FuncExpr) ||
+		(call->funcid != F_CURRENT_SETTING_TEXT && call->funcid != F_CURRENT_SETTING_TEXT_BOOL))
+		return false;
+	name = linitial(call->args);
+	return IsA(name, Const) && !name->constisnull &&
+		   pg_strcasecmp(TextDatumGetCString(name->constvalue), "TimeZone") == 0;
 }
 
 static void
@@ -281,12 +298,13 @@ check_expression(Node *node, Walk *walk)
 	RsView *view = walk->view;
 	bool is_value = IsA(node, Var) || IsA(node, Const) || IsA(node, RelabelType) ||
 					IsA(node, CoerceViaIO) || IsA(node, FieldSelect);
+	bool is_clock = rs_reads_clock(node);
 
 	if (is_value || IsA(node, FuncExpr) || IsA(node, OpExpr) || IsA(node, Aggref) ||
 		IsA(node, RowExpr) || IsA(node, CoerceToDomain) || IsA(node, ArrayCoerceExpr))
 		add_type(view, exprType(node));
 	/* The input and output functions of types read only settings. */
-	if (!IsA(node, CoerceViaIO))
+	if (!IsA(node, CoerceViaIO) && !is_clock && !reads_time_zone(node))
 		(void) check_functions_in_node(node, add_function, walk);
 	if (IsA(node, SortGroupClause))
 	{
@@ -296,19 +314,16 @@ check_expression(Node *node, Walk *walk)
 	view->has_in |= IsA(node, SubLink) && ((SubLink *) node)->subLinkType == ANY_SUBLINK;
 	if (!walk->is_called)
 		return;
-	if (IsA(node, SQLValueFunction))
-		note_problem(view, "it uses a value like CURRENT_DATE or CURRENT_USER", STORE_IT);
-	else if (is_time_of_text(node))
-		note_problem(
-			view, "it converts a text like 'now' to a date or a time",
-			"Write a fixed date without a cast to text. For the clock, use a second view on "
-			"top of the derived table.");
+	if (is_clock)
+		view->has_clock = true;
+	else if (IsA(node, SQLValueFunction))
+		note(&view->input, "it uses a value like CURRENT_USER", STORE_IT);
 	else if (is_value && is_named_by_catalog(exprType(node)))
-		note_problem(view, "it uses a type like regclass, whose text comes from the catalog",
-					 "Store the name as text.");
+		note(&view->input, "it uses a type like regclass, whose text comes from the catalog",
+			 "Store the name as text.");
 	else if (IsA(node, TableSampleClause))
-		note_problem(view, "it uses TABLESAMPLE",
-					 "Select the rows by a hash of their key instead.");
+		note(&view->input, "it uses TABLESAMPLE",
+			 "Select the rows by a hash of their key instead.");
 }
 
 /* ---------------------------------------------------------------- relations */
@@ -337,7 +352,7 @@ add_relations(Query *query, Walk *walk)
 	ListCell *cell;
 
 	if (query->hasForUpdate)
-		note_problem(view, "it locks rows", "Remove FOR UPDATE or FOR SHARE.");
+		note(&view->problem, "it locks rows", "Remove FOR UPDATE or FOR SHARE.");
 	foreach (cell, query->rtable)
 	{
 		RangeTblEntry *entry = lfirst(cell);
@@ -349,6 +364,14 @@ add_relations(Query *query, Walk *walk)
 		if (entry->relkind == RELKIND_VIEW)
 		{
 			add_view(view, entry->relid);
+			continue;
+		}
+		if (!rs_can_watch(entry))
+		{
+			note(&view->input,
+				 psprintf("it reads %s, whose changes fire no trigger here",
+						  rs_relation_label(entry->relid)),
+				 "Copy the rows that you need into a table.");
 			continue;
 		}
 		read = palloc(sizeof(RsRead));
@@ -432,24 +455,16 @@ hides_rows(const RsRead *read, Oid owner)
 static void
 check_read(RsView *view, const RsRead *read, Oid owner)
 {
-	const char *const copy = "Copy the rows that you need into a table.";
 	char *label = rs_relation_label(read->relation);
-	char kind = get_rel_relkind(read->relation);
 	int first = bms_next_member(read->columns, -1);
 
-	if (read->relation < FirstNormalObjectId)
-		note_problem(view, psprintf("it reads the catalog %s", get_rel_name(read->relation)), copy);
-	else if (kind == RELKIND_FOREIGN_TABLE || kind == RELKIND_SEQUENCE)
-		note_problem(view, psprintf("it reads %s, whose changes fire no trigger here", label),
-					 copy);
-	else if (first >= 0 && first + FirstLowInvalidHeapAttributeNumber < 0)
-		note_problem(view, psprintf("it reads a system column of table %s", label),
-					 "Use ordinary columns.");
+	if (first >= 0 && first + FirstLowInvalidHeapAttributeNumber < 0)
+		note(&view->problem, psprintf("it reads a system column of table %s", label),
+			 "Use ordinary columns.");
 	else if (hides_rows(read, owner))
-		note_problem(
-			view, psprintf("row-level security hides rows of table %s from it", label),
-			"Let the owner of the table own the view, without FORCE ROW LEVEL SECURITY. Put "
-			"the policies on the derived table.");
+		note(&view->problem, psprintf("row-level security hides rows of table %s from it", label),
+			 "Let the owner of the table own the view, without FORCE ROW LEVEL SECURITY. Put "
+			 "the policies on the derived table.");
 }
 
 static void
@@ -511,9 +526,40 @@ check_view_owners(const RsView *view, Oid owner)
 	}
 }
 
-void
-rs_view_check(const RsView *original, Oid target, Oid owner)
+static void
+refuse(const RsView *view, const char *reason, const char *hint)
 {
+	ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+			errmsg("view %s can change without a write to its tables: %s",
+				   rs_relation_label(view->oid), reason),
+			errhint("%s", hint));
+}
+
+static void
+check_inputs(const RsView *view, const RsDefinition *definition)
+{
+	const RsObstacle *input = &view->input;
+
+	if (view->problem.reason != NULL)
+		refuse(view, view->problem.reason, view->problem.remedy);
+	if (definition->is_consistent && (view->has_clock || input->reason != NULL))
+		refuse(view, input->reason != NULL ? input->reason : "it uses the clock",
+			   "Leave out consistent, because such a view has no one result for a snapshot.");
+	if (input->reason != NULL && definition->refresh_interval == NULL)
+		refuse(view, input->reason,
+			   psprintf("Pass refresh_interval => '1 min' to derive, which then refreshes all keys "
+						"that often. To avoid that cost: %s",
+						input->remedy));
+	if (view->tables == NIL && !view->has_clock && input->reason == NULL)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("view %s reads no table", rs_relation_label(view->oid)),
+				errhint("Use CREATE TABLE AS for constant rows."));
+}
+
+void
+rs_view_check(const RsView *original, const RsDefinition *definition, Oid owner)
+{
+	Oid target = definition->target;
 	RsView view;
 	char *label;
 	ListCell *cell;
@@ -526,14 +572,7 @@ rs_view_check(const RsView *original, Oid target, Oid owner)
 	label = rs_relation_label(view.oid);
 	foreach (cell, view.reads)
 		check_read(&view, lfirst(cell), owner);
-	if (view.problem != NULL)
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("view %s can change without a write to its tables: %s", label, view.problem),
-				errhint("%s", view.remedy));
-	if (view.tables == NIL)
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("view %s reads no table", label),
-				errhint("Use CREATE TABLE AS for constant rows."));
+	check_inputs(&view, definition);
 	if (get_rel_persistence(view.oid) == RELPERSISTENCE_TEMP)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("the view of a derived table cannot be temporary"),

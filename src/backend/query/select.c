@@ -156,7 +156,7 @@ rs_select_end(RsSelect *select)
 	query->rtable = select->state->p_rtable;
 	rs_take_permissions(query, select->state);
 	query->jointree = makeFromExpr(select->state->p_joinlist, where);
-	query->hasSubLinks = checkExprHasSubLink(where);
+	query->hasSubLinks = checkExprHasSubLink((Node *) list_make2(where, query->targetList));
 	return query;
 }
 

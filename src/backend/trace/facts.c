@@ -55,6 +55,7 @@
 
 /* Nested subqueries can make a term exponentially large. */
 #define MAX_TERM_NODES 1000
+#define MAX_ORIGINS 32
 
 typedef struct Choice
 {
@@ -370,7 +371,9 @@ rewrite_var(const Var *var, Use use)
 	if (IsA(part->node, Query))
 		return level_column(part, var->varattno, use);
 	if (entry->rtekind == RTE_RELATION)
-		return table_column(part, var, use);
+		return rs_can_watch(entry)
+				   ? table_column(part, var, use)
+				   : fail(&use, "column %s comes from a relation that cannot be watched");
 	if (entry->rtekind == RTE_FUNCTION && var->varattno == 1)
 	{
 		Node *call = linitial_node(RangeTblFunction, entry->functions)->funcexpr;
@@ -453,6 +456,8 @@ check_term(Node *term, const Use *use)
 {
 	if (contain_volatile_functions(term))
 		return fail(use, "column %s is computed by a volatile function");
+	if (rs_has_clock(term))
+		return fail(use, "column %s is computed from the clock");
 	return term;
 }
 
@@ -481,6 +486,16 @@ rewrite_set(Node *node, const Use *use)
 							exprCollation(call), 0);
 }
 
+/* Return true if the result of an aggregate, such as max, is its argument for one of the rows. */
+static bool
+is_extreme(const Aggref *aggregate)
+{
+	const char *name = get_func_name(aggregate->aggfnoid);
+
+	return aggregate->aggfnoid < FirstNormalObjectId && aggregate->agglevelsup == 0 &&
+		   (strcmp(name, "min") == 0 || strcmp(name, "max") == 0);
+}
+
 static Node *
 rewrite_node(Node *node, const Use *use)
 {
@@ -493,6 +508,10 @@ rewrite_node(Node *node, const Use *use)
 	if ((IsA(node, FuncExpr) && ((FuncExpr *) node)->funcretset) ||
 		(IsA(node, OpExpr) && ((OpExpr *) node)->opretset))
 		return rewrite_set(node, use);
+	/* Only rs_trace_origins has no source, and does not care that other rows change the result. */
+	if (IsA(node, Aggref) && use->search->facts->source == NULL && use->not_null &&
+		is_extreme((Aggref *) node))
+		return rewrite((Node *) linitial_node(TargetEntry, ((Aggref *) node)->args)->expr, use);
 	switch (nodeTag(node))
 	{
 		case T_Aggref:
@@ -505,6 +524,8 @@ rewrite_node(Node *node, const Use *use)
 		case T_CoalesceExpr:
 			return rewrite_coalesce((CoalesceExpr *) node, use);
 		case T_Param:
+			if (use->sublink == NULL)
+				return fail(use, "column %s is computed by a subquery");
 			term = level_column(use->sublink, ((Param *) node)->paramid, *use);
 			break;
 		case T_Var:
@@ -672,6 +693,31 @@ rs_trace_facts(const RsTree *tree, const RsPart *source, List *key, RsChoices *c
 			lfirst(cell) = (char *) (search.obstacle ? search.obstacle
 													 : "no condition leads from it to column %s");
 	return facts;
+}
+
+/*
+ * Return terms of one table each, so that an expression of a part is NULL, or else equal to one of
+ * them for some row.  Return NIL if there are no such terms.
+ */
+List *
+rs_trace_origins(const RsTree *tree, const RsPart *place, Node *expression)
+{
+	RsFacts facts = {tree};
+	RsChoices choices = {NIL};
+	List *terms = NIL;
+
+	do
+	{
+		Search search = {&facts, &choices};
+		Node *term = make_term(expression, 0, (Use){&search, place->level, place, NULL, true});
+		int id;
+
+		if (term == NULL || !bms_get_singleton_member(rs_term_relations(term), &id) ||
+			rs_trace_table(tree, id) == NULL || list_length(terms) == MAX_ORIGINS)
+			return NIL;
+		terms = lappend(terms, term);
+	} while (rs_next_choices(&choices));
+	return terms;
 }
 
 /* Return the call of a set-returning function that has this id, or NULL for the id of a table. */

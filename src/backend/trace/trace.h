@@ -12,8 +12,9 @@
  *				a row of the occurrence matters to a key.  Its head says why they hold
  *	route.c		chooses the tables that lead from that row to the key, and their order
  *
- * trace.c combines them, and term.c small helpers.  Each step may drop a fact, because a
- * mapping with fewer conditions returns more keys.  Nothing here evaluates an expression.
+ * trace.c combines them, and term.c has small helpers.  Each step may drop a fact, because a
+ * mapping with fewer conditions returns more keys.  clock.c finds the rows that the passing of time
+ * changes.  Nothing here evaluates an expression.
  *
  *-------------------------------------------------------------------------
  */
@@ -102,6 +103,18 @@ typedef struct RsMapping
 	const char *reason; /* why it does not find the whole key, or NULL */
 } RsMapping;
 
+/* An expression of the view that depends on the clock, and on no row. */
+typedef struct RsClockUse
+{
+	Node *value;
+	Oid table; /* InvalidOid: a new value may change any key, and the rest is not set */
+	bool inherits;
+	Node *term; /* the view only compares the value with this term, in which the table is relation 1
+				 */
+	Oid at_least; /* the operators for "term >= value" and "term <= value" */
+	Oid at_most;
+} RsClockUse;
+
 /* trace.c.  A key is a list of Vars for columns of the view, with their base types. */
 
 /* Return the mappings of all occurrences of tables in a view.  This locks its views and tables. */
@@ -117,6 +130,7 @@ extern List *rs_mapping_columns(const RsMapping *mapping, int first_step);
 extern Query *rs_view_query(Oid view);
 extern RsTree *rs_trace_tree(Oid view);
 extern RsTree *rs_trace_query(Query *query);
+extern bool rs_can_watch(const RangeTblEntry *relation);
 extern RangeTblEntry *rs_trace_table(const RsTree *tree, int id);
 extern bool rs_part_contains(const RsPart *part, const RsPart *inner);
 extern Node *rs_part_condition(const RsPart *part);
@@ -130,14 +144,16 @@ extern Node *rs_term_bare(Node *term);
 extern Node *rs_term_collate(Node *term, Oid collation);
 extern bool rs_equal_is_identical(Node *term);
 extern bool rs_collation_is_exact(Oid collation);
-
-/* clock.c */
 extern bool rs_reads_clock(Node *node);
 extern bool rs_has_clock(Node *node);
+
+/* clock.c.  Return the distinct RsClockUse of a view. */
+extern List *rs_trace_clock(Oid view);
 
 /* facts.c */
 extern RsFacts *rs_trace_facts(const RsTree *tree, const RsPart *source, List *key,
 							   RsChoices *choices);
+extern List *rs_trace_origins(const RsTree *tree, const RsPart *place, Node *expression);
 extern bool rs_next_choices(RsChoices *choices);
 extern Node *rs_trace_call(const RsFacts *facts, int id);
 

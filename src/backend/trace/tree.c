@@ -231,6 +231,14 @@ rs_trace_tree(Oid view)
 	return rs_trace_query(rs_view_query(view));
 }
 
+/* Return false for a relation whose changes we never see, such as a catalog.  It is no source. */
+bool
+rs_can_watch(const RangeTblEntry *relation)
+{
+	return relation->relid >= FirstNormalObjectId && relation->relkind != RELKIND_FOREIGN_TABLE &&
+		   relation->relkind != RELKIND_SEQUENCE;
+}
+
 /* Return the table that has this id, or NULL if the id is that of something else. */
 RangeTblEntry *
 rs_trace_table(const RsTree *tree, int id)
@@ -241,7 +249,7 @@ rs_trace_table(const RsTree *tree, int id)
 		return NULL;
 	entry = (RangeTblEntry *) ((RsPart *) list_nth(tree->parts, id - 1))->node;
 	if (IsA(entry, RangeTblEntry) && entry->rtekind == RTE_RELATION &&
-		entry->relkind != RELKIND_VIEW)
+		entry->relkind != RELKIND_VIEW && rs_can_watch(entry))
 		return entry;
 	return NULL;
 }

@@ -38,6 +38,9 @@ CREATE TABLE ruststream_internal.derived (
 	run_key name[] NOT NULL, -- the columns of the key that runs get; a run replaces all rows with these values
 	consistent boolean NOT NULL,
 	refresh_interval interval, -- NULL: the default, and the view must have no input that we cannot watch
+	clock_cost text, -- this and the next two are the advice for ticks, as for a source; NULL: there are no ticks
+	clock_index text,
+	clock_note text,
 	run_types regtype[] NOT NULL,
 	shape bigint, -- what we saw in the catalog when we last looked
 	names text[] -- those of a materialized view: at the last call of derive, and when it was dropped or dumped
@@ -45,11 +48,12 @@ CREATE TABLE ruststream_internal.derived (
 
 /*
  * The log.  Its rows are called entries.  Writers only append them, and a take deletes all that it sees.  They can come
- * from an edited dump, so they contain no code.  There are four kinds:
+ * from an edited dump, so they contain no code.  There are five kinds:
  *
  *	keys	vals has keys
  *	rows	vals has the recorded columns of rows of a source, which must be mapped to keys
  *	table	it stands for all rows of a source, or of its partition "part"
+ *	clock	vals has values of the clock that a portion has used, as in progress.clock
  *	refresh	it stands for all keys
  */
 CREATE TABLE ruststream_internal.change (
@@ -104,12 +108,16 @@ CREATE TABLE ruststream_internal.progress (
 	page_time float8 NOT NULL DEFAULT 0, -- those of a write of all keys, per page of the sources; 0: not known
 	taken_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, the end of the last take
 	ticked_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the now() of the last tick
+	clock text[], -- the lowest and the highest values of the clock since then; NULL: not known
 	has_waiting boolean NOT NULL DEFAULT true, -- false: the set is empty, so runs need not read it
 	added bigint NOT NULL DEFAULT 0, -- the keys that have joined the bulk lane since it was last empty
 	handled bigint NOT NULL DEFAULT 0, -- those that have left it
 	added_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	refresh_cause xid8, -- NULL: no refresh is wanted
 	next_cause xid8, -- that of a refresh that begins when this one has ended
+	refresh_rests boolean NOT NULL DEFAULT false, -- only untraced sources and ticks have asked for it
+	next_rests boolean NOT NULL DEFAULT false,
+	rest_until timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- such a refresh does not begin before
 	refresh_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	refresh_column integer NOT NULL DEFAULT 0, -- the column of the key whose values the ranges divide
 	refresh_position text, -- the end of the last range; NULL: the refresh has not begun

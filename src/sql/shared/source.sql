@@ -136,10 +136,15 @@ SELECT v.name AS subscription, s.relation AS source, ruststream_internal.watched
 	(SELECT d.target FROM ruststream_internal.derived AS d WHERE d.subscription_id = v.id) AS target,
 	s.cost
 FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.source AS s ON s.subscription_id = v.id
+UNION ALL
+SELECT v.name, NULL, NULL, NULL, NULL, CASE WHEN v.is_member THEN d.clock_index END,
+	CASE WHEN v.is_member THEN d.clock_note END, d.target, d.clock_cost
+FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id
+WHERE d.clock_cost IS NOT NULL
 OFFSET 0;
 
 COMMENT ON VIEW ruststream.sources
-	IS 'one row per table that a subscription follows: its watched columns, how its keys are found, and their cost';
+	IS 'one row per table that a subscription follows, and one without a source for ticks: how keys are found, and the cost';
 
 /*
  * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows

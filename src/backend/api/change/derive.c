@@ -174,7 +174,7 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path)
 	const RsDefinition *old = rs_definition_read(id);
 
 	rs_refuse_superuser(owner);
-	rs_view_check(view, wanted->target, owner);
+	rs_view_check(view, wanted, owner);
 	(void) rs_call_for(id, "follow");
 	(void) rs_call_as_extension(
 		"configure_derived", 2,
@@ -383,7 +383,7 @@ rs_sql_check_view(PG_FUNCTION_ARGS)
 
 	if (row == NULL || stored == NULL)
 		PG_RETURN_VOID();
-	rs_view_check(rs_view_read(stored->view), stored->target, rs_subscription_owner(row));
+	rs_view_check(rs_view_read(stored->view), stored, rs_subscription_owner(row));
 	rs_target_check_names(stored);
 	PG_RETURN_VOID();
 }

@@ -81,6 +81,21 @@ refuse_without_workers(const char *name)
 					rs_preloaded() ? "Turn it on" : "Add it and restart the server"));
 }
 
+/* End the rests of a subscription from the next commit on.  0 stands for none. */
+static void
+await(int32 *current, int32 subscription)
+{
+	if (*current == subscription)
+		return;
+	if (*current != 0)
+		rs_set_awaited(*current, false);
+	*current = subscription;
+	if (subscription == 0)
+		return;
+	rs_set_awaited(subscription, true);
+	rs_wake_subscription_at_commit(rs_objects(false)->change, subscription);
+}
+
 /* End the transaction.  The next one sees each new commit. */
 static void
 begin_anew(void)
@@ -105,6 +120,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	bool lacks_workers = !(rs_preloaded() && rs_workers_enabled) && !RecoveryInProgress();
 	TimestampTz refuse_at = rs_steady_now() + UNSERVED_USEC;
 	TimestampTz deadline;
+	int32 current = 0;
 	int links; /* the further horizons: see first_awaited() */
 
 	if (rs_call_is_atomic(fcinfo))
@@ -153,9 +169,11 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 							   (NullableDatum[]){name, {PG_GETARG_DATUM(1), !is_late}});
 			explain_at = rs_steady_now() + EXPLAIN_USEC;
 		}
+		await(&current, rs_subscription_id(TextDatumGetCString(name.value), true));
 		begin_anew();
 		rs_wait_for_settlement(deadline);
 	}
+	await(&current, 0);
 	rs_wait_for_settlement_end();
 	SPI_finish();
 	PG_RETURN_VOID();

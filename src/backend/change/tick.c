@@ -1,0 +1,210 @@
+/*-------------------------------------------------------------------------
+ *
+ * tick.c
+ *	  Find the keys that the passing of time has changed.
+ *
+ * Runs use the real now().  So each row of the target was computed with other values of the clock's
+ * expressions, and these do not only grow: a run can have begun before the last tick, and "now() -
+ * interval '1 month'" goes back on some nights.
+ *
+ * Therefore each run widens a stored span of each expression to its own value, in its own commit.
+ * The invariant: a key that does not wait is right for some values within the spans.  A tick maps
+ * the spans, together with its own values, and then begins new ones at these values.  A key that it
+ * does not find has the same rows for all values in the old spans, so the invariant still holds.
+ *
+ * Only the holder of RS_LOCK_TAKE can store the spans.  Other runs pass their values through the
+ *log.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/run.h"
+
+#include "catalog/pg_type_d.h"
+#include "nodes/makefuncs.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/datum.h"
+#include "utils/guc.h"
+#include "utils/timestamp.h"
+
+/* -------------------------------------------------------------------- spans */
+
+/* The work of an attempt. */
+typedef struct Spans
+{
+	bool has_stored; /* they begin with the stored ones, and not only with this run's values */
+	RsSpan *spans;   /* one per expression */
+	SortSupport order;
+	RsRows *keys; /* NULL: all keys */
+} Spans;
+
+static int
+compare(const Const *left, const Const *right, SortSupport order)
+{
+	return ApplySortComparator(left->constvalue, left->constisnull, right->constvalue,
+							   right->constisnull, order);
+}
+
+static void
+widen(Spans *spans, const TupleTableSlot *row)
+{
+	for (int i = 0; i < row->tts_tupleDescriptor->natts; i++)
+	{
+		Form_pg_attribute column = TupleDescAttr(row->tts_tupleDescriptor, i);
+		Const *value = makeNullConst(column->atttypid, -1, column->attcollation);
+		RsSpan *span = &spans->spans[i];
+
+		value->constisnull = row->tts_isnull[i];
+		if (!value->constisnull)
+			value->constvalue = datumCopy(row->tts_values[i], column->attbyval, column->attlen);
+		if (span->low == NULL || compare(value, span->low, &spans->order[i]) < 0)
+			span->low = value;
+		if (span->high == NULL || compare(value, span->high, &spans->order[i]) > 0)
+			span->high = value;
+	}
+}
+
+/* Stored values may be those of an older view.  Then they raise an error, or do no harm. */
+static void
+find_spans(RsRun *run, void *arg)
+{
+	const RsClock *clock = &run->compiled->clock;
+	TupleDesc columns = clock->codec->columns;
+	RsRows *values = rs_rows_create(&run->scope, columns);
+	Spans *spans = arg;
+	ListCell *cell;
+
+	rs_statement_read(&run->scope, clock->values, NULL, NULL, rs_rows_add, values);
+	if (spans->has_stored)
+	{
+		rs_decode(clock->codec, run->progress.clock, values);
+		foreach (cell, run->clock_entries)
+			rs_decode(clock->codec, PointerGetDatum(lfirst(cell)), values);
+	}
+	spans->spans = palloc0(sizeof(RsSpan) * columns->natts);
+	spans->order = rs_key_order(columns, columns->natts);
+	rs_each_stored_row (row, values)
+		widen(spans, row);
+	rs_rows_free(values);
+}
+
+/* Return an array of texts, with a row of the lowest values and a row of the highest. */
+static Datum
+encode(const RsSpan *spans, int count)
+{
+	int nest_level = rs_use_portable_styles();
+	Datum *texts = palloc0(sizeof(Datum) * 2 * count);
+	bool *nulls = palloc(sizeof(bool) * 2 * count);
+
+	for (int i = 0; i < 2 * count; i++)
+	{
+		const Const *value = i < count ? spans[i].low : spans[i - count].high;
+
+		nulls[i] = value->constisnull;
+		if (!nulls[i])
+			texts[i] = CStringGetTextDatum(rs_encode_value(value->constvalue, value->consttype));
+	}
+	AtEOXact_GUC(false, nest_level);
+	return PointerGetDatum(construct_md_array(texts, nulls, 2, (int[]){2, count}, (int[]){1, 1},
+											  TEXTOID, -1, false, TYPALIGN_INT));
+}
+
+/* -------------------------------------------------------------------- ticks */
+
+/* Make the run's result say when the next tick is due.  Return false if that is now. */
+static bool
+schedule(RsRun *run)
+{
+	const RsClock *clock = &run->compiled->clock;
+	int64 age;
+
+	rs_set_test_clock();
+	age = GetCurrentTransactionStartTimestamp() - run->progress.ticked_at;
+	/* If the last tick is in the future, the clock has been set back. */
+	if (age < 0 || age >= clock->interval)
+		return false;
+	(void) rs_is_due(run, GetCurrentTimestamp() + clock->interval - age);
+	return true;
+}
+
+bool
+rs_tick_is_due(RsRun *run)
+{
+	const RsClock *clock = &run->compiled->clock;
+
+	return clock->interval > 0 && !schedule(run);
+}
+
+static void
+map_spans(RsRun *run, void *arg)
+{
+	const RsCompiled *compiled = run->compiled;
+	Spans *spans = arg;
+
+	find_spans(run, spans);
+	for (int i = 0; i < compiled->clock.codec->columns->natts && spans->keys != NULL; i++)
+	{
+		RsSpan span = spans->spans[i];
+
+		if (compare(span.low, span.high, &spans->order[i]) != 0 &&
+			(span.high->constisnull || !compiled->methods->map_span(run, i, span, spans->keys)))
+			spans->keys = NULL;
+	}
+}
+
+RsRows *
+rs_tick_keys(RsRun *run)
+{
+	TupleDesc key = run->compiled->key->columns;
+	Spans spans = {.has_stored = true};
+
+	if (run->compiled->clock.values == NULL || run->progress.clock == 0)
+		return NULL;
+	spans.keys = rs_rows_create(&run->scope, key);
+	/* After an error, the refresh either succeeds or reports the cause. */
+	if (rs_attempt(run, map_spans, &spans) != NULL || spans.keys == NULL)
+		return NULL;
+	return rs_rows_distinct(&run->scope, key, list_make1(spans.keys));
+}
+
+static void
+store_spans(RsRun *run)
+{
+	const RsClock *clock = &run->compiled->clock;
+	RsRunProgress *progress = &run->progress;
+	Spans spans = {.has_stored = run->holds_take && !run->has_ticked};
+	Datum texts = 0;
+
+	if (spans.has_stored && (progress->clock == 0 || RS_DEFECT("no_widening")))
+		return;
+	if (rs_attempt(run, find_spans, &spans) == NULL)
+		texts = encode(spans.spans, clock->codec->columns->natts);
+	if (run->holds_take)
+	{
+		progress->is_changed |= texts == 0 || progress->clock == 0 ||
+								!datum_image_eq(texts, progress->clock, false, -1);
+		progress->clock = texts;
+	}
+	else
+		/* An empty array cannot be decoded, so it makes the spans unknown. */
+		rs_log_append(&(RsLogEntry){
+			.subscription = run->compiled->subscription->id,
+			.kind = RS_ENTRY_CLOCK,
+			.cause = RS_TICK_CAUSE,
+			.values = texts != 0 ? texts : PointerGetDatum(construct_empty_array(TEXTOID))});
+}
+
+void
+rs_note_clock(RsRun *run)
+{
+	if (run->has_ticked)
+	{
+		run->progress.ticked_at = GetCurrentTransactionStartTimestamp();
+		run->progress.is_changed = true;
+		(void) schedule(run);
+	}
+	if (run->result.has_run && run->compiled->clock.values != NULL)
+		store_spans(run);
+}

@@ -1,0 +1,120 @@
+# Ticks and rests with real workers: no write starts them, and wait_for waits only for changes.
+use strict;
+use warnings;
+
+use FindBin;
+use lib $FindBin::RealBin;
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('derive_ticks', conf => "client_min_messages = error\nruststream.max_workers = 4");
+my $session = $node->open_session('postgres');
+
+sub ask { return RuststreamNode::rows_of($session, @_); }
+
+# Let now() return this time in all sessions.
+sub set_clock
+{
+	ask($_) for "ALTER SYSTEM SET ruststream.clock = '$_[0]'", 'SELECT pg_reload_conf()';
+	wait_until($node, "SELECT now() = '$_[0]'");
+	return;
+}
+
+sub progress_of { return "ruststream_internal.progress WHERE subscription_id = ruststream_internal.follower('$_[0]')"; }
+
+# ---------------------------------------------------------------------- ticks
+
+ask(<<'SQL');
+CREATE TABLE visit (account int NOT NULL, at timestamptz NOT NULL);
+CREATE INDEX ON visit (account);
+CREATE INDEX ON visit (at);
+CREATE VIEW soon AS SELECT account, count(*) FROM visit WHERE at > now() GROUP BY 1;
+INSERT INTO visit VALUES (1, 'infinity');
+SELECT ruststream.derive('quick', 'soon', refresh_interval => '10 ms');
+SELECT ruststream.alter_subscription('quick', poll_interval => '1 h');
+SQL
+ask(q{CALL ruststream.wait_for('quick')});
+ask(q{INSERT INTO visit VALUES (2, clock_timestamp() + '200 ms')});
+my $end = ask(q{SELECT at FROM visit WHERE account = 2});
+wait_for($node, "SELECT ticked_at > '$end' FROM " . progress_of('quick'), 'a worker ticks without a write or a poll');
+is(ask('TABLE quick'), '1|1', 'a row leaves its window');
+ask('DROP TABLE quick');
+
+# A run between two ticks sees a later time than both.  With several workers, that run is a portion.
+for my $workers (1, 2)
+{
+	set_clock('2030-01-01 12:00');
+	ask(q{TRUNCATE visit; INSERT INTO visit VALUES (1, '2030-01-01 12:30'), (1, 'infinity')});
+	ask(qq{SELECT ruststream.derive('slow', 'soon', refresh_interval => '1 h', workers => $workers)});
+	ask(q{CALL ruststream.wait_for('slow')});
+	set_clock('2030-01-01 12:45');
+	wait_until($node, q{SELECT count FROM slow, ruststream.refresh('slow', 'SELECT 1')}, 1);
+	ask(q{CALL ruststream.wait_for('slow')});
+	set_clock('2030-01-01 11:00');
+	wait_for($node, 'TABLE slow', "workers => $workers: a tick covers the clock of each run", '1|2');
+	ask('DROP TABLE slow');
+}
+
+# 30 days of a window have 1,000,000 rows in the long form.  Each account has four of them.
+my $rows = long_run() ? 1_000_000 : 40_000;
+set_clock('2030-02-01');
+ask(<<"SQL");
+TRUNCATE visit;
+INSERT INTO visit SELECT i % ($rows / 4), now() - i * interval '30 days' / $rows FROM generate_series(1, $rows) AS i;
+ANALYZE visit;
+CREATE MATERIALIZED VIEW month AS SELECT account, count(*) FROM visit WHERE at > now() - interval '30 days' GROUP BY 1;
+SELECT ruststream.derive('month', workers => 0);
+SQL
+ask(q{CALL ruststream.drain('month')});
+my $read = q{SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'visit'};
+my $written = q{SELECT n_tup_ins + n_tup_upd + n_tup_del FROM pg_stat_xact_user_tables WHERE relname = 'month'};
+my $fresh = $node->open_session('postgres');
+my (undef, $reads, $writes) = map { RuststreamNode::rows_of($fresh, $_) }
+  q{BEGIN; SET LOCAL ruststream.clock = '2030-02-01 00:10'; SELECT ruststream.run_pending('month')}, $read, $written;
+cmp_ok($writes, '>', 0, 'a tick writes the keys whose rows have crossed the bound');
+cmp_ok($reads, '<', $rows / 100, "and reads less than 1 % of $rows rows");
+RuststreamNode::rows_of($fresh, 'ROLLBACK');
+ask(q{SELECT ruststream.unsubscribe('month')});
+ask($_) for 'ALTER SYSTEM RESET ruststream.clock', 'SELECT pg_reload_conf()';
+
+# ---------------------------------------------------------------------- rests
+
+ask(<<'SQL');
+CREATE TABLE item (id int PRIMARY KEY, price int);
+CREATE TABLE tax (rate int);
+INSERT INTO item VALUES (1, 10);
+INSERT INTO tax VALUES (2);
+CREATE VIEW gross AS SELECT id, price * (SELECT max(rate) FROM tax) AS price FROM item;
+SELECT ruststream.derive('offer', 'gross');
+SQL
+ask(q{CALL ruststream.wait_for('offer')});
+my $began = ask('UPDATE tax SET rate = 3 RETURNING clock_timestamp()');
+wait_for($node, "SELECT rest_until > '$began' FROM " . progress_of('offer'), 'a refresh for an untraced source begins a rest');
+
+sub rest_long
+{
+	ask(q{BEGIN; SELECT ruststream_internal.stop_runs(ruststream_internal.follower('offer'));
+		UPDATE ruststream_internal.progress SET rest_until = clock_timestamp() + '1 day'; COMMIT});
+	return;
+}
+
+rest_long();
+ask($_) for 'UPDATE tax SET rate = 4', 'INSERT INTO item VALUES (2, 100)';
+wait_for($node, 'TABLE offer ORDER BY id', 'traced changes go on during the rest', "1|30\n2|400");
+ask(q{CALL ruststream.wait_for('offer')});
+is(ask('TABLE offer ORDER BY id'), "1|40\n2|400", 'wait_for ends the rest');
+rest_long();
+ask(q{UPDATE tax SET rate = 5; SELECT ruststream.refresh('offer')});
+wait_for($node, 'SELECT min(price) FROM offer', 'so does refresh', 50);
+
+# Each tick wants all keys, and that refresh rests.
+ask(q{CREATE OR REPLACE VIEW gross AS SELECT id, price + (0 * random())::int AS price FROM item});
+ask(q{SELECT ruststream.derive('offer', 'gross', refresh_interval => '1 ms')});
+ask(q{CALL ruststream.wait_for('offer')});
+rest_long();
+wait_until($node, 'SELECT refresh_rests AND refresh_cause IS NOT NULL FROM ' . progress_of('offer'));
+ask(q{CALL ruststream.wait_for('offer')});
+is(ask(q{SELECT rest_until > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a tick');
+
+done_testing();
