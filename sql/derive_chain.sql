@@ -73,6 +73,52 @@ REFRESH MATERIALIZED VIEW total;
 TABLE states;
 SELECT fresh_report();
 
+-- Once it is derived, the materialized view passes on its old and new rows, if a watched column has changed.
+SELECT cost, note FROM ruststream.sources WHERE source = 'total'::regclass;
+SELECT ruststream.derive('total', key => '{shop}', workers => 0);
+SELECT fresh_report();
+SELECT cost, note FROM ruststream.sources WHERE source = 'total'::regclass;
+DELETE FROM sale WHERE id = 2;
+UPDATE sale SET amount = 6 WHERE id = 3;
+INSERT INTO sale VALUES (4, 4, 40);
+SELECT ruststream.run_pending('total');
+TABLE entries;
+SELECT fresh_report();
+INSERT INTO sale VALUES (5, 4, 0);
+SELECT ruststream.run_pending('total');
+TABLE entries;
+
+-- An update of a recorded column passes on both versions, also from one materialized view to another.
+CREATE MATERIALIZED VIEW best AS SELECT sum, count(*) FROM total GROUP BY sum;
+SELECT ruststream.derive('best', key => '{sum}', workers => 0);
+SELECT ruststream.run_pending('best') > 0;
+UPDATE sale SET amount = 40 WHERE id = 3;
+SELECT ruststream.run_pending('best') > 0;
+TABLE best;
+SELECT fresh_report();
+
+-- The followers show that it has stopped.
+SELECT ruststream.pause('total');
+TABLE states;
+CALL ruststream.wait_for('best');
+SELECT ruststream.resume('total');
+-- A circle is refused.
+CREATE VIEW shops AS SELECT id FROM shop;
+CREATE MATERIALIZED VIEW circle AS TABLE shops;
+CREATE MATERIALIZED VIEW back AS TABLE circle;
+SELECT ruststream.derive('back', key => '{id}', workers => 0);
+CREATE OR REPLACE VIEW shops AS TABLE back;
+SELECT ruststream.derive('circle', key => '{id}', workers => 0);
+SELECT ruststream.unsubscribe('back');
+
+-- After unsubscribe, only a REFRESH changes it.
+SELECT ruststream.unsubscribe('total'), ruststream.unsubscribe('best');
+UPDATE sale SET amount = 1;
+TABLE states;
+SELECT fresh_report();
+REFRESH MATERIALIZED VIEW total;
+SELECT fresh_report();
+
 -- A migration replaces the materialized view.
 DROP MATERIALIZED VIEW total CASCADE;
 TABLE states;

@@ -138,6 +138,27 @@ ask($app, 'SELECT pg_advisory_unlock(1)');
 is(fresh_rows('late'), '', 'so it finds the key that this run adds');
 ask($app, 'DROP TABLE late');
 
+# ------------------------------------------------- materialized views as sources
+
+ask($app, <<'SQL');
+CREATE TABLE coin (id int PRIMARY KEY, value int);
+INSERT INTO coin VALUES (1, 1);
+-- This query relies on the primary key, so a restore creates the view after it has loaded our tables.
+CREATE MATERIALIZED VIEW purse AS SELECT id, value FROM coin GROUP BY id;
+CREATE MATERIALIZED VIEW snapshot AS TABLE coin;
+CREATE UNIQUE INDEX ON snapshot (id);
+CREATE VIEW compared AS SELECT id, p.value AS now, s.value AS was FROM purse AS p JOIN snapshot AS s USING (id);
+SQL
+ask($twin, 'BEGIN ISOLATION LEVEL REPEATABLE READ; UPDATE coin SET value = 2');
+ask($app, "SELECT ruststream.derive('comparison', 'compared', '{id}')");
+fresh_rows('comparison');
+ask($twin, 'REFRESH MATERIALIZED VIEW CONCURRENTLY snapshot; COMMIT');
+ok($node->poll_query_until('shop', 'SELECT was = 2 FROM comparison'), 'a REFRESH wakes a follower that its snapshot does not show');
+ask($app, "SELECT ruststream.derive('purse', key => '{id}')");
+fresh_rows('comparison');
+ask($app, 'UPDATE coin SET value = 3');
+is(fresh_rows('comparison'), '(1,3,2)', 'wait_for follows a chain through a materialized view');
+
 # ---------------------------------------------------------------------- dumps
 
 my $directory = PostgreSQL::Test::Utils::tempdir();
@@ -147,10 +168,16 @@ ask($root, 'CREATE DATABASE restored OWNER app');
 $node->run_log([ 'pg_dump', '-U', 'app', '-Fc', '-f', "$directory/dump", 'shop' ]) or die 'the dump has failed';
 $node->run_log([ 'pg_restore', '--exit-on-error', '-d', 'restored', "$directory/dump" ]) or die 'the restore has failed';
 my $copy = $node->open_session('restored', 'app');
-ask($copy, $_) for 'INSERT INTO item VALUES (3, 2)', 'SELECT ruststream.resume()', "CALL ruststream.drain('listing')";
+ask($copy, $_) for 'INSERT INTO item VALUES (3, 2)', 'BEGIN', 'SELECT ruststream.resume()';
+is(ask($copy, "SELECT count(*) FROM ruststream.sources WHERE subscription = 'comparison'"), 2, 'resume finds the sources that are materialized views');
+ask($copy, $_) for 'COMMIT', "CALL ruststream.drain('listing')";
 is(rows_of($copy, 'listing'), '(1,c,1) (3,b,0)', 'a restored derived table handles the changes from before the dump and after the restore');
 ask($copy, $_) for "UPDATE kind SET name = 'd' WHERE id = 2", "CALL ruststream.drain('listing')";
 is(rows_of($copy, 'listing') . ask($copy, 'SELECT count(*) FROM ruststream.failure'), '(1,c,1) (3,d,0)0', 'and later ones');
+ask($copy, "CALL ruststream.wait_for('comparison', $patience)");
+is(rows_of($copy, 'comparison'), '(1,3,3)', 'a follower gets the rows of the REFRESH with which a restore ends');
+ask($copy, $_) for 'UPDATE coin SET value = 4', "CALL ruststream.wait_for('comparison', $patience)";
+is(rows_of($copy, 'comparison'), '(1,4,3)', 'a restored materialized view passes its changes on');
 
 # A reader keeps a concurrent DETACH from finishing.  The key comes from two tables, and the other one changes meanwhile.
 my ($owner, $reader) = map { $node->open_session('shop', 'app') } 1 .. 2;

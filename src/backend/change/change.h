@@ -5,7 +5,8 @@
  *
  * This header is about recording.  The row trigger of a source (record.c) turns changed rows into
  * text (recorder.c), and buffer.c appends them to the log (log.h).  removal.c records rows that
- * vanish without a row trigger.  run.h is about the runs, which take from the log.
+ * vanish without a row trigger.  The runs of a materialized view record its changes themselves
+ * (derive/matview.c).  run.h is about the runs, which take from the log.
  *
  *-------------------------------------------------------------------------
  */
@@ -63,6 +64,12 @@ extern RsRecorder *rs_recorder_make(const RsRow *subscription, const RsRow *sour
  */
 extern RsRecorder *rs_recorder_find(const char *subscription, Relation table, bool warns);
 
+/*
+ * Return the recorders of all subscriptions that follow a materialized view, which has no triggers.
+ * The caller must have locked it as a writer, so that no follower is added meanwhile.
+ */
+extern List *rs_recorders_of_matview(Relation view);
+
 typedef enum RsRowKind
 {
 	RS_ROW_NEW,    /* the table has these values now */
@@ -72,6 +79,12 @@ typedef enum RsRowKind
 
 /* Record a row.  This leaves garbage in the current context. */
 extern void rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind);
+
+/* ---------------------------------------------------------------- record.c */
+
+/* Record a change as the row trigger does.  An insert has no "before", and a delete no "after". */
+extern void rs_record_change(const RsRecorder *recorder, TupleTableSlot *before,
+							 TupleTableSlot *after);
 
 /* ---------------------------------------------------------------- buffer.c */
 

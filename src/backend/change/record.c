@@ -131,6 +131,17 @@ record_update(const RsRecorder *recorder, TupleTableSlot *before, TupleTableSlot
 	}
 }
 
+void
+rs_record_change(const RsRecorder *recorder, TupleTableSlot *before, TupleTableSlot *after)
+{
+	if (before == NULL)
+		rs_record_row(recorder, after, RS_ROW_NEW);
+	else if (after == NULL)
+		rs_record_row(recorder, before, RS_ROW_OLD);
+	else
+		record_update(recorder, before, after);
+}
+
 /* -------------------------------------------------------------- the trigger */
 
 /* Return true for a call as on_change arranges it.  In a BEFORE row trigger, rows would be lost. */
@@ -172,10 +183,10 @@ rs_sql_record_change(PG_FUNCTION_ARGS)
 		PG_RETURN_POINTER(NULL);
 	}
 	recorder = recorder_of(trigger);
-	if (recorder != NULL && TRIGGER_FIRED_BY_UPDATE(trigger->tg_event))
-		record_update(recorder, trigger->tg_trigslot, trigger->tg_newslot);
+	if (recorder != NULL && TRIGGER_FIRED_BY_INSERT(trigger->tg_event))
+		rs_record_change(recorder, NULL, trigger->tg_trigslot);
 	else if (recorder != NULL)
-		rs_record_row(recorder, trigger->tg_trigslot,
-					  TRIGGER_FIRED_BY_DELETE(trigger->tg_event) ? RS_ROW_OLD : RS_ROW_NEW);
+		rs_record_change(recorder, trigger->tg_trigslot,
+						 TRIGGER_FIRED_BY_UPDATE(trigger->tg_event) ? trigger->tg_newslot : NULL);
 	PG_RETURN_POINTER(NULL);
 }

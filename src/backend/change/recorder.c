@@ -218,6 +218,25 @@ rs_recorder_find(const char *subscription, Relation table, bool warns)
 	return NULL;
 }
 
+List *
+rs_recorders_of_matview(Relation view)
+{
+	List *recorders = NIL;
+	ListCell *cell;
+
+	foreach (cell, rs_source_rows_of_table(RelationGetRelid(view)))
+	{
+		const RsRow *subscription = rs_subscription_row_for_writer_by_id(
+			DatumGetInt32(rs_row_get(lfirst(cell), RS_SOURCE_SUBSCRIPTION_ID)));
+		RsRecorder *recorder =
+			subscription != NULL ? rs_recorder_make(subscription, lfirst(cell), view) : NULL;
+
+		if (recorder != NULL)
+			recorders = lappend(recorders, recorder);
+	}
+	return recorders;
+}
+
 /* ------------------------------------------------------------------- values */
 
 /* Append the values of a row to "text".  Return false if one of them is NULL. */

@@ -406,6 +406,11 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 	RsCost *cost = palloc0(sizeof(RsCost));
 
 	cost->relation = source->relation;
+	if (get_rel_relkind(source->relation) == RELKIND_MATVIEW &&
+		rs_derived_row_of_target(source->relation) == NULL)
+		rs_cost_add(cost, RS_COST_EVERYTHING, "Each REFRESH of it refreshes all keys.",
+					psprintf("Call ruststream.derive for materialized view %s too.",
+							 rs_relation_label(source->relation)));
 	if (source->mappings == NIL && source->reason == NULL)
 		rs_cost_add(cost, RS_COST_EVERYTHING, "Each change refreshes all keys.", NULL);
 	else if (source->mappings == NIL)

@@ -3,8 +3,9 @@
  * matview.c
  *	  Write differences into a materialized view, in place.
  *
- * No SQL statement may change a materialized view, so this writes its heap and its indexes.  There
- * is nothing else to do, because it has no triggers, defaults, constraints or partitions.
+ * No SQL statement may change a materialized view, so this writes its heap and its indexes.  It has
+ * no defaults, constraints or partitions.  It has no triggers either, so this records each change
+ * for the subscriptions that follow it.
  *
  * A row of the target is found by the ctid that the run's snapshot shows.  That is still its newest
  * version, because the run took RowExclusiveLock before the snapshot, and no other run has the same
@@ -14,6 +15,7 @@
  */
 #include "postgres.h"
 
+#include "backend/change/change.h"
 #include "backend/compat.h"
 #include "backend/derive/derive.h"
 
@@ -43,6 +45,8 @@ typedef struct Writing
 	EState *state;
 	TupleTableSlot *row;
 	RsRows *unindexed;
+	List *recorders;
+	TupleTableSlot *old_row;
 } Writing;
 
 /* ----------------------------------------------------------------- the heap */
@@ -94,11 +98,28 @@ delete_row(Writing *writing, ItemPointer old)
 	simple_table_tuple_delete(writing->view, old, writing->snapshot);
 }
 
+/* Pass a difference on to the followers, before it is written. */
+static void
+record_difference(Writing *writing, const RsDifference *difference)
+{
+	TupleTableSlot *before = difference->target_row != NULL ? writing->old_row : NULL;
+	ListCell *cell;
+
+	if (before != NULL &&
+		!table_tuple_fetch_row_version(writing->view, rs_place_of(difference->target_row),
+									   SnapshotAny, before))
+		elog(ERROR, "could not fetch an old row of \"%s\"", RelationGetRelationName(writing->view));
+	foreach (cell, writing->recorders)
+		rs_record_change(lfirst(cell), before, difference->view_row != NULL ? writing->row : NULL);
+}
+
 static void
 write_difference(Writing *writing, const RsDifference *difference)
 {
 	if (difference->view_row != NULL)
 		fill_row(writing, difference->view_row);
+	if (writing->recorders != NIL)
+		record_difference(writing, difference);
 	if (difference->target_row == NULL)
 		insert_row(writing);
 	else if (difference->view_row == NULL)
@@ -156,7 +177,9 @@ begin_writing(Writing *writing, const RsScope *scope, const RsComparer *comparer
 						 .snapshot = scope->snapshot,
 						 .numbers = palloc(sizeof(AttrNumber) * stored->natts),
 						 .state = CreateExecutorState(),
-						 .row = table_slot_create(view, NULL)};
+						 .row = table_slot_create(view, NULL),
+						 .recorders = rs_recorders_of_matview(view),
+						 .old_row = table_slot_create(view, NULL)};
 	foreach (cell, comparer->names)
 	{
 		int i = foreach_current_index(cell);
@@ -178,6 +201,7 @@ end_writing(Writing *writing)
 {
 	rs_rows_free(writing->unindexed);
 	ExecDropSingleTupleTableSlot(writing->row);
+	ExecDropSingleTupleTableSlot(writing->old_row);
 	FreeExecutorState(writing->state);
 	table_close(writing->view, NoLock);
 	CommandCounterIncrement();

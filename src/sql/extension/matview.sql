@@ -3,6 +3,8 @@
  *
  * Its row in ruststream_internal.derived has the same target and view.  Both are NULL after a DROP, and in a restored
  * dump until resume.  "names" then leads to its successor.
+ *
+ * The restore of a materialized view that is a source is here too, whether it is derived or not.
  */
 
 -- After a call of derive, store the name by which a later call finds the subscription for a successor.
@@ -70,6 +72,9 @@ END $$;
 /*
  * When a restored subscription is resumed, find its materialized view by name.  A view without columns had been dropped
  * before the dump.
+ *
+ * Also add the materialized views that it reads as sources, so that wait_for follows the chain from now on.  The first
+ * run finds their columns.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.resume_matview()
 RETURNS trigger
@@ -81,6 +86,17 @@ BEGIN
 	WHERE d.subscription_id = new.id AND d.target IS NULL AND d.columns <> '{}'
 		AND c.oid = to_regclass(d.names[cardinality(d.names)]) AND c.relkind = 'm'
 		AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS o WHERE o.target = c.oid);
+
+	WITH RECURSIVE reads (relation, kind) AS (
+		SELECT d.view::oid, 'v'::"char" FROM ruststream_internal.derived AS d WHERE d.subscription_id = new.id
+		UNION
+		SELECT c.oid, c.relkind FROM reads AS r JOIN pg_rewrite AS w ON w.ev_class = r.relation AND w.ev_type = '1'
+			JOIN pg_depend AS p ON p.classid = w.tableoid AND p.objid = w.oid
+			JOIN pg_class AS c ON c.tableoid = p.refclassid AND c.oid = p.refobjid
+		WHERE r.kind = 'v' AND c.oid <> r.relation)
+	INSERT INTO ruststream_internal.source (subscription_id, relation, recorded, recorded_numbers, is_traced, backfill)
+	SELECT new.id, r.relation, '{}', '{}', true, false FROM reads AS r WHERE r.kind = 'm'
+	ON CONFLICT (subscription_id, relation) DO NOTHING;
 	RETURN NULL;
 END $$;
 
@@ -101,3 +117,7 @@ SELECT pg_catalog.pg_extension_config_dump('ruststream_internal.derived', $filte
 	SELECT r.* FROM ruststream_internal.derived AS d, pg_catalog.jsonb_populate_record(d, pg_catalog.jsonb_build_object(
 		'target', NULL, 'view', NULL, 'names', d.names || d.target::pg_catalog.text)) AS r
 	WHERE d.target = d.view $filter$);
+
+-- For the same reason, a dump leaves out such sources.  The restore refreshes them, so all keys are needed anyway.
+SELECT pg_catalog.pg_extension_config_dump('ruststream_internal.source',
+	$filter$WHERE relation NOT IN (SELECT c.oid FROM pg_catalog.pg_class AS c WHERE c.relkind = 'm')$filter$);

@@ -24,6 +24,8 @@ step change { UPDATE item SET value = 'new'; }
 step open { BEGIN; }
 step open_old { BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM item; }
 step refresh { REFRESH MATERIALIZED VIEW CONCURRENTLY stored; }
+step derive { DO $$ BEGIN PERFORM ruststream.derive('stored', key => ARRAY['id'], workers => 0), ruststream.run_pending('stored'); END $$; }
+step run { SELECT ruststream.run_pending('stored'); }
 step commit { COMMIT; }
 
 session definer
@@ -32,6 +34,7 @@ step begin { BEGIN; }
 step follow { SELECT ruststream.derive('follower', 'wanted', ARRAY['id'], workers => 0); }
 step catch_up { DO $$ BEGIN PERFORM ruststream.run_pending('follower'); END $$; }
 step end { COMMIT; }
+step entries { SELECT c.vals FROM ruststream_internal.change AS c JOIN ruststream_internal.source AS s ON s.id = c.source_id WHERE s.relation = 'stored'::regclass; }
 step result { TABLE follower; }
 
 permutation change open refresh follow commit catch_up result
@@ -40,3 +43,6 @@ permutation change begin follow catch_up refresh end catch_up result
 permutation change open_old follow catch_up refresh commit catch_up result
 # A repeated call does not wait.
 permutation follow change open refresh follow commit catch_up result
+# A run is such a writer.  It finds a follower that was added while it waited.
+permutation derive change open run follow commit catch_up result
+permutation derive change begin follow run end entries
