@@ -27,8 +27,8 @@ INSERT INTO payment VALUES (1, 1, 1, 10), (2, 2, 2, 5), (3, 3, 2, 1);
 CREATE VIEW sums AS SELECT store, day, sum(amount) AS amount FROM payment AS p JOIN rental AS r ON r.id = p.rental GROUP BY store, day;
 SELECT ruststream.derive('revenue', 'sums', '{store, day}', workers => 0, retry_delay => '1 h');
 SELECT source, columns FROM ruststream.sources WHERE subscription = 'revenue' ORDER BY source::text;
-SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = 'revenue'::regclass AND contype = 'p';
--- The row with a NULL in its key is left out.
+SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conrelid = 'revenue'::regclass AND contype IN ('p', 'u');
+-- The row with a NULL in its key is kept.
 CALL ruststream.drain('revenue');
 TABLE revenue ORDER BY 1, 2;
 
@@ -213,7 +213,7 @@ CREATE VIEW members AS SELECT (tiers).one, count(*) FROM member GROUP BY 1;
 CREATE TABLE handled_tier (tier tier);
 CREATE FUNCTION handle_tier(tier) RETURNS void LANGUAGE sql AS 'INSERT INTO handled_tier VALUES ($1)';
 SELECT ruststream.derive('tier_size', 'members', '{one}', workers => 0);
-SELECT ruststream.on_change('tier_size', 'handle_tier', workers => 0);
+SELECT ruststream.on_change('tier_size', 'handle_tier', '{one}', workers => 0);
 SELECT ruststream.run_pending('tier_size'), ruststream.run_pending('handle_tier');
 INSERT INTO member VALUES ('(high,)');
 SELECT count(*) FROM ruststream.verify('tier_size');

@@ -1,4 +1,4 @@
--- The advice of derive: missing indexes, parts of a view to rewrite, NULL keys, and targets that show more than their views.
+-- The advice of derive: missing indexes, parts of a view to rewrite, and targets that show more than their views.
 \set VERBOSITY terse
 \pset format unaligned
 \pset tuples_only on
@@ -139,15 +139,6 @@ SELECT ruststream.derive(v, ('rs_far.' || v)::regclass, '{k}', workers => 0) FRO
 SELECT missing_index FROM advice WHERE subscription = 'called';
 DROP TABLE called, compared;
 RESET client_min_messages;
-
--- A view is accepted although the advice cannot plan it.  The function fails only for the advice about NULL keys.
-CREATE FUNCTION picky() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$
-BEGIN
-	RETURN 1 / (current_setting('constraint_exclusion') <> 'on')::int;
-END $$;
-CREATE VIEW unplanned AS SELECT id + picky() AS id FROM staff;
-SELECT ruststream.derive('accepted', 'unplanned', '{id}', workers => 0);
-DROP TABLE accepted;
 
 --
 -- Targets that runs cannot write

@@ -72,7 +72,7 @@ sub tables
 sub find_difference
 {
 	my ($key, $rounds) = @_;
-	my $view = "SELECT v::text FROM random v WHERE ROW($key) IS NOT NULL";
+	my $view = 'SELECT v::text FROM random v';
 	my $target = 'SELECT t::text FROM target t';
 	my $setting = ('workers => 1', 'workers => 2', 'consistent => true')[ rand 3 ];
 	my @history = (random_rows(), "SELECT ruststream.derive('target', 'random', '{$key}', $setting)", "CALL ruststream.drain('target')");

@@ -106,7 +106,7 @@ for my $view (@views)
 {
 	ask("SELECT ruststream.derive('${view}_table', '$view', key => '{$key{$view}}', @{[ pick(('workers => 1') x 2, 'workers => 2', 'consistent => true') ]})");
 	ask("CREATE VIEW ${view}_wrong AS
-		WITH v AS (SELECT ROW(v.*)::text FROM $view AS v WHERE ROW($key{$view}) IS NOT NULL), t AS (SELECT ROW(t.*)::text FROM ${view}_table AS t)
+		WITH v AS (SELECT ROW(v.*)::text FROM $view AS v), t AS (SELECT ROW(t.*)::text FROM ${view}_table AS t)
 		SELECT '$view lacks ' || row FROM (TABLE v EXCEPT ALL TABLE t) AS r UNION ALL SELECT '$view has ' || row FROM (TABLE t EXCEPT ALL TABLE v) AS r");
 }
 ask('COMMIT');

@@ -89,7 +89,10 @@ rs_decode(const RsCodec *codec, Datum texts, RsRows *rows)
 	bool *is_null;
 	int count;
 
-	if (ARR_NDIM(array) == 0 || ARR_DIMS(array)[ARR_NDIM(array) - 1] != width)
+	/* A key without columns is an empty array. */
+	if (ARR_NDIM(array) == 0 && codec->positions == NIL)
+		rs_rows_add_values(rows, values, nulls);
+	else if (ARR_NDIM(array) == 0 || ARR_DIMS(array)[ARR_NDIM(array) - 1] != width)
 		ereport(ERROR, errcode(ERRCODE_ARRAY_SUBSCRIPT_ERROR),
 				errmsg("a recorded row does not have %d values", width));
 	deconstruct_array(array, TEXTOID, -1, false, TYPALIGN_INT, &elements, &is_null, &count);
@@ -140,16 +143,18 @@ rs_encode_value(Datum value, Oid type)
 }
 
 Datum
-rs_encode_key(const TupleTableSlot *key)
+rs_encode_key(const TupleTableSlot *row, int width)
 {
-	TupleDesc columns = key->tts_tupleDescriptor;
-	Datum *texts = palloc(sizeof(Datum) * columns->natts);
+	Datum *texts = palloc0(sizeof(Datum) * width);
 
-	for (int i = 0; i < columns->natts; i++)
-		texts[i] = CStringGetTextDatum(
-			rs_encode_value(key->tts_values[i], TupleDescAttr(columns, i)->atttypid));
-	return PointerGetDatum(
-		construct_array(texts, columns->natts, TEXTOID, -1, false, TYPALIGN_INT));
+	for (int i = 0; i < width; i++)
+	{
+		if (!row->tts_isnull[i])
+			texts[i] = CStringGetTextDatum(rs_encode_value(
+				row->tts_values[i], TupleDescAttr(row->tts_tupleDescriptor, i)->atttypid));
+	}
+	return PointerGetDatum(construct_md_array(texts, row->tts_isnull, 1, &width, (int[]){1},
+											  TEXTOID, -1, false, TYPALIGN_INT));
 }
 
 int32
@@ -162,9 +167,11 @@ rs_hash_key(const TupleTableSlot *key)
 		Form_pg_attribute column = TupleDescAttr(key->tts_tupleDescriptor, i);
 		TypeCacheEntry *type = lookup_type_cache(column->atttypid, TYPECACHE_HASH_PROC_FINFO);
 
-		hash = hash_combine(
-			hash, DatumGetUInt32(FunctionCall1Coll(&type->hash_proc_finfo, column->attcollation,
-												   key->tts_values[i])));
+		hash = hash_combine(hash, key->tts_isnull[i]
+									  ? 0
+									  : DatumGetUInt32(FunctionCall1Coll(&type->hash_proc_finfo,
+																		 column->attcollation,
+																		 key->tts_values[i])));
 	}
 	return (int32) hash;
 }
@@ -177,6 +184,16 @@ rs_failure_id(Oid source, Datum texts)
 		(NullableDatum[]){{ObjectIdGetDatum(source), !OidIsValid(source)}, {texts, texts == 0}});
 
 	return TextDatumGetCString(id.value);
+}
+
+/* An array cannot hold empty arrays.  So in an entry, a key without columns is one NULL. */
+static Datum
+row_of_entry(const TupleTableSlot *key)
+{
+	if (key->tts_tupleDescriptor->natts > 0)
+		return rs_encode_key(key, key->tts_tupleDescriptor->natts);
+	return PointerGetDatum(construct_md_array((Datum[]){0}, (bool[]){true}, 1, (int[]){1},
+											  (int[]){1}, TEXTOID, -1, false, TYPALIGN_INT));
 }
 
 void
@@ -197,7 +214,7 @@ rs_log_keys(int32 subscription, RsRows *keys)
 							.cause = GetTopFullTransactionId()};
 
 		for (; key != NULL && entry.rows < ENTRY_KEYS; key = rs_rows_next(keys), entry.rows++)
-			accumArrayResultArr(texts, rs_encode_key(key), false, TEXTARRAYOID, context);
+			accumArrayResultArr(texts, row_of_entry(key), false, TEXTARRAYOID, context);
 		entry.values = makeArrayResultArr(texts, context, false);
 		rs_log_append(&entry);
 		MemoryContextReset(context);

@@ -140,7 +140,7 @@ write_keys(RsRun *run, RsRows *keys)
 		for (int64 key = 0; key < set->count; key++)
 		{
 			for (int i = 0; i < set->width; i++)
-				parameters->params[i].value = set->values[key * set->width + i];
+				parameters->params[i].value = set->values[key * set->width + i].value;
 			evaluate(call, context);
 		}
 	}

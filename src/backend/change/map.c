@@ -212,6 +212,14 @@ map(RsRun *run, void *arg)
 	rs_rows_free(changed);
 }
 
+RsRows *
+rs_distinct_keys(const RsRun *run, List *inputs)
+{
+	if (OidIsValid(run->compiled->target))
+		return rs_rows_distinct(&run->scope, run->compiled->key->columns, inputs);
+	return rs_rows_distinct_complete(&run->scope, run->compiled->key->columns, inputs);
+}
+
 void
 rs_map_changes(RsRun *run, const RsChanges *changes, RsRows *keys)
 {
@@ -360,7 +368,7 @@ rs_try_map_changes(RsRun *run, const RsChanges *changes, const RsTaken *taken)
 		isolate(run, changes, (RsTries){.cause = taken->cause, .since = taken->oldest}, error);
 	if (mapping.keys == NULL)
 		return NULL;
-	return rs_rows_distinct(&run->scope, mapping.keys->columns, list_make1(mapping.keys));
+	return rs_distinct_keys(run, list_make1(mapping.keys));
 }
 
 void
@@ -400,5 +408,5 @@ rs_try_map_waiting(RsRun *run, List *items)
 		rs_waiting_put_back(run, items, error);
 	if (mapping.keys == NULL)
 		return NULL;
-	return rs_rows_distinct(&run->scope, mapping.keys->columns, list_make1(mapping.keys));
+	return rs_distinct_keys(run, list_make1(mapping.keys));
 }

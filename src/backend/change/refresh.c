@@ -180,7 +180,7 @@ write_by_keys(RsRun *run, Step *step)
 	error = rs_attempt(run, list_range, step);
 	if (error != NULL)
 		return error;
-	keys = step->keys = rs_rows_distinct(&run->scope, step->keys->columns, list_make1(step->keys));
+	keys = step->keys = rs_distinct_keys(run, list_make1(step->keys));
 	if (run->is_alone && keys->count <= rs_short_run_keys(run))
 		rs_write_or_add(run, keys, refresh->cause, refresh->since);
 	else

@@ -64,8 +64,8 @@ extern RsCodec *rs_key_codec_create(TupleDesc columns);
 extern void rs_decode(const RsCodec *codec, Datum texts, RsRows *rows);
 extern Datum rs_decode_value(const RsCodec *codec, int index, const char *text);
 
-/* Return the texts of a key as an array.  Call rs_use_portable_styles first. */
-extern Datum rs_encode_key(const TupleTableSlot *key);
+/* Return the texts of a row's first columns as an array.  Call rs_use_portable_styles first. */
+extern Datum rs_encode_key(const TupleTableSlot *row, int width);
 extern char *rs_encode_value(Datum value, Oid type);
 extern int32 rs_hash_key(const TupleTableSlot *key);
 
@@ -75,7 +75,7 @@ extern int rs_use_portable_styles(void);
 /* Return an array of texts as the id of a key or a row in ruststream.failure. */
 extern char *rs_failure_id(Oid source, Datum texts);
 
-/* Append keys to the log, as if this transaction had changed them.  They must not contain NULL. */
+/* Append keys to the log, as if this transaction had changed them. */
 extern void rs_log_keys(int32 subscription, RsRows *keys);
 
 /* -------------------------------------------------------------- progress.c */
@@ -166,7 +166,10 @@ typedef struct RsSource
 	void *mapping;     /* for the method "map" */
 } RsSource;
 
-/* The keys whose value in one column is above "lower" and at most "upper". */
+/*
+ * The keys whose value in one column is above "lower" and at most "upper".  For a derived table, a
+ * range without "upper" also has NULL.
+ */
 typedef struct RsRange
 {
 	int column;   /* from 0 */
@@ -496,7 +499,10 @@ typedef struct RsTaken
 /* Read the entries of the run's snapshot into run->changes. */
 extern RsTaken rs_read_changes(RsRun *run, bool deletes);
 
-/* Add the keys of some of them.  Raises the errors of the mapping. */
+/* Return the distinct keys of a list of RsRows.  A function is not called for a key with NULL. */
+extern RsRows *rs_distinct_keys(const RsRun *run, List *inputs);
+
+/* Add the keys of some changes.  Raises the errors of the mapping. */
 extern void rs_map_changes(RsRun *run, const RsChanges *changes, RsRows *keys);
 
 /*

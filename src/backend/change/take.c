@@ -33,7 +33,7 @@ unite(RsRun *run, List *sets)
 {
 	if (list_length(sets) == 1)
 		return linitial(sets);
-	return rs_rows_distinct(&run->scope, run->compiled->key->columns, sets);
+	return rs_distinct_keys(run, sets);
 }
 
 /* Read the log.  Return false if there is nothing to do. */
@@ -224,7 +224,7 @@ take_and_write(RsRun *run, void *arg)
 	{
 		all = rs_rows_create(&run->scope, run->compiled->key->columns);
 		run->compiled->methods->list_range(run, (RsRange){0}, all);
-		keys->bulk = rs_rows_distinct(&run->scope, all->columns, list_make2(all, keys->bulk));
+		keys->bulk = rs_distinct_keys(run, list_make2(all, keys->bulk));
 	}
 	all = keys->bulk->count == 0 ? keys->live : unite(run, list_make2(keys->live, keys->bulk));
 	if (time_of_cheaper_whole(run, all->count) > 0 ||

@@ -275,7 +275,7 @@ for_each_key(RsRun *run, RsRows *keys, RsWaitingKey item,
 		for (int i = 0; i < KEYS_PER_LOCK && key != NULL; i++, key = rs_rows_next(keys))
 		{
 			item.hash = rs_hash_key(key);
-			item.texts = rs_encode_key(key);
+			item.texts = rs_encode_key(key, keys->columns->natts);
 			use(&set, &item, key, arg);
 		}
 		close_set(&set);
@@ -315,8 +315,9 @@ rs_waiting_of_keys(RsRows *keys, RsTries tries)
 	{
 		RsWaitingKey *item = palloc(sizeof(RsWaitingKey));
 
-		*item =
-			(RsWaitingKey){.hash = rs_hash_key(key), .tries = tries, .texts = rs_encode_key(key)};
+		*item = (RsWaitingKey){.hash = rs_hash_key(key),
+							   .tries = tries,
+							   .texts = rs_encode_key(key, keys->columns->natts)};
 		items = lappend(items, item);
 	}
 	AtEOXact_GUC(false, nest_level);

@@ -117,7 +117,7 @@ is_being_written(const char *recorded, void *arg)
 {
 	Write *write = arg;
 	const RsCodec *codec = write->run->compiled->key;
-	Datum *key = palloc(sizeof(Datum) * codec->columns->natts);
+	NullableDatum *key = palloc0(sizeof(NullableDatum) * codec->columns->natts);
 
 	if (write->key_set == NULL)
 	{
@@ -127,7 +127,7 @@ is_being_written(const char *recorded, void *arg)
 		MemoryContextSwitchTo(save);
 	}
 	for (int i = 0; i < codec->columns->natts; i++, recorded += strlen(recorded) + 1)
-		key[i] = rs_decode_value(codec, i, recorded + 1); /* skip RS_VALUE_TEXT */
+		key[i].value = rs_decode_value(codec, i, recorded + 1); /* skip RS_VALUE_TEXT */
 	return rs_key_set_has(write->key_set, key);
 }
 
@@ -148,11 +148,14 @@ write_watched(RsRun *run, void *arg)
 {
 	Write *write = arg;
 	int nest_level = NewGUCNestLevel();
+	const TupleTableSlot *first = write->keys != NULL ? rs_rows_first(write->keys) : NULL;
 	const char *first_key = "";
 
-	if (write->keys != NULL)
-		first_key = rs_encode_value(rs_rows_first(write->keys)->tts_values[0],
-									TupleDescAttr(write->keys->columns, 0)->atttypid);
+	if (first != NULL && write->keys->columns->natts > 0)
+		first_key = first->tts_isnull[0]
+						? "NULL"
+						: rs_encode_value(first->tts_values[0],
+										  TupleDescAttr(write->keys->columns, 0)->atttypid);
 	if (run->host != NULL)
 		run->host->watch(run, first_key, Max(write->count, 1), call_method, write);
 	else

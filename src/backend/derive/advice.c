@@ -411,7 +411,9 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 		rs_cost_add(cost, RS_COST_EVERYTHING, "Each REFRESH of it refreshes all keys.",
 					psprintf("Call ruststream.derive for materialized view %s too.",
 							 rs_relation_label(source->relation)));
-	if (source->mappings == NIL && source->reason == NULL)
+	if (derived->definition.key == NIL)
+		rs_cost_add(cost, RS_COST_EVERYTHING, "Each change computes the only row again.", NULL);
+	else if (source->mappings == NIL && source->reason == NULL)
 		rs_cost_add(cost, RS_COST_EVERYTHING, "Each change refreshes all keys.", NULL);
 	else if (source->mappings == NIL)
 		rs_cost_add(cost, RS_COST_EVERYTHING,

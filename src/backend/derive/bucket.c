@@ -533,7 +533,7 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 			occurrences = find_occurrences(query);
 		}
 		mappings = rs_trace_mappings(tree, side.relation,
-									 list_make1(makeVar(0, number, type, -1, InvalidOid, 0)));
+									 list_make1(makeVar(0, number, type, -1, InvalidOid, 0)), NULL);
 		foreach (cell, occurrences)
 		{
 			Node *term = own_term(tree, mappings, lfirst(cell), foreach_current_index(cell));

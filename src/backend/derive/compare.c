@@ -3,8 +3,8 @@
  * compare.c
  *	  Find the rows that differ between a view and its target.
  *
- * Both sides are sorted by the key, and merged.  Rows with a NULL in the key are left out.  Values
- * are compared by their bytes, because json has no equality, and because 1.0 is equal to 1.00.
+ * Both sides are sorted by the key, and merged.  Values are compared by their bytes, because json
+ * has no equality, and because 1.0 is equal to 1.00.
  *
  *-------------------------------------------------------------------------
  */
@@ -61,12 +61,9 @@ read_side(const RsScope *scope, const RsComparer *comparer, bool is_view, RsRows
 		rs_lookup_run(scope, is_view ? comparer->view : comparer->target, keys, rs_sorter_add,
 					  rows);
 	else
-		rs_statement_read(
-			scope,
-			rs_range_statement(definition,
-							   is_view ? rs_view_side(definition) : rs_target_side(definition),
-							   is_view ? comparer->names : comparer->target_names, range),
-			NULL, NULL, rs_sorter_add, rows);
+		rs_range_read(
+			scope, definition, is_view ? rs_view_side(definition) : rs_target_side(definition),
+			is_view ? comparer->names : comparer->target_names, range, rs_sorter_add, rows);
 	return rows;
 }
 
@@ -126,9 +123,7 @@ rs_comparison_next(RsComparison *comparison, RsDifference *difference)
 		if (comparison->view_row == NULL || comparison->target_row == NULL)
 			comparison->order = comparison->view_row == NULL ? 1 : -1;
 		else
-			comparison->order =
-				rs_compare_keys(view->order, view->width, comparison->view_row->tts_values,
-								comparison->target_row->tts_values);
+			comparison->order = rs_compare_keys(view, comparison->view_row, comparison->target_row);
 	} while (comparison->order == 0 && is_same_row(comparison->view_row, comparison->target_row));
 
 	difference->view_row = comparison->order <= 0 ? comparison->view_row : NULL;
@@ -149,10 +144,18 @@ rs_refuse_duplicate(const RsDefinition *definition, const TupleTableSlot *row)
 {
 	StringInfo values = makeStringInfo();
 
+	if (definition->key == NIL)
+		ereport(ERROR, errcode(ERRCODE_UNIQUE_VIOLATION),
+				errmsg("view %s has more than one row", rs_relation_label(definition->view)),
+				errdetail("A key without columns is only for a view that has at most one row."),
+				errhint("Name the columns that identify a row in key."));
 	for (int i = 0; i < list_length(definition->key); i++)
-		appendStringInfo(values, "%s%s", i > 0 ? "," : "",
-						 rs_encode_value(row->tts_values[i],
-										 TupleDescAttr(row->tts_tupleDescriptor, i)->atttypid));
+		appendStringInfo(
+			values, "%s%s", i > 0 ? "," : "",
+			row->tts_isnull[i]
+				? "null"
+				: rs_encode_value(row->tts_values[i],
+								  TupleDescAttr(row->tts_tupleDescriptor, i)->atttypid));
 	ereport(
 		ERROR, errcode(ERRCODE_UNIQUE_VIOLATION),
 		errmsg("key (%s)=(%s) is not unique in view %s", rs_quoted_names(definition->key),

@@ -10,6 +10,7 @@
  * A materialized view is derived "in place".  It is then both the view and the target.
  *
  *	view.c		what the view reads, and why it may be refused
+ *	nullable.c	which columns of the view can be NULL
  *	shape.c		notices DDL that can make the target differ from the view
  *	target.c	creates the target, and keeps its columns in step with the view
  *	unique.c	proves that columns identify the rows of the view
@@ -91,6 +92,11 @@ extern List *rs_attributes_of(Oid relid);
 /* Return their names, as String nodes. */
 extern List *rs_column_names(Oid relid);
 
+/* -------------------------------------------------------------- nullable.c */
+
+/* Return the positions of the names, from 0, whose columns in a view can be NULL. */
+extern Bitmapset *rs_nullable_columns(const RsView *view, const List *names);
+
 /* ---------------------------------------------------------------- target.c */
 
 /* A row of ruststream_internal.derived.  The lists of columns have String nodes. */
@@ -123,7 +129,7 @@ extern bool rs_can_be_key(Form_pg_attribute column);
 extern TupleDesc rs_key_columns(Oid view, List *names);
 
 /* Create a table for a view, unless another session has just done so.  Return its OID. */
-extern Oid rs_target_create(RangeVar *name, Oid view, List *key, bool *is_created);
+extern Oid rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created);
 
 /* Refresh a materialized view that has not been populated, and say so. */
 extern void rs_target_populate(Oid target);
@@ -142,6 +148,9 @@ extern void rs_target_fit(const RsDefinition *old, const RsDefinition *new, bool
 
 /* Raise an error unless runs can write a target that has the columns of its view. */
 extern void rs_target_check(const RsDefinition *definition, Oid owner);
+
+/* Raise 23502 if the target forbids a NULL in these columns of the key, which count from 0. */
+extern void rs_target_check_nulls(const RsDefinition *definition, const Bitmapset *nulls);
 
 /* Raise an error if a derived column has got another name, so that nothing would write it. */
 extern void rs_target_check_names(const RsDefinition *stored);
@@ -168,7 +177,7 @@ extern List *rs_choose_key(Oid view, Oid target);
 /* ----------------------------------------------------------------- shape.c */
 
 /* Return a number that changes if DDL may have made a target differ from its view. */
-extern int64 rs_derived_shape(const RsView *view, Oid target);
+extern int64 rs_derived_shape(const RsView *view, Oid target, const List *key);
 
 /* --------------------------------------------------------------- sources.c */
 
@@ -319,7 +328,10 @@ extern RsSide rs_target_side(const RsDefinition *definition);
 /* Return a SELECT of these columns of a side, which is its first FROM item. */
 extern RsSelect *rs_select_columns(RsSide side, List *names);
 
-/* The same for the rows whose columns "matched" have these values.  See rs_restrict_buckets. */
+/*
+ * The same for the rows whose columns "matched" have these values.  A NULL in that list means
+ * IS NULL.  See rs_restrict_buckets.
+ */
 extern RsSelect *rs_select_key(RsSide side, List *names, List *matched, List *values,
 							   List **buckets);
 
@@ -334,13 +346,17 @@ extern RsLookup *rs_lookup_create(RsSide side, List *names, List *matched, Tuple
  */
 extern RsLookup *rs_lookup_create_whole(RsSide side, List *names, List *matched, TupleDesc key);
 
-/* The keys must be distinct. */
+/* The keys must be distinct and sorted.  NULL matches NULL. */
 extern void rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink,
 						  void *arg);
 
 /* Return the statement for these columns of the rows in a range of the run key. */
 extern RsStatement *rs_range_statement(const RsDefinition *definition, RsSide side, List *names,
 									   RsRange range);
+
+/* Read these rows.  Unlike that statement, this includes the rows with NULL in the last range. */
+extern void rs_range_read(const RsScope *scope, const RsDefinition *definition, RsSide side,
+						  List *names, RsRange range, RsSink sink, void *arg);
 
 /* ---------------------------------------------------------------- bucket.c */
 

@@ -8,6 +8,9 @@
  * only the rows of the key.  If it cannot, it would read a whole table per key.  The other
  * statement then reads that table only once, with = ANY.
  *
+ * No index serves IS NOT DISTINCT FROM.  So each pattern of NULLs that occurs in the keys gets its
+ * own statements, with = or IS NULL for each column.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -29,14 +32,30 @@
 typedef struct Choice
 {
 	RsStatement *statement;
+	bool is_new;
 	int64 credit; /* in microseconds */
+	double share; /* its cost as a part of the cost of all rows; 0: not known yet */
 } Choice;
 
-struct RsLookup
+/* The statements for the keys that have NULL in the same columns. */
+typedef struct Pattern
 {
+	Bitmapset *nulls;
 	RsStatement *per_key; /* NULL: see rs_lookup_create_whole */
 	RsStatement *at_once;
 	Choice choices[RS_SIZE_CLASSES];
+} Pattern;
+
+struct RsLookup
+{
+	MemoryContext context;
+	RsSide side;
+	List *names;
+	List *matched;
+	TupleDesc key;
+	bool is_whole;
+	List *patterns;
+	RsStatement *all_rows; /* NULL until it is needed */
 };
 
 RsSide
@@ -79,9 +98,28 @@ rs_range_statement(const RsDefinition *definition, RsSide side, List *names, RsR
 {
 	RsSelect *select = rs_select_columns(side, names);
 
-	rs_select_range(select, named_column(select, side, list_nth(definition->run_key, range.column)),
-					range);
+	if (definition->run_key != NIL)
+		rs_select_range(
+			select, named_column(select, side, list_nth(definition->run_key, range.column)), range);
 	return rs_statement_of_tree(rs_select_end(select), NULL, NULL);
+}
+
+void
+rs_range_read(const RsScope *scope, const RsDefinition *definition, RsSide side, List *names,
+			  RsRange range, RsSink sink, void *arg)
+{
+	RsSelect *select;
+
+	rs_statement_read(scope, rs_range_statement(definition, side, names, range), NULL, NULL, sink,
+					  arg);
+	if (range.lower == NULL || range.upper != NULL)
+		return;
+	/* The last range also has NULL.  An OR could keep the planner from using an index. */
+	select = rs_select_columns(side, names);
+	rs_select_where(select, rs_null_test(named_column(
+								select, side, list_nth(definition->run_key, range.column))));
+	rs_statement_read(scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL,
+					  sink, arg);
 }
 
 RsSelect *
@@ -93,8 +131,13 @@ rs_select_key(RsSide side, List *names, List *matched, List *values, List **buck
 	ListCell *value;
 
 	forboth(name, matched, value, values)
-		rs_select_where(select, rs_comparison(named_column(select, side, lfirst(name)),
-											  BTEqualStrategyNumber, lfirst(value)));
+	{
+		Node *column = named_column(select, side, lfirst(name));
+
+		rs_select_where(select, lfirst(value) == NULL
+									? rs_null_test(column)
+									: rs_comparison(column, BTEqualStrategyNumber, lfirst(value)));
+	}
 	return select;
 }
 
@@ -102,7 +145,7 @@ rs_select_key(RsSide side, List *names, List *matched, List *values, List **buck
  * SELECT r.* FROM changed AS k, LATERAL (SELECT names FROM relation WHERE matched = k.* OFFSET 0) r
  */
 static Query *
-select_per_key(RsSide side, List *names, List *matched, TupleDesc key)
+select_per_key(RsSide side, List *names, List *matched, TupleDesc key, const Bitmapset *nulls)
 {
 	RsSelect *outer = rs_select_begin();
 	int keys = rs_from_input(outer, RS_FIRST_INPUT, key);
@@ -112,7 +155,7 @@ select_per_key(RsSide side, List *names, List *matched, TupleDesc key)
 	int rows;
 
 	for (int i = 1; i <= key->natts; i++)
-		values = lappend(values, rs_column(outer, keys, i));
+		values = lappend(values, bms_is_member(i - 1, nulls) ? NULL : rs_column(outer, keys, i));
 	IncrementVarSublevelsUp((Node *) values, 1, 0);
 	inner = rs_select_key(side, names, matched, values, &buckets);
 	rs_select_limit(inner, 0, -1);
@@ -146,7 +189,8 @@ is_among_keys(Node *value, TupleDesc key, AttrNumber column)
 
 /* Without "filters", there is only a join, which the planner does not move into the view. */
 static Query *
-select_at_once(RsSide side, List *names, List *matched, TupleDesc key, bool filters)
+select_at_once(RsSide side, List *names, List *matched, TupleDesc key, const Bitmapset *nulls,
+			   bool filters)
 {
 	RsSelect *select = rs_select_columns(side, names);
 	/* With several columns, the arrays also allow combinations that are no keys. */
@@ -157,6 +201,11 @@ select_at_once(RsSide side, List *names, List *matched, TupleDesc key, bool filt
 	{
 		AttrNumber column = foreach_current_index(cell) + 1;
 
+		if (bms_is_member(column - 1, nulls))
+		{
+			rs_select_where(select, rs_null_test(named_column(select, side, lfirst(cell))));
+			continue;
+		}
 		if (filters)
 			rs_select_where(select,
 							is_among_keys(named_column(select, side, lfirst(cell)), key, column));
@@ -171,45 +220,185 @@ select_at_once(RsSide side, List *names, List *matched, TupleDesc key, bool filt
 RsLookup *
 rs_lookup_create(RsSide side, List *names, List *matched, TupleDesc key)
 {
-	RsLookup *lookup = palloc0(sizeof(RsLookup));
+	RsLookup *lookup = palloc(sizeof(RsLookup));
 
-	lookup->per_key = rs_statement_of_tree(select_per_key(side, names, matched, key), key, NULL);
-	lookup->at_once =
-		rs_statement_of_tree(select_at_once(side, names, matched, key, true), key, NULL);
+	*lookup = (RsLookup){CurrentMemoryContext, side, names, matched, key};
 	return lookup;
 }
 
 RsLookup *
 rs_lookup_create_whole(RsSide side, List *names, List *matched, TupleDesc key)
 {
-	RsLookup *lookup = palloc0(sizeof(RsLookup));
+	RsLookup *lookup = rs_lookup_create(side, names, matched, key);
 
-	lookup->at_once =
-		rs_statement_of_tree(select_at_once(side, names, matched, key, false), key, NULL);
+	lookup->is_whole = true;
 	return lookup;
 }
 
-static RsStatement *
-choose(const RsLookup *lookup, int64 keys)
+/* ------------------------------------------------------------------ choosing */
+
+static Pattern *
+pattern_for(RsLookup *lookup, const Bitmapset *nulls)
 {
-	if (lookup->per_key == NULL)
-		return lookup->at_once;
+	TupleDesc key = lookup->key;
+	MemoryContext save;
+	Pattern *pattern;
+	ListCell *cell;
+
+	foreach (cell, lookup->patterns)
+	{
+		if (bms_equal(((Pattern *) lfirst(cell))->nulls, nulls))
+			return lfirst(cell);
+	}
+	save = MemoryContextSwitchTo(lookup->context);
+	pattern = palloc0(sizeof(Pattern));
+	pattern->nulls = bms_copy(nulls);
+	if (!lookup->is_whole)
+		pattern->per_key = rs_statement_of_tree(
+			select_per_key(lookup->side, lookup->names, lookup->matched, key, nulls), key, NULL);
+	pattern->at_once = rs_statement_of_tree(
+		select_at_once(lookup->side, lookup->names, lookup->matched, key, nulls, !lookup->is_whole),
+		key, NULL);
+	lookup->patterns = lappend(lookup->patterns, pattern);
+	MemoryContextSwitchTo(save);
+	return pattern;
+}
+
+static RsStatement *
+all_rows(RsLookup *lookup)
+{
+	MemoryContext save = MemoryContextSwitchTo(lookup->context);
+
+	if (lookup->all_rows == NULL)
+		lookup->all_rows = rs_statement_of_tree(
+			rs_select_end(rs_select_columns(lookup->side, lookup->names)), NULL, NULL);
+	MemoryContextSwitchTo(save);
+	return lookup->all_rows;
+}
+
+static Cost
+cost_of(RsStatement *statement, int64 keys)
+{
+	return rs_statement_plan(statement, keys)->planTree->total_cost;
+}
+
+static RsStatement *
+choose(const Pattern *pattern, int64 keys)
+{
+	if (pattern->per_key == NULL)
+		return pattern->at_once;
 	if (keys <= ANY_MARGIN ||
-		rs_statement_plan(lookup->per_key, keys)->planTree->total_cost <=
-			ANY_MARGIN * rs_statement_plan(lookup->at_once, keys)->planTree->total_cost)
-		return lookup->per_key;
-	return lookup->at_once;
+		cost_of(pattern->per_key, keys) <= ANY_MARGIN * cost_of(pattern->at_once, keys))
+		return pattern->per_key;
+	return pattern->at_once;
+}
+
+static Choice *
+choice_for(RsLookup *lookup, const RsPatternRows *keys)
+{
+	Pattern *pattern = pattern_for(lookup, keys->nulls);
+	Choice *choice = &pattern->choices[rs_size_class(keys->rows->count)];
+
+	if (choice->statement == NULL || choice->credit < 0)
+		*choice = (Choice){choose(pattern, keys->rows->count), true};
+	return choice;
+}
+
+static void
+charge(Choice *choice, TimestampTz began)
+{
+	choice->credit += (rs_steady_now() - began) * (choice->is_new ? CHOICE_LIFETIME : -1);
+	choice->is_new = false;
+}
+
+/*
+ * Return true if it is better to read all rows once than to run a statement for each pattern.  No
+ * condition gets below a ROLLUP, for example, so each statement would compute the whole view.
+ */
+static bool
+prefers_all_rows(RsLookup *lookup, const List *patterns)
+{
+	double total = 0;
+	ListCell *cell;
+
+	/* The planner would move IS NULL into the view. */
+	if (lookup->is_whole)
+		return list_length(patterns) > 1 || ((RsPatternRows *) linitial(patterns))->nulls != NULL;
+	if (list_length(patterns) == 1)
+		return false;
+	foreach (cell, patterns)
+	{
+		const RsPatternRows *keys = lfirst(cell);
+		Choice *choice = choice_for(lookup, keys);
+
+		if (choice->share == 0)
+			choice->share = (1 + cost_of(choice->statement, keys->rows->count)) /
+							(1 + cost_of(all_rows(lookup), 0));
+		total += choice->share;
+	}
+	return total >= 1;
+}
+
+/* ------------------------------------------------------------------- running */
+
+/* Passes on the rows of given keys. */
+typedef struct Filter
+{
+	const RsKeySet *keys;
+	List *positions; /* of the key's columns in a row */
+	NullableDatum *key;
+	RsSink sink;
+	void *arg;
+} Filter;
+
+static void
+filter_row(TupleTableSlot *row, void *arg)
+{
+	Filter *filter = arg;
+
+	for (int i = 0; i < filter->keys->width; i++)
+		filter->key[i].value =
+			slot_getattr(row, list_nth_int(filter->positions, i) + 1, &filter->key[i].isnull);
+	if (rs_key_set_has(filter->keys, filter->key))
+		filter->sink(row, filter->arg);
+}
+
+static void
+filter_all_rows(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
+{
+	Filter filter = {rs_key_set_create(keys), NIL,
+					 palloc(sizeof(NullableDatum) * lookup->key->natts), sink, arg};
+	ListCell *matched;
+	ListCell *name;
+
+	foreach (matched, lookup->matched)
+		foreach (name, lookup->names)
+		{
+			if (equal(lfirst(name), lfirst(matched)))
+				filter.positions = lappend_int(filter.positions, foreach_current_index(name));
+		}
+	rs_statement_read(scope, all_rows(lookup), NULL, NULL, filter_row, &filter);
 }
 
 void
 rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
 {
-	Choice *choice = &lookup->choices[rs_size_class(keys->count)];
-	bool is_new = choice->statement == NULL || choice->credit < 0;
 	TimestampTz began = rs_steady_now();
+	List *patterns = rs_rows_by_nulls(scope, keys, lookup->key->natts);
+	bool reads_all = prefers_all_rows(lookup, patterns);
+	ListCell *cell;
 
-	if (is_new)
-		*choice = (Choice){choose(lookup, keys->count)};
-	rs_statement_read(scope, choice->statement, keys, NULL, sink, arg);
-	choice->credit += (rs_steady_now() - began) * (is_new ? CHOICE_LIFETIME : -1);
+	if (reads_all)
+		filter_all_rows(scope, lookup, keys, sink, arg);
+	foreach (cell, patterns)
+	{
+		const RsPatternRows *own = lfirst(cell);
+		Choice *choice = choice_for(lookup, own);
+
+		if (!reads_all)
+			rs_statement_read(scope, choice->statement, own->rows, NULL, sink, arg);
+		charge(choice, began);
+		if (own->rows != keys)
+			rs_rows_free(own->rows);
+	}
 }

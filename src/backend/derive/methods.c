@@ -21,6 +21,7 @@
 #include "utils/builtins.h"
 #include "utils/guc.h"
 #include "utils/lsyscache.h"
+#include "utils/memutils.h"
 
 /* A refresh goes through ranges if its first one costs at most this part of the whole view. */
 #define SELECTIVE_COST 0.25
@@ -30,9 +31,18 @@ typedef struct Writer
 	RsDefinition definition;
 	const RsComparer *comparer;
 	TupleDesc differences; /* the comparer's columns, and whether only the target has the row */
-	RsStatement *merge;
+	const char *merge_text;
+	List *merges;
 	RsStatement *insert; /* much cheaper, if the target has none of the keys */
 } Writer;
+
+/* The MERGE for the keys that have NULL in the same columns. */
+typedef struct Merge
+{
+	Writer *writer;
+	Bitmapset *nulls;
+	RsStatement *statement;
+} Merge;
 
 const RsComparer *
 rs_comparer_of(const RsCompiled *compiled)
@@ -55,12 +65,13 @@ check_target(Query *query, void *writer)
 static void
 join_by_key(Query *query, void *arg)
 {
-	const Writer *writer = arg;
+	const Merge *merge = arg;
+	const Writer *writer = merge->writer;
 	List *equalities = NIL;
 	int input = 1;
 	ListCell *cell;
 
-	check_target(query, arg);
+	check_target(query, merge->writer);
 	while (rt_fetch(input, query->rtable)->rtekind != RTE_NAMEDTUPLESTORE)
 		input++;
 	foreach (cell, writer->definition.key)
@@ -73,8 +84,11 @@ join_by_key(Query *query, void *arg)
 
 		get_atttypetypmodcoll(writer->definition.target, number, &present->vartype,
 							  &present->vartypmod, &present->varcollid);
-		equalities = lappend(
-			equalities, rs_comparison((Node *) present, BTEqualStrategyNumber, (Node *) given));
+		equalities =
+			lappend(equalities,
+					bms_is_member(foreach_current_index(cell), merge->nulls)
+						? rs_null_test((Node *) present)
+						: rs_comparison((Node *) present, BTEqualStrategyNumber, (Node *) given));
 	}
 	rs_merge_condition(query) = (Node *) make_ands_explicit(equalities);
 }
@@ -100,17 +114,59 @@ build_statements(Writer *writer)
 	rs_finish_columns(writer->differences);
 	foreach (cell, writer->definition.reset)
 		appendStringInfo(resets, ", %s = DEFAULT", quote_identifier(strVal(lfirst(cell))));
-	writer->merge = rs_statement_of_text(
+	writer->merge_text =
 		psprintf("MERGE INTO %s AS t USING " RS_FIRST_INPUT " AS d ON true "
 				 "WHEN MATCHED AND d.is_extra THEN DELETE "
 				 "WHEN MATCHED THEN UPDATE SET (%s) = ROW(%s)%s "
 				 "WHEN NOT MATCHED AND NOT d.is_extra THEN INSERT (%s) VALUES (%s)",
-				 target, columns, values->data, resets->data, columns, values->data),
-		writer->differences, join_by_key, writer);
+				 target, columns, values->data, resets->data, columns, values->data);
 	writer->insert =
 		rs_statement_of_text(psprintf("INSERT INTO %s (%s) SELECT %s FROM " RS_FIRST_INPUT " AS d",
 									  target, columns, values->data),
 							 writer->differences, check_target, writer);
+}
+
+static RsStatement *
+merge_for(Writer *writer, const Bitmapset *nulls)
+{
+	MemoryContext save;
+	ListCell *cell;
+	Merge *merge;
+
+	foreach (cell, writer->merges)
+	{
+		merge = lfirst(cell);
+		if (bms_equal(merge->nulls, nulls))
+			return merge->statement;
+	}
+	save = MemoryContextSwitchTo(GetMemoryChunkContext(writer));
+	merge = palloc(sizeof(Merge));
+	*merge =
+		(Merge){writer, bms_copy(nulls),
+				rs_statement_of_text(writer->merge_text, writer->differences, join_by_key, merge)};
+	writer->merges = lappend(writer->merges, merge);
+	MemoryContextSwitchTo(save);
+	return merge->statement;
+}
+
+/* Write differences to a table.  "are_new" is true if it has none of their keys. */
+static void
+run_statements(RsRun *run, RsRows *differences, bool are_new, bool has_nulls)
+{
+	Writer *writer = run->compiled->data;
+	ListCell *cell;
+
+	foreach (cell, rs_rows_by_nulls(&run->scope, differences,
+									has_nulls ? list_length(writer->definition.key) : 0))
+	{
+		const RsPatternRows *pattern = lfirst(cell);
+
+		rs_target_check_nulls(&writer->definition, pattern->nulls);
+		rs_statement_write(are_new ? writer->insert : merge_for(writer, pattern->nulls),
+						   pattern->rows);
+		if (pattern->rows != differences)
+			rs_rows_free(pattern->rows);
+	}
 }
 
 /* ------------------------------------------------------------------ methods */
@@ -120,7 +176,8 @@ write_table(RsRun *run, RsComparison *comparison)
 {
 	const Writer *writer = run->compiled->data;
 	RsRows *differences = rs_rows_create(&run->scope, writer->differences);
-	RsStatement *statement = comparison->target->count == 0 ? writer->insert : writer->merge;
+	bool are_new = comparison->target->count == 0;
+	bool has_nulls = false;
 	int count = writer->comparer->columns->natts;
 	Datum *values = palloc(sizeof(Datum) * (count + 1));
 	bool *nulls = palloc0(sizeof(bool) * (count + 1));
@@ -135,11 +192,12 @@ write_table(RsRun *run, RsComparison *comparison)
 			rs_refuse_duplicate(&writer->definition, row);
 		memcpy(values, row->tts_values, sizeof(Datum) * count);
 		memcpy(nulls, row->tts_isnull, sizeof(bool) * count);
+		has_nulls |= memchr(nulls, true, list_length(writer->definition.key)) != NULL;
 		values[count] = BoolGetDatum(difference.view_row == NULL);
 		rs_rows_add_values(differences, values, nulls);
 	}
 	if (differences->count > 0)
-		rs_statement_write(statement, differences);
+		run_statements(run, differences, are_new, has_nulls);
 	rs_rows_free(differences);
 }
 
@@ -180,9 +238,8 @@ list_range(RsRun *run, RsRange range, RsRows *keys)
 	const RsSide sides[] = {rs_view_side(definition), rs_target_side(definition)};
 
 	for (int i = 0; i < (int) lengthof(sides); i++)
-		rs_statement_read(&run->scope,
-						  rs_range_statement(definition, sides[i], definition->run_key, range),
-						  NULL, NULL, rs_rows_add, keys);
+		rs_range_read(&run->scope, definition, sides[i], definition->run_key, range, rs_rows_add,
+					  keys);
 }
 
 static Cost

@@ -129,80 +129,6 @@ report_aggregates(const RsView *view)
 					strVal(lfirst(cell))));
 }
 
-/* Return true if the planner has proved that a plan returns no row. */
-static bool
-is_empty(const Plan *plan)
-{
-	ListCell *cell;
-
-	if (plan == NULL)
-		return false;
-	switch (nodeTag(plan))
-	{
-		case T_Result:
-			foreach (cell, (List *) ((Result *) plan)->resconstantqual)
-			{
-				if (IsA(lfirst(cell), Const) && !DatumGetBool(((Const *) lfirst(cell))->constvalue))
-					return true;
-			}
-			break;
-		case T_Append:
-			foreach (cell, ((Append *) plan)->appendplans)
-			{
-				if (!is_empty(lfirst(cell)))
-					return false;
-			}
-			return true;
-		case T_SubqueryScan:
-			return is_empty(((SubqueryScan *) plan)->subplan);
-		case T_Agg:
-			if (((Agg *) plan)->numCols == 0 || ((Agg *) plan)->groupingSets != NIL)
-				return false;
-			break;
-		case T_NestLoop:
-			if (((Join *) plan)->jointype == JOIN_INNER && is_empty(plan->righttree))
-				return true;
-			break;
-		case T_HashJoin:
-		case T_MergeJoin:
-			return false;
-		default:
-			break;
-	}
-	return is_empty(plan->lefttree);
-}
-
-static void
-report_null_keys(void *arg)
-{
-	const RsDefinition *definition = arg;
-	ListCell *cell;
-
-	rs_use_setting("constraint_exclusion", "on");
-	rs_use_setting("enable_hashjoin", "off");
-	rs_use_setting("enable_mergejoin", "off");
-	foreach (cell, definition->key)
-	{
-		RsSelect *select = rs_select_columns(rs_view_side(definition), NIL);
-		NullTest *test = makeNode(NullTest);
-
-		test->arg =
-			(Expr *) rs_column(select, 1, get_attnum(definition->view, strVal(lfirst(cell))));
-		test->nulltesttype = IS_NULL;
-		test->location = -1;
-		rs_select_where(select, (Node *) test);
-		if (!is_empty(rs_statement_plan(rs_statement_of_tree(rs_select_end(select), NULL, NULL), 1)
-						  ->planTree))
-			ereport(
-				NOTICE, errmsg("column \"%s\" of the key may be NULL", strVal(lfirst(cell))),
-				errdetail(
-					"The planner cannot rule that out, as for most expressions. Such rows are "
-					"left out of table %s.",
-					rs_relation_label(definition->target)),
-				errhint("If the view has such rows, and you need them, replace NULL by a value."));
-	}
-}
-
 void
 rs_report_advice(const RsDerived *derived)
 {
@@ -214,7 +140,6 @@ rs_report_advice(const RsDerived *derived)
 	if (derived->definition.refresh_interval != NULL && rs_cost_of(derived, InvalidOid) == NULL)
 		ereport(NOTICE, errmsg("refresh_interval has no effect for %s", target),
 				errdetail("The view uses neither the clock nor an input that cannot be watched."));
-	rs_try_advice(report_null_keys, (void *) &derived->definition);
 }
 
 /* ----------------------------------------------------------------- exposure */

@@ -188,7 +188,7 @@ mix_target(uint64 *hash, Oid view, Oid target)
 }
 
 int64
-rs_derived_shape(const RsView *view, Oid target)
+rs_derived_shape(const RsView *view, Oid target, const List *key)
 {
 	List *column_types = NIL;
 	uint64 hash = 0;
@@ -211,6 +211,8 @@ rs_derived_shape(const RsView *view, Oid target)
 		if (!list_member_oid(column_types, lfirst_oid(cell)))
 			mix_labels(&hash, lfirst_oid(cell));
 	}
+	/* Mappings may rely on a key without NULL, but an old row may be from before SET NOT NULL. */
+	mix(&hash, bms_hash_value(rs_nullable_columns(view, key)));
 	mix_target(&hash, view->oid, target);
 	return (int64) hash;
 }

@@ -144,7 +144,8 @@ rs_find_sources(RsDerived *derived)
 		key = lappend(key, makeVar(0, get_attnum(definition->view, strVal(lfirst(cell))),
 								   column->atttypid, -1, column->attcollation, 0));
 	}
-	mappings = rs_trace_view(definition->view, key);
+	mappings =
+		rs_trace_view(definition->view, key, rs_nullable_columns(derived->view, definition->key));
 	derived->clock = derived->view->has_clock ? rs_trace_clock(definition->view) : NIL;
 	derived->sources = NIL;
 	foreach (cell, derived->view->tables)

@@ -177,13 +177,54 @@ column_like(Form_pg_attribute column)
 						 column->attcollation);
 }
 
+/* Allow only one row in a table, with a unique index on a constant. */
+static void
+index_single_row(RangeVar *table)
+{
+	IndexStmt *index = makeNode(IndexStmt);
+	IndexElem *constant = makeNode(IndexElem);
+
+	constant->expr = makeBoolConst(true, false);
+	index->relation = table;
+	index->accessMethod = DEFAULT_INDEX_TYPE;
+	index->indexParams = list_make1(constant);
+	index->unique = index->transformed = true;
+	run_command(index);
+}
+
+static void
+alter_table(Oid target, AlterTableType kind, char *name, void *definition)
+{
+	AlterTableStmt *alter = makeNode(AlterTableStmt);
+	AlterTableCmd *command = makeNode(AlterTableCmd);
+
+	command->subtype = kind;
+	command->name = name;
+	command->def = definition;
+	alter->relation = lock_for_command(target, AccessExclusiveLock);
+	alter->objtype = OBJECT_TABLE;
+	alter->cmds = list_make1(command);
+	run_command(alter);
+}
+
+/* Without a replica identity, a publication FOR ALL TABLES would make each UPDATE fail. */
+static void
+replicate_whole_rows(Oid target)
+{
+	ReplicaIdentityStmt *identity = makeNode(ReplicaIdentityStmt);
+
+	identity->identity_type = REPLICA_IDENTITY_FULL;
+	alter_table(target, AT_ReplicaIdentity, NULL, identity);
+}
+
 Oid
-rs_target_create(RangeVar *name, Oid view, List *key, bool *is_created)
+rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created)
 {
 	Oid schema = RangeVarGetCreationNamespace(name);
 	uint32 hash = hash_bytes((unsigned char *) name->relname, strlen(name->relname));
 	CreateStmt *create = makeNode(CreateStmt);
-	Constraint *primary_key = makeNode(Constraint);
+	Constraint *unique = makeNode(Constraint);
+	Oid target;
 	ListCell *cell;
 
 	/* Wait for a call of derive that is creating a table of this name. */
@@ -192,29 +233,27 @@ rs_target_create(RangeVar *name, Oid view, List *key, bool *is_created)
 	if (!*is_created)
 		return get_relname_relid(name->relname, schema);
 	create->relation = makeRangeVar(rs_hold_schema_name(schema), name->relname, -1);
-	foreach (cell, rs_attributes_of(view))
+	foreach (cell, rs_attributes_of(view->oid))
 		create->tableElts = lappend(create->tableElts, column_like(lfirst(cell)));
-	primary_key->contype = CONSTR_PRIMARY;
-	primary_key->keys = key;
-	primary_key->location = -1;
-	create->tableElts = lappend(create->tableElts, primary_key);
+	unique->nulls_not_distinct = key == NIL || !bms_is_empty(rs_nullable_columns(view, key));
+	unique->contype = unique->nulls_not_distinct ? CONSTR_UNIQUE : CONSTR_PRIMARY;
+	unique->keys = key;
+	unique->location = -1;
+	if (key != NIL)
+		create->tableElts = lappend(create->tableElts, unique);
 	run_command(create);
-	return get_relname_relid(name->relname, schema);
+	target = get_relname_relid(name->relname, schema);
+	if (key == NIL)
+		index_single_row(lock_for_command(target, AccessExclusiveLock));
+	if (unique->contype != CONSTR_PRIMARY)
+		replicate_whole_rows(target);
+	return target;
 }
 
 static void
 alter_column(Oid target, AlterTableType kind, ColumnDef *column)
 {
-	AlterTableStmt *alter = makeNode(AlterTableStmt);
-	AlterTableCmd *command = makeNode(AlterTableCmd);
-
-	command->subtype = kind;
-	command->name = column->colname;
-	command->def = (Node *) column;
-	alter->relation = lock_for_command(target, AccessExclusiveLock);
-	alter->objtype = OBJECT_TABLE;
-	alter->cmds = list_make1(command);
-	run_command(alter);
+	alter_table(target, kind, column->colname, column);
 }
 
 static void
@@ -499,6 +538,9 @@ rs_target_check_names(const RsDefinition *stored)
 static bool
 is_index_of_key(Relation table, Relation index, List *key)
 {
+	/* The key without columns needs an index on a constant. */
+	List *expressions = RelationGetIndexExpressions(index);
+	bool is_constant = expressions != NIL && IsA(linitial(expressions), Const);
 	List *names = NIL;
 
 	for (int i = 0; i < index->rd_index->indnkeyatts && index->rd_index->indkey.values[i] > 0; i++)
@@ -506,24 +548,54 @@ is_index_of_key(Relation table, Relation index, List *key)
 		Form_pg_attribute column =
 			TupleDescAttr(RelationGetDescr(table), index->rd_index->indkey.values[i] - 1);
 
-		if (column->attnotnull &&
+		if ((column->attnotnull || index->rd_index->indnullsnotdistinct) &&
 			index->rd_opfamily[i] ==
 				lookup_type_cache(column->atttypid, TYPECACHE_BTREE_OPFAMILY)->btree_opf)
 			names = lappend(names, makeString(NameStr(column->attname)));
 	}
 	return index->rd_index->indisunique && index->rd_index->indisvalid &&
 		   RelationGetIndexPredicate(index) == NIL &&
-		   index->rd_index->indnkeyatts == list_length(key) && list_difference(key, names) == NIL;
+		   index->rd_index->indnkeyatts == list_length(key) + is_constant &&
+		   list_difference(key, names) == NIL;
 }
 
 static void
 check_key(Relation table, List *key)
 {
-	if (!has_index(RelationGetRelid(table), key, is_index_of_key))
+	bool is_found = has_index(RelationGetRelid(table), key, is_index_of_key);
+
+	if (!is_found && key == NIL)
+		ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
+				errmsg("table %s is not limited to one row",
+					   rs_relation_label(RelationGetRelid(table))),
+				errhint("Run CREATE UNIQUE INDEX ON %s ((true)).",
+						rs_relation_label(RelationGetRelid(table))));
+	if (!is_found)
 		ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
 				errmsg("table %s has no primary key on (%s)",
 					   rs_relation_label(RelationGetRelid(table)), rs_quoted_names(key)),
-				errhint("Add that primary key, or a unique index on these columns and NOT NULL."));
+				errhint("Add that primary key. If the key can be NULL, add UNIQUE NULLS NOT "
+						"DISTINCT on these columns."));
+}
+
+void
+rs_target_check_nulls(const RsDefinition *definition, const Bitmapset *nulls)
+{
+	for (int i = -1; (i = bms_next_member(nulls, i)) >= 0;)
+	{
+		const String *name = list_nth(definition->key, i);
+		Form_pg_attribute column = find_column(definition->target, name);
+
+		if (column != NULL && column->attnotnull)
+			ereport(ERROR, errcode(ERRCODE_NOT_NULL_VIOLATION),
+					errmsg("column \"%s\" of the key is NULL in view %s, but NOT NULL in table %s",
+						   name->sval, rs_relation_label(definition->view),
+						   rs_relation_label(definition->target)),
+					errhint("Leave such rows out of the view. Or replace the primary key by UNIQUE "
+							"NULLS NOT DISTINCT (%s), and drop NOT NULL. A published table then "
+							"needs REPLICA IDENTITY FULL.",
+							rs_quoted_names(definition->key)));
+	}
 }
 
 static void

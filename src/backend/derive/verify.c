@@ -110,15 +110,13 @@ key_text(const RsComparer *comparer, const TupleTableSlot *row)
 {
 	int nest_level = rs_use_portable_styles();
 	int width = list_length(comparer->definition->key);
-	Datum *texts = palloc(sizeof(Datum) * width);
+	Datum texts = rs_encode_key(row, width);
+	bool isnull;
 
-	for (int i = 0; i < width; i++)
-		texts[i] = CStringGetTextDatum(
-			rs_encode_value(row->tts_values[i], TupleDescAttr(comparer->columns, i)->atttypid));
 	AtEOXact_GUC(false, nest_level);
-	if (width == 1)
-		return texts[0];
-	return CStringGetTextDatum(rs_encode_value(rs_array(TEXTOID, texts, width), TEXTARRAYOID));
+	if (width == 1 && !row->tts_isnull[0])
+		return array_get_element(texts, 1, (int[]){1}, -1, -1, false, TYPALIGN_INT, &isnull);
+	return CStringGetTextDatum(rs_encode_value(texts, TEXTARRAYOID));
 }
 
 static const char *
@@ -149,12 +147,20 @@ report(Verification *verification, const RsDifference *difference, ReturnSetInfo
 	const TupleTableSlot *row =
 		difference->view_row != NULL ? difference->view_row : difference->target_row;
 	const List *run_key = comparer->definition->run_key;
-	Datum *key = palloc(sizeof(Datum) * list_length(run_key));
+	NullableDatum *key = palloc(sizeof(NullableDatum) * list_length(run_key));
+	Datum *values = palloc(sizeof(Datum) * list_length(run_key));
+	bool *nulls = palloc(sizeof(bool) * list_length(run_key));
 	bool is_waiting;
 	ListCell *cell;
 
 	foreach (cell, run_key)
-		key[foreach_current_index(cell)] = row->tts_values[position_of(comparer, lfirst(cell))];
+	{
+		int i = foreach_current_index(cell);
+		int position = position_of(comparer, lfirst(cell));
+
+		key[i].value = values[i] = row->tts_values[position];
+		key[i].isnull = nulls[i] = row->tts_isnull[position];
+	}
 	is_waiting = verification->awaits_tick || rs_key_set_has(verification->waiting, key);
 	/* No run can fix a duplicate. */
 	if (is_waiting && !difference->is_duplicate)
@@ -167,12 +173,11 @@ report(Verification *verification, const RsDifference *difference, ReturnSetInfo
 		(Datum[]){key_text(comparer, row), CStringGetTextDatum(describe(comparer, difference))},
 		(bool[]){false, false});
 	if (!is_waiting)
-		rs_rows_add_values(verification->repairs, key,
-						   palloc0(sizeof(bool) * list_length(run_key)));
+		rs_rows_add_values(verification->repairs, values, nulls);
 }
 
 static void
-report_notices(const Verification *verification, int64 keyless)
+report_skipped(const Verification *verification)
 {
 	if (verification->awaits_tick)
 		ereport(
@@ -186,12 +191,6 @@ report_notices(const Verification *verification, int64 keyless)
 					   "failing: " INT64_FORMAT,
 					   verification->skipped),
 				errhint("Look for failing keys in ruststream.failure."));
-	if (keyless > 0)
-		ereport(
-			NOTICE,
-			errmsg("rows of view %s that are left out because of a NULL in the key: " INT64_FORMAT,
-				   rs_relation_label(verification->comparer->definition->view), keyless),
-			errhint("Replace NULL in the view if you need these rows."));
 }
 
 void
@@ -218,7 +217,7 @@ rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result)
 		MemoryContextSwitchTo(scope->context);
 		MemoryContextReset(row_context);
 	}
-	report_notices(&verification, comparison->view->keyless);
+	report_skipped(&verification);
 	rs_comparison_end(comparison);
 	if (repairs)
 		rs_log_keys(compiled->subscription->id, verification.repairs);

@@ -69,6 +69,19 @@ extern TupleTableSlot *rs_rows_next(RsRows *rows);
 #define rs_each_stored_row(row, rows)                                                              \
 	for (TupleTableSlot *row = rs_rows_first(rows); row != NULL; row = rs_rows_next(rows))
 
+/* Rows whose keys have NULL in the same columns, which count from 0. */
+typedef struct RsPatternRows
+{
+	Bitmapset *nulls;
+	RsRows *rows;
+} RsPatternRows;
+
+/*
+ * Return a list of those, for the first "width" columns, and keep the order of the rows.  If no key
+ * has a NULL, the only element has the argument itself.
+ */
+extern List *rs_rows_by_nulls(const RsScope *scope, RsRows *rows, int width);
+
 /* Return a description of rows whose columns have the types of these expressions. */
 extern TupleDesc rs_columns_like(List *expressions);
 
@@ -76,19 +89,19 @@ extern TupleDesc rs_columns_like(List *expressions);
 
 /*
  * Sorts rows by their first "width" columns, the key.  A sorter must end in the subtransaction in
- * which it has begun.
+ * which it has begun.  NULL is equal to NULL, and comes last.
  */
 typedef struct RsSorter
 {
 	int width;
 	SortSupport order;
 	Tuplesortstate *state;
+	Tuplestorestate *unsorted; /* in its place, if the key has no columns */
 	bool is_sorted;
 	TupleTableSlot *row;
 	TupleTableSlot *previous;
 	bool is_repeated; /* the row has the key of the previous one */
 	int64 count;
-	int64 keyless; /* the rows that were left out because of a NULL in the key */
 } RsSorter;
 
 extern RsSorter *rs_sorter_begin(TupleDesc columns, int width);
@@ -96,12 +109,18 @@ extern void rs_sorter_add(TupleTableSlot *row, void *sorter);
 extern TupleTableSlot *rs_sorter_next(RsSorter *sorter);
 extern void rs_sorter_end(RsSorter *sorter);
 
-/* Return the default order of the first "width" columns, and compare two keys in it. */
+/* Return the default order of the first "width" columns. */
 extern SortSupport rs_key_order(TupleDesc columns, int width);
-extern int rs_compare_keys(SortSupport order, int width, const Datum *left, const Datum *right);
 
-/* Return the distinct rows without NULL of a list of RsRows, in order.  This frees the inputs. */
+/* Compare the keys of two rows in the order of a sorter. */
+extern int rs_compare_keys(const RsSorter *sorter, const TupleTableSlot *left,
+						   const TupleTableSlot *right);
+
+/* Return the distinct rows of a list of RsRows, in order.  This frees the inputs. */
 extern RsRows *rs_rows_distinct(const RsScope *scope, TupleDesc columns, List *inputs);
+
+/* The same, but leave out the rows that have a NULL. */
+extern RsRows *rs_rows_distinct_complete(const RsScope *scope, TupleDesc columns, List *inputs);
 
 /* A result of rs_rows_distinct in memory, for searches. */
 typedef struct RsKeySet
@@ -109,11 +128,11 @@ typedef struct RsKeySet
 	int width;
 	SortSupport order;
 	int count;
-	Datum *values; /* rows by columns */
+	NullableDatum *values; /* rows by columns */
 } RsKeySet;
 
 extern RsKeySet *rs_key_set_create(RsRows *keys);
-extern bool rs_key_set_has(const RsKeySet *set, const Datum *key);
+extern bool rs_key_set_has(const RsKeySet *set, const NullableDatum *key);
 
 /* ---------------------------------------------------------------- select.c */
 
@@ -149,6 +168,9 @@ extern Query *rs_select_end(RsSelect *select);
 
 /* Return a comparison in the default order of the left type.  The strategy is that of a B-tree. */
 extern Node *rs_comparison(Node *left, StrategyNumber strategy, Node *right);
+
+/* Return "value IS NULL". */
+extern Node *rs_null_test(Node *value);
 
 /* Return a cast to a type.  Error: 42804 if there is none. */
 extern Node *rs_cast(Node *value, Oid type);

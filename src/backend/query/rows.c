@@ -112,6 +112,55 @@ rs_rows_next(RsRows *rows)
 	return rows->slot;
 }
 
+static Bitmapset *
+nulls_of(const TupleTableSlot *row, int width)
+{
+	Bitmapset *nulls = NULL;
+
+	for (int i = 0; i < width; i++)
+	{
+		if (row->tts_isnull[i])
+			nulls = bms_add_member(nulls, i);
+	}
+	return nulls;
+}
+
+static RsPatternRows *
+create_pattern(const Bitmapset *nulls, RsRows *rows)
+{
+	RsPatternRows *pattern = palloc(sizeof(RsPatternRows));
+
+	*pattern = (RsPatternRows){bms_copy(nulls), rows};
+	return pattern;
+}
+
+List *
+rs_rows_by_nulls(const RsScope *scope, RsRows *rows, int width)
+{
+	TupleTableSlot *row = width > 0 ? rs_rows_first(rows) : NULL;
+	List *patterns = NIL;
+
+	while (row != NULL && nulls_of(row, width) == NULL)
+		row = rs_rows_next(rows);
+	if (row == NULL)
+		return list_make1(create_pattern(NULL, rows));
+	for (row = rs_rows_first(rows); row != NULL; row = rs_rows_next(rows))
+	{
+		Bitmapset *nulls = nulls_of(row, width);
+		int i = 0;
+
+		while (i < list_length(patterns) &&
+			   !bms_equal(((RsPatternRows *) list_nth(patterns, i))->nulls, nulls))
+			i++;
+		if (i == list_length(patterns))
+			patterns =
+				lappend(patterns, create_pattern(nulls, rs_rows_create(scope, rows->columns)));
+		rs_rows_add(row, ((RsPatternRows *) list_nth(patterns, i))->rows);
+		bms_free(nulls);
+	}
+	return patterns;
+}
+
 TupleDesc
 rs_columns_like(List *expressions)
 {

@@ -189,6 +189,17 @@ rs_comparison(Node *left, StrategyNumber strategy, Node *right)
 }
 
 Node *
+rs_null_test(Node *value)
+{
+	NullTest *test = makeNode(NullTest);
+
+	test->arg = (Expr *) value;
+	test->nulltesttype = IS_NULL;
+	test->location = -1;
+	return (Node *) test;
+}
+
+Node *
 rs_cast(Node *value, Oid type)
 {
 	Node *cast = coerce_to_target_type(NULL, value, exprType(value), type, -1, COERCION_EXPLICIT,

@@ -34,12 +34,13 @@ rs_key_order(TupleDesc columns, int width)
 }
 
 int
-rs_compare_keys(SortSupport order, int width, const Datum *left, const Datum *right)
+rs_compare_keys(const RsSorter *sorter, const TupleTableSlot *left, const TupleTableSlot *right)
 {
 	int result = 0;
 
-	for (int i = 0; i < width && result == 0; i++)
-		result = ApplySortComparator(left[i], false, right[i], false, &order[i]);
+	for (int i = 0; i < sorter->width && result == 0; i++)
+		result = ApplySortComparator(left->tts_values[i], left->tts_isnull[i], right->tts_values[i],
+									 right->tts_isnull[i], &sorter->order[i]);
 	return result;
 }
 
@@ -61,24 +62,15 @@ rs_sorter_begin(TupleDesc columns, int width)
 	}
 	sorter->width = width;
 	sorter->order = rs_key_order(columns, width);
-	sorter->state =
-		tuplesort_begin_heap(columns, width, numbers, operators, collations,
-							 palloc0(sizeof(bool) * width), work_mem, NULL, TUPLESORT_NONE);
+	if (width == 0)
+		sorter->unsorted = tuplestore_begin_heap(false, false, work_mem);
+	else
+		sorter->state =
+			tuplesort_begin_heap(columns, width, numbers, operators, collations,
+								 palloc0(sizeof(bool) * width), work_mem, NULL, TUPLESORT_NONE);
 	sorter->row = MakeSingleTupleTableSlot(columns, &TTSOpsMinimalTuple);
 	sorter->previous = MakeSingleTupleTableSlot(columns, &TTSOpsMinimalTuple);
 	return sorter;
-}
-
-static bool
-has_null(TupleTableSlot *row, int width)
-{
-	slot_getsomeattrs(row, width);
-	for (int i = 0; i < width; i++)
-	{
-		if (row->tts_isnull[i])
-			return true;
-	}
-	return false;
 }
 
 void
@@ -86,13 +78,11 @@ rs_sorter_add(TupleTableSlot *row, void *arg)
 {
 	RsSorter *sorter = arg;
 
-	if (has_null(row, sorter->width))
-		sorter->keyless++;
+	if (sorter->width == 0)
+		tuplestore_puttupleslot(sorter->unsorted, row);
 	else
-	{
 		tuplesort_puttupleslot(sorter->state, row);
-		sorter->count++;
-	}
+	sorter->count++;
 }
 
 TupleTableSlot *
@@ -102,17 +92,16 @@ rs_sorter_next(RsSorter *sorter)
 	TupleTableSlot *row = sorter->previous;
 
 	CHECK_FOR_INTERRUPTS();
-	if (!sorter->is_sorted)
+	if (!sorter->is_sorted && sorter->width > 0)
 		tuplesort_performsort(sorter->state);
 	sorter->is_sorted = true;
 	sorter->row = row;
 	sorter->previous = previous;
-	if (!tuplesort_gettupleslot(sorter->state, true, true, row, NULL))
+	if (sorter->width == 0 ? !tuplestore_gettupleslot(sorter->unsorted, true, true, row)
+						   : !tuplesort_gettupleslot(sorter->state, true, true, row, NULL))
 		return NULL;
 	slot_getallattrs(row);
-	sorter->is_repeated =
-		!TTS_EMPTY(previous) &&
-		rs_compare_keys(sorter->order, sorter->width, previous->tts_values, row->tts_values) == 0;
+	sorter->is_repeated = !TTS_EMPTY(previous) && rs_compare_keys(sorter, previous, row) == 0;
 	return row;
 }
 
@@ -121,11 +110,25 @@ rs_sorter_end(RsSorter *sorter)
 {
 	ExecDropSingleTupleTableSlot(sorter->row);
 	ExecDropSingleTupleTableSlot(sorter->previous);
-	tuplesort_end(sorter->state);
+	if (sorter->width == 0)
+		tuplestore_end(sorter->unsorted);
+	else
+		tuplesort_end(sorter->state);
 }
 
-RsRows *
-rs_rows_distinct(const RsScope *scope, TupleDesc columns, List *inputs)
+static bool
+has_null(const TupleTableSlot *row)
+{
+	for (int i = 0; i < row->tts_tupleDescriptor->natts; i++)
+	{
+		if (row->tts_isnull[i])
+			return true;
+	}
+	return false;
+}
+
+static RsRows *
+distinct_rows(const RsScope *scope, TupleDesc columns, List *inputs, bool keeps_nulls)
 {
 	RsRows *distinct;
 	RsSorter *sorter;
@@ -134,7 +137,7 @@ rs_rows_distinct(const RsScope *scope, TupleDesc columns, List *inputs)
 
 	/* Most runs have a single key. */
 	if (list_length(inputs) == 1 && ((RsRows *) linitial(inputs))->count == 1 &&
-		!has_null(rs_rows_first(linitial(inputs)), columns->natts))
+		(keeps_nulls || !has_null(rs_rows_first(linitial(inputs)))))
 		return linitial(inputs);
 	distinct = rs_rows_create(scope, columns);
 	if (inputs == NIL)
@@ -148,11 +151,23 @@ rs_rows_distinct(const RsScope *scope, TupleDesc columns, List *inputs)
 	}
 	while ((next = rs_sorter_next(sorter)) != NULL)
 	{
-		if (!sorter->is_repeated)
+		if (!sorter->is_repeated && (keeps_nulls || !has_null(next)))
 			rs_rows_add(next, distinct);
 	}
 	rs_sorter_end(sorter);
 	return distinct;
+}
+
+RsRows *
+rs_rows_distinct(const RsScope *scope, TupleDesc columns, List *inputs)
+{
+	return distinct_rows(scope, columns, inputs, true);
+}
+
+RsRows *
+rs_rows_distinct_complete(const RsScope *scope, TupleDesc columns, List *inputs)
+{
+	return distinct_rows(scope, columns, inputs, false);
 }
 
 /* --------------------------------------------------------------- sets of keys */
@@ -161,33 +176,43 @@ RsKeySet *
 rs_key_set_create(RsRows *keys)
 {
 	RsKeySet *set = palloc(sizeof(RsKeySet));
-	Datum *next;
+	NullableDatum *next;
 
 	set->width = keys->columns->natts;
 	set->order = rs_key_order(keys->columns, set->width);
 	set->count = keys->count;
-	set->values = next = palloc(sizeof(Datum) * set->width * set->count);
+	set->values = next = palloc0(sizeof(NullableDatum) * set->width * set->count);
 	rs_each_stored_row (key, keys)
 	{
-		for (int i = 0; i < set->width; i++)
+		for (int i = 0; i < set->width; i++, next++)
 		{
 			Form_pg_attribute column = TupleDescAttr(keys->columns, i);
 
-			*next++ = datumCopy(key->tts_values[i], column->attbyval, column->attlen);
+			next->isnull = key->tts_isnull[i];
+			if (!next->isnull)
+				next->value = datumCopy(key->tts_values[i], column->attbyval, column->attlen);
 		}
 	}
 	return set;
 }
 
 static int
-compare_in_set(const void *left, const void *right, void *set)
+compare_in_set(const void *left_key, const void *right_key, void *arg)
 {
-	return rs_compare_keys(((RsKeySet *) set)->order, ((RsKeySet *) set)->width, left, right);
+	const NullableDatum *left = left_key;
+	const NullableDatum *right = right_key;
+	const RsKeySet *set = arg;
+	int result = 0;
+
+	for (int i = 0; i < set->width && result == 0; i++)
+		result = ApplySortComparator(left[i].value, left[i].isnull, right[i].value, right[i].isnull,
+									 &set->order[i]);
+	return result;
 }
 
 bool
-rs_key_set_has(const RsKeySet *set, const Datum *key)
+rs_key_set_has(const RsKeySet *set, const NullableDatum *key)
 {
-	return bsearch_arg(key, set->values, set->count, sizeof(Datum) * set->width, compare_in_set,
-					   (void *) set) != NULL;
+	return bsearch_arg(key, set->values, set->count, sizeof(NullableDatum) * set->width,
+					   compare_in_set, (void *) set) != NULL;
 }

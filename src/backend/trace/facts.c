@@ -19,8 +19,8 @@
  *	  optional.
  * 2. The WHERE of a present FROM is true.  An ON is true if both sides are present.  A sublink in
  *	  an ON is evaluated only for two such rows.
- * 3. A true condition is not NULL, nor is a column of the key, nor an argument of a strict function
- *	  that is not NULL.  A column that is not NULL comes from a real row, so its part is present.
+ * 3. A true condition is not NULL, nor is an argument of a strict function that is not NULL.  A
+ *	  column that is not NULL comes from a real row, so its part is present.
  * 4. Any other column is usable only if no outer join or ROLLUP can have replaced it by NULL.
  * 5. A row of a level on the path changes other rows of its group, partition or LIMIT.  So a column
  *	  of such a level is usable only if all those rows agree in it.  Their values are equal, but
@@ -29,6 +29,11 @@
  *	  arguments.  Each combination of these choices has its own facts, and its own mapping.
  * 7. A row y matters to "x IN (SELECT y ..)" only if x = y is true or NULL.  NULL is as good as
  *	  false in a condition of its own, and impossible if both columns are NOT NULL.
+ * 8. If rule 4 gives a column of the key a term, that term is NULL exactly if the column is.
+ *	  Otherwise the column is either not NULL, so that rule 3 applies, or it is the constant NULL.
+ *	  That is a further choice, unless the view cannot have NULL in the column.
+ * 9. If a FULL JOIN on the path has the condition x = y, then COALESCE(x, y) above it is the column
+ *	  of the path's side.  NULLs replace that side only after a match, and so with an equal value.
  *
  * The facts mention only rows of the witness.  So a mapping finds the key in any superset of the
  * rows, and each row that it joins on the way matters to the same key.
@@ -434,12 +439,87 @@ rewrite_arguments(Node *node, Use use)
 	return node;
 }
 
+static bool
+is_same_column(Node *left, Node *right)
+{
+	const Var *one = (Var *) rs_term_bare(left);
+	const Var *other = (Var *) rs_term_bare(right);
+
+	return IsA(one, Var) && IsA(other, Var) && one->varlevelsup == 0 && other->varlevelsup == 0 &&
+		   one->varno == other->varno && one->varattno == other->varattno;
+}
+
+/* Return true if a join makes two columns identical. */
+static bool
+is_joined_on(const RsPart *join, Node *left, Node *right)
+{
+	Oid equality = lookup_type_cache(exprType(left), TYPECACHE_EQ_OPR)->eq_opr;
+	ListCell *cell;
+
+	foreach (cell, rs_conjuncts(rs_part_condition(join)))
+	{
+		const OpExpr *test = lfirst(cell);
+
+		if (IsA(test, OpExpr) && test->opno == equality &&
+			rs_collation_is_exact(test->inputcollid) &&
+			((is_same_column(linitial(test->args), left) &&
+			  is_same_column(lsecond(test->args), right)) ||
+			 (is_same_column(linitial(test->args), right) &&
+			  is_same_column(lsecond(test->args), left))))
+			return rs_equal_is_identical(left) && exprTypmod(left) == exprTypmod(right);
+	}
+	return false;
+}
+
+/* Return true if a column of a level comes from a part.  It may be a merged column of a join. */
+static bool
+comes_from(const RsPart *part, Node *column)
+{
+	column = rs_level_bare(part->parent->level, column);
+	if (IsA(column, CoalesceExpr))
+		return comes_from(part, linitial(((CoalesceExpr *) column)->args));
+	return rs_part_contains(part, rs_part_of_column(part->parent->level, column));
+}
+
+/* Rule 9: return the argument that a COALESCE is, and set use->place to its join.  Or return NULL.
+ */
+static Node *
+merged_column(const CoalesceExpr *coalesce, Use *use)
+{
+	Node *first = linitial(coalesce->args);
+	Node *last = llast(coalesce->args);
+
+	if (list_length(coalesce->args) != 2)
+		return NULL;
+	for (const RsPart *side = use->search->facts->source; side->parent != NULL; side = side->parent)
+	{
+		const RsPart *join = side->parent;
+
+		if (join->level == use->level && IsA(join->node, JoinExpr) &&
+			((JoinExpr *) join->node)->jointype == JOIN_FULL &&
+			!rs_part_contains(join, use->place) && !can_be_nulled(join, use->place) &&
+			is_joined_on(join, first, last) && comes_from(side, first) != comes_from(side, last))
+		{
+			use->place = join;
+			return comes_from(side, first) ? first : last;
+		}
+	}
+	return NULL;
+}
+
 static Node *
 rewrite_coalesce(CoalesceExpr *coalesce, const Use *use)
 {
-	Node *term = rewrite_arguments((Node *) coalesce, *use);
+	Use in_join = *use;
+	Node *term = use->not_null ? NULL : merged_column(coalesce, &in_join);
 	int taken;
 
+	if (term != NULL)
+	{
+		term = rewrite(term, &in_join);
+		return term != NULL ? rs_term_collate(term, coalesce->coalescecollid) : NULL;
+	}
+	term = rewrite_arguments((Node *) coalesce, *use);
 	if (use->search->failure == NULL || !use->not_null)
 		return term;
 	taken = choose(use, coalesce, list_length(coalesce->args));
@@ -665,12 +745,32 @@ add_conditions(Search *search)
 	}
 }
 
+/* Rule 8: return the term for a column of the key. */
+static Node *
+key_term(Search *search, const RsTracedKey *key, int position)
+{
+	const RsPart *view = linitial(search->facts->tree->parts);
+	const Var *column = list_nth(key->columns, position);
+	Oid equality = lookup_type_cache(column->vartype, TYPECACHE_EQ_OPR)->eq_opr;
+	Use use = {
+		search,           view, view, NULL, !bms_is_member(position, key->nullable), equality,
+		column->varcollid};
+	Node *term = make_term(NULL, column->varattno, use);
+
+	if (term != NULL || !bms_is_member(position, key->split) || search->choices == NULL)
+		return term;
+	use.not_null = choose(&use, column, 2) == 0;
+	if (use.not_null)
+		return make_term(NULL, column->varattno, use);
+	search->failure = NULL;
+	return (Node *) makeNullConst(column->vartype, -1, column->varcollid);
+}
+
 /* Return the facts for an occurrence.  Add the choices that they need, unless choices is NULL. */
 RsFacts *
-rs_trace_facts(const RsTree *tree, const RsPart *source, List *key, RsChoices *choices)
+rs_trace_facts(const RsTree *tree, const RsPart *source, const RsTracedKey *key, RsChoices *choices)
 {
 	RsFacts *facts = palloc0(sizeof(RsFacts));
-	const RsPart *view = linitial(tree->parts);
 	Search search = {facts, choices};
 	const char *opaque;
 	ListCell *cell;
@@ -678,13 +778,9 @@ rs_trace_facts(const RsTree *tree, const RsPart *source, List *key, RsChoices *c
 	facts->tree = tree;
 	facts->source = source;
 	opaque = follow_path(&search);
-	foreach (cell, key)
+	for (int i = 0; i < list_length(key->columns); i++)
 	{
-		const Var *column = lfirst(cell);
-		Oid equality = lookup_type_cache(column->vartype, TYPECACHE_EQ_OPR)->eq_opr;
-		Use use = {&search, view, view, NULL, true, equality, column->varcollid};
-
-		facts->key = lappend(facts->key, opaque ? NULL : make_term(NULL, column->varattno, use));
+		facts->key = lappend(facts->key, opaque ? NULL : key_term(&search, key, i));
 		facts->reasons = lappend(facts->reasons, (char *) (opaque ? opaque : search.failure));
 	}
 	add_conditions(&search);

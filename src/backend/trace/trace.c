@@ -7,6 +7,7 @@
  */
 #include "postgres.h"
 
+#include "backend/backend.h"
 #include "backend/compat.h"
 #include "backend/trace/trace.h"
 
@@ -22,7 +23,7 @@ typedef struct Occurrence
 	const RsTree *tree;
 	const RsPart *part;
 	Oid view;
-	List *key;
+	RsTracedKey key;
 	MemoryContext results;
 } Occurrence;
 
@@ -55,8 +56,8 @@ static RsMapping *
 map(const Occurrence *occurrence, RsChoices *choices)
 {
 	const RsFacts *facts =
-		rs_trace_facts(occurrence->tree, occurrence->part, occurrence->key, choices);
-	const RsRoute *route = rs_trace_route(facts, occurrence->key);
+		rs_trace_facts(occurrence->tree, occurrence->part, &occurrence->key, choices);
+	const RsRoute *route = rs_trace_route(facts, occurrence->key.columns);
 	MemoryContext save = MemoryContextSwitchTo(occurrence->results);
 	RsMapping *mapping = palloc0(sizeof(RsMapping));
 	ListCell *cell;
@@ -68,7 +69,7 @@ map(const Occurrence *occurrence, RsChoices *choices)
 		mapping->steps = lappend(mapping->steps, copy_step(facts, lfirst(cell)));
 	foreach (cell, route->key)
 	{
-		const Var *column = list_nth(occurrence->key, foreach_current_index(cell));
+		const Var *column = list_nth(occurrence->key.columns, foreach_current_index(cell));
 
 		if (lfirst(cell) == NULL && mapping->reason == NULL)
 			mapping->reason = explain(list_nth(facts->reasons, foreach_current_index(cell)),
@@ -101,16 +102,37 @@ map_occurrence(const Occurrence *occurrence)
 	return mappings;
 }
 
-List *
-rs_trace_view(Oid view, List *key)
+/*
+ * The same for a key that can have NULL.  The case that a column is NULL gets its own mappings only
+ * if a mapping can find the column's other values.  Otherwise the view has to be asked anyway.
+ */
+static List *
+map_with_nulls(const Occurrence *occurrence, Bitmapset *nullable)
 {
-	return rs_trace_mappings(rs_trace_tree(view), view, key);
+	List *without_nulls = map_occurrence(occurrence);
+	Occurrence with_nulls = *occurrence;
+	ListCell *cell;
+
+	if (bms_is_empty(nullable) || RS_DEFECT("ignore_null_keys"))
+		return without_nulls;
+	with_nulls.key.nullable = nullable;
+	foreach (cell, without_nulls)
+		for (int i = -1; (i = bms_next_member(nullable, i)) >= 0;)
+			if (list_nth(((RsMapping *) lfirst(cell))->key, i) != NULL)
+				with_nulls.key.split = bms_add_member(with_nulls.key.split, i);
+	return map_occurrence(&with_nulls);
 }
 
 List *
-rs_trace_mappings(const RsTree *tree, Oid view, List *key)
+rs_trace_view(Oid view, List *key, Bitmapset *nullable)
 {
-	Occurrence occurrence = {tree, NULL, view, key, CurrentMemoryContext};
+	return rs_trace_mappings(rs_trace_tree(view), view, key, nullable);
+}
+
+List *
+rs_trace_mappings(const RsTree *tree, Oid view, List *key, Bitmapset *nullable)
+{
+	Occurrence occurrence = {tree, NULL, view, {key}, CurrentMemoryContext};
 	MemoryContext scratch =
 		AllocSetContextCreate(CurrentMemoryContext, "ruststream trace", ALLOCSET_DEFAULT_SIZES);
 	List *mappings = NIL;
@@ -124,7 +146,7 @@ rs_trace_mappings(const RsTree *tree, Oid view, List *key)
 		if (rs_trace_table(occurrence.tree, occurrence.part->id) == NULL)
 			continue;
 		MemoryContextSwitchTo(scratch);
-		found = map_occurrence(&occurrence);
+		found = map_with_nulls(&occurrence, nullable);
 		MemoryContextSwitchTo(occurrence.results);
 		mappings = list_concat(mappings, found);
 		MemoryContextReset(scratch);

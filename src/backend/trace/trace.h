@@ -66,9 +66,17 @@ typedef struct RsFacts
 	const RsPart *source; /* the occurrence */
 	List *conditions;     /* terms that are true */
 	List *calls;          /* the terms of those calls, in the order of their ids */
-	List *key;            /* for each column of the key a term that is equal to it, or NULL */
+	List *key;            /* for each column of the key a term that has its value, or NULL */
 	List *reasons;        /* for each column of the key, why a mapping might not find it */
 } RsFacts;
+
+/* The key of a view.  The sets have positions in "columns", from 0. */
+typedef struct RsTracedKey
+{
+	List *columns;
+	Bitmapset *nullable; /* the columns that can be NULL */
+	Bitmapset *split;    /* those of them for which facts may choose between a value and NULL */
+} RsTracedKey;
 
 /* The alternatives that one set of facts assumes, such as a branch of each UNION. */
 typedef struct RsChoices
@@ -117,11 +125,14 @@ typedef struct RsClockUse
 
 /* trace.c.  A key is a list of Vars for columns of the view, with their base types. */
 
-/* Return the mappings of all occurrences of tables in a view.  This locks its views and tables. */
-extern List *rs_trace_view(Oid view, List *key);
+/*
+ * Return the mappings of all occurrences of tables in a view.  "nullable" has the positions of the
+ * key's columns that can be NULL, from 0.  This locks the view's views and tables.
+ */
+extern List *rs_trace_view(Oid view, List *key, Bitmapset *nullable);
 
 /* The same for a tree of the view that the caller has made. */
-extern List *rs_trace_mappings(const RsTree *tree, Oid view, List *key);
+extern List *rs_trace_mappings(const RsTree *tree, Oid view, List *key, Bitmapset *nullable);
 
 /* Return the distinct Vars that the key of a mapping needs, and its steps from this one on. */
 extern List *rs_mapping_columns(const RsMapping *mapping, int first_step);
@@ -151,7 +162,7 @@ extern bool rs_has_clock(Node *node);
 extern List *rs_trace_clock(Oid view);
 
 /* facts.c */
-extern RsFacts *rs_trace_facts(const RsTree *tree, const RsPart *source, List *key,
+extern RsFacts *rs_trace_facts(const RsTree *tree, const RsPart *source, const RsTracedKey *key,
 							   RsChoices *choices);
 extern List *rs_trace_origins(const RsTree *tree, const RsPart *place, Node *expression);
 extern bool rs_next_choices(RsChoices *choices);

@@ -67,8 +67,9 @@ RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream_internal.left(
-	concat_ws(' ', source, CASE WHEN cardinality(vals) = 1 THEN vals[1] ELSE nullif(vals, '{}')::text END), 2000);
+SELECT ruststream_internal.left(concat_ws(' ', source, CASE
+	WHEN cardinality(vals) = 1 AND (vals[1] IS NOT NULL OR source IS NOT NULL) THEN vals[1]
+	ELSE nullif(vals, '{}')::text END), 2000);
 $$;
 
 /*

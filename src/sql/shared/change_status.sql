@@ -179,14 +179,15 @@ DECLARE
 	condition pg_catalog.text;
 	names pg_catalog.text;
 BEGIN
-	vals := CASE WHEN cardinality(types) <= 1 THEN ARRAY[key] WHEN key LIKE '{%}' THEN key::text[] END;
+	vals := CASE WHEN types = '{}' THEN '{}' WHEN cardinality(types) = 1 AND key <> '{NULL}' THEN ARRAY[key]
+		WHEN key LIKE '{%}' THEN key::text[] END;
 	IF cardinality(vals) IS DISTINCT FROM cardinality(types) THEN
 		RAISE invalid_parameter_value USING MESSAGE = format('the key has %s columns', cardinality(types)),
 			HINT = 'Write it like an array: ''{1,a}''.';
 	END IF;
 	SELECT string_agg(format('unnest(e.vals[:][%1$s:%1$s])', k.n), ', ' ORDER BY k.n),
 		string_agg('c' || k.n, ', ' ORDER BY k.n),
-		string_agg(format('c%s::%s = %L::%2$s', k.n, c.type, k.value), ' AND '),
+		string_agg(format('c%s::%s IS NOT DISTINCT FROM %L::%2$s', k.n, c.type, k.value), ' AND '),
 		'SELECT ' || string_agg(format('%L::%s', k.value, format_type(t.oid, -1)), ', ' ORDER BY k.n)
 	INTO columns, names, condition, key_query
 	FROM unnest(types, vals) WITH ORDINALITY AS k (type, value, n) JOIN pg_type AS t ON t.oid = k.type, LATERAL (
@@ -194,9 +195,10 @@ BEGIN
 			AS c (type);
 	EXECUTE format($find$
 		SELECT * FROM ruststream_internal.peek($1) AS e
-		WHERE e.vals IS NULL OR EXISTS (SELECT FROM ROWS FROM (%s) AS v (%s) WHERE %s)
+		WHERE e.vals IS NULL OR %s
 		ORDER BY e.vals IS NULL, array_position('{running, new, live, split, bulk, failed}', e.lane), e.due LIMIT 1
-		$find$, columns, names, condition)
+		$find$, CASE WHEN types = '{}' THEN 'true'
+			ELSE format('EXISTS (SELECT FROM ROWS FROM (%s) AS v (%s) WHERE %s)', columns, names, condition) END)
 	INTO lane, due, failures, ahead, vals USING $1;
 END $$;
 

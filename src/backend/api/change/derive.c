@@ -247,9 +247,8 @@ read_arguments(FunctionCallInfo fcinfo)
 
 	if (!PG_ARGISNULL(KEY))
 		wanted.key = rs_array_names(PG_GETARG_DATUM(KEY));
-	if (PG_ARGISNULL(TARGET) || (!PG_ARGISNULL(KEY) && wanted.key == NIL))
-		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
-				errmsg("derive needs a target, a view and a key"),
+	if (PG_ARGISNULL(TARGET))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("derive needs a target"),
 				errhint("Write ruststream.derive('table', 'view', key => '{column}')."));
 	wanted.view = PG_ARGISNULL(VIEW) ? find_matview(fcinfo) : PG_GETARG_OID(VIEW);
 	if (!PG_ARGISNULL(RESET))
@@ -289,7 +288,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 		wanted.key = rs_choose_key(wanted.view, wanted.target);
 	(void) rs_key_columns(wanted.view, wanted.key);
 	if (!OidIsValid(wanted.target))
-		wanted.target = rs_target_create(target, wanted.view, wanted.key, &is_created);
+		wanted.target = rs_target_create(target, view, wanted.key, &is_created);
 	check_target_name(wanted.target, view);
 	name =
 		rs_call_as_extension("name_for", 1, (NullableDatum[]){{ObjectIdGetDatum(wanted.target)}});
@@ -397,5 +396,5 @@ rs_sql_derived_shape(PG_FUNCTION_ARGS)
 
 	if (view == NULL)
 		PG_RETURN_NULL();
-	PG_RETURN_INT64(rs_derived_shape(view, stored->target));
+	PG_RETURN_INT64(rs_derived_shape(view, stored->target, stored->key));
 }

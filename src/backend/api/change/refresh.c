@@ -44,7 +44,11 @@ refresh_keys(const RsSubscription *subscription, const char *text)
 	rs_key_query_check(query);
 	keys = rs_rows_create(&scope, key);
 	rs_key_query_run(&scope, query, NULL, keys);
-	rs_log_keys(subscription->id, rs_rows_distinct(&scope, key, list_make1(keys)));
+	if (rs_derived_row(subscription->id) != NULL)
+		keys = rs_rows_distinct(&scope, key, list_make1(keys));
+	else
+		keys = rs_rows_distinct_complete(&scope, key, list_make1(keys));
+	rs_log_keys(subscription->id, keys);
 	rs_scope_end(&scope);
 }
 
