@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.core.management.sql import emit_post_migrate_signal
 from django.db import IntegrityError, NotSupportedError, connection, transaction
-from django.db.migrations import Migration
+from django.db.migrations import Migration, RunSQL
 from django.db.migrations.state import ProjectState
 from django.test import TestCase, TransactionTestCase, tag
 from django.utils import timezone
@@ -30,6 +30,11 @@ def query(text):
 
 def texts():
     return list(Message.objects.order_by("pk").values_list("text", flat=True))
+
+
+def definition_of(name):
+    statements = query("SELECT ruststream.definitions()")
+    return "".join(text for (text,) in statements if name in text)
 
 
 def migrate(*arguments):
@@ -275,6 +280,46 @@ class Migrations(TransactionTestCase):
             with connection.schema_editor() as editor:
                 step("shop", editor, None, None)
             self.assertEqual(query("SELECT to_regclass('shop_sales')"), [(name,)])
+
+    @tag("extension")
+    def test_materialized_view(self):
+        recent = "SELECT id FROM shop_message WHERE now() > '2020-01-01'"
+        migration = Migration("recent", "shop")
+        migration.operations = [
+            RunSQL(
+                f'CREATE MATERIALIZED VIEW "Recent" AS {recent}',
+                'DROP MATERIALIZED VIEW "Recent"',
+            ),
+            Derive("Recent", refresh_interval=timedelta(hours=2)),
+        ]
+        with connection.schema_editor() as editor:
+            migration.apply(ProjectState(), editor)
+        self.assertIn("02:00:00", definition_of("Recent"))
+        message = Message.objects.create(text="a")
+        run_pending()
+        self.assertEqual(query('TABLE "Recent"'), [(message.pk,)])
+
+        with connection.schema_editor() as editor:
+            Underive("Recent").database_forwards("shop", editor)
+        self.assertEqual(definition_of("Recent"), "")
+        self.assertEqual(query('TABLE "Recent"'), [(message.pk,)])
+        with connection.schema_editor() as editor:
+            Underive("Recent").database_backwards("shop", editor)
+            migration.unapply(ProjectState(), editor)
+        self.assertEqual(definition_of("Recent"), "")
+
+    @tag("extension")
+    def test_derive_beside_a_subscription_of_its_name(self):
+        query("SELECT ruststream.subscribe('sum', ruststream.create_queue('q'), NULL)")
+        self.addCleanup(query, "DROP TABLE q")
+        total = Derive("sum", "SELECT id FROM shop_message", consistent=True)
+        with connection.schema_editor() as editor:
+            total.database_forwards("shop", editor)
+        self.assertRegex(definition_of("sum_view"), "consistent => '?t")
+        with connection.schema_editor() as editor:
+            total.database_backwards("shop", editor)
+        left = "SELECT name FROM ruststream.subscriptions WHERE name ~ 'sum$'"
+        self.assertEqual(query(left), [("sum",)])
 
     def test_backwards_and_forwards(self):
         self.assertIn("skipped shop.tasks.bill", migrate("shop", "zero"))

@@ -1,49 +1,77 @@
-"""Migration operations for derived tables."""
+"""Migration operations for derived tables and materialized views."""
 
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS
 from django.db.migrations.operations.base import Operation
 
+# If another subscription had the table's name, derive has chosen a different name.
+UNSUBSCRIBE = (
+    "SELECT ruststream.unsubscribe(coalesce(min(subscription), %s))"
+    " FROM ruststream.sources WHERE target = to_regclass(%s)"
+)
+
 
 class Derive(Operation):
-    """Keep a new table equal to a query, which becomes the view TABLE_view.
+    """Keep an existing materialized view fresh, or a new table equal to a query.
 
-    key names the columns that identify a row.  This needs the extension: on the plain
-    SQL edition, the migration fails with SQLSTATE 0A000.
+    The query becomes the view TABLE_view.  The other arguments are those of
+    ruststream.derive.  This needs the extension: on the plain SQL edition, the
+    migration fails with SQLSTATE 0A000.
     """
 
     # If derive fails, the view must not stay, even in a migration that is not atomic.
     atomic = True
 
-    def __init__(self, table: str, query: str, *, key: Sequence[str]) -> None:
+    def __init__(
+        self,
+        table: str,
+        query: str | None = None,
+        *,
+        key: Sequence[str] | None = None,
+        refresh_interval: timedelta | str | None = None,
+        consistent: bool = False,
+    ) -> None:
         self.table = table
         self.query = query
-        self.key = list(key)
+        self.key = None if key is None else list(key)
+        self.refresh_interval = refresh_interval
+        self.consistent = consistent
 
     def state_forwards(self, app_label: str, state: Any) -> None:
         """Change no model, because the table's model has managed = False."""
 
     def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
         if editor.connection.alias == DEFAULT_DB_ALIAS:
-            table, view = map(editor.quote_name, [self.table, f"{self.table}_view"])
-            editor.execute(f"CREATE VIEW {view} AS {self.query}", None)
-            arguments = [table, view, self.key]
-            editor.execute("SELECT ruststream.derive(%s, %s, %s)", arguments)
+            table, view = editor.quote_name(self.table), None
+            if self.query is not None:
+                view = editor.quote_name(f"{self.table}_view")
+                editor.execute(f"CREATE VIEW {view} AS {self.query}", None)
+            editor.execute(
+                "SELECT ruststream.derive(%s, %s, %s,"
+                " refresh_interval => %s, consistent => %s)",
+                [table, view, self.key, self.refresh_interval, self.consistent],
+            )
 
     def database_backwards(self, app_label: str, editor: Any, *states: Any) -> None:
         if editor.connection.alias == DEFAULT_DB_ALIAS:
             table, view = map(editor.quote_name, [self.table, f"{self.table}_view"])
-            editor.execute("SELECT ruststream.unsubscribe(%s)", [self.table])
-            editor.execute(f"DROP TABLE {table}; DROP VIEW {view}", None)
+            editor.execute(UNSUBSCRIBE, [self.table, table])
+            if self.query is not None:
+                editor.execute(f"DROP TABLE {table}; DROP VIEW {view}", None)
 
     def describe(self) -> str:
-        return f"{type(self).__name__} the table {self.table}"
+        kind = "materialized view" if self.query is None else "table"
+        return f"{type(self).__name__} the {kind} {self.table}"
 
 
 class Underive(Derive):
-    """Drop a derived table and its view.  It takes the arguments of their Derive."""
+    """Undo the Derive with the same arguments.
+
+    It drops a derived table and its view, but keeps a materialized view.
+    """
 
     database_forwards = Derive.database_backwards
     database_backwards = Derive.database_forwards
