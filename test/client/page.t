@@ -106,6 +106,7 @@ $browser->resize(1200, 900);
 
 sub button { my ($action, $id) = @_; return "button[data-action=$action]" . (defined $id ? "[data-id='$id']" : ':not([data-id])'); }
 sub delete_chosen { $browser->value("void (window.confirm = () => $_[0])"); return $browser->click(button('delete_chosen')); }
+sub refresh { $browser->value('void (window.confirm = () => true)'); return $browser->click(button('refresh')); }
 sub state { return app(q{SELECT state FROM ruststream.status WHERE subscription = 'mails'}); }
 
 tab('waiting');
@@ -189,6 +190,9 @@ $browser->type('input[name=id]', "41\n");
 ok($browser->wait_for(q{/^Key 41 waits/.test(document.querySelector('.answer')?.innerText)}), '.. where why answers for a key');
 app(q{CALL ruststream.drain('items')});
 ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar vanishes at the end');
+ok(!$browser->value(qq{document.querySelector("@{[ button('verify') ]}")}), 'on_change has nothing to verify');
+refresh();
+shows('.figures', qr/oldest\s+\d/, '.. but can be refreshed, and then shows the age of that work');
 
 app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)}, q{INSERT INTO calls (payload, retry_after) VALUES ('{}', now() - interval '1 h')});
 $browser->go("$place#");
@@ -209,6 +213,28 @@ if (has_extension())
 	$browser->click('.graph a');
 	ok($browser->wait_for(q{document.querySelector('h1')?.innerText === 'first' && /owner/.test(document.querySelector('dl')?.innerText)}), '.. and a target leads to its page');
 	unlike($browser->value(q{document.querySelector('dl').innerText}), qr/queue|handler|backoff|poll_interval/, '.. which has no settings of queues');
+
+	app('INSERT INTO first SELECT generate_series(2, 23)');
+	$browser->click(button('verify'));
+	shows('[data-key=Verify]', qr/22 keys differ.*key 2: extra.*key 21: extra\s+These are the first 20\. Ended/s, 'verify shows the first differences');
+	$browser->resize(360, 740);
+	ok($browser->value('document.documentElement.scrollWidth <= 360'), '.. and fits on a phone');
+	$browser->resize(1200, 900);
+	refresh();
+	becomes(sub { app(q{CALL ruststream.drain('first')}, 'SELECT count(*) FROM first') }, 1, 'refresh removes them');
+	$browser->click(button('verify'));
+	shows('[data-key=Verify]', qr/No key differs/, '.. as verify confirms');
+
+	unlike($browser->value(q{document.querySelector('.figures').innerText}), qr/tick/, 'a view without the clock has no ticks');
+	app(q{CREATE MATERIALIZED VIEW recent AS SELECT id FROM "<b>sale" WHERE now() > '2020-01-01'},
+		q{SELECT ruststream.derive('recent', workers => 0)}, q{CALL ruststream.drain('recent')});
+	$browser->go("$place#");
+	shows('.row[href="#recent"]', qr/last tick (just now|\d+ \w+ ago)/, 'the overview shows the last tick');
+	ok($browser->wait_for("/the clock: source/.test($graph)"), '.. and the clock as a source');
+	$browser->click('.row[href="#recent"]');
+	shows('.figures', qr/last tick\s+(just now|\d+ \w+ ago)/, '.. and so does the page of the subscription');
+	$browser->click(button('verify'));
+	shows('[data-key=Verify]', qr/No key differs/, '.. which can verify a materialized view');
 }
 
 $browser->go("$place#items");

@@ -127,6 +127,8 @@ is(status('GET', "${place}api/why?name=jobs&id=1", 'Sec-Fetch-Site' => 'cross-si
 unlike((run('top', $_))[2], qr/secret/, 'an invalid URL does not reveal its password') for 'postgres://a:secret%zz@/x', 'postgres://a:b@secret@/x';
 is(status('GET', "${place}api/pause?name=jobs", %page), 404, 'a GET does nothing');
 is(status('POST', "${place}api/pause?name=jobs", %page), 403, 'actions need --allow-actions');
+is(status('POST', "${place}api/$_?name=jobs", %page), 403, ".. also $_") for qw(refresh verify);
+is(status('GET', "${place}api/verify?name=jobs", %page), 404, '.. which a GET does not start');
 is(status('DELETE', "${place}api/pause?name=jobs", %page), 405, 'other methods are refused');
 is(is_paused(), 'f', '.. and the subscription was not paused');
 is(stop($child), 0, 'SIGTERM ends it');
@@ -234,6 +236,57 @@ if (has_extension())
 else
 {
 	like((run('top', server->url =~ s/postgres@/stranger@/r))[2], qr/permission denied/, 'another role cannot read the plain SQL edition');
+}
+
+# ------------------------------------------------------------- derived tables
+
+if (has_extension())
+{
+	my $verify = sub { return (ask('POST', "${place}api/verify?name=copy", %page))[1] };
+	my $newest = sub { return (ask('GET', "${place}api/subscription?name=copy"))[1]{verification} };
+	my $waiting = sub { return app(q{SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'}) };
+	my $start = sub {
+		my $socket = IO::Socket::INET->new(PeerAddr => $place =~ m{//([^/]+)}, Timeout => 30);
+		print $socket "POST /api/verify?name=copy HTTP/1.1\r\nHost: localhost\r\nX-Ruststream: page\r\n\r\n";
+		eventually { $waiting->() };
+	};
+	my $locker = server->session('postgres');
+
+	app('CREATE TABLE part (id int PRIMARY KEY, size int)', 'INSERT INTO part SELECT generate_series(1, 30), 1', 'CREATE VIEW parts AS TABLE part',
+		q{SELECT ruststream.derive('copy', 'parts', '{id}', workers => 0)}, q{CALL ruststream.drain('copy')},
+		'UPDATE part SET size = 2 WHERE id = 30', 'UPDATE copy SET size = 0 WHERE id <= 25');
+	($child, $place) = serve({}, 'app', '--allow-actions');
+	my $found = $verify->();
+	is_deeply([ $found->{count}, scalar @{ $found->{differences} }, $found->{differences}[0] ], [ 25, 20, { key => 1, difference => 'differs in size' } ],
+		'verify counts all differences, and returns the first ones');
+	like("@{ $found->{notices} }", qr/skipped.*: 1$/, '.. and says what it has skipped');
+	like((ask('POST', "${place}api/verify?name=jobs", %page))[1]{error}, qr/not a derived table/, '.. and refuses a queue');
+
+	$locker->do('BEGIN; LOCK app.copy');
+	$start->();
+	is(status('GET', "${place}metrics"), 200, 'the metrics are served during a long verify');
+	is_deeply($newest->(), { subscription => 'copy' }, '.. and so is the page, which shows that it runs');
+	is($verify->()->{error}, 'another verify is running', '.. but a second one is refused');
+	$locker->do('ROLLBACK');
+	becomes(sub { $newest->()->{answer}{count} }, 25, 'the result is kept, although the browser has left');
+
+	$locker->do('BEGIN; LOCK app.copy');
+	$start->();
+	is(stop($child), 0, 'SIGTERM ends the program during a verify');
+	becomes($waiting, 0, '.. and its statement');
+	$locker->close;
+
+	my $tick = sub { return ((ask('GET', "${place}metrics"))[1] =~ /^ruststream_last_tick_timestamp_seconds\{.*\} (\S+)$/mg) };
+	my $define = sub { app("CREATE OR REPLACE VIEW parts AS SELECT * FROM part $_[0]", q{SELECT ruststream.derive('copy', 'parts', '{id}')}) };
+	($child, $place) = serve({}, 'app');
+	$define->(q{WHERE now() > '2020-01-01'});
+	is_deeply([ $tick->() ], [], 'the metrics have no tick before the first one');
+	app(q{SET ruststream.clock = '2030-01-01 UTC'}, q{SELECT ruststream.run_pending('copy')});
+	is_deeply([ map { $_ + 0 } $tick->() ], [1893456000], '.. then the time of the last one');
+	$define->('');
+	is_deeply([ $tick->() ], [], '.. and none after the view has given up the clock');
+	stop($child);
+	app('DROP TABLE copy', 'DROP TABLE part CASCADE');
 }
 
 # ------------------------------------------------------------ other machines

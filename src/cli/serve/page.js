@@ -98,8 +98,10 @@ function when(text) {
 const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 ? '+' : '');
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
+const errorText = answer => answer.error + (answer.hint ? `. ${answer.hint}` : '');
 const plain = name => name.replace(/^public\./, '');
 const hasKeys = row => row.queue === 'ruststream_internal.change'; // a subscription of on_change
+const isDerived = row => overview.derived?.some(one => one.subscription === row.subscription);
 const kind = row => !row.healthy ? 'ill' : ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
 
 /* ----------------------------------------------------------------- parts */
@@ -133,7 +135,8 @@ const progressPart = row => typeof row.progress === 'number' && h('div', {class:
 	`${Math.floor(100 * row.progress)} %`, row.time_left !== null && ` · ${duration(row.time_left)} left`);
 
 const MEANINGS = {ready: 'Tasks that are due', waiting: 'Tasks that are delayed, or wait for a retry',
-	failed: 'Failed deliveries since the counters were reset', dead: 'Dead letters', oldest: 'How long the oldest task has been due'};
+	failed: 'Failed deliveries since the counters were reset', dead: 'Dead letters', oldest: 'How long the oldest task has been due, or the age of the oldest unhandled change',
+	'last tick': 'When the passing of time was last applied'};
 
 const figure = (label, value, mark) =>
 	h('div', {class: 'figure' + (mark ? ' ' + mark : '') + (/^[0–]$/.test(value) ? ' none' : ''), title: MEANINGS[label] ?? null},
@@ -213,15 +216,26 @@ function graphPart() {
 		h('svg', {width: (used.length - 1) * STEP_X + WIDTH, height: Math.max(...used) - STEP_Y + HEIGHT}, arrows, tables.map(box))));
 }
 
+/* Show the newest verify, which has no answer while it runs. */
+function verificationPart({answer, ended}) {
+	const verdict = () => answer.count === 0 ? 'No key differs from the view.' : `${some(answer.count, 'key differs', 'keys differ')} from the view.`;
+	return section('Verify',
+		h('p', {role: 'status'}, !answer ? 'Comparing the table with its view …' : answer.error ? errorText(answer) : verdict()),
+		answer?.notices?.map(text => h('p', {}, text)),
+		answer?.count > 0 && h('ul', {}, answer.differences.map(one => h('li', {}, h('p', {class: 'message'}, `key ${one.key ?? 'NULL'}: ${one.difference}`)))),
+		answer && h('p', {class: 'facts'}, answer.count > answer.differences?.length && `These are the first ${answer.differences.length}. `,
+			'Ended ', when(new Date(1000 * ended).toISOString()), '.'));
+}
+
 /* ---------------------------------------------------------------- pages */
 
 /* Say what a subscription serves. */
 const subject = row => row.next_time ? ['next run ', when(row.next_time)] :
-	overview.derived?.some(one => one.subscription === row.subscription) ? 'derived table' : hasKeys(row) ? 'on_change' : plain(row.queue);
+	row.last_tick_at ? ['derived table · last tick ', when(row.last_tick_at)] : isDerived(row) ? 'derived table' : hasKeys(row) ? 'on_change' : plain(row.queue);
 
 function subscriptionRow(row) {
 	return h('a', {class: 'row ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
-		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time && row.healthy ? subject(row) : row.explanation ?? subject(row))),
+		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, (row.next_time || row.last_tick_at) && row.healthy ? subject(row) : row.explanation ?? subject(row))),
 		chart(row), ...figures(row), progressPart(row));
 }
 
@@ -380,15 +394,17 @@ function subscriptionPage(name) {
 		.sort((a, b) => place(a) - place(b));
 	return h('main', {'data-key': name},
 		h('header', {}, h('a', {class: 'back', href: '#', 'aria-label': 'All subscriptions'}, '←'), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state),
-			h('div', {class: 'actions'}, row.state === 'failing' && button('Resume', 'resume', name),
+			h('div', {class: 'actions'}, isDerived(row) && button('Verify', 'verify', name), hasKeys(row) && button('Refresh', 'refresh', name),
+				row.state === 'failing' && button('Resume', 'resume', name),
 				['paused', 'copied', 'set_aside'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
 		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
 		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the tasks and failures: ${error}`),
-		h('div', {class: 'figures'}, figures(row)),
+		h('div', {class: 'figures'}, figures(row), row.last_tick_at && figure('last tick', when(row.last_tick_at))),
 		progressPart(row),
 		hourPart(row),
 		more && h('div', {class: 'columns', 'data-key': 'columns'},
 			h('div', {},
+				more.verification && verificationPart(more.verification),
 				more.schedule && schedule(more.schedule, name),
 				lists ? tasksPart(row, more, name) : whyPart(row, name),
 				more.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(failure))),
@@ -427,7 +443,7 @@ async function ask(question, parameters, method = 'GET') {
 	const response = await fetch(url, {method, headers: {'X-Ruststream': 'page'}});
 	const answer = await response.json();
 	if (answer.error)
-		throw Object.assign(new Error(answer.error + (answer.hint ? `. ${answer.hint}` : '')), {known: true, refused: answer.refused});
+		throw Object.assign(new Error(errorText(answer)), {known: true, refused: answer.refused});
 	return answer;
 }
 
@@ -517,12 +533,16 @@ async function act(button) {
 	const {action, name, id, total} = button.dataset;
 	if (action === 'delete_chosen' && !confirm(`Delete ${some(Number(total), 'dead letter', 'dead letters')}? This cannot be undone.`))
 		return;
+	if (action === 'refresh' && !confirm(`Handle all keys of ${name} again? This reads all of its sources.`))
+		return;
 	button.disabled = true;
 	trouble = null;
 	try {
 		await (total ? actOnChosen(button.dataset) : ask(action, id === undefined ? {name} : {name, id}, 'POST'));
 	} catch (error) {
-		trouble = error.message;
+		// A verify continues if a proxy has ended its request.
+		if (action !== 'verify' || error.known)
+			trouble = error.message;
 	}
 	button.disabled = false;
 	await loop();

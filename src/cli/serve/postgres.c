@@ -19,6 +19,7 @@
 #include "cli/serve/postgres_retry.sql.h"
 #include "cli/serve/postgres_subscription.sql.h"
 #include "cli/serve/postgres_tasks.sql.h"
+#include "cli/serve/postgres_verify.sql.h"
 #include "cli/serve/postgres_why.sql.h"
 
 #include <libpq-fe.h>
@@ -33,13 +34,18 @@
 
 /* The statement_timeout of a question, in seconds. */
 #define STATEMENT_SECONDS 10
+#define VERIFY_SECONDS 3600
+
+#define MAX_NOTICES 5
 
 typedef struct postgres
 {
 	source base;
 	PGconn *connection;
-	int timeout;    /* connect_timeout, in seconds; 0: none */
-	bool is_silent; /* the server did not answer in time */
+	int timeout;     /* connect_timeout, in seconds; 0: none */
+	bool is_silent;  /* the server did not answer in time */
+	int seconds;     /* the statement_timeout of the current question */
+	json_t *notices; /* those of the current question; NULL: they are ignored */
 } postgres;
 
 /*
@@ -57,6 +63,8 @@ static const char *const statements[QUESTION_COUNT] = {
 	[DO_PAUSE] = "SELECT '{}'::jsonb FROM ruststream.pause($1)",
 	[DO_RESUME] = "SELECT '{}'::jsonb FROM ruststream.resume($1)",
 	[DO_RUN] = "SELECT '{}'::jsonb FROM ruststream.run_now($1)",
+	[DO_REFRESH] = "SELECT '{}'::jsonb FROM ruststream.refresh($1)",
+	[DO_VERIFY] = rs_postgres_verify_sql,
 	[DO_CANCEL] = "SELECT jsonb_build_object('cancelled', ruststream.cancel(s.queue, $2))"
 				  " FROM ruststream.subscriptions AS s WHERE s.name = $1",
 	[DO_RETRY] = rs_postgres_retry_sql,
@@ -162,7 +170,7 @@ begin(postgres *me, question asked)
 	char sql[128];
 
 	(void) snprintf(sql, sizeof(sql), "BEGIN%s; SET LOCAL statement_timeout = '%ds'%s",
-					asked >= DO_PAUSE ? "" : " READ ONLY", STATEMENT_SECONDS,
+					asked >= DO_PAUSE && asked != DO_VERIFY ? "" : " READ ONLY", me->seconds,
 					asked == ASK_WHY ? "" : "; SET LOCAL search_path = pg_catalog, pg_temp");
 	if (run(me, sql, 0))
 		return true;
@@ -180,7 +188,7 @@ query(postgres *me, const char *sql, const char *const values[])
 	json_t *answer;
 
 	if (PQsendQueryParams(me->connection, sql, 3, types, values, NULL, NULL, 0))
-		result = await_result(me, STATEMENT_SECONDS);
+		result = await_result(me, me->seconds);
 	answer = answer_of(me, result, values[0]);
 	PQclear(result);
 	return answer;
@@ -195,10 +203,31 @@ execute(postgres *me, const char *sql)
 
 	/* The table's triggers may need the role's search_path. */
 	if (run(me, "SET LOCAL search_path TO DEFAULT", 0) && PQsendQuery(me->connection, sql))
-		result = await_result(me, STATEMENT_SECONDS);
+		result = await_result(me, me->seconds);
 	answer = has_succeeded(result) ? json_pack("{s:i}", "count", atoi(PQcmdTuples(result)))
 								   : error_of(me, NULL);
 	PQclear(result);
+	return answer;
+}
+
+/*
+ * Run verify, and add its notices to the answer, because they say what it could not judge.  If this
+ * program ends, the server must not continue for an hour.
+ */
+static json_t *
+verify(postgres *me, const char *const values[])
+{
+	json_t *answer;
+
+	if (!run(me,
+			 "SET LOCAL client_min_messages = notice;"
+			 "SET LOCAL client_connection_check_interval = '1s'",
+			 0))
+		return error_of(me, NULL);
+	me->notices = json_array();
+	answer = query(me, statements[DO_VERIFY], values);
+	json_object_set_new(answer, "notices", me->notices);
+	me->notices = NULL;
 	return answer;
 }
 
@@ -209,9 +238,10 @@ ask(source *base, question asked, const char *name, const char *id)
 	const char *const values[] = {name, id, purposes[asked]};
 	json_t *answer;
 
+	me->seconds = asked == DO_VERIFY ? VERIFY_SECONDS : STATEMENT_SECONDS;
 	if (!begin(me, asked))
 		return error_of(me, NULL);
-	answer = query(me, statements[asked], values);
+	answer = asked == DO_VERIFY ? verify(me, values) : query(me, statements[asked], values);
 	if (text_of(answer, "query") != NULL)
 	{
 		json_t *first = answer;
@@ -250,11 +280,18 @@ connect_timeout(PGconn *connection)
 	return result < 3600 ? result : 3600;
 }
 
+/* Keep the newest notices, because those of verify come after any of the view's functions. */
 static void
-ignore_notice(void *arg, const PGresult *notice)
+keep_notice(void *arg, const PGresult *notice)
 {
-	(void) arg;
-	(void) notice;
+	const postgres *me = arg;
+
+	if (me->notices == NULL)
+		return;
+	if (json_array_size(me->notices) == MAX_NOTICES)
+		json_array_remove(me->notices, 0);
+	json_array_append_new(me->notices,
+						  json_string(PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY)));
 }
 
 static void
@@ -277,7 +314,7 @@ source_open_postgres(const request *asked)
 	if (PQstatus(me->connection) == CONNECTION_OK)
 	{
 		me->timeout = connect_timeout(me->connection);
-		(void) PQsetNoticeReceiver(me->connection, ignore_notice, NULL);
+		(void) PQsetNoticeReceiver(me->connection, keep_notice, me);
 		return &me->base;
 	}
 	(void) fail_with(asked, EXIT_NO_DATABASE, "%.*s",

@@ -3,11 +3,12 @@ SELECT jsonb_build_object(
 	'database', current_database(),
 	'server', 'PostgreSQL ' || substring(current_setting('server_version') FROM '^[^ ]+'),
 	'derived', (SELECT coalesce(jsonb_agg(d ORDER BY d.target, d.source), '[]')
-		FROM (SELECT o.subscription, o.source::text, o.target::text
+		FROM (SELECT o.subscription, coalesce(o.source::text, 'the clock') AS source, o.target::text
 			FROM ruststream.sources AS o WHERE o.target IS NOT NULL) AS d),
 	'subscriptions', coalesce(
 		jsonb_agg(coalesce(to_jsonb(c), '{}') || to_jsonb(s) || jsonb_build_object(
 			'oldest', extract(epoch FROM s.oldest),
+			'last_tick', extract(epoch FROM s.last_tick_at),
 			'next_time', r.next_time,
 			'time_left', extract(epoch FROM s.time_left),
 			'waiting_p50', extract(epoch FROM c.waiting_p50),

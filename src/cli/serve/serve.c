@@ -5,7 +5,8 @@
  *	  monitoring.
  *
  * Each connection has a thread, so a silent database delays only the requests that need it.  These
- * requests take turns, because there is one connection to the database.
+ * requests take turns, because there is one connection to the database.  Only verify has a
+ * connection of its own, because it can take minutes.
  *
  * The data comes from untrusted tasks, and other sites can make a browser send requests to this
  * server.  So:
@@ -57,6 +58,7 @@
 
 typedef struct server
 {
+	const request *request;
 	const char *token; /* NULL: none is needed */
 	bool allows_actions;
 
@@ -64,6 +66,10 @@ typedef struct server
 	source *source;
 	history *history;
 	json_t *shared; /* recent answers to pages, with their times, by question and arguments */
+
+	pthread_mutex_t verification_mutex; /* guards the next one */
+	/* The newest verify: its "subscription", and when it has ended, its "answer".  NULL: none. */
+	json_t *verification;
 
 	pthread_mutex_t strangers_mutex; /* guards the next two */
 	/* The newest connections.  NULL: it has sent an allowed request, or was closed. */
@@ -275,6 +281,57 @@ ask(server *me, question asked, const char *name, const char *id, bool is_page)
 	return answer;
 }
 
+/*
+ * Verify a derived table, unless another verify is running.  Keep the answer for the page of its
+ * subscription, because a browser or a proxy may not wait so long.
+ */
+static json_t *
+verify(server *me, const char *name)
+{
+	json_t *started = json_pack("{s:s}", "subscription", name);
+	json_t *answer = NULL;
+	source *own;
+
+	if (started == NULL)
+		return source_error("the name is not valid UTF-8", NULL);
+	pthread_mutex_lock(&me->verification_mutex);
+	if (me->verification != NULL && json_object_get(me->verification, "answer") == NULL)
+		answer = source_error("another verify is running", "Wait until it has ended.");
+	else
+	{
+		json_decref(me->verification);
+		me->verification = json_incref(started);
+	}
+	json_decref(started);
+	pthread_mutex_unlock(&me->verification_mutex);
+	if (answer != NULL)
+		return answer;
+
+	own = source_connect(me->request);
+	if (own != NULL)
+	{
+		answer = own->ask(own, DO_VERIFY, name, NULL);
+		own->close(own);
+	}
+	if (answer == NULL)
+		answer = source_error("the database does not answer", NULL);
+	pthread_mutex_lock(&me->verification_mutex);
+	json_object_set_new(me->verification, "answer", json_deep_copy(answer));
+	json_object_set_new(me->verification, "ended", json_integer(time(NULL)));
+	pthread_mutex_unlock(&me->verification_mutex);
+	return answer;
+}
+
+/* Add the newest verify to the answer about a subscription, if it belongs to that subscription. */
+static void
+add_verification(server *me, const char *name, json_t *answer)
+{
+	pthread_mutex_lock(&me->verification_mutex);
+	if (is_equal(text_of(me->verification, "subscription"), name))
+		json_object_set_new(answer, "verification", json_deep_copy(me->verification));
+	pthread_mutex_unlock(&me->verification_mutex);
+}
+
 static enum MHD_Result
 send_response(struct MHD_Connection *connection, unsigned int status, const char *type,
 			  struct MHD_Response *response)
@@ -337,6 +394,8 @@ answer_question(server *me, struct MHD_Connection *connection, const char *word,
 													  [DO_PAUSE] = "pause",
 													  [DO_RESUME] = "resume",
 													  [DO_RUN] = "run",
+													  [DO_REFRESH] = "refresh",
+													  [DO_VERIFY] = "verify",
 													  [DO_CANCEL] = "cancel",
 													  [DO_RETRY] = "retry",
 													  [DO_REDRIVE] = "redrive",
@@ -358,7 +417,12 @@ answer_question(server *me, struct MHD_Connection *connection, const char *word,
 		(id == NULL && (asked == ASK_WHY || asked == DO_CANCEL || asked == DO_RETRY)))
 		return send_json(connection, MHD_HTTP_BAD_REQUEST,
 						 source_error("the name or the id is missing", NULL));
-	answer = ask(me, asked, name, id, header(connection, "X-Ruststream") != NULL);
+	if (asked == DO_VERIFY)
+		answer = verify(me, name);
+	else
+		answer = ask(me, asked, name, id, header(connection, "X-Ruststream") != NULL);
+	if (asked == ASK_SUBSCRIPTION)
+		add_verification(me, name, answer);
 	if (json_object_get(answer, "error") != NULL)
 		return send_json(connection, MHD_HTTP_CONFLICT, answer);
 	json_object_set_new(answer, "allows_actions", json_boolean(me->allows_actions));
@@ -501,9 +565,11 @@ int
 run_serve(const request *asked, ruststream *db)
 {
 	const char *host = option_value(asked, "address");
-	server me = {.token = getenv("RUSTSTREAM_TOKEN"),
+	server me = {.request = asked,
+				 .token = getenv("RUSTSTREAM_TOKEN"),
 				 .allows_actions = option_flag(asked, "allow-actions"),
 				 .turn = PTHREAD_MUTEX_INITIALIZER,
+				 .verification_mutex = PTHREAD_MUTEX_INITIALIZER,
 				 .strangers_mutex = PTHREAD_MUTEX_INITIALIZER};
 	struct addrinfo *address = find_address(asked, host != NULL ? host : "127.0.0.1", me.token);
 	int result = EXIT_NO_DATABASE;
@@ -518,6 +584,7 @@ run_serve(const request *asked, ruststream *db)
 		me.source->close(me.source);
 	history_free(me.history);
 	json_decref(me.shared);
+	json_decref(me.verification);
 	freeaddrinfo(address);
 	return result;
 }

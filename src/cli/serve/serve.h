@@ -28,17 +28,19 @@
 /* Requests to a database, with their arguments: ASK_ reads, DO_ writes. */
 typedef enum question
 {
-	ASK_OVERVIEW,      /* the figures of all subscriptions */
-	ASK_SUBSCRIPTION,  /* name (of a subscription): its settings, running tasks and failures */
-	ASK_DEAD_LETTERS,  /* name */
-	ASK_TASKS,         /* name, choice (JSON, see postgres_tasks.sql); only PostgreSQL */
-	ASK_WHY,           /* the name of a queue, id */
-	DO_PAUSE,          /* name */
-	DO_RESUME,         /* name */
-	DO_RUN,            /* name: run a schedule now */
-	DO_CANCEL,         /* name, id: cancel a running task */
-	DO_RETRY,          /* name, id: make a delayed task due now */
-	DO_REDRIVE,        /* name, id or NULL: move dead letters back */
+	ASK_OVERVIEW,     /* the figures of all subscriptions */
+	ASK_SUBSCRIPTION, /* name (of a subscription): its settings, running tasks and failures */
+	ASK_DEAD_LETTERS, /* name */
+	ASK_TASKS,        /* name, choice (JSON, see postgres_tasks.sql); only PostgreSQL */
+	ASK_WHY,          /* the name of a queue, id */
+	DO_PAUSE,         /* name */
+	DO_RESUME,        /* name */
+	DO_RUN,           /* name: run a schedule now */
+	DO_REFRESH,       /* name: handle all keys again; only PostgreSQL */
+	DO_VERIFY,  /* name: compare a derived table with its view.  It only reads, but for long */
+	DO_CANCEL,  /* name, id: cancel a running task */
+	DO_RETRY,   /* name, id: make a delayed task due now */
+	DO_REDRIVE, /* name, id or NULL: move dead letters back */
 	DO_REDRIVE_CHOSEN, /* name, choice; only PostgreSQL */
 	DO_DELETE_CHOSEN,  /* name, choice: delete dead letters; only PostgreSQL */
 	QUESTION_COUNT

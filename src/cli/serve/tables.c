@@ -335,7 +335,7 @@ answer(tables *me, question asked, const char *name, const char *id)
 		case DO_RUN:
 			return run_now(me, tables_subscription(me, name));
 		default:
-			return source_error("only PostgreSQL can list and choose tasks", NULL);
+			return source_error("only PostgreSQL supports this request", NULL);
 	}
 }
 

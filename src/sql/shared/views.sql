@@ -26,7 +26,10 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	CASE WHEN x.last_error_at > coalesce(f.at, '-infinity') THEN x.last_error ELSE f.message END AS last_error,
 	greatest(f.at, x.last_error_at) AS last_error_at,
 	d.progress,
-	CASE WHEN NOT s.paused THEN d.time_left END AS time_left
+	CASE WHEN NOT s.paused THEN d.time_left END AS time_left,
+	(SELECT nullif(p.ticked_at, '2000-01-01 UTC')
+		FROM ruststream_internal.progress AS p JOIN ruststream_internal.derived AS o USING (subscription_id)
+		WHERE p.subscription_id = s.id AND o.clock_cost IS NOT NULL) AS last_tick_at
 FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL ruststream_internal.no_workers(s.id) AS n (no_workers)
 	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
@@ -117,7 +120,7 @@ SELECT o.subscription || CASE WHEN o.subscription_id IS NULL THEN '' ELSE ' on '
 		'ruststream.on_change again, or drop the trigger. '
 		'In the original database, ruststream.definitions() returns the calls.',
 		string_agg(DISTINCT o.relation::text, ', ')),
-	0, 0, NULL, NULL, 0, NULL, NULL, NULL, NULL, 0, 0, NULL, NULL, NULL, NULL
+	0, 0, NULL, NULL, 0, NULL, NULL, NULL, NULL, 0, 0, NULL, NULL, NULL, NULL, NULL
 FROM ruststream_internal.orphan AS o
 GROUP BY 1;
 
