@@ -41,6 +41,17 @@ SELECT count(ruststream.derive(name, (name || '_view')::regclass, key, workers =
 SELECT name, regexp_replace(pg_get_indexdef(indexrelid), '.*btree ', ''), indisprimary, relreplident
 FROM sample JOIN pg_index ON indrelid = name::regclass JOIN pg_class AS c ON c.oid = indrelid ORDER BY 1;
 
+-- The cost includes the keys with NULL that each change refreshes.
+CREATE INDEX ON sale (shop);
+CREATE INDEX ON shop (town);
+CREATE VIEW by_town AS SELECT town, count(*) FROM sale s LEFT JOIN shop p ON p.id = s.shop GROUP BY 1;
+CREATE VIEW by_either AS SELECT town, NULL AS kind, count(*) FROM sale s JOIN shop p ON p.id = s.shop GROUP BY 1
+	UNION ALL SELECT NULL, kind, count(*) FROM sale WHERE kind IS NOT NULL GROUP BY 2;
+BEGIN;
+SELECT ruststream.derive('town', 'by_town', '{town}', workers => 0), ruststream.derive('either', 'by_either', '{town, kind}', workers => 0);
+SELECT subscription, source, cost, missing_index FROM ruststream.sources WHERE subscription IN ('town', 'either') ORDER BY 1, source::text;
+ROLLBACK;
+
 -- The same in place.
 INSERT INTO sample SELECT name || '_in_place', key, query FROM sample WHERE name IN ('rolled_up', 'full_join', 'one_row');
 SELECT format('CREATE VIEW %s_view AS %s; CREATE MATERIALIZED VIEW %1$s AS %2$s', name, query) FROM sample WHERE name ~ 'in_place' \gexec

@@ -76,9 +76,9 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 
 /* ------------------------------------------------- from a changed row to keys */
 
-/* SELECT * FROM relation WHERE matched = $1 AND .. */
+/* SELECT * FROM relation WHERE matched = $1 AND .., but with IS NULL for the names in "nulls" */
 static RsSelect *
-select_one_key(RsSide side, List *names, List *matched)
+select_one_key(RsSide side, List *names, List *matched, const List *nulls)
 {
 	const RsSelect *select = rs_select_columns(side, NIL);
 	List *values = NIL;
@@ -95,7 +95,7 @@ select_one_key(RsSide side, List *names, List *matched)
 		value->paramtype = getBaseType(exprType(column));
 		value->paramtypmod = value->location = -1;
 		value->paramcollid = exprCollation(column);
-		values = lappend(values, value);
+		values = lappend(values, list_member(nulls, lfirst(cell)) ? NULL : value);
 	}
 	return rs_select_key(side, names, matched, values, &buckets);
 }
@@ -125,7 +125,7 @@ advise_mapping(const RsDefinition *definition, RsCost *cost, const RsMapping *ma
 	/* These columns are among those of the run key, so their index also serves that. */
 	if (!equal(found, definition->key))
 		advise_step(cost, definition->target, 1,
-					select_one_key(rs_target_side(definition), NIL, found)->conditions);
+					select_one_key(rs_target_side(definition), NIL, found, NIL)->conditions);
 }
 
 /* ---------------------------------------------------- from a key to its rows */
@@ -200,6 +200,20 @@ is_own_level(const PlannerInfo *level)
 	return is_own_level(level->parent_root);
 }
 
+/* Return true if the planner has reduced a WHERE to false, as in a branch for other keys. */
+static bool
+is_empty_level(const PlannerInfo *level)
+{
+	ListCell *cell;
+
+	foreach (cell, (List *) level->parse->jointree->quals)
+	{
+		if (IsA(lfirst(cell), Const) && !DatumGetBool(((Const *) lfirst(cell))->constvalue))
+			return true;
+	}
+	return false;
+}
+
 static void
 see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entry)
 {
@@ -213,6 +227,7 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 		previous_hook(level, relation, id, entry);
 	/* A table stands for its partitions. */
 	if (scan_context == NULL || !is_own_level(level) || is_dummy_rel(relation) ||
+		is_empty_level(level) ||
 		(parent != NULL && (OidIsValid(parent->parent_reloid) || entry->rtekind != RTE_RELATION)))
 		return;
 	conditions = conditions_of(level, relation);
@@ -236,13 +251,13 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 	MemoryContextSwitchTo(outer);
 }
 
-/* Plan the view for one run key, and return its scans. */
+/* Plan the view for one run key that has NULL in these columns, and return its scans. */
 static List *
-plan_scans(const RsDefinition *definition)
+plan_scans(const RsDefinition *definition, const List *nulls)
 {
 	static bool has_hook;
 	Query *query = rs_select_end(
-		select_one_key(rs_view_side(definition), definition->columns, definition->run_key));
+		select_one_key(rs_view_side(definition), definition->columns, definition->run_key, nulls));
 
 	if (!has_hook)
 	{
@@ -304,15 +319,16 @@ rank(const ViewScan *scan, const List *remaining)
 	return result;
 }
 
-/* Each run for keys does this scan, whichever source has changed. */
+/* Add a scan to the costs of the sources whose changes cause it. */
 static void
-advise_scan(const RsDerived *derived, const ViewScan *scan, const List *accesses)
+advise_scan(const RsDerived *derived, const List *causes, const ViewScan *scan,
+			const List *accesses)
 {
 	ListCell *source;
 	ListCell *cell;
 
 	foreach (source, derived->costs)
-		foreach (cell, derived->costs)
+		foreach (cell, causes)
 		{
 			RsCost *own = lfirst(source);
 			/* If no condition leads from a table to the key, no rewrite finds one that leads back.
@@ -328,7 +344,7 @@ advise_scan(const RsDerived *derived, const ViewScan *scan, const List *accesses
 
 /* Visit the scans in an order in which a run could get from the key to each of them. */
 static void
-advise_scans(const RsDerived *derived, List *remaining)
+advise_scans(const RsDerived *derived, const List *causes, List *remaining)
 {
 	while (remaining != NIL)
 	{
@@ -344,7 +360,7 @@ advise_scans(const RsDerived *derived, List *remaining)
 			best = Max(best, value);
 		}
 		if (OidIsValid(next->table))
-			advise_scan(derived, next, usable_accesses(next, remaining));
+			advise_scan(derived, causes, next, usable_accesses(next, remaining));
 		remaining = list_delete_ptr(remaining, next);
 	}
 }
@@ -381,11 +397,28 @@ rs_try_advice(void (*work)(void *arg), void *arg)
 	return error == NULL;
 }
 
-static void
-advise(void *arg)
+/* Return the names of the key's columns for which a mapping returns the constant NULL. */
+static List *
+null_columns(const RsDefinition *definition, const RsMapping *mapping)
 {
-	const RsDerived *derived = arg;
-	bool is_traced = false;
+	List *names = NIL;
+	ListCell *name;
+	ListCell *term;
+
+	forboth(name, definition->key, term, mapping->key)
+	{
+		if (lfirst(term) != NULL && IsA(lfirst(term), Const) &&
+			((Const *) lfirst(term))->constisnull)
+			names = lappend(names, lfirst(name));
+	}
+	return names;
+}
+
+/* Return the costs of the sources that have a mapping with these NULLs. */
+static List *
+causes_of(const RsDerived *derived, const List *nulls)
+{
+	List *causes = NIL;
 	ListCell *source;
 	ListCell *cost;
 	ListCell *mapping;
@@ -393,11 +426,31 @@ advise(void *arg)
 	forboth(source, derived->sources, cost, derived->costs)
 		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
 	{
-		advise_mapping(&derived->definition, lfirst(cost), lfirst(mapping));
-		is_traced = true;
+		if (equal(null_columns(&derived->definition, lfirst(mapping)), nulls))
+			causes = list_append_unique_ptr(causes, lfirst(cost));
 	}
-	if (is_traced)
-		advise_scans(derived, plan_scans(&derived->definition));
+	return causes;
+}
+
+static void
+advise(void *arg)
+{
+	const RsDerived *derived = arg;
+	const RsDefinition *definition = &derived->definition;
+	List *patterns = NIL;
+	ListCell *source;
+	ListCell *cost;
+	ListCell *cell;
+
+	forboth(source, derived->sources, cost, derived->costs)
+		foreach (cell, ((RsTracedSource *) lfirst(source))->mappings)
+	{
+		advise_mapping(definition, lfirst(cost), lfirst(cell));
+		patterns = list_append_unique(patterns, null_columns(definition, lfirst(cell)));
+	}
+	foreach (cell, patterns)
+		advise_scans(derived, causes_of(derived, lfirst(cell)),
+					 plan_scans(definition, lfirst(cell)));
 }
 
 static RsCost *

@@ -325,6 +325,9 @@ typedef struct RsSide
 extern RsSide rs_view_side(const RsDefinition *definition);
 extern RsSide rs_target_side(const RsDefinition *definition);
 
+/* The location of each IS NULL that selects a key.  The view's own tests have another one. */
+#define RS_NULL_KEY (-3)
+
 /* Return a SELECT of these columns of a side, which is its first FROM item. */
 extern RsSelect *rs_select_columns(RsSide side, List *names);
 

@@ -181,6 +181,16 @@ add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditio
 	return accesses;
 }
 
+/* A B-tree that serves "term = $1" also serves "term IS NULL". */
+static OpExpr
+as_equality(const NullTest *test)
+{
+	Param *value = makeNode(Param);
+
+	value->paramtype = getBaseType(exprType((Node *) test->arg));
+	return *(OpExpr *) rs_comparison((Node *) test->arg, BTEqualStrategyNumber, (Node *) value);
+}
+
 List *
 rs_find_accesses(Oid table, int id, List *conditions)
 {
@@ -196,6 +206,8 @@ rs_find_accesses(Oid table, int id, List *conditions)
 			test = (OpExpr){.opno = any->opno, .inputcollid = any->inputcollid, .args = any->args};
 		else if (is_opclause(lfirst(cell)) && get_rightop(lfirst(cell)) != NULL)
 			test = *lfirst_node(OpExpr, cell);
+		else if (IsA(any, NullTest) && ((NullTest *) any)->location == RS_NULL_KEY)
+			test = as_equality((NullTest *) any);
 		else
 			continue;
 		if (is_opclause(lfirst(cell)) && bms_is_member(id, side_of(lsecond(test.args)).relations))

@@ -133,10 +133,13 @@ rs_select_key(RsSide side, List *names, List *matched, List *values, List **buck
 	forboth(name, matched, value, values)
 	{
 		Node *column = named_column(select, side, lfirst(name));
+		Node *test = lfirst(value) == NULL
+						 ? rs_null_test(column)
+						 : rs_comparison(column, BTEqualStrategyNumber, lfirst(value));
 
-		rs_select_where(select, lfirst(value) == NULL
-									? rs_null_test(column)
-									: rs_comparison(column, BTEqualStrategyNumber, lfirst(value)));
+		if (IsA(test, NullTest))
+			((NullTest *) test)->location = RS_NULL_KEY;
+		rs_select_where(select, test);
 	}
 	return select;
 }
