@@ -67,6 +67,8 @@ INSERT INTO shape VALUES
 	('ask {id}', 'SELECT id FROM shop, LATERAL (SELECT FROM sale ORDER BY at FETCH FIRST ROW WITH TIES) l'),
 	('ask {at}', 'SELECT l.* FROM shop, LATERAL (SELECT at FROM sale WHERE shop = shop.id ORDER BY id LIMIT 1) l'),
 	('{id}', 'SELECT shop.id, at FROM shop JOIN sale ON sale.id = (SELECT max(id) FROM sale WHERE shop = shop.id)'),
+	('{once}', 'SELECT once FROM shop LEFT JOIN (LATERAL (SELECT FROM sale WHERE shop = shop.id) l JOIN loose ON once = 1) ON true
+		GROUP BY 1'),
 	-- Groups.
 	('{shop,date}', 'SELECT count(*), shop, date(at), shop + 1 AS next FROM sale GROUP BY 2, 3, 4'),
 	('{amount,text}', 'SELECT amount, amount::text AS text FROM sale GROUP BY 1, 2'),

@@ -265,6 +265,24 @@ visit_condition(const Scope *scope, const RsPart *side, Node *condition)
 	}
 }
 
+/* Return true if the columns that the LATERAL items in a part of FROM read are known. */
+static bool
+are_laterals_known(const Scope *scope, const RsPart *part)
+{
+	const RangeTblEntry *entry = (RangeTblEntry *) part->node;
+	ListCell *cell;
+
+	if (IsA(part->node, Query))
+		return are_inputs_known(scope, part->node);
+	if (IsA(entry, RangeTblEntry))
+		return are_inputs_known(
+			scope, (Node *) list_make3(entry->functions, entry->values_lists, entry->tablefunc));
+	foreach (cell, part->children)
+		if (!are_laterals_known(scope, lfirst(cell)))
+			return false;
+	return true;
+}
+
 /* Rule 4, for a JoinExpr or a FromExpr. */
 static void
 visit_join(Proof *proof, const RsPart *part, bool is_aligned)
@@ -280,14 +298,15 @@ visit_join(Proof *proof, const RsPart *part, bool is_aligned)
 	foreach (cell, part->children)
 	{
 		const RsPart *side = lfirst(cell);
+		Scope beside = {proof, part->level, side};
 		bool is_side_aligned = is_aligned && type != JOIN_FULL;
 
 		if (side->sublink != NULL)
 			continue;
-		if (IsA(side->node, Query))
-			is_side_aligned &= are_inputs_known(&scope, side->node);
+		if (side->optional || IsA(side->node, Query))
+			is_side_aligned &= are_laterals_known(&beside, side);
 		if (side->optional)
-			is_side_aligned &= are_inputs_known(&(Scope){proof, part->level, side}, condition);
+			is_side_aligned &= are_inputs_known(&beside, condition);
 		if (side->optional && is_side_aligned)
 			visit_condition(&scope, side, condition);
 		visit(proof, side, is_side_aligned);
