@@ -81,9 +81,20 @@ INSERT INTO shape VALUES
 	('{id}', 'SELECT DISTINCT ON (shop) id FROM sale ORDER BY shop, at'),
 	('{id,mail}', 'SELECT id, mail FROM shop UNION SELECT shop, mail FROM sale'),
 	('ask {kind,id}', 'SELECT 1 AS kind, id, mail || 1 AS m FROM shop UNION ALL SELECT 2, id, mail FROM sale'),
+	('{shop,date}', 'SELECT shop, date(at), count(*) FROM sale GROUP BY CUBE (1, 2)'),
+	('{mail,shop}', 'WITH t AS (TABLE sale) SELECT * FROM (SELECT mail, shop FROM t GROUP BY 1, ROLLUP (2)) s'),
 	('ask {mail}', 'SELECT mail, count(*) FROM sale GROUP BY ROLLUP (mail)'),
 	('{mail,grouping}', 'SELECT mail, grouping(mail), count(*) FROM sale GROUP BY ROLLUP (mail)'),
 	('ask {shop}', 'SELECT shop, count(*) FROM sale GROUP BY GROUPING SETS (shop, shop)'),
+	('ask {shop,again}', 'SELECT shop, shop AS again FROM sale GROUP BY ROLLUP (1, 2)'),
+	-- One row, and the clock.
+	('{}', 'SELECT count(*), now() FROM sale'),
+	('{}', 'SELECT (SELECT count(*) FROM sale)'),
+	('{}', 'SELECT id FROM sale ORDER BY at LIMIT 1'),
+	('{shop}', 'SELECT current_date, shop FROM sale GROUP BY 1, 2'),
+	('{id}', 'SELECT now(), id FROM shop UNION SELECT now(), shop FROM sale'),
+	('{day,id}', 'SELECT current_date AS day, id FROM shop UNION SELECT date(at), shop FROM sale'),
+	('{is_new}', 'SELECT at > localtimestamp AS is_new, count(*) FROM sale GROUP BY 1'),
 	-- Functions that return sets, and windows.
 	('ask {id,tag}', 'SELECT id, unnest(tags) AS tag FROM shop'),
 	('{tag}', 'SELECT unnest(tags) AS tag, count(*) FROM shop GROUP BY 1'),
@@ -132,5 +143,20 @@ SET client_min_messages = notice;
 SELECT ruststream.derive('by_code', 'shops', workers => 0);
 SET client_min_messages = warning;
 SELECT stored_key('listed'), stored_key('by_code');
+
+-- The query of a materialized view comes before its index, and a stamp is never in the key.
+CREATE MATERIALIZED VIEW latest AS SELECT DISTINCT ON (shop) id, shop FROM sale ORDER BY shop, at;
+CREATE UNIQUE INDEX ON latest (id);
+CREATE MATERIALIZED VIEW stamped AS SELECT now(), gen_random_uuid(), * FROM everything;
+CREATE UNIQUE INDEX ON stamped (gen_random_uuid);
+CREATE UNIQUE INDEX ON stamped (now, kind, id);
+SELECT ruststream.derive('latest', workers => 0), ruststream.derive('stamped', refresh_interval => '1 h', workers => 0);
+SELECT stored_key('latest'), stored_key('stamped');
+
+-- Runs refuse the duplicates of a key that is no longer unique.
+SELECT ruststream.derive('shops_kept', 'shops', workers => 0);
+ALTER TABLE shop DROP CONSTRAINT shop_pkey;
+INSERT INTO shop (id, code) VALUES (1, 'a'), (1, 'b');
+SELECT ruststream.run_pending('shops_kept');
 
 DROP SCHEMA rs_key CASCADE;

@@ -97,6 +97,9 @@ extern List *rs_column_names(Oid relid);
 /* Return the positions of the names, from 0, whose columns in a view can be NULL. */
 extern Bitmapset *rs_nullable_columns(const RsView *view, const List *names);
 
+/* Return true if an expression is NULL for no row of the FROM of a level of the view. */
+extern bool rs_is_never_null(const RsView *view, const RsPart *level, Node *value);
+
 /* ---------------------------------------------------------------- target.c */
 
 /* A row of ruststream_internal.derived.  The lists of columns have String nodes. */
@@ -164,7 +167,8 @@ extern List *rs_unique_indexes(Oid relid);
  * Return true if no two rows of a view can agree in these columns.  Unless "rules" is NULL, then
  * set it to the names of the clauses and constraints that prove this, as String nodes.
  */
-extern bool rs_is_unique(const RsTree *tree, const Bitmapset *columns, List **rules);
+extern bool rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns,
+						 List **rules);
 
 /* ------------------------------------------------------------------- key.c */
 
@@ -172,7 +176,7 @@ extern bool rs_is_unique(const RsTree *tree, const Bitmapset *columns, List **ru
  * Return the key for a call of derive that names none.  That is the stored key if it is still
  * valid.  Otherwise infer one and report it, or raise an error.  The target may be InvalidOid.
  */
-extern List *rs_choose_key(Oid view, Oid target);
+extern List *rs_choose_key(const RsView *view, Oid target);
 
 /* ----------------------------------------------------------------- shape.c */
 

@@ -29,7 +29,7 @@
 /* The columns of a view, by the origin of their values. */
 typedef struct Columns
 {
-	Oid view;
+	const RsView *view;
 	const RsTree *tree;
 	Bitmapset *all;
 	Bitmapset *unfit;      /* they are volatile, or their types cannot be in a key */
@@ -134,12 +134,12 @@ classify(Columns *columns, int column, const RsPart *level, AttrNumber number)
 }
 
 static Columns
-read_columns(Oid view)
+read_columns(const RsView *view)
 {
-	Columns columns = {view, rs_trace_tree(view)};
+	Columns columns = {view, rs_trace_tree(view->oid)};
 	ListCell *cell;
 
-	foreach (cell, rs_attributes_of(view))
+	foreach (cell, rs_attributes_of(view->oid))
 	{
 		Form_pg_attribute column = lfirst(cell);
 
@@ -162,7 +162,7 @@ names_of(const Columns *columns, const Bitmapset *set)
 	List *names = NIL;
 
 	for (int column = -1; (column = bms_next_member(set, column)) >= 0;)
-		names = lappend(names, makeString(get_attname(columns->view, column, false)));
+		names = lappend(names, makeString(get_attname(columns->view->oid, column, false)));
 	return names;
 }
 
@@ -174,7 +174,7 @@ set_of(const Columns *columns, const List *names)
 	ListCell *cell;
 
 	foreach (cell, names)
-		set = bms_add_member(set, Max(0, get_attnum(columns->view, strVal(lfirst(cell)))));
+		set = bms_add_member(set, Max(0, get_attnum(columns->view->oid, strVal(lfirst(cell)))));
 	return set;
 }
 
@@ -182,7 +182,7 @@ static bool
 is_unique(const Columns *columns, const Bitmapset *key, List **rules)
 {
 	return !bms_is_member(0, key) &&
-		   rs_is_unique(columns->tree, bms_union(key, columns->stamps), rules);
+		   rs_is_unique(columns->view, columns->tree, bms_union(key, columns->stamps), rules);
 }
 
 /* Return a unique set without those of the candidates that it does not need, last ones first. */
@@ -290,7 +290,7 @@ ask_for_key(const Columns *columns)
 										 : plain);
 
 	ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
-			errmsg("could not infer a key for view %s", rs_relation_label(columns->view)),
+			errmsg("could not infer a key for view %s", rs_relation_label(columns->view->oid)),
 			errdetail(WHAT_A_KEY_IS " Neither a GROUP BY, a DISTINCT nor a unique index shows that "
 									"this view has one."),
 			likely != NIL ? errhint("Pass the columns that identify a row, perhaps %s. If there "
@@ -319,7 +319,7 @@ fit_to_table(const Columns *columns, Oid target, const Candidate *inferred, cons
 		ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
 				errmsg("table %s has no unique index on the key (%s) of view %s",
 					   rs_relation_label(target), rs_quoted_names(inferred->key),
-					   rs_relation_label(columns->view)),
+					   rs_relation_label(columns->view->oid)),
 				errdetail(WHAT_A_KEY_IS " %s", inferred->origin),
 				errhint("Replace the table's index by one on that key, or drop the table. If its "
 						"index is right, pass %s.",
@@ -328,7 +328,7 @@ fit_to_table(const Columns *columns, Oid target, const Candidate *inferred, cons
 }
 
 List *
-rs_choose_key(Oid view, Oid target)
+rs_choose_key(const RsView *view, Oid target)
 {
 	Columns columns = read_columns(view);
 	const RsRow *row = OidIsValid(target) ? rs_derived_row_of_target(target) : NULL;
@@ -346,16 +346,16 @@ rs_choose_key(Oid view, Oid target)
 		if (indexed != NIL)
 			choice = linitial(indexed);
 	}
-	else if (target != view && indexed != NIL && choice->key != NIL)
+	else if (target != view->oid && indexed != NIL && choice->key != NIL)
 		choice = fit_to_table(&columns, target, choice, indexed);
 	if (choice == NULL)
 	{
 		ask_for_key(&columns);
 		return NIL; /* not reached */
 	}
-	(void) rs_key_columns(view, choice->key);
+	(void) rs_key_columns(view->oid, choice->key);
 	ereport(NOTICE,
-			errmsg("using %s for view %s", argument_for(choice->key), rs_relation_label(view)),
+			errmsg("using %s for view %s", argument_for(choice->key), rs_relation_label(view->oid)),
 			errdetail("%s", choice->origin));
 	return choice->key;
 }

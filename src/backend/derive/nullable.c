@@ -371,3 +371,24 @@ rs_nullable_columns(const RsView *view, const List *names)
 	}
 	return nullable;
 }
+
+/* Return the place of a level's FROM.  "outside" has the view. */
+static const Place *
+place_of(const RsPart *level, const Place *outside)
+{
+	Place *place = palloc(sizeof(Place));
+	Query *query = (Query *) level->node;
+
+	*place = (Place){outside->view, outside->steps,
+					 level->outer != NULL ? place_of(level->outer, outside) : outside, query,
+					 (Node *) query->jointree};
+	return place;
+}
+
+bool
+rs_is_never_null(const RsView *view, const RsPart *level, Node *value)
+{
+	int steps = 0;
+
+	return is_never_null(value, *place_of(level, &(Place){view, &steps}));
+}

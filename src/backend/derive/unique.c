@@ -54,6 +54,7 @@ typedef struct Knowledge
 
 typedef struct Proof
 {
+	const RsView *view;
 	Knowledge *parts; /* by id */
 	bool has_grown;
 } Proof;
@@ -340,16 +341,17 @@ shows_grouping(const Scope *scope, Index reference, Node *value)
 		if (IsA(lfirst(cell), GroupingFunc) &&
 			list_member_int(((GroupingFunc *) lfirst(cell))->refs, reference))
 			return true;
-	return false;
+	return rs_is_never_null(scope->proof->view, scope->level, value);
 }
 
-/* The NULL of a ROLLUP looks like a group of NULLs, and a set that is named twice repeats rows. */
+/* The NULL of a ROLLUP looks like a group of NULLs, and a repeated set or value repeats rows. */
 static bool
 are_grouping_sets_known(const Scope *scope)
 {
 	Query *query = (Query *) scope->level->node;
 	List *sets = expand_grouping_sets(query->groupingSets, query->groupDistinct, -1);
 	List *distinct = NIL;
+	List *values = NIL;
 	ListCell *clause;
 	ListCell *set;
 
@@ -366,6 +368,9 @@ are_grouping_sets_known(const Scope *scope)
 		Node *value = get_sortgroupclause_expr(lfirst(clause), query->targetList);
 		bool is_in_all = true;
 
+		if (list_member(values, rs_level_bare(scope->level, value)))
+			return false;
+		values = lappend(values, rs_level_bare(scope->level, value));
 		foreach (set, sets)
 			is_in_all &= list_member_int(lfirst(set), reference);
 		if (!is_listed(scope, rs_level_bare(scope->level, value)) ||
@@ -508,26 +513,26 @@ add_rules(const Proof *proof, const RsPart *part, List *rules)
 }
 
 bool
-rs_is_unique(const RsTree *tree, const Bitmapset *columns, List **rules)
+rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns, List **rules)
 {
 	MemoryContext scratch =
 		AllocSetContextCreate(CurrentMemoryContext, "ruststream proof", ALLOCSET_DEFAULT_SIZES);
 	MemoryContext save = MemoryContextSwitchTo(scratch);
-	const RsPart *view = linitial(tree->parts);
-	Proof proof = {palloc0((list_length(tree->parts) + 1) * sizeof(Knowledge))};
+	const RsPart *top = linitial(tree->parts);
+	Proof proof = {view, palloc0((list_length(tree->parts) + 1) * sizeof(Knowledge))};
 	bool is_unique;
 
-	proof.parts[view->id].columns = bms_copy(columns);
+	proof.parts[top->id].columns = bms_copy(columns);
 	do
 	{
 		CHECK_FOR_INTERRUPTS();
 		proof.has_grown = false;
-		visit(&proof, view, true);
+		visit(&proof, top, true);
 	} while (proof.has_grown);
 	MemoryContextSwitchTo(save);
-	is_unique = proof.parts[view->id].is_same;
+	is_unique = proof.parts[top->id].is_same;
 	if (is_unique && rules != NULL)
-		*rules = add_rules(&proof, view, NIL);
+		*rules = add_rules(&proof, top, NIL);
 	MemoryContextDelete(scratch);
 	return is_unique;
 }

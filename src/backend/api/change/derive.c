@@ -249,7 +249,8 @@ read_arguments(FunctionCallInfo fcinfo)
 		wanted.key = rs_array_names(PG_GETARG_DATUM(KEY));
 	if (PG_ARGISNULL(TARGET))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("derive needs a target"),
-				errhint("Write ruststream.derive('table', 'view', key => '{column}')."));
+				errhint("Write ruststream.derive('materialized_view') or "
+						"ruststream.derive('table', 'view')."));
 	wanted.view = PG_ARGISNULL(VIEW) ? find_matview(fcinfo) : PG_GETARG_OID(VIEW);
 	if (!PG_ARGISNULL(RESET))
 		wanted.reset = list_concat_unique(NIL, rs_array_names(PG_GETARG_DATUM(RESET)));
@@ -285,7 +286,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	rs_flush_changes();
 	wanted.target = PG_ARGISNULL(VIEW) ? wanted.view : RangeVarGetRelid(target, NoLock, true);
 	if (PG_ARGISNULL(KEY))
-		wanted.key = rs_choose_key(wanted.view, wanted.target);
+		wanted.key = rs_choose_key(view, wanted.target);
 	(void) rs_key_columns(wanted.view, wanted.key);
 	if (!OidIsValid(wanted.target))
 		wanted.target = rs_target_create(target, view, wanted.key, &is_created);
