@@ -96,6 +96,12 @@ DROP TABLE pairs;
 CREATE VIEW lists AS SELECT film_id, json_agg(actor_id), array_agg(DISTINCT actor_id), string_agg('x', '' ORDER BY actor_id), count(*) FROM film_actor GROUP BY 1;
 SELECT ruststream.derive('listed', 'lists', '{film_id}', workers => 0);
 DROP TABLE listed;
+-- The order of the result does not order an aggregate, but that of its input or of its window does.
+CREATE VIEW more_lists AS SELECT film_id, string_agg(actor_id::text, ''), array_agg(film_id) OVER (PARTITION BY film_id),
+	jsonb_agg(film_id) OVER (PARTITION BY film_id ORDER BY film_id), (SELECT json_agg(n) FROM (SELECT n FROM generate_series(1, 2) AS n ORDER BY n) AS s)
+	FROM film_actor GROUP BY 1 ORDER BY 1;
+SELECT ruststream.derive('listed', 'more_lists', '{film_id}', workers => 0);
+DROP TABLE listed;
 
 --
 -- An index must begin with the column, cover the rows of the view, and exist in each partition.  Sizes do not matter.

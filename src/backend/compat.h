@@ -92,6 +92,13 @@
 #define rs_enum_word(setting, value) config_enum_lookup_by_value(setting, value)
 #endif
 
+/* Return true if the conditions of a table give a value to each column of a unique index. */
+#if PG_VERSION_NUM < 190000
+#define rs_has_one_row(level, table) relation_has_unique_index_for(level, table, NIL, NIL, NIL)
+#else
+#define rs_has_one_row(level, table) relation_has_unique_index_for(level, table, NIL, NULL)
+#endif
+
 /* In PostgreSQL 19, copyObject needs C23 if the server was compiled as such. */
 #define rs_copy_node(node) copyObjectImpl(node)
 

@@ -45,18 +45,18 @@ static MemoryContext scan_context;
 static set_rel_pathlist_hook_type previous_hook;
 
 /*
- * Add the cost of finding rows of a table by these accesses.  Return the statement for the index
- * that they lack, as a list, or NIL.  "remedy" applies if there are no accesses.
+ * Add the cost of finding rows of a table by these accesses.  Return the statements for the indexes
+ * that they lack.  "remedy" applies if there are no accesses.
  */
 static List *
 add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 {
-	char *index;
-	const char *why = "no condition that an index can serve selects the rows";
+	List *indexes;
+	const char *why = "no equality or range selects the needed rows";
 
 	if (rs_has_index(accesses))
 		return NIL;
-	if ((index = rs_index_statement(table, accesses)) != NULL)
+	if ((indexes = rs_index_statements(table, accesses)) != NIL)
 	{
 		why = "an index is missing";
 		remedy = NULL;
@@ -71,7 +71,7 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 	rs_cost_add(cost, RS_COST_TABLE,
 				psprintf("A run reads all of table %s, because %s.", rs_relation_label(table), why),
 				remedy);
-	return index != NULL ? list_make1(makeString(index)) : NIL;
+	return indexes;
 }
 
 /* ------------------------------------------------- from a changed row to keys */
@@ -241,7 +241,8 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 		scan->remedy = rs_remedy_for_scan(level, relation);
 		scan->accesses = rs_find_accesses(entry->relid, id, conditions);
 	}
-	else if (is_restricted(level, relation))
+	if (entry->rtekind == RTE_RELATION ? rs_has_one_row(level, relation)
+									   : is_restricted(level, relation))
 	{
 		scan->accesses = list_make1(palloc(sizeof(RsAccess)));
 		*(RsAccess *) linitial(scan->accesses) =
@@ -258,6 +259,7 @@ plan_scans(const RsDefinition *definition, const List *nulls)
 	static bool has_hook;
 	Query *query = rs_select_end(
 		select_one_key(rs_view_side(definition), definition->columns, definition->run_key, nulls));
+	RsStatement *statement = rs_statement_of_tree(query, NULL, NULL);
 
 	if (!has_hook)
 	{
@@ -265,12 +267,13 @@ plan_scans(const RsDefinition *definition, const List *nulls)
 		set_rel_pathlist_hook = see_scan;
 		has_hook = true;
 	}
+	rs_statement_settle(statement);
 	query->stmt_len = OWN_QUERY;
 	seen_scans = NIL;
 	scan_context = CurrentMemoryContext;
 	PG_TRY();
 	{
-		(void) rs_statement_plan(rs_statement_of_tree(query, NULL, NULL), 1);
+		(void) rs_statement_plan(statement, 1);
 	}
 	PG_FINALLY();
 	{
@@ -314,7 +317,7 @@ rank(const ViewScan *scan, const List *remaining)
 
 		if (access->is_indexed)
 			return INT_MAX;
-		result += !access->is_equality ? 1 : access->column[0] == '(' ? 2 : 3;
+		result += access->kind != RS_ACCESS_EQUALITY ? 1 : access->column[0] == '(' ? 2 : 3;
 	}
 	return result;
 }
@@ -324,22 +327,18 @@ static void
 advise_scan(const RsDerived *derived, const List *causes, const ViewScan *scan,
 			const List *accesses)
 {
-	ListCell *source;
+	RsCost *own = rs_cost_of(derived, scan->table);
 	ListCell *cell;
 
-	foreach (source, derived->costs)
-		foreach (cell, causes)
-		{
-			RsCost *own = lfirst(source);
-			/* If no condition leads from a table to the key, no rewrite finds one that leads back.
-			 */
-			const char *remedy = own->level != RS_COST_EVERYTHING ? scan->remedy : NULL;
+	foreach (cell, own != NULL ? causes : NIL)
+	{
+		/* If no condition leads from a table to the key, no rewrite finds one that leads back. */
+		const char *remedy = own->level != RS_COST_EVERYTHING ? scan->remedy : NULL;
 
-			if (own->relation == scan->table &&
-				((RsCost *) lfirst(cell))->level != RS_COST_EVERYTHING)
-				own->indexes = list_concat_unique(
-					own->indexes, add_read(lfirst(cell), scan->table, accesses, remedy));
-		}
+		if (((RsCost *) lfirst(cell))->level != RS_COST_EVERYTHING)
+			own->indexes = list_concat_unique(
+				own->indexes, add_read(lfirst(cell), scan->table, accesses, remedy));
+	}
 }
 
 /* Visit the scans in an order in which a run could get from the key to each of them. */
@@ -366,36 +365,6 @@ advise_scans(const RsDerived *derived, const List *causes, List *remaining)
 }
 
 /* ---------------------------------------------------------------- interface */
-
-bool
-rs_try_advice(void (*work)(void *arg), void *arg)
-{
-	MemoryContext context = CurrentMemoryContext;
-	ResourceOwner owner = CurrentResourceOwner;
-	ErrorData *volatile error = NULL;
-
-	BeginInternalSubTransaction(NULL);
-	MemoryContextSwitchTo(context);
-	PG_TRY();
-	{
-		work(arg);
-	}
-	PG_CATCH();
-	{
-		MemoryContextSwitchTo(context);
-		error = CopyErrorData();
-		FlushErrorState();
-	}
-	PG_END_TRY();
-	RollbackAndReleaseCurrentSubTransaction();
-	MemoryContextSwitchTo(context);
-	CurrentResourceOwner = owner;
-	if (error != NULL && (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ||
-						  ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_TRANSACTION_ROLLBACK ||
-						  ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_OPERATOR_INTERVENTION))
-		ReThrowError(error);
-	return error == NULL;
-}
 
 /* Return the names of the key's columns for which a mapping returns the constant NULL. */
 static List *
@@ -487,11 +456,6 @@ rs_advise(RsDerived *derived)
 	derived->costs = NIL;
 	foreach (cell, derived->sources)
 		derived->costs = lappend(derived->costs, cost_of_tracing(derived, lfirst(cell)));
-	if (rs_try_advice(advise, derived))
-		return;
-	foreach (cell, derived->costs)
-		rs_cost_add(
-			lfirst(cell), RS_COST_TABLE,
-			"A run computes the whole view, because the planner fails to restrict it to a key.",
-			NULL);
+	/* Advice must not refuse a view. */
+	(void) rs_succeeds(advise, derived);
 }

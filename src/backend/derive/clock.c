@@ -159,6 +159,7 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 	const char *table = rs_relation_label(use->table);
 	Param *bound = makeNode(Param);
 	List *accesses;
+	List *indexes;
 
 	bound->paramtype = exprType(use->value);
 	accesses = rs_find_accesses(
@@ -171,15 +172,14 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 					NULL);
 	if (rs_has_index(accesses))
 		return;
-	if (rs_index_statement(use->table, accesses) != NULL)
-		cost->indexes =
-			list_append_unique(cost->indexes, makeString(rs_index_statement(use->table, accesses)));
+	indexes = rs_index_statements(use->table, accesses);
+	cost->indexes = list_concat_unique(cost->indexes, indexes);
 	rs_cost_add(
 		cost, RS_COST_TABLE,
 		psprintf(
 			"A tick reads all of table %s if %s has changed, because no index serves that bound.",
 			table, deparse_expression(use->value, NIL, false, false)),
-		rs_index_statement(use->table, accesses) != NULL
+		indexes != NIL
 			? NULL
 			: "Compare the column itself with the clock, as in \"column > now() - interval '7 "
 			  "days'\".");

@@ -214,12 +214,19 @@ extern List *rs_found_columns(const RsDefinition *definition, const RsMapping *m
 
 /* --------------------------------------------------------------- indexes.c */
 
+typedef enum RsAccessKind
+{
+	RS_ACCESS_EQUALITY,
+	RS_ACCESS_RANGE,
+	RS_ACCESS_ARM /* of an OR */
+} RsAccessKind;
+
 /* A condition by which an index finds the rows of a table, or could find them. */
 typedef struct RsAccess
 {
 	Bitmapset *needs; /* the relations that the other side reads */
 	bool is_indexed;
-	bool is_equality;
+	RsAccessKind kind;
 	Node *mutable; /* the table's side, if that is not immutable and so can have no index */
 	char *column;  /* the table's side, for CREATE INDEX; NULL if no B-tree serves the condition */
 } RsAccess;
@@ -230,8 +237,8 @@ extern List *rs_find_accesses(Oid table, int id, List *conditions);
 /* Return true if one of these accesses has an index. */
 extern bool rs_has_index(const List *accesses);
 
-/* Return the statement that creates an index for these accesses, or NULL if none can serve them. */
-extern char *rs_index_statement(Oid table, const List *accesses);
+/* Return the statements that create indexes for these accesses, or NIL if none can serve them. */
+extern List *rs_index_statements(Oid table, const List *accesses);
 
 /* ----------------------------------------------------------------- costs.c */
 
@@ -271,12 +278,6 @@ extern void rs_report_costs(const RsDerived *derived);
 
 /* Set the costs.  This plans the view, so it must run as the owner. */
 extern void rs_advise(RsDerived *derived);
-
-/*
- * Call a function in a subtransaction, and roll back.  Return false after an error, because advice
- * must not refuse a view.  Only a cancel or a conflict with another transaction is raised.
- */
-extern bool rs_try_advice(void (*work)(void *arg), void *arg);
 
 /* -------------------------------------------------------------- remedies.c */
 

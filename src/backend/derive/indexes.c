@@ -172,10 +172,10 @@ add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditio
 		bms_is_member(id, other.relations) || (other.relations == NULL && !other.is_variable))
 		return accesses;
 	access = palloc(sizeof(RsAccess));
-	*access = (RsAccess){other.relations, is_indexed(table, id, test, conditions),
-						 get_mergejoin_opfamilies(test->opno) != NIL,
-						 contain_mutable_functions(term) ? rs_copy_node(term) : NULL,
-						 index_column(table, id, test)};
+	*access = (RsAccess){
+		other.relations, is_indexed(table, id, test, conditions),
+		get_mergejoin_opfamilies(test->opno) != NIL ? RS_ACCESS_EQUALITY : RS_ACCESS_RANGE,
+		contain_mutable_functions(term) ? rs_copy_node(term) : NULL, index_column(table, id, test)};
 	if (access->is_indexed || (access->column != NULL && !is_bounded(term, conditions)))
 		return lappend(accesses, access);
 	return accesses;
@@ -191,6 +191,32 @@ as_equality(const NullTest *test)
 	return *(OpExpr *) rs_comparison((Node *) test->arg, BTEqualStrategyNumber, (Node *) value);
 }
 
+/* An OR needs an index for each of its arms.  Return the accesses that lack one, or else any. */
+static List *
+accesses_of_or(Oid table, int id, const BoolExpr *either)
+{
+	List *missing = NIL;
+	RsAccess *access = NULL;
+	ListCell *cell;
+
+	foreach (cell, either->args)
+	{
+		List *own = rs_find_accesses(table, id, make_ands_implicit(lfirst(cell)));
+
+		if (own == NIL)
+			return NIL;
+		access = linitial(own);
+		access->needs = bms_del_member(side_of((Node *) either).relations, id);
+		access->is_indexed = rs_has_index(own);
+		access->kind = RS_ACCESS_ARM;
+		if (!access->is_indexed && access->mutable != NULL)
+			return NIL;
+		if (!access->is_indexed)
+			missing = lappend(missing, access);
+	}
+	return missing != NIL ? missing : list_make1(access);
+}
+
 List *
 rs_find_accesses(Oid table, int id, List *conditions)
 {
@@ -202,6 +228,8 @@ rs_find_accesses(Oid table, int id, List *conditions)
 		const ScalarArrayOpExpr *any = lfirst(cell);
 		OpExpr test;
 
+		if (is_orclause(lfirst(cell)))
+			accesses = list_concat(accesses, accesses_of_or(table, id, lfirst(cell)));
 		if (IsA(any, ScalarArrayOpExpr) && any->useOr)
 			test = (OpExpr){.opno = any->opno, .inputcollid = any->inputcollid, .args = any->args};
 		else if (is_opclause(lfirst(cell)) && get_rightop(lfirst(cell)) != NULL)
@@ -243,25 +271,37 @@ rs_has_index(const List *accesses)
 	return false;
 }
 
-char *
-rs_index_statement(Oid table, const List *accesses)
+static String *
+index_statement(Oid table, const List *columns)
+{
+	return makeString(
+		psprintf("CREATE INDEX ON %s (%s)", rs_relation_label(table), rs_joined(columns, ", ")));
+}
+
+List *
+rs_index_statements(Oid table, const List *accesses)
 {
 	List *columns = NIL;
 	List *range = NIL;
+	List *arms = NIL;
 	ListCell *cell;
 
 	foreach (cell, accesses)
 	{
 		const RsAccess *access = lfirst(cell);
+		List *column = list_make1(makeString(access->column));
 
-		if (access->mutable == NULL && access->is_equality)
-			columns = list_append_unique(columns, makeString(access->column));
-		else if (access->mutable == NULL && range == NIL)
-			range = list_make1(makeString(access->column));
+		if (access->mutable != NULL)
+			continue;
+		if (access->kind == RS_ACCESS_EQUALITY)
+			columns = list_concat_unique(columns, column);
+		else if (access->kind == RS_ACCESS_ARM)
+			arms = list_append_unique(arms, index_statement(table, column));
+		else if (range == NIL)
+			range = column;
 	}
 	list_sort(columns, compare_columns);
-	columns = list_concat_unique(columns, range);
-	if (columns == NIL)
-		return NULL;
-	return psprintf("CREATE INDEX ON %s (%s)", rs_relation_label(table), rs_joined(columns, ", "));
+	if (columns == NIL && (arms != NIL || range == NIL))
+		return arms;
+	return list_make1(index_statement(table, list_concat_unique(columns, range)));
 }

@@ -17,7 +17,6 @@
 #include "nodes/nodeFuncs.h"
 #include "regex/regex.h"
 #include "utils/builtins.h"
-#include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
 #include "utils/regproc.h"
 #include "utils/rel.h"
@@ -72,36 +71,69 @@ report_functions(const RsView *view, const char *target)
 	}
 }
 
-/* Add the names of the aggregates that depend on the order of their input.  Stop at an ORDER BY. */
+/* Return true if a FROM item of a query is sorted, which is an old way to order an aggregate. */
 static bool
-find_unordered(Node *node, List **names)
+has_sorted_input(const Query *query)
+{
+	ListCell *cell;
+
+	foreach (cell, query->rtable)
+	{
+		const Query *input = lfirst_node(RangeTblEntry, cell)->subquery;
+
+		if (input != NULL && (input->sortClause != NIL || has_sorted_input(input)))
+			return true;
+	}
+	return false;
+}
+
+static bool
+depends_on_order(Oid aggregate)
+{
+	static const char *const prefixes[] = {"array_agg", "json_agg",   "json_object_agg",
+										   "jsonb_agg", "string_agg", "xmlagg"};
+	const char *name = get_func_name(aggregate);
+
+	for (int i = 0; aggregate < FirstNormalObjectId && i < (int) lengthof(prefixes); i++)
+	{
+		if (strncmp(name, prefixes[i], strlen(prefixes[i])) == 0)
+			return true;
+	}
+	return false;
+}
+
+typedef struct Unordered
+{
+	List **names;
+	const Query *query;
+} Unordered;
+
+/* Add the names of the aggregates whose result depends on an order that the view does not give. */
+static bool
+find_unordered(Node *node, Unordered *search)
 {
 	const Aggref *call = (Aggref *) node;
+	const WindowFunc *window = (WindowFunc *) node;
+	Oid function = InvalidOid;
+	ListCell *cell;
 
 	if (node == NULL)
 		return false;
 	if (IsA(node, Query))
-		return ((Query *) node)->sortClause != NIL ||
-			   query_tree_walker((Query *) node, find_unordered, names, 0);
+		return query_tree_walker((Query *) node, find_unordered,
+								 (&(Unordered){search->names, (Query *) node}), 0);
 	if (IsA(node, Aggref) && call->aggorder == NIL && call->aggdistinct == NIL)
+		function = call->aggfnoid;
+	foreach (cell, search->query->windowClause)
 	{
-		switch (call->aggfnoid)
-		{
-			case F_ARRAY_AGG_ANYARRAY:
-			case F_ARRAY_AGG_ANYNONARRAY:
-			case F_JSON_AGG:
-			case F_JSON_OBJECT_AGG:
-			case F_JSONB_AGG:
-			case F_STRING_AGG_BYTEA_BYTEA:
-			case F_STRING_AGG_TEXT_TEXT:
-			case F_XMLAGG:
-				*names = list_append_unique(*names, makeString(get_func_name(call->aggfnoid)));
-				break;
-			default:
-				break;
-		}
+		const WindowClause *clause = lfirst(cell);
+
+		if (IsA(node, WindowFunc) && clause->winref == window->winref && clause->orderClause == NIL)
+			function = window->winfnoid;
 	}
-	return expression_tree_walker(node, find_unordered, names);
+	if (OidIsValid(function) && depends_on_order(function) && !has_sorted_input(search->query))
+		*search->names = list_append_unique(*search->names, makeString(get_func_name(function)));
+	return expression_tree_walker(node, find_unordered, search);
 }
 
 static void
@@ -111,13 +143,7 @@ report_aggregates(const RsView *view)
 	ListCell *cell;
 
 	foreach (cell, view->queries)
-	{
-		List *own = NIL;
-
-		/* Skip a view that sorts anywhere, because a sorted subquery can feed the aggregate. */
-		if (!find_unordered(lfirst(cell), &own))
-			names = list_concat_unique(names, own);
-	}
+		(void) find_unordered(lfirst(cell), &(Unordered){&names});
 	foreach (cell, names)
 		ereport(
 			NOTICE,
@@ -125,8 +151,7 @@ report_aggregates(const RsView *view)
 				   strVal(lfirst(cell))),
 			errdetail("The order of the elements can change between runs, and verify reports such "
 					  "rows as different."),
-			errhint("Write %s(.. ORDER BY ..) with columns that identify an element.",
-					strVal(lfirst(cell))));
+			errhint("Add an ORDER BY that identifies an element to the call, or to its OVER."));
 }
 
 void

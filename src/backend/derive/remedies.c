@@ -29,11 +29,10 @@ has_parameter(Node *node, void *unused)
 		   (IsA(node, Param) || expression_tree_walker(node, has_parameter, unused));
 }
 
-/* Name the outermost obstacle between the relation and the nearest level that has the key. */
-const char *
-rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation)
+/* Return the remedy for a FULL JOIN of a level that has one of these relations, or else NULL. */
+static const char *
+remedy_for_full_join(const PlannerInfo *level, Relids relations)
 {
-	const char *remedy = NULL;
 	ListCell *cell;
 
 	foreach (cell, level->join_info_list)
@@ -41,10 +40,19 @@ rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation)
 		const SpecialJoinInfo *join = lfirst(cell);
 
 		if (join->jointype == JOIN_FULL &&
-			bms_overlap(relation->relids, bms_union(join->syn_lefthand, join->syn_righthand)))
-			remedy = "Replace the FULL JOIN by a UNION ALL whose branches each take the key from "
-					 "one table.";
+			bms_overlap(relations, bms_union(join->syn_lefthand, join->syn_righthand)))
+			return "Replace the FULL JOIN by a UNION ALL whose branches each take the key from one "
+				   "table.";
 	}
+	return NULL;
+}
+
+/* Name the outermost obstacle between the relation and the nearest level that has the key. */
+const char *
+rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation)
+{
+	const char *remedy = remedy_for_full_join(level, relation->relids);
+
 	for (const PlannerInfo *outer; (outer = level->parent_root) != NULL; level = outer)
 	{
 		const Query *query = level->parse;
@@ -58,6 +66,9 @@ rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation)
 			break;
 		if (cte != NULL && !cte->cterecursive)
 			remedy = psprintf("Write WITH %s AS NOT MATERIALIZED.", quote_identifier(cte->ctename));
+		/* A side of a FULL JOIN cannot be LATERAL. */
+		else if (remedy_for_full_join(outer, outer->all_baserels) != NULL)
+			remedy = remedy_for_full_join(outer, outer->all_baserels);
 		else if (bms_num_members(outer->all_baserels) > 1 &&
 				 (query->groupClause != NIL || query->distinctClause != NIL ||
 				  query->hasWindowFuncs))
@@ -142,7 +153,7 @@ steps_to_column(const RsDerived *derived, const RsTracedSource *source, String *
 	ListCell *mapping;
 
 	trial.definition.key = list_make1(name);
-	if (!rs_try_advice(find_sources, &trial))
+	if (!rs_succeeds(find_sources, &trial))
 		return INT_MAX;
 	forboth(old, derived->sources, new, trial.sources)
 	{
@@ -194,8 +205,9 @@ rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source)
 		fewest = Min(fewest, steps);
 	}
 	if (nearest != NIL)
-		return psprintf("Use the key (%s).",
-						rs_quoted_names(list_concat(nearest, definition->key)));
+		return psprintf(
+			"Use the key (%s)%s.", rs_quoted_names(list_concat(nearest, definition->key)),
+			definition->view == definition->target ? "" : ", also as the primary key of the table");
 	if (strstr(source->reason, "window") != NULL &&
 		hides_partition(linitial(derived->view->queries)))
 		return "Add the columns of the window's PARTITION BY to the view and to the key.";

@@ -9,6 +9,7 @@
  *	rows.c		sets of rows, and the scope that owns them
  *	sort.c		sorts rows by a key
  *	select.c	builds a SELECT
+ *	fence.c		keeps its conditions out of a view that the planner would then refuse
  *	statement.c	plans and executes it
  *
  *-------------------------------------------------------------------------
@@ -175,6 +176,14 @@ extern Node *rs_null_test(Node *value);
 /* Return a cast to a type.  Error: 42804 if there is none. */
 extern Node *rs_cast(Node *value, Oid type);
 
+/* ----------------------------------------------------------------- fence.c */
+
+/* Return true if a tree or one of its views has a FULL JOIN. */
+extern bool rs_has_full_join(Query *query);
+
+/* Change a tree, so that the planner computes each of its views and subqueries as a whole. */
+extern void rs_fence(Query *query);
+
 /* ------------------------------------------------------------- statement.c */
 
 /* Inputs of very different sizes get different plans.  Each class is four times as large. */
@@ -202,6 +211,15 @@ extern void rs_statement_write(RsStatement *statement, RsRows *first);
 
 /* Return the plan for inputs of this size, without running it. */
 extern PlannedStmt *rs_statement_plan(RsStatement *statement, int64 rows);
+
+/* Fence a statement's tree if the planner refuses it.  The first use of a statement does this. */
+extern void rs_statement_settle(RsStatement *statement);
+
+/*
+ * Call a function in a subtransaction, and roll back.  Return false after an error.  Only a cancel
+ * or a conflict with another transaction is raised.
+ */
+extern bool rs_succeeds(void (*work)(void *arg), void *arg);
 
 /* Install the hook of the parser.  Called by _PG_init. */
 extern void rs_query_init(void);

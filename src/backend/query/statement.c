@@ -38,6 +38,7 @@ struct RsStatement
 	const char *text;
 	RsEdit edit;
 	void *arg;
+	bool may_need_fence; /* "arg" is a tree that has not been planned yet */
 	TupleDesc inputs[RS_INPUTS];
 	SizedPlan plans[RS_SIZE_CLASSES];
 	MemoryContextCallback at_end;
@@ -154,6 +155,7 @@ rs_statement_of_tree(Query *query, TupleDesc first, TupleDesc second)
 		rs_statement_of_text("SELECT /* built by ruststream */", first, replace_by_tree, query);
 
 	statement->inputs[1] = second;
+	statement->may_need_fence = true;
 	return statement;
 }
 
@@ -194,6 +196,7 @@ execute(RsStatement *statement, RsRows *first, RsRows *second, const SPIExecuteO
 	TimestampTz began = rs_steady_now();
 	bool is_new = sized->plan == NULL || sized->credit < 0;
 
+	rs_statement_settle(statement);
 	connect_with_inputs(statement, (RsRows *[]){first, second});
 	if (is_new)
 	{
@@ -245,8 +248,8 @@ rs_statement_write(RsStatement *statement, RsRows *first)
 	PopActiveSnapshot();
 }
 
-PlannedStmt *
-rs_statement_plan(RsStatement *statement, int64 rows)
+static PlannedStmt *
+make_plan(RsStatement *statement, int64 rows)
 {
 	MemoryContext context = CurrentMemoryContext;
 	PlannedStmt *planned;
@@ -261,4 +264,58 @@ rs_statement_plan(RsStatement *statement, int64 rows)
 	SPI_finish();
 	PopActiveSnapshot();
 	return planned;
+}
+
+PlannedStmt *
+rs_statement_plan(RsStatement *statement, int64 rows)
+{
+	rs_statement_settle(statement);
+	return make_plan(statement, rows);
+}
+
+/* ------------------------------------------------------------------- trials */
+
+bool
+rs_succeeds(void (*work)(void *arg), void *arg)
+{
+	MemoryContext context = CurrentMemoryContext;
+	ResourceOwner owner = CurrentResourceOwner;
+	ErrorData *volatile error = NULL;
+
+	BeginInternalSubTransaction(NULL);
+	MemoryContextSwitchTo(context);
+	PG_TRY();
+	{
+		work(arg);
+	}
+	PG_CATCH();
+	{
+		MemoryContextSwitchTo(context);
+		error = CopyErrorData();
+		FlushErrorState();
+	}
+	PG_END_TRY();
+	RollbackAndReleaseCurrentSubTransaction();
+	MemoryContextSwitchTo(context);
+	CurrentResourceOwner = owner;
+	if (error != NULL && (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ||
+						  ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_TRANSACTION_ROLLBACK ||
+						  ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_OPERATOR_INTERVENTION))
+		ReThrowError(error);
+	return error == NULL;
+}
+
+static void
+try_plan(void *statement)
+{
+	(void) make_plan(statement, 1);
+}
+
+void
+rs_statement_settle(RsStatement *statement)
+{
+	if (statement->may_need_fence && rs_has_full_join(statement->arg) &&
+		!rs_succeeds(try_plan, statement))
+		rs_fence(statement->arg);
+	statement->may_need_fence = false;
 }
