@@ -355,6 +355,9 @@ count_log(RsSubscription *subscription, void *arg)
 		foreach (part, find_all_inheritors(lfirst_oid(source), NoLock, NULL))
 			if (!OidIsValid(depth->locked))
 				depth->locked = rs_try_lock_table(lfirst_oid(part), AccessShareLock);
+	/* Runs also wait for a REFRESH CONCURRENTLY, which admits readers. */
+	if (!OidIsValid(depth->locked) && OidIsValid(subscription->in_place))
+		depth->locked = rs_try_lock_table(subscription->in_place, RowExclusiveLock);
 	if (!OidIsValid(depth->locked))
 		depth->log = datumCopy(rs_call_as_extension("log_depth", 1, &id).value, false, -1);
 }
