@@ -321,6 +321,36 @@ SQL
 		'4|see', "$edition: its rows are handled, and only on_change needs a refresh");
 }
 
+# ----------------------------------------------------------- materialized views
+
+# The query of "total" relies on a primary key, so a restore creates it after all rows.  It is a target and a source.
+sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach qw(stored stored_jobs stored_schema);
+sql($superuser, 'stored', 'CREATE EXTENSION ruststream');
+sql('app', 'stored', <<'SQL');
+SET TimeZone = 'Asia/Tokyo';
+CREATE TABLE item (id int PRIMARY KEY, at timestamptz DEFAULT '2026-01-01 23:00 UTC');
+INSERT INTO item VALUES (1);
+CREATE MATERIALIZED VIEW first_name AS SELECT id, extract(day FROM at) AS day FROM item GROUP BY id;
+CREATE MATERIALIZED VIEW above AS SELECT day, count(*) FROM first_name GROUP BY day;
+CREATE MATERIALIZED VIEW dropped AS TABLE item;
+SELECT ruststream.derive('first_name'), ruststream.derive('above'), ruststream.derive('dropped');
+ALTER MATERIALIZED VIEW first_name RENAME TO total;
+DROP MATERIALIZED VIEW dropped;
+CREATE MATERIALIZED VIEW dropped AS TABLE item;
+SQL
+my $definitions = sql('app', 'stored', 'SET client_min_messages = error; SELECT ruststream.definitions()');
+my $followed = q{INSERT INTO item VALUES (2); SELECT FROM ruststream.run_pending('above');
+	SELECT *, (SELECT count(*) FROM pg_index WHERE indrelid = 'total'::regclass) FROM above};
+
+shell($superuser, "pg_dump --format=custom --file=stored.dump stored\nPGTZ=UTC pg_restore --jobs=2 --dbname=stored_jobs stored.dump\n"
+	  . 'pg_restore --schema-only --dbname=stored_schema stored.dump', 'derived materialized views are restored');
+is(sql('app', 'stored_jobs', 'SET client_min_messages = error; SELECT ruststream.definitions()'), $definitions, 'they have their definitions');
+sql('app', 'stored_jobs', 'SELECT ruststream.resume()');
+is(sql('app', 'stored_jobs', $followed), '2|2|1', 'after resume, they follow their sources, in their own time zone');
+is(sql('app', 'stored_jobs', q{SELECT subscription FROM ruststream.status WHERE state = 'broken'}), 'dropped', 'a dropped one stays broken');
+sql('app', 'stored_schema', $definitions);
+is(sql('app', 'stored_schema', $followed), '2|1|1', 'after a restore of the schema, the definitions populate them, and add no index');
+
 # ------------------------------------------------------------- renamed handlers
 
 # Return the definitions' handler in a copy of a database, and the effect of a task that the copy delivers.
