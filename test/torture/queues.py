@@ -40,10 +40,12 @@ class Queues(Postgres):
 	worker: the title of the processes that deliver
 	settings: further settings of every subscription
 	derived: the derived tables, their keys and whether they are consistent, by their titles in the report
+	in_place: those of them that are materialized views
 	"""
 
 	settings = ''
 	derived = {}
+	in_place = ()
 	accidents = {
 		CLOCK: None,
 		'ALTER TABLE rewrote a queue': """ALTER TABLE "{queue}" ALTER payload TYPE jsonb USING payload || '{{}}'""",
@@ -57,7 +59,8 @@ class Queues(Postgres):
 		self.sql(read_file('queues.sql'), "SELECT ruststream.on_change('article', 'count_articles', key => '{category_id}')",
 			"SELECT ruststream.schedule('schedule', '1 s', 'note_time', catch_up => true, max_attempts => 100)")
 		for target, key, is_consistent in self.derived.values():
-			self.sql(f"SELECT ruststream.derive('{target}', '{target}_view', key => '{{{key}}}', consistent => {is_consistent})")
+			view = 'NULL' if target in self.in_place else f"'{target}_view'"
+			self.sql(f"SELECT ruststream.derive('{target}', {view}, key => '{{{key}}}', consistent => {is_consistent})")
 		for name, (queue, subscription) in QUEUES.items():
 			self.create(name, queue, subscription)
 		# This transaction stays open for the whole run, through all crashes.
@@ -195,7 +198,12 @@ ruststream.max_workers = 5
 ruststream.crash_restart_delay = 0
 """
 	settings = ", timeout => '200 ms'"
-	derived = {'derive, a join': ('byline', 'id', False), 'derive, a consistent rollup of that join': ('category_authors', 'category_id', True)}
+	derived = {
+		'derive, a join': ('byline', 'id', False),
+		'derive, a consistent rollup of that join': ('category_authors', 'category_id', True),
+		'derive, a materialized view': ('author_category', 'id', False),
+	}
+	in_place = ('author_category',)
 	accidents = {
 		**Queues.accidents,
 		'a handler was cancelled': """SELECT FROM (SELECT * FROM ruststream.running_delivery

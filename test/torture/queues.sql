@@ -57,6 +57,12 @@ CREATE INDEX ON byline (category_id);
 CREATE VIEW category_authors_view AS SELECT category_id, string_agg(name, ', ' ORDER BY name) AS names FROM byline GROUP BY category_id;
 CREATE TABLE category_authors (category_id int PRIMARY KEY, names text);
 
+-- Also a materialized view, which has no triggers.  Its index makes each run linger between the heap and the index entries.
+CREATE VIEW author_category_view AS SELECT a.id, a.name, max(r.category_id) FROM author AS a JOIN article AS r ON r.author_id = a.id GROUP BY a.id;
+CREATE MATERIALIZED VIEW author_category AS TABLE author_category_view;
+CREATE FUNCTION slowly(name text) RETURNS text LANGUAGE sql IMMUTABLE AS 'SELECT name FROM pg_sleep(0.001)';
+CREATE INDEX ON author_category (slowly(name));
+
 -- Keep a run open after it has written, so that kills hit it.  The log shows how often they did.
 CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
