@@ -41,6 +41,7 @@ SELECT tick_of($$SELECT id FROM account WHERE ends > now()$$);
 SELECT tick_of($$SELECT account AS id FROM visit WHERE at + interval '1 month' > now() GROUP BY 1$$);
 SELECT tick_of($$SELECT account AS id FROM visit WHERE now() - at < interval '1 day' GROUP BY 1$$);
 SELECT tick_of($$SELECT DISTINCT id FROM account LEFT JOIN visit ON account = id WHERE coalesce(at, '2030-01-01') > now()$$);
+SELECT tick_of($$SELECT id FROM account WHERE greatest(coalesce(ends, born), born) > now()$$);
 SELECT tick_of($$SELECT id, age(born) FROM account$$);
 SELECT tick_of($$SELECT id, now() AS refreshed_at FROM account$$);
 SELECT tick_of($$SELECT id, unaccent(name), ends AT TIME ZONE current_setting('timezone') FROM account$$);

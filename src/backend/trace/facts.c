@@ -489,7 +489,7 @@ merged_column(const CoalesceExpr *coalesce, Use *use)
 	Node *first = linitial(coalesce->args);
 	Node *last = llast(coalesce->args);
 
-	if (list_length(coalesce->args) != 2)
+	if (list_length(coalesce->args) != 2 || use->search->facts->source == NULL)
 		return NULL;
 	for (const RsPart *side = use->search->facts->source; side->parent != NULL; side = side->parent)
 	{
