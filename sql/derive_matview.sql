@@ -209,6 +209,14 @@ SELECT outcome();
 SELECT ruststream.unsubscribe('total');
 DROP MATERIALIZED VIEW total;
 
+-- Runs search by the partition of a window, which a unique index on the rest of the key does not serve.
+CREATE MATERIALIZED VIEW total AS SELECT id, at, rank() OVER (PARTITION BY at ORDER BY id) FROM event;
+CREATE UNIQUE INDEX ON total (id);
+SELECT ruststream.derive('total', workers => 0);
+SELECT indexname FROM pg_indexes WHERE schemaname = 'rs_matview' AND tablename = 'total' ORDER BY 1;
+SELECT ruststream.unsubscribe('total');
+DROP MATERIALIZED VIEW total;
+
 --
 -- Owners
 --

@@ -137,7 +137,7 @@ extern Oid rs_target_create(RangeVar *name, const RsView *view, List *key, bool 
 /* Refresh a materialized view that has not been populated, and say so. */
 extern void rs_target_populate(Oid target);
 
-/* Create an index on the key of a materialized view, unless it has one, and say so. */
+/* Create an index on the key of a materialized view, unless one serves runs, and say so. */
 extern void rs_target_index(const RsDefinition *definition, const RsView *view);
 
 /* Return true if rs_target_fit has nothing to do. */

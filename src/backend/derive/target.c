@@ -407,10 +407,12 @@ rs_target_index(const RsDefinition *definition, const RsView *view)
 	RsDerived derived = {.definition = *definition, .view = view};
 	List *columns;
 
-	if (definition->key == NIL || has_index(definition->target, definition->key, finds_key))
+	if (definition->key == NIL)
 		return;
 	/* Runs search by the run key, so its columns come first. */
 	rs_find_sources(&derived);
+	if (has_index(definition->target, derived.definition.run_key, finds_key))
+		return;
 	columns = list_union(derived.definition.run_key, definition->key);
 	create_unique_index(definition->target, columns);
 	ereport(NOTICE,
