@@ -155,6 +155,15 @@ UPDATE sale SET amount = 4 WHERE id = 6;
 SELECT outcome();
 TABLE state;
 
+-- A dropped view has no sources, and no ticks.
+BEGIN;
+DROP MATERIALIZED VIEW total;
+CREATE MATERIALIZED VIEW total AS SELECT id, current_date FROM sale;
+SELECT ruststream.derive('total');
+DROP MATERIALIZED VIEW total;
+SELECT count(*) FROM ruststream.sources WHERE subscription = 'total';
+ROLLBACK;
+
 -- A table can be the successor.
 BEGIN;
 DROP MATERIALIZED VIEW total;
