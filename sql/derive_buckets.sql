@@ -14,16 +14,16 @@ SET search_path = rs_buckets;
 SET client_min_messages = warning;
 SET TimeZone = 'America/Havana';
 
--- One row per hour of a year.
+-- Eight rows per day of a year.
 CREATE DOMAIN moment AS timestamptz;
-CREATE TABLE sale (at moment, local timestamp, day date, shop int NOT NULL, amount int NOT NULL DEFAULT 1);
-INSERT INTO sale SELECT at, at, at, extract(hour FROM at) FROM generate_series(timestamptz '2023-01-01', '2023-12-31 23:00', '1 hour') AS at;
+CREATE TABLE sale (at moment, local timestamp, day date, shop int NOT NULL, amount int NOT NULL DEFAULT 1) WITH (autovacuum_enabled = off);
+INSERT INTO sale SELECT at, at, at, extract(hour FROM at)::int / 3 FROM generate_series(timestamptz '2023-01-01', '2023-12-31 23:00', '3 hours') AS at;
 -- Hard times: the clocks repeat midnight, skip midnight, repeat a day and skip a day.  They have a negative shop.
 INSERT INTO sale SELECT at, at, at, -row_number() OVER () FROM (
 	SELECT change + step FROM unnest('{2022-11-06 05:00Z, 2022-03-13 05:00Z, 2022-10-30 01:00Z, 2022-03-27 01:00Z, 2020-11-01 05:00Z,
 			1969-09-30 13:00Z, 1993-08-21 12:00Z, 2011-12-30 10:00Z, 1867-10-19 00:31:13Z, 2005-06-30 20:00Z}'::timestamptz[]) AS change,
 		unnest('{-23:30, -00:30, -00:00:00.000001, 00:00, 00:30, 24:30}'::interval[]) AS step
-	UNION ALL SELECT unnest('{infinity, -infinity, 0001-12-31 23:30Z BC, 0044-03-15 BC, 4713-01-01 BC, 3916-07-15, 294276-12-29}'::timestamptz[])) AS hard (at);
+	UNION ALL SELECT unnest('{infinity, -infinity, NULL, 0001-12-31 23:30Z BC, 0044-03-15 BC, 4713-01-01 BC, 3916-07-15, 294276-12-29}'::timestamptz[])) AS hard (at);
 CREATE INDEX ON sale (at);
 CREATE INDEX ON sale (local);
 CREATE INDEX ON sale (day);
@@ -36,14 +36,14 @@ CREATE FUNCTION rows_read(tables text) RETURNS bigint LANGUAGE sql
 	RETURN (SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables WHERE schemaname = 'rs_buckets' AND relname ~ tables);
 
 -- Return how many days of sales the run for a change reads.
-CREATE FUNCTION days_read(change text DEFAULT $$INSERT INTO sale VALUES ('2023-06-15 12:30', '2023-06-15 12:30', '2023-06-15', 12)$$) RETURNS numeric LANGUAGE plpgsql AS $$
+CREATE FUNCTION days_read(change text DEFAULT $$INSERT INTO sale VALUES ('2023-06-15 12:30', '2023-06-15 12:30', '2023-06-15', 4)$$) RETURNS numeric LANGUAGE plpgsql AS $$
 DECLARE
 	before bigint;
 BEGIN
 	EXECUTE change;
 	before := rows_read('^sale$');
 	PERFORM ruststream.run_pending('rollup');
-	RETURN round((rows_read('^sale$') - before) / 24.0);
+	RETURN round((rows_read('^sale$') - before) / 8.0);
 END $$;
 
 CREATE FUNCTION wrong_rows() RETURNS bigint LANGUAGE plpgsql AS $$
@@ -100,15 +100,41 @@ SELECT bucket, try(format('SELECT %s AS k, sum(amount) FROM sale GROUP BY 1', bu
 SELECT shape, try(query) FROM (VALUES
 	('outer join', 'SELECT c.day AS k, sum(amount) FROM calendar AS c LEFT JOIN sale ON at::date = c.day GROUP BY 1'),
 	('subquery', 'SELECT c.day AS k, (SELECT sum(amount) FROM sale WHERE at::date = c.day) FROM calendar AS c'),
-	('full join', 'SELECT * FROM (SELECT at::date AS k, sum(amount) FROM sale GROUP BY 1) AS a FULL JOIN (SELECT local::date AS k, count(*) FROM sale GROUP BY 1) AS b USING (k)'),
+	('full join', 'SELECT * FROM (SELECT at::date AS k, sum(amount) FROM sale GROUP BY 1) AS a FULL JOIN (SELECT local::date AS k, max(amount) FROM sale WHERE local IS NOT NULL GROUP BY 1) AS b USING (k)'),
 	('union', $$SELECT k, sum(amount) FROM (SELECT date_trunc('day', at) AS k, amount FROM sale UNION ALL SELECT local::date, amount FROM sale) AS u GROUP BY 1$$),
-	('rollup', 'SELECT * FROM (SELECT at::date AS k, sum(amount) FROM sale GROUP BY ROLLUP (1)) AS r WHERE k IS NOT NULL'),
+	('rollup', 'SELECT at::date AS k, sum(amount) FROM sale WHERE at IS NOT NULL GROUP BY ROLLUP (1)'),
+	('rollup without total', 'SELECT * FROM (SELECT at::date AS k, sum(amount) FROM sale GROUP BY ROLLUP (1)) AS r WHERE k IS NOT NULL'),
 	('CTE, readers agree', 'WITH s AS (SELECT at::date AS k, amount FROM sale) SELECT k, sum(a.amount * b.amount) FROM s AS a JOIN s AS b USING (k) GROUP BY 1'),
 	('CTE, readers differ', 'WITH s AS (SELECT at::date AS k, sum(amount) FROM sale GROUP BY 1) SELECT a.k, a.sum, b.sum AS before FROM s AS a LEFT JOIN s AS b ON b.k = a.k - 1'),
 	('running sum', 'SELECT at::date AS k, sum(sum(amount)) OVER (ORDER BY at::date) FROM sale GROUP BY 1'),
 	('no part of the next bin', $$WITH s AS MATERIALIZED (SELECT date_bin('1 day', at, '2023-01-01') AS k, 1 / (count(*) - 1) AS n FROM sale WHERE shop >= 0 GROUP BY 1) TABLE s$$)
 ) AS shapes (shape, query);
 SELECT try('SELECT at::date AS k, shop, rank() OVER (PARTITION BY at::date ORDER BY sum(amount), shop) FROM sale GROUP BY 1, 2', '{k, shop}');
+
+--
+-- Many keys of one bucket read it once, and many buckets read the table once.
+--
+CREATE VIEW rollup_view AS SELECT date_trunc('month', at) AS month, shop, sum(amount) FROM sale WHERE shop >= 0 GROUP BY 1, 2;
+SELECT ruststream.derive('rollup', 'rollup_view', '{month, shop}', workers => 0);
+CALL ruststream.drain('rollup');
+SELECT days_read($$UPDATE sale SET amount = 2 WHERE day = '2023-06-15' AND shop < 6$$), wrong_rows();
+SELECT days_read($$UPDATE sale SET amount = 3 WHERE extract(day FROM day) = 1 $$) < 2 * 365, wrong_rows();
+-- The bucket NULL uses the index too.
+SELECT days_read($$INSERT INTO sale (shop) VALUES (1)$$), wrong_rows();
+DROP TABLE rollup;
+DROP VIEW rollup_view;
+
+--
+-- A materialized view, and a change that finds only the bucket, so that the view is asked for the currencies.
+--
+CREATE TABLE currency AS SELECT 'CUP' AS code, 24 AS rate;
+CREATE VIEW rollup_view AS SELECT at::date AS day, code, sum(amount * rate) FROM sale, currency GROUP BY 1, 2;
+CREATE MATERIALIZED VIEW rollup AS TABLE rollup_view;
+SELECT ruststream.derive('rollup', key => '{day, code}', workers => 0);
+CALL ruststream.drain('rollup');
+SELECT days_read(), wrong_rows();
+SELECT ruststream.unsubscribe('rollup');
+DROP VIEW rollup_view CASCADE;
 
 --
 -- A run skips partitions.  The advice is an ordinary index, with the time last.

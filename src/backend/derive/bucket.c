@@ -471,7 +471,7 @@ compare_with_bound(Node *column, StrategyNumber strategy, Node *bound)
 	SubLink *value = makeNode(SubLink);
 	Node *comparison;
 
-	/* A bound has the key several times as the same node, and a copy has not. */
+	/* A bound contains the key's node several times.  A copy has separate nodes to change. */
 	bound = rs_copy_node(bound);
 	IncrementVarSublevelsUp(bound, 1, 0);
 	rs_select_value(select, bound);
@@ -482,27 +482,43 @@ compare_with_bound(Node *column, StrategyNumber strategy, Node *bound)
 	return comparison;
 }
 
-/* Keep only the rows of an occurrence whose term has a value.  Return false if it is no bucket. */
+/* Return true if a bucket can be NULL although its column is not, because of another argument. */
 static bool
-restrict_occurrence(const Occurrence *occurrence, Node *term, const Node *value)
+has_other_nulls(const Node *term)
 {
-	Node *key = rs_copy_node(value);
+	const FuncExpr *call = (FuncExpr *) term;
+	ListCell *cell;
+
+	if (IsA(term, Var))
+		return false;
+	foreach (cell, call->args)
+	{
+		if (foreach_current_index(cell) != time_position(call) &&
+			(!IsA(lfirst(cell), Const) || lfirst_node(Const, cell)->constisnull))
+			return true;
+	}
+	return has_other_nulls(time_argument(call));
+}
+
+/* Return a condition for the rows whose term has a value.  Return NULL if it is no bucket. */
+static Node *
+filter_for(const Occurrence *occurrence, Node *term, const Node *value, Oid type)
+{
+	Node *key = value != NULL ? rs_copy_node(value) : makeNullConst(type, -1, InvalidOid);
 	Node *lower;
 	Node *column;
-	List *conditions;
 
 	IncrementVarSublevelsUp(key, occurrence->depth, 0);
 	if (term == NULL || (lower = bound_of(term, key, LOWER)) == NULL)
-		return false;
+		return NULL;
 	column = column_of(term, entry_of(occurrence)->relid);
-	conditions = list_make3(
+	if (value == NULL)
+		return has_other_nulls(term) ? NULL : rs_null_test(column);
+	occurrence->level->hasSubLinks = true;
+	return rs_copy_node(make_andclause(list_make3(
 		compare_with_bound(column, BTGreaterEqualStrategyNumber, lower),
 		compare_with_bound(column, BTLessEqualStrategyNumber, bound_of(term, key, UPPER)),
-		rs_comparison(with_column(term, column), BTEqualStrategyNumber, key));
-	*occurrence->place = (Node *) makeFromExpr(list_make1(*occurrence->place),
-											   rs_copy_node(make_ands_explicit(conditions)));
-	occurrence->level->hasSubLinks = true;
-	return true;
+		rs_comparison(with_column(term, column), BTEqualStrategyNumber, key))));
 }
 
 RsSide
@@ -520,8 +536,8 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 		return side;
 	forboth(name, names, value, values)
 	{
-		Oid type = exprType(lfirst(value));
 		AttrNumber number = get_attnum(side.relation, strVal(lfirst(name)));
+		Oid type = getBaseType(get_atttype(side.relation, number));
 		List *mappings;
 
 		if (type != DATEOID && type != TIMESTAMPOID && type != TIMESTAMPTZOID)
@@ -533,13 +549,18 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 			occurrences = find_occurrences(query);
 		}
 		mappings = rs_trace_mappings(tree, side.relation,
-									 list_make1(makeVar(0, number, type, -1, InvalidOid, 0)), NULL);
+									 list_make1(makeVar(0, number, type, -1, InvalidOid, 0)),
+									 lfirst(value) == NULL ? bms_make_singleton(0) : NULL);
 		foreach (cell, occurrences)
 		{
-			Node *term = own_term(tree, mappings, lfirst(cell), foreach_current_index(cell));
+			const Occurrence *own = lfirst(cell);
+			Node *term = own_term(tree, mappings, own, foreach_current_index(cell));
+			Node *filter = filter_for(own, term, lfirst(value), type);
 
-			if (restrict_occurrence(lfirst(cell), term, lfirst(value)))
-				*buckets = list_append_unique(*buckets, lfirst(name));
+			if (filter == NULL)
+				continue;
+			*own->place = (Node *) makeFromExpr(list_make1(*own->place), filter);
+			*buckets = list_append_unique(*buckets, lfirst(name));
 		}
 	}
 	return *buckets != NIL ? (RsSide){side.relation, query} : side;

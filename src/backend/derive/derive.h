@@ -374,7 +374,7 @@ extern void rs_range_read(const RsScope *scope, const RsDefinition *definition, 
 /*
  * Return a side that has the same rows in which the columns "names" are equal to "values", but
  * reads only a range of time for each column that is a bucket.  Set "buckets" to their names.  The
- * values are expressions of the query that reads the side.  A NULL in that list skips its column.
+ * values are expressions of the query that reads the side.  A NULL in that list means IS NULL.
  */
 extern RsSide rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets);
 

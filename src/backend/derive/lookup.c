@@ -8,6 +8,9 @@
  * only the rows of the key.  If it cannot, it would read a whole table per key.  The other
  * statement then reads that table only once, with = ANY.
  *
+ * For a bucket of time, the first statement reads a range (bucket.c).  If many keys share a bucket,
+ * and no index serves their other columns, we read each bucket only once and filter its rows.
+ *
  * No index serves IS NOT DISTINCT FROM.  So each pattern of NULLs that occurs in the keys gets its
  * own statements, with = or IS NULL for each column.
  *
@@ -33,8 +36,9 @@ typedef struct Choice
 {
 	RsStatement *statement;
 	bool is_new;
-	int64 credit; /* in microseconds */
-	double share; /* its cost as a part of the cost of all rows; 0: not known yet */
+	int64 credit;   /* in microseconds */
+	double share;   /* its cost as a part of the cost of all rows; 0: not known yet */
+	double buckets; /* it is cheaper to read fewer than this many whole buckets */
 } Choice;
 
 /* The statements for the keys that have NULL in the same columns. */
@@ -43,6 +47,7 @@ typedef struct Pattern
 	Bitmapset *nulls;
 	RsStatement *per_key; /* NULL: see rs_lookup_create_whole */
 	RsStatement *at_once;
+	RsLookup *by_bucket; /* NULL unless the key has a bucket and other columns */
 	Choice choices[RS_SIZE_CLASSES];
 } Pattern;
 
@@ -148,19 +153,19 @@ rs_select_key(RsSide side, List *names, List *matched, List *values, List **buck
  * SELECT r.* FROM changed AS k, LATERAL (SELECT names FROM relation WHERE matched = k.* OFFSET 0) r
  */
 static Query *
-select_per_key(RsSide side, List *names, List *matched, TupleDesc key, const Bitmapset *nulls)
+select_per_key(RsSide side, List *names, List *matched, TupleDesc key, const Bitmapset *nulls,
+			   List **buckets)
 {
 	RsSelect *outer = rs_select_begin();
 	int keys = rs_from_input(outer, RS_FIRST_INPUT, key);
 	List *values = NIL;
-	List *buckets;
 	RsSelect *inner;
 	int rows;
 
 	for (int i = 1; i <= key->natts; i++)
 		values = lappend(values, bms_is_member(i - 1, nulls) ? NULL : rs_column(outer, keys, i));
 	IncrementVarSublevelsUp((Node *) values, 1, 0);
-	inner = rs_select_key(side, names, matched, values, &buckets);
+	inner = rs_select_key(side, names, matched, values, buckets);
 	rs_select_limit(inner, 0, -1);
 	rows = rs_from_subquery(outer, rs_select_end(inner), true);
 	for (int i = 1; i <= list_length(names); i++)
@@ -244,6 +249,7 @@ static Pattern *
 pattern_for(RsLookup *lookup, const Bitmapset *nulls)
 {
 	TupleDesc key = lookup->key;
+	List *buckets = NIL;
 	MemoryContext save;
 	Pattern *pattern;
 	ListCell *cell;
@@ -258,7 +264,11 @@ pattern_for(RsLookup *lookup, const Bitmapset *nulls)
 	pattern->nulls = bms_copy(nulls);
 	if (!lookup->is_whole)
 		pattern->per_key = rs_statement_of_tree(
-			select_per_key(lookup->side, lookup->names, lookup->matched, key, nulls), key, NULL);
+			select_per_key(lookup->side, lookup->names, lookup->matched, key, nulls, &buckets), key,
+			NULL);
+	if (buckets != NIL && !equal(buckets, lookup->matched))
+		pattern->by_bucket = rs_lookup_create(lookup->side, lookup->names, buckets,
+											  rs_key_columns(lookup->side.relation, buckets));
 	pattern->at_once = rs_statement_of_tree(
 		select_at_once(lookup->side, lookup->names, lookup->matched, key, nulls, !lookup->is_whole),
 		key, NULL);
@@ -296,14 +306,27 @@ choose(const Pattern *pattern, int64 keys)
 	return pattern->at_once;
 }
 
+/* Return the cost of a statement in whole buckets, or 0 if a key costs much less than its bucket.
+ */
+static double
+cost_in_buckets(const Pattern *pattern, RsStatement *statement, int64 keys)
+{
+	Cost bucket = 1 + cost_of(pattern_for(pattern->by_bucket, NULL)->per_key, 1);
+
+	return 2 * cost_of(pattern->per_key, 1) < bucket ? 0 : cost_of(statement, keys) / bucket;
+}
+
 static Choice *
 choice_for(RsLookup *lookup, const RsPatternRows *keys)
 {
 	Pattern *pattern = pattern_for(lookup, keys->nulls);
 	Choice *choice = &pattern->choices[rs_size_class(keys->rows->count)];
 
-	if (choice->statement == NULL || choice->credit < 0)
-		*choice = (Choice){choose(pattern, keys->rows->count), true};
+	if (choice->statement != NULL && choice->credit >= 0)
+		return choice;
+	*choice = (Choice){choose(pattern, keys->rows->count), true};
+	if (pattern->by_bucket != NULL && rs_size_class(keys->rows->count) > 0)
+		choice->buckets = cost_in_buckets(pattern, choice->statement, keys->rows->count);
 	return choice;
 }
 
@@ -366,21 +389,65 @@ filter_row(TupleTableSlot *row, void *arg)
 		filter->sink(row, filter->arg);
 }
 
-static void
-filter_all_rows(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
+/* Return the positions of some names among all, from 0. */
+static List *
+positions_of(const List *some, const List *all)
 {
-	Filter filter = {rs_key_set_create(keys), NIL,
-					 palloc(sizeof(NullableDatum) * lookup->key->natts), sink, arg};
-	ListCell *matched;
+	List *positions = NIL;
+	ListCell *wanted;
 	ListCell *name;
 
-	foreach (matched, lookup->matched)
-		foreach (name, lookup->names)
+	foreach (wanted, some)
+		foreach (name, all)
 		{
-			if (equal(lfirst(name), lfirst(matched)))
-				filter.positions = lappend_int(filter.positions, foreach_current_index(name));
+			if (equal(lfirst(name), lfirst(wanted)))
+				positions = lappend_int(positions, foreach_current_index(name));
 		}
-	rs_statement_read(scope, all_rows(lookup), NULL, NULL, filter_row, &filter);
+	return positions;
+}
+
+static Filter *
+filter_for(const RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
+{
+	Filter *filter = palloc(sizeof(Filter));
+
+	*filter = (Filter){rs_key_set_create(keys), positions_of(lookup->matched, lookup->names),
+					   palloc(sizeof(NullableDatum) * lookup->key->natts), sink, arg};
+	return filter;
+}
+
+/* Return the distinct buckets of some keys. */
+static RsRows *
+buckets_of(const RsScope *scope, const RsLookup *lookup, const RsLookup *by_bucket, RsRows *keys)
+{
+	List *positions = positions_of(by_bucket->matched, lookup->matched);
+	RsRows *buckets = rs_rows_create(scope, by_bucket->key);
+	Datum *values = palloc(sizeof(Datum) * list_length(positions));
+	bool *nulls = palloc(sizeof(bool) * list_length(positions));
+
+	rs_each_stored_row (key, keys)
+	{
+		for (int i = 0; i < list_length(positions); i++)
+			values[i] = slot_getattr(key, list_nth_int(positions, i) + 1, &nulls[i]);
+		rs_rows_add_values(buckets, values, nulls);
+	}
+	return rs_rows_distinct(scope, by_bucket->key, list_make1(buckets));
+}
+
+static void
+read_pattern(const RsScope *scope, RsLookup *lookup, const RsPatternRows *keys,
+			 const Choice *choice, RsSink sink, void *arg)
+{
+	RsLookup *by_bucket = pattern_for(lookup, keys->nulls)->by_bucket;
+	RsRows *buckets = choice->buckets > 1 ? buckets_of(scope, lookup, by_bucket, keys->rows) : NULL;
+
+	if (buckets != NULL && buckets->count < choice->buckets)
+		rs_lookup_run(scope, by_bucket, buckets, filter_row,
+					  filter_for(lookup, keys->rows, sink, arg));
+	else
+		rs_statement_read(scope, choice->statement, keys->rows, NULL, sink, arg);
+	if (buckets != NULL)
+		rs_rows_free(buckets);
 }
 
 void
@@ -392,14 +459,15 @@ rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink,
 	ListCell *cell;
 
 	if (reads_all)
-		filter_all_rows(scope, lookup, keys, sink, arg);
+		rs_statement_read(scope, all_rows(lookup), NULL, NULL, filter_row,
+						  filter_for(lookup, keys, sink, arg));
 	foreach (cell, patterns)
 	{
 		const RsPatternRows *own = lfirst(cell);
 		Choice *choice = choice_for(lookup, own);
 
 		if (!reads_all)
-			rs_statement_read(scope, choice->statement, own->rows, NULL, sink, arg);
+			read_pattern(scope, lookup, own, choice, sink, arg);
 		charge(choice, began);
 		if (own->rows != keys)
 			rs_rows_free(own->rows);
