@@ -152,6 +152,7 @@ CREATE UNIQUE INDEX ON stamped (gen_random_uuid);
 CREATE UNIQUE INDEX ON stamped (now, kind, id);
 SELECT ruststream.derive('latest', workers => 0), ruststream.derive('stamped', refresh_interval => '1 h', workers => 0);
 SELECT stored_key('latest'), stored_key('stamped');
+SELECT ruststream.unsubscribe('latest'), ruststream.unsubscribe('stamped');
 
 -- Runs refuse the duplicates of a key that is no longer unique.
 SELECT ruststream.derive('shops_kept', 'shops', workers => 0);
