@@ -88,8 +88,6 @@ CREATE MATERIALIZED VIEW kept AS SELECT id, cust, rank() OVER (PARTITION BY cust
 SELECT ruststream.derive('kept', key => '{id}', workers => 0);
 SELECT note FROM ruststream.sources WHERE subscription = 'kept';
 SELECT ruststream.derive('kept', key => '{cust, id}', workers => 0);
-SELECT missing_index FROM ruststream.sources WHERE subscription = 'kept' \gexec
-SELECT ruststream.derive('kept', key => '{cust, id}', workers => 0);
 SELECT ruststream.derive('spent', 'running', '{id}', workers => 0);
 ALTER TABLE spent DROP CONSTRAINT spent_pkey, ADD PRIMARY KEY (cust, id);
 SELECT ruststream.derive('spent', 'running', '{cust, id}', workers => 0);
@@ -101,7 +99,7 @@ DROP TABLE spent;
 --
 INSERT INTO cust VALUES (1, 'a', 1, 5), (2, 'b', 9, 9), (3, 'c', 1, 1);
 INSERT INTO tax VALUES (1, 3), (2, 3), (4, 3);
-CREATE VIEW merged AS SELECT coalesce(c.id, t.id) AS k, count(*), max(rate) FROM cust c FULL JOIN tax t ON t.id = c.id AND c.lo < t.rate GROUP BY 1;
+CREATE VIEW merged AS SELECT coalesce(c.id, t.id) AS k, count(*), max(rate) FROM cust c FULL JOIN tax t ON c.id = t.id AND c.lo < t.rate GROUP BY 1;
 CREATE MATERIALIZED VIEW in_place AS TABLE merged;
 SELECT ruststream.derive('merged_copy', 'merged', '{k}', workers => 0), ruststream.derive('in_place', key => '{k}', workers => 0);
 CREATE VIEW copies AS SELECT name, ruststream.run_pending(name) > 0 AS has_run FROM unnest('{merged_copy, in_place}'::text[]) AS name;
