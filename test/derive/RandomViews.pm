@@ -1,15 +1,17 @@
-# Random views over the tables a, b, c and d of views.sql, and random writes to those tables.  srand repeats them.
+# Random views over the tables a, b, c and d, and random writes to those tables.  srand repeats them.
 #
-# Each view is deterministic, and has a unique key.  The tables have few rows and few values, so that most joins
-# match some rows and miss others.  Each subquery has the three numeric columns p, q and r.
+# Each view is deterministic for a given clock.  The tables have few rows and few values, so that most joins match some
+# rows and miss others.  Each subquery has the three numeric columns p, q and r.  In a view with windows or buckets of
+# time, it also has a time t.
 package RandomViews;
 
 use strict;
 use warnings;
 
 use Exporter 'import';
+use List::Util qw(uniq);
 
-our @EXPORT = qw(random_view random_write random_rows);
+our @EXPORT = qw(create_tables random_view random_write random_rows random_clock);
 
 sub pick { return $_[ rand @_ ]; }
 sub chance { return rand() < $_[0]; }
@@ -22,19 +24,46 @@ sub one_of
 	return pick(@functions)->();
 }
 
+# ----------------------------------------------------------------------- the times
+
+# The rows and the clock of one view take their times from one season, so that rows often lie exactly on a bound.
+my @seasons = (
+	# Havana has the first hour of November 2 twice, from 04:00 and from 05:00 UTC.
+	[ map { "2025-11-$_" } '01 04:00', '01 04:30', '02 03:30', '02 04:00', '02 04:30', '02 05:00', '02 05:30', '03 04:30', '03 05:00' ],
+	# It skips the first hour of March 8, at 05:00 UTC.
+	[ map { "2026-03-$_" } '07 05:00', '07 05:30', '08 00:30', '08 01:00', '08 04:00', '08 05:00', '08 05:30', '09 04:00', '09 04:30' ],
+	# One month before each of the last days of March is February 28.
+	[ map { "2026-$_" } '02-28 06:00', '02-28 18:00', '03-01 00:00', '03-28 18:00', '03-29 06:00', '03-30 18:00', '03-31 06:00', '04-01 00:00' ]);
+my $season;
+
+sub random_clock { return "'" . pick(@$season) . "+00'"; }
+
+# Return a value for a column of any type of time.
+sub moment { return chance(0.85) ? random_clock() : pick(('NULL') x 4, "'infinity'", "'-infinity'"); }
+
 # ---------------------------------------------------------------------- the writes
+
+sub create_tables
+{
+	return <<'SQL';
+CREATE TABLE a (id int PRIMARY KEY, g int, x int, parent int, name text, at timestamptz);
+CREATE TABLE b (id int PRIMARY KEY, a_id int, c_id int, v int, at timestamp, n numeric);
+CREATE TABLE c (id int PRIMARY KEY, g int, x int, name varchar(10), lo int, hi int, tags int[], at date);
+CREATE TABLE d (id int PRIMARY KEY, b_id bigint, a_id int NOT NULL, v int, at timestamptz NOT NULL);
+CREATE INDEX ON a (at); CREATE INDEX ON b (at); CREATE INDEX ON c (at); CREATE INDEX ON d (at);
+SQL
+}
 
 sub number { return pick(1, 1, 2, 2, 3, 3, 4, 'NULL'); }
 sub name { return pick("'x'", "'xx'", "'yy'", 'NULL'); }
 
 # The columns after id, each with a function that returns a value.
 my %columns = (
-	a => [ (map { [ $_, \&number ] } qw(g x parent)), [ name => \&name ] ],
-	b => [ (map { [ $_, \&number ] } qw(a_id c_id v)), [ at => sub { pick("'2024-01-01 08:00'", "'2024-01-01 09:00'", "'2024-01-02'", 'NULL') } ],
-		[ n => sub { pick(qw(1 1.0 2 2.00 NULL)) } ] ],
+	a => [ (map { [ $_, \&number ] } qw(g x parent)), [ name => \&name ], [ at => \&moment ] ],
+	b => [ (map { [ $_, \&number ] } qw(a_id c_id v)), [ at => \&moment ], [ n => sub { pick(qw(1 1.0 2 2.00 NULL)) } ] ],
 	c => [ (map { [ $_, \&number ] } qw(g x)), [ name => \&name ], (map { [ $_, \&number ] } qw(lo hi)),
-		[ tags => sub { pick("'{}'", "'{1}'", "'{1,2}'", "'{3,NULL}'", 'NULL') } ] ],
-	d => [ [ b_id => sub { chance(0.1) ? 5e9 : number() } ], [ a_id => sub { pick(1 .. 4) } ], [ v => \&number ] ]);
+		[ tags => sub { pick("'{}'", "'{1}'", "'{1,2}'", "'{3,NULL}'", 'NULL') } ], [ at => \&moment ] ],
+	d => [ [ b_id => sub { chance(0.1) ? 5e9 : number() } ], [ a_id => sub { pick(1 .. 4) } ], [ v => \&number ], [ at => \&random_clock ] ]);
 
 sub row
 {
@@ -75,6 +104,10 @@ my %values = (
 
 # For the current view: the number of names so far, the tables that it may still add, and the views below it.
 my ($names, $budget, @nested);
+# Whether it may have windows and buckets of time, and the time that each alias offers.
+my ($has_windows, $has_buckets, %time_of);
+# The number of windows that it may still add.  One that cannot be traced makes each tick refresh all keys.
+my $windows;
 # The CTEs that the current query may read.
 our @ctes;
 
@@ -84,9 +117,62 @@ sub expression
 	my ($inputs) = @_;
 	my ($one, $other) = (pick(@$inputs), pick(@$inputs));
 
+	return "CASE WHEN @{[ time_window($inputs) ]} THEN $one ELSE @{[ pick($other, 1, 'NULL') ]} END" if $windows > 0 && chance(0.03);
 	return $one if chance(0.8);
 	return pick("($one + $other) % 3", "$one % 2", "coalesce($one, 1)", "coalesce($one, $other)", "nullif($one, 2)",
 		"CASE WHEN $one IS NULL THEN 2 ELSE $other END", "greatest($one, $other)");
+}
+
+# Return the time of one of the tables or subqueries that offer these inputs.
+sub time_column { return pick(grep { defined } map { $time_of{ (/\b(t\d+)/)[0] } } @{ $_[0] }); }
+
+sub bucket
+{
+	my $time = time_column(@_);
+	my $unit = pick(qw('hour' 'day' 'day' 'day' 'week' 'month'));
+	my $zone = pick(("'America/Havana'") x 3, "'UTC'", "'Pacific/Kiritimati'");
+	my $local = "$time AT TIME ZONE $zone";
+
+	return pick(("date_trunc($unit, $time)") x 3, "date_trunc($unit, $time, $zone)", "date_trunc($unit, $local)",
+		"(date_trunc($unit, $local) AT TIME ZONE $zone)", "date_trunc($unit, $time)::date", "${time}::date", "date($time)", "($local)::date",
+		map { "date_bin('@{[ pick('1 hour', '90 minutes', '1 day') ]}', $_, '@{[ pick(2001, 2040) ]}-01-01')" } $time, $local);
+}
+
+# Return a time that does not depend on the clock.
+sub time_expression
+{
+	my ($one, $other) = map { time_column(@_) } 1, 2;
+
+	return bucket(@_) if chance($has_buckets ? 0.4 : 0.1);
+	return $one if chance(0.75);
+	return pick("coalesce($one, @{[ random_clock() ]})", "coalesce($one, $other)", "greatest($one, $other)", "($one + interval '1 day')",
+		"($one AT TIME ZONE 'America/Havana')");
+}
+
+# Return an expression of the clock.
+sub bound
+{
+	return pick(('now()') x 4, 'current_timestamp', 'localtimestamp', 'current_date', '(current_date - 1)', '(SELECT now())',
+		(map { "(now() - interval '$_')" } '1 hour', '1 day', '1 month'), "date_trunc('hour', now())", "date_trunc('day', now())",
+		"(now() AT TIME ZONE 'America/Havana')");
+}
+
+# Return a condition that compares a time with the clock.
+sub time_window
+{
+	my ($inputs) = @_;
+	my ($time, $bound, $operator) = (time_expression($inputs), bound(), pick(qw(< <= > >= < <= > >= = <>)));
+
+	$windows--;
+	return one_of(
+		12 => sub { "$time $operator $bound" },
+		4 => sub { "$bound $operator $time" },
+		3 => sub { "$time @{[ pick('', '', 'NOT ') ]}BETWEEN @{[ pick('', 'SYMMETRIC') ]} @{[ bound() ]} AND $bound" },
+		2 => sub { "($time $operator $bound) IS " . pick('NOT TRUE', 'FALSE', 'NULL') },
+		2 => sub { "($time $operator $bound OR @{[ pick(@$inputs) ]} = 1)" },
+		1 => sub { "coalesce($time $operator $bound, true)" },
+		1 => sub { pick("$time IS DISTINCT FROM $bound", "$time IN ($bound, @{[ bound() ]})", "$time $operator least($bound, @{[ time_column($inputs) ]})",
+			"$time $operator $bound - @{[ pick(@$inputs) ]} % 3 * interval '1 hour'", "$bound $operator @{[ random_clock() ]}") });
 }
 
 # Return an expression for a select list.  Its result has no scale, so it does not matter which of two equal rows is kept.
@@ -99,6 +185,7 @@ sub comparison
 	my ($left, $right) = @_;
 	my ($one, $other) = (pick(@$left), pick(@$right));
 
+	return time_expression($left) . pick(' = ', ' = ', ' < ') . time_expression($right) if $has_buckets && chance(0.1);
 	return equality($left, $right) if chance(0.75);
 	return pick("$one < $other", "$one <> $other", "$one IS NOT DISTINCT FROM $other", "($one = $other OR $other IS NULL)",
 		"($one = $other OR @{[ equality($left, $right) ]})", "$one IN ($other, 1)");
@@ -123,6 +210,7 @@ sub filter
 	my ($inputs) = @_;
 	my $simple = pick(@$inputs) . pick(' IS NULL', ' IS NOT NULL', ' <> 1', ' < 3');
 
+	return time_window($inputs) if $windows > 0 && chance(0.4);
 	return chance(0.5) ? $simple : comparison($inputs, $inputs) if $budget <= 0 || chance(0.4);
 	return chance(0.8) ? sublink_condition($inputs) : "($simple OR @{[ sublink_condition($inputs) ]})";
 }
@@ -134,6 +222,7 @@ sub item
 	my $alias = 't' . ++$names;
 	my $derived = sub { ("$_[0] $alias", [ map { "$alias.$_" } qw(p q r) ]) };
 
+	$time_of{$alias} = "$alias.t";
 	return $derived->(pick(@ctes)) if @ctes && chance(0.4);
 	return $derived->("LATERAL (@{[ query(chance(0.5) ? $outer : []) ]})") if $budget > 0 && chance(0.3);
 	if ($budget > 0 && chance(0.08))
@@ -146,6 +235,7 @@ sub item
 	my @values = map { s/@/$alias/gr } @{ $values{$table} };
 
 	$budget--;
+	$time_of{$alias} = "$alias.at";
 	return ("$table $alias", \@values) if $table ne 'c' || chance(0.8);
 	return ("(c $alias @{[ pick('LEFT ', '') ]}JOIN unnest($alias.tags) ${alias}_tag ON true)", [ @values, ("${alias}_tag") x 4 ]);
 }
@@ -170,6 +260,7 @@ sub joined
 			next;
 		}
 		push @on, chance(0.6) ? comparison($left, $right) : filter([ @$left, @$right ]) while chance(0.25);
+		push @on, time_window(pick($left, $right)) if $windows > 0 && chance(0.15);
 		($from, $left) = ("($from $kind $other ON @{[ join ' AND ', @on ]})", [ @$left, @$right ]);
 	}
 	return ($from, $left);
@@ -183,11 +274,18 @@ sub body
 	my @where = @$outer && chance(0.9) ? comparison($inputs, $outer) : ();
 
 	push @where, @$outer && chance(0.5) ? comparison($inputs, $outer) : filter($inputs) while chance(0.3);
+	push @where, time_window($inputs) if $windows > 0 && chance(0.25);
 	return ("FROM $from" . (@where ? ' WHERE ' . join ' AND ', @where : ''), $inputs);
 }
 
-sub aggregate { return pick('count(*)', map { "$_(@{[ output($_[0]) ]})" } qw(count min max sum)); }
-sub having { return chance(0.25) ? ' HAVING count(*) ' . pick('= 1', '> 1', '< 3') : ''; }
+sub aggregate_filter { return $windows > 0 && chance(0.25) ? " FILTER (WHERE @{[ time_window(@_) ]})" : ''; }
+sub aggregate { return pick('count(*)', map { "$_(@{[ output(@_) ]})" } qw(count min max sum)) . aggregate_filter(@_); }
+
+sub having
+{
+	return " HAVING max(@{[ time_column(@_) ]}) > " . bound() if $windows > 0 && chance(0.03);
+	return chance(0.25) ? ' HAVING count(*) ' . pick('= 1', '> 1', '< 3') : '';
+}
 
 sub window
 {
@@ -195,7 +293,7 @@ sub window
 	return pick('rank()', 'count(*)', "sum(@{[ output($inputs) ]})") . " OVER ($partition ORDER BY @{[ pick(@$inputs) ]})";
 }
 
-# Return a query with the columns p, q and r.
+# Return a query with the columns p, q, r and perhaps t.
 sub query
 {
 	my ($outer) = @_;
@@ -207,9 +305,11 @@ sub query
 	}
 	my ($body, $inputs) = body($outer);
 	my ($p, $q, $r) = map { output($inputs) } 1 .. 3;
-	my $list = sub { "$_[0] AS p, $_[1] AS q, $_[2] AS r" };
-	my $order = 'ORDER BY 1, 2, 3';
-	my $partition = pick("PARTITION BY $p", "PARTITION BY $p, $q", '');
+	my $t = ($has_windows || $has_buckets) && time_expression($inputs);
+	my $list = sub { "$_[0] AS p, $_[1] AS q, $_[2] AS r" . ($t ? ", $t AS t" : '') };
+	my $groups = sub { "$_[0] AS p, $_[1] AS q, $_[2] AS r" . ($t ? ", max($t) AS t" : '') };
+	my $order = 'ORDER BY 1, 2, 3' . ($t ? ', 4' : '');
+	my $partition = pick("PARTITION BY $p", "PARTITION BY $p, $q", '', $t ? "PARTITION BY $t" : ());
 
 	return one_of(
 		4 => sub { "SELECT @{[ $list->($p, $q, pick($r, $r, 1, 2, @$outer ? output($outer) : ())) ]} $body" },
@@ -218,39 +318,69 @@ sub query
 		2 => sub { "SELECT DISTINCT ON (1) @{[ $list->($p, $q, $r) ]} $body $order" },
 		2 => sub { "SELECT @{[ $list->($p, $q, $r) ]} $body $order " . pick('LIMIT 1', 'LIMIT 2', 'OFFSET 1') },
 		2 => sub { "SELECT @{[ $list->($p, $q, window($partition, $inputs)) ]} $body" },
-		2 => sub { "SELECT @{[ $list->($p, $q, aggregate($inputs)) ]} $body GROUP BY 1, 2" . having() },
-		2 => sub { "SELECT @{[ $list->($p, aggregate($inputs), aggregate($inputs)) ]} $body GROUP BY 1" . having() },
-		1 => sub { "SELECT @{[ $list->($p, $q, aggregate($inputs)) ]} $body GROUP BY " . pick('ROLLUP (1, 2)', 'GROUPING SETS ((1), (2))') },
-		1 => sub { "SELECT @{[ $list->(map { aggregate($inputs) } 1 .. 3) ]} $body" });
+		2 => sub { "SELECT @{[ $groups->($p, $q, aggregate($inputs)) ]} $body GROUP BY 1, 2" . having($inputs) },
+		2 => sub { "SELECT @{[ $groups->($p, aggregate($inputs), aggregate($inputs)) ]} $body GROUP BY 1" . having($inputs) },
+		$t ? 3 : 0, sub { "SELECT @{[ $list->($p, aggregate($inputs), aggregate($inputs)) ]} $body GROUP BY " . pick('1, 4', '1, 4', 'ROLLUP (4, 1)') },
+		1 => sub { "SELECT @{[ $groups->($p, $q, aggregate($inputs)) ]} $body GROUP BY " . pick('ROLLUP (1, 2)', 'GROUPING SETS ((1), (2))') },
+		1 => sub { "SELECT @{[ $groups->(map { aggregate($inputs) } 1 .. 3) ]} $body" });
 }
 
-# Return the statements that create a view with this name and the views below it, and the columns of its key.
+# Return a query for the top of a view, and the columns of a unique key.
+sub keyed_query
+{
+	my ($body, $inputs) = body([]);
+	my ($k, $l) = map { output($inputs) } 1, 2;
+
+	$k = chance(0.8) ? bucket($inputs) : time_column($inputs) if $has_buckets;
+	($k, $l) = ($l, $k) if $has_buckets && chance(0.15);
+	my $digest = 'hashtext(ROW(' . join(', ', map { output($inputs) } 1 .. 4) . ')::text)';
+	my $extra = $budget > 0 && chance(0.5) ? scalar_sublink($inputs) : 0;
+	my $sums = "sum($digest)@{[ aggregate_filter($inputs) ]}, sum($extra) AS extra";
+
+	return one_of(
+		10 => sub { ("SELECT $k AS k, $sums $body GROUP BY 1" . having($inputs), ['k']) },
+		6 => sub { ("SELECT $k AS k, $l AS l, $sums $body GROUP BY 1, 2" . having($inputs), [qw(k l)]) },
+		2 => sub { ("SELECT 'k' || $k || $l AS k, sum($digest) $body GROUP BY 1", ['k']) },
+		2 => sub { ("SELECT DISTINCT ON (1) $k AS k, $digest, $extra AS extra $body ORDER BY 1, 2, 3", ['k']) },
+		2 => sub { ("SELECT $k AS k, row_number() OVER (PARTITION BY $k ORDER BY $digest) AS l, $digest $body", [qw(k l)]) },
+		2 => sub { ("SELECT k, l, grouping(k, l) AS m, sum(h) FROM (SELECT $k AS k, $l AS l, $digest AS h $body) s GROUP BY "
+			. pick('ROLLUP (k, l)', 'CUBE (k, l)'), [qw(k l m)]) },
+		1 => sub { ("SELECT $k AS k, 1 AS l, $sums $body GROUP BY 1 UNION ALL SELECT NULL, NULL, $sums $body", [qw(k l)]) },
+		1 => sub { ("SELECT $sums $body" . having($inputs), []) });
+}
+
+# Return a query whose rows need not be unique.  It tempts derive to infer a key that is none.
+sub unkeyed_query
+{
+	return query([]) if chance(0.5);
+	my ($body, $inputs) = body([]);
+	my @columns = ((grep { /\.(?:id|p|q)$/ && chance(0.7) } uniq @$inputs), map { output($inputs) } 1, 2);
+
+	return 'SELECT ' . join(', ', map { "$columns[$_] AS k$_" } keys @columns) . " $body";
+}
+
+# Return the statements that create the views below a view, the view's query, and its key if one is known.  The writes
+# and the clock then use the times of this view.
 sub random_view
 {
-	my ($name) = @_;
 	local @ctes;
 	my @with;
 
-	($names, $budget, @nested) = (0, pick(2, 3, 3, 4, 4, 5));
+	($has_windows, $has_buckets) = (chance(0.5), chance(0.3));
+	$windows = $has_windows ? pick(1, 2, 2, 3, 6) : 0;
+	$season = pick(@seasons, $seasons[0]);
+	($names, $budget, @nested) = (0, $has_windows || $has_buckets ? pick(1, 1, 2, 2, 3, 4) : pick(2, 3, 3, 4, 4, 5));
+	%time_of = ();
 	while (@with < 2 && chance(0.15))
 	{
 		push @with, "cte$names AS " . pick('', 'MATERIALIZED ') . "(@{[ query([]) ]})";
 		push @ctes, $with[-1] =~ /^(\w+)/;
 		$names++;
 	}
-	my ($body, $inputs) = body([]);
-	my ($k, $l) = map { output($inputs) } 1, 2;
-	my $digest = 'hashtext(ROW(' . join(', ', map { output($inputs) } 1 .. 4) . ')::text)';
-	my $extra = $budget > 0 && chance(0.5) ? scalar_sublink($inputs) : 0;
-	my ($query, @key) = one_of(
-		5 => sub { ("SELECT $k AS k, sum($digest), sum($extra) AS extra $body GROUP BY 1" . having(), 'k') },
-		3 => sub { ("SELECT $k AS k, $l AS l, sum($digest), sum($extra) AS extra $body GROUP BY 1, 2" . having(), qw(k l)) },
-		1 => sub { ("SELECT 'k' || $k || $l AS k, sum($digest) $body GROUP BY 1", 'k') },
-		1 => sub { ("SELECT DISTINCT ON (1) $k AS k, $digest, $extra AS extra $body ORDER BY 1, 2, 3", 'k') },
-		1 => sub { ("SELECT $k AS k, row_number() OVER (PARTITION BY $k ORDER BY $digest) AS l, $digest $body", qw(k l)) });
+	my ($query, $key) = chance(0.85) ? keyed_query() : unkeyed_query();
 
 	$query = 'WITH ' . join(', ', @with) . " $query" if @with;
-	return (join(";\n", @nested, "CREATE VIEW $name AS $query") =~ s/\bnested_/${name}_/gr, @key);
+	return ([@nested], $query, $key);
 }
 
 1;
