@@ -137,8 +137,8 @@ extern Oid rs_target_create(RangeVar *name, const RsView *view, List *key, bool 
 /* Refresh a materialized view that has not been populated, and say so. */
 extern void rs_target_populate(Oid target);
 
-/* Create an index on the key of a materialized view, unless one serves runs, and say so. */
-extern void rs_target_index(const RsDefinition *definition, const RsView *view);
+/* Create an index on the key of a materialized view, unless one serves its run key, and say so. */
+extern void rs_target_index(const RsDefinition *definition);
 
 /* Return true if rs_target_fit has nothing to do. */
 extern bool rs_target_fits(const RsDefinition *old, const RsDefinition *new);

@@ -402,18 +402,13 @@ create_unique_index(Oid target, List *columns)
 }
 
 void
-rs_target_index(const RsDefinition *definition, const RsView *view)
+rs_target_index(const RsDefinition *definition)
 {
-	RsDerived derived = {.definition = *definition, .view = view};
-	List *columns;
-
-	if (definition->key == NIL)
-		return;
 	/* Runs search by the run key, so its columns come first. */
-	rs_find_sources(&derived);
-	if (has_index(definition->target, derived.definition.run_key, finds_key))
+	List *columns = list_union(definition->run_key, definition->key);
+
+	if (columns == NIL || has_index(definition->target, definition->run_key, finds_key))
 		return;
-	columns = list_union(derived.definition.run_key, definition->key);
 	create_unique_index(definition->target, columns);
 	ereport(NOTICE,
 			errmsg("created a unique index on (%s) of materialized view %s",

@@ -157,11 +157,13 @@ subscribe(const NullableDatum *arguments, NullableDatum path, NullableDatum name
 static void
 prepare_matview(const RsDefinition *wanted, const RsView *view)
 {
+	RsDerived derived = {.definition = *wanted, .view = view};
 	int nest_level = NewGUCNestLevel();
 
 	rs_use_settings(rs_derived_settings(wanted->subscription));
 	rs_target_populate(wanted->target);
-	rs_target_index(wanted, view);
+	rs_find_sources(&derived);
+	rs_target_index(&derived.definition);
 	AtEOXact_GUC(false, nest_level);
 }
 
