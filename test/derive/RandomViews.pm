@@ -176,7 +176,7 @@ sub time_window
 }
 
 # Return an expression for a select list.  Its result has no scale, so it does not matter which of two equal rows is kept.
-sub output { return expression(@_) =~ s/^(.*\.n\b.*)/($1)::int/r; }
+sub output { return expression(@_) =~ s/^(.*\.n\b.*)/($1)::bigint/r; }
 
 sub equality { return expression($_[0]) . ' = ' . expression($_[1]); }
 
