@@ -119,8 +119,7 @@ extern void show_status_row(void *arg, const ruststream_status *row);
 extern void end_status(status_output *output);
 extern int show_status(const request *asked, ruststream *db);
 
-/* commands_postgres.c: run a command that has neither "connects" nor "sql".  Return an exit code.
- */
+/* commands_postgres.c: run a command that lacks "connects" and "sql".  Return an exit code. */
 extern int run_on_postgres(const request *asked);
 #define NOT_INSTALLED "ruststream 0.3 or later is not installed in this database"
 #define NOT_INSTALLED_HINT "Run CREATE EXTENSION ruststream, or ruststream install."

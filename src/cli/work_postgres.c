@@ -542,8 +542,7 @@ is_refused_json(worker *me, const task *one, const char *value)
 	return result;
 }
 
-/* Return true if the handler would get the task as it was stored.  Otherwise make it undecodable.
- */
+/* Return true if the handler would get the task as stored.  Otherwise make it undecodable. */
 static bool
 decode(worker *me, task *one)
 {

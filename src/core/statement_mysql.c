@@ -592,8 +592,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 		 .needs = RS_ROLE_LOCKED_UNTIL,
 		 .series = KEYS},
 
-	/* Clear the lease of such a row, or all leases of a FIFO group whose rows the claim has locked.
-	 */
+	/* Clear the lease of such a row, or all leases of a FIFO group that the claim has locked. */
 	[RS_OP_REVOKE] = {.statements = {"UPDATE {table} AS ruststream_row[fifo:{index}] SET " END_LEASE
 									 "[!fifo:" THIS_ROW "][fifo:" READ_GROUP UNPROCESSED "]"},
 					  .needs = RS_ROLE_LOCKED_UNTIL,

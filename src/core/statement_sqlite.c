@@ -470,8 +470,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 			 {"UPDATE {table} AS ruststream_row SET {locked_until} = :until" THIS_ROW GUARD},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 
-	/* List the rows of row :id's series whose leases have expired.  The + selects the lease index.
-	 */
+	/* List the rows of row :id's series with expired leases.  The + selects the lease index. */
 	[RS_OP_EXPIRED] =
 		{.statements =
 			 {"SELECT ruststream_leased.{id} FROM {table} AS ruststream_row"

@@ -543,8 +543,7 @@ extern void rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, T
 /* Write the next portion of a lane.  Return false if there is none. */
 extern bool rs_write_portion(RsRun *run, RsLane lane);
 
-/* Estimate the time for all keys, or return 0.  It is roughly proportional to the sources' pages.
- */
+/* Estimate the time for all keys from the number of the sources' pages, or return 0. */
 extern double rs_time_of_all(const RsRun *run);
 extern void rs_note_time_of_all(RsRun *run, int64 duration);
 

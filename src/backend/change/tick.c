@@ -12,8 +12,7 @@
  * the spans, together with its own values, and then begins new ones at these values.  A key that it
  * does not find has the same rows for all values in the old spans, so the invariant still holds.
  *
- * Only the holder of RS_LOCK_TAKE can store the spans.  Other runs pass their values through the
- *log.
+ * Only the holder of RS_LOCK_TAKE can store the spans.  Other runs append their values to the log.
  *
  *-------------------------------------------------------------------------
  */

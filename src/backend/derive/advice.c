@@ -393,10 +393,12 @@ causes_of(const RsDerived *derived, const List *nulls)
 	ListCell *mapping;
 
 	forboth(source, derived->sources, cost, derived->costs)
-		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
 	{
-		if (equal(null_columns(&derived->definition, lfirst(mapping)), nulls))
-			causes = list_append_unique_ptr(causes, lfirst(cost));
+		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
+		{
+			if (equal(null_columns(&derived->definition, lfirst(mapping)), nulls))
+				causes = list_append_unique_ptr(causes, lfirst(cost));
+		}
 	}
 	return causes;
 }
@@ -412,10 +414,12 @@ advise(void *arg)
 	ListCell *cell;
 
 	forboth(source, derived->sources, cost, derived->costs)
-		foreach (cell, ((RsTracedSource *) lfirst(source))->mappings)
 	{
-		advise_mapping(definition, lfirst(cost), lfirst(cell));
-		patterns = list_append_unique(patterns, null_columns(definition, lfirst(cell)));
+		foreach (cell, ((RsTracedSource *) lfirst(source))->mappings)
+		{
+			advise_mapping(definition, lfirst(cost), lfirst(cell));
+			patterns = list_append_unique(patterns, null_columns(definition, lfirst(cell)));
+		}
 	}
 	foreach (cell, patterns)
 		advise_scans(derived, causes_of(derived, lfirst(cell)),

@@ -65,9 +65,8 @@ shift(Node *time, Interval span)
 							 false, false);
 
 	*copy = span;
-	return (Node *) makeFuncExpr(
-		type == TIMESTAMPOID ? F_TIMESTAMP_PL_INTERVAL : F_TIMESTAMPTZ_PL_INTERVAL, type,
-		list_make2(time, value), InvalidOid, InvalidOid, COERCE_EXPLICIT_CALL);
+	return rs_term_call(type == TIMESTAMPOID ? F_TIMESTAMP_PL_INTERVAL : F_TIMESTAMPTZ_PL_INTERVAL,
+						type, list_make2(time, value));
 }
 
 /* Return the one of two times that is nearer to this end. */
@@ -144,8 +143,7 @@ at_zone(Node *time, Node *zone)
 		return rs_cast(time, type);
 	if (exprType(zone) == INTERVALOID)
 		function = is_local ? F_TIMEZONE_INTERVAL_TIMESTAMP : F_TIMEZONE_INTERVAL_TIMESTAMPTZ;
-	return (Node *) makeFuncExpr(function, type, list_make2(zone, time), InvalidOid, InvalidOid,
-								 COERCE_EXPLICIT_CALL);
+	return rs_term_call(function, type, list_make2(zone, time));
 }
 
 /*
@@ -219,9 +217,8 @@ invert_date_trunc(const FuncExpr *call, Node *bound, End end)
 	if (has_zone)
 		bound = convert_bound(bound, zone, end);
 	if (end == UPPER)
-		bound = shift((Node *) makeFuncExpr(F_DATE_TRUNC_TEXT_TIMESTAMP, TIMESTAMPOID,
-											list_make2(linitial(call->args), bound), InvalidOid,
-											InvalidOid, COERCE_EXPLICIT_CALL),
+		bound = shift(rs_term_call(F_DATE_TRUNC_TEXT_TIMESTAMP, TIMESTAMPOID,
+								   list_make2(linitial(call->args), bound)),
 					  *span);
 	return has_zone ? convert_bound(bound, zone, end) : bound;
 }
@@ -314,8 +311,7 @@ bound_of(Node *term, Node *key, End end)
 
 /* --------------------------------------------------------- editing the view */
 
-/* Return a copy of a view's query in which all views are subqueries.  It checks their privileges.
- */
+/* Return a copy of a view's query with subqueries for all views.  It checks their privileges. */
 static Query *
 expand_view(RsSide side)
 {

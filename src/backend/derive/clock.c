@@ -73,12 +73,12 @@ bind_columns(Node *node, RsSelect *select)
 }
 
 static Node *
-compare(Oid operator, Node * term, Const *value)
+compare(Oid opno, Node *term, Const *value)
 {
 	if (RS_DEFECT("open_range"))
-		operator= get_negator(get_commutator(operator));
-	return (Node *) make_opclause(operator, BOOLOID, false, (Expr *) term, (Expr *) value,
-								  InvalidOid, value->constcollid);
+		opno = get_negator(get_commutator(opno));
+	return (Node *) make_opclause(opno, BOOLOID, false, (Expr *) term, (Expr *) value, InvalidOid,
+								  value->constcollid);
 }
 
 /* The bounds are constants, so that the planner sees how few rows lie between them. */

@@ -194,8 +194,7 @@ store_sources(const RsDerived *derived, bool is_call)
 									 {rs_list_array(source->watched, INT2OID), source->watches_all},
 									 {BoolGetDatum(is_call)}};
 
-		/* This keeps away a REFRESH, and the runs that write it, as stop_writers does for a table.
-		 */
+		/* Block a REFRESH and the runs that write it, as stop_writers does for a table. */
 		if (get_rel_relkind(source->relation) == RELKIND_MATVIEW &&
 			!is_recorded_as(row_of_source(rows, source->relation), source))
 			LockRelationOid(source->relation, ShareRowExclusiveLock);

@@ -319,8 +319,7 @@ extern List *rs_derived_settings(int32 subscription);
 
 typedef struct RsLookup RsLookup;
 
-/* The view or the target, as statements read it.  For a materialized view, they are one relation.
- */
+/* The view or the target, as statements read it.  A materialized view is both. */
 typedef struct RsSide
 {
 	Oid relation; /* it names and numbers the columns */

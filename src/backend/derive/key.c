@@ -89,11 +89,9 @@ is_constant(Node *value)
 static Node *
 without_casts(const RsPart *level, Node *value)
 {
-	const FuncExpr *cast = (FuncExpr *) (value = rs_level_bare(level, value));
-
-	if (IsA(value, FuncExpr) &&
-		(cast->funcformat == COERCE_EXPLICIT_CAST || cast->funcformat == COERCE_IMPLICIT_CAST))
-		return without_casts(level, linitial(cast->args));
+	value = rs_level_bare(level, value);
+	if (IsA(value, FuncExpr) && rs_is_cast((FuncExpr *) value))
+		return without_casts(level, linitial(((FuncExpr *) value)->args));
 	return value;
 }
 

@@ -306,8 +306,7 @@ choose(const Pattern *pattern, int64 keys)
 	return pattern->at_once;
 }
 
-/* Return the cost of a statement in whole buckets, or 0 if a key costs much less than its bucket.
- */
+/* Return the cost of a statement in whole buckets, or 0 if a key is far cheaper than a bucket. */
 static double
 cost_in_buckets(const Pattern *pattern, RsStatement *statement, int64 keys)
 {

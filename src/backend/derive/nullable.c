@@ -4,7 +4,7 @@
  *	  Find out which columns of a view can be NULL.
  *
  * The answer is "yes" unless a few rules prove the opposite.  It depends on the NOT NULL
- * constraints of the tables, so it is a part of the shape.  As shape.c, this takes no locks.
+ * constraints of the tables, so it is a part of the shape.  Like shape.c, this takes no locks.
  *
  *-------------------------------------------------------------------------
  */
@@ -80,11 +80,9 @@ always_has_result(const FuncExpr *call)
 {
 	static const char *const names[] = {"date",     "date_bin", "date_trunc", "lower",
 										"timezone", "upper",    NULL};
-	bool is_cast =
-		call->funcformat == COERCE_EXPLICIT_CAST || call->funcformat == COERCE_IMPLICIT_CAST;
 
 	/* The time of day of an infinite timestamp is NULL. */
-	if (is_cast)
+	if (rs_is_cast(call))
 		return call->funcid < FirstNormalObjectId && call->funcresulttype != TIMEOID &&
 			   call->funcresulttype != TIMETZOID;
 	return is_built_in(call->funcid, names);
@@ -171,18 +169,9 @@ is_complete_in_entry(int index, AttrNumber number, Place place)
 	}
 }
 
-static bool
-is_column(Node *node, const Var *var)
-{
-	const Var *other = (Var *) rs_term_bare(node);
-
-	return IsA(other, Var) && other->varlevelsup == 0 && other->varno == var->varno &&
-		   other->varattno == var->varattno;
-}
-
 /* Return true if a condition cannot be true while a column is NULL. */
 static bool
-excludes_null(Node *condition, const Var *var)
+excludes_null(Node *condition, Node *column)
 {
 	ListCell *cell;
 
@@ -190,14 +179,14 @@ excludes_null(Node *condition, const Var *var)
 		return false;
 	if (IsA(condition, NullTest))
 		return ((NullTest *) condition)->nulltesttype == IS_NOT_NULL &&
-			   is_column((Node *) ((NullTest *) condition)->arg, var);
+			   rs_is_same_column((Node *) ((NullTest *) condition)->arg, column);
 	if (IsA(condition, OpExpr) && ((OpExpr *) condition)->opno < FirstNormalObjectId)
 		return op_strict(((OpExpr *) condition)->opno) &&
-			   (is_column(linitial(((OpExpr *) condition)->args), var) ||
-				is_column(llast(((OpExpr *) condition)->args), var));
+			   (rs_is_same_column(linitial(((OpExpr *) condition)->args), column) ||
+				rs_is_same_column(llast(((OpExpr *) condition)->args), column));
 	foreach (cell, is_andclause(condition) ? ((BoolExpr *) condition)->args : NIL)
 	{
-		if (excludes_null(lfirst(cell), var))
+		if (excludes_null(lfirst(cell), column))
 			return true;
 	}
 	return false;
@@ -223,12 +212,12 @@ is_complete_in(Node *from, const Var *var, Place place)
 			if (is_complete_in(lfirst(cell), var, place))
 				return true;
 		}
-		return excludes_null(((FromExpr *) from)->quals, var);
+		return excludes_null(((FromExpr *) from)->quals, (Node *) var);
 	}
 	if (join->rtindex == var->varno)
 		return is_complete_in_entry(var->varno, var->varattno, place);
 	if (join->jointype == JOIN_INNER)
-		return excludes_null(join->quals, var) || is_complete_in(join->larg, var, place) ||
+		return excludes_null(join->quals, (Node *) var) || is_complete_in(join->larg, var, place) ||
 			   is_complete_in(join->rarg, var, place);
 	return join->jointype != JOIN_FULL &&
 		   is_complete_in(join->jointype == JOIN_LEFT ? join->larg : join->rarg, var, place);

@@ -205,9 +205,9 @@ rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source)
 		fewest = Min(fewest, steps);
 	}
 	if (nearest != NIL)
-		return psprintf(
-			"Use the key (%s)%s.", rs_quoted_names(list_concat(nearest, definition->key)),
-			definition->view == definition->target ? "" : ", also as the primary key of the table");
+		return psprintf("Use the key (%s)%s.",
+						rs_quoted_names(list_concat(nearest, definition->key)),
+						rs_is_in_place(definition) ? "" : ", also as the primary key of the table");
 	if (strstr(source->reason, "window") != NULL &&
 		hides_partition(linitial(derived->view->queries)))
 		return "Add the columns of the window's PARTITION BY to the view and to the key.";

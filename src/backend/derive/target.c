@@ -177,19 +177,26 @@ column_like(Form_pg_attribute column)
 						 column->attcollation);
 }
 
-/* Allow only one row in a table, with a unique index on a constant. */
+/* Create a unique index.  Without columns it is on a constant, so it allows only one row. */
 static void
-index_single_row(RangeVar *table)
+create_unique_index(Oid target, List *columns)
 {
-	IndexStmt *index = makeNode(IndexStmt);
-	IndexElem *constant = makeNode(IndexElem);
+	IndexStmt *create = makeNode(IndexStmt);
 
-	constant->expr = makeBoolConst(true, false);
-	index->relation = table;
-	index->accessMethod = DEFAULT_INDEX_TYPE;
-	index->indexParams = list_make1(constant);
-	index->unique = index->transformed = true;
-	run_command(index);
+	for (int i = 0; i < Max(list_length(columns), 1); i++)
+	{
+		IndexElem *element = makeNode(IndexElem);
+
+		if (columns != NIL)
+			element->name = strVal(list_nth(columns, i));
+		else
+			element->expr = makeBoolConst(true, false);
+		create->indexParams = lappend(create->indexParams, element);
+	}
+	create->relation = lock_for_command(target, ShareLock);
+	create->accessMethod = DEFAULT_INDEX_TYPE;
+	create->unique = create->transformed = true;
+	run_command(create);
 }
 
 static void
@@ -244,7 +251,7 @@ rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created
 	run_command(create);
 	target = get_relname_relid(name->relname, schema);
 	if (key == NIL)
-		index_single_row(lock_for_command(target, AccessExclusiveLock));
+		create_unique_index(target, NIL);
 	if (unique->contype != CONSTR_PRIMARY)
 		replicate_whole_rows(target);
 	return target;
@@ -363,27 +370,16 @@ finds_key(Relation view, Relation index, List *key)
 			(index->rd_index->indisunique && list_length(names) == index->rd_index->indnkeyatts));
 }
 
+/* Create the unique index of a materialized view.  Add a hint to the error for a duplicate. */
 static void
-create_unique_index(Oid target, List *columns)
+index_matview(Oid target, List *columns)
 {
 	MemoryContext context = CurrentMemoryContext;
 	char *label = rs_relation_label(target);
-	IndexStmt *create = makeNode(IndexStmt);
-	ListCell *cell;
 
-	create->relation = lock_for_command(target, ShareLock);
-	create->accessMethod = DEFAULT_INDEX_TYPE;
-	create->unique = true;
-	foreach (cell, columns)
-	{
-		IndexElem *element = makeNode(IndexElem);
-
-		element->name = strVal(lfirst(cell));
-		create->indexParams = lappend(create->indexParams, element);
-	}
 	PG_TRY();
 	{
-		run_command(create);
+		create_unique_index(target, columns);
 	}
 	PG_CATCH();
 	{
@@ -409,7 +405,7 @@ rs_target_index(const RsDefinition *definition)
 
 	if (columns == NIL || has_index(definition->target, definition->run_key, finds_key))
 		return;
-	create_unique_index(definition->target, columns);
+	index_matview(definition->target, columns);
 	ereport(NOTICE,
 			errmsg("created a unique index on (%s) of materialized view %s",
 				   rs_quoted_names(columns), rs_relation_label(definition->target)),

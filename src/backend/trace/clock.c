@@ -16,7 +16,6 @@
 
 #include "access/stratnum.h"
 #include "catalog/pg_type_d.h"
-#include "nodes/makefuncs.h"
 #include "nodes/nodeFuncs.h"
 #include "optimizer/optimizer.h"
 #include "rewrite/rewriteManip.h"
@@ -69,22 +68,15 @@ is_clock_value(Node *node)
 		   !contain_volatile_functions(node);
 }
 
-static Node *
-call(Oid function, Oid type, List *arguments)
-{
-	return (Node *) makeFuncExpr(function, type, arguments, InvalidOid, InvalidOid,
-								 COERCE_EXPLICIT_CALL);
-}
-
 /* Return a value that changes whenever the clock inside a function such as age() does. */
 static Node *
 hidden_value(const Node *node)
 {
 	Oid function = IsA(node, FuncExpr) ? ((const FuncExpr *) node)->funcid : InvalidOid;
-	Node *now = call(F_NOW, TIMESTAMPTZOID, NIL);
+	Node *now = rs_term_call(F_NOW, TIMESTAMPTZOID, NIL);
 
 	if (function == F_AGE_TIMESTAMP || function == F_AGE_TIMESTAMPTZ)
-		return call(F_DATE_TIMESTAMPTZ, DATEOID, list_make1(now));
+		return rs_term_call(F_DATE_TIMESTAMPTZ, DATEOID, list_make1(now));
 	return now;
 }
 
@@ -106,8 +98,7 @@ add_use(Search *search, RsClockUse use)
 	search->uses = lappend(search->uses, memcpy(palloc(sizeof(use)), &use, sizeof(use)));
 }
 
-/* Add the uses of a comparison of an expression with a value.  Return false if it has no such uses.
- */
+/* Add the uses of a comparison of an expression with a value.  Return false if it has none. */
 static bool
 add_comparison(Search *search, const OpExpr *test, Node *expression, Node *value)
 {
@@ -122,7 +113,7 @@ add_comparison(Search *search, const OpExpr *test, Node *expression, Node *value
 		return false;
 	/* A later local time can be an earlier moment, in the hour that summer time skips. */
 	if (exprType(value) == TIMESTAMPOID && type == TIMESTAMPTZOID)
-		use.value = call(F_TIMESTAMPTZ_TIMESTAMP, TIMESTAMPTZOID, list_make1(value));
+		use.value = rs_term_call(F_TIMESTAMPTZ_TIMESTAMP, TIMESTAMPTZOID, list_make1(value));
 	use.at_least =
 		get_opfamily_member(family, type, exprType(use.value), BTGreaterEqualStrategyNumber);
 	use.at_most = get_opfamily_member(family, type, exprType(use.value), BTLessEqualStrategyNumber);

@@ -439,16 +439,6 @@ rewrite_arguments(Node *node, Use use)
 	return node;
 }
 
-static bool
-is_same_column(Node *left, Node *right)
-{
-	const Var *one = (Var *) rs_term_bare(left);
-	const Var *other = (Var *) rs_term_bare(right);
-
-	return IsA(one, Var) && IsA(other, Var) && one->varlevelsup == 0 && other->varlevelsup == 0 &&
-		   one->varno == other->varno && one->varattno == other->varattno;
-}
-
 /* Return true if a join makes two columns identical. */
 static bool
 is_joined_on(const RsPart *join, Node *left, Node *right)
@@ -462,10 +452,10 @@ is_joined_on(const RsPart *join, Node *left, Node *right)
 
 		if (IsA(test, OpExpr) && test->opno == equality &&
 			rs_collation_is_exact(test->inputcollid) &&
-			((is_same_column(linitial(test->args), left) &&
-			  is_same_column(lsecond(test->args), right)) ||
-			 (is_same_column(linitial(test->args), right) &&
-			  is_same_column(lsecond(test->args), left))))
+			((rs_is_same_column(linitial(test->args), left) &&
+			  rs_is_same_column(lsecond(test->args), right)) ||
+			 (rs_is_same_column(linitial(test->args), right) &&
+			  rs_is_same_column(lsecond(test->args), left))))
 			return rs_equal_is_identical(left) && exprTypmod(left) == exprTypmod(right);
 	}
 	return false;
@@ -481,8 +471,7 @@ comes_from(const RsPart *part, Node *column)
 	return rs_part_contains(part, rs_part_of_column(part->parent->level, column));
 }
 
-/* Rule 9: return the argument that a COALESCE is, and set use->place to its join.  Or return NULL.
- */
+/* Rule 9: return the argument that equals a COALESCE, or NULL.  Set use->place to its join. */
 static Node *
 merged_column(const CoalesceExpr *coalesce, Use *use)
 {

@@ -12,6 +12,7 @@
 #include "catalog/pg_collation.h"
 #include "catalog/pg_type_d.h"
 #include "miscadmin.h"
+#include "nodes/makefuncs.h"
 #include "nodes/nodeFuncs.h"
 #include "optimizer/optimizer.h"
 #include "parser/parse_coerce.h"
@@ -42,6 +43,32 @@ rs_term_bare(Node *term)
 	if (IsA(term, CoerceToDomain))
 		return rs_term_bare((Node *) ((CoerceToDomain *) term)->arg);
 	return term;
+}
+
+/* Return true if two expressions are the same column of their level, apart from such casts. */
+bool
+rs_is_same_column(Node *left, Node *right)
+{
+	const Var *one = (Var *) rs_term_bare(left);
+	const Var *other = (Var *) rs_term_bare(right);
+
+	return IsA(one, Var) && IsA(other, Var) && one->varlevelsup == 0 && other->varlevelsup == 0 &&
+		   one->varno == other->varno && one->varattno == other->varattno;
+}
+
+/* Return true if a call was written as a cast, or if the parser has added it as one. */
+bool
+rs_is_cast(const FuncExpr *call)
+{
+	return call->funcformat == COERCE_EXPLICIT_CAST || call->funcformat == COERCE_IMPLICIT_CAST;
+}
+
+/* Return a call of a function that needs no collation. */
+Node *
+rs_term_call(Oid function, Oid type, List *arguments)
+{
+	return (Node *) makeFuncExpr(function, type, arguments, InvalidOid, InvalidOid,
+								 COERCE_EXPLICIT_CALL);
 }
 
 /* Return a term with a COLLATE clause, unless it already has that collation. */

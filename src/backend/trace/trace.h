@@ -117,8 +117,7 @@ typedef struct RsClockUse
 	Node *value;
 	Oid table; /* InvalidOid: a new value may change any key, and the rest is not set */
 	bool inherits;
-	Node *term; /* the view only compares the value with this term, in which the table is relation 1
-				 */
+	Node *term;   /* the view only compares the value with this.  The table is relation 1 */
 	Oid at_least; /* the operators for "term >= value" and "term <= value" */
 	Oid at_most;
 } RsClockUse;
@@ -152,6 +151,9 @@ extern const RsPart *rs_part_of_column(const RsPart *level, const Node *bare);
 extern List *rs_conjuncts(Node *condition);
 extern Bitmapset *rs_term_relations(Node *term);
 extern Node *rs_term_bare(Node *term);
+extern bool rs_is_same_column(Node *left, Node *right);
+extern bool rs_is_cast(const FuncExpr *call);
+extern Node *rs_term_call(Oid function, Oid type, List *arguments);
 extern Node *rs_term_collate(Node *term, Oid collation);
 extern bool rs_equal_is_identical(Node *term);
 extern bool rs_collation_is_exact(Oid collation);

@@ -19,8 +19,7 @@
 #include <stdatomic.h>
 #include <unistd.h>
 
-/* The period must not be 100 ms, or a writer that retries at that interval could miss each pause.
- */
+/* The period must not be 100 ms, or a writer that retries that often could miss each pause. */
 #define PERIOD (90 * RS_MILLISECOND)
 #define SHORTEST_PAUSE (27 * RS_MILLISECOND)
 #define LONGEST_PAUSE (105 * RS_MILLISECOND)
