@@ -116,7 +116,7 @@ SELECT show_query('g', 'SELECT g, (SELECT sum(a.x + (SELECT count(*) FROM b WHER
 	'UPDATE a SET x = 0 WHERE id = 1', 'DELETE FROM b WHERE id = 1');
 
 -- The cast of a UNION counts below another cast.
-SELECT show_query('k', $$SELECT at::text || CASE name WHEN 'p' THEN '!' END AS k
+SELECT show_query('k', $$SELECT at::text || CASE name WHEN 'p' THEN '!' ELSE '?' END AS k
 	FROM (SELECT at::date, 'p'::varchar AS name FROM b UNION ALL SELECT at, 'q' FROM b) s$$,
 	$$UPDATE b SET at = '2031-01-01 12:00' WHERE id = 1$$);
 
