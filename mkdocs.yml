@@ -42,7 +42,7 @@ nav:
   - Tutorial: docs/tutorial.md
   - Guides:
       - Installing: docs/installing.md
-      - Derived tables: docs/derive.md
+      - Materialized views and derived tables: docs/derive.md
       - Functions that run after a change: docs/on-change.md
       - Schedules: docs/schedules.md
       - Python: docs/python.md

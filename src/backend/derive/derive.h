@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * derive.h
- *	  The directory derive/: keep a table equal to a view.
+ *	  The directory derive/: keep a materialized view fresh, or a table equal to a view.
  *
  * A derived table is a subscription with a row in ruststream_internal.derived.  Its sources and the
  * methods of its runs (change/run.h) follow from the view, so a worker finds them again each time

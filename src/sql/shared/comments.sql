@@ -29,9 +29,9 @@ COMMENT ON FUNCTION ruststream.alter_subscription
 		'and reset lists the settings that return to their defaults';
 COMMENT ON FUNCTION ruststream.on_change
 	IS 'after each change of a table, call a function with the keys that the change affects';
-COMMENT ON FUNCTION ruststream.derive IS 'keep a table equal to a view';
+COMMENT ON FUNCTION ruststream.derive IS 'keep a materialized view fresh, or a table equal to a view';
 COMMENT ON FUNCTION ruststream.verify
-	IS 'return the keys whose rows differ between a derived table and its view; with repair, refresh them';
+	IS 'return the keys whose rows differ between a target of derive and its query; with repair, refresh them';
 COMMENT ON FUNCTION ruststream.unsubscribe
 	IS 'delete a subscription and its failure history, or stop following one of its sources';
 COMMENT ON FUNCTION ruststream.pause IS 'stop the deliveries of a subscription until it is resumed';
