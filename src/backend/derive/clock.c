@@ -144,12 +144,15 @@ advise_value(const RsDerived *derived, RsCost *cost, Node *value)
 					 "column, with a default and in reset.",
 					 stamp));
 	else
-		rs_cost_add(cost, RS_COST_EVERYTHING,
-					psprintf("A tick refreshes all keys if %s has changed, because the view does "
-							 "not only compare that with a column.",
-							 text),
-					"Write conditions like \"column > now() - interval '7 days'\", and compute "
-					"other values from the clock in a view on top.");
+		rs_cost_add(
+			cost, RS_COST_EVERYTHING,
+			psprintf("A tick refreshes all keys if %s has changed, because the view uses that "
+					 "value in another way than as a bound for a column.",
+					 text),
+			exprType(value) == DATEOID
+				? NULL
+				: "Where possible, write \"column > now() - interval '7 days'\", or use "
+				  "current_date, which changes once a day. Otherwise raise refresh_interval.");
 }
 
 static void

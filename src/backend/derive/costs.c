@@ -131,6 +131,7 @@ rs_report_costs(const RsDerived *derived)
 {
 	static const char *const summaries[] = {"only the affected keys", "up to a whole table",
 											"up to a refresh of all keys"};
+	const RsCost *tick = rs_cost_of(derived, InvalidOid);
 	RsCostLevel worst = RS_COST_KEYS;
 	List *lines = NIL;
 	List *hints = NIL;
@@ -141,7 +142,7 @@ rs_report_costs(const RsDerived *derived)
 	{
 		const RsCost *cost = lfirst(cell);
 
-		if (OidIsValid(cost->relation))
+		if (cost != tick)
 			worst = Max(worst, cost->level);
 		lines = add_line(lines, line_for(cost, derived->costs));
 		hints = list_concat_unique(hints, cost->remedies);
@@ -151,8 +152,9 @@ rs_report_costs(const RsDerived *derived)
 	if (hints == NIL && worst != RS_COST_KEYS)
 		hints = add_line(hints, "Set min_interval if that is too expensive.");
 	ereport(NOTICE,
-			errmsg("for %s, a change costs %s", rs_relation_label(derived->definition.target),
-				   summaries[worst]),
+			errmsg("for %s, a change costs %s%s%s", rs_relation_label(derived->definition.target),
+				   summaries[worst], tick != NULL ? ", and a tick " : "",
+				   tick != NULL ? summaries[tick->level] : ""),
 			lines != NIL ? errdetail("%s", rs_joined(lines, "\n")) : 0,
 			hints != NIL ? errhint("%s", rs_joined(hints, "\n")) : 0);
 }
