@@ -275,6 +275,6 @@ ask($app, $_) for 'VACUUM customer, purchase', 'INSERT INTO customer VALUES (0);
 fresh_rows('purchases');
 ask($app, 'INSERT INTO customer SELECT generate_series(1, 2000); INSERT INTO purchase SELECT i, i % 2000 FROM generate_series(1, 10000) AS i');
 fresh_rows('purchases');
-cmp_ok(ask($app, 'SELECT last_value FROM rows_read'), '<', 500000, 'a load does not use the plans for empty sources, which read all rows per key');
+cmp_ok(ask($app, 'SELECT last_value FROM rows_read'), '<', 50000, 'a load into empty sources does not read all rows for each key or range');
 
 done_testing();

@@ -202,15 +202,33 @@ write_table(RsRun *run, RsComparison *comparison)
 }
 
 /*
+ * Let the planner count only rows.  Without statistics, each row of a range seems to cost a page of
+ * its own, so each range would read whole tables.
+ */
+static void
+ignore_pages(void)
+{
+	rs_use_setting("random_page_cost", "0");
+	rs_use_setting("seq_page_cost", "0");
+}
+
+/*
  * Make the target equal to the view for these keys, or else for a range.  Return the view's rows.
  */
 static int64
 write_differences(RsRun *run, RsRows *keys, RsRange range)
 {
 	const Writer *writer = run->compiled->data;
-	RsComparison *comparison = rs_comparison_begin(&run->scope, writer->comparer, keys, range);
-	int64 rows = comparison->view->count;
+	int nest_level = NewGUCNestLevel();
+	RsComparison *comparison;
+	int64 rows;
 
+	/* Read a range with the kind of plan that is_selective has judged. */
+	if (range.upper != NULL)
+		ignore_pages();
+	comparison = rs_comparison_begin(&run->scope, writer->comparer, keys, range);
+	AtEOXact_GUC(false, nest_level);
+	rows = comparison->view->count;
 	if (rs_is_in_place(&writer->definition))
 		rs_matview_write(&run->scope, comparison);
 	else
@@ -259,9 +277,7 @@ is_selective(RsRun *run, RsRange range)
 	int nest_level = NewGUCNestLevel();
 	bool is_cheap;
 
-	/* Count only rows.  Without statistics, each row of a range seems to cost a page of its own. */
-	rs_use_setting("random_page_cost", "0");
-	rs_use_setting("seq_page_cost", "0");
+	ignore_pages();
 	is_cheap = cost_of_range(definition, range) <=
 			   SELECTIVE_COST * cost_of_range(definition, (RsRange){0});
 	AtEOXact_GUC(false, nest_level);
