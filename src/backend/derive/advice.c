@@ -347,7 +347,7 @@ advise_scans(const RsDerived *derived, const List *causes, List *remaining)
 {
 	while (remaining != NIL)
 	{
-		ViewScan *next = NULL;
+		ViewScan *next = linitial(remaining);
 		int best = -1;
 		ListCell *cell;
 

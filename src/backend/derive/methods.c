@@ -192,7 +192,8 @@ write_table(RsRun *run, RsComparison *comparison)
 			rs_refuse_duplicate(&writer->definition, row);
 		memcpy(values, row->tts_values, sizeof(Datum) * count);
 		memcpy(nulls, row->tts_isnull, sizeof(bool) * count);
-		has_nulls |= memchr(nulls, true, list_length(writer->definition.key)) != NULL;
+		for (int i = 0; i < list_length(writer->definition.key); i++)
+			has_nulls |= nulls[i];
 		values[count] = BoolGetDatum(difference.view_row == NULL);
 		rs_rows_add_values(differences, values, nulls);
 	}
