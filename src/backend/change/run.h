@@ -253,7 +253,8 @@ typedef struct RsCompiled
 	int turn;
 	RsPace pace;
 	int64 range_rows;
-	int64 uncounted; /* waiting keys that were handled, but are not in the progress yet */
+	TimestampTz swap_at; /* no run tries write_swaps before this time */
+	int64 uncounted;     /* waiting keys that were handled, but are not in the progress yet */
 } RsCompiled;
 
 /*

@@ -23,6 +23,9 @@
 /* Smaller sources say nothing about the time that they will take when they have grown. */
 #define FEWEST_MEASURED_PAGES 20
 
+/* If the view itself violates a unique index, write_swaps rests this many times its duration. */
+#define SWAP_REST_FACTOR 20
+
 /* --------------------------------------------------------------------- pace */
 
 /*
@@ -190,6 +193,35 @@ try_write(Write *write, FullTransactionId cause)
 	return error;
 }
 
+/*
+ * Rows of a materialized view can swap the values of a unique index, but only in one write.  So if
+ * such an index has refused a write, try all keys.  Return NULL, or else the given error.
+ */
+static ErrorData *
+write_swaps(RsRun *run, FullTransactionId cause, ErrorData *error)
+{
+	RsCompiled *compiled = run->compiled;
+	TimestampTz began = rs_steady_now();
+
+	if (error == NULL || error->sqlerrcode != ERRCODE_UNIQUE_VIOLATION ||
+		error->constraint_name == NULL || !OidIsValid(compiled->subscription->in_place) ||
+		!rs_is_due(run, compiled->swap_at))
+		return error;
+	if (run->is_alone)
+		rs_scope_advance(&run->scope);
+	else if (rs_lock_run(compiled->subscription->id, RS_LOCK_WRITE, ExclusiveLock, false))
+		rs_scope_renew(&run->scope);
+	else
+		return error;
+	if (try_write(&(Write){.run = run}, cause) != NULL)
+	{
+		compiled->swap_at = GetCurrentTimestamp() + SWAP_REST_FACTOR * (rs_steady_now() - began);
+		return error;
+	}
+	rs_scope_advance(&run->scope);
+	return NULL;
+}
+
 ErrorData *
 rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
 {
@@ -204,7 +236,7 @@ rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
 		adapt_pace(run, keys->count, rs_steady_now() - began);
 	else if (error->sqlerrcode == ERRCODE_QUERY_CANCELED)
 		run->compiled->pace.portion_keys = Max(keys->count / 4, 1);
-	return error;
+	return write_swaps(run, cause, error);
 }
 
 ErrorData *

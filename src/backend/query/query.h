@@ -46,6 +46,9 @@ extern void rs_scope_end(RsScope *scope);
 /* Replace the snapshot by one that shows all commits and this transaction's changes until now. */
 extern void rs_scope_renew(RsScope *scope);
 
+/* Let the snapshot show this transaction's changes until now, but no further commits. */
+extern void rs_scope_advance(RsScope *scope);
+
 /* Rows that use at most work_mem of memory. */
 typedef struct RsRows
 {

@@ -28,6 +28,13 @@ rs_scope_begin(RsScope *scope)
 }
 
 void
+rs_scope_advance(RsScope *scope)
+{
+	CommandCounterIncrement();
+	scope->snapshot->curcid = GetCurrentCommandId(false);
+}
+
+void
 rs_scope_renew(RsScope *scope)
 {
 	UnregisterSnapshotFromOwner(scope->snapshot, scope->owner);
