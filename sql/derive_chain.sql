@@ -97,6 +97,15 @@ SELECT ruststream.run_pending('best') > 0;
 TABLE best;
 SELECT fresh_report();
 
+-- Its key is the key of a follower, although its unique index allows NULL twice.
+BEGIN;
+CREATE MATERIALIZED VIEW large AS SELECT sum, shop FROM total WHERE sum > 10;
+SELECT ruststream.derive('large', workers => 0);
+SELECT key FROM ruststream_internal.derived WHERE target = 'large'::regclass;
+CREATE MATERIALIZED VIEW sums AS SELECT sum FROM total;
+SELECT ruststream.derive('sums', workers => 0);
+ROLLBACK;
+
 -- The followers show that it has stopped.
 SELECT ruststream.pause('total');
 TABLE states;

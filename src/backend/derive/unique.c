@@ -10,7 +10,8 @@
  *
  * 1. The columns of a same part are known.  So is an expression of known values.
  * 2. If one side of a true equality is known, so is the other.  So is a value that IS NULL.
- * 3. A table is same if the columns of a unique index are known, and cannot be NULL twice.
+ * 3. A table is same if the columns of a unique index are known, and cannot be NULL twice.  A
+ *	  materialized view has no NOT NULL, but if it is derived, its key works too.
  * 4. A join is same if both of its sides are.
  * 5. A level is same if its FROM is, or if its GROUP BY or DISTINCT is known, or if it has at most
  *	  one row.  A set-returning function that is evaluated after these clauses prevents that.
@@ -193,6 +194,23 @@ mark_same(Proof *proof, const RsPart *part, const char *rule)
 	proof->has_grown = true;
 }
 
+/* Return true if a relation is a derived materialized view whose key is among these columns. */
+static bool
+has_derived_key(Oid relid, const Bitmapset *columns)
+{
+	const RsRow *row = rs_derived_row_of_target(relid);
+	ListCell *cell;
+
+	if (row == NULL || get_rel_relkind(relid) != RELKIND_MATVIEW)
+		return false;
+	foreach (cell, rs_row_names(row, RS_DERIVED_KEY))
+	{
+		if (!bms_is_member(get_attnum(relid, strVal(lfirst(cell))), columns))
+			return false;
+	}
+	return true;
+}
+
 /* Rule 3. */
 static void
 visit_table(Proof *proof, const RsPart *part, bool is_aligned)
@@ -223,6 +241,8 @@ visit_table(Proof *proof, const RsPart *part, bool is_aligned)
 		if (identifies)
 			mark_same(proof, part, index->indisprimary ? "a primary key" : "a unique index");
 	}
+	if (!known->is_same && is_aligned && has_derived_key(entry->relid, known->columns))
+		mark_same(proof, part, "the key of a derived materialized view");
 	relation_close(table, NoLock);
 }
 
