@@ -234,7 +234,6 @@ CREATE ROLE rs_matview_other LOGIN;
 GRANT ALL ON SCHEMA rs_matview TO rs_matview_owner, rs_matview_other;
 ALTER TABLE event OWNER TO rs_matview_owner;
 CREATE MATERIALIZED VIEW total AS SELECT id FROM event;
-GRANT ALL ON total TO PUBLIC;
 SET ROLE rs_matview_owner;
 SELECT ruststream.derive('total', key => '{id}', workers => 0);
 RESET ROLE;
@@ -244,6 +243,16 @@ SELECT owner FROM ruststream.subscriptions WHERE name = 'total';
 ALTER MATERIALIZED VIEW total OWNER TO rs_matview_other;
 TABLE state;
 ALTER MATERIALIZED VIEW total OWNER TO rs_matview_owner;
+TABLE state;
+-- The other remedy.
+ALTER MATERIALIZED VIEW total OWNER TO rs_matview_other;
+ALTER TABLE event OWNER TO rs_matview_other;
+SET ROLE rs_matview_owner;
+SELECT ruststream.unsubscribe('total');
+SET ROLE rs_matview_other;
+SELECT ruststream.derive('total', workers => 0);
+SELECT ruststream.unsubscribe('total', 'event');
+RESET ROLE;
 TABLE state;
 SELECT ruststream.unsubscribe('total');
 DROP MATERIALIZED VIEW total;
@@ -257,6 +266,10 @@ CREATE INDEX ON total (escape(id));
 SELECT ruststream.derive('total', key => '{id}', workers => 0);
 INSERT INTO event VALUES (4);
 SELECT outcome();
+
+-- A superuser's subscription stops if the view passes to an ordinary role.
+ALTER MATERIALIZED VIEW total OWNER TO rs_matview_other;
+TABLE state;
 SELECT ruststream.unsubscribe('total');
 
 DROP SCHEMA rs_matview CASCADE;

@@ -637,6 +637,14 @@ rs_relation_label(Oid relid)
 }
 
 char *
+rs_table_phrase(Oid relid)
+{
+	return psprintf("%s %s",
+					get_rel_relkind(relid) == RELKIND_MATVIEW ? "materialized view" : "table",
+					rs_relation_label(relid));
+}
+
+char *
 rs_role_label(Oid role)
 {
 	return pstrdup(quote_identifier(GetUserNameFromId(role, false)));

@@ -282,6 +282,9 @@ extern Datum rs_array(Oid type, Datum *values, int count);
 extern char *rs_relation_label(Oid relid);
 extern char *rs_role_label(Oid role);
 
+/* Return "materialized view" or "table", followed by that label. */
+extern char *rs_table_phrase(Oid relid);
+
 /* ---------------------------------------------------------------- arrays.c */
 
 /* Return the elements of a name[] as String nodes, and those of an array of integers or OIDs. */

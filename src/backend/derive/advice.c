@@ -69,7 +69,7 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 		remedy = rs_remedy_for_term(access->mutable);
 	}
 	rs_cost_add(cost, RS_COST_TABLE,
-				psprintf("A run reads all of table %s, because %s.", rs_relation_label(table), why),
+				psprintf("A run reads all of %s, because %s.", rs_table_phrase(table), why),
 				remedy);
 	return indexes;
 }

@@ -59,12 +59,12 @@ report_functions(const RsView *view, const char *target)
 			ereport(WARNING,
 					errmsg("function %s is declared immutable, but seems to use the clock",
 						   format_procedure_qualified(function)),
-					errdetail("Table %s does not change when only time passes.", target),
+					errdetail("The passing of time alone does not change %s.", target),
 					errhint("Pass now() to it as an argument, or declare it STABLE and give derive "
 							"a refresh_interval."));
 		else
 			ereport(WARNING,
-					errmsg("table %s is only right if function %s is really immutable", target,
+					errmsg("%s is only right if function %s is really immutable", target,
 						   format_procedure_qualified(function)),
 					errdetail("Changes of the tables that a function reads are not followed."),
 					errhint("If it reads a table, move that query into the view."));
@@ -159,7 +159,7 @@ rs_report_advice(const RsDerived *derived)
 {
 	const char *target = rs_relation_label(derived->definition.target);
 
-	report_functions(derived->view, target);
+	report_functions(derived->view, rs_table_phrase(derived->definition.target));
 	report_aggregates(derived->view);
 	rs_report_costs(derived);
 	if (derived->definition.refresh_interval != NULL && rs_cost_of(derived, InvalidOid) == NULL)

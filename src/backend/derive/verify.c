@@ -38,7 +38,7 @@ void
 rs_refuse_verify(const RsSubscription *subscription, Oid target, const char *reason)
 {
 	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-			errmsg("table %s has not caught up with its view", rs_relation_label(target)),
+			errmsg("%s has not caught up with its view", rs_table_phrase(target)),
 			errdetail("%s", reason),
 			errhint("Run CALL ruststream.wait_for(%s), and verify again.",
 					quote_literal_cstr(subscription->name)));

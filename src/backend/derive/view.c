@@ -463,8 +463,11 @@ check_read(RsView *view, const RsRead *read, Oid owner)
 			 "Use ordinary columns.");
 	else if (hides_rows(read, owner))
 		note(&view->problem, psprintf("row-level security hides rows of table %s from it", label),
-			 "Let the owner of the table own the view, without FORCE ROW LEVEL SECURITY. Put "
-			 "the policies on the derived table.");
+			 psprintf(
+				 "Let the owner of the table own the view, without FORCE ROW LEVEL SECURITY. %s",
+				 get_rel_relkind(view->oid) == RELKIND_MATVIEW
+					 ? "A materialized view has no policies, so filter it in a view above it."
+					 : "Put the policies on the derived table."));
 }
 
 static void
@@ -577,12 +580,15 @@ rs_view_check(const RsView *original, const RsDefinition *definition, Oid owner)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("the view of a derived table cannot be temporary"),
 				errhint("Use a permanent view, which workers can read."));
+	/* A GRANT would not help a role that does not own the materialized view. */
+	if (target == view.oid)
+		check_table(owner, target);
 	if (pg_class_aclcheck(view.oid, owner, ACL_SELECT) != ACLCHECK_OK)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("role \"%s\" may not read view %s", GetUserNameFromId(owner, false), label),
 				errhint("Run GRANT SELECT ON %s TO %s.", label, rs_role_label(owner)));
 	check_tables(&view, owner);
-	if (OidIsValid(target))
+	if (OidIsValid(target) && target != view.oid)
 		check_table(owner, target);
 	check_view_owners(&view, owner);
 }

@@ -58,8 +58,8 @@ RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	RETURN (SELECT format('it depends on derived table %s, which is %s. See the state of subscription "%s".',
-			d.target, t.state, s.name)
+	RETURN (SELECT format('it depends on derived %s %s, which is %s. See the state of subscription "%s".',
+			CASE WHEN d.target = d.view THEN 'materialized view' ELSE 'table' END, d.target, t.state, s.name)
 		FROM unnest(ruststream_internal.upstream($1)) AS u (id)
 			JOIN ruststream_internal.subscription AS s ON s.id = u.id
 			JOIN ruststream_internal.derived AS d ON d.subscription_id = u.id,

@@ -28,17 +28,23 @@ DECLARE
 	role pg_catalog.name := pg_get_userbyid(owner);
 	supers pg_catalog.oid[] := ARRAY(SELECT r.oid FROM pg_roles AS r WHERE r.rolsuper);
 	t pg_catalog.record;
+	remedy pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.refuse_citus(source, 'a source or a derived table');
 	-- Check the source, and one partition of each sort.
 	FOR t IN SELECT min(c.oid)::regclass AS label, c.oid = source AS is_source, c.relkind, c.relispartition,
-			c.relpersistence, c.relowner, c.relrowsecurity AND c.relforcerowsecurity AS hides_rows
+			c.relpersistence, c.relowner, c.relrowsecurity AND c.relforcerowsecurity AS hides_rows,
+			CASE c.relkind WHEN 'm' THEN 'materialized view' ELSE 'table' END AS noun
 		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream_internal.tree(source))::oid[])
 		GROUP BY 2, 3, 4, 5, 6, 7 ORDER BY 2 DESC, 1
 	LOOP
+		remedy := CASE t.relkind WHEN 'm' THEN format('Run ALTER MATERIALIZED VIEW %s OWNER TO %I. Or let %s own the '
+			'sources too, unsubscribe if a subscription exists, and call ruststream.derive as that role.',
+			source, role, t.relowner::regrole) END;
 		IF t.is_source AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
-			RAISE insufficient_privilege USING MESSAGE = format('role "%s" must be owner of table %s', role, source),
-				HINT = format('Follow the table as its owner, %s.', t.relowner::regrole);
+			RAISE insufficient_privilege USING
+				MESSAGE = format('role "%s" must be owner of %s %s', role, t.noun, source),
+				HINT = coalesce(remedy, format('Follow the table as its owner, %s.', t.relowner::regrole));
 		ELSIF t.relkind NOT IN ('r', 'p', 'm') THEN
 			RAISE wrong_object_type USING MESSAGE = format('%s is not a table', t.label),
 				DETAIL = 'Only ordinary and partitioned tables fire triggers for all changes.',
@@ -57,9 +63,9 @@ BEGIN
 			FROM unnest(supers) AS s)
 		THEN
 			RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
-				DETAIL = format('Role %I is or can become a superuser, but table %s belongs to %s.',
-					role, t.label, t.relowner::regrole),
-				HINT = 'Repeat the call as the owner of the table.';
+				DETAIL = format('Role %I is or can become a superuser, but %s %s belongs to %s.',
+					role, t.noun, t.label, t.relowner::regrole),
+				HINT = coalesce(remedy, 'Repeat the call as the owner of the table.');
 		ELSIF t.hides_rows AND NOT (SELECT r.rolbypassrls OR r.rolsuper FROM pg_roles AS r WHERE r.oid = owner) THEN
 			RAISE feature_not_supported USING MESSAGE = format('table %s has forced row-level security', t.label),
 				DETAIL = 'A backfill or a refresh would miss the hidden rows.',

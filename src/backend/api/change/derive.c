@@ -66,7 +66,7 @@ check_target_name(Oid target, const RsView *view)
 	if (list_member_oid(view->tables, target))
 		ereport(
 			ERROR, errcode(ERRCODE_INVALID_RECURSION),
-			errmsg("table %s would be derived from itself", rs_relation_label(target)),
+			errmsg("%s would be derived from itself", rs_table_phrase(target)),
 			errdetail("View %s reads that table.", rs_relation_label(view->oid)),
 			errhint("Pass a new name as the first argument, or use ruststream.on_change to fill a "
 					"column of a source."));
@@ -85,8 +85,8 @@ check_source_owner(const RsView *view, Oid owner, Oid table)
 	if (!has_privs_of_role(owner, table_owner) ||
 		(rs_may_be_superuser(owner) && !rs_may_be_superuser(table_owner)))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("view %s and table %s have different owners", rs_relation_label(view->oid),
-					   rs_relation_label(table)),
+				errmsg("view %s and %s have different owners", rs_relation_label(view->oid),
+					   rs_table_phrase(table)),
 				errdetail("If a superuser calls derive, the view's owner %s owns the subscription.",
 						  rs_role_label(owner)),
 				errhint("Run ALTER %sVIEW %s OWNER TO %s, or ALTER TABLE %s OWNER TO %s.",
@@ -322,10 +322,11 @@ rs_sql_verify(PG_FUNCTION_ARGS)
 	RsCompiled *compiled;
 
 	if (row == NULL)
-		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
-				errmsg("%s is not a derived table",
-					   PG_ARGISNULL(0) ? "NULL" : rs_relation_label(PG_GETARG_OID(0))),
-				errhint("Name a table that ruststream.derive has returned."));
+		ereport(
+			ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+			errmsg("%s is not a derived table",
+				   PG_ARGISNULL(0) ? "NULL" : rs_relation_label(PG_GETARG_OID(0))),
+			errhint("Name a table or a materialized view that ruststream.derive has returned."));
 	subscription = rs_load_as_member(DatumGetInt32(rs_row_get(row, RS_DERIVED_SUBSCRIPTION_ID)));
 	rs_refuse_superuser(subscription->owner);
 	/* A snapshot shows a later TRUNCATE or a replaced view, but would hide their entries. */
