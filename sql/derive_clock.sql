@@ -87,6 +87,10 @@ SELECT * FROM ruststream.verify('price');
 CALL await_tick('price');
 TABLE price;
 SELECT substring(d FROM 'refresh_interval => [^,]*') FROM ruststream.definitions() AS d WHERE d LIKE '%priced%';
+-- The next tick is due whenever one has ended, but a drain returns.
+CREATE OR REPLACE FUNCTION rate() RETURNS int LANGUAGE sql STABLE AS 'SELECT 4 FROM pg_sleep(0.002)';
+CALL ruststream.drain('price');
+TABLE price;
 DROP TABLE price;
 
 -- A catalog is no source, and no mapping leads through it.

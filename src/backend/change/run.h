@@ -251,6 +251,7 @@ typedef struct RsCompiled
 	/* These carry knowledge from one run to the next. */
 	FullTransactionId horizon;
 	int turn;
+	bool has_ticked;
 	RsPace pace;
 	int64 range_rows;
 	TimestampTz swap_at; /* no run tries write_swaps before this time */

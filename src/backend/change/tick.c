@@ -133,6 +133,9 @@ rs_tick_is_due(RsRun *run)
 {
 	const RsClock *clock = &run->compiled->clock;
 
+	/* A drain ticks only once.  It would never end if the work of a tick outlasts the interval. */
+	if (run->host != NULL && run->host->is_awaited && run->compiled->has_ticked)
+		return false;
 	return clock->interval > 0 && !schedule(run);
 }
 
@@ -201,7 +204,7 @@ rs_note_clock(RsRun *run)
 	if (run->has_ticked)
 	{
 		run->progress.ticked_at = GetCurrentTransactionStartTimestamp();
-		run->progress.is_changed = true;
+		run->progress.is_changed = run->compiled->has_ticked = true;
 		(void) schedule(run);
 	}
 	if (run->result.has_run && run->compiled->clock.values != NULL)
