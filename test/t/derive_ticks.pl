@@ -78,6 +78,20 @@ RuststreamNode::rows_of($fresh, 'ROLLBACK');
 ask(q{SELECT ruststream.unsubscribe('month')});
 ask($_) for 'ALTER SYSTEM RESET ruststream.clock', 'SELECT pg_reload_conf()';
 
+# Each computation of these views has other keys, so a list of keys would find no row again.
+ask(q{CREATE TABLE player (name text); INSERT INTO player VALUES ('Ann')});
+for my $key ('gen_random_uuid()', 'now()')
+{
+	ask(qq{CREATE VIEW draw AS SELECT $key AS id, name FROM player});
+	ask(q{SELECT ruststream.derive('lot', 'draw', key => '{id}', refresh_interval => '1 h', workers => 2)});
+	ask(q{CALL ruststream.wait_for('lot')});
+	is(ask('SELECT name FROM lot'), 'Ann', "several workers keep the rows of the key $key");
+	ask(q{ALTER TABLE lot ADD CHECK (name <> 'Max'); UPDATE player SET name = 'Max'});
+	wait_until($node, q{SELECT state FROM ruststream.status WHERE subscription = 'lot'}, 'failing');
+	is(ask('SELECT name FROM lot'), 'Ann', 'so does a refresh that fails');
+	ask(q{DROP TABLE lot; DROP VIEW draw; UPDATE player SET name = 'Ann'});
+}
+
 # ---------------------------------------------------------------------- rests
 
 ask(<<'SQL');

@@ -242,10 +242,14 @@ rs_refresh_range(RsRun *run)
 		return false;
 	run->progress.is_changed = true;
 	error = rs_attempt(run, choose_range, &step);
-	/* If a range fails, its keys show which of them is the cause. */
-	if (error == NULL &&
-		(!writes_range ||
-		 rs_write_range(run, step.range, run->progress.refresh.cause, &rows) != NULL))
+	if (error == NULL && writes_range)
+	{
+		error = rs_write_range(run, step.range, run->progress.refresh.cause, &rows);
+		/* If a range fails, its keys show which of them is the cause. */
+		if (error != NULL && !compiled->has_unstable_keys)
+			error = write_by_keys(run, &step);
+	}
+	else if (error == NULL)
 		error = write_by_keys(run, &step);
 	if (error != NULL)
 	{

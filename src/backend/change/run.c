@@ -197,7 +197,7 @@ rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 	RsRun run = {.compiled = compiled,
 				 .host = host,
 				 .is_alone = host == NULL || compiled->is_consistent ||
-							 compiled->subscription->workers <= 1,
+							 compiled->has_unstable_keys || compiled->subscription->workers <= 1,
 				 .result.horizon = compiled->horizon};
 	int nest_level = NewGUCNestLevel();
 

@@ -240,6 +240,7 @@ typedef struct RsCompiled
 	bool is_consistent;
 	bool writes_sets; /* one statement or call handles all keys of a write */
 	RsCodec *key;
+	bool has_unstable_keys; /* the next computation may have other keys, so a list is useless */
 	List *sources;
 	int range_column;    /* the column of the key by which a refresh goes through ranges */
 	List *range_columns; /* of RsKeyColumn, to find the ends of ranges; NIL: one range has all */

@@ -15,6 +15,7 @@
 #include "backend/derive/derive.h"
 
 #include "catalog/pg_inherits.h"
+#include "catalog/pg_proc.h"
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"
 #include "parser/parsetree.h"
@@ -382,6 +383,18 @@ has_mappings(const RsDerived *derived)
 	return false;
 }
 
+/* A key that no table gives may come from the clock or from a volatile function. */
+static bool
+has_unstable_keys(const RsDerived *derived)
+{
+	bool is_unstable = derived->view->has_clock;
+	ListCell *cell;
+
+	foreach (cell, derived->view->called)
+		is_unstable |= func_volatile(lfirst_oid(cell)) == PROVOLATILE_VOLATILE;
+	return is_unstable && derived->definition.key != NIL && !has_mappings(derived);
+}
+
 RsCompiled *
 rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDerived *derived)
 {
@@ -397,6 +410,7 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	compiled->target = definition->target;
 	compiled->is_consistent = definition->is_consistent;
 	compiled->writes_sets = true;
+	compiled->has_unstable_keys = has_unstable_keys(derived);
 	compiled->clock = rs_compile_clock(derived);
 	compiled->key = rs_key_codec_create(rs_key_columns(definition->view, definition->run_key));
 	/*
