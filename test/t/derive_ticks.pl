@@ -74,6 +74,19 @@ my (undef, $reads, $writes) = map { RuststreamNode::rows_of($fresh, $_) }
   q{BEGIN; SET LOCAL ruststream.clock = '2030-02-01 00:10'; SELECT ruststream.run_pending('month')}, $read, $written;
 cmp_ok($writes, '>', 0, 'a tick writes the keys whose rows have crossed the bound');
 cmp_ok($reads, '<', $rows / 100, "and reads less than 1 % of $rows rows");
+
+# Each of these runs stores its clock, and nothing can remove the old versions of the progress.
+RuststreamNode::rows_of($fresh, <<'SQL');
+CREATE PROCEDURE run(times int) LANGUAGE plpgsql AS $$ BEGIN FOR i IN 1..times LOOP
+	PERFORM set_config('ruststream.clock', (now() + '1 ms')::text, true);
+	INSERT INTO visit VALUES (1, now());
+	PERFORM ruststream.run_pending('month');
+END LOOP; END $$;
+SQL
+my $visited = q{SELECT pg_stat_get_xact_tuples_returned('ruststream_internal.progress_pkey'::regclass)};
+my (undef, $before, undef, $after) =
+  map { RuststreamNode::rows_of($fresh, $_) } 'CALL run(150)', $visited, 'CALL run(1)', $visited;
+cmp_ok($after - $before, '<', 9, 'a run does not read these versions');
 RuststreamNode::rows_of($fresh, 'ROLLBACK');
 ask(q{SELECT ruststream.unsubscribe('month')});
 ask($_) for 'ALTER SYSTEM RESET ruststream.clock', 'SELECT pg_reload_conf()';

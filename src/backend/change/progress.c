@@ -178,6 +178,8 @@ rs_progress_read(int32 subscription, Snapshot snapshot, RsRunProgress *progress)
 	ScanKeyData key;
 
 	ScanKeyInit(&key, 1, BTEqualStrategyNumber, F_INT4EQ, Int32GetDatum(subscription));
+	/* With the clock, each run adds a version, and an old snapshot keeps them all. */
+	scan->direction = BackwardScanDirection;
 	rs_scan_search(scan, &key);
 	row = rs_scan_next(scan);
 	*progress = row != NULL ? progress_of(row) : (RsRunProgress){.has_waiting = true};

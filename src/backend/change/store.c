@@ -104,6 +104,7 @@ rs_scan_open(RsStore *store, const char *index, Snapshot snapshot, int keys)
 	require_unaltered(OidIsValid(relid), RelationGetRelationName(store->table));
 	scan->index = index_open(relid, AccessShareLock);
 	scan->scan = rs_index_beginscan(store->table, scan->index, snapshot, keys);
+	scan->direction = ForwardScanDirection;
 	scan->row = table_slot_create(store->table, NULL);
 	return scan;
 }
@@ -118,7 +119,7 @@ TupleTableSlot *
 rs_scan_next(RsScan *scan)
 {
 	CHECK_FOR_INTERRUPTS();
-	if (!index_getnext_slot(scan->scan, ForwardScanDirection, scan->row))
+	if (!index_getnext_slot(scan->scan, scan->direction, scan->row))
 		return NULL;
 	slot_getallattrs(scan->row);
 	return scan->row;

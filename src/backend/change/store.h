@@ -47,6 +47,7 @@ typedef struct RsScan
 {
 	Relation index;
 	IndexScanDesc scan;
+	ScanDirection direction; /* forward, unless the caller changes it */
 	TupleTableSlot *row;
 } RsScan;
 
