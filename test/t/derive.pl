@@ -277,4 +277,15 @@ ask($app, 'INSERT INTO customer SELECT generate_series(1, 2000); INSERT INTO pur
 fresh_rows('purchases');
 cmp_ok(ask($app, 'SELECT last_value FROM rows_read'), '<', 50000, 'a load into empty sources does not read all rows for each key or range');
 
+# The planner calls this function once per range, so even a range of one row takes longer than a portion should.
+ask($app, <<'SQL');
+CREATE SEQUENCE plans;
+CREATE FUNCTION slow_one() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.05), nextval('public.plans'); RETURN 1; END $$;
+ANALYZE customer;
+CREATE VIEW planned_slowly AS SELECT id, slow_one() FROM customer;
+SELECT ruststream.derive('slow_plan', 'planned_slowly')
+SQL
+fresh_rows('slow_plan');
+cmp_ok(ask($app, 'SELECT last_value FROM plans'), '<', 200, 'ranges do not shrink to single rows if each has a fixed cost');
+
 done_testing();

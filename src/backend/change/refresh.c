@@ -49,7 +49,7 @@ rs_refresh_end(RsRun *run)
 									.rests = progress->refresh.next_rests,
 									.since = GetCurrentTimestamp()};
 	progress->is_changed = true;
-	run->compiled->range_rows = 0;
+	run->compiled->range_rows = run->compiled->shortest_range = 0;
 }
 
 void
@@ -198,6 +198,7 @@ advance(RsRun *run, const Step *step, int64 duration)
 	RsCompiled *compiled = run->compiled;
 	RsRefresh *refresh = &run->progress.refresh;
 	int nest_level;
+	double time;
 
 	refresh->rows += step->rows;
 	refresh->duration += duration;
@@ -219,8 +220,11 @@ advance(RsRun *run, const Step *step, int64 duration)
 		rs_encode_value(step->range.upper->constvalue, step->range.upper->consttype);
 	AtEOXact_GUC(false, nest_level);
 	refresh->column = compiled->range_column;
-	compiled->range_rows =
-		Max(Min(step->rows * rs_portion_time(run) / Max(duration, 1), step->rows * 10), 1);
+	/* Even one row may take long, for example to plan.  Ranges must then not stay that small. */
+	if (step->rows == 1)
+		compiled->shortest_range = duration;
+	time = Max(rs_portion_time(run), 3 * compiled->shortest_range);
+	compiled->range_rows = Max(Min(step->rows * time / Max(duration, 1), step->rows * 10), 1);
 }
 
 bool

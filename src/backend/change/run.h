@@ -255,8 +255,9 @@ typedef struct RsCompiled
 	bool has_ticked;
 	RsPace pace;
 	int64 range_rows;
-	TimestampTz swap_at; /* no run tries write_swaps before this time */
-	int64 uncounted;     /* waiting keys that were handled, but are not in the progress yet */
+	int64 shortest_range; /* the duration of a range of one row in this refresh, or 0 */
+	TimestampTz swap_at;  /* no run tries write_swaps before this time */
+	int64 uncounted;      /* waiting keys that were handled, but are not in the progress yet */
 } RsCompiled;
 
 /*

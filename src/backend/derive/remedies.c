@@ -208,8 +208,7 @@ rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source)
 		return psprintf("Use the key (%s)%s.",
 						rs_quoted_names(list_concat(nearest, definition->key)),
 						rs_is_in_place(definition) ? "" : ", also as the primary key of the table");
-	if (strstr(source->reason, "window") != NULL &&
-		hides_partition(linitial(derived->view->queries)))
+	if (hides_partition(linitial(derived->view->queries)))
 		return "Add the columns of the window's PARTITION BY to the view and to the key.";
 	return NULL;
 }
