@@ -106,6 +106,20 @@ CREATE MATERIALIZED VIEW sums AS SELECT sum FROM total;
 SELECT ruststream.derive('sums', workers => 0);
 ROLLBACK;
 
+-- The definitions also work on views without data if a follower was derived first.
+BEGIN;
+CREATE MATERIALIZED VIEW below AS SELECT id FROM shop;
+CREATE MATERIALIZED VIEW above AS SELECT id FROM below;
+SELECT ruststream.derive('above', key => '{id}', workers => 0), ruststream.derive('below', workers => 0);
+SELECT string_agg(d, E'\n') AS calls FROM ruststream.definitions() AS d WHERE d ~ 'rs_chain\.(above|below)' \gset
+SELECT ruststream.unsubscribe('above'), ruststream.unsubscribe('below');
+REFRESH MATERIALIZED VIEW above WITH NO DATA;
+REFRESH MATERIALIZED VIEW below WITH NO DATA;
+SELECT set_config('rs_chain.calls', :'calls', true) <> '';
+DO $$ BEGIN EXECUTE current_setting('rs_chain.calls'); END $$;
+SELECT count(*) FROM rs_chain.above;
+ROLLBACK;
+
 -- The followers show that it has stopped.
 SELECT ruststream.pause('total');
 TABLE states;

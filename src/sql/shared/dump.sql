@@ -150,7 +150,12 @@ AS $$
 DECLARE
 	d pg_catalog.record;
 BEGIN
-	FOR d IN SELECT * FROM ruststream_internal.definition AS i ORDER BY i.subscription_id, i.statement COLLATE "C" LOOP
+	-- Move a follower behind its targets, because derive cannot read a materialized view that has no data yet.
+	FOR d IN SELECT i.statement, i.missing
+		FROM ruststream_internal.definition AS i, ruststream_internal.upstream(i.subscription_id) AS u (ids)
+		ORDER BY (SELECT max(n) FROM unnest(u.ids || i.subscription_id) AS n), cardinality(u.ids),
+			i.subscription_id, i.statement COLLATE "C"
+	LOOP
 		IF d.missing IS NOT NULL THEN
 			RAISE WARNING '% does not exist', d.missing USING ERRCODE = 'undefined_function',
 				DETAIL = 'Its statement is returned as a comment.', HINT = 'Create it again, or unsubscribe.';
