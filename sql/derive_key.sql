@@ -17,6 +17,15 @@ CREATE UNIQUE INDEX ON loose (id) WHERE id > 0;
 CREATE UNIQUE INDEX ON loose (id, abs(once));
 CREATE INDEX ON sale (shop);
 CREATE VIEW revenue AS SELECT shop, sum(amount) FROM sale GROUP BY 1;
+CREATE MATERIALIZED VIEW indexed AS TABLE revenue;
+CREATE UNIQUE INDEX ON indexed (shop);
+CREATE MATERIALIZED VIEW indexed_twice AS TABLE shop;
+CREATE UNIQUE INDEX ON indexed_twice (mail);
+CREATE UNIQUE INDEX ON indexed_twice (id);
+CREATE VIEW total AS SELECT sum(amount) FROM sale;
+SELECT ruststream.derive('total_kept', 'total', workers => 0);
+CREATE VIEW by_mail AS SELECT mail, count(*) FROM sale GROUP BY 1;
+SELECT ruststream.derive('by_mail_kept', 'by_mail', workers => 0);
 
 CREATE FUNCTION stored_key(target text) RETURNS text LANGUAGE sql AS $$
 SELECT substring(d FROM 'derive\(.*key => ''({[^}]*})') FROM ruststream.definitions() AS d WHERE d ~ ('rs_key\.' || target || '\M')
@@ -48,6 +57,12 @@ INSERT INTO shape VALUES
 	('{shop,item}', 'SELECT * FROM stock'),
 	('{item}', 'SELECT * FROM stock WHERE shop = 1'),
 	('ask {shop,item}', 'SELECT shop, item FROM stock, generate_series(1, 2)'),
+	-- Materialized views and derived tables.
+	('{shop}', 'SELECT sum, shop FROM indexed'),
+	('ask {sum}', 'SELECT sum FROM indexed'),
+	('ask {id,mail}', 'SELECT id, mail FROM indexed_twice'),
+	('{}', 'TABLE total_kept'),
+	('{mail}', 'SELECT count, mail FROM by_mail_kept'),
 	-- Joins.
 	('{id}', 'SELECT town, s.id FROM sale s JOIN shop ON shop.id = s.shop'),
 	('{id}', 'SELECT town, s.id FROM shop RIGHT JOIN sale s USING (mail)'),
@@ -115,6 +130,11 @@ CREATE VIEW everything AS SELECT 'shop' AS kind, id FROM shop UNION ALL SELECT '
 SELECT ruststream.derive('everything_kept', 'everything', workers => 0);
 CREATE VIEW by_tags AS SELECT tags, count(*) FROM shop GROUP BY 1;
 SELECT ruststream.derive('by_tags_kept', 'by_tags', workers => 0);
+-- A refused view gets no notice about its key.
+CREATE VIEW by_chance AS SELECT id, random() FROM shop;
+SELECT ruststream.derive('by_chance_kept', 'by_chance', workers => 0);
+-- No hint asks for a setting that the call has.
+SELECT ruststream.derive('total_rested', 'total', min_interval => '1 s', workers => 0);
 CREATE VIEW by_shop AS SELECT shop, min(at) AS at, count(*) FROM sale GROUP BY shop;
 SELECT ruststream.derive('by_shop_kept', 'by_shop', workers => 0);
 SELECT ruststream.run_pending('by_shop_kept') \gset

@@ -149,7 +149,9 @@ rs_report_costs(const RsDerived *derived)
 		foreach (index, cost->indexes)
 			hints = add_line(hints, psprintf("Run %s.", strVal(lfirst(index))));
 	}
-	if (hints == NIL && worst != RS_COST_KEYS)
+	if (hints == NIL && worst != RS_COST_KEYS &&
+		rs_row_isnull(rs_subscription_row_by_id(derived->definition.subscription),
+					  RS_SUBSCRIPTION_MIN_INTERVAL))
 		hints = add_line(hints, "Set min_interval if that is too expensive.");
 	ereport(NOTICE,
 			errmsg("for %s, a change costs %s%s%s", rs_relation_label(derived->definition.target),

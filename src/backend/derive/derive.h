@@ -174,9 +174,13 @@ extern bool rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset
 
 /*
  * Return the key for a call of derive that names none.  That is the stored key if it is still
- * valid.  Otherwise infer one and report it, or raise an error.  The target may be InvalidOid.
+ * valid.  Otherwise infer one and set "origin" to a sentence about it, or raise an error.  The
+ * target may be InvalidOid.
  */
-extern List *rs_choose_key(const RsView *view, Oid target);
+extern List *rs_choose_key(const RsView *view, Oid target, const char **origin);
+
+/* Report an inferred key. */
+extern void rs_report_key(const RsDefinition *definition, const char *origin);
 
 /* ----------------------------------------------------------------- shape.c */
 

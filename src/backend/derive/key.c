@@ -326,7 +326,7 @@ fit_to_table(const Columns *columns, Oid target, const Candidate *inferred, cons
 }
 
 List *
-rs_choose_key(const RsView *view, Oid target)
+rs_choose_key(const RsView *view, Oid target, const char **origin)
 {
 	Columns columns = read_columns(view);
 	const RsRow *row = OidIsValid(target) ? rs_derived_row_of_target(target) : NULL;
@@ -351,9 +351,15 @@ rs_choose_key(const RsView *view, Oid target)
 		ask_for_key(&columns);
 		return NIL; /* not reached */
 	}
-	(void) rs_key_columns(view->oid, choice->key);
-	ereport(NOTICE,
-			errmsg("using %s for view %s", argument_for(choice->key), rs_relation_label(view->oid)),
-			errdetail("%s", choice->origin));
+	*origin = choice->origin;
 	return choice->key;
+}
+
+void
+rs_report_key(const RsDefinition *definition, const char *origin)
+{
+	ereport(NOTICE,
+			errmsg("using %s for view %s", argument_for(definition->key),
+				   rs_relation_label(definition->view)),
+			errdetail("%s", origin));
 }

@@ -10,8 +10,9 @@
  *
  * 1. The columns of a same part are known.  So is an expression of known values.
  * 2. If one side of a true equality is known, so is the other.  So is a value that IS NULL.
- * 3. A table is same if the columns of a unique index are known, and cannot be NULL twice.  A
- *	  materialized view has no NOT NULL, but if it is derived, its key works too.
+ * 3. A table is same if the columns of a unique index are known, and cannot be NULL twice.  The
+ *	  key of a target works too.  A materialized view has no NOT NULL, so if it is not derived, we
+ *	  trust its only unique index.
  * 4. A join is same if both of its sides are.
  * 5. A level is same if its FROM is, or if its GROUP BY or DISTINCT is known, or if it has at most
  *	  one row.  A set-returning function that is evaluated after these clauses prevents that.
@@ -194,14 +195,14 @@ mark_same(Proof *proof, const RsPart *part, const char *rule)
 	proof->has_grown = true;
 }
 
-/* Return true if a relation is a derived materialized view whose key is among these columns. */
+/* Return true if a relation is a target whose key is among these columns. */
 static bool
 has_derived_key(Oid relid, const Bitmapset *columns)
 {
 	const RsRow *row = rs_derived_row_of_target(relid);
 	ListCell *cell;
 
-	if (row == NULL || get_rel_relkind(relid) != RELKIND_MATVIEW)
+	if (row == NULL)
 		return false;
 	foreach (cell, rs_row_names(row, RS_DERIVED_KEY))
 	{
@@ -223,8 +224,11 @@ visit_table(Proof *proof, const RsPart *part, bool is_aligned)
 	/* The index of an inheritance parent does not cover its children. */
 	bool has_children =
 		entry->inh && entry->relkind == RELKIND_RELATION && table->rd_rel->relhassubclass;
+	List *indexes = has_children ? NIL : rs_unique_indexes(entry->relid);
+	bool is_trusted = entry->relkind == RELKIND_MATVIEW && list_length(indexes) == 1 &&
+					  rs_derived_row_of_target(entry->relid) == NULL;
 
-	foreach (cell, has_children ? NIL : rs_unique_indexes(entry->relid))
+	foreach (cell, indexes)
 	{
 		Form_pg_index index = lfirst(cell);
 		bool identifies = index->indimmediate && !known->is_same;
@@ -236,13 +240,13 @@ visit_table(Proof *proof, const RsPart *part, bool is_aligned)
 			identifies &=
 				bms_is_member(column, known->columns) &&
 				(rs_column_is_not_null(table, column) || bms_is_member(column, known->equated) ||
-				 (is_aligned && index->indnullsnotdistinct));
+				 (is_aligned && (index->indnullsnotdistinct || is_trusted)));
 		}
 		if (identifies)
 			mark_same(proof, part, index->indisprimary ? "a primary key" : "a unique index");
 	}
 	if (!known->is_same && is_aligned && has_derived_key(entry->relid, known->columns))
-		mark_same(proof, part, "the key of a derived materialized view");
+		mark_same(proof, part, "the key of a derived source");
 	relation_close(table, NoLock);
 }
 

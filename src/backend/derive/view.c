@@ -551,8 +551,8 @@ check_inputs(const RsView *view, const RsDefinition *definition)
 	if (input->reason != NULL && definition->refresh_interval == NULL)
 		refuse(view, input->reason,
 			   psprintf("Pass refresh_interval => '1 min' to derive, which then refreshes all keys "
-						"that often. To avoid that cost: %s",
-						input->remedy));
+						"that often. To avoid that cost, %c%s",
+						pg_ascii_tolower(input->remedy[0]), input->remedy + 1));
 	if (view->tables == NIL && !view->has_clock && input->reason == NULL)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				errmsg("view %s reads no table", rs_relation_label(view->oid)),

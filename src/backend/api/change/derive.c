@@ -167,9 +167,9 @@ prepare_matview(const RsDefinition *wanted, const RsView *view)
 	AtEOXact_GUC(false, nest_level);
 }
 
-/* The part of derive that runs the view. */
+/* The part of derive that runs the view.  "key_origin" is NULL unless the key was just inferred. */
 static void
-define(RsDefinition *wanted, const RsView *view, NullableDatum path)
+define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char *key_origin)
 {
 	int32 id = wanted->subscription;
 	Oid owner = rs_subscription_owner(rs_subscription_row_by_id(id));
@@ -177,6 +177,8 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path)
 
 	rs_refuse_superuser(owner);
 	rs_view_check(view, wanted, owner);
+	if (key_origin != NULL)
+		rs_report_key(wanted, key_origin);
 	(void) rs_call_for(id, "follow");
 	(void) rs_call_as_extension(
 		"configure_derived", 2,
@@ -271,6 +273,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	RangeVar *target = target_name(fcinfo);
 	NullableDatum path = {CStringGetTextDatum(namespace_search_path)};
 	const RsView *view = rs_view_read(wanted.view);
+	const char *key_origin = NULL;
 	bool is_created = false;
 	RsIdentity caller;
 	NullableDatum name;
@@ -288,7 +291,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	rs_flush_changes();
 	wanted.target = PG_ARGISNULL(VIEW) ? wanted.view : RangeVarGetRelid(target, NoLock, true);
 	if (PG_ARGISNULL(KEY))
-		wanted.key = rs_choose_key(view, wanted.target);
+		wanted.key = rs_choose_key(view, wanted.target, &key_origin);
 	(void) rs_key_columns(wanted.view, wanted.key);
 	if (!OidIsValid(wanted.target))
 		wanted.target = rs_target_create(target, view, wanted.key, &is_created);
@@ -303,7 +306,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	}
 	rs_become(role, &caller);
 	wanted.subscription = subscribe(fcinfo->args, path, name, &wanted);
-	define(&wanted, view, path);
+	define(&wanted, view, path, key_origin);
 	rs_become_again(&caller);
 	if (is_created)
 		rs_report_exposure(view, wanted.target);
