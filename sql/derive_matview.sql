@@ -137,6 +137,11 @@ CREATE MATERIALIZED VIEW total_new AS SELECT shop, max(amount) FROM sale GROUP B
 CREATE INDEX ON total_new (shop, max);
 ALTER MATERIALIZED VIEW total RENAME TO total_old;
 ALTER MATERIALIZED VIEW total_new RENAME TO total;
+TABLE state;
+BEGIN;
+SELECT ruststream.derive('total_old');
+TABLE state;
+ROLLBACK;
 SET client_min_messages = notice;
 SELECT ruststream.derive('total', key => '{shop}');
 DROP MATERIALIZED VIEW total_old;

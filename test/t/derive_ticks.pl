@@ -144,4 +144,8 @@ wait_until($node, 'SELECT refresh_rests AND refresh_cause IS NOT NULL FROM ' . p
 ask(q{CALL ruststream.wait_for('offer')});
 is(ask(q{SELECT rest_until > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a tick');
 
+ask(q{SELECT ruststream.derive('offer', 'gross', refresh_interval => '1 ms', min_interval => '1 h')});
+$began = ask('SELECT clock_timestamp()');
+wait_for($node, "SELECT taken_at > '$began'::timestamptz - interval '1 h' FROM " . progress_of('offer'), 'min_interval also spaces such ticks');
+
 done_testing();

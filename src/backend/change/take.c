@@ -323,7 +323,9 @@ rs_take(RsRun *run)
 	if (run->compiled->is_consistent ? run->host == NULL
 									 : !FullTransactionIdIsValid(run->progress.refresh.cause))
 		rs_end_postponement(run);
-	if (keys.taken.entries > 0 && run->compiled->min_interval > 0)
+	/* A tick counts only if it needs all keys, since min_interval then replaces its rest. */
+	if (run->compiled->min_interval > 0 &&
+		(run->changes != NIL || keys.taken.wants_all || keys.tick_wants_all))
 	{
 		run->progress.taken_at = GetCurrentTimestamp();
 		run->progress.is_changed = true;

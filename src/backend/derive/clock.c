@@ -179,9 +179,8 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 	cost->indexes = list_concat_unique(cost->indexes, indexes);
 	rs_cost_add(
 		cost, RS_COST_TABLE,
-		psprintf(
-			"A tick reads all of table %s if %s has changed, because no index serves that bound.",
-			table, deparse_expression(use->value, NIL, false, false)),
+		psprintf("A tick reads all of %s if %s has changed, because no index serves that bound.",
+				 table, deparse_expression(use->value, NIL, false, false)),
 		indexes != NIL
 			? NULL
 			: "Compare the column itself with the clock, as in \"column > now() - interval '7 "

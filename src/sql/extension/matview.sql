@@ -22,7 +22,7 @@ BEGIN
 	END IF;
 END $$;
 
--- Raise an error with a hint if a subscription has no materialized view that it can write.
+-- Raise an error with a hint if a subscription has no materialized view that it can write, or the wrong one.
 CREATE OR REPLACE FUNCTION ruststream_internal.check_matview(subscription text, d ruststream_internal.derived)
 RETURNS void
 LANGUAGE plpgsql STABLE
@@ -37,6 +37,12 @@ BEGIN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('materialized view %s has not been populated', d.target),
 			HINT = format('Run REFRESH MATERIALIZED VIEW %s.', d.target);
+	ELSIF EXISTS (SELECT FROM pg_class AS c WHERE c.oid = to_regclass(d.names[1]) AND c.relkind = 'm'
+		AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS o WHERE o.target = c.oid))
+	THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('another materialized view has taken the name %s from %s', d.names[1], d.target),
+			HINT = 'Call ruststream.derive for the one that should stay fresh.';
 	END IF;
 END $$;
 
