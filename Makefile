@@ -16,7 +16,7 @@ SQL_TABLES = $(call sql_files,shared,schema tables change_tables)
 SQL_BEFORE = $(call sql_files,shared,version outcomes remedy queue headers clip citus)
 SQL_AFTER = $(call sql_files,shared,publish schedule change_log source_key source_trigger source_shape source_follow \
 	source_define source change_status change_wait)
-SQL_DERIVE = $(call sql_files,extension,derive_check derive source_event)
+SQL_DERIVE = $(call sql_files,extension,derive_check derive tally source_event)
 SQL_VIEWS = $(call sql_files,shared,ask_nodes views dump)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog nodes citus_dead_letter citus_replace queue subscription change schedule publish \
 	handler deliver claim operate redrive status call_nodes why) $(SQL_AFTER) $(SQL_DERIVE) $(SQL_VIEWS) \

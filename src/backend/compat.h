@@ -10,6 +10,7 @@
 
 #include "access/tableam.h"
 #include "miscadmin.h"
+#include "parser/parse_relation.h"
 #include "pgstat.h"
 #include "utils/acl.h"
 #include "utils/wait_event.h"
@@ -182,6 +183,53 @@ rs_flatten_grouping(Query *query)
 #define rs_selected_columns(query, entry)                                                          \
 	(getRTEPermissionInfo((query)->rteperminfos, entry)->selectedCols)
 #endif
+
+/* Let a query read a relation of its range table with the privileges of a role. */
+static inline void
+rs_read_as(Query *query, RangeTblEntry *entry, Oid role)
+{
+#if PG_VERSION_NUM < 160000
+	RangeTblEntry *permission = entry;
+#else
+	RTEPermissionInfo *permission = addRTEPermissionInfo(&query->rteperminfos, entry);
+#endif
+
+	permission->requiredPerms = ACL_SELECT;
+	permission->checkAsUser = role;
+}
+
+/* From PostgreSQL 16 on, a Var lists the outer joins that can replace it by NULL. */
+#if PG_VERSION_NUM < 160000
+#define rs_nulling_joins(var) ((void) (var), (Bitmapset *) NULL)
+#define rs_set_nulling_joins(var, joins) ((void) (joins))
+#else
+#define rs_nulling_joins(var) ((var)->varnullingrels)
+#define rs_set_nulling_joins(var, joins) ((var)->varnullingrels = (joins))
+#endif
+
+/* Replace the Vars for the columns of a query's joins by those of the joined items. */
+#if PG_VERSION_NUM < 160000
+#define rs_flatten_joins(query, node) flatten_join_alias_vars(query, node)
+#elif PG_VERSION_NUM < 190000
+#define rs_flatten_joins(query, node) flatten_join_alias_vars(NULL, query, node)
+#else
+#define rs_flatten_joins(query, node) flatten_join_alias_for_parser(query, node, 0)
+#endif
+
+/* After rs_flatten_grouping, turn the entry for GROUP BY into one that has no columns. */
+static inline void
+rs_forget_grouping(Query *query)
+{
+#if PG_VERSION_NUM >= 180000
+	foreach_node(RangeTblEntry, entry, query->rtable)
+	{
+		if (entry->rtekind == RTE_GROUP)
+			entry->rtekind = RTE_RESULT;
+		entry->groupexprs = NIL;
+	}
+	query->hasGroupRTE = false;
+#endif
+}
 
 /* The ON of a MERGE, which has its own field from PostgreSQL 17 on. */
 #if PG_VERSION_NUM < 170000

@@ -416,6 +416,12 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 				errdetail("Its runs are never split."),
 				errhint("Leave out either consistent, or timeout and workers. Reset earlier "
 						"settings with ruststream.alter_subscription."));
+	if (derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_DELTAS)) &&
+		DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 1)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("a derived table with deltas cannot have several workers"),
+				errdetail("Each run must first add all changes to the tallies."),
+				errhint("Leave out deltas, or pass workers => 1."));
 	if (derived == NULL || rs_row_isnull(derived, RS_DERIVED_TARGET))
 		return;
 	bind_relation(subscription, derived, RS_DERIVED_TARGET);

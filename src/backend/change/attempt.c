@@ -47,6 +47,13 @@ rs_attempt(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 	return error;
 }
 
+bool
+rs_is_conflict(const ErrorData *error)
+{
+	return error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ||
+		   ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_TRANSACTION_ROLLBACK;
+}
+
 /* Return true if an error only means that the run has met other work. */
 static bool
 has_given_way(const RsTries *tries, const ErrorData *error)

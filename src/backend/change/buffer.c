@@ -50,6 +50,7 @@ typedef struct RowBuffer
 typedef struct Changed
 {
 	RsOrigin origin;
+	bool is_negative;  /* it has only the old rows of a signed origin */
 	uint64 generation; /* the generation of the catalog in which its subscription existed */
 	int64 rows;        /* the number of rows recorded so far */
 	RowBuffer *buffer; /* the innermost buffer, or NULL */
@@ -168,7 +169,7 @@ flush(Changed *changed)
 }
 
 static Changed *
-find_changed(const RsOrigin *origin)
+find_changed(const RsOrigin *origin, bool is_negative)
 {
 	MemoryContext save;
 	Changed *changed;
@@ -178,12 +179,13 @@ find_changed(const RsOrigin *origin)
 	{
 		changed = lfirst(cell);
 		if (changed->origin.source == origin->source && changed->origin.log == origin->log &&
-			changed->origin.width == origin->width)
+			changed->origin.width == origin->width && changed->is_negative == is_negative)
 			return changed;
 	}
 	save = MemoryContextSwitchTo(TopTransactionContext);
 	changed = palloc(sizeof(Changed));
-	*changed = (Changed){.origin = *origin, .generation = rs_catalog_generation()};
+	*changed = (Changed){
+		.origin = *origin, .is_negative = is_negative, .generation = rs_catalog_generation()};
 	changed_sources = lappend(changed_sources, changed);
 	MemoryContextSwitchTo(save);
 	return changed;
@@ -212,14 +214,15 @@ find_buffer(Changed *changed)
 void
 rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind)
 {
-	Changed *changed = find_changed(origin);
+	Changed *changed = find_changed(origin, origin->is_signed && kind != RS_ROW_NEW);
 	RowBuffer *buffer = find_buffer(changed);
 	int *offset =
 		&buffer->remembered[hash_bytes((unsigned char *) row->data, row->len) % REMEMBERED_ROWS];
 
 	buffer->has_old |= kind != RS_ROW_NEW;
 	/* Many changed rows often have one key.  An unused offset is 0, where a row begins as well. */
-	if (row->len <= buffer->values.len - *offset &&
+	if ((!origin->is_signed || RS_DEFECT("merge_equal_rows")) &&
+		row->len <= buffer->values.len - *offset &&
 		memcmp(buffer->values.data + *offset, row->data, row->len) == 0)
 		return;
 	appendBinaryStringInfo(&buffer->values, row->data, row->len);

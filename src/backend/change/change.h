@@ -27,6 +27,7 @@ typedef struct RsOrigin
 	int32 subscription;
 	int32 source;
 	bool holds_keys; /* its recorded columns are the key */
+	bool is_signed;  /* for deltas: rows are not merged, and old ones have their own entries */
 	int width;       /* the number of values per row, at least 1 */
 	Oid log;
 } RsOrigin;

@@ -107,6 +107,20 @@ rs_compile_begin(const RsSubscription *subscription, uint64 generation)
 	return compiled;
 }
 
+const RsSource *
+rs_source_of(const RsCompiled *compiled, Oid table)
+{
+	ListCell *cell;
+
+	foreach (cell, compiled->sources)
+	{
+		if (((RsSource *) lfirst(cell))->relation == table)
+			return lfirst(cell);
+	}
+	elog(ERROR, "table %u is not a source", table);
+	return NULL;
+}
+
 /* ------------------------------------------------------------------- ranges */
 
 bool

@@ -103,6 +103,8 @@ read_entry(const RsLogEntry *entry, void *arg)
 	taken->cause = rs_older_cause(taken->cause, entry->cause);
 	taken->oldest = Min(taken->oldest, entry->at);
 	taken->is_urgent |= entry->kind == RS_ENTRY_REFRESH || entry->kind == RS_ENTRY_TABLE;
+	taken->has_gap |=
+		entry->kind != RS_ENTRY_CLOCK && (entry->kind != RS_ENTRY_ROWS || source == NULL);
 	if (entry->kind == RS_ENTRY_REFRESH)
 		taken->wants_all = true;
 	else if (entry->kind == RS_ENTRY_CLOCK)
@@ -227,7 +229,7 @@ rs_map_changes(RsRun *run, const RsChanges *changes, RsRows *keys)
 }
 
 RsRows *
-rs_old_rows(RsRun *run, const RsSource *source)
+rs_changed_rows(RsRun *run, const RsSource *source, bool has_old)
 {
 	RsRows *rows = NULL;
 	ListCell *cell;
@@ -236,19 +238,36 @@ rs_old_rows(RsRun *run, const RsSource *source)
 	{
 		RsChanges *changes = lfirst(cell);
 
-		if (changes->source != source || !changes->has_old)
+		if (changes->source != source)
 			continue;
-		if (changes->old_rows != NULL)
-			return changes->old_rows;
-		if (rows == NULL)
-			changes->old_rows = rows = rs_rows_create(&run->scope, source->codec->columns);
 		rs_each_stored_row (entry, changes->entries)
 		{
-			if (DatumGetBool(entry->tts_values[HAS_OLD]) && !entry->tts_isnull[VALUES])
-				rs_decode(source->codec, entry->tts_values[VALUES], rows);
+			if (DatumGetBool(entry->tts_values[HAS_OLD]) != has_old || entry->tts_isnull[VALUES])
+				continue;
+			if (rows == NULL)
+				rows = rs_rows_create(&run->scope, source->codec->columns);
+			rs_decode(source->codec, entry->tts_values[VALUES], rows);
 		}
 	}
 	return rows;
+}
+
+RsRows *
+rs_old_rows(RsRun *run, const RsSource *source)
+{
+	ListCell *cell;
+
+	foreach (cell, run->changes)
+	{
+		RsChanges *changes = lfirst(cell);
+
+		if (changes->source != source || !changes->has_old)
+			continue;
+		if (changes->old_rows == NULL)
+			changes->old_rows = rs_changed_rows(run, source, true);
+		return changes->old_rows;
+	}
+	return NULL;
 }
 
 /* ----------------------------------------------------------------- failures */
@@ -346,8 +365,7 @@ try_map(RsRun *run, Mapping *mapping)
 		ReThrowError(error);
 	if (!OidIsValid(compiled->target))
 		return error;
-	if (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ||
-		ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_TRANSACTION_ROLLBACK)
+	if (rs_is_conflict(error))
 		ReThrowError(error);
 	/* A mapping lacks the filters of the view, so it can fail for rows that the view never sees. */
 	ereport(WARNING,

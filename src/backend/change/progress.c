@@ -86,6 +86,9 @@ enum
 	TAKEN_AT,
 	TICKED_AT,
 	CLOCK,
+	TALLIED,
+	FILL_AT,
+	TALLY_ERROR,
 	HAS_WAITING,
 	ADDED,
 	HANDLED,
@@ -108,12 +111,12 @@ enum
 	NATTS
 };
 
-static const Oid types[NATTS] = {INT4OID,        INT4OID,        INT8OID, FLOAT8OID, TIMESTAMPTZOID,
-								 TIMESTAMPTZOID, TEXTARRAYOID,   BOOLOID, INT8OID,   INT8OID,
-								 TIMESTAMPTZOID, XID8OID,        XID8OID, BOOLOID,   BOOLOID,
-								 TIMESTAMPTZOID, TIMESTAMPTZOID, INT4OID, TEXTOID,   INT8OID,
-								 INT8OID,        INT8OID,        INT4OID, INT4OID,   TIMESTAMPTZOID,
-								 TIMESTAMPTZOID};
+static const Oid types[NATTS] = {
+	INT4OID,        INT4OID,        INT8OID,        FLOAT8OID,      TIMESTAMPTZOID, TIMESTAMPTZOID,
+	TEXTARRAYOID,   INT8OID,        TIMESTAMPTZOID, TEXTOID,        BOOLOID,        INT8OID,
+	INT8OID,        TIMESTAMPTZOID, XID8OID,        XID8OID,        BOOLOID,        BOOLOID,
+	TIMESTAMPTZOID, TIMESTAMPTZOID, INT4OID,        TEXTOID,        INT8OID,        INT8OID,
+	INT8OID,        INT4OID,        INT4OID,        TIMESTAMPTZOID, TIMESTAMPTZOID};
 static const RsStoreShape shape = {"progress", NATTS, types};
 
 FullTransactionId
@@ -131,6 +134,12 @@ cause_in(const TupleTableSlot *row, int column)
 								   : DatumGetFullTransactionId(row->tts_values[column]);
 }
 
+static char *
+text_in(const TupleTableSlot *row, int column)
+{
+	return row->tts_isnull[column] ? NULL : TextDatumGetCString(row->tts_values[column]);
+}
+
 static RsRunProgress
 progress_of(const TupleTableSlot *row)
 {
@@ -145,6 +154,9 @@ progress_of(const TupleTableSlot *row)
 		.ticked_at = DatumGetTimestampTz(values[TICKED_AT]),
 		.clock = row->tts_isnull[CLOCK] ? (Datum) 0
 										: PointerGetDatum(PG_DETOAST_DATUM_COPY(values[CLOCK])),
+		.tallied = DatumGetInt64(values[TALLIED]),
+		.fill_at = DatumGetTimestampTz(values[FILL_AT]),
+		.tally_error = text_in(row, TALLY_ERROR),
 		.has_waiting = DatumGetBool(values[HAS_WAITING]),
 		.added = DatumGetInt64(values[ADDED]),
 		.handled = DatumGetInt64(values[HANDLED]),
@@ -156,9 +168,7 @@ progress_of(const TupleTableSlot *row)
 		.rest_until = DatumGetTimestampTz(values[REST_UNTIL]),
 		.refresh.since = DatumGetTimestampTz(values[REFRESH_SINCE]),
 		.refresh.column = DatumGetInt32(values[REFRESH_COLUMN]),
-		.refresh.position = row->tts_isnull[REFRESH_POSITION]
-								? NULL
-								: TextDatumGetCString(values[REFRESH_POSITION]),
+		.refresh.position = text_in(row, REFRESH_POSITION),
 		.refresh.rows = DatumGetInt64(values[REFRESH_ROWS]),
 		.refresh.total = DatumGetInt64(values[REFRESH_TOTAL]),
 		.refresh.duration = DatumGetInt64(values[REFRESH_DURATION]),
@@ -199,6 +209,10 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[TAKEN_AT] = TimestampTzGetDatum(progress->taken_at),
 		[TICKED_AT] = TimestampTzGetDatum(progress->ticked_at),
 		[CLOCK] = progress->clock,
+		[TALLIED] = Int64GetDatum(progress->tallied),
+		[FILL_AT] = TimestampTzGetDatum(progress->fill_at),
+		[TALLY_ERROR] =
+			progress->tally_error != NULL ? CStringGetTextDatum(progress->tally_error) : (Datum) 0,
 		[HAS_WAITING] = BoolGetDatum(progress->has_waiting),
 		[ADDED] = Int64GetDatum(progress->added),
 		[HANDLED] = Int64GetDatum(progress->handled),
@@ -220,6 +234,7 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[RETRY_AT] = TimestampTzGetDatum(progress->retry_at),
 	};
 	bool nulls[NATTS] = {[CLOCK] = progress->clock == 0,
+						 [TALLY_ERROR] = progress->tally_error == NULL,
 						 [REFRESH_CAUSE] = !FullTransactionIdIsValid(progress->refresh.cause),
 						 [NEXT_CAUSE] = !FullTransactionIdIsValid(progress->refresh.next_cause),
 						 [REFRESH_POSITION] = position == NULL};

@@ -125,6 +125,8 @@ record_update(const RsRecorder *recorder, TupleTableSlot *before, TupleTableSlot
 	{
 		if (has_changed(before, after, lfirst_int(cell)))
 		{
+			if (recorder->origin.is_signed)
+				rs_record_row(recorder, before, RS_ROW_OLD);
 			rs_record_row(recorder, after, RS_ROW_NEW);
 			return;
 		}

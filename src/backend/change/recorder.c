@@ -135,6 +135,8 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 {
 	Oid relation = DatumGetObjectId(rs_row_get(source, RS_SOURCE_RELATION));
 	bool is_copied = rs_subscription_is_copied(subscription);
+	const RsRow *derived =
+		rs_derived_row(DatumGetInt32(rs_row_get(subscription, RS_SUBSCRIPTION_ID)));
 	RsRecorder *recorder;
 	List *recorded;
 	ListCell *cell;
@@ -149,6 +151,7 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 		.source = DatumGetInt32(rs_row_get(source, RS_SOURCE_ID)),
 		.holds_keys = rs_row_isnull(source, RS_SOURCE_KEY_QUERY) &&
 					  !DatumGetBool(rs_row_get(source, RS_SOURCE_IS_TRACED)),
+		.is_signed = derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_DELTAS)),
 		.width = Max(list_length(recorded), 1),
 		.log = get_relname_relid("change", get_namespace_oid(RS_INTERNAL_SCHEMA, false)),
 	};

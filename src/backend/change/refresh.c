@@ -228,6 +228,15 @@ advance(RsRun *run, const Step *step, int64 duration)
 }
 
 bool
+rs_refresh_is_due(RsRun *run)
+{
+	const RsRefresh *refresh = &run->progress.refresh;
+
+	return FullTransactionIdIsValid(refresh->cause) && rs_is_due(run, run->progress.retry_at) &&
+		   (!refresh->rests || refresh->position != NULL || rs_rest_is_over(run));
+}
+
+void
 rs_refresh_range(RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
@@ -238,12 +247,6 @@ rs_refresh_range(RsRun *run)
 	ErrorData *error;
 	int64 rows;
 
-	if (!FullTransactionIdIsValid(run->progress.refresh.cause) ||
-		!rs_is_due(run, run->progress.retry_at))
-		return false;
-	if (run->progress.refresh.rests && run->progress.refresh.position == NULL &&
-		!rs_rest_is_over(run))
-		return false;
 	run->progress.is_changed = true;
 	error = rs_attempt(run, choose_range, &step);
 	if (error == NULL && writes_range)
@@ -259,9 +262,8 @@ rs_refresh_range(RsRun *run)
 	{
 		rs_require_current(run);
 		rs_postpone(run, error);
-		return true;
+		return;
 	}
 	rs_end_postponement(run);
 	advance(run, &step, rs_steady_now() - began);
-	return true;
 }

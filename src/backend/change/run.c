@@ -74,6 +74,34 @@ share_write(RsRun *run)
 }
 
 static bool
+try_range(RsRun *run)
+{
+	if (!hold_take(run) || !rs_refresh_is_due(run))
+		return false;
+	if (run->compiled->has_tallies && run->host != NULL)
+		rs_catch_up(run);
+	/* That take may have written all keys. */
+	if (FullTransactionIdIsValid(run->progress.refresh.cause))
+		rs_refresh_range(run);
+	return true;
+}
+
+static bool
+try_portion(RsRun *run, RsLane lane)
+{
+	List *items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.portion_keys));
+
+	if (items == NIL)
+		return false;
+	/* The keys are locked now. */
+	rs_scope_renew(&run->scope);
+	if (run->compiled->has_tallies && run->host != NULL)
+		rs_catch_up(run);
+	rs_write_portion(run, items);
+	return true;
+}
+
+static bool
 try_work(RsRun *run, Work work)
 {
 	if (work == TAKE)
@@ -82,9 +110,9 @@ try_work(RsRun *run, Work work)
 		return false;
 	if (work == RANGE)
 		return (run->is_alone || FullTransactionIdIsValid(run->progress.refresh.cause)) &&
-			   hold_take(run) && rs_refresh_range(run);
+			   try_range(run);
 	return run->progress.has_waiting && (run->is_alone || share_write(run)) &&
-		   rs_write_portion(run, (RsLane) work);
+		   try_portion(run, (RsLane) work);
 }
 
 static bool

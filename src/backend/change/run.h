@@ -39,6 +39,7 @@
 #include "backend/query/query.h"
 
 typedef struct RsRun RsRun;
+struct RsTaken;
 
 /* ----------------------------------------------------------------- codec.c */
 
@@ -131,6 +132,9 @@ typedef struct RsRunProgress
 	TimestampTz taken_at;
 	TimestampTz ticked_at;
 	Datum clock;
+	int64 tallied;
+	TimestampTz fill_at;
+	char *tally_error;
 	bool has_waiting;
 	int64 added;
 	int64 handled;
@@ -226,6 +230,12 @@ typedef struct RsMethods
 	 */
 	bool (*map_span)(RsRun *run, int expression, RsSpan span, RsRows *keys);
 
+	/*
+	 * Bring the tallies to the run's snapshot.  This is the only method that makes its own
+	 * attempts. Return true if they were wrong, so that any row of the target may be.
+	 */
+	bool (*update_tallies)(RsRun *run, const struct RsTaken *taken);
+
 	int first_portion; /* the number of keys in a portion, until one has been measured */
 	int largest_portion;
 } RsMethods;
@@ -238,6 +248,7 @@ typedef struct RsCompiled
 	List *settings; /* of DefElem */
 	int64 min_interval;
 	bool is_consistent;
+	bool has_tallies; /* each run must take the log before it writes */
 	bool writes_sets; /* one statement or call handles all keys of a write */
 	RsCodec *key;
 	bool has_unstable_keys; /* the next computation may have other keys, so a list is useless */
@@ -265,6 +276,8 @@ typedef struct RsCompiled
  * the catalog before the subscription was loaded.  The sources get no codec yet.
  */
 extern RsCompiled *rs_compile_begin(const RsSubscription *subscription, uint64 generation);
+
+extern const RsSource *rs_source_of(const RsCompiled *compiled, Oid table);
 
 /* Use the subscription's settings until the current nest level of settings ends. */
 extern void rs_use_settings(const List *settings);
@@ -347,9 +360,13 @@ extern void rs_give_way(void);
 /* Count in the progress that a whole run has given way.  The next take resets the count. */
 extern void rs_count_wait(int32 subscription);
 
-/* take.c and refresh.c.  They return false if there was nothing to do. */
+/* take.c and refresh.c.  The first two return false if there is nothing to do. */
 extern bool rs_take(RsRun *run);
-extern bool rs_refresh_range(RsRun *run);
+extern bool rs_refresh_is_due(RsRun *run);
+extern void rs_refresh_range(RsRun *run);
+
+/* Take the log whatever min_interval says, so that other work can follow in the same snapshot. */
+extern void rs_catch_up(RsRun *run);
 
 /* Ask for a refresh.  If one has begun, the new one follows it. */
 extern void rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_rest);
@@ -385,6 +402,9 @@ extern void rs_note_clock(RsRun *run);
  * that are not about the work itself, such as a cancel of the session, are raised.
  */
 extern ErrorData *rs_attempt(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg);
+
+/* Return true if an error is about a lock or another transaction, and not about the work. */
+extern bool rs_is_conflict(const ErrorData *error);
 
 /* The history of keys or rows that are tried together. */
 typedef struct RsTries
@@ -495,6 +515,7 @@ typedef struct RsTaken
 {
 	int64 entries;
 	bool wants_all; /* an entry asks for a refresh, or changes a source that is not traced */
+	bool has_gap;   /* the entries' rows may not be all that has changed */
 	bool is_urgent; /* that refresh must not rest */
 	FullTransactionId cause;
 	TimestampTz oldest;
@@ -525,6 +546,9 @@ extern RsRows *rs_try_map_waiting(RsRun *run, List *items);
  */
 extern RsRows *rs_old_rows(RsRun *run, const RsSource *source);
 
+/* Return the rows of those entries of a source that have old rows, or of the others, or NULL. */
+extern RsRows *rs_changed_rows(RsRun *run, const RsSource *source, bool has_old);
+
 /* ----------------------------------------------------------------- write.c */
 
 /* Up to this many keys go before those of large changes, even if they have to wait. */
@@ -544,8 +568,8 @@ extern double rs_time_of_keys(const RsRun *run, int64 keys);
 /* Write keys that a mapping has found, or add them to the set if that is not possible now. */
 extern void rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz since);
 
-/* Write the next portion of a lane.  Return false if there is none. */
-extern bool rs_write_portion(RsRun *run, RsLane lane);
+/* Write items of rs_waiting_pick.  The run's snapshot must be newer than their last write. */
+extern void rs_write_portion(RsRun *run, List *items);
 
 /* Estimate the time for all keys from the number of the sources' pages, or return 0. */
 extern double rs_time_of_all(const RsRun *run);

@@ -46,6 +46,8 @@ read_log(RsRun *run, Keys *keys)
 		keys->taken.cause = RS_TICK_CAUSE;
 		keys->taken.oldest = GetCurrentTimestamp();
 	}
+	if (run->compiled->has_tallies && run->compiled->methods->update_tallies(run, &keys->taken))
+		keys->taken.wants_all = keys->taken.is_urgent = true;
 	run->has_ticked = rs_tick_is_due(run);
 	run->has_taken = keys->taken.entries > 0 || run->has_ticked;
 	return run->has_taken;
@@ -239,6 +241,7 @@ static void
 take_consistently(RsRun *run, Keys *keys)
 {
 	RsRunResult result = run->result;
+	RsRunProgress progress = run->progress;
 	ErrorData *error = rs_attempt(run, take_and_write, keys);
 
 	if (error == NULL)
@@ -247,6 +250,7 @@ take_consistently(RsRun *run, Keys *keys)
 		return;
 	}
 	rs_require_current(run);
+	run->progress = progress;
 	run->result = result;
 	run->result.horizon = run->compiled->horizon;
 	rs_postpone(run, error);
@@ -331,4 +335,15 @@ rs_take(RsRun *run)
 		run->progress.is_changed = true;
 	}
 	return run->has_taken;
+}
+
+void
+rs_catch_up(RsRun *run)
+{
+	Keys keys = {0};
+
+	Assert(run->is_alone);
+	run->result.horizon = rs_log_horizon(run->scope.snapshot);
+	take_and_split(run, &keys);
+	rs_scope_advance(&run->scope);
 }

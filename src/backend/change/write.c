@@ -272,20 +272,15 @@ rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz s
 		rs_waiting_put_back(run, rs_waiting_of_keys(keys, tries), error);
 }
 
-bool
-rs_write_portion(RsRun *run, RsLane lane)
+void
+rs_write_portion(RsRun *run, List *items)
 {
-	List *items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.portion_keys));
 	FullTransactionId cause = InvalidFullTransactionId;
 	TimestampTz since = DT_NOEND;
 	ErrorData *error;
 	RsRows *keys;
 	ListCell *cell;
 
-	if (items == NIL)
-		return false;
-	/* The keys are locked now. */
-	rs_scope_renew(&run->scope);
 	foreach (cell, items)
 	{
 		const RsWaitingKey *item = lfirst(cell);
@@ -295,10 +290,9 @@ rs_write_portion(RsRun *run, RsLane lane)
 	}
 	keys = rs_try_map_waiting(run, items);
 	if (keys == NULL)
-		return true;
+		return;
 	if (((RsWaitingKey *) linitial(items))->source != 0)
 		rs_write_or_add(run, keys, cause, since);
 	else if ((error = rs_write_keys(run, keys, cause)) != NULL)
 		rs_waiting_put_back(run, items, error);
-	return true;
 }

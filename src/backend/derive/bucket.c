@@ -311,9 +311,8 @@ bound_of(Node *term, Node *key, End end)
 
 /* --------------------------------------------------------- editing the view */
 
-/* Return a copy of a view's query with subqueries for all views.  It checks their privileges. */
-static Query *
-expand_view(RsSide side)
+Query *
+rs_expand_view(RsSide side)
 {
 	Query *query = rs_copy_node(side.query);
 
@@ -540,7 +539,7 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 			continue;
 		if (query == NULL)
 		{
-			query = expand_view(side);
+			query = rs_expand_view(side);
 			tree = trace_occurrences(query);
 			occurrences = find_occurrences(query);
 		}

@@ -13,6 +13,7 @@
 #include "backend/compat.h"
 #include "backend/derive/derive.h"
 
+#include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"
 #include "storage/lmgr.h"
@@ -149,6 +150,7 @@ is_stored(const RsDefinition *stored, const RsDerived *derived)
 		   stored->view == new->view &&equal(stored->key, new->key) &&
 		   equal(stored->reset, new->reset) && equal(stored->numbers, new->numbers) &&
 		   equal(stored->run_key, new->run_key) &&
+		   stored->has_deltas == new->has_deltas &&rs_tallies_fit(derived) &&
 		   stored->is_consistent == new->is_consistent &&rs_refresh_interval(stored) ==
 			   rs_refresh_interval(new);
 }
@@ -213,7 +215,7 @@ store_definition(const RsDerived *derived, bool is_stale)
 
 	for (int i = 0; i < run_key->natts; i++)
 		types = lappend_oid(types, TupleDescAttr(run_key, i)->atttypid);
-	(void) rs_call_as_extension("store_derived", 12,
+	(void) rs_call_as_extension("store_derived", 13,
 								(NullableDatum[]){{Int32GetDatum(definition->subscription)},
 												  {ObjectIdGetDatum(definition->target)},
 												  {ObjectIdGetDatum(definition->view)},
@@ -225,6 +227,7 @@ store_definition(const RsDerived *derived, bool is_stale)
 												  {BoolGetDatum(definition->is_consistent)},
 												  {IntervalPGetDatum(definition->refresh_interval),
 												   definition->refresh_interval == NULL},
+												  {BoolGetDatum(definition->has_deltas)},
 												  {rs_list_array(types, REGTYPEOID)},
 												  {BoolGetDatum(is_stale)}});
 }
@@ -232,12 +235,33 @@ store_definition(const RsDerived *derived, bool is_stale)
 static void
 store_advice(RsDerived *derived)
 {
+	RsTallies *tallies = derived->definition.tallies;
+
+	/* The advice is for runs that read the fast view. */
+	if (tallies != NULL)
+		tallies->is_used = tallies->blocks != NIL;
 	rs_advise(derived);
+	if (tallies != NULL)
+		tallies->is_used = false;
+	rs_advise_tallies(derived);
 	rs_advise_clock(derived);
 	rs_store_costs(derived);
 }
 
 /* ----------------------------------------------------------------- defining */
+
+/* Wait for the transactions that have recorded rows without signs. */
+static void
+stop_writers(const RsView *view)
+{
+	ListCell *cell;
+
+	foreach (cell, view->tables)
+	{
+		LockRelationOid(lfirst_oid(cell), ShareRowExclusiveLock);
+		(void) find_all_inheritors(lfirst_oid(cell), ShareRowExclusiveLock, NULL);
+	}
+}
 
 /* Store a new definition.  If "wanted" is NULL, it is the stored one, brought up to date. */
 static RsDerived *
@@ -259,7 +283,15 @@ redefine(int32 subscription, const RsDefinition *wanted)
 	derived = read_view(wanted, is_call);
 	rs_target_fit(stored, &derived->definition, is_call);
 	describe(derived);
+	if (is_call)
+		rs_require_tally(derived);
 	is_stale = store_sources(derived, is_call);
+	if (derived->definition.has_deltas && stored != NULL && !stored->has_deltas)
+	{
+		stop_writers(derived->view);
+		is_stale = true;
+	}
+	rs_tallies_create(derived);
 	store_definition(derived, is_stale);
 	store_advice(derived);
 	if (is_stale || stored == NULL || stored->view != derived->definition.view)

@@ -31,12 +31,15 @@
  *	matview.c	writes them into a materialized view
  *	verify.c	reports them
  *
+ * tally.h lists the files for "deltas".
+ *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_DERIVE_H
 #define RUSTSTREAM_DERIVE_H
 
 #include "backend/change/run.h"
+#include "backend/derive/tally.h"
 #include "backend/trace/trace.h"
 
 #include "nodes/pathnodes.h"
@@ -115,6 +118,8 @@ typedef struct RsDefinition
 	List *run_key;              /* the columns of the key that mappings find */
 	Interval *refresh_interval; /* NULL: it was not given */
 	bool is_consistent;
+	bool has_deltas;
+	RsTallies *tallies; /* with deltas, rs_find_sources sets them */
 } RsDefinition;
 
 #define rs_is_in_place(definition) ((definition)->view == (definition)->target)
@@ -326,10 +331,13 @@ typedef struct RsLookup RsLookup;
 /* The view or the target, as statements read it.  A materialized view is both. */
 typedef struct RsSide
 {
-	Oid relation; /* it names and numbers the columns */
-	Query *query; /* if set, statements read this in its place */
+	Oid relation;             /* it names and numbers the columns */
+	Query *query;             /* if set, statements read this in its place */
+	const RsTallies *tallies; /* while they are used, a lookup reads their fast view instead */
 } RsSide;
 
+/* The view itself, and what the present run reads for it. */
+extern RsSide rs_real_side(const RsDefinition *definition);
 extern RsSide rs_view_side(const RsDefinition *definition);
 extern RsSide rs_target_side(const RsDefinition *definition);
 
@@ -371,6 +379,10 @@ extern void rs_range_read(const RsScope *scope, const RsDefinition *definition, 
 
 /* ---------------------------------------------------------------- bucket.c */
 
+/* Return a copy of a side's query in which all views are subqueries.  It checks their privileges.
+ */
+extern Query *rs_expand_view(RsSide side);
+
 /* The location of the comparisons that rs_restrict_buckets adds. */
 #define RS_BUCKET_BOUND (-2)
 
@@ -388,8 +400,6 @@ extern void rs_compile_changed_rows(RsSource *source);
 extern void rs_compile_mappings(const RsCompiled *compiled, const RsDefinition *definition,
 								const RsTracedSource *traced, RsSource *source);
 
-extern const RsSource *rs_source_of(const RsCompiled *compiled, Oid table);
-
 /* The method "map" of a derived table. */
 extern void rs_map_traced(RsRun *run, const RsSource *source, RsRows *changed, RsRows *keys);
 
@@ -402,6 +412,25 @@ extern void rs_advise_clock(RsDerived *derived);
 
 /* The method "map_span" of a derived table. */
 extern bool rs_map_span(RsRun *run, int expression, RsSpan span, RsRows *keys);
+
+/* ---------------------------------------------------------- tally_define.c */
+
+/* Return the blocks of the view, whether or not it has deltas. */
+extern RsTallies *rs_find_tallies(const RsDerived *derived);
+
+/* Error: 0A000 if deltas are wanted, but no block can have a tally. */
+extern void rs_require_tally(const RsDerived *derived);
+
+/* Return true if the hidden relations are those of the blocks.  If not, the second makes them so.
+ */
+extern bool rs_tallies_fit(const RsDerived *derived);
+extern void rs_tallies_create(RsDerived *derived);
+
+/* Add to the costs which blocks have a tally. */
+extern void rs_advise_tallies(RsDerived *derived);
+
+/* For rs_succeeds: suggest deltas for an RsDerived that has large groups. */
+extern void rs_suggest_deltas(void *derived);
 
 /* --------------------------------------------------------------- compare.c */
 

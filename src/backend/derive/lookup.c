@@ -61,13 +61,26 @@ struct RsLookup
 	bool is_whole;
 	List *patterns;
 	RsStatement *all_rows; /* NULL until it is needed */
+	RsLookup *fast;        /* the same for the fast view, or NULL */
 };
+
+RsSide
+rs_real_side(const RsDefinition *definition)
+{
+	return (RsSide){definition->view,
+					rs_is_in_place(definition) ? rs_view_query(definition->view) : NULL};
+}
 
 RsSide
 rs_view_side(const RsDefinition *definition)
 {
-	return (RsSide){definition->view,
-					rs_is_in_place(definition) ? rs_view_query(definition->view) : NULL};
+	RsSide side;
+
+	if (definition->tallies != NULL && definition->tallies->is_used)
+		return (RsSide){definition->view, definition->tallies->view};
+	side = rs_real_side(definition);
+	side.tallies = definition->tallies;
+	return side;
 }
 
 RsSide
@@ -231,6 +244,9 @@ rs_lookup_create(RsSide side, List *names, List *matched, TupleDesc key)
 	RsLookup *lookup = palloc(sizeof(RsLookup));
 
 	*lookup = (RsLookup){CurrentMemoryContext, side, names, matched, key};
+	if (side.tallies != NULL)
+		lookup->fast =
+			rs_lookup_create((RsSide){side.relation, side.tallies->view}, names, matched, key);
 	return lookup;
 }
 
@@ -240,6 +256,8 @@ rs_lookup_create_whole(RsSide side, List *names, List *matched, TupleDesc key)
 	RsLookup *lookup = rs_lookup_create(side, names, matched, key);
 
 	lookup->is_whole = true;
+	if (lookup->fast != NULL)
+		lookup->fast->is_whole = true;
 	return lookup;
 }
 
@@ -449,8 +467,8 @@ read_pattern(const RsScope *scope, RsLookup *lookup, const RsPatternRows *keys,
 		rs_rows_free(buckets);
 }
 
-void
-rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
+static void
+look_up(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
 {
 	TimestampTz began = rs_steady_now();
 	List *patterns = rs_rows_by_nulls(scope, keys, lookup->key->natts);
@@ -471,4 +489,11 @@ rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink,
 		if (own->rows != keys)
 			rs_rows_free(own->rows);
 	}
+}
+
+void
+rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
+{
+	look_up(scope, lookup->fast != NULL && lookup->side.tallies->is_used ? lookup->fast : lookup,
+			keys, sink, arg);
 }

@@ -157,20 +157,6 @@ end_statement(Builder *builder, List *conditions, List *results)
 	return rs_select_end(builder->select);
 }
 
-const RsSource *
-rs_source_of(const RsCompiled *compiled, Oid table)
-{
-	ListCell *cell;
-
-	foreach (cell, compiled->sources)
-	{
-		if (((RsSource *) lfirst(cell))->relation == table)
-			return lfirst(cell);
-	}
-	elog(ERROR, "table %u is not a source", table);
-	return NULL;
-}
-
 /* Add a step that returns "results".  "join" is NULL if it reads only the changed rows. */
 static void
 add_step(Route *route, const RsCompiled *compiled, List *known, const RsStep *join,

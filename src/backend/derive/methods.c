@@ -286,12 +286,20 @@ is_selective(RsRun *run, RsRange range)
 	return is_cheap;
 }
 
+static bool
+update_tallies(RsRun *run, const RsTaken *taken)
+{
+	return rs_tallies_update(run, ((const Writer *) run->compiled->data)->definition.tallies,
+							 taken);
+}
+
 static const RsMethods methods = {.map = rs_map_traced,
 								  .write_keys = write_keys,
 								  .list_range = list_range,
 								  .write_range = write_range,
 								  .is_selective = is_selective,
 								  .map_span = rs_map_span,
+								  .update_tallies = update_tallies,
 								  .first_portion = 250,
 								  .largest_portion = 10000};
 
@@ -409,6 +417,7 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	compiled->settings = rs_derived_settings(subscription->id);
 	compiled->target = definition->target;
 	compiled->is_consistent = definition->is_consistent;
+	compiled->has_tallies = definition->tallies != NULL && definition->tallies->blocks != NIL;
 	compiled->writes_sets = true;
 	compiled->has_unstable_keys = has_unstable_keys(derived);
 	compiled->clock = rs_compile_clock(derived);
@@ -421,6 +430,8 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	foreach (cell, lappend_oid(list_copy(derived->view->tables), definition->target))
 		subscription->relations = list_concat_unique_oid(
 			subscription->relations, find_all_inheritors(lfirst_oid(cell), NoLock, NULL));
+	foreach (cell, compiled->has_tallies ? definition->tallies->blocks : NIL)
+		rs_watch_relation(((RsBlock *) lfirst(cell))->relation);
 	foreach (cell, compiled->sources)
 		rs_compile_changed_rows(lfirst(cell));
 	foreach (cell, compiled->sources)

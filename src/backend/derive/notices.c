@@ -162,6 +162,7 @@ rs_report_advice(const RsDerived *derived)
 	report_functions(derived->view, rs_table_phrase(derived->definition.target));
 	report_aggregates(derived->view);
 	rs_report_costs(derived);
+	(void) rs_succeeds(rs_suggest_deltas, (void *) derived);
 	if (derived->definition.refresh_interval != NULL && rs_cost_of(derived, InvalidOid) == NULL)
 		ereport(NOTICE, errmsg("refresh_interval has no effect for %s", target),
 				errdetail("The view uses neither the clock nor an input that cannot be watched."));

@@ -61,17 +61,18 @@ find_watched(const RsView *view, Oid relid)
 	return sorted_numbers(columns, FirstLowInvalidHeapAttributeNumber);
 }
 
-/* Return the columns of a table that the mappings of all sources read. */
+/* Return the columns of a table that its tallies and the mappings of all sources read. */
 static List *
-find_recorded(const List *sources, Oid table)
+find_recorded(const RsDerived *derived, Oid table)
 {
-	Bitmapset *columns = NULL;
+	const RsTallies *tallies = derived->definition.tallies;
+	Bitmapset *columns = tallies != NULL ? rs_tallied_columns(tallies, table) : NULL;
 	ListCell *source;
 	ListCell *mapping;
 	ListCell *step;
 	ListCell *column;
 
-	foreach (source, sources)
+	foreach (source, derived->sources)
 		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
 			foreach (step, ((RsMapping *) lfirst(mapping))->steps)
 				foreach (column, rs_mapping_columns(lfirst(mapping), 0))
@@ -147,6 +148,7 @@ rs_find_sources(RsDerived *derived)
 	mappings =
 		rs_trace_view(definition->view, key, rs_nullable_columns(derived->view, definition->key));
 	derived->clock = derived->view->has_clock ? rs_trace_clock(definition->view) : NIL;
+	definition->tallies = definition->has_deltas ? rs_find_tallies(derived) : NULL;
 	derived->sources = NIL;
 	foreach (cell, derived->view->tables)
 		derived->sources =
@@ -156,7 +158,7 @@ rs_find_sources(RsDerived *derived)
 	{
 		RsTracedSource *source = lfirst(cell);
 
-		source->recorded = find_recorded(derived->sources, source->relation);
+		source->recorded = find_recorded(derived, source->relation);
 		foreach (mapping, source->mappings)
 		{
 			if (source->reason == NULL &&

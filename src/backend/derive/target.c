@@ -60,6 +60,7 @@ rs_definition_read(int32 subscription)
 		.numbers = rs_row_numbers(row, RS_DERIVED_NUMBERS),
 		.run_key = rs_row_names(row, RS_DERIVED_RUN_KEY),
 		.is_consistent = DatumGetBool(rs_row_get(row, RS_DERIVED_CONSISTENT)),
+		.has_deltas = DatumGetBool(rs_row_get(row, RS_DERIVED_DELTAS)),
 	};
 	if (!rs_row_isnull(row, RS_DERIVED_REFRESH_INTERVAL))
 		definition->refresh_interval =

@@ -219,7 +219,12 @@ rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result)
 	}
 	report_skipped(&verification);
 	rs_comparison_end(comparison);
-	if (repairs)
+	/* A tally can be wrong even if no row differs yet. */
+	if (repairs && compiled->has_tallies)
+		(void) rs_call_as_extension(
+			"request_refresh", 2,
+			(NullableDatum[]){{Int32GetDatum(compiled->subscription->id)}, {0, true}});
+	else if (repairs)
 		rs_log_keys(compiled->subscription->id, verification.repairs);
 	rs_scope_end(scope);
 	AtEOXact_GUC(false, nest_level);

@@ -148,10 +148,11 @@ typedef struct RsSelect
 	List *conditions;
 } RsSelect;
 
-/* The names by which a statement reads its first and its second input. */
-#define RS_INPUTS 2
+/* The names by which a statement reads its inputs. */
+#define RS_INPUTS 6
 #define RS_FIRST_INPUT "changed"
 #define RS_SECOND_INPUT "joined"
+extern const char *const rs_input_names[RS_INPUTS];
 
 extern RsSelect *rs_select_begin(void);
 extern int rs_from_input(RsSelect *select, const char *name, TupleDesc columns);
@@ -162,6 +163,9 @@ extern Node *rs_column(const RsSelect *select, int item, AttrNumber number);
 extern void rs_select_value(RsSelect *select, Node *value);
 extern void rs_select_where(RsSelect *select, Node *condition);
 extern void rs_select_distinct(RsSelect *select);
+
+/* Group by the values so far.  Those that follow may be aggregates. */
+extern void rs_select_group(RsSelect *select);
 
 /* Sort by the first value. */
 extern void rs_select_order(RsSelect *select);
@@ -175,6 +179,8 @@ extern Node *rs_comparison(Node *left, StrategyNumber strategy, Node *right);
 
 /* Return "value IS NULL". */
 extern Node *rs_null_test(Node *value);
+
+extern Node *rs_bigint(int64 value);
 
 /* Return a cast to a type.  Error: 42804 if there is none. */
 extern Node *rs_cast(Node *value, Oid type);
@@ -208,6 +214,11 @@ extern RsStatement *rs_statement_of_text(const char *text, TupleDesc first, RsEd
 /* Run a query in the scope's snapshot.  The inputs must fit the statement. */
 extern void rs_statement_read(const RsScope *scope, RsStatement *statement, RsRows *first,
 							  RsRows *second, RsSink sink, void *arg);
+
+/* The same two for a list of descriptions, and for an array of RS_INPUTS rows or NULLs. */
+extern RsStatement *rs_statement_of_inputs(Query *query, const List *inputs);
+extern void rs_statement_read_inputs(const RsScope *scope, RsStatement *statement,
+									 RsRows *const *inputs, RsSink sink, void *arg);
 
 /* Run a statement that changes a table, in a new snapshot. */
 extern void rs_statement_write(RsStatement *statement, RsRows *first);

@@ -123,6 +123,15 @@ rs_select_distinct(RsSelect *select)
 }
 
 void
+rs_select_group(RsSelect *select)
+{
+	rs_select_distinct(select);
+	select->query->groupClause = select->query->distinctClause;
+	select->query->distinctClause = NIL;
+	select->query->hasAggs = true;
+}
+
+void
 rs_select_order(RsSelect *select)
 {
 	List *values = select->query->targetList;
@@ -131,8 +140,8 @@ rs_select_order(RsSelect *select)
 		addTargetToSortList(select->state, linitial(values), NIL, values, makeNode(SortBy));
 }
 
-static Node *
-bigint(int64 value)
+Node *
+rs_bigint(int64 value)
 {
 	return (Node *) makeConst(INT8OID, -1, InvalidOid, sizeof(int64), Int64GetDatum(value), false,
 							  FLOAT8PASSBYVAL);
@@ -141,8 +150,8 @@ bigint(int64 value)
 void
 rs_select_limit(RsSelect *select, int64 offset, int64 count)
 {
-	select->query->limitOffset = bigint(offset);
-	select->query->limitCount = count < 0 ? NULL : bigint(count);
+	select->query->limitOffset = rs_bigint(offset);
+	select->query->limitCount = count < 0 ? NULL : rs_bigint(count);
 	select->query->limitOption = LIMIT_OPTION_COUNT;
 }
 

@@ -44,6 +44,9 @@ struct RsStatement
 	MemoryContextCallback at_end;
 };
 
+const char *const rs_input_names[RS_INPUTS] = {RS_FIRST_INPUT, RS_SECOND_INPUT, "third",
+											   "fourth",       "fifth",         "sixth"};
+
 static post_parse_analyze_hook_type previous_hook;
 
 int
@@ -159,18 +162,26 @@ rs_statement_of_tree(Query *query, TupleDesc first, TupleDesc second)
 	return statement;
 }
 
+RsStatement *
+rs_statement_of_inputs(Query *query, const List *inputs)
+{
+	RsStatement *statement = rs_statement_of_tree(query, NULL, NULL);
+
+	for (int i = 0; i < list_length(inputs); i++)
+		statement->inputs[i] = list_nth(inputs, i);
+	return statement;
+}
+
 /* Connect to SPI, and let it find the inputs by their names.  An input may be NULL for planning. */
 static void
-connect_with_inputs(const RsStatement *statement, RsRows *const inputs[RS_INPUTS])
+connect_with_inputs(const RsStatement *statement, RsRows *const *inputs)
 {
-	static char *const names[RS_INPUTS] = {RS_FIRST_INPUT, RS_SECOND_INPUT};
-
 	SPI_connect();
 	for (int i = 0; i < RS_INPUTS && statement->inputs[i] != NULL; i++)
 	{
 		EphemeralNamedRelation input = palloc0(sizeof(EphemeralNamedRelationData));
 
-		input->md.name = names[i];
+		input->md.name = (char *) rs_input_names[i];
 		input->md.tupdesc = statement->inputs[i];
 		input->md.enrtype = ENR_NAMED_TUPLESTORE;
 		input->reldata = inputs[i] != NULL ? inputs[i]->store : NULL;
@@ -188,16 +199,25 @@ prepare(SizedPlan *sized)
 	return plan;
 }
 
-static void
-execute(RsStatement *statement, RsRows *first, RsRows *second, const SPIExecuteOptions *options)
+static int64
+most_rows(RsRows *const *inputs)
 {
-	int64 rows = Max(first != NULL ? first->count : 0, second != NULL ? second->count : 0);
-	SizedPlan *sized = &statement->plans[rs_size_class(rows)];
+	int64 rows = 0;
+
+	for (int i = 0; i < RS_INPUTS; i++)
+		rows = Max(rows, inputs[i] != NULL ? inputs[i]->count : 0);
+	return rows;
+}
+
+static void
+execute(RsStatement *statement, RsRows *const *inputs, const SPIExecuteOptions *options)
+{
+	SizedPlan *sized = &statement->plans[rs_size_class(most_rows(inputs))];
 	TimestampTz began = rs_steady_now();
 	bool is_new = sized->plan == NULL || sized->credit < 0;
 
 	rs_statement_settle(statement);
-	connect_with_inputs(statement, (RsRows *[]){first, second});
+	connect_with_inputs(statement, inputs);
 	if (is_new)
 	{
 		SPIPlanPtr plan = prepare(sized);
@@ -228,23 +248,30 @@ receive(TupleTableSlot *row, DestReceiver *self)
 }
 
 void
-rs_statement_read(const RsScope *scope, RsStatement *statement, RsRows *first, RsRows *second,
-				  RsSink sink, void *arg)
+rs_statement_read_inputs(const RsScope *scope, RsStatement *statement, RsRows *const *inputs,
+						 RsSink sink, void *arg)
 {
 	Receiver receiver = {.base = *None_Receiver, .sink = sink, .arg = arg};
 	SPIExecuteOptions options = {.read_only = true, .dest = &receiver.base};
 
 	receiver.base.receiveSlot = receive;
 	PushActiveSnapshot(scope->snapshot);
-	execute(statement, first, second, &options);
+	execute(statement, inputs, &options);
 	PopActiveSnapshot();
+}
+
+void
+rs_statement_read(const RsScope *scope, RsStatement *statement, RsRows *first, RsRows *second,
+				  RsSink sink, void *arg)
+{
+	rs_statement_read_inputs(scope, statement, (RsRows *[RS_INPUTS]){first, second}, sink, arg);
 }
 
 void
 rs_statement_write(RsStatement *statement, RsRows *first)
 {
 	PushActiveSnapshot(GetTransactionSnapshot());
-	execute(statement, first, NULL, &(SPIExecuteOptions){.dest = None_Receiver});
+	execute(statement, (RsRows *[RS_INPUTS]){first}, &(SPIExecuteOptions){.dest = None_Receiver});
 	PopActiveSnapshot();
 }
 
@@ -256,7 +283,7 @@ make_plan(RsStatement *statement, int64 rows)
 	CachedPlan *cached;
 
 	PushActiveSnapshot(GetTransactionSnapshot());
-	connect_with_inputs(statement, (RsRows *[]){NULL, NULL});
+	connect_with_inputs(statement, (RsRows *[RS_INPUTS]){NULL});
 	cached = SPI_plan_get_cached_plan(prepare(&statement->plans[rs_size_class(rows)]));
 	MemoryContextSwitchTo(context);
 	planned = rs_copy_node(linitial(cached->stmt_list));

@@ -555,16 +555,6 @@ rewrite_set(Node *node, const Use *use)
 							exprCollation(call), 0);
 }
 
-/* Return true if the result of an aggregate, such as max, is its argument for one of the rows. */
-static bool
-is_extreme(const Aggref *aggregate)
-{
-	const char *name = get_func_name(aggregate->aggfnoid);
-
-	return aggregate->aggfnoid < FirstNormalObjectId && aggregate->agglevelsup == 0 &&
-		   (strcmp(name, "min") == 0 || strcmp(name, "max") == 0);
-}
-
 static Node *
 rewrite_node(Node *node, const Use *use)
 {
@@ -579,7 +569,7 @@ rewrite_node(Node *node, const Use *use)
 		return rewrite_set(node, use);
 	/* Only rs_trace_origins has no source, and does not care that other rows change the result. */
 	if (IsA(node, Aggref) && use->search->facts->source == NULL && use->not_null &&
-		is_extreme((Aggref *) node))
+		rs_is_extreme((Aggref *) node))
 		return rewrite((Node *) linitial_node(TargetEntry, ((Aggref *) node)->args)->expr, use);
 	switch (nodeTag(node))
 	{

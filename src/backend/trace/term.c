@@ -175,3 +175,13 @@ rs_has_clock(Node *node)
 {
 	return find_clock(node, NULL);
 }
+
+/* Return true if the result of an aggregate, such as max, is its argument for one of the rows. */
+bool
+rs_is_extreme(const Aggref *aggregate)
+{
+	const char *name = get_func_name(aggregate->aggfnoid);
+
+	return aggregate->aggfnoid < FirstNormalObjectId && aggregate->agglevelsup == 0 &&
+		   (strcmp(name, "min") == 0 || strcmp(name, "max") == 0);
+}

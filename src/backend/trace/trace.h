@@ -157,6 +157,7 @@ extern Node *rs_term_call(Oid function, Oid type, List *arguments);
 extern Node *rs_term_collate(Node *term, Oid collation);
 extern bool rs_equal_is_identical(Node *term);
 extern bool rs_collation_is_exact(Oid collation);
+extern bool rs_is_extreme(const Aggref *aggregate);
 extern bool rs_reads_clock(Node *node);
 extern bool rs_has_clock(Node *node);
 

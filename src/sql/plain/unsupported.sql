@@ -37,6 +37,7 @@ CREATE OR REPLACE FUNCTION ruststream.derive(
 	reset name[] DEFAULT NULL,
 	refresh_interval interval DEFAULT NULL,
 	consistent boolean DEFAULT false,
+	deltas boolean DEFAULT false,
 	workers integer DEFAULT NULL,
 	min_interval interval DEFAULT NULL,
 	timeout interval DEFAULT NULL,

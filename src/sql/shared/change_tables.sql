@@ -38,6 +38,7 @@ CREATE TABLE ruststream_internal.derived (
 	run_key name[] NOT NULL, -- the columns of the key that runs get; a run replaces all rows with these values
 	consistent boolean NOT NULL,
 	refresh_interval interval, -- NULL: the default, and the view must have no input that we cannot watch
+	deltas boolean NOT NULL,
 	clock_cost text, -- this and the next two are the advice for ticks, as for a source; NULL: there are no ticks
 	clock_index text,
 	clock_note text,
@@ -67,7 +68,7 @@ CREATE TABLE ruststream_internal.change (
 	part regclass,
 	rows integer NOT NULL DEFAULT 0,
 	vals text[], -- rows by columns
-	has_old boolean NOT NULL DEFAULT false -- some of the rows may have been deleted or changed since
+	has_old boolean NOT NULL DEFAULT false -- some of the rows may have been deleted or changed since; with deltas, all
 );
 -- Compression would cost writers too much.  A publication FOR ALL TABLES needs the replica identity.
 ALTER TABLE ruststream_internal.change ALTER vals SET STORAGE EXTERNAL, REPLICA IDENTITY FULL;
@@ -109,6 +110,9 @@ CREATE TABLE ruststream_internal.progress (
 	taken_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, the end of the last take
 	ticked_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the now() of the last tick
 	clock text[], -- the lowest and the highest values of the clock since then; NULL: not known
+	tallied bigint NOT NULL DEFAULT 0, -- identifies the tallies that were at the last take's snapshot; 0: none were
+	fill_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- after an error, they are not filled before
+	tally_error text,
 	has_waiting boolean NOT NULL DEFAULT true, -- false: the set is empty, so runs need not read it
 	added bigint NOT NULL DEFAULT 0, -- the keys that have joined the bulk lane since it was last empty
 	handled bigint NOT NULL DEFAULT 0, -- those that have left it

@@ -71,7 +71,7 @@ SELECT s.id, concat(
 				'target', coalesce(d.target::text, d.names[cardinality(d.names)]),
 				'view', CASE WHEN d.view <> d.target THEN d.view END,
 				'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
-				'refresh_interval', d.refresh_interval,
+				'refresh_interval', d.refresh_interval, 'deltas', nullif(d.deltas, false),
 				'consistent', nullif(d.consistent, false), 'workers', s.workers, 'min_interval', s.min_interval,
 				'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
 			FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id), (

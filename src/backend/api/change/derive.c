@@ -36,6 +36,7 @@ enum
 	RESET,
 	REFRESH_INTERVAL,
 	CONSISTENT,
+	DELTAS,
 	WORKERS,
 	MIN_INTERVAL,
 	TIMEOUT,
@@ -131,13 +132,18 @@ subscribe(const NullableDatum *arguments, NullableDatum path, NullableDatum name
 	const RsDefinition *old =
 		rs_definition_read(rs_subscription_id(TextDatumGetCString(name.value), true));
 
-	/* The new settings may conflict with the old value. */
-	if (old != NULL && old->is_consistent && !wanted->is_consistent)
+	/* The new settings may conflict with the old values. */
+	if (old != NULL &&
+		(old->is_consistent > wanted->is_consistent || old->has_deltas > wanted->has_deltas))
 	{
 		rs_check_member(old->subscription);
-		(void) rs_catalog_execute(
-			"UPDATE ruststream_internal.derived SET consistent = false WHERE subscription_id = $1",
-			1, (Oid[]){INT4OID}, (Datum[]){Int32GetDatum(old->subscription)}, NULL);
+		(void) rs_catalog_execute("UPDATE ruststream_internal.derived SET consistent = consistent "
+								  "AND $2, deltas = deltas AND $3 WHERE subscription_id = $1",
+								  3, (Oid[]){INT4OID, BOOLOID, BOOLOID},
+								  (Datum[]){Int32GetDatum(old->subscription),
+											BoolGetDatum(wanted->is_consistent),
+											BoolGetDatum(wanted->has_deltas)},
+								  NULL);
 	}
 	return DatumGetInt32(
 		rs_call_own(
@@ -246,8 +252,8 @@ find_matview(FunctionCallInfo fcinfo)
 static RsDefinition
 read_arguments(FunctionCallInfo fcinfo)
 {
-	RsDefinition wanted = {.is_consistent =
-							   !PG_ARGISNULL(CONSISTENT) && PG_GETARG_BOOL(CONSISTENT)};
+	RsDefinition wanted = {.is_consistent = !PG_ARGISNULL(CONSISTENT) && PG_GETARG_BOOL(CONSISTENT),
+						   .has_deltas = !PG_ARGISNULL(DELTAS) && PG_GETARG_BOOL(DELTAS)};
 
 	if (!PG_ARGISNULL(KEY))
 		wanted.key = rs_array_names(PG_GETARG_DATUM(KEY));
@@ -265,7 +271,7 @@ read_arguments(FunctionCallInfo fcinfo)
 	return wanted;
 }
 
-/* ruststream.derive(target, view, key, reset, refresh_interval, consistent, ..) */
+/* ruststream.derive(target, view, key, reset, refresh_interval, consistent, deltas, ..) */
 Datum
 rs_sql_derive(PG_FUNCTION_ARGS)
 {
