@@ -312,10 +312,13 @@ class Migrations(TransactionTestCase):
     def test_derive_beside_a_subscription_of_its_name(self):
         query("SELECT ruststream.subscribe('sum', ruststream.create_queue('q'), NULL)")
         self.addCleanup(query, "DROP TABLE q")
-        total = Derive("sum", "SELECT id FROM shop_message", consistent=True)
+        total = Derive(
+            "sum", "SELECT count(*) FROM shop_message", consistent=True, deltas=True
+        )
         with connection.schema_editor() as editor:
             total.database_forwards("shop", editor)
         self.assertRegex(definition_of("sum_view"), "consistent => '?t")
+        self.assertRegex(definition_of("sum_view"), "deltas => '?t")
         with connection.schema_editor() as editor:
             total.database_backwards("shop", editor)
         left = "SELECT name FROM ruststream.subscriptions WHERE name ~ 'sum$'"

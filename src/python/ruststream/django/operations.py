@@ -33,12 +33,14 @@ class Derive(Operation):
         key: Sequence[str] | None = None,
         refresh_interval: timedelta | str | None = None,
         consistent: bool = False,
+        deltas: bool = False,
     ) -> None:
         self.table = table
         self.query = query
         self.key = None if key is None else list(key)
         self.refresh_interval = refresh_interval
         self.consistent = consistent
+        self.deltas = deltas
 
     def state_forwards(self, app_label: str, state: Any) -> None:
         """Change no model, because the table's model has managed = False."""
@@ -49,10 +51,11 @@ class Derive(Operation):
             if self.query is not None:
                 view = editor.quote_name(f"{self.table}_view")
                 editor.execute(f"CREATE VIEW {view} AS {self.query}", None)
+            options = [self.refresh_interval, self.consistent, self.deltas]
             editor.execute(
                 "SELECT ruststream.derive(%s, %s, %s,"
-                " refresh_interval => %s, consistent => %s)",
-                [table, view, self.key, self.refresh_interval, self.consistent],
+                " refresh_interval => %s, consistent => %s, deltas => %s)",
+                [table, view, self.key, *options],
             )
 
     def database_backwards(self, app_label: str, editor: Any, *states: Any) -> None:
