@@ -1,4 +1,4 @@
--- Measure how stale a table is under a stream of writes, for derive_document.sql and derive_sum.sql.  Each of them defines:
+-- Measure how stale a table is under a stream of writes.  A file that includes this one defines:
 --
 --	write(version, tables)	make a change after which a row of "result" gets at least this version, and return its id
 --	wanted					the view to which the table "result" should be equal

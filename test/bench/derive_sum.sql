@@ -7,7 +7,6 @@ CREATE INDEX ON sale (store, day);
 VACUUM ANALYZE sale;
 
 CREATE VIEW wanted AS SELECT store AS id, sum(amount) AS total, max(version) AS version FROM sale GROUP BY store;
-CREATE VIEW day_sum AS SELECT store, day, sum(amount) AS total, max(version) AS version FROM sale GROUP BY store, day;
 
 CREATE FUNCTION write(version bigint, tables int) RETURNS int LANGUAGE plpgsql AS $$
 DECLARE
@@ -28,8 +27,6 @@ SELECT unnest(CASE :'way'
 		'CREATE TRIGGER add_delta AFTER INSERT ON sale FOR EACH ROW EXECUTE FUNCTION add_delta()']
 	WHEN 'derive' THEN ARRAY[$$SELECT ruststream.derive('result', 'wanted', key => '{id}')$$]
 	WHEN 'min_interval' THEN ARRAY[$$SELECT ruststream.derive('result', 'wanted', key => '{id}', min_interval => '1 s')$$]
-	WHEN 'two_steps' THEN ARRAY[$$SELECT ruststream.derive('day_total', 'day_sum', key => '{store, day}')$$, :'wait', 'VACUUM ANALYZE day_total',
-		'CREATE VIEW store_sum AS SELECT store AS id, sum(total)::bigint AS total, max(version) AS version FROM day_total GROUP BY store',
-		$$SELECT ruststream.derive('result', 'store_sum', key => '{id}')$$]
+	WHEN 'deltas' THEN ARRAY[$$SELECT ruststream.derive('result', 'wanted', key => '{id}', deltas => true)$$]
 	END) \gexec
 :wait;
