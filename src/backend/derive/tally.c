@@ -29,6 +29,7 @@
 #include "catalog/pg_type_d.h"
 #include "common/hashfn.h"
 #include "nodes/makefuncs.h"
+#include "utils/guc.h"
 #include "utils/rel.h"
 #include "utils/timestamp.h"
 
@@ -131,11 +132,15 @@ static void
 fill_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
 {
 	RsSorter *results = rs_sorter_begin(rs_tally_result(block), block->width);
+	int nest_level = NewGUCNestLevel();
 
+	/* The planner expects as many classes as values, so it would sort all rows of the block. */
+	rs_use_setting("enable_sort", "off");
 	rs_scope_advance(&run->scope);
 	rs_tally_clear(&run->scope, block);
 	rs_scope_advance(&run->scope);
 	read_term(run, tallies, block, 0, NULL, results);
+	AtEOXact_GUC(false, nest_level);
 	(void) rs_tally_add(&run->scope, block, results);
 	rs_sorter_end(results);
 }
