@@ -86,12 +86,15 @@ add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 }
 
 static RsRows *
-signed_rows(RsRun *run, const RsSource *source)
+signed_rows(RsRun *run, const RsSource *source, bool *has_old)
 {
 	RsRows *rows = rs_rows_create(&run->scope, signed_columns(source));
+	int64 added;
 
 	add_signed(run, source, 1, rows);
+	added = rows->count;
 	add_signed(run, source, -1, rows);
+	*has_old |= rows->count > added;
 	return rows;
 }
 
@@ -141,7 +144,7 @@ fill_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
 	rs_scope_advance(&run->scope);
 	read_term(run, tallies, block, 0, NULL, results);
 	AtEOXact_GUC(false, nest_level);
-	(void) rs_tally_add(&run->scope, block, results);
+	(void) rs_tally_add(&run->scope, block, results, false);
 	rs_sorter_end(results);
 }
 
@@ -150,13 +153,14 @@ change_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
 {
 	RsRows *changes[RS_BLOCK_TABLES];
 	int changed = 0;
+	bool has_old = false;
 	ListCell *cell;
 
 	foreach (cell, block->tables)
 	{
 		int i = foreach_current_index(cell);
 
-		changes[i] = signed_rows(run, rs_source_of(run->compiled, lfirst_oid(cell)));
+		changes[i] = signed_rows(run, rs_source_of(run->compiled, lfirst_oid(cell)), &has_old);
 		changed |= changes[i]->count > 0 ? 1 << i : 0;
 	}
 	if (changed != 0)
@@ -169,7 +173,7 @@ change_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
 			if ((set & (set - 1)) == 0 || !RS_DEFECT("missing_term"))
 				read_term(run, tallies, block, set, changes, results);
 		}
-		is_complete = rs_tally_add(&run->scope, block, results);
+		is_complete = rs_tally_add(&run->scope, block, results, has_old);
 		rs_sorter_end(results);
 		if (!is_complete)
 			fill_block(run, tallies, block);

@@ -101,9 +101,11 @@ extern void rs_tally_clear(const RsScope *scope, const RsBlock *block);
 
 /*
  * Add results of those queries to a tally.  Return false if so many minima or maxima have left that
- * a fill is cheaper.  Error: XX001 if a count becomes impossible.
+ * a fill is cheaper.  Error: XX001 if a count becomes impossible.  Without "has_old", tables have
+ * only gained rows.  A negative result then cancels a repetition, and no minimum or maximum leaves.
  */
-extern bool rs_tally_add(const RsScope *scope, const RsBlock *block, RsSorter *results);
+extern bool rs_tally_add(const RsScope *scope, const RsBlock *block, RsSorter *results,
+						 bool has_old);
 
 /* tally.c.  Return true if the tallies were wrong, so that any row of the target may be. */
 extern bool rs_tallies_update(RsRun *run, RsTallies *tallies, const RsTaken *taken);

@@ -30,6 +30,7 @@ typedef struct Writer
 	const RsScope *scope;
 	const RsBlock *block;
 	const RsSorter *results;
+	bool has_old;
 	RsStore *store;
 	RsScan *scan;
 	SortSupport orders; /* for a minimum or a maximum; the better value comes first */
@@ -265,7 +266,8 @@ end_row(Writer *writer)
 		add_row(writer, stored, false);
 	rows = DatumGetInt64(writer->values[block->width]);
 	check_possible(writer, rows);
-	if (rows > 0 && has_lost_extreme(writer) && ++writer->rereads <= MOST_REREADS)
+	if (rows > 0 && writer->has_old && has_lost_extreme(writer) &&
+		++writer->rereads <= MOST_REREADS)
 		reread(writer);
 	if (rows > 0 && stored != NULL)
 		rs_store_update(writer->store, &stored->tts_tid, writer->values, writer->nulls);
@@ -296,13 +298,14 @@ orders_of(const RsBlock *block)
 }
 
 bool
-rs_tally_add(const RsScope *scope, const RsBlock *block, RsSorter *results)
+rs_tally_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bool has_old)
 {
 	int count = list_length(block->columns);
 	Writer writer = {
 		.scope = scope,
 		.block = block,
 		.results = results,
+		.has_old = has_old,
 		.store = open_tally(block),
 		.orders = orders_of(block),
 		.search = palloc(sizeof(ScanKeyData) * block->groups),
