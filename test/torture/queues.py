@@ -39,7 +39,7 @@ class Queues(Postgres):
 
 	worker: the title of the processes that deliver
 	settings: further settings of every subscription
-	derived: the derived tables, their keys and whether they are consistent, by their titles in the report
+	derived: the derived tables, their keys and further arguments of derive, by their titles in the report
 	in_place: those of them that are materialized views
 	"""
 
@@ -58,14 +58,14 @@ class Queues(Postgres):
 		self.sql('ALTER ROLE app SET ruststream.trace = on', role='postgres')
 		self.sql(read_file('queues.sql'), "SELECT ruststream.on_change('article', 'count_articles', key => '{category_id}')",
 			"SELECT ruststream.schedule('schedule', '1 s', 'note_time', catch_up => true, max_attempts => 100)")
-		for target, key, is_consistent in self.derived.values():
+		for target, key, arguments in self.derived.values():
 			view = 'NULL' if target in self.in_place else f"'{target}_view'"
-			self.sql(f"SELECT ruststream.derive('{target}', {view}, key => '{{{key}}}', consistent => {is_consistent})")
+			self.sql(f"SELECT ruststream.derive('{target}', {view}, key => '{{{key}}}' {arguments and ',' + arguments})")
 		for name, (queue, subscription) in QUEUES.items():
 			self.create(name, queue, subscription)
 		# This transaction stays open for the whole run, through all crashes.
 		self.sql('BEGIN', 'CREATE TABLE held ()', "PREPARE TRANSACTION 'held'")
-		self.sql(*(f"SELECT publish('{name}')" for name in QUEUES), 'SELECT change_articles()')
+		self.sql(*(f"SELECT publish('{name}')" for name in QUEUES), 'SELECT change_articles(), transfer()')
 		self.repeat(self.publish, 0.5)
 		self.repeat(self.have_accident, 1)
 		self.repeat(self.end_at_repetition, 1)
@@ -83,7 +83,7 @@ class Queues(Postgres):
 			max_retry_delay => '100 ms' {self.settings} {subscription and ',' + subscription})""")
 
 	def publish(self):
-		self.attempt(*(f"SELECT publish('{name}')" for name in random.sample(list(QUEUES), 2)), 'SELECT change_articles()')
+		self.attempt(*(f"SELECT publish('{name}')" for name in random.sample(list(QUEUES), 2)), 'SELECT change_articles(), transfer()')
 
 	def end_at_repetition(self):
 		"""End the kills if a task was repeated, so that the cause is near the end of the log."""
@@ -199,9 +199,10 @@ ruststream.crash_restart_delay = 0
 """
 	settings = ", timeout => '200 ms'"
 	derived = {
-		'derive, a join': ('byline', 'id', False),
-		'derive, a consistent rollup of that join': ('category_authors', 'category_id', True),
-		'derive, a materialized view': ('author_category', 'id', False),
+		'derive, a join': ('byline', 'id', ''),
+		'derive, a consistent rollup of that join': ('category_authors', 'category_id', 'consistent => true'),
+		'derive, a materialized view': ('author_category', 'id', ''),
+		'derive, a consistent ledger with deltas': ('balance', 'account_id', 'deltas => true, consistent => true'),
 	}
 	in_place = ('author_category',)
 	accidents = {
@@ -215,8 +216,15 @@ ruststream.crash_restart_delay = 0
 	def install(self):
 		self.sql('CREATE EXTENSION ruststream', role='postgres')
 
+	def results_of_changes(self):
+		yield from super().results_of_changes()
+		self.problems += [f'A reader of the ledger saw the sum {total}.' for total, in self.sql('SELECT total FROM imbalance LIMIT 1')]
+
 	def read_log(self, text):
 		super().read_log(text)
+		# Such a tally is filled again, which would hide the defect.
+		if 'a tally has an impossible' in text:
+			self.problems.append('A tally of the ledger had an impossible count or sum.')
 		self.events[INTERRUPTED_RUN] += text.count('a run lingers') - text.count('a run goes on')
 		self.events[TIMEOUT] += text.count('cancelled after its timeout')
 

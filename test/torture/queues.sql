@@ -63,6 +63,26 @@ CREATE MATERIALIZED VIEW author_category AS TABLE author_category_view;
 CREATE FUNCTION slowly(name text) RETURNS text LANGUAGE sql IMMUTABLE AS 'SELECT name FROM pg_sleep(0.001)';
 CREATE INDEX ON author_category (slowly(name));
 
+-- Also a ledger with deltas.  A lost or repeated delta stays in its account, however many changes follow.
+CREATE TABLE posting (transfer bigint NOT NULL, account_id int NOT NULL, amount numeric NOT NULL);
+CREATE INDEX ON posting (transfer);
+CREATE VIEW balance_view AS SELECT account_id, count(*) AS postings, sum(amount) AS total FROM posting GROUP BY account_id;
+CREATE TABLE balance (account_id int PRIMARY KEY, postings bigint, total numeric);
+CREATE TABLE imbalance (total numeric);
+
+-- Add a transfer, move an earlier one to other accounts, and sometimes cancel one.  The balances must always sum to zero.
+CREATE FUNCTION transfer() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+	last bigint := (SELECT coalesce(max(transfer), 0) FROM posting);
+	amount numeric := round(random()::numeric * 1000, (random() * 3)::int);
+BEGIN
+	INSERT INTO posting (transfer, account_id, amount)
+	VALUES (last + 1, random() * 19, amount), (last + 1, random() * 19, -amount);
+	UPDATE posting SET account_id = random() * 19 WHERE transfer = last - 1;
+	DELETE FROM posting WHERE transfer = last - 2 AND last % 3 = 0;
+	INSERT INTO imbalance (total) SELECT sum(total) FROM balance HAVING sum(total) <> 0;
+END $$;
+
 -- Keep a run open after it has written, so that kills hit it.  The log shows how often they did.
 CREATE FUNCTION linger() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -73,6 +93,7 @@ BEGIN
 END $$;
 CREATE TRIGGER linger AFTER INSERT ON byline EXECUTE FUNCTION linger();
 CREATE TRIGGER linger AFTER INSERT ON category_authors EXECUTE FUNCTION linger();
+CREATE TRIGGER linger AFTER UPDATE ON balance EXECUTE FUNCTION linger();
 
 -- Insert, move and delete articles, and rename authors.  If a change were lost, a later change of the same key
 -- would repair the result and hide the loss.  So each article has its own category and author, and is
