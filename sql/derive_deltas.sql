@@ -26,6 +26,7 @@ INSERT INTO shape VALUES
 	('grouped_join', 'SELECT a.id, a.region, sum(amount), max(a.fee) FROM account a JOIN posting p ON p.account = a.id GROUP BY a.id HAVING count(*) > 1'),
 	('left_join', 'SELECT a.id, count(*) n, count(p.account), sum(coalesce(amount, 1.5)), count(*) FILTER (WHERE kind IS NULL) k, max(at)
 		FROM account a LEFT JOIN posting p ON p.account = a.id AND p.pieces IS DISTINCT FROM 2 GROUP BY a.id'),
+	('unmatched', 'SELECT id, count(*) FROM account LEFT JOIN posting ON account = id WHERE pieces <> ALL (''{}'') GROUP BY id'),
 	('subquery', 'SELECT id, coalesce(s.sum, 0), rank() OVER (ORDER BY s.sum) FROM account LEFT JOIN (SELECT account AS id, sum(amount) FROM posting GROUP BY 1) s USING (id)'),
 	('scalars', 'SELECT id, (SELECT count(*) FROM posting WHERE account = a.id) n, (SELECT sum(weight) FROM posting WHERE account = a.id) FROM account a'),
 	('inner_join', 'SELECT region, sum(amount * fee), count(*), min(at), max(amount) FILTER (WHERE scale(amount) = 16) FROM posting JOIN account ON id = account GROUP BY 1'),

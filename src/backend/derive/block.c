@@ -212,12 +212,23 @@ add_class(Cut *cut, Node *value)
 
 static const RsTallyColumn all_rows = {RS_TALLY_COUNT, .type = INT8OID};
 
+/* contain_nonstrict_functions overlooks constructs in some releases, such as NULL <> ALL ('{}'). */
+static bool
+has_more_than_calls(Node *node, void *arg)
+{
+	return node != NULL && !IsA(node, Var) && !IsA(node, Const) &&
+		   (!(IsA(node, FuncExpr) || IsA(node, OpExpr) || IsA(node, RelabelType) ||
+			  IsA(node, List)) ||
+			expression_tree_walker(node, has_more_than_calls, arg));
+}
+
 /* If an outer join finds no row of the tally, the view's expression is evaluated for NULLs. */
 static Node *
 or_unmatched(Cut *cut, Node *stored, Node *original, const Bitmapset *nulled_by)
 {
 	if (cut->nulled_by == NULL ||
-		(contain_var_clause(original) && !contain_nonstrict_functions(original)))
+		(contain_var_clause(original) && !has_more_than_calls(original, NULL) &&
+		 !contain_nonstrict_functions(original)))
 		return stored;
 	return choice(rs_null_test(read_column(cut, all_rows, nulled_by)),
 				  rs_cast(for_nulls(original, NULL), exprType(stored)), stored);
