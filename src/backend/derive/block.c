@@ -6,11 +6,11 @@
  * Rows of a block that agree in all that the rest of their query reads from them are joined,
  * filtered and grouped alike.  So one row of the tally can stand for them, if each aggregate takes
  * its partial results: count(x) becomes sum(count), sum(x) becomes sum(sum), and avg is their
- *ratio.
+ * ratio.
  *
  * The sum of numeric values has their largest scale, and no subtraction removes a NaN.  So a tally
  * is also grouped by the class of each summed value.  The results then have PostgreSQL's own
- *digits.
+ * digits.
  *
  *-------------------------------------------------------------------------
  */
@@ -115,7 +115,8 @@ is_virtual(Oid table, AttrNumber number)
 	return result;
 }
 
-/* Return a local expression as one of the block.  It must give the same result when a row leaves.
+/*
+ * Return a local expression as one of the block.  It must give the same result when a row leaves.
  */
 static Node *
 into_block(Node *node, Cut *cut)
@@ -424,7 +425,8 @@ from_of(const Query *level)
 	return from;
 }
 
-/* Add the outer joins that can replace the tally's row by NULLs.  Return true if it is in the tree.
+/*
+ * Add the outer joins that can replace the tally's row by NULLs.  Return true if it is in the tree.
  */
 static bool
 find_nulling_joins(Node *node, Cut *cut)

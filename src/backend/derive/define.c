@@ -136,8 +136,8 @@ is_recorded_as(const RsRow *row, const RsTracedSource *source)
 static bool
 is_stored(const RsDefinition *stored, const RsDerived *derived)
 {
-	const RsDefinition *new = &derived->definition;
-	List *rows = rs_source_rows(new->subscription);
+	const RsDefinition *wanted = &derived->definition;
+	List *rows = rs_source_rows(wanted->subscription);
 	ListCell *cell;
 
 	foreach (cell, derived->sources)
@@ -146,13 +146,12 @@ is_stored(const RsDefinition *stored, const RsDerived *derived)
 							lfirst(cell)))
 			return false;
 	}
-	return list_length(rows) == list_length(derived->sources) &&
-		   stored->view == new->view &&equal(stored->key, new->key) &&
-		   equal(stored->reset, new->reset) && equal(stored->numbers, new->numbers) &&
-		   equal(stored->run_key, new->run_key) &&
-		   stored->has_deltas == new->has_deltas &&rs_tallies_fit(derived) &&
-		   stored->is_consistent == new->is_consistent &&rs_refresh_interval(stored) ==
-			   rs_refresh_interval(new);
+	return list_length(rows) == list_length(derived->sources) && stored->view == wanted->view &&
+		   equal(stored->key, wanted->key) && equal(stored->reset, wanted->reset) &&
+		   equal(stored->numbers, wanted->numbers) && equal(stored->run_key, wanted->run_key) &&
+		   stored->has_deltas == wanted->has_deltas && rs_tallies_fit(derived) &&
+		   stored->is_consistent == wanted->is_consistent &&
+		   rs_refresh_interval(stored) == rs_refresh_interval(wanted);
 }
 
 /* Return the derived table if the stored definition is the wanted one and up to date, or NULL. */

@@ -379,7 +379,8 @@ extern void rs_range_read(const RsScope *scope, const RsDefinition *definition, 
 
 /* ---------------------------------------------------------------- bucket.c */
 
-/* Return a copy of a side's query in which all views are subqueries.  It checks their privileges.
+/*
+ * Return a copy of a side's query in which all views are subqueries.  It checks their privileges.
  */
 extern Query *rs_expand_view(RsSide side);
 
@@ -421,7 +422,8 @@ extern RsTallies *rs_find_tallies(const RsDerived *derived);
 /* Error: 0A000 if deltas are wanted, but no block can have a tally. */
 extern void rs_require_tally(const RsDerived *derived);
 
-/* Return true if the hidden relations are those of the blocks.  If not, the second makes them so.
+/*
+ * Return true if the hidden relations are those of the blocks.  If not, the second makes them so.
  */
 extern bool rs_tallies_fit(const RsDerived *derived);
 extern void rs_tallies_create(RsDerived *derived);

@@ -7,16 +7,16 @@
  *
  * A take holds exactly the changes between the previous take's snapshot and its own (change/run.h).
  * With deltas, an entry has either only old rows or only new ones, and no two rows are merged.  So
- *if old rows count as negative, the changes D of a table give: old table = new table - D.  Count
- *and sum are linear in each table of an inner join.  Multiply out the old join, and subtract it
- *from the new one.  What remains is one term for each non-empty set of changed tables: their
- *changes, joined to the present rows of the others, and negated if the set has an even size.
+ * if old rows count as negative, the changes D of a table give: old table = new table - D.  Count
+ * and sum are linear in each table of an inner join.  Multiply out the old join, and subtract it
+ * from the new one.  What remains is one term for each non-empty set of changed tables: their
+ * changes, joined to the present rows of the others, and negated if the set has an even size.
  *
  * A fill computes a tally in the take's snapshot, and ignores the entries.  It follows each change
  * that has no such entries, since that asks for a refresh.
  *
  * A tally is only a cache.  Unless progress.tallied shows that the tallies were at the previous
- *take's snapshot, runs read the real view until a fill succeeds.
+ * take's snapshot, runs read the real view until a fill succeeds.
  *
  *-------------------------------------------------------------------------
  */

@@ -190,7 +190,8 @@ rows_per_group(const RsBlock *block)
 			return 0;
 		rows = Max(rows, rs_estimate_rows(lfirst_oid(cell), &pages));
 	}
-	/* Plan only the groups and the count.  Without OFFSET, the planner sees the tables' statistics.
+	/*
+	 * Plan only the groups and the count.  Without OFFSET, the planner sees the tables' statistics.
 	 */
 	groups.width = block->groups;
 	groups.columns = lappend(list_truncate(list_copy(block->columns), block->groups),

@@ -4,7 +4,7 @@
  *	  Build the queries that aggregate the rows of a block, or their changes.
  *
  * Each is SELECT groups, classes, sign, aggregates FROM (SELECT values FROM block OFFSET 0) GROUP
- *BY groups, classes, sign.  The subquery computes a value once for its class and its sum.
+ * BY groups, classes, sign.  The subquery computes a value once for its class and its sum.
  *
  *-------------------------------------------------------------------------
  */

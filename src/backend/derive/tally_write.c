@@ -4,7 +4,7 @@
  *	  Add signed results to the rows of a tally.
  *
  * Only the holder of RS_LOCK_TAKE writes a tally.  All results for one row are added up before it
- *is written, because a single term of a join can have rows that never existed.
+ * is written, because a single term of a join can have rows that never existed.
  *
  *-------------------------------------------------------------------------
  */
@@ -78,7 +78,8 @@ is_finite(Datum number)
 	return !numeric_is_nan(DatumGetNumeric(number)) && !numeric_is_inf(DatumGetNumeric(number));
 }
 
-/* All values of a sum have one class.  So they are all NULL, all the same special value, or finite.
+/*
+ * All values of a sum have one class.  So they are all NULL, all the same special value, or finite.
  */
 static void
 add_sum(Writer *writer, int column, Datum value, int sign)
