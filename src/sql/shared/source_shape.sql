@@ -48,8 +48,7 @@ BEGIN
 		ELSIF t.relkind NOT IN ('r', 'p', 'm') THEN
 			RAISE wrong_object_type USING MESSAGE = format('%s is not a table', t.label),
 				DETAIL = 'Only ordinary and partitioned tables fire triggers for all changes.',
-				HINT = CASE WHEN t.is_source THEN 'Follow the underlying tables instead.'
-					ELSE 'Detach that partition. A view for ruststream.derive can add it with UNION ALL.' END;
+				HINT = CASE WHEN t.is_source THEN 'Follow the underlying tables instead.' ELSE 'Detach it.' END;
 		ELSIF NOT (t.is_source OR t.relispartition) THEN
 			RAISE wrong_object_type USING MESSAGE = format('table %s has inheritance children', source),
 				DETAIL = 'Their changes do not fire its triggers.', HINT = 'Use a partitioned table.';
