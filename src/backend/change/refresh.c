@@ -184,10 +184,7 @@ write_by_keys(RsRun *run, Step *step)
 	if (run->is_alone && keys->count <= rs_short_run_keys(run))
 		rs_write_or_add(run, keys, refresh->cause, refresh->since);
 	else
-		rs_waiting_add_keys(run, keys,
-							(RsWaitingKey){.lane = RS_LANE_BULK,
-										   .due = refresh->since,
-										   .tries.cause = refresh->cause});
+		rs_waiting_add_keys(run, keys, RS_LANE_BULK, refresh->cause, refresh->since);
 	return NULL;
 }
 

@@ -466,8 +466,9 @@ typedef struct RsWaitingKey
 	Datum texts; /* 0: all rows of the source or of that partition */
 } RsWaitingKey;
 
-/* Add keys to the set, with the other fields of "model".  Its "due" is the time of their change. */
-extern void rs_waiting_add_keys(RsRun *run, RsRows *keys, RsWaitingKey model);
+/* Add keys to a lane of the set.  "since" is the time of their change. */
+extern void rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId cause,
+								TimestampTz since);
 
 /* Return an RsWaitingKey for each of these keys.  They are not in the set yet. */
 extern List *rs_waiting_of_keys(RsRows *keys, RsTries tries);

@@ -165,10 +165,7 @@ write_soon(RsRun *run, Keys *keys)
 		OidIsValid(run->compiled->target))
 		rs_refresh_request(run, rs_older_cause(taken->cause, rs_waiting_clear(run, true)), false);
 	else
-		rs_waiting_add_keys(run, keys->bulk,
-							(RsWaitingKey){.lane = RS_LANE_BULK,
-										   .due = taken->oldest,
-										   .tries.cause = taken->cause});
+		rs_waiting_add_keys(run, keys->bulk, RS_LANE_BULK, taken->cause, taken->oldest);
 }
 
 static void

@@ -293,13 +293,14 @@ add_key(Set *set, const RsWaitingKey *item, TupleTableSlot *key, void *was_empty
 }
 
 void
-rs_waiting_add_keys(RsRun *run, RsRows *keys, RsWaitingKey model)
+rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId cause,
+					TimestampTz since)
 {
+	RsWaitingKey model = {.lane = lane, .due = since, .tries = {cause, since}};
 	bool was_empty = !run->progress.has_waiting;
 
 	if (keys->count == 0)
 		return;
-	model.tries.since = model.due;
 	for_each_key(run, keys, model, add_key, &was_empty);
 	if (!run->is_alone)
 		rs_wake_subscription_at_commit(rs_objects(false)->change, run->compiled->subscription->id);

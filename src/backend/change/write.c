@@ -260,10 +260,7 @@ rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz s
 		return;
 	if (!run->is_alone || keys->count > rs_short_run_keys(run))
 	{
-		rs_waiting_add_keys(run, keys,
-							(RsWaitingKey){.lane = is_few ? RS_LANE_LIVE : RS_LANE_BULK,
-										   .due = since,
-										   .tries.cause = cause});
+		rs_waiting_add_keys(run, keys, is_few ? RS_LANE_LIVE : RS_LANE_BULK, cause, since);
 		return;
 	}
 	keys = rs_waiting_absorb(run, keys, &tries);

@@ -1,8 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * tally_define.c
- *	  Create the hidden relations of tallies, and tell the user which blocks have one, or could
- * have.
+ *	  Create the hidden relations of tallies, and tell the user which blocks have one.
  *
  *-------------------------------------------------------------------------
  */

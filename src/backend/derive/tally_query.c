@@ -12,6 +12,7 @@
 
 #include "backend/compat.h"
 #include "backend/derive/tally.h"
+#include "backend/trace/trace.h"
 
 #include "catalog/pg_aggregate.h"
 #include "catalog/pg_type_d.h"
@@ -45,13 +46,6 @@ rs_relabel(Node *value, Oid type, Oid collation)
 	if (exprType(value) == type)
 		return value;
 	return (Node *) makeRelabelType((Expr *) value, type, -1, collation, COERCE_IMPLICIT_CAST);
-}
-
-static Node *
-call(Oid function, Oid type, List *arguments)
-{
-	return (Node *) makeFuncExpr(function, type, arguments, InvalidOid, InvalidOid,
-								 COERCE_EXPLICIT_CALL);
 }
 
 /* ------------------------------------------------------------- the subquery */
@@ -93,9 +87,11 @@ join_tables(Subquery *subquery)
 		own = rs_column(subquery->select,
 						rs_from_input(subquery->select, rs_input_names[inputs++], changed),
 						changed->natts);
-		sign = sign == NULL ? own
-							: call(F_INT4UM, INT4OID,
-								   list_make1(call(F_INT4MUL, INT4OID, list_make2(sign, own))));
+		sign =
+			sign == NULL
+				? own
+				: rs_term_call(F_INT4UM, INT4OID,
+							   list_make1(rs_term_call(F_INT4MUL, INT4OID, list_make2(sign, own))));
 	}
 	foreach (cell, subquery->block->conditions)
 		rs_select_where(subquery->select, bind_columns(lfirst(cell), subquery));
@@ -145,7 +141,7 @@ class_of(Node *value, Oid type)
 	value = rs_relabel(value, NUMERICOID, InvalidOid);
 	class = makeNode(CoalesceExpr);
 	class->coalescetype = FLOAT8OID;
-	class->args = list_make2(rs_cast(call(F_SCALE, INT4OID, list_make1(value)), FLOAT8OID),
+	class->args = list_make2(rs_cast(rs_term_call(F_SCALE, INT4OID, list_make1(value)), FLOAT8OID),
 							 rs_cast(rs_copy_node(value), FLOAT8OID));
 	return (Node *) class;
 }
