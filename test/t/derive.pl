@@ -214,6 +214,32 @@ $begin_detach->('sales', 'sales_1');
 like(eval { $sales->() } // $@, qr/no partition/, "a pending DETACH of the target's partition is noticed too");
 ask($owner, $_) for "SELECT ruststream.unsubscribe('sales')", 'DROP TABLE sale, till CASCADE';
 
+# Rows that a tally must not add or subtract.  Each error would leave a possible count.
+my $takings = sub { ask($owner, $_) for @_, "CALL ruststream.drain('takings')"; return rows_of($owner, 'takings') };
+
+ask($owner, <<'SQL');
+DROP TABLE sales;
+CREATE TABLE receipt (day int, amount int) PARTITION BY LIST (day);
+CREATE TABLE receipt_1 PARTITION OF receipt FOR VALUES IN (1);
+CREATE TABLE receipt_2 PARTITION OF receipt FOR VALUES IN (2);
+INSERT INTO receipt VALUES (1, 1), (1, 1), (1, 1), (2, 10);
+CREATE MATERIALIZED VIEW takings AS SELECT count(*), sum(amount) FROM receipt;
+SELECT ruststream.derive('takings', deltas => true, workers => 0);
+CREATE FUNCTION clear_receipts() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN DELETE FROM receipt_1; RETURN NULL; END';
+CREATE TRIGGER tidy BEFORE TRUNCATE ON receipt_1 EXECUTE FUNCTION clear_receipts();
+CREATE MATERIALIZED VIEW stored AS SELECT sum(pg_column_size(name)) FROM kind
+SQL
+$takings->();
+is($takings->('TRUNCATE receipt_1; INSERT INTO receipt SELECT 1, 2 FROM generate_series(1, 5)'),
+	'(6,20)', 'deltas: rows that a trigger deletes during a TRUNCATE leave only once');
+$begin_detach->('receipt', 'receipt_2');
+$takings->("SELECT ruststream.refresh('takings')");
+is($takings->('INSERT INTO receipt_2 VALUES (2, 100)'), '(5,10)', 'deltas: a write of a partition whose DETACH is pending does not count');
+is($takings->('DROP TABLE receipt_2'), '(5,10)', 'deltas: neither does its DROP');
+like(eval { ask($owner, "SELECT ruststream.derive('stored', deltas => true)") } // $@,
+	qr/how a value is stored/, 'deltas: the log does not have the size of a compressed value');
+ask($owner, $_) for "SELECT ruststream.unsubscribe('takings')", 'DROP TABLE receipt CASCADE', 'DROP MATERIALIZED VIEW stored';
+
 # One session defines a derived table, and a session with other settings follows its definition and does its runs.
 for my $case (
 	[ 'lc_monetary = "de_DE"', 'lc_monetary = "C"' ],

@@ -221,7 +221,7 @@ rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind)
 
 	buffer->has_old |= kind != RS_ROW_NEW;
 	/* Many changed rows often have one key.  An unused offset is 0, where a row begins as well. */
-	if ((!origin->is_signed || RS_DEFECT("merge_equal_rows")) &&
+	if ((!origin->is_signed || kind == RS_ROW_REMOVED || RS_DEFECT("merge_equal_rows")) &&
 		row->len <= buffer->values.len - *offset &&
 		memcmp(buffer->values.data + *offset, row->data, row->len) == 0)
 		return;

@@ -36,6 +36,24 @@
 static object_access_hook_type previous_hook;
 
 /*
+ * Make the next take fill the tallies.  They cannot subtract the rows of a whole table, because a
+ * later trigger may still change these, and a pending DETACH may have hidden them already.
+ */
+static void
+record_gap(const RsOrigin *origin, Oid table)
+{
+	PushActiveSnapshot(GetTransactionSnapshot());
+	(void) rs_catalog_execute(
+		"INSERT INTO ruststream_internal.change (subscription_id, kind, source_id, part) "
+		"VALUES ($1, 'table', $2, $3) RETURNING ruststream_internal.wake_runs($1)",
+		3, (Oid[]){INT4OID, INT4OID, OIDOID},
+		(Datum[]){Int32GetDatum(origin->subscription), Int32GetDatum(origin->source),
+				  ObjectIdGetDatum(table)},
+		NULL);
+	PopActiveSnapshot();
+}
+
+/*
  * Record all rows of a table, which the caller has locked against writers.  Use the latest snapshot
  * and ignore row-level security, because the rows that the caller cannot see vanish as well.
  */
@@ -48,6 +66,8 @@ record_table(const RsRecorder *recorder, Relation table)
 	Snapshot snapshot = RegisterSnapshot(GetLatestSnapshot());
 	TableScanDesc scan = rs_table_beginscan(table, snapshot, 0, NULL);
 
+	if (recorder->origin.is_signed)
+		record_gap(&recorder->origin, RelationGetRelid(table));
 	while (table_scan_getnextslot(scan, ForwardScanDirection, slot))
 	{
 		MemoryContext save = MemoryContextSwitchTo(context);

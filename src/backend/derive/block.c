@@ -127,6 +127,8 @@ into_block(Node *node, Cut *cut)
 		return NULL;
 	if (!IsA(node, CoerceViaIO) && check_functions_in_node(node, is_users, NULL))
 		refuse(cut, "they need a function that is not built in");
+	if (IsA(node, FuncExpr) && ((FuncExpr *) node)->funcid == F_PG_COLUMN_SIZE)
+		refuse(cut, "they depend on how a value is stored");
 	if (rs_reads_clock(node))
 		refuse(cut, "they depend on the clock");
 	if (!IsA(node, Var))

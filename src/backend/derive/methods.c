@@ -432,6 +432,9 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 			subscription->relations, find_all_inheritors(lfirst_oid(cell), NoLock, NULL));
 	foreach (cell, compiled->has_tallies ? definition->tallies->blocks : NIL)
 		rs_watch_relation(((RsBlock *) lfirst(cell))->relation);
+	foreach (cell, compiled->has_tallies ? subscription->relations : NIL)
+		(void) find_inheritance_children_extended(lfirst_oid(cell), false, NoLock,
+												  &definition->tallies->is_detaching, NULL);
 	foreach (cell, compiled->sources)
 		rs_compile_changed_rows(lfirst(cell));
 	foreach (cell, compiled->sources)

@@ -262,7 +262,9 @@ bool
 rs_tallies_update(RsRun *run, RsTallies *tallies, const RsTaken *taken)
 {
 	RsRunProgress *progress = &run->progress;
-	bool is_current = progress->tallied == identity_of(tallies) && !taken->has_gap;
+	bool may_fill = run->host != NULL && !tallies->is_detaching;
+	bool is_current =
+		progress->tallied == identity_of(tallies) && !taken->has_gap && !tallies->is_detaching;
 	const ErrorData *error = NULL;
 
 	/* The caller's snapshot may show rows whose triggers have not fired yet. */
@@ -274,7 +276,7 @@ rs_tallies_update(RsRun *run, RsTallies *tallies, const RsTaken *taken)
 	{
 		progress->is_changed |= progress->tallied != 0;
 		progress->tallied = 0;
-		if (run->host != NULL && (taken->has_gap || rs_is_due(run, progress->fill_at)))
+		if (may_fill && (taken->has_gap || rs_is_due(run, progress->fill_at)))
 			fill(run, tallies);
 	}
 	rs_scope_advance(&run->scope);

@@ -63,10 +63,11 @@ typedef struct RsBlock
 typedef struct RsTallies
 {
 	MemoryContext context;
-	List *blocks;  /* those that have a tally */
-	List *refused; /* the others */
-	Query *view;   /* the fast view */
-	bool is_used;  /* they are at the snapshot of the present run, so it reads the fast view */
+	List *blocks;      /* those that have a tally */
+	List *refused;     /* the others */
+	Query *view;       /* the fast view */
+	bool is_detaching; /* DETACH CONCURRENTLY hides rows, whose changes are still recorded */
+	bool is_used;      /* they are at the snapshot of the present run, so it reads the fast view */
 } RsTallies;
 
 #define rs_tally_name(subscription, number) psprintf("tally_%d_%d", subscription, number)
