@@ -238,7 +238,17 @@ is($takings->('INSERT INTO receipt_2 VALUES (2, 100)'), '(5,10)', 'deltas: a wri
 is($takings->('DROP TABLE receipt_2'), '(5,10)', 'deltas: neither does its DROP');
 like(eval { ask($owner, "SELECT ruststream.derive('stored', deltas => true)") } // $@,
 	qr/how a value is stored/, 'deltas: the log does not have the size of a compressed value');
-ask($owner, $_) for "SELECT ruststream.unsubscribe('takings')", 'DROP TABLE receipt CASCADE', 'DROP MATERIALIZED VIEW stored';
+
+ask($root, <<'SQL');
+CREATE TABLE audit (role name);
+GRANT ALL ON audit TO app;
+CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.audit VALUES (current_user); END';
+CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit()
+SQL
+ask($owner, $_) for "SELECT ruststream.derive('takings')", "SELECT ruststream.derive('takings', deltas => true)",
+  "SELECT ruststream.unsubscribe('takings')", 'DROP TABLE receipt CASCADE', 'DROP MATERIALIZED VIEW stored';
+is(ask($owner, 'SELECT DISTINCT role FROM audit'), 'app', 'deltas: an owner cannot make an event trigger run as a superuser');
+ask($root, 'DROP EVENT TRIGGER audit');
 
 # One session defines a derived table, and a session with other settings follows its definition and does its runs.
 for my $case (

@@ -3,6 +3,8 @@
  *
  * A tally is a materialized view, because no publication includes one, and no statement can edit it.  It belongs to the
  * extension, so dumps leave it out.
+ *
+ * Any owner of a view can cause this DDL, which runs as a superuser.  So it must not fire the users' event triggers.
  */
 
 -- Create an empty tally.  Each of its first "groups" columns begins an index, which has the others too.
@@ -13,6 +15,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET default_tablespace = ''
 SET client_min_messages = warning
+SET session_replication_role = replica
 AS $$
 DECLARE
 	tally pg_catalog.text := format('ruststream_internal.%I', name);
@@ -42,6 +45,7 @@ RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 SET client_min_messages = warning
+SET session_replication_role = replica
 AS $$
 DECLARE
 	tally pg_catalog.regclass;
