@@ -46,7 +46,7 @@ SELECT tick_of($$SELECT id, age(born) FROM account$$);
 SELECT tick_of($$SELECT id, now() AS refreshed_at FROM account$$);
 SELECT tick_of($$SELECT id, unaccent(name), ends AT TIME ZONE current_setting('timezone') FROM account$$);
 CREATE VIEW recent AS SELECT account AS id, count(*) FROM visit WHERE at > now() - interval '7 days' GROUP BY 1;
-SELECT ruststream.derive('t', 'recent', key => '{id}', consistent => true);
+SELECT ruststream.derive('t', 'recent', key => '{id}', consistent => true, workers => 0);
 SELECT ruststream.derive('t', 'recent', key => '{id}', refresh_interval => '0');
 
 --
@@ -79,7 +79,7 @@ CREATE TABLE rate (value int);
 INSERT INTO rate VALUES (2);
 CREATE FUNCTION rate() RETURNS int LANGUAGE sql STABLE AS 'SELECT value FROM rs_clock.rate';
 CREATE VIEW priced AS SELECT id, id * rate() AS price FROM account;
-SELECT ruststream.derive('price', 'priced', key => '{id}');
+SELECT ruststream.derive('price', 'priced', key => '{id}', workers => 0);
 SELECT ruststream.derive('price', 'priced', key => '{id}', refresh_interval => '1 ms', workers => 0);
 CALL await_tick('price');
 UPDATE rate SET value = 3;

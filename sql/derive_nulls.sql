@@ -135,15 +135,15 @@ SELECT ruststream.refresh('strict', 'SELECT NULL::text');
 CALL ruststream.drain('strict');
 TABLE strict ORDER BY 1;
 DROP TABLE strict;
-SELECT ruststream.derive('twice', 'rolled_up_view', '{shop, kind}');
+SELECT ruststream.derive('twice', 'rolled_up_view', '{shop, kind}', workers => 0);
 
 --
 -- The key without columns allows one row.
 --
-SELECT ruststream.derive('single', 'grouped_view', '{}');
+SELECT ruststream.derive('single', 'grouped_view', '{}', workers => 0);
 CREATE VIEW large AS SELECT id FROM sale WHERE amount > 15;
 CREATE TABLE single (id int);
-SELECT ruststream.derive('single', 'large', '{}');
+SELECT ruststream.derive('single', 'large', '{}', workers => 0);
 CREATE UNIQUE INDEX ON single ((true));
 SET client_min_messages = notice;
 \set VERBOSITY default
