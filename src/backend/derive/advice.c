@@ -429,6 +429,7 @@ advise(void *arg)
 static RsCost *
 cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 {
+	const RsTallies *tallies = derived->definition.tallies;
 	RsCost *cost = palloc0(sizeof(RsCost));
 
 	cost->relation = source->relation;
@@ -438,7 +439,11 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 					psprintf("Call ruststream.derive for materialized view %s too.",
 							 rs_relation_label(source->relation)));
 	if (derived->definition.key == NIL)
-		rs_cost_add(cost, RS_COST_EVERYTHING, "Each change computes the only row again.", NULL);
+		rs_cost_add(cost,
+					tallies != NULL && tallies->is_used && tallies->refused == NIL
+						? RS_COST_KEYS
+						: RS_COST_EVERYTHING,
+					"Each change computes the only row again.", NULL);
 	else if (source->mappings == NIL && source->reason == NULL)
 		rs_cost_add(cost, RS_COST_EVERYTHING, "Each change refreshes all keys.", NULL);
 	else if (source->mappings == NIL)

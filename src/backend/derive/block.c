@@ -20,7 +20,6 @@
 #include "backend/derive/tally.h"
 #include "backend/trace/trace.h"
 
-#include "access/relation.h"
 #include "catalog/namespace.h"
 #include "catalog/pg_authid_d.h"
 #include "catalog/pg_constraint.h"
@@ -30,7 +29,6 @@
 #include "optimizer/clauses.h"
 #include "optimizer/optimizer.h"
 #include "parser/parsetree.h"
-#include "rewrite/rewriteManip.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
@@ -105,16 +103,6 @@ is_users(Oid function, void *arg)
 	return function >= FirstNormalObjectId;
 }
 
-static bool
-is_virtual(Oid table, AttrNumber number)
-{
-	Relation relation = relation_open(table, NoLock);
-	bool result = rs_virtual_column(relation, number) != NULL;
-
-	relation_close(relation, NoLock);
-	return result;
-}
-
 /*
  * Return a local expression as one of the block.  It must give the same result when a row leaves.
  */
@@ -134,7 +122,7 @@ into_block(Node *node, Cut *cut)
 	if (!IsA(node, Var))
 		return expression_tree_mutator(node, into_block, cut);
 	if (var->varattno <= 0 ||
-		is_virtual(rt_fetch(var->varno, cut->level->rtable)->relid, var->varattno))
+		get_attgenerated(rt_fetch(var->varno, cut->level->rtable)->relid, var->varattno) == 'v')
 		refuse(cut, "they read a whole row or a virtual column");
 	return (Node *) makeVar(bms_member_index(cut->tables, var->varno) + 1, var->varattno,
 							var->vartype, var->vartypmod, var->varcollid, 0);
@@ -357,10 +345,9 @@ split_aggregate(Cut *cut, Aggref *call)
 		return count_of(cut, value);
 	if (sum == call->aggfnoid)
 		return rs_cast(sum_of(cut, value, sum), call->aggtype);
-	return (Node *) makeFuncExpr(
+	return rs_term_call(
 		F_NUMERIC_DIV, NUMERICOID,
-		list_make2(sum_of(cut, value, sum), rs_cast(count_of(cut, value), NUMERICOID)), InvalidOid,
-		InvalidOid, COERCE_EXPLICIT_CALL);
+		list_make2(sum_of(cut, value, sum), rs_cast(count_of(cut, value), NUMERICOID)));
 }
 
 /* Return an expression that reads the tally in place of the block. */
@@ -480,7 +467,7 @@ remove_block(Cut *cut)
 		else
 			kept = lappend(kept, lfirst(cell));
 	}
-	for (int i = 0; i < RS_BLOCK_TABLES; i++)
+	for (int i = 0; i < RS_INPUTS; i++)
 		foreach (cell, cut->block->conditions)
 		{
 			if (bms_overlap(rs_term_relations(lfirst(cell)), joined))
@@ -562,7 +549,7 @@ cut_block(Query *level, const From *from, Bitmapset *tables, const char *name)
 	block->tables = tables_of(level, tables);
 	block->name = name;
 	block->relation = get_relname_relid(name, get_namespace_oid(RS_INTERNAL_SCHEMA, false));
-	if (bms_num_members(tables) > (from->has_outer_join ? 1 : RS_BLOCK_TABLES))
+	if (bms_num_members(tables) > (from->has_outer_join ? 1 : RS_INPUTS))
 		refuse(&cut, from->has_outer_join ? "they read several tables beside an outer join"
 										  : "they join too many tables");
 	for (int i = 0; i < list_length(level->jointree->fromlist); i++)
@@ -595,37 +582,29 @@ cut_block(Query *level, const From *from, Bitmapset *tables, const char *name)
 	return block;
 }
 
-/* The FROM items that the aggregates of a query read. */
-typedef struct Aggregated
-{
-	Bitmapset *by_extremes;
-	Bitmapset *by_others;
-} Aggregated;
-
+/* Add the relations that min and max read to the second set, and those of others to the first. */
 static bool
-find_aggregated(Node *node, Aggregated *found)
+find_aggregated(Node *node, Bitmapset **sets)
 {
-	Bitmapset **items;
-
 	if (node == NULL || !IsA(node, Aggref))
-		return expression_tree_walker(node, find_aggregated, found);
-	items = rs_is_extreme((Aggref *) node) ? &found->by_extremes : &found->by_others;
-	*items = bms_add_members(*items, pull_varnos(NULL, node));
+		return expression_tree_walker(node, find_aggregated, sets);
+	sets += rs_is_extreme((Aggref *) node);
+	*sets = bms_add_members(*sets, pull_varnos(NULL, node));
 	return false;
 }
 
 static Bitmapset *
 aggregated_items(const Query *level, const From *from)
 {
-	Aggregated found = {0};
+	Bitmapset *found[2] = {NULL};
 	Bitmapset *items = NULL;
 	ListCell *cell;
 
-	(void) find_aggregated((Node *) list_make2(level->targetList, level->havingQual), &found);
+	(void) find_aggregated((Node *) list_make2(level->targetList, level->havingQual), found);
 	/* pull_varnos also returns outer joins. */
 	foreach (cell, from->items)
 		items = bms_add_member(items, lfirst_node(RangeTblRef, cell)->rtindex);
-	return bms_intersect(items, found.by_others != NULL ? found.by_others : found.by_extremes);
+	return bms_intersect(items, found[0] != NULL ? found[0] : found[1]);
 }
 
 /*
@@ -666,23 +645,16 @@ cut_level(Query *level, const char *name)
 	return block;
 }
 
-typedef struct Search
-{
-	RsTallies *tallies;
-	int32 subscription;
-} Search;
-
 static bool
-search_levels(Node *node, Search *search)
+search_levels(Node *node, RsTallies *tallies)
 {
-	RsTallies *tallies = search->tallies;
 	Query *level = (Query *) node;
 	RsBlock *block;
 	Query *copy;
 
 	if (node == NULL || !IsA(node, Query))
-		return expression_tree_walker(node, search_levels, search);
-	(void) query_tree_walker(level, search_levels, search, QTW_IGNORE_JOINALIASES);
+		return expression_tree_walker(node, search_levels, tallies);
+	(void) query_tree_walker(level, search_levels, tallies, QTW_IGNORE_JOINALIASES);
 	if (!level->hasAggs)
 		return false;
 	copy = rs_copy_node(level);
@@ -691,7 +663,7 @@ search_levels(Node *node, Search *search)
 	copy->targetList = (List *) rs_flatten_joins(copy, (Node *) copy->targetList);
 	copy->havingQual = rs_flatten_joins(copy, copy->havingQual);
 	copy->jointree = (FromExpr *) rs_flatten_joins(copy, (Node *) copy->jointree);
-	block = cut_level(copy, rs_tally_name(search->subscription, list_length(tallies->blocks) + 1));
+	block = cut_level(copy, rs_tally_name(tallies->subscription, list_length(tallies->blocks) + 1));
 	if (block->refusal != NULL)
 		tallies->refused = lappend(tallies->refused, block);
 	else
@@ -707,8 +679,8 @@ rs_find_blocks(Query *view, int32 subscription)
 {
 	RsTallies *tallies = palloc(sizeof(RsTallies));
 
-	*tallies = (RsTallies){CurrentMemoryContext, .view = view};
-	(void) search_levels((Node *) view, &(Search){tallies, subscription});
+	*tallies = (RsTallies){CurrentMemoryContext, subscription, .view = view};
+	(void) search_levels((Node *) view, tallies);
 	return tallies;
 }
 

@@ -22,7 +22,6 @@
  */
 #include "postgres.h"
 
-#include "backend/compat.h"
 #include "backend/derive/tally.h"
 
 #include "access/relation.h"
@@ -60,7 +59,8 @@ signed_columns(const RsSource *source)
 	return rs_columns_like(values);
 }
 
-static void
+/* Add the old or the new rows of a source.  Return false if there are none. */
+static bool
 add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 {
 	RsRows *rows = rs_changed_rows(run, source, sign < 0);
@@ -70,7 +70,7 @@ add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 	ListCell *cell;
 
 	if (rows == NULL)
-		return;
+		return false;
 	values[count - 1] = Int32GetDatum(sign);
 	nulls[count - 1] = false;
 	rs_each_stored_row (row, rows)
@@ -83,19 +83,7 @@ add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 		rs_rows_add_values(result, values, nulls);
 	}
 	rs_rows_free(rows);
-}
-
-static RsRows *
-signed_rows(RsRun *run, const RsSource *source, bool *has_old)
-{
-	RsRows *rows = rs_rows_create(&run->scope, signed_columns(source));
-	int64 added;
-
-	add_signed(run, source, 1, rows);
-	added = rows->count;
-	add_signed(run, source, -1, rows);
-	*has_old |= rows->count > added;
-	return rows;
+	return true;
 }
 
 /* -------------------------------------------------------------------- terms */
@@ -105,27 +93,19 @@ static void
 read_term(RsRun *run, const RsTallies *tallies, RsBlock *block, int set, RsRows **changes,
 		  RsSorter *results)
 {
-	RsRows *inputs[RS_INPUTS] = {NULL};
-	int count = 0;
+	RsRows *inputs[RS_INPUTS];
 
-	for (int i = 0; i < RS_BLOCK_TABLES; i++)
-	{
-		if (set & (1 << i))
-			inputs[count++] = changes[i];
-	}
+	for (int i = 0; i < RS_INPUTS; i++)
+		inputs[i] = set & (1 << i) ? changes[i] : NULL;
 	if (block->statements[set] == NULL)
 	{
 		MemoryContext save = MemoryContextSwitchTo(tallies->context);
-		TupleDesc changed[RS_BLOCK_TABLES] = {NULL};
-		List *columns = NIL;
+		TupleDesc changed[RS_INPUTS];
 
-		for (int i = 0; i < RS_BLOCK_TABLES; i++)
-		{
-			if (set & (1 << i))
-				columns = lappend(columns, changed[i] = CreateTupleDescCopy(changes[i]->columns));
-		}
+		for (int i = 0; i < RS_INPUTS; i++)
+			changed[i] = inputs[i] != NULL ? CreateTupleDescCopy(inputs[i]->columns) : NULL;
 		block->statements[set] =
-			rs_statement_of_inputs(rs_tally_query(block, changed, NULL), columns);
+			rs_statement_of_inputs(rs_tally_query(block, changed, NULL), changed);
 		MemoryContextSwitchTo(save);
 	}
 	rs_statement_read_inputs(&run->scope, block->statements[set], inputs, rs_sorter_add, results);
@@ -142,7 +122,7 @@ fill_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
 	rs_scope_advance(&run->scope);
 	rs_tally_clear(&run->scope, block);
 	rs_scope_advance(&run->scope);
-	read_term(run, tallies, block, 0, NULL, results);
+	read_term(run, tallies, block, 0, (RsRows *[RS_INPUTS]){NULL}, results);
 	AtEOXact_GUC(false, nest_level);
 	(void) rs_tally_add(&run->scope, block, results, false);
 	rs_sorter_end(results);
@@ -151,16 +131,19 @@ fill_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
 static void
 change_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
 {
-	RsRows *changes[RS_BLOCK_TABLES];
+	RsRows *changes[RS_INPUTS] = {NULL};
 	int changed = 0;
 	bool has_old = false;
 	ListCell *cell;
 
 	foreach (cell, block->tables)
 	{
+		const RsSource *source = rs_source_of(run->compiled, lfirst_oid(cell));
 		int i = foreach_current_index(cell);
 
-		changes[i] = signed_rows(run, rs_source_of(run->compiled, lfirst_oid(cell)), &has_old);
+		changes[i] = rs_rows_create(&run->scope, signed_columns(source));
+		(void) add_signed(run, source, 1, changes[i]);
+		has_old |= add_signed(run, source, -1, changes[i]);
 		changed |= changes[i]->count > 0 ? 1 << i : 0;
 	}
 	if (changed != 0)

@@ -41,13 +41,10 @@ typedef struct RsTallyColumn
 	Oid collation;
 } RsTallyColumn;
 
-/* The tables of a block are at most as many as the inputs of a statement. */
-#define RS_BLOCK_TABLES RS_INPUTS
-
 /* The varno in an expression of a block is a position in "tables", from 1. */
 typedef struct RsBlock
 {
-	List *tables;
+	List *tables;        /* at most RS_INPUTS, unless it is refused */
 	const char *refusal; /* if set, why it has no tally, and the rest is not set */
 	List *conditions;
 	List *columns; /* of RsTallyColumn */
@@ -57,12 +54,13 @@ typedef struct RsBlock
 	Oid relation; /* InvalidOid: it has not been created */
 
 	/* For runs.  Bit i of the index stands for the changes of table i + 1, in place of its rows. */
-	RsStatement *statements[1 << RS_BLOCK_TABLES];
+	RsStatement *statements[1 << RS_INPUTS];
 } RsBlock;
 
 typedef struct RsTallies
 {
 	MemoryContext context;
+	int32 subscription;
 	List *blocks;      /* those that have a tally */
 	List *refused;     /* the others */
 	Query *view;       /* the fast view */

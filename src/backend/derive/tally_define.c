@@ -7,10 +7,8 @@
  */
 #include "postgres.h"
 
-#include "backend/compat.h"
 #include "backend/derive/derive.h"
 
-#include "access/htup_details.h"
 #include "catalog/namespace.h"
 #include "catalog/pg_type_d.h"
 #include "utils/builtins.h"
@@ -195,7 +193,7 @@ rows_per_group(const RsBlock *block)
 	groups.width = block->groups;
 	groups.columns = lappend(list_truncate(list_copy(block->columns), block->groups),
 							 rs_tally_column(block, block->width));
-	query = rs_tally_query(&groups, (TupleDesc[RS_BLOCK_TABLES]){NULL}, NULL);
+	query = rs_tally_query(&groups, (TupleDesc[RS_INPUTS]){NULL}, NULL);
 	linitial_node(RangeTblEntry, query->rtable)->subquery->limitOffset = NULL;
 	return rows /
 		   Max(rs_statement_plan(rs_statement_of_tree(query, NULL, NULL), 0)->planTree->plan_rows,

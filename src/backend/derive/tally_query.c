@@ -10,7 +10,6 @@
  */
 #include "postgres.h"
 
-#include "backend/compat.h"
 #include "backend/derive/tally.h"
 #include "backend/trace/trace.h"
 
@@ -71,7 +70,6 @@ static Node *
 join_tables(Subquery *subquery)
 {
 	Node *sign = NULL;
-	int inputs = 0;
 	ListCell *cell;
 
 	foreach (cell, subquery->block->tables)
@@ -84,9 +82,10 @@ join_tables(Subquery *subquery)
 			(void) rs_from_relation(subquery->select, lfirst_oid(cell), true);
 			continue;
 		}
-		own = rs_column(subquery->select,
-						rs_from_input(subquery->select, rs_input_names[inputs++], changed),
-						changed->natts);
+		own = rs_column(
+			subquery->select,
+			rs_from_input(subquery->select, rs_input_names[foreach_current_index(cell)], changed),
+			changed->natts);
 		sign =
 			sign == NULL
 				? own
@@ -142,7 +141,7 @@ class_of(Node *value, Oid type)
 	class = makeNode(CoalesceExpr);
 	class->coalescetype = FLOAT8OID;
 	class->args = list_make2(rs_cast(rs_term_call(F_SCALE, INT4OID, list_make1(value)), FLOAT8OID),
-							 rs_cast(rs_copy_node(value), FLOAT8OID));
+							 rs_cast(value, FLOAT8OID));
 	return (Node *) class;
 }
 

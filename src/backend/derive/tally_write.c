@@ -11,15 +11,12 @@
 #include "postgres.h"
 
 #include "backend/change/store.h"
-#include "backend/compat.h"
 #include "backend/derive/tally.h"
 
 #include "utils/builtins.h"
 #include "utils/datum.h"
-#include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/numeric.h"
-#include "utils/rel.h"
 #include "utils/typcache.h"
 
 /* Each of these may read a whole table, so a fill is better than more of them. */
@@ -92,17 +89,14 @@ add_sum(Writer *writer, int column, Datum value, int sign)
 	writer->nulls[column] = false;
 }
 
+#define value_of(writer, column)                                                                   \
+	((NullableDatum){(writer)->values[column], (writer)->nulls[column]})
+
 static int
 compare_extremes(const Writer *writer, int column, NullableDatum left, NullableDatum right)
 {
 	return ApplySortComparator(left.value, left.isnull, right.value, right.isnull,
 							   &writer->orders[column]);
-}
-
-static NullableDatum
-value_of(const Writer *writer, int column)
-{
-	return (NullableDatum){writer->values[column], writer->nulls[column]};
 }
 
 static void
@@ -193,24 +187,7 @@ find_stored(Writer *writer)
 	return row;
 }
 
-static bool
-is_possible(const Writer *writer, int column, int64 rows)
-{
-	Datum value = writer->values[column];
-
-	switch (rs_tally_column(writer->block, column)->kind)
-	{
-		case RS_TALLY_COUNT:
-			return DatumGetInt64(value) >= 0 && DatumGetInt64(value) <= rows;
-		case RS_TALLY_SUM:
-			return rows > 0 || writer->nulls[column] || !is_finite(value) ||
-				   DatumGetBool(DirectFunctionCall2(numeric_eq, value,
-													NumericGetDatum(int64_to_numeric(0))));
-		default:
-			return true;
-	}
-}
-
+/* No count is negative or above that of the rows, and the sum of no rows is zero. */
 static void
 check_possible(const Writer *writer, int64 rows)
 {
@@ -218,7 +195,13 @@ check_possible(const Writer *writer, int64 rows)
 
 	for (int i = writer->block->width; i < list_length(writer->block->columns); i++)
 	{
-		if (!is_possible(writer, i, rows))
+		RsTallyKind kind = rs_tally_column(writer->block, i)->kind;
+		Datum value = writer->values[i];
+
+		if ((kind == RS_TALLY_COUNT && (DatumGetInt64(value) < 0 || DatumGetInt64(value) > rows)) ||
+			(kind == RS_TALLY_SUM && rows == 0 && !writer->nulls[i] && is_finite(value) &&
+			 DatumGetBool(
+				 DirectFunctionCall2(numeric_ne, value, NumericGetDatum(int64_to_numeric(0))))))
 			ereport(ERROR, errcode(ERRCODE_DATA_CORRUPTED),
 					errmsg("a tally has an impossible count or sum"));
 	}
@@ -242,7 +225,7 @@ static void
 reread(Writer *writer)
 {
 	RsRows *rows = rs_rows_create(writer->scope, writer->key->tts_tupleDescriptor);
-	Query *query = rs_tally_query(writer->block, (TupleDesc[RS_BLOCK_TABLES]){NULL}, writer->key);
+	Query *query = rs_tally_query(writer->block, (TupleDesc[RS_INPUTS]){NULL}, writer->key);
 
 	rs_statement_read(writer->scope, rs_statement_of_tree(query, NULL, NULL), NULL, NULL,
 					  rs_rows_add, rows);

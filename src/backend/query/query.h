@@ -215,8 +215,8 @@ extern RsStatement *rs_statement_of_text(const char *text, TupleDesc first, RsEd
 extern void rs_statement_read(const RsScope *scope, RsStatement *statement, RsRows *first,
 							  RsRows *second, RsSink sink, void *arg);
 
-/* The same two for a list of descriptions, and for an array of RS_INPUTS rows or NULLs. */
-extern RsStatement *rs_statement_of_inputs(Query *query, const List *inputs);
+/* The same two for arrays of RS_INPUTS inputs, of which any may be NULL. */
+extern RsStatement *rs_statement_of_inputs(Query *query, const TupleDesc *inputs);
 extern void rs_statement_read_inputs(const RsScope *scope, RsStatement *statement,
 									 RsRows *const *inputs, RsSink sink, void *arg);
 

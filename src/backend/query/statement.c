@@ -163,12 +163,11 @@ rs_statement_of_tree(Query *query, TupleDesc first, TupleDesc second)
 }
 
 RsStatement *
-rs_statement_of_inputs(Query *query, const List *inputs)
+rs_statement_of_inputs(Query *query, const TupleDesc *inputs)
 {
 	RsStatement *statement = rs_statement_of_tree(query, NULL, NULL);
 
-	for (int i = 0; i < list_length(inputs); i++)
-		statement->inputs[i] = list_nth(inputs, i);
+	memcpy(statement->inputs, inputs, sizeof(statement->inputs));
 	return statement;
 }
 
@@ -177,10 +176,13 @@ static void
 connect_with_inputs(const RsStatement *statement, RsRows *const *inputs)
 {
 	SPI_connect();
-	for (int i = 0; i < RS_INPUTS && statement->inputs[i] != NULL; i++)
+	for (int i = 0; i < RS_INPUTS; i++)
 	{
-		EphemeralNamedRelation input = palloc0(sizeof(EphemeralNamedRelationData));
+		EphemeralNamedRelation input;
 
+		if (statement->inputs[i] == NULL)
+			continue;
+		input = palloc0(sizeof(EphemeralNamedRelationData));
 		input->md.name = (char *) rs_input_names[i];
 		input->md.tupdesc = statement->inputs[i];
 		input->md.enrtype = ENR_NAMED_TUPLESTORE;
