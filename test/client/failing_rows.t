@@ -94,7 +94,8 @@ for my $name (sort keys %ENGINE)
 		$sql->('INSERT INTO jobs (id) VALUES (1)');
 		$worker = start({}, 'work', $url);
 		ok(eventually { must('status', $url) =~ / failing .*\n +rows keep failing/ }, "$name: status says that rows keep failing");
-		eventually { $sql->('SELECT attempt FROM jobs') > 9 };
+		# Count the failures, because the claim of a lease raises the attempt before its delivery fails.
+		eventually { $sql->('SELECT COUNT(*) FROM ruststream_failure') > 9 };
 		cmp_ok($sql->("SELECT $engine->{span} FROM ruststream_failure"), '>=', 0.25, "$name: a row waits longer each time");
 		$sql->('DELETE FROM jobs');
 		ok(eventually { $sql->('SELECT state FROM ruststream_status') eq 'running' }, "$name: the state ends with the row");
