@@ -66,7 +66,7 @@ UNION ALL SELECT pg_get_viewdef(oid) FROM pg_class WHERE relnamespace::regnamesp
 SQL
 
 # C calls these only as the owner of our tables.
-my %is_owners = map { $_ => 1 } qw(is_from_coordinator pause_schedule send_names single_run_id supervise_node);
+my %is_owners = map { $_ => 1 } qw(is_from_coordinator pause_schedule send_names single_run_id supervise_node wake_runs);
 
 find(sub {
 	$File::Find::prune = /^(?:build|sql$)/;
