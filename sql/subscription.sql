@@ -33,7 +33,8 @@ SET search_path = pg_catalog, pg_temp AS $$
       AND (s.key, s.value) NOT IN (VALUES ('backoff', 'exponential'), ('lease', '00:00:30'),
           ('deliveries_per_commit', '1'), ('max_commit_wait', '00:00:00.01'),
           ('max_retry_delay', '01:00:00'), ('poll_interval', '00:00:01'),
-          ('retry_delay', '00:00:01'), ('paused', 'false'), ('coalescing', 'false'))
+          ('retry_delay', '00:00:01'), ('paused', 'false'), ('coalescing', 'false'),
+          ('rate_period', '@ 1 sec'), ('fair', 'false'), ('workers_per_key', '1'))
 $$;
 
 SET ROLE sub_owner;
@@ -64,7 +65,7 @@ SELECT ruststream.subscribe('full', 'mail', 'sub_test.handle(jsonb)', group_name
     transactional => true, workers => 0, max_attempts => 3, dead_letter => 'bulk failures',
     on_error => 'retry', on_decode_error => 'discard', retry_delay => '0',
     backoff => 'linear', max_retry_delay => '1 month', lease => '0.5 s', poll_interval => '10 ms',
-    max_commit_wait => '0');
+    max_commit_wait => '0', rate_limit => 5, rate_period => '1 min');
 SELECT settings('full');
 SELECT ruststream.subscribe('to table', 'jobs', 'note', workers => 0, dead_letter => 'dead_jobs');
 SELECT settings('to table');
@@ -146,6 +147,9 @@ SELECT refused(format('SELECT ruststream.subscribe(%s)', a)) FROM (VALUES
     ($$'a', 'jobs', 'note', timeout => '0'$$),
     ($$'a', 'jobs', 'note', deliveries_per_commit => 0$$),
     ($$'a', 'jobs', 'note', max_commit_wait => '61 s'$$),
+    ($$'a', 'jobs', 'note', rate_limit => 0$$),
+    ($$'a', 'jobs', 'note', rate_period => '2 days'$$),
+    ($$'a', 'jobs', 'note', workers_per_key => 0$$),
     ($$'a', 'jobs', 'note', batch_size => 10, transactional => false, deliveries_per_commit => 2$$),
     ($$'a', 'leased', 'note', deliveries_per_commit => 2$$),
     ($$'a', 'keyed', 'note', deliveries_per_commit => 2$$)

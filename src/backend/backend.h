@@ -138,6 +138,10 @@ typedef struct RsSubscription
 	bool copied; /* it was copied from another database, and does not deliver until resumed */
 	int workers;
 	bool coalescing;           /* deliver the due rows of a partition key in one run */
+	int rate_limit;            /* how many deliveries may begin per rate_period; 0: no limit */
+	int64 rate_period;         /* microseconds */
+	bool fair;                 /* partition keys take turns */
+	int workers_per_key;       /* how many rows of one partition key may run at the same time */
 	int batch_size;            /* the largest batch; 0: the handler takes one row */
 	int64 poll_interval;       /* microseconds */
 	int deliveries_per_commit; /* row lock form: how many deliveries may share a commit */

@@ -282,6 +282,24 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 						"attempt_column."));
 }
 
+/* Read the settings for sharing a queue.  Only a queue of tasks has them. */
+static void
+bind_sharing(const RsRow *row, RsSubscription *subscription)
+{
+	subscription->rate_limit =
+		integer_setting(row, RS_SUBSCRIPTION_RATE_LIMIT, "rate_limit", 1, 1000000, 0);
+	subscription->rate_period =
+		interval_setting(row, RS_SUBSCRIPTION_RATE_PERIOD, "rate_period", 1000, USECS_PER_DAY);
+	subscription->fair = DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_FAIR));
+	subscription->workers_per_key =
+		integer_setting(row, RS_SUBSCRIPTION_WORKERS_PER_KEY, "workers_per_key", 1, 1000, 1);
+	if ((subscription->has_runs || subscription->queue.relid == rs_objects(false)->schedule) &&
+		(subscription->rate_limit > 0 || subscription->fair || subscription->workers_per_key > 1))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("only a subscription to a queue has rate_limit, fair and workers_per_key"),
+				errhint("Leave out these settings."));
+}
+
 static void
 bind_policy(const RsRow *row, RsSubscription *subscription)
 {
@@ -490,6 +508,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 	if (!subscription->has_runs)
 		rs_queue_load(subscription->queue.relid, &subscription->queue);
 	rs_check_owner(subscription);
+	bind_sharing(row, subscription);
 	if (subscription->has_runs)
 		bind_sources(row, subscription);
 	else

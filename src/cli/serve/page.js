@@ -343,7 +343,7 @@ const ORDER = ['queue', 'owner', 'handler', 'program', 'group_name', 'transactio
 const place = ([name]) => (ORDER.indexOf(name) + ORDER.length + 1) % (ORDER.length + 1);
 
 function setting([name, value]) {
-	const times = ['retry_delay', 'max_retry_delay', 'lease', 'timeout', 'poll_interval', 'max_commit_wait', 'min_interval'];
+	const times = ['retry_delay', 'max_retry_delay', 'lease', 'timeout', 'poll_interval', 'max_commit_wait', 'min_interval', 'rate_period'];
 	const text = times.includes(name) ? duration(value) : value === true ? 'on' : value === false ? 'off' : String(value);
 	return [h('dt', {}, name), h('dd', {}, /^\S+\(\S*\)$/.test(text) ? text.replaceAll('pg_catalog.', '').replaceAll(',', ', ') : text)];
 }

@@ -7,6 +7,7 @@ SELECT jsonb_build_object(
 		'lease', extract(epoch FROM s.lease),
 		'timeout', extract(epoch FROM s.timeout),
 		'poll_interval', extract(epoch FROM s.poll_interval),
+		'rate_period', extract(epoch FROM s.rate_period),
 		'min_interval', extract(epoch FROM s.min_interval),
 		'max_commit_wait', extract(epoch FROM s.max_commit_wait)))
 		-- Remove the settings that have no effect on this subscription.
@@ -20,7 +21,9 @@ SELECT jsonb_build_object(
 		- CASE WHEN s.handler IS NULL THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
 		- CASE WHEN s.deliveries_per_commit = 1 THEN '{deliveries_per_commit, max_commit_wait}' ELSE '{}' END::text[]
 		- CASE WHEN s.queue_settings ? 'locked_until_column' THEN '{}' ELSE '{lease}' END::text[]
-		- CASE WHEN s.queue_settings ? 'partition_key_column' OR s.coalescing THEN '{}' ELSE '{coalescing}' END::text[],
+		- CASE WHEN s.rate_limit IS NULL THEN '{rate_limit, rate_period}' ELSE '{}' END::text[]
+		- CASE WHEN s.queue_settings ? 'partition_key_column' OR s.coalescing THEN '{}'
+			ELSE '{coalescing, fair, workers_per_key}' END::text[],
 	'schedule', (
 		SELECT to_jsonb(r) || jsonb_build_object('duration', extract(epoch FROM r.duration))
 		FROM ruststream.schedules AS r

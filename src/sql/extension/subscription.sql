@@ -40,7 +40,12 @@
  *					lock form only
  *	max_commit_wait	how long such a shared commit may be delayed, at most 60 s
  *	coalescing		deliver all due rows of a partition key in one run; the handler gets
- *					the newest row; row lock and lease form only.
+ *					the newest row; row lock and lease form only
+ *	rate_limit		how many deliveries may begin per rate_period, over all workers;
+ *					NULL: no limit
+ *	rate_period		the period of rate_limit, from 1 ms to 1 day
+ *	fair			let the partition keys that have due rows take turns
+ *	workers_per_key	how many rows of one partition key may run at the same time
  *
  * In intervals, a month counts as 30 days.  Errors: 42704 no such queue, 42883
  * no such function, 42P13 the function does not fit, 42501 the owner lacks a
@@ -69,7 +74,11 @@ CREATE OR REPLACE FUNCTION ruststream.subscribe(
 	poll_interval interval DEFAULT '1 s',
 	deliveries_per_commit integer DEFAULT 1,
 	max_commit_wait interval DEFAULT '10 ms',
-	coalescing boolean DEFAULT false)
+	coalescing boolean DEFAULT false,
+	rate_limit integer DEFAULT NULL,
+	rate_period interval DEFAULT '1 s',
+	fair boolean DEFAULT false,
+	workers_per_key integer DEFAULT 1)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_subscribe';
@@ -100,6 +109,10 @@ CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
 	deliveries_per_commit integer DEFAULT NULL,
 	max_commit_wait interval DEFAULT NULL,
 	coalescing boolean DEFAULT NULL,
+	rate_limit integer DEFAULT NULL,
+	rate_period interval DEFAULT NULL,
+	fair boolean DEFAULT NULL,
+	workers_per_key integer DEFAULT NULL,
 	min_interval interval DEFAULT NULL,
 	reset text[] DEFAULT NULL)
 RETURNS void

@@ -196,6 +196,8 @@ BEGIN
 			('workers', s.workers, 0, 1000),
 			('batch_size', s.batch_size, 1, 10000),
 			('max_attempts', s.max_attempts, 1, 2147483647),
+			('rate_limit', s.rate_limit, 1, 1000000),
+			('workers_per_key', s.workers_per_key, 1, 1000),
 			('deliveries_per_commit', s.deliveries_per_commit, 1, 10000)) AS v (name, value, min, max)
 		WHERE v.value NOT BETWEEN v.min AND v.max
 	LOOP
@@ -209,6 +211,7 @@ BEGIN
 			('lease', s.lease, '1 us', '36500 days'),
 			('timeout', s.timeout, '1 us', '36500 days'),
 			('poll_interval', s.poll_interval, '10 ms', '1 day'),
+			('rate_period', s.rate_period, '1 ms', '1 day'),
 			('max_commit_wait', s.max_commit_wait, '0', '60 s')) AS v (name, value, min, max)
 		WHERE v.value NOT BETWEEN v.min AND v.max
 	LOOP
@@ -227,7 +230,12 @@ BEGIN
 			hint := 'Set dead_letter to a group or table for such rows.';
 		END IF;
 	END LOOP;
-	IF ruststream_internal.has_runs(s) THEN
+	IF (ruststream_internal.has_runs(s) OR s.queue = 'ruststream.schedule'::regclass)
+		AND (s.rate_limit IS NOT NULL OR s.fair OR s.workers_per_key > 1)
+	THEN
+		problem := 'only a subscription to a queue has rate_limit, fair and workers_per_key';
+		hint := 'Leave out these settings.';
+	ELSIF ruststream_internal.has_runs(s) THEN
 		-- A key that is given up would be wrong data.
 		IF s.handler = '' OR s.backoff <> 'exponential' OR s.deliveries_per_commit <> 1 OR has_dead_letter
 			OR num_nonnulls(
@@ -541,7 +549,7 @@ SELECT '{"group_name": null, "transactional": null, "workers": 1, "batch_size": 
 	"max_attempts": null, "dead_letter": null, "on_error": null, "on_decode_error": null,
 	"retry_delay": "1 s", "backoff": "exponential", "max_retry_delay": "1 h", "lease": "30 s",
 	"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 1, "max_commit_wait": "10 ms",
-	"coalescing": null}'::jsonb;
+	"coalescing": null, "rate_limit": null, "rate_period": "1 s", "fair": false, "workers_per_key": 1}'::jsonb;
 $$;
 
 /*
@@ -732,7 +740,11 @@ CREATE OR REPLACE FUNCTION ruststream.subscribe(
 	poll_interval interval DEFAULT '1 s',
 	deliveries_per_commit integer DEFAULT 1,
 	max_commit_wait interval DEFAULT '10 ms',
-	coalescing boolean DEFAULT false)
+	coalescing boolean DEFAULT false,
+	rate_limit integer DEFAULT NULL,
+	rate_period interval DEFAULT '1 s',
+	fair boolean DEFAULT false,
+	workers_per_key integer DEFAULT 1)
 RETURNS void
 LANGUAGE sql
 AS $$
@@ -742,7 +754,8 @@ SELECT ruststream_internal.subscribe(pg_catalog.current_setting('search_path'), 
 		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
 		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
 		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
-		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing));
+		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing,
+		'rate_limit', rate_limit, 'rate_period', rate_period, 'fair', fair, 'workers_per_key', workers_per_key));
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
@@ -765,6 +778,10 @@ CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
 	deliveries_per_commit integer DEFAULT NULL,
 	max_commit_wait interval DEFAULT NULL,
 	coalescing boolean DEFAULT NULL,
+	rate_limit integer DEFAULT NULL,
+	rate_period interval DEFAULT NULL,
+	fair boolean DEFAULT NULL,
+	workers_per_key integer DEFAULT NULL,
 	min_interval interval DEFAULT NULL,
 	reset text[] DEFAULT NULL)
 RETURNS void
@@ -777,6 +794,7 @@ SELECT ruststream_internal.alter(pg_catalog.current_setting('search_path'), rust
 		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
 		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
 		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing,
+		'rate_limit', rate_limit, 'rate_period', rate_period, 'fair', fair, 'workers_per_key', workers_per_key,
 		'min_interval', min_interval)), reset);
 $$;
 

@@ -105,7 +105,8 @@ SELECT s.id, concat(
 			'retry_delay', s.retry_delay, 'backoff', s.backoff, 'max_retry_delay', s.max_retry_delay,
 			'lease', s.lease, 'timeout', s.timeout, 'poll_interval', s.poll_interval,
 			'deliveries_per_commit', s.deliveries_per_commit, 'max_commit_wait', s.max_commit_wait,
-			'coalescing', coalesce(s.coalescing, false)))
+			'coalescing', coalesce(s.coalescing, false), 'rate_limit', s.rate_limit, 'rate_period', s.rate_period,
+			'fair', s.fair, 'workers_per_key', s.workers_per_key))
 	END,
 	CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END, ';',
 	CASE WHEN s.settings IS NOT NULL THEN

@@ -71,7 +71,11 @@ CREATE TABLE ruststream_internal.subscription (
 	settings jsonb, -- on_change: the settings with which its runs work, by name
 	catalog oid NOT NULL, -- the OID of this table, which changes if a dump is restored into the same database
 	-- The handler's new name, by which a copy finds it.  The successor of a dropped handler has the old name.
-	renamed_handler text
+	renamed_handler text,
+	rate_limit integer, -- how many deliveries may begin per rate_period
+	rate_period interval NOT NULL,
+	fair boolean NOT NULL, -- partition keys take turns
+	workers_per_key integer NOT NULL -- how many rows of one partition key may run at the same time
 );
 CREATE INDEX subscription_queue ON ruststream_internal.subscription (queue);
 

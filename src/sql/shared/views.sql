@@ -250,7 +250,7 @@ SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
 	u.max_attempts, coalesce(u.dead_letter_group, u.dead_letter_table::regclass::text) AS dead_letter,
 	u.on_error, u.on_decode_error, u.retry_delay, u.backoff, u.max_retry_delay,
 	u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
-	coalesce(u.coalescing, false) AS coalescing, u.min_interval,
+	coalesce(u.coalescing, false) AS coalescing, u.rate_limit, u.rate_period, u.fair, u.workers_per_key, u.min_interval,
 	(SELECT q.retry_after_column FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS retry_after_column,
 	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation')
 		FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS queue_settings

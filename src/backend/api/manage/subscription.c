@@ -77,6 +77,10 @@ static const Setting settings[] = {
 	{"deliveries_per_commit", RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT, "1"},
 	{"max_commit_wait", RS_SUBSCRIPTION_MAX_COMMIT_WAIT, "10 ms"},
 	{"coalescing", RS_SUBSCRIPTION_COALESCING, NULL},
+	{"rate_limit", RS_SUBSCRIPTION_RATE_LIMIT, NULL},
+	{"rate_period", RS_SUBSCRIPTION_RATE_PERIOD, "1 s"},
+	{"fair", RS_SUBSCRIPTION_FAIR, "false"},
+	{"workers_per_key", RS_SUBSCRIPTION_WORKERS_PER_KEY, "1"},
 };
 
 static const Setting *
