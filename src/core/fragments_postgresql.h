@@ -74,9 +74,10 @@
 	"[priority:COALESCE(ruststream_row.{priority}::pg_catalog.int8, '-9223372036854775808'), ]"    \
 	"[retry_after:COALESCE(ruststream_row.{retry_after}, '-infinity'), ]ruststream_row.{id})"      \
 	" OPERATOR(pg_catalog.>) ROW([priority::floor_priority, ][retry_after::floor_due, ]:floor))]"
-#define NOT_SKIPPED                                                                                \
-	ABOVE_FLOOR WHERE " ruststream_row.{id} OPERATOR(pg_catalog.<>) ALL (:skipped)"                \
-					  " AND NOT ruststream_internal.is_waiting(ruststream_row.{id})"
+#define NOT_LISTED                                                                                 \
+	WHERE " ruststream_row.{id} OPERATOR(pg_catalog.<>) ALL (:skipped)"                            \
+		  " AND NOT ruststream_internal.is_waiting(ruststream_row.{id})"
+#define NOT_SKIPPED ABOVE_FLOOR NOT_LISTED
 
 /*
  * The rows that were set aside until the subscription is resumed.  Their series continues without

@@ -32,6 +32,30 @@
 #define CLAIM_HEADS(carried) EACH_GIVEN SERIES_HEAD(CLAIMED(carried) PLACE) GIVEN_IF_FIRST END_GIVEN
 
 /*
+ * The first due row of the next partition key that has one.  If 100 rows wait, this is the last of
+ * them instead, so that the next step can skip the rest of its key.
+ */
+#define NEXT_TURN(which)                                                                           \
+	"SELECT ruststream_row.{id}, ruststream_row.{partition_key} FROM (SELECT ruststream_row.{id}," \
+	" ruststream_row.{partition_key}[locked_until:, ruststream_row.{locked_until}]"                \
+	"[retry_after:, ruststream_row.{retry_after}, pg_catalog.row_number() OVER (" TURN_ORDER       \
+	" ROWS UNBOUNDED PRECEDING) AS ruststream_number] FROM {table} AS ruststream_row{}" READ_GROUP \
+		UNPROCESSED WHERE " ruststream_row.{partition_key} " which TURN_ORDER " OFFSET 0)"         \
+	" AS ruststream_row{}[retry_after:" WHERE " (ruststream_row.ruststream_number"                 \
+	" OPERATOR(pg_catalog.>=) 100 OR (ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now)"   \
+	" IS NOT TRUE)]" UNLEASED NOT_LISTED " LIMIT 1"
+#define TURN_ORDER IN_CLAIM_ORDER(KEY_FIRST)
+#define FIRST_TURN NEXT_TURN("IS NOT NULL")
+#define TURN_BEHIND NEXT_TURN("OPERATOR(pg_catalog.>) :partition_key")
+#define SECOND_TURN NEXT_TURN("OPERATOR(pg_catalog.>) ruststream_turn.key")
+#define LOOSE_TURN FIND((CANDIDATE, OF_NO_KEY, TURN_ORDER, " LIMIT 1"), "")
+#define TURNS(first)                                                                               \
+	"WITH RECURSIVE ruststream_turn (id, key) AS ((" first ") UNION ALL SELECT ruststream_next.*"  \
+	" FROM ruststream_turn CROSS JOIN LATERAL (" SECOND_TURN ") AS ruststream_next)"               \
+	" SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key FROM ruststream_turn"  \
+	" UNION ALL (" LOOSE_TURN ") LIMIT :limit"
+
+/*
  * All rows of a partition key that are due or wait for a retry, if one of them is due.  The
  * newest is returned.  MATERIALIZED keeps the planner from looking for it in the id's index.
  *
@@ -267,6 +291,20 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_SERIES] = {.statements = {WALK_GROUPS("")}, .series = FIFO | KEYS},
 	[RS_OP_SERIES_BEHIND] = {.statements = {WALK_GROUPS(GROUPS_BEHIND)}, .series = FIFO | KEYS},
+
+	/*
+	 * A candidate for each partition key in the order of the keys, and then a row without a key.
+	 *
+	 * WITH RECURSIVE ruststream_turn (id, key) AS (
+	 *     (.. the first due row of the first key ..)
+	 *     UNION ALL SELECT ruststream_next.* FROM ruststream_turn
+	 *     CROSS JOIN LATERAL (.. the first due row after that key ..) AS ruststream_next)
+	 * SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key FROM ruststream_turn
+	 * UNION ALL (.. the first row without a key, even if it is not due ..)
+	 * LIMIT :limit
+	 */
+	[RS_OP_TURNS] = {.statements = {TURNS(FIRST_TURN)}, .forms = CLAIMING, .series = KEYS},
+	[RS_OP_TURNS_BEHIND] = {.statements = {TURNS(TURN_BEHIND)}, .forms = CLAIMING, .series = KEYS},
 
 	/*
 	 * SELECT ruststream_row."retry_after"::pg_catalog.timestamptz,

@@ -282,6 +282,24 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 						"attempt_column."));
 }
 
+/* Refuse "fair" for a queue whose claims could not keep its promise. */
+static void
+check_fair(const RsQueue *queue)
+{
+	if (queue->table.fifo)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("fair cannot be combined with FIFO groups"),
+				errhint("Leave out fair. With group_name => '*', FIFO groups take turns anyway."));
+	if (queue->table.column[RS_ROLE_PARTITION_KEY] == NULL)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("fair needs a queue with partition keys"),
+				errhint("Attach the queue with partition_key_column, or leave out fair."));
+	if (rs_table_form(&queue->table) == RS_FORM_ADVISORY_LOCK)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("fair cannot be combined with the advisory lock form"),
+				errhint("Use a queue of the row lock or lease form."));
+}
+
 /* Read the settings for sharing a queue.  Only a queue of tasks has them. */
 static void
 bind_sharing(const RsRow *row, RsSubscription *subscription)
@@ -298,6 +316,8 @@ bind_sharing(const RsRow *row, RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("only a subscription to a queue has rate_limit, fair and workers_per_key"),
 				errhint("Leave out these settings."));
+	if (subscription->fair)
+		check_fair(&subscription->queue);
 }
 
 static void

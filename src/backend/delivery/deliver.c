@@ -59,6 +59,7 @@ claim_rows(RsClaim *claim, int64 max_rows)
 		return false;
 	rs_engine_check_enabled(engine);
 	rs_skip_after_claim(claim);
+	rs_pass_turns(claim, claim->count);
 
 	claim->is_batch = engine->subscription->batch_size > 0;
 	claim->current = claim->deliveries;
@@ -300,6 +301,8 @@ deliver(RsClaim *claim, int64 max_rows)
 			Max(claim->subtransactions, MyProc->subxidStatus.count - used_subxids);
 	} while (has_room_for_next(claim) && try_to_advance(claim));
 
+	if (claim->done < claim->count)
+		rs_pass_turns(claim, claim->done);
 	engine->form->finish(claim);
 	set_mark(claim);
 	return RS_PROGRESS_DELIVERED;
@@ -354,6 +357,8 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	if (result.progress == RS_PROGRESS_NOTHING && claim->has_skipped)
 		result.progress = RS_PROGRESS_SKIPPED;
 	engine->series.repeats = result.progress == RS_PROGRESS_TRANSIENT;
+	if (engine->series.repeats)
+		rs_pass_turns(claim, 0);
 	/* Count down the rows that are claimed one at a time after a shared commit has failed. */
 	if (result.count > 0 && claim->count == 1 && engine->limit.single_rows > 0)
 		engine->limit.single_rows--;

@@ -60,6 +60,8 @@ typedef struct RsClaim
 	int count;              /* the number of claimed rows */
 	bool has_skipped;       /* the search has left out skipped rows */
 	int heads_left; /* the heads of partition keys that the advisory lock form may still try */
+	NullableDatum last_turn; /* with "fair": the key that had the last turn before this claim */
+	int turns;               /* .. and the number of first rows that are a turn each */
 	RsOutlook outlook;
 
 	/* The loop of deliver.c advances these. */
@@ -395,6 +397,13 @@ extern void rs_skip_dead_pages(Oid table);
 extern int rs_claim_series(RsClaim *claim, int limit);
 
 /*
+ * Try the keys of these candidates, which all differ, for a claim that has "found" rows.  Return
+ * the number of rows that the claim has afterwards, which is at most "limit".
+ */
+extern int rs_claim_candidates(RsClaim *claim, const RsDelivery *rows, int count, int found,
+							   int limit);
+
+/*
  * Return the series that had the last turn (NULL: the rows without a key), and set *type only if
  * there is one.  rs_continue_walk lets the walk begin after it, if the series have that type.
  */
@@ -413,6 +422,14 @@ extern bool rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take);
  * the same series.  Our own claims revoke such a lease, but those of other libraries do not.
  */
 extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values);
+
+/* ------------------------------------------------------------------ fair.c */
+
+/* Claim one row of each of the next partition keys, in the order of their turns. */
+extern int rs_claim_fair(RsClaim *claim, int limit);
+
+/* With "fair", record that only the claim's first "count" rows have used their turns. */
+extern void rs_pass_turns(const RsClaim *claim, int count);
 
 /* ----------------------------------------------------------------- guard.c */
 

@@ -32,13 +32,15 @@ rs_find_rows(RsClaim *claim, int limit)
 	RsEngine *engine = claim->engine;
 	RsDelivery *deliveries = claim->deliveries;
 	const RsQueue *queue = &engine->subscription->queue;
-	int count = rs_table_series(&queue->table) != RS_SERIES_NONE
+	bool is_fair = engine->subscription->fair;
+	int count = is_fair ? rs_claim_fair(claim, limit)
+				: rs_table_series(&queue->table) != RS_SERIES_NONE
 					? rs_claim_series(claim, limit)
 					: rs_find_first(claim, false, deliveries, limit);
 
 	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
 	/* Sort the rows, because RETURNING has no defined order, and series are tried in turn. */
-	if (count > 1)
+	if (count > 1 && !is_fair)
 		qsort_arg(deliveries, count, sizeof(RsDelivery), compare_rows,
 				  unconstify(RsQueue *, queue));
 	return count;

@@ -286,6 +286,8 @@ try_series(Search *search, NullableDatum series)
 	rs_claim_values(engine, series.isnull ? search->limit - search->found : 1, &values);
 	if (!series.isnull)
 		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), series.value);
+	/* With "fair", only rows without a key are tried in claim order, which a floor relies on. */
+	values.isnull[RS_PARAM_FLOOR] |= subscription->fair && !series.isnull;
 	if (!series.isnull && !revoke_leases(engine, &values))
 	{
 		rs_guard_release(&guard, false);
@@ -551,24 +553,12 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 	}
 }
 
-/* Find up to "sought" due rows, and return their number.  Try their keys, and rows without one. */
-static int
-try_first_rows(Search *search, int sought)
+/* Try the keys of these candidates, and the rows without a key if there is such a candidate. */
+static void
+try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 {
-	RsClaim *claim = search->claim;
-	RsDelivery *rows = palloc0(sizeof(RsDelivery) * sought);
-	const RsDelivery **candidates = palloc(sizeof(RsDelivery *) * sought);
-	int due = rs_find_first(claim, true, rows, sought);
+	const RsClaim *claim = search->claim;
 	bool has_tried_loose = false;
-	int count = 0;
-
-	for (int i = 0; i < due; i++)
-	{
-		if (!rows[i].row.has_series || !rs_is_repeated(rows, i))
-			candidates[count++] = &rows[i];
-	}
-	/* Another worker can take a row of another key. */
-	claim->outlook.may_be_more = count > 1;
 
 	/* A run has more rows than its head, and a claim with leases must first revoke expired ones. */
 	if (count > 1 && search->limit > 1 && !claim->engine->subscription->coalescing &&
@@ -583,6 +573,42 @@ try_first_rows(Search *search, int sought)
 							  (NullableDatum){.value = row->series, .isnull = !row->has_series});
 		has_tried_loose |= !row->has_series;
 	}
+}
+
+int
+rs_claim_candidates(RsClaim *claim, const RsDelivery *rows, int count, int found, int limit)
+{
+	Search search = {
+		.claim = claim, .deliveries = claim->deliveries, .limit = limit, .found = found};
+	const RsDelivery **candidates = palloc(sizeof(RsDelivery *) * count);
+
+	for (int i = 0; i < count; i++)
+		candidates[i] = &rows[i];
+	try_candidates(&search, candidates, count);
+	for (int i = found; i < search.found; i++)
+		claim->deliveries[i].row.is_of_walk = claim->deliveries[i].row.has_series;
+	return search.found;
+}
+
+/* Find up to "sought" due rows, and return their number.  Try their keys, and rows without one. */
+static int
+try_first_rows(Search *search, int sought)
+{
+	RsClaim *claim = search->claim;
+	RsDelivery *rows = palloc0(sizeof(RsDelivery) * sought);
+	const RsDelivery **candidates = palloc(sizeof(RsDelivery *) * sought);
+	int due = rs_find_first(claim, true, rows, sought);
+	int count = 0;
+
+	for (int i = 0; i < due; i++)
+	{
+		if (!rows[i].row.has_series || !rs_is_repeated(rows, i))
+			candidates[count++] = &rows[i];
+	}
+	/* Another worker can take a row of another key. */
+	claim->outlook.may_be_more = count > 1;
+
+	try_candidates(search, candidates, count);
 	return due;
 }
 

@@ -90,6 +90,9 @@ get_counters(int32 subscription)
 	counters->failing.version = InvalidTransactionId;
 	counters->failing.in_minute = 0;
 	SpinLockRelease(&counters->failing.mutex);
+	SpinLockAcquire(&counters->turn.mutex);
+	counters->turn.type = InvalidOid;
+	SpinLockRelease(&counters->turn.mutex);
 	counters->role = GetSessionUserId();
 	counters->subscription = subscription;
 	counters->database = MyDatabaseId;
@@ -171,6 +174,12 @@ RsFailing *
 rs_stats_failing(void)
 {
 	return has_counters() ? &my_counters->failing : NULL;
+}
+
+RsSharedTurn *
+rs_stats_turn(void)
+{
+	return has_counters() ? &my_counters->turn : NULL;
 }
 
 void

@@ -30,6 +30,7 @@
 #include "backend/shmem/lease.h"
 #include "backend/shmem/returns.h"
 #include "backend/shmem/shmem.h"
+#include "backend/shmem/turn.h"
 
 #include "storage/condition_variable.h"
 #include "storage/spin.h"
@@ -332,6 +333,7 @@ typedef struct RsCounters
 	RsHistogram running; /* the durations of handler calls */
 
 	RsFailing failing; /* has its own lock */
+	RsSharedTurn turn; /* has its own lock */
 } RsCounters;
 
 /* A delivery whose process has crashed the server. */

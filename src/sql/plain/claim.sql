@@ -198,6 +198,9 @@ BEGIN
 		state.cursor := jsonb_populate_record(state.cursor,
 			jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series));
 	END IF;
+	IF s.fair THEN
+		PERFORM ruststream_internal.pass_turns(s, queue, state.deliveries);
+	END IF;
 	-- This lock shows ruststream.why that the session is a worker.
 	PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0)),
 		ruststream_internal.store_session(s, state,

@@ -283,6 +283,9 @@ BEGIN
 		cursor.round := CASE WHEN queue.fifo THEN 10000 ELSE ruststream_internal.operate(state, s, 'due', NULL) END;
 		cursor.round_began := now;
 	END IF;
+	IF s.fair THEN
+		cursor.series := ruststream_internal.last_turn(s, queue);
+	END IF;
 	IF (cursor.bypass).until <= now THEN
 		cursor.bypass := NULL;
 	END IF;

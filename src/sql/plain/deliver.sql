@@ -154,6 +154,9 @@ BEGIN
 		state.row_limit := nullif(cardinality(state.deliveries) / 2, 0);
 		failed[1] := ruststream_internal.fail_settlement(failed[1], error);
 	END IF;
+	IF s.fair AND state.step = 'claim' THEN
+		PERFORM ruststream_internal.pass_turns(s, ruststream_internal.queue_of(s.queue), failed);
+	END IF;
 	state.deliveries := failed;
 	state.step := 'settle';
 	RETURN state;
@@ -279,6 +282,9 @@ BEGIN
 	FOREACH d IN ARRAY done LOOP
 		state := ruststream_internal.report(state, s, d);
 	END LOOP;
+	IF locks_rows AND s.fair THEN
+		PERFORM ruststream_internal.pass_turns(s, queue, done);
+	END IF;
 	IF locks_rows AND NOT state.is_idle THEN
 		state.row_limit := CASE
 			WHEN clock_timestamp() - began >= s.max_commit_wait AND cardinality(done) < cardinality(state.deliveries)
@@ -329,6 +335,9 @@ BEGIN
 	ELSE
 		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries),
 			ruststream_internal.operate(state, s, 'check', NULL);
+		IF s.fair THEN
+			PERFORM ruststream_internal.pass_turns(s, queue, state.deliveries);
+		END IF;
 		state.step := 'handle';
 	END IF;
 	IF state.traces THEN

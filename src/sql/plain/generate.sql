@@ -214,6 +214,7 @@ BEGIN
 		'lock_key', CASE WHEN queue.lock_key IS NOT NULL THEN ruststream_internal.lock_key(queue) END,
 		'lease_seconds', ceil(ruststream_internal.seconds(s.lease)),
 		'coalescing', s.coalescing,
+		'fair', nullif(s.fair, false),
 		'retry_seconds', ruststream_internal.seconds(s.retry_delay),
 		'longest_retry_seconds', ruststream_internal.seconds(greatest(s.retry_delay, s.max_retry_delay)),
 		'dead_letter_group', quote_literal(s.dead_letter_group),

@@ -283,6 +283,15 @@ BEGIN
 	ELSIF s.batch_size IS NOT NULL AND coalesce(s.transactional, true) THEN
 		problem := 'a batch subscription cannot be transactional';
 		hint := 'Set transactional => false, or leave out batch_size and use deliveries_per_commit.';
+	ELSIF s.fair AND queue.fifo THEN
+		problem := 'fair cannot be combined with FIFO groups';
+		hint := 'Leave out fair. With group_name => ''*'', FIFO groups take turns anyway.';
+	ELSIF s.fair AND queue.partition_key_column IS NULL THEN
+		problem := 'fair needs a queue with partition keys';
+		hint := 'Attach the queue with partition_key_column, or leave out fair.';
+	ELSIF s.fair AND form = 'advisory_lock' THEN
+		problem := 'fair cannot be combined with the advisory lock form';
+		hint := 'Use a queue of the row lock or lease form.';
 	ELSIF s.coalescing AND form = 'advisory_lock' THEN
 		problem := 'queues of the advisory lock form cannot coalesce';
 		hint := 'Use a queue of the row lock or lease form.';

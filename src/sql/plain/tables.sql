@@ -142,6 +142,7 @@ CREATE TYPE ruststream_internal.task AS (
  *	problem		the error of its last claim in ruststream.work
  *	cursor		the cursor that a CALL of ruststream.work has left for the next one, without its returns
  *	returns		the list of returns of that cursor, and the fields that belong to it
+ *	turn		with fair, the type of the partition keys, and the key that had the last turn
  *	failing		the time until which status says that rows keep failing
  *	logged		the number of warnings in the current minute, and the end of that minute
  *	key			a row whose lock is the key of a schedule

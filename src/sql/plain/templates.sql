@@ -5,6 +5,7 @@
  *	watch_N		locks the table, and returns a text that changes with the subscription, its tables or its handler
  *	claim_N		returns the next rows, locked
  *	scan_N		partition keys: returns the first due rows, whatever their keys are
+ *	loose_N		fair: returns the next rows without a partition key, locked
  *	head_N		locks the next row of one FIFO group or partition key
  *	last_N		advisory lock form: returns the last due row whose key is busy
  *	operate_N	executes one statement on a claimed row
@@ -572,8 +573,13 @@ BEGIN
 			AND (true OR {is_named} [[dead_letter_table: OR {dead_letter_is_named}]]
 				OR {handler}({null_arguments}) IS NULL));
 END$template$),
-		('claim', 'id', claiming, format('[[series: %s ]] [[!series: %s ]]',
-			ruststream_internal.series_template(), ruststream_internal.scan_template())),
+		('claim', 'id', claiming, format('[[fair: %s ]] [[!fair: [[series: %s ]] [[!series: %s ]] ]]',
+			ruststream_internal.fair_template(), ruststream_internal.series_template(),
+			ruststream_internal.scan_template())),
+		-- This is the scan of a queue without series, within the range of the key's index that has no key.
+		('loose', 'fair', claiming, replace(replace(replace(ruststream_internal.scan_template(),
+			'[[!series:', '[[series:'), '{own_rows}', '{own_rows} AND q.{series} IS NULL'),
+			'{order}', 'q.{series}, {order}')),
 		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),
 		('head', 'series', '(series_text text, skipped_ids text[], returns jsonb, horizon timestamptz,
 			aside_ids text[], busy bigint[], path text)

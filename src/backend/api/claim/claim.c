@@ -359,6 +359,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	check_declared_level(&engine->subscription->queue);
 	claim = claim_rows(engine, PG_GETARG_INT32(1));
 	refuse_twins(&claim);
+	rs_pass_turns(&claim, claim.count);
 	for (int i = 0; i < claim.count; i++)
 	{
 		const RsDelivery *delivery = &claim.deliveries[i];

@@ -1,0 +1,129 @@
+/*
+ * The setting "fair": partition keys take turns.  src/backend/delivery/fair.c has the same rules.
+ *
+ * The keys form a ring, in the order of their index.  The rows without a key are one more member, after the last key.
+ * The position in that ring is a memo, so it holds for all sessions.  It moves with the commit of a claim.
+ */
+
+-- Return the key that had the last turn.  NULL: the rows without a key, or a key of a type that the column had before.
+CREATE OR REPLACE FUNCTION ruststream_internal.last_turn(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	turn pg_catalog.text[] := ruststream_internal.recall(s.id, 'turn');
+BEGIN
+	RETURN CASE WHEN turn[1]::oid = ruststream_internal.column_type(queue.relation, queue.partition_key_column)
+		THEN turn[2] END;
+END $$;
+
+-- Move the position behind the keys of these deliveries, which are in the order of their claim.
+CREATE OR REPLACE FUNCTION ruststream_internal.pass_turns(
+	s ruststream_internal.subscription, queue ruststream_internal.queue, deliveries ruststream_internal.delivery[])
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	last integer := cardinality(deliveries);
+	turn pg_catalog.text[];
+BEGIN
+	WHILE (deliveries[last]).is_out_of_turn LOOP
+		last := last - 1;
+	END LOOP;
+	IF (deliveries[last]).id IS NULL THEN
+		RETURN;
+	END IF;
+	turn := ARRAY[ruststream_internal.column_type(queue.relation, queue.partition_key_column)::oid::text,
+		(deliveries[last]).series];
+	PERFORM ruststream_internal.remember(s.id, 'turn', turn::text);
+EXCEPTION
+	WHEN serialization_failure THEN
+		NULL; -- another session has just moved the position
+END $$;
+
+/*
+ * The function claim_N of such a subscription: go round the ring once, beginning after last_series.  The rows without a
+ * key get one place in the claim, and also the places that are left at the end.
+ *
+ * Each step finds the next due row of another key, or gives up after 100 rows that wait.  No index leads past keys
+ * whose rows all wait.  So after a step in vain, look whether "few" can list all due rows.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.fair_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+WITH step (template) AS (SELECT $template$
+			SELECT q.{series} INTO series FROM (
+				SELECT q.{id}, q.{series} [[lease: , q.{locked_until}]] [[retry_after: , q.{retry_after},
+					row_number() OVER (ORDER BY q.{series}, {order} ROWS UNBOUNDED PRECEDING) AS ruststream_number]]
+				FROM {table} AS q WHERE {own_rows} AND q.{series} %s ORDER BY q.{series}, {order} OFFSET 0) AS q
+			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 100]]) {free} {not_skipped} LIMIT 1;$template$),
+loose (template) AS (SELECT $template$
+				SELECT * FROM ruststream_internal.loose_{subscription}(%s, skipped_ids || taken_ids, returns,
+					round_horizon, aside_ids, start, NULL, NULL, false, false, busy, path)$template$)
+SELECT $template$
+DECLARE
+	now pg_catalog.timestamptz := clock_timestamp();
+	skipped {id_type}[] := skipped_ids || aside_ids;
+	first {series_type} := last_series;
+	series {series_type} := first;
+	candidate ruststream_internal.delivery;
+	few {id_type}[];
+	taken_ids pg_catalog.text[];
+	taken integer := 0;
+	misses integer := 0;
+	has_wrapped boolean := false;
+	is_behind boolean;
+	round_horizon pg_catalog.timestamptz := horizon;
+BEGIN
+	{use_path}
+	-- A key's row that has returned waits for no round, because a round includes the backlogs of all keys.
+	horizon := now;
+	LOOP
+		IF cardinality(few) <= 100 THEN
+			SELECT q.{series} INTO series FROM (
+				SELECT q.{series} FROM {table} AS q WHERE q.{id} = ANY (few) OFFSET 0) AS q
+			WHERE q.{series} > series OR series IS NULL ORDER BY q.{series} LIMIT 1;
+		ELSIF series IS NULL THEN $template$ || format(s.template, 'IS NOT NULL') || $template$
+		ELSE $template$ || format(s.template, '> series') || $template$
+		END IF;
+		IF has_wrapped THEN
+			-- Compare in the column's collation.
+			SELECT series > COALESCE((SELECT q.{series} FROM {table} AS q WHERE false), first) INTO is_behind;
+			EXIT WHEN is_behind IS NOT false;
+		END IF;
+		candidate := NULL;
+		IF series IS NULL THEN
+			has_wrapped := true;
+			SELECT * INTO candidate FROM ($template$ || format(l.template, 1) || $template$) AS d;
+			taken_ids := array_remove(ARRAY[ candidate.id ], NULL);
+		ELSIF concat(series) <> ALL (running) THEN
+			candidate := ruststream_internal.head_{subscription}(
+				concat(series), skipped_ids, returns, horizon, aside_ids, busy, path);
+		END IF;
+		IF candidate.id IS NOT NULL THEN
+			RETURN NEXT candidate;
+			taken := taken + 1;
+		ELSIF series IS NOT NULL THEN
+			misses := misses + 1;
+		END IF;
+		EXIT WHEN taken = max_rows OR has_wrapped AND (first IS NULL OR NOT may_wrap);
+		IF misses = 3 AND few IS NULL THEN
+			few := ARRAY(SELECT d.id FROM ruststream_internal.scan_{subscription}(
+				101, skipped_ids, returns, horizon, aside_ids, NULL, NULL, NULL, false, false, busy, path) AS d);
+		END IF;
+	END LOOP;
+	IF taken < max_rows AND cardinality(taken_ids) > 0 THEN
+		FOR candidate IN $template$ || format(l.template, 'max_rows - taken') || $template$
+		LOOP
+			candidate.is_out_of_turn := true;
+			RETURN NEXT candidate;
+		END LOOP;
+	END IF;
+END$template$
+FROM step AS s, loose AS l;
+$$;

@@ -1,0 +1,82 @@
+# The setting "fair" in both editions: count the turns that a small tenant waits, and the blocks that
+# a claim reads.  sql/fair.sql tests the order of the turns.
+use strict;
+use warnings;
+
+use FindBin;
+use lib $FindBin::RealBin;
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my ($backlog, $keys) = long_run() ? (200_000, 10_000) : (10_000, 200);
+my $node = new_node('fair', conf => "autovacuum = off\nsynchronous_commit = off\nlog_statement = none");
+
+for ([ 'extension', 'lease' ], [ 'plain', 'lease' ], long_run() ? [ 'extension', 'row_lock' ] : ())
+{
+	my ($edition, $form) = @$_;
+	my $database = "${edition}_$form";
+
+	$node->safe_psql('postgres', "CREATE DATABASE $database TEMPLATE template0");
+	$node->safe_psql($database,
+		$edition eq 'plain' ? slurp_file(source_dir() . '/ruststream.sql') : 'CREATE EXTENSION IF NOT EXISTS ruststream');
+
+	# Each call has a new session, as behind a pooler.
+	my $ask = sub { $node->safe_psql($database, $_[0]) };
+	my $delivered = sub { $ask->('WITH d AS (DELETE FROM log RETURNING *) SELECT string_agg(key, \' \' ORDER BY n) FROM d') };
+	my $add = sub { $ask->("INSERT INTO q (partition_key, payload) SELECT $_[0], '0' FROM generate_series(1, $_[1]) AS i") };
+	my $claim = sub {
+		$ask->(q{SELECT "row" ->> 'partition_key', ruststream.settle('q', id, lease => lease) FROM ruststream.claim('q')}) =~ s/\|t$//r;
+	};
+	# Return the blocks of the queue and its indexes that 20 deliveries read.
+	my $blocks = sub {
+		my $own = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class
+			WHERE oid = 'q'::regclass OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'q'::regclass);";
+		my $one = "SELECT ruststream.settle('q', id, lease => lease) FROM ruststream.claim('q');";
+		my @counts = $ask->("BEGIN; $one $own" . $one x 20 . "$own ROLLBACK") =~ /^(\d+)$/mg;
+
+		return $counts[1] - $counts[0];
+	};
+
+	$ask->(<<"SQL");
+SELECT ruststream.create_queue('q', '$form', partition_key => true);
+CREATE TABLE log (n serial, key text);
+CREATE FUNCTION handle(task q) RETURNS void LANGUAGE sql AS 'INSERT INTO log (key) VALUES (task.partition_key)';
+SELECT ruststream.subscribe('q', 'q', 'handle', workers => 0, fair => true, lease => '1 h');
+SQL
+	$add->(q{'large'}, 50);
+	$add->(q{'small'}, 2);
+	my $before = $blocks->();
+	$ask->("DELETE FROM q WHERE partition_key = 'small'");
+	$add->(q{'large'}, $backlog);
+	$add->(q{'small'}, 2);
+	cmp_ok($blocks->(), '<', 3 * $before, "$edition, $form: the cost of a claim does not depend on the backlog");
+
+	# Let the turns continue after the last key.
+	$claim->() eq 'small' or $claim->();
+	$add->(q{'small'}, 1);
+	is(join(' ', map { $claim->() } 1 .. 4), 'large small large small', "$edition, $form: claims of new sessions take turns");
+	$add->(q{'small'}, 2);
+	$ask->("CALL ruststream.drain('q', 1)") for 1 .. 4;
+	is($delivered->(), 'large small large small', "$edition, $form: so do their drains");
+
+	# The small tenant has just missed its turn, and each other key has more rows.
+	$add->("'tenant ' || i % $keys", 2 * $keys);
+	like($claim->(), qr/^tenant/, "$edition, $form: new keys join the round");
+	$add->(q{'small'}, 1);
+	$ask->("CALL ruststream.drain('q', $keys + 1)");
+	is($ask->("SELECT count(DISTINCT key) || ' ' || (array_agg(key ORDER BY n DESC))[1] FROM log"),
+		($keys + 1) . ' small', "$edition, $form: a small tenant waits for one turn of each other key");
+
+	# A worker.
+	$ask->("DELETE FROM q WHERE partition_key <> 'large'; TRUNCATE log");
+	$add->("'small ' || i % 3", 30);
+	$ask->("SELECT ruststream.alter_subscription('q', workers => 1)");
+	my $is_done = "NOT EXISTS (SELECT FROM q WHERE partition_key > 'large')";
+	$edition eq 'plain' ? $ask->(work_until($is_done)) : wait_until($node, "SELECT $is_done", 't', $database);
+	$ask->("SELECT ruststream.pause('q')");
+	is($ask->("SELECT count(*) FROM log WHERE key = 'large' AND n < (SELECT max(n) FROM log WHERE key <> 'large')"),
+		9, "$edition, $form: a worker gives the large tenant one turn per round");
+}
+
+done_testing();
