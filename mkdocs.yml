@@ -58,6 +58,7 @@ nav:
       - Client reference: docs/client-reference.md
       - Why does a task wait?: docs/why.md
       - The web page and metrics: docs/serve.md
+      - Databases for Python and Django: docs/python-databases.md
       - Privileges: docs/privileges.md
       - Differences between the editions: docs/editions.md
       - Recipes: examples/README.md

@@ -6,14 +6,26 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
+from contextlib import ExitStack
 from pathlib import Path
 
+import psycopg
 import pytest
+
+import ruststream
 
 pytestmark = pytest.mark.long
 
 EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE group_name = 'default')"
 RUNNING = "EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)"
+SESSION_STATE = """
+    SELECT name FROM pg_prepared_statements
+    UNION ALL SELECT name FROM pg_settings WHERE source = 'session'
+        AND name NOT IN ('application_name', 'client_encoding', 'DateStyle', 'TimeZone')
+    UNION ALL SELECT 'lock' FROM pg_locks
+        WHERE locktype = 'advisory' AND pid = pg_backend_pid()
+"""
 
 # A task waits for the advisory lock with its number, which a test may hold.
 APP = """
@@ -139,6 +151,41 @@ def test_a_kill_behind_pgbouncer(db, worker, pooler):
     worker(*options)
     db.until(lambda: not db.groups())
     assert db.done() == list(range(1, 61))
+
+
+def test_the_library_behind_pgbouncer(db, pooler, work):
+    """The pooler does not keep prepared statements, and psycopg prepares the sixth call."""
+    gate = threading.Event()
+
+    @ruststream.task(timeout=0.2, max_attempts=1)
+    def hang(connection):
+        connection.execute("LOCK done; INSERT INTO done VALUES (-1)")
+        gate.wait()
+
+    @ruststream.task
+    def plain(connection, n):
+        connection.execute("INSERT INTO done VALUES (%s)", [n])
+
+    @ruststream.task
+    async def awaited(connection, n):
+        await connection.execute("INSERT INTO done VALUES (%s)", [n])
+
+    ruststream.apply(pooler)
+    with psycopg.connect(pooler, autocommit=True) as connection:
+        hang.enqueue(connection)
+        for n in range(24):
+            (plain if n % 2 else awaited).enqueue(connection, n)
+    work(pooler, concurrency=2)
+    db.until(EMPTY)
+    gate.set()
+    assert db.done() == list(range(24))
+    assert [message[:12] for message in db.failures()] == ["TimeoutError"]
+
+    # The next client of a session would inherit such state.
+    with ExitStack() as stack:
+        for _ in range(3):
+            connection = stack.enter_context(psycopg.connect(pooler))
+            assert connection.execute(SESSION_STATE).fetchall() == []
 
 
 def test_the_documentation(db, python, tmp_path):

@@ -10,10 +10,10 @@ use warnings;
 use FindBin;
 use lib $FindBin::RealBin;
 use IPC::Run ();
+use Pooler;
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
-use Time::HiRes qw(usleep);
 
 # Keep Go's module cache writable, so that it can be deleted.
 $ENV{GOFLAGS} = join ' ', $ENV{GOFLAGS} // (), '-modcacherw';
@@ -44,22 +44,7 @@ $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
 
 # A pooler in transaction mode, with two connections to each database.
-my $pooler = PostgreSQL::Test::Utils::tempdir_short();
-append_to_file("$pooler/ini", <<"INI");
-[databases]
-* = host=@{[ $node->host ]} port=@{[ $node->port ]} user=app
-[pgbouncer]
-listen_addr =
-listen_port = 6432
-unix_socket_dir = $pooler
-auth_type = any
-pool_mode = transaction
-default_pool_size = 2
-INI
-my $pgbouncer = IPC::Run::start([ '/usr/sbin/pgbouncer', '-q', "$pooler/ini" ], '>&', \my $pooler_output);
-my $deadline = time() + $PostgreSQL::Test::Utils::timeout_default;
-usleep(10_000) until -S "$pooler/.s.PGSQL.6432" || time() > $deadline;
-ok(-S "$pooler/.s.PGSQL.6432", 'PgBouncer runs') or diag($pooler_output);
+my $pooler = start_pooler($node, 2);
 
 # Run a command in the worker's directory.  If it fails, show its output and return false.
 sub succeeds
@@ -259,6 +244,5 @@ foreach my $language (sort keys %languages)
 	test_worker($language, $_) foreach sort keys %install;
 	test_cases($language);
 }
-$pgbouncer->kill_kill;
 
 done_testing();

@@ -1,12 +1,13 @@
 """Tasks whose writes commit together with the end of the task.  See docs/python.md.
 
-Each module uses only those before it: adapters, definitions, tasks, deliveries, and then
-testing and worker.
+Each module uses only those before it: adapters, extension, definitions, tasks,
+deliveries, and then testing and worker.
 """
 
 from .adapters import Adapter
 from .definitions import apply, queue
 from .deliveries import DeadLetter, Discard, Retry, delivery
+from .extension import MissingExtension
 from .tasks import Delivery, Task, cron, handler, task
 from .testing import run_pending, run_pending_async
 from .worker import Worker
@@ -16,6 +17,7 @@ __all__ = [
     "DeadLetter",
     "Delivery",
     "Discard",
+    "MissingExtension",
     "Retry",
     "Task",
     "Worker",

@@ -6,7 +6,7 @@ import logging
 import os
 import pkgutil
 
-from . import Worker, apply
+from . import MissingExtension, Worker, apply
 
 
 def main() -> None:
@@ -24,6 +24,11 @@ def main() -> None:
     )
     parser.add_argument("--engine", help="an Engine of SQLAlchemy, as MODULE:NAME")
     parser.add_argument(
+        "--extension",
+        action="store_true",
+        help="let apply create the extension instead of the plain SQL edition",
+    )
+    parser.add_argument(
         "--concurrency", type=int, default=1, help="the number of tasks at a time"
     )
     parser.add_argument(
@@ -38,7 +43,10 @@ def main() -> None:
     if options.engine:
         database = pkgutil.resolve_name(options.engine)
     if options.command == "apply":
-        apply(database)
+        try:
+            apply(database, extension=options.extension)
+        except MissingExtension as error:
+            raise SystemExit(error) from None
     else:
         Worker(database, concurrency=options.concurrency, queues=options.queue).run()
 

@@ -9,6 +9,7 @@ import psycopg
 from psycopg import sql
 
 from .adapters import adapt, execute
+from .extension import create as create_extension
 
 # Migration tools propose to drop unknown tables in the schema "public".
 SCHEMA = "ruststream_tasks"
@@ -72,19 +73,35 @@ def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
 
 
-def apply(database: Any = "", *, with_steps: bool = True) -> None:
+def apply(
+    database: Any = "",
+    *,
+    extension: bool = False,
+    with_steps: bool = True,
+    template: str | None = None,
+) -> None:
     """Create or update everything that the imported modules have defined.
 
     The database is a URL, a connection, an Engine or an Adapter.  If a transaction is
     open, the call is a part of it.  Repeated and concurrent calls are safe.  Without
     steps, it only installs the schema and the queues.
+
+    With extension, create the extension instead of the plain SQL edition, or raise
+    MissingExtension.  If the database is a temporary copy, pass its template.
     """
     if isinstance(database, str):
         with psycopg.connect(database, autocommit=True) as connection:
-            return apply(connection, with_steps=with_steps)
+            return apply(
+                connection,
+                extension=extension,
+                with_steps=with_steps,
+                template=template,
+            )
     adapter = adapt(database)
     with adapter.connection() as connection, adapter.transaction(connection):
         execute(connection, "SELECT pg_advisory_xact_lock(hashtext(%s))", [TABLE])
+        if extension:
+            create_extension(connection, template)
         install(connection)
         if execute(connection, "SELECT to_regnamespace(%s)", [SCHEMA]) == [(None,)]:
             execute(

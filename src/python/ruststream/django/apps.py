@@ -11,7 +11,7 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
 from .. import definitions
-from . import backend
+from . import backend, databases
 from .adapter import Django
 
 
@@ -35,7 +35,7 @@ class Config(AppConfig):
 def before_migrate(using: str, **kwargs: Any) -> None:
     """Install the schema and the queues, which the migrations may use."""
     if using == DEFAULT_DB_ALIAS:
-        definitions.apply(Django(), with_steps=False)
+        databases.install(kwargs.get("plan") or [])
 
 
 def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
@@ -51,6 +51,7 @@ def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
     with transaction.atomic():
         definitions.apply(Django())
         lines = [f"removed {name}, which the code no longer has" for name in prune()]
+        databases.stop_workers_for_tests()
     lines += [f"skipped {name}, which needs a later migration" for name in missing()]
     for line in lines if verbosity else []:
         kwargs.get("stdout", sys.stdout).write(f"ruststream: {line}\n")

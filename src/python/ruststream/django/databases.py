@@ -1,0 +1,63 @@
+"""Prepare a database: the extension if the project needs it, and test databases."""
+
+import re
+import traceback
+from contextlib import suppress
+from typing import Any
+
+from django.conf import settings
+from django.core.management.base import CommandError
+from django.db import DatabaseError, connection, transaction
+
+from .. import definitions
+from ..extension import MissingExtension
+from .adapter import Django
+from .operations import Derive
+
+# The databases that the test runner has created or kept in this process.
+_test_databases: set[str] = set()
+
+
+def install(plan: Any) -> None:
+    """Install the edition that the project needs, the schema and the queues."""
+    template = None
+    # The signals of migrate do not say that a test runner has called it.
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_code.co_name == "create_test_db" and "keepdb" in frame.f_locals:
+            _test_databases.add(connection.settings_dict["NAME"])
+            if not frame.f_locals["keepdb"]:
+                test = connection.settings_dict["TEST"]
+                template = test.get("TEMPLATE") or "template1"
+    needs_extension = getattr(settings, "RUSTSTREAM_EXTENSION", False) or any(
+        isinstance(operation, Derive)
+        for migration, _ in plan
+        for operation in migration.operations
+    )
+    try:
+        definitions.apply(
+            Django(), extension=needs_extension, with_steps=False, template=template
+        )
+    except MissingExtension as error:
+        raise CommandError(error) from None
+
+
+def stop_workers_for_tests() -> None:
+    """In a test database, keep the server's workers from changing what a test sees.
+
+    Call this in the transaction that defines the schedules, or one could run before.
+    """
+    name = connection.settings_dict["NAME"]
+    # The copies for --parallel have a number after the name.
+    if _test_databases.isdisjoint([name, re.sub(r"_\d+$", "", name or "")]):
+        return
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT ruststream.alter_subscription(name, workers => 0)"
+            " FROM ruststream.subscriptions"
+            " WHERE handler IS NOT NULL AND workers > 0 AND owner = current_user"
+            " AND EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream')"
+        )
+        # The workers may have handled any part of the changes of data migrations.  If a
+        # function fails, a test's own call of run_pending reports that.
+        with suppress(DatabaseError), transaction.atomic():
+            cursor.execute("SELECT ruststream.run_pending()")

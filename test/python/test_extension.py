@@ -1,0 +1,50 @@
+"""An application that needs the extension."""
+
+import subprocess
+import sys
+
+import psycopg
+import pytest
+
+import ruststream
+
+
+@pytest.fixture
+def empty():
+    """Provide the URL of a database without any edition.  A shell must quote its name."""
+    with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+        admin.execute("CREATE ROLE needy LOGIN")
+        admin.execute('CREATE DATABASE "my $shop" OWNER needy')
+        yield "dbname='my $shop'"
+        admin.execute('DROP DATABASE "my $shop" (FORCE)')
+        admin.execute("DROP ROLE needy")
+
+
+def has_extension(url):
+    with psycopg.connect(url) as connection:
+        query = "SELECT FROM pg_extension WHERE extname = 'ruststream'"
+        return connection.execute(query).rowcount == 1
+
+
+def test_a_superuser_creates_it(empty):
+    ruststream.apply(empty, extension=True)
+    assert has_extension(empty)
+
+
+def test_another_role_gets_the_command(empty):
+    url = f"{empty} user=needy"
+    apply = ["-m", "ruststream", "apply", "json", "--extension", "--database", url]
+    result = subprocess.run([sys.executable, *apply], stderr=subprocess.PIPE, text=True)
+    assert result.returncode == 1
+    reason, command = result.stderr.splitlines()
+    assert 'role "needy" may not create it' in reason
+    subprocess.run(command, shell=True, check=True)
+    ruststream.apply(url, extension=True)
+    assert has_extension(empty)
+
+
+@pytest.mark.long
+def test_a_superuser_does_not_move_the_plain_edition_unasked(empty):
+    ruststream.apply(f"{empty} user=needy")
+    with pytest.raises(ruststream.MissingExtension, match="VERSION 'plain'"):
+        ruststream.apply(empty, extension=True)
