@@ -8,7 +8,13 @@ from unittest.mock import patch
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.core.management.sql import emit_post_migrate_signal
-from django.db import IntegrityError, NotSupportedError, connection, transaction
+from django.db import (
+    IntegrityError,
+    NotSupportedError,
+    connection,
+    connections,
+    transaction,
+)
 from django.db.migrations import Migration, RunSQL
 from django.db.migrations.state import ProjectState
 from django.test import TestCase, TransactionTestCase, tag
@@ -123,6 +129,24 @@ class Tasks(TestCase):
         rows = query("SELECT id::text, group_name FROM ruststream_tasks.task")
         self.assertEqual(rows, [(result.id, "mail")])
         self.assertEqual(run_pending(), 1)
+
+    def test_partition_key(self):
+        keyed = write.using(partition_key=7)
+        keyed.enqueue("first")
+        keyed.using(priority=-1).enqueue("second")
+        write.enqueue("other")
+        claim = "SELECT payload #>> '{args,0}' FROM ruststream.claim('default', 3)"
+        self.assertEqual(sorted(query(claim)), [("first",), ("other",)])
+
+    def test_task_of_the_library_is_part_of_the_transaction(self):
+        with patch.dict(tasks.tasks):
+            own = ruststream.task(name="own")(lambda _, text: write.call(text))
+            with transaction.atomic():
+                own.enqueue(connection, "undone")
+                transaction.set_rollback(True)
+            own.using(partition_key=1, delay=0).enqueue(connections["default"], "kept")
+            run_pending()
+        self.assertEqual(texts(), ["kept"])
 
     def test_async_task_is_transactional(self):
         fail_once_async.enqueue()

@@ -207,6 +207,11 @@ def is_sqlalchemy(value: object) -> bool:
     return any(c.__module__.startswith("sqlalchemy.") for c in type(value).__mro__)
 
 
+def is_django(value: object) -> bool:
+    """Return true for an object of Django, without importing that package."""
+    return any(c.__module__.startswith("django.") for c in type(value).__mro__)
+
+
 def adapt(database: Any) -> Adapter:
     """Return the adapter for a psycopg connection, or for an object of SQLAlchemy."""
     if isinstance(database, Adapter):

@@ -16,7 +16,7 @@ from psycopg import sql
 from psycopg.rows import tuple_row
 
 from . import definitions
-from .adapters import adapt, check_encoding, execute
+from .adapters import adapt, check_encoding, execute, is_django
 from .definitions import MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 
 Function = Callable[..., Any]
@@ -106,6 +106,10 @@ class Task(Handler):
 
     def enqueue(self, connection: Any, /, *args: Any, **kwargs: Any) -> str:
         """Add a task in the connection's transaction, and return its id."""
+        if is_django(connection):
+            with connection.cursor() as cursor:
+                cursor.execute(*self._publish(args, kwargs))
+                return self._id(cursor.fetchall())
         with adapt(connection).connection() as inner:
             return self._id(execute(inner, *self._publish(args, kwargs)))
 

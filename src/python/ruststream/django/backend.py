@@ -1,7 +1,8 @@
 """The backend for Django's task interface."""
 
+from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Any
+from typing import Any, Self
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -24,12 +25,26 @@ except ImportError:  # Django 5.2
     from django_tasks.backends.base import BaseTaskBackend
 
 
+@dataclass(frozen=True, kw_only=True)
+class Task(base.Task):
+    """A task of Django that can have a partition key."""
+
+    partition_key: Any = None
+
+    def using(self, *, partition_key: Any = None, **options: Any) -> Self:
+        task = super().using(**options)
+        if partition_key is None:
+            return task
+        return replace(task, partition_key=str(partition_key))
+
+
 class Backend(BaseTaskBackend):
     """Adds tasks in the caller's transaction.
 
     OPTIONS has max_attempts, timeout, and the settings of ruststream.queue.
     """
 
+    task_class = Task
     supports_async_task = True
     supports_defer = True
     supports_priority = True
@@ -60,6 +75,8 @@ class Backend(BaseTaskBackend):
             queue=task.queue_name,
             priority=-task.priority,  # Django runs the larger number first.
             delay=task.run_after and max(task.run_after - timezone.now(), timedelta()),
+            # A task that was defined for another backend has no key.
+            partition_key=getattr(task, "partition_key", None),
         )
         wrapper.validate_no_broken_transaction()
         with transaction.mark_for_rollback_on_error(), wrapper.wrap_database_errors:
