@@ -235,3 +235,10 @@ def test_apply_upgrades_only_an_older_edition(db, connection):
         )
         ruststream.apply(connection)
         assert db.column("SELECT ruststream.version()") == [expected]
+
+
+@pytest.mark.parametrize("setting", [{"coalescing": True}, {"group_name": "other"}])
+def test_a_queue_refuses_settings_with_which_no_task_would_run(setting):
+    with pytest.raises(TypeError, match=next(iter(setting))):
+        ruststream.queue("refused", **setting)
+    assert "refused" not in ruststream.definitions.queues

@@ -21,7 +21,9 @@ sub test_claims
 SET search_path = app;
 SELECT ruststream.create_queue('outside'), ruststream.create_queue('leased', 'lease'), ruststream.create_queue('keyed', 'advisory_lock', lock_key => '{id}'),
 	ruststream.create_queue('series', groups => true, fifo => true);
-SELECT ruststream.subscribe(q, q::regclass, NULL, retry_delay => '1 h') FROM unnest('{outside,leased,keyed}'::text[]) AS q;
+SELECT ruststream.subscribe(q, q::regclass, NULL, retry_delay => '1 h') FROM unnest('{outside,leased}'::text[]) AS q;
+CREATE FUNCTION ignore_keyed(task jsonb) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('keyed', 'keyed', 'ignore_keyed', workers => 0);
 SELECT ruststream.subscribe('series', 'series', NULL, group_name => '*');
 SELECT ruststream.publish(q::regclass, to_jsonb(i)) FROM generate_series(1, 4) AS i, unnest('{outside,leased,keyed}'::text[]) AS q;
 SELECT ruststream.publish('series', to_jsonb(i), g) FROM generate_series(1, 2) AS i, unnest('{a,b}'::text[]) AS g;
@@ -200,7 +202,11 @@ sub test_refusals
 		[ 'timeout needs a handler', q{SELECT ruststream.alter_subscription('outside', timeout => '1 s')} ],
 		[ 'dead-letter table .*rounded.* type', 'CREATE TABLE app.rounded (LIKE app.outside)', 'ALTER TABLE app.rounded ALTER retry_after TYPE timestamptz(0)',
 			q{SELECT ruststream.alter_subscription('outside', dead_letter => 'app.rounded')} ],
-		[ 'strict_keys cannot be claimed', queue('strict_keys', q{, partition_key => true, isolation => 'repeatable read'}), q{SELECT ruststream.claim('strict_keys')} ],
+		# Only claim can serve a subscription without a handler, so these fail before any claim.
+		[ 'strict_keys cannot be claimed', queue('strict_keys', q{, partition_key => true, isolation => 'repeatable read'}) ],
+		[ 'locked_keys cannot be claimed', queue('locked_keys', q{, 'advisory_lock', lock_key => '{id}'}) ],
+		[ '"leased_runs" cannot be claimed', queue('leased_runs', q{, 'lease', partition_key => true}, ', coalescing => true') ],
+		[ '"later_runs" cannot be claimed', queue('later_runs', q{, 'lease', partition_key => true}), q{SELECT ruststream.alter_subscription('later_runs', coalescing => true)} ],
 		[ 'must be claimed at repeatable read', queue('steady', q{, isolation => 'repeatable_read'}), q{SELECT ruststream.claim('steady')} ])
 	{
 		my ($message, @statements) = @$case;

@@ -378,6 +378,10 @@ extern RsSubscription *rs_subscription_load(int32 id, bool missing_ok, MemoryCon
  */
 extern void rs_subscription_check_level(const RsSubscription *subscription);
 
+/* Raise 0A000 if no session could use ruststream.claim with this subscription's queue and settings.
+ */
+extern void rs_subscription_check_claimable(const RsSubscription *subscription);
+
 /*
  * Build a subscription from its row, with the same checks as rs_subscription_load.  If it was
  * copied from another database, fill in only its name, owner and flags.

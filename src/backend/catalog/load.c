@@ -184,6 +184,34 @@ rs_subscription_check_level(const RsSubscription *subscription)
 					  "transactional => false."));
 }
 
+void
+rs_subscription_check_claimable(const RsSubscription *subscription)
+{
+	const rs_table *table = &subscription->queue.table;
+	char *label = rs_relation_label(subscription->queue.relid);
+
+	if (rs_table_form(table) == RS_FORM_ADVISORY_LOCK)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("rows of queue %s cannot be claimed", label),
+				errdetail("The queue uses advisory locks, which belong to a session. A connection "
+						  "pooler can change the session between two transactions."),
+				errhint("Use the row lock or the lease form."));
+	if (rs_table_form(table) == RS_FORM_LEASE && subscription->coalescing)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("rows of subscription \"%s\" cannot be claimed", subscription->name),
+				errdetail("With \"coalescing\", one handler call covers several rows, and a lease "
+						  "does not show which ones."),
+				errhint("Use the row lock form, or subscribe without \"coalescing\"."));
+	if (rs_table_form(table) == RS_FORM_ROW_LOCK && rs_table_series(table) != RS_SERIES_NONE &&
+		(table->isolation == RS_ISOLATION_REPEATABLE_READ ||
+		 table->isolation == RS_ISOLATION_SERIALIZABLE))
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("rows of queue %s cannot be claimed", label),
+				errdetail("Claims in FIFO groups and partition keys need read committed, but the "
+						  "queue demands a higher isolation level."),
+				errhint("Attach the queue again without isolation."));
+}
+
 static void
 bind_group(const RsRow *row, RsSubscription *subscription)
 {
@@ -551,6 +579,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 					errdetail("The server cannot cancel a handler that runs outside it."),
 					errhint("Leave out timeout, and set it in the worker, as with "
 							"ruststream work --timeout."));
+		rs_subscription_check_claimable(subscription);
 		subscription->workers = 0;
 		subscription->handler.name = handler;
 		return;

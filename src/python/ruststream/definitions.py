@@ -30,6 +30,13 @@ def queue(name: str = "default", **settings: Any) -> None:
     """Define a queue, with settings of ruststream.subscribe such as lease="10 s"."""
     if "timeout" in settings:
         raise TypeError("timeout is an option of a task")
+    if settings.get("coalescing"):
+        raise TypeError(
+            "a queue of tasks has leases, so it cannot have coalescing:"
+            " use ruststream.handler on a queue with row locks"
+        )
+    if settings.get("group_name") not in (None, name):
+        raise TypeError("a queue of tasks reads the group of its name: omit group_name")
     known = queues.setdefault(name, {})
     if "max_attempts" in settings:
         # The server knows the largest limit of the tasks, and workers apply the others.

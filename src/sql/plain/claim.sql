@@ -61,16 +61,15 @@ BEGIN
 	END IF;
 END $$;
 
--- Refuse queues and isolation levels with which a claim would not be safe.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_claim(
-	s ruststream_internal.subscription, queue ruststream_internal.queue, only_looks boolean)
+-- Raise 0A000 if no session could use ruststream.claim with this subscription's queue and settings.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_claimable(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS void
-LANGUAGE plpgsql
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	form ruststream.form := ruststream_internal.form(queue);
-	levels pg_catalog.text[] := '{read committed,repeatable read,serializable}';
 BEGIN
 	IF form = 'advisory_lock' THEN
 		RAISE feature_not_supported USING
@@ -91,7 +90,22 @@ BEGIN
 			DETAIL = 'Claims in FIFO groups and partition keys need read committed, '
 				'but the queue demands a higher isolation level.',
 			HINT = 'Attach the queue again without isolation.';
-	ELSIF (queue.fifo OR queue.partition_key_column IS NOT NULL OR form = 'lease')
+	END IF;
+END $$;
+
+-- Refuse queues and isolation levels with which a claim would not be safe.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_claim(
+	s ruststream_internal.subscription, queue ruststream_internal.queue, only_looks boolean)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	form ruststream.form := ruststream_internal.form(queue);
+	levels pg_catalog.text[] := '{read committed,repeatable read,serializable}';
+BEGIN
+	PERFORM ruststream_internal.check_claimable(s, queue);
+	IF (queue.fifo OR queue.partition_key_column IS NOT NULL OR form = 'lease')
 		AND current_setting('transaction_isolation') NOT IN ('read committed', 'read uncommitted')
 	THEN
 		RAISE feature_not_supported USING

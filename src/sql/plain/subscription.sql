@@ -452,6 +452,9 @@ BEGIN
 	END IF;
 	PERFORM ruststream_internal.check_superuser(owner, ruststream_internal.tables_of(s), s.handler_oid);
 	PERFORM ruststream_internal.check_subscription(s, queue);
+	IF s.handler = '' THEN
+		PERFORM ruststream_internal.check_claimable(s, queue);
+	END IF;
 	IF s.dead_letter_table IS NOT NULL THEN
 		PERFORM ruststream_internal.check_dead_letter_table(s, queue);
 	END IF;

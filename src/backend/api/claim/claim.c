@@ -118,32 +118,13 @@ static void
 check_queue(const RsSubscription *subscription)
 {
 	const rs_table *table = &subscription->queue.table;
-	char *label = rs_relation_label(subscription->queue.relid);
 
-	if (rs_table_form(table) == RS_FORM_ADVISORY_LOCK)
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("rows of queue %s cannot be claimed", label),
-				errdetail("The queue uses advisory locks, which belong to a session. A connection "
-						  "pooler can change the session between two transactions."),
-				errhint("Use the row lock or the lease form."));
-	if (rs_table_form(table) == RS_FORM_LEASE && subscription->coalescing)
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("rows of subscription \"%s\" cannot be claimed", subscription->name),
-				errdetail("With \"coalescing\", one handler call covers several rows, and a lease "
-						  "does not show which ones."),
-				errhint("Use the row lock form, or subscribe without \"coalescing\"."));
-	if (rs_table_form(table) == RS_FORM_ROW_LOCK && rs_table_series(table) != RS_SERIES_NONE &&
-		(table->isolation == RS_ISOLATION_REPEATABLE_READ ||
-		 table->isolation == RS_ISOLATION_SERIALIZABLE))
-		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("rows of queue %s cannot be claimed", label),
-				errdetail("Claims in FIFO groups and partition keys need read committed, but the "
-						  "queue demands a higher isolation level."),
-				errhint("Attach the queue again without isolation."));
+	rs_subscription_check_claimable(subscription);
 	if (IsolationUsesXactSnapshot() &&
 		(rs_table_form(table) == RS_FORM_LEASE || rs_table_series(table) != RS_SERIES_NONE))
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				errmsg("rows of queue %s can only be claimed at read committed", label),
+				errmsg("rows of queue %s can only be claimed at read committed",
+					   rs_relation_label(subscription->queue.relid)),
 				errhint("Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED."));
 }
 
