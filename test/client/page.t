@@ -176,6 +176,13 @@ ok($browser->wait_for(qq{document.querySelector("@{[ button('run') ]}")}), 'a sc
 $browser->click(button('run'));
 becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); app('SELECT count(*) FROM run') }, 1, '.. and has run');
 
+server->sql('postgres', 'CREATE SCHEMA ruststream_tasks AUTHORIZATION app');
+app(q{SELECT ruststream.subscribe('default', ruststream.create_queue('ruststream_tasks.task', 'lease', groups => true), NULL)},
+	q{SELECT ruststream.publish('ruststream_tasks.task', '{"task": "shop.mail"}', 'default')});
+$browser->go("$place#default");
+shows('table', qr/ready\s+waiting\s+running\s+failing\s+dead\s+shop\.mail\s+1\s+0\s+0\s+0\s+0/, 'a queue of Python shows its functions');
+app('DROP TABLE ruststream_tasks.task');
+
 app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
 	q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
 	q{CALL ruststream.drain('items', 1)});

@@ -76,6 +76,13 @@ like($metrics, qr/^ruststream_failures_total\{subscription="jobs",queue="app.job
 like($metrics, qr/\{subscription="say \\"\\\\hi\\"\\n",/, '.. and quoted names');
 like($metrics, qr/\n# EOF\n\z/, '.. and the end marker');
 is(scalar(() = $metrics =~ /^ruststream_(?:waiting|running)_seconds\{subscription="jobs",.*quantile=/mg), has_extension() ? 6 : 0, '.. with percentiles from the extension');
+server->sql('postgres', 'CREATE SCHEMA ruststream_tasks AUTHORIZATION app');
+app(q{SELECT ruststream.subscribe('default', ruststream.create_queue('ruststream_tasks.task', 'lease', groups => true), NULL)},
+	q{SELECT ruststream.publish('ruststream_tasks.task', p::jsonb, 'default') FROM unnest(ARRAY['{"task": "mail"}', '{"task": 1}', '"task"']) AS p});
+$metrics = (ask('GET', "${place}metrics"))[1];
+is_deeply([ $metrics =~ /^ruststream_function_tasks\{subscription="default",queue="ruststream_tasks.task",(.*) [1-9]/mg ],
+	['function="mail",state="ready"}'], '.. and the tasks of each Python function');
+app('DROP TABLE ruststream_tasks.task');
 open(my $parser, '|-', '/usr/bin/python3', '-c',
 	'import sys, prometheus_client.openmetrics.parser as p; list(p.text_fd_to_metric_families(sys.stdin))') or die "python3: $!\n";
 print $parser $metrics;

@@ -111,7 +111,7 @@ sub test_grants
 
 	is(run_as('publisher', q{SELECT ruststream.publish('jobs', '"published"') IS NOT NULL}), 't', "$when: the publisher publishes");
 	is(run_as('monitor', q{SELECT state, ready FROM ruststream.status WHERE subscription = 'jobs'},
-		map { "SELECT FROM ruststream.$_" } qw(stat_subscription stat_queue stat_worker subscriptions schedules running_delivery failure)),
+		map { "SELECT FROM ruststream.$_" } qw(stat_subscription stat_function stat_queue stat_worker subscriptions schedules running_delivery failure)),
 		'external|1', "$when: the monitor reads the views");
 	for my $role (qw(publisher monitor))
 	{

@@ -106,6 +106,17 @@ static const metric metrics[] = {
 	 {{"two_phase", NULL}}},
 };
 
+static const metric function_tasks = {
+	"ruststream_function_tasks",
+	"gauge",
+	"Tasks of a Python function. Failing tasks are also ready, waiting or running.",
+	"state",
+	{{"ready", "ready"},
+	 {"waiting", "waiting"},
+	 {"running", "running"},
+	 {"dead", "dead"},
+	 {"failing", "failing"}}};
+
 static void
 print_label(FILE *out, const char *name, const char *value)
 {
@@ -133,6 +144,11 @@ print_sample(FILE *out, const metric *one, const sample *which, const json_t *ro
 	print_label(out, "subscription", text_of(row, "subscription"));
 	fputc(',', out);
 	print_label(out, "queue", text_of(row, "queue"));
+	if (one == &function_tasks)
+	{
+		fputc(',', out);
+		print_label(out, "function", text_of(row, "function"));
+	}
 	if (one->label != NULL)
 	{
 		fputc(',', out);
@@ -145,29 +161,34 @@ print_sample(FILE *out, const metric *one, const sample *which, const json_t *ro
 				json_is_true(value) ? 1 : (int64_t) json_integer_value(value));
 }
 
+static void
+print_metric(FILE *out, const metric *one, const json_t *rows)
+{
+	size_t row_number;
+	json_t *row;
+
+	fprintf(out, "# TYPE %s %s\n# HELP %s %s\n", one->name, one->type, one->name, one->help);
+	if (strstr(one->name, "_seconds") != NULL)
+		fprintf(out, "# UNIT %s seconds\n", one->name);
+	json_array_foreach(rows, row_number, row)
+	{
+		for (const sample *which = one->samples; which->key != NULL; which++)
+			print_sample(out, one, which, row);
+	}
+}
+
 char *
 metrics_text(const json_t *overview)
 {
 	char *text = NULL;
 	size_t size;
 	FILE *out = open_memstream(&text, &size);
-	size_t row_number;
-	json_t *row;
 
 	if (out == NULL)
 		return NULL;
 	for (size_t i = 0; i < sizeof(metrics) / sizeof(metrics[0]); i++)
-	{
-		fprintf(out, "# TYPE %s %s\n# HELP %s %s\n", metrics[i].name, metrics[i].type,
-				metrics[i].name, metrics[i].help);
-		if (strstr(metrics[i].name, "_seconds") != NULL)
-			fprintf(out, "# UNIT %s seconds\n", metrics[i].name);
-		json_array_foreach(json_object_get(overview, "subscriptions"), row_number, row)
-		{
-			for (const sample *which = metrics[i].samples; which->key != NULL; which++)
-				print_sample(out, &metrics[i], which, row);
-		}
-	}
+		print_metric(out, &metrics[i], json_object_get(overview, "subscriptions"));
+	print_metric(out, &function_tasks, json_object_get(overview, "functions"));
 	fputs("# EOF\n", out);
 	if (fclose(out) == 0)
 		return text;

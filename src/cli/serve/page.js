@@ -375,6 +375,14 @@ function timesPart(row) {
 		kinds.map(key => h('tr', {}, h('th', {}, key), [50, 95, 99].map(p => h('td', {}, duration(row[`${key}_p${p}`])))))));
 }
 
+function functionsPart(name) {
+	const keys = ['ready', 'waiting', 'running', 'failing', 'dead'];
+	const functions = (overview.functions ?? []).filter(one => one.subscription === name);
+	return functions.length > 0 && section('Functions', h('table', {},
+		h('tr', {}, ['', ...keys].map(text => h('th', {}, text))),
+		functions.map(one => h('tr', {}, h('th', {}, one.function), keys.map(key => h('td', {}, number(one[key])))))));
+}
+
 function runningTask(one, name) {
 	const facts = [one.seconds && duration(one.seconds), one.attempt && `attempt ${one.attempt}`, one.pid && `process ${one.pid}`,
 		one.worker && `worker ${one.worker}`];
@@ -406,6 +414,7 @@ function subscriptionPage(name) {
 			h('div', {},
 				more.verification && verificationPart(more.verification),
 				more.schedule && schedule(more.schedule, name),
+				functionsPart(name),
 				lists ? tasksPart(row, more, name) : whyPart(row, name),
 				more.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(failure))),
 				!lists && row.dead > 0 && deadLetters(row, more, name),

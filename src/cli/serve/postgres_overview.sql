@@ -5,6 +5,8 @@ SELECT jsonb_build_object(
 	'derived', (SELECT coalesce(jsonb_agg(d ORDER BY d.target, d.source), '[]')
 		FROM (SELECT o.subscription, coalesce(o.source::text, 'the clock') AS source, o.target::text
 			FROM ruststream.sources AS o WHERE o.target IS NOT NULL) AS d),
+	'functions', (SELECT coalesce(jsonb_agg(f ORDER BY f.subscription, f.function), '[]')
+		FROM ruststream.stat_function AS f),
 	'subscriptions', coalesce(
 		jsonb_agg(coalesce(to_jsonb(c), '{}') || to_jsonb(s) || jsonb_build_object(
 			'oldest', extract(epoch FROM s.oldest),

@@ -74,6 +74,12 @@ RETURNS record
 LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_depth';
 
+-- Return the rows that depth counts, if the queue is the table of the Python package.
+CREATE OR REPLACE FUNCTION ruststream_internal.tasks(subscription_id integer)
+RETURNS TABLE (function text, is_dead boolean, attempt integer, retry_after timestamptz, locked_until timestamptz)
+LANGUAGE c VOLATILE STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_tasks';
+
 -- Return true if a subscription was made in this database, and false if this is a copy of that database.
 CREATE OR REPLACE FUNCTION ruststream_internal.is_here(database oid, catalog oid, system_identifier bigint)
 RETURNS boolean

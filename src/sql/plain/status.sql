@@ -1,7 +1,7 @@
 /*
  * The functions that the views call.
  *
- * Three of them are SECURITY DEFINER, although the design reserves that for recording changes.  Reading a queue runs
+ * Four of them are SECURITY DEFINER, although the design reserves that for recording changes.  Reading a queue runs
  * its policies, and even planning evaluates calls in its indexes and constraints.  That code must not run with the
  * reader's privileges, and a role that monitors the queues should not need to read their rows.
  */
@@ -166,6 +166,37 @@ EXCEPTION
 		GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
 		problem := concat_ws('. ', SQLERRM,
 			CASE WHEN s.queue = 'ruststream_internal.change'::regclass THEN nullif(hint, '') END);
+END $$;
+
+-- Return the rows that depth counts, if the queue is the table of the Python package.
+CREATE OR REPLACE FUNCTION ruststream_internal.tasks(subscription_id integer)
+RETURNS TABLE (function text, is_dead boolean, attempt integer, retry_after timestamptz, locked_until timestamptz)
+LANGUAGE plpgsql STRICT SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '10 ms'
+SET enable_seqscan = off
+SET jit = off
+AS $$
+DECLARE
+	s ruststream_internal.subscription :=
+		(SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = subscription_id);
+	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
+BEGIN
+	IF s.queue = to_regclass('ruststream_tasks.task') AND ruststream_internal.may_read()
+		AND ruststream_internal.is_here(s.database, s.catalog, s.system_identifier)
+		AND (ruststream_internal.problem(s, queue)).problem IS NULL
+	THEN
+		RETURN QUERY EXECUTE format($query$
+			SELECT t.payload ->> 'task', g.is_dead, t.attempt, t.retry_after, t.locked_until
+			FROM (VALUES ($1, false), ($2, true)) AS g (name, is_dead), LATERAL (
+				SELECT * FROM %s AS q WHERE q.group_name = g.name ORDER BY %s LIMIT 10000) AS t
+			WHERE jsonb_typeof(t.payload -> 'task') = 'string'
+			$query$, ruststream_internal.only(s.queue), ruststream_internal.claim_order(queue))
+		USING coalesce(s.group_name, s.name), s.dead_letter_group;
+	END IF;
+EXCEPTION
+	WHEN OTHERS THEN
+		NULL; -- status shows that the table is locked or altered
 END $$;
 
 -- Add the counts of a turn or a settlement to a subscription's counters.  After failures, keep only its newest 1,000.

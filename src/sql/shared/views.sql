@@ -7,8 +7,30 @@
  * On the coordinator of Citus, "x" has the figures or rows of the other nodes (ask_nodes.sql).  Elsewhere it is empty.
  */
 
+-- One row per function of the Python package that has tasks.  The attempt of a running task is counted already.
+CREATE OR REPLACE VIEW ruststream.stat_function WITH (security_barrier) AS
+SELECT s.name AS subscription, s.queue, t.function,
+	count(*) FILTER (WHERE k.state = 'ready') AS ready,
+	count(*) FILTER (WHERE k.state = 'waiting') AS waiting,
+	count(*) FILTER (WHERE k.state = 'running') AS running,
+	count(*) FILTER (WHERE k.state = 'dead') AS dead,
+	count(*) FILTER (WHERE NOT t.is_dead AND t.attempt > CASE k.state WHEN 'running' THEN 2 ELSE 1 END) AS failing
+FROM ruststream_internal.visible_subscription AS s
+	CROSS JOIN LATERAL ruststream_internal.tasks(s.id) AS t
+	CROSS JOIN LATERAL (
+		SELECT CASE
+			WHEN t.is_dead THEN 'dead'
+			WHEN t.locked_until > statement_timestamp() THEN 'running'
+			WHEN t.retry_after > statement_timestamp() THEN 'waiting'
+			ELSE 'ready' END) AS k (state)
+WHERE s.is_claimed
+GROUP BY s.name, s.queue, t.function
+OFFSET 0;
+
 -- One row per subscription: its state, and numbers of rows.  The CASE below lists all states, except "unreachable".
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
+WITH failing_function AS MATERIALIZED (
+	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
 	u.answer[2] AS explanation,
@@ -76,6 +98,13 @@ FROM ruststream_internal.visible_subscription AS s
 				AND (s.is_claimed OR s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain')
 			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
 				|| '(fix the error in ruststream.failure or the cause of the retries, then resume)']
+			-- The Python package gives the name of a function to the subscription that publishes its tasks.
+			WHEN s.queue IN ('ruststream_internal.change'::regclass, 'ruststream.schedule'::regclass)
+				AND s.name IN (SELECT o.function FROM failing_function AS o)
+			THEN ARRAY['failing', (
+				SELECT format('its tasks fail (to be retried: %s, dead: %s): see the subscription %s',
+					sum(o.failing), sum(o.dead), string_agg(o.subscription, ', '))
+				FROM failing_function AS o WHERE o.function = s.name)]
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
 			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
 			WHEN n.no_workers = 'plain' THEN
@@ -291,6 +320,7 @@ OFFSET 0;
 COMMENT ON VIEW ruststream.status IS 'one row per subscription: state, workers, numbers of rows, rate, last error';
 COMMENT ON VIEW ruststream.stat_subscription IS 'counters of each subscription since stats_reset';
 COMMENT ON VIEW ruststream.stat_queue IS 'numbers of rows in each queue, counted up to 10,000 per subscription';
+COMMENT ON VIEW ruststream.stat_function IS 'numbers of tasks of each Python function';
 COMMENT ON VIEW ruststream.stat_worker IS 'processes that deliver, and their current state';
 COMMENT ON VIEW ruststream.running_delivery IS 'rows whose handlers are running';
 COMMENT ON VIEW ruststream.failure IS 'the newest failures of each subscription';

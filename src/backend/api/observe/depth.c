@@ -21,9 +21,11 @@
 #include "access/genam.h"
 #include "access/table.h"
 #include "access/tableam.h"
+#include "catalog/namespace.h"
 #include "catalog/partition.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_inherits.h"
+#include "catalog/pg_type_d.h"
 #include "executor/executor.h"
 #include "executor/tuptable.h"
 #include "funcapi.h"
@@ -32,12 +34,14 @@
 #include "utils/builtins.h"
 #include "utils/datum.h"
 #include "utils/fmgrprotos.h"
+#include "utils/jsonb.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
 #include "utils/rls.h"
 #include "utils/snapmgr.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_depth);
+PG_FUNCTION_INFO_V1(rs_sql_tasks);
 
 /* Count at most this many rows, or fewer if the time limit is reached. */
 #define DEPTH_LIMIT 10000
@@ -75,6 +79,7 @@ typedef struct Depth
 	List *locks;        /* advisory locks that may keep rows from being claimed */
 	char *holder;       /* the holder of a ready row's lock, in words, or NULL */
 	Datum log;          /* the result of log_depth(), for a subscription of on_change */
+	ReturnSetInfo *tasks; /* if not NULL, it gets a row for each task */
 } Depth;
 
 /*
@@ -134,6 +139,44 @@ falls_into_pause(const Rows *rows, TupleTableSlot *slot)
 													   &isnull)) > DatumGetTimestampTz(paused_at);
 }
 
+/* Read a column of the Python package's table.  Its owner may have dropped or retyped it. */
+static Datum
+read_column(TupleTableSlot *slot, const char *name, Oid type, bool *isnull)
+{
+	AttrNumber number = get_attnum(slot->tts_tableOid, name);
+
+	*isnull = number <= 0 || TupleDescAttr(slot->tts_tupleDescriptor, number - 1)->atttypid != type;
+	return *isnull ? (Datum) 0 : slot_getattr(slot, number, isnull);
+}
+
+/* Add a row to the result of tasks(), if its payload names a function. */
+static void
+list_task(const Rows *rows, TupleTableSlot *slot, ReturnSetInfo *result)
+{
+	Datum values[5];
+	bool nulls[5] = {0};
+	Datum stored = read_column(slot, "payload", JSONBOID, &nulls[0]);
+	Jsonb *payload;
+	JsonbValue name;
+
+	if (nulls[0])
+		return;
+	payload = DatumGetJsonbPCopy(stored);
+	if (JB_ROOT_IS_OBJECT(payload) &&
+		getKeyJsonValueFromContainer(&payload->root, "task", strlen("task"), &name) != NULL &&
+		name.type == jbvString)
+	{
+		values[0] =
+			PointerGetDatum(cstring_to_text_with_len(name.val.string.val, name.val.string.len));
+		values[1] = BoolGetDatum(rows->queue == NULL);
+		values[2] = read_column(slot, "attempt", INT4OID, &nulls[2]);
+		values[3] = read_column(slot, "retry_after", TIMESTAMPTZOID, &nulls[3]);
+		values[4] = read_column(slot, "locked_until", TIMESTAMPTZOID, &nulls[4]);
+		tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
+	}
+	pfree(payload);
+}
+
 static void
 count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 {
@@ -141,6 +184,8 @@ count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 	bool has_time;
 
 	rows->count++;
+	if (depth->tasks != NULL)
+		list_task(rows, slot, depth->tasks);
 	if (rows->queue == NULL)
 		return;
 	has_time = read_time(rows, slot, RS_ROLE_RETRY_AFTER, &since);
@@ -473,4 +518,25 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		}
 	}
 	PG_RETURN_DATUM(HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(descriptor), values, nulls)));
+}
+
+/*
+ * tasks(subscription_id) returns (function, is_dead, attempt, retry_after, locked_until) for the
+ * rows that depth counts.  It serves only the table of the Python package, because a monitoring
+ * role must not learn anything about the payloads of other queues.
+ */
+Datum
+rs_sql_tasks(PG_FUNCTION_ARGS)
+{
+	Oid table = get_relname_relid("task", get_namespace_oid("ruststream_tasks", true));
+	const RsRow *row = rs_subscription_row_by_id(PG_GETARG_INT32(0));
+	Depth depth = {.now = GetCurrentTimestamp(), .tasks = (ReturnSetInfo *) fcinfo->resultinfo};
+
+	InitMaterializedSRF(fcinfo, 0);
+	depth.until = depth.now + LOOK_USEC;
+	if (row != NULL && DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) == table &&
+		rs_subscription_visibility(PG_GETARG_INT32(0)) != RS_SEES_NOTHING &&
+		!rs_subscription_is_copied(row))
+		look(row, &depth);
+	return (Datum) 0;
 }
