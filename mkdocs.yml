@@ -59,6 +59,7 @@ nav:
       - Why does a task wait?: docs/why.md
       - The web page and metrics: docs/serve.md
       - Databases for Python and Django: docs/python-databases.md
+      - Python functions in operation: docs/python-functions.md
       - Privileges: docs/privileges.md
       - Differences between the editions: docs/editions.md
       - Recipes: examples/README.md

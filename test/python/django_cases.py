@@ -1,6 +1,7 @@
 """Tests of ruststream.django.  django.pl runs them in the project examples/django."""
 
 import io
+from contextlib import closing
 from datetime import timedelta
 from importlib import import_module
 from unittest.mock import patch
@@ -236,6 +237,17 @@ class Commits(TransactionTestCase):
             with self.assertLogs("ruststream") as logs, self.assertRaises(error):
                 run_pending()
             self.assertEqual((len(logs.output), texts()), (attempts, []), how)
+
+    def test_each_does_not_lock_its_row(self):
+        def update(**fields):
+            with closing(connection.copy()) as other, other.cursor() as cursor:
+                cursor.execute("SELECT id FROM shop_order FOR UPDATE NOWAIT")
+                cursor.execute("UPDATE shop_order SET quantity = 5")
+
+        Order.objects.create(product=Product.objects.create(title="a", price=1))
+        with patch.object(Invoice.objects, "create", update):
+            run_pending()
+        self.assertEqual(Order.objects.exclude(invoiced_at=None).get().quantity, 5)
 
     def test_failed_hook_does_not_repeat_the_task(self):
         misbehave.enqueue("hook")

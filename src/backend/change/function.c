@@ -129,6 +129,10 @@ write_keys(RsRun *run, RsRows *keys)
 			parameters->params[i] =
 				(ParamExternData){.value = array_of_column(keys, i), .ptype = get_array_type(type)};
 	}
+	/* A function that publishes tasks can then give them a low priority. */
+	if (run->is_bulk)
+		(void) set_config_option("ruststream_session.bulk", "on", PGC_USERSET, PGC_S_SESSION,
+								 GUC_ACTION_SAVE, true, 0, false);
 	rs_fence_commit();
 	if (compiled->writes_sets)
 		evaluate(call, context);

@@ -80,6 +80,7 @@ try_range(RsRun *run)
 		return false;
 	if (run->compiled->has_tallies && run->host != NULL)
 		rs_catch_up(run);
+	run->is_bulk = true;
 	/* That take may have written all keys. */
 	if (FullTransactionIdIsValid(run->progress.refresh.cause))
 		rs_refresh_range(run);
@@ -97,6 +98,7 @@ try_portion(RsRun *run, RsLane lane)
 	rs_scope_renew(&run->scope);
 	if (run->compiled->has_tallies && run->host != NULL)
 		rs_catch_up(run);
+	run->is_bulk = lane == RS_LANE_BULK;
 	rs_write_portion(run, items);
 	return true;
 }

@@ -336,6 +336,7 @@ struct RsRun
 	bool holds_take; /* it holds RS_LOCK_TAKE */
 	bool has_taken;
 	bool has_ticked;
+	bool is_bulk; /* it writes keys of a backfill, a refresh or a large change */
 	RsRunProgress progress;
 	List *changes;       /* of RsChanges: the entries that it has read */
 	List *clock_entries; /* the values of those of the kind "clock" */

@@ -19,6 +19,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from psycopg.errors import InvalidCursorName
@@ -366,6 +367,7 @@ class Runner:
         """Run the handler and the ack in one transaction.  Return the error to settle."""
         if not delivery.is_open:
             return None
+        query = partial(adapter.execute, connection)
         is_mine = False
         failure: BaseException | None = None
         try:
@@ -374,7 +376,9 @@ class Runner:
                     with self.guard(adapter, connection, delivery):
                         with adapter.argument(connection) as argument:
                             with self.timing(handler, connection):
-                                result = handler.call(argument, delivery, *prepared)
+                                result = None
+                                if handler.begin(query, delivery):
+                                    result = handler.call(argument, delivery, *prepared)
                             self.complete(adapter, handler, result)
                     is_mine = delivery.close()
                     if not is_mine:

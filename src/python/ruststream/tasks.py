@@ -21,6 +21,9 @@ from .definitions import MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 
 Function = Callable[..., Any]
 
+# The tasks of a backfill, a refresh or a large update run behind all others.
+BULK_PRIORITY = 32767
+
 
 @dataclass(eq=False)
 class Delivery:
@@ -67,6 +70,10 @@ class Handler:
     def item(self, delivery: Delivery) -> Any:
         """Return the item that prepare gets for a delivery."""
         return delivery.row
+
+    def begin(self, query: Function, delivery: Delivery) -> bool:
+        """Run statements in the delivery's transaction.  Return false to skip the call."""
+        return True
 
     def call(self, connection: Any, delivery: Delivery, *prepared: Any) -> Any:
         """Call the function for a delivery."""
@@ -142,43 +149,106 @@ class Task(Handler):
         )
 
     def create_publisher(
-        self,
-        connection: Any,
-        types: Sequence[str],
-        *,
-        in_turn: bool = False,
-        condition: str = "true",
+        self, connection: Any, key_type: str, condition: str = "true"
     ) -> str:
-        """Create a SQL function that enqueues this task with its own arguments.
+        """Create a handler for ruststream.on_change that enqueues this task for a key.
 
-        The arguments have these SQL types.  Return the function's signature, which is a
-        handler for ruststream.schedule or ruststream.on_change.  With in_turn, tasks
-        with the same first argument run one at a time.  The condition is SQL, with $1.
+        Return its signature.  The condition is SQL, in which $1 is the key.
         """
+        priority = sql.SQL(
+            "CASE pg_catalog.current_setting('ruststream_session.bulk', true)"
+            " WHEN 'on' THEN {} ELSE {} END"
+        ).format(BULK_PRIORITY, self.priority)
+        # The tasks of one key run in turn, or an older result could replace a newer one.
+        key = sql.SQL("{} || $1::text").format(f"{self.name} ")
+        body = sql.SQL("SELECT {} WHERE {}").format(
+            self._publish_argument(priority, key), sql.SQL(condition)
+        )
+        return self._create_function(connection, key_type, "void LANGUAGE sql", body)
+
+    def _publish_argument(self, priority: Any, key: Any) -> sql.Composable:
+        """Return the SQL expression that enqueues this task with the argument $1."""
+        # Functions in other schemas could match the arguments better than variadic ones.
+        return sql.SQL(
+            f"ruststream.publish('{TABLE}'::regclass, pg_catalog.jsonb_build_object("
+            "'task', {}, 'args', pg_catalog.jsonb_build_array($1)), {}, {},"
+            " partition_key => {}::text)"
+        ).format(self.name, self.queue, priority, key)
+
+    def _create_function(
+        self, connection: Any, argument: str, result: str, body: sql.Composable
+    ) -> str:
+        """Create the SQL function that publishes this task, and return its signature."""
         if len(self.name.encode()) > 63:  # It also names the subscription.
             raise ValueError(f"the name {self.name} exceeds 63 bytes, so pass another")
         digest = hashlib.sha256(self.name.encode()).hexdigest()[:16]
-        signature = f"{SCHEMA}.publish_{digest}({', '.join(types)})"
-        arguments = ", ".join(f"${n + 1}" for n in range(len(types)))
-        prefix = f"{self.name} " if in_turn else None
-        # Functions in other schemas could match the arguments better than variadic ones.
-        body = sql.SQL(
-            f"SELECT ruststream.publish('{TABLE}'::regclass,"
-            " pg_catalog.jsonb_build_object('task', {},"
-            f" 'args', pg_catalog.jsonb_build_array({arguments})), {{}}, {{}},"
-            " partition_key => {} || $1::text) WHERE {}"
-        ).format(self.name, self.queue, self.priority, prefix, sql.SQL(condition))
-        create = sql.SQL(
-            "CREATE OR REPLACE FUNCTION {} RETURNS void LANGUAGE sql AS {}"
-        )
+        signature = f"{SCHEMA}.publish_{digest}({argument})"
+        create = sql.SQL(f"CREATE OR REPLACE FUNCTION {{}} RETURNS {result} AS {{}}")
         execute(
             connection, create.format(sql.SQL(signature), body.as_string(connection))
         )
         return signature
 
 
-class Cron(Task):
-    """A task whose argument is the scheduled time."""
+class InTurn(Task):
+    """A task that never overlaps with another of its partition key."""
+
+    def begin(self, query: Function, delivery: Delivery) -> bool:
+        # The key alone is not enough with workers_per_key, or after a lost lease.
+        query(
+            "SELECT pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtextextended(%s, 0))",
+            [f"{TABLE} turn {delivery.row['partition_key']}"],
+        )
+        return True
+
+
+# A new time replaces the task that waits.  It skips a task that a run is deleting.
+_REPLACE = f"""DELETE FROM {TABLE} WHERE id IN (
+        SELECT id FROM {TABLE} WHERE group_name = {{queue}} AND partition_key = {{key}}
+            AND (locked_until > pg_catalog.clock_timestamp()) IS NOT TRUE
+        FOR UPDATE SKIP LOCKED);"""
+
+# The schedule stays at its time until the previous task has ended.  The longer that
+# takes, the less often the schedule looks.
+_WAIT = f"""SELECT pg_catalog.clock_timestamp() - pg_catalog.min(published_at) INTO age
+    FROM {TABLE} WHERE group_name = {{queue}} AND partition_key = {{key}};
+    IF age IS NOT NULL THEN
+        RETURN ruststream.retry_after(least(greatest(age / 4, '20 ms'), '10 s'));
+    END IF;"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cron(InTurn):
+    """A task whose argument is the scheduled time.  Its name is its partition key."""
+
+    catch_up: bool = False
+
+    def create_scheduler(self, connection: Any) -> str:
+        """Create the handler for ruststream.schedule, and return its signature."""
+        body = sql.SQL(
+            f"DECLARE age interval; BEGIN {_WAIT if self.catch_up else _REPLACE}"
+            " PERFORM {publish}; RETURN ruststream.ack(); END"
+        ).format(
+            queue=self.queue,
+            key=self.name,
+            publish=self._publish_argument(self.priority, self.name),
+        )
+        result = "ruststream.outcome LANGUAGE plpgsql"
+        return self._create_function(connection, "timestamptz", result, body)
+
+    def begin(self, query: Function, delivery: Delivery) -> bool:
+        """Let only the latest time run, if a task was running when that time came."""
+        super().begin(query, delivery)
+        if self.catch_up:
+            return True
+        others = (
+            f"FROM {TABLE} WHERE group_name = %(queue)s AND partition_key = %(key)s"
+        )
+        return query(
+            f"DELETE {others} AND id < %(id)s;"
+            f" SELECT NOT EXISTS (SELECT {others} AND id > %(id)s)",
+            {"queue": self.queue, "key": self.name, "id": delivery.id},
+        )[0][0]
 
     def call(self, connection: Any, delivery: Delivery, *prepared: Any) -> Any:
         at = datetime.fromisoformat(delivery.row["payload"]["args"][0])
@@ -262,10 +332,11 @@ def cron(
 
     def decorate(function: Function) -> Task:
         named: dict[str, Any] = {"name": name_of(function), **options}
-        new = register(Cron(function=function, **named))
+        new = Cron(function=function, catch_up=catch_up, **named)
+        register(new)
 
         def define(connection: Any) -> None:
-            publisher = new.create_publisher(connection, ["timestamptz"])
+            publisher = new.create_scheduler(connection)
             values = new.name, schedule, publisher, time_zone, catch_up
             definitions.call(connection, "schedule", *values)
 

@@ -161,6 +161,8 @@ BEGIN
 	SELECT array_agg(w.vals::text), min(w.cause), min(w.since) INTO items, model.cause, model.since
 		FROM unnest(portion) AS w;
 	IF model.source_id IS NULL THEN
+		-- A function that publishes tasks can then give them a low priority.
+		PERFORM set_config('ruststream_session.bulk', CASE model.lane WHEN 'bulk' THEN 'on' ELSE '' END, true);
 		PERFORM ruststream_internal.call_function(plan, items, model.cause, is_inline);
 		done := cardinality(items);
 	ELSE

@@ -32,7 +32,7 @@ def on_change(
             return call(function, model._meta.pk.to_python(pk))
 
         named = {"name": tasks.name_of(function), **options}
-        _follow(model, columns, tasks.Task(function=run, **named), backfill, "true")
+        _follow(model, columns, tasks.InTurn(function=run, **named), backfill, "true")
         return function
 
     return decorate
@@ -66,13 +66,14 @@ def each(
     def decorate(function: Function) -> Function:
         def run(connection: Any, pk: Any) -> Any:
             row = model._base_manager.filter(pk=pk, **{done: None})
-            for instance in row.select_for_update(no_key=True, of=["self"]):
+            # A lock would make requests wait.  The tasks of one row run in turn anyway.
+            for instance in row:
                 result = call(function, instance)
                 row.update(**{done: timezone.now()})
                 return result
 
         named = {"name": tasks.name_of(function), **options}
-        task = tasks.Task(function=run, **named)
+        task = tasks.InTurn(function=run, **named)
         _follow(model, [field.column], task, True, is_pending)
         return function
 
@@ -110,10 +111,8 @@ def _follow(
         if not existing.issuperset(columns):
             return  # A migration is not applied.  migrate and the worker report that.
         key = model._meta.pk
-        # The tasks of one row run in turn, or an older result could replace a newer one.
-        publisher = task.create_publisher(
-            connection, [key.rel_db_type(wrapper)], in_turn=True, condition=condition
-        )
+        key_type = key.rel_db_type(wrapper)
+        publisher = task.create_publisher(connection, key_type, condition)
         definitions.call(
             connection,
             "on_change",

@@ -1,0 +1,124 @@
+"""Tasks that schedules and changes publish, and the figures of each function."""
+
+import psycopg
+import pytest
+
+import ruststream
+from ruststream import tasks
+
+TASKS = "ruststream_tasks.task"
+
+
+def publish(db, *days):
+    """Call the handler of the schedule as if these days were due.  Return its actions."""
+    [handler] = db.column(
+        "SELECT split_part(handler, '(', 1) FROM ruststream.schedules"
+    )
+    call = f"SELECT action FROM {handler}(timestamptz '2030-01-%s 12:00')"
+    return [db.column(call % day)[0] for day in days]
+
+
+def test_only_the_latest_time_runs(db):
+    days = []
+    ruststream.cron("0 3 1 1 *", name="digest")(lambda at: days.append(at.day))
+    ruststream.apply(db.connection)
+    publish(db, 1, 2, 3)
+    assert db.groups() == ["default"]
+    ruststream.run_pending(db.connection)
+    assert days == [3]
+
+
+@pytest.mark.parametrize("priority", [-1, 1], ids=["first", "last"])
+def test_a_later_time_replaces_the_retry_of_a_running_task(db, priority):
+    days = []
+    ruststream.cron("0 3 1 1 *", name="digest")(lambda at: days.append(at.day))
+    ruststream.queue(lease="1 h")
+    ruststream.apply(db.connection)
+    publish(db, 1)
+    [id] = db.column("SELECT id FROM ruststream.claim('default')")
+    publish(db, 2, 3)
+    assert db.groups() == ["default"] * 2
+    assert db.column("SELECT id FROM ruststream.claim('default')") == []
+    release = f"UPDATE {TASKS} SET locked_until = NULL, priority = %s WHERE id = %s"
+    db.execute(release, [priority, id])
+    ruststream.run_pending(db.connection)
+    assert (days, db.groups()) == ([3], [])
+
+
+def test_catch_up_waits_for_the_previous_time(db):
+    ruststream.cron("0 3 1 1 *", name="digest", catch_up=True)(lambda at: None)
+    ruststream.apply(db.connection)
+    assert publish(db, 1, 2) == ["ack", "retry_after"]
+    assert ruststream.run_pending(db.connection) == 1
+    assert publish(db, 2) == ["ack"]
+
+
+def test_a_run_waits_for_one_that_has_lost_its_lease(db, url):
+    def overtake(at):
+        if ruststream.delivery().attempt == 1:
+            db.execute(f"UPDATE {TASKS} SET locked_until = NULL")
+            with psycopg.connect(url, options="-c lock_timeout=50") as other:
+                with pytest.raises(psycopg.errors.LockNotAvailable):
+                    ruststream.run_pending(other)
+                other.rollback()
+            waited.append(True)
+
+    waited = []
+    ruststream.cron("0 3 1 1 *", name="digest", max_attempts=2)(overtake)
+    ruststream.apply(db.connection)
+    publish(db, 1)
+    with psycopg.connect(url, autocommit=True) as connection:
+        ruststream.run_pending(connection, raise_errors=False)
+    assert waited
+
+
+def follow(db, function, **options):
+    """Let changes of the table item publish tasks, as ruststream.django.on_change does."""
+    task = tasks.register(tasks.InTurn(function=function, name="follow", **options))
+    ruststream.apply(db.connection)
+    db.execute(
+        "SELECT ruststream.on_change('item', %s, name => 'follow', workers => 0)",
+        [task.create_publisher(db.connection, "int")],
+    )
+    db.execute("CALL ruststream.drain('follow')")
+
+
+def test_a_backfill_runs_last(db):
+    seen = []
+    mail = ruststream.task(name="mail")(lambda connection: seen.append("mail"))
+    db.execute("CREATE TABLE item (id int PRIMARY KEY)")
+    db.execute("INSERT INTO item SELECT generate_series(1, 15)")
+    follow(db, lambda connection, id: seen.append(id))
+    mail.enqueue(db.connection)
+    db.execute("INSERT INTO item VALUES (99)")
+    db.execute("CALL ruststream.drain('follow')")
+    assert ruststream.run_pending(db.connection) == 17
+    assert seen[:2] == ["mail", 99]
+
+
+def test_figures_of_each_function(db):
+    state = "SELECT state FROM ruststream.status WHERE subscription = 'follow'"
+    figures = """SELECT function, ready, waiting, running, failing, dead
+        FROM ruststream.stat_function ORDER BY 1"""
+    mail = ruststream.task(name="mail")(print)
+    ruststream.queue(lease="1 h", retry_delay="1 h")
+    db.execute("CREATE TABLE item (id int PRIMARY KEY); INSERT INTO item VALUES (1)")
+    follow(db, print)
+    db.execute("SELECT ruststream.claim('default')")
+    mail.enqueue(db.connection)
+    mail.using(delay=3600).enqueue(db.connection)
+    mails = "mail", 1, 1, 0, 0, 0
+    assert db.execute(figures).fetchall() == [("follow", 0, 0, 1, 0, 0), mails]
+    assert db.column(state) == ["no_workers"]
+
+    where = "WHERE payload ->> 'task' = 'follow'"
+    db.execute(f"UPDATE {TASKS} SET locked_until = NULL {where}")
+    assert db.execute(figures).fetchall() == [("follow", 1, 0, 0, 1, 0), mails]
+    assert db.column(state) == ["failing"]
+
+    db.execute(f"UPDATE {TASKS} SET group_name = 'default.dead' {where}")
+    assert db.execute(figures).fetchall() == [("follow", 0, 0, 0, 0, 1), mails]
+    assert db.column(state) == ["failing"]
+
+    db.execute("SELECT ruststream.redrive('default.dead')")
+    assert db.column(state) == ["no_workers"]
