@@ -132,6 +132,7 @@ class Tasks(TestCase):
         self.assertEqual(run_pending(), 1)
 
     def test_partition_key(self):
+        query("SELECT ruststream.resume()")  # A database of --parallel is a copy.
         keyed = write.using(partition_key=7)
         keyed.enqueue("first")
         keyed.using(priority=-1).enqueue("second")
