@@ -65,7 +65,7 @@ SELECT ruststream.subscribe('full', 'mail', 'sub_test.handle(jsonb)', group_name
     transactional => true, workers => 0, max_attempts => 3, dead_letter => 'bulk failures',
     on_error => 'retry', on_decode_error => 'discard', retry_delay => '0',
     backoff => 'linear', max_retry_delay => '1 month', lease => '0.5 s', poll_interval => '10 ms',
-    max_commit_wait => '0', rate_limit => 5, rate_period => '1 min');
+    max_commit_wait => '0', rate_period => '1 min');
 SELECT settings('full');
 SELECT ruststream.subscribe('to table', 'jobs', 'note', workers => 0, dead_letter => 'dead_jobs');
 SELECT settings('to table');

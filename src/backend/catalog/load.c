@@ -344,6 +344,11 @@ bind_sharing(const RsRow *row, RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("only a subscription to a queue has rate_limit, fair and workers_per_key"),
 				errhint("Leave out these settings."));
+	if (subscription->rate_limit > 0 && subscription->queue.is_distributed)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				errmsg("a subscription to a distributed queue cannot have a rate_limit"),
+				errdetail("Each node would count only its own deliveries."),
+				errhint("Leave out rate_limit, or use a queue that is not distributed."));
 	if (subscription->fair)
 		check_fair(&subscription->queue);
 }

@@ -33,6 +33,10 @@ rs_claim_limit(const RsEngine *engine)
 		return 1;
 	if (engine->limit.estimate > 0)
 		limit = Min(limit, engine->limit.estimate);
+	/* A shared commit may release rows, which would waste their slots.  So keep it short. */
+	if (subscription->rate_limit > 0 && subscription->batch_size == 0)
+		limit = (int) Min(limit, 1 + subscription->rate_limit * subscription->max_commit_wait /
+										 subscription->rate_period);
 	/* Each row belongs to another series, and needs the guard of that series. */
 	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);

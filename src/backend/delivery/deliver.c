@@ -32,6 +32,7 @@
 #include "postgres.h"
 
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/rate.h"
 #include "backend/shmem/shmem.h"
 
 #include "catalog/namespace.h"
@@ -50,10 +51,17 @@ claim_rows(RsClaim *claim, int64 max_rows)
 	int limit = rs_claim_limit(engine);
 
 	rs_claim_allocate(claim, (int) Min(limit, max_rows));
+	claim->outlook.limited_until = rs_rate_reserve(engine->subscription, claim->capacity);
+	if (claim->outlook.limited_until != 0)
+	{
+		rs_engine_commit(engine, true);
+		return false;
+	}
 	/* Check this before the claim, because a skipped row may come due during the search. */
 	claim->has_skipped |= rs_skipped_until(engine) != 0;
 	rs_skip_before_claim(engine);
 	claim->count = engine->form->claim(claim);
+	rs_rate_keep(claim->count);
 	claim->has_skipped |= engine->backoff.until != DT_NOEND;
 	if (claim->count == 0)
 		return false;
@@ -337,12 +345,14 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	PG_TRY();
 	{
 		progress = deliver(claim, max_rows);
-		if (progress == RS_PROGRESS_NOTHING && rs_end_round(engine, began))
+		if (progress == RS_PROGRESS_NOTHING && claim->outlook.limited_until == 0 &&
+			rs_end_round(engine, began))
 			progress = deliver(claim, max_rows);
 	}
 	PG_CATCH();
 	{
 		claim->error = rs_keep_error(engine, error_being_settled(claim));
+		rs_rate_keep(0); /* has an effect only if the search has failed */
 		rs_engine_rollback(engine);
 	}
 	PG_END_TRY();
@@ -354,9 +364,12 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	else
 		result = rs_recover(claim);
 	result.outlook = claim->outlook;
-	if (result.progress == RS_PROGRESS_NOTHING && claim->has_skipped)
+	if (result.progress == RS_PROGRESS_NOTHING && claim->outlook.limited_until != 0)
+		result.progress = RS_PROGRESS_LIMITED;
+	else if (result.progress == RS_PROGRESS_NOTHING && claim->has_skipped)
 		result.progress = RS_PROGRESS_SKIPPED;
-	engine->series.repeats = result.progress == RS_PROGRESS_TRANSIENT;
+	if (result.progress != RS_PROGRESS_LIMITED)
+		engine->series.repeats = result.progress == RS_PROGRESS_TRANSIENT;
 	if (engine->series.repeats)
 		rs_pass_turns(claim, 0);
 	/* Count down the rows that are claimed one at a time after a shared commit has failed. */

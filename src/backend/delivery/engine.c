@@ -10,6 +10,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
 #include "backend/derive/derive.h"
+#include "backend/shmem/rate.h"
 #include "backend/shmem/shmem.h"
 
 #include "access/relation.h"
@@ -291,8 +292,11 @@ rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress
 			outlook->was_blocked = true;
 			return false;
 		}
-		has_table = !engine->subscription->has_leaves || rs_engine_is_outdated(engine) ||
-					rs_leaves_choose(engine, outlook);
+		/* Ask before a leaf gets its turn, because the turn would end during the wait. */
+		outlook->limited_until = rs_rate_reserve(engine->subscription, 0);
+		has_table = outlook->limited_until == 0 &&
+					(!engine->subscription->has_leaves || rs_engine_is_outdated(engine) ||
+					 rs_leaves_choose(engine, outlook));
 		/* Changes of the catalogs are noticed only inside a transaction. */
 		if (!rs_engine_is_outdated(engine))
 			break;

@@ -214,7 +214,8 @@ typedef enum RsProgress
 	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure: claim again */
 	RS_PROGRESS_NOTHING,   /* nothing is due */
 	RS_PROGRESS_SKIPPED,   /* only skipped rows are due */
-	RS_PROGRESS_QUIET      /* the subscription is paused, copied, gone or without a handler */
+	RS_PROGRESS_LIMITED, /* rate_limit allows no claim now, so it is unknown whether rows are due */
+	RS_PROGRESS_QUIET    /* the subscription is paused, copied, gone or without a handler */
 } RsProgress;
 
 /* What a claim's search has learned about the rows that it did not take. */
@@ -222,6 +223,7 @@ typedef struct RsOutlook
 {
 	TimestampTz next_due;      /* when a row is known to come due; 0: not known */
 	TimestampTz skipped_until; /* when a skipped row may be claimed, by rs_steady_now; 0: none */
+	TimestampTz limited_until; /* when rate_limit may allow a claim, by that clock; 0: now */
 	bool was_blocked; /* another session held a guard or a table's lock; no wake-up follows */
 	bool may_be_more; /* another worker may find a row now */
 	bool is_empty;    /* a run has left no work that its snapshot shows */

@@ -389,6 +389,9 @@ serve(RsEngine *engine)
 		case RS_PROGRESS_SKIPPED:
 			release_after_nothing(&result.outlook, result.outlook.skipped_until);
 			break;
+		case RS_PROGRESS_LIMITED:
+			release_after_nothing(&result.outlook, result.outlook.limited_until);
+			break;
 		case RS_PROGRESS_QUIET:
 			/*
 			 * The supervisor announces the duty again when the subscription is resumed.  The engine

@@ -16,6 +16,7 @@
  *	- a process wakes the launcher because no worker is idle (at most once per 10 ms)
  *	- a transaction that has recorded a failure commits (wake_pruner in wake.c)
  *	- a delivery is cancelled, or has to stop the heartbeat from extending its lease
+ *	- the subscription has a rate_limit (rate.c)
  *	- RsShared.ends is not empty, so each delivery must look for its row there (ends.c)
  *
  * Take RsShared.lock after any heavyweight lock, and take no other LWLock while you hold it.
@@ -28,6 +29,7 @@
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/histogram.h"
 #include "backend/shmem/lease.h"
+#include "backend/shmem/rate.h"
 #include "backend/shmem/returns.h"
 #include "backend/shmem/shmem.h"
 #include "backend/shmem/turn.h"
@@ -428,6 +430,7 @@ typedef struct RsShared
 	dsa_handle handover_area;
 	dsa_pointer handover[RS_MAX_DUTIES];
 
+	RsRate rate[RS_MAX_DUTIES];
 	RsClaimantSet claimants[RS_CLAIMANT_SETS];
 	RsSlot slot[FLEXIBLE_ARRAY_MEMBER];
 } RsShared;

@@ -4,9 +4,10 @@
  *	  The directory shmem/: what our processes tell each other through shared memory.
  *
  * This header has the functions that deliveries and publishers call: they count, wake workers, and
- * remember which rows have ended their process.  lease.h has those for leases, and claimants.h
- * those for workers outside the server.  shared.h has the layout and its locks, for the processes
- * and the views.  Without shared_preload_libraries, there is no shared memory.
+ * remember which rows have ended their process.  lease.h has those for leases, rate.h those for
+ * rate limits, and claimants.h those for workers outside the server.  shared.h has the layout and
+ * its locks, for the processes and the views.  Without shared_preload_libraries, there is no shared
+ * memory.
  *
  *-------------------------------------------------------------------------
  */

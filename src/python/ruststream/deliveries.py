@@ -96,6 +96,7 @@ class Subscription:
     lease_column: str | None
     max_attempts: int | None
     has_dead_letters: bool
+    slot: float | None  # rate_period / rate_limit, in seconds
 
     def handler(self, delivery: Delivery) -> Handler:
         """Return the handler of a delivery, or raise an error if there is none."""
@@ -133,7 +134,8 @@ def load(adapter: Adapter, names: Iterable[str] | None = None) -> list[Subscript
                     connection,
                     "SELECT CASE WHEN q.locked_until_column IS NOT NULL"
                     " THEN extract(epoch FROM s.lease)::float8 END,"
-                    " q.locked_until_column, s.max_attempts, s.dead_letter IS NOT NULL"
+                    " q.locked_until_column, s.max_attempts, s.dead_letter IS NOT NULL,"
+                    " extract(epoch FROM s.rate_period)::float8 / s.rate_limit"
                     " FROM ruststream.subscriptions AS s,"
                     " jsonb_to_record(s.queue_settings) AS q (locked_until_column text)"
                     " WHERE s.name = %s",

@@ -70,6 +70,7 @@ class Worker(Runner):
         self.held: dict[Delivery, _Held] = {}
         self.suspects: set[Delivery] = set()
         self.skipped_until: dict[str, float] = {}
+        self.claimed_at: dict[str, float] = {}
 
     def run(self) -> None:
         """Work until stop is called, or until the process gets SIGTERM or SIGINT.
@@ -167,21 +168,35 @@ class Worker(Runner):
             if time.monotonic() < self.skipped_until.get(subscription.name, 0):
                 continue
             try:
-                found |= self.is_wanted() and self.step(subscription, on_claim)
+                if self.is_wanted() and self.step(subscription, on_claim):
+                    self.claimed_at[subscription.name] = time.monotonic()
+                    found = True
             except Exception as error:
                 # One broken subscription must not delay the others.
                 log.error("cannot serve %s: %r", subscription.name, error)
                 self.skipped_until[subscription.name] = time.monotonic() + 5 * _TICK
         return found
 
+    def tick(self) -> float:
+        """Return the seconds between two rounds.
+
+        They are fewer while a rate limit may hold tasks back, because unused slots are lost.
+        """
+        tick = _TICK
+        for each in self.subscriptions:
+            idle = time.monotonic() - self.claimed_at.get(each.name, float("-inf"))
+            if each.slot and idle < 10:
+                tick = min(tick, max(each.slot / 20, _TICK / 20))
+        return tick
+
     def wait(self) -> None:
         """Return when a task may be due."""
         name = self.subscriptions[0].name if self.subscriptions else ""
         # The plain edition can only poll, and work_in_server occupies a connection already.
         if self.is_plain or time.monotonic() < self.skipped_until.get(name, 0):
-            time.sleep(_TICK)
+            time.sleep(self.tick())
             return
-        timeout = 5 * _TICK if len(self.subscriptions) == 1 else _TICK
+        timeout = 5 * _TICK if len(self.subscriptions) == 1 else self.tick()
         with self.adapter.connection() as connection:
             self.adapter.execute(
                 connection,

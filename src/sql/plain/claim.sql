@@ -188,6 +188,9 @@ BEGIN
 	s := ruststream_internal.prepare(s, queue);
 	IF max_rows = 0 OR s.paused THEN
 		RETURN;
+	ELSIF s.rate_limit IS NOT NULL AND ruststream_internal.limited_until(s, locks => true) IS NOT NULL THEN
+		PERFORM ruststream_internal.note_worker(s);
+		RETURN;
 	END IF;
 	-- SKIP LOCKED does not skip the rows that this transaction has locked.
 	state := ruststream_internal.claim(state, s, queue, max_rows, ARRAY(
@@ -208,6 +211,9 @@ BEGIN
 	ELSIF queue.locked_until_column IS NOT NULL THEN
 		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries), ruststream_internal.note_worker(s),
 			ruststream_internal.flush_commit();
+		IF s.rate_limit IS NOT NULL THEN
+			PERFORM ruststream_internal.use_slots(s, cardinality(state.deliveries));
+		END IF;
 		-- Another session may settle these rows, so the next claim gives the next series its turn in any case.
 		state.cursor := jsonb_populate_record(state.cursor,
 			jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series));
@@ -385,6 +391,7 @@ BEGIN
 			pg_catalog.current_setting('search_path'), subscription, 1, true));
 		COMMIT;
 		EXIT WHEN is_due OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
-		PERFORM pg_catalog.pg_sleep_until(LEAST(until, ruststream_internal.next_look(began, '1 s')));
+		PERFORM pg_catalog.pg_sleep_until(ruststream_internal.look_within_limit(
+			subscription, began, LEAST(until, ruststream_internal.next_look(began, '1 s'))));
 	END LOOP;
 END $$;

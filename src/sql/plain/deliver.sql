@@ -310,6 +310,21 @@ DECLARE
 	keys bigint[] := '{}';
 	has_duplicates boolean;
 BEGIN
+	IF s.rate_limit IS NOT NULL THEN
+		state.limited_until := ruststream_internal.limited_until(s, locks => true);
+		IF state.limited_until IS NOT NULL THEN
+			-- A drain ends if no row is due.  Without a stamp, this claim only looks.
+			IF NOT state.is_work AND state.limited_until > clock_timestamp() + interval '100 ms' THEN
+				IF (ruststream_internal.claim(state, s, queue, 1)).deliveries IS NULL THEN
+					state.limited_until := NULL;
+				END IF;
+			END IF;
+			state.deliveries := NULL;
+			state.is_idle := true;
+			PERFORM ruststream_internal.note_worker(s);
+			RETURN state;
+		END IF;
+	END IF;
 	-- A batch has each key only once.
 	LOOP
 		state := ruststream_internal.claim(state, s, queue, wanted - cardinality(chosen), chosen);
@@ -339,6 +354,9 @@ BEGIN
 			PERFORM ruststream_internal.pass_turns(s, queue, state.deliveries);
 		END IF;
 		state.step := 'handle';
+		IF s.rate_limit IS NOT NULL THEN
+			PERFORM ruststream_internal.use_slots(s, cardinality(state.deliveries));
+		END IF;
 	END IF;
 	IF state.traces THEN
 		PERFORM ruststream_internal.trace_step('COMMIT');
@@ -479,6 +497,7 @@ DECLARE
 BEGIN
 	state.is_undone := false;
 	state.is_idle := false;
+	state.limited_until := NULL;
 	IF state.step = 'unlock' THEN
 		PERFORM ruststream_internal.unreserve();
 		IF state.traces THEN

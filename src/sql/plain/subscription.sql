@@ -315,6 +315,11 @@ BEGIN
 			MESSAGE = 'timeout needs the extension',
 			DETAIL = 'PostgreSQL cannot cancel a handler from within the CALL that runs it.',
 			HINT = 'Leave out timeout. statement_timeout limits the whole CALL.';
+	ELSIF s.rate_limit IS NOT NULL AND form <> 'lease' THEN
+		RAISE feature_not_supported USING
+			MESSAGE = 'rate_limit needs the extension, or a queue of the lease form',
+			DETAIL = 'The plain SQL edition counts a claim when it commits, which must be before the handler runs.',
+			HINT = 'Create the queue with form => ''lease''.';
 	ELSIF s.workers > 1 AND ruststream_internal.has_runs(s) THEN
 		RAISE feature_not_supported USING
 			MESSAGE = 'several workers for ruststream.on_change need the extension',

@@ -111,6 +111,7 @@ CREATE TYPE ruststream_internal.state AS (
 	warnings integer, -- the failures that a drain has reported
 	error ruststream_internal.error, -- the reason why the subscription cannot deliver, or a cancel
 	broken_at timestamptz,
+	limited_until timestamptz, -- rate_limit has kept the last claim from beginning, and may allow one at this time
 	plan ruststream_internal.plan, -- on_change
 	planned text, -- the fingerprint for which that plan was made
 	turn integer -- see run_once
@@ -145,6 +146,7 @@ CREATE TYPE ruststream_internal.task AS (
  *	turn		with fair, the type of the partition keys, and the key that had the last turn
  *	failing		the time until which status says that rows keep failing
  *	logged		the number of warnings in the current minute, and the end of that minute
+ *	rate		the slots of its last claim, for rate_limit
  *	key			a row whose lock is the key of a schedule
  *	deleted		the table of a deleted subscription whose functions still exist
  */

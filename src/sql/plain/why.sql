@@ -347,6 +347,11 @@ BEGIN
 	IF failure IS NOT NULL THEN
 		RETURN ARRAY['no_workers', format('Subscription %s has no workers (%s).', s.name, failure),
 			CASE WHEN s.handler_oid <> 0 THEN drain END];
+	ELSIF ruststream_internal.limited_until(s, locks => false) IS NOT NULL THEN
+		RETURN ARRAY['rate_limit',
+			format('Task %s is due, but subscription %s has reached its rate_limit of %s per %s.',
+				task.id, s.name, s.rate_limit, s.rate_period),
+			NULL];
 	ELSIF s.handler_oid = 0 THEN
 		RETURN ARRAY['ready',
 			format('Task %s is due. A worker that calls ruststream.claim takes it after the tasks ahead of it.',
@@ -435,7 +440,7 @@ FROM ruststream_internal.read_task($1, $2) AS task
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, false) AS c (cause)
 ORDER BY array_position('{finished,running,copied,paused,broken,hidden,set_aside,locked,leased,group,not_due,'
-	'partition_key,lock_key,failed,ready}', c.cause[1]) DESC
+	'partition_key,lock_key,failed,rate_limit,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;
 

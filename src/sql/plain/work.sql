@@ -237,7 +237,7 @@ BEGIN
 	LOOP
 		CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
 		CONTINUE WHEN NOT state.is_idle;
-		until := ruststream_internal.drain_until(state.cursor);
+		until := COALESCE(state.limited_until, ruststream_internal.drain_until(state.cursor));
 		EXIT WHEN until IS NULL;
 		-- pg_sleep holds a snapshot, so sleep only briefly.
 		PERFORM pg_catalog.pg_sleep_until(LEAST(until, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
@@ -329,6 +329,7 @@ DECLARE
 	named integer;
 	id integer;
 	is_idle boolean;
+	wakes_at pg_catalog.timestamptz;
 BEGIN
 	CALL ruststream_internal.refuse_block('work');
 	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller('{}');
@@ -346,6 +347,7 @@ BEGIN
 		began := pg_catalog.clock_timestamp();
 		look := ruststream_internal.look(path, named);
 		is_idle := true;
+		wakes_at := until;
 		FOREACH id IN ARRAY look.due LOOP
 			IF id OPERATOR(pg_catalog.<>) ALL (ids) THEN
 				ids := pg_catalog.array_append(ids, id);
@@ -355,12 +357,14 @@ BEGIN
 			CONTINUE WHEN (state.broken_at OPERATOR(pg_catalog.+) '1 s') OPERATOR(pg_catalog.>) began;
 			CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms');
 			states[pg_catalog.array_position(ids, id)] := state;
+			wakes_at := LEAST(wakes_at, state.limited_until);
 			is_idle := is_idle AND (state.is_idle AND NOT state.has_delivered
 				OR COALESCE(state.broken_at OPERATOR(pg_catalog.>) began, false));
 		END LOOP;
 		COMMIT;
 		IF is_idle THEN
-			PERFORM pg_catalog.pg_sleep_until(LEAST(until, ruststream_internal.next_look(began, look.poll_interval)));
+			PERFORM pg_catalog.pg_sleep_until(
+				LEAST(wakes_at, ruststream_internal.next_look(began, look.poll_interval)));
 		END IF;
 		EXIT WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 	END LOOP;

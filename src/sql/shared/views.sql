@@ -33,7 +33,12 @@ WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
-	u.answer[2] AS explanation,
+	coalesce((
+		SELECT concat_ws('; ', u.answer[2], format('due tasks wait for its rate_limit of %s per %s',
+			l.rate_limit, l.rate_period))
+		FROM ruststream_internal.subscription AS l
+		WHERE l.id = s.id AND l.rate_limit IS NOT NULL AND d.ready > w.running
+			AND u.answer[1] IN ('running', 'external')), u.answer[2]) AS explanation,
 	coalesce(c.workers, 0) + coalesce(x.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	CASE WHEN d.capped THEN d.ready ELSE d.ready - least(w.running, d.ready) END + coalesce(x.ready, 0) AS ready,

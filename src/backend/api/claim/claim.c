@@ -243,6 +243,7 @@ find_unclaimed(RsClaim *claim)
 	PG_FINALLY();
 	{
 		engine->skipped.claimed = NIL;
+		rs_rate_keep(count);
 	}
 	PG_END_TRY();
 	return count;
@@ -262,9 +263,9 @@ may_have_rows(RsClaim *claim)
 	return rs_leaves_choose(engine, &claim->outlook);
 }
 
-/* Claim up to "limit" rows. */
+/* Claim up to "limit" rows.  If the caller only looks, the rows do not count for rate_limit. */
 static RsClaim
-claim_rows(RsEngine *engine, int limit)
+claim_rows(RsEngine *engine, int limit, bool only_looks)
 {
 	const RsSubscription *subscription = engine->subscription;
 	int before = list_length(rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED));
@@ -280,6 +281,9 @@ claim_rows(RsEngine *engine, int limit)
 	rs_claim_allocate(&claim, limit);
 	rs_skip_dead_pages(subscription->queue.relid);
 	rs_mark_claiming(subscription->queue.relid);
+	claim.outlook.limited_until = rs_rate_reserve(subscription, only_looks ? 0 : limit);
+	if (claim.outlook.limited_until != 0)
+		return claim;
 	claim.count = find_unclaimed(&claim);
 	for (int i = 0; i < claim.count; i++)
 	{
@@ -338,7 +342,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 		return (Datum) 0;
 	engine = begin(name, &caller);
 	check_declared_level(&engine->subscription->queue);
-	claim = claim_rows(engine, PG_GETARG_INT32(1));
+	claim = claim_rows(engine, PG_GETARG_INT32(1), false);
 	refuse_twins(&claim);
 	rs_pass_turns(&claim, claim.count);
 	for (int i = 0; i < claim.count; i++)
@@ -556,7 +560,7 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 	}
 	PushActiveSnapshot(GetTransactionSnapshot());
 	engine = begin(name, &caller);
-	claim = claim_rows(engine, 1);
+	claim = claim_rows(engine, 1, true);
 	next = rs_next_look(engine, &claim.outlook);
 	*until = Min(*until, Min(next, now + MAX_SLEEP));
 	end(&caller);
@@ -588,6 +592,8 @@ rs_next_look(RsEngine *engine, const RsOutlook *outlook)
 	TimestampTz skipped_until =
 		outlook->skipped_until != 0 ? outlook->skipped_until : rs_next_skipped(engine);
 
+	if (outlook->limited_until != 0)
+		return Min(next, outlook->limited_until);
 	if (outlook->next_due != 0)
 		next = Min(next, rs_steady_time(outlook->next_due));
 	return skipped_until != 0 ? Min(next, skipped_until) : next;

@@ -12,6 +12,7 @@
 #include "postgres.h"
 
 #include "backend/api/drain/drain.h"
+#include "backend/api/observe/look.h"
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus.h"
@@ -38,6 +39,9 @@
 
 /* Ask again after this time, because the supervisor may not have known the subscription yet. */
 #define ASK_AGAIN_MSEC 100
+
+/* A wait for rate_limit of up to this time is not worth a count of the due rows. */
+#define SHORT_WAIT (USECS_PER_SEC / 10)
 
 PG_FUNCTION_INFO_V1(rs_sql_drain);
 
@@ -312,6 +316,31 @@ tidy_after_error(RsEngine *engine)
 	PG_END_TRY();
 }
 
+/*
+ * Wait until rate_limit may allow a claim.  Return false instead if the wait is long, and no row is
+ * due.  Wait at most for poll_interval, because the subscription may be changed or paused.
+ */
+static bool
+wait_for_limit(RsEngine *engine, TimestampTz until)
+{
+	TimestampTz now = rs_steady_now();
+
+	if (until - now > SHORT_WAIT)
+	{
+		bool is_due;
+
+		rs_engine_begin_untraced(engine, RS_ISOLATION_READ_COMMITTED);
+		is_due = rs_ask("SELECT FROM ruststream_internal.depth($1::integer) AS d"
+						" WHERE d.ready IS DISTINCT FROM 0",
+						engine->subscription_id, NULL, NULL);
+		engine->session->commit();
+		if (!is_due)
+			return false;
+	}
+	wait_until(Min(until, now + engine->subscription->poll_interval));
+	return true;
+}
+
 typedef struct Drain
 {
 	RsEngine engine;
@@ -345,6 +374,10 @@ deliver_all(void *arg)
 				break;
 			case RS_PROGRESS_SKIPPED:
 				wait_until(result.outlook.skipped_until);
+				break;
+			case RS_PROGRESS_LIMITED:
+				if (!wait_for_limit(engine, result.outlook.limited_until))
+					return;
 				break;
 			case RS_PROGRESS_NOTHING:
 			case RS_PROGRESS_QUIET:

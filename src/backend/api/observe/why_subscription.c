@@ -324,6 +324,20 @@ rs_why_waits_for_slot(RsWhy *why)
 }
 
 bool
+rs_why_is_limited(RsWhy *why)
+{
+	const RsSubscription *subscription = why->subscription;
+
+	return rs_preloaded() && rs_rate_reserve(subscription, 0) != 0 &&
+		   answer(why,
+				  psprintf("Task %s is due, but subscription %s has reached its rate_limit of %d "
+						   "per %s.",
+						   why->task.id_text, why->name, subscription->rate_limit,
+						   rs_interval_text(subscription->rate_period)),
+				  NULL);
+}
+
+bool
 rs_why_has_busy_workers(RsWhy *why)
 {
 	int workers = why->subscription->workers;
