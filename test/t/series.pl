@@ -28,7 +28,7 @@ sub ask
 }
 
 my @fifo = ('fifo', 'fifo_leased', 'fifo_strict');
-my @keys = ('keys', 'keys_leased', 'keys_locked', 'keys_strict');
+my @keys = ('keys', 'keys_leased', 'keys_locked', 'keys_strict', 'keys_fair');
 my @all = (@fifo, @keys);
 my $tasks = long_run() ? 60 : 15;    # per publisher and phase
 
@@ -40,6 +40,7 @@ SELECT ruststream.create_queue('keys', partition_key => true);
 SELECT ruststream.create_queue('keys_leased', 'lease', partition_key => true);
 SELECT ruststream.create_queue('keys_locked', 'advisory_lock', partition_key => true, lock_key => 'keys-{id}');
 SELECT ruststream.create_queue('keys_strict', partition_key => true, isolation => 'repeatable read');
+SELECT ruststream.create_queue('keys_fair', partition_key => true);
 
 CREATE TABLE published (queue text, series text, id bigint, PRIMARY KEY (queue, id));
 CREATE TABLE done (queue text, series text, id bigint, n bigint, attempt integer);
@@ -50,7 +51,7 @@ CREATE FUNCTION publish(series text) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO published
 	SELECT q, series, ruststream.publish(q::regclass, jsonb_build_object('series', series), CASE WHEN q ~ 'fifo' THEN series END,
 		partition_key => CASE WHEN q ~ 'keys' THEN series END)::bigint
-	FROM unnest('{fifo,fifo_leased,fifo_strict,keys,keys_leased,keys_locked,keys_strict}'::text[]) AS q $$;
+	FROM unnest('{fifo,fifo_leased,fifo_strict,keys,keys_leased,keys_locked,keys_strict,keys_fair}'::text[]) AS q $$;
 
 -- A lock detects a concurrent handler of the same group or key.  The rollback of its block releases it.
 -- A session lock would not work, because a terminated worker releases its row before such locks.
@@ -75,7 +76,7 @@ SQL
 ask("SELECT ruststream.subscribe('$_', '$_', 'work', group_name => '*', workers => 3, lease => '2 s', poll_interval => '"
 	  . ($_ eq 'fifo_leased' ? '1 s' : '1 day') . "')")
   foreach @fifo;
-ask("SELECT ruststream.subscribe('$_', '$_', 'work', workers => 3, lease => '2 s', poll_interval => '"
+ask("SELECT ruststream.subscribe('$_', '$_', 'work', fair => '$_' = 'keys_fair', workers => 3, lease => '2 s', poll_interval => '"
 	  . ($_ eq 'keys_leased' ? '1 s' : '1 day') . "')")
   foreach @keys;
 wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");

@@ -148,6 +148,7 @@ typedef struct RsTurns
 {
 	struct RsSeriesList *list; /* in the subscription's memory; NULL before the first use */
 	bool repeats;              /* the last claim was rolled back, so try the same series again */
+	bool is_short;             /* with "fair": all keys have fitted into the last claim */
 } RsTurns;
 
 typedef struct RsLeafState RsLeafState;

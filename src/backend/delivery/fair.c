@@ -123,6 +123,22 @@ read_portion(RsEngine *engine, NullableDatum after, RsDelivery *rows, int size)
 	return rs_find(engine, operations[after.isnull], true, &values, rows);
 }
 
+/* If the whole ring fits into the claim, give each key its turn and return true. */
+static bool
+take_all(Ring *ring)
+{
+	RsDelivery *rows = palloc0(sizeof(RsDelivery) * (ring->limit + 1));
+	int count =
+		read_portion(ring->claim->engine, (NullableDatum){.isnull = true}, rows, ring->limit + 1);
+
+	if (count > ring->limit)
+		return false;
+	qsort_arg(rows, count, sizeof(RsDelivery), compare_turns, ring);
+	take_turns(ring, rows, count);
+	ring->claim->outlook.may_be_more = count > 1;
+	return true;
+}
+
 /* Go round the ring once, until the claim is full. */
 static void
 go_round(Ring *ring)
@@ -133,6 +149,7 @@ go_round(Ring *ring)
 	int size = ring->limit + 1; /* one more shows whether another worker would find a row */
 	int seen = 0;
 
+	claim->engine->series.is_short = false;
 	for (int portions = 1; ring->found < ring->limit; portions++)
 	{
 		bool has_wrapped = compare_keys(ring, after, claim->last_turn) < 0 ||
@@ -151,6 +168,7 @@ go_round(Ring *ring)
 		if (compare_keys(ring, after, claim->last_turn) == 0 || (is_end && has_wrapped))
 		{
 			claim->outlook.may_be_more = seen > 1;
+			claim->engine->series.is_short = seen <= ring->limit;
 			return;
 		}
 		if (portions >= SHORT_SEARCH && size < MAX_CANDIDATES && !is_end &&
@@ -202,7 +220,10 @@ rs_claim_fair(RsClaim *claim, int limit)
 		.limit = IsolationUsesXactSnapshot() ? 1 : limit};
 
 	claim->last_turn = rs_turn_get(engine->subscription, engine->claim_context);
-	go_round(&ring);
+	/* Going round needs two statements, because it wraps. */
+	if (!engine->series.is_short || engine->skipped.walk_until > rs_steady_now() ||
+		!take_all(&ring))
+		go_round(&ring);
 	if (ring.found == 0)
 		rs_look_ahead(claim, began);
 	/* Deliver in the order of the turns, because an early commit releases the last rows. */

@@ -559,10 +559,12 @@ try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 {
 	const RsClaim *claim = search->claim;
 	bool has_tried_loose = false;
+	/* The candidates of "fair" are nearly always heads, so take_heads is cheaper even for one. */
+	bool tries_heads = claim->engine->subscription->fair ? !IsolationUsesXactSnapshot()
+														 : count > 1 && search->limit > 1;
 
 	/* A run has more rows than its head, and a claim with leases must first revoke expired ones. */
-	if (count > 1 && search->limit > 1 && !claim->engine->subscription->coalescing &&
-		claim->engine->form->locks_rows)
+	if (tries_heads && !claim->engine->subscription->coalescing && claim->engine->form->locks_rows)
 		take_heads(search, candidates, count);
 	for (int i = 0; i < count && search->found < search->limit; i++)
 	{
