@@ -55,6 +55,7 @@ nav:
       - Migrating: docs/migrating.md
   - Reference:
       - SQL reference: docs/sql-reference.md
+      - Migrations in Django: docs/django-migrations.md
       - Client reference: docs/client-reference.md
       - Why does a task wait?: docs/why.md
       - The web page and metrics: docs/serve.md

@@ -206,7 +206,16 @@ SELECT outcome();
 TABLE state;
 -- The values of a column cannot be converted.
 CREATE VIEW dated AS SELECT id AS number, date '2026-01-01' AS price FROM item;
+\set VERBOSITY default
 SELECT ruststream.derive('target', 'dated', '{number}');
+\set VERBOSITY terse
+BEGIN;
+TRUNCATE target;
+ALTER TABLE target ALTER price TYPE date USING NULL;
+SELECT ruststream.derive('target', 'dated', '{number}');
+SELECT ruststream.run_pending() >= 0;
+TABLE target;
+ROLLBACK;
 -- A key query sees the padding of char(n), as the view does.
 DROP VIEW v, dated;
 ALTER TABLE item ALTER id TYPE char(3);

@@ -50,6 +50,12 @@ def migrate(*arguments):
     return output.getvalue()
 
 
+def prune():
+    output = io.StringIO()
+    call_command("ruststream_prune", stdout=output)
+    return output.getvalue()
+
+
 @task
 def write(text):
     Message.objects.create(text=text)
@@ -286,14 +292,46 @@ class Migrations(TransactionTestCase):
             migrate()
             del tasks.tasks["follow"]
             on_change(Message, fields=["text"], name="follow")(print)
-            migrate()
+            with self.assertRaisesRegex(CommandError, "follow for another model"):
+                migrate()
+            prune()
             sources = "SELECT source::text FROM ruststream.sources"
             rows = query(f"{sources} WHERE subscription = 'follow'")
             self.assertEqual(rows, [("shop_message",)])
-        self.assertRegex(migrate(), "removed follow.*\n.*removed yearly")
+        self.assertRegex(migrate(), "kept follow.*\n.*kept yearly")
+        self.assertEqual(prune(), "removed follow\nremoved yearly\n")
         functions = "pg_proc WHERE pronamespace = 'ruststream_tasks'::regnamespace"
         self.assertEqual(query(f"SELECT count(*) FROM {functions}"), [(3,)])
         self.assertEqual(query("SELECT ruststream.definitions()"), definitions_now)
+
+    def test_an_older_release_loses_no_change(self):
+        def deploy(*fields):
+            seen = []
+            tasks.tasks.pop("follow", None)
+            definitions.steps.pop("on_change follow", None)
+            if fields:
+                options = {"fields": fields, "backfill": False, "name": "follow"}
+                on_change(Product, **options)(seen.append)
+            migrate()
+            return seen
+
+        product = Product.objects.create(title="a", price=1)
+        self.addCleanup(prune)
+        with patch.dict(definitions.steps), patch.dict(tasks.tasks):
+            deploy("title", "price")
+            for older in [], ["title"]:
+                with patch("ruststream.django.decorators.log") as log:
+                    deploy(*older)
+                self.assertEqual(log.warning.called, bool(older))
+                query("UPDATE shop_product SET price = price + 1")
+                seen = deploy("title", "price")
+                run_pending()
+                self.assertEqual(seen, [product.pk], older)
+            with self.assertLogs("ruststream"):
+                deploy("title")
+            prune()
+            query("UPDATE shop_product SET price = price + 1")
+            self.assertEqual(run_pending(), 0)
 
     @tag("plain")
     def test_derive_is_refused(self):

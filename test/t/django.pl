@@ -94,7 +94,7 @@ succeeds('the example passes pyflakes', start('empty', qw(-m pyflakes .)));
 
 # The other cases test only the Python code, and cost more on the plain edition.
 my %cases = (
-	extension => [qw(--exclude-tag=plain django_cases)],
+	extension => [qw(--exclude-tag=plain django_cases django_rederive)],
 	plain => [qw(--exclude-tag=extension django_cases.Migrations)]);
 foreach my $edition (sort keys %cases)
 {
@@ -110,6 +110,22 @@ foreach my $edition (sort keys %cases)
 		start($edition, qw(manage.py test --settings=django_settings --parallel=2), @{ $cases{$edition} }, 'shop'));
 	test_kills($edition);
 }
+
+# A restored derived table is a copy.  Without our rows, only its triggers are restored.
+$directory = source_dir() . '/examples/django';
+my $dump = PostgreSQL::Test::Utils::tempdir() . '/dump.sql';
+foreach my $case ([ 'restored', '--no-comments' ], [ 'bare', '--schema-only' ])
+{
+	my ($database, $option) = @$case;
+	system_or_bail('pg_dump', $option, '--file', $dump, $node->connstr('extension'));
+	$node->safe_psql('postgres', "CREATE DATABASE $database OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
+	$node->safe_psql($database, slurp_file($dump));
+}
+succeeds('migrate in a copy', start('restored', qw(manage.py migrate)));
+is($node->safe_psql('restored', q{SELECT count(*) FROM ruststream.status WHERE state = 'copied'}), '0', 'it starts the derived table');
+my ($bare, $complaint) = start('bare', qw(manage.py migrate --fake));
+ok(!$bare->finish, 'migrate fails if a derived table has lost its subscription');
+like($$complaint, qr/shop_sales is broken/, 'it names that table');
 
 my ($setting, $task) = slurp_file(source_dir() . '/docs/django.md') =~ /^```python\n(.*?)^```$/msg;
 $directory = PostgreSQL::Test::Utils::tempdir();

@@ -323,9 +323,9 @@ convert_column(const RsDefinition *definition, Form_pg_attribute wanted)
 				errmsg("the values in column \"%s\" of table %s cannot be converted to %s",
 					   column->colname, label, type),
 				errdetail("%s", error->message),
-				errhint("Drop %s, and repeat the call.",
-						list_member(definition->key, makeString(column->colname)) ? "the table"
-																				  : "that column"));
+				errhint("In one transaction, run TRUNCATE %s and ALTER TABLE %s ALTER %s TYPE %s "
+						"USING NULL, and repeat the call. Workers then fill the table again.",
+						label, label, quote_identifier(column->colname), type));
 	}
 	PG_END_TRY();
 }

@@ -23,7 +23,7 @@ MAX_ATTEMPTS = 10
 queues: dict[str, dict[str, Any]] = {}
 
 #: Further repeatable steps of apply, by a unique name.  Each gets a psycopg connection.
-steps: dict[str, Callable[[psycopg.Connection[Any]], object]] = {}
+steps: dict[str, Callable[..., object]] = {}
 
 
 def queue(name: str = "default", **settings: Any) -> None:

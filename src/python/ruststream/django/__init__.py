@@ -4,5 +4,14 @@ from .adapter import run_pending
 from .backend import Backend
 from .decorators import each, on_change
 from .operations import Derive, Underive
+from .rederive import Rederive
 
-__all__ = ["Backend", "Derive", "Underive", "each", "on_change", "run_pending"]
+__all__ = [
+    "Backend",
+    "Derive",
+    "Rederive",
+    "Underive",
+    "each",
+    "on_change",
+    "run_pending",
+]

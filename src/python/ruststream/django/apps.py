@@ -11,7 +11,7 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
 from .. import definitions
-from . import backend, databases
+from . import backend, databases, rederive
 from .adapter import Django
 
 
@@ -36,10 +36,17 @@ def before_migrate(using: str, **kwargs: Any) -> None:
     """Install the schema and the queues, which the migrations may use."""
     if using == DEFAULT_DB_ALIAS:
         databases.install(kwargs.get("plan") or [])
+        rederive.explain_refusals(kwargs.get("plan") or [])
+        # A copied subscription would not follow the migrations.
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT ruststream.resume()")
 
 
 def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
-    """Make the database match the code.  flush also sends this signal, without a plan."""
+    """Apply the definitions of the code.  flush also sends this signal, without a plan.
+
+    Delete nothing, because a newer release may be running, or may come back.
+    """
     if using != DEFAULT_DB_ALIAS:
         return
     if "plan" not in kwargs:
@@ -50,11 +57,15 @@ def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
         return
     with transaction.atomic():
         definitions.apply(Django())
-        lines = [f"removed {name}, which the code no longer has" for name in prune()]
         databases.stop_workers_for_tests()
-    lines += [f"skipped {name}, which needs a later migration" for name in missing()]
+    lines = [f"skipped {name}, which needs a later migration" for name in missing()]
+    lines += [
+        f"kept {name}, which this code lacks. If no release has it, run ruststream_prune"
+        for name in sorted(applied().keys() - defined())
+    ]
     for line in lines if verbosity else []:
         kwargs.get("stdout", sys.stdout).write(f"ruststream: {line}\n")
+    rederive.check()
 
 
 def flush() -> None:
@@ -91,8 +102,16 @@ def prune() -> list[str]:
     names = defined()
     stale = {name: row for name, row in applied().items() if name not in names}
     with connection.cursor() as cursor:
-        for name, (handler, is_schedule) in stale.items():
+        for name, (_, is_schedule) in stale.items():
             function = "unschedule" if is_schedule else "unsubscribe"
             cursor.execute(f"SELECT ruststream.{function}(%s)", [name])
-            cursor.execute(f"DROP FUNCTION IF EXISTS {handler}")
+        # A function is also unused if its key has got another type.
+        cursor.execute(
+            "SELECT oid::regprocedure::text FROM pg_proc"
+            " WHERE pronamespace = %s::regnamespace AND starts_with(proname, 'publish_')"
+            " AND oid <> ALL (%s::regprocedure[])",
+            [definitions.SCHEMA, [handler for handler, _ in applied().values()]],
+        )
+        for (unused,) in cursor.fetchall():
+            cursor.execute(f"DROP FUNCTION {unused}")
     return sorted(stale)

@@ -3,12 +3,14 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS, models, router
 from django.db import connection as wrapper
 from django.utils import timezone
 
 from .. import definitions, tasks
 from ..adapters import execute
+from ..deliveries import log
 from ..tasks import Function
 from .adapter import call
 
@@ -88,6 +90,31 @@ def _field(model: type[models.Model], name: str) -> Any:
     return field
 
 
+def _kept(
+    connection: Any, name: str, table: str, columns: list[str], is_each: bool
+) -> list[str]:
+    """Return the further columns that another release has chosen for a function.
+
+    Raise an error if the function cannot serve both releases.
+    """
+    rows = execute(
+        connection,
+        "SELECT source = %s::regclass, columns::text[] FROM ruststream.sources"
+        " WHERE subscription = %s",
+        [table, name],
+    )
+    kept = [column for _, old in rows for column in old if column not in columns]
+    if (kept and is_each) or not all(is_same for is_same, _ in rows):
+        raise CommandError(
+            f"Another release has defined {name} for another model, or another field as"
+            " done. Pass another name, or run ruststream_prune if that release is gone."
+        )
+    if kept:
+        remedy = "If no release needs that, run ruststream_prune."
+        log.warning("%s also follows %s. %s", name, ", ".join(kept), remedy)
+    return kept
+
+
 def _follow(
     model: type[models.Model],
     columns: list[str],
@@ -104,22 +131,25 @@ def _follow(
         raise ValueError(f"two tasks have the name {task.name}, so pass another name")
     tasks.register(task)
 
-    def define(connection: Any) -> None:
+    def define(connection: Any, *, prunes: bool = False) -> None:
         table = wrapper.ops.quote_name(model._meta.db_table)
-        query = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass(%s)"
-        existing = {name for (name,) in execute(connection, query, [table])}
-        if not existing.issuperset(columns):
-            return  # A migration is not applied.  migrate and the worker report that.
         key = model._meta.pk
-        key_type = key.rel_db_type(wrapper)
-        publisher = task.create_publisher(connection, key_type, condition)
+        # Another release may have widened the key, so the model may have its old type.
+        query = "SELECT attname, atttypid::regtype::text FROM pg_attribute"
+        query += " WHERE attrelid = to_regclass(%s)"
+        types = dict(execute(connection, query, [table]))
+        if not types.keys() >= {key.column, *columns}:
+            return  # A migration is not applied.  migrate and the worker report that.
+        is_each = condition != "true"
+        kept = [] if prunes else _kept(connection, task.name, table, columns, is_each)
+        publisher = task.create_publisher(connection, types[key.column], condition)
         definitions.call(
             connection,
             "on_change",
             table,
             publisher,
             key=[key.column],
-            columns=columns,
+            columns=columns + kept,
             name=task.name,
             backfill=backfill,
         )

@@ -17,9 +17,9 @@ UNSUBSCRIBE = (
 class Derive(Operation):
     """Keep an existing materialized view fresh, or a new table equal to a query.
 
-    The query becomes the view TABLE_view.  The other arguments are those of
-    ruststream.derive.  This needs the extension: on the plain SQL edition, the
-    migration fails with SQLSTATE 0A000.
+    The query becomes the view TABLE_view.  With old_query, the table already exists, and
+    stays in both directions.  The other arguments are those of ruststream.derive.  This
+    needs the extension: on the plain SQL edition, the migration fails with SQLSTATE 0A000.
     """
 
     # If derive fails, the view must not stay, even in a migration that is not atomic.
@@ -30,13 +30,17 @@ class Derive(Operation):
         table: str,
         query: str | None = None,
         *,
+        old_query: str | None = None,
         key: Sequence[str] | None = None,
         refresh_interval: timedelta | str | None = None,
         consistent: bool = False,
         deltas: bool = False,
     ) -> None:
+        if old_query is not None and (query is None or isinstance(self, Underive)):
+            raise TypeError("old_query is only for a Derive with a query")
         self.table = table
         self.query = query
+        self.old_query = old_query
         self.key = None if key is None else list(key)
         self.refresh_interval = refresh_interval
         self.consistent = consistent
@@ -45,12 +49,14 @@ class Derive(Operation):
     def state_forwards(self, app_label: str, state: Any) -> None:
         """Change no model, because the table's model has managed = False."""
 
-    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
+    def derive(self, editor: Any, query: str | None) -> None:
         if editor.connection.alias == DEFAULT_DB_ALIAS:
             table, view = editor.quote_name(self.table), None
-            if self.query is not None:
+            if query is not None:
                 view = editor.quote_name(f"{self.table}_view")
-                editor.execute(f"CREATE VIEW {view} AS {self.query}", None)
+                if self.old_query is not None:
+                    editor.execute(f"DROP VIEW IF EXISTS {view}", None)
+                editor.execute(f"CREATE VIEW {view} AS {query}", None)
             options = [self.refresh_interval, self.consistent, self.deltas]
             editor.execute(
                 "SELECT ruststream.derive(%s, %s, %s,"
@@ -58,12 +64,17 @@ class Derive(Operation):
                 [table, view, self.key, *options],
             )
 
+    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
+        self.derive(editor, self.query)
+
     def database_backwards(self, app_label: str, editor: Any, *states: Any) -> None:
-        if editor.connection.alias == DEFAULT_DB_ALIAS:
+        if self.old_query is not None:
+            self.derive(editor, self.old_query)
+        elif editor.connection.alias == DEFAULT_DB_ALIAS:
             table, view = map(editor.quote_name, [self.table, f"{self.table}_view"])
             editor.execute(UNSUBSCRIBE, [self.table, table])
             if self.query is not None:
-                editor.execute(f"DROP TABLE {table}; DROP VIEW {view}", None)
+                editor.execute(f"DROP TABLE {table}; DROP VIEW IF EXISTS {view}", None)
 
     def describe(self) -> str:
         kind = "materialized view" if self.query is None else "table"

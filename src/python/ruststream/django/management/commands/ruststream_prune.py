@@ -1,0 +1,24 @@
+"""manage.py ruststream_prune"""
+
+from typing import Any
+
+from django.core.management.base import BaseCommand
+from django.db import connection, transaction
+
+from .... import definitions
+from ...adapter import Django
+from ...apps import prune
+
+
+class Command(BaseCommand):
+    help = "Removes the triggers and schedules that only other releases need."
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        with transaction.atomic():
+            definitions.apply(Django(), with_steps=False)  # This waits for a migrate.
+            for name, step in definitions.steps.items():
+                if name.startswith("on_change "):
+                    step(connection.connection, prunes=True)
+            names = prune()
+        for name in names if options["verbosity"] else []:
+            self.stdout.write(f"removed {name}")
