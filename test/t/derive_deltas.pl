@@ -226,9 +226,12 @@ sub check
 		$add->();
 		@tables = tables_of(@targets);
 		run(new_rows(@tables));
-		round() while $goes_on->($rounds++);
-		commit(@writers);
-		compare();
+		do
+		{
+			round() while $goes_on->($rounds++);
+			commit(@writers);
+			compare();
+		} while $goes_on->($rounds);    # that comparison counts too
 		1;
 	};
 	my $error = $is_right ? '' : "DERIVE_SEED=$seed:\n$@";

@@ -209,10 +209,16 @@ is(run_rounds($ENV{SHAPES_ROUNDS} // (long_run() ? 20 : 2), targets(@views)), ''
 
 # -------------------------------------------------------------------------- workers
 
-sub set_server_clock
+# The clock stands still, so a jump back to the time of the last tick would start none, whatever a run has seen meanwhile.
+my @recent_clocks;
+sub move_server_clock
 {
-	run("SET ruststream.clock = $_[0]");
-	$node->safe_psql('postgres', "ALTER SYSTEM SET ruststream.clock = $_[0]; SELECT pg_reload_conf()");
+	my $clock = clock();
+
+	$clock = clock() while grep { $_ eq $clock } @recent_clocks;
+	@recent_clocks = ($clock, $recent_clocks[0] // ());
+	run("SET ruststream.clock = $clock");
+	$node->safe_psql('postgres', "ALTER SYSTEM SET ruststream.clock = $clock; SELECT pg_reload_conf()");
 	return;
 }
 
@@ -227,7 +233,7 @@ sub run_rounds_with_workers
 		for (1, 2)
 		{
 			run(random_writes(3));
-			set_server_clock(clock());
+			move_server_clock();
 		}
 		run("CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeout_default s')");
 		return "round $round of SHAPES_SEED=$seed" if !poll_until($node, $wrong, '');
@@ -235,7 +241,7 @@ sub run_rounds_with_workers
 	return '';
 }
 
-set_server_clock(clock());
+move_server_clock();
 $node->safe_psql('postgres', 'ALTER SYSTEM SET ruststream.workers = on; SELECT pg_reload_conf()');
 is(run_rounds_with_workers(long_run() ? 8 : 1, targets(@views)), '', 'workers keep them equal, and tick unasked');
 is(join("\n", ask('TABLE ruststream.failure')), '', 'no run has failed');

@@ -13,11 +13,11 @@ my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }
 
-# Let now() return this time in all sessions.
+# Let now() return this time in all sessions.  The postmaster signals the newest process first, and this session last.
 sub set_clock
 {
 	ask($_) for "ALTER SYSTEM SET ruststream.clock = '$_[0]'", 'SELECT pg_reload_conf()';
-	wait_until($node, "SELECT now() = '$_[0]'");
+	ask('SELECT pg_sleep(0.01)') until ask("SELECT now() = '$_[0]'") eq 't';
 	return;
 }
 

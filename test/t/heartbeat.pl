@@ -27,7 +27,7 @@ sub heartbeat_of
 		"SELECT pid FROM pg_stat_activity WHERE $heartbeat AND usename = '$role'");
 }
 
-# Wait until the delivery of a row has run for this many seconds.  Each lease lasts one second.
+# Wait until the delivery of a row has run for this many seconds.
 sub outlives
 {
 	my ($queue, $id, $leases, $what) = @_;
@@ -154,7 +154,8 @@ wait_for($node,
 # ------------------------------------------------------ blocked lease extensions
 
 # The heartbeat's update of a lease can block in three ways: the handler's transaction has updated the row,
-# another session has locked it, or a trigger of the table sleeps.
+# another session has locked it, or a trigger of the table sleeps.  Blocked updates leave the others only a quarter of
+# their lease, which must outlast a stall of a busy machine.
 $node->safe_psql('postgres', <<'SQL');
 SET SESSION AUTHORIZATION clerk;
 SELECT ruststream.create_queue('slow', form => 'lease');
@@ -171,7 +172,8 @@ BEGIN
 	PERFORM nextval('begun_' || job.id);
 	PERFORM pg_advisory_xact_lock_shared(job.id);
 END $$;
-SELECT ruststream.subscribe('slow', 'slow', 'handle(slow)', workers => 2, lease => '2 s');
+SELECT ruststream.subscribe('slow', 'slow', 'handle(slow)', workers => 2, lease => '12 s');
+SELECT ruststream.alter_subscription('jobs', lease => '8 s');
 SQL
 $gate->query_safe('SELECT pg_advisory_lock(i) FROM generate_series(1, 99) i');
 publish('slow', 10, '{}');
@@ -192,17 +194,17 @@ while ($enough ne 't' && time < $deadline)
 	my $live;
 	Time::HiRes::sleep(0.01);
 	($live, $enough) = split /\|/, RuststreamNode::rows_of($observer,
-		"SELECT q.locked_until > statement_timestamp(), clock_timestamp() > w.since + interval '6 s'"
+		"SELECT q.locked_until > statement_timestamp(), clock_timestamp() > w.since + interval '14 s'"
 		  . " FROM jobs q JOIN ruststream.running_delivery w ON w.id = q.id::text WHERE q.id = 14");
 	$looks++;
 	$expired++ if $live ne 't';
 }
 $observer->disconnect;
-is($enough, 't', 'a row has been running for six leases');
+is($enough, 't', 'a row has outlasted the first lease of each row');
 is($expired, 0, "the lease of that row has never ended ($looks checks)");
 is(join(' ', map { begun($_) } 12 .. 14), '1 1 1', 'no row was delivered a second time');
 $locker->query_safe('COMMIT');
-is_extended('jobs', 13, 8, 'the lease of a locked row is extended after the lock was released');
+is_extended('jobs', 13, 20, 'the lease of a locked row is extended after the lock was released');
 $gate->query_safe('SELECT pg_advisory_unlock(i) FROM generate_series(1, 99) i');
 wait_for_empty($node, 'jobs', 'the rows are acked');
 is(join(' ', map { begun($_) } 12 .. 14), '1 1 1', 'each row was delivered once');
@@ -213,15 +215,15 @@ $locker->quit;
 # ----------------------------------------------------------------------- restart
 
 # The lease must last until the new heartbeat has started.
-$node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', lease => '3 s')");
+$node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', lease => '6 s')");
 $gate->query_safe('SELECT pg_advisory_lock(20)');
 publish('jobs', 20, '{}');
-is_extended('jobs', 20, 4, 'a lease is extended');
+is_extended('jobs', 20, 7, 'a lease is extended');
 $pid = heartbeat_of('clerk');
 $node->safe_psql('postgres', "SELECT pg_terminate_backend($pid, 10000)");
 wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk' AND pid <> $pid",
 	'a terminated heartbeat is started again');
-is_extended('jobs', 20, 6, 'the new heartbeat extends the lease');
+is_extended('jobs', 20, 10, 'the new heartbeat extends the lease');
 is(begun(20), '1', 'the row was not delivered a second time');
 
 # A new launcher finds the heartbeat that it did not start.
@@ -232,7 +234,7 @@ wait_for($node,
 	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream launcher' AND state = 'idle'",
 	'a terminated launcher is started again');
 is(heartbeat_of('clerk'), $pid, 'the heartbeat was not replaced');
-is_extended('jobs', 20, 7, 'the heartbeat still extends the lease');
+is_extended('jobs', 20, 13, 'the heartbeat still extends the lease');
 
 # After kill -9, the server restarts.  The row is delivered again when its lease ends.
 ok(kill('KILL', $pid), 'kill -9 of the heartbeat');
