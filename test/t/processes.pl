@@ -81,12 +81,12 @@ for my $kind ('worker', 'supervisor', 'launcher')
 	  . " WHERE $ours AND backend_type <> 'ruststream $kind'";
 	my $stay = $node->safe_psql('postgres', $others);
 	my $old = $node->safe_psql('postgres',
-		"SELECT string_agg(pid::text, ',') FROM pg_stat_activity WHERE backend_type = 'ruststream $kind'");
+		"SELECT string_agg(pid::text, ',') FROM pg_stat_activity WHERE $ours AND backend_type = 'ruststream $kind'");
 	my $count = scalar(my @all = split /,/, $old);
 
 	$node->safe_psql('postgres', "SELECT pg_terminate_backend(pid, 10000) FROM unnest('{$old}'::int[]) pid");
 	wait_for($node,
-		"SELECT count(*) = $count FROM pg_stat_activity WHERE backend_type = 'ruststream $kind'"
+		"SELECT count(*) = $count FROM pg_stat_activity WHERE $ours AND backend_type = 'ruststream $kind'"
 		  . " AND state = 'idle' AND pid NOT IN ($old)",
 		"a terminated $kind is started again");
 	is($node->safe_psql('postgres', $others), $stay, "terminating the $kind does not affect other processes");
@@ -309,7 +309,7 @@ is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers
 	'without preloading, the settings exist');
 
 $plain->safe_psql('postgres', <<'SQL');
-CREATE FUNCTION follow(ids bigint[]) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock(1)';
+CREATE FUNCTION follow(ids bigint[]) RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pg_advisory_xact_lock(1)';
 SELECT ruststream.on_change('done', 'follow', key => '{id}');
 SQL
 like(($plain->psql('postgres', "CALL ruststream.wait_for('follow', '1 min')"))[2], qr/no worker can serve.*shared_preload_libraries/s,
