@@ -22,7 +22,7 @@ SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog nodes citus_dea
 	handler deliver claim operate redrive status call_nodes why) $(SQL_AFTER) $(SQL_DERIVE) $(SQL_VIEWS) \
 	src/sql/shared/comments.sql $(call sql_files,extension,matview privileges end)
 SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription record change templates generate \
-	keys rate fair cursor settle change_plan change_waiting change_run change_source change_api \
+	keys rate fair overlap cursor settle change_plan change_waiting change_run change_source change_api \
 	deliver work claim publish operate redrive schedule status why unsupported) $(SQL_AFTER) $(SQL_VIEWS) \
 	src/sql/plain/obsolete.sql src/sql/shared/comments.sql src/sql/plain/end.sql
 

@@ -248,6 +248,7 @@ typedef struct rs_table
 	rs_mode mode;            /* SQLite: the transaction mode */
 	const char *claim_index; /* MySQL: the index that claims must use; NULL: any */
 	bool coalescing;         /* SQLite, MySQL: one handler call for a partition key's due rows */
+	int workers_per_key;     /* PostgreSQL: if above 1, the rows of a partition key may overlap */
 } rs_table;
 
 /* Return an attempt after it was counted.  The count stops at the column's largest value. */

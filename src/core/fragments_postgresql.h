@@ -37,12 +37,19 @@
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL OR"                            \
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.<=) :now)]"
 /* A column of the leased row of a series; NULL: no row is leased. */
-#define OF_SERIES_LEASE(column)                                                                    \
+#define OF_SERIES_LEASE(column, which)                                                             \
 	"(SELECT ruststream_row." column " FROM {table} AS ruststream_row{}[fifo:" READ_GROUP          \
 	"][!fifo:" READ_KEY "]" UNPROCESSED WHERE                                                      \
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.>) :now"                                   \
-	" ORDER BY ruststream_row.{locked_until} LIMIT 1)"
-#define SERIES_LEASE OF_SERIES_LEASE("{locked_until}")
+	" ORDER BY ruststream_row.{locked_until}" which " LIMIT 1)"
+/* The time until which leases block a series; NULL: it has fewer live leases than it may have. */
+#define SERIES_LEASE OF_SERIES_LEASE("{locked_until}", "[overlap: DESC OFFSET {other_workers}]")
+#define RUN_LEASE OF_SERIES_LEASE("{locked_until}", "")
+/* A key has workers_per_key leases.  An expired one counts, because it can still be extended. */
+#define KEY_IS_FULL                                                                                \
+	" (SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_KEY UNPROCESSED WHERE     \
+	" ruststream_row.{locked_until} IS NOT NULL ORDER BY ruststream_row.{locked_until}"            \
+	" OFFSET {other_workers} LIMIT 1) IS NOT NULL"
 /* Lease form: the row still has this delivery's lease. */
 #define GUARD                                                                                      \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :token OR"      \
@@ -148,8 +155,13 @@
 /* The head of a partition key is the first of its due rows. */
 #define OF_HEAD ("ruststream_row.{id}", NOT_ASIDE, CLAIM_ORDER, " LIMIT 1")
 
+/* The row that a claim takes: the head, or with overlap the first due row that is not running. */
+#define OF_NEXT                                                                                    \
+	("ruststream_row.{id}", NOT_ASIDE "[overlap:" UNLEASED NOT_SKIPPED "]", CLAIM_ORDER,           \
+	 " LIMIT 1[overlap: FOR UPDATE SKIP LOCKED]")
+
 /* The leased row of a series, or else its head.  The head's query goes between these two parts. */
-#define SERIES_FIRST "SELECT [locked_until:COALESCE(" OF_SERIES_LEASE("{id}") ", ]("
+#define SERIES_FIRST "SELECT [locked_until:COALESCE(" OF_SERIES_LEASE("{id}", "") ", ]("
 #define END_SERIES_FIRST ")[locked_until:)]"
 
 /* Build a SELECT.  "found" lists its columns, a condition, the order, and the final clauses. */
@@ -186,7 +198,9 @@
 	" ruststream_row.{id} OPERATOR(pg_catalog.=) ("
 #define SERIES_END                                                                                 \
 	")" READ_GROUP "[!fifo:" READ_KEY "]" UNPROCESSED DUE NOT_SKIPPED "[locked_until:" WHERE       \
-	" " SERIES_LEASE " IS NULL] FOR UPDATE SKIP LOCKED"
+	" " SERIES_LEASE                                                                               \
+	" IS NULL[overlap: AND (ruststream_row.{locked_until} IS NOT NULL OR NOT" KEY_IS_FULL          \
+	")]] FOR UPDATE SKIP LOCKED"
 
 /* Go through the series.  One descent of the index leads from a series to the next one. */
 #define WALK(first, next)                                                                          \

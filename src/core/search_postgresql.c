@@ -134,24 +134,29 @@ static const char *const loose_by_level[] = {BY_LEVEL(OF_LOOSE_CANDIDATES, "", L
  * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the first id of the ranges above ..)
  *     AND .. the conditions of a claim ..
  * FOR UPDATE SKIP LOCKED
+ *
+ * If the rows of a key may overlap, that search skips locked and leased rows instead.
  */
 #define ONE " LIMIT 1"
 #define HEAD IN_ONE(OF_HEAD, READ_KEY)
 #define HEAD_BY_DELAY BY_DELAY(OF_HEAD, READ_KEY, ONE)
 #define HEAD_BY_LEVEL BY_LEVEL(OF_HEAD, READ_KEY, LEVELS(READ_KEY, ""), ONE)
 
+#define NEXT IN_ONE(OF_NEXT, READ_KEY)
+#define NEXT_BY_DELAY BY_DELAY(OF_NEXT, READ_KEY, ONE)
+#define NEXT_BY_LEVEL BY_LEVEL(OF_NEXT, READ_KEY, LEVELS(READ_KEY, ""), ONE)
 #define CLAIM_HEAD(carried, ...)                                                                   \
 	{                                                                                              \
 		SERIES_HEAD(CLAIMED(carried) PLACE), __VA_ARGS__, SERIES_END, NULL                         \
 	}
-static const char *const claim_key_row[] = CLAIM_HEAD("ruststream_row", HEAD);
-static const char *const claim_key_row_by_delay[] = CLAIM_HEAD("ruststream_row", HEAD_BY_DELAY);
-static const char *const claim_key_row_by_level[] = CLAIM_HEAD("ruststream_row", HEAD_BY_LEVEL);
-static const char *const claim_key_payload[] = CLAIM_HEAD("ruststream_row.{payload}", HEAD);
+static const char *const claim_key_row[] = CLAIM_HEAD("ruststream_row", NEXT);
+static const char *const claim_key_row_by_delay[] = CLAIM_HEAD("ruststream_row", NEXT_BY_DELAY);
+static const char *const claim_key_row_by_level[] = CLAIM_HEAD("ruststream_row", NEXT_BY_LEVEL);
+static const char *const claim_key_payload[] = CLAIM_HEAD("ruststream_row.{payload}", NEXT);
 static const char *const claim_key_payload_by_delay[] =
-	CLAIM_HEAD("ruststream_row.{payload}", HEAD_BY_DELAY);
+	CLAIM_HEAD("ruststream_row.{payload}", NEXT_BY_DELAY);
 static const char *const claim_key_payload_by_level[] =
-	CLAIM_HEAD("ruststream_row.{payload}", HEAD_BY_LEVEL);
+	CLAIM_HEAD("ruststream_row.{payload}", NEXT_BY_LEVEL);
 
 /* The same without the lock, for candidates of the advisory lock form. */
 #define HEAD_CANDIDATE(...)                                                                        \

@@ -72,7 +72,7 @@
 #define JUST_PARKED "SELECT" OF_RUN RETRIED DUE_AFTER(":until") DUE_BY(":parked")
 #define DUE_OF_RUN                                                                                 \
 	"SELECT ruststream_row.{id} AS id" OF_RUN DUE " AND (NOT EXISTS (" JUST_PARKED                 \
-	") OR EXISTS (SELECT" OF_RUN DUE RETRIED "))[locked_until: AND " SERIES_LEASE                  \
+	") OR EXISTS (SELECT" OF_RUN DUE RETRIED "))[locked_until: AND " RUN_LEASE                     \
 	" IS NULL] FOR UPDATE SKIP LOCKED"
 #define WAITING_OF_RUN                                                                             \
 	"[retry_after: UNION ALL SELECT ruststream_row.{id}" OF_RUN RETRIED DUE_AFTER(                 \
@@ -593,11 +593,13 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * UPDATE "schema"."table" AS ruststream_row SET "locked_until" = NULL
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (ARRAY(.. RS_OP_EXPIRED ..
 	 *     FOR UPDATE SKIP LOCKED))
+	 *
+	 * If the rows of a key may overlap, this happens only if the key has no free place.
 	 */
 	[RS_OP_REVOKE] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE WHERE
 						" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(" EXPIRED
-						" FOR UPDATE SKIP LOCKED))"},
+						" FOR UPDATE SKIP LOCKED))[overlap: AND" KEY_IS_FULL "]"},
 		 .needs = RS_ROLE_LOCKED_UNTIL,
 		 .series = FIFO | KEYS},
 

@@ -383,6 +383,8 @@ put_hole(rendering *out, const char *hole)
 	}
 	else if (is_word(hole, length, "last_counted"))
 		put_number(out, rs_next_attempt(table, INT64_MAX) - 1);
+	else if (is_word(hole, length, "other_workers"))
+		put_number(out, table->workers_per_key - 1);
 	else if (is_word(hole, length, "bare"))
 		put_name(out, table->name);
 	else if (is_word(hole, length, "claim_index"))
@@ -422,6 +424,8 @@ holds(const rs_table *table, const char *name, size_t length)
 		return table->fifo;
 	if (is_word(name, length, "coalescing"))
 		return table->coalescing;
+	if (is_word(name, length, "overlap"))
+		return table->workers_per_key > 1;
 	return column_of(table, name, length) != NULL ||
 		   (is_word(name, length, "json") && table->headers_are_json) ||
 		   (is_word(name, length, "never_null") && table->never_null) ||

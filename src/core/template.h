@@ -19,6 +19,7 @@
  *	{may_start_run}		SQLite, MySQL: false for a new row whose coalesced key has just failed
  *	{index}				MySQL: FORCE INDEX, if the description names the claims' index
  *	{last_counted}		the largest attempt to which its column can add 1
+ *	{other_workers}		workers_per_key minus 1
  *	{a|b}				the separator of a list with optional items: a before the first
  *						item, b before the others
  *	{}					nothing; the next {a|b} starts a new list
@@ -32,6 +33,7 @@
  *	[json:text]			text, if the headers are json
  *	[never_null:text]	text, if this flag of the table is set
  *	[coalescing:text]		text, if the table coalesces
+ *	[overlap:text]		text, if workers_per_key is above 1
  *	[fifo:text]			text, if the table is fifo
  *
  * Conditional texts can be nested.

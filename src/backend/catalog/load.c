@@ -295,6 +295,10 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 							   DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_COALESCING));
 	if (!subscription->coalescing)
 		return;
+	if (subscription->workers_per_key > 1)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("workers_per_key cannot be combined with coalescing"),
+				errhint("Leave out one of the two."));
 	if (rs_table_form(table) == RS_FORM_ADVISORY_LOCK)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("queues of the advisory lock form cannot coalesce"),
@@ -310,6 +314,20 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 						"attempt_column."));
 }
 
+/* Refuse a setting unless the queue has partition keys, and row locks or leases. */
+static void
+check_keys(const RsQueue *queue, const char *setting)
+{
+	if (queue->table.column[RS_ROLE_PARTITION_KEY] == NULL)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("%s needs a queue with partition keys", setting),
+				errhint("Attach the queue with partition_key_column, or leave out %s.", setting));
+	if (rs_table_form(&queue->table) == RS_FORM_ADVISORY_LOCK)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("%s cannot be combined with the advisory lock form", setting),
+				errhint("Use a queue of the row lock or lease form."));
+}
+
 /* Refuse "fair" for a queue whose claims could not keep its promise. */
 static void
 check_fair(const RsQueue *queue)
@@ -318,14 +336,21 @@ check_fair(const RsQueue *queue)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("fair cannot be combined with FIFO groups"),
 				errhint("Leave out fair. With group_name => '*', FIFO groups take turns anyway."));
-	if (queue->table.column[RS_ROLE_PARTITION_KEY] == NULL)
+	check_keys(queue, "fair");
+}
+
+/* Check that the rows of a partition key can overlap, and let the queue's statements allow it. */
+static void
+bind_overlap(RsSubscription *subscription)
+{
+	rs_table *table = &subscription->queue.table;
+
+	if (table->fifo)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("fair needs a queue with partition keys"),
-				errhint("Attach the queue with partition_key_column, or leave out fair."));
-	if (rs_table_form(&queue->table) == RS_FORM_ADVISORY_LOCK)
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("fair cannot be combined with the advisory lock form"),
-				errhint("Use a queue of the row lock or lease form."));
+				errmsg("workers_per_key cannot be combined with FIFO groups"),
+				errhint("Leave out workers_per_key, or use a queue with partition keys instead."));
+	check_keys(&subscription->queue, "workers_per_key");
+	table->workers_per_key = subscription->workers_per_key;
 }
 
 /* Read the settings for sharing a queue.  Only a queue of tasks has them. */
@@ -351,6 +376,8 @@ bind_sharing(const RsRow *row, RsSubscription *subscription)
 				errhint("Leave out rate_limit, or use a queue that is not distributed."));
 	if (subscription->fair)
 		check_fair(&subscription->queue);
+	if (subscription->workers_per_key > 1)
+		bind_overlap(subscription);
 }
 
 static void

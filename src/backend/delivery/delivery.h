@@ -438,7 +438,10 @@ extern void rs_pass_turns(const RsClaim *claim, int count);
 
 /* Add a lock to an RsGuard by its name, or add the locks of a series.  Neither acquires a lock. */
 extern void rs_guard_add(RsGuard *guard, const char *name);
-extern void rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name);
+extern void rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name, int number);
+
+/* Return how many guards a series has.  A claim needs one of them, with any number. */
+extern int rs_guards_per_series(const RsQueue *queue);
 
 /* Add the locks that a run of this schedule holds instead of a lock key. */
 extern void rs_guard_add_schedule(RsGuard *guard, const RsSubscription *subscription);

@@ -38,6 +38,8 @@ rs_find_rows(RsClaim *claim, int limit)
 					? rs_claim_series(claim, limit)
 					: rs_find_first(claim, false, deliveries, limit);
 
+	/* Another worker may take the next row of the same key. */
+	claim->outlook.may_be_more |= engine->subscription->workers_per_key > 1;
 	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
 	/* Sort the rows, because RETURNING has no defined order, and series are tried in turn. */
 	if (count > 1 && !is_fair)

@@ -8,6 +8,9 @@
  * directly, because a statement would take the transaction's snapshot.  At repeatable read, a
  * snapshot that is older than the guard would not see what the guard's last holder has committed.
  *
+ * In the row lock form, a partition key has one guard for each of workers_per_key.  They have the
+ * same name, and their numbers, counted from 0, are the seeds of the hash.
+ *
  * Releasing a guard wakes no worker, because the session that held it goes on to claim the next
  * row.  A worker that could not get a guard tries again soon (RsOutlook.was_blocked).
  *
@@ -21,11 +24,11 @@
 #include "common/hashfn.h"
 #include "miscadmin.h"
 
-void
-rs_guard_add(RsGuard *guard, const char *name)
+static void
+add_lock(RsGuard *guard, const char *name, int seed)
 {
 	/* This equals hashtextextended with any deterministic collation. */
-	uint64 hash = hash_bytes_extended((const unsigned char *) name, strlen(name), 0);
+	uint64 hash = hash_bytes_extended((const unsigned char *) name, strlen(name), seed);
 
 	Assert(guard->count < (int) lengthof(guard->tags));
 	SET_LOCKTAG_ADVISORY(guard->tags[guard->count], MyDatabaseId, (uint32) (hash >> 32),
@@ -34,13 +37,26 @@ rs_guard_add(RsGuard *guard, const char *name)
 }
 
 void
-rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name)
+rs_guard_add(RsGuard *guard, const char *name)
+{
+	add_lock(guard, name, 0);
+}
+
+int
+rs_guards_per_series(const RsQueue *queue)
+{
+	return rs_table_form(&queue->table) == RS_FORM_ROW_LOCK ? Max(queue->table.workers_per_key, 1)
+															: 1;
+}
+
+void
+rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name, int number)
 {
 	const rs_table *table = &queue->table;
 	bool is_key = rs_table_series(table) == RS_SERIES_PARTITION_KEY;
 	char *text = psprintf("%s.%s:%s%s", table->schema, table->name, is_key ? "key:" : "", name);
 
-	rs_guard_add(guard, text);
+	add_lock(guard, text, number);
 	/* The guard of a FIFO group has a second lock, whose name omits the schema. */
 	if (!is_key)
 		rs_guard_add(guard, text + strlen(table->schema) + 1);

@@ -257,7 +257,7 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 	if (!isnull)
 		rs_guard_add_series(
 			&candidate->lock.guard, queue,
-			rs_datum_text(candidate->row.series, queue->type[RS_ROLE_PARTITION_KEY]));
+			rs_datum_text(candidate->row.series, queue->type[RS_ROLE_PARTITION_KEY]), 0);
 }
 
 int

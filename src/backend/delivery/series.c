@@ -10,6 +10,11 @@
  * lease form, it is held until the claim is committed; then the row's lease protects the series.
  * In the advisory lock form, the session holds it together with the row's key.
  *
+ * With workers_per_key above 1, the rows of a key overlap.  A claim still takes one row per key,
+ * but it skips the running ones.  In the row lock form, the key has that many guards.  In the lease
+ * form, the claim counts the key's leases under its one guard.  Expired leases count too, because
+ * their deliveries may extend them.  They are revoked only if another row needs their place.
+ *
  * Which series comes next
  * -----------------------
  *
@@ -142,14 +147,27 @@ add_series(RsEngine *engine, int behind, NullableDatum series)
 
 /* -------------------------------------------------------------------- one series */
 
-static RsGuard
-guard_of(RsEngine *engine, Datum name)
+static bool
+may_overlap(const RsEngine *engine)
 {
-	RsGuard guard = {0};
+	return engine->subscription->workers_per_key > 1;
+}
 
-	rs_guard_add_series(&guard, &engine->subscription->queue,
-						rs_datum_text(name, list_of(engine)->type));
-	return guard;
+/* Lock a free guard of the series for this transaction.  Return false if there is none. */
+static bool
+try_guard(RsEngine *engine, Datum name, RsGuard *guard)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	const char *text = rs_datum_text(name, list_of(engine)->type);
+
+	for (int number = 0; number < rs_guards_per_series(queue); number++)
+	{
+		guard->count = 0;
+		rs_guard_add_series(guard, queue, text, number);
+		if (rs_guard_try(guard, false))
+			return true;
+	}
+	return false;
 }
 
 /*
@@ -181,13 +199,12 @@ rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *
 	RsOutlook unused = {0};
 	RsGuard guard;
 
-	if (!delivery->row.has_series || delivery->lease.token == 0 ||
+	if (!delivery->row.has_series || delivery->lease.token == 0 || may_overlap(engine) ||
 		Max(delivery->lease.token, delivery->lease.announced) >
 			DatumGetTimestampTz(values->value[RS_PARAM_NOW]))
 		return false;
 	/* We keep the guard, so that no session claims from the series before our transaction ends. */
-	guard = guard_of(engine, delivery->row.series);
-	return !rs_guard_try(&guard, false) || note_waits(engine, values, &unused);
+	return !try_guard(engine, delivery->row.series, &guard) || note_waits(engine, values, &unused);
 }
 
 /*
@@ -273,11 +290,9 @@ try_series(Search *search, NullableDatum series)
 
 	if (series.isnull ? search->has_loose : is_running(search, series.value))
 		return true;
-	if (!series.isnull)
-		guard = guard_of(engine, series.value);
 	/* Take the snapshot after locking the guard. */
 	rs_engine_renew(engine);
-	if (!rs_guard_try(&guard, false))
+	if (!series.isnull && !try_guard(engine, series.value, &guard))
 	{
 		search->claim->outlook.was_blocked = true;
 		return true;
@@ -288,13 +303,16 @@ try_series(Search *search, NullableDatum series)
 		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), series.value);
 	/* With "fair", only rows without a key are tried in claim order, which a floor relies on. */
 	values.isnull[RS_PARAM_FLOOR] |= subscription->fair && !series.isnull;
-	if (!series.isnull && !revoke_leases(engine, &values))
+	if (!series.isnull && !may_overlap(engine) && !revoke_leases(engine, &values))
 	{
 		rs_guard_release(&guard, false);
 		search->claim->outlook.was_blocked = true;
 		return true;
 	}
 	found = rs_find(engine, operations[extent], search->take != NULL, &values, deliveries);
+	if (found == 0 && !series.isnull && may_overlap(engine) &&
+		rs_execute(engine->plans, RS_OP_REVOKE, &values) > 0)
+		found = rs_find(engine, operations[extent], false, &values, deliveries);
 	if (found == 0 || search->take != NULL)
 		rs_guard_release(&guard, false);
 	if (found > 0 && search->take != NULL && !search->take(search->claim, deliveries))
@@ -564,7 +582,8 @@ try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 														 : count > 1 && search->limit > 1;
 
 	/* A run has more rows than its head, and a claim with leases must first revoke expired ones. */
-	if (tries_heads && !claim->engine->subscription->coalescing && claim->engine->form->locks_rows)
+	if (tries_heads && !claim->engine->subscription->coalescing && claim->engine->form->locks_rows &&
+		!may_overlap(claim->engine))
 		take_heads(search, candidates, count);
 	for (int i = 0; i < count && search->found < search->limit; i++)
 	{

@@ -45,7 +45,8 @@
  *					NULL: no limit
  *	rate_period		the period of rate_limit, from 1 ms to 1 day
  *	fair			let the partition keys that have due rows take turns
- *	workers_per_key	how many rows of one partition key may run at the same time
+ *	workers_per_key	how many rows of one partition key may run at the same time; the same in all
+ *					subscriptions of a queue, so alter_subscription changes it for all of them
  *
  * In intervals, a month counts as 30 days.  Errors: 42704 no such queue, 42883
  * no such function, 42P13 the function does not fit, 42501 the owner lacks a

@@ -192,10 +192,11 @@ BEGIN
 		PERFORM ruststream_internal.note_worker(s);
 		RETURN;
 	END IF;
-	-- SKIP LOCKED does not skip the rows that this transaction has locked.
+	-- SKIP LOCKED does not skip the rows that this transaction has locked.  Their leases count for their keys anyway.
 	state := ruststream_internal.claim(state, s, queue, max_rows, ARRAY(
 		SELECT jsonb_populate_record(NULL::ruststream_internal.delivery,
-			jsonb_build_object('id', c.key, 'series', c.value -> 'series'))
+			jsonb_build_object('id', c.key, 'series',
+				CASE WHEN s.workers_per_key = 1 OR queue.locked_until_column IS NULL THEN c.value -> 'series' END))
 		FROM jsonb_each(claimed) AS c WHERE c.value <> 'null'));
 	IF state.deliveries IS NULL THEN
 		IF (state.cursor).has_news THEN
@@ -334,7 +335,8 @@ BEGIN
 	extended := greatest(clock_timestamp() + make_interval(secs => ceil(ruststream_internal.seconds(s.lease))),
 		d.lease + interval '1 us');
 	IF ruststream_internal.operate(state, s, 'extend', d, extended) = 0
-		OR d.series IS NOT NULL AND ruststream_internal.operate(state, s, 'overtaken', d) > 0
+		OR d.series IS NOT NULL AND d.lease <= clock_timestamp() AND s.workers_per_key = 1
+			AND ruststream_internal.operate(state, s, 'overtaken', d) > 0
 	THEN
 		RAISE SQLSTATE '55R01' USING
 			MESSAGE = format('the lease of row %s is lost', id),

@@ -215,6 +215,8 @@ BEGIN
 		'lease_seconds', ceil(ruststream_internal.seconds(s.lease)),
 		'coalescing', s.coalescing,
 		'fair', nullif(s.fair, false),
+		'overlap', nullif(s.workers_per_key > 1, false),
+		'workers_per_key', s.workers_per_key,
 		'retry_seconds', ruststream_internal.seconds(s.retry_delay),
 		'longest_retry_seconds', ruststream_internal.seconds(greatest(s.retry_delay, s.max_retry_delay)),
 		'dead_letter_group', quote_literal(s.dead_letter_group),

@@ -246,7 +246,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN CASE WHEN d.series IS NOT NULL AND d.lease <= clock_timestamp()
+	RETURN CASE WHEN d.series IS NOT NULL AND d.lease <= clock_timestamp() AND s.workers_per_key = 1
 		THEN ruststream_internal.operate(state, s, 'contested', d) > 0
 			OR ruststream_internal.operate(state, s, 'overtaken', d) > 0
 		ELSE false END;

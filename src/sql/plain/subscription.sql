@@ -292,6 +292,18 @@ BEGIN
 	ELSIF s.fair AND form = 'advisory_lock' THEN
 		problem := 'fair cannot be combined with the advisory lock form';
 		hint := 'Use a queue of the row lock or lease form.';
+	ELSIF s.workers_per_key > 1 AND queue.fifo THEN
+		problem := 'workers_per_key cannot be combined with FIFO groups';
+		hint := 'Leave out workers_per_key, or use a queue with partition keys instead.';
+	ELSIF s.workers_per_key > 1 AND queue.partition_key_column IS NULL THEN
+		problem := 'workers_per_key needs a queue with partition keys';
+		hint := 'Attach the queue with partition_key_column, or leave out workers_per_key.';
+	ELSIF s.workers_per_key > 1 AND form = 'advisory_lock' THEN
+		problem := 'workers_per_key cannot be combined with the advisory lock form';
+		hint := 'Use a queue of the row lock or lease form.';
+	ELSIF s.workers_per_key > 1 AND s.coalescing THEN
+		problem := 'workers_per_key cannot be combined with coalescing';
+		hint := 'Leave out one of the two.';
 	ELSIF s.coalescing AND form = 'advisory_lock' THEN
 		problem := 'queues of the advisory lock form cannot coalesce';
 		hint := 'Use a queue of the row lock or lease form.';
@@ -611,6 +623,8 @@ BEGIN
 	ELSE
 		s := ruststream_internal.set_handler(s, ruststream_internal.handler_of(s));
 	END IF;
+	-- Only subscribe passes a row without an id.
+	PERFORM ruststream_internal.agree_on_workers_per_key(s.name, s.queue, s.workers_per_key, s.id IS NOT NULL);
 	PERFORM ruststream_internal.store_subscription(s);
 	s := ruststream_internal.generate(s.name);
 

@@ -7,6 +7,7 @@
  *	scan_N		partition keys: returns the first due rows, whatever their keys are
  *	loose_N		fair: returns the next rows without a partition key, locked
  *	head_N		locks the next row of one FIFO group or partition key
+ *	next_N		workers_per_key above 1: returns the next rows of one partition key that are not running, locked
  *	last_N		advisory lock form: returns the last due row whose key is busy
  *	operate_N	executes one statement on a claimed row
  *	find_N		returns the delivery of the row with an id, whether it is due or not
@@ -315,7 +316,10 @@ FROM (VALUES
 			WHERE {is_named} AND q.{id} = id;]]
 		[[!lease: [[attempt: UPDATE {table} AS q SET {count_attempt} WHERE {is_named} AND q.{id} = id;]] ]]$template$),
 	('revoke', $template$[[lease: [[series: UPDATE {table} AS q SET {locked_until}=NULL
-			WHERE {leased_of_series} AND q.{id} <> id;]] ]]$template$),
+			WHERE {leased_of_series} AND q.{id} <> id
+				[[overlap: AND (SELECT count(*) FROM {other_leases}) >= {workers_per_key} AND q.{id} = ANY (ARRAY(
+					SELECT q.{id} FROM {other_leases} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED))]];
+		]] ]]$template$),
 	('extend', $template$[[lease: UPDATE {table} AS q SET {locked_until}=until WHERE {this_row};]]$template$),
 	-- Find the row if another session has the guard of its series, and find a live lease of another row.
 	('contested', $template$[[series: PERFORM WHERE NOT (
@@ -523,7 +527,7 @@ DECLARE
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
 		-- This test of the first row of a series saves most calls of head_N.
 		['head_is_due', '(true [[fifo: {due} AND NOT {is_waiting} OR q.{id} = ANY (skipped)]]
-			[[!fifo: [[!coalescing: AND NOT ({is_waiting} {due} AND q.{id} <> ALL (skipped))]] ]])'],
+			[[!fifo: [[!coalescing: [[!overlap: AND NOT ({is_waiting} {due} AND q.{id} <> ALL (skipped))]] ]] ]])'],
 		['not_skipped', 'AND q.{id} <> ALL (skipped) AND NOT {is_waiting}'],
 		-- cursor.sql explains the list of returns.
 		['is_waiting', '(returns IS NOT NULL AND
@@ -531,6 +535,7 @@ DECLARE
 		['due', '[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= now)]]'],
 		['free', '[[lease: AND (q.{locked_until} IS NULL OR q.{locked_until} <= now)]]
 			[[advisory_lock: AND hashtextextended({lock_key}, 0) <> ALL (busy)]]'],
+		['other_leases', '{table} AS q WHERE {leased_of_series} AND q.{id} <> id'],
 		['leased_of_series', '{is_named} AND q.{series} = series AND q.{locked_until} IS NOT NULL {unprocessed}'],
 		['of_run', '{own_rows} AND q.{series} = series AND q.{id} <> ALL (aside)'],
 		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
@@ -583,7 +588,11 @@ END$template$),
 		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),
 		('head', 'series', '(series_text text, skipped_ids text[], returns jsonb, horizon timestamptz,
 			aside_ids text[], busy bigint[], path text)
-			RETURNS ruststream_internal.delivery' || planned, ruststream_internal.head_template()),
+			RETURNS ruststream_internal.delivery' || planned, format('[[overlap: %s ]] [[!overlap: %s ]]',
+			ruststream_internal.overlap_template(), ruststream_internal.head_template())),
+		-- This is the scan of a queue without series, within the key that last_series names.
+		('next', 'overlap', claiming, replace(replace(ruststream_internal.scan_template(), '[[!series:', '[[series:'),
+			'{own_rows}', '{own_rows} AND q.{series} = last_series::{series_type}')),
 		('operate', 'id', '(operation text, d ruststream_internal.delivery, until timestamptz, origin jsonb,
 			aside_ids text[], path text) RETURNS bigint' || planned, ruststream_internal.operate_template()),
 		('read', 'id', '(INOUT task anyelement, d ruststream_internal.delivery, path text)' || planned, $template$

@@ -227,6 +227,7 @@ DECLARE
 	returned pg_catalog.jsonb;
 	first ruststream_internal.task;
 	cause pg_catalog.text[];
+	key_cause pg_catalog.text[];
 BEGIN
 	IF task.processed_at IS NOT NULL THEN
 		RETURN ARRAY['finished',
@@ -279,6 +280,11 @@ BEGIN
 			format('Process %s runs task %s, or another task with the same lock key.', task.key_holder, task.id), NULL];
 	END IF;
 
+	IF s.workers_per_key > 1 THEN
+		task.first_id := NULL;
+		task.series_holder := NULL;
+		key_cause := ruststream_internal.key_cause(queue, task, s);
+	END IF;
 	cause := CASE WHEN NOT is_first THEN ruststream_internal.subscription_cause(s, task.id) END;
 	IF cause IS NOT NULL THEN
 		RETURN cause;
@@ -304,6 +310,8 @@ BEGIN
 				ruststream_internal.last_failure(queue.relation, task.id)),
 			CASE WHEN s.queue = 'ruststream.schedule'::regclass THEN format('SELECT ruststream.run_now(%L)', s.name)
 				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END];
+	ELSIF key_cause IS NOT NULL THEN
+		RETURN key_cause;
 	ELSIF ruststream_internal.is_delivering(task.series_holder) THEN
 		-- pg_locks does not show who has locked a row in a subtransaction that has ended, so the holder may run this
 		-- task.

@@ -42,3 +42,46 @@ BEGIN
 	PERFORM set_config('search_path', path, true);
 	RETURN pg_catalog.to_regclass(name);
 END $$;
+
+/*
+ * Keep workers_per_key the same in all subscriptions of a queue.  Call this before the subscription "name" is stored
+ * with that setting.  If others differ, raise 22023, or with changes_all change them and return true.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.agree_on_workers_per_key(
+	name text, queue regclass, workers_per_key integer, changes_all boolean)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	before integer := (SELECT s.workers_per_key FROM ruststream_internal.subscription AS s WHERE s.name = $1);
+	other pg_catalog.record;
+BEGIN
+	-- Only new subscriptions with the default need not wait for each other.
+	IF before = workers_per_key THEN
+		RETURN false;
+	ELSIF before IS NULL AND workers_per_key = 1 THEN
+		PERFORM FROM ruststream_internal.queue AS q WHERE q.relation = $2 FOR KEY SHARE;
+	ELSE
+		PERFORM FROM ruststream_internal.queue AS q WHERE q.relation = $2 FOR UPDATE;
+	END IF;
+	SELECT s.name, s.workers_per_key, s.coalescing INTO other FROM ruststream_internal.subscription AS s
+		WHERE s.queue = $2 AND s.name <> $1 AND s.workers_per_key <> $3 ORDER BY s.coalescing IS NOT TRUE, s.id LIMIT 1;
+	IF NOT FOUND THEN
+		RETURN false;
+	ELSIF other.coalescing THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'workers_per_key cannot be combined with coalescing',
+			DETAIL = format('Subscription "%s" of the same queue has coalescing.', other.name),
+			HINT = 'Leave out one of the two, or use two queues.';
+	ELSIF NOT changes_all THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = format('all subscriptions of queue %s must have the same workers_per_key', queue),
+			DETAIL = format('Subscription "%s" has %s.', other.name, other.workers_per_key),
+			HINT = format('Pass workers_per_key => %s, or first change it for all of them with '
+				'ruststream.alter_subscription(%L, workers_per_key => %s).',
+				other.workers_per_key, other.name, workers_per_key);
+	END IF;
+	UPDATE ruststream_internal.subscription AS s SET workers_per_key = $3 WHERE s.queue = $2 AND s.name <> $1;
+	RETURN true;
+END $$;

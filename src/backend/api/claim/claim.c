@@ -544,6 +544,8 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 /* A waiting worker looks at least this often, because status misses it after a minute. */
 #define MAX_SLEEP (20 * USECS_PER_SEC)
 
+#define AFTER_COLLISION INT64CONST(50000) /* microseconds */
+
 bool
 rs_claim_is_due(const char *name, TimestampTz *until)
 {
@@ -594,6 +596,9 @@ rs_next_look(RsEngine *engine, const RsOutlook *outlook)
 
 	if (outlook->limited_until != 0)
 		return Min(next, outlook->limited_until);
+	/* The claim that had the key's guard may have left a free place, and no wake-up follows. */
+	if (outlook->was_blocked && engine->subscription->workers_per_key > 1 && rs_has_leases(engine))
+		next = Min(next, rs_steady_now() + AFTER_COLLISION);
 	if (outlook->next_due != 0)
 		next = Min(next, rs_steady_time(outlook->next_due));
 	return skipped_until != 0 ? Min(next, skipped_until) : next;

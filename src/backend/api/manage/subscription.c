@@ -30,6 +30,7 @@
 #include "storage/lmgr.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
+#include "utils/fmgroids.h"
 #include "utils/guc_tables.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
@@ -453,6 +454,26 @@ lock_queue(Datum queue)
 		(void) rs_queue_row_of(DatumGetObjectId(queue));
 }
 
+/* Keep workers_per_key the same in all subscriptions of the row's queue.  See shared/queue.sql. */
+static void
+agree_on_workers_per_key(const RsRow *row, bool changes_all)
+{
+	NullableDatum arguments[] = {{rs_row_get(row, RS_SUBSCRIPTION_NAME)},
+								 {rs_row_get(row, RS_SUBSCRIPTION_QUEUE)},
+								 {rs_row_get(row, RS_SUBSCRIPTION_WORKERS_PER_KEY)},
+								 {BoolGetDatum(changes_all)}};
+	ListCell *cell;
+
+	if (!DatumGetBool(
+			rs_call_as_extension("agree_on_workers_per_key", lengthof(arguments), arguments).value))
+		return;
+	/* The caller must have been allowed to change each of them. */
+	foreach (cell, rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
+								   rs_row_get(row, RS_SUBSCRIPTION_QUEUE)))
+		(void) own_subscription(
+			TextDatumGetCString(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_NAME)));
+}
+
 /*
  * Store a subscription.  If existing is not NULL, replace that subscription.  row contains the
  * name, queue and handler.  first is the number of the argument with the first setting.
@@ -492,6 +513,7 @@ subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 	else
 		rs_row_set(row, RS_SUBSCRIPTION_SET_ASIDE, rs_row_get(existing, RS_SUBSCRIPTION_SET_ASIDE));
 	check(row);
+	agree_on_workers_per_key(row, false);
 	if (existing != NULL)
 	{
 		/* The call starts a copied subscription. */
@@ -594,6 +616,7 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 		rs_row_set(row, RS_SUBSCRIPTION_MIN_INTERVAL, PG_GETARG_DATUM(min_interval));
 
 	check(row);
+	agree_on_workers_per_key(row, true);
 	/* The role may have been renamed meanwhile. */
 	set_owner(row, rs_subscription_owner(row));
 	rs_catalog_update(rs_objects(false)->subscription, row);

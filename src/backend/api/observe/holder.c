@@ -160,8 +160,16 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 	if (rs_table_series(table) != RS_SERIES_NONE &&
 		append_column(&name, slot, table->column[rs_series_role(table)]))
 	{
-		rs_guard_add_series(&guard, queue, name.data);
-		holder = name_holder(locks, queue->relid, &guard, is_group ? "a group" : "a partition key");
+		int number = 0;
+
+		/* The series is blocked only if all its guards are. */
+		do
+		{
+			guard.count = 0;
+			rs_guard_add_series(&guard, queue, name.data, number++);
+			holder =
+				name_holder(locks, queue->relid, &guard, is_group ? "a group" : "a partition key");
+		} while (holder != NULL && number < rs_guards_per_series(queue));
 	}
 	if (holder == NULL && table->lock_key != NULL)
 	{

@@ -70,7 +70,10 @@ look(RsSubscription *subscription, void *arg)
 		bool isnull;
 
 		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), task->series);
-		if (rs_query(why->plans, RS_OP_SERIES_FIRST, &values) > 0)
+		if (subscription->workers_per_key > 1)
+			why->has_all_leases = rs_query(why->plans, RS_OP_SERIES_WAITS, &values) > 0 &&
+								  DatumGetTimestampTz(rs_fetch(0, 2, TIMESTAMPTZOID, &isnull)) != 0;
+		else if (rs_query(why->plans, RS_OP_SERIES_FIRST, &values) > 0)
 		{
 			why->first = rs_fetch(0, 1, subscription->queue.type[RS_ROLE_ID], &isnull);
 			why->has_first = !isnull;

@@ -35,6 +35,7 @@ typedef struct RsWhy
 	bool is_visible;      /* its owner sees the task */
 	Datum first;          /* the task of the same group or partition key that goes first */
 	bool has_first;
+	bool has_all_leases; /* instead: its key has workers_per_key live leases, which is above 1 */
 
 	/* The answer. */
 	int cause; /* its place in the list of causes */

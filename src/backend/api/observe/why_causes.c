@@ -362,14 +362,21 @@ answer_behind(RsWhy *why, Datum id, const char *what)
 				  first.remedy);
 }
 
+static bool
+find_guard_holder(const RsGuard *guard, RsHolder *holder)
+{
+	uint64 hash = (uint64) guard->tags[0].locktag_field2 << 32 | guard->tags[0].locktag_field3;
+
+	return rs_find_holder(RS_LOCK_NAME, (int64) hash, holder);
+}
+
 /* Report the holder of this advisory lock, if any.  For a worker, explain its task instead. */
 static bool
 is_name_locked(RsWhy *why, const RsGuard *guard, const char *what)
 {
-	uint64 hash = (uint64) guard->tags[0].locktag_field2 << 32 | guard->tags[0].locktag_field3;
 	RsHolder holder;
 
-	if (!rs_find_holder(RS_LOCK_NAME, (int64) hash, &holder))
+	if (!find_guard_holder(guard, &holder))
 		return false;
 	if (!holder.is_worker && !is_outside_worker(why, &holder))
 		return answer_locked(why, &holder, psprintf("the %s of task %s", what, why->task.id_text));
@@ -403,7 +410,7 @@ is_behind(RsWhy *why, rs_series series, const char *what)
 	if (why->is_first || why->task.series_text == NULL ||
 		rs_table_series(&why->queue->table) != series)
 		return false;
-	rs_guard_add_series(&guard, why->queue, why->task.series_text);
+	rs_guard_add_series(&guard, why->queue, why->task.series_text, 0);
 	if (is_name_locked(why, &guard, what))
 		return true;
 	return why->has_first && !why->subscription->coalescing &&
@@ -418,9 +425,42 @@ is_behind_in_group(RsWhy *why)
 	return is_behind(why, RS_SERIES_GROUP, "FIFO group");
 }
 
+/* Explain a task whose key may have several running tasks.  Blame a holder that is no worker. */
+static bool
+is_key_full(RsWhy *why)
+{
+	const RsQueue *queue = &why->subscription->queue;
+	int limit = why->subscription->workers_per_key;
+	RsHolder stranger = {0};
+
+	for (int number = 0; !why->has_all_leases && number < rs_guards_per_series(queue); number++)
+	{
+		RsGuard guard = {0};
+		RsHolder holder;
+
+		rs_guard_add_series(&guard, queue, why->task.series_text, number);
+		if (!find_guard_holder(&guard, &holder))
+			return false;
+		if (!holder.is_worker && !is_outside_worker(why, &holder))
+			stranger = holder;
+	}
+	if (stranger.pid != NULL || stranger.gid != NULL)
+		return answer_locked(why, &stranger,
+							 psprintf("the partition key of task %s", why->task.id_text));
+	return (why->has_all_leases || rs_table_form(&queue->table) == RS_FORM_ROW_LOCK) &&
+		   answer(why,
+				  psprintf("Task %s waits, because its partition key has as many running tasks as "
+						   "workers_per_key allows (%d). The remedy allows one more.",
+						   why->task.id_text, limit),
+				  psprintf("SELECT ruststream.alter_subscription(%s, workers_per_key => %d)",
+						   quote_literal_cstr(why->name), limit + 1));
+}
+
 static bool
 is_behind_in_key(RsWhy *why)
 {
+	if (why->subscription->workers_per_key > 1)
+		return why->task.series_text != NULL && is_key_full(why);
 	return is_behind(why, RS_SERIES_PARTITION_KEY, "partition key");
 }
 
