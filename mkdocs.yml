@@ -43,6 +43,7 @@ nav:
   - Guides:
       - Installing: docs/installing.md
       - Materialized views and derived tables: docs/derive.md
+      - Derived tables beside a managed server: docs/second-server.md
       - Functions that run after a change: docs/on-change.md
       - Schedules: docs/schedules.md
       - Python: docs/python.md

@@ -370,6 +370,22 @@ restart_server() {
 	as_server "$PG_BIN/pg_ctl" restart -s -w -D "$WORK/$1" -l "$WORK/$1/server.log"
 }
 
+# kill_server NAME: kill all processes of a server that start_server has created.
+kill_server() {
+	local postmaster port pid children=()
+	read -r postmaster <"$WORK/$1/postmaster.pid"
+	port=$(sed -n 4p "$WORK/$1/postmaster.pid")
+	# A stopped postmaster starts no further process.
+	kill -STOP "$postmaster"
+	read -ra children <"/proc/$postmaster/task/$postmaster/children" || true
+	kill -9 "$postmaster" "${children[@]}"
+	for pid in "$postmaster" "${children[@]}"; do
+		while grep -qs '^State:.[^Z]' "/proc/$pid/status"; do sleep 0.01; done
+	done
+	# In a container, the postmaster can remain as a zombie, and its lock files would then count as valid.
+	rm "$WORK/$1/postmaster.pid" "$WORK/sockets/.s.PGSQL.$port.lock"
+}
+
 # start_mariadb NAME [SETTING..]: create and start a MariaDB server with an empty database
 # "app".  It does not use TCP, so the machine's name need not resolve (--force).  Sets
 # SOCKET, and MYSQL_URL for the command line.

@@ -49,8 +49,13 @@ is_deeply(
 is_deeply([ grep { slurp_file($_) =~ /^```\n(?:SELECT|INSERT|CREATE|ALTER|CALL|ROLLBACK) .*;/m } @pages ],
 	[], 'all blocks of SQL are marked as such, so that they run');
 
+# This page needs two servers, so the long test runs its SQL from the files of its example.
+my $example = join '', map { slurp_file($_) } glob(source_dir() . '/examples/second-server/*.sql');
+is_deeply([ grep { index($example, $_) < 0 } slurp_file(source_dir() . '/docs/second-server.md') =~ /^```sql\n(.*?)^```$/msg ],
+	[], 'second-server.md shows the SQL of its example');
+
 # The reference prints signatures of functions.  The SQL in the client's reference is for other databases, too.
-my @files = grep { !m{docs/(?:sql|client)-reference\.md$} } @pages, glob(source_dir() . '/examples/*.sql');
+my @files = grep { !m{docs/(?:(?:sql|client)-reference|second-server)\.md$} } @pages, glob(source_dir() . '/examples/*.sql');
 
 my $node = new_node('docs', extension => 0);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor');

@@ -11,7 +11,8 @@ use Test::More;
 my $node = new_node('recording', conf => <<'CONF');
 max_prepared_transactions = 1
 wal_level = logical
-max_wal_senders = 2
+max_wal_senders = 4
+wal_retrieve_retry_interval = 100
 CONF
 
 my ($session, $first, $second) = map { $node->background_psql('postgres') } 1 .. 3;
@@ -195,7 +196,33 @@ SQL
 	$node->safe_psql('leaving', 'TRUNCATE item');
 	wait_until_empty($node, 'item');
 	is(keys_after('item', ''), '2 3', 'logical replication: TRUNCATE');
+
+	my $explanation = q{(SELECT explanation FROM ruststream.status WHERE subscription = 'item')};
+	my $wait = sub { return ($node->psql('postgres', "CALL ruststream.wait_for('item')"))[2] };
+	is($wait->(), '', 'logical replication: wait_for succeeds while it runs');
+	sql('ALTER SUBSCRIPTION s DISABLE');
+	like($wait->(), qr/"item" is broken: table public.item gets its rows by logical replication, and subscription "s" is disabled/,
+		'.. and fails if it is disabled');
+	sql(q{ALTER SUBSCRIPTION s CONNECTION 'host=/nowhere'; ALTER SUBSCRIPTION s ENABLE});
+	wait_until($node, "SELECT $explanation LIKE '%has no running worker%'");
+	like($wait->(), qr/"item" is broken: .*"s" has no running worker/, '.. or has no worker');
+	# The next worker copies no further table.
+	sql('ALTER SYSTEM SET max_sync_workers_per_subscription = 0; SELECT pg_reload_conf()');
+	wait_until($node, "SELECT current_setting('max_sync_workers_per_subscription') = '0'");
+	sql(sprintf q{ALTER SUBSCRIPTION s CONNECTION $$%s$$}, $node->connstr('leaving'));
+	wait_until($node, "SELECT $explanation = 'drained by CALL only'");
+	is($wait->(), '', '.. until its worker runs again');
+
+	$node->safe_psql('leaving', 'CREATE TABLE part_1 AS SELECT 1 AS id; ALTER PUBLICATION p ADD TABLE part_1');
+	sql(<<'SQL');
+CREATE TABLE part (id int PRIMARY KEY) PARTITION BY LIST (id);
+CREATE TABLE part_1 PARTITION OF part DEFAULT;
+SELECT ruststream.on_change('part', 'see', name => 'part', workers => 0, backfill => false);
+ALTER SUBSCRIPTION s REFRESH PUBLICATION;
+SQL
+	wait_until($node, q{SELECT state = 'broken' AND explanation LIKE '%has not yet copied%' FROM ruststream.status WHERE subscription = 'part'});
 	sql('DROP SUBSCRIPTION s');
+	is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'part'}), 'no_workers', 'a partition that is not copied counts, until replication ends');
 
 	# The last trigger of the statement looks at the memory, while PostgreSQL still has its list of events.
 	my $rows = 2_000_000;

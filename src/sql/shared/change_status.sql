@@ -33,6 +33,36 @@ FROM ruststream_internal.visible_subscription AS v
 		ORDER BY w.failures DESC, w.due LIMIT 1) AS f ON true
 WHERE v.queue = 'ruststream_internal.change'::regclass;
 
+/*
+ * Return the reason why logical replication does not bring the changes of a source, followed by the remedy, or NULL.
+ *
+ * A worker counts only after its first message, because it may wait for minutes for a publisher that does not answer.
+ * A standby has no such workers, and cannot see those of its primary.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.replication_problem(subscription_id integer)
+RETURNS text
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN (SELECT format('table %s gets its rows by logical replication, and subscription "%s" %s',
+			s.relation, p.subname, t.problem)
+		FROM pg_subscription_rel AS r
+			JOIN pg_subscription AS p ON p.oid = r.srsubid
+			JOIN ruststream_internal.source AS s ON s.subscription_id = $1 AND (
+				r.srrelid = ANY (s.partitions || s.relation::oid)
+				OR r.srrelid IN (SELECT pg_partition_ancestors(s.relation))),
+			LATERAL (SELECT CASE
+				WHEN NOT p.subenabled THEN 'is disabled. Enable it, or drop it if you no longer need it.'
+				WHEN NOT pg_is_in_recovery() AND NOT EXISTS (
+					SELECT FROM pg_stat_subscription AS w
+					WHERE w.subid = p.oid AND w.relid IS NULL AND w.received_lsn IS NOT NULL)
+				THEN 'has no running worker. Look for the reason in the server log.'
+				WHEN r.srsubstate NOT IN ('s', 'r') THEN
+					'has not yet copied them. Wait, or look for errors in the server log.'
+				END) AS t (problem)
+		WHERE t.problem IS NOT NULL ORDER BY s.id, p.subname LIMIT 1);
+END $$;
+
 -- Return the reason why a subscription may miss changes, followed by the remedy, or NULL.
 CREATE OR REPLACE FUNCTION ruststream_internal.change_problem(subscription_id integer)
 RETURNS text
@@ -42,8 +72,10 @@ DECLARE
 	hint pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.check_sources($1);
-	RETURN ruststream_internal.first_loss($1)
-		|| '. Delete the results of keys that no longer exist, then call ruststream.refresh.';
+	RETURN coalesce(
+		ruststream_internal.first_loss($1)
+			|| '. Delete the results of keys that no longer exist, then call ruststream.refresh.',
+		ruststream_internal.replication_problem($1));
 EXCEPTION
 	WHEN lock_not_available THEN
 		RAISE;

@@ -66,8 +66,9 @@ BEGIN
 					PERFORM ruststream_internal.follow(s.id);
 				END IF;
 				PERFORM ruststream_internal.check_sources(s.id);
-				problem := ruststream_internal.first_loss(s.id)
-					|| '; delete what is stale, then call ruststream.refresh';
+				problem := coalesce(
+					ruststream_internal.first_loss(s.id) || '; delete what is stale, then call ruststream.refresh',
+					ruststream_internal.replication_problem(s.id));
 			EXCEPTION
 				WHEN deadlock_detected THEN
 					CONTINUE; -- with DDL, or with another session's look
