@@ -1,6 +1,7 @@
 -- Measure how stale a table is under a stream of writes.  A file that includes this one defines:
 --
---	write(version, tables)	make a change after which a row of "result" gets at least this version, and return its id
+--	write(version, tables)	make a change after which a row of "result" gets at least this version, and return its id,
+--							or NULL if no row changes
 --	wanted					the view to which the table "result" should be equal
 \ir measure.sql
 
@@ -25,7 +26,8 @@ BEGIN
 		ASSERT due < ending + 120, 'the result stays stale';
 		due := due - ln(1 - random()) / per_second;
 		PERFORM pg_sleep(due - date_part('epoch', clock_timestamp()));
-		WITH seen AS (SELECT p, r.version >= p.version AS is_fresh, r.xmin AS run FROM unnest(pending) AS p JOIN result AS r ON r.id = p.id),
+		WITH seen AS (SELECT p, (r.version >= p.version) IS TRUE AS is_fresh, r.xmin AS run
+				FROM unnest(pending) AS p LEFT JOIN result AS r ON r.id = p.id WHERE p.id IS NOT NULL),
 			noted AS (INSERT INTO measured
 				SELECT what, (p).version, greatest(date_part('epoch', pg_xact_commit_timestamp(run) - (p).committed), 0) FROM seen WHERE is_fresh)
 		SELECT coalesce(array_agg(p), '{}') INTO pending FROM seen WHERE NOT is_fresh;

@@ -1,10 +1,20 @@
--- The tables and columns that TPC-H's queries 1 and 5 read, with :rows orders.  The proportions and the ranges of the
+-- The tables and columns that TPC-H's queries 1, 3, 5 and 10 read, with :rows orders.  The proportions and the ranges of the
 -- values are those of TPC-H, whose scale factor 1 has 1,500,000 orders.
 CREATE TABLE region (r_regionkey int PRIMARY KEY, r_name char(25) NOT NULL);
 CREATE TABLE nation (n_nationkey int PRIMARY KEY, n_name char(25) NOT NULL, n_regionkey int NOT NULL);
 CREATE TABLE supplier (s_suppkey int PRIMARY KEY, s_nationkey int NOT NULL);
-CREATE TABLE customer (c_custkey int PRIMARY KEY, c_nationkey int NOT NULL);
-CREATE TABLE orders (o_orderkey bigint NOT NULL, o_custkey int NOT NULL, o_orderdate date NOT NULL);
+CREATE TABLE customer (
+	c_custkey int PRIMARY KEY,
+	c_name varchar(25) NOT NULL,
+	c_address varchar(40) NOT NULL,
+	c_nationkey int NOT NULL,
+	c_phone char(15) NOT NULL,
+	c_acctbal numeric(15, 2) NOT NULL,
+	c_mktsegment char(10) NOT NULL,
+	c_comment varchar(117) NOT NULL
+);
+CREATE TABLE orders (o_orderkey bigint NOT NULL, o_custkey int NOT NULL, o_orderdate date NOT NULL,
+	o_shippriority int NOT NULL DEFAULT 0);
 CREATE TABLE lineitem (
 	l_orderkey bigint NOT NULL,
 	l_linenumber int NOT NULL,
@@ -51,7 +61,10 @@ INSERT INTO region (r_regionkey, r_name)
 INSERT INTO nation (n_nationkey, n_name, n_regionkey)
 	SELECT i, 'NATION ' || i, 1 + i % 5 FROM generate_series(1, 25) AS i;
 INSERT INTO supplier (s_suppkey, s_nationkey) SELECT i, any_of(25) FROM generate_series(1, :rows / 150) AS i;
-INSERT INTO customer (c_custkey, c_nationkey) SELECT i, any_of(25) FROM generate_series(1, :rows / 10) AS i;
+INSERT INTO customer (c_custkey, c_name, c_address, c_nationkey, c_phone, c_acctbal, c_mktsegment, c_comment)
+	SELECT i, 'Customer#' || i, left(md5(i::text), 25), any_of(25), any_of(1000000000), any_of(1100000) * 0.01 - 1000,
+		('{AUTOMOBILE, BUILDING, FURNITURE, HOUSEHOLD, MACHINERY}'::text[])[any_of(5)], repeat(md5(i::text), 2)
+	FROM generate_series(1, :rows / 10) AS i;
 CALL add_orders(1, :rows, '1992-01-01', date '1998-08-03' - date '1992-01-01');
 
 ALTER TABLE orders ADD PRIMARY KEY (o_orderkey);
