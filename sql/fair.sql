@@ -35,7 +35,11 @@ UPDATE locked SET payload = '"b3"' WHERE partition_key = 'b' AND priority = 9;
 UPDATE leased SET payload = '"b3"' WHERE partition_key = 'b' AND priority = 9;
 CALL ruststream.drain('locked', 13);
 SELECT delivered();
-CALL ruststream.drain('leased', 13);
+DO $$ BEGIN
+	FOR i IN 1..13 LOOP
+		PERFORM handle(payload), ruststream.settle('leased', id, lease => lease) FROM ruststream.claim('leased');
+	END LOOP;
+END $$;
 SELECT delivered();
 
 -- Each drain continues the turns of the last one.
