@@ -41,6 +41,9 @@ typedef struct Ring
 	int found;
 } Ring;
 
+/* The member after the last key.  A portion that follows it begins with the first key. */
+static const NullableDatum no_key = {.isnull = true};
+
 static NullableDatum
 key_of(const RsDelivery *delivery)
 {
@@ -128,8 +131,7 @@ static bool
 take_all(Ring *ring)
 {
 	RsDelivery *rows = palloc0(sizeof(RsDelivery) * (ring->limit + 1));
-	int count =
-		read_portion(ring->claim->engine, (NullableDatum){.isnull = true}, rows, ring->limit + 1);
+	int count = read_portion(ring->claim->engine, no_key, rows, ring->limit + 1);
 
 	if (count > ring->limit)
 		return false;
@@ -164,7 +166,7 @@ go_round(Ring *ring)
 		is_end = count < size || !rows[count - 1].row.has_series;
 		seen += count;
 		take_turns(ring, rows, count);
-		after = is_end ? (NullableDatum){.isnull = true} : key_of(&rows[count - 1]);
+		after = is_end ? no_key : key_of(&rows[count - 1]);
 		if (compare_keys(ring, after, claim->last_turn) == 0 || (is_end && has_wrapped))
 		{
 			claim->outlook.may_be_more = seen > 1;

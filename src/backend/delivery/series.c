@@ -582,8 +582,8 @@ try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 														 : count > 1 && search->limit > 1;
 
 	/* A run has more rows than its head, and a claim with leases must first revoke expired ones. */
-	if (tries_heads && !claim->engine->subscription->coalescing && claim->engine->form->locks_rows &&
-		!may_overlap(claim->engine))
+	if (tries_heads && !claim->engine->subscription->coalescing &&
+		claim->engine->form->locks_rows && !may_overlap(claim->engine))
 		take_heads(search, candidates, count);
 	for (int i = 0; i < count && search->found < search->limit; i++)
 	{
