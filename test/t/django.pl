@@ -86,6 +86,7 @@ PYTHON
 	succeeds("$edition: the worker exits after SIGTERM", $worker, $output);
 	is($sql->('SELECT count(*), count(DISTINCT order_id) FROM shop_invoice'), '40|40', "$edition: each order has one invoice");
 	is($sql->(q{SELECT count(*), count(DISTINCT text) FROM shop_message WHERE text LIKE 'Thank%'}), '40|40', "$edition: each task has one effect");
+	is($sql->(q{SELECT count(*), max(attempts) > 2 FROM ruststream_tasks.result WHERE status = 'SUCCESSFUL'}), '40|t', "$edition: each task has a result");
 	return;
 }
 
@@ -94,8 +95,8 @@ succeeds('the example passes pyflakes', start('empty', qw(-m pyflakes .)));
 
 # The other cases test only the Python code, and cost more on the plain edition.
 my %cases = (
-	extension => [qw(--exclude-tag=plain django_cases django_rederive)],
-	plain => [qw(--exclude-tag=extension django_cases.Migrations)]);
+	extension => [qw(--exclude-tag=plain django_cases django_rederive django_result_cases)],
+	plain => [qw(--exclude-tag=extension django_cases.Migrations django_result_cases)]);
 foreach my $edition (sort keys %cases)
 {
 	if ($edition eq 'plain')

@@ -1,6 +1,6 @@
 """Tasks whose writes commit together with the end of the task.  See docs/python.md.
 
-Each module uses only those before it: adapters, extension, definitions, tasks,
+Each module uses only those before it: adapters, extension, definitions, tasks, results,
 deliveries, and then testing and worker.
 """
 

@@ -16,6 +16,23 @@ SCHEMA = "ruststream_tasks"
 TABLE = f"{SCHEMA}.task"
 # The names of the applied queues.  Roles that only enqueue cannot see subscriptions.
 QUEUES = f"{SCHEMA}.queue"
+RESULTS = f"{SCHEMA}.result"
+
+# See results.py.  The type json also takes the values that jsonb refuses, such as NUL.
+_CREATE_RESULTS = f"""
+    CREATE TABLE {RESULTS} (
+        id bigint PRIMARY KEY,
+        payload jsonb NOT NULL,
+        status text NOT NULL,
+        attempts integer NOT NULL,
+        enqueued_at timestamptz,
+        started_at timestamptz NOT NULL,
+        last_attempted_at timestamptz NOT NULL,
+        finished_at timestamptz,
+        expires_at timestamptz NOT NULL,
+        return_value json,
+        errors json[] NOT NULL DEFAULT '{{}}');
+    CREATE INDEX ON {RESULTS} (expires_at)"""
 
 MAX_ATTEMPTS = 10
 
@@ -124,6 +141,8 @@ def apply(
             groups=True,
             partition_key=True,
         )
+        if execute(connection, "SELECT to_regclass(%s)", [RESULTS]) == [(None,)]:
+            execute(connection, _CREATE_RESULTS)
         for name, settings in queues.items():
             defaults = {"dead_letter": f"{name}.dead", "max_attempts": MAX_ATTEMPTS}
             call(connection, "subscribe", name, TABLE, None, **defaults | settings)

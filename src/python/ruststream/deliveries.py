@@ -26,7 +26,7 @@ from psycopg.errors import InvalidCursorName
 from psycopg.pq import TransactionStatus
 from psycopg.transaction import OutOfOrderTransactionNesting
 
-from . import definitions, tasks
+from . import definitions, results, tasks
 from .adapters import Adapter
 from .tasks import Delivery, Handler
 
@@ -138,8 +138,8 @@ def load(adapter: Adapter, names: Iterable[str] | None = None) -> list[Subscript
                     " extract(epoch FROM s.rate_period)::float8 / s.rate_limit"
                     " FROM ruststream.subscriptions AS s,"
                     " jsonb_to_record(s.queue_settings) AS q (locked_until_column text)"
-                    " WHERE s.name = %s",
-                    [name],
+                    " WHERE s.name = %s AND (%s OR to_regclass(%s) IS NOT NULL)",
+                    [name, name in tasks.handlers, definitions.RESULTS],
                 )
         if not rows:
             raise LookupError(f"subscription {name} is missing: apply the definitions")
@@ -308,6 +308,7 @@ class Runner:
                 has_crashed = each.row.get(subscription.lease_column or "")
                 if has_crashed and each.attempt > subscription.limit(each):
                     raise DeadLetter("the worker was lost during the last attempt")
+                results.begin(self.adapter, connection, each)
                 groups.setdefault(subscription.handler(each), []).append(each)
             except Exception as error:
                 each.close()
@@ -337,11 +338,11 @@ class Runner:
             items = [handler.item(each) for each in group]
             if inspect.iscoroutinefunction(handler.prepare):
                 waiting = asyncio.wait_for(handler.prepare(items), handler.timeout)
-                results = list(self.adapter.for_async().finish(waiting))
+                values = list(self.adapter.for_async().finish(waiting))
             else:
                 with self.timing(handler, None):
-                    results = list(handler.prepare(items))
-            if len(results) != len(group):
+                    values = list(handler.prepare(items))
+            if len(values) != len(group):
                 raise ValueError("prepare must return one result for each item")
         except BaseException as error:
             if _is_interrupt(error):
@@ -356,7 +357,7 @@ class Runner:
                 if each.is_open:
                     yield from self.prepare(handler, [each])
         else:
-            yield from ((each, (result,)) for each, result in zip(group, results))
+            yield from ((each, (result,)) for each, result in zip(group, values))
 
     def attempt(
         self,
@@ -386,6 +387,7 @@ class Runner:
                     if not is_mine:
                         raise TimeoutError
                     self.ack(adapter, connection, delivery)
+                    results.succeed(adapter, connection, delivery, result)
                 except BaseException as error:
                     # The rollback may raise another error, or swallow this one.
                     failure = error
@@ -501,6 +503,8 @@ class Runner:
         try:
             with adapter.transaction(connection):
                 has_ended = self.settle(adapter, connection, delivery, *outcome)
+                kind, text = type(error), detail[-8000:]
+                results.fail(adapter, connection, delivery, kind, text, has_ended)
         except Exception as second:
             if sqlstate(second) != LEASE_LOST:
                 raise

@@ -134,8 +134,12 @@ class Task(Handler):
             raise LookupError(f"queue {self.queue} is missing: apply the definitions")
         return rows[0][0]
 
+    def payload(self, args: Sequence[Any], kwargs: Any) -> dict[str, Any]:
+        """Return the payload of a new task."""
+        return {"task": self.name, "args": args, "kwargs": kwargs}
+
     def _publish(self, args: Sequence[Any], kwargs: Any) -> tuple[str, list[Any]]:
-        fields = {"task": self.name, "args": args, "kwargs": kwargs}
+        fields = self.payload(args, kwargs)
         # A database with the encoding SQL_ASCII refuses escapes for other characters.
         payload = json.dumps(fields, allow_nan=False, ensure_ascii=False)
         delay = self.delay

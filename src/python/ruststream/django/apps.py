@@ -74,6 +74,7 @@ def flush() -> None:
         cursor.execute("SELECT ruststream.resume()")
         cursor.execute("SELECT ruststream.run_pending()")
         cursor.execute(f"DELETE FROM {definitions.TABLE}")
+        cursor.execute(f"DELETE FROM {definitions.RESULTS}")
 
 
 def applied() -> dict[str, tuple[str, bool]]:

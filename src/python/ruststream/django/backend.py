@@ -1,7 +1,9 @@
 """The backend for Django's task interface."""
 
+import json
+import re
 from dataclasses import dataclass, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Self
 
 from django.conf import settings
@@ -11,17 +13,17 @@ from django.db import transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from .. import definitions, tasks
-from ..deliveries import delivery
+from .. import definitions, results, tasks
+from ..deliveries import DeadLetter, delivery
 from .adapter import Django, call
 
 try:
     from django import tasks as interface
-    from django.tasks import base, signals
+    from django.tasks import base, exceptions, signals
     from django.tasks.backends.base import BaseTaskBackend
 except ImportError:  # Django 5.2
     import django_tasks as interface
-    from django_tasks import base, signals
+    from django_tasks import base, exceptions, signals
     from django_tasks.backends.base import BaseTaskBackend
 
 
@@ -38,10 +40,21 @@ class Task(base.Task):
         return replace(task, partition_key=str(partition_key))
 
 
+@dataclass(frozen=True, kw_only=True)
+class _WithResult(tasks.Task):
+    """A task of the library whose payload asks the worker to keep its result."""
+
+    result: dict[str, Any] | None
+
+    def payload(self, args: Any, kwargs: Any) -> dict[str, Any]:
+        fields = super().payload(args, kwargs)
+        return fields | {"result": self.result} if self.result else fields
+
+
 class Backend(BaseTaskBackend):
     """Adds tasks in the caller's transaction.
 
-    OPTIONS has max_attempts, timeout, and the settings of ruststream.queue.
+    OPTIONS has max_attempts, timeout, result_retention, and the settings of ruststream.queue.
     """
 
     task_class = Task
@@ -55,10 +68,20 @@ class Backend(BaseTaskBackend):
             raise ImproperlyConfigured('Add "ruststream.django" to INSTALLED_APPS.')
         if not self.queues:
             raise ImproperlyConfigured(f'List the QUEUES of TASKS["{alias}"].')
+        retention = self.options.get("result_retention", timedelta(days=1))
+        if isinstance(retention, timedelta):
+            retention = retention.total_seconds()
+        if not isinstance(retention, int | float) or not retention >= 0:
+            raise ImproperlyConfigured(
+                "Set result_retention to a timedelta or seconds."
+            )
+        self.retention = min(retention, 1e11)  # timedelta.max would overflow in SQL.
+        self.supports_get_result = retention > 0
 
     def define_queues(self) -> None:
         """Make the queues known to migrate and to the worker."""
-        options = {k: v for k, v in self.options.items() if k != "timeout"}
+        own = "timeout", "result_retention"
+        options = {k: v for k, v in self.options.items() if k not in own}
         # Tasks of Django are not registered, so only this raises the queue's limit.
         options.setdefault("max_attempts", definitions.MAX_ATTEMPTS)
         for name in sorted(self.queues):
@@ -69,14 +92,23 @@ class Backend(BaseTaskBackend):
         if not find(task.module_path):
             raise LookupError(f"a worker cannot import the task {task.module_path}")
         result = _result(task, "", args, kwargs, attempts=0)
-        own = tasks.Task(
+        # A task that was defined for another backend has no key.
+        key = getattr(task, "partition_key", None)
+        using = {
+            "backend": task.backend,
+            "queue_name": task.queue_name,
+            "priority": task.priority,
+            "run_after": task.run_after and task.run_after.isoformat(),
+        } | ({} if key is None else {"partition_key": str(key)})
+        kept = {"retention": self.retention, "using": using}
+        own = _WithResult(
             function=task.func,
             name=task.module_path,
             queue=task.queue_name,
             priority=-task.priority,  # Django runs the larger number first.
             delay=task.run_after and max(task.run_after - timezone.now(), timedelta()),
-            # A task that was defined for another backend has no key.
-            partition_key=getattr(task, "partition_key", None),
+            partition_key=key,
+            result=kept if self.supports_get_result else None,
         )
         wrapper.validate_no_broken_transaction()
         with transaction.mark_for_rollback_on_error(), wrapper.wrap_database_errors:
@@ -84,6 +116,60 @@ class Backend(BaseTaskBackend):
         object.__setattr__(result, "id", id)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
+
+    def get_result(self, result_id: str) -> Any:
+        if not self.supports_get_result:
+            return super().get_result(result_id)
+        return _read(result_id)
+
+
+def _read(id: str) -> Any:
+    """Return the stored TaskResult, or raise TaskResultDoesNotExist."""
+    if not re.fullmatch("[0-9]{1,18}", str(id)):
+        raise exceptions.TaskResultDoesNotExist(id)
+    with wrapper.cursor() as cursor:
+        cursor.execute(results.READ, [id])
+        row = dict(zip([c[0] for c in cursor.description], cursor.fetchone() or []))
+    if not row:
+        raise exceptions.TaskResultDoesNotExist(id)
+    payload = json.loads(row["payload"])
+    task = _import(payload["task"])
+    if not task:
+        raise exceptions.TaskResultDoesNotExist(f"{id}: {payload['task']} is gone")
+    using = payload["result"]["using"]
+    if using["run_after"]:
+        using["run_after"] = datetime.fromisoformat(using["run_after"])
+    errors = [base.TaskError(**error) for error in json.loads(row["errors"])]
+    if (reason := row["unrecorded_error"]) is not None:
+        path = "ruststream.DeadLetter"
+        errors.append(base.TaskError(exception_class_path=path, traceback=reason))
+    result = base.TaskResult(
+        task=task.using(**using),
+        id=str(id),
+        status=base.TaskResultStatus(row["status"]),
+        enqueued_at=row["enqueued_at"],
+        started_at=row["started_at"],
+        last_attempted_at=row["last_attempted_at"],
+        finished_at=row["finished_at"],
+        args=payload["args"],
+        kwargs=payload["kwargs"],
+        backend=using["backend"],
+        errors=errors,
+        worker_ids=["ruststream"] * row["attempts"],
+    )
+    object.__setattr__(result, "_return_value", json.loads(row["return_value"]))
+    return result
+
+
+def _storable(value: Any) -> Any:
+    """Return a task's return value as a JSON value, or raise DeadLetter."""
+    try:
+        value = base.normalize_json(value)
+        json.dumps(value, allow_nan=False)
+    except (TypeError, ValueError) as error:
+        # Each retry would repeat the task's external effects, and then fail again.
+        raise DeadLetter(f"the return value is not a JSON value: {error}") from error
+    return value
 
 
 def _result(task: Any, id: str, args: Any, kwargs: Any, attempts: int) -> Any:
@@ -106,20 +192,29 @@ def _result(task: Any, id: str, args: Any, kwargs: Any, attempts: int) -> Any:
     )
 
 
-def find(name: str) -> tasks.Task | None:
+def _import(name: str) -> Any:
     """Import a task of Django.  Return None if the name is anything else."""
     try:
         task = import_string(name)
     except ImportError:
         return None
-    if not isinstance(task, base.Task):
+    return task if isinstance(task, base.Task) else None
+
+
+def find(name: str) -> tasks.Task | None:
+    """Return the library's task that runs the task of Django with this name, or None."""
+    task = _import(name)
+    if not task:
         return None
 
     def run(connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+        id, is_kept = delivery().id, "result" in delivery().row["payload"]
         if task.takes_context:
-            result = _result(task, delivery().id, args, kwargs, delivery().attempt)
+            attempt = delivery().attempt
+            result = _read(id) if is_kept else _result(task, id, args, kwargs, attempt)
             args = base.TaskContext(task_result=result), *args
-        return call(task.func, *args, **kwargs)
+        value = call(task.func, *args, **kwargs)
+        return _storable(value) if is_kept else value
 
     options = task.get_backend().options
     return tasks.Task(

@@ -1,0 +1,179 @@
+"""Tests of the results of Django's tasks.  django.pl runs them beside django_cases.py."""
+
+import threading
+from datetime import timedelta
+from unittest.mock import patch
+
+from asgiref.sync import async_to_sync
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+from django.db import connection
+from django.test import TestCase, TransactionTestCase
+from django.utils import timezone
+from django_cases import migrate, query, texts, write
+from shop.tasks import task
+
+import ruststream
+from ruststream import results
+from ruststream.django import Backend, run_pending
+from ruststream.django.adapter import Django
+from ruststream.django.backend import exceptions
+
+TASKS, RESULTS = "ruststream_tasks.task", "ruststream_tasks.result"
+
+
+@task
+def echo(value):
+    return value
+
+
+@task(takes_context=True)
+def succeed_at(context, attempt):
+    if context.attempt < attempt:
+        raise KeyError(context.attempt)
+    return context.task_result.status, len(context.task_result.errors)
+
+
+@task
+def end(how):
+    write.call(how)
+    if how == "object":
+        return object()
+    if how == "nul":
+        return "\0\ud800"
+    raise ruststream.Discard if how == "discard" else ruststream.Retry(delay=3600)
+
+
+@task(takes_context=True)
+def look_from_outside(context):
+    def look():
+        seen.append(look_from_outside.get_result(context.task_result.id).status)
+        connection.close()
+
+    seen = []
+    thread = threading.Thread(target=look)
+    thread.start()
+    thread.join()
+    return seen
+
+
+def state(result):
+    result.refresh()
+    return result.status, result.attempts, [e.exception_class for e in result.errors]
+
+
+def deliver_once():
+    [default] = ruststream.deliveries.load(Django(), ["default"])
+    ruststream.deliveries.Runner(Django()).step(default, lambda: None)
+
+
+class Results(TestCase):
+    def setUp(self):
+        run_pending()
+
+    def test_success(self):
+        past = timezone.now() - timedelta(hours=1)
+        options = dict(queue_name="mail", priority=3, partition_key=1, run_after=past)
+        result = echo.using(**options).enqueue(value={"é": [1, None]})
+        self.assertEqual(state(result), ("READY", 0, []))
+        self.assertIsNone(result.started_at)
+        run_pending()
+        found = async_to_sync(echo.aget_result)(result.id)
+        self.assertEqual(state(result), ("SUCCESSFUL", 1, []))
+        self.assertEqual(found, result)
+        self.assertEqual(found.return_value, {"é": [1, None]})
+        self.assertTrue(found.enqueued_at <= found.started_at <= found.finished_at)
+
+    def test_retries_and_redrive(self):
+        late, never = succeed_at.enqueue(3), succeed_at.enqueue(10)
+        with self.assertLogs("ruststream"):
+            run_pending(raise_errors=False)
+        self.assertEqual(state(late), ("SUCCESSFUL", 3, [KeyError] * 2))
+        self.assertEqual(late.return_value, ["RUNNING", 2])
+        self.assertIn("in succeed_at", late.errors[0].traceback)
+        self.assertLess(late.started_at, late.last_attempted_at)
+        self.assertEqual(state(never), ("FAILED", 9, [KeyError] * 9))
+        query("SELECT ruststream.redrive('default.dead')")
+        self.assertEqual((state(never), never.finished_at), (("READY", 0, []), None))
+        with self.assertLogs("ruststream"):
+            deliver_once()
+        self.assertEqual(state(never), ("READY", 1, [KeyError]))
+
+    def test_other_ends(self):
+        discarded, strange, nul = map(end.enqueue, ["discard", "object", "nul"])
+        run_pending(raise_errors=False)
+        self.assertEqual(state(discarded), ("FAILED", 1, [ruststream.Discard]))
+        self.assertEqual(state(strange), ("FAILED", 1, [ruststream.DeadLetter]))
+        self.assertEqual((state(nul)[0], nul.return_value), ("SUCCESSFUL", "\0\ud800"))
+        self.assertEqual(texts(), ["nul"])
+
+    def test_unknown_ids(self):
+        deleted = end.enqueue("retry")
+        deliver_once()
+        query(f"DELETE FROM {TASKS}")
+        for id in deleted.id, "0", "", "x", "9" * 30:
+            with self.assertRaises(exceptions.TaskResultDoesNotExist):
+                end.get_result(id)
+
+    def test_retention(self):
+        with patch.object(echo.get_backend(), "retention", 1e-6):
+            old, dead, waiting = echo.enqueue(1), *map(end.enqueue, ["object", "retry"])
+        new = echo.enqueue(2)
+        for _ in range(4):
+            deliver_once()
+        results.purge(Django())
+        self.assertEqual(query(f"SELECT count(*) FROM {RESULTS}"), [(2,)])
+        self.assertRaises(exceptions.TaskResultDoesNotExist, old.refresh)
+        self.assertEqual(state(dead)[::2], ("FAILED", [ruststream.DeadLetter]))
+        self.assertEqual(state(waiting), ("READY", 1, [ruststream.Retry]))
+        self.assertEqual(state(new), ("SUCCESSFUL", 1, []))
+
+    def test_no_retention(self):
+        backend = Backend("default", {"OPTIONS": {"result_retention": 0}})
+        result = backend.enqueue(end, ["object"], {})
+        self.assertEqual(run_pending(), 1)
+        self.assertEqual(query(f"TABLE {RESULTS}"), [])
+        self.assertRaises(NotImplementedError, backend.get_result, result.id)
+        with self.assertRaisesRegex(ImproperlyConfigured, "result_retention"):
+            Backend("default", {"OPTIONS": {"result_retention": "1 day"}})
+
+
+class Commits(TransactionTestCase):
+    def setUp(self):
+        run_pending()
+
+    def test_crashes(self):
+        result = echo.enqueue(1)
+        with patch.object(ruststream.deliveries.Runner, "attempt", return_value=None):
+            for attempt in range(1, 10):
+                deliver_once()
+                query(f"UPDATE {TASKS} SET locked_until = now()")
+                self.assertEqual(state(result), ("READY", attempt, []))
+        run_pending(raise_errors=False)
+        self.assertEqual(state(result), ("FAILED", 9, [ruststream.DeadLetter]))
+        self.assertIsNotNone(result.finished_at)
+
+    def test_result_commits_with_the_task(self):
+        result = write.enqueue("undone")
+        query(f"ALTER TABLE {RESULTS} ADD CONSTRAINT no CHECK (status <> 'SUCCESSFUL')")
+        self.addCleanup(query, f"ALTER TABLE {RESULTS} DROP CONSTRAINT no")
+        with self.assertLogs("ruststream"):
+            run_pending(raise_errors=False)
+        self.assertEqual((state(result)[0], texts()), ("FAILED", []))
+
+    def test_others_see_a_running_task(self):
+        query("SELECT ruststream.alter_subscription('default', lease => '1 h')")
+        self.addCleanup(migrate)
+        result = look_from_outside.enqueue()
+        run_pending()
+        self.assertEqual((state(result)[1], result.return_value), (1, ["RUNNING"]))
+        call_command("flush", interactive=False)
+        self.assertRaises(exceptions.TaskResultDoesNotExist, result.refresh)
+
+    def test_migrate_adds_the_table(self):
+        query(f"DROP TABLE {RESULTS}")
+        result = echo.enqueue(1)
+        self.assertRaisesRegex(LookupError, "apply the definitions", run_pending)
+        migrate()
+        run_pending()
+        self.assertEqual(state(result), ("SUCCESSFUL", 1, []))
