@@ -145,7 +145,7 @@ def test_changes_and_tasks_cause_each_other(db, connection):
             connection.execute(INSERT, [n - 1])
 
     ruststream.apply(connection)
-    publisher = count_down.create_publisher(connection, ["int"])
+    publisher = count_down.create_publisher(connection, "int")
     db.execute("SELECT ruststream.on_change('done', %s, key => '{n}')", [publisher])
     db.execute(INSERT, [2])
     assert ruststream.run_pending(connection) == 3
