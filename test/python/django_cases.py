@@ -27,6 +27,7 @@ import ruststream
 from ruststream import definitions, tasks
 from ruststream.deliveries import TransactionEnded
 from ruststream.django import Backend, Derive, Underive, each, on_change, run_pending
+from ruststream.django.adapter import Django
 
 
 def query(text):
@@ -183,6 +184,24 @@ class Tasks(TestCase):
             Backend("other", {}).define_queues()
             definitions.queue("default", max_attempts=1)
             self.assertEqual(definitions.queues["default"]["max_attempts"], 10)
+
+    def test_options_reach_the_queues(self):
+        run_pending()  # It resumes the subscriptions of a copied database.
+        options = {"fair": True, "rate_limit": 5, "workers_per_key": 3}
+        with patch.dict(definitions.queues, clear=True):
+            params = {"QUEUES": ["default", "mail"], "OPTIONS": options}
+            Backend("other", params).define_queues()
+            ruststream.queue("mail", rate_limit=1, rate_period=timedelta(hours=1))
+            ruststream.apply(Django(), with_steps=False)
+        rows = query(
+            "SELECT name, fair, rate_limit, workers_per_key FROM ruststream.subscriptions"
+            " WHERE handler IS NULL ORDER BY name"
+        )
+        self.assertEqual(rows, [("default", True, 5, 3), ("mail", True, 1, 3)])
+        for key in "aaab":
+            write.using(queue_name="mail", partition_key=key).enqueue(key)
+        self.assertEqual(run_pending(), 4)
+        self.assertIn("b", texts()[:2])
 
     def test_cron(self):
         rows = query("SELECT name, schedule FROM ruststream.schedules")

@@ -97,6 +97,21 @@ def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
 
 
+def _set_workers_per_key(connection: Any) -> None:
+    """Change the setting for all queues together, because they share one table."""
+    wanted = {name: queue.get("workers_per_key", 1) for name, queue in queues.items()}
+    if len(set(wanted.values())) > 1:
+        raise ValueError(f"give all queues the same workers_per_key, not {wanted}")
+    for name, number in execute(
+        connection,
+        "SELECT name, workers_per_key FROM ruststream.subscriptions"
+        " WHERE queue = %s::regclass",
+        [TABLE],
+    ):
+        if wanted.get(name, number) != number:
+            call(connection, "alter_subscription", name, workers_per_key=wanted[name])
+
+
 def apply(
     database: Any = "",
     *,
@@ -143,6 +158,7 @@ def apply(
         )
         if execute(connection, "SELECT to_regclass(%s)", [RESULTS]) == [(None,)]:
             execute(connection, _CREATE_RESULTS)
+        _set_workers_per_key(connection)
         for name, settings in queues.items():
             defaults = {"dead_letter": f"{name}.dead", "max_attempts": MAX_ATTEMPTS}
             call(connection, "subscribe", name, TABLE, None, **defaults | settings)

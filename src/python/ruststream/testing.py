@@ -2,6 +2,8 @@
 
 import asyncio
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import psycopg
@@ -10,7 +12,7 @@ from psycopg import sql
 from . import deliveries
 from .adapters import Adapter, AsyncGiven, adapt
 from .definitions import MAX_ATTEMPTS
-from .deliveries import Discard, Runner
+from .deliveries import Discard, Runner, Subscription
 from .tasks import Delivery
 
 
@@ -48,6 +50,25 @@ def _make_due(adapter: Adapter, delivery: Delivery) -> None:
         _query(adapter, update.format(*names, delivery.id))
 
 
+@contextmanager
+def _without_rate_limits(adapter: Adapter, names: list[str]) -> Iterator[None]:
+    """Lift the limits, under which a claim would find nothing although tasks are due."""
+    limits = _query(
+        adapter,
+        "SELECT name, rate_limit FROM ruststream.subscriptions"
+        " WHERE name = ANY (%s) AND rate_limit IS NOT NULL",
+        [names],
+    )
+    alter = "SELECT ruststream.alter_subscription"
+    for name, _ in limits:
+        _query(adapter, f"{alter}(%s, reset => '{{rate_limit}}')", [name])
+    try:
+        yield
+    finally:
+        for name, limit in limits:
+            _query(adapter, f"{alter}(%s, rate_limit => %s)", [name, limit])
+
+
 def run_pending(connection: Any, *, raise_errors: bool = True) -> int:
     """Run the due tasks, their retries and the waiting changes, until none is left.
 
@@ -56,8 +77,15 @@ def run_pending(connection: Any, *, raise_errors: bool = True) -> int:
     the end, unless raise_errors is false.
     """
     adapter = adapt(connection)
-    recorder = _Recorder(adapter)
     subscriptions = deliveries.load(adapter)
+    with _without_rate_limits(adapter, [s.name for s in subscriptions]):
+        return _run(adapter, subscriptions, raise_errors)
+
+
+def _run(
+    adapter: Adapter, subscriptions: list[Subscription], raise_errors: bool
+) -> int:
+    recorder = _Recorder(adapter)
     failures: Counter[tuple[str, str]] = Counter()
     errors: list[BaseException] = []
     succeeded = 0

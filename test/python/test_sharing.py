@@ -1,0 +1,72 @@
+"""The settings for sharing a queue, and the purge of results, with a worker."""
+
+import threading
+
+import pytest
+from conftest import PATIENCE
+
+import ruststream
+from ruststream import results
+
+INSERT = "INSERT INTO done VALUES (%s)"
+
+
+def insert(connection, n):
+    connection.execute(INSERT, [n])
+
+
+def test_keys_take_turns_within_the_rate_limit(db, work):
+    ruststream.queue(fair=True, rate_limit=20)
+    task = ruststream.task(insert)
+    ruststream.apply(db.connection)
+    db.execute("ALTER TABLE done ADD at timestamptz DEFAULT clock_timestamp()")
+    for n in 1, 1, 1, 1, 1, 2:
+        task.using(partition_key=n).enqueue(db.connection, n)
+    db.execute(INSERT, [0])
+    work()
+    db.until("count(*) = 7 FROM done")
+    assert 2 in db.column("SELECT n FROM done ORDER BY at LIMIT 3")
+    assert db.column("SELECT max(at) - min(at) > '200 ms' FROM done") == [True]
+
+
+def test_run_pending_does_not_wait_for_the_rate_limit(db):
+    ruststream.queue(rate_limit=1, rate_period="1 day")
+    task = ruststream.task(insert)
+    ruststream.apply(db.connection)
+    for n in range(3):
+        task.enqueue(db.connection, n)
+    assert ruststream.run_pending(db.connection) == 3
+    assert db.column("SELECT rate_limit FROM ruststream.subscriptions") == [1]
+
+
+def test_workers_per_key_changes_for_all_queues(db, work):
+    barrier = threading.Barrier(2, timeout=PATIENCE)
+
+    @ruststream.task
+    def meet(connection):
+        insert(connection, barrier.wait())
+
+    ruststream.queue("other")
+    ruststream.apply(db.connection)
+    ruststream.queue(workers_per_key=2)
+    with pytest.raises(ValueError, match="the same workers_per_key"):
+        ruststream.apply(db.connection)
+    ruststream.queue("other", workers_per_key=2)
+    work(concurrency=2)
+    for _ in range(2):
+        meet.using(partition_key="one").enqueue(db.connection)
+    db.until("count(*) = 2 FROM done")
+
+
+def test_a_worker_deletes_the_expired_results(db, work, monkeypatch):
+    monkeypatch.setattr("ruststream.worker._PURGE_INTERVAL", float("inf"))
+    ruststream.queue()
+    ruststream.apply(db.connection)
+    db.execute(
+        "INSERT INTO ruststream_tasks.result SELECT n, '{}', 'SUCCESSFUL', 1, at, at, at,"
+        " at, at + CASE n WHEN 0 THEN interval '1 day' ELSE '0' END"
+        " FROM generate_series(0, %s::int) AS n, now() AS at",
+        [results.PURGE_BATCH + 1],
+    )
+    work()
+    db.until("array_agg(id) = '{0}' FROM ruststream_tasks.result")
