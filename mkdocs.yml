@@ -62,6 +62,7 @@ nav:
       - The web page and metrics: docs/serve.md
       - Databases for Python and Django: docs/python-databases.md
       - Python functions in operation: docs/python-functions.md
+      - Results and shared queues in Python: docs/django-tasks.md
       - Privileges: docs/privileges.md
       - Differences between the editions: docs/editions.md
       - Recipes: examples/README.md
