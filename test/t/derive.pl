@@ -236,6 +236,9 @@ $begin_detach->('receipt', 'receipt_2');
 $takings->("SELECT ruststream.refresh('takings')");
 is($takings->('INSERT INTO receipt_2 VALUES (2, 100)'), '(5,10)', 'deltas: a write of a partition whose DETACH is pending does not count');
 is($takings->('DROP TABLE receipt_2'), '(5,10)', 'deltas: neither does its DROP');
+ask($root, ask($root, q{SELECT format('REFRESH MATERIALIZED VIEW %I.%I WITH NO DATA', schemaname, matviewname)
+	FROM pg_matviews WHERE schemaname = 'ruststream_internal'}));
+is($takings->('INSERT INTO receipt VALUES (1, 5)'), '(6,15)', 'deltas: a tally that is not populated is replaced');
 like(eval { ask($owner, "SELECT ruststream.derive('stored', deltas => true)") } // $@,
 	qr/how a value is stored/, 'deltas: the log does not have the size of a compressed value');
 
@@ -249,6 +252,17 @@ ask($owner, $_) for "SELECT ruststream.derive('takings')", "SELECT ruststream.de
   "SELECT ruststream.unsubscribe('takings')", 'DROP TABLE receipt CASCADE', 'DROP MATERIALIZED VIEW stored';
 is(ask($owner, 'SELECT DISTINCT role FROM audit'), 'app', 'deltas: an owner cannot make an event trigger run as a superuser');
 ask($root, 'DROP EVENT TRIGGER audit');
+
+ask($root, <<'SQL');
+CREATE SCHEMA closed;
+GRANT USAGE ON SCHEMA closed TO app;
+CREATE MATERIALIZED VIEW closed.kinds AS SELECT id, name FROM kind;
+ALTER MATERIALIZED VIEW closed.kinds OWNER TO app
+SQL
+like(eval { ask($owner, "SELECT ruststream.derive('closed.kinds', key => '{id}')") } // $@,
+	qr/HINT: .*CREATE UNIQUE INDEX ON closed\.kinds \(id\).*GRANT CREATE ON SCHEMA closed TO app/,
+	'if the owner may not create the index of a materialized view, the error has the remedies');
+ask($root, 'DROP SCHEMA closed CASCADE');
 
 # One session defines a derived table, and a session with other settings follows its definition and does its runs.
 for my $case (

@@ -42,6 +42,15 @@ blocks_of(const RsDerived *derived)
 
 /* -------------------------------------------------------------- relations */
 
+/* No query can read a tally after a superuser's REFRESH .. WITH NO DATA. */
+static bool
+is_populated(Oid tally)
+{
+	HeapTuple tuple = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(tally));
+
+	return tuple != NULL && ((Form_pg_class) GETSTRUCT(tuple))->relispopulated;
+}
+
 static bool
 fits(const RsBlock *block)
 {
@@ -71,7 +80,7 @@ rs_tallies_fit(const RsDerived *derived)
 
 	foreach (cell, blocks_of(derived))
 	{
-		if (!fits(lfirst(cell)))
+		if (!fits(lfirst(cell)) || !is_populated(((RsBlock *) lfirst(cell))->relation))
 			return false;
 	}
 	return !OidIsValid(get_relname_relid(next, get_namespace_oid(RS_INTERNAL_SCHEMA, false)));

@@ -371,6 +371,24 @@ finds_key(Relation view, Relation index, List *key)
 			(index->rd_index->indisunique && list_length(names) == index->rd_index->indnkeyatts));
 }
 
+/* Even the owner needs this privilege, and the server's error does not mention the index. */
+static void
+check_may_index(Oid target, List *columns)
+{
+	Oid schema = get_rel_namespace(target);
+	char *label = rs_relation_label(target);
+	char *role = GetUserNameFromId(GetUserId(), false);
+
+	if (rs_namespace_aclcheck(schema, GetUserId(), ACL_CREATE) != ACLCHECK_OK)
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("role \"%s\" may not create an index on materialized view %s", role, label),
+				errdetail("Runs need an index to find its rows by their key."),
+				errhint("Let a superuser run CREATE UNIQUE INDEX ON %s (%s), or GRANT CREATE ON "
+						"SCHEMA %s TO %s.",
+						label, rs_quoted_names(columns),
+						quote_identifier(get_namespace_name(schema)), quote_identifier(role)));
+}
+
 /* Create the unique index of a materialized view.  Add a hint to the error for a duplicate. */
 static void
 index_matview(Oid target, List *columns)
@@ -406,6 +424,7 @@ rs_target_index(const RsDefinition *definition)
 
 	if (columns == NIL || has_index(definition->target, definition->run_key, finds_key))
 		return;
+	check_may_index(definition->target, columns);
 	index_matview(definition->target, columns);
 	ereport(NOTICE,
 			errmsg("created a unique index on (%s) of materialized view %s",
