@@ -3,6 +3,7 @@
 use strict;
 use warnings;
 
+use DBD::Pg qw(PG_ASYNC);
 use FindBin;
 use lib $FindBin::RealBin;
 use RuststreamTest;
@@ -77,6 +78,27 @@ SQL
 	$ask->("SELECT ruststream.pause('q')");
 	is($ask->("SELECT count(*) FROM log WHERE key = 'large' AND n < (SELECT max(n) FROM log WHERE key <> 'large')"),
 		9, "$edition, $form: a worker gives the large tenant one turn per round");
+
+	# The handler of key 0 holds its row lock at a gate, while another session continues the round.
+	$ask->(<<'SQL');
+TRUNCATE log;
+SELECT ruststream.create_queue('slow', partition_key => true);
+INSERT INTO slow (partition_key, payload) SELECT i % 6, '0' FROM generate_series(1, 12) AS i;
+CREATE FUNCTION gated(task slow) RETURNS void LANGUAGE sql AS $$
+	INSERT INTO log (key) VALUES (task.partition_key);
+	SELECT pg_advisory_xact_lock(1, task.partition_key::integer)
+$$;
+SELECT ruststream.subscribe('slow', 'slow', 'gated', workers => 0, fair => true);
+SQL
+	my ($gate, $slow) = map { $node->open_session($database) } 1 .. 2;
+	$gate->do('SELECT pg_advisory_lock(1, 0)');
+	$slow->do("CALL ruststream.drain('slow', 1)", { pg_async => PG_ASYNC });
+	wait_until($node, "SELECT cardinality(pg_blocking_pids($slow->{pg_pid})) > 0");
+	$ask->("CALL ruststream.drain('slow', 3)");
+	$gate->do('SELECT pg_advisory_unlock(1, 0)');
+	$slow->pg_result;
+	$ask->("CALL ruststream.drain('slow', 2)");
+	is($delivered->(), '0 1 2 3 4 5', "$edition: a slow handler does not set the round back");
 }
 
 done_testing();

@@ -193,6 +193,10 @@ BEGIN
 				PERFORM ruststream_internal.trace_step('CLAIM ' || coalesce(cardinality(state.deliveries), 0));
 			END IF;
 			state.is_idle := state.deliveries IS NULL;
+			-- The memo that was written last counts, so after a slow handler it would set the round back.
+			IF s.fair THEN
+				PERFORM ruststream_internal.pass_turns(s, queue, state.deliveries);
+			END IF;
 		END IF;
 		FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) BY coalesce(s.batch_size, 1) LOOP
 			stage := 'handler';
@@ -282,7 +286,7 @@ BEGIN
 	FOREACH d IN ARRAY done LOOP
 		state := ruststream_internal.report(state, s, d);
 	END LOOP;
-	IF locks_rows AND s.fair THEN
+	IF locks_rows AND s.fair AND cardinality(done) < cardinality(state.deliveries) THEN
 		PERFORM ruststream_internal.pass_turns(s, queue, done);
 	END IF;
 	IF locks_rows AND NOT state.is_idle THEN
