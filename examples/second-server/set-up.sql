@@ -1,6 +1,7 @@
 -- Connect the two servers.  The variables "primary" and "second" are their connection strings.
 \connect :primary
 \ir tables.sql
+INSERT INTO store VALUES (1, 'store 1');
 CREATE PUBLICATION sources FOR TABLE store, sale;
 
 \connect :second
