@@ -28,6 +28,18 @@ def test_only_the_latest_time_runs(db):
     assert days == [3]
 
 
+def test_a_later_time_keeps_the_place_in_the_queue(db):
+    seen = []
+    mail = ruststream.task(name="mail")(lambda connection: seen.append("mail"))
+    ruststream.cron("0 3 1 1 *", name="digest")(lambda at: seen.append(at.day))
+    ruststream.apply(db.connection)
+    publish(db, 1)
+    mail.enqueue(db.connection)
+    publish(db, 2, 3)
+    ruststream.run_pending(db.connection)
+    assert seen == [3, "mail"]
+
+
 @pytest.mark.parametrize("priority", [-1, 1], ids=["first", "last"])
 def test_a_later_time_replaces_the_retry_of_a_running_task(db, priority):
     days = []

@@ -207,7 +207,18 @@ class InTurn(Task):
 
 
 # A new time replaces the task that waits.  It skips a task that a run is deleting.
-_REPLACE = f"""DELETE FROM {TABLE} WHERE id IN (
+# An untried task keeps its place, or a backlog longer than the period would starve it.
+_REPLACE = f"""UPDATE {TABLE}
+    SET payload = pg_catalog.jsonb_set(payload, ARRAY['args'], pg_catalog.jsonb_build_array($1))
+    WHERE id = (
+        SELECT id FROM {TABLE} WHERE attempt = 1 AND locked_until IS NULL AND id = (
+            SELECT pg_catalog.max(id) FROM {TABLE}
+            WHERE group_name = {{queue}} AND partition_key = {{key}})
+        FOR UPDATE SKIP LOCKED);
+    IF FOUND THEN
+        RETURN ruststream.ack();
+    END IF;
+    DELETE FROM {TABLE} WHERE id IN (
         SELECT id FROM {TABLE} WHERE group_name = {{queue}} AND partition_key = {{key}}
             AND (locked_until > pg_catalog.clock_timestamp()) IS NOT TRUE
         FOR UPDATE SKIP LOCKED);"""
