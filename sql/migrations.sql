@@ -50,7 +50,7 @@ CALL ruststream.drain('words');
 INSERT INTO words VALUES (6, 'mismatch');
 CALL ruststream.drain('words');
 
--- If the handler reads a row of another table, its old plans cost one attempt.
+-- If the handler reads a row of another table, its old plans cost no attempt either.
 CREATE TABLE other AS SELECT 'other'::varchar(9) AS word;
 CREATE FUNCTION look_up(words) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -59,14 +59,12 @@ BEGIN
 	SELECT * INTO entry FROM other;
 	INSERT INTO given (payload) VALUES (entry.word);
 END $$;
-SELECT ruststream.alter_subscription('words', handler => 'look_up', on_error => 'retry', retry_delay => '1 ms');
+SELECT ruststream.alter_subscription('words', handler => 'look_up', on_error => 'discard');
 INSERT INTO words VALUES (7);
 CALL ruststream.drain('words');
 ALTER TABLE other ALTER word TYPE text;
 INSERT INTO words VALUES (8);
-SET client_min_messages = error;
-CALL ruststream.drain('words', 2);
-RESET client_min_messages;
+CALL ruststream.drain('words');
 
 -- The payload's type gets another name.
 CREATE TYPE mood AS ENUM ('calm', 'glad');

@@ -61,5 +61,18 @@ SELECT handled();
 SELECT id, coalesce(attempt, 1) AS attempt FROM jobs ORDER BY id;
 SELECT ruststream.unsubscribe('retry');
 
+-- An urgent row whose delay is always over lets the less urgent rows run.
+CREATE TABLE polls (id int PRIMARY KEY, urgency int, due timestamptz);
+CREATE INDEX ON polls (urgency NULLS FIRST, due NULLS FIRST, id);
+CREATE FUNCTION poll(task polls) RETURNS ruststream.outcome
+LANGUAGE sql AS $$ SELECT CASE task.id WHEN 1 THEN ruststream.retry_after('0') ELSE ruststream.ack() END $$;
+SELECT ruststream.attach_queue('polls', 'id', priority_column => 'urgency', retry_after_column => 'due',
+	delete_finished => true);
+SELECT ruststream.subscribe('retry', 'polls', 'poll', workers => 0);
+INSERT INTO polls VALUES (1, 1), (2, 2);
+CALL ruststream.drain('retry', 30);
+SELECT id FROM polls;
+SELECT ruststream.unsubscribe('retry');
+
 SET client_min_messages = warning;
 DROP SCHEMA rs_retry CASCADE;

@@ -171,7 +171,10 @@ extern ErrorData *rs_make_error(const RsEngine *engine, int sqlstate, const char
 								const char *detail, const char *hint);
 extern void rs_add_detail(const RsEngine *engine, ErrorData *error, const char *sentence);
 
-/* Return true for a serialization failure or a deadlock. */
+/* Return true if a plan of PL/pgSQL expects the former type of a column.  ResetPlanCache helps. */
+extern bool rs_is_stale_plan(const ErrorData *error);
+
+/* Return true for a serialization failure, a deadlock, or a stale plan. */
 extern bool rs_is_transient(const ErrorData *error);
 
 /*
@@ -298,7 +301,7 @@ extern void rs_skip_after_claim(const RsClaim *claim);
 /* Stop skipping the rows whose delay was over at this time.  Return true if there were any. */
 extern bool rs_end_round(RsEngine *engine, TimestampTz time);
 
-/* Call this for a failed row that was delayed.  The next claim may take less urgent rows first. */
+/* Call this for a row that was delayed.  The next claim may take less urgent rows first. */
 extern void rs_yield_after_failure(RsEngine *engine, const RsDelivery *delivery);
 
 /* A floor that was handed over ends after this many claims without a failure, or by this call. */

@@ -14,6 +14,7 @@
 #include "access/xact.h"
 #include "utils/guc.h"
 #include "utils/memutils.h"
+#include "utils/plancache.h"
 #include "utils/snapmgr.h"
 
 /* ------------------------------------------------------------------- errors */
@@ -40,6 +41,8 @@ rs_keep_error(RsEngine *engine, const ErrorData *earlier)
 	MemoryContextSwitchTo(engine->claim_context);
 	error = CopyErrorData();
 	FlushErrorState();
+	if (rs_is_stale_plan(error))
+		ResetPlanCache();
 	if (earlier != NULL)
 		rs_add_detail(engine, error,
 					  psprintf("The delivery had failed before: %s", earlier->message));

@@ -398,12 +398,12 @@ rs_conclude(RsDelivery *delivery)
 		rs_skip_row(engine, delivery, rs_back_off(delivery));
 	else
 		rs_end_backoff(delivery);
+	if (outcome == RS_OUTCOME_RETRY_AFTER && !delivery->is_unsettled)
+		rs_yield_after_failure(engine, delivery);
 	if (delivery->error != NULL)
 	{
 		if (!delivery->is_reported)
 			report_failure(delivery, 1, delivery->error);
-		if (outcome == RS_OUTCOME_RETRY_AFTER && !delivery->is_unsettled)
-			rs_yield_after_failure(engine, delivery);
 		rs_stats_count(RS_COUNT_FAILED);
 	}
 	engine->transient.claims = 0;

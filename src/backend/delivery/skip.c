@@ -20,6 +20,7 @@
  * A failed row with a delay goes to the end of its priority, so it can starve only less urgent
  * rows.  A round would make its retry wait for all of them.  Instead, if retries keep failing, each
  * such failure yields one claim to the less urgent rows.  If that row fails too, it yields in turn.
+ * The outcome retry_after counts as a failure here, because a short delay has the same effect.
  *
  *-------------------------------------------------------------------------
  */

@@ -35,10 +35,20 @@ rs_trace_step(const RsEngine *engine, rs_step step, const char *suffix)
 }
 
 bool
+rs_is_stale_plan(const ErrorData *error)
+{
+	static const char start[] = "type of parameter %d";
+
+	/* The message_id is not translated. */
+	return error->sqlerrcode == ERRCODE_DATATYPE_MISMATCH && error->message_id != NULL &&
+		   strncmp(error->message_id, start, strlen(start)) == 0;
+}
+
+bool
 rs_is_transient(const ErrorData *error)
 {
 	return error->sqlerrcode == ERRCODE_T_R_SERIALIZATION_FAILURE ||
-		   error->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED;
+		   error->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED || rs_is_stale_plan(error);
 }
 
 ErrorData *

@@ -199,7 +199,7 @@ skip_row(const rs_row *row, int64_t times)
 	replace_id(&skipped->floor, copy_id(row->id));
 }
 
-/* Call this for a failed row that was delayed. */
+/* Call this for a row that was delayed, after a failure or by its handler. */
 static void
 yield_after_failure(const rs_row *row)
 {
@@ -226,11 +226,11 @@ rs_skip_after_delivery(const rs_row *row)
 	skipped->deliveries += rs_is_skipping(skipped);
 	if (row->settlement.outcome == RS_OUTCOME_RETRY || row->is_still_due)
 		skip_row(row, times + 1);
-	else if (row->settlement.outcome == RS_OUTCOME_RETRY_AFTER && !row->settlement.delay_is_given)
+	else if (row->settlement.outcome == RS_OUTCOME_RETRY_AFTER)
 	{
-		if (row->has_error)
-			yield_after_failure(row);
-		if (row->worker->plan.table.column[RS_ROLE_ATTEMPT] == NULL &&
+		yield_after_failure(row);
+		if (!row->settlement.delay_is_given &&
+			row->worker->plan.table.column[RS_ROLE_ATTEMPT] == NULL &&
 			count_rows(skipped) < MAX_LISTED)
 			add_row(&skipped->released,
 					(rs_returned){copy_id(row->id), rs_monotonic() + MINUTE, times + 1});

@@ -140,7 +140,7 @@ BEGIN
 	cursor.mark := CASE WHEN cursor.streak >= 100 AND cursor.claims % 10 <> 0 THEN place END;
 	IF d.outcome = 'retry' OR has_failed AND d.outcome = 'unsettled' THEN
 		RETURN ruststream_internal.skip(cursor, s, d, is_drain);
-	ELSIF has_failed AND d.outcome = 'retry_after' AND d.due IS NOT NULL THEN
+	ELSIF d.outcome = 'retry_after' AND d.due IS NOT NULL THEN
 		cursor.failed_retries := coalesce(cursor.failed_retries, 0) + 1;
 		place.due := 'infinity';
 		cursor.mark := CASE WHEN cursor.failed_retries >= 10 THEN place END;

@@ -20,14 +20,18 @@ BEGIN
 	RETURN row_count;
 END $$;
 
--- Return true for a serialization failure or a deadlock.
+/*
+ * Return true for a serialization failure, a deadlock, or a plan of PL/pgSQL that expects the former type of a column.
+ * SQL sees only the translated message, so with other languages the latter is an ordinary failure.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.is_transient(error ruststream_internal.error)
 RETURNS boolean
 LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN coalesce(error.code IN ('40001', '40P01'), false);
+	RETURN coalesce(error.code IN ('40001', '40P01')
+		OR error.code = '42804' AND error.message LIKE 'type of parameter %', false);
 END $$;
 
 /*
