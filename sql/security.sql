@@ -305,7 +305,14 @@ RESET ROLE;
 --
 -- Only our functions write our tables
 --
--- If another role can write them, nothing is delivered or subscribed.
+-- A GRANT leaves only the privilege to read them, so deliveries continue.
+BEGIN;
+GRANT ALL ON ALL TABLES IN SCHEMA ruststream TO sec_owner;
+SELECT has_table_privilege('sec_owner', 'ruststream.schedule', 'SELECT') AS may_read,
+	refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
+ROLLBACK;
+-- If another role can write them anyway, nothing is delivered or subscribed.
+ALTER EVENT TRIGGER ruststream_revoke_writing DISABLE;
 GRANT INSERT ON ruststream_internal.queue TO sec_owner;
 SELECT refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
 CALL ruststream.drain('parts');
@@ -316,6 +323,7 @@ REVOKE ALL ON ruststream_internal.subscription FROM PUBLIC;
 GRANT TRIGGER ON ruststream_internal.failure_history TO sec_owner;
 SELECT refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
 REVOKE ALL ON ruststream_internal.failure_history FROM sec_owner;
+ALTER EVENT TRIGGER ruststream_revoke_writing ENABLE ALWAYS;
 -- the privilege to read them is allowed
 GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.failure_history TO sec_owner;
 SELECT ruststream.alter_subscription('parts', workers => 0);

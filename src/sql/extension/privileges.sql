@@ -1,7 +1,37 @@
 /*
- * The privileges.  ALTER DEFAULT PRIVILEGES may have granted some while the objects
- * were created.  So first revoke everything from all roles except the owner.
+ * The privileges on our objects.  end.sql grants those that users need.
  */
+
+/*
+ * After a GRANT, revoke the privileges that let a role write our tables.  GRANT ALL ON ALL TABLES IN SCHEMA would
+ * otherwise stop all deliveries (src/backend/catalog/rights.c).
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.revoke_writing()
+RETURNS event_trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	unsafe pg_catalog.record;
+BEGIN
+	FOR unsafe IN SELECT string_agg(DISTINCT c.oid::regclass::text, ', ') AS tables,
+			CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END AS role
+		FROM pg_extension AS e
+			JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid) AND d.deptype = 'e'
+			JOIN pg_class AS c ON (c.tableoid, c.oid) = (d.classid, d.objid), aclexplode(c.relacl) AS g
+		WHERE e.extname = 'ruststream' AND c.relkind = 'r' AND g.grantee <> c.relowner
+			AND g.privilege_type IN ('INSERT', 'UPDATE', 'DELETE', 'TRUNCATE', 'REFERENCES', 'TRIGGER')
+		GROUP BY g.grantee ORDER BY g.grantee
+	LOOP
+		EXECUTE format('REVOKE INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER ON %s FROM %s CASCADE',
+			unsafe.tables, unsafe.role);
+		RAISE WARNING 'privileges to write % were not granted to %', unsafe.tables, unsafe.role
+			USING ERRCODE = '01007',
+				DETAIL = 'Such privileges would let a role run code as other roles. No call of ruststream needs them.';
+	END LOOP;
+END $$;
+
+-- ALTER DEFAULT PRIVILEGES may have granted some while the objects were created.  So revoke all but the owner's.
 DO $$
 DECLARE
 	schemas pg_catalog.oid[] := ARRAY['ruststream', 'ruststream_internal']::regnamespace[];
@@ -31,3 +61,7 @@ BEGIN
 		EXECUTE command;
 	END LOOP;
 END $$;
+
+CREATE EVENT TRIGGER ruststream_revoke_writing ON ddl_command_end WHEN TAG IN ('GRANT')
+	EXECUTE FUNCTION ruststream_internal.revoke_writing();
+ALTER EVENT TRIGGER ruststream_revoke_writing ENABLE ALWAYS;
