@@ -127,7 +127,10 @@ BEGIN
 		LIMIT 1);
 END $$;
 
--- Return the tables that have a former name of a source, but are no sources.  The function probably reads them now.
+/*
+ * Return the tables that have a former name of a source, but are no sources, and such views that read no source.  The
+ * function probably reads them now.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.rivals_of_table(s ruststream_internal.source)
 RETURNS regclass[]
 LANGUAGE plpgsql STABLE
@@ -138,9 +141,11 @@ BEGIN
 		SELECT c.oid FROM jsonb_each(s.shape -> 'names') AS e
 			JOIN pg_namespace AS n ON n.nspname = (e.value ->> 0)::name
 			JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = (e.value ->> 1)::name
-		WHERE c.oid <> s.relation AND c.relkind IN ('r', 'p', 'f') AND NOT EXISTS (
+		WHERE c.oid <> s.relation AND c.relkind IN ('r', 'p', 'f', 'v', 'm') AND NOT EXISTS (
 			SELECT FROM ruststream_internal.source AS o
-			WHERE o.subscription_id = s.subscription_id AND o.relation = c.oid));
+			WHERE o.subscription_id = s.subscription_id AND (o.relation = c.oid OR c.relkind = 'v' AND EXISTS (
+				SELECT FROM pg_rewrite AS r JOIN pg_depend AS d ON d.classid = r.tableoid AND d.objid = r.oid
+				WHERE r.ev_class = c.oid AND d.refclassid = 'pg_class'::regclass AND d.refobjid = o.relation))));
 END $$;
 
 -- Raise an error unless a subscription can follow a source, whose columns rebind has found.
