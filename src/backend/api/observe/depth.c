@@ -39,6 +39,7 @@
 #include "utils/rel.h"
 #include "utils/rls.h"
 #include "utils/snapmgr.h"
+#include "utils/tuplestore.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_depth);
 PG_FUNCTION_INFO_V1(rs_sql_tasks);
