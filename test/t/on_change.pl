@@ -257,6 +257,21 @@ $waiter->pg_result;
 wait_for($node, "SELECT NOT EXISTS (SELECT FROM ruststream.stat_worker WHERE subscription = 'doomed' AND state = 'delivering')",
 	'the only source can be dropped during a run');
 
+# ------------------------------------------------------------------ a replaced function
+
+# The drain has found the function, and waits for the source before it compiles the call.
+follow('replaced', 1, 'NULL', 'workers => 0');
+ask('BEGIN; LOCK replaced');
+$waiter->do("SET deadlock_timeout = '1 d'");
+$waiter->do("CALL ruststream.drain('replaced')", { pg_async => PG_ASYNC });
+wait_until($node, "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = $waiter->{pg_pid}");
+ask(<<'SQL');
+DROP FUNCTION replaced;
+CREATE FUNCTION replaced(ids int[]) RETURNS void LANGUAGE sql AS $$ INSERT INTO call (name, ids) VALUES ('successor', ids) $$;
+COMMIT
+SQL
+is(eval { $waiter->pg_result; ask(keys_done('successor')) } // $@, 1, 'the function can be dropped and created while its subscription is loaded');
+
 # ------------------------------------------------------------------------------ memory
 
 if (long_run())

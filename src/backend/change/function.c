@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/citus_commit.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/change/run.h"
 #include "backend/compat.h"
 
@@ -206,6 +207,8 @@ rs_compile_function(const RsSubscription *subscription, uint64 generation)
 	Oid *types;
 	int count;
 
+	/* If the function was dropped during this load, the next load finds its successor. */
+	rs_require_same(OidIsValid(rs_function_owner(function)), subscription->handler.name);
 	(void) get_func_signature(function, &types, &count);
 	compiled->methods = &methods;
 	compiled->key = rs_key_of_function(function);
