@@ -67,6 +67,24 @@ ask($app, 'ALTER TABLE kinds RENAME name TO label');
 wait_for($node, "SELECT count(*) FROM document WHERE fields ? 'label'", 'a worker notices other DDL for a view below', 2, 'shop');
 ask($app, 'DROP TABLE document');
 
+# Only a worker finds this cause.  With rests that double up to 30 s, 12 attempts would take 211 s.
+if (long_run())
+{
+	my $attempts = 0;
+
+	ask($app, "SELECT ruststream.derive('keyless', 'kinds', '{id}')");
+	fresh_rows('keyless');
+	ask($app, "SELECT ruststream.refresh('keyless'); ALTER TABLE keyless DROP CONSTRAINT keyless_pkey");
+	my $end = time + $PostgreSQL::Test::Utils::timeout_default;
+	while ($attempts < 12 && time < $end)
+	{
+		eval { ask($app, "CALL ruststream.wait_for('keyless', '200 ms')") };
+		$attempts = () = slurp_file($node->logfile) =~ /ERROR: +table public\.keyless has no primary key/g;
+	}
+	cmp_ok($attempts, '>=', 12, 'wait_for shortens the rest of a subscription that was broken');
+	ask($app, 'DROP TABLE keyless');
+}
+
 # A function turns row-level security on between the check of the view and the statement of a run.
 ask($app, <<'SQL');
 BEGIN;

@@ -352,6 +352,22 @@ rs_duty_heartbeat_wanted_until(Oid database, Oid owner)
 	return until;
 }
 
+void
+rs_duty_shorten_rest(int32 subscription_id)
+{
+	uint64 latest = (uint64) TimestampTzPlusMilliseconds(rs_steady_now(), rs_restart_delay(1));
+	RsDuty *duty;
+
+	if (rs_shared == NULL)
+		return;
+
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	duty = rs_duty_find(subscription_id);
+	if (duty != NULL && pg_atomic_read_u64(&duty->rests_until) > latest)
+		pg_atomic_write_u64(&duty->rests_until, latest);
+	LWLockRelease(rs_shared->lock);
+}
+
 /* -------------------------------------------------------- called by workers */
 
 void

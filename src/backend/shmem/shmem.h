@@ -140,6 +140,9 @@ extern void rs_wake_pruner_at_commit(void);
  */
 extern void rs_duty_broken(int32 subscription_id, const char *reason, const char *needed_setting);
 
+/* If workers have failed to serve a subscription, let them try again after the shortest rest. */
+extern void rs_duty_shorten_rest(int32 subscription_id);
+
 /*
  * Store bytes for the subscription's next worker (delivery/skip.c), in place of any earlier ones.
  * rs_duty_take_handover removes them, and returns a palloc'd copy, or NULL if there are none.

@@ -93,6 +93,8 @@ await(int32 *current, int32 subscription)
 	if (subscription == 0)
 		return;
 	rs_set_awaited(subscription, true);
+	/* The cause of a failure may have been fixed just before the call. */
+	rs_duty_shorten_rest(subscription);
 	rs_wake_subscription_at_commit(rs_objects(false)->change, subscription);
 }
 
