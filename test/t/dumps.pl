@@ -349,6 +349,8 @@ is(sql('app', 'stored_jobs', 'SET client_min_messages = error; SELECT ruststream
 sql('app', 'stored_jobs', 'SELECT ruststream.resume()');
 is(sql('app', 'stored_jobs', $followed), '2|2|1', 'after resume, they follow their sources, in their own time zone');
 is(sql('app', 'stored_jobs', q{SELECT subscription FROM ruststream.status WHERE state = 'broken'}), 'dropped', 'a dropped one stays broken');
+like(($node->psql('stored_schema', "CALL ruststream.wait_for('above')"))[2], qr/HINT: .*schema-only restore.*definitions/,
+	'after a restore of the schema, wait_for has the remedy for a view that reads only materialized views');
 sql('app', 'stored_schema', $definitions);
 is(sql('app', 'stored_schema', $followed), '2|1|1', 'after a restore of the schema, the definitions populate them, and add no index');
 

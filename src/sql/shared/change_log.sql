@@ -34,7 +34,8 @@ BEGIN
 	SELECT s.id, s.queue INTO id, queue FROM ruststream_internal.subscription AS s WHERE s.name = subscription;
 	IF id IS NULL THEN
 		RAISE undefined_object USING MESSAGE = format('subscription "%s" does not exist', subscription),
-			HINT = 'Look up the name in the view ruststream.status.';
+			HINT = 'Look up the name in the view ruststream.status. After a schema-only restore, '
+				'run the calls that ruststream.definitions() returns in the original database.';
 	ELSIF queue <> 'ruststream_internal.change'::regclass THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('subscription "%s" does not follow the changes of a table', subscription),
