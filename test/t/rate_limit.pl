@@ -113,6 +113,17 @@ test_waiting();
 like(error_of(q{SELECT ruststream.subscribe('locks', ruststream.create_queue('locks'), NULL, rate_limit => 1)}),
 	qr/rate_limit needs the extension.*HINT/s, 'plain: row locks are refused');
 
+# An open transaction keeps its deleted rows, as an old snapshot does.  Reading all of them would take a million entries.
+is(sql(<<'SQL'), "1000\n1000\n0|t", 'plain: the record of a claim does not read the records of all earlier claims');
+VACUUM ANALYZE ruststream_internal.memo;
+BEGIN;
+SELECT count(ruststream_internal.remember(-1, 'rate', i::text)) FROM generate_series(1, 1000) AS i;
+SELECT ruststream_internal.recall(-1, 'rate');
+SELECT pg_stat_get_xact_numscans('ruststream_internal.memo'::regclass),
+	pg_stat_get_xact_tuples_returned('ruststream_internal.memo_pkey'::regclass) < 100000;
+ROLLBACK;
+SQL
+
 $database = 'postgres';
 sql($setup);
 compete('locks', "form => 'row_lock'", 'workers => 8', ('ruststream.drain', 'claim_all') x 2);

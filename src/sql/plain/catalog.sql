@@ -194,22 +194,37 @@ CREATE OR REPLACE FUNCTION ruststream_internal.recall(subscription_id integer, k
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
+SET enable_sort = off
 AS $$
 BEGIN
 	RETURN (SELECT m.value FROM ruststream_internal.memo AS m
 		WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);
 END $$;
 
--- Replace a subscription's memo of this kind.  NULL deletes it.
+/*
+ * Replace a subscription's memo of this kind.  NULL deletes it.
+ *
+ * Some memos change with each claim, and an old snapshot keeps all their deleted rows.  So most calls read only the
+ * newest rows.  The others also delete the rows of transactions that have committed late.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.remember(subscription_id integer, kind text, value text)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_sort = off
 AS $$
+DECLARE
+	newest bigint := (SELECT m.number FROM ruststream_internal.memo AS m
+		WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);
+	lowest bigint := CASE WHEN $3 IS NULL OR newest % 101 = 0 THEN 0 ELSE newest - 20 END;
+	replaced bigint;
 BEGIN
-	DELETE FROM ruststream_internal.memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 AND m.number = ANY (ARRAY(
-		SELECT o.number FROM ruststream_internal.memo AS o
-		WHERE o.subscription_id = $1 AND o.kind = $2 FOR UPDATE SKIP LOCKED));
+	FOR replaced IN SELECT m.number FROM ruststream_internal.memo AS m
+		WHERE m.subscription_id = $1 AND m.kind = $2 AND m.number >= lowest FOR UPDATE SKIP LOCKED
+	LOOP
+		DELETE FROM ruststream_internal.memo AS m WHERE m.subscription_id = $1 AND m.kind = $2 AND m.number = replaced;
+	END LOOP;
 	INSERT INTO ruststream_internal.memo (subscription_id, kind, value) SELECT $1, $2, $3 WHERE $3 IS NOT NULL;
 END $$;
 
