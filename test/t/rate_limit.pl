@@ -83,7 +83,7 @@ SQL
 	is(sql($claim), '0', "$database: the retry and the other tasks wait");
 	is(sql('SELECT count(DISTINCT xmin::text), count(locked_until) FROM daily WHERE id > 1'), '1|0',
 		"$database: the waiting tasks are unchanged");
-	like(sql(q{SELECT cause, explanation FROM ruststream.why('daily', '2')}), qr/^rate_limit\|.*rate_limit of 1 per 1 d/,
+	like(sql(q{SELECT cause, explanation FROM ruststream.why('daily', '2')}), qr/^rate_limit\|.*rate_limit of 1 per 1 day/,
 		"$database: why names the limit");
 	like(sql(q{SELECT state, explanation FROM ruststream.status WHERE subscription = 'daily'}),
 		qr/^external\|.*rate_limit of 1 per 1 day/, "$database: status names the limit");

@@ -532,11 +532,13 @@ $node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
 $node->restart;
 has_started('plain', $id);
 
-# The only worker of the server is busy for another role.
+# The only worker of the server is busy: for the same subscription, and for another role.
 $gate = $node->background_psql('postgres');
 close_gate();
+sql("SELECT ruststream.alter_subscription('plain', workers => 2)");
 $id = publish('plain', undef, $gated);
 is_cause('plain', $id, 'running');
+is_cause('plain', publish('plain'), 'busy', qr/its owner may use no more/);
 $node->safe_psql('postgres', <<'SQL');
 CREATE ROLE other LOGIN;
 GRANT CREATE ON SCHEMA public TO other;

@@ -333,23 +333,46 @@ rs_why_is_limited(RsWhy *why)
 				  psprintf("Task %s is due, but subscription %s has reached its rate_limit of %d "
 						   "per %s.",
 						   why->task.id_text, why->name, subscription->rate_limit,
-						   rs_interval_text(subscription->rate_period)),
+						   rs_datum_text(rs_row_get(why->row, RS_SUBSCRIPTION_RATE_PERIOD),
+										 INTERVALOID)),
 				  NULL);
+}
+
+/* Return true if the limits of the server keep the owner from getting another worker. */
+static bool
+is_at_share(const RsWhy *why)
+{
+	bool is_allowed;
+
+	if (!rs_preloaded())
+		return false;
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	is_allowed = rs_share_allows(why->subscription->owner, RS_KIND_WORKER);
+	LWLockRelease(rs_shared->lock);
+	return !is_allowed;
 }
 
 bool
 rs_why_has_busy_workers(RsWhy *why)
 {
 	int workers = why->subscription->workers;
+	int running;
 	char *answers[RS_MAX_ANSWERS];
 
-	if (is_claimed(why) ||
-		!rs_ask("SELECT count(*), min(date_trunc('second', w.delivery_since))"
-				" FROM ruststream_internal.workers() AS w"
-				" WHERE w.subscription_id = $1 AND w.delivery_since IS NOT NULL",
-				why->subscription->id, NULL, answers) ||
-		atoi(answers[0]) < workers)
+	if (is_claimed(why) || !rs_ask("SELECT count(*), min(date_trunc('second', w.delivery_since))"
+								   " FROM ruststream_internal.workers() AS w"
+								   " WHERE w.subscription_id = $1 AND w.delivery_since IS NOT NULL",
+								   why->subscription->id, NULL, answers))
 		return false;
+	running = atoi(answers[0]);
+	if (running < workers)
+		return running > 0 && is_at_share(why) &&
+			   answer(why,
+					  psprintf("Subscription %s has %d of its %d workers busy, and its owner may "
+							   "use no more worker processes. Raise max_worker_processes or "
+							   "ruststream.max_workers.",
+							   why->name, running, workers),
+					  NULL);
 	return answer(why,
 				  psprintf("Subscription %s is busy with as many tasks as it may run in parallel "
 						   "(workers = %d). The oldest has been running since %s.",
