@@ -108,6 +108,22 @@ def test_a_backfill_runs_last(db):
     assert seen[:2] == ["mail", 99]
 
 
+def test_a_failure_shows_behind_a_large_backfill(db):
+    ruststream.queue(retry_delay="1 h")
+    db.execute("CREATE TABLE item (id int PRIMARY KEY); INSERT INTO item VALUES (1)")
+    follow(db, print)
+    db.execute(
+        f"""INSERT INTO {TASKS} (group_name, priority, payload)
+        SELECT group_name, priority, payload FROM {TASKS}, generate_series(1, 10001);
+        SELECT ruststream.settle('default', id, ruststream.failed('no'), lease)
+        FROM ruststream.claim('default')"""
+    )
+    state = "SELECT state FROM ruststream.status WHERE subscription = 'follow'"
+    assert db.column(state) == ["failing"]
+    figures = "SELECT failing, ready <= 10001 FROM ruststream.stat_function"
+    assert db.execute(figures).fetchall() == [(1, True)]
+
+
 def test_figures_of_each_function(db):
     state = "SELECT state FROM ruststream.status WHERE subscription = 'follow'"
     figures = """SELECT function, ready, waiting, running, failing, dead

@@ -168,7 +168,7 @@ EXCEPTION
 			CASE WHEN s.queue = 'ruststream_internal.change'::regclass THEN nullif(hint, '') END);
 END $$;
 
--- Return the rows that depth counts, if the queue is the table of the Python package.
+-- Return the rows at both ends of the queue, if it is the table of the Python package.
 CREATE OR REPLACE FUNCTION ruststream_internal.tasks(subscription_id integer)
 RETURNS TABLE (function text, is_dead boolean, attempt integer, retry_after timestamptz, locked_until timestamptz)
 LANGUAGE plpgsql STRICT SECURITY DEFINER
@@ -187,11 +187,15 @@ BEGIN
 		AND (ruststream_internal.problem(s, queue)).problem IS NULL
 	THEN
 		RETURN QUERY EXECUTE format($query$
-			SELECT t.payload ->> 'task', g.is_dead, t.attempt, t.retry_after, t.locked_until
+			SELECT t.task #>> '{}', g.is_dead, t.attempt, t.retry_after, t.locked_until
 			FROM (VALUES ($1, false), ($2, true)) AS g (name, is_dead), LATERAL (
-				SELECT * FROM %s AS q WHERE q.group_name = g.name ORDER BY %s LIMIT 10000) AS t
-			WHERE jsonb_typeof(t.payload -> 'task') = 'string'
-			$query$, ruststream_internal.only(s.queue), ruststream_internal.claim_order(queue))
+				SELECT DISTINCT ON (e.id) * FROM ((%1$s ORDER BY %2$s LIMIT 10000)
+					-- A task that has failed waits at the end, behind the untried tasks.
+					UNION ALL (%1$s ORDER BY %3$s LIMIT 10000)) AS e) AS t
+			WHERE jsonb_typeof(t.task) = 'string'
+			$query$, format('SELECT q.id, q.payload -> ''task'' AS task, q.attempt, q.retry_after, q.locked_until '
+				|| 'FROM %s AS q WHERE q.group_name = g.name', ruststream_internal.only(s.queue)),
+			ruststream_internal.claim_order(queue), ruststream_internal.claim_order(queue, true))
 		USING coalesce(s.group_name, s.name), s.dead_letter_group;
 	END IF;
 EXCEPTION

@@ -225,6 +225,26 @@ make_key(const Rows *rows, Relation index, ScanKey key)
 	return 1;
 }
 
+/*
+ * After a scan has stopped at the row "last", also read the rows at the end of its range, with new
+ * limits.  A task that has failed is there, because it waits behind the untried tasks.
+ */
+static void
+read_end(Rows rows, IndexScanDesc scan, TupleTableSlot *slot, ItemPointerData last, Depth depth)
+{
+	rows.count = rows.steps = 0;
+	rows.partial = false;
+	depth.until = GetCurrentTimestamp() + LOOK_USEC;
+	while (index_getnext_tid(scan, BackwardScanDirection) != NULL && may_go_on(&rows, &depth))
+	{
+		if (!index_fetch_heap(scan, slot))
+			continue;
+		if (ItemPointerCompare(&slot->tts_tid, &last) == 0)
+			break;
+		count_row(&rows, slot, &depth);
+	}
+}
+
 static void
 read_index(Rows *rows, Relation relation, Oid index_id, Depth *depth)
 {
@@ -233,12 +253,20 @@ read_index(Rows *rows, Relation relation, Oid index_id, Depth *depth)
 	ScanKeyData key;
 	int keys = make_key(rows, index, &key);
 	IndexScanDesc scan = rs_index_beginscan(relation, index, GetActiveSnapshot(), keys);
+	ItemPointerData last = {0};
 
 	index_rescan(scan, &key, keys, NULL, 0);
 	while (index_getnext_tid(scan, ForwardScanDirection) != NULL && may_go_on(rows, depth))
 	{
-		if (index_fetch_heap(scan, slot))
-			count_row(rows, slot, depth);
+		if (!index_fetch_heap(scan, slot))
+			continue;
+		last = slot->tts_tid;
+		count_row(rows, slot, depth);
+	}
+	if (rows->partial && depth->tasks != NULL)
+	{
+		index_rescan(scan, &key, keys, NULL, 0);
+		read_end(*rows, scan, slot, last, *depth);
 	}
 	index_endscan(scan);
 	ExecDropSingleTupleTableSlot(slot);
@@ -523,8 +551,9 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 
 /*
  * tasks(subscription_id) returns (function, is_dead, attempt, retry_after, locked_until) for the
- * rows that depth counts.  It serves only the table of the Python package, because a monitoring
- * role must not learn anything about the payloads of other queues.
+ * rows that depth counts, and as many at the end of the queue.  It serves only the table of the
+ * Python package, because a monitoring role must not learn anything about the payloads of other
+ * queues.
  */
 Datum
 rs_sql_tasks(PG_FUNCTION_ARGS)
