@@ -123,6 +123,12 @@ class Tasks(TestCase):
         self.assertEqual(run_pending(), 1)
         self.assertEqual(texts(), ["kept"])
 
+    def test_run_pending_keeps_the_commit_synchronous(self):
+        query("SET LOCAL synchronous_commit = on")
+        write.enqueue("a")
+        run_pending()
+        self.assertEqual(query("SHOW synchronous_commit"), [("on",)])
+
     def test_order(self):
         later = timezone.now() + timedelta(hours=1)
         write.using(run_after=later).enqueue("later")
@@ -275,6 +281,24 @@ class Commits(TransactionTestCase):
             run_pending()
         self.assertEqual(Order.objects.exclude(invoiced_at=None).get().quantity, 5)
 
+    def test_each_gives_way_to_a_request_that_sets_done(self):
+        def create(order, amount):
+            write.call(f"billed {order.quantity}")
+            update = f"UPDATE shop_order SET invoiced_at = now() WHERE id = {order.pk}"
+            if order.quantity == 1:
+                with closing(connection.copy()) as other, other.cursor() as cursor:
+                    cursor.execute(update)
+            else:
+                with transaction.atomic():
+                    query(update)
+
+        product = Product.objects.create(title="a", price=1)
+        for quantity in 1, 2:
+            Order.objects.create(product=product, quantity=quantity)
+        with patch.object(Invoice.objects, "create", create):
+            run_pending()
+        self.assertEqual(texts(), ["billed 2"])
+
     def test_failed_hook_does_not_repeat_the_task(self):
         misbehave.enqueue("hook")
         with self.assertLogs("ruststream") as logs:
@@ -351,6 +375,24 @@ class Migrations(TransactionTestCase):
             prune()
             query("UPDATE shop_product SET price = price + 1")
             self.assertEqual(run_pending(), 0)
+
+    def test_functions_follow_a_key_of_another_size(self):
+        broken = "SELECT subscription FROM ruststream.status WHERE state = 'broken'"
+        self.addCleanup(prune)
+        Order.objects.create(product=Product.objects.create(title="a", price=1))
+        for type in "integer", "bigint":
+            query(f"ALTER TABLE shop_order ALTER id TYPE {type}")
+            migrate()
+            run_pending()
+            self.assertEqual((query(broken), Invoice.objects.count()), ([], 1))
+
+    def test_migrate_fails_while_a_function_is_broken(self):
+        self.addCleanup(query, "SELECT ruststream.refresh('shop.tasks.set_slug')")
+        query("ALTER TABLE shop_product DISABLE TRIGGER USER")
+        query("ALTER TABLE shop_product ENABLE TRIGGER USER")
+        with self.assertRaisesRegex(CommandError, "set_slug is broken.*refresh"):
+            with patch("ruststream.django.rederive.PATIENCE", 0):
+                migrate()
 
     @tag("plain")
     def test_derive_is_refused(self):

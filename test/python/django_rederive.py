@@ -114,7 +114,6 @@ class Rederiving(TransactionTestCase):
 
     def test_a_primary_key_changes_its_foreign_keys(self):
         key = models.AutoField(primary_key=True)
-        self.addCleanup(query, "SELECT ruststream.refresh('shop.tasks.set_slug')")
         self.addCleanup(prune)
         self.add_migration(Rederive(AlterField("product", "id", key)))
         migrate()

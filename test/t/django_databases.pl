@@ -69,6 +69,7 @@ follow_advice('test with template0', qr/use template_ruststream as/, start({ TEM
 succeeds('test with the new template', start({ TEMPLATE => 'template_ruststream' }, qw(manage.py test --noinput shop.tests.RolledBack)));
 
 follow_advice('test', qr/ -d template1 /, start({}, @test));
+is($node->safe_psql('postgres', $test_databases . q{ AND datname = 'test_shop'}), '0', 'the failed run leaves no database');
 succeeds('test --parallel', start({}, @test, '--parallel=2'));
 succeeds('pytest-django', start({}, qw(-m pytest --tb=short -p no:cacheprovider shop/tests.py django_quiet_cases.py)));
 is($node->safe_psql('postgres', $test_databases), '0', 'the test databases were dropped');

@@ -8,6 +8,8 @@ owner of the lease writes it, and all workers lock the two rows in the same orde
 import json
 from typing import Any
 
+from psycopg.pq import TransactionStatus
+
 from . import definitions
 from .adapters import Adapter
 from .definitions import RESULTS, TABLE
@@ -18,10 +20,8 @@ PURGE_BATCH = 1000
 _EXPIRY = "clock_timestamp() + %(retention)s * interval '1 s'"
 _IS_DEAD = "t.headers ? 'ruststream-dead-lettered-at'"
 
-# The commit that ends the attempt also flushes this one.  After a redrive, the attempts
-# count from 1 again, and so the result starts again too.
+# After a redrive, the attempts count from 1 again, and so the result starts again too.
 _BEGIN = f"""
-    SET LOCAL synchronous_commit = off;
     DELETE FROM {RESULTS} WHERE id = %(id)s AND status = 'FAILED' AND %(attempt)s = 1;
     INSERT INTO {RESULTS} AS r (id, payload, status, attempts, enqueued_at, started_at,
         last_attempted_at, expires_at)
@@ -81,7 +81,11 @@ def _fields(delivery: Delivery) -> dict[str, Any] | None:
 def begin(adapter: Adapter, connection: Any, delivery: Delivery) -> None:
     """Record the start of an attempt, before its transaction begins."""
     if fields := _fields(delivery):
-        adapter.execute(connection, _BEGIN, fields)
+        # The commit that ends the attempt also flushes this one.  But run_pending may be
+        # in the transaction of its caller, whose commit must wait as usual.
+        is_own = connection.pgconn.transaction_status == TransactionStatus.IDLE
+        first = "SET LOCAL synchronous_commit = off;" if is_own else ""
+        adapter.execute(connection, first + _BEGIN, fields)
 
 
 def succeed(adapter: Adapter, connection: Any, delivery: Delivery, value: Any) -> None:

@@ -65,7 +65,7 @@ def after_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
     ]
     for line in lines if verbosity else []:
         kwargs.get("stdout", sys.stdout).write(f"ruststream: {line}\n")
-    rederive.check()
+    rederive.check(sorted(defined() - set(missing())))
 
 
 def flush() -> None:

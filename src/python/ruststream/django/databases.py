@@ -38,6 +38,9 @@ def install(plan: Any) -> None:
             Django(), extension=needs_extension, with_steps=False, template=template
         )
     except MissingExtension as error:
+        if template:
+            # The next run would stop to ask about this database, or --keepdb would use it.
+            connection.creation.destroy_test_db(verbosity=0)
         raise CommandError(error) from None
 
 

@@ -10,9 +10,11 @@ from django.utils import timezone
 
 from .. import definitions, tasks
 from ..adapters import execute
-from ..deliveries import log
+from ..deliveries import Discard, log
 from ..tasks import Function
 from .adapter import call
+
+_INTEGERS = {"smallint", "integer", "bigint"}
 
 
 def on_change(
@@ -71,7 +73,9 @@ def each(
             # A lock would make requests wait.  The tasks of one row run in turn anyway.
             for instance in row:
                 result = call(function, instance)
-                row.update(**{done: timezone.now()})
+                if not row.update(**{done: timezone.now()}):
+                    if _is_from_another(connection, table, key, instance):
+                        raise Discard(f"another transaction has set {done}")
                 return result
 
         named = {"name": tasks.name_of(function), **options}
@@ -80,6 +84,21 @@ def each(
         return function
 
     return decorate
+
+
+def _is_from_another(connection: Any, table: str, key: str, instance: Any) -> bool:
+    """Return true if a row exists, and another transaction has written its version."""
+    for writer, own in execute(
+        connection,
+        "SELECT xmin::text::bigint, pg_current_xact_id()::text::bigint"
+        f" FROM {table} WHERE {key} = %s",
+        [instance._meta.pk.get_db_prep_value(instance.pk, wrapper)],
+    ):
+        # xmin lacks the epoch, and may belong to a savepoint of this transaction.
+        writer = own + (writer - own + 2**31) % 2**32 - 2**31
+        status = execute(connection, "SELECT pg_xact_status(%s)", [str(writer)])
+        return status == [("committed",)]
+    return False
 
 
 def _field(model: type[models.Model], name: str) -> Any:
@@ -142,7 +161,15 @@ def _follow(
             return  # A migration is not applied.  migrate and the worker report that.
         is_each = condition != "true"
         kept = [] if prunes else _kept(connection, task.name, table, columns, is_each)
-        publisher = task.create_publisher(connection, types[key.column], condition)
+        key_type = types[key.column]
+        old = execute(
+            connection,
+            "SELECT p.proargtypes[0]::regtype::text FROM ruststream.subscriptions AS s"
+            " JOIN pg_proc AS p ON p.oid = to_regprocedure(s.handler) WHERE s.name = %s",
+            [task.name],
+        )
+        key_types = {key_type, *(name for (name,) in old)}
+        publisher = task.create_publisher(connection, key_type, condition)
         definitions.call(
             connection,
             "on_change",
@@ -159,5 +186,9 @@ def _follow(
             " WHERE subscription = %s AND source <> %s::regclass",
             [task.name, table],
         )
+        # A new type leaves the subscription broken, because keys may have vanished.  But
+        # integers keep their values, and each does nothing for a row that is gone.
+        if len(key_types) > 1 and (is_each or key_types <= _INTEGERS):
+            definitions.call(connection, "refresh", task.name)
 
     definitions.steps[f"on_change {task.name}"] = define

@@ -20,10 +20,11 @@ PATIENCE = 10.0
 
 # A row without a subscription is a trigger that a restore has left behind.
 STOPPED = """
-SELECT t.subscription, t.state, t.explanation
+SELECT t.subscription, t.state, t.explanation, s.name = ANY (%(functions)s::text[])
 FROM ruststream.status AS t
     LEFT JOIN ruststream.subscriptions AS s ON s.name = t.subscription
 WHERE t.state IN ('broken', 'copied') AND (s.name IS NULL
+        OR s.name = ANY (%(functions)s::text[])
         OR starts_with(s.handler, 'ruststream_internal.derived_table('))
     AND t.owner IN (SELECT rolname FROM pg_roles WHERE pg_has_role(oid, 'USAGE'))
 ORDER BY 1
@@ -132,17 +133,17 @@ def _explained(operation: Any, method: str, *arguments: Any) -> None:
         raise CommandError(f"{error}\nIf a view reads {field}, {remedy}") from error
 
 
-def check() -> None:
-    """Raise an error if a derived table of this role does not follow its sources."""
+def check(functions: list[str]) -> None:
+    """Raise an error if a derived table of this role, or one of these functions, is stale."""
     deadline = time.monotonic() + PATIENCE
-    while (rows := query(STOPPED)) and time.monotonic() < deadline:
+    while (rows := query(STOPPED, functions=functions)) and time.monotonic() < deadline:
         time.sleep(0.1)
-    if rows:
-        lines = [f"  {name} is {state}: {reason}" for name, state, reason in rows]
-        raise CommandError(
-            "\n".join(
-                ["The migrations are applied, but derived data is stale:", *lines]
-            )
-            + "\nTo repeat the call, add ruststream.django.Derive to a new migration."
+    lines = [f"  {name} is {state}: {reason}" for name, state, reason, _ in rows]
+    if not all(is_function for *_, is_function in rows):
+        lines.append(
+            "To repeat the call, add ruststream.django.Derive to a new migration."
             " With a query and old_query, it keeps the table."
         )
+    if lines:
+        first = "The migrations are applied, but derived data is stale:"
+        raise CommandError("\n".join([first, *lines]))
