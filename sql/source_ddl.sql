@@ -75,6 +75,12 @@ SELECT outcome();
 --
 ALTER TABLE item ALTER title TYPE text USING upper(title);
 SELECT outcome();
+-- A migration alters a column twice in one transaction.
+BEGIN;
+ALTER TABLE item ALTER title SET STATISTICS 10, ALTER mood SET STATISTICS 10, ALTER note SET STATISTICS 10;
+ALTER TABLE item ALTER title TYPE text USING lower(title);
+COMMIT;
+SELECT outcome();
 ALTER TABLE item ADD price int DEFAULT 5;
 SELECT outcome();
 ALTER TABLE item ADD number serial;

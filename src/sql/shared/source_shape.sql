@@ -225,8 +225,9 @@ BEGIN
 	INTO names, ownership
 	FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = s.relation;
 
+	-- xmin alone would hide the second change of a column in one transaction.
 	WITH followed AS (
-		SELECT a.xmin::text AS version, a.* FROM pg_attribute AS a
+		SELECT concat(a.xmin, '.', a.cmin) AS version, a.* FROM pg_attribute AS a
 		WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped
 			AND (s.watched IS NULL OR a.attnum = ANY (s.watched_numbers || s.recorded_numbers)))
 	SELECT jsonb_build_object('tables', tables, 'owner', ownership,
