@@ -388,9 +388,13 @@ class Migrations(TransactionTestCase):
 
     def test_migrate_fails_while_a_function_is_broken(self):
         self.addCleanup(query, "SELECT ruststream.refresh('shop.tasks.set_slug')")
-        query("ALTER TABLE shop_product DISABLE TRIGGER USER")
-        query("ALTER TABLE shop_product ENABLE TRIGGER USER")
-        with self.assertRaisesRegex(CommandError, "set_slug is broken.*refresh"):
+        for table in "shop_product", "shop_order":
+            query(f"ALTER TABLE {table} DISABLE TRIGGER USER")
+            query(f"ALTER TABLE {table} ENABLE TRIGGER USER")
+        # migrate repairs bill, whose line would be the first.
+        with self.assertRaisesRegex(
+            CommandError, "stale:\n.*set_slug is broken.*refresh"
+        ):
             with patch("ruststream.django.rederive.PATIENCE", 0):
                 migrate()
 

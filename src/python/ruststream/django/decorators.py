@@ -186,9 +186,13 @@ def _follow(
             " WHERE subscription = %s AND source <> %s::regclass",
             [task.name, table],
         )
-        # A new type leaves the subscription broken, because keys may have vanished.  But
+        # A migration leaves the subscription broken if keys may have vanished.  But
         # integers keep their values, and each does nothing for a row that is gone.
-        if len(key_types) > 1 and (is_each or key_types <= _INTEGERS):
+        state = "SELECT state FROM ruststream.status WHERE subscription = %s"
+        is_resized = len(key_types) > 1 and key_types <= _INTEGERS
+        if is_resized or (
+            is_each and execute(connection, state, [task.name]) == [("broken",)]
+        ):
             definitions.call(connection, "refresh", task.name)
 
     definitions.steps[f"on_change {task.name}"] = define
