@@ -9,10 +9,15 @@ SELECT :'view' = 'document' AS is_document, :'view' = 'orders' AS is_orders, :'v
 \elif :is_orders
 	\set rows :orders
 	\ir derive_orders.sql
+	-- pg_trickle advises a primary key for each table.
+	ALTER TABLE line ADD COLUMN line_id bigserial PRIMARY KEY;
+	VACUUM ANALYZE line;
 	\set bulk 'UPDATE line SET amount = amount + 1 WHERE order_id % 10 = 0'
 \elif :is_sum
 	\set rows :sales
 	\ir derive_sum.sql
+	ALTER TABLE sale ADD COLUMN sale_id bigserial PRIMARY KEY;
+	VACUUM ANALYZE sale;
 	\set bulk 'UPDATE sale SET amount = amount + 1 WHERE day % 10 = 0'
 \else
 	\set rows :orders
@@ -23,32 +28,51 @@ SELECT :'view' = 'document' AS is_document, :'view' = 'orders' AS is_orders, :'v
 
 CREATE FUNCTION milliseconds(what text) RETURNS text LANGUAGE sql RETURN round(figure(ARRAY[what]) * 1000) || ' ms';
 
--- A view that pg_ivm refuses leaves no table.
-CREATE PROCEDURE start_tool(tool text, view regclass) LANGUAGE plpgsql AS $$
+-- A view that a peer refuses leaves no table.  One second is the shortest schedule of pg_trickle.
+CREATE PROCEDURE start_tool(tool text, view regclass, refresh_mode text) LANGUAGE plpgsql AS $$
 BEGIN
 	IF tool IN ('derive', 'deltas') THEN
 		PERFORM ruststream.derive('answer', view::text, deltas => tool = 'deltas');
 	ELSIF tool = 'pg_ivm' THEN
-		BEGIN
-			PERFORM pgivm.create_immv('answer', pg_get_viewdef(view));
-		EXCEPTION WHEN feature_not_supported THEN
-			RAISE WARNING '%', SQLERRM;
-		END;
+		PERFORM pgivm.create_immv('answer', pg_get_viewdef(view));
+	ELSIF tool = 'pg_trickle' THEN
+		PERFORM pgtrickle.create_stream_table('answer', rtrim(pg_get_viewdef(view), ';'), '1s', refresh_mode);
+	END IF;
+EXCEPTION WHEN feature_not_supported THEN
+	RAISE WARNING '%', SQLERRM;
+END $$;
+
+-- Wait until "answer" has all earlier commits.
+CREATE PROCEDURE catch_up(tool text) LANGUAGE plpgsql AS $$
+DECLARE
+	began CONSTANT timestamptz := clock_timestamp();
+BEGIN
+	IF tool = 'pg_trickle' THEN
+		WHILE NOT EXISTS (SELECT FROM pgtrickle.pgt_stream_tables WHERE last_refresh_at > began) LOOP
+			ASSERT clock_timestamp() < began + '2 min', 'the result stays stale';
+			PERFORM pg_sleep(0.01);
+			COMMIT;
+		END LOOP;
+	ELSE
+		CALL ruststream.wait_for(timeout => '2 min');
 	END IF;
 END $$;
 
-SELECT measure('fill', 1, 'wall', format('CALL start_tool(%L, %L)', :'tool', :'query'), :'wait') \gexec
+SELECT measure('fill', 1, 'wall', format('CALL start_tool(%L, %L, %L)', :'tool', :'query', :'refresh_mode'),
+	:'wait') \gexec
 
 SELECT to_regclass('answer') IS NOT NULL AS has_answer \gset
 \if :has_answer
+	CALL catch_up(:'tool');
 	VACUUM ANALYZE answer;
 	CREATE VIEW result AS SELECT :id AS id, version, xmin FROM answer;
-	-- pg_ivm adds columns of its own.
+	-- The peers add columns of their own.
 	SELECT format('CREATE VIEW visible AS SELECT %s FROM answer', string_agg(attname, ', ' ORDER BY attnum))
 	FROM pg_attribute WHERE attrelid = :'query'::regclass \gexec
 	CREATE VIEW compared AS TABLE :query;
 \endif
 
 SELECT measure('bulk', 1, 'wall', VARIADIC
-	ARRAY(SELECT s FROM measure('bulk writer', 1, 'wall', :'bulk') AS s WHERE s <> 'CHECKPOINT') || :'wait'::text) \gexec
+	ARRAY(SELECT s FROM measure('bulk writer', 1, 'wall', :'bulk') AS s WHERE s <> 'CHECKPOINT')
+	|| format('CALL catch_up(%L)', :'tool')) \gexec
 CHECKPOINT;

@@ -25,6 +25,9 @@ max_wal_size = 8GB
 checkpoint_timeout = 1h
 synchronous_commit = off
 track_commit_timestamp = on
+# If "script/bench derive peers" loads pg_trickle, it refreshes as often as it can.
+pg_trickle.scheduler_interval_ms = 100
+pg_trickle.auto_backoff = off
 CONF
 	sql -c 'CREATE ROLE bench LOGIN IN ROLE pg_checkpoint, pg_read_all_data, pg_read_server_files'
 }

@@ -1,14 +1,14 @@
 -- The tables and columns that TPC-H's queries 1, 3, 5 and 10 read, with :rows orders.  The proportions and the ranges of the
 -- values are those of TPC-H, whose scale factor 1 has 1,500,000 orders.
 CREATE TABLE region (r_regionkey int PRIMARY KEY, r_name char(25) NOT NULL);
-CREATE TABLE nation (n_nationkey int PRIMARY KEY, n_name char(25) NOT NULL, n_regionkey int NOT NULL);
+CREATE TABLE nation (n_nationkey int PRIMARY KEY, n_name varchar(25) NOT NULL, n_regionkey int NOT NULL);
 CREATE TABLE supplier (s_suppkey int PRIMARY KEY, s_nationkey int NOT NULL);
 CREATE TABLE customer (
 	c_custkey int PRIMARY KEY,
 	c_name varchar(25) NOT NULL,
 	c_address varchar(40) NOT NULL,
 	c_nationkey int NOT NULL,
-	c_phone char(15) NOT NULL,
+	c_phone varchar(15) NOT NULL,
 	c_acctbal numeric(15, 2) NOT NULL,
 	c_mktsegment char(10) NOT NULL,
 	c_comment varchar(117) NOT NULL
