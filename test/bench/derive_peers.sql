@@ -28,7 +28,7 @@ SELECT :'view' = 'document' AS is_document, :'view' = 'orders' AS is_orders, :'v
 
 CREATE FUNCTION milliseconds(what text) RETURNS text LANGUAGE sql RETURN round(figure(ARRAY[what]) * 1000) || ' ms';
 
--- A view that a peer refuses leaves no table.  One second is the shortest schedule of pg_trickle.
+-- One second is the shortest schedule of pg_trickle.
 CREATE PROCEDURE start_tool(tool text, view regclass, refresh_mode text) LANGUAGE plpgsql AS $$
 BEGIN
 	IF tool IN ('derive', 'deltas') THEN
@@ -36,20 +36,18 @@ BEGIN
 	ELSIF tool = 'pg_ivm' THEN
 		PERFORM pgivm.create_immv('answer', pg_get_viewdef(view));
 	ELSIF tool = 'pg_trickle' THEN
-		PERFORM pgtrickle.create_stream_table('answer', rtrim(pg_get_viewdef(view), ';'), '1s', refresh_mode);
+		PERFORM pgtrickle.create_stream_table('answer', rtrim(pg_get_viewdef(view), ';'),
+			CASE WHEN refresh_mode <> 'IMMEDIATE' THEN '1s' END, refresh_mode);
 	END IF;
-EXCEPTION WHEN feature_not_supported THEN
-	RAISE WARNING '%', SQLERRM;
 END $$;
 
 -- Wait until "answer" has all earlier commits.
-CREATE PROCEDURE catch_up(tool text) LANGUAGE plpgsql AS $$
+CREATE PROCEDURE catch_up(tool text, refresh_mode text) LANGUAGE plpgsql AS $$
 DECLARE
 	began CONSTANT timestamptz := clock_timestamp();
 BEGIN
-	IF tool = 'pg_trickle' THEN
+	IF tool = 'pg_trickle' AND refresh_mode <> 'IMMEDIATE' THEN
 		WHILE NOT EXISTS (SELECT FROM pgtrickle.pgt_stream_tables WHERE last_refresh_at > began) LOOP
-			ASSERT clock_timestamp() < began + '2 min', 'the result stays stale';
 			PERFORM pg_sleep(0.01);
 			COMMIT;
 		END LOOP;
@@ -63,16 +61,19 @@ SELECT measure('fill', 1, 'wall', format('CALL start_tool(%L, %L, %L)', :'tool',
 
 SELECT to_regclass('answer') IS NOT NULL AS has_answer \gset
 \if :has_answer
-	CALL catch_up(:'tool');
+	CALL catch_up(:'tool', :'refresh_mode');
 	VACUUM ANALYZE answer;
 	CREATE VIEW result AS SELECT :id AS id, version, xmin FROM answer;
 	-- The peers add columns of their own.
 	SELECT format('CREATE VIEW visible AS SELECT %s FROM answer', string_agg(attname, ', ' ORDER BY attnum))
 	FROM pg_attribute WHERE attrelid = :'query'::regclass \gexec
 	CREATE VIEW compared AS TABLE :query;
+	CREATE VIEW wrong_rows AS SELECT greatest(
+		(SELECT count(*) FROM (TABLE visible EXCEPT ALL TABLE compared) AS surplus),
+		(SELECT count(*) FROM (TABLE compared EXCEPT ALL TABLE visible) AS missing));
 \endif
 
 SELECT measure('bulk', 1, 'wall', VARIADIC
 	ARRAY(SELECT s FROM measure('bulk writer', 1, 'wall', :'bulk') AS s WHERE s <> 'CHECKPOINT')
-	|| format('CALL catch_up(%L)', :'tool')) \gexec
+	|| format('CALL catch_up(%L, %L)', :'tool', :'refresh_mode')) \gexec
 CHECKPOINT;

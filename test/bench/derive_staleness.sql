@@ -18,11 +18,12 @@ CREATE PROCEDURE probe(what text, per_second float, seconds float, tables int) L
 DECLARE
 	due float := reading('wall');
 	ending CONSTANT float := due + seconds;
+	is_writing boolean := true;
 	pending change[] := '{}';
 	new change;
 	writer xid;
 BEGIN
-	WHILE due < ending OR pending <> '{}' LOOP
+	WHILE is_writing OR pending <> '{}' LOOP
 		ASSERT due < ending + 120, 'the result stays stale';
 		due := due - ln(1 - random()) / per_second;
 		PERFORM pg_sleep(due - date_part('epoch', clock_timestamp()));
@@ -31,7 +32,9 @@ BEGIN
 			noted AS (INSERT INTO measured
 				SELECT what, (p).version, greatest(date_part('epoch', pg_xact_commit_timestamp(run) - (p).committed), 0) FROM seen WHERE is_fresh)
 		SELECT coalesce(array_agg(p), '{}') INTO pending FROM seen WHERE NOT is_fresh;
-		IF due < ending THEN
+		-- Slow writes prolong the measurement by at most two seconds.
+		is_writing := due < ending AND clock_timestamp() < to_timestamp(ending + 2);
+		IF is_writing THEN
 			new.version := nextval('version');
 			new.id := write(new.version, tables);
 			writer := pg_current_xact_id()::xid;

@@ -25,9 +25,13 @@ max_wal_size = 8GB
 checkpoint_timeout = 1h
 synchronous_commit = off
 track_commit_timestamp = on
-# If "script/bench derive peers" loads pg_trickle, it refreshes as often as it can.
+# If "script/bench derive peers" loads pg_trickle, it refreshes as often as it can, and stays in its mode.
 pg_trickle.scheduler_interval_ms = 100
 pg_trickle.auto_backoff = off
+pg_trickle.refresh_strategy = differential
+pg_trickle.differential_max_change_ratio = 0
+# The triggers per statement of version 0.67 take quadratic time for an update.
+pg_trickle.cdc_trigger_mode = row
 CONF
 	sql -c 'CREATE ROLE bench LOGIN IN ROLE pg_checkpoint, pg_read_all_data, pg_read_server_files'
 }
