@@ -179,10 +179,8 @@ EXCEPTION
 			RETURN;
 		ELSIF is_inline THEN
 			RAISE;
-		ELSIF error.code = '42804' THEN
-			-- If a column has got another type, the function's plans would expect the old one until the session ends.
-			DISCARD PLANS;
 		END IF;
+		PERFORM ruststream_internal.discard_stale_plans(error);
 		has_failed := ruststream_internal.put_back(portion,
 			plan.relations[array_position(plan.source_ids, model.source_id)], error);
 END $$;

@@ -138,9 +138,7 @@ BEGIN
 		RETURN ruststream_internal.release(state);
 	ELSIF ruststream_internal.is_transient(error) THEN
 		state.events := state.events || 'transient'::text;
-		IF error.code = '42804' THEN
-			DISCARD PLANS;
-		END IF;
+		PERFORM ruststream_internal.discard_stale_plans(error);
 	END IF;
 	IF is_shared THEN
 		state.single_rows := cardinality(state.deliveries);

@@ -34,6 +34,18 @@ BEGIN
 		OR error.code = '42804' AND error.message LIKE 'type of parameter %', false);
 END $$;
 
+-- Call this after a failure.  If a column has got another type, plans would expect the old one until the session ends.
+CREATE OR REPLACE FUNCTION ruststream_internal.discard_stale_plans(error ruststream_internal.error)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF error.code = '42804' THEN
+		DISCARD PLANS;
+	END IF;
+END $$;
+
 /*
  * Return true if the session was cancelled or has timed out.  Only the message shows that a handler has raised this
  * code.
@@ -189,10 +201,8 @@ BEGIN
 	END IF;
 	IF error.code = '2D000' AND error.hint = '' THEN
 		error.hint := 'Return an outcome instead, because a handler must not end the transaction of its delivery.';
-	ELSIF error.code = '42804' THEN
-		-- If another table's column has got another type, the handler's plans would expect the old one for ever.
-		DISCARD PLANS;
 	END IF;
+	PERFORM ruststream_internal.discard_stale_plans(error);
 	INSERT INTO ruststream_internal.failure_history (
 		at, subscription_id, subscription, queue, row_id, attempt, sqlstate, message, detail, hint, context)
 	VALUES (clock_timestamp(), s.id, s.name, s.queue, d.id, d.attempt, error.code,
