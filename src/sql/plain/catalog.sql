@@ -215,9 +215,12 @@ SET enable_seqscan = off
 SET enable_sort = off
 AS $$
 DECLARE
+	newest_rows CONSTANT integer := 20;
+	-- All memos share one sequence.  With a prime, memos that take turns still meet its multiples.
+	calls_per_sweep CONSTANT integer := 101;
 	newest bigint := (SELECT m.number FROM ruststream_internal.memo AS m
 		WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);
-	lowest bigint := CASE WHEN $3 IS NULL OR newest % 101 = 0 THEN 0 ELSE newest - 20 END;
+	lowest bigint := CASE WHEN $3 IS NULL OR newest % calls_per_sweep = 0 THEN 0 ELSE newest - newest_rows END;
 	replaced bigint;
 BEGIN
 	FOR replaced IN SELECT m.number FROM ruststream_internal.memo AS m
