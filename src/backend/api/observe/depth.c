@@ -225,51 +225,57 @@ make_key(const Rows *rows, Relation index, ScanKey key)
 	return 1;
 }
 
+/* Count the rows of a scan, up to a limit or the row "stop".  Return the last counted row. */
+static ItemPointerData
+read_scan(Rows *rows, IndexScanDesc scan, ScanDirection direction, ItemPointerData stop,
+		  Depth *depth)
+{
+	TupleTableSlot *slot = table_slot_create(scan->heapRelation, NULL);
+	ItemPointerData last = {0};
+
+	while (index_getnext_tid(scan, direction) != NULL && may_go_on(rows, depth))
+	{
+		if (!index_fetch_heap(scan, slot))
+			continue;
+		if (ItemPointerCompare(&slot->tts_tid, &stop) == 0)
+			break;
+		last = slot->tts_tid;
+		count_row(rows, slot, depth);
+	}
+	ExecDropSingleTupleTableSlot(slot);
+	return last;
+}
+
 /*
  * After a scan has stopped at the row "last", also read the rows at the end of its range, with new
  * limits.  A task that has failed is there, because it waits behind the untried tasks.
  */
 static void
-read_end(Rows rows, IndexScanDesc scan, TupleTableSlot *slot, ItemPointerData last, Depth depth)
+read_end(Rows rows, IndexScanDesc scan, ItemPointerData last, Depth depth)
 {
 	rows.count = rows.steps = 0;
 	rows.partial = false;
 	depth.until = GetCurrentTimestamp() + LOOK_USEC;
-	while (index_getnext_tid(scan, BackwardScanDirection) != NULL && may_go_on(&rows, &depth))
-	{
-		if (!index_fetch_heap(scan, slot))
-			continue;
-		if (ItemPointerCompare(&slot->tts_tid, &last) == 0)
-			break;
-		count_row(&rows, slot, &depth);
-	}
+	(void) read_scan(&rows, scan, BackwardScanDirection, last, &depth);
 }
 
 static void
 read_index(Rows *rows, Relation relation, Oid index_id, Depth *depth)
 {
 	Relation index = index_open(index_id, NoLock);
-	TupleTableSlot *slot = table_slot_create(relation, NULL);
 	ScanKeyData key;
 	int keys = make_key(rows, index, &key);
 	IndexScanDesc scan = rs_index_beginscan(relation, index, GetActiveSnapshot(), keys);
-	ItemPointerData last = {0};
+	ItemPointerData last;
 
 	index_rescan(scan, &key, keys, NULL, 0);
-	while (index_getnext_tid(scan, ForwardScanDirection) != NULL && may_go_on(rows, depth))
-	{
-		if (!index_fetch_heap(scan, slot))
-			continue;
-		last = slot->tts_tid;
-		count_row(rows, slot, depth);
-	}
+	last = read_scan(rows, scan, ForwardScanDirection, (ItemPointerData){0}, depth);
 	if (rows->partial && depth->tasks != NULL)
 	{
 		index_rescan(scan, &key, keys, NULL, 0);
-		read_end(*rows, scan, slot, last, *depth);
+		read_end(*rows, scan, last, *depth);
 	}
 	index_endscan(scan);
-	ExecDropSingleTupleTableSlot(slot);
 	index_close(index, NoLock);
 }
 
