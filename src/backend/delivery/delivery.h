@@ -302,7 +302,7 @@ extern void rs_skip_after_claim(const RsClaim *claim);
 extern bool rs_end_round(RsEngine *engine, TimestampTz time);
 
 /* Call this for a row that was delayed.  The next claim may take less urgent rows first. */
-extern void rs_yield_after_failure(RsEngine *engine, const RsDelivery *delivery);
+extern void rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery);
 
 /* A floor that was handed over ends after this many claims without a failure, or by this call. */
 #define RS_HANDOVER_CLAIMS 100

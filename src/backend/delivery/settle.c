@@ -399,7 +399,7 @@ rs_conclude(RsDelivery *delivery)
 	else
 		rs_end_backoff(delivery);
 	if (outcome == RS_OUTCOME_RETRY_AFTER && !delivery->is_unsettled)
-		rs_yield_after_failure(engine, delivery);
+		rs_yield_after_delay(engine, delivery);
 	if (delivery->error != NULL)
 	{
 		if (!delivery->is_reported)

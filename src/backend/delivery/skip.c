@@ -99,7 +99,7 @@ rs_skipped_free(const RsEngine *engine, RsSkipped **row)
 /* ----------------------------------------------------------------- yielding */
 
 void
-rs_yield_after_failure(RsEngine *engine, const RsDelivery *delivery)
+rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery)
 {
 	const RsQueue *queue = &engine->subscription->queue;
 	RsYield *yield = &engine->skipped.yield;

@@ -201,7 +201,7 @@ skip_row(const rs_row *row, int64_t times)
 
 /* Call this for a row that was delayed, after a failure or by its handler. */
 static void
-yield_after_failure(const rs_row *row)
+yield_after_delay(const rs_row *row)
 {
 	const rs_table *table = &row->worker->plan.table;
 	rs_skip_list *skipped = &row->worker->skipped;
@@ -228,7 +228,7 @@ rs_skip_after_delivery(const rs_row *row)
 		skip_row(row, times + 1);
 	else if (row->settlement.outcome == RS_OUTCOME_RETRY_AFTER)
 	{
-		yield_after_failure(row);
+		yield_after_delay(row);
 		if (!row->settlement.delay_is_given &&
 			row->worker->plan.table.column[RS_ROLE_ATTEMPT] == NULL &&
 			count_rows(skipped) < MAX_LISTED)
