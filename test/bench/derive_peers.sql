@@ -1,4 +1,4 @@
--- Let :tool keep the table "answer" equal to the view that :view names.  Measure the fill, and an update of a tenth of a table.
+-- Let :tool keep the table "answer" equal to the view that :view names.  Measure the fill, and prepare derive_bulk.sql.
 \set way nothing
 \set query wanted
 \set id id
@@ -12,21 +12,22 @@ SELECT :'view' = 'document' AS is_document, :'view' = 'orders' AS is_orders, :'v
 	-- pg_trickle advises a primary key for each table.
 	ALTER TABLE line ADD COLUMN line_id bigserial PRIMARY KEY;
 	VACUUM ANALYZE line;
-	\set bulk 'UPDATE line SET amount = amount + 1 WHERE order_id % 10 = 0'
+	\set bulk 'UPDATE line SET amount = amount + 1 WHERE order_id % 10 = 0 AND line_id <= 4 * ' :orders
 \elif :is_sum
 	\set rows :sales
 	\ir derive_sum.sql
 	ALTER TABLE sale ADD COLUMN sale_id bigserial PRIMARY KEY;
 	VACUUM ANALYZE sale;
-	\set bulk 'UPDATE sale SET amount = amount + 1 WHERE day % 10 = 0'
+	\set bulk 'UPDATE sale SET amount = amount + 1 WHERE day % 10 = 0 AND sale_id <= 4 * ' :sales
 \else
 	\set rows :orders
 	\set query :view
 	\ir tpch_queries.sql
-	\set bulk 'UPDATE lineitem SET l_discount = l_discount + 0.01 WHERE l_orderkey % 10 = 0'
+	\set bulk 'UPDATE lineitem SET l_discount = l_discount + 0.01 WHERE l_orderkey % 10 = 0 AND l_orderkey BETWEEN 1 AND ' :orders
 \endif
 
-CREATE FUNCTION milliseconds(what text) RETURNS text LANGUAGE sql RETURN round(figure(ARRAY[what]) * 1000) || ' ms';
+CREATE VIEW bulk_update AS SELECT :'bulk';
+CREATE FUNCTION milliseconds(seconds float) RETURNS text LANGUAGE sql RETURN round(seconds * 1000) || ' ms';
 
 -- One second is the shortest schedule of pg_trickle.
 CREATE PROCEDURE start_tool(tool text, view regclass, refresh_mode text) LANGUAGE plpgsql AS $$
@@ -73,7 +74,4 @@ SELECT to_regclass('answer') IS NOT NULL AS has_answer \gset
 		(SELECT count(*) FROM (TABLE compared EXCEPT ALL TABLE visible) AS missing));
 \endif
 
-SELECT measure('bulk', 1, 'wall', VARIADIC
-	ARRAY(SELECT s FROM measure('bulk writer', 1, 'wall', :'bulk') AS s WHERE s <> 'CHECKPOINT')
-	|| format('CALL catch_up(%L, %L)', :'tool', :'refresh_mode')) \gexec
 CHECKPOINT;
