@@ -30,6 +30,7 @@
 #define READ_GROUP "[group:" WHERE " ruststream_row.{group} OPERATOR(pg_catalog.=) :group]"
 #define UNPROCESSED "[processed_at:" WHERE " ruststream_row.{processed_at} IS NULL]"
 #define READ_KEY WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) :partition_key"
+#define KEYS_BEHIND WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) :partition_key"
 #define THIS_ROW WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) :id"
 
 /* Lease form: the row has no live lease. */

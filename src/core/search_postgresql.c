@@ -219,7 +219,6 @@ static const char *const take_key_payload_by_level[] =
 #define NEXT_KEY(behind)                                                                           \
 	"SELECT ruststream_row.{partition_key} FROM {table} AS ruststream_row{}" READ_GROUP            \
 		UNPROCESSED behind " ORDER BY ruststream_row.{partition_key} LIMIT 1"
-#define KEYS_BEHIND WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) :partition_key"
 #define KEYS_BEHIND_SERIES                                                                         \
 	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) ruststream_series.series"
 #define OF_SERIES                                                                                  \

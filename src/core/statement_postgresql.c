@@ -36,9 +36,8 @@
  * them instead, so that the next step can skip the rest of its key.
  */
 #define NEXT_TURN(which)                                                                           \
-	"SELECT ruststream_row.{id}, ruststream_row.{partition_key} FROM (SELECT ruststream_row.{id}," \
-	" ruststream_row.{partition_key}[locked_until:, ruststream_row.{locked_until}]"                \
-	"[retry_after:, ruststream_row.{retry_after}, pg_catalog.row_number() OVER (" TURN_ORDER       \
+	"SELECT ruststream_row.{id}, ruststream_row.{partition_key} FROM (SELECT " TURN_COLUMNS        \
+	"[retry_after:, pg_catalog.row_number() OVER (" TURN_ORDER                                     \
 	" ROWS UNBOUNDED PRECEDING) AS ruststream_number] FROM {table} AS ruststream_row{}" READ_GROUP \
 		UNPROCESSED WHERE " ruststream_row.{partition_key} " which TURN_ORDER " OFFSET 0)"         \
 	" AS ruststream_row{}[retry_after:" WHERE " (ruststream_row.ruststream_number"                 \
@@ -54,6 +53,13 @@
 	" FROM ruststream_turn CROSS JOIN LATERAL (" SECOND_TURN ") AS ruststream_next)"               \
 	" SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key FROM ruststream_turn"  \
 	" UNION ALL (" LOOSE_TURN ") LIMIT :limit"
+#define ROWS_BEHIND_KEY                                                                            \
+	"SELECT " CANDIDATE " FROM (" FIND((TURN_COLUMNS, KEYS_BEHIND, TURN_ORDER, " LIMIT :limit"),   \
+									   "") ") AS ruststream_row{}" DUE UNLEASED NOT_LISTED
+#define TURN_COLUMNS                                                                               \
+	"ruststream_row.{id}, ruststream_row.{partition_key}[locked_until:, "                          \
+	"ruststream_row.{locked_until}]"                                                               \
+	"[retry_after:, ruststream_row.{retry_after}]"
 
 /*
  * All rows of a partition key that are due or wait for a retry, if one of them is due.  The
@@ -305,6 +311,14 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_TURNS] = {.statements = {TURNS(FIRST_TURN)}, .forms = CLAIMING, .series = KEYS},
 	[RS_OP_TURNS_BEHIND] = {.statements = {TURNS(TURN_BEHIND)}, .forms = CLAIMING, .series = KEYS},
+
+	/*
+	 * SELECT .. a candidate .. FROM (
+	 *     SELECT .. WHERE ruststream_row."partition_key" OPERATOR(pg_catalog.>) :partition_key
+	 *     ORDER BY ruststream_row."partition_key", .. LIMIT :limit) AS ruststream_row
+	 * WHERE .. the row is due ..
+	 */
+	[RS_OP_ROWS_BEHIND_KEY] = {.statements = {ROWS_BEHIND_KEY}, .forms = CLAIMING, .series = KEYS},
 
 	/*
 	 * SELECT ruststream_row."retry_after"::pg_catalog.timestamptz,

@@ -32,6 +32,9 @@
 /* The size of that list, and of the later portions.  The first portions are smaller. */
 #define MAX_CANDIDATES (RS_MAX_GUARDS + 2)
 
+/* After a plain scan has failed, this many portions use only the skip scan. */
+#define SKIP_SCANS 8
+
 typedef struct Ring
 {
 	RsClaim *claim;
@@ -113,16 +116,41 @@ take_few(Ring *ring, const RsDelivery *last)
 	return true;
 }
 
+/*
+ * Try to read a portion by a plain scan.  That succeeds if the next rows are all due, and have
+ * different keys.  It is much cheaper than the skip scan, which descends the index for each key.
+ */
+static bool
+read_plainly(const Ring *ring, const RsValues *values, RsDelivery *rows, int size)
+{
+	static const rs_operation operations[3] = {[2] = RS_OP_ROWS_BEHIND_KEY};
+	RsEngine *engine = ring->claim->engine;
+	bool is_portion;
+
+	if (ring->limit == 1 || engine->series.skip_scans-- > 0)
+		return false;
+	is_portion = rs_find(engine, operations, true, values, rows) == size;
+	for (int i = 1; i < size && is_portion; i++)
+		is_portion = compare_keys(ring, key_of(&rows[i - 1]), key_of(&rows[i])) < 0;
+	engine->series.skip_scans = is_portion ? 0 : SKIP_SCANS;
+	return is_portion;
+}
+
 /* Find a candidate for each of the next keys.  After NULL, begin with the first key. */
 static int
-read_portion(RsEngine *engine, NullableDatum after, RsDelivery *rows, int size)
+read_portion(const Ring *ring, NullableDatum after, RsDelivery *rows, int size)
 {
 	static const rs_operation operations[2][3] = {{[2] = RS_OP_TURNS_BEHIND}, {[2] = RS_OP_TURNS}};
+	RsEngine *engine = ring->claim->engine;
 	RsValues values;
 
 	rs_claim_values(engine, size, &values);
 	if (!after.isnull)
+	{
 		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
+		if (read_plainly(ring, &values, rows, size))
+			return size;
+	}
 	return rs_find(engine, operations[after.isnull], true, &values, rows);
 }
 
@@ -131,7 +159,7 @@ static bool
 take_all(Ring *ring)
 {
 	RsDelivery *rows = palloc0(sizeof(RsDelivery) * (ring->limit + 1));
-	int count = read_portion(ring->claim->engine, no_key, rows, ring->limit + 1);
+	int count = read_portion(ring, no_key, rows, ring->limit + 1);
 
 	if (count > ring->limit)
 		return false;
@@ -156,7 +184,7 @@ go_round(Ring *ring)
 	{
 		bool has_wrapped = compare_keys(ring, after, claim->last_turn) < 0 ||
 						   (after.isnull && !claim->last_turn.isnull);
-		int count = read_portion(claim->engine, after, rows, size);
+		int count = read_portion(ring, after, rows, size);
 		bool is_end;
 
 		CHECK_FOR_INTERRUPTS();
