@@ -53,13 +53,17 @@
 	" FROM ruststream_turn CROSS JOIN LATERAL (" SECOND_TURN ") AS ruststream_next)"               \
 	" SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key FROM ruststream_turn"  \
 	" UNION ALL (" LOOSE_TURN ") LIMIT :limit"
-#define ROWS_BEHIND_KEY                                                                            \
-	"SELECT " CANDIDATE " FROM (" FIND((TURN_COLUMNS, KEYS_BEHIND, TURN_ORDER, " LIMIT :limit"),   \
-									   "") ") AS ruststream_row{}" DUE UNLEASED NOT_LISTED
 #define TURN_COLUMNS                                                                               \
-	"ruststream_row.{id}, ruststream_row.{partition_key}[locked_until:, "                          \
-	"ruststream_row.{locked_until}]"                                                               \
-	"[retry_after:, ruststream_row.{retry_after}]"
+	"ruststream_row.{id}, ruststream_row.{partition_key}"                                          \
+	"[locked_until:, ruststream_row.{locked_until}][retry_after:, ruststream_row.{retry_after}]"
+
+/* Reading ten rows takes about as long as a step of TURNS. */
+#define NEAR_ROWS                                                                                  \
+	FIND((TURN_COLUMNS, KEYS_BEHIND, TURN_ORDER, " LIMIT :limit OPERATOR(pg_catalog.*) 10"), "")
+#define NEAR_TURNS                                                                                 \
+	"SELECT DISTINCT ON (ruststream_row.{partition_key}) " CANDIDATE " FROM (" NEAR_ROWS ")"       \
+	" AS ruststream_row{}" DUE UNLEASED NOT_LISTED                                                 \
+	" ORDER BY ruststream_row.{partition_key} LIMIT :limit"
 
 /*
  * All rows of a partition key that are due or wait for a retry, if one of them is due.  The
@@ -313,12 +317,14 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_TURNS_BEHIND] = {.statements = {TURNS(TURN_BEHIND)}, .forms = CLAIMING, .series = KEYS},
 
 	/*
-	 * SELECT .. a candidate .. FROM (
+	 * SELECT DISTINCT ON (ruststream_row."partition_key") .. a candidate .. FROM (
 	 *     SELECT .. WHERE ruststream_row."partition_key" OPERATOR(pg_catalog.>) :partition_key
-	 *     ORDER BY ruststream_row."partition_key", .. LIMIT :limit) AS ruststream_row
+	 *     ORDER BY ruststream_row."partition_key", .. LIMIT :limit OPERATOR(pg_catalog.*) 10)
+	 *     AS ruststream_row
 	 * WHERE .. the row is due ..
+	 * ORDER BY ruststream_row."partition_key" LIMIT :limit
 	 */
-	[RS_OP_ROWS_BEHIND_KEY] = {.statements = {ROWS_BEHIND_KEY}, .forms = CLAIMING, .series = KEYS},
+	[RS_OP_TURNS_NEAR] = {.statements = {NEAR_TURNS}, .forms = CLAIMING, .series = KEYS},
 
 	/*
 	 * SELECT ruststream_row."retry_after"::pg_catalog.timestamptz,

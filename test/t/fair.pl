@@ -101,23 +101,23 @@ SQL
 	is($delivered->(), '0 1 2 3 4 5', "$edition: a slow handler does not set the round back");
 }
 
-# Each key has one row, except for one key with many rows and one whose row waits.
+# Each key has two rows, except for one key with many rows.  The rows of another key wait.
 $node->safe_psql('extension_lease', <<'SQL');
 TRUNCATE log;
-SELECT ruststream.create_queue('single', partition_key => true);
-INSERT INTO single (partition_key, payload) SELECT i, '0' FROM generate_series(1001, 3000) AS i;
-INSERT INTO single (partition_key, payload) SELECT '2600', '0' FROM generate_series(1, 100);
-UPDATE single SET retry_after = 'infinity' WHERE partition_key = '1100';
-CREATE FUNCTION note(task single) RETURNS void LANGUAGE sql AS 'INSERT INTO log (key) VALUES (task.partition_key)';
-SELECT ruststream.subscribe('single', 'single', 'note', workers => 0, fair => true, deliveries_per_commit => 20, max_commit_wait => '1 s');
+SELECT ruststream.create_queue('short', partition_key => true);
+INSERT INTO short (partition_key, payload) SELECT i, '0' FROM generate_series(1001, 3000) AS i, generate_series(1, 2);
+INSERT INTO short (partition_key, payload) SELECT '2600', '0' FROM generate_series(1, 300);
+UPDATE short SET retry_after = 'infinity' WHERE partition_key = '1100';
+CREATE FUNCTION note(task short) RETURNS void LANGUAGE sql AS 'INSERT INTO log (key) VALUES (task.partition_key)';
+SELECT ruststream.subscribe('short', 'short', 'note', workers => 0, fair => true, deliveries_per_commit => 20, max_commit_wait => '1 s');
 SQL
 my $descents = $node->safe_psql('extension_lease', <<'SQL');
-CALL ruststream.drain('single', 1999);
+CALL ruststream.drain('short', 1999);
 SELECT pg_stat_force_next_flush();
-SELECT sum(idx_scan) FROM pg_stat_user_indexes WHERE indexrelname LIKE 'single_partition_key%';
+SELECT sum(idx_scan) FROM pg_stat_user_indexes WHERE indexrelname LIKE 'short_partition_key%';
 SQL
 is($node->safe_psql('extension_lease', "SELECT string_agg(key, ' ' ORDER BY n) FROM log"),
-	join(' ', grep { $_ != 1100 } 1001 .. 3000), 'keys with single rows get one turn each, in their order');
+	join(' ', grep { $_ != 1100 } 1001 .. 3000), 'keys with few rows get one turn each, in their order');
 is(sprintf('%.0f', $descents / 2000), 1, 'a claim descends the index for each of them once, and not twice');
 
 done_testing();

@@ -32,8 +32,8 @@
 /* The size of that list, and of the later portions.  The first portions are smaller. */
 #define MAX_CANDIDATES (RS_MAX_GUARDS + 2)
 
-/* After a plain scan has failed, this many portions use only the skip scan. */
-#define SKIP_SCANS 8
+/* After a plain scan has found too few keys, this many portions use only the skip scan. */
+#define SKIP_SCANS 16
 
 typedef struct Ring
 {
@@ -117,23 +117,21 @@ take_few(Ring *ring, const RsDelivery *last)
 }
 
 /*
- * Try to read a portion by a plain scan.  That succeeds if the next rows are all due, and have
- * different keys.  It is much cheaper than the skip scan, which descends the index for each key.
+ * Try to read a whole portion by a short plain scan.  If the keys have few rows, that is cheaper
+ * than the skip scan, which descends the index for each key.
  */
 static bool
-read_plainly(const Ring *ring, const RsValues *values, RsDelivery *rows, int size)
+read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
 {
-	static const rs_operation operations[3] = {[2] = RS_OP_ROWS_BEHIND_KEY};
-	RsEngine *engine = ring->claim->engine;
-	bool is_portion;
+	static const rs_operation operations[3] = {[2] = RS_OP_TURNS_NEAR};
 
-	if (ring->limit == 1 || engine->series.skip_scans-- > 0)
-		return false;
-	is_portion = rs_find(engine, operations, true, values, rows) == size;
-	for (int i = 1; i < size && is_portion; i++)
-		is_portion = compare_keys(ring, key_of(&rows[i - 1]), key_of(&rows[i])) < 0;
-	engine->series.skip_scans = is_portion ? 0 : SKIP_SCANS;
-	return is_portion;
+	if (engine->series.skip_scans > 0)
+		engine->series.skip_scans--;
+	else if (rs_find(engine, operations, true, values, rows) == size)
+		return true;
+	else
+		engine->series.skip_scans = SKIP_SCANS;
+	return false;
 }
 
 /* Find a candidate for each of the next keys.  After NULL, begin with the first key. */
@@ -148,7 +146,7 @@ read_portion(const Ring *ring, NullableDatum after, RsDelivery *rows, int size)
 	if (!after.isnull)
 	{
 		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
-		if (read_plainly(ring, &values, rows, size))
+		if (ring->limit > 1 && read_near(engine, &values, rows, size))
 			return size;
 	}
 	return rs_find(engine, operations[after.isnull], true, &values, rows);
