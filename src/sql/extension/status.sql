@@ -77,7 +77,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_depth';
 -- Return the rows that depth counts, if the queue is the table of the Python package.
 CREATE OR REPLACE FUNCTION ruststream_internal.tasks(subscription_id integer)
 RETURNS TABLE (function text, is_dead boolean, attempt integer, retry_after timestamptz, locked_until timestamptz)
-LANGUAGE c VOLATILE STRICT
+LANGUAGE c VOLATILE STRICT ROWS 10
 AS 'MODULE_PATHNAME', 'rs_sql_tasks';
 
 -- Return true if a subscription was made in this database, and false if this is a copy of that database.

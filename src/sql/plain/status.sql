@@ -171,7 +171,7 @@ END $$;
 -- Return the rows at both ends of the queue, if it is the table of the Python package.
 CREATE OR REPLACE FUNCTION ruststream_internal.tasks(subscription_id integer)
 RETURNS TABLE (function text, is_dead boolean, attempt integer, retry_after timestamptz, locked_until timestamptz)
-LANGUAGE plpgsql STRICT SECURITY DEFINER
+LANGUAGE plpgsql STRICT SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '10 ms'
 SET enable_seqscan = off

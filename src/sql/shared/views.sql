@@ -4,6 +4,9 @@
  * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN
  * ANALYZE counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
  *
+ * A view that lists all subscriptions is read once, as a MATERIALIZED query, and functions declare few ROWS.  Otherwise
+ * the estimated cost would start JIT compilation, which takes much longer than the query.
+ *
  * On the coordinator of Citus, "x" has the figures or rows of the other nodes (ask_nodes.sql).  Elsewhere it is empty.
  */
 
@@ -30,7 +33,8 @@ OFFSET 0;
 -- One row per subscription: its state, and numbers of rows.  The CASE below lists all states, except "unreachable".
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 WITH failing_function AS MATERIALIZED (
-	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0)
+	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
+setback AS MATERIALIZED (SELECT * FROM ruststream_internal.setback)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
 	coalesce((
@@ -66,7 +70,7 @@ FROM ruststream_internal.visible_subscription AS s
 		FROM ruststream_internal.workers() AS i
 		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
 	LEFT JOIN LATERAL (
-		SELECT * FROM ruststream_internal.setback AS o
+		SELECT * FROM setback AS o
 		WHERE s.queue = 'ruststream_internal.change'::regclass AND o.subscription_id = s.id
 		OFFSET 0) AS b ON true
 	CROSS JOIN LATERAL (
@@ -194,6 +198,7 @@ FROM ruststream_internal.visible_subscription AS s
  * group once, and each dead-letter destination once.
  */
 CREATE OR REPLACE VIEW ruststream.stat_queue WITH (security_barrier) AS
+WITH visible AS MATERIALIZED (SELECT * FROM ruststream_internal.visible_subscription)
 SELECT q.relation AS queue,
 	count(s.id)::integer AS subscriptions,
 	(sum(s.ready - CASE WHEN s.capped THEN 0 ELSE least(s.group_running, s.ready) END)
@@ -218,11 +223,11 @@ FROM ruststream_internal.queue AS q
 			row_number() OVER (PARTITION BY g.group_name
 				ORDER BY coalesce(d.problem, d.blocker) IS NOT NULL, v.group_name <> '*', v.id) AS nth_of_group,
 			row_number() OVER (PARTITION BY v.dead_letter ORDER BY d.dead IS NULL, v.id) AS nth_of_dead_letter
-		FROM ruststream_internal.visible_subscription AS v
+		FROM visible AS v
 			CROSS JOIN LATERAL ruststream_internal.depth(v.id) AS d
 			CROSS JOIN LATERAL (
 				SELECT CASE WHEN q.group_column IS NOT NULL AND NOT (q.fifo AND EXISTS (
-							SELECT 1 FROM ruststream_internal.visible_subscription AS o
+							SELECT 1 FROM visible AS o
 							WHERE o.queue = q.relation AND o.group_name = '*'))
 					THEN v.group_name END AS group_name) AS g
 			CROSS JOIN LATERAL (
