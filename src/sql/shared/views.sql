@@ -34,7 +34,8 @@ OFFSET 0;
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
-setback AS MATERIALIZED (SELECT * FROM ruststream_internal.setback)
+setback AS MATERIALIZED (
+	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_resting FROM ruststream_internal.setback AS o)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
 	coalesce((
