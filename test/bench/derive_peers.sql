@@ -63,6 +63,8 @@ SELECT measure('fill', 1, 'wall', format('CALL start_tool(%L, %L, %L)', :'tool',
 SELECT to_regclass('answer') IS NOT NULL AS has_answer \gset
 \if :has_answer
 	CALL catch_up(:'tool', :'refresh_mode');
+	-- The probe looks rows up.  Only these two modes leave the result without an index for that.
+	SELECT format('CREATE INDEX ON answer ((%s))', :'id') WHERE :'refresh_mode' IN ('FULL', 'IMMEDIATE') \gexec
 	VACUUM ANALYZE answer;
 	CREATE VIEW result AS SELECT :id AS id, version, xmin FROM answer;
 	-- The peers add columns of their own.
