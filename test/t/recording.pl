@@ -224,6 +224,17 @@ SQL
 	sql('DROP SUBSCRIPTION s');
 	is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'part'}), 'no_workers', 'a partition that is not copied counts, until replication ends');
 
+	# pg_dump restores a subscription like this.
+	my $restore = q{SET client_min_messages = error;
+		CREATE SUBSCRIPTION restored CONNECTION 'host=/nowhere' PUBLICATION p WITH (connect = false, slot_name = NONE)};
+	$node->safe_psql('leaving', $restore);
+	is($wait->(), '', 'a restored subscription of another database does not count');
+	$node->safe_psql('postgres', $restore);
+	like($wait->(), qr/"item" is broken: .*"restored" is disabled and lists no tables/, '.. but one of this database does');
+	is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'item'}), 'broken', '.. also for status');
+	$node->safe_psql($_, 'DROP SUBSCRIPTION restored') for qw(postgres leaving);
+	is($wait->(), '', '.. until it is dropped');
+
 	# The last trigger of the statement looks at the memory, while PostgreSQL still has its list of events.
 	my $rows = 2_000_000;
 	cmp_ok(sql(<<"SQL"), '<', 2_000_000, "a writer of $rows rows needs little memory");

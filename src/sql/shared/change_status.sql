@@ -38,20 +38,26 @@ WHERE v.queue = 'ruststream_internal.change'::regclass;
  *
  * A worker counts only after its first message, because it may wait for minutes for a publisher that does not answer.
  * A standby has no such workers, and cannot see those of its primary.
+ *
+ * After a restore, a subscription lists no tables until its publication is refreshed, so it may feed any source.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.replication_problem(subscription_id integer)
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	RETURN (SELECT format('table %s gets its rows by logical replication, and subscription "%s" %s',
-			s.relation, p.subname, t.problem)
-		FROM pg_subscription_rel AS r
-			JOIN pg_subscription AS p ON p.oid = r.srsubid
+	RETURN (SELECT format('table %s %s its rows by logical replication, and subscription "%s" %s',
+			s.relation, CASE WHEN r.srrelid IS NULL THEN 'may get' ELSE 'gets' END, p.subname, t.problem)
+		FROM pg_subscription AS p
+			JOIN pg_database AS d ON d.oid = p.subdbid AND d.datname = current_database()
+			LEFT JOIN pg_subscription_rel AS r ON r.srsubid = p.oid
 			JOIN ruststream_internal.source AS s ON s.subscription_id = $1 AND (
-				r.srrelid = ANY (s.partitions || s.relation::oid)
+				r.srrelid IS NULL
+				OR r.srrelid = ANY (s.partitions || s.relation::oid)
 				OR r.srrelid IN (SELECT pg_partition_ancestors(s.relation))),
 			LATERAL (SELECT CASE
+				WHEN NOT p.subenabled AND r.srrelid IS NULL THEN
+					'is disabled and lists no tables. Enable it and refresh its publication, or drop it.'
 				WHEN NOT p.subenabled THEN 'is disabled. Enable it, or drop it if you no longer need it.'
 				WHEN NOT pg_is_in_recovery() AND NOT EXISTS (
 					SELECT FROM pg_stat_subscription AS w
