@@ -31,6 +31,11 @@
 #define END_GIVEN ")" READ_GROUP OF_GIVEN_KEY DUE " FOR UPDATE SKIP LOCKED) AS ruststream_head"
 #define CLAIM_HEADS(carried) EACH_GIVEN SERIES_HEAD(CLAIMED(carried) PLACE) GIVEN_IF_FIRST END_GIVEN
 
+#define TURN_ORDER IN_CLAIM_ORDER(KEY_FIRST)
+#define TURN_COLUMNS                                                                               \
+	"ruststream_row.{id}, ruststream_row.{partition_key}"                                          \
+	"[locked_until:, ruststream_row.{locked_until}][retry_after:, ruststream_row.{retry_after}]"
+
 /*
  * The first due row of the next partition key that has one.  If 100 rows wait, this is the last of
  * them instead, so that the next step can skip the rest of its key.
@@ -39,23 +44,20 @@
 	"SELECT ruststream_row.{id}, ruststream_row.{partition_key} FROM (SELECT " TURN_COLUMNS        \
 	"[retry_after:, pg_catalog.row_number() OVER (" TURN_ORDER                                     \
 	" ROWS UNBOUNDED PRECEDING) AS ruststream_number] FROM {table} AS ruststream_row{}" READ_GROUP \
-		UNPROCESSED WHERE " ruststream_row.{partition_key} " which TURN_ORDER " OFFSET 0)"         \
+		UNPROCESSED which TURN_ORDER " OFFSET 0)"                                                  \
 	" AS ruststream_row{}[retry_after:" WHERE " (ruststream_row.ruststream_number"                 \
 	" OPERATOR(pg_catalog.>=) 100 OR (ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now)"   \
 	" IS NOT TRUE)]" UNLEASED NOT_LISTED " LIMIT 1"
-#define TURN_ORDER IN_CLAIM_ORDER(KEY_FIRST)
-#define FIRST_TURN NEXT_TURN("IS NOT NULL")
-#define TURN_BEHIND NEXT_TURN("OPERATOR(pg_catalog.>) :partition_key")
-#define SECOND_TURN NEXT_TURN("OPERATOR(pg_catalog.>) ruststream_turn.key")
+#define FIRST_TURN NEXT_TURN(WHERE " ruststream_row.{partition_key} IS NOT NULL")
+#define TURN_BEHIND NEXT_TURN(KEYS_BEHIND)
+#define SECOND_TURN                                                                                \
+	NEXT_TURN(WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) ruststream_turn.key")
 #define LOOSE_TURN FIND((CANDIDATE, OF_NO_KEY, TURN_ORDER, " LIMIT 1"), "")
 #define TURNS(first)                                                                               \
 	"WITH RECURSIVE ruststream_turn (id, key) AS ((" first ") UNION ALL SELECT ruststream_next.*"  \
 	" FROM ruststream_turn CROSS JOIN LATERAL (" SECOND_TURN ") AS ruststream_next)"               \
 	" SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key FROM ruststream_turn"  \
 	" UNION ALL (" LOOSE_TURN ") LIMIT :limit"
-#define TURN_COLUMNS                                                                               \
-	"ruststream_row.{id}, ruststream_row.{partition_key}"                                          \
-	"[locked_until:, ruststream_row.{locked_until}][retry_after:, ruststream_row.{retry_after}]"
 
 /* Reading ten rows takes about as long as a step of TURNS. */
 #define NEAR_ROWS                                                                                  \
