@@ -104,7 +104,7 @@ static bool
 has_due_row(Glance *glance, bool every_group, RsOutlook *outlook)
 {
 	TimestampTz now = GetCurrentTimestamp();
-	TimestampTz due;
+	TimestampTz due = DT_NOEND;
 
 	while (next_priority(glance, &due))
 	{
