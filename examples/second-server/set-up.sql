@@ -12,7 +12,9 @@ CREATE VIEW store_sum AS
     FROM store LEFT JOIN sale ON sale.store = store.id GROUP BY store.id;
 SELECT ruststream.derive('store_total', 'store_sum');
 CREATE SUBSCRIPTION sources CONNECTION :'primary' PUBLICATION sources WITH (synchronous_commit = local);
+CALL wait_for_copy();
 CREATE PUBLICATION results FOR TABLE store_total;
 
 \connect :primary
 CREATE SUBSCRIPTION results CONNECTION :'second' PUBLICATION results WITH (synchronous_commit = local);
+CALL wait_for_copy();

@@ -16,3 +16,11 @@ BEGIN
         PERFORM pg_sleep(0.002);
     END LOOP;
 END $$;
+
+-- Wait until this server's subscriptions have copied the existing rows of their tables.
+CREATE PROCEDURE wait_for_copy() LANGUAGE plpgsql AS $$
+BEGIN
+    WHILE EXISTS (SELECT FROM pg_subscription_rel WHERE srsubstate NOT IN ('s', 'r')) LOOP
+        PERFORM pg_sleep(0.01);
+    END LOOP;
+END $$;
