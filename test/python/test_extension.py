@@ -43,6 +43,21 @@ def test_another_role_gets_the_command(empty):
     assert has_extension(empty)
 
 
+def test_a_member_of_the_owner_does_not_take_the_queues(db, url, edition):
+    ruststream.queue()
+    ruststream.apply(url)
+    member = f"{url} user=deployer"
+    with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+        admin.execute("DROP ROLE IF EXISTS deployer")
+        admin.execute("CREATE ROLE deployer LOGIN IN ROLE app")
+    if edition == "extension":
+        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="SET ROLE app"):
+            ruststream.apply(member)
+        member += " options=--role=app"
+    ruststream.apply(member)
+    assert db.column("SELECT owner FROM ruststream.subscriptions") == ["app"]
+
+
 @pytest.mark.long
 def test_a_superuser_does_not_move_the_plain_edition_unasked(empty):
     ruststream.apply(f"{empty} user=needy")

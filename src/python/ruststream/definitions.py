@@ -97,6 +97,29 @@ def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
 
 
+def _refuse_takeover(connection: Any) -> None:
+    """Raise InsufficientPrivilege if apply would take the queues from the table's owner.
+
+    In the extension, the caller of subscribe becomes the owner, so the workers of the
+    former owner could no longer claim.
+    """
+    owners = execute(
+        connection,
+        "SELECT quote_ident(s.owner) FROM ruststream.subscriptions AS s"
+        " JOIN pg_class AS c ON c.oid = s.queue"
+        " WHERE c.oid = %s::regclass AND s.owner = pg_get_userbyid(c.relowner)"
+        " AND s.owner <> current_user"
+        " AND EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream') LIMIT 1",
+        [TABLE],
+    )
+    if owners:
+        [(owner,)] = owners
+        raise psycopg.errors.InsufficientPrivilege(
+            f"the queues belong to role {owner}: connect as that role,"
+            f" or run SET ROLE {owner} first (in Django, the option assume_role)"
+        )
+
+
 def _set_workers_per_key(connection: Any) -> None:
     """Change the setting for all queues together, because they share one table."""
     wanted = {name: queue.get("workers_per_key", 1) for name, queue in queues.items()}
@@ -123,7 +146,8 @@ def apply(
 
     The database is a URL, a connection, an Engine or an Adapter.  If a transaction is
     open, the call is a part of it.  Repeated and concurrent calls are safe.  Without
-    steps, it only installs the schema and the queues.
+    steps, it only installs the schema and the queues.  In the extension, raise
+    InsufficientPrivilege if another role owns the queues and their table.
 
     With extension, create the extension instead of the plain SQL edition, or raise
     MissingExtension.  If the database is a temporary copy, pass its template.
@@ -158,6 +182,7 @@ def apply(
         )
         if execute(connection, "SELECT to_regclass(%s)", [RESULTS]) == [(None,)]:
             execute(connection, _CREATE_RESULTS)
+        _refuse_takeover(connection)
         _set_workers_per_key(connection)
         for name, settings in queues.items():
             defaults = {"dead_letter": f"{name}.dead", "max_attempts": MAX_ATTEMPTS}

@@ -34,6 +34,9 @@ class Command(BaseCommand):
         except ProgrammingError as error:
             raise CommandError(f"Run migrate first: {error}") from error
         if names:
-            raise CommandError(f"Run migrate first, to apply {', '.join(names)}.")
+            raise CommandError(
+                f"Run migrate first, to apply {', '.join(names)}."
+                " If it has run, connect as the role that ran it."
+            )
         concurrency, queues = options["concurrency"], options["queue"]
         Worker(Django(), concurrency=concurrency, queues=queues).run()
