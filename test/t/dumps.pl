@@ -354,6 +354,21 @@ like(($node->psql('stored_schema', "CALL ruststream.wait_for('above')"))[2], qr/
 sql('app', 'stored_schema', $definitions);
 is(sql('app', 'stored_schema', $followed), '2|1|1', 'after a restore of the schema, the definitions populate them, and add no index');
 
+# ------------------------------------------------------ restores without owners
+
+sql($superuser, 'postgres', 'CREATE DATABASE ownerless STRATEGY file_copy');
+shell($superuser, 'pg_restore --no-owner --dbname=ownerless extension.dump', 'a superuser restores a dump without its owners');
+my %calls = (see => q{SELECT ruststream.on_change('item', 'see')}, item_copy => q{SELECT ruststream.derive('item_copy', 'item_view')});
+foreach my $owner (qw(app missing))
+{
+	sql($superuser, 'ownerless', "UPDATE ruststream_internal.subscription SET owner_name = '$owner'");
+	like(($node->psql('ownerless', $calls{$_}))[2], qr/HINT: .*unsubscribe/i, "$_ of role $owner: a repeated call names the remedy")
+	  foreach sort keys %calls;
+}
+sql($superuser, 'ownerless', "INSERT INTO item VALUES (5)");
+sql($superuser, 'ownerless', "SELECT ruststream.unsubscribe('$_'); $calls{$_}") foreach sort keys %calls;
+is(sql($superuser, 'ownerless', 'SELECT ruststream.run_pending(); TABLE seen INTERSECT TABLE item_copy ORDER BY 1'), "1\n2\n5", 'the remedy works');
+
 # ------------------------------------------------------------- renamed handlers
 
 # Return the definitions' handler in a copy of a database, and the effect of a task that the copy delivers.

@@ -580,15 +580,13 @@ rs_view_check(const RsView *original, const RsDefinition *definition, Oid owner)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("the view of a derived table cannot be temporary"),
 				errhint("Use a permanent view, which workers can read."));
-	/* A GRANT would not help a role that does not own the materialized view. */
-	if (target == view.oid)
+	/* A GRANT would not help a role that does not own the target. */
+	if (OidIsValid(target))
 		check_table(owner, target);
 	if (pg_class_aclcheck(view.oid, owner, ACL_SELECT) != ACLCHECK_OK)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("role \"%s\" may not read view %s", GetUserNameFromId(owner, false), label),
 				errhint("Run GRANT SELECT ON %s TO %s.", label, rs_role_label(owner)));
 	check_tables(&view, owner);
-	if (OidIsValid(target) && target != view.oid)
-		check_table(owner, target);
 	check_view_owners(&view, owner);
 }

@@ -40,11 +40,11 @@ BEGIN
 	LOOP
 		remedy := CASE t.relkind WHEN 'm' THEN format('Run ALTER MATERIALIZED VIEW %s OWNER TO %I. Or let %s own the '
 			'sources too, unsubscribe if a subscription exists, and call ruststream.derive as that role.',
-			source, role, t.relowner::regrole) END;
+			source, role, t.relowner::regrole)
+			ELSE format('Unsubscribe if a subscription exists, and repeat the call as %s.', t.relowner::regrole) END;
 		IF t.is_source AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
 			RAISE insufficient_privilege USING
-				MESSAGE = format('role "%s" must be owner of %s %s', role, t.noun, source),
-				HINT = coalesce(remedy, format('Follow the table as its owner, %s.', t.relowner::regrole));
+				MESSAGE = format('role "%s" must be owner of %s %s', role, t.noun, source), HINT = remedy;
 		ELSIF t.relkind NOT IN ('r', 'p', 'm') THEN
 			RAISE wrong_object_type USING MESSAGE = format('%s is not a table', t.label),
 				DETAIL = 'Only ordinary and partitioned tables fire triggers for all changes.',
@@ -65,7 +65,7 @@ BEGIN
 			RAISE insufficient_privilege USING MESSAGE = 'the code of an ordinary role must not run as a superuser',
 				DETAIL = format('Role %I is or can become a superuser, but %s %s belongs to %s.',
 					role, t.noun, t.label, t.relowner::regrole),
-				HINT = coalesce(remedy, 'Repeat the call as the owner of the table.');
+				HINT = remedy;
 		ELSIF t.hides_rows AND NOT (SELECT r.rolbypassrls OR r.rolsuper FROM pg_roles AS r WHERE r.oid = owner) THEN
 			RAISE feature_not_supported USING MESSAGE = format('table %s has forced row-level security', t.label),
 				DETAIL = 'A backfill or a refresh would miss the hidden rows.',

@@ -663,7 +663,7 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 				errmsg("role \"%s\", the owner of subscription \"%s\", does not exist here",
 					   NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME))),
 					   text_to_cstring(PG_GETARG_TEXT_PP(0))),
-				errhint("Subscribe again as the role that should own it."));
+				errhint("Unsubscribe, and define it again as the role that should own it."));
 
 	note_pause(row, false);
 
