@@ -111,12 +111,12 @@ class Program(Postgres):
 class Example(Program):
 	server_settings = "shared_preload_libraries = 'ruststream'\n"
 	add = "INSERT INTO tasks (payload) SELECT '{}' FROM new RETURNING id"
-	unfinished = 'SELECT id, false AS is_locked FROM tasks'
+	unfinished = 'SELECT id, (locked_until > now()) IS TRUE AS is_locked FROM tasks'
 
 	def install(self):
 		self.sql('CREATE EXTENSION ruststream', role='postgres')
 		self.sql("SELECT ruststream.create_queue('tasks', form => 'lease')", 'CREATE TABLE dead (LIKE tasks)',
-			"SELECT ruststream.subscribe('tasks', 'tasks', handler => NULL, lease => '1 s', max_attempts => 1000, dead_letter => 'dead')")
+			"SELECT ruststream.subscribe('tasks', 'tasks', handler => NULL, max_attempts => 1000, dead_letter => 'dead')")
 
 
 class Python(Example):
