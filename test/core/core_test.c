@@ -909,12 +909,13 @@ print_schedule(const char *text, const char *zone_name, const char *after)
 }
 
 /*
- * Count the times of a schedule in 2026.  If an interval is given, check the distance between them.
+ * Count the times of a schedule in 2015, the year of the zones' shifts.  If an interval is given,
+ * check the distance between them.
  */
 static int
 count_times(const char *text, const test_zone *zone, int64_t interval)
 {
-	int64_t time = seconds_of("2026-01-01T00:00:00Z") - zone->offset - 1;
+	int64_t time = seconds_of("2015-01-01T00:00:00Z") - zone->offset - 1;
 	int64_t end = time + INT64_C(365) * 86400;
 	rs_schedule schedule;
 	rs_schedule_problem problem;
