@@ -36,4 +36,4 @@ jobs:
           apt-get install -y --no-install-recommends "postgresql-$VERSION"
       - uses: actions/checkout@v4
       # The script takes the installed version, and installs the other packages.
-      - run: script/test
+      - run: script/test core regress isolation tap conformance client
