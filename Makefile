@@ -30,7 +30,7 @@ EXTENSION_SCRIPT = ruststream--$(EXTVERSION).sql
 FROM_PLAIN_SCRIPT = ruststream--plain--$(EXTVERSION).sql
 PLAIN_SCRIPT = ruststream.sql
 DATA_built = $(EXTENSION_SCRIPT) $(FROM_PLAIN_SCRIPT)
-EXTRA_CLEAN = $(PLAIN_SCRIPT)
+EXTRA_CLEAN = $(PLAIN_SCRIPT) test/precompiled/postgres.h.gch
 # The scripts that are installed as they are, such as the upgrades ruststream--OLD--NEW.sql.
 DATA = $(sort $(wildcard src/sql/extension/ruststream--*.sql))
 
@@ -137,6 +137,10 @@ format:
 format-check:
 	$(CLANG_FORMAT) --dry-run -Werror $(FORMATTED)
 
+# See test/precompiled/postgres.h.
+test/precompiled/postgres.h.gch: test/precompiled/postgres.h
+	$(CC) -I$(<D) $(CFLAGS) $(CPPFLAGS) -include postgres.h -x c-header -o $@ /dev/null
+
 # cppcheck does not read the server's headers.  test/cppcheck.h replaces them.
 cppcheck:
 	$(CPPCHECK) --std=c11 --language=c --enable=warning,performance,portability \
@@ -152,14 +156,14 @@ cppcheck:
 
 # Compile with clang to get its warnings, and remove the result.  Ignore warnings in the server's
 # headers.
+clang-check: clang = $(CLANG) -std=gnu11 $(RUSTSTREAM_WARNINGS) -Werror $(RUSTSTREAM_CFLAGS) -isystem $(includedir_server) $(CPPFLAGS)
 clang-check:
 	rm -rf src/client/build-clang
 	$(MAKE) -s -C src/client BUILD=build-clang CC=$(CLANG) CFLAGS=-O0 CLIENT_CFLAGS=-Werror all
+	$(clang) -fsyntax-only $(CORE_SOURCES)
+	$(clang) -Itest/precompiled -include postgres.h -x c-header -o src/client/build-clang/postgres.pch /dev/null
+	$(clang) -fsyntax-only -include-pch src/client/build-clang/postgres.pch $(BACKEND_SOURCES)
 	rm -rf src/client/build-clang
-	for file in $(CORE_SOURCES) $(BACKEND_SOURCES); do \
-		$(CLANG) -fsyntax-only -std=gnu11 $(RUSTSTREAM_WARNINGS) -Werror \
-			$(RUSTSTREAM_CFLAGS) -isystem $(includedir_server) $(CPPFLAGS) $$file || exit 1; \
-	done
 
 # Check the dependencies between the directories of src (see src/README.md).
 walls: $(OBJS) client
