@@ -146,7 +146,7 @@ cppcheck:
 	$(CPPCHECK) --std=c11 --language=c --enable=warning,performance,portability \
 		--inline-suppr --suppressions-list=test/cppcheck.suppressions \
 		--error-exitcode=1 --quiet --library=posix -Isrc \
-		--include=test/cppcheck.h \
+		--include=test/cppcheck.h -DRUSTSTREAM_FAILPOINTS \
 		$(CORE_SOURCES) $(BACKEND_SOURCES)
 	$(CPPCHECK) --std=c11 --language=c --enable=warning,performance,portability \
 		--inline-suppr --suppressions-list=test/cppcheck.suppressions \

@@ -29,6 +29,12 @@ sub python_with
 	}
 	system_or_bail($python, qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --disable-pip-version-check), @requirements)
 	  if @requirements;
+	# The long run starts Python often.  Compile each module only once, but not into the source tree.
+	if (long_run())
+	{
+		$ENV{PYTHONPYCACHEPREFIX} = "$directory/bytecode";
+		delete $ENV{PYTHONDONTWRITEBYTECODE};
+	}
 	# Python would import the extension's ruststream.so from the source tree.
 	chdir $directory or die $!;
 	return $python;

@@ -25,9 +25,6 @@ sub start
 	my ($database, @arguments) = @_;
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE TEMPLATE)} = ($node->host, $node->port, 'app', $database, $database);
 	local $ENV{PYTHONPATH} = source_dir() . '/test/python';
-	# Compile Django only once, but not into the source tree.
-	local $ENV{PYTHONPYCACHEPREFIX} = "$PostgreSQL::Test::Utils::tmp_check/pycache";
-	delete local $ENV{PYTHONDONTWRITEBYTECODE};
 	my $output = '';
 	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output, init => sub { chdir $directory or die $! }), \$output;
 }

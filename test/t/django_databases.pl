@@ -32,9 +32,6 @@ sub start
 {
 	my ($variables, @arguments) = @_;
 	local %ENV = (%ENV, PGUSER => 'app', PGDATABASE => 'shop', DJANGO_SETTINGS_MODULE => 'settings', %$variables);
-	# Compile Django only once, but not into the source tree.
-	$ENV{PYTHONPYCACHEPREFIX} = "$PostgreSQL::Test::Utils::tmp_check/pycache";
-	delete $ENV{PYTHONDONTWRITEBYTECODE};
 	my $output = '';
 	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output, init => sub { chdir $project or die $! }), \$output;
 }

@@ -40,6 +40,16 @@ sub subscribe
 	return $self->SUPER::subscribe({ %$scenario, settings => \%settings });
 }
 
+# A session keeps the plans of dropped functions, and each DDL command looks at all plans.  Each scenario drops its
+# generated functions, so begin a new session now and then.
+sub leave
+{
+	my ($self) = @_;
+	$self->SUPER::leave;
+	$self->{server}->disconnect if ++$self->{scenarios} % 15 == 0;
+	return;
+}
+
 sub can_stop { return 1; }
 
 # A delivery that is to be stopped waits at the gate, once.
