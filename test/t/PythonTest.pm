@@ -25,16 +25,15 @@ sub python_with
 	if (!-e $python)
 	{
 		system_or_bail(qw(/usr/bin/python3 -m venv --without-pip --system-site-packages), $directory);
-		push @requirements, source_dir() . '/src/python', 'psycopg[binary]';
+		# pip builds in the package's directory, and other files copy the source tree meanwhile.
+		system_or_bail('cp', '-RL', source_dir() . '/src/python', "$directory/package");
+		push @requirements, "$directory/package", 'psycopg[binary]';
 	}
 	system_or_bail($python, qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --disable-pip-version-check), @requirements)
 	  if @requirements;
-	# The long run starts Python often.  Compile each module only once, but not into the source tree.
-	if (long_run())
-	{
-		$ENV{PYTHONPYCACHEPREFIX} = "$directory/bytecode";
-		delete $ENV{PYTHONDONTWRITEBYTECODE};
-	}
+	# Compile each module only once, but not into the source tree.
+	$ENV{PYTHONPYCACHEPREFIX} = "$directory/bytecode";
+	delete $ENV{PYTHONDONTWRITEBYTECODE};
 	# Python would import the extension's ruststream.so from the source tree.
 	chdir $directory or die $!;
 	return $python;
