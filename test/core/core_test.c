@@ -802,7 +802,7 @@ test_time(void)
 
 /* --------------------------------------------------------------- schedule */
 
-/* A zone's offsets to UTC in 2026, in seconds: the first one, and each shift with its time. */
+/* A zone's offsets to UTC in 2015, in seconds: the first one, and each shift with its time. */
 typedef struct shift
 {
 	const char *time;
