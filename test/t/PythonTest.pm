@@ -25,9 +25,7 @@ sub python_with
 	if (!-e $python)
 	{
 		system_or_bail(qw(/usr/bin/python3 -m venv --without-pip --system-site-packages), $directory);
-		# pip builds in the package's directory, and other files copy the source tree meanwhile.
-		system_or_bail('cp', '-RL', source_dir() . '/src/python', "$directory/package");
-		push @requirements, "$directory/package", 'psycopg[binary]';
+		push @requirements, source_dir() . '/src/python', 'psycopg[binary]';
 	}
 	system_or_bail($python, qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --disable-pip-version-check), @requirements)
 	  if @requirements;

@@ -88,7 +88,8 @@ sub edit
 my ($source, $stage) = map { PostgreSQL::Test::Utils::tempdir() } 1 .. 2;
 my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
 my @make = ('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", "DESTDIR=$stage");
-system_or_bail('cp', '-a', (map { source_dir() . "/$_" } qw(Makefile ruststream.control src)), $source);
+# Copy only the extension, because other suites build in the rest of src meanwhile.
+system_or_bail('env', '-C', source_dir(), qw(cp -a --parents Makefile ruststream.control src/backend src/core src/sql), $source);
 system_or_bail(@make, 'install', 'plain');
 my ($version) = slurp_file("$source/ruststream.control") =~ /^default_version = '(.*)'/m;
 my $script = slurp_file("$source/ruststream.sql");
