@@ -121,7 +121,6 @@ SELECT ruststream.claim('items');
 SELECT ruststream.settle('items', '1', ruststream.ack());
 SELECT ruststream.extend('items', '1', '1');
 CALL ruststream.wait('items', '0');
-SELECT ruststream.rehearse('items', '1');
 SELECT ruststream.publish('ruststream_internal.change', '{}');
 SELECT ruststream.purge('ruststream_internal.change', '0');
 SELECT ruststream.redrive('item', subscription => 'items');

@@ -131,7 +131,7 @@ CREATE CAST (item AS boolean) WITH FUNCTION pg_temp.convert AS IMPLICIT;
 SELECT cause FROM ruststream.why('rs_tools.guarded', '1');
 DROP TABLE item CASCADE;
 
--- no step of a rehearsal or a delivery can begin another one
+-- no step of a delivery can begin another one
 \c - regress_ruststream_app
 SET search_path = rs_tools;
 SELECT ruststream.create_queue('nested');
@@ -140,9 +140,7 @@ CREATE FUNCTION note(command jsonb) RETURNS void LANGUAGE sql AS $$ INSERT INTO 
 CREATE FUNCTION obey() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN EXECUTE NEW.command; RETURN NULL; END';
 CREATE CONSTRAINT TRIGGER obey AFTER INSERT ON note INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION obey();
 SELECT ruststream.subscribe('nested', 'nested', 'note', workers => 0, on_error => 'discard');
-INSERT INTO nested (payload) VALUES (to_jsonb(ARRAY[$$SELECT ruststream.rehearse('nested', '3')$$])),
-	(to_jsonb(ARRAY[$$SELECT ruststream.claim('nested')$$])), ('["SELECT"]');
-SELECT r.error FROM generate_series(1, 3) AS id, ruststream.rehearse('nested', id::text) AS r;
+INSERT INTO nested (payload) VALUES (to_jsonb(ARRAY[$$SELECT ruststream.claim('nested')$$])), ('["SELECT"]');
 CALL ruststream.drain('nested');
 TABLE note;
 

@@ -34,9 +34,11 @@ SELECT ruststream.purge('"my-queue"', '1 month');
 -- A migration renames the handler, creates its successor, and drops the old function later.
 ALTER FUNCTION fail RENAME TO old_fail;
 CREATE FUNCTION fail(pg_catalog.jsonb) RETURNS void LANGUAGE sql AS '';
-SELECT outcome FROM ruststream.rehearse('group', '1');
+CALL ruststream.drain('group');
+SELECT ruststream.redrive('de''a{d}');
 DROP FUNCTION old_fail;
-SELECT outcome FROM ruststream.rehearse('group', '1');
+CALL ruststream.drain('group');
+SELECT cause FROM ruststream.why('"my-queue"', '1');
 
 -- PL/pgSQL reserves these names, but SQL does not.
 CREATE TABLE loop (begin int PRIMARY KEY, execute pg_catalog.jsonb, by int, loop int, if json);

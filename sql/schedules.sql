@@ -274,8 +274,6 @@ SET search_path = rs_schedule;
 SELECT plan('thief', '@yearly', 'note');
 SELECT ruststream.alter_subscription('thief', group_name => 'paused');
 SELECT ruststream.alter_subscription('thief', dead_letter => 'paused');
-SELECT outcome FROM ruststream.rehearse('thief', 'thief');
-SELECT outcome FROM ruststream.rehearse('thief', 'paused');
 SELECT ruststream.claim('thief');
 SELECT id, cause FROM unnest('{thief, paused, unknown}'::text[]) AS id, ruststream.why('ruststream.schedule', id);
 

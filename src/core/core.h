@@ -433,8 +433,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_LAST, "last")             /* the last row in claim order: id, priority, retry_after */ \
 	X(RS_OP_VISIBLE, "visible")       /* test whether the current user sees a row */               \
 	X(RS_OP_READ_ROW, "read_row")     /* lock a row by id, and return it like a claim */           \
-	X(RS_OP_READ_PAYLOAD, "read_payload")                                                          \
-	X(RS_OP_ACK, "ack") /* end the row: delete it, or mark it as processed */                      \
+	X(RS_OP_ACK, "ack")               /* end the row: delete it, or mark it as processed */        \
 	X(RS_OP_RETRY, "retry")                                                                        \
 	X(RS_OP_RELEASE, "release") /* lease form: retry a row by clearing its lease */                \
 	X(RS_OP_RETRY_AFTER, "retry_after")                                                            \

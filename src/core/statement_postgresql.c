@@ -99,10 +99,6 @@
 		" (SELECT ruststream_run.id FROM ruststream_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED      \
 		" FOR UPDATE SKIP LOCKED"
 
-#define READ(carried)                                                                              \
-	"SELECT " CLAIMED(carried) PLACE " FROM {table} AS ruststream_row" THIS_ROW                    \
-									 " FOR UPDATE SKIP LOCKED"
-
 #define OF_THESE WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:ids)"
 
 /* The other rows of a run, except those that another session has taken in the meantime. */
@@ -479,9 +475,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		 .series = NO_SERIES | KEYS},
 
 	/* SELECT .. as a claim does .. WHERE .. it has this id .. FOR UPDATE SKIP LOCKED */
-	[RS_OP_READ_ROW] = {.statements = {READ("ruststream_row")}},
-	[RS_OP_READ_PAYLOAD] = {.statements = {READ("ruststream_row.{payload}")},
-							.needs = RS_ROLE_PAYLOAD},
+	[RS_OP_READ_ROW] = {.statements = {"SELECT " CLAIMED("ruststream_row") PLACE
+									   " FROM {table} AS ruststream_row" THIS_ROW
+									   " FOR UPDATE SKIP LOCKED"}},
 
 	/* SELECT 1 FROM "schema"."table" AS ruststream_row WHERE .. it has this id .. */
 	[RS_OP_VISIBLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW}},

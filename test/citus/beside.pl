@@ -169,10 +169,6 @@ is(prepared_by(sub { run(q{SELECT ruststream.run_now('clock')}); wait_until($coo
 like(error_of($coordinator, q{SELECT ruststream.autonomous($$INSERT INTO public.effect VALUES ('autonomous', 1); SELECT 1 / 0$$)}), qr/^22012/, 'an autonomous call fails');
 is(effects('autonomous'), '', '.. and its remote write is undone');
 
-queue('rehearsed', 'lease', q{'third_time'}, 'workers => 0');
-run(q{INSERT INTO rehearsed (payload, attempt) VALUES ('"rehearsed"', 3)});
-is(run(q{SELECT outcome FROM ruststream.rehearse('rehearsed', '1')}) . effects('rehearsed'), 'ack', 'a rehearsal undoes its remote write');
-
 run(q{CREATE FUNCTION twice(payload jsonb) RETURNS void LANGUAGE plpgsql AS $$BEGIN INSERT INTO public.effect VALUES ('twice', 1, 1), ('twice', 2, 1); END$$});
 queue('twice', 'row_lock', q{'twice'}, q{retry_delay => '1 h'});
 run(q{SELECT ruststream.publish('twice', '1')});

@@ -97,7 +97,7 @@ is(ask(q{SELECT ruststream.purge('jobs', '0')}), '6', "it deletes from all shard
 ask(q{SELECT ruststream.reset_stats('work')});
 is(ask(status('delivered')), '0', 'reset_stats reaches the nodes');
 
-for my $call (q{SELECT ruststream.claim('work')}, q{CALL ruststream.wait('work', '0')}, q{CALL ruststream.drain('work')}, "SELECT ruststream.rehearse('work', '$later')")
+for my $call (q{SELECT ruststream.claim('work')}, q{CALL ruststream.wait('work', '0')}, q{CALL ruststream.drain('work')})
 {
 	my ($function) = $call =~ /ruststream\.(\w+)/;
 

@@ -67,7 +67,6 @@ CREATE TRIGGER nest AFTER DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION nest()
 SQL
 like((run_as('stranger', $claim))[1], qr/must be a member of the owner of subscription "jobs"/, 'strangers cannot claim');
 like(error_of(q{SELECT ruststream.subscribe('jobs', 'app.jobs', '')}), qr/function "" does not exist/, 'an empty handler name is refused');
-like(error_of(q{SELECT ruststream.rehearse('jobs', '3')}), qr/subscription "jobs" has no handler/, 'a subscription without a handler cannot be rehearsed');
 
 # ---------------------------------------------- policies, counters and the views
 

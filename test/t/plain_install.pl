@@ -138,7 +138,7 @@ is(run_as($_, q{SELECT ready, dead FROM ruststream.status WHERE subscription = '
 
 my $refused = 'ERROR:  the code of an ordinary role must not run as a superuser';
 for my $statement (q{CALL ruststream.work('0 s')}, q{CALL ruststream.drain('bait')}, q{CALL ruststream.drain('follow')}, map { "SELECT ruststream.$_" } q{claim('bait')},
-	q{settle('bait', '1', lease => now()::text)}, q{extend('bait', '1', now()::text)}, q{rehearse('bait', '1')}, q{redrive('dead')}, q{purge('bait', '0')})
+	q{settle('bait', '1', lease => now()::text)}, q{extend('bait', '1', now()::text)}, q{redrive('dead')}, q{purge('bait', '0')})
 {
 	is(run_as($superuser, $statement, 'SET ROLE app', $statement, 'SET SESSION AUTHORIZATION app', $statement), join("\n", ($refused) x 3),
 		"a superuser is refused: $statement");

@@ -4,7 +4,7 @@
  *	  The directory delivery/: claim rows, call the handler, and settle the rows.
  *
  * engine.h has the entry point, rs_deliver, and deliver.c has its loop.  This header declares the
- * steps of that loop.  api/ also uses them, for workers outside the server and for rehearsals.
+ * steps of that loop.  api/ also uses them, for workers outside the server.
  *
  * Three nouns describe the work in hand.  A claim (RsClaim) takes rows of the queue.  A delivery
  * (RsDelivery) is one attempt to handle one of these rows.  A call (RsCall) passes one delivery, or
@@ -133,8 +133,8 @@ extern int rs_claim_unlocked(RsClaim *claim, int limit);
 /* --------------------------------------------------------------- deliver.c */
 
 /*
- * True during a delivery or a rehearsal.  A session has only one of them at a time, but user code
- * runs in all of their steps: in policies, domains and deferred triggers as well as in the handler.
+ * True during a delivery.  A session has only one at a time, but user code runs in all of its
+ * steps: in policies, domains and deferred triggers as well as in the handler.
  */
 extern bool rs_is_delivering;
 

@@ -170,7 +170,7 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 	CachedPlanSource *source;
 
 	if (operation != RS_OP_PUBLISH)
-		rs_refuse_distributed(plans->queue, "claim, settle, wait and rehearse");
+		rs_refuse_distributed(plans->queue, "claim, settle and wait");
 	update_names(plans->queue->relid, &table.schema, &table.name);
 	if (OidIsValid(plans->destination_relid))
 	{

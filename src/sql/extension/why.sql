@@ -1,5 +1,5 @@
 /*
- * Explain why a task waits, and what its handler would do.
+ * Explain why a task waits.
  */
 
 /*
@@ -22,24 +22,3 @@ CREATE OR REPLACE FUNCTION ruststream.why(
 RETURNS record
 LANGUAGE c VOLATILE
 AS 'MODULE_PATHNAME', 'rs_sql_why';
-
-/*
- * rehearse: run a subscription's handler on a task, whether it is due or not, and roll back
- * everything.  outcome says how the task would be settled.  error and context are NULL if the handler
- * succeeds.  changes contains, for each table, the numbers of rows that the handler has inserted, updated
- * and deleted; NULL after an error.  Only the subscription's owner may call it.  Errors: 42704 no such
- * subscription, 42501, 0A000 the handler is a procedure, 55000 the task does not exist or is locked, 22P02
- * id is not valid for the type of the id column.
- */
-CREATE OR REPLACE FUNCTION ruststream.rehearse(
-	subscription text,
-	id text,
-	OUT outcome text,
-	OUT error text,
-	OUT context text,
-	OUT duration interval,
-	OUT notices text[],
-	OUT changes jsonb)
-RETURNS record
-LANGUAGE c VOLATILE STRICT
-AS 'MODULE_PATHNAME', 'rs_sql_rehearse';

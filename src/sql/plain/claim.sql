@@ -239,7 +239,7 @@ AS $$
 DECLARE
 	d ruststream_internal.delivery;
 BEGIN
-	EXECUTE format('SELECT * FROM ruststream_internal.find_%s($1, false, $2)', s.id) INTO d USING id, state.path;
+	EXECUTE format('SELECT * FROM ruststream_internal.find_%s($1, $2)', s.id) INTO d USING id, state.path;
 	d.id := id;
 	d.attempt := greatest(d.attempt - 1, 1);
 	d.lease := ruststream_internal.lease_of(lease);

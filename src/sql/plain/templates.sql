@@ -601,16 +601,14 @@ BEGIN
 	SELECT q.* INTO task FROM {table} AS q
 		WHERE q.{id} = d.id::{id_type} AND {own_rows} AND (d.version IS NULL OR (q.ctid = d.version) IS TRUE);
 END$template$),
-		('find', 'id', '(row_id text, locks boolean, path text)
+		('find', 'id', '(row_id text, path text)
 			RETURNS ruststream_internal.delivery' || planned, $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	result ruststream_internal.delivery;
 BEGIN
 	{use_path}
-	PERFORM FROM {table} AS q WHERE locks AND q.{id} = row_id::{id_type} FOR UPDATE SKIP LOCKED;
-	SELECT ({delivery}).* INTO result FROM {table} AS q
-		WHERE (FOUND OR NOT locks) AND q.{id} = row_id::{id_type} AND {own_rows};
+	SELECT ({delivery}).* INTO result FROM {table} AS q WHERE q.{id} = row_id::{id_type} AND {own_rows};
 	RETURN result;
 END$template$),
 		('last', 'advisory_lock', '(busy bigint[], path text) RETURNS ruststream_internal.delivery' || planned,

@@ -1,5 +1,5 @@
 /*
- * ruststream.why and ruststream.rehearse: why a task waits, and what its handler would do.
+ * ruststream.why: why a task waits.
  *
  * Unlike the extension, plain SQL cannot see tasks whose transaction has not committed.  The causes have the same
  * names and explanations as in src/backend/api/observe/why_causes.c.
@@ -452,22 +452,6 @@ ORDER BY array_position('{finished,running,copied,paused,broken,hidden,set_aside
 LIMIT 1;
 $$;
 
--- Return how many rows this transaction has inserted, updated and deleted in each table.  Subtract the counts in
--- "before", which is an earlier result of this function.
-CREATE OR REPLACE FUNCTION ruststream_internal.changed_rows(before jsonb)
-RETURNS jsonb
-LANGUAGE sql
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT coalesce(jsonb_object_agg(d.name, jsonb_build_object('inserted', d.i, 'updated', d.u, 'deleted', d.d)), '{}')
-FROM (SELECT c.name, c.n_tup_ins - coalesce((b.counts ->> 'inserted')::bigint, 0) AS i,
-		c.n_tup_upd - coalesce((b.counts ->> 'updated')::bigint, 0) AS u,
-		c.n_tup_del - coalesce((b.counts ->> 'deleted')::bigint, 0) AS d
-	  FROM (SELECT t.relid::regclass::text AS name, t.* FROM pg_stat_xact_user_tables AS t) AS c
-		CROSS JOIN LATERAL (SELECT before -> c.name AS counts) AS b) AS d
-WHERE d.i + d.u + d.d > 0;
-$$;
-
 CREATE OR REPLACE FUNCTION ruststream.why(
 	queue regclass DEFAULT NULL,
 	id text DEFAULT NULL,
@@ -517,62 +501,3 @@ BEGIN
 	explanation := answer[2];
 	remedy := answer[3];
 END $$;
-
--- Implement rehearse.
-CREATE OR REPLACE FUNCTION ruststream_internal.rehearse(path text, subscription text, id text,
-	OUT outcome text, OUT error text, OUT context text, OUT duration interval, OUT notices text[], OUT changes jsonb)
-RETURNS record
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
-	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
-	state ruststream_internal.state := ruststream_internal.session_state(s, path);
-	d ruststream_internal.delivery;
-	began pg_catalog.timestamptz;
-	rows_before pg_catalog.jsonb;
-BEGIN
-	IF current_setting('ruststream_session.attempt', true) <> '' THEN
-		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.rehearse cannot be called by a handler';
-	END IF;
-	PERFORM ruststream_internal.require_handler(s);
-	s := ruststream_internal.prepare(s, queue);
-	EXECUTE format('SELECT * FROM ruststream_internal.find_%s($1, true, $2)', s.id) INTO d USING id, state.path;
-	IF d.id IS NULL THEN
-		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('task %s does not exist, or another session has locked it', id),
-			HINT = format('SELECT * FROM ruststream.why(%L, %L) says more.', s.queue, id);
-	END IF;
-	PERFORM ruststream_internal.operate(state, s, 'visible', d); -- refuse a twin
-	rows_before := ruststream_internal.changed_rows('{}');
-	began := clock_timestamp();
-	d := (ruststream_internal.handle(state, s.id, ARRAY[d], ends => false))[1];
-	duration := clock_timestamp() - began;
-	IF ruststream_internal.is_cancel(d.error) THEN
-		RAISE query_canceled USING MESSAGE = (d.error).message;
-	END IF;
-	changes := CASE WHEN d.cause = 'answer' THEN ruststream_internal.changed_rows(rows_before) END;
-	error := (d.error).message;
-	context := ruststream_internal.user_context((d.error).context);
-	outcome := (ruststream_internal.decide(s, queue, d)).outcome;
-	RAISE SQLSTATE 'RS000';
-EXCEPTION
-	WHEN SQLSTATE 'RS000' THEN
-		NULL;
-END $$;
-
-CREATE OR REPLACE FUNCTION ruststream.rehearse(
-	subscription text,
-	id text,
-	OUT outcome text,
-	OUT error text,
-	OUT context text,
-	OUT duration interval,
-	OUT notices text[],
-	OUT changes jsonb)
-RETURNS record
-LANGUAGE sql STRICT
-AS $$
-SELECT * FROM ruststream_internal.rehearse(pg_catalog.current_setting('search_path'), subscription, id);
-$$;

@@ -62,7 +62,6 @@ COMMENT ON FUNCTION ruststream.extend IS 'extend the lease of a claimed row; ret
 COMMENT ON PROCEDURE ruststream.wait IS 'wait until a row may be due';
 COMMENT ON FUNCTION ruststream.cancel IS 'cancel the delivery of a row while its handler runs';
 COMMENT ON FUNCTION ruststream.why IS 'say why a task or a key waits, and what to do about it';
-COMMENT ON FUNCTION ruststream.rehearse IS 'run a handler on a task, and roll back everything';
 COMMENT ON FUNCTION ruststream.dead_letters IS 'show the newest dead letters of a subscription';
 COMMENT ON FUNCTION ruststream.reset_stats IS 'reset the counters of one subscription, or of all that you own';
 COMMENT ON FUNCTION ruststream.redrive IS 'move dead letters back to their queues; returns their number';

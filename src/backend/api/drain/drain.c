@@ -386,8 +386,9 @@ deliver_all(void *arg)
 	}
 }
 
-void
-rs_require_handler(const RsSubscription *subscription)
+/* Raise 55000 if workers outside the server claim the rows of this subscription. */
+static void
+require_handler(const RsSubscription *subscription)
 {
 	if (!subscription->copied && !OidIsValid(subscription->handler.function))
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
@@ -399,7 +400,7 @@ static void
 check_caller(const RsSubscription *subscription)
 {
 	require_owner(subscription);
-	rs_require_handler(subscription);
+	require_handler(subscription);
 	if (subscription->copied)
 		rs_refuse_copied(subscription->name);
 	if (subscription->paused)

@@ -1,11 +1,10 @@
 /*-------------------------------------------------------------------------
  *
  * drain.h
- *	  The directory api/drain/: drain, work and rehearse, which run handlers in the caller's
- *	  session.
+ *	  The directory api/drain/: drain and work, which run handlers in the caller's session.
  *
  * drain.c and work.c call rs_deliver as a worker does.  drain_session.c removes what a handler has
- * left in the session, but keeps the caller's own state.  rehearse.c rolls everything back.
+ * left in the session, but keeps the caller's own state.
  *
  *-------------------------------------------------------------------------
  */
@@ -13,9 +12,6 @@
 #define RUSTSTREAM_DRAIN_H
 
 #include "backend/delivery/engine.h"
-
-/* Raise 55000 if workers outside the server claim the rows of this subscription. */
-extern void rs_require_handler(const RsSubscription *subscription);
 
 /* The transactions of engines that deliver in the caller's session. */
 extern const RsSession rs_drain_session;
