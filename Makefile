@@ -12,17 +12,18 @@ EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream
 
 # The SQL scripts are concatenations of files in src/sql.  A file can use the objects of earlier files.
 sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
-SQL_TABLES = $(call sql_files,shared,schema tables change_tables)
+SQL_TABLES = $(call sql_files,shared,schema tables)
 SQL_BEFORE = $(call sql_files,shared,version outcomes remedy queue headers clip citus)
-SQL_AFTER = $(call sql_files,shared,publish schedule change_log source_key source_trigger source_shape source_follow \
-	source_define source change_status change_wait)
+SQL_AFTER = $(call sql_files,shared,publish schedule call)
+SQL_CHANGE = $(call sql_files,extension,change_log source_key source_trigger source_shape source_follow \
+	source_define source change_status change_wait change_dump)
 SQL_DERIVE = $(call sql_files,extension,derive_check derive tally source_event)
 SQL_VIEWS = $(call sql_files,shared,ask_nodes views dump)
-SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,catalog nodes citus_dead_letter citus_replace queue subscription change schedule publish \
-	handler deliver claim operate redrive status call_nodes why) $(SQL_AFTER) $(SQL_DERIVE) $(SQL_VIEWS) \
+SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,change_tables catalog nodes citus_dead_letter citus_replace queue subscription change schedule publish \
+	handler deliver claim operate redrive status call_nodes why) $(SQL_AFTER) $(SQL_CHANGE) $(SQL_DERIVE) $(SQL_VIEWS) \
 	src/sql/shared/comments.sql $(call sql_files,extension,matview privileges end)
-SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription record change templates generate \
-	keys rate fair overlap cursor settle change_plan change_waiting change_run change_source change_api \
+SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription templates generate \
+	keys rate fair overlap cursor settle \
 	deliver work claim publish operate redrive schedule status why unsupported) $(SQL_AFTER) $(SQL_VIEWS) \
 	src/sql/plain/obsolete.sql src/sql/shared/comments.sql src/sql/plain/end.sql
 

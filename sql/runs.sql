@@ -25,7 +25,7 @@ BEGIN
 END $$;
 CREATE VIEW counts AS SELECT ready, waiting FROM ruststream.status WHERE subscription = 'runs';
 CREATE VIEW failures AS SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'runs';
--- Print the part of wait_for's timeout that does not depend on the edition.
+-- Print the part of wait_for's timeout that names the failing key.
 CREATE PROCEDURE explain_timeout() LANGUAGE plpgsql AS $$
 DECLARE
 	detail text;

@@ -1,4 +1,4 @@
--- Measure on_change in one edition, and print one figure per line.  test/bench/editions.sh has their titles.
+-- Measure on_change, and print one figure per line.  test/bench/common.sh has their titles.
 \ir measure.sql
 \ir join_tables.sql
 
@@ -27,8 +27,7 @@ BEGIN
 	PERFORM max(md5(repeat(id::text, 1000) || i)) FROM unnest(ids) AS id, generate_series(1, 100) AS i;
 END $$;
 SELECT ruststream.on_change('item', 'compute', backfill => false);
--- The plain SQL edition has only one worker.
-SELECT measure_workers('compute') WHERE EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream') \gexec
+SELECT measure_workers('compute') \gexec
 SELECT ruststream.unsubscribe('compute');
 
 \o

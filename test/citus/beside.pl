@@ -59,6 +59,7 @@ sub test_deliveries
 			'>', 0, "$label, $by, $form: the delivery commits in two phases");
 		is(effects($name), '3', '.. and the remote writes of failed attempts are undone');
 	}
+	return if $label eq 'plain';
 
 	my $name = "${label}_${by}_run";
 	run("CREATE TABLE $name (name text PRIMARY KEY)", "SELECT ruststream.on_change('$name', 'note', name => '$name', backfill => false, workers => $workers)");

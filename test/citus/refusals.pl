@@ -46,20 +46,15 @@ sub test_refusals
 		q{SELECT create_distributed_table('parted', 'id')},
 		'CREATE VIEW of_spread AS TABLE spread', 'CREATE VIEW above AS TABLE of_spread', 'CREATE VIEW of_ordinary AS TABLE ordinary', queue('jobs'));
 
-	refused("SELECT ruststream.on_change('$_', 'note')", 'of Citus, which cannot be a source', "on_change refuses $_")
-	  for qw(spread linked everywhere parted part), "${edition}_tenant.jobs";
 	refused(attach($_), 'of Citus, which cannot be a queue', "attach_queue refuses $_") for qw(linked everywhere), "${edition}_tenant.jobs";
 	refused("SELECT ruststream.create_queue('${edition}_tenant.tasks')", 'in a distributed schema', 'create_queue refuses a distributed schema');
 	refused(q{SELECT ruststream.alter_subscription('jobs', dead_letter => 'spread')}, 'cannot be the dead-letter table', 'a dead-letter table is refused');
 
-	define(source('later'), q{SELECT create_distributed_table('later', 'id')});
-	is_broken('later', 'a source that is distributed later breaks its subscription');
-	like(error_of($coordinator, q{CALL ruststream.wait_for('later')}), qr/is broken: .*later is a distributed table/, '.. and wait_for fails');
 	define(queue('shared'), q{SELECT create_reference_table('shared')});
 	is_broken('shared', 'so does a queue that becomes a reference table');
 	define(table('dead'), q{SELECT ruststream.alter_subscription('jobs', dead_letter => 'dead')}, q{SELECT create_distributed_table('dead', 'id')});
 	is_broken('jobs', 'so does a dead-letter table');
-	define(queue('linked_queue'), source('linked_source'), "CREATE SCHEMA ${edition}_moved", table("${edition}_moved.jobs"), attach("${edition}_moved.jobs"),
+	define(queue('linked_queue'), "CREATE SCHEMA ${edition}_moved", table("${edition}_moved.jobs"), attach("${edition}_moved.jobs"),
 		"SELECT ruststream.subscribe('moved', '${edition}_moved.jobs', 'handle')", "SELECT citus_schema_distribute('${edition}_moved')");
 	is_broken('moved', 'so does a queue whose schema is distributed');
 	return;
@@ -69,6 +64,12 @@ run('CREATE TABLE country (code integer PRIMARY KEY)', q{SELECT create_reference
 
 $edition = 'extension';
 test_refusals();
+refused("SELECT ruststream.on_change('$_', 'note')", 'of Citus, which cannot be a source', "on_change refuses $_")
+  for qw(spread linked everywhere parted part), "${edition}_tenant.jobs";
+define(source('later'), q{SELECT create_distributed_table('later', 'id')});
+is_broken('later', 'a source that is distributed later breaks its subscription');
+like(error_of($coordinator, q{CALL ruststream.wait_for('later')}), qr/is broken: .*later is a distributed table/, '.. and wait_for fails');
+define(source('linked_source'));
 refused(q{SELECT ruststream.derive('copy', 'above', '{id}')}, 'spread is a distributed table', 'derive refuses a table below its views');
 refused(q{SELECT ruststream.derive('spread', 'of_ordinary', '{id}')}, 'spread is a distributed table', 'derive refuses a target');
 define(q{SELECT ruststream.derive('copy', 'of_ordinary', '{id}')}, q{SELECT create_distributed_table('copy', 'id')});
@@ -91,15 +92,11 @@ refused(attach('spread'), 'cannot be a queue of the plain SQL edition', 'a distr
 define(queue('spread_later'), q{CALL ruststream.drain('spread_later')}, q{SELECT create_distributed_table('spread_later', 'id')});
 is_broken('spread_later', 'a queue that is distributed later breaks its subscription');
 refused(q{CALL ruststream.drain('spread_later')}, 'cannot be a queue', '.. and drain fails');
-for my $name (qw(linked_queue linked_source))
-{
-	define(add_link($name));
-	is_broken($name, "a foreign key to a reference table breaks $name");
-	define("ALTER TABLE $name DROP CONSTRAINT link", queue("after_$name"));
-	is_broken($name, '.. which stays after Citus has dropped the old table');
-}
-like(error_of($coordinator, q{CALL ruststream.wait_for('linked_source')}), qr/^55000 .*linked_source are not recorded/, 'plain: wait_for fails without its source');
-is(define(map({ "SELECT ruststream.unsubscribe('$_')" } qw(linked_queue linked_source moved)),
+define(add_link('linked_queue'));
+is_broken('linked_queue', 'a foreign key to a reference table breaks a queue');
+define('ALTER TABLE linked_queue DROP CONSTRAINT link', queue('after_link'));
+is_broken('linked_queue', '.. which stays after Citus has dropped the old table');
+is(define(map({ "SELECT ruststream.unsubscribe('$_')" } qw(linked_queue moved)),
 		q{SELECT count(*) FROM ruststream.status WHERE subscription ~ '^(linked|moved)'}), '0', 'plain: unsubscribe deletes such subscriptions');
 
 done_testing();

@@ -183,23 +183,26 @@ $browser->go("$place#default");
 shows('table', qr/ready\s+waiting\s+running\s+failing\s+dead\s+shop\.mail\s+1\s+0\s+0\s+0\s+0/, 'a queue of Python shows its functions');
 app('DROP TABLE ruststream_tasks.task');
 
-app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
-	q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
-	q{CALL ruststream.drain('items', 1)});
-$browser->go("$place#");
-ok($browser->wait_for(q{document.querySelector('a[href="#items"] progress')?.value === 0.25}), 'a backfill has a bar');
-is($browser->value(q{document.querySelectorAll('progress').length}), 1, '.. and the queues have none');
-$browser->click('a[href="#items"]');
-ok($browser->wait_for(q{document.querySelector('input[name=id]')}), '.. and a page');
-shows('.progress', qr/25 % \S+ [\d.,]+ \w+ left/, '.. with the remaining time');
-app('INSERT INTO item VALUES (41)');
-$browser->type('input[name=id]', "41\n");
-ok($browser->wait_for(q{/^Key 41 waits/.test(document.querySelector('.answer')?.innerText)}), '.. where why answers for a key');
-app(q{CALL ruststream.drain('items')});
-ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar vanishes at the end');
-ok(!$browser->value(qq{document.querySelector("@{[ button('verify') ]}")}), 'on_change has nothing to verify');
-refresh();
-shows('.figures', qr/oldest\s+\d/, '.. but can be refreshed, and then shows the age of that work');
+if (has_extension())
+{
+	app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
+		q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
+		q{CALL ruststream.drain('items', 1)});
+	$browser->go("$place#");
+	ok($browser->wait_for(q{document.querySelector('a[href="#items"] progress')?.value === 0.25}), 'a backfill has a bar');
+	is($browser->value(q{document.querySelectorAll('progress').length}), 1, '.. and the queues have none');
+	$browser->click('a[href="#items"]');
+	ok($browser->wait_for(q{document.querySelector('input[name=id]')}), '.. and a page');
+	shows('.progress', qr/25 % \S+ [\d.,]+ \w+ left/, '.. with the remaining time');
+	app('INSERT INTO item VALUES (41)');
+	$browser->type('input[name=id]', "41\n");
+	ok($browser->wait_for(q{/^Key 41 waits/.test(document.querySelector('.answer')?.innerText)}), '.. where why answers for a key');
+	app(q{CALL ruststream.drain('items')});
+	ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar vanishes at the end');
+	ok(!$browser->value(qq{document.querySelector("@{[ button('verify') ]}")}), 'on_change has nothing to verify');
+	refresh();
+	shows('.figures', qr/oldest\s+\d/, '.. but can be refreshed, and then shows the age of that work');
+}
 
 app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)}, q{INSERT INTO calls (payload, retry_after) VALUES ('{}', now() - interval '1 h')});
 $browser->go("$place#");

@@ -105,18 +105,22 @@ if (has_extension())
 	like((run('top', server->url))[1], qr/^jobs +[-\d.]+ +0 +1\+ +1\+ +- /m, '.. and marks an incomplete count of any size');
 	app('ALTER TABLE dead_jobs DISABLE ROW LEVEL SECURITY');
 }
-app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
-	q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
-	q{CALL ruststream.drain('items', 1)});
-like((run('top', server->url))[1], qr/^items .*\n  \[#{5}\.{15}\] 25 %, \d+:\d\d:\d\d left$/m, '.. and draws the bar of a backfill');
-like((ask('GET', "${place}metrics"))[1], qr/^ruststream_progress\{subscription="items".*\} 0\.25.*^ruststream_time_left_seconds\{/ms, '.. which has metrics');
-app('INSERT INTO item VALUES (41)');
-like((run('why', server->url, 'items', 41))[1], qr/^Key 41 waits/, '"ruststream why" answers for a key');
-server->sql(app('SELECT current_database()'), q{DELETE FROM ruststream_internal.subscription WHERE name = 'items'});
-like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="items".*\} 0$/m, 'a trigger without its subscription is not healthy');
-app('DROP TABLE item', q{SELECT ruststream.subscribe('calls', ruststream.create_queue('calls'), NULL)},
+if (has_extension())
+{
+	app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
+		q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
+		q{CALL ruststream.drain('items', 1)});
+	like((run('top', server->url))[1], qr/^items .*\n  \[#{5}\.{15}\] 25 %, \d+:\d\d:\d\d left$/m, '.. and draws the bar of a backfill');
+	like((ask('GET', "${place}metrics"))[1], qr/^ruststream_progress\{subscription="items".*\} 0\.25.*^ruststream_time_left_seconds\{/ms, '.. which has metrics');
+	app('INSERT INTO item VALUES (41)');
+	like((run('why', server->url, 'items', 41))[1], qr/^Key 41 waits/, '"ruststream why" answers for a key');
+	server->sql(app('SELECT current_database()'), q{DELETE FROM ruststream_internal.subscription WHERE name = 'items'});
+	like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="items".*\} 0$/m, 'a trigger without its subscription is not healthy');
+	app('DROP TABLE item');
+}
+app(q{SELECT ruststream.subscribe('calls', ruststream.create_queue('calls'), NULL)},
 	q{INSERT INTO calls (payload, retry_after) VALUES ('{}', now() - interval '1 h')});
-like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="calls".*\} 0$/m, 'nor is a subscription without its worker');
+like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="calls".*\} 0$/m, 'a subscription without its worker is not healthy');
 app(q{CALL ruststream.wait('calls', '1 h')});
 like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="calls".*\} 1$/m, '.. until a worker asks for tasks');
 app('DROP TABLE calls');

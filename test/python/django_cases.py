@@ -6,6 +6,7 @@ from datetime import timedelta
 from importlib import import_module
 from unittest.mock import patch
 
+import psycopg
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.core.management.sql import emit_post_migrate_signal
@@ -398,18 +399,6 @@ class Migrations(TransactionTestCase):
             with patch("ruststream.django.rederive.PATIENCE", 0):
                 migrate()
 
-    @tag("plain")
-    def test_derive_is_refused(self):
-        migration = Migration("copy", "shop")
-        migration.operations = [Derive("copy", "TABLE shop_order", key=["id"])]
-        for migration.atomic in True, False:
-            with self.assertRaisesRegex(NotSupportedError, "HINT: .*on_change") as e:
-                with connection.schema_editor(atomic=migration.atomic) as editor:
-                    migration.apply(ProjectState(), editor)
-            self.assertEqual(e.exception.__cause__.sqlstate, "0A000")
-            self.assertEqual(query("SELECT to_regclass('copy_view')"), [(None,)])
-
-    @tag("extension")
     def test_underive(self):
         [derive] = import_module("shop.migrations.0002_sales").Migration.operations
         drop = Underive(derive.table, derive.query, key=derive.key)
@@ -421,7 +410,6 @@ class Migrations(TransactionTestCase):
                 step("shop", editor, None, None)
             self.assertEqual(query("SELECT to_regclass('shop_sales')"), [(name,)])
 
-    @tag("extension")
     def test_materialized_view(self):
         recent = "SELECT id FROM shop_message WHERE now() > '2020-01-01'"
         migration = Migration("recent", "shop")
@@ -448,7 +436,6 @@ class Migrations(TransactionTestCase):
             migration.unapply(ProjectState(), editor)
         self.assertEqual(definition_of("Recent"), "")
 
-    @tag("extension")
     def test_derive_beside_a_subscription_of_its_name(self):
         query("SELECT ruststream.subscribe('sum', ruststream.create_queue('q'), NULL)")
         self.addCleanup(query, "DROP TABLE q")
@@ -471,5 +458,29 @@ class Migrations(TransactionTestCase):
         migrate()
         run_pending()
         self.assertEqual(Invoice.objects.count(), 1)
-        if connection.settings_dict["TEST"]["TEMPLATE"] == "extension":
-            self.assertEqual(Sales.objects.get().quantity, 1)
+        self.assertEqual(Sales.objects.get().quantity, 1)
+
+
+@tag("plain")
+class Refusals(TransactionTestCase):
+    def test_derive_is_refused(self):
+        migration = Migration("copy", "shop")
+        migration.operations = [Derive("copy", "TABLE shop_order", key=["id"])]
+        for migration.atomic in True, False:
+            with self.assertRaisesRegex(NotSupportedError, "HINT: .*trigger") as e:
+                with connection.schema_editor(atomic=migration.atomic) as editor:
+                    migration.apply(ProjectState(), editor)
+            self.assertEqual(e.exception.__cause__.sqlstate, "0A000")
+            self.assertEqual(query("SELECT to_regclass('copy_view')"), [(None,)])
+
+    def test_decorators_are_refused(self):
+        self.addCleanup(vars(Order._meta.get_field("invoiced_at")).pop, "pre_save")
+        for decorate in (
+            on_change(Product, fields=["price"], name="follow"),
+            each(Order, done="invoiced_at", name="follow"),
+        ):
+            with patch.dict(definitions.steps), patch.dict(tasks.tasks):
+                decorate(print)
+                with self.assertRaisesRegex(psycopg.Error, "HINT: .*trigger") as e:
+                    migrate()
+            self.assertEqual(e.exception.sqlstate, "0A000")

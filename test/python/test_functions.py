@@ -95,6 +95,7 @@ def follow(db, function, **options):
     db.execute("CALL ruststream.drain('follow')")
 
 
+@pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_a_backfill_runs_last(db):
     seen = []
     mail = ruststream.task(name="mail")(lambda connection: seen.append("mail"))
@@ -108,6 +109,7 @@ def test_a_backfill_runs_last(db):
     assert seen[:2] == ["mail", 99]
 
 
+@pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_a_failure_shows_behind_a_large_backfill(db):
     ruststream.queue(retry_delay="1 h")
     db.execute("CREATE TABLE item (id int PRIMARY KEY); INSERT INTO item VALUES (1)")
@@ -124,6 +126,7 @@ def test_a_failure_shows_behind_a_large_backfill(db):
     assert db.execute(figures).fetchall() == [(1, True)]
 
 
+@pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_figures_of_each_function(db):
     state = "SELECT state FROM ruststream.status WHERE subscription = 'follow'"
     figures = """SELECT function, ready, waiting, running, failing, dead

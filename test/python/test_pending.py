@@ -138,6 +138,7 @@ def test_async(db, url):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_changes_and_tasks_cause_each_other(db, connection):
     @ruststream.task(name="count_down")
     def count_down(connection, n):
@@ -189,11 +190,12 @@ def test_sql_ascii(db, edition):
             "CREATE FUNCTION fail(int[]) RETURNS void LANGUAGE plpgsql"
             " AS $$BEGIN RAISE 'x%', repeat('\u00e9', 5000); END$$;"
             "CREATE FUNCTION fail_task(jsonb) RETURNS void RETURN fail(NULL);"
-            "SELECT ruststream.on_change('t', 'fail', workers => 0);"
             "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"
             "SELECT ruststream.subscribe('q', 'q', 'fail_task', workers => 0,"
             " max_attempts => 1, dead_letter => 'dead'), ruststream.publish('q', '1')"
         )
+        if edition == "extension":
+            connection.execute("SELECT ruststream.on_change('t', 'fail', workers => 0)")
         connection.commit()
         connection.autocommit = True
         for (name,) in connection.execute(
@@ -205,7 +207,8 @@ def test_sql_ascii(db, edition):
             " UNION ALL SELECT headers ->> 'ruststream-reason' FROM dead"
         ).fetchall()
     assert seen == ["caf\u00e9"]
-    assert [message[-1] for (message,) in messages] == ["\u00e9"] * 3
+    count = 3 if edition == "extension" else 2
+    assert [message[-1] for (message,) in messages] == ["\u00e9"] * count
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ use File::Spec;
 use PostgreSQL::Test::Utils;
 use RuststreamTest;
 
-our @EXPORT = qw(python_with);
+our @EXPORT = qw(adapt_to_plain python_with);
 
 # Return the path of a Python that has ruststream, psycopg and these further requirements of pip.
 # It also sees Debian's packages, such as pip and pytest, because installing them again takes seconds.
@@ -35,6 +35,16 @@ sub python_with
 	# Python would import the extension's ruststream.so from the source tree.
 	chdir $directory or die $!;
 	return $python;
+}
+
+# Remove the parts that need the extension from a copy of examples/django, as its comments say.
+sub adapt_to_plain
+{
+	my ($project) = @_;
+
+	unlink "$project/shop/migrations/0002_sales.py" or die $!;
+	system_or_bail('sed', '-i', '/^@ruststream[.]django[.]/d', "$project/shop/tasks.py");
+	return;
 }
 
 1;

@@ -1,9 +1,9 @@
-# The model test of on_change, on both editions, and of derive.  Two subscriptions and a derived table maintain a document
+# The model test of on_change and derive.  Two subscriptions and a derived table maintain a document
 # per film, from five tables.  Two more derived tables are a rollup, and a rollup on top of it.  In each round, 20 sessions
 # write at random, while workers are killed or a migration runs.  When the writers have paused and wait_for has returned,
 # all results must equal freshly computed ones.  The rounds are short, because later runs would repair earlier errors.
 #
-# MODEL_SEED repeats the statements of an earlier run, but their timing varies.  MODEL_SECONDS is the time per edition.
+# MODEL_SEED repeats the statements of an earlier run, but their timing varies.  MODEL_SECONDS is the duration.
 use strict;
 use warnings;
 
@@ -34,11 +34,11 @@ jit = off
 CONF
 $node->safe_psql('postgres', 'CREATE ROLE colleague; CREATE ROLE app LOGIN IN ROLE colleague');
 
-# The edition, which is also the name of its database, and its sessions.  Only the plain edition has @workers.
-my ($edition, $control, $migrator, $killer, @writers, @workers);
+my $database = 'model';
+my ($control, $migrator, $killer, @writers);
 # The current names of the tables and columns that migrations rename, an expression of the views, and the number of
 # workers.  Statements have them in angle brackets.
-my %name;
+my %name = (extra => 0, workers => 3);
 my %count;
 
 sub pick { return $_[ rand @_ ]; }
@@ -79,12 +79,9 @@ CREATE OR REPLACE VIEW rollup_view AS SELECT c.<name> AS category, f.rentals % 4
 	FROM <film> AS f JOIN film_category USING (film_id) JOIN category AS c USING (category_id) GROUP BY 1, 2
 SQL
 
-sub derives { return $edition eq 'extension'; }
-
 # Return the statements that define the derived tables.
 sub derivation
 {
-	return unless derives();
 	my $settings = "retry_delay => '10 ms', max_retry_delay => '50 ms'";
 
 	return "$views;
@@ -196,20 +193,11 @@ my %migrations = (
 
 # -------------------------------------------------------------------- the sessions
 
-sub start_worker
-{
-	my $session = $node->open_session($edition, 'app');
-
-	$session->do("CALL ruststream.work('1 day')", { pg_async => PG_ASYNC });
-	return $session;
-}
-
 sub open_sessions
 {
-	($control, $migrator, @writers) = map { $node->open_session($edition, 'app') } 1 .. 22;
+	($control, $migrator, @writers) = map { $node->open_session($database, 'app') } 1 .. 22;
 	$_->do("SET lock_timeout = '100 ms'") for @writers;
-	$killer = $node->open_session($edition);
-	@workers = map { start_worker() } 1 .. 3 if $edition eq 'plain';
+	$killer = $node->open_session($database);
 	return;
 }
 
@@ -223,21 +211,7 @@ sub close_session
 	return;
 }
 
-sub close_sessions { return map { close_session($_) } $control, $migrator, $killer, @writers, @workers; }
-
-# Replace the plain edition's workers that were terminated.  Nothing else may end them.
-sub restart_workers
-{
-	for my $worker (@workers)
-	{
-		next if eval { !$worker->pg_ready };
-		eval { $worker->pg_result };
-		die "a worker has ended: $@" if $@ !~ /terminating connection|closed the connection/;
-		close_session($worker);
-		$worker = start_worker();
-	}
-	return;
-}
+sub close_sessions { return map { close_session($_) } $control, $migrator, $killer, @writers; }
 
 # The errors of writers that collide with each other or with a migration.
 my $collision = qr/^(?:23...|40001|40P01|55P03|42P01|42703)$/;
@@ -286,7 +260,6 @@ sub wait_for_documents
 {
 	for my $attempt (1 .. 10)
 	{
-		restart_workers();
 		return if eval { ask("CALL ruststream.wait_for(timeout => '$patience s')"); 1 };
 		my ($subscription, $reason) = $@ =~ /subscription "(\w+)" is broken: (.*)/ or die $@;
 
@@ -309,7 +282,7 @@ sub differences
 {
 	wait_for_documents();
 	my %fresh = ((map { $_ => 'TABLE fresh' } qw(by_set by_key)),
-		derives() ? (by_view => 'TABLE document_view', rollup => 'SELECT * FROM rollup_view WHERE category IS NOT NULL', total => 'TABLE total_view') : ());
+		by_view => 'TABLE document_view', rollup => 'SELECT * FROM rollup_view WHERE category IS NOT NULL', total => 'TABLE total_view');
 
 	return ask('WITH fresh AS (SELECT * FROM documents(ARRAY(SELECT film_id FROM <film>))) ' . join ' UNION ALL ',
 		"SELECT 'went back: ' || s::text FROM step_back AS s",
@@ -338,11 +311,11 @@ sub stall
 
 	ask("SELECT pg_advisory_lock(hashtext('$subscription'))");
 	ask($subscription eq 'by_view' ? 'UPDATE <film> SET rentals = rentals + 1' : "SELECT ruststream.refresh('index_films', 'SELECT film_id FROM <film>')");
-	wait_until($node, "SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 't', $edition);
+	wait_until($node, "SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 't', $database);
 	return;
 }
 my $release = 'SELECT pg_advisory_unlock_all()';
-sub random_staller { return pick('index_films', derives() ? 'by_view' : ()); }
+sub random_staller { return pick('index_films', 'by_view'); }
 
 # The films change again while a run has their old documents.  A drain then takes all keys that it can get.
 sub round_with_stall
@@ -363,13 +336,13 @@ sub kill_worker
 	my ($signal) = @_;
 
 	$count{kills} += kill $signal, RuststreamNode::rows_of($killer, "SELECT pid FROM pg_stat_activity WHERE datname = current_database()
-		AND backend_xid IS NOT NULL AND (backend_type = 'ruststream worker' OR query LIKE 'CALL ruststream.work%') ORDER BY random() LIMIT 1");
+		AND backend_xid IS NOT NULL AND backend_type = 'ruststream worker' ORDER BY random() LIMIT 1");
 	return;
 }
 
 sub round_with_kill
 {
-	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', workers => %d)", pick(qw(index_films index_film), derives() ? qw(by_view rollup) : ()), pick(1 .. $name{workers});
+	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', workers => %d)", pick(qw(index_films index_film by_view rollup)), pick(1 .. $name{workers});
 
 	stall(random_staller());
 	run_scripts(writer_scripts(0 .. 19), [ $control, random_pause(), sub { kill_worker('TERM') }, $release ], [ $migrator, random_pause(), $alter ]);
@@ -396,7 +369,7 @@ sub round_with_crash
 # Runs have to give way to locks on their results, and to transactions that do runs themselves.
 sub round_with_locks
 {
-	my @tables = (qw(by_set by_key), derives() ? qw(by_view rollup) : ());
+	my @tables = qw(by_set by_key by_view rollup);
 	my @locking = map { [ $writers[$_], 'BEGIN', 'SELECT FROM ' . pick(@tables) . ' FOR UPDATE', random_pause(), random_write(), 'COMMIT' ] } 0, 1;
 	my @running = map { [ $writers[$_], random_pause(), 'BEGIN', random_write(), 'SELECT ruststream.run_pending()', random_write(), pick(qw(COMMIT ROLLBACK)) ] } 2, 3;
 
@@ -427,10 +400,9 @@ sub cycle
 
 sub install
 {
-	$node->safe_psql('postgres', "CREATE DATABASE $edition OWNER app");
-	$node->safe_psql($edition, 'CREATE EXTENSION ruststream') if $edition eq 'extension';
-	$node->safe_psql($edition, join(";\n", 'CREATE SCHEMA app; GRANT ALL ON SCHEMA app TO colleague',
-		$edition eq 'plain' ? slurp_file(source_dir() . '/ruststream.sql') : (),
+	$node->safe_psql('postgres', "CREATE DATABASE $database OWNER app");
+	$node->safe_psql($database, 'CREATE EXTENSION ruststream');
+	$node->safe_psql($database, join(";\n", 'CREATE SCHEMA app; GRANT ALL ON SCHEMA app TO colleague',
 		slurp_file("$FindBin::RealBin/change_model.sql"), map { named($_) } $documents, $deployment, derivation()), extra_params => [ -U => 'app' ]);
 	open_sessions();
 	return;
@@ -451,22 +423,12 @@ sub vary_runs
 	return;
 }
 
-# Let two runs have the same key.  In the plain edition, the rows that a run deletes prevent that too.  So there, let a run
-# delete the changes that were committed while it was running.
+# Let two runs have the same key.
 sub plant_defect
 {
-	if (derives())
-	{
-		configure($_) for 'RESET ruststream.key_limit', 'SET ruststream.defect = share_keys';
-		ask("SELECT ruststream.alter_subscription(subscription, workers => 3) FROM ruststream.status");
-		return 'without the exclusion between runs';
-	}
-	my $definition = RuststreamNode::rows_of($killer, "SELECT pg_get_functiondef('ruststream_internal.run_once'::regproc)");
-
-	$definition =~ s/(?=PERFORM \S+apply_settings\(former\))/DELETE FROM ruststream_internal.change AS c WHERE c.subscription_id = id;/
-	  or die 'run_once has changed';
-	$killer->do($definition);
-	return 'if a run deletes changes that it has not taken';
+	configure($_) for 'RESET ruststream.key_limit', 'SET ruststream.defect = share_keys';
+	ask("SELECT ruststream.alter_subscription(subscription, workers => 3) FROM ruststream.status");
+	return;
 }
 
 # Return true if one of many rounds in which this subscription stalls ends with such a wrong row.
@@ -476,36 +438,29 @@ sub stalls_cause
 	return any { round_with_stall($subscription) =~ $wrong } 1 .. 100;
 }
 
-for (qw(extension plain))
+srand $seed;
+install();
+my ($end, $round, $wrong) = (time + ($ENV{MODEL_SECONDS} // 0), 'the backfill', differences());
+
+do
 {
-	$edition = $_;
-	%name = (extra => 0, workers => derives() ? 3 : 1);
-	%count = ();
-	srand $seed;
-	install();
-	my ($end, $round, $wrong) = (time + ($ENV{MODEL_SECONDS} // 0), 'the backfill', differences());
-
-	do
+	for (cycle())
 	{
-		for (cycle())
-		{
-			last if $wrong;
-			note 'round ', ++$count{rounds}, ': ', $round = $_->[0];
-			vary_runs() if derives();
-			$wrong = eval { $_->[1]->() } // $@;
-		}
-	} until $wrong || time >= $end;
-	is($wrong, '', "$edition: the results are right after each round, and no row has gone back") or diag "MODEL_SEED=$seed, round $count{rounds}: $round";
-	note join ', ', map { "$count{$_} $_" } sort keys %count;
-
-	if (!$wrong)
-	{
-		my $defect = plant_defect();
-
-		ok(stalls_cause('index_films', qr/^by_set has/m), "$edition: $defect, a document becomes wrong");
-		ok(stalls_cause('by_view', qr/^went back/m), "$edition: and a derived row goes back") if derives();
+		last if $wrong;
+		note 'round ', ++$count{rounds}, ': ', $round = $_->[0];
+		vary_runs();
+		$wrong = eval { $_->[1]->() } // $@;
 	}
-	close_sessions();
+} until $wrong || time >= $end;
+is($wrong, '', "the results are right after each round, and no row has gone back") or diag "MODEL_SEED=$seed, round $count{rounds}: $round";
+note join ', ', map { "$count{$_} $_" } sort keys %count;
+
+if (!$wrong)
+{
+	plant_defect();
+	ok(stalls_cause('index_films', qr/^by_set has/m), "without the exclusion between runs, a document becomes wrong");
+	ok(stalls_cause('by_view', qr/^went back/m), "and a derived row goes back");
 }
+close_sessions();
 
 done_testing();

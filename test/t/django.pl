@@ -41,6 +41,9 @@ sub test_kills
 	my $sql = sub { return $node->safe_psql($edition, $_[0], extra_params => [ '-U', 'app' ]) };
 	my $manage = sub { return start($edition, 'manage.py', @_, '--settings=django_settings') };
 
+	# The plain edition has no functions that follow a model, so it writes no invoices and no slug.
+	my ($handlers, $invoices, $slug) = $edition eq 'extension' ? (2, 40, 'green-tea') : (1, 0, '');
+
 	succeeds("$edition: migrate", $manage->('migrate'));
 
 	# A prepared transaction holds the lock of the gate, which stops a handler between its write and its ack.
@@ -59,7 +62,7 @@ PYTHON
 
 	my $waits = q{FROM pg_stat_activity WHERE 0 = ANY (pg_blocking_pids(pid)) AND datname = current_database()};
 	my $terminate = sub { $sql->("SELECT pg_terminate_backend(pid, 60000) $waits") };
-	my $reach_gate = sub { wait_for($node, "SELECT count(DISTINCT query) $waits", "$edition: both handlers have written $_[0]", '2', $edition) };
+	my $reach_gate = sub { wait_for($node, "SELECT count(DISTINCT query) $waits", "$edition: the handlers have written $_[0]", $handlers, $edition) };
 
 	my ($worker, $output) = $manage->('ruststream_worker', '--concurrency=4');
 	$reach_gate->('in the first worker');
@@ -77,11 +80,11 @@ PYTHON
 	wait_for($node, q{
 		SELECT (SELECT count(*) FROM ruststream_tasks.task), (SELECT count(invoiced_at) FROM shop_order), (SELECT slug FROM shop_product),
 			EXISTS (SELECT FROM shop_message WHERE text LIKE '% until %')},
-		"$edition: tasks, changes and the schedule have run", '0|40|green-tea|t', $edition);
+		"$edition: tasks, changes and the schedule have run", "0|$invoices|$slug|t", $edition);
 	wait_for($node, 'SELECT quantity FROM shop_sales', 'the derived table has followed', '40', $edition) if $edition eq 'extension';
 	$worker->signal('TERM');
 	succeeds("$edition: the worker exits after SIGTERM", $worker, $output);
-	is($sql->('SELECT count(*), count(DISTINCT order_id) FROM shop_invoice'), '40|40', "$edition: each order has one invoice");
+	is($sql->('SELECT count(*), count(DISTINCT order_id) FROM shop_invoice'), '40|40', "$edition: each order has one invoice") if $invoices;
 	is($sql->(q{SELECT count(*), count(DISTINCT text) FROM shop_message WHERE text LIKE 'Thank%'}), '40|40', "$edition: each task has one effect");
 	is($sql->(q{SELECT count(*), max(attempts) > 2 FROM ruststream_tasks.result WHERE status = 'SUCCESSFUL'}), '40|t', "$edition: each task has a result");
 	return;
@@ -90,18 +93,17 @@ PYTHON
 succeeds('the example is formatted', start('empty', qw(-m black --check --quiet .)));
 succeeds('the example passes pyflakes', start('empty', qw(-m pyflakes .)));
 
-# The other cases test only the Python code, and cost more on the plain edition.
+# The other cases test only the Python code, or need the extension.
 my %cases = (
 	extension => [qw(--exclude-tag=plain django_cases django_rederive django_result_cases)],
-	plain => [qw(--exclude-tag=extension django_cases.Migrations django_result_cases)]);
+	plain => [qw(--exclude-tag=extension django_cases.Refusals django_result_cases)]);
 foreach my $edition (sort keys %cases)
 {
 	if ($edition eq 'plain')
 	{
-		# Do what the example's migration of the derived table says.
 		my $copy = PostgreSQL::Test::Utils::tempdir();
 		system_or_bail('cp', '-R', "$directory/.", $copy);
-		unlink "$copy/shop/migrations/0002_sales.py" or die $!;
+		adapt_to_plain($copy);
 		$directory = $copy;
 	}
 	succeeds("$edition: Django's tests pass in parallel",

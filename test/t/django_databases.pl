@@ -107,7 +107,8 @@ sub test_pooler
 	my @calls = start_twice($variables);
 	ok(scalar(grep { $_->[0]->finish } @calls), "$edition: one of two calls applies the migrations") or diag(map { ${ $_->[1] } } @calls);
 	my $definitions = $sql->('SELECT ruststream.definitions() ORDER BY 1');
-	$sql->(q{SELECT ruststream.unschedule('shop.tasks.report'), ruststream.unsubscribe('shop.tasks.bill')});
+	$sql->(q{SELECT ruststream.unschedule('shop.tasks.report')});
+	$sql->(q{SELECT ruststream.unsubscribe('shop.tasks.bill')}) if $edition eq 'extension';
 	migrate_twice("$edition, defining", $variables);
 	is($sql->('SELECT ruststream.definitions() ORDER BY 1'), $definitions, "$edition: they define the same as one call");
 
@@ -121,7 +122,7 @@ PYTHON
 	migrate_twice("$edition, beside a worker", $variables);
 	wait_for($node, q{
 		SELECT (SELECT count(*) FROM shop_invoice), (SELECT count(*) FROM shop_message WHERE text LIKE 'Thank%'), (SELECT slug FROM shop_product)},
-		"$edition: each task has one effect", '30|30|green-tea', $edition);
+		"$edition: each task has one effect", $edition eq 'extension' ? '30|30|green-tea' : '0|30|', $edition);
 	wait_for($node, 'SELECT quantity FROM shop_sales', 'workers serve a database that is not for tests', '30', $edition) if $edition eq 'extension';
 	$worker->signal('TERM');
 	succeeds("$edition: the worker exits", $worker, $output);
@@ -130,7 +131,7 @@ PYTHON
 }
 
 test_pooler('extension');
-unlink "$project/shop/migrations/0002_sales.py" or die $!;
+adapt_to_plain($project);
 test_pooler('plain');
 
 # Without a Derive, only the setting asks for the extension.

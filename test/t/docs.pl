@@ -68,7 +68,7 @@ sub installation
 	my ($name, $database) = @_;
 	my $create = "CREATE DATABASE $database OWNER app STRATEGY file_copy";
 
-	return "$create;\n\\connect $database app\n" if $name ne 'plain-sql.md';
+	return "$create;\n\\connect $database app\n" if $name ne 'plain-sql.md' && $name ne 'follow-by-trigger.sql';
 	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ source_dir() ]}/ruststream.sql\n";
 }
 

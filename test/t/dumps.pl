@@ -230,32 +230,26 @@ is(stored('shop'), $original, 'the database again has the same definitions');
 system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$directory/ruststream.sql", 'plain');
 sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach qw(plain empty_plain);
 sql('app', 'plain', slurp_file("$directory/ruststream.sql"));
-# The subscription "handle" gets another id when the definitions run.
+# The subscription "outside" gets another id when the definitions run.
 sql('app', 'plain', <<'SQL');
-CREATE TABLE item (id int PRIMARY KEY);
-CREATE FUNCTION handle(int) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.create_queue('jobs');
 SELECT ruststream.subscribe('gone', 'jobs', NULL), ruststream.unsubscribe('gone');
-SELECT ruststream.on_change('item', 'handle', backfill => false), ruststream.subscribe('outside', 'jobs', NULL), ruststream.pause('outside');
+SELECT ruststream.subscribe('outside', 'jobs', NULL), ruststream.pause('outside');
 SQL
 $definitions = sql('app', 'plain', 'SELECT ruststream.definitions()');
 shell('app', 'pg_dump --schema-only plain | psql -Xq -v ON_ERROR_STOP=1 empty_plain', 'plain: the owner dumps and restores the schema');
 is(sql('app', 'empty_plain', "$definitions SELECT ruststream.definitions()"), $definitions, 'plain: the definitions complete it');
 $writer = $node->open_session('empty_plain', 'app');
-$writer->do(q{BEGIN; INSERT INTO item VALUES (1); SELECT ruststream.publish('jobs', '1')});
+$writer->do(q{BEGIN; SELECT ruststream.publish('jobs', '1')});
 is(sql('app', 'empty_plain', "SET lock_timeout = 1; SELECT ruststream.create_queue('jobs'), ruststream.subscribe('outside', 'jobs', NULL); $stopped"),
 	'outside paused', 'plain: a repeated call keeps the pause');
 is(error_of('app', 'empty_plain', "SET lock_timeout = 1; $definitions"), 'no error', 'plain: repeated definitions do not conflict with an open writer');
 $writer->do('COMMIT');
-is(sql('app', 'empty_plain', 'SELECT ruststream.run_pending()'), '1', 'plain: changes are recorded');
 like(error_of('app', 'plain', q{SELECT ruststream.create_queue('jobs', keep_processed => true)}), qr/already exists with other columns/,
 	'plain: create_queue refuses a table that does not fit');
 sql($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain STRATEGY file_copy');
 like(error_of('app', 'plain_clone', q{SELECT ruststream.claim('outside')}), qr/waits for resume/, 'plain: in a copy, claim asks for resume');
 is(sql('app', 'plain_clone', "SELECT ruststream.resume(); $stopped"), 'outside paused', 'plain: resume() starts all copies, and keeps pauses');
-sql('app', 'plain_clone', 'INSERT INTO item VALUES (1)');
-is(sql('app', 'plain_clone', q{SELECT ruststream.run_pending(), state FROM ruststream.status WHERE subscription = 'handle'}), '1|external',
-	'plain: the copy follows its source');
 $writer->disconnect;
 
 # --------------------------------------------------------- the order of loading
@@ -275,7 +269,8 @@ sub outcome_of
 foreach my $edition (qw(extension plain))
 {
 	my ($name, $dump) = ("loaded_$edition", "$directory/$edition.dump");
-	my $result = $edition eq 'plain' ? 'seen' : '(TABLE seen INTERSECT TABLE item_copy) AS r';
+	# The plain edition follows no table.
+	my $result = $edition eq 'plain' ? 'item' : '(TABLE seen INTERSECT TABLE item_copy) AS r';
 
 	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach $name, map { "${name}_$_" } qw(jobs backward data);
 	$edition eq 'plain' ? sql('app', $name, slurp_file("$directory/ruststream.sql")) : sql($superuser, $name, 'CREATE EXTENSION ruststream');
@@ -286,9 +281,9 @@ CREATE VIEW item_view AS TABLE item;
 CREATE FUNCTION see(int) RETURNS void LANGUAGE sql AS 'INSERT INTO seen VALUES ($1)';
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('outside', ruststream.create_queue('jobs'), NULL), ruststream.publish('jobs', '1');
-SELECT ruststream.on_change('item', 'see'), ruststream.schedule('yearly', '@yearly', 'tick');
+SELECT ruststream.schedule('yearly', '@yearly', 'tick');
 SQL
-	sql('app', $name, q{SELECT ruststream.derive('item_copy', 'item_view', key => '{id}')}) if $edition ne 'plain';
+	sql('app', $name, q{SELECT ruststream.on_change('item', 'see'), ruststream.derive('item_copy', 'item_view', key => '{id}')}) if $edition ne 'plain';
 	sql('app', $name, $_) foreach 'SELECT ruststream.run_pending()', 'INSERT INTO item VALUES (1), (2)';
 	command_checks_all([ 'pg_dump', '--format=custom', "--file=$dump", $node->connstr($name) ], 0, [], [qr/\A\z/], "$edition: pg_dump does not warn");
 	my $expected = outcome_of($name, $result);
@@ -310,9 +305,10 @@ SQL
 
 	shell($superuser, "pg_restore --dbname=${name}_data --schema-only $dump", "$edition: the schema can be restored alone");
 	like(error_of('app', "${name}_data", 'CALL ruststream.wait_for()'), qr/not recorded.*ruststream\.derive.*ruststream\.definitions\(\)/s,
-		"$edition: wait_for then fails, and names the remedy");
+		"$edition: wait_for then fails, and names the remedy") if $edition ne 'plain';
 	shell($superuser, "pg_restore --dbname=${name}_data --data-only --disable-triggers $dump", "$edition: the data can follow, with disabled triggers");
 	is(outcome_of("${name}_data", $result), $expected, "$edition: that works like the original");
+	next if $edition eq 'plain';
 
 	# Such a restore sends these commands for a source.  Now its subscriptions are running.
 	append_to_file("$dump.more", "ALTER TABLE item DISABLE TRIGGER ALL;\nCOPY item FROM stdin;\n4\n\\.\nALTER TABLE item ENABLE TRIGGER ALL;\n");

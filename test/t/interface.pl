@@ -46,6 +46,11 @@ SQL
 	is(only_in(\@documented, \@objects), '', "$edition: the schema has each object of the reference");
 }
 
+like(($node->psql('plain', "\\set VERBOSITY verbose\n$_"))[2], qr/ERROR:  0A000: .*HINT: .*trigger that publishes to a coalescing queue/s,
+	"plain: the refusal names the recipe: $_")
+  for 'CALL ruststream.wait_for()', map { "SELECT ruststream.$_" } q{on_change('pg_class', 'f')}, q{derive('t')}, q{refresh('s')},
+  q{run_pending('s')}, q{why(subscription => 's', key => '1')};
+
 # ------------------------------------------------------------------- the grants
 
 my $session = $node->open_session('extension', $node->safe_psql('postgres', 'SELECT current_user'));

@@ -69,13 +69,11 @@ is(run_as('app', (map { "ALTER DEFAULT PRIVILEGES GRANT ALL ON $_ TO PUBLIC, str
 	'CREATE DOMAIN pg_temp.text AS int', 'CREATE TEMP TABLE pg_proc ()', $script, 'SELECT ruststream.version()'), $version, 'an ordinary role installs the edition');
 is(run_as('app', <<'SQL'), '', 'it defines queues and subscriptions');
 CREATE TABLE handled (task jsonb);
-CREATE TABLE item (id int PRIMARY KEY);
 CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE sql AS
 	$$INSERT INTO handled VALUES (task); SELECT pg_advisory_xact_lock_shared(1) WHERE task = '"slow"'$$;
-CREATE FUNCTION follow(id int) RETURNS void LANGUAGE sql AS 'INSERT INTO handled VALUES (to_jsonb(id))';
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
 SELECT FROM ruststream.create_queue('jobs') AS a, ruststream.create_queue('leased', 'lease') AS b;
-SELECT FROM ruststream.on_change('item', 'follow', backfill => false) AS a, ruststream.schedule('tick', '@yearly', 'tick') AS b;
+SELECT FROM ruststream.schedule('tick', '@yearly', 'tick');
 SELECT FROM ruststream.subscribe('jobs', 'jobs', 'handle');
 REVOKE ALL ON jobs FROM PUBLIC;
 SQL
@@ -99,8 +97,8 @@ is(run_as('stranger', 'TABLE ruststream.status', q{SELECT ruststream.schedule('x
 	q{SELECT ruststream_internal.store_subscription(NULL)}), join("\n", map { "ERROR:  permission denied for schema $_" } qw(ruststream ruststream ruststream_internal)),
 	'another role can read nothing and call nothing');
 is(run_as('stranger', $script), 'ERROR:  must be owner of schema ruststream', 'it cannot upgrade the edition');
-is(run_as($_, q{INSERT INTO item SELECT count(*) FROM item}, q{INSERT INTO leased (payload) VALUES ('"inserted"')}), '',
-	"$_ can write to a followed table and to a queue") for 'stranger', $superuser;
+is(run_as($_, q{INSERT INTO leased (payload) VALUES ('"inserted"')}), '',
+	"$_ can write to a queue") for 'stranger', $superuser;
 
 my @grants = slurp_file(source_dir() . '/docs/plain-sql.md') =~ /^(GRANT [^;]*);/mg;
 is(run_as('app', map { s/\bemails\b/jobs/r } @grants), '', 'the owner gives the documented grants');
@@ -137,7 +135,7 @@ SQL
 is(run_as($_, q{SELECT ready, dead FROM ruststream.status WHERE subscription = 'bait'}), '1|1', "status runs no code of the owner as $_") for 'monitor', $superuser;
 
 my $refused = 'ERROR:  the code of an ordinary role must not run as a superuser';
-for my $statement (q{CALL ruststream.work('0 s')}, q{CALL ruststream.drain('bait')}, q{CALL ruststream.drain('follow')}, map { "SELECT ruststream.$_" } q{claim('bait')},
+for my $statement (q{CALL ruststream.work('0 s')}, q{CALL ruststream.drain('bait')}, map { "SELECT ruststream.$_" } q{claim('bait')},
 	q{settle('bait', '1', lease => now()::text)}, q{extend('bait', '1', now()::text)}, q{redrive('dead')}, q{purge('bait', '0')})
 {
 	is(run_as($superuser, $statement, 'SET ROLE app', $statement, 'SET SESSION AUTHORIZATION app', $statement), join("\n", ($refused) x 3),
@@ -160,7 +158,6 @@ ROLLBACK;
 CALL ruststream.drain('bait');
 CALL ruststream.work('0 s');
 CALL ruststream.drain('leased');
-CALL ruststream.drain('follow');
 SQL
 
 # ------------------------------------------------------------------ upgrading
@@ -196,8 +193,8 @@ $gate->do(q{SELECT ruststream.pause('tick'), ruststream.resume('tick'); COMMIT})
 wait_for($node, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name IN ('work', 'upgrade')}, 'the upgrade ends the running CALL of work');
 $_->finish for @sessions;
 is_deeply(\%output, { work => '', upgrade => '', status => '' }, 'no session gets an error');
-is(run_as('app', 'INSERT INTO item VALUES (7)', map({ "CALL ruststream.drain('$_')" } qw(jobs leased follow)), $handled,
-	'SELECT ruststream.version(), count(*) FROM ruststream.failure'), "open,slow,waits,7\n99|0", 'each task is delivered once');
+is(run_as('app', map({ "CALL ruststream.drain('$_')" } qw(jobs leased)), $handled,
+	'SELECT ruststream.version(), count(*) FROM ruststream.failure'), "open,slow,waits\n99|0", 'each task is delivered once');
 is(run_as('app', 'SELECT ruststream.definitions()'), $definitions, 'the upgrade keeps the definitions');
 is(run_as('app', q{SELECT oid::regprocedure FROM pg_proc WHERE proname IN ('obsolete', 'pause', 'of_the_user', 'install') ORDER BY proname}),
 	"ruststream.of_the_user()\nruststream.pause(text)", 'it drops only obsolete routines');
@@ -218,12 +215,12 @@ sub shell
 	return system_or_bail('sh', '-c', $command);
 }
 
-# The copy waits for resume, but records changes.  The task "published" waits in the dump.
+# The copy waits for resume, but accepts tasks.  The task "published" waits in the dump.
 sub test_copy
 {
 	my ($role, $how) = @_;
 
-	is(run_as($role, 'TRUNCATE handled', 'INSERT INTO item VALUES (8)', q{CALL ruststream.work('0 s')}, 'SELECT DISTINCT owner, state FROM ruststream.status',
+	is(run_as($role, 'TRUNCATE handled', q{INSERT INTO leased (payload) VALUES ('8')}, q{CALL ruststream.work('0 s')}, 'SELECT DISTINCT owner, state FROM ruststream.status',
 		'SELECT FROM ruststream.resume()', work_until('SELECT count(*) >= 2 FROM handled'), $handled,
 		q{SELECT count(*) FROM ruststream.status WHERE state IN ('copied', 'broken')}),
 		"$role|copied\npublished,8\n0", "$how: resume() starts everything");

@@ -39,13 +39,9 @@ class Queues(Postgres):
 
 	worker: the title of the processes that deliver
 	settings: further settings of every subscription
-	derived: the derived tables, their keys and further arguments of derive, by their titles in the report
-	in_place: those of them that are materialized views
 	"""
 
 	settings = ''
-	derived = {}
-	in_place = ()
 	accidents = {
 		CLOCK: None,
 		'ALTER TABLE rewrote a queue': """ALTER TABLE "{queue}" ALTER payload TYPE jsonb USING payload || '{{}}'""",
@@ -56,11 +52,9 @@ class Queues(Postgres):
 		super().set_up()
 		self.install()
 		self.sql('ALTER ROLE app SET ruststream.trace = on', role='postgres')
-		self.sql(read_file('queues.sql'), "SELECT ruststream.on_change('article', 'count_articles', key => '{category_id}')",
+		self.sql(read_file('queues.sql'),
 			"SELECT ruststream.schedule('schedule', '1 s', 'note_time', catch_up => true, max_attempts => 100)")
-		for target, key, arguments in self.derived.values():
-			view = 'NULL' if target in self.in_place else f"'{target}_view'"
-			self.sql(f"SELECT ruststream.derive('{target}', {view}, key => '{{{key}}}' {arguments and ',' + arguments})")
+		self.follow_tables()
 		for name, (queue, subscription) in QUEUES.items():
 			self.create(name, queue, subscription)
 		# This transaction stays open for the whole run, through all crashes.
@@ -69,6 +63,9 @@ class Queues(Postgres):
 		self.repeat(self.publish, 0.5)
 		self.repeat(self.have_accident, 1)
 		self.repeat(self.end_at_repetition, 1)
+
+	def follow_tables(self):
+		"""Call on_change and derive, if the edition has them."""
 
 	def create(self, name, queue, subscription):
 		handler = 'handle'
@@ -179,13 +176,8 @@ class Queues(Postgres):
 		return examine('schedule', set(range(min(effects)[0], max(effects)[0] + 1)), effects)
 
 	def results_of_changes(self):
-		"""Treat each key as a task, which is lost if its row differs from that of the view."""
-		with self.reported():
-			self.until_none_left(lambda: self.sql(UNHANDLED_CHANGES, role='postgres')[0][0], 'the last changes')
-		for name, (table, key, *_) in {'on_change': ('category_size', 'category_id'), **self.derived}.items():
-			[(keys, wrong)] = self.sql(f"""SELECT count(*), count(*) FILTER (WHERE t::text IS DISTINCT FROM v::text)
-				FROM {table} AS t FULL JOIN {table}_view AS v USING ({key})""")
-			yield Result(name, keys, wrong, None, None, 0, 0)
+		"""Return the results of the subscriptions of follow_tables."""
+		return []
 
 
 class Extension(Queues):
@@ -198,12 +190,14 @@ ruststream.max_workers = 5
 ruststream.crash_restart_delay = 0
 """
 	settings = ", timeout => '200 ms'"
+	# The derived tables, their keys and further arguments of derive, by their titles in the report.
 	derived = {
 		'derive, a join': ('byline', 'id', ''),
 		'derive, a consistent rollup of that join': ('category_authors', 'category_id', 'consistent => true'),
 		'derive, a materialized view': ('author_category', 'id', ''),
 		'derive, a consistent ledger with deltas': ('balance', 'account_id', 'deltas => true, consistent => true'),
 	}
+	# Those of them that are materialized views.
 	in_place = ('author_category',)
 	accidents = {
 		**Queues.accidents,
@@ -216,8 +210,20 @@ ruststream.crash_restart_delay = 0
 	def install(self):
 		self.sql('CREATE EXTENSION ruststream', role='postgres')
 
+	def follow_tables(self):
+		self.sql("SELECT ruststream.on_change('article', 'count_articles', key => '{category_id}')")
+		for target, key, arguments in self.derived.values():
+			view = 'NULL' if target in self.in_place else f"'{target}_view'"
+			self.sql(f"SELECT ruststream.derive('{target}', {view}, key => '{{{key}}}' {arguments and ',' + arguments})")
+
 	def results_of_changes(self):
-		yield from super().results_of_changes()
+		"""Treat each key as a task, which is lost if its row differs from that of the view."""
+		with self.reported():
+			self.until_none_left(lambda: self.sql(UNHANDLED_CHANGES, role='postgres')[0][0], 'the last changes')
+		for name, (table, key, *_) in {'on_change': ('category_size', 'category_id'), **self.derived}.items():
+			[(keys, wrong)] = self.sql(f"""SELECT count(*), count(*) FILTER (WHERE t::text IS DISTINCT FROM v::text)
+				FROM {table} AS t FULL JOIN {table}_view AS v USING ({key})""")
+			yield Result(name, keys, wrong, None, None, 0, 0)
 		self.problems += [f'A reader of the ledger saw the sum {total}.' for total, in self.sql('SELECT total FROM imbalance LIMIT 1')]
 
 	def read_log(self, text):

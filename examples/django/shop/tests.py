@@ -17,12 +17,14 @@ class Shop:
         run_pending()
         self.assertIn("Thank you", Message.objects.get().text)
 
+    @tag("extension")
     def test_slug_follows_a_bulk_update(self):
         run_pending()
         Product.objects.update(title="Black Tea")
         run_pending()
         self.assertEqual(Product.objects.get().slug, "black-tea")
 
+    @tag("extension")
     def test_order_is_billed_once(self):
         run_pending()
         self.order.save()

@@ -531,7 +531,7 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 		bind_relation(subscription, derived, RS_DERIVED_VIEW);
 }
 
-/* Check a subscription that would write a derived table.  The editions share the rules. */
+/* Check a subscription that would write a derived table. */
 static void
 check_target_queue(const RsSubscription *subscription)
 {

@@ -1,7 +1,8 @@
 /*-------------------------------------------------------------------------
  *
  * log.h
- *	  The log, ruststream_internal.change.  src/sql/shared/change_tables.sql explains its columns.
+ *	  The log, ruststream_internal.change.  src/sql/extension/change_tables.sql explains its
+ *columns.
  *
  *-------------------------------------------------------------------------
  */

@@ -4,8 +4,8 @@
  *	  Hash all that DDL can change to make a target differ from its view.
  *
  * If the hash has changed, all keys are refreshed.  The shapes of the sources cover the DDL that
- * changes their rows (src/sql/shared/source_shape.sql), except for a REFRESH.  That is hashed here,
- * because only derive can follow a materialized view.
+ * changes their rows (src/sql/extension/source_shape.sql), except for a REFRESH.  That is hashed
+ *here, because only derive can follow a materialized view.
  *
  *-------------------------------------------------------------------------
  */

@@ -1,6 +1,7 @@
 -- The settings, running tasks and failures of subscription $1, for "ruststream serve".
 SELECT jsonb_build_object(
-	'has_tasks', s.queue NOT IN ('ruststream_internal.change'::regclass, 'ruststream.schedule'::regclass),
+	'has_tasks', s.queue <> 'ruststream.schedule'::regclass
+		AND s.queue IS DISTINCT FROM to_regclass('ruststream_internal.change'),
 	'settings', (to_jsonb(s) || jsonb_build_object(
 		'retry_delay', extract(epoch FROM s.retry_delay),
 		'max_retry_delay', extract(epoch FROM s.max_retry_delay),
@@ -13,7 +14,7 @@ SELECT jsonb_build_object(
 		-- Remove the settings that have no effect on this subscription.
 		- '{retry_after_column, queue_settings}'::text[]
 		- CASE s.queue
-			WHEN 'ruststream_internal.change'::regclass
+			WHEN to_regclass('ruststream_internal.change')
 				THEN '{queue, group_name, transactional, batch_size, on_error, on_decode_error, backoff, poll_interval}'
 			WHEN 'ruststream.schedule'::regclass THEN '{queue, group_name, on_decode_error}' ELSE '{}' END::text[]
 		- CASE WHEN EXISTS (SELECT FROM ruststream.sources AS o WHERE o.subscription = s.name AND o.target IS NOT NULL)

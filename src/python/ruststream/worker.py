@@ -138,7 +138,7 @@ class Worker(Runner):
         return not self.is_stopping and threading.current_thread() in self.threads
 
     def work_in_server(self) -> None:
-        """Serve the SQL handlers, schedules and on_change of the plain edition."""
+        """Serve the SQL handlers and schedules of the plain edition."""
         with self.adapter.connection() as connection:
             self.adapter.execute(connection, "CALL ruststream.work('0.5 s')")
 

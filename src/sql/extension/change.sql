@@ -1,5 +1,5 @@
 /*
- * The parts of on_change that each edition has in its own way.  The others are in shared/.
+ * The functions for on_change and derive that are written in C.
  */
 
 -- The trigger function of a source.  Its argument is the name of the subscription.
@@ -7,6 +7,8 @@ CREATE OR REPLACE FUNCTION ruststream_internal.record_change()
 RETURNS trigger
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_record_change';
+COMMENT ON FUNCTION ruststream_internal.record_change
+	IS 'trigger function: records a changed row for a subscription of on_change';
 
 -- Write the changes that this transaction has collected in memory to the log.
 CREATE OR REPLACE FUNCTION ruststream_internal.flush_changes()
@@ -50,14 +52,6 @@ CREATE OR REPLACE FUNCTION ruststream_internal.remove_source(subscription_id int
 RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_remove_source';
-
--- Return the role as which a subscription runs.  The subscription must not be a copy.
-CREATE OR REPLACE FUNCTION ruststream_internal.owner_of(s ruststream_internal.subscription)
-RETURNS oid
-LANGUAGE sql STABLE
-AS $$
-SELECT s.owner;
-$$;
 
 /*
  * refresh: handle keys again, behind the live changes.

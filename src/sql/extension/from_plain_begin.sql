@@ -2,7 +2,7 @@
  * Replace the plain SQL edition by the extension, after ruststream--plain.sql has made its objects members.
  *
  * This file drops the objects that only the plain edition has.  The files of the install script follow, without
- * the schema and the tables.  They replace the other functions and the views in place, so users' objects that
+ * the schema and the shared tables.  They replace the other functions and the views in place, so users' objects that
  * depend on them stay.
  */
 
@@ -11,7 +11,6 @@
 DO $$
 DECLARE
 	internal pg_catalog.oid := 'ruststream_internal'::regnamespace;
-	command pg_catalog.text;
 BEGIN
 	IF ruststream.version() <> '@VERSION@' THEN
 		RAISE object_not_in_prerequisite_state USING
@@ -20,19 +19,14 @@ BEGIN
 			HINT = 'Upgrade the older one first.';
 	END IF;
 
-	-- The shared files create their triggers on our tables again.  Those of the sources stay, with record_change.
-	FOR command IN SELECT format('DROP TRIGGER %I ON %s', t.tgname, t.tgrelid::regclass)
-		FROM pg_trigger AS t JOIN pg_proc AS p ON p.oid = t.tgfoid
-		WHERE p.pronamespace = internal AND p.proname <> 'record_change'
-	LOOP
-		EXECUTE command;
-	END LOOP;
+	-- The shared files create this trigger again.
+	DROP TRIGGER settle ON ruststream.schedule;
 
 	-- Drop the internal routines, except those that our views call.
 	EXECUTE (
 		SELECT 'DROP ROUTINE ' || string_agg(p.oid::regprocedure::text, ', ')
 		FROM pg_proc AS p
-		WHERE p.pronamespace = internal AND p.proname <> 'record_change'
+		WHERE p.pronamespace = internal
 			AND NOT EXISTS (
 				SELECT FROM pg_depend AS d
 					JOIN pg_rewrite AS r ON r.oid = d.objid
@@ -42,6 +36,5 @@ BEGIN
 
 	DROP TABLE ruststream_internal.memo, ruststream_internal.reservation, ruststream_internal.counter;
 	DROP TYPE ruststream_internal.task, ruststream_internal.state, ruststream_internal.cursor,
-		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error,
-		ruststream_internal.plan, ruststream_internal.named_objects;
+		ruststream_internal.position, ruststream_internal.delivery, ruststream_internal.error;
 END $$;

@@ -18,10 +18,4 @@ BEGIN
 		EXECUTE format('CREATE OR REPLACE TRIGGER ruststream_wake AFTER INSERT ON %s '
 			'FOR EACH STATEMENT EXECUTE FUNCTION ruststream.wake()', queue);
 	END LOOP;
-
-	PERFORM ruststream_internal.renew_log(s.id)
-		FROM ruststream_internal.subscription AS s WHERE s.queue = 'ruststream_internal.change'::regclass;
-
-	-- No event trigger has reported the sources that were dropped.
-	PERFORM ruststream_internal.forget_sources();
 END $$;

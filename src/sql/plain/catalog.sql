@@ -80,20 +80,6 @@ BEGIN
 	RETURN (SELECT q FROM ruststream_internal.queue AS q WHERE q.relation = $1);
 END $$;
 
--- Raise 42809 if the table is ruststream_internal.change, the "queue" of the subscriptions of on_change.
-CREATE OR REPLACE FUNCTION ruststream_internal.refuse_log(relation regclass)
-RETURNS void
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF relation = 'ruststream_internal.change'::regclass THEN
-		RAISE wrong_object_type USING MESSAGE = 'table ruststream_internal.change is not a queue of tasks',
-			DETAIL = 'It is the private log of all subscriptions of ruststream.on_change.',
-			HINT = 'Use ruststream.refresh, run_pending, wait_for, or why(subscription => .., key => ..).';
-	END IF;
-END $$;
-
 -- The same, but raise an error if the table is not attached.
 CREATE OR REPLACE FUNCTION ruststream_internal.queue_found(relation regclass)
 RETURNS ruststream_internal.queue
@@ -103,44 +89,12 @@ AS $$
 DECLARE
 	found_queue ruststream_internal.queue := ruststream_internal.queue_of(relation);
 BEGIN
-	IF found_queue.relation IS NULL OR relation = 'ruststream_internal.change'::regclass THEN
-		PERFORM ruststream_internal.refuse_log(relation);
+	IF found_queue.relation IS NULL THEN
 		RAISE undefined_object USING
 			MESSAGE = format('table %s is not a queue', relation),
 			HINT = 'Attach it with ruststream.attach_queue, or make a queue with ruststream.create_queue.';
 	END IF;
 	RETURN found_queue;
-END $$;
-
--- Return true for a subscription of on_change.
-CREATE OR REPLACE FUNCTION ruststream_internal.has_runs(s ruststream_internal.subscription)
-RETURNS boolean
-LANGUAGE sql STABLE
-AS $$
-SELECT s.queue OPERATOR(pg_catalog.=) 'ruststream_internal.change'::pg_catalog.regclass;
-$$;
-
--- Return the queue of a subscription, or NULL if it has runs.
-CREATE OR REPLACE FUNCTION ruststream_internal.queue_for(s ruststream_internal.subscription)
-RETURNS ruststream_internal.queue
-LANGUAGE plpgsql STABLE
-AS $$
-BEGIN
-	RETURN CASE WHEN NOT ruststream_internal.has_runs(s) THEN ruststream_internal.queue_found(s.queue) END;
-END $$;
-
--- Return the tables whose code a subscription runs: its sources, or its queue and its dead-letter table or NULL.
-CREATE OR REPLACE FUNCTION ruststream_internal.tables_of(s ruststream_internal.subscription)
-RETURNS regclass[]
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF ruststream_internal.has_runs(s) THEN
-		RETURN ARRAY(SELECT o.relation FROM ruststream_internal.source AS o
-				WHERE o.subscription_id = s.id ORDER BY o.id);
-	END IF;
-	RETURN ARRAY[s.queue, s.dead_letter_table];
 END $$;
 
 -- Return the subscription with this name, or NULL.
@@ -301,6 +255,7 @@ LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DELETE FROM ruststream_internal.subscription AS o WHERE o.id = s.id;
+DELETE FROM ruststream.schedule AS r WHERE r.name = s.name;
 DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = s.id;
 SELECT ruststream_internal.remember(s.id, 'deleted', s.queue::oid::text);
 $$;
@@ -323,7 +278,21 @@ BEGIN
 END $$;
 
 /*
- * Delete the queues and sources of dropped tables, because an ordinary role cannot create an event trigger.  Also drop
+ * Return true if subscriptions outlive their tables, as broken ones.  This edition has no event triggers, so it
+ * cannot tell a dropped table from one that Citus has replaced.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.keeps_orphans()
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
+		AND NOT EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream');
+END $$;
+
+/*
+ * Delete the queues of dropped tables, because an ordinary role cannot create an event trigger.  Also drop
  * the functions of deleted subscriptions, unless a handler calls this, or another session has locked the table and so
  * may still be delivering.
  */
@@ -345,7 +314,6 @@ BEGIN
 	LOOP
 		PERFORM ruststream_internal.delete_queue(dropped);
 	END LOOP;
-	PERFORM ruststream_internal.forget_sources();
 	FOR deleted IN SELECT m.subscription_id FROM ruststream_internal.memo AS m
 		-- A handler can delete its own subscription.
 		WHERE m.kind = 'deleted' AND coalesce(current_setting('ruststream_session.attempt', true), '') = ''

@@ -521,15 +521,7 @@ BEGIN
 	END IF;
 
 	-- Watch before the check, so that no change is missed.
-	IF ruststream_internal.has_runs(s) THEN
-		-- A run gives way, so that the application does not lose a deadlock with it.
-		PERFORM set_config('lock_timeout',
-			ceil(extract(epoch FROM current_setting('deadlock_timeout')::interval) * 100)::text, true);
-		-- A run has many keys, so it can afford the full check.
-		PERFORM ruststream_internal.lock_sources(s.id, waits => NOT state.is_work);
-	ELSE
-		watched := ruststream_internal.watch(s.id, waits => NOT state.is_work);
-	END IF;
+	watched := ruststream_internal.watch(s.id, waits => NOT state.is_work);
 	IF (watched = state.watched) IS NOT true THEN
 		-- The subscription may have changed while we waited for the lock.
 		s := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
@@ -543,9 +535,6 @@ BEGIN
 			END IF;
 			state.level := 'read committed';
 			RETURN state;
-		END IF;
-		IF ruststream_internal.has_runs(s) THEN
-			RETURN ruststream_internal.do_run(state);
 		END IF;
 		state.watched := watched;
 		state.path := coalesce(s.search_path, state.session_path);
@@ -586,13 +575,12 @@ EXCEPTION
 		GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT,
 			error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 		state.is_undone := true;
-		IF error.code = '55P03' AND (state.is_work OR ruststream_internal.has_runs(s)) AND NOT is_open THEN
-			-- The table is locked.  work repeats this step in a later turn, and drain immediately.
-			state.is_idle := state.is_work;
+		IF error.code = '55P03' AND state.is_work AND NOT is_open THEN
+			-- The table is locked.  work repeats this step in a later turn.
+			state.is_idle := true;
 			RETURN state;
 		ELSIF ruststream_internal.is_transient(error) AND state.step IN ('claim', 'take') THEN
 			state.has_claimed := true;
-			state.planned := NULL;
 			state.events := state.events || 'transient'::text;
 			state.transients := coalesce(state.transients, '{}')
 				|| jsonb_build_object('', (coalesce((state.transients ->> '')::integer, 0) + 1) % 10);

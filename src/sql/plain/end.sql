@@ -3,9 +3,6 @@
  * Complete the installation.
  */
 
-PERFORM ruststream_internal.define_recorder(s.id) FROM ruststream_internal.subscription AS s
-	WHERE ruststream_internal.has_runs(s);
-
 -- Revoke the privileges that new objects have got by default.  Older objects keep the grants of the user.
 FOR command IN
 	SELECT DISTINCT format('REVOKE ALL ON %s FROM %s',

@@ -334,28 +334,22 @@ BEGIN
 	s.set_aside := NULL;
 	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
 	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
-	IF ruststream_internal.has_runs(s) THEN
-		settings := concat(settings,
-			ARRAY(SELECT (o.relation, o.xmin, o.ctid) FROM ruststream_internal.source AS o
-				WHERE o.subscription_id = s.id ORDER BY o.id));
-	END IF;
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
 		settings := concat(settings,
-			ARRAY(SELECT ruststream_internal.citus_kind(t) FROM unnest(ruststream_internal.tables_of(s)) AS t));
+			ARRAY[ruststream_internal.citus_kind(s.queue), ruststream_internal.citus_kind(s.dead_letter_table)]);
 	END IF;
 	RETURN hashtextextended(concat(settings,
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules,
 				has_schema_privilege(owner, c.relnamespace, 'USAGE'),
 				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
-				-- Only the collations and types of users can be renamed or overloaded.
+				-- Only the collations and types of users can be renamed.
 				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.attcollation >= 16384 THEN a.attcollation::regcollation END,
-						CASE WHEN a.atttypid >= 16384 THEN (ruststream_internal.column_type(c.oid, a.attname),
-							ruststream_internal.has_runs(s) AND ruststream_internal.is_overloaded(a.atttypid)) END)
+						CASE WHEN a.atttypid >= 16384 THEN ruststream_internal.column_type(c.oid, a.attname) END)
 					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
 				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i
 					WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
-			FROM pg_class AS c WHERE c.oid = ANY (ruststream_internal.tables_of(s)::oid[])),
+			FROM pg_class AS c WHERE c.oid IN (s.queue::oid, s.dead_letter_table::oid)),
 		(SELECT (p.xmin, p.ctid, p.oid::regprocedure, has_function_privilege(owner, p.oid, 'EXECUTE'),
 				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream_internal.rival(p.oid))
 			FROM pg_proc AS p WHERE p.oid = s.handler_oid)) COLLATE "C", 0);
@@ -374,7 +368,7 @@ AS $$
 DECLARE
 	-- The lock keeps two sessions from replacing one function, and from generating outdated code.
 	s ruststream_internal.subscription := ruststream_internal.subscription_locked(name);
-	queue ruststream_internal.queue := ruststream_internal.queue_for(s);
+	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	followed ruststream_internal.subscription := ruststream_internal.set_handler(s, ruststream_internal.handler_of(s));
 	parts pg_catalog.jsonb;
 	-- A session keeps the plans for the fields of a row variable until the function is replaced, also if their types
@@ -390,12 +384,6 @@ BEGIN
 		s := ruststream_internal.store_subscription(followed);
 	END IF;
 	PERFORM ruststream_internal.check_deliverable(s, queue);
-	IF ruststream_internal.has_runs(s) THEN
-		PERFORM ruststream_internal.define_recorder(s.id);
-		PERFORM ruststream_internal.remember(s.id, 'checked',
-			ruststream_internal.fingerprint(s, ruststream_internal.queue_of(s.queue)));
-		RETURN s;
-	END IF;
 	parts := ruststream_internal.queue_parts(s, queue)
 		|| CASE WHEN s.handler_oid <> 0 THEN ruststream_internal.handler_parts(s, queue) ELSE '{}' END;
 	FOR function IN SELECT * FROM ruststream_internal.templates() AS t WHERE parts ->> t.needs IS NOT NULL LOOP
@@ -440,7 +428,7 @@ BEGIN
 	IF label IS DISTINCT FROM ruststream_internal.only(s.queue) THEN
 		RETURN ruststream_internal.open(s, queue, waits);
 	END IF;
-	PERFORM ruststream_internal.check_caller(ruststream_internal.tables_of(s), s.handler_oid);
+	PERFORM ruststream_internal.check_caller(ARRAY[s.queue, s.dead_letter_table], s.handler_oid);
 	fingerprint := ruststream_internal.fingerprint(s, queue);
 	-- If a column has got another type, this session's plans of handlers and triggers would fail on the row's field.
 	IF current_setting(setting, true) NOT IN ('', fingerprint) THEN

@@ -15,16 +15,6 @@ BEGIN
 	RETURN (SELECT pg_get_userbyid(n.nspowner) FROM pg_namespace AS n WHERE n.nspname = 'ruststream');
 END $$;
 
--- Return the role as which a subscription runs.
-CREATE OR REPLACE FUNCTION ruststream_internal.owner_of(s ruststream_internal.subscription)
-RETURNS oid
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN (SELECT n.nspowner FROM pg_namespace AS n WHERE n.nspname = 'ruststream');
-END $$;
-
 -- Return true if a role is a superuser, or can become one with SET ROLE.
 CREATE OR REPLACE FUNCTION ruststream_internal.may_be_superuser(role name)
 RETURNS boolean

@@ -568,7 +568,6 @@ AS $$
 DECLARE
 	missing pg_catalog.record;
 BEGIN
-	PERFORM ruststream_internal.refuse_log(queue.relation);
 	PERFORM ruststream_internal.require_owner(queue.relation);
 	PERFORM ruststream_internal.check_queue(queue);
 	IF EXISTS (SELECT FROM pg_class AS c JOIN pg_inherits AS i ON i.inhparent = c.oid

@@ -19,14 +19,10 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	pg_has_role(n.nspowner, 'USAGE') AS is_own,
 	s.handler_oid
 FROM ruststream_internal.subscription AS s JOIN pg_namespace AS n ON n.nspname = 'ruststream'
--- Hide a subscription that sweep() will delete, because its queue or its last source was dropped.
+-- Hide a subscription that sweep() will delete, because its queue was dropped.
 -- With Citus, it stays: see keeps_orphans().
 WHERE to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
 	OR EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue)
-		AND (s.queue <> 'ruststream_internal.change'::regclass OR coalesce(
-			(SELECT bool_or(EXISTS (SELECT FROM pg_class AS c WHERE c.oid = o.relation))
-				FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id),
-			true))
 OFFSET 0;
 
 -- Return the reason why a subscription cannot deliver, and the hint of that error.  Read no table of a user.
@@ -38,7 +34,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	PERFORM ruststream_internal.check_superuser(
-		ruststream_internal.owner(), ruststream_internal.tables_of(s), s.handler_oid);
+		ruststream_internal.owner(), ARRAY[s.queue, s.dead_letter_table], s.handler_oid);
 	IF ruststream_internal.recall(s.id, 'checked') IS DISTINCT FROM ruststream_internal.fingerprint(s, queue) THEN
 		s.handler_oid := ruststream_internal.handler_of(s);
 		PERFORM ruststream_internal.check_deliverable(s, queue);
@@ -121,23 +117,9 @@ DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
 	query pg_catalog.text;
 	since pg_catalog.timestamptz;
-	hint pg_catalog.text;
 BEGIN
 	IF s.id IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
-	END IF;
-	IF s.queue = 'ruststream_internal.change'::regclass THEN
-		FOR query IN
-			SELECT format('LOCK %s IN ACCESS SHARE MODE NOWAIT', o.relation)
-			FROM ruststream_internal.source AS o JOIN pg_class AS c ON c.oid = o.relation
-			WHERE o.subscription_id = s.id AND has_table_privilege(c.oid, 'SELECT')
-		LOOP
-			EXECUTE query;
-		END LOOP;
-		PERFORM ruststream_internal.function_of(s.id);
-		SELECT * INTO ready, waiting, capped, oldest, problem, progress, time_left
-			FROM ruststream_internal.log_depth(s.id);
-		RAISE SQLSTATE 'RS000'; -- release the locks
 	END IF;
 	problem := (ruststream_internal.problem(s, queue)).problem;
 	IF problem IS NOT NULL THEN
@@ -162,10 +144,7 @@ EXCEPTION
 		blocker := 'another session holds a lock on '
 			|| coalesce((ruststream_internal.table_holder(s.queue)).label, 'a table of the subscription');
 	WHEN OTHERS OR assert_failure THEN
-		-- For a queue, ruststream.why gives the remedy.
-		GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
-		problem := concat_ws('. ', SQLERRM,
-			CASE WHEN s.queue = 'ruststream_internal.change'::regclass THEN nullif(hint, '') END);
+		problem := SQLERRM; -- ruststream.why gives the remedy
 END $$;
 
 -- Return the rows at both ends of the queue, if it is the table of the Python package.
@@ -281,7 +260,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
 	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision,
-	p.problem, NULL::text, false, greatest(c.latest, r.latest),
+	p.problem, NULL::text, false, c.latest,
 	ruststream_internal.recall(subscription_id, 'failing')::timestamptz, c.since
 FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
 		min(o.since) AS since, max(o.since) AS latest
@@ -289,12 +268,6 @@ FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS 
 	FULL JOIN (
 		SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m
 		WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
-	-- A run of on_change locks its progress.  No worker is needed before min_interval has passed.
-	FULL JOIN (
-		SELECT s.id, CASE WHEN l.xmax IN (SELECT k.transactionid FROM pg_locks AS k)
-			THEN clock_timestamp() ELSE l.taken_at + s.min_interval END
-		FROM ruststream_internal.subscription AS s JOIN ruststream_internal.progress AS l ON l.subscription_id = s.id
-	) AS r (subscription_id, latest) USING (subscription_id)
 	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "set_aside": 0, "retry_after": 0, "discard": 0,
 			"dead_letter": 0, "failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}'
 			|| coalesce(c.counts, '{}'))
@@ -348,7 +321,7 @@ BEGIN
 	FOR one IN
 		SELECT s, q
 		FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q ON q.relation = s.queue
-		WHERE ruststream_internal.may_read() AND s.queue <> 'ruststream_internal.change'::regclass
+		WHERE ruststream_internal.may_read()
 			AND (q.locked_until_column IS NOT NULL
 				OR s.queue IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid <> pg_backend_pid()))
 	LOOP

@@ -24,28 +24,6 @@ BEGIN
 	RETURN type;
 END $$;
 
--- Return the reason why a function cannot take the keys of runs, or NULL.  source.sql compares its arguments with the
--- keys.
-CREATE OR REPLACE FUNCTION ruststream_internal.key_problem(function oid)
-RETURNS text
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT CASE
-	WHEN p.prokind <> 'f' OR p.proretset OR p.provariadic <> 0 THEN 'It is not a plain function.'
-	WHEN p.prorettype <> 'void'::regtype THEN format('It returns %s.', p.prorettype::regtype)
-	WHEN p.provolatile <> 'v' THEN 'It is not volatile, so it cannot write.'
-	WHEN p.pronargs = 0 THEN 'It takes 0 arguments.'
-	ELSE (SELECT format('Its argument %s is of type %s.', a.n, a.type::regtype)
-		FROM unnest(p.proargtypes) WITH ORDINALITY AS a (type, n) JOIN pg_type AS t ON t.oid = a.type
-			JOIN pg_type AS b ON b.oid = ruststream_internal.base_type(a.type)
-			JOIN pg_type AS f ON f.oid = p.proargtypes[0]
-		WHERE b.typtype IN ('p', 'c') OR (t.typsubscript = 'array_subscript_handler'::regproc AND t.typtype = 'b')
-			<> (f.typsubscript = 'array_subscript_handler'::regproc AND f.typtype = 'b')
-		ORDER BY a.n LIMIT 1) END
-FROM pg_proc AS p WHERE p.oid = function;
-$$;
-
 -- Return the reason why a function cannot be a subscription's handler, or NULL.
 CREATE OR REPLACE FUNCTION ruststream_internal.handler_problem(
 	handler oid, s ruststream_internal.subscription, queue ruststream_internal.queue)
@@ -62,9 +40,6 @@ DECLARE
 	deliveries pg_catalog.regtype[] := '{ruststream.delivery}';
 	p pg_catalog.pg_proc;
 BEGIN
-	IF ruststream_internal.has_runs(s) THEN
-		RETURN ruststream_internal.key_problem(handler);
-	END IF;
 	SELECT f.* INTO p FROM pg_proc AS f WHERE f.oid = handler;
 	IF p.prokind = 'p' THEN
 		IF ruststream_internal.form(queue) = 'row_lock' THEN
@@ -151,12 +126,7 @@ BEGIN
 	END IF;
 	fitting := ARRAY(
 		SELECT c FROM unnest(candidates) AS c WHERE ruststream_internal.handler_problem(c, s, queue) IS NULL);
-	IF fitting = '{}' AND ruststream_internal.has_runs(s) THEN
-		RAISE invalid_function_definition USING
-			MESSAGE = format('function %s cannot be called after a change', handler),
-			DETAIL = ruststream_internal.key_problem(candidates[1]),
-			HINT = 'Write a function that returns void, and takes one value or one array for each column of the key.';
-	ELSIF fitting = '{}' THEN
+	IF fitting = '{}' THEN
 		RAISE invalid_function_definition USING
 			MESSAGE = format('function %s cannot be a handler of queue %s',
 				handler, ruststream_internal.label(queue.relation)),
@@ -207,7 +177,6 @@ BEGIN
 	FOR setting IN SELECT * FROM (VALUES
 			('retry_delay', s.retry_delay, interval '0', interval '36500 days'),
 			('max_retry_delay', s.max_retry_delay, '0', '36500 days'),
-			('min_interval', s.min_interval, '0', '36500 days'),
 			('lease', s.lease, '1 us', '36500 days'),
 			('timeout', s.timeout, '1 us', '36500 days'),
 			('poll_interval', s.poll_interval, '10 ms', '1 day'),
@@ -230,20 +199,9 @@ BEGIN
 			hint := 'Set dead_letter to a group or table for such rows.';
 		END IF;
 	END LOOP;
-	IF (ruststream_internal.has_runs(s) OR s.queue = 'ruststream.schedule'::regclass)
-		AND (s.rate_limit IS NOT NULL OR s.fair OR s.workers_per_key > 1)
-	THEN
+	IF s.queue = 'ruststream.schedule'::regclass AND (s.rate_limit IS NOT NULL OR s.fair OR s.workers_per_key > 1) THEN
 		problem := 'only a subscription to a queue has rate_limit, fair and workers_per_key';
 		hint := 'Leave out these settings.';
-	ELSIF ruststream_internal.has_runs(s) THEN
-		-- A key that is given up would be wrong data.
-		IF s.handler = '' OR s.backoff <> 'exponential' OR s.deliveries_per_commit <> 1 OR has_dead_letter
-			OR num_nonnulls(
-				s.group_name, s.transactional, s.batch_size, s.max_attempts, s.on_error, s.on_decode_error) > 0
-		THEN
-			problem := 'a subscription of ruststream.on_change does not have this setting';
-			hint := 'Set only handler, workers, min_interval, timeout, retry_delay, max_retry_delay and poll_interval.';
-		END IF;
 	ELSIF s.min_interval IS NOT NULL THEN
 		problem := 'only a subscription of ruststream.on_change has min_interval';
 		hint := 'Leave out min_interval.';
@@ -332,11 +290,6 @@ BEGIN
 			MESSAGE = 'rate_limit needs the extension, or a queue of the lease form',
 			DETAIL = 'The plain SQL edition counts a claim when it commits, which must be before the handler runs.',
 			HINT = 'Create the queue with form => ''lease''.';
-	ELSIF s.workers > 1 AND ruststream_internal.has_runs(s) THEN
-		RAISE feature_not_supported USING
-			MESSAGE = 'several workers for ruststream.on_change need the extension',
-			DETAIL = 'The plain SQL edition does one run of a subscription at a time.',
-			HINT = 'Set workers to 0 or 1.';
 	END IF;
 END $$;
 
@@ -386,7 +339,7 @@ BEGIN
 	SELECT p.oid, pg_get_userbyid(p.proowner) AS owner, p.proowner INTO successor FROM pg_proc AS p
 		WHERE p.oid = ANY (candidates)
 			AND ((pg_identify_object(p.tableoid, p.oid, 0)).identity = s.handler
-				OR fitting = ARRAY[p.oid] AND (ruststream_internal.has_runs(s) OR s.batch_size IS NOT NULL
+				OR fitting = ARRAY[p.oid] AND (s.batch_size IS NOT NULL
 					OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
 		ORDER BY p.oid = ANY (fitting) DESC;
 	IF FOUND AND successor.proowner <> s.handler_owner AND successor.owner <> ruststream_internal.owner()
@@ -411,7 +364,6 @@ AS $$
 DECLARE
 	dead pg_catalog.record;
 BEGIN
-	PERFORM ruststream_internal.refuse_log(s.dead_letter_table);
 	PERFORM ruststream_internal.refuse_citus(s.dead_letter_table, 'the dead-letter table of this queue');
 	SELECT c.relkind, c.relpersistence INTO dead FROM pg_class AS c WHERE c.oid = s.dead_letter_table;
 	IF NOT FOUND THEN
@@ -464,10 +416,8 @@ DECLARE
 	rival pg_catalog.regprocedure := ruststream_internal.rival(s.handler_oid);
 	missing pg_catalog.record;
 BEGIN
-	IF NOT ruststream_internal.has_runs(s) THEN
-		PERFORM ruststream_internal.check_queue(queue);
-	END IF;
-	PERFORM ruststream_internal.check_superuser(owner, ruststream_internal.tables_of(s), s.handler_oid);
+	PERFORM ruststream_internal.check_queue(queue);
+	PERFORM ruststream_internal.check_superuser(owner, ARRAY[s.queue, s.dead_letter_table], s.handler_oid);
 	PERFORM ruststream_internal.check_subscription(s, queue);
 	IF s.handler = '' THEN
 		PERFORM ruststream_internal.check_claimable(s, queue);
@@ -475,9 +425,7 @@ BEGIN
 	IF s.dead_letter_table IS NOT NULL THEN
 		PERFORM ruststream_internal.check_dead_letter_table(s, queue);
 	END IF;
-	FOR missing IN
-		SELECT * FROM ruststream_internal.missing_indexes(queue) WHERE NOT ruststream_internal.has_runs(s)
-	LOOP
+	FOR missing IN SELECT * FROM ruststream_internal.missing_indexes(queue) LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('queue %s has no index that %s', s.queue, missing.kind),
 			DETAIL = format('Without it, each %s would read the whole table.', missing.reader),
@@ -592,13 +540,13 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	queue ruststream_internal.queue := ruststream_internal.queue_for(s);
+	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	level pg_catalog.text := coalesce(queue.isolation, current_setting('default_transaction_isolation'));
 BEGIN
 	IF settings ? 'dead_letter' THEN
 		s.dead_letter_group := NULL;
 		s.dead_letter_table := NULL;
-		IF queue.group_column IS NOT NULL OR ruststream_internal.has_runs(s) THEN
+		IF queue.group_column IS NOT NULL THEN
 			s.dead_letter_group := settings ->> 'dead_letter';
 		ELSIF settings ->> 'dead_letter' IS NOT NULL THEN
 			s.dead_letter_table := ruststream_internal.find_table(path, settings ->> 'dead_letter');
@@ -614,9 +562,7 @@ BEGIN
 	IF handler IS NOT NULL THEN
 		-- Report a wrong table or setting first, because the handler may not fit for that reason.
 		s.handler := handler;
-		IF NOT ruststream_internal.has_runs(s) THEN
-			PERFORM ruststream_internal.check_queue(queue);
-		END IF;
+		PERFORM ruststream_internal.check_queue(queue);
 		PERFORM ruststream_internal.check_subscription(s, queue);
 		s := ruststream_internal.set_handler(s, ruststream_internal.find_handler(path, handler, s, queue));
 		s.search_path := CASE WHEN path_is_set THEN path END;
@@ -661,19 +607,10 @@ BEGIN
 		RAISE duplicate_object USING
 			MESSAGE = format('subscription "%s" already exists for queue %s', name, s.queue),
 			HINT = 'Choose another name, or delete that subscription first with ruststream.unsubscribe.';
-	ELSIF ruststream_internal.has_runs(s) THEN
-		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('subscription "%s" was made by ruststream.on_change', name),
-			HINT = 'Change it with ruststream.on_change or ruststream.alter_subscription.';
 	END IF;
 	s := NULL;
 	s.name := name;
 	s.queue := queue;
-	-- on_change subscribes to the log.  A restore would collide with a row that was always there.
-	IF ruststream_internal.has_runs(s) THEN
-		INSERT INTO ruststream_internal.queue (relation, id_column, fifo) VALUES (queue, 'vals', false)
-			ON CONFLICT DO NOTHING;
-	END IF;
 	PERFORM ruststream_internal.begin_anew(s, path, path_is_set, handler, settings);
 END $$;
 
@@ -829,7 +766,7 @@ SELECT ruststream_internal.alter(pg_catalog.current_setting('search_path'), rust
 		'min_interval', min_interval)), reset);
 $$;
 
-CREATE OR REPLACE FUNCTION ruststream_internal.unsubscribe(name text)
+CREATE OR REPLACE FUNCTION ruststream.unsubscribe(name text, source regclass DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -837,6 +774,9 @@ AS $$
 DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(name);
 BEGIN
+	IF source IS NOT NULL THEN
+		PERFORM ruststream_internal.need_change_log('unsubscribe with a source');
+	END IF;
 	PERFORM ruststream_internal.delete_subscription(s);
 	PERFORM ruststream_internal.sweep();
 END $$;
@@ -867,13 +807,10 @@ BEGIN
 		IF s.handler <> '' THEN
 			SELECT coalesce(s.renamed_handler, s.handler), 1, NULL INTO s.handler, s.handler_oid, s.handler_owner;
 			s := ruststream_internal.set_handler(s, coalesce(nullif(ruststream_internal.handler_of(s), 1),
-				ruststream_internal.find_handler('', s.handler, s, ruststream_internal.queue_for(s))::oid));
+				ruststream_internal.find_handler('', s.handler, s, ruststream_internal.queue_found(s.queue))::oid));
 		END IF;
 	END IF;
 	s.paused := false;
 	s.set_aside := NULL;
 	PERFORM ruststream_internal.apply(ruststream_internal.set_origin(s), NULL, NULL, NULL, '{}');
-	IF s.queue = 'ruststream_internal.change'::regclass THEN
-		PERFORM ruststream_internal.end_backoffs(s.id);
-	END IF;
 END $$;

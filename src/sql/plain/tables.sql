@@ -10,32 +10,6 @@ CREATE TYPE ruststream_internal.error AS (
 	context text
 );
 
--- The objects of users that the statements of on_change may name, and their names when these were built.
-CREATE TYPE ruststream_internal.named_objects AS (
-	tables regclass[],
-	function regprocedure,
-	types regtype[],
-	collations regcollation[],
-	names text
-);
-
--- The parts of the statements for a subscription of on_change.  The last five have one element per source.
-CREATE TYPE ruststream_internal.plan AS (
-	subscription_id integer,
-	version text, -- see plan_version
-	settings jsonb,
-	named ruststream_internal.named_objects,
-	takes_arrays boolean,
-	key_types text[],
-	key text, -- the select list that reads an item as a key
-	call text, -- calls the function for the keys in $1
-	source_ids integer[],
-	relations regclass[],
-	key_queries text[],
-	columns text[], -- the select list that makes "changed" from the table
-	logged text[] -- the query that makes "changed" from the items in $1
-);
-
 -- A claimed row, and the result of its handler.
 CREATE TYPE ruststream_internal.delivery AS (
 	id text,
@@ -91,7 +65,7 @@ CREATE TYPE ruststream_internal.state AS (
 	traces boolean,
 	session_path text, -- the caller's search path
 	path text, -- the search path of the handler, and of the table's triggers and policies
-	watched text, -- the result of watch_N(), or the fingerprint for runs, at the last check in this turn
+	watched text, -- the result of watch_N() at the last check in this turn
 	step text, -- the next transaction: see deliver.sql
 	level text, -- its isolation level
 	handler_level text,
@@ -111,10 +85,7 @@ CREATE TYPE ruststream_internal.state AS (
 	warnings integer, -- the failures that a drain has reported
 	error ruststream_internal.error, -- the reason why the subscription cannot deliver, or a cancel
 	broken_at timestamptz,
-	limited_until timestamptz, -- rate_limit has kept the last claim from beginning, and may allow one at this time
-	plan ruststream_internal.plan, -- on_change
-	planned text, -- the fingerprint for which that plan was made
-	turn integer -- see run_once
+	limited_until timestamptz -- rate_limit has kept the last claim from beginning, and may allow one at this time
 );
 
 -- The state of a task.  "series" is its FIFO group or partition key, and first_id is the task that goes first in that

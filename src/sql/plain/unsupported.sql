@@ -1,5 +1,5 @@
 /*
- * The functions that need C.  In this edition, they raise an error.
+ * The functions that need C.  In this edition, they raise an error, and the views about them are empty.
  */
 
 CREATE OR REPLACE FUNCTION ruststream_internal.need_extension(function text, hint text)
@@ -30,6 +30,62 @@ BEGIN
 	PERFORM ruststream_internal.need_extension('cancel', 'Install the extension on a server that can load it.');
 END $$;
 
+-- Raise that error for a function that records changes, or works on recorded changes.
+CREATE OR REPLACE FUNCTION ruststream_internal.need_change_log(function text)
+RETURNS void
+LANGUAGE sql
+AS $$
+SELECT ruststream_internal.need_extension(function, 'Write a trigger that publishes to a coalescing queue '
+	'(see "Following tables" in docs/plain-sql.md), or install the extension on a server that can load it.');
+$$;
+
+CREATE OR REPLACE FUNCTION ruststream.on_change(
+	source regclass,
+	handler text,
+	key name[] DEFAULT NULL,
+	columns name[] DEFAULT NULL,
+	key_query text DEFAULT NULL,
+	name text DEFAULT NULL,
+	backfill boolean DEFAULT true,
+	workers integer DEFAULT NULL,
+	min_interval interval DEFAULT NULL,
+	timeout interval DEFAULT NULL,
+	retry_delay interval DEFAULT NULL,
+	max_retry_delay interval DEFAULT NULL)
+RETURNS text
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	PERFORM ruststream_internal.need_change_log('on_change');
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.refresh(subscription text, key_query text DEFAULT NULL)
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	PERFORM ruststream_internal.need_change_log('refresh');
+END $$;
+
+CREATE OR REPLACE PROCEDURE ruststream.wait_for(subscription text DEFAULT NULL, timeout interval DEFAULT '10 s')
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	PERFORM ruststream_internal.need_change_log('wait_for');
+END $$;
+
+-- Without a name, report that no change waits.  So the helpers of a test can call this in either edition.
+CREATE OR REPLACE FUNCTION ruststream.run_pending(subscription text DEFAULT NULL)
+RETURNS bigint
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	IF subscription IS NOT NULL THEN
+		PERFORM ruststream_internal.need_change_log('run_pending');
+	END IF;
+	RETURN 0;
+END $$;
+
 CREATE OR REPLACE FUNCTION ruststream.derive(
 	target text,
 	view regclass DEFAULT NULL,
@@ -47,8 +103,7 @@ RETURNS regclass
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	PERFORM ruststream_internal.need_extension('derive',
-		'Write a function for ruststream.on_change, or install the extension on a server that can load it.');
+	PERFORM ruststream_internal.need_change_log('derive');
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.verify(target regclass, repair boolean DEFAULT false)
@@ -59,3 +114,24 @@ BEGIN
 	PERFORM ruststream_internal.need_extension('verify',
 		'Compare the tables with a query, or install the extension on a server that can load it.');
 END $$;
+
+-- The move to the extension replaces these views in place, so their columns need the same types and collations.
+CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
+SELECT NULL::text AS subscription, NULL::regclass AS source, NULL::name[] AS columns, NULL::name[] AS key,
+	NULL::text AS key_query, NULL::text COLLATE "C" AS missing_index, NULL::text AS note, NULL::regclass AS target,
+	NULL::text AS cost
+WHERE false;
+
+CREATE OR REPLACE VIEW ruststream_internal.setback AS
+SELECT NULL::integer AS subscription_id, NULL::boolean AS is_stopped, NULL::integer AS failures, NULL::integer AS waits,
+	NULL::text AS failure, NULL::boolean AS is_resting, NULL::timestamptz AS last_tick_at
+WHERE false;
+
+CREATE OR REPLACE VIEW ruststream_internal.orphan AS
+SELECT NULL::text AS subscription, NULL::integer AS subscription_id, NULL::regclass AS relation, NULL::oid AS owner
+WHERE false;
+
+CREATE OR REPLACE VIEW ruststream_internal.change_definition AS
+SELECT NULL::integer AS subscription_id, NULL::text AS set_settings, NULL::text AS calls,
+	NULL::text AS reset_settings, NULL::boolean AS lacks_view, NULL::integer[] AS upstream
+WHERE false;

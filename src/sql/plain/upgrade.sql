@@ -55,7 +55,6 @@ ELSE
 	DELETE FROM ruststream_internal.memo WHERE kind = 'checked';
 	FOR command IN SELECT 'DROP FUNCTION ' || p.oid::regprocedure FROM pg_proc AS p
 		WHERE p.pronamespace = internal AND p.proname ~ '^[a-z]+_[0-9]+$' AND installed < installing
-			AND NOT starts_with(p.proname, 'recorder_') -- writers need it, so end.sql replaces it
 	LOOP
 		EXECUTE command;
 	END LOOP;

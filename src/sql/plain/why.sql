@@ -472,8 +472,7 @@ DECLARE
 	hint pg_catalog.text;
 BEGIN
 	IF num_nonnulls(subscription, key) > 0 THEN
-		SELECT * INTO explanation, cause, remedy FROM ruststream_internal.why_key(queue, id, subscription, key);
-		RETURN;
+		PERFORM ruststream_internal.need_change_log('why for a key');
 	ELSIF num_nulls(queue, id) > 0 THEN
 		RETURN;
 	END IF;

@@ -282,9 +282,7 @@ BEGIN
 			IF is_superuser THEN
 				PERFORM ruststream_internal.check_caller(ARRAY[s.queue]);
 			END IF;
-			IF s.is_current AND s.queue = 'ruststream_internal.change'::regclass THEN
-				is_due := ruststream_internal.has_work(s.id, false);
-			ELSIF s.is_current THEN
+			IF s.is_current THEN
 				EXECUTE 'SELECT ruststream_internal.look_' || s.id || '($1)' INTO is_due USING s.path;
 			END IF;
 		EXCEPTION
@@ -325,7 +323,6 @@ DECLARE
 	state ruststream_internal.state;
 	look pg_catalog.record;
 	began pg_catalog.timestamptz;
-	follow_at pg_catalog.timestamptz := '-infinity';
 	named integer;
 	id integer;
 	is_idle boolean;
@@ -341,9 +338,6 @@ BEGIN
 		-- Wait for an upgrade here, because a look waits for no lock.  The next CALL then runs the new code.
 		LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
-		IF pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) follow_at THEN
-			follow_at := ruststream_internal.follow_all();
-		END IF;
 		began := pg_catalog.clock_timestamp();
 		look := ruststream_internal.look(path, named);
 		is_idle := true;

@@ -55,20 +55,6 @@ BEGIN
 END $$;
 
 /*
- * Return true if subscriptions outlive their tables, as broken ones.  The plain edition has no event triggers, so it
- * cannot tell a dropped table from one that Citus has replaced.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.keeps_orphans()
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
-		AND NOT EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream');
-END $$;
-
-/*
  * Make Citus commit in two phases, if this transaction has written both here and on another node.  Citus does not count
  * writes to ordinary tables, so it would commit a single remote writer first, in one phase.
  *

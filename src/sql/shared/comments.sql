@@ -21,8 +21,6 @@ COMMENT ON FUNCTION ruststream.attach_queue IS 'attach a table that you own as a
 COMMENT ON FUNCTION ruststream.detach_queue
 	IS 'delete the description of a queue and its subscriptions; the table remains';
 COMMENT ON FUNCTION ruststream.wake IS 'trigger function: wakes idle workers of the queue when an INSERT commits';
-COMMENT ON FUNCTION ruststream_internal.record_change
-	IS 'trigger function: records a changed row for a subscription of on_change';
 COMMENT ON FUNCTION ruststream.subscribe IS 'register a function as the handler of a queue';
 COMMENT ON FUNCTION ruststream.alter_subscription
 	IS 'change settings of a subscription; NULL keeps a setting, '

@@ -85,3 +85,20 @@ BEGIN
 	UPDATE ruststream_internal.subscription AS s SET workers_per_key = $3 WHERE s.queue = $2 AND s.name <> $1;
 	RETURN true;
 END $$;
+
+-- Return a table and its partitions or inheritance children.  Unlike pg_partition_tree, this takes no locks.
+CREATE OR REPLACE FUNCTION ruststream_internal.tree(relation oid)
+RETURNS oid[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	tree pg_catalog.oid[] := '{}';
+	level pg_catalog.oid[] := ARRAY[relation];
+BEGIN
+	WHILE level <> '{}' LOOP
+		tree := tree || level;
+		level := ARRAY(SELECT i.inhrelid FROM pg_inherits AS i WHERE i.inhparent = ANY (level) ORDER BY 1);
+	END LOOP;
+	RETURN tree;
+END $$;

@@ -1,5 +1,6 @@
 /*
  * The views.  Each edition defines the view visible_subscription, and the functions that they call, in its status.sql.
+ * The plain edition has no change log, so to_regclass returns NULL for it, and the views setback and orphan are empty.
  *
  * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN
  * ANALYZE counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
@@ -35,7 +36,8 @@ CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
 setback AS MATERIALIZED (
-	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_resting FROM ruststream_internal.setback AS o)
+	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_resting, o.last_tick_at
+	FROM ruststream_internal.setback AS o)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
 	coalesce((
@@ -59,9 +61,7 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	greatest(f.at, x.last_error_at) AS last_error_at,
 	d.progress,
 	CASE WHEN NOT s.paused THEN d.time_left END AS time_left,
-	(SELECT nullif(p.ticked_at, '2000-01-01 UTC')
-		FROM ruststream_internal.progress AS p JOIN ruststream_internal.derived AS o USING (subscription_id)
-		WHERE p.subscription_id = s.id AND o.clock_cost IS NOT NULL) AS last_tick_at
+	b.last_tick_at
 FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL ruststream_internal.no_workers(s.id) AS n (no_workers)
 	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
@@ -72,7 +72,7 @@ FROM ruststream_internal.visible_subscription AS s
 		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
 	LEFT JOIN LATERAL (
 		SELECT * FROM setback AS o
-		WHERE s.queue = 'ruststream_internal.change'::regclass AND o.subscription_id = s.id
+		WHERE s.queue = to_regclass('ruststream_internal.change') AND o.subscription_id = s.id
 		OFFSET 0) AS b ON true
 	CROSS JOIN LATERAL (
 		SELECT CASE
@@ -109,7 +109,7 @@ FROM ruststream_internal.visible_subscription AS s
 			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
 				|| '(fix the error in ruststream.failure or the cause of the retries, then resume)']
 			-- The Python package gives the name of a function to the subscription that publishes its tasks.
-			WHEN s.queue IN ('ruststream_internal.change'::regclass, 'ruststream.schedule'::regclass)
+			WHEN s.queue IN (to_regclass('ruststream_internal.change'), 'ruststream.schedule'::regclass)
 				AND s.name IN (SELECT o.function FROM failing_function AS o)
 			THEN ARRAY['failing', (
 				SELECT format('its tasks fail (to be retried: %s, dead: %s): see the subscription %s',
@@ -154,7 +154,7 @@ UNION ALL
 -- The triggers of on_change that record for no subscription.  If a subscription has the name, add the table to keep it
 -- unique.
 SELECT o.subscription || CASE WHEN o.subscription_id IS NULL THEN '' ELSE ' on ' || o.relation END,
-	'ruststream_internal.change', min(pg_get_userbyid(o.owner))::name, 'broken',
+	to_regclass('ruststream_internal.change'), min(pg_get_userbyid(o.owner))::name, 'broken',
 	format('the changes of %s are not recorded, because only the trigger exists. Call ruststream.derive or '
 		'ruststream.on_change again, or drop the trigger. '
 		'In the original database, ruststream.definitions() returns the calls.',
@@ -236,7 +236,7 @@ FROM ruststream_internal.queue AS q
 				FROM ruststream_internal.workers() AS i
 				WHERE i.subscription_id = v.id AND i.delivery_since IS NOT NULL) AS w
 		WHERE v.queue = q.relation) AS s ON true
-WHERE q.relation <> 'ruststream_internal.change'::regclass
+WHERE q.relation IS DISTINCT FROM to_regclass('ruststream_internal.change')
 GROUP BY q.relation, r.relowner
 HAVING pg_catalog.pg_has_role(r.relowner, 'USAGE')
 	OR pg_catalog.pg_has_role('pg_monitor', 'USAGE')
@@ -337,3 +337,5 @@ COMMENT ON VIEW ruststream.running_delivery IS 'rows whose handlers are running'
 COMMENT ON VIEW ruststream.failure IS 'the newest failures of each subscription';
 COMMENT ON VIEW ruststream.subscriptions IS 'one row per subscription: its settings';
 COMMENT ON VIEW ruststream.schedules IS 'one row per schedule: its next time, and how the last run ended';
+COMMENT ON VIEW ruststream.sources
+	IS 'one row per table that a subscription follows, and one for its ticks: how keys are found, and the cost';

@@ -11,7 +11,8 @@ setup
 	CREATE FUNCTION handle(integer) RETURNS void LANGUAGE sql AS '';
 	CREATE VIEW remaining AS
 		SELECT (SELECT string_agg(name, ' ' ORDER BY name) FROM ruststream_internal.subscription) AS subscriptions,
-			(SELECT count(*) FROM ruststream.schedule) AS runs, (SELECT count(*) FROM ruststream_internal.source) AS sources;
+			(SELECT count(*) FROM ruststream_internal.source) AS sources,
+			(SELECT count(*) FROM ruststream.schedule) AS runs;
 	SELECT ruststream.attach_queue('jobs', 'id', payload_column => 'payload', delete_finished => true);
 	-- With this trigger, detach_queue would take a lock on the table that keeps subscribe out.
 	DROP TRIGGER IF EXISTS ruststream_wake ON jobs;

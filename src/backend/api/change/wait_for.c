@@ -3,7 +3,7 @@
  * wait_for.c
  *	  ruststream.wait_for: wait until the changes that were committed before have been handled.
  *
- * src/sql/shared/change_wait.sql decides what to wait for.  This loop sleeps without a snapshot
+ * src/sql/extension/change_wait.sql decides what to wait for.  This loop sleeps without a snapshot
  * until a run has committed.
  *
  *-------------------------------------------------------------------------

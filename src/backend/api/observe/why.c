@@ -183,7 +183,7 @@ load_queue(void *arg)
  * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
  * subscription's owner, or its temporary objects hide others; 22P02 the id is not valid for its
  * type; 23505 two rows have the id.  With (subscription, key) instead, the answer comes from
- * shared/change_status.sql.
+ * extension/change_status.sql.
  */
 Datum
 rs_sql_why(PG_FUNCTION_ARGS)

@@ -1,4 +1,7 @@
-"""Functions that follow a model.  A SQL handler publishes a task for each changed row."""
+"""Functions that follow a model.  A SQL handler publishes a task for each changed row.
+
+They need the extension.  On the plain SQL edition, migrate fails with SQLSTATE 0A000.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any

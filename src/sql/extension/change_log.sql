@@ -1,31 +1,14 @@
 /*
  * Add to the log of changes, and convert or delete the work that waits for a subscription.
  *
- * Unless a comment says otherwise, the functions of the files change_* and source_* run as the owner of our tables.  In
- * the extension that is a superuser, so they run no code of a user.  The C code checks its caller and calls them.
+ * Unless a comment says otherwise, the functions of the files change_* and source_* run as the owner of our tables.
+ * That is a superuser, so they run no code of a user.  The C code checks its caller and calls them.
  */
-
--- Return a table and its partitions or inheritance children.  Unlike pg_partition_tree, this takes no locks.
-CREATE OR REPLACE FUNCTION ruststream_internal.tree(relation oid)
-RETURNS oid[]
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	tree pg_catalog.oid[] := '{}';
-	level pg_catalog.oid[] := ARRAY[relation];
-BEGIN
-	WHILE level <> '{}' LOOP
-		tree := tree || level;
-		level := ARRAY(SELECT i.inhrelid FROM pg_inherits AS i WHERE i.inhparent = ANY (level) ORDER BY 1);
-	END LOOP;
-	RETURN tree;
-END $$;
 
 -- Return the id of a subscription of on_change or derive, which any role may ask for.  Errors: 42704, 42809.
 CREATE OR REPLACE FUNCTION ruststream_internal.follower(subscription text, OUT id integer)
 RETURNS integer
-LANGUAGE plpgsql STABLE
+LANGUAGE plpgsql STABLE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -46,7 +29,7 @@ END $$;
 -- Return the subscriptions of the derived tables from which a subscription gets its changes, directly or indirectly.
 CREATE OR REPLACE FUNCTION ruststream_internal.upstream(subscription_id integer)
 RETURNS integer[]
-LANGUAGE plpgsql STABLE
+LANGUAGE plpgsql STABLE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 SET jit = off
 AS $$
@@ -137,7 +120,7 @@ $$;
 
 /*
  * Turn all waiting work into entries of this transaction.  Hashes and transaction ids mean nothing in a copy of the
- * database, or in the other edition.  No run of the subscription may be in progress.
+ * database.  No run of the subscription may be in progress.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.renew_log(subscription_id integer)
 RETURNS void

@@ -18,7 +18,7 @@ SET (id, key_query, recorded, recorded_numbers, watched, watched_numbers, partit
 		s.backfill, s.key_types);
 $$;
 
--- Return a subscription with the role as which it runs.  Return NULL if it is a copy, or does not exist.
+-- Return a subscription, or NULL if it is a copy or does not exist.
 CREATE OR REPLACE FUNCTION ruststream_internal.subscription_here(id integer, OUT u ruststream_internal.subscription)
 RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql STABLE
@@ -26,9 +26,6 @@ AS $$
 BEGIN
 	SELECT s.* INTO u FROM ruststream_internal.subscription AS s
 	WHERE s.id = $1 AND ruststream_internal.is_here(s.database, s.catalog, s.system_identifier);
-	IF FOUND THEN
-		u.owner := ruststream_internal.owner_of(u);
-	END IF;
 END $$;
 
 -- Give new partitions their TRUNCATE trigger, and take it from detached ones.  Skip a table that is in use.
@@ -234,7 +231,6 @@ BEGIN
 		FROM ruststream_internal.source AS s JOIN ruststream_internal.subscription AS u ON u.id = s.subscription_id
 		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.relation) GROUP BY u.id ORDER BY u.id
 	LOOP
-		EXIT WHEN ruststream_internal.keeps_orphans();
 		DELETE FROM ruststream_internal.source AS s WHERE s.id = ANY (gone.sources);
 		CONTINUE WHEN NOT FOUND;
 		IF EXISTS (SELECT FROM ruststream_internal.source AS s WHERE s.subscription_id = gone.id)
@@ -257,7 +253,6 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	owner pg_catalog.oid := ruststream_internal.owner_of(new);
 	s ruststream_internal.source;
 	gap pg_catalog.text;
 BEGIN
@@ -268,14 +263,14 @@ BEGIN
 	UPDATE ruststream_internal.derived AS d SET numbers = NULL WHERE d.subscription_id = new.id;
 	FOR s IN SELECT * FROM ruststream_internal.source AS o WHERE o.subscription_id = new.id ORDER BY o.id LOOP
 		gap := 'changes were not recorded after this error: ' || (s.shape ->> 'gap');
-		IF ruststream_internal.repair_triggers(new.name, owner, s.relation) OR gap IS NOT NULL THEN
+		IF ruststream_internal.repair_triggers(new.name, new.owner, s.relation) OR gap IS NOT NULL THEN
 			PERFORM ruststream_internal.request_refresh(new.id, gap);
 		END IF;
 		s.recorded_numbers := NULL;
 		s.watched_numbers := NULL;
 		s.shape := jsonb_build_object('names', coalesce(s.shape -> 'names', '{}'));
-		s := ruststream_internal.reshape(new.name, owner, ruststream_internal.rebind(s));
-		PERFORM ruststream_internal.store_source(ruststream_internal.look_at(new.name, owner, s));
+		s := ruststream_internal.reshape(new.name, new.owner, ruststream_internal.rebind(s));
+		PERFORM ruststream_internal.store_source(ruststream_internal.look_at(new.name, new.owner, s));
 	END LOOP;
 	RETURN NULL;
 END $$;

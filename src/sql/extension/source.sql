@@ -146,9 +146,6 @@ FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.deri
 WHERE d.clock_cost IS NOT NULL
 OFFSET 0;
 
-COMMENT ON VIEW ruststream.sources
-	IS 'one row per table that a subscription follows, and one for its ticks: how keys are found, and the cost';
-
 /*
  * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows
  * of a queue remain.

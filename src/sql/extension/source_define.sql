@@ -1,5 +1,5 @@
 /*
- * Check and store the definition of a source.  Each edition's add_source calls settings_for and then define_source.
+ * Check and store the definition of a source.  add_source calls settings_for and then define_source.
  */
 
 -- Return the names of the settings that affect values.  Runs use the values that the user's session had.

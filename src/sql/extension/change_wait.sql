@@ -1,5 +1,5 @@
 /*
- * The steps of each edition's wait_for.
+ * The steps of wait_for.
  */
 
 CREATE OR REPLACE FUNCTION ruststream_internal.refuse_wait(subscription text, state text, reason text)

@@ -26,7 +26,7 @@ CREATE TABLE ruststream_internal.source (
 	UNIQUE (subscription_id, relation)
 );
 
--- A table that a subscription keeps equal to a view.  The plain SQL edition has no such rows.
+-- A table that a subscription keeps equal to a view.
 CREATE TABLE ruststream_internal.derived (
 	subscription_id integer PRIMARY KEY,
 	target regclass UNIQUE, -- NULL: it was a materialized view (see extension/matview.sql)
@@ -88,7 +88,7 @@ CREATE TABLE ruststream_internal.waiting (
 	subscription_id integer NOT NULL,
 	lane text COLLATE "C" NOT NULL,
 	due timestamptz NOT NULL, -- the order; only a row that has failed or given way waits for this time
-	hash integer NOT NULL, -- equal keys have equal hashes, but only in one database and one edition
+	hash integer NOT NULL, -- equal keys have equal hashes, but only in one database
 	cause xid8 NOT NULL,
 	failures integer NOT NULL DEFAULT 0,
 	waits integer NOT NULL DEFAULT 0, -- how often in a row its run has given way

@@ -75,8 +75,7 @@ BEGIN
 	END LOOP;
 	IF NOT FOUND THEN
 		RAISE undefined_table USING MESSAGE = format('table with OID %s does not exist', source::oid),
-			HINT = CASE WHEN NOT ruststream_internal.keeps_orphans() THEN 'Follow another table.'
-				ELSE 'Unsubscribe, because the table was dropped, or Citus has replaced it.' END;
+			HINT = 'Follow another table.';
 	END IF;
 END $$;
 

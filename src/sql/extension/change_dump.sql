@@ -1,0 +1,47 @@
+/*
+ * The part of shared/dump.sql that concerns on_change and derive.
+ */
+
+SELECT pg_extension_config_dump('ruststream_internal.source', '');
+SELECT pg_extension_config_dump('ruststream_internal.derived', '');
+SELECT pg_extension_config_dump('ruststream_internal.change', '');
+SELECT pg_extension_config_dump('ruststream_internal.waiting', '');
+SELECT pg_extension_config_dump('ruststream_internal.progress', '');
+SELECT pg_extension_config_dump('ruststream_internal.loss', '');
+
+-- The calls that define each such subscription of the caller, and the statements before and after them.
+CREATE OR REPLACE VIEW ruststream_internal.change_definition WITH (security_barrier) AS
+WITH handler AS MATERIALIZED (SELECT * FROM ruststream_internal.own_handler)
+SELECT s.id AS subscription_id,
+	'SELECT pg_catalog.set_config(key, value, false) FROM pg_catalog.jsonb_each_text('
+		|| quote_literal(s.settings) || E');\n' AS set_settings,
+	coalesce((
+		SELECT ruststream_internal.call('derive', json_build_object(
+			'target', coalesce(d.target::text, d.names[cardinality(d.names)]),
+			'view', CASE WHEN d.view <> d.target THEN d.view END,
+			'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
+			'refresh_interval', d.refresh_interval, 'deltas', nullif(d.deltas, false),
+			'consistent', nullif(d.consistent, false), 'workers', s.workers, 'min_interval', s.min_interval,
+			'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
+		FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id), (
+		SELECT string_agg(ruststream_internal.call('on_change', json_build_object(
+			'source', o.relation, 'handler', h.handler,
+			'key', CASE WHEN o.key_query IS NULL THEN o.recorded::text END,
+			'columns', ruststream_internal.watched(o)::text, 'key_query', o.key_query, 'name', s.name,
+			'backfill', o.backfill, 'workers', s.workers, 'min_interval', s.min_interval, 'timeout', s.timeout,
+			'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay)), E',\n\t' ORDER BY o.id)
+		FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id))
+		|| CASE WHEN (s.backoff, s.poll_interval) = ('exponential', '1 s') THEN ''
+			ELSE ', ' || ruststream_internal.call('alter_subscription',
+				json_build_object('name', s.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END AS calls,
+	CASE WHEN s.settings IS NOT NULL THEN
+		E'\nSELECT pg_catalog.set_config(name, NULL, false) '
+		'FROM pg_catalog.unnest(ruststream_internal.setting_names()) AS name;' END AS reset_settings,
+	EXISTS (
+		SELECT FROM ruststream_internal.derived AS d
+		WHERE d.subscription_id = s.id AND NOT EXISTS (SELECT FROM pg_class AS o WHERE o.oid = d.view)
+			-- A restored materialized view has only its name.
+			AND (d.target IS NOT NULL OR d.columns = '{}')) AS lacks_view,
+	ruststream_internal.upstream(s.id) AS upstream
+FROM ruststream_internal.subscription AS s JOIN handler AS h ON h.subscription_id = s.id
+WHERE s.queue = 'ruststream_internal.change'::regclass;

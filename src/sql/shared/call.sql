@@ -1,0 +1,40 @@
+/*
+ * The parts from which ruststream.definitions builds its statements.
+ */
+
+-- Return a call of one of our functions.  arguments is an object.  Its null values are left out, except for a handler.
+CREATE OR REPLACE FUNCTION ruststream_internal.call(function text, arguments json)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format('ruststream.%s(%s)', function, string_agg(a.key || ' => '
+	|| CASE WHEN json_typeof(a.value) IN ('boolean', 'number') THEN a.value::text
+		ELSE quote_nullable(a.value #>> '{}') END,
+	', ' ORDER BY a.n))
+FROM json_each(arguments) WITH ORDINALITY AS a (key, value, n)
+WHERE json_typeof(a.value) <> 'null' OR a.key = 'handler';
+$$;
+
+/*
+ * The current name of the handler of each subscription that the caller owns.  The handler may have been renamed.  If it
+ * was dropped, its successor has the same signature, or takes the row.
+ */
+CREATE OR REPLACE VIEW ruststream_internal.own_handler WITH (security_barrier) AS
+SELECT s.id AS subscription_id, coalesce(p.oid::regprocedure::text, k.signature) AS handler,
+	s.handler <> '' AND p.oid IS NULL AS is_missing
+FROM ruststream_internal.subscription AS s
+	JOIN ruststream_internal.visible_subscription AS v ON v.id = s.id
+	JOIN pg_class AS c ON c.oid = s.queue
+	CROSS JOIN coalesce(CASE WHEN v.copied THEN s.renamed_handler END, nullif(s.handler, '')) AS k (signature)
+	CROSS JOIN LATERAL parse_ident(k.signature, false) AS n (part)
+	CROSS JOIN LATERAL (SELECT coalesce(
+		(SELECT f.oid FROM pg_proc AS f WHERE f.oid = s.handler_oid AND NOT v.copied),
+		(SELECT f.oid
+		 FROM pg_proc AS f JOIN pg_namespace AS o ON o.oid = f.pronamespace,
+			LATERAL (SELECT k.signature IN (f.oid::regprocedure::text,
+				(pg_identify_object(f.tableoid, f.oid, 0)).identity)) AS e (is_same)
+		 WHERE o.nspname = n.part[1]::name AND f.proname = n.part[2]::name
+			AND (e.is_same OR f.proargtypes[0] = c.reltype)
+		 ORDER BY e.is_same DESC LIMIT 1))) AS p (oid)
+WHERE v.is_own;
