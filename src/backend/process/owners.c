@@ -14,6 +14,9 @@
  * announced.  Meanwhile the role has no heartbeat either, unless a session drains, because
  * the heartbeats of idle roles could otherwise take all processes.
  *
+ * A new worker must connect and load its subscriptions, which costs more than many deliveries.  So
+ * no worker exits for a role whose own workers are only briefly busy (may_evict).
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -33,6 +36,12 @@
 
 /* If each worker of a role has been in one delivery for this long, its other duties lack a slot. */
 #define STUCK_USEC USECS_PER_SEC
+
+/* A delivery of this length takes longer than the replacement of a worker. */
+#define SLOW_USEC INT64CONST(100000)
+
+/* A worker that is busy for this long has a backlog, and not only the work of one commit. */
+#define BACKLOG_USEC USECS_PER_SEC
 
 /*
  * Return the time at which a role without a worker looks for rows that were not announced.  Each
@@ -425,9 +434,9 @@ needs_worker(const Owner *owner, TimestampTz now, TimestampTz *until)
 	return false;
 }
 
-/* Return true if each worker of the role is in a long delivery, or if the role has no worker. */
+/* Return true if each worker of the role has been in one delivery for this long, or it has none. */
 static bool
-is_stuck(const Owner *owner)
+is_stuck(const Owner *owner, int64 usec)
 {
 	TimestampTz now = GetCurrentTimestamp();
 	ListCell *cell;
@@ -437,10 +446,27 @@ is_stuck(const Owner *owner)
 		/* Read without the change count, because the next look corrects a wrong answer. */
 		const RsSlot *slot = (const RsSlot *) ((const RsChild *) lfirst(cell))->entry;
 
-		if (!slot->delivering || now - slot->delivery_since < STUCK_USEC)
+		if (!slot->delivering || now - slot->delivery_since < usec)
 			return false;
 	}
 	return true;
+}
+
+/* Return true if another worker should exit, so that this waiting role gets its slot. */
+static bool
+may_evict(const Owner *owner, TimestampTz now)
+{
+	ListCell *cell;
+
+	/* waits_since does not show a backlog, because it begins again between short deliveries. */
+	foreach (cell, owner->workers)
+	{
+		RsSlot *slot = (RsSlot *) ((RsChild *) lfirst(cell))->entry;
+
+		if (now - (TimestampTz) pg_atomic_read_u64(&slot->busy_since) >= BACKLOG_USEC)
+			return true;
+	}
+	return is_stuck(owner, SLOW_USEC);
 }
 
 /* Start a worker for a role, if it needs one. */
@@ -458,9 +484,11 @@ adjust_workers(Owner *owner, RsLook *look)
 		owner->rests_until = end_of_rest(look->now);
 		look->until = Min(look->until, owner->rests_until);
 	}
+	else if (!may_evict(owner, look->now))
+		look->until = Min(look->until, look->now + SLOW_USEC);
 	else
 	{
-		owner->lacks_slot = is_stuck(owner);
+		owner->lacks_slot = is_stuck(owner, STUCK_USEC);
 		note_waiting(owner, RS_KIND_WORKER, owner->waits_since, look);
 	}
 }

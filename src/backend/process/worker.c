@@ -451,23 +451,31 @@ end_failed_turn(void)
 
 /* -------------------------------------------------------------- waiting and leaving */
 
+/* A shorter wait is no break, because workers with a backlog also wait for each other's claims. */
+#define BREAK_USEC INT64CONST(5000)
+
 /* Wait for a wake-up, at most until the given time. */
 static void
 wait_until(TimestampTz until)
 {
-	long timeout = TimestampDifferenceMilliseconds(rs_steady_now(), until);
+	TimestampTz began = rs_steady_now();
+	long timeout = TimestampDifferenceMilliseconds(began, until);
 
 	pg_atomic_write_u64(&rs_my_slot->looks_at, (uint64) until);
 	pg_memory_barrier();
 	if (timeout > 0 && !rs_wake_pending())
 	{
 		bool skips = current != NULL && current->skips;
+		TimestampTz woken_at;
 
 		rs_stats_state(skips ? RS_WORKER_SKIPPING : RS_WORKER_IDLE);
 		pgstat_report_activity(STATE_IDLE, NULL);
 		pgstat_report_stat(true);
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, timeout,
 						 skips ? rs_wait_event_skip() : rs_wait_event_idle());
+		woken_at = rs_steady_now();
+		if (woken_at - began >= BREAK_USEC)
+			pg_atomic_write_u64(&rs_my_slot->busy_since, (uint64) woken_at);
 		pgstat_report_activity(STATE_RUNNING, activity);
 	}
 	ResetLatch(MyLatch);

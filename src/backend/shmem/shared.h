@@ -186,8 +186,9 @@ typedef struct RsSlot
 	 */
 	pg_atomic_uint32 run;
 
-	pg_atomic_uint32 idle;     /* 1: set the latch of this worker when a row arrives */
-	pg_atomic_uint64 looks_at; /* the time at which the idle worker looks at its duties again */
+	pg_atomic_uint32 idle;       /* 1: set the latch of this worker when a row arrives */
+	pg_atomic_uint64 looks_at;   /* the time at which the idle worker looks at its duties again */
+	pg_atomic_uint64 busy_since; /* the worker's start, or the end of its last break */
 
 	/*
 	 * The pids of other processes that run a part of the delivery; 0: free.  Each process sets and

@@ -129,6 +129,7 @@ take_slot(int from, int to, Oid database, Oid owner)
 		slot->since = GetCurrentTimestamp();
 		slot->delivering = false;
 		pg_atomic_write_u32(&slot->idle, 0);
+		pg_atomic_write_u64(&slot->busy_since, (uint64) rs_steady_now());
 		return slot;
 	}
 	return NULL;
