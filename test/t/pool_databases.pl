@@ -53,5 +53,50 @@ INSERT INTO jobs (payload) SELECT '0' FROM generate_series(1, 10);
 SQL
 wait_for_empty($node, 'jobs', 'a backlog of short tasks gets the slot of an idle worker');
 
+# -------------------------------------------------------------- a worker for tasks
+
+# The functions wait without a lock, because a run would back off from one.
+$node->safe_psql($_, <<'SQL') for @databases[ 0, 1 ];
+CREATE TABLE closed AS SELECT;
+CREATE TABLE fact (id int PRIMARY KEY);
+CREATE FUNCTION slow() RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	WHILE EXISTS (SELECT FROM public.closed) LOOP
+		PERFORM pg_sleep(0.05);
+	END LOOP;
+END $$;
+CREATE FUNCTION heavy(id int) RETURNS int IMMUTABLE STRICT LANGUAGE plpgsql AS 'BEGIN PERFORM public.slow(); RETURN id; END';
+CREATE MATERIALIZED VIEW report AS SELECT id, heavy(id) FROM fact;
+SELECT ruststream.derive('report'), ruststream.schedule('yearly', '0 0 1 1 *', 'slow');
+CALL ruststream.wait_for();
+SQL
+my $slow_workers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+my $start_both = "INSERT INTO fact VALUES (1); SELECT ruststream.run_now('yearly')";
+
+$node->safe_psql('postgres', $start_both);
+wait_until($node, $slow_workers, '2');
+$node->safe_psql('second', $start_both);
+wait_for($node, "SELECT count(*) FROM ruststream.status WHERE state = 'no_slot'", 'a run and a schedule wait for two others', '2', 'second');
+for my $database (@databases)
+{
+	$node->safe_psql($database, "INSERT INTO jobs (payload) VALUES ('0')");
+	wait_for_empty($node, 'jobs', "$database: they leave a worker for a task", $database);
+}
+
+$node->safe_psql($_, "SELECT ruststream.pause('jobs')") for @databases;
+wait_for($node, $slow_workers, 'without a queue, they use all workers', '3');
+$node->safe_psql('postgres', "SELECT ruststream.resume('jobs')");
+$node->safe_psql($_, 'DELETE FROM closed') for @databases[ 0, 1 ];
+wait_for($node, 'SELECT count(*) FROM report', 'the waiting run follows', '1', 'second');
+
+# These schedules are always due, so their workers always want the next permit.
+$node->safe_psql('postgres', <<'SQL');
+CREATE FUNCTION again() RETURNS ruststream.outcome LANGUAGE sql AS $$ SELECT ruststream.retry_after('0') FROM pg_sleep(0.05) $$;
+SELECT ruststream.schedule('again' || n, '0 0 1 1 *', 'again', max_attempts => 100000), ruststream.run_now('again' || n) FROM generate_series(1, 3) AS n;
+SQL
+wait_until($node, $slow_workers, '2');
+$node->safe_psql('second', 'INSERT INTO fact VALUES (2)');
+wait_for($node, 'SELECT count(*) FROM report', 'the databases take turns', '2', 'second');
+
 $node->stop;
 done_testing();

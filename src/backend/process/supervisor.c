@@ -56,6 +56,7 @@ typedef struct RsSupervised
 	bool listed;           /* the row exists */
 	int places;            /* how many workers may serve it in parallel */
 	bool leases;           /* its deliveries hold leases, so the owner needs a heartbeat */
+	bool is_background;    /* it has runs, or is a schedule */
 
 	char problem[RS_REASON_BYTES]; /* the reason why it cannot be served, or empty */
 } RsSupervised;
@@ -156,6 +157,8 @@ take_row(HeapTuple tuple, TupleDesc desc)
 	subscription->listed = true;
 	subscription->queue = DatumGetObjectId(SPI_getbinval(tuple, desc, 2, &isnull));
 	subscription->owner = DatumGetObjectId(SPI_getbinval(tuple, desc, 3, &isnull));
+	subscription->is_background = subscription->queue == rs_objects(false)->change ||
+								  subscription->queue == rs_objects(false)->schedule;
 	/* After a change, the failures of an earlier version do not count. */
 	subscription->is_new = subscription->version != version;
 	subscription->version = version;
@@ -270,9 +273,10 @@ set_duties(void)
 	{
 		const RsSupervised *subscription = lfirst(cell);
 
-		lacks_duties |= !rs_duty_set(subscription->id, subscription->owner, subscription->queue,
-									 subscription->places, subscription->leases,
-									 subscription->problem, subscription->is_new);
+		lacks_duties |=
+			!rs_duty_set(subscription->id, subscription->owner, subscription->queue,
+						 subscription->places, subscription->leases, subscription->is_background,
+						 subscription->problem, subscription->is_new);
 		has_problems |= subscription->problem[0] != '\0';
 	}
 	/* Our latch is not set when a problem is fixed or a duty is freed, so check again later. */

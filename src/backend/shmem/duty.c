@@ -23,6 +23,8 @@
  * Turns are measured in time.  After a delivery, each other waiting duty may use as much time as
  * that delivery took, before the same duty has its next turn.
  *
+ * A background duty also needs one of its role's permits (background.c).
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -55,6 +57,12 @@ static TimestampTz next_at;
  */
 #define LONG_DELIVERY INT64CONST(10000) /* microseconds */
 
+/*
+ * A worker that releases a background duty passes its permit on.  But a permit also becomes free
+ * without a wake-up, for example if the role's queue is paused.  So ask again after this time.
+ */
+#define PERMIT_RETRY INT64CONST(100000) /* microseconds */
+
 /* -------------------------------------------------------------- waiting duties */
 
 static bool
@@ -85,9 +93,39 @@ is_of(const RsDuty *duty, Oid database, Oid owner)
 	return duty->database == database && duty->owner == owner;
 }
 
+/* The answer of rs_background_allows, for which one scan of the duties asks at most once. */
+typedef enum Permit
+{
+	PERMIT_UNKNOWN,
+	PERMIT_FREE,
+	PERMIT_MISSING
+} Permit;
+
+/* Return the time of looks_at, or a later one if the duty must wait for a permit. */
+static TimestampTz
+may_look_at(RsDuty *duty, bool polls, TimestampTz now, Permit *permit)
+{
+	TimestampTz at = looks_at(duty, polls);
+
+	if (at > now || !duty->is_background || !has_place(duty))
+		return at;
+	if (*permit == PERMIT_UNKNOWN)
+		*permit =
+			rs_background_allows(duty->database, duty->owner, now) ? PERMIT_FREE : PERMIT_MISSING;
+	return *permit == PERMIT_FREE ? at : now + PERMIT_RETRY;
+}
+
+bool
+rs_duty_is_due(RsDuty *duty, TimestampTz now)
+{
+	return has_place(duty) && looks_at(duty, false) <= now;
+}
+
 bool
 rs_duty_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now, TimestampTz *until)
 {
+	Permit permit = PERMIT_UNKNOWN;
+
 	for (int i = 0; i < rs_shared->duties; i++)
 	{
 		RsDuty *duty = &rs_shared->duty[i];
@@ -95,7 +133,7 @@ rs_duty_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now, Timesta
 
 		if (!is_of(duty, database, owner) || !has_place(duty))
 			continue;
-		at = looks_at(duty, polls);
+		at = may_look_at(duty, polls, now, &permit);
 		if (at <= now)
 			return true;
 		*until = Min(*until, at);
@@ -144,7 +182,7 @@ rs_wake_pending(void)
  * several workers.
  */
 static bool
-wake_worker(Oid owner)
+wake_worker(Oid database, Oid owner)
 {
 	for (int i = 0; i < rs_shared->worker_slots; i++)
 	{
@@ -154,7 +192,7 @@ wake_worker(Oid owner)
 		if (pg_atomic_read_u32(&slot->idle) == 0)
 			continue;
 		pg_read_barrier();
-		if (slot->entry.database != MyDatabaseId || slot->entry.owner != owner ||
+		if (slot->entry.database != database || slot->entry.owner != owner ||
 			!pg_atomic_compare_exchange_u32(&slot->idle, &idle, 0))
 			continue;
 		/* The slot may get another worker here.  See RsEntry.latch. */
@@ -189,7 +227,7 @@ announce(RsDuty *duty)
 	pg_atomic_write_u32(&duty->announced, 1);
 	/* Look for a worker only after the flag was written. */
 	pg_memory_barrier();
-	if (has_place(duty) && !wake_worker(duty->owner))
+	if (has_place(duty) && !wake_worker(MyDatabaseId, duty->owner))
 		call_launcher(duty);
 }
 
@@ -226,7 +264,7 @@ void
 rs_wake_neighbour(void)
 {
 	if (my_duty != NULL && !is_watched(my_duty->owner, others_waiting > 0 ? 0 : next_at) &&
-		!wake_worker(my_duty->owner))
+		!wake_worker(MyDatabaseId, my_duty->owner))
 		call_launcher(my_duty);
 }
 
@@ -283,8 +321,8 @@ free_duty(void)
 }
 
 bool
-rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool leases, const char *problem,
-			bool is_new)
+rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool leases, bool is_background,
+			const char *problem, bool is_new)
 {
 	RsDuty *duty;
 	bool has_more;
@@ -311,6 +349,7 @@ rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool leases, c
 	duty->queue = queue;
 	duty->places = places;
 	duty->leases = leases;
+	duty->is_background = is_background;
 	rs_copy_clipped(trouble_of(duty)->problem, problem, RS_REASON_BYTES);
 	LWLockRelease(rs_shared->lock);
 	if (is_new || has_more)
@@ -471,6 +510,38 @@ take_place(RsDuty *duty)
 }
 
 /*
+ * Keep the place that this worker has just taken in a background duty.  If another worker has taken
+ * the last permit at the same time, release the place and return false.
+ */
+static bool
+confirm_permit(RsDuty *duty, TimestampTz now)
+{
+	RsBackground background = rs_background_read(duty->owner, now);
+
+	if (background.is_limited && background.permits < 0)
+	{
+		(void) pg_atomic_fetch_sub_u32(&duty->taken, 1);
+		return false;
+	}
+	pg_atomic_write_u64(&duty->taken_at, (uint64) now);
+	return true;
+}
+
+/* Wake the database that waits for the released permit.  In our own, this worker looks next. */
+static void
+pass_permit(TimestampTz now)
+{
+	Oid owner = rs_my_slot->entry.owner;
+	RsBackground background = rs_background_read(owner, now);
+	RsDuty *next = background.next;
+
+	if (!background.is_limited || next == NULL || next->database == MyDatabaseId)
+		return;
+	if (!wake_worker(next->database, owner))
+		call_launcher(next);
+}
+
+/*
  * Release the duty of an exiting worker, and wake another worker.  That worker takes over the
  * duties, and finds out when the next duty is due.
  */
@@ -480,7 +551,7 @@ give_up_duties(int code, Datum arg)
 	if (my_duty != NULL)
 		rs_duty_release(true, DT_NOEND, DT_NOEND);
 	rs_wake_idle(false);
-	(void) wake_worker(rs_my_slot->entry.owner);
+	(void) wake_worker(MyDatabaseId, rs_my_slot->entry.owner);
 }
 
 static void
@@ -502,6 +573,7 @@ choose_duty(TimestampTz now, TimestampTz *until)
 {
 	Oid owner = GetSessionUserId();
 	RsDuty *chosen = NULL;
+	Permit permit = PERMIT_UNKNOWN;
 
 	others_waiting = -1;
 	for (int i = 0; i < rs_shared->duties; i++)
@@ -511,7 +583,7 @@ choose_duty(TimestampTz now, TimestampTz *until)
 
 		if (!is_of(duty, MyDatabaseId, owner))
 			continue;
-		at = looks_at(duty, true);
+		at = may_look_at(duty, true, now, &permit);
 		if (at > now)
 		{
 			*until = Min(*until, at);
@@ -538,7 +610,7 @@ rs_duty_take(TimestampTz now, TimestampTz *until)
 	*until = DT_NOEND;
 	while ((duty = choose_duty(now, until)) != NULL)
 	{
-		if (!take_place(duty))
+		if (!take_place(duty) || (duty->is_background && !confirm_permit(duty, now)))
 			continue;
 		my_duty = duty;
 		taken_at = now;
@@ -604,6 +676,8 @@ release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
 	lower(&duty->poll_at, poll_at);
 	pg_atomic_write_u64(&duty->turn_at, (uint64) (now + spent * others_waiting));
 	(void) pg_atomic_fetch_sub_u32(&duty->taken, 1);
+	if (duty->is_background)
+		pass_permit(now);
 }
 
 void

@@ -28,6 +28,20 @@ rs_share_of(int total)
 	return total <= 1 ? total : total - Max(total / 4, 1);
 }
 
+static int
+share_of_processes(void)
+{
+	return Max(rs_share_of(max_worker_processes - LAUNCHERS), PROCESSES_OF_DELIVERY);
+}
+
+int
+rs_share_of_workers(int heartbeats)
+{
+	int processes = Min(share_of_processes(), max_worker_processes - LAUNCHERS);
+
+	return Min(rs_share_of(rs_shared->worker_slots), processes - heartbeats);
+}
+
 static bool
 is_of(const RsEntry *entry, Oid role)
 {
@@ -50,8 +64,7 @@ rs_share_allows(Oid role, RsKind kind)
 	for (int i = 0; i < RS_MAX_AUTONOMOUS; i++)
 		sessions += is_of(&rs_shared->autonomous[i], role);
 
-	if (workers + heartbeats + sessions >=
-		Max(rs_share_of(max_worker_processes - LAUNCHERS), PROCESSES_OF_DELIVERY))
+	if (workers + heartbeats + sessions >= share_of_processes())
 		return false;
 	if (kind == RS_KIND_WORKER)
 		return workers < rs_share_of(rs_shared->worker_slots);

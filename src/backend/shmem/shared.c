@@ -223,6 +223,7 @@ shmem_startup(void)
 
 			pg_atomic_init_u32(&duty->hindrance, RS_HINDRANCE_NONE);
 			pg_atomic_init_u32(&duty->taken, 0);
+			pg_atomic_init_u64(&duty->taken_at, 0);
 			pg_atomic_init_u32(&duty->announced, 0);
 			pg_atomic_init_u32(&duty->called, 0);
 			pg_atomic_init_u32(&duty->failures, 0);

@@ -238,8 +238,9 @@ typedef struct RsDuty
 	Oid owner;    /* InvalidOid: no worker may serve it */
 	Oid queue;
 	int32 subscription;
-	int places;  /* how many workers may serve it in parallel */
-	bool leases; /* its deliveries hold leases, so the owner needs a heartbeat */
+	int places;         /* how many workers may serve it in parallel */
+	bool leases;        /* its deliveries hold leases, so the owner needs a heartbeat */
+	bool is_background; /* it has runs, or is a schedule; see background.c */
 
 	pg_atomic_uint32 hindrance;    /* an RsHindrance; the launcher writes it */
 	pg_atomic_uint32 taken;        /* how many workers serve it now */
@@ -250,6 +251,7 @@ typedef struct RsDuty
 	pg_atomic_uint64 due_at;       /* the time at which the next known row is due */
 	pg_atomic_uint64 poll_at;      /* the time at which to poll for rows that woke no worker */
 	pg_atomic_uint64 turn_at;      /* workers serve the waiting duty with the lowest value next */
+	pg_atomic_uint64 taken_at;     /* when a worker last took it; only for background duties */
 	pg_atomic_uint64 drains_until; /* until then, a session is about to drain its leases */
 } RsDuty;
 
@@ -473,6 +475,29 @@ extern int rs_share_of(int total);
 /* Return true if a role may have another process of this kind.  The caller holds RsShared.lock. */
 extern bool rs_share_allows(Oid role, RsKind kind);
 
+/* Return how many workers one role can have beside this many heartbeats, if no other has any. */
+extern int rs_share_of_workers(int heartbeats);
+
+/* ------------------------------------------------------------ background.c */
+
+/* The background duties of one role, in all databases. */
+typedef struct RsBackground
+{
+	bool is_limited; /* they must leave a worker for tasks; otherwise ignore the other members */
+	int permits;     /* how many more workers may serve them; negative if too many do */
+	RsDuty *next;    /* the waiting one whose turn is next, or NULL */
+	TimestampTz taken_at; /* when the latest of their workers began */
+} RsBackground;
+
+/* Read the state of a role's background duties.  This scans all duties, without the lock. */
+extern RsBackground rs_background_read(Oid owner, TimestampTz now);
+
+/* Return true if a worker of this role and database may take a background duty now. */
+extern bool rs_background_allows(Oid database, Oid owner, TimestampTz now);
+
+/* Return true if this is a background duty that waits, because long ones have all permits. */
+extern bool rs_background_is_stuck(RsDuty *duty);
+
 /* ------------------------------------------------------------- databases.c */
 
 /* Callers hold RsShared.lock exclusively.  For rs_database_find, a shared lock is enough. */
@@ -646,10 +671,13 @@ extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
  * no free entry, or if the owner has used up its share.
  */
 extern bool rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool leases,
-						const char *problem, bool is_new);
+						bool is_background, const char *problem, bool is_new);
 
 /* Return the duty of a subscription in this database, or NULL. */
 extern RsDuty *rs_duty_find(int32 subscription);
+
+/* Return true if a duty has a free place, and work other than a poll. */
+extern bool rs_duty_is_due(RsDuty *duty, TimestampTz now);
 
 /* Return true if the duty that this worker has taken is reported as broken. */
 extern bool rs_duty_is_broken(void);

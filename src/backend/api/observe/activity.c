@@ -131,7 +131,8 @@ read_health(RsDuty *duty)
 		strlcpy(health.reason, trouble->problem, RS_REASON_BYTES);
 	else if (hindrance_words[hindrance] != NULL)
 		strlcpy(health.reason, hindrance_words[hindrance], RS_REASON_BYTES);
-	else if (hindrance == RS_HINDRANCE_NO_SLOT && pg_atomic_read_u32(&duty->taken) == 0)
+	else if ((hindrance == RS_HINDRANCE_NO_SLOT || rs_background_is_stuck(duty)) &&
+			 pg_atomic_read_u32(&duty->taken) == 0)
 		health.lacks_slot = true; /* a worker's error may be outdated while no worker can start */
 	else if (trouble->broken[0] != '\0')
 	{
