@@ -34,6 +34,12 @@ INSERT INTO jobs (id, payload) VALUES (1, '{"do": "retry", "until": 1}'), (2, NU
 CALL ruststream.drain('retry');
 SELECT handled();
 
+-- drain does not wait for a long backoff, and counts the rows that it leaves.
+INSERT INTO jobs (id, payload) VALUES (1, '{"do": "retry"}'), (2, '{"do": "retry"}'), (3, NULL);
+CALL ruststream.drain('retry');
+SELECT id, attempt FROM jobs ORDER BY id;
+TRUNCATE jobs, noted;
+
 -- drain does not wait for a row that has come back five times.  The next call tries it again.
 SELECT ruststream.alter_subscription('retry', retry_delay => '1 ms');
 INSERT INTO jobs (id, payload) VALUES (1, '{"do": "retry"}'), (2, NULL);

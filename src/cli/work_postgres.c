@@ -44,6 +44,7 @@ typedef struct worker
 	PGresult *result; /* of the last statement */
 	rs_error error;   /* of the last statement that failed */
 	bool drains;
+	bool has_left_rows;  /* a CALL of drain has reported that only rows in their backoff remain */
 	const char *program; /* a command or a URL; NULL: the subscription's function */
 	int64_t batch_size;  /* 0: one task at a time */
 	int64_t timeout;     /* 0: none */
@@ -158,9 +159,12 @@ keep_result(worker *me)
 static void
 print_notice(void *arg, const PGresult *notice)
 {
-	const worker *me = arg;
+	worker *me = arg;
 	const char *message = PQresultErrorField(notice, PG_DIAG_MESSAGE_PRIMARY);
+	const char *state = PQresultErrorField(notice, PG_DIAG_SQLSTATE);
 
+	if (me != NULL && state != NULL && strcmp(state, RS_STATE_ROWS_LEFT) == 0)
+		me->has_left_rows = true;
 	if (me != NULL && strstr(message, "\" cannot deliver: ") != NULL)
 	{
 		(void) json_object_set_new_nocheck(me->problems[0], message, json_true());
@@ -254,7 +258,9 @@ drain(worker *me, const char *name)
 	int64_t counted = -1;
 	int limit = 1;
 
-	while (stage == STAGE_RUNNING)
+	/* Each further CALL would try the rows in their backoff again, and wait for them again. */
+	me->has_left_rows = false;
+	while (stage == STAGE_RUNNING && !me->has_left_rows)
 	{
 		int64_t started = rs_monotonic();
 		char number[16];

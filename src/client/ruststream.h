@@ -458,7 +458,7 @@ typedef enum ruststream_run
 {
 	RUSTSTREAM_FOREVER, /* until the worker is stopped, even if connections are lost or the
 						   subscription is broken */
-	RUSTSTREAM_DRAIN    /* until nothing is due, except rows that have come back five times */
+	RUSTSTREAM_DRAIN    /* until nothing is due, except rows in a long or repeated backoff */
 } ruststream_run;
 
 /*

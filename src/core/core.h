@@ -482,6 +482,12 @@ typedef enum rs_operation
 /* The SQLSTATE of a delivery that no longer owns its row.  The backend has it as an ERRCODE. */
 #define RS_STATE_LEASE_LOST "55R01"
 
+/* A drain waits at most this many microseconds in all for rows in their backoff. */
+#define RS_DRAIN_WAIT INT64_C(5000000)
+
+/* The SQLSTATE of the notice with which ruststream.drain reports that it has left such rows. */
+#define RS_STATE_ROWS_LEFT "01R01"
+
 extern const char *rs_operation_word(rs_operation operation);
 
 /*

@@ -76,6 +76,10 @@ for my $name (sort keys %ENGINE)
 		must('work', $url, '--drain');
 		is($sql->('SELECT attempt FROM jobs WHERE done IS NULL'), 6, "$name: retry stops no other row, and a drain ends after the fifth");
 
+		$prepare->([], qw(--retry-delay 1h));
+		$sql->('INSERT INTO jobs (id) VALUES (1), (2)');
+		like((run('work', $url, '--drain'))[2], qr/rows left in their backoff: 2$/m, "$name: a drain does not wait for a long backoff");
+
 		$prepare->([], qw(--retry-delay 1h --poll-interval 20ms));
 		$sql->('INSERT INTO jobs (id) VALUES ' . join(', ', map { "($_)" } 1 .. $BAD));
 		my $worker = start({}, 'work', $url);

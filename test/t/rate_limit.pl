@@ -104,6 +104,25 @@ SELECT ruststream.publish('once', '{}');
 CALL ruststream.drain('once');
 SELECT count(*) FROM once;
 SQL
+
+	like(error_of(<<'SQL'), qr/rows left in their backoff: 1$/m, "$database: nor if the only task is in a long backoff");
+CREATE TABLE failing (id int PRIMARY KEY, lease timestamptz);
+CREATE FUNCTION fail(failing) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'bad'; END $$;
+SELECT ruststream.attach_queue('failing', 'id', locked_until_column => 'lease', delete_finished => true);
+SELECT ruststream.subscribe('failing', 'failing', 'fail', workers => 0, rate_limit => 1, rate_period => '1 day', retry_delay => '1 h');
+INSERT INTO failing VALUES (1);
+CALL ruststream.drain('failing');
+SELECT ruststream.unsubscribe('failing');
+SQL
+
+	like(error_of(<<'SQL'), qr/attempt [2-4]$/m, "$database: the waits for a backoff count together") if long_run();
+CREATE FUNCTION not_yet(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry()';
+SELECT ruststream.subscribe('again', ruststream.create_queue('again'), 'not_yet', workers => 0, retry_delay => '4.5 s', max_retry_delay => '4.5 s');
+SELECT ruststream.publish('again', '{}');
+CALL ruststream.drain('again');
+DO $$ BEGIN RAISE NOTICE 'attempt %', (SELECT attempt FROM again); END $$;
+SELECT ruststream.unsubscribe('again');
+SQL
 }
 
 $database = 'plain';

@@ -149,7 +149,9 @@ rs_end_backoff(const RsDelivery *delivery)
 	{
 		TimestampTz latest = rs_steady_now() + subscription->policy.max_retry_delay;
 
-		(void) store(delivery, (RsReturn){.count = rs_count_of_returns(delivery), .until = latest});
+		(void) store(delivery, (RsReturn){.count = rs_count_of_returns(delivery),
+										  .until = latest,
+										  .is_delayed = true});
 		return;
 	}
 	rs_returns_delete(engine->backoff.returns, subscription, delivery->row.id_text);

@@ -170,3 +170,26 @@ rs_returns_delete(RsReturns *table, const RsSubscription *subscription, const ch
 	place->key = 0;
 	SpinLockRelease(&table->mutex);
 }
+
+int
+rs_returns_waiting(const RsReturns *table, const RsSubscription *subscription, TimestampTz *until)
+{
+	TimestampTz now = rs_steady_now();
+	int count = 0;
+
+	*until = DT_NOEND;
+	if (table == NULL)
+		return 0;
+	Assert(table != shared);
+	for (int i = 0; i < table->size + PROBES; i++)
+	{
+		const Place *place = &table->places[i];
+
+		if (place->key == 0 || place->version != subscription->version || place->value.is_delayed ||
+			place->value.until <= now)
+			continue;
+		*until = Min(*until, place->value.until);
+		count++;
+	}
+	return count;
+}

@@ -17,7 +17,8 @@ typedef struct RsReturn
 {
 	TimestampTz until; /* the end of its wait */
 	int count;
-	bool is_hidden; /* no claim takes the row until then */
+	bool is_hidden;  /* no claim takes the row until then */
+	bool is_delayed; /* the row waits for its retry_after instead, so only the count matters */
 } RsReturn;
 
 /* If a wait has been over for this long, its row has probably left the queue. */
@@ -55,6 +56,13 @@ extern RsReturn rs_returns_get(RsReturns *table, const RsSubscription *subscript
 extern bool rs_returns_put(RsReturns *table, const RsSubscription *subscription, const char *id,
 						   RsReturn value);
 extern void rs_returns_delete(RsReturns *table, const RsSubscription *subscription, const char *id);
+
+/*
+ * Return the number of waiting rows in a session's own table, which may be NULL.  Set *until to the
+ * end of the first wait.
+ */
+extern int rs_returns_waiting(const RsReturns *table, const RsSubscription *subscription,
+							  TimestampTz *until);
 
 /* counters.c: return that of the subscription for which this process counts, or NULL. */
 extern RsFailing *rs_stats_failing(void);

@@ -248,7 +248,7 @@ extern bool rs_watch_is_cancelled(rs_watch *watch);
 extern void rs_skip_after_delivery(const rs_row *row);
 extern bool rs_is_skipping(const rs_skip_list *skipped);
 extern int64_t rs_skipped_until(const rs_skip_list *skipped);
-extern bool rs_drain_waits(const rs_skip_list *skipped);
+extern bool rs_drain_waits(const rs_skip_list *skipped, int64_t deadline);
 extern int64_t rs_backoff_attempt(const rs_row *row);
 extern void rs_forget_skipped(rs_skip_list *skipped);
 extern bool rs_end_round(ruststream_worker *worker, int64_t time);

@@ -137,16 +137,17 @@ rs_skipped_until(const rs_skip_list *skipped)
 	return first;
 }
 
-/* Return true if a drain must wait for a skipped row. */
+/* Return true if a drain must wait for a skipped row, whose wait ends by the deadline. */
 bool
-rs_drain_waits(const rs_skip_list *skipped)
+rs_drain_waits(const rs_skip_list *skipped, int64_t deadline)
 {
 	for (int i = 0; i < skipped->listed.count; i++)
 	{
-		if (skipped->listed.row[i].times < DRAIN_TIMES)
+		if (skipped->listed.row[i].times < DRAIN_TIMES && skipped->listed.row[i].until <= deadline)
 			return true;
 	}
-	return skipped->floor.kind != RS_NULL && skipped->floor_times < DRAIN_TIMES;
+	return skipped->floor.kind != RS_NULL && skipped->floor_times < DRAIN_TIMES &&
+		   skipped->floor_until <= deadline;
 }
 
 /* ------------------------------------------------------------- deliveries */

@@ -435,9 +435,12 @@ deliver_in_turn(ruststream_worker *worker)
 	return progress;
 }
 
-/* Deliver one claim, if the subscription allows it.  Wait after a transient failure. */
+/*
+ * Deliver one claim, if the subscription allows it.  Wait after a transient failure.  A drain
+ * passes the time for which it may still wait for skipped rows.
+ */
 static rs_progress
-step(ruststream_worker *worker, bool drains)
+step(ruststream_worker *worker, bool drains, int64_t may_wait)
 {
 	int64_t now = rs_monotonic();
 	/* Reload a schedule before each claim, so that no run starts after it was paused. */
@@ -449,8 +452,14 @@ step(ruststream_worker *worker, bool drains)
 		rs_end_long_round(worker, now);
 		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : deliver_in_turn(worker);
 	}
-	if (progress == RS_PROGRESS_SKIPPED && drains && !rs_drain_waits(&worker->skipped))
+	if (progress == RS_PROGRESS_SKIPPED && drains &&
+		!rs_drain_waits(&worker->skipped, now + may_wait))
+	{
+		rs_notice(&worker->handle->notices, "subscription \"%s\": rows left in their backoff: %d%s",
+				  worker->name, worker->skipped.listed.count,
+				  worker->skipped.floor.kind != RS_NULL ? " or more" : "");
 		return RS_PROGRESS_NOTHING;
+	}
 	if ((progress == RS_PROGRESS_SKIPPED || progress == RS_PROGRESS_NOTHING) &&
 		rs_end_round(worker, now))
 		progress = deliver_in_turn(worker);
@@ -477,7 +486,7 @@ ruststream_worker_step(ruststream_worker *worker, bool *delivered)
 	if (rs_in_handler(worker->handle))
 		return rs_leave(worker->handle, NULL, rs_enter(worker->handle, RS_NEEDS_NO_HANDLER));
 	do
-		progress = step(worker, false);
+		progress = step(worker, false, 0);
 	while (progress == RS_PROGRESS_TRANSIENT && !atomic_load(&worker->stops));
 	report_if_due(worker, RUSTSTREAM_DRAIN);
 	if (delivered != NULL)
@@ -489,6 +498,7 @@ ruststream_code
 ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 {
 	rs_progress progress = RS_PROGRESS_NOTHING;
+	int64_t may_wait = RS_DRAIN_WAIT;
 
 	if (rs_in_handler(worker->handle))
 		return rs_leave(worker->handle, NULL, rs_enter(worker->handle, RS_NEEDS_NO_HANDLER));
@@ -496,7 +506,7 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 		rs_forget_skipped(&worker->skipped);
 	report_if_due(worker, how);
 	while (!atomic_load(&worker->stops) &&
-		   (progress = step(worker, how == RUSTSTREAM_DRAIN)) != RS_PROGRESS_RELEASED)
+		   (progress = step(worker, how == RUSTSTREAM_DRAIN, may_wait)) != RS_PROGRESS_RELEASED)
 	{
 		bool is_idle = progress == RS_PROGRESS_NOTHING || progress == RS_PROGRESS_BROKEN;
 
@@ -506,7 +516,14 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 			set_state(worker, progress == RS_PROGRESS_BROKEN);
 		report_if_due(worker, how);
 		if (is_idle || progress == RS_PROGRESS_SKIPPED)
+		{
+			int64_t began = rs_monotonic();
+			int64_t waited;
+
 			wait_while_idle(worker, progress);
+			waited = rs_monotonic() - began;
+			may_wait = waited < may_wait ? may_wait - waited : 0;
+		}
 	}
 	flush_counts(worker);
 	return rs_leave(worker->handle, NULL,

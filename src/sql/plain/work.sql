@@ -225,23 +225,53 @@ BEGIN
 		WHERE (e.value ->> 1)::timestamptz > coalesce(cursor.horizon, '-infinity'))), 'infinity');
 END $$;
 
+-- Report the rows that are still in their backoff at the end of a drain, if any.
+CREATE OR REPLACE FUNCTION ruststream_internal.report_rows_left(subscription text, cursor ruststream_internal.cursor)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	listed bigint := (
+		SELECT count(*) FROM jsonb_each(cursor.returns) AS e WHERE (e.value ->> 1)::timestamptz > clock_timestamp());
+BEGIN
+	IF listed > 0 OR (cursor.floor).id IS NOT NULL THEN
+		RAISE NOTICE USING ERRCODE = '01R01',
+			MESSAGE = format('subscription "%s": rows left in their backoff: %s%s', subscription, listed,
+				CASE WHEN (cursor.floor).id IS NOT NULL THEN ' or more' END),
+			HINT = 'Call ruststream.drain again to try them now.';
+	END IF;
+END $$;
+
 CREATE OR REPLACE PROCEDURE ruststream.drain(subscription text, max_deliveries bigint DEFAULT NULL)
 LANGUAGE plpgsql
 AS $$
 DECLARE
 	state ruststream_internal.state;
 	until pg_catalog.timestamptz;
+	sleep interval;
+	may_wait interval := '5 s'; -- in all, for rows in their backoff; the same as RS_DRAIN_WAIT
 BEGIN
 	CALL ruststream_internal.refuse_block('drain');
 	state := ruststream_internal.begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
 	LOOP
 		CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
 		CONTINUE WHEN NOT state.is_idle;
+		IF state.remaining OPERATOR(pg_catalog.<=) 0 THEN
+			RETURN;
+		END IF;
 		until := COALESCE(state.limited_until, ruststream_internal.drain_until(state.cursor));
 		EXIT WHEN until IS NULL;
+		sleep := GREATEST(until OPERATOR(pg_catalog.-) pg_catalog.clock_timestamp(), '0');
+		EXIT WHEN state.limited_until IS NULL AND sleep OPERATOR(pg_catalog.>) may_wait;
 		-- pg_sleep holds a snapshot, so sleep only briefly.
-		PERFORM pg_catalog.pg_sleep_until(LEAST(until, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
+		sleep := LEAST(sleep, '100 ms');
+		PERFORM pg_catalog.pg_sleep_for(sleep);
+		IF state.limited_until IS NULL THEN
+			may_wait := may_wait OPERATOR(pg_catalog.-) sleep;
+		END IF;
 	END LOOP;
+	PERFORM ruststream_internal.report_rows_left(subscription, state.cursor);
 END $$;
 
 /*

@@ -43,6 +43,8 @@
 /* A wait for rate_limit of up to this time is not worth a count of the due rows. */
 #define SHORT_WAIT (USECS_PER_SEC / 10)
 
+#define ERRCODE_ROWS_LEFT MAKE_SQLSTATE('0', '1', 'R', '0', '1') /* RS_STATE_ROWS_LEFT */
+
 PG_FUNCTION_INFO_V1(rs_sql_drain);
 
 /* ------------------------------------------------------- extension of leases */
@@ -316,46 +318,100 @@ tidy_after_error(RsEngine *engine)
 	PG_END_TRY();
 }
 
+typedef struct Drain
+{
+	RsEngine engine;
+	int64 limit;  /* negative: none */
+	int64 waited; /* the microseconds that it has waited for rows in their backoff */
+} Drain;
+
+/* Wait for the end of a row's backoff.  Return false instead if that would exceed RS_DRAIN_WAIT. */
+static bool
+wait_for_backoff(Drain *drain, TimestampTz until)
+{
+	TimestampTz began = rs_steady_now();
+
+	if (until <= began)
+		return true;
+	if (until > began + RS_DRAIN_WAIT - drain->waited)
+		return false;
+	wait_until(until);
+	/* The latch can end the wait early. */
+	drain->waited += Min(rs_steady_now(), until) - began;
+	return true;
+}
+
+/* Return false if the queue is known to have at most this many due rows. */
+static bool
+has_more_due_than(RsEngine *engine, int rows)
+{
+	char number[MAXINT8LEN + 1];
+	bool has_more;
+
+	pg_ltoa(rows, number);
+	rs_engine_begin_untraced(engine, RS_ISOLATION_READ_COMMITTED);
+	has_more = rs_ask("SELECT FROM ruststream_internal.depth($1::integer) AS d"
+					  " WHERE d.ready IS NULL OR d.ready > $2::integer OR d.ready > 0 AND d.capped",
+					  engine->subscription_id, number, NULL);
+	engine->session->commit();
+	return has_more;
+}
+
 /*
- * Wait until rate_limit may allow a claim.  Return false instead if the wait is long, and no row is
- * due.  Wait at most for poll_interval, because the subscription may be changed or paused.
+ * Wait until rate_limit may allow a claim.  If the wait is long, and no row could be claimed even
+ * without the limit, wait for a backoff instead.  Return false if the drain must end.
  */
 static bool
-wait_for_limit(RsEngine *engine, TimestampTz until)
+wait_for_limit(Drain *drain, TimestampTz until)
 {
+	RsEngine *engine = &drain->engine;
 	TimestampTz now = rs_steady_now();
 
 	if (until - now > SHORT_WAIT)
 	{
-		bool is_due;
+		TimestampTz backoff_ends;
+		int waiting =
+			rs_returns_waiting(engine->backoff.returns, engine->subscription, &backoff_ends);
 
-		rs_engine_begin_untraced(engine, RS_ISOLATION_READ_COMMITTED);
-		is_due = rs_ask("SELECT FROM ruststream_internal.depth($1::integer) AS d"
-						" WHERE d.ready IS DISTINCT FROM 0",
-						engine->subscription_id, NULL, NULL);
-		engine->session->commit();
-		if (!is_due)
-			return false;
+		if (!has_more_due_than(engine, waiting))
+			return wait_for_backoff(drain, backoff_ends);
 	}
+	/* Wait at most for poll_interval, because the subscription may be changed or paused. */
 	wait_until(Min(until, now + engine->subscription->poll_interval));
 	return true;
 }
 
-typedef struct Drain
+/* Report the rows that are still in their backoff, if any. */
+static void
+report_rows_left(const RsEngine *engine)
 {
-	RsEngine engine;
-	int64 limit; /* negative: none */
-} Drain;
+	TimestampTz until;
+	int count;
 
-/* Deliver until no row is due, or until the limit is reached. */
+	/* A claim that has found its table locked may not have loaded the subscription. */
+	if (engine->subscription == NULL)
+		return;
+	count = rs_returns_waiting(engine->backoff.returns, engine->subscription, &until);
+	if (count == 0)
+		return;
+	ereport(NOTICE, errcode(ERRCODE_ROWS_LEFT),
+			errmsg("subscription \"%s\": rows left in their backoff: %d%s",
+				   engine->subscription->name, count,
+				   engine->backoff.failing.overflow.count > 0 ? " or more" : ""),
+			errhint("Call ruststream.drain again to try them now."));
+}
+
+/* Deliver until no row is worth waiting for, or until the limit is reached. */
 static void
 deliver_all(void *arg)
 {
-	RsEngine *engine = &((Drain *) arg)->engine;
-	int64 limit = ((Drain *) arg)->limit;
+	Drain *drain = arg;
+	RsEngine *engine = &drain->engine;
+	int64 limit = drain->limit;
+	bool continues = true;
 	int64 pruned = 0;
 
-	for (int64 delivered = 0; limit < 0 || delivered < limit;)
+	for (int64 delivered = 0; continues && (limit < 0 || delivered < limit);)
 	{
 		RsDelivered result;
 
@@ -373,17 +429,24 @@ deliver_all(void *arg)
 			case RS_PROGRESS_TRANSIENT:
 				break;
 			case RS_PROGRESS_SKIPPED:
-				wait_until(result.outlook.skipped_until);
+				/* A pause of all claims, as after a full disk, is not the backoff of a row. */
+				if (result.outlook.skipped_until <= engine->skipped.all_until)
+					wait_until(result.outlook.skipped_until);
+				else
+					continues = wait_for_backoff(drain, result.outlook.skipped_until);
 				break;
 			case RS_PROGRESS_LIMITED:
-				if (!wait_for_limit(engine, result.outlook.limited_until))
-					return;
+				continues = wait_for_limit(drain, result.outlook.limited_until);
 				break;
 			case RS_PROGRESS_NOTHING:
+				continues = false;
+				break;
 			case RS_PROGRESS_QUIET:
 				return;
 		}
 	}
+	if (!continues)
+		report_rows_left(engine);
 }
 
 /* Raise 55000 if workers outside the server claim the rows of this subscription. */
