@@ -92,6 +92,7 @@ _PG_init(void)
 
 	rs_catalog_init();
 	rs_statement_init();
+	rs_user_code_init();
 	rs_query_init();
 	rs_planner_init();
 	rs_wake_init();

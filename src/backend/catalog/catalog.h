@@ -548,6 +548,24 @@ extern void rs_execute_as_caller(const char *sql);
 
 /* -------------------------------------------------------------- user_code.c */
 
+/* Install a hook.  Called by _PG_init. */
+extern void rs_user_code_init(void);
+
+/* Return true if rs_become_confined would begin a security-restricted operation. */
+extern bool rs_must_confine(Oid role);
+
+/*
+ * Like rs_become, for statements on a user's table.  The operation is also restricted if the role
+ * is the current one, but another role has logged in.  rs_become_again ends it.
+ *
+ * The server refuses to defer a trigger in such an operation, because the commit would run it
+ * outside.  So before a write, the caller makes all constraints immediate if rs_must_confine.
+ */
+extern void rs_become_confined(Oid role, RsIdentity *before);
+
+/* Return true if a write to this locked table may defer a trigger, itself or through a trigger. */
+extern bool rs_write_may_defer(Oid relid);
+
 /*
  * Return true if an update of this column would run users' code: triggers, policies, rules or
  * constraints.

@@ -115,8 +115,8 @@ def _refuse_takeover(connection: Any) -> None:
     if owners:
         [(owner,)] = owners
         raise psycopg.errors.InsufficientPrivilege(
-            f"the queues belong to role {owner}: connect as that role,"
-            f" or run SET ROLE {owner} first (in Django, the option assume_role)"
+            f"the queues belong to role {owner}: connect as that role, or, if you"
+            f" trust it, run SET ROLE {owner} first (in Django, the option assume_role)"
         )
 
 

@@ -4,8 +4,8 @@
 
 /*
  * publish: add a task, in the caller's transaction and with the caller's
- * privileges: INSERT on the table, and SELECT on its id column.  A superuser's
- * call runs as the table's owner.
+ * privileges: INSERT on the table, and SELECT on its id column.  The call of a
+ * superuser, or of a member of the table's owner, runs as that owner.
  *
  *	payload		stored in the payload column, whose type is jsonb, json, text,
  *				varchar, or bytea (the JSON text in UTF-8)

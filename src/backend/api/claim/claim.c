@@ -161,12 +161,19 @@ find_subscription(const char *name, int32 id)
 	return row;
 }
 
+/* Return true if a claim or an extension may defer a trigger.  A row lock is no write. */
+static bool
+lease_may_defer(const RsEngine *engine)
+{
+	return rs_has_leases(engine) && rs_write_may_defer(engine->subscription->queue.relid);
+}
+
 /*
  * Begin one of the functions below: connect to SPI and become the subscription's owner.  The next
  * call for this subscription resets the memory context.
  */
 static RsEngine *
-begin(const char *name, RsIdentity *caller)
+begin(const char *name, bool settles, RsIdentity *caller)
 {
 	int32 id = rs_subscription_id(name, false);
 	RsRow *row = find_subscription(name, id);
@@ -184,8 +191,10 @@ begin(const char *name, RsIdentity *caller)
 	check_queue(engine->subscription);
 	rs_stats_served(id);
 
+	if (rs_must_confine(engine->subscription->owner) && (settles || lease_may_defer(engine)))
+		rs_fire_deferred_constraints();
 	SPI_connect();
-	rs_become(engine->subscription->owner, caller);
+	rs_become_confined(engine->subscription->owner, caller);
 	if (rs_claimed_count(engine) == 0)
 		MemoryContextReset(engine->claim_context);
 	MemoryContextReset(engine->delivery_context);
@@ -340,7 +349,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	InitMaterializedSRF(fcinfo, 0);
 	if (is_paused(name))
 		return (Datum) 0;
-	engine = begin(name, &caller);
+	engine = begin(name, false, &caller);
 	check_declared_level(&engine->subscription->queue);
 	claim = claim_rows(engine, PG_GETARG_INT32(1), false);
 	refuse_twins(&claim);
@@ -448,17 +457,14 @@ has_ended(const RsDelivery *delivery)
  *
  * Then defer all of them for the next handler.  The server restores the earlier modes only in a
  * rollback, after which the deferred triggers would fire again, and not as the queue's owner.
- * For a member of the owner, they stay immediate, because its next claim or settlement acts as the
- * owner, and the server then refuses to defer a trigger.
  */
 static void
-check_constraints(Oid owner)
+check_constraints(void)
 {
 	ConstraintsSetStmt defer_all = {.type = T_ConstraintsSetStmt, .deferred = true};
 
 	rs_fire_deferred_constraints();
-	if (GetUserId() == owner)
-		AfterTriggerSetState(&defer_all);
+	AfterTriggerSetState(&defer_all);
 }
 
 /*
@@ -473,15 +479,13 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	char *id_text = text_argument(fcinfo, 1, "id");
 	RsIdentity caller;
 	RsEngine *engine;
-	Oid owner;
 	Datum id;
 	bool result;
 
 	if (PG_ARGISNULL(2))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "outcome"));
-	engine = begin(name, &caller);
-	owner = engine->subscription->owner;
+	engine = begin(name, true, &caller);
 	check_lease(engine, !PG_ARGISNULL(3));
 	id = rs_task_id(&engine->subscription->queue, id_text);
 	id_text = rs_datum_text(id, engine->subscription->queue.type[RS_ROLE_ID]);
@@ -505,7 +509,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 		result = has_ended(&delivery);
 	}
 	end(&caller);
-	check_constraints(owner);
+	check_constraints();
 	PG_RETURN_BOOL(result);
 }
 
@@ -519,7 +523,7 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	char *name = text_argument(fcinfo, 0, "subscription");
 	char *id_text = text_argument(fcinfo, 1, "id");
 	RsIdentity caller;
-	RsEngine *engine = begin(name, &caller);
+	RsEngine *engine = begin(name, false, &caller);
 	const RsQueue *queue = &engine->subscription->queue;
 	Datum id;
 	TimestampTz token;
@@ -561,7 +565,7 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 		return false;
 	}
 	PushActiveSnapshot(GetTransactionSnapshot());
-	engine = begin(name, &caller);
+	engine = begin(name, false, &caller);
 	claim = claim_rows(engine, 1, true);
 	next = rs_next_look(engine, &claim.outlook);
 	*until = Min(*until, Min(next, now + MAX_SLEEP));

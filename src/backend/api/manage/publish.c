@@ -3,7 +3,7 @@
  * publish.c
  *	  publish: add a task to a queue.
  *
- * It is an INSERT with the caller's privileges, in the caller's transaction.  The
+ * It is an INSERT in the caller's transaction, with at most the caller's privileges.  The
  * statement names only the columns that get a value, so that the others take their
  * defaults.  For each combination of arguments, the session keeps a prepared
  * statement.
@@ -383,7 +383,7 @@ rs_sql_publish(PG_FUNCTION_ARGS)
 	Publisher *publisher;
 	RsValues values;
 	Oid role = GetUserId();
-	bool as_other;
+	bool is_confined;
 	RsIdentity caller;
 	char *id;
 
@@ -402,24 +402,21 @@ rs_sql_publish(PG_FUNCTION_ARGS)
 	set_values(fcinfo, publisher, &values);
 
 	/*
-	 * If the caller can become a superuser, insert as the table's owner.  Any other caller runs
-	 * the table's triggers and defaults with its own privileges, as with an INSERT.
+	 * If the caller has the privileges of the table's owner, or can get them as a superuser, insert
+	 * as that owner.  Any other caller needs its own privileges and policies, as with an INSERT.
 	 */
-	if (rs_may_be_superuser(role))
+	if (rs_may_be_superuser(role) || rs_owns_table(key.queue))
 		role = rs_role_for_table(key.queue, InvalidOid);
-	as_other = role != GetUserId();
-	if (as_other)
+	is_confined = rs_must_confine(role);
+	if (is_confined)
 	{
-		/*
-		 * Make all constraints immediate, so that the insert defers no trigger.  The server
-		 * refuses to defer triggers while we act as another role, because the commit could run
-		 * them as the caller.
-		 */
-		rs_fire_deferred_constraints();
-		rs_become(role, &caller);
+		/* If possible, let the rest of the caller's transaction keep its deferred constraints. */
+		if (rs_write_may_defer(key.queue))
+			rs_fire_deferred_constraints();
+		rs_become_confined(role, &caller);
 	}
 	id = insert_row(publisher, &values, CurrentMemoryContext);
-	if (as_other)
+	if (is_confined)
 		rs_become_again(&caller);
 
 	rs_fence_commit();

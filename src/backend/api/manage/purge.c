@@ -53,7 +53,7 @@ purge_distributed(const RsQueue *queue, Datum until)
 	int64 done;
 
 	SPI_connect();
-	rs_become(role, &caller);
+	rs_become_confined(role, &caller);
 	rs_delete(&statement, 1, &type, &until);
 	done = (int64) SPI_processed;
 	rs_become_again(&caller);

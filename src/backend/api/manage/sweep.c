@@ -59,13 +59,9 @@ rs_sweep(RsSweep *sweep)
 	Portal portal;
 	int64 done = 0;
 
-	/*
-	 * Make all constraints immediate, so that the sweep defers no trigger.  The server refuses to
-	 * defer triggers while we act as another role, because the commit would run them as the caller.
-	 */
-	if (role != GetUserId())
+	if (rs_must_confine(role))
 		rs_fire_deferred_constraints();
-	rs_become(role, &caller);
+	rs_become_confined(role, &caller);
 	portal = rs_open_cursor(sweep->finder, sweep->find, &sweep->values);
 	for (;;)
 	{

@@ -90,7 +90,7 @@ look_as_owner(void *arg)
 	const Look *look = arg;
 	RsIdentity viewer;
 
-	rs_become(rs_subscription_owner(look->row), &viewer);
+	rs_become_confined(rs_subscription_owner(look->row), &viewer);
 	rs_ignore_search_path();
 	lock_without_waiting(look->row, RS_SUBSCRIPTION_QUEUE, look->locked);
 	lock_without_waiting(look->row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE, look->locked);
