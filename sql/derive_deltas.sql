@@ -173,6 +173,30 @@ SELECT refusal(query) FROM unnest(ARRAY[
 	'SELECT account k, count(*) FROM (SELECT * FROM posting) p GROUP BY 1',
 	'SELECT id k, sum(fee * pieces) FROM account LEFT JOIN posting ON account = id GROUP BY 1']) AS query;
 
+-- The constructors and functions of SQL/JSON have clauses that are no values.
+DO $$
+DECLARE
+	key text;
+BEGIN
+	FOR key IN SELECT k FROM (VALUES
+		(15, 'json_build_array(account, fee)::text'),
+		(16, 'json_array(account, fee RETURNING text)'),
+		(16, 'json_object(''a'': account, ''b'': pieces::text FORMAT JSON, ''c'': fee RETURNING text)'),
+		(16, 'pieces::text IS JSON'),
+		(17, 'json_value(to_jsonb(pieces), ''$ + $n'' PASSING id AS n RETURNING int DEFAULT 0 ON ERROR)'),
+		(17, 'json_serialize(json_scalar(pieces))')) AS v (version, k)
+		WHERE version <= current_setting('server_version_num')::int / 10000
+	LOOP
+		BEGIN
+			EXECUTE format('CREATE VIEW v AS SELECT %s AS k, count(pieces) FROM account LEFT JOIN posting ON account = id GROUP BY 1', key);
+			PERFORM ruststream.derive('t', 'v', deltas => true);
+			RAISE no_data_found;
+		EXCEPTION
+			WHEN no_data_found OR feature_not_supported THEN NULL;
+		END;
+	END LOOP;
+END $$;
+
 CREATE TABLE vote (choice int NOT NULL);
 CREATE INDEX ON vote (choice);
 INSERT INTO vote SELECT i % 2 FROM generate_series(1, 3000) AS i;

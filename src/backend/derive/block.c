@@ -87,14 +87,56 @@ reads_case_value(Node *node, void *arg)
 		   (IsA(node, CaseTestExpr) || expression_tree_walker(node, reads_case_value, arg));
 }
 
+/*
+ * Return true if a node is a value that a column can replace.  A mutator also visits clauses, such
+ * as WHEN or the RETURNING of a JSON constructor.  To miss a kind of value is safe, because the
+ * tally then stores its inputs.
+ */
+static bool
+is_value(const Node *node)
+{
+	switch (nodeTag(node))
+	{
+		case T_ArrayCoerceExpr:
+		case T_ArrayExpr:
+		case T_BoolExpr:
+		case T_BooleanTest:
+		case T_CaseExpr:
+		case T_CoalesceExpr:
+		case T_CoerceToDomain:
+		case T_CoerceViaIO:
+		case T_CollateExpr:
+		case T_DistinctExpr:
+		case T_FieldSelect:
+		case T_FuncExpr:
+		case T_MinMaxExpr:
+		case T_NullIfExpr:
+		case T_NullTest:
+		case T_OpExpr:
+		case T_RelabelType:
+		case T_RowCompareExpr:
+		case T_ScalarArrayOpExpr:
+		case T_SubscriptingRef:
+		case T_Var:
+		case T_XmlExpr:
+#if PG_VERSION_NUM >= 160000
+		case T_JsonIsPredicate:
+#endif
+#if PG_VERSION_NUM >= 170000
+		case T_JsonExpr:
+#endif
+			return true;
+		default:
+			return false;
+	}
+}
+
 /* Return true for an expression that the block can compute alone. */
 static bool
 is_local(Node *node, Cut *cut)
 {
-	return !IsA(node, List) && !IsA(node, CaseWhen) && !IsA(node, TargetEntry) &&
-		   !IsA(node, NamedArgExpr) && !IsA(node, FromExpr) && !IsA(node, JoinExpr) &&
-		   contain_var_clause(node) && !is_foreign(node, cut) && !reads_case_value(node, NULL) &&
-		   !expression_returns_set(node);
+	return is_value(node) && contain_var_clause(node) && !is_foreign(node, cut) &&
+		   !reads_case_value(node, NULL) && !expression_returns_set(node);
 }
 
 static bool
@@ -519,7 +561,9 @@ add_tally_entry(Cut *cut)
 	entry->eref = makeAlias(cut->block->name, NIL);
 	for (int i = 1; i <= list_length(cut->block->columns); i++)
 		entry->eref->colnames = lappend(entry->eref->colnames, makeString(psprintf("c%d", i)));
-	rs_read_as(level, entry, BOOTSTRAP_SUPERUSERID);
+	/* Before its tally exists, the query is only analyzed. */
+	if (OidIsValid(entry->relid))
+		rs_read_as(level, entry, BOOTSTRAP_SUPERUSERID);
 	/* Nothing reads the columns of the joins any more. */
 	foreach (cell, level->rtable)
 		lfirst_node(RangeTblEntry, cell)->joinaliasvars = NIL;

@@ -24,7 +24,7 @@
 #define CRASH_MAX_FACTOR 30
 
 bool rs_workers_enabled = true;
-int rs_max_workers = 1;
+int rs_max_workers; /* its default depends on max_worker_processes */
 int rs_idle_timeout = 10000;
 int rs_crash_restart_delay = 1000;
 
