@@ -14,10 +14,12 @@
 #define RUSTSTREAM_CHANGE_H
 
 #include "backend/catalog/catalog.h"
+#include "backend/change/text_form.h"
 
 #include "access/transam.h"
 #include "executor/tuptable.h"
 #include "lib/stringinfo.h"
+#include "pgtime.h"
 
 /* -------------------------------------------------------------- recorder.c */
 
@@ -36,7 +38,7 @@ typedef struct RsRecordedColumn
 {
 	AttrNumber number; /* InvalidAttrNumber: it was dropped, and is recorded as NULL */
 	bool is_trimmed;   /* it is a key of type char(n); a key query needs the padding */
-	FmgrInfo output;
+	RsTextForm form;
 } RsRecordedColumn;
 
 /* What to record of one table, which is a source or one of its partitions. */
@@ -47,6 +49,7 @@ typedef struct RsRecorder
 	List *watched;             /* the numbers of the columns whose changes count */
 	bool uses_settings;        /* the text of a column may depend on search_path or lc_monetary */
 	const char *monetary;      /* the lc_monetary of the runs, or NULL */
+	pg_tz *time_zone;          /* that of the log */
 } RsRecorder;
 
 /* Return a table and the tables of which it is a partition, even if it is being detached. */

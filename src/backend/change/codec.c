@@ -14,7 +14,6 @@
 #include "common/hashfn.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
-#include "utils/fmgroids.h"
 #include "utils/guc.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
@@ -31,18 +30,10 @@ rs_codec_create(TupleDesc columns, List *positions)
 
 	codec->columns = columns;
 	codec->positions = positions;
-	codec->input = palloc(sizeof(FmgrInfo) * list_length(positions));
-	codec->input_types = palloc(sizeof(Oid) * list_length(positions));
+	codec->forms = palloc(sizeof(RsTextForm) * list_length(positions));
 	foreach (cell, positions)
-	{
-		int index = foreach_current_index(cell);
-		Oid input;
-
-		/* The constraints of a domain must not fail a value that was valid when it was recorded. */
-		getTypeInputInfo(getBaseType(TupleDescAttr(columns, lfirst_int(cell) - 1)->atttypid),
-						 &input, &codec->input_types[index]);
-		fmgr_info(input, &codec->input[index]);
-	}
+		rs_text_form_for_input(&codec->forms[foreach_current_index(cell)],
+							   TupleDescAttr(columns, lfirst_int(cell) - 1)->atttypid);
 	return codec;
 }
 
@@ -71,7 +62,17 @@ rs_key_codec_create(TupleDesc columns)
 Datum
 rs_decode_value(const RsCodec *codec, int index, const char *text)
 {
-	return InputFunctionCall(&codec->input[index], (char *) text, codec->input_types[index], -1);
+	int nest_level;
+	Datum value;
+
+	if (Array_nulls)
+		return rs_value_from_text(&codec->forms[index], text);
+	/* Without this setting, a NULL in an array would be read as a word. */
+	nest_level = NewGUCNestLevel();
+	rs_use_setting("array_nulls", "on");
+	value = rs_value_from_text(&codec->forms[index], text);
+	AtEOXact_GUC(false, nest_level);
+	return value;
 }
 
 void
@@ -119,8 +120,10 @@ rs_decode(const RsCodec *codec, Datum texts, RsRows *rows)
 int
 rs_use_portable_styles(void)
 {
-	static const char *const styles[][2] = {
-		{"DateStyle", "ISO"}, {"IntervalStyle", "postgres"}, {"extra_float_digits", "1"}};
+	static const char *const styles[][2] = {{"DateStyle", "ISO"},
+											{"IntervalStyle", "postgres"},
+											{"extra_float_digits", "1"},
+											{"TimeZone", RS_LOG_TIME_ZONE}};
 	int nest_level = NewGUCNestLevel();
 
 	for (int i = 0; i < (int) lengthof(styles); i++)
@@ -132,14 +135,13 @@ rs_use_portable_styles(void)
 char *
 rs_encode_value(Datum value, Oid type)
 {
-	Oid output;
-	bool is_varlena;
+	RsTextForm form;
 
-	getTypeOutputInfo(type, &output, &is_varlena);
+	rs_text_form_for_output(&form, type);
 	/* The padding of char(n) does not tell keys apart. */
-	if (output == F_BPCHAROUT)
+	if (form.type == BPCHAROID)
 		return TextDatumGetCString(DirectFunctionCall1(rtrim1, value));
-	return OidOutputFunctionCall(output, value);
+	return rs_value_to_text(&form, value);
 }
 
 Datum

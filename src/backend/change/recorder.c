@@ -20,7 +20,6 @@
 #include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/float.h"
-#include "utils/fmgroids.h"
 #include "utils/guc.h"
 #include "utils/jsonb.h"
 #include "utils/lsyscache.h"
@@ -156,22 +155,19 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 		.log = get_relname_relid("change", get_namespace_oid(RS_INTERNAL_SCHEMA, false)),
 	};
 	recorder->watched = find_watched(source, is_copied, table);
+	recorder->time_zone = pg_tzset(RS_LOG_TIME_ZONE);
 	recorder->monetary = find_monetary(subscription);
 	recorder->columns = palloc0(sizeof(RsRecordedColumn) * recorder->origin.width);
 	foreach (cell, recorded)
 	{
 		RsRecordedColumn *column = &recorder->columns[foreach_current_index(cell)];
 		Oid type;
-		Oid output;
-		bool is_varlena;
 
 		column->number = lfirst_int(cell);
 		if (column->number == InvalidAttrNumber)
 			continue;
 		type = TupleDescAttr(RelationGetDescr(table), column->number - 1)->atttypid;
-		getTypeOutputInfo(type, &output, &is_varlena);
-		/* xml is stored as text, but its output function drops the declaration. */
-		fmgr_info(output == F_XML_OUT ? F_TEXTOUT : output, &column->output);
+		rs_text_form_for_output(&column->form, type);
 		column->is_trimmed = recorder->origin.holds_keys && getBaseType(type) == BPCHAROID;
 		recorder->uses_settings |= uses_settings(type);
 	}
@@ -262,7 +258,7 @@ append_values(const RsRecorder *recorder, TupleTableSlot *row, StringInfo text)
 			is_complete = false;
 			continue;
 		}
-		appendStringInfoString(text, OutputFunctionCall(&column->output, value));
+		appendStringInfoString(text, rs_value_to_text(&column->form, value));
 		while (column->is_trimmed && text->data[text->len - 1] == ' ')
 			text->len--;
 		appendStringInfoCharMacro(text, '\0');
@@ -280,10 +276,11 @@ append_portable_values(const RsRecorder *recorder, TupleTableSlot *row, StringIn
 	int date_style = DateStyle;
 	int interval_style = IntervalStyle;
 	int float_digits = extra_float_digits;
+	pg_tz *time_zone = session_timezone;
 	bool is_complete;
 
-	if (date_style == USE_ISO_DATES && interval_style == INTSTYLE_POSTGRES && float_digits > 0)
-		return append_values(recorder, row, text);
+	/* The input function misreads or refuses the offset of a zone that is very far away. */
+	session_timezone = recorder->time_zone;
 	DateStyle = USE_ISO_DATES;
 	IntervalStyle = INTSTYLE_POSTGRES;
 	extra_float_digits = 1;
@@ -293,6 +290,7 @@ append_portable_values(const RsRecorder *recorder, TupleTableSlot *row, StringIn
 	}
 	PG_FINALLY();
 	{
+		session_timezone = time_zone;
 		DateStyle = date_style;
 		IntervalStyle = interval_style;
 		extra_float_digits = float_digits;

@@ -36,6 +36,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/change/log.h"
+#include "backend/change/text_form.h"
 #include "backend/query/query.h"
 
 typedef struct RsRun RsRun;
@@ -47,9 +48,8 @@ struct RsTaken;
 typedef struct RsCodec
 {
 	TupleDesc columns;
-	List *positions; /* for each recorded value, the number of its column */
-	FmgrInfo *input;
-	Oid *input_types;
+	List *positions;   /* for each recorded value, the number of its column */
+	RsTextForm *forms; /* one per recorded value */
 } RsCodec;
 
 extern RsCodec *rs_codec_create(TupleDesc columns, List *positions);
@@ -344,9 +344,9 @@ struct RsRun
 };
 
 /*
- * Do one run in the current transaction, which must be at read committed.  The caller has locked
- * the sources.  With a host, the run waits for no other run, and only a short time for other locks.
- * After the commit, set compiled->horizon to that of the result.
+ * Do one run as the owner, in the current transaction, which must be at read committed.  The caller
+ * has locked the sources.  With a host, the run waits for no other run, and only a short time for
+ * other locks. After the commit, set compiled->horizon to that of the result.
  *
  * Errors: 40001 if the subscription is outdated, and 55P03 if a mapping has waited for a lock.
  */
