@@ -33,7 +33,7 @@ SELECT state = 'broken' AS is_broken FROM ruststream.status WHERE subscription =
 SELECT ruststream.refresh('hostile');
 DROP DOMAIN pg_temp.text, pg_temp.timestamptz;
 
--- A superuser's key_query would run the casts of the key's types.
+-- A superuser's key_query runs the casts of the key's types as the owner.
 CREATE TYPE colour AS ENUM ('red');
 CREATE FUNCTION name_of(colour) RETURNS text LANGUAGE sql AS $$SELECT 'red' WHERE rs_hostile.trap()$$;
 CREATE CAST (colour AS text) WITH FUNCTION name_of(colour);

@@ -16,7 +16,9 @@ SET search_path = rs_names, rs_spare;
 CREATE FUNCTION swap() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	IF current_setting('rs.swapped', true) <> '' AND to_regnamespace('rs_former') IS NULL THEN
-		EXECUTE format('ALTER SCHEMA %1$s RENAME TO rs_former; ALTER SCHEMA rs_spare RENAME TO %1$s', current_setting('rs.swapped'));
+		-- This has the effect of another session's ALTER SCHEMA, which a view's own function may not run.
+		UPDATE pg_namespace SET nspname = 'rs_former' WHERE nspname = current_setting('rs.swapped');
+		UPDATE pg_namespace SET nspname = current_setting('rs.swapped') WHERE nspname = 'rs_spare';
 	END IF;
 END $$;
 CREATE FUNCTION swapping(n int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS 'BEGIN PERFORM rs_names.swap(); RETURN n; END';

@@ -139,7 +139,7 @@ ALTER VIEW open_shops OWNER TO regress_rs_deriver;
 --
 -- Other roles
 --
--- A superuser's DDL and calls do not run the owner's code.
+-- A superuser's DDL and calls run the owner's code only as the owner.
 CREATE OR REPLACE VIEW open_shops AS SELECT id, name, trap(1)::bigint AS total, 2 AS added FROM shop WHERE trap(1) = 1;
 SELECT state FROM ruststream.status WHERE subscription = 'open_shop';
 SELECT ruststream.run_pending('open_shop');
@@ -155,7 +155,7 @@ DROP TABLE public.rs_traced_theirs;
 BEGIN;
 SELECT format('REVOKE CONNECT ON DATABASE %I FROM PUBLIC', current_database()) AS revoke \gset
 :revoke;
-SELECT ruststream.derive('mine', 'open_shops', '{id}', workers => 0);
+SELECT ruststream.derive('mine', 'open_shops', '{id}');
 ROLLBACK;
 \set VERBOSITY terse
 CREATE VIEW all_shops AS SELECT id FROM shop;

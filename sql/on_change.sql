@@ -166,11 +166,6 @@ SELECT ruststream.run_pending();
 SELECT FROM ruststream_internal.change;
 SELECT FROM ruststream_internal.progress FOR UPDATE;
 SELECT ruststream.attach_queue('ruststream_internal.change', 'vals');
--- A superuser does not run the owner's function.
-\c - :me
-SELECT ruststream.run_pending('index_films');
-SET ROLE change_owner;
-SELECT ruststream.run_pending('index_films');
 -- End of the other roles.
 \c - change_owner
 SET search_path = rs_change;

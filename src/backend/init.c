@@ -22,6 +22,7 @@
 #include "backend/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/execute.h"
+#include "backend/derive/derive.h"
 #include "backend/process/process.h"
 #include "backend/query/query.h"
 #include "backend/shmem/shared.h"
@@ -93,6 +94,8 @@ _PG_init(void)
 	rs_catalog_init();
 	rs_statement_init();
 	rs_user_code_init();
+	rs_entrance_init();
+	rs_ddl_guard_init();
 	rs_query_init();
 	rs_planner_init();
 	rs_wake_init();

@@ -15,6 +15,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/entrance.h"
 #include "backend/compat.h"
 
 #include "access/genam.h"
@@ -520,7 +521,9 @@ rs_call_as_extension(const char *name, int count, const NullableDatum *arguments
 	rs_become(rs_objects(false)->owner, &caller);
 	rs_ignore_search_path();
 	CommandCounterIncrement();
+	rs_begin_code(RS_CODE_OURS);
 	result = rs_call_own(name, count, arguments);
+	rs_end_code();
 	CommandCounterIncrement();
 	rs_become_again(&caller);
 	return result;

@@ -5,8 +5,8 @@
  *
  * Triggers, policies, defaults, constraints and index expressions run in the session of our caller.
  * SET ROLE does not protect that session, because the code can run RESET ROLE, or leave a setting
- *or a temporary object for later.  So it runs in a security-restricted operation, unless its role
- *has logged in itself.  Handlers need more than such an operation allows, so drain refuses instead.
+ * or a temporary object for later.  So it runs in a security-restricted operation, unless its role
+ * has logged in itself.  Handlers need more than that allows, so drain refuses instead.
  *
  * A process that is about to exit must run no such code at all.  It can no longer be interrupted,
  * so a function that waits or does not end would block its exit forever.  The server's own

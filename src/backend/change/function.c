@@ -135,6 +135,7 @@ write_keys(RsRun *run, RsRows *keys)
 		(void) set_config_option("ruststream_session.bulk", "on", PGC_USERSET, PGC_S_SESSION,
 								 GUC_ACTION_SAVE, true, 0, false);
 	rs_fence_commit();
+	rs_begin_writes();
 	if (compiled->writes_sets)
 		evaluate(call, context);
 	else
@@ -149,6 +150,7 @@ write_keys(RsRun *run, RsRows *keys)
 			evaluate(call, context);
 		}
 	}
+	rs_end_writes();
 	FreeExprContext(context, true);
 }
 

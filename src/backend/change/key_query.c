@@ -5,6 +5,7 @@
  *
  * Such a query is a text, so it finds its names by the search path.  It reads "changed" as an
  * ephemeral relation.  Each time the server has parsed it, this file checks and casts its results.
+ * The text is parsed alone, because inside a text of ours it could close our parentheses.
  *
  *-------------------------------------------------------------------------
  */
@@ -16,6 +17,7 @@
 #include "access/relation.h"
 #include "catalog/pg_type_d.h"
 #include "nodes/nodeFuncs.h"
+#include "optimizer/optimizer.h"
 #include "parser/parsetree.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
@@ -82,6 +84,24 @@ find_columns(Node *node, ColumnSearch *search)
 	return expression_tree_walker(node, find_columns, search);
 }
 
+/*
+ * Turn a parsed query into SELECT * FROM (query).  A cast in its own target list would not do,
+ * because ORDER BY and DISTINCT refer to that list, and the planner ignores the list of a UNION.
+ */
+static void
+enclose(Query *parsed)
+{
+	RsSelect *select = rs_select_begin();
+	int item = rs_from_subquery(select, rs_copy_node(parsed), false);
+	Query *outer;
+
+	for (int number = 1; number <= count_nonjunk_tlist_entries(parsed->targetList); number++)
+		rs_select_value(select, rs_column(select, item, number));
+	outer = rs_select_end(select);
+	outer->queryId = parsed->queryId;
+	*parsed = *outer;
+}
+
 static void
 cast_results(Query *parsed, void *arg)
 {
@@ -93,6 +113,9 @@ cast_results(Query *parsed, void *arg)
 
 	if (parsed->commandType != CMD_SELECT)
 		ereport(ERROR, errcode(ERRCODE_SYNTAX_ERROR), errmsg("it is not a SELECT"));
+	if (parsed->hasModifyingCTE)
+		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED), errmsg("its WITH changes a table"));
+	enclose(parsed);
 	foreach (cell, parsed->targetList)
 	{
 		types = lappend_oid(types, exprType((Node *) lfirst_node(TargetEntry, cell)->expr));
@@ -129,9 +152,7 @@ rs_key_query_create(const char *text, TupleDesc changed, TupleDesc key)
 	RsKeyQuery *query = palloc(sizeof(RsKeyQuery));
 
 	*query = (RsKeyQuery){.key = key, .changed = changed};
-	/* The parser refuses a subquery that writes.  The newline ends a comment. */
-	query->statement = rs_statement_of_text(psprintf("SELECT * FROM (%s\n) AS key_query", text),
-											changed, cast_results, query);
+	query->statement = rs_statement_of_text(text, changed, cast_results, query);
 	return query;
 }
 

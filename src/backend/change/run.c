@@ -229,8 +229,8 @@ rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 				 .is_alone = host == NULL || compiled->is_consistent ||
 							 compiled->has_unstable_keys || compiled->subscription->workers <= 1,
 				 .result.horizon = compiled->horizon};
-	int nest_level = NewGUCNestLevel();
 
+	rs_enter_as_owner(compiled->subscription->owner);
 	rs_scope_begin(&run.scope);
 	rs_use_settings(compiled->settings);
 	if (host != NULL)
@@ -246,6 +246,6 @@ rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 	}
 	PG_END_TRY();
 	rs_scope_end(&run.scope);
-	AtEOXact_GUC(false, nest_level);
+	rs_leave_owner();
 	return run.result;
 }

@@ -35,6 +35,7 @@
 #define RUSTSTREAM_RUN_H
 
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/entrance.h"
 #include "backend/change/log.h"
 #include "backend/change/text_form.h"
 #include "backend/query/query.h"

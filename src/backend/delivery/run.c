@@ -26,7 +26,9 @@ static void
 write_and_check(void *arg)
 {
 	((Write *) arg)->write(((Write *) arg)->arg);
+	rs_begin_code(RS_CODE_HANDLER);
 	rs_fire_deferred_constraints();
+	rs_end_code();
 }
 
 /*

@@ -87,7 +87,7 @@ select_one_key(RsSide side, List *names, List *matched, const List *nulls)
 
 	foreach (cell, matched)
 	{
-		Node *column = rs_column(select, 1, get_attnum(side.relation, strVal(lfirst(cell))));
+		Node *column = rs_column(select, 1, rs_column_number(side, lfirst(cell)));
 		Param *value = makeNode(Param);
 
 		value->paramkind = PARAM_EXTERN;
@@ -269,6 +269,7 @@ plan_scans(const RsDefinition *definition, const List *nulls)
 	}
 	rs_statement_settle(statement);
 	query->stmt_len = OWN_QUERY;
+	Assert(scan_context == NULL); /* the entrance refuses a call by a function of the view */
 	seen_scans = NIL;
 	scan_context = CurrentMemoryContext;
 	PG_TRY();

@@ -531,7 +531,7 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 		return side;
 	forboth(name, names, value, values)
 	{
-		AttrNumber number = get_attnum(side.relation, strVal(lfirst(name)));
+		AttrNumber number = rs_column_number(side, lfirst(name));
 		Oid type = getBaseType(get_atttype(side.relation, number));
 		List *mappings;
 
@@ -558,5 +558,7 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 			*buckets = list_append_unique(*buckets, lfirst(name));
 		}
 	}
-	return *buckets != NIL ? (RsSide){side.relation, query} : side;
+	if (*buckets != NIL)
+		side.query = query;
+	return side;
 }

@@ -3,7 +3,8 @@
  * define.c
  *	  Store the definition of a derived table, for a call of derive or after DDL.
  *
- * All of this runs as the subscription's owner, except for the SQL functions that write our tables.
+ * All of this runs as the subscription's owner (catalog/entrance.h), except for the SQL functions
+ * that write our tables.
  *
  *-------------------------------------------------------------------------
  */
@@ -75,6 +76,7 @@ read_view(const RsDefinition *wanted, bool is_call)
 	ListCell *cell;
 
 	*definition = *wanted;
+	rs_protect_view(wanted->view, wanted->target);
 	/* Read it again if a view below it was replaced before we had the lock. */
 	for (List *locked = NIL; (derived->view = rs_view_read(wanted->view)) != NULL &&
 							 list_difference_oid(derived->view->views, locked) != NIL;

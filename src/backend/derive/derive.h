@@ -12,6 +12,7 @@
  *	view.c		what the view reads, and why it may be refused
  *	nullable.c	which columns of the view can be NULL
  *	shape.c		notices DDL that can make the target differ from the view
+ *	ddl_guard.c	refuses such DDL by the code that we run
  *	target.c	creates the target, and keeps its columns in step with the view
  *	unique.c	proves that columns identify the rows of the view
  *	key.c		infers the key
@@ -192,6 +193,11 @@ extern void rs_report_key(const RsDefinition *definition, const char *origin);
 /* Return a number that changes if DDL may have made a target differ from its view. */
 extern int64 rs_derived_shape(const RsView *view, Oid target, const List *key);
 
+/* ------------------------------------------------------------- ddl_guard.c */
+
+/* Install the hook for commands.  Called by _PG_init. */
+extern void rs_ddl_guard_init(void);
+
 /* --------------------------------------------------------------- sources.c */
 
 /* A table of the view. */
@@ -331,8 +337,10 @@ typedef struct RsLookup RsLookup;
 /* The view or the target, as statements read it.  A materialized view is both. */
 typedef struct RsSide
 {
-	Oid relation;             /* it names and numbers the columns */
-	Query *query;             /* if set, statements read this in its place */
+	Oid relation;
+	List *columns; /* the names that the view's columns had when the definition was read */
+	List *numbers; /* their numbers in the relation; NIL: their positions */
+	Query *query;  /* if set, statements read this in its place */
 	const RsTallies *tallies; /* while they are used, a lookup reads their fast view instead */
 } RsSide;
 
@@ -340,6 +348,12 @@ typedef struct RsSide
 extern RsSide rs_real_side(const RsDefinition *definition);
 extern RsSide rs_view_side(const RsDefinition *definition);
 extern RsSide rs_target_side(const RsDefinition *definition);
+
+/*
+ * Return the number of a side's column, or of "ctid".  Statements are built on their first use, so
+ * they must not ask the catalog, where the name may have passed to a column of another type.
+ */
+extern AttrNumber rs_column_number(RsSide side, const String *name);
 
 /* The location of each IS NULL that selects a key.  The view's own tests have another one. */
 #define RS_NULL_KEY (-3)
@@ -502,7 +516,7 @@ extern const RsComparer *rs_comparer_of(const RsCompiled *compiled);
 
 /*
  * Compare a subscription of on_change or derive with the catalog, check it and compile it, in its
- * memory.  The current user must be its owner.
+ * memory.  This enters as its owner.
  */
 extern RsCompiled *rs_compile(RsSubscription *subscription, uint64 generation);
 

@@ -22,6 +22,7 @@
 #include "backend/derive/derive.h"
 
 #include "catalog/pg_type_d.h"
+#include "nodes/makefuncs.h"
 #include "nodes/nodeFuncs.h"
 #include "rewrite/rewriteManip.h"
 #include "utils/lsyscache.h"
@@ -67,8 +68,18 @@ struct RsLookup
 RsSide
 rs_real_side(const RsDefinition *definition)
 {
-	return (RsSide){definition->view,
-					rs_is_in_place(definition) ? rs_view_query(definition->view) : NULL};
+	RsSide side = {.relation = definition->view, .columns = definition->columns};
+
+	if (rs_is_in_place(definition))
+		side.query = rs_view_query(definition->view);
+	return side;
+}
+
+/* Return the side that reads the fast view in place of a view with these columns. */
+static RsSide
+fast_side(Oid view, List *columns, const RsTallies *tallies)
+{
+	return (RsSide){.relation = view, .columns = columns, .query = tallies->view};
 }
 
 RsSide
@@ -77,7 +88,7 @@ rs_view_side(const RsDefinition *definition)
 	RsSide side;
 
 	if (definition->tallies != NULL && definition->tallies->is_used)
-		return (RsSide){definition->view, definition->tallies->view};
+		return fast_side(definition->view, definition->columns, definition->tallies);
 	side = rs_real_side(definition);
 	side.tallies = definition->tallies;
 	return side;
@@ -86,14 +97,30 @@ rs_view_side(const RsDefinition *definition)
 RsSide
 rs_target_side(const RsDefinition *definition)
 {
-	return (RsSide){definition->target};
+	Assert(list_length(definition->numbers) == list_length(definition->columns));
+	return (RsSide){.relation = definition->target,
+					.columns = definition->columns,
+					.numbers = definition->numbers};
+}
+
+AttrNumber
+rs_column_number(RsSide side, const String *name)
+{
+	for (int i = 0; i < list_length(side.columns); i++)
+	{
+		if (equal(list_nth(side.columns, i), name))
+			return side.numbers != NIL ? list_nth_int(side.numbers, i) : i + 1;
+	}
+	if (strcmp(name->sval, "ctid") != 0)
+		elog(ERROR, "\"%s\" is not a column of the view", name->sval);
+	return SelfItemPointerAttributeNumber;
 }
 
 /* Return a column of the first FROM item of rs_select_columns. */
 static Node *
 named_column(const RsSelect *select, RsSide side, const void *name)
 {
-	return rs_column(select, 1, get_attnum(side.relation, strVal((void *) name)));
+	return rs_column(select, 1, rs_column_number(side, name));
 }
 
 RsSelect *
@@ -245,8 +272,8 @@ rs_lookup_create(RsSide side, List *names, List *matched, TupleDesc key)
 
 	*lookup = (RsLookup){CurrentMemoryContext, side, names, matched, key};
 	if (side.tallies != NULL)
-		lookup->fast =
-			rs_lookup_create((RsSide){side.relation, side.tallies->view}, names, matched, key);
+		lookup->fast = rs_lookup_create(fast_side(side.relation, side.columns, side.tallies), names,
+										matched, key);
 	return lookup;
 }
 
@@ -262,6 +289,39 @@ rs_lookup_create_whole(RsSide side, List *names, List *matched, TupleDesc key)
 }
 
 /* ------------------------------------------------------------------ choosing */
+
+/* Return the positions of some names among all, from 0. */
+static List *
+positions_of(const List *some, const List *all)
+{
+	List *positions = NIL;
+	ListCell *wanted;
+	ListCell *name;
+
+	foreach (wanted, some)
+		foreach (name, all)
+		{
+			if (equal(lfirst(name), lfirst(wanted)))
+				positions = lappend_int(positions, foreach_current_index(name));
+		}
+	return positions;
+}
+
+/* Return the description of some columns of a lookup's key. */
+static TupleDesc
+part_of_key(const RsLookup *lookup, const List *names)
+{
+	List *values = NIL;
+	ListCell *cell;
+
+	foreach (cell, positions_of(names, lookup->matched))
+	{
+		Form_pg_attribute column = TupleDescAttr(lookup->key, lfirst_int(cell));
+
+		values = lappend(values, makeNullConst(column->atttypid, -1, column->attcollation));
+	}
+	return rs_columns_like(values);
+}
 
 static Pattern *
 pattern_for(RsLookup *lookup, const Bitmapset *nulls)
@@ -285,8 +345,8 @@ pattern_for(RsLookup *lookup, const Bitmapset *nulls)
 			select_per_key(lookup->side, lookup->names, lookup->matched, key, nulls, &buckets), key,
 			NULL);
 	if (buckets != NIL && !equal(buckets, lookup->matched))
-		pattern->by_bucket = rs_lookup_create(lookup->side, lookup->names, buckets,
-											  rs_key_columns(lookup->side.relation, buckets));
+		pattern->by_bucket =
+			rs_lookup_create(lookup->side, lookup->names, buckets, part_of_key(lookup, buckets));
 	pattern->at_once = rs_statement_of_tree(
 		select_at_once(lookup->side, lookup->names, lookup->matched, key, nulls, !lookup->is_whole),
 		key, NULL);
@@ -404,23 +464,6 @@ filter_row(TupleTableSlot *row, void *arg)
 			slot_getattr(row, list_nth_int(filter->positions, i) + 1, &filter->key[i].isnull);
 	if (rs_key_set_has(filter->keys, filter->key))
 		filter->sink(row, filter->arg);
-}
-
-/* Return the positions of some names among all, from 0. */
-static List *
-positions_of(const List *some, const List *all)
-{
-	List *positions = NIL;
-	ListCell *wanted;
-	ListCell *name;
-
-	foreach (wanted, some)
-		foreach (name, all)
-		{
-			if (equal(lfirst(name), lfirst(wanted)))
-				positions = lappend_int(positions, foreach_current_index(name));
-		}
-	return positions;
 }
 
 static Filter *

@@ -183,7 +183,8 @@ begin_writing(Writing *writing, const RsScope *scope, const RsComparer *comparer
 	foreach (cell, comparer->names)
 	{
 		int i = foreach_current_index(cell);
-		AttrNumber number = writing->numbers[i] = get_attnum(target, strVal(lfirst(cell)));
+		AttrNumber number = writing->numbers[i] =
+			rs_column_number(rs_target_side(comparer->definition), lfirst(cell));
 
 		if (number <= 0 || TupleDescAttr(stored, number - 1)->atttypid !=
 							   TupleDescAttr(comparer->columns, i)->atttypid)

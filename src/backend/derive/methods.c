@@ -78,7 +78,7 @@ join_by_key(Query *query, void *arg)
 	foreach (cell, writer->definition.key)
 	{
 		Form_pg_attribute column = TupleDescAttr(writer->differences, foreach_current_index(cell));
-		AttrNumber number = get_attnum(writer->definition.target, strVal(lfirst(cell)));
+		AttrNumber number = rs_column_number(rs_target_side(&writer->definition), lfirst(cell));
 		Var *given = makeVar(input, column->attnum, column->atttypid, column->atttypmod,
 							 column->attcollation, 0);
 		Var *present = makeVar(query->resultRelation, number, InvalidOid, -1, InvalidOid, 0);
@@ -199,7 +199,11 @@ write_table(RsRun *run, RsComparison *comparison)
 		rs_rows_add_values(differences, values, nulls);
 	}
 	if (differences->count > 0)
+	{
+		rs_begin_writes();
 		run_statements(run, differences, are_new, has_nulls);
+		rs_end_writes();
+	}
 	rs_rows_free(differences);
 }
 
@@ -225,6 +229,7 @@ write_differences(RsRun *run, RsRows *keys, RsRange range)
 	RsComparison *comparison;
 	int64 rows;
 
+	rs_protect_view(writer->definition.view, writer->definition.target);
 	/* Read a range with the kind of plan that is_selective has judged. */
 	if (range.upper != NULL)
 		ignore_pages();
@@ -349,8 +354,9 @@ choose_range_column(RsCompiled *compiled, const RsDerived *derived)
 	foreach (cell, derived->definition.run_key)
 	{
 		Form_pg_attribute key = TupleDescAttr(compiled->key->columns, foreach_current_index(cell));
-		RsKeyColumn *own = indexed_column(compiled->target,
-										  get_attnum(compiled->target, strVal(lfirst(cell))), key);
+		RsKeyColumn *own = indexed_column(
+			compiled->target, rs_column_number(rs_target_side(&derived->definition), lfirst(cell)),
+			key);
 		List *columns = own != NULL ? find_source_columns(derived, lfirst(cell), key) : NIL;
 
 		if (columns != NIL)
@@ -470,6 +476,7 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	const RsDerived *derived = NULL;
 	RsCompiled *compiled;
 
+	rs_enter_as_owner(subscription->owner);
 	if (view != NULL)
 		watch_view(view);
 	(void) rs_call_as_extension("follow", 1, &id);
@@ -481,6 +488,7 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	(void) rs_call_as_extension("check_sources", 1, &id);
 	compiled = derived != NULL ? rs_compile_derived(subscription, generation, derived)
 							   : rs_compile_function(subscription, generation);
+	rs_leave_owner();
 	MemoryContextSwitchTo(save);
 	return compiled;
 }

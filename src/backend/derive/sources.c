@@ -138,6 +138,7 @@ rs_find_sources(RsDerived *derived)
 	ListCell *cell;
 	ListCell *mapping;
 
+	rs_require_entrance();
 	foreach (cell, definition->key)
 	{
 		Form_pg_attribute column = TupleDescAttr(columns, foreach_current_index(cell));

@@ -159,7 +159,9 @@ run_command(void *command)
 	statement->utilityStmt = command;
 	statement->stmt_location = -1;
 	PushActiveSnapshot(GetTransactionSnapshot());
+	rs_begin_code(RS_CODE_OURS);
 	ProcessUtility(statement, "", false, PROCESS_UTILITY_QUERY, NULL, NULL, None_Receiver, NULL);
+	rs_end_code();
 	PopActiveSnapshot();
 	CommandCounterIncrement();
 }

@@ -14,6 +14,7 @@
 #include "postgres.h"
 
 #include "backend/backend.h"
+#include "backend/catalog/entrance.h"
 #include "backend/compat.h"
 #include "backend/query/query.h"
 
@@ -175,6 +176,7 @@ rs_statement_of_inputs(Query *query, const TupleDesc *inputs)
 static void
 connect_with_inputs(const RsStatement *statement, RsRows *const *inputs)
 {
+	rs_require_entrance();
 	SPI_connect();
 	for (int i = 0; i < RS_INPUTS; i++)
 	{
@@ -197,7 +199,7 @@ prepare(SizedPlan *sized)
 	SPIPlanPtr plan = SPI_prepare_params(sized->statement->text, set_up_parser, sized, 0);
 
 	if (list_length(SPI_plan_get_plan_sources(plan)) != 1)
-		ereport(ERROR, errcode(ERRCODE_SYNTAX_ERROR), errmsg("it has several statements"));
+		ereport(ERROR, errcode(ERRCODE_SYNTAX_ERROR), errmsg("it is not a single statement"));
 	return plan;
 }
 

@@ -56,7 +56,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_remove_source';
 /*
  * refresh: handle keys again, behind the live changes.
  *
- *	key_query	a query that returns the keys; it runs now, as the caller.  NULL: all keys of all sources.  That also
+ *	key_query	a query that returns the keys; it runs now, as the owner.  NULL: all keys of all sources.  That also
  *				ends the state "broken" after keys may have vanished unrecorded, and drops the rows for which
  *				a source's key_query keeps failing
  *
@@ -72,11 +72,11 @@ AS 'MODULE_PATHNAME', 'rs_sql_refresh';
  * run_pending: handle the waiting changes now, in the caller's transaction, including that transaction's own.  It is
  * meant for tests.  An error of the function is raised.  Workers wait for the subscription until the transaction ends.
  *
- *	subscription	includes the caller's derived tables that it reads; NULL: all of the caller's subscriptions of
- *					on_change and derive, until they cause no more changes
+ *	subscription	includes the derived tables that it reads; NULL: all subscriptions of on_change and derive, until
+ *					they cause no more changes.  The caller must be a member of an owner, as which the runs work
  *
- * Returns the number of keys.  Errors: 42704 no such subscription, 42809 it does not follow tables, 42501 not connected
- * as its owner, 0A000 not at read committed, 55000 it was copied or is called by a run, and the reason if it is broken.
+ * Returns the number of keys.  Errors: 42704 no such subscription, 42809 it does not follow tables, 42501 not a member
+ * of its owner, 0A000 not at read committed, 55000 it was copied or is called by a run, and the reason if it is broken.
  */
 CREATE OR REPLACE FUNCTION ruststream.run_pending(subscription text DEFAULT NULL)
 RETURNS bigint

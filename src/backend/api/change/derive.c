@@ -8,6 +8,7 @@
 #include "postgres.h"
 
 #include "backend/api/change/member.h"
+#include "backend/catalog/own_statement.h"
 #include "backend/change/change.h"
 #include "backend/compat.h"
 
@@ -88,40 +89,70 @@ check_source_owner(const RsView *view, Oid owner, Oid table)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("view %s and %s have different owners", rs_relation_label(view->oid),
 					   rs_table_phrase(table)),
-				errdetail("If a superuser calls derive, the view's owner %s owns the subscription.",
-						  rs_role_label(owner)),
+				errdetail("The view's owner %s owns the subscription.", rs_role_label(owner)),
 				errhint("Run ALTER %sVIEW %s OWNER TO %s, or ALTER TABLE %s OWNER TO %s.",
 						get_rel_relkind(view->oid) == RELKIND_MATVIEW ? "MATERIALIZED " : "",
 						rs_relation_label(view->oid), rs_role_label(table_owner),
 						rs_relation_label(table), rs_role_label(owner)));
 }
 
+/* Return the name that the subscription of a target has or will get. */
+static NullableDatum
+name_for(Oid target)
+{
+	return rs_call_as_extension("name_for", 1, (NullableDatum[]){{ObjectIdGetDatum(target)}});
+}
+
+/* Return the id of the subscription that a call for a target continues, or 0. */
+static int32
+find_subscription(Oid target)
+{
+	if (!OidIsValid(target))
+		return 0;
+	return rs_subscription_id(TextDatumGetCString(name_for(target).value), true);
+}
+
 /*
- * Return the role that completes the call.  That is the caller, unless the caller is a superuser,
- * who must not run another role's code.  Then it is the owner of the subscription, or else of the
- * view.
+ * Return the role that runs the view.  An existing subscription keeps its owner, and a new one
+ * belongs to the view's owner.  A caller that is no member of that role cannot become it.  Such a
+ * caller has chosen another role's view over its own tables, and owns the subscription itself.
  */
 static Oid
-choose_role(const char *name, const RsView *view)
+choose_owner(int32 existing, const RsView *view)
 {
-	const RsRow *existing = rs_subscription_row(name);
-	Oid role = existing != NULL ? rs_subscription_owner(existing) : InvalidOid;
-	char reason[2 * NAMEDATALEN];
+	Oid owner = rs_relation_owner(view->oid);
 	ListCell *cell;
 
-	if (!superuser())
-		return GetUserId();
-	if (!OidIsValid(role))
+	if (existing != 0)
 	{
-		role = rs_relation_owner(view->oid);
-		foreach (cell, view->tables)
-			check_source_owner(view, role, lfirst_oid(cell));
+		Oid present;
+
+		rs_check_member(existing);
+		present = rs_subscription_owner(rs_subscription_row_by_id(existing));
+		/* A restored subscription may name a role that this server lacks. */
+		if (OidIsValid(present))
+			return present;
 	}
-	if (role != GetUserId() && rs_owner_refusal(role, reason, sizeof(reason)) != RS_REFUSAL_NONE)
+	if (!has_privs_of_role(GetUserId(), owner))
+		return GetUserId();
+	if (owner != GetUserId() || superuser())
+	{
+		foreach (cell, view->tables)
+			check_source_owner(view, owner, lfirst_oid(cell));
+	}
+	return owner;
+}
+
+/* The caller may not expect that another role has to connect, so say why. */
+static void
+check_may_connect(Oid owner)
+{
+	char reason[2 * NAMEDATALEN];
+
+	if (owner != GetUserId() && rs_owner_refusal(owner, reason, sizeof(reason)) != RS_REFUSAL_NONE)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE), errmsg("%s", reason),
-				errdetail("If a superuser calls derive, workers connect as the view's owner."),
+				errdetail("Workers connect as the view's owner."),
 				errhint("Allow that role to connect, or give the view to a member that can."));
-	return role;
 }
 
 /* Create or alter the subscription, with the settings of the call.  Return its id. */
@@ -136,7 +167,6 @@ subscribe(const NullableDatum *arguments, NullableDatum path, NullableDatum name
 	if (old != NULL &&
 		(old->is_consistent > wanted->is_consistent || old->has_deltas > wanted->has_deltas))
 	{
-		rs_check_member(old->subscription);
 		(void) rs_catalog_execute("UPDATE ruststream_internal.derived SET consistent = consistent "
 								  "AND $2, deltas = deltas AND $3 WHERE subscription_id = $1",
 								  3, (Oid[]){INT4OID, BOOLOID, BOOLOID},
@@ -181,7 +211,8 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	Oid owner = rs_subscription_owner(rs_subscription_row_by_id(id));
 	const RsDefinition *old = rs_definition_read(id);
 
-	rs_refuse_superuser(owner);
+	/* A concurrent call may have created the subscription for another role. */
+	rs_require_same(owner == GetUserId(), rs_relation_label(wanted->target));
 	rs_view_check(view, wanted, owner);
 	if (key_origin != NULL)
 		rs_report_key(wanted, key_origin);
@@ -281,10 +312,10 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	const RsView *view = rs_view_read(wanted.view);
 	const char *key_origin = NULL;
 	bool is_created = false;
-	RsIdentity caller;
-	NullableDatum name;
-	Oid role;
+	int32 existing;
+	Oid owner;
 
+	rs_refuse_reentry();
 	PreventCommandIfReadOnly("ruststream.derive");
 	if (view == NULL || (!PG_ARGISNULL(VIEW) && get_rel_relkind(view->oid) == RELKIND_MATVIEW))
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
@@ -296,24 +327,40 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 							  "second argument."));
 	rs_flush_changes();
 	wanted.target = PG_ARGISNULL(VIEW) ? wanted.view : RangeVarGetRelid(target, NoLock, true);
+	wanted.columns = rs_column_names(wanted.view);
+	existing = find_subscription(wanted.target);
+	owner = choose_owner(existing, view);
 	if (PG_ARGISNULL(KEY))
+	{
+		rs_enter_as_owner(owner);
 		wanted.key = rs_choose_key(view, wanted.target, &key_origin);
+		rs_leave_owner();
+	}
 	(void) rs_key_columns(wanted.view, wanted.key);
 	if (!OidIsValid(wanted.target))
-		wanted.target = rs_target_create(target, view, wanted.key, &is_created);
-	check_target_name(wanted.target, view);
-	name =
-		rs_call_as_extension("name_for", 1, (NullableDatum[]){{ObjectIdGetDatum(wanted.target)}});
-	role = choose_role(TextDatumGetCString(name.value), view);
-	if (is_created && role != GetUserId())
 	{
-		ATExecChangeOwner(wanted.target, role, false, AccessExclusiveLock);
+		/* This runs no code of the view, and needs the caller's privileges on the schema. */
+		wanted.target = rs_target_create(target, view, wanted.key, &is_created);
+		/* The table may continue a subscription, or a concurrent call may have created both. */
+		existing = find_subscription(wanted.target);
+		owner = choose_owner(existing, view);
+	}
+	check_target_name(wanted.target, view);
+	if (existing == 0 && (PG_ARGISNULL(WORKERS) || PG_GETARG_INT32(WORKERS) > 0))
+		check_may_connect(owner);
+	if (is_created && owner != GetUserId())
+	{
+		ATExecChangeOwner(wanted.target, owner, false, AccessExclusiveLock);
 		CommandCounterIncrement();
 	}
-	rs_become(role, &caller);
-	wanted.subscription = subscribe(fcinfo->args, path, name, &wanted);
+
+	rs_enter_as_owner(owner);
+	rs_protect_view(wanted.view, wanted.target);
+	rs_begin_code(RS_CODE_OURS);
+	wanted.subscription = subscribe(fcinfo->args, path, name_for(wanted.target), &wanted);
+	rs_end_code();
 	define(&wanted, view, path, key_origin);
-	rs_become_again(&caller);
+	rs_leave_owner();
 	if (is_created)
 		rs_report_exposure(view, wanted.target);
 	PG_RETURN_OID(wanted.target);
@@ -337,7 +384,7 @@ rs_sql_verify(PG_FUNCTION_ARGS)
 				   PG_ARGISNULL(0) ? "NULL" : rs_relation_label(PG_GETARG_OID(0))),
 			errhint("Name a table or a materialized view that ruststream.derive has returned."));
 	subscription = rs_load_as_member(DatumGetInt32(rs_row_get(row, RS_DERIVED_SUBSCRIPTION_ID)));
-	rs_refuse_superuser(subscription->owner);
+	rs_enter_as_owner(subscription->owner);
 	/* A snapshot shows a later TRUNCATE or a replaced view, but would hide their entries. */
 	rs_lock_relations(subscription);
 	rs_flush_changes();
@@ -356,6 +403,7 @@ rs_sql_verify(PG_FUNCTION_ARGS)
 	InitMaterializedSRF(fcinfo, 0);
 	rs_verify(compiled, !PG_ARGISNULL(1) && PG_GETARG_BOOL(1),
 			  (ReturnSetInfo *) fcinfo->resultinfo);
+	rs_leave_owner();
 	return (Datum) 0;
 }
 
@@ -378,13 +426,21 @@ rs_sql_redefine(PG_FUNCTION_ARGS)
 	{
 		if (!list_member_oid(view->views, (Oid) lfirst_int(cell)))
 			continue;
+		rs_enter_as_owner(GetUserId());
 		(void) rs_call_for(id, "follow");
 		(void) rs_derived_follow(id);
 		(void) rs_call_for(id, "check_sources");
+		rs_leave_owner();
 		break;
 	}
 	PG_RETURN_VOID();
 }
+
+/*
+ * The next two functions need no entrance, because they read only rows of the catalog.  They open
+ * no index and simplify no expression, so they run none of the owner's code.  And they must work
+ * inside the entrance, where our event triggers call them.
+ */
 
 /* ruststream_internal.check_view(id) */
 Datum

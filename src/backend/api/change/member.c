@@ -40,29 +40,12 @@ rs_load_as_member(int32 id)
 }
 
 void
-rs_refuse_superuser(Oid owner)
-{
-	if (rs_may_be_superuser(GetUserId()) && !rs_may_be_superuser(owner))
-		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("the code of an ordinary role must not run as a superuser"),
-				errdetail("A query would run as the caller, with types or functions of role %s.",
-						  rs_role_label(owner)),
-				errhint("Run SET ROLE %s first.", rs_role_label(owner)));
-}
-
-void
 rs_lock_relations(const RsSubscription *subscription)
 {
 	ListCell *cell;
 
 	foreach (cell, subscription->relations)
 		LockRelationOid(lfirst_oid(cell), AccessShareLock);
-}
-
-char *
-rs_query_text(Datum query)
-{
-	return TextDatumGetCString(DirectFunctionCall2(rtrim, query, CStringGetTextDatum("; \t\r\n")));
 }
 
 NullableDatum

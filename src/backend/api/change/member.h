@@ -3,8 +3,8 @@
  * member.h
  *	  The directory api/change/: the SQL functions of on_change and derive.
  *
- * They check their caller, run the user's code as that role, and call the shared SQL functions that
- * use our tables as the extension's owner.
+ * They check their caller, run the user's code as the subscription's owner (catalog/entrance.h),
+ *and call the SQL functions that use our tables as the extension's owner.
  *
  *-------------------------------------------------------------------------
  */
@@ -30,14 +30,8 @@ extern int32 rs_follower(const char *name);
  */
 extern RsSubscription *rs_load_as_member(int32 id);
 
-/* Raise 42501 if the caller is a superuser, and would run the code of an ordinary owner. */
-extern void rs_refuse_superuser(Oid owner);
-
 /* Lock the sources of a subscription and what else its runs read. */
 extern void rs_lock_relations(const RsSubscription *subscription);
-
-/* Return the text of a user's query without a final semicolon. */
-extern char *rs_query_text(Datum text);
 
 /* Call an SQL function that takes a subscription's id, as the extension's owner. */
 extern NullableDatum rs_call_for(int32 id, const char *function);

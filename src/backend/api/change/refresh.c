@@ -25,7 +25,7 @@ key_of(const RsSubscription *subscription)
 	return rs_key_of_function(subscription->handler.function)->columns;
 }
 
-/* Run a query as the caller, and append its keys to the log. */
+/* Run a query as the owner, and append its keys to the log. */
 static void
 refresh_keys(const RsSubscription *subscription, const char *text)
 {
@@ -34,11 +34,7 @@ refresh_keys(const RsSubscription *subscription, const char *text)
 	RsScope scope;
 	RsRows *keys;
 
-	for (int i = 0; i < key->natts; i++)
-	{
-		if (TupleDescAttr(key, i)->atttypid >= FirstNormalObjectId)
-			rs_refuse_superuser(subscription->owner);
-	}
+	rs_enter_as_owner(subscription->owner);
 	rs_scope_begin(&scope);
 	query = rs_key_query_create(text, NULL, key);
 	rs_key_query_check(query);
@@ -50,6 +46,7 @@ refresh_keys(const RsSubscription *subscription, const char *text)
 		keys = rs_rows_distinct_complete(&scope, key, list_make1(keys));
 	rs_log_keys(subscription->id, keys);
 	rs_scope_end(&scope);
+	rs_leave_owner();
 }
 
 /* ruststream.refresh(subscription, key_query) */
@@ -60,11 +57,12 @@ rs_sql_refresh(PG_FUNCTION_ARGS)
 	const RsSubscription *subscription = rs_load_as_member(id);
 
 	PreventCommandIfReadOnly("ruststream.refresh");
+	rs_refuse_reentry();
 	rs_flush_changes();
 	(void) rs_call_for(id, "follow");
 	(void) rs_call_for(id, "check_sources");
 	if (!PG_ARGISNULL(1))
-		refresh_keys(subscription, rs_query_text(PG_GETARG_DATUM(1)));
+		refresh_keys(subscription, text_to_cstring(PG_GETARG_TEXT_PP(1)));
 	else
 	{
 		(void) rs_lock_run(id, RS_LOCK_SET, ExclusiveLock, true);

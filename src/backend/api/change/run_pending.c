@@ -15,6 +15,7 @@
 
 #include "miscadmin.h"
 #include "storage/lmgr.h"
+#include "utils/acl.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/inval.h"
@@ -35,14 +36,13 @@ check_session(void)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("ruststream.run_pending cannot be called by a run"),
 				errhint("Remove the call. Workers handle the changes that a function causes."));
-	if (GetUserId() != GetAuthenticatedUserId())
-		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("ruststream.run_pending cannot be called after a change of role"),
-				errdetail("The function could switch back to the role that has logged in."),
-				errhint("Connect as the owner of the subscription, without SET ROLE."));
+	rs_refuse_reentry();
 }
 
-/* Return the ids of the caller's subscriptions: all, or the named one and those that it reads. */
+/*
+ * Return the ids of the subscriptions of whose owner the caller is a member: all, or the named one
+ * and those that it reads.
+ */
 static List *
 find_own(const char *name)
 {
@@ -52,19 +52,17 @@ find_own(const char *name)
 	List *ids = NIL;
 	ListCell *cell;
 
+	if (name != NULL)
+		rs_check_member(named);
 	foreach (cell, rs_catalog_find(objects->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
 								   ObjectIdGetDatum(objects->change)))
 	{
 		int32 id = DatumGetInt32(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_ID));
 
-		if (rs_subscription_owner(lfirst(cell)) == GetUserId() &&
+		if (has_privs_of_role(GetUserId(), rs_subscription_owner(lfirst(cell))) &&
 			(name == NULL || id == named || list_member_int(chain, id)))
 			ids = lappend_int(ids, id);
 	}
-	if (name != NULL && !list_member_int(ids, named))
-		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("must be the owner of subscription \"%s\"", name),
-				errdetail("Its function runs as the caller."), errhint("Connect as its owner."));
 	return ids;
 }
 
@@ -113,6 +111,10 @@ rs_sql_run_pending(PG_FUNCTION_ARGS)
 			RsRunResult result;
 
 			compiled[i] = prepare(list_nth_int(ids, i), compiled[i]);
+			/* A materialized view has no triggers or constraints. */
+			if (!OidIsValid(compiled[i]->subscription->in_place))
+				rs_prepare_for_writes(compiled[i]->subscription->owner);
+			rs_flush_changes();
 			result = rs_run_once(compiled[i], NULL);
 			keys += result.keys;
 			has_run |= result.has_run;

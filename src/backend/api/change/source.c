@@ -13,7 +13,6 @@
 #include "catalog/pg_type_d.h"
 #include "miscadmin.h"
 #include "utils/builtins.h"
-#include "utils/guc.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_add_source);
 PG_FUNCTION_INFO_V1(rs_sql_remove_source);
@@ -38,14 +37,14 @@ enum
  * Check a key query with the settings of the runs.  Return the names of the columns that it reads.
  */
 static Datum
-check_key_query(RsKeyQuery *query, Datum settings)
+check_key_query(const RsSubscription *subscription, RsKeyQuery *query, Datum settings)
 {
-	int nest_level = NewGUCNestLevel();
 	List *names = NIL;
 
+	rs_enter_as_owner(subscription->owner);
 	rs_use_settings(rs_settings_of(settings));
 	rs_key_query_check(query);
-	AtEOXact_GUC(false, nest_level);
+	rs_leave_owner();
 	for (int number = 0; (number = bms_next_member(query->columns, number)) >= 0;)
 		names =
 			lappend(names, makeString(NameStr(TupleDescAttr(query->changed, number - 1)->attname)));
@@ -66,6 +65,7 @@ rs_sql_add_source(PG_FUNCTION_ARGS)
 
 	if (PG_ARGISNULL(ID) || PG_ARGISNULL(PATH) || PG_ARGISNULL(SOURCE))
 		PG_RETURN_NULL();
+	rs_refuse_reentry();
 	subscription = rs_load_as_member(PG_GETARG_INT32(ID));
 	(void) rs_call_as_extension(
 		"check_table", 2,
@@ -79,11 +79,9 @@ rs_sql_add_source(PG_FUNCTION_ARGS)
 	{
 		RsKeyQuery *query;
 
-		rs_refuse_superuser(subscription->owner);
-		key_query.value = CStringGetTextDatum(rs_query_text(key_query.value));
 		query = rs_key_query_create(TextDatumGetCString(key_query.value),
 									rs_changed_columns(PG_GETARG_OID(SOURCE)), key);
-		recorded = (NullableDatum){check_key_query(query, settings.value)};
+		recorded = (NullableDatum){check_key_query(subscription, query, settings.value)};
 		key_types = (NullableDatum){query->types};
 	}
 	(void) rs_call_as_extension("define_source", 8,
@@ -97,6 +95,7 @@ rs_sql_add_source(PG_FUNCTION_ARGS)
 Datum
 rs_sql_remove_source(PG_FUNCTION_ARGS)
 {
+	rs_refuse_reentry();
 	rs_check_member(PG_GETARG_INT32(0));
 	(void) rs_catalog_execute(
 		"DELETE FROM ruststream_internal.source WHERE subscription_id = $1 AND relation = $2", 2,

@@ -13,6 +13,7 @@
 
 #include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/entrance.h"
 #include "backend/catalog/nodes.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
@@ -277,6 +278,7 @@ existing_subscription(FunctionCallInfo fcinfo)
 	if (PG_ARGISNULL(0))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "name"));
+	rs_refuse_reentry();
 	name = text_to_cstring(PG_GETARG_TEXT_PP(0));
 	row = own_subscription(name);
 	if (row == NULL)
@@ -542,6 +544,7 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 					errmsg("argument \"%s\" must not be null", required[i]));
 	}
+	rs_refuse_reentry();
 	existing = own_subscription(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 	if (existing != NULL)
 		check_same_queue(existing, PG_GETARG_OID(1));
