@@ -406,7 +406,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* Claim a run: return its newest row, and the ids of its other rows. */                       \
 	X(RS_OP_CLAIM_RUN_ROW, "claim_run_row")                                                        \
 	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
-	X(RS_OP_SERIES, "series") /* list up to :limit series, and when each head comes due */         \
+	X(RS_OP_SERIES, "series") /* the heads of up to :limit series, with their due times */         \
 	X(RS_OP_SERIES_BEHIND, "series_behind") /* the same, for the series after a given one */       \
 	X(RS_OP_TURNS, "turns") /* a candidate for each of the first :limit partition keys */          \
 	X(RS_OP_TURNS_BEHIND, "turns_behind") /* the same, for the keys after a given one */           \
@@ -509,10 +509,12 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_ASIDE, "aside")         /* the ids of rows that were set aside, or NULL */          \
 	X(RS_PARAM_ATTEMPT, "attempt")     /* the current attempt of the row, bigint */                \
 	X(RS_PARAM_LIMIT, "limit")         /* how many rows at most, bigint */                         \
+	X(RS_PARAM_MAY_SCAN, "may_scan")   /* a scan may pass the FIFO groups that wait, boolean */    \
 	X(RS_PARAM_ANNOUNCED, "announced") /* new token of a lease being extended */                   \
 	X(RS_PARAM_KEY, "key")             /* the advisory key, text */                                \
 	X(RS_PARAM_PRIORITY, "priority")   /* bigint */                                                \
 	X(RS_PARAM_PARTITION_KEY, "partition_key")   /* text */                                        \
+	X(RS_PARAM_LAST_KEY, "last_key")             /* a list of keys may end here, or NULL */        \
 	X(RS_PARAM_ORIGIN, "origin")                 /* headers of a dead letter, an object as text */ \
 	X(RS_PARAM_ORIGIN_HEADERS, "origin_headers") /* the names of all such headers, text[] */       \
 	X(RS_PARAM_IDS, "ids")                       /* an array of the id's type */                   \

@@ -203,15 +203,14 @@
 	" IS NULL[overlap: AND (ruststream_row.{locked_until} IS NOT NULL OR NOT" KEY_IS_FULL          \
 	")]] FOR UPDATE SKIP LOCKED"
 
-/* Go through the series.  One descent of the index leads from a series to the next one. */
-#define WALK(first, next)                                                                          \
-	"WITH RECURSIVE ruststream_series (series, number) AS ((SELECT (" first                        \
-	"), 1::pg_catalog.int8)"                                                                       \
-	" UNION ALL SELECT (" next "), ruststream_series.number OPERATOR(pg_catalog.+) 1"              \
-	" FROM ruststream_series WHERE ruststream_series.series IS NOT NULL"                           \
-	" AND ruststream_series.number OPERATOR(pg_catalog.<) :limit) SELECT "                         \
-	"ruststream_series.series, "
-#define END_WALK " FROM ruststream_series WHERE ruststream_series.series IS NOT NULL"
+/* The column that names a row's FIFO group or partition key, and the order of its index. */
+#define SERIES "ruststream_row.[fifo:{group}][!fifo:{partition_key}]"
+#define SERIES_ORDER IN_CLAIM_ORDER(" " SERIES ",")
+#define OF_ALL_SERIES " FROM {table} AS ruststream_row{}[!fifo:" READ_GROUP "]" UNPROCESSED
+#define ANY_SERIES WHERE " " SERIES " IS NOT NULL"
+
+#define DUE_TIME                                                                                   \
+	"[retry_after:ruststream_row.{retry_after}][!retry_after:NULL]::pg_catalog.timestamptz"
 
 /* Take a candidate only if it is still due and still has the key that the worker has locked. */
 #define TAKE_FOUND(carried)                                                                        \

@@ -2,8 +2,8 @@
  *
  * search_postgresql.c
  *	  Statements for PostgreSQL that search several ranges of an index.  They
- *	  replace an operation's usual statement if a queue has delays or partition
- *	  keys.
+ *	  replace an operation's usual statement if a queue has delays, FIFO groups
+ *	  or partition keys.
  *
  *-------------------------------------------------------------------------
  */
@@ -201,43 +201,142 @@ static const char *const take_key_payload_by_level[] =
 	TAKE_HEAD("ruststream_row.{payload}", HEAD_BY_LEVEL);
 
 /*
- * The partition keys, one after the other.  A key without a due row is due at infinity.
+ * The FIFO groups or partition keys in their order, with the id and the due time of each head.  A
+ * key without a due row has some time in the future.
  *
- * WITH RECURSIVE ruststream_series (series, number) AS (
- *     (SELECT (SELECT ruststream_row."partition_key" FROM "schema"."table" AS ruststream_row
- *              WHERE .. ORDER BY ruststream_row."partition_key" LIMIT 1), 1::pg_catalog.int8)
- *     UNION ALL
- *     SELECT (.. the same AND ruststream_row."partition_key" OPERATOR(pg_catalog.>)
- *                             ruststream_series.series ..),
- *         ruststream_series.number OPERATOR(pg_catalog.+) 1
- *     FROM ruststream_series WHERE ruststream_series.series IS NOT NULL
- *         AND ruststream_series.number OPERATOR(pg_catalog.<) :limit)
- * SELECT ruststream_series.series, CASE WHEN (.. the head of the key ..) IS NULL
- *     THEN 'infinity'::pg_catalog.timestamptz END
- * FROM ruststream_series WHERE ruststream_series.series IS NOT NULL
+ * One descent of the index leads from a series to the next.  That passes any number of rows of one
+ * series, but there may also be a million series whose rows all wait.  So after five series whose
+ * first row waits, each step jumps to the next series that has a due row.  No single index can find
+ * that series, so the step takes the earlier one of two:
+ *
+ * - The next series with an undelayed row.  The partial index of create_queue leads directly to it.
+ * - The next series with a row whose delay is over.  This is a scan of the series' index.  It tests
+ *   "retry_after" within the index, so it reads one block for 100 to 200 waiting rows.  Without the
+ *   partial index, the search for undelayed rows is such a scan, too.
+ *
+ * With partition keys, the claim index leads to the due rows, but not in the order of their keys.
+ * If it has at most 100 rows of one kind, their list replaces the search for that kind.
+ *
+ * FIFO groups have no such index, so each jump scans, and the caller decides whether that is worth
+ * it.  Only this statement tells the worker when the next group comes due.  So the scan also stops
+ * at each group that comes due earlier than all groups before it.
+ *
+ * WITH RECURSIVE
+ * ruststream_few_undelayed AS (.. the keys of the first 101 undelayed rows ..),
+ * ruststream_few_come_due AS (.. the same for the rows whose delay is over ..),
+ * ruststream_ready (series) AS (.. a skip scan of the series with undelayed rows ..),
+ * ruststream_series (series, id, due, waiting, earliest) AS (
+ *     .. the first row of the first series ..
+ *     UNION ALL SELECT .. FROM ruststream_series CROSS JOIN LATERAL (
+ *         (.. the first row of the next series, unless the step jumps ..)
+ *         UNION ALL (.. the first row of the series to which it jumps ..)) AS ruststream_next
+ *     WHERE .. the series is before :last_key ..)
+ * SELECT .. the id of the head .., NULL::pg_catalog.text, ruststream_series.series, .. its time ..
+ * FROM ruststream_series LIMIT :limit
+ *
+ * PostgreSQL evaluates only as much of each WITH query as the steps read, and only once.
  */
-#define NEXT_KEY(behind)                                                                           \
-	"SELECT ruststream_row.{partition_key} FROM {table} AS ruststream_row{}" READ_GROUP            \
-		UNPROCESSED behind " ORDER BY ruststream_row.{partition_key} LIMIT 1"
-#define KEYS_BEHIND_SERIES                                                                         \
-	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) ruststream_series.series"
+#define AFTER(series) WHERE " " SERIES " OPERATOR(pg_catalog.>) " series
+#define AFTER_GIVEN AFTER("[fifo::group][!fifo::partition_key]")
+#define AFTER_STEP AFTER("ruststream_series.series")
+#define FIRST_ROW(which)                                                                           \
+	"(SELECT " SERIES ", ruststream_row.{id}, " DUE_TIME OF_ALL_SERIES which SERIES_ORDER          \
+	" LIMIT 1)"
+#define FIRST_SERIES(rows, order) "(SELECT " SERIES rows order " LIMIT 1)"
+#define BY_SERIES " ORDER BY " SERIES
+
+/* The lists of due rows.  A list with 101 rows is incomplete. */
+#define OF_FEW (SERIES, "", CLAIM_ORDER, " LIMIT 101")
+#define FEW_BY_DELAY(range) FIND(OF_FEW, range)
+#define FEW_BY_LEVEL(range)                                                                        \
+	GROUPS_LEVELS, "(" FIND(OF_FEW, OF_NO_PRIORITY range) ")" OF_EACH_LEVEL,                       \
+		FIND(OF_FEW, OF_LEVEL range) END_LEVELS("") " LIMIT 101"
+#define LISTS(few)                                                                                 \
+	"ruststream_few_undelayed AS MATERIALIZED (", few(UNDELAYED),                                  \
+		"), ruststream_few_come_due AS MATERIALIZED (", few(COME_DUE), "), "
+#define WHEN_LISTED(list, which)                                                                   \
+	" WHEN (SELECT pg_catalog.count(*) FROM " list                                                 \
+	") OPERATOR(pg_catalog.<=) 100 THEN " FIRST_SERIES(" FROM " list " AS ruststream_row{}" which, \
+													   BY_SERIES)
+
+/* An index does not know that its column is NOT NULL, and would be scanned to its end. */
+#define SCAN_UNDELAYED(which)                                                                      \
+	FIRST_SERIES(OF_ALL_SERIES which UNDELAYED "[never_null: AND false]", BY_SERIES)
+#define LIST_UNDELAYED(which) "[!fifo:CASE" WHEN_LISTED("ruststream_few_undelayed", which) " ELSE ]"
+#define NEXT_UNDELAYED(which) LIST_UNDELAYED(which) SCAN_UNDELAYED(which) "[!fifo: END]"
+#define READY(first)                                                                               \
+	"ruststream_ready (series) AS (SELECT " NEXT_UNDELAYED(first),                                 \
+		" UNION ALL SELECT " NEXT_UNDELAYED(AFTER("ruststream_ready.series")),                     \
+		" FROM ruststream_ready WHERE ruststream_ready.series IS NOT NULL), "
+
+/* The number of waiting series and their earliest time, including the series of this step. */
+#define WAITS "(ruststream_series.due OPERATOR(pg_catalog.>) :now) IS TRUE"
+#define WAITING "(ruststream_series.waiting OPERATOR(pg_catalog.+) (" WAITS ")::pg_catalog.int4)"
+#define EARLIEST                                                                                   \
+	"LEAST(ruststream_series.earliest, CASE WHEN " WAITS " THEN ruststream_series.due END)"
+#define JUMPS "(" WAITING " OPERATOR(pg_catalog.>=) 5[fifo: AND :may_scan])"
+
+/* The next series with an undelayed row is the bound at which the second search can end. */
+#define DUE_EARLIER WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<) " EARLIEST
+#define SCAN_COME_DUE(which)                                                                       \
+	FIRST_SERIES(OF_ALL_SERIES AFTER_STEP which "[fifo:" DUE_EARLIER "][!fifo:" COME_DUE "]",      \
+				 SERIES_ORDER)
+#define BELOW_BOUND WHERE " (" SERIES " OPERATOR(pg_catalog.<) ruststream_bound.series)"
+#define LIST_COME_DUE                                                                              \
+	"[!fifo:" WHEN_LISTED("ruststream_few_come_due", AFTER_STEP BELOW_BOUND " IS NOT FALSE") "]"
+#define JUMP                                                                                       \
+	" UNION ALL SELECT ruststream_first.* FROM (SELECT (SELECT ruststream_ready.series"            \
+	" FROM ruststream_ready WHERE ruststream_ready.series OPERATOR(pg_catalog.>)"                  \
+	" ruststream_series.series LIMIT 1) WHERE " JUMPS " OFFSET 0) AS ruststream_bound (series)"    \
+	" CROSS JOIN LATERAL (SELECT COALESCE(CASE" LIST_COME_DUE,                                     \
+		" WHEN ruststream_bound.series IS NULL THEN " SCAN_COME_DUE(""),                           \
+		" ELSE " SCAN_COME_DUE(BELOW_BOUND),                                                       \
+		" END, ruststream_bound.series) OFFSET 0) AS ruststream_target (series) CROSS JOIN "       \
+		"LATERAL ",                                                                                \
+		FIRST_ROW(WHERE " " SERIES " OPERATOR(pg_catalog.>=) ruststream_target.series"),           \
+		" AS ruststream_first"
+
+#define STEPS(first)                                                                               \
+	"ruststream_series (series, id, due, waiting, earliest) AS (SELECT ruststream_first.*, 0,"     \
+	" NULL::pg_catalog.timestamptz FROM " FIRST_ROW(first),                                        \
+		" AS ruststream_first UNION ALL SELECT ruststream_next.*, " WAITING ", " EARLIEST          \
+		" FROM ruststream_series CROSS JOIN LATERAL (",                                            \
+		FIRST_ROW(AFTER_STEP "[retry_after: AND NOT " JUMPS "]")
+#define END_STEPS                                                                                  \
+	") AS ruststream_next[!fifo: WHERE"                                                            \
+	" (ruststream_series.series OPERATOR(pg_catalog.>=) :last_key) IS NOT TRUE])"
+
+/* The first row is the head, unless it waits and its key has a less urgent row that is due. */
+#define FIRST_ROWS                                                                                 \
+	END_STEPS " SELECT ruststream_series.id, NULL::pg_catalog.text,"                               \
+			  " ruststream_series.series, ruststream_series.due FROM ruststream_series" LIMIT
 #define OF_SERIES                                                                                  \
 	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) ruststream_series.series"
+#define OF_DUE_HEAD ("ruststream_row.{id}, " DUE_TIME, NOT_ASIDE, CLAIM_ORDER, ONE)
+#define HEADS_BY_LEVEL                                                                             \
+	END_STEPS " SELECT ruststream_head.id, NULL::pg_catalog.text,"                                 \
+			  " ruststream_series.series, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"    \
+			  " ELSE ruststream_head.due END FROM ruststream_series LEFT JOIN LATERAL ("           \
+			  "SELECT ruststream_series.id, ruststream_series.due WHERE NOT " WAITS                \
+			  " UNION ALL (",                                                                      \
+		BY_LEVEL(OF_DUE_HEAD, OF_SERIES, LEVELS(OF_SERIES, ""), ONE),                              \
+		") LIMIT 1) AS ruststream_head (id, due) ON true" LIMIT
 
-#define WALK_KEYS(behind, ...)                                                                     \
-	{                                                                                              \
-		WALK(NEXT_KEY(behind), NEXT_KEY(KEYS_BEHIND_SERIES))                                       \
-		"CASE WHEN (", __VA_ARGS__,                                                                \
-			") IS NULL THEN 'infinity'::pg_catalog.timestamptz END" END_WALK, NULL                 \
-	}
-#define SERIES_HEAD_BY_DELAY BY_DELAY(OF_HEAD, OF_SERIES, ONE)
-#define SERIES_HEAD_BY_LEVEL BY_LEVEL(OF_HEAD, OF_SERIES, LEVELS(OF_SERIES, ""), ONE)
-static const char *const keys[] = WALK_KEYS("", IN_ONE(OF_HEAD, OF_SERIES));
-static const char *const keys_by_delay[] = WALK_KEYS("", SERIES_HEAD_BY_DELAY);
-static const char *const keys_by_level[] = WALK_KEYS("", SERIES_HEAD_BY_LEVEL);
-static const char *const keys_behind[] = WALK_KEYS(KEYS_BEHIND, IN_ONE(OF_HEAD, OF_SERIES));
-static const char *const keys_behind_by_delay[] = WALK_KEYS(KEYS_BEHIND, SERIES_HEAD_BY_DELAY);
-static const char *const keys_behind_by_level[] = WALK_KEYS(KEYS_BEHIND, SERIES_HEAD_BY_LEVEL);
+#define WALK(first) "WITH RECURSIVE ", STEPS(first), FIRST_ROWS
+#define WALK_GROUPS(first) "WITH RECURSIVE ", READY(first), STEPS(first), JUMP, FIRST_ROWS
+#define WALK_KEYS(first, few) "WITH RECURSIVE ", LISTS(few), READY(first), STEPS(first), JUMP
+
+static const char *const all_series[] = {WALK(ANY_SERIES), NULL};
+static const char *const series_behind[] = {WALK(AFTER_GIVEN), NULL};
+static const char *const groups_by_delay[] = {WALK_GROUPS(ANY_SERIES), NULL};
+static const char *const groups_behind_by_delay[] = {WALK_GROUPS(AFTER_GIVEN), NULL};
+static const char *const keys_by_delay[] = {WALK_KEYS(ANY_SERIES, FEW_BY_DELAY), FIRST_ROWS, NULL};
+static const char *const keys_behind_by_delay[] = {WALK_KEYS(AFTER_GIVEN, FEW_BY_DELAY), FIRST_ROWS,
+												   NULL};
+static const char *const keys_by_level[] = {WALK_KEYS(ANY_SERIES, FEW_BY_LEVEL), HEADS_BY_LEVEL,
+											NULL};
+static const char *const keys_behind_by_level[] = {WALK_KEYS(AFTER_GIVEN, FEW_BY_LEVEL),
+												   HEADS_BY_LEVEL, NULL};
 
 /*
  * Find the time at which the next row is due.  The statement steps through the priorities as
@@ -273,6 +372,7 @@ static const char *const next_due_by_level[] = {
 	NULL};
 
 #define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
+#define FIFO RS_WITH_SERIES(RS_SERIES_GROUP)
 #define OTHERS RS_WITH_SERIES(RS_SERIES_NONE)
 #define PLAIN RS_SEARCHED(RS_SEARCH_PLAIN)
 #define DELAYED RS_SEARCHED(RS_SEARCH_BY_DELAY)
@@ -309,10 +409,12 @@ const rs_catalogue_variant rs_postgresql_variants[] = {
 	{RS_OP_TAKE_PAYLOAD, KEYS, PLAIN, take_key_payload},
 	{RS_OP_TAKE_PAYLOAD, KEYS, DELAYED, take_key_payload_by_delay},
 	{RS_OP_TAKE_PAYLOAD, KEYS, LEVELLED, take_key_payload_by_level},
-	{RS_OP_SERIES, KEYS, PLAIN, keys},
+	{RS_OP_SERIES, 0, PLAIN, all_series},
+	{RS_OP_SERIES, FIFO, DELAYED | LEVELLED, groups_by_delay},
 	{RS_OP_SERIES, KEYS, DELAYED, keys_by_delay},
 	{RS_OP_SERIES, KEYS, LEVELLED, keys_by_level},
-	{RS_OP_SERIES_BEHIND, KEYS, PLAIN, keys_behind},
+	{RS_OP_SERIES_BEHIND, 0, PLAIN, series_behind},
+	{RS_OP_SERIES_BEHIND, FIFO, DELAYED | LEVELLED, groups_behind_by_delay},
 	{RS_OP_SERIES_BEHIND, KEYS, DELAYED, keys_behind_by_delay},
 	{RS_OP_SERIES_BEHIND, KEYS, LEVELLED, keys_behind_by_level},
 	{RS_OP_NEXT_DUE, 0, LEVELLED, next_due_by_level},

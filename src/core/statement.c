@@ -85,8 +85,8 @@ is_claim(rs_operation operation)
 	return operation >= RS_OP_CLAIM_ROW && operation <= RS_OP_CLAIM_RUN_PAYLOAD;
 }
 
-/* The largest number of pieces of a claim, including those that a lease adds. */
-#define MAX_PIECES 20
+/* The largest number of pieces of a statement, including those that a lease adds. */
+#define MAX_PIECES 64
 
 rs_statement
 rs_statement_render(rs_dialect dialect, rs_operation operation, int index, const rs_table *table,

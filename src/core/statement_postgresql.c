@@ -37,33 +37,36 @@
 	"[locked_until:, ruststream_row.{locked_until}][retry_after:, ruststream_row.{retry_after}]"
 
 /*
- * The first due row of the next partition key that has one.  If 100 rows wait, this is the last of
- * them instead, so that the next step can skip the rest of its key.
+ * The first due row of the next partition key that has one.  If 20 rows wait, this is the last of
+ * them instead, because RS_OP_SERIES passes many such rows more cheaply.
  */
 #define NEXT_TURN(which)                                                                           \
-	"SELECT ruststream_row.{id}, ruststream_row.{partition_key} FROM (SELECT " TURN_COLUMNS        \
-	"[retry_after:, pg_catalog.row_number() OVER (" TURN_ORDER                                     \
+	"SELECT ruststream_row.{id}, ruststream_row.{partition_key}, " DUE_TIME                        \
+	" FROM (SELECT " TURN_COLUMNS "[retry_after:, pg_catalog.row_number() OVER (" TURN_ORDER       \
 	" ROWS UNBOUNDED PRECEDING) AS ruststream_number] FROM {table} AS ruststream_row{}" READ_GROUP \
 		UNPROCESSED which TURN_ORDER " OFFSET 0)"                                                  \
 	" AS ruststream_row{}[retry_after:" WHERE " (ruststream_row.ruststream_number"                 \
-	" OPERATOR(pg_catalog.>=) 100 OR (ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now)"   \
+	" OPERATOR(pg_catalog.>=) 20 OR (ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now)"    \
 	" IS NOT TRUE)]" UNLEASED NOT_LISTED " LIMIT 1"
 #define FIRST_TURN NEXT_TURN(WHERE " ruststream_row.{partition_key} IS NOT NULL")
 #define TURN_BEHIND NEXT_TURN(KEYS_BEHIND)
 #define SECOND_TURN                                                                                \
 	NEXT_TURN(WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) ruststream_turn.key")
-#define LOOSE_TURN FIND((CANDIDATE, OF_NO_KEY, TURN_ORDER, " LIMIT 1"), "")
+#define LOOSE_TURN                                                                                 \
+	FIND((CANDIDATE ", NULL::pg_catalog.timestamptz", OF_NO_KEY, TURN_ORDER, " LIMIT 1"), "")
 #define TURNS(first)                                                                               \
-	"WITH RECURSIVE ruststream_turn (id, key) AS ((" first ") UNION ALL SELECT ruststream_next.*"  \
-	" FROM ruststream_turn CROSS JOIN LATERAL (" SECOND_TURN ") AS ruststream_next)"               \
-	" SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key FROM ruststream_turn"  \
-	" UNION ALL (" LOOSE_TURN ") LIMIT :limit"
+	"WITH RECURSIVE ruststream_turn (id, key, due) AS ((" first ") UNION ALL"                      \
+	" SELECT ruststream_next.* FROM ruststream_turn CROSS JOIN LATERAL (" SECOND_TURN ")"          \
+	" AS ruststream_next WHERE (ruststream_turn.due OPERATOR(pg_catalog.>) :now) IS NOT TRUE)"     \
+	" SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key, ruststream_turn.due"  \
+	" FROM ruststream_turn UNION ALL (" LOOSE_TURN ") LIMIT :limit"
 
 /* Reading ten rows takes about as long as a step of TURNS. */
 #define NEAR_ROWS                                                                                  \
 	FIND((TURN_COLUMNS, KEYS_BEHIND, TURN_ORDER, " LIMIT :limit OPERATOR(pg_catalog.*) 10"), "")
 #define NEAR_TURNS                                                                                 \
-	"SELECT DISTINCT ON (ruststream_row.{partition_key}) " CANDIDATE " FROM (" NEAR_ROWS ")"       \
+	"SELECT DISTINCT ON (ruststream_row.{partition_key}) " CANDIDATE ", " DUE_TIME                 \
+	" FROM (" NEAR_ROWS ")"                                                                        \
 	" AS ruststream_row{}" DUE UNLEASED NOT_LISTED                                                 \
 	" ORDER BY ruststream_row.{partition_key} LIMIT :limit"
 
@@ -106,18 +109,6 @@
 	WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(SELECT ruststream_row.{id}"      \
 		  " FROM {table} AS ruststream_row{}" OF_THESE UNPROCESSED UNLEASED which                  \
 		  " FOR UPDATE SKIP LOCKED))"
-
-#define NEXT_GROUP(behind)                                                                         \
-	"SELECT ruststream_row.{group} FROM {table} AS ruststream_row{}" UNPROCESSED behind            \
-	" ORDER BY ruststream_row.{group} LIMIT 1"
-#define GROUPS_BEHIND WHERE " ruststream_row.{group} OPERATOR(pg_catalog.>) :group"
-#define GROUPS_BEHIND_SERIES                                                                       \
-	WHERE " ruststream_row.{group} OPERATOR(pg_catalog.>) ruststream_series.series"
-#define WALK_GROUPS(behind)                                                                        \
-	WALK(NEXT_GROUP(behind), NEXT_GROUP(GROUPS_BEHIND_SERIES))                                     \
-	"[retry_after:(SELECT ruststream_row.{retry_after} FROM {table} AS ruststream_row{}" WHERE     \
-	" ruststream_row.{group} OPERATOR(pg_catalog.=) ruststream_series.series" UNPROCESSED          \
-		CLAIM_ORDER " LIMIT 1)][!retry_after:NULL]::pg_catalog.timestamptz" END_WALK
 
 #define FIFO RS_WITH_SERIES(RS_SERIES_GROUP)
 #define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
@@ -293,21 +284,21 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 								 .forms = CLAIMING,
 								 .series = KEYS},
 
-	/*
-	 * The groups, one after the other, with the time at which their heads are due.  The method is
-	 * the same as in search_postgresql.c.
-	 */
-	[RS_OP_SERIES] = {.statements = {WALK_GROUPS("")}, .series = FIFO | KEYS},
-	[RS_OP_SERIES_BEHIND] = {.statements = {WALK_GROUPS(GROUPS_BEHIND)}, .series = FIFO | KEYS},
+	/* search_postgresql.c has these statements. */
+	[RS_OP_SERIES] = {.statements = {""}, .series = FIFO | KEYS},
+	[RS_OP_SERIES_BEHIND] = {.statements = {""}, .series = FIFO | KEYS},
 
 	/*
 	 * A candidate for each partition key in the order of the keys, and then a row without a key.
+	 * If a candidate is not due, the statement has given up, and the later keys are missing.
 	 *
-	 * WITH RECURSIVE ruststream_turn (id, key) AS (
+	 * WITH RECURSIVE ruststream_turn (id, key, due) AS (
 	 *     (.. the first due row of the first key ..)
 	 *     UNION ALL SELECT ruststream_next.* FROM ruststream_turn
-	 *     CROSS JOIN LATERAL (.. the first due row after that key ..) AS ruststream_next)
-	 * SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key FROM ruststream_turn
+	 *     CROSS JOIN LATERAL (.. the first due row after that key ..) AS ruststream_next
+	 *     WHERE .. ruststream_turn is due ..)
+	 * SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key, ruststream_turn.due
+	 * FROM ruststream_turn
 	 * UNION ALL (.. the first row without a key, even if it is not due ..)
 	 * LIMIT :limit
 	 */

@@ -106,6 +106,7 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 		case RS_PARAM_PAYLOAD:
 			return queue->type[RS_ROLE_PAYLOAD];
 		case RS_PARAM_PARTITION_KEY:
+		case RS_PARAM_LAST_KEY:
 			return queue->type[RS_ROLE_PARTITION_KEY];
 		case RS_PARAM_PARTITION_KEYS:
 			return get_array_type(queue->type[RS_ROLE_PARTITION_KEY]);
@@ -133,6 +134,8 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 		case RS_PARAM_PRIORITY:
 		case RS_PARAM_FLOOR_PRIORITY:
 			return INT8OID;
+		case RS_PARAM_MAY_SCAN:
+			return BOOLOID;
 		case RS_PARAM_COUNT:
 			break;
 	}

@@ -12,8 +12,9 @@
  * moves back if claimed rows are released without a delivery.  No lock spans a claim, so claims
  * that overlap begin at the same position, and can give a key one more turn.
  *
- * No index leads past keys whose rows all wait, and there may be a million of them.  So if the ring
- * yields too little, the claim looks whether it can list all due rows instead.
+ * The skip scan is cheap to start, but it reads the rows that wait, and there may be a million of
+ * them.  So it soon gives up, and the claim goes on with the statement of the walk (series.c),
+ * which jumps to the keys that have due rows.
  *
  *-------------------------------------------------------------------------
  */
@@ -26,11 +27,8 @@
 #include "miscadmin.h"
 #include "utils/typcache.h"
 
-/* After this many portions of the ring, a claim tries to list the due rows. */
-#define SHORT_SEARCH 2
-
-/* The size of that list, and of the later portions.  The first portions are smaller. */
-#define MAX_CANDIDATES (RS_MAX_GUARDS + 2)
+/* The smallest portion of the walk, which reads some waiting keys before it jumps. */
+#define MIN_WALK 8
 
 /* After a plain scan has found too few keys, this many portions use only the skip scan. */
 #define SKIP_SCANS 16
@@ -42,7 +40,18 @@ typedef struct Ring
 	Oid collation;
 	int limit;
 	int found;
+	int seen;   /* the number of candidates so far */
+	bool walks; /* the skip scan has given up */
 } Ring;
+
+/* Candidates for consecutive members of the ring. */
+typedef struct Portion
+{
+	RsDelivery *rows;
+	int count;
+	NullableDatum last; /* the next portion begins after this member */
+	bool is_end;        /* no member follows */
+} Portion;
 
 /* The member after the last key.  A portion that follows it begins with the first key. */
 static const NullableDatum no_key = {.isnull = true};
@@ -91,29 +100,12 @@ take_turns(Ring *ring, const RsDelivery *rows, int count)
 	ring->found = rs_claim_candidates(claim, rows + keys, count - keys, ring->found, ring->limit);
 }
 
-/*
- * If few rows are due, give a turn to each of their keys that follows the key of "last", and return
- * true.
- */
+/* Return true if a candidate was not due when the statement with these values ran. */
 static bool
-take_few(Ring *ring, const RsDelivery *last)
+is_waiting(const RsDelivery *candidate, const RsValues *values)
 {
-	RsDelivery *rows = palloc0(sizeof(RsDelivery) * MAX_CANDIDATES);
-	int count = 0;
-	int due;
-
-	ring->claim->engine->mark.is_set = false;
-	due = rs_find_first(ring->claim, true, rows, MAX_CANDIDATES);
-	if (due == MAX_CANDIDATES)
-		return false;
-	qsort_arg(rows, due, sizeof(RsDelivery), compare_turns, ring);
-	for (int i = 0; i < due; i++)
-	{
-		if (compare_turns(&rows[i], count > 0 ? &rows[count - 1] : last, ring) > 0)
-			rows[count++] = rows[i];
-	}
-	take_turns(ring, rows, count);
-	return true;
+	return candidate->row.was_delayed &&
+		   candidate->row.due > DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
 }
 
 /*
@@ -134,37 +126,108 @@ read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
 	return false;
 }
 
-/* Find a candidate for each of the next keys.  After NULL, begin with the first key. */
-static int
-read_portion(const Ring *ring, NullableDatum after, RsDelivery *rows, int size)
+/* Find candidates for the next keys by the skip scan.  After NULL, begin with the first key. */
+static Portion
+scan_portion(Ring *ring, NullableDatum after, int size)
 {
 	static const rs_operation operations[2][3] = {{[2] = RS_OP_TURNS_BEHIND}, {[2] = RS_OP_TURNS}};
 	RsEngine *engine = ring->claim->engine;
+	Portion portion = {.rows = palloc0(sizeof(RsDelivery) * size), .last = after};
 	RsValues values;
+	int count = size;
 
 	rs_claim_values(engine, size, &values);
 	if (!after.isnull)
-	{
 		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
-		if (ring->limit > 1 && read_near(engine, &values, rows, size))
-			return size;
+	if (after.isnull || ring->limit == 1 || !read_near(engine, &values, portion.rows, size))
+		count = rs_find(engine, operations[after.isnull], true, &values, portion.rows);
+	while (portion.count < count && !is_waiting(&portion.rows[portion.count], &values))
+		portion.last = key_of(&portion.rows[portion.count++]);
+	ring->walks = portion.count < count;
+	portion.is_end = !ring->walks && (count < size || portion.last.isnull);
+	return portion;
+}
+
+/* Do the same with the statement of the walk, which need not search beyond "last". */
+static Portion
+walk_portion(const Ring *ring, NullableDatum after, NullableDatum last, int size)
+{
+	static const rs_operation operations[2][3] = {{[2] = RS_OP_SERIES_BEHIND},
+												  {[2] = RS_OP_SERIES}};
+	RsEngine *engine = ring->claim->engine;
+	Portion portion = {.rows = palloc0(sizeof(RsDelivery) * size)};
+	RsValues values;
+	int count;
+
+	rs_claim_values(engine, size, &values);
+	if (!after.isnull)
+		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
+	if (!last.isnull)
+		rs_value_set(&values, RS_PARAM_LAST_KEY, last.value);
+	count = rs_find(engine, operations[after.isnull], true, &values, portion.rows);
+	portion.is_end = count < size;
+	portion.last = portion.is_end ? no_key : key_of(&portion.rows[count - 1]);
+	for (int i = 0; i < count; i++)
+	{
+		portion.rows[i].row.is_of_walk = true;
+		if (!is_waiting(&portion.rows[i], &values))
+			portion.rows[portion.count++] = portion.rows[i];
 	}
-	return rs_find(engine, operations[after.isnull], true, &values, rows);
+	/* The statement does not look for rows without a key, so assume that there are some. */
+	if (portion.is_end)
+		portion.rows[portion.count++] = (RsDelivery){.row.has_series = false};
+	return portion;
 }
 
 /* If the whole ring fits into the claim, give each key its turn and return true. */
 static bool
 take_all(Ring *ring)
 {
-	RsDelivery *rows = palloc0(sizeof(RsDelivery) * (ring->limit + 1));
-	int count = read_portion(ring, no_key, rows, ring->limit + 1);
+	Portion portion = scan_portion(ring, no_key, ring->limit + 1);
 
-	if (count > ring->limit)
+	if (!portion.is_end || portion.count > ring->limit)
 		return false;
-	qsort_arg(rows, count, sizeof(RsDelivery), compare_turns, ring);
-	take_turns(ring, rows, count);
-	ring->claim->outlook.may_be_more = count > 1;
+	qsort_arg(portion.rows, portion.count, sizeof(RsDelivery), compare_turns, ring);
+	take_turns(ring, portion.rows, portion.count);
+	ring->claim->outlook.may_be_more = portion.count > 1;
 	return true;
+}
+
+/*
+ * Give a turn to the members that follow "after", up to and including "last".  Return false if the
+ * claim was full before it had seen all of them.
+ */
+static bool
+take_range(Ring *ring, NullableDatum after, NullableDatum last)
+{
+	int size = ring->limit + 1; /* one more shows whether another worker would find a row */
+
+	ring->walks = false;
+	while (ring->found < ring->limit)
+	{
+		Portion portion;
+
+		CHECK_FOR_INTERRUPTS();
+		if (ring->walks)
+		{
+			size = Max(size, MIN_WALK);
+			portion = walk_portion(ring, after, last, size);
+		}
+		else
+			portion = scan_portion(ring, after, size);
+		while (portion.count > 0 &&
+			   compare_keys(ring, key_of(&portion.rows[portion.count - 1]), last) > 0)
+			portion.count--;
+		ring->seen += portion.count;
+		take_turns(ring, portion.rows, portion.count);
+		pfree(portion.rows);
+		after = portion.last;
+		if (portion.is_end || (!after.isnull && compare_keys(ring, after, last) >= 0))
+			return true;
+		/* Many keys may be busy, so pass them with fewer statements. */
+		size = Min(size * 2, RS_MAX_GUARDS + 1);
+	}
+	return false;
 }
 
 /* Go round the ring once, until the claim is full. */
@@ -172,45 +235,20 @@ static void
 go_round(Ring *ring)
 {
 	RsClaim *claim = ring->claim;
-	NullableDatum after = claim->last_turn;
-	RsDelivery *rows = palloc0(sizeof(RsDelivery) * (ring->limit + 1));
-	int size = ring->limit + 1; /* one more shows whether another worker would find a row */
-	int seen = 0;
 
 	claim->engine->series.is_short = false;
-	for (int portions = 1; ring->found < ring->limit; portions++)
+	if (!take_range(ring, claim->last_turn, no_key))
+		return;
+	if (!claim->last_turn.isnull)
 	{
-		bool has_wrapped = compare_keys(ring, after, claim->last_turn) < 0 ||
-						   (after.isnull && !claim->last_turn.isnull);
-		int count = read_portion(ring, after, rows, size);
-		bool is_end;
-
-		CHECK_FOR_INTERRUPTS();
-		while (has_wrapped && count > 0 &&
-			   compare_keys(ring, key_of(&rows[count - 1]), claim->last_turn) > 0)
-			count--;
-		is_end = count < size || !rows[count - 1].row.has_series;
-		seen += count;
-		take_turns(ring, rows, count);
-		after = is_end ? no_key : key_of(&rows[count - 1]);
-		if (compare_keys(ring, after, claim->last_turn) == 0 || (is_end && has_wrapped))
-		{
-			claim->outlook.may_be_more = seen > 1;
-			claim->engine->series.is_short = seen <= ring->limit;
-			return;
-		}
-		if (portions >= SHORT_SEARCH && size < MAX_CANDIDATES && !is_end &&
-			ring->found < ring->limit)
-		{
-			if (take_few(ring, &rows[count - 1]))
-				return;
-			size = MAX_CANDIDATES;
-			rows = palloc0(sizeof(RsDelivery) * size);
-		}
 		/* Rows that have left the list of skipped rows early must not run again yet (skip.c). */
-		if (is_end && claim->engine->skipped.walk_until > rs_steady_now())
+		if (claim->engine->skipped.walk_until > rs_steady_now())
+			return;
+		if (!take_range(ring, no_key, claim->last_turn))
 			return;
 	}
+	claim->outlook.may_be_more = ring->seen > 1;
+	claim->engine->series.is_short = ring->seen <= ring->limit;
 }
 
 /* After all turns, fill the claim with rows without a key.  It has this one already. */

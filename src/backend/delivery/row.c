@@ -231,7 +231,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	MemoryContextSwitchTo(save);
 }
 
-/* Read a candidate's id and keys, and compute their locks. */
+/* Read a candidate's id, its keys and any due time, and compute the locks of the keys. */
 static void
 read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 {
@@ -241,6 +241,11 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 
 	candidate->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
 	candidate->lock.guard.count = 0;
+	if (SPI_tuptable->tupdesc->natts > 3)
+	{
+		candidate->row.due = DatumGetTimestampTz(rs_fetch(row, 4, TIMESTAMPTZOID, &isnull));
+		candidate->row.was_delayed = !isnull;
+	}
 	key = rs_fetch(row, 2, TEXTOID, &isnull);
 	if (!isnull)
 	{

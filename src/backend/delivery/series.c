@@ -26,7 +26,8 @@
  * A skip scan of the index, called the walk, fills the list.  One descent leads from a series to
  * the next.  When all series found so far have had their turn, the walk reads another portion,
  * whose series are tried next.  So no series starves.  If no series in the list has a row to take,
- * the walk continues until it finds one, or has seen all series.
+ * the walk continues until it finds one, or has seen all series.  Its statement jumps over long
+ * stretches of series whose rows all wait (core/search_postgresql.c).
  *
  * A claim for several rows also walks on to get all of them.  But the queue may have only a few
  * series with due rows, and a million that wait.  So a claim that has a row gives up after some
@@ -367,9 +368,12 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
 /*
  * Read the next portion, and return the number of its series that may have a row to take.  Those
  * that the list lacks become its next series, and *added is their number.
+ *
+ * A jump over FIFO groups can scan the whole index.  So set may_scan only if the list has no more
+ * rows for the claim.
  */
 static int
-walk_on(RsClaim *claim, int *added)
+walk_on(RsClaim *claim, bool may_scan, int *added)
 {
 	RsEngine *engine = claim->engine;
 	RsSeriesList *list = engine->series.list;
@@ -387,6 +391,7 @@ walk_on(RsClaim *claim, int *added)
 	}
 	*added = 0;
 	rs_claim_values(engine, PORTION, &values);
+	rs_value_set(&values, RS_PARAM_MAY_SCAN, BoolGetDatum(may_scan));
 	if (is_behind)
 		rs_value_set(&values, rs_series_parameter(table), list->cursor.value);
 	else if (!list->has_cursor && rs_table_series(table) == RS_SERIES_PARTITION_KEY)
@@ -399,8 +404,8 @@ walk_on(RsClaim *claim, int *added)
 	for (int i = 0; i < found; i++)
 	{
 		bool isnull;
-		NullableDatum series = {.value = rs_fetch(i, 1, list->type, &isnull)};
-		TimestampTz time = DatumGetTimestampTz(rs_fetch(i, 2, TIMESTAMPTZOID, &isnull));
+		NullableDatum series = {.value = rs_fetch(i, 3, list->type, &isnull)};
+		TimestampTz time = DatumGetTimestampTz(rs_fetch(i, 4, TIMESTAMPTZOID, &isnull));
 
 		if (time > DatumGetTimestampTz(values.value[RS_PARAM_NOW]))
 			rs_note_due(&claim->outlook, time);
@@ -486,7 +491,7 @@ search_series(Search *search)
 
 		CHECK_FOR_INTERRUPTS();
 		has_begun |= !list->has_cursor;
-		due = walk_on(search->claim, &added);
+		due = walk_on(search->claim, has_tried_all || list->count == 0, &added);
 		in_vain += search->found > 0 && due == 0;
 		try_list(search, has_tried_all ? added : list->count);
 		has_tried_all = true;
@@ -513,7 +518,8 @@ rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take)
 
 /*
  * Take the candidates that are the heads of their keys, with one statement for all.  Leave room for
- * the candidates without a key.  try_series finds the heads that this statement misses.
+ * the candidates without a key.  try_series finds the heads that this statement misses.  It also
+ * gets the candidates of the walk, because these may be rows that the engine skips.
  */
 static void
 take_heads(Search *search, const RsDelivery *const *candidates, int count)
@@ -537,7 +543,7 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 
 		if (!candidate->row.has_series)
 			room -= !search->has_loose;
-		else if (!is_running(search, candidate->row.series) &&
+		else if (!candidate->row.is_of_walk && !is_running(search, candidate->row.series) &&
 				 rs_guard_try(&candidate->lock.guard, false))
 		{
 			ids[guards] = candidate->row.id;

@@ -48,8 +48,8 @@ END $$;
  * The function claim_N of such a subscription: go round the ring once, beginning after last_series.  The rows without a
  * key get one place in the claim, and also the places that are left at the end.
  *
- * Each step finds the next due row of another key, or gives up after 100 rows that wait.  No index leads past keys
- * whose rows all wait.  So after a step in vain, look whether "few" can list all due rows.
+ * Each step finds the next due row of another key, or gives up after 20 rows that wait.  If steps keep giving up, the
+ * claim jumps to the next key with a due row.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.fair_template()
 RETURNS text
@@ -57,11 +57,11 @@ LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 WITH step (template) AS (SELECT $template$
-			SELECT q.{series} INTO series FROM (
+			SELECT q.{series}, true {due} INTO series, is_due FROM (
 				SELECT q.{id}, q.{series} [[lease: , q.{locked_until}]] [[retry_after: , q.{retry_after},
 					row_number() OVER (ORDER BY q.{series}, {order} ROWS UNBOUNDED PRECEDING) AS ruststream_number]]
 				FROM {table} AS q WHERE {own_rows} AND q.{series} %s ORDER BY q.{series}, {order} OFFSET 0) AS q
-			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 100]]) {free} {not_skipped} LIMIT 1;$template$),
+			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 20]]) {free} {not_skipped} LIMIT 1;$template$),
 loose (template) AS (SELECT $template$
 				SELECT * FROM ruststream_internal.loose_{subscription}(%s, skipped_ids || taken_ids, returns,
 					round_horizon, aside_ids, start, NULL, NULL, false, false, busy, path)$template$)
@@ -72,10 +72,10 @@ DECLARE
 	first {series_type} := last_series;
 	series {series_type} := first;
 	candidate ruststream_internal.delivery;
-	few {id_type}[];
+	is_due boolean;
 	taken_ids pg_catalog.text[];
 	taken integer := 0;
-	misses integer := 0;
+	waiting integer := 0;
 	has_wrapped boolean := false;
 	is_behind boolean;
 	round_horizon pg_catalog.timestamptz := horizon;
@@ -84,11 +84,7 @@ BEGIN
 	-- A key's row that has returned waits for no round, because a round includes the backlogs of all keys.
 	horizon := now;
 	LOOP
-		IF cardinality(few) <= 100 THEN
-			SELECT q.{series} INTO series FROM (
-				SELECT q.{series} FROM {table} AS q WHERE q.{id} = ANY (few) OFFSET 0) AS q
-			WHERE q.{series} > series OR series IS NULL ORDER BY q.{series} LIMIT 1;
-		ELSIF series IS NULL THEN $template$ || format(s.template, 'IS NOT NULL') || $template$
+		IF series IS NULL THEN $template$ || format(s.template, 'IS NOT NULL') || $template$
 		ELSE $template$ || format(s.template, '> series') || $template$
 		END IF;
 		IF has_wrapped THEN
@@ -108,14 +104,10 @@ BEGIN
 		IF candidate.id IS NOT NULL THEN
 			RETURN NEXT candidate;
 			taken := taken + 1;
-		ELSIF series IS NOT NULL THEN
-			misses := misses + 1;
+		ELSIF NOT is_due THEN
+			{pass_waiting}
 		END IF;
 		EXIT WHEN taken = max_rows OR has_wrapped AND (first IS NULL OR NOT may_wrap);
-		IF misses = 3 AND few IS NULL THEN
-			few := ARRAY(SELECT d.id FROM ruststream_internal.scan_{subscription}(
-				101, skipped_ids, returns, horizon, aside_ids, NULL, NULL, NULL, false, false, busy, path) AS d);
-		END IF;
 	END LOOP;
 	IF taken < max_rows AND cardinality(taken_ids) > 0 THEN
 		FOR candidate IN $template$ || format(l.template, 'max_rows - taken') || $template$

@@ -206,6 +206,8 @@ BEGIN
 		-- The count stops at the column's largest value, because an overflow would fail the claim.
 		'last_counted', CASE ruststream_internal.column_type(queue.relation, queue.attempt_column)
 			WHEN 'int2'::regtype THEN 32766 WHEN 'int4'::regtype THEN 2147483646 ELSE 9223372036854775806 END,
+		'always_delayed', (SELECT a.attnotnull FROM pg_attribute AS a
+			WHERE a.attrelid = queue.relation AND a.attname = queue.retry_after_column),
 		'fifo', queue.fifo,
 		'series', quote_ident(series),
 		'series_type', ruststream_internal.type_name(queue, series),

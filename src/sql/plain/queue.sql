@@ -555,6 +555,12 @@ BEGIN
 	FOR missing IN SELECT m.statement FROM ruststream_internal.missing_indexes(queue) AS m LOOP
 		EXECUTE missing;
 	END LOOP;
+	IF queue.fifo OR queue.partition_key_column IS NOT NULL THEN
+		missing := ruststream_internal.undelayed_index(queue.relation);
+		IF missing IS NOT NULL THEN
+			EXECUTE missing;
+		END IF;
+	END IF;
 	PERFORM ruststream_internal.attach(queue);
 	RETURN queue.relation;
 END $$;

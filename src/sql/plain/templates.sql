@@ -5,7 +5,8 @@
  *	watch_N		locks the table, and returns a text that changes with the subscription, its tables or its handler
  *	claim_N		returns the next rows, locked
  *	scan_N		partition keys: returns the first due rows, whatever their keys are
- *	loose_N		fair: returns the next rows without a partition key, locked
+ *	loose_N		partition keys: returns the next rows without a key, locked
+ *	jump_N		passes the FIFO groups or partition keys whose rows all wait
  *	head_N		locks the next row of one FIFO group or partition key
  *	next_N		workers_per_key above 1: returns the next rows of one partition key that are not running, locked
  *	last_N		advisory lock form: returns the last due row whose key is busy
@@ -161,6 +162,72 @@ END$template$::pg_catalog.text;
 $$;
 
 /*
+ * Return the last of the series without a due row that directly follow the given series, or else the given one.
+ * If there is a bound, pass only the series before it.
+ *
+ * Search for the next series with an undelayed row, and then for an earlier one with a row whose delay is over.
+ * src/core/search_postgresql.c explains the searches, and the lists that replace them if few rows are due.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.jump_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+WITH search (template) AS (SELECT $template$
+	[[!fifo:
+	few := ARRAY(
+		(SELECT q.{series} FROM {table} AS q WHERE {own_rows} [[priority: AND q.{priority} IS NULL]] AND %1$s
+			ORDER BY {order} LIMIT 101)
+		[[priority: UNION ALL SELECT r.* FROM unnest(levels) AS l (priority), LATERAL (
+			SELECT q.{series} FROM {table} AS q WHERE {own_rows} AND q.{priority} = l.priority AND %1$s
+			ORDER BY {order} LIMIT 101) AS r LIMIT 101]]);]]
+	IF cardinality(few) <= 100 AND cardinality(levels) <= 100 THEN
+		-- Compare in the column's collation.
+		SELECT r.key INTO nearest FROM (
+			SELECT COALESCE((SELECT q.{series} FROM {table} AS q WHERE false), k.key) FROM unnest(few) AS k (key)
+		) AS r (key) WHERE r.key > series AND (r.key < target) IS NOT FALSE ORDER BY r.key LIMIT 1;
+	ELSIF target IS NULL THEN
+		SELECT q.{series} INTO nearest FROM {table} AS q
+			WHERE {own_rows} AND q.{series} > series AND %1$s ORDER BY %2$s LIMIT 1;
+	ELSE
+		SELECT q.{series} INTO nearest FROM {table} AS q
+			WHERE {own_rows} AND q.{series} > series AND q.{series} < target AND %1$s ORDER BY %2$s LIMIT 1;
+	END IF;
+	target := COALESCE(nearest, target);$template$)
+SELECT $template$
+DECLARE
+	now pg_catalog.timestamptz := clock_timestamp();
+	series {series_type} := series_text;
+	levels bigint[] := ARRAY[ ]::int8[];
+	few {series_type}[];
+	nearest {series_type};
+	target {series_type} := bound_text;
+BEGIN
+	[[retry_after:
+	{use_path}
+	[[!fifo: [[priority:
+	levels := ARRAY(
+		WITH RECURSIVE l (priority) AS (
+			(SELECT q.{priority} FROM {table} AS q
+				WHERE {own_rows} AND q.{priority} IS NOT NULL ORDER BY {order} LIMIT 1)
+			UNION ALL SELECT r.* FROM l, LATERAL (SELECT q.{priority} FROM {table} AS q
+				WHERE {own_rows} AND q.{priority} > l.priority ORDER BY {order} LIMIT 1) AS r)
+		SELECT l.priority FROM l LIMIT 101);]] ]]
+	[[!always_delayed: $template$ || format(s.template, 'q.{retry_after} IS NULL', 'q.{series}') || ']]'
+	|| format(s.template, 'q.{retry_after} <= now', 'q.{series}, {order}') || $template$
+	IF target IS NULL THEN
+		SELECT q.{series} INTO nearest FROM {table} AS q
+			WHERE {own_rows} AND q.{series} > series ORDER BY q.{series} DESC LIMIT 1;
+	ELSE
+		SELECT q.{series} INTO nearest FROM {table} AS q
+			WHERE {own_rows} AND q.{series} > series AND q.{series} < target ORDER BY q.{series} DESC LIMIT 1;
+	END IF;]]
+	RETURN concat(COALESCE(nearest, series));
+END$template$
+FROM search AS s;
+$$;
+
+/*
  * Claim from FIFO groups or partition keys.  With keys, first try the keys of the first due rows.  If these are busy,
  * or the queue has FIFO groups, give each series a turn, beginning after last_series.  The guards do not keep this
  * transaction from the series that it has claimed already, so "running" lists these.
@@ -188,6 +255,8 @@ DECLARE
 	misses integer := 0;
 	has_wrapped boolean := false;
 	is_due boolean;
+	first_is_due boolean;
+	waiting integer := 0;
 BEGIN
 	{use_path}
 	[[!fifo:
@@ -223,16 +292,15 @@ BEGIN
 	END IF;]]
 	series := first;
 	LOOP
-		SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q
+		SELECT q.{series}, {head_is_due}, true {due} INTO series, is_due, first_is_due FROM {table} AS q
 			WHERE {own_rows} AND q.{series} > series ORDER BY q.{series}, {order} LIMIT 1;
 		IF series IS NULL THEN
 			[[!fifo:
 			-- The rows without a key have their turn after the last key.
 			IF NOT has_wrapped THEN
 				FOR candidate IN
-					SELECT ({delivery}).* FROM {table} AS q
-					WHERE {own_rows} AND q.{series} IS NULL {due} {free} {not_skipped}
-					ORDER BY q.{series}, {order} LIMIT max_rows - taken FOR UPDATE SKIP LOCKED
+					SELECT * FROM ruststream_internal.loose_{subscription}(max_rows - taken, skipped::text[], returns,
+						horizon, aside_ids, NULL, NULL, NULL, false, false, busy, path)
 				LOOP
 					RETURN NEXT candidate;
 					taken := taken + 1;
@@ -240,7 +308,7 @@ BEGIN
 			END IF;]]
 			EXIT WHEN has_wrapped OR NOT may_wrap AND first IS NOT NULL OR taken = max_rows;
 			has_wrapped := true;
-			SELECT q.{series}, {head_is_due} INTO series, is_due FROM {table} AS q
+			SELECT q.{series}, {head_is_due}, true {due} INTO series, is_due, first_is_due FROM {table} AS q
 				WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series}, {order} LIMIT 1;
 		END IF;
 		EXIT WHEN series IS NULL OR has_wrapped AND series > first;
@@ -261,6 +329,10 @@ BEGIN
 			candidate.series := concat(series);
 			RETURN NEXT candidate;
 			EXIT;
+		END IF;
+		-- A jump over FIFO groups can scan the whole index, so it waits until the recent groups have no row.
+		IF candidate.id IS NULL AND NOT first_is_due [[fifo: AND taken = 0 AND NOT may_pause]] THEN
+			{pass_waiting}
 		END IF;
 	END LOOP;
 END$template$::pg_catalog.text;
@@ -525,6 +597,12 @@ DECLARE
 		['refuse_twin', $template$[[id_may_repeat:
 			PERFORM ruststream_internal.operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
+		-- A step passes any number of waiting rows of one series, so it can be cheaper than a jump.
+		['pass_waiting', 'waiting := waiting + 1;
+			IF waiting >= 5 THEN
+				series := ruststream_internal.jump_{subscription}(
+					concat(series), CASE WHEN has_wrapped AND first IS NOT NULL THEN concat(first) END, path);
+			END IF;'],
 		-- This test of the first row of a series saves most calls of head_N.
 		['head_is_due', '(true [[fifo: {due} AND NOT {is_waiting} OR q.{id} = ANY (skipped)]]
 			[[!fifo: [[!coalescing: [[!overlap: AND NOT ({is_waiting} {due} AND q.{id} <> ALL (skipped))]] ]] ]])'],
@@ -582,10 +660,12 @@ END$template$),
 			ruststream_internal.fair_template(), ruststream_internal.series_template(),
 			ruststream_internal.scan_template())),
 		-- This is the scan of a queue without series, within the range of the key's index that has no key.
-		('loose', 'fair', claiming, replace(replace(replace(ruststream_internal.scan_template(),
+		('loose', 'partition_key', claiming, replace(replace(replace(ruststream_internal.scan_template(),
 			'[[!series:', '[[series:'), '{own_rows}', '{own_rows} AND q.{series} IS NULL'),
 			'{order}', 'q.{series}, {order}')),
 		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),
+		('jump', 'series', '(series_text text, bound_text text, path text) RETURNS text' || planned,
+			ruststream_internal.jump_template()),
 		('head', 'series', '(series_text text, skipped_ids text[], returns jsonb, horizon timestamptz,
 			aside_ids text[], busy bigint[], path text)
 			RETURNS ruststream_internal.delivery' || planned, format('[[overlap: %s ]] [[!overlap: %s ]]',

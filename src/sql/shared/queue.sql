@@ -1,5 +1,5 @@
 /*
- * The rule of both editions for attaching a queue again while it has subscriptions.
+ * The rules of both editions for creating a queue, and for changing it while it has subscriptions.
  */
 
 /*
@@ -30,6 +30,33 @@ BEGIN
 				'because a row that is being handled could be handled twice.',
 			HINT = 'Detach the queue first.  That deletes its subscriptions.';
 	END IF;
+END $$;
+
+/*
+ * Return the command for the index by which claims jump over the FIFO groups or partition keys whose rows all wait.
+ * The table must be one of create_queue, and have such groups or keys.  Return NULL if it has the index already.
+ *
+ * Claims also work without this index, so attach_queue does not ask for it.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.undelayed_index(relation regclass)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	present pg_catalog.name[] := ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = relation);
+	columns pg_catalog.name[] := ARRAY(
+		SELECT c FROM unnest('{group_name, partition_key, id}'::name[]) AS c WHERE c = ANY (present));
+BEGIN
+	IF EXISTS (SELECT FROM pg_index AS i WHERE i.indrelid = relation AND i.indpred IS NOT NULL AND columns = ARRAY(
+		SELECT a.attname FROM unnest(i.indkey) WITH ORDINALITY AS k (attnum, n)
+		JOIN pg_attribute AS a ON a.attrelid = relation AND a.attnum = k.attnum ORDER BY k.n))
+	THEN
+		RETURN NULL;
+	END IF;
+	RETURN format('CREATE INDEX ON %s (%s) WHERE retry_after IS NULL%s%s', relation, array_to_string(columns, ', '),
+		CASE WHEN 'partition_key' = ANY (present) THEN ' AND partition_key IS NOT NULL' END,
+		CASE WHEN 'processed_at' = ANY (present) THEN ' AND processed_at IS NULL' END);
 END $$;
 
 -- Return the table that a user's text names in the user's search path, or NULL.

@@ -516,6 +516,20 @@ form_argument(Datum value)
 	return form;
 }
 
+/* Create the optional index of a queue with FIFO groups or partition keys, unless it exists. */
+static void
+create_undelayed_index(Oid relid)
+{
+	NullableDatum table = {ObjectIdGetDatum(relid)};
+	NullableDatum command = rs_call_as_extension("undelayed_index", 1, &table);
+
+	if (command.isnull)
+		return;
+	rs_execute_as_caller(TextDatumGetCString(command.value));
+	rs_require_same(rs_call_as_extension("undelayed_index", 1, &table).isnull,
+					rs_relation_label(relid));
+}
+
 /* Attach a table that has the shape of a new queue, and create the indexes that its claims lack. */
 static Oid
 attach_new_queue(Oid relid, const NewQueue *new_queue)
@@ -531,6 +545,8 @@ attach_new_queue(Oid relid, const NewQueue *new_queue)
 	foreach (cell, missing)
 		rs_execute_as_caller(((RsMissingIndex *) lfirst(cell))->statement);
 	rs_require_same(rs_queue_missing_indexes(&queue) == NIL, rs_relation_label(relid));
+	if (rs_table_series(&queue.table) != RS_SERIES_NONE)
+		create_undelayed_index(relid);
 	attach(&row);
 	return relid;
 }
