@@ -118,6 +118,59 @@ ALTER TABLE typed ALTER partition_key TYPE int USING ascii(partition_key);
 CALL ruststream.drain('typed', 2);
 SELECT delivered();
 
+-- New keys that keep rising do not keep a round from ending.  This returns how many tasks overtake the
+-- task of an old key, while each claimed task is replaced by running the statement "arrival".
+CREATE FUNCTION overtaking(queue text, arrival text, backlog int DEFAULT 5, rows int DEFAULT 1) RETURNS int
+LANGUAGE plpgsql AS $$
+DECLARE
+	task record;
+	count int := 0;
+BEGIN
+	FOR i IN 1..backlog LOOP
+		EXECUTE format(arrival, queue) USING 1000 + i;
+	END LOOP;
+	FOR i IN 1..4 * backlog LOOP
+		FOR task IN SELECT * FROM ruststream.claim(queue, rows) LOOP
+			IF task.payload = '1000' THEN
+				RETURN count;
+			END IF;
+			PERFORM ruststream.settle(queue, task.id, lease => task.lease);
+			count := count + 1;
+			EXECUTE format(arrival, queue) USING 1000 + backlog + count;
+		END LOOP;
+		IF i = 1 THEN
+			EXECUTE format(arrival, queue) USING 1000;
+		END IF;
+	END LOOP;
+	RETURN NULL;
+END $$;
+SELECT count(ruststream.subscribe(q, ruststream.create_queue(q, 'lease', partition_key => true), NULL, fair => true, lease => '1 h'))
+FROM unnest('{rising,below_last,several,falling_ids,reminders}'::text[]) AS q;
+SELECT add('below_last', 'z', 3), add('several', 'z', 3);
+INSERT INTO reminders (partition_key, payload, retry_after) SELECT i, to_jsonb(i), 'infinity' FROM generate_series(1000, 1030) AS i;
+SELECT q, overtaking(q, 'INSERT INTO %s (partition_key, payload) VALUES ($1, to_jsonb($1))', rows => rows)
+FROM (VALUES ('rising', 1), ('below_last', 1), ('several', 2)) AS v (q, rows);
+SELECT overtaking('falling_ids', 'INSERT INTO %s (id, partition_key, payload) VALUES (-$1, $1, to_jsonb($1))');
+SELECT overtaking('reminders', 'UPDATE %s SET retry_after = clock_timestamp() WHERE partition_key = $1::text');
+-- The same holds for the turns of FIFO groups.
+SELECT ruststream.subscribe('streams', ruststream.create_queue('streams', 'lease', groups => true, fifo => true), NULL,
+	group_name => '*', lease => '1 h');
+SELECT overtaking('streams', 'INSERT INTO %s (group_name, payload) VALUES ($1, to_jsonb($1))', 35) <= 3 * 35 AS ends;
+
+-- A new key ahead of the position joins the round, also after other new keys have done so.
+SELECT make('joined'), add('joined', 'b', 3), add('joined', 'd', 3);
+CALL ruststream.drain('joined', 2);
+SELECT add('joined', 'c', 1);
+CALL ruststream.drain('joined', 1);
+SELECT add('joined', 'e', 1);
+CALL ruststream.drain('joined', 2);
+SELECT delivered();
+-- If only a row for the next round is due, the claim begins that round.
+DELETE FROM joined;
+SELECT add('joined', 'f', 1);
+CALL ruststream.drain('joined', 1);
+SELECT delivered();
+
 -- Refusals.
 \set VERBOSITY default
 \set SHOW_CONTEXT never

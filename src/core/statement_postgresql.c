@@ -289,6 +289,17 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_SERIES_BEHIND] = {.statements = {""}, .series = FIFO | KEYS},
 
 	/*
+	 * SELECT (SELECT ruststream_row."id" FROM .. ORDER BY ruststream_row."id" DESC LIMIT 1),
+	 *     ruststream_row."partition_key"
+	 * FROM .. WHERE .. ORDER BY ruststream_row."partition_key" DESC LIMIT 1
+	 */
+	[RS_OP_CUTOFF] =
+		{.statements = {"SELECT (SELECT ruststream_row.{id} FROM {table} AS ruststream_row"
+						" ORDER BY ruststream_row.{id} DESC LIMIT 1), " SERIES OF_ALL_SERIES
+							ANY_SERIES " ORDER BY " SERIES " DESC LIMIT 1"},
+		 .series = FIFO | KEYS},
+
+	/*
 	 * A candidate for each partition key in the order of the keys, and then a row without a key.
 	 * If a candidate is not due, the statement has given up, and the later keys are missing.
 	 *

@@ -80,6 +80,19 @@ SQL
 	is($ask->("SELECT count(*) FROM log WHERE key = 'large' AND n < (SELECT max(n) FROM log WHERE key <> 'large')"),
 		9, "$edition, $form: a worker gives the large tenant one turn per round");
 
+	# Each session sees one more rising key.  The old key arrives behind the position.
+	$ask->(<<'SQL');
+TRUNCATE log;
+SELECT ruststream.create_queue('rising', partition_key => true);
+INSERT INTO rising (partition_key) VALUES ('11'), ('12'), ('99');
+CREATE FUNCTION note_rising(task rising) RETURNS void LANGUAGE sql AS 'INSERT INTO log (key) VALUES (task.partition_key)';
+SELECT ruststream.subscribe('rising', 'rising', 'note_rising', workers => 0, fair => true);
+CALL ruststream.drain('rising', 1);
+INSERT INTO rising (partition_key) VALUES ('10');
+SQL
+	$ask->("INSERT INTO rising (partition_key) VALUES ('$_'); CALL ruststream.drain('rising', 1)") for 13 .. 18;
+	is($delivered->(), '11 12 13 14 15 99 10', "$edition: new sessions share the end of a round");
+
 	# The handler of key 0 holds its row lock at a gate, while another session continues the round.
 	$ask->(<<'SQL');
 TRUNCATE log;

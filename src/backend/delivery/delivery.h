@@ -33,6 +33,7 @@
 
 #include "backend/delivery/engine.h"
 #include "backend/delivery/handler.h"
+#include "backend/shmem/turn.h"
 
 /* The stage that a delivery has reached.  It decides what an error means. */
 typedef enum RsStage
@@ -59,9 +60,9 @@ typedef struct RsClaim
 	int capacity;           /* the length of that array */
 	int count;              /* the number of claimed rows */
 	bool has_skipped;       /* the search has left out skipped rows */
-	int heads_left; /* the heads of partition keys that the advisory lock form may still try */
-	NullableDatum last_turn; /* with "fair": the key that had the last turn before this claim */
-	int turns;               /* .. and the number of first rows that are a turn each */
+	int heads_left;  /* the heads of partition keys that the advisory lock form may still try */
+	RsRound *rounds; /* with "fair": the round before this claim, and after each of its turns */
+	int turns;       /* .. and the number of first rows that are a turn each */
 	RsOutlook outlook;
 
 	/* The loop of deliver.c advances these. */
@@ -425,6 +426,18 @@ extern bool rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take);
  * the same series.  Our own claims revoke such a lease, but those of other libraries do not.
  */
 extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values);
+
+/* ---------------------------------------------------------------- cutoff.c */
+
+/* Return the present cutoff, with its values in "context".  It is not set if there is no series. */
+extern RsCutoff rs_take_cutoff(RsEngine *engine, MemoryContext context);
+
+/* Return true if the cutoff is set, and a row of a series has arrived or come due after it. */
+extern bool rs_is_after_cutoff(const RsQueue *queue, const RsClaimedRow *row,
+							   const RsCutoff *cutoff);
+
+/* Compare two values of a role's column in the order of its index. */
+extern int rs_compare_values(const RsQueue *queue, rs_role role, Datum left, Datum right);
 
 /* ------------------------------------------------------------------ fair.c */
 

@@ -12,6 +12,16 @@
  * moves back if claimed rows are released without a delivery.  No lock spans a claim, so claims
  * that overlap begin at the same position, and can give a key one more turn.
  *
+ * A round must end even if new keys keep arriving ahead of the position.  But it cannot leave all
+ * new rows to the next round, because the keys between the position and such a row would get two
+ * turns before it.  So a round has two cutoffs (cutoff.c):
+ *
+ * - The start tells old rows from new ones.
+ * - When a new row gets a turn, the round takes its end, and passes the rows after that cutoff.
+ * - When an old row gets a turn, the round has made progress, and drops its end.
+ *
+ * There are only so many old rows, and each end admits only so many new ones.
+ *
  * The skip scan is cheap to start, but it reads the rows that wait, and there may be a million of
  * them.  So it soon gives up, and the claim goes on with the statement of the walk (series.c),
  * which jumps to the keys that have due rows.
@@ -33,15 +43,25 @@
 /* After a plain scan has found too few keys, this many portions use only the skip scan. */
 #define SKIP_SCANS 16
 
+/*
+ * Taking a cutoff costs a statement, and a round over few keys has only a few claims.  So a round
+ * uses the start of the previous one for this many claims, or until it meets a new row.
+ */
+#define INHERITED_CLAIMS 32
+
 typedef struct Ring
 {
 	RsClaim *claim;
-	FmgrInfo *compare; /* two keys */
+	RsRound round;            /* as it was before the claim */
+	bool is_ending;           /* the search passes the rows after round.end */
+	NullableDatum wrap_until; /* the last key to try after the search has wrapped */
+	FmgrInfo *compare;        /* two keys */
 	Oid collation;
 	int limit;
 	int found;
-	int seen;   /* the number of candidates so far */
-	bool walks; /* the skip scan has given up */
+	int in_round; /* how many of these rows belong to that round, and not to the next */
+	int seen;     /* the number of candidates so far */
+	bool walks;   /* the skip scan has given up */
 } Ring;
 
 /* Candidates for consecutive members of the ring. */
@@ -77,10 +97,17 @@ static int
 compare_turns(const void *a, const void *b, void *arg)
 {
 	const Ring *ring = arg;
-	int laps = (int) (compare_keys(ring, key_of(a), ring->claim->last_turn) <= 0) -
-			   (int) (compare_keys(ring, key_of(b), ring->claim->last_turn) <= 0);
+	int laps = (int) (compare_keys(ring, key_of(a), ring->round.last_turn) <= 0) -
+			   (int) (compare_keys(ring, key_of(b), ring->round.last_turn) <= 0);
 
 	return laps != 0 ? laps : compare_keys(ring, key_of(a), key_of(b));
+}
+
+/* Compare two rows by their keys. */
+static int
+compare_rows(const void *a, const void *b, void *arg)
+{
+	return compare_keys(arg, key_of(a), key_of(b));
 }
 
 /* Give each candidate's key its turn. */
@@ -183,14 +210,40 @@ walk_portion(const Ring *ring, NullableDatum after, NullableDatum last, int size
 static bool
 take_all(Ring *ring)
 {
+	RsDelivery *deliveries = ring->claim->deliveries;
 	Portion portion = scan_portion(ring, no_key, ring->limit + 1);
 
 	if (!portion.is_end || portion.count > ring->limit)
 		return false;
 	qsort_arg(portion.rows, portion.count, sizeof(RsDelivery), compare_turns, ring);
 	take_turns(ring, portion.rows, portion.count);
+	qsort_arg(deliveries, ring->found, sizeof(RsDelivery), compare_turns, ring);
+	while (ring->in_round < ring->found &&
+		   compare_keys(ring, key_of(&deliveries[ring->in_round]), ring->round.last_turn) > 0)
+		ring->in_round++;
 	ring->claim->outlook.may_be_more = portion.count > 1;
 	return true;
+}
+
+/* Remove the candidates that must wait for the next round, which this claim may still begin. */
+static void
+remove_late_rows(Ring *ring, Portion *portion)
+{
+	const RsQueue *queue = &ring->claim->engine->subscription->queue;
+	int kept = 0;
+
+	for (int i = 0; i < portion->count; i++)
+	{
+		const RsDelivery *candidate = &portion->rows[i];
+
+		if (!rs_is_after_cutoff(queue, &candidate->row, &ring->round.start))
+			ring->is_ending = false;
+		if (ring->is_ending && rs_is_after_cutoff(queue, &candidate->row, &ring->round.end))
+			ring->wrap_until = key_of(candidate);
+		else
+			portion->rows[kept++] = *candidate;
+	}
+	portion->count = kept;
 }
 
 /*
@@ -205,6 +258,7 @@ take_range(Ring *ring, NullableDatum after, NullableDatum last)
 	ring->walks = false;
 	while (ring->found < ring->limit)
 	{
+		int before = ring->found;
 		Portion portion;
 
 		CHECK_FOR_INTERRUPTS();
@@ -218,8 +272,13 @@ take_range(Ring *ring, NullableDatum after, NullableDatum last)
 		while (portion.count > 0 &&
 			   compare_keys(ring, key_of(&portion.rows[portion.count - 1]), last) > 0)
 			portion.count--;
+		if (ring->is_ending)
+			remove_late_rows(ring, &portion);
 		ring->seen += portion.count;
 		take_turns(ring, portion.rows, portion.count);
+		/* Deliver in the order of the turns, because an early commit releases the last rows. */
+		qsort_arg(ring->claim->deliveries + before, ring->found - before, sizeof(RsDelivery),
+				  compare_rows, ring);
 		pfree(portion.rows);
 		after = portion.last;
 		if (portion.is_end || (!after.isnull && compare_keys(ring, after, last) >= 0))
@@ -235,16 +294,22 @@ static void
 go_round(Ring *ring)
 {
 	RsClaim *claim = ring->claim;
+	NullableDatum position = ring->round.last_turn;
+	bool is_complete;
 
 	claim->engine->series.is_short = false;
-	if (!take_range(ring, claim->last_turn, no_key))
+	ring->wrap_until = position;
+	is_complete = take_range(ring, position, no_key);
+	ring->in_round = position.isnull ? 0 : ring->found;
+	ring->is_ending = false;
+	if (!is_complete)
 		return;
-	if (!claim->last_turn.isnull)
+	if (!position.isnull)
 	{
 		/* Rows that have left the list of skipped rows early must not run again yet (skip.c). */
 		if (claim->engine->skipped.walk_until > rs_steady_now())
 			return;
-		if (!take_range(ring, no_key, claim->last_turn))
+		if (!take_range(ring, no_key, ring->wrap_until))
 			return;
 	}
 	claim->outlook.may_be_more = ring->seen > 1;
@@ -271,6 +336,50 @@ fill_up(Ring *ring, RsDelivery *row)
 	PG_END_TRY();
 }
 
+/*
+ * Compute the round after each turn of the claim.  rs_pass_turns cannot do that, because it may run
+ * outside a transaction.
+ */
+static void
+list_rounds(const Ring *ring)
+{
+	RsClaim *claim = ring->claim;
+	RsEngine *engine = claim->engine;
+	RsRound round = ring->round;
+	RsCutoff now = {0};
+
+	claim->rounds = MemoryContextAlloc(engine->claim_context, sizeof(RsRound) * (ring->found + 1));
+	claim->rounds[0] = round;
+	if (round.inherited_claims > 0 && --round.inherited_claims == 0)
+		round.start.is_set = false;
+	for (int i = 0; i < ring->found; i++)
+	{
+		const RsClaimedRow *row = &claim->deliveries[i].row;
+
+		if (i >= ring->in_round || !row->has_series)
+		{
+			round.inherited_claims = INHERITED_CLAIMS;
+			round.end.is_set = false;
+		}
+		else if (round.start.is_set &&
+				 !rs_is_after_cutoff(&engine->subscription->queue, row, &round.start))
+			round.end.is_set = false;
+		else if (!round.end.is_set)
+		{
+			if (!now.is_set)
+				now = rs_take_cutoff(engine, engine->claim_context);
+			if (round.start.is_set && round.inherited_claims == 0)
+				round.end = now;
+			else
+				round.start = now;
+			round.inherited_claims = 0;
+		}
+		round.last_turn = key_of(&claim->deliveries[i]);
+		claim->rounds[i + 1] = round;
+	}
+	claim->turns = ring->found;
+}
+
 int
 rs_claim_fair(RsClaim *claim, int limit)
 {
@@ -285,16 +394,15 @@ rs_claim_fair(RsClaim *claim, int limit)
 			TupleDescAttr(queue->shape, queue->attnum[RS_ROLE_PARTITION_KEY] - 1)->attcollation,
 		.limit = IsolationUsesXactSnapshot() ? 1 : limit};
 
-	claim->last_turn = rs_turn_get(engine->subscription, engine->claim_context);
+	ring.round = rs_turn_get(engine->subscription, engine->claim_context);
+	ring.is_ending = ring.round.end.is_set;
 	/* Going round needs two statements, because it wraps. */
-	if (!engine->series.is_short || engine->skipped.walk_until > rs_steady_now() ||
-		!take_all(&ring))
+	if (!engine->series.is_short || ring.is_ending ||
+		engine->skipped.walk_until > rs_steady_now() || !take_all(&ring))
 		go_round(&ring);
 	if (ring.found == 0)
 		rs_look_ahead(claim, began);
-	/* Deliver in the order of the turns, because an early commit releases the last rows. */
-	qsort_arg(claim->deliveries, ring.found, sizeof(RsDelivery), compare_turns, &ring);
-	claim->turns = ring.found;
+	list_rounds(&ring);
 	for (int i = 0; i < claim->turns && ring.found < ring.limit; i++)
 	{
 		if (!claim->deliveries[i].row.has_series)
@@ -308,6 +416,5 @@ rs_pass_turns(const RsClaim *claim, int count)
 {
 	count = Min(count, claim->turns);
 	if (claim->turns > 0 && claim->engine->subscription != NULL)
-		rs_turn_set(claim->engine->subscription,
-					count > 0 ? key_of(&claim->deliveries[count - 1]) : claim->last_turn);
+		rs_turn_set(claim->engine->subscription, &claim->rounds[count]);
 }

@@ -27,7 +27,8 @@
  * the next.  When all series found so far have had their turn, the walk reads another portion,
  * whose series are tried next.  So no series starves.  If no series in the list has a row to take,
  * the walk continues until it finds one, or has seen all series.  Its statement jumps over long
- * stretches of series whose rows all wait (core/search_postgresql.c).
+ * stretches of series whose rows all wait (core/search_postgresql.c).  A pass that takes several
+ * claims has a cutoff, so that new series cannot keep it from returning to the first ones.
  *
  * A claim for several rows also walks on to get all of them.  But the queue may have only a few
  * series with due rows, and a million that wait.  So a claim that has a row gives up after some
@@ -85,6 +86,7 @@ typedef struct RsSeriesList
 	bool has_cursor; /* false if the walk starts at the first series, else after "cursor" */
 	NullableDatum cursor;
 	bool is_continued; /* another worker has begun this pass of the walk */
+	RsCutoff cutoff;   /* of this pass; not set before a second claim continues it */
 } RsSeriesList;
 
 static RsSeriesList *
@@ -365,6 +367,32 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
 		   strcmp(TextDatumGetCString(group), subscription->dead_letter_group) == 0;
 }
 
+/* Return true if the head in this row of the walk's result must wait for the next pass. */
+static bool
+is_late(const RsEngine *engine, int row, Datum series, TimestampTz due)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	RsClaimedRow head = {.has_series = true, .series = series, .was_delayed = due != 0, .due = due};
+	bool isnull;
+
+	head.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
+	Assert(!isnull);
+	return rs_is_after_cutoff(queue, &head, &engine->series.list->cutoff);
+}
+
+static void
+drop_cutoff(RsEngine *engine)
+{
+	RsSeriesList *list = engine->series.list;
+
+	if (!list->cutoff.is_set)
+		return;
+	list->cutoff.is_set = false;
+	free_name(list, (NullableDatum){.value = list->cutoff.series});
+	if (!engine->id_type.byval)
+		pfree(DatumGetPointer(list->cutoff.id));
+}
+
 /*
  * Read the next portion, and return the number of its series that may have a row to take.  Those
  * that the list lacks become its next series, and *added is their number.
@@ -409,7 +437,8 @@ walk_on(RsClaim *claim, bool may_scan, int *added)
 
 		if (time > DatumGetTimestampTz(values.value[RS_PARAM_NOW]))
 			rs_note_due(&claim->outlook, time);
-		else if (!is_of_dead_letters(engine->subscription, series.value))
+		else if (!is_of_dead_letters(engine->subscription, series.value) &&
+				 !is_late(engine, i, series.value, time))
 		{
 			due++;
 			*added += add_series(engine, *added, series);
@@ -491,6 +520,11 @@ search_series(Search *search)
 
 		CHECK_FOR_INTERRUPTS();
 		has_begun |= !list->has_cursor;
+		/* A search that cannot begin another pass must not leave any series to it. */
+		if (has_begun)
+			drop_cutoff(engine);
+		else if (!list->cutoff.is_set)
+			list->cutoff = rs_take_cutoff(engine, engine->subscription->context);
 		due = walk_on(search->claim, has_tried_all || list->count == 0, &added);
 		in_vain += search->found > 0 && due == 0;
 		try_list(search, has_tried_all ? added : list->count);

@@ -91,7 +91,7 @@ get_counters(int32 subscription)
 	counters->failing.in_minute = 0;
 	SpinLockRelease(&counters->failing.mutex);
 	SpinLockAcquire(&counters->turn.mutex);
-	counters->turn.type = InvalidOid;
+	counters->turn.key_type = InvalidOid;
 	SpinLockRelease(&counters->turn.mutex);
 	counters->role = GetSessionUserId();
 	counters->subscription = subscription;

@@ -19,14 +19,20 @@
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 
+typedef struct ValueType
+{
+	Oid oid;
+	int16 length;
+	bool byval;
+} ValueType;
+
 typedef struct OwnTurn
 {
 	int32 subscription;
 	uint64 version; /* of the shared position that this process saw last */
-	Oid type;
-	int16 length;
-	bool byval;
-	StringInfoData key; /* from datumSerialize; empty if no key had a turn yet */
+	ValueType key_type;
+	ValueType id_type;
+	StringInfoData round; /* an RsRound, and then its values; empty if no key had a turn yet */
 } OwnTurn;
 
 static OwnTurn *
@@ -47,8 +53,8 @@ own_turn(const RsSubscription *subscription)
 		MemoryContext save = MemoryContextSwitchTo(TopMemoryContext);
 		OwnTurn empty = {.subscription = subscription->id};
 
-		initStringInfo(&empty.key);
-		enlargeStringInfo(&empty.key, RS_TURN_BYTES);
+		initStringInfo(&empty.round);
+		enlargeStringInfo(&empty.round, RS_TURN_BYTES);
 		MemoryContextSwitchTo(save);
 		own = hash_search(turns, &subscription->id, HASH_ENTER, NULL);
 		*own = empty;
@@ -56,61 +62,107 @@ own_turn(const RsSubscription *subscription)
 	return own;
 }
 
-NullableDatum
+/* If a column has another type now, begin a new round. */
+static void
+update_type(OwnTurn *own, ValueType *type, Oid current)
+{
+	if (type->oid == current)
+		return;
+	get_typlenbyval(current, &type->length, &type->byval);
+	type->oid = current;
+	own->round.len = 0;
+}
+
+static void
+write_value(OwnTurn *own, const ValueType *type, Datum value, bool isnull)
+{
+	int size = (int) datumEstimateSpace(value, isnull, type->byval, type->length);
+	char *bytes;
+
+	enlargeStringInfo(&own->round, size);
+	bytes = own->round.data + own->round.len;
+	datumSerialize(value, isnull, type->byval, type->length, &bytes);
+	own->round.len += size;
+}
+
+static void
+write_cutoff(OwnTurn *own, const RsCutoff *cutoff)
+{
+	if (!cutoff->is_set)
+		return;
+	write_value(own, &own->id_type, cutoff->id, false);
+	write_value(own, &own->key_type, cutoff->series, false);
+}
+
+static void
+read_cutoff(char **bytes, RsCutoff *cutoff)
+{
+	bool isnull;
+
+	if (!cutoff->is_set)
+		return;
+	cutoff->id = datumRestore(bytes, &isnull);
+	cutoff->series = datumRestore(bytes, &isnull);
+}
+
+RsRound
 rs_turn_get(const RsSubscription *subscription, MemoryContext context)
 {
-	Oid type = subscription->queue.type[RS_ROLE_PARTITION_KEY];
 	RsSharedTurn *shared = rs_stats_turn();
 	OwnTurn *own = own_turn(subscription);
-	NullableDatum key = {.isnull = true};
+	RsRound round = {.last_turn.isnull = true};
 
-	if (own->type != type)
-	{
-		get_typlenbyval(type, &own->length, &own->byval);
-		own->type = type;
-		own->key.len = 0;
-	}
+	update_type(own, &own->key_type, subscription->queue.type[RS_ROLE_PARTITION_KEY]);
+	update_type(own, &own->id_type, subscription->queue.type[RS_ROLE_ID]);
 	if (shared != NULL)
 	{
 		SpinLockAcquire(&shared->mutex);
-		if (shared->version != own->version && shared->type == type)
+		if (shared->version != own->version && shared->key_type == own->key_type.oid &&
+			shared->id_type == own->id_type.oid)
 		{
-			memcpy(own->key.data, shared->key, shared->size);
-			own->key.len = shared->size;
+			memcpy(own->round.data, shared->round, shared->size);
+			own->round.len = shared->size;
 			own->version = shared->version;
 		}
 		SpinLockRelease(&shared->mutex);
 	}
-	if (own->key.len > 0)
+	if (own->round.len > 0)
 	{
 		MemoryContext save = MemoryContextSwitchTo(context);
-		char *bytes = own->key.data;
+		char *bytes = own->round.data + sizeof(RsRound);
 
-		key.value = datumRestore(&bytes, &key.isnull);
+		/* The Datums in this copy may point into another process, so replace them. */
+		memcpy(&round, own->round.data, sizeof(RsRound));
+		round.last_turn.value = datumRestore(&bytes, &round.last_turn.isnull);
+		read_cutoff(&bytes, &round.start);
+		read_cutoff(&bytes, &round.end);
 		MemoryContextSwitchTo(save);
 	}
-	return key;
+	return round;
 }
 
 void
-rs_turn_set(const RsSubscription *subscription, NullableDatum key)
+rs_turn_set(const RsSubscription *subscription, const RsRound *round)
 {
 	RsSharedTurn *shared = rs_stats_turn();
 	OwnTurn *own = own_turn(subscription);
-	int size = (int) datumEstimateSpace(key.value, key.isnull, own->byval, own->length);
-	char *bytes;
+	ValueType key_type = own->key_type;
 
-	own->key.len = 0;
-	enlargeStringInfo(&own->key, size);
-	bytes = own->key.data;
-	datumSerialize(key.value, key.isnull, own->byval, own->length, &bytes);
-	own->key.len = size;
-	if (shared == NULL || size > RS_TURN_BYTES)
+	/* If memory runs out halfway, the missing type makes rs_turn_get discard the bytes. */
+	own->key_type.oid = InvalidOid;
+	resetStringInfo(&own->round);
+	appendBinaryStringInfo(&own->round, (const char *) round, sizeof(RsRound));
+	write_value(own, &key_type, round->last_turn.value, round->last_turn.isnull);
+	write_cutoff(own, &round->start);
+	write_cutoff(own, &round->end);
+	own->key_type = key_type;
+	if (shared == NULL || own->round.len > RS_TURN_BYTES)
 		return;
 	SpinLockAcquire(&shared->mutex);
-	memcpy(shared->key, own->key.data, size);
-	shared->size = size;
-	shared->type = own->type;
+	memcpy(shared->round, own->round.data, own->round.len);
+	shared->size = own->round.len;
+	shared->key_type = own->key_type.oid;
+	shared->id_type = own->id_type.oid;
 	own->version = ++shared->version;
 	SpinLockRelease(&shared->mutex);
 }

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * turn.h
- *	  The partition key that had the last turn in a subscription with the setting "fair".
+ *	  The current round of a subscription with the setting "fair".
  *
  *-------------------------------------------------------------------------
  */
@@ -12,25 +12,42 @@
 
 #include "storage/spin.h"
 
-/* Room for a key of 1,000 bytes. */
-#define RS_TURN_BYTES 1008
+/* The last id and the last FIFO group or partition key at some time.  See delivery/cutoff.c. */
+typedef struct RsCutoff
+{
+	bool is_set;
+	TimestampTz time;
+	Datum id;
+	Datum series;
+} RsCutoff;
+
+/* How far a round over the partition keys has come.  delivery/fair.c explains the cutoffs. */
+typedef struct RsRound
+{
+	NullableDatum last_turn; /* NULL: the rows without a key, or no turn at all */
+	RsCutoff start;          /* the rows after it are new */
+	int inherited_claims;    /* if "start" is from an earlier round: the claims that it may serve */
+	RsCutoff end;            /* the rows after it wait for the next round */
+} RsRound;
+
+/* Room for a round with three keys of 1,000 bytes, and two ids. */
+#define RS_TURN_BYTES 3328
 
 /* The mutex guards all members. */
 typedef struct RsSharedTurn
 {
 	slock_t mutex;
 	uint64 version; /* counts the changes */
-	Oid type;       /* of the key; InvalidOid: no key had a turn yet */
+	Oid key_type;   /* InvalidOid: no key had a turn yet */
+	Oid id_type;
 	int size;
-	char key[RS_TURN_BYTES]; /* from datumSerialize */
+	char round[RS_TURN_BYTES]; /* a serialized RsRound */
 } RsSharedTurn;
 
-/*
- * Return a copy of the key.  NULL stands for the rows without a key, and for no turn at all.  Call
- * rs_turn_set only after rs_turn_get.  It needs no transaction.
+/* Return a copy of the round.  Call rs_turn_set only after rs_turn_get.  It needs no transaction.
  */
-extern NullableDatum rs_turn_get(const RsSubscription *subscription, MemoryContext context);
-extern void rs_turn_set(const RsSubscription *subscription, NullableDatum key);
+extern RsRound rs_turn_get(const RsSubscription *subscription, MemoryContext context);
+extern void rs_turn_set(const RsSubscription *subscription, const RsRound *round);
 
 /* counters.c: return that of the subscription for which this process counts, or NULL. */
 extern RsSharedTurn *rs_stats_turn(void);

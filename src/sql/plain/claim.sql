@@ -217,7 +217,8 @@ BEGIN
 		END IF;
 		-- Another session may settle these rows, so the next claim gives the next series its turn in any case.
 		state.cursor := jsonb_populate_record(state.cursor,
-			jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series));
+			jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series,
+				'cutoffs', (state.deliveries[cardinality(state.deliveries)]).cutoffs));
 	END IF;
 	IF s.fair THEN
 		PERFORM ruststream_internal.pass_turns(s, queue, state.deliveries);
@@ -243,6 +244,8 @@ BEGIN
 	d.id := id;
 	d.attempt := greatest(d.attempt - 1, 1);
 	d.lease := ruststream_internal.lease_of(lease);
+	-- Its claim has passed the turn already.  Doing so again would set the pass back, and lose its cutoffs.
+	d.is_out_of_turn := true;
 	RETURN d;
 END $$;
 

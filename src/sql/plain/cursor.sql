@@ -129,7 +129,10 @@ DECLARE
 BEGIN
 	cursor.round := cursor.round - 1;
 	IF d.series IS NOT NULL THEN
-		cursor.series := CASE WHEN d.is_out_of_turn THEN cursor.series ELSE d.series END;
+		IF d.is_out_of_turn IS NOT TRUE THEN
+			cursor.series := d.series;
+			cursor.cutoffs := d.cutoffs;
+		END IF;
 		cursor.recent := (array_remove(cursor.recent, d.series) || d.series)
 			[CASE WHEN cardinality(cursor.recent) >= 20 THEN 2 ELSE 1 END:];
 		-- A floor leaves each series only one turn per round, so rounds must not slow down while a series succeeds.
@@ -257,6 +260,7 @@ DECLARE
 	running pg_catalog.text[] := '{}';
 	horizon pg_catalog.timestamptz;
 	avoided bigint[];
+	turn pg_catalog.text[];
 	began pg_catalog.timestamptz;
 	d ruststream_internal.delivery;
 BEGIN
@@ -284,7 +288,9 @@ BEGIN
 		cursor.round_began := now;
 	END IF;
 	IF s.fair THEN
-		cursor.series := ruststream_internal.last_turn(s, queue);
+		turn := ruststream_internal.last_turn(s, queue);
+		cursor.series := turn[1];
+		cursor.cutoffs := turn[2:];
 	END IF;
 	IF (cursor.bypass).until <= now THEN
 		cursor.bypass := NULL;
@@ -295,13 +301,14 @@ BEGIN
 		horizon := CASE WHEN queue.fifo THEN now ELSE coalesce(cursor.horizon, '-infinity') END;
 		-- Visiting all series again would reach the rows that the floor hides.
 		EXECUTE format('SELECT array_agg(d)
-				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) AS d', s.id)
+				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) AS d', s.id)
 			INTO state.deliveries
 			USING max_rows, held_ids, cursor.returns, horizon, coalesce(s.set_aside, '{}'),
 				coalesce(cursor.mark, cursor.bypass, cursor.floor), cursor.series, running, (cursor.floor).id IS NULL,
-				cursor.recent IS NOT NULL, avoided, state.path;
+				cursor.recent IS NOT NULL, avoided, state.path, cursor.cutoffs;
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
 			cursor.series := (state.deliveries[1]).series;
+			cursor.cutoffs := (state.deliveries[1]).cutoffs;
 			EXECUTE format('SELECT array_agg(d) FROM (
 					SELECT d FROM unnest($1) AS r, ruststream_internal.head_%s(r, $2, $3, $4, $5, $6, $7) AS d
 					WHERE d.id IS NOT NULL LIMIT $8) AS c', s.id)

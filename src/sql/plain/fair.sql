@@ -3,12 +3,19 @@
  *
  * The keys form a ring, in the order of their index.  The rows without a key are one more member, after the last key.
  * The position in that ring is a memo, so it holds for all sessions.  It moves with the commit of a claim.
+ *
+ * A round must end even if new keys keep arriving ahead of the position.  So it has two cutoffs, each of which is the
+ * last id, the last key and the time.  A row after the first cutoff is new.  When a new row gets a turn, the round
+ * takes the second one.  Rows after that are late, and wait for the next round, unless an old row gets a turn first.
+ * The array "cutoffs" has the types of the id and the key, and then these six values, as far as they were taken.
+ * Without "fair", a pass over the FIFO groups or partition keys ends in the same way.
  */
 
--- Return the key that had the last turn.  NULL: the rows without a key, or a key of a type that the column had before.
+-- Return the key that had the last turn, followed by the cutoffs.  The key is NULL for the rows without a key, or if
+-- its column has another type now.
 CREATE OR REPLACE FUNCTION ruststream_internal.last_turn(
 	s ruststream_internal.subscription, queue ruststream_internal.queue)
-RETURNS text
+RETURNS text[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
@@ -16,7 +23,7 @@ DECLARE
 	turn pg_catalog.text[] := ruststream_internal.recall(s.id, 'turn');
 BEGIN
 	RETURN CASE WHEN turn[1]::oid = ruststream_internal.column_type(queue.relation, queue.partition_key_column)
-		THEN turn[2] END;
+		THEN turn[2:] END;
 END $$;
 
 -- Move the position behind the keys of these deliveries, which are in the order of their claim.
@@ -37,7 +44,7 @@ BEGIN
 		RETURN;
 	END IF;
 	turn := ARRAY[ruststream_internal.column_type(queue.relation, queue.partition_key_column)::oid::text,
-		(deliveries[last]).series];
+		(deliveries[last]).series] || (deliveries[last]).cutoffs;
 	PERFORM ruststream_internal.remember(s.id, 'turn', turn::text);
 EXCEPTION
 	WHEN serialization_failure THEN
@@ -57,7 +64,7 @@ LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 WITH step (template) AS (SELECT $template$
-			SELECT q.{series}, true {due} INTO series, is_due FROM (
+			SELECT q.{series}, true {due}, {is_new}, {is_late} INTO series, is_due, is_new, is_late FROM (
 				SELECT q.{id}, q.{series} [[lease: , q.{locked_until}]] [[retry_after: , q.{retry_after},
 					row_number() OVER (ORDER BY q.{series}, {order} ROWS UNBOUNDED PRECEDING) AS ruststream_number]]
 				FROM {table} AS q WHERE {own_rows} AND q.{series} %s ORDER BY q.{series}, {order} OFFSET 0) AS q
@@ -73,6 +80,8 @@ DECLARE
 	series {series_type} := first;
 	candidate ruststream_internal.delivery;
 	is_due boolean;
+	is_new boolean;
+	is_late boolean;
 	taken_ids pg_catalog.text[];
 	taken integer := 0;
 	waiting integer := 0;
@@ -83,6 +92,7 @@ BEGIN
 	{use_path}
 	-- A key's row that has returned waits for no round, because a round includes the backlogs of all keys.
 	horizon := now;
+	{check_cutoffs}
 	LOOP
 		IF series IS NULL THEN $template$ || format(s.template, 'IS NOT NULL') || $template$
 		ELSE $template$ || format(s.template, '> series') || $template$
@@ -91,6 +101,9 @@ BEGIN
 			-- Compare in the column's collation.
 			SELECT series > COALESCE((SELECT q.{series} FROM {table} AS q WHERE false), first) INTO is_behind;
 			EXIT WHEN is_behind IS NOT false;
+		ELSIF is_new AND is_late THEN
+			first := series; -- so that this claim can still reach it in the next round
+			CONTINUE;
 		END IF;
 		candidate := NULL;
 		IF series IS NULL THEN
@@ -102,6 +115,8 @@ BEGIN
 				concat(series), skipped_ids, returns, horizon, aside_ids, busy, path);
 		END IF;
 		IF candidate.id IS NOT NULL THEN
+			{note_turn}
+			running := array_remove(array_append(running, candidate.series), NULL);
 			RETURN NEXT candidate;
 			taken := taken + 1;
 		ELSIF NOT is_due THEN

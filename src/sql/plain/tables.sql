@@ -25,6 +25,7 @@ CREATE TYPE ruststream_internal.delivery AS (
 	answer ruststream.outcome,
 	error ruststream_internal.error,
 	is_out_of_turn boolean, -- its series was not the next one
+	cutoffs text[], -- of the pass over the series, after its turn: see fair.sql
 	outcome text -- how it was settled; 'lost', 'set_aside' or 'unsettled' if it was not
 );
 
@@ -55,6 +56,7 @@ CREATE TYPE ruststream_internal.cursor AS (
 	claims bigint,
 	failed_retries bigint,
 	series text, -- the FIFO group or partition key that had the last turn
+	cutoffs text[], -- of that pass over the series
 	recent text[]
 );
 
@@ -114,7 +116,7 @@ CREATE TYPE ruststream_internal.task AS (
  *	problem		the error of its last claim in ruststream.work
  *	cursor		the cursor that a CALL of ruststream.work has left for the next one, without its returns
  *	returns		the list of returns of that cursor, and the fields that belong to it
- *	turn		with fair, the type of the partition keys, and the key that had the last turn
+ *	turn		with fair, the type of the partition keys, the key that had the last turn, and the cutoffs
  *	failing		the time until which status says that rows keep failing
  *	logged		the number of warnings in the current minute, and the end of that minute
  *	rate		the slots of its last claim, for rate_limit

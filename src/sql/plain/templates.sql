@@ -256,6 +256,8 @@ DECLARE
 	has_wrapped boolean := false;
 	is_due boolean;
 	first_is_due boolean;
+	is_new boolean;
+	is_late boolean;
 	waiting integer := 0;
 BEGIN
 	{use_path}
@@ -291,9 +293,15 @@ BEGIN
 		RETURN;
 	END IF;]]
 	series := first;
+	{check_cutoffs}
 	LOOP
-		SELECT q.{series}, {head_is_due}, true {due} INTO series, is_due, first_is_due FROM {table} AS q
+		SELECT q.{series}, {head_is_due}, true {due}, {is_new}, {is_late}
+			INTO series, is_due, first_is_due, is_new, is_late FROM {table} AS q
 			WHERE {own_rows} AND q.{series} > series ORDER BY q.{series}, {order} LIMIT 1;
+		IF is_new AND is_late AND may_wrap THEN
+			first := series; -- so that this claim can still reach it in the next pass
+			CONTINUE;
+		END IF;
 		IF series IS NULL THEN
 			[[!fifo:
 			-- The rows without a key have their turn after the last key.
@@ -308,6 +316,7 @@ BEGIN
 			END IF;]]
 			EXIT WHEN has_wrapped OR NOT may_wrap AND first IS NOT NULL OR taken = max_rows;
 			has_wrapped := true;
+			cutoffs := NULL;
 			SELECT q.{series}, {head_is_due}, true {due} INTO series, is_due, first_is_due FROM {table} AS q
 				WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series}, {order} LIMIT 1;
 		END IF;
@@ -319,6 +328,8 @@ BEGIN
 		IF candidate.id IS NULL THEN
 			misses := misses + 1;
 		ELSE
+			{note_turn}
+			tried := array_append(tried, candidate.series);
 			RETURN NEXT candidate;
 			taken := taken + 1;
 			misses := 0;
@@ -327,6 +338,7 @@ BEGIN
 		EXIT WHEN taken = max_rows OR taken > 0 AND misses = 100;
 		IF may_pause AND misses = 100 THEN
 			candidate.series := concat(series);
+			candidate.cutoffs := cutoffs;
 			RETURN NEXT candidate;
 			EXIT;
 		END IF;
@@ -571,7 +583,7 @@ DECLARE
 		SET plan_cache_mode = force_generic_plan SET jit = off';
 	claiming pg_catalog.text := '(max_rows integer, skipped_ids text[], returns jsonb, horizon timestamptz,
 		aside_ids text[], start ruststream_internal.position, last_series text, running pg_catalog.text[],
-		may_wrap boolean, may_pause boolean, busy bigint[], path text)
+		may_wrap boolean, may_pause boolean, busy bigint[], path text, cutoffs text[] DEFAULT NULL)
 		RETURNS SETOF ruststream_internal.delivery' || planned;
 	-- The pieces that several templates use.  A piece may use later ones.
 	pieces pg_catalog.text[] := ARRAY[
@@ -592,11 +604,32 @@ DECLARE
 			[[advisory_lock: array_remove(ARRAY[ hashtextextended({lock_key}, 0)
 				[[series: , CASE WHEN q.{series} IS NOT NULL THEN hashtextextended(concat({guard}, q.{series}), 0) END]]
 				], NULL)]] [[!advisory_lock: NULL]],
-			NULL, NULL, NULL, NULL, NULL)::ruststream_internal.delivery'],
+			NULL, NULL, NULL, NULL, NULL, NULL)::ruststream_internal.delivery'],
 		-- Check before the handler runs.  If the handler ended its own row, the settlement would meet only the twin.
 		['refuse_twin', $template$[[id_may_repeat:
 			PERFORM ruststream_internal.operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
+		-- fair.sql explains the cutoffs.  They are void if a column has another type now.
+		['check_cutoffs', 'IF first IS NULL OR cutoffs[1] <> {cutoff_types} THEN
+			cutoffs := NULL;
+		END IF;'],
+		['is_new', '(q.{id} > cutoffs[2]::{id_type} OR q.{series} > cutoffs[3]::{series_type}
+			[[retry_after: OR q.{retry_after} > cutoffs[4]::timestamptz {due}]]) IS TRUE'],
+		['is_late', '(q.{id} > cutoffs[5]::{id_type} OR q.{series} > cutoffs[6]::{series_type}
+			[[retry_after: OR q.{retry_after} > cutoffs[7]::timestamptz]]) {due}'],
+		-- Times in JSON do not depend on DateStyle.
+		['note_turn', 'IF has_wrapped OR first IS NULL THEN
+				cutoffs := NULL;
+			ELSIF cutoffs[2] IS NOT NULL AND NOT is_new THEN
+				cutoffs := cutoffs[:4];
+			ELSIF cutoffs[5] IS NULL THEN
+				cutoffs := ARRAY[ {cutoff_types} ] || cutoffs[2:4] || (
+					SELECT ARRAY[ (SELECT q.{id} FROM {table} AS q ORDER BY q.{id} DESC LIMIT 1)::text,
+						concat(q.{series}), to_json(now)::text ]
+					FROM {table} AS q WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series} DESC LIMIT 1);
+			END IF;
+			candidate.cutoffs := cutoffs;'],
+		['cutoff_types', 'ROW(pg_typeof(skipped)::pg_catalog.oid, pg_typeof(series)::pg_catalog.oid)::text'],
 		-- A step passes any number of waiting rows of one series, so it can be cheaper than a jump.
 		['pass_waiting', 'waiting := waiting + 1;
 			IF waiting >= 5 THEN

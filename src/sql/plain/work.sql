@@ -114,7 +114,7 @@ BEGIN
 				OR cursor.series IS NOT NULL AND NOT state.is_idle
 			THEN jsonb_build_object('round', cursor.round, 'round_began', cursor.round_began, 'mark', cursor.mark,
 				'streak', cursor.streak, 'claims', cursor.claims, 'failed_retries', cursor.failed_retries,
-				'series', cursor.series, 'recent', cursor.recent, 'bypass', cursor.bypass,
+				'series', cursor.series, 'cutoffs', cursor.cutoffs, 'recent', cursor.recent, 'bypass', cursor.bypass,
 				'bypassed_keys', cursor.bypassed_keys)::text END);
 	END IF;
 	IF state.events IS NOT NULL OR state.acked > 0 THEN
