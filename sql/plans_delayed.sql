@@ -30,7 +30,7 @@ END $$;
 -- 3,000 keys wait.  One has a backlog, which hides the due rows of two others.  These two keys also
 -- have a more urgent row that waits.
 CREATE TABLE task (key text, priority int, due timestamptz);
-INSERT INTO task SELECT i, NULL, '3000-01-01' FROM generate_series(1000, 3999) AS i;
+INSERT INTO task SELECT i, NULL, '3000-01-01' FROM generate_series(1000, 3999) AS i ORDER BY i % 20, i;
 INSERT INTO task SELECT '20005' FROM generate_series(1, 150);
 INSERT INTO task VALUES ('1500', 1, '2000-01-01'), ('3500', 2, NULL);
 

@@ -408,6 +408,8 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
 	X(RS_OP_SERIES, "series") /* the heads of up to :limit series, with their due times */         \
 	X(RS_OP_SERIES_BEHIND, "series_behind") /* the same, for the series after a given one */       \
+	X(RS_OP_GROUPS, "groups")               /* the same two for FIFO groups, without jumps */      \
+	X(RS_OP_GROUPS_BEHIND, "groups_behind")                                                        \
 	X(RS_OP_TURNS, "turns") /* a candidate for each of the first :limit partition keys */          \
 	X(RS_OP_TURNS_BEHIND, "turns_behind") /* the same, for the keys after a given one */           \
 	X(RS_OP_TURNS_NEAR, "turns_near")     /* the same, but only from the next rows of the index */ \
@@ -510,7 +512,6 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_ASIDE, "aside")         /* the ids of rows that were set aside, or NULL */          \
 	X(RS_PARAM_ATTEMPT, "attempt")     /* the current attempt of the row, bigint */                \
 	X(RS_PARAM_LIMIT, "limit")         /* how many rows at most, bigint */                         \
-	X(RS_PARAM_MAY_SCAN, "may_scan")   /* a scan may pass the FIFO groups that wait, boolean */    \
 	X(RS_PARAM_ANNOUNCED, "announced") /* new token of a lease being extended */                   \
 	X(RS_PARAM_KEY, "key")             /* the advisory key, text */                                \
 	X(RS_PARAM_PRIORITY, "priority")   /* bigint */                                                \

@@ -217,9 +217,9 @@ static const char *const take_key_payload_by_level[] =
  * With partition keys, the claim index leads to the due rows, but not in the order of their keys.
  * If it has at most 100 rows of one kind, their list replaces the search for that kind.
  *
- * FIFO groups have no such index, so each jump scans, and the caller decides whether that is worth
- * it.  Only this statement tells the worker when the next group comes due.  So the scan also stops
- * at each group that comes due earlier than all groups before it.
+ * FIFO groups have no such index, so each jump scans, and RS_OP_GROUPS does without jumps.  Only
+ * this statement tells the worker when the next group comes due.  So the scan also stops at
+ * each group that comes due earlier than all groups before it.
  *
  * WITH RECURSIVE
  * ruststream_few_undelayed AS (.. the keys of the first 101 undelayed rows ..),
@@ -274,7 +274,7 @@ static const char *const take_key_payload_by_level[] =
 #define WAITING "(ruststream_series.waiting OPERATOR(pg_catalog.+) (" WAITS ")::pg_catalog.int4)"
 #define EARLIEST                                                                                   \
 	"LEAST(ruststream_series.earliest, CASE WHEN " WAITS " THEN ruststream_series.due END)"
-#define JUMPS "(" WAITING " OPERATOR(pg_catalog.>=) 5[fifo: AND :may_scan])"
+#define JUMPS "(" WAITING " OPERATOR(pg_catalog.>=) 5)"
 
 /* The next series with an undelayed row is the bound at which the second search can end. */
 #define DUE_EARLIER WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<) " EARLIEST
@@ -296,12 +296,12 @@ static const char *const take_key_payload_by_level[] =
 		FIRST_ROW(WHERE " " SERIES " OPERATOR(pg_catalog.>=) ruststream_target.series"),           \
 		" AS ruststream_first"
 
-#define STEPS(first)                                                                               \
+#define STEPS(first, condition)                                                                    \
 	"ruststream_series (series, id, due, waiting, earliest) AS (SELECT ruststream_first.*, 0,"     \
 	" NULL::pg_catalog.timestamptz FROM " FIRST_ROW(first),                                        \
 		" AS ruststream_first UNION ALL SELECT ruststream_next.*, " WAITING ", " EARLIEST          \
 		" FROM ruststream_series CROSS JOIN LATERAL (",                                            \
-		FIRST_ROW(AFTER_STEP "[retry_after: AND NOT " JUMPS "]")
+		FIRST_ROW(AFTER_STEP condition)
 #define END_STEPS                                                                                  \
 	") AS ruststream_next[!fifo: WHERE"                                                            \
 	" (ruststream_series.series OPERATOR(pg_catalog.>=) :last_key) IS NOT TRUE])"
@@ -322,9 +322,11 @@ static const char *const take_key_payload_by_level[] =
 		BY_LEVEL(OF_DUE_HEAD, OF_SERIES, LEVELS(OF_SERIES, ""), ONE),                              \
 		") LIMIT 1) AS ruststream_head (id, due) ON true" LIMIT
 
-#define WALK(first) "WITH RECURSIVE ", STEPS(first), FIRST_ROWS
-#define WALK_GROUPS(first) "WITH RECURSIVE ", READY(first), STEPS(first), JUMP, FIRST_ROWS
-#define WALK_KEYS(first, few) "WITH RECURSIVE ", LISTS(few), READY(first), STEPS(first), JUMP
+#define WALK(first) "WITH RECURSIVE ", STEPS(first, ""), FIRST_ROWS
+#define WALK_GROUPS(first)                                                                         \
+	"WITH RECURSIVE ", READY(first), STEPS(first, " AND NOT " JUMPS), JUMP, FIRST_ROWS
+#define WALK_KEYS(first, few)                                                                      \
+	"WITH RECURSIVE ", LISTS(few), READY(first), STEPS(first, " AND NOT " JUMPS), JUMP
 
 static const char *const all_series[] = {WALK(ANY_SERIES), NULL};
 static const char *const series_behind[] = {WALK(AFTER_GIVEN), NULL};
@@ -417,6 +419,8 @@ const rs_catalogue_variant rs_postgresql_variants[] = {
 	{RS_OP_SERIES_BEHIND, FIFO, DELAYED | LEVELLED, groups_behind_by_delay},
 	{RS_OP_SERIES_BEHIND, KEYS, DELAYED, keys_behind_by_delay},
 	{RS_OP_SERIES_BEHIND, KEYS, LEVELLED, keys_behind_by_level},
+	{RS_OP_GROUPS, 0, 0, all_series},
+	{RS_OP_GROUPS_BEHIND, 0, 0, series_behind},
 	{RS_OP_NEXT_DUE, 0, LEVELLED, next_due_by_level},
 	{.pieces = NULL},
 };

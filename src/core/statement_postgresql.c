@@ -287,6 +287,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	/* search_postgresql.c has these statements. */
 	[RS_OP_SERIES] = {.statements = {""}, .series = FIFO | KEYS},
 	[RS_OP_SERIES_BEHIND] = {.statements = {""}, .series = FIFO | KEYS},
+	[RS_OP_GROUPS] = {.statements = {""}, .series = FIFO},
+	[RS_OP_GROUPS_BEHIND] = {.statements = {""}, .series = FIFO},
 
 	/*
 	 * SELECT (SELECT ruststream_row."id" FROM .. ORDER BY ruststream_row."id" DESC LIMIT 1),

@@ -134,8 +134,6 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 		case RS_PARAM_PRIORITY:
 		case RS_PARAM_FLOOR_PRIORITY:
 			return INT8OID;
-		case RS_PARAM_MAY_SCAN:
-			return BOOLOID;
 		case RS_PARAM_COUNT:
 			break;
 	}

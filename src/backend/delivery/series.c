@@ -403,11 +403,14 @@ drop_cutoff(RsEngine *engine)
 static int
 walk_on(RsClaim *claim, bool may_scan, int *added)
 {
+	static const rs_operation operations[2][2] = {{RS_OP_GROUPS, RS_OP_GROUPS_BEHIND},
+												  {RS_OP_SERIES, RS_OP_SERIES_BEHIND}};
 	RsEngine *engine = claim->engine;
 	RsSeriesList *list = engine->series.list;
 	const rs_table *table = &engine->subscription->queue.table;
 	int due = 0;
 	RsValues values;
+	bool jumps = may_scan || !table->fifo;
 	bool is_behind = list->has_cursor && !list->cursor.isnull;
 	int found;
 
@@ -419,13 +422,12 @@ walk_on(RsClaim *claim, bool may_scan, int *added)
 	}
 	*added = 0;
 	rs_claim_values(engine, PORTION, &values);
-	rs_value_set(&values, RS_PARAM_MAY_SCAN, BoolGetDatum(may_scan));
 	if (is_behind)
 		rs_value_set(&values, rs_series_parameter(table), list->cursor.value);
 	else if (!list->has_cursor && rs_table_series(table) == RS_SERIES_PARTITION_KEY)
 		*added = due = add_series(engine, 0, (NullableDatum){.isnull = true});
 
-	found = (int) rs_query(engine->plans, is_behind ? RS_OP_SERIES_BEHIND : RS_OP_SERIES, &values);
+	found = (int) rs_query(engine->plans, operations[jumps][is_behind], &values);
 	if (list->has_cursor)
 		free_name(list, list->cursor);
 	list->has_cursor = false;
