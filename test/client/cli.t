@@ -21,6 +21,14 @@ for my $command (qw(install attach detach subscribe unsubscribe pause resume wor
 	ok($code == 0 && $out =~ /^Usage: ruststream $command URL/ && $out =~ /^Example:\n  ruststream $command [a-z@]/m, "help $command");
 	is((run($command, '--help'))[1], $out, '.. also as an option');
 }
+{
+	my $help = must('help', 'subscribe');
+	my $table = documented('sql-reference.md', qr/^### `subscribe`\n.*?^\| setting (.*?)\n\n/ms);
+	my @settings = map { /`(\w+)`/g } $table =~ /^\|([^|]*)/mg;
+	my @lacking = grep { index($help, '--' . s/_name$//r =~ tr/_/-/r . ' ') < 0 } @settings;
+	is_deeply([ documented('client-reference.md', qr/settings of the extension\S* except ([^.]*)/) =~ /`(\w+)`/g ], \@lacking,
+		'the reference names the settings that the client lacks');
+}
 ($code, $out) = run('--version');
 like($out, qr/^ruststream \d+\.\d+ \(.*\bsqlite\b/, '--version');
 
