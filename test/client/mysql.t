@@ -3,7 +3,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start finish program documented long_run);
+use ClientTest qw(run must start finish program documented long_run said appears);
 use File::Temp qw(tempdir);
 use MysqlTest;
 use Test::More;
@@ -345,5 +345,32 @@ for my $case (
 	is(sql('SELECT CONCAT((SELECT COUNT(*) FROM odd), (SELECT COUNT(*) FROM effect), (SELECT COUNT(*) FROM ruststream_failure))'), '034',
 		"ids of type $type work, also for rows that are skipped after a failure") or diag($err);
 }
+
+# -------------------------------------------------------------------- failover
+
+# Only a new connection can reach the new primary.  Unlike clerk, root gets no error from a read-only server.
+my $place = tempdir(CLEANUP => 1);
+new_queue('lease');
+must('subscribe', $url, qw(s jobs --poll-interval 20ms --lease 1h --exec), "echo >>$place/runs; until [ -e $place/go -o ! -e $place ]; do sleep 0.02; done");
+sql("INSERT INTO jobs (payload) VALUES ('a')");
+my $worker = start({}, 'work', "\@$file");
+my $SESSIONS = "FROM information_schema.PROCESSLIST WHERE USER = 'clerk'";
+appears("$place/runs");
+my $first = sql("SELECT MIN(ID) $SESSIONS");
+sql('SET GLOBAL read_only = 1');
+mkdir "$place/go" or die;
+ok(wait_for("SELECT COUNT(*) $SESSIONS AND ID = $first", 0), 'a worker leaves a server that becomes read-only during a task');
+sql('SET GLOBAL read_only = 0');
+wait_for('SELECT COUNT(*) FROM jobs', 0);
+is((-s "$place/runs") . sql('SELECT COUNT(*) FROM ruststream_failure'), '10', '.. and settles the task on the primary, without a second run or a failure');
+$first = sql("SELECT MAX(ID) $SESSIONS");
+sql("SET GLOBAL read_only = 1; INSERT INTO jobs (payload) VALUES ('b')");
+ok(said($worker, qr/the server is read-only/), 'an idle worker reports a read-only server');
+($code, $out, $err) = work();
+is($code . left(), '510', '.. on which not even root delivers');
+sql('SET GLOBAL read_only = 0');
+wait_for('SELECT COUNT(*) FROM jobs', 0);
+cmp_ok(sql("SELECT MAX(ID) $SESSIONS"), '>', $first, '.. and continues in a new connection');
+stop_worker($worker);
 
 done_testing();

@@ -344,6 +344,9 @@ ask(source *base, question asked, const char *name, const char *id)
 {
 	tables *me = (tables *) base;
 
+	/* After a failover, an action needs a new connection, which tables_begin then opens. */
+	if (asked >= DO_PAUSE && me->db->session != NULL)
+		(void) rs_require_primary(&me->db->session);
 	return tables_end(me, tables_begin(me) ? answer(me, asked, name, id) : tables_fail(me));
 }
 

@@ -20,8 +20,8 @@
 #define RECONNECT_MS 100
 
 /*
- * Replace a lost session, and keep trying for this many microseconds.  Leases outlive a session,
- * but the keys of the remaining rows must be locked again.
+ * Replace a lost session by one on the primary, and keep trying for this many microseconds.  Leases
+ * outlive a session, but the keys of the remaining rows must be locked again.
  */
 static bool
 reconnect(rs_claim *claim, int64_t patience)
@@ -30,7 +30,7 @@ reconnect(rs_claim *claim, int64_t patience)
 	int64_t until = rs_monotonic() + patience;
 
 	worker->is_loaded = false;
-	while (!rs_connect(worker->handle))
+	while (!rs_connect(worker->handle) || !rs_require_primary(&worker->handle->session))
 	{
 		if (atomic_load(&worker->interrupts) || rs_monotonic() >= until)
 			return false;
@@ -39,6 +39,19 @@ reconnect(rs_claim *claim, int64_t patience)
 	for (int i = 0; i < claim->count; i++)
 		(void) rs_lock_again(&claim->rows[i]);
 	return true;
+}
+
+/*
+ * Roll back after an error.  Return false if the session is lost, or was closed because its server
+ * has become read-only.  The error is then RS_LOST, so a failover is no failure of the task.
+ */
+static bool
+undo_on_primary(ruststream_worker *worker)
+{
+	if (rs_undo(worker) && rs_require_primary(&worker->handle->session))
+		return true;
+	worker->is_loaded = false;
+	return false;
 }
 
 /* ------------------------------------------ settling in a new transaction */
@@ -85,7 +98,7 @@ settle_separately(rs_claim *claim, rs_row *row, bool settles)
 
 		if (result != FAILED)
 			return result;
-		(void) rs_undo(claim->worker);
+		(void) undo_on_primary(claim->worker);
 		if (handle->error.kind == RS_FAILED)
 			break;
 		is_lost = handle->error.kind == RS_LOST;
@@ -342,7 +355,7 @@ rs_recover(rs_claim *claim)
 	bool was_settling = claim->stage >= RS_STAGE_SETTLE;
 	bool is_finished = was_settling && rs_is_beyond_rollback(claim->worker) &&
 					   (claim->is_handled || !claim->one_transaction);
-	bool is_connected = rs_undo(claim->worker);
+	bool is_connected = undo_on_primary(claim->worker);
 	rs_error error = handle->error;
 
 	if (claim->is_interrupted)

@@ -48,7 +48,7 @@ rs_watch_destroy(rs_watch *watch)
  * database, so a row may be settled and freed meanwhile.
  */
 
-/* Read the time through the thread's own session.  Open the session if it is missing or lost. */
+/* Read the time through the thread's own session.  Replace a missing, lost or read-only session. */
 static bool
 read_clock(rs_watch *watch, int64_t *now)
 {
@@ -56,7 +56,7 @@ read_clock(rs_watch *watch, int64_t *now)
 	bool done;
 
 	pthread_mutex_unlock(&watch->mutex);
-	done = watch->own != NULL && driver->now(watch->own, now);
+	done = watch->own != NULL && rs_require_primary(&watch->own) && driver->now(watch->own, now);
 	if (!done)
 	{
 		rs_session_close(watch->own);

@@ -284,7 +284,11 @@ open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 	else if (pipe2(worker->stop_pipe, O_CLOEXEC | O_NONBLOCK) != 0)
 		rs_raise(handle->session, RUSTSTREAM_SYSTEM, "", NULL, "cannot create a pipe");
 	else if (load(worker))
+	{
+		/* Let the first step reload, because only a step checks for a read-only server. */
+		worker->next_look = 0;
 		*result = worker;
+	}
 	if (*result == NULL)
 		ruststream_worker_close(worker);
 	return *result != NULL;
@@ -447,7 +451,8 @@ step(ruststream_worker *worker, bool drains, int64_t may_wait)
 	bool is_current = now < worker->next_look && worker->plan.subscription.schedule == NULL;
 	rs_progress progress = RS_PROGRESS_BROKEN;
 
-	if ((worker->is_loaded && is_current) || load(worker))
+	if ((worker->is_loaded && is_current) ||
+		(load(worker) && rs_require_primary(&worker->handle->session)))
 	{
 		rs_end_long_round(worker, now);
 		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : deliver_in_turn(worker);

@@ -152,6 +152,8 @@ typedef struct rs_driver
 	 */
 	bool (*open)(rs_session *session, bool is_brief);
 	void (*close)(rs_session *session); /* also called after open has failed */
+	/* Fail as RS_LOST if the server is read-only.  NULL if the database has no servers. */
+	bool (*check_primary)(rs_session *session);
 
 	/*
 	 * Transactions.  rollback is also called if none is open, and fails only if the session is
@@ -249,6 +251,11 @@ extern const rs_driver rs_mysql_driver;
 extern rs_session *rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief,
 								   rs_error *error);
 extern void rs_session_close(rs_session *session); /* NULL is allowed */
+/*
+ * Fail unless the session's server accepts writes.  A failure closes the session and sets *session
+ * to NULL, because only a new connection can reach the new primary after a failover.
+ */
+extern bool rs_require_primary(rs_session **session);
 
 /* Build the arguments "values" and "count" of the following functions. */
 #define RS_VALUES(...) (const rs_value[]){__VA_ARGS__}, RS_COUNT_OF((const rs_value[]){__VA_ARGS__})

@@ -72,6 +72,18 @@ rs_session_close(rs_session *session)
 	free(session);
 }
 
+bool
+rs_require_primary(rs_session **session)
+{
+	const rs_driver *driver = (*session)->driver;
+
+	if (driver->check_primary == NULL || driver->check_primary(*session))
+		return true;
+	rs_session_close(*session);
+	*session = NULL;
+	return false;
+}
+
 /* ------------------------------------------------------------- statements */
 
 static void

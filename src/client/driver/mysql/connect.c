@@ -170,6 +170,26 @@ rs_mysql_close(rs_session *base)
 	rs_arena_free(&session->arena);
 }
 
+/*
+ * Ask the server whether it is read-only.  Error 1290 would not show that, because other options
+ * cause it too, and because a privileged account can still write to a demoted server.
+ */
+bool
+rs_mysql_check_primary(rs_session *base)
+{
+	/* Compare text, because read_only is an enumeration in MariaDB 12. */
+	static const char query[] =
+		"SELECT CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only LIMIT 1";
+
+	if (!rs_execute(base, NULL, query, NULL, 0))
+		return rs_fail_as(base, RS_LOST);
+	if (base->number == 0)
+		return true;
+	rs_raise(base, RUSTSTREAM_UNAVAILABLE, "25006", "Let the URL lead to the primary server.",
+			 "the server is read-only");
+	return rs_fail_as(base, RS_LOST);
+}
+
 /* Send KILL QUERY through the connection "killer", which only the watch thread uses. */
 void
 rs_mysql_interrupt(rs_session *base)

@@ -277,6 +277,7 @@ const rs_driver rs_mysql_driver = {
 				"and connect_timeout=SECONDS.",
 	.open = rs_mysql_open,
 	.close = rs_mysql_close,
+	.check_primary = rs_mysql_check_primary,
 	.begin = begin,
 	.commit = commit,
 	.rollback = rollback,

@@ -51,6 +51,7 @@ extern void rs_mysql_release_guard(rs_session *base);
 /* connect.c */
 extern bool rs_mysql_open(rs_session *base, bool is_brief);
 extern void rs_mysql_close(rs_session *base);
+extern bool rs_mysql_check_primary(rs_session *base);
 extern bool rs_mysql_set_up(rs_session *base);
 extern void rs_mysql_interrupt(rs_session *base);
 
