@@ -25,6 +25,9 @@
 /* The most tries to settle a task, a second apart.  If all fail, the task is delivered again. */
 #define SETTLE_TRIES 30
 
+/* SQLSTATEs. */
+#define READ_ONLY "25006"
+
 #define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
 
 static const rs_listener notices = {.callback = show_notice};
@@ -82,12 +85,14 @@ static bool
 store_error(worker *me)
 {
 	const char *message = PQresultErrorField(me->result, PG_DIAG_MESSAGE_PRIMARY);
-	bool is_lost = PQstatus(me->connection) != CONNECTION_OK;
+	const char *state = PQresultErrorField(me->result, PG_DIAG_SQLSTATE);
+	/* A server that a failover has made read-only is as useless as an unreachable one. */
+	bool is_lost = PQstatus(me->connection) != CONNECTION_OK ||
+				   (state != NULL && strcmp(state, READ_ONLY) == 0);
 
 	if (message == NULL)
 		message = PQerrorMessage(me->connection);
-	rs_error_set(&me->error, is_lost ? RUSTSTREAM_UNAVAILABLE : RUSTSTREAM_DATABASE,
-				 PQresultErrorField(me->result, PG_DIAG_SQLSTATE),
+	rs_error_set(&me->error, is_lost ? RUSTSTREAM_UNAVAILABLE : RUSTSTREAM_DATABASE, state,
 				 PQresultErrorField(me->result, PG_DIAG_MESSAGE_HINT), "%.*s",
 				 (int) strcspn(message, "\n"), message);
 	return false;
@@ -390,7 +395,7 @@ claim(worker *me)
 
 /*
  * Execute a statement for a claimed task in its own transaction or savepoint, so that an error
- * does not affect other tasks.  If the session is lost, reconnect for a leased task.
+ * does not affect other tasks.  If the session is lost or read-only, reconnect for a leased task.
  */
 static bool
 run_for_task(worker *me, const task *one, const char *sql, const char *const *parameters)
@@ -405,6 +410,8 @@ run_for_task(worker *me, const task *one, const char *sql, const char *const *pa
 	result = keep_result(me);
 	if (is_done)
 		is_done = run(me, is_leased ? "COMMIT" : "RELEASE task", NULL);
+	else if (is_leased && has_state(me, READ_ONLY))
+		PQreset(me->connection);
 	else if (PQstatus(me->connection) == CONNECTION_OK)
 		(void) run(me, is_leased ? "ROLLBACK" : "ROLLBACK TO task; RELEASE task", NULL);
 	PQclear(me->result);

@@ -6,6 +6,7 @@ use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest qw(run start finish eventually said appears);
 use File::Temp qw(tempdir);
+use HTTP::Tiny;
 use ServeTest;
 use Test::More;
 
@@ -255,5 +256,40 @@ kill 'TERM', $worker->{pid};
 ok(appears("$place/ended"), 'a worker watches its program while extending the lease waits for a lock');
 $gate->close;
 finish($worker);
+
+# ------------------------------------------------------------------- failover
+
+# A session keeps the setting with which it began, as if it had stayed on the old primary.
+sub read_only { return server()->sql('postgres', "ALTER ROLE app SET default_transaction_read_only = $_[0]"); }
+
+fresh('row_lock', "'handle'");
+read_only('on');
+$worker = start({}, 'work', $url, 's');
+ok(said($worker, qr/read-only/), 'an idle worker reports a read-only server');
+read_only('off');
+publish(1);
+shows('SELECT count(*) FROM effect', 1, '.. and connects again until it reaches the primary');
+stop($worker);
+
+fresh('lease', 'NULL', "lease => '1 h'");
+app("SELECT ruststream.pause('s')");
+read_only('on');
+exits(5, qr/read-only/, 'work', $url, qw(s --drain --exec true));
+my ($console, $page) = serve({}, 'app', '--allow-actions');
+read_only('off');
+is(HTTP::Tiny->new(no_proxy => '127.0.0.1')->post("${page}api/resume?name=s", { headers => { 'X-Ruststream' => 'page' } })->{status}, 200, 'the console connects again for an action');
+stop($console);
+
+publish(1);
+$worker = start({}, 'work', $url, qw(s --drain --exec), $WAITS);
+appears("$place/1");
+read_only('on');
+app("SELECT pg_terminate_backend(pid, 60000) $OURS");
+my $logged = server()->log_size;
+let_finish();
+eventually { (server()->log_from($logged))[0] =~ /read-only/ };
+read_only('off');
+finish($worker);
+is(app('SELECT count(*) FROM jobs') . failures(), 0, 'a settlement waits for the primary');
 
 done_testing();

@@ -330,3 +330,26 @@ def test_a_timeout_releases_the_whole_batch(db, work, url):
     db.until(EMPTY)
     gate.set()
     assert db.groups() == ["default.dead"] * 2
+
+
+def test_a_worker_replaces_read_only_connections(db, work):
+    """As after a failover, the worker's connections are read-only, and new ones not."""
+    seen = []
+
+    @ruststream.task
+    def demote(connection):
+        connection.execute("SET default_transaction_read_only = on")
+        seen.append(connection)
+
+    @ruststream.task(max_attempts=1)
+    async def demote_async(connection, n):
+        await connection.execute(INSERT, [n])
+        await connection.execute("SET default_transaction_read_only = on")
+
+    work()
+    demote.enqueue(db.connection)
+    db.until(lambda: seen and seen[0].closed)
+    for n in range(3):
+        demote_async.enqueue(db.connection, n)
+    db.until(EMPTY)
+    assert (db.done(), db.failures()) == ([0, 1, 2], [])

@@ -163,16 +163,28 @@ answer_of(const postgres *me, const PGresult *result, const char *name)
 	return source_error(message, NULL);
 }
 
-/* Begin a transaction, on a new connection if the old one is lost.  Only actions may write. */
+/* Return true if the server has reported that it is read-only, as an old primary is. */
+static bool
+is_read_only(const postgres *me)
+{
+	return is_equal(PQparameterStatus(me->connection, "in_hot_standby"), "on") ||
+		   is_equal(PQparameterStatus(me->connection, "default_transaction_read_only"), "on");
+}
+
+/*
+ * Begin a transaction.  Only actions may write.  Use a new connection if the old one is lost, or if
+ * an action cannot write in it.
+ */
 static bool
 begin(postgres *me, question asked)
 {
+	bool writes = asked >= DO_PAUSE && asked != DO_VERIFY;
 	char sql[128];
 
 	(void) snprintf(sql, sizeof(sql), "BEGIN%s; SET LOCAL statement_timeout = '%ds'%s",
-					asked >= DO_PAUSE && asked != DO_VERIFY ? "" : " READ ONLY", me->seconds,
+					writes ? "" : " READ ONLY", me->seconds,
 					asked == ASK_WHY ? "" : "; SET LOCAL search_path = pg_catalog, pg_temp");
-	if (run(me, sql, 0))
+	if (run(me, sql, 0) && !(writes && is_read_only(me)))
 		return true;
 	PQreset(me->connection);
 	me->is_silent = false;

@@ -171,6 +171,15 @@ class AsyncGiven(Given):
         return self.finish(run())
 
 
+async def _check_writable(connection: Any) -> None:
+    """Raise an error if a connection is broken, or leads to a demoted server."""
+    query = "SELECT pg_catalog.current_setting('transaction_read_only')::boolean"
+    cursor = await connection.execute(query)
+    if await cursor.fetchone() == (True,):
+        await connection.close()
+        raise psycopg.errors.ReadOnlySqlTransaction("the server is read-only")
+
+
 class AsyncPooled(AsyncGiven):
     """A pool of async psycopg connections, and the event loop of all async handlers."""
 
@@ -183,8 +192,8 @@ class AsyncPooled(AsyncGiven):
             min_size=1,
             max_size=size,
             open=False,
-            # The claim has not used this connection, and a broken one costs an attempt.
-            check=AsyncConnectionPool.check_connection,
+            # The claim has not used this connection, and a useless one costs an attempt.
+            check=_check_writable,
         )
         self.finish(self.pool.open())
 

@@ -172,6 +172,10 @@ class Runner:
         self.minutes: dict[str, tuple[float, int]] = {}
         self.minutes_lock = threading.Lock()
 
+    def borrowing(self, adapter: Adapter) -> AbstractContextManager[Any]:
+        """Surround the use of one of the adapter's connections, and provide it."""
+        return adapter.connection()
+
     def holding(
         self, subscription: Subscription, claimed: list[Delivery]
     ) -> AbstractContextManager[Any]:
@@ -195,7 +199,7 @@ class Runner:
         size = max((h.batch for h in subscription.handlers()), default=1)
         failures: list[tuple[Delivery, BaseException]] = []
         try:
-            with adapter.connection() as connection:
+            with self.borrowing(adapter) as connection:
                 claimed = self.claim(adapter, connection, subscription, size)
                 if not claimed:
                     return False
@@ -208,7 +212,7 @@ class Runner:
                             self.fail(adapter, connection, subscription, each, error)
         finally:
             for each, error in failures:
-                with adapter.connection() as connection:
+                with self.borrowing(adapter) as connection:
                     self.fail(adapter, connection, subscription, each, error)
         return True
 
@@ -220,7 +224,7 @@ class Runner:
         adapter = self.adapter_for(handler)
         acked = None
         try:
-            with adapter.connection() as connection, adapter.transaction(connection):
+            with self.borrowing(adapter) as connection, adapter.transaction(connection):
                 for claimed in self.claim(adapter, connection, subscription, 1):
                     on_claim()
                     if self.deliver_locked(adapter, connection, subscription, claimed):
@@ -321,7 +325,7 @@ class Runner:
                         yield each, prepared
                     continue
                 is_same = adapter is self.adapter
-                lent = nullcontext(connection) if is_same else adapter.connection()
+                lent = nullcontext(connection) if is_same else self.borrowing(adapter)
                 with lent as own:
                     failure = self.attempt(adapter, own, handler, each, *prepared)
                 if failure is not None:

@@ -16,12 +16,13 @@ from typing import Any
 import psycopg
 
 from . import definitions, deliveries, results
-from .adapters import Pooled, adapt, is_sqlalchemy
+from .adapters import Adapter, Pooled, adapt, is_sqlalchemy
 from .deliveries import LEASE_LOST, Runner, Subscription, log, sqlstate
 from .tasks import Delivery, Handler
 
 _TICK = 0.1  # seconds
 _PURGE_INTERVAL = 60  # seconds
+_READ_ONLY = "25006"
 
 
 @dataclass
@@ -107,7 +108,7 @@ class Worker(Runner):
 
     def start(self) -> None:
         self.subscriptions = deliveries.load(self.adapter, self.queues)
-        with self.adapter.connection() as connection:
+        with self.borrowing(self.adapter) as connection:
             query = "SELECT to_regclass('ruststream_internal.memo') IS NOT NULL"
             [(self.is_plain,)] = self.adapter.execute(connection, query)
         if not self.subscriptions and not self.is_plain:
@@ -139,7 +140,7 @@ class Worker(Runner):
 
     def work_in_server(self) -> None:
         """Serve the SQL handlers and schedules of the plain edition."""
-        with self.adapter.connection() as connection:
+        with self.borrowing(self.adapter) as connection:
             self.adapter.execute(connection, "CALL ruststream.work('0.5 s')")
 
     def work(self) -> None:
@@ -207,12 +208,23 @@ class Worker(Runner):
             time.sleep(self.tick())
             return
         timeout = 5 * _TICK if len(self.subscriptions) == 1 else self.tick()
-        with self.adapter.connection() as connection:
+        with self.borrowing(self.adapter) as connection:
             self.adapter.execute(
                 connection,
                 "CALL ruststream.wait(%s, %s)",
                 [name, f"{timeout} s"],
             )
+
+    @contextmanager
+    def borrowing(self, adapter: Adapter) -> Iterator[Any]:
+        with adapter.connection() as connection:
+            try:
+                yield connection
+            except Exception as error:
+                # After a failover, only a new connection can reach the new primary.
+                if sqlstate(error) == _READ_ONLY:
+                    connection.pgconn.finish()
+                raise
 
     @contextmanager
     def holding(
@@ -252,7 +264,7 @@ class Worker(Runner):
         """Extend the leases, and enforce the timeouts."""
         while not self.has_stopped.is_set():
             # Keep the connection, because the handlers may exhaust a pool.
-            with _surviving(), self.adapter.connection() as connection:
+            with _surviving(), self.borrowing(self.adapter) as connection:
                 while not self.has_stopped.wait(_TICK):
                     for delivery, held in self.held.copy().items():
                         now = time.monotonic()
@@ -273,7 +285,7 @@ class Worker(Runner):
                     [delivery.subscription, delivery.id, delivery.lease],
                 )
             except psycopg.Error as error:
-                if connection.closed:
+                if connection.closed or sqlstate(error) == _READ_ONLY:
                     raise
                 if sqlstate(error) not in (LEASE_LOST, "55P03"):
                     log.error("cannot extend the lease of %s: %s", delivery.id, error)

@@ -14,7 +14,7 @@
  *
  * Errors: 42704 no such subscription, 42501 not a member of its owner, 0A000 a queue of the advisory
  * lock form, or an isolation level that cannot keep the order of groups and keys, 55000 called by a
- * handler inside the server, or the subscription is copied and waits for resume.
+ * handler inside the server, or the subscription is copied and waits for resume, 25006 read-only.
  */
 CREATE OR REPLACE FUNCTION ruststream.claim(subscription text, max_rows integer DEFAULT 1)
 RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)

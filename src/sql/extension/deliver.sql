@@ -19,7 +19,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_drain';
 /*
  * work: deliver in this session for all subscriptions of its role, in turns, until the time is over.
  * With a name, deliver only for that subscription, even if it has workers => 0.
- * Errors: 25001 inside a transaction block, 42501 after SET ROLE, and with a name those of drain.
+ * Errors: 25001 inside a transaction block, 25006 read-only, 42501 after SET ROLE, and with a name those of drain.
  */
 CREATE OR REPLACE PROCEDURE ruststream.work(duration interval, subscription text DEFAULT NULL)
 LANGUAGE c

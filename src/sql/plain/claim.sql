@@ -354,6 +354,7 @@ RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jso
 LANGUAGE plpgsql
 AS $$
 BEGIN
+	PERFORM ruststream_internal.refuse_read_only('claim');
 	RETURN QUERY SELECT *
 		FROM ruststream_internal.claim_for_caller(
 			pg_catalog.current_setting('search_path'), subscription, max_rows, false);

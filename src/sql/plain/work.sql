@@ -39,6 +39,20 @@ EXCEPTION
 		END IF;
 END $$;
 
+-- Refuse our routine "name" in a read-only transaction.  An idle worker would otherwise stay on a demoted server.
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_read_only(name text)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF current_setting('transaction_read_only')::boolean THEN
+		RAISE read_only_sql_transaction USING
+			MESSAGE = format('cannot execute ruststream.%s() in a read-only transaction', name),
+			HINT = 'Connect to the primary server.';
+	END IF;
+END $$;
+
 -- Return the state with which a CALL begins to deliver for a subscription.  work continues where its last CALL ended.
 CREATE OR REPLACE FUNCTION ruststream_internal.new_state(subscription_id integer, is_work boolean, path text)
 RETURNS ruststream_internal.state
@@ -359,6 +373,7 @@ DECLARE
 	wakes_at pg_catalog.timestamptz;
 BEGIN
 	CALL ruststream_internal.refuse_block('work');
+	PERFORM ruststream_internal.refuse_read_only('work');
 	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller('{}');
 	IF subscription IS NOT NULL THEN
 		named := (ruststream_internal.begin_drain(subscription, NULL, path)).subscription_id;

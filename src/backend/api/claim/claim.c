@@ -346,6 +346,8 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	if (PG_ARGISNULL(1) || PG_GETARG_INT32(1) < 0)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("max_rows must not be null or negative"));
+	/* Fail even if no row is due, so that a worker notices that its server was demoted. */
+	PreventCommandIfReadOnly("ruststream.claim()");
 	InitMaterializedSRF(fcinfo, 0);
 	if (is_paused(name))
 		return (Datum) 0;

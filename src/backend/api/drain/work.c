@@ -184,7 +184,7 @@ serve(void *arg)
 /*
  * ruststream.work(duration interval, subscription text): deliver for one or all subscriptions of
  * the caller until the time is over.  Each of them has at least one turn.  Errors: 25001 inside a
- * transaction block, 42501 after SET ROLE, and with a name those of drain.
+ * transaction block, 25006 read-only, 42501 after SET ROLE, and with a name those of drain.
  */
 Datum
 rs_sql_work(PG_FUNCTION_ARGS)
@@ -192,6 +192,8 @@ rs_sql_work(PG_FUNCTION_ARGS)
 	Work work = {0};
 
 	rs_drain_check_call(fcinfo, "work");
+	/* A turn would only warn, and the caller would stay connected to a demoted server. */
+	PreventCommandIfReadOnly("ruststream.work()");
 	if (PG_ARGISNULL(0))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "duration"));
