@@ -28,6 +28,27 @@ my %ENGINE = (
 	},
 );
 
+# Check that a row becomes a dead letter although its column of MySQL lacks the characters or the room for the reason.
+sub check_narrow_columns
+{
+	my ($url, $sql) = @_;
+
+	for my $case (['utf8mb3', 'graves'], ['latin1', 'jobs', '--group', 'kind'])
+	{
+		my ($set, $table, @roles) = @$case;
+
+		$sql->("DELETE FROM jobs; DELETE FROM graves; DELETE FROM ruststream_failure; " . join ';', map { "ALTER TABLE $_ MODIFY headers TEXT CHARACTER SET $set" } qw(jobs graves));
+		must('attach', $url, 'jobs', qw(--id id --headers headers --locked-until locked_until --delete-finished --create-index), @roles);
+		must('subscribe', $url, qw(s jobs --dead-letter graves --exec), q{printf 'bad \360\237\230\200 %0900d\0!'; exit 13});
+		$sql->("INSERT INTO jobs (id, kind, headers) VALUES (1, 's', NULL), (2, 's', JSON_OBJECT('mine', REPEAT('x', 65000)))");
+		must('work', $url, '--drain');
+		like($sql->(qq{SELECT JSON_EXTRACT(headers, '\$."ruststream-reason"') FROM $table ORDER BY id}), qr/\A"bad \? 0{900}"\n"bad \? 0{100,400}"\z/,
+			"$set: the headers get as much of a reason as they can hold");
+		is($sql->('SELECT COUNT(*), MIN(LENGTH(message)) FROM ruststream_failure'), '2 909', '.. and the failures have all of it');
+	}
+	return;
+}
+
 for my $name (sort keys %ENGINE)
 {
 	my $engine = $ENGINE{$name};
@@ -89,6 +110,7 @@ for my $name (sort keys %ENGINE)
 		is($sql->("SELECT message FROM ruststream_failure WHERE id = '9'"), "caf? ??? \x{c3}\x{a9}: the program ended with status 3",
 			"$name: a message that is not UTF-8 is repaired");
 		is($sql->('SELECT DISTINCT queue FROM ruststream_failure'), 'jobs', '.. and recorded with the name of the queue');
+		check_narrow_columns($url, $sql) if $server;
 		$server->stop if $server;
 	}
 }

@@ -154,6 +154,8 @@ extern const char *rs_url_parameter(const rs_url *url, const char *name, const c
 extern bool rs_is_utf8(const char *text, size_t length);
 /* Replace bytes that are not UTF-8 by "?", and remove an incomplete character at the end. */
 extern void rs_make_utf8(char *text);
+/* Replace each character of UTF-8 that is not ASCII by "?".  Return false if there was none. */
+extern bool rs_make_ascii(char *text);
 
 /* Return true if the text is JSON in UTF-8.  If not, *problem is the offset of the error. */
 extern bool rs_is_json(const char *text, size_t length, size_t *problem);

@@ -63,3 +63,26 @@ rs_make_utf8(char *text)
 		i += found;
 	}
 }
+
+bool
+rs_make_ascii(char *text)
+{
+	char *out = text;
+	bool is_changed = false;
+
+	for (const char *at = text; *at != '\0'; at++)
+	{
+		unsigned char byte = (unsigned char) *at;
+
+		/* The bytes from 0x80 to 0xBF only continue a character. */
+		if (byte < 0x80)
+			*out++ = *at;
+		else if (byte >= 0xC0)
+		{
+			*out++ = '?';
+			is_changed = true;
+		}
+	}
+	*out = '\0';
+	return is_changed;
+}

@@ -41,9 +41,8 @@ rs_decide(rs_row *row)
 
 /* Bind the headers that say where a dead letter came from.  The statement adds the row's group. */
 static bool
-bind_origin(const rs_row *row, rs_binding *with)
+bind_origin(const rs_row *row, rs_binding *with, const char *reason)
 {
-	const char *reason = row->has_error ? row->error.message : row->answer.reason;
 	bool has_state = row->has_error && row->error.state[0] != '\0';
 	char at[RS_TIME_SIZE];
 	json_t *object;
@@ -61,6 +60,46 @@ bind_origin(const rs_row *row, rs_binding *with)
 	free(text);
 	json_decref(object);
 	return with->value[RS_PARAM_ORIGIN].kind == RS_TEXT || rs_out_of_memory(with->session->error);
+}
+
+/* Make a reason easier to store: first ASCII, then half as long.  Return false if it is empty. */
+static bool
+simplify_reason(char *reason)
+{
+	if (reason[0] == '\0')
+		return false;
+	if (!rs_make_ascii(reason))
+		reason[strlen(reason) / 2] = '\0';
+	return true;
+}
+
+/*
+ * Move a dead letter, and add its origin to its headers.
+ *
+ * A column of MySQL may lack the characters or the room for the reason, and the errors for that
+ * depend on the server.  An ordinary error undoes only its statement there.  So repeat the first
+ * statement, which writes the headers, with a simpler reason.  ruststream_failure has the original.
+ */
+static bool
+move_with_origin(const rs_row *row, rs_binding *with, rs_operation operation)
+{
+	rs_session *session = with->session;
+	char reason[sizeof(row->error.message)];
+
+	(void) snprintf(reason, sizeof(reason), "%s",
+					row->has_error ? row->error.message : row->answer.reason);
+	while (!bind_origin(row, with, reason) || !rs_run_one(with, operation, 0, NULL))
+	{
+		if (session->driver->dialect != RS_DIALECT_MYSQL || session->error->kind != RS_FAILED ||
+			!simplify_reason(reason))
+			return false;
+	}
+	for (int i = 1; i < rs_count_statements(with, operation); i++)
+	{
+		if (!rs_run_one(with, operation, i, NULL))
+			return false;
+	}
+	return true;
 }
 
 /*
@@ -174,6 +213,7 @@ rs_write_settlement(rs_row *row)
 	bool ends = outcome != RS_OUTCOME_RETRY && outcome != RS_OUTCOME_RETRY_AFTER;
 	int64_t delay = outcome == RS_OUTCOME_RETRY_AFTER ? delay_of(row) : 0;
 	bool is_schedule = with.plan->subscription.schedule != NULL;
+	bool done;
 
 	rs_trace(row->worker, RS_STEP_SETTLE, rs_outcome_word(outcome));
 	row->is_lost = false;
@@ -184,13 +224,13 @@ rs_write_settlement(rs_row *row)
 		operation = RS_OP_RETRY_AFTER;
 	if (operation == RS_OP_RETRY_AFTER && !rs_bind_until(&with, delay))
 		return false;
-	if (outcome == RS_OUTCOME_DEAD_LETTER && with.plan->queue.headers_column != NULL &&
-		!bind_origin(row, &with))
-		return false;
 	if (rs_count_statements(&with, operation) == 0)
 		return true;
-	if (!rs_run(&with, operation, NULL) ||
-		(with.session->found == 0 && !check_empty_settlement(row, &with)))
+	if (outcome == RS_OUTCOME_DEAD_LETTER && with.plan->queue.headers_column != NULL)
+		done = move_with_origin(row, &with, operation);
+	else
+		done = rs_run(&with, operation, NULL);
+	if (!done || (with.session->found == 0 && !check_empty_settlement(row, &with)))
 		return false;
 	if (is_schedule)
 		return rs_move_schedule(with.session, with.plan, &row->worker->arena,
