@@ -27,6 +27,7 @@
 
 /* SQLSTATEs. */
 #define READ_ONLY "25006"
+#define UNTRANSLATABLE "22P05"
 
 #define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
 
@@ -478,7 +479,10 @@ write_answer(worker *me, task *one)
 				PARAMETERS(me->thread->name, one->delivery.id, action,
 						   answer->has_delay ? "t" : "f", delay, answer->reason, one->lease)))
 			return true;
-		if (tries == SETTLE_TRIES || stage == STAGE_INTERRUPTED ||
+		/* The database's encoding may lack a character of the reason. */
+		if (has_state(me, UNTRANSLATABLE) && rs_make_ascii(answer->reason))
+			continue;
+		if (tries >= SETTLE_TRIES || stage == STAGE_INTERRUPTED ||
 			!(has_state(me, "40P01") ||
 			  (me->error.code == RUSTSTREAM_UNAVAILABLE && one->lease[0] != '\0')))
 			return false;

@@ -257,6 +257,24 @@ ok(appears("$place/ended"), 'a worker watches its program while extending the le
 $gate->close;
 finish($worker);
 
+# -------------------------------------------------------------------- reasons
+
+app(q{CREATE FUNCTION complain(payload jsonb) RETURNS void LANGUAGE plpgsql
+	AS $$BEGIN RAISE USING MESSAGE = chr(8364) || E'\bruststream', DETAIL = chr(8364), HINT = chr(8364); END$$});
+fresh('row_lock', "'complain'", 'workers => 0, max_attempts => 1');
+app(map { "ALTER TABLE $_ ALTER headers TYPE json" } qw(jobs dead));
+publish(1);
+like(app('SET client_encoding = latin1', "CALL ruststream.drain('s')"), qr/failed \(attempt 1\): \?/, "a warning omits what the client's encoding lacks");
+is(app(q{SELECT headers ->> 'ruststream-reason' = chr(8364) || E'\bruststream' FROM dead}), 't', '.. and the dead letter has the exact reason');
+
+my $latin = server()->url('latin') =~ s/postgres@/app@/r;
+server()->sql('postgres', "CREATE DATABASE latin OWNER app TEMPLATE template0 ENCODING 'LATIN1'");
+has_extension() ? server()->sql('latin', 'CREATE EXTENSION ruststream') : run('install', $latin);
+server()->sql($latin, 'CREATE SCHEMA app', "SELECT ruststream.subscribe('s', ruststream.create_queue('jobs'), NULL)", "INSERT INTO jobs (payload) VALUES ('1')");
+run('work', $latin, qw(s --drain --exec), q{printf '5 \342\202\254'; exit 12});
+is(join('', server()->sql($latin, 'SELECT message, (SELECT count(*) FROM jobs) FROM ruststream.failure')), '5 ?|0',
+	"a reason that the database's encoding lacks does not change the outcome");
+
 # ------------------------------------------------------------------- failover
 
 # A session keeps the setting with which it began, as if it had stayed on the old primary.

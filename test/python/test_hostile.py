@@ -4,6 +4,7 @@ import asyncio
 import functools
 import sys
 
+import psycopg
 import pytest
 
 import ruststream
@@ -144,3 +145,28 @@ def test_an_older_worker_does_not_use_up_the_only_attempt(db, work, url):
     work()
     db.until(EMPTY)
     assert db.done() == [1]
+
+
+def test_a_reason_that_the_database_lacks_keeps_its_outcome(db, edition):
+    @ruststream.task(max_attempts=1)
+    def discard(connection):
+        raise ruststream.Discard("\xe9 \u20ac \udc80 \0")
+
+    name = f"latin_{edition}"
+    with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+        admin.execute(
+            f"CREATE DATABASE {name} OWNER app"
+            " TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'"
+        )
+    if edition == "extension":
+        with psycopg.connect(dbname=name) as admin:
+            admin.execute("CREATE EXTENSION ruststream")
+    url = f"dbname={name} user=app"
+    ruststream.apply(url)
+    for encoding, first in ("latin1", "\xe9"), ("utf8", r"\xe9"):
+        with psycopg.connect(url, client_encoding=encoding) as connection:
+            discard.enqueue(connection)
+            ruststream.run_pending(connection, raise_errors=False)
+            found = connection.execute("SELECT message FROM ruststream.failure")
+            assert found.fetchall() == [(first + r" \u20ac \udc80 \0",)]
+            connection.rollback()

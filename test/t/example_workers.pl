@@ -185,6 +185,8 @@ sub test_cases
 		$id = $publish->($word);
 		$becomes->("SELECT message ~ 'a handler must not' FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", 't', "$word in a handler is one clear failure");
 	}
+	$id = $publish->('odd');
+	$becomes->("SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", '00000', 'a reason that cannot be stored keeps its outcome');
 	if ($language eq 'TypeScript')
 	{
 		$id = $publish->('late');

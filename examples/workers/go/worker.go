@@ -9,7 +9,7 @@ import (
 	"log"
 	"os"
 	"os/signal"
-	"strings"
+	"strconv"
 	"sync"
 	"syscall"
 	"time"
@@ -283,7 +283,7 @@ func (w *worker) fail(d *delivery, failure error) error {
 	}
 	if o := (Outcome{}); errors.As(failure, &o) {
 		// An invalid outcome is a failure of the task.
-		if failure = w.settle(d, "ROW($4, nullif($5, '')::interval, nullif($6, ''))", o.Action, o.Delay, o.Reason); failure == nil {
+		if failure = w.settle(d, "ROW($5, nullif($6, '')::interval, nullif($4, ''))", o.Reason, o.Action, o.Delay); failure == nil {
 			return nil
 		}
 	}
@@ -291,12 +291,19 @@ func (w *worker) fail(d *delivery, failure error) error {
 	if sqlstate(failure) == "55R01" {
 		return nil // the lease is lost, so the task is no longer ours
 	}
-	message := strings.ToValidUTF8(strings.ReplaceAll(failure.Error(), "\x00", ""), "?")
-	return w.settle(d, "ruststream.failed($4, $5)", message, sqlstate(failure))
+	return w.settle(d, "ruststream.failed($4, $5)", failure.Error(), sqlstate(failure))
 }
 
-func (w *worker) settle(d *delivery, outcome string, values ...any) error {
-	_, err := w.connection.Exec(background, "SELECT ruststream.settle($1, $2, "+outcome+", $3)", append([]any{w.subscription, d.ID, d.lease}, values...)...)
+// settle applies an outcome, whose reason is $4. If the database cannot store the reason, it gets escapes.
+func (w *worker) settle(d *delivery, outcome, reason string, values ...any) error {
+	try := func(text string) error {
+		_, err := w.connection.Exec(background, "SELECT ruststream.settle($1, $2, "+outcome+", $3)", append([]any{w.subscription, d.ID, d.lease, text}, values...)...)
+		return err
+	}
+	err := try(reason)
+	if code := sqlstate(err); code == "22021" || code == "22P05" {
+		return try(strconv.QuoteToASCII(reason))
+	}
 	return err
 }
 

@@ -214,12 +214,19 @@ export class Worker {
     }
     console.error(`task ${delivery.id} of ${this.subscription} failed:`, failure);
     if (sqlstate(failure) === "55R01") return; // the lease is lost, so the task is no longer ours
-    const values = [String(failure).replaceAll("\0", ""), sqlstate(failure)];
+    const values = [String(failure), sqlstate(failure)];
     return this.settle(delivery, "ruststream.failed($4, $5)", values);
   }
 
-  private settle({ id, lease }: Delivery, outcome: string, values: unknown[] = []) {
+  private async settle({ id, lease }: Delivery, outcome: string, values: unknown[] = []) {
     const text = `SELECT ruststream.settle($1, $2, ${outcome}, $3)`;
-    return this.query(text, this.subscription, id, lease, ...values);
+    try {
+      return await this.query(text, this.subscription, id, lease, ...values);
+    } catch (error) {
+      // A reason may contain NUL, or a character that the database's encoding lacks.
+      if (values.length === 0 || !/^22(021|P05)$/.test(sqlstate(error))) throw error;
+      const ascii = values.map((v) => (typeof v === "string" ? v.replace(/[^ -~]/gu, "?") : v));
+      return this.query(text, this.subscription, id, lease, ...ascii);
+    }
   }
 }

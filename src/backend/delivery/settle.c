@@ -18,6 +18,7 @@
 #include "access/xact.h"
 #include "catalog/partition.h"
 #include "common/pg_prng.h"
+#include "mb/pg_wchar.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
 #include "utils/builtins.h"
@@ -320,11 +321,65 @@ rs_take_steps(RsClaim *claim, RsDelivery *delivery, rs_step end)
 /* How long a worker waits after a delivery that failed because the disk is full. */
 #define FULL_DISK_REST INT64CONST(5000000) /* microseconds */
 
+/* Return true if the client's encoding has all characters of a text. */
+static bool
+client_can_read(const char *text)
+{
+	MemoryContext context = CurrentMemoryContext;
+	uint32 held_interrupts = InterruptHoldoffCount;
+	uint32 held_cancels = QueryCancelHoldoffCount;
+	volatile bool result = true;
+
+	/* A conversion holds no resources, so its error needs no rollback. */
+	PG_TRY();
+	{
+		char *converted = pg_server_to_client(text, (int) strlen(text));
+
+		if (converted != text)
+			pfree(converted);
+	}
+	PG_CATCH();
+	{
+		MemoryContextSwitchTo(context);
+		FlushErrorState();
+		/* Each error resets these counts. */
+		InterruptHoldoffCount = held_interrupts;
+		QueryCancelHoldoffCount = held_cancels;
+		result = false;
+	}
+	PG_END_TRY();
+	return result;
+}
+
+/*
+ * Return a text for a warning, in ASCII if the client's encoding lacks one of its characters.
+ * Sending the warning would otherwise raise an error.  NULL gives NULL.
+ */
+static const char *
+sendable(const char *text)
+{
+	char *ascii;
+
+	if (text == NULL || client_can_read(text))
+		return text;
+	ascii = pstrdup(text);
+	for (char *at = ascii; *at != '\0'; at++)
+	{
+		if (IS_HIGHBIT_SET(*at))
+			*at = '?';
+	}
+	return ascii;
+}
+
 /* Report the error of "count" deliveries, of which this is the first. */
 static void
 report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 {
 	RsEngine *engine = delivery->engine;
+	const char *id = sendable(delivery->row.id_text);
+	const char *message = sendable(error->message);
+	const char *detail = sendable(error->detail);
+	const char *hint = sendable(error->hint);
 	int level;
 
 	/* The next rows would fail, too, and each would be logged. */
@@ -339,13 +394,12 @@ report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 	ereport(level, errcode(error->sqlerrcode),
 			count > 1
 				? errmsg("subscription \"%s\": delivery of %d rows (first row %s) failed: %s",
-						 engine->subscription->name, count, delivery->row.id_text, error->message)
+						 engine->subscription->name, count, id, message)
 				: errmsg("subscription \"%s\": delivery of row %s failed (attempt " INT64_FORMAT
 						 "): %s",
-						 engine->subscription->name, delivery->row.id_text, delivery->row.attempt,
-						 error->message),
-			error->detail ? errdetail_internal("%s", error->detail) : 0,
-			error->hint ? errhint("%s", error->hint) : 0, errhidestmt(true), errhidecontext(true));
+						 engine->subscription->name, id, delivery->row.attempt, message),
+			detail ? errdetail_internal("%s", detail) : 0, hint ? errhint("%s", hint) : 0,
+			errhidestmt(true), errhidecontext(true));
 	RESUME_CANCEL_INTERRUPTS();
 }
 

@@ -83,8 +83,15 @@ def sqlstate(error: BaseException | None) -> str | None:
     return getattr(error, "sqlstate", None) or sqlstate(error.__cause__)
 
 
-def _storable(text: str) -> str:
-    return text.replace("\0", "\\0").encode(errors="backslashreplace").decode()
+def _storable(connection: Any, text: str) -> str:
+    """Escape NUL, surrogates, and the characters that the database may lack."""
+    setting = connection.info.parameter_status
+    encoding = connection.info.encoding
+    lossless = "UTF8", "SQL_ASCII", setting("client_encoding")
+    if setting("server_encoding") not in lossless:
+        encoding = "ascii"
+    escaped = text.replace("\0", "\\0").encode(encoding, "backslashreplace")
+    return escaped.decode(encoding)
 
 
 @dataclass(frozen=True)
@@ -488,8 +495,8 @@ class Runner:
         label = f"task {delivery.id} of {subscription.name}"
         is_outcome = isinstance(error, Retry | Discard | DeadLetter)
         reason = str(error) if is_outcome else f"{type(error).__name__}: {error}"
-        reason = _storable(reason)
-        detail = _storable("".join(traceback.format_exception(error)))
+        reason = _storable(connection, reason)
+        detail = _storable(connection, "".join(traceback.format_exception(error)))
         is_last = delivery.attempt >= subscription.limit(delivery)
         is_last |= isinstance(error, TransactionEnded) and subscription.has_dead_letters
         outcome: tuple[Any, ...]

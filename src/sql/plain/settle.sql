@@ -522,6 +522,13 @@ BEGIN
 	ELSIF NOT ruststream_internal.may_log(s) THEN
 		RETURN state;
 	END IF;
+	-- If the client's encoding lacks a character, sending it would raise an error, and undo the settlement.
+	BEGIN
+		PERFORM convert_to(message, pg_client_encoding());
+	EXCEPTION
+		WHEN data_exception THEN
+			message := regexp_replace(message, '[^[:ascii:]]', '?', 'g');
+	END;
 	IF state.warnings = 6 THEN
 		RAISE NOTICE USING ERRCODE = code, MESSAGE = message;
 	ELSIF hint IS NULL THEN

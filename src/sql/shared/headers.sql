@@ -33,6 +33,8 @@ BEGIN
 	IF json_typeof(headers) <> 'object' OR num_nulls(headers, added) = 2 THEN
 		RETURN headers;
 	END IF;
+	-- A reason may contain our own escape.  Spell that differently, so that it does not become \u.
+	added := replace(added::text, E'\\bruststream', E'\\b\\u0072uststream')::json;
 	RETURN (SELECT replace(coalesce(json_object_agg(h.key, h.value)::text, '{}'), E'\\bruststream', E'\\u')
 		FROM (SELECT * FROM json_each(replace(headers::text, E'\\u', E'\\bruststream')::json) AS o
 			  WHERE o.key <> ALL (coalesce(removed, '{}'))

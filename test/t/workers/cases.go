@@ -16,6 +16,8 @@ func handle(ctx context.Context, tx pgx.Tx, task Task) error {
 	switch word := strings.Trim(string(task.Payload), `"`); word {
 	case "crash":
 		os.Exit(9)
+	case "odd":
+		return Outcome{Action: "discard", Reason: "odd\x00"}
 	case "hang":
 		<-ctx.Done()
 		fmt.Println("cancelled", task.ID)

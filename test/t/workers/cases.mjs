@@ -1,10 +1,11 @@
 // Handlers that misbehave, for example_workers.pl.  The argument is the timeout in milliseconds.
 import { once } from "node:events";
-import { run } from "./dist/worker.js";
+import { Outcome, run } from "./dist/worker.js";
 
 async function handle(client, { id, payload: word }, signal) {
   console.log("started", id);
   if (word === "crash") process.exit(9);
+  if (word === "odd") throw new Outcome("discard", undefined, "odd\0");
   if (word === "hang") return once(signal, "abort").then(() => console.log("cancelled", id));
   if (word === "sleep") return client.query("SELECT pg_sleep(1000)");
   if (word === "late") {
