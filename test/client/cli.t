@@ -587,4 +587,32 @@ run('subscribe', $url, qw(fast fast --batch-size 2000 --transactional off --hand
 run('work', $url, 'fast', '--drain');
 is(sql('SELECT seconds <> 0 AND seconds < 30.1 FROM longest'), 1, 'no lease is longer than its setting, however many rows are claimed');
 
+# ------------------------------------------------------------ forms of a time
+
+# The payloads say whether a task is due.  As text, most of these times are on the wrong side of the present.
+my $TIMES = q{INSERT INTO leased (payload, retry_after) VALUES ('later', datetime('now', '+1 hour')),
+	('later', strftime('%Y-%m-%d %H:%M:%f999+00:00', 'now', '+1 hour')), ('later', strftime('%Y-%m-%dT%H:%M-08:00', 'now', '-7 hours')),
+	('later', strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '+1 hour')), ('due', strftime('%Y-%m-%dT%H:%M:%S+09:00', 'now', '+8 hours')), ('due', date())};
+my $REMAINING = 'SELECT payload || count(*) FROM leased GROUP BY payload';
+new_database();
+must('subscribe', $url, qw(s leased --handler), 'SELECT 1');
+sql($TIMES);
+must('work', $url, '--drain');
+is(sql($REMAINING), 'later4', 'a time in any usual form is due neither early nor late');
+is(sql("UPDATE leased SET retry_after = '2999-01-01 00:59:59.9999'; SELECT DISTINCT substr(retry_after, 11, 1) FROM leased"), 'T', 'an UPDATE gets the same form');
+for my $value ('4102444800', '2488069.5', "'23:59'", "'2100-01-01 noon'")
+{
+	ok(!eval { sql("INSERT INTO leased (retry_after) VALUES ($value)"); 1 } && $@ =~ /invalid time in leased\.retry_after/, "$value is refused as a time");
+}
+$worker = start({}, 'work', $url);
+sql("INSERT INTO leased (payload) VALUES ('due')");
+wait_for($REMAINING, 'later4');
+sql("BEGIN IMMEDIATE; DROP TRIGGER ruststream_time_insert_leased; $TIMES; COMMIT");
+ok(wait_for($REMAINING, 'later8'), 'a running worker restores a trigger that a migration has dropped');
+kill 'TERM', $worker->{pid};
+finish($worker);
+must('unsubscribe', $url, 's');
+must('detach', $url, 'leased');
+is(sql("SELECT count(*) FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 'leased'"), 0, 'detach removes the triggers');
+
 done_testing();

@@ -72,6 +72,20 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 }
 
 static bool
+set_triggers(rs_session *session, const rs_table *table)
+{
+	return session->driver->set_triggers == NULL || session->driver->set_triggers(session, table);
+}
+
+static bool
+write_queue(rs_session *session, void *arg)
+{
+	rs_plan *plan = arg;
+
+	return rs_store_queue(session, plan) && set_triggers(session, &plan->table);
+}
+
+static bool
 attach(ruststream *handle, rs_plan *plan)
 {
 	static const char dead_letters[] =
@@ -89,7 +103,7 @@ attach(ruststream *handle, rs_plan *plan)
 		   rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) &&
 		   check_ids(session, plan, session->found > 0) &&
 		   create_or_suggest_indexes(handle, plan, plan->queue.create_index) &&
-		   rs_transact(session, RS_TRIES, rs_store_queue, plan);
+		   rs_transact(session, RS_TRIES, write_queue, plan);
 }
 
 ruststream_code
@@ -112,7 +126,8 @@ detach(rs_session *session, rs_arena *arena, rs_value table)
 		return rs_refuse(session, "Unsubscribe first.", "subscription \"%s\" reads queue \"%s\"",
 						 readers.row[0][0].text, table.text);
 	return rs_query(session, NULL, "DELETE FROM ruststream_queue WHERE name = ?", &table, 1) &&
-		   rs_check_found(session, "queue", table.text);
+		   rs_check_found(session, "queue", table.text) &&
+		   set_triggers(session, &(rs_table){.name = table.text});
 }
 
 ruststream_code

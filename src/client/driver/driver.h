@@ -207,6 +207,8 @@ typedef struct rs_driver
 	 */
 	bool (*look)(rs_session *session, const char *name, rs_rows *table, rs_rows *columns,
 				 rs_rows *indexes);
+	/* Create the triggers that a table's roles need, and drop our others.  May be NULL. */
+	bool (*set_triggers)(rs_session *session, const rs_table *table);
 	/* Check that this server can serve a subscription.  May be NULL. */
 	bool (*check_plan)(rs_session *session, const struct rs_plan *plan);
 
@@ -319,6 +321,7 @@ typedef struct rs_plan
 	const char *index[RS_INDEX_COUNT]; /* the names of suitable indexes, or NULL */
 	bool reuses_ids;                   /* SQLite: a new row may get the id of a deleted one */
 	bool payload_is_bytes;             /* its column stores bytes, not text */
+	int64_t checked_schema;            /* SQLite: the last schema_version that had our triggers */
 	rs_destination destination;
 	const char *unmovable; /* a column that the destination cannot store, or NULL */
 

@@ -278,6 +278,7 @@ const rs_driver rs_sqlite_driver = {
 	.unlock_key = rs_sqlite_unlock_key,
 	.key_is_held = rs_sqlite_key_is_held,
 	.look = read_structure,
+	.set_triggers = rs_sqlite_set_triggers,
 	.check_handler = rs_sqlite_check_handler,
 	.call_handler = rs_sqlite_call_handler,
 	.forget_handler = rs_sqlite_forget_handler,
