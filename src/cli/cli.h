@@ -162,6 +162,5 @@ extern struct pg_conn *connect_postgres(const request *asked);
 /* serve/ */
 extern int run_serve(const request *asked, ruststream *db);
 extern int run_why(const request *asked, ruststream *db);
-extern int run_top(const request *asked, ruststream *db);
 
 #endif /* RUSTSTREAM_CLI_H */

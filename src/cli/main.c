@@ -255,8 +255,6 @@ static const command commands[] = {
 	{"serve", "", 0, 0, "serve a web page and metrics about the subscriptions",
 	 "serve postgres://shop@/shop --allow-actions", serve_options, .run = run_serve,
 	 .connects = true},
-	{"top", "", 0, 0, "show the subscriptions in a terminal", "top postgres://shop@/shop",
-	 no_options, .run = run_top, .connects = true},
 };
 
 #define COMMAND_COUNT ((int) (sizeof(commands) / sizeof(commands[0])))

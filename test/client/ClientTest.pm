@@ -13,7 +13,7 @@ use Time::HiRes qw(sleep time);
 
 use Sqlite;
 
-our @EXPORT = qw(new_database run must start finish has_ended deadline eventually said appears sql refuses wait_for url program documented long_run);
+our @EXPORT = qw(new_database run must start finish has_ended deadline eventually said appears sql refuses wait_for url program documented long_run overview);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../src/client/build/ruststream';
@@ -122,6 +122,21 @@ sub appears
 {
 	my ($file) = @_;
 	return eventually { -e $file };
+}
+
+# Return the overview of a new "ruststream serve", as JSON.
+sub overview
+{
+	my ($url) = @_;
+	my $child = start({}, 'serve', $url, '--port', 0);
+	my $place;
+
+	require HTTP::Tiny;
+	eventually { ($place) = contents("$child->{files}.out") =~ /^(http\S+)\n/; $place };
+	my $answer = HTTP::Tiny->new(no_proxy => '127.0.0.1')->get("${place}api/overview");
+	kill 'TERM', $child->{pid};
+	finish($child);
+	return $answer->{content};
 }
 
 sub contents

@@ -118,7 +118,7 @@ SKIP:
 	{
 		my ($engine) = $secret =~ /^(\w+)/;
 		next unless `@{[program()]} --version` =~ /\b$engine\b/;
-		my $child = start({}, 'top', $secret);
+		my $child = start({}, 'status', $secret);
 		accept(my $connection, $listener);
 		open(my $in, '<', "/proc/$child->{pid}/cmdline") or skip 'no /proc', 1;
 		is((split /\0/, readline $in)[2], $shown{$secret}, "the password is hidden in the process list: $engine");
@@ -546,7 +546,7 @@ do
 is(sql('SELECT max(attempt) FROM effect'), 2, 'the worker switches to a new handler');
 sql('ALTER TABLE leased RENAME TO away');
 ok(wait_for("SELECT state = 'broken' AND explanation LIKE '%leased%' FROM ruststream_status", 1), 'a broken subscription says so');
-like(must($_, url(), '--json'), qr/"ready": ?null,\s*"waiting": ?null/, ".. and $_ shows no depth for it") for qw(status top);
+like($_, qr/"ready": ?null,\s*"waiting": ?null/, '.. and shows no depth') for must('status', url(), '--json'), overview(url());
 sql('ALTER TABLE away RENAME TO leased');
 sql("INSERT INTO leased (payload) VALUES ('c')");
 ok(wait_for('SELECT count(*) FROM leased', 0), 'and recovers when the cause is fixed');

@@ -97,21 +97,12 @@ like((run('why', server->url =~ s/postgres\@/app\@/r, 'lines', 1))[1], qr/^remed
 app(q{SELECT ruststream.unsubscribe(E'two\nlines')});
 is((run('why', server->url, 'none', 9))[0], 3, '.. and ends with status 3 if there is no such queue');
 unlike((run('why', server->url, 'ruststream_none', 9))[2], qr/Install/, '.. and does not take that queue for an object of ours');
-like((run('top', server->url))[1], qr/^jobs +[-\d.]+ +0 +1 +1 +2 +2  no_workers/m, '"ruststream top" shows the overview');
-if (has_extension())
-{
-	# The extension does not count rows under row-level security, so it reports "capped" although the numbers are small.
-	app('ALTER TABLE dead_jobs ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY');
-	like((run('top', server->url))[1], qr/^jobs +[-\d.]+ +0 +1\+ +1\+ +- /m, '.. and marks an incomplete count of any size');
-	app('ALTER TABLE dead_jobs DISABLE ROW LEVEL SECURITY');
-}
 if (has_extension())
 {
 	app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
 		q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
 		q{CALL ruststream.drain('items', 1)});
-	like((run('top', server->url))[1], qr/^items .*\n  \[#{5}\.{15}\] 25 %, \d+:\d\d:\d\d left$/m, '.. and draws the bar of a backfill');
-	like((ask('GET', "${place}metrics"))[1], qr/^ruststream_progress\{subscription="items".*\} 0\.25.*^ruststream_time_left_seconds\{/ms, '.. which has metrics');
+	like((ask('GET', "${place}metrics"))[1], qr/^ruststream_progress\{subscription="items".*\} 0\.25.*^ruststream_time_left_seconds\{/ms, 'a backfill has metrics');
 	app('INSERT INTO item VALUES (41)');
 	like((run('why', server->url, 'items', 41))[1], qr/^Key 41 waits/, '"ruststream why" answers for a key');
 	server->sql(app('SELECT current_database()'), q{DELETE FROM ruststream_internal.subscription WHERE name = 'items'});
@@ -135,7 +126,7 @@ my %page = ('X-Ruststream' => 'page');
 is(status('GET', "${place}api/overview", Host => $_), 200, "accepted with Host $_") for 'localhost', 'LOCALHOST:80', '127.0.0.1:1', '[::1]:80';
 is(status('GET', "${place}api/overview", Host => $_), 403, "refused with Host $_") for 'evil.example', '127.0.0.1.evil.example', 'localhost.evil.example', '[::2]', '10.0.0.1';
 is(status('GET', "${place}api/why?name=jobs&id=1", 'Sec-Fetch-Site' => 'cross-site'), 403, 'another site cannot cause a query');
-unlike((run('top', $_))[2], qr/secret/, 'an invalid URL does not reveal its password') for 'postgres://a:secret%zz@/x', 'postgres://a:b@secret@/x';
+unlike((run('serve', $_))[2], qr/secret/, 'an invalid URL does not reveal its password') for 'postgres://a:secret%zz@/x', 'postgres://a:b@secret@/x';
 is(status('GET', "${place}api/pause?name=jobs", %page), 404, 'a GET does nothing');
 is(status('POST', "${place}api/pause?name=jobs", %page), 403, 'actions need --allow-actions');
 is(status('POST', "${place}api/$_?name=jobs", %page), 403, ".. also $_") for qw(refresh verify);
@@ -246,7 +237,7 @@ if (has_extension())
 }
 else
 {
-	like((run('top', server->url =~ s/postgres@/stranger@/r))[2], qr/permission denied/, 'another role cannot read the plain SQL edition');
+	like((run('serve', server->url =~ s/postgres@/stranger@/r))[2], qr/permission denied/, 'another role cannot read the plain SQL edition');
 }
 
 # ------------------------------------------------------------- derived tables

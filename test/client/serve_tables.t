@@ -1,10 +1,10 @@
-# "ruststream serve" and "ruststream top" on SQLite, and on MariaDB or MySQL if there is a server.
+# "ruststream serve" on SQLite, and on MariaDB or MySQL if there is a server.
 use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use Browser;
-use ClientTest qw(run start finish eventually program new_database url sql);
+use ClientTest qw(run start finish eventually program new_database url sql overview);
 use HTTP::Tiny;
 use JSON::PP;
 use MysqlServer;
@@ -51,9 +51,6 @@ sub check
 	my $dead = $ask->('dead_letters?name=mailer')->{dead_letters};
 	is_deeply([ map { [ @$_{qw(id payload)} ] } @$dead ], [ [ 3, '"<b>too long</b>"' ], [ 1, '"<b>too long</b>"' ] ], "$engine: dead letters");
 	ok($dead->[0]{reason}, "$engine: .. say why");
-	like((run('top', $url))[1], qr/^mailer +- +0 +0 +1 +2 +2  no_workers/m, "$engine: top");
-	is(decode_json((run('top', $url, '--json'))[1])->{subscriptions}[0]{dead}, 2, "$engine: .. as JSON");
-	like(`echo q | script -qec "stty cols 80 rows 24; @{[ program() ]} top '$url'" /dev/null`, qr/no_workers/, "$engine: .. on 80 columns");
 
 	$browser->go($place);
 	press('a[href="#mailer"]');
@@ -101,7 +98,7 @@ sql("CREATE TABLE task (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, atte
 sql('DELETE FROM ruststream_queue');
 check('SQLite', url(), \&sql);
 sql(q{INSERT INTO task (retry_after) VALUES (CAST(x'31ff' AS TEXT) || 'T00:00:00+00:00')});
-like((run('top', url(), '--json'))[1], qr/"subscription":"mailer"/, 'a time that is not UTF-8 does not hide its subscription');
+like(overview(url()), qr/"subscription":"mailer"/, 'a time that is not UTF-8 does not hide its subscription');
 
 SKIP:
 {

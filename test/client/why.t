@@ -4,7 +4,7 @@ use strict;
 use warnings;
 use FindBin;
 use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
-use ClientTest qw(run must start finish program new_database url);
+use ClientTest qw(run must start finish program new_database url overview);
 use Cwd qw(abs_path);
 use File::Basename qw(dirname);
 use IPC::Open2;
@@ -207,7 +207,7 @@ SKIP:
 	is_cured('mail', $id, qr/^uncommitted: Connection $session->{id} \(user root, in a transaction since 20/, session => $session);
 	add('mail');
 	$session->do('LOCK TABLES mail WRITE');
-	like(command('top'), qr/^mail .*lock/mi, "$engine: the overview does not wait for a locked table");
+	like((map { $_->{explanation} } grep { $_->{subscription} eq 'mail' } @{ decode_json(overview($url))->{subscriptions} })[0], qr/lock/i, "$engine: the overview does not wait for a locked table");
 	is_cured('mail', $id, qr/^table_locked: /, session => $session, blocks => 1);
 	for ([ 'mail', 'locked', 'BEGIN; SELECT 1 FROM mail FOR UPDATE' ], [ 'locking', 'lock_key', "SELECT GET_LOCK('app.key-z', 0)" ],
 		[ 'parted', 'partition_key', "SELECT GET_LOCK('app.app.parted:key:z', 0)" ])

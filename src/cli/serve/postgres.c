@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * postgres.c
- *	  Answers from PostgreSQL, for the commands serve, top and why.
+ *	  Answers from PostgreSQL, for the commands serve and why.
  *
  * The views and functions of the schema ruststream decide what the role may see and do.  Both
  * editions have them.  Each question is a transaction of its own, and leaves no settings in the

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * serve.h
- *	  The commands that observe a database: serve, top and why.
+ *	  The commands that observe a database: serve and why.
  *
  *	serve.c				the web server and its access control
  *	source.c			the interface to a database of any engine
@@ -12,7 +12,6 @@
  *	tables.c			answers from SQLite, MySQL and MariaDB
  *	tables_*.c			their queries, their locks, and why their tasks wait
  *	why.c				ruststream why
- *	top.c				the overview in a terminal
  *	page.*				the page, which is built into the program
  *
  *-------------------------------------------------------------------------

@@ -76,7 +76,6 @@ source_overview(source *from, history *all)
 
 		json_object_set_new(row, "healthy", json_boolean(is_healthy(state)));
 	}
-	if (all != NULL)
-		history_add(all, overview, time(NULL));
+	history_add(all, overview, time(NULL));
 	return overview;
 }

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * tables.c
- *	  Answers from SQLite, MySQL and MariaDB, for the commands serve, top and why.
+ *	  Answers from SQLite, MySQL and MariaDB, for the commands serve and why.
  *
  * This file calls the client library if it has a suitable function.  Otherwise it uses queries
  * that all three engines understand.

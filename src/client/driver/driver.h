@@ -148,7 +148,7 @@ typedef struct rs_driver
 	/*
 	 * Connect.  A brief session runs only short statements, so it gives up early if a lock is held
 	 * or the server does not answer.  A worker's second connection is brief, because it might wait
-	 * for the worker's own transaction.  So are the sessions of serve, top and why.
+	 * for the worker's own transaction.  So are the sessions of serve and why.
 	 */
 	bool (*open)(rs_session *session, bool is_brief);
 	void (*close)(rs_session *session); /* also called after open has failed */
