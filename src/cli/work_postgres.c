@@ -539,6 +539,23 @@ release(worker *me, task *one)
 	report(me, one, "was released", "the worker stops");
 }
 
+/* Return false if the type json surely refuses a text.  Asking the server would log an error. */
+static bool
+may_be_json(const char *text)
+{
+	json_error_t error;
+	json_t *value = json_loads(text, JSON_DECODE_ANY, &error);
+
+	if (value != NULL)
+	{
+		json_decref(value);
+		return true;
+	}
+	/* Unlike jansson, the type accepts any escape with \u, any number, and deeper nesting. */
+	return strstr(text, "\\u") != NULL || json_error_code(&error) == json_error_numeric_overflow ||
+		   json_error_code(&error) == json_error_stack_overflow;
+}
+
 /*
  * Return true if a claimed value is a string that stands for JSON which jsonb cannot hold, such as
  * \u0000.  The server decides that, so me->error has the reason.
@@ -548,10 +565,7 @@ is_refused_json(worker *me, const task *one, const char *value)
 {
 	json_t *string = value[0] == '"' ? json_loads(value, JSON_DECODE_ANY, NULL) : NULL;
 	const char *text = json_string_value(string);
-	size_t ignored;
-	/* Unlike rs_is_json, the type json accepts half of a surrogate pair. */
-	bool result = text != NULL &&
-				  (rs_is_json(text, strlen(text), &ignored) || strcasestr(text, "\\ud") != NULL) &&
+	bool result = text != NULL && may_be_json(text) &&
 				  run_for_task(me, one, "SELECT $1::pg_catalog.json", PARAMETERS(text)) &&
 				  !run_for_task(me, one, "SELECT $1::pg_catalog.jsonb", PARAMETERS(text));
 

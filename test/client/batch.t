@@ -232,7 +232,7 @@ sub programs
 
 	$answer->("$read; test \"\$RUSTSTREAM_ROWS\" = 2 && test \"\$RUSTSTREAM_QUEUE\" = 'jobs' && test -z \"\$RUSTSTREAM_ID\"", 'a "quoted" one', "b\tc");
 	is(join("\n", $contents->()), '{"id":"1","attempt":1,"headers":null,"payload":"a \"quoted\" one"}' . "\n"
-		  . '{"id":"2","attempt":1,"headers":null,"payload":"b\u0009c"}', "$form: a program gets one line of JSON per row");
+		  . '{"id":"2","attempt":1,"headers":null,"payload":"b\tc"}', "$form: a program gets one line of JSON per row");
 	is(rows(), '', '.. and acknowledges all of them by its exit status');
 	$answer->("$read; echo not all; exit 11", qw(a b));
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. or returns another outcome for all');

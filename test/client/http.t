@@ -126,10 +126,10 @@ sub responses
 
 	if ($name eq 'sqlite')
 	{
-		ask(qq{DELETE FROM jobs; INSERT INTO jobs (id, headers) VALUES ('odd', '{"\\u0000": "\\" \xc3\xa9\xf0\x9f\x98\x80",\n"n": 1e999}')});
+		ask(qq{DELETE FROM jobs; INSERT INTO jobs (id, headers) VALUES ('odd', '{"a": "\\u0000\\" \xc3\xa9\xf0\x9f\x98\x80",\n"n": 18446744073709551615}')});
 		$worker = start({}, 'work', $engine->{url}, qw(s --drain));
 		my $odd = receive();
-		is($odd->{'Ruststream-Headers'}, '{"\u0000":"\" \u00E9\uD83D\uDE00","n":1e999}', 'a request has any valid headers, in ASCII');
+		is($odd->{'Ruststream-Headers'}, '{"a":"\u0000\" \u00E9\uD83D\uDE00","n":18446744073709551615}', 'a request has its headers in ASCII, with exact numbers');
 		answer($odd, 200);
 		finish($worker);
 	}

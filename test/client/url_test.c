@@ -25,6 +25,8 @@ static const char *const cases[][2] = {
 	{"mysql://root@localhost/app", "mysql|root||localhost||app|"},
 	{"mysql://root:s%40cret@localhost:3307/app", "mysql|root|s@cret|localhost|3307|app|"},
 	{"mysql://root:a@b@localhost/app", "mysql|root|a@b|localhost||app|"},
+	{"mysql://root:a#b@localhost/app", "mysql|root|a#b|localhost||app|"},
+	{"mysql://app@/shop?socket=/run/s", "mysql|app||||shop|socket=/run/s"},
 	{"mariadb:///app?socket=%2Frun%2Fmysqld.sock", "mysql|||||app|socket=/run/mysqld.sock"},
 	{"mysql://:secret@host", "mysql||secret|host|||"},
 	{"mysql://u:p@[::1]:5433/d?sslmode=require", "mysql|u|p|::1|5433|d|sslmode=require"},

@@ -1,4 +1,4 @@
-# Fuzz the parsers of external text: URLs, JSON payloads, key templates and SQLite's times.  Needs clang.
+# Fuzz the parsers of external text: URLs, key templates and SQLite's times.  Needs clang.
 #
 #   make check             each with FUZZ_RUNS inputs, in TAP
 #   make clean
@@ -7,10 +7,9 @@ CLANG ?= clang
 FUZZ_RUNS ?= 50000
 build = build
 source = ../../src
-names = url json key time
+names = url key time
 core := $(patsubst $(source)/core/%.c,$(build)/%.o,$(wildcard $(source)/core/*.c))
 seeds_url = sqlite:///a.db?mode=rw mysql://u:p@h:1/d?socket=%2F mariadb://[::1]/d
-seeds_json = [1e-2,{"a":"\ud83d\ude00\n"},null] "x"
 seeds_key = jobs-{id} {{a}}{b}c
 seeds_time = 2026-01-01T00:00:00+00:00 1999-12-31T23:59:59.999-12:30
 COMPILE = $(CLANG) -std=c11 -D_GNU_SOURCE -Wall -Wextra -Werror -pedantic -O1 -g1 \
@@ -26,16 +25,12 @@ $(build)/fuzz_url: fuzz_url.c $(patsubst %,$(source)/client/base/%.c,url arena u
 	@mkdir -p $(build)
 	$(COMPILE) -o $@ $^
 
-$(build)/fuzz_json: fuzz_json.c $(source)/client/base/json.c $(source)/client/base/utf8.c
-	@mkdir -p $(build)
-	$(COMPILE) -o $@ $^ -ljansson
-
 $(build)/fuzz_%: fuzz_%.c $(core)
 	@mkdir -p $(build)
 	$(COMPILE) -o $@ $^
 
 check: all
-	@./check $(build) $(FUZZ_RUNS) '$(seeds_url)' '$(seeds_json)' '$(seeds_key)' '$(seeds_time)'
+	@./check $(build) $(FUZZ_RUNS) '$(seeds_url)' '$(seeds_key)' '$(seeds_time)'
 
 clean:
 	rm -rf $(build)

@@ -157,7 +157,7 @@ extern void rs_make_utf8(char *text);
 /* Replace each character of UTF-8 that is not ASCII by "?".  Return false if there was none. */
 extern bool rs_make_ascii(char *text);
 
-/* Return true if the text is JSON in UTF-8.  If not, *problem is the offset of the error. */
+/* Return true if the text is JSON in UTF-8.  If not, *problem is the number of bytes read. */
 extern bool rs_is_json(const char *text, size_t length, size_t *problem);
 
 /* -------------------------------------------------------------- log_limit.c */

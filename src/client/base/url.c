@@ -8,6 +8,9 @@
  * For SQLite, the text after "sqlite:" or "sqlite://" is a path.  So sqlite:///var/app.db means
  * /var/app.db, and sqlite://app.db means app.db.  Each part may contain %XX escapes, except %00.
  *
+ * The parser of libcurl cannot replace this one.  It refuses sqlite:app.db, a user without a host
+ * as in mysql://app@/shop?socket=PATH, and a password with @ or # (test/client/url_test.c).
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/base/base.h"

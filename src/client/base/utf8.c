@@ -4,6 +4,8 @@
  *	  Checks and repairs UTF-8.  A program's output and a truncated message may
  *	  contain any bytes, but databases store only valid text.
  *
+ * jansson only refuses such a text, and the functions of the C library depend on the locale.
+ *
  *-------------------------------------------------------------------------
  */
 #include "client/base/base.h"

@@ -21,7 +21,7 @@ decode_row(rs_row *row, const char *form)
 	else if (!rs_is_utf8(payload->text, payload->length))
 		rs_fail_row(row, "", NULL, "the payload is not UTF-8");
 	else if (strcmp(form, "json") == 0 && !rs_is_json(payload->text, payload->length, &problem))
-		rs_fail_row(row, "", NULL, "the payload is not JSON: error at byte %zu", problem + 1);
+		rs_fail_row(row, "", NULL, "the payload is not JSON: error at byte %zu", problem);
 }
 
 /* Choose the rows that the handler gets. */

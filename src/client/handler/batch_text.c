@@ -19,26 +19,28 @@
  */
 #include "client/handler/handler.h"
 
+#include <jansson.h>
 #include <openssl/evp.h>
 
 /* ----------------------------------------------------------- rows as JSON */
 
-static void
+/* Write a text as a string in UTF-8.  Return false if memory is exhausted. */
+static bool
 write_string(FILE *out, const char *text, size_t length)
 {
-	fputc('"', out);
-	for (size_t i = 0; i < length; i++)
-	{
-		unsigned char c = (unsigned char) text[i];
+	char *copy = strndup(text, length);
+	json_t *string;
+	bool done;
 
-		if (c == '"' || c == '\\')
-			fprintf(out, "\\%c", c);
-		else if (c < 0x20)
-			fprintf(out, "\\u%04x", c);
-		else
-			fputc(c, out);
-	}
-	fputc('"', out);
+	if (copy == NULL)
+		return false;
+	/* An id of SQLite can have any bytes. */
+	rs_make_utf8(copy);
+	string = json_string(copy);
+	done = json_dumpf(string, out, JSON_ENCODE_ANY) == 0;
+	json_decref(string);
+	free(copy);
+	return done;
 }
 
 /* Write a JSON text on one line.  Strings in JSON contain no line ends. */
@@ -61,7 +63,8 @@ write_base64(FILE *out, const unsigned char *bytes, size_t length)
 	}
 }
 
-static void
+/* Write a row's object.  Return false if memory is exhausted. */
+static bool
 write_row(FILE *out, const ruststream_delivery *row, bool is_json)
 {
 	size_t length = row->payload_length;
@@ -70,7 +73,8 @@ write_row(FILE *out, const ruststream_delivery *row, bool is_json)
 	size_t ignored;
 
 	fputs("{\"id\":", out);
-	write_string(out, row->id, strlen(row->id));
+	if (!write_string(out, row->id, strlen(row->id)))
+		return false;
 	fprintf(out, ",\"attempt\":%lld,\"headers\":", (long long) row->attempt);
 	if (row->headers != NULL && rs_is_json(row->headers, strlen(row->headers), &ignored))
 		write_json(out, row->headers, strlen(row->headers));
@@ -83,9 +87,10 @@ write_row(FILE *out, const ruststream_delivery *row, bool is_json)
 		write_base64(out, row->payload, length);
 	else if (is_json)
 		write_json(out, row->payload, length);
-	else
-		write_string(out, row->payload, length);
+	else if (!write_string(out, row->payload, length))
+		return false;
 	fputs(is_text ? "}" : "\"}", out);
+	return true;
 }
 
 /* Return the rows for the handler, which the caller frees, or NULL if memory is exhausted. */
@@ -94,17 +99,17 @@ rs_rows_as_json(const rs_call *call, bool as_array, size_t *length)
 {
 	char *text = NULL;
 	FILE *out = open_memstream(&text, length);
-	bool failed;
+	bool failed = false;
 
 	if (out == NULL)
 		return NULL;
 	fputs(as_array ? "[" : "", out);
 	for (int i = 0; i < call->count; i++)
 	{
-		write_row(out, call->tasks[i], call->has_json);
+		failed |= !write_row(out, call->tasks[i], call->has_json);
 		fputc(!as_array ? '\n' : i + 1 < call->count ? ',' : ']', out);
 	}
-	failed = ferror(out) != 0;
+	failed |= ferror(out) != 0;
 	if (fclose(out) == 0 && !failed)
 		return text;
 	free(text);
