@@ -32,6 +32,7 @@
 #include <errno.h>
 #include <microhttpd.h>
 #include <netdb.h>
+#include <openssl/crypto.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -126,12 +127,7 @@ is_this_machine(const char *host)
 static bool
 matches_token(const char *given, const char *token)
 {
-	size_t length = strlen(given);
-	int differences = length != strlen(token);
-
-	for (size_t i = 0; i < length; i++)
-		differences |= given[i] ^ token[i % strlen(token)];
-	return differences == 0;
+	return strlen(given) == strlen(token) && CRYPTO_memcmp(given, token, strlen(token)) == 0;
 }
 
 static bool
