@@ -241,6 +241,8 @@ sub programs
 	$answer->("$read; echo 'retry_after 3600 busy'; echo 'fail so it is'; echo undecodable", qw(a b c));
 	is(rows() . ' / ' . rows('dead'), 'a 2 waiting, b 2 waiting / c ' . ($form eq 'row_lock' ? 1 : 2), '.. it can print one outcome per row');
 	is(one('SELECT message FROM ruststream_failure ORDER BY number'), 'busy so it is the handler could not decode the payload', '.. with a reason');
+	$answer->(q{printf 'discard \0\ndiscard %09000d\nack\n'}, qw(a b c));
+	is(rows(), '', '.. which may be long, or contain a zero byte');
 	my (undef, undef, $err) = $answer->("$read; echo ack", qw(a b));
 	like($err, qr/the program printed 1 outcomes for 2 rows/, '.. one line for two rows is an error');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. which fails both rows');

@@ -39,7 +39,7 @@ sub check_narrow_columns
 
 		$sql->("DELETE FROM jobs; DELETE FROM graves; DELETE FROM ruststream_failure; " . join ';', map { "ALTER TABLE $_ MODIFY headers TEXT CHARACTER SET $set" } qw(jobs graves));
 		must('attach', $url, 'jobs', qw(--id id --headers headers --locked-until locked_until --delete-finished --create-index), @roles);
-		must('subscribe', $url, qw(s jobs --dead-letter graves --exec), q{printf 'bad \360\237\230\200 %0900d\0!'; exit 13});
+		must('subscribe', $url, qw(s jobs --dead-letter graves --exec), q{printf 'bad \360\237\230\200 %0900d'; exit 13});
 		$sql->("INSERT INTO jobs (id, kind, headers) VALUES (1, 's', NULL), (2, 's', JSON_OBJECT('mine', REPEAT('x', 65000)))");
 		must('work', $url, '--drain');
 		like($sql->(qq{SELECT JSON_EXTRACT(headers, '\$."ruststream-reason"') FROM $table ORDER BY id}), qr/\A"bad \? 0{900}"\n"bad \? 0{100,400}"\z/,

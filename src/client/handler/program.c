@@ -45,6 +45,9 @@
 /* The default capacity of a pipe. */
 #define PIPE_SIZE 65536
 
+/* The bytes that are kept of each line of the standard output. */
+#define MAX_LINE 1024
+
 /* The standard output or standard error of a program. */
 typedef struct stream
 {
@@ -52,7 +55,8 @@ typedef struct stream
 	char *text;  /* terminated; has room for limit + 1 bytes */
 	size_t length;
 	size_t limit;
-	bool keeps_end; /* if the text is too long, keep its end instead of its beginning */
+	size_t line_length; /* the bytes that were read since the last line end */
+	bool keeps_end;     /* if the text is too long, keep its end instead of its beginning */
 	bool is_cut;
 } stream;
 
@@ -219,6 +223,10 @@ read_stream(stream *from)
 		close_file(&from->pipe[0]);
 	for (ssize_t i = 0; i < got; i++)
 	{
+		/* A long reason must not use up the room for the outcomes of other rows. */
+		from->line_length = buffer[i] == '\n' ? 0 : from->line_length + 1;
+		if (!from->keeps_end && from->line_length >= MAX_LINE)
+			continue;
 		if (from->length == from->limit)
 		{
 			from->is_cut = true;
@@ -227,7 +235,8 @@ read_stream(stream *from)
 			from->length /= 2;
 			memmove(from->text, from->text + from->limit - from->length, from->length);
 		}
-		from->text[from->length++] = buffer[i];
+		/* A zero byte would hide the rest of the text. */
+		from->text[from->length++] = buffer[i] != '\0' ? buffer[i] : '?';
 	}
 	from->text[from->length] = '\0';
 }
@@ -329,7 +338,7 @@ rs_program_run(const rs_call *call, rs_error *error)
 	const char *command = make_command(&arena, call->program);
 	char **environment = make_environment(&arena, call);
 	rs_answer answer = {0};
-	size_t limit = (size_t) (call->count + 1) * sizeof(answer.reason);
+	size_t limit = (size_t) (call->count + 1) * MAX_LINE;
 	char last_errors[2048] = "";
 	stream output = {.pipe = {-1, -1}, .text = calloc(1, limit + 1), .limit = limit};
 	stream errors = {
