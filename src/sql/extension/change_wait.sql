@@ -14,6 +14,16 @@ BEGIN
 			ELSE format('Run SELECT ruststream.resume(%L).', subscription) END;
 END $$;
 
+-- Return true if a subscription has a source or a target.  Any role may ask for that.
+CREATE OR REPLACE FUNCTION ruststream_internal.has_tables(subscription_id integer)
+RETURNS boolean
+LANGUAGE sql STABLE SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT EXISTS (SELECT FROM ruststream_internal.source AS s WHERE s.subscription_id = $1)
+	OR EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1);
+$$;
+
 -- Return the subscriptions for which wait_for waits.  This runs as the caller, and checks the caller's functions.
 CREATE OR REPLACE FUNCTION ruststream_internal.awaited(subscription text)
 RETURNS integer[]
@@ -31,6 +41,8 @@ BEGIN
 	END IF;
 	FOR s IN SELECT v.id, v.name, v.copied FROM ruststream_internal.visible_subscription AS v
 		WHERE v.queue = 'ruststream_internal.change'::regclass AND v.is_member AND ($1 IS NULL OR v.id = ANY (ids))
+			-- A role needs no privilege to subscribe without a table.  That must not fail a superuser's call.
+			AND ($1 IS NOT NULL OR v.is_own OR ruststream_internal.has_tables(v.id))
 	LOOP
 		ids := array_remove(ids, s.id) || s.id;
 		CONTINUE WHEN s.copied;

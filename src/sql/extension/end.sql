@@ -50,9 +50,9 @@ BEGIN
 		-- These parts of on_change, derive, unsubscribe, wait_for and their views run as the caller.  A role also needs
 		-- record_change to create a trigger or a partition.
 		|| '{add_source, alter_table, alter_trigger, check_table, derived_table, drop_triggers, failure_id,
-			flush_changes, follower, function_of, missing_index, on_change, record_change, redefine,
-			refuse_citus, refuse_derived, refuse_orphans, refuse_wait, remove_source, set_trigger, setting_names,
-			subscribe_to_log, tree, trigger, unsubscribe, upstream, watched}'
+			flush_changes, follower, function_of, has_tables, may_follow, missing_index, on_change, record_change,
+			redefine, refuse_citus, refuse_derived, refuse_orphans, refuse_wait, remove_source, set_trigger,
+			setting_names, subscribe_to_log, tree, trigger, unsubscribe, upstream, watched}'
 	LOOP
 		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);
 	END LOOP;

@@ -32,6 +32,29 @@ BEGIN
 END $$;
 
 /*
+ * Return true if that command calls for a look at a source.  A look can lock the subscription's rows and tables until
+ * the transaction ends.  So if the command may have nothing to do with the source, only a session that could alter the
+ * source looks.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.concerns(s ruststream_internal.source, event text, tag text,
+	tables oid[])
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+AS $$
+DECLARE
+	is_listed boolean := s.relation = ANY (tables) OR s.shape -> 'tables' ?| tables::text[];
+	has_run boolean := event <> 'ddl_command_start';
+BEGIN
+	IF has_run AND is_listed THEN
+		RETURN true;
+	ELSIF is_listed OR has_run AND (tag = 'ALTER TYPE' OR s.shape ? 'gap') THEN
+		RETURN EXISTS (
+			SELECT FROM pg_class AS c WHERE c.oid = s.relation AND pg_has_role(session_user, c.relowner, 'MEMBER'));
+	END IF;
+	RETURN false;
+END $$;
+
+/*
  * When DDL concerns a source, compare the source with the catalog in the same transaction.  Before ALTER TABLE, note
  * new files, so that an earlier TRUNCATE or VACUUM FULL is not taken for a rewrite by this command.
  *
@@ -64,8 +87,7 @@ BEGIN
 		OR TG_TAG IN ('CREATE VIEW', 'CREATE RULE') AND EXISTS (SELECT FROM ruststream_internal.derived);
 	tables := ruststream_internal.concerned_tables(TG_EVENT, TG_TAG);
 	FOR id IN SELECT s.subscription_id FROM ruststream_internal.source AS s
-		WHERE TG_TAG = 'ALTER TYPE' OR s.relation = ANY (tables) OR s.shape -> 'tables' ?| tables::text[]
-			OR s.shape ? 'gap' AND TG_EVENT <> 'ddl_command_start'
+		WHERE ruststream_internal.concerns(s, TG_EVENT, TG_TAG, tables)
 		UNION SELECT d.subscription_id FROM ruststream_internal.derived AS d
 		WHERE TG_TAG = 'REFRESH MATERIALIZED VIEW' AND d.target = ANY (tables)
 		ORDER BY 1

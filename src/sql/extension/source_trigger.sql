@@ -1,6 +1,6 @@
 /*
- * Find, create, repair and drop the triggers of sources.  These functions read only the catalog, so any role can use
- * them for its own tables.
+ * Find, create, repair and drop the triggers of sources.  These functions read only the catalog and public views, so
+ * any role can use them for its own tables.
  */
 
 -- Return a subscription's trigger for rows or for TRUNCATE on a table.  Without a SET clause, the planner inlines this.
@@ -114,6 +114,22 @@ EXCEPTION
 END $$;
 
 /*
+ * Return true if a subscription of this role may follow the tables of "owner", as in check_table.  Any role can put a
+ * trigger with the name of another's subscription on its own table, and that trigger must not affect the subscription.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.may_follow(role name, owner oid)
+RETURNS boolean
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT EXISTS (
+	SELECT FROM pg_roles AS r
+	WHERE r.rolname = role AND pg_has_role(r.oid, owner, 'USAGE') AND (
+		SELECT bool_or(pg_has_role(owner, s.oid, 'MEMBER')) OR NOT bool_or(pg_has_role(r.oid, s.oid, 'MEMBER'))
+		FROM pg_roles AS s WHERE s.rolsuper));
+$$;
+
+/*
  * Drop a subscription's triggers on a source, or on all tables, as far as "role" may.  That waits for the writers, so
  * none of them adds an entry later.
  */
@@ -123,15 +139,21 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	owner pg_catalog.name := (SELECT v.owner FROM ruststream_internal.visible_subscription AS v WHERE v.name = $1);
 	t pg_catalog.record;
 BEGIN
 	FOR t IN SELECT g.tgname, g.tgrelid::regclass AS relation, g.tgtype & 1 = 1 AS for_rows, c.relowner
 		FROM pg_trigger AS g JOIN pg_class AS c ON c.oid = g.tgrelid
-		WHERE g.tgfoid = 'ruststream_internal.record_change'::regproc AND g.tgparentid = 0
+		WHERE g.tgfoid = 'ruststream_internal.record_change'::regproc AND g.tgparentid = 0 AND c.relpersistence <> 't'
 			AND g.tgargs = convert_to(name, getdatabaseencoding()) || decode('00', 'hex')
 			AND (source IS NULL OR g.tgrelid = ANY (ruststream_internal.tree(source)))
 		ORDER BY c.relispartition, g.tgrelid, g.tgname
 	LOOP
+		IF NOT ruststream_internal.may_follow(owner, t.relowner) THEN
+			-- The trigger is forged, unless a source or its partition has got another owner.
+			CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream.sources AS s
+				WHERE s.subscription = name AND t.relation = ANY (ruststream_internal.tree(s.source)));
+		END IF;
 		IF pg_has_role(role, t.relowner, 'USAGE') THEN
 			PERFORM ruststream_internal.set_trigger(name, t.relation, t.for_rows, false);
 		ELSE
@@ -152,6 +174,7 @@ FROM pg_trigger AS t
 	LEFT JOIN ruststream_internal.subscription AS s ON s.name = a.name
 WHERE t.tgfoid = (SELECT to_regprocedure('ruststream_internal.record_change()')) AND t.tgparentid = 0
 	AND t.tgtype & 1 = 1 -- FOR EACH ROW
+	AND c.relpersistence <> 't' -- any role can create such a table, but it was never a source
 	AND (pg_has_role(c.relowner, 'USAGE') OR pg_has_role('pg_monitor', 'USAGE'))
 	AND NOT EXISTS (
 		SELECT FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND o.relation = t.tgrelid);
@@ -165,8 +188,11 @@ AS $$
 DECLARE
 	bad pg_catalog.record;
 BEGIN
-	FOR bad IN SELECT * FROM ruststream_internal.orphan AS o
-		WHERE pg_has_role(o.owner, 'USAGE') AND ($1 IS NULL OR o.subscription = $1) ORDER BY o.subscription, o.relation
+	FOR bad IN SELECT o.* FROM ruststream_internal.orphan AS o
+			LEFT JOIN ruststream_internal.visible_subscription AS v ON v.id = o.subscription_id
+		WHERE pg_has_role(o.owner, 'USAGE') AND ($1 IS NULL OR o.subscription = $1)
+			AND (v.id IS NULL OR ruststream_internal.may_follow(v.owner, o.owner))
+		ORDER BY o.subscription, o.relation
 	LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('changes of table %s are not recorded for subscription "%s"',
