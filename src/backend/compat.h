@@ -198,6 +198,17 @@ rs_read_as(Query *query, RangeTblEntry *entry, Oid role)
 	permission->checkAsUser = role;
 }
 
+/* PostgreSQL 19 has another hook for a relation that the planner has just looked up. */
+#if PG_VERSION_NUM < 190000
+#define rs_relation_hook get_relation_info_hook
+#define RS_RELATION_PARAMETERS PlannerInfo *root, Oid relation, bool inhparent, RelOptInfo *rel
+#define RS_RELATION_VALUES root, relation, inhparent, rel
+#else
+#define rs_relation_hook build_simple_rel_hook
+#define RS_RELATION_PARAMETERS PlannerInfo *root, RelOptInfo *rel, RangeTblEntry *entry
+#define RS_RELATION_VALUES root, rel, entry
+#endif
+
 /* From PostgreSQL 16 on, a Var lists the outer joins that can replace it by NULL. */
 #if PG_VERSION_NUM < 160000
 #define rs_nulling_joins(var) ((void) (var), (Bitmapset *) NULL)

@@ -23,6 +23,7 @@
 #include "backend/compat.h"
 #include "backend/delivery/execute.h"
 #include "backend/derive/derive.h"
+#include "backend/derive/tally.h"
 #include "backend/process/process.h"
 #include "backend/query/query.h"
 #include "backend/shmem/shared.h"
@@ -98,6 +99,7 @@ _PG_init(void)
 	rs_ddl_guard_init();
 	rs_query_init();
 	rs_planner_init();
+	rs_tally_init();
 	rs_wake_init();
 	rs_buffer_init();
 

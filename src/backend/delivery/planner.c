@@ -23,6 +23,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/own_statement.h"
+#include "backend/compat.h"
 #include "backend/delivery/execute.h"
 
 #include "nodes/pathnodes.h"
@@ -42,18 +43,12 @@
 /* True while one of our own statements is being planned. */
 static bool planning_own;
 
-/* PostgreSQL 19 has another hook for a table's sizes, and another argument for the planner. */
+/* PostgreSQL 19 has another argument for the planner. */
 #if PG_VERSION_NUM < 190000
-#define relation_hook get_relation_info_hook
-#define RELATION_PARAMETERS PlannerInfo *root, Oid relation, bool inhparent, RelOptInfo *rel
-#define RELATION_VALUES root, relation, inhparent, rel
 #define PLANNER_PARAMETERS                                                                         \
 	Query *parse, const char *query_string, int cursor_options, ParamListInfo bound_params
 #define PLANNER_VALUES parse, query_string, cursor_options, bound_params
 #else
-#define relation_hook build_simple_rel_hook
-#define RELATION_PARAMETERS PlannerInfo *root, RelOptInfo *rel, RangeTblEntry *entry
-#define RELATION_VALUES root, rel, entry
 #define PLANNER_PARAMETERS                                                                         \
 	Query *parse, const char *query_string, int cursor_options, ParamListInfo bound_params,        \
 		ExplainState *explain
@@ -61,17 +56,17 @@ static bool planning_own;
 #endif
 
 static planner_hook_type previous_planner_hook;
-static void (*previous_relation_info_hook)(RELATION_PARAMETERS);
+static void (*previous_relation_info_hook)(RS_RELATION_PARAMETERS);
 static get_relation_stats_hook_type previous_relation_stats_hook;
 static get_index_stats_hook_type previous_index_stats_hook;
 
 static void
-assume_relation(RELATION_PARAMETERS)
+assume_relation(RS_RELATION_PARAMETERS)
 {
 	ListCell *cell;
 
 	if (previous_relation_info_hook)
-		previous_relation_info_hook(RELATION_VALUES);
+		previous_relation_info_hook(RS_RELATION_VALUES);
 	if (!planning_own || rel->rtekind != RTE_RELATION)
 		return;
 	rel->tuples = ASSUMED_ROWS;
@@ -194,8 +189,8 @@ rs_planner_init(void)
 {
 	previous_planner_hook = planner_hook;
 	planner_hook = rs_planner;
-	previous_relation_info_hook = relation_hook;
-	relation_hook = assume_relation;
+	previous_relation_info_hook = rs_relation_hook;
+	rs_relation_hook = assume_relation;
 	previous_relation_stats_hook = get_relation_stats_hook;
 	get_relation_stats_hook = assume_column;
 	previous_index_stats_hook = get_index_stats_hook;

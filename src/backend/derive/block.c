@@ -20,7 +20,6 @@
 #include "backend/derive/tally.h"
 #include "backend/trace/trace.h"
 
-#include "catalog/namespace.h"
 #include "catalog/pg_authid_d.h"
 #include "catalog/pg_constraint.h"
 #include "catalog/pg_type_d.h"
@@ -592,7 +591,7 @@ cut_block(Query *level, const From *from, Bitmapset *tables, const char *name)
 
 	block->tables = tables_of(level, tables);
 	block->name = name;
-	block->relation = get_relname_relid(name, get_namespace_oid(RS_INTERNAL_SCHEMA, false));
+	block->relation = rs_find_tally(name);
 	if (bms_num_members(tables) > (from->has_outer_join ? 1 : RS_INPUTS))
 		refuse(&cut, from->has_outer_join ? "they read several tables beside an outer join"
 										  : "they join too many tables");

@@ -8,6 +8,7 @@
  * The "fast view" reads each tally in place of its block, and keeps its own GROUP BY.  So HAVING,
  * ranks and correlated subqueries need nothing special, and keys are traced as without tallies.
  *
+ *	tally_access.c	finds the hidden relations, and keeps readers away from them
  *	block.c			finds the blocks, and makes the fast view
  *	tally_define.c	creates the hidden relations, and explains them to the user
  *	tally_query.c	aggregates the rows of a block, or their changes
@@ -69,7 +70,14 @@ typedef struct RsTallies
 } RsTallies;
 
 #define rs_tally_name(subscription, number) psprintf("tally_%d_%d", subscription, number)
+#define rs_tally_index(name) psprintf("%s_1", name)
 #define rs_tally_column(block, index) ((RsTallyColumn *) list_nth((block)->columns, index))
+
+/* tally_access.c.  Return the relation for the name of a block, or InvalidOid. */
+extern Oid rs_find_tally(const char *name);
+
+/* Install the hook that refuses queries of a tally. */
+extern void rs_tally_init(void);
 
 /* block.c.  Find the blocks of a query whose views are expanded.  This changes the query. */
 extern RsTallies *rs_find_blocks(Query *view, int32 subscription);

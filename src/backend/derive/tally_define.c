@@ -9,7 +9,6 @@
 
 #include "backend/derive/derive.h"
 
-#include "catalog/namespace.h"
 #include "catalog/pg_type_d.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
@@ -42,13 +41,17 @@ blocks_of(const RsDerived *derived)
 
 /* -------------------------------------------------------------- relations */
 
-/* No query can read a tally after a superuser's REFRESH .. WITH NO DATA. */
+/*
+ * No query can read a tally after a superuser's REFRESH .. WITH NO DATA.  After pg_upgrade, it
+ * lacks its mark for row-level security.
+ */
 static bool
-is_populated(Oid tally)
+is_usable(Oid tally)
 {
 	HeapTuple tuple = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(tally));
 
-	return tuple != NULL && ((Form_pg_class) GETSTRUCT(tuple))->relispopulated;
+	return tuple != NULL && ((Form_pg_class) GETSTRUCT(tuple))->relispopulated &&
+		   ((Form_pg_class) GETSTRUCT(tuple))->relrowsecurity;
 }
 
 static bool
@@ -80,10 +83,10 @@ rs_tallies_fit(const RsDerived *derived)
 
 	foreach (cell, blocks_of(derived))
 	{
-		if (!fits(lfirst(cell)) || !is_populated(((RsBlock *) lfirst(cell))->relation))
+		if (!fits(lfirst(cell)) || !is_usable(((RsBlock *) lfirst(cell))->relation))
 			return false;
 	}
-	return !OidIsValid(get_relname_relid(next, get_namespace_oid(RS_INTERNAL_SCHEMA, false)));
+	return !OidIsValid(rs_find_tally(next));
 }
 
 static void

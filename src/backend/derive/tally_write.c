@@ -15,6 +15,7 @@
 
 #include "utils/builtins.h"
 #include "utils/datum.h"
+#include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/numeric.h"
 #include "utils/typcache.h"
@@ -49,15 +50,16 @@ open_tally(const RsBlock *block)
 
 	for (int i = 0; i < list_length(block->columns); i++)
 		types[i] = rs_tally_column(block, i)->type;
-	return rs_store_open(&(RsStoreShape){block->name, list_length(block->columns), types},
-						 RowExclusiveLock);
+	return rs_store_open(
+		&(RsStoreShape){get_rel_name(block->relation), list_length(block->columns), types},
+		RowExclusiveLock);
 }
 
 void
 rs_tally_clear(const RsScope *scope, const RsBlock *block)
 {
 	RsStore *store = open_tally(block);
-	RsScan *scan = rs_scan_open(store, psprintf("%s_1", block->name), scope->snapshot, 0);
+	RsScan *scan = rs_scan_open(store, rs_tally_index(block->name), scope->snapshot, 0);
 	TupleTableSlot *row;
 
 	rs_scan_search(scan, NULL);
@@ -302,7 +304,7 @@ rs_tally_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bool
 	TupleTableSlot *result = rs_sorter_next(results);
 
 	writer.scan =
-		rs_scan_open(writer.store, psprintf("%s_1", block->name), scope->snapshot, block->groups);
+		rs_scan_open(writer.store, rs_tally_index(block->name), scope->snapshot, block->groups);
 	while (result != NULL && writer.rereads <= MOST_REREADS)
 	{
 		slot_getallattrs(ExecCopySlot(writer.key, result));

@@ -142,6 +142,11 @@ CREATE TABLE ruststream_internal.loss (
 );
 ALTER TABLE ruststream_internal.loss REPLICA IDENTITY FULL;
 
+-- Statistics would keep values of the sources long after a run has deleted their rows.  No plan needs them.
+ALTER TABLE ruststream_internal.change ALTER vals SET STATISTICS 0;
+ALTER TABLE ruststream_internal.waiting ALTER vals SET STATISTICS 0;
+ALTER TABLE ruststream_internal.progress ALTER refresh_position SET STATISTICS 0, ALTER tally_error SET STATISTICS 0;
+
 COMMENT ON TABLE ruststream_internal.source IS 'the tables that subscriptions follow; read them in ruststream.sources';
 COMMENT ON TABLE ruststream_internal.derived IS 'the tables that are kept equal to views';
 COMMENT ON TABLE ruststream_internal.change IS 'recorded changes that wait for a run';

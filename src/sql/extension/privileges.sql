@@ -3,6 +3,12 @@
  */
 
 /*
+ * Failures can quote rows that a policy hides from a member of pg_read_all_data.  The tables that pg_dump reads cannot
+ * have this protection (shared/dump.sql).
+ */
+ALTER TABLE ruststream_internal.failure_history ENABLE ROW LEVEL SECURITY;
+
+/*
  * After a GRANT, revoke the privileges that let a role write our tables.  GRANT ALL ON ALL TABLES IN SCHEMA would
  * otherwise stop all deliveries (src/backend/catalog/rights.c).
  */

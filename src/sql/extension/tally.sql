@@ -4,6 +4,10 @@
  * A tally is a materialized view, because no publication includes one, and no statement can edit it.  It belongs to the
  * extension, so dumps leave it out.
  *
+ * Any role can make an object depend on a tally, or keep it locked, because PostgreSQL checks privileges only when a
+ * query runs.  So nothing may have to wait until a tally is dropped.  We find a tally by the name of its first index,
+ * and retire it by renaming its indexes, which conflicts with no lock that such a role can hold.
+ *
  * Any owner of a view can cause this DDL, which runs as a superuser.  So it must not fire the users' event triggers.
  */
 
@@ -21,6 +25,11 @@ DECLARE
 	tally pg_catalog.text := format('ruststream_internal.%I', name);
 	grantee pg_catalog.text;
 BEGIN
+	-- A retired tally may still have this name.
+	FOR n IN 2..2147483647 LOOP
+		EXIT WHEN to_regclass(tally) IS NULL;
+		tally := format('ruststream_internal.%I', name || '_v' || n);
+	END LOOP;
 	EXECUTE format('CREATE MATERIALIZED VIEW %s USING heap AS SELECT %s WHERE false', tally, (
 		SELECT string_agg(concat('NULL::', format_type(c.type, -1),
 			' COLLATE ' || nullif(c.collation_id, 0)::regcollation,
@@ -38,8 +47,26 @@ BEGIN
 		EXECUTE format('REVOKE ALL ON %s FROM %s', tally, grantee);
 	END LOOP;
 	EXECUTE format('ALTER EXTENSION ruststream ADD MATERIALIZED VIEW %s', tally);
+	-- See src/backend/derive/tally_access.c.  ENABLE ROW LEVEL SECURITY refuses a materialized view.
+	UPDATE pg_class AS c SET relrowsecurity = true WHERE c.oid = tally::regclass;
 END $$;
 
+-- Drop a retired tally and the objects that depend on it, unless another session keeps one of them locked.
+CREATE OR REPLACE FUNCTION ruststream_internal.try_drop_tally(tally regclass, patience text)
+RETURNS void
+LANGUAGE plpgsql
+SET lock_timeout = 0 -- restores the caller's value at the end
+AS $$
+BEGIN
+	PERFORM set_config('lock_timeout', patience, true);
+	EXECUTE format('ALTER EXTENSION ruststream DROP MATERIALIZED VIEW %s', tally);
+	EXECUTE format('DROP MATERIALIZED VIEW %s CASCADE', tally);
+EXCEPTION
+	WHEN OTHERS THEN
+		NULL; -- the next call of drop_tallies tries again
+END $$;
+
+-- Retire the tallies of a subscription.  Then try to drop them, and those that earlier calls have left.
 CREATE OR REPLACE FUNCTION ruststream_internal.drop_tallies(subscription_id integer)
 RETURNS void
 LANGUAGE plpgsql
@@ -48,15 +75,26 @@ SET client_min_messages = warning
 SET session_replication_role = replica
 AS $$
 DECLARE
-	tally pg_catalog.regclass;
+	index pg_catalog.regclass;
+	retired pg_catalog.oid[] := '{}';
 BEGIN
-	-- to_regclass also finds a tally that is newer than the snapshot.
+	PERFORM ruststream_internal.stop_runs(subscription_id);
+	-- to_regclass also finds an index that is newer than the snapshot.
 	FOR n IN 1..2147483647 LOOP
-		tally := to_regclass(format('ruststream_internal.tally_%s_%s', subscription_id, n));
-		EXIT WHEN tally IS NULL;
-		EXECUTE format('ALTER EXTENSION ruststream DROP MATERIALIZED VIEW %s', tally);
-		EXECUTE format('DROP MATERIALIZED VIEW %s', tally);
+		EXIT WHEN to_regclass(format('ruststream_internal.tally_%s_%s_1', subscription_id, n)) IS NULL;
+		FOR head IN 1..current_setting('max_index_keys')::integer LOOP
+			index := to_regclass(format('ruststream_internal.tally_%s_%s_%s', subscription_id, n, head));
+			CONTINUE WHEN index IS NULL;
+			EXECUTE format('ALTER INDEX %s RENAME TO retired_%s', index, index::oid);
+			retired := retired || index::oid;
+		END LOOP;
 	END LOOP;
+	-- Do not wait again for the tallies of earlier calls, because another role could keep any number of them locked.
+	PERFORM ruststream_internal.try_drop_tally(i.indrelid,
+		CASE WHEN bool_or(c.oid = ANY (retired)) THEN '100 ms' ELSE '1 ms' END)
+	FROM pg_class AS c JOIN pg_index AS i ON i.indexrelid = c.oid
+	WHERE c.relnamespace = 'ruststream_internal'::regnamespace AND starts_with(c.relname, 'retired_')
+	GROUP BY i.indrelid;
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.forget_tallies()
