@@ -66,28 +66,6 @@ static TimestampTz next_at;
 /* -------------------------------------------------------------- waiting duties */
 
 static bool
-has_place(RsDuty *duty)
-{
-	return (int) pg_atomic_read_u32(&duty->taken) < duty->places;
-}
-
-/*
- * Return the time at which a worker should look at a duty.  If that time has passed, the worker
- * should look now.
- */
-static TimestampTz
-looks_at(RsDuty *duty, bool polls)
-{
-	TimestampTz at = (TimestampTz) pg_atomic_read_u64(&duty->due_at);
-
-	if (pg_atomic_read_u32(&duty->announced) != 0)
-		at = 0;
-	else if (polls)
-		at = Min(at, (TimestampTz) pg_atomic_read_u64(&duty->poll_at));
-	return Max(at, (TimestampTz) pg_atomic_read_u64(&duty->rests_until));
-}
-
-static bool
 is_of(const RsDuty *duty, Oid database, Oid owner)
 {
 	return duty->database == database && duty->owner == owner;
@@ -101,24 +79,18 @@ typedef enum Permit
 	PERMIT_MISSING
 } Permit;
 
-/* Return the time of looks_at, or a later one if the duty must wait for a permit. */
+/* Return the time of rs_duty_looks_at, or a later one if the duty must wait for a permit. */
 static TimestampTz
 may_look_at(RsDuty *duty, bool polls, TimestampTz now, Permit *permit)
 {
-	TimestampTz at = looks_at(duty, polls);
+	TimestampTz at = rs_duty_looks_at(duty, polls);
 
-	if (at > now || !duty->is_background || !has_place(duty))
+	if (at > now || !duty->is_background || !rs_duty_has_place(duty))
 		return at;
 	if (*permit == PERMIT_UNKNOWN)
 		*permit =
 			rs_background_allows(duty->database, duty->owner, now) ? PERMIT_FREE : PERMIT_MISSING;
 	return *permit == PERMIT_FREE ? at : now + PERMIT_RETRY;
-}
-
-bool
-rs_duty_is_due(RsDuty *duty, TimestampTz now)
-{
-	return has_place(duty) && looks_at(duty, false) <= now;
 }
 
 bool
@@ -131,7 +103,7 @@ rs_duty_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now, Timesta
 		RsDuty *duty = &rs_shared->duty[i];
 		TimestampTz at;
 
-		if (!is_of(duty, database, owner) || !has_place(duty))
+		if (!is_of(duty, database, owner) || !rs_duty_has_place(duty))
 			continue;
 		at = may_look_at(duty, polls, now, &permit);
 		if (at <= now)
@@ -227,7 +199,7 @@ announce(RsDuty *duty)
 	pg_atomic_write_u32(&duty->announced, 1);
 	/* Look for a worker only after the flag was written. */
 	pg_memory_barrier();
-	if (has_place(duty) && !wake_worker(MyDatabaseId, duty->owner))
+	if (rs_duty_has_place(duty) && !wake_worker(MyDatabaseId, duty->owner))
 		call_launcher(duty);
 }
 
@@ -589,7 +561,7 @@ choose_duty(TimestampTz now, TimestampTz *until)
 			*until = Min(*until, at);
 			continue;
 		}
-		if (!has_place(duty))
+		if (!rs_duty_has_place(duty))
 			continue;
 		others_waiting++;
 		if (chosen == NULL ||
@@ -656,7 +628,7 @@ rs_duty_claimed(bool may_be_more)
 		return;
 	lower(&my_duty->due_at, at);
 	pg_memory_barrier();
-	if (has_place(my_duty))
+	if (rs_duty_has_place(my_duty))
 		next_at = Min(next_at, at);
 	rs_wake_neighbour();
 }

@@ -676,8 +676,34 @@ extern bool rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bo
 /* Return the duty of a subscription in this database, or NULL. */
 extern RsDuty *rs_duty_find(int32 subscription);
 
+static inline bool
+rs_duty_has_place(RsDuty *duty)
+{
+	return (int) pg_atomic_read_u32(&duty->taken) < duty->places;
+}
+
+/*
+ * Return the time at which a worker should look at a duty.  If that time has passed, the worker
+ * should look now.
+ */
+static inline TimestampTz
+rs_duty_looks_at(RsDuty *duty, bool polls)
+{
+	TimestampTz at = (TimestampTz) pg_atomic_read_u64(&duty->due_at);
+
+	if (pg_atomic_read_u32(&duty->announced) != 0)
+		at = 0;
+	else if (polls)
+		at = Min(at, (TimestampTz) pg_atomic_read_u64(&duty->poll_at));
+	return Max(at, (TimestampTz) pg_atomic_read_u64(&duty->rests_until));
+}
+
 /* Return true if a duty has a free place, and work other than a poll. */
-extern bool rs_duty_is_due(RsDuty *duty, TimestampTz now);
+static inline bool
+rs_duty_is_due(RsDuty *duty, TimestampTz now)
+{
+	return rs_duty_has_place(duty) && rs_duty_looks_at(duty, false) <= now;
+}
 
 /* Return true if the duty that this worker has taken is reported as broken. */
 extern bool rs_duty_is_broken(void);
