@@ -142,7 +142,6 @@ SELECT ruststream.derive('alone', deltas => true);
 DELETE FROM shape WHERE name = 'risky';
 CALL settle();
 SELECT substring(d FROM 'deltas => [^,]*') FROM ruststream.definitions() AS d WHERE d LIKE '%alone%';
-SELECT ruststream.derive('alone', deltas => true, workers => 2);
 
 --
 -- Refusals, and the suggestion.

@@ -52,9 +52,9 @@ SELECT count(*), count(DISTINCT id) FROM handled;
 SELECT ruststream.unsubscribe('handle');
 
 --
--- consistent refuses the settings that would split its work.
+-- A subscription has at most one worker.  consistent also refuses a timeout, which would split its work.
 --
-SELECT ruststream.derive('whole', 'items', '{id}', consistent => true, workers => 2);
+SELECT ruststream.derive('whole', 'items', '{id}', workers => 2);
 SELECT ruststream.derive('whole', 'items', '{id}', consistent => true, workers => 0, timeout => '1 min');
 SELECT ruststream.derive('whole', 'items', '{id}', consistent => true, workers => 0, retry_delay => '1 h');
 SELECT ruststream.alter_subscription('whole', workers => 2);

@@ -36,9 +36,9 @@ $node->safe_psql('postgres', 'CREATE ROLE colleague; CREATE ROLE app LOGIN IN RO
 
 my $database = 'model';
 my ($control, $migrator, $killer, @writers);
-# The current names of the tables and columns that migrations rename, an expression of the views, and the number of
-# workers.  Statements have them in angle brackets.
-my %name = (extra => 0, workers => 3);
+# The current names of the tables and columns that migrations rename, and an expression of the views.
+# Statements have them in angle brackets.
+my %name = (extra => 0);
 my %count;
 
 sub pick { return $_[ rand @_ ]; }
@@ -61,7 +61,7 @@ END $$
 SQL
 
 my $deployment = join ';', map { <<"SQL" } qw(index_films index_film);
-SELECT ruststream.on_change('<film>', '$_', columns => '{<title>}', workers => <workers>, retry_delay => '10 ms', max_retry_delay => '50 ms');
+SELECT ruststream.on_change('<film>', '$_', columns => '{<title>}', retry_delay => '10 ms', max_retry_delay => '50 ms');
 SELECT ruststream.on_change('<film_actor>', '$_', key => '{film_id}');
 SELECT ruststream.on_change('film_category', '$_', key => '{film_id}');
 SELECT ruststream.on_change('<actor>', '$_', key_query => 'SELECT film_id FROM changed JOIN <film_actor> USING (actor_id)');
@@ -85,8 +85,8 @@ sub derivation
 	my $settings = "retry_delay => '10 ms', max_retry_delay => '50 ms'";
 
 	return "$views;
-		SELECT ruststream.derive('by_view', 'document_view', '{film_id}', workers => 3, $settings);
-		SELECT ruststream.derive('rollup', 'rollup_view', '{category, shelf}', workers => 2, $settings);
+		SELECT ruststream.derive('by_view', 'document_view', '{film_id}', $settings);
+		SELECT ruststream.derive('rollup', 'rollup_view', '{category, shelf}', $settings);
 		CREATE OR REPLACE VIEW total_view AS SELECT shelf, sum(films) AS films, sum(extra) AS extra FROM rollup GROUP BY shelf;
 		SELECT ruststream.derive('total', 'total_view', '{shelf}', $settings)";
 }
@@ -342,7 +342,7 @@ sub kill_worker
 
 sub round_with_kill
 {
-	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', workers => %d)", pick(qw(index_films index_film by_view rollup)), pick(1 .. $name{workers});
+	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', poll_interval => '%d s')", pick(qw(index_films index_film by_view rollup)), pick(1 .. 3);
 
 	stall(random_staller());
 	run_scripts(writer_scripts(0 .. 19), [ $control, random_pause(), sub { kill_worker('TERM') }, $release ], [ $migrator, random_pause(), $alter ]);
@@ -414,20 +414,10 @@ sub configure
 	return;
 }
 
-# Vary the paths of the next round.  With a low limit, changes are large, and a refresh has many ranges.  A single worker
-# writes in the snapshot of its take, and may compute the whole view.
+# Vary the paths of the next round.  With a low limit, changes are large, and a refresh has many ranges.
 sub vary_runs
 {
 	configure(pick('RESET ruststream.key_limit', map { "SET ruststream.key_limit = $_" } 4, 15));
-	ask(sprintf "SELECT ruststream.alter_subscription('%s', workers => %d)", pick(qw(index_films index_film by_view rollup)), pick(1, 1, 3));
-	return;
-}
-
-# Let two runs have the same key.
-sub plant_defect
-{
-	configure($_) for 'RESET ruststream.key_limit', 'SET ruststream.defect = share_keys';
-	ask("SELECT ruststream.alter_subscription(subscription, workers => 3) FROM ruststream.status");
 	return;
 }
 
@@ -457,9 +447,9 @@ note join ', ', map { "$count{$_} $_" } sort keys %count;
 
 if (!$wrong)
 {
-	plant_defect();
-	ok(stalls_cause('index_films', qr/^by_set has/m), "without the exclusion between runs, a document becomes wrong");
-	ok(stalls_cause('by_view', qr/^went back/m), "and a derived row goes back");
+	configure($_) for 'RESET ruststream.key_limit', 'SET ruststream.defect = record_no_old_row';
+	ok(stalls_cause('index_films', qr/^by_set has/m), 'without the old versions of rows, a document becomes wrong');
+	ok(stalls_cause('by_view', qr/^(by_view|rollup) has/m), 'and so does a derived row');
 }
 close_sessions();
 

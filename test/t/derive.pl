@@ -135,27 +135,6 @@ ask($app, $_) for "CALL ruststream.wait_for('note_low', $patience)", 'ALTER TABL
 is(rows_of($app, 'lows'), '(1)', 'the same holds for the row type of a table');
 ask($app, "SELECT ruststream.unsubscribe('note_low')");
 
-# ------------------------------------------------------------------- all keys
-
-# One worker is about to insert a key, while the other one refreshes all keys.  The view no longer has that key.
-ask($app, <<'SQL');
-CREATE TABLE number (n int PRIMARY KEY);
-CREATE FUNCTION is_wanted(int) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT true';
-CREATE VIEW wanted AS SELECT n FROM number WHERE is_wanted(n);
-SELECT ruststream.derive('late', 'wanted', '{n}', workers => 2);
-CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0
-	AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN new; END';
-CREATE TRIGGER gate BEFORE INSERT ON late FOR EACH ROW EXECUTE FUNCTION gate()
-SQL
-fresh_rows('late');
-ask($app, 'SELECT pg_advisory_lock(1); INSERT INTO number VALUES (1)');
-wait_until($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 1);
-ask($app, "CREATE OR REPLACE FUNCTION is_wanted(int) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT false'; SELECT ruststream.refresh('late')");
-wait_for($node, "SELECT count(*) FROM pg_locks WHERE NOT granted", 'a refresh waits for the run of another worker', 2);
-ask($app, 'SELECT pg_advisory_unlock(1)');
-is(fresh_rows('late'), '', 'so it finds the key that this run adds');
-ask($app, 'DROP TABLE late');
-
 # ------------------------------------------------- materialized views as sources
 
 ask($app, <<'SQL');

@@ -42,7 +42,7 @@ sub case_of
 		omits_key => !$key || rand() < 0.5,
 		is_materialized => rand() < 0.4,
 		zone => ('America/Havana', 'America/Havana', 'UTC')[ rand 3 ],
-		setting => ('workers => 1', 'workers => 2', 'consistent => true')[ rand($has_clock ? 2 : 3) ] };
+		setting => (('consistent => false') x 2, 'consistent => true')[ rand($has_clock ? 2 : 3) ] };
 }
 
 # Replace the previous view and its target.  Return false for a view that PostgreSQL cannot plan.

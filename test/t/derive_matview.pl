@@ -36,18 +36,18 @@ CREATE VIEW query AS SELECT kind, id, plain, summarized, body, ARRAY[kind, id] A
 -- Each change moves the rows of a kind through the values of a unique index.
 CREATE VIEW ranked_query AS SELECT kind, id, row_number() OVER (PARTITION BY kind ORDER BY plain, id) AS place FROM item;
 CREATE MATERIALIZED VIEW single WITH (fillfactor = 70) AS TABLE query;
-CREATE MATERIALIZED VIEW shared AS TABLE query;
+CREATE MATERIALIZED VIEW by_id AS TABLE query;
 CREATE MATERIALIZED VIEW ranked AS TABLE ranked_query;
 CREATE INDEX ON single (md5(body)) WHERE body IS NOT NULL;
 CREATE INDEX ON single USING brin (summarized);
 CREATE INDEX ON single USING gin (tags);
 CREATE INDEX ON single USING hash (kind);
 CREATE UNIQUE INDEX ON ranked (kind, place);
-SELECT ruststream.derive('single', key => '{kind, id}'), ruststream.derive('shared', key => '{id}', workers => 3),
+SELECT ruststream.derive('single', key => '{kind, id}'), ruststream.derive('by_id', key => '{id}'),
 	ruststream.derive('ranked', key => '{kind, id}', consistent => true);
 SQL
 ask(q{SELECT FROM pg_create_logical_replication_slot('published', 'pgoutput')});
-my %queries = (single => 'query', shared => 'query', ranked => 'ranked_query');
+my %queries = (single => 'query', by_id => 'query', ranked => 'ranked_query');
 my @views = sort keys %queries;
 
 $node->backup('backup');
@@ -185,7 +185,7 @@ CREATE UNIQUE INDEX ON seated (place);
 SQL
 my $wrong_seats = 'SELECT count(*) FROM seat FULL JOIN seated USING (id, place) WHERE seat IS NULL OR seated IS NULL';
 
-for my $way ('workers => 1', 'workers => 3', 'workers => 1, consistent => true')
+for my $way ('consistent => false', 'consistent => true')
 {
 	ask($_) for 'UPDATE seat SET place = 201 - place', "SELECT ruststream.derive('seated', retry_delay => '10 ms', $way)",
 	  "CALL ruststream.wait_for('seated')",

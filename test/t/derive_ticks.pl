@@ -41,20 +41,17 @@ wait_for($node, "SELECT ticked_at > '$end' FROM " . progress_of('quick'), 'a wor
 is(ask('TABLE quick'), '1|1', 'a row leaves its window');
 ask('DROP TABLE quick');
 
-# A run between two ticks sees a later time than both.  With several workers, that run is a portion.
-for my $workers (1, 2)
-{
-	set_clock('2030-01-01 12:00');
-	ask(q{TRUNCATE visit; INSERT INTO visit VALUES (1, '2030-01-01 12:30'), (1, 'infinity')});
-	ask(qq{SELECT ruststream.derive('slow', 'soon', refresh_interval => '1 h', workers => $workers)});
-	ask(q{CALL ruststream.wait_for('slow')});
-	set_clock('2030-01-01 12:45');
-	wait_until($node, q{SELECT count FROM slow, ruststream.refresh('slow', 'SELECT 1')}, 1);
-	ask(q{CALL ruststream.wait_for('slow')});
-	set_clock('2030-01-01 11:00');
-	wait_for($node, 'TABLE slow', "workers => $workers: a tick covers the clock of each run", '1|2');
-	ask('DROP TABLE slow');
-}
+# A run between two ticks sees a later time than both.
+set_clock('2030-01-01 12:00');
+ask(q{TRUNCATE visit; INSERT INTO visit VALUES (1, '2030-01-01 12:30'), (1, 'infinity')});
+ask(q{SELECT ruststream.derive('slow', 'soon', refresh_interval => '1 h')});
+ask(q{CALL ruststream.wait_for('slow')});
+set_clock('2030-01-01 12:45');
+wait_until($node, q{SELECT count FROM slow, ruststream.refresh('slow', 'SELECT 1')}, 1);
+ask(q{CALL ruststream.wait_for('slow')});
+set_clock('2030-01-01 11:00');
+wait_for($node, 'TABLE slow', 'a tick covers the clock of each run', '1|2');
+ask('DROP TABLE slow');
 
 # 30 days of a window have 1,000,000 rows in the long form.  Each account has four of them.
 my $rows = long_run() ? 1_000_000 : 40_000;
@@ -96,9 +93,9 @@ ask(q{CREATE TABLE player (name text); INSERT INTO player VALUES ('Ann')});
 for my $key ('gen_random_uuid()', 'now()')
 {
 	ask(qq{CREATE VIEW draw AS SELECT $key AS id, name FROM player});
-	ask(q{SELECT ruststream.derive('lot', 'draw', key => '{id}', refresh_interval => '1 h', workers => 2)});
+	ask(q{SELECT ruststream.derive('lot', 'draw', key => '{id}', refresh_interval => '1 h')});
 	ask(q{CALL ruststream.wait_for('lot')});
-	is(ask('SELECT name FROM lot'), 'Ann', "several workers keep the rows of the key $key");
+	is(ask('SELECT name FROM lot'), 'Ann', "the fill keeps the rows of the key $key");
 	ask(q{ALTER TABLE lot ADD CHECK (name <> 'Max'); UPDATE player SET name = 'Max'});
 	wait_until($node, q{SELECT state FROM ruststream.status WHERE subscription = 'lot'}, 'failing');
 	is(ask('SELECT name FROM lot'), 'Ann', 'so does a refresh that fails');

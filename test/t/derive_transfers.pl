@@ -67,9 +67,8 @@ SQL
 my %targets = (
 	consistent_balances => [ 'balances', 'id', 'consistent => true' ],
 	consistent_regions => [ 'regions', 'region, class', 'consistent => true' ],
-	single_balances => [ 'balances', 'id', 'workers => 1' ],
-	shared_balances => [ 'balances', 'id', 'workers => 3' ],
-	shared_richest => [ 'richest', 'branch_id, id', 'workers => 2' ]);
+	split_balances => [ 'balances', 'id', 'consistent => false' ],
+	split_richest => [ 'richest', 'branch_id, id', 'consistent => false' ]);
 my @targets = sort keys %targets;
 
 for (@targets)
@@ -156,7 +155,7 @@ sub crash
 }
 
 my $wrong = mistakes();
-like(ask("SELECT note FROM ruststream.sources WHERE subscription = 'shared_richest' AND source = 'account'::regclass"),
+like(ask("SELECT note FROM ruststream.sources WHERE subscription = 'split_richest' AND source = 'account'::regclass"),
 	qr/^A change leads to a part of the key/, 'one table has partial keys');
 for my $round (1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 20 : 2))
 {

@@ -104,7 +104,7 @@ my @views = shuffle sort keys %key;
 ask('BEGIN');
 for my $view (@views)
 {
-	ask("SELECT ruststream.derive('${view}_table', '$view', key => '{$key{$view}}', @{[ pick(('workers => 1') x 2, 'workers => 2', 'consistent => true') ]})");
+	ask("SELECT ruststream.derive('${view}_table', '$view', key => '{$key{$view}}', @{[ pick(('consistent => false') x 3, 'consistent => true') ]})");
 	ask("CREATE VIEW ${view}_wrong AS
 		WITH v AS (SELECT ROW(v.*)::text FROM $view AS v), t AS (SELECT ROW(t.*)::text FROM ${view}_table AS t)
 		SELECT '$view lacks ' || row FROM (TABLE v EXCEPT ALL TABLE t) AS r UNION ALL SELECT '$view has ' || row FROM (TABLE t EXCEPT ALL TABLE v) AS r");

@@ -103,7 +103,7 @@ SELECT ruststream.on_change('"My shop".item', '"My shop".old_name', name => 'ind
 SELECT ruststream.on_change('"My shop".tag', '"My shop".old_name', name => 'index', key_query => 'SELECT item FROM changed', min_interval => '1 ms');
 RESET TimeZone;
 ALTER FUNCTION "My shop".old_name RENAME TO reindex;
-SELECT ruststream.alter_subscription('index', workers => 2, poll_interval => '3 s');
+SELECT ruststream.alter_subscription('index', poll_interval => '3 s');
 SELECT ruststream.schedule('nightly', '0 3 * * *', '"My shop".tick', 'Europe/Berlin', true, false, 3, 'discard', '2 s', 'linear', '5 min', '1 h');
 SELECT ruststream.alter_subscription('nightly', workers => 0), ruststream.run_now('nightly');
 SET search_path = "My shop";

@@ -93,11 +93,10 @@ ask("SELECT ruststream.unsubscribe('endless')");
 # ------------------------------------------------------------------ workers in parallel
 
 close_gate();
-follow('shared', 200, $gate, 'workers => 2');
-wait_for($node, $at_gate, 'two workers are in runs at the same time', 2);
+follow($_, 1, $gate) for qw(east west);
+wait_for($node, $at_gate, 'two subscriptions are in runs at the same time', 2);
 open_gate();
-catch_up('shared');
-is(ask("SELECT count(*), count(DISTINCT id), count(DISTINCT pid) > 1 FROM call, unnest(ids) AS id WHERE name = 'shared'"), '200|200|t', 'they have different keys');
+catch_up($_) for qw(east west);
 
 # --------------------------------------------------------------- the order of runs
 

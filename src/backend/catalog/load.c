@@ -473,6 +473,12 @@ check_run_settings(const RsRow *row)
 				errmsg("a subscription of ruststream.on_change does not have this setting"),
 				errhint("Set only handler, workers, min_interval, timeout, retry_delay, "
 						"max_retry_delay and poll_interval."));
+	if (DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 1)
+		ereport(
+			ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+			errmsg("a subscription of derive or on_change cannot have several workers"),
+			errdetail("It has one run at a time."),
+			errhint("Set workers to 0 or 1. To do slow work in parallel, put it into a queue."));
 }
 
 /* Add a relation that runs use.  Watch it and its partitions, without a lock. */
@@ -507,19 +513,12 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 	foreach (cell, rs_source_rows(subscription->id))
 		bind_relation(subscription, lfirst(cell), RS_SOURCE_RELATION);
 	if (derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_CONSISTENT)) &&
-		(!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT) ||
-		 DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 1))
+		!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("a consistent derived table cannot have a timeout or several workers"),
+				errmsg("a consistent derived table cannot have a timeout"),
 				errdetail("Its runs are never split."),
-				errhint("Leave out either consistent, or timeout and workers. Reset earlier "
-						"settings with ruststream.alter_subscription."));
-	if (derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_DELTAS)) &&
-		DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 1)
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("a derived table with deltas cannot have several workers"),
-				errdetail("Each run must first add all changes to the tallies."),
-				errhint("Leave out deltas, or pass workers => 1."));
+				errhint("Leave out either consistent or timeout. Reset an earlier timeout with "
+						"ruststream.alter_subscription."));
 	if (derived == NULL || rs_row_isnull(derived, RS_DERIVED_TARGET))
 		return;
 	bind_relation(subscription, derived, RS_DERIVED_TARGET);

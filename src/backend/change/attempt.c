@@ -10,7 +10,6 @@
 #include "backend/change/run.h"
 
 #include "utils/builtins.h"
-#include "utils/guc.h"
 #include "utils/inval.h"
 #include "utils/timestamp.h"
 
@@ -119,18 +118,6 @@ rs_report_unreadable(RsRun *run)
 		(NullableDatum[]){
 			{Int32GetDatum(run->compiled->subscription->id)},
 			{CStringGetTextDatum("a recorded value is no longer valid for its type")}});
-}
-
-void
-rs_await_portions(RsRun *run)
-{
-	int nest_level = NewGUCNestLevel();
-
-	/* Portions wait for no lock for long, so this causes no deadlock with the application. */
-	rs_use_setting("lock_timeout", "0");
-	(void) rs_lock_run(run->compiled->subscription->id, RS_LOCK_WRITE, ExclusiveLock, true);
-	AtEOXact_GUC(false, nest_level);
-	rs_scope_renew(&run->scope);
 }
 
 void

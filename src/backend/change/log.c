@@ -46,7 +46,6 @@ static const RsStoreShape shape = {"change", NATTS, types};
 static const char *const kind_words[] = {[RS_ENTRY_KEYS] = "keys",
 										 [RS_ENTRY_ROWS] = "rows",
 										 [RS_ENTRY_TABLE] = "table",
-										 [RS_ENTRY_CLOCK] = "clock",
 										 [RS_ENTRY_REFRESH] = "refresh"};
 
 void

@@ -18,7 +18,6 @@ typedef enum RsEntryKind
 	RS_ENTRY_KEYS,
 	RS_ENTRY_ROWS,
 	RS_ENTRY_TABLE,
-	RS_ENTRY_CLOCK,
 	RS_ENTRY_REFRESH
 } RsEntryKind;
 
@@ -32,7 +31,7 @@ typedef struct RsLogEntry
 	int32 source;   /* for rows and a table */
 	Oid part;       /* for a table: a partition, or InvalidOid */
 	int rows;
-	Datum values; /* for keys, rows and the clock: an array of texts, rows by columns */
+	Datum values; /* for keys and rows: an array of texts, rows by columns */
 	bool has_old;
 } RsLogEntry;
 

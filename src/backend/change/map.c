@@ -103,12 +103,9 @@ read_entry(const RsLogEntry *entry, void *arg)
 	taken->cause = rs_older_cause(taken->cause, entry->cause);
 	taken->oldest = Min(taken->oldest, entry->at);
 	taken->is_urgent |= entry->kind == RS_ENTRY_REFRESH || entry->kind == RS_ENTRY_TABLE;
-	taken->has_gap |=
-		entry->kind != RS_ENTRY_CLOCK && (entry->kind != RS_ENTRY_ROWS || source == NULL);
+	taken->has_gap |= entry->kind != RS_ENTRY_ROWS || source == NULL;
 	if (entry->kind == RS_ENTRY_REFRESH)
 		taken->wants_all = true;
-	else if (entry->kind == RS_ENTRY_CLOCK)
-		run->clock_entries = lappend(run->clock_entries, PG_DETOAST_DATUM_COPY(entry->values));
 	else if (entry->kind == RS_ENTRY_KEYS)
 		add_entry(changes_for(run, NULL, entry->is_bulk), entry->values, false, InvalidOid);
 	/* A definition that removes or replaces a source asks for a refresh, if that is necessary. */

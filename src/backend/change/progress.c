@@ -32,11 +32,11 @@ tag_of(int32 subscription, RsRunLock lock)
 }
 
 bool
-rs_lock_run(int32 subscription, RsRunLock lock, LOCKMODE mode, bool waits)
+rs_lock_run(int32 subscription, RsRunLock lock, bool waits)
 {
 	LOCKTAG tag = tag_of(subscription, lock);
 
-	return LockAcquire(&tag, mode, false, !waits) != LOCKACQUIRE_NOT_AVAIL;
+	return LockAcquire(&tag, ExclusiveLock, false, !waits) != LOCKACQUIRE_NOT_AVAIL;
 }
 
 void
@@ -50,8 +50,7 @@ rs_unlock_run(int32 subscription, RsRunLock lock)
 void
 rs_stop_runs(int32 subscription)
 {
-	(void) rs_lock_run(subscription, RS_LOCK_TAKE, ExclusiveLock, true);
-	(void) rs_lock_run(subscription, RS_LOCK_WRITE, ExclusiveLock, true);
+	(void) rs_lock_run(subscription, RS_LOCK_RUN, true);
 	AcceptInvalidationMessages();
 }
 
@@ -69,7 +68,7 @@ rs_set_awaited(int32 subscription, bool is_awaited)
 bool
 rs_is_awaited(int32 subscription)
 {
-	if (!rs_lock_run(subscription, RS_LOCK_AWAITED, ExclusiveLock, false))
+	if (!rs_lock_run(subscription, RS_LOCK_AWAITED, false))
 		return true;
 	rs_unlock_run(subscription, RS_LOCK_AWAITED);
 	return false;

@@ -318,6 +318,8 @@ rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind)
 	StringInfoData text;
 	bool is_complete;
 
+	if (kind == RS_ROW_OLD && RS_DEFECT("record_no_old_row"))
+		return;
 	if (recorder->uses_settings)
 	{
 		nest_level = NewGUCNestLevel();

@@ -141,9 +141,6 @@ choose_range(RsRun *run, void *arg)
 		step->range.lower =
 			constant(compiled, rs_decode_value(compiled->key, compiled->range_column, position));
 	refresh->position = position;
-	/* Several workers share the keys through the set, so one run lists all of them. */
-	if (!run->is_alone)
-		return;
 	foreach (cell, compiled->range_columns)
 	{
 		double pages;
@@ -174,14 +171,12 @@ write_by_keys(RsRun *run, Step *step)
 	ErrorData *error;
 	RsRows *keys;
 
-	if (!run->is_alone && OidIsValid(compiled->target))
-		rs_await_portions(run);
 	step->keys = rs_rows_create(&run->scope, compiled->key->columns);
 	error = rs_attempt(run, list_range, step);
 	if (error != NULL)
 		return error;
-	keys = step->keys = rs_distinct_keys(run, list_make1(step->keys));
-	if (run->is_alone && keys->count <= rs_short_run_keys(run))
+	keys = rs_distinct_keys(run, list_make1(step->keys));
+	if (keys->count <= rs_short_run_keys(run))
 		rs_write_or_add(run, keys, refresh->cause, refresh->since);
 	else
 		rs_waiting_add_keys(run, keys, RS_LANE_BULK, refresh->cause, refresh->since);
@@ -201,14 +196,12 @@ advance(RsRun *run, const Step *step, int64 duration)
 	refresh->duration += duration;
 	if (step->range.upper == NULL)
 	{
-		if (run->is_alone)
-			rs_note_time_of_all(run, refresh->duration);
+		rs_note_time_of_all(run, refresh->duration);
 		/* Ranges list no keys, so they may have written keys that still count as failed. */
-		if (run->is_alone && OidIsValid(compiled->target))
+		if (OidIsValid(compiled->target))
 			rs_waiting_hasten(run);
 		if (refresh->rests)
-			rs_rest_begin(run, run->is_alone ? refresh->duration
-											 : rs_time_of_keys(run, step->keys->count));
+			rs_rest_begin(run, refresh->duration);
 		rs_refresh_end(run);
 		return;
 	}
@@ -237,7 +230,7 @@ void
 rs_refresh_range(RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
-	bool writes_range = run->is_alone && compiled->methods->write_range != NULL;
+	bool writes_range = compiled->methods->write_range != NULL;
 	int64 range_rows = compiled->range_rows > 0 ? compiled->range_rows : FIRST_RANGE_ROWS;
 	Step step = {.rows = RS_LIMITED(writes_range ? range_rows : compiled->pace.portion_keys)};
 	TimestampTz began = rs_steady_now();

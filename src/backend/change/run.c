@@ -28,55 +28,10 @@ static const Work turns[] = {TAKE, LIVE, SPLIT,  TAKE, LIVE, BULK,
 
 bool rs_is_running = false;
 
-/* Wait for no other run, unless the run is a part of the caller's transaction. */
-static bool
-lock(RsRun *run, RsRunLock which, LOCKMODE mode)
-{
-	bool is_locked = rs_lock_run(run->compiled->subscription->id, which, mode, run->host == NULL);
-
-	run->result.was_blocked |= !is_locked;
-	return is_locked;
-}
-
-static void
-read_progress(RsRun *run)
-{
-	rs_scope_renew(&run->scope);
-	rs_progress_read(run->compiled->subscription->id, run->scope.snapshot, &run->progress);
-}
-
-/* Take RS_LOCK_TAKE, and then read the progress and take the snapshot. */
-static bool
-hold_take(RsRun *run)
-{
-	if (!run->holds_take && lock(run, RS_LOCK_TAKE, ExclusiveLock))
-	{
-		run->holds_take = true;
-		rs_require_current(run);
-		read_progress(run);
-	}
-	return run->holds_take;
-}
-
-/* With several workers, a portion must not keep the others from taking. */
-static bool
-share_write(RsRun *run)
-{
-	int32 id = run->compiled->subscription->id;
-
-	if (run->holds_take)
-		rs_unlock_run(id, RS_LOCK_TAKE);
-	run->holds_take = false;
-	if (!lock(run, RS_LOCK_WRITE, ShareLock))
-		return false;
-	rs_require_current(run);
-	return true;
-}
-
 static bool
 try_range(RsRun *run)
 {
-	if (!hold_take(run) || !rs_refresh_is_due(run))
+	if (!rs_refresh_is_due(run))
 		return false;
 	if (run->compiled->has_tallies && run->host != NULL)
 		rs_catch_up(run);
@@ -94,7 +49,7 @@ try_portion(RsRun *run, RsLane lane)
 
 	if (items == NIL)
 		return false;
-	/* The keys are locked now. */
+	/* Show the removal of these keys to the rest of the run. */
 	rs_scope_renew(&run->scope);
 	if (run->compiled->has_tallies && run->host != NULL)
 		rs_catch_up(run);
@@ -107,14 +62,12 @@ static bool
 try_work(RsRun *run, Work work)
 {
 	if (work == TAKE)
-		return hold_take(run) && rs_take(run);
+		return rs_take(run);
 	if (run->compiled->is_consistent)
 		return false;
 	if (work == RANGE)
-		return (run->is_alone || FullTransactionIdIsValid(run->progress.refresh.cause)) &&
-			   try_range(run);
-	return run->progress.has_waiting && (run->is_alone || share_write(run)) &&
-		   try_portion(run, (RsLane) work);
+		return try_range(run);
+	return run->progress.has_waiting && try_portion(run, (RsLane) work);
 }
 
 static bool
@@ -152,15 +105,12 @@ save_progress(RsRun *run)
 	RsCompiled *compiled = run->compiled;
 	RsRunProgress *progress = &run->progress;
 
-	if (!run->holds_take && (compiled->uncounted == 0 || !hold_take(run)))
-		return;
 	progress->is_changed |=
-		compiled->uncounted > 0 ||
+		run->handled > 0 ||
 		differs_much(progress->pace.portion_keys, compiled->pace.portion_keys) ||
 		differs_much(progress->pace.page_time, compiled->pace.page_time);
 	progress->pace = compiled->pace;
-	progress->handled += compiled->uncounted;
-	compiled->uncounted = 0;
+	progress->handled += run->handled;
 	if (progress->has_waiting && (!run->result.has_run || progress->handled >= progress->added))
 		rs_waiting_note_empty(run);
 	rs_progress_write(compiled->subscription->id, progress);
@@ -193,7 +143,7 @@ rs_count_wait(int32 subscription)
 	RsRunProgress progress;
 	RsScope scope;
 
-	if (!rs_lock_run(subscription, RS_LOCK_TAKE, ExclusiveLock, false) ||
+	if (!rs_lock_run(subscription, RS_LOCK_RUN, false) ||
 		rs_subscription_row_by_id(subscription) == NULL)
 		return;
 	rs_scope_begin(&scope);
@@ -207,16 +157,23 @@ rs_count_wait(int32 subscription)
 static void
 lock_and_work(RsRun *run)
 {
-	if (!run->is_alone)
-		read_progress(run);
-	else if (!lock(run, RS_LOCK_TAKE, ExclusiveLock) || !lock(run, RS_LOCK_WRITE, ExclusiveLock) ||
-			 !hold_take(run))
+	int32 id = run->compiled->subscription->id;
+
+	/* Wait for no other run, unless this one is a part of the caller's transaction. */
+	if (!rs_lock_run(id, RS_LOCK_RUN, run->host == NULL))
+	{
+		run->result.was_blocked = true;
 		return;
+	}
+	rs_require_current(run);
+	/* This snapshot shows the commit of the previous run. */
+	rs_scope_renew(&run->scope);
+	rs_progress_read(id, run->scope.snapshot, &run->progress);
 	begin_pace(run);
 	run->result.has_run = do_next_work(run);
 	rs_note_clock(run);
 	save_progress(run);
-	run->result.is_last = run->has_taken && run->is_alone && !run->progress.has_waiting &&
+	run->result.is_last = run->has_taken && !run->progress.has_waiting &&
 						  !FullTransactionIdIsValid(run->progress.refresh.cause) &&
 						  run->progress.retry_at == 0;
 }
@@ -224,11 +181,7 @@ lock_and_work(RsRun *run)
 RsRunResult
 rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 {
-	RsRun run = {.compiled = compiled,
-				 .host = host,
-				 .is_alone = host == NULL || compiled->is_consistent ||
-							 compiled->has_unstable_keys || compiled->subscription->workers <= 1,
-				 .result.horizon = compiled->horizon};
+	RsRun run = {.compiled = compiled, .host = host, .result.horizon = compiled->horizon};
 
 	rs_enter_as_owner(compiled->subscription->owner);
 	rs_scope_begin(&run.scope);

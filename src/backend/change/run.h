@@ -25,9 +25,8 @@
  *
  * Why no older result overwrites a newer one
  *
- * A run takes its snapshot after it has locked its keys, and keeps these locks until it commits.
- * With one worker, RS_LOCK_WRITE locks all keys.  With several, only portions write.  They share
- * that lock, and waiting.c gives a key to one of them at a time.
+ * A subscription has one run at a time.  A run takes its snapshot after it has got RS_LOCK_RUN, and
+ * keeps that lock until it commits.
  *
  *-------------------------------------------------------------------------
  */
@@ -85,17 +84,16 @@ extern void rs_log_keys(int32 subscription, RsRows *keys);
 /* The locks of a subscription.  No role can take them with SQL. */
 typedef enum RsRunLock
 {
-	RS_LOCK_TAKE,   /* to take from the log, and to change the progress */
-	RS_LOCK_WRITE,  /* to write keys.  Only portions share it */
-	RS_LOCK_SET,    /* to read or change the waiting keys.  It is held only for a moment */
+	RS_LOCK_RUN,    /* to take from the log, to write keys, and to change the progress */
+	RS_LOCK_SET,    /* to change the waiting keys, which refresh does beside a run.  Held briefly */
 	RS_LOCK_AWAITED /* sessions in wait_for share it */
 } RsRunLock;
 
-/* Return false if "waits" is false and another session holds the lock. */
-extern bool rs_lock_run(int32 subscription, RsRunLock lock, LOCKMODE mode, bool waits);
+/* Lock exclusively.  Return false if "waits" is false and another session holds the lock. */
+extern bool rs_lock_run(int32 subscription, RsRunLock lock, bool waits);
 extern void rs_unlock_run(int32 subscription, RsRunLock lock);
 
-/* Wait for the runs in progress, and keep new ones from starting until the transaction ends. */
+/* Wait for the run in progress, and keep new ones from starting until the transaction ends. */
 extern void rs_stop_runs(int32 subscription);
 
 /* Show that this session waits for a subscription, until the next call or an abort. */
@@ -150,7 +148,7 @@ typedef struct RsRunProgress
 
 extern void rs_progress_read(int32 subscription, Snapshot snapshot, RsRunProgress *progress);
 
-/* Store the row if it has changed.  The caller must have held RS_LOCK_TAKE when it read the row. */
+/* Store the row if it has changed.  The caller must have held RS_LOCK_RUN when it read the row. */
 extern void rs_progress_write(int32 subscription, RsRunProgress *progress);
 
 /* Return the older of two causes, of which either may be invalid. */
@@ -164,11 +162,10 @@ typedef struct RsSource
 	int32 id;
 	Oid relation;
 	const char *key_query;
-	List *recorded;    /* the numbers of its recorded columns */
-	RsCodec *codec;    /* its changed rows.  If it is the key's codec, they need no mapping */
-	bool is_untraced;  /* a change affects all keys */
-	bool reads_target; /* its mapping asks the target for a part of the key */
-	void *mapping;     /* for the method "map" */
+	List *recorded;   /* the numbers of its recorded columns */
+	RsCodec *codec;   /* its changed rows.  If it is the key's codec, they need no mapping */
+	bool is_untraced; /* a change affects all keys */
+	void *mapping;    /* for the method "map" */
 } RsSource;
 
 /*
@@ -269,7 +266,6 @@ typedef struct RsCompiled
 	int64 range_rows;
 	int64 shortest_range; /* the duration of a range of one row in this refresh, or 0 */
 	TimestampTz swap_at;  /* no run tries write_swaps before this time */
-	int64 uncounted;      /* waiting keys that were handled, but are not in the progress yet */
 } RsCompiled;
 
 /*
@@ -322,7 +318,7 @@ typedef struct RsRunResult
 	bool is_last; /* it has left nothing to do, until a later commit wakes a worker */
 	int64 keys;   /* the keys that are done */
 	int failures;
-	bool was_blocked; /* another session holds what waits */
+	bool was_blocked; /* another session holds RS_LOCK_RUN */
 	TimestampTz next_due;
 	FullTransactionId horizon; /* that of the subscription after the commit */
 } RsRunResult;
@@ -333,14 +329,12 @@ struct RsRun
 	const RsRunHost
 		*host; /* NULL: the run is a part of the caller's transaction, and raises errors */
 	RsScope scope;
-	bool is_alone;   /* it holds both locks exclusively, so it may write any key */
-	bool holds_take; /* it holds RS_LOCK_TAKE */
 	bool has_taken;
 	bool has_ticked;
 	bool is_bulk; /* it writes keys of a backfill, a refresh or a large change */
 	RsRunProgress progress;
-	List *changes;       /* of RsChanges: the entries that it has read */
-	List *clock_entries; /* the values of those of the kind "clock" */
+	List *changes; /* of RsChanges: the entries that it has read */
+	int64 handled; /* the keys that it has removed from the bulk lane */
 	RsRunResult result;
 };
 
@@ -431,12 +425,6 @@ extern void rs_end_postponement(RsRun *run);
 extern void rs_report_unreadable(RsRun *run);
 
 /*
- * Wait for the portions in progress, keep new ones from starting, and renew the snapshot.  A search
- * for keys in the target needs this, because a portion can still add a key that the view has lost.
- */
-extern void rs_await_portions(RsRun *run);
-
-/*
  * Raise 40001 if the subscription must be compiled again.  Without a host, the caller sees to that.
  */
 extern void rs_require_current(const RsRun *run);
@@ -478,7 +466,7 @@ extern List *rs_waiting_of_keys(RsRows *keys, RsTries tries);
 /* Put back the items whose work has raised an error: in halves, until the cause is alone. */
 extern void rs_waiting_put_back(RsRun *run, List *items, const ErrorData *error);
 
-/* Remove and return at most "limit" items of a lane.  No other run gets their keys meanwhile. */
+/* Remove and return at most "limit" items of a lane. */
 extern List *rs_waiting_pick(RsRun *run, RsLane lane, int limit);
 
 /*
@@ -571,7 +559,7 @@ extern double rs_time_of_keys(const RsRun *run, int64 keys);
 /* Write keys that a mapping has found, or add them to the set if that is not possible now. */
 extern void rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz since);
 
-/* Write items of rs_waiting_pick.  The run's snapshot must be newer than their last write. */
+/* Write items of rs_waiting_pick. */
 extern void rs_write_portion(RsRun *run, List *items);
 
 /* Estimate the time for all keys from the number of the sources' pages, or return 0. */

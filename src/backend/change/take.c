@@ -149,7 +149,7 @@ write_soon(RsRun *run, Keys *keys)
 	int64 count = keys->live->count + keys->bulk->count;
 	double whole = 0;
 
-	if (run->is_alone && count > rs_short_run_keys(run))
+	if (count > rs_short_run_keys(run))
 		whole = time_of_cheaper_whole(run, count + waiting);
 	if (whole > 0 && whole <= LONGEST_WHOLE_USEC && (timeout == 0 || whole < timeout / 2) &&
 		rs_attempt(run, write_whole, keys) == NULL)
@@ -161,7 +161,7 @@ write_soon(RsRun *run, Keys *keys)
 	rs_write_or_add(run, keys->live, taken->cause, taken->oldest);
 	if (keys->bulk->count == 0)
 		return;
-	if (run->is_alone && (taken->wants_all || is_most_of_target(run, count + waiting)) &&
+	if ((taken->wants_all || is_most_of_target(run, count + waiting)) &&
 		OidIsValid(run->compiled->target))
 		rs_refresh_request(run, rs_older_cause(taken->cause, rs_waiting_clear(run, true)), false);
 	else
@@ -275,28 +275,6 @@ is_resting(RsRun *run)
 		   !rs_log_has_bulk(&search);
 }
 
-static bool
-has_entries(const RsRun *run)
-{
-	const RsCompiled *compiled = run->compiled;
-	RsLogSearch search = {compiled->subscription->id, run->scope.snapshot, compiled->horizon};
-
-	return rs_log_has_newer(&search, DT_NOBEGIN);
-}
-
-static bool
-reads_target(const RsCompiled *compiled)
-{
-	ListCell *cell;
-
-	foreach (cell, compiled->sources)
-	{
-		if (((RsSource *) lfirst(cell))->reads_target)
-			return true;
-	}
-	return false;
-}
-
 bool
 rs_take(RsRun *run)
 {
@@ -307,12 +285,6 @@ rs_take(RsRun *run)
 		rs_end_postponement(run);
 	if (is_resting(run))
 		return false;
-	if (!run->is_alone && reads_target(run->compiled))
-	{
-		if (!has_entries(run) && !rs_tick_is_due(run))
-			return false;
-		rs_await_portions(run);
-	}
 	run->result.horizon = rs_log_horizon(run->scope.snapshot);
 	if (run->host == NULL)
 		take_and_write(run, &keys);
@@ -339,7 +311,6 @@ rs_catch_up(RsRun *run)
 {
 	Keys keys = {0};
 
-	Assert(run->is_alone);
 	run->result.horizon = rs_log_horizon(run->scope.snapshot);
 	take_and_split(run, &keys);
 	rs_scope_advance(&run->scope);

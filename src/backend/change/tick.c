@@ -12,8 +12,6 @@
  * the spans, together with its own values, and then begins new ones at these values.  A key that it
  * does not find has the same rows for all values in the old spans, so the invariant still holds.
  *
- * Only the holder of RS_LOCK_TAKE can store the spans.  Other runs append their values to the log.
- *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -73,15 +71,10 @@ find_spans(RsRun *run, void *arg)
 	TupleDesc columns = clock->codec->columns;
 	RsRows *values = rs_rows_create(&run->scope, columns);
 	Spans *spans = arg;
-	ListCell *cell;
 
 	rs_statement_read(&run->scope, clock->values, NULL, NULL, rs_rows_add, values);
 	if (spans->has_stored)
-	{
 		rs_decode(clock->codec, run->progress.clock, values);
-		foreach (cell, run->clock_entries)
-			rs_decode(clock->codec, PointerGetDatum(lfirst(cell)), values);
-	}
 	spans->spans = palloc0(sizeof(RsSpan) * columns->natts);
 	spans->order = rs_key_order(columns, columns->natts);
 	rs_each_stored_row (row, values)
@@ -176,26 +169,16 @@ store_spans(RsRun *run)
 {
 	const RsClock *clock = &run->compiled->clock;
 	RsRunProgress *progress = &run->progress;
-	Spans spans = {.has_stored = run->holds_take && !run->has_ticked};
+	Spans spans = {.has_stored = !run->has_ticked};
 	Datum texts = 0;
 
 	if (spans.has_stored && (progress->clock == 0 || RS_DEFECT("no_widening")))
 		return;
 	if (rs_attempt(run, find_spans, &spans) == NULL)
 		texts = encode(spans.spans, clock->codec->columns->natts);
-	if (run->holds_take)
-	{
-		progress->is_changed |= texts == 0 || progress->clock == 0 ||
-								!datum_image_eq(texts, progress->clock, false, -1);
-		progress->clock = texts;
-	}
-	else
-		/* An empty array cannot be decoded, so it makes the spans unknown. */
-		rs_log_append(&(RsLogEntry){
-			.subscription = run->compiled->subscription->id,
-			.kind = RS_ENTRY_CLOCK,
-			.cause = RS_TICK_CAUSE,
-			.values = texts != 0 ? texts : PointerGetDatum(construct_empty_array(TEXTOID))});
+	progress->is_changed |=
+		texts == 0 || progress->clock == 0 || !datum_image_eq(texts, progress->clock, false, -1);
+	progress->clock = texts;
 }
 
 void

@@ -3,15 +3,14 @@
  * waiting.c
  *	  The set of waiting keys, ruststream_internal.waiting.
  *
- * A portion deletes the rows of its keys.  Until it commits, they are "held": other sessions still
- * see them, and see who has deleted them.  Two rules follow, which RS_LOCK_SET makes atomic:
+ * A key has one row, however often it changes, because its portion is still to come and so has a
+ * later snapshot.  (Equal keys with different texts have a row each.)  A portion deletes the rows
+ *of its keys.
  *
- * 1. A portion skips a key if a held row has the same hash.  So two runs never share a key, even if
- *	  equal keys have different texts.
- * 2. A key that waits and is not held gets no second row.  Its portion is still to come, and so has
- *    a later snapshot.  A held key is added again, because its portion may have missed the change.
- *
- * Runs never update a row, and nothing here waits for a row.
+ * Only the holder of RS_LOCK_RUN adds rows.  But ruststream.refresh and unsubscribe delete rows
+ * without waiting for a run, and a run must not wait for their commit.  So its scans skip the rows
+ * that another transaction has deleted.  RS_LOCK_SET keeps refresh from deleting a row that a scan
+ * has just found.
  *
  *-------------------------------------------------------------------------
  */
@@ -20,7 +19,6 @@
 #include "backend/change/run.h"
 #include "backend/change/store.h"
 #include "backend/compat.h"
-#include "backend/shmem/shmem.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/builtins.h"
@@ -85,7 +83,7 @@ open_set(Set *set, RsRun *run)
 	InitDirtySnapshot(set->lane_snapshot);
 	set->twins = rs_scan_open(set->store, "waiting_hash", &set->twin_snapshot, 2);
 	set->lane = rs_scan_open(set->store, "waiting_order", &set->lane_snapshot, 2);
-	(void) rs_lock_run(set->subscription, RS_LOCK_SET, ExclusiveLock, true);
+	(void) rs_lock_run(set->subscription, RS_LOCK_SET, true);
 	/* A command cannot delete a row that it has inserted itself. */
 	CommandCounterIncrement();
 }
@@ -169,7 +167,7 @@ search_lane(RsScan *scan, int32 subscription, RsLane lane)
 	search(scan, subscription, F_TEXTEQ, CStringGetTextDatum(lane_words[lane]));
 }
 
-/* Find a row for the same key that is not held.  It stays in set->twins->row. */
+/* Find a row for the same key that is not in use.  It stays in set->twins->row. */
 static bool
 find_twin(Set *set, const RsWaitingKey *item, RsWaitingKey *twin)
 {
@@ -184,18 +182,6 @@ find_twin(Set *set, const RsWaitingKey *item, RsWaitingKey *twin)
 			(twin->texts == 0 || item->texts == 0
 				 ? twin->texts == item->texts
 				 : datum_image_eq(twin->texts, item->texts, false, -1)))
-			return true;
-	}
-	return false;
-}
-
-static bool
-is_held(Set *set, int32 hash)
-{
-	search(set->twins, set->subscription, F_INT4EQ, Int32GetDatum(hash));
-	while (rs_scan_next(set->twins) != NULL)
-	{
-		if (TransactionIdIsValid(set->twin_snapshot.xmax))
 			return true;
 	}
 	return false;
@@ -230,7 +216,7 @@ merge(Set *set, const RsWaitingKey *twin, RsWaitingKey item)
 		return;
 	rs_store_delete(set->store, &set->twins->row->tts_tid);
 	insert(set, &item);
-	set->run->compiled->uncounted += twin->lane == RS_LANE_BULK && item.lane != RS_LANE_BULK;
+	set->run->handled += twin->lane == RS_LANE_BULK && item.lane != RS_LANE_BULK;
 }
 
 /* "is_new" is true if the caller knows that the item has no twin. */
@@ -246,9 +232,6 @@ add(Set *set, const RsWaitingKey *item, bool is_new)
 		return;
 	}
 	insert(set, item);
-	/* Without that lock, the run has picked from the set, so has_waiting is true and stays so. */
-	if (!set->run->holds_take)
-		return;
 	progress->is_changed |= !progress->has_waiting || item->lane == RS_LANE_BULK;
 	progress->has_waiting = true;
 	if (item->lane == RS_LANE_BULK && progress->added++ == 0)
@@ -302,8 +285,6 @@ rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId cau
 	if (keys->count == 0)
 		return;
 	for_each_key(run, keys, model, add_key, &was_empty);
-	if (!run->is_alone)
-		rs_wake_subscription_at_commit(rs_objects(false)->change, run->compiled->subscription->id);
 }
 
 List *
@@ -375,7 +356,7 @@ static void
 remove_row(Set *set, const RsScan *scan, const RsWaitingKey *item)
 {
 	rs_store_delete(set->store, &scan->row->tts_tid);
-	set->run->compiled->uncounted += item->lane == RS_LANE_BULK;
+	set->run->handled += item->lane == RS_LANE_BULK;
 }
 
 /* Return true if an item can be tried together with the first one of a portion. */
@@ -405,11 +386,6 @@ rs_waiting_pick(RsRun *run, RsLane lane, int limit)
 		if ((items != NIL && !belongs_to(&item, linitial(items))) ||
 			(has_delay && !rs_is_due(run, item.due)))
 			break;
-		if (!run->is_alone && is_held(&set, item.hash) && !RS_DEFECT("share_keys"))
-		{
-			run->result.was_blocked = true;
-			continue;
-		}
 		if (item.texts != 0)
 			item.texts = PointerGetDatum(PG_DETOAST_DATUM_COPY(item.texts));
 		items = lappend(items, memcpy(palloc(sizeof(item)), &item, sizeof(item)));
@@ -451,7 +427,6 @@ rs_waiting_absorb(RsRun *run, RsRows *keys, RsTries *tries)
 {
 	Absorption absorption = {.tries = tries};
 
-	Assert(run->is_alone);
 	if (!run->progress.has_waiting)
 		return keys;
 	absorption.remaining = rs_rows_create(&run->scope, keys->columns);
@@ -465,7 +440,6 @@ rs_waiting_clear(RsRun *run, bool only_bulk)
 	FullTransactionId cause = InvalidFullTransactionId;
 	Set set;
 
-	Assert(run->is_alone);
 	if (!run->progress.has_waiting)
 		return cause;
 	open_set(&set, run);
@@ -497,7 +471,6 @@ rs_waiting_hasten(RsRun *run)
 	const TupleTableSlot *row;
 	Set set;
 
-	Assert(run->is_alone);
 	if (!run->progress.has_waiting)
 		return;
 	open_set(&set, run);
@@ -532,8 +505,7 @@ rs_waiting_note_empty(RsRun *run)
 	RsStore *store = rs_store_open(&shape, AccessShareLock);
 	RsScan *scan;
 
-	/* One snapshot shows a key that a portion puts back either before or after that. */
-	Assert(run->holds_take);
+	/* Show this run's own changes of the set. */
 	rs_scope_renew(&run->scope);
 	scan = rs_scan_open(store, "waiting_order", run->scope.snapshot, 2);
 	if (!has_rows(scan, subscription, RS_LANE_BULK))
@@ -541,10 +513,8 @@ rs_waiting_note_empty(RsRun *run)
 		progress->has_waiting = has_rows(scan, subscription, RS_LANE_FAILED) ||
 								has_rows(scan, subscription, RS_LANE_SPLIT) ||
 								has_rows(scan, subscription, RS_LANE_LIVE);
-		/* With several workers, each change passes through the set. */
-		progress->has_waiting |= !run->is_alone && progress->added == 0;
 		progress->is_changed |= !progress->has_waiting || progress->added > 0;
-		progress->added = progress->handled = run->compiled->uncounted = 0;
+		progress->added = progress->handled = 0;
 	}
 	rs_scan_close(scan);
 	rs_store_close(store);

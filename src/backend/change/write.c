@@ -207,12 +207,7 @@ write_swaps(RsRun *run, FullTransactionId cause, ErrorData *error)
 		error->constraint_name == NULL || !OidIsValid(compiled->subscription->in_place) ||
 		!rs_is_due(run, compiled->swap_at))
 		return error;
-	if (run->is_alone)
-		rs_scope_advance(&run->scope);
-	else if (rs_lock_run(compiled->subscription->id, RS_LOCK_WRITE, ExclusiveLock, false))
-		rs_scope_renew(&run->scope);
-	else
-		return error;
+	rs_scope_advance(&run->scope);
 	if (try_write(&(Write){.run = run}, cause) != NULL)
 	{
 		compiled->swap_at = GetCurrentTimestamp() + SWAP_REST_FACTOR * (rs_steady_now() - began);
@@ -258,7 +253,7 @@ rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz s
 
 	if (keys->count == 0)
 		return;
-	if (!run->is_alone || keys->count > rs_short_run_keys(run))
+	if (keys->count > rs_short_run_keys(run))
 	{
 		rs_waiting_add_keys(run, keys, is_few ? RS_LANE_LIVE : RS_LANE_BULK, cause, since);
 		return;

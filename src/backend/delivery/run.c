@@ -44,10 +44,7 @@ watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *)
 		.claimed_at = GetCurrentTimestamp(), .row.id_text = (char *) first_key, .row.attempt = 1};
 	bool was_fatal;
 
-	if (run->is_alone)
-		rs_wake_neighbour();
-	else
-		rs_duty_claimed(true);
+	rs_wake_neighbour();
 	rs_stats_state(RS_WORKER_DELIVERING);
 	rs_signals_watch_exit();
 	rs_stats_delivery_begin(&shown, keys);

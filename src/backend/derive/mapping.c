@@ -292,7 +292,6 @@ rs_compile_mappings(const RsCompiled *compiled, const RsDefinition *definition,
 			continue;
 		seen = lappend(seen, route->queries);
 		routes = lappend(routes, route);
-		source->reads_target |= route->target != NULL;
 	}
 	source->mapping = routes;
 	source->is_untraced = routes == NIL;

@@ -8,8 +8,8 @@
  * for the subscriptions that follow it.
  *
  * A row of the target is found by the ctid that the run's snapshot shows.  That is still its newest
- * version, because the run took RowExclusiveLock before the snapshot, and no other run has the same
- * key.  The lock keeps out REFRESH in both forms, CLUSTER and VACUUM FULL, but no reader.
+ * version, because the run took RowExclusiveLock before the snapshot, and is the only run of its
+ * subscription.  The lock keeps out each REFRESH, CLUSTER and VACUUM FULL, but no reader.
  *
  *-------------------------------------------------------------------------
  */

@@ -3,7 +3,7 @@
  * tally_write.c
  *	  Add signed results to the rows of a tally.
  *
- * Only the holder of RS_LOCK_TAKE writes a tally.  All results for one row are added up before it
+ * Only the holder of RS_LOCK_RUN writes a tally.  All results for one row are added up before it
  * is written, because a single term of a join can have rows that never existed.
  *
  *-------------------------------------------------------------------------

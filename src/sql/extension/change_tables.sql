@@ -49,12 +49,11 @@ CREATE TABLE ruststream_internal.derived (
 
 /*
  * The log.  Its rows are called entries.  Writers only append them, and a take deletes all that it sees.  They can come
- * from an edited dump, so they contain no code.  There are five kinds:
+ * from an edited dump, so they contain no code.  There are four kinds:
  *
  *	keys	vals has keys
  *	rows	vals has the recorded columns of rows of a source, which must be mapped to keys
  *	table	it stands for all rows of a source, or of its partition "part"
- *	clock	vals has values of the clock that a portion has used, as in progress.clock
  *	refresh	it stands for all keys
  */
 CREATE TABLE ruststream_internal.change (

@@ -83,6 +83,7 @@ END $$;
  *	key_query		instead of key: a SELECT that finds the keys.  It reads the old and the new rows from "changed"
  *	name			the name of the subscription; NULL: the name of the function
  *	backfill		also handle the rows that exist already
+ *	workers			1, or 0 if only drain and run_pending do the runs
  *	min_interval	the shortest time between two runs for live changes
  *	..				as for subscribe.  For these and min_interval, NULL keeps the value
  *

@@ -163,18 +163,11 @@ subscribe(const NullableDatum *arguments, NullableDatum path, NullableDatum name
 	const RsDefinition *old =
 		rs_definition_read(rs_subscription_id(TextDatumGetCString(name.value), true));
 
-	/* The new settings may conflict with the old values. */
-	if (old != NULL &&
-		(old->is_consistent > wanted->is_consistent || old->has_deltas > wanted->has_deltas))
-	{
-		(void) rs_catalog_execute("UPDATE ruststream_internal.derived SET consistent = consistent "
-								  "AND $2, deltas = deltas AND $3 WHERE subscription_id = $1",
-								  3, (Oid[]){INT4OID, BOOLOID, BOOLOID},
-								  (Datum[]){Int32GetDatum(old->subscription),
-											BoolGetDatum(wanted->is_consistent),
-											BoolGetDatum(wanted->has_deltas)},
-								  NULL);
-	}
+	/* A new timeout would conflict with the old value of consistent. */
+	if (old != NULL && old->is_consistent && !wanted->is_consistent)
+		(void) rs_catalog_execute(
+			"UPDATE ruststream_internal.derived SET consistent = false WHERE subscription_id = $1",
+			1, (Oid[]){INT4OID}, (Datum[]){Int32GetDatum(old->subscription)}, NULL);
 	return DatumGetInt32(
 		rs_call_own(
 			"subscribe_to_log", 8,

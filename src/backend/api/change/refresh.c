@@ -65,7 +65,7 @@ rs_sql_refresh(PG_FUNCTION_ARGS)
 		refresh_keys(subscription, text_to_cstring(PG_GETARG_TEXT_PP(1)));
 	else
 	{
-		(void) rs_lock_run(id, RS_LOCK_SET, ExclusiveLock, true);
+		(void) rs_lock_run(id, RS_LOCK_SET, true);
 		(void) rs_call_for(id, "refresh_all");
 		rs_unlock_run(id, RS_LOCK_SET);
 	}
