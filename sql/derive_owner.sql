@@ -126,6 +126,16 @@ $$;
 SELECT ruststream.run_pending('handle');
 SELECT owner FROM ruststream.subscriptions WHERE name = 'listing';
 
+-- It may even give its own subscription a narrower key, which the running call must not read as its own.
+CREATE TABLE pair (a text, b int, PRIMARY KEY (a, b));
+INSERT INTO pair VALUES ('a', 1);
+CREATE FUNCTION narrow(a text) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION wide(a text, b int) RETURNS void LANGUAGE sql AS $$
+SELECT ruststream.on_change('pair', 'narrow', '{a}', name => 'wide');
+INSERT INTO pair VALUES ('b', 2);
+$$;
+SELECT ruststream.on_change('pair', 'wide', workers => 0), ruststream.run_pending('wide');
+
 -- A key query is parsed alone, and its results are cast outside of it.
 CREATE TABLE price (amount numeric PRIMARY KEY);
 CREATE FUNCTION show(amounts numeric[]) RETURNS void LANGUAGE plpgsql AS $$BEGIN RAISE INFO '%', amounts; END$$;

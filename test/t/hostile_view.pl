@@ -129,6 +129,8 @@ my @entry_points = (
 	[ 'ALTER VIEW', schema() . $table, 'tenant', 'ALTER VIEW query RENAME zero TO nought' ],
 	[ 'refresh', "$matview; $in_place", 'tenant', q{SELECT ruststream.refresh('target', 'SELECT code FROM query WHERE zero = 0')} ],
 	[ 'on_change and its runs', schema(), 'tenant', "$on_change; $run_pending" ],
+	[ 'the function of on_change', schema() . q{CREATE FUNCTION run(int) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); END';
+		INSERT INTO item VALUES ('b', 1); SELECT ruststream.on_change('item', 'run', name => 'target', workers => 0)}, 'tenant', $run_pending ],
 	[ 'an index of the target', schema('0') . "CREATE MATERIALIZED VIEW target AS TABLE query; $in_place; $change;
 		CREATE INDEX ON target (trap(zero)) WHERE trap(0) = 0", 'tenant', $run_pending ],
 	[ 'a trigger of the target', schema('0') . "$table; $change;" . sprintf($trigger, 'IMMEDIATE'), 'postgres', $run_pending ],

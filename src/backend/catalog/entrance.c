@@ -183,7 +183,7 @@ rs_end_code(void)
 
 /*
  * Only SET CONSTRAINTS can fire deferred triggers inside a statement, and nothing restores the
- * former modes.  Afterwards defer all constraints, because that mode fails no valid transaction.
+ * former modes.  Afterwards defer all constraints, so that none fails before it would have.
  */
 static void
 fire_and_defer_again(void)

@@ -107,6 +107,7 @@ typedef struct RsWriter
 {
 	int32 subscription;
 	FullTransactionId cause;
+	int width; /* of its key.  Its function may define the subscription again, with another one */
 
 	/* Return true if it writes the key in a row for rs_buffer_add.  May be NULL. */
 	bool (*is_being_written)(const char *row, void *arg);

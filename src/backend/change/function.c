@@ -95,6 +95,9 @@ evaluate(ExprState *call, ExprContext *context)
 	bool isnull;
 
 	CommandCounterIncrement();
+	/* Nothing locks a function, and its call for the previous key may even have dropped it. */
+	rs_require_same(OidIsValid(rs_function_owner(castNode(FuncExpr, call->expr)->funcid)),
+					"of the function");
 	PushActiveSnapshot(GetTransactionSnapshot());
 	(void) ExecEvalExprSwitchContext(call, context, &isnull);
 	PopActiveSnapshot();

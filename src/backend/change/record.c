@@ -49,6 +49,15 @@ recorder_of(const TriggerData *trigger)
 	{
 		HASHCTL control = {.keysize = sizeof(Oid), .entrysize = sizeof(TriggerEntry)};
 
+		/*
+		 * During a run, recording a row can run a user's code (write.c), which can fire this
+		 * trigger again.  The outer call still needs its recorder.
+		 */
+		if (context != NULL && rs_writing_run != NULL)
+		{
+			MemoryContextSetParent(context, TopTransactionContext);
+			context = NULL;
+		}
 		if (context == NULL)
 			context = AllocSetContextCreate(CacheMemoryContext, "ruststream recorders",
 											ALLOCSET_SMALL_SIZES);

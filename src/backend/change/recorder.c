@@ -308,7 +308,8 @@ is_own_change(const RsOrigin *origin, const StringInfoData *key)
 	const RsWriter *run = rs_writing_run;
 
 	return run != NULL && run->subscription == origin->subscription &&
-		   run->is_being_written != NULL && run->is_being_written(key->data, run->arg);
+		   run->width == origin->width && run->is_being_written != NULL &&
+		   run->is_being_written(key->data, run->arg);
 }
 
 void

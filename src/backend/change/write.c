@@ -129,8 +129,11 @@ is_being_written(const char *recorded, void *arg)
 		write->key_set = rs_key_set_create(write->keys);
 		MemoryContextSwitchTo(save);
 	}
+	/* Reading a composite key runs the constraints of its domains. */
+	rs_begin_code(RS_CODE_VIEW);
 	for (int i = 0; i < codec->columns->natts; i++, recorded += strlen(recorded) + 1)
 		key[i].value = rs_decode_value(codec, i, recorded + 1); /* skip RS_VALUE_TEXT */
+	rs_end_code();
 	return rs_key_set_has(write->key_set, key);
 }
 
@@ -173,6 +176,7 @@ try_write(Write *write, FullTransactionId cause)
 	RsRun *run = write->run;
 	RsWriter writer = {.subscription = run->compiled->subscription->id,
 					   .cause = cause,
+					   .width = run->compiled->key->columns->natts,
 					   .is_being_written = write->keys != NULL ? is_being_written : NULL,
 					   .arg = write};
 	ErrorData *volatile error = NULL;
