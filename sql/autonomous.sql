@@ -53,7 +53,7 @@ CREATE TABLE held (i int, n numeric, d timestamptz, dur interval, b bytea, j jso
 	r regclass, s small, f float8, m money, x text);
 SET DateStyle = 'German, DMY';
 SET IntervalStyle = 'sql_standard';
-SET TimeZone = 'Asia/Tokyo';
+SET TimeZone = 120; -- its offset would be read as 1:20
 SELECT ruststream.autonomous('INSERT INTO held VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)',
 	1, 2.50, '2026-02-03 04:05:06.789+00'::timestamptz, '-1 day +02:03'::interval, '\x00ff'::bytea, '{"a": [1]}'::jsonb,
 	ARRAY['a,b', NULL, '{"'], ROW(3, 'b"')::pair, 'green'::colour, 'note'::regclass, 4::small, 0.1::float8 + 0.2,

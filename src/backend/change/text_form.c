@@ -207,10 +207,9 @@ read_with_checksum(RsTextForm *form, const char *text)
 									form->input_parameter, -1);
 
 	if (strncmp(text, psprintf(CHECKSUM_FORMAT, checksum(value, form->type)), CHECKSUM_LENGTH) != 0)
-		ereport(
-			ERROR, errcode(ERRCODE_INVALID_TEXT_REPRESENTATION),
-			errmsg("a value of type %s could not be recorded exactly", format_type_be(form->type)),
-			errhint("Run ruststream.refresh to handle all keys."));
+		ereport(ERROR, errcode(ERRCODE_INVALID_TEXT_REPRESENTATION),
+				errmsg("a value of type %s has no exact text", format_type_be(form->type)),
+				errhint("Pass its parts separately, or its original text."));
 	return value;
 }
 

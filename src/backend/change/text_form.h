@@ -9,7 +9,7 @@
  *
  * The output and input functions of most types give that, if the writer uses portable settings
  * (rs_use_portable_styles).  text_form.c lists the exceptions, and sql/recorded_values.sql tries
- * each built-in type.
+ * each built-in type.  ruststream.autonomous passes its arguments in the same form.
  *
  *-------------------------------------------------------------------------
  */

@@ -36,6 +36,7 @@
 
 #include "backend/api/autonomous/autonomous.h"
 #include "backend/catalog/citus_commit.h"
+#include "backend/change/text_form.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
@@ -113,8 +114,7 @@ read_argument(RsReader *reader, ParamExternData *parameter)
 {
 	Oid type = (Oid) rs_get_number(reader);
 	const char *text = rs_get_text(reader);
-	Oid input;
-	Oid ioparam;
+	RsTextForm form;
 
 	if (!SearchSysCacheExists1(TYPEOID, ObjectIdGetDatum(type)))
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
@@ -127,8 +127,8 @@ read_argument(RsReader *reader, ParamExternData *parameter)
 	parameter->value = (Datum) 0;
 	if (text == NULL)
 		return;
-	getTypeInputInfo(getBaseType(type), &input, &ioparam);
-	parameter->value = OidInputFunctionCall(input, unconstify(char *, text), ioparam, -1);
+	rs_text_form_for_input(&form, type);
+	parameter->value = rs_value_from_text(&form, text);
 }
 
 static ParamListInfo

@@ -42,6 +42,7 @@
 
 #include "backend/api/autonomous/autonomous.h"
 #include "backend/catalog/catalog.h"
+#include "backend/change/text_form.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
@@ -330,8 +331,7 @@ start_helper(void)
 static void
 put_argument(StringInfo request, Oid type, Datum value, bool isnull)
 {
-	Oid output;
-	bool is_varlena;
+	RsTextForm form;
 
 	if (get_typtype(type) == TYPTYPE_PSEUDO)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
@@ -343,8 +343,8 @@ put_argument(StringInfo request, Oid type, Datum value, bool isnull)
 		rs_put_text(request, NULL);
 		return;
 	}
-	getTypeOutputInfo(type, &output, &is_varlena);
-	rs_put_text(request, OidOutputFunctionCall(output, value));
+	rs_text_form_for_output(&form, type);
+	rs_put_text(request, rs_value_to_text(&form, value));
 }
 
 /* Write the request, except the number of the call, which comes first but is not known yet. */

@@ -113,8 +113,8 @@ rs_begin_transmission(void)
 {
 	static const char *const settings[][2] = {
 		{"search_path", "pg_catalog"}, /* so that names are written with their schema */
-		{"DateStyle", "ISO"},          {"IntervalStyle", "postgres"},
-		{"extra_float_digits", "3"},   {"lc_monetary", "C"},
+		{"DateStyle", "ISO"},          {"IntervalStyle", "postgres"}, {"extra_float_digits", "3"},
+		{"lc_monetary", "C"},          {"TimeZone", "GMT"},           {"array_nulls", "on"},
 	};
 	int nest_level = NewGUCNestLevel();
 
