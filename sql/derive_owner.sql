@@ -7,6 +7,7 @@ CREATE EXTENSION IF NOT EXISTS ruststream;
 CREATE ROLE regress_rs_tenant LOGIN;
 CREATE ROLE regress_rs_member LOGIN IN ROLE regress_rs_tenant;
 CREATE SCHEMA rs_owner AUTHORIZATION regress_rs_tenant;
+CREATE SCHEMA rs_member AUTHORIZATION regress_rs_member;
 SET search_path = rs_owner;
 SELECT current_user AS superuser \gset
 SET ROLE regress_rs_tenant;
@@ -108,6 +109,13 @@ INSERT INTO item VALUES (2);
 SELECT ruststream.run_pending('child');
 COMMIT;
 
+-- The owner cannot use the tables and schemas of its member, and the errors say what to do.
+\set VERBOSITY default
+SELECT ruststream.derive('own', 'ids');
+SELECT ruststream.derive('rs_member.copy', 'ids');
+SELECT ruststream.refresh('child', 'TABLE own');
+\set VERBOSITY terse
+
 -- A deferred trigger cannot defer another one until the caller's COMMIT.
 CREATE FUNCTION defer_again() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -153,5 +161,5 @@ SELECT ruststream.run_pending('show');
 \c - :superuser
 SET client_min_messages = error;
 SELECT ruststream.unsubscribe('listing');
-DROP SCHEMA rs_owner CASCADE;
+DROP SCHEMA rs_owner, rs_member CASCADE;
 DROP ROLE regress_rs_member, regress_rs_tenant;

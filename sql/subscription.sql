@@ -255,7 +255,7 @@ SELECT name FROM ruststream.subscriptions;
 SELECT count(*) FROM generate_series(1, 1000) AS id, ruststream_internal.depth(id) AS d WHERE d.ready IS NOT NULL;
 SET ROLE sub_monitor;
 SELECT subscription, state, explanation, ready FROM ruststream.status ORDER BY 1;
-SELECT count(*) FROM ruststream.stat_queue;
+SELECT count(*) FROM ruststream.stat_queue WHERE queue <> 'ruststream.schedule'::regclass; -- other tests may have used that
 SELECT count(*) FROM ruststream.failure;
 RESET ROLE;
 

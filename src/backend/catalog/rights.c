@@ -321,7 +321,7 @@ rs_check_member(int32 id)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("must be a member of the owner of subscription \"%s\"",
 					   TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME))),
-				errhint("Use a role that is a member of %s.",
+				errhint("Use role %s, or a role that inherits its privileges.",
 						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
 }
 

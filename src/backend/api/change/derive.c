@@ -90,10 +90,9 @@ check_source_owner(const RsView *view, Oid owner, Oid table)
 				errmsg("view %s and %s have different owners", rs_relation_label(view->oid),
 					   rs_table_phrase(table)),
 				errdetail("The view's owner %s owns the subscription.", rs_role_label(owner)),
-				errhint("Run ALTER %sVIEW %s OWNER TO %s, or ALTER TABLE %s OWNER TO %s.",
+				errhint("Let one role own both, for example by ALTER %sVIEW %s OWNER TO %s.",
 						get_rel_relkind(view->oid) == RELKIND_MATVIEW ? "MATERIALIZED " : "",
-						rs_relation_label(view->oid), rs_role_label(table_owner),
-						rs_relation_label(table), rs_role_label(owner)));
+						rs_relation_label(view->oid), rs_role_label(table_owner)));
 }
 
 /* Return the name that the subscription of a target has or will get. */
@@ -153,6 +152,26 @@ check_may_connect(Oid owner)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE), errmsg("%s", reason),
 				errdetail("Workers connect as the view's owner."),
 				errhint("Allow that role to connect, or give the view to a member that can."));
+}
+
+/* Make a table the target of another role than the caller.  Only a new table changes its owner. */
+static void
+hand_over_table(Oid table, Oid owner, bool is_created)
+{
+	/* Runs name the table. */
+	rs_check_schema_usage(owner, table);
+	if (is_created)
+	{
+		ATExecChangeOwner(table, owner, false, AccessExclusiveLock);
+		CommandCounterIncrement();
+	}
+	else if (!rs_class_ownercheck(table, owner))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("role \"%s\" must be owner of table %s", GetUserNameFromId(owner, false),
+					   rs_relation_label(table)),
+				errdetail("Runs write the table as that role."),
+				errhint("Run ALTER TABLE %s OWNER TO %s.", rs_relation_label(table),
+						rs_role_label(owner)));
 }
 
 /* Create or alter the subscription, with the settings of the call.  Return its id. */
@@ -341,11 +360,8 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	check_target_name(wanted.target, view);
 	if (existing == 0 && (PG_ARGISNULL(WORKERS) || PG_GETARG_INT32(WORKERS) > 0))
 		check_may_connect(owner);
-	if (is_created && owner != GetUserId())
-	{
-		ATExecChangeOwner(wanted.target, owner, false, AccessExclusiveLock);
-		CommandCounterIncrement();
-	}
+	if (owner != GetUserId() && !rs_is_in_place(&wanted))
+		hand_over_table(wanted.target, owner, is_created);
 
 	rs_enter_as_owner(owner);
 	rs_protect_view(wanted.view, wanted.target);

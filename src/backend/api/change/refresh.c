@@ -25,11 +25,22 @@ key_of(const RsSubscription *subscription)
 	return rs_key_of_function(subscription->handler.function)->columns;
 }
 
+/* The caller may expect that its query runs with its own privileges. */
+static void
+name_the_role(void *role)
+{
+	if (geterrcode() == ERRCODE_INSUFFICIENT_PRIVILEGE)
+		errcontext("key_query, which runs as role %s", (char *) role);
+}
+
 /* Run a query as the owner, and append its keys to the log. */
 static void
 refresh_keys(const RsSubscription *subscription, const char *text)
 {
 	TupleDesc key = key_of(subscription);
+	ErrorContextCallback context = {.previous = error_context_stack,
+									.callback = name_the_role,
+									.arg = (void *) rs_role_label(subscription->owner)};
 	RsKeyQuery *query;
 	RsScope scope;
 	RsRows *keys;
@@ -39,7 +50,9 @@ refresh_keys(const RsSubscription *subscription, const char *text)
 	query = rs_key_query_create(text, NULL, key);
 	rs_key_query_check(query);
 	keys = rs_rows_create(&scope, key);
+	error_context_stack = &context;
 	rs_key_query_run(&scope, query, NULL, keys);
+	error_context_stack = context.previous;
 	if (rs_derived_row(subscription->id) != NULL)
 		keys = rs_rows_distinct(&scope, key, list_make1(keys));
 	else
