@@ -94,7 +94,7 @@ _PG_init(void)
 
 	rs_catalog_init();
 	rs_statement_init();
-	rs_user_code_init();
+	rs_confine_init();
 	rs_entrance_init();
 	rs_ddl_guard_init();
 	rs_query_init();

@@ -546,10 +546,10 @@ extern const RsSubscription *rs_subscription_in_handler;
 /* Execute a command as the caller. */
 extern void rs_execute_as_caller(const char *sql);
 
-/* -------------------------------------------------------------- user_code.c */
+/* ---------------------------------------------------------------- confine.c */
 
 /* Install a hook.  Called by _PG_init. */
-extern void rs_user_code_init(void);
+extern void rs_confine_init(void);
 
 /* Return true if rs_become_confined would begin a security-restricted operation. */
 extern bool rs_must_confine(Oid role);
@@ -562,6 +562,8 @@ extern bool rs_must_confine(Oid role);
  * outside.  So before a write, the caller makes all constraints immediate if rs_must_confine.
  */
 extern void rs_become_confined(Oid role, RsIdentity *before);
+
+/* -------------------------------------------------------------- user_code.c */
 
 /* Return true if a write to this locked table may defer a trigger, itself or through a trigger. */
 extern bool rs_write_may_defer(Oid relid);

@@ -23,6 +23,7 @@
  *	costs.c		stores and reports the costs
  *	notices.c	reports other surprises
  *	define.c	stores all that, for a call of derive or after DDL
+ *	side.c		describes the view and the target as statements read them
  *	bucket.c	adds a range of time to the view, for a key such as date_trunc('day', at)
  *	lookup.c	reads the rows of given keys from the view or the target
  *	mapping.c	maps changed rows to keys, and says why no key is missed
@@ -330,9 +331,7 @@ extern void rs_derived_define(const RsDefinition *wanted);
 /* Return the settings of a derived table's runs, for rs_use_settings. */
 extern List *rs_derived_settings(int32 subscription);
 
-/* ---------------------------------------------------------------- lookup.c */
-
-typedef struct RsLookup RsLookup;
+/* ------------------------------------------------------------------ side.c */
 
 /* The view or the target, as statements read it.  A materialized view is both. */
 typedef struct RsSide
@@ -349,11 +348,18 @@ extern RsSide rs_real_side(const RsDefinition *definition);
 extern RsSide rs_view_side(const RsDefinition *definition);
 extern RsSide rs_target_side(const RsDefinition *definition);
 
+/* Return the side that reads the fast view in place of a view with these columns. */
+extern RsSide rs_fast_side(Oid view, List *columns, const RsTallies *tallies);
+
 /*
  * Return the number of a side's column, or of "ctid".  Statements are built on their first use, so
  * they must not ask the catalog, where the name may have passed to a column of another type.
  */
 extern AttrNumber rs_column_number(RsSide side, const String *name);
+
+/* ---------------------------------------------------------------- lookup.c */
+
+typedef struct RsLookup RsLookup;
 
 /* The location of each IS NULL that selects a key.  The view's own tests have another one. */
 #define RS_NULL_KEY (-3)

@@ -1,5 +1,5 @@
 /*
- * on_change, unsubscribe, and the view sources.  These functions run as their caller.
+ * on_change and unsubscribe.  These functions run as their caller.
  */
 
 -- Create or alter the subscription for a call of on_change or derive, and return its id.  "path" finds the handler.
@@ -113,39 +113,6 @@ AS $$
 SELECT ruststream_internal.on_change(pg_catalog.current_setting('search_path'), source, handler, key, columns,
 	key_query, name, backfill, workers, min_interval, timeout, retry_delay, max_retry_delay);
 $$;
-
--- Return the current names of the columns that a source watches, or NULL for all.
-CREATE OR REPLACE FUNCTION ruststream_internal.watched(s ruststream_internal.source)
-RETURNS name[]
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT ARRAY(
-	SELECT a.attname FROM pg_attribute AS a
-	WHERE a.attrelid = s.relation AND a.attname = ANY (s.watched) ORDER BY a.attnum)
-WHERE s.watched IS NOT NULL;
-$$;
-
--- One row per table that a subscription follows.  Only members of its owner see a key_query, which may contain values.
-CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
-SELECT v.name AS subscription, s.relation AS source, ruststream_internal.watched(s) AS columns,
-	CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN s.recorded END AS key,
-	CASE WHEN v.is_member THEN s.key_query END AS key_query,
-	CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN ruststream_internal.missing_index(s.relation, s.recorded)
-		WHEN v.is_member THEN s.missing_index END AS missing_index,
-	nullif(concat_ws(' ', s.note, (
-		SELECT 'The tallies are not in use after an error: ' || p.tally_error || '.'
-		FROM ruststream_internal.progress AS p JOIN ruststream_internal.derived AS d USING (subscription_id)
-		WHERE p.subscription_id = v.id AND d.deltas AND v.is_member)), '') AS note,
-	(SELECT d.target FROM ruststream_internal.derived AS d WHERE d.subscription_id = v.id) AS target,
-	s.cost
-FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.source AS s ON s.subscription_id = v.id
-UNION ALL
-SELECT v.name, NULL, NULL, NULL, NULL, CASE WHEN v.is_member THEN d.clock_index END,
-	CASE WHEN v.is_member THEN d.clock_note END, d.target, d.clock_cost
-FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id
-WHERE d.clock_cost IS NOT NULL
-OFFSET 0;
 
 /*
  * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows

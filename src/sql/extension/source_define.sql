@@ -94,20 +94,6 @@ BEGIN
 	END IF;
 END $$;
 
--- Return the statement that creates an index for a key, or NULL if an index begins with one of its columns.
-CREATE OR REPLACE FUNCTION ruststream_internal.missing_index(relation regclass, key name[])
-RETURNS text
-LANGUAGE sql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-SELECT format('CREATE INDEX ON %s (%s)', relation, (SELECT string_agg(quote_ident(k), ', ') FROM unnest(key) AS k))
-FROM pg_class AS c
-WHERE c.oid = ANY (ruststream_internal.tree(relation)) AND c.relkind = 'r' AND NOT EXISTS (
-	SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
-	WHERE i.indrelid = c.oid AND i.indisvalid AND i.indpred IS NULL AND a.attname = ANY (key))
-LIMIT 1;
-$$;
-
 -- Check the columns that a call of on_change names, and return its source with their numbers.
 CREATE OR REPLACE FUNCTION ruststream_internal.find_source_columns(s ruststream_internal.source)
 RETURNS ruststream_internal.source

@@ -1,0 +1,50 @@
+/*
+ * The view ruststream.sources.
+ */
+
+-- Return the statement that creates an index for a key, or NULL if an index begins with one of its columns.
+CREATE OR REPLACE FUNCTION ruststream_internal.missing_index(relation regclass, key name[])
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format('CREATE INDEX ON %s (%s)', relation, (SELECT string_agg(quote_ident(k), ', ') FROM unnest(key) AS k))
+FROM pg_class AS c
+WHERE c.oid = ANY (ruststream_internal.tree(relation)) AND c.relkind = 'r' AND NOT EXISTS (
+	SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
+	WHERE i.indrelid = c.oid AND i.indisvalid AND i.indpred IS NULL AND a.attname = ANY (key))
+LIMIT 1;
+$$;
+
+-- Return the current names of the columns that a source watches, or NULL for all.
+CREATE OR REPLACE FUNCTION ruststream_internal.watched(s ruststream_internal.source)
+RETURNS name[]
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ARRAY(
+	SELECT a.attname FROM pg_attribute AS a
+	WHERE a.attrelid = s.relation AND a.attname = ANY (s.watched) ORDER BY a.attnum)
+WHERE s.watched IS NOT NULL;
+$$;
+
+-- One row per table that a subscription follows.  Only members of its owner see a key_query, which may contain values.
+CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
+SELECT v.name AS subscription, s.relation AS source, ruststream_internal.watched(s) AS columns,
+	CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN s.recorded END AS key,
+	CASE WHEN v.is_member THEN s.key_query END AS key_query,
+	CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN ruststream_internal.missing_index(s.relation, s.recorded)
+		WHEN v.is_member THEN s.missing_index END AS missing_index,
+	nullif(concat_ws(' ', s.note, (
+		SELECT 'The tallies are not in use after an error: ' || p.tally_error || '.'
+		FROM ruststream_internal.progress AS p JOIN ruststream_internal.derived AS d USING (subscription_id)
+		WHERE p.subscription_id = v.id AND d.deltas AND v.is_member)), '') AS note,
+	(SELECT d.target FROM ruststream_internal.derived AS d WHERE d.subscription_id = v.id) AS target,
+	s.cost
+FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.source AS s ON s.subscription_id = v.id
+UNION ALL
+SELECT v.name, NULL, NULL, NULL, NULL, CASE WHEN v.is_member THEN d.clock_index END,
+	CASE WHEN v.is_member THEN d.clock_note END, d.target, d.clock_cost
+FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id
+WHERE d.clock_cost IS NOT NULL
+OFFSET 0;
