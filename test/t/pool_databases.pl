@@ -68,6 +68,7 @@ END $$;
 CREATE FUNCTION heavy(id int) RETURNS int IMMUTABLE STRICT LANGUAGE plpgsql AS 'BEGIN PERFORM public.slow(); RETURN id; END';
 CREATE MATERIALIZED VIEW report AS SELECT id, heavy(id) FROM fact;
 SELECT ruststream.derive('report'), ruststream.schedule('yearly', '0 0 1 1 *', 'slow');
+SELECT ruststream.alter_subscription('yearly', poll_interval => '1 s');
 CALL ruststream.wait_for();
 SQL
 my $slow_workers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
@@ -97,6 +98,20 @@ SQL
 wait_until($node, $slow_workers, '2');
 $node->safe_psql('second', 'INSERT INTO fact VALUES (2)');
 wait_for($node, 'SELECT count(*) FROM report', 'the databases take turns', '2', 'second');
+
+# With this idle_timeout, a poll is overdue after a second.  The UPDATE wakes no worker.
+$node->safe_psql('postgres', <<'SQL');
+ALTER SYSTEM SET ruststream.idle_timeout = '100 ms';
+SELECT pg_reload_conf();
+INSERT INTO closed DEFAULT VALUES;
+INSERT INTO fact VALUES (2);
+SELECT ruststream.run_now('yearly');
+SQL
+wait_until($node, "$slow_workers AND application_name ~ 'report|yearly'", '2');
+$node->safe_psql('second', "UPDATE ruststream.schedule SET due = now(), run_at = now() WHERE id = 'yearly'");
+wait_for($node, "SELECT state FROM ruststream.status WHERE subscription = 'yearly'", 'work that only a poll finds asks for a permit', 'no_slot', 'second');
+$node->safe_psql('postgres', 'DELETE FROM closed');
+wait_for($node, "SELECT due > now() FROM ruststream.schedule WHERE id = 'yearly'", '.. and gets its turn', 't', 'second');
 
 $node->stop;
 done_testing();

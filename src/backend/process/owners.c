@@ -43,18 +43,6 @@
 /* A worker that is busy for this long has a backlog, and not only the work of one commit. */
 #define BACKLOG_USEC USECS_PER_SEC
 
-/*
- * Return the time at which a role without a worker looks for rows that were not announced.  Each
- * look starts a process, so the rest depends on how soon idle processes should exit.
- */
-static TimestampTz
-end_of_rest(TimestampTz now)
-{
-	int64 rest = 6 * (int64) rs_idle_timeout;
-
-	return TimestampTzPlusMilliseconds(now, Min(Max(rest, 1000), 60000));
-}
-
 /* The number of consecutive failed starts of one kind of process, and the time of the next try. */
 typedef struct Starts
 {
@@ -199,7 +187,7 @@ reap_workers(Owner *owner, TimestampTz now)
 			continue;
 		}
 		failed |= note_end(&owner->starts, worker, connected, now);
-		owner->rests_until = slot->gave_way == worker->cookie ? end_of_rest(now) : 0;
+		owner->rests_until = slot->gave_way == worker->cookie ? now + rs_duty_poll_delay() : 0;
 		rs_child_forget(worker);
 		pfree(worker);
 		owner->workers = foreach_delete_current(owner->workers, cell);
@@ -481,7 +469,7 @@ adjust_workers(Owner *owner, RsLook *look)
 	else if (owner->waits_since == DT_NOEND)
 	{
 		/* The role needs no worker until a row is due. */
-		owner->rests_until = end_of_rest(look->now);
+		owner->rests_until = look->now + rs_duty_poll_delay();
 		look->until = Min(look->until, owner->rests_until);
 	}
 	else if (!may_evict(owner, look->now))

@@ -683,22 +683,36 @@ rs_duty_has_place(RsDuty *duty)
 }
 
 /*
+ * Return the microseconds after which a poll is overdue.  Most polls find nothing, so only an
+ * overdue one takes a slot or a permit from another role or database.  That can start a process, so
+ * the delay depends on how soon idle processes should exit.
+ */
+static inline int64
+rs_duty_poll_delay(void)
+{
+	int64 delay = 6 * (int64) rs_idle_timeout * 1000;
+
+	return Min(Max(delay, USECS_PER_SEC), USECS_PER_MINUTE);
+}
+
+/*
  * Return the time at which a worker should look at a duty.  If that time has passed, the worker
- * should look now.
+ * should look now.  If "polls" is false, a poll counts only when it is overdue.
  */
 static inline TimestampTz
 rs_duty_looks_at(RsDuty *duty, bool polls)
 {
 	TimestampTz at = (TimestampTz) pg_atomic_read_u64(&duty->due_at);
+	TimestampTz poll_at = (TimestampTz) pg_atomic_read_u64(&duty->poll_at);
 
 	if (pg_atomic_read_u32(&duty->announced) != 0)
 		at = 0;
-	else if (polls)
-		at = Min(at, (TimestampTz) pg_atomic_read_u64(&duty->poll_at));
+	else if (poll_at != DT_NOEND)
+		at = Min(at, polls ? poll_at : poll_at + rs_duty_poll_delay());
 	return Max(at, (TimestampTz) pg_atomic_read_u64(&duty->rests_until));
 }
 
-/* Return true if a duty has a free place, and work other than a poll. */
+/* Return true if a duty has a free place, and work or an overdue poll. */
 static inline bool
 rs_duty_is_due(RsDuty *duty, TimestampTz now)
 {
@@ -709,9 +723,9 @@ rs_duty_is_due(RsDuty *duty, TimestampTz now)
 extern bool rs_duty_is_broken(void);
 
 /*
- * Return true if an additional worker of this role could have work now.  If "polls" is true, a
- * subscription whose poll interval has ended counts as work.  If the result is false, lower *until
- * to the earliest time at which there may be work.
+ * Return true if an additional worker of this role could have work now.  If "polls" is false, a
+ * poll counts as work only when it is overdue.  If the result is false, lower *until to the
+ * earliest time at which there may be work.
  */
 extern bool rs_duty_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now,
 							   TimestampTz *until);
