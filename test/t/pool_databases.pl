@@ -4,6 +4,7 @@ use warnings;
 
 use FindBin;
 use lib $FindBin::RealBin;
+use List::Util qw(any);
 use RuststreamTest;
 use Test::More;
 
@@ -41,6 +42,34 @@ for my $database (@databases)
 }
 # On a busy machine, a slow delivery rightly evicts a worker, which then has to start again.
 cmp_ok($processes, '<=', 10 + 2 * $slow, 'short work does not evict the workers of other databases');
+
+# Let each database have one worker.  Then run a slow task, and return true if all three are still there.
+sub keeps_workers
+{
+	my $workers = "FROM pg_stat_activity WHERE backend_type = 'ruststream worker'";
+
+	for (1 .. 20)
+	{
+		last if $node->safe_psql('postgres', "SELECT count(DISTINCT datname) $workers AND state = 'idle'") == 3;
+		for my $database (@databases)
+		{
+			$node->safe_psql($database, "INSERT INTO jobs (payload) VALUES ('0')");
+			wait_until_empty($node, 'jobs', $database);
+		}
+	}
+	my $began = $node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('0.35') RETURNING now()");
+	wait_until_empty($node, 'jobs');
+	return $node->safe_psql('postgres', "SELECT count(*) $workers AND backend_start < '$began'") == 3;
+}
+
+# A stall of the machine can rightly evict a worker, so one of several tries is enough.
+ok((any { keeps_workers() } 1 .. 5), 'a slow task evicts no worker to look for a second one');
+$node->safe_psql('postgres', <<'SQL');
+SELECT ruststream.alter_subscription('jobs', workers => 1);
+SELECT ruststream.subscribe('polled', ruststream.create_queue('polled'), 'handle', poll_interval => '100 ms');
+SQL
+ok((any { keeps_workers() } 1 .. 5), 'nor does the poll of another subscription');
+$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('polled'), ruststream.alter_subscription('jobs', workers => 3)");
 
 $node->safe_psql('postgres', <<'SQL');
 TRUNCATE done;

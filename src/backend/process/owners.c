@@ -15,7 +15,8 @@
  * the heartbeats of idle roles could otherwise take all processes.
  *
  * A new worker must connect and load its subscriptions, which costs more than many deliveries.  So
- * no worker exits for a role whose own workers are only briefly busy (may_evict).
+ * no worker exits for a role whose own workers are only briefly busy, or that would only poll
+ * (may_evict).
  *
  *-------------------------------------------------------------------------
  */
@@ -444,7 +445,13 @@ is_stuck(const Owner *owner, int64 usec)
 static bool
 may_evict(const Owner *owner, TimestampTz now)
 {
+	TimestampTz ignored = DT_NOEND;
 	ListCell *cell;
+
+	if (owner->workers == NIL)
+		return true;
+	if (!rs_duty_is_waiting(owner->database, owner->role, /* polls */ false, now, &ignored))
+		return false;
 
 	/* waits_since does not show a backlog, because it begins again between short deliveries. */
 	foreach (cell, owner->workers)
@@ -454,7 +461,7 @@ may_evict(const Owner *owner, TimestampTz now)
 		if (now - (TimestampTz) pg_atomic_read_u64(&slot->busy_since) >= BACKLOG_USEC)
 			return true;
 	}
-	return is_stuck(owner, SLOW_USEC);
+	return is_stuck(owner, SLOW_USEC) && rs_duty_expects_rows(owner->database, owner->role, now);
 }
 
 /* Start a worker for a role, if it needs one. */
@@ -472,12 +479,13 @@ adjust_workers(Owner *owner, RsLook *look)
 		owner->rests_until = look->now + rs_duty_poll_delay();
 		look->until = Min(look->until, owner->rests_until);
 	}
-	else if (!may_evict(owner, look->now))
-		look->until = Min(look->until, look->now + SLOW_USEC);
 	else
 	{
 		owner->lacks_slot = is_stuck(owner, STUCK_USEC);
-		note_waiting(owner, RS_KIND_WORKER, owner->waits_since, look);
+		if (may_evict(owner, look->now))
+			note_waiting(owner, RS_KIND_WORKER, owner->waits_since, look);
+		else
+			look->until = Min(look->until, look->now + SLOW_USEC);
 	}
 }
 

@@ -113,6 +113,24 @@ rs_duty_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now, Timesta
 	return false;
 }
 
+bool
+rs_duty_expects_rows(Oid database, Oid owner, TimestampTz now)
+{
+	Permit permit = PERMIT_UNKNOWN;
+
+	for (int i = 0; i < rs_shared->duties; i++)
+	{
+		RsDuty *duty = &rs_shared->duty[i];
+
+		if (!is_of(duty, database, owner) || !rs_duty_has_place(duty) ||
+			may_look_at(duty, false, now, &permit) > now)
+			continue;
+		if (pg_atomic_read_u32(&duty->announced) != 0 || pg_atomic_read_u32(&duty->taken) == 0)
+			return true;
+	}
+	return false;
+}
+
 int
 rs_duty_places_taken(Oid database, Oid owner)
 {

@@ -731,6 +731,12 @@ extern bool rs_duty_is_waiting(Oid database, Oid owner, bool polls, TimestampTz 
 							   TimestampTz *until);
 
 /*
+ * Return true if a due duty of this role was announced, or has no worker.  Any other may be due
+ * only because each claim assumes that there are more rows (rs_duty_claimed).
+ */
+extern bool rs_duty_expects_rows(Oid database, Oid owner, TimestampTz now);
+
+/*
  * Clear RsDuty.called, so that workers and publishers can wake the launcher again.  The launcher
  * calls this before it looks at the duties.
  */
