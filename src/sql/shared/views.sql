@@ -88,8 +88,10 @@ FROM ruststream_internal.visible_subscription AS s
 				ARRAY['failing', 'a run that cannot be split has failed, so the result stays as it was '
 					|| '(fix what last_error says, then resume)']
 			WHEN c.lacks_slot AND d.ready IS DISTINCT FROM 0 THEN
-				ARRAY['no_slot',
-					'all workers that its owner may use are busy: raise max_worker_processes or ruststream.max_workers']
+				ARRAY['no_slot', concat('all workers that its owner may use are busy',
+					CASE WHEN s.queue IN (to_regclass('ruststream_internal.change'), 'ruststream.schedule'::regclass)
+						THEN ' or kept for tasks' END,
+					': raise max_worker_processes or ruststream.max_workers')]
 			WHEN s.set_aside > 0 THEN
 				ARRAY['set_aside',
 					'rows set aside: ' || s.set_aside || ' (fix what ruststream.failure says, then resume)']
