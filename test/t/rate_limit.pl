@@ -105,15 +105,32 @@ CALL ruststream.drain('once');
 SELECT count(*) FROM once;
 SQL
 
-	like(error_of(<<'SQL'), qr/rows left in their backoff: 1$/m, "$database: nor if the only task is in a long backoff");
-CREATE TABLE failing (id int PRIMARY KEY, lease timestamptz);
+	like(error_of(<<'SQL'), qr/rows left in their backoff: 1$/m, "$database: nor if the tasks are in a long backoff, or behind such a task");
+CREATE TABLE failing (id int PRIMARY KEY, lease timestamptz, key text DEFAULT 'a');
+CREATE INDEX ON failing (key, id);
+CREATE INDEX ON failing (key, lease) WHERE lease IS NOT NULL;
 CREATE FUNCTION fail(failing) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'bad'; END $$;
-SELECT ruststream.attach_queue('failing', 'id', locked_until_column => 'lease', delete_finished => true);
+SELECT ruststream.attach_queue('failing', 'id', partition_key_column => 'key', locked_until_column => 'lease', delete_finished => true);
 SELECT ruststream.subscribe('failing', 'failing', 'fail', workers => 0, rate_limit => 1, rate_period => '1 day', retry_delay => '1 h');
-INSERT INTO failing VALUES (1);
+INSERT INTO failing VALUES (1), (2);
 CALL ruststream.drain('failing');
 SELECT ruststream.unsubscribe('failing');
 SQL
+
+	for my $form ('lease', $database eq 'plain' ? () : qw(row_lock advisory_lock))
+	{
+		my $lock_key = $form eq 'advisory_lock' ? "'{id}'" : 'NULL';
+
+		like(error_of(<<"SQL"), qr/task 1, attempt 1.*task 2, attempt 1.*locks: 0/s, "$database, $form: a drain's look for a task leaves no trace");
+SELECT ruststream.create_queue('look_$form', '$form', lock_key => $lock_key);
+CREATE FUNCTION show_$form(jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS \$\$ BEGIN RAISE NOTICE 'task %, attempt %', d.id, d.attempt; END \$\$;
+SELECT ruststream.subscribe('look', 'look_$form', 'show_$form', workers => 0, rate_limit => 5);
+INSERT INTO look_$form (payload) VALUES ('1'), ('2');
+CALL ruststream.drain('look');
+DO \$\$ BEGIN RAISE NOTICE 'locks: %', (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()); END \$\$;
+SELECT ruststream.unsubscribe('look');
+SQL
+	}
 
 	like(error_of(<<'SQL'), qr/attempt [2-4]$/m, "$database: the waits for a backoff count together") if long_run();
 CREATE FUNCTION not_yet(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry()';

@@ -32,6 +32,7 @@
 #include "postgres.h"
 
 #include "backend/delivery/delivery.h"
+#include "backend/shmem/lease.h"
 #include "backend/shmem/rate.h"
 #include "backend/shmem/shmem.h"
 
@@ -43,7 +44,7 @@
 #include "utils/memutils.h"
 #include "utils/syscache.h"
 
-/* Claim rows, and prepare the first call.  If there are none, commit and return false. */
+/* Claim rows.  If there are none, commit and return false. */
 static bool
 claim_rows(RsClaim *claim, int64 max_rows)
 {
@@ -51,7 +52,8 @@ claim_rows(RsClaim *claim, int64 max_rows)
 	int limit = rs_claim_limit(engine);
 
 	rs_claim_allocate(claim, (int) Min(limit, max_rows));
-	claim->outlook.limited_until = rs_rate_reserve(engine->subscription, claim->capacity);
+	if (!engine->only_looks)
+		claim->outlook.limited_until = rs_rate_reserve(engine->subscription, claim->capacity);
 	if (claim->outlook.limited_until != 0)
 	{
 		rs_engine_commit(engine, true);
@@ -63,8 +65,15 @@ claim_rows(RsClaim *claim, int64 max_rows)
 	claim->count = engine->form->claim(claim);
 	rs_rate_keep(claim->count);
 	claim->has_skipped |= engine->backoff.until != DT_NOEND;
-	if (claim->count == 0)
-		return false;
+	return claim->count > 0;
+}
+
+/* Keep the claimed rows, and prepare the first call. */
+static void
+keep_rows(RsClaim *claim)
+{
+	RsEngine *engine = claim->engine;
+
 	rs_engine_check_enabled(engine);
 	rs_skip_after_claim(claim);
 	rs_pass_turns(claim, claim->count);
@@ -83,7 +92,16 @@ claim_rows(RsClaim *claim, int64 max_rows)
 	if (claim->count > 1 && !claim->is_batch && engine->session->remember_claimed &&
 		rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE)
 		engine->session->remember_claimed(engine->claim_context);
-	return true;
+}
+
+/* Roll back a claim whose rows were not kept yet. */
+static void
+undo_claim(RsClaim *claim)
+{
+	rs_engine_rollback(claim->engine);
+	rs_lease_unreserve();
+	for (int i = 0; i < claim->count; i++)
+		rs_release_row(&claim->deliveries[i]);
 }
 
 /* Turn the handler's answer or error into a settlement, and let the form apply it. */
@@ -272,6 +290,12 @@ deliver(RsClaim *claim, int64 max_rows)
 		return rs_run(claim);
 	if (!claim_rows(claim, max_rows))
 		return RS_PROGRESS_NOTHING;
+	if (engine->only_looks)
+	{
+		undo_claim(claim);
+		return RS_PROGRESS_TRANSIENT;
+	}
+	keep_rows(claim);
 	/* This worker is busy now, so another one looks for more rows. */
 	rs_duty_claimed(claim->outlook.may_be_more);
 	rs_stats_state(RS_WORKER_DELIVERING);

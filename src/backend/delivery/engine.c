@@ -293,7 +293,7 @@ rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress
 			return false;
 		}
 		/* Ask before a leaf gets its turn, because the turn would end during the wait. */
-		outlook->limited_until = rs_rate_reserve(engine->subscription, 0);
+		outlook->limited_until = engine->only_looks ? 0 : rs_rate_reserve(engine->subscription, 0);
 		has_table = outlook->limited_until == 0 &&
 					(!engine->subscription->has_leaves || rs_engine_is_outdated(engine) ||
 					 rs_leaves_choose(engine, outlook));

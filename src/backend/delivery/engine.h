@@ -207,13 +207,14 @@ typedef struct RsEngine
 	Oid queue;                  /* a worker sets the table to lock before the first load */
 	bool looks_again;           /* the caller delivers again at RsOutlook.next_due, unlike drain */
 	bool is_polling;            /* it expects no row: only poll_interval has passed */
+	bool only_looks;            /* ignore rate_limit, and roll back a claim that finds a row */
 	bool has_recorded_failures; /* the caller prunes the failure history, and clears this */
 } RsEngine;
 
 typedef enum RsProgress
 {
 	RS_PROGRESS_DELIVERED, /* a row has ended, or has returned to the queue */
-	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure: claim again */
+	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure or a look: claim again */
 	RS_PROGRESS_NOTHING,   /* nothing is due */
 	RS_PROGRESS_SKIPPED,   /* only skipped rows are due */
 	RS_PROGRESS_LIMITED, /* rate_limit allows no claim now, so it is unknown whether rows are due */

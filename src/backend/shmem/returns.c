@@ -172,12 +172,11 @@ rs_returns_delete(RsReturns *table, const RsSubscription *subscription, const ch
 }
 
 int
-rs_returns_waiting(const RsReturns *table, const RsSubscription *subscription, TimestampTz *until)
+rs_returns_waiting(const RsReturns *table, const RsSubscription *subscription)
 {
 	TimestampTz now = rs_steady_now();
 	int count = 0;
 
-	*until = DT_NOEND;
 	if (table == NULL)
 		return 0;
 	Assert(table != shared);
@@ -188,7 +187,6 @@ rs_returns_waiting(const RsReturns *table, const RsSubscription *subscription, T
 		if (place->key == 0 || place->version != subscription->version || place->value.is_delayed ||
 			place->value.until <= now)
 			continue;
-		*until = Min(*until, place->value.until);
 		count++;
 	}
 	return count;

@@ -57,12 +57,8 @@ extern bool rs_returns_put(RsReturns *table, const RsSubscription *subscription,
 						   RsReturn value);
 extern void rs_returns_delete(RsReturns *table, const RsSubscription *subscription, const char *id);
 
-/*
- * Return the number of waiting rows in a session's own table, which may be NULL.  Set *until to the
- * end of the first wait.
- */
-extern int rs_returns_waiting(const RsReturns *table, const RsSubscription *subscription,
-							  TimestampTz *until);
+/* Return the number of waiting rows in a session's own table, which may be NULL. */
+extern int rs_returns_waiting(const RsReturns *table, const RsSubscription *subscription);
 
 /* counters.c: return that of the subscription for which this process counts, or NULL. */
 extern RsFailing *rs_stats_failing(void);

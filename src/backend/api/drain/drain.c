@@ -12,7 +12,6 @@
 #include "postgres.h"
 
 #include "backend/api/drain/drain.h"
-#include "backend/api/observe/look.h"
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus.h"
@@ -40,7 +39,7 @@
 /* Ask again after this time, because the supervisor may not have known the subscription yet. */
 #define ASK_AGAIN_MSEC 100
 
-/* A wait for rate_limit of up to this time is not worth a count of the due rows. */
+/* A wait for rate_limit of up to this time is not worth a look for due rows. */
 #define SHORT_WAIT (USECS_PER_SEC / 10)
 
 #define ERRCODE_ROWS_LEFT MAKE_SQLSTATE('0', '1', 'R', '0', '1') /* RS_STATE_ROWS_LEFT */
@@ -341,57 +340,44 @@ wait_for_backoff(Drain *drain, TimestampTz until)
 	return true;
 }
 
-/* Return false if the queue is known to have at most this many due rows. */
-static bool
-has_more_due_than(RsEngine *engine, int rows)
+/*
+ * Call rs_deliver.  If rate_limit demands a long wait, and a claim would find no row even without
+ * the limit, return the result of that claim instead.
+ */
+static RsDelivered
+deliver_or_look(RsEngine *engine, int64 max_rows)
 {
-	char number[MAXINT8LEN + 1];
-	bool has_more;
+	RsDelivered result = rs_deliver(engine, max_rows);
+	RsDelivered look;
 
-	pg_ltoa(rows, number);
-	rs_engine_begin_untraced(engine, RS_ISOLATION_READ_COMMITTED);
-	has_more = rs_ask("SELECT FROM ruststream_internal.depth($1::integer) AS d"
-					  " WHERE d.ready IS NULL OR d.ready > $2::integer OR d.ready > 0 AND d.capped",
-					  engine->subscription_id, number, NULL);
-	engine->session->commit();
-	return has_more;
+	if (result.progress != RS_PROGRESS_LIMITED ||
+		result.outlook.limited_until - rs_steady_now() <= SHORT_WAIT)
+		return result;
+	engine->only_looks = true;
+	look = rs_deliver(engine, 1);
+	engine->only_looks = false;
+	return look.progress == RS_PROGRESS_TRANSIENT ? result : look;
 }
 
-/*
- * Wait until rate_limit may allow a claim.  If the wait is long, and no row could be claimed even
- * without the limit, wait for a backoff instead.  Return false if the drain must end.
- */
-static bool
-wait_for_limit(Drain *drain, TimestampTz until)
+/* Wait for rate_limit, but at most for poll_interval, because the subscription may be changed. */
+static void
+wait_for_limit(const RsEngine *engine, TimestampTz until)
 {
-	RsEngine *engine = &drain->engine;
 	TimestampTz now = rs_steady_now();
 
-	if (until - now > SHORT_WAIT)
-	{
-		TimestampTz backoff_ends;
-		int waiting =
-			rs_returns_waiting(engine->backoff.returns, engine->subscription, &backoff_ends);
-
-		if (!has_more_due_than(engine, waiting))
-			return wait_for_backoff(drain, backoff_ends);
-	}
-	/* Wait at most for poll_interval, because the subscription may be changed or paused. */
 	wait_until(Min(until, now + engine->subscription->poll_interval));
-	return true;
 }
 
 /* Report the rows that are still in their backoff, if any. */
 static void
 report_rows_left(const RsEngine *engine)
 {
-	TimestampTz until;
 	int count;
 
 	/* A claim that has found its table locked may not have loaded the subscription. */
 	if (engine->subscription == NULL)
 		return;
-	count = rs_returns_waiting(engine->backoff.returns, engine->subscription, &until);
+	count = rs_returns_waiting(engine->backoff.returns, engine->subscription);
 	if (count == 0)
 		return;
 	ereport(NOTICE, errcode(ERRCODE_ROWS_LEFT),
@@ -416,7 +402,7 @@ deliver_all(void *arg)
 		RsDelivered result;
 
 		CHECK_FOR_INTERRUPTS();
-		result = rs_deliver(engine, limit < 0 ? PG_INT64_MAX : limit - delivered);
+		result = deliver_or_look(engine, limit < 0 ? PG_INT64_MAX : limit - delivered);
 		switch (result.progress)
 		{
 			case RS_PROGRESS_DELIVERED:
@@ -436,7 +422,7 @@ deliver_all(void *arg)
 					continues = wait_for_backoff(drain, result.outlook.skipped_until);
 				break;
 			case RS_PROGRESS_LIMITED:
-				continues = wait_for_limit(drain, result.outlook.limited_until);
+				wait_for_limit(engine, result.outlook.limited_until);
 				break;
 			case RS_PROGRESS_NOTHING:
 				continues = false;
