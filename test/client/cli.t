@@ -600,7 +600,7 @@ sql($TIMES);
 must('work', $url, '--drain');
 is(sql($REMAINING), 'later4', 'a time in any usual form is due neither early nor late');
 is(sql("UPDATE leased SET retry_after = '2999-01-01 00:59:59.9999'; SELECT DISTINCT substr(retry_after, 11, 1) FROM leased"), 'T', 'an UPDATE gets the same form');
-for my $value ('4102444800', '2488069.5', "'23:59'", "'2100-01-01 noon'")
+for my $value ('4102444800', '2488069.5', "'23:59'", "'2100-01-01 noon'", "' 2030-01-01T12:00:00+00:00'", "'01/02/2030T12:00:00+00:00'")
 {
 	ok(!eval { sql("INSERT INTO leased (retry_after) VALUES ($value)"); 1 } && $@ =~ /invalid time in leased\.retry_after/, "$value is refused as a time");
 }
@@ -611,6 +611,11 @@ sql("BEGIN IMMEDIATE; DROP TRIGGER ruststream_time_insert_leased; $TIMES; COMMIT
 ok(wait_for($REMAINING, 'later8'), 'a running worker restores a trigger that a migration has dropped');
 kill 'TERM', $worker->{pid};
 finish($worker);
+sql("DROP TRIGGER ruststream_time_insert_leased; INSERT INTO leased (id, payload, retry_after) VALUES (777, 'due', 'soon')");
+like((run('work', $url, '--drain'))[2], qr/invalid time in leased\.retry_after of the row with id = 777/, 'a claim names the row in which a migration has left no time');
+sql('UPDATE leased SET retry_after = date() WHERE id = 777');
+must('work', $url, '--drain');
+is(sql($REMAINING), 'later8', '.. and succeeds when that row is fixed');
 must('unsubscribe', $url, 's');
 must('detach', $url, 'leased');
 is(sql("SELECT count(*) FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 'leased'"), 0, 'detach removes the triggers');

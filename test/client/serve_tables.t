@@ -97,7 +97,7 @@ sql("CREATE TABLE task (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, atte
 	CREATE TABLE note (text TEXT CHECK (length(text) < 5))");
 sql('DELETE FROM ruststream_queue');
 check('SQLite', url(), \&sql);
-sql(q{INSERT INTO task (retry_after) VALUES (CAST(x'31ff' AS TEXT) || 'T00:00:00+00:00')});
+sql(q{INSERT INTO task (retry_after) VALUES ('2000-01-01T00:00:00' || CAST(x'ff' AS TEXT) || '+00:00')});
 like(overview(url()), qr/"subscription":"mailer"/, 'a time that is not UTF-8 does not hide its subscription');
 
 SKIP:

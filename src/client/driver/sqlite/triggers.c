@@ -18,14 +18,23 @@
 #include <stdarg.h>
 
 /* The pattern of the times that sort chronologically. */
-#define SORTABLE "'*T??:??:??*+00:00'"
+#define SORTABLE                                                                                   \
+	"'[0-9][0-9][0-9][0-9]-[01][0-9]-[0-3][0-9]T[0-2][0-9]:[0-5][0-9]:[0-6][0-9]*+00:00'"
+
+/*
+ * The condition that a column of the row "new" holds no time.  It needs the column's name twice.
+ * Demand a date, because julianday also accepts a number, or only a time of day.
+ */
+#define IS_INVALID "(new.\"%w\" NOT LIKE '____-%%' OR julianday(new.\"%w\") IS NULL)"
+
+#define VALID_TIMES "NULL, or a text such as 2030-01-31 12:00:00+01:00"
 
 /* A trigger's name, from its event and its table. */
 #define TRIGGER "\"ruststream_time_%s_%w\""
 
 /* Execute a statement from a format of sqlite3_mprintf, in which %w is a name in double quotes. */
 static bool
-run_format(rs_session *base, const char *format, ...)
+run_format(rs_session *base, rs_rows *rows, const char *format, ...)
 {
 	va_list arguments;
 	char *text;
@@ -36,7 +45,7 @@ run_format(rs_session *base, const char *format, ...)
 	va_end(arguments);
 	if (text == NULL)
 		return rs_out_of_memory(base->error);
-	done = rs_query(base, NULL, text, NULL, 0);
+	done = rs_query(base, rows, text, NULL, 0);
 	sqlite3_free(text);
 	return done;
 }
@@ -54,11 +63,9 @@ definition_of(const rs_table *table, const char *event)
 		sqlite3_str_appendf(text, " OF \"%w\"", due);
 	sqlite3_str_appendf(text, " ON \"%w\" WHEN new.\"%w\" NOT GLOB " SORTABLE " BEGIN", table->name,
 						due);
-	/* Demand a date, because julianday also accepts a number, or only a time of day. */
 	sqlite3_str_appendf(text,
-						" SELECT RAISE(ABORT, 'invalid time in %q.%q: write NULL, or a text"
-						" such as 2030-01-31 12:00:00+01:00')"
-						" WHERE new.\"%w\" NOT LIKE '____-%%' OR julianday(new.\"%w\") IS NULL;",
+						" SELECT RAISE(ABORT, 'invalid time in %q.%q: write " VALID_TIMES "')"
+						" WHERE " IS_INVALID ";",
 						table->name, due, due, due);
 	/* Without julianday, strftime can round the seconds up to 60. */
 	sqlite3_str_appendf(
@@ -72,7 +79,7 @@ definition_of(const rs_table *table, const char *event)
 static bool
 drop_trigger(rs_session *base, const rs_table *table, const char *event)
 {
-	return run_format(base, "DROP TRIGGER IF EXISTS main." TRIGGER, event, table->name);
+	return run_format(base, NULL, "DROP TRIGGER IF EXISTS main." TRIGGER, event, table->name);
 }
 
 /* Create or replace a trigger and set *is_changed, unless it has the right definition. */
@@ -95,6 +102,27 @@ restore_trigger(rs_session *base, const rs_table *table, const char *event, bool
 	return done;
 }
 
+/* Refuse a table with an invalid time, and name its row, which the error of a trigger cannot. */
+static bool
+check_times(rs_session *base, const rs_table *table)
+{
+	const char *id = table->column[RS_ROLE_ID];
+	const char *due = table->column[RS_ROLE_RETRY_AFTER];
+	rs_arena arena = {0};
+	rs_rows invalid = {.arena = &arena};
+	bool done = run_format(base, &invalid,
+						   "SELECT quote(new.\"%w\") FROM main.\"%w\" AS new"
+						   " WHERE new.\"%w\" NOT GLOB " SORTABLE " AND " IS_INVALID " LIMIT 1",
+						   id, table->name, due, due, due);
+
+	if (done && invalid.count > 0)
+		done = rs_refuse(base, "Set it to " VALID_TIMES ".",
+						 "invalid time in %s.%s of the row with %s = %s", table->name, due, id,
+						 invalid.row[0][0].text);
+	rs_arena_free(&arena);
+	return done;
+}
+
 /* Restore both triggers.  If one was missing, pass the existing times through them. */
 static bool
 restore_triggers(rs_session *base, const rs_table *table, bool *is_changed)
@@ -107,7 +135,8 @@ restore_triggers(rs_session *base, const rs_table *table, bool *is_changed)
 		return false;
 	if (!*is_changed)
 		return true;
-	return run_format(base,
+	return check_times(base, table) &&
+		   run_format(base, NULL,
 					  "UPDATE main.\"%w\" SET \"%w\" = \"%w\" WHERE \"%w\" NOT GLOB " SORTABLE,
 					  table->name, due, due, due);
 }
