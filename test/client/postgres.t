@@ -310,4 +310,9 @@ read_only('off');
 finish($worker);
 is(app('SELECT count(*) FROM jobs') . failures(), 0, 'a settlement waits for the primary');
 
+app(q{CREATE FUNCTION refuse(jsonb) RETURNS void LANGUAGE plpgsql AS 'BEGIN SET TRANSACTION READ ONLY; INSERT INTO effect VALUES (1); END'});
+fresh('row_lock', "'refuse'", 'workers => 0, max_attempts => 1');
+publish(1);
+is((run('work', $url, '--drain'))[0] . '|' . app('SELECT count(*) FROM dead'), '0|1', "a handler's own read-only error counts as an attempt");
+
 done_testing();

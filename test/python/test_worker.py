@@ -353,3 +353,26 @@ def test_a_worker_replaces_read_only_connections(db, work):
         demote_async.enqueue(db.connection, n)
     db.until(EMPTY)
     assert (db.done(), db.failures()) == ([0, 1, 2], [])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("form", ["row_lock", "lease"])
+def test_a_read_only_error_of_a_handler_counts(db, work, form):
+    db.execute(
+        f"SELECT ruststream.create_queue('q', '{form}'); CREATE TABLE dead (LIKE q);"
+        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead');"
+        "SELECT ruststream.publish('q', '0'), ruststream.publish('q', '1')"
+    )
+    seen = []
+
+    @ruststream.handler("q", max_attempts=1)
+    def handle(connection, row):
+        seen.append(connection)
+        connection.execute("SET TRANSACTION READ ONLY")
+        # Otherwise, the ack fails.
+        if row["payload"]:
+            connection.execute(INSERT, [1])
+
+    work()
+    db.until("(SELECT count(*) FROM dead) = 2")
+    assert [connection.closed for connection in seen] == [False, False]
