@@ -156,6 +156,19 @@ BEGIN
 END $$;
 
 /*
+ * Convert a time, or a row with times, to JSON that any session can read.  JSON does not depend on DateStyle.  But
+ * TimeZone can have an offset of 16 hours or more, which PostgreSQL prints and then refuses to read.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.utc_json(value anyelement)
+RETURNS jsonb
+LANGUAGE plpgsql STABLE STRICT
+SET TimeZone = 'UTC'
+AS $$
+BEGIN
+	RETURN pg_catalog.to_jsonb(value);
+END $$;
+
+/*
  * Replace a subscription's memo of this kind.  NULL deletes it.
  *
  * Some memos change with each claim, and an old snapshot keeps all their deleted rows.  So most calls read only the

@@ -162,7 +162,8 @@ BEGIN
 	END IF;
 	state.cursor.returns := NULL;
 	state.cursor.has_news := NULL;
-	PERFORM set_config('ruststream_session.cursor_' || s.id, jsonb_strip_nulls(to_jsonb(state.cursor))::text, false),
+	PERFORM set_config('ruststream_session.cursor_' || s.id,
+			jsonb_strip_nulls(ruststream_internal.utc_json(state.cursor))::text, false),
 		set_config('ruststream_session.claimed_' || s.id, claimed::text, true);
 END $$;
 
@@ -226,7 +227,7 @@ BEGIN
 	-- This lock shows ruststream.why that the session is a worker.
 	PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0)),
 		ruststream_internal.store_session(s, state,
-			claimed || (SELECT jsonb_object_agg(d.id, jsonb_strip_nulls(to_jsonb(d)))
+			claimed || (SELECT jsonb_object_agg(d.id, jsonb_strip_nulls(ruststream_internal.utc_json(d)))
 				FROM unnest(state.deliveries) AS d));
 END $$;
 

@@ -50,7 +50,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF coalesce(ruststream_internal.recall(s.id, 'failing')::timestamptz < expected + interval '30 s', true) THEN
-		PERFORM ruststream_internal.remember(s.id, 'failing', to_jsonb(expected + interval '1 min') #>> '{}');
+		PERFORM ruststream_internal.remember(s.id, 'failing',
+			ruststream_internal.utc_json(expected + interval '1 min') #>> '{}');
 	END IF;
 EXCEPTION
 	WHEN serialization_failure THEN
@@ -96,7 +97,8 @@ BEGIN
 		cursor.returns := NULL;
 		cursor.bypass := NULL;
 	END IF;
-	RETURN ruststream_internal.list_return(cursor, s, d.id, jsonb_build_array(count, until));
+	RETURN ruststream_internal.list_return(cursor, s, d.id,
+		jsonb_build_array(count, ruststream_internal.utc_json(until)));
 END $$;
 
 -- Return the cursor with this entry in its list of returns.
@@ -155,7 +157,8 @@ BEGIN
 			AND (count > 1 OR coalesce(pg_column_size(cursor.returns), 0) < 400000)
 		THEN
 			RETURN ruststream_internal.list_return(cursor, s, d.id, jsonb_build_array(count, NULL,
-				clock_timestamp() + make_interval(secs => ruststream_internal.backoff(s, count))));
+				ruststream_internal.utc_json(
+					clock_timestamp() + make_interval(secs => ruststream_internal.backoff(s, count)))));
 		END IF;
 	END IF;
 	IF cursor.returns ? d.id THEN

@@ -87,7 +87,8 @@ BEGIN
 		$sql$SELECT q.ctid, q.tableoid, ''::text FROM {table} AS q
 			WHERE {is_named} AND q.{processed_at} <= '{until}'$sql$,
 		'DELETE FROM {table} AS q USING {found}',
-		jsonb_build_object('processed_at', quote_ident(q.processed_at_column), 'until', until));
+		jsonb_build_object('processed_at', quote_ident(q.processed_at_column),
+			'until', ruststream_internal.utc_json(until)));
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.purge(queue regclass, older_than interval)

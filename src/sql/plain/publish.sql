@@ -62,7 +62,8 @@ BEGIN
 				(q.group_column, group_name),
 				(q.priority_column, priority::text),
 				(q.retry_after_column,
-					to_json(clock_timestamp() + ruststream_internal.duration('delay', delay)) #>> '{}'),
+					ruststream_internal.utc_json(
+						clock_timestamp() + ruststream_internal.duration('delay', delay)) #>> '{}'),
 				(q.headers_column, headers::text),
 				(q.partition_key_column, partition_key),
 				(q.payload_column, CASE WHEN payload_type = 'bytea'::regtype THEN convert_to(payload, 'UTF8')::text

@@ -52,7 +52,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	PERFORM ruststream_internal.remember(s.id, 'rate', jsonb_build_object('slots', slots, 'begins',
-		greatest(ruststream_internal.slots_end(s), clock_timestamp() - least(s.rate_period / 100, '10 ms')))::text);
+		ruststream_internal.utc_json(greatest(
+			ruststream_internal.slots_end(s), clock_timestamp() - least(s.rate_period / 100, '10 ms'))))::text);
 END $$;
 
 -- Return the time of the next look of ruststream.wait, if the limit makes it earlier than "until".

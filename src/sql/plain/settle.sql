@@ -284,7 +284,7 @@ BEGIN
 		'ruststream-origin-queue', s.queue, 'ruststream-origin-subscription', s.name,
 		'ruststream-reason', ruststream_internal.clip(coalesce((d.error).message, (d.answer).reason), 1024),
 		'ruststream-sqlstate', (d.error).code,
-		'ruststream-dead-lettered-at', to_jsonb(clock_timestamp() AT TIME ZONE 'UTC') #>> '{}' || '+00:00')));
+		'ruststream-dead-lettered-at', ruststream_internal.utc_json(clock_timestamp()))));
 END $$;
 
 /*
@@ -493,7 +493,8 @@ BEGIN
 		until := clock_timestamp() + interval '1 min';
 	END IF;
 	IF count <= 6 THEN
-		PERFORM ruststream_internal.remember(s.id, 'logged', jsonb_build_array(count, until)::text);
+		PERFORM ruststream_internal.remember(s.id, 'logged',
+			jsonb_build_array(count, ruststream_internal.utc_json(until))::text);
 	END IF;
 	IF count = 6 THEN
 		RAISE WARNING 'subscription "%": further failures are not logged for up to a minute', s.name

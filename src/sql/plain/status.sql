@@ -328,7 +328,7 @@ BEGIN
 		queue := one.q;
 		BEGIN
 			CONTINUE WHEN (ruststream_internal.problem(one.s, queue)).problem IS NOT NULL;
-			EXECUTE format('SELECT jsonb_agg(r)
+			EXECUTE format('SELECT jsonb_agg(ruststream_internal.utc_json(r))
 				FROM (SELECT concat(q.%I) AS id, %s AS attempt, %s AS lease, hashtextextended(%s, 0) AS key,
 						q.xmax AS locker
 					FROM %s AS q WHERE %s ORDER BY %s LIMIT 1000) AS r

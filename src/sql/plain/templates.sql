@@ -491,9 +491,8 @@ BEGIN
 						MESSAGE='the payload is null, and the handler is declared STRICT';
 				END IF;]] ]]
 				[[headers: headers := task.{headers};]]
-				-- Times in JSON do not depend on DateStyle.
 				context := ROW({name}, {queue}, d.id, LEAST(d.attempt, 2147483647), headers,
-					to_json(clock_timestamp()), to_json(d.lease));
+					ruststream_internal.utc_json(clock_timestamp()), ruststream_internal.utc_json(d.lease));
 				[[takes_delivery: contexts := array_append(contexts, context::ruststream.delivery);]]
 				[[batch: tasks := array_append(tasks, task);]]
 				first_context := COALESCE(first_context, context);
@@ -617,7 +616,6 @@ DECLARE
 			[[retry_after: OR q.{retry_after} > cutoffs[4]::timestamptz {due}]]) IS TRUE'],
 		['is_late', '(q.{id} > cutoffs[5]::{id_type} OR q.{series} > cutoffs[6]::{series_type}
 			[[retry_after: OR q.{retry_after} > cutoffs[7]::timestamptz]]) {due}'],
-		-- Times in JSON do not depend on DateStyle.
 		['note_turn', 'IF has_wrapped OR first IS NULL THEN
 				cutoffs := NULL;
 			ELSIF cutoffs[2] IS NOT NULL AND NOT is_new THEN
@@ -625,7 +623,7 @@ DECLARE
 			ELSIF cutoffs[5] IS NULL THEN
 				cutoffs := ARRAY[ {cutoff_types} ] || cutoffs[2:4] || (
 					SELECT ARRAY[ (SELECT q.{id} FROM {table} AS q ORDER BY q.{id} DESC LIMIT 1)::text,
-						concat(q.{series}), to_json(now)::text ]
+						concat(q.{series}), ruststream_internal.utc_json(now)::text ]
 					FROM {table} AS q WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series} DESC LIMIT 1);
 			END IF;
 			candidate.cutoffs := cutoffs;'],

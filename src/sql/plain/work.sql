@@ -117,8 +117,9 @@ BEGIN
 		state.cursor.has_news := NULL;
 		PERFORM ruststream_internal.remember(id, 'returns', CASE
 			WHEN cursor.returns IS NOT NULL OR cursor.until IS NOT NULL
-			THEN jsonb_build_object('returns', cursor.returns, 'floor', cursor.floor, 'horizon', cursor.horizon,
-				'floor_returns', cursor.floor_returns, 'until', cursor.until, 'version', cursor.version)::text END);
+			THEN (SELECT ruststream_internal.utc_json(r)::text FROM (
+				SELECT cursor.returns, cursor.floor, cursor.horizon, cursor.floor_returns, cursor.until, cursor.version
+			) AS r) END);
 	END IF;
 	-- The next CALL needs the turn of the series only if rows are left.
 	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_news OR cursor.has_new_bypass) THEN
@@ -126,10 +127,11 @@ BEGIN
 		PERFORM ruststream_internal.remember(id, 'cursor', CASE
 			WHEN cursor.until IS NOT NULL OR cursor.failed_retries > 0 OR (cursor.bypass).id IS NOT NULL
 				OR cursor.series IS NOT NULL AND NOT state.is_idle
-			THEN jsonb_build_object('round', cursor.round, 'round_began', cursor.round_began, 'mark', cursor.mark,
-				'streak', cursor.streak, 'claims', cursor.claims, 'failed_retries', cursor.failed_retries,
-				'series', cursor.series, 'cutoffs', cursor.cutoffs, 'recent', cursor.recent, 'bypass', cursor.bypass,
-				'bypassed_keys', cursor.bypassed_keys)::text END);
+			THEN (SELECT ruststream_internal.utc_json(r)::text FROM (
+				SELECT cursor.round, cursor.round_began, cursor.mark, cursor.streak, cursor.claims,
+					cursor.failed_retries, cursor.series, cursor.cutoffs, cursor.recent, cursor.bypass,
+					cursor.bypassed_keys
+			) AS r) END);
 	END IF;
 	IF state.events IS NOT NULL OR state.acked > 0 THEN
 		PERFORM ruststream_internal.count(id, state.events, state.acked);
