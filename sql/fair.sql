@@ -146,7 +146,7 @@ BEGIN
 END $$;
 SELECT count(ruststream.subscribe(q, ruststream.create_queue(q, 'lease', partition_key => true), NULL, fair => true, lease => '1 h'))
 FROM unnest('{rising,below_last,several,falling_ids,reminders}'::text[]) AS q;
-SELECT add('below_last', 'z', 3), add('several', 'z', 3);
+SELECT add('below_last', 'z', 3), add('several', 'z', 3), add('falling_ids', 'z', 3);
 INSERT INTO reminders (partition_key, payload, retry_after) SELECT i, to_jsonb(i), 'infinity' FROM generate_series(1000, 1030) AS i;
 SELECT q, overtaking(q, 'INSERT INTO %s (partition_key, payload) VALUES ($1, to_jsonb($1))', rows => rows)
 FROM (VALUES ('rising', 1), ('below_last', 1), ('several', 2)) AS v (q, rows);
@@ -155,7 +155,8 @@ SELECT overtaking('reminders', 'UPDATE %s SET retry_after = clock_timestamp() WH
 -- The same holds for the turns of FIFO groups.
 SELECT ruststream.subscribe('streams', ruststream.create_queue('streams', 'lease', groups => true, fifo => true), NULL,
 	group_name => '*', lease => '1 h');
-SELECT overtaking('streams', 'INSERT INTO %s (group_name, payload) VALUES ($1, to_jsonb($1))', 35) <= 3 * 35 AS ends;
+INSERT INTO streams (group_name, payload) VALUES ('z', '0');
+SELECT overtaking('streams', 'INSERT INTO %s (id, group_name, payload) VALUES (-$1, $1, to_jsonb($1))', 35) <= 3 * 35 AS ends;
 
 -- A new key ahead of the position joins the round, also after other new keys have done so.
 SELECT make('joined'), add('joined', 'b', 3), add('joined', 'd', 3);

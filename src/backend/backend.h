@@ -192,6 +192,7 @@ typedef struct RsClaimedRow
 	bool was_delayed;         /* the row had a retry_after */
 	TimestampTz due;          /* the row's retry_after, if was_delayed */
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
+	TransactionId xmin;       /* of the candidate for its series' turn; see cutoff.c */
 	Oid place_table;          /* row lock form: the row's location at the time of the claim */
 	ItemPointerData place;
 	bool is_of_walk; /* its series had its turn, so it may not have been next in claim order */

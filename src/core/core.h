@@ -413,7 +413,6 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_TURNS, "turns") /* a candidate for each of the first :limit partition keys */          \
 	X(RS_OP_TURNS_BEHIND, "turns_behind") /* the same, for the keys after a given one */           \
 	X(RS_OP_TURNS_NEAR, "turns_near")     /* the same, but only from the next rows of the index */ \
-	X(RS_OP_CUTOFF, "cutoff")             /* the last id and the last series, if there is one */   \
 	X(RS_OP_SERIES_WAITS, "series_waits") /* a series' due time and the end of its lease */        \
 	X(RS_OP_SERIES_FIRST, "series_first") /* the id of a series' leased row, or of its head */     \
 	/* Advisory lock form: find candidates, and return their id, lock key and partition key. */    \

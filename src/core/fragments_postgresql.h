@@ -212,6 +212,11 @@
 #define DUE_TIME                                                                                   \
 	"[retry_after:ruststream_row.{retry_after}][!retry_after:NULL]::pg_catalog.timestamptz"
 
+/* The columns that tell whether a row is due, and whether it is after a cutoff (cutoff.c). */
+#define ARRIVAL                                                                                    \
+	DUE_TIME ", [published_at:ruststream_row.{published_at}][!published_at:NULL]"                  \
+			 "::pg_catalog.timestamptz, ruststream_row.xmin"
+
 /* Take a candidate only if it is still due and still has the key that the worker has locked. */
 #define TAKE_FOUND(carried)                                                                        \
 	FOUND "SELECT " CLAIMED(                                                                       \

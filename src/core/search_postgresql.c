@@ -201,7 +201,7 @@ static const char *const take_key_payload_by_level[] =
 	TAKE_HEAD("ruststream_row.{payload}", HEAD_BY_LEVEL);
 
 /*
- * The FIFO groups or partition keys in their order, with the id and the due time of each head.  A
+ * The FIFO groups or partition keys in their order, with the id and the ARRIVAL of each head.  A
  * key without a due row has some time in the future.
  *
  * One descent of the index leads from a series to the next.  That passes any number of rows of one
@@ -225,13 +225,13 @@ static const char *const take_key_payload_by_level[] =
  * ruststream_few_undelayed AS (.. the keys of the first 101 undelayed rows ..),
  * ruststream_few_come_due AS (.. the same for the rows whose delay is over ..),
  * ruststream_ready (series) AS (.. a skip scan of the series with undelayed rows ..),
- * ruststream_series (series, id, due, waiting, earliest) AS (
+ * ruststream_series (series, id, due, published, xid, waiting, earliest) AS (
  *     .. the first row of the first series ..
  *     UNION ALL SELECT .. FROM ruststream_series CROSS JOIN LATERAL (
  *         (.. the first row of the next series, unless the step jumps ..)
  *         UNION ALL (.. the first row of the series to which it jumps ..)) AS ruststream_next
  *     WHERE .. the series is before :last_key ..)
- * SELECT .. the id of the head .., NULL::pg_catalog.text, ruststream_series.series, .. its time ..
+ * SELECT .. the id of the head .., NULL::pg_catalog.text, ruststream_series.series, .. ARRIVAL ..
  * FROM ruststream_series LIMIT :limit
  *
  * PostgreSQL evaluates only as much of each WITH query as the steps read, and only once.
@@ -240,8 +240,8 @@ static const char *const take_key_payload_by_level[] =
 #define AFTER_GIVEN AFTER("[fifo::group][!fifo::partition_key]")
 #define AFTER_STEP AFTER("ruststream_series.series")
 #define FIRST_ROW(which)                                                                           \
-	"(SELECT " SERIES ", ruststream_row.{id}, " DUE_TIME OF_ALL_SERIES which SERIES_ORDER          \
-	" LIMIT 1)"
+	"(SELECT " SERIES ", ruststream_row.{id}, " ARRIVAL OF_ALL_SERIES which SERIES_ORDER " LIMIT " \
+																						 "1)"
 #define FIRST_SERIES(rows, order) "(SELECT " SERIES rows order " LIMIT 1)"
 #define BY_SERIES " ORDER BY " SERIES
 
@@ -297,7 +297,8 @@ static const char *const take_key_payload_by_level[] =
 		" AS ruststream_first"
 
 #define STEPS(first, condition)                                                                    \
-	"ruststream_series (series, id, due, waiting, earliest) AS (SELECT ruststream_first.*, 0,"     \
+	"ruststream_series (series, id, due, published, xid, waiting, earliest)"                       \
+	" AS (SELECT ruststream_first.*, 0,"                                                           \
 	" NULL::pg_catalog.timestamptz FROM " FIRST_ROW(first),                                        \
 		" AS ruststream_first UNION ALL SELECT ruststream_next.*, " WAITING ", " EARLIEST          \
 		" FROM ruststream_series CROSS JOIN LATERAL (",                                            \
@@ -307,20 +308,21 @@ static const char *const take_key_payload_by_level[] =
 	" (ruststream_series.series OPERATOR(pg_catalog.>=) :last_key) IS NOT TRUE])"
 
 /* The first row is the head, unless it waits and its key has a less urgent row that is due. */
+#define STEP_ARRIVAL "ruststream_series.due, ruststream_series.published, ruststream_series.xid"
 #define FIRST_ROWS                                                                                 \
 	END_STEPS " SELECT ruststream_series.id, NULL::pg_catalog.text,"                               \
-			  " ruststream_series.series, ruststream_series.due FROM ruststream_series" LIMIT
+			  " ruststream_series.series, " STEP_ARRIVAL " FROM ruststream_series" LIMIT
 #define OF_SERIES                                                                                  \
 	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) ruststream_series.series"
-#define OF_DUE_HEAD ("ruststream_row.{id}, " DUE_TIME, NOT_ASIDE, CLAIM_ORDER, ONE)
+#define OF_DUE_HEAD ("ruststream_row.{id}, " ARRIVAL, NOT_ASIDE, CLAIM_ORDER, ONE)
 #define HEADS_BY_LEVEL                                                                             \
 	END_STEPS " SELECT ruststream_head.id, NULL::pg_catalog.text,"                                 \
 			  " ruststream_series.series, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"    \
-			  " ELSE ruststream_head.due END FROM ruststream_series LEFT JOIN LATERAL ("           \
-			  "SELECT ruststream_series.id, ruststream_series.due WHERE NOT " WAITS                \
-			  " UNION ALL (",                                                                      \
+			  " ELSE ruststream_head.due END, ruststream_head.published, ruststream_head.xid"      \
+			  " FROM ruststream_series LEFT JOIN LATERAL ("                                        \
+			  "SELECT ruststream_series.id, " STEP_ARRIVAL " WHERE NOT " WAITS " UNION ALL (",     \
 		BY_LEVEL(OF_DUE_HEAD, OF_SERIES, LEVELS(OF_SERIES, ""), ONE),                              \
-		") LIMIT 1) AS ruststream_head (id, due) ON true" LIMIT
+		") LIMIT 1) AS ruststream_head (id, due, published, xid) ON true" LIMIT
 
 #define WALK(first) "WITH RECURSIVE ", STEPS(first, ""), FIRST_ROWS
 #define WALK_GROUPS(first)                                                                         \

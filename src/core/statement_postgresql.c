@@ -34,17 +34,21 @@
 #define TURN_ORDER IN_CLAIM_ORDER(KEY_FIRST)
 #define TURN_COLUMNS                                                                               \
 	"ruststream_row.{id}, ruststream_row.{partition_key}"                                          \
-	"[locked_until:, ruststream_row.{locked_until}][retry_after:, ruststream_row.{retry_after}]"
+	"[locked_until:, ruststream_row.{locked_until}][retry_after:, ruststream_row.{retry_after}]"   \
+	"[published_at:, ruststream_row.{published_at}], ruststream_row.xmin"
 
 /*
  * The first due row of the next partition key that has one.  If 20 rows wait, this is the last of
  * them instead, because RS_OP_SERIES passes many such rows more cheaply.
+ *
+ * The window has no ORDER BY, which is expensive to start.  It counts in the order of the index
+ * scan, and another order would only change when the search gives up.
  */
 #define NEXT_TURN(which)                                                                           \
-	"SELECT ruststream_row.{id}, ruststream_row.{partition_key}, " DUE_TIME                        \
-	" FROM (SELECT " TURN_COLUMNS "[retry_after:, pg_catalog.row_number() OVER (" TURN_ORDER       \
-	" ROWS UNBOUNDED PRECEDING) AS ruststream_number] FROM {table} AS ruststream_row{}" READ_GROUP \
-		UNPROCESSED which TURN_ORDER " OFFSET 0)"                                                  \
+	"SELECT ruststream_row.{id}, ruststream_row.{partition_key}, " ARRIVAL                         \
+	" FROM (SELECT " TURN_COLUMNS "[retry_after:, pg_catalog.row_number() OVER"                    \
+	" (ROWS UNBOUNDED PRECEDING) AS ruststream_number] FROM {table} AS "                           \
+	"ruststream_row{}" READ_GROUP UNPROCESSED which TURN_ORDER " OFFSET 0)"                        \
 	" AS ruststream_row{}[retry_after:" WHERE " (ruststream_row.ruststream_number"                 \
 	" OPERATOR(pg_catalog.>=) 20 OR (ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now)"    \
 	" IS NOT TRUE)]" UNLEASED NOT_LISTED " LIMIT 1"
@@ -53,19 +57,22 @@
 #define SECOND_TURN                                                                                \
 	NEXT_TURN(WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) ruststream_turn.key")
 #define LOOSE_TURN                                                                                 \
-	FIND((CANDIDATE ", NULL::pg_catalog.timestamptz", OF_NO_KEY, TURN_ORDER, " LIMIT 1"), "")
+	FIND((CANDIDATE                                                                                \
+		  ", NULL::pg_catalog.timestamptz, NULL::pg_catalog.timestamptz, NULL::pg_catalog.xid",    \
+		  OF_NO_KEY, TURN_ORDER, " LIMIT 1"),                                                      \
+		 "")
 #define TURNS(first)                                                                               \
-	"WITH RECURSIVE ruststream_turn (id, key, due) AS ((" first ") UNION ALL"                      \
+	"WITH RECURSIVE ruststream_turn (id, key, due, published, xid) AS ((" first ") UNION ALL"      \
 	" SELECT ruststream_next.* FROM ruststream_turn CROSS JOIN LATERAL (" SECOND_TURN ")"          \
 	" AS ruststream_next WHERE (ruststream_turn.due OPERATOR(pg_catalog.>) :now) IS NOT TRUE)"     \
-	" SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key, ruststream_turn.due"  \
-	" FROM ruststream_turn UNION ALL (" LOOSE_TURN ") LIMIT :limit"
+	" SELECT id, NULL::pg_catalog.text, key, due, published, xid FROM ruststream_turn UNION ALL "  \
+	"(" LOOSE_TURN ") LIMIT :limit"
 
 /* Reading ten rows takes about as long as a step of TURNS. */
 #define NEAR_ROWS                                                                                  \
 	FIND((TURN_COLUMNS, KEYS_BEHIND, TURN_ORDER, " LIMIT :limit OPERATOR(pg_catalog.*) 10"), "")
 #define NEAR_TURNS                                                                                 \
-	"SELECT DISTINCT ON (ruststream_row.{partition_key}) " CANDIDATE ", " DUE_TIME                 \
+	"SELECT DISTINCT ON (ruststream_row.{partition_key}) " CANDIDATE ", " ARRIVAL                  \
 	" FROM (" NEAR_ROWS ")"                                                                        \
 	" AS ruststream_row{}" DUE UNLEASED NOT_LISTED                                                 \
 	" ORDER BY ruststream_row.{partition_key} LIMIT :limit"
@@ -291,27 +298,15 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_GROUPS_BEHIND] = {.statements = {""}, .series = FIFO},
 
 	/*
-	 * SELECT (SELECT ruststream_row."id" FROM .. ORDER BY ruststream_row."id" DESC LIMIT 1),
-	 *     ruststream_row."partition_key"
-	 * FROM .. WHERE .. ORDER BY ruststream_row."partition_key" DESC LIMIT 1
-	 */
-	[RS_OP_CUTOFF] =
-		{.statements = {"SELECT (SELECT ruststream_row.{id} FROM {table} AS ruststream_row"
-						" ORDER BY ruststream_row.{id} DESC LIMIT 1), " SERIES OF_ALL_SERIES
-							ANY_SERIES " ORDER BY " SERIES " DESC LIMIT 1"},
-		 .series = FIFO | KEYS},
-
-	/*
 	 * A candidate for each partition key in the order of the keys, and then a row without a key.
 	 * If a candidate is not due, the statement has given up, and the later keys are missing.
 	 *
-	 * WITH RECURSIVE ruststream_turn (id, key, due) AS (
+	 * WITH RECURSIVE ruststream_turn (id, key, due, published, xid) AS (
 	 *     (.. the first due row of the first key ..)
 	 *     UNION ALL SELECT ruststream_next.* FROM ruststream_turn
 	 *     CROSS JOIN LATERAL (.. the first due row after that key ..) AS ruststream_next
 	 *     WHERE .. ruststream_turn is due ..)
-	 * SELECT ruststream_turn.id, NULL::pg_catalog.text, ruststream_turn.key, ruststream_turn.due
-	 * FROM ruststream_turn
+	 * SELECT id, NULL::pg_catalog.text, key, due, published, xid FROM ruststream_turn
 	 * UNION ALL (.. the first row without a key, even if it is not due ..)
 	 * LIMIT :limit
 	 */

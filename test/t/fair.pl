@@ -80,10 +80,11 @@ SQL
 	is($ask->("SELECT count(*) FROM log WHERE key = 'large' AND n < (SELECT max(n) FROM log WHERE key <> 'large')"),
 		9, "$edition, $form: a worker gives the large tenant one turn per round");
 
-	# Each session sees one more rising key.  The old key arrives behind the position.
+	# Each session sees one more rising key.  The old key arrives behind the position.  Only xmin shows which rows are new.
 	$ask->(<<'SQL');
 TRUNCATE log;
 SELECT ruststream.create_queue('rising', partition_key => true);
+ALTER TABLE rising ALTER published_at DROP DEFAULT, ALTER id SET INCREMENT -1 RESTART 100;
 INSERT INTO rising (partition_key) VALUES ('11'), ('12'), ('99');
 CREATE FUNCTION note_rising(task rising) RETURNS void LANGUAGE sql AS 'INSERT INTO log (key) VALUES (task.partition_key)';
 SELECT ruststream.subscribe('rising', 'rising', 'note_rising', workers => 0, fair => true);

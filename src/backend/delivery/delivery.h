@@ -230,6 +230,9 @@ extern void rs_parking_values(const rs_policy *policy, TimestampTz due, RsValues
 /* Check the type of a result's column, and copy its value, even from a TOAST table. */
 extern Datum rs_fetch(int row, int column, Oid type, bool *isnull);
 
+/* Read the due time, published_at and xmin from a row of RS_OP_TURNS, RS_OP_SERIES or the like. */
+extern void rs_read_arrival(int row, RsClaimedRow *head);
+
 /* Return a value as its type prints it, in the current context. */
 extern char *rs_datum_text(Datum value, Oid type);
 
@@ -429,15 +432,11 @@ extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, cons
 
 /* ---------------------------------------------------------------- cutoff.c */
 
-/* Return the present cutoff, with its values in "context".  It is not set if there is no series. */
-extern RsCutoff rs_take_cutoff(RsEngine *engine, MemoryContext context);
+/* Return the present moment as a cutoff. */
+extern RsCutoff rs_take_cutoff(void);
 
 /* Return true if the cutoff is set, and a row of a series has arrived or come due after it. */
-extern bool rs_is_after_cutoff(const RsQueue *queue, const RsClaimedRow *row,
-							   const RsCutoff *cutoff);
-
-/* Compare two values of a role's column in the order of its index. */
-extern int rs_compare_values(const RsQueue *queue, rs_role role, Datum left, Datum right);
+extern bool rs_is_after_cutoff(const RsClaimedRow *row, const RsCutoff *cutoff);
 
 /* ------------------------------------------------------------------ fair.c */
 

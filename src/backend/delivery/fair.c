@@ -43,12 +43,6 @@
 /* After a plain scan has found too few keys, this many portions use only the skip scan. */
 #define SKIP_SCANS 16
 
-/*
- * Taking a cutoff costs a statement, and a round over few keys has only a few claims.  So a round
- * uses the start of the previous one for this many claims, or until it meets a new row.
- */
-#define INHERITED_CLAIMS 32
-
 typedef struct Ring
 {
 	RsClaim *claim;
@@ -229,16 +223,15 @@ take_all(Ring *ring)
 static void
 remove_late_rows(Ring *ring, Portion *portion)
 {
-	const RsQueue *queue = &ring->claim->engine->subscription->queue;
 	int kept = 0;
 
 	for (int i = 0; i < portion->count; i++)
 	{
 		const RsDelivery *candidate = &portion->rows[i];
 
-		if (!rs_is_after_cutoff(queue, &candidate->row, &ring->round.start))
+		if (!rs_is_after_cutoff(&candidate->row, &ring->round.start))
 			ring->is_ending = false;
-		if (ring->is_ending && rs_is_after_cutoff(queue, &candidate->row, &ring->round.end))
+		if (ring->is_ending && rs_is_after_cutoff(&candidate->row, &ring->round.end))
 			ring->wrap_until = key_of(candidate);
 		else
 			portion->rows[kept++] = *candidate;
@@ -336,44 +329,28 @@ fill_up(Ring *ring, RsDelivery *row)
 	PG_END_TRY();
 }
 
-/*
- * Compute the round after each turn of the claim.  rs_pass_turns cannot do that, because it may run
- * outside a transaction.
- */
+/* Compute the round after each turn of the claim, for rs_pass_turns. */
 static void
 list_rounds(const Ring *ring)
 {
 	RsClaim *claim = ring->claim;
 	RsEngine *engine = claim->engine;
 	RsRound round = ring->round;
-	RsCutoff now = {0};
 
 	claim->rounds = MemoryContextAlloc(engine->claim_context, sizeof(RsRound) * (ring->found + 1));
 	claim->rounds[0] = round;
-	if (round.inherited_claims > 0 && --round.inherited_claims == 0)
-		round.start.is_set = false;
 	for (int i = 0; i < ring->found; i++)
 	{
 		const RsClaimedRow *row = &claim->deliveries[i].row;
 
 		if (i >= ring->in_round || !row->has_series)
-		{
-			round.inherited_claims = INHERITED_CLAIMS;
-			round.end.is_set = false;
-		}
-		else if (round.start.is_set &&
-				 !rs_is_after_cutoff(&engine->subscription->queue, row, &round.start))
+			round.start.is_set = round.end.is_set = false;
+		else if (!round.start.is_set)
+			round.start = rs_take_cutoff();
+		else if (!rs_is_after_cutoff(row, &round.start))
 			round.end.is_set = false;
 		else if (!round.end.is_set)
-		{
-			if (!now.is_set)
-				now = rs_take_cutoff(engine, engine->claim_context);
-			if (round.start.is_set && round.inherited_claims == 0)
-				round.end = now;
-			else
-				round.start = now;
-			round.inherited_claims = 0;
-		}
+			round.end = rs_take_cutoff();
 		round.last_turn = key_of(&claim->deliveries[i]);
 		claim->rounds[i + 1] = round;
 	}

@@ -231,7 +231,21 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	MemoryContextSwitchTo(save);
 }
 
-/* Read a candidate's id, its keys and any due time, and compute the locks of the keys. */
+void
+rs_read_arrival(int row, RsClaimedRow *head)
+{
+	Datum columns[6]; /* the id, the lock key and the series come first */
+	bool nulls[lengthof(columns)];
+
+	Assert(SPI_tuptable->tupdesc->natts == lengthof(columns));
+	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
+	head->was_delayed = !nulls[3];
+	head->due = nulls[3] ? 0 : DatumGetTimestampTz(columns[3]);
+	head->published_at = nulls[4] ? DT_NOBEGIN : DatumGetTimestampTz(columns[4]);
+	head->xmin = DatumGetTransactionId(columns[5]);
+}
+
+/* Read a candidate's id, its keys and any times, and compute the locks of the keys. */
 static void
 read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 {
@@ -242,10 +256,7 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 	candidate->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
 	candidate->lock.guard.count = 0;
 	if (SPI_tuptable->tupdesc->natts > 3)
-	{
-		candidate->row.due = DatumGetTimestampTz(rs_fetch(row, 4, TIMESTAMPTZOID, &isnull));
-		candidate->row.was_delayed = !isnull;
-	}
+		rs_read_arrival(row, &candidate->row);
 	key = rs_fetch(row, 2, TEXTOID, &isnull);
 	if (!isnull)
 	{

@@ -367,32 +367,6 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
 		   strcmp(TextDatumGetCString(group), subscription->dead_letter_group) == 0;
 }
 
-/* Return true if the head in this row of the walk's result must wait for the next pass. */
-static bool
-is_late(const RsEngine *engine, int row, Datum series, TimestampTz due)
-{
-	const RsQueue *queue = &engine->subscription->queue;
-	RsClaimedRow head = {.has_series = true, .series = series, .was_delayed = due != 0, .due = due};
-	bool isnull;
-
-	head.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
-	Assert(!isnull);
-	return rs_is_after_cutoff(queue, &head, &engine->series.list->cutoff);
-}
-
-static void
-drop_cutoff(RsEngine *engine)
-{
-	RsSeriesList *list = engine->series.list;
-
-	if (!list->cutoff.is_set)
-		return;
-	list->cutoff.is_set = false;
-	free_name(list, (NullableDatum){.value = list->cutoff.series});
-	if (!engine->id_type.byval)
-		pfree(DatumGetPointer(list->cutoff.id));
-}
-
 /*
  * Read the next portion, and return the number of its series that may have a row to take.  Those
  * that the list lacks become its next series, and *added is their number.
@@ -435,12 +409,13 @@ walk_on(RsClaim *claim, bool may_scan, int *added)
 	{
 		bool isnull;
 		NullableDatum series = {.value = rs_fetch(i, 3, list->type, &isnull)};
-		TimestampTz time = DatumGetTimestampTz(rs_fetch(i, 4, TIMESTAMPTZOID, &isnull));
+		RsClaimedRow head = {.has_series = true};
 
-		if (time > DatumGetTimestampTz(values.value[RS_PARAM_NOW]))
-			rs_note_due(&claim->outlook, time);
+		rs_read_arrival(i, &head);
+		if (head.due > DatumGetTimestampTz(values.value[RS_PARAM_NOW]))
+			rs_note_due(&claim->outlook, head.due);
 		else if (!is_of_dead_letters(engine->subscription, series.value) &&
-				 !is_late(engine, i, series.value, time))
+				 !rs_is_after_cutoff(&head, &list->cutoff))
 		{
 			due++;
 			*added += add_series(engine, *added, series);
@@ -524,9 +499,9 @@ search_series(Search *search)
 		has_begun |= !list->has_cursor;
 		/* A search that cannot begin another pass must not leave any series to it. */
 		if (has_begun)
-			drop_cutoff(engine);
+			list->cutoff.is_set = false;
 		else if (!list->cutoff.is_set)
-			list->cutoff = rs_take_cutoff(engine, engine->subscription->context);
+			list->cutoff = rs_take_cutoff();
 		due = walk_on(search->claim, has_tried_all || list->count == 0, &added);
 		in_vain += search->found > 0 && due == 0;
 		try_list(search, has_tried_all ? added : list->count);
@@ -607,7 +582,10 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 											   engine->id_type.byval, engine->id_type.length)))
 			row++;
 		if (row < found)
+		{
 			set_series(engine, &deliveries[row], keys[i]);
+			deliveries[row].row.xmin = locked[i]->row.xmin;
+		}
 		else
 			rs_guard_release(&locked[i]->lock.guard, false);
 	}
@@ -630,10 +608,13 @@ try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 	for (int i = 0; i < count && search->found < search->limit; i++)
 	{
 		const RsClaimedRow *row = &candidates[i]->row;
+		int before = search->found;
 
 		if (row->has_series || !has_tried_loose)
 			(void) try_series(search,
 							  (NullableDatum){.value = row->series, .isnull = !row->has_series});
+		if (search->found > before)
+			search->deliveries[before].row.xmin = row->xmin;
 		has_tried_loose |= !row->has_series;
 	}
 }

@@ -30,6 +30,7 @@
 
 #include "catalog/pg_type_d.h"
 #include "utils/datum.h"
+#include "utils/typcache.h"
 
 /* A claim compares each row that it reads with each listed row. */
 #define MAX_LISTED 1000
@@ -60,7 +61,10 @@ rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right)
 		return left.priority < right.priority ? -1 : 1;
 	if (left.due != right.due)
 		return left.due < right.due ? -1 : 1;
-	return rs_compare_values(queue, RS_ROLE_ID, left.id, right.id);
+	return DatumGetInt32(FunctionCall2Coll(
+		&lookup_type_cache(queue->type[RS_ROLE_ID], TYPECACHE_CMP_PROC_FINFO)->cmp_proc_finfo,
+		TupleDescAttr(queue->shape, queue->attnum[RS_ROLE_ID] - 1)->attcollation, left.id,
+		right.id));
 }
 
 static int

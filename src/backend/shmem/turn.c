@@ -19,20 +19,14 @@
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 
-typedef struct ValueType
-{
-	Oid oid;
-	int16 length;
-	bool byval;
-} ValueType;
-
 typedef struct OwnTurn
 {
 	int32 subscription;
 	uint64 version; /* of the shared position that this process saw last */
-	ValueType key_type;
-	ValueType id_type;
-	StringInfoData round; /* an RsRound, and then its values; empty if no key had a turn yet */
+	Oid key_type;
+	int16 key_length;
+	bool key_byval;
+	StringInfoData round; /* an RsRound, and then its key; empty if no key had a turn yet */
 } OwnTurn;
 
 static OwnTurn *
@@ -62,63 +56,25 @@ own_turn(const RsSubscription *subscription)
 	return own;
 }
 
-/* If a column has another type now, begin a new round. */
-static void
-update_type(OwnTurn *own, ValueType *type, Oid current)
-{
-	if (type->oid == current)
-		return;
-	get_typlenbyval(current, &type->length, &type->byval);
-	type->oid = current;
-	own->round.len = 0;
-}
-
-static void
-write_value(OwnTurn *own, const ValueType *type, Datum value, bool isnull)
-{
-	int size = (int) datumEstimateSpace(value, isnull, type->byval, type->length);
-	char *bytes;
-
-	enlargeStringInfo(&own->round, size);
-	bytes = own->round.data + own->round.len;
-	datumSerialize(value, isnull, type->byval, type->length, &bytes);
-	own->round.len += size;
-}
-
-static void
-write_cutoff(OwnTurn *own, const RsCutoff *cutoff)
-{
-	if (!cutoff->is_set)
-		return;
-	write_value(own, &own->id_type, cutoff->id, false);
-	write_value(own, &own->key_type, cutoff->series, false);
-}
-
-static void
-read_cutoff(char **bytes, RsCutoff *cutoff)
-{
-	bool isnull;
-
-	if (!cutoff->is_set)
-		return;
-	cutoff->id = datumRestore(bytes, &isnull);
-	cutoff->series = datumRestore(bytes, &isnull);
-}
-
 RsRound
 rs_turn_get(const RsSubscription *subscription, MemoryContext context)
 {
 	RsSharedTurn *shared = rs_stats_turn();
 	OwnTurn *own = own_turn(subscription);
 	RsRound round = {.last_turn.isnull = true};
+	Oid key_type = subscription->queue.type[RS_ROLE_PARTITION_KEY];
 
-	update_type(own, &own->key_type, subscription->queue.type[RS_ROLE_PARTITION_KEY]);
-	update_type(own, &own->id_type, subscription->queue.type[RS_ROLE_ID]);
+	/* If the column has another type now, begin a new round. */
+	if (own->key_type != key_type)
+	{
+		get_typlenbyval(key_type, &own->key_length, &own->key_byval);
+		own->key_type = key_type;
+		own->round.len = 0;
+	}
 	if (shared != NULL)
 	{
 		SpinLockAcquire(&shared->mutex);
-		if (shared->version != own->version && shared->key_type == own->key_type.oid &&
-			shared->id_type == own->id_type.oid)
+		if (shared->version != own->version && shared->key_type == own->key_type)
 		{
 			memcpy(own->round.data, shared->round, shared->size);
 			own->round.len = shared->size;
@@ -131,11 +87,9 @@ rs_turn_get(const RsSubscription *subscription, MemoryContext context)
 		MemoryContext save = MemoryContextSwitchTo(context);
 		char *bytes = own->round.data + sizeof(RsRound);
 
-		/* The Datums in this copy may point into another process, so replace them. */
+		/* The key in this copy may point into another process, so replace it. */
 		memcpy(&round, own->round.data, sizeof(RsRound));
 		round.last_turn.value = datumRestore(&bytes, &round.last_turn.isnull);
-		read_cutoff(&bytes, &round.start);
-		read_cutoff(&bytes, &round.end);
 		MemoryContextSwitchTo(save);
 	}
 	return round;
@@ -146,23 +100,23 @@ rs_turn_set(const RsSubscription *subscription, const RsRound *round)
 {
 	RsSharedTurn *shared = rs_stats_turn();
 	OwnTurn *own = own_turn(subscription);
-	ValueType key_type = own->key_type;
+	NullableDatum key = round->last_turn;
+	Size size = sizeof(RsRound) +
+				datumEstimateSpace(key.value, key.isnull, own->key_byval, own->key_length);
+	char *bytes;
 
-	/* If memory runs out halfway, the missing type makes rs_turn_get discard the bytes. */
-	own->key_type.oid = InvalidOid;
 	resetStringInfo(&own->round);
-	appendBinaryStringInfo(&own->round, (const char *) round, sizeof(RsRound));
-	write_value(own, &key_type, round->last_turn.value, round->last_turn.isnull);
-	write_cutoff(own, &round->start);
-	write_cutoff(own, &round->end);
-	own->key_type = key_type;
+	enlargeStringInfo(&own->round, (int) size);
+	memcpy(own->round.data, round, sizeof(RsRound));
+	bytes = own->round.data + sizeof(RsRound);
+	datumSerialize(key.value, key.isnull, own->key_byval, own->key_length, &bytes);
+	own->round.len = (int) size;
 	if (shared == NULL || own->round.len > RS_TURN_BYTES)
 		return;
 	SpinLockAcquire(&shared->mutex);
 	memcpy(shared->round, own->round.data, own->round.len);
 	shared->size = own->round.len;
-	shared->key_type = own->key_type.oid;
-	shared->id_type = own->id_type.oid;
+	shared->key_type = own->key_type;
 	own->version = ++shared->version;
 	SpinLockRelease(&shared->mutex);
 }

@@ -12,13 +12,12 @@
 
 #include "storage/spin.h"
 
-/* The last id and the last FIFO group or partition key at some time.  See delivery/cutoff.c. */
+/* A moment that separates earlier rows from later ones.  See delivery/cutoff.c. */
 typedef struct RsCutoff
 {
 	bool is_set;
+	TransactionId next_xid;
 	TimestampTz time;
-	Datum id;
-	Datum series;
 } RsCutoff;
 
 /* How far a round over the partition keys has come.  delivery/fair.c explains the cutoffs. */
@@ -26,12 +25,11 @@ typedef struct RsRound
 {
 	NullableDatum last_turn; /* NULL: the rows without a key, or no turn at all */
 	RsCutoff start;          /* the rows after it are new */
-	int inherited_claims;    /* if "start" is from an earlier round: the claims that it may serve */
 	RsCutoff end;            /* the rows after it wait for the next round */
 } RsRound;
 
-/* Room for a round with three keys of 1,000 bytes, and two ids. */
-#define RS_TURN_BYTES 3328
+/* Room for a round with a key of 1,000 bytes. */
+#define RS_TURN_BYTES 1088
 
 /* The mutex guards all members. */
 typedef struct RsSharedTurn
@@ -39,7 +37,6 @@ typedef struct RsSharedTurn
 	slock_t mutex;
 	uint64 version; /* counts the changes */
 	Oid key_type;   /* InvalidOid: no key had a turn yet */
-	Oid id_type;
 	int size;
 	char round[RS_TURN_BYTES]; /* a serialized RsRound */
 } RsSharedTurn;

@@ -4,12 +4,23 @@
  * The keys form a ring, in the order of their index.  The rows without a key are one more member, after the last key.
  * The position in that ring is a memo, so it holds for all sessions.  It moves with the commit of a claim.
  *
- * A round must end even if new keys keep arriving ahead of the position.  So it has two cutoffs, each of which is the
- * last id, the last key and the time.  A row after the first cutoff is new.  When a new row gets a turn, the round
+ * A round must end even if new keys keep arriving ahead of the position.  So it has two cutoffs, which
+ * src/backend/delivery/cutoff.c explains.  A row after the first one is new.  When a new row gets a turn, the round
  * takes the second one.  Rows after that are late, and wait for the next round, unless an old row gets a turn first.
- * The array "cutoffs" has the types of the id and the key, and then these six values, as far as they were taken.
+ * The array "cutoffs" has the time and the next transaction id of each, as far as they were taken.
  * Without "fair", a pass over the FIFO groups or partition keys ends in the same way.
  */
+
+-- Return true if a row's xmin is between a full transaction id and the end of the snapshot.  xmin has only 32 bits.
+CREATE OR REPLACE FUNCTION ruststream_internal.is_written_since(row_xmin xid, since bigint)
+RETURNS boolean
+LANGUAGE plpgsql STABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN since + ((row_xmin::text::bigint - since) & 4294967295)
+		< pg_snapshot_xmax(pg_current_snapshot())::text::bigint;
+END $$;
 
 -- Return the key that had the last turn, followed by the cutoffs.  The key is NULL for the rows without a key, or if
 -- its column has another type now.
@@ -65,7 +76,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 WITH step (template) AS (SELECT $template$
 			SELECT q.{series}, true {due}, {is_new}, {is_late} INTO series, is_due, is_new, is_late FROM (
-				SELECT q.{id}, q.{series} [[lease: , q.{locked_until}]] [[retry_after: , q.{retry_after},
+				SELECT q.{id}, q.{series}, q.xmin [[published_at: , q.{published_at}]]
+					[[lease: , q.{locked_until}]] [[retry_after: , q.{retry_after},
 					row_number() OVER (ORDER BY q.{series}, {order} ROWS UNBOUNDED PRECEDING) AS ruststream_number]]
 				FROM {table} AS q WHERE {own_rows} AND q.{series} %s ORDER BY q.{series}, {order} OFFSET 0) AS q
 			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 20]]) {free} {not_skipped} LIMIT 1;$template$),

@@ -584,6 +584,10 @@ DECLARE
 		aside_ids text[], start ruststream_internal.position, last_series text, running pg_catalog.text[],
 		may_wrap boolean, may_pause boolean, busy bigint[], path text, cutoffs text[] DEFAULT NULL)
 		RETURNS SETOF ruststream_internal.delivery' || planned;
+	-- The row is due, and has arrived or come due after a cutoff.
+	is_after_cutoff pg_catalog.text := '([[retry_after: q.{retry_after} > %1$s OR]]
+		[[published_at: CASE WHEN q.{published_at} <= now THEN q.{published_at} > %1$s ELSE]]
+			ruststream_internal.is_written_since(q.xmin, %2$s) [[published_at: END]]) {due}';
 	-- The pieces that several templates use.  A piece may use later ones.
 	pieces pg_catalog.text[] := ARRAY[
 		['use_path', $template$path := set_config('search_path', path, true);$template$],
@@ -608,26 +612,21 @@ DECLARE
 		['refuse_twin', $template$[[id_may_repeat:
 			PERFORM ruststream_internal.operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
-		-- fair.sql explains the cutoffs.  They are void if a column has another type now.
-		['check_cutoffs', 'IF first IS NULL OR cutoffs[1] <> {cutoff_types} THEN
+		-- fair.sql explains the cutoffs.  After a restore, they can have the transaction ids of another server.
+		['check_cutoffs', 'IF first IS NULL OR cutoffs[2]::int8 > {next_xid} THEN
 			cutoffs := NULL;
 		END IF;'],
-		['is_new', '(q.{id} > cutoffs[2]::{id_type} OR q.{series} > cutoffs[3]::{series_type}
-			[[retry_after: OR q.{retry_after} > cutoffs[4]::timestamptz {due}]]) IS TRUE'],
-		['is_late', '(q.{id} > cutoffs[5]::{id_type} OR q.{series} > cutoffs[6]::{series_type}
-			[[retry_after: OR q.{retry_after} > cutoffs[7]::timestamptz]]) {due}'],
+		['is_new', format(is_after_cutoff, 'cutoffs[1]::timestamptz', 'cutoffs[2]::int8')],
+		['is_late', format(is_after_cutoff, 'cutoffs[3]::timestamptz', 'cutoffs[4]::int8')],
 		['note_turn', 'IF has_wrapped OR first IS NULL THEN
 				cutoffs := NULL;
-			ELSIF cutoffs[2] IS NOT NULL AND NOT is_new THEN
-				cutoffs := cutoffs[:4];
-			ELSIF cutoffs[5] IS NULL THEN
-				cutoffs := ARRAY[ {cutoff_types} ] || cutoffs[2:4] || (
-					SELECT ARRAY[ (SELECT q.{id} FROM {table} AS q ORDER BY q.{id} DESC LIMIT 1)::text,
-						concat(q.{series}), ruststream_internal.utc_json(now)::text ]
-					FROM {table} AS q WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series} DESC LIMIT 1);
+			ELSIF cutoffs[1] IS NOT NULL AND is_new IS NOT TRUE THEN
+				cutoffs := cutoffs[:2];
+			ELSIF cutoffs[3] IS NULL THEN
+				cutoffs := cutoffs || ARRAY[ ruststream_internal.utc_json(now)::text, {next_xid}::text ];
 			END IF;
 			candidate.cutoffs := cutoffs;'],
-		['cutoff_types', 'ROW(pg_typeof(skipped)::pg_catalog.oid, pg_typeof(series)::pg_catalog.oid)::text'],
+		['next_xid', 'pg_snapshot_xmax(pg_current_snapshot())::text::int8'],
 		-- A step passes any number of waiting rows of one series, so it can be cheaper than a jump.
 		['pass_waiting', 'waiting := waiting + 1;
 			IF waiting >= 5 THEN
