@@ -69,5 +69,9 @@ SELECT ruststream.create_queue('fifo', 'lease', groups => true, fifo => true);
 SELECT ruststream.subscribe('fifo', 'fifo', NULL, group_name => '*', lease => '1 h');
 INSERT INTO fifo (group_name, priority, retry_after) TABLE task UNION ALL VALUES ('3000', NULL::int, '2000-01-01'::timestamptz);
 SELECT claims('fifo'), claims('fifo', 10);
+-- Each group comes due earlier than the one before it.
+TRUNCATE fifo;
+INSERT INTO fifo (group_name, retry_after) SELECT i, now() + (1900 - i) * interval '1 h' FROM generate_series(1000, 1900) AS i;
+SELECT claims('fifo');
 
 DROP SCHEMA rs_plans_delayed CASCADE;

@@ -219,7 +219,7 @@ static const char *const take_key_payload_by_level[] =
  *
  * FIFO groups have no such index, so each jump scans, and RS_OP_GROUPS does without jumps.  Only
  * this statement tells the worker when the next group comes due.  So the scan also stops at
- * each group that comes due earlier than all groups before it.
+ * each group that comes due earlier than all groups before it, and than :until if that is set.
  *
  * WITH RECURSIVE
  * ruststream_few_undelayed AS (.. the keys of the first 101 undelayed rows ..),
@@ -241,7 +241,7 @@ static const char *const take_key_payload_by_level[] =
 #define AFTER_STEP AFTER("ruststream_series.series")
 #define FIRST_ROW(which)                                                                           \
 	"(SELECT " SERIES ", ruststream_row.{id}, " ARRIVAL OF_ALL_SERIES which SERIES_ORDER " LIMIT " \
-																						 "1)"
+	"1)"
 #define FIRST_SERIES(rows, order) "(SELECT " SERIES rows order " LIMIT 1)"
 #define BY_SERIES " ORDER BY " SERIES
 
@@ -277,7 +277,8 @@ static const char *const take_key_payload_by_level[] =
 #define JUMPS "(" WAITING " OPERATOR(pg_catalog.>=) 5)"
 
 /* The next series with an undelayed row is the bound at which the second search can end. */
-#define DUE_EARLIER WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<) " EARLIEST
+#define DUE_EARLIER                                                                                \
+	WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<) LEAST(:until, " EARLIEST ")"
 #define SCAN_COME_DUE(which)                                                                       \
 	FIRST_SERIES(OF_ALL_SERIES AFTER_STEP which "[fifo:" DUE_EARLIER "][!fifo:" COME_DUE "]",      \
 				 SERIES_ORDER)

@@ -67,6 +67,13 @@
 /* After a claim has ended short of rows: the number of claims that rest, per portion in vain. */
 #define RESTING_CLAIMS 64
 
+/*
+ * A jump over FIFO groups stops at each group that comes due earlier than those before it.  If due
+ * times fall as names rise, that is every group.  So after a portion that consists mostly of such
+ * stops, the search looks only this far ahead, and the worker searches again at that time.
+ */
+#define SHORT_LOOK_AHEAD USECS_PER_SEC
+
 /* The list has room for all series of a claim, because the next claim may return to them. */
 #define MAX_KNOWN (RS_MAX_GUARDS + 2 * PORTION)
 
@@ -232,8 +239,9 @@ typedef struct Search
 	RsDelivery *deliveries;
 	int limit;
 	int found;
-	bool has_loose; /* the search has taken rows that belong to no series */
-	bool rests;     /* see RsSeriesList.rest */
+	bool has_loose;      /* the search has taken rows that belong to no series */
+	bool rests;          /* see RsSeriesList.rest */
+	bool has_many_stops; /* see SHORT_LOOK_AHEAD */
 } Search;
 
 static bool
@@ -375,14 +383,16 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
  * rows for the claim.
  */
 static int
-walk_on(RsClaim *claim, bool may_scan, int *added)
+walk_on(Search *search, bool may_scan, int *added)
 {
 	static const rs_operation operations[2][2] = {{RS_OP_GROUPS, RS_OP_GROUPS_BEHIND},
 												  {RS_OP_SERIES, RS_OP_SERIES_BEHIND}};
+	RsClaim *claim = search->claim;
 	RsEngine *engine = claim->engine;
 	RsSeriesList *list = engine->series.list;
 	const rs_table *table = &engine->subscription->queue.table;
 	int due = 0;
+	int waiting = 0;
 	RsValues values;
 	bool jumps = may_scan || !table->fifo;
 	bool is_behind = list->has_cursor && !list->cursor.isnull;
@@ -400,6 +410,13 @@ walk_on(RsClaim *claim, bool may_scan, int *added)
 		rs_value_set(&values, rs_series_parameter(table), list->cursor.value);
 	else if (!list->has_cursor && rs_table_series(table) == RS_SERIES_PARTITION_KEY)
 		*added = due = add_series(engine, 0, (NullableDatum){.isnull = true});
+	if (search->has_many_stops)
+	{
+		TimestampTz until = DatumGetTimestampTz(values.value[RS_PARAM_NOW]) + SHORT_LOOK_AHEAD;
+
+		rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(until));
+		rs_note_due(&claim->outlook, until);
+	}
 
 	found = (int) rs_query(engine->plans, operations[jumps][is_behind], &values);
 	if (list->has_cursor)
@@ -413,7 +430,10 @@ walk_on(RsClaim *claim, bool may_scan, int *added)
 
 		rs_read_arrival(i, &head);
 		if (head.due > DatumGetTimestampTz(values.value[RS_PARAM_NOW]))
+		{
+			waiting++;
 			rs_note_due(&claim->outlook, head.due);
+		}
 		else if (!is_of_dead_letters(engine->subscription, series.value) &&
 				 !rs_is_after_cutoff(&head, &list->cutoff))
 		{
@@ -429,6 +449,7 @@ walk_on(RsClaim *claim, bool may_scan, int *added)
 		free_name(list, series);
 	}
 	SPI_freetuptable(SPI_tuptable);
+	search->has_many_stops |= table->fifo && jumps && waiting > PORTION / 2;
 	list->turns = due > 0 ? due : REST;
 	return due;
 }
@@ -502,7 +523,7 @@ search_series(Search *search)
 			list->cutoff.is_set = false;
 		else if (!list->cutoff.is_set)
 			list->cutoff = rs_take_cutoff();
-		due = walk_on(search->claim, has_tried_all || list->count == 0, &added);
+		due = walk_on(search, has_tried_all || list->count == 0, &added);
 		in_vain += search->found > 0 && due == 0;
 		try_list(search, has_tried_all ? added : list->count);
 		has_tried_all = true;
