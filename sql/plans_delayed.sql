@@ -55,6 +55,15 @@ UPDATE leased SET retry_after = '2000-01-01' WHERE partition_key = '20005';
 ANALYZE leased, locked;
 TABLE both_forms;
 
+-- Such a backlog needs no scan of the index, which long keys make large.  Each of its rows is in
+-- another block, so a claim must not list them twice.
+TRUNCATE leased;
+ALTER INDEX leased_partition_key_priority_retry_after_id_idx SET (fillfactor = 10);
+ALTER TABLE leased SET (fillfactor = 20);
+INSERT INTO leased (partition_key, retry_after)
+SELECT CASE WHEN i % 6 = 0 THEN '25' ELSE rpad(i::text, 400) END, now() + i % 6 * interval '1 day' FROM generate_series(1000, 3999) AS i;
+SELECT claims('leased');
+
 -- A table without priorities, whose keys are not text, and whose rows all have a time.
 CREATE TABLE attached (id serial PRIMARY KEY, partition_key int, due timestamptz NOT NULL);
 CREATE INDEX ON attached (due, id);

@@ -215,7 +215,9 @@ static const char *const take_key_payload_by_level[] =
  *   partial index, the search for undelayed rows is such a scan, too.
  *
  * With partition keys, the claim index leads to the due rows, but not in the order of their keys.
- * If it has at most 100 rows of one kind, their list replaces the search for that kind.
+ * If it has at most 100 rows of one kind, their list replaces the search for that kind.  A list
+ * can cost one block per row, while the claims of a round share one scan.  So a longer list pays
+ * only if few keys are due: up to 1,000 rows whose delay is over, if the first have up to 10 keys.
  *
  * FIFO groups have no such index, so each jump scans, and RS_OP_GROUPS does without jumps.  Only
  * this statement tells the worker when the next group comes due.  So the scan also stops at
@@ -223,7 +225,7 @@ static const char *const take_key_payload_by_level[] =
  *
  * WITH RECURSIVE
  * ruststream_few_undelayed AS (.. the keys of the first 101 undelayed rows ..),
- * ruststream_few_come_due AS (.. the same for the rows whose delay is over ..),
+ * ruststream_few_come_due AS (.. the same for 1,001 rows whose delay is over ..),
  * ruststream_ready (series) AS (.. a skip scan of the series with undelayed rows ..),
  * ruststream_series (series, id, due, published, xid, waiting, earliest) AS (
  *     .. the first row of the first series ..
@@ -245,24 +247,29 @@ static const char *const take_key_payload_by_level[] =
 #define FIRST_SERIES(rows, order) "(SELECT " SERIES rows order " LIMIT 1)"
 #define BY_SERIES " ORDER BY " SERIES
 
-/* The lists of due rows.  A list with 101 rows is incomplete. */
-#define OF_FEW (SERIES, "", CLAIM_ORDER, " LIMIT 101")
-#define FEW_BY_DELAY(range) FIND(OF_FEW, range)
-#define FEW_BY_LEVEL(range)                                                                        \
-	GROUPS_LEVELS, "(" FIND(OF_FEW, OF_NO_PRIORITY range) ")" OF_EACH_LEVEL,                       \
-		FIND(OF_FEW, OF_LEVEL range) END_LEVELS("") " LIMIT 101"
+/* The lists of due rows.  A list that reaches its limit is incomplete. */
+#define OF_FEW(limit) (SERIES, "", CLAIM_ORDER, limit)
+#define FEW_BY_DELAY(range, limit) FIND(OF_FEW(limit), range)
+#define FEW_BY_LEVEL(range, limit)                                                                 \
+	GROUPS_LEVELS, "(" FIND(OF_FEW(limit), OF_NO_PRIORITY range) ")" OF_EACH_LEVEL,                \
+		FIND(OF_FEW(limit), OF_LEVEL range) END_LEVELS("") limit
 #define LISTS(few)                                                                                 \
-	"ruststream_few_undelayed AS MATERIALIZED (", few(UNDELAYED),                                  \
-		"), ruststream_few_come_due AS MATERIALIZED (", few(COME_DUE), "), "
-#define WHEN_LISTED(list, which)                                                                   \
-	" WHEN (SELECT pg_catalog.count(*) FROM " list                                                 \
-	") OPERATOR(pg_catalog.<=) 100 THEN " FIRST_SERIES(" FROM " list " AS ruststream_row{}" which, \
-													   BY_SERIES)
+	"ruststream_few_undelayed AS MATERIALIZED (", few(UNDELAYED, " LIMIT 101"),                    \
+		"), ruststream_few_come_due AS MATERIALIZED (", few(COME_DUE, " LIMIT 1001"), "), "
+#define WHEN_FEW_UNDELAYED " WHEN NOT EXISTS (SELECT FROM ruststream_few_undelayed OFFSET 100)"
+#define WHEN_FEW_COME_DUE                                                                          \
+	" WHEN (SELECT pg_catalog.count(*) OPERATOR(pg_catalog.<=) 100"                                \
+	" OR pg_catalog.count(DISTINCT " SERIES ") OPERATOR(pg_catalog.<=) 10"                         \
+	" FROM (TABLE ruststream_few_come_due LIMIT 101) AS ruststream_row)"                           \
+	" AND NOT EXISTS (SELECT FROM ruststream_few_come_due OFFSET 1000)"
+#define THEN_LISTED(list, which)                                                                   \
+	" THEN " FIRST_SERIES(" FROM " list " AS ruststream_row{}" which, BY_SERIES)
 
 /* An index does not know that its column is NOT NULL, and would be scanned to its end. */
 #define SCAN_UNDELAYED(which)                                                                      \
 	FIRST_SERIES(OF_ALL_SERIES which UNDELAYED "[never_null: AND false]", BY_SERIES)
-#define LIST_UNDELAYED(which) "[!fifo:CASE" WHEN_LISTED("ruststream_few_undelayed", which) " ELSE ]"
+#define LIST_UNDELAYED(which)                                                                      \
+	"[!fifo:CASE" WHEN_FEW_UNDELAYED THEN_LISTED("ruststream_few_undelayed", which) " ELSE ]"
 #define NEXT_UNDELAYED(which) LIST_UNDELAYED(which) SCAN_UNDELAYED(which) "[!fifo: END]"
 #define READY(first)                                                                               \
 	"ruststream_ready (series) AS (SELECT " NEXT_UNDELAYED(first),                                 \
@@ -284,7 +291,8 @@ static const char *const take_key_payload_by_level[] =
 				 SERIES_ORDER)
 #define BELOW_BOUND WHERE " (" SERIES " OPERATOR(pg_catalog.<) ruststream_bound.series)"
 #define LIST_COME_DUE                                                                              \
-	"[!fifo:" WHEN_LISTED("ruststream_few_come_due", AFTER_STEP BELOW_BOUND " IS NOT FALSE") "]"
+	"[!fifo:" WHEN_FEW_COME_DUE THEN_LISTED("ruststream_few_come_due",                             \
+											AFTER_STEP BELOW_BOUND " IS NOT FALSE") "]"
 #define JUMP                                                                                       \
 	" UNION ALL SELECT ruststream_first.* FROM (SELECT (SELECT ruststream_ready.series"            \
 	" FROM ruststream_ready WHERE ruststream_ready.series OPERATOR(pg_catalog.>)"                  \

@@ -207,7 +207,10 @@ take_all(Ring *ring)
 	RsDelivery *deliveries = ring->claim->deliveries;
 	Portion portion = scan_portion(ring, no_key, ring->limit + 1);
 
-	if (!portion.is_end || portion.count > ring->limit)
+	if (ring->walks)
+		portion = walk_portion(ring, no_key, no_key, ring->limit + MIN_WALK);
+	/* The walk only assumes its last member, which therefore needs no room. */
+	if (!portion.is_end || portion.count - (int) ring->walks > ring->limit)
 		return false;
 	qsort_arg(portion.rows, portion.count, sizeof(RsDelivery), compare_turns, ring);
 	take_turns(ring, portion.rows, portion.count);
@@ -289,10 +292,12 @@ go_round(Ring *ring)
 	RsClaim *claim = ring->claim;
 	NullableDatum position = ring->round.last_turn;
 	bool is_complete;
+	int assumed; /* members that walk_portion has added */
 
 	claim->engine->series.is_short = false;
 	ring->wrap_until = position;
 	is_complete = take_range(ring, position, no_key);
+	assumed = ring->walks ? 1 : 0;
 	ring->in_round = position.isnull ? 0 : ring->found;
 	ring->is_ending = false;
 	if (!is_complete)
@@ -306,7 +311,7 @@ go_round(Ring *ring)
 			return;
 	}
 	claim->outlook.may_be_more = ring->seen > 1;
-	claim->engine->series.is_short = ring->seen <= ring->limit;
+	claim->engine->series.is_short = ring->seen - assumed <= ring->limit;
 }
 
 /* After all turns, fill the claim with rows without a key.  It has this one already. */

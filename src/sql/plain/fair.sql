@@ -97,6 +97,7 @@ DECLARE
 	taken_ids pg_catalog.text[];
 	taken integer := 0;
 	waiting integer := 0;
+	come_due pg_catalog.text[];
 	has_wrapped boolean := false;
 	is_behind boolean;
 	round_horizon pg_catalog.timestamptz := horizon;

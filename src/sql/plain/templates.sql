@@ -167,6 +167,7 @@ $$;
  *
  * Search for the next series with an undelayed row, and then for an earlier one with a row whose delay is over.
  * src/core/search_postgresql.c explains the searches, and the lists that replace them if few rows are due.
+ * come_due carries the second list from one jump of a claim to the next, because it can be long.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.jump_template()
 RETURNS text
@@ -175,13 +176,19 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 WITH search (template) AS (SELECT $template$
 	[[!fifo:
-	few := ARRAY(
-		(SELECT q.{series} FROM {table} AS q WHERE {own_rows} [[priority: AND q.{priority} IS NULL]] AND %1$s
-			ORDER BY {order} LIMIT 101)
-		[[priority: UNION ALL SELECT r.* FROM unnest(levels) AS l (priority), LATERAL (
-			SELECT q.{series} FROM {table} AS q WHERE {own_rows} AND q.{priority} = l.priority AND %1$s
-			ORDER BY {order} LIMIT 101) AS r LIMIT 101]]);]]
-	IF cardinality(few) <= 100 AND cardinality(levels) <= 100 THEN
+	FOREACH max_listed IN ARRAY ARRAY[ %3$s ] LOOP
+		EXIT WHEN few IS NOT NULL;
+		listed := ARRAY(
+			(SELECT q.{series} FROM {table} AS q WHERE {own_rows} [[priority: AND q.{priority} IS NULL]] AND %1$s
+				ORDER BY {order} LIMIT max_listed + 1)
+			[[priority: UNION ALL SELECT r.* FROM unnest(levels) AS l (priority), LATERAL (
+				SELECT q.{series} FROM {table} AS q WHERE {own_rows} AND q.{priority} = l.priority AND %1$s
+				ORDER BY {order} LIMIT max_listed + 1) AS r LIMIT max_listed + 1]]);
+		few := CASE WHEN cardinality(listed) <= max_listed THEN listed END;
+		EXIT WHEN few IS NOT NULL OR max_listed >= ALL (ARRAY[ %3$s ]);
+		EXIT WHEN (SELECT count(DISTINCT k.key) FROM unnest(listed) AS k (key)) > 10;
+	END LOOP;]]
+	IF few IS NOT NULL AND cardinality(levels) <= 100 THEN
 		-- Compare in the column's collation.
 		SELECT r.key INTO nearest FROM (
 			SELECT COALESCE((SELECT q.{series} FROM {table} AS q WHERE false), k.key) FROM unnest(few) AS k (key)
@@ -199,7 +206,9 @@ DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	series {series_type} := series_text;
 	levels bigint[] := ARRAY[ ]::int8[];
-	few {series_type}[];
+	listed {series_type}[];
+	few {series_type}[]; -- the list, if it is complete
+	max_listed integer;
 	nearest {series_type};
 	target {series_type} := bound_text;
 BEGIN
@@ -213,8 +222,10 @@ BEGIN
 			UNION ALL SELECT r.* FROM l, LATERAL (SELECT q.{priority} FROM {table} AS q
 				WHERE {own_rows} AND q.{priority} > l.priority ORDER BY {order} LIMIT 1) AS r)
 		SELECT l.priority FROM l LIMIT 101);]] ]]
-	[[!always_delayed: $template$ || format(s.template, 'q.{retry_after} IS NULL', 'q.{series}') || ']]'
-	|| format(s.template, 'q.{retry_after} <= now', 'q.{series}, {order}') || $template$
+	[[!always_delayed: $template$ || format(s.template, 'q.{retry_after} IS NULL', 'q.{series}', '100') || $template$]]
+	few := come_due; $template$
+	|| format(s.template, 'q.{retry_after} <= now', 'q.{series}, {order}', '100, 1000') || $template$
+	come_due := few;
 	IF target IS NULL THEN
 		SELECT q.{series} INTO nearest FROM {table} AS q
 			WHERE {own_rows} AND q.{series} > series ORDER BY q.{series} DESC LIMIT 1;
@@ -222,7 +233,7 @@ BEGIN
 		SELECT q.{series} INTO nearest FROM {table} AS q
 			WHERE {own_rows} AND q.{series} > series AND q.{series} < target ORDER BY q.{series} DESC LIMIT 1;
 	END IF;]]
-	RETURN concat(COALESCE(nearest, series));
+	series_text := concat(COALESCE(nearest, series));
 END$template$
 FROM search AS s;
 $$;
@@ -259,6 +270,7 @@ DECLARE
 	is_new boolean;
 	is_late boolean;
 	waiting integer := 0;
+	come_due pg_catalog.text[];
 BEGIN
 	{use_path}
 	[[!fifo:
@@ -630,8 +642,8 @@ DECLARE
 		-- A step passes any number of waiting rows of one series, so it can be cheaper than a jump.
 		['pass_waiting', 'waiting := waiting + 1;
 			IF waiting >= 5 THEN
-				series := ruststream_internal.jump_{subscription}(
-					concat(series), CASE WHEN has_wrapped AND first IS NOT NULL THEN concat(first) END, path);
+				SELECT * INTO series, come_due FROM ruststream_internal.jump_{subscription}(
+					concat(series), CASE WHEN has_wrapped AND first IS NOT NULL THEN concat(first) END, come_due, path);
 			END IF;'],
 		-- This test of the first row of a series saves most calls of head_N.
 		['head_is_due', '(true [[fifo: {due} AND NOT {is_waiting} OR q.{id} = ANY (skipped)]]
@@ -694,7 +706,7 @@ END$template$),
 			'[[!series:', '[[series:'), '{own_rows}', '{own_rows} AND q.{series} IS NULL'),
 			'{order}', 'q.{series}, {order}')),
 		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),
-		('jump', 'series', '(series_text text, bound_text text, path text) RETURNS text' || planned,
+		('jump', 'series', '(INOUT series_text text, bound_text text, INOUT come_due text[], path text)' || planned,
 			ruststream_internal.jump_template()),
 		('head', 'series', '(series_text text, skipped_ids text[], returns jsonb, horizon timestamptz,
 			aside_ids text[], busy bigint[], path text)
