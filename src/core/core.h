@@ -752,4 +752,37 @@ extern int64_t rs_schedule_next(const rs_schedule *schedule, const rs_zone *zone
 extern int64_t rs_backoff_delay(rs_backoff backoff, int64_t unit, int64_t cap, int64_t attempt,
 								uint32_t random);
 
+/* --------------------------------------------------------------- strategy.c */
+
+/* How a run of derive or on_change handles the keys that it has found in the log. */
+typedef enum rs_strategy
+{
+	RS_STRATEGY_KEYS,    /* write these keys now */
+	RS_STRATEGY_BATCHES, /* let them wait, so that later runs write a batch each */
+	RS_STRATEGY_WHOLE,   /* compute the whole view now */
+	RS_STRATEGY_RANGES   /* refresh all keys, one range per later run */
+} rs_strategy;
+
+/* The facts from which a run chooses.  Times are in microseconds. */
+typedef struct rs_run_measurements
+{
+	bool has_target; /* it is a run of derive, so all keys can be computed without a list */
+	bool may_split;  /* it may leave work to later runs, unlike "consistent" and run_pending */
+	bool wants_all;  /* a change may affect any key */
+	int64_t timeout; /* of one write; 0: none */
+
+	int64_t keys;           /* the number of keys that it has found */
+	bool has_large_change;  /* one source alone has led to many of them */
+	int64_t short_run_keys; /* so many keys take no longer than a new change should wait */
+
+	/* These are expensive to measure, and are read only if keys > short_run_keys. */
+	int64_t waiting_keys; /* those that earlier large changes have left */
+	double target_rows;
+	double key_time;   /* to write one key */
+	double whole_time; /* to compute the whole view; 0: not known */
+} rs_run_measurements;
+
+/* Choose the strategy of a run.  Without may_split, it is RS_STRATEGY_KEYS or RS_STRATEGY_WHOLE. */
+extern rs_strategy rs_choose_strategy(const rs_run_measurements *run);
+
 #endif /* RUSTSTREAM_CORE_H */

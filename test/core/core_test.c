@@ -1132,6 +1132,125 @@ test_scan(void)
 		printf("%s -> %s\n", indexes[i], rs_sqlite_null_condition(indexes[i], name) ? name : "no");
 }
 
+/* --------------------------------------------------------------- strategy */
+
+/* In each case, a key takes 100 microseconds, and a short run writes 100 keys. */
+static void
+test_strategy(void)
+{
+	static const char *const words[] = {[RS_STRATEGY_KEYS] = "keys",
+										[RS_STRATEGY_BATCHES] = "batches",
+										[RS_STRATEGY_WHOLE] = "whole",
+										[RS_STRATEGY_RANGES] = "ranges"};
+	static const struct
+	{
+		const char *name;
+		rs_run_measurements run;
+	} cases[] = {
+		{"few keys",
+		 {.has_target = true, .may_split = true, .keys = 100, .target_rows = 100, .whole_time = 1}},
+		{"one key more",
+		 {.has_target = true, .may_split = true, .keys = 101, .target_rows = 1000000}},
+		{"a cheaper whole view",
+		 {.has_target = true,
+		  .may_split = true,
+		  .keys = 5000,
+		  .has_large_change = true,
+		  .target_rows = 1000000,
+		  .whole_time = 499999}},
+		{"a whole view of equal cost",
+		 {.has_target = true,
+		  .may_split = true,
+		  .keys = 5000,
+		  .has_large_change = true,
+		  .target_rows = 1000000,
+		  .whole_time = 500000}},
+		{"cheaper with waiting keys",
+		 {.has_target = true,
+		  .may_split = true,
+		  .keys = 5000,
+		  .has_large_change = true,
+		  .waiting_keys = 1,
+		  .target_rows = 1000000,
+		  .whole_time = 500000}},
+		{"the longest whole view",
+		 {.has_target = true,
+		  .may_split = true,
+		  .keys = 50000,
+		  .has_large_change = true,
+		  .target_rows = 1000000,
+		  .whole_time = 1500000}},
+		{"a longer one",
+		 {.has_target = true,
+		  .may_split = true,
+		  .keys = 50000,
+		  .has_large_change = true,
+		  .target_rows = 1000000,
+		  .whole_time = 1500001}},
+		{"well within the timeout",
+		 {.has_target = true,
+		  .may_split = true,
+		  .timeout = 2002,
+		  .keys = 5000,
+		  .has_large_change = true,
+		  .target_rows = 1000000,
+		  .whole_time = 1000}},
+		{"half of the timeout",
+		 {.has_target = true,
+		  .may_split = true,
+		  .timeout = 2000,
+		  .keys = 5000,
+		  .has_large_change = true,
+		  .target_rows = 1000000,
+		  .whole_time = 1000}},
+		{"half of the target",
+		 {.has_target = true,
+		  .may_split = true,
+		  .keys = 5000,
+		  .has_large_change = true,
+		  .target_rows = 10000}},
+		{"more with waiting keys",
+		 {.has_target = true,
+		  .may_split = true,
+		  .keys = 5000,
+		  .has_large_change = true,
+		  .waiting_keys = 1,
+		  .target_rows = 10000}},
+		{"most of it by small changes",
+		 {.has_target = true, .may_split = true, .keys = 500, .target_rows = 600}},
+		{"all keys", {.has_target = true, .may_split = true, .wants_all = true}},
+		{"all keys, and a cheap view",
+		 {.has_target = true,
+		  .may_split = true,
+		  .wants_all = true,
+		  .keys = 5000,
+		  .has_large_change = true,
+		  .target_rows = 1000000,
+		  .whole_time = 1000}},
+		{"a function, many keys",
+		 {.may_split = true, .keys = 5000, .has_large_change = true, .whole_time = 1000}},
+		{"a function, all keys", {.may_split = true, .wants_all = true}},
+		{"unsplit, few keys",
+		 {.has_target = true, .keys = 100, .target_rows = 100, .whole_time = 1}},
+		{"unsplit, many keys",
+		 {.has_target = true, .keys = 5000, .waiting_keys = 1, .target_rows = 10000}},
+		{"unsplit, most of the target", {.has_target = true, .keys = 5001, .target_rows = 10000}},
+		{"unsplit, a long cheaper view",
+		 {.has_target = true, .keys = 50000, .target_rows = 1000000, .whole_time = 4000000}},
+		{"unsplit, all keys", {.has_target = true, .wants_all = true}},
+		{"unsplit, a function", {.wants_all = true, .keys = 5000}},
+	};
+
+	for (size_t i = 0; i < COUNT_OF(cases); i++)
+	{
+		rs_run_measurements run = cases[i].run;
+
+		run.key_time = 100;
+		run.short_run_keys = 100;
+		printf("%s -> %s\n", cases[i].name, words[rs_choose_strategy(&run)]);
+	}
+}
+
 /* ------------------------------------------------------------------- main */
 
 int
@@ -1148,6 +1267,7 @@ main(int argc, char **argv)
 		{"key", test_key},
 		{"isolation", test_isolation},
 		{"backoff", test_backoff},
+		{"strategy", test_strategy},
 		{"buffer", test_buffer},
 		{"time", test_time},
 		{"schedule", test_schedule},

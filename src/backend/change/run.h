@@ -552,9 +552,9 @@ extern double rs_portion_time(const RsRun *run);
 extern ErrorData *rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause);
 extern ErrorData *rs_write_range(RsRun *run, RsRange range, FullTransactionId cause, int64 *rows);
 
-/* Return the number of keys that a take may write itself, and the time that keys would take. */
+/* Return the number of keys that a take may write itself, and the microseconds for one key. */
 extern int64 rs_short_run_keys(const RsRun *run);
-extern double rs_time_of_keys(const RsRun *run, int64 keys);
+extern double rs_time_per_key(const RsRun *run);
 
 /* Write keys that a mapping has found, or add them to the set if that is not possible now. */
 extern void rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz since);

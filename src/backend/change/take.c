@@ -1,11 +1,11 @@
 /*-------------------------------------------------------------------------
  *
  * take.c
- *	  Take all entries of the log, map them to keys, and choose how these are written.
+ *	  Consume the log, map its entries to keys, and handle these by the chosen strategy.
  *
- * A take writes its keys in its own snapshot if that is quick.  A derived table then equals its
- * view at that snapshot.  The alternatives for many keys are the whole view in this run, the set of
- * waiting keys, and a refresh.
+ * If a run writes all its keys in its own snapshot, a derived table then equals its view at that
+ * snapshot.  core/strategy.c decides if that takes too long.  Workers, "consistent" and run_pending
+ * all go through consume_and_write, and differ in whether they may leave work to later runs.
  *
  *-------------------------------------------------------------------------
  */
@@ -14,9 +14,6 @@
 #include "backend/change/run.h"
 
 #include "utils/timestamp.h"
-
-/* A take computes the whole view only if that takes at most this long, in microseconds. */
-#define LONGEST_WHOLE_USEC 1500000
 
 /* The keys of a take. */
 typedef struct Keys
@@ -88,19 +85,76 @@ map_all(RsRun *run, Keys *keys)
 	keys->bulk = unite(run, bulk);
 }
 
-/* ----------------------------------------------------------- the whole view */
-
-/* Return the estimated time for all keys in one statement, if that is less than for these keys. */
-static double
-time_of_cheaper_whole(const RsRun *run, int64 keys)
+/* Add all keys of on_change.  A separate refresh would call the function twice for changed keys. */
+static void
+add_all_keys(RsRun *run, Keys *keys)
 {
-	double time;
+	RsRows *all = rs_rows_create(&run->scope, run->compiled->key->columns);
 
-	if (!OidIsValid(run->compiled->target) || keys <= rs_short_run_keys(run))
-		return 0;
-	time = rs_time_of_all(run);
-	return time < rs_time_of_keys(run, keys) ? time : 0;
+	run->compiled->methods->list_range(run, (RsRange){0}, all);
+	keys->bulk = rs_distinct_keys(run, list_make2(all, keys->bulk));
 }
+
+static bool
+may_split(const RsRun *run)
+{
+	return run->host != NULL && !run->compiled->is_consistent;
+}
+
+/* Find the keys of the consumed entries.  A run that cannot be split gets all of them as live. */
+static void
+find_keys(RsRun *run, Keys *keys)
+{
+	bool has_target = OidIsValid(run->compiled->target);
+
+	if (may_split(run))
+	{
+		map_all(run, keys);
+		return;
+	}
+	/* The whole view needs no keys. */
+	if (has_target && keys->taken.wants_all)
+	{
+		keys->live = keys->bulk = unite(run, NIL);
+		return;
+	}
+	map_all(run, keys);
+	if (!has_target && keys->taken.wants_all)
+		add_all_keys(run, keys);
+	if (keys->bulk->count > 0)
+	{
+		keys->live = unite(run, list_make2(keys->live, keys->bulk));
+		keys->bulk = unite(run, NIL);
+	}
+}
+
+static rs_run_measurements
+measure(const RsRun *run, const Keys *keys)
+{
+	const RsCompiled *compiled = run->compiled;
+	rs_run_measurements measured = {.has_target = OidIsValid(compiled->target),
+									.may_split = may_split(run),
+									.wants_all = keys->taken.wants_all,
+									.timeout = compiled->subscription->timeout,
+									.keys = keys->live->count + keys->bulk->count,
+									.has_large_change = keys->bulk->count > 0,
+									.short_run_keys = rs_short_run_keys(run)};
+	double pages;
+
+	/* Otherwise the clock gets a refresh of its own, for which changed keys must not wait. */
+	if (!measured.may_split)
+		measured.wants_all |= keys->tick_wants_all;
+	if (measured.has_target && measured.keys > measured.short_run_keys)
+	{
+		measured.waiting_keys = Max(run->progress.added - run->progress.handled, 0);
+		measured.target_rows = rs_estimate_rows(compiled->target, &pages);
+		measured.key_time = rs_time_per_key(run);
+		measured.whole_time = rs_time_of_all(run);
+	}
+	return measured;
+}
+
+/* --------------------------------------------------------------- strategies */
 
 /* Write all keys.  That makes the waiting keys and a refresh needless. */
 static void
@@ -129,56 +183,6 @@ write_whole(RsRun *run, void *arg)
 		rs_refresh_end(run);
 }
 
-/* ----------------------------------------------------- takes that may split */
-
-static bool
-is_most_of_target(const RsRun *run, int64 keys)
-{
-	double pages;
-
-	return OidIsValid(run->compiled->target) &&
-		   keys > rs_estimate_rows(run->compiled->target, &pages) / 2;
-}
-
-static void
-write_soon(RsRun *run, Keys *keys)
-{
-	const RsTaken *taken = &keys->taken;
-	int64 timeout = run->compiled->subscription->timeout;
-	int64 waiting = Max(run->progress.added - run->progress.handled, 0);
-	int64 count = keys->live->count + keys->bulk->count;
-	double whole = 0;
-
-	if (count > rs_short_run_keys(run))
-		whole = time_of_cheaper_whole(run, count + waiting);
-	if (whole > 0 && whole <= LONGEST_WHOLE_USEC && (timeout == 0 || whole < timeout / 2) &&
-		rs_attempt(run, write_whole, keys) == NULL)
-		return;
-	if (taken->wants_all)
-		rs_refresh_request(run, taken->cause, !taken->is_urgent);
-	if (keys->tick_wants_all)
-		rs_refresh_request(run, RS_TICK_CAUSE, true);
-	rs_write_or_add(run, keys->live, taken->cause, taken->oldest);
-	if (keys->bulk->count == 0)
-		return;
-	if ((taken->wants_all || is_most_of_target(run, count + waiting)) &&
-		OidIsValid(run->compiled->target))
-		rs_refresh_request(run, rs_older_cause(taken->cause, rs_waiting_clear(run, true)), false);
-	else
-		rs_waiting_add_keys(run, keys->bulk, RS_LANE_BULK, taken->cause, taken->oldest);
-}
-
-static void
-take_and_split(RsRun *run, Keys *keys)
-{
-	if (!read_log(run, keys))
-		return;
-	map_all(run, keys);
-	write_soon(run, keys);
-}
-
-/* ---------------------------------------------------- takes that never split */
-
 /* Write any number of keys in the run's snapshot, and raise the error of any of them. */
 static void
 write_in_pieces(RsRun *run, RsRows *keys, FullTransactionId cause)
@@ -200,37 +204,84 @@ write_in_pieces(RsRun *run, RsRows *keys, FullTransactionId cause)
 	}
 }
 
+/* Write the keys of small changes now if they are few, and let all others wait. */
 static void
-take_and_write(RsRun *run, void *arg)
+write_in_batches(RsRun *run, const Keys *keys)
 {
-	bool has_target = OidIsValid(run->compiled->target);
+	const RsTaken *taken = &keys->taken;
+
+	rs_write_or_add(run, keys->live, taken->cause, taken->oldest);
+	rs_waiting_add_keys(run, keys->bulk, RS_LANE_BULK, taken->cause, taken->oldest);
+}
+
+/* Ask for a refresh.  The keys of small changes do not wait for it. */
+static void
+refresh_in_ranges(RsRun *run, const Keys *keys)
+{
+	const RsTaken *taken = &keys->taken;
+
+	if (taken->wants_all)
+		rs_refresh_request(run, taken->cause, !taken->is_urgent);
+	/* Without a target, a refresh cannot find the keys that have vanished, so it replaces none. */
+	if (!OidIsValid(run->compiled->target))
+	{
+		write_in_batches(run, keys);
+		return;
+	}
+	rs_write_or_add(run, keys->live, taken->cause, taken->oldest);
+	if (keys->bulk->count > 0)
+		rs_refresh_request(run, rs_older_cause(taken->cause, rs_waiting_clear(run, true)), false);
+}
+
+/* Return false if the whole view has failed.  A run that cannot be split raises all errors. */
+static bool
+carry_out(RsRun *run, Keys *keys, rs_strategy strategy)
+{
+	switch (strategy)
+	{
+		case RS_STRATEGY_WHOLE:
+			if (may_split(run))
+				return rs_attempt(run, write_whole, keys) == NULL;
+			write_whole(run, keys);
+			return true;
+		case RS_STRATEGY_KEYS:
+			Assert(keys->bulk->count == 0);
+			if (may_split(run))
+				rs_write_or_add(run, keys->live, keys->taken.cause, keys->taken.oldest);
+			else
+				write_in_pieces(run, keys->live, keys->taken.cause);
+			break;
+		case RS_STRATEGY_BATCHES:
+			write_in_batches(run, keys);
+			break;
+		case RS_STRATEGY_RANGES:
+			refresh_in_ranges(run, keys);
+			break;
+	}
+	if (keys->tick_wants_all)
+		rs_refresh_request(run, RS_TICK_CAUSE, true);
+	return true;
+}
+
+/* ------------------------------------------------------------------ the run */
+
+static void
+consume_and_write(RsRun *run, void *arg)
+{
 	Keys *keys = arg;
-	RsRows *all;
+	rs_run_measurements measured;
 
 	if (!read_log(run, keys))
 		return;
-	if (!has_target || !keys->taken.wants_all)
-		map_all(run, keys);
-	if (RS_DEFECT("write_in_new_snapshot"))
+	find_keys(run, keys);
+	if (RS_DEFECT("write_in_new_snapshot") && !may_split(run))
 		rs_scope_renew(&run->scope);
-	if (has_target && (keys->taken.wants_all || keys->tick_wants_all))
-	{
-		write_whole(run, keys);
+	measured = measure(run, keys);
+	if (carry_out(run, keys, rs_choose_strategy(&measured)))
 		return;
-	}
-	/* A separate refresh would call the function a second time for the keys that have changed. */
-	if (keys->taken.wants_all)
-	{
-		all = rs_rows_create(&run->scope, run->compiled->key->columns);
-		run->compiled->methods->list_range(run, (RsRange){0}, all);
-		keys->bulk = rs_distinct_keys(run, list_make2(all, keys->bulk));
-	}
-	all = keys->bulk->count == 0 ? keys->live : unite(run, list_make2(keys->live, keys->bulk));
-	if (time_of_cheaper_whole(run, all->count) > 0 ||
-		(all->count > rs_short_run_keys(run) && is_most_of_target(run, all->count)))
-		write_whole(run, keys);
-	else
-		write_in_pieces(run, all, keys->taken.cause);
+	/* Choose again without the whole view.  The other strategies find the key that fails. */
+	measured.whole_time = 0;
+	(void) carry_out(run, keys, rs_choose_strategy(&measured));
 }
 
 /* After an error, the entries stay in the log, and the target stays as it was. */
@@ -239,7 +290,7 @@ take_consistently(RsRun *run, Keys *keys)
 {
 	RsRunResult result = run->result;
 	RsRunProgress progress = run->progress;
-	ErrorData *error = rs_attempt(run, take_and_write, keys);
+	ErrorData *error = rs_attempt(run, consume_and_write, keys);
 
 	if (error == NULL)
 	{
@@ -252,8 +303,6 @@ take_consistently(RsRun *run, Keys *keys)
 	run->result.horizon = run->compiled->horizon;
 	rs_postpone(run, error);
 }
-
-/* ----------------------------------------------------------------- the take */
 
 /* Return true if the entries have to wait, for min_interval, a rest or after an error. */
 static bool
@@ -280,22 +329,24 @@ rs_take(RsRun *run)
 {
 	Keys keys = {0};
 
-	/* Otherwise the count belongs to the work that cannot be split. */
+	/*
+	 * This run has got its locks, so reset the count of rs_count_wait.  But a refresh and a run
+	 * with "consistent" keep their own retry state in the same fields, until they succeed.
+	 */
 	if (!run->compiled->is_consistent && !FullTransactionIdIsValid(run->progress.refresh.cause))
 		rs_end_postponement(run);
 	if (is_resting(run))
 		return false;
 	run->result.horizon = rs_log_horizon(run->scope.snapshot);
-	if (run->host == NULL)
-		take_and_write(run, &keys);
-	else if (run->compiled->is_consistent)
+	if (run->host != NULL && run->compiled->is_consistent)
 		take_consistently(run, &keys);
 	else
-		take_and_split(run, &keys);
-	/* An earlier take may have failed with "consistent".  A refresh counts its own failures. */
-	if (run->compiled->is_consistent ? run->host == NULL
-									 : !FullTransactionIdIsValid(run->progress.refresh.cause))
-		rs_end_postponement(run);
+	{
+		consume_and_write(run, &keys);
+		/* Only a refresh in ranges can still be the work that has failed. */
+		if (run->compiled->is_consistent || !FullTransactionIdIsValid(run->progress.refresh.cause))
+			rs_end_postponement(run);
+	}
 	/* A tick counts only if it needs all keys, since min_interval then replaces its rest. */
 	if (run->compiled->min_interval > 0 &&
 		(run->changes != NIL || keys.taken.wants_all || keys.tick_wants_all))
@@ -312,6 +363,7 @@ rs_catch_up(RsRun *run)
 	Keys keys = {0};
 
 	run->result.horizon = rs_log_horizon(run->scope.snapshot);
-	take_and_split(run, &keys);
+	Assert(may_split(run));
+	consume_and_write(run, &keys);
 	rs_scope_advance(&run->scope);
 }

@@ -68,9 +68,9 @@ rs_short_run_keys(const RsRun *run)
 }
 
 double
-rs_time_of_keys(const RsRun *run, int64 keys)
+rs_time_per_key(const RsRun *run)
 {
-	return rs_portion_time(run) * keys / run->compiled->pace.portion_keys;
+	return rs_portion_time(run) / run->compiled->pace.portion_keys;
 }
 
 static double
