@@ -23,7 +23,6 @@
 #include "backend/compat.h"
 #include "backend/delivery/execute.h"
 #include "backend/derive/derive.h"
-#include "backend/derive/tally.h"
 #include "backend/process/process.h"
 #include "backend/query/query.h"
 #include "backend/shmem/shared.h"

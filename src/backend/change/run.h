@@ -20,8 +20,8 @@
  * Takes exclude each other, and each deletes all entries that its snapshot shows.  So a take holds
  * exactly the changes between the previous take's snapshot and its own.  Each key that it finds is
  * then written, or joins the set, or is left to a refresh that has not begun, all in the same
- * commit.  In each case, the key is written in that snapshot or in a later one.  derive/mapping.c
- * says why a take finds all keys of a view.
+ * commit.  In each case, the key is written in that snapshot or in a later one.
+ * derive/apply/mapping.c says why a take finds all keys of a view.
  *
  * Why no older result overwrites a newer one
  *

@@ -16,7 +16,6 @@
 
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
-#include "nodes/makefuncs.h"
 #include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
@@ -29,22 +28,6 @@ subscription_row(int32 id)
 
 	rs_require_same(row != NULL, "of the subscription");
 	return row;
-}
-
-List *
-rs_derived_settings(int32 subscription)
-{
-	const RsRow *row = subscription_row(subscription);
-	List *settings = NIL;
-
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SETTINGS))
-		settings = rs_settings_of(rs_row_get(row, RS_SUBSCRIPTION_SETTINGS));
-	if (rs_may_be_superuser(rs_subscription_owner(row)))
-		settings = lappend(
-			settings, makeDefElem("search_path", (Node *) makeString("pg_catalog, pg_temp"), -1));
-	/* JIT can take a second even for one key.  A new policy must raise an error, not hide rows. */
-	settings = lappend(settings, makeDefElem("jit", (Node *) makeString("off"), -1));
-	return lappend(settings, makeDefElem("row_security", (Node *) makeString("off"), -1));
 }
 
 /* --------------------------------------------------------------- describing */
@@ -339,4 +322,45 @@ rs_derived_as_stored(int32 subscription)
 	const RsDefinition *stored = rs_definition_read(subscription);
 
 	return stored != NULL ? describe_stored(stored, stored) : NULL;
+}
+
+/* --------------------------------------------------------------- compiling */
+
+/* Compile again after DDL for a view, or for a table that defines one of its row types. */
+static void
+watch_view(const RsView *view)
+{
+	ListCell *cell;
+
+	foreach (cell, list_concat_copy(view->views, view->tables))
+		rs_watch_relation(lfirst_oid(cell));
+	foreach (cell, view->types)
+		rs_watch_relation(get_typ_typrelid(lfirst_oid(cell)));
+}
+
+RsCompiled *
+rs_compile(RsSubscription *subscription, uint64 generation)
+{
+	MemoryContext save = MemoryContextSwitchTo(subscription->context);
+	const RsDefinition *stored = rs_definition_read(subscription->id);
+	const RsView *view = stored != NULL ? rs_view_read(stored->view) : NULL;
+	NullableDatum id = {Int32GetDatum(subscription->id)};
+	const RsDerived *derived = NULL;
+	RsCompiled *compiled;
+
+	rs_enter_as_owner(subscription->owner);
+	if (view != NULL)
+		watch_view(view);
+	(void) rs_call_as_extension("follow", 1, &id);
+	/* Only this check knows the name of a dropped materialized view. */
+	if (stored != NULL && !OidIsValid(stored->target))
+		(void) rs_call_as_extension("check_sources", 1, &id);
+	if (stored != NULL)
+		derived = rs_derived_follow(subscription->id);
+	(void) rs_call_as_extension("check_sources", 1, &id);
+	compiled = derived != NULL ? rs_compile_derived(subscription, generation, derived)
+							   : rs_compile_function(subscription, generation);
+	rs_leave_owner();
+	MemoryContextSwitchTo(save);
+	return compiled;
 }

@@ -182,6 +182,12 @@ extern Node *rs_null_test(Node *value);
 
 extern Node *rs_bigint(int64 value);
 
+/* Return a call of an aggregate.  If the argument is NULL, it is count(*). */
+extern Node *rs_aggregate(Oid function, Oid type, Node *argument);
+
+/* Return a value as another type that has the same bytes. */
+extern Node *rs_relabel(Node *value, Oid type, Oid collation);
+
 /* Return a cast to a type.  Error: 42804 if there is none. */
 extern Node *rs_cast(Node *value, Oid type);
 

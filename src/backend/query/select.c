@@ -11,6 +11,7 @@
 #include "backend/query/query.h"
 
 #include "access/relation.h"
+#include "catalog/pg_aggregate.h"
 #include "catalog/pg_collation_d.h"
 #include "catalog/pg_opfamily_d.h"
 #include "catalog/pg_type_d.h"
@@ -225,4 +226,31 @@ rs_cast(Node *value, Oid type)
 		exprSetInputCollation(cast, exprCollation(value));
 	}
 	return cast;
+}
+
+Node *
+rs_aggregate(Oid function, Oid type, Node *argument)
+{
+	Aggref *call = makeNode(Aggref);
+
+	call->aggfnoid = function;
+	call->aggtype = type;
+	call->aggkind = AGGKIND_NORMAL;
+	call->aggstar = argument == NULL;
+	call->aggno = call->aggtransno = call->location = -1;
+	if (argument == NULL)
+		return (Node *) call;
+	call->args = list_make1(makeTargetEntry((Expr *) argument, 1, NULL, false));
+	call->aggargtypes = list_make1_oid(exprType(argument));
+	call->inputcollid = exprCollation(argument);
+	call->aggcollid = type_is_collatable(type) ? call->inputcollid : InvalidOid;
+	return (Node *) call;
+}
+
+Node *
+rs_relabel(Node *value, Oid type, Oid collation)
+{
+	if (exprType(value) == type)
+		return value;
+	return (Node *) makeRelabelType((Expr *) value, type, -1, collation, COERCE_IMPLICIT_CAST);
 }

@@ -1,5 +1,5 @@
 /*
- * The hidden relations of "deltas".  src/backend/derive/tally.h explains them.
+ * The hidden relations of "deltas".  src/backend/derive/analyze/block.h explains them.
  *
  * A tally is a materialized view, because no publication includes one, and no statement can edit it.  It belongs to the
  * extension, so dumps leave it out.
@@ -47,7 +47,7 @@ BEGIN
 		EXECUTE format('REVOKE ALL ON %s FROM %s', tally, grantee);
 	END LOOP;
 	EXECUTE format('ALTER EXTENSION ruststream ADD MATERIALIZED VIEW %s', tally);
-	-- See src/backend/derive/tally_access.c.  ENABLE ROW LEVEL SECURITY refuses a materialized view.
+	-- See src/backend/derive/delta/access.c.  ENABLE ROW LEVEL SECURITY refuses a materialized view.
 	UPDATE pg_class AS c SET relrowsecurity = true WHERE c.oid = tally::regclass;
 END $$;
 

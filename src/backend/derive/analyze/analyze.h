@@ -1,0 +1,240 @@
+/*-------------------------------------------------------------------------
+ *
+ * analyze.h
+ *	  The directory derive/analyze/: turn a view's tree into a key, mappings and refusals.
+ *
+ * The results are data.  Nothing here changes the database, or runs the view.
+ *
+ *	view.c			what the view reads, and why it may be refused
+ *	nullable.c		which columns of the view can be NULL
+ *	definition.c	the stored definition
+ *	unique.c		proves that columns identify the rows of the view
+ *	key.c			infers the key
+ *	shape.c			notices DDL that can make the target differ from the view
+ *	sources.c		the sources, their mappings and their columns
+ *	side.c			the view and the target as statements read them
+ *	bucket.c		adds a range of time to the view, for a key such as date_trunc('day', at)
+ *	block.c			finds the aggregates that can have deltas, and makes the fast view
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_ANALYZE_H
+#define RUSTSTREAM_ANALYZE_H
+
+#include "backend/derive/analyze/block.h"
+#include "backend/trace/trace.h"
+
+struct RsDefinition;
+
+/* ------------------------------------------------------------------ view.c */
+
+/* The use of a table by one view. */
+typedef struct RsRead
+{
+	Oid relation;
+	Oid reader;
+	Bitmapset *columns; /* offset by FirstLowInvalidHeapAttributeNumber; 0 is the whole row */
+} RsRead;
+
+/* Why the result of a view can change without a write. */
+typedef struct RsObstacle
+{
+	const char *reason; /* NULL: there is none */
+	const char *remedy;
+} RsObstacle;
+
+/* A view with all that is below it.  The lists hold OIDs unless they say otherwise. */
+typedef struct RsView
+{
+	Oid oid;
+	List *views;   /* it is the first */
+	List *queries; /* the Query of each */
+	List *reads;   /* of RsRead */
+	List *tables;  /* sorted */
+	List *functions;
+	List *called; /* those of the functions that are not only called by other functions */
+	List *types;  /* those that are not built in, with their elements, base types and fields */
+	bool has_in;  /* it has an IN or ANY with a subquery */
+	bool has_clock;
+	RsObstacle input;   /* the first of those that cannot be watched, apart from the clock */
+	RsObstacle problem; /* the first reason to refuse it even with refresh_interval */
+} RsView;
+
+/* Read a view from the catalog, without locks.  Return NULL if the relation is no view. */
+extern RsView *rs_view_read(Oid view);
+
+/* Raise an error with a hint unless a subscription of this owner can keep the target equal. */
+extern void rs_view_check(const RsView *view, const struct RsDefinition *definition, Oid owner);
+
+/* Return true if a view reads a column of a table.  The number 0 stands for the whole row. */
+extern bool rs_view_reads_column(const RsView *view, Oid table, AttrNumber number);
+
+/* Return the Form_pg_attribute of each column of a relation, without a lock. */
+extern List *rs_attributes_of(Oid relid);
+
+/* Return their names, as String nodes. */
+extern List *rs_column_names(Oid relid);
+
+/* -------------------------------------------------------------- nullable.c */
+
+/* Return the positions of the names, from 0, whose columns in a view can be NULL. */
+extern Bitmapset *rs_nullable_columns(const RsView *view, const List *names);
+
+/* Return true if an expression is NULL for no row of the FROM of a level of the view. */
+extern bool rs_is_never_null(const RsView *view, const RsPart *level, Node *value);
+
+/* ------------------------------------------------------------ definition.c */
+
+/* A row of ruststream_internal.derived.  The lists of columns have String nodes. */
+typedef struct RsDefinition
+{
+	int32 subscription;
+	Oid target; /* InvalidOid: it was a materialized view, and was dropped */
+	Oid view;   /* InvalidOid: it was dropped */
+	List *key;
+	List *reset;
+	List *columns;              /* those of the view */
+	List *numbers;              /* their numbers in the target; NIL after a restore */
+	List *run_key;              /* the columns of the key that mappings find */
+	Interval *refresh_interval; /* NULL: it was not given */
+	bool is_consistent;
+	bool has_deltas;
+	RsTallies *tallies; /* with deltas, rs_find_sources sets them */
+} RsDefinition;
+
+#define rs_is_in_place(definition) ((definition)->view == (definition)->target)
+
+/* Return the stored definition, or NULL. */
+extern RsDefinition *rs_definition_read(int32 subscription);
+
+/* Return its refresh_interval in microseconds, or 0.  Error: 22023 if that is out of range. */
+extern int64 rs_refresh_interval(const RsDefinition *definition);
+
+/* Return the column of a relation that has this name, or NULL. */
+extern Form_pg_attribute rs_find_column(Oid relid, const String *name);
+
+/* Return true if the type and the collation of a column allow it in a key. */
+extern bool rs_can_be_key(Form_pg_attribute column);
+
+/* Return these columns of a view, without domains.  Raise an error unless they can be a key. */
+extern TupleDesc rs_key_columns(Oid view, List *names);
+
+/* Return the settings of a derived table's runs, for rs_use_settings. */
+extern List *rs_derived_settings(int32 subscription);
+
+/* ---------------------------------------------------------------- unique.c */
+
+/* Return the Form_pg_index of each unique index on columns and all rows, the primary key first. */
+extern List *rs_unique_indexes(Oid relid);
+
+/*
+ * Return true if no two rows of a view can agree in these columns.  Unless "rules" is NULL, then
+ * set it to the names of the clauses and constraints that prove this, as String nodes.
+ */
+extern bool rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns,
+						 List **rules);
+
+/* ------------------------------------------------------------------- key.c */
+
+/*
+ * Return the key for a call of derive that names none.  That is the stored key if it is still
+ * valid.  Otherwise infer one and set "origin" to a sentence about it, or raise an error.  The
+ * target may be InvalidOid.
+ */
+extern List *rs_choose_key(const RsView *view, Oid target, const char **origin);
+
+/* Report an inferred key. */
+extern void rs_report_key(const RsDefinition *definition, const char *origin);
+
+/* ----------------------------------------------------------------- shape.c */
+
+/* Return a number that changes if DDL may have made a target differ from its view. */
+extern int64 rs_derived_shape(const RsView *view, Oid target, const List *key);
+
+/* --------------------------------------------------------------- sources.c */
+
+/* A table of the view. */
+typedef struct RsTracedSource
+{
+	Oid relation;
+	bool watches_all;
+	List *watched;      /* the numbers of the columns that the view reads */
+	List *recorded;     /* the numbers of those that mappings read */
+	List *mappings;     /* of RsMapping; NIL: a change affects all keys */
+	const char *reason; /* why it has no mappings, or why they find only a part of the run key */
+} RsTracedSource;
+
+/* A derived table, as the catalog shows it now. */
+typedef struct RsDerived
+{
+	RsDefinition definition;
+	const RsView *view;
+	List *sources; /* of RsTracedSource */
+	List *clock;   /* of RsClockUse */
+	List *costs;   /* of RsCost; rs_advise sets them */
+} RsDerived;
+
+/* Trace the view, which this locks.  Set the sources, the clock and the run key. */
+extern void rs_find_sources(RsDerived *derived);
+
+/* Return the names of the columns of the key that a mapping finds. */
+extern List *rs_found_columns(const RsDefinition *definition, const RsMapping *mapping);
+
+/* ------------------------------------------------------------------ side.c */
+
+/* The view or the target, as statements read it.  A materialized view is both. */
+typedef struct RsSide
+{
+	Oid relation;
+	List *columns; /* the names that the view's columns had when the definition was read */
+	List *numbers; /* their numbers in the relation; NIL: their positions */
+	Query *query;  /* if set, statements read this in its place */
+	const RsTallies *tallies; /* while they are used, a lookup reads their fast view instead */
+} RsSide;
+
+/* The view itself, and what the present run reads for it. */
+extern RsSide rs_real_side(const RsDefinition *definition);
+extern RsSide rs_view_side(const RsDefinition *definition);
+extern RsSide rs_target_side(const RsDefinition *definition);
+
+/* Return the side that reads the fast view in place of a view with these columns. */
+extern RsSide rs_fast_side(Oid view, List *columns, const RsTallies *tallies);
+
+/*
+ * Return the number of a side's column, or of "ctid".  Statements are built on their first use, so
+ * they must not ask the catalog, where the name may have passed to a column of another type.
+ */
+extern AttrNumber rs_column_number(RsSide side, const String *name);
+
+/* ---------------------------------------------------------------- bucket.c */
+
+/*
+ * Return a copy of a side's query in which all views are subqueries.  It checks their privileges.
+ */
+extern Query *rs_expand_view(RsSide side);
+
+/* The location of the comparisons that rs_restrict_buckets adds. */
+#define RS_BUCKET_BOUND (-2)
+
+/*
+ * Return a side that has the same rows in which the columns "names" are equal to "values", but
+ * reads only a range of time for each column that is a bucket.  Set "buckets" to their names.  The
+ * values are expressions of the query that reads the side.  A NULL in that list means IS NULL.
+ */
+extern RsSide rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets);
+
+/* ----------------------------------------------------------------- block.c */
+
+/* Return the blocks of the view, whether or not it has deltas. */
+extern RsTallies *rs_find_tallies(const RsDerived *derived);
+
+/* Return the blocks that have a tally, or NIL without deltas. */
+extern List *rs_blocks_of(const RsDerived *derived);
+
+/* Return the relation for the name of a block, or InvalidOid. */
+extern Oid rs_find_tally(const char *name);
+
+/* Return the numbers of the columns of a table that its tallies read. */
+extern Bitmapset *rs_tallied_columns(const RsTallies *tallies, Oid table);
+
+#endif /* RUSTSTREAM_ANALYZE_H */

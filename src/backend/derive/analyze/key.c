@@ -1,0 +1,365 @@
+/*-------------------------------------------------------------------------
+ *
+ * key.c
+ *	  Choose the key of a derived table if the call of derive names none.
+ *
+ * The view's query comes before a unique index, because an index is often on a column that cannot
+ * be traced.  We start with all columns, and drop each one that unique.c does not need.  A
+ * set of columns has their numbers in the view.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/analyze/analyze.h"
+
+#include "catalog/pg_type_d.h"
+#include "nodes/nodeFuncs.h"
+#include "optimizer/optimizer.h"
+#include "parser/parsetree.h"
+#include "rewrite/rewriteManip.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/lsyscache.h"
+
+#define WHAT_A_KEY_IS                                                                              \
+	"A key is a set of columns in which no two rows of the view agree, like a primary key."
+
+/* The columns of a view, by the origin of their values. */
+typedef struct Columns
+{
+	const RsView *view;
+	const RsTree *tree;
+	Bitmapset *all;
+	Bitmapset *unfit;      /* they are volatile, or their types cannot be in a key */
+	Bitmapset *stamps;     /* they have one value for all rows, such as now() */
+	Bitmapset *hidden;     /* an aggregate, a window or DISTINCT ON chooses their values */
+	Bitmapset *partitions; /* each window of a level is partitioned by them */
+	Bitmapset *likely;     /* they are grouped, generated, or in a unique index of their table */
+} Columns;
+
+/* ------------------------------------------------------------------ origins */
+
+static bool
+is_in_clauses(const TargetEntry *output, List *clauses)
+{
+	return get_sortgroupref_clause_noerr(output->ressortgroupref, clauses) != NULL;
+}
+
+static bool
+is_partition(const Query *query, const TargetEntry *output)
+{
+	ListCell *cell;
+
+	foreach (cell, query->windowClause)
+		if (!is_in_clauses(output, lfirst_node(WindowClause, cell)->partitionClause))
+			return false;
+	return query->windowClause != NIL;
+}
+
+/* Return true if an output that is not grouped looks like a part of a key. */
+static bool
+may_identify(const RsTree *tree, const RsPart *part, const TargetEntry *output, Node *value)
+{
+	const RangeTblEntry *table = part != NULL ? rs_trace_table(tree, part->id) : NULL;
+	ListCell *cell;
+
+	/* The Var is a column that a FULL JOIN has merged. */
+	if (part == NULL)
+		return IsA(output->expr, Var) || IsA(value, Const) || expression_returns_set(value);
+	if (table == NULL)
+		return !IsA(part->node, Query);
+	foreach (cell, rs_unique_indexes(table->relid))
+		for (int i = 0; i < ((Form_pg_index) lfirst(cell))->indnkeyatts; i++)
+			if (((Form_pg_index) lfirst(cell))->indkey.values[i] == ((Var *) value)->varattno)
+				return true;
+	return false;
+}
+
+static bool
+is_constant(Node *value)
+{
+	return !contain_vars_of_level(value, 0) && !contain_vars_of_level(value, 1) &&
+		   !contain_aggs_of_level(value, 0) && !contain_windowfuncs(value) &&
+		   !expression_returns_set(value) && !contain_volatile_functions(value);
+}
+
+/* Return a value without the casts at its top. */
+static Node *
+without_casts(const RsPart *level, Node *value)
+{
+	value = rs_level_bare(level, value);
+	if (IsA(value, FuncExpr) && rs_is_cast((FuncExpr *) value))
+		return without_casts(level, linitial(((FuncExpr *) value)->args));
+	return value;
+}
+
+/*
+ * Follow a column of the view down from an output of a level, and add it to the sets in which it
+ * belongs.  Return true if it is a stamp.
+ */
+static bool
+classify(Columns *columns, int column, const RsPart *level, AttrNumber number)
+{
+	const Query *query = (Query *) level->node;
+	const TargetEntry *output = get_tle_by_resno(query->targetList, number);
+	Node *value = without_casts(level, (Node *) output->expr);
+	const RsPart *part = rs_part_of_column(level, value);
+	bool is_distinct = is_in_clauses(output, query->distinctClause);
+	bool is_stamp = true;
+
+	if (query->setOperations != NULL)
+	{
+		for (int i = 1; i <= list_length(query->rtable); i++)
+			if (level->entries[i] != NULL)
+				is_stamp &= classify(columns, column, level->entries[i], number);
+		return is_stamp;
+	}
+	if (contain_volatile_functions(value))
+		columns->unfit = bms_add_member(columns->unfit, column);
+	if (is_partition(query, output))
+		columns->partitions = bms_add_member(columns->partitions, column);
+	if (contain_aggs_of_level(value, 0) || contain_windowfuncs(value) ||
+		(query->hasDistinctOn && !is_distinct))
+		columns->hidden = bms_add_member(columns->hidden, column);
+	if (query->groupClause != NIL || is_distinct ||
+		may_identify(columns->tree, part, output, value))
+		columns->likely = bms_add_member(columns->likely, column);
+	if (part != NULL && IsA(part->node, Query))
+		return classify(columns, column, part, ((Var *) value)->varattno);
+	return is_constant(value) && contain_mutable_functions(value);
+}
+
+static Columns
+read_columns(const RsView *view)
+{
+	Columns columns = {view, rs_trace_tree(view->oid)};
+	ListCell *cell;
+
+	foreach (cell, rs_attributes_of(view->oid))
+	{
+		Form_pg_attribute column = lfirst(cell);
+
+		columns.all = bms_add_member(columns.all, column->attnum);
+		if (!rs_can_be_key(column))
+			columns.unfit = bms_add_member(columns.unfit, column->attnum);
+		if (classify(&columns, column->attnum, linitial(columns.tree->parts), column->attnum))
+			columns.stamps = bms_add_member(columns.stamps, column->attnum);
+	}
+	columns.partitions =
+		bms_difference(columns.partitions, bms_union(columns.unfit, columns.stamps));
+	return columns;
+}
+
+/* ---------------------------------------------------------- sets of columns */
+
+static List *
+names_of(const Columns *columns, const Bitmapset *set)
+{
+	List *names = NIL;
+
+	for (int column = -1; (column = bms_next_member(set, column)) >= 0;)
+		names = lappend(names, makeString(get_attname(columns->view->oid, column, false)));
+	return names;
+}
+
+/* Return the set of these columns.  It has the number 0 if the view lacks one of them. */
+static Bitmapset *
+set_of(const Columns *columns, const List *names)
+{
+	Bitmapset *set = NULL;
+	ListCell *cell;
+
+	foreach (cell, names)
+		set = bms_add_member(set, Max(0, get_attnum(columns->view->oid, strVal(lfirst(cell)))));
+	return set;
+}
+
+static bool
+is_unique(const Columns *columns, const Bitmapset *key, List **rules)
+{
+	return !bms_is_member(0, key) &&
+		   rs_is_unique(columns->view, columns->tree, bms_union(key, columns->stamps), rules);
+}
+
+/* Return a unique set without those of the candidates that it does not need, last ones first. */
+static Bitmapset *
+shrink(const Columns *columns, Bitmapset *key, const Bitmapset *candidates)
+{
+	for (int column = -1; (column = bms_prev_member(candidates, column)) >= 0;)
+	{
+		Bitmapset *rest = bms_del_member(bms_copy(key), column);
+
+		if (bms_is_member(column, key) && !bms_is_member(column, columns->partitions) &&
+			is_unique(columns, rest, NULL))
+			key = rest;
+	}
+	return key;
+}
+
+/* --------------------------------------------------------------- candidates */
+
+typedef struct Candidate
+{
+	List *key;
+	const char *origin; /* a sentence for the notice */
+} Candidate;
+
+static Candidate *
+make_candidate(List *key, const char *origin)
+{
+	Candidate *candidate = palloc(sizeof(Candidate));
+
+	*candidate = (Candidate){key, origin};
+	return candidate;
+}
+
+/* Return the key that follows from the view's query, or NULL. */
+static Candidate *
+key_of_query(const Columns *columns)
+{
+	Bitmapset *key = bms_difference(columns->all, columns->stamps);
+	StringInfo origin = makeStringInfo();
+	List *rules;
+	ListCell *cell;
+
+	if (is_unique(columns, NULL, NULL))
+		return make_candidate(NIL, "The view has at most one row.");
+	if (!is_unique(columns, key, NULL))
+		return NULL;
+	key = shrink(columns, shrink(columns, shrink(columns, key, columns->unfit), columns->hidden),
+				 columns->all);
+	(void) is_unique(columns, key, &rules);
+	if (columns->partitions != NULL)
+		rules = lappend(rules, makeString("PARTITION BY"));
+	foreach (cell, rules)
+		appendStringInfo(origin, "%s%s",
+						 cell == list_head(rules)        ? ""
+						 : cell == list_last_cell(rules) ? " and "
+														 : ", ",
+						 strVal(lfirst(cell)));
+	return make_candidate(list_concat(names_of(columns, columns->partitions),
+									  names_of(columns, bms_difference(key, columns->partitions))),
+						  psprintf("It follows from %s in the view's query.", origin->data));
+}
+
+/* Return the keys that the unique indexes of the target give, the primary key first. */
+static List *
+keys_of_indexes(const Columns *columns, Oid target)
+{
+	List *candidates = NIL;
+	ListCell *cell;
+
+	foreach (cell, OidIsValid(target) ? rs_unique_indexes(target) : NIL)
+	{
+		Form_pg_index index = lfirst(cell);
+		List *key = NIL;
+
+		for (int i = 0; i < index->indnkeyatts; i++)
+			key = list_append_unique(
+				key, makeString(get_attname(target, index->indkey.values[i], false)));
+		key = list_difference(key, names_of(columns, columns->stamps));
+		if (bms_is_subset(set_of(columns, key), bms_difference(columns->all, columns->unfit)))
+			candidates = lappend(
+				candidates, make_candidate(key, psprintf("It is taken from the unique index %s.",
+														 rs_relation_label(index->indexrelid))));
+	}
+	return candidates;
+}
+
+/* ----------------------------------------------------------------- choosing */
+
+/* Return names as the argument of derive. */
+static char *
+argument_for(List *key)
+{
+	return psprintf("key => %s", quote_literal_cstr(OidOutputFunctionCall(
+									 F_ARRAY_OUT, rs_list_array(key, NAMEOID))));
+}
+
+static void
+ask_for_key(const Columns *columns)
+{
+	Bitmapset *plain = bms_difference(
+		columns->all, bms_union(columns->hidden, bms_union(columns->unfit, columns->stamps)));
+	List *likely = names_of(columns, bms_overlap(plain, columns->likely)
+										 ? bms_intersect(plain, columns->likely)
+										 : plain);
+
+	ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
+			errmsg("could not infer a key for view %s", rs_relation_label(columns->view->oid)),
+			errdetail(WHAT_A_KEY_IS " Neither a GROUP BY, a DISTINCT nor a unique index shows that "
+									"this view has one."),
+			likely != NIL ? errhint("Pass the columns that identify a row, perhaps %s. If there "
+									"are none, add the ids of the tables to the view.",
+									argument_for(likely))
+						  : errhint("Add columns that identify a row to the view."));
+}
+
+/* A table can only have a key that one of its indexes enforces. */
+static const Candidate *
+fit_to_table(const Columns *columns, Oid target, const Candidate *inferred, const List *indexed)
+{
+	const Candidate *proven = NULL;
+	ListCell *cell;
+
+	foreach (cell, indexed)
+	{
+		Bitmapset *key = set_of(columns, ((Candidate *) lfirst(cell))->key);
+
+		if (bms_equal(key, set_of(columns, inferred->key)))
+			return inferred;
+		if (proven == NULL && is_unique(columns, key, NULL))
+			proven = lfirst(cell);
+	}
+	if (proven == NULL)
+		ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
+				errmsg("table %s has no unique index on the key (%s) of view %s",
+					   rs_relation_label(target), rs_quoted_names(inferred->key),
+					   rs_relation_label(columns->view->oid)),
+				errdetail(WHAT_A_KEY_IS " %s", inferred->origin),
+				errhint("Replace the table's index by one on that key, or drop the table. If its "
+						"index is right, pass %s.",
+						argument_for(((Candidate *) linitial(indexed))->key)));
+	return proven;
+}
+
+List *
+rs_choose_key(const RsView *view, Oid target, const char **origin)
+{
+	Columns columns = read_columns(view);
+	const RsRow *row = OidIsValid(target) ? rs_derived_row_of_target(target) : NULL;
+	List *stored = row != NULL ? rs_row_names(row, RS_DERIVED_KEY) : NIL;
+	List *indexed = keys_of_indexes(&columns, target);
+	const Candidate *choice;
+
+	if (row != NULL && is_unique(&columns, set_of(&columns, stored), NULL))
+		return stored;
+	choice = key_of_query(&columns);
+	if (choice == NULL || bms_overlap(set_of(&columns, choice->key), columns.unfit))
+	{
+		if (row != NULL && bms_is_subset(set_of(&columns, stored), columns.all))
+			return stored;
+		if (indexed != NIL)
+			choice = linitial(indexed);
+	}
+	else if (target != view->oid && indexed != NIL && choice->key != NIL)
+		choice = fit_to_table(&columns, target, choice, indexed);
+	if (choice == NULL)
+	{
+		ask_for_key(&columns);
+		return NIL; /* not reached */
+	}
+	*origin = choice->origin;
+	return choice->key;
+}
+
+void
+rs_report_key(const RsDefinition *definition, const char *origin)
+{
+	ereport(NOTICE,
+			errmsg("using %s for view %s", argument_for(definition->key),
+				   rs_relation_label(definition->view)),
+			errdetail("%s", origin));
+}

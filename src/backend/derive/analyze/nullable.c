@@ -1,0 +1,383 @@
+/*-------------------------------------------------------------------------
+ *
+ * nullable.c
+ *	  Find out which columns of a view can be NULL.
+ *
+ * The answer is "yes" unless a few rules prove the opposite.  It depends on the NOT NULL
+ * constraints of the tables, so it is a part of the shape.  Like shape.c, this takes no locks.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/analyze/analyze.h"
+
+#include "access/htup_details.h"
+#include "catalog/pg_type_d.h"
+#include "nodes/makefuncs.h"
+#include "nodes/nodeFuncs.h"
+#include "optimizer/optimizer.h"
+#include "parser/parse_coerce.h"
+#include "parser/parsetree.h"
+#include "utils/lsyscache.h"
+#include "utils/syscache.h"
+
+/* Nested views can make the search for one column exponentially long. */
+#define MAX_STEPS 1000
+
+/* The place of an expression. */
+typedef struct Place
+{
+	const RsView *view;
+	int *steps;
+	const struct Place *outer;
+	Query *query;
+	Node *from;   /* the part of the query's FROM for whose rows the expression is evaluated */
+	List *nulled; /* the expressions that GROUPING SETS can replace by NULL */
+} Place;
+
+static bool is_never_null(Node *node, Place place);
+static bool has_complete_column(Query *query, AttrNumber number, const Place *outer);
+
+/* ---------------------------------------------------------------- functions */
+
+static bool
+is_built_in(Oid function, const char *const names[])
+{
+	const char *name = function < FirstNormalObjectId ? get_func_name(function) : NULL;
+
+	for (; name != NULL && *names != NULL; names++)
+	{
+		if (strcmp(name, *names) == 0)
+			return true;
+	}
+	return false;
+}
+
+/* Return true if all values are never NULL, and are numbers, strings, times or booleans. */
+static bool
+are_plain_values(List *values, Place place)
+{
+	ListCell *cell;
+
+	foreach (cell, values)
+	{
+		char category = TypeCategory(exprType(lfirst(cell)));
+
+		if ((category != TYPCATEGORY_NUMERIC && category != TYPCATEGORY_STRING &&
+			 category != TYPCATEGORY_DATETIME && category != TYPCATEGORY_TIMESPAN &&
+			 category != TYPCATEGORY_BOOLEAN) ||
+			!is_never_null(lfirst(cell), place))
+			return false;
+	}
+	return true;
+}
+
+/* Other functions can return NULL for some values, as extract and to_char do for infinity. */
+static bool
+always_has_result(const FuncExpr *call)
+{
+	static const char *const names[] = {"date",     "date_bin", "date_trunc", "lower",
+										"timezone", "upper",    NULL};
+
+	/* The time of day of an infinite timestamp is NULL. */
+	if (rs_is_cast(call))
+		return call->funcid < FirstNormalObjectId && call->funcresulttype != TIMEOID &&
+			   call->funcresulttype != TIMETZOID;
+	return is_built_in(call->funcid, names);
+}
+
+/* ------------------------------------------------------------------ columns */
+
+static bool
+is_not_null_in_table(Oid table, AttrNumber number)
+{
+	HeapTuple class = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(table));
+	HeapTuple column = SearchSysCacheCopy2(ATTNUM, ObjectIdGetDatum(table), Int16GetDatum(number));
+	Form_pg_class form = class != NULL ? (Form_pg_class) GETSTRUCT(class) : NULL;
+
+	/* A child of an inheritance parent can drop the constraint. */
+	return form != NULL && column != NULL &&
+		   (form->relkind == RELKIND_PARTITIONED_TABLE ||
+			(form->relkind == RELKIND_RELATION && !form->relhassubclass)) &&
+		   rs_is_valid_not_null((Form_pg_attribute) GETSTRUCT(column));
+}
+
+static bool
+is_complete_in_relation(Oid relation, AttrNumber number, Place place)
+{
+	ListCell *view;
+	ListCell *query;
+
+	forboth(view, place.view->views, query, place.view->queries)
+	{
+		if (lfirst_oid(view) == relation)
+			return has_complete_column(lfirst(query), number, &place);
+	}
+	return is_not_null_in_table(relation, number);
+}
+
+static bool
+is_complete_in_cte(const RangeTblEntry *entry, AttrNumber number, const Place *owner)
+{
+	ListCell *cell;
+
+	for (Index up = 0; up < entry->ctelevelsup; up++)
+		owner = owner->outer;
+	foreach (cell, owner->query->cteList)
+	{
+		const CommonTableExpr *cte = lfirst(cell);
+
+		if (strcmp(cte->ctename, entry->ctename) == 0 && !cte->cterecursive)
+			return has_complete_column((Query *) cte->ctequery, number, owner);
+	}
+	return false;
+}
+
+/* Return true if no row of a FROM item has NULL in a column. */
+static bool
+is_complete_in_entry(int index, AttrNumber number, Place place)
+{
+	const RangeTblEntry *entry = rt_fetch(index, place.query->rtable);
+	const FuncExpr *call;
+	ListCell *cell;
+
+	switch (entry->rtekind)
+	{
+		case RTE_RELATION:
+			return is_complete_in_relation(entry->relid, number, place);
+		case RTE_SUBQUERY:
+			return has_complete_column(entry->subquery, number, &place);
+		case RTE_CTE:
+			return is_complete_in_cte(entry, number, &place);
+		case RTE_JOIN:
+			return is_never_null(list_nth(entry->joinaliasvars, number - 1), place);
+		case RTE_VALUES:
+			foreach (cell, entry->values_lists)
+			{
+				if (!is_never_null(list_nth(lfirst(cell), number - 1), place))
+					return false;
+			}
+			return true;
+		case RTE_FUNCTION:
+			call = (FuncExpr *) linitial_node(RangeTblFunction, entry->functions)->funcexpr;
+			return list_length(entry->functions) == 1 && IsA(call, FuncExpr) &&
+				   is_built_in(call->funcid, (const char *[]){"generate_series", NULL});
+		default:
+			return false;
+	}
+}
+
+/* Return true if a condition cannot be true while a column is NULL. */
+static bool
+excludes_null(Node *condition, Node *column)
+{
+	ListCell *cell;
+
+	if (condition == NULL)
+		return false;
+	if (IsA(condition, NullTest))
+		return ((NullTest *) condition)->nulltesttype == IS_NOT_NULL &&
+			   rs_is_same_column((Node *) ((NullTest *) condition)->arg, column);
+	if (IsA(condition, OpExpr) && ((OpExpr *) condition)->opno < FirstNormalObjectId)
+		return op_strict(((OpExpr *) condition)->opno) &&
+			   (rs_is_same_column(linitial(((OpExpr *) condition)->args), column) ||
+				rs_is_same_column(llast(((OpExpr *) condition)->args), column));
+	foreach (cell, is_andclause(condition) ? ((BoolExpr *) condition)->args : NIL)
+	{
+		if (excludes_null(lfirst(cell), column))
+			return true;
+	}
+	return false;
+}
+
+/* Return true if each row of a part of FROM has a value for a column. */
+static bool
+is_complete_in(Node *from, const Var *var, Place place)
+{
+	const JoinExpr *join = (JoinExpr *) from;
+	ListCell *cell;
+
+	check_stack_depth();
+	place.from = from;
+	place.nulled = NIL;
+	if (IsA(from, RangeTblRef))
+		return ((RangeTblRef *) from)->rtindex == var->varno &&
+			   is_complete_in_entry(var->varno, var->varattno, place);
+	if (IsA(from, FromExpr))
+	{
+		foreach (cell, ((FromExpr *) from)->fromlist)
+		{
+			if (is_complete_in(lfirst(cell), var, place))
+				return true;
+		}
+		return excludes_null(((FromExpr *) from)->quals, (Node *) var);
+	}
+	if (join->rtindex == var->varno)
+		return is_complete_in_entry(var->varno, var->varattno, place);
+	if (join->jointype == JOIN_INNER)
+		return excludes_null(join->quals, (Node *) var) || is_complete_in(join->larg, var, place) ||
+			   is_complete_in(join->rarg, var, place);
+	return join->jointype != JOIN_FULL &&
+		   is_complete_in(join->jointype == JOIN_LEFT ? join->larg : join->rarg, var, place);
+}
+
+/* -------------------------------------------------------------- expressions */
+
+/* Return true if each row of a part of FROM has a value for some argument of a COALESCE. */
+static bool
+has_argument_in(Node *from, List *arguments, Place place)
+{
+	const JoinExpr *join = (JoinExpr *) from;
+	ListCell *cell;
+
+	check_stack_depth();
+	place.from = from;
+	foreach (cell, arguments)
+	{
+		if (is_never_null(lfirst(cell), place))
+			return true;
+	}
+	foreach (cell, IsA(from, FromExpr) ? ((FromExpr *) from)->fromlist : NIL)
+	{
+		if (has_argument_in(lfirst(cell), arguments, place))
+			return true;
+	}
+	if (!IsA(from, JoinExpr))
+		return false;
+	if (join->jointype == JOIN_FULL)
+		return has_argument_in(join->larg, arguments, place) &&
+			   has_argument_in(join->rarg, arguments, place);
+	return has_argument_in(join->jointype == JOIN_RIGHT ? join->rarg : join->larg, arguments,
+						   place);
+}
+
+static bool
+has_complete_results(const CaseExpr *choice, Place place)
+{
+	ListCell *cell;
+
+	foreach (cell, choice->args)
+	{
+		if (!is_never_null((Node *) lfirst_node(CaseWhen, cell)->result, place))
+			return false;
+	}
+	return is_never_null((Node *) choice->defresult, place);
+}
+
+static bool
+is_never_null(Node *node, Place place)
+{
+	static const char *const counts[] = {"count", "dense_rank", "rank", "row_number", NULL};
+	const Var *var = (Var *) node;
+
+	check_stack_depth();
+	if (node == NULL || ++*place.steps > MAX_STEPS || list_member(place.nulled, node))
+		return false;
+	switch (nodeTag(node))
+	{
+		case T_Const:
+			return !((Const *) node)->constisnull;
+		case T_Var:
+			return var->varlevelsup == 0 && var->varattno > 0 &&
+				   is_complete_in(place.from, var, place);
+		case T_RelabelType:
+		case T_CoerceToDomain:
+			return is_never_null(rs_term_bare(node), place);
+		case T_CollateExpr:
+			return is_never_null((Node *) ((CollateExpr *) node)->arg, place);
+		case T_CoerceViaIO:
+			return is_never_null((Node *) ((CoerceViaIO *) node)->arg, place);
+		case T_CoalesceExpr:
+			return has_argument_in(place.from, ((CoalesceExpr *) node)->args, place);
+		case T_CaseExpr:
+			return has_complete_results((CaseExpr *) node, place);
+		case T_OpExpr:
+			return ((OpExpr *) node)->opno < FirstNormalObjectId &&
+				   are_plain_values(((OpExpr *) node)->args, place);
+		case T_FuncExpr:
+			return always_has_result((FuncExpr *) node) &&
+				   are_plain_values(((FuncExpr *) node)->args, place);
+		case T_Aggref:
+			return is_built_in(((Aggref *) node)->aggfnoid, counts);
+		case T_WindowFunc:
+			return is_built_in(((WindowFunc *) node)->winfnoid, counts);
+		case T_BooleanTest:
+		case T_GroupingFunc:
+		case T_NullTest:
+			return true;
+		default:
+			return false;
+	}
+}
+
+/* ------------------------------------------------------------------ queries */
+
+static bool
+is_complete_in_branch(Node *branch, AttrNumber number, Place place)
+{
+	const SetOperationStmt *operation = (SetOperationStmt *) branch;
+
+	check_stack_depth();
+	if (IsA(branch, RangeTblRef))
+		return is_complete_in_entry(((RangeTblRef *) branch)->rtindex, number, place);
+	return is_complete_in_branch(operation->larg, number, place) &&
+		   (operation->op != SETOP_UNION || is_complete_in_branch(operation->rarg, number, place));
+}
+
+static bool
+has_complete_column(Query *query, AttrNumber number, const Place *outer)
+{
+	const TargetEntry *column;
+	Place place = {outer->view, outer->steps, outer, makeNode(Query), (Node *) query->jointree};
+
+	*place.query = *query;
+	rs_flatten_grouping(place.query);
+	if (query->groupingSets != NIL)
+		place.nulled = get_sortgrouplist_exprs(query->groupClause, place.query->targetList);
+	/* Without a lock, the view may have got further columns meanwhile. */
+	column = get_tle_by_resno(place.query->targetList, number);
+	if (column != NULL && query->setOperations != NULL)
+		return is_complete_in_branch(query->setOperations, number, place);
+	return column != NULL && is_never_null((Node *) column->expr, place);
+}
+
+Bitmapset *
+rs_nullable_columns(const RsView *view, const List *names)
+{
+	Bitmapset *nullable = NULL;
+	ListCell *cell;
+
+	foreach (cell, names)
+	{
+		int steps = 0;
+
+		if (!has_complete_column(linitial(view->queries),
+								 get_attnum(view->oid, strVal(lfirst(cell))),
+								 &(Place){view, &steps}))
+			nullable = bms_add_member(nullable, foreach_current_index(cell));
+	}
+	return nullable;
+}
+
+/* Return the place of a level's FROM.  "outside" has the view. */
+static const Place *
+place_of(const RsPart *level, const Place *outside)
+{
+	Place *place = palloc(sizeof(Place));
+	Query *query = (Query *) level->node;
+
+	*place = (Place){outside->view, outside->steps,
+					 level->outer != NULL ? place_of(level->outer, outside) : outside, query,
+					 (Node *) query->jointree};
+	return place;
+}
+
+bool
+rs_is_never_null(const RsView *view, const RsPart *level, Node *value)
+{
+	int steps = 0;
+
+	return is_never_null(value, *place_of(level, &(Place){view, &steps}));
+}

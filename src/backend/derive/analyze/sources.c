@@ -1,0 +1,170 @@
+/*-------------------------------------------------------------------------
+ *
+ * sources.c
+ *	  Find the sources of a derived table: their mappings, and the columns to watch and to record.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/analyze/analyze.h"
+
+#include "access/relation.h"
+#include "nodes/makefuncs.h"
+#include "optimizer/optimizer.h"
+#include "utils/lsyscache.h"
+
+List *
+rs_found_columns(const RsDefinition *definition, const RsMapping *mapping)
+{
+	List *names = NIL;
+	ListCell *name;
+	ListCell *term;
+
+	forboth(name, definition->key, term, mapping->key)
+	{
+		if (lfirst(term) != NULL)
+			names = lappend(names, lfirst(name));
+	}
+	return names;
+}
+
+static List *
+sorted_numbers(const Bitmapset *set, int offset)
+{
+	List *numbers = NIL;
+
+	for (int member = -1; (member = bms_next_member(set, member)) >= 0;)
+		numbers = lappend_int(numbers, member + offset);
+	return numbers;
+}
+
+/* A trigger sees only the inputs of a virtual generated column. */
+static List *
+find_watched(const RsView *view, Oid relid)
+{
+	Relation table = relation_open(relid, AccessShareLock);
+	Bitmapset *columns = NULL;
+	ListCell *cell;
+
+	foreach (cell, rs_attributes_of(relid))
+	{
+		AttrNumber number = ((Form_pg_attribute) lfirst(cell))->attnum;
+
+		if (!rs_view_reads_column(view, relid, number))
+			continue;
+		columns = bms_add_member(columns, number - FirstLowInvalidHeapAttributeNumber);
+		pull_varattnos(rs_virtual_column(table, number), 1, &columns);
+	}
+	relation_close(table, NoLock);
+	return sorted_numbers(columns, FirstLowInvalidHeapAttributeNumber);
+}
+
+/* Return the columns of a table that its tallies and the mappings of all sources read. */
+static List *
+find_recorded(const RsDerived *derived, Oid table)
+{
+	const RsTallies *tallies = derived->definition.tallies;
+	Bitmapset *columns = tallies != NULL ? rs_tallied_columns(tallies, table) : NULL;
+	ListCell *source;
+	ListCell *mapping;
+	ListCell *step;
+	ListCell *column;
+
+	foreach (source, derived->sources)
+		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
+			foreach (step, ((RsMapping *) lfirst(mapping))->steps)
+				foreach (column, rs_mapping_columns(lfirst(mapping), 0))
+				{
+					const RsStep *own = lfirst(step);
+
+					if (own->table == table && lfirst_node(Var, column)->varno == own->relation)
+						columns = bms_add_member(columns, lfirst_node(Var, column)->varattno);
+				}
+	return sorted_numbers(columns, 0);
+}
+
+static RsTracedSource *
+create_source(const RsDerived *derived, Oid table, List *mappings)
+{
+	RsTracedSource *source = palloc0(sizeof(RsTracedSource));
+	ListCell *cell;
+
+	source->relation = table;
+	source->watches_all = rs_view_reads_column(derived->view, table, 0);
+	if (!source->watches_all)
+		source->watched = find_watched(derived->view, table);
+	foreach (cell, mappings)
+	{
+		RsMapping *mapping = lfirst(cell);
+
+		if (mapping->source != table)
+			continue;
+		source->mappings = lappend(source->mappings, mapping);
+		if (mapping->found == 0)
+		{
+			source->mappings = NIL;
+			source->reason = mapping->reason;
+			break;
+		}
+	}
+	return source;
+}
+
+/* Return the columns of the key that any mapping finds, or else all. */
+static List *
+find_run_key(const RsDerived *derived)
+{
+	const RsDefinition *definition = &derived->definition;
+	List *missing = definition->key;
+	ListCell *source;
+	ListCell *mapping;
+
+	foreach (source, derived->sources)
+		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
+			missing = list_difference(missing, rs_found_columns(definition, lfirst(mapping)));
+	return equal(missing, definition->key) ? definition->key
+										   : list_difference(definition->key, missing);
+}
+
+void
+rs_find_sources(RsDerived *derived)
+{
+	RsDefinition *definition = &derived->definition;
+	TupleDesc columns = rs_key_columns(definition->view, definition->key);
+	List *key = NIL;
+	List *mappings;
+	ListCell *cell;
+	ListCell *mapping;
+
+	rs_require_entrance();
+	foreach (cell, definition->key)
+	{
+		Form_pg_attribute column = TupleDescAttr(columns, foreach_current_index(cell));
+
+		key = lappend(key, makeVar(0, get_attnum(definition->view, strVal(lfirst(cell))),
+								   column->atttypid, -1, column->attcollation, 0));
+	}
+	mappings =
+		rs_trace_view(definition->view, key, rs_nullable_columns(derived->view, definition->key));
+	derived->clock = derived->view->has_clock ? rs_trace_clock(definition->view) : NIL;
+	definition->tallies = definition->has_deltas ? rs_find_tallies(derived) : NULL;
+	derived->sources = NIL;
+	foreach (cell, derived->view->tables)
+		derived->sources =
+			lappend(derived->sources, create_source(derived, lfirst_oid(cell), mappings));
+	definition->run_key = find_run_key(derived);
+	foreach (cell, derived->sources)
+	{
+		RsTracedSource *source = lfirst(cell);
+
+		source->recorded = find_recorded(derived, source->relation);
+		foreach (mapping, source->mappings)
+		{
+			if (source->reason == NULL &&
+				!equal(rs_found_columns(definition, lfirst(mapping)), definition->run_key))
+				source->reason = ((RsMapping *) lfirst(mapping))->reason;
+		}
+	}
+}

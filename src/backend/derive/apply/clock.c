@@ -1,0 +1,111 @@
+/*-------------------------------------------------------------------------
+ *
+ * clock.c
+ *	  Map the rows that a bound of the clock has crossed to keys.
+ *
+ * trace/clock.c says why that finds all keys, and change/tick.c when it is done.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/apply/apply.h"
+
+#include "catalog/pg_collation_d.h"
+#include "catalog/pg_type_d.h"
+#include "nodes/makefuncs.h"
+#include "nodes/nodeFuncs.h"
+#include "optimizer/tlist.h"
+#include "utils/lsyscache.h"
+
+#define DEFAULT_INTERVAL USECS_PER_MINUTE
+
+/* Return a value as text, which has an order whatever the type is. */
+static Node *
+as_text(Node *value)
+{
+	CoerceViaIO *cast = makeNode(CoerceViaIO);
+
+	cast->arg = (Expr *) value;
+	cast->resulttype = TEXTOID;
+	cast->resultcollid = C_COLLATION_OID;
+	cast->location = -1;
+	return (Node *) cast;
+}
+
+RsClock
+rs_compile_clock(const RsDerived *derived)
+{
+	int64 interval = rs_refresh_interval(&derived->definition);
+	RsClock clock = {interval > 0 ? interval : DEFAULT_INTERVAL, .uses = derived->clock};
+	RsSelect *select = rs_select_begin();
+	List *positions = NIL;
+	Query *query;
+	ListCell *cell;
+
+	if (derived->view->input.reason != NULL)
+		return clock;
+	if (derived->clock == NIL)
+		return (RsClock){0};
+	foreach (cell, derived->clock)
+	{
+		const RsClockUse *use = lfirst(cell);
+
+		rs_select_value(select, OidIsValid(use->table) ? use->value : as_text(use->value));
+		positions = lappend_int(positions, list_length(positions) + 1);
+	}
+	query = rs_select_end(select);
+	clock.values = rs_statement_of_tree(query, NULL, NULL);
+	clock.codec =
+		rs_codec_create(rs_columns_like(get_tlist_exprs(query->targetList, false)), positions);
+	return clock;
+}
+
+/* A term has the base types of columns, but a query needs their own. */
+static Node *
+bind_columns(Node *node, RsSelect *select)
+{
+	if (node != NULL && IsA(node, Var))
+		return rs_column(select, 1, ((Var *) node)->varattno);
+	return expression_tree_mutator(node, bind_columns, select);
+}
+
+static Node *
+compare(Oid opno, Node *term, Const *value)
+{
+	if (RS_DEFECT("open_range"))
+		opno = get_negator(get_commutator(opno));
+	return (Node *) make_opclause(opno, BOOLOID, false, (Expr *) term, (Expr *) value, InvalidOid,
+								  value->constcollid);
+}
+
+/* The bounds are constants, so that the planner sees how few rows lie between them. */
+bool
+rs_map_span(RsRun *run, int expression, RsSpan span, RsRows *keys)
+{
+	const RsClockUse *use = list_nth(run->compiled->clock.uses, expression);
+	const RsSource *source;
+	RsSelect *select;
+	RsRows *crossed;
+	bool is_mapped;
+	ListCell *cell;
+
+	if (!OidIsValid(use->table))
+		return false;
+	source = rs_source_of(run->compiled, use->table);
+	select = rs_select_begin();
+	(void) rs_from_relation(select, use->table, use->inherits);
+	foreach (cell, source->recorded)
+		rs_select_value(select, rs_column(select, 1, lfirst_int(cell)));
+	rs_select_where(select, compare(use->at_least, bind_columns(use->term, select), span.low));
+	rs_select_where(select, compare(use->at_most, bind_columns(use->term, select), span.high));
+	crossed = rs_rows_create(&run->scope, source->codec->columns);
+	rs_statement_read(&run->scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL,
+					  NULL, rs_rows_add, crossed);
+	is_mapped = crossed->count == 0 || !source->is_untraced;
+	if (crossed->count > 0)
+		rs_map_traced(run, source, crossed, keys);
+	rs_rows_free(crossed);
+	return is_mapped;
+}

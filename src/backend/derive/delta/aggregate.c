@@ -1,0 +1,195 @@
+/*-------------------------------------------------------------------------
+ *
+ * aggregate.c
+ *	  Build the queries that aggregate the rows of a block, or their changes.
+ *
+ * Each is SELECT groups, classes, sign, aggregates FROM (SELECT values FROM block OFFSET 0) GROUP
+ * BY groups, classes, sign.  The subquery computes a value once for its class and its sum.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/derive/delta/delta.h"
+#include "backend/trace/trace.h"
+
+#include "catalog/pg_type_d.h"
+#include "nodes/makefuncs.h"
+#include "nodes/nodeFuncs.h"
+#include "utils/fmgroids.h"
+#include "utils/lsyscache.h"
+
+/* ------------------------------------------------------------- the subquery */
+
+typedef struct Subquery
+{
+	RsSelect *select;
+	const RsBlock *block;
+	const TupleDesc *changed;
+} Subquery;
+
+/* Signed rows have each column under its number in the table. */
+static Node *
+bind_columns(Node *node, Subquery *subquery)
+{
+	if (node != NULL && IsA(node, Var))
+		return rs_column(subquery->select, ((Var *) node)->varno, ((Var *) node)->varattno);
+	return expression_tree_mutator(node, bind_columns, subquery);
+}
+
+/* Add the tables or their changes.  Return the sign of a joined row; delta/update.c explains it. */
+static Node *
+join_tables(Subquery *subquery)
+{
+	Node *sign = NULL;
+	ListCell *cell;
+
+	foreach (cell, subquery->block->tables)
+	{
+		TupleDesc changed = subquery->changed[foreach_current_index(cell)];
+		Node *own;
+
+		if (changed == NULL)
+		{
+			(void) rs_from_relation(subquery->select, lfirst_oid(cell), true);
+			continue;
+		}
+		own = rs_column(
+			subquery->select,
+			rs_from_input(subquery->select, rs_input_names[foreach_current_index(cell)], changed),
+			changed->natts);
+		sign =
+			sign == NULL
+				? own
+				: rs_term_call(F_INT4UM, INT4OID,
+							   list_make1(rs_term_call(F_INT4MUL, INT4OID, list_make2(sign, own))));
+	}
+	foreach (cell, subquery->block->conditions)
+		rs_select_where(subquery->select, bind_columns(lfirst(cell), subquery));
+	return sign;
+}
+
+static void
+select_group(Subquery *subquery, const TupleTableSlot *group)
+{
+	for (int i = 0; i < subquery->block->groups; i++)
+	{
+		Node *value = bind_columns(rs_tally_column(subquery->block, i)->value, subquery);
+		Const *given = makeNullConst(getBaseType(exprType(value)), -1, exprCollation(value));
+
+		given->constisnull = false;
+		given->constvalue = group->tts_values[i];
+		rs_select_where(subquery->select,
+						group->tts_isnull[i]
+							? rs_null_test(value)
+							: rs_comparison(value, BTEqualStrategyNumber, (Node *) given));
+	}
+}
+
+/* ---------------------------------------------------------------- the query */
+
+/* Return the column of the subquery that has one of these values. */
+static Node *
+column_for(const RsSelect *select, const List *values, const Node *value)
+{
+	int position = 0;
+
+	while (!equal(list_nth(values, position), value))
+		position++;
+	return rs_column(select, 1, position + 1);
+}
+
+/* scale returns NULL for NaN and the infinities, which double precision has too. */
+static Node *
+class_of(Node *value, Oid type)
+{
+	CoalesceExpr *class;
+
+	if (RS_DEFECT("ignore_scale") && type == FLOAT8OID)
+		return rs_cast(rs_cast(rs_null_test(value), INT4OID), FLOAT8OID);
+	if (type == BOOLOID)
+		return rs_null_test(value);
+	value = rs_relabel(value, NUMERICOID, InvalidOid);
+	class = makeNode(CoalesceExpr);
+	class->coalescetype = FLOAT8OID;
+	class->args = list_make2(rs_cast(rs_term_call(F_SCALE, INT4OID, list_make1(value)), FLOAT8OID),
+							 rs_cast(value, FLOAT8OID));
+	return (Node *) class;
+}
+
+static Node *
+compute(const RsTallyColumn *column, Node *value)
+{
+	switch (column->kind)
+	{
+		case RS_TALLY_GROUP:
+			return rs_relabel(value, column->type, column->collation);
+		case RS_TALLY_CLASS:
+			return class_of(value, column->type);
+		case RS_TALLY_COUNT:
+			return rs_aggregate(value == NULL ? F_COUNT_ : F_COUNT_ANY, INT8OID, value);
+		case RS_TALLY_SUM:
+			return rs_cast(
+				rs_aggregate(column->function, get_func_rettype(column->function), value),
+				NUMERICOID);
+		default:
+			return rs_aggregate(column->function, column->type, value);
+	}
+}
+
+Query *
+rs_tally_query(const RsBlock *block, const TupleDesc *changed, const TupleTableSlot *group)
+{
+	Subquery subquery = {rs_select_begin(), block, changed};
+	RsSelect *select = rs_select_begin();
+	Node *sign = join_tables(&subquery);
+	List *values = NIL;
+	ListCell *cell;
+
+	foreach (cell, block->columns)
+	{
+		if (((RsTallyColumn *) lfirst(cell))->value != NULL)
+			values = list_append_unique(values, ((RsTallyColumn *) lfirst(cell))->value);
+	}
+	foreach (cell, values)
+		rs_select_value(subquery.select, bind_columns(lfirst(cell), &subquery));
+	if (sign != NULL)
+		rs_select_value(subquery.select, sign);
+	if (group != NULL)
+		select_group(&subquery, group);
+	rs_select_limit(subquery.select, 0, -1);
+	(void) rs_from_subquery(select, rs_select_end(subquery.select), false);
+	foreach (cell, block->columns)
+	{
+		const RsTallyColumn *column = lfirst(cell);
+
+		if (foreach_current_index(cell) == block->width)
+		{
+			if (sign != NULL)
+				rs_select_value(select, rs_column(select, 1, list_length(values) + 1));
+			rs_select_group(select);
+			if (sign == NULL)
+				rs_select_value(select, rs_cast(rs_bigint(1), INT4OID));
+		}
+		rs_select_value(select, compute(column, column->value != NULL
+													? column_for(select, values, column->value)
+													: NULL));
+	}
+	return rs_select_end(select);
+}
+
+TupleDesc
+rs_tally_result(const RsBlock *block)
+{
+	List *values = NIL;
+	ListCell *cell;
+
+	foreach (cell, block->columns)
+	{
+		const RsTallyColumn *column = lfirst(cell);
+
+		values = lappend(values, makeNullConst(column->type, -1, column->collation));
+	}
+	return rs_columns_like(
+		list_insert_nth(values, block->width, makeNullConst(INT4OID, -1, InvalidOid)));
+}

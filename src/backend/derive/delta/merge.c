@@ -1,0 +1,322 @@
+/*-------------------------------------------------------------------------
+ *
+ * merge.c
+ *	  Add signed results to the rows of a tally.
+ *
+ * Only the holder of RS_LOCK_RUN writes a tally.  All results for one row are added up before it
+ * is written, because a single term of a join can have rows that never existed.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/change/store.h"
+#include "backend/derive/delta/delta.h"
+
+#include "utils/builtins.h"
+#include "utils/datum.h"
+#include "utils/lsyscache.h"
+#include "utils/memutils.h"
+#include "utils/numeric.h"
+#include "utils/typcache.h"
+
+/* Each of these may read a whole table, so a fill is better than more of them. */
+#define MOST_REREADS 20
+
+typedef struct Writer
+{
+	const RsScope *scope;
+	const RsBlock *block;
+	const RsSorter *results;
+	bool has_old;
+	RsStore *store;
+	RsScan *scan;
+	SortSupport orders; /* for a minimum or a maximum; the better value comes first */
+	ScanKey search;
+	int rereads;
+
+	/* The row in progress. */
+	MemoryContext context; /* for its values */
+	TupleTableSlot *key;   /* its first result */
+	Datum *values;
+	bool *nulls;
+	NullableDatum *removed; /* for a minimum or a maximum, the best value that has left */
+} Writer;
+
+static RsStore *
+open_tally(const RsBlock *block)
+{
+	Oid *types = palloc(sizeof(Oid) * list_length(block->columns));
+
+	for (int i = 0; i < list_length(block->columns); i++)
+		types[i] = rs_tally_column(block, i)->type;
+	return rs_store_open(
+		&(RsStoreShape){get_rel_name(block->relation), list_length(block->columns), types},
+		RowExclusiveLock);
+}
+
+void
+rs_tally_clear(const RsScope *scope, const RsBlock *block)
+{
+	RsStore *store = open_tally(block);
+	RsScan *scan = rs_scan_open(store, rs_tally_index(block->name), scope->snapshot, 0);
+	TupleTableSlot *row;
+
+	rs_scan_search(scan, NULL);
+	while ((row = rs_scan_next(scan)) != NULL)
+		rs_store_delete(store, &row->tts_tid);
+	rs_scan_close(scan);
+	rs_store_close(store);
+}
+
+/* ------------------------------------------------------------------- adding */
+
+static bool
+is_finite(Datum number)
+{
+	return !numeric_is_nan(DatumGetNumeric(number)) && !numeric_is_inf(DatumGetNumeric(number));
+}
+
+/*
+ * All values of a sum have one class.  So they are all NULL, all the same special value, or finite.
+ */
+static void
+add_sum(Writer *writer, int column, Datum value, int sign)
+{
+	if (sign < 0 && is_finite(value))
+		value = DirectFunctionCall1(numeric_uminus, value);
+	if (!writer->nulls[column] && is_finite(value))
+		value = DirectFunctionCall2(numeric_add, writer->values[column], value);
+	writer->values[column] = value;
+	writer->nulls[column] = false;
+}
+
+#define value_of(writer, column)                                                                   \
+	((NullableDatum){(writer)->values[column], (writer)->nulls[column]})
+
+static int
+compare_extremes(const Writer *writer, int column, NullableDatum left, NullableDatum right)
+{
+	return ApplySortComparator(left.value, left.isnull, right.value, right.isnull,
+							   &writer->orders[column]);
+}
+
+static void
+add_extreme(Writer *writer, int column, Datum value, int sign)
+{
+	NullableDatum best = sign > 0 ? value_of(writer, column) : writer->removed[column];
+
+	if (compare_extremes(writer, column, (NullableDatum){value}, best) >= 0)
+		return;
+	if (sign < 0)
+		writer->removed[column] = (NullableDatum){value};
+	else
+	{
+		writer->values[column] = value;
+		writer->nulls[column] = false;
+	}
+}
+
+/* Add the aggregates of a stored row, or of a result, in which they come one column later. */
+static void
+add_row(Writer *writer, const TupleTableSlot *row, bool is_result)
+{
+	const RsBlock *block = writer->block;
+	int sign = is_result ? DatumGetInt32(row->tts_values[block->width]) : 1;
+	MemoryContext save = MemoryContextSwitchTo(writer->context);
+
+	for (int i = block->width; i < list_length(block->columns); i++)
+	{
+		Form_pg_attribute attribute = TupleDescAttr(row->tts_tupleDescriptor, i + is_result);
+		RsTallyKind kind = rs_tally_column(block, i)->kind;
+		Datum value = row->tts_values[i + is_result];
+
+		if (row->tts_isnull[i + is_result])
+			continue;
+		value = attribute->attlen == -1 ? PointerGetDatum(PG_DETOAST_DATUM_COPY(value))
+										: datumCopy(value, attribute->attbyval, attribute->attlen);
+		if (kind == RS_TALLY_COUNT)
+			writer->values[i] =
+				Int64GetDatum(DatumGetInt64(writer->values[i]) + sign * DatumGetInt64(value));
+		else if (kind == RS_TALLY_SUM)
+			add_sum(writer, i, value, sign);
+		else
+			add_extreme(writer, i, value, sign);
+	}
+	MemoryContextSwitchTo(save);
+}
+
+static void
+clear_row(Writer *writer)
+{
+	const RsBlock *block = writer->block;
+
+	MemoryContextReset(writer->context);
+	for (int i = 0; i < list_length(block->columns); i++)
+	{
+		writer->values[i] = i < block->width ? writer->key->tts_values[i] : Int64GetDatum(0);
+		writer->nulls[i] = i < block->width ? writer->key->tts_isnull[i]
+											: rs_tally_column(block, i)->kind != RS_TALLY_COUNT;
+		writer->removed[i].isnull = true;
+	}
+}
+
+/* ------------------------------------------------------------------ storing */
+
+static TupleTableSlot *
+find_stored(Writer *writer)
+{
+	ScanKey keys = writer->search;
+	TupleTableSlot *row;
+
+	for (int i = 0; i < writer->block->groups; i++)
+	{
+		const RsTallyColumn *column = rs_tally_column(writer->block, i);
+
+		if (writer->nulls[i])
+			ScanKeyEntryInitialize(&keys[i], SK_ISNULL | SK_SEARCHNULL, i + 1, InvalidStrategy,
+								   InvalidOid, InvalidOid, InvalidOid, 0);
+		else
+			ScanKeyEntryInitializeWithInfo(
+				&keys[i], 0, i + 1, BTEqualStrategyNumber, InvalidOid, column->collation,
+				&lookup_type_cache(column->type, TYPECACHE_EQ_OPR_FINFO)->eq_opr_finfo,
+				writer->values[i]);
+	}
+	rs_scan_search(writer->scan, keys);
+	while ((row = rs_scan_next(writer->scan)) != NULL &&
+		   rs_compare_keys(writer->results, row, writer->key) != 0)
+		;
+	return row;
+}
+
+/* No count is negative or above that of the rows, and the sum of no rows is zero. */
+static void
+check_possible(const Writer *writer, int64 rows)
+{
+	MemoryContext save = MemoryContextSwitchTo(writer->context);
+
+	for (int i = writer->block->width; i < list_length(writer->block->columns); i++)
+	{
+		RsTallyKind kind = rs_tally_column(writer->block, i)->kind;
+		Datum value = writer->values[i];
+
+		if ((kind == RS_TALLY_COUNT && (DatumGetInt64(value) < 0 || DatumGetInt64(value) > rows)) ||
+			(kind == RS_TALLY_SUM && rows == 0 && !writer->nulls[i] && is_finite(value) &&
+			 DatumGetBool(
+				 DirectFunctionCall2(numeric_ne, value, NumericGetDatum(int64_to_numeric(0))))))
+			ereport(ERROR, errcode(ERRCODE_DATA_CORRUPTED),
+					errmsg("a tally has an impossible count or sum"));
+	}
+	MemoryContextSwitchTo(save);
+}
+
+static bool
+has_lost_extreme(const Writer *writer)
+{
+	for (int i = writer->block->width; i < list_length(writer->block->columns); i++)
+	{
+		if (!writer->removed[i].isnull &&
+			compare_extremes(writer, i, writer->removed[i], value_of(writer, i)) <= 0)
+			return true;
+	}
+	return false;
+}
+
+/* Replace the row in progress by what its block has now. */
+static void
+reread(Writer *writer)
+{
+	RsRows *rows = rs_rows_create(writer->scope, writer->key->tts_tupleDescriptor);
+	Query *query = rs_tally_query(writer->block, (TupleDesc[RS_INPUTS]){NULL}, writer->key);
+
+	rs_statement_read(writer->scope, rs_statement_of_tree(query, NULL, NULL), NULL, NULL,
+					  rs_rows_add, rows);
+	rs_each_stored_row (row, rows)
+	{
+		if (rs_compare_keys(writer->results, row, writer->key) != 0)
+			continue;
+		clear_row(writer);
+		add_row(writer, row, true);
+	}
+	rs_rows_free(rows);
+}
+
+static void
+end_row(Writer *writer)
+{
+	const RsBlock *block = writer->block;
+	TupleTableSlot *stored = find_stored(writer);
+	int64 rows;
+
+	if (stored != NULL)
+		add_row(writer, stored, false);
+	rows = DatumGetInt64(writer->values[block->width]);
+	check_possible(writer, rows);
+	if (rows > 0 && writer->has_old && has_lost_extreme(writer) &&
+		++writer->rereads <= MOST_REREADS)
+		reread(writer);
+	if (rows > 0 && stored != NULL)
+		rs_store_update(writer->store, &stored->tts_tid, writer->values, writer->nulls);
+	else if (rows > 0)
+		rs_store_insert(writer->store, writer->values, writer->nulls);
+	else if (stored != NULL)
+		rs_store_delete(writer->store, &stored->tts_tid);
+}
+
+static SortSupport
+orders_of(const RsBlock *block)
+{
+	SortSupport orders = palloc0(sizeof(SortSupportData) * list_length(block->columns));
+
+	for (int i = block->width; i < list_length(block->columns); i++)
+	{
+		const RsTallyColumn *column = rs_tally_column(block, i);
+		const TypeCacheEntry *type =
+			lookup_type_cache(column->type, TYPECACHE_LT_OPR | TYPECACHE_GT_OPR);
+
+		orders[i].ssup_cxt = CurrentMemoryContext;
+		orders[i].ssup_collation = column->collation;
+		if (column->kind >= RS_TALLY_MIN)
+			PrepareSortSupportFromOrderingOp(
+				column->kind == RS_TALLY_MIN ? type->lt_opr : type->gt_opr, &orders[i]);
+	}
+	return orders;
+}
+
+bool
+rs_tally_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bool has_old)
+{
+	int count = list_length(block->columns);
+	Writer writer = {
+		.scope = scope,
+		.block = block,
+		.results = results,
+		.has_old = has_old,
+		.store = open_tally(block),
+		.orders = orders_of(block),
+		.search = palloc(sizeof(ScanKeyData) * block->groups),
+		.context =
+			AllocSetContextCreate(CurrentMemoryContext, "ruststream tally", ALLOCSET_DEFAULT_SIZES),
+		.key = MakeSingleTupleTableSlot(results->row->tts_tupleDescriptor, &TTSOpsMinimalTuple),
+		.values = palloc(sizeof(Datum) * count),
+		.nulls = palloc(sizeof(bool) * count),
+		.removed = palloc0(sizeof(NullableDatum) * count)};
+	TupleTableSlot *result = rs_sorter_next(results);
+
+	writer.scan =
+		rs_scan_open(writer.store, rs_tally_index(block->name), scope->snapshot, block->groups);
+	while (result != NULL && writer.rereads <= MOST_REREADS)
+	{
+		slot_getallattrs(ExecCopySlot(writer.key, result));
+		clear_row(&writer);
+		do
+			add_row(&writer, result, true);
+		while ((result = rs_sorter_next(results)) != NULL && results->is_repeated);
+		end_row(&writer);
+	}
+	rs_scan_close(writer.scan);
+	rs_store_close(writer.store);
+	ExecDropSingleTupleTableSlot(writer.key);
+	MemoryContextDelete(writer.context);
+	return writer.rereads <= MOST_REREADS;
+}

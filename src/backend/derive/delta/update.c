@@ -1,0 +1,268 @@
+/*-------------------------------------------------------------------------
+ *
+ * update.c
+ *	  Bring the tallies of a derived table to the snapshot of a take.
+ *
+ * Why the deltas are right
+ *
+ * A take holds exactly the changes between the previous take's snapshot and its own (change/run.h).
+ * With deltas, an entry has either only old rows or only new ones, and no two rows are merged.  So
+ * if old rows count as negative, the changes D of a table give: old table = new table - D.  Count
+ * and sum are linear in each table of an inner join.  Multiply out the old join, and subtract it
+ * from the new one.  What remains is one term for each non-empty set of changed tables: their
+ * changes, joined to the present rows of the others, and negated if the set has an even size.
+ *
+ * A fill computes a tally in the take's snapshot, and ignores the entries.  It follows each change
+ * that has no such entries, since that asks for a refresh.
+ *
+ * A tally is only a cache.  Unless progress.tallied shows that the tallies were at the previous
+ * take's snapshot, runs read the real view until a fill succeeds.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/derive/delta/delta.h"
+
+#include "access/relation.h"
+#include "catalog/pg_type_d.h"
+#include "common/hashfn.h"
+#include "nodes/makefuncs.h"
+#include "utils/guc.h"
+#include "utils/rel.h"
+#include "utils/timestamp.h"
+
+/* After an error, a fill waits this many times as long as the last one took. */
+#define FILL_REST_FACTOR 4
+#define FAILED_FILL_REST USECS_PER_MINUTE
+
+/* -------------------------------------------------------------- signed rows */
+
+/* Describe rows that have each recorded column under its number in the table, and then a sign. */
+static TupleDesc
+signed_columns(const RsSource *source)
+{
+	int count = source->recorded != NIL ? llast_int(source->recorded) + 1 : 1;
+	List *values = NIL;
+	ListCell *cell;
+
+	while (list_length(values) < count)
+		values = lappend(values, makeNullConst(INT4OID, -1, InvalidOid));
+	foreach (cell, source->recorded)
+	{
+		Form_pg_attribute column =
+			TupleDescAttr(source->codec->columns, foreach_current_index(cell));
+
+		lfirst(list_nth_cell(values, lfirst_int(cell) - 1)) =
+			makeNullConst(column->atttypid, column->atttypmod, column->attcollation);
+	}
+	return rs_columns_like(values);
+}
+
+/* Add the old or the new rows of a source.  Return false if there are none. */
+static bool
+add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
+{
+	RsRows *rows = rs_changed_rows(run, source, sign < 0);
+	int count = result->columns->natts;
+	Datum *values = palloc0(sizeof(Datum) * count);
+	bool *nulls = memset(palloc(sizeof(bool) * count), true, sizeof(bool) * count);
+	ListCell *cell;
+
+	if (rows == NULL)
+		return false;
+	values[count - 1] = Int32GetDatum(sign);
+	nulls[count - 1] = false;
+	rs_each_stored_row (row, rows)
+	{
+		foreach (cell, source->recorded)
+		{
+			values[lfirst_int(cell) - 1] = row->tts_values[foreach_current_index(cell)];
+			nulls[lfirst_int(cell) - 1] = row->tts_isnull[foreach_current_index(cell)];
+		}
+		rs_rows_add_values(result, values, nulls);
+	}
+	rs_rows_free(rows);
+	return true;
+}
+
+/* -------------------------------------------------------------------- terms */
+
+/* Add the results of the term for a set of tables.  The empty set gives the whole tally. */
+static void
+read_term(RsRun *run, const RsTallies *tallies, RsBlock *block, int set, RsRows **changes,
+		  RsSorter *results)
+{
+	RsRows *inputs[RS_INPUTS];
+
+	for (int i = 0; i < RS_INPUTS; i++)
+		inputs[i] = set & (1 << i) ? changes[i] : NULL;
+	if (block->statements[set] == NULL)
+	{
+		MemoryContext save = MemoryContextSwitchTo(tallies->context);
+		TupleDesc changed[RS_INPUTS];
+
+		for (int i = 0; i < RS_INPUTS; i++)
+			changed[i] = inputs[i] != NULL ? CreateTupleDescCopy(inputs[i]->columns) : NULL;
+		block->statements[set] =
+			rs_statement_of_inputs(rs_tally_query(block, changed, NULL), changed);
+		MemoryContextSwitchTo(save);
+	}
+	rs_statement_read_inputs(&run->scope, block->statements[set], inputs, rs_sorter_add, results);
+}
+
+static void
+fill_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
+{
+	RsSorter *results = rs_sorter_begin(rs_tally_result(block), block->width);
+	int nest_level = NewGUCNestLevel();
+
+	/* The planner expects as many classes as values, so it would sort all rows of the block. */
+	rs_use_setting("enable_sort", "off");
+	rs_scope_advance(&run->scope);
+	rs_tally_clear(&run->scope, block);
+	rs_scope_advance(&run->scope);
+	read_term(run, tallies, block, 0, (RsRows *[RS_INPUTS]){NULL}, results);
+	AtEOXact_GUC(false, nest_level);
+	(void) rs_tally_add(&run->scope, block, results, false);
+	rs_sorter_end(results);
+}
+
+static void
+change_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
+{
+	RsRows *changes[RS_INPUTS] = {NULL};
+	int changed = 0;
+	bool has_old = false;
+	ListCell *cell;
+
+	foreach (cell, block->tables)
+	{
+		const RsSource *source = rs_source_of(run->compiled, lfirst_oid(cell));
+		int i = foreach_current_index(cell);
+
+		changes[i] = rs_rows_create(&run->scope, signed_columns(source));
+		(void) add_signed(run, source, 1, changes[i]);
+		has_old |= add_signed(run, source, -1, changes[i]);
+		changed |= changes[i]->count > 0 ? 1 << i : 0;
+	}
+	if (changed != 0)
+	{
+		RsSorter *results = rs_sorter_begin(rs_tally_result(block), block->width);
+		bool is_complete;
+
+		for (int set = changed; set != 0; set = (set - 1) & changed)
+		{
+			if ((set & (set - 1)) == 0 || !RS_DEFECT("missing_term"))
+				read_term(run, tallies, block, set, changes, results);
+		}
+		is_complete = rs_tally_add(&run->scope, block, results, has_old);
+		rs_sorter_end(results);
+		if (!is_complete)
+			fill_block(run, tallies, block);
+	}
+	for (int i = 0; i < list_length(block->tables); i++)
+		rs_rows_free(changes[i]);
+}
+
+static void
+fill_all(RsRun *run, void *arg)
+{
+	const RsTallies *tallies = arg;
+	ListCell *cell;
+
+	foreach (cell, tallies->blocks)
+		fill_block(run, tallies, lfirst(cell));
+	/* The planner evaluates the expressions for unmatched rows, even if there is no such row. */
+	(void) rs_statement_plan(rs_statement_of_tree(tallies->view, NULL, NULL), 0);
+}
+
+static void
+change_all(RsRun *run, void *arg)
+{
+	const RsTallies *tallies = arg;
+	ListCell *cell;
+
+	foreach (cell, tallies->blocks)
+		change_block(run, tallies, lfirst(cell));
+}
+
+/* -------------------------------------------------------------------- state */
+
+/* Return a number other than 0 that changes if a tally gets another file, as from a REFRESH. */
+static int64
+identity_of(const RsTallies *tallies)
+{
+	uint64 hash = 0;
+	ListCell *cell;
+
+	foreach (cell, tallies->blocks)
+	{
+		Relation relation = relation_open(((RsBlock *) lfirst(cell))->relation, RowExclusiveLock);
+
+		hash = hash_combine64(hash, relation->rd_rel->relfilenode);
+		relation_close(relation, NoLock);
+	}
+	return (int64) (hash | 1);
+}
+
+/* Return the error of some work, unless it only means that the run has to be repeated. */
+static ErrorData *
+attempt(RsRun *run, void (*work)(RsRun *run, void *arg), RsTallies *tallies)
+{
+	ErrorData *error = rs_attempt(run, work, tallies);
+
+	if (error == NULL)
+		return NULL;
+	rs_require_current(run);
+	if (rs_is_conflict(error))
+		ReThrowError(error);
+	ereport(WARNING,
+			errmsg("could not keep the tallies of derived table %s: %s",
+				   rs_relation_label(run->compiled->target), error->message),
+			errdetail("Runs read the view itself until the tallies have been filled again."));
+	run->progress.tally_error = error->message;
+	return error;
+}
+
+static void
+fill(RsRun *run, RsTallies *tallies)
+{
+	RsRunProgress *progress = &run->progress;
+	TimestampTz began = rs_steady_now();
+	bool is_filled = attempt(run, fill_all, tallies) == NULL;
+
+	progress->fill_at = GetCurrentTimestamp() + FILL_REST_FACTOR * (rs_steady_now() - began) +
+						(is_filled ? 0 : FAILED_FILL_REST);
+	progress->is_changed = true;
+	if (!is_filled)
+		return;
+	progress->tallied = identity_of(tallies);
+	progress->tally_error = NULL;
+}
+
+bool
+rs_tallies_update(RsRun *run, RsTallies *tallies, const RsTaken *taken)
+{
+	RsRunProgress *progress = &run->progress;
+	bool may_fill = run->host != NULL && !tallies->is_detaching;
+	bool is_current =
+		progress->tallied == identity_of(tallies) && !taken->has_gap && !tallies->is_detaching;
+	const ErrorData *error = NULL;
+
+	/* The caller's snapshot may show rows whose triggers have not fired yet. */
+	if (run->host == NULL)
+		is_current &= taken->entries == 0;
+	else if (is_current && run->changes != NIL)
+		is_current = (error = attempt(run, change_all, tallies)) == NULL;
+	if (!is_current)
+	{
+		progress->is_changed |= progress->tallied != 0;
+		progress->tallied = 0;
+		if (may_fill && (taken->has_gap || rs_is_due(run, progress->fill_at)))
+			fill(run, tallies);
+	}
+	rs_scope_advance(&run->scope);
+	tallies->is_used = run->host != NULL && progress->tallied != 0;
+	return error != NULL && error->sqlerrcode == ERRCODE_DATA_CORRUPTED;
+}

@@ -1,0 +1,471 @@
+/*-------------------------------------------------------------------------
+ *
+ * advice.c
+ *	  Find what a change of each source costs: its keys, a whole table, or everything.
+ *
+ * A run follows conditions from a changed row to its keys, and from a key to its rows in each
+ * table.  The steps of the mappings have the first.  For the second, we plan the view for one key,
+ * because only the planner knows how far it can carry that key.  The catalog says if an index
+ * serves a step.
+ *
+ * The chosen plan depends on today's sizes, and a changed advice makes workers compile again.  So
+ * we ignore that plan, and take the conditions that the planner considers for each scan.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/explain/explain.h"
+
+#include "nodes/nodeFuncs.h"
+#include "optimizer/optimizer.h"
+#include "optimizer/pathnode.h"
+#include "optimizer/paths.h"
+#include "optimizer/restrictinfo.h"
+#include "utils/lsyscache.h"
+
+/* The stmt_len of our query.  While the planner folds constants, it can plan other queries. */
+#define OWN_QUERY (-2)
+
+/* A FROM item of the planned view, or a table in a UNION ALL. */
+typedef struct ViewScan
+{
+	const void *level; /* identifies its query */
+	int id;            /* the relation by which conditions of that query read it */
+	Oid table;         /* InvalidOid for a subquery, a function and the like */
+	List *accesses;
+	const char *remedy; /* how to rewrite the view if it has no access */
+} ViewScan;
+
+/* The scans that the hook has seen so far, and their memory, or NULL. */
+static List *seen_scans;
+static MemoryContext scan_context;
+
+static set_rel_pathlist_hook_type previous_hook;
+
+/*
+ * Add the cost of finding rows of a table by these accesses.  Return the statements for the indexes
+ * that they lack.  "remedy" applies if there are no accesses.
+ */
+static List *
+add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
+{
+	List *indexes;
+	const char *why = "no equality or range selects the needed rows";
+
+	if (rs_has_index(accesses))
+		return NIL;
+	if ((indexes = rs_index_statements(table, accesses)) != NIL)
+	{
+		why = "an index is missing";
+		remedy = NULL;
+	}
+	else if (accesses != NIL)
+	{
+		const RsAccess *access = linitial(accesses);
+
+		why = psprintf("%s is not immutable, and so can have no index", access->column);
+		remedy = rs_remedy_for_term(access->mutable);
+	}
+	rs_cost_add(cost, RS_COST_TABLE,
+				psprintf("A run reads all of %s, because %s.", rs_table_phrase(table), why),
+				remedy);
+	return indexes;
+}
+
+/* ------------------------------------------------- from a changed row to keys */
+
+/* SELECT * FROM relation WHERE matched = $1 AND .., but with IS NULL for the names in "nulls" */
+static RsSelect *
+select_one_key(RsSide side, List *names, List *matched, const List *nulls)
+{
+	const RsSelect *select = rs_select_columns(side, NIL);
+	List *values = NIL;
+	List *buckets;
+	ListCell *cell;
+
+	foreach (cell, matched)
+	{
+		Node *column = rs_column(select, 1, rs_column_number(side, lfirst(cell)));
+		Param *value = makeNode(Param);
+
+		value->paramkind = PARAM_EXTERN;
+		value->paramid = foreach_current_index(cell) + 1;
+		value->paramtype = getBaseType(exprType(column));
+		value->paramtypmod = value->location = -1;
+		value->paramcollid = exprCollation(column);
+		values = lappend(values, list_member(nulls, lfirst(cell)) ? NULL : value);
+	}
+	return rs_select_key(side, names, matched, values, &buckets);
+}
+
+static void
+advise_step(RsCost *cost, Oid table, int id, List *conditions)
+{
+	/* The expressions of indexes are simplified too. */
+	List *accesses = rs_find_accesses(table, id, (List *) expression_planner((Expr *) conditions));
+
+	cost->indexes = list_concat_unique(cost->indexes, add_read(cost, table, accesses, NULL));
+}
+
+static void
+advise_mapping(const RsDefinition *definition, RsCost *cost, const RsMapping *mapping)
+{
+	List *found = rs_found_columns(definition, mapping);
+	ListCell *cell;
+
+	for_each_from(cell, mapping->steps, 1)
+	{
+		const RsStep *step = lfirst(cell);
+
+		if (step->call == NULL)
+			advise_step(cost, step->table, step->relation, step->conditions);
+	}
+	/* These columns are among those of the run key, so their index also serves that. */
+	if (!equal(found, definition->key))
+		advise_step(cost, definition->target, 1,
+					select_one_key(rs_target_side(definition), NIL, found, NIL)->conditions);
+}
+
+/* ---------------------------------------------------- from a key to its rows */
+
+/* Accept each class of equal terms once. */
+static bool
+is_new_class(PlannerInfo *level, RelOptInfo *relation, EquivalenceClass *class,
+			 EquivalenceMember *member, void *arg)
+{
+	List **seen = arg;
+
+	if (list_member_ptr(*seen, class))
+		return false;
+	*seen = lappend(*seen, class);
+	return true;
+}
+
+/* Return the conditions that a scan could check, if the relations that they read come before it. */
+static List *
+conditions_of(PlannerInfo *level, RelOptInfo *relation)
+{
+	List *clauses = list_copy(relation->baserestrictinfo);
+	List *conditions = NIL;
+	List *seen = NIL;
+	List *equalities;
+	ListCell *cell;
+
+	foreach (cell, relation->joininfo)
+	{
+		if (join_clause_is_movable_to(lfirst(cell), relation))
+			clauses = lappend(clauses, lfirst(cell));
+	}
+	while (relation->has_eclass_joins &&
+		   (equalities = generate_implied_equalities_for_column(
+				level, relation, is_new_class, &seen, relation->lateral_referencers)) != NIL)
+		clauses = list_concat(clauses, equalities);
+	foreach (cell, clauses)
+		conditions = lappend(conditions, lfirst_node(RestrictInfo, cell)->clause);
+	return conditions;
+}
+
+/* Return true if a subquery or a function depends on the key or on another relation. */
+static bool
+is_restricted(const PlannerInfo *level, const RelOptInfo *relation)
+{
+	ListCell *cell;
+
+	foreach (cell, level->eq_classes)
+	{
+		const EquivalenceClass *class = lfirst(cell);
+
+		if (class->ec_has_const && bms_is_member(relation->relid, class->ec_relids))
+			return true;
+	}
+	return !bms_is_empty(relation->lateral_relids);
+}
+
+/*
+ * Return true for a level of our query.  The planner also tries an EXISTS without its correlation,
+ * to hash it.  Only that variant has a result without a name.
+ */
+static bool
+is_own_level(const PlannerInfo *level)
+{
+	const List *results = level->parse->targetList;
+
+	if (level->parent_root == NULL)
+		return level->parse->stmt_len == OWN_QUERY;
+	if (results != NIL && linitial_node(TargetEntry, results)->resname == NULL &&
+		!linitial_node(TargetEntry, results)->resjunk)
+		return false;
+	return is_own_level(level->parent_root);
+}
+
+/* Return true if the planner has reduced a WHERE to false, as in a branch for other keys. */
+static bool
+is_empty_level(const PlannerInfo *level)
+{
+	ListCell *cell;
+
+	foreach (cell, (List *) level->parse->jointree->quals)
+	{
+		if (IsA(lfirst(cell), Const) && !DatumGetBool(((Const *) lfirst(cell))->constvalue))
+			return true;
+	}
+	return false;
+}
+
+static void
+see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entry)
+{
+	const AppendRelInfo *parent =
+		level->append_rel_array != NULL ? level->append_rel_array[id] : NULL;
+	MemoryContext outer;
+	List *conditions;
+	ViewScan *scan;
+
+	if (previous_hook != NULL)
+		previous_hook(level, relation, id, entry);
+	/* A table stands for its partitions. */
+	if (scan_context == NULL || !is_own_level(level) || is_dummy_rel(relation) ||
+		is_empty_level(level) ||
+		(parent != NULL && (OidIsValid(parent->parent_reloid) || entry->rtekind != RTE_RELATION)))
+		return;
+	conditions = conditions_of(level, relation);
+	outer = MemoryContextSwitchTo(scan_context);
+	scan = palloc(sizeof(ViewScan));
+	*scan = (ViewScan){level, parent != NULL ? bms_next_member(relation->top_parent_relids, -1)
+											 : (int) id};
+	if (entry->rtekind == RTE_RELATION)
+	{
+		scan->table = entry->relid;
+		scan->remedy = rs_remedy_for_scan(level, relation);
+		scan->accesses = rs_find_accesses(entry->relid, id, conditions);
+	}
+	if (entry->rtekind == RTE_RELATION ? rs_has_one_row(level, relation)
+									   : is_restricted(level, relation))
+	{
+		scan->accesses = list_make1(palloc(sizeof(RsAccess)));
+		*(RsAccess *) linitial(scan->accesses) =
+			(RsAccess){bms_copy(relation->lateral_relids), true};
+	}
+	seen_scans = lappend(seen_scans, scan);
+	MemoryContextSwitchTo(outer);
+}
+
+/* Plan the view for one run key that has NULL in these columns, and return its scans. */
+static List *
+plan_scans(const RsDefinition *definition, const List *nulls)
+{
+	static bool has_hook;
+	Query *query = rs_select_end(
+		select_one_key(rs_view_side(definition), definition->columns, definition->run_key, nulls));
+	RsStatement *statement = rs_statement_of_tree(query, NULL, NULL);
+
+	if (!has_hook)
+	{
+		previous_hook = set_rel_pathlist_hook;
+		set_rel_pathlist_hook = see_scan;
+		has_hook = true;
+	}
+	rs_statement_settle(statement);
+	query->stmt_len = OWN_QUERY;
+	Assert(scan_context == NULL); /* the entrance refuses a call by a function of the view */
+	seen_scans = NIL;
+	scan_context = CurrentMemoryContext;
+	PG_TRY();
+	{
+		(void) rs_statement_plan(statement, 1);
+	}
+	PG_FINALLY();
+	{
+		scan_context = NULL;
+	}
+	PG_END_TRY();
+	return seen_scans;
+}
+
+/* Return the accesses of a scan that need none of the remaining scans. */
+static List *
+usable_accesses(const ViewScan *scan, const List *remaining)
+{
+	Bitmapset *missing = NULL;
+	List *usable = NIL;
+	ListCell *cell;
+
+	foreach (cell, remaining)
+	{
+		if (((ViewScan *) lfirst(cell))->level == scan->level)
+			missing = bms_add_member(missing, ((ViewScan *) lfirst(cell))->id);
+	}
+	foreach (cell, scan->accesses)
+	{
+		if (!bms_overlap(((RsAccess *) lfirst(cell))->needs, missing))
+			usable = lappend(usable, lfirst(cell));
+	}
+	return usable;
+}
+
+/* Prefer a scan that an index serves, then one that an index could serve, then a subquery. */
+static int
+rank(const ViewScan *scan, const List *remaining)
+{
+	int result = !OidIsValid(scan->table) && scan->accesses == NIL;
+	ListCell *cell;
+
+	foreach (cell, usable_accesses(scan, remaining))
+	{
+		const RsAccess *access = lfirst(cell);
+
+		if (access->is_indexed)
+			return INT_MAX;
+		result += access->kind != RS_ACCESS_EQUALITY ? 1 : access->column[0] == '(' ? 2 : 3;
+	}
+	return result;
+}
+
+/* Add a scan to the costs of the sources whose changes cause it. */
+static void
+advise_scan(const RsDerived *derived, const List *causes, const ViewScan *scan,
+			const List *accesses)
+{
+	RsCost *own = rs_cost_of(derived, scan->table);
+	ListCell *cell;
+
+	foreach (cell, own != NULL ? causes : NIL)
+	{
+		/* If no condition leads from a table to the key, no rewrite finds one that leads back. */
+		const char *remedy = own->level != RS_COST_EVERYTHING ? scan->remedy : NULL;
+
+		if (((RsCost *) lfirst(cell))->level != RS_COST_EVERYTHING)
+			own->indexes = list_concat_unique(
+				own->indexes, add_read(lfirst(cell), scan->table, accesses, remedy));
+	}
+}
+
+/* Visit the scans in an order in which a run could get from the key to each of them. */
+static void
+advise_scans(const RsDerived *derived, const List *causes, List *remaining)
+{
+	while (remaining != NIL)
+	{
+		ViewScan *next = linitial(remaining);
+		int best = -1;
+		ListCell *cell;
+
+		foreach (cell, remaining)
+		{
+			int value = rank(lfirst(cell), remaining);
+
+			next = value > best ? lfirst(cell) : next;
+			best = Max(best, value);
+		}
+		if (OidIsValid(next->table))
+			advise_scan(derived, causes, next, usable_accesses(next, remaining));
+		remaining = list_delete_ptr(remaining, next);
+	}
+}
+
+/* ---------------------------------------------------------------- interface */
+
+/* Return the names of the key's columns for which a mapping returns the constant NULL. */
+static List *
+null_columns(const RsDefinition *definition, const RsMapping *mapping)
+{
+	List *names = NIL;
+	ListCell *name;
+	ListCell *term;
+
+	forboth(name, definition->key, term, mapping->key)
+	{
+		if (lfirst(term) != NULL && IsA(lfirst(term), Const) &&
+			((Const *) lfirst(term))->constisnull)
+			names = lappend(names, lfirst(name));
+	}
+	return names;
+}
+
+/* Return the costs of the sources that have a mapping with these NULLs. */
+static List *
+causes_of(const RsDerived *derived, const List *nulls)
+{
+	List *causes = NIL;
+	ListCell *source;
+	ListCell *cost;
+	ListCell *mapping;
+
+	forboth(source, derived->sources, cost, derived->costs)
+	{
+		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
+		{
+			if (equal(null_columns(&derived->definition, lfirst(mapping)), nulls))
+				causes = list_append_unique_ptr(causes, lfirst(cost));
+		}
+	}
+	return causes;
+}
+
+static void
+advise(void *arg)
+{
+	const RsDerived *derived = arg;
+	const RsDefinition *definition = &derived->definition;
+	List *patterns = NIL;
+	ListCell *source;
+	ListCell *cost;
+	ListCell *cell;
+
+	forboth(source, derived->sources, cost, derived->costs)
+	{
+		foreach (cell, ((RsTracedSource *) lfirst(source))->mappings)
+		{
+			advise_mapping(definition, lfirst(cost), lfirst(cell));
+			patterns = list_append_unique(patterns, null_columns(definition, lfirst(cell)));
+		}
+	}
+	foreach (cell, patterns)
+		advise_scans(derived, causes_of(derived, lfirst(cell)),
+					 plan_scans(definition, lfirst(cell)));
+}
+
+static RsCost *
+cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
+{
+	const RsTallies *tallies = derived->definition.tallies;
+	RsCost *cost = palloc0(sizeof(RsCost));
+
+	cost->relation = source->relation;
+	if (get_rel_relkind(source->relation) == RELKIND_MATVIEW &&
+		rs_derived_row_of_target(source->relation) == NULL)
+		rs_cost_add(cost, RS_COST_EVERYTHING, "Each REFRESH of it refreshes all keys.",
+					psprintf("Call ruststream.derive for materialized view %s too.",
+							 rs_relation_label(source->relation)));
+	if (derived->definition.key == NIL)
+		rs_cost_add(cost,
+					tallies != NULL && tallies->is_used && tallies->refused == NIL
+						? RS_COST_KEYS
+						: RS_COST_EVERYTHING,
+					"Each change computes the only row again.", NULL);
+	else if (source->mappings == NIL && source->reason == NULL)
+		rs_cost_add(cost, RS_COST_EVERYTHING, "Each change refreshes all keys.", NULL);
+	else if (source->mappings == NIL)
+		rs_cost_add(cost, RS_COST_EVERYTHING,
+					psprintf("Each change refreshes all keys, because %s.", source->reason),
+					rs_remedy_for_source(derived, source));
+	else if (source->reason != NULL)
+		rs_cost_add(cost, RS_COST_KEYS,
+					psprintf("A change leads to a part of the key, because %s.", source->reason),
+					NULL);
+	return cost;
+}
+
+void
+rs_advise(RsDerived *derived)
+{
+	ListCell *cell;
+
+	derived->costs = NIL;
+	foreach (cell, derived->sources)
+		derived->costs = lappend(derived->costs, cost_of_tracing(derived, lfirst(cell)));
+	/* Advice must not refuse a view. */
+	(void) rs_succeeds(advise, derived);
+}

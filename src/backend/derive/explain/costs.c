@@ -1,0 +1,162 @@
+/*-------------------------------------------------------------------------
+ *
+ * costs.c
+ *	  Give the costs of changes to the user: in ruststream.sources, and in one notice.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/own_statement.h"
+#include "backend/derive/explain/explain.h"
+
+#include "catalog/pg_type_d.h"
+#include "utils/builtins.h"
+
+static const char *const level_names[] = {"keys", "table", "everything"};
+
+char *
+rs_joined(const List *strings, const char *separator)
+{
+	char *result = NULL;
+	ListCell *cell;
+
+	foreach (cell, strings)
+		result = result == NULL ? strVal(lfirst(cell))
+								: psprintf("%s%s%s", result, separator, strVal(lfirst(cell)));
+	return result;
+}
+
+static List *
+add_line(List *lines, const char *line)
+{
+	return line != NULL ? list_append_unique(lines, makeString(pstrdup(line))) : lines;
+}
+
+void
+rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *remedy)
+{
+	cost->level = Max(cost->level, level);
+	cost->reasons = add_line(cost->reasons, reason);
+	cost->remedies = add_line(cost->remedies, remedy);
+}
+
+/* Update the three columns of a row from "first" on.  Without a cost, they are NULL. */
+static void
+store_cost(const RsRow *row, AttrNumber first, const char *update, const RsCost *cost)
+{
+	const char *texts[3] = {NULL};
+	Datum values[] = {rs_row_get(row, 1), 0, 0, 0};
+	char nulls[] = " nnn";
+	bool is_same = true;
+
+	if (cost != NULL)
+	{
+		texts[0] = level_names[cost->level];
+		texts[1] = rs_joined(cost->indexes, "; ");
+		texts[2] = rs_joined(list_concat_copy(cost->reasons, cost->remedies), " ");
+	}
+	for (int i = 0; i < (int) lengthof(texts); i++)
+	{
+		if (texts[i] != NULL)
+		{
+			values[i + 1] = CStringGetTextDatum(texts[i]);
+			nulls[i + 1] = ' ';
+		}
+		if (rs_row_isnull(row, first + i) || texts[i] == NULL)
+			is_same &= rs_row_isnull(row, first + i) && texts[i] == NULL;
+		else
+			is_same &= strcmp(TextDatumGetCString(rs_row_get(row, first + i)), texts[i]) == 0;
+	}
+	if (!is_same)
+		(void) rs_catalog_execute(update, lengthof(values),
+								  (Oid[]){INT4OID, TEXTOID, TEXTOID, TEXTOID}, values, nulls);
+}
+
+RsCost *
+rs_cost_of(const RsDerived *derived, Oid relation)
+{
+	ListCell *cell;
+
+	foreach (cell, derived->costs)
+	{
+		if (((RsCost *) lfirst(cell))->relation == relation)
+			return lfirst(cell);
+	}
+	return NULL;
+}
+
+void
+rs_store_costs(const RsDerived *derived)
+{
+	int32 subscription = derived->definition.subscription;
+	const RsRow *row = rs_derived_row(subscription);
+	ListCell *cell;
+
+	foreach (cell, rs_source_rows(subscription))
+		store_cost(
+			lfirst(cell), RS_SOURCE_COST,
+			"UPDATE ruststream_internal.source SET (cost, missing_index, note) = ($2, $3, $4) "
+			"WHERE id = $1",
+			rs_cost_of(derived, DatumGetObjectId(rs_row_get(lfirst(cell), RS_SOURCE_RELATION))));
+	if (row != NULL)
+		store_cost(row, RS_DERIVED_CLOCK_COST,
+				   "UPDATE ruststream_internal.derived SET (clock_cost, clock_index, clock_note) = "
+				   "($2, $3, $4) WHERE subscription_id = $1",
+				   rs_cost_of(derived, InvalidOid));
+}
+
+/* Return the line of the notice for all sources that have the same cost for the same reasons. */
+static char *
+line_for(const RsCost *cost, const List *costs)
+{
+	List *names = NIL;
+	ListCell *cell;
+
+	foreach (cell, costs)
+	{
+		const RsCost *other = lfirst(cell);
+
+		if (other->level == cost->level && equal(other->reasons, cost->reasons))
+			names = add_line(names, OidIsValid(other->relation) ? rs_relation_label(other->relation)
+																: "ticks");
+	}
+	return psprintf("Cost \"%s\" for %s.%s%s", level_names[cost->level], rs_joined(names, ", "),
+					cost->reasons != NIL ? " " : "",
+					cost->reasons != NIL ? rs_joined(cost->reasons, " ") : "");
+}
+
+void
+rs_report_costs(const RsDerived *derived)
+{
+	static const char *const summaries[] = {"only the affected keys", "up to a whole table",
+											"up to a refresh of all keys"};
+	const RsCost *tick = rs_cost_of(derived, InvalidOid);
+	RsCostLevel worst = RS_COST_KEYS;
+	List *lines = NIL;
+	List *hints = NIL;
+	ListCell *cell;
+	ListCell *index;
+
+	foreach (cell, derived->costs)
+	{
+		const RsCost *cost = lfirst(cell);
+
+		if (cost != tick)
+			worst = Max(worst, cost->level);
+		lines = add_line(lines, line_for(cost, derived->costs));
+		hints = list_concat_unique(hints, cost->remedies);
+		foreach (index, cost->indexes)
+			hints = add_line(hints, psprintf("Run %s.", strVal(lfirst(index))));
+	}
+	if (hints == NIL && worst != RS_COST_KEYS &&
+		rs_row_isnull(rs_subscription_row_by_id(derived->definition.subscription),
+					  RS_SUBSCRIPTION_MIN_INTERVAL))
+		hints = add_line(hints, "Set min_interval if that is too expensive.");
+	ereport(NOTICE,
+			errmsg("for %s, a change costs %s%s%s", rs_relation_label(derived->definition.target),
+				   summaries[worst], tick != NULL ? ", and a tick " : "",
+				   tick != NULL ? summaries[tick->level] : ""),
+			lines != NIL ? errdetail("%s", rs_joined(lines, "\n")) : 0,
+			hints != NIL ? errhint("%s", rs_joined(hints, "\n")) : 0);
+}

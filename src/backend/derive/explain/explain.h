@@ -1,0 +1,125 @@
+/*-------------------------------------------------------------------------
+ *
+ * explain.h
+ *	  The directory derive/explain/: estimates and advice for people.  No run depends on them.
+ *
+ *	indexes.c		says if an index serves a condition
+ *	costs.c			stores and reports the costs
+ *	advice.c		finds the cost of a change of each source
+ *	clock_advice.c	finds the cost of the passing of time
+ *	delta_advice.c	says which aggregates have deltas
+ *	remedies.c		says how another view or key would lower a cost
+ *	notices.c		reports other surprises
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_EXPLAIN_H
+#define RUSTSTREAM_EXPLAIN_H
+
+#include "backend/derive/apply/apply.h"
+
+#include "nodes/pathnodes.h"
+
+/* --------------------------------------------------------------- indexes.c */
+
+typedef enum RsAccessKind
+{
+	RS_ACCESS_EQUALITY,
+	RS_ACCESS_RANGE,
+	RS_ACCESS_ARM /* of an OR */
+} RsAccessKind;
+
+/* A condition by which an index finds the rows of a table, or could find them. */
+typedef struct RsAccess
+{
+	Bitmapset *needs; /* the relations that the other side reads */
+	bool is_indexed;
+	RsAccessKind kind;
+	Node *mutable; /* the table's side, if that is not immutable and so can have no index */
+	char *column;  /* the table's side, for CREATE INDEX; NULL if no B-tree serves the condition */
+} RsAccess;
+
+/* Return the accesses among simplified conditions, in which the table is relation "id". */
+extern List *rs_find_accesses(Oid table, int id, List *conditions);
+
+/* Return true if one of these accesses has an index. */
+extern bool rs_has_index(const List *accesses);
+
+/* Return the statements that create indexes for these accesses, or NIL if none can serve them. */
+extern List *rs_index_statements(Oid table, const List *accesses);
+
+/* ----------------------------------------------------------------- costs.c */
+
+typedef enum RsCostLevel
+{
+	RS_COST_KEYS,
+	RS_COST_TABLE,     /* a run reads some whole table */
+	RS_COST_EVERYTHING /* all keys are refreshed */
+} RsCostLevel;
+
+/* What a change of a source costs.  The lists have distinct String nodes. */
+typedef struct RsCost
+{
+	Oid relation; /* InvalidOid: it is the cost of a tick */
+	RsCostLevel level;
+	List *reasons;  /* sentences */
+	List *remedies; /* sentences */
+	List *indexes;  /* the statements that create the missing ones */
+} RsCost;
+
+/* Raise a cost to at least this level.  Each sentence may be NULL. */
+extern void rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *remedy);
+
+/* Return the cost of a source or of a tick, or NULL. */
+extern RsCost *rs_cost_of(const RsDerived *derived, Oid relation);
+
+/* Store the costs for ruststream.sources.  Write nothing if they have not changed. */
+extern void rs_store_costs(const RsDerived *derived);
+
+/* Return a list of String nodes as one text, or NULL if it is empty. */
+extern char *rs_joined(const List *strings, const char *separator);
+
+/* Report all costs in one notice. */
+extern void rs_report_costs(const RsDerived *derived);
+
+/* ---------------------------------------------------------------- advice.c */
+
+/* Set the costs.  This plans the view, so it must run as the owner. */
+extern void rs_advise(RsDerived *derived);
+
+/* ---------------------------------------------------------- clock_advice.c */
+
+/* Add the cost of a tick to those of the sources, if the derived table has ticks. */
+extern void rs_advise_clock(RsDerived *derived);
+
+/* ---------------------------------------------------------- delta_advice.c */
+
+/* Error: 0A000 if deltas are wanted, but no block can have a tally. */
+extern void rs_require_tally(const RsDerived *derived);
+
+/* Add to the costs which blocks have a tally. */
+extern void rs_advise_tallies(RsDerived *derived);
+
+/* For rs_succeeds: suggest deltas for an RsDerived that has large groups. */
+extern void rs_suggest_deltas(void *derived);
+
+/* -------------------------------------------------------------- remedies.c */
+
+/* Each of these returns a sentence, or NULL if we know of no remedy. */
+
+/* Return how the key could reach a relation that the planner reads completely. */
+extern const char *rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation);
+
+/* Return how a term that is not immutable could be replaced by one that an index serves. */
+extern const char *rs_remedy_for_term(Node *term);
+
+/* Return how the key could be extended, so that a source without mappings gets some. */
+extern const char *rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source);
+
+/* --------------------------------------------------------------- notices.c */
+
+/* Report what may surprise the user of a new definition, and of a target that derive created. */
+extern void rs_report_advice(const RsDerived *derived);
+extern void rs_report_exposure(const RsView *view, Oid target);
+
+#endif /* RUSTSTREAM_EXPLAIN_H */

@@ -1,0 +1,307 @@
+/*-------------------------------------------------------------------------
+ *
+ * indexes.c
+ *	  Find the conditions by which an index could find the rows of a table, and look for that index.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/explain/explain.h"
+
+#include "access/genam.h"
+#include "access/relation.h"
+#include "catalog/partition.h"
+#include "catalog/pg_inherits.h"
+#include "nodes/makefuncs.h"
+#include "nodes/nodeFuncs.h"
+#include "optimizer/optimizer.h"
+#include "rewrite/rewriteManip.h"
+#include "utils/lsyscache.h"
+#include "utils/rel.h"
+#include "utils/ruleutils.h"
+#include "utils/typcache.h"
+
+/* Return an expression or the predicate of a partition's index in terms of a scan of its table. */
+static List *
+as_scanned(List *expressions, Relation partition, Relation table, int id)
+{
+	expressions = map_partition_varattnos(expressions, 1, table, partition);
+	ChangeVarNodes((Node *) expressions, 1, id, 0);
+	return expressions;
+}
+
+/* Return true if a partition has an index that begins with the left side of a test. */
+static bool
+has_index(Relation partition, Relation table, int id, const OpExpr *test, List *conditions)
+{
+	bool fits = false;
+	ListCell *cell;
+
+	foreach (cell, RelationGetIndexList(partition))
+	{
+		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
+		AttrNumber number = index->rd_index->indkey.values[0];
+		Oid collation = index->rd_indcollation[0];
+		List *terms = RelationGetIndexExpressions(index);
+
+		if (number > 0)
+		{
+			Form_pg_attribute column = TupleDescAttr(partition->rd_att, number - 1);
+
+			terms = list_make1(
+				makeVar(1, number, column->atttypid, column->atttypmod, column->attcollation, 0));
+		}
+		fits |=
+			index->rd_index->indisvalid && op_in_opfamily(test->opno, index->rd_opfamily[0]) &&
+			(!OidIsValid(collation) || collation == test->inputcollid) &&
+			equal(rs_term_bare(linitial(as_scanned(terms, partition, table, id))),
+				  rs_term_bare(linitial(test->args))) &&
+			predicate_implied_by(as_scanned(RelationGetIndexPredicate(index), partition, table, id),
+								 conditions, false);
+		index_close(index, AccessShareLock);
+	}
+	return fits;
+}
+
+static bool
+is_indexed(Oid relid, int id, const OpExpr *test, List *conditions)
+{
+	Relation table = relation_open(relid, AccessShareLock);
+	bool result = true;
+	ListCell *cell;
+
+	foreach (cell, find_all_inheritors(relid, AccessShareLock, NULL))
+	{
+		Relation partition = relation_open(lfirst_oid(cell), NoLock);
+
+		if (result && RELKIND_HAS_STORAGE(partition->rd_rel->relkind))
+			result = has_index(partition, table, id, test, conditions);
+		relation_close(partition, NoLock);
+	}
+	relation_close(table, NoLock);
+	return result;
+}
+
+/* Return the strategy of an operator in the default B-tree for a term, or 0. */
+static int
+default_strategy(Oid opno, const Node *term)
+{
+	Oid family = lookup_type_cache(exprType(term), TYPECACHE_BTREE_OPFAMILY)->btree_opf;
+
+	return get_op_opfamily_strategy(opno, family);
+}
+
+/* Return the left side of a test as a column of CREATE INDEX, or NULL if no B-tree serves it. */
+static char *
+index_column(Oid table, int id, const OpExpr *test)
+{
+	Node *term = rs_copy_node(linitial(test->args));
+	char *column;
+
+	/* An index on varchar serves the equality of text, but one on citext does not. */
+	if (default_strategy(test->opno, rs_term_bare(term)) != 0)
+		term = rs_term_bare(term);
+	else if (default_strategy(test->opno, term) == 0)
+		return NULL;
+	ChangeVarNodes(term, id, 1, 0);
+	column = deparse_expression(term, deparse_context_for(get_rel_name(table), table), false, true);
+	if (!IsA(term, Var))
+		column = psprintf("(%s)", column);
+	if (OidIsValid(test->inputcollid) && test->inputcollid != exprCollation(term))
+		column = psprintf("%s COLLATE %s", column, generate_collation_name(test->inputcollid));
+	return column;
+}
+
+/* What a side of a condition reads. */
+typedef struct Side
+{
+	Bitmapset *relations;
+	bool is_variable; /* it has more than constants and ordinary columns */
+} Side;
+
+static bool
+read_side(Node *node, Side *side)
+{
+	if (node == NULL)
+		return false;
+	if (IsA(node, Var))
+		side->relations = bms_add_member(side->relations, ((Var *) node)->varno);
+	side->is_variable |= IsA(node, Param) || IsA(node, SubPlan) || IsA(node, PlaceHolderVar) ||
+						 (IsA(node, Var) && ((Var *) node)->varattno <= 0);
+	return expression_tree_walker(node, read_side, side);
+}
+
+static Side
+side_of(Node *term)
+{
+	Side side = {0};
+
+	(void) read_side(term, &side);
+	return side;
+}
+
+/* Return true if a term is a bucket of time, and the conditions have a range for its column. */
+static bool
+is_bounded(Node *term, const List *conditions)
+{
+	ListCell *cell;
+
+	foreach (cell, conditions)
+	{
+		const OpExpr *bound = lfirst(cell);
+
+		if (IsA(term, FuncExpr) && IsA(bound, OpExpr) && bound->location == RS_BUCKET_BOUND &&
+			list_member(pull_var_clause(term, 0), rs_term_bare(linitial(bound->args))))
+			return true;
+	}
+	return false;
+}
+
+/* Add an access if a test compares a term of the table with the key or with other relations. */
+static List *
+add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditions)
+{
+	Node *term = linitial(test->args);
+	Side own = side_of(term);
+	Side other = side_of(lsecond(test->args));
+	RsAccess *access;
+
+	if (own.is_variable || !bms_equal(own.relations, bms_make_singleton(id)) ||
+		bms_is_member(id, other.relations) || (other.relations == NULL && !other.is_variable))
+		return accesses;
+	access = palloc(sizeof(RsAccess));
+	*access = (RsAccess){
+		other.relations, is_indexed(table, id, test, conditions),
+		get_mergejoin_opfamilies(test->opno) != NIL ? RS_ACCESS_EQUALITY : RS_ACCESS_RANGE,
+		contain_mutable_functions(term) ? rs_copy_node(term) : NULL, index_column(table, id, test)};
+	if (access->is_indexed || (access->column != NULL && !is_bounded(term, conditions)))
+		return lappend(accesses, access);
+	return accesses;
+}
+
+/* A B-tree that serves "term = $1" also serves "term IS NULL". */
+static OpExpr
+as_equality(const NullTest *test)
+{
+	Param *value = makeNode(Param);
+
+	value->paramtype = getBaseType(exprType((Node *) test->arg));
+	return *(OpExpr *) rs_comparison((Node *) test->arg, BTEqualStrategyNumber, (Node *) value);
+}
+
+/* An OR needs an index for each of its arms.  Return the accesses that lack one, or else any. */
+static List *
+accesses_of_or(Oid table, int id, const BoolExpr *either)
+{
+	List *missing = NIL;
+	RsAccess *access = NULL;
+	ListCell *cell;
+
+	foreach (cell, either->args)
+	{
+		List *own = rs_find_accesses(table, id, make_ands_implicit(lfirst(cell)));
+
+		if (own == NIL)
+			return NIL;
+		access = linitial(own);
+		access->needs = bms_del_member(side_of((Node *) either).relations, id);
+		access->is_indexed = rs_has_index(own);
+		access->kind = RS_ACCESS_ARM;
+		if (!access->is_indexed && access->mutable != NULL)
+			return NIL;
+		if (!access->is_indexed)
+			missing = lappend(missing, access);
+	}
+	return missing != NIL ? missing : list_make1(access);
+}
+
+List *
+rs_find_accesses(Oid table, int id, List *conditions)
+{
+	List *accesses = NIL;
+	ListCell *cell;
+
+	foreach (cell, conditions)
+	{
+		const ScalarArrayOpExpr *any = lfirst(cell);
+		OpExpr test;
+
+		if (is_orclause(lfirst(cell)))
+			accesses = list_concat(accesses, accesses_of_or(table, id, lfirst(cell)));
+		if (IsA(any, ScalarArrayOpExpr) && any->useOr)
+			test = (OpExpr){.opno = any->opno, .inputcollid = any->inputcollid, .args = any->args};
+		else if (is_opclause(lfirst(cell)) && get_rightop(lfirst(cell)) != NULL)
+			test = *lfirst_node(OpExpr, cell);
+		else if (IsA(any, NullTest) && ((NullTest *) any)->location == RS_NULL_KEY)
+			test = as_equality((NullTest *) any);
+		else
+			continue;
+		if (is_opclause(lfirst(cell)) && bms_is_member(id, side_of(lsecond(test.args)).relations))
+		{
+			test.opno = get_commutator(test.opno);
+			test.args = list_make2(lsecond(test.args), linitial(test.args));
+		}
+		accesses = add_access(accesses, table, id, &test, conditions);
+	}
+	return accesses;
+}
+
+/* Columns come first, because an expression is often a period, which many keys share. */
+static int
+compare_columns(const ListCell *one, const ListCell *other)
+{
+	const char *left = strVal(lfirst(one));
+	const char *right = strVal(lfirst(other));
+
+	return (*left == '(') != (*right == '(') ? (*left == '(' ? 1 : -1) : strcmp(left, right);
+}
+
+bool
+rs_has_index(const List *accesses)
+{
+	ListCell *cell;
+
+	foreach (cell, accesses)
+	{
+		if (((RsAccess *) lfirst(cell))->is_indexed)
+			return true;
+	}
+	return false;
+}
+
+static String *
+index_statement(Oid table, const List *columns)
+{
+	return makeString(
+		psprintf("CREATE INDEX ON %s (%s)", rs_relation_label(table), rs_joined(columns, ", ")));
+}
+
+List *
+rs_index_statements(Oid table, const List *accesses)
+{
+	List *columns = NIL;
+	List *range = NIL;
+	List *arms = NIL;
+	ListCell *cell;
+
+	foreach (cell, accesses)
+	{
+		const RsAccess *access = lfirst(cell);
+		List *column = list_make1(makeString(access->column));
+
+		if (access->mutable != NULL)
+			continue;
+		if (access->kind == RS_ACCESS_EQUALITY)
+			columns = list_concat_unique(columns, column);
+		else if (access->kind == RS_ACCESS_ARM)
+			arms = list_append_unique(arms, index_statement(table, column));
+		else if (range == NIL)
+			range = column;
+	}
+	list_sort(columns, compare_columns);
+	if (columns == NIL && (arms != NIL || range == NIL))
+		return arms;
+	return list_make1(index_statement(table, list_concat_unique(columns, range)));
+}

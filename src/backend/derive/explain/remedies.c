@@ -1,0 +1,214 @@
+/*-------------------------------------------------------------------------
+ *
+ * remedies.c
+ *	  Say how another form of the view, or another key, would make a change cheaper.
+ *
+ * A remedy must be possible to follow, so there is none by default.  sql/derive_remedies.sql
+ * follows each kind.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/compat.h"
+#include "backend/derive/explain/explain.h"
+
+#include "catalog/pg_proc.h"
+#include "nodes/nodeFuncs.h"
+#include "optimizer/optimizer.h"
+#include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/lsyscache.h"
+
+/* ------------------------------------------------------- the form of the view */
+
+static bool
+has_parameter(Node *node, void *unused)
+{
+	return node != NULL &&
+		   (IsA(node, Param) || expression_tree_walker(node, has_parameter, unused));
+}
+
+/* Return the remedy for a FULL JOIN of a level that has one of these relations, or else NULL. */
+static const char *
+remedy_for_full_join(const PlannerInfo *level, Relids relations)
+{
+	ListCell *cell;
+
+	foreach (cell, level->join_info_list)
+	{
+		const SpecialJoinInfo *join = lfirst(cell);
+
+		if (join->jointype == JOIN_FULL &&
+			bms_overlap(relations, bms_union(join->syn_lefthand, join->syn_righthand)))
+			return "Replace the FULL JOIN by a UNION ALL whose branches each take the key from one "
+				   "table.";
+	}
+	return NULL;
+}
+
+/* Name the outermost obstacle between the relation and the nearest level that has the key. */
+const char *
+rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation)
+{
+	const char *remedy = remedy_for_full_join(level, relation->relids);
+
+	for (const PlannerInfo *outer; (outer = level->parent_root) != NULL; level = outer)
+	{
+		const Query *query = level->parse;
+		/* The planner begins a query with its CTEs, and counts those that it has finished. */
+		int finished = list_length(outer->cte_plan_ids);
+		const CommonTableExpr *cte = finished < list_length(outer->parse->cteList)
+										 ? list_nth(outer->parse->cteList, finished)
+										 : NULL;
+
+		if (has_parameter((Node *) list_make2(query->jointree, query->havingQual), NULL))
+			break;
+		if (cte != NULL && !cte->cterecursive)
+			remedy = psprintf("Write WITH %s AS NOT MATERIALIZED.", quote_identifier(cte->ctename));
+		/* A side of a FULL JOIN cannot be LATERAL. */
+		else if (remedy_for_full_join(outer, outer->all_baserels) != NULL)
+			remedy = remedy_for_full_join(outer, outer->all_baserels);
+		else if (bms_num_members(outer->all_baserels) > 1 &&
+				 (query->groupClause != NIL || query->distinctClause != NIL ||
+				  query->hasWindowFuncs))
+			remedy = "Write the subquery that reads the whole table as LATERAL, with its join "
+					 "condition inside.";
+	}
+	return remedy;
+}
+
+/* ---------------------------------------------------- terms without an index */
+
+static bool
+add_mutable(Oid function, void *functions)
+{
+	if (func_volatile(function) != PROVOLATILE_IMMUTABLE)
+		*(List **) functions = lappend_oid(*(List **) functions, function);
+	return false;
+}
+
+static bool
+find_mutable(Node *node, List **functions)
+{
+	return node != NULL && (check_functions_in_node(node, add_mutable, functions) ||
+							expression_tree_walker(node, find_mutable, functions));
+}
+
+const char *
+rs_remedy_for_term(Node *term)
+{
+	const char *remedy = NULL;
+	List *functions = NIL;
+	ListCell *cell;
+
+	(void) find_mutable(term, &functions);
+	foreach (cell, functions)
+	{
+		switch (lfirst_oid(cell))
+		{
+			/* These depend on the language, so not even a fixed zone makes them immutable. */
+			case F_TO_CHAR_TIMESTAMP_TEXT:
+			case F_TO_CHAR_TIMESTAMPTZ_TEXT:
+				return "Use date_trunc or extract in the key, and call to_char in another column.";
+			case F_DATE_PART_TEXT_TIMESTAMPTZ:
+			case F_DATE_TIMESTAMPTZ:
+			case F_DATE_TRUNC_TEXT_TIMESTAMPTZ:
+			case F_EXTRACT_TEXT_TIMESTAMPTZ:
+			case F_TIMESTAMPTZ_PL_INTERVAL:
+			case F_TIMESTAMPTZ_MI_INTERVAL:
+				remedy =
+					"Convert the time with AT TIME ZONE and the name of a zone, before the view "
+					"computes with it.";
+				break;
+			case F_TIMESTAMPTZ_DATE:
+				remedy = "Cast the date to timestamp, before the view computes with it.";
+				break;
+			default:
+				return NULL;
+		}
+	}
+	return remedy;
+}
+
+/* ------------------------------------------------------------------ the key */
+
+static void
+find_sources(void *derived)
+{
+	rs_find_sources(derived);
+}
+
+/*
+ * Return the number of steps by which the traced sources and this one find a column of the view.
+ * Return INT_MAX if one of them does not, or if the column cannot be a key.
+ */
+static int
+steps_to_column(const RsDerived *derived, const RsTracedSource *source, String *name)
+{
+	RsDerived trial = *derived;
+	int steps = 0;
+	ListCell *old;
+	ListCell *new;
+	ListCell *mapping;
+
+	trial.definition.key = list_make1(name);
+	if (!rs_succeeds(find_sources, &trial))
+		return INT_MAX;
+	forboth(old, derived->sources, new, trial.sources)
+	{
+		const RsTracedSource *tried = lfirst(new);
+
+		/* A constant is found without reading a column. */
+		if ((lfirst(old) == source || ((RsTracedSource *) lfirst(old))->mappings != NIL) &&
+			(tried->mappings == NIL || tried->recorded == NIL))
+			return INT_MAX;
+		foreach (mapping, tried->mappings)
+			steps += list_length(((RsMapping *) lfirst(mapping))->steps);
+	}
+	return steps;
+}
+
+/* Return true if all windows of a query have one partition, which the query does not return. */
+static bool
+hides_partition(const Query *query)
+{
+	List *shared = NIL;
+	ListCell *cell;
+
+	foreach (cell, query->windowClause)
+	{
+		List *partition = lfirst_node(WindowClause, cell)->partitionClause;
+
+		shared =
+			foreach_current_index(cell) == 0 ? partition : list_intersection(shared, partition);
+	}
+	return shared != NIL && query->limitCount == NULL &&
+		   get_sortgroupclause_tle(linitial(shared), query->targetList)->resjunk;
+}
+
+/* Try each other column as the key.  This finds the partition of a window or of DISTINCT ON. */
+const char *
+rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source)
+{
+	const RsDefinition *definition = &derived->definition;
+	List *nearest = NIL;
+	int fewest = INT_MAX;
+	ListCell *cell;
+
+	foreach (cell, list_difference(definition->columns, definition->key))
+	{
+		int steps = steps_to_column(derived, source, lfirst(cell));
+
+		if (steps < INT_MAX && steps <= fewest)
+			nearest = lappend(steps < fewest ? NIL : nearest, lfirst(cell));
+		fewest = Min(fewest, steps);
+	}
+	if (nearest != NIL)
+		return psprintf("Use the key (%s)%s.",
+						rs_quoted_names(list_concat(nearest, definition->key)),
+						rs_is_in_place(definition) ? "" : ", also as the primary key of the table");
+	if (hides_partition(linitial(derived->view->queries)))
+		return "Add the columns of the window's PARTITION BY to the view and to the key.";
+	return NULL;
+}
