@@ -17,7 +17,7 @@ SQL_BEFORE = $(call sql_files,shared,version outcomes remedy queue headers clip 
 SQL_AFTER = $(call sql_files,shared,publish schedule call)
 SQL_CHANGE = $(call sql_files,extension,change_log source_key source_view source_trigger source_shape source_follow \
 	source_define source change_status change_wait change_dump)
-SQL_DERIVE = $(call sql_files,extension,derive_check derive tally source_event)
+SQL_DERIVE = $(call sql_files,extension,derive_check derive partial source_event)
 SQL_VIEWS = $(call sql_files,shared,ask_nodes views dump)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,change_tables catalog nodes citus_dead_letter citus_replace queue subscription change schedule publish \
 	handler deliver claim operate redrive status call_nodes why) $(SQL_AFTER) $(SQL_CHANGE) $(SQL_DERIVE) $(SQL_VIEWS) \

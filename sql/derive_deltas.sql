@@ -1,4 +1,4 @@
--- Sums by deltas: which blocks get a tally, their digits, and the events that fill a tally again.
+-- Sums by deltas: which blocks get a partial aggregate, their digits, and the events that fill a partial aggregate again.
 \set SHOW_CONTEXT never
 \pset format unaligned
 \pset tuples_only on
@@ -83,7 +83,7 @@ CALL settle();
 TABLE total;
 
 --
--- A lost change stays missing in a tally, until something fills that again.
+-- A lost change stays missing in a partial aggregate, until something fills that again.
 --
 INSERT INTO posting (account, kind, amount, pieces) VALUES (1, 'cash', 1, 1);
 CALL settle();
@@ -109,7 +109,7 @@ CALL spoil();
 DELETE FROM posting WHERE kind = 'card';
 CALL settle();
 
--- run_pending reads the view itself, so the next run fills the tally.
+-- run_pending reads the view itself, so the next run fills the partial aggregate.
 INSERT INTO posting (account, kind, amount, pieces) VALUES (1, 'card', 5, 1);
 SELECT ruststream.run_pending('alone'), (SELECT count(*) FROM wrong());
 INSERT INTO posting (account, kind, amount, pieces) VALUES (1, 'card', 5, 1);
@@ -118,12 +118,12 @@ TRUNCATE posting;
 INSERT INTO posting (account, kind, amount, pieces) VALUES (1, 'card', 5, 1), (9, 'card', 5, 0);
 CALL settle();
 
--- The view never divides by the pieces of account 9, but its tally does.
+-- The view never divides by the pieces of account 9, but its partial aggregate does.
 CREATE VIEW v_risky AS SELECT id, (SELECT sum(amount / pieces) FROM posting WHERE account = id) FROM account;
 INSERT INTO shape VALUES ('risky');
 SELECT ruststream.derive('risky', 'v_risky', deltas => true, workers => 0);
 CALL settle();
-SELECT substring(note FROM 'The tallies.*') FROM ruststream.sources WHERE subscription = 'risky' AND source = 'posting'::regclass;
+SELECT substring(note FROM 'The partial aggregates.*') FROM ruststream.sources WHERE subscription = 'risky' AND source = 'posting'::regclass;
 DELETE FROM posting WHERE account = 9;
 SELECT ruststream.refresh('risky');
 CALL settle();
@@ -132,11 +132,11 @@ SELECT count(*) FROM ruststream.sources WHERE note LIKE '%error%';
 --
 -- Switching off and on, privacy, and the end.
 --
-CREATE VIEW tallies AS SELECT c.oid FROM pg_class AS c WHERE relkind = 'm' AND relnamespace = 'ruststream_internal'::regnamespace;
-SELECT count(*), count(*) FILTER (WHERE has_table_privilege(oid, 'SELECT')) FROM tallies;
+CREATE VIEW partials AS SELECT c.oid FROM pg_class AS c WHERE relkind = 'm' AND relnamespace = 'ruststream_internal'::regnamespace;
+SELECT count(*), count(*) FILTER (WHERE has_table_privilege(oid, 'SELECT')) FROM partials;
 SELECT ruststream.derive('alone', workers => 0), ruststream.unsubscribe('total');
 DROP TABLE risky;
-SELECT count(*) FROM tallies;
+SELECT count(*) FROM partials;
 INSERT INTO posting (account, kind, amount, pieces) VALUES (1, 'card', 5, 1), (1, 'card', 5, 1);
 SELECT ruststream.derive('alone', deltas => true);
 DELETE FROM shape WHERE name = 'risky';

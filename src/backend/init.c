@@ -98,7 +98,7 @@ _PG_init(void)
 	rs_ddl_guard_init();
 	rs_query_init();
 	rs_planner_init();
-	rs_tally_init();
+	rs_partial_init();
 	rs_wake_init();
 	rs_buffer_init();
 

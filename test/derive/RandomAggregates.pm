@@ -1,4 +1,4 @@
-# Random views with aggregates that can have tallies, and random writes to the tables of tallies.sql.  srand repeats them.
+# Random views with aggregates that can have partial aggregates, and random writes to the tables of partials.sql.  srand repeats them.
 #
 # Each view is deterministic as text.  So it removes the scale from a numeric key, minimum or maximum, for which
 # PostgreSQL may return any of several equal values.

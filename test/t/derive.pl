@@ -211,7 +211,7 @@ $begin_detach->('sales', 'sales_1');
 like(eval { $sales->() } // $@, qr/no partition/, "a pending DETACH of the target's partition is noticed too");
 ask($owner, $_) for "SELECT ruststream.unsubscribe('sales')", 'DROP TABLE sale, till CASCADE';
 
-# Rows that a tally must not add or subtract.  Each error would leave a possible count.
+# Rows that a partial aggregate must not add or subtract.  Each error would leave a possible count.
 my $takings = sub { ask($owner, $_) for @_, "CALL ruststream.drain('takings')"; return rows_of($owner, 'takings') };
 
 ask($owner, <<'SQL');
@@ -235,7 +235,7 @@ is($takings->('INSERT INTO receipt_2 VALUES (2, 100)'), '(5,10)', 'deltas: a wri
 is($takings->('DROP TABLE receipt_2'), '(5,10)', 'deltas: neither does its DROP');
 ask($root, ask($root, q{SELECT format('REFRESH MATERIALIZED VIEW %I.%I WITH NO DATA', schemaname, matviewname)
 	FROM pg_matviews WHERE schemaname = 'ruststream_internal'}));
-is($takings->('INSERT INTO receipt VALUES (1, 5)'), '(6,15)', 'deltas: a tally that is not populated is replaced');
+is($takings->('INSERT INTO receipt VALUES (1, 5)'), '(6,15)', 'deltas: a partial aggregate that is not populated is replaced');
 like(eval { ask($owner, "SELECT ruststream.derive('stored', deltas => true)") } // $@,
 	qr/how a value is stored/, 'deltas: the log does not have the size of a compressed value');
 

@@ -1,6 +1,6 @@
 # The model test of "deltas".  Three writers interleave their transactions with runs, and after each round every target
 # must equal its view as text.  The runs are those of this session, or of workers that are killed meanwhile.  Then put
-# defects into the tallies, and check that the same comparison finds each of them.
+# defects into the partial aggregates, and check that the same comparison finds each of them.
 #
 # DERIVE_VIEWS is the number of generated views.  DERIVE_SEED is the seed of their first batch, and each further batch has
 # the next seed.  A batch without workers repeats its statements.
@@ -25,7 +25,7 @@ my $admin = $node->open_session('postgres');
 my @writers = map { $node->open_session('postgres', 'app') } 1 .. 3;
 
 $_->do("SET lock_timeout = '1 ms'; SET client_min_messages = error") for @writers;
-run(slurp_file(source_dir() . '/test/derive/tallies.sql'), <<'SQL');
+run(slurp_file(source_dir() . '/test/derive/partials.sql'), <<'SQL');
 CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0
 	AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END'
 SQL
@@ -67,7 +67,7 @@ sub drop_targets
 	return;
 }
 
-# Derive a target, unless PostgreSQL cannot plan its view or no block gets a tally.
+# Derive a target, unless PostgreSQL cannot plan its view or no block gets a partial aggregate.
 sub add_target
 {
 	my ($name, $query, $key, @nested) = @_;
@@ -81,7 +81,7 @@ sub add_target
 	if (!eval { run($sql); 1 })
 	{
 		die "$sql\n$@" if $@ !~ /^[^\n]*(?:FULL JOIN is only supported|cannot use deltas)/;
-		$count{'views without a tally'}++;
+		$count{'views without a partial aggregate'}++;
 		return;
 	}
 	push @targets, { name => $name, sql => $sql, comparisons => 0, with_rows => 0, by_deltas => 0, filled => '',
@@ -148,7 +148,7 @@ sub interleave
 	return;
 }
 
-# Kill the workers while a run has changed its tallies and its target, but has not committed.
+# Kill the workers while a run has changed its partial aggregates and its target, but has not committed.
 sub kill_workers
 {
 	my $running = "FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND backend_xid IS NOT NULL";
@@ -167,14 +167,14 @@ sub kill_workers
 
 # ---------------------------------------------------------------------- the rounds
 
-# Let the runs finish, and die if a target differs.  An impossible count or an error would repair a wrong tally
-# and so hide a defect.  Therefore the tallies must be in use, and no run may have warned.
+# Let the runs finish, and die if a target differs.  An impossible count or an error would repair a wrong partial aggregate
+# and so hide a defect.  Therefore the partial aggregates must be in use, and no run may have warned.
 sub compare
 {
 	run($has_workers ? "CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeout_default s')"
 		: map { "CALL ruststream.drain('target_$_->{name}')" } @targets);
 	my %filled = map { split /\|/ } ask_admin('SELECT s.name, p.fill_at FROM ruststream_internal.progress AS p
-		JOIN ruststream_internal.subscription AS s ON s.id = p.subscription_id WHERE p.tallied <> 0');
+		JOIN ruststream_internal.subscription AS s ON s.id = p.subscription_id WHERE p.partials_id <> 0');
 
 	die "$_\n" for new_warnings(), ask('SELECT f::text FROM ruststream.failure f');
 	for my $target (@targets)
@@ -182,7 +182,7 @@ sub compare
 		my $name = $target->{name};
 		my @wrong = ask(differences("target_$name", "view_$name"));
 
-		push @wrong, 'the tallies are not in use' if !$filled{"target_$name"};
+		push @wrong, 'the partial aggregates are not in use' if !$filled{"target_$name"};
 		die "$target->{sql};\n-- " . join(', ', @wrong) . "\n" if @wrong;
 		$target->{comparisons}++;
 		$target->{is_empty} = !ask("SELECT 1 FROM target_$name LIMIT 1");
@@ -208,7 +208,7 @@ sub round
 	return;
 }
 
-# Return true if a target mostly had rows, and its tallies were mostly not filled again before a comparison.
+# Return true if a target mostly had rows, and its partial aggregates were mostly not filled again before a comparison.
 sub is_convincing { return all { 2 * $_[0]{$_} > $_[0]{comparisons} } qw(with_rows by_deltas); }
 
 # Replace the targets by those that a function adds, and do rounds while another function returns true for their number.
@@ -264,11 +264,11 @@ for (my $seed = $first_seed; ($count{views} // 0) < $wanted_views && @failures <
 is(join("\n", @failures), '', 'random views equal their targets (' . join(', ', map { "$_: $count{$_}" } sort keys %count) . ')');
 
 # A term of the join pairs the old title with the new score.
-is(check(1, 0, sub { add_shapes('risky') }, sub { 0 }), '', 'a view that can fail has a tally');
+is(check(1, 0, sub { add_shapes('risky') }, sub { 0 }), '', 'a view that can fail has a partial aggregate');
 run("INSERT INTO post VALUES (9, 'x'); INSERT INTO comment VALUES (9, -2)", "CALL ruststream.drain('target_risky')",
 	"UPDATE post SET title = 'xx' WHERE id = 9; UPDATE comment SET score = -1 WHERE post_id = 9");
 eval { run("CALL ruststream.drain('target_risky')") };
-like($@, qr/could not keep the tallies.*division by zero/, 'its delta fails for two rows that never existed together');
+like($@, qr/could not keep the partial aggregates.*division by zero/, 'its delta fails for two rows that never existed together');
 is(join(', ', ask(differences('target_risky', 'view_risky'))), '', 'and its target is right nevertheless');
 
 # ------------------------------------------------------------------------- the cost

@@ -31,7 +31,7 @@ sub outcome { return eval { ask(@_) } // $@; }
 
 my $derive = q{SELECT FROM ruststream.derive('totals', 'sums', deltas => true, workers => 0)};
 my $drain = q{CALL ruststream.drain('totals')};
-my $tallies = q{SELECT oid::regclass FROM pg_class WHERE relkind = 'm' AND relnamespace = 'ruststream_internal'::regnamespace};
+my $partials = q{SELECT oid::regclass FROM pg_class WHERE relkind = 'm' AND relnamespace = 'ruststream_internal'::regnamespace};
 
 ask($shop, <<'SQL', $derive, $drain);
 CREATE TABLE sale (store text, amount int);
@@ -39,7 +39,7 @@ ALTER TABLE sale ENABLE ROW LEVEL SECURITY;
 INSERT INTO sale VALUES ('secret 1', 1), ('secret 2', 2);
 CREATE VIEW sums AS SELECT store, count(*) FROM sale GROUP BY 1;
 SQL
-my $tally = ask($root, $tallies);
+my $partial = ask($root, $partials);
 
 # ----------------------------------------------------------- row-level security
 
@@ -48,11 +48,11 @@ my @relations = split /\n/, ask($root, q{SELECT oid::regclass::text FROM pg_clas
 	WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relkind IN ('r', 'm', 'v') ORDER BY 1});
 ask($root, 'ANALYZE ' . join ', ', @relations);
 
-is(ask($root, "SELECT EXISTS (SELECT FROM $_ AS r WHERE r::text ~ 'secret')::int"), '1', "$_ has a hidden value") for $tally, 'ruststream.failure';
+is(ask($root, "SELECT EXISTS (SELECT FROM $_ AS r WHERE r::text ~ 'secret')::int"), '1', "$_ has a hidden value") for $partial, 'ruststream.failure';
 is(join(' ', grep { outcome($reader, "SELECT r::text FROM $_ AS r") =~ /secret/ } @relations),
 	'ruststream_internal.change ruststream_internal.waiting', 'a reader finds hidden values only in tables that a dump needs');
 is(ask($reader, q{SELECT tablename FROM pg_stats AS s WHERE schemaname ~ '^ruststream' AND s::text ~ 'secret'}), '', 'pg_stats has none');
-like(outcome($reader, "EXPLAIN SELECT FROM $tally WHERE g1 = 'guess'"), qr/permission denied/, 'the planner does not reveal them');
+like(outcome($reader, "EXPLAIN SELECT FROM $partial WHERE g1 = 'guess'"), qr/permission denied/, 'the planner does not reveal them');
 ask($shop, 'ALTER TABLE totals DROP CONSTRAINT single', q{SELECT ruststream.resume('totals')}, $drain);
 
 # ------------------------------------------------------- calls and event triggers
@@ -120,17 +120,17 @@ sub totals_with
 		q{INSERT INTO sale VALUES ('secret 1', 1)}, $drain, q{SELECT * FROM totals WHERE store = 'secret 1'});
 }
 
-ask($guest, pin('first', $tally));
+ask($guest, pin('first', $partial));
 is(totals_with('sum(amount)'), 'secret 1|5|5', "a view can be replaced although a guest's objects depend on its partial aggregates");
-is(ask($root, $tallies), $tally, 'the old ones are gone');
+is(ask($root, $partials), $partial, 'the old ones are gone');
 
-ask($guest, 'BEGIN', 'LOCK own, lasting', pin('second', $tally));
+ask($guest, 'BEGIN', 'LOCK own, lasting', pin('second', $partial));
 is(totals_with('sum(amount), max(amount)'), 'secret 1|6|6|1', 'it can be replaced while the guest keeps them locked');
-is(outcome($root, "SELECT sum(c3) FROM ${tally}_v2"), '10', 'runs use the new ones');
-ask($guest, "PREPARE pin AS TABLE ${tally}_v2");
+is(outcome($root, "SELECT sum(c3) FROM ${partial}_v2"), '10', 'runs use the new ones');
+ask($guest, "PREPARE pin AS TABLE ${partial}_v2");
 is(outcome($_->[0], "BEGIN; $_->[1]") . ask($_->[0], 'ROLLBACK'), '', "the guest's locks and triggers do not stop $_->[1]")
   for [ $root, q{SELECT FROM ruststream.unsubscribe('totals')} ], [ $shop, 'DROP TABLE totals' ];
 ask($guest, 'COMMIT');
-is(outcome($shop, q{SELECT ruststream.unsubscribe('totals')}, $tallies), '', 'a later call drops those that were locked');
+is(outcome($shop, q{SELECT ruststream.unsubscribe('totals')}, $partials), '', 'a later call drops those that were locked');
 
 done_testing();

@@ -228,9 +228,9 @@ ruststream.crash_restart_delay = 0
 
 	def read_log(self, text):
 		super().read_log(text)
-		# Such a tally is filled again, which would hide the defect.
-		if 'a tally has an impossible' in text:
-			self.problems.append('A tally of the ledger had an impossible count or sum.')
+		# Such a partial aggregate is filled again, which would hide the defect.
+		if 'a partial aggregate has an impossible' in text:
+			self.problems.append('A partial aggregate of the ledger had an impossible count or sum.')
 		self.events[INTERRUPTED_RUN] += text.count('a run lingers') - text.count('a run goes on')
 		self.events[TIMEOUT] += text.count('cancelled after its timeout')
 

@@ -85,9 +85,9 @@ enum
 	TAKEN_AT,
 	TICKED_AT,
 	CLOCK,
-	TALLIED,
+	PARTIALS_ID,
 	FILL_AT,
-	TALLY_ERROR,
+	PARTIAL_ERROR,
 	HAS_WAITING,
 	ADDED,
 	HANDLED,
@@ -153,9 +153,9 @@ progress_of(const TupleTableSlot *row)
 		.ticked_at = DatumGetTimestampTz(values[TICKED_AT]),
 		.clock = row->tts_isnull[CLOCK] ? (Datum) 0
 										: PointerGetDatum(PG_DETOAST_DATUM_COPY(values[CLOCK])),
-		.tallied = DatumGetInt64(values[TALLIED]),
+		.partials_id = DatumGetInt64(values[PARTIALS_ID]),
 		.fill_at = DatumGetTimestampTz(values[FILL_AT]),
-		.tally_error = text_in(row, TALLY_ERROR),
+		.partial_error = text_in(row, PARTIAL_ERROR),
 		.has_waiting = DatumGetBool(values[HAS_WAITING]),
 		.added = DatumGetInt64(values[ADDED]),
 		.handled = DatumGetInt64(values[HANDLED]),
@@ -208,10 +208,11 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[TAKEN_AT] = TimestampTzGetDatum(progress->taken_at),
 		[TICKED_AT] = TimestampTzGetDatum(progress->ticked_at),
 		[CLOCK] = progress->clock,
-		[TALLIED] = Int64GetDatum(progress->tallied),
+		[PARTIALS_ID] = Int64GetDatum(progress->partials_id),
 		[FILL_AT] = TimestampTzGetDatum(progress->fill_at),
-		[TALLY_ERROR] =
-			progress->tally_error != NULL ? CStringGetTextDatum(progress->tally_error) : (Datum) 0,
+		[PARTIAL_ERROR] = progress->partial_error != NULL
+							  ? CStringGetTextDatum(progress->partial_error)
+							  : (Datum) 0,
 		[HAS_WAITING] = BoolGetDatum(progress->has_waiting),
 		[ADDED] = Int64GetDatum(progress->added),
 		[HANDLED] = Int64GetDatum(progress->handled),
@@ -233,7 +234,7 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[RETRY_AT] = TimestampTzGetDatum(progress->retry_at),
 	};
 	bool nulls[NATTS] = {[CLOCK] = progress->clock == 0,
-						 [TALLY_ERROR] = progress->tally_error == NULL,
+						 [PARTIAL_ERROR] = progress->partial_error == NULL,
 						 [REFRESH_CAUSE] = !FullTransactionIdIsValid(progress->refresh.cause),
 						 [NEXT_CAUSE] = !FullTransactionIdIsValid(progress->refresh.next_cause),
 						 [REFRESH_POSITION] = position == NULL};

@@ -33,7 +33,7 @@ try_range(RsRun *run)
 {
 	if (!rs_refresh_is_due(run))
 		return false;
-	if (run->compiled->has_tallies && run->host != NULL)
+	if (run->compiled->has_partials && run->host != NULL)
 		rs_catch_up(run);
 	run->is_bulk = true;
 	/* That take may have written all keys. */
@@ -51,7 +51,7 @@ try_portion(RsRun *run, RsLane lane)
 		return false;
 	/* Show the removal of these keys to the rest of the run. */
 	rs_scope_renew(&run->scope);
-	if (run->compiled->has_tallies && run->host != NULL)
+	if (run->compiled->has_partials && run->host != NULL)
 		rs_catch_up(run);
 	run->is_bulk = lane == RS_LANE_BULK;
 	rs_write_portion(run, items);

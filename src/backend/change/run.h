@@ -131,9 +131,9 @@ typedef struct RsRunProgress
 	TimestampTz taken_at;
 	TimestampTz ticked_at;
 	Datum clock;
-	int64 tallied;
+	int64 partials_id;
 	TimestampTz fill_at;
-	char *tally_error;
+	char *partial_error;
 	bool has_waiting;
 	int64 added;
 	int64 handled;
@@ -229,10 +229,10 @@ typedef struct RsMethods
 	bool (*map_span)(RsRun *run, int expression, RsSpan span, RsRows *keys);
 
 	/*
-	 * Bring the tallies to the run's snapshot.  This is the only method that makes its own
-	 * attempts. Return true if they were wrong, so that any row of the target may be.
+	 * Bring the partial aggregates to the run's snapshot.  This is the only method that makes its
+	 * own attempts. Return true if they were wrong, so that any row of the target may be.
 	 */
-	bool (*update_tallies)(RsRun *run, const struct RsTaken *taken);
+	bool (*update_partials)(RsRun *run, const struct RsTaken *taken);
 
 	int first_portion; /* the number of keys in a portion, until one has been measured */
 	int largest_portion;
@@ -246,8 +246,8 @@ typedef struct RsCompiled
 	List *settings; /* of DefElem */
 	int64 min_interval;
 	bool is_consistent;
-	bool has_tallies; /* each run must take the log before it writes */
-	bool writes_sets; /* one statement or call handles all keys of a write */
+	bool has_partials; /* each run must take the log before it writes */
+	bool writes_sets;  /* one statement or call handles all keys of a write */
 	RsCodec *key;
 	bool has_unstable_keys; /* the next computation may have other keys, so a list is useless */
 	List *sources;

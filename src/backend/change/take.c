@@ -43,7 +43,7 @@ read_log(RsRun *run, Keys *keys)
 		keys->taken.cause = RS_TICK_CAUSE;
 		keys->taken.oldest = GetCurrentTimestamp();
 	}
-	if (run->compiled->has_tallies && run->compiled->methods->update_tallies(run, &keys->taken))
+	if (run->compiled->has_partials && run->compiled->methods->update_partials(run, &keys->taken))
 		keys->taken.wants_all = keys->taken.is_urgent = true;
 	run->has_ticked = rs_tick_is_due(run);
 	run->has_taken = keys->taken.entries > 0 || run->has_ticked;

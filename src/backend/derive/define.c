@@ -134,7 +134,7 @@ is_stored(const RsDefinition *stored, const RsDerived *derived)
 	return list_length(rows) == list_length(derived->sources) && stored->view == wanted->view &&
 		   equal(stored->key, wanted->key) && equal(stored->reset, wanted->reset) &&
 		   equal(stored->numbers, wanted->numbers) && equal(stored->run_key, wanted->run_key) &&
-		   stored->has_deltas == wanted->has_deltas && rs_tallies_fit(derived) &&
+		   stored->has_deltas == wanted->has_deltas && rs_partials_fit(derived) &&
 		   stored->is_consistent == wanted->is_consistent &&
 		   rs_refresh_interval(stored) == rs_refresh_interval(wanted);
 }
@@ -219,15 +219,15 @@ store_definition(const RsDerived *derived, bool is_stale)
 static void
 store_advice(RsDerived *derived)
 {
-	RsTallies *tallies = derived->definition.tallies;
+	RsPartials *partials = derived->definition.partials;
 
 	/* The advice is for runs that read the fast view. */
-	if (tallies != NULL)
-		tallies->is_used = tallies->blocks != NIL;
+	if (partials != NULL)
+		partials->is_used = partials->blocks != NIL;
 	rs_advise(derived);
-	if (tallies != NULL)
-		tallies->is_used = false;
-	rs_advise_tallies(derived);
+	if (partials != NULL)
+		partials->is_used = false;
+	rs_advise_partials(derived);
 	rs_advise_clock(derived);
 	rs_store_costs(derived);
 }
@@ -268,14 +268,14 @@ redefine(int32 subscription, const RsDefinition *wanted)
 	rs_target_fit(stored, &derived->definition, is_call);
 	describe(derived);
 	if (is_call)
-		rs_require_tally(derived);
+		rs_require_partial(derived);
 	is_stale = store_sources(derived, is_call);
 	if (derived->definition.has_deltas && stored != NULL && !stored->has_deltas)
 	{
 		stop_writers(derived->view);
 		is_stale = true;
 	}
-	rs_tallies_create(derived);
+	rs_partials_create(derived);
 	store_definition(derived, is_stale);
 	store_advice(derived);
 	if (is_stale || stored == NULL || stored->view != derived->definition.view)

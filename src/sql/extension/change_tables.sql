@@ -109,9 +109,10 @@ CREATE TABLE ruststream_internal.progress (
 	taken_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, the end of the last take
 	ticked_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the now() of the last tick
 	clock text[], -- the lowest and the highest values of the clock since then; NULL: not known
-	tallied bigint NOT NULL DEFAULT 0, -- identifies the tallies that were at the last take's snapshot; 0: none were
+	-- Identifies the partial aggregates that were at the last take's snapshot; 0: none were.
+	partials_id bigint NOT NULL DEFAULT 0,
 	fill_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- after an error, they are not filled before
-	tally_error text,
+	partial_error text,
 	has_waiting boolean NOT NULL DEFAULT true, -- false: the set is empty, so runs need not read it
 	added bigint NOT NULL DEFAULT 0, -- the keys that have joined the bulk lane since it was last empty
 	handled bigint NOT NULL DEFAULT 0, -- those that have left it
@@ -144,7 +145,7 @@ ALTER TABLE ruststream_internal.loss REPLICA IDENTITY FULL;
 -- Statistics would keep values of the sources long after a run has deleted their rows.  No plan needs them.
 ALTER TABLE ruststream_internal.change ALTER vals SET STATISTICS 0;
 ALTER TABLE ruststream_internal.waiting ALTER vals SET STATISTICS 0;
-ALTER TABLE ruststream_internal.progress ALTER refresh_position SET STATISTICS 0, ALTER tally_error SET STATISTICS 0;
+ALTER TABLE ruststream_internal.progress ALTER refresh_position SET STATISTICS 0, ALTER partial_error SET STATISTICS 0;
 
 COMMENT ON TABLE ruststream_internal.source IS 'the tables that subscriptions follow; read them in ruststream.sources';
 COMMENT ON TABLE ruststream_internal.derived IS 'the tables that are kept equal to views';

@@ -36,7 +36,7 @@ SELECT v.name AS subscription, s.relation AS source, ruststream_internal.watched
 	CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN ruststream_internal.missing_index(s.relation, s.recorded)
 		WHEN v.is_member THEN s.missing_index END AS missing_index,
 	nullif(concat_ws(' ', s.note, (
-		SELECT 'The tallies are not in use after an error: ' || p.tally_error || '.'
+		SELECT 'The partial aggregates are not in use after an error: ' || p.partial_error || '.'
 		FROM ruststream_internal.progress AS p JOIN ruststream_internal.derived AS d USING (subscription_id)
 		WHERE p.subscription_id = v.id AND d.deltas AND v.is_member)), '') AS note,
 	(SELECT d.target FROM ruststream_internal.derived AS d WHERE d.subscription_id = v.id) AS target,

@@ -99,7 +99,7 @@ typedef struct RsDefinition
 	Interval *refresh_interval; /* NULL: it was not given */
 	bool is_consistent;
 	bool has_deltas;
-	RsTallies *tallies; /* with deltas, rs_find_sources sets them */
+	RsPartials *partials; /* with deltas, rs_find_sources sets them */
 } RsDefinition;
 
 #define rs_is_in_place(definition) ((definition)->view == (definition)->target)
@@ -189,7 +189,7 @@ typedef struct RsSide
 	List *columns; /* the names that the view's columns had when the definition was read */
 	List *numbers; /* their numbers in the relation; NIL: their positions */
 	Query *query;  /* if set, statements read this in its place */
-	const RsTallies *tallies; /* while they are used, a lookup reads their fast view instead */
+	const RsPartials *partials; /* while they are used, a lookup reads their fast view instead */
 } RsSide;
 
 /* The view itself, and what the present run reads for it. */
@@ -198,7 +198,7 @@ extern RsSide rs_view_side(const RsDefinition *definition);
 extern RsSide rs_target_side(const RsDefinition *definition);
 
 /* Return the side that reads the fast view in place of a view with these columns. */
-extern RsSide rs_fast_side(Oid view, List *columns, const RsTallies *tallies);
+extern RsSide rs_fast_side(Oid view, List *columns, const RsPartials *partials);
 
 /*
  * Return the number of a side's column, or of "ctid".  Statements are built on their first use, so
@@ -226,15 +226,15 @@ extern RsSide rs_restrict_buckets(RsSide side, List *names, List *values, List *
 /* ----------------------------------------------------------------- block.c */
 
 /* Return the blocks of the view, whether or not it has deltas. */
-extern RsTallies *rs_find_tallies(const RsDerived *derived);
+extern RsPartials *rs_find_partials(const RsDerived *derived);
 
-/* Return the blocks that have a tally, or NIL without deltas. */
+/* Return the blocks that have a partial aggregate, or NIL without deltas. */
 extern List *rs_blocks_of(const RsDerived *derived);
 
 /* Return the relation for the name of a block, or InvalidOid. */
-extern Oid rs_find_tally(const char *name);
+extern Oid rs_find_partial(const char *name);
 
-/* Return the numbers of the columns of a table that its tallies read. */
-extern Bitmapset *rs_tallied_columns(const RsTallies *tallies, Oid table);
+/* Return the numbers of the columns of a table that its partial aggregates read. */
+extern Bitmapset *rs_aggregated_columns(const RsPartials *partials, Oid table);
 
 #endif /* RUSTSTREAM_ANALYZE_H */

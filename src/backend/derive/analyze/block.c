@@ -1,16 +1,16 @@
 /*-------------------------------------------------------------------------
  *
  * block.c
- *	  Find the blocks of a view, and replace each one by its tally.
+ *	  Find the blocks of a view, and replace each one by its partial aggregate.
  *
  * Rows of a block that agree in all that the rest of their query reads from them are joined,
- * filtered and grouped alike.  So one row of the tally can stand for them, if each aggregate takes
- * its partial results: count(x) becomes sum(count), sum(x) becomes sum(sum), and avg is their
- * ratio.
+ * filtered and grouped alike.  So one row of the partial aggregate can stand for them, if each
+ * aggregate takes its partial results: count(x) becomes sum(count), sum(x) becomes sum(sum), and
+ * avg is their ratio.
  *
- * The sum of numeric values has their largest scale, and no subtraction removes a NaN.  So a tally
- * is also grouped by the class of each summed value.  The results then have PostgreSQL's own
- * digits.
+ * The sum of numeric values has their largest scale, and no subtraction removes a NaN.  So a
+ * partial aggregate is also grouped by the class of each summed value.  The results then have
+ * PostgreSQL's own digits.
  *
  *-------------------------------------------------------------------------
  */
@@ -45,14 +45,14 @@ typedef struct From
 	bool has_outer_join;
 } From;
 
-/* An attempt to replace some tables of a query by a tally. */
+/* An attempt to replace some tables of a query by a partial aggregate. */
 typedef struct Cut
 {
 	Query *level;
 	const From *from;
 	Bitmapset *tables;
 	RsBlock *block;
-	int tally;             /* its index in the range table, which was that of the first table */
+	int partial;           /* its index in the range table, which was that of the first table */
 	Bitmapset *nulled_by;  /* the outer joins that can replace the block's row by NULLs */
 	List *groups;          /* the expressions of GROUP BY */
 	int depth;             /* of the subquery that a mutator is in */
@@ -91,7 +91,7 @@ reads_case_value(Node *node, void *arg)
 /*
  * Return true if a node is a value that a column can replace.  A mutator also visits clauses, such
  * as WHEN or the RETURNING of a JSON constructor.  To miss a kind of value is safe, because the
- * tally then stores its inputs.
+ * partial aggregate then stores its inputs.
  */
 static bool
 is_value(const Node *node)
@@ -200,18 +200,18 @@ choice(Node *condition, Node *value, Node *otherwise)
 	return (Node *) result;
 }
 
-/* ------------------------------------------------------ columns of the tally */
+/* ---------------------------------------- columns of the partial aggregate */
 
 /* Return the number of a column, which is added if it is new. */
 static AttrNumber
-number_of(Cut *cut, RsTallyColumn column)
+number_of(Cut *cut, RsPartialColumn column)
 {
 	RsBlock *block = cut->block;
 	int position = 0;
 
 	for (; position < list_length(block->columns); position++)
 	{
-		const RsTallyColumn *old = rs_tally_column(block, position);
+		const RsPartialColumn *old = rs_partial_column(block, position);
 
 		if (old->kind == column.kind && equal(old->value, column.value))
 			return position + 1;
@@ -220,16 +220,16 @@ number_of(Cut *cut, RsTallyColumn column)
 	}
 	block->columns = list_insert_nth(block->columns, position,
 									 memcpy(palloc(sizeof(column)), &column, sizeof(column)));
-	block->groups += column.kind == RS_TALLY_GROUP;
-	block->width += column.kind <= RS_TALLY_CLASS;
+	block->groups += column.kind == RS_PARTIAL_GROUP;
+	block->width += column.kind <= RS_PARTIAL_CLASS;
 	return position + 1;
 }
 
 static Node *
-read_column(Cut *cut, RsTallyColumn column, const Bitmapset *nulled_by)
+read_column(Cut *cut, RsPartialColumn column, const Bitmapset *nulled_by)
 {
-	Var *var =
-		makeVar(cut->tally, number_of(cut, column), column.type, -1, column.collation, cut->depth);
+	Var *var = makeVar(cut->partial, number_of(cut, column), column.type, -1, column.collation,
+					   cut->depth);
 
 	rs_set_nulling_joins(var, bms_copy(nulled_by));
 	return (Node *) var;
@@ -238,13 +238,13 @@ read_column(Cut *cut, RsTallyColumn column, const Bitmapset *nulled_by)
 static void
 add_class(Cut *cut, Node *value)
 {
-	(void) number_of(
-		cut,
-		(RsTallyColumn){RS_TALLY_CLASS, value,
-						.type = getBaseType(exprType(value)) == NUMERICOID ? FLOAT8OID : BOOLOID});
+	(void) number_of(cut, (RsPartialColumn){RS_PARTIAL_CLASS, value,
+											.type = getBaseType(exprType(value)) == NUMERICOID
+														? FLOAT8OID
+														: BOOLOID});
 }
 
-static const RsTallyColumn all_rows = {RS_TALLY_COUNT, .type = INT8OID};
+static const RsPartialColumn all_rows = {RS_PARTIAL_COUNT, .type = INT8OID};
 
 /* contain_nonstrict_functions overlooks constructs in some releases, such as NULL <> ALL ('{}'). */
 static bool
@@ -256,7 +256,10 @@ has_more_than_calls(Node *node, void *arg)
 			expression_tree_walker(node, has_more_than_calls, arg));
 }
 
-/* If an outer join finds no row of the tally, the view's expression is evaluated for NULLs. */
+/*
+ * If an outer join finds no row of the partial aggregate, the view's expression is evaluated for
+ * NULLs.
+ */
 static Node *
 or_unmatched(Cut *cut, Node *stored, Node *original, const Bitmapset *nulled_by)
 {
@@ -268,7 +271,10 @@ or_unmatched(Cut *cut, Node *stored, Node *original, const Bitmapset *nulled_by)
 				  rs_cast(for_nulls(original, NULL), exprType(stored)), stored);
 }
 
-/* Make a local expression a group of the tally, and return the expression that reads it. */
+/*
+ * Make a local expression a group of the partial aggregate, and return the expression that reads
+ * it.
+ */
 static Node *
 read_group(Cut *cut, Node *original)
 {
@@ -276,8 +282,8 @@ read_group(Cut *cut, Node *original)
 		IsA(original, Var) ? (Var *) original : linitial(pull_var_clause(original, 0));
 	Node *value = into_block(original, cut);
 	Oid type = getBaseType(exprType(value));
-	RsTallyColumn column = {RS_TALLY_GROUP, value, .type = type_is_enum(type) ? OIDOID : type,
-							.collation = exprCollation(value)};
+	RsPartialColumn column = {RS_PARTIAL_GROUP, value, .type = type_is_enum(type) ? OIDOID : type,
+							  .collation = exprCollation(value)};
 
 	/* Equal numbers are identical if they have the same scale. */
 	if (type == NUMERICOID)
@@ -285,9 +291,11 @@ read_group(Cut *cut, Node *original)
 	else if (!rs_equal_is_identical(value) || column.type >= FirstNormalObjectId ||
 			 column.collation >= FirstNormalObjectId ||
 			 type_is_collatable(type) != OidIsValid(column.collation))
-		refuse(cut, psprintf("they group or join by a value of type %s, and a tally cannot store "
-							 "its type or collation exactly",
-							 format_type_be(type)));
+		refuse(cut,
+			   psprintf(
+				   "they group or join by a value of type %s, and a partial aggregate cannot store "
+				   "its type or collation exactly",
+				   format_type_be(type)));
 	return or_unmatched(cut,
 						rs_relabel(read_column(cut, column, rs_nulling_joins(first)),
 								   exprType(value), column.collation),
@@ -299,7 +307,7 @@ read_group(Cut *cut, Node *original)
 static Node *
 count_of(Cut *cut, Node *value)
 {
-	RsTallyColumn column = {RS_TALLY_COUNT, value, .type = INT8OID};
+	RsPartialColumn column = {RS_PARTIAL_COUNT, value, .type = INT8OID};
 	Node *single =
 		value == NULL ? rs_bigint(1) : choice(rs_null_test(value), rs_bigint(0), rs_bigint(1));
 	CoalesceExpr *count = makeNode(CoalesceExpr);
@@ -317,7 +325,7 @@ count_of(Cut *cut, Node *value)
 static Node *
 sum_of(Cut *cut, Node *value, Oid function)
 {
-	RsTallyColumn column = {RS_TALLY_SUM, value, function, NUMERICOID};
+	RsPartialColumn column = {RS_PARTIAL_SUM, value, function, NUMERICOID};
 
 	add_class(cut, value);
 	return rs_aggregate(
@@ -328,9 +336,9 @@ sum_of(Cut *cut, Node *value, Oid function)
 static Node *
 extreme_of(Cut *cut, Node *value, const Aggref *call)
 {
-	RsTallyColumn column = {strcmp(get_func_name(call->aggfnoid), "min") == 0 ? RS_TALLY_MIN
-																			  : RS_TALLY_MAX,
-							value, call->aggfnoid, call->aggtype, call->aggcollid};
+	RsPartialColumn column = {strcmp(get_func_name(call->aggfnoid), "min") == 0 ? RS_PARTIAL_MIN
+																				: RS_PARTIAL_MAX,
+							  value, call->aggfnoid, call->aggtype, call->aggcollid};
 
 	if (column.type >= FirstNormalObjectId || column.collation >= FirstNormalObjectId ||
 		get_typtype(column.type) == TYPTYPE_PSEUDO ||
@@ -358,7 +366,7 @@ exact_sum(Oid aggregate)
 	return InvalidOid;
 }
 
-/* Return the expression that computes an aggregate from the tally. */
+/* Return the expression that computes an aggregate from the partial aggregate. */
 static Node *
 split_aggregate(Cut *cut, Aggref *call)
 {
@@ -393,7 +401,7 @@ split_aggregate(Cut *cut, Aggref *call)
 		list_make2(sum_of(cut, value, sum), rs_cast(count_of(cut, value), NUMERICOID)));
 }
 
-/* Return an expression that reads the tally in place of the block. */
+/* Return an expression that reads the partial aggregate in place of the block. */
 static Node *
 redirect(Node *node, Cut *cut)
 {
@@ -458,7 +466,8 @@ from_of(const Query *level)
 }
 
 /*
- * Add the outer joins that can replace the tally's row by NULLs.  Return true if it is in the tree.
+ * Add the outer joins that can replace the partial aggregate's row by NULLs.  Return true if it is
+ * in the tree.
  */
 static bool
 find_nulling_joins(Node *node, Cut *cut)
@@ -467,7 +476,7 @@ find_nulling_joins(Node *node, Cut *cut)
 	bool is_left;
 
 	if (!IsA(node, JoinExpr))
-		return castNode(RangeTblRef, node)->rtindex == cut->tally;
+		return castNode(RangeTblRef, node)->rtindex == cut->partial;
 	is_left = find_nulling_joins(join->larg, cut);
 	if (!is_left && !find_nulling_joins(join->rarg, cut))
 		return false;
@@ -522,14 +531,14 @@ remove_block(Cut *cut)
 	{
 		int index = lfirst_node(RangeTblRef, cell)->rtindex;
 
-		if (index == cut->tally || !bms_is_member(index, cut->tables))
+		if (index == cut->partial || !bms_is_member(index, cut->tables))
 			items = lappend(items, lfirst(cell));
 	}
 	return makeFromExpr(from->has_outer_join ? cut->level->jointree->fromlist : items,
 						kept != NIL ? (Node *) make_ands_explicit(kept) : NULL);
 }
 
-/* Refuse a tally that would have a row for each row of its block. */
+/* Refuse a partial aggregate that would have a row for each row of its block. */
 static void
 check_size(Cut *cut)
 {
@@ -538,18 +547,21 @@ check_size(Cut *cut)
 	ListCell *cell;
 
 	for (int i = 0; i < cut->block->groups; i++)
-		groups = lappend(groups, rs_tally_column(cut->block, i)->value);
+		groups = lappend(groups, rs_partial_column(cut->block, i)->value);
 	foreach (cell, cut->block->tables)
 		is_unique &= has_primary_key(lfirst_oid(cell), foreach_current_index(cell) + 1, groups);
 	if (is_unique)
-		refuse(cut, "a tally would have as many rows as the table");
+		refuse(cut, "a partial aggregate would have as many rows as the table");
 	if (cut->block->groups > INDEX_MAX_KEYS)
 		refuse(cut, "they have too many columns in GROUP BY");
 }
 
-/* Put the tally into the range table.  The entries of the tables remain, to check privileges. */
+/*
+ * Put the partial aggregate into the range table.  The entries of the tables remain, to check
+ * privileges.
+ */
 static void
-add_tally_entry(Cut *cut)
+add_partial_entry(Cut *cut)
 {
 	Query *level = cut->level;
 	RangeTblEntry *entry = makeNode(RangeTblEntry);
@@ -562,14 +574,14 @@ add_tally_entry(Cut *cut)
 	entry->eref = makeAlias(cut->block->name, NIL);
 	for (int i = 1; i <= list_length(cut->block->columns); i++)
 		entry->eref->colnames = lappend(entry->eref->colnames, makeString(psprintf("c%d", i)));
-	/* Before its tally exists, the query is only analyzed. */
+	/* Before its partial aggregate exists, the query is only analyzed. */
 	if (OidIsValid(entry->relid))
 		rs_read_as(level, entry, BOOTSTRAP_SUPERUSERID);
 	/* Nothing reads the columns of the joins any more. */
 	foreach (cell, level->rtable)
 		lfirst_node(RangeTblEntry, cell)->joinaliasvars = NIL;
-	level->rtable = lappend(level->rtable, rt_fetch(cut->tally, level->rtable));
-	lfirst(list_nth_cell(level->rtable, cut->tally - 1)) = entry;
+	level->rtable = lappend(level->rtable, rt_fetch(cut->partial, level->rtable));
+	lfirst(list_nth_cell(level->rtable, cut->partial - 1)) = entry;
 }
 
 static List *
@@ -582,17 +594,20 @@ tables_of(const Query *level, const Bitmapset *indexes)
 	return tables;
 }
 
-/* sql/extension/tally.sql says why the index has the name that counts. */
+/* sql/extension/partial.sql says why the index has the name that counts. */
 Oid
-rs_find_tally(const char *name)
+rs_find_partial(const char *name)
 {
 	Oid index =
-		get_relname_relid(rs_tally_index(name), get_namespace_oid(RS_INTERNAL_SCHEMA, false));
+		get_relname_relid(rs_partial_index(name), get_namespace_oid(RS_INTERNAL_SCHEMA, false));
 
 	return IndexGetRelation(index, true);
 }
 
-/* Return the block of these tables.  Unless it is refused, the query now reads its tally. */
+/*
+ * Return the block of these tables.  Unless it is refused, the query now reads its partial
+ * aggregate.
+ */
 static RsBlock *
 cut_block(Query *level, const From *from, Bitmapset *tables, const char *name)
 {
@@ -603,7 +618,7 @@ cut_block(Query *level, const From *from, Bitmapset *tables, const char *name)
 
 	block->tables = tables_of(level, tables);
 	block->name = name;
-	block->relation = rs_find_tally(name);
+	block->relation = rs_find_partial(name);
 	if (bms_num_members(tables) > (from->has_outer_join ? 1 : RS_INPUTS))
 		refuse(&cut, from->has_outer_join ? "they read several tables beside an outer join"
 										  : "they join too many tables");
@@ -624,8 +639,8 @@ cut_block(Query *level, const From *from, Bitmapset *tables, const char *name)
 							 redirect(lthird(parts), &cut));
 		/* An index needs a column. */
 		if (block->groups == 0)
-			(void) number_of(
-				&cut, (RsTallyColumn){RS_TALLY_GROUP, makeBoolConst(true, false), .type = BOOLOID});
+			(void) number_of(&cut, (RsPartialColumn){RS_PARTIAL_GROUP, makeBoolConst(true, false),
+													 .type = BOOLOID});
 	}
 	check_size(&cut);
 	if (block->refusal != NULL)
@@ -633,7 +648,7 @@ cut_block(Query *level, const From *from, Bitmapset *tables, const char *name)
 	level->jointree = linitial(redirected);
 	level->targetList = lsecond(redirected);
 	level->havingQual = lthird(redirected);
-	add_tally_entry(&cut);
+	add_partial_entry(&cut);
 	return block;
 }
 
@@ -701,15 +716,15 @@ cut_level(Query *level, const char *name)
 }
 
 static bool
-search_levels(Node *node, RsTallies *tallies)
+search_levels(Node *node, RsPartials *partials)
 {
 	Query *level = (Query *) node;
 	RsBlock *block;
 	Query *copy;
 
 	if (node == NULL || !IsA(node, Query))
-		return expression_tree_walker(node, search_levels, tallies);
-	(void) query_tree_walker(level, search_levels, tallies, QTW_IGNORE_JOINALIASES);
+		return expression_tree_walker(node, search_levels, partials);
+	(void) query_tree_walker(level, search_levels, partials, QTW_IGNORE_JOINALIASES);
 	if (!level->hasAggs)
 		return false;
 	copy = rs_copy_node(level);
@@ -718,58 +733,59 @@ search_levels(Node *node, RsTallies *tallies)
 	copy->targetList = (List *) rs_flatten_joins(copy, (Node *) copy->targetList);
 	copy->havingQual = rs_flatten_joins(copy, copy->havingQual);
 	copy->jointree = (FromExpr *) rs_flatten_joins(copy, (Node *) copy->jointree);
-	block = cut_level(copy, rs_tally_name(tallies->subscription, list_length(tallies->blocks) + 1));
+	block =
+		cut_level(copy, rs_partial_name(partials->subscription, list_length(partials->blocks) + 1));
 	if (block->refusal != NULL)
-		tallies->refused = lappend(tallies->refused, block);
+		partials->refused = lappend(partials->refused, block);
 	else
 	{
-		tallies->blocks = lappend(tallies->blocks, block);
+		partials->blocks = lappend(partials->blocks, block);
 		*level = *copy;
 	}
 	return false;
 }
 
 /* Find the blocks of a query whose views are expanded.  This changes the query. */
-static RsTallies *
+static RsPartials *
 find_blocks(Query *view, int32 subscription)
 {
-	RsTallies *tallies = palloc(sizeof(RsTallies));
+	RsPartials *partials = palloc(sizeof(RsPartials));
 
-	*tallies = (RsTallies){CurrentMemoryContext, subscription, .view = view};
-	(void) search_levels((Node *) view, tallies);
-	return tallies;
+	*partials = (RsPartials){CurrentMemoryContext, subscription, .view = view};
+	(void) search_levels((Node *) view, partials);
+	return partials;
 }
 
-RsTallies *
-rs_find_tallies(const RsDerived *derived)
+RsPartials *
+rs_find_partials(const RsDerived *derived)
 {
-	RsTallies *tallies = find_blocks(rs_expand_view(rs_real_side(&derived->definition)),
-									 derived->definition.subscription);
+	RsPartials *partials = find_blocks(rs_expand_view(rs_real_side(&derived->definition)),
+									   derived->definition.subscription);
 	ListCell *cell;
 
 	if (derived->view->input.reason == NULL)
-		return tallies;
-	foreach (cell, tallies->blocks)
+		return partials;
+	foreach (cell, partials->blocks)
 		((RsBlock *) lfirst(cell))->refusal = "the view has an input that cannot be watched";
-	tallies->refused = list_concat(tallies->blocks, tallies->refused);
-	tallies->blocks = NIL;
-	return tallies;
+	partials->refused = list_concat(partials->blocks, partials->refused);
+	partials->blocks = NIL;
+	return partials;
 }
 
 Bitmapset *
-rs_tallied_columns(const RsTallies *tallies, Oid table)
+rs_aggregated_columns(const RsPartials *partials, Oid table)
 {
 	Bitmapset *columns = NULL;
 	ListCell *cell;
 	ListCell *part;
 
-	foreach (cell, tallies->blocks)
+	foreach (cell, partials->blocks)
 	{
 		const RsBlock *block = lfirst(cell);
 		List *read = list_copy(block->conditions);
 
 		foreach (part, block->columns)
-			read = lappend(read, ((RsTallyColumn *) lfirst(part))->value);
+			read = lappend(read, ((RsPartialColumn *) lfirst(part))->value);
 		foreach (part, pull_var_clause((Node *) read, 0))
 		{
 			if (list_nth_oid(block->tables, lfirst_node(Var, part)->varno - 1) == table)
@@ -782,5 +798,5 @@ rs_tallied_columns(const RsTallies *tallies, Oid table)
 List *
 rs_blocks_of(const RsDerived *derived)
 {
-	return derived->definition.tallies != NULL ? derived->definition.tallies->blocks : NIL;
+	return derived->definition.partials != NULL ? derived->definition.partials->blocks : NIL;
 }

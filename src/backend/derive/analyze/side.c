@@ -20,9 +20,9 @@ rs_real_side(const RsDefinition *definition)
 }
 
 RsSide
-rs_fast_side(Oid view, List *columns, const RsTallies *tallies)
+rs_fast_side(Oid view, List *columns, const RsPartials *partials)
 {
-	return (RsSide){.relation = view, .columns = columns, .query = tallies->view};
+	return (RsSide){.relation = view, .columns = columns, .query = partials->view};
 }
 
 RsSide
@@ -30,10 +30,10 @@ rs_view_side(const RsDefinition *definition)
 {
 	RsSide side;
 
-	if (definition->tallies != NULL && definition->tallies->is_used)
-		return rs_fast_side(definition->view, definition->columns, definition->tallies);
+	if (definition->partials != NULL && definition->partials->is_used)
+		return rs_fast_side(definition->view, definition->columns, definition->partials);
 	side = rs_real_side(definition);
-	side.tallies = definition->tallies;
+	side.partials = definition->partials;
 	return side;
 }
 

@@ -61,12 +61,14 @@ find_watched(const RsView *view, Oid relid)
 	return sorted_numbers(columns, FirstLowInvalidHeapAttributeNumber);
 }
 
-/* Return the columns of a table that its tallies and the mappings of all sources read. */
+/*
+ * Return the columns of a table that its partial aggregates and the mappings of all sources read.
+ */
 static List *
 find_recorded(const RsDerived *derived, Oid table)
 {
-	const RsTallies *tallies = derived->definition.tallies;
-	Bitmapset *columns = tallies != NULL ? rs_tallied_columns(tallies, table) : NULL;
+	const RsPartials *partials = derived->definition.partials;
+	Bitmapset *columns = partials != NULL ? rs_aggregated_columns(partials, table) : NULL;
 	ListCell *source;
 	ListCell *mapping;
 	ListCell *step;
@@ -149,7 +151,7 @@ rs_find_sources(RsDerived *derived)
 	mappings =
 		rs_trace_view(definition->view, key, rs_nullable_columns(derived->view, definition->key));
 	derived->clock = derived->view->has_clock ? rs_trace_clock(definition->view) : NIL;
-	definition->tallies = definition->has_deltas ? rs_find_tallies(derived) : NULL;
+	definition->partials = definition->has_deltas ? rs_find_partials(derived) : NULL;
 	derived->sources = NIL;
 	foreach (cell, derived->view->tables)
 		derived->sources =

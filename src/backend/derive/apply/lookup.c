@@ -220,8 +220,8 @@ rs_lookup_create(RsSide side, List *names, List *matched, TupleDesc key)
 	RsLookup *lookup = palloc(sizeof(RsLookup));
 
 	*lookup = (RsLookup){CurrentMemoryContext, side, names, matched, key};
-	if (side.tallies != NULL)
-		lookup->fast = rs_lookup_create(rs_fast_side(side.relation, side.columns, side.tallies),
+	if (side.partials != NULL)
+		lookup->fast = rs_lookup_create(rs_fast_side(side.relation, side.columns, side.partials),
 										names, matched, key);
 	return lookup;
 }
@@ -486,6 +486,6 @@ look_up(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void 
 void
 rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
 {
-	look_up(scope, lookup->fast != NULL && lookup->side.tallies->is_used ? lookup->fast : lookup,
+	look_up(scope, lookup->fast != NULL && lookup->side.partials->is_used ? lookup->fast : lookup,
 			keys, sink, arg);
 }

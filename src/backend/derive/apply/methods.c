@@ -292,10 +292,10 @@ is_selective(RsRun *run, RsRange range)
 }
 
 static bool
-update_tallies(RsRun *run, const RsTaken *taken)
+update_partials(RsRun *run, const RsTaken *taken)
 {
-	return rs_tallies_update(run, ((const Writer *) run->compiled->data)->definition.tallies,
-							 taken);
+	return rs_partials_update(run, ((const Writer *) run->compiled->data)->definition.partials,
+							  taken);
 }
 
 static const RsMethods methods = {.map = rs_map_traced,
@@ -304,7 +304,7 @@ static const RsMethods methods = {.map = rs_map_traced,
 								  .write_range = write_range,
 								  .is_selective = is_selective,
 								  .map_span = rs_map_span,
-								  .update_tallies = update_tallies,
+								  .update_partials = update_partials,
 								  .first_portion = 250,
 								  .largest_portion = 10000};
 
@@ -423,7 +423,7 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	compiled->settings = rs_derived_settings(subscription->id);
 	compiled->target = definition->target;
 	compiled->is_consistent = definition->is_consistent;
-	compiled->has_tallies = definition->tallies != NULL && definition->tallies->blocks != NIL;
+	compiled->has_partials = definition->partials != NULL && definition->partials->blocks != NIL;
 	compiled->writes_sets = true;
 	compiled->has_unstable_keys = has_unstable_keys(derived);
 	compiled->clock = rs_compile_clock(derived);
@@ -436,11 +436,11 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	foreach (cell, lappend_oid(list_copy(derived->view->tables), definition->target))
 		subscription->relations = list_concat_unique_oid(
 			subscription->relations, find_all_inheritors(lfirst_oid(cell), NoLock, NULL));
-	foreach (cell, compiled->has_tallies ? definition->tallies->blocks : NIL)
+	foreach (cell, compiled->has_partials ? definition->partials->blocks : NIL)
 		rs_watch_relation(((RsBlock *) lfirst(cell))->relation);
-	foreach (cell, compiled->has_tallies ? subscription->relations : NIL)
+	foreach (cell, compiled->has_partials ? subscription->relations : NIL)
 		(void) find_inheritance_children_extended(lfirst_oid(cell), false, NoLock,
-												  &definition->tallies->is_detaching, NULL);
+												  &definition->partials->is_detaching, NULL);
 	foreach (cell, compiled->sources)
 		rs_compile_changed_rows(lfirst(cell));
 	foreach (cell, compiled->sources)

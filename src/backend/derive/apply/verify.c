@@ -219,8 +219,8 @@ rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result)
 	}
 	report_skipped(&verification);
 	rs_comparison_end(comparison);
-	/* A tally can be wrong even if no row differs yet. */
-	if (repairs && compiled->has_tallies)
+	/* A partial aggregate can be wrong even if no row differs yet. */
+	if (repairs && compiled->has_partials)
 		(void) rs_call_as_extension(
 			"request_refresh", 2,
 			(NullableDatum[]){{Int32GetDatum(compiled->subscription->id)}, {0, true}});

@@ -1,12 +1,13 @@
 /*-------------------------------------------------------------------------
  *
  * access.c
- *	  Keep readers away from the hidden relation of a tally.
+ *	  Keep readers away from the hidden relation of a partial aggregate.
  *
- * A member of pg_read_all_data may read any relation, but a tally can contain values that the
- * policies of its tables hide.  So create_tally marks it for row-level security.  pg_stats and COPY
- * respect that mark, but the rewriter ignores it on a materialized view.  We enforce it while a
- * query is planned, before the planner can pass the statistics to an operator of the reader.
+ * A member of pg_read_all_data may read any relation, but a partial aggregate can contain values
+ * that the policies of its tables hide.  So create_partial marks it for row-level security.
+ * pg_stats and COPY respect that mark, but the rewriter ignores it on a materialized view.  We
+ * enforce it while a query is planned, before the planner can pass the statistics to an operator of
+ * the reader.
  *
  *-------------------------------------------------------------------------
  */
@@ -31,7 +32,10 @@ check_reader(RS_RELATION_PARAMETERS)
 		previous_hook(RS_RELATION_VALUES);
 	if (table->rtekind != RTE_RELATION || table->relkind != RELKIND_MATVIEW)
 		return;
-	/* No command sets the mark on a materialized view.  Runs read a tally as a superuser. */
+	/*
+	 * No command sets the mark on a materialized view.  Runs read a partial aggregate as a
+	 * superuser.
+	 */
 	if (check_enable_rls(table->relid, rel->userid, true) == RLS_ENABLED)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("permission denied for materialized view %s", get_rel_name(table->relid)),
@@ -40,7 +44,7 @@ check_reader(RS_RELATION_PARAMETERS)
 }
 
 void
-rs_tally_init(void)
+rs_partial_init(void)
 {
 	previous_hook = rs_relation_hook;
 	rs_relation_hook = check_reader;

@@ -74,7 +74,7 @@ select_group(Subquery *subquery, const TupleTableSlot *group)
 {
 	for (int i = 0; i < subquery->block->groups; i++)
 	{
-		Node *value = bind_columns(rs_tally_column(subquery->block, i)->value, subquery);
+		Node *value = bind_columns(rs_partial_column(subquery->block, i)->value, subquery);
 		Const *given = makeNullConst(getBaseType(exprType(value)), -1, exprCollation(value));
 
 		given->constisnull = false;
@@ -118,17 +118,17 @@ class_of(Node *value, Oid type)
 }
 
 static Node *
-compute(const RsTallyColumn *column, Node *value)
+compute(const RsPartialColumn *column, Node *value)
 {
 	switch (column->kind)
 	{
-		case RS_TALLY_GROUP:
+		case RS_PARTIAL_GROUP:
 			return rs_relabel(value, column->type, column->collation);
-		case RS_TALLY_CLASS:
+		case RS_PARTIAL_CLASS:
 			return class_of(value, column->type);
-		case RS_TALLY_COUNT:
+		case RS_PARTIAL_COUNT:
 			return rs_aggregate(value == NULL ? F_COUNT_ : F_COUNT_ANY, INT8OID, value);
-		case RS_TALLY_SUM:
+		case RS_PARTIAL_SUM:
 			return rs_cast(
 				rs_aggregate(column->function, get_func_rettype(column->function), value),
 				NUMERICOID);
@@ -138,7 +138,7 @@ compute(const RsTallyColumn *column, Node *value)
 }
 
 Query *
-rs_tally_query(const RsBlock *block, const TupleDesc *changed, const TupleTableSlot *group)
+rs_partial_query(const RsBlock *block, const TupleDesc *changed, const TupleTableSlot *group)
 {
 	Subquery subquery = {rs_select_begin(), block, changed};
 	RsSelect *select = rs_select_begin();
@@ -148,8 +148,8 @@ rs_tally_query(const RsBlock *block, const TupleDesc *changed, const TupleTableS
 
 	foreach (cell, block->columns)
 	{
-		if (((RsTallyColumn *) lfirst(cell))->value != NULL)
-			values = list_append_unique(values, ((RsTallyColumn *) lfirst(cell))->value);
+		if (((RsPartialColumn *) lfirst(cell))->value != NULL)
+			values = list_append_unique(values, ((RsPartialColumn *) lfirst(cell))->value);
 	}
 	foreach (cell, values)
 		rs_select_value(subquery.select, bind_columns(lfirst(cell), &subquery));
@@ -161,7 +161,7 @@ rs_tally_query(const RsBlock *block, const TupleDesc *changed, const TupleTableS
 	(void) rs_from_subquery(select, rs_select_end(subquery.select), false);
 	foreach (cell, block->columns)
 	{
-		const RsTallyColumn *column = lfirst(cell);
+		const RsPartialColumn *column = lfirst(cell);
 
 		if (foreach_current_index(cell) == block->width)
 		{
@@ -179,14 +179,14 @@ rs_tally_query(const RsBlock *block, const TupleDesc *changed, const TupleTableS
 }
 
 TupleDesc
-rs_tally_result(const RsBlock *block)
+rs_partial_result(const RsBlock *block)
 {
 	List *values = NIL;
 	ListCell *cell;
 
 	foreach (cell, block->columns)
 	{
-		const RsTallyColumn *column = lfirst(cell);
+		const RsPartialColumn *column = lfirst(cell);
 
 		values = lappend(values, makeNullConst(column->type, -1, column->collation));
 	}

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * create.c
- *	  Create the hidden relations of tallies.
+ *	  Create the hidden relations of partial aggregates.
  *
  *-------------------------------------------------------------------------
  */
@@ -15,13 +15,13 @@
 #include "utils/syscache.h"
 
 /*
- * No query can read a tally after a superuser's REFRESH .. WITH NO DATA.  After pg_upgrade, it
- * lacks its mark for row-level security.
+ * No query can read a partial aggregate after a superuser's REFRESH .. WITH NO DATA.  After
+ * pg_upgrade, it lacks its mark for row-level security.
  */
 static bool
-is_usable(Oid tally)
+is_usable(Oid partial)
 {
-	HeapTuple tuple = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(tally));
+	HeapTuple tuple = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(partial));
 
 	return tuple != NULL && ((Form_pg_class) GETSTRUCT(tuple))->relispopulated &&
 		   ((Form_pg_class) GETSTRUCT(tuple))->relrowsecurity;
@@ -38,20 +38,20 @@ fits(const RsBlock *block)
 	forboth(attribute, attributes, column, block->columns)
 	{
 		Form_pg_attribute present = lfirst(attribute);
-		const RsTallyColumn *wanted = lfirst(column);
+		const RsPartialColumn *wanted = lfirst(column);
 
 		is_same &= present->atttypid == wanted->type &&
 				   present->attcollation == wanted->collation &&
-				   (NameStr(present->attname)[0] == 'g') == (wanted->kind == RS_TALLY_GROUP);
+				   (NameStr(present->attname)[0] == 'g') == (wanted->kind == RS_PARTIAL_GROUP);
 	}
 	return is_same;
 }
 
 bool
-rs_tallies_fit(const RsDerived *derived)
+rs_partials_fit(const RsDerived *derived)
 {
 	char *next =
-		rs_tally_name(derived->definition.subscription, list_length(rs_blocks_of(derived)) + 1);
+		rs_partial_name(derived->definition.subscription, list_length(rs_blocks_of(derived)) + 1);
 	ListCell *cell;
 
 	foreach (cell, rs_blocks_of(derived))
@@ -59,11 +59,11 @@ rs_tallies_fit(const RsDerived *derived)
 		if (!fits(lfirst(cell)) || !is_usable(((RsBlock *) lfirst(cell))->relation))
 			return false;
 	}
-	return !OidIsValid(rs_find_tally(next));
+	return !OidIsValid(rs_find_partial(next));
 }
 
 static void
-create_tally(const RsBlock *block)
+create_partial(const RsBlock *block)
 {
 	List *types = NIL;
 	List *collations = NIL;
@@ -71,10 +71,10 @@ create_tally(const RsBlock *block)
 
 	foreach (cell, block->columns)
 	{
-		types = lappend_oid(types, ((RsTallyColumn *) lfirst(cell))->type);
-		collations = lappend_oid(collations, ((RsTallyColumn *) lfirst(cell))->collation);
+		types = lappend_oid(types, ((RsPartialColumn *) lfirst(cell))->type);
+		collations = lappend_oid(collations, ((RsPartialColumn *) lfirst(cell))->collation);
 	}
-	(void) rs_call_as_extension("create_tally", 4,
+	(void) rs_call_as_extension("create_partial", 4,
 								(NullableDatum[]){{CStringGetTextDatum(block->name)},
 												  {rs_list_array(types, REGTYPEOID)},
 												  {rs_list_array(collations, OIDOID)},
@@ -82,17 +82,17 @@ create_tally(const RsBlock *block)
 }
 
 void
-rs_tallies_create(RsDerived *derived)
+rs_partials_create(RsDerived *derived)
 {
 	ListCell *cell;
 
-	if (rs_tallies_fit(derived))
+	if (rs_partials_fit(derived))
 		return;
 	(void) rs_call_as_extension(
-		"drop_tallies", 1, (NullableDatum[]){{Int32GetDatum(derived->definition.subscription)}});
+		"drop_partials", 1, (NullableDatum[]){{Int32GetDatum(derived->definition.subscription)}});
 	foreach (cell, rs_blocks_of(derived))
-		create_tally(lfirst(cell));
+		create_partial(lfirst(cell));
 	/* Now the fast view gets their OIDs. */
 	if (rs_blocks_of(derived) != NIL)
-		derived->definition.tallies = rs_find_tallies(derived);
+		derived->definition.partials = rs_find_partials(derived);
 }

@@ -1,10 +1,10 @@
 /*-------------------------------------------------------------------------
  *
  * merge.c
- *	  Add signed results to the rows of a tally.
+ *	  Add signed results to the rows of a partial aggregate.
  *
- * Only the holder of RS_LOCK_RUN writes a tally.  All results for one row are added up before it
- * is written, because a single term of a join can have rows that never existed.
+ * Only the holder of RS_LOCK_RUN writes a partial aggregate.  All results for one row are added up
+ * before it is written, because a single term of a join can have rows that never existed.
  *
  *-------------------------------------------------------------------------
  */
@@ -44,22 +44,22 @@ typedef struct Writer
 } Writer;
 
 static RsStore *
-open_tally(const RsBlock *block)
+open_partial(const RsBlock *block)
 {
 	Oid *types = palloc(sizeof(Oid) * list_length(block->columns));
 
 	for (int i = 0; i < list_length(block->columns); i++)
-		types[i] = rs_tally_column(block, i)->type;
+		types[i] = rs_partial_column(block, i)->type;
 	return rs_store_open(
 		&(RsStoreShape){get_rel_name(block->relation), list_length(block->columns), types},
 		RowExclusiveLock);
 }
 
 void
-rs_tally_clear(const RsScope *scope, const RsBlock *block)
+rs_partial_clear(const RsScope *scope, const RsBlock *block)
 {
-	RsStore *store = open_tally(block);
-	RsScan *scan = rs_scan_open(store, rs_tally_index(block->name), scope->snapshot, 0);
+	RsStore *store = open_partial(block);
+	RsScan *scan = rs_scan_open(store, rs_partial_index(block->name), scope->snapshot, 0);
 	TupleTableSlot *row;
 
 	rs_scan_search(scan, NULL);
@@ -128,17 +128,17 @@ add_row(Writer *writer, const TupleTableSlot *row, bool is_result)
 	for (int i = block->width; i < list_length(block->columns); i++)
 	{
 		Form_pg_attribute attribute = TupleDescAttr(row->tts_tupleDescriptor, i + is_result);
-		RsTallyKind kind = rs_tally_column(block, i)->kind;
+		RsPartialKind kind = rs_partial_column(block, i)->kind;
 		Datum value = row->tts_values[i + is_result];
 
 		if (row->tts_isnull[i + is_result])
 			continue;
 		value = attribute->attlen == -1 ? PointerGetDatum(PG_DETOAST_DATUM_COPY(value))
 										: datumCopy(value, attribute->attbyval, attribute->attlen);
-		if (kind == RS_TALLY_COUNT)
+		if (kind == RS_PARTIAL_COUNT)
 			writer->values[i] =
 				Int64GetDatum(DatumGetInt64(writer->values[i]) + sign * DatumGetInt64(value));
-		else if (kind == RS_TALLY_SUM)
+		else if (kind == RS_PARTIAL_SUM)
 			add_sum(writer, i, value, sign);
 		else
 			add_extreme(writer, i, value, sign);
@@ -156,7 +156,7 @@ clear_row(Writer *writer)
 	{
 		writer->values[i] = i < block->width ? writer->key->tts_values[i] : Int64GetDatum(0);
 		writer->nulls[i] = i < block->width ? writer->key->tts_isnull[i]
-											: rs_tally_column(block, i)->kind != RS_TALLY_COUNT;
+											: rs_partial_column(block, i)->kind != RS_PARTIAL_COUNT;
 		writer->removed[i].isnull = true;
 	}
 }
@@ -171,7 +171,7 @@ find_stored(Writer *writer)
 
 	for (int i = 0; i < writer->block->groups; i++)
 	{
-		const RsTallyColumn *column = rs_tally_column(writer->block, i);
+		const RsPartialColumn *column = rs_partial_column(writer->block, i);
 
 		if (writer->nulls[i])
 			ScanKeyEntryInitialize(&keys[i], SK_ISNULL | SK_SEARCHNULL, i + 1, InvalidStrategy,
@@ -197,15 +197,16 @@ check_possible(const Writer *writer, int64 rows)
 
 	for (int i = writer->block->width; i < list_length(writer->block->columns); i++)
 	{
-		RsTallyKind kind = rs_tally_column(writer->block, i)->kind;
+		RsPartialKind kind = rs_partial_column(writer->block, i)->kind;
 		Datum value = writer->values[i];
 
-		if ((kind == RS_TALLY_COUNT && (DatumGetInt64(value) < 0 || DatumGetInt64(value) > rows)) ||
-			(kind == RS_TALLY_SUM && rows == 0 && !writer->nulls[i] && is_finite(value) &&
+		if ((kind == RS_PARTIAL_COUNT &&
+			 (DatumGetInt64(value) < 0 || DatumGetInt64(value) > rows)) ||
+			(kind == RS_PARTIAL_SUM && rows == 0 && !writer->nulls[i] && is_finite(value) &&
 			 DatumGetBool(
 				 DirectFunctionCall2(numeric_ne, value, NumericGetDatum(int64_to_numeric(0))))))
 			ereport(ERROR, errcode(ERRCODE_DATA_CORRUPTED),
-					errmsg("a tally has an impossible count or sum"));
+					errmsg("a partial aggregate has an impossible count or sum"));
 	}
 	MemoryContextSwitchTo(save);
 }
@@ -227,7 +228,7 @@ static void
 reread(Writer *writer)
 {
 	RsRows *rows = rs_rows_create(writer->scope, writer->key->tts_tupleDescriptor);
-	Query *query = rs_tally_query(writer->block, (TupleDesc[RS_INPUTS]){NULL}, writer->key);
+	Query *query = rs_partial_query(writer->block, (TupleDesc[RS_INPUTS]){NULL}, writer->key);
 
 	rs_statement_read(writer->scope, rs_statement_of_tree(query, NULL, NULL), NULL, NULL,
 					  rs_rows_add, rows);
@@ -270,21 +271,21 @@ orders_of(const RsBlock *block)
 
 	for (int i = block->width; i < list_length(block->columns); i++)
 	{
-		const RsTallyColumn *column = rs_tally_column(block, i);
+		const RsPartialColumn *column = rs_partial_column(block, i);
 		const TypeCacheEntry *type =
 			lookup_type_cache(column->type, TYPECACHE_LT_OPR | TYPECACHE_GT_OPR);
 
 		orders[i].ssup_cxt = CurrentMemoryContext;
 		orders[i].ssup_collation = column->collation;
-		if (column->kind >= RS_TALLY_MIN)
+		if (column->kind >= RS_PARTIAL_MIN)
 			PrepareSortSupportFromOrderingOp(
-				column->kind == RS_TALLY_MIN ? type->lt_opr : type->gt_opr, &orders[i]);
+				column->kind == RS_PARTIAL_MIN ? type->lt_opr : type->gt_opr, &orders[i]);
 	}
 	return orders;
 }
 
 bool
-rs_tally_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bool has_old)
+rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bool has_old)
 {
 	int count = list_length(block->columns);
 	Writer writer = {
@@ -292,11 +293,11 @@ rs_tally_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bool
 		.block = block,
 		.results = results,
 		.has_old = has_old,
-		.store = open_tally(block),
+		.store = open_partial(block),
 		.orders = orders_of(block),
 		.search = palloc(sizeof(ScanKeyData) * block->groups),
-		.context =
-			AllocSetContextCreate(CurrentMemoryContext, "ruststream tally", ALLOCSET_DEFAULT_SIZES),
+		.context = AllocSetContextCreate(CurrentMemoryContext, "ruststream partial aggregate",
+										 ALLOCSET_DEFAULT_SIZES),
 		.key = MakeSingleTupleTableSlot(results->row->tts_tupleDescriptor, &TTSOpsMinimalTuple),
 		.values = palloc(sizeof(Datum) * count),
 		.nulls = palloc(sizeof(bool) * count),
@@ -304,7 +305,7 @@ rs_tally_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bool
 	TupleTableSlot *result = rs_sorter_next(results);
 
 	writer.scan =
-		rs_scan_open(writer.store, rs_tally_index(block->name), scope->snapshot, block->groups);
+		rs_scan_open(writer.store, rs_partial_index(block->name), scope->snapshot, block->groups);
 	while (result != NULL && writer.rereads <= MOST_REREADS)
 	{
 		slot_getallattrs(ExecCopySlot(writer.key, result));

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * update.c
- *	  Bring the tallies of a derived table to the snapshot of a take.
+ *	  Bring the partial aggregates of a derived table to the snapshot of a take.
  *
  * Why the deltas are right
  *
@@ -12,11 +12,11 @@
  * from the new one.  What remains is one term for each non-empty set of changed tables: their
  * changes, joined to the present rows of the others, and negated if the set has an even size.
  *
- * A fill computes a tally in the take's snapshot, and ignores the entries.  It follows each change
- * that has no such entries, since that asks for a refresh.
+ * A fill computes a partial aggregate in the take's snapshot, and ignores the entries.  It follows
+ * each change that has no such entries, since that asks for a refresh.
  *
- * A tally is only a cache.  Unless progress.tallied shows that the tallies were at the previous
- * take's snapshot, runs read the real view until a fill succeeds.
+ * A partial aggregate is only a cache.  Unless progress.partials_id shows that the partial
+ * aggregates were at the previous take's snapshot, runs read the real view until a fill succeeds.
  *
  *-------------------------------------------------------------------------
  */
@@ -88,9 +88,12 @@ add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 
 /* -------------------------------------------------------------------- terms */
 
-/* Add the results of the term for a set of tables.  The empty set gives the whole tally. */
+/*
+ * Add the results of the term for a set of tables.  The empty set gives the whole partial
+ * aggregate.
+ */
 static void
-read_term(RsRun *run, const RsTallies *tallies, RsBlock *block, int set, RsRows **changes,
+read_term(RsRun *run, const RsPartials *partials, RsBlock *block, int set, RsRows **changes,
 		  RsSorter *results)
 {
 	RsRows *inputs[RS_INPUTS];
@@ -99,37 +102,37 @@ read_term(RsRun *run, const RsTallies *tallies, RsBlock *block, int set, RsRows 
 		inputs[i] = set & (1 << i) ? changes[i] : NULL;
 	if (block->statements[set] == NULL)
 	{
-		MemoryContext save = MemoryContextSwitchTo(tallies->context);
+		MemoryContext save = MemoryContextSwitchTo(partials->context);
 		TupleDesc changed[RS_INPUTS];
 
 		for (int i = 0; i < RS_INPUTS; i++)
 			changed[i] = inputs[i] != NULL ? CreateTupleDescCopy(inputs[i]->columns) : NULL;
 		block->statements[set] =
-			rs_statement_of_inputs(rs_tally_query(block, changed, NULL), changed);
+			rs_statement_of_inputs(rs_partial_query(block, changed, NULL), changed);
 		MemoryContextSwitchTo(save);
 	}
 	rs_statement_read_inputs(&run->scope, block->statements[set], inputs, rs_sorter_add, results);
 }
 
 static void
-fill_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
+fill_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 {
-	RsSorter *results = rs_sorter_begin(rs_tally_result(block), block->width);
+	RsSorter *results = rs_sorter_begin(rs_partial_result(block), block->width);
 	int nest_level = NewGUCNestLevel();
 
 	/* The planner expects as many classes as values, so it would sort all rows of the block. */
 	rs_use_setting("enable_sort", "off");
 	rs_scope_advance(&run->scope);
-	rs_tally_clear(&run->scope, block);
+	rs_partial_clear(&run->scope, block);
 	rs_scope_advance(&run->scope);
-	read_term(run, tallies, block, 0, (RsRows *[RS_INPUTS]){NULL}, results);
+	read_term(run, partials, block, 0, (RsRows *[RS_INPUTS]){NULL}, results);
 	AtEOXact_GUC(false, nest_level);
-	(void) rs_tally_add(&run->scope, block, results, false);
+	(void) rs_partial_add(&run->scope, block, results, false);
 	rs_sorter_end(results);
 }
 
 static void
-change_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
+change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 {
 	RsRows *changes[RS_INPUTS] = {NULL};
 	int changed = 0;
@@ -148,18 +151,18 @@ change_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
 	}
 	if (changed != 0)
 	{
-		RsSorter *results = rs_sorter_begin(rs_tally_result(block), block->width);
+		RsSorter *results = rs_sorter_begin(rs_partial_result(block), block->width);
 		bool is_complete;
 
 		for (int set = changed; set != 0; set = (set - 1) & changed)
 		{
 			if ((set & (set - 1)) == 0 || !RS_DEFECT("missing_term"))
-				read_term(run, tallies, block, set, changes, results);
+				read_term(run, partials, block, set, changes, results);
 		}
-		is_complete = rs_tally_add(&run->scope, block, results, has_old);
+		is_complete = rs_partial_add(&run->scope, block, results, has_old);
 		rs_sorter_end(results);
 		if (!is_complete)
-			fill_block(run, tallies, block);
+			fill_block(run, partials, block);
 	}
 	for (int i = 0; i < list_length(block->tables); i++)
 		rs_rows_free(changes[i]);
@@ -168,35 +171,38 @@ change_block(RsRun *run, const RsTallies *tallies, RsBlock *block)
 static void
 fill_all(RsRun *run, void *arg)
 {
-	const RsTallies *tallies = arg;
+	const RsPartials *partials = arg;
 	ListCell *cell;
 
-	foreach (cell, tallies->blocks)
-		fill_block(run, tallies, lfirst(cell));
+	foreach (cell, partials->blocks)
+		fill_block(run, partials, lfirst(cell));
 	/* The planner evaluates the expressions for unmatched rows, even if there is no such row. */
-	(void) rs_statement_plan(rs_statement_of_tree(tallies->view, NULL, NULL), 0);
+	(void) rs_statement_plan(rs_statement_of_tree(partials->view, NULL, NULL), 0);
 }
 
 static void
 change_all(RsRun *run, void *arg)
 {
-	const RsTallies *tallies = arg;
+	const RsPartials *partials = arg;
 	ListCell *cell;
 
-	foreach (cell, tallies->blocks)
-		change_block(run, tallies, lfirst(cell));
+	foreach (cell, partials->blocks)
+		change_block(run, partials, lfirst(cell));
 }
 
 /* -------------------------------------------------------------------- state */
 
-/* Return a number other than 0 that changes if a tally gets another file, as from a REFRESH. */
+/*
+ * Return a number other than 0 that changes if a partial aggregate gets another file, as from a
+ * REFRESH.
+ */
 static int64
-identity_of(const RsTallies *tallies)
+identity_of(const RsPartials *partials)
 {
 	uint64 hash = 0;
 	ListCell *cell;
 
-	foreach (cell, tallies->blocks)
+	foreach (cell, partials->blocks)
 	{
 		Relation relation = relation_open(((RsBlock *) lfirst(cell))->relation, RowExclusiveLock);
 
@@ -208,9 +214,9 @@ identity_of(const RsTallies *tallies)
 
 /* Return the error of some work, unless it only means that the run has to be repeated. */
 static ErrorData *
-attempt(RsRun *run, void (*work)(RsRun *run, void *arg), RsTallies *tallies)
+attempt(RsRun *run, void (*work)(RsRun *run, void *arg), RsPartials *partials)
 {
-	ErrorData *error = rs_attempt(run, work, tallies);
+	ErrorData *error = rs_attempt(run, work, partials);
 
 	if (error == NULL)
 		return NULL;
@@ -218,51 +224,52 @@ attempt(RsRun *run, void (*work)(RsRun *run, void *arg), RsTallies *tallies)
 	if (rs_is_conflict(error))
 		ReThrowError(error);
 	ereport(WARNING,
-			errmsg("could not keep the tallies of derived table %s: %s",
+			errmsg("could not keep the partial aggregates of derived table %s: %s",
 				   rs_relation_label(run->compiled->target), error->message),
-			errdetail("Runs read the view itself until the tallies have been filled again."));
-	run->progress.tally_error = error->message;
+			errdetail(
+				"Runs read the view itself until the partial aggregates have been filled again."));
+	run->progress.partial_error = error->message;
 	return error;
 }
 
 static void
-fill(RsRun *run, RsTallies *tallies)
+fill(RsRun *run, RsPartials *partials)
 {
 	RsRunProgress *progress = &run->progress;
 	TimestampTz began = rs_steady_now();
-	bool is_filled = attempt(run, fill_all, tallies) == NULL;
+	bool is_filled = attempt(run, fill_all, partials) == NULL;
 
 	progress->fill_at = GetCurrentTimestamp() + FILL_REST_FACTOR * (rs_steady_now() - began) +
 						(is_filled ? 0 : FAILED_FILL_REST);
 	progress->is_changed = true;
 	if (!is_filled)
 		return;
-	progress->tallied = identity_of(tallies);
-	progress->tally_error = NULL;
+	progress->partials_id = identity_of(partials);
+	progress->partial_error = NULL;
 }
 
 bool
-rs_tallies_update(RsRun *run, RsTallies *tallies, const RsTaken *taken)
+rs_partials_update(RsRun *run, RsPartials *partials, const RsTaken *taken)
 {
 	RsRunProgress *progress = &run->progress;
-	bool may_fill = run->host != NULL && !tallies->is_detaching;
-	bool is_current =
-		progress->tallied == identity_of(tallies) && !taken->has_gap && !tallies->is_detaching;
+	bool may_fill = run->host != NULL && !partials->is_detaching;
+	bool is_current = progress->partials_id == identity_of(partials) && !taken->has_gap &&
+					  !partials->is_detaching;
 	const ErrorData *error = NULL;
 
 	/* The caller's snapshot may show rows whose triggers have not fired yet. */
 	if (run->host == NULL)
 		is_current &= taken->entries == 0;
 	else if (is_current && run->changes != NIL)
-		is_current = (error = attempt(run, change_all, tallies)) == NULL;
+		is_current = (error = attempt(run, change_all, partials)) == NULL;
 	if (!is_current)
 	{
-		progress->is_changed |= progress->tallied != 0;
-		progress->tallied = 0;
+		progress->is_changed |= progress->partials_id != 0;
+		progress->partials_id = 0;
 		if (may_fill && (taken->has_gap || rs_is_due(run, progress->fill_at)))
-			fill(run, tallies);
+			fill(run, partials);
 	}
 	rs_scope_advance(&run->scope);
-	tallies->is_used = run->host != NULL && progress->tallied != 0;
+	partials->is_used = run->host != NULL && progress->partials_id != 0;
 	return error != NULL && error->sqlerrcode == ERRCODE_DATA_CORRUPTED;
 }

@@ -74,7 +74,7 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 	return indexes;
 }
 
-/* ------------------------------------------------- from a changed row to keys */
+/* ---------------------------------------------- from a changed row to keys */
 
 /* SELECT * FROM relation WHERE matched = $1 AND .., but with IS NULL for the names in "nulls" */
 static RsSelect *
@@ -430,7 +430,7 @@ advise(void *arg)
 static RsCost *
 cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 {
-	const RsTallies *tallies = derived->definition.tallies;
+	const RsPartials *partials = derived->definition.partials;
 	RsCost *cost = palloc0(sizeof(RsCost));
 
 	cost->relation = source->relation;
@@ -441,7 +441,7 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 							 rs_relation_label(source->relation)));
 	if (derived->definition.key == NIL)
 		rs_cost_add(cost,
-					tallies != NULL && tallies->is_used && tallies->refused == NIL
+					partials != NULL && partials->is_used && partials->refused == NIL
 						? RS_COST_KEYS
 						: RS_COST_EVERYTHING,
 					"Each change computes the only row again.", NULL);

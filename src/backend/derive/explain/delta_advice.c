@@ -11,7 +11,7 @@
 
 #include "utils/syscache.h"
 
-/* derive suggests deltas if a row of a tally would stand for this many rows. */
+/* derive suggests deltas if a row of a partial aggregate would stand for this many rows. */
 #define LARGE_GROUP 1000
 
 static char *
@@ -29,13 +29,13 @@ static char *
 explain(const RsBlock *block)
 {
 	if (block->refusal == NULL)
-		return psprintf("The aggregates over %s have a tally.", label_of(block));
-	return psprintf("The aggregates over %s have no tally, because %s.", label_of(block),
-					block->refusal);
+		return psprintf("The aggregates over %s have a partial aggregate.", label_of(block));
+	return psprintf("The aggregates over %s have no partial aggregate, because %s.",
+					label_of(block), block->refusal);
 }
 
 void
-rs_require_tally(const RsDerived *derived)
+rs_require_partial(const RsDerived *derived)
 {
 	const RsDefinition *definition = &derived->definition;
 	List *reasons = NIL;
@@ -43,7 +43,7 @@ rs_require_tally(const RsDerived *derived)
 
 	if (!definition->has_deltas || rs_blocks_of(derived) != NIL)
 		return;
-	foreach (cell, definition->tallies->refused)
+	foreach (cell, definition->partials->refused)
 		reasons = list_append_unique(reasons, makeString(explain(lfirst(cell))));
 	ereport(
 		ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
@@ -53,13 +53,13 @@ rs_require_tally(const RsDerived *derived)
 }
 
 void
-rs_advise_tallies(RsDerived *derived)
+rs_advise_partials(RsDerived *derived)
 {
-	const RsTallies *tallies = derived->definition.tallies;
+	const RsPartials *partials = derived->definition.partials;
 	ListCell *block;
 	ListCell *cost;
 
-	foreach (block, tallies != NULL ? list_concat_copy(tallies->blocks, tallies->refused) : NIL)
+	foreach (block, partials != NULL ? list_concat_copy(partials->blocks, partials->refused) : NIL)
 		foreach (cost, derived->costs)
 		{
 			const List *tables = ((RsBlock *) lfirst(block))->tables;
@@ -69,7 +69,7 @@ rs_advise_tallies(RsDerived *derived)
 		}
 }
 
-/* Return the estimated rows of a block's largest table per row of its tally, or 0. */
+/* Return the estimated rows of a block's largest table per row of its partial aggregate, or 0. */
 static double
 rows_per_group(const RsBlock *block)
 {
@@ -92,8 +92,8 @@ rows_per_group(const RsBlock *block)
 	 */
 	groups.width = block->groups;
 	groups.columns = lappend(list_truncate(list_copy(block->columns), block->groups),
-							 rs_tally_column(block, block->width));
-	query = rs_tally_query(&groups, (TupleDesc[RS_INPUTS]){NULL}, NULL);
+							 rs_partial_column(block, block->width));
+	query = rs_partial_query(&groups, (TupleDesc[RS_INPUTS]){NULL}, NULL);
 	linitial_node(RangeTblEntry, query->rtable)->subquery->limitOffset = NULL;
 	return rows /
 		   Max(rs_statement_plan(rs_statement_of_tree(query, NULL, NULL), 0)->planTree->plan_rows,
@@ -106,7 +106,7 @@ rs_suggest_deltas(void *arg)
 	const RsDerived *derived = arg;
 	ListCell *cell;
 
-	foreach (cell, derived->definition.has_deltas ? NIL : rs_find_tallies(derived)->blocks)
+	foreach (cell, derived->definition.has_deltas ? NIL : rs_find_partials(derived)->blocks)
 	{
 		double rows = rows_per_group(lfirst(cell));
 

@@ -94,11 +94,11 @@ extern void rs_advise_clock(RsDerived *derived);
 
 /* ---------------------------------------------------------- delta_advice.c */
 
-/* Error: 0A000 if deltas are wanted, but no block can have a tally. */
-extern void rs_require_tally(const RsDerived *derived);
+/* Error: 0A000 if deltas are wanted, but no block can have a partial aggregate. */
+extern void rs_require_partial(const RsDerived *derived);
 
-/* Add to the costs which blocks have a tally. */
-extern void rs_advise_tallies(RsDerived *derived);
+/* Add to the costs which blocks have a partial aggregate. */
+extern void rs_advise_partials(RsDerived *derived);
 
 /* For rs_succeeds: suggest deltas for an RsDerived that has large groups. */
 extern void rs_suggest_deltas(void *derived);

@@ -1,4 +1,4 @@
--- The tables of RandomAggregates.pm, and typical views that have tallies.  The first columns of each view are its key.
+-- The tables of RandomAggregates.pm, and typical views that have partial aggregates.  The first columns of each view are its key.
 CREATE TYPE mood AS ENUM ('sad', 'fine', 'glad');
 CREATE DOMAIN small AS int CHECK (VALUE < 100);
 CREATE DOMAIN price AS numeric;
