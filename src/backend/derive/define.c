@@ -221,7 +221,7 @@ store_advice(RsDerived *derived)
 {
 	RsPartials *partials = derived->definition.partials;
 
-	/* The advice is for runs that read the fast view. */
+	/* The advice is for runs that read the rewritten view. */
 	if (partials != NULL)
 		partials->is_used = partials->blocks != NIL;
 	rs_advise(derived);

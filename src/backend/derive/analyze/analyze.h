@@ -14,7 +14,7 @@
  *	sources.c		the sources, their mappings and their columns
  *	side.c			the view and the target as statements read them
  *	bucket.c		adds a range of time to the view, for a key such as date_trunc('day', at)
- *	block.c			finds the aggregates that can have deltas, and makes the fast view
+ *	block.c			finds the aggregates that can have deltas, and makes the rewritten view
  *
  *-------------------------------------------------------------------------
  */
@@ -189,7 +189,8 @@ typedef struct RsSide
 	List *columns; /* the names that the view's columns had when the definition was read */
 	List *numbers; /* their numbers in the relation; NIL: their positions */
 	Query *query;  /* if set, statements read this in its place */
-	const RsPartials *partials; /* while they are used, a lookup reads their fast view instead */
+	/* While they are used, a lookup reads their rewritten view instead. */
+	const RsPartials *partials;
 } RsSide;
 
 /* The view itself, and what the present run reads for it. */
@@ -197,8 +198,8 @@ extern RsSide rs_real_side(const RsDefinition *definition);
 extern RsSide rs_view_side(const RsDefinition *definition);
 extern RsSide rs_target_side(const RsDefinition *definition);
 
-/* Return the side that reads the fast view in place of a view with these columns. */
-extern RsSide rs_fast_side(Oid view, List *columns, const RsPartials *partials);
+/* Return the side that reads the rewritten view in place of a view with these columns. */
+extern RsSide rs_rewritten_side(Oid view, List *columns, const RsPartials *partials);
 
 /*
  * Return the number of a side's column, or of "ctid".  Statements are built on their first use, so

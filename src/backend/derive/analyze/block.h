@@ -5,9 +5,9 @@
  *
  * A "block" is the table, or the inner join of tables, below an aggregate.  Its "partial aggregate"
  * is a hidden relation with a count and sums, grouped by all that the rest of the view reads from
- * the block.  The "fast view" reads each partial aggregate in place of its block, and keeps its own
- * GROUP BY.  So HAVING, ranks and correlated subqueries need nothing special, and keys are traced
- * as without partial aggregates.
+ * the block.  The "rewritten view" reads each partial aggregate in place of its block, and keeps
+ * its own GROUP BY.  So HAVING, ranks and correlated subqueries need nothing special, and keys are
+ * traced as without partial aggregates.
  *
  *-------------------------------------------------------------------------
  */
@@ -62,9 +62,9 @@ typedef struct RsPartials
 	int32 subscription;
 	List *blocks;      /* those that have a partial aggregate */
 	List *refused;     /* the others */
-	Query *view;       /* the fast view */
+	Query *view;       /* the rewritten view */
 	bool is_detaching; /* DETACH CONCURRENTLY hides rows, whose changes are still recorded */
-	bool is_used;      /* they are at the snapshot of the present run, so it reads the fast view */
+	bool is_used; /* they are at the snapshot of the present run, so it reads the rewritten view */
 } RsPartials;
 
 #define rs_partial_name(subscription, number) psprintf("partial_%d_%d", subscription, number)

@@ -20,7 +20,7 @@ rs_real_side(const RsDefinition *definition)
 }
 
 RsSide
-rs_fast_side(Oid view, List *columns, const RsPartials *partials)
+rs_rewritten_side(Oid view, List *columns, const RsPartials *partials)
 {
 	return (RsSide){.relation = view, .columns = columns, .query = partials->view};
 }
@@ -31,7 +31,7 @@ rs_view_side(const RsDefinition *definition)
 	RsSide side;
 
 	if (definition->partials != NULL && definition->partials->is_used)
-		return rs_fast_side(definition->view, definition->columns, definition->partials);
+		return rs_rewritten_side(definition->view, definition->columns, definition->partials);
 	side = rs_real_side(definition);
 	side.partials = definition->partials;
 	return side;

@@ -62,7 +62,7 @@ struct RsLookup
 	bool is_whole;
 	List *patterns;
 	RsStatement *all_rows; /* NULL until it is needed */
-	RsLookup *fast;        /* the same for the fast view, or NULL */
+	RsLookup *rewritten;   /* the same for the rewritten view, or NULL */
 };
 
 /* Return a column of the first FROM item of rs_select_columns. */
@@ -221,8 +221,8 @@ rs_lookup_create(RsSide side, List *names, List *matched, TupleDesc key)
 
 	*lookup = (RsLookup){CurrentMemoryContext, side, names, matched, key};
 	if (side.partials != NULL)
-		lookup->fast = rs_lookup_create(rs_fast_side(side.relation, side.columns, side.partials),
-										names, matched, key);
+		lookup->rewritten = rs_lookup_create(
+			rs_rewritten_side(side.relation, side.columns, side.partials), names, matched, key);
 	return lookup;
 }
 
@@ -232,8 +232,8 @@ rs_lookup_create_whole(RsSide side, List *names, List *matched, TupleDesc key)
 	RsLookup *lookup = rs_lookup_create(side, names, matched, key);
 
 	lookup->is_whole = true;
-	if (lookup->fast != NULL)
-		lookup->fast->is_whole = true;
+	if (lookup->rewritten != NULL)
+		lookup->rewritten->is_whole = true;
 	return lookup;
 }
 
@@ -486,6 +486,8 @@ look_up(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void 
 void
 rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
 {
-	look_up(scope, lookup->fast != NULL && lookup->side.partials->is_used ? lookup->fast : lookup,
+	look_up(scope,
+			lookup->rewritten != NULL && lookup->side.partials->is_used ? lookup->rewritten
+																		: lookup,
 			keys, sink, arg);
 }

@@ -92,7 +92,7 @@ rs_partials_create(RsDerived *derived)
 		"drop_partials", 1, (NullableDatum[]){{Int32GetDatum(derived->definition.subscription)}});
 	foreach (cell, rs_blocks_of(derived))
 		create_partial(lfirst(cell));
-	/* Now the fast view gets their OIDs. */
+	/* Now the rewritten view gets their OIDs. */
 	if (rs_blocks_of(derived) != NIL)
 		derived->definition.partials = rs_find_partials(derived);
 }
