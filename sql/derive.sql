@@ -152,7 +152,7 @@ CALL ruststream.drain('share');
 TABLE share ORDER BY 1;
 SELECT ready, waiting FROM ruststream.status WHERE subscription = 'share';
 SELECT ruststream.unsubscribe('share');
--- While one key fails, steady changes of all keys do not keep the portions behind the first one back.
+-- While one key fails, steady changes of all keys do not keep the batches behind the first one back.
 CREATE TABLE rate AS SELECT 1 AS rate;
 CREATE TABLE cost AS SELECT id, 1 AS divisor FROM generate_series(1, 1002) AS id;
 CREATE INDEX ON cost (id);

@@ -73,7 +73,7 @@ DELETE FROM offer;
 SELECT * FROM ruststream.verify('offer');
 ROLLBACK;
 
--- Each portion is compared, and each key is repaired.  With a missing index, there would be no portions.
+-- Each batch is compared, and each key is repaired.  With a missing index, there would be no batches.
 SELECT count(missing_index) FROM ruststream.sources WHERE subscription = 'offer';
 BEGIN;
 INSERT INTO offer (id) SELECT generate_series(101, 10200);

@@ -324,7 +324,7 @@ ask($app, 'INSERT INTO customer SELECT generate_series(1, 2000); INSERT INTO pur
 fresh_rows('purchases');
 cmp_ok(ask($app, 'SELECT last_value FROM rows_read'), '<', 50000, 'a load into empty sources does not read all rows for each key or range');
 
-# The planner calls this function once per range, so even a range of one row takes longer than a portion should.
+# The planner calls this function once per range, so even a range of one row takes longer than a batch should.
 ask($app, <<'SQL');
 CREATE SEQUENCE plans;
 CREATE FUNCTION slow_one() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.05), nextval('public.plans'); RETURN 1; END $$;

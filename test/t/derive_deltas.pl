@@ -137,7 +137,7 @@ sub commit
 	return;
 }
 
-# Write, and do single runs in between, so that the next changes arrive while the portions of earlier ones wait.
+# Write, and do single runs in between, so that the next changes arrive while the batches of earlier ones wait.
 sub interleave
 {
 	for (1 .. pick(3, 8, 15))

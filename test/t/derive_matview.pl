@@ -176,7 +176,7 @@ is(ask(q{SELECT count(*) FILTER (WHERE position('item'::bytea IN data) > 0) > 0,
 	FROM pg_logical_slot_get_binary_changes('published', NULL, NULL, 'proto_version', '1', 'publication_names', 'everything')
 	WHERE get_byte(data, 0) = ascii('R')}), 't|0', 'a publication of all tables sends the source, but no materialized view');
 
-# Rows swap the values of a unique index across ranges, portions, and the pieces of a consistent run.
+# Rows swap the values of a unique index across ranges, batches, and the pieces of a consistent run.
 ask($_) for 'ALTER SYSTEM SET ruststream.key_limit = 3', 'SELECT pg_reload_conf()', <<'SQL';
 CREATE TABLE seat (id int PRIMARY KEY, place int);
 INSERT INTO seat SELECT i, i FROM generate_series(1, 200) AS i;
@@ -191,7 +191,7 @@ for my $way ('consistent => false', 'consistent => true')
 	  "CALL ruststream.wait_for('seated')",
 	  'UPDATE seat SET place = (SELECT o.place FROM seat AS o WHERE o.id = 24 - seat.id) WHERE id BETWEEN 4 AND 20',
 	  "CALL ruststream.wait_for('seated')";
-	is(ask($wrong_seats), 0, "with $way, rows swap unique values that no portion has together");
+	is(ask($wrong_seats), 0, "with $way, rows swap unique values that no batch has together");
 }
 ask(q{SELECT ruststream.derive('seated'); UPDATE seat SET place = CASE id WHEN 1 THEN 100 ELSE 0 END WHERE id <= 2});
 wait_for($node, "SELECT ($wrong_seats) = 2 AND EXISTS (SELECT FROM ruststream.failure WHERE message LIKE '%seated_place_idx%')",

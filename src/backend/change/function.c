@@ -162,8 +162,8 @@ write_keys(RsRun *run, RsRows *keys)
 static const RsMethods methods = {.map = map,
 								  .write_keys = write_keys,
 								  .list_range = list_range,
-								  .first_portion = 10,
-								  .largest_portion = 1000};
+								  .first_batch = 10,
+								  .largest_batch = 1000};
 
 static void
 compile_key_query(const RsCompiled *compiled, RsSource *source, const char *text)

@@ -79,7 +79,7 @@ rs_is_awaited(int32 subscription)
 enum
 {
 	SUBSCRIPTION_ID,
-	PORTION_KEYS,
+	BATCH_KEYS,
 	SHORTEST,
 	PAGE_TIME,
 	TAKEN_AT,
@@ -146,7 +146,7 @@ progress_of(const TupleTableSlot *row)
 
 	return (RsRunProgress){
 		.place = row->tts_tid,
-		.pace.portion_keys = DatumGetInt32(values[PORTION_KEYS]),
+		.pace.batch_keys = DatumGetInt32(values[BATCH_KEYS]),
 		.pace.shortest = DatumGetInt64(values[SHORTEST]),
 		.pace.page_time = DatumGetFloat8(values[PAGE_TIME]),
 		.taken_at = DatumGetTimestampTz(values[TAKEN_AT]),
@@ -202,7 +202,7 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 	const char *position = progress->refresh.position;
 	Datum values[NATTS] = {
 		[SUBSCRIPTION_ID] = Int32GetDatum(subscription),
-		[PORTION_KEYS] = Int32GetDatum(progress->pace.portion_keys),
+		[BATCH_KEYS] = Int32GetDatum(progress->pace.batch_keys),
 		[SHORTEST] = Int64GetDatum(progress->pace.shortest),
 		[PAGE_TIME] = Float8GetDatum(progress->pace.page_time),
 		[TAKEN_AT] = TimestampTzGetDatum(progress->taken_at),

@@ -213,7 +213,7 @@ advance(RsRun *run, const Step *step, int64 duration)
 	/* Even one row may take long, for example to plan.  Ranges must then not stay that small. */
 	if (step->rows == 1)
 		compiled->shortest_range = duration;
-	time = Max(rs_portion_time(run), 3 * compiled->shortest_range);
+	time = Max(rs_batch_time(run), 3 * compiled->shortest_range);
 	compiled->range_rows = Max(Min(step->rows * time / Max(duration, 1), step->rows * 10), 1);
 }
 
@@ -232,7 +232,7 @@ rs_refresh_range(RsRun *run)
 	const RsCompiled *compiled = run->compiled;
 	bool writes_range = compiled->methods->write_range != NULL;
 	int64 range_rows = compiled->range_rows > 0 ? compiled->range_rows : FIRST_RANGE_ROWS;
-	Step step = {.rows = RS_LIMITED(writes_range ? range_rows : compiled->pace.portion_keys)};
+	Step step = {.rows = RS_LIMITED(writes_range ? range_rows : compiled->pace.batch_keys)};
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
 	int64 rows;

@@ -43,9 +43,9 @@ try_range(RsRun *run)
 }
 
 static bool
-try_portion(RsRun *run, RsLane lane)
+try_batch(RsRun *run, RsLane lane)
 {
-	List *items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.portion_keys));
+	List *items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.batch_keys));
 
 	if (items == NIL)
 		return false;
@@ -54,7 +54,7 @@ try_portion(RsRun *run, RsLane lane)
 	if (run->compiled->has_partials && run->host != NULL)
 		rs_catch_up(run);
 	run->is_bulk = lane == RS_LANE_BULK;
-	rs_write_portion(run, items);
+	rs_write_batch(run, items);
 	return true;
 }
 
@@ -67,7 +67,7 @@ try_work(RsRun *run, Work work)
 		return false;
 	if (work == RANGE)
 		return try_range(run);
-	return run->progress.has_waiting && try_portion(run, (RsLane) work);
+	return run->progress.has_waiting && try_batch(run, (RsLane) work);
 }
 
 static bool
@@ -105,10 +105,9 @@ save_progress(RsRun *run)
 	RsCompiled *compiled = run->compiled;
 	RsRunProgress *progress = &run->progress;
 
-	progress->is_changed |=
-		run->handled > 0 ||
-		differs_much(progress->pace.portion_keys, compiled->pace.portion_keys) ||
-		differs_much(progress->pace.page_time, compiled->pace.page_time);
+	progress->is_changed |= run->handled > 0 ||
+							differs_much(progress->pace.batch_keys, compiled->pace.batch_keys) ||
+							differs_much(progress->pace.page_time, compiled->pace.page_time);
 	progress->pace = compiled->pace;
 	progress->handled += run->handled;
 	if (progress->has_waiting && (!run->result.has_run || progress->handled >= progress->added))
@@ -121,11 +120,11 @@ begin_pace(RsRun *run)
 {
 	RsCompiled *compiled = run->compiled;
 
-	if (compiled->pace.portion_keys > 0)
+	if (compiled->pace.batch_keys > 0)
 		return;
 	compiled->pace = run->progress.pace;
-	if (compiled->pace.portion_keys <= 0)
-		compiled->pace.portion_keys = compiled->methods->first_portion;
+	if (compiled->pace.batch_keys <= 0)
+		compiled->pace.batch_keys = compiled->methods->first_batch;
 }
 
 void

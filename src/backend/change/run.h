@@ -6,7 +6,7 @@
  * A run is one transaction.  It does one of three things (run.c):
  *
  *	a take		takes all entries of the log, maps them to keys (map.c), and writes these (take.c)
- *	a portion	writes some of the keys that takes have left in the set of waiting keys (waiting.c)
+ *	a batch	writes some of the keys that takes have left in the set of waiting keys (waiting.c)
  *	a range		writes the next range of a refresh (refresh.c)
  *
  * From time to time, a take of a view that uses the clock includes a tick (tick.c).
@@ -103,7 +103,7 @@ extern bool rs_is_awaited(int32 subscription);
 /* What runs have learned about their speed.  Times are in microseconds. */
 typedef struct RsPace
 {
-	int portion_keys; /* the size of a portion; 0: not known */
+	int batch_keys;   /* the size of a batch; 0: not known */
 	int64 shortest;   /* the duration of a write of hardly any keys */
 	double page_time; /* the duration of a write of all keys, per page of the sources; 0: unknown */
 } RsPace;
@@ -234,8 +234,8 @@ typedef struct RsMethods
 	 */
 	bool (*update_partials)(RsRun *run, const struct RsTaken *taken);
 
-	int first_portion; /* the number of keys in a portion, until one has been measured */
-	int largest_portion;
+	int first_batch; /* the number of keys in a batch, until one has been measured */
+	int largest_batch;
 } RsMethods;
 
 /* A subscription as runs need it.  It is valid until rs_catalog_generation changes. */
@@ -545,8 +545,8 @@ extern RsRows *rs_changed_rows(RsRun *run, const RsSource *source, bool has_old)
 /* Up to this many keys go before those of large changes, even if they have to wait. */
 #define RS_LIVE_KEYS RS_LIMITED(1000)
 
-/* Return how long a portion should take, and so the wait of a live change, in microseconds. */
-extern double rs_portion_time(const RsRun *run);
+/* Return how long a batch should take, and so the wait of a live change, in microseconds. */
+extern double rs_batch_time(const RsRun *run);
 
 /* Write keys, or a range, in a subtransaction.  Return NULL, or else the error. */
 extern ErrorData *rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause);
@@ -560,7 +560,7 @@ extern double rs_time_per_key(const RsRun *run);
 extern void rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz since);
 
 /* Write items of rs_waiting_pick. */
-extern void rs_write_portion(RsRun *run, List *items);
+extern void rs_write_batch(RsRun *run, List *items);
 
 /* Estimate the time for all keys from the number of the sources' pages, or return 0. */
 extern double rs_time_of_all(const RsRun *run);

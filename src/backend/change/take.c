@@ -194,7 +194,7 @@ write_in_pieces(RsRun *run, RsRows *keys, FullTransactionId cause)
 		RsRows *piece = rs_rows_create(&run->scope, keys->columns);
 		ErrorData *error;
 
-		for (; key != NULL && piece->count < RS_LIMITED(run->compiled->methods->largest_portion);
+		for (; key != NULL && piece->count < RS_LIMITED(run->compiled->methods->largest_batch);
 			 key = rs_rows_next(keys))
 			rs_rows_add(key, piece);
 		error = rs_write_keys(run, piece, cause);

@@ -3,8 +3,8 @@
  * waiting.c
  *	  The set of waiting keys, ruststream_internal.waiting.
  *
- * A key has one row, however often it changes, because its portion is still to come and so has a
- * later snapshot.  (Equal keys with different texts have a row each.)  A portion deletes the rows
+ * A key has one row, however often it changes, because its batch is still to come and so has a
+ * later snapshot.  (Equal keys with different texts have a row each.)  A batch deletes the rows
  *of its keys.
  *
  * Only the holder of RS_LOCK_RUN adds rows.  But ruststream.refresh and unsubscribe delete rows
@@ -359,7 +359,7 @@ remove_row(Set *set, const RsScan *scan, const RsWaitingKey *item)
 	set->run->handled += item->lane == RS_LANE_BULK;
 }
 
-/* Return true if an item can be tried together with the first one of a portion. */
+/* Return true if an item can be tried together with the first one of a batch. */
 static bool
 belongs_to(const RsWaitingKey *item, const RsWaitingKey *first)
 {

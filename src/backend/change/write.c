@@ -12,10 +12,10 @@
 
 #include "utils/guc.h"
 
-#define PORTION_USEC 20000
+#define BATCH_USEC 20000
 
-/* A take writes this many portions itself, so that it rarely splits a transaction. */
-#define SHORT_RUN_PORTIONS 4
+/* A take writes this many batches itself, so that it rarely splits a transaction. */
+#define SHORT_RUN_BATCHES 4
 
 /* Without a timeout, a take of a derived table writes this many keys, however slow they seem. */
 #define FEWEST_SHORT_RUN_KEYS 100
@@ -30,13 +30,13 @@
 
 /*
  * Even one key may take long, for example without an index.
- * A portion may then take three times as long, or portions would shrink to single keys.
+ * A batch may then take three times as long, or batches would shrink to single keys.
  */
 double
-rs_portion_time(const RsRun *run)
+rs_batch_time(const RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
-	int64 time = Max(PORTION_USEC, 3 * compiled->pace.shortest);
+	int64 time = Max(BATCH_USEC, 3 * compiled->pace.shortest);
 
 	return compiled->subscription->timeout > 0 ? Min(time, compiled->subscription->timeout / 2)
 											   : time;
@@ -51,10 +51,9 @@ adapt_pace(RsRun *run, int64 keys, int64 duration)
 
 	if (compiled->writes_sets && (keys == 1 || duration < pace->shortest))
 		pace->shortest = duration;
-	fitting = keys * rs_portion_time(run) / Max(duration, 1);
-	if (keys >= pace->portion_keys || fitting < keys)
-		pace->portion_keys =
-			Max(Min(Min(fitting, 10 * keys), compiled->methods->largest_portion), 1);
+	fitting = keys * rs_batch_time(run) / Max(duration, 1);
+	if (keys >= pace->batch_keys || fitting < keys)
+		pace->batch_keys = Max(Min(Min(fitting, 10 * keys), compiled->methods->largest_batch), 1);
 }
 
 int64
@@ -63,14 +62,14 @@ rs_short_run_keys(const RsRun *run)
 	const RsCompiled *compiled = run->compiled;
 
 	if (!OidIsValid(compiled->target) || compiled->subscription->timeout > 0)
-		return RS_LIMITED(compiled->pace.portion_keys);
-	return RS_LIMITED(Max(SHORT_RUN_PORTIONS * compiled->pace.portion_keys, FEWEST_SHORT_RUN_KEYS));
+		return RS_LIMITED(compiled->pace.batch_keys);
+	return RS_LIMITED(Max(SHORT_RUN_BATCHES * compiled->pace.batch_keys, FEWEST_SHORT_RUN_KEYS));
 }
 
 double
 rs_time_per_key(const RsRun *run)
 {
-	return rs_portion_time(run) / run->compiled->pace.portion_keys;
+	return rs_batch_time(run) / run->compiled->pace.batch_keys;
 }
 
 static double
@@ -234,7 +233,7 @@ rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
 	if (error == NULL)
 		adapt_pace(run, keys->count, rs_steady_now() - began);
 	else if (error->sqlerrcode == ERRCODE_QUERY_CANCELED)
-		run->compiled->pace.portion_keys = Max(keys->count / 4, 1);
+		run->compiled->pace.batch_keys = Max(keys->count / 4, 1);
 	return write_swaps(run, cause, error);
 }
 
@@ -269,7 +268,7 @@ rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz s
 }
 
 void
-rs_write_portion(RsRun *run, List *items)
+rs_write_batch(RsRun *run, List *items)
 {
 	FullTransactionId cause = InvalidFullTransactionId;
 	TimestampTz since = DT_NOEND;

@@ -103,7 +103,7 @@ CREATE INDEX waiting_hash ON ruststream_internal.waiting (subscription_id, hash)
 -- What the runs of a subscription keep between their transactions.  The first run adds the row.
 CREATE TABLE ruststream_internal.progress (
 	subscription_id integer PRIMARY KEY,
-	portion_keys integer NOT NULL DEFAULT 0, -- the size of a portion; 0: not known
+	batch_keys integer NOT NULL DEFAULT 0, -- the size of a batch; 0: not known
 	shortest bigint NOT NULL DEFAULT 0, -- the microseconds that a write of hardly any keys takes
 	page_time float8 NOT NULL DEFAULT 0, -- those of a write of all keys, per page of the sources; 0: not known
 	taken_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, the end of the last take

@@ -19,7 +19,7 @@
  * it, or it is among the old rows.  Given any row of W, a mapping finds K if it can join the others
  * (trace/facts.c).  So it finds K.
  *
- * This also covers a key that has existed only between the snapshots, which a portion may have
+ * This also covers a key that has existed only between the snapshots, which a batch may have
  * written.
  *
  * Parts of a key

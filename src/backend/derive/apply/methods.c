@@ -305,8 +305,8 @@ static const RsMethods methods = {.map = rs_map_traced,
 								  .is_selective = is_selective,
 								  .map_span = rs_map_span,
 								  .update_partials = update_partials,
-								  .first_portion = 250,
-								  .largest_portion = 10000};
+								  .first_batch = 250,
+								  .largest_batch = 10000};
 
 /* ---------------------------------------------------------------- compiling */
 
