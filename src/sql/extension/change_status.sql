@@ -8,7 +8,7 @@
  * is_resting is true if keys have failed, and no work has been due for a minute.  last_tick_at is the time of the
  * last periodic refresh.
  */
-CREATE OR REPLACE VIEW ruststream_internal.setback WITH (security_barrier) AS
+CREATE OR REPLACE VIEW ruststream_internal.retry_state WITH (security_barrier) AS
 SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
 	greatest(p.waits, (SELECT max(w.waits) FROM unnest('{split, failed}'::text[]) AS l, LATERAL (
 		SELECT o.waits FROM ruststream_internal.waiting AS o

@@ -145,7 +145,7 @@ BEGIN
 			MESSAGE = format('subscription "%s" has not handled all changes within %s', subscription, timeout),
 			DETAIL = concat('Its state is ', coalesce('"' || s.state || '"', 'not shown to this role'),
 				': ' || s.explanation, '.',
-				(SELECT ' ' || b.failure FROM ruststream_internal.setback AS b WHERE b.subscription_id = id)),
+				(SELECT ' ' || b.failure FROM ruststream_internal.retry_state AS b WHERE b.subscription_id = id)),
 			HINT = 'Look for the reason in ruststream.status and ruststream.failure, or wait longer.';
 	END IF;
 END $$;

@@ -122,7 +122,7 @@ SELECT NULL::text AS subscription, NULL::regclass AS source, NULL::name[] AS col
 	NULL::text AS cost
 WHERE false;
 
-CREATE OR REPLACE VIEW ruststream_internal.setback AS
+CREATE OR REPLACE VIEW ruststream_internal.retry_state AS
 SELECT NULL::integer AS subscription_id, NULL::boolean AS is_stopped, NULL::integer AS failures, NULL::integer AS waits,
 	NULL::text AS failure, NULL::boolean AS is_resting, NULL::timestamptz AS last_tick_at
 WHERE false;

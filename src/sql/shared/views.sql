@@ -1,6 +1,7 @@
 /*
  * The views.  Each edition defines the view visible_subscription, and the functions that they call, in its status.sql.
- * The plain edition has no change log, so to_regclass returns NULL for it, and the views setback and orphan are empty.
+ * The plain edition has no change log, so to_regclass returns NULL for it, and the views retry state and orphan are
+ * empty.
  *
  * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN
  * ANALYZE counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
@@ -35,9 +36,9 @@ OFFSET 0;
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
-setback AS MATERIALIZED (
+retry_state AS MATERIALIZED (
 	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_resting, o.last_tick_at
-	FROM ruststream_internal.setback AS o)
+	FROM ruststream_internal.retry_state AS o)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
 	coalesce((
@@ -71,7 +72,7 @@ FROM ruststream_internal.visible_subscription AS s
 		FROM ruststream_internal.workers() AS i
 		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
 	LEFT JOIN LATERAL (
-		SELECT * FROM setback AS o
+		SELECT * FROM retry_state AS o
 		WHERE s.queue = to_regclass('ruststream_internal.change') AND o.subscription_id = s.id
 		OFFSET 0) AS b ON true
 	CROSS JOIN LATERAL (
