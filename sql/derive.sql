@@ -245,7 +245,7 @@ CREATE TEMPORARY VIEW passing AS TABLE exam;
 SELECT refused($$SELECT ruststream.derive('best', 'passing', '{grade}')$$);
 
 --
--- An existing target with further columns
+-- An existing target with extra columns
 --
 CREATE TABLE item (id int PRIMARY KEY, body json);
 INSERT INTO item VALUES (1, '{}'), (2, '{}');

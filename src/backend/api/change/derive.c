@@ -287,7 +287,7 @@ find_matview(FunctionCallInfo fcinfo)
 							  quote_literal_cstr(label)));
 	if (!PG_ARGISNULL(RESET))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("a materialized view has no further columns to reset"),
+				errmsg("a materialized view has no extra columns to reset"),
 				errhint("Leave out reset, or derive a table from an ordinary view."));
 	return target;
 }

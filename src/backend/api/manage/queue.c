@@ -119,7 +119,7 @@ drop_wake_trigger(Oid relid)
 	rs_require_same(!has_wake_trigger(relid), rs_relation_label(relid));
 }
 
-/* ------------------------------------------------------------------- attaching */
+/* --------------------------------------------------------------- attaching */
 
 /*
  * Refuse a table with inheritance children.  Claims read a plain table with ONLY, so
@@ -297,7 +297,7 @@ rs_sql_attach_queue(PG_FUNCTION_ARGS)
 	PG_RETURN_VOID();
 }
 
-/* --------------------------------------------------------------------- creating */
+/* ---------------------------------------------------------------- creating */
 
 /* The arguments of create_queue. */
 typedef struct NewQueue
@@ -447,7 +447,7 @@ create_table(Oid schema, const char *name, const NewQueue *new_queue)
 /*
  * Return how a table differs from the one that create_table would make, or NULL if it fits.
  *
- * A table may have further columns, but none that another argument of create_queue would add.  For
+ * A table may have extra columns, but none that another argument of create_queue would add.  For
  * example, a queue that ignored its column processed_at would deliver its finished rows again.
  */
 static char *
@@ -608,7 +608,7 @@ rs_sql_create_queue(PG_FUNCTION_ARGS)
 		attach_new_queue(find_or_create_table(PG_GETARG_TEXT_PP(0), &new_queue), &new_queue));
 }
 
-/* -------------------------------------------------------------------- detaching */
+/* --------------------------------------------------------------- detaching */
 
 static void
 delete_queue(Oid relid)

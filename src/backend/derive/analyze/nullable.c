@@ -336,7 +336,7 @@ has_complete_column(Query *query, AttrNumber number, const Place *outer)
 	rs_flatten_grouping(place.query);
 	if (query->groupingSets != NIL)
 		place.nulled = get_sortgrouplist_exprs(query->groupClause, place.query->targetList);
-	/* Without a lock, the view may have got further columns meanwhile. */
+	/* Without a lock, the view may have got extra columns meanwhile. */
 	column = get_tle_by_resno(place.query->targetList, number);
 	if (column != NULL && query->setOperations != NULL)
 		return is_complete_in_branch(query->setOperations, number, place);

@@ -562,7 +562,7 @@ rs_target_check(const RsDefinition *definition, Oid owner)
 			rs_find_column(definition->target, lfirst(cell)) == NULL)
 			ereport(
 				ERROR, errcode(ERRCODE_UNDEFINED_COLUMN),
-				errmsg("\"%s\" in reset is not a further column of table %s", strVal(lfirst(cell)),
+				errmsg("\"%s\" in reset is not an extra column of table %s", strVal(lfirst(cell)),
 					   rs_relation_label(definition->target)),
 				errhint("Name columns that the table has, and the view has not. Create the table "
 						"first, or add the column and repeat the call."));

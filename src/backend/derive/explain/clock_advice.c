@@ -43,7 +43,7 @@ advise_value(const RsDerived *derived, RsCost *cost, Node *value)
 			psprintf(
 				"A tick rewrites each row if %s has changed, because column \"%s\" has that value.",
 				text, stamp),
-			psprintf("Remove column \"%s\" from the view. A derived table can have it as a further "
+			psprintf("Remove column \"%s\" from the view. A derived table can have it as an extra "
 					 "column, with a default and in reset.",
 					 stamp));
 	else

@@ -115,7 +115,7 @@ def _field(model: type[models.Model], name: str) -> Any:
 def _kept(
     connection: Any, name: str, table: str, columns: list[str], is_each: bool
 ) -> list[str]:
-    """Return the further columns that another release has chosen for a function.
+    """Return the extra columns that another release has chosen for a function.
 
     Raise an error if the function cannot serve both releases.
     """
