@@ -15,7 +15,7 @@ sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
 SQL_TABLES = $(call sql_files,shared,schema tables)
 SQL_BEFORE = $(call sql_files,shared,version outcomes remedy queue headers clip citus)
 SQL_AFTER = $(call sql_files,shared,publish schedule call)
-SQL_CHANGE = $(call sql_files,extension,change_log source_key source_view source_trigger source_shape source_follow \
+SQL_CHANGE = $(call sql_files,extension,change_log source_key source_view source_trigger source_fingerprint source_follow \
 	source_define source change_status change_wait change_dump)
 SQL_DERIVE = $(call sql_files,extension,derive_check derive partial source_event)
 SQL_VIEWS = $(call sql_files,shared,ask_nodes views dump)

@@ -50,7 +50,7 @@ fingerprint(const RsEntrance *entrance)
 	view = rs_view_read(entrance->view);
 	if (view == NULL)
 		return 0;
-	return rs_derived_shape(view, entrance->target, NIL);
+	return rs_derived_fingerprint(view, entrance->target, NIL);
 }
 
 static void

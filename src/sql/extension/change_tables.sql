@@ -20,7 +20,7 @@ CREATE TABLE ruststream_internal.source (
 	missing_index text,
 	note text,
 	partitions oid[] NOT NULL DEFAULT '{}', -- the tables that held its rows when we last looked
-	shape jsonb, -- what else we saw in the catalog then
+	fingerprint jsonb, -- what else we saw in the catalog then
 	backfill boolean NOT NULL,
 	key_types regtype[], -- what key_query returned when it was given
 	UNIQUE (subscription_id, relation)
@@ -43,7 +43,7 @@ CREATE TABLE ruststream_internal.derived (
 	clock_index text,
 	clock_note text,
 	run_types regtype[] NOT NULL,
-	shape bigint, -- what we saw in the catalog when we last looked
+	fingerprint bigint, -- what we saw in the catalog when we last looked
 	names text[] -- those of a materialized view: at the last call of derive, and when it was dropped or dumped
 );
 

@@ -52,7 +52,7 @@ BEGIN
 	s.subscription_id := u.id;
 	s := ruststream_internal.rebind(s);
 	PERFORM ruststream_internal.check_bound(u.name, u.owner, s);
-	s := ruststream_internal.reshape(u.name, u.owner, s);
+	s := ruststream_internal.with_fingerprint(u.name, u.owner, s);
 	IF old.id IS NULL THEN
 		PERFORM ruststream_internal.store_source(s);
 		IF s.backfill AND EXISTS (
@@ -67,7 +67,7 @@ BEGIN
 	END IF;
 
 	difference := ruststream_internal.compare(old,
-		ruststream_internal.reshape(u.name, u.owner, ruststream_internal.rebind(old)));
+		ruststream_internal.with_fingerprint(u.name, u.owner, ruststream_internal.rebind(old)));
 	IF (s.key_query IS NULL, s.recorded_numbers) <> (old.key_query IS NULL, old.recorded_numbers) THEN
 		-- The new definition cannot map the rows that the old one has recorded.
 		s.id := nextval('ruststream_internal.subscription_id');

@@ -9,7 +9,7 @@ LANGUAGE plpgsql
 AS $$
 BEGIN
 	IF event = 'ddl_command_start' THEN
-		RETURN ARRAY(SELECT s.relation FROM ruststream_internal.source AS s, jsonb_each(s.shape -> 'tables') AS t
+		RETURN ARRAY(SELECT s.relation FROM ruststream_internal.source AS s, jsonb_each(s.fingerprint -> 'tables') AS t
 			WHERE t.value ->> 'file' <> (SELECT c.relfilenode::text FROM pg_class AS c WHERE c.oid = t.key::oid));
 	ELSIF event = 'sql_drop' THEN
 		RETURN ARRAY(
@@ -42,12 +42,12 @@ RETURNS boolean
 LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	is_listed boolean := s.relation = ANY (tables) OR s.shape -> 'tables' ?| tables::text[];
+	is_listed boolean := s.relation = ANY (tables) OR s.fingerprint -> 'tables' ?| tables::text[];
 	has_run boolean := event <> 'ddl_command_start';
 BEGIN
 	IF has_run AND is_listed THEN
 		RETURN true;
-	ELSIF is_listed OR has_run AND (tag = 'ALTER TYPE' OR s.shape ? 'gap') THEN
+	ELSIF is_listed OR has_run AND (tag = 'ALTER TYPE' OR s.fingerprint ? 'gap') THEN
 		RETURN EXISTS (
 			SELECT FROM pg_class AS c WHERE c.oid = s.relation AND pg_has_role(session_user, c.relowner, 'MEMBER'));
 	END IF;
@@ -105,7 +105,7 @@ BEGIN
 				ON d.refclassid = 'pg_type'::regclass AND d.refobjid IN (t.oid, t.typarray) AND d.deptype = 'n'
 			WHERE c.oid = ANY (tables))
 	THEN
-		UPDATE ruststream_internal.source SET shape = shape WHERE false;
+		UPDATE ruststream_internal.source SET fingerprint = fingerprint WHERE false;
 	END IF;
 EXCEPTION
 	WHEN OTHERS THEN

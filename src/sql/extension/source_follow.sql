@@ -9,12 +9,12 @@ LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 INSERT INTO ruststream_internal.source (id, subscription_id, relation, key_query, recorded, recorded_numbers, watched,
-	watched_numbers, is_traced, partitions, shape, backfill, key_types)
+	watched_numbers, is_traced, partitions, fingerprint, backfill, key_types)
 VALUES (s.id, s.subscription_id, s.relation, s.key_query, s.recorded, s.recorded_numbers, s.watched,
-	s.watched_numbers, s.is_traced, s.partitions, s.shape, s.backfill, s.key_types)
+	s.watched_numbers, s.is_traced, s.partitions, s.fingerprint, s.backfill, s.key_types)
 ON CONFLICT (subscription_id, relation) DO UPDATE
-SET (id, key_query, recorded, recorded_numbers, watched, watched_numbers, partitions, shape, backfill, key_types)
-	= (s.id, s.key_query, s.recorded, s.recorded_numbers, s.watched, s.watched_numbers, s.partitions, s.shape,
+SET (id, key_query, recorded, recorded_numbers, watched, watched_numbers, partitions, fingerprint, backfill, key_types)
+	= (s.id, s.key_query, s.recorded, s.recorded_numbers, s.watched, s.watched_numbers, s.partitions, s.fingerprint,
 		s.backfill, s.key_types);
 $$;
 
@@ -39,7 +39,7 @@ DECLARE
 	p pg_catalog.record;
 BEGIN
 	FOR p IN SELECT c.oid, c.oid = ANY (new.partitions) AS is_wanted
-		FROM jsonb_each((old.shape -> 'tables') || (new.shape -> 'tables')) AS t
+		FROM jsonb_each((old.fingerprint -> 'tables') || (new.fingerprint -> 'tables')) AS t
 			JOIN pg_class AS c ON c.oid = t.key::oid
 		WHERE pg_has_role(u.owner, c.relowner, 'USAGE') AND CASE
 			WHEN c.oid = ANY (new.partitions) THEN t.value ->> 'truncate' IS NULL
@@ -61,7 +61,8 @@ RETURNS oid[]
 LANGUAGE sql IMMUTABLE
 AS $$
 SELECT ARRAY(SELECT p FROM unnest(new.partitions) AS p
-	WHERE new.shape #> ARRAY['tables', p::text, 'is_hidden'] > old.shape #> ARRAY['tables', p::text, 'is_hidden']);
+	WHERE new.fingerprint #> ARRAY['tables', p::text, 'is_hidden']
+		> old.fingerprint #> ARRAY['tables', p::text, 'is_hidden']);
 $$;
 
 -- Do the work of follow for one source.  Return true if its changes are not being recorded.
@@ -75,17 +76,19 @@ DECLARE
 	difference pg_catalog.record;
 	hidden pg_catalog.oid[];
 BEGIN
-	IF NOT new.shape ? 'gap' AND (old IS DISTINCT FROM new OR new.shape @? '$.tables.*.truncate ? (@ == null)') THEN
+	IF NOT new.fingerprint ? 'gap'
+		AND (old IS DISTINCT FROM new OR new.fingerprint @? '$.tables.*.truncate ? (@ == null)')
+	THEN
 		PERFORM ruststream_internal.follow_partitions(u, old, new);
 		new := ruststream_internal.look_at(u.name, u.owner, old);
 	END IF;
 	IF old IS NOT DISTINCT FROM new THEN
-		RETURN new.shape ? 'gap';
+		RETURN new.fingerprint ? 'gap';
 	END IF;
 	BEGIN
 		-- ALTER TABLE notes new files before it waits for the table, which our caller may have locked.  Waiting for
 		-- that command would be a deadlock, and new files alone call for no work.
-		IF (old.shape - 'tables', old.partitions) = (new.shape - 'tables', new.partitions)
+		IF (old.fingerprint - 'tables', old.partitions) = (new.fingerprint - 'tables', new.partitions)
 			AND NOT (ruststream_internal.compare(old, new)).is_stale
 			AND ruststream_internal.newly_hidden(old, new) = '{}'
 		THEN
@@ -104,7 +107,7 @@ BEGIN
 	IF old IS DISTINCT FROM new THEN
 		PERFORM ruststream_internal.store_source(new);
 	END IF;
-	IF new.shape ? 'gap' THEN
+	IF new.fingerprint ? 'gap' THEN
 		RETURN true;
 	END IF;
 	difference := ruststream_internal.compare(old, new);
@@ -140,7 +143,7 @@ DECLARE
 	s ruststream_internal.source;
 BEGIN
 	IF EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = u.id) THEN
-		PERFORM ruststream_internal.follow_shape(u.id);
+		PERFORM ruststream_internal.follow_fingerprint(u.id);
 	END IF;
 	FOR s IN SELECT * FROM ruststream_internal.source AS o WHERE o.subscription_id = u.id ORDER BY o.id LOOP
 		-- The gap is stored first, so that the second look asks for a refresh.
@@ -262,14 +265,14 @@ BEGIN
 	PERFORM ruststream_internal.renew_log(new.id);
 	UPDATE ruststream_internal.derived AS d SET numbers = NULL WHERE d.subscription_id = new.id;
 	FOR s IN SELECT * FROM ruststream_internal.source AS o WHERE o.subscription_id = new.id ORDER BY o.id LOOP
-		gap := 'changes were not recorded after this error: ' || (s.shape ->> 'gap');
+		gap := 'changes were not recorded after this error: ' || (s.fingerprint ->> 'gap');
 		IF ruststream_internal.repair_triggers(new.name, new.owner, s.relation) OR gap IS NOT NULL THEN
 			PERFORM ruststream_internal.request_refresh(new.id, gap);
 		END IF;
 		s.recorded_numbers := NULL;
 		s.watched_numbers := NULL;
-		s.shape := jsonb_build_object('names', coalesce(s.shape -> 'names', '{}'));
-		s := ruststream_internal.reshape(new.name, new.owner, ruststream_internal.rebind(s));
+		s.fingerprint := jsonb_build_object('names', coalesce(s.fingerprint -> 'names', '{}'));
+		s := ruststream_internal.with_fingerprint(new.name, new.owner, ruststream_internal.rebind(s));
 		PERFORM ruststream_internal.store_source(ruststream_internal.look_at(new.name, new.owner, s));
 	END LOOP;
 	RETURN NULL;

@@ -26,7 +26,7 @@ PG_FUNCTION_INFO_V1(rs_sql_derive);
 PG_FUNCTION_INFO_V1(rs_sql_verify);
 PG_FUNCTION_INFO_V1(rs_sql_redefine);
 PG_FUNCTION_INFO_V1(rs_sql_check_view);
-PG_FUNCTION_INFO_V1(rs_sql_derived_shape);
+PG_FUNCTION_INFO_V1(rs_sql_derived_fingerprint);
 
 /* The arguments of derive. */
 enum
@@ -465,14 +465,14 @@ rs_sql_check_view(PG_FUNCTION_ARGS)
 	PG_RETURN_VOID();
 }
 
-/* ruststream_internal.derived_shape(id) */
+/* ruststream_internal.derived_fingerprint(id) */
 Datum
-rs_sql_derived_shape(PG_FUNCTION_ARGS)
+rs_sql_derived_fingerprint(PG_FUNCTION_ARGS)
 {
 	const RsDefinition *stored = rs_definition_read(PG_GETARG_INT32(0));
 	const RsView *view = stored != NULL ? rs_view_read(stored->view) : NULL;
 
 	if (view == NULL)
 		PG_RETURN_NULL();
-	PG_RETURN_INT64(rs_derived_shape(view, stored->target, stored->key));
+	PG_RETURN_INT64(rs_derived_fingerprint(view, stored->target, stored->key));
 }

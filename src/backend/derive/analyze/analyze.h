@@ -10,7 +10,7 @@
  *	definition.c	the stored definition
  *	unique.c		proves that columns identify the rows of the view
  *	key.c			infers the key
- *	shape.c			notices DDL that can make the target differ from the view
+ *	fingerprint.c	notices DDL that can make the target differ from the view
  *	sources.c		the sources, their mappings and their columns
  *	side.c			the view and the target as statements read them
  *	bucket.c		adds a range of time to the view, for a key such as date_trunc('day', at)
@@ -146,10 +146,10 @@ extern List *rs_choose_key(const RsView *view, Oid target, const char **origin);
 /* Report an inferred key. */
 extern void rs_report_key(const RsDefinition *definition, const char *origin);
 
-/* ----------------------------------------------------------------- shape.c */
+/* ----------------------------------------------------------- fingerprint.c */
 
 /* Return a number that changes if DDL may have made a target differ from its view. */
-extern int64 rs_derived_shape(const RsView *view, Oid target, const List *key);
+extern int64 rs_derived_fingerprint(const RsView *view, Oid target, const List *key);
 
 /* --------------------------------------------------------------- sources.c */
 

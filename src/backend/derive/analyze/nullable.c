@@ -4,7 +4,8 @@
  *	  Find out which columns of a view can be NULL.
  *
  * The answer is "yes" unless a few rules prove the opposite.  It depends on the NOT NULL
- * constraints of the tables, so it is a part of the shape.  Like shape.c, this takes no locks.
+ * constraints of the tables, so it is a part of the fingerprint.  Like fingerprint.c, this takes no
+ * locks.
  *
  *-------------------------------------------------------------------------
  */

@@ -339,7 +339,7 @@ add_view(RsView *view, Oid oid)
 									CStringGetDatum(ViewSelectRuleName))) == NULL)
 		return;
 	query = linitial((List *) stored_tree(RULERELNAME, rule, Anum_pg_rewrite_ev_action));
-	query->stmt_len = 0; /* the layout of its text must not change the shape */
+	query->stmt_len = 0; /* the layout of its text must not change the fingerprint */
 	view->views = lappend_oid(view->views, oid);
 	view->queries = lappend(view->queries, query);
 	(void) walk_node((Node *) query, &(Walk){view, oid, true});

@@ -1,7 +1,7 @@
 /*
  * Look at a source in the catalog, and compare two looks.  That shows the changes that fire no row trigger.
  *
- * source.shape has these members:
+ * source.fingerprint has these members:
  *
  *	tables	for each leaf, by OID: its file, the versions (xmin) of our two triggers, its own generating expressions,
  *			and whether DETACH CONCURRENTLY has begun to hide its rows
@@ -99,7 +99,7 @@ BEGIN
 		SELECT a.attname, a.attnum FROM pg_attribute AS a
 		WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated <> 'v'
 			AND (a.attname = r.name OR s.key_query IS NULL
-				AND r.number IN (a.attnum, (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint))
+				AND r.number IN (a.attnum, (s.fingerprint #>> ARRAY['columns', a.attname::text, 'number'])::smallint))
 		ORDER BY a.attnum = r.number DESC LIMIT 1) AS c ON true;
 	IF s.watched IS NOT NULL THEN
 		SELECT s.watched || array_agg(a.attname ORDER BY a.attnum) FILTER (WHERE a.attname <> ALL (s.watched)),
@@ -121,7 +121,7 @@ AS $$
 BEGIN
 	RETURN (SELECT a.attname FROM pg_attribute AS a
 		WHERE a.attrelid = s.relation AND s.key_query IS NULL AND NOT s.is_traced
-			AND (s.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint
+			AND (s.fingerprint #>> ARRAY['columns', a.attname::text, 'number'])::smallint
 				= ANY (array_remove(s.recorded_numbers, a.attnum))
 		LIMIT 1);
 END $$;
@@ -137,7 +137,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	RETURN ARRAY(
-		SELECT c.oid FROM jsonb_each(s.shape -> 'names') AS e
+		SELECT c.oid FROM jsonb_each(s.fingerprint -> 'names') AS e
 			JOIN pg_namespace AS n ON n.nspname = (e.value ->> 0)::name
 			JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = (e.value ->> 1)::name
 		WHERE c.oid <> s.relation AND c.relkind IN ('r', 'p', 'f', 'v', 'm') AND NOT EXISTS (
@@ -180,8 +180,8 @@ BEGIN
 	END IF;
 END $$;
 
--- Return the member "tables" of a shape.
-CREATE OR REPLACE FUNCTION ruststream_internal.shape_of_tables(subscription text, source oid)
+-- Return the member "tables" of a fingerprint.
+CREATE OR REPLACE FUNCTION ruststream_internal.fingerprint_of_tables(subscription text, source oid)
 RETURNS jsonb
 LANGUAGE plpgsql STABLE
 AS $$
@@ -200,14 +200,15 @@ BEGIN
 		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream_internal.tree(source))::oid[]) AND c.relkind = 'r');
 END $$;
 
--- Return a source with its current partitions and shape.
-CREATE OR REPLACE FUNCTION ruststream_internal.reshape(subscription text, owner oid, s ruststream_internal.source)
+-- Return a source with its current partitions and fingerprint.
+CREATE OR REPLACE FUNCTION ruststream_internal.with_fingerprint(subscription text, owner oid,
+	s ruststream_internal.source)
 RETURNS ruststream_internal.source
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	tables pg_catalog.jsonb := ruststream_internal.shape_of_tables(subscription, s.relation);
+	tables pg_catalog.jsonb := ruststream_internal.fingerprint_of_tables(subscription, s.relation);
 	names pg_catalog.jsonb;
 	ownership pg_catalog.jsonb;
 BEGIN
@@ -230,9 +231,10 @@ BEGIN
 		WHERE a.attrelid = s.relation AND a.attnum > 0 AND NOT a.attisdropped
 			AND (s.watched IS NULL OR a.attnum = ANY (s.watched_numbers || s.recorded_numbers)))
 	SELECT jsonb_build_object('tables', tables, 'owner', ownership,
-		'names', coalesce(s.shape -> 'names', '{}') || coalesce(names, '{}'),
+		'names', coalesce(s.fingerprint -> 'names', '{}') || coalesce(names, '{}'),
 		'numbers', coalesce(jsonb_agg(f.attnum ORDER BY f.attnum), '[]'),
-		'columns', coalesce(s.shape -> 'columns', '{}') || coalesce(jsonb_object_agg(f.attname, jsonb_build_object(
+		'columns',
+		coalesce(s.fingerprint -> 'columns', '{}') || coalesce(jsonb_object_agg(f.attname, jsonb_build_object(
 			'number', f.attnum, 'type', ARRAY[f.atttypid, f.attcollation], 'version', f.version,
 			'expression', (SELECT d.oid FROM pg_attrdef AS d
 				WHERE f.attgenerated <> '' AND d.adrelid = f.attrelid AND d.adnum = f.attnum))), '{}'),
@@ -245,11 +247,12 @@ BEGIN
 				SELECT concat(t.oid, '.', a.attnum), a.attname
 				FROM pg_type AS t JOIN pg_attribute AS a ON a.attrelid = t.typrelid
 				WHERE t.oid = ANY (u.types) AND a.attnum > 0) AS l (id, name)))
-	INTO s.shape FROM followed AS f;
+	INTO s.fingerprint FROM followed AS f;
 	RETURN s;
 END $$;
 
--- Return the row that a source should have now.  While we cannot follow it, keep the old shape for a later comparison.
+-- Return the row that a source should have now.  While we cannot follow it, keep the old fingerprint for a later
+-- comparison.
 CREATE OR REPLACE FUNCTION ruststream_internal.look_at(subscription text, owner oid, s ruststream_internal.source)
 RETURNS ruststream_internal.source
 LANGUAGE plpgsql STABLE
@@ -259,12 +262,12 @@ DECLARE
 	bound ruststream_internal.source := ruststream_internal.rebind(s);
 BEGIN
 	PERFORM ruststream_internal.check_bound(subscription, owner, bound);
-	RETURN ruststream_internal.reshape(subscription, owner, bound);
+	RETURN ruststream_internal.with_fingerprint(subscription, owner, bound);
 EXCEPTION
 	WHEN undefined_column OR ambiguous_column OR feature_not_supported OR undefined_table THEN
 		RETURN s;
 	WHEN insufficient_privilege OR wrong_object_type OR object_not_in_prerequisite_state THEN
-		s.shape := jsonb_build_object('gap', SQLERRM) || s.shape;
+		s.fingerprint := jsonb_build_object('gap', SQLERRM) || s.fingerprint;
 		RETURN s;
 END $$;
 
@@ -291,28 +294,29 @@ BEGIN
 			format('table %s may have been truncated without a trigger', p::regclass) END)
 	INTO is_rewritten, lost
 	FROM unnest(old.partitions) AS p,
-		LATERAL (SELECT old.shape -> 'tables' -> p::text, new.shape -> 'tables' -> p::text) AS t (was, now);
-	lost := coalesce('changes were not recorded after this error: ' || (old.shape ->> 'gap'), lost, CASE
-		WHEN old.shape #> '{owner, role}' = new.shape #> '{owner, role}'
-			AND NOT new.shape -> 'owner' @> (old.shape -> 'owner')
+		LATERAL (SELECT old.fingerprint -> 'tables' -> p::text, new.fingerprint -> 'tables' -> p::text) AS t (was, now);
+	lost := coalesce('changes were not recorded after this error: ' || (old.fingerprint ->> 'gap'), lost, CASE
+		WHEN old.fingerprint #> '{owner, role}' = new.fingerprint #> '{owner, role}'
+			AND NOT new.fingerprint -> 'owner' @> (old.fingerprint -> 'owner')
 		THEN format('table %s may have belonged to another role for a while', new.relation) END);
-	is_stale := NOT (new.shape -> 'numbers') @> (old.shape -> 'numbers')
-		OR EXISTS (SELECT FROM jsonb_each(old.shape -> 'labels') AS l WHERE l.value <> new.shape -> 'labels' -> l.key);
+	is_stale := NOT (new.fingerprint -> 'numbers') @> (old.fingerprint -> 'numbers')
+		OR EXISTS (SELECT FROM jsonb_each(old.fingerprint -> 'labels') AS l
+			WHERE l.value <> new.fingerprint -> 'labels' -> l.key);
 
 	FOR c IN SELECT a.attname, a.attnum = ANY (new.recorded_numbers) AS is_recorded,
 			a.atthasmissing OR a.attgenerated <> '' AS has_values,
-			(old.shape #>> ARRAY['columns', a.attname::text, 'number'])::smallint <> a.attnum AS has_taken_name,
-			new.shape -> 'columns' -> a.attname::text AS now,
-			(SELECT o.value FROM jsonb_each(old.shape -> 'columns') AS o
+			(old.fingerprint #>> ARRAY['columns', a.attname::text, 'number'])::smallint <> a.attnum AS has_taken_name,
+			new.fingerprint -> 'columns' -> a.attname::text AS now,
+			(SELECT o.value FROM jsonb_each(old.fingerprint -> 'columns') AS o
 				WHERE (o.value ->> 'number')::smallint = a.attnum
 				ORDER BY o.key <> a.attname::text LIMIT 1) AS was
-		FROM pg_attribute AS a WHERE a.attrelid = new.relation AND new.shape -> 'numbers' @> to_jsonb(a.attnum)
+		FROM pg_attribute AS a WHERE a.attrelid = new.relation AND new.fingerprint -> 'numbers' @> to_jsonb(a.attnum)
 	LOOP
 		IF c.is_recorded AND old.recorded_numbers <> new.recorded_numbers AND c.has_taken_name
 			OR c.now -> 'expression' <> c.was -> 'expression' AND c.now ->> 'expression' IS NOT NULL
 			OR EXISTS (SELECT FROM unnest(old.partitions) AS p
-				WHERE old.shape #> ARRAY['tables', p::text, 'expressions', c.attname::text]
-					<> new.shape #> ARRAY['tables', p::text, 'expressions', c.attname::text])
+				WHERE old.fingerprint #> ARRAY['tables', p::text, 'expressions', c.attname::text]
+					<> new.fingerprint #> ARRAY['tables', p::text, 'expressions', c.attname::text])
 			OR is_rewritten AND c.now -> 'version' <> c.was -> 'version'
 		THEN
 			is_stale := true;

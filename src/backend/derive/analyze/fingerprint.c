@@ -1,10 +1,11 @@
 /*-------------------------------------------------------------------------
  *
- * shape.c
+ * fingerprint.c
  *	  Hash all that DDL can change to make a target differ from its view.
  *
- * If the hash has changed, all keys are refreshed.  The shapes of the sources cover the DDL that
- * changes their rows (src/sql/extension/source_shape.sql), except for a REFRESH.  That is hashed
+ * If the hash has changed, all keys are refreshed.  The fingerprints of the sources cover the DDL
+ * that changes their rows (src/sql/extension/source_fingerprint.sql), except for a REFRESH.  That
+ * is hashed
  *here, because only derive can follow a materialized view.
  *
  *-------------------------------------------------------------------------
@@ -188,7 +189,7 @@ mix_target(uint64 *hash, Oid view, Oid target)
 }
 
 int64
-rs_derived_shape(const RsView *view, Oid target, const List *key)
+rs_derived_fingerprint(const RsView *view, Oid target, const List *key)
 {
 	List *column_types = NIL;
 	uint64 hash = 0;
@@ -207,7 +208,9 @@ rs_derived_shape(const RsView *view, Oid target, const List *key)
 	foreach (cell, view->types)
 	{
 		mix_columns(&hash, get_typ_typrelid(lfirst_oid(cell)));
-		/* The shape of a source has its labels, and can tell that a new one changes nothing. */
+		/*
+		 * The fingerprint of a source has its labels, and can tell that a new one changes nothing.
+		 */
 		if (!list_member_oid(column_types, lfirst_oid(cell)))
 			mix_labels(&hash, lfirst_oid(cell));
 	}
