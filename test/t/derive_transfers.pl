@@ -172,6 +172,6 @@ is($wrong, '', 'with consistent, the sum is always zero, and all targets equal t
 
 configure('ruststream.defect = write_in_new_snapshot');
 ok((any { write_concurrently(); ask('TABLE mistake') =~ /^consistent_\w+ had the sum/m } 1 .. 100),
-	'if a run writes in a later snapshot than that of its take, a reader sees another sum');
+	'if a run writes in a later snapshot than the one in which it has read the log, a reader sees another sum');
 
 done_testing();

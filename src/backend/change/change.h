@@ -6,7 +6,7 @@
  * This header is about recording.  The row trigger of a source (record.c) turns changed rows into
  * text (recorder.c), and buffer.c appends them to the log (log.h).  removal.c records rows that
  * vanish without a row trigger.  The runs of a materialized view record its changes themselves
- * (derive/apply/matview.c).  run.h is about the runs, which take from the log.
+ * (derive/apply/matview.c).  run.h is about the runs, which consume the log.
  *
  *-------------------------------------------------------------------------
  */

@@ -90,28 +90,28 @@ changes_for(RsRun *run, const RsSource *source, bool is_bulk)
 typedef struct Reading
 {
 	RsRun *run;
-	RsTaken taken;
+	RsConsumed consumed;
 } Reading;
 
 static bool
 read_entry(const RsLogEntry *entry, void *arg)
 {
 	RsRun *run = ((Reading *) arg)->run;
-	RsTaken *taken = &((Reading *) arg)->taken;
+	RsConsumed *consumed = &((Reading *) arg)->consumed;
 	const RsSource *source = find_source(run->compiled, entry->source);
 
-	taken->cause = rs_older_cause(taken->cause, entry->cause);
-	taken->oldest = Min(taken->oldest, entry->at);
-	taken->is_urgent |= entry->kind == RS_ENTRY_REFRESH || entry->kind == RS_ENTRY_TABLE;
-	taken->has_gap |= entry->kind != RS_ENTRY_ROWS || source == NULL;
+	consumed->cause = rs_older_cause(consumed->cause, entry->cause);
+	consumed->oldest = Min(consumed->oldest, entry->at);
+	consumed->is_urgent |= entry->kind == RS_ENTRY_REFRESH || entry->kind == RS_ENTRY_TABLE;
+	consumed->has_gap |= entry->kind != RS_ENTRY_ROWS || source == NULL;
 	if (entry->kind == RS_ENTRY_REFRESH)
-		taken->wants_all = true;
+		consumed->wants_all = true;
 	else if (entry->kind == RS_ENTRY_KEYS)
 		add_entry(changes_for(run, NULL, entry->is_bulk), entry->values, false, InvalidOid);
 	/* A definition that removes or replaces a source asks for a refresh, if that is necessary. */
 	else if (source != NULL)
 	{
-		taken->wants_all |= source->is_untraced;
+		consumed->wants_all |= source->is_untraced;
 		add_entry(changes_for(run, source, entry->is_bulk),
 				  entry->kind == RS_ENTRY_ROWS ? entry->values : (Datum) 0, entry->has_old,
 				  entry->part);
@@ -119,7 +119,7 @@ read_entry(const RsLogEntry *entry, void *arg)
 	return true;
 }
 
-RsTaken
+RsConsumed
 rs_read_changes(RsRun *run, bool deletes)
 {
 	const RsCompiled *compiled = run->compiled;
@@ -129,10 +129,10 @@ rs_read_changes(RsRun *run, bool deletes)
 	ListCell *cell;
 
 	run->changes = NIL;
-	reading.taken.entries = rs_log_read(&search, read_entry, &reading);
+	reading.consumed.entries = rs_log_read(&search, read_entry, &reading);
 	foreach (cell, run->changes)
-		((RsChanges *) lfirst(cell))->skips_tables = reading.taken.wants_all;
-	return reading.taken;
+		((RsChanges *) lfirst(cell))->skips_tables = reading.consumed.wants_all;
+	return reading.consumed;
 }
 
 /* ------------------------------------------------------------------ mapping */
@@ -374,13 +374,14 @@ try_map(RsRun *run, Mapping *mapping)
 }
 
 RsRows *
-rs_try_map_changes(RsRun *run, const RsChanges *changes, const RsTaken *taken)
+rs_try_map_changes(RsRun *run, const RsChanges *changes, const RsConsumed *consumed)
 {
 	Mapping mapping = {.changes = changes};
 	ErrorData *error = try_map(run, &mapping);
 
 	if (error != NULL)
-		isolate(run, changes, (RsTries){.cause = taken->cause, .since = taken->oldest}, error);
+		isolate(run, changes, (RsTries){.cause = consumed->cause, .since = consumed->oldest},
+				error);
 	if (mapping.keys == NULL)
 		return NULL;
 	return rs_distinct_keys(run, list_make1(mapping.keys));

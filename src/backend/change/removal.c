@@ -36,7 +36,7 @@
 static object_access_hook_type previous_hook;
 
 /*
- * Make the next take fill the partial aggregates.  They cannot subtract the rows of a whole table,
+ * Make the next run fill the partial aggregates.  They cannot subtract the rows of a whole table,
  * because a later trigger may still change these, and a pending DETACH may have hidden them
  * already.
  */

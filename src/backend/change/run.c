@@ -18,13 +18,13 @@ typedef enum Work
 	SPLIT = RS_LANE_SPLIT,
 	BULK = RS_LANE_BULK,
 	FAILED = RS_LANE_FAILED,
-	TAKE,
+	CONSUME,
 	RANGE
 } Work;
 
 /* New changes wait for at most one run of other work, and no work starves. */
-static const Work turns[] = {TAKE, LIVE, SPLIT,  TAKE, LIVE, BULK,
-							 TAKE, LIVE, FAILED, TAKE, LIVE, RANGE};
+static const Work turns[] = {CONSUME, LIVE, SPLIT,  CONSUME, LIVE, BULK,
+							 CONSUME, LIVE, FAILED, CONSUME, LIVE, RANGE};
 
 bool rs_is_running = false;
 
@@ -36,7 +36,7 @@ try_range(RsRun *run)
 	if (run->compiled->has_partials && run->host != NULL)
 		rs_catch_up(run);
 	run->is_bulk = true;
-	/* That take may have written all keys. */
+	/* Consuming the log may have written all keys. */
 	if (FullTransactionIdIsValid(run->progress.refresh.cause))
 		rs_refresh_range(run);
 	return true;
@@ -61,8 +61,8 @@ try_batch(RsRun *run, RsLane lane)
 static bool
 try_work(RsRun *run, Work work)
 {
-	if (work == TAKE)
-		return rs_take(run);
+	if (work == CONSUME)
+		return rs_consume_log(run);
 	if (run->compiled->is_consistent)
 		return false;
 	if (work == RANGE)
@@ -172,7 +172,7 @@ lock_and_work(RsRun *run)
 	run->result.has_run = do_next_work(run);
 	rs_note_clock(run);
 	save_progress(run);
-	run->result.is_last = run->has_taken && !run->progress.has_waiting &&
+	run->result.is_last = run->has_consumed && !run->progress.has_waiting &&
 						  !FullTransactionIdIsValid(run->progress.refresh.cause) &&
 						  run->progress.retry_at == 0;
 }

@@ -5,11 +5,11 @@
  *
  * A run is one transaction.  It does one of three things (run.c):
  *
- *	a take		takes all entries of the log, maps them to keys (map.c), and writes these (take.c)
- *	a batch	writes some of the keys that takes have left in the set of waiting keys (waiting.c)
- *	a range		writes the next range of a refresh (refresh.c)
+ * - It consumes the log: it deletes all entries, maps them to keys, and handles these (consume.c).
+ * - It writes a batch of the keys that earlier runs have left in a set of waiting keys (waiting.c).
+ * - It writes the next range of a refresh (refresh.c).
  *
- * From time to time, a take of a view that uses the clock includes a tick (tick.c).
+ * If the view uses the clock, a run of the first kind sometimes includes a tick (tick.c).
  *
  * write.c has what they share: the subtransaction around the user's code, and its failures.  What
  * it means to map and to write is up to the methods of the compiled subscription: function.c for
@@ -17,11 +17,11 @@
  *
  * Why no change is missed
  *
- * Takes exclude each other, and each deletes all entries that its snapshot shows.  So a take holds
- * exactly the changes between the previous take's snapshot and its own.  Each key that it finds is
+ * To consume the log, a run deletes all entries that its snapshot shows.  So it holds exactly the
+ * changes between the snapshot of the previous such run and its own.  Each key that it finds is
  * then written, or joins the set, or is left to a refresh that has not begun, all in the same
  * commit.  In each case, the key is written in that snapshot or in a later one.
- * derive/apply/mapping.c says why a take finds all keys of a view.
+ * derive/apply/mapping.c says why the run finds all keys of a view.
  *
  * Why no older result overwrites a newer one
  *
@@ -40,7 +40,7 @@
 #include "backend/query/query.h"
 
 typedef struct RsRun RsRun;
-struct RsTaken;
+struct RsConsumed;
 
 /* ----------------------------------------------------------------- codec.c */
 
@@ -84,7 +84,7 @@ extern void rs_log_keys(int32 subscription, RsRows *keys);
 /* The locks of a subscription.  No role can take them with SQL. */
 typedef enum RsRunLock
 {
-	RS_LOCK_RUN,    /* to take from the log, to write keys, and to change the progress */
+	RS_LOCK_RUN,    /* to consume the log, to write keys, and to change the progress */
 	RS_LOCK_SET,    /* to change the waiting keys, which refresh does beside a run.  Held briefly */
 	RS_LOCK_AWAITED /* sessions in wait_for share it */
 } RsRunLock;
@@ -128,7 +128,7 @@ typedef struct RsRunProgress
 	ItemPointerData place; /* invalid: the row does not exist yet */
 	bool is_changed;
 	RsPace pace;
-	TimestampTz taken_at;
+	TimestampTz consumed_at;
 	TimestampTz ticked_at;
 	Datum clock;
 	int64 partials_id;
@@ -232,7 +232,7 @@ typedef struct RsMethods
 	 * Bring the partial aggregates to the run's snapshot.  This is the only method that makes its
 	 * own attempts. Return true if they were wrong, so that any row of the target may be.
 	 */
-	bool (*update_partials)(RsRun *run, const struct RsTaken *taken);
+	bool (*update_partials)(RsRun *run, const struct RsConsumed *consumed);
 
 	int first_batch; /* the number of keys in a batch, until one has been measured */
 	int largest_batch;
@@ -246,7 +246,7 @@ typedef struct RsCompiled
 	List *settings; /* of DefElem */
 	int64 min_interval;
 	bool is_consistent;
-	bool has_partials; /* each run must take the log before it writes */
+	bool has_partials; /* each run must consume the log before it writes */
 	bool writes_sets;  /* one statement or call handles all keys of a write */
 	RsCodec *key;
 	bool has_unstable_keys; /* the next computation may have other keys, so a list is useless */
@@ -329,7 +329,7 @@ struct RsRun
 	const RsRunHost
 		*host; /* NULL: the run is a part of the caller's transaction, and raises errors */
 	RsScope scope;
-	bool has_taken;
+	bool has_consumed;
 	bool has_ticked;
 	bool is_bulk; /* it writes keys of a backfill, a refresh or a large change */
 	RsRunProgress progress;
@@ -353,15 +353,17 @@ extern bool rs_is_running;
 /* Wait for a lock at most a tenth of deadlock_timeout, until the nest level of settings ends. */
 extern void rs_give_way(void);
 
-/* Count in the progress that a whole run has given way.  The next take resets the count. */
+/* Count in the progress that a whole run has given way.  The next run resets the count. */
 extern void rs_count_wait(int32 subscription);
 
-/* take.c and refresh.c.  The first two return false if there is nothing to do. */
-extern bool rs_take(RsRun *run);
+/* consume.c and refresh.c.  The first two return false if there is nothing to do. */
+extern bool rs_consume_log(RsRun *run);
 extern bool rs_refresh_is_due(RsRun *run);
 extern void rs_refresh_range(RsRun *run);
 
-/* Take the log whatever min_interval says, so that other work can follow in the same snapshot. */
+/*
+ * Consume the log whatever min_interval says, so that other work can follow in the same snapshot.
+ */
 extern void rs_catch_up(RsRun *run);
 
 /* Ask for a refresh.  If one has begun, the new one follows it. */
@@ -417,7 +419,7 @@ typedef struct RsTries
  */
 extern TimestampTz rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error);
 
-/* The same for work that cannot be split: a refresh, or a take with "consistent". */
+/* The same for work that cannot be split: a refresh, or a run with "consistent". */
 extern void rs_postpone(RsRun *run, const ErrorData *error);
 extern void rs_end_postponement(RsRun *run);
 
@@ -502,7 +504,7 @@ typedef struct RsChanges
 } RsChanges;
 
 /* What a run has found in the log, apart from run->changes. */
-typedef struct RsTaken
+typedef struct RsConsumed
 {
 	int64 entries;
 	bool wants_all; /* an entry asks for a refresh, or changes a source that is not traced */
@@ -510,10 +512,10 @@ typedef struct RsTaken
 	bool is_urgent; /* that refresh must not rest */
 	FullTransactionId cause;
 	TimestampTz oldest;
-} RsTaken;
+} RsConsumed;
 
 /* Read the entries of the run's snapshot into run->changes. */
-extern RsTaken rs_read_changes(RsRun *run, bool deletes);
+extern RsConsumed rs_read_changes(RsRun *run, bool deletes);
 
 /* Return the distinct keys of a list of RsRows.  A function is not called for a key with NULL. */
 extern RsRows *rs_distinct_keys(const RsRun *run, List *inputs);
@@ -525,7 +527,7 @@ extern void rs_map_changes(RsRun *run, const RsChanges *changes, RsRows *keys);
  * Do that in a subtransaction, and return the distinct keys.  After an error, return NULL.  A
  * subscription with a target must then refresh all keys.  For others, the rows have joined the set.
  */
-extern RsRows *rs_try_map_changes(RsRun *run, const RsChanges *changes, const RsTaken *taken);
+extern RsRows *rs_try_map_changes(RsRun *run, const RsChanges *changes, const RsConsumed *consumed);
 
 /* The same for all rows of a source in a range, and for items of one source. */
 extern void rs_try_map_table(RsRun *run, const RsSource *source, RsRange range, RsRows *keys);
@@ -552,7 +554,7 @@ extern double rs_batch_time(const RsRun *run);
 extern ErrorData *rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause);
 extern ErrorData *rs_write_range(RsRun *run, RsRange range, FullTransactionId cause, int64 *rows);
 
-/* Return the number of keys that a take may write itself, and the microseconds for one key. */
+/* Return the number of keys that a run may write itself, and the microseconds for one key. */
 extern int64 rs_short_run_keys(const RsRun *run);
 extern double rs_time_per_key(const RsRun *run);
 

@@ -14,10 +14,10 @@
 
 #define BATCH_USEC 20000
 
-/* A take writes this many batches itself, so that it rarely splits a transaction. */
+/* A run writes this many batches itself, so that it rarely splits a transaction. */
 #define SHORT_RUN_BATCHES 4
 
-/* Without a timeout, a take of a derived table writes this many keys, however slow they seem. */
+/* Without a timeout, a run of a derived table writes this many keys, however slow they seem. */
 #define FEWEST_SHORT_RUN_KEYS 100
 
 /* Smaller sources say nothing about the time that they will take when they have grown. */

@@ -34,7 +34,7 @@ write_and_check(void *arg)
 /*
  * If such a write has ended its process, raise an error in its place.  The run then divides its
  * keys until each is alone, and the fatal key waits like any other that fails.  With
- * "consistent" nothing is divided, so the whole take fails once, and waits in the same way.
+ * "consistent" nothing is divided, so the whole run fails once, and waits in the same way.
  */
 static void
 watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *), void *arg)

@@ -256,7 +256,7 @@ redefine(int32 subscription, const RsDefinition *wanted)
 	RsDerived *derived;
 	bool is_stale;
 
-	/* A run must not take an entry of the new definition before it has seen that definition. */
+	/* A run must not consume an entry of the new definition before it has seen that definition. */
 	rs_stop_runs(subscription);
 	stored = rs_definition_read(subscription);
 	if (!is_call)

@@ -269,9 +269,9 @@ BEGIN
 			ARRAY['failed', format('Key %s has failed%s. Attempt %s is due at %s.',
 					key, error, hit.failures + 1, date_trunc('second', hit.due)),
 				format('SELECT ruststream.refresh(%L, %L)', u.name, hit.key_query)]
-		WHEN hit.lane = 'new' AND p.taken_at + u.min_interval > clock_timestamp() THEN
+		WHEN hit.lane = 'new' AND p.consumed_at + u.min_interval > clock_timestamp() THEN
 			ARRAY['min_interval', format('Key %s waits for min_interval, at most until %s.',
-				key, date_trunc('second', p.taken_at + u.min_interval))]
+				key, date_trunc('second', p.consumed_at + u.min_interval))]
 		ELSE ARRAY['ready', format('Key %s waits among the %s, behind about %s rows and keys.', key,
 			CASE WHEN hit.lane IN ('new', 'live') THEN 'live changes'
 				WHEN hit.lane = 'bulk' THEN 'keys of large changes'

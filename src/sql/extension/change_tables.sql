@@ -48,7 +48,7 @@ CREATE TABLE ruststream_internal.derived (
 );
 
 /*
- * The log.  Its rows are called entries.  Writers only append them, and a take deletes all that it sees.  They can come
+ * The log.  Its rows are called entries.  Writers only append them, and a run deletes all that it sees.  They can come
  * from an edited dump, so they contain no code.  There are four kinds:
  *
  *	keys	vals has keys
@@ -74,7 +74,7 @@ ALTER TABLE ruststream_internal.change ALTER vals SET STORAGE EXTERNAL, REPLICA 
 CREATE INDEX change_order ON ruststream_internal.change (subscription_id, is_bulk, writer);
 
 /*
- * The set of waiting keys: those that a take has not written itself.  Runs serve the lanes in turn:
+ * The set of waiting keys: those that a run has not written itself.  Runs serve the lanes in turn:
  *
  *	live	the keys of small changes
  *	bulk	those of large changes, backfills and refreshes
@@ -106,10 +106,10 @@ CREATE TABLE ruststream_internal.progress (
 	batch_keys integer NOT NULL DEFAULT 0, -- the size of a batch; 0: not known
 	shortest bigint NOT NULL DEFAULT 0, -- the microseconds that a write of hardly any keys takes
 	page_time float8 NOT NULL DEFAULT 0, -- those of a write of all keys, per page of the sources; 0: not known
-	taken_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, the end of the last take
+	consumed_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, when the log was last consumed
 	ticked_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the now() of the last tick
 	clock text[], -- the lowest and the highest values of the clock since then; NULL: not known
-	-- Identifies the partial aggregates that were at the last take's snapshot; 0: none were.
+	-- Identifies the partial aggregates that were at the log's last consumed snapshot; 0: none were.
 	partials_id bigint NOT NULL DEFAULT 0,
 	fill_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- after an error, they are not filled before
 	partial_error text,
@@ -128,7 +128,7 @@ CREATE TABLE ruststream_internal.progress (
 	refresh_rows bigint NOT NULL DEFAULT 0, -- about how many rows these ranges had
 	refresh_total bigint NOT NULL DEFAULT 0, -- about how many all have; 0: not known
 	refresh_duration bigint NOT NULL DEFAULT 0,
-	failures integer NOT NULL DEFAULT 0, -- this and the rest are for a refresh, and for a take with "consistent"
+	failures integer NOT NULL DEFAULT 0, -- this and the rest are for a refresh, and for a run with "consistent"
 	waits integer NOT NULL DEFAULT 0,
 	failed_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	retry_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC'

@@ -3,7 +3,7 @@
  * run_pending.c
  *	  ruststream.run_pending: do the runs of the caller's subscriptions in its own transaction.
  *
- * The locks of the runs are held until that transaction ends.  So these takes are a part of the
+ * The locks of the runs are held until that transaction ends.  So these runs are a part of the
  * same series as those of the workers, and the entries that they delete need no second run.
  *
  *-------------------------------------------------------------------------

@@ -4,18 +4,18 @@
  *	  Map the changed rows of a source to run keys, along the routes that the tracer has found.
  *
  * Each step of a route is a statement that joins the values so far with a table.  It runs a second
- * time for the table's *old rows*: the versions that the take's own entries have deleted or
+ * time for the table's *old rows*: the versions that the run's own entries have deleted or
  * replaced.  The present rows would not do.  If the key is (staff.store, payment.day), and both
  * rows change, each change alone leads to a key with one old and one new value, but never to the
  * old key.
  *
- * Why a take finds each key that has changed
+ * Why a run finds each key that has changed
  *
- * The take holds exactly the changes between the previous take's snapshot and its own
+ * The run holds exactly the changes between the last consumption of the log and its own snapshot
  * (change/run.h).  Apply them one row at a time, to one use of a table in the view at a time.
  * Suppose that a step changes the view's rows for key K, and let W be the row versions that lead to
- * K just before or just after that step.  The changed row is in W, and the take holds it.  Each
- * other row of W existed at some moment between the two snapshots.  So the take's snapshot shows
+ * K just before or just after that step.  The changed row is in W, and the run holds it.  Each
+ * other row of W existed at some moment between the two snapshots.  So the run's snapshot shows
  * it, or it is among the old rows.  Given any row of W, a mapping finds K if it can join the others
  * (trace/facts.c).  So it finds K.
  *

@@ -292,10 +292,10 @@ is_selective(RsRun *run, RsRange range)
 }
 
 static bool
-update_partials(RsRun *run, const RsTaken *taken)
+update_partials(RsRun *run, const RsConsumed *consumed)
 {
 	return rs_partials_update(run, ((const Writer *) run->compiled->data)->definition.partials,
-							  taken);
+							  consumed);
 }
 
 static const RsMethods methods = {.map = rs_map_traced,

@@ -4,7 +4,7 @@
  *	  Compare a derived table with its view, while writers and runs continue.
  *
  * In any snapshot, a key whose rows differ because of a change is among the waiting keys, or the
- * mapping of the log finds it (mapping.c).  What a run has taken stays visible until that run
+ * mapping of the log finds it (mapping.c).  What a run has consumed stays visible until that run
  * commits.  So this compares all rows in one snapshot, and skips those keys.  It also skips
  * the keys that a tick would find now.
  *

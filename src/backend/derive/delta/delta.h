@@ -60,6 +60,6 @@ extern bool rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter 
 /* ---------------------------------------------------------------- update.c */
 
 /* Return true if the partial aggregates were wrong, so that any row of the target may be. */
-extern bool rs_partials_update(RsRun *run, RsPartials *partials, const RsTaken *taken);
+extern bool rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed);
 
 #endif /* RUSTSTREAM_DELTA_H */

@@ -1,22 +1,24 @@
 /*-------------------------------------------------------------------------
  *
  * update.c
- *	  Bring the partial aggregates of a derived table to the snapshot of a take.
+ *	  Bring the partial aggregates of a derived table to the snapshot of a run.
  *
  * Why the deltas are right
  *
- * A take holds exactly the changes between the previous take's snapshot and its own (change/run.h).
- * With deltas, an entry has either only old rows or only new ones, and no two rows are merged.  So
- * if old rows count as negative, the changes D of a table give: old table = new table - D.  Count
- * and sum are linear in each table of an inner join.  Multiply out the old join, and subtract it
- * from the new one.  What remains is one term for each non-empty set of changed tables: their
- * changes, joined to the present rows of the others, and negated if the set has an even size.
+ * A run holds exactly the changes between the last consumption of the log and its own snapshot
+ * (change/run.h).  With deltas, an entry has either only old rows or only new ones, and no two rows
+ * are merged.  So if old rows count as negative, the changes D of a table give: old table = new
+ * table - D.  Count and sum are linear in each table of an inner join.  Multiply out the old join,
+ * and subtract it from the new one.  What remains is one term for each non-empty set of changed
+ * tables: their changes, joined to the present rows of the others, and negated if the set has an
+ * even size.
  *
- * A fill computes a partial aggregate in the take's snapshot, and ignores the entries.  It follows
+ * A fill computes a partial aggregate in the run's snapshot, and ignores the entries.  It follows
  * each change that has no such entries, since that asks for a refresh.
  *
  * A partial aggregate is only a cache.  Unless progress.partials_id shows that the partial
- * aggregates were at the previous take's snapshot, runs read the real view until a fill succeeds.
+ * aggregates were at the log's last consumed snapshot, runs read the real view until a fill
+ * succeeds.
  *
  *-------------------------------------------------------------------------
  */
@@ -249,24 +251,24 @@ fill(RsRun *run, RsPartials *partials)
 }
 
 bool
-rs_partials_update(RsRun *run, RsPartials *partials, const RsTaken *taken)
+rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed)
 {
 	RsRunProgress *progress = &run->progress;
 	bool may_fill = run->host != NULL && !partials->is_detaching;
-	bool is_current = progress->partials_id == identity_of(partials) && !taken->has_gap &&
+	bool is_current = progress->partials_id == identity_of(partials) && !consumed->has_gap &&
 					  !partials->is_detaching;
 	const ErrorData *error = NULL;
 
 	/* The caller's snapshot may show rows whose triggers have not fired yet. */
 	if (run->host == NULL)
-		is_current &= taken->entries == 0;
+		is_current &= consumed->entries == 0;
 	else if (is_current && run->changes != NIL)
 		is_current = (error = attempt(run, change_all, partials)) == NULL;
 	if (!is_current)
 	{
 		progress->is_changed |= progress->partials_id != 0;
 		progress->partials_id = 0;
-		if (may_fill && (taken->has_gap || rs_is_due(run, progress->fill_at)))
+		if (may_fill && (consumed->has_gap || rs_is_due(run, progress->fill_at)))
 			fill(run, partials);
 	}
 	rs_scope_advance(&run->scope);

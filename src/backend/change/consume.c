@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * take.c
+ * consume.c
  *	  Consume the log, map its entries to keys, and handle these by the chosen strategy.
  *
  * If a run writes all its keys in its own snapshot, a derived table then equals its view at that
@@ -15,10 +15,10 @@
 
 #include "utils/timestamp.h"
 
-/* The keys of a take. */
+/* The keys of a run. */
 typedef struct Keys
 {
-	RsTaken taken;
+	RsConsumed consumed;
 	RsRows *live; /* those of the sources and sizes of changes that have led to few keys */
 	RsRows *bulk;
 	bool tick_wants_all;
@@ -37,17 +37,18 @@ unite(RsRun *run, List *sets)
 static bool
 read_log(RsRun *run, Keys *keys)
 {
-	keys->taken = rs_read_changes(run, true);
-	if (keys->taken.entries == 0)
+	keys->consumed = rs_read_changes(run, true);
+	if (keys->consumed.entries == 0)
 	{
-		keys->taken.cause = RS_TICK_CAUSE;
-		keys->taken.oldest = GetCurrentTimestamp();
+		keys->consumed.cause = RS_TICK_CAUSE;
+		keys->consumed.oldest = GetCurrentTimestamp();
 	}
-	if (run->compiled->has_partials && run->compiled->methods->update_partials(run, &keys->taken))
-		keys->taken.wants_all = keys->taken.is_urgent = true;
+	if (run->compiled->has_partials &&
+		run->compiled->methods->update_partials(run, &keys->consumed))
+		keys->consumed.wants_all = keys->consumed.is_urgent = true;
 	run->has_ticked = rs_tick_is_due(run);
-	run->has_taken = keys->taken.entries > 0 || run->has_ticked;
-	return run->has_taken;
+	run->has_consumed = keys->consumed.entries > 0 || run->has_ticked;
+	return run->has_consumed;
 }
 
 static void
@@ -60,10 +61,10 @@ map_all(RsRun *run, Keys *keys)
 
 	foreach (cell, run->changes)
 	{
-		sets = lappend(sets, rs_try_map_changes(run, lfirst(cell), &keys->taken));
+		sets = lappend(sets, rs_try_map_changes(run, lfirst(cell), &keys->consumed));
 		if (llast(sets) == NULL && OidIsValid(run->compiled->target))
 		{
-			keys->taken.wants_all = keys->taken.is_urgent = true;
+			keys->consumed.wants_all = keys->consumed.is_urgent = true;
 			break;
 		}
 	}
@@ -113,13 +114,13 @@ find_keys(RsRun *run, Keys *keys)
 		return;
 	}
 	/* The whole view needs no keys. */
-	if (has_target && keys->taken.wants_all)
+	if (has_target && keys->consumed.wants_all)
 	{
 		keys->live = keys->bulk = unite(run, NIL);
 		return;
 	}
 	map_all(run, keys);
-	if (!has_target && keys->taken.wants_all)
+	if (!has_target && keys->consumed.wants_all)
 		add_all_keys(run, keys);
 	if (keys->bulk->count > 0)
 	{
@@ -134,7 +135,7 @@ measure(const RsRun *run, const Keys *keys)
 	const RsCompiled *compiled = run->compiled;
 	rs_run_measurements measured = {.has_target = OidIsValid(compiled->target),
 									.may_split = may_split(run),
-									.wants_all = keys->taken.wants_all,
+									.wants_all = keys->consumed.wants_all,
 									.timeout = compiled->subscription->timeout,
 									.keys = keys->live->count + keys->bulk->count,
 									.has_large_change = keys->bulk->count > 0,
@@ -160,8 +161,8 @@ measure(const RsRun *run, const Keys *keys)
 static void
 write_whole(RsRun *run, void *arg)
 {
-	const RsTaken *taken = &((const Keys *) arg)->taken;
-	FullTransactionId cause = taken->cause;
+	const RsConsumed *consumed = &((const Keys *) arg)->consumed;
+	FullTransactionId cause = consumed->cause;
 	RsRefresh *refresh = &run->progress.refresh;
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
@@ -175,7 +176,7 @@ write_whole(RsRun *run, void *arg)
 	if (error != NULL)
 		ReThrowError(error);
 	rs_note_time_of_all(run, rs_steady_now() - began);
-	if (taken->wants_all && !taken->is_urgent)
+	if (consumed->wants_all && !consumed->is_urgent)
 		rs_rest_begin(run, rs_steady_now() - began);
 	rs_end_postponement(run);
 	refresh->next_cause = InvalidFullTransactionId;
@@ -208,29 +209,30 @@ write_in_pieces(RsRun *run, RsRows *keys, FullTransactionId cause)
 static void
 write_in_batches(RsRun *run, const Keys *keys)
 {
-	const RsTaken *taken = &keys->taken;
+	const RsConsumed *consumed = &keys->consumed;
 
-	rs_write_or_add(run, keys->live, taken->cause, taken->oldest);
-	rs_waiting_add_keys(run, keys->bulk, RS_LANE_BULK, taken->cause, taken->oldest);
+	rs_write_or_add(run, keys->live, consumed->cause, consumed->oldest);
+	rs_waiting_add_keys(run, keys->bulk, RS_LANE_BULK, consumed->cause, consumed->oldest);
 }
 
 /* Ask for a refresh.  The keys of small changes do not wait for it. */
 static void
 refresh_in_ranges(RsRun *run, const Keys *keys)
 {
-	const RsTaken *taken = &keys->taken;
+	const RsConsumed *consumed = &keys->consumed;
 
-	if (taken->wants_all)
-		rs_refresh_request(run, taken->cause, !taken->is_urgent);
+	if (consumed->wants_all)
+		rs_refresh_request(run, consumed->cause, !consumed->is_urgent);
 	/* Without a target, a refresh cannot find the keys that have vanished, so it replaces none. */
 	if (!OidIsValid(run->compiled->target))
 	{
 		write_in_batches(run, keys);
 		return;
 	}
-	rs_write_or_add(run, keys->live, taken->cause, taken->oldest);
+	rs_write_or_add(run, keys->live, consumed->cause, consumed->oldest);
 	if (keys->bulk->count > 0)
-		rs_refresh_request(run, rs_older_cause(taken->cause, rs_waiting_clear(run, true)), false);
+		rs_refresh_request(run, rs_older_cause(consumed->cause, rs_waiting_clear(run, true)),
+						   false);
 }
 
 /* Return false if the whole view has failed.  A run that cannot be split raises all errors. */
@@ -247,9 +249,9 @@ carry_out(RsRun *run, Keys *keys, rs_strategy strategy)
 		case RS_STRATEGY_KEYS:
 			Assert(keys->bulk->count == 0);
 			if (may_split(run))
-				rs_write_or_add(run, keys->live, keys->taken.cause, keys->taken.oldest);
+				rs_write_or_add(run, keys->live, keys->consumed.cause, keys->consumed.oldest);
 			else
-				write_in_pieces(run, keys->live, keys->taken.cause);
+				write_in_pieces(run, keys->live, keys->consumed.cause);
 			break;
 		case RS_STRATEGY_BATCHES:
 			write_in_batches(run, keys);
@@ -286,7 +288,7 @@ consume_and_write(RsRun *run, void *arg)
 
 /* After an error, the entries stay in the log, and the target stays as it was. */
 static void
-take_consistently(RsRun *run, Keys *keys)
+consume_consistently(RsRun *run, Keys *keys)
 {
 	RsRunResult result = run->result;
 	RsRunProgress progress = run->progress;
@@ -319,13 +321,13 @@ is_resting(RsRun *run)
 	if (compiled->is_consistent && !rs_rest_is_over(run))
 		return true;
 	/* The clock may have gone back. */
-	return compiled->min_interval > 0 && progress->taken_at <= GetCurrentTimestamp() &&
-		   !rs_is_due(run, progress->taken_at + compiled->min_interval) &&
+	return compiled->min_interval > 0 && progress->consumed_at <= GetCurrentTimestamp() &&
+		   !rs_is_due(run, progress->consumed_at + compiled->min_interval) &&
 		   !rs_log_has_bulk(&search);
 }
 
 bool
-rs_take(RsRun *run)
+rs_consume_log(RsRun *run)
 {
 	Keys keys = {0};
 
@@ -339,7 +341,7 @@ rs_take(RsRun *run)
 		return false;
 	run->result.horizon = rs_log_horizon(run->scope.snapshot);
 	if (run->host != NULL && run->compiled->is_consistent)
-		take_consistently(run, &keys);
+		consume_consistently(run, &keys);
 	else
 	{
 		consume_and_write(run, &keys);
@@ -349,12 +351,12 @@ rs_take(RsRun *run)
 	}
 	/* A tick counts only if it needs all keys, since min_interval then replaces its rest. */
 	if (run->compiled->min_interval > 0 &&
-		(run->changes != NIL || keys.taken.wants_all || keys.tick_wants_all))
+		(run->changes != NIL || keys.consumed.wants_all || keys.tick_wants_all))
 	{
-		run->progress.taken_at = GetCurrentTimestamp();
+		run->progress.consumed_at = GetCurrentTimestamp();
 		run->progress.is_changed = true;
 	}
-	return run->has_taken;
+	return run->has_consumed;
 }
 
 void
