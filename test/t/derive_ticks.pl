@@ -1,4 +1,4 @@
-# Ticks and rests with real workers: no write starts them, and wait_for waits only for changes.
+# Ticks and cooldowns with real workers: no write starts them, and wait_for waits only for changes.
 use strict;
 use warnings;
 
@@ -102,7 +102,7 @@ for my $key ('gen_random_uuid()', 'now()')
 	ask(q{DROP TABLE lot; DROP VIEW draw; UPDATE player SET name = 'Ann'});
 }
 
-# ---------------------------------------------------------------------- rests
+# ---------------------------------------------------------------------- cooldowns
 
 ask(<<'SQL');
 CREATE TABLE item (id int PRIMARY KEY, price int);
@@ -114,32 +114,32 @@ SELECT ruststream.derive('offer', 'gross');
 SQL
 ask(q{CALL ruststream.wait_for('offer')});
 my $began = ask('UPDATE tax SET rate = 3 RETURNING clock_timestamp()');
-wait_for($node, "SELECT rest_until > '$began' FROM " . progress_of('offer'), 'a refresh for an untraced source begins a rest');
+wait_for($node, "SELECT cooldown_until > '$began' FROM " . progress_of('offer'), 'a refresh for an untraced source begins a cooldown');
 
-sub rest_long
+sub cool_down_long
 {
 	ask(q{BEGIN; SELECT ruststream_internal.stop_runs(ruststream_internal.follower('offer'));
-		UPDATE ruststream_internal.progress SET rest_until = clock_timestamp() + '1 day'; COMMIT});
+		UPDATE ruststream_internal.progress SET cooldown_until = clock_timestamp() + '1 day'; COMMIT});
 	return;
 }
 
-rest_long();
+cool_down_long();
 ask($_) for 'UPDATE tax SET rate = 4', 'INSERT INTO item VALUES (2, 100)';
-wait_for($node, 'TABLE offer ORDER BY id', 'traced changes go on during the rest', "1|30\n2|400");
+wait_for($node, 'TABLE offer ORDER BY id', 'traced changes go on during the cooldown', "1|30\n2|400");
 ask(q{CALL ruststream.wait_for('offer')});
-is(ask('TABLE offer ORDER BY id'), "1|40\n2|400", 'wait_for ends the rest');
-rest_long();
+is(ask('TABLE offer ORDER BY id'), "1|40\n2|400", 'wait_for ends the cooldown');
+cool_down_long();
 ask(q{UPDATE tax SET rate = 5; SELECT ruststream.refresh('offer')});
 wait_for($node, 'SELECT min(price) FROM offer', 'so does refresh', 50);
 
-# Each tick wants all keys, and that refresh rests.
+# Each tick wants all keys, and that refresh waits.
 ask(q{CREATE OR REPLACE VIEW gross AS SELECT id, price + (0 * random())::int AS price FROM item});
 ask(q{SELECT ruststream.derive('offer', 'gross', refresh_interval => '1 ms')});
 ask(q{CALL ruststream.wait_for('offer')});
-rest_long();
-wait_until($node, 'SELECT refresh_rests AND refresh_cause IS NOT NULL FROM ' . progress_of('offer'));
+cool_down_long();
+wait_until($node, 'SELECT refresh_cools_down AND refresh_cause IS NOT NULL FROM ' . progress_of('offer'));
 ask(q{CALL ruststream.wait_for('offer')});
-is(ask(q{SELECT rest_until > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a tick');
+is(ask(q{SELECT cooldown_until > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a tick');
 
 ask(q{SELECT ruststream.derive('offer', 'gross', refresh_interval => '1 ms', min_interval => '1 h')});
 $began = ask('SELECT clock_timestamp()');

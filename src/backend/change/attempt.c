@@ -73,11 +73,12 @@ rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error)
 		ReThrowError((ErrorData *) error);
 	if (has_given_way(tries, error))
 	{
-		/* Rest after repeated waits for a lock, so that the worker has time for other keys. */
-		int64 rest = Min(tries->waits, 10) * (int64) 10000;
+		/* Pause after repeated waits for a lock, so that the worker has time for other keys. */
+		int64 delay = Min(tries->waits, 10) * (int64) 10000;
 
 		tries->waits++;
-		return GetCurrentTimestamp() + (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ? rest : 0);
+		return GetCurrentTimestamp() +
+			   (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ? delay : 0);
 	}
 	tries->waits = 0;
 	tries->failures++;

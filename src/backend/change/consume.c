@@ -177,7 +177,7 @@ write_whole(RsRun *run, void *arg)
 		ReThrowError(error);
 	rs_note_time_of_all(run, rs_steady_now() - began);
 	if (consumed->wants_all && !consumed->is_urgent)
-		rs_rest_begin(run, rs_steady_now() - began);
+		rs_cooldown_begin(run, rs_steady_now() - began);
 	rs_end_postponement(run);
 	refresh->next_cause = InvalidFullTransactionId;
 	if (FullTransactionIdIsValid(refresh->cause))
@@ -306,9 +306,9 @@ consume_consistently(RsRun *run, Keys *keys)
 	rs_postpone(run, error);
 }
 
-/* Return true if the entries have to wait, for min_interval, a rest or after an error. */
+/* Return true if the entries have to wait, for min_interval, a cooldown or after an error. */
 static bool
-is_resting(RsRun *run)
+must_wait(RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
 	const RsRunProgress *progress = &run->progress;
@@ -318,7 +318,7 @@ is_resting(RsRun *run)
 	if (compiled->is_consistent && !rs_is_due(run, progress->retry_at))
 		return !rs_log_has_newer(&search, progress->failed_at) ||
 			   !rs_is_due(run, progress->failed_at + compiled->subscription->policy.retry_delay);
-	if (compiled->is_consistent && !rs_rest_is_over(run))
+	if (compiled->is_consistent && !rs_cooldown_is_over(run))
 		return true;
 	/* The clock may have gone back. */
 	return compiled->min_interval > 0 && progress->consumed_at <= GetCurrentTimestamp() &&
@@ -337,7 +337,7 @@ rs_consume_log(RsRun *run)
 	 */
 	if (!run->compiled->is_consistent && !FullTransactionIdIsValid(run->progress.refresh.cause))
 		rs_end_postponement(run);
-	if (is_resting(run))
+	if (must_wait(run))
 		return false;
 	run->result.horizon = rs_log_horizon(run->scope.snapshot);
 	if (run->host != NULL && run->compiled->is_consistent)
@@ -349,7 +349,7 @@ rs_consume_log(RsRun *run)
 		if (run->compiled->is_consistent || !FullTransactionIdIsValid(run->progress.refresh.cause))
 			rs_end_postponement(run);
 	}
-	/* A tick counts only if it needs all keys, since min_interval then replaces its rest. */
+	/* A tick counts only if it needs all keys, since min_interval then replaces its cooldown. */
 	if (run->compiled->min_interval > 0 &&
 		(run->changes != NIL || keys.consumed.wants_all || keys.tick_wants_all))
 	{

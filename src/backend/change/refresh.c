@@ -19,19 +19,20 @@
 
 #define FIRST_RANGE_ROWS 100
 
-/* A rest is this many times as long as the refresh before it. */
-#define REST_FACTOR 4
+/* A cooldown is this many times as long as the refresh before it. */
+#define COOLDOWN_FACTOR 4
 
 void
-rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_rest)
+rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down)
 {
 	RsRunProgress *progress = &run->progress;
 	bool has_begun = progress->refresh.position != NULL;
 	FullTransactionId *wanted =
 		has_begun ? &progress->refresh.next_cause : &progress->refresh.cause;
-	bool *rests = has_begun ? &progress->refresh.next_rests : &progress->refresh.rests;
+	bool *cools_down =
+		has_begun ? &progress->refresh.next_cools_down : &progress->refresh.cools_down;
 
-	*rests = may_rest && (*rests || !FullTransactionIdIsValid(*wanted));
+	*cools_down = may_cool_down && (*cools_down || !FullTransactionIdIsValid(*wanted));
 	if (!FullTransactionIdIsValid(progress->refresh.cause))
 		progress->refresh.since = GetCurrentTimestamp();
 	*wanted = rs_older_cause(*wanted, cause);
@@ -46,25 +47,25 @@ rs_refresh_end(RsRun *run)
 	RsRunProgress *progress = &run->progress;
 
 	progress->refresh = (RsRefresh){.cause = progress->refresh.next_cause,
-									.rests = progress->refresh.next_rests,
+									.cools_down = progress->refresh.next_cools_down,
 									.since = GetCurrentTimestamp()};
 	progress->is_changed = true;
 	run->compiled->range_rows = run->compiled->shortest_range = 0;
 }
 
 void
-rs_rest_begin(RsRun *run, int64 duration)
+rs_cooldown_begin(RsRun *run, int64 duration)
 {
-	run->progress.rest_until = GetCurrentTimestamp() + REST_FACTOR * duration;
+	run->progress.cooldown_until = GetCurrentTimestamp() + COOLDOWN_FACTOR * duration;
 	run->progress.is_changed = true;
 }
 
 bool
-rs_rest_is_over(RsRun *run)
+rs_cooldown_is_over(RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
 
-	return compiled->min_interval > 0 || rs_is_due(run, run->progress.rest_until) ||
+	return compiled->min_interval > 0 || rs_is_due(run, run->progress.cooldown_until) ||
 		   run->host->is_awaited || rs_is_awaited(compiled->subscription->id);
 }
 
@@ -200,8 +201,8 @@ advance(RsRun *run, const Step *step, int64 duration)
 		/* Ranges list no keys, so they may have written keys that still count as failed. */
 		if (OidIsValid(compiled->target))
 			rs_waiting_hasten(run);
-		if (refresh->rests)
-			rs_rest_begin(run, refresh->duration);
+		if (refresh->cools_down)
+			rs_cooldown_begin(run, refresh->duration);
 		rs_refresh_end(run);
 		return;
 	}
@@ -223,7 +224,7 @@ rs_refresh_is_due(RsRun *run)
 	const RsRefresh *refresh = &run->progress.refresh;
 
 	return FullTransactionIdIsValid(refresh->cause) && rs_is_due(run, run->progress.retry_at) &&
-		   (!refresh->rests || refresh->position != NULL || rs_rest_is_over(run));
+		   (!refresh->cools_down || refresh->position != NULL || rs_cooldown_is_over(run));
 }
 
 void

@@ -112,8 +112,8 @@ typedef struct RsRefresh
 {
 	FullTransactionId cause; /* invalid: no refresh is wanted */
 	FullTransactionId next_cause;
-	bool rests;
-	bool next_rests;
+	bool cools_down;
+	bool next_cools_down;
 	TimestampTz since;
 	int column;
 	char *position; /* NULL: it has not begun */
@@ -139,7 +139,7 @@ typedef struct RsRunProgress
 	int64 handled;
 	TimestampTz added_since;
 	RsRefresh refresh;
-	TimestampTz rest_until;
+	TimestampTz cooldown_until;
 	int failures;
 	int waits;
 	TimestampTz failed_at;
@@ -367,15 +367,16 @@ extern void rs_refresh_range(RsRun *run);
 extern void rs_catch_up(RsRun *run);
 
 /* Ask for a refresh.  If one has begun, the new one follows it. */
-extern void rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_rest);
+extern void rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down);
 extern void rs_refresh_end(RsRun *run);
 
 /*
  * Untraced sources and ticks could keep a worker refreshing all the time.  So after such a refresh
- * of this duration, the next one rests.  min_interval replaces that, and wait_for ends it.
+ * of this duration, the next one waits for a cooldown.  min_interval replaces that, and wait_for
+ * ends it.
  */
-extern void rs_rest_begin(RsRun *run, int64 duration);
-extern bool rs_rest_is_over(RsRun *run);
+extern void rs_cooldown_begin(RsRun *run, int64 duration);
+extern bool rs_cooldown_is_over(RsRun *run);
 
 /* ------------------------------------------------------------------ tick.c */
 
@@ -509,7 +510,7 @@ typedef struct RsConsumed
 	int64 entries;
 	bool wants_all; /* an entry asks for a refresh, or changes a source that is not traced */
 	bool has_gap;   /* the entries' rows may not be all that has changed */
-	bool is_urgent; /* that refresh must not rest */
+	bool is_urgent; /* that refresh must not wait for a cooldown */
 	FullTransactionId cause;
 	TimestampTz oldest;
 } RsConsumed;

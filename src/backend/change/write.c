@@ -23,8 +23,10 @@
 /* Smaller sources say nothing about the time that they will take when they have grown. */
 #define FEWEST_MEASURED_PAGES 20
 
-/* If the view itself violates a unique index, write_swaps rests this many times its duration. */
-#define SWAP_REST_FACTOR 20
+/*
+ * If the view itself violates a unique index, write_swaps pauses for this many times its duration.
+ */
+#define SWAP_COOLDOWN_FACTOR 20
 
 /* --------------------------------------------------------------------- pace */
 
@@ -213,7 +215,8 @@ write_swaps(RsRun *run, FullTransactionId cause, ErrorData *error)
 	rs_scope_advance(&run->scope);
 	if (try_write(&(Write){.run = run}, cause) != NULL)
 	{
-		compiled->swap_at = GetCurrentTimestamp() + SWAP_REST_FACTOR * (rs_steady_now() - began);
+		compiled->swap_at =
+			GetCurrentTimestamp() + SWAP_COOLDOWN_FACTOR * (rs_steady_now() - began);
 		return error;
 	}
 	rs_scope_advance(&run->scope);

@@ -5,7 +5,7 @@
 /*
  * How often the work of each subscription has failed or given way in a row.  "failure" is a sentence about the key that
  * has failed most often.  is_stopped is true if work fails that cannot be split, so that no key gets past it.
- * is_resting is true if keys have failed, and no work has been due for a minute.  last_tick_at is the time of the
+ * is_in_backoff is true if keys have failed, and no work has been due for a minute.  last_tick_at is the time of the
  * last periodic refresh.
  */
 CREATE OR REPLACE VIEW ruststream_internal.retry_state WITH (security_barrier) AS
@@ -23,7 +23,7 @@ SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
 			(SELECT o.due FROM unnest('{live, split, bulk, failed}'::text[]) AS l, LATERAL (
 				SELECT w.due FROM ruststream_internal.waiting AS w
 				WHERE w.subscription_id = v.id AND w.lane = l ORDER BY w.due LIMIT 1) AS o)) AS d (at)
-		WHERE d.at < clock_timestamp() - interval '1 min') AS is_resting,
+		WHERE d.at < clock_timestamp() - interval '1 min') AS is_in_backoff,
 	(SELECT nullif(p.ticked_at, '2000-01-01 UTC') FROM ruststream_internal.derived AS d
 		WHERE d.subscription_id = v.id AND d.clock_cost IS NOT NULL) AS last_tick_at
 FROM ruststream_internal.visible_subscription AS v

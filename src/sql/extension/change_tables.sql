@@ -119,9 +119,9 @@ CREATE TABLE ruststream_internal.progress (
 	added_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	refresh_cause xid8, -- NULL: no refresh is wanted
 	next_cause xid8, -- that of a refresh that begins when this one has ended
-	refresh_rests boolean NOT NULL DEFAULT false, -- only untraced sources and ticks have asked for it
-	next_rests boolean NOT NULL DEFAULT false,
-	rest_until timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- such a refresh does not begin before
+	refresh_cools_down boolean NOT NULL DEFAULT false, -- only untraced sources and ticks have asked for it
+	next_cools_down boolean NOT NULL DEFAULT false,
+	cooldown_until timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- such a refresh does not begin before
 	refresh_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	refresh_column integer NOT NULL DEFAULT 0, -- the column of the key whose values the ranges divide
 	refresh_position text, -- the end of the last range; NULL: the refresh has not begun

@@ -37,7 +37,7 @@ CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
 retry_state AS MATERIALIZED (
-	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_resting, o.last_tick_at
+	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_in_backoff, o.last_tick_at
 	FROM ruststream_internal.retry_state AS o)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
@@ -99,7 +99,7 @@ FROM ruststream_internal.visible_subscription AS s
 			-- A standby, and a server that has not preloaded the library, cannot see the workers.
 			WHEN (s.is_claimed OR n.no_workers = 'plain' AND s.workers > 0)
 				AND n.no_workers IS DISTINCT FROM 'not_preloaded' AND NOT pg_is_in_recovery()
-				AND d.oldest > '1 min' AND b.is_resting IS NOT TRUE AND w.running = 0
+				AND d.oldest > '1 min' AND b.is_in_backoff IS NOT TRUE AND w.running = 0
 				AND coalesce(c.served_at, '-infinity') < clock_timestamp() - interval '1 min'
 			THEN ARRAY['unserved', 'tasks are due, but no worker has asked for them for a minute: start '
 				|| CASE WHEN s.is_claimed THEN 'a worker that calls ruststream.claim'

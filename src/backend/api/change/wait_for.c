@@ -81,7 +81,7 @@ refuse_without_workers(const char *name)
 					rs_preloaded() ? "Turn it on" : "Add it and restart the server"));
 }
 
-/* End the rests of a subscription from the next commit on.  0 stands for none. */
+/* End the cooldowns of a subscription from the next commit on.  0 stands for none. */
 static void
 await(int32 *current, int32 subscription)
 {

@@ -35,8 +35,8 @@
 #include "utils/timestamp.h"
 
 /* After an error, a fill waits this many times as long as the last one took. */
-#define FILL_REST_FACTOR 4
-#define FAILED_FILL_REST USECS_PER_MINUTE
+#define FILL_COOLDOWN_FACTOR 4
+#define FAILED_FILL_COOLDOWN USECS_PER_MINUTE
 
 /* -------------------------------------------------------------- signed rows */
 
@@ -241,8 +241,8 @@ fill(RsRun *run, RsPartials *partials)
 	TimestampTz began = rs_steady_now();
 	bool is_filled = attempt(run, fill_all, partials) == NULL;
 
-	progress->fill_at = GetCurrentTimestamp() + FILL_REST_FACTOR * (rs_steady_now() - began) +
-						(is_filled ? 0 : FAILED_FILL_REST);
+	progress->fill_at = GetCurrentTimestamp() + FILL_COOLDOWN_FACTOR * (rs_steady_now() - began) +
+						(is_filled ? 0 : FAILED_FILL_COOLDOWN);
 	progress->is_changed = true;
 	if (!is_filled)
 		return;
