@@ -366,7 +366,7 @@ sub round_with_crash
 	return $wrong || differences();
 }
 
-# Runs have to give way to locks on their results, and to transactions that do runs themselves.
+# Runs have to back off from locks on their results, and to transactions that do runs themselves.
 sub round_with_locks
 {
 	my @tables = qw(by_set by_key by_view rollup);

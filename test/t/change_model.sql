@@ -23,7 +23,7 @@ INSERT INTO film_category SELECT film_id, film_id % 15 + 1 FROM film;
 CREATE TABLE by_set (film_id int PRIMARY KEY, document text);
 CREATE TABLE by_key (LIKE by_set INCLUDING ALL);
 
--- While the test holds the lock with this name, the first run that gets here stalls.  It must not give way.
+-- While the test holds the lock with this name, the first run that gets here stalls.  It must not back off.
 CREATE FUNCTION stall(name text) RETURNS void LANGUAGE sql SET lock_timeout = 0
 AS 'SELECT pg_advisory_xact_lock_shared(hashtext(name)) WHERE pg_try_advisory_xact_lock(hashtext(name), 0)';
 

@@ -1,5 +1,5 @@
 # Transfer money between accounts whose balances sum to zero, and read the derived tables meanwhile.  A table with
-# "consistent" never shows another sum, whether transactions are large, workers are killed, runs give way, or it is
+# "consistent" never shows another sum, whether transactions are large, workers are killed, runs back off, or it is
 # refreshed.  The other tables split the same work in various ways.  All must equal their views after each round.
 #
 # MODEL_SEED repeats the statements of an earlier run, but their timing varies.  MODEL_ROUNDS sets the number of rounds.

@@ -36,7 +36,7 @@ SQL
 
 sub keys_done { return "SELECT count(DISTINCT id) FROM call, unnest(ids) AS id WHERE name = '$_[0]'"; }
 
-# A function that calls $gate waits while this session holds the advisory lock.  Its run does not give way there.
+# A function that calls $gate waits while this session holds the advisory lock.  Its run does not back off there.
 ask("CREATE FUNCTION gate() RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pg_advisory_xact_lock_shared(1)'");
 my $gate = 'PERFORM public.gate()';
 my $at_gate = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
@@ -177,7 +177,7 @@ wait_until($node, "SELECT broken IS NOT NULL FROM ruststream_internal.counters()
 ask('ALTER TABLE fixed RENAME other TO id');
 is(error_of("CALL ruststream.wait_for('fixed', $patience)"), 'no error', 'wait_for does not fail for a cause that has been fixed');
 
-# ------------------------------------------------------------------------- giving way
+# ------------------------------------------------------------------------- backing off
 
 ask(<<"SQL");
 CREATE TABLE audit (id int);
@@ -193,7 +193,7 @@ CREATE VIEW derived_view AS TABLE derived;
 SELECT ruststream.derive('derived_copy', 'derived_view', '{id}')
 SQL
 
-# The application never looks for a deadlock here.  So a run that does not give way finds it, and the log shows that.
+# The application never looks for a deadlock here.  So a run that does not back off finds it, and the log shows that.
 my $application = $node->open_session('postgres');
 $application->do("SET deadlock_timeout = '1 h'");
 
@@ -221,7 +221,7 @@ for my $case ([ 'on_change', 'counted', 'counted' ], [ 'derive', 'derived', 'der
 		open_gate();
 		$application->pg_result;
 		catch_up($name);
-		unlike(slurp_file($node->logfile, $offset), qr/detected deadlock/, "$kind: a run gives way to $conflict->[0]");
+		unlike(slurp_file($node->logfile, $offset), qr/detected deadlock/, "$kind: a run backs off from $conflict->[0]");
 		is(ask($outcome), '2|0', "$kind: it is repeated, and that is no failure");
 	}
 

@@ -55,7 +55,7 @@ rs_is_conflict(const ErrorData *error)
 
 /* Return true if an error only means that the run has met other work. */
 static bool
-has_given_way(const RsTries *tries, const ErrorData *error)
+should_back_off(const RsTries *tries, const ErrorData *error)
 {
 	bool is_transient = error->sqlerrcode == ERRCODE_T_R_SERIALIZATION_FAILURE ||
 						error->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED;
@@ -71,7 +71,7 @@ rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error)
 
 	if (run->host == NULL)
 		ReThrowError((ErrorData *) error);
-	if (has_given_way(tries, error))
+	if (should_back_off(tries, error))
 	{
 		/* Pause after repeated waits for a lock, so that the worker has time for other keys. */
 		int64 delay = Min(tries->waits, 10) * (int64) 10000;

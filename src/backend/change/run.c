@@ -128,7 +128,7 @@ begin_pace(RsRun *run)
 }
 
 void
-rs_give_way(void)
+rs_limit_lock_waits(void)
 {
 	char milliseconds[16];
 
@@ -186,7 +186,7 @@ rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 	rs_scope_begin(&run.scope);
 	rs_use_settings(compiled->settings);
 	if (host != NULL)
-		rs_give_way();
+		rs_limit_lock_waits();
 	rs_is_running = true;
 	PG_TRY();
 	{

@@ -351,9 +351,9 @@ extern RsRunResult rs_run_once(RsCompiled *compiled, const RsRunHost *host);
 extern bool rs_is_running;
 
 /* Wait for a lock at most a tenth of deadlock_timeout, until the nest level of settings ends. */
-extern void rs_give_way(void);
+extern void rs_limit_lock_waits(void);
 
-/* Count in the progress that a whole run has given way.  The next run resets the count. */
+/* Count in the progress that a whole run has backed off.  The next run resets the count. */
 extern void rs_count_wait(int32 subscription);
 
 /* consume.c and refresh.c.  The first two return false if there is nothing to do. */
@@ -411,12 +411,12 @@ typedef struct RsTries
 	FullTransactionId cause;
 	TimestampTz since; /* the time of their oldest change, for ruststream.status */
 	int failures;
-	int waits; /* how often their runs have given way */
+	int waits; /* how often their runs have backed off */
 } RsTries;
 
 /*
  * Count an error in "tries", and return the time of the next attempt.  If it is a failure, record
- * it under this id.  Otherwise the run has only given way.
+ * it under this id.  Otherwise the run has only backed off.
  */
 extern TimestampTz rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error);
 

@@ -202,7 +202,7 @@ take_with_runs(RsEngine *engine, RsSubscription *subscription)
 	{
 		int nest_level = NewGUCNestLevel();
 
-		rs_give_way();
+		rs_limit_lock_waits();
 		engine->compiled = rs_compile(subscription, engine->generation);
 		AtEOXact_GUC(false, nest_level);
 	}

@@ -3,8 +3,8 @@
  */
 
 /*
- * How often the work of each subscription has failed or given way in a row.  "failure" is a sentence about the key that
- * has failed most often.  is_stopped is true if work fails that cannot be split, so that no key gets past it.
+ * How often the work of each subscription has failed or backed off in a row.  "failure" is a sentence about the key
+ * that has failed most often.  is_stopped is true if work fails that cannot be split, so that no key gets past it.
  * is_in_backoff is true if keys have failed, and no work has been due for a minute.  last_tick_at is the time of the
  * last periodic refresh.
  */

@@ -78,7 +78,7 @@ CREATE INDEX change_order ON ruststream_internal.change (subscription_id, is_bul
  *
  *	live	the keys of small changes
  *	bulk	those of large changes, backfills and refreshes
- *	split	the halves of a run that has failed or given way.  The rows of one half have the same "due"
+ *	split	the halves of a run that has failed or backed off.  The rows of one half have the same "due"
  *	failed	single keys that wait for their next attempt
  *
  * With a source, a row is no key, but a changed row whose key_query has failed, or without vals a whole table.
@@ -86,11 +86,11 @@ CREATE INDEX change_order ON ruststream_internal.change (subscription_id, is_bul
 CREATE TABLE ruststream_internal.waiting (
 	subscription_id integer NOT NULL,
 	lane text COLLATE "C" NOT NULL,
-	due timestamptz NOT NULL, -- the order; only a row that has failed or given way waits for this time
+	due timestamptz NOT NULL, -- the order; only a row that has failed or backed off waits for this time
 	hash integer NOT NULL, -- equal keys have equal hashes, but only in one database
 	cause xid8 NOT NULL,
 	failures integer NOT NULL DEFAULT 0,
-	waits integer NOT NULL DEFAULT 0, -- how often in a row its run has given way
+	waits integer NOT NULL DEFAULT 0, -- how often in a row its run has backed off
 	source_id integer,
 	part regclass,
 	vals text[], -- by columns

@@ -84,7 +84,7 @@ FROM ruststream_internal.visible_subscription AS s
 				ARRAY['broken',
 					CASE WHEN s.is_member THEN coalesce(d.problem, c.broken) ELSE 'its owner can see the reason' END]
 			WHEN b.waits >= 3 THEN
-				ARRAY['locked', 'its runs keep giving way to another session that holds a lock (see pg_locks)']
+				ARRAY['locked', 'its runs keep backing off from another session that holds a lock (see pg_locks)']
 			WHEN b.is_stopped THEN
 				ARRAY['failing', 'a run that cannot be split has failed, so the result stays as it was '
 					|| '(fix what last_error says, then resume)']

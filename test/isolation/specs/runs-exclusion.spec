@@ -38,7 +38,7 @@ step verdict { UPDATE review SET verdict = 'new verdict'; }
 step release { DO $$ BEGIN PERFORM pg_advisory_unlock(1); END $$; }
 
 session first
-# A run gives way after a tenth of this.
+# A run backs off after a tenth of this.
 setup { SET deadlock_timeout = '1 h'; }
 step first { CALL ruststream.drain('index_film'); }
 step result { TABLE document; }
