@@ -20,9 +20,9 @@ CREATE INDEX ON visit (at);
 INSERT INTO account VALUES (1, 'Zoé', NULL, '2000-01-01');
 
 --
--- What a tick costs.
+-- What a periodic refresh costs.
 --
-CREATE FUNCTION tick_of(query text) RETURNS text LANGUAGE plpgsql SET client_min_messages = error AS $$
+CREATE FUNCTION periodic_refresh_of(query text) RETURNS text LANGUAGE plpgsql SET client_min_messages = error AS $$
 DECLARE
 	answer text;
 BEGIN
@@ -32,25 +32,25 @@ BEGIN
 	answer := (SELECT concat_ws(' | ', cost, missing_index, note) FROM ruststream.sources WHERE subscription = 't' AND source IS NULL);
 	DROP TABLE t;
 	DROP VIEW v;
-	RETURN coalesce(answer, 'no ticks');
+	RETURN coalesce(answer, 'no periodic refreshes');
 END $$;
-SELECT tick_of($$SELECT account AS id, count(*) FROM visit WHERE at > now() - interval '7 days' GROUP BY 1$$);
-SELECT tick_of($$SELECT account AS id, count(*) FROM visit WHERE 'now'::text::date - 7 <= at AND at <> (SELECT localtimestamp) GROUP BY 1$$);
-SELECT tick_of($$SELECT account AS id FROM visit GROUP BY 1 HAVING max(at) < current_timestamp - interval '1 year'$$);
-SELECT tick_of($$SELECT id FROM account WHERE ends > now()$$);
-SELECT tick_of($$SELECT account AS id FROM visit WHERE at + interval '1 month' > now() GROUP BY 1$$);
-SELECT tick_of($$SELECT account AS id FROM visit WHERE now() - at < interval '1 day' GROUP BY 1$$);
-SELECT tick_of($$SELECT DISTINCT id FROM account LEFT JOIN visit ON account = id WHERE coalesce(at, '2030-01-01') > now()$$);
-SELECT tick_of($$SELECT id FROM account WHERE greatest(coalesce(ends, born), born) > now()$$);
-SELECT tick_of($$SELECT id, age(born) FROM account$$);
-SELECT tick_of($$SELECT id, now() AS refreshed_at FROM account$$);
-SELECT tick_of($$SELECT id, unaccent(name), ends AT TIME ZONE current_setting('timezone') FROM account$$);
+SELECT periodic_refresh_of($$SELECT account AS id, count(*) FROM visit WHERE at > now() - interval '7 days' GROUP BY 1$$);
+SELECT periodic_refresh_of($$SELECT account AS id, count(*) FROM visit WHERE 'now'::text::date - 7 <= at AND at <> (SELECT localtimestamp) GROUP BY 1$$);
+SELECT periodic_refresh_of($$SELECT account AS id FROM visit GROUP BY 1 HAVING max(at) < current_timestamp - interval '1 year'$$);
+SELECT periodic_refresh_of($$SELECT id FROM account WHERE ends > now()$$);
+SELECT periodic_refresh_of($$SELECT account AS id FROM visit WHERE at + interval '1 month' > now() GROUP BY 1$$);
+SELECT periodic_refresh_of($$SELECT account AS id FROM visit WHERE now() - at < interval '1 day' GROUP BY 1$$);
+SELECT periodic_refresh_of($$SELECT DISTINCT id FROM account LEFT JOIN visit ON account = id WHERE coalesce(at, '2030-01-01') > now()$$);
+SELECT periodic_refresh_of($$SELECT id FROM account WHERE greatest(coalesce(ends, born), born) > now()$$);
+SELECT periodic_refresh_of($$SELECT id, age(born) FROM account$$);
+SELECT periodic_refresh_of($$SELECT id, now() AS refreshed_at FROM account$$);
+SELECT periodic_refresh_of($$SELECT id, unaccent(name), ends AT TIME ZONE current_setting('timezone') FROM account$$);
 CREATE VIEW recent AS SELECT account AS id, count(*) FROM visit WHERE at > now() - interval '7 days' GROUP BY 1;
 SELECT ruststream.derive('t', 'recent', key => '{id}', consistent => true, workers => 0);
 SELECT ruststream.derive('t', 'recent', key => '{id}', refresh_interval => '0');
 
 --
--- A row leaves its window without a write.  verify does not blame it, and a tick without work writes nothing.
+-- A row leaves its window without a write.  verify does not blame it, and a periodic refresh without work writes nothing.
 --
 CREATE VIEW coming AS SELECT account AS id, count(*) FROM visit WHERE at >= now() GROUP BY 1;
 SELECT ruststream.derive('visits', 'coming', key => '{id}', refresh_interval => '1 ms', workers => 0);
@@ -60,15 +60,15 @@ SELECT ruststream.run_pending('visits');
 TABLE visits ORDER BY id;
 COMMIT;
 SELECT * FROM ruststream.verify('visits');
-CREATE PROCEDURE await_tick(name text) LANGUAGE plpgsql AS $$
+CREATE PROCEDURE await_periodic_refresh(name text) LANGUAGE plpgsql AS $$
 BEGIN
-	PERFORM pg_sleep_until(now() + '1 ms'); -- the next tick is due
+	PERFORM pg_sleep_until(now() + '1 ms'); -- the next periodic refresh is due
 	COMMIT;
 	RAISE NOTICE 'keys: %', ruststream.run_pending(name);
 END $$;
-CALL await_tick('visits');
+CALL await_periodic_refresh('visits');
 TABLE visits ORDER BY id;
-CALL await_tick('visits');
+CALL await_periodic_refresh('visits');
 SELECT * FROM ruststream.verify('visits');
 DROP TABLE visits;
 
@@ -81,13 +81,13 @@ CREATE FUNCTION rate() RETURNS int LANGUAGE sql STABLE AS 'SELECT value FROM rs_
 CREATE VIEW priced AS SELECT id, id * rate() AS price FROM account;
 SELECT ruststream.derive('price', 'priced', key => '{id}', workers => 0);
 SELECT ruststream.derive('price', 'priced', key => '{id}', refresh_interval => '1 ms', workers => 0);
-CALL await_tick('price');
+CALL await_periodic_refresh('price');
 UPDATE rate SET value = 3;
 SELECT * FROM ruststream.verify('price');
-CALL await_tick('price');
+CALL await_periodic_refresh('price');
 TABLE price;
 SELECT substring(d FROM 'refresh_interval => [^,]*') FROM ruststream.definitions() AS d WHERE d LIKE '%priced%';
--- The next tick is due whenever one has ended, but a drain returns.
+-- The next periodic refresh is due whenever one has ended, but a drain returns.
 CREATE OR REPLACE FUNCTION rate() RETURNS int LANGUAGE sql STABLE AS 'SELECT 4 FROM pg_sleep(0.002)';
 CALL ruststream.drain('price');
 TABLE price;
@@ -97,9 +97,9 @@ DROP TABLE price;
 CREATE VIEW owned AS SELECT c.relname::text COLLATE "C", a.id FROM pg_class AS c LEFT JOIN account AS a ON a.name = c.relname
 	WHERE c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = 'rs_clock') AND c.relname LIKE 'ra%';
 SELECT ruststream.derive('listing', 'owned', key => '{relname}', refresh_interval => '1 ms', workers => 0);
-CALL await_tick('listing');
+CALL await_periodic_refresh('listing');
 CREATE TABLE rain ();
-CALL await_tick('listing');
+CALL await_periodic_refresh('listing');
 SELECT relname FROM listing ORDER BY 1;
 DROP TABLE listing;
 
@@ -114,7 +114,7 @@ CREATE FUNCTION is_adult(born date) RETURNS boolean IMMUTABLE RETURN born < curr
 CREATE VIEW lying AS SELECT id, is_over(ends), is_adult(born) FROM account;
 SELECT ruststream.derive('lie', 'lying', key => '{id}', refresh_interval => '1 h', workers => 0);
 CREATE FUNCTION is_before(at timestamptz, bound timestamptz DEFAULT now()) RETURNS boolean IMMUTABLE RETURN at < bound;
-SELECT tick_of('SELECT id, is_before(ends) FROM account');
+SELECT periodic_refresh_of('SELECT id, is_before(ends) FROM account');
 
 \c - :me
 SET client_min_messages = warning;

@@ -160,7 +160,7 @@ UPDATE sale SET amount = 4 WHERE id = 6;
 SELECT outcome();
 TABLE state;
 
--- A dropped view has no sources, and no ticks.
+-- A dropped view has no sources, and no periodic refreshes.
 BEGIN;
 DROP MATERIALIZED VIEW total;
 CREATE MATERIALIZED VIEW total AS SELECT id, current_date FROM sale;

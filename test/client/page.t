@@ -235,14 +235,14 @@ if (has_extension())
 	$browser->click(button('verify'));
 	shows('[data-key=Verify]', qr/No key differs/, '.. as verify confirms');
 
-	unlike($browser->value(q{document.querySelector('.figures').innerText}), qr/tick/, 'a view without the clock has no ticks');
+	unlike($browser->value(q{document.querySelector('.figures').innerText}), qr/periodic/, 'a view without the clock has no periodic refreshes');
 	app(q{CREATE MATERIALIZED VIEW recent AS SELECT id FROM "<b>sale" WHERE now() > '2020-01-01'},
 		q{SELECT ruststream.derive('recent', workers => 0)}, q{CALL ruststream.drain('recent')});
 	$browser->go("$place#");
-	shows('.row[href="#recent"]', qr/last tick (just now|\d+ \w+ ago)/, 'the overview shows the last tick');
+	shows('.row[href="#recent"]', qr/last periodic refresh (just now|\d+ \w+ ago)/, 'the overview shows the last periodic refresh');
 	ok($browser->wait_for("/the clock: source/.test($graph)"), '.. and the clock as a source');
 	$browser->click('.row[href="#recent"]');
-	shows('.figures', qr/last tick\s+(just now|\d+ \w+ ago)/, '.. and so does the page of the subscription');
+	shows('.figures', qr/last periodic refresh\s+(just now|\d+ \w+ ago)/, '.. and so does the page of the subscription');
 	$browser->click(button('verify'));
 	shows('[data-key=Verify]', qr/No key differs/, '.. which can verify a materialized view');
 }

@@ -278,15 +278,15 @@ if (has_extension())
 	becomes($waiting, 0, '.. and its statement');
 	$locker->close;
 
-	my $tick = sub { return ((ask('GET', "${place}metrics"))[1] =~ /^ruststream_last_tick_timestamp_seconds\{.*\} (\S+)$/mg) };
+	my $periodic_refresh = sub { return ((ask('GET', "${place}metrics"))[1] =~ /^ruststream_last_periodic_refresh_timestamp_seconds\{.*\} (\S+)$/mg) };
 	my $define = sub { app("CREATE OR REPLACE VIEW parts AS SELECT * FROM part $_[0]", q{SELECT ruststream.derive('copy', 'parts', '{id}')}) };
 	($child, $place) = serve({}, 'app');
 	$define->(q{WHERE now() > '2020-01-01'});
-	is_deeply([ $tick->() ], [], 'the metrics have no tick before the first one');
+	is_deeply([ $periodic_refresh->() ], [], 'the metrics have no periodic refresh before the first one');
 	app(q{SET ruststream.clock = '2030-01-01 UTC'}, q{SELECT ruststream.run_pending('copy')});
-	is_deeply([ map { $_ + 0 } $tick->() ], [1893456000], '.. then the time of the last one');
+	is_deeply([ map { $_ + 0 } $periodic_refresh->() ], [1893456000], '.. then the time of the last one');
 	$define->('');
-	is_deeply([ $tick->() ], [], '.. and none after the view has given up the clock');
+	is_deeply([ $periodic_refresh->() ], [], '.. and none after the view has given up the clock');
 	stop($child);
 	app('DROP TABLE copy', 'DROP TABLE part CASCADE');
 }

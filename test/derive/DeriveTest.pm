@@ -7,7 +7,7 @@ use warnings;
 use Exporter 'import';
 use RuststreamTest;
 
-our @EXPORT = qw(start_server run ask clock_with_tick clock_without_tick differences);
+our @EXPORT = qw(start_server run ask clock_with_periodic_refresh clock_without_periodic_refresh differences);
 
 my $app;
 
@@ -19,8 +19,8 @@ sub start_server
 	$node->safe_psql('postgres', <<'SQL');
 CREATE ROLE app LOGIN;
 CREATE SCHEMA AUTHORIZATION app;
-CREATE PROCEDURE public.pretend_last_tick(at timestamptz) LANGUAGE sql SECURITY DEFINER
-	AS 'UPDATE ruststream_internal.progress SET ticked_at = at';
+CREATE PROCEDURE public.pretend_last_periodic_refresh(at timestamptz) LANGUAGE sql SECURITY DEFINER
+	AS 'UPDATE ruststream_internal.progress SET periodic_at = at';
 SQL
 	$app = $node->open_session('postgres', 'app');
 	run('SET client_min_messages = warning');
@@ -40,10 +40,10 @@ sub run
 
 sub ask { return RuststreamNode::lines_of($app, @_); }
 
-# Return statements that set the clock of the session to a literal, so that a tick is due, or none.  A real run can have
-# an older clock than the last tick, because its transaction began before that tick.
-sub clock_with_tick { return ("SET ruststream.clock = $_[0]", "CALL pretend_last_tick(timestamptz $_[0] - interval '1 year')"); }
-sub clock_without_tick { return ("SET ruststream.clock = $_[0]", "CALL pretend_last_tick($_[0])"); }
+# Return statements that set the clock of the session to a literal, so that a periodic refresh is due, or none.  A real run can have
+# an older clock than the last periodic refresh, because its transaction began before that periodic refresh.
+sub clock_with_periodic_refresh { return ("SET ruststream.clock = $_[0]", "CALL pretend_last_periodic_refresh(timestamptz $_[0] - interval '1 year')"); }
+sub clock_without_periodic_refresh { return ("SET ruststream.clock = $_[0]", "CALL pretend_last_periodic_refresh($_[0])"); }
 
 # Return a query for the rows in which a target differs from its view.
 sub differences

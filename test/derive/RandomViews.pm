@@ -106,7 +106,7 @@ my %values = (
 my ($names, $budget, @nested);
 # Whether it may have windows and buckets of time, and the time that each alias offers.
 my ($has_windows, $has_buckets, %time_of);
-# The number of windows that it may still add.  One that cannot be traced makes each tick refresh all keys.
+# The number of windows that it may still add.  One that cannot be traced makes each periodic refresh recompute all keys.
 my $windows;
 # The CTEs that the current query may read.
 our @ctes;

@@ -18,7 +18,7 @@ CREATE INDEX ON ride (began_at);
 CREATE INDEX ON meter (day);
 
 -- 1. Sliding windows in joined subqueries. Infer (bike_id) from the primary key, through joins to grouped columns.
--- A tick refreshes the bikes whose rides crossed a bound. The bound of the month goes back at the end of March.
+-- A periodic refresh recomputes the bikes whose rides crossed a bound. The bound of the month goes back at the end of March.
 CREATE VIEW bike_demand AS
     SELECT b.bike_id, coalesce(w.rides, 0) AS this_week, coalesce(m.rides, 0) AS this_month
     FROM bike b
@@ -26,11 +26,11 @@ CREATE VIEW bike_demand AS
     LEFT JOIN (SELECT bike_id, count(*) AS rides FROM ride WHERE began_at > now() - interval '1 month' GROUP BY 1) m USING (bike_id);
 
 -- 2. One row over a window. Needs no key. Each write reads the whole window, so advise min_interval.
--- A tick does nothing unless a ride crossed the bound.
+-- A periodic refresh does nothing unless a ride crossed the bound.
 CREATE VIEW fortnight_total AS
     SELECT count(DISTINCT rider_id) AS riders, sum(fare) AS fares FROM ride WHERE began_at > now() - interval '14 days';
 
--- 3. Windows of whole days in FILTER, with = and BETWEEN. Infer (bike_id). Ticks do nothing until midnight,
+-- 3. Windows of whole days in FILTER, with = and BETWEEN. Infer (bike_id). Periodic refreshes do nothing until midnight,
 -- and then refresh the bikes with a reading at a bound.
 CREATE VIEW bike_distance AS
     SELECT bike_id, sum(km) FILTER (WHERE day = current_date - 1) AS yesterday,
@@ -38,7 +38,7 @@ CREATE VIEW bike_distance AS
     FROM meter GROUP BY bike_id;
 
 -- 4. Periods from VALUES, a window in CASE, and a total whose key is NULL. Ask for the key (depot_id, period).
--- Keep the rows with NULL. Ticks as in 3. Each reading also recomputes the total.
+-- Keep the rows with NULL. Periodic refreshes as in 3. Each reading also recomputes the total.
 CREATE VIEW depot_distance AS
     SELECT b.depot_id, p.period, sum(m.km) AS km
     FROM meter m JOIN bike b USING (bike_id), (VALUES ('lately'), ('ever')) p (period)
@@ -48,19 +48,19 @@ CREATE VIEW depot_distance AS
     SELECT NULL, 'lately', sum(km) FROM meter WHERE day >= current_date - 10;
 
 -- 5. The last complete hour, without an aggregate. Infer (ride_id) through joins to primary keys.
--- One tick per hour has work.
+-- One periodic refresh per hour has work.
 CREATE VIEW previous_hour AS
     SELECT r.ride_id, r.fare, d.town
     FROM ride r JOIN bike b USING (bike_id) LEFT JOIN depot d USING (depot_id)
     WHERE r.began_at >= date_trunc('hour', now()) - interval '1 hour' AND r.began_at < date_trunc('hour', now());
 
 -- 6. Rows enter with age, below an OR, and the key comes from unnest. Infer (feature).
--- A tick refreshes the features of the bikes that crossed the bound.
+-- A periodic refresh recomputes the features of the bikes that crossed the bound.
 CREATE VIEW feature_count AS
     SELECT unnest(features) AS feature, count(*) AS bikes FROM bike
     WHERE is_checked OR bought_at < now() - interval '3 days' GROUP BY 1;
 
--- 7. A sliding window below two aggregates and a window function. Infer (rider_id). Ticks as in 1.
+-- 7. A sliding window below two aggregates and a window function. Infer (rider_id). Periodic refreshes as in 1.
 CREATE VIEW rider_trend AS
     WITH monthly AS (SELECT rider_id, date_trunc('month', began_at) AS month, sum(fare) AS fares FROM ride
             WHERE began_at > now() - interval '1 year' GROUP BY 1, 2),
@@ -77,14 +77,14 @@ CREATE VIEW rider_month AS
     FROM ride r JOIN calendar c ON r.began_at < c.month + interval '1 month'
     ORDER BY r.rider_id, c.month, r.began_at DESC, r.ride_id;
 
--- 9. A calendar that starts from now(). Ask for the key (depot_id, day). Each tick refreshes all keys.
+-- 9. A calendar that starts from now(). Ask for the key (depot_id, day). Each periodic refresh recomputes all keys.
 CREATE VIEW depot_day AS
     SELECT d.depot_id, c.day,
         (SELECT sum(m.km) FROM meter m JOIN bike b USING (bike_id) WHERE b.depot_id = d.depot_id AND m.day = c.day) AS km
     FROM depot d, (SELECT generate_series(now() - interval '9 days', now(), interval '1 day')::date AS day) c;
 
 -- 10. A stamp of the refresh, and a key that an outer join makes NULL. Infer (depot_id, condition), and keep empty depots.
--- Each tick rewrites each row: advise moving the stamp to the target, with a default and reset.
+-- Each periodic refresh rewrites each row: advise moving the stamp to the target, with a default and reset.
 CREATE VIEW depot_stock AS
     SELECT now() AS counted_at, d.depot_id, b.condition, count(b.bike_id) AS bikes
     FROM depot d LEFT JOIN bike b USING (depot_id) GROUP BY d.depot_id, b.condition;
@@ -93,7 +93,7 @@ CREATE VIEW depot_stock AS
 CREATE VIEW front_page AS
     SELECT now() AS counted_at, jsonb_build_object('bikes', (SELECT count(*) FROM bike), 'riders', (SELECT count(*) FROM rider)) AS numbers;
 
--- 12. Values computed from the clock. age() hides a current_date. Infer (bike_id). Each tick refreshes all keys,
+-- 12. Values computed from the clock. age() hides a current_date. Infer (bike_id). Each periodic refresh recomputes all keys,
 -- and writes only the rows that differ.
 CREATE VIEW bike_wear AS
     SELECT bike_id, extract(year FROM age(bought_at)) AS years, greatest(0, extract(day FROM now() - service_due)) AS days_late FROM bike;
@@ -104,7 +104,7 @@ CREATE VIEW daily_fares AS
 CREATE VIEW monthly_fares AS
     SELECT date_trunc('month', began_at AT TIME ZONE 'America/Havana') AS month, bike_id, sum(fare) AS fares FROM ride GROUP BY 1, 2;
 
--- 14. The session's zone in a subquery, and a key of date parts. The setting is fixed for runs, so no tick is needed.
+-- 14. The session's zone in a subquery, and a key of date parts. The setting is fixed for runs, so no periodic refresh is needed.
 -- Infer (rider_id, year, yday). Such a key gives no range; the index on rider_id serves.
 CREATE VIEW rider_day AS
     SELECT rider_id, extract(year FROM began_at AT TIME ZONE (SELECT current_setting('TimeZone'))) AS year,

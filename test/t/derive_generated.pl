@@ -54,7 +54,7 @@ sub create_view
 	run(ask("SELECT format('DROP %s IF EXISTS %I CASCADE', CASE relkind WHEN 'r' THEN 'TABLE' WHEN 'v' THEN 'VIEW' ELSE 'MATERIALIZED VIEW' END, relname)
 		FROM pg_class WHERE relnamespace = 'app'::regnamespace AND (relkind = 'v' OR relname = 'target')"));
 	@history = ();
-	return 1 if eval { step("SET TimeZone = '$case->{zone}'", clock_with_tick(random_clock()), random_rows(), $case->{sql}, 'EXPLAIN TABLE random'); 1 };
+	return 1 if eval { step("SET TimeZone = '$case->{zone}'", clock_with_periodic_refresh(random_clock()), random_rows(), $case->{sql}, 'EXPLAIN TABLE random'); 1 };
 	die "$case->{sql}\n$@" if $@ !~ /FULL JOIN is only supported/;
 	return;
 }
@@ -92,21 +92,21 @@ sub write_to
 	return;
 }
 
-# Let runs see other clocks than the ticks before and after them.  verify must not blame the target for that.
+# Let runs see other clocks than the periodic refreshes before and after them.  verify must not blame the target for that.
 sub pass_time
 {
 	my ($case, @tables) = @_;
 
 	while (rand() < 0.6)
 	{
-		step(clock_without_tick(random_clock()));
+		step(clock_without_periodic_refresh(random_clock()));
 		write_to($case, @tables);
 		drain();
 		next if rand() < 0.7;
 		push @history, "SELECT 'verify reports ' || v FROM ruststream.verify('target') v";
 		die "$_\n" for ask($history[-1]);
 	}
-	step(clock_with_tick(random_clock()));
+	step(clock_with_periodic_refresh(random_clock()));
 	return;
 }
 
@@ -165,8 +165,8 @@ my @defects = (
 	[ 'any column passes a window', 'pass_window', qr/OVER/, 1935 ],
 	[ 'the ON of an outer join is a fact', 'ignore_outer_join', qr/(?:LEFT|RIGHT|FULL) JOIN/, 19 ],
 	[ 'keys with NULL are ignored', 'ignore_null_keys', qr/JOIN/, 19 ],
-	[ 'a tick skips the rows on a bound', 'open_range', qr/now\(\)/, 155 ],
-	[ 'runs do not widen the range of the next tick', 'no_widening', qr/now\(\)/, 155 ],
+	[ 'a periodic refresh skips the rows on a bound', 'open_range', qr/now\(\)/, 155 ],
+	[ 'runs do not widen the range of the next periodic refresh', 'no_widening', qr/now\(\)/, 155 ],
 	[ 'the range of a bucket has no slack', 'no_slack', qr/date_trunc\('day', t/, 1654 ]);
 
 for (@defects)

@@ -1,5 +1,5 @@
 # Derive each view of test/derive/shapes.sql as a table and as a materialized view.  Check its key, its costs and the work
-# of its ticks.  Then write at random while the clock jumps both ways, first without workers and then with them.
+# of its periodic refreshes.  Then write at random while the clock jumps both ways, first without workers and then with them.
 #
 # SHAPES_SEED repeats the statements of an earlier run.
 use strict;
@@ -81,12 +81,12 @@ sub catch_up { return run(map { "CALL ruststream.drain('$_')" } @_); }
 catch_up(targets(@views));
 is(join("\n", ask(wrong_rows(targets(@views)))), '', 'the targets are filled');
 
-# ---------------------------------------------------------------------------- ticks
+# ---------------------------------------------------------------------------- periodic refreshes
 
 my @with_clock = grep { $shapes{$_}[2] =~ /clock/ } @views;
 
-# Tick, and return "keys/writes" for each view with work.  Writes are rows that are new or have changed.
-sub tick
+# Do a periodic refresh, and return "keys/writes" for each view with work.  Writes are rows that are new or have changed.
+sub periodic_refresh
 {
 	my ($clock, $kind) = @_;
 	my %work;
@@ -104,7 +104,7 @@ sub tick
 	return \%work;
 }
 
-# Each tick refreshes all keys of these views, but writes only the rows that differ.
+# Each periodic refresh recomputes all keys of these views, but writes only the rows that differ.
 my %always = (bike_wear => '4/0', depot_day => '30/0', depot_stock => '4/4', front_page => '1/1');
 
 for (
@@ -115,26 +115,26 @@ for (
 		previous_hour => '1/0', rider_month => '16/0' ])
 {
 	my ($clock, $event, %work) = @$_;
-	is_deeply(tick($clock, $_), { %always, %work }, "the keys and writes of a tick in each $_, if $event") for qw(table matview);
+	is_deeply(periodic_refresh($clock, $_), { %always, %work }, "the keys and writes of a periodic refresh in each $_, if $event") for qw(table matview);
 }
-is(join("\n", ask(wrong_rows(targets(@with_clock)))), '', 'the targets are right after these ticks');
+is(join("\n", ask(wrong_rows(targets(@with_clock)))), '', 'the targets are right after these periodic refreshes');
 
-# Both ticks have the bound February 28, 12:00.  The run between them has a later bound, and drops the ride of 18:00.
+# Both periodic refreshes have the bound February 28, 12:00.  The run between them has a later bound, and drops the ride of 18:00.
 sub end_of_march
 {
 	my @targets = targets('bike_demand');
 
-	run(clock_with_tick("'2026-03-28 12:00'"));
+	run(clock_with_periodic_refresh("'2026-03-28 12:00'"));
 	catch_up(@targets);
-	run(clock_without_tick("'2026-03-28 23:00'"), "UPDATE ride SET began_at = began_at - interval '1 s' WHERE ride_id = 3");
+	run(clock_without_periodic_refresh("'2026-03-28 23:00'"), "UPDATE ride SET began_at = began_at - interval '1 s' WHERE ride_id = 3");
 	catch_up(@targets);
 	run("SET ruststream.clock = '2026-03-31 12:00'");
 	catch_up(@targets);
 	return join "\n", ask(wrong_rows(@targets));
 }
-is(end_of_march(), '', 'a tick brings back a row that a run has dropped, although the bound is that of the last tick');
+is(end_of_march(), '', 'a periodic refresh brings back a row that a run has dropped, although the bound is that of the last periodic refresh');
 run('SET ruststream.defect = no_widening');
-like(end_of_march(), qr/^bike_demand_table lacks/m, 'the row stays lost if runs do not widen the range of the next tick');
+like(end_of_march(), qr/^bike_demand_table lacks/m, 'the row stays lost if runs do not widen the range of the next periodic refresh');
 run('RESET ruststream.defect', map { "SELECT ruststream.refresh('$_')" } targets('bike_demand'));
 
 # -------------------------------------------------------------------- random writes
@@ -190,7 +190,7 @@ sub run_rounds
 
 	for my $round (1 .. $rounds)
 	{
-		my @steps = (map({ [ clock_without_tick(clock()), random_writes(3) ] } 1 .. pick(0, 1, 1, 2)), [ clock_with_tick(clock()), random_writes(pick(0, 2)) ]);
+		my @steps = (map({ [ clock_without_periodic_refresh(clock()), random_writes(3) ] } 1 .. pick(0, 1, 1, 2)), [ clock_with_periodic_refresh(clock()), random_writes(pick(0, 2)) ]);
 
 		for (@steps)
 		{
@@ -209,7 +209,7 @@ is(run_rounds($ENV{SHAPES_ROUNDS} // (long_run() ? 20 : 2), targets(@views)), ''
 
 # -------------------------------------------------------------------------- workers
 
-# The clock stands still, so a jump back to the time of the last tick would start none, whatever a run has seen meanwhile.
+# The clock stands still, so a jump back to the time of the last periodic refresh would start none, whatever a run has seen meanwhile.
 my @recent_clocks;
 sub move_server_clock
 {
@@ -243,7 +243,7 @@ sub run_rounds_with_workers
 
 move_server_clock();
 $node->safe_psql('postgres', 'ALTER SYSTEM SET ruststream.workers = on; SELECT pg_reload_conf()');
-is(run_rounds_with_workers(long_run() ? 8 : 1, targets(@views)), '', 'workers keep them equal, and tick unasked');
+is(run_rounds_with_workers(long_run() ? 8 : 1, targets(@views)), '', 'workers keep them equal, and refresh unasked');
 is(join("\n", ask('TABLE ruststream.failure')), '', 'no run has failed');
 is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g), '', 'no mapping has failed, after which all keys would be refreshed');
 

@@ -21,7 +21,7 @@ typedef struct Keys
 	RsConsumed consumed;
 	RsRows *live; /* those of the sources and sizes of changes that have led to few keys */
 	RsRows *bulk;
-	bool tick_wants_all;
+	bool clock_wants_all;
 } Keys;
 
 /* Return the union of sets of keys, each of which is distinct and sorted. */
@@ -40,14 +40,14 @@ read_log(RsRun *run, Keys *keys)
 	keys->consumed = rs_read_changes(run, true);
 	if (keys->consumed.entries == 0)
 	{
-		keys->consumed.cause = RS_TICK_CAUSE;
+		keys->consumed.cause = RS_PERIODIC_CAUSE;
 		keys->consumed.oldest = GetCurrentTimestamp();
 	}
 	if (run->compiled->has_partials &&
 		run->compiled->methods->update_partials(run, &keys->consumed))
 		keys->consumed.wants_all = keys->consumed.is_urgent = true;
-	run->has_ticked = rs_tick_is_due(run);
-	run->has_consumed = keys->consumed.entries > 0 || run->has_ticked;
+	run->is_periodic = rs_periodic_is_due(run);
+	run->has_consumed = keys->consumed.entries > 0 || run->is_periodic;
 	return run->has_consumed;
 }
 
@@ -68,10 +68,10 @@ map_all(RsRun *run, Keys *keys)
 			break;
 		}
 	}
-	if (run->has_ticked)
+	if (run->is_periodic)
 	{
-		sets = lappend(sets, rs_tick_keys(run));
-		keys->tick_wants_all = llast(sets) == NULL;
+		sets = lappend(sets, rs_periodic_keys(run));
+		keys->clock_wants_all = llast(sets) == NULL;
 	}
 	foreach (cell, sets)
 	{
@@ -144,7 +144,7 @@ measure(const RsRun *run, const Keys *keys)
 
 	/* Otherwise the clock gets a refresh of its own, for which changed keys must not wait. */
 	if (!measured.may_split)
-		measured.wants_all |= keys->tick_wants_all;
+		measured.wants_all |= keys->clock_wants_all;
 	if (measured.has_target && measured.keys > measured.short_run_keys)
 	{
 		measured.waiting_keys = Max(run->progress.added - run->progress.handled, 0);
@@ -260,8 +260,8 @@ carry_out(RsRun *run, Keys *keys, rs_strategy strategy)
 			refresh_in_ranges(run, keys);
 			break;
 	}
-	if (keys->tick_wants_all)
-		rs_refresh_request(run, RS_TICK_CAUSE, true);
+	if (keys->clock_wants_all)
+		rs_refresh_request(run, RS_PERIODIC_CAUSE, true);
 	return true;
 }
 
@@ -349,9 +349,12 @@ rs_consume_log(RsRun *run)
 		if (run->compiled->is_consistent || !FullTransactionIdIsValid(run->progress.refresh.cause))
 			rs_end_postponement(run);
 	}
-	/* A tick counts only if it needs all keys, since min_interval then replaces its cooldown. */
+	/*
+	 * A periodic refresh counts only if it needs all keys, since min_interval then replaces its
+	 * cooldown.
+	 */
 	if (run->compiled->min_interval > 0 &&
-		(run->changes != NIL || keys.consumed.wants_all || keys.tick_wants_all))
+		(run->changes != NIL || keys.consumed.wants_all || keys.clock_wants_all))
 	{
 		run->progress.consumed_at = GetCurrentTimestamp();
 		run->progress.is_changed = true;

@@ -9,7 +9,8 @@
  * - It writes a batch of the keys that earlier runs have left in a set of waiting keys (waiting.c).
  * - It writes the next range of a refresh (refresh.c).
  *
- * If the view uses the clock, a run of the first kind sometimes includes a tick (tick.c).
+ * If the view uses the clock, a run of the first kind sometimes includes a periodic refresh
+ * (periodic.c).
  *
  * write.c has what they share: the subtransaction around the user's code, and its failures.  What
  * it means to map and to write is up to the methods of the compiled subscription: function.c for
@@ -129,7 +130,7 @@ typedef struct RsRunProgress
 	bool is_changed;
 	RsPace pace;
 	TimestampTz consumed_at;
-	TimestampTz ticked_at;
+	TimestampTz periodic_at;
 	Datum clock;
 	int64 partials_id;
 	TimestampTz fill_at;
@@ -193,13 +194,14 @@ typedef struct RsSpan
 	Const *high;
 } RsSpan;
 
-/* What the ticks of a subscription need. */
+/* What the periodic refreshes of a subscription need. */
 typedef struct RsClock
 {
-	int64 interval;      /* in microseconds; 0: there are no ticks */
-	RsStatement *values; /* selects the expressions of the clock.  NULL: each tick needs all keys */
-	RsCodec *codec;      /* their values */
-	List *uses;          /* for the method "map_span" */
+	int64 interval; /* in microseconds; 0: there are no periodic refreshes */
+	/* Selects the expressions of the clock.  NULL: each periodic refresh needs all keys. */
+	RsStatement *values;
+	RsCodec *codec; /* their values */
+	List *uses;     /* for the method "map_span" */
 } RsClock;
 
 /* All methods run in a subtransaction, with the subscription's settings. */
@@ -261,7 +263,7 @@ typedef struct RsCompiled
 	/* These carry knowledge from one run to the next. */
 	FullTransactionId horizon;
 	int turn;
-	bool has_ticked;
+	bool had_periodic_refresh;
 	RsPace pace;
 	int64 range_rows;
 	int64 shortest_range; /* the duration of a range of one row in this refresh, or 0 */
@@ -330,7 +332,7 @@ struct RsRun
 		*host; /* NULL: the run is a part of the caller's transaction, and raises errors */
 	RsScope scope;
 	bool has_consumed;
-	bool has_ticked;
+	bool is_periodic;
 	bool is_bulk; /* it writes keys of a backfill, a refresh or a large change */
 	RsRunProgress progress;
 	List *changes; /* of RsChanges: the entries that it has read */
@@ -371,25 +373,28 @@ extern void rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_coo
 extern void rs_refresh_end(RsRun *run);
 
 /*
- * Untraced sources and ticks could keep a worker refreshing all the time.  So after such a refresh
- * of this duration, the next one waits for a cooldown.  min_interval replaces that, and wait_for
- * ends it.
+ * Untraced sources and periodic refreshes could keep a worker refreshing all the time.  So after
+ * such a refresh of this duration, the next one waits for a cooldown.  min_interval replaces that,
+ * and wait_for ends it.
  */
 extern void rs_cooldown_begin(RsRun *run, int64 duration);
 extern bool rs_cooldown_is_over(RsRun *run);
 
-/* ------------------------------------------------------------------ tick.c */
-
-/* The cause of a tick's work.  It is newer than all transactions, so wait_for ignores it. */
-#define RS_TICK_CAUSE FullTransactionIdFromU64(PG_INT64_MAX)
-
-extern bool rs_tick_is_due(RsRun *run);
+/* -------------------------------------------------------------- periodic.c */
 
 /*
- * Return the distinct keys that the passing of time may have changed since the last tick, or NULL
- * for all keys.  The run must have read the log.  This changes nothing.
+ * The cause of a periodic refresh's work.  It is newer than all transactions, so wait_for ignores
+ * it.
  */
-extern RsRows *rs_tick_keys(RsRun *run);
+#define RS_PERIODIC_CAUSE FullTransactionIdFromU64(PG_INT64_MAX)
+
+extern bool rs_periodic_is_due(RsRun *run);
+
+/*
+ * Return the distinct keys that the passing of time may have changed since the last periodic
+ * refresh, or NULL for all keys.  The run must have read the log.  This changes nothing.
+ */
+extern RsRows *rs_periodic_keys(RsRun *run);
 
 /* Remember the values of the clock that a run has used.  Call this at the end of each run. */
 extern void rs_note_clock(RsRun *run);

@@ -136,7 +136,7 @@ const progressPart = row => typeof row.progress === 'number' && h('div', {class:
 
 const MEANINGS = {ready: 'Tasks that are due', waiting: 'Tasks that are delayed, or wait for a retry',
 	failed: 'Failed deliveries since the counters were reset', dead: 'Dead letters', oldest: 'How long the oldest task has been due, or the age of the oldest unhandled change',
-	'last tick': 'When the passing of time was last applied'};
+	'last periodic refresh': 'When the passing of time was last applied'};
 
 const figure = (label, value, mark) =>
 	h('div', {class: 'figure' + (mark ? ' ' + mark : '') + (/^[0–]$/.test(value) ? ' none' : ''), title: MEANINGS[label] ?? null},
@@ -231,11 +231,12 @@ function verificationPart({answer, ended}) {
 
 /* Say what a subscription serves. */
 const subject = row => row.next_time ? ['next run ', when(row.next_time)] :
-	row.last_tick_at ? ['derived table · last tick ', when(row.last_tick_at)] : isDerived(row) ? 'derived table' : hasKeys(row) ? 'on_change' : plain(row.queue);
+	row.last_periodic_refresh_at ? ['derived table · last periodic refresh ', when(row.last_periodic_refresh_at)] :
+		isDerived(row) ? 'derived table' : hasKeys(row) ? 'on_change' : plain(row.queue);
 
 function subscriptionRow(row) {
 	return h('a', {class: 'row ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
-		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, (row.next_time || row.last_tick_at) && row.healthy ? subject(row) : row.explanation ?? subject(row))),
+		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, (row.next_time || row.last_periodic_refresh_at) && row.healthy ? subject(row) : row.explanation ?? subject(row))),
 		chart(row), ...figures(row), progressPart(row));
 }
 
@@ -407,7 +408,7 @@ function subscriptionPage(name) {
 				['paused', 'copied', 'set_aside'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
 		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
 		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the tasks and failures: ${error}`),
-		h('div', {class: 'figures'}, figures(row), row.last_tick_at && figure('last tick', when(row.last_tick_at))),
+		h('div', {class: 'figures'}, figures(row), row.last_periodic_refresh_at && figure('last periodic refresh', when(row.last_periodic_refresh_at))),
 		progressPart(row),
 		hourPart(row),
 		more && h('div', {class: 'columns', 'data-key': 'columns'},

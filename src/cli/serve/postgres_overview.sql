@@ -10,7 +10,7 @@ SELECT jsonb_build_object(
 	'subscriptions', coalesce(
 		jsonb_agg(coalesce(to_jsonb(c), '{}') || to_jsonb(s) || jsonb_build_object(
 			'oldest', extract(epoch FROM s.oldest),
-			'last_tick', extract(epoch FROM s.last_tick_at),
+			'last_periodic_refresh', extract(epoch FROM s.last_periodic_refresh_at),
 			'next_time', r.next_time,
 			'time_left', extract(epoch FROM s.time_left),
 			'waiting_p50', extract(epoch FROM c.waiting_p50),

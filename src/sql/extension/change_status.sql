@@ -5,8 +5,8 @@
 /*
  * How often the work of each subscription has failed or backed off in a row.  "failure" is a sentence about the key
  * that has failed most often.  is_stopped is true if work fails that cannot be split, so that no key gets past it.
- * is_in_backoff is true if keys have failed, and no work has been due for a minute.  last_tick_at is the time of the
- * last periodic refresh.
+ * is_in_backoff is true if keys have failed, and no work has been due for a minute.  last_periodic_refresh_at is the
+ * time of the last periodic refresh.
  */
 CREATE OR REPLACE VIEW ruststream_internal.retry_state WITH (security_barrier) AS
 SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
@@ -24,8 +24,8 @@ SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
 				SELECT w.due FROM ruststream_internal.waiting AS w
 				WHERE w.subscription_id = v.id AND w.lane = l ORDER BY w.due LIMIT 1) AS o)) AS d (at)
 		WHERE d.at < clock_timestamp() - interval '1 min') AS is_in_backoff,
-	(SELECT nullif(p.ticked_at, '2000-01-01 UTC') FROM ruststream_internal.derived AS d
-		WHERE d.subscription_id = v.id AND d.clock_cost IS NOT NULL) AS last_tick_at
+	(SELECT nullif(p.periodic_at, '2000-01-01 UTC') FROM ruststream_internal.derived AS d
+		WHERE d.subscription_id = v.id AND d.clock_cost IS NOT NULL) AS last_periodic_refresh_at
 FROM ruststream_internal.visible_subscription AS v
 	LEFT JOIN ruststream_internal.progress AS p ON p.subscription_id = v.id
 	LEFT JOIN LATERAL (

@@ -39,7 +39,9 @@ CREATE TABLE ruststream_internal.derived (
 	consistent boolean NOT NULL,
 	refresh_interval interval, -- NULL: the default, and the view must have no input that we cannot watch
 	deltas boolean NOT NULL,
-	clock_cost text, -- this and the next two are the advice for ticks, as for a source; NULL: there are no ticks
+	-- This and the next two are the advice for periodic refreshes, as for a source; NULL: there are no periodic
+	-- refreshes.
+	clock_cost text,
 	clock_index text,
 	clock_note text,
 	run_types regtype[] NOT NULL,
@@ -107,7 +109,7 @@ CREATE TABLE ruststream_internal.progress (
 	shortest bigint NOT NULL DEFAULT 0, -- the microseconds that a write of hardly any keys takes
 	page_time float8 NOT NULL DEFAULT 0, -- those of a write of all keys, per page of the sources; 0: not known
 	consumed_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, when the log was last consumed
-	ticked_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the now() of the last tick
+	periodic_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the now() of the last periodic refresh
 	clock text[], -- the lowest and the highest values of the clock since then; NULL: not known
 	-- Identifies the partial aggregates that were at the log's last consumed snapshot; 0: none were.
 	partials_id bigint NOT NULL DEFAULT 0,
@@ -119,7 +121,7 @@ CREATE TABLE ruststream_internal.progress (
 	added_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	refresh_cause xid8, -- NULL: no refresh is wanted
 	next_cause xid8, -- that of a refresh that begins when this one has ended
-	refresh_cools_down boolean NOT NULL DEFAULT false, -- only untraced sources and ticks have asked for it
+	refresh_cools_down boolean NOT NULL DEFAULT false, -- only untraced sources and periodic refreshes have asked for it
 	next_cools_down boolean NOT NULL DEFAULT false,
 	cooldown_until timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- such a refresh does not begin before
 	refresh_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',

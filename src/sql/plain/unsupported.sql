@@ -124,7 +124,7 @@ WHERE false;
 
 CREATE OR REPLACE VIEW ruststream_internal.retry_state AS
 SELECT NULL::integer AS subscription_id, NULL::boolean AS is_stopped, NULL::integer AS failures, NULL::integer AS waits,
-	NULL::text AS failure, NULL::boolean AS is_in_backoff, NULL::timestamptz AS last_tick_at
+	NULL::text AS failure, NULL::boolean AS is_in_backoff, NULL::timestamptz AS last_periodic_refresh_at
 WHERE false;
 
 CREATE OR REPLACE VIEW ruststream_internal.orphan AS

@@ -37,7 +37,7 @@ CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
 retry_state AS MATERIALIZED (
-	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_in_backoff, o.last_tick_at
+	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_in_backoff, o.last_periodic_refresh_at
 	FROM ruststream_internal.retry_state AS o)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
@@ -62,7 +62,7 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	greatest(f.at, x.last_error_at) AS last_error_at,
 	d.progress,
 	CASE WHEN NOT s.paused THEN d.time_left END AS time_left,
-	b.last_tick_at
+	b.last_periodic_refresh_at
 FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL ruststream_internal.no_workers(s.id) AS n (no_workers)
 	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
@@ -341,4 +341,4 @@ COMMENT ON VIEW ruststream.failure IS 'the newest failures of each subscription'
 COMMENT ON VIEW ruststream.subscriptions IS 'one row per subscription: its settings';
 COMMENT ON VIEW ruststream.schedules IS 'one row per schedule: its next time, and how the last run ended';
 COMMENT ON VIEW ruststream.sources
-	IS 'one row per table that a subscription follows, and one for its ticks: how keys are found, and the cost';
+	IS 'one row per table that a subscription follows, and one for the clock: how keys are found, and the cost';

@@ -3,7 +3,7 @@
  * clock.c
  *	  Map the rows that a bound of the clock has crossed to keys.
  *
- * trace/clock.c says why that finds all keys, and change/tick.c when it is done.
+ * trace/clock.c says why that finds all keys, and change/periodic.c when it is done.
  *
  *-------------------------------------------------------------------------
  */

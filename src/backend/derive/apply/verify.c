@@ -6,7 +6,7 @@
  * In any snapshot, a key whose rows differ because of a change is among the waiting keys, or the
  * mapping of the log finds it (mapping.c).  What a run has consumed stays visible until that run
  * commits.  So this compares all rows in one snapshot, and skips those keys.  It also skips
- * the keys that a tick would find now.
+ * the keys that a periodic refresh would find now.
  *
  *-------------------------------------------------------------------------
  */
@@ -28,8 +28,8 @@ typedef struct Verification
 {
 	RsRun run; /* it only reads */
 	const RsComparer *comparer;
-	RsKeySet *waiting; /* NULL until a row differs */
-	bool awaits_tick;  /* any row may differ until the next tick */
+	RsKeySet *waiting;            /* NULL until a row differs */
+	bool awaits_periodic_refresh; /* any row may differ until the next periodic refresh */
 	RsRows *repairs;
 	int64 skipped;
 } Verification;
@@ -54,16 +54,16 @@ map_log(RsRun *run, void *keys)
 	rs_waiting_read(run, keys);
 }
 
-/* Return the distinct keys of a set, and those that a tick would find. */
+/* Return the distinct keys of a set, and those that a periodic refresh would find. */
 static RsRows *
-add_tick(Verification *verification, RsRows *keys)
+add_periodic_refresh(Verification *verification, RsRows *keys)
 {
 	RsRun *run = &verification->run;
-	RsRows *ticked = run->compiled->clock.interval > 0 ? rs_tick_keys(run) : NULL;
+	RsRows *timed = run->compiled->clock.interval > 0 ? rs_periodic_keys(run) : NULL;
 
-	verification->awaits_tick |= run->compiled->clock.interval > 0 && ticked == NULL;
+	verification->awaits_periodic_refresh |= run->compiled->clock.interval > 0 && timed == NULL;
 	return rs_rows_distinct(&run->scope, keys->columns,
-							ticked != NULL ? list_make2(keys, ticked) : list_make1(keys));
+							timed != NULL ? list_make2(keys, timed) : list_make1(keys));
 }
 
 static RsKeySet *
@@ -79,14 +79,14 @@ find_waiting(Verification *verification)
 
 	rs_progress_read(compiled->subscription->id, run->scope.snapshot, &run->progress);
 	cause = rs_older_cause(refresh->cause, refresh->next_cause);
-	verification->awaits_tick = FullTransactionIdEquals(cause, RS_TICK_CAUSE);
+	verification->awaits_periodic_refresh = FullTransactionIdEquals(cause, RS_PERIODIC_CAUSE);
 	if (rs_read_changes(run, false).wants_all ||
-		(FullTransactionIdIsValid(cause) && !verification->awaits_tick))
+		(FullTransactionIdIsValid(cause) && !verification->awaits_periodic_refresh))
 		reason = "Rows differ, and a refresh of all keys waits.";
 	else if ((error = rs_attempt(run, map_log, keys)) != NULL)
 		reason = psprintf("Rows differ, and the keys of the waiting changes cannot be found: %s.",
 						  error->message);
-	else if ((keys = add_tick(verification, keys))->count > MOST_WAITING)
+	else if ((keys = add_periodic_refresh(verification, keys))->count > MOST_WAITING)
 		reason = psprintf("Rows differ, and more than %d keys wait.", MOST_WAITING);
 	if (reason != NULL)
 		rs_refuse_verify(compiled->subscription, compiled->target, reason);
@@ -161,7 +161,8 @@ report(Verification *verification, const RsDifference *difference, ReturnSetInfo
 		key[i].value = values[i] = row->tts_values[position];
 		key[i].isnull = nulls[i] = row->tts_isnull[position];
 	}
-	is_waiting = verification->awaits_tick || rs_key_set_has(verification->waiting, key);
+	is_waiting =
+		verification->awaits_periodic_refresh || rs_key_set_has(verification->waiting, key);
 	/* No run can fix a duplicate. */
 	if (is_waiting && !difference->is_duplicate)
 	{
@@ -179,12 +180,12 @@ report(Verification *verification, const RsDifference *difference, ReturnSetInfo
 static void
 report_skipped(const Verification *verification)
 {
-	if (verification->awaits_tick)
+	if (verification->awaits_periodic_refresh)
 		ereport(
 			NOTICE,
 			errmsg("differing rows that cannot be judged: " INT64_FORMAT, verification->skipped),
 			errdetail("The clock or an input that cannot be watched may have changed any row. The "
-					  "next tick refreshes all keys."));
+					  "next periodic refresh recomputes all keys."));
 	else if (verification->skipped > 0)
 		ereport(NOTICE,
 				errmsg("differing rows that were skipped because their keys wait or keep "

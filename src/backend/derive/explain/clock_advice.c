@@ -40,16 +40,17 @@ advise_value(const RsDerived *derived, RsCost *cost, Node *value)
 	if (stamp != NULL)
 		rs_cost_add(
 			cost, RS_COST_EVERYTHING,
-			psprintf(
-				"A tick rewrites each row if %s has changed, because column \"%s\" has that value.",
-				text, stamp),
+			psprintf("A periodic refresh rewrites each row if %s has changed, because column "
+					 "\"%s\" has that value.",
+					 text, stamp),
 			psprintf("Remove column \"%s\" from the view. A derived table can have it as an extra "
 					 "column, with a default and in reset.",
 					 stamp));
 	else
 		rs_cost_add(
 			cost, RS_COST_EVERYTHING,
-			psprintf("A tick refreshes all keys if %s has changed, because the view uses that "
+			psprintf("A periodic refresh recomputes all keys if %s has changed, because the view "
+					 "uses that "
 					 "value in another way than as a bound for a column.",
 					 text),
 			exprType(value) == DATEOID
@@ -82,7 +83,8 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 	cost->indexes = list_concat_unique(cost->indexes, indexes);
 	rs_cost_add(
 		cost, RS_COST_TABLE,
-		psprintf("A tick reads all of %s if %s has changed, because no index serves that bound.",
+		psprintf("A periodic refresh reads all of %s if %s has changed, because no index serves "
+				 "that bound.",
 				 table, deparse_expression(use->value, NIL, false, false)),
 		indexes != NIL
 			? NULL
@@ -100,10 +102,10 @@ rs_advise_clock(RsDerived *derived)
 	if (input->reason == NULL && derived->clock == NIL)
 		return;
 	if (input->reason != NULL)
-		rs_cost_add(
-			cost, RS_COST_EVERYTHING,
-			psprintf("Each tick refreshes all keys of the view, because %s.", input->reason),
-			input->remedy);
+		rs_cost_add(cost, RS_COST_EVERYTHING,
+					psprintf("Each periodic refresh recomputes all keys of the view, because %s.",
+							 input->reason),
+					input->remedy);
 	foreach (cell, input->reason == NULL ? derived->clock : NIL)
 	{
 		const RsClockUse *use = lfirst(cell);

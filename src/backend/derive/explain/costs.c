@@ -119,7 +119,7 @@ line_for(const RsCost *cost, const List *costs)
 
 		if (other->level == cost->level && equal(other->reasons, cost->reasons))
 			names = add_line(names, OidIsValid(other->relation) ? rs_relation_label(other->relation)
-																: "ticks");
+																: "periodic refreshes");
 	}
 	return psprintf("Cost \"%s\" for %s.%s%s", level_names[cost->level], rs_joined(names, ", "),
 					cost->reasons != NIL ? " " : "",
@@ -131,7 +131,7 @@ rs_report_costs(const RsDerived *derived)
 {
 	static const char *const summaries[] = {"only the affected keys", "up to a whole table",
 											"up to a refresh of all keys"};
-	const RsCost *tick = rs_cost_of(derived, InvalidOid);
+	const RsCost *periodic = rs_cost_of(derived, InvalidOid);
 	RsCostLevel worst = RS_COST_KEYS;
 	List *lines = NIL;
 	List *hints = NIL;
@@ -142,7 +142,7 @@ rs_report_costs(const RsDerived *derived)
 	{
 		const RsCost *cost = lfirst(cell);
 
-		if (cost != tick)
+		if (cost != periodic)
 			worst = Max(worst, cost->level);
 		lines = add_line(lines, line_for(cost, derived->costs));
 		hints = list_concat_unique(hints, cost->remedies);
@@ -155,8 +155,8 @@ rs_report_costs(const RsDerived *derived)
 		hints = add_line(hints, "Set min_interval if that is too expensive.");
 	ereport(NOTICE,
 			errmsg("for %s, a change costs %s%s%s", rs_relation_label(derived->definition.target),
-				   summaries[worst], tick != NULL ? ", and a tick " : "",
-				   tick != NULL ? summaries[tick->level] : ""),
+				   summaries[worst], periodic != NULL ? ", and a periodic refresh " : "",
+				   periodic != NULL ? summaries[periodic->level] : ""),
 			lines != NIL ? errdetail("%s", rs_joined(lines, "\n")) : 0,
 			hints != NIL ? errhint("%s", rs_joined(hints, "\n")) : 0);
 }

@@ -60,7 +60,7 @@ typedef enum RsCostLevel
 /* What a change of a source costs.  The lists have distinct String nodes. */
 typedef struct RsCost
 {
-	Oid relation; /* InvalidOid: it is the cost of a tick */
+	Oid relation; /* InvalidOid: it is the cost of a periodic refresh */
 	RsCostLevel level;
 	List *reasons;  /* sentences */
 	List *remedies; /* sentences */
@@ -70,7 +70,7 @@ typedef struct RsCost
 /* Raise a cost to at least this level.  Each sentence may be NULL. */
 extern void rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *remedy);
 
-/* Return the cost of a source or of a tick, or NULL. */
+/* Return the cost of a source or of a periodic refresh, or NULL. */
 extern RsCost *rs_cost_of(const RsDerived *derived, Oid relation);
 
 /* Store the costs for ruststream.sources.  Write nothing if they have not changed. */
@@ -89,7 +89,10 @@ extern void rs_advise(RsDerived *derived);
 
 /* ---------------------------------------------------------- clock_advice.c */
 
-/* Add the cost of a tick to those of the sources, if the derived table has ticks. */
+/*
+ * Add the cost of a periodic refresh to those of the sources, if the derived table has periodic
+ * refreshes.
+ */
 extern void rs_advise_clock(RsDerived *derived);
 
 /* ---------------------------------------------------------- delta_advice.c */

@@ -1,16 +1,17 @@
 /*-------------------------------------------------------------------------
  *
- * tick.c
+ * periodic.c
  *	  Find the keys that the passing of time has changed.
  *
  * Runs use the real now().  So each row of the target was computed with other values of the clock's
- * expressions, and these do not only grow: a run can have begun before the last tick, and "now() -
- * interval '1 month'" goes back on some nights.
+ * expressions, and these do not only grow: a run can have begun before the last periodic refresh,
+ * and "now() - interval '1 month'" goes back on some nights.
  *
  * Therefore each run widens a stored span of each expression to its own value, in its own commit.
- * The invariant: a key that does not wait is right for some values within the spans.  A tick maps
- * the spans, together with its own values, and then begins new ones at these values.  A key that it
- * does not find has the same rows for all values in the old spans, so the invariant still holds.
+ * The invariant: a key that does not wait is right for some values within the spans.  A periodic
+ * refresh maps the spans, together with its own values, and then begins new ones at these values.
+ * A key that it does not find has the same rows for all values in the old spans, so the invariant
+ * still holds.
  *
  *-------------------------------------------------------------------------
  */
@@ -103,9 +104,9 @@ encode(const RsSpan *spans, int count)
 											  TEXTOID, -1, false, TYPALIGN_INT));
 }
 
-/* -------------------------------------------------------------------- ticks */
+/* ------------------------------------------------------ periodic refreshes */
 
-/* Make the run's result say when the next tick is due.  Return false if that is now. */
+/* Make the run's result say when the next periodic refresh is due.  Return false if that is now. */
 static bool
 schedule(RsRun *run)
 {
@@ -113,8 +114,8 @@ schedule(RsRun *run)
 	int64 age;
 
 	rs_set_test_clock();
-	age = GetCurrentTransactionStartTimestamp() - run->progress.ticked_at;
-	/* If the last tick is in the future, the clock has been set back. */
+	age = GetCurrentTransactionStartTimestamp() - run->progress.periodic_at;
+	/* If the last periodic refresh is in the future, the clock has been set back. */
 	if (age < 0 || age >= clock->interval)
 		return false;
 	(void) rs_is_due(run, GetCurrentTimestamp() + clock->interval - age);
@@ -122,12 +123,14 @@ schedule(RsRun *run)
 }
 
 bool
-rs_tick_is_due(RsRun *run)
+rs_periodic_is_due(RsRun *run)
 {
 	const RsClock *clock = &run->compiled->clock;
 
-	/* A drain ticks only once.  It would never end if the work of a tick outlasts the interval. */
-	if (run->host != NULL && run->host->is_awaited && run->compiled->has_ticked)
+	/*
+	 * A drain has only one periodic refresh.  It would never end if its work outlasts the interval.
+	 */
+	if (run->host != NULL && run->host->is_awaited && run->compiled->had_periodic_refresh)
 		return false;
 	return clock->interval > 0 && !schedule(run);
 }
@@ -150,7 +153,7 @@ map_spans(RsRun *run, void *arg)
 }
 
 RsRows *
-rs_tick_keys(RsRun *run)
+rs_periodic_keys(RsRun *run)
 {
 	TupleDesc key = run->compiled->key->columns;
 	Spans spans = {.has_stored = true};
@@ -169,7 +172,7 @@ store_spans(RsRun *run)
 {
 	const RsClock *clock = &run->compiled->clock;
 	RsRunProgress *progress = &run->progress;
-	Spans spans = {.has_stored = !run->has_ticked};
+	Spans spans = {.has_stored = !run->is_periodic};
 	Datum texts = 0;
 
 	if (spans.has_stored && (progress->clock == 0 || RS_DEFECT("no_widening")))
@@ -184,10 +187,10 @@ store_spans(RsRun *run)
 void
 rs_note_clock(RsRun *run)
 {
-	if (run->has_ticked)
+	if (run->is_periodic)
 	{
-		run->progress.ticked_at = GetCurrentTransactionStartTimestamp();
-		run->progress.is_changed = run->compiled->has_ticked = true;
+		run->progress.periodic_at = GetCurrentTransactionStartTimestamp();
+		run->progress.is_changed = run->compiled->had_periodic_refresh = true;
 		(void) schedule(run);
 	}
 	if (run->result.has_run && run->compiled->clock.values != NULL)

@@ -1,4 +1,4 @@
-# Ticks and cooldowns with real workers: no write starts them, and wait_for waits only for changes.
+# Periodic refreshes and cooldowns with real workers: no write starts them, and wait_for waits only for changes.
 use strict;
 use warnings;
 
@@ -8,7 +8,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('derive_ticks', conf => "client_min_messages = error\nruststream.max_workers = 4");
+my $node = new_node('derive_periodic', conf => "client_min_messages = error\nruststream.max_workers = 4");
 my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }
@@ -23,7 +23,7 @@ sub set_clock
 
 sub progress_of { return "ruststream_internal.progress WHERE subscription_id = ruststream_internal.follower('$_[0]')"; }
 
-# ---------------------------------------------------------------------- ticks
+# ---------------------------------------------------------------------- periodic refreshes
 
 ask(<<'SQL');
 CREATE TABLE visit (account int NOT NULL, at timestamptz NOT NULL);
@@ -37,11 +37,11 @@ SQL
 ask(q{CALL ruststream.wait_for('quick')});
 ask(q{INSERT INTO visit VALUES (2, clock_timestamp() + '200 ms')});
 my $end = ask(q{SELECT at FROM visit WHERE account = 2});
-wait_for($node, "SELECT ticked_at > '$end' FROM " . progress_of('quick'), 'a worker ticks without a write or a poll');
+wait_for($node, "SELECT periodic_at > '$end' FROM " . progress_of('quick'), 'a worker refreshes without a write or a poll');
 is(ask('TABLE quick'), '1|1', 'a row leaves its window');
 ask('DROP TABLE quick');
 
-# A run between two ticks sees a later time than both.
+# A run between two periodic refreshes sees a later time than both.
 set_clock('2030-01-01 12:00');
 ask(q{TRUNCATE visit; INSERT INTO visit VALUES (1, '2030-01-01 12:30'), (1, 'infinity')});
 ask(q{SELECT ruststream.derive('slow', 'soon', refresh_interval => '1 h')});
@@ -50,7 +50,7 @@ set_clock('2030-01-01 12:45');
 wait_until($node, q{SELECT count FROM slow, ruststream.refresh('slow', 'SELECT 1')}, 1);
 ask(q{CALL ruststream.wait_for('slow')});
 set_clock('2030-01-01 11:00');
-wait_for($node, 'TABLE slow', 'a tick covers the clock of each run', '1|2');
+wait_for($node, 'TABLE slow', 'a periodic refresh covers the clock of each run', '1|2');
 ask('DROP TABLE slow');
 
 # 30 days of a window have 1,000,000 rows in the long form.  Each account has four of them.
@@ -69,7 +69,7 @@ my $written = q{SELECT n_tup_ins + n_tup_upd + n_tup_del FROM pg_stat_xact_user_
 my $fresh = $node->open_session('postgres');
 my (undef, $reads, $writes) = map { RuststreamNode::rows_of($fresh, $_) }
   q{BEGIN; SET LOCAL ruststream.clock = '2030-02-01 00:10'; SELECT ruststream.run_pending('month')}, $read, $written;
-cmp_ok($writes, '>', 0, 'a tick writes the keys whose rows have crossed the bound');
+cmp_ok($writes, '>', 0, 'a periodic refresh writes the keys whose rows have crossed the bound');
 cmp_ok($reads, '<', $rows / 100, "and reads less than 1 % of $rows rows");
 
 # Each of these runs stores its clock, and nothing can remove the old versions of the progress.
@@ -132,17 +132,17 @@ cool_down_long();
 ask(q{UPDATE tax SET rate = 5; SELECT ruststream.refresh('offer')});
 wait_for($node, 'SELECT min(price) FROM offer', 'so does refresh', 50);
 
-# Each tick wants all keys, and that refresh waits.
+# Each periodic refresh wants all keys, and that refresh waits.
 ask(q{CREATE OR REPLACE VIEW gross AS SELECT id, price + (0 * random())::int AS price FROM item});
 ask(q{SELECT ruststream.derive('offer', 'gross', refresh_interval => '1 ms')});
 ask(q{CALL ruststream.wait_for('offer')});
 cool_down_long();
 wait_until($node, 'SELECT refresh_cools_down AND refresh_cause IS NOT NULL FROM ' . progress_of('offer'));
 ask(q{CALL ruststream.wait_for('offer')});
-is(ask(q{SELECT cooldown_until > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a tick');
+is(ask(q{SELECT cooldown_until > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a periodic refresh');
 
 ask(q{SELECT ruststream.derive('offer', 'gross', refresh_interval => '1 ms', min_interval => '1 h')});
 $began = ask('SELECT clock_timestamp()');
-wait_for($node, "SELECT taken_at > '$began'::timestamptz - interval '1 h' FROM " . progress_of('offer'), 'min_interval also spaces such ticks');
+wait_for($node, "SELECT taken_at > '$began'::timestamptz - interval '1 h' FROM " . progress_of('offer'), 'min_interval also spaces such periodic refreshes');
 
 done_testing();
