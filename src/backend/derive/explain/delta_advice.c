@@ -29,9 +29,9 @@ static char *
 explain(const RsBlock *block)
 {
 	if (block->refusal == NULL)
-		return psprintf("The aggregates over %s have a partial aggregate.", label_of(block));
-	return psprintf("The aggregates over %s have no partial aggregate, because %s.",
-					label_of(block), block->refusal);
+		return psprintf("The aggregates over %s use deltas.", label_of(block));
+	return psprintf("The aggregates over %s cannot use deltas, because %s.", label_of(block),
+					block->refusal);
 }
 
 void
