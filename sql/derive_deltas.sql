@@ -188,7 +188,7 @@ BEGIN
 	LOOP
 		BEGIN
 			EXECUTE format('CREATE VIEW v AS SELECT %s AS k, count(pieces) FROM account LEFT JOIN posting ON account = id GROUP BY 1', key);
-			PERFORM ruststream.derive('t', 'v', deltas => true);
+			PERFORM ruststream.derive('t', 'v', deltas => true, workers => 0);
 			RAISE no_data_found;
 		EXCEPTION
 			WHEN no_data_found OR feature_not_supported THEN NULL;

@@ -83,5 +83,6 @@ DROP SCHEMA path_first, path_second, path_own CASCADE;
 -- A SET clause does not cover the types of variables: see test/sql-style.  So each type has a schema, or is a keyword.
 SELECT p.proname, v[1] AS type
 FROM pg_proc AS p, regexp_matches(p.prosrc, '(?:\mDECLARE\M.*?\mBEGIN\M){1,1}?', 'g') AS d,
-	regexp_matches(d[1], '(?:DECLARE|;)(?:\s|--[^\n]*\n)*\w+ (?:CONSTANT )?([\w.]+)', 'g') AS v
+	regexp_replace(d[1], '--[^\n]*|''[^'']*''', '', 'g') AS code, -- comments and initial values may contain semicolons
+	regexp_matches(code, '(?:DECLARE|;)\s*\w+ (?:CONSTANT )?([\w.]+)', 'g') AS v
 WHERE p.pronamespace::regnamespace::text ~ '^ruststream' AND v[1] !~ '\.|^(bigint|boolean|double|integer|interval|numeric|smallint|CURSOR|ALIAS)$';

@@ -60,7 +60,9 @@ BEGIN
 		processed_at_column => 'done');
 	PERFORM ruststream.subscribe('tenant', 'rs_tenant.jobs', 'rs_tenant.handle_row', workers => 0, dead_letter => 'rs_tenant.dead');
 	PERFORM ruststream.create_queue('rs_tenant.plain', payload_type => 'rs_tenant.document');
+	SET LOCAL client_min_messages = error; -- a server without workers warns here
 	PERFORM ruststream.schedule('yearly', '0 0 1 1 *', 'rs_tenant.yearly');
+	SET LOCAL client_min_messages = warning;
 	PERFORM ruststream.pause('yearly');
 END $$;
 

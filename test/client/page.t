@@ -247,7 +247,7 @@ if (has_extension())
 	shows('[data-key=Verify]', qr/No key differs/, '.. which can verify a materialized view');
 }
 
-$browser->go("$place#items");
+$browser->go("$place#mails");
 $browser->value(q{void (ask = (real => (question, ...rest) => question === 'subscription' ? Promise.reject(new Error('it broke')) : real(question, ...rest))(ask))});
 shows('main', qr/Cannot read the tasks and failures: it broke/, '.. and reports an error instead of omitting its details');
 

@@ -320,7 +320,7 @@ sub random_staller { return pick('index_films', 'by_view'); }
 # The films change again while a run has their old documents.  A drain then takes all keys that it can get.
 sub round_with_stall
 {
-	my $subscription = shift // random_staller();
+	my $subscription = random_staller();
 
 	stall($subscription);
 	ask('UPDATE <film> SET <title> = left(md5(<title>), 6), rentals = rentals + 1');
@@ -421,11 +421,11 @@ sub vary_runs
 	return;
 }
 
-# Return true if one of many rounds in which this subscription stalls ends with such a wrong row.
-sub stalls_cause
+# Return true if one of many rounds of writes ends with such a wrong row.
+sub writes_cause
 {
-	my ($subscription, $wrong) = @_;
-	return any { round_with_stall($subscription) =~ $wrong } 1 .. 100;
+	my ($wrong) = @_;
+	return any { run_scripts(writer_scripts(0 .. 19)); differences() =~ $wrong } 1 .. 100;
 }
 
 srand $seed;
@@ -448,8 +448,8 @@ note join ', ', map { "$count{$_} $_" } sort keys %count;
 if (!$wrong)
 {
 	configure($_) for 'RESET ruststream.key_limit', 'SET ruststream.defect = record_no_old_row';
-	ok(stalls_cause('index_films', qr/^by_set has/m), 'without the old versions of rows, a document becomes wrong');
-	ok(stalls_cause('by_view', qr/^(by_view|rollup) has/m), 'and so does a derived row');
+	ok(writes_cause(qr/^by_set has/m), 'without the old versions of rows, a document becomes wrong');
+	ok(writes_cause(qr/^(by_view|rollup) has/m), 'and so does a derived row');
 }
 close_sessions();
 

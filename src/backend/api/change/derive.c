@@ -170,8 +170,9 @@ hand_over_table(Oid table, Oid owner, bool is_created)
 				errmsg("role \"%s\" must be owner of table %s", GetUserNameFromId(owner, false),
 					   rs_relation_label(table)),
 				errdetail("Runs write the table as that role."),
-				errhint("Run ALTER TABLE %s OWNER TO %s.", rs_relation_label(table),
-						rs_role_label(owner)));
+				errhint("Run ALTER TABLE %s OWNER TO %s. To give an existing subscription to the "
+						"view's new owner instead, unsubscribe first.",
+						rs_relation_label(table), rs_role_label(owner)));
 }
 
 /* Create or alter the subscription, with the settings of the call.  Return its id. */
