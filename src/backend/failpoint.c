@@ -16,6 +16,7 @@
 #include <signal.h>
 #include <unistd.h>
 
+#include "access/parallel.h"
 #include "access/xact.h"
 #include "executor/executor.h"
 #include "miscadmin.h"
@@ -51,13 +52,17 @@ assign_failpoint(const char *value, void *extra)
 void
 rs_set_test_clock(void)
 {
+	int worker_number = ParallelWorkerNumber;
 	TimestampTz now;
 
 	if (test_clock[0] == '\0')
 		return;
 	now = DatumGetTimestampTz(DirectFunctionCall3(timestamptz_in, CStringGetDatum(test_clock),
 												  ObjectIdGetDatum(InvalidOid), Int32GetDatum(-1)));
+	/* Only this function can set the time, and it asserts that a parallel worker calls it. */
+	ParallelWorkerNumber = 0;
 	SetParallelStartTimestamps(now, now);
+	ParallelWorkerNumber = worker_number;
 }
 
 static void
