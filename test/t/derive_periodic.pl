@@ -143,6 +143,6 @@ is(ask(q{SELECT cooldown_until > clock_timestamp() + '1 h' FROM } . progress_of(
 
 ask(q{SELECT ruststream.derive('offer', 'gross', refresh_interval => '1 ms', min_interval => '1 h')});
 $began = ask('SELECT clock_timestamp()');
-wait_for($node, "SELECT taken_at > '$began'::timestamptz - interval '1 h' FROM " . progress_of('offer'), 'min_interval also spaces such periodic refreshes');
+wait_for($node, "SELECT consumed_at > '$began'::timestamptz - interval '1 h' FROM " . progress_of('offer'), 'min_interval also spaces such periodic refreshes');
 
 done_testing();
