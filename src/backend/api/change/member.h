@@ -4,7 +4,7 @@
  *	  The directory api/change/: the SQL functions of on_change and derive.
  *
  * They check their caller, run the user's code as the subscription's owner (catalog/entrance.h),
- *and call the SQL functions that use our tables as the extension's owner.
+ * and call the SQL functions that use our tables as the extension's owner.
  *
  *-------------------------------------------------------------------------
  */
