@@ -5,7 +5,7 @@
  *
  * A key has one row, however often it changes, because its batch is still to come and so has a
  * later snapshot.  (Equal keys with different texts have a row each.)  A batch deletes the rows
- *of its keys.
+ * of its keys.
  *
  * Only the holder of RS_LOCK_RUN adds rows.  But ruststream.refresh and unsubscribe delete rows
  * without waiting for a run, and a run must not wait for their commit.  So its scans skip the rows
