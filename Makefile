@@ -125,7 +125,7 @@ CLANG ?= clang
 CLANG_FORMAT ?= clang-format
 CPPCHECK ?= cppcheck
 FORMATTED = $(CORE_SOURCES) $(BACKEND_SOURCES) $(CLIENT_SOURCES) $(RS_HEADERS) \
-	$(sort $(wildcard src/client/ruststream.h $(addsuffix *.h,$(dir $(CLIENT_SOURCES))) test/core/*.[ch] test/t/*.[ch] test/client/*.[ch] test/fuzz/*.[ch]))
+	$(sort $(wildcard src/client/ruststream.h $(addsuffix *.h,$(dir $(CLIENT_SOURCES))) test/core/*.[ch] test/client/*.[ch] test/fuzz/*.[ch]))
 
 .PHONY: version format format-check cppcheck clang-check walls
 

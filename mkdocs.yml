@@ -42,40 +42,40 @@ nav:
   - Tutorial: docs/tutorial.md
   - Guides:
       - Installing: docs/installing.md
-      - Materialized views and derived tables: docs/derive.md
-      - Derived tables beside a managed server: docs/second-server.md
-      - Functions that run after a change: docs/on-change.md
-      - Schedules: docs/schedules.md
-      - Python: docs/python.md
-      - Django: docs/django.md
-      - Workers in other languages: docs/workers.md
-      - The plain SQL edition: docs/plain-sql.md
-      - SQLite and MySQL: docs/client.md
-      - Operations: docs/operations.md
-      - More than one server: docs/more-than-one-server.md
-      - Migrating: docs/migrating.md
+      - Materialized views and derived tables: docs/derive/derive.md
+      - Derived tables beside a managed server: docs/derive/second-server.md
+      - Functions that run after a change: docs/derive/on-change.md
+      - Schedules: docs/queues/schedules.md
+      - Python: docs/python/python.md
+      - Django: docs/python/django.md
+      - Workers in other languages: docs/queues/workers.md
+      - The plain SQL edition: docs/editions/plain-sql.md
+      - SQLite and MySQL: docs/editions/client.md
+      - Operations: docs/operations/operations.md
+      - More than one server: docs/operations/more-than-one-server.md
+      - Migrating: docs/evaluation/migrating.md
   - Reference:
       - SQL reference: docs/sql-reference.md
-      - Migrations in Django: docs/django-migrations.md
-      - Client reference: docs/client-reference.md
-      - Why does a task wait?: docs/why.md
-      - The web page and metrics: docs/serve.md
-      - Databases for Python and Django: docs/python-databases.md
-      - Python functions in operation: docs/python-functions.md
-      - Results and shared queues in Python: docs/django-tasks.md
-      - Privileges: docs/privileges.md
-      - Differences between the editions: docs/editions.md
+      - Migrations in Django: docs/python/django-migrations.md
+      - Client reference: docs/editions/client-reference.md
+      - Why does a task wait?: docs/operations/why.md
+      - The web page and metrics: docs/operations/serve.md
+      - Databases for Python and Django: docs/python/python-databases.md
+      - Python functions in operation: docs/python/python-functions.md
+      - Results and shared queues in Python: docs/python/django-tasks.md
+      - Privileges: docs/operations/privileges.md
+      - Differences between the editions: docs/editions/editions.md
       - Recipes: examples/README.md
       - Security: SECURITY.md
       - Changes: CHANGELOG.md
   - Explanations:
-      - Concepts: docs/concepts.md
-      - Transactions: docs/transactions.md
-      - Order: docs/order.md
-      - Batches: docs/batches.md
-      - Reliability: docs/reliability.md
-      - Benchmarks: docs/benchmarks.md
-      - Comparison: docs/comparison.md
-      - Beside ruststream-sqlx: docs/beside-ruststream-sqlx.md
+      - Concepts: docs/queues/concepts.md
+      - Transactions: docs/queues/transactions.md
+      - Order: docs/queues/order.md
+      - Batches: docs/queues/batches.md
+      - Reliability: docs/evaluation/reliability.md
+      - Benchmarks: docs/evaluation/benchmarks.md
+      - Comparison: docs/evaluation/comparison.md
+      - Beside ruststream-sqlx: docs/evaluation/beside-ruststream-sqlx.md
       - The source: src/README.md
       - Contributing: CONTRIBUTING.md

@@ -1,5 +1,5 @@
 -- Coalescing: the due rows of a partition key share one run, with the newest of them.
--- test/t/coalescing.pl tests the lease form.
+-- test/t/order/coalescing.pl tests the lease form.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

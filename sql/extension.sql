@@ -17,7 +17,7 @@ WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
     AND refobjid = (SELECT oid FROM pg_extension WHERE extname = 'ruststream')
 GROUP BY 1 ORDER BY classid::regclass::text;
 
--- Relations that every role may use.  test/t/interface.pl checks the functions.
+-- Relations that every role may use.  test/t/documentation/interface.pl checks the functions.
 SELECT relname AS readable, relkind
 FROM pg_class
 WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relkind IN ('r', 'v', 'S')

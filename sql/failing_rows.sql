@@ -1,4 +1,4 @@
--- Failing rows neither starve the other rows nor repeat their effects.  test/t/failing_rows.pl has
+-- Failing rows neither starve the other rows nor repeat their effects.  test/t/delivery/failing_rows.pl has
 -- the tests with workers.
 -- failing_rows_1.out: without the library preloaded, lease queues cannot be drained.
 \set VERBOSITY terse

@@ -1,4 +1,4 @@
--- With "fair", partition keys take turns.  test/t/fair.pl tests workers, changing sessions and large
+-- With "fair", partition keys take turns.  test/t/order/fair.pl tests workers, changing sessions and large
 -- queues.
 \set VERBOSITY terse
 SET client_min_messages = error;

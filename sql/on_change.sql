@@ -1,5 +1,5 @@
 -- Functions that run after a change: several sources, sets of keys, refresh, run_pending, wait_for, and
--- the privacy of the log.  runs.sql tests failures, and test/t/on_change.pl tests workers.
+-- the privacy of the log.  runs.sql tests failures, and test/t/derive/on_change.pl tests workers.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

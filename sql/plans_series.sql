@@ -1,6 +1,6 @@
 -- The reads and locks of a claim in queues with FIFO groups or partition keys.  Many groups, or many
 -- rows in a group that has to wait, must not cost more than ten groups.  This must hold with any
--- statistics, and with plans that were made while the queue was empty.  test/t/series.pl tests
+-- statistics, and with plans that were made while the queue was empty.  test/t/order/series.pl tests
 -- busy partition keys, because that needs a second session.
 \set VERBOSITY terse
 SET client_min_messages = error;

@@ -1,4 +1,4 @@
--- Which keys of a view a changed row leads to.  test/t/derive_generated.pl checks that no key is missed.
+-- Which keys of a view a changed row leads to.  test/t/derive/derive_generated.pl checks that no key is missed.
 \set VERBOSITY terse
 \pset format unaligned
 \pset tuples_only on

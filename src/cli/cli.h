@@ -19,7 +19,7 @@
 
 #include "client/ruststream.h"
 
-/* Exit codes, as the help and docs/client-reference.md list them. */
+/* Exit codes, as the help and docs/editions/client-reference.md list them. */
 enum
 {
 	EXIT_DONE = 0,

@@ -334,11 +334,11 @@ sub statements
 	like($err, qr/batch of 2 rows/, '.. is reported once');
 	is(one('SELECT COUNT(*) FROM noted'), $form eq 'row_lock' ? 0 : 2, '.. and its writes are undone if there is a transaction');
 
-	my $example = documented('client-reference.md', $name eq 'sqlite' ? qr/^INSERT INTO sent (.* json_each.*)/m : qr/^INSERT INTO sent (.* JSON_TABLE.*)/m);
+	my $example = documented('editions/client-reference.md', $name eq 'sqlite' ? qr/^INSERT INTO sent (.* json_each.*)/m : qr/^INSERT INTO sent (.* JSON_TABLE.*)/m);
 	fresh(['--handler', "INSERT INTO noted (payload) $example"]);
 	insert(qw(a b));
 	run('work', $engine->url, '--drain');
-	is(join(', ', $engine->sql($noted)), 'a, b', '.. and the example of docs/client-reference.md works');
+	is(join(', ', $engine->sql($noted)), 'a, b', '.. and the example of docs/editions/client-reference.md works');
 	return;
 }
 

@@ -26,7 +26,7 @@ for my $command (qw(install attach detach subscribe unsubscribe pause resume wor
 	my $table = documented('sql-reference.md', qr/^### `subscribe`\n.*?^\| setting (.*?)\n\n/ms);
 	my @settings = map { /`(\w+)`/g } $table =~ /^\|([^|]*)/mg;
 	my @lacking = grep { index($help, '--' . s/_name$//r =~ tr/_/-/r . ' ') < 0 } @settings;
-	is_deeply([ documented('client-reference.md', qr/settings of the extension\S* except ([^.]*)/) =~ /`(\w+)`/g ], \@lacking,
+	is_deeply([ documented('editions/client-reference.md', qr/settings of the extension\S* except ([^.]*)/) =~ /`(\w+)`/g ], \@lacking,
 		'the reference names the settings that the client lacks');
 }
 ($code, $out) = run('--version');
@@ -213,9 +213,9 @@ for my $case (
 
 # ------------------------------------------------------------ the documentation
 
-# The commands of the introduction in docs/client.md, and their output.
+# The commands of the introduction in docs/editions/client.md, and their output.
 {
-	my $example = documented('client.md', qr/^## Five minutes\n+```\n(.*?)^```$/ms);
+	my $example = documented('editions/client.md', qr/^## Five minutes\n+```\n(.*?)^```$/ms);
 	my $place = tempdir(CLEANUP => 1);
 	symlink(program(), "$place/ruststream") or die "symlink: $!";
 	for my $part (split /^\$[ ]/m, $example)

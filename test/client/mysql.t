@@ -89,11 +89,11 @@ is(left(), '01', '.. and the subscription delivers');
 
 new_queue('row_lock', qw(--retry-after retry_after));
 sql('CREATE TABLE printer SELECT FALSE AS busy; CREATE TABLE sent (address TEXT); CREATE TABLE dead LIKE jobs');
-sql("DELIMITER //\n" . documented('client-reference.md', qr/^(CREATE PROCEDURE mailer .*?^END)$/ms) . '//');
+sql("DELIMITER //\n" . documented('editions/client-reference.md', qr/^(CREATE PROCEDURE mailer .*?^END)$/ms) . '//');
 subscribe('mailer', qw(--dead-letter dead));
 sql(q{INSERT INTO jobs (payload) VALUES ('{"to": "ada"}'), ('{}')});
 work();
-is(sql('SELECT CONCAT(address, payload) FROM sent, dead'), 'ada{}', 'the procedure of docs/client-reference.md works');
+is(sql('SELECT CONCAT(address, payload) FROM sent, dead'), 'ada{}', 'the procedure of docs/editions/client-reference.md works');
 
 new_queue('row_lock', qw(--retry-after retry_after));
 sql(<<'SQL');

@@ -61,7 +61,7 @@ subtest mysql => sub {
 	my $mysql = MysqlServer->new;
 	my $sql = sub { return $mysql->sql(@_); };
 
-	# Install with the privileges that docs/client-reference.md lists.
+	# Install with the privileges that docs/editions/client-reference.md lists.
 	$sql->('CREATE USER installs; GRANT CREATE, DROP, CREATE VIEW, INDEX, REFERENCES, SELECT, INSERT ON app.* TO installs');
 	my @install = ('install', $mysql->url('installs'));
 	is((run(@install))[0], 0, 'the documented privileges are sufficient');

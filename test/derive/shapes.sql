@@ -1,5 +1,5 @@
 -- Shapes that materialized views have in real applications, on the schema of a bicycle rental.
--- Each comment says how derive takes the view, and test/t/derive_shapes.pl checks that.
+-- Each comment says how derive takes the view, and test/t/derive/derive_shapes.pl checks that.
 
 CREATE TABLE depot (depot_id int PRIMARY KEY, town text NOT NULL);
 CREATE TABLE bike (bike_id int PRIMARY KEY, depot_id int REFERENCES depot, condition text, features text[],

@@ -1,4 +1,4 @@
-"""Fixtures: a database of each edition on the server in PGHOST.  See test/t/python.pl."""
+"""Fixtures: a database of each edition on the server in PGHOST.  See test/t/languages/python.pl."""
 
 import os
 import threading

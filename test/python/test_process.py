@@ -190,7 +190,7 @@ def test_the_library_behind_pgbouncer(db, pooler, work):
 
 def test_the_documentation(db, python, tmp_path):
     """Save each block under the name in its first line, and run the commands and tests."""
-    page = (Path(__file__).parents[2] / "docs/python.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/python/python.md").read_text()
     for block in re.findall(r"^```sql\n(.*?)^```", page, re.M | re.S):
         db.execute(block)
     for block in re.findall(r"^```python\n(.*?)^```", page, re.M | re.S):

@@ -602,7 +602,7 @@ extern void rs_conclude(RsDelivery *delivery);
 
 /* --------------------------------------------------------------- recover.c */
 
-#define RS_TRANSIENT_LIMIT 10 /* see "Transient failures" in docs/concepts.md */
+#define RS_TRANSIENT_LIMIT 10 /* see "Transient failures" in docs/queues/concepts.md */
 
 /* Release a row unchanged, for any session to claim. */
 extern void rs_release_row(RsDelivery *delivery);

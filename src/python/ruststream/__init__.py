@@ -1,4 +1,4 @@
-"""Tasks whose writes commit together with the end of the task.  See docs/python.md.
+"""Tasks whose writes commit together with the end of the task.  See docs/python/python.md.
 
 Each module uses only those before it: adapters, extension, definitions, tasks, results,
 deliveries, and then testing and worker.

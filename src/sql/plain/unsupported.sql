@@ -36,7 +36,7 @@ RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream_internal.need_extension(function, 'Write a trigger that publishes to a coalescing queue '
-	'(see "Following tables" in docs/plain-sql.md), or install the extension on a server that can load it.');
+	'(see "Following tables" in docs/editions/plain-sql.md), or install the extension on a server that can load it.');
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.on_change(

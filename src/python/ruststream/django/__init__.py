@@ -1,4 +1,4 @@
-"""Django's tasks, and functions that follow a model.  See docs/django.md."""
+"""Django's tasks, and functions that follow a model.  See docs/python/django.md."""
 
 from .adapter import run_pending
 from .backend import Backend

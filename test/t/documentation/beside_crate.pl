@@ -1,0 +1,109 @@
+# Create the queue of docs/evaluation/beside-ruststream-sqlx.md.  The extension and the statements that the crate documents must
+# both be able to deliver from it, in the same order.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $page = slurp_file(source_dir() . '/docs/evaluation/beside-ruststream-sqlx.md');
+my ($recipe, $drop) = $page =~ /^```sql\n(.*?)^```$/msg;
+my $node = new_node('beside');
+
+sub ask { return $node->safe_psql('postgres', $_[0]); }
+
+# The crate's statements: the claim from a group, and the guard and the first row of a FIFO group.
+my $claim = <<'SQL';
+PREPARE claim AS
+SELECT id FROM jobs WHERE group_name = $1 AND retry_after <= $2
+ORDER BY priority, retry_after, id LIMIT $3 FOR UPDATE SKIP LOCKED;
+SQL
+my $claim_head = <<'SQL';
+PREPARE guard AS SELECT pg_try_advisory_xact_lock(hashtextextended('jobs:' || $1, 0));
+PREPARE claim AS
+SELECT id FROM jobs WHERE id = (SELECT id FROM jobs WHERE group_name = $1 ORDER BY priority, retry_after, id LIMIT 1)
+	AND retry_after <= $2 FOR UPDATE SKIP LOCKED;
+SQL
+
+ask($recipe);
+ask(<<'SQL');
+CREATE TABLE done (number serial, id bigint, payload jsonb, the_crate_sees text);
+CREATE FUNCTION handle(payload jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	INSERT INTO done (id, payload) VALUES (delivery.id::bigint, payload);
+END $$;
+SELECT ruststream.subscribe('mail', 'jobs', 'handle', workers => 0);
+-- Publish like the extension and like the crate.
+SELECT ruststream.publish('jobs', '1', 'mail');
+INSERT INTO jobs (group_name, payload) VALUES ('mail', '2');
+SELECT ruststream.publish('jobs', '3', 'mail', priority => -1);
+SELECT ruststream.publish('jobs', '4', 'mail', delay => '1 hour');
+SELECT ruststream.publish('jobs', '5', 'other');
+INSERT INTO jobs (group_name, payload, retry_after) VALUES ('mail', '6', now() - interval '1 hour');
+SQL
+is(ask("$claim EXECUTE claim('mail', now(), 10)"), "3\n6\n1\n2", 'the crate gets all tasks that are due, in order');
+ask("CALL ruststream.drain('mail', 1)");
+is(ask('SELECT id FROM done'), '3', 'the extension starts with the same task');
+
+# With only the plain index, neither the crate nor the extension sorts or scans the table.
+ask($drop);
+is(ask("SELECT count(*) FROM pg_index WHERE indrelid = 'jobs'::regclass AND NOT indisprimary"), '1', 'one index remains');
+my $plan = ask("SET enable_seqscan = off; $claim EXPLAIN (COSTS OFF) EXECUTE claim('mail', now(), 10)");
+like($plan, qr/Index Scan using jobs_group/, 'the crate uses this index') or diag($plan);
+unlike($plan, qr/Sort/, 'the crate does not sort');
+ask('INSERT INTO jobs (group_name, payload) SELECT \'bulk\', \'0\' FROM generate_series(1, 10000)');
+# The earlier sessions report their scans when they exit.
+poll_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'client backend'")
+  or die 'the earlier sessions do not exit';
+my $scans = ask("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'");
+
+# While the crate processes a task, the extension delivers the others, and vice versa.
+my $crate = $node->background_psql('postgres');
+$crate->query_safe("$claim BEGIN");
+is($crate->query_safe("EXECUTE claim('mail', now(), 1)"), '6', 'the crate is processing a task');
+ask("CALL ruststream.drain('mail')");
+is(ask('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'), '3 1 2', 'the extension delivers the other tasks');
+$crate->query_safe("UPDATE jobs SET retry_after = now(), attempt = attempt + 1 WHERE id = 6");
+$crate->query_safe('COMMIT');
+ask(<<"SQL");
+CREATE OR REPLACE FUNCTION handle(payload jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS \$\$
+BEGIN
+	INSERT INTO done (id, payload, the_crate_sees) VALUES (delivery.id::bigint, payload, 'attempt ' || delivery.attempt
+		|| ', ' || ruststream.autonomous('SELECT FROM jobs WHERE group_name = ''mail'' AND retry_after <= now()
+			ORDER BY priority, retry_after, id FOR UPDATE SKIP LOCKED'));
+END \$\$;
+SQL
+ask("CALL ruststream.drain('mail')");
+is(ask('SELECT the_crate_sees FROM done WHERE id = 6'), 'attempt 2, 0', 'the extension delivers a task that the crate has returned, and the crate skips it meanwhile');
+is(ask("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'"), $scans,
+	'the extension uses the plain index as well');
+is(ask("SELECT string_agg(id::text, ' ' ORDER BY id) FROM jobs WHERE group_name <> 'bulk'"), '4 5', 'the remaining tasks are not due or have another group');
+
+# If a column can be NULL, claims need an index with NULLS FIRST.
+ask('ALTER TABLE jobs ALTER priority DROP NOT NULL');
+my ($status, undef, $error) = $node->psql('postgres', "CALL ruststream.drain('mail')");
+like($error, qr/no index that serves its claims.*CREATE INDEX .*"priority" NULLS FIRST/s, 'the extension refuses the plain index if priority can be NULL');
+
+# FIFO groups: only one task at a time, whether the crate or the extension processes it.
+ask('DROP TABLE jobs');
+ask($recipe =~ s/groups => true/groups => true, fifo => true/r);
+ask($drop);
+ask("SELECT ruststream.subscribe('mail', 'jobs', 'handle', workers => 0)");
+ask("SELECT ruststream.publish('jobs', to_jsonb(i), 'mail') FROM generate_series(1, 3) AS i");
+ask('TRUNCATE done');
+$crate->query_safe("DEALLOCATE ALL; $claim_head BEGIN");
+is($crate->query_safe("EXECUTE guard('mail')"), 't', 'the crate takes the guard of a group');
+is($crate->query_safe("EXECUTE claim('mail', now())"), '1', 'the crate takes the first row of the group');
+ask("CALL ruststream.drain('mail')");
+is(ask('SELECT count(*) FROM done'), '0', 'the extension delivers nothing from the group meanwhile');
+$crate->query_safe('DELETE FROM jobs WHERE id = 1');
+$crate->query_safe('COMMIT');
+ask("CALL ruststream.drain('mail')");
+is(ask('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'), '2 3', 'afterwards the extension delivers the next rows');
+$crate->quit;
+
+$node->stop;
+done_testing();

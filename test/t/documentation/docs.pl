@@ -1,0 +1,131 @@
+# Run the SQL of the README, the guides and the examples, and compare its output.  Check their links.
+#
+# Each page runs once, in one session of psql, as if a reader had pasted it.  It has a database of
+# its own, and runs as the ordinary role that owns the database.  In Markdown, the blocks marked
+# "sql" run.  So do comments that begin with "<!-- sql", which stand in for other products.  A table
+# in psql's format, in comments directly below a statement, is its expected output.
+use strict;
+use warnings;
+
+use File::Basename qw(basename dirname);
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+# The anchors of a page, as GitHub makes them from its headings.
+sub anchors
+{
+	my ($file) = @_;
+	my %anchors;
+
+	foreach my $heading (slurp_file($file) =~ /^#+ (.*)$/mg)
+	{
+		($heading = lc $heading) =~ s/[^\w -]//g;
+		$anchors{ $heading =~ tr/ /-/r } = 1;
+	}
+	return \%anchors;
+}
+
+my @broken;
+foreach my $page (map { glob(source_dir() . "/$_") } '*.md', 'docs/{,*/}*.md', 'src/*.md', 'examples/*.md', 'examples/workers/*/*.md')
+{
+	foreach my $link (slurp_file($page) =~ /\]\(([^):]+)\)/g)
+	{
+		my ($path, $anchor) = $link =~ /^([^#]*)#?(.*)$/;
+		my $target = $path eq '' ? $page : dirname($page) . "/$path";
+
+		push @broken, basename($page) . ": $link" if !-e $target || $anchor ne '' && !anchors($target)->{$anchor};
+	}
+}
+is_deeply(\@broken, [], 'all links between the pages are valid');
+
+my @pages = map { glob(source_dir() . "/$_") } 'README.md', 'docs/{,*/}*.md', 'examples/workers/*/*.md';
+is_deeply(
+	[ sort(slurp_file(source_dir() . '/mkdocs.yml') =~ m{: docs/(\S+)$}mg) ],
+	[ sort grep { $_ ne 'editions/conformance.md' } map { m{/docs/((?:\w+/)?[^/]+)\z} } @pages ],
+	"the website's navigation lists each page once, except the generated report");
+is_deeply([ grep { slurp_file($_) =~ /^```\n(?:SELECT|INSERT|CREATE|ALTER|CALL|ROLLBACK) .*;/m } @pages ],
+	[], 'all blocks of SQL are marked as such, so that they run');
+
+# This page needs two servers, so the long test runs its SQL from the files of its example.
+my $example = join '', map { slurp_file($_) } glob(source_dir() . '/examples/second-server/*.sql');
+is_deeply([ grep { index($example, $_) < 0 } slurp_file(source_dir() . '/docs/derive/second-server.md') =~ /^```sql\n(.*?)^```$/msg ],
+	[], 'second-server.md shows the SQL of its example');
+
+# The reference prints signatures of functions.  The SQL in the client's reference is for other databases, too.
+my @files = grep { !m{/(?:(?:sql|client)-reference|second-server)\.md$} } @pages, glob(source_dir() . '/examples/*.sql');
+
+my $node = new_node('docs', extension => 0);
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor');
+my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
+$node->safe_psql('template1', 'CREATE EXTENSION ruststream');
+
+# Create a database with the edition that a page is about, and connect as the role.
+sub installation
+{
+	my ($name, $database) = @_;
+	my $create = "CREATE DATABASE $database OWNER app STRATEGY file_copy";
+
+	return "$create;\n\\connect $database app\n" if $name ne 'plain-sql.md' && $name ne 'follow-by-trigger.sql';
+	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ source_dir() ]}/ruststream.sql\n";
+}
+
+# An expected output starts with psql's header and the line below it.
+my $table = qr/--[^\n]*\n-- -[-+]*\n(?:--[^\n]*\n)*/;
+
+# Return a page's SQL with markers around each statement that has an expected output, and then a pair
+# of the statement and its output for each of them.
+sub mark_outputs
+{
+	my ($rest) = @_;
+	my ($script, @expected) = ('');
+
+	while ($rest =~ s/\A(.*?;[^\n]*\n)($table)//s)
+	{
+		my ($statements, $output) = ($1, $2);
+		my ($before, $query) = $statements =~ /\A((?:.*;[^\n]*\n)?)(.+)\z/s;
+
+		$script .= "$before\\echo <output>\n$query\\echo </output>\n";
+		push @expected, [ $query =~ /([^\n]*)\n\z/, $output =~ s/^-- ?//mgr ];
+	}
+	return ($script . $rest, @expected);
+}
+
+sub tidy { return ($_[0] // '') =~ s/ +$//mgr =~ s/\s+\z//r; }
+
+# End a page that waits for something that never happens.
+$ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
+
+my @with_tabs;
+foreach my $file (@files)
+{
+	my $name = $file =~ m{/workers/(\w+/README\.md)\z} ? $1 : basename($file);
+	my $database = lc $name =~ s/\W/_/gr;
+	my $text = slurp_file($file);
+	my $sql = $name =~ /\.sql\z/ ? $text : join '', $text =~ /^(?:```|<!-- )sql\n(.*?)^(?:```|-->)$/msg;
+	next if $sql eq '';
+
+	push @with_tabs, $name if $sql =~ /\t/;
+	# The move from the plain SQL edition is the only step for which a page asks for a superuser.
+	$sql =~ s/^(CREATE EXTENSION ruststream VERSION 'plain'.*\n)/\\connect - $superuser\n$1\\connect - app\n/m;
+	my ($script, @expected) = mark_outputs($sql);
+	my ($status, $output, $error) = $node->psql('postgres',
+		installation($name, $database) . $script . "\\connect postgres $superuser\nDROP DATABASE $database;\n",
+		extra_params => [ map { "--pset=$_" } qw(format=aligned tuples_only=off footer=off) ]);
+	my @seen = $output =~ m{^<output>\n(.*?)^</output>$}msg;
+
+	is($status, 0, "$name runs without an error") or diag($error);
+	is(tidy(shift @seen), tidy($_->[1]), "$name: output of $_->[0]") foreach @expected;
+}
+
+# Many readers paste the README as the superuser, into a database of their application.
+my ($status, undef, $error) = $node->psql('postgres', join '',
+	"CREATE DATABASE pasted OWNER app TEMPLATE template0;\n\\connect pasted\nCREATE EXTENSION ruststream;\n",
+	slurp_file(source_dir() . '/README.md') =~ /^```sql\n(.*?)^```$/msg);
+is($status, 0, "a superuser can paste the README into an ordinary role's database") or diag($error);
+
+is_deeply(\@with_tabs, [], 'no SQL has a tab, which psql would take as a request to complete a word');
+
+done_testing();

@@ -1,0 +1,100 @@
+# The schema ruststream has exactly the objects of the SQL reference, and other roles may execute only the internal
+# functions that they need.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use File::Find qw(find);
+use List::Util qw(uniq);
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $source = source_dir();
+my $node = new_node('interface', preload => 0, extension => 0, conf => 'log_statement = none');
+my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file("$source/ruststream.sql"));
+
+# Return the names of the first list that the second one lacks.
+sub only_in
+{
+	my ($these, $others) = @_;
+	my %is_other = map { $_ => 1 } @$others;
+
+	return join ' ', sort(uniq(grep { !$is_other{$_} } @$these));
+}
+
+# ---------------------------------------------------------------- the reference
+
+# The reference has an object in a heading, with its schema, or in the table of the other views.
+my $reference = slurp_file("$source/docs/sql-reference.md");
+my @documented = (
+	(map { /`(\w+)`/g } $reference =~ /^### (.*)/mg),
+	$reference =~ /\bruststream\.(\w+)\b(?! =)/g,
+	($reference =~ /^### Other views$(.*?)^#/ms)[0] =~ /^\| `(\w+)`/mg);
+
+for my $edition (sort keys %install)
+{
+	$node->safe_psql('postgres', "CREATE DATABASE $edition");
+	$node->safe_psql($edition, $install{$edition});
+	my @objects = split /\n/, $node->safe_psql($edition, <<'SQL');
+SELECT proname FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace
+UNION SELECT relname FROM pg_class WHERE relnamespace = 'ruststream'::regnamespace AND relkind <> 'i'
+UNION SELECT typname FROM pg_type WHERE typnamespace = 'ruststream'::regnamespace AND typelem = 0
+SQL
+	is(only_in(\@objects, \@documented), '', "$edition: the reference has each object of the schema");
+	is(only_in(\@documented, \@objects), '', "$edition: the schema has each object of the reference");
+}
+
+like(($node->psql('plain', "\\set VERBOSITY verbose\n$_"))[2], qr/ERROR:  0A000: .*HINT: .*trigger that publishes to a coalescing queue/s,
+	"plain: the refusal names the recipe: $_")
+  for 'CALL ruststream.wait_for()', map { "SELECT ruststream.$_" } q{on_change('pg_class', 'f')}, q{derive('t')}, q{refresh('s')},
+  q{run_pending('s')}, q{why(subscription => 's', key => '1')};
+
+# ------------------------------------------------------------------- the grants
+
+my $session = $node->open_session('extension', $node->safe_psql('postgres', 'SELECT current_user'));
+sub column { return @{ $session->selectcol_arrayref($_[0]) }; }
+sub calls { return map { s{('[^']*')|--[^\n]*|/\*.*?\*/}{$1 // ''}gser =~ /\bruststream_internal\."?(\w+)"?\(/g } @_; }
+
+# The internal functions that each one calls with the privileges of its own caller, also in SQL that it generates.
+my %callees;
+push @{ $callees{ $_->[0] } }, calls($_->[1]) for @{ $session->selectall_arrayref(<<'SQL') };
+SELECT proname, concat(pg_get_function_arguments(oid), CASE WHEN NOT prosecdef THEN prosrc END)
+FROM pg_proc WHERE pronamespace = 'ruststream_internal'::regnamespace
+SQL
+
+my @called = calls(column(<<'SQL'));
+SELECT pg_get_functiondef(oid) FROM pg_proc WHERE pronamespace = 'ruststream'::regnamespace AND NOT prosecdef
+UNION ALL SELECT prosrc FROM pg_proc WHERE oid IN (SELECT evtfoid FROM pg_event_trigger) AND NOT prosecdef
+UNION ALL SELECT pg_get_viewdef(oid) FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relkind = 'v'
+SQL
+
+# C calls these only as the owner of our tables.
+my %is_owners = map { $_ => 1 } qw(is_from_coordinator pause_schedule send_names single_run_id supervise_node wake_runs);
+
+find(sub {
+	$File::Find::prune = /^(?:build|sql$)/;
+	return unless -f && /\.(?:[ch]|sql|py)$/ && $_ ne 'ruststream.sql';
+	my $text = slurp_file($_) =~ s{/\*.*?\*/}{}gsr;
+
+	push @called, grep { !$is_owners{$_} } $text =~ /\bruststream_internal\.(\w+)\(/g;
+	# rs_call_own needs no privilege for the function itself.
+	push @called, map { @{ $callees{$_} } } grep { !$is_owners{$_} } $text =~ /\brs_call_own\(\s*"(\w+)"/g;
+}, "$source/src");
+
+my %is_needed;
+while (defined(my $name = shift @called))
+{
+	push @called, @{ $callees{$name} } if $callees{$name} && !$is_needed{$name}++;
+}
+my @granted = column(q{SELECT proname FROM pg_proc
+	WHERE pronamespace = 'ruststream_internal'::regnamespace AND has_function_privilege('public', oid, 'EXECUTE')});
+is(only_in([ keys %is_needed ], \@granted), '', 'src/sql/extension/end.sql grants each function that a caller reaches');
+is(only_in(\@granted, [ keys %is_needed ]), '', 'it grants no other');
+is(join(' ', column(q{SELECT proname FROM pg_proc
+	WHERE pronamespace = 'ruststream'::regnamespace AND NOT has_function_privilege('public', oid, 'EXECUTE')})), '', 'it grants the whole interface');
+is(join(' ', column(q{SELECT typname FROM pg_type
+	WHERE typnamespace = 'ruststream_internal'::regnamespace AND has_type_privilege('public', oid, 'USAGE')})), '', 'no object of a user can depend on an internal type');
+
+done_testing();

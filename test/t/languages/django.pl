@@ -1,0 +1,146 @@
+# ruststream.django on both editions: the tests of examples/django and test/python/django_cases.py, a worker that is
+# killed, and the first steps of docs/python/django.md in an empty project.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use IPC::Run ();
+use PostgreSQL::Test::Utils;
+use PythonTest;
+use RuststreamTest;
+use Test::More;
+
+my $python = python_with('django>=5.2,<6', 'django-tasks>=0.12,<0.13', 'tblib');
+my $node = new_node('django', extension => 0, conf => 'max_prepared_transactions = 1');
+my $directory = source_dir() . '/examples/django';
+
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN CREATEDB');
+$node->safe_psql('postgres', "CREATE DATABASE $_ OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'") foreach qw(extension plain empty);
+$node->safe_psql('extension', 'CREATE EXTENSION ruststream');
+
+# Start Python in the project's directory.  Return the process and a reference to its output.
+sub start
+{
+	my ($database, @arguments) = @_;
+	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE TEMPLATE)} = ($node->host, $node->port, 'app', $database, $database);
+	local $ENV{PYTHONPATH} = source_dir() . '/test/python';
+	my $output = '';
+	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output, init => sub { chdir $directory or die $! }), \$output;
+}
+
+sub succeeds
+{
+	my ($name, $process, $output) = @_;
+	return ok($process->finish, $name) || diag($$output);
+}
+
+sub test_kills
+{
+	my ($edition) = @_;
+	my $sql = sub { return $node->safe_psql($edition, $_[0], extra_params => [ '-U', 'app' ]) };
+	my $manage = sub { return start($edition, 'manage.py', @_, '--settings=django_settings') };
+
+	# The plain edition has no functions that follow a model, so it writes no invoices and no slug.
+	my ($handlers, $invoices, $slug) = $edition eq 'extension' ? (2, 40, 'green-tea') : (1, 0, '');
+
+	succeeds("$edition: migrate", $manage->('migrate'));
+
+	# A prepared transaction holds the lock of the gate, which stops a handler between its write and its ack.
+	$sql->(q{
+		CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
+		CREATE TRIGGER gate AFTER INSERT ON shop_invoice FOR EACH ROW WHEN (NEW.order_id = 10) EXECUTE FUNCTION gate();
+		CREATE TRIGGER gate AFTER INSERT ON shop_message FOR EACH ROW WHEN (NEW.text LIKE '% 10') EXECUTE FUNCTION gate();
+		BEGIN; SELECT pg_advisory_xact_lock(1); PREPARE TRANSACTION 'gate'});
+	succeeds("$edition: enqueue", $manage->('shell', '-c', <<'PYTHON'));
+from shop.tasks import Order, Product, confirm
+tea = Product.objects.create(title="Green Tea", price=3)
+for _ in range(40):
+    confirm.enqueue(Order.objects.create(product=tea).pk)
+PYTHON
+	$sql->(q{SELECT ruststream.run_now('shop.tasks.report')});
+
+	my $waits = q{FROM pg_stat_activity WHERE 0 = ANY (pg_blocking_pids(pid)) AND datname = current_database()};
+	my $terminate = sub { $sql->("SELECT pg_terminate_backend(pid, 60000) $waits") };
+	my $reach_gate = sub { wait_for($node, "SELECT count(DISTINCT query) $waits", "$edition: the handlers have written $_[0]", $handlers, $edition) };
+
+	my ($worker, $output) = $manage->('ruststream_worker', '--concurrency=4');
+	$reach_gate->('in the first worker');
+	$worker->signal('KILL');
+	eval { $worker->finish };
+	$terminate->();
+	# Short leases would let the threads of a busy machine take over each other's tasks.  So end the long ones here.
+	$sql->('UPDATE ruststream_tasks.task SET locked_until = now() WHERE locked_until > now()');
+	($worker, $output) = $manage->('ruststream_worker', '--concurrency=4');
+	$reach_gate->('after their worker was killed');
+	$terminate->();
+	$reach_gate->('after their sessions were terminated');
+	$sql->(q{ROLLBACK PREPARED 'gate'});
+
+	wait_for($node, q{
+		SELECT (SELECT count(*) FROM ruststream_tasks.task), (SELECT count(invoiced_at) FROM shop_order), (SELECT slug FROM shop_product),
+			EXISTS (SELECT FROM shop_message WHERE text LIKE '% until %')},
+		"$edition: tasks, changes and the schedule have run", "0|$invoices|$slug|t", $edition);
+	wait_for($node, 'SELECT quantity FROM shop_sales', 'the derived table has followed', '40', $edition) if $edition eq 'extension';
+	$worker->signal('TERM');
+	succeeds("$edition: the worker exits after SIGTERM", $worker, $output);
+	is($sql->('SELECT count(*), count(DISTINCT order_id) FROM shop_invoice'), '40|40', "$edition: each order has one invoice") if $invoices;
+	is($sql->(q{SELECT count(*), count(DISTINCT text) FROM shop_message WHERE text LIKE 'Thank%'}), '40|40', "$edition: each task has one effect");
+	is($sql->(q{SELECT count(*), max(attempts) > 2 FROM ruststream_tasks.result WHERE status = 'SUCCESSFUL'}), '40|t', "$edition: each task has a result");
+	return;
+}
+
+succeeds('the example is formatted', start('empty', qw(-m black --check --quiet .)));
+succeeds('the example passes pyflakes', start('empty', qw(-m pyflakes .)));
+
+# The other cases test only the Python code, or need the extension.
+my %cases = (
+	extension => [qw(--exclude-tag=plain django_cases django_rederive django_result_cases)],
+	plain => [qw(--exclude-tag=extension django_cases.Refusals django_result_cases)]);
+foreach my $edition (sort keys %cases)
+{
+	if ($edition eq 'plain')
+	{
+		my $copy = PostgreSQL::Test::Utils::tempdir();
+		system_or_bail('cp', '-R', "$directory/.", $copy);
+		adapt_to_plain($copy);
+		$directory = $copy;
+	}
+	succeeds("$edition: Django's tests pass in parallel",
+		start($edition, qw(manage.py test --settings=django_settings --parallel=2), @{ $cases{$edition} }, 'shop'));
+	test_kills($edition);
+}
+
+# A restored derived table is a copy.  Without our rows, only its triggers are restored.
+$directory = source_dir() . '/examples/django';
+my $dump = PostgreSQL::Test::Utils::tempdir() . '/dump.sql';
+foreach my $case ([ 'restored', '--no-comments' ], [ 'bare', '--schema-only' ])
+{
+	my ($database, $option) = @$case;
+	system_or_bail('pg_dump', $option, '--file', $dump, $node->connstr('extension'));
+	$node->safe_psql('postgres', "CREATE DATABASE $database OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
+	$node->safe_psql($database, slurp_file($dump));
+}
+succeeds('migrate in a copy', start('restored', qw(manage.py migrate)));
+is($node->safe_psql('restored', q{SELECT count(*) FROM ruststream.status WHERE state = 'copied'}), '0', 'it starts the derived table');
+my ($bare, $complaint) = start('bare', qw(manage.py migrate --fake));
+ok(!$bare->finish, 'migrate fails if a derived table has lost its subscription');
+like($$complaint, qr/shop_sales is broken/, 'it names that table');
+
+my ($setting, $task) = slurp_file(source_dir() . '/docs/python/django.md') =~ /^```python\n(.*?)^```$/msg;
+$directory = PostgreSQL::Test::Utils::tempdir();
+succeeds('an empty project', start('empty', qw(-m django startproject mysite .)));
+append_to_file("$directory/mysite/settings.py", <<"PYTHON");
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "empty"}}
+$setting
+PYTHON
+append_to_file("$directory/mysite/tasks.py", $task =~ s/django\.tasks/django_tasks/r);
+succeeds('the first command', start('empty', qw(manage.py migrate)));
+succeeds('the first task', start('empty', qw(manage.py shell -c), 'from mysite.tasks import sign_up; sign_up.enqueue("ada")'));
+is($node->safe_psql('empty', 'SELECT count(*) FROM auth_user'), '0', 'the task waits for a worker');
+my ($worker, $output) = start('empty', qw(manage.py ruststream_worker));
+wait_for($node, 'SELECT username FROM auth_user', 'the second command runs the task', 'ada', 'empty');
+$worker->signal('TERM');
+succeeds('its worker exits', $worker, $output);
+
+done_testing();

@@ -1,0 +1,250 @@
+# The workers of examples/workers, on both editions: each task has one effect, also if the worker or its
+# session is killed during a task.
+#
+# A gate keeps a handler in the middle of its task: a prepared transaction has inserted the same month, so the
+# handler waits.  The gate also survives a crash of the server.  A task that was handled twice would fail, because its
+# month is in the table already.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use IPC::Run ();
+use Pooler;
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+# Keep Go's module cache writable, so that it can be deleted.
+$ENV{GOFLAGS} = join ' ', $ENV{GOFLAGS} // (), '-modcacherw';
+
+my %languages = (
+	Go => {
+		checks => [ [qw(/usr/bin/go build -o worker .)], [qw(/usr/bin/go vet .)], [qw(sh -c), 'test -z "$(gofmt -l .)"'] ],
+		test => [qw(/usr/bin/go test -count=1 .)],
+		worker => [qw(sh -c), 'exec ./worker'],
+		build_cases => [qw(sh -c), 'cp "$0/cases.go" . && /usr/bin/go build -o cases worker.go cases.go'],
+		cases => [qw(sh -c), 'exec ./cases "$0"'],
+		pooler_url => 'postgres://?default_query_exec_mode=exec',
+	},
+	TypeScript => {
+		checks => [ [qw(/usr/bin/npm ci --no-audit --no-fund)], [qw(/usr/bin/npm run build)], [qw(/usr/bin/npm run lint)] ],
+		test => [qw(/usr/bin/npm test)],
+		worker => [qw(/usr/bin/node dist/main.js)],
+		build_cases => [qw(sh -c), 'cp "$0/cases.mjs" .'],
+		cases => [qw(/usr/bin/node cases.mjs)],
+	},
+);
+
+my $node = new_node('workers', extension => 0, conf => "max_prepared_transactions = 1\nrestart_after_crash = on");
+my $directory = PostgreSQL::Test::Utils::tempdir();
+my $script = "$directory/ruststream.sql";
+system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
+my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
+
+# A pooler in transaction mode, with two connections to each database.
+my $pooler = start_pooler($node, 2);
+
+# Run a command in the worker's directory.  If it fails, show its output and return false.
+sub succeeds
+{
+	my ($language, @command) = @_;
+	my $done = IPC::Run::run(\@command, '<', \undef, '>&', \my $output, init => sub { chdir "$directory/$language" or die $! });
+	diag($output) if !$done;
+	return $done;
+}
+
+sub test_worker
+{
+	my ($language, $edition) = @_;
+	my $database = lc "${language}_$edition";
+	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
+	my $has = sub { return wait_for($node, "SELECT count(*) = $_[0] FROM report", "$language, $edition: $_[1]", 't', $database) };
+	my $publish = sub { $sql->("SELECT ruststream.publish('reports', jsonb_build_object('month', i)) FROM generate_series($_[0], $_[1]) AS i") };
+	my $shut = sub { $sql->("BEGIN; INSERT INTO report VALUES ($_[0]); PREPARE TRANSACTION 'gate'") };
+	my $open = sub { $sql->(q{ROLLBACK PREPARED 'gate'}) };
+	# Ignore brief waits for other locks.  A prepared transaction has the pid 0.
+	my $waits = q{FROM pg_stat_activity WHERE 0 = ANY (pg_blocking_pids(pid)) AND datname = current_database()};
+	my $wait_at_gate = sub {
+		poll_until($node, "SELECT count(*) > 0 $waits", 't', $database) or die 'no handler waits';
+	};
+	my $output = '';
+	my $start = sub {
+		return IPC::Run::start($languages{$language}{worker}, '<', \undef, '>&', \$output, init => sub { chdir "$directory/$language" or die $! });
+	};
+
+	$node->safe_psql('postgres', "CREATE DATABASE $database TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
+	# The worker's role does not own the database.
+	$node->safe_psql($database, "GRANT CREATE ON DATABASE $database TO app; GRANT CREATE ON SCHEMA public TO app");
+	$node->safe_psql($database, $install{$edition}, extra_params => $edition eq 'plain' ? [ '-U', 'app' ] : []);
+	$sql->('CREATE TABLE report (month integer PRIMARY KEY); INSERT INTO report VALUES (5)');
+	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE)} = ($node->host, $node->port, 'app', $database);
+	ok(succeeds($language, @{ $languages{$language}{test} }), "$language, $edition: the test of the handler passes");
+	$sql->(q{TRUNCATE report; SELECT ruststream.create_queue('reports', form => 'lease'); CREATE TABLE dead (LIKE reports)});
+	$sql->(q{SELECT ruststream.subscribe('reports', 'reports', handler => NULL, lease => '1 s', retry_delay => '1 ms', max_attempts => 6, dead_letter => 'dead')});
+
+	$shut->(50);
+	$publish->(1, 100);
+	$publish->(7, 7);
+	my $worker = $start->();
+	$wait_at_gate->();
+	$worker->signal('KILL');
+	eval { $worker->finish };
+	$open->();
+	$worker = $start->();
+	$has->(100, 'all tasks are handled after the worker was killed');
+
+	$shut->(150);
+	$publish->(101, 200);
+	$wait_at_gate->();
+	kill 9, my $killed = $node->safe_psql($database, "SELECT min(pid) $waits");
+	wait_for($node, "SELECT count(*) > 0 $waits AND pid <> $killed", "$language, $edition: the worker connects again after its session was killed", 't', $database);
+	$open->();
+	$has->(200, 'all tasks are handled after the session was killed');
+
+	$sql->(q{INSERT INTO reports (id, payload) VALUES (-1, (repeat('[', 10001) || repeat(']', 10001))::jsonb), (-2, NULL)});
+	wait_for($node, 'SELECT count(*) FROM dead WHERE id < 0', "$language, $edition: payloads that cannot be decoded fail", '2', $database);
+	wait_for($node, 'SELECT payload FROM dead WHERE id > 0', "$language, $edition: the duplicate month is a dead letter", '{"month": 7}', $database);
+
+	$shut->(201);
+	$publish->(201, 201);
+	$wait_at_gate->();
+	$worker->signal('TERM');
+	$open->();
+	ok($worker->finish, "$language, $edition: the worker exits after SIGTERM") or diag($output);
+	is($sql->('SELECT count(*) FROM report'), '201', "$language, $edition: the worker has finished the running task");
+	is($sql->(q{SELECT count(DISTINCT id) FROM ruststream.failure WHERE sqlstate = '23505' AND id::int > 0}), '1', "$language, $edition: no other month was inserted twice");
+
+	# Two workers with four connections each share the pooler's connections.
+	$sql->('TRUNCATE reports, report, dead');
+	$shut->(50);
+	$publish->(1, 100);
+	$publish->(7, 7);
+	$output = '';
+	my @pooled = map {
+		local @ENV{qw(PGHOST PGPORT DATABASE_URL)} = ($pooler, 6432, $languages{$language}{pooler_url} // '');
+		$start->()
+	} 1 .. 2;
+	$wait_at_gate->();
+	$pooled[0]->signal('KILL');
+	eval { $pooled[0]->finish };
+	$open->();
+	$has->(100, 'all tasks are handled through a pooler, although a worker was killed');
+	wait_for($node, 'SELECT payload FROM dead WHERE NOT EXISTS (SELECT FROM reports)', "$language, $edition: again, only the duplicate month has failed", '{"month": 7}', $database);
+	$pooled[1]->signal('TERM');
+	$pooled[1]->finish;
+	unlike($output, qr/prepared statement/, "$language, $edition: the worker keeps no prepared statements");
+	return;
+}
+
+# Run the handlers of test/t/languages/workers, which misbehave.  Use the plain edition, because it checks less at a commit.
+sub test_cases
+{
+	my ($language) = @_;
+	my $database = lc "${language}_plain";
+	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
+	my $becomes = sub { return wait_for($node, $_[0], "$language: $_[2]", $_[1], $database) };
+	my $publish = sub { return $sql->(qq{SELECT ruststream.publish('cases', '"$_[0]"')}) };
+	my ($worker, $output);
+	my $start = sub {
+		$output = '';
+		$worker = IPC::Run::start([ @{ $languages{$language}{cases} }, $_[0] // 3_600_000 ], '<', \undef, '>&', \$output,
+			init => sub { chdir "$directory/$language" or die $! }, IPC::Run::timeout($PostgreSQL::Test::Utils::timeout_default));
+	};
+	my $prints = sub {
+		$worker->pump until $output =~ $_[0] || !$worker->pumpable;
+		return like($output, $_[0], "$language: $_[1]");
+	};
+	my $subscribe = q{SELECT ruststream.subscribe('cases', 'cases', handler => NULL, lease => '1 s'};
+
+	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} = ($node->host, $node->port, 'app', $database, 'cases');
+	ok(succeeds($language, @{ $languages{$language}{build_cases} }, "$FindBin::RealBin/workers"), "$language: the cases are built");
+	$sql->(qq{TRUNCATE report, dead; SELECT ruststream.create_queue('cases', form => 'lease'); $subscribe)});
+	$start->();
+	$prints->(qr/needs max_attempts/, 'a subscription without max_attempts is refused');
+	$worker->finish;
+	$sql->(qq{SELECT ruststream.unsubscribe('cases'); $subscribe, max_attempts => 1, dead_letter => 'dead')});
+
+	$publish->('crash');
+	$start->();
+	$worker->finish;
+	$start->(200);
+	$becomes->("SELECT message ~ 'crashed' FROM dead JOIN ruststream.failure AS f ON f.id = dead.id::text AND subscription = 'cases'", 't',
+		'a task that crashes its worker becomes a dead letter');
+	my $id = $publish->('hang');
+	$prints->(qr/cancelled $id\b/, 'the timeout cancels a handler');
+	$publish->('sleep');
+	$becomes->(q{SELECT count(*) FROM dead WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE 'SELECT pg_sleep%')}, '3',
+		'a timeout is a failure, and ends the running statement');
+	$worker->kill_kill;
+
+	$start->();
+	foreach my $word (qw(COMMIT ROLLBACK), $language eq 'Go' ? 'batch' : ())
+	{
+		$id = $publish->($word);
+		$becomes->("SELECT message ~ 'a handler must not' FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", 't', "$word in a handler is one clear failure");
+	}
+	$id = $publish->('odd');
+	$becomes->("SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", '00000', 'a reason that cannot be stored keeps its outcome');
+	if ($language eq 'TypeScript')
+	{
+		$id = $publish->('late');
+		$prints->(qr/ended $id\b/, 'a handler writes after its failure');
+		$becomes->("SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", '22012', 'a wrapped error keeps its SQLSTATE');
+	}
+	is($sql->('SELECT count(*) FROM report'), '0', "$language: these handlers have committed nothing");
+	$becomes->(q{SELECT count(*), count(*) FILTER (WHERE query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
+		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '4|1', 'an idle worker waits on one connection');
+
+	# On a busy machine, a short lease could expire before its extension.
+	$sql->(q{SELECT ruststream.alter_subscription('cases', lease => '5 s', max_attempts => 100)});
+	$id = $publish->('hang');
+	$prints->(qr/started $id\b/, 'a handler hangs');
+	my ($attempt, $lease) = split /\|/, $sql->('SELECT attempt, locked_until FROM cases');
+	$becomes->("SELECT locked_until > '$lease' AND attempt = $attempt FROM cases", 't', 'the worker extends the lease');
+	$sql->('DELETE FROM cases');
+	$prints->(qr/cancelled $id\b/, 'a lost lease cancels a handler');
+
+	$id = $publish->('hang');
+	$prints->(qr/started $id\b/, 'another handler hangs');
+	$worker->signal('TERM');
+	$prints->(qr/finishing/, 'the first SIGTERM waits for it');
+	$worker->signal('TERM');
+	$prints->(qr/cancelled $id\b/, 'the second SIGTERM cancels it');
+	ok($worker->finish, "$language: the worker then exits") or diag($output);
+
+	# A trigger makes a claim wait until both signals have been sent.
+	my $gate = $node->background_psql($database);
+	$gate->query_safe('SELECT pg_advisory_lock(1)');
+	$sql->(<<'SQL');
+DELETE FROM cases;
+CREATE FUNCTION pass_gate() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN new; END $$;
+CREATE TRIGGER gate BEFORE UPDATE ON cases FOR EACH ROW EXECUTE FUNCTION pass_gate();
+SQL
+	$publish->('hang');
+	$start->();
+	wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", '1');
+	$worker->signal('TERM');
+	$prints->(qr/finishing/, 'the first SIGTERM waits for a claim');
+	$worker->signal('TERM');
+	$gate->quit;
+	ok($worker->finish, "$language: the second SIGTERM also cancels the task of that claim") or diag($output);
+	return;
+}
+
+foreach my $language (sort keys %languages)
+{
+	my @files = map { slurp_file($_) } glob(source_dir() . '/examples/workers/' . lc($language) . '/*.*');
+	my @shown = slurp_file(source_dir() . '/examples/workers/' . lc($language) . '/README.md') =~ /^```\w+\n(.*?)^```$/msg;
+	foreach my $code (grep { !/^SELECT/ } @shown)
+	{
+		ok((grep { $_ eq $code } @files), "$language: the README shows the files of the example");
+	}
+	system_or_bail('cp', '-r', source_dir() . '/examples/workers/' . lc $language, "$directory/$language");
+	ok(succeeds($language, @$_), "$language: @$_") foreach @{ $languages{$language}{checks} };
+	test_worker($language, $_) foreach sort keys %install;
+	test_cases($language);
+}
+
+done_testing();

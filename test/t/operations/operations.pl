@@ -1,0 +1,168 @@
+# Workers of each form: timeouts and cancels of handlers, redrive, which wakes idle workers, and
+# resetting the counters.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use Test::More;
+
+my $node = new_node('operating', conf => "ruststream.max_workers = 8\nruststream.idle_timeout = 1h\n");
+
+sub sql { return $node->safe_psql('postgres', $_[0]) }
+
+sql(<<'SQL');
+CREATE ROLE app LOGIN;
+CREATE ROLE member LOGIN IN ROLE app;
+CREATE ROLE stranger LOGIN IN ROLE pg_monitor;
+CREATE SCHEMA app AUTHORIZATION app;
+GRANT USAGE ON SCHEMA app TO stranger;
+SET SESSION AUTHORIZATION app;
+CREATE TABLE app.done (queue text, id text, attempt int, pid int DEFAULT pg_backend_pid());
+
+-- If the payload asks for it, the first attempt sleeps for an hour.
+CREATE FUNCTION app.serve(payload jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	INSERT INTO app.done VALUES (d.subscription, d.id, d.attempt);
+	IF payload ? 'fails' AND d.attempt = 1 THEN
+		RAISE EXCEPTION 'it fails';
+	ELSIF payload ? 'sleeps' AND d.attempt = 1 THEN
+		PERFORM pg_sleep(3600);
+	END IF;
+END $$;
+CREATE PROCEDURE app.steps(payload jsonb, d ruststream.delivery) LANGUAGE plpgsql AS $$
+BEGIN
+	COMMIT;
+	INSERT INTO app.done VALUES (d.subscription, d.id, d.attempt);
+	IF payload ? 'sleeps' AND d.attempt = 1 THEN
+		PERFORM pg_sleep(3600);
+	END IF;
+END $$;
+SELECT ruststream.create_queue('app.row_lock'),
+	ruststream.create_queue('app.lease', form => 'lease'),
+	ruststream.create_queue('app.keyed', form => 'advisory_lock', lock_key => 'keyed-{id}'),
+	ruststream.create_queue('app.apart', form => 'lease'),
+	ruststream.create_queue('app.steps', form => 'advisory_lock', lock_key => 'steps-{id}');
+SELECT ruststream.subscribe('row_lock', 'app.row_lock', 'app.serve', retry_delay => '0', poll_interval => '1 h'),
+	ruststream.subscribe('lease', 'app.lease', 'app.serve', retry_delay => '0', poll_interval => '1 h'),
+	ruststream.subscribe('keyed', 'app.keyed', 'app.serve', retry_delay => '0', poll_interval => '1 h'),
+	ruststream.subscribe('apart', 'app.apart', 'app.serve', retry_delay => '0', transactional => false, poll_interval => '1 h'),
+	ruststream.subscribe('steps', 'app.steps', 'app.steps', retry_delay => '0', transactional => false, poll_interval => '1 h');
+SQL
+my @queues = qw(row_lock lease keyed apart steps);
+
+sub has_failed
+{
+	my ($queue, $message) = @_;
+	return sql(qq{SELECT count(*) FROM ruststream.failure
+		WHERE subscription = '$queue' AND sqlstate = '57014' AND message LIKE '$message%'});
+}
+
+# Cancel the running handler.  The same process delivers the row again.
+for my $queue (@queues)
+{
+	my $id = sql(qq{SELECT ruststream.publish('app.$queue', '{"sleeps": 1}')});
+
+	wait_for($node,
+		qq{SELECT ruststream.cancel('app.$queue', '$id')}, "$queue: a running delivery can be cancelled");
+	wait_until_empty($node, "app.$queue");
+	is(has_failed($queue, 'the delivery was cancelled'), 1, "$queue: the cancelled delivery has failed");
+	is(sql(qq{SELECT string_agg(attempt::text, ' ') FROM app.done WHERE queue = '$queue'}),
+		'2', "$queue: the writes of the cancelled handler are undone");
+}
+
+# The same with a timeout.  The worker continues afterwards.
+for my $queue (@queues)
+{
+	my %before = map { $_ => 1 } backends_of($node, 'ruststream worker');
+
+	sql(qq{SELECT ruststream.alter_subscription('$queue', timeout => '1 s')});
+	sql(qq{SELECT ruststream.publish('app.$queue', '{"sleeps": 1}')});
+	wait_until_empty($node, "app.$queue");
+	is(has_failed($queue, 'the handler was cancelled after its timeout of 1 s'), 1, "$queue: the handler was cancelled after its timeout");
+	is(scalar(grep { $before{$_} } backends_of($node, 'ruststream worker')), scalar(keys %before),
+		"$queue: no worker has exited because of the timeout");
+	sql(qq{SELECT ruststream.alter_subscription('$queue', reset => ARRAY['timeout'])});
+}
+# A cancel ends exactly one delivery.  Cancel rows repeatedly while many short deliveries run.  Each
+# row for which cancel returned true must have failed, and no other.
+sql(<<'SQL');
+TRUNCATE app.done, ruststream_internal.failure_history;
+SELECT ruststream.alter_subscription('row_lock', workers => 2);
+INSERT INTO app.row_lock (payload) SELECT '{}' FROM generate_series(1, 4000);
+SQL
+my $cancelled = sql(<<'SQL');
+SET SESSION AUTHORIZATION member;
+CREATE TEMP TABLE hit (id text);
+DO $$
+BEGIN
+	FOR i IN 1 .. 100000 LOOP
+		INSERT INTO hit SELECT w.id FROM ruststream.running_delivery AS w
+			WHERE w.subscription = 'row_lock' AND ruststream.cancel('app.row_lock', w.id);
+		EXIT WHEN i % 100 = 0 AND NOT EXISTS (SELECT FROM app.row_lock);
+		COMMIT;
+	END LOOP;
+END $$;
+SELECT count(*) FROM hit;
+SQL
+wait_until_empty($node, 'app.row_lock');
+# The supervisor prunes the history to 1,000 rows, but only every ten seconds.
+wait_for($node, "SELECT count(*) IN ($cancelled, least($cancelled, 1000)) FROM ruststream.failure"
+	  . " WHERE message = 'the delivery was cancelled by ruststream.cancel'",
+	"as many deliveries have failed as were cancelled ($cancelled)");
+is(sql(q{SELECT count(*) FROM ruststream.failure WHERE message <> 'the delivery was cancelled by ruststream.cancel'}),
+	0, 'no delivery has failed for another reason');
+is(sql('SELECT count(*), count(DISTINCT id) FROM app.done'), '4000|4000', 'each row has one effect');
+
+# Privileges.
+my ($code, $out, $err) =
+	$node->psql('postgres', q{SELECT ruststream.cancel('app.row_lock', '1')}, extra_params => [ '-U', 'stranger' ]);
+like($err, qr/permission denied to cancel deliveries of queue app.row_lock/, 'a stranger cannot cancel a delivery');
+($code, $out, $err) =
+	$node->psql('postgres', q{SELECT ruststream.reset_stats('row_lock')}, extra_params => [ '-U', 'stranger' ]);
+like($err, qr/permission denied for subscription "row_lock"/, 'a stranger cannot reset the counters of a subscription');
+$node->safe_psql('postgres', 'SELECT ruststream.reset_stats()', extra_params => [ '-U', 'stranger' ]);
+cmp_ok(sql('SELECT min(deliveries) FROM ruststream.stat_subscription'), '>', 0, 'resetting all counters does not affect those of other owners');
+
+# Reset the counters.  A worker counts a delivery after the commit, but before the delivery ends.
+wait_until_empty($node, 'ruststream.running_delivery');
+sql(q{SELECT ruststream.reset_stats('row_lock')});
+is(sql(q{SELECT deliveries + acked + failed, stats_reset > now() - interval '1 h' FROM ruststream.stat_subscription
+	WHERE subscription = 'row_lock'}), '0|t', 'reset_stats resets the counters of one subscription');
+cmp_ok(sql(q{SELECT min(deliveries) FROM ruststream.stat_subscription WHERE subscription <> 'row_lock'}),
+	'>', 0, 'reset_stats does not reset the counters of other subscriptions');
+$node->safe_psql('postgres', 'SELECT ruststream.reset_stats()', extra_params => [ '-U', 'member' ]);
+is(sql('SELECT sum(deliveries) FROM ruststream.stat_subscription'), '0', 'reset_stats without an argument resets all counters');
+sql(q{SELECT ruststream.publish('app.row_lock', '{}')});
+wait_until_empty($node, 'app.row_lock');
+wait_for($node, q{SELECT deliveries, acked FROM ruststream.stat_subscription WHERE subscription = 'row_lock'},
+	'the counters continue after the reset', '1|1');
+
+# redrive wakes a worker that would otherwise sleep for an hour.
+sql(<<'SQL');
+SET SESSION AUTHORIZATION app;
+SELECT ruststream.create_queue('app.grouped', groups => true);
+SELECT ruststream.subscribe('grouped', 'app.grouped', 'app.serve', poll_interval => '1 h', dead_letter => 'dead', max_attempts => 1);
+SELECT ruststream.publish('app.grouped', '{"fails": 1}', 'grouped');
+SQL
+wait_until($node, q{SELECT group_name = 'dead' FROM app.grouped});
+wait_until($node, q{SELECT bool_and(state = 'idle') FROM ruststream.stat_worker});
+sql(q{UPDATE app.grouped SET payload = '{}'; SELECT ruststream.redrive('dead')});
+wait_for_empty($node, 'app.grouped', 'a redriven row is delivered without a poll');
+
+# The lease of a row with a long id is not extended.  Each worker warns only once.
+sql(<<'SQL');
+SET SESSION AUTHORIZATION app;
+CREATE TABLE app.long (id text PRIMARY KEY, payload jsonb DEFAULT '{}', locked_until timestamptz);
+SELECT ruststream.attach_queue('app.long', 'id', payload_column => 'payload', locked_until_column => 'locked_until', delete_finished => true);
+SELECT ruststream.subscribe('long', 'app.long', 'app.serve');
+INSERT INTO app.long VALUES (repeat('x', 1023)), (repeat('y', 1024)), (repeat('z', 2000));
+SQL
+wait_until_empty($node, 'app.long');
+my @warned = PostgreSQL::Test::Utils::slurp_file($node->logfile) =~ /does not extend the leases of rows whose id takes 1024 bytes/g;
+is(scalar(@warned), sql(q{SELECT count(DISTINCT pid) FROM app.done WHERE queue = 'long' AND id ~ '^[yz]'}),
+	'the warning appears once per process');
+
+$node->stop;
+done_testing();

@@ -1,0 +1,145 @@
+# Roles and databases share a server with the default max_worker_processes.  One role never takes
+# everything, and a database needs no process while nothing is due.  Each poll interval is an hour.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+# A role without a worker looks at its queues after 60 seconds.  Give up before that.
+$PostgreSQL::Test::Utils::timeout_default = 45;
+
+my $node = new_node('sharing', conf => 'max_worker_processes = 8');
+
+sub ask
+{
+	my ($sql, $database) = @_;
+	return $node->safe_psql($database // 'postgres', $sql);
+}
+
+sub state_of
+{
+	return "SELECT state FROM ruststream.status WHERE subscription = '$_[0]'";
+}
+
+# ----------------------------------------------------------------------- processes
+
+my $blocked = "FROM pg_stat_activity WHERE wait_event = 'advisory'";
+my $gate = $node->background_psql('postgres');
+$gate->query_safe('SELECT pg_advisory_lock(1)');
+ask(<<'SQL');
+CREATE ROLE greedy LOGIN;
+CREATE ROLE modest LOGIN;
+GRANT CREATE ON SCHEMA public TO greedy, modest;
+CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION block(jsonb) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(1)';
+SET SESSION AUTHORIZATION greedy;
+SELECT ruststream.subscribe('slow', ruststream.create_queue('slow'), 'block', workers => 20, poll_interval => '1 h');
+SELECT ruststream.subscribe('own', ruststream.create_queue('own'), 'nothing', poll_interval => '1 h');
+INSERT INTO slow (payload) SELECT '{}' FROM generate_series(1, 20);
+SQL
+wait_for($node, "SELECT count(*) $blocked", 'one role gets three of the four workers', '3');
+ask("INSERT INTO own (payload) VALUES ('{}')");
+wait_for($node, state_of('own'), 'status shows that its other subscription gets no worker', 'no_slot');
+is(ask(state_of('slow')), 'running', 'the subscription that has the workers is running');
+
+my @callers = map { $node->background_psql('postgres', extra_params => [ '-U', 'greedy' ]) } 1 .. 4;
+$_->query_until(qr/calls/, "\\echo calls\nSELECT ruststream.autonomous('SELECT pg_advisory_xact_lock_shared(1)');\n") for @callers;
+wait_for($node, "SELECT count(*) $blocked", 'its autonomous sessions get two more processes', '5');
+ask("SET SESSION AUTHORIZATION greedy; SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'nothing'), ruststream.publish('leased', '{}')");
+wait_for($node, "SELECT state, explanation ~ 'heartbeat' FROM ruststream.status WHERE subscription = 'leased'", 'it then gets no heartbeat', 'broken|t');
+
+ask(<<'SQL');
+SET SESSION AUTHORIZATION modest;
+SELECT ruststream.subscribe('quick', ruststream.create_queue('quick'), 'nothing', poll_interval => '1 h');
+INSERT INTO quick (payload) VALUES ('{}');
+SQL
+wait_for_empty($node, 'quick', 'a new subscription of another role is served');
+is($node->safe_psql('postgres', q{SELECT ruststream.autonomous('SELECT')}, extra_params => [ '-U', 'modest' ]),
+	'1', 'an idle worker gives way to an autonomous session');
+is(ask("SELECT count(*) $blocked"), '5', 'the first role has stayed within its share');
+$gate->quit;
+$_->quit for @callers;
+wait_for_empty($node, 'own', 'its other subscription is served afterwards');
+wait_for_empty($node, 'leased', 'it gets a heartbeat afterwards');
+wait_until_empty($node, 'slow');
+ask("SELECT ruststream.unsubscribe('leased')");
+
+# ------------------------------------------------------------------- shared memory
+
+# The role gets one subscription more than its share.  Copies of a row are much cheaper than calls.
+ask(<<'SQL');
+SELECT ruststream.pause('slow');
+SET session_replication_role = replica;
+INSERT INTO ruststream_internal.subscription OVERRIDING SYSTEM VALUE
+SELECT c.* FROM ruststream_internal.subscription AS s, generate_series(1, 6142) AS i,
+	jsonb_populate_record(s, jsonb_build_object('id', -i, 'name', 'copy' || i)) AS c
+WHERE s.name = 'slow';
+RESET session_replication_role;
+SET SESSION AUTHORIZATION greedy;
+SELECT ruststream.subscribe('excess', ruststream.create_queue('excess'), 'nothing'), ruststream.publish('excess', '{}');
+SQL
+wait_for($node, "SELECT cause FROM ruststream.why('excess', '1')", 'why says that a role has too many subscriptions', 'no_slot');
+like(ask("SELECT state, explanation FROM ruststream.status WHERE subscription = 'excess'"), qr/^no_slot\|.*too many/, 'status says so, too');
+ask(<<'SQL');
+SET SESSION AUTHORIZATION modest;
+SELECT ruststream.subscribe('late', ruststream.create_queue('late'), 'nothing'), ruststream.publish('late', '{}');
+SQL
+wait_for_empty($node, 'late', 'a later subscription of another role is served');
+ask("SET session_replication_role = replica; DELETE FROM ruststream_internal.subscription WHERE id < 0;"
+	  . " RESET session_replication_role; SELECT ruststream.unsubscribe('slow')");
+wait_for_empty($node, 'excess', 'the subscription is served when its role has fewer');
+
+# ----------------------------------------------------------------------- databases
+
+my @databases = map { "d$_" } 1 .. (long_run() ? 20 : 6);
+ask('CREATE DATABASE model');
+ask(<<'SQL', 'model');
+CREATE EXTENSION ruststream;
+CREATE TABLE started (kind text, late interval);
+SELECT ruststream.create_queue('jobs'), ruststream.create_queue('leased', 'lease');
+CREATE FUNCTION handle(task jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	IF task ->> 'kind' = 'retry' AND delivery.attempt = 1 THEN
+		RAISE EXCEPTION 'first attempt';
+	END IF;
+	INSERT INTO started VALUES (task ->> 'kind', clock_timestamp() - greatest((task ->> 'due')::timestamptz, pg_postmaster_start_time()));
+END $$;
+CREATE FUNCTION add(queue regclass, kind text, delay interval) RETURNS text LANGUAGE sql AS $$
+	SELECT ruststream.publish(queue, jsonb_build_object('kind', kind, 'due', clock_timestamp() + delay), delay => delay)::text
+$$;
+CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS $$ INSERT INTO started VALUES ('schedule') $$;
+SQL
+for my $database (@databases)
+{
+	ask("CREATE DATABASE $database TEMPLATE model STRATEGY file_copy");
+	ask("SELECT ruststream.subscribe(q, q::regclass, 'handle', poll_interval => '1 h', retry_delay => '1 s')"
+		  . " FROM unnest('{jobs,leased}'::text[]) AS q", $database);
+}
+
+# Wait until each database has started tasks of this many kinds.  This is one test.
+sub all_start
+{
+	my ($kinds, $what) = @_;
+
+	ok(!(grep { !poll_until($node, 'SELECT count(DISTINCT kind) FROM started', $kinds, $_) } @databases), $what);
+	return;
+}
+
+ask("SELECT add('jobs', 'now', '0'), add('leased', 'lease', '0'), add('jobs', 'delayed', '1 s'), add('jobs', 'retry', '0')", $_) for @databases;
+all_start(4, 'each database starts new tasks, delayed tasks and retries');
+
+$node->append_conf('postgresql.conf', 'ruststream.workers = off');
+$node->reload;
+wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'", '0');
+ask("SELECT add('jobs', 'before restart', '0'), add('jobs', 'after restart', '2 s'), ruststream.schedule('tick', '2 s', 'tick')", $_) for @databases;
+$node->append_conf('postgresql.conf', 'ruststream.workers = on');
+$node->restart;
+all_start(7, 'after a restart, each database starts waiting tasks, delayed tasks and schedules');
+note("$_: " . ask("SELECT string_agg(kind || ' ' || late, ', ') FROM started", $_)) for long_run() ? @databases : ();
+$node->stop;
+
+done_testing();
