@@ -15,6 +15,7 @@
  *	side.c			the view and the target as statements read them
  *	bucket.c		adds a range of time to the view, for a key such as date_trunc('day', at)
  *	block.c			finds the aggregates that can have deltas, and makes the rewritten view
+ *	label.h			recognizes our own nodes in a copy of a tree
  *
  *-------------------------------------------------------------------------
  */
@@ -22,6 +23,7 @@
 #define RUSTSTREAM_ANALYZE_H
 
 #include "backend/derive/analyze/block.h"
+#include "backend/derive/analyze/label.h"
 #include "backend/trace/trace.h"
 
 struct RsDefinition;
@@ -213,9 +215,6 @@ extern AttrNumber rs_column_number(RsSide side, const String *name);
  * Return a copy of a side's query in which all views are subqueries.  It checks their privileges.
  */
 extern Query *rs_expand_view(RsSide side);
-
-/* The location of the comparisons that rs_restrict_buckets adds. */
-#define RS_BUCKET_BOUND (-2)
 
 /*
  * Return a side that has the same rows in which the columns "names" are equal to "values", but

@@ -398,7 +398,7 @@ entry_of(const Occurrence *occurrence)
 	return rt_fetch(occurrence->index, occurrence->level->rtable);
 }
 
-/* The tracer copies a CTE for each reader, so name each occurrence after its position. */
+/* Trace a copy of a query, in which each table has its position in find_occurrences as a label. */
 static RsTree *
 trace_occurrences(const Query *query)
 {
@@ -406,7 +406,7 @@ trace_occurrences(const Query *query)
 	ListCell *cell;
 
 	foreach (cell, find_occurrences(copy))
-		entry_of(lfirst(cell))->eref->aliasname = psprintf("%d", foreach_current_index(cell));
+		rs_label_occurrence(entry_of(lfirst(cell)), foreach_current_index(cell));
 	return rs_trace_query(copy);
 }
 
@@ -423,7 +423,7 @@ own_term(const RsTree *tree, const List *mappings, const Occurrence *occurrence,
 		int id = ((RsStep *) linitial(mapping->steps))->relation;
 		Node *term = rs_copy_node(linitial(mapping->key));
 
-		if (atoi(rs_trace_table(tree, id)->eref->aliasname) != position)
+		if (rs_occurrence_position(rs_trace_table(tree, id)) != position)
 			continue;
 		if (!bms_equal(rs_term_relations(term), bms_make_singleton(id)))
 			return NULL;
@@ -473,7 +473,7 @@ compare_with_bound(Node *column, StrategyNumber strategy, Node *bound)
 	value->subLinkType = EXPR_SUBLINK;
 	value->subselect = (Node *) rs_select_end(select);
 	comparison = rs_comparison(column, strategy, (Node *) value);
-	((OpExpr *) comparison)->location = RS_BUCKET_BOUND;
+	rs_label_bucket_bound((OpExpr *) comparison);
 	return comparison;
 }
 

@@ -50,9 +50,6 @@ extern void rs_target_check_names(const RsDefinition *stored);
 
 /* ---------------------------------------------------------------- lookup.c */
 
-/* The location of each IS NULL that selects a key.  The view's own tests have another one. */
-#define RS_NULL_KEY (-3)
-
 typedef struct RsLookup RsLookup;
 
 /* Return a SELECT of these columns of a side, which is its first FROM item. */

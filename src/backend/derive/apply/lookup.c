@@ -132,7 +132,7 @@ rs_select_key(RsSide side, List *names, List *matched, List *values, List **buck
 						 : rs_comparison(column, BTEqualStrategyNumber, lfirst(value));
 
 		if (IsA(test, NullTest))
-			((NullTest *) test)->location = RS_NULL_KEY;
+			rs_label_null_key((NullTest *) test);
 		rs_select_where(select, test);
 	}
 	return select;

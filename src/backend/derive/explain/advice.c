@@ -25,9 +25,6 @@
 #include "optimizer/restrictinfo.h"
 #include "utils/lsyscache.h"
 
-/* The stmt_len of our query.  While the planner folds constants, it can plan other queries. */
-#define OWN_QUERY (-2)
-
 /* A FROM item of the planned view, or a table in a UNION ALL. */
 typedef struct ViewScan
 {
@@ -193,7 +190,7 @@ is_own_level(const PlannerInfo *level)
 	const List *results = level->parse->targetList;
 
 	if (level->parent_root == NULL)
-		return level->parse->stmt_len == OWN_QUERY;
+		return rs_is_advised_query(level->parse);
 	if (results != NIL && linitial_node(TargetEntry, results)->resname == NULL &&
 		!linitial_node(TargetEntry, results)->resjunk)
 		return false;
@@ -268,7 +265,7 @@ plan_scans(const RsDefinition *definition, const List *nulls)
 		has_hook = true;
 	}
 	rs_statement_settle(statement);
-	query->stmt_len = OWN_QUERY;
+	rs_label_advised_query(query);
 	Assert(scan_context == NULL); /* the entrance refuses a call by a function of the view */
 	seen_scans = NIL;
 	scan_context = CurrentMemoryContext;

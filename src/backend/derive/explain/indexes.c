@@ -152,7 +152,7 @@ is_bounded(Node *term, const List *conditions)
 	{
 		const OpExpr *bound = lfirst(cell);
 
-		if (IsA(term, FuncExpr) && IsA(bound, OpExpr) && bound->location == RS_BUCKET_BOUND &&
+		if (IsA(term, FuncExpr) && rs_is_bucket_bound(lfirst(cell)) &&
 			list_member(pull_var_clause(term, 0), rs_term_bare(linitial(bound->args))))
 			return true;
 	}
@@ -234,7 +234,7 @@ rs_find_accesses(Oid table, int id, List *conditions)
 			test = (OpExpr){.opno = any->opno, .inputcollid = any->inputcollid, .args = any->args};
 		else if (is_opclause(lfirst(cell)) && get_rightop(lfirst(cell)) != NULL)
 			test = *lfirst_node(OpExpr, cell);
-		else if (IsA(any, NullTest) && ((NullTest *) any)->location == RS_NULL_KEY)
+		else if (rs_is_null_key(lfirst(cell)))
 			test = as_equality((NullTest *) any);
 		else
 			continue;
