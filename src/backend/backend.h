@@ -210,8 +210,8 @@ typedef struct RsDelivery
 	RsClaimedRow row;
 
 	/*
-	 * The lease form owns this (delivery/lease.c).  A token is the lease's expiry time, and proves
-	 * that we own the row.  Call rs_stop_lease before reading the tokens.
+	 * The lease form owns this (delivery/base/renewal.c).  A token is the lease's expiry time, and
+	 * proves that we own the row.  Call rs_stop_lease before reading the tokens.
 	 */
 	struct
 	{
@@ -222,14 +222,14 @@ typedef struct RsDelivery
 		TimestampTz announced; /* the newest token, which may not be in the row yet */
 	} lease;
 
-	/* The advisory lock form owns this (delivery/guard.c). */
+	/* The advisory lock form owns this (delivery/base/guard.c). */
 	struct
 	{
 		char *key;
 		RsGuard guard; /* the locks on that key, and on the row's partition key if it has one */
 	} lock;
 
-	/* The handler's arguments.  They last until the next call (delivery/handler.c). */
+	/* The handler's arguments.  They last until the next call (delivery/base/handler.c). */
 	struct
 	{
 		Datum input; /* row.input in the type that the handler takes */
@@ -241,7 +241,7 @@ typedef struct RsDelivery
 	rs_cause cause;   /* whether the handler answered, or where the error was raised */
 	bool is_given_up; /* the handler was not called: see give_up.c */
 
-	/* What follows for the row (delivery/settle.c, recover.c). */
+	/* What follows for the row (delivery/settle/settle.c, recover.c). */
 	rs_settlement settlement;
 	bool is_set_aside; /* it stays in the queue as it is, and is not claimed again */
 	bool is_unsettled; /* no settlement has succeeded */

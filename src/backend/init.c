@@ -21,7 +21,7 @@
 #include "backend/catalog/own_statement.h"
 #include "backend/change/change.h"
 #include "backend/compat.h"
-#include "backend/delivery/execute.h"
+#include "backend/delivery/base/execute.h"
 #include "backend/derive/derive.h"
 #include "backend/process/process.h"
 #include "backend/query/query.h"

@@ -1,4 +1,4 @@
-# Break src/backend/delivery/settle.c: in the lease and advisory lock forms, commit the handler's writes
+# Break src/backend/delivery/settle/settle.c: in the lease and advisory lock forms, commit the handler's writes
 # some time before the settlement.
 /case RS_STEP_SETTLE:/ a\
 if (!engine->form->locks_rows)\

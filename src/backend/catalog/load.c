@@ -240,7 +240,7 @@ bind_group(const RsRow *row, RsSubscription *subscription)
 
 /*
  * Confine a subscription of ruststream.schedule to the rows that have its name.  Its statements run
- * as the extension's owner (delivery/execute.c), so this check keeps the roles apart.
+ * as the extension's owner (delivery/base/execute.c), so this check keeps the roles apart.
  */
 static void
 bind_schedule(const RsRow *row, RsSubscription *subscription)

@@ -7,7 +7,7 @@
  * delivery, or all if the handler takes batches.  Settling a delivery applies its outcome: the row
  * ends, is retried, is delayed, or becomes a dead letter.  deliver(), near the end, is the loop.
  *
- * The queue's form (RsForm, form_*.c) decides about the transactions.  In the row lock form, the
+ * The queue's form (RsForm, see form/) decides about the transactions.  In the row lock form, the
  * claim, the handlers and the settlements share one, and each handler runs below a savepoint:
  *
  *		BEGIN, CLAIM n

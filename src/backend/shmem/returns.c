@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * returns.c
- *	  A hash table of the rows that keep coming back.  delivery/backoff.c explains its use.
+ *	  A hash table of the rows that keep coming back.  delivery/search/backoff.c explains its use.
  *
  * The table has a fixed size, and knows a row by a hash of its database, subscription and id.  A
  * row has one of the PROBES places that follow its hash.  Each delivery looks for its row, and

@@ -144,8 +144,8 @@ extern void rs_duty_broken(int32 subscription_id, const char *reason, const char
 extern void rs_duty_shorten_rest(int32 subscription_id);
 
 /*
- * Store bytes for the subscription's next worker (delivery/skip.c), in place of any earlier ones.
- * rs_duty_take_handover removes them, and returns a palloc'd copy, or NULL if there are none.
+ * Store bytes for the subscription's next worker (delivery/search/skip.c), in place of any earlier
+ * ones. rs_duty_take_handover removes them, and returns a palloc'd copy, or NULL if there are none.
  */
 extern void rs_duty_leave_handover(int32 subscription_id, const void *bytes, Size size);
 extern void *rs_duty_take_handover(int32 subscription_id);

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * turn.c
- *	  Share the position of the turns between sessions.  delivery/fair.c explains its use.
+ *	  Share the position of the turns between sessions.  delivery/search/fair.c explains its use.
  *
  * The position is beside the subscription's counters.  Each process also has a copy, which it
  * follows until another process changes the shared position.  So the turns of one process also go

@@ -12,7 +12,7 @@
 
 #include "storage/spin.h"
 
-/* A moment that separates earlier rows from later ones.  See delivery/cutoff.c. */
+/* A moment that separates earlier rows from later ones.  See delivery/search/cutoff.c. */
 typedef struct RsCutoff
 {
 	bool is_set;
@@ -20,7 +20,8 @@ typedef struct RsCutoff
 	TimestampTz time;
 } RsCutoff;
 
-/* How far a round over the partition keys has come.  delivery/fair.c explains the cutoffs. */
+/* How far a round over the partition keys has come.  delivery/search/fair.c explains the cutoffs.
+ */
 typedef struct RsRound
 {
 	NullableDatum last_turn; /* NULL: the rows without a key, or no turn at all */

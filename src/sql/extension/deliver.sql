@@ -25,7 +25,7 @@ CREATE OR REPLACE PROCEDURE ruststream.work(duration interval, subscription text
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_work';
 
--- Return true if the running claim must skip the row with this id.  See delivery/backoff.c.
+-- Return true if the running claim must skip the row with this id.  See delivery/search/backoff.c.
 CREATE OR REPLACE FUNCTION ruststream_internal.is_waiting(id anyelement)
 RETURNS boolean
 LANGUAGE c STABLE STRICT

@@ -1,11 +1,11 @@
 /*
- * The setting "fair": partition keys take turns.  src/backend/delivery/fair.c has the same rules.
+ * The setting "fair": partition keys take turns.  src/backend/delivery/search/fair.c has the same rules.
  *
  * The keys form a ring, in the order of their index.  The rows without a key are one more member, after the last key.
  * The position in that ring is a memo, so it holds for all sessions.  It moves with the commit of a claim.
  *
  * A round must end even if new keys keep arriving ahead of the position.  So it has two cutoffs, which
- * src/backend/delivery/cutoff.c explains.  A row after the first one is new.  When a new row gets a turn, the round
+ * src/backend/delivery/search/cutoff.c explains.  A row after the first one is new.  When a new row gets a turn, the round
  * takes the second one.  Rows after that are late, and wait for the next round, unless an old row gets a turn first.
  * The array "cutoffs" has the time and the next transaction id of each, as far as they were taken.
  * Without "fair", a pass over the FIFO groups or partition keys ends in the same way.

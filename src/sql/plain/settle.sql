@@ -386,7 +386,7 @@ END $$;
 /*
  * Set aside a row that cannot become a dead letter, with the other rows of its run.  Claims then skip these rows until
  * ruststream.resume.  Return the delivery with the outcome 'set_aside', or unchanged if the error may be temporary or
- * too many rows are set aside.  src/backend/delivery/give_up.c has the same rules.
+ * too many rows are set aside.  src/backend/delivery/settle/give_up.c has the same rules.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.set_aside(
 	s ruststream_internal.subscription, d ruststream_internal.delivery)

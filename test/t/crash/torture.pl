@@ -43,7 +43,7 @@ like($report, qr/^\| $_, [^|]*\| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| $out_of_order
 like($report, qr/^\| derive, a materialized view \| [1-9][\d,]* \| 0 \|/m, 'no row of a materialized view is wrong');
 like($report, qr/^\| derive, a consistent ledger with deltas \| [1-9]\d* \| 0 \|/m, 'no balance of the ledger is wrong');
 
-system_or_bail('sed', '-i', '-f', "$source/test/torture/broken.sed", "$source/src/backend/delivery/settle.c");
+system_or_bail('sed', '-i', '-f', "$source/test/torture/broken.sed", "$source/src/backend/delivery/settle/settle.c");
 system_or_bail('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", 'RUSTSTREAM_CFLAGS=-DRUSTSTREAM_FAILPOINTS', "DESTDIR=$place/stage", 'install');
 my $settings = slurp_file($ENV{TEMP_CONFIG});
 chomp(my $libraries = `$pg_config --pkglibdir`);

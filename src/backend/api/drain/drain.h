@@ -11,7 +11,7 @@
 #ifndef RUSTSTREAM_DRAIN_H
 #define RUSTSTREAM_DRAIN_H
 
-#include "backend/delivery/engine.h"
+#include "backend/delivery/base/engine.h"
 
 /* The transactions of engines that deliver in the caller's session. */
 extern const RsSession rs_drain_session;
@@ -34,7 +34,7 @@ extern void rs_drain_prune_failures(RsEngine *engine);
 /* Save the state of the session in this context, before the first delivery.  Needs SPI. */
 extern void rs_drain_remember_session(MemoryContext context);
 
-/* The callbacks of an RsSession.  delivery/engine.h describes them. */
+/* The callbacks of an RsSession.  delivery/base/engine.h describes them. */
 extern void rs_drain_drop_cursors(void);
 extern void rs_drain_clean(void);
 extern bool rs_drain_is_clean(void);

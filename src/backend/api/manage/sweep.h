@@ -9,7 +9,7 @@
 #define RUSTSTREAM_SWEEP_H
 
 #include "backend/catalog/catalog.h"
-#include "backend/delivery/execute.h"
+#include "backend/delivery/base/execute.h"
 
 /* A row that was found.  Only dead letters have an origin, a place and a table. */
 typedef struct RsFound

@@ -10,7 +10,7 @@
 #include "backend/api/observe/call_nodes.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus.h"
-#include "backend/delivery/execute.h"
+#include "backend/delivery/base/execute.h"
 
 #include "catalog/pg_type_d.h"
 #include "utils/builtins.h"

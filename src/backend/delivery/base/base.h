@@ -1,0 +1,261 @@
+/*-------------------------------------------------------------------------
+ *
+ * base.h
+ *	  The directory delivery/base/: the structures and tools that all steps of a delivery use.
+ *
+ * engine.h has the state that lasts from one claim to the next, and this header has that of one
+ * claim.  The files here run transactions, statements and handlers, and hold locks and leases.
+ * They decide neither which row comes next nor what becomes of it.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_DELIVERY_BASE_H
+#define RUSTSTREAM_DELIVERY_BASE_H
+
+#include <signal.h>
+
+#include "backend/delivery/base/engine.h"
+#include "backend/delivery/base/handler.h"
+#include "backend/shmem/turn.h"
+
+/* The stage that a delivery has reached.  It decides what an error means. */
+typedef enum RsStage
+{
+	RS_STAGE_CLAIM,
+	RS_STAGE_DECODE,
+	RS_STAGE_HANDLER,
+	RS_STAGE_SETTLE
+} RsStage;
+
+/* One claim and its deliveries.  Lives in the frame of rs_deliver, across its PG_TRY. */
+typedef struct RsClaim
+{
+	RsEngine *engine;
+	RsStage stage;
+	ErrorData *error; /* the error that aborted the current transaction */
+
+	/* ruststream.claim sets these. */
+	bool is_requested; /* a caller has asked for "capacity" rows */
+	List *unsettled;   /* the deliveries of earlier claims in this transaction */
+
+	/* The search sets these. */
+	RsDelivery *deliveries; /* in claim order, in the claim's memory */
+	int capacity;           /* the length of that array */
+	int count;              /* the number of claimed rows */
+	bool has_skipped;       /* the search has left out skipped rows */
+	int heads_left;  /* the heads of partition keys that the advisory lock form may still try */
+	RsRound *rounds; /* with "fair": the round before this claim, and after each of its turns */
+	int turns;       /* .. and the number of first rows that are a turn each */
+	RsOutlook outlook;
+
+	/* The loop of deliver.c advances these. */
+	bool is_batch;       /* the handler takes all rows in one call */
+	int done;            /* the number of deliveries that are handled and settled */
+	RsDelivery *current; /* the deliveries that are under way: one, or all of a batch */
+	int current_count;
+	RsCall call;          /* the same, except the rows of a batch that did not decode */
+	RsDelivery *settling; /* the delivery whose settlement is under way */
+	int subtransactions;  /* the most subtransaction ids that one call has used */
+	bool has_inserted;    /* a handler may have inserted into this queue */
+	bool is_outdated;     /* the settlement's statements are older than the queue's columns */
+
+	/* The row lock form sets these. */
+	bool shares_commit;        /* several deliveries commit or roll back together */
+	bool below_savepoint;      /* the handler's savepoint is open */
+	ResourceOwner outer_owner; /* the resource owner outside that savepoint */
+} RsClaim;
+
+/*
+ * A form: how a claim protects its rows from other claims, and which transactions a delivery has.
+ * deliver.c calls the operations from "claim" to "finish" in this order.
+ */
+typedef struct RsForm
+{
+	/* Set claim_isolation and handler_apart for a newly loaded subscription. */
+	void (*prepare)(RsEngine *engine);
+
+	/*
+	 * Fill in up to claim->capacity deliveries in claim order, and return their number.  The caller
+	 * has begun a transaction.  If there are no rows, end it.
+	 */
+	int (*claim)(RsClaim *claim);
+
+	/* Protect the claimed rows until they are settled. */
+	void (*keep)(RsClaim *claim);
+
+	/* Begin the savepoint or the transaction in which the handler runs. */
+	void (*begin_call)(RsClaim *claim);
+
+	/* Apply delivery->settlement.  Return false if the lease or the key is lost. */
+	bool (*settle)(RsClaim *claim, RsDelivery *delivery);
+
+	/* Commit and report everything that "settle" has left open, after the last delivery. */
+	void (*finish)(RsClaim *claim);
+
+	bool locks_rows;      /* the claim's row locks last until the settlement */
+	int counted_attempts; /* what the claim itself adds to the attempt column */
+} RsForm;
+
+/* ----------------------------------------------------------- transaction.c */
+
+/* Set the isolation level of the transaction that has just begun. */
+extern void rs_set_isolation(rs_isolation isolation);
+
+/* Report a step by its name, if ruststream.trace is on. */
+extern void rs_trace_step(const RsEngine *engine, rs_step step, const char *suffix);
+
+/* Build an error in the claim's memory without raising it, or extend an error's detail. */
+extern ErrorData *rs_make_error(const RsEngine *engine, int sqlstate, const char *message,
+								const char *detail, const char *hint);
+extern void rs_add_detail(const RsEngine *engine, ErrorData *error, const char *sentence);
+
+/* Return true if a plan of PL/pgSQL expects the former type of a column.  ResetPlanCache helps. */
+extern bool rs_is_stale_plan(const ErrorData *error);
+
+/* Return true for a serialization failure, a deadlock, or a stale plan. */
+extern bool rs_is_transient(const ErrorData *error);
+
+/*
+ * Begin or end a transaction, and switch to the delivery's memory context.  Set is_claim if the
+ * transaction contains only a claim.  The commit is then asynchronous, unless max_attempts is set.
+ */
+extern void rs_engine_begin(RsEngine *engine, rs_isolation isolation);
+extern void rs_engine_begin_untraced(RsEngine *engine, rs_isolation isolation);
+extern void rs_engine_commit(RsEngine *engine, bool is_claim);
+extern void rs_engine_rollback(RsEngine *engine);
+
+/* Process pending invalidations, and return true if the subscription must be loaded again. */
+extern bool rs_engine_is_outdated(const RsEngine *engine);
+
+/* Fire deferred triggers and constraints now, while the handler's savepoint is still open. */
+extern void rs_fire_deferred_constraints(void);
+
+/* Fire deferred triggers and drop cursors WITH HOLD, so that the commit runs no user code. */
+extern void rs_end_user_code(const RsSession *session);
+
+/* At repeatable read or higher, restart the claim's transaction to get a new snapshot. */
+extern void rs_engine_renew(RsEngine *engine);
+
+/* Lock a table.  A worker returns false instead of waiting, because it has other subscriptions. */
+extern bool rs_engine_lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode);
+
+/*
+ * Lock the partition that the claim has used as a leaf, if any.  Return false if it has changed or
+ * left the queue.  Its rows may have been copied back then, and a settlement would miss the copy.
+ */
+extern bool rs_lock_partition(const RsEngine *engine);
+
+/* Lock the queue again.  Return true if its columns have changed since the engine has loaded it. */
+extern bool rs_queue_was_altered(const RsEngine *engine);
+
+/* Lock the queue and that partition again.  Raise a transient error if one of them has changed. */
+extern void rs_lock_queue(const RsEngine *engine);
+
+/* ------------------------------------------------------------------- row.c */
+
+/* Set the parameters, including "now", for the statements of a delivery or of a claim. */
+extern void rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery,
+							   RsValues *values);
+extern void rs_claim_values(RsEngine *engine, int limit, RsValues *values);
+
+/*
+ * Set the parameters for the older rows of a coalesced run that is tried again at "due".  They are
+ * parked: they get a due time far ahead, so that later failures need not write them again.
+ */
+extern void rs_parking_values(const rs_policy *policy, TimestampTz due, RsValues *values);
+
+/* Check the type of a result's column, and copy its value, even from a TOAST table. */
+extern Datum rs_fetch(int row, int column, Oid type, bool *isnull);
+
+/* Read the due time, published_at and xmin from a row of RS_OP_TURNS, RS_OP_SERIES or the like. */
+extern void rs_read_arrival(int row, RsClaimedRow *head);
+
+/* Return a value as its type prints it, in the current context. */
+extern char *rs_datum_text(Datum value, Oid type);
+
+/* Copy a row from the result of a claim's statement into a delivery, in the claim's memory. */
+extern void rs_read_delivery(RsEngine *engine, const RsValues *values, int row,
+							 RsDelivery *delivery);
+
+/*
+ * Search for due rows, store them in "deliveries", and return their number.  If "candidates" is
+ * true, only identify the rows, without claiming them.  "operations" must list three versions of
+ * the search, in this order: for whole rows, for payloads, and for candidates.
+ */
+extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates,
+				   const RsValues *values, RsDelivery *deliveries);
+
+#define RS_MAX_CANDIDATES 10
+
+/* ----------------------------------------------------------------- guard.c */
+
+/* The most keys or series that a claim locks.  All sessions share the server's lock table. */
+#define RS_MAX_GUARDS 100
+
+/* Add a lock to an RsGuard by its name, or add the locks of a series.  Neither acquires a lock. */
+extern void rs_guard_add(RsGuard *guard, const char *name);
+extern void rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name, int number);
+
+/* Return how many guards a series has.  A claim needs one of them, with any number. */
+extern int rs_guards_per_series(const RsQueue *queue);
+
+/* Add the locks that a run of this schedule holds instead of a lock key. */
+extern void rs_guard_add_schedule(RsGuard *guard, const RsSubscription *subscription);
+
+/* Acquire all locks of an RsGuard or none, without waiting, for the transaction or session. */
+extern bool rs_guard_try(const RsGuard *guard, bool for_session);
+extern bool rs_guard_is_held(const RsGuard *guard);
+extern void rs_guard_release(const RsGuard *guard, bool for_session);
+
+/*
+ * Return true if deliveries[number] needs the same lock as an earlier row.  rs_guard_try cannot
+ * detect this, because a session can acquire an advisory lock that it already holds.
+ */
+extern bool rs_is_repeated(const RsDelivery *deliveries, int number);
+
+/* Lock a row's key, and the guard of its partition key, without waiting. */
+extern bool rs_lock_key(const RsEngine *engine, const RsDelivery *delivery);
+
+/* Try to lock a key that the handler released.  Return false if there is no key, or it is busy. */
+extern bool rs_lock_key_again(const RsEngine *engine, const RsDelivery *delivery);
+
+/* Release the row's key, unless the row has none or the handler has already released it. */
+extern void rs_unlock_key(const RsEngine *engine, RsDelivery *delivery);
+
+/* --------------------------------------------------------------- renewal.c */
+
+/* Let the heartbeat extend the leases of a committed claim.  A worker releases them if it exits. */
+extern void rs_start_leases(RsDelivery *deliveries, int count);
+
+/* Stop extending the lease, if any, and update both of its tokens. */
+extern void rs_stop_lease(RsDelivery *delivery);
+
+/* Record that the lease is gone, so that this process does not try to release it at exit. */
+extern void rs_forget_lease(RsDelivery *delivery);
+
+/* --------------------------------------------------------------- signals.c */
+
+/* Install our signal handlers before the first delivery; restore the session's after the last. */
+extern void rs_signals_take(void);
+extern void rs_signals_give_back(void);
+
+/* In a signal handler, call the one that it has replaced.  PostgreSQL 19 asks for the sender. */
+extern void rs_signals_pass_on(const struct sigaction *action, int signal_number, siginfo_t *info,
+							   void *context);
+
+/* Call this after user code has run, because it may replace signal handlers.  See signals.c. */
+extern void rs_signals_suspect(void);
+
+/* Restore our signal handlers before the session waits. */
+extern void rs_signals_restore(void);
+
+/*
+ * Count a crash for the row if its delivery has caused this process to exit.  An exiting process
+ * must call this before it releases the row, so that the next worker sees the count.
+ */
+extern void rs_signals_count_exit(int code, Datum arg);
+
+/* Make PostgreSQL call rs_signals_count_exit when this process exits, before it rolls back. */
+extern void rs_signals_watch_exit(void);
+
+#endif /* RUSTSTREAM_DELIVERY_BASE_H */

@@ -1,0 +1,243 @@
+/*-------------------------------------------------------------------------
+ *
+ * engine.h
+ *	  The engine: what a worker or a drain keeps to deliver the rows of one subscription.
+ *
+ * The caller provides an RsSession, which begins and ends transactions, and then calls rs_deliver
+ * repeatedly.  The engine loads the subscription, and loads it again whenever it has changed.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_ENGINE_H
+#define RUSTSTREAM_ENGINE_H
+
+#include "backend/delivery/base/execute.h"
+#include "backend/shmem/returns.h"
+
+/*
+ * Callbacks that control transactions: directly in a worker, and through SPI in drain.
+ * "rollback" may also be called after an error, or while a savepoint is open.
+ */
+typedef struct RsSession
+{
+	/* Begin a transaction, connect to SPI, and set an active snapshot. */
+	void (*begin)(rs_isolation isolation);
+	void (*commit)(void);
+	void (*rollback)(void);                             /* abort the whole transaction */
+	void (*clean)(void);                                /* remove the handler's session state */
+	void (*drop_cursors)(void);                         /* drop the handler's cursors */
+	void (*loaded)(const RsSubscription *subscription); /* may be NULL */
+	bool rethrows_cancel;                               /* true if a query cancel ends the drain */
+	bool is_process;                                    /* true in a worker */
+
+	/*
+	 * clean_within removes the handler's session state between two deliveries that share a
+	 * transaction.  It returns false if some state remains that only "clean" can remove.
+	 * remember_claimed (may be NULL) records the advisory locks of a claim, so that clean_within
+	 * does not mistake them for the handler's locks.  The record is allocated in "context", which
+	 * must last until "clean" runs.
+	 */
+	bool (*clean_within)(void);
+	void (*remember_claimed)(MemoryContext context);
+
+	/*
+	 * begin_procedure begins a transaction without an SPI connection, snapshot or savepoint, so
+	 * that a procedure may commit it.  The other two callbacks end the transaction that is open
+	 * when the procedure returns or fails.  They also reset the procedure's settings.
+	 */
+	void (*begin_procedure)(void);
+	void (*commit_procedure)(void);
+	void (*rollback_procedure)(void);
+	int trace_level; /* NOTICE or LOG */
+} RsSession;
+
+/* The type of a queue's ids, or of the names of its series. */
+typedef struct RsIdType
+{
+	Oid oid;
+	int16 length;
+	bool byval;
+	char align;
+} RsIdType;
+
+/* Limits on the number of rows per claim.  rs_claim_limit applies them. */
+typedef struct RsLimit
+{
+	int estimate;    /* from recent claims; 0: use the subscription's limit */
+	int single_rows; /* the number of rows still to be claimed one at a time after a failure */
+} RsLimit;
+
+/* A row's position in claim order.  The smallest value of a type stands for NULL. */
+typedef struct RsPosition
+{
+	int64 priority;
+	TimestampTz due;
+	Datum id;
+} RsPosition;
+
+typedef struct RsSkipped
+{
+	RsPosition position; /* its id is a copy in the engine's context */
+	TimestampTz until;
+	bool waits_for_round; /* skip it also after that time, until the round ends */
+} RsSkipped;
+
+/* How failing retries yield claims to less urgent rows. */
+typedef struct RsYield
+{
+	int failures;            /* of retries, since a claim last found nothing */
+	RsSkipped *floor;        /* for the next claim only, and when its search began; may be NULL */
+	bool was_used;           /* the last claim was yielded */
+	TimestampTz rests_until; /* until then, only a failure in a yielded claim yields */
+} RsYield;
+
+/*
+ * Rows that have come back, so that they are due immediately.  The engine skips them for a while.
+ */
+typedef struct RsSkipList
+{
+	List *rows;             /* of RsSkipped, in the order of their failures */
+	RsSkipped *floor;       /* skip all rows up to this one as well; may be NULL */
+	int floor_claims;       /* if the floor was handed over: the claims for which it remains */
+	RsSkipped *last;        /* the last row of the round, and when it was found; may be NULL */
+	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
+	TimestampTz walk_until; /* the walk of series.c does not begin again until then */
+	TimestampTz all_until;  /* claim no row at all until then, after errors such as a full disk */
+	bool has_overflow;      /* this round has had a row that backoff.c could not store */
+	RsYield yield;
+} RsSkipList;
+
+/* What an engine keeps for the rows that come back again and again. */
+typedef struct RsBackoff
+{
+	TimestampTz claim_began;
+	TimestampTz until;  /* the first wait of the rows that the claim has passed; DT_NOEND: none */
+	RsReturns *returns; /* instead of shared memory; may be NULL */
+	RsFailing failing;  /* instead of shared memory */
+} RsBackoff;
+
+/* The number of rows whose consecutive transient failures an engine can count. */
+#define RS_MAX_TRANSIENT 1000
+
+typedef struct RsTransient
+{
+	uint64 id_hash;
+	int count;
+} RsTransient;
+
+/* Counts of consecutive transient failures: for each row that recently had one, and for claims. */
+typedef struct RsTransients
+{
+	RsTransient rows[RS_MAX_TRANSIENT];
+	int claims;
+} RsTransients;
+
+/* The index position of the row that ended last.  The next claim starts its search there. */
+typedef struct RsMark
+{
+	MemoryContext context;
+	bool is_set;
+	Datum id;
+	int64 priority;
+	bool priority_isnull;
+	TimestampTz until;
+} RsMark;
+
+/* The FIFO groups or partition keys that the next claims try. */
+typedef struct RsTurns
+{
+	struct RsSeriesList *list; /* in the subscription's memory; NULL before the first use */
+	bool repeats;              /* the last claim was rolled back, so try the same series again */
+	bool is_short;             /* with "fair": all keys have fitted into the last claim */
+	int skip_scans;            /* with "fair": the portions until a plain scan is tried */
+} RsTurns;
+
+typedef struct RsLeafState RsLeafState;
+
+/* The turns of a queue's leaves. */
+typedef struct RsLeaves
+{
+	List *states;         /* of RsLeafState, in the engine's memory */
+	RsLeafState *current; /* the leaf whose rows are in RsEngine.skipped; may be NULL */
+	int position;         /* in "states": the leaf that has its turn, or is looked at next */
+	bool has_turn;        /* that leaf is the current one, and the next claim reads it */
+	int unseen;           /* the number of leaves that this search has not finished with */
+	TimestampTz search_began;
+	TimestampTz turn_ends;
+} RsLeaves;
+
+/* The state that a session keeps to deliver the rows of one subscription. */
+typedef struct RsEngine
+{
+	/* These do not change. */
+	const RsSession *session;
+	int32 subscription_id;
+	bool is_drain; /* it serves one call of ruststream.drain */
+	MemoryContext context;
+	MemoryContext claim_context;    /* reset per claim: its deliveries and their errors */
+	MemoryContext delivery_context; /* reset per call of the handler */
+
+	/* Each load of the subscription replaces these (engine.c). */
+	RsSubscription *subscription; /* NULL: not loaded */
+	uint64 generation;            /* the catalog's generation at the load */
+	RsPlans *queue_plans;
+	const RsQueue *table; /* what claims read: the queue, or one of its leaves */
+	RsPlans *plans;       /* the statements on that table */
+	const struct RsForm *form;
+	rs_isolation claim_isolation;
+	bool handler_apart; /* the handler commits its writes separately from the settlement */
+	RsIdType id_type;
+	bool has_new_columns; /* this process has seen the queue or its dead-letter table with others */
+	TransactionId version;       /* of the subscription, to notice a resume */
+	struct RsCompiled *compiled; /* instead of plans and form, if the subscription has runs */
+
+	/* These carry knowledge from one claim to the next. */
+	RsLimit limit;          /* claim.c */
+	RsSkipList skipped;     /* skip.c */
+	RsBackoff backoff;      /* backoff.c */
+	RsTransients transient; /* claim.c */
+	RsMark mark;            /* claim.c */
+	RsLeaves leaves;        /* leaves.c */
+	RsTurns series;         /* series.c */
+	List *passed;           /* passed.c; in the subscription's memory */
+
+	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */
+
+	/* These are shared with the caller of rs_deliver. */
+	Oid queue;                  /* a worker sets the table to lock before the first load */
+	bool looks_again;           /* the caller delivers again at RsOutlook.next_due, unlike drain */
+	bool is_polling;            /* it expects no row: only poll_interval has passed */
+	bool only_looks;            /* ignore rate_limit, and roll back a claim that finds a row */
+	bool has_recorded_failures; /* the caller prunes the failure history, and clears this */
+} RsEngine;
+
+typedef enum RsProgress
+{
+	RS_PROGRESS_DELIVERED, /* a row has ended, or has returned to the queue */
+	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure or a look: claim again */
+	RS_PROGRESS_NOTHING,   /* nothing is due */
+	RS_PROGRESS_SKIPPED,   /* only skipped rows are due */
+	RS_PROGRESS_LIMITED, /* rate_limit allows no claim now, so it is unknown whether rows are due */
+	RS_PROGRESS_QUIET    /* the subscription is paused, copied, gone or without a handler */
+} RsProgress;
+
+/* What a claim's search has learned about the rows that it did not take. */
+typedef struct RsOutlook
+{
+	TimestampTz next_due;      /* when a row is known to come due; 0: not known */
+	TimestampTz skipped_until; /* when a skipped row may be claimed, by rs_steady_now; 0: none */
+	TimestampTz limited_until; /* when rate_limit may allow a claim, by that clock; 0: now */
+	bool was_blocked; /* another session held a guard or a table's lock; no wake-up follows */
+	bool may_be_more; /* another worker may find a row now */
+	bool is_empty;    /* a run has left no work that its snapshot shows */
+} RsOutlook;
+
+/* The result of rs_deliver. */
+typedef struct RsDelivered
+{
+	RsProgress progress;
+	int count; /* the number of deliveries that have ended, with any outcome */
+	RsOutlook outlook;
+} RsDelivered;
+
+#endif /* RUSTSTREAM_ENGINE_H */

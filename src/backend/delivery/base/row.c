@@ -1,0 +1,298 @@
+/*-------------------------------------------------------------------------
+ *
+ * row.c
+ *	  Set the parameters of a claim's statements, and read their result rows.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/delivery/base/base.h"
+
+#include "access/htup_details.h"
+#include "access/tupconvert.h"
+#include "catalog/pg_type_d.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/datum.h"
+#include "utils/lsyscache.h"
+#include "utils/memutils.h"
+#include "utils/snapmgr.h"
+
+/* ------------------------------------------------------------------- values */
+
+static void
+set_common_values(const RsSubscription *subscription, RsValues *values)
+{
+	rs_values_init(values);
+	if (subscription->group_name != NULL)
+		rs_value_set(values, RS_PARAM_GROUP, CStringGetTextDatum(subscription->group_name));
+	if (subscription->dead_letter_group != NULL)
+		rs_value_set(values, RS_PARAM_DEAD_GROUP,
+					 CStringGetTextDatum(subscription->dead_letter_group));
+	rs_value_set(values, RS_PARAM_NOW, TimestampTzGetDatum(GetCurrentTimestamp()));
+	if (subscription->set_aside_count > 0)
+		rs_value_set(values, RS_PARAM_ASIDE, subscription->set_aside_array);
+}
+
+void
+rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues *values)
+{
+	const RsSubscription *subscription = engine->subscription;
+	int64 attempt = engine->form->counted_attempts > 0
+						? rs_next_attempt(&subscription->queue.table, delivery->row.attempt)
+						: delivery->row.attempt;
+
+	set_common_values(subscription, values);
+	if (delivery->row.has_series)
+		rs_value_set(values, rs_series_parameter(&subscription->queue.table), delivery->row.series);
+	rs_value_set(values, RS_PARAM_ID, delivery->row.id);
+	rs_value_set(values, RS_PARAM_ATTEMPT, Int64GetDatum(attempt));
+	rs_value_set(values, RS_PARAM_TOKEN, TimestampTzGetDatum(delivery->lease.token));
+	rs_value_set(values, RS_PARAM_ANNOUNCED, TimestampTzGetDatum(delivery->lease.announced));
+	if (delivery->row.has_others)
+		rs_value_set(values, RS_PARAM_IDS, delivery->row.others);
+	if (delivery->lock.key != NULL)
+		rs_value_set(values, RS_PARAM_KEY, CStringGetTextDatum(delivery->lock.key));
+}
+
+/* Return the ids of the rows that are skipped or set aside, as an array. */
+static Datum
+skipped_ids(const RsEngine *engine)
+{
+	const RsSubscription *subscription = engine->subscription;
+	const RsSkipList *skipped = &engine->skipped;
+	Datum *ids =
+		palloc(sizeof(Datum) * (list_length(skipped->rows) + list_length(skipped->claimed) +
+								subscription->set_aside_count));
+	int count = 0;
+	ListCell *cell;
+
+	foreach (cell, skipped->rows)
+		ids[count++] = ((RsSkipped *) lfirst(cell))->position.id;
+	foreach (cell, skipped->claimed)
+		ids[count++] = ((RsDelivery *) lfirst(cell))->row.id;
+	for (int i = 0; i < subscription->set_aside_count; i++)
+		ids[count++] = subscription->set_aside[i];
+	return PointerGetDatum(construct_array(ids, count, subscription->queue.type[RS_ROLE_ID],
+										   engine->id_type.length, engine->id_type.byval,
+										   engine->id_type.align));
+}
+
+void
+rs_parking_values(const rs_policy *policy, TimestampTz due, RsValues *values)
+{
+	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
+	TimestampTz latest_retry = now + Max(policy->retry_delay, policy->max_retry_delay);
+
+	/* The time is finite, so that the rows still run if the user deletes the newest one. */
+	rs_value_set(values, RS_PARAM_PARKED,
+				 TimestampTzGetDatum(Max(due, latest_retry + USECS_PER_DAY)));
+	rs_value_set(values, RS_PARAM_UNTIL, TimestampTzGetDatum(Max(due, latest_retry)));
+}
+
+void
+rs_claim_values(RsEngine *engine, int limit, RsValues *values)
+{
+	const RsSubscription *subscription = engine->subscription;
+	const RsSkipList *skipped = &engine->skipped;
+	const RsSkipped *highest = skipped->yield.floor != NULL ? skipped->yield.floor : skipped->floor;
+
+	set_common_values(subscription, values);
+	rs_value_set(values, RS_PARAM_LIMIT, Int64GetDatum(limit));
+	rs_value_set(values, RS_PARAM_SKIPPED, skipped_ids(engine));
+	if (highest != NULL)
+	{
+		RsPosition floor = highest->position;
+
+		rs_value_set(values, RS_PARAM_FLOOR, floor.id);
+		rs_value_set(values, RS_PARAM_FLOOR_PRIORITY, Int64GetDatum(floor.priority));
+		rs_value_set(values, RS_PARAM_FLOOR_DUE, TimestampTzGetDatum(floor.due));
+	}
+	/*
+	 * A parked row shows all workers when its key has failed, and so whether retry_delay is over.
+	 */
+	if (subscription->coalescing)
+	{
+		rs_parking_values(&subscription->policy, DT_NOBEGIN, values);
+		rs_value_set(values, RS_PARAM_UNTIL,
+					 TimestampTzGetDatum(DatumGetTimestampTz(values->value[RS_PARAM_PARKED]) -
+										 subscription->policy.retry_delay));
+	}
+	rs_value_set(values, RS_PARAM_TOKEN,
+				 TimestampTzGetDatum(DatumGetTimestampTz(values->value[RS_PARAM_NOW]) +
+									 subscription->lease));
+}
+
+/* ------------------------------------------------------------------ results */
+
+/* Like rs_fetch, but leave a large value in its TOAST table.  Reading it then needs a snapshot. */
+static Datum
+fetch_toasted(int row, int column, Oid type, bool *isnull)
+{
+	TupleDesc descriptor = SPI_tuptable->tupdesc;
+	Form_pg_attribute attribute = TupleDescAttr(descriptor, column - 1);
+	Datum value;
+
+	/* An ALTER TABLE may have changed the column since the subscription was loaded. */
+	/* The column of a role may have a domain. */
+	if (attribute->atttypid != type && getBaseType(attribute->atttypid) != type)
+		ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
+				errmsg("column %d of a claim is of type %s, not %s", column,
+					   format_type_be(attribute->atttypid), format_type_be(type)));
+	value = SPI_getbinval(SPI_tuptable->vals[row], descriptor, column, isnull);
+	return *isnull ? (Datum) 0 : datumCopy(value, attribute->attbyval, attribute->attlen);
+}
+
+Datum
+rs_fetch(int row, int column, Oid type, bool *isnull)
+{
+	Datum value = fetch_toasted(row, column, type, isnull);
+
+	if (*isnull || TupleDescAttr(SPI_tuptable->tupdesc, column - 1)->attlen != -1 ||
+		!VARATT_IS_EXTERNAL(DatumGetPointer(value)))
+		return value;
+	/* SPI has removed its own snapshot. */
+	PushActiveSnapshot(GetTransactionSnapshot());
+	value = PointerGetDatum(PG_DETOAST_DATUM(value));
+	PopActiveSnapshot();
+	return value;
+}
+
+char *
+rs_datum_text(Datum value, Oid type)
+{
+	Oid output;
+	bool varlena;
+
+	getTypeOutputInfo(type, &output, &varlena);
+	return OidOutputFunctionCall(output, value);
+}
+
+/* Convert the row of a leaf to the type of its queue, which the handler takes. */
+static Datum
+as_queue_row(const RsEngine *engine, Datum row)
+{
+	TupleDesc shape = engine->subscription->queue.shape;
+	TupleConversionMap *map = convert_tuples_by_name(engine->table->shape, shape);
+	HeapTupleHeader header = DatumGetHeapTupleHeader(row);
+	HeapTupleData tuple = {.t_len = HeapTupleHeaderGetDatumLength(header), .t_data = header};
+
+	return heap_copy_tuple_as_datum(map != NULL ? execute_attr_map_tuple(&tuple, map) : &tuple,
+									shape);
+}
+
+void
+rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *delivery)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	bool takes_payload = engine->subscription->handler.input == RS_INPUT_PAYLOAD;
+	Oid headers_type =
+		OidIsValid(queue->type[RS_ROLE_HEADERS]) ? queue->type[RS_ROLE_HEADERS] : JSONBOID;
+	/* A handler can read its input from the TOAST table only in the claim's transaction. */
+	Datum (*fetch)(int, int, Oid, bool *) = engine->form->locks_rows ? fetch_toasted : rs_fetch;
+	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
+	Datum columns[10]; /* six common columns, published_at, tableoid, ctid, the run's other ids */
+	bool nulls[lengthof(columns)];
+	int column = 6;
+	bool isnull;
+
+	delivery->claimed_at = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
+	delivery->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
+	delivery->row.id_text = rs_datum_text(delivery->row.id, queue->type[RS_ROLE_ID]);
+	delivery->row.attempt = DatumGetInt64(rs_fetch(row, 2, INT8OID, &isnull));
+	delivery->row.headers = rs_fetch(row, 3, headers_type, &delivery->row.headers_isnull);
+	delivery->row.input =
+		fetch(row, 4, takes_payload ? queue->type[RS_ROLE_PAYLOAD] : engine->table->row_type,
+			  &delivery->row.input_isnull);
+	if (!takes_payload && engine->table != queue)
+		delivery->row.input = as_queue_row(engine, delivery->row.input);
+	delivery->row.priority =
+		DatumGetInt64(rs_fetch(row, 5, INT8OID, &delivery->row.priority_isnull));
+	delivery->row.due = DatumGetTimestampTz(rs_fetch(row, 6, TIMESTAMPTZOID, &isnull));
+	delivery->row.was_delayed = !isnull;
+	/* Read the last columns in one pass, because rs_fetch walks the tuple for each of them. */
+	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
+	delivery->row.published_at = DT_NOBEGIN;
+	if (OidIsValid(queue->type[RS_ROLE_PUBLISHED_AT]) && !nulls[column++])
+		delivery->row.published_at = DatumGetTimestampTz(columns[column - 1]);
+	if (engine->form->locks_rows)
+	{
+		delivery->row.place_table = DatumGetObjectId(columns[column++]);
+		delivery->row.place = *(ItemPointer) DatumGetPointer(columns[column++]);
+	}
+	if (SPI_tuptable->tupdesc->natts > column)
+	{
+		Oid ids = get_array_type(queue->type[RS_ROLE_ID]);
+
+		delivery->row.others = rs_fetch(row, SPI_tuptable->tupdesc->natts, ids, &isnull);
+		delivery->row.has_others = ARR_NDIM(DatumGetArrayTypeP(delivery->row.others)) > 0;
+	}
+	MemoryContextSwitchTo(save);
+}
+
+void
+rs_read_arrival(int row, RsClaimedRow *head)
+{
+	Datum columns[6]; /* the id, the lock key and the series come first */
+	bool nulls[lengthof(columns)];
+
+	Assert(SPI_tuptable->tupdesc->natts == lengthof(columns));
+	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
+	head->was_delayed = !nulls[3];
+	head->due = nulls[3] ? 0 : DatumGetTimestampTz(columns[3]);
+	head->published_at = nulls[4] ? DT_NOBEGIN : DatumGetTimestampTz(columns[4]);
+	head->xmin = DatumGetTransactionId(columns[5]);
+}
+
+/* Read a candidate's id, its keys and any times, and compute the locks of the keys. */
+static void
+read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	bool isnull;
+	Datum key;
+
+	candidate->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
+	candidate->lock.guard.count = 0;
+	if (SPI_tuptable->tupdesc->natts > 3)
+		rs_read_arrival(row, &candidate->row);
+	key = rs_fetch(row, 2, TEXTOID, &isnull);
+	if (!isnull)
+	{
+		candidate->lock.key = TextDatumGetCString(key);
+		if (queue->schedule != 0)
+			rs_guard_add_schedule(&candidate->lock.guard, engine->subscription);
+		else
+			rs_guard_add(&candidate->lock.guard, candidate->lock.key);
+	}
+	if (rs_table_series(&queue->table) != RS_SERIES_PARTITION_KEY)
+		return;
+	candidate->row.series = rs_fetch(row, 3, queue->type[RS_ROLE_PARTITION_KEY], &isnull);
+	candidate->row.has_series = !isnull;
+	if (!isnull)
+		rs_guard_add_series(
+			&candidate->lock.guard, queue,
+			rs_datum_text(candidate->row.series, queue->type[RS_ROLE_PARTITION_KEY]), 0);
+}
+
+int
+rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates, const RsValues *values,
+		RsDelivery *deliveries)
+{
+	bool takes_payload = engine->subscription->handler.input == RS_INPUT_PAYLOAD;
+	int found = (int) rs_query(engine->plans, operations[candidates ? 2 : takes_payload], values);
+
+	rs_check_ids_differ(
+		engine->table, found,
+		values->isnull[RS_PARAM_LIMIT] ? 1 : DatumGetInt64(values->value[RS_PARAM_LIMIT]));
+	for (int i = 0; i < found; i++)
+	{
+		if (candidates)
+			read_candidate(engine, i, &deliveries[i]);
+		else
+			rs_read_delivery(engine, values, i, &deliveries[i]);
+	}
+	SPI_freetuptable(SPI_tuptable);
+	return found;
+}

@@ -1,0 +1,207 @@
+/*-------------------------------------------------------------------------
+ *
+ * transaction.c
+ *	  Begin, end and trace the transactions of deliveries, and describe their errors.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/catalog/citus_commit.h"
+#include "backend/delivery/base/base.h"
+
+#include "access/xact.h"
+#include "catalog/partition.h"
+#include "commands/trigger.h"
+#include "miscadmin.h"
+#include "storage/lmgr.h"
+#include "utils/guc.h"
+#include "utils/inval.h"
+#include "utils/snapmgr.h"
+
+bool rs_trace = false;
+
+void
+rs_trace_step(const RsEngine *engine, rs_step step, const char *suffix)
+{
+	if (!rs_trace)
+		return;
+	HOLD_CANCEL_INTERRUPTS(); /* a step after the commit must not fail */
+	ereport(engine->session->trace_level,
+			errmsg_internal("%s%s%s", rs_step_word(step), suffix[0] == '\0' ? "" : " ", suffix),
+			errhidestmt(true), errhidecontext(true));
+	RESUME_CANCEL_INTERRUPTS();
+}
+
+bool
+rs_is_stale_plan(const ErrorData *error)
+{
+	static const char start[] = "type of parameter %d";
+
+	/* The message_id is not translated. */
+	return error->sqlerrcode == ERRCODE_DATATYPE_MISMATCH && error->message_id != NULL &&
+		   strncmp(error->message_id, start, strlen(start)) == 0;
+}
+
+bool
+rs_is_transient(const ErrorData *error)
+{
+	return error->sqlerrcode == ERRCODE_T_R_SERIALIZATION_FAILURE ||
+		   error->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED || rs_is_stale_plan(error);
+}
+
+ErrorData *
+rs_make_error(const RsEngine *engine, int sqlstate, const char *message, const char *detail,
+			  const char *hint)
+{
+	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
+	ErrorData *error = palloc0(sizeof(ErrorData));
+
+	error->sqlerrcode = sqlstate;
+	error->message = pstrdup(message);
+	error->detail = detail != NULL ? pstrdup(detail) : NULL;
+	error->hint = hint != NULL ? pstrdup(hint) : NULL;
+	MemoryContextSwitchTo(save);
+	return error;
+}
+
+void
+rs_add_detail(const RsEngine *engine, ErrorData *error, const char *sentence)
+{
+	error->detail = MemoryContextStrdup(
+		engine->claim_context,
+		error->detail == NULL ? sentence : psprintf("%s %s", error->detail, sentence));
+}
+
+void
+rs_set_isolation(rs_isolation isolation)
+{
+	static const int levels[RS_ISOLATION_COUNT] = {
+		[RS_ISOLATION_READ_UNCOMMITTED] = XACT_READ_UNCOMMITTED,
+		[RS_ISOLATION_READ_COMMITTED] = XACT_READ_COMMITTED,
+		[RS_ISOLATION_REPEATABLE_READ] = XACT_REPEATABLE_READ,
+		[RS_ISOLATION_SERIALIZABLE] = XACT_SERIALIZABLE,
+	};
+
+	/* The level of a transaction is fixed by its first snapshot. */
+	Assert(!FirstSnapshotSet);
+	if (isolation != RS_ISOLATION_DEFAULT)
+		XactIsoLevel = levels[isolation];
+}
+
+void
+rs_engine_begin_untraced(RsEngine *engine, rs_isolation isolation)
+{
+	engine->session->begin(isolation);
+	engine->nest_level = NewGUCNestLevel();
+	MemoryContextSwitchTo(engine->delivery_context);
+}
+
+void
+rs_engine_begin(RsEngine *engine, rs_isolation isolation)
+{
+	rs_trace_step(engine, RS_STEP_BEGIN, "");
+	rs_engine_begin_untraced(engine, isolation);
+}
+
+void
+rs_fire_deferred_constraints(void)
+{
+	/*
+	 * Do SET CONSTRAINTS ALL IMMEDIATE.  AfterTriggerFireDeferred() would lose the events outside
+	 * the savepoint if a rollback follows.
+	 */
+	AfterTriggerSetState(makeNode(ConstraintsSetStmt));
+}
+
+void
+rs_end_user_code(const RsSession *session)
+{
+	rs_fire_deferred_constraints();
+	session->drop_cursors();
+}
+
+void
+rs_engine_commit(RsEngine *engine, bool is_claim)
+{
+	rs_trace_step(engine, RS_STEP_COMMIT, "");
+	/* Finish the settlement's triggers first, so that their settings are restored, too. */
+	rs_end_user_code(engine->session);
+	AtEOXact_GUC(false, engine->nest_level);
+	if (is_claim && engine->subscription->policy.max_attempts == 0)
+		(void) set_config_option("synchronous_commit", "off", PGC_USERSET, PGC_S_SESSION,
+								 GUC_ACTION_LOCAL, true, 0, false);
+	rs_fence_commit();
+	engine->session->commit();
+	MemoryContextSwitchTo(engine->delivery_context);
+}
+
+void
+rs_engine_rollback(RsEngine *engine)
+{
+	rs_trace_step(engine, RS_STEP_ROLLBACK, "");
+	engine->session->rollback();
+	MemoryContextSwitchTo(engine->delivery_context);
+}
+
+bool
+rs_engine_is_outdated(const RsEngine *engine)
+{
+	AcceptInvalidationMessages();
+	return engine->generation != rs_catalog_generation();
+}
+
+bool
+rs_engine_lock_table(const RsEngine *engine, Oid relid, LOCKMODE mode)
+{
+	if (engine->session->is_process)
+		return !OidIsValid(rs_try_lock_table(relid, mode));
+	LockRelationOid(relid, mode);
+	return true;
+}
+
+bool
+rs_lock_partition(const RsEngine *engine)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	const RsQueue *leaf = engine->table;
+
+	if (leaf == queue || queue->is_distributed)
+		return true;
+	LockRelationOid(leaf->relid, AccessShareLock);
+	return !rs_engine_is_outdated(engine) ||
+		   (rs_queue_has_its_shape(leaf) &&
+			list_member_oid(get_partition_ancestors(leaf->relid), queue->relid));
+}
+
+bool
+rs_queue_was_altered(const RsEngine *engine)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+
+	LockRelationOid(queue->relid, AccessShareLock);
+	return rs_engine_is_outdated(engine) && !rs_queue_has_its_shape(queue);
+}
+
+void
+rs_lock_queue(const RsEngine *engine)
+{
+	const RsSubscription *subscription = engine->subscription;
+
+	if (rs_queue_was_altered(engine) || !rs_lock_partition(engine))
+		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+				errmsg("the queue of subscription \"%s\" changed during a delivery",
+					   subscription->name));
+}
+
+void
+rs_engine_renew(RsEngine *engine)
+{
+	if (!FirstSnapshotSet || !IsolationUsesXactSnapshot())
+		return;
+	AtEOXact_GUC(false, engine->nest_level);
+	engine->session->commit();
+	rs_engine_begin_untraced(engine, engine->claim_isolation);
+	rs_lock_queue(engine);
+}

@@ -1,0 +1,204 @@
+/*-------------------------------------------------------------------------
+ *
+ * claim.c
+ *	  How many rows a claim takes, and the search for the first rows that are due.
+ *
+ * The queue's index sorts rows in the order of delivery, so a claim takes the first available row.
+ * For each priority, it reads the rows without a delay, and then the rows whose delay is over.  So
+ * it does not read a million tasks that are due later.  The mark (below) and dead_pages.c keep it
+ * from reading rows that have ended.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/delivery/search/search.h"
+#include "backend/shmem/shmem.h"
+
+#include "catalog/pg_type_d.h"
+#include "utils/datum.h"
+#include "utils/memutils.h"
+
+/* -------------------------------------------------------------- how many rows */
+
+int
+rs_claim_limit(const RsEngine *engine)
+{
+	const RsSubscription *subscription = engine->subscription;
+	int limit = subscription->batch_size > 0         ? subscription->batch_size
+				: subscription->max_commit_wait == 0 ? 1
+													 : subscription->deliveries_per_commit;
+
+	if (engine->limit.single_rows > 0 || rs_ends_of_batch(subscription->id))
+		return 1;
+	if (engine->limit.estimate > 0)
+		limit = Min(limit, engine->limit.estimate);
+	/* A shared commit may release rows, which would waste their slots.  So keep it short. */
+	if (subscription->rate_limit > 0 && subscription->batch_size == 0)
+		limit = (int) Min(limit, 1 + subscription->rate_limit * subscription->max_commit_wait /
+										 subscription->rate_period);
+	/* Each row belongs to another series, and needs the guard of that series. */
+	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
+		limit = Min(limit, RS_MAX_GUARDS);
+	return limit;
+}
+
+void
+rs_claim_allocate(RsClaim *claim, int capacity)
+{
+	claim->deliveries =
+		MemoryContextAllocZero(claim->engine->claim_context, sizeof(RsDelivery) * capacity);
+	claim->capacity = capacity;
+	for (int i = 0; i < capacity; i++)
+		claim->deliveries[i].engine = claim->engine;
+}
+
+void
+rs_adapt_limit(const RsClaim *claim)
+{
+	RsEngine *engine = claim->engine;
+	const RsSubscription *subscription = engine->subscription;
+	double limit = subscription->deliveries_per_commit;
+	double time;
+
+	if (subscription->batch_size > 0)
+	{
+		/* After a failure has made batches smaller, they grow again. */
+		engine->limit.estimate =
+			engine->limit.estimate * 2 < subscription->batch_size ? engine->limit.estimate * 2 : 0;
+		return;
+	}
+	if (limit == 1)
+		return;
+	time = (double) (GetCurrentTimestamp() - claim->deliveries[0].claimed_at) / claim->done;
+	if (time * limit > (double) subscription->max_commit_wait)
+		limit = (double) subscription->max_commit_wait / time;
+	/* Claim at least two, or we would not notice when handlers need fewer subtransactions. */
+	if (claim->subtransactions > 0)
+		limit = Min(limit, Max(RS_MAX_SUBTRANSACTIONS / claim->subtransactions, 2));
+	engine->limit.estimate = Max((int) limit, 1);
+}
+
+/* -------------------------------------------------------- transient failures */
+
+int
+rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
+{
+	uint64 id_hash = rs_id_hash(id);
+	RsTransient *entry = &engine->transient.rows[id_hash % RS_MAX_TRANSIENT];
+
+	if (entry->id_hash == id_hash)
+		entry->count = has_failed ? entry->count + 1 : 0;
+	else if (has_failed)
+		*entry = (RsTransient){.id_hash = id_hash, .count = 1};
+	return entry->count;
+}
+
+/*
+ * Where the next claim may begin
+ * ------------------------------
+ *
+ * The index entries of ended rows stay until a vacuum, in front of all live rows.  Each claim that
+ * starts at the beginning has to pass them (see dead_pages.c).  So a claim starts after the row
+ * that ended last, which is called the mark.  A row can later appear in front of the mark.  These
+ * rules ensure that claims do not miss it:
+ *
+ * - Only an ended row becomes a mark, or one of many skipped rows (skip.c).  After any other
+ *	 outcome, and after a delivery that has, or may have, inserted into the queue, the next claim
+ *	 starts at the beginning.
+ * - A mark lasts 20 times as long as the last claim from the beginning took: usually
+ *	 a few milliseconds, and never more than a quarter of a second.  This limits the wait
+ *	 of a row that another session inserts, delays or releases in front of the mark.  Claims from
+ *	 the beginning then take 5 % of the time.
+ * - Only a claim from the beginning can say that nothing is due.
+ */
+#define RS_MARK_LIFE 20
+
+void
+rs_claim_mark(RsEngine *engine, const RsDelivery *delivery)
+{
+	MemoryContext save;
+
+	MemoryContextReset(engine->mark.context);
+	save = MemoryContextSwitchTo(engine->mark.context);
+	engine->mark.id = datumCopy(delivery->row.id, engine->id_type.byval, engine->id_type.length);
+	engine->mark.priority = delivery->row.priority;
+	engine->mark.priority_isnull = delivery->row.priority_isnull;
+	engine->mark.is_set = true;
+	MemoryContextSwitchTo(save);
+}
+
+/* Let a search begin after the mark.  Return false if there is none, or if it has expired. */
+static bool
+use_mark(RsEngine *engine, RsValues *values)
+{
+	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
+	/* If the clock was set back, treat the mark as expired. */
+	bool lasts = engine->mark.is_set && now < engine->mark.until &&
+				 engine->mark.until - now <= RS_MARK_MAX_LIFE;
+
+	engine->mark.is_set = false;
+	if (!lasts)
+		return false;
+	rs_value_set(values, RS_PARAM_ID, engine->mark.id);
+	if (!engine->mark.priority_isnull)
+		rs_value_set(values, RS_PARAM_PRIORITY, Int64GetDatum(engine->mark.priority));
+	return true;
+}
+
+/* -------------------------------------------------------------- the first rows */
+
+void
+rs_note_due(RsOutlook *outlook, TimestampTz due)
+{
+	if (due != 0 && !TIMESTAMP_NOT_FINITE(due) &&
+		(outlook->next_due == 0 || due < outlook->next_due))
+		outlook->next_due = due;
+}
+
+void
+rs_look_ahead(RsClaim *claim, TimestampTz since)
+{
+	RsEngine *engine = claim->engine;
+	RsValues values;
+	bool isnull;
+
+	rs_claim_values(engine, 1, &values);
+	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(since));
+	SPI_tuptable = NULL;
+	/* A table without delays has no such statement.  rs_fetch returns 0 for NULL. */
+	if (rs_query(engine->plans, RS_OP_NEXT_DUE, &values) == 1)
+		rs_note_due(&claim->outlook, DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull)));
+	SPI_freetuptable(SPI_tuptable);
+}
+
+int
+rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit)
+{
+	/* The searches: from the beginning, after a mark, and after a mark that has a priority. */
+	static const rs_operation searches[3][3] = {
+		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_CANDIDATES},
+		{RS_OP_CLAIM_ROW_BEHIND, RS_OP_CLAIM_PAYLOAD_BEHIND, RS_OP_CANDIDATES_BEHIND},
+		{RS_OP_CLAIM_ROW_BEHIND_PRIORITY, RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY,
+		 RS_OP_CANDIDATES_BEHIND_PRIORITY}};
+	RsEngine *engine = claim->engine;
+	RsValues values;
+	TimestampTz now;
+	int found = 0;
+
+	rs_claim_values(engine, limit, &values);
+	if (use_mark(engine, &values))
+		found = rs_find(engine, searches[engine->mark.priority_isnull ? 1 : 2], candidates, &values,
+						deliveries);
+	if (found > 0)
+		return found;
+
+	found = rs_find(engine, searches[0], candidates, &values, deliveries);
+	now = GetCurrentTimestamp();
+	engine->mark.until =
+		now + Min((now - DatumGetTimestampTz(values.value[RS_PARAM_NOW])) * RS_MARK_LIFE,
+				  (TimestampTz) RS_MARK_MAX_LIFE);
+	if (found == 0)
+		rs_look_ahead(claim, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
+	return found;
+}

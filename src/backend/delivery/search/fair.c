@@ -1,0 +1,402 @@
+/*-------------------------------------------------------------------------
+ *
+ * fair.c
+ *	  The setting "fair": partition keys take turns.
+ *
+ * The keys form a ring, in the order of their index.  The rows without a key are one more member,
+ * after the last key.  All sessions share one position in that ring: the key that had the last
+ * turn (shmem/turn.c).  A claim reads the next keys by a skip scan, and series.c takes one row of
+ * each.  So its cost does not depend on the number of due rows.  A busy key loses its turn.
+ *
+ * The position moves at the claim, so that the next claim need not pass the keys of this one.  It
+ * moves back if claimed rows are released without a delivery.  No lock spans a claim, so claims
+ * that overlap begin at the same position, and can give a key one more turn.
+ *
+ * A round must end even if new keys keep arriving ahead of the position.  But it cannot leave all
+ * new rows to the next round, because the keys between the position and such a row would get two
+ * turns before it.  So a round has two cutoffs (cutoff.c):
+ *
+ * - The start tells old rows from new ones.
+ * - When a new row gets a turn, the round takes its end, and passes the rows after that cutoff.
+ * - When an old row gets a turn, the round has made progress, and drops its end.
+ *
+ * There are only so many old rows, and each end admits only so many new ones.
+ *
+ * The skip scan is cheap to start, but it reads the rows that wait, and there may be a million of
+ * them.  So it soon gives up, and the claim goes on with the statement of the walk (series.c),
+ * which jumps to the keys that have due rows.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/delivery/search/search.h"
+#include "backend/shmem/turn.h"
+
+#include "access/xact.h"
+#include "miscadmin.h"
+#include "utils/typcache.h"
+
+/* The smallest portion of the walk, which reads some waiting keys before it jumps. */
+#define MIN_WALK 8
+
+/* After a plain scan has found too few keys, this many portions use only the skip scan. */
+#define SKIP_SCANS 16
+
+typedef struct Ring
+{
+	RsClaim *claim;
+	RsRound round;            /* as it was before the claim */
+	bool is_ending;           /* the search passes the rows after round.end */
+	NullableDatum wrap_until; /* the last key to try after the search has wrapped */
+	FmgrInfo *compare;        /* two keys */
+	Oid collation;
+	int limit;
+	int found;
+	int in_round; /* how many of these rows belong to that round, and not to the next */
+	int seen;     /* the number of candidates so far */
+	bool walks;   /* the skip scan has given up */
+} Ring;
+
+/* Candidates for consecutive members of the ring. */
+typedef struct Portion
+{
+	RsDelivery *rows;
+	int count;
+	NullableDatum last; /* the next portion begins after this member */
+	bool is_end;        /* no member follows */
+} Portion;
+
+/* The member after the last key.  A portion that follows it begins with the first key. */
+static const NullableDatum no_key = {.isnull = true};
+
+static NullableDatum
+key_of(const RsDelivery *delivery)
+{
+	return (NullableDatum){.value = delivery->row.series, .isnull = !delivery->row.has_series};
+}
+
+/* Compare two keys in the order of the index. */
+static int
+compare_keys(const Ring *ring, NullableDatum left, NullableDatum right)
+{
+	if (left.isnull || right.isnull)
+		return (int) left.isnull - (int) right.isnull;
+	return DatumGetInt32(
+		FunctionCall2Coll(ring->compare, ring->collation, left.value, right.value));
+}
+
+/* Compare two rows by the turns of their keys, counted from the claim's position. */
+static int
+compare_turns(const void *a, const void *b, void *arg)
+{
+	const Ring *ring = arg;
+	int laps = (int) (compare_keys(ring, key_of(a), ring->round.last_turn) <= 0) -
+			   (int) (compare_keys(ring, key_of(b), ring->round.last_turn) <= 0);
+
+	return laps != 0 ? laps : compare_keys(ring, key_of(a), key_of(b));
+}
+
+/* Compare two rows by their keys. */
+static int
+compare_rows(const void *a, const void *b, void *arg)
+{
+	return compare_keys(arg, key_of(a), key_of(b));
+}
+
+/* Give each candidate's key its turn. */
+static void
+take_turns(Ring *ring, const RsDelivery *rows, int count)
+{
+	RsClaim *claim = ring->claim;
+	int keys = 0;
+
+	while (keys < count && rows[keys].row.has_series)
+		keys++;
+	ring->found = rs_claim_candidates(claim, rows, keys, ring->found, ring->limit);
+	if (keys == count || ring->found == ring->limit)
+		return;
+	ring->found = rs_claim_candidates(claim, rows + keys, 1, ring->found, ring->found + 1);
+	keys++;
+	ring->found = rs_claim_candidates(claim, rows + keys, count - keys, ring->found, ring->limit);
+}
+
+/* Return true if a candidate was not due when the statement with these values ran. */
+static bool
+is_waiting(const RsDelivery *candidate, const RsValues *values)
+{
+	return candidate->row.was_delayed &&
+		   candidate->row.due > DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
+}
+
+/*
+ * Try to read a whole portion by a short plain scan.  If the keys have few rows, that is cheaper
+ * than the skip scan, which descends the index for each key.
+ */
+static bool
+read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
+{
+	static const rs_operation operations[3] = {[2] = RS_OP_TURNS_NEAR};
+
+	if (engine->series.skip_scans > 0)
+		engine->series.skip_scans--;
+	else if (rs_find(engine, operations, true, values, rows) == size)
+		return true;
+	else
+		engine->series.skip_scans = SKIP_SCANS;
+	return false;
+}
+
+/* Find candidates for the next keys by the skip scan.  After NULL, begin with the first key. */
+static Portion
+scan_portion(Ring *ring, NullableDatum after, int size)
+{
+	static const rs_operation operations[2][3] = {{[2] = RS_OP_TURNS_BEHIND}, {[2] = RS_OP_TURNS}};
+	RsEngine *engine = ring->claim->engine;
+	Portion portion = {.rows = palloc0(sizeof(RsDelivery) * size), .last = after};
+	RsValues values;
+	int count = size;
+
+	rs_claim_values(engine, size, &values);
+	if (!after.isnull)
+		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
+	if (after.isnull || ring->limit == 1 || !read_near(engine, &values, portion.rows, size))
+		count = rs_find(engine, operations[after.isnull], true, &values, portion.rows);
+	while (portion.count < count && !is_waiting(&portion.rows[portion.count], &values))
+		portion.last = key_of(&portion.rows[portion.count++]);
+	ring->walks = portion.count < count;
+	portion.is_end = !ring->walks && (count < size || portion.last.isnull);
+	return portion;
+}
+
+/* Do the same with the statement of the walk, which need not search beyond "last". */
+static Portion
+walk_portion(const Ring *ring, NullableDatum after, NullableDatum last, int size)
+{
+	static const rs_operation operations[2][3] = {{[2] = RS_OP_SERIES_BEHIND},
+												  {[2] = RS_OP_SERIES}};
+	RsEngine *engine = ring->claim->engine;
+	Portion portion = {.rows = palloc0(sizeof(RsDelivery) * size)};
+	RsValues values;
+	int count;
+
+	rs_claim_values(engine, size, &values);
+	if (!after.isnull)
+		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
+	if (!last.isnull)
+		rs_value_set(&values, RS_PARAM_LAST_KEY, last.value);
+	count = rs_find(engine, operations[after.isnull], true, &values, portion.rows);
+	portion.is_end = count < size;
+	portion.last = portion.is_end ? no_key : key_of(&portion.rows[count - 1]);
+	for (int i = 0; i < count; i++)
+	{
+		portion.rows[i].row.is_of_walk = true;
+		if (!is_waiting(&portion.rows[i], &values))
+			portion.rows[portion.count++] = portion.rows[i];
+	}
+	/* The statement does not look for rows without a key, so assume that there are some. */
+	if (portion.is_end)
+		portion.rows[portion.count++] = (RsDelivery){.row.has_series = false};
+	return portion;
+}
+
+/* If the whole ring fits into the claim, give each key its turn and return true. */
+static bool
+take_all(Ring *ring)
+{
+	RsDelivery *deliveries = ring->claim->deliveries;
+	Portion portion = scan_portion(ring, no_key, ring->limit + 1);
+
+	if (ring->walks)
+		portion = walk_portion(ring, no_key, no_key, ring->limit + MIN_WALK);
+	/* The walk only assumes its last member, which therefore needs no room. */
+	if (!portion.is_end || portion.count - (int) ring->walks > ring->limit)
+		return false;
+	qsort_arg(portion.rows, portion.count, sizeof(RsDelivery), compare_turns, ring);
+	take_turns(ring, portion.rows, portion.count);
+	qsort_arg(deliveries, ring->found, sizeof(RsDelivery), compare_turns, ring);
+	while (ring->in_round < ring->found &&
+		   compare_keys(ring, key_of(&deliveries[ring->in_round]), ring->round.last_turn) > 0)
+		ring->in_round++;
+	ring->claim->outlook.may_be_more = portion.count > 1;
+	return true;
+}
+
+/* Remove the candidates that must wait for the next round, which this claim may still begin. */
+static void
+remove_late_rows(Ring *ring, Portion *portion)
+{
+	int kept = 0;
+
+	for (int i = 0; i < portion->count; i++)
+	{
+		const RsDelivery *candidate = &portion->rows[i];
+
+		if (!rs_is_after_cutoff(&candidate->row, &ring->round.start))
+			ring->is_ending = false;
+		if (ring->is_ending && rs_is_after_cutoff(&candidate->row, &ring->round.end))
+			ring->wrap_until = key_of(candidate);
+		else
+			portion->rows[kept++] = *candidate;
+	}
+	portion->count = kept;
+}
+
+/*
+ * Give a turn to the members that follow "after", up to and including "last".  Return false if the
+ * claim was full before it had seen all of them.
+ */
+static bool
+take_range(Ring *ring, NullableDatum after, NullableDatum last)
+{
+	int size = ring->limit + 1; /* one more shows whether another worker would find a row */
+
+	ring->walks = false;
+	while (ring->found < ring->limit)
+	{
+		int before = ring->found;
+		Portion portion;
+
+		CHECK_FOR_INTERRUPTS();
+		if (ring->walks)
+		{
+			size = Max(size, MIN_WALK);
+			portion = walk_portion(ring, after, last, size);
+		}
+		else
+			portion = scan_portion(ring, after, size);
+		while (portion.count > 0 &&
+			   compare_keys(ring, key_of(&portion.rows[portion.count - 1]), last) > 0)
+			portion.count--;
+		if (ring->is_ending)
+			remove_late_rows(ring, &portion);
+		ring->seen += portion.count;
+		take_turns(ring, portion.rows, portion.count);
+		/* Deliver in the order of the turns, because an early commit releases the last rows. */
+		qsort_arg(ring->claim->deliveries + before, ring->found - before, sizeof(RsDelivery),
+				  compare_rows, ring);
+		pfree(portion.rows);
+		after = portion.last;
+		if (portion.is_end || (!after.isnull && compare_keys(ring, after, last) >= 0))
+			return true;
+		/* Many keys may be busy, so pass them with fewer statements. */
+		size = Min(size * 2, RS_MAX_GUARDS + 1);
+	}
+	return false;
+}
+
+/* Go round the ring once, until the claim is full. */
+static void
+go_round(Ring *ring)
+{
+	RsClaim *claim = ring->claim;
+	NullableDatum position = ring->round.last_turn;
+	bool is_complete;
+	int assumed; /* members that walk_portion has added */
+
+	claim->engine->series.is_short = false;
+	ring->wrap_until = position;
+	is_complete = take_range(ring, position, no_key);
+	assumed = ring->walks ? 1 : 0;
+	ring->in_round = position.isnull ? 0 : ring->found;
+	ring->is_ending = false;
+	if (!is_complete)
+		return;
+	if (!position.isnull)
+	{
+		/* Rows that have left the list of skipped rows early must not run again yet (skip.c). */
+		if (claim->engine->skipped.walk_until > rs_steady_now())
+			return;
+		if (!take_range(ring, no_key, ring->wrap_until))
+			return;
+	}
+	claim->outlook.may_be_more = ring->seen > 1;
+	claim->engine->series.is_short = ring->seen - assumed <= ring->limit;
+}
+
+/* After all turns, fill the claim with rows without a key.  It has this one already. */
+static void
+fill_up(Ring *ring, RsDelivery *row)
+{
+	RsSkipList *skipped = &ring->claim->engine->skipped;
+	List *claimed = skipped->claimed;
+
+	/* SKIP LOCKED does not skip the rows of this transaction. */
+	skipped->claimed = lappend(list_copy(claimed), row);
+	PG_TRY();
+	{
+		ring->found = rs_claim_candidates(ring->claim, row, 1, ring->found, ring->limit);
+	}
+	PG_FINALLY();
+	{
+		skipped->claimed = claimed;
+	}
+	PG_END_TRY();
+}
+
+/* Compute the round after each turn of the claim, for rs_pass_turns. */
+static void
+list_rounds(const Ring *ring)
+{
+	RsClaim *claim = ring->claim;
+	RsEngine *engine = claim->engine;
+	RsRound round = ring->round;
+
+	claim->rounds = MemoryContextAlloc(engine->claim_context, sizeof(RsRound) * (ring->found + 1));
+	claim->rounds[0] = round;
+	for (int i = 0; i < ring->found; i++)
+	{
+		const RsClaimedRow *row = &claim->deliveries[i].row;
+
+		if (i >= ring->in_round || !row->has_series)
+			round.start.is_set = round.end.is_set = false;
+		else if (!round.start.is_set)
+			round.start = rs_take_cutoff();
+		else if (!rs_is_after_cutoff(row, &round.start))
+			round.end.is_set = false;
+		else if (!round.end.is_set)
+			round.end = rs_take_cutoff();
+		round.last_turn = key_of(&claim->deliveries[i]);
+		claim->rounds[i + 1] = round;
+	}
+	claim->turns = ring->found;
+}
+
+int
+rs_claim_fair(RsClaim *claim, int limit)
+{
+	RsEngine *engine = claim->engine;
+	const RsQueue *queue = &engine->subscription->queue;
+	TimestampTz began = GetCurrentTimestamp();
+	Ring ring = {
+		.claim = claim,
+		.compare = &lookup_type_cache(queue->type[RS_ROLE_PARTITION_KEY], TYPECACHE_CMP_PROC_FINFO)
+						->cmp_proc_finfo,
+		.collation =
+			TupleDescAttr(queue->shape, queue->attnum[RS_ROLE_PARTITION_KEY] - 1)->attcollation,
+		.limit = IsolationUsesXactSnapshot() ? 1 : limit};
+
+	ring.round = rs_turn_get(engine->subscription, engine->claim_context);
+	ring.is_ending = ring.round.end.is_set;
+	/* Going round needs two statements, because it wraps. */
+	if (!engine->series.is_short || ring.is_ending ||
+		engine->skipped.walk_until > rs_steady_now() || !take_all(&ring))
+		go_round(&ring);
+	if (ring.found == 0)
+		rs_look_ahead(claim, began);
+	list_rounds(&ring);
+	for (int i = 0; i < claim->turns && ring.found < ring.limit; i++)
+	{
+		if (!claim->deliveries[i].row.has_series)
+			fill_up(&ring, &claim->deliveries[i]);
+	}
+	return ring.found;
+}
+
+void
+rs_pass_turns(const RsClaim *claim, int count)
+{
+	count = Min(count, claim->turns);
+	if (claim->turns > 0 && claim->engine->subscription != NULL)
+		rs_turn_set(claim->engine->subscription, &claim->rounds[count]);
+}

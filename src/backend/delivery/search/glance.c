@@ -1,0 +1,145 @@
+/*-------------------------------------------------------------------------
+ *
+ * glance.c
+ *	  Tell from its claim index whether a leaf may have a due row, without a statement.
+ *
+ * A claim that finds nothing costs 50 times as much, and its plans need half a megabyte.  A glance
+ * reads the first row of each priority in the subscription's group.  It ignores locks, leases,
+ * series and policies, so it can be wrong only by asking for a needless claim.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/own_statement.h"
+#include "backend/delivery/search/search.h"
+
+#include "access/genam.h"
+#include "access/htup_details.h"
+#include "miscadmin.h"
+#include "utils/builtins.h"
+#include "utils/lsyscache.h"
+#include "utils/rel.h"
+#include "utils/snapmgr.h"
+
+typedef struct Glance
+{
+	const RsQueue *queue;
+	Relation table;
+	Relation index;
+	const char *group;      /* NULL: the table has no groups */
+	bool has_priority;      /* a row was read, so search only less urgent ones */
+	NullableDatum priority; /* of that row */
+} Glance;
+
+/* Compare a role's column, which is the index's column with this number, to a value. */
+static ScanKeyData
+make_key(const Glance *glance, rs_role role, int number, StrategyNumber strategy,
+		 NullableDatum value)
+{
+	Relation index = glance->index;
+	Oid type = index->rd_opcintype[number];
+	ScanKeyData key;
+
+	if (value.isnull)
+		ScanKeyEntryInitialize(&key, SK_ISNULL | SK_SEARCHNOTNULL, glance->queue->attnum[role],
+							   InvalidStrategy, InvalidOid, InvalidOid, InvalidOid, (Datum) 0);
+	else
+		ScanKeyEntryInitialize(
+			&key, 0, glance->queue->attnum[role], strategy, InvalidOid,
+			index->rd_indcollation[number],
+			get_opcode(get_opfamily_member(index->rd_opfamily[number], type, type, strategy)),
+			value.value);
+	return key;
+}
+
+/* Read a column of an integer or time type, or NULL if no column has the role. */
+static NullableDatum
+read_role(const Glance *glance, HeapTuple row, rs_role role)
+{
+	NullableDatum result = {.isnull = true};
+
+	if (glance->queue->attnum[role] != InvalidAttrNumber)
+		result.value = heap_getattr(row, glance->queue->attnum[role],
+									RelationGetDescr(glance->table), &result.isnull);
+	return result;
+}
+
+/*
+ * Go to the next priority, and return the time at which its first row is due.  Return false at the
+ * end.
+ */
+static bool
+next_priority(Glance *glance, TimestampTz *due)
+{
+	ScanKeyData keys[2];
+	int count = 0;
+	SysScanDesc scan;
+	HeapTuple row;
+
+	if (glance->has_priority && glance->queue->attnum[RS_ROLE_PRIORITY] == InvalidAttrNumber)
+		return false;
+	if (glance->group != NULL)
+		keys[count++] = make_key(glance, RS_ROLE_GROUP, 0, BTEqualStrategyNumber,
+								 (NullableDatum){.value = CStringGetTextDatum(glance->group)});
+	if (glance->has_priority)
+		keys[count++] = make_key(glance, RS_ROLE_PRIORITY, glance->group != NULL,
+								 BTGreaterStrategyNumber, glance->priority);
+	/* This snapshot neither takes predicate locks nor fixes the transaction's snapshot. */
+	scan = systable_beginscan_ordered(glance->table, glance->index, SnapshotSelf, count, keys);
+	row = systable_getnext_ordered(scan, ForwardScanDirection);
+	if (HeapTupleIsValid(row))
+	{
+		NullableDatum retry_after = read_role(glance, row, RS_ROLE_RETRY_AFTER);
+
+		*due = retry_after.isnull ? DT_NOBEGIN : DatumGetTimestampTz(retry_after.value);
+		glance->priority = read_role(glance, row, RS_ROLE_PRIORITY);
+		glance->has_priority = true;
+	}
+	systable_endscan_ordered(scan);
+	return HeapTupleIsValid(row);
+}
+
+static bool
+has_due_row(Glance *glance, bool every_group, RsOutlook *outlook)
+{
+	TimestampTz now = GetCurrentTimestamp();
+	TimestampTz due = DT_NOEND;
+
+	while (next_priority(glance, &due))
+	{
+		if (due <= now || every_group)
+			return true;
+		rs_note_due(outlook, due);
+		CHECK_FOR_INTERRUPTS();
+	}
+	return false;
+}
+
+bool
+rs_glance(const RsSubscription *subscription, const RsQueue *leaf, Relation table, Oid claim_index,
+		  RsOutlook *outlook)
+{
+	/* dead_pages.c helps only our own statements. */
+	static const RsOwnStatement own = {.text = ""};
+	const RsOwnStatement *outer = rs_own_statement;
+	Glance glance = {.queue = leaf, .table = table, .group = subscription->group_name};
+	volatile bool found = true;
+
+	if (!list_member_oid(RelationGetIndexList(table), claim_index))
+		return true;
+	glance.index = index_open(claim_index, NoLock);
+	rs_skip_dead_pages(leaf->relid);
+	rs_own_statement = &own;
+	PG_TRY();
+	{
+		found = has_due_row(&glance, subscription->every_group, outlook);
+	}
+	PG_FINALLY();
+	{
+		rs_own_statement = outer;
+	}
+	PG_END_TRY();
+	index_close(glance.index, NoLock);
+	return found;
+}

@@ -1,0 +1,205 @@
+/*-------------------------------------------------------------------------
+ *
+ * search.h
+ *	  The directory delivery/search/: find the next rows to deliver.
+ *
+ * If the queue has partitions or shards, leaves.c first chooses one of them.  Then one of three
+ * searches runs in the claim's transaction:
+ *
+ * - claim.c takes the first due rows of the claim index.
+ * - series.c takes the first rows of FIFO groups or partition keys.
+ * - fair.c lets the partition keys take turns.
+ *
+ * skip.c and backoff.c hide rows that keep failing, so that these cannot starve the others.
+ * dead_pages.c and passed.c avoid reading the same index entries in every claim.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_DELIVERY_SEARCH_H
+#define RUSTSTREAM_DELIVERY_SEARCH_H
+
+#include "backend/delivery/base/base.h"
+
+/* ----------------------------------------------------------------- claim.c */
+
+/* Return the number of rows that the next claim takes at most. */
+extern int rs_claim_limit(const RsEngine *engine);
+
+/* Allocate the deliveries of a claim, in the claim's memory. */
+extern void rs_claim_allocate(RsClaim *claim, int capacity);
+
+/* Adapt that limit to the time and the subtransactions that this claim's deliveries have used. */
+extern void rs_adapt_limit(const RsClaim *claim);
+
+/* Limits the subtransaction ids of a shared commit, because PostgreSQL caches only 64. */
+#define RS_MAX_SUBTRANSACTIONS 60
+
+/* Increment or reset the number of a row's consecutive transient failures, and return it. */
+extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed);
+
+/* Set the mark, so that the next claim starts its search after this ended row. */
+extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
+#define RS_MARK_MAX_LIFE 250000 /* microseconds */
+
+/* Find the first due rows.  If none is due, this calls rs_look_ahead to get the next due time. */
+extern int rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit);
+extern void rs_look_ahead(RsClaim *claim, TimestampTz since); /* calls rs_note_due */
+extern void rs_note_due(RsOutlook *outlook, TimestampTz due); /* may make next_due earlier */
+
+/* ------------------------------------------------------------------ skip.c */
+
+/* Return a row's position, or compare two positions in claim order, inside a transaction. */
+extern RsPosition rs_position_of(const RsClaimedRow *row);
+extern int rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right);
+
+/* Copy a position into the engine's memory.  Free *row, if there is one, and set it to NULL. */
+extern RsSkipped *rs_skipped_create(RsEngine *engine, RsPosition position, TimestampTz until);
+extern void rs_skipped_free(const RsEngine *engine, RsSkipped **row);
+
+/*
+ * rs_skip_row makes this worker skip a row until the given time, and until the round ends.
+ * rs_skipped_until returns the earliest end of such a delay, or 0 if the worker skips no row.
+ * rs_next_skipped does the same, but also for the waits of the rows that the last claim has passed.
+ */
+extern void rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until);
+extern TimestampTz rs_skipped_until(RsEngine *engine);
+extern TimestampTz rs_next_skipped(RsEngine *engine);
+
+/* Return true if the skipped rows outlast the load that is under way.  A resume releases them. */
+extern bool rs_keeps_skipping(const RsEngine *engine);
+
+/* Call these in a claim's transaction: before its search, and after it has found rows. */
+extern void rs_skip_before_claim(RsEngine *engine);
+extern void rs_skip_after_claim(const RsClaim *claim);
+
+/* Stop skipping the rows whose delay was over at this time.  Return true if there were any. */
+extern bool rs_end_round(RsEngine *engine, TimestampTz time);
+
+/* Call this for a row that was delayed.  The next claim may take less urgent rows first. */
+extern void rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery);
+
+/* A floor that was handed over ends after this many claims without a failure, or by this call. */
+#define RS_HANDOVER_CLAIMS 100
+extern void rs_end_handed_floor(RsEngine *engine);
+
+/* ---------------------------------------------------------------- passed.c */
+
+/*
+ * Find up to "limit" candidates whose lock keys are free, and return their number.  If
+ * "may_shorten" is true, first search behind the rows that an earlier claim has passed.  If the
+ * claim then takes a row, call rs_note_free_row.
+ */
+extern int rs_find_free(RsClaim *claim, bool may_shorten, int limit, RsDelivery *candidates);
+extern void rs_note_free_row(RsEngine *engine, const RsClaimedRow *row);
+
+/* Record a search that has passed over all rows of held keys, and has just ended. */
+extern void rs_note_full_search(RsEngine *engine, TimestampTz began, bool was_in_vain);
+
+/* --------------------------------------------------------------- backoff.c */
+
+/* Return how often in a row the row will have come back, if this delivery does not end it. */
+extern int rs_count_of_returns(const RsDelivery *delivery);
+
+/*
+ * Call one of these after each delivery.  rs_back_off is for a row that is still due, and returns
+ * until when this worker must skip it.  rs_end_backoff resets the row's count, unless that count
+ * replaces a missing attempt column.
+ */
+extern TimestampTz rs_back_off(const RsDelivery *delivery);
+extern void rs_end_backoff(const RsDelivery *delivery);
+
+/* Let the statements of the following claim skip the engine's waiting rows. */
+extern void rs_backoff_begin_claim(RsEngine *engine);
+extern void rs_backoff_forget_engine(const RsEngine *engine);
+
+/* Return the level at which to report a failure: the given one, or a lower one after too many. */
+extern int rs_failure_level(RsEngine *engine, int level);
+
+/* ---------------------------------------------------------------- leaves.c */
+
+/* Follow the leaves of a newly loaded subscription, or free their plans with the subscription. */
+extern void rs_leaves_take(RsEngine *engine);
+extern void rs_leaves_forget(RsEngine *engine);
+
+/* Return the skipped rows and the table of the leaf with this number, counted from 0. */
+extern RsSkipList *rs_leaves_skipped(RsEngine *engine, int number, Oid *relid);
+
+/*
+ * Search the leaves for a due row.  In each claim's transaction, rs_leaves_choose locks the leaf
+ * whose turn it is and sets the engine's table and plans, or returns false if no leaf is left.
+ * Then check rs_engine_is_outdated, because the leaf may have left the queue or this node.  If the
+ * claim finds nothing, call rs_leaves_pass, which returns true if there are other leaves to try.
+ */
+extern void rs_leaves_begin_search(RsEngine *engine);
+extern bool rs_leaves_choose(RsEngine *engine, RsOutlook *outlook);
+extern bool rs_leaves_pass(RsEngine *engine);
+
+/* Lock the claim's leaf, if any, in a later transaction.  Return false if it is moving or gone. */
+extern bool rs_leaves_lock_again(RsEngine *engine);
+
+/* Before a claim's commit, raise 40001 if the lock on its shard no longer prevents a move. */
+extern void rs_leaves_check_place(RsEngine *engine);
+
+/* ---------------------------------------------------------------- glance.c */
+
+/*
+ * Return true if a claim may find a row in a leaf.  Otherwise note when its next row is due.  The
+ * caller has opened the table, and locked its indexes.
+ */
+extern bool rs_glance(const RsSubscription *subscription, const RsQueue *leaf, Relation table,
+					  Oid claim_index, RsOutlook *outlook);
+
+/* ------------------------------------------------------------ dead_pages.c */
+
+/* Make our scans of this table's indexes skip pages that contain only ended rows. */
+extern void rs_skip_dead_pages(Oid table);
+
+/* ---------------------------------------------------------------- series.c */
+
+/* Claim from a queue with FIFO groups or partition keys, taking at most one row per series. */
+extern int rs_claim_series(RsClaim *claim, int limit);
+
+/*
+ * Try the keys of these candidates, which all differ, for a claim that has "found" rows.  Return
+ * the number of rows that the claim has afterwards, which is at most "limit".
+ */
+extern int rs_claim_candidates(RsClaim *claim, const RsDelivery *rows, int count, int found,
+							   int limit);
+
+/*
+ * Return the series that had the last turn (NULL: the rows without a key), and set *type only if
+ * there is one.  rs_continue_walk lets the walk begin after it, if the series have that type.
+ */
+extern NullableDatum rs_walk_position(const RsEngine *engine, RsIdType *type);
+extern void rs_continue_walk(RsEngine *engine, Oid type, NullableDatum series);
+
+/*
+ * Pass the first row of each partition key whose guard is free to "take", until that returns true.
+ * Return false if all keys have been tried.  "take" may commit, but must then begin a transaction.
+ */
+typedef bool (*RsTakeCandidate)(RsClaim *claim, const RsDelivery *candidate);
+extern bool rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take);
+
+/*
+ * Return true if our lease has expired and another session has claimed, or is claiming, any row of
+ * the same series.  Our own claims revoke such a lease, but those of other libraries do not.
+ */
+extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values);
+
+/* ---------------------------------------------------------------- cutoff.c */
+
+/* Return the present moment as a cutoff. */
+extern RsCutoff rs_take_cutoff(void);
+
+/* Return true if the cutoff is set, and a row of a series has arrived or come due after it. */
+extern bool rs_is_after_cutoff(const RsClaimedRow *row, const RsCutoff *cutoff);
+
+/* ------------------------------------------------------------------ fair.c */
+
+/* Claim one row of each of the next partition keys, in the order of their turns. */
+extern int rs_claim_fair(RsClaim *claim, int limit);
+
+/* With "fair", record that only the claim's first "count" rows have used their turns. */
+extern void rs_pass_turns(const RsClaim *claim, int count);
+
+#endif /* RUSTSTREAM_DELIVERY_SEARCH_H */

@@ -1,0 +1,733 @@
+/*-------------------------------------------------------------------------
+ *
+ * series.c
+ *	  Claims from FIFO groups and partition keys.
+ *
+ * Both are called series here: the rows of a series are processed one at a time, in claim
+ * order.  A claim first locks the guard of a series (guard.c), and then looks for its first row.
+ * So it sees what the guard's last holder has committed, and no other session takes a row of the
+ * series.  In the row lock form, the guard is held until the delivery's transaction ends.  In the
+ * lease form, it is held until the claim is committed; then the row's lease protects the series.
+ * In the advisory lock form, the session holds it together with the row's key.
+ *
+ * With workers_per_key above 1, the rows of a key overlap.  A claim still takes one row per key,
+ * but it skips the running ones.  In the row lock form, the key has that many guards.  In the lease
+ * form, the claim counts the key's leases under its one guard.  Expired leases count too, because
+ * their deliveries may extend them.  They are revoked only if another row needs their place.
+ *
+ * Which series comes next
+ * -----------------------
+ *
+ * There may be a million series, most of them busy or waiting, and a claim must not take longer
+ * because of them.  So the engine keeps a short list of series that may have a row to take, and
+ * tries them in turn.  An outdated list does no harm, because a claim checks each series again.  A
+ * series without a row to take leaves the list.
+ *
+ * A skip scan of the index, called the walk, fills the list.  One descent leads from a series to
+ * the next.  When all series found so far have had their turn, the walk reads another portion,
+ * whose series are tried next.  So no series starves.  If no series in the list has a row to take,
+ * the walk continues until it finds one, or has seen all series.  Its statement jumps over long
+ * stretches of series whose rows all wait (core/search_postgresql.c).  A pass that takes several
+ * claims has a cutoff, so that new series cannot keep it from returning to the first ones.
+ *
+ * A claim for several rows also walks on to get all of them.  But the queue may have only a few
+ * series with due rows, and a million that wait.  So a claim that has a row gives up after some
+ * portions in vain.  If it ends short of rows, the next claims do not walk for more than one row.
+ *
+ * With partition keys, a claim tries the first due rows before the list, because they are next in
+ * claim order.  The list is used if these rows have too few keys that are not busy.
+ *
+ * If a claim is rolled back, the next claim returns to the same series.  recover.c finds the
+ * responsible row by claiming fewer rows, which works only if they are the same rows.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/search/search.h"
+
+#include "access/xact.h"
+#include "catalog/pg_type_d.h"
+#include "miscadmin.h"
+#include "utils/builtins.h"
+#include "utils/datum.h"
+#include "utils/lsyscache.h"
+#include "utils/memutils.h"
+
+/* How many series a portion of the walk has. */
+#define PORTION 32
+
+/* If a portion has no due row, the walk pauses for this many turns. */
+#define REST 8
+
+/* A claim that has a row ends the walk after this many portions without a due row. */
+#define MAX_IN_VAIN 8
+
+/* After a claim has ended short of rows: the number of claims that rest, per portion in vain. */
+#define RESTING_CLAIMS 64
+
+/*
+ * A jump over FIFO groups stops at each group that comes due earlier than those before it.  If due
+ * times fall as names rise, that is every group.  So after a portion that consists mostly of such
+ * stops, the search looks only this far ahead, and the worker searches again at that time.
+ */
+#define SHORT_LOOK_AHEAD USECS_PER_SEC
+
+/* The list has room for all series of a claim, because the next claim may return to them. */
+#define MAX_KNOWN (RS_MAX_GUARDS + 2 * PORTION)
+
+typedef struct RsSeriesList
+{
+	Oid type; /* of the group names or keys below, which are in the subscription's memory */
+	int16 length;
+	bool byval;
+
+	NullableDatum series[MAX_KNOWN]; /* NULL: the rows without a partition key, in no series */
+	int count;
+	int next;  /* the index of the series that is tried next */
+	int tried; /* the number of series before "next" that the last claim tried */
+	int turns; /* the number of turns until the walk continues */
+	int rest;  /* for this many claims, one row is enough to end the walk */
+
+	bool has_cursor; /* false if the walk starts at the first series, else after "cursor" */
+	NullableDatum cursor;
+	bool is_continued; /* another worker has begun this pass of the walk */
+	RsCutoff cutoff;   /* of this pass; not set before a second claim continues it */
+} RsSeriesList;
+
+static RsSeriesList *
+list_of(RsEngine *engine)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	RsSeriesList *list = engine->series.list;
+
+	if (list != NULL)
+		return list;
+	list = MemoryContextAllocZero(engine->subscription->context, sizeof(RsSeriesList));
+	list->type = queue->type[rs_series_role(&queue->table)];
+	get_typlenbyval(list->type, &list->length, &list->byval);
+	return engine->series.list = list;
+}
+
+static Datum
+copy_name(const RsSeriesList *list, MemoryContext context, Datum name)
+{
+	MemoryContext save = MemoryContextSwitchTo(context);
+	Datum copy = datumCopy(name, list->byval, list->length);
+
+	MemoryContextSwitchTo(save);
+	return copy;
+}
+
+static void
+free_name(const RsSeriesList *list, NullableDatum series)
+{
+	if (!series.isnull && !list->byval)
+		pfree(DatumGetPointer(series.value));
+}
+
+/* Insert a series at position list->next + behind.  Return false if it is already in the list. */
+static bool
+add_series(RsEngine *engine, int behind, NullableDatum series)
+{
+	RsSeriesList *list = engine->series.list;
+	int place = (list->next + behind) % MAX_KNOWN;
+
+	for (int i = 0; i < list->count; i++)
+	{
+		NullableDatum known = list->series[i];
+
+		if (known.isnull || series.isnull
+				? known.isnull == series.isnull
+				: datumIsEqual(known.value, series.value, list->byval, list->length))
+			return false;
+	}
+	/* If the list is full, replace the series at that position.  The walk will find it again. */
+	if (list->count == MAX_KNOWN)
+		free_name(list, list->series[place]);
+	else
+		memmove(&list->series[place + 1], &list->series[place],
+				sizeof(NullableDatum) * (list->count++ - place));
+	if (!series.isnull)
+		series.value = copy_name(list, engine->subscription->context, series.value);
+	list->series[place] = series;
+	return true;
+}
+
+/* -------------------------------------------------------------------- one series */
+
+static bool
+may_overlap(const RsEngine *engine)
+{
+	return engine->subscription->workers_per_key > 1;
+}
+
+/* Lock a free guard of the series for this transaction.  Return false if there is none. */
+static bool
+try_guard(RsEngine *engine, Datum name, RsGuard *guard)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	const char *text = rs_datum_text(name, list_of(engine)->type);
+
+	for (int number = 0; number < rs_guards_per_series(queue); number++)
+	{
+		guard->count = 0;
+		rs_guard_add_series(guard, queue, text, number);
+		if (rs_guard_try(guard, false))
+			return true;
+	}
+	return false;
+}
+
+/*
+ * Record the time until which the series waits, for the first row of its FIFO group to come due or
+ * for a lease to end.  Return true if a row of the series is leased.
+ */
+static bool
+note_waits(RsEngine *engine, const RsValues *values, RsOutlook *outlook)
+{
+	TimestampTz due = 0;
+	TimestampTz leased = 0;
+	bool isnull;
+
+	if (rs_query(engine->plans, RS_OP_SERIES_WAITS, values) == 1)
+	{
+		/* rs_fetch returns 0 for NULL. */
+		due = DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull));
+		leased = DatumGetTimestampTz(rs_fetch(0, 2, TIMESTAMPTZOID, &isnull));
+	}
+	SPI_freetuptable(SPI_tuptable);
+	if (Max(due, leased) > DatumGetTimestampTz(values->value[RS_PARAM_NOW]))
+		rs_note_due(outlook, Max(due, leased));
+	return leased != 0;
+}
+
+bool
+rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values)
+{
+	RsOutlook unused = {0};
+	RsGuard guard;
+
+	if (!delivery->row.has_series || delivery->lease.token == 0 || may_overlap(engine) ||
+		Max(delivery->lease.token, delivery->lease.announced) >
+			DatumGetTimestampTz(values->value[RS_PARAM_NOW]))
+		return false;
+	/* We keep the guard, so that no session claims from the series before our transaction ends. */
+	return !try_guard(engine, delivery->row.series, &guard) || note_waits(engine, values, &unused);
+}
+
+/*
+ * Clear the expired leases of a series whose guard we hold.  Their deliveries may still run, and
+ * must not extend or settle after ours has begun.  Return false if such a row is locked, because
+ * its extension or settlement may commit at any time.
+ */
+static bool
+revoke_leases(RsEngine *engine, const RsValues *values)
+{
+	if (rs_execute(engine->plans, RS_OP_EXPIRED, values) <= 0)
+		return true;
+	(void) rs_execute(engine->plans, RS_OP_REVOKE, values);
+	return rs_execute(engine->plans, RS_OP_EXPIRED, values) == 0;
+}
+
+/* A search for rows to claim, or for a candidate of the advisory lock form. */
+typedef struct Search
+{
+	RsClaim *claim;
+	RsTakeCandidate take; /* NULL unless the search is for a candidate */
+	RsDelivery *deliveries;
+	int limit;
+	int found;
+	bool has_loose;      /* the search has taken rows that belong to no series */
+	bool rests;          /* see RsSeriesList.rest */
+	bool has_many_stops; /* see SHORT_LOOK_AHEAD */
+} Search;
+
+static bool
+is_of_series(const RsSeriesList *list, const RsDelivery *delivery, Datum name)
+{
+	return delivery->row.has_series &&
+		   datum_image_eq(delivery->row.series, name, list->byval, list->length);
+}
+
+/* Return true if this transaction has claimed a row of the series, and has not settled it. */
+static bool
+is_running(const Search *search, Datum name)
+{
+	const RsSeriesList *list = list_of(search->claim->engine);
+	ListCell *cell;
+
+	for (int i = 0; i < search->found; i++)
+	{
+		if (is_of_series(list, &search->deliveries[i], name))
+			return true;
+	}
+	foreach (cell, search->claim->unsettled)
+	{
+		if (is_of_series(list, lfirst(cell), name))
+			return true;
+	}
+	return false;
+}
+
+static void
+set_series(RsEngine *engine, RsDelivery *delivery, Datum name)
+{
+	delivery->row.has_series = true;
+	delivery->row.series = copy_name(list_of(engine), engine->claim_context, name);
+}
+
+/*
+ * Take the first row of a series, or the first rows that belong to no series.  Return false if no
+ * such row can be taken, but true if the series is busy.  The guard of a claimed row stays locked.
+ * The guard of a candidate is released, because the session locks it again before it takes the row.
+ */
+static bool
+try_series(Search *search, NullableDatum series)
+{
+	/* The searches for rows without a series, for the first row of one, and for all its rows. */
+	static const rs_operation operations[3][3] = {
+		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_LOOSE_CANDIDATE},
+		{RS_OP_CLAIM_SERIES_ROW, RS_OP_CLAIM_SERIES_PAYLOAD, RS_OP_SERIES_CANDIDATE},
+		{RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD}};
+	RsEngine *engine = search->claim->engine;
+	const RsSubscription *subscription = engine->subscription;
+	int extent = series.isnull ? 0 : subscription->coalescing ? 2 : 1;
+	RsDelivery *deliveries = search->deliveries + search->found;
+	RsGuard guard = {0};
+	RsValues values;
+	int found;
+
+	if (series.isnull ? search->has_loose : is_running(search, series.value))
+		return true;
+	/* Take the snapshot after locking the guard. */
+	rs_engine_renew(engine);
+	if (!series.isnull && !try_guard(engine, series.value, &guard))
+	{
+		search->claim->outlook.was_blocked = true;
+		return true;
+	}
+
+	rs_claim_values(engine, series.isnull ? search->limit - search->found : 1, &values);
+	if (!series.isnull)
+		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), series.value);
+	/* With "fair", only rows without a key are tried in claim order, which a floor relies on. */
+	values.isnull[RS_PARAM_FLOOR] |= subscription->fair && !series.isnull;
+	if (!series.isnull && !may_overlap(engine) && !revoke_leases(engine, &values))
+	{
+		rs_guard_release(&guard, false);
+		search->claim->outlook.was_blocked = true;
+		return true;
+	}
+	found = rs_find(engine, operations[extent], search->take != NULL, &values, deliveries);
+	if (found == 0 && !series.isnull && may_overlap(engine) &&
+		rs_execute(engine->plans, RS_OP_REVOKE, &values) > 0)
+		found = rs_find(engine, operations[extent], false, &values, deliveries);
+	if (found == 0 || search->take != NULL)
+		rs_guard_release(&guard, false);
+	if (found > 0 && search->take != NULL && !search->take(search->claim, deliveries))
+	{
+		search->claim->outlook.was_blocked = true;
+		return true;
+	}
+	search->found += found;
+	search->has_loose |= series.isnull && found > 0;
+	if (found > 0 && !series.isnull && search->take == NULL)
+		set_series(engine, deliveries, series.value);
+	else if (found == 0 && !series.isnull)
+		(void) note_waits(engine, &values, &search->claim->outlook);
+	return found > 0;
+}
+
+/* -------------------------------------------------------------------- the list */
+
+/* Try the next "count" series in the list, until there are enough rows. */
+static void
+try_list(Search *search, int count)
+{
+	RsSeriesList *list = search->claim->engine->series.list;
+
+	for (int left = count; left > 0 && search->found < search->limit; left--)
+	{
+		NullableDatum *series = &list->series[list->next %= list->count];
+
+		list->turns--;
+		if (try_series(search, *series))
+		{
+			list->next++;
+			list->tried++;
+			continue;
+		}
+		free_name(list, *series);
+		list->count--;
+		memmove(series, series + 1, sizeof(NullableDatum) * (list->count - list->next));
+	}
+}
+
+/* -------------------------------------------------------------------- the walk */
+
+/* Return true for the dead-letter group, which a subscription to every group skips. */
+static bool
+is_of_dead_letters(const RsSubscription *subscription, Datum group)
+{
+	return subscription->every_group && subscription->dead_letter_group != NULL &&
+		   strcmp(TextDatumGetCString(group), subscription->dead_letter_group) == 0;
+}
+
+/*
+ * Read the next portion, and return the number of its series that may have a row to take.  Those
+ * that the list lacks become its next series, and *added is their number.
+ *
+ * A jump over FIFO groups can scan the whole index.  So set may_scan only if the list has no more
+ * rows for the claim.
+ */
+static int
+walk_on(Search *search, bool may_scan, int *added)
+{
+	static const rs_operation operations[2][2] = {{RS_OP_GROUPS, RS_OP_GROUPS_BEHIND},
+												  {RS_OP_SERIES, RS_OP_SERIES_BEHIND}};
+	RsClaim *claim = search->claim;
+	RsEngine *engine = claim->engine;
+	RsSeriesList *list = engine->series.list;
+	const rs_table *table = &engine->subscription->queue.table;
+	int due = 0;
+	int waiting = 0;
+	RsValues values;
+	bool jumps = may_scan || !table->fifo;
+	bool is_behind = list->has_cursor && !list->cursor.isnull;
+	int found;
+
+	/* The series below a floor that was handed over are next, so it ends. */
+	if (list->is_continued && !list->has_cursor)
+	{
+		list->is_continued = false;
+		rs_end_handed_floor(engine);
+	}
+	*added = 0;
+	rs_claim_values(engine, PORTION, &values);
+	if (is_behind)
+		rs_value_set(&values, rs_series_parameter(table), list->cursor.value);
+	else if (!list->has_cursor && rs_table_series(table) == RS_SERIES_PARTITION_KEY)
+		*added = due = add_series(engine, 0, (NullableDatum){.isnull = true});
+	if (search->has_many_stops)
+	{
+		TimestampTz until = DatumGetTimestampTz(values.value[RS_PARAM_NOW]) + SHORT_LOOK_AHEAD;
+
+		rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(until));
+		rs_note_due(&claim->outlook, until);
+	}
+
+	found = (int) rs_query(engine->plans, operations[jumps][is_behind], &values);
+	if (list->has_cursor)
+		free_name(list, list->cursor);
+	list->has_cursor = false;
+	for (int i = 0; i < found; i++)
+	{
+		bool isnull;
+		NullableDatum series = {.value = rs_fetch(i, 3, list->type, &isnull)};
+		RsClaimedRow head = {.has_series = true};
+
+		rs_read_arrival(i, &head);
+		if (head.due > DatumGetTimestampTz(values.value[RS_PARAM_NOW]))
+		{
+			waiting++;
+			rs_note_due(&claim->outlook, head.due);
+		}
+		else if (!is_of_dead_letters(engine->subscription, series.value) &&
+				 !rs_is_after_cutoff(&head, &list->cutoff))
+		{
+			due++;
+			*added += add_series(engine, *added, series);
+		}
+		if (i == PORTION - 1)
+		{
+			list->cursor = (NullableDatum){
+				.value = copy_name(list, engine->subscription->context, series.value)};
+			list->has_cursor = true;
+		}
+		free_name(list, series);
+	}
+	SPI_freetuptable(SPI_tuptable);
+	search->has_many_stops |= table->fifo && jumps && waiting > PORTION / 2;
+	list->turns = due > 0 ? due : REST;
+	return due;
+}
+
+NullableDatum
+rs_walk_position(const RsEngine *engine, RsIdType *type)
+{
+	const RsSeriesList *list = engine->series.list;
+
+	if (list == NULL || (list->count == 0 && !list->has_cursor))
+		return (NullableDatum){.isnull = true};
+	*type = (RsIdType){.oid = list->type, .length = list->length, .byval = list->byval};
+	return list->count > 0 ? list->series[(list->next + list->count - 1) % list->count]
+						   : list->cursor;
+}
+
+void
+rs_continue_walk(RsEngine *engine, Oid type, NullableDatum series)
+{
+	RsSeriesList *list;
+
+	if (rs_table_series(&engine->subscription->queue.table) == RS_SERIES_NONE)
+		return;
+	list = list_of(engine);
+	if (list->type != type)
+		return;
+	if (!series.isnull)
+		series.value = copy_name(list, engine->subscription->context, series.value);
+	list->cursor = series;
+	list->has_cursor = list->is_continued = true;
+}
+
+/* Return true if the search should read another portion, after some without a due row. */
+static bool
+wants_more(const Search *search, int in_vain)
+{
+	return search->found == 0 ||
+		   (search->found < search->limit && !search->rests && in_vain < MAX_IN_VAIN);
+}
+
+/* Try the list, and continue the walk while the search wants more rows. */
+static void
+search_series(Search *search)
+{
+	RsEngine *engine = search->claim->engine;
+	RsSeriesList *list = list_of(engine);
+	int before = search->found;
+	/* The walk has passed the first series, or must not return to it yet (skip.c). */
+	bool has_begun = engine->skipped.walk_until > rs_steady_now();
+	bool has_tried_all;
+	int in_vain = 0;
+
+	if (engine->series.repeats && list->count > 0)
+	{
+		list->next = (list->next + list->count - Min(list->tried, list->count)) % list->count;
+		list->turns += list->tried;
+	}
+	list->tried = 0;
+	has_tried_all = list->turns > 0 || has_begun;
+	if (has_tried_all)
+		try_list(search, list->count);
+	while (wants_more(search, in_vain) && (list->has_cursor || !has_begun))
+	{
+		int added;
+		int due;
+
+		CHECK_FOR_INTERRUPTS();
+		has_begun |= !list->has_cursor;
+		/* A search that cannot begin another pass must not leave any series to it. */
+		if (has_begun)
+			list->cutoff.is_set = false;
+		else if (!list->cutoff.is_set)
+			list->cutoff = rs_take_cutoff();
+		due = walk_on(search, has_tried_all || list->count == 0, &added);
+		in_vain += search->found > 0 && due == 0;
+		try_list(search, has_tried_all ? added : list->count);
+		has_tried_all = true;
+	}
+	for (int i = before; i < search->found; i++)
+		search->deliveries[i].row.is_of_walk = true;
+	/* A caller who asks for a number of rows gets them, unless the walk has become expensive. */
+	if (search->found > 0 && search->found < search->limit && !search->rests &&
+		(!search->claim->is_requested || in_vain == MAX_IN_VAIN))
+		list->rest = RESTING_CLAIMS * Max(in_vain, 1);
+}
+
+bool
+rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take)
+{
+	RsDelivery candidate = {.row.is_of_walk = true};
+	Search search = {.claim = claim, .take = take, .deliveries = &candidate, .limit = 1};
+
+	search_series(&search);
+	return search.found > 0;
+}
+
+/* -------------------------------------------------------------------- the claim */
+
+/*
+ * Take the candidates that are the heads of their keys, with one statement for all.  Leave room for
+ * the candidates without a key.  try_series finds the heads that this statement misses.  It also
+ * gets the candidates of the walk, because these may be rows that the engine skips.
+ */
+static void
+take_heads(Search *search, const RsDelivery *const *candidates, int count)
+{
+	static const rs_operation operations[3] = {RS_OP_CLAIM_HEADS_ROW, RS_OP_CLAIM_HEADS_PAYLOAD};
+	RsEngine *engine = search->claim->engine;
+	const RsQueue *queue = &engine->subscription->queue;
+	RsDelivery *deliveries = search->deliveries + search->found;
+	const RsDelivery *locked[RS_MAX_GUARDS];
+	Datum ids[RS_MAX_GUARDS];
+	Datum keys[RS_MAX_GUARDS];
+	int room = search->limit - search->found;
+	int guards = 0;
+	RsValues values;
+	int found;
+
+	Assert(room <= RS_MAX_GUARDS);
+	for (int i = 0; i < count && guards < room; i++)
+	{
+		const RsDelivery *candidate = candidates[i];
+
+		if (!candidate->row.has_series)
+			room -= !search->has_loose;
+		else if (!candidate->row.is_of_walk && !is_running(search, candidate->row.series) &&
+				 rs_guard_try(&candidate->lock.guard, false))
+		{
+			ids[guards] = candidate->row.id;
+			keys[guards] = candidate->row.series;
+			locked[guards++] = candidate;
+		}
+	}
+	if (guards == 0)
+		return;
+
+	rs_claim_values(engine, guards, &values);
+	rs_value_set(&values, RS_PARAM_IDS, rs_array(queue->type[RS_ROLE_ID], ids, guards));
+	rs_value_set(&values, RS_PARAM_PARTITION_KEYS,
+				 rs_array(queue->type[RS_ROLE_PARTITION_KEY], keys, guards));
+	found = rs_find(engine, operations, false, &values, deliveries);
+	search->found += found;
+
+	/* Give each row its key, and release the guards of the other keys. */
+	for (int i = 0; i < guards; i++)
+	{
+		int row = 0;
+
+		while (row < found && (deliveries[row].row.has_series ||
+							   !datum_image_eq(deliveries[row].row.id, ids[i],
+											   engine->id_type.byval, engine->id_type.length)))
+			row++;
+		if (row < found)
+		{
+			set_series(engine, &deliveries[row], keys[i]);
+			deliveries[row].row.xmin = locked[i]->row.xmin;
+		}
+		else
+			rs_guard_release(&locked[i]->lock.guard, false);
+	}
+}
+
+/* Try the keys of these candidates, and the rows without a key if there is such a candidate. */
+static void
+try_candidates(Search *search, const RsDelivery *const *candidates, int count)
+{
+	const RsClaim *claim = search->claim;
+	bool has_tried_loose = false;
+	/* The candidates of "fair" are nearly always heads, so take_heads is cheaper even for one. */
+	bool tries_heads = claim->engine->subscription->fair ? !IsolationUsesXactSnapshot()
+														 : count > 1 && search->limit > 1;
+
+	/* A run has more rows than its head, and a claim with leases must first revoke expired ones. */
+	if (tries_heads && !claim->engine->subscription->coalescing &&
+		claim->engine->form->locks_rows && !may_overlap(claim->engine))
+		take_heads(search, candidates, count);
+	for (int i = 0; i < count && search->found < search->limit; i++)
+	{
+		const RsClaimedRow *row = &candidates[i]->row;
+		int before = search->found;
+
+		if (row->has_series || !has_tried_loose)
+			(void) try_series(search,
+							  (NullableDatum){.value = row->series, .isnull = !row->has_series});
+		if (search->found > before)
+			search->deliveries[before].row.xmin = row->xmin;
+		has_tried_loose |= !row->has_series;
+	}
+}
+
+int
+rs_claim_candidates(RsClaim *claim, const RsDelivery *rows, int count, int found, int limit)
+{
+	Search search = {
+		.claim = claim, .deliveries = claim->deliveries, .limit = limit, .found = found};
+	const RsDelivery **candidates = palloc(sizeof(RsDelivery *) * count);
+
+	for (int i = 0; i < count; i++)
+		candidates[i] = &rows[i];
+	try_candidates(&search, candidates, count);
+	for (int i = found; i < search.found; i++)
+		claim->deliveries[i].row.is_of_walk = claim->deliveries[i].row.has_series;
+	return search.found;
+}
+
+/* Find up to "sought" due rows, and return their number.  Try their keys, and rows without one. */
+static int
+try_first_rows(Search *search, int sought)
+{
+	RsClaim *claim = search->claim;
+	RsDelivery *rows = palloc0(sizeof(RsDelivery) * sought);
+	const RsDelivery **candidates = palloc(sizeof(RsDelivery *) * sought);
+	int due = rs_find_first(claim, true, rows, sought);
+	int count = 0;
+
+	for (int i = 0; i < due; i++)
+	{
+		if (!rows[i].row.has_series || !rs_is_repeated(rows, i))
+			candidates[count++] = &rows[i];
+	}
+	/* Another worker can take a row of another key. */
+	claim->outlook.may_be_more = count > 1;
+
+	try_candidates(search, candidates, count);
+	return due;
+}
+
+static void
+search_keys(Search *search)
+{
+	RsClaim *claim = search->claim;
+	TimestampTz began = GetCurrentTimestamp();
+	int sought = search->rests ? RS_MAX_CANDIDATES : Max(search->limit, RS_MAX_CANDIDATES);
+	bool may_miss_rows = claim->is_requested && claim->engine->mark.is_set;
+	int count = try_first_rows(search, sought);
+
+	/*
+	 * If keys repeat or are busy, look a little further, because the walk ignores claim order.
+	 * This search starts at the beginning, so it also finds the rows in front of a mark.
+	 */
+	if ((count == sought || may_miss_rows) && search->found < search->limit && search->limit > 1 &&
+		!search->rests)
+	{
+		sought *= 4;
+		count = try_first_rows(search, sought);
+	}
+	if (count > 0 && (search->found == 0 || (count == sought && wants_more(search, 0))))
+		search_series(search);
+	if (count == 0 || search->found > 0)
+		return;
+	/* All keys with due rows are busy, so find out when a row of another key comes due. */
+	rs_look_ahead(claim, began);
+}
+
+int
+rs_claim_series(RsClaim *claim, int limit)
+{
+	RsEngine *engine = claim->engine;
+	const RsSubscription *subscription = engine->subscription;
+	/* A new snapshot needs a new transaction, which would release the rows claimed before. */
+	Search search = {.claim = claim,
+					 .deliveries = claim->deliveries,
+					 .limit = IsolationUsesXactSnapshot() ? 1 : limit,
+					 .rests = list_of(engine)->rest > 0};
+
+	engine->series.list->rest -= search.rests;
+	if (rs_table_series(&subscription->queue.table) == RS_SERIES_PARTITION_KEY)
+		search_keys(&search);
+	else if (subscription->every_group)
+	{
+		search_series(&search);
+		claim->outlook.may_be_more = engine->series.list->count > engine->series.list->tried;
+	}
+	else
+	{
+		claim->outlook.may_be_more = false;
+		(void) try_series(&search,
+						  (NullableDatum){.value = CStringGetTextDatum(subscription->group_name)});
+	}
+	return search.found;
+}

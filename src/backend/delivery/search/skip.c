@@ -1,0 +1,329 @@
+/*-------------------------------------------------------------------------
+ *
+ * skip.c
+ *	  Keep rows that are due again immediately from starving the rows behind them.
+ *
+ * Such a row has failed, or its outcome was retry.  It waits for a time (backoff.c).  That is not
+ * enough, because the first of many rows is due again before the last has failed.  So the engine
+ * works in rounds, and skips a row until the end of a round as well.  A round ends when a claim
+ * finds nothing.  A busy queue may never be empty, so a round also ends when claims have passed
+ * the row that was last in claim order.
+ *
+ * The list of skipped rows is limited.  If it is full, the row that comes first in claim order
+ * leaves it and becomes the floor, and claims skip all rows up to the floor.  Earlier claims have
+ * tried these rows.  A row that appears below the floor later waits for the next round.
+ *
+ * The walk of series.c does not follow the claim order, so its rows cannot become the floor.  They
+ * need no rounds either, because the walk gives each series a turn.  If such a row must leave a
+ * full list early, the walk does not begin again before the row's delay has passed.
+ *
+ * A failed row with a delay goes to the end of its priority, so it can starve only less urgent
+ * rows.  A round would make its retry wait for all of them.  Instead, if retries keep failing, each
+ * such failure yields one claim to the less urgent rows.  If that row fails too, it yields in turn.
+ * The outcome retry_after counts as a failure here, because a short delay has the same effect.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/delivery/search/search.h"
+
+#include "catalog/pg_type_d.h"
+#include "utils/datum.h"
+#include "utils/typcache.h"
+
+/* A claim compares each row that it reads with each listed row. */
+#define MAX_LISTED 1000
+
+/* With a longer list, it is too expensive to begin each claim at the first row. */
+#define LONG_LIST 100
+
+/* Retries begin to yield when this many have failed since a claim last found nothing. */
+#define FAILED_RETRIES 10
+
+/* A yielded claim reads all due rows that are more urgent.  Then rest this many times as long. */
+#define YIELD_REST 20
+
+/* ---------------------------------------------------------------- positions */
+
+RsPosition
+rs_position_of(const RsClaimedRow *row)
+{
+	return (RsPosition){.priority = row->priority_isnull ? PG_INT64_MIN : row->priority,
+						.due = row->was_delayed ? row->due : DT_NOBEGIN,
+						.id = row->id};
+}
+
+int
+rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right)
+{
+	if (left.priority != right.priority)
+		return left.priority < right.priority ? -1 : 1;
+	if (left.due != right.due)
+		return left.due < right.due ? -1 : 1;
+	return DatumGetInt32(FunctionCall2Coll(
+		&lookup_type_cache(queue->type[RS_ROLE_ID], TYPECACHE_CMP_PROC_FINFO)->cmp_proc_finfo,
+		TupleDescAttr(queue->shape, queue->attnum[RS_ROLE_ID] - 1)->attcollation, left.id,
+		right.id));
+}
+
+static int
+compare(const RsEngine *engine, const RsSkipped *left, const RsSkipped *right)
+{
+	return rs_compare_positions(&engine->subscription->queue, left->position, right->position);
+}
+
+RsSkipped *
+rs_skipped_create(RsEngine *engine, RsPosition position, TimestampTz until)
+{
+	MemoryContext save = MemoryContextSwitchTo(engine->context);
+	RsSkipped *row = palloc(sizeof(RsSkipped));
+
+	*row = (RsSkipped){.position = position, .until = until};
+	row->position.id = datumCopy(position.id, engine->id_type.byval, engine->id_type.length);
+	MemoryContextSwitchTo(save);
+	return row;
+}
+
+void
+rs_skipped_free(const RsEngine *engine, RsSkipped **row)
+{
+	if (*row == NULL)
+		return;
+	if (!engine->id_type.byval)
+		pfree(DatumGetPointer((*row)->position.id));
+	pfree(*row);
+	*row = NULL;
+}
+
+/* ----------------------------------------------------------------- yielding */
+
+void
+rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+	RsYield *yield = &engine->skipped.yield;
+	RsPosition position = rs_position_of(&delivery->row);
+
+	if (queue->attnum[RS_ROLE_PRIORITY] == 0 || queue->table.fifo || !delivery->row.was_delayed)
+		return;
+	yield->failures = Min(yield->failures + 1, FAILED_RETRIES);
+	if (yield->failures < FAILED_RETRIES ||
+		(!yield->was_used && rs_steady_now() < yield->rests_until))
+		return;
+	position.due = DT_NOEND;
+	rs_skipped_free(engine, &yield->floor);
+	yield->floor = rs_skipped_create(engine, position, rs_steady_now());
+}
+
+/* Call this after a claim's search.  Return true if the claim was yielded. */
+static bool
+end_yield(RsEngine *engine)
+{
+	RsYield *yield = &engine->skipped.yield;
+
+	yield->was_used = yield->floor != NULL;
+	if (yield->was_used)
+	{
+		TimestampTz now = rs_steady_now();
+
+		yield->rests_until =
+			Max(yield->rests_until, now) + (now - yield->floor->until) * YIELD_REST;
+		rs_skipped_free(engine, &yield->floor);
+	}
+	return yield->was_used;
+}
+
+/* ----------------------------------------------------------------- the list */
+
+void
+rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until)
+{
+	RsSkipped *row = rs_skipped_create(engine, rs_position_of(&delivery->row), until);
+	MemoryContext save = MemoryContextSwitchTo(engine->context);
+
+	row->waits_for_round = !delivery->row.is_of_walk && !engine->subscription->queue.table.fifo;
+	engine->skipped.rows = lappend(engine->skipped.rows, row);
+	MemoryContextSwitchTo(save);
+	if (engine->skipped.floor_claims > 0)
+		engine->skipped.floor_claims = RS_HANDOVER_CLAIMS;
+	if (row->waits_for_round && !delivery->row.was_delayed &&
+		list_length(engine->skipped.rows) > LONG_LIST)
+		rs_claim_mark(engine, delivery);
+}
+
+/* Stop skipping the rows whose delay was over at this time.  Return true if there were any. */
+static bool
+release(RsEngine *engine, TimestampTz time, bool ends_round)
+{
+	RsSkipList *skipped = &engine->skipped;
+	int before = list_length(skipped->rows);
+	ListCell *cell;
+
+	foreach (cell, skipped->rows)
+	{
+		RsSkipped *row = lfirst(cell);
+
+		if (row->until > time || (row->waits_for_round && !ends_round))
+			continue;
+		rs_skipped_free(engine, &row);
+		skipped->rows = foreach_delete_current(skipped->rows, cell);
+	}
+	return list_length(skipped->rows) < before;
+}
+
+bool
+rs_end_round(RsEngine *engine, TimestampTz time)
+{
+	RsSkipList *skipped = &engine->skipped;
+	bool has_released;
+
+	skipped->yield.failures = 0;
+	/* A yielded claim has not looked at all rows. */
+	if (end_yield(engine) && time != DT_NOEND)
+		return true;
+	has_released = release(engine, time, true);
+	if (skipped->floor != NULL && skipped->floor->until <= time)
+	{
+		rs_skipped_free(engine, &skipped->floor);
+		has_released = true;
+	}
+	rs_skipped_free(engine, &skipped->last);
+	if (has_released)
+		engine->mark.is_set = skipped->has_overflow = false;
+	return has_released;
+}
+
+TimestampTz
+rs_skipped_until(RsEngine *engine)
+{
+	const RsSkipList *skipped = &engine->skipped;
+	TimestampTz now = rs_steady_now();
+	TimestampTz first = skipped->walk_until > now ? skipped->walk_until : DT_NOEND;
+	ListCell *cell;
+
+	if (skipped->all_until > now)
+		return skipped->all_until;
+	(void) release(engine, now, false);
+	if (skipped->floor != NULL)
+		first = Min(first, skipped->floor->until);
+	foreach (cell, skipped->rows)
+		first = Min(first, ((RsSkipped *) lfirst(cell))->until);
+	return first == DT_NOEND ? 0 : first;
+}
+
+TimestampTz
+rs_next_skipped(RsEngine *engine)
+{
+	TimestampTz listed = rs_skipped_until(engine);
+
+	if (engine->backoff.until == DT_NOEND)
+		return listed;
+	return listed != 0 ? Min(listed, engine->backoff.until) : engine->backoff.until;
+}
+
+bool
+rs_keeps_skipping(const RsEngine *engine)
+{
+	return engine->id_type.oid == engine->subscription->queue.type[RS_ROLE_ID] &&
+		   engine->version == engine->subscription->version;
+}
+
+/* Remove the first row in claim order from the list, or else the oldest row of the walk. */
+static void
+shorten(RsEngine *engine)
+{
+	RsSkipList *skipped = &engine->skipped;
+	RsSkipped *first = linitial(skipped->rows);
+	ListCell *cell;
+
+	foreach (cell, skipped->rows)
+	{
+		RsSkipped *row = lfirst(cell);
+
+		if (row->waits_for_round && (!first->waits_for_round || compare(engine, row, first) < 0))
+			first = row;
+	}
+	skipped->rows = list_delete_ptr(skipped->rows, first);
+	if (!first->waits_for_round)
+		skipped->walk_until = first->until;
+	else
+	{
+		RsSkipped *old = skipped->floor;
+		TimestampTz until = old != NULL ? Max(old->until, first->until) : first->until;
+
+		if (old == NULL || compare(engine, first, old) > 0)
+		{
+			skipped->floor = first;
+			first = old;
+		}
+		skipped->floor->until = until;
+		skipped->floor_claims = 0;
+	}
+	rs_skipped_free(engine, &first);
+}
+
+/* ------------------------------------------------------------------- rounds */
+
+/* Remember the last row in claim order, whose claim ends the round. */
+static void
+find_last(RsEngine *engine, TimestampTz now)
+{
+	Oid id_type = engine->subscription->queue.type[RS_ROLE_ID];
+	RsClaimedRow row = {0};
+	RsValues values;
+	bool isnull;
+
+	rs_claim_values(engine, 1, &values);
+	if (rs_query(engine->plans, RS_OP_LAST, &values) == 1)
+	{
+		row.id = rs_fetch(0, 1, id_type, &isnull);
+		row.priority = DatumGetInt64(rs_fetch(0, 2, INT8OID, &row.priority_isnull));
+		row.due = DatumGetTimestampTz(rs_fetch(0, 3, TIMESTAMPTZOID, &isnull));
+		row.was_delayed = !isnull;
+		engine->skipped.last = rs_skipped_create(engine, rs_position_of(&row), now);
+	}
+	SPI_freetuptable(SPI_tuptable);
+}
+
+void
+rs_skip_before_claim(RsEngine *engine)
+{
+	TimestampTz until = rs_skipped_until(engine);
+	TimestampTz now;
+
+	rs_backoff_begin_claim(engine);
+	if (engine->skipped.yield.floor != NULL)
+		engine->skipped.yield.floor->until = rs_steady_now();
+	/* A yielded claim has left due rows in front of its mark. */
+	if (engine->skipped.yield.was_used)
+		engine->mark.is_set = false;
+	if (engine->skipped.floor_claims > 0 && --engine->skipped.floor_claims == 0)
+		rs_skipped_free(engine, &engine->skipped.floor);
+	/* This needs the catalog, which rs_skip_row cannot read after a commit. */
+	while (list_length(engine->skipped.rows) > MAX_LISTED)
+		shorten(engine);
+	now = rs_steady_now();
+	if (until != 0 && until <= now && engine->skipped.last == NULL)
+		find_last(engine, now);
+}
+
+void
+rs_skip_after_claim(const RsClaim *claim)
+{
+	RsEngine *engine = claim->engine;
+	const RsSkipped *last = engine->skipped.last;
+
+	if (!end_yield(engine) && last != NULL &&
+		rs_compare_positions(&engine->subscription->queue, rs_position_of(&claim->deliveries->row),
+							 last->position) > 0)
+		(void) rs_end_round(engine, last->until);
+}
+
+void
+rs_end_handed_floor(RsEngine *engine)
+{
+	if (engine->skipped.floor_claims > 0)
+		rs_skipped_free(engine, &engine->skipped.floor);
+	engine->skipped.floor_claims = 0;
+}

@@ -1,0 +1,144 @@
+/*-------------------------------------------------------------------------
+ *
+ * give_up.c
+ *	  Stop delivering rows that keep ending their process, or that cannot become dead letters.
+ *
+ * The delivery of a row may end its process.  The row is then claimed again, so it could crash the
+ * server repeatedly.  After max_attempts consecutive process deaths (three if it is not set), the
+ * row becomes a dead letter without another call of its handler.  If there is no dead-letter
+ * destination, or the move also ends the process, the row is set aside.  It stays in the queue
+ * unchanged, so no trigger runs, and the subscription's claims skip it until ruststream.resume is
+ * called.  A row is also set aside if it has reached max_attempts but cannot become a dead letter,
+ * for example because a foreign key refers to it.
+ *
+ * ends.c counts the process deaths.  The column ruststream_internal.subscription.set_aside stores
+ * the ids of the rows that are set aside.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/settle/settle.h"
+#include "backend/shmem/shmem.h"
+
+#include "catalog/pg_type_d.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/snapmgr.h"
+
+#define DEFAULT_LIMIT 3
+
+/* Each claim skips the rows that are set aside, one by one. */
+#define MAX_SET_ASIDE 1000
+
+bool
+rs_give_up(RsDelivery *delivery)
+{
+	const rs_policy *policy = &delivery->engine->subscription->policy;
+	int ends = rs_ends_in_a_row();
+	bool has_cap = policy->max_attempts > 0;
+	int limit = has_cap ? policy->max_attempts : DEFAULT_LIMIT;
+
+	/* With leases and advisory locks, "attempt" counts process deaths as well as failures. */
+	if (ends == 0 || (ends < limit && !(has_cap && delivery->row.attempt > policy->max_attempts)))
+		return false;
+	delivery->is_set_aside = !policy->has_dead_letter || ends > limit;
+	delivery->answer =
+		(RsAnswer){.outcome = delivery->is_set_aside ? RS_OUTCOME_RETRY : RS_OUTCOME_DEAD_LETTER};
+	delivery->is_given_up = true;
+	return true;
+}
+
+static void
+say_set_aside(const RsDelivery *delivery, ErrorData *error)
+{
+	const RsEngine *engine = delivery->engine;
+	const char *detail = error->detail;
+
+	error->detail = "The row is set aside: no worker claims it any more.";
+	if (detail != NULL)
+		rs_add_detail(engine, error, detail);
+	error->hint = MemoryContextStrdup(engine->claim_context,
+									  psprintf("Fix the cause, then SELECT ruststream.resume(%s).",
+											   quote_literal_cstr(engine->subscription->name)));
+}
+
+ErrorData *
+rs_give_up_error(const RsDelivery *delivery)
+{
+	ErrorData *error = rs_make_error(delivery->engine, ERRCODE_CRASH_SHUTDOWN,
+									 "the delivery has ended its process too often",
+									 "The server's log says how the processes ended.", NULL);
+
+	if (delivery->is_set_aside)
+		say_set_aside(delivery, error);
+	return error;
+}
+
+/* Return true if the error is due to the state of the server, or to another session. */
+static bool
+may_pass(const ErrorData *error)
+{
+	switch (ERRCODE_TO_CATEGORY(error->sqlerrcode))
+	{
+		case ERRCODE_INSUFFICIENT_RESOURCES:
+		case ERRCODE_OPERATOR_INTERVENTION:
+		case ERRCODE_SYSTEM_ERROR:
+			return true;
+		default:
+			return rs_is_transient(error) || error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE;
+	}
+}
+
+bool
+rs_give_up_dead_letter(RsDelivery *delivery)
+{
+	ErrorData *error;
+
+	if (may_pass(delivery->error) ||
+		delivery->engine->subscription->set_aside_count >= MAX_SET_ASIDE)
+		return false;
+	delivery->is_set_aside = true;
+	/* The rows of a batch may share an error. */
+	error = MemoryContextAlloc(delivery->engine->claim_context, sizeof(ErrorData));
+	*error = *delivery->error;
+	say_set_aside(delivery, error);
+	delivery->error = error;
+	return true;
+}
+
+/* Return the ids of the row, and of the others in its run, as a text[]. */
+static Datum
+ids_of_run(const RsDelivery *delivery)
+{
+	const RsEngine *engine = delivery->engine;
+	Oid type = engine->subscription->queue.type[RS_ROLE_ID];
+	Datum *ids = NULL;
+	Datum *texts;
+	int count = 0;
+
+	if (delivery->row.has_others)
+		deconstruct_array(DatumGetArrayTypeP(delivery->row.others), type, engine->id_type.length,
+						  engine->id_type.byval, engine->id_type.align, &ids, NULL, &count);
+	texts = palloc(sizeof(Datum) * (count + 1));
+	for (int i = 0; i < count; i++)
+		texts[i] = CStringGetTextDatum(rs_datum_text(ids[i], type));
+	texts[count] = CStringGetTextDatum(delivery->row.id_text);
+	return rs_array(TEXTOID, texts, count + 1);
+}
+
+void
+rs_set_aside(const RsDelivery *delivery)
+{
+	Oid types[] = {INT4OID, TEXTARRAYOID};
+	Datum values[] = {Int32GetDatum(delivery->engine->subscription->id), ids_of_run(delivery)};
+
+	PushActiveSnapshot(GetTransactionSnapshot());
+	(void) rs_catalog_execute(
+		"UPDATE ruststream_internal.subscription "
+		"SET set_aside = ARRAY(SELECT unnest(set_aside) UNION SELECT unnest($2)) "
+		"WHERE id = $1",
+		2, types, values, NULL);
+	PopActiveSnapshot();
+}

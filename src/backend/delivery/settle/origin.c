@@ -1,0 +1,87 @@
+/*-------------------------------------------------------------------------
+ *
+ * origin.c
+ *	  The headers that say where a dead letter came from, and why.  The move adds them, and
+ *	  ruststream.redrive reads and removes them.
+ *
+ *	ruststream-origin-queue			the queue, schema and name quoted if necessary
+ *	ruststream-origin-group			the group it was in, if the queue has groups
+ *	ruststream-origin-subscription	the subscription that moved it
+ *	ruststream-reason				the error's message, or the reason that the handler gave
+ *	ruststream-sqlstate				the error's code; absent if the handler returned an outcome
+ *	ruststream-dead-lettered-at		when, as ISO 8601 in UTC
+ *
+ * The statement of the move adds the group, which it reads from the row
+ * (core/headers_postgresql.h).  RS_OP_FIND_DEAD also contains the first two names.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/delivery/settle/settle.h"
+
+#include "catalog/pg_type_d.h"
+#include "lib/stringinfo.h"
+#include "utils/array.h"
+#include "utils/builtins.h"
+#include "utils/datetime.h"
+#include "utils/json.h"
+
+/* The largest size of a reason in the headers.  The history keeps up to 8,192 bytes. */
+#define REASON_BYTES 1024
+
+static const char *const names[] = {
+	"ruststream-origin-queue", "ruststream-origin-group", "ruststream-origin-subscription",
+	"ruststream-reason",       "ruststream-sqlstate",     "ruststream-dead-lettered-at"};
+
+/* Add a header to the text of an object. */
+static void
+add(StringInfo object, const char *name, const char *value)
+{
+	appendStringInfoChar(object, object->len == 0 ? '{' : ',');
+	escape_json(object, name);
+	appendStringInfoChar(object, ':');
+	escape_json(object, value);
+}
+
+static char *
+clipped(const char *reason)
+{
+	return pnstrdup(reason, rs_clipped_length(reason, REASON_BYTES));
+}
+
+Datum
+rs_origin(const RsSubscription *subscription, const RsDelivery *delivery, TimestampTz now)
+{
+	const ErrorData *error = delivery->error;
+	const char *reason = error != NULL ? error->message : delivery->answer.reason;
+	char at[MAXDATELEN + 1];
+	int utc = 0;
+	StringInfoData object;
+
+	initStringInfo(&object);
+	add(&object, "ruststream-origin-queue",
+		quote_qualified_identifier(subscription->queue.table.schema,
+								   subscription->queue.table.name));
+	add(&object, "ruststream-origin-subscription", subscription->name);
+	if (reason != NULL)
+		add(&object, "ruststream-reason", clipped(reason));
+	if (error != NULL && error->sqlerrcode != 0)
+		add(&object, "ruststream-sqlstate", unpack_sql_state(error->sqlerrcode));
+	add(&object, "ruststream-dead-lettered-at",
+		JsonEncodeDateTime(at, TimestampTzGetDatum(now), TIMESTAMPTZOID, &utc));
+	appendStringInfoChar(&object, '}');
+	return PointerGetDatum(cstring_to_text_with_len(object.data, object.len));
+}
+
+Datum
+rs_origin_headers(void)
+{
+	Datum values[lengthof(names)];
+
+	for (size_t i = 0; i < lengthof(names); i++)
+		values[i] = CStringGetTextDatum(names[i]);
+	return PointerGetDatum(
+		construct_array(values, lengthof(names), TEXTOID, -1, false, TYPALIGN_INT));
+}

@@ -1,0 +1,99 @@
+/*-------------------------------------------------------------------------
+ *
+ * place.c
+ *	  Check and delete a locked row by its location in the table.
+ *
+ * A DELETE statement costs about as much as a small handler, because it starts the executor and
+ * searches an index.  In the row lock form, the claim has already found and locked the row.  So an
+ * ack deletes the row directly, if the statement would do nothing else.
+ *
+ * Only a rewrite of the table can give the location to another row.  The claim's lock keeps other
+ * sessions from that, but a handler can TRUNCATE its queue.  So a location is valid only in the
+ * claim's transaction, and only until the engine is outdated.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/delivery/settle/settle.h"
+
+#include "access/heapam.h"
+#include "access/table.h"
+#include "access/xact.h"
+#include "executor/executor.h"
+#include "miscadmin.h"
+#include "storage/bufmgr.h"
+#include "utils/acl.h"
+#include "utils/rel.h"
+#include "utils/snapmgr.h"
+
+static bool
+is_in_place(Relation relation, ItemPointerData place)
+{
+	TupleTableSlot *slot = table_slot_create(relation, NULL);
+	bool found = table_tuple_fetch_row_version(relation, &place, SnapshotSelf, slot);
+
+	ExecDropSingleTupleTableSlot(slot);
+	return found;
+}
+
+bool
+rs_is_as_claimed(const RsDelivery *delivery)
+{
+	Relation relation = table_open(delivery->row.place_table, NoLock);
+	bool found = is_in_place(relation, delivery->row.place);
+
+	table_close(relation, NoLock);
+	return found;
+}
+
+/*
+ * Return true if a DELETE would be allowed, and would have no other effect than to delete rows.
+ * Foreign keys that refer to the table are among its triggers.
+ */
+static bool
+has_plain_delete(Relation relation)
+{
+	const TriggerDesc *triggers = relation->trigdesc;
+
+	if (triggers != NULL &&
+		(triggers->trig_delete_before_row || triggers->trig_delete_after_row ||
+		 triggers->trig_delete_before_statement || triggers->trig_delete_after_statement))
+		return false;
+	return relation->rd_rules == NULL && !relation->rd_rel->relrowsecurity &&
+		   relation->rd_tableam == GetHeapamTableAmRoutine() && !XactReadOnly &&
+		   pg_class_aclcheck(RelationGetRelid(relation), GetUserId(), ACL_DELETE) == ACLCHECK_OK;
+}
+
+bool
+rs_ack_in_place(const RsDelivery *delivery)
+{
+	const RsEngine *engine = delivery->engine;
+	const RsQueue *queue = engine->table;
+	ItemPointerData place = delivery->row.place;
+	Relation relation;
+	bool deletes;
+
+	/* A partition that is no leaf needs a statement, because the queue can have triggers, too. */
+	if (queue->table.column[RS_ROLE_PROCESSED_AT] != NULL || delivery->row.has_others ||
+		delivery->row.place_table != queue->relid || rs_engine_is_outdated(engine))
+		return false;
+
+	/* rs_engine_begin_claim has taken RowExclusiveLock. */
+	relation = table_open(queue->relid, NoLock);
+	deletes = has_plain_delete(relation) && is_in_place(relation, place);
+	if (deletes)
+	{
+		rs_trace_step(engine, RS_STEP_SETTLE, rs_outcome_word(RS_OUTCOME_ACK));
+		CheckCmdReplicaIdentity(relation, CMD_DELETE);
+		/* Deleting a value in the TOAST table needs a snapshot. */
+		PushActiveSnapshot(GetTransactionSnapshot());
+		simple_heap_delete(relation, &place);
+		PopActiveSnapshot();
+		/* Hide the row from the next handler of a shared commit. */
+		CommandCounterIncrement();
+		RS_FAILPOINT("after_settle");
+	}
+	table_close(relation, NoLock);
+	return deletes;
+}

@@ -1,0 +1,476 @@
+/*-------------------------------------------------------------------------
+ *
+ * settle.c
+ *	  Decide how to settle a row, take the steps, and report the result.
+ *
+ * The core's rs_settle says which steps follow the handler, and which statements
+ * settle the row.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/catalog/citus_commit.h"
+#include "backend/delivery/settle/settle.h"
+#include "backend/shmem/shmem.h"
+
+#include "access/xact.h"
+#include "catalog/partition.h"
+#include "common/pg_prng.h"
+#include "mb/pg_wchar.h"
+#include "miscadmin.h"
+#include "storage/lmgr.h"
+#include "utils/builtins.h"
+#include "utils/guc.h"
+#include "utils/lsyscache.h"
+#include "utils/plancache.h"
+
+/* ------------------------------------------------------------------ deciding */
+
+void
+rs_decide(RsDelivery *delivery)
+{
+	const RsSubscription *subscription = delivery->engine->subscription;
+	rs_policy policy = subscription->policy;
+
+	if (delivery->is_set_aside)
+		policy.max_attempts = 0;
+	delivery->settlement =
+		rs_settle(&subscription->queue.table, &policy, delivery->cause, delivery->answer.outcome,
+				  delivery->answer.has_delay, delivery->row.attempt);
+	if (delivery->settlement.lacks_dead_letter)
+		delivery->error = rs_make_error(
+			delivery->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+			psprintf("subscription \"%s\" has no dead-letter destination", subscription->name),
+			delivery->answer.reason != NULL
+				? psprintf("The handler's reason: %s", delivery->answer.reason)
+				: NULL,
+			psprintf("Set a destination with ruststream.alter_subscription(%s, dead_letter => ..).",
+					 quote_literal_cstr(subscription->name)));
+	if (delivery->is_given_up)
+		delivery->error = rs_give_up_error(delivery);
+}
+
+/* ------------------------------------------------------------------- writing */
+
+/*
+ * Return true if a settlement that changed nothing is acceptable, because the row is gone.
+ *
+ * Without a row lock, another session can claim or delete the row during the delivery.  With a row
+ * lock, only the handler can have ended it, and only if the handler's writes are kept.
+ */
+static bool
+is_gone(const RsDelivery *delivery, const RsValues *values)
+{
+	const RsEngine *engine = delivery->engine;
+	bool may_be_gone = delivery->settlement.outcome == RS_OUTCOME_ACK ||
+					   !engine->subscription->policy.transactional || !engine->form->locks_rows;
+	/* The handler may have moved its row from a leaf to another partition, but not to a shard. */
+	RsPlans *plans =
+		engine->subscription->queue.is_distributed ? engine->plans : engine->queue_plans;
+
+	return may_be_gone && rs_execute(plans, RS_OP_UNSETTLED, values) == 0;
+}
+
+/*
+ * Undo the handler's writes if its row may have left the queue with a partition, because the task
+ * would run again after ATTACH PARTITION.  DETACH CONCURRENTLY hides a partition before it waits
+ * for our locks.  Only the row lock form knows a row's partition.
+ */
+static void
+check_not_detached(const RsDelivery *delivery)
+{
+	const RsEngine *engine = delivery->engine;
+	Oid queue = engine->subscription->queue.relid;
+	Oid partition = delivery->row.place_table;
+
+	if (engine->handler_apart || get_rel_relkind(queue) != RELKIND_PARTITIONED_TABLE ||
+		engine->subscription->queue.is_distributed)
+		return;
+	if (engine->form->locks_rows ? get_rel_name(partition) != NULL &&
+									   !list_member_oid(get_partition_ancestors(partition), queue)
+								 : rs_engine_is_outdated(engine))
+		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+				errmsg("the partitions of the queue changed during the delivery of row %s",
+					   delivery->row.id_text));
+}
+
+/*
+ * Raise an error if a trigger or a rule has left a row due that the settlement should have ended,
+ * moved or delayed.  The handler would otherwise run again and again, without any failure.
+ */
+static void
+check_not_undone(const RsDelivery *delivery, RsValues *values)
+{
+	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
+
+	rs_fire_deferred_constraints();
+	/* A trigger may delay an ended row to repeat it later.  A short backoff may be over by now. */
+	if (delivery->settlement.outcome != RS_OUTCOME_RETRY_AFTER)
+		now = Max(GetCurrentTimestamp(), delivery->row.due);
+	rs_value_set(values, RS_PARAM_NOW, TimestampTzGetDatum(now));
+	if (rs_execute(delivery->engine->plans, RS_OP_CLAIMABLE, values) > 0)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("the settlement of row %s was undone", delivery->row.id_text),
+				errdetail("The row is still due after the outcome \"%s\".",
+						  rs_outcome_word(delivery->settlement.outcome)),
+				errhint("Change the trigger or rule of the queue that keeps the row."));
+}
+
+/* Return the delay before the next attempt: the handler's, or the backoff's. */
+static int64
+delay_of(const RsDelivery *delivery)
+{
+	const RsSubscription *subscription = delivery->engine->subscription;
+	const rs_policy *policy = &subscription->policy;
+	bool has_attempt = subscription->queue.attnum[RS_ROLE_ATTEMPT] != 0;
+
+	if (delivery->settlement.delay_is_given)
+		return delivery->answer.delay;
+	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
+							has_attempt ? delivery->row.attempt : rs_count_of_returns(delivery),
+							pg_prng_uint32(&pg_global_prng_state));
+}
+
+bool
+rs_write_settlement(RsDelivery *delivery)
+{
+	RsEngine *engine = delivery->engine;
+	rs_outcome outcome = delivery->settlement.outcome;
+	rs_operation operation = delivery->settlement.operation;
+	uint64 generation;
+	TimestampTz now;
+	TimestampTz due = DT_NOEND; /* when the row is due again */
+	RsValues values;
+	int64 changed;
+
+	rs_trace_step(engine, RS_STEP_SETTLE, rs_outcome_word(outcome));
+	rs_stop_lease(delivery);
+	if (delivery->is_set_aside)
+	{
+		rs_set_aside(delivery);
+		return true;
+	}
+	rs_delivery_values(engine, delivery, &values);
+	if (rs_series_is_lost(engine, delivery, &values))
+		return false;
+	now = DatumGetTimestampTz(values.value[RS_PARAM_NOW]);
+	if (outcome == RS_OUTCOME_RETRY_AFTER)
+	{
+		/* Limit the delay, so that the time stays within the range of timestamptz. */
+		due = now + Min(delay_of(delivery), END_TIMESTAMP - 1 - now);
+	}
+	else if (outcome == RS_OUTCOME_RETRY)
+	{
+		due = now;
+		/* The newest row of a run may still have a delay. */
+		if (delivery->row.has_others)
+			operation = RS_OP_RETRY_AFTER;
+	}
+	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(due));
+	if (outcome == RS_OUTCOME_DEAD_LETTER)
+		rs_value_set(&values, RS_PARAM_ORIGIN, rs_origin(engine->subscription, delivery, now));
+
+	generation = rs_catalog_generation();
+	if (operation == RS_OP_MOVE_TABLE)
+	{
+		LockRelationOid(engine->subscription->dead_letter_table, RowExclusiveLock);
+		if (generation == rs_catalog_generation())
+			rs_check_dead_letter_columns(engine->subscription);
+	}
+	changed = rs_execute(engine->plans, operation, &values);
+	/* The claim has locked the queue, but not the table that a dead letter moves to. */
+	if (operation == RS_OP_MOVE_TABLE && generation != rs_catalog_generation())
+		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
+				errmsg("the dead-letter table of subscription \"%s\" changed while row %s "
+					   "was being moved",
+					   engine->subscription->name, delivery->row.id_text));
+	if (changed == 0)
+	{
+		if (!is_gone(delivery, &values))
+			ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+					errmsg("the settlement of row %s changed nothing", delivery->row.id_text),
+					engine->plans != engine->queue_plans
+						? errdetail("A handler must not move its task to another partition.")
+						: 0,
+					errhint("Check whether a trigger or a row-level security policy keeps the "
+							"owner from ending or changing the row."));
+		if (delivery->lease.token != 0)
+			return false;
+		check_not_detached(delivery);
+	}
+	/* The other rows of a run end with the newest one, or wait for its retry. */
+	if (delivery->row.has_others)
+	{
+		if (due != DT_NOEND)
+			rs_parking_values(&engine->subscription->policy, due, &values);
+		(void) rs_execute(engine->plans, due != DT_NOEND ? RS_OP_DELAY_OTHERS : RS_OP_END_OTHERS,
+						  &values);
+	}
+	if (engine->subscription->queue.may_undo && due > now)
+		check_not_undone(delivery, &values);
+	RS_FAILPOINT("after_settle");
+	return true;
+}
+
+void
+rs_record_failure(const RsDelivery *delivery)
+{
+	ErrorData answered = {.sqlerrcode = ERRCODE_SUCCESSFUL_COMPLETION};
+	const ErrorData *failure = delivery->error;
+
+	if (failure == NULL)
+	{
+		if (delivery->answer.reason == NULL || delivery->answer.outcome == RS_OUTCOME_ACK)
+			return;
+		answered.message = delivery->answer.reason;
+		answered.context = psprintf("answered %s", rs_outcome_word(delivery->answer.outcome));
+		failure = &answered;
+	}
+	rs_failure_record(delivery->engine->subscription, delivery, failure);
+	delivery->engine->has_recorded_failures = true;
+}
+
+/*
+ * Settle the row in the current transaction.  Then fire deferred triggers and restore settings, so
+ * that the settlement's triggers do not affect the next delivery of the transaction.
+ */
+static bool
+settle(const RsClaim *claim, RsDelivery *delivery)
+{
+	int nest_level = NewGUCNestLevel();
+
+	if (!rs_write_settlement(delivery))
+		return false;
+	rs_record_failure(delivery);
+	if (claim->shares_commit)
+		rs_fire_deferred_constraints();
+	AtEOXact_GUC(false, nest_level);
+	return true;
+}
+
+/* --------------------------------------------------------------------- steps */
+
+bool
+rs_take_step(RsClaim *claim, RsDelivery *delivery, rs_step step)
+{
+	RsEngine *engine = claim->engine;
+
+	switch (step)
+	{
+		case RS_STEP_ROLLBACK_TO:
+			/* A batch has one savepoint for all of its rows. */
+			if (!claim->below_savepoint)
+				return true;
+			rs_trace_step(engine, step, "");
+			RollbackAndReleaseCurrentSubTransaction();
+			claim->below_savepoint = false;
+			MemoryContextSwitchTo(engine->delivery_context);
+			CurrentResourceOwner = claim->outer_owner;
+			RS_FAILPOINT("after_rollback_to");
+			return true;
+		case RS_STEP_ROLLBACK:
+			rs_engine_rollback(engine);
+			RS_FAILPOINT("after_rollback");
+			return true;
+		case RS_STEP_BEGIN:
+			rs_engine_begin(engine, RS_ISOLATION_READ_COMMITTED);
+			/* Try the settlement even after a migration, so that the handler does not run again. */
+			claim->is_outdated = rs_queue_was_altered(engine);
+			if (claim->is_outdated)
+				ResetPlanCache(); /* for the queue's triggers: see engine.c */
+			return true;
+		case RS_STEP_SETTLE:
+			return settle(claim, delivery);
+		case RS_STEP_COMMIT:
+			RS_FAILPOINT("before_commit");
+			/* Finish deferred user code before checking the key, which that code may unlock. */
+			if (delivery->lock.key != NULL)
+				rs_end_user_code(engine->session);
+			if (!rs_guard_is_held(&delivery->lock.guard))
+				return false;
+			claim->has_inserted |= rs_wake_is_marked(engine->subscription->queue.relid);
+			rs_engine_commit(engine, false);
+			RS_FAILPOINT("after_commit");
+			return true;
+		case RS_STEP_UNLOCK:
+			rs_unlock_key(engine, delivery);
+			RS_FAILPOINT("after_unlock");
+			return true;
+		default:
+			elog(ERROR, "unexpected step after a handler: %s", rs_step_word(step));
+			return false;
+	}
+}
+
+bool
+rs_take_steps(RsClaim *claim, RsDelivery *delivery, rs_step end)
+{
+	for (const rs_step *step = delivery->settlement.steps; *step != end && *step != RS_STEP_END;
+		 step++)
+	{
+		if (!rs_take_step(claim, delivery, *step))
+			return false;
+	}
+	return true;
+}
+
+/* ----------------------------------------------------------------- reporting */
+
+/* How long a worker waits after a delivery that failed because the disk is full. */
+#define FULL_DISK_REST INT64CONST(5000000) /* microseconds */
+
+/* Return true if the client's encoding has all characters of a text. */
+static bool
+client_can_read(const char *text)
+{
+	MemoryContext context = CurrentMemoryContext;
+	uint32 held_interrupts = InterruptHoldoffCount;
+	uint32 held_cancels = QueryCancelHoldoffCount;
+	volatile bool result = true;
+
+	/* A conversion holds no resources, so its error needs no rollback. */
+	PG_TRY();
+	{
+		char *converted = pg_server_to_client(text, (int) strlen(text));
+
+		if (converted != text)
+			pfree(converted);
+	}
+	PG_CATCH();
+	{
+		MemoryContextSwitchTo(context);
+		FlushErrorState();
+		/* Each error resets these counts. */
+		InterruptHoldoffCount = held_interrupts;
+		QueryCancelHoldoffCount = held_cancels;
+		result = false;
+	}
+	PG_END_TRY();
+	return result;
+}
+
+/*
+ * Return a text for a warning, in ASCII if the client's encoding lacks one of its characters.
+ * Sending the warning would otherwise raise an error.  NULL gives NULL.
+ */
+static const char *
+sendable(const char *text)
+{
+	char *ascii;
+
+	if (text == NULL || client_can_read(text))
+		return text;
+	ascii = pstrdup(text);
+	for (char *at = ascii; *at != '\0'; at++)
+	{
+		if (IS_HIGHBIT_SET(*at))
+			*at = '?';
+	}
+	return ascii;
+}
+
+/* Report the error of "count" deliveries, of which this is the first. */
+static void
+report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
+{
+	RsEngine *engine = delivery->engine;
+	const char *id = sendable(delivery->row.id_text);
+	const char *message = sendable(error->message);
+	const char *detail = sendable(error->detail);
+	const char *hint = sendable(error->hint);
+	int level;
+
+	/* The next rows would fail, too, and each would be logged. */
+	if (error->sqlerrcode == ERRCODE_DISK_FULL)
+		engine->skipped.all_until = rs_steady_now() + FULL_DISK_REST;
+	/*
+	 * Keep ereport from processing a cancel.  The delivery is committed, and an error now would
+	 * settle and record it a second time.
+	 */
+	HOLD_CANCEL_INTERRUPTS();
+	level = rs_failure_level(engine, engine->session->trace_level == NOTICE ? WARNING : LOG);
+	ereport(level, errcode(error->sqlerrcode),
+			count > 1
+				? errmsg("subscription \"%s\": delivery of %d rows (first row %s) failed: %s",
+						 engine->subscription->name, count, id, message)
+				: errmsg("subscription \"%s\": delivery of row %s failed (attempt " INT64_FORMAT
+						 "): %s",
+						 engine->subscription->name, id, delivery->row.attempt, message),
+			detail ? errdetail_internal("%s", detail) : 0, hint ? errhint("%s", hint) : 0,
+			errhidestmt(true), errhidecontext(true));
+	RESUME_CANCEL_INTERRUPTS();
+}
+
+void
+rs_report_batch(const RsClaim *claim)
+{
+	if (claim->is_batch && claim->call.error != NULL)
+		report_failure(claim->call.deliveries[0], claim->call.count, claim->call.error);
+}
+
+static void
+report_lack_of_column(const RsDelivery *delivery)
+{
+	const rs_table *table = &delivery->engine->subscription->queue.table;
+	int level = rs_failure_level(delivery->engine, WARNING);
+
+	ereport(level,
+			errmsg("row %s is retried immediately: queue %s has no retry_after column",
+				   delivery->row.id_text, quote_qualified_identifier(table->schema, table->name)),
+			errhint("Attach the queue with retry_after_column to delay its rows."),
+			errhidestmt(true), errhidecontext(true));
+}
+
+bool
+rs_comes_back(const RsDelivery *delivery)
+{
+	return delivery->is_unsettled ||
+		   (delivery->settlement.outcome == RS_OUTCOME_RETRY && !delivery->is_set_aside);
+}
+
+void
+rs_conclude(RsDelivery *delivery)
+{
+	static const RsCounter counter[RS_OUTCOME_COUNT] = {
+		[RS_OUTCOME_ACK] = RS_COUNT_ACKED,
+		[RS_OUTCOME_RETRY] = RS_COUNT_RETRIED,
+		[RS_OUTCOME_RETRY_AFTER] = RS_COUNT_DELAYED,
+		[RS_OUTCOME_DISCARD] = RS_COUNT_DISCARDED,
+		[RS_OUTCOME_DEAD_LETTER] = RS_COUNT_DEAD_LETTERED,
+	};
+	RsEngine *engine = delivery->engine;
+	rs_outcome outcome = delivery->settlement.outcome;
+
+	HOLD_CANCEL_INTERRUPTS(); /* as in report_failure */
+	delivery->is_over = true;
+	rs_forget_lease(delivery);
+	if (delivery->settlement.lacks_retry_after)
+		report_lack_of_column(delivery);
+	if (rs_comes_back(delivery))
+		rs_skip_row(engine, delivery, rs_back_off(delivery));
+	else
+		rs_end_backoff(delivery);
+	if (outcome == RS_OUTCOME_RETRY_AFTER && !delivery->is_unsettled)
+		rs_yield_after_delay(engine, delivery);
+	if (delivery->error != NULL)
+	{
+		if (!delivery->is_reported)
+			report_failure(delivery, 1, delivery->error);
+		rs_stats_count(RS_COUNT_FAILED);
+	}
+	engine->transient.claims = 0;
+	(void) rs_count_transient(engine, delivery->row.id_text, false);
+	/* Do this also for a row that was given up, because it may be redriven or resumed. */
+	rs_ends_forget(engine->subscription->id, delivery->row.id_text);
+
+	rs_stats_count(RS_COUNT_DELIVERIES);
+	if (rs_was_two_phase())
+		rs_stats_count(RS_COUNT_TWO_PHASE);
+	if (!delivery->is_unsettled)
+		rs_stats_count(counter[outcome]);
+	if (delivery->cause == RS_CAUSE_DECODE_ERROR)
+		rs_stats_count(RS_COUNT_DECODE_FAILED);
+	RESUME_CANCEL_INTERRUPTS();
+}

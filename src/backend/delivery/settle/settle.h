@@ -1,0 +1,97 @@
+/*-------------------------------------------------------------------------
+ *
+ * settle.h
+ *	  The directory delivery/settle/: write a delivery's outcome to its row.
+ *
+ * The core's rs_settle turns the handler's answer or error into a list of steps, which end the
+ * row, delay it, or move it to the dead letters.  settle.c takes these steps.  After the commit, it
+ * tells search/ about a row that is still due, so that the next claims reach the rows behind it.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_DELIVERY_SETTLE_H
+#define RUSTSTREAM_DELIVERY_SETTLE_H
+
+#include "backend/delivery/search/search.h"
+
+/* ----------------------------------------------------------------- place.c */
+
+/* Row lock form: return true if the transaction has not changed the row since it claimed it. */
+extern bool rs_is_as_claimed(const RsDelivery *delivery);
+
+/* Ack a locked row without a statement.  Return false, and do nothing, if it needs a statement. */
+extern bool rs_ack_in_place(const RsDelivery *delivery);
+
+/* --------------------------------------------------------------- give_up.c */
+
+/* Return true, and set its answer, if the row's deliveries have ended their process too often. */
+extern bool rs_give_up(RsDelivery *delivery);
+
+/* Return the error to record for a row for which rs_give_up returned true. */
+extern ErrorData *rs_give_up_error(const RsDelivery *delivery);
+
+/*
+ * Set aside a row that could not become a dead letter at max_attempts, and say so in its error.
+ * Return false if the cause may be temporary, or if too many rows are set aside already.
+ */
+extern bool rs_give_up_dead_letter(RsDelivery *delivery);
+
+/* Record in the catalog that the subscription must not claim this row.  The caller commits. */
+extern void rs_set_aside(const RsDelivery *delivery);
+
+/* ---------------------------------------------------------------- origin.c */
+
+/* Return the origin headers of a dead letter as JSON text, or their names as a text[]. */
+extern Datum rs_origin(const RsSubscription *subscription, const RsDelivery *delivery,
+					   TimestampTz now);
+extern Datum rs_origin_headers(void);
+
+/* ---------------------------------------------------------------- settle.c */
+
+/* Decide how to settle a row, by its answer or error. */
+extern void rs_decide(RsDelivery *delivery);
+
+/* Execute a step that follows the handler.  Return false if the row's lease or key is lost. */
+extern bool rs_take_step(RsClaim *claim, RsDelivery *delivery, rs_step step);
+
+/* Do the same for the steps of the delivery's settlement that come before "end". */
+extern bool rs_take_steps(RsClaim *claim, RsDelivery *delivery, rs_step end);
+
+/*
+ * Execute the statements of a settlement.  If the lease is lost, change nothing and return false.
+ * Raise 55000 if the statements change nothing although the row is still in the queue, or if a
+ * trigger or a rule undoes them.
+ */
+extern bool rs_write_settlement(RsDelivery *delivery);
+
+/*
+ * Write the row's error to the failure history.  If there is no error, but the handler gave a
+ * reason for an outcome other than ack, write that reason.
+ */
+extern void rs_record_failure(const RsDelivery *delivery);
+
+/* Report the error of a batch, if it has one, to the log or to drain's caller. */
+extern void rs_report_batch(const RsClaim *claim);
+
+/* Return true if a settled row is due again immediately. */
+extern bool rs_comes_back(const RsDelivery *delivery);
+
+/* Finish a delivery after its commit: report any error, and update counters and skipped rows. */
+extern void rs_conclude(RsDelivery *delivery);
+
+/* ---------------------------------------------------------------- failure.c */
+
+/*
+ * Record a failure of a delivery in ruststream_internal.failure_history, in the current
+ * transaction, as the owner of our catalogs.  Needs SPI and a snapshot.
+ */
+extern void rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery,
+							  const ErrorData *error);
+
+/*
+ * Delete all failures except the newest 1,000 of each subscription, in the
+ * current transaction.  Opens its own connection to SPI.
+ */
+extern void rs_failure_prune(void);
+
+#endif /* RUSTSTREAM_DELIVERY_SETTLE_H */
