@@ -383,7 +383,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
  * The operations of a delivery on the database.  An operation is one or more statements, executed
  * in order.  A comment that starts with ".." describes a variant of the operation before it.
  *
- * The "mark" is the position of the last ended row.  A "candidate" is a due row that a worker has
+ * The "cursor" is the position of the last ended row.  A "candidate" is a due row that a worker has
  * found but not yet claimed.  A "run" is the due rows of one partition key, coalesced into one
  * handler call.
  */
@@ -391,10 +391,10 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* Row lock and lease forms: return id, attempt, headers, the row, priority, retry_after. */   \
 	X(RS_OP_CLAIM_ROW, "claim_row")                                                                \
 	X(RS_OP_CLAIM_PAYLOAD, "claim_payload") /* the same, with the payload instead of the row */    \
-	/* The same claims, starting after a mark whose priority is NULL. */                           \
+	/* The same claims, starting after a cursor whose priority is NULL. */                           \
 	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind")                                                  \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
-	/* The same claims, starting after a mark whose priority is not NULL. */                       \
+	/* The same claims, starting after a cursor whose priority is not NULL. */                       \
 	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority")                                \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
 	/* Claim the head of a series: the row that must be delivered next. */                         \

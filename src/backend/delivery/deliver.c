@@ -262,7 +262,7 @@ begin_call(RsClaim *claim)
 
 /* Let the next claim begin after this one (claim.c), unless a due row may be left in front. */
 static void
-set_mark(const RsClaim *claim)
+advance_cursor(const RsClaim *claim)
 {
 	const RsDelivery *last = &claim->deliveries[claim->done - 1];
 
@@ -274,7 +274,7 @@ set_mark(const RsClaim *claim)
 			return;
 	}
 	if (!claim->has_inserted && !last->row.was_delayed && !last->row.has_others)
-		rs_claim_mark(claim->engine, last);
+		rs_set_cursor(claim->engine, last);
 }
 
 /* Claim rows, deliver them, and commit.  rs_deliver catches the errors and calls rs_recover. */
@@ -336,7 +336,7 @@ deliver(RsClaim *claim, int64 max_rows)
 	if (claim->done < claim->count)
 		rs_pass_turns(claim, claim->done);
 	engine->form->finish(claim);
-	set_mark(claim);
+	advance_cursor(claim);
 	return RS_PROGRESS_DELIVERED;
 }
 

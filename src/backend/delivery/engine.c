@@ -40,8 +40,8 @@ rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id
 	engine->context = AllocSetContextCreate(parent, "ruststream engine", ALLOCSET_DEFAULT_SIZES);
 	engine->delivery_context =
 		AllocSetContextCreate(engine->context, "ruststream delivery", ALLOCSET_DEFAULT_SIZES);
-	engine->mark.context =
-		AllocSetContextCreate(engine->context, "ruststream mark", ALLOCSET_SMALL_SIZES);
+	engine->cursor.context =
+		AllocSetContextCreate(engine->context, "ruststream cursor", ALLOCSET_SMALL_SIZES);
 	engine->claim_context =
 		AllocSetContextCreate(engine->context, "ruststream claim", ALLOCSET_DEFAULT_SIZES);
 	engine->subscription_id = subscription_id;
@@ -63,7 +63,7 @@ rs_engine_forget_subscription(RsEngine *engine)
 	engine->subscription = NULL;
 	engine->series.list = NULL; /* was in the subscription's memory */
 	engine->passed = NIL;
-	engine->mark.is_set = false;
+	engine->cursor.is_set = false;
 }
 
 void

@@ -16,7 +16,7 @@
  * that has visited many in vain tries the recent ones, and leaves the remaining visits to the next claims.
  *
  * Finished rows stay in the index until the next VACUUM, in front of all others.  So after a long streak of acks or
- * returns, nine of ten claims begin at the mark, which is the last of these rows.
+ * returns, nine of ten claims begin after last_row, which is the last of these rows.
  *
  * No index leads past the rows of a busy lock key.  So after a slow search, claims begin at the bypass, which is the
  * row at which that search has ended.  They skip the keys that were busy then, so that no row overtakes its own key.
@@ -142,13 +142,13 @@ BEGIN
 	END IF;
 	cursor.streak := CASE WHEN d.outcome IN ('ack', 'retry') AND d.series IS NULL
 		THEN coalesce(cursor.streak, 0) + 1 END;
-	cursor.mark := CASE WHEN cursor.streak >= 100 AND cursor.claims % 10 <> 0 THEN place END;
+	cursor.last_row := CASE WHEN cursor.streak >= 100 AND cursor.claims % 10 <> 0 THEN place END;
 	IF d.outcome = 'retry' OR has_failed AND d.outcome = 'unsettled' THEN
 		RETURN ruststream_internal.skip(cursor, s, d, is_drain);
 	ELSIF d.outcome = 'retry_after' AND d.due IS NOT NULL THEN
 		cursor.failed_retries := coalesce(cursor.failed_retries, 0) + 1;
 		place.due := 'infinity';
-		cursor.mark := CASE WHEN cursor.failed_retries >= 10 THEN place END;
+		cursor.last_row := CASE WHEN cursor.failed_retries >= 10 THEN place END;
 	END IF;
 	IF d.outcome = 'retry_after' THEN
 		-- If the queue does not count attempts, the backoff of a delayed row needs our count.
@@ -191,7 +191,7 @@ BEGIN
 	cursor.until := least(cursor.until, (cursor.floor).until);
 	cursor.horizon := at;
 	cursor.round := NULL;
-	cursor.mark := NULL;
+	cursor.last_row := NULL;
 	cursor.bypass := NULL;
 	cursor.has_news := true;
 	RETURN cursor;
@@ -307,7 +307,7 @@ BEGIN
 				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) AS d', s.id)
 			INTO state.deliveries
 			USING max_rows, held_ids, cursor.returns, horizon, coalesce(s.set_aside, '{}'),
-				coalesce(cursor.mark, cursor.bypass, cursor.floor), cursor.series, running, (cursor.floor).id IS NULL,
+				coalesce(cursor.last_row, cursor.bypass, cursor.floor), cursor.series, running, (cursor.floor).id IS NULL,
 				cursor.recent IS NOT NULL, avoided, state.path, cursor.cutoffs;
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
 			cursor.series := (state.deliveries[1]).series;
@@ -325,8 +325,8 @@ BEGIN
 			CONTINUE WHEN state.deliveries IS NULL;
 		END IF;
 		EXIT WHEN state.deliveries IS NOT NULL;
-		IF (cursor.mark).id IS NOT NULL THEN
-			cursor.mark := NULL;
+		IF (cursor.last_row).id IS NOT NULL THEN
+			cursor.last_row := NULL;
 		ELSIF cursor.until <= now THEN
 			cursor := ruststream_internal.end_round(cursor, now);
 		-- Search all rows again if a key is free now, and before a drain ends.
@@ -345,8 +345,8 @@ BEGIN
 		END IF;
 	END LOOP;
 	state.cursor := cursor;
-	state.cursor.mark := NULL;
-	IF cardinality(avoided) > 0 AND queue.partition_key_column IS NULL AND held_ids = '{}' AND (cursor.mark).id IS NULL
+	state.cursor.last_row := NULL;
+	IF cardinality(avoided) > 0 AND queue.partition_key_column IS NULL AND held_ids = '{}' AND (cursor.last_row).id IS NULL
 		AND clock_timestamp() - began > '5 ms'
 	THEN
 		state.cursor := ruststream_internal.bypass(state, s, avoided, began);

@@ -48,7 +48,7 @@ CREATE TYPE ruststream_internal.cursor AS (
 	has_news boolean, -- the fields above have changed since the cursor was stored
 	round bigint,
 	round_began timestamptz,
-	mark ruststream_internal.position,
+	last_row ruststream_internal.position,
 	bypass ruststream_internal.position,
 	bypassed_keys bigint[],
 	has_new_bypass boolean, -- since the cursor was stored

@@ -128,7 +128,7 @@ BEGIN
 			WHEN cursor.until IS NOT NULL OR cursor.failed_retries > 0 OR (cursor.bypass).id IS NOT NULL
 				OR cursor.series IS NOT NULL AND NOT state.is_idle
 			THEN (SELECT ruststream_internal.utc_json(r)::text FROM (
-				SELECT cursor.round, cursor.round_began, cursor.mark, cursor.streak, cursor.claims,
+				SELECT cursor.round, cursor.round_began, cursor.last_row, cursor.streak, cursor.claims,
 					cursor.failed_retries, cursor.series, cursor.cutoffs, cursor.recent, cursor.bypass,
 					cursor.bypassed_keys
 			) AS r) END);

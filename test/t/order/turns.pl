@@ -45,7 +45,7 @@ sub slow_deliveries_until
 		  . " AND number < (SELECT number FROM done WHERE $condition)");
 }
 
-# ------------------------------------------------------ rows in front of the mark
+# ------------------------------------------------------ rows in front of the cursor
 
 my $insert = 'INSERT INTO slow (id, priority, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES';
 ask("$insert (2, 5, '{}', 'infinity')");

@@ -136,14 +136,14 @@ refuse_unsettled(void)
  * queue, so check for that request.
  */
 static void
-mark_last_row(void)
+advance_cursor(void)
 {
 	const RsDelivery *delivery = claimed == NIL ? NULL : &((RsClaimed *) llast(claimed))->delivery;
 	const RsSubscription *subscription = delivery == NULL ? NULL : delivery->engine->subscription;
 
 	if (subscription != NULL && !rs_has_leases(delivery->engine) &&
 		!rs_wake_is_marked(subscription->queue.relid) && !delivery->row.was_delayed)
-		rs_claim_mark(delivery->engine, delivery);
+		rs_set_cursor(delivery->engine, delivery);
 }
 
 /* Count the settled rows after the commit.  This must not raise an error. */
@@ -192,7 +192,7 @@ end_transaction(XactEvent event, void *arg)
 		case XACT_EVENT_PRE_COMMIT:
 		case XACT_EVENT_PRE_PREPARE:
 			refuse_unsettled();
-			mark_last_row();
+			advance_cursor();
 			break;
 		case XACT_EVENT_COMMIT:
 			conclude();

@@ -133,7 +133,7 @@ typedef struct RsTransients
 } RsTransients;
 
 /* The index position of the row that ended last.  The next claim starts its search there. */
-typedef struct RsMark
+typedef struct RsCursor
 {
 	MemoryContext context;
 	bool is_set;
@@ -141,7 +141,7 @@ typedef struct RsMark
 	int64 priority;
 	bool priority_isnull;
 	TimestampTz until;
-} RsMark;
+} RsCursor;
 
 /* The FIFO groups or partition keys that the next claims try. */
 typedef struct RsTurns
@@ -196,7 +196,7 @@ typedef struct RsEngine
 	RsSkipList skipped;     /* skip.c */
 	RsBackoff backoff;      /* backoff.c */
 	RsTransients transient; /* claim.c */
-	RsMark mark;            /* claim.c */
+	RsCursor cursor;            /* claim.c */
 	RsLeaves leaves;        /* leaves.c */
 	RsTurns series;         /* series.c */
 	List *passed;           /* passed.c; in the subscription's memory */

@@ -5,7 +5,7 @@
  *
  * The queue's index sorts rows in the order of delivery, so a claim takes the first available row.
  * For each priority, it reads the rows without a delay, and then the rows whose delay is over.  So
- * it does not read a million tasks that are due later.  The mark (below) and dead_pages.c keep it
+ * it does not read a million tasks that are due later.  The cursor (below) and dead_pages.c keep it
  * from reading rows that have ended.
  *
  *-------------------------------------------------------------------------
@@ -100,49 +100,49 @@ rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
  *
  * The index entries of ended rows stay until a vacuum, in front of all live rows.  Each claim that
  * starts at the beginning has to pass them (see dead_pages.c).  So a claim starts after the row
- * that ended last, which is called the mark.  A row can later appear in front of the mark.  These
+ * that ended last, which is called the cursor.  A row can later appear in front of the cursor.  These
  * rules ensure that claims do not miss it:
  *
- * - Only an ended row becomes a mark, or one of many skipped rows (skip.c).  After any other
+ * - Only an ended row becomes a cursor, or one of many skipped rows (skip.c).  After any other
  *	 outcome, and after a delivery that has, or may have, inserted into the queue, the next claim
  *	 starts at the beginning.
- * - A mark lasts 20 times as long as the last claim from the beginning took: usually
+ * - A cursor lasts 20 times as long as the last claim from the beginning took: usually
  *	 a few milliseconds, and never more than a quarter of a second.  This limits the wait
- *	 of a row that another session inserts, delays or releases in front of the mark.  Claims from
+ *	 of a row that another session inserts, delays or releases in front of the cursor.  Claims from
  *	 the beginning then take 5 % of the time.
  * - Only a claim from the beginning can say that nothing is due.
  */
-#define RS_MARK_LIFE 20
+#define RS_CURSOR_LIFE 20
 
 void
-rs_claim_mark(RsEngine *engine, const RsDelivery *delivery)
+rs_set_cursor(RsEngine *engine, const RsDelivery *delivery)
 {
 	MemoryContext save;
 
-	MemoryContextReset(engine->mark.context);
-	save = MemoryContextSwitchTo(engine->mark.context);
-	engine->mark.id = datumCopy(delivery->row.id, engine->id_type.byval, engine->id_type.length);
-	engine->mark.priority = delivery->row.priority;
-	engine->mark.priority_isnull = delivery->row.priority_isnull;
-	engine->mark.is_set = true;
+	MemoryContextReset(engine->cursor.context);
+	save = MemoryContextSwitchTo(engine->cursor.context);
+	engine->cursor.id = datumCopy(delivery->row.id, engine->id_type.byval, engine->id_type.length);
+	engine->cursor.priority = delivery->row.priority;
+	engine->cursor.priority_isnull = delivery->row.priority_isnull;
+	engine->cursor.is_set = true;
 	MemoryContextSwitchTo(save);
 }
 
-/* Let a search begin after the mark.  Return false if there is none, or if it has expired. */
+/* Let a search begin after the cursor.  Return false if there is none, or if it has expired. */
 static bool
-use_mark(RsEngine *engine, RsValues *values)
+use_cursor(RsEngine *engine, RsValues *values)
 {
 	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
-	/* If the clock was set back, treat the mark as expired. */
-	bool lasts = engine->mark.is_set && now < engine->mark.until &&
-				 engine->mark.until - now <= RS_MARK_MAX_LIFE;
+	/* If the clock was set back, treat the cursor as expired. */
+	bool lasts = engine->cursor.is_set && now < engine->cursor.until &&
+				 engine->cursor.until - now <= RS_CURSOR_MAX_LIFE;
 
-	engine->mark.is_set = false;
+	engine->cursor.is_set = false;
 	if (!lasts)
 		return false;
-	rs_value_set(values, RS_PARAM_ID, engine->mark.id);
-	if (!engine->mark.priority_isnull)
-		rs_value_set(values, RS_PARAM_PRIORITY, Int64GetDatum(engine->mark.priority));
+	rs_value_set(values, RS_PARAM_ID, engine->cursor.id);
+	if (!engine->cursor.priority_isnull)
+		rs_value_set(values, RS_PARAM_PRIORITY, Int64GetDatum(engine->cursor.priority));
 	return true;
 }
 
@@ -175,7 +175,7 @@ rs_look_ahead(RsClaim *claim, TimestampTz since)
 int
 rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit)
 {
-	/* The searches: from the beginning, after a mark, and after a mark that has a priority. */
+	/* The searches: from the beginning, after a cursor, and after a cursor that has a priority. */
 	static const rs_operation searches[3][3] = {
 		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_CANDIDATES},
 		{RS_OP_CLAIM_ROW_BEHIND, RS_OP_CLAIM_PAYLOAD_BEHIND, RS_OP_CANDIDATES_BEHIND},
@@ -187,17 +187,17 @@ rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit
 	int found = 0;
 
 	rs_claim_values(engine, limit, &values);
-	if (use_mark(engine, &values))
-		found = rs_find(engine, searches[engine->mark.priority_isnull ? 1 : 2], candidates, &values,
+	if (use_cursor(engine, &values))
+		found = rs_find(engine, searches[engine->cursor.priority_isnull ? 1 : 2], candidates, &values,
 						deliveries);
 	if (found > 0)
 		return found;
 
 	found = rs_find(engine, searches[0], candidates, &values, deliveries);
 	now = GetCurrentTimestamp();
-	engine->mark.until =
-		now + Min((now - DatumGetTimestampTz(values.value[RS_PARAM_NOW])) * RS_MARK_LIFE,
-				  (TimestampTz) RS_MARK_MAX_LIFE);
+	engine->cursor.until =
+		now + Min((now - DatumGetTimestampTz(values.value[RS_PARAM_NOW])) * RS_CURSOR_LIFE,
+				  (TimestampTz) RS_CURSOR_MAX_LIFE);
 	if (found == 0)
 		rs_look_ahead(claim, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
 	return found;

@@ -56,7 +56,7 @@ switch_to(RsEngine *engine, RsLeafState *state)
 		(void) rs_end_round(engine, DT_NOEND);
 	engine->skipped = state != NULL ? state->skipped : (RsSkipList){0};
 	engine->skipped.all_until = all_until;
-	engine->mark.is_set = false;
+	engine->cursor.is_set = false;
 	leaves->current = state;
 }
 
@@ -234,16 +234,16 @@ end_turn(RsLeaves *leaves)
 }
 
 /*
- * The end of a turn drops the mark (claim.c).  Without it, a claim must pass all skipped rows,
- * which can take longer than a turn.  So a leaf with such rows keeps its turn while the mark lasts.
+ * The end of a turn drops the cursor (claim.c).  Without it, a claim must pass all skipped rows,
+ * which can take longer than a turn.  So a leaf with such rows keeps its turn while the cursor lasts.
  */
 static bool
 turn_is_over(const RsEngine *engine, TimestampTz now)
 {
-	bool needs_mark = engine->skipped.rows != NIL && engine->mark.is_set &&
-					  GetCurrentTimestamp() < engine->mark.until;
+	bool needs_cursor = engine->skipped.rows != NIL && engine->cursor.is_set &&
+					  GetCurrentTimestamp() < engine->cursor.until;
 
-	return now >= engine->leaves.turn_ends + (needs_mark ? RS_MARK_MAX_LIFE : 0);
+	return now >= engine->leaves.turn_ends + (needs_cursor ? RS_CURSOR_MAX_LIFE : 0);
 }
 
 void

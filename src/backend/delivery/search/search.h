@@ -37,9 +37,9 @@ extern void rs_adapt_limit(const RsClaim *claim);
 /* Increment or reset the number of a row's consecutive transient failures, and return it. */
 extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed);
 
-/* Set the mark, so that the next claim starts its search after this ended row. */
-extern void rs_claim_mark(RsEngine *engine, const RsDelivery *delivery);
-#define RS_MARK_MAX_LIFE 250000 /* microseconds */
+/* Set the cursor, so that the next claim starts its search after this ended row. */
+extern void rs_set_cursor(RsEngine *engine, const RsDelivery *delivery);
+#define RS_CURSOR_MAX_LIFE 250000 /* microseconds */
 
 /* Find the first due rows.  If none is due, this calls rs_look_ahead to get the next due time. */
 extern int rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit);

@@ -683,12 +683,12 @@ search_keys(Search *search)
 	RsClaim *claim = search->claim;
 	TimestampTz began = GetCurrentTimestamp();
 	int sought = search->rests ? RS_MAX_CANDIDATES : Max(search->limit, RS_MAX_CANDIDATES);
-	bool may_miss_rows = claim->is_requested && claim->engine->mark.is_set;
+	bool may_miss_rows = claim->is_requested && claim->engine->cursor.is_set;
 	int count = try_first_rows(search, sought);
 
 	/*
 	 * If keys repeat or are busy, look a little further, because the walk ignores claim order.
-	 * This search starts at the beginning, so it also finds the rows in front of a mark.
+	 * This search starts at the beginning, so it also finds the rows in front of a cursor.
 	 */
 	if ((count == sought || may_miss_rows) && search->found < search->limit && search->limit > 1 &&
 		!search->rests)

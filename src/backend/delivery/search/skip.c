@@ -149,7 +149,7 @@ rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until)
 		engine->skipped.floor_claims = RS_HANDOVER_CLAIMS;
 	if (row->waits_for_round && !delivery->row.was_delayed &&
 		list_length(engine->skipped.rows) > LONG_LIST)
-		rs_claim_mark(engine, delivery);
+		rs_set_cursor(engine, delivery);
 }
 
 /* Stop skipping the rows whose delay was over at this time.  Return true if there were any. */
@@ -190,7 +190,7 @@ rs_end_round(RsEngine *engine, TimestampTz time)
 	}
 	rs_skipped_free(engine, &skipped->last);
 	if (has_released)
-		engine->mark.is_set = skipped->has_overflow = false;
+		engine->cursor.is_set = skipped->has_overflow = false;
 	return has_released;
 }
 
@@ -295,9 +295,9 @@ rs_skip_before_claim(RsEngine *engine)
 	rs_backoff_begin_claim(engine);
 	if (engine->skipped.yield.floor != NULL)
 		engine->skipped.yield.floor->until = rs_steady_now();
-	/* A yielded claim has left due rows in front of its mark. */
+	/* A yielded claim has left due rows in front of its cursor. */
 	if (engine->skipped.yield.was_used)
-		engine->mark.is_set = false;
+		engine->cursor.is_set = false;
 	if (engine->skipped.floor_claims > 0 && --engine->skipped.floor_claims == 0)
 		rs_skipped_free(engine, &engine->skipped.floor);
 	/* This needs the catalog, which rs_skip_row cannot read after a commit. */
