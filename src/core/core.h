@@ -504,9 +504,9 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_TOKEN, "token")           /* the lease token that is held, timestamptz */           \
 	X(RS_PARAM_DEAD_GROUP, "dead_group") /* the group dead letters go to, text */                  \
 	X(RS_PARAM_SKIPPED, "skipped") /* rows that this worker skips, an array of the id's type */    \
-	X(RS_PARAM_FLOOR, "floor")     /* this worker skips all rows up to this id in claim order */   \
-	X(RS_PARAM_FLOOR_PRIORITY, "floor_priority") /* .. its priority, bigint */                     \
-	X(RS_PARAM_FLOOR_DUE, "floor_due")           /* .. its retry_after, timestamptz */             \
+	X(RS_PARAM_LOWER_BOUND, "lower_bound")     /* this worker skips all rows up to this id in claim order */   \
+	X(RS_PARAM_LOWER_BOUND_PRIORITY, "lower_bound_priority") /* .. its priority, bigint */                     \
+	X(RS_PARAM_LOWER_BOUND_DUE, "lower_bound_due")           /* .. its retry_after, timestamptz */             \
 	X(RS_PARAM_PARKED, "parked")       /* the due time for the older rows of a failed run */       \
 	X(RS_PARAM_ASIDE, "aside")         /* the ids of rows that were set aside, or NULL */          \
 	X(RS_PARAM_ATTEMPT, "attempt")     /* the current attempt of the row, bigint */                \

@@ -77,15 +77,15 @@
 #define COUNT_ATTEMPT "{attempt} = " NEXT_ATTEMPT(ATTEMPT)
 
 /* The rows that this worker skips for now, because they came back.  See skip.c and backoff.c. */
-#define ABOVE_FLOOR                                                                                \
-	"[!fifo:" WHERE " (:floor IS NULL OR ROW("                                                     \
+#define ABOVE_LOWER_BOUND                                                                                \
+	"[!fifo:" WHERE " (:lower_bound IS NULL OR ROW("                                                     \
 	"[priority:COALESCE(ruststream_row.{priority}::pg_catalog.int8, '-9223372036854775808'), ]"    \
 	"[retry_after:COALESCE(ruststream_row.{retry_after}, '-infinity'), ]ruststream_row.{id})"      \
-	" OPERATOR(pg_catalog.>) ROW([priority::floor_priority, ][retry_after::floor_due, ]:floor))]"
+	" OPERATOR(pg_catalog.>) ROW([priority::lower_bound_priority, ][retry_after::lower_bound_due, ]:lower_bound))]"
 #define NOT_LISTED                                                                                 \
 	WHERE " ruststream_row.{id} OPERATOR(pg_catalog.<>) ALL (:skipped)"                            \
 		  " AND NOT ruststream_internal.is_waiting(ruststream_row.{id})"
-#define NOT_SKIPPED ABOVE_FLOOR NOT_LISTED
+#define NOT_SKIPPED ABOVE_LOWER_BOUND NOT_LISTED
 
 /*
  * The rows that were set aside until the subscription is resumed.  Their series continues without

@@ -4,9 +4,9 @@
  *	  Let a worker continue from the position of the worker that it replaces.
  *
  * A worker that exits hands over its position, or workers that take turns would all fail on the
- * same rows.  Its last failed row becomes the floor (skip.c) of the next worker, which also
- * continues the walk (series.c).  This floor can hide urgent new rows, so it ends soon after the
- * failures do.  Each leaf has its own floors.
+ * same rows.  Its last failed row becomes the lower bound (skip.c) of the next worker, which also
+ * continues the walk (series.c).  This lower bound can hide urgent new rows, so it ends soon after the
+ * failures do.  Each leaf has its own lower bounds.
  *
  *-------------------------------------------------------------------------
  */
@@ -24,9 +24,9 @@ typedef struct Handover
 	Oid id_type;
 	Oid leaf; /* InvalidOid: the whole queue */
 	int size;
-	int floor_claims;
+	int lower_bound_claims;
 	int failures;        /* see RsYield */
-	RsPosition floor[2]; /* of the round and of a yield.  A NULL id in "values" means none */
+	RsPosition lower_bound[2]; /* of the round and of a yield.  A NULL id in "values" means none */
 	Oid series_type;     /* InvalidOid: the walk begins with the first series */
 	char values[FLEXIBLE_ARRAY_MEMBER]; /* from datumSerialize: the two ids, and the series */
 } Handover;
@@ -43,8 +43,8 @@ static void
 hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, StringInfo buffer)
 {
 	const RsIdType *id_type = &engine->id_type;
-	const RsSkipped *floor[2] = {skipped->floor, skipped->yield.floor};
-	int floor_claims = skipped->floor_claims > 0 ? skipped->floor_claims : RS_HANDOVER_CLAIMS;
+	const RsSkipped *lower_bound[2] = {skipped->lower_bound, skipped->yield.lower_bound};
+	int lower_bound_claims = skipped->lower_bound_claims > 0 ? skipped->lower_bound_claims : RS_HANDOVER_CLAIMS;
 	RsIdType series_type = {.oid = InvalidOid};
 	NullableDatum series = rs_walk_position(engine, &series_type);
 	Size size = sizeof(Handover) + datumEstimateSpace(series.value, series.isnull,
@@ -57,29 +57,29 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 	foreach (cell, skipped->rows)
 	{
 		if (((RsSkipped *) lfirst(cell))->waits_for_round)
-			floor[0] = lfirst(cell);
+			lower_bound[0] = lfirst(cell);
 	}
-	if (floor[0] == NULL && skipped->yield.failures == 0 &&
+	if (lower_bound[0] == NULL && skipped->yield.failures == 0 &&
 		(OidIsValid(leaf) || !OidIsValid(series_type.oid)))
 		return;
 	for (int i = 0; i < 2; i++)
 	{
-		if (floor[i] != NULL)
-			position[i] = floor[i]->position;
+		if (lower_bound[i] != NULL)
+			position[i] = lower_bound[i]->position;
 		size +=
-			datumEstimateSpace(position[i].id, floor[i] == NULL, id_type->byval, id_type->length);
+			datumEstimateSpace(position[i].id, lower_bound[i] == NULL, id_type->byval, id_type->length);
 	}
 	handover = append(buffer, MAXALIGN(size));
 	*handover = (Handover){.id_type = id_type->oid,
 						   .leaf = leaf,
 						   .size = (int) MAXALIGN(size),
-						   .floor_claims = floor_claims,
+						   .lower_bound_claims = lower_bound_claims,
 						   .failures = skipped->yield.failures,
-						   .floor = {position[0], position[1]},
+						   .lower_bound = {position[0], position[1]},
 						   .series_type = series_type.oid};
 	values = handover->values;
 	for (int i = 0; i < 2; i++)
-		datumSerialize(position[i].id, floor[i] == NULL, id_type->byval, id_type->length, &values);
+		datumSerialize(position[i].id, lower_bound[i] == NULL, id_type->byval, id_type->length, &values);
 	datumSerialize(series.value, series.isnull, series_type.byval, series_type.length, &values);
 }
 
@@ -124,7 +124,7 @@ skipped_of(RsEngine *engine, Oid leaf)
 static void
 take_over_leaf(RsEngine *engine, Handover *handover, RsSkipList *skipped)
 {
-	RsSkipped **floor[2] = {&skipped->floor, &skipped->yield.floor};
+	RsSkipped **lower_bound[2] = {&skipped->lower_bound, &skipped->yield.lower_bound};
 	char *values = handover->values;
 	NullableDatum series;
 
@@ -132,16 +132,16 @@ take_over_leaf(RsEngine *engine, Handover *handover, RsSkipList *skipped)
 	{
 		bool isnull;
 
-		handover->floor[i].id = datumRestore(&values, &isnull);
-		rs_skipped_free(engine, floor[i]);
+		handover->lower_bound[i].id = datumRestore(&values, &isnull);
+		rs_skipped_free(engine, lower_bound[i]);
 		if (!isnull)
-			*floor[i] = rs_skipped_create(engine, handover->floor[i], rs_steady_now());
+			*lower_bound[i] = rs_skipped_create(engine, handover->lower_bound[i], rs_steady_now());
 	}
-	if (skipped->floor != NULL)
+	if (skipped->lower_bound != NULL)
 	{
-		/* The floor has no delay, so it ends as soon as a claim finds nothing. */
-		skipped->floor->until = DT_NOBEGIN;
-		skipped->floor_claims = handover->floor_claims;
+		/* The lower bound has no delay, so it ends as soon as a claim finds nothing. */
+		skipped->lower_bound->until = DT_NOBEGIN;
+		skipped->lower_bound_claims = handover->lower_bound_claims;
 	}
 	skipped->yield.failures = handover->failures;
 	series.value = datumRestore(&values, &series.isnull);
@@ -161,7 +161,7 @@ rs_take_over(RsEngine *engine)
 	{
 		RsSkipList *skipped = skipped_of(engine, handover->leaf);
 
-		if (skipped != NULL && skipped->rows == NIL && skipped->floor == NULL)
+		if (skipped != NULL && skipped->rows == NIL && skipped->lower_bound == NULL)
 			take_over_leaf(engine, handover, skipped);
 	}
 }

@@ -54,8 +54,8 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 	session->table = &worker->plan.table;
 	session->skipped = &worker->skipped;
 	session->passed = *found;
-	with->value[RS_PARAM_FLOOR] =
-		worker->skipped.yield.kind != RS_NULL ? worker->skipped.yield : worker->skipped.floor;
+	with->value[RS_PARAM_LOWER_BOUND] =
+		worker->skipped.yield.kind != RS_NULL ? worker->skipped.yield : worker->skipped.lower_bound;
 	done = session->driver->search(with, limit, found);
 	session->table = NULL;
 	session->skipped = NULL;

@@ -9,12 +9,12 @@
  * as were due.  The row also waits for the backoff, which grows each time that the row comes back.
  * Only its first retry waits for nothing but the round.  Other workers may take a skipped row.
  *
- * If the list is full, the row becomes the floor instead, and claims skip all rows up to the floor
+ * If the list is full, the row becomes the lower bound instead, and claims skip all rows up to the lower bound
  * in claim order.  Earlier claims have tried these rows.  They wait together, for a backoff that
- * grows with each such round.  A new row below the floor must wait too, so the list is long.
+ * grows with each such round.  A new row below the lower bound must wait too, so the list is long.
  *
  * A failed row with a delay goes to the end of its priority.  If retries keep failing, each such
- * row is the floor of the next claim, and so yields that claim to the less urgent rows.
+ * row is the lower bound of the next claim, and so yields that claim to the less urgent rows.
  *
  *-------------------------------------------------------------------------
  */
@@ -112,7 +112,7 @@ rs_forget_skipped(rs_skip_list *skipped)
 {
 	clear_rows(&skipped->listed);
 	clear_rows(&skipped->released);
-	free((char *) skipped->floor.text);
+	free((char *) skipped->lower_bound.text);
 	free((char *) skipped->next_yield.text);
 	*skipped = (rs_skip_list){0};
 }
@@ -120,14 +120,14 @@ rs_forget_skipped(rs_skip_list *skipped)
 bool
 rs_is_skipping(const rs_skip_list *skipped)
 {
-	return skipped->listed.count > 0 || skipped->floor.kind != RS_NULL;
+	return skipped->listed.count > 0 || skipped->lower_bound.kind != RS_NULL;
 }
 
 /* Return the time at which the first wait ends, or INT64_MAX. */
 int64_t
 rs_skipped_until(const rs_skip_list *skipped)
 {
-	int64_t first = skipped->floor.kind != RS_NULL ? skipped->floor_until : INT64_MAX;
+	int64_t first = skipped->lower_bound.kind != RS_NULL ? skipped->lower_bound_until : INT64_MAX;
 
 	for (int i = 0; i < skipped->listed.count; i++)
 	{
@@ -146,8 +146,8 @@ rs_drain_waits(const rs_skip_list *skipped, int64_t deadline)
 		if (skipped->listed.row[i].times < DRAIN_TIMES && skipped->listed.row[i].until <= deadline)
 			return true;
 	}
-	return skipped->floor.kind != RS_NULL && skipped->floor_times < DRAIN_TIMES &&
-		   skipped->floor_until <= deadline;
+	return skipped->lower_bound.kind != RS_NULL && skipped->lower_bound_times < DRAIN_TIMES &&
+		   skipped->lower_bound_until <= deadline;
 }
 
 /* ------------------------------------------------------------- deliveries */
@@ -195,9 +195,9 @@ skip_row(const rs_row *row, int64_t times)
 		add_row(&skipped->listed, (rs_returned){copy_id(row->id), begin_wait(row, times), times});
 		return;
 	}
-	if (skipped->floor.kind == RS_NULL)
-		skipped->floor_until = begin_wait(row, ++skipped->floor_times);
-	replace_id(&skipped->floor, copy_id(row->id));
+	if (skipped->lower_bound.kind == RS_NULL)
+		skipped->lower_bound_until = begin_wait(row, ++skipped->lower_bound_times);
+	replace_id(&skipped->lower_bound, copy_id(row->id));
 }
 
 /* Call this for a row that was delayed, after a failure or by its handler. */
@@ -284,14 +284,14 @@ rs_end_round(ruststream_worker *worker, int64_t time)
 
 	skipped->deliveries = skipped->round_length = 0;
 	remove_finished_rows(worker, time);
-	/* If all listed rows are gone, the rows below the floor are probably gone too. */
+	/* If all listed rows are gone, the rows below the lower bound are probably gone too. */
 	if (count_rows(skipped) == 0)
-		skipped->floor_until = skipped->failing_until = 0;
+		skipped->lower_bound_until = skipped->failing_until = 0;
 	releases = rs_skipped_until(skipped) <= time;
-	if (skipped->floor.kind == RS_NULL)
-		skipped->floor_times = 0;
-	else if (skipped->floor_until <= time)
-		replace_id(&skipped->floor, RS_VALUE_NULL);
+	if (skipped->lower_bound.kind == RS_NULL)
+		skipped->lower_bound_times = 0;
+	else if (skipped->lower_bound_until <= time)
+		replace_id(&skipped->lower_bound, RS_VALUE_NULL);
 	for (int i = 0; i < listed->count; i++)
 	{
 		if (listed->row[i].until > time)

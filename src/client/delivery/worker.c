@@ -462,7 +462,7 @@ step(ruststream_worker *worker, bool drains, int64_t may_wait)
 	{
 		rs_notice(&worker->handle->notices, "subscription \"%s\": rows left in their backoff: %d%s",
 				  worker->name, worker->skipped.listed.count,
-				  worker->skipped.floor.kind != RS_NULL ? " or more" : "");
+				  worker->skipped.lower_bound.kind != RS_NULL ? " or more" : "");
 		return RS_PROGRESS_NOTHING;
 	}
 	if ((progress == RS_PROGRESS_SKIPPED || progress == RS_PROGRESS_NOTHING) &&

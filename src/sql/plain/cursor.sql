@@ -7,8 +7,8 @@
  * has as many deliveries as rows were due when it began, or ends when a claim finds nothing.  Its end moves the
  * horizon, and claims skip the rows that wait until a later time.  Any change of the subscription ends all waits.
  *
- * Each delivery copies the list of returns, so its size is limited.  If it is full, the row becomes the floor, and the
- * list begins again.  Claims then skip all rows up to the floor, even new ones.  The floor waits like a single row.
+ * Each delivery copies the list of returns, so its size is limited.  If it is full, the row becomes the lower bound, and the
+ * list begins again.  Claims then skip all rows up to the lower bound, even new ones.  The lower bound waits like a single row.
  *
  * Retries with a delay can starve only less urgent rows.  If they keep failing, each failure yields one claim.
  *
@@ -75,13 +75,13 @@ DECLARE
 	steps bigint;
 	until pg_catalog.timestamptz := clock_timestamp();
 BEGIN
-	IF is_full AND (cursor.floor).id IS NULL THEN
-		cursor.floor_returns := coalesce(cursor.floor_returns, 0) + 1;
+	IF is_full AND (cursor.lower_bound).id IS NULL THEN
+		cursor.lower_bound_returns := coalesce(cursor.lower_bound_returns, 0) + 1;
 		-- Partition keys may have run out of turn so far.  Begin at the first, so that each of them gets its turn.
 		cursor.series := CASE WHEN (ruststream_internal.queue_of(s.queue)).fifo THEN cursor.series END;
 	END IF;
-	IF is_full OR (cursor.floor).id IS NOT NULL THEN
-		count := greatest(count, cursor.floor_returns);
+	IF is_full OR (cursor.lower_bound).id IS NOT NULL THEN
+		count := greatest(count, cursor.lower_bound_returns);
 	END IF;
 	steps := count - ((d.error).code IS NULL)::integer;
 	IF is_drain AND count >= 5 THEN
@@ -93,7 +93,7 @@ BEGIN
 		PERFORM ruststream_internal.note_failing(s, until);
 	END IF;
 	IF is_full THEN
-		cursor.floor := ROW(d.id, d.priority, d.due, until);
+		cursor.lower_bound := ROW(d.id, d.priority, d.due, until);
 		cursor.returns := NULL;
 		cursor.bypass := NULL;
 	END IF;
@@ -137,8 +137,8 @@ BEGIN
 		END IF;
 		cursor.recent := (array_remove(cursor.recent, d.series) || d.series)
 			[CASE WHEN cardinality(cursor.recent) >= 20 THEN 2 ELSE 1 END:];
-		-- A floor leaves each series only one turn per round, so rounds must not slow down while a series succeeds.
-		cursor.floor_returns := CASE WHEN d.outcome <> 'ack' THEN cursor.floor_returns END;
+		-- A lower bound leaves each series only one turn per round, so rounds must not slow down while a series succeeds.
+		cursor.lower_bound_returns := CASE WHEN d.outcome <> 'ack' THEN cursor.lower_bound_returns END;
 	END IF;
 	cursor.streak := CASE WHEN d.outcome IN ('ack', 'retry') AND d.series IS NULL
 		THEN coalesce(cursor.streak, 0) + 1 END;
@@ -187,8 +187,8 @@ BEGIN
 	IF cardinality(missed) > 100 THEN
 		cursor.returns := cursor.returns - missed[101:];
 	END IF;
-	cursor.floor := CASE WHEN (cursor.floor).until > at THEN cursor.floor END;
-	cursor.until := least(cursor.until, (cursor.floor).until);
+	cursor.lower_bound := CASE WHEN (cursor.lower_bound).until > at THEN cursor.lower_bound END;
+	cursor.until := least(cursor.until, (cursor.lower_bound).until);
 	cursor.horizon := at;
 	cursor.round := NULL;
 	cursor.last_row := NULL;
@@ -302,12 +302,12 @@ BEGIN
 		began := clock_timestamp();
 		avoided := busy || CASE WHEN (cursor.bypass).id IS NOT NULL THEN cursor.bypassed_keys END;
 		horizon := CASE WHEN queue.fifo THEN now ELSE coalesce(cursor.horizon, '-infinity') END;
-		-- Visiting all series again would reach the rows that the floor hides.
+		-- Visiting all series again would reach the rows that the lower bound hides.
 		EXECUTE format('SELECT array_agg(d)
 				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) AS d', s.id)
 			INTO state.deliveries
 			USING max_rows, held_ids, cursor.returns, horizon, coalesce(s.set_aside, '{}'),
-				coalesce(cursor.last_row, cursor.bypass, cursor.floor), cursor.series, running, (cursor.floor).id IS NULL,
+				coalesce(cursor.last_row, cursor.bypass, cursor.lower_bound), cursor.series, running, (cursor.lower_bound).id IS NULL,
 				cursor.recent IS NOT NULL, avoided, state.path, cursor.cutoffs;
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
 			cursor.series := (state.deliveries[1]).series;
@@ -337,7 +337,7 @@ BEGIN
 		ELSE
 			cursor.failed_retries := NULL;
 			cursor.streak := NULL;
-			cursor.floor_returns := CASE WHEN (cursor.floor).id IS NOT NULL THEN cursor.floor_returns END;
+			cursor.lower_bound_returns := CASE WHEN (cursor.lower_bound).id IS NOT NULL THEN cursor.lower_bound_returns END;
 			IF cursor.until IS NOT NULL THEN
 				PERFORM ruststream_internal.note_worker(s);
 			END IF;

@@ -40,10 +40,10 @@ CREATE TYPE ruststream_internal.position AS (
 -- Where a session's next claim begins, and which rows it skips.  cursor.sql explains the fields.
 CREATE TYPE ruststream_internal.cursor AS (
 	returns jsonb, -- by id: [count, end of the wait], or [count, null, due time] for a row that claims do not skip
-	floor ruststream_internal.position,
-	floor_returns bigint, -- the consecutive rounds that have needed a floor
+	lower_bound ruststream_internal.position,
+	lower_bound_returns bigint, -- the consecutive rounds that have needed a lower bound
 	horizon timestamptz,
-	until timestamptz, -- the first time of a return or the floor that is after the horizon
+	until timestamptz, -- the first time of a return or the lower bound that is after the horizon
 	version text, -- of the subscription's row, at the first return
 	has_news boolean, -- the fields above have changed since the cursor was stored
 	round bigint,

@@ -118,7 +118,7 @@ BEGIN
 		PERFORM ruststream_internal.remember(id, 'returns', CASE
 			WHEN cursor.returns IS NOT NULL OR cursor.until IS NOT NULL
 			THEN (SELECT ruststream_internal.utc_json(r)::text FROM (
-				SELECT cursor.returns, cursor.floor, cursor.horizon, cursor.floor_returns, cursor.until, cursor.version
+				SELECT cursor.returns, cursor.lower_bound, cursor.horizon, cursor.lower_bound_returns, cursor.until, cursor.version
 			) AS r) END);
 	END IF;
 	-- The next CALL needs the turn of the series only if rows are left.
@@ -236,7 +236,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN nullif(least((cursor.floor).until, (
+	RETURN nullif(least((cursor.lower_bound).until, (
 		SELECT min((e.value ->> 1)::timestamptz) FROM jsonb_each(cursor.returns) AS e
 		WHERE (e.value ->> 1)::timestamptz > coalesce(cursor.horizon, '-infinity'))), 'infinity');
 END $$;
@@ -251,10 +251,10 @@ DECLARE
 	listed bigint := (
 		SELECT count(*) FROM jsonb_each(cursor.returns) AS e WHERE (e.value ->> 1)::timestamptz > clock_timestamp());
 BEGIN
-	IF listed > 0 OR (cursor.floor).id IS NOT NULL THEN
+	IF listed > 0 OR (cursor.lower_bound).id IS NOT NULL THEN
 		RAISE NOTICE USING ERRCODE = '01R01',
 			MESSAGE = format('subscription "%s": rows left in their backoff: %s%s', subscription, listed,
-				CASE WHEN (cursor.floor).id IS NOT NULL THEN ' or more' END),
+				CASE WHEN (cursor.lower_bound).id IS NOT NULL THEN ' or more' END),
 			HINT = 'Call ruststream.drain again to try them now.';
 	END IF;
 END $$;

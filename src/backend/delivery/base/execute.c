@@ -95,7 +95,7 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 	switch (parameter)
 	{
 		case RS_PARAM_ID:
-		case RS_PARAM_FLOOR:
+		case RS_PARAM_LOWER_BOUND:
 			return queue->type[RS_ROLE_ID];
 		case RS_PARAM_SKIPPED:
 		case RS_PARAM_ASIDE:
@@ -125,14 +125,14 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 		case RS_PARAM_NOW:
 		case RS_PARAM_UNTIL:
 		case RS_PARAM_PARKED:
-		case RS_PARAM_FLOOR_DUE:
+		case RS_PARAM_LOWER_BOUND_DUE:
 		case RS_PARAM_TOKEN:
 		case RS_PARAM_ANNOUNCED:
 			return TIMESTAMPTZOID;
 		case RS_PARAM_ATTEMPT:
 		case RS_PARAM_LIMIT:
 		case RS_PARAM_PRIORITY:
-		case RS_PARAM_FLOOR_PRIORITY:
+		case RS_PARAM_LOWER_BOUND_PRIORITY:
 			return INT8OID;
 		case RS_PARAM_COUNT:
 			break;

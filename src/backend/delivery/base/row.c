@@ -96,18 +96,18 @@ rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 {
 	const RsSubscription *subscription = engine->subscription;
 	const RsSkipList *skipped = &engine->skipped;
-	const RsSkipped *highest = skipped->yield.floor != NULL ? skipped->yield.floor : skipped->floor;
+	const RsSkipped *highest = skipped->yield.lower_bound != NULL ? skipped->yield.lower_bound : skipped->lower_bound;
 
 	set_common_values(subscription, values);
 	rs_value_set(values, RS_PARAM_LIMIT, Int64GetDatum(limit));
 	rs_value_set(values, RS_PARAM_SKIPPED, skipped_ids(engine));
 	if (highest != NULL)
 	{
-		RsPosition floor = highest->position;
+		RsPosition lower_bound = highest->position;
 
-		rs_value_set(values, RS_PARAM_FLOOR, floor.id);
-		rs_value_set(values, RS_PARAM_FLOOR_PRIORITY, Int64GetDatum(floor.priority));
-		rs_value_set(values, RS_PARAM_FLOOR_DUE, TimestampTzGetDatum(floor.due));
+		rs_value_set(values, RS_PARAM_LOWER_BOUND, lower_bound.id);
+		rs_value_set(values, RS_PARAM_LOWER_BOUND_PRIORITY, Int64GetDatum(lower_bound.priority));
+		rs_value_set(values, RS_PARAM_LOWER_BOUND_DUE, TimestampTzGetDatum(lower_bound.due));
 	}
 	/*
 	 * A parked row shows all workers when its key has failed, and so whether retry_delay is over.

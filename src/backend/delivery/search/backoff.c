@@ -10,7 +10,7 @@
  * holds for all workers, outlasts them, and hides no other row.
  *
  * Rows that do not fit into shared memory have one count together.  Their own worker skips them,
- * so a new row below its floor may have to wait, too.
+ * so a new row below its lower bound may have to wait, too.
  *
  * A drain keeps its counts to itself, because its caller wants each due row to be tried now.  So
  * do the sessions of a server without shared memory.

@@ -78,9 +78,9 @@ extern bool rs_end_round(RsEngine *engine, TimestampTz time);
 /* Call this for a row that was delayed.  The next claim may take less urgent rows first. */
 extern void rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery);
 
-/* A floor that was handed over ends after this many claims without a failure, or by this call. */
+/* A lower bound that was handed over ends after this many claims without a failure, or by this call. */
 #define RS_HANDOVER_CLAIMS 100
-extern void rs_end_handed_floor(RsEngine *engine);
+extern void rs_end_handed_lower_bound(RsEngine *engine);
 
 /* ---------------------------------------------------------------- passed.c */
 

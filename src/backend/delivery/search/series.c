@@ -312,8 +312,8 @@ try_series(Search *search, NullableDatum series)
 	rs_claim_values(engine, series.isnull ? search->limit - search->found : 1, &values);
 	if (!series.isnull)
 		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), series.value);
-	/* With "fair", only rows without a key are tried in claim order, which a floor relies on. */
-	values.isnull[RS_PARAM_FLOOR] |= subscription->fair && !series.isnull;
+	/* With "fair", only rows without a key are tried in claim order, which a lower bound relies on. */
+	values.isnull[RS_PARAM_LOWER_BOUND] |= subscription->fair && !series.isnull;
 	if (!series.isnull && !may_overlap(engine) && !revoke_leases(engine, &values))
 	{
 		rs_guard_release(&guard, false);
@@ -398,11 +398,11 @@ walk_on(Search *search, bool may_scan, int *added)
 	bool is_behind = list->has_cursor && !list->cursor.isnull;
 	int found;
 
-	/* The series below a floor that was handed over are next, so it ends. */
+	/* The series below a lower bound that was handed over are next, so it ends. */
 	if (list->is_continued && !list->has_cursor)
 	{
 		list->is_continued = false;
-		rs_end_handed_floor(engine);
+		rs_end_handed_lower_bound(engine);
 	}
 	*added = 0;
 	rs_claim_values(engine, PORTION, &values);

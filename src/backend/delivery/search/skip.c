@@ -10,10 +10,10 @@
  * the row that was last in claim order.
  *
  * The list of skipped rows is limited.  If it is full, the row that comes first in claim order
- * leaves it and becomes the floor, and claims skip all rows up to the floor.  Earlier claims have
- * tried these rows.  A row that appears below the floor later waits for the next round.
+ * leaves it and becomes the lower bound, and claims skip all rows up to the lower bound.  Earlier claims have
+ * tried these rows.  A row that appears below the lower bound later waits for the next round.
  *
- * The walk of series.c does not follow the claim order, so its rows cannot become the floor.  They
+ * The walk of series.c does not follow the claim order, so its rows cannot become the lower bound.  They
  * need no rounds either, because the walk gives each series a turn.  If such a row must leave a
  * full list early, the walk does not begin again before the row's delay has passed.
  *
@@ -112,8 +112,8 @@ rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery)
 		(!yield->was_used && rs_steady_now() < yield->rests_until))
 		return;
 	position.due = DT_NOEND;
-	rs_skipped_free(engine, &yield->floor);
-	yield->floor = rs_skipped_create(engine, position, rs_steady_now());
+	rs_skipped_free(engine, &yield->lower_bound);
+	yield->lower_bound = rs_skipped_create(engine, position, rs_steady_now());
 }
 
 /* Call this after a claim's search.  Return true if the claim was yielded. */
@@ -122,14 +122,14 @@ end_yield(RsEngine *engine)
 {
 	RsYield *yield = &engine->skipped.yield;
 
-	yield->was_used = yield->floor != NULL;
+	yield->was_used = yield->lower_bound != NULL;
 	if (yield->was_used)
 	{
 		TimestampTz now = rs_steady_now();
 
 		yield->rests_until =
-			Max(yield->rests_until, now) + (now - yield->floor->until) * YIELD_REST;
-		rs_skipped_free(engine, &yield->floor);
+			Max(yield->rests_until, now) + (now - yield->lower_bound->until) * YIELD_REST;
+		rs_skipped_free(engine, &yield->lower_bound);
 	}
 	return yield->was_used;
 }
@@ -145,8 +145,8 @@ rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until)
 	row->waits_for_round = !delivery->row.is_of_walk && !engine->subscription->queue.table.fifo;
 	engine->skipped.rows = lappend(engine->skipped.rows, row);
 	MemoryContextSwitchTo(save);
-	if (engine->skipped.floor_claims > 0)
-		engine->skipped.floor_claims = RS_HANDOVER_CLAIMS;
+	if (engine->skipped.lower_bound_claims > 0)
+		engine->skipped.lower_bound_claims = RS_HANDOVER_CLAIMS;
 	if (row->waits_for_round && !delivery->row.was_delayed &&
 		list_length(engine->skipped.rows) > LONG_LIST)
 		rs_set_cursor(engine, delivery);
@@ -183,9 +183,9 @@ rs_end_round(RsEngine *engine, TimestampTz time)
 	if (end_yield(engine) && time != DT_NOEND)
 		return true;
 	has_released = release(engine, time, true);
-	if (skipped->floor != NULL && skipped->floor->until <= time)
+	if (skipped->lower_bound != NULL && skipped->lower_bound->until <= time)
 	{
-		rs_skipped_free(engine, &skipped->floor);
+		rs_skipped_free(engine, &skipped->lower_bound);
 		has_released = true;
 	}
 	rs_skipped_free(engine, &skipped->last);
@@ -205,8 +205,8 @@ rs_skipped_until(RsEngine *engine)
 	if (skipped->all_until > now)
 		return skipped->all_until;
 	(void) release(engine, now, false);
-	if (skipped->floor != NULL)
-		first = Min(first, skipped->floor->until);
+	if (skipped->lower_bound != NULL)
+		first = Min(first, skipped->lower_bound->until);
 	foreach (cell, skipped->rows)
 		first = Min(first, ((RsSkipped *) lfirst(cell))->until);
 	return first == DT_NOEND ? 0 : first;
@@ -249,16 +249,16 @@ shorten(RsEngine *engine)
 		skipped->walk_until = first->until;
 	else
 	{
-		RsSkipped *old = skipped->floor;
+		RsSkipped *old = skipped->lower_bound;
 		TimestampTz until = old != NULL ? Max(old->until, first->until) : first->until;
 
 		if (old == NULL || compare(engine, first, old) > 0)
 		{
-			skipped->floor = first;
+			skipped->lower_bound = first;
 			first = old;
 		}
-		skipped->floor->until = until;
-		skipped->floor_claims = 0;
+		skipped->lower_bound->until = until;
+		skipped->lower_bound_claims = 0;
 	}
 	rs_skipped_free(engine, &first);
 }
@@ -293,13 +293,13 @@ rs_skip_before_claim(RsEngine *engine)
 	TimestampTz now;
 
 	rs_backoff_begin_claim(engine);
-	if (engine->skipped.yield.floor != NULL)
-		engine->skipped.yield.floor->until = rs_steady_now();
+	if (engine->skipped.yield.lower_bound != NULL)
+		engine->skipped.yield.lower_bound->until = rs_steady_now();
 	/* A yielded claim has left due rows in front of its cursor. */
 	if (engine->skipped.yield.was_used)
 		engine->cursor.is_set = false;
-	if (engine->skipped.floor_claims > 0 && --engine->skipped.floor_claims == 0)
-		rs_skipped_free(engine, &engine->skipped.floor);
+	if (engine->skipped.lower_bound_claims > 0 && --engine->skipped.lower_bound_claims == 0)
+		rs_skipped_free(engine, &engine->skipped.lower_bound);
 	/* This needs the catalog, which rs_skip_row cannot read after a commit. */
 	while (list_length(engine->skipped.rows) > MAX_LISTED)
 		shorten(engine);
@@ -321,9 +321,9 @@ rs_skip_after_claim(const RsClaim *claim)
 }
 
 void
-rs_end_handed_floor(RsEngine *engine)
+rs_end_handed_lower_bound(RsEngine *engine)
 {
-	if (engine->skipped.floor_claims > 0)
-		rs_skipped_free(engine, &engine->skipped.floor);
-	engine->skipped.floor_claims = 0;
+	if (engine->skipped.lower_bound_claims > 0)
+		rs_skipped_free(engine, &engine->skipped.lower_bound);
+	engine->skipped.lower_bound_claims = 0;
 }
