@@ -258,7 +258,7 @@ find_unclaimed(RsClaim *claim)
 	return count;
 }
 
-/* Return false if a glance at each partition shows that a claim, which costs more, would fail. */
+/* Return false if an index probe of each partition shows that a claim, which costs more, would fail. */
 static bool
 may_have_rows(RsClaim *claim)
 {

@@ -5,7 +5,7 @@
  *
  * A claim reads one leaf, with that leaf's plans and skipped rows.  A wake-up does not name the
  * leaf, so a search goes through them in a circle, and nothing is due only if it has seen them all.
- * Most leaves have no due row most of the time, which a glance shows (glance.c).
+ * Most leaves have no due row most of the time, which an index probe shows (index_probe.c).
  *
  * A leaf keeps its turn while it has due rows, for a time that is proportional to that of the
  * search.  So one busy leaf among many empty ones is delivered nearly as fast as an ordinary queue.
@@ -183,7 +183,7 @@ may_have_rows(RsEngine *engine, RsLeafState *state, RsOutlook *outlook)
 	if (relation != NULL)
 	{
 		result =
-			rs_glance(engine->subscription, state->queue, relation, state->claim_index, outlook);
+			rs_probe_index(engine->subscription, state->queue, relation, state->claim_index, outlook);
 		table_close(relation, NoLock);
 	}
 	CurrentResourceOwner = outer;

@@ -140,13 +140,13 @@ extern bool rs_leaves_lock_again(RsEngine *engine);
 /* Before a claim's commit, raise 40001 if the lock on its shard no longer prevents a move. */
 extern void rs_leaves_check_place(RsEngine *engine);
 
-/* ---------------------------------------------------------------- glance.c */
+/* ----------------------------------------------------------- index_probe.c */
 
 /*
  * Return true if a claim may find a row in a leaf.  Otherwise note when its next row is due.  The
  * caller has opened the table, and locked its indexes.
  */
-extern bool rs_glance(const RsSubscription *subscription, const RsQueue *leaf, Relation table,
+extern bool rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation table,
 					  Oid claim_index, RsOutlook *outlook);
 
 /* ------------------------------------------------------------ dead_pages.c */

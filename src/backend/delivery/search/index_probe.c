@@ -1,9 +1,9 @@
 /*-------------------------------------------------------------------------
  *
- * glance.c
+ * index_probe.c
  *	  Tell from its claim index whether a leaf may have a due row, without a statement.
  *
- * A claim that finds nothing costs 50 times as much, and its plans need half a megabyte.  A glance
+ * A claim that finds nothing costs 50 times as much, and its plans need half a megabyte.  An index probe
  * reads the first row of each priority in the subscription's group.  It ignores locks, leases,
  * series and policies, so it can be wrong only by asking for a needless claim.
  *
@@ -22,7 +22,7 @@
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
 
-typedef struct Glance
+typedef struct IndexProbe
 {
 	const RsQueue *queue;
 	Relation table;
@@ -30,23 +30,23 @@ typedef struct Glance
 	const char *group;      /* NULL: the table has no groups */
 	bool has_priority;      /* a row was read, so search only less urgent ones */
 	NullableDatum priority; /* of that row */
-} Glance;
+} IndexProbe;
 
 /* Compare a role's column, which is the index's column with this number, to a value. */
 static ScanKeyData
-make_key(const Glance *glance, rs_role role, int number, StrategyNumber strategy,
+make_key(const IndexProbe *probe, rs_role role, int number, StrategyNumber strategy,
 		 NullableDatum value)
 {
-	Relation index = glance->index;
+	Relation index = probe->index;
 	Oid type = index->rd_opcintype[number];
 	ScanKeyData key;
 
 	if (value.isnull)
-		ScanKeyEntryInitialize(&key, SK_ISNULL | SK_SEARCHNOTNULL, glance->queue->attnum[role],
+		ScanKeyEntryInitialize(&key, SK_ISNULL | SK_SEARCHNOTNULL, probe->queue->attnum[role],
 							   InvalidStrategy, InvalidOid, InvalidOid, InvalidOid, (Datum) 0);
 	else
 		ScanKeyEntryInitialize(
-			&key, 0, glance->queue->attnum[role], strategy, InvalidOid,
+			&key, 0, probe->queue->attnum[role], strategy, InvalidOid,
 			index->rd_indcollation[number],
 			get_opcode(get_opfamily_member(index->rd_opfamily[number], type, type, strategy)),
 			value.value);
@@ -55,13 +55,13 @@ make_key(const Glance *glance, rs_role role, int number, StrategyNumber strategy
 
 /* Read a column of an integer or time type, or NULL if no column has the role. */
 static NullableDatum
-read_role(const Glance *glance, HeapTuple row, rs_role role)
+read_role(const IndexProbe *probe, HeapTuple row, rs_role role)
 {
 	NullableDatum result = {.isnull = true};
 
-	if (glance->queue->attnum[role] != InvalidAttrNumber)
-		result.value = heap_getattr(row, glance->queue->attnum[role],
-									RelationGetDescr(glance->table), &result.isnull);
+	if (probe->queue->attnum[role] != InvalidAttrNumber)
+		result.value = heap_getattr(row, probe->queue->attnum[role],
+									RelationGetDescr(probe->table), &result.isnull);
 	return result;
 }
 
@@ -70,43 +70,43 @@ read_role(const Glance *glance, HeapTuple row, rs_role role)
  * end.
  */
 static bool
-next_priority(Glance *glance, TimestampTz *due)
+next_priority(IndexProbe *probe, TimestampTz *due)
 {
 	ScanKeyData keys[2];
 	int count = 0;
 	SysScanDesc scan;
 	HeapTuple row;
 
-	if (glance->has_priority && glance->queue->attnum[RS_ROLE_PRIORITY] == InvalidAttrNumber)
+	if (probe->has_priority && probe->queue->attnum[RS_ROLE_PRIORITY] == InvalidAttrNumber)
 		return false;
-	if (glance->group != NULL)
-		keys[count++] = make_key(glance, RS_ROLE_GROUP, 0, BTEqualStrategyNumber,
-								 (NullableDatum){.value = CStringGetTextDatum(glance->group)});
-	if (glance->has_priority)
-		keys[count++] = make_key(glance, RS_ROLE_PRIORITY, glance->group != NULL,
-								 BTGreaterStrategyNumber, glance->priority);
+	if (probe->group != NULL)
+		keys[count++] = make_key(probe, RS_ROLE_GROUP, 0, BTEqualStrategyNumber,
+								 (NullableDatum){.value = CStringGetTextDatum(probe->group)});
+	if (probe->has_priority)
+		keys[count++] = make_key(probe, RS_ROLE_PRIORITY, probe->group != NULL,
+								 BTGreaterStrategyNumber, probe->priority);
 	/* This snapshot neither takes predicate locks nor fixes the transaction's snapshot. */
-	scan = systable_beginscan_ordered(glance->table, glance->index, SnapshotSelf, count, keys);
+	scan = systable_beginscan_ordered(probe->table, probe->index, SnapshotSelf, count, keys);
 	row = systable_getnext_ordered(scan, ForwardScanDirection);
 	if (HeapTupleIsValid(row))
 	{
-		NullableDatum retry_after = read_role(glance, row, RS_ROLE_RETRY_AFTER);
+		NullableDatum retry_after = read_role(probe, row, RS_ROLE_RETRY_AFTER);
 
 		*due = retry_after.isnull ? DT_NOBEGIN : DatumGetTimestampTz(retry_after.value);
-		glance->priority = read_role(glance, row, RS_ROLE_PRIORITY);
-		glance->has_priority = true;
+		probe->priority = read_role(probe, row, RS_ROLE_PRIORITY);
+		probe->has_priority = true;
 	}
 	systable_endscan_ordered(scan);
 	return HeapTupleIsValid(row);
 }
 
 static bool
-has_due_row(Glance *glance, bool every_group, RsOutlook *outlook)
+has_due_row(IndexProbe *probe, bool every_group, RsOutlook *outlook)
 {
 	TimestampTz now = GetCurrentTimestamp();
 	TimestampTz due = DT_NOEND;
 
-	while (next_priority(glance, &due))
+	while (next_priority(probe, &due))
 	{
 		if (due <= now || every_group)
 			return true;
@@ -117,29 +117,29 @@ has_due_row(Glance *glance, bool every_group, RsOutlook *outlook)
 }
 
 bool
-rs_glance(const RsSubscription *subscription, const RsQueue *leaf, Relation table, Oid claim_index,
+rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation table, Oid claim_index,
 		  RsOutlook *outlook)
 {
 	/* dead_pages.c helps only our own statements. */
 	static const RsOwnStatement own = {.text = ""};
 	const RsOwnStatement *outer = rs_own_statement;
-	Glance glance = {.queue = leaf, .table = table, .group = subscription->group_name};
+	IndexProbe probe = {.queue = leaf, .table = table, .group = subscription->group_name};
 	volatile bool found = true;
 
 	if (!list_member_oid(RelationGetIndexList(table), claim_index))
 		return true;
-	glance.index = index_open(claim_index, NoLock);
+	probe.index = index_open(claim_index, NoLock);
 	rs_skip_dead_pages(leaf->relid);
 	rs_own_statement = &own;
 	PG_TRY();
 	{
-		found = has_due_row(&glance, subscription->every_group, outlook);
+		found = has_due_row(&probe, subscription->every_group, outlook);
 	}
 	PG_FINALLY();
 	{
 		rs_own_statement = outer;
 	}
 	PG_END_TRY();
-	index_close(glance.index, NoLock);
+	index_close(probe.index, NoLock);
 	return found;
 }
