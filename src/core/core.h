@@ -391,10 +391,10 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* Row lock and lease forms: return id, attempt, headers, the row, priority, retry_after. */   \
 	X(RS_OP_CLAIM_ROW, "claim_row")                                                                \
 	X(RS_OP_CLAIM_PAYLOAD, "claim_payload") /* the same, with the payload instead of the row */    \
-	/* The same claims, starting after a cursor whose priority is NULL. */                           \
+	/* The same claims, starting after a cursor whose priority is NULL. */                         \
 	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind")                                                  \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
-	/* The same claims, starting after a cursor whose priority is not NULL. */                       \
+	/* The same claims, starting after a cursor whose priority is not NULL. */                     \
 	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority")                                \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
 	/* Claim the head of a series: the row that must be delivered next. */                         \
@@ -504,9 +504,9 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_TOKEN, "token")           /* the lease token that is held, timestamptz */           \
 	X(RS_PARAM_DEAD_GROUP, "dead_group") /* the group dead letters go to, text */                  \
 	X(RS_PARAM_SKIPPED, "skipped") /* rows that this worker skips, an array of the id's type */    \
-	X(RS_PARAM_LOWER_BOUND, "lower_bound")     /* this worker skips all rows up to this id in claim order */   \
-	X(RS_PARAM_LOWER_BOUND_PRIORITY, "lower_bound_priority") /* .. its priority, bigint */                     \
-	X(RS_PARAM_LOWER_BOUND_DUE, "lower_bound_due")           /* .. its retry_after, timestamptz */             \
+	X(RS_PARAM_LOWER_BOUND, "lower_bound") /* skip all rows up to this id in claim order */        \
+	X(RS_PARAM_LOWER_BOUND_PRIORITY, "lower_bound_priority") /* .. its priority, bigint */         \
+	X(RS_PARAM_LOWER_BOUND_DUE, "lower_bound_due")           /* .. its retry_after, timestamptz */ \
 	X(RS_PARAM_PARKED, "parked")       /* the due time for the older rows of a failed run */       \
 	X(RS_PARAM_ASIDE, "aside")         /* the ids of rows that were set aside, or NULL */          \
 	X(RS_PARAM_ATTEMPT, "attempt")     /* the current attempt of the row, bigint */                \

@@ -77,11 +77,12 @@
 #define COUNT_ATTEMPT "{attempt} = " NEXT_ATTEMPT(ATTEMPT)
 
 /* The rows that this worker skips for now, because they came back.  See skip.c and backoff.c. */
-#define ABOVE_LOWER_BOUND                                                                                \
-	"[!fifo:" WHERE " (:lower_bound IS NULL OR ROW("                                                     \
+#define ABOVE_LOWER_BOUND                                                                          \
+	"[!fifo:" WHERE " (:lower_bound IS NULL OR ROW("                                               \
 	"[priority:COALESCE(ruststream_row.{priority}::pg_catalog.int8, '-9223372036854775808'), ]"    \
 	"[retry_after:COALESCE(ruststream_row.{retry_after}, '-infinity'), ]ruststream_row.{id})"      \
-	" OPERATOR(pg_catalog.>) ROW([priority::lower_bound_priority, ][retry_after::lower_bound_due, ]:lower_bound))]"
+	" OPERATOR(pg_catalog.>) ROW([priority::lower_bound_priority, ]"                               \
+	"[retry_after::lower_bound_due, ]:lower_bound))]"
 #define NOT_LISTED                                                                                 \
 	WHERE " ruststream_row.{id} OPERATOR(pg_catalog.<>) ALL (:skipped)"                            \
 		  " AND NOT ruststream_internal.is_waiting(ruststream_row.{id})"

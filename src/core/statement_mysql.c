@@ -45,18 +45,18 @@
 	" OR ruststream_row.{locked_until} <= :now)]"
 
 /*
- * Exclude the rows up to the lower bound in claim order, and the other rows of their partition keys.  If
- * the lower bound's row is gone, exclude nothing.  See client/delivery/skip.c.
+ * Exclude the rows up to the lower bound in claim order, and the other rows of their partition
+ * keys.  If the lower bound's row is gone, exclude nothing.  See client/delivery/skip.c.
  */
 #define POSITION(row)                                                                              \
 	"[priority:IFNULL(" row ".{priority}, -9223372036854775808), ][retry_after:IFNULL(" row        \
 	".{retry_after}, '1000-01-01'), ]" row ".{id}"
-#define BELOW_LOWER_BOUND(row)                                                                           \
+#define BELOW_LOWER_BOUND(row)                                                                     \
 	"(" POSITION(row) ") <= (SELECT " POSITION(                                                    \
 		"ruststream_bound") " FROM {table} AS ruststream_bound WHERE ruststream_bound.{id} = "     \
 							":lower_bound)"
-#define ABOVE_LOWER_BOUND                                                                                \
-	WHERE " (:lower_bound IS NULL OR ((" BELOW_LOWER_BOUND(                                                    \
+#define ABOVE_LOWER_BOUND                                                                          \
+	WHERE " (:lower_bound IS NULL OR ((" BELOW_LOWER_BOUND(                                        \
 		"ruststream_row") ") IS NOT TRUE"                                                          \
 						  "[partition_key: AND (ruststream_row.{partition_key} IN (SELECT "        \
 						  "ruststream_below.{partition_key}"                                       \
@@ -74,7 +74,7 @@
  */
 #define SKIPPED " IN (/*skipped*/:skipped)"
 #define NOT_SKIPPED                                                                                \
-	ABOVE_LOWER_BOUND WHERE                                                                              \
+	ABOVE_LOWER_BOUND WHERE                                                                        \
 		" (ruststream_row.{id}" SKIPPED ") IS NOT TRUE"                                            \
 		"[partition_key: AND (ruststream_row.{partition_key} IN ("                                 \
 		"SELECT ruststream_skipped.{partition_key} FROM {table} AS ruststream_skipped WHERE"       \

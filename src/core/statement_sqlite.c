@@ -100,18 +100,18 @@
 	"[partition_key:" WHERE " NOT ruststream_partition_is_held(ruststream_row.{partition_key})]]"
 
 /*
- * Exclude the rows up to the lower bound in claim order, and the other rows of their partition keys.  If
- * the lower bound's row is gone, exclude nothing.  See client/delivery/skip.c.
+ * Exclude the rows up to the lower bound in claim order, and the other rows of their partition
+ * keys.  If the lower bound's row is gone, exclude nothing.  See client/delivery/skip.c.
  */
 #define POSITION(row)                                                                              \
 	"[priority:IFNULL(" row ".{priority}, -9e999), ][retry_after:IFNULL(" row                      \
 	".{retry_after}, ''), ]" row ".{id}"
-#define BELOW_LOWER_BOUND(row)                                                                           \
+#define BELOW_LOWER_BOUND(row)                                                                     \
 	"(" POSITION(row) ") <= (SELECT " POSITION(                                                    \
 		"ruststream_bound") " FROM {table} AS ruststream_bound WHERE ruststream_bound.{id} = "     \
 							":lower_bound)"
-#define ABOVE_LOWER_BOUND                                                                                \
-	WHERE " (:lower_bound IS NULL OR ((" BELOW_LOWER_BOUND(                                                    \
+#define ABOVE_LOWER_BOUND                                                                          \
+	WHERE " (:lower_bound IS NULL OR ((" BELOW_LOWER_BOUND(                                        \
 		"ruststream_row") ") IS NOT TRUE"                                                          \
 						  "[partition_key: AND (ruststream_row.{partition_key} IN (SELECT "        \
 						  "ruststream_below.{partition_key}"                                       \
@@ -127,7 +127,7 @@
  * not excluded.
  */
 #define NOT_SKIPPED                                                                                \
-	ABOVE_LOWER_BOUND WHERE                                                                              \
+	ABOVE_LOWER_BOUND WHERE                                                                        \
 		" NOT ruststream_is_skipped(ruststream_row.{id})"                                          \
 		"[partition_key: AND (ruststream_row.{partition_key} IS NULL"                              \
 		" OR ruststream_row.{partition_key} NOT IN ("                                              \

@@ -114,7 +114,9 @@ place_of(MYSQL_STMT *prepared, const char *name)
 	return 0;
 }
 
-/* Return true if the statement can use a lower bound, and the server can show what it really reads. */
+/*
+ * Return true if the statement can use a lower bound, and the server can show what it really reads.
+ */
 static bool
 can_analyze(const char *text)
 {
@@ -155,7 +157,10 @@ read_plan(MYSQL_STMT *prepared, const char *text)
 		if (strstr(values[extra], "Impossible WHERE") != NULL ||
 			strstr(values[extra], "no matching row in const table") != NULL)
 			reads_something = false;
-		/* The plan has a scan for the keys below a lower bound.  Without a lower bound, it must not run. */
+		/*
+		 * The plan has a scan for the keys below a lower bound.  Without a lower bound, it must not
+		 * run.
+		 */
 		if (strcmp(values[table], "ruststream_below") == 0 &&
 			(!can_analyze(text) || nulls[place_of(prepared, "r_rows")]))
 			continue;

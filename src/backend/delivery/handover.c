@@ -5,8 +5,8 @@
  *
  * A worker that exits hands over its position, or workers that take turns would all fail on the
  * same rows.  Its last failed row becomes the lower bound (skip.c) of the next worker, which also
- * continues the walk (series.c).  This lower bound can hide urgent new rows, so it ends soon after the
- * failures do.  Each leaf has its own lower bounds.
+ * continues the walk (series.c).  This lower bound can hide urgent new rows, so it ends soon after
+ * the failures do.  Each leaf has its own lower bounds.
  *
  *-------------------------------------------------------------------------
  */
@@ -25,9 +25,9 @@ typedef struct Handover
 	Oid leaf; /* InvalidOid: the whole queue */
 	int size;
 	int lower_bound_claims;
-	int failures;        /* see RsYield */
+	int failures;              /* see RsYield */
 	RsPosition lower_bound[2]; /* of the round and of a yield.  A NULL id in "values" means none */
-	Oid series_type;     /* InvalidOid: the walk begins with the first series */
+	Oid series_type;           /* InvalidOid: the walk begins with the first series */
 	char values[FLEXIBLE_ARRAY_MEMBER]; /* from datumSerialize: the two ids, and the series */
 } Handover;
 
@@ -44,7 +44,8 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 {
 	const RsIdType *id_type = &engine->id_type;
 	const RsSkipped *lower_bound[2] = {skipped->lower_bound, skipped->yield.lower_bound};
-	int lower_bound_claims = skipped->lower_bound_claims > 0 ? skipped->lower_bound_claims : RS_HANDOVER_CLAIMS;
+	int lower_bound_claims =
+		skipped->lower_bound_claims > 0 ? skipped->lower_bound_claims : RS_HANDOVER_CLAIMS;
 	RsIdType series_type = {.oid = InvalidOid};
 	NullableDatum series = rs_walk_position(engine, &series_type);
 	Size size = sizeof(Handover) + datumEstimateSpace(series.value, series.isnull,
@@ -66,8 +67,8 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 	{
 		if (lower_bound[i] != NULL)
 			position[i] = lower_bound[i]->position;
-		size +=
-			datumEstimateSpace(position[i].id, lower_bound[i] == NULL, id_type->byval, id_type->length);
+		size += datumEstimateSpace(position[i].id, lower_bound[i] == NULL, id_type->byval,
+								   id_type->length);
 	}
 	handover = append(buffer, MAXALIGN(size));
 	*handover = (Handover){.id_type = id_type->oid,
@@ -79,7 +80,8 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 						   .series_type = series_type.oid};
 	values = handover->values;
 	for (int i = 0; i < 2; i++)
-		datumSerialize(position[i].id, lower_bound[i] == NULL, id_type->byval, id_type->length, &values);
+		datumSerialize(position[i].id, lower_bound[i] == NULL, id_type->byval, id_type->length,
+					   &values);
 	datumSerialize(series.value, series.isnull, series_type.byval, series_type.length, &values);
 }
 

@@ -9,9 +9,10 @@
  * as were due.  The row also waits for the backoff, which grows each time that the row comes back.
  * Only its first retry waits for nothing but the round.  Other workers may take a skipped row.
  *
- * If the list is full, the row becomes the lower bound instead, and claims skip all rows up to the lower bound
- * in claim order.  Earlier claims have tried these rows.  They wait together, for a backoff that
- * grows with each such round.  A new row below the lower bound must wait too, so the list is long.
+ * If the list is full, the row becomes the lower bound instead, and claims skip all rows up to the
+ * lower bound in claim order.  Earlier claims have tried these rows.  They wait together, for a
+ * backoff that grows with each such round.  A new row below the lower bound must wait too, so the
+ * list is long.
  *
  * A failed row with a delay goes to the end of its priority.  If retries keep failing, each such
  * row is the lower bound of the next claim, and so yields that claim to the less urgent rows.

@@ -61,12 +61,12 @@ typedef struct rs_skip_list
 {
 	rs_returned_rows listed;   /* claims skip these */
 	rs_returned_rows released; /* claims take these, and only their counts matter */
-	rs_value lower_bound;            /* skip all rows up to this id in claim order as well; or NULL */
+	rs_value lower_bound;      /* skip all rows up to this id in claim order as well; or NULL */
 	int64_t lower_bound_until;
-	int64_t lower_bound_times;   /* the number of consecutive rounds that have needed a lower bound */
-	int64_t failing_until; /* until then, the worker reports that rows keep failing */
-	int64_t deliveries;    /* in this round (delivery/skip.c) */
-	int64_t round_length;  /* the number of deliveries that ends the round; 0: not counted yet */
+	int64_t lower_bound_times; /* the number of consecutive rounds that have needed a lower bound */
+	int64_t failing_until;     /* until then, the worker reports that rows keep failing */
+	int64_t deliveries;        /* in this round (delivery/skip.c) */
+	int64_t round_length; /* the number of deliveries that ends the round; 0: not counted yet */
 	int64_t counted_at;
 	int failed_retries;  /* since a claim last found nothing */
 	rs_value yield;      /* the lower bound of the current claim only; or NULL */

@@ -7,8 +7,9 @@
  * has as many deliveries as rows were due when it began, or ends when a claim finds nothing.  Its end moves the
  * horizon, and claims skip the rows that wait until a later time.  Any change of the subscription ends all waits.
  *
- * Each delivery copies the list of returns, so its size is limited.  If it is full, the row becomes the lower bound, and the
- * list begins again.  Claims then skip all rows up to the lower bound, even new ones.  The lower bound waits like a single row.
+ * Each delivery copies the list of returns, so its size is limited.  If it is full, the row becomes the lower bound,
+ * and the list begins again.  Claims then skip all rows up to the lower bound, even new ones.  The lower bound waits
+ * like a single row.
  *
  * Retries with a delay can starve only less urgent rows.  If they keep failing, each failure yields one claim.
  *
@@ -137,7 +138,7 @@ BEGIN
 		END IF;
 		cursor.recent := (array_remove(cursor.recent, d.series) || d.series)
 			[CASE WHEN cardinality(cursor.recent) >= 20 THEN 2 ELSE 1 END:];
-		-- A lower bound leaves each series only one turn per round, so rounds must not slow down while a series succeeds.
+		-- A lower bound leaves each series one turn per round, so rounds must not slow down while a series succeeds.
 		cursor.lower_bound_returns := CASE WHEN d.outcome <> 'ack' THEN cursor.lower_bound_returns END;
 	END IF;
 	cursor.streak := CASE WHEN d.outcome IN ('ack', 'retry') AND d.series IS NULL
@@ -307,7 +308,8 @@ BEGIN
 				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) AS d', s.id)
 			INTO state.deliveries
 			USING max_rows, held_ids, cursor.returns, horizon, coalesce(s.set_aside, '{}'),
-				coalesce(cursor.last_row, cursor.bypass, cursor.lower_bound), cursor.series, running, (cursor.lower_bound).id IS NULL,
+				coalesce(cursor.last_row, cursor.bypass, cursor.lower_bound), cursor.series, running,
+				(cursor.lower_bound).id IS NULL,
 				cursor.recent IS NOT NULL, avoided, state.path, cursor.cutoffs;
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
 			cursor.series := (state.deliveries[1]).series;
@@ -337,7 +339,8 @@ BEGIN
 		ELSE
 			cursor.failed_retries := NULL;
 			cursor.streak := NULL;
-			cursor.lower_bound_returns := CASE WHEN (cursor.lower_bound).id IS NOT NULL THEN cursor.lower_bound_returns END;
+			cursor.lower_bound_returns :=
+				CASE WHEN (cursor.lower_bound).id IS NOT NULL THEN cursor.lower_bound_returns END;
 			IF cursor.until IS NOT NULL THEN
 				PERFORM ruststream_internal.note_worker(s);
 			END IF;
@@ -346,7 +349,8 @@ BEGIN
 	END LOOP;
 	state.cursor := cursor;
 	state.cursor.last_row := NULL;
-	IF cardinality(avoided) > 0 AND queue.partition_key_column IS NULL AND held_ids = '{}' AND (cursor.last_row).id IS NULL
+	IF cardinality(avoided) > 0 AND queue.partition_key_column IS NULL AND held_ids = '{}'
+		AND (cursor.last_row).id IS NULL
 		AND clock_timestamp() - began > '5 ms'
 	THEN
 		state.cursor := ruststream_internal.bypass(state, s, avoided, began);

@@ -5,10 +5,10 @@
  * The position in that ring is a memo, so it holds for all sessions.  It moves with the commit of a claim.
  *
  * A round must end even if new keys keep arriving ahead of the position.  So it has two cutoffs, which
- * src/backend/delivery/search/cutoff.c explains.  A row after the first one is new.  When a new row gets a turn, the round
- * takes the second one.  Rows after that are late, and wait for the next round, unless an old row gets a turn first.
- * The array "cutoffs" has the time and the next transaction id of each, as far as they were taken.
- * Without "fair", a pass over the FIFO groups or partition keys ends in the same way.
+ * src/backend/delivery/search/cutoff.c explains.  A row after the first one is new.  When a new row gets a turn, the
+ * round takes the second one.  Rows after that are late, and wait for the next round, unless an old row gets a turn
+ * first.  The array "cutoffs" has the time and the next transaction id of each, as far as they were taken.  Without
+ * "fair", a pass over the FIFO groups or partition keys ends in the same way.
  */
 
 -- Return true if a row's xmin is between a full transaction id and the end of the snapshot.  xmin has only 32 bits.

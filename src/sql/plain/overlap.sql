@@ -1,5 +1,6 @@
 /*
- * workers_per_key above 1: the rows of a partition key overlap.  src/backend/delivery/search/series.c has the same rules.
+ * workers_per_key above 1: the rows of a partition key overlap.  src/backend/delivery/search/series.c has the same
+ * rules.
  *
  * In the row lock form, a key has that many guards, whose numbers are the seeds of the hash.  In the lease form, a
  * claim counts the key's leases under its one guard.  Expired leases count too, because they can still be extended.

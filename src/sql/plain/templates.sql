@@ -243,8 +243,8 @@ $$;
  * or the queue has FIFO groups, give each series a turn, beginning after last_series.  The guards do not keep this
  * transaction from the series that it has claimed already, so "running" lists these.
  *
- * Without may_wrap, there is a lower bound, so no series may have a second turn.  That includes a key whose first row is
- * hidden by the lower bound, but whose second row is not.
+ * Without may_wrap, there is a lower bound, so no series may have a second turn.  That includes a key whose first row
+ * is hidden by the lower bound, but whose second row is not.
  *
  * With may_pause, stop after many series without a due row, and return the last of them in a row without an id.
  */

@@ -118,7 +118,8 @@ BEGIN
 		PERFORM ruststream_internal.remember(id, 'returns', CASE
 			WHEN cursor.returns IS NOT NULL OR cursor.until IS NOT NULL
 			THEN (SELECT ruststream_internal.utc_json(r)::text FROM (
-				SELECT cursor.returns, cursor.lower_bound, cursor.horizon, cursor.lower_bound_returns, cursor.until, cursor.version
+				SELECT cursor.returns, cursor.lower_bound, cursor.horizon, cursor.lower_bound_returns, cursor.until,
+					cursor.version
 			) AS r) END);
 	END IF;
 	-- The next CALL needs the turn of the series only if rows are left.

@@ -373,7 +373,7 @@ for my $kind ([ rows => '', '' ], [ groups => q{, group_column => 'key', fifo =>
 		'2|2', "more $kind->[0] fail than a cursor can list, and each is tried once");
 }
 
-# Each key has a second row, which is behind the lower bound.  The good row has the first key, and is last in claim order.
+# Each key has a second row behind the lower bound.  The good row has the first key, and is last in claim order.
 is(run_as('app', returning('full_keys', "$counted, partition_key_column => 'key'", q{, retry_delay => '1 h'}),
 		q{INSERT INTO full_keys SELECT i || repeat('x', 10000), 'true', 1, 100 + i % 60 FROM generate_series(120, 239) AS i},
 		q{INSERT INTO full_keys VALUES ('999', 'false', 1, '0')},

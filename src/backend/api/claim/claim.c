@@ -258,7 +258,7 @@ find_unclaimed(RsClaim *claim)
 	return count;
 }
 
-/* Return false if an index probe of each partition shows that a claim, which costs more, would fail. */
+/* Return false if index probes of the partitions show that a claim would find nothing. */
 static bool
 may_have_rows(RsClaim *claim)
 {

@@ -86,7 +86,7 @@ typedef struct RsSkipped
 typedef struct RsYield
 {
 	int failures;            /* of retries, since a claim last found nothing */
-	RsSkipped *lower_bound;        /* for the next claim only, and when its search began; may be NULL */
+	RsSkipped *lower_bound;  /* for the next claim only, and when its search began; may be NULL */
 	bool was_used;           /* the last claim was yielded */
 	TimestampTz rests_until; /* until then, only a failure in a yielded claim yields */
 } RsYield;
@@ -97,8 +97,8 @@ typedef struct RsYield
 typedef struct RsSkipList
 {
 	List *rows;             /* of RsSkipped, in the order of their failures */
-	RsSkipped *lower_bound;       /* skip all rows up to this one as well; may be NULL */
-	int lower_bound_claims;       /* if the lower bound was handed over: the claims for which it remains */
+	RsSkipped *lower_bound; /* skip all rows up to this one as well; may be NULL */
+	int lower_bound_claims; /* if that was handed over: the claims for which it remains */
 	RsSkipped *last;        /* the last row of the round, and when it was found; may be NULL */
 	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
 	TimestampTz walk_until; /* the walk of series.c does not begin again until then */
@@ -196,7 +196,7 @@ typedef struct RsEngine
 	RsSkipList skipped;     /* skip.c */
 	RsBackoff backoff;      /* backoff.c */
 	RsTransients transient; /* claim.c */
-	RsCursor cursor;            /* claim.c */
+	RsCursor cursor;        /* claim.c */
 	RsLeaves leaves;        /* leaves.c */
 	RsTurns series;         /* series.c */
 	List *passed;           /* passed.c; in the subscription's memory */

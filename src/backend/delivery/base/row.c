@@ -96,7 +96,8 @@ rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 {
 	const RsSubscription *subscription = engine->subscription;
 	const RsSkipList *skipped = &engine->skipped;
-	const RsSkipped *highest = skipped->yield.lower_bound != NULL ? skipped->yield.lower_bound : skipped->lower_bound;
+	const RsSkipped *highest =
+		skipped->yield.lower_bound != NULL ? skipped->yield.lower_bound : skipped->lower_bound;
 
 	set_common_values(subscription, values);
 	rs_value_set(values, RS_PARAM_LIMIT, Int64GetDatum(limit));

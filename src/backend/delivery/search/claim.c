@@ -99,9 +99,9 @@ rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
  * ------------------------------
  *
  * The index entries of ended rows stay until a vacuum, in front of all live rows.  Each claim that
- * starts at the beginning has to pass them (see dead_pages.c).  So a claim starts after the row
- * that ended last, which is called the cursor.  A row can later appear in front of the cursor.  These
- * rules ensure that claims do not miss it:
+ * starts at the beginning has to pass them (see dead_pages.c).  So a claim starts after a cursor:
+ * the row that ended last.  A row can later appear in front of the cursor.
+ * These rules ensure that claims do not miss it:
  *
  * - Only an ended row becomes a cursor, or one of many skipped rows (skip.c).  After any other
  *	 outcome, and after a delivery that has, or may have, inserted into the queue, the next claim
@@ -188,8 +188,8 @@ rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit
 
 	rs_claim_values(engine, limit, &values);
 	if (use_cursor(engine, &values))
-		found = rs_find(engine, searches[engine->cursor.priority_isnull ? 1 : 2], candidates, &values,
-						deliveries);
+		found = rs_find(engine, searches[engine->cursor.priority_isnull ? 1 : 2], candidates,
+						&values, deliveries);
 	if (found > 0)
 		return found;
 

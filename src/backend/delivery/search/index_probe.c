@@ -3,9 +3,9 @@
  * index_probe.c
  *	  Tell from its claim index whether a leaf may have a due row, without a statement.
  *
- * A claim that finds nothing costs 50 times as much, and its plans need half a megabyte.  An index probe
- * reads the first row of each priority in the subscription's group.  It ignores locks, leases,
- * series and policies, so it can be wrong only by asking for a needless claim.
+ * A claim that finds nothing costs 50 times as much, and its plans need half a megabyte.  An index
+ * probe reads the first row of each priority in the subscription's group.  It ignores locks,
+ * leases, series and policies, so it can be wrong only by asking for a needless claim.
  *
  *-------------------------------------------------------------------------
  */
@@ -60,8 +60,8 @@ read_role(const IndexProbe *probe, HeapTuple row, rs_role role)
 	NullableDatum result = {.isnull = true};
 
 	if (probe->queue->attnum[role] != InvalidAttrNumber)
-		result.value = heap_getattr(row, probe->queue->attnum[role],
-									RelationGetDescr(probe->table), &result.isnull);
+		result.value = heap_getattr(row, probe->queue->attnum[role], RelationGetDescr(probe->table),
+									&result.isnull);
 	return result;
 }
 
@@ -117,8 +117,8 @@ has_due_row(IndexProbe *probe, bool every_group, RsOutlook *outlook)
 }
 
 bool
-rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation table, Oid claim_index,
-		  RsOutlook *outlook)
+rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation table,
+			   Oid claim_index, RsOutlook *outlook)
 {
 	/* dead_pages.c helps only our own statements. */
 	static const RsOwnStatement own = {.text = ""};

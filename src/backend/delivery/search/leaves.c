@@ -182,8 +182,8 @@ may_have_rows(RsEngine *engine, RsLeafState *state, RsOutlook *outlook)
 		relation = open_leaf(engine, state);
 	if (relation != NULL)
 	{
-		result =
-			rs_probe_index(engine->subscription, state->queue, relation, state->claim_index, outlook);
+		result = rs_probe_index(engine->subscription, state->queue, relation, state->claim_index,
+								outlook);
 		table_close(relation, NoLock);
 	}
 	CurrentResourceOwner = outer;
@@ -235,13 +235,14 @@ end_turn(RsLeaves *leaves)
 
 /*
  * The end of a turn drops the cursor (claim.c).  Without it, a claim must pass all skipped rows,
- * which can take longer than a turn.  So a leaf with such rows keeps its turn while the cursor lasts.
+ * which can take longer than a turn.  So a leaf with such rows keeps its turn while the cursor
+ * lasts.
  */
 static bool
 turn_is_over(const RsEngine *engine, TimestampTz now)
 {
 	bool needs_cursor = engine->skipped.rows != NIL && engine->cursor.is_set &&
-					  GetCurrentTimestamp() < engine->cursor.until;
+						GetCurrentTimestamp() < engine->cursor.until;
 
 	return now >= engine->leaves.turn_ends + (needs_cursor ? RS_CURSOR_MAX_LIFE : 0);
 }

@@ -216,7 +216,9 @@ rs_note_free_row(RsEngine *engine, const RsClaimedRow *row)
 
 	if (passed->duration < EXPENSIVE)
 		return;
-	/* A claim behind a cursor would not try the first rows, and so not see that their key is free. */
+	/*
+	 * A claim behind a cursor would not try the first rows, and so not see that their key is free.
+	 */
 	engine->cursor.until = DT_NOBEGIN;
 	/* The search behind a row reads only rows without a delay. */
 	if (passed->has_row || row->was_delayed)

@@ -78,7 +78,10 @@ extern bool rs_end_round(RsEngine *engine, TimestampTz time);
 /* Call this for a row that was delayed.  The next claim may take less urgent rows first. */
 extern void rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery);
 
-/* A lower bound that was handed over ends after this many claims without a failure, or by this call. */
+/*
+ * A lower bound that was handed over ends after this many claims without a failure, or by this
+ * call.
+ */
 #define RS_HANDOVER_CLAIMS 100
 extern void rs_end_handed_lower_bound(RsEngine *engine);
 
@@ -147,7 +150,7 @@ extern void rs_leaves_check_place(RsEngine *engine);
  * caller has opened the table, and locked its indexes.
  */
 extern bool rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation table,
-					  Oid claim_index, RsOutlook *outlook);
+						   Oid claim_index, RsOutlook *outlook);
 
 /* ------------------------------------------------------------ dead_pages.c */
 

@@ -312,7 +312,9 @@ try_series(Search *search, NullableDatum series)
 	rs_claim_values(engine, series.isnull ? search->limit - search->found : 1, &values);
 	if (!series.isnull)
 		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), series.value);
-	/* With "fair", only rows without a key are tried in claim order, which a lower bound relies on. */
+	/*
+	 * With "fair", only rows without a key are tried in claim order, which a lower bound relies on.
+	 */
 	values.isnull[RS_PARAM_LOWER_BOUND] |= subscription->fair && !series.isnull;
 	if (!series.isnull && !may_overlap(engine) && !revoke_leases(engine, &values))
 	{
