@@ -297,7 +297,7 @@ deliver(RsClaim *claim, int64 max_rows)
 	}
 	keep_rows(claim);
 	/* This worker is busy now, so another one looks for more rows. */
-	rs_duty_claimed(claim->outlook.may_be_more);
+	rs_sub_claimed(claim->outlook.may_be_more);
 	rs_stats_state(RS_WORKER_DELIVERING);
 	/* If the handler commits separately, we cannot see whether it inserts into the queue. */
 	claim->has_inserted = engine->handler_apart;

@@ -214,7 +214,10 @@ load_subscription(RsEngine *engine)
 {
 	RsSubscription *subscription;
 
-	/* Loading may wait for locks of other tables, so let another worker serve the other duties. */
+	/*
+	 * Loading may wait for locks of other tables, so let another worker serve the other
+	 * subscriptions.
+	 */
 	rs_wake_neighbour();
 	engine->session->begin(RS_ISOLATION_READ_COMMITTED);
 	if (!lock_queue(engine) ||
@@ -249,7 +252,7 @@ load_subscription(RsEngine *engine)
 		return true;
 
 	rs_stats_attach(engine->subscription);
-	rs_duty_broken(engine->subscription_id, "", "");
+	rs_sub_broken(engine->subscription_id, "", "");
 	if (engine->session->loaded != NULL)
 		engine->session->loaded(engine->subscription);
 	return true;

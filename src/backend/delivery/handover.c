@@ -103,7 +103,7 @@ rs_hand_over(RsEngine *engine)
 	if (buffer.len == 0)
 		return;
 	(void) append(&buffer, sizeof(Handover));
-	rs_duty_leave_handover(engine->subscription_id, buffer.data, buffer.len);
+	rs_sub_leave_handover(engine->subscription_id, buffer.data, buffer.len);
 }
 
 /* Return the skipped rows of a leaf, or of the whole queue.  Return NULL if the engine has none. */
@@ -157,7 +157,7 @@ rs_take_over(RsEngine *engine)
 
 	if (rs_skipped_until(engine) != 0)
 		return;
-	for (handover = rs_duty_take_handover(engine->subscription_id);
+	for (handover = rs_sub_take_handover(engine->subscription_id);
 		 handover != NULL && handover->id_type == engine->id_type.oid;
 		 handover = (Handover *) ((char *) handover + handover->size))
 	{

@@ -126,7 +126,7 @@ close_database(Oid dboid, bool forget)
 		closed[i].forget = false;
 		nclosed++;
 		database->closing++;
-		if (database->cookie != 0 || database->has_duties)
+		if (database->cookie != 0 || database->has_subs)
 			database->wanted = true;
 	}
 	closed[i].forget |= forget;

@@ -349,7 +349,7 @@ serve_databases(RsLook *look)
 	return true;
 }
 
-/* Let all databases set their duties again, including those without a supervisor. */
+/* Let all databases copy their subscriptions again, including those without a supervisor. */
 static void
 want_all_databases(void)
 {
@@ -358,7 +358,7 @@ want_all_databases(void)
 	{
 		RsDatabase *database = &rs_shared->database[i];
 
-		if (OidIsValid(database->dboid) && database->has_duties)
+		if (OidIsValid(database->dboid) && database->has_subs)
 			rs_database_want(database);
 	}
 	LWLockRelease(rs_shared->lock);

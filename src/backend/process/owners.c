@@ -35,7 +35,10 @@
 /* The shortest interval between two checks for roles whose workers are all busy. */
 #define WATCH_USEC INT64CONST(10000)
 
-/* If each worker of a role has been in one delivery for this long, its other duties lack a slot. */
+/*
+ * If each worker of a role has been in one delivery for this long, its other subscriptions lack a
+ * slot.
+ */
 #define STUCK_USEC USECS_PER_SEC
 
 /* A delivery of this length takes longer than the replacement of a worker. */
@@ -188,7 +191,7 @@ reap_workers(Owner *owner, TimestampTz now)
 			continue;
 		}
 		failed |= note_end(&owner->starts, worker, connected, now);
-		owner->rests_until = slot->gave_way == worker->cookie ? now + rs_duty_poll_delay() : 0;
+		owner->rests_until = slot->gave_way == worker->cookie ? now + rs_sub_poll_delay() : 0;
 		rs_child_forget(worker);
 		pfree(worker);
 		owner->workers = foreach_delete_current(owner->workers, cell);
@@ -243,11 +246,11 @@ is_closing(Oid dboid)
 /*
  * Find out which owners need workers or have leases, and tell the other workers to exit.
  *
- * This reads the duties without the lock.  If it meets one that is being changed, the supervisor
- * wakes the launcher again afterwards.
+ * This reads the subscriptions without the lock.  If it meets one that is being changed, the
+ * supervisor wakes the launcher again afterwards.
  */
 static void
-read_duties(TimestampTz now)
+read_subs(TimestampTz now)
 {
 	ListCell *cell;
 
@@ -258,18 +261,18 @@ read_duties(TimestampTz now)
 		owner->has_leases = false;
 		owner->needs_workers = false;
 	}
-	for (int i = 0; i < rs_shared->duties; i++)
+	for (int i = 0; i < rs_shared->subs; i++)
 	{
-		const RsDuty *duty = &rs_shared->duty[i];
-		Oid database = duty->database;
-		Oid role = duty->owner;
+		const RsSharedSub *sub = &rs_shared->sub[i];
+		Oid database = sub->database;
+		Oid role = sub->owner;
 		Owner *owner;
 
-		if (!OidIsValid(database) || !OidIsValid(role) || (duty->places == 0 && !duty->leases))
+		if (!OidIsValid(database) || !OidIsValid(role) || (sub->places == 0 && !sub->leases))
 			continue;
 		owner = get_owner(database, role);
-		owner->has_leases |= duty->leases;
-		owner->needs_workers |= duty->places > 0;
+		owner->has_leases |= sub->leases;
+		owner->needs_workers |= sub->places > 0;
 	}
 
 	foreach (cell, owners)
@@ -379,9 +382,9 @@ look_at_owner(Owner *owner, TimestampTz now, TimestampTz *until)
 	 * worker is busy, it sets our latch.
 	 */
 	if (!owner->needs_workers ||
-		rs_duty_places_taken(owner->database, owner->role) < list_length(owner->workers))
+		rs_sub_places_taken(owner->database, owner->role) < list_length(owner->workers))
 		owner->waits_since = DT_NOEND;
-	else if (rs_duty_is_waiting(owner->database, owner->role, !rests, now, &next))
+	else if (rs_sub_is_waiting(owner->database, owner->role, !rests, now, &next))
 		owner->waits_since = Min(owner->waits_since, now);
 	else
 	{
@@ -450,7 +453,7 @@ may_evict(const Owner *owner, TimestampTz now)
 
 	if (owner->workers == NIL)
 		return true;
-	if (!rs_duty_is_waiting(owner->database, owner->role, /* polls */ false, now, &ignored))
+	if (!rs_sub_is_waiting(owner->database, owner->role, /* polls */ false, now, &ignored))
 		return false;
 
 	/* waits_since does not show a backlog, because it begins again between short deliveries. */
@@ -461,7 +464,7 @@ may_evict(const Owner *owner, TimestampTz now)
 		if (now - (TimestampTz) pg_atomic_read_u64(&slot->busy_since) >= BACKLOG_USEC)
 			return true;
 	}
-	return is_stuck(owner, SLOW_USEC) && rs_duty_expects_rows(owner->database, owner->role, now);
+	return is_stuck(owner, SLOW_USEC) && rs_sub_expects_rows(owner->database, owner->role, now);
 }
 
 /* Start a worker for a role, if it needs one. */
@@ -476,7 +479,7 @@ adjust_workers(Owner *owner, RsLook *look)
 	else if (owner->waits_since == DT_NOEND)
 	{
 		/* The role needs no worker until a row is due. */
-		owner->rests_until = look->now + rs_duty_poll_delay();
+		owner->rests_until = look->now + rs_sub_poll_delay();
 		look->until = Min(look->until, owner->rests_until);
 	}
 	else
@@ -500,7 +503,7 @@ is_served(const Owner *owner, TimestampTz now, TimestampTz *until)
 
 	if (owner->workers != NIL || rs_slot_is_draining(owner->database, owner->role))
 		return true;
-	wanted_until = rs_duty_heartbeat_wanted_until(owner->database, owner->role);
+	wanted_until = rs_sub_heartbeat_wanted_until(owner->database, owner->role);
 	if (wanted_until <= now)
 		return false;
 	*until = Min(*until, wanted_until);
@@ -524,19 +527,19 @@ adjust_heartbeat(Owner *owner, RsLook *look)
 }
 
 static RsHindrance
-hindrance_of(const RsDuty *duty)
+hindrance_of(const RsSharedSub *sub)
 {
 	const Owner *owner =
-		duty->places > 0 || duty->leases ? find_owner(duty->database, duty->owner) : NULL;
+		sub->places > 0 || sub->leases ? find_owner(sub->database, sub->owner) : NULL;
 
 	if (owner == NULL)
 		return RS_HINDRANCE_NONE;
-	if (duty->leases && owner->needs_heartbeat && owner->heartbeat.entry == NULL)
+	if (sub->leases && owner->needs_heartbeat && owner->heartbeat.entry == NULL)
 		return owner->heartbeats.failures > 0 ? RS_HINDRANCE_HEARTBEAT_FAILS
 											  : RS_HINDRANCE_NO_HEARTBEAT;
 	if (owner->starts.failures > 0)
 		return RS_HINDRANCE_WORKER_FAILS;
-	return owner->lacks_slot && duty->places > 0 ? RS_HINDRANCE_NO_SLOT : RS_HINDRANCE_NONE;
+	return owner->lacks_slot && sub->places > 0 ? RS_HINDRANCE_NO_SLOT : RS_HINDRANCE_NONE;
 }
 
 void
@@ -550,10 +553,10 @@ rs_owners_serve(RsLook *look)
 		look->until = Min(look->until, watched_at + WATCH_USEC);
 	else
 	{
-		rs_duty_watch();
+		rs_sub_watch();
 		watched_at = look->now;
 	}
-	read_duties(look->now);
+	read_subs(look->now);
 	foreach (cell, owners)
 		look_at_owner(lfirst(cell), look->now, &look->until);
 	list_sort(owners, compare_owners);
@@ -567,13 +570,13 @@ rs_owners_serve(RsLook *look)
 		adjust_heartbeat(lfirst(cell), look);
 	}
 
-	for (int i = 0; i < rs_shared->duties; i++)
+	for (int i = 0; i < rs_shared->subs; i++)
 	{
-		RsDuty *duty = &rs_shared->duty[i];
-		RsHindrance hindrance = hindrance_of(duty);
+		RsSharedSub *sub = &rs_shared->sub[i];
+		RsHindrance hindrance = hindrance_of(sub);
 
 		/* Avoid needless writes, because publishers read the same cache line. */
-		if (pg_atomic_read_u32(&duty->hindrance) != hindrance)
-			pg_atomic_write_u32(&duty->hindrance, hindrance);
+		if (pg_atomic_read_u32(&sub->hindrance) != hindrance)
+			pg_atomic_write_u32(&sub->hindrance, hindrance);
 	}
 }

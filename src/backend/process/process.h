@@ -5,12 +5,12 @@
  *
  * postmaster
  *   |-- launcher		one per server; not connected to a database; registers the other three
- *   |-- supervisor	copies the subscriptions of a database to shared memory, as duties
+ *   |-- supervisor	copies the subscriptions of a database to shared memory
  *   |-- worker		started on demand; connected as a role; serves the subscriptions of that role
  *   |-- heartbeat		extends the leases of a role, while the role has workers or a session drains
  *
- * The launcher starts workers from the duties alone, so a database needs no process while nothing
- * is due.  All lasting state is in shared memory and the catalogs.  So the launcher and the
+ * The launcher starts workers from shared memory alone, so a database needs no process while
+ * nothing is due.  All lasting state is in shared memory and the catalogs.  So the launcher and the
  * supervisors may exit at any time, and their successors continue.
  *
  * Heartbeats count towards max_worker_processes, but not towards ruststream.max_workers.

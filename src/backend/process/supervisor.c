@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * supervisor.c
- *	  The supervisor of a database: copies the subscriptions to shared memory, as duties, and
+ *	  The supervisor of a database: copies the subscriptions to shared memory, and
  *	  deletes old failures.
  *
  * Its latch is set when a subscription has changed, the configuration was reloaded, or a failure
@@ -64,7 +64,7 @@ typedef struct RsSupervised
 /* In TopMemoryContext. */
 static List *subscriptions = NIL;
 
-/* True if the duties may include subscriptions that do not exist any more. */
+/* True if shared memory may include subscriptions that do not exist any more. */
 static bool must_forget = true;
 
 static TimestampTz read_again_at = 0;
@@ -249,9 +249,9 @@ forget_the_others(void)
 
 /* Tell the launcher and the workers which subscriptions to serve. */
 static void
-set_duties(void)
+share_subscriptions(void)
 {
-	bool lacks_duties = false;
+	bool lacks_subs = false;
 	bool has_problems = false;
 	ListCell *cell;
 
@@ -273,19 +273,24 @@ set_duties(void)
 	{
 		const RsSupervised *subscription = lfirst(cell);
 
-		lacks_duties |=
-			!rs_duty_set(subscription->id, subscription->owner, subscription->queue,
-						 subscription->places, subscription->leases, subscription->is_background,
-						 subscription->problem, subscription->is_new);
+		lacks_subs |=
+			!rs_sub_set(subscription->id, subscription->owner, subscription->queue,
+						subscription->places, subscription->leases, subscription->is_background,
+						subscription->problem, subscription->is_new);
 		has_problems |= subscription->problem[0] != '\0';
 	}
-	/* Our latch is not set when a problem is fixed or a duty is freed, so check again later. */
-	if (has_problems || lacks_duties)
+	/*
+	 * Our latch is not set when a problem is fixed or an RsSharedSub is freed, so check again
+	 * later.
+	 */
+	if (has_problems || lacks_subs)
 		read_again_at =
 			Min(read_again_at, TimestampTzPlusMilliseconds(rs_steady_now(), PROBLEM_MSEC));
-	rs_supervisor_settled(subscriptions != NIL, lacks_duties);
+	rs_supervisor_settled(subscriptions != NIL, lacks_subs);
 
-	/* A session that is about to drain can ask for a heartbeat only after its duty exists. */
+	/*
+	 * A session that is about to drain can ask for a heartbeat only after its RsSharedSub exists.
+	 */
 	ConditionVariableBroadcast(&rs_shared->started);
 }
 
@@ -408,7 +413,7 @@ rs_supervisor_main(Datum arg)
 			proc_exit(0);
 		}
 		if (must_read)
-			set_duties();
+			share_subscriptions();
 		if (is_wanted)
 			leaves_at = TimestampTzPlusMilliseconds(rs_steady_now(), rs_idle_timeout);
 		until = prune_failures();

@@ -5,7 +5,7 @@
  *
  * It is connected as that role, so claims, handlers and settlements run with the
  * role's privileges.  In a loop, the worker takes the subscription whose turn it is
- * (duty.c) and makes one delivery.  If there is nothing to do, it waits on its latch,
+ * (subscriptions.c) and makes one delivery.  If there is nothing to do, it waits on its latch,
  * outside any transaction, until a publisher wakes it, a row is due, or a poll interval
  * ends.
  *
@@ -310,22 +310,22 @@ get_engine(int32 subscription)
 	return engine;
 }
 
-/* Make the engine of a duty's subscription the current one. */
+/* Make the engine of a subscription the current one. */
 static void
-turn_to(const RsDuty *duty)
+turn_to(const RsSharedSub *sub)
 {
-	Engine *next = get_engine(duty->subscription);
+	Engine *next = get_engine(sub->subscription);
 
 	next->used = ++uses;
-	next->engine.queue = duty->queue;
-	next->engine.is_polling = rs_duty_is_poll();
+	next->engine.queue = sub->queue;
+	next->engine.is_polling = rs_sub_is_poll();
 	if (next != current && next->engine.subscription != NULL)
 	{
 		rs_stats_attach(next->engine.subscription);
 		show_subscription(next->engine.subscription);
 	}
 	/* If another worker has failed, load the subscription again.  That clears its broken state. */
-	if (next->engine.subscription != NULL && rs_duty_is_broken())
+	if (next->engine.subscription != NULL && rs_sub_is_broken())
 		rs_engine_forget_subscription(&next->engine);
 	current = next;
 }
@@ -352,7 +352,10 @@ next_look(bool was_blocked)
 	return rs_steady_now() + rest;
 }
 
-/* Release the duty after a claim that found no row.  Workers look again by "due" at the latest. */
+/*
+ * Release the subscription after a claim that found no row.  Workers look again by "due" at the
+ * latest.
+ */
 static void
 release_after_nothing(const RsOutlook *outlook, TimestampTz due)
 {
@@ -361,10 +364,10 @@ release_after_nothing(const RsOutlook *outlook, TimestampTz due)
 	if (outlook->next_due != 0)
 		due = Min(due, rs_steady_time(outlook->next_due));
 	/* A blocked claim may have left a due row, and a role without a worker does not poll. */
-	rs_duty_release(false, outlook->was_blocked ? Min(due, look) : due, look);
+	rs_sub_release(false, outlook->was_blocked ? Min(due, look) : due, look);
 }
 
-/* Deliver rows of the taken duty's subscription, if any are due, and release the duty. */
+/* Deliver rows of the taken subscription, if any are due, and release it. */
 static void
 serve(RsEngine *engine)
 {
@@ -381,7 +384,7 @@ serve(RsEngine *engine)
 			if (result.outlook.is_empty)
 				release_after_nothing(&result.outlook, DT_NOEND);
 			else
-				rs_duty_release(true, DT_NOEND, DT_NOEND);
+				rs_sub_release(true, DT_NOEND, DT_NOEND);
 			break;
 		case RS_PROGRESS_NOTHING:
 			release_after_nothing(&result.outlook, DT_NOEND);
@@ -394,11 +397,11 @@ serve(RsEngine *engine)
 			break;
 		case RS_PROGRESS_QUIET:
 			/*
-			 * The supervisor announces the duty again when the subscription is resumed.  The engine
+			 * The supervisor announces the subscription again when it is resumed.  The engine
 			 * must then load it again, because it checks only enabled subscriptions for changes.
 			 */
 			rs_engine_forget_subscription(engine);
-			rs_duty_release(false, DT_NOEND, DT_NOEND);
+			rs_sub_release(false, DT_NOEND, DT_NOEND);
 			break;
 	}
 }
@@ -439,11 +442,11 @@ end_failed_turn(void)
 	if (!cancelled)
 	{
 		if (!is_anothers)
-			rs_duty_broken(current->engine.subscription_id, error->message, needed_setting(error));
-		rs_duty_fail();
+			rs_sub_broken(current->engine.subscription_id, error->message, needed_setting(error));
+		rs_sub_fail();
 		leave_to_successor();
 	}
-	rs_duty_release(true, DT_NOEND, DT_NOEND);
+	rs_sub_release(true, DT_NOEND, DT_NOEND);
 	FlushErrorState();
 	FreeErrorData(error);
 	MemoryContextSwitchTo(save);
@@ -522,7 +525,7 @@ check_memory(TimestampTz now)
 	leave_to_successor();
 }
 
-/* Serve all duties in turn, until this worker is told to exit or is no longer needed. */
+/* Serve all subscriptions in turn, until this worker is told to exit or is no longer needed. */
 static void
 work(void)
 {
@@ -534,7 +537,7 @@ work(void)
 		TimestampTz now;
 		TimestampTz until;
 		TimestampTz leaves_at;
-		RsDuty *duty;
+		RsSharedSub *sub;
 
 		rs_process_interrupts();
 		now = rs_steady_now();
@@ -543,15 +546,15 @@ work(void)
 			leave_to_successor();
 		check_memory(now);
 
-		duty = rs_duty_take(now, &until);
-		if (duty == NULL)
+		sub = rs_sub_take(now, &until);
+		if (sub == NULL)
 		{
 			/*
 			 * From here on, publishers wake this worker.  Look for their earlier announcements, but
-			 * take no duty while marked as idle, because that could swallow a wake-up.
+			 * take no subscription while marked as idle, because that could swallow a wake-up.
 			 */
 			rs_wake_idle(true);
-			if (!rs_duty_is_waiting(MyDatabaseId, GetSessionUserId(), true, now, &until))
+			if (!rs_sub_is_waiting(MyDatabaseId, GetSessionUserId(), true, now, &until))
 			{
 				if (rs_slot_gives_way(true, now) || (now >= leaves_at && rs_slot_can_be_spared()))
 					proc_exit(0);
@@ -561,7 +564,7 @@ work(void)
 			continue;
 		}
 
-		turn_to(duty);
+		turn_to(sub);
 		PG_TRY();
 		{
 			serve(&current->engine);

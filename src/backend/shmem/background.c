@@ -3,14 +3,15 @@
  * background.c
  *	  Keep runs and schedules from taking all workers of a role that also has tasks.
  *
- * Schedules and the subscriptions of derive and on_change are background duties.  They often take
+ * Schedules and the subscriptions of derive and on_change run in the background.  They often take
  * seconds, and a running one cannot be interrupted.  So if workers serve a queue of the role, its
- * background duties have one permit less than the role can have workers.  A role that can have only
- * one worker has no such limit.
+ * background subscriptions have one permit less than the role can have workers.  A role that can
+ * have only one worker has no such limit.
  *
  * The permits count in all databases together, because the role's share of workers does.  They
  * have no counter of their own, which an exiting worker could leave wrong.  Instead, a worker takes
- * its duty, counts the taken duties, and steps back if there are too many (rs_duty_take).
+ * its subscription, counts the taken subscriptions, and steps back if there are too many
+ * (rs_sub_take).
  *
  *-------------------------------------------------------------------------
  */
@@ -22,17 +23,17 @@
 #define LONG_WAIT USECS_PER_SEC
 
 static TimestampTz
-turn_of(RsDuty *duty)
+turn_of(RsSharedSub *sub)
 {
-	return (TimestampTz) pg_atomic_read_u64(&duty->turn_at);
+	return (TimestampTz) pg_atomic_read_u64(&sub->turn_at);
 }
 
-/* Return true if a duty would use a permit now. */
+/* Return true if a subscription would use a permit now. */
 static bool
-wants_permit(RsDuty *duty, TimestampTz now)
+wants_permit(RsSharedSub *sub, TimestampTz now)
 {
-	return rs_duty_is_due(duty, now) &&
-		   pg_atomic_read_u32(&duty->hindrance) != RS_HINDRANCE_WORKER_FAILS;
+	return rs_sub_is_due(sub, now) &&
+		   pg_atomic_read_u32(&sub->hindrance) != RS_HINDRANCE_WORKER_FAILS;
 }
 
 RsBackground
@@ -44,27 +45,27 @@ rs_background_read(Oid owner, TimestampTz now)
 	int running = 0;
 	int workers;
 
-	for (int i = 0; i < rs_shared->duties; i++)
+	for (int i = 0; i < rs_shared->subs; i++)
 	{
-		RsDuty *duty = &rs_shared->duty[i];
+		RsSharedSub *sub = &rs_shared->sub[i];
 		int taken;
 
-		if (duty->owner != owner)
+		if (sub->owner != owner)
 			continue;
-		has_leases |= duty->leases;
-		if (!duty->is_background)
+		has_leases |= sub->leases;
+		if (!sub->is_background)
 		{
-			has_queue |= duty->places > 0;
+			has_queue |= sub->places > 0;
 			continue;
 		}
-		taken = (int) pg_atomic_read_u32(&duty->taken);
+		taken = (int) pg_atomic_read_u32(&sub->taken);
 		running += taken;
 		if (taken > 0)
 			background.taken_at =
-				Max(background.taken_at, (TimestampTz) pg_atomic_read_u64(&duty->taken_at));
-		if (wants_permit(duty, now) &&
-			(background.next == NULL || turn_of(duty) < turn_of(background.next)))
-			background.next = duty;
+				Max(background.taken_at, (TimestampTz) pg_atomic_read_u64(&sub->taken_at));
+		if (wants_permit(sub, now) &&
+			(background.next == NULL || turn_of(sub) < turn_of(background.next)))
+			background.next = sub;
 	}
 	workers = rs_share_of_workers(has_leases ? 1 : 0);
 	background.is_limited = has_queue && workers >= 2;
@@ -91,14 +92,14 @@ rs_background_allows(Oid database, Oid owner, TimestampTz now)
 }
 
 bool
-rs_background_is_stuck(RsDuty *duty)
+rs_background_is_stuck(RsSharedSub *sub)
 {
 	TimestampTz now = rs_steady_now();
 	RsBackground background;
 
-	if (!duty->is_background || !rs_duty_is_due(duty, now))
+	if (!sub->is_background || !rs_sub_is_due(sub, now))
 		return false;
-	background = rs_background_read(duty->owner, now);
+	background = rs_background_read(sub->owner, now);
 	return background.is_limited && background.permits < 1 &&
 		   now - background.taken_at >= LONG_WAIT;
 }

@@ -129,7 +129,7 @@ rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep)
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	database = rs_database_find(dboid);
 	if (database != NULL && nkeep == 0)
-		database->has_duties = false;
+		database->has_subs = false;
 	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
 	{
 		RsCounters *counters = &rs_shared->counters[i];
@@ -139,15 +139,15 @@ rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep)
 		counters->database = InvalidOid;
 		counters->subscription = 0;
 	}
-	for (int i = 0; i < rs_shared->duties; i++)
+	for (int i = 0; i < rs_shared->subs; i++)
 	{
-		RsDuty *duty = &rs_shared->duty[i];
+		RsSharedSub *sub = &rs_shared->sub[i];
 
-		if (duty->database != dboid || is_listed(duty->subscription, keep, nkeep))
+		if (sub->database != dboid || is_listed(sub->subscription, keep, nkeep))
 			continue;
-		duty->owner = InvalidOid;
-		duty->places = 0;
-		duty->database = InvalidOid;
+		sub->owner = InvalidOid;
+		sub->places = 0;
+		sub->database = InvalidOid;
 	}
 	rs_wake_launcher();
 	LWLockRelease(rs_shared->lock);

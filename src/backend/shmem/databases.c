@@ -71,8 +71,8 @@ rs_database_get(Oid dboid)
 	database->dboid = dboid;
 	database->wanted = false;
 	database->closing = 0;
-	database->has_duties = false;
-	database->lacks_duties = false;
+	database->has_subs = false;
+	database->lacks_subs = false;
 	database->started_at = 0;
 	database->cookie = 0;
 	database->pid = 0;
@@ -113,8 +113,7 @@ rs_database_release(RsDatabase *database)
 {
 	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
 
-	if (!database->wanted && database->closing == 0 && database->cookie == 0 &&
-		!database->has_duties)
+	if (!database->wanted && database->closing == 0 && database->cookie == 0 && !database->has_subs)
 		database->dboid = InvalidOid;
 }
 
@@ -138,7 +137,7 @@ supervisor_exit(int code, Datum arg)
 		database->settled = false;
 
 		/* A failure may have been recorded since this supervisor last looked. */
-		if (pg_atomic_read_u32(&database->failures) != 0 && database->has_duties)
+		if (pg_atomic_read_u32(&database->failures) != 0 && database->has_subs)
 			next_needed_at = Min(next_needed_at, TimestampTzPlusMilliseconds(now, RS_PRUNE_MSEC));
 		if (has_finished && next_needed_at != DT_NOEND)
 			rs_database_want_by(database, next_needed_at);
@@ -218,7 +217,7 @@ rs_supervisor_wanted(void)
 }
 
 void
-rs_supervisor_settled(bool has_duties, bool lacks_duties)
+rs_supervisor_settled(bool has_subs, bool lacks_subs)
 {
 	RsDatabase *database;
 
@@ -226,8 +225,8 @@ rs_supervisor_settled(bool has_duties, bool lacks_duties)
 	database = rs_database_find(my_database);
 	if (database != NULL && database->cookie == my_database_cookie)
 	{
-		database->has_duties = has_duties;
-		database->lacks_duties = lacks_duties;
+		database->has_subs = has_subs;
+		database->lacks_subs = lacks_subs;
 		database->settled = true;
 		rs_wake_launcher();
 	}

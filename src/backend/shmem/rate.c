@@ -44,9 +44,9 @@ find_entry(const RsSubscription *subscription, TimestampTz now)
 	RsRate *unused = NULL;
 	int owned = 0;
 
-	for (uint32 i = 0; i < RS_MAX_DUTIES; i++)
+	for (uint32 i = 0; i < RS_MAX_SHARED_SUBS; i++)
 	{
-		RsRate *rate = &rs_shared->rate[(first + i) % RS_MAX_DUTIES];
+		RsRate *rate = &rs_shared->rate[(first + i) % RS_MAX_SHARED_SUBS];
 
 		if (rate->database == MyDatabaseId && rate->subscription == subscription->id &&
 			rate->queue == subscription->queue.relid)
@@ -56,7 +56,7 @@ find_entry(const RsSubscription *subscription, TimestampTz now)
 		else if (unused == NULL)
 			unused = rate;
 	}
-	if (unused == NULL || owned >= rs_share_of(RS_MAX_DUTIES))
+	if (unused == NULL || owned >= rs_share_of(RS_MAX_SHARED_SUBS))
 		return NULL;
 	*unused = (RsRate){.database = MyDatabaseId,
 					   .subscription = subscription->id,

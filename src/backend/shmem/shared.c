@@ -217,21 +217,21 @@ shmem_startup(void)
 		}
 		for (int i = 0; i < RS_CLAIMANT_SETS; i++)
 			SpinLockInit(&rs_shared->claimants[i].mutex);
-		for (int i = 0; i < RS_MAX_DUTIES; i++)
+		for (int i = 0; i < RS_MAX_SHARED_SUBS; i++)
 		{
-			RsDuty *duty = &rs_shared->duty[i];
+			RsSharedSub *sub = &rs_shared->sub[i];
 
-			pg_atomic_init_u32(&duty->hindrance, RS_HINDRANCE_NONE);
-			pg_atomic_init_u32(&duty->taken, 0);
-			pg_atomic_init_u64(&duty->taken_at, 0);
-			pg_atomic_init_u32(&duty->announced, 0);
-			pg_atomic_init_u32(&duty->called, 0);
-			pg_atomic_init_u32(&duty->failures, 0);
-			pg_atomic_init_u64(&duty->rests_until, 0);
-			pg_atomic_init_u64(&duty->due_at, 0);
-			pg_atomic_init_u64(&duty->poll_at, 0);
-			pg_atomic_init_u64(&duty->turn_at, 0);
-			pg_atomic_init_u64(&duty->drains_until, 0);
+			pg_atomic_init_u32(&sub->hindrance, RS_HINDRANCE_NONE);
+			pg_atomic_init_u32(&sub->taken, 0);
+			pg_atomic_init_u64(&sub->taken_at, 0);
+			pg_atomic_init_u32(&sub->announced, 0);
+			pg_atomic_init_u32(&sub->called, 0);
+			pg_atomic_init_u32(&sub->failures, 0);
+			pg_atomic_init_u64(&sub->rests_until, 0);
+			pg_atomic_init_u64(&sub->due_at, 0);
+			pg_atomic_init_u64(&sub->poll_at, 0);
+			pg_atomic_init_u64(&sub->turn_at, 0);
+			pg_atomic_init_u64(&sub->drains_until, 0);
 		}
 		for (int i = 0; i < RS_MAX_HEARTBEATS; i++)
 		{

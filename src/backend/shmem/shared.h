@@ -42,7 +42,7 @@
 #define RS_MAX_SUBSCRIPTIONS 1024
 #define RS_MAX_HEARTBEATS 256
 #define RS_MAX_AUTONOMOUS 256
-#define RS_MAX_DUTIES 8192
+#define RS_MAX_SHARED_SUBS 8192
 #define RS_SESSION_SLOTS 32 /* slots for sessions that drain, in addition to the workers' slots */
 
 /* The shortest interval between two deletions of old failures. */
@@ -79,7 +79,7 @@ typedef struct RsWaiting
  *	cookie != 0		a supervisor is registered; it runs if pid is set, too
  *	closing > 0		a command needs the database without sessions, so no process of ours may
  *					start or attach
- *	has_duties		the last supervisor has found subscriptions
+ *	has_subs		the last supervisor has found subscriptions
  *
  * If none of the four holds, the entry is free and dboid is invalid.
  */
@@ -88,8 +88,8 @@ typedef struct RsDatabase
 	Oid dboid;
 	bool wanted;
 	int closing; /* the number of transactions that keep the database closed */
-	bool has_duties;
-	bool lacks_duties; /* some of its subscriptions got no duty */
+	bool has_subs;
+	bool lacks_subs; /* some of its subscriptions got no RsSharedSub */
 
 	uint64 cookie;
 	pid_t pid;
@@ -187,7 +187,7 @@ typedef struct RsSlot
 	pg_atomic_uint32 run;
 
 	pg_atomic_uint32 idle;       /* 1: set the latch of this worker when a row arrives */
-	pg_atomic_uint64 looks_at;   /* the time at which the idle worker looks at its duties again */
+	pg_atomic_uint64 looks_at;   /* when the idle worker looks at its subscriptions again */
 	pg_atomic_uint64 busy_since; /* the worker's start, or the end of its last break */
 
 	/*
@@ -214,7 +214,7 @@ typedef struct RsSlot
 	int lease_number;        /* the index in RsShared.lease, plus 1; 0: the slot's own lease */
 } RsSlot;
 
-/* The reason why the launcher cannot give a duty the processes that it needs. */
+/* The reason why the launcher cannot give a subscription the processes that it needs. */
 typedef enum RsHindrance
 {
 	RS_HINDRANCE_NONE,
@@ -225,14 +225,15 @@ typedef enum RsHindrance
 } RsHindrance;
 
 /*
- * A duty: a subscription that workers serve.  Any worker of the subscription's owner may serve it.
+ * The shared state of a subscription that workers serve.  Any worker of the subscription's owner
+ * may serve it.
  *
  * A supervisor writes the non-atomic members while it holds RsShared.lock.  Publishers and workers
  * read them without the lock, so the entry may be reused for another subscription meanwhile.  At
- * worst, a worker then wakes up needlessly, or takes the duty and releases it immediately.  duty.c
- * describes why no worker misses a row.
+ * worst, a worker then wakes up needlessly, or takes the subscription and releases it immediately.
+ * subscriptions.c describes why no worker misses a row.
  */
-typedef struct RsDuty
+typedef struct RsSharedSub
 {
 	Oid database; /* InvalidOid: free */
 	Oid owner;    /* InvalidOid: no worker may serve it */
@@ -250,21 +251,22 @@ typedef struct RsDuty
 	pg_atomic_uint64 rests_until;  /* after a failure, do not serve it before this time */
 	pg_atomic_uint64 due_at;       /* the time at which the next known row is due */
 	pg_atomic_uint64 poll_at;      /* the time at which to poll for rows that woke no worker */
-	pg_atomic_uint64 turn_at;      /* workers serve the waiting duty with the lowest value next */
-	pg_atomic_uint64 taken_at;     /* when a worker last took it; only for background duties */
+	pg_atomic_uint64 turn_at;      /* the waiting one with the lowest value is served next */
+	pg_atomic_uint64 taken_at;     /* when a worker last took it; only if is_background */
 	pg_atomic_uint64 drains_until; /* until then, a session is about to drain its leases */
-} RsDuty;
+} RsSharedSub;
 
 /*
- * Why a duty is not served.  Each duty has such a record, so a full table never hides a reason.
- * The texts are not in RsDuty, because publishers scan the duties.  RsShared.lock guards them.
+ * Why a subscription is not served.  Each subscription has such a record, so a full table never
+ * hides a reason.  The texts are not in RsSharedSub, because publishers scan the subscriptions.
+ * RsShared.lock guards them.
  */
 typedef struct RsTrouble
 {
 	char problem[RS_REASON_BYTES];    /* why the supervisor allows no workers, or empty */
 	char broken[RS_REASON_BYTES];     /* why a worker cannot deliver, or empty */
 	char needed_setting[NAMEDATALEN]; /* "name = value" that fixes that error, or empty */
-	Size handover_size;               /* of the duty's RsShared.handover; 0: there is none */
+	Size handover_size;               /* of its RsShared.handover; 0: there is none */
 } RsTrouble;
 
 /*
@@ -421,19 +423,19 @@ typedef struct RsShared
 	RsHeartbeat heartbeat[RS_MAX_HEARTBEATS];
 	RsEntry autonomous[RS_MAX_AUTONOMOUS];
 
-	int duties; /* all elements of "duty" from this index on are free */
-	RsDuty duty[RS_MAX_DUTIES];
-	RsTrouble trouble[RS_MAX_DUTIES];
+	int subs; /* all elements of "sub" from this index on are free */
+	RsSharedSub sub[RS_MAX_SHARED_SUBS];
+	RsTrouble trouble[RS_MAX_SHARED_SUBS];
 
 	/*
-	 * Where the last worker of each duty has stopped.  Ids and keys have any length, so this is in
-	 * dynamic shared memory.  An allocation lasts until the next one for that place.
+	 * Where the last worker of each subscription has stopped.  Ids and keys have any length, so
+	 * this is in dynamic shared memory.  An allocation lasts until the next one for that place.
 	 */
 	bool has_handover_area;
 	dsa_handle handover_area;
-	dsa_pointer handover[RS_MAX_DUTIES];
+	dsa_pointer handover[RS_MAX_SHARED_SUBS];
 
-	RsRate rate[RS_MAX_DUTIES];
+	RsRate rate[RS_MAX_SHARED_SUBS];
 	RsClaimantSet claimants[RS_CLAIMANT_SETS];
 	RsSlot slot[FLEXIBLE_ARRAY_MEMBER];
 } RsShared;
@@ -480,23 +482,28 @@ extern int rs_share_of_workers(int heartbeats);
 
 /* ------------------------------------------------------------ background.c */
 
-/* The background duties of one role, in all databases. */
+/* The background subscriptions of one role, in all databases. */
 typedef struct RsBackground
 {
-	bool is_limited; /* they must leave a worker for tasks; otherwise ignore the other members */
-	int permits;     /* how many more workers may serve them; negative if too many do */
-	RsDuty *next;    /* the waiting one whose turn is next, or NULL */
+	bool is_limited;   /* they must leave a worker for tasks; otherwise ignore the other members */
+	int permits;       /* how many more workers may serve them; negative if too many do */
+	RsSharedSub *next; /* the waiting one whose turn is next, or NULL */
 	TimestampTz taken_at; /* when the latest of their workers began */
 } RsBackground;
 
-/* Read the state of a role's background duties.  This scans all duties, without the lock. */
+/*
+ * Read the state of a role's background subscriptions.  This scans all subscriptions, without the
+ * lock.
+ */
 extern RsBackground rs_background_read(Oid owner, TimestampTz now);
 
-/* Return true if a worker of this role and database may take a background duty now. */
+/* Return true if a worker of this role and database may take a background subscription now. */
 extern bool rs_background_allows(Oid database, Oid owner, TimestampTz now);
 
-/* Return true if this is a background duty that waits, because long ones have all permits. */
-extern bool rs_background_is_stuck(RsDuty *duty);
+/*
+ * Return true if this is a background subscription that waits, because long ones have all permits.
+ */
+extern bool rs_background_is_stuck(RsSharedSub *sub);
 
 /* ------------------------------------------------------------- databases.c */
 
@@ -541,10 +548,10 @@ extern void rs_supervisor_looks(void);
 extern bool rs_supervisor_wanted(void);
 
 /*
- * Report that the duties are set, and whether some subscriptions got none.  The launcher then
- * starts their workers, and may go on to the next database.
+ * Report that the subscriptions are in shared memory, and whether some did not fit.  The launcher
+ * then starts their workers, and may go on to the next database.
  */
-extern void rs_supervisor_settled(bool has_duties, bool lacks_duties);
+extern void rs_supervisor_settled(bool has_subs, bool lacks_subs);
 
 /*
  * Return true if this idle supervisor must exit: its process is needed, or it has been idle for
@@ -659,10 +666,10 @@ extern TimestampTz rs_lease_token(const RsSlot *slot, int lease_number);
 /* Reset the counters of a subscription in this database. */
 extern void rs_stats_reset(int32 subscription_id);
 
-/* Free the counters and duties of a database's subscriptions, except those in keep. */
+/* Free the counters and the shared state of a database's subscriptions, except those in keep. */
 extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
 
-/* ------------------------------------------------------------------ duty.c */
+/* --------------------------------------------------------- subscriptions.c */
 
 /*
  * Let up to "places" workers of the owner serve this subscription in parallel.  The supervisor
@@ -670,16 +677,16 @@ extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
  * true, the subscription has changed, so earlier failures do not count.  Return false if there is
  * no free entry, or if the owner has used up its share.
  */
-extern bool rs_duty_set(int32 subscription, Oid owner, Oid queue, int places, bool leases,
-						bool is_background, const char *problem, bool is_new);
+extern bool rs_sub_set(int32 subscription, Oid owner, Oid queue, int places, bool leases,
+					   bool is_background, const char *problem, bool is_new);
 
-/* Return the duty of a subscription in this database, or NULL. */
-extern RsDuty *rs_duty_find(int32 subscription);
+/* Return the shared state of a subscription in this database, or NULL. */
+extern RsSharedSub *rs_sub_find(int32 subscription);
 
 static inline bool
-rs_duty_has_place(RsDuty *duty)
+rs_sub_has_place(RsSharedSub *sub)
 {
-	return (int) pg_atomic_read_u32(&duty->taken) < duty->places;
+	return (int) pg_atomic_read_u32(&sub->taken) < sub->places;
 }
 
 /*
@@ -688,7 +695,7 @@ rs_duty_has_place(RsDuty *duty)
  * the delay depends on how soon idle processes should exit.
  */
 static inline int64
-rs_duty_poll_delay(void)
+rs_sub_poll_delay(void)
 {
 	int64 delay = 6 * (int64) rs_idle_timeout * 1000;
 
@@ -696,89 +703,90 @@ rs_duty_poll_delay(void)
 }
 
 /*
- * Return the time at which a worker should look at a duty.  If that time has passed, the worker
- * should look now.  If "polls" is false, a poll counts only when it is overdue.
+ * Return the time at which a worker should look at a subscription.  If that time has passed, the
+ * worker should look now.  If "polls" is false, a poll counts only when it is overdue.
  */
 static inline TimestampTz
-rs_duty_looks_at(RsDuty *duty, bool polls)
+rs_sub_looks_at(RsSharedSub *sub, bool polls)
 {
-	TimestampTz at = (TimestampTz) pg_atomic_read_u64(&duty->due_at);
-	TimestampTz poll_at = (TimestampTz) pg_atomic_read_u64(&duty->poll_at);
+	TimestampTz at = (TimestampTz) pg_atomic_read_u64(&sub->due_at);
+	TimestampTz poll_at = (TimestampTz) pg_atomic_read_u64(&sub->poll_at);
 
-	if (pg_atomic_read_u32(&duty->announced) != 0)
+	if (pg_atomic_read_u32(&sub->announced) != 0)
 		at = 0;
 	else if (poll_at != DT_NOEND)
-		at = Min(at, polls ? poll_at : poll_at + rs_duty_poll_delay());
-	return Max(at, (TimestampTz) pg_atomic_read_u64(&duty->rests_until));
+		at = Min(at, polls ? poll_at : poll_at + rs_sub_poll_delay());
+	return Max(at, (TimestampTz) pg_atomic_read_u64(&sub->rests_until));
 }
 
-/* Return true if a duty has a free place, and work or an overdue poll. */
+/* Return true if a subscription has a free place, and work or an overdue poll. */
 static inline bool
-rs_duty_is_due(RsDuty *duty, TimestampTz now)
+rs_sub_is_due(RsSharedSub *sub, TimestampTz now)
 {
-	return rs_duty_has_place(duty) && rs_duty_looks_at(duty, false) <= now;
+	return rs_sub_has_place(sub) && rs_sub_looks_at(sub, false) <= now;
 }
 
-/* Return true if the duty that this worker has taken is reported as broken. */
-extern bool rs_duty_is_broken(void);
+/* Return true if the subscription that this worker has taken is reported as broken. */
+extern bool rs_sub_is_broken(void);
 
 /*
  * Return true if an additional worker of this role could have work now.  If "polls" is false, a
  * poll counts as work only when it is overdue.  If the result is false, lower *until to the
  * earliest time at which there may be work.
  */
-extern bool rs_duty_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now,
-							   TimestampTz *until);
+extern bool rs_sub_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now,
+							  TimestampTz *until);
 
 /*
- * Return true if a due duty of this role was announced, or has no worker.  Any other may be due
- * only because each claim assumes that there are more rows (rs_duty_claimed).
+ * Return true if a due subscription of this role was announced, or has no worker.  Any other may be
+ * due only because each claim assumes that there are more rows (rs_sub_claimed).
  */
-extern bool rs_duty_expects_rows(Oid database, Oid owner, TimestampTz now);
+extern bool rs_sub_expects_rows(Oid database, Oid owner, TimestampTz now);
 
 /*
- * Clear RsDuty.called, so that workers and publishers can wake the launcher again.  The launcher
- * calls this before it looks at the duties.
+ * Clear RsSharedSub.called, so that workers and publishers can wake the launcher again.  The
+ * launcher calls this before it looks at the subscriptions.
  */
-extern void rs_duty_watch(void);
+extern void rs_sub_watch(void);
 
 /*
- * Take one of the places of the duty that is next in turn, and return that duty.  If no duty is
- * due, return NULL and set *until to the time at which to look again.
+ * Take one of the places of the subscription that is next in turn, and return that subscription.
+ * If no subscription is due, return NULL and set *until to the time at which to look again.
  */
-extern RsDuty *rs_duty_take(TimestampTz now, TimestampTz *until);
+extern RsSharedSub *rs_sub_take(TimestampTz now, TimestampTz *until);
 
 /*
- * Return true if the taken duty was not announced, and no claim had left a time for its next row.
+ * Return true if the taken subscription was not announced, and no claim had left a time for its
+ * next row.
  */
-extern bool rs_duty_is_poll(void);
+extern bool rs_sub_is_poll(void);
 
 /*
- * Release the taken duty.  If look_again is true, more rows may be due now.  Otherwise, workers
- * look again at due_at or poll_at, whichever is earlier.
+ * Release the taken subscription.  If look_again is true, more rows may be due now.  Otherwise,
+ * workers look again at due_at or poll_at, whichever is earlier.
  */
-extern void rs_duty_release(bool look_again, TimestampTz due_at, TimestampTz poll_at);
+extern void rs_sub_release(bool look_again, TimestampTz due_at, TimestampTz poll_at);
 
 /*
- * Release the taken duty after an error.  Workers skip it for a delay that grows with each
+ * Release the taken subscription after an error.  Workers skip it for a delay that grows with each
  * consecutive failure.
  */
-extern void rs_duty_fail(void);
+extern void rs_sub_fail(void);
 
 /* Ask the launcher for a heartbeat, because this session is about to drain a lease queue. */
-extern void rs_duty_want_heartbeat(int32 subscription, TimestampTz until);
+extern void rs_sub_want_heartbeat(int32 subscription, TimestampTz until);
 
 /* Return the latest time until which a session has asked for this role's heartbeat. */
-extern TimestampTz rs_duty_heartbeat_wanted_until(Oid database, Oid owner);
+extern TimestampTz rs_sub_heartbeat_wanted_until(Oid database, Oid owner);
 
 /* Return the number of busy workers of this role. */
-extern int rs_duty_places_taken(Oid database, Oid owner);
+extern int rs_sub_places_taken(Oid database, Oid owner);
 
 /*
  * Wake workers after rows were committed to a queue.  InvalidOid means any queue, and subscription
  * 0 means all subscriptions of the queue.
  */
-extern void rs_duty_announce(Oid queue, int32 subscription);
+extern void rs_sub_announce(Oid queue, int32 subscription);
 
 /*
  * Return why workers do not know a subscription of this database that should run: "no_supervisor"

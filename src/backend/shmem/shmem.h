@@ -132,23 +132,23 @@ extern void rs_wake_supervisor_at_commit(void);
 /* After this transaction has committed, let the supervisor delete old failures. */
 extern void rs_wake_pruner_at_commit(void);
 
-/* ------------------------------------------------------------------- duty.c */
+/* ---------------------------------------------------------- subscriptions.c */
 
 /*
  * Store the reason why a subscription cannot deliver, for ruststream.status, and the assignment
  * "name = value" that its owner needs, for ruststream.why.  Empty strings clear them.
  */
-extern void rs_duty_broken(int32 subscription_id, const char *reason, const char *needed_setting);
+extern void rs_sub_broken(int32 subscription_id, const char *reason, const char *needed_setting);
 
 /* If workers have failed to serve a subscription, let them try again after the shortest rest. */
-extern void rs_duty_shorten_rest(int32 subscription_id);
+extern void rs_sub_shorten_rest(int32 subscription_id);
 
 /*
  * Store bytes for the subscription's next worker (delivery/search/skip.c), in place of any earlier
- * ones. rs_duty_take_handover removes them, and returns a palloc'd copy, or NULL if there are none.
+ * ones. rs_sub_take_handover removes them, and returns a palloc'd copy, or NULL if there are none.
  */
-extern void rs_duty_leave_handover(int32 subscription_id, const void *bytes, Size size);
-extern void *rs_duty_take_handover(int32 subscription_id);
+extern void rs_sub_leave_handover(int32 subscription_id, const void *bytes, Size size);
+extern void *rs_sub_take_handover(int32 subscription_id);
 
 /*
  * Wake or request another worker if other subscriptions of the same database role will need one.
@@ -160,7 +160,7 @@ extern void rs_wake_neighbour(void);
  * Ask another worker to look for more rows, and call rs_wake_neighbour.  Call this when a claim has
  * found rows.  If may_be_more is false, that worker looks only if this delivery takes long.
  */
-extern void rs_duty_claimed(bool may_be_more);
+extern void rs_sub_claimed(bool may_be_more);
 
 /*
  * Mark this worker as idle, so that publishers can wake it.  Call this before the last check for

@@ -4,8 +4,8 @@
  *	  Wake workers and supervisors after a commit.
  *
  * A transaction that publishes marks the queue.  After it has committed and released its locks,
- * it announces that the queue may have due rows (duty.c).  This takes no lock, so publishers do
- * not wait for each other, and a woken worker does not find locks of the publisher.
+ * it announces that the queue may have due rows (subscriptions.c).  This takes no lock, so
+ * publishers do not wait for each other, and a woken worker does not find locks of the publisher.
  *
  * A wake-up is only a hint.  Workers also find rows without an announcement when their poll
  * interval ends.
@@ -276,11 +276,11 @@ resource_release(ResourceReleasePhase phase, bool isCommit, bool isTopLevel, voi
 	if (isCommit && rs_shared != NULL)
 	{
 		if (marked_all)
-			rs_duty_announce(InvalidOid, 0);
+			rs_sub_announce(InvalidOid, 0);
 		else
 		{
 			for (int i = 0; i < nmarked; i++)
-				rs_duty_announce(marked[i].queue, marked[i].subscription);
+				rs_sub_announce(marked[i].queue, marked[i].subscription);
 		}
 		if (marked_all || nmarked > 0)
 			wake_claimers();

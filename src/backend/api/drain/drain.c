@@ -66,8 +66,8 @@ heartbeat_is_there(Oid owner)
 static void
 want_heartbeat(const RsSubscription *subscription)
 {
-	rs_duty_want_heartbeat(subscription->id,
-						   TimestampTzPlusMilliseconds(rs_steady_now(), START_TIMEOUT_MSEC));
+	rs_sub_want_heartbeat(subscription->id,
+						  TimestampTzPlusMilliseconds(rs_steady_now(), START_TIMEOUT_MSEC));
 }
 
 /* Wait until the owner has a running heartbeat.  Return false if none starts. */

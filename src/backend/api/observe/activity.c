@@ -115,24 +115,27 @@ static const char *const hindrance_words[] = {
 	[RS_HINDRANCE_HEARTBEAT_FAILS] =
 		"its heartbeat ended as soon as it had started: see the server's log"};
 
-/* Return the health of a duty, which may be NULL.  The caller holds the lock. */
+/*
+ * Return the health of a subscription from its shared state, which may be NULL.  The caller holds
+ * the lock.
+ */
 static Health
-read_health(RsDuty *duty)
+read_health(RsSharedSub *sub)
 {
 	Health health = {0};
 	const RsTrouble *trouble;
 	uint32 hindrance;
 
-	if (duty == NULL)
+	if (sub == NULL)
 		return health;
-	trouble = &rs_shared->trouble[duty - rs_shared->duty];
-	hindrance = pg_atomic_read_u32(&duty->hindrance);
+	trouble = &rs_shared->trouble[sub - rs_shared->sub];
+	hindrance = pg_atomic_read_u32(&sub->hindrance);
 	if (trouble->problem[0] != '\0')
 		strlcpy(health.reason, trouble->problem, RS_REASON_BYTES);
 	else if (hindrance_words[hindrance] != NULL)
 		strlcpy(health.reason, hindrance_words[hindrance], RS_REASON_BYTES);
-	else if ((hindrance == RS_HINDRANCE_NO_SLOT || rs_background_is_stuck(duty)) &&
-			 pg_atomic_read_u32(&duty->taken) == 0)
+	else if ((hindrance == RS_HINDRANCE_NO_SLOT || rs_background_is_stuck(sub)) &&
+			 pg_atomic_read_u32(&sub->taken) == 0)
 		health.lacks_slot = true; /* a worker's error may be outdated while no worker can start */
 	else if (trouble->broken[0] != '\0')
 	{
@@ -195,7 +198,7 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	if (counters != NULL &&
 		(counters->database != MyDatabaseId || counters->subscription != subscription))
 		counters = NULL;
-	health = read_health(rs_duty_find(subscription));
+	health = read_health(rs_sub_find(subscription));
 	workers = count_workers(subscription);
 	LWLockRelease(rs_shared->lock);
 	if (counters == NULL && health.reason[0] == '\0' && !health.lacks_slot)
@@ -258,11 +261,11 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 		put_counters(result, subscription, counters);
 		counted = lappend_int(counted, subscription);
 	}
-	for (int i = 0; i < rs_shared->duties; i++)
+	for (int i = 0; i < rs_shared->subs; i++)
 	{
-		int32 subscription = rs_shared->duty[i].subscription;
+		int32 subscription = rs_shared->sub[i].subscription;
 
-		if (rs_shared->duty[i].database == MyDatabaseId && !list_member_int(counted, subscription))
+		if (rs_shared->sub[i].database == MyDatabaseId && !list_member_int(counted, subscription))
 			put_counters(result, subscription, NULL);
 	}
 	PG_RETURN_NULL();
