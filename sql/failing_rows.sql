@@ -159,10 +159,10 @@ SELECT ruststream.create_queue('hot', partition_key => true);
 SELECT ruststream.subscribe('hot', 'hot', 'work', workers => 0, coalescing => true, retry_delay => '1 hour');
 INSERT INTO hot (payload, partition_key) SELECT 'true', 'a' FROM generate_series(1, 5);
 CALL ruststream.drain('hot');
-CREATE TABLE before AS SELECT id, ctid AS place, xmax::text AS locker FROM hot;
+CREATE TABLE before AS SELECT id, ctid AS tid, xmax::text AS locker FROM hot;
 UPDATE hot SET retry_after = now() WHERE id = 5;
 CALL ruststream.drain('hot');
-SELECT id, attempt FROM hot JOIN before USING (id) WHERE (hot.ctid, hot.xmax::text) <> (place, locker);
+SELECT id, attempt FROM hot JOIN before USING (id) WHERE (hot.ctid, hot.xmax::text) <> (tid, locker);
 -- a new row gives the key a new chance only after retry_delay
 INSERT INTO hot (payload, partition_key) VALUES ('false', 'a'), ('false', 'b');
 CALL ruststream.drain('hot');

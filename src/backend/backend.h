@@ -193,8 +193,8 @@ typedef struct RsClaimedRow
 	TimestampTz due;          /* the row's retry_after, if was_delayed */
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
 	TransactionId xmin;       /* of the candidate for its series' turn; see cutoff.c */
-	Oid place_table;          /* row lock form: the row's location at the time of the claim */
-	ItemPointerData place;
+	Oid table_oid;            /* row lock form: the row's location at the time of the claim */
+	ItemPointerData tid;
 	bool is_of_walk; /* its series had its turn, so it may not have been next in claim order */
 	bool has_series;
 	Datum series; /* the row's FIFO group or partition key */

@@ -128,7 +128,7 @@
  * Row lock form: the row's location, which shows whether the row has changed within its claim's
  * transaction.
  */
-#define PLACE "[row_lock:, ruststream_row.tableoid, ruststream_row.ctid]"
+#define ROW_TID "[row_lock:, ruststream_row.tableoid, ruststream_row.ctid]"
 
 /*
  * Lock the rows that a claim finds.  If the table has partition keys, this claim finds only rows
@@ -137,7 +137,7 @@
 #define OF_NO_KEY "[partition_key:" WHERE " ruststream_row.{partition_key} IS NULL]"
 #define KEY_FIRST "[partition_key: ruststream_row.{partition_key},]"
 #define OF_CLAIM(carried)                                                                          \
-	(CLAIMED(carried) PLACE, OF_NO_KEY UNLEASED NOT_SKIPPED, IN_CLAIM_ORDER(KEY_FIRST),            \
+	(CLAIMED(carried) ROW_TID, OF_NO_KEY UNLEASED NOT_SKIPPED, IN_CLAIM_ORDER(KEY_FIRST),          \
 	 " LIMIT :limit FOR UPDATE SKIP LOCKED")
 #define CLAIM_ROW OF_CLAIM("ruststream_row")
 #define CLAIM_PAYLOAD OF_CLAIM("ruststream_row.{payload}")

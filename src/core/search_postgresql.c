@@ -147,7 +147,7 @@ static const char *const loose_by_level[] = {BY_LEVEL(OF_LOOSE_CANDIDATES, "", L
 #define NEXT_BY_LEVEL BY_LEVEL(OF_NEXT, READ_KEY, LEVELS(READ_KEY, ""), ONE)
 #define CLAIM_HEAD(carried, ...)                                                                   \
 	{                                                                                              \
-		SERIES_HEAD(CLAIMED(carried) PLACE), __VA_ARGS__, SERIES_END, NULL                         \
+		SERIES_HEAD(CLAIMED(carried) ROW_TID), __VA_ARGS__, SERIES_END, NULL                       \
 	}
 static const char *const claim_key_row[] = CLAIM_HEAD("ruststream_row", NEXT);
 static const char *const claim_key_row_by_delay[] = CLAIM_HEAD("ruststream_row", NEXT_BY_DELAY);

@@ -13,7 +13,7 @@
 
 /* The head of a FIFO group is its first row, even if that row is not due. */
 #define CLAIM_HEAD(carried)                                                                        \
-	SERIES_HEAD(CLAIMED(carried) PLACE)                                                            \
+	SERIES_HEAD(CLAIMED(carried) ROW_TID)                                                          \
 	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED NOT_ASIDE \
 		CLAIM_ORDER " LIMIT 1" SERIES_END
 
@@ -29,7 +29,8 @@
 	" FROM {table} AS ruststream_row{}" READ_GROUP OF_GIVEN_KEY CLAIM_ORDER " LIMIT 1)"            \
 	" AS ruststream_first WHERE ruststream_first.id OPERATOR(pg_catalog.=) ruststream_given.id"
 #define END_GIVEN ")" READ_GROUP OF_GIVEN_KEY DUE " FOR UPDATE SKIP LOCKED) AS ruststream_head"
-#define CLAIM_HEADS(carried) EACH_GIVEN SERIES_HEAD(CLAIMED(carried) PLACE) GIVEN_IF_FIRST END_GIVEN
+#define CLAIM_HEADS(carried)                                                                       \
+	EACH_GIVEN SERIES_HEAD(CLAIMED(carried) ROW_TID) GIVEN_IF_FIRST END_GIVEN
 
 #define TURN_ORDER IN_CLAIM_ORDER(KEY_FIRST)
 #define TURN_COLUMNS                                                                               \
@@ -102,7 +103,7 @@
 #define CLAIM_RUN(carried)                                                                         \
 	"WITH ruststream_due AS MATERIALIZED (" DUE_OF_RUN "), ruststream_run AS MATERIALIZED ("       \
 	"SELECT ruststream_due.id FROM ruststream_due" WAITING_OF_RUN ") SELECT " CLAIMED(carried)     \
-		PLACE                                                                                      \
+		ROW_TID                                                                                    \
 		", ARRAY(SELECT ruststream_run.id FROM ruststream_run WHERE"                               \
 		" ruststream_run.id OPERATOR(pg_catalog.<>) ruststream_row.{id})"                          \
 		" FROM {table} AS ruststream_row{}" WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=)"    \
@@ -474,7 +475,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		 .series = NO_SERIES | KEYS},
 
 	/* SELECT .. as a claim does .. WHERE .. it has this id .. FOR UPDATE SKIP LOCKED */
-	[RS_OP_READ_ROW] = {.statements = {"SELECT " CLAIMED("ruststream_row") PLACE
+	[RS_OP_READ_ROW] = {.statements = {"SELECT " CLAIMED("ruststream_row") ROW_TID
 									   " FROM {table} AS ruststream_row" THIS_ROW
 									   " FOR UPDATE SKIP LOCKED"}},
 
@@ -611,7 +612,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (ARRAY(.. RS_OP_EXPIRED ..
 	 *     FOR UPDATE SKIP LOCKED))
 	 *
-	 * If the rows of a key may overlap, this happens only if the key has no free place.
+	 * If the rows of a key may overlap, this happens only if the key has no free permit.
 	 */
 	[RS_OP_REVOKE] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE WHERE
@@ -683,8 +684,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * WITH ruststream_row AS (
 	 *     DELETE FROM "schema"."dest" AS ruststream_row
 	 *     USING ROWS FROM (pg_catalog.unnest(:tids), pg_catalog.unnest(:tables))
-	 *         AS ruststream_found (place, relation)
-	 *     WHERE ruststream_row.ctid OPERATOR(pg_catalog.=) ruststream_found.place
+	 *         AS ruststream_found (tid, relation)
+	 *     WHERE ruststream_row.ctid OPERATOR(pg_catalog.=) ruststream_found.tid
 	 *         AND ruststream_row.tableoid OPERATOR(pg_catalog.=) ruststream_found.relation
 	 *     RETURNING ruststream_row.*)
 	 * INSERT INTO "schema"."table" ("id", "headers", "payload", "attempt")
@@ -699,8 +700,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_REDRIVE_TABLE] =
 		{.statements = {"WITH ruststream_row AS (DELETE FROM {dest} AS ruststream_row"
 						" USING ROWS FROM (pg_catalog.unnest(:tids), pg_catalog.unnest(:tables))"
-						" AS ruststream_found (place, relation) WHERE"
-						" ruststream_row.ctid OPERATOR(pg_catalog.=) ruststream_found.place AND"
+						" AS ruststream_found (tid, relation) WHERE"
+						" ruststream_row.ctid OPERATOR(pg_catalog.=) ruststream_found.tid AND"
 						" ruststream_row.tableoid OPERATOR(pg_catalog.=) ruststream_found.relation"
 						" RETURNING ruststream_row.*) INSERT INTO {into} "
 						"({columns}[attempt:, {attempt}]) OVERRIDING SYSTEM VALUE"

@@ -539,7 +539,7 @@ check_series_column(Relation relation, const RsQueue *queue)
 			errhint("Give the column a deterministic collation."));
 }
 
-/* A change of a partition must outdate engines: it can add a trigger, or move rows (place.c). */
+/* A change of a partition must outdate engines: it can add a trigger, or move rows (tid.c). */
 static void
 watch_partitions(Oid relid)
 {

@@ -268,11 +268,11 @@ read_subs(TimestampTz now)
 		Oid role = sub->owner;
 		Owner *owner;
 
-		if (!OidIsValid(database) || !OidIsValid(role) || (sub->places == 0 && !sub->leases))
+		if (!OidIsValid(database) || !OidIsValid(role) || (sub->permits == 0 && !sub->leases))
 			continue;
 		owner = get_owner(database, role);
 		owner->has_leases |= sub->leases;
-		owner->needs_workers |= sub->places > 0;
+		owner->needs_workers |= sub->permits > 0;
 	}
 
 	foreach (cell, owners)
@@ -382,7 +382,7 @@ look_at_owner(Owner *owner, TimestampTz now, TimestampTz *until)
 	 * worker is busy, it sets our latch.
 	 */
 	if (!owner->needs_workers ||
-		rs_sub_places_taken(owner->database, owner->role) < list_length(owner->workers))
+		rs_sub_permits_taken(owner->database, owner->role) < list_length(owner->workers))
 		owner->waits_since = DT_NOEND;
 	else if (rs_sub_is_waiting(owner->database, owner->role, !rests, now, &next))
 		owner->waits_since = Min(owner->waits_since, now);
@@ -530,7 +530,7 @@ static RsHindrance
 hindrance_of(const RsSharedSub *sub)
 {
 	const Owner *owner =
-		sub->places > 0 || sub->leases ? find_owner(sub->database, sub->owner) : NULL;
+		sub->permits > 0 || sub->leases ? find_owner(sub->database, sub->owner) : NULL;
 
 	if (owner == NULL)
 		return RS_HINDRANCE_NONE;
@@ -539,7 +539,7 @@ hindrance_of(const RsSharedSub *sub)
 											  : RS_HINDRANCE_NO_HEARTBEAT;
 	if (owner->starts.failures > 0)
 		return RS_HINDRANCE_WORKER_FAILS;
-	return owner->lacks_slot && sub->places > 0 ? RS_HINDRANCE_NO_SLOT : RS_HINDRANCE_NONE;
+	return owner->lacks_slot && sub->permits > 0 ? RS_HINDRANCE_NO_SLOT : RS_HINDRANCE_NONE;
 }
 
 void

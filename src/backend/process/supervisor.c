@@ -54,7 +54,7 @@ typedef struct RsSupervised
 	TransactionId version; /* xmin of its row, which shows changes */
 	bool is_new;           /* the row has changed since the last look */
 	bool listed;           /* the row exists */
-	int places;            /* how many workers may serve it in parallel */
+	int permits;           /* how many workers may serve it in parallel */
 	bool leases;           /* its deliveries hold leases, so the owner needs a heartbeat */
 	bool is_background;    /* it has runs, or is a schedule */
 
@@ -162,17 +162,17 @@ take_row(HeapTuple tuple, TupleDesc desc)
 	/* After a change, the failures of an earlier version do not count. */
 	subscription->is_new = subscription->version != version;
 	subscription->version = version;
-	subscription->places = rs_workers_enabled && !quiet ? workers : 0;
+	subscription->permits = rs_workers_enabled && !quiet ? workers : 0;
 
 	/* Sessions that drain also hold leases, so the heartbeat is needed even without workers. */
 	subscription->leases = DatumGetBool(SPI_getbinval(tuple, desc, 9, &isnull)) && !quiet;
 
 	subscription->problem[0] = '\0';
-	if (subscription->places > 0 || subscription->leases)
+	if (subscription->permits > 0 || subscription->leases)
 		check_owner(subscription, dead_letter_table);
 	if (subscription->problem[0] != '\0')
 	{
-		subscription->places = 0;
+		subscription->permits = 0;
 		subscription->leases = false;
 	}
 }
@@ -199,7 +199,7 @@ read_subscriptions(void)
 		RsSupervised *subscription = lfirst(cell);
 
 		subscription->listed = false;
-		subscription->places = 0;
+		subscription->permits = 0;
 		subscription->leases = false;
 		subscription->problem[0] = '\0';
 	}
@@ -275,7 +275,7 @@ share_subscriptions(void)
 
 		lacks_subs |=
 			!rs_sub_set(subscription->id, subscription->owner, subscription->queue,
-						subscription->places, subscription->leases, subscription->is_background,
+						subscription->permits, subscription->leases, subscription->is_background,
 						subscription->problem, subscription->is_new);
 		has_problems |= subscription->problem[0] != '\0';
 	}

@@ -55,7 +55,7 @@ rs_background_read(Oid owner, TimestampTz now)
 		has_leases |= sub->leases;
 		if (!sub->is_background)
 		{
-			has_queue |= sub->places > 0;
+			has_queue |= sub->permits > 0;
 			continue;
 		}
 		taken = (int) pg_atomic_read_u32(&sub->taken);

@@ -146,7 +146,7 @@ rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep)
 		if (sub->database != dboid || is_listed(sub->subscription, keep, nkeep))
 			continue;
 		sub->owner = InvalidOid;
-		sub->places = 0;
+		sub->permits = 0;
 		sub->database = InvalidOid;
 	}
 	rs_wake_launcher();

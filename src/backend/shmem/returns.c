@@ -4,7 +4,7 @@
  *	  A hash table of the rows that keep coming back.  delivery/search/backoff.c explains its use.
  *
  * The table has a fixed size, and knows a row by a hash of its database, subscription and id.  A
- * row has one of the PROBES places that follow its hash.  Each delivery looks for its row, and
+ * row has one of the PROBES buckets that follow its hash.  Each delivery looks for its row, and
  * nearly always in vain, so that search takes no lock.  The spinlock guards all other accesses.
  *
  *-------------------------------------------------------------------------
@@ -17,17 +17,17 @@
 #include "miscadmin.h"
 #include "storage/shmem.h"
 
-/* The first rows overflow when about two thirds of the places are in use. */
-#define SHARED_PLACES 131072
-#define PRIVATE_PLACES 16384
+/* The first rows overflow when about two thirds of the buckets are in use. */
+#define SHARED_BUCKETS 131072
+#define PRIVATE_BUCKETS 16384
 #define PROBES 32
 
-typedef struct Place
+typedef struct Bucket
 {
 	volatile uint64 key; /* 0: free */
 	TransactionId version;
 	RsReturn value;
-} Place;
+} Bucket;
 
 struct RsReturns
 {
@@ -35,30 +35,30 @@ struct RsReturns
 	volatile bool was_used;
 	int size;
 	uint64 seed; /* secret, so that a role cannot choose an id that hides the row of another */
-	Place places[FLEXIBLE_ARRAY_MEMBER];
+	Bucket buckets[FLEXIBLE_ARRAY_MEMBER];
 };
 
 static RsReturns *shared = NULL;
 
 static Size
-size_of(int places)
+size_of(int buckets)
 {
-	return offsetof(RsReturns, places) + sizeof(Place) * (places + PROBES);
+	return offsetof(RsReturns, buckets) + sizeof(Bucket) * (buckets + PROBES);
 }
 
 static RsReturns *
-initialize(RsReturns *table, int places)
+initialize(RsReturns *table, int buckets)
 {
-	memset(table, 0, size_of(places));
+	memset(table, 0, size_of(buckets));
 	SpinLockInit(&table->mutex);
-	table->size = places;
+	table->size = buckets;
 	return table;
 }
 
 Size
 rs_returns_shared_size(void)
 {
-	return size_of(SHARED_PLACES);
+	return size_of(SHARED_BUCKETS);
 }
 
 void
@@ -67,7 +67,7 @@ rs_returns_start(void)
 	bool found;
 
 	shared = ShmemInitStruct("ruststream returns", rs_returns_shared_size(), &found);
-	if (!found && !pg_strong_random(&initialize(shared, SHARED_PLACES)->seed, sizeof(uint64)))
+	if (!found && !pg_strong_random(&initialize(shared, SHARED_BUCKETS)->seed, sizeof(uint64)))
 		elog(ERROR, "could not generate a random seed");
 }
 
@@ -80,7 +80,7 @@ rs_returns_shared(void)
 RsReturns *
 rs_returns_create(MemoryContext context)
 {
-	return initialize(MemoryContextAlloc(context, size_of(PRIVATE_PLACES)), PRIVATE_PLACES);
+	return initialize(MemoryContextAlloc(context, size_of(PRIVATE_BUCKETS)), PRIVATE_BUCKETS);
 }
 
 static uint64
@@ -91,35 +91,35 @@ key_of(const RsReturns *table, const RsSubscription *subscription, const char *i
 	return Max(hash_bytes_extended((const unsigned char *) id, (int) strlen(id), seed), 1);
 }
 
-static Place *
+static Bucket *
 find(RsReturns *table, uint64 key)
 {
-	Place *first = &table->places[key % table->size];
+	Bucket *first = &table->buckets[key % table->size];
 
-	for (Place *place = first; place < first + PROBES; place++)
+	for (Bucket *bucket = first; bucket < first + PROBES; bucket++)
 	{
-		if (place->key == key)
-			return place;
+		if (bucket->key == key)
+			return bucket;
 	}
 	return NULL;
 }
 
-/* Return the place of a row with the table locked, or NULL without the lock. */
-static Place *
+/* Return the bucket of a row with the table locked, or NULL without the lock. */
+static Bucket *
 find_and_lock(RsReturns *table, const RsSubscription *subscription, const char *id)
 {
 	uint64 key;
-	Place *place;
+	Bucket *bucket;
 
 	if (table == NULL || !table->was_used)
 		return NULL;
 	key = key_of(table, subscription, id);
-	place = find(table, key);
-	if (place == NULL)
+	bucket = find(table, key);
+	if (bucket == NULL)
 		return NULL;
 	SpinLockAcquire(&table->mutex);
-	if (place->key == key)
-		return place;
+	if (bucket->key == key)
+		return bucket;
 	SpinLockRelease(&table->mutex);
 	return NULL;
 }
@@ -127,13 +127,13 @@ find_and_lock(RsReturns *table, const RsSubscription *subscription, const char *
 RsReturn
 rs_returns_get(RsReturns *table, const RsSubscription *subscription, const char *id)
 {
-	const Place *place = find_and_lock(table, subscription, id);
+	const Bucket *bucket = find_and_lock(table, subscription, id);
 	RsReturn value = {0};
 
-	if (place == NULL)
+	if (bucket == NULL)
 		return value;
-	if (place->version == subscription->version)
-		value = place->value;
+	if (bucket->version == subscription->version)
+		value = bucket->value;
 	SpinLockRelease(&table->mutex);
 	return value;
 }
@@ -143,31 +143,31 @@ rs_returns_put(RsReturns *table, const RsSubscription *subscription, const char 
 {
 	uint64 key = key_of(table, subscription, id);
 	TimestampTz long_ago = rs_steady_now() - RS_RETURN_LIFE;
-	Place *first = &table->places[key % table->size];
-	Place *place;
+	Bucket *first = &table->buckets[key % table->size];
+	Bucket *bucket;
 
 	SpinLockAcquire(&table->mutex);
-	place = find(table, key);
-	for (int i = 0; i < PROBES && place == NULL; i++)
+	bucket = find(table, key);
+	for (int i = 0; i < PROBES && bucket == NULL; i++)
 	{
 		if (first[i].key == 0 || first[i].value.until < long_ago)
-			place = &first[i];
+			bucket = &first[i];
 	}
-	if (place != NULL)
-		*place = (Place){.key = key, .version = subscription->version, .value = value};
+	if (bucket != NULL)
+		*bucket = (Bucket){.key = key, .version = subscription->version, .value = value};
 	table->was_used = true;
 	SpinLockRelease(&table->mutex);
-	return place != NULL;
+	return bucket != NULL;
 }
 
 void
 rs_returns_delete(RsReturns *table, const RsSubscription *subscription, const char *id)
 {
-	Place *place = find_and_lock(table, subscription, id);
+	Bucket *bucket = find_and_lock(table, subscription, id);
 
-	if (place == NULL)
+	if (bucket == NULL)
 		return;
-	place->key = 0;
+	bucket->key = 0;
 	SpinLockRelease(&table->mutex);
 }
 
@@ -182,10 +182,10 @@ rs_returns_waiting(const RsReturns *table, const RsSubscription *subscription)
 	Assert(table != shared);
 	for (int i = 0; i < table->size + PROBES; i++)
 	{
-		const Place *place = &table->places[i];
+		const Bucket *bucket = &table->buckets[i];
 
-		if (place->key == 0 || place->version != subscription->version || place->value.is_delayed ||
-			place->value.until <= now)
+		if (bucket->key == 0 || bucket->version != subscription->version ||
+			bucket->value.is_delayed || bucket->value.until <= now)
 			continue;
 		count++;
 	}

@@ -239,7 +239,7 @@ typedef struct RsSharedSub
 	Oid owner;    /* InvalidOid: no worker may serve it */
 	Oid queue;
 	int32 subscription;
-	int places;         /* how many workers may serve it in parallel */
+	int permits;        /* how many workers may serve it in parallel */
 	bool leases;        /* its deliveries hold leases, so the owner needs a heartbeat */
 	bool is_background; /* it has runs, or is a schedule; see background.c */
 
@@ -429,7 +429,7 @@ typedef struct RsShared
 
 	/*
 	 * Where the last worker of each subscription has stopped.  Ids and keys have any length, so
-	 * this is in dynamic shared memory.  An allocation lasts until the next one for that place.
+	 * this is in dynamic shared memory.  An allocation lasts until the next one for that element.
 	 */
 	bool has_handover_area;
 	dsa_handle handover_area;
@@ -672,21 +672,21 @@ extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
 /* --------------------------------------------------------- subscriptions.c */
 
 /*
- * Let up to "places" workers of the owner serve this subscription in parallel.  The supervisor
+ * Let up to "permits" workers of the owner serve this subscription in parallel.  The supervisor
  * calls this.  "problem" is the reason for status if it allows no workers, or empty.  If is_new is
  * true, the subscription has changed, so earlier failures do not count.  Return false if there is
  * no free entry, or if the owner has used up its share.
  */
-extern bool rs_sub_set(int32 subscription, Oid owner, Oid queue, int places, bool leases,
+extern bool rs_sub_set(int32 subscription, Oid owner, Oid queue, int permits, bool leases,
 					   bool is_background, const char *problem, bool is_new);
 
 /* Return the shared state of a subscription in this database, or NULL. */
 extern RsSharedSub *rs_sub_find(int32 subscription);
 
 static inline bool
-rs_sub_has_place(RsSharedSub *sub)
+rs_sub_has_permit(RsSharedSub *sub)
 {
-	return (int) pg_atomic_read_u32(&sub->taken) < sub->places;
+	return (int) pg_atomic_read_u32(&sub->taken) < sub->permits;
 }
 
 /*
@@ -719,11 +719,11 @@ rs_sub_looks_at(RsSharedSub *sub, bool polls)
 	return Max(at, (TimestampTz) pg_atomic_read_u64(&sub->rests_until));
 }
 
-/* Return true if a subscription has a free place, and work or an overdue poll. */
+/* Return true if a subscription has a free permit, and work or an overdue poll. */
 static inline bool
 rs_sub_is_due(RsSharedSub *sub, TimestampTz now)
 {
-	return rs_sub_has_place(sub) && rs_sub_looks_at(sub, false) <= now;
+	return rs_sub_has_permit(sub) && rs_sub_looks_at(sub, false) <= now;
 }
 
 /* Return true if the subscription that this worker has taken is reported as broken. */
@@ -750,7 +750,7 @@ extern bool rs_sub_expects_rows(Oid database, Oid owner, TimestampTz now);
 extern void rs_sub_watch(void);
 
 /*
- * Take one of the places of the subscription that is next in turn, and return that subscription.
+ * Take one of the permits of the subscription that is next in turn, and return that subscription.
  * If no subscription is due, return NULL and set *until to the time at which to look again.
  */
 extern RsSharedSub *rs_sub_take(TimestampTz now, TimestampTz *until);
@@ -780,7 +780,7 @@ extern void rs_sub_want_heartbeat(int32 subscription, TimestampTz until);
 extern TimestampTz rs_sub_heartbeat_wanted_until(Oid database, Oid owner);
 
 /* Return the number of busy workers of this role. */
-extern int rs_sub_places_taken(Oid database, Oid owner);
+extern int rs_sub_permits_taken(Oid database, Oid owner);
 
 /*
  * Wake workers after rows were committed to a queue.  InvalidOid means any queue, and subscription

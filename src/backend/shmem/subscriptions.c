@@ -15,8 +15,8 @@
  * - A worker that has claimed a row makes the subscription due again, because there may be more
  *	 rows.
  *
- * A subscription has one permit, called a place, for each worker that may serve it at the same
- * time.  If all places are taken, a publisher wakes no worker.  The worker that releases a place
+ * A subscription has one permit for each worker that may serve it at the same
+ * time.  If all permits are taken, a publisher wakes no worker.  The worker that releases a permit
  * checks all subscriptions afterwards.  If it exits instead, it wakes another worker.
  *
  * When a worker begins a delivery, it makes sure that an idle worker or the launcher knows the
@@ -25,7 +25,7 @@
  * Turns are measured in time.  After a delivery, each other waiting subscription may use as much
  * time as that delivery took, before the same subscription has its next turn.
  *
- * A background subscription also needs one of its role's permits (background.c).
+ * A background subscription also needs one of its role's background permits (background.c).
  *
  *-------------------------------------------------------------------------
  */
@@ -60,8 +60,9 @@ static TimestampTz next_at;
 #define LONG_DELIVERY INT64CONST(10000) /* microseconds */
 
 /*
- * A worker that releases a background subscription passes its permit on.  But a permit also becomes
- * free without a wake-up, for example if the role's queue is paused.  So ask again after this time.
+ * A worker that releases a background subscription passes its background permit on.  But that also
+ * becomes free without a wake-up, for example if the role's queue is paused.  So ask again after
+ * this time.
  */
 #define PERMIT_RETRY INT64CONST(100000) /* microseconds */
 
@@ -74,20 +75,23 @@ is_of(const RsSharedSub *sub, Oid database, Oid owner)
 }
 
 /* The answer of rs_background_allows, for which one scan of the subscriptions asks at most once. */
-typedef enum Permit
+typedef enum BackgroundPermit
 {
 	PERMIT_UNKNOWN,
 	PERMIT_FREE,
 	PERMIT_MISSING
-} Permit;
+} BackgroundPermit;
 
-/* Return the time of rs_sub_looks_at, or a later one if the subscription must wait for a permit. */
+/*
+ * Return the time of rs_sub_looks_at, or a later one if the subscription must wait for a background
+ * permit.
+ */
 static TimestampTz
-may_look_at(RsSharedSub *sub, bool polls, TimestampTz now, Permit *permit)
+may_look_at(RsSharedSub *sub, bool polls, TimestampTz now, BackgroundPermit *permit)
 {
 	TimestampTz at = rs_sub_looks_at(sub, polls);
 
-	if (at > now || !sub->is_background || !rs_sub_has_place(sub))
+	if (at > now || !sub->is_background || !rs_sub_has_permit(sub))
 		return at;
 	if (*permit == PERMIT_UNKNOWN)
 		*permit =
@@ -98,14 +102,14 @@ may_look_at(RsSharedSub *sub, bool polls, TimestampTz now, Permit *permit)
 bool
 rs_sub_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now, TimestampTz *until)
 {
-	Permit permit = PERMIT_UNKNOWN;
+	BackgroundPermit permit = PERMIT_UNKNOWN;
 
 	for (int i = 0; i < rs_shared->subs; i++)
 	{
 		RsSharedSub *sub = &rs_shared->sub[i];
 		TimestampTz at;
 
-		if (!is_of(sub, database, owner) || !rs_sub_has_place(sub))
+		if (!is_of(sub, database, owner) || !rs_sub_has_permit(sub))
 			continue;
 		at = may_look_at(sub, polls, now, &permit);
 		if (at <= now)
@@ -118,13 +122,13 @@ rs_sub_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now, Timestam
 bool
 rs_sub_expects_rows(Oid database, Oid owner, TimestampTz now)
 {
-	Permit permit = PERMIT_UNKNOWN;
+	BackgroundPermit permit = PERMIT_UNKNOWN;
 
 	for (int i = 0; i < rs_shared->subs; i++)
 	{
 		RsSharedSub *sub = &rs_shared->sub[i];
 
-		if (!is_of(sub, database, owner) || !rs_sub_has_place(sub) ||
+		if (!is_of(sub, database, owner) || !rs_sub_has_permit(sub) ||
 			may_look_at(sub, false, now, &permit) > now)
 			continue;
 		if (pg_atomic_read_u32(&sub->announced) != 0 || pg_atomic_read_u32(&sub->taken) == 0)
@@ -134,7 +138,7 @@ rs_sub_expects_rows(Oid database, Oid owner, TimestampTz now)
 }
 
 int
-rs_sub_places_taken(Oid database, Oid owner)
+rs_sub_permits_taken(Oid database, Oid owner)
 {
 	int taken = 0;
 
@@ -219,7 +223,7 @@ announce(RsSharedSub *sub)
 	pg_atomic_write_u32(&sub->announced, 1);
 	/* Look for a worker only after the flag was written. */
 	pg_memory_barrier();
-	if (rs_sub_has_place(sub) && !wake_worker(MyDatabaseId, sub->owner))
+	if (rs_sub_has_permit(sub) && !wake_worker(MyDatabaseId, sub->owner))
 		call_launcher(sub);
 }
 
@@ -313,7 +317,7 @@ free_sub(void)
 }
 
 bool
-rs_sub_set(int32 subscription, Oid owner, Oid queue, int places, bool leases, bool is_background,
+rs_sub_set(int32 subscription, Oid owner, Oid queue, int permits, bool leases, bool is_background,
 		   const char *problem, bool is_new)
 {
 	RsSharedSub *sub;
@@ -329,7 +333,7 @@ rs_sub_set(int32 subscription, Oid owner, Oid queue, int places, bool leases, bo
 		return false;
 	}
 	is_new |= sub->database != MyDatabaseId || sub->owner != owner;
-	has_more = places > sub->places;
+	has_more = permits > sub->permits;
 	if (is_new)
 	{
 		pg_atomic_write_u32(&sub->failures, 0);
@@ -339,7 +343,7 @@ rs_sub_set(int32 subscription, Oid owner, Oid queue, int places, bool leases, bo
 	sub->subscription = subscription;
 	sub->owner = owner;
 	sub->queue = queue;
-	sub->places = places;
+	sub->permits = permits;
 	sub->leases = leases;
 	sub->is_background = is_background;
 	rs_copy_clipped(trouble_of(sub)->problem, problem, RS_REASON_BYTES);
@@ -443,12 +447,12 @@ rs_sub_leave_handover(int32 subscription_id, const void *bytes, Size size)
 	sub = rs_sub_find(subscription_id);
 	if (sub != NULL)
 	{
-		dsa_pointer *place = &rs_shared->handover[sub - rs_shared->sub];
+		dsa_pointer *handover = &rs_shared->handover[sub - rs_shared->sub];
 		dsa_area *area = attach_handovers();
-		dsa_pointer old = *place;
+		dsa_pointer old = *handover;
 
-		*place = dsa_allocate(area, size);
-		memcpy(dsa_get_address(area, *place), bytes, size);
+		*handover = dsa_allocate(area, size);
+		memcpy(dsa_get_address(area, *handover), bytes, size);
 		trouble_of(sub)->handover_size = size;
 		if (DsaPointerIsValid(old))
 			dsa_free(area, old);
@@ -489,11 +493,11 @@ rs_sub_is_broken(void)
 }
 
 static bool
-take_place(RsSharedSub *sub)
+take_permit(RsSharedSub *sub)
 {
 	uint32 taken = pg_atomic_read_u32(&sub->taken);
 
-	while ((int) taken < sub->places)
+	while ((int) taken < sub->permits)
 	{
 		if (pg_atomic_compare_exchange_u32(&sub->taken, &taken, taken + 1))
 			return true;
@@ -502,11 +506,11 @@ take_place(RsSharedSub *sub)
 }
 
 /*
- * Keep the place that this worker has just taken in a background subscription.  If another worker
- * has taken the last permit at the same time, release the place and return false.
+ * Keep the permit that this worker has just taken in a background subscription.  If another worker
+ * has taken the role's last background permit at the same time, release ours and return false.
  */
 static bool
-confirm_permit(RsSharedSub *sub, TimestampTz now)
+confirm_background_permit(RsSharedSub *sub, TimestampTz now)
 {
 	RsBackground background = rs_background_read(sub->owner, now);
 
@@ -519,9 +523,12 @@ confirm_permit(RsSharedSub *sub, TimestampTz now)
 	return true;
 }
 
-/* Wake the database that waits for the released permit.  In our own, this worker looks next. */
+/*
+ * Wake the database that waits for the released background permit.  In our own, this worker looks
+ * next.
+ */
 static void
-pass_permit(TimestampTz now)
+pass_background_permit(TimestampTz now)
 {
 	Oid owner = rs_my_slot->entry.owner;
 	RsBackground background = rs_background_read(owner, now);
@@ -565,7 +572,7 @@ choose_sub(TimestampTz now, TimestampTz *until)
 {
 	Oid owner = GetSessionUserId();
 	RsSharedSub *chosen = NULL;
-	Permit permit = PERMIT_UNKNOWN;
+	BackgroundPermit permit = PERMIT_UNKNOWN;
 
 	others_waiting = -1;
 	for (int i = 0; i < rs_shared->subs; i++)
@@ -581,7 +588,7 @@ choose_sub(TimestampTz now, TimestampTz *until)
 			*until = Min(*until, at);
 			continue;
 		}
-		if (!rs_sub_has_place(sub))
+		if (!rs_sub_has_permit(sub))
 			continue;
 		others_waiting++;
 		if (chosen == NULL ||
@@ -602,7 +609,7 @@ rs_sub_take(TimestampTz now, TimestampTz *until)
 	*until = DT_NOEND;
 	while ((sub = choose_sub(now, until)) != NULL)
 	{
-		if (!take_place(sub) || (sub->is_background && !confirm_permit(sub, now)))
+		if (!take_permit(sub) || (sub->is_background && !confirm_background_permit(sub, now)))
 			continue;
 		my_sub = sub;
 		taken_at = now;
@@ -648,12 +655,12 @@ rs_sub_claimed(bool may_be_more)
 		return;
 	lower(&my_sub->due_at, at);
 	pg_memory_barrier();
-	if (rs_sub_has_place(my_sub))
+	if (rs_sub_has_permit(my_sub))
 		next_at = Min(next_at, at);
 	rs_wake_neighbour();
 }
 
-/* End this worker's turn, and free its place. */
+/* End this worker's turn, and free its permit. */
 static void
 release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
 {
@@ -669,7 +676,7 @@ release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
 	pg_atomic_write_u64(&sub->turn_at, (uint64) (now + spent * others_waiting));
 	(void) pg_atomic_fetch_sub_u32(&sub->taken, 1);
 	if (sub->is_background)
-		pass_permit(now);
+		pass_background_permit(now);
 }
 
 void
@@ -703,7 +710,7 @@ rs_database_obstacle(int32 subscription)
 	sub = rs_sub_find(subscription);
 	if (sub == NULL && (database != NULL ? database->lacks_subs : rs_shared->databases_full_logged))
 		obstacle = "too_many";
-	else if ((sub == NULL || sub->places == 0) && rs_shared->lacks_supervisor)
+	else if ((sub == NULL || sub->permits == 0) && rs_shared->lacks_supervisor)
 		obstacle = "no_supervisor";
 	LWLockRelease(rs_shared->lock);
 	return obstacle;

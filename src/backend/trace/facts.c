@@ -87,7 +87,7 @@ typedef struct Use
 {
 	Search *search;
 	const RsPart *level; /* the level that its Vars refer to, or the table of a generated column */
-	const RsPart *place; /* the part that evaluates it */
+	const RsPart *at;    /* the part that evaluates it */
 	const RsPart *sublink; /* the level whose columns its Params are */
 	bool not_null;
 	Oid equality; /* if valid, only this operator sees the value, in this collation */
@@ -169,13 +169,13 @@ rs_next_choices(RsChoices *choices)
 	return false;
 }
 
-/* Rule 4: return true if the columns of a part can have been replaced by NULL at a place. */
+/* Rule 4: return true if the columns of a part can have been replaced by NULL in the part "at". */
 static bool
-can_be_nulled(const RsPart *part, const RsPart *place)
+can_be_nulled(const RsPart *part, const RsPart *at)
 {
-	for (; !rs_part_contains(part, place); part = part->parent)
+	for (; !rs_part_contains(part, at); part = part->parent)
 		if (part->optional &&
-			!(IsA(part->parent->node, JoinExpr) && rs_part_contains(part->parent, place)))
+			!(IsA(part->parent->node, JoinExpr) && rs_part_contains(part->parent, at)))
 			return true;
 	return false;
 }
@@ -310,13 +310,13 @@ level_column(const RsPart *level, int column, Use use)
 
 	if (level->opaque != NULL)
 		return fail(&use, "column %s depends on a subquery that cannot be traced");
-	use.level = use.place = level;
+	use.level = use.at = level;
 	if (query->setOperations != NULL)
 	{
 		output = branch_column(linitial(level->children), column, use);
 		if (output == NULL)
 			return NULL;
-		use.place = level->entries[linitial_node(Var, pull_var_clause(output, 0))->varno];
+		use.at = level->entries[linitial_node(Var, pull_var_clause(output, 0))->varno];
 	}
 	term = rewrite(output, &use);
 	if (use.search->failure == NULL && is_on_path(use.search, level))
@@ -338,7 +338,7 @@ table_column(const RsPart *table, const Var *var, Use use)
 	CoerceToDomain *cast;
 
 	relation_close(relation, NoLock);
-	use.level = use.place = table;
+	use.level = use.at = table;
 	if (generated != NULL)
 		return rewrite(generated, &use);
 	if (type == var->vartype)
@@ -370,7 +370,7 @@ rewrite_var(const Var *var, Use use)
 		return rewrite(list_nth(entry->joinaliasvars, var->varattno - 1), &use);
 
 	part = use.level->entries[var->varno];
-	if (!use.not_null && can_be_nulled(part, use.place))
+	if (!use.not_null && can_be_nulled(part, use.at))
 		return fail(&use, "column %s can be computed from the NULLs of an outer join or ROLLUP");
 	mark_present(use.search, part);
 	if (IsA(part->node, Query))
@@ -384,7 +384,7 @@ rewrite_var(const Var *var, Use use)
 		Node *call = linitial_node(RangeTblFunction, entry->functions)->funcexpr;
 
 		/* ROWS FROM fills the shorter results with NULLs. */
-		use.place = part;
+		use.at = part;
 		if (!type_is_rowtype(exprType(call)) &&
 			(use.not_null || list_length(entry->functions) == 1))
 			return rewrite(call, &use);
@@ -471,7 +471,7 @@ comes_from(const RsPart *part, Node *column)
 	return rs_part_contains(part, rs_part_of_column(part->parent->level, column));
 }
 
-/* Rule 9: return the argument that equals a COALESCE, or NULL.  Set use->place to its join. */
+/* Rule 9: return the argument that equals a COALESCE, or NULL.  Set use->at to its join. */
 static Node *
 merged_column(const CoalesceExpr *coalesce, Use *use)
 {
@@ -485,11 +485,11 @@ merged_column(const CoalesceExpr *coalesce, Use *use)
 		const RsPart *join = side->parent;
 
 		if (join->level == use->level && IsA(join->node, JoinExpr) &&
-			((JoinExpr *) join->node)->jointype == JOIN_FULL &&
-			!rs_part_contains(join, use->place) && !can_be_nulled(join, use->place) &&
-			is_joined_on(join, first, last) && comes_from(side, first) != comes_from(side, last))
+			((JoinExpr *) join->node)->jointype == JOIN_FULL && !rs_part_contains(join, use->at) &&
+			!can_be_nulled(join, use->at) && is_joined_on(join, first, last) &&
+			comes_from(side, first) != comes_from(side, last))
 		{
-			use->place = join;
+			use->at = join;
 			return comes_from(side, first) ? first : last;
 		}
 	}
@@ -558,7 +558,7 @@ rewrite_set(Node *node, const Use *use)
 static Node *
 rewrite_node(Node *node, const Use *use)
 {
-	const Query *query = (Query *) use->place->node;
+	const Query *query = (Query *) use->at->node;
 	Node *term;
 
 	if (IsA(query, Query) && query->groupingSets != NIL && !use->not_null &&
@@ -646,14 +646,14 @@ is_not_null_column(const RsTree *tree, Node *term)
 static void
 add_comparison(Search *search, const RsPart *level)
 {
-	const RsPart *place = level->parent;
+	const RsPart *at = level->parent;
 	RsFacts *facts = search->facts;
-	bool alone = list_member_ptr(rs_conjuncts(rs_part_condition(place)), level->sublink);
+	bool alone = list_member_ptr(rs_conjuncts(rs_part_condition(at)), level->sublink);
 	ListCell *cell;
 
 	foreach (cell, rs_conjuncts(level->sublink->testexpr))
 	{
-		Node *term = make_term(lfirst(cell), 0, (Use){search, place->level, place, level, alone});
+		Node *term = make_term(lfirst(cell), 0, (Use){search, at->level, at, level, alone});
 		const OpExpr *test = (OpExpr *) term;
 
 		if (term != NULL &&
@@ -775,7 +775,7 @@ rs_trace_facts(const RsTree *tree, const RsPart *source, const RsTracedKey *key,
  * them for some row.  Return NIL if there are no such terms.
  */
 List *
-rs_trace_origins(const RsTree *tree, const RsPart *place, Node *expression)
+rs_trace_origins(const RsTree *tree, const RsPart *at, Node *expression)
 {
 	RsFacts facts = {tree};
 	RsChoices choices = {NIL};
@@ -784,7 +784,7 @@ rs_trace_origins(const RsTree *tree, const RsPart *place, Node *expression)
 	do
 	{
 		Search search = {&facts, &choices};
-		Node *term = make_term(expression, 0, (Use){&search, place->level, place, NULL, true});
+		Node *term = make_term(expression, 0, (Use){&search, at->level, at, NULL, true});
 		int id;
 
 		if (term == NULL || !bms_get_singleton_member(rs_term_relations(term), &id) ||

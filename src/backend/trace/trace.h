@@ -167,7 +167,7 @@ extern List *rs_trace_clock(Oid view);
 /* facts.c */
 extern RsFacts *rs_trace_facts(const RsTree *tree, const RsPart *source, const RsTracedKey *key,
 							   RsChoices *choices);
-extern List *rs_trace_origins(const RsTree *tree, const RsPart *place, Node *expression);
+extern List *rs_trace_origins(const RsTree *tree, const RsPart *at, Node *expression);
 extern bool rs_next_choices(RsChoices *choices);
 extern Node *rs_trace_call(const RsFacts *facts, int id);
 

@@ -143,8 +143,8 @@ SELECT CASE
 			ELSE jsonb_build_object('execute', format(
 				'DELETE FROM %%s AS q WHERE q.ctid OPERATOR(pg_catalog.=) ANY (%%L) '
 					'AND pg_catalog.%%s OPERATOR(pg_catalog.=) ANY (%%L)',
-				%L, array_agg(t.place), %L, array_agg(t.key))) END
-		FROM (SELECT q.ctid, %s %s AND NOT %s LIMIT 10000) AS t (place, key)$$,
+				%L, array_agg(t.tid), %L, array_agg(t.key))) END
+		FROM (SELECT q.ctid, %s %s AND NOT %s LIMIT 10000) AS t (tid, key)$$,
 		CASE WHEN q.choice ->> 'keys' IS NULL
 			THEN format('(SELECT count(*) %s) IS DISTINCT FROM %L', q.from_dead, q.choice ->> 'total')
 			ELSE 'false' END,

@@ -68,7 +68,7 @@ DECLARE
 	internal pg_catalog.oid := 'ruststream_internal'::regnamespace;
 	schemas pg_catalog.oid[] := ARRAY['ruststream'::regnamespace, internal];
 	old_objects pg_catalog.oid[] := '{}';
-	old_routines pg_catalog.tid[]; -- a routine gets a new place in pg_proc when it is replaced
+	old_routines pg_catalog.tid[]; -- a routine gets a new TID in pg_proc when it is replaced
 	executors pg_catalog.text; -- the roles that may execute all routines
 	patience pg_catalog.text := current_setting('lock_timeout');
 	awaited pg_catalog.regclass := to_regclass('ruststream_internal.subscription');

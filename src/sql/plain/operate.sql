@@ -4,7 +4,7 @@
 
 -- Run the query "finding" of change_rows().  Use an index if there is one, whatever the statistics say.
 CREATE OR REPLACE FUNCTION ruststream_internal.lock_rows(
-	path text, finding text, OUT places tid[], OUT tables oid[], OUT destinations text[])
+	path text, finding text, OUT tids tid[], OUT tables oid[], OUT destinations text[])
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -15,7 +15,7 @@ BEGIN
 	finding := format('SELECT pg_catalog.array_agg(f.a), pg_catalog.array_agg(f.b), pg_catalog.array_agg(f.c)
 		FROM (%s FOR UPDATE OF q SKIP LOCKED) AS f (a, b, c)', finding);
 	PERFORM set_config('search_path', path, true);
-	EXECUTE finding INTO places, tables, destinations;
+	EXECUTE finding INTO tids, tables, destinations;
 END $$;
 
 /*
@@ -34,16 +34,16 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	places pg_catalog.tid[];
+	tids pg_catalog.tid[];
 	tables pg_catalog.oid[];
 	destinations pg_catalog.text[];
 	changed bigint;
 BEGIN
 	parts := parts || jsonb_build_object(
 		'table', ruststream_internal.only(relation), 'is_named', ruststream_internal.is_named(relation));
-	SELECT * INTO places, tables, destinations
+	SELECT * INTO tids, tables, destinations
 		FROM ruststream_internal.lock_rows(path, ruststream_internal.fill(finding, parts));
-	IF places IS NULL THEN
+	IF tids IS NULL THEN
 		RETURN 0;
 	ELSIF array_position(destinations, NULL) IS NOT NULL THEN
 		RAISE object_not_in_prerequisite_state USING
@@ -51,15 +51,15 @@ BEGIN
 			HINT = 'Choose the subscription that gets such rows: subscription => ..';
 	END IF;
 	changing := ruststream_internal.fill(replace(changing, '{found}',
-		'ROWS FROM (unnest($1), unnest($2), unnest($3)) AS f (place, relation, destination)
-		WHERE {is_named} AND q.ctid = f.place AND q.tableoid = f.relation'), parts);
+		'ROWS FROM (unnest($1), unnest($2), unnest($3)) AS f (tid, relation, destination)
+		WHERE {is_named} AND q.ctid = f.tid AND q.tableoid = f.relation'), parts);
 	PERFORM set_config('search_path', path, true);
-	EXECUTE changing USING places, tables, destinations;
+	EXECUTE changing USING tids, tables, destinations;
 	GET DIAGNOSTICS changed = ROW_COUNT;
-	IF changed OPERATOR(pg_catalog.<>) pg_catalog.cardinality(places) THEN
+	IF changed OPERATOR(pg_catalog.<>) pg_catalog.cardinality(tids) THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = pg_catalog.format('only %s of %s rows of table %s could be changed',
-				changed, pg_catalog.cardinality(places), relation),
+				changed, pg_catalog.cardinality(tids), relation),
 			HINT = 'Check whether a trigger or a row-level security policy keeps you from changing them.';
 	END IF;
 	RETURN changed;

@@ -8,7 +8,7 @@
 
 /*
  * The function head_N of such a subscription: lock the first row of a key that is not running, if the key has a free
- * place.  If no row is taken, an error releases the guard.
+ * permit.  If no row is taken, an error releases the guard.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.overlap_template()
 RETURNS text
@@ -19,16 +19,16 @@ DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	series {series_type} := series_text;
 	id {id_type};
-	has_place boolean;
+	has_permit boolean;
 	leases bigint;
 	result ruststream_internal.delivery;
 BEGIN
 	{use_path}
 	FOR number IN 0 .. [[row_lock: {workers_per_key} - 1]] [[lease: 0]] LOOP
-		has_place := pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), number));
-		EXIT WHEN has_place;
+		has_permit := pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), number));
+		EXIT WHEN has_permit;
 	END LOOP;
-	IF has_place [[lease: AND {workers_per_key} > (
+	IF has_permit [[lease: AND {workers_per_key} > (
 		SELECT count(*) FROM {table} AS q WHERE {leased_of_series} AND q.{locked_until} > now)]]
 	THEN
 		SELECT * INTO result FROM ruststream_internal.next_{subscription}(
@@ -36,7 +36,7 @@ BEGIN
 	END IF;
 	id := result.id;
 	[[lease:
-	-- If the row needs the place of an expired lease, lock that lease, so that the stamp can revoke it.
+	-- If the row needs the permit of an expired lease, lock that lease, so that the stamp can revoke it.
 	SELECT count(*) INTO leases FROM {other_leases};
 	IF leases >= {workers_per_key} THEN
 		SELECT leases - count(*) INTO leases FROM (
@@ -52,7 +52,7 @@ EXCEPTION
 END$template$::pg_catalog.text;
 $$;
 
--- Return the answer of cause() if a task's key has no free place, or NULL.  Blame a holder that is no worker.
+-- Return the answer of cause() if a task's key has no free permit, or NULL.  Blame a holder that is no worker.
 CREATE OR REPLACE FUNCTION ruststream_internal.key_cause(
 	queue ruststream_internal.queue, task ruststream_internal.task, s ruststream_internal.subscription)
 RETURNS text[]

@@ -18,7 +18,7 @@ CREATE TYPE ruststream_internal.delivery AS (
 	due timestamptz,
 	series text, -- its FIFO group or partition key
 	others text[], -- with coalescing, the ids of the older rows of its run
-	version tid, -- row lock form: the place of the claimed row version
+	version tid, -- row lock form: the TID of the claimed row version
 	lease timestamptz, -- lease form
 	keys bigint[], -- advisory lock form: its key, and the guard of its partition key
 	cause text, -- 'answer', 'error', 'decode_error', 'settle_error', 'release' (no failure) or 'lost'

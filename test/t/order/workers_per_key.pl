@@ -88,8 +88,8 @@ SQL
 	is(cause('locks', 4), 'partition_key', "$database, row locks: why names the key");
 	terminate($sessions[1]{pg_pid});
 	$sessions[1]{InactiveDestroy} = 1;
-	isnt(cause('locks', 4), 'partition_key', "$database, row locks: why sees the free place of a killed session");
-	is(claim($sessions[4], 'locks') . ',' . claim($sessions[5], 'locks'), '2,', "$database, row locks: one session gets its row and its place");
+	isnt(cause('locks', 4), 'partition_key', "$database, row locks: why sees the free permit of a killed session");
+	is(claim($sessions[4], 'locks') . ',' . claim($sessions[5], 'locks'), '2,', "$database, row locks: one session gets its row and its permit");
 	ask($sessions[2], "SELECT ruststream.settle('locks', '3'); COMMIT; BEGIN");
 	is(claim($sessions[2], 'locks'), 4, "$database, row locks: rows end in any order");
 	sql(sql("SELECT remedy FROM ruststream.why('locks', '5')"));
@@ -110,17 +110,17 @@ SQL
 	is(claim($main, 'leases'), 1, "$database, leases: a row with an expired lease is claimed again");
 	is(state_of("SELECT ruststream.settle('leases', '1', lease => '$token')"), '55R01', "$database, leases: that lease is lost");
 	is(state_of("SELECT ruststream.extend('leases', '2', '$token')"), 'ok', "$database, leases: another expired lease can be extended");
-	is(claim($main, 'leases'), '', "$database, leases: and then keeps its place");
+	is(claim($main, 'leases'), '', "$database, leases: and then keeps its permit");
 	expire('leases', 2);
 	is(state_of("SELECT ruststream.settle('leases', '2', lease => '$token')"), 'ok', "$database, leases: an expired lease can be settled");
-	is(claim($main, 'leases'), 4, "$database, leases: which frees its place");
+	is(claim($main, 'leases'), 4, "$database, leases: which frees its permit");
 
 	expire('leases', 3);
 	sql('UPDATE leases SET priority = 0 WHERE id = 5');
 	ask($sessions[0], "BEGIN; SELECT ruststream.extend('leases', '3', '$token')");
-	is(claim($main, 'leases'), '', "$database, leases: an expired lease keeps its place while it is being extended");
+	is(claim($main, 'leases'), '', "$database, leases: an expired lease keeps its permit while it is being extended");
 	ask($sessions[0], 'ROLLBACK');
-	is(claim($main, 'leases'), 5, "$database, leases: otherwise a more urgent row takes that place");
+	is(claim($main, 'leases'), 5, "$database, leases: otherwise a more urgent row takes that permit");
 	is(state_of("SELECT ruststream.extend('leases', '3', '$token')"), '55R01', "$database, leases: and that lease is lost");
 
 	sql("SELECT ruststream.alter_subscription('leases', workers_per_key => 1)");

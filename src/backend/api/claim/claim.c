@@ -602,7 +602,7 @@ rs_next_look(RsEngine *engine, const RsOutlook *outlook)
 
 	if (outlook->limited_until != 0)
 		return Min(next, outlook->limited_until);
-	/* The claim that had the key's guard may have left a free place, and no wake-up follows. */
+	/* The claim that had the key's guard may have left a free permit, and no wake-up follows. */
 	if (outlook->was_blocked && engine->subscription->workers_per_key > 1 && rs_has_leases(engine))
 		next = Min(next, rs_steady_now() + AFTER_COLLISION);
 	if (outlook->next_due != 0)

@@ -294,7 +294,7 @@ redrive_to_table(void *arg, RsFound *found, int count)
 {
 	Redrive *redrive = arg;
 	Target *target = redrive->target;
-	Datum *places = palloc(sizeof(Datum) * count);
+	Datum *tids = palloc(sizeof(Datum) * count);
 	Datum *tables = palloc(sizeof(Datum) * count);
 	RsValues values;
 	int64 done;
@@ -304,14 +304,14 @@ redrive_to_table(void *arg, RsFound *found, int count)
 	{
 		if (target_of(redrive, found[i].origin) != target)
 			continue;
-		places[taken] = found[i].place;
+		tids[taken] = found[i].tid;
 		tables[taken++] = found[i].table;
 	}
 	if (taken == 0)
 		return 0;
 
 	rs_values_init(&values);
-	rs_value_set(&values, RS_PARAM_TIDS, rs_array(TIDOID, places, taken));
+	rs_value_set(&values, RS_PARAM_TIDS, rs_array(TIDOID, tids, taken));
 	rs_value_set(&values, RS_PARAM_TABLES, rs_array(OIDOID, tables, taken));
 	rs_value_set(&values, RS_PARAM_ORIGIN_HEADERS, rs_origin_headers());
 	done = rs_execute(target->plans, RS_OP_REDRIVE_TABLE, &values);

@@ -41,7 +41,7 @@ read_portion(const RsSweep *sweep, RsFound *found)
 		if (table->tupdesc->natts == 1)
 			continue;
 		found[i].origin = SPI_getvalue(table->vals[i], table->tupdesc, 2);
-		found[i].place = rs_fetch(i, 3, TIDOID, &isnull);
+		found[i].tid = rs_fetch(i, 3, TIDOID, &isnull);
 		found[i].table = rs_fetch(i, 4, OIDOID, &isnull);
 	}
 	SPI_freetuptable(table);

@@ -11,13 +11,13 @@
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/base/execute.h"
 
-/* A row that was found.  Only dead letters have an origin, a place and a table. */
+/* A row that was found.  Only dead letters have an origin, a TID and a table. */
 typedef struct RsFound
 {
 	Datum id;     /* if the sweep has an id_type */
 	char *origin; /* the queue or group that its headers name; NULL: none */
-	Datum place;  /* its ctid */
-	Datum table;  /* the table or partition that contains it */
+	Datum tid;
+	Datum table; /* the table or partition that contains it */
 } RsFound;
 
 /* A search for rows, and the function that processes them. */

@@ -219,8 +219,8 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 		delivery->row.published_at = DatumGetTimestampTz(columns[column - 1]);
 	if (engine->form->locks_rows)
 	{
-		delivery->row.place_table = DatumGetObjectId(columns[column++]);
-		delivery->row.place = *(ItemPointer) DatumGetPointer(columns[column++]);
+		delivery->row.table_oid = DatumGetObjectId(columns[column++]);
+		delivery->row.tid = *(ItemPointer) DatumGetPointer(columns[column++]);
 	}
 	if (SPI_tuptable->tupdesc->natts > column)
 	{

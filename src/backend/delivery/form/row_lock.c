@@ -111,7 +111,7 @@ settle(RsClaim *claim, RsDelivery *delivery)
 static void
 finish(RsClaim *claim)
 {
-	rs_leaves_check_place(claim->engine);
+	rs_leaves_check_location(claim->engine);
 	rs_adapt_limit(claim);
 	(void) rs_take_step(claim, claim->deliveries, RS_STEP_COMMIT);
 	rs_report_batch(claim);

@@ -334,7 +334,7 @@ rs_leaves_lock_again(RsEngine *engine)
  * waits for a delivery, so a move may since have copied the claimed rows to another node.
  */
 void
-rs_leaves_check_place(RsEngine *engine)
+rs_leaves_check_location(RsEngine *engine)
 {
 	if (!rs_leaves_lock_again(engine))
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),

@@ -141,7 +141,7 @@ extern bool rs_leaves_pass(RsEngine *engine);
 extern bool rs_leaves_lock_again(RsEngine *engine);
 
 /* Before a claim's commit, raise 40001 if the lock on its shard no longer prevents a move. */
-extern void rs_leaves_check_place(RsEngine *engine);
+extern void rs_leaves_check_location(RsEngine *engine);
 
 /* ----------------------------------------------------------- index_probe.c */
 

@@ -13,7 +13,7 @@
  * With workers_per_key above 1, the rows of a key overlap.  A claim still takes one row per key,
  * but it skips the running ones.  In the row lock form, the key has that many guards.  In the lease
  * form, the claim counts the key's leases under its one guard.  Expired leases count too, because
- * their deliveries may extend them.  They are revoked only if another row needs their place.
+ * their deliveries may extend them.  They are revoked only if another row needs their permit.
  *
  * Which series comes next
  * -----------------------

@@ -83,7 +83,7 @@ check_not_detached(const RsDelivery *delivery)
 {
 	const RsEngine *engine = delivery->engine;
 	Oid queue = engine->subscription->queue.relid;
-	Oid partition = delivery->row.place_table;
+	Oid partition = delivery->row.table_oid;
 
 	if (engine->handler_apart || get_rel_relkind(queue) != RELKIND_PARTITIONED_TABLE ||
 		engine->subscription->queue.is_distributed)

@@ -14,7 +14,7 @@
 
 #include "backend/delivery/search/search.h"
 
-/* ----------------------------------------------------------------- place.c */
+/* ------------------------------------------------------------------- tid.c */
 
 /* Row lock form: return true if the transaction has not changed the row since it claimed it. */
 extern bool rs_is_as_claimed(const RsDelivery *delivery);

@@ -1,14 +1,14 @@
 /*-------------------------------------------------------------------------
  *
- * place.c
- *	  Check and delete a locked row by its location in the table.
+ * tid.c
+ *	  Check and delete a locked row by its TID.
  *
  * A DELETE statement costs about as much as a small handler, because it starts the executor and
  * searches an index.  In the row lock form, the claim has already found and locked the row.  So an
  * ack deletes the row directly, if the statement would do nothing else.
  *
- * Only a rewrite of the table can give the location to another row.  The claim's lock keeps other
- * sessions from that, but a handler can TRUNCATE its queue.  So a location is valid only in the
+ * Only a rewrite of the table can give the TID to another row.  The claim's lock keeps other
+ * sessions from that, but a handler can TRUNCATE its queue.  So a TID is valid only in the
  * claim's transaction, and only until the engine is outdated.
  *
  *-------------------------------------------------------------------------
@@ -28,10 +28,10 @@
 #include "utils/snapmgr.h"
 
 static bool
-is_in_place(Relation relation, ItemPointerData place)
+is_at_tid(Relation relation, ItemPointerData tid)
 {
 	TupleTableSlot *slot = table_slot_create(relation, NULL);
-	bool found = table_tuple_fetch_row_version(relation, &place, SnapshotSelf, slot);
+	bool found = table_tuple_fetch_row_version(relation, &tid, SnapshotSelf, slot);
 
 	ExecDropSingleTupleTableSlot(slot);
 	return found;
@@ -40,8 +40,8 @@ is_in_place(Relation relation, ItemPointerData place)
 bool
 rs_is_as_claimed(const RsDelivery *delivery)
 {
-	Relation relation = table_open(delivery->row.place_table, NoLock);
-	bool found = is_in_place(relation, delivery->row.place);
+	Relation relation = table_open(delivery->row.table_oid, NoLock);
+	bool found = is_at_tid(relation, delivery->row.tid);
 
 	table_close(relation, NoLock);
 	return found;
@@ -70,25 +70,25 @@ rs_ack_in_place(const RsDelivery *delivery)
 {
 	const RsEngine *engine = delivery->engine;
 	const RsQueue *queue = engine->table;
-	ItemPointerData place = delivery->row.place;
+	ItemPointerData tid = delivery->row.tid;
 	Relation relation;
 	bool deletes;
 
 	/* A partition that is no leaf needs a statement, because the queue can have triggers, too. */
 	if (queue->table.column[RS_ROLE_PROCESSED_AT] != NULL || delivery->row.has_others ||
-		delivery->row.place_table != queue->relid || rs_engine_is_outdated(engine))
+		delivery->row.table_oid != queue->relid || rs_engine_is_outdated(engine))
 		return false;
 
 	/* rs_engine_begin_claim has taken RowExclusiveLock. */
 	relation = table_open(queue->relid, NoLock);
-	deletes = has_plain_delete(relation) && is_in_place(relation, place);
+	deletes = has_plain_delete(relation) && is_at_tid(relation, tid);
 	if (deletes)
 	{
 		rs_trace_step(engine, RS_STEP_SETTLE, rs_outcome_word(RS_OUTCOME_ACK));
 		CheckCmdReplicaIdentity(relation, CMD_DELETE);
 		/* Deleting a value in the TOAST table needs a snapshot. */
 		PushActiveSnapshot(GetTransactionSnapshot());
-		simple_heap_delete(relation, &place);
+		simple_heap_delete(relation, &tid);
 		PopActiveSnapshot();
 		/* Hide the row from the next handler of a shared commit. */
 		CommandCounterIncrement();
