@@ -251,44 +251,44 @@ SELECT * FROM source;
 SELECT id, attempt, thrice, payload, at::date, tags, price, "Odd name", note, serial, nothing FROM destination ORDER BY id;
 
 -- the id exists already in the dead-letter table: the settlement fails, and no row is lost
-CREATE TABLE twins (id int PRIMARY KEY, attempt int DEFAULT 1, retry_after timestamptz, payload jsonb);
-CREATE INDEX ON twins (retry_after NULLS FIRST, id);
-CREATE TABLE twins_dead (LIKE twins INCLUDING INDEXES);
-SELECT ruststream.attach_queue('twins', 'id', attempt_column => 'attempt', retry_after_column => 'retry_after',
+CREATE TABLE dupes (id int PRIMARY KEY, attempt int DEFAULT 1, retry_after timestamptz, payload jsonb);
+CREATE INDEX ON dupes (retry_after NULLS FIRST, id);
+CREATE TABLE dupes_dead (LIKE dupes INCLUDING INDEXES);
+SELECT ruststream.attach_queue('dupes', 'id', attempt_column => 'attempt', retry_after_column => 'retry_after',
 	payload_column => 'payload', delete_finished => true);
-SELECT ruststream.subscribe('twins', 'twins', 'note_kind', workers => 0, dead_letter => 'twins_dead', retry_delay => '1 hour');
-INSERT INTO twins_dead VALUES (1, 3, NULL, '{"the": "first"}');
-INSERT INTO twins VALUES (1, 1, NULL, '{"do": "dead_letter"}'), (2, 1, NULL, '{"do": "dead_letter"}');
+SELECT ruststream.subscribe('dupes', 'dupes', 'note_kind', workers => 0, dead_letter => 'dupes_dead', retry_delay => '1 hour');
+INSERT INTO dupes_dead VALUES (1, 3, NULL, '{"the": "first"}');
+INSERT INTO dupes VALUES (1, 1, NULL, '{"do": "dead_letter"}'), (2, 1, NULL, '{"do": "dead_letter"}');
 SET ruststream.trace = on;
-CALL ruststream.drain('twins');
-SELECT id, attempt, retry_after > now() AS later, payload FROM twins ORDER BY id;
-SELECT id, attempt, payload FROM twins_dead ORDER BY id;
-SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'twins';
+CALL ruststream.drain('dupes');
+SELECT id, attempt, retry_after > now() AS later, payload FROM dupes ORDER BY id;
+SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
+SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'dupes';
 -- at max_attempts, the row is set aside, and the failure shows the handler's error
 CREATE FUNCTION fail(jsonb) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no good'; END $$;
-SELECT ruststream.alter_subscription('twins', handler => 'fail', max_attempts => 2);
-UPDATE twins SET retry_after = NULL;
-CALL ruststream.drain('twins');
+SELECT ruststream.alter_subscription('dupes', handler => 'fail', max_attempts => 2);
+UPDATE dupes SET retry_after = NULL;
+CALL ruststream.drain('dupes');
 RESET ruststream.trace;
-SELECT id, attempt, retry_after > now() AS later, payload FROM twins ORDER BY id;
-SELECT id, attempt, payload FROM twins_dead ORDER BY id;
-SELECT id, attempt, sqlstate, message, detail, hint FROM ruststream.failure WHERE subscription = 'twins' \gx
-SELECT state, explanation FROM ruststream.status WHERE subscription = 'twins';
-CALL ruststream.drain('twins');
-DELETE FROM twins_dead WHERE id = 1;
-SELECT ruststream.resume('twins');
-CALL ruststream.drain('twins');
-SELECT id, attempt, payload FROM twins_dead ORDER BY id;
+SELECT id, attempt, retry_after > now() AS later, payload FROM dupes ORDER BY id;
+SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
+SELECT id, attempt, sqlstate, message, detail, hint FROM ruststream.failure WHERE subscription = 'dupes' \gx
+SELECT state, explanation FROM ruststream.status WHERE subscription = 'dupes';
+CALL ruststream.drain('dupes');
+DELETE FROM dupes_dead WHERE id = 1;
+SELECT ruststream.resume('dupes');
+CALL ruststream.drain('dupes');
+SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
 -- the same for a row of a batch that a foreign key keeps in its queue
-CREATE TABLE keeps (id int REFERENCES twins);
-CREATE FUNCTION fail_all(twins[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no good'; END $$;
-SELECT ruststream.alter_subscription('twins', handler => 'fail_all', batch_size => 3, transactional => false, max_attempts => 1);
-INSERT INTO twins VALUES (3), (4), (5);
+CREATE TABLE keeps (id int REFERENCES dupes);
+CREATE FUNCTION fail_all(dupes[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no good'; END $$;
+SELECT ruststream.alter_subscription('dupes', handler => 'fail_all', batch_size => 3, transactional => false, max_attempts => 1);
+INSERT INTO dupes VALUES (3), (4), (5);
 INSERT INTO keeps VALUES (4);
-CALL ruststream.drain('twins');
-SELECT id, attempt FROM twins ORDER BY id;
-SELECT id, attempt FROM twins_dead ORDER BY id;
-SELECT state, explanation FROM ruststream.status WHERE subscription = 'twins';
+CALL ruststream.drain('dupes');
+SELECT id, attempt FROM dupes ORDER BY id;
+SELECT id, attempt FROM dupes_dead ORDER BY id;
+SELECT state, explanation FROM ruststream.status WHERE subscription = 'dupes';
 
 SET client_min_messages = error;
 DROP SCHEMA "rs ""odd"" schema" CASCADE;

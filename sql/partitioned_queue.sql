@@ -143,10 +143,10 @@ DROP TABLE job_5;
 :serve;
 TABLE depth;
 
--- Twins, which are two rows with one id, are refused and stay unchanged.  The second one is not due.
-\set twins 'INSERT INTO job (id, tenant, due, payload) VALUES (100, 1, NULL, ''first''), (100, 11, ''infinity'', ''second'')'
+-- Duplicates, which are two rows with one id, are refused and stay unchanged.  The second one is not due.
+\set duplicates 'INSERT INTO job (id, tenant, due, payload) VALUES (100, 1, NULL, ''first''), (100, 11, ''infinity'', ''second'')'
 CALL begin_again();
-:twins;
+:duplicates;
 SELECT cause FROM ruststream.why('job', '100');
 SELECT id FROM ruststream.claim('job');
 CALL ruststream.drain('job', 1);
@@ -154,21 +154,21 @@ SELECT DISTINCT sqlstate FROM ruststream.failure WHERE subscription = 'job';
 TABLE open_job;
 SELECT * FROM effects();
 CALL begin_again(lease => 'lease');
-:twins;
+:duplicates;
 SELECT id FROM ruststream.claim('job', 10);
 CALL ruststream.drain('job', 1);
 TABLE open_job;
 CALL begin_again(lock_key => 'job-{tenant}');
-:twins;
+:duplicates;
 CALL ruststream.drain('job', 1);
 TABLE open_job;
--- The twin of an older row of a run.
+-- The duplicate of an older row of a run.
 CALL begin_again(key => 'key');
 INSERT INTO job (id, tenant, key, due) VALUES (100, 1, 'a', NULL), (101, 1, 'a', NULL), (100, 4, 'b', 'infinity');
 CALL ruststream.drain('job', 1);
 SELECT DISTINCT sqlstate FROM ruststream.failure WHERE subscription = 'job';
 SELECT id, tenant FROM open_job;
--- A twin that appears after the claim.
+-- A duplicate that appears after the claim.
 CALL begin_again();
 INSERT INTO job (id, tenant) VALUES (100, 1);
 BEGIN;
@@ -176,7 +176,7 @@ SELECT id FROM ruststream.claim('job');
 INSERT INTO job (id, tenant) VALUES (100, 4);
 SELECT ruststream.settle('job', '100');
 ROLLBACK;
--- purge and redrive may fail, but they never change the twin of their row.
+-- purge and redrive may fail, but they never change the duplicate of their row.
 CREATE PROCEDURE try(command text) LANGUAGE plpgsql AS $$ BEGIN EXECUTE command; EXCEPTION WHEN unique_violation THEN NULL; END $$;
 INSERT INTO job (id, tenant, grp, done) VALUES (100, 2, 'job', '2000-01-01'), (100, 4, 'dead', NULL);
 UPDATE job SET attempt = 7 WHERE tenant = 1;
@@ -188,13 +188,13 @@ INSERT INTO job (id, tenant, grp, headers) SELECT 100, t, 'dead', jsonb_build_ob
 CALL try($$SELECT ruststream.redrive('dead')$$);
 SELECT tenant, grp IN ('dead', 'g' || tenant) AS is_right FROM open_job;
 
--- A handler deletes its own row, so the ack would meet only the twin.  A row without a twin may do that.
+-- A handler deletes its own row, so the ack would meet only the duplicate.  A row without a duplicate may do that.
 CREATE FUNCTION end_itself(task job) RETURNS void LANGUAGE sql AS 'DELETE FROM rs_parts.job WHERE (id, tenant) = (task.id, task.tenant)';
 \set ends_itself 'SELECT ruststream.subscribe(''job'', ''job'', ''end_itself'', workers => 0)'
 CALL begin_again();
 :ends_itself;
 INSERT INTO job (tenant) VALUES (1);
-:twins;
+:duplicates;
 CALL ruststream.drain('job', 2);
 TABLE open_job;
 SELECT ruststream.unsubscribe('job');

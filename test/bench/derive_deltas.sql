@@ -1,5 +1,5 @@
 -- Print three figures of deltas: for a run, a fill and a writer.
--- "sale" has :rows rows per store, and its twins have 1,000.
+-- "sale" has :rows rows per store, and its counterparts have 1,000.
 \set way nothing
 \ir derive_sum.sql
 
@@ -7,8 +7,8 @@
 SELECT format($$
 	CREATE TABLE %1$I (LIKE sale INCLUDING ALL) WITH (autovacuum_enabled = off);
 	INSERT INTO %1$I SELECT i %% 4, i * 365 / 4000, i %% 100, 0 FROM generate_series(0, 3999) AS i;
-	ANALYZE %1$I $$, twin)
-FROM unnest('{small_sale, bare_sale}'::text[]) AS twin \gexec
+	ANALYZE %1$I $$, counterpart)
+FROM unnest('{small_sale, bare_sale}'::text[]) AS counterpart \gexec
 SELECT 'CREATE VIEW small_wanted AS ' || replace(pg_get_viewdef('wanted'), 'sale', 'small_sale') \gexec
 
 -- -------------------------------------------------------------------- a fill

@@ -165,8 +165,8 @@ app(q{UPDATE "a%s'b" SET done = NULL, until = 'infinity' WHERE "i%d" = 'd3'});
 is((ask('POST', "${place}api/redrive_chosen?name=odd&choice=" . choice(keys => [ map { $_->{key} } tasks(id => 'd3') ]), %page))[1]{count}, 0,
 	'a leased dead letter does not count as redriven');
 app(q{SELECT ruststream.unsubscribe('odd')}, 'INSERT INTO dead_jobs TABLE dead_jobs');
-my ($twin) = @{ (ask('GET', "${place}api/tasks?name=jobs&choice=" . choice(state => 'dead')))[1]{tasks} };
-is((ask('POST', "${place}api/delete_chosen?name=jobs&choice=" . choice(keys => [ $twin->{key} ]), %page))[1]{count}, 1, 'two dead letters can have the same id');
+my ($duplicate) = @{ (ask('GET', "${place}api/tasks?name=jobs&choice=" . choice(state => 'dead')))[1]{tasks} };
+is((ask('POST', "${place}api/delete_chosen?name=jobs&choice=" . choice(keys => [ $duplicate->{key} ]), %page))[1]{count}, 1, 'two dead letters can have the same id');
 is(app('SELECT count(*) FROM dead_jobs'), 3, '.. and only the selected one is deleted');
 
 # Two queues share a dead-letter table.  Both have a task 1.
@@ -175,13 +175,13 @@ app(q{SELECT ruststream.create_queue('first'), ruststream.create_queue('second')
 	q{SELECT ruststream.publish(q::regclass, '1') FROM unnest('{first,first,first,first,second}'::text[]) AS q},
 	map { "SELECT ruststream.settle('$_', id, ruststream.failed('$_')) FROM ruststream.claim('$_', 4)" } qw(first second));
 sub act { my $answer = (ask('POST', "${place}api/$_[0]_chosen?name=first&choice=" . choice(@_[ 1 .. $#_ ]), %page))[1]; return $answer->{error} // $answer->{count}; }
-my @twins = map { $_->{key} } @{ (ask('GET', "${place}api/tasks?name=first&choice=" . choice(id => '1')))[1]{tasks} };
+my @duplicates = map { $_->{key} } @{ (ask('GET', "${place}api/tasks?name=first&choice=" . choice(id => '1')))[1]{tasks} };
 like(act('delete', error => 'first', total => 3), qr/has changed/, 'a dead letter that the user has not seen is not deleted');
-like(act('redrive', keys => [ $twins[0] ]), qr/not chosen also has the id 1/, 'a dead letter that the user has not selected is not redriven');
+like(act('redrive', keys => [ $duplicates[0] ]), qr/not chosen also has the id 1/, 'a dead letter that the user has not selected is not redriven');
 like((ask('POST', "${place}api/redrive?name=first&id=1", %page))[1]{error}, qr/several dead letters have the id 1/, '.. nor by the short list, which knows only ids');
 is(act('redrive', error => 'first', total => 1), 1, 'a redrive moves no more dead letters than the user has seen');
 is(act('redrive', error => 'first', total => 3), 2, '.. and skips an id that is shared with another error');
-is(act('redrive', keys => \@twins), 2, '.. unless both dead letters are selected');
+is(act('redrive', keys => \@duplicates), 2, '.. unless both dead letters are selected');
 is(app('SELECT (SELECT count(*) FROM first), (SELECT count(*) FROM second)'), '4|1', '.. and each one returns to its queue');
 app(q{SELECT ruststream.alter_subscription('first', dead_letter => 'second')});
 like((ask('POST', "${place}api/delete_chosen?name=first&choice=" . choice(error => 'x'), %page))[1]{error}, qr/is itself a queue/, 'the rows of another queue are not deleted');

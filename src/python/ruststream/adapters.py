@@ -102,7 +102,7 @@ class Pooled(Adapter):
         )
         self.url = url
         self.lock = threading.Lock()
-        self.twin: AsyncPooled | None = None
+        self.counterpart: AsyncPooled | None = None
 
     @contextmanager
     def connection(self) -> Iterator[Any]:
@@ -116,13 +116,13 @@ class Pooled(Adapter):
 
     def for_async(self) -> Adapter:
         with self.lock:
-            self.twin = self.twin or AsyncPooled(self.url, self.pool.max_size)
-            return self.twin
+            self.counterpart = self.counterpart or AsyncPooled(self.url, self.pool.max_size)
+            return self.counterpart
 
     def close(self) -> None:
         self.pool.close()
-        if self.twin:
-            self.twin.close()
+        if self.counterpart:
+            self.counterpart.close()
 
 
 class AsyncGiven(Given):

@@ -286,7 +286,7 @@ BEGIN
 	END IF;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream_internal.refuse_twins(queue regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_duplicates(queue regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp

@@ -380,11 +380,11 @@ DECLARE
 	[[series: series {series_type} := d.series;]]
 	row_count bigint;
 BEGIN
-	-- The number of changed rows would not show a twin, because these statements may skip rows.
+	-- The number of changed rows would not show a duplicate, because these statements may skip rows.
 	[[id_may_repeat: IF operation = ANY (ARRAY[ 'end_others', 'park_others' [[!attempt: , 'take']] ]) THEN
 		{use_path}
 		others := CASE WHEN operation = 'take' THEN ARRAY[ id ] ELSE others END;
-		PERFORM ruststream_internal.refuse_twins({queue}) FROM {table} AS q
+		PERFORM ruststream_internal.refuse_duplicates({queue}) FROM {table} AS q
 			WHERE q.{id} = ANY (others) GROUP BY q.{id} HAVING count(*) > 1;
 	END IF;]]
 	CASE operation $template$
@@ -394,7 +394,7 @@ BEGIN
 	[[id_may_repeat: IF row_count > 1
 		AND operation <> ALL (ARRAY[ 'revoke', 'overtaken', 'due', 'end_others', 'park_others' ])
 	THEN
-		PERFORM ruststream_internal.refuse_twins({queue});
+		PERFORM ruststream_internal.refuse_duplicates({queue});
 	END IF;]]
 	RETURN row_count;
 END$template$
@@ -494,7 +494,7 @@ BEGIN
 		d.cause := 'lost';
 		IF task.{id} IS NOT NULL THEN
 			BEGIN
-				{refuse_twin}
+				{refuse_duplicate}
 				-- The handler gets the row as it was before the claim.
 				[[!row_lock: [[attempt: task.{attempt} := d.attempt;]] [[lease: task.{locked_until} := NULL;]] ]]
 				[[input: SELECT {input} INTO input;
@@ -620,8 +620,8 @@ DECLARE
 				[[series: , CASE WHEN q.{series} IS NOT NULL THEN hashtextextended(concat({guard}, q.{series}), 0) END]]
 				], NULL)]] [[!advisory_lock: NULL]],
 			NULL, NULL, NULL, NULL, NULL, NULL)::ruststream_internal.delivery'],
-		-- Check before the handler runs.  If the handler ended its own row, the settlement would meet only the twin.
-		['refuse_twin', $template$[[id_may_repeat:
+		-- Check before the handler runs.  If the handler ended its own row, the settlement would meet only the duplicate.
+		['refuse_duplicate', $template$[[id_may_repeat:
 			PERFORM ruststream_internal.operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
 		-- fair.sql explains the cutoffs.  After a restore, they can have the transaction ids of another server.
@@ -752,7 +752,7 @@ DECLARE
 BEGIN
 	{use_path}
 	FOREACH d IN ARRAY deliveries LOOP
-		{refuse_twin}
+		{refuse_duplicate}
 		RETURN QUERY SELECT d.id, LEAST(d.attempt, 2147483647)::integer,
 				[[payload: ruststream_internal.as_json(q.{payload}::{payload_type})]] [[!payload: NULL::jsonb]],
 				[[headers: ruststream_internal.as_json(q.{headers})]] [[!headers: NULL::jsonb]],

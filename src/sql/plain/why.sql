@@ -122,7 +122,7 @@ BEGIN
 		own_rows, id) INTO task;
 	GET DIAGNOSTICS row_count = ROW_COUNT;
 	IF row_count > 1 THEN
-		PERFORM ruststream_internal.refuse_twins(queue.relation);
+		PERFORM ruststream_internal.refuse_duplicates(queue.relation);
 	END IF;
 	IF task.is_found IS NULL THEN
 		task.id := id;

@@ -219,13 +219,13 @@ is(ask('SELECT count(*) FROM bare'), '1501', 'no row is lost');
 
 # A worker counts transient failures in 1,000 counters.  The two rows of this batch share one.
 $node->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('twins');
-INSERT INTO twins (id, payload) OVERRIDING SYSTEM VALUE
+SELECT ruststream.create_queue('duplicates');
+INSERT INTO duplicates (id, payload) OVERRIDING SYSTEM VALUE
 SELECT i, '{}' FROM generate_series(1, 100000) AS i WHERE hashtextextended(i::text, 0) % 1000 = 1 LIMIT 2;
-CREATE FUNCTION conflict(tasks twins[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE serialization_failure; END $$;
-SELECT ruststream.subscribe('twins', 'twins', 'conflict', batch_size => 2, transactional => false, on_error => 'discard');
+CREATE FUNCTION conflict(tasks duplicates[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE serialization_failure; END $$;
+SELECT ruststream.subscribe('duplicates', 'duplicates', 'conflict', batch_size => 2, transactional => false, on_error => 'discard');
 SQL
-wait_for_empty($node, 'twins', 'the tenth transient failure of such a batch counts as a failure');
+wait_for_empty($node, 'duplicates', 'the tenth transient failure of such a batch counts as a failure');
 
 $node->stop;
 done_testing();

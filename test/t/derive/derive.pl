@@ -39,13 +39,13 @@ SQL
 
 # ------------------------------------------------------------------ definitions
 
-my $twin = $node->open_session('shop', 'app');
+my $second_session = $node->open_session('shop', 'app');
 my $derive = "SELECT ruststream.derive('listing', 'listed', '{id}')";
 ask($app, "BEGIN; $derive");
-$twin->do($derive, { pg_async => PG_ASYNC });
-wait_until($node, "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = $twin->{pg_pid}");
+$second_session->do($derive, { pg_async => PG_ASYNC });
+wait_until($node, "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = $second_session->{pg_pid}");
 ask($app, 'COMMIT');
-$twin->pg_result;
+$second_session->pg_result;
 is(fresh_rows('listing'), '(1,a) (2,b)', 'two deployments can define a derived table at the same time');
 
 # No wait_for here, because it would notice the change itself.
@@ -100,11 +100,11 @@ ask($app, 'ROLLBACK');
 
 # The worker needs a trigger on a table that an open transaction has written.
 ask($app, 'CREATE TABLE busy (id int)');
-ask($twin, 'BEGIN; INSERT INTO busy VALUES (1)');
+ask($second_session, 'BEGIN; INSERT INTO busy VALUES (1)');
 ask($root, 'CREATE OR REPLACE VIEW listed AS SELECT id, name, (SELECT count(*)::int FROM busy WHERE id = j.id) AS stock FROM joined AS j');
 wait_until($node, "SELECT state FROM ruststream.status WHERE subscription = 'listing'", 'locked', 'shop');
 ask($app, 'INSERT INTO busy VALUES (2)');
-ask($twin, 'COMMIT');
+ask($second_session, 'COMMIT');
 is(fresh_rows('listing'), '(1,a,1) (2,b,1)', 'its attempts to add the trigger let other writers through, and miss none of their rows');
 
 # Another type takes the name of a column's type, after the worker has checked its plan.
@@ -146,10 +146,10 @@ CREATE MATERIALIZED VIEW snapshot AS TABLE coin;
 CREATE UNIQUE INDEX ON snapshot (id);
 CREATE VIEW compared AS SELECT id, p.value AS now, s.value AS was FROM purse AS p JOIN snapshot AS s USING (id);
 SQL
-ask($twin, 'BEGIN ISOLATION LEVEL REPEATABLE READ; UPDATE coin SET value = 2');
+ask($second_session, 'BEGIN ISOLATION LEVEL REPEATABLE READ; UPDATE coin SET value = 2');
 ask($app, "SELECT ruststream.derive('comparison', 'compared', '{id}')");
 fresh_rows('comparison');
-ask($twin, 'REFRESH MATERIALIZED VIEW CONCURRENTLY snapshot; COMMIT');
+ask($second_session, 'REFRESH MATERIALIZED VIEW CONCURRENTLY snapshot; COMMIT');
 ok($node->poll_query_until('shop', 'SELECT was = 2 FROM comparison'), 'a REFRESH wakes a follower that its snapshot does not show');
 ask($app, "SELECT ruststream.derive('purse', key => '{id}')");
 fresh_rows('comparison');

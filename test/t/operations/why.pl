@@ -170,17 +170,17 @@ sql('DELETE FROM broken');
 # Other queues use the same dead-letter table, or the same name for their group.
 make('sharing', undef, "dead_letter => 'plain_dead', workers => 0");
 is_cause('sharing', $dead{plain}, 'gone');
-make('twin', 'groups => true', "dead_letter => 'dead', workers => 0");
-sql("INSERT INTO twin OVERRIDING SYSTEM VALUE TABLE grouped");
+make('sibling', 'groups => true', "dead_letter => 'dead', workers => 0");
+sql("INSERT INTO sibling OVERRIDING SYSTEM VALUE TABLE grouped");
 is_cured($_, $dead{$_}, 'dead_letter') foreach sort keys %dead;
-is(sql('SELECT group_name FROM twin'), 'dead', 'the dead letter of another queue stays');
+is(sql('SELECT group_name FROM sibling'), 'dead', 'the dead letter of another queue stays');
 
 $session = session('BEGIN; LOCK TABLE plain_dead');
 is_cause('sharing', 1, 'table_locked', qr/public.plain_dead/);
 $session->query_safe('COMMIT');
 
-is_cured('grouped', publish('grouped', "group_name => 'twin'"), 'no_subscription');
-is(sql("SELECT queue FROM ruststream.subscriptions WHERE name = 'twin'"), 'twin', 'the remedy replaces no subscription');
+is_cured('grouped', publish('grouped', "group_name => 'sibling'"), 'no_subscription');
+is(sql("SELECT queue FROM ruststream.subscriptions WHERE name = 'sibling'"), 'sibling', 'the remedy replaces no subscription');
 
 # A large dead-letter table is searched only by an index.
 sql("INSERT INTO plain_dead (id, attempt, headers, payload)

@@ -119,9 +119,9 @@ is_cured('fifo', 4, qr/^no_subscription: .* no group/);
 sql("INSERT INTO fifo (group_name, payload) VALUES ('kept', '{}')");
 is_cured('fifo', 5, qr/^no_subscription: /, subscription => 'kept_2');
 
-make($_, 'groups => true', "dead_letter => 'dead'", "group_name => 'dead'") for qw(one twin);
+make($_, 'groups => true', "dead_letter => 'dead'", "group_name => 'dead'") for qw(one sibling);
 is_cured('one', 1, qr/^dead_letter: /);
-is(sql('SELECT group_name FROM twin'), 'dead', 'the dead letter of another queue stays');
+is(sql('SELECT group_name FROM sibling'), 'dead', 'the dead letter of another queue stays');
 
 make('parted', "form => 'lease', partition_key => true", "lease => '1 h'", "partition_key => 'a', priority => 1");
 sql("SELECT ruststream.claim('parted'); SELECT ruststream.publish('parted', '{}', partition_key => 'a', priority => 0)");

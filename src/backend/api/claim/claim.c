@@ -314,10 +314,10 @@ claim_rows(RsEngine *engine, int limit, bool only_looks)
  * the worker had ended its own row.
  */
 static void
-refuse_twins(const RsClaim *claim)
+refuse_duplicates(const RsClaim *claim)
 {
 	for (int i = 0; i < claim->count && claim->engine->subscription->queue.id_may_repeat; i++)
-		rs_refuse_twin(claim->engine->plans, claim->deliveries[i].row.id, false);
+		rs_refuse_duplicate_id(claim->engine->plans, claim->deliveries[i].row.id, false);
 }
 
 static char *
@@ -354,7 +354,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	engine = begin(name, false, &caller);
 	check_declared_level(&engine->subscription->queue);
 	claim = claim_rows(engine, PG_GETARG_INT32(1), false);
-	refuse_twins(&claim);
+	refuse_duplicates(&claim);
 	rs_pass_turns(&claim, claim.count);
 	for (int i = 0; i < claim.count; i++)
 	{

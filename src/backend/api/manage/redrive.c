@@ -224,7 +224,7 @@ refuse_row(const Redrive *redrive, const char *origin)
 
 /* Raise 23505 if two found rows have one id, because the statement would give both one group. */
 static void
-refuse_twins(const RsQueue *queue, const RsFound *found, int count)
+refuse_duplicates(const RsQueue *queue, const RsFound *found, int count)
 {
 	Form_pg_attribute id = TupleDescAttr(queue->shape, queue->attnum[RS_ROLE_ID] - 1);
 
@@ -247,7 +247,7 @@ redrive_to_groups(void *arg, RsFound *found, int count)
 	RsValues values;
 	int64 done;
 
-	refuse_twins(&target->queue, found, count);
+	refuse_duplicates(&target->queue, found, count);
 	for (int i = 0; i < count; i++)
 	{
 		char *group = found[i].origin;

@@ -59,7 +59,7 @@ typedef struct Search
 	const RsQueue *queue;
 	RsTask *task;
 	Oid *locked;
-	bool seeks_twin; /* go on after the first row */
+	bool seeks_duplicate; /* go on after the first row */
 } Search;
 
 /* Read a row that has the task's id.  Return false if the search must go on. */
@@ -270,7 +270,7 @@ read_task(Search *search, TupleTableSlot *slot)
 
 	if (task->found)
 	{
-		task->has_twin = true;
+		task->has_duplicate = true;
 		return true;
 	}
 	if (TTS_IS_BUFFERTUPLE(slot))
@@ -291,7 +291,7 @@ read_task(Search *search, TupleTableSlot *slot)
 		task->series_text = read_text(search, slot, role);
 	if (table->lock_key != NULL)
 		task->lock_key = rs_row_key(table->lock_key, slot);
-	return !search->seeks_twin;
+	return !search->seeks_duplicate;
 }
 
 /* Read only the headers of a dead letter, because its table may lack other columns. */
@@ -331,12 +331,12 @@ rs_task_find(const RsQueue *queue, Datum id, RsTask *task, Oid *locked)
 	SnapshotData dirty;
 
 	*task = (RsTask){.id = id, .id_text = rs_datum_text(id, queue->type[RS_ROLE_ID])};
-	search.seeks_twin = queue->id_may_repeat;
+	search.seeks_duplicate = queue->id_may_repeat;
 	(void) find_here(&search, queue->relid, snapshot, read_task);
 	if (!task->found && !OidIsValid(*locked))
 	{
 		/* This snapshot can see several versions of one row. */
-		search.seeks_twin = false;
+		search.seeks_duplicate = false;
 		InitDirtySnapshot(dirty);
 		(void) find_here(&search, queue->relid, &dirty, read_task);
 	}

@@ -16,7 +16,7 @@ typedef struct RsTask
 	Datum id;
 	char *id_text;
 	bool found;
-	bool has_twin;        /* another row has the same id */
+	bool has_duplicate;   /* another row has the same id */
 	Oid table;            /* the table, partition or shard that has the row */
 	Oid unread;           /* a dead-letter table that is too large to search without an index */
 	TransactionId writer; /* a running transaction that has written it */

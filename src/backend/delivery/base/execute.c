@@ -388,7 +388,7 @@ rs_execute(RsPlans *plans, rs_operation operation, const RsValues *values)
 }
 
 void
-rs_refuse_twin(RsPlans *plans, Datum id, bool before_own_writes)
+rs_refuse_duplicate_id(RsPlans *plans, Datum id, bool before_own_writes)
 {
 	RsValues values;
 

@@ -59,7 +59,7 @@ extern int64 rs_query(RsPlans *plans, rs_operation operation, const RsValues *va
 extern void rs_check_ids_differ(const RsQueue *queue, int64 rows, int64 expected);
 
 /* Raise 23505 if two rows have this id, or had it before the writes of this transaction. */
-extern void rs_refuse_twin(RsPlans *plans, Datum id, bool before_own_writes);
+extern void rs_refuse_duplicate_id(RsPlans *plans, Datum id, bool before_own_writes);
 
 /* Open a cursor for an operation that consists of one SELECT.  Read it with SPI_cursor_fetch. */
 extern Portal rs_open_cursor(RsPlans *plans, rs_operation operation, const RsValues *values);

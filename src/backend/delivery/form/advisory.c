@@ -52,10 +52,12 @@ take_rows(RsEngine *engine, RsDelivery *deliveries, int count)
 		rs_trace_step(engine, RS_STEP_TAKE, is_taken ? "" : "0");
 		if (!is_taken)
 			continue;
-		/* Counting the attempt would have met a twin.  The handler could hide it from the ack. */
+		/*
+		 * Counting the attempt would have met a duplicate.  The handler could hide it from the ack.
+		 */
 		if (engine->subscription->queue.id_may_repeat &&
 			engine->table->table.column[RS_ROLE_ATTEMPT] == NULL)
-			rs_refuse_twin(engine->plans, delivery.row.id, false);
+			rs_refuse_duplicate_id(engine->plans, delivery.row.id, false);
 		deliveries[i] = deliveries[taken];
 		deliveries[taken++] = delivery;
 	}

@@ -101,10 +101,13 @@ settle(RsClaim *claim, RsDelivery *delivery)
 	if (delivery->cause == RS_CAUSE_ANSWER && delivery->answer.outcome == RS_OUTCOME_ACK &&
 		!delivery->is_given_up && rs_ack_in_place(delivery))
 		return true;
-	/* If the handler has ended its own row, the settlement would meet only a twin, and end that. */
+	/*
+	 * If the handler has ended its own row, the settlement would meet only a duplicate, and end
+	 * that.
+	 */
 	if (claim->engine->subscription->queue.id_may_repeat && !claim->below_savepoint &&
 		(rs_engine_is_outdated(claim->engine) || !rs_is_as_claimed(delivery)))
-		rs_refuse_twin(claim->engine->plans, delivery->row.id, true);
+		rs_refuse_duplicate_id(claim->engine->plans, delivery->row.id, true);
 	return rs_take_steps(claim, delivery, RS_STEP_COMMIT);
 }
 
