@@ -134,7 +134,7 @@ SELECT ruststream.redrive('kept');
 SELECT count(*), count(processed_at) FROM kept;
 DROP TRIGGER swallow ON orders;
 
--- redrive moves many rows in several portions.
+-- redrive moves many rows in several chunks.
 DELETE FROM kept;
 INSERT INTO kept (id, payload) OVERRIDING SYSTEM VALUE SELECT i, '{}' FROM generate_series(1, 3500) AS i;
 SELECT ruststream.redrive('kept');

@@ -25,7 +25,7 @@ typedef struct Purge
 } Purge;
 
 static int64
-purge_portion(void *arg, RsFound *found, int count)
+purge_chunk(void *arg, RsFound *found, int count)
 {
 	Purge *purge = arg;
 	RsValues values;
@@ -75,7 +75,7 @@ rs_sql_purge(PG_FUNCTION_ARGS)
 	RsQueue queue = {0};
 	Purge purge = {.queue = &queue};
 	RsSweep work = {
-		.table = relid, .find = RS_OP_FIND_PROCESSED, .work = purge_portion, .arg = &purge};
+		.table = relid, .find = RS_OP_FIND_PROCESSED, .work = purge_chunk, .arg = &purge};
 	int64 done;
 
 	rs_queue_load(relid, &queue);

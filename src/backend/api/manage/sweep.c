@@ -5,7 +5,7 @@
  *	  transaction.  redrive.c and purge.c use this.
  *
  * A cursor finds the rows and locks them, but skips rows that other sessions have
- * locked.  The rows are processed in portions, so memory does not grow with their
+ * locked.  The rows are processed in chunks, so memory does not grow with their
  * number, and the table is read only once.
  *
  *-------------------------------------------------------------------------
@@ -19,12 +19,12 @@
 #include "miscadmin.h"
 #include "utils/memutils.h"
 
-/* The number of rows in one portion. */
-#define PORTION 1000
+/* The number of rows in one chunk. */
+#define CHUNK_SIZE 1000
 
-/* Read the rows of the current portion. */
+/* Read the rows of the current chunk. */
 static int
-read_portion(const RsSweep *sweep, RsFound *found)
+read_chunk(const RsSweep *sweep, RsFound *found)
 {
 	SPITupleTable *table = SPI_tuptable;
 	int count = (int) SPI_processed;
@@ -51,8 +51,8 @@ read_portion(const RsSweep *sweep, RsFound *found)
 int64
 rs_sweep(RsSweep *sweep)
 {
-	MemoryContext portion =
-		AllocSetContextCreate(CurrentMemoryContext, "ruststream portion", ALLOCSET_DEFAULT_SIZES);
+	MemoryContext chunk =
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream chunk", ALLOCSET_DEFAULT_SIZES);
 	MemoryContext save_context = CurrentMemoryContext;
 	Oid role = rs_role_for_table(sweep->table, sweep->other);
 	RsIdentity caller;
@@ -69,22 +69,22 @@ rs_sweep(RsSweep *sweep)
 		int count;
 
 		CHECK_FOR_INTERRUPTS();
-		SPI_cursor_fetch(portal, true, PORTION);
+		SPI_cursor_fetch(portal, true, CHUNK_SIZE);
 		/* SPI has switched to its own memory context. */
-		MemoryContextSwitchTo(portion);
-		found = palloc0(sizeof(RsFound) * PORTION);
-		count = read_portion(sweep, found);
+		MemoryContextSwitchTo(chunk);
+		found = palloc0(sizeof(RsFound) * CHUNK_SIZE);
+		count = read_chunk(sweep, found);
 		if (count > 0)
 			done += sweep->work(sweep->arg, found, count);
 		MemoryContextSwitchTo(save_context);
-		MemoryContextReset(portion);
+		MemoryContextReset(chunk);
 		if (count == 0)
 			break;
 	}
 
 	SPI_cursor_close(portal);
 	rs_become_again(&caller);
-	MemoryContextDelete(portion);
+	MemoryContextDelete(chunk);
 	return done;
 }
 
@@ -99,7 +99,7 @@ rs_found_ids(Oid type, const RsFound *found, int count)
 }
 
 /*
- * Raise an error if not all rows of a portion were processed.  They are locked, so only triggers or
+ * Raise an error if not all rows of a chunk were processed.  They are locked, so only triggers or
  * policies of the table can be the reason.
  */
 void

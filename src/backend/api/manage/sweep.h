@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * sweep.h
- *	  Process many rows of a table in portions.
+ *	  Process many rows of a table in chunks.
  *
  *-------------------------------------------------------------------------
  */
@@ -35,7 +35,7 @@ typedef struct RsSweep
 	RsValues values; /* the parameters of the finder's statement */
 
 	/*
-	 * Process a portion and return the number of processed rows.  The current memory is reset
+	 * Process a chunk and return the number of processed rows.  The current memory is reset
 	 * afterwards.
 	 */
 	int64 (*work)(void *arg, RsFound *found, int count);

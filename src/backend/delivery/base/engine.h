@@ -149,7 +149,7 @@ typedef struct RsTurns
 	struct RsSeriesList *list; /* in the subscription's memory; NULL before the first use */
 	bool repeats;              /* the last claim was rolled back, so try the same series again */
 	bool is_short;             /* with "fair": all keys have fitted into the last claim */
-	int skip_scans;            /* with "fair": the portions until a plain scan is tried */
+	int skip_scans;            /* with "fair": the chunks until a plain scan is tried */
 } RsTurns;
 
 typedef struct RsLeafState RsLeafState;

@@ -37,10 +37,10 @@
 #include "miscadmin.h"
 #include "utils/typcache.h"
 
-/* The smallest portion of the walk, which reads some waiting keys before it jumps. */
+/* The smallest chunk of the walk, which reads some waiting keys before it jumps. */
 #define MIN_WALK 8
 
-/* After a plain scan has found too few keys, this many portions use only the skip scan. */
+/* After a plain scan has found too few keys, this many chunks use only the skip scan. */
 #define SKIP_SCANS 16
 
 typedef struct Ring
@@ -59,15 +59,15 @@ typedef struct Ring
 } Ring;
 
 /* Candidates for consecutive members of the ring. */
-typedef struct Portion
+typedef struct Chunk
 {
 	RsDelivery *rows;
 	int count;
-	NullableDatum last; /* the next portion begins after this member */
+	NullableDatum last; /* the next chunk begins after this member */
 	bool is_end;        /* no member follows */
-} Portion;
+} Chunk;
 
-/* The member after the last key.  A portion that follows it begins with the first key. */
+/* The member after the last key.  A chunk that follows it begins with the first key. */
 static const NullableDatum no_key = {.isnull = true};
 
 static NullableDatum
@@ -130,7 +130,7 @@ is_waiting(const RsDelivery *candidate, const RsValues *values)
 }
 
 /*
- * Try to read a whole portion by a short plain scan.  If the keys have few rows, that is cheaper
+ * Try to read a whole chunk by a short plain scan.  If the keys have few rows, that is cheaper
  * than the skip scan, which descends the index for each key.
  */
 static bool
@@ -148,35 +148,35 @@ read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
 }
 
 /* Find candidates for the next keys by the skip scan.  After NULL, begin with the first key. */
-static Portion
-scan_portion(Ring *ring, NullableDatum after, int size)
+static Chunk
+scan_chunk(Ring *ring, NullableDatum after, int size)
 {
 	static const rs_operation operations[2][3] = {{[2] = RS_OP_TURNS_BEHIND}, {[2] = RS_OP_TURNS}};
 	RsEngine *engine = ring->claim->engine;
-	Portion portion = {.rows = palloc0(sizeof(RsDelivery) * size), .last = after};
+	Chunk chunk = {.rows = palloc0(sizeof(RsDelivery) * size), .last = after};
 	RsValues values;
 	int count = size;
 
 	rs_claim_values(engine, size, &values);
 	if (!after.isnull)
 		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
-	if (after.isnull || ring->limit == 1 || !read_near(engine, &values, portion.rows, size))
-		count = rs_find(engine, operations[after.isnull], true, &values, portion.rows);
-	while (portion.count < count && !is_waiting(&portion.rows[portion.count], &values))
-		portion.last = key_of(&portion.rows[portion.count++]);
-	ring->walks = portion.count < count;
-	portion.is_end = !ring->walks && (count < size || portion.last.isnull);
-	return portion;
+	if (after.isnull || ring->limit == 1 || !read_near(engine, &values, chunk.rows, size))
+		count = rs_find(engine, operations[after.isnull], true, &values, chunk.rows);
+	while (chunk.count < count && !is_waiting(&chunk.rows[chunk.count], &values))
+		chunk.last = key_of(&chunk.rows[chunk.count++]);
+	ring->walks = chunk.count < count;
+	chunk.is_end = !ring->walks && (count < size || chunk.last.isnull);
+	return chunk;
 }
 
 /* Do the same with the statement of the walk, which need not search beyond "last". */
-static Portion
-walk_portion(const Ring *ring, NullableDatum after, NullableDatum last, int size)
+static Chunk
+walk_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int size)
 {
 	static const rs_operation operations[2][3] = {{[2] = RS_OP_SERIES_BEHIND},
 												  {[2] = RS_OP_SERIES}};
 	RsEngine *engine = ring->claim->engine;
-	Portion portion = {.rows = palloc0(sizeof(RsDelivery) * size)};
+	Chunk chunk = {.rows = palloc0(sizeof(RsDelivery) * size)};
 	RsValues values;
 	int count;
 
@@ -185,19 +185,19 @@ walk_portion(const Ring *ring, NullableDatum after, NullableDatum last, int size
 		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
 	if (!last.isnull)
 		rs_value_set(&values, RS_PARAM_LAST_KEY, last.value);
-	count = rs_find(engine, operations[after.isnull], true, &values, portion.rows);
-	portion.is_end = count < size;
-	portion.last = portion.is_end ? no_key : key_of(&portion.rows[count - 1]);
+	count = rs_find(engine, operations[after.isnull], true, &values, chunk.rows);
+	chunk.is_end = count < size;
+	chunk.last = chunk.is_end ? no_key : key_of(&chunk.rows[count - 1]);
 	for (int i = 0; i < count; i++)
 	{
-		portion.rows[i].row.is_of_walk = true;
-		if (!is_waiting(&portion.rows[i], &values))
-			portion.rows[portion.count++] = portion.rows[i];
+		chunk.rows[i].row.is_of_walk = true;
+		if (!is_waiting(&chunk.rows[i], &values))
+			chunk.rows[chunk.count++] = chunk.rows[i];
 	}
 	/* The statement does not look for rows without a key, so assume that there are some. */
-	if (portion.is_end)
-		portion.rows[portion.count++] = (RsDelivery){.row.has_series = false};
-	return portion;
+	if (chunk.is_end)
+		chunk.rows[chunk.count++] = (RsDelivery){.row.has_series = false};
+	return chunk;
 }
 
 /* If the whole ring fits into the claim, give each key its turn and return true. */
@@ -205,41 +205,41 @@ static bool
 take_all(Ring *ring)
 {
 	RsDelivery *deliveries = ring->claim->deliveries;
-	Portion portion = scan_portion(ring, no_key, ring->limit + 1);
+	Chunk chunk = scan_chunk(ring, no_key, ring->limit + 1);
 
 	if (ring->walks)
-		portion = walk_portion(ring, no_key, no_key, ring->limit + MIN_WALK);
+		chunk = walk_chunk(ring, no_key, no_key, ring->limit + MIN_WALK);
 	/* The walk only assumes its last member, which therefore needs no room. */
-	if (!portion.is_end || portion.count - (int) ring->walks > ring->limit)
+	if (!chunk.is_end || chunk.count - (int) ring->walks > ring->limit)
 		return false;
-	qsort_arg(portion.rows, portion.count, sizeof(RsDelivery), compare_turns, ring);
-	take_turns(ring, portion.rows, portion.count);
+	qsort_arg(chunk.rows, chunk.count, sizeof(RsDelivery), compare_turns, ring);
+	take_turns(ring, chunk.rows, chunk.count);
 	qsort_arg(deliveries, ring->found, sizeof(RsDelivery), compare_turns, ring);
 	while (ring->in_round < ring->found &&
 		   compare_keys(ring, key_of(&deliveries[ring->in_round]), ring->round.last_turn) > 0)
 		ring->in_round++;
-	ring->claim->outlook.may_be_more = portion.count > 1;
+	ring->claim->outlook.may_be_more = chunk.count > 1;
 	return true;
 }
 
 /* Remove the candidates that must wait for the next round, which this claim may still begin. */
 static void
-remove_late_rows(Ring *ring, Portion *portion)
+remove_late_rows(Ring *ring, Chunk *chunk)
 {
 	int kept = 0;
 
-	for (int i = 0; i < portion->count; i++)
+	for (int i = 0; i < chunk->count; i++)
 	{
-		const RsDelivery *candidate = &portion->rows[i];
+		const RsDelivery *candidate = &chunk->rows[i];
 
 		if (!rs_is_after_cutoff(&candidate->row, &ring->round.start))
 			ring->is_ending = false;
 		if (ring->is_ending && rs_is_after_cutoff(&candidate->row, &ring->round.end))
 			ring->wrap_until = key_of(candidate);
 		else
-			portion->rows[kept++] = *candidate;
+			chunk->rows[kept++] = *candidate;
 	}
-	portion->count = kept;
+	chunk->count = kept;
 }
 
 /*
@@ -255,29 +255,29 @@ take_range(Ring *ring, NullableDatum after, NullableDatum last)
 	while (ring->found < ring->limit)
 	{
 		int before = ring->found;
-		Portion portion;
+		Chunk chunk;
 
 		CHECK_FOR_INTERRUPTS();
 		if (ring->walks)
 		{
 			size = Max(size, MIN_WALK);
-			portion = walk_portion(ring, after, last, size);
+			chunk = walk_chunk(ring, after, last, size);
 		}
 		else
-			portion = scan_portion(ring, after, size);
-		while (portion.count > 0 &&
-			   compare_keys(ring, key_of(&portion.rows[portion.count - 1]), last) > 0)
-			portion.count--;
+			chunk = scan_chunk(ring, after, size);
+		while (chunk.count > 0 &&
+			   compare_keys(ring, key_of(&chunk.rows[chunk.count - 1]), last) > 0)
+			chunk.count--;
 		if (ring->is_ending)
-			remove_late_rows(ring, &portion);
-		ring->seen += portion.count;
-		take_turns(ring, portion.rows, portion.count);
+			remove_late_rows(ring, &chunk);
+		ring->seen += chunk.count;
+		take_turns(ring, chunk.rows, chunk.count);
 		/* Deliver in the order of the turns, because an early commit releases the last rows. */
 		qsort_arg(ring->claim->deliveries + before, ring->found - before, sizeof(RsDelivery),
 				  compare_rows, ring);
-		pfree(portion.rows);
-		after = portion.last;
-		if (portion.is_end || (!after.isnull && compare_keys(ring, after, last) >= 0))
+		pfree(chunk.rows);
+		after = chunk.last;
+		if (chunk.is_end || (!after.isnull && compare_keys(ring, after, last) >= 0))
 			return true;
 		/* Many keys may be busy, so pass them with fewer statements. */
 		size = Min(size * 2, RS_MAX_GUARDS + 1);
@@ -292,7 +292,7 @@ go_round(Ring *ring)
 	RsClaim *claim = ring->claim;
 	NullableDatum position = ring->round.last_turn;
 	bool is_complete;
-	int assumed; /* members that walk_portion has added */
+	int assumed; /* members that walk_chunk has added */
 
 	claim->engine->series.is_short = false;
 	ring->wrap_until = position;

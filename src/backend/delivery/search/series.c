@@ -24,7 +24,7 @@
  * series without a row to take leaves the list.
  *
  * A skip scan of the index, called the walk, fills the list.  One descent leads from a series to
- * the next.  When all series found so far have had their turn, the walk reads another portion,
+ * the next.  When all series found so far have had their turn, the walk reads another chunk,
  * whose series are tried next.  So no series starves.  If no series in the list has a row to take,
  * the walk continues until it finds one, or has seen all series.  Its statement jumps over long
  * stretches of series whose rows all wait (core/search_postgresql.c).  A pass that takes several
@@ -32,7 +32,7 @@
  *
  * A claim for several rows also walks on to get all of them.  But the queue may have only a few
  * series with due rows, and a million that wait.  So a claim that has a row gives up after some
- * portions in vain.  If it ends short of rows, the next claims do not walk for more than one row.
+ * chunks in vain.  If it ends short of rows, the next claims do not walk for more than one row.
  *
  * With partition keys, a claim tries the first due rows before the list, because they are next in
  * claim order.  The list is used if these rows have too few keys that are not busy.
@@ -55,27 +55,27 @@
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 
-/* How many series a portion of the walk has. */
-#define PORTION 32
+/* How many series a chunk of the walk has. */
+#define CHUNK_SIZE 32
 
-/* If a portion has no due row, the walk pauses for this many turns. */
+/* If a chunk has no due row, the walk pauses for this many turns. */
 #define REST 8
 
-/* A claim that has a row ends the walk after this many portions without a due row. */
+/* A claim that has a row ends the walk after this many chunks without a due row. */
 #define MAX_IN_VAIN 8
 
-/* After a claim has ended short of rows: the number of claims that rest, per portion in vain. */
+/* After a claim has ended short of rows: the number of claims that rest, per chunk in vain. */
 #define RESTING_CLAIMS 64
 
 /*
  * A jump over FIFO groups stops at each group that comes due earlier than those before it.  If due
- * times fall as names rise, that is every group.  So after a portion that consists mostly of such
+ * times fall as names rise, that is every group.  So after a chunk that consists mostly of such
  * stops, the search looks only this far ahead, and the worker searches again at that time.
  */
 #define SHORT_LOOK_AHEAD USECS_PER_SEC
 
 /* The list has room for all series of a claim, because the next claim may return to them. */
-#define MAX_KNOWN (RS_MAX_GUARDS + 2 * PORTION)
+#define MAX_KNOWN (RS_MAX_GUARDS + 2 * CHUNK_SIZE)
 
 typedef struct RsSeriesList
 {
@@ -378,7 +378,7 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
 }
 
 /*
- * Read the next portion, and return the number of its series that may have a row to take.  Those
+ * Read the next chunk, and return the number of its series that may have a row to take.  Those
  * that the list lacks become its next series, and *added is their number.
  *
  * A jump over FIFO groups can scan the whole index.  So set may_scan only if the list has no more
@@ -407,7 +407,7 @@ walk_on(Search *search, bool may_scan, int *added)
 		rs_end_handed_lower_bound(engine);
 	}
 	*added = 0;
-	rs_claim_values(engine, PORTION, &values);
+	rs_claim_values(engine, CHUNK_SIZE, &values);
 	if (is_behind)
 		rs_value_set(&values, rs_series_parameter(table), list->cursor.value);
 	else if (!list->has_cursor && rs_table_series(table) == RS_SERIES_PARTITION_KEY)
@@ -442,7 +442,7 @@ walk_on(Search *search, bool may_scan, int *added)
 			due++;
 			*added += add_series(engine, *added, series);
 		}
-		if (i == PORTION - 1)
+		if (i == CHUNK_SIZE - 1)
 		{
 			list->cursor = (NullableDatum){
 				.value = copy_name(list, engine->subscription->context, series.value)};
@@ -451,7 +451,7 @@ walk_on(Search *search, bool may_scan, int *added)
 		free_name(list, series);
 	}
 	SPI_freetuptable(SPI_tuptable);
-	search->has_many_stops |= table->fifo && jumps && waiting > PORTION / 2;
+	search->has_many_stops |= table->fifo && jumps && waiting > CHUNK_SIZE / 2;
 	list->turns = due > 0 ? due : REST;
 	return due;
 }
@@ -484,7 +484,7 @@ rs_continue_walk(RsEngine *engine, Oid type, NullableDatum series)
 	list->has_cursor = list->is_continued = true;
 }
 
-/* Return true if the search should read another portion, after some without a due row. */
+/* Return true if the search should read another chunk, after some without a due row. */
 static bool
 wants_more(const Search *search, int in_vain)
 {
