@@ -169,7 +169,7 @@ for my $name (sort keys %ENGINE)
 		my @before = $ticks->();
 		$idle->(2);
 		my @after = $ticks->();
-		cmp_ok(($after[0] - $before[0]) / ($after[1] - $before[1]), '<', 0.3, "$name: .. and an idle worker mostly rests");
+		cmp_ok(($after[0] - $before[0]) / ($after[1] - $before[1]), '<', 0.3, "$name: .. and an idle worker mostly waits");
 		kill 'TERM', $worker->{pid};
 		finish($worker);
 		$sql->('DELETE FROM ruststream_subscription');

@@ -10,7 +10,7 @@
  *
  * If there are not enough slots, or a role has used up its share, workers exit so that a waiting
  * role gets a slot (rs_slot_gives_way).  A role can lose its last worker this way.  It gets a new
- * one when a row is due, or after a rest, because some rows may not have been
+ * one when a row is due, or after a cooldown, because some rows may not have been
  * announced.  Meanwhile the role has no heartbeat either, unless a session drains, because
  * the heartbeats of idle roles could otherwise take all processes.
  *
@@ -67,9 +67,9 @@ typedef struct Owner
 	bool needs_workers;
 	List *workers; /* of RsChild */
 	Starts starts;
-	TimestampTz waits_since; /* when it began to wait for a free worker, or DT_NOEND */
-	TimestampTz rests_until; /* until then, it needs a worker only if a row is due */
-	bool lacks_slot;         /* rows may be due, but no worker can take them */
+	TimestampTz waits_since;    /* when it began to wait for a free worker, or DT_NOEND */
+	TimestampTz cooldown_until; /* until then, it needs a worker only if a row is due */
+	bool lacks_slot;            /* rows may be due, but no worker can take them */
 } Owner;
 
 /* In TopMemoryContext. */
@@ -191,7 +191,7 @@ reap_workers(Owner *owner, TimestampTz now)
 			continue;
 		}
 		failed |= note_end(&owner->starts, worker, connected, now);
-		owner->rests_until = slot->gave_way == worker->cookie ? now + rs_sub_poll_delay() : 0;
+		owner->cooldown_until = slot->gave_way == worker->cookie ? now + rs_sub_poll_delay() : 0;
 		rs_child_forget(worker);
 		pfree(worker);
 		owner->workers = foreach_delete_current(owner->workers, cell);
@@ -374,8 +374,8 @@ note_waiting(const Owner *owner, RsKind kind, TimestampTz since, RsLook *look)
 static void
 look_at_owner(Owner *owner, TimestampTz now, TimestampTz *until)
 {
-	bool rests = owner->workers == NIL && owner->rests_until > now;
-	TimestampTz next = rests ? owner->rests_until : DT_NOEND;
+	bool in_cooldown = owner->workers == NIL && owner->cooldown_until > now;
+	TimestampTz next = in_cooldown ? owner->cooldown_until : DT_NOEND;
 
 	/*
 	 * If a worker is idle, starting, or between two deliveries, the role does not wait.  When that
@@ -384,7 +384,7 @@ look_at_owner(Owner *owner, TimestampTz now, TimestampTz *until)
 	if (!owner->needs_workers ||
 		rs_sub_permits_taken(owner->database, owner->role) < list_length(owner->workers))
 		owner->waits_since = DT_NOEND;
-	else if (rs_sub_is_waiting(owner->database, owner->role, !rests, now, &next))
+	else if (rs_sub_is_waiting(owner->database, owner->role, !in_cooldown, now, &next))
 		owner->waits_since = Min(owner->waits_since, now);
 	else
 	{
@@ -416,7 +416,7 @@ needs_worker(const Owner *owner, TimestampTz now, TimestampTz *until)
 	TimestampTz from = owner->starts.next;
 
 	if (owner->workers != NIL ? !waits
-							  : !owner->needs_workers || (!waits && owner->rests_until > now))
+							  : !owner->needs_workers || (!waits && owner->cooldown_until > now))
 		return false;
 	if (owner->workers != NIL)
 		from = Max(from, owner->waits_since + GRACE_USEC);
@@ -479,8 +479,8 @@ adjust_workers(Owner *owner, RsLook *look)
 	else if (owner->waits_since == DT_NOEND)
 	{
 		/* The role needs no worker until a row is due. */
-		owner->rests_until = look->now + rs_sub_poll_delay();
-		look->until = Min(look->until, owner->rests_until);
+		owner->cooldown_until = look->now + rs_sub_poll_delay();
+		look->until = Min(look->until, owner->cooldown_until);
 	}
 	else
 	{

@@ -343,13 +343,13 @@ static TimestampTz
 next_look(bool was_blocked)
 {
 	const RsSubscription *subscription = current->engine.subscription;
-	int64 rest = subscription != NULL ? subscription->poll_interval : USECS_PER_SEC;
+	int64 delay = subscription != NULL ? subscription->poll_interval : USECS_PER_SEC;
 
 	if (!was_blocked)
 		current->blocked_claims = 0;
 	else
-		rest = Min(rest, FIRST_LOOK_AGAIN << Min(current->blocked_claims++, 7));
-	return rs_steady_now() + rest;
+		delay = Min(delay, FIRST_LOOK_AGAIN << Min(current->blocked_claims++, 7));
+	return rs_steady_now() + delay;
 }
 
 /*

@@ -227,7 +227,7 @@ shmem_startup(void)
 			pg_atomic_init_u32(&sub->announced, 0);
 			pg_atomic_init_u32(&sub->called, 0);
 			pg_atomic_init_u32(&sub->failures, 0);
-			pg_atomic_init_u64(&sub->rests_until, 0);
+			pg_atomic_init_u64(&sub->cooldown_until, 0);
 			pg_atomic_init_u64(&sub->due_at, 0);
 			pg_atomic_init_u64(&sub->poll_at, 0);
 			pg_atomic_init_u64(&sub->turn_at, 0);

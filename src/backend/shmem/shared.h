@@ -243,17 +243,17 @@ typedef struct RsSharedSub
 	bool leases;        /* its deliveries hold leases, so the owner needs a heartbeat */
 	bool is_background; /* it has runs, or is a schedule; see background.c */
 
-	pg_atomic_uint32 hindrance;    /* an RsHindrance; the launcher writes it */
-	pg_atomic_uint32 taken;        /* how many workers serve it now */
-	pg_atomic_uint32 announced;    /* 1: rows may be due */
-	pg_atomic_uint32 called;       /* 1: the launcher was woken because no worker is idle */
-	pg_atomic_uint32 failures;     /* consecutive failed attempts to serve it */
-	pg_atomic_uint64 rests_until;  /* after a failure, do not serve it before this time */
-	pg_atomic_uint64 due_at;       /* the time at which the next known row is due */
-	pg_atomic_uint64 poll_at;      /* the time at which to poll for rows that woke no worker */
-	pg_atomic_uint64 turn_at;      /* the waiting one with the lowest value is served next */
-	pg_atomic_uint64 taken_at;     /* when a worker last took it; only if is_background */
-	pg_atomic_uint64 drains_until; /* until then, a session is about to drain its leases */
+	pg_atomic_uint32 hindrance;      /* an RsHindrance; the launcher writes it */
+	pg_atomic_uint32 taken;          /* how many workers serve it now */
+	pg_atomic_uint32 announced;      /* 1: rows may be due */
+	pg_atomic_uint32 called;         /* 1: the launcher was woken because no worker is idle */
+	pg_atomic_uint32 failures;       /* consecutive failed attempts to serve it */
+	pg_atomic_uint64 cooldown_until; /* after a failure, do not serve it before this time */
+	pg_atomic_uint64 due_at;         /* the time at which the next known row is due */
+	pg_atomic_uint64 poll_at;        /* the time at which to poll for rows that woke no worker */
+	pg_atomic_uint64 turn_at;        /* the waiting one with the lowest value is served next */
+	pg_atomic_uint64 taken_at;       /* when a worker last took it; only if is_background */
+	pg_atomic_uint64 drains_until;   /* until then, a session is about to drain its leases */
 } RsSharedSub;
 
 /*
@@ -716,7 +716,7 @@ rs_sub_looks_at(RsSharedSub *sub, bool polls)
 		at = 0;
 	else if (poll_at != DT_NOEND)
 		at = Min(at, polls ? poll_at : poll_at + rs_sub_poll_delay());
-	return Max(at, (TimestampTz) pg_atomic_read_u64(&sub->rests_until));
+	return Max(at, (TimestampTz) pg_atomic_read_u64(&sub->cooldown_until));
 }
 
 /* Return true if a subscription has a free permit, and work or an overdue poll. */

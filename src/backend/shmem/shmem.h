@@ -140,8 +140,10 @@ extern void rs_wake_pruner_at_commit(void);
  */
 extern void rs_sub_broken(int32 subscription_id, const char *reason, const char *needed_setting);
 
-/* If workers have failed to serve a subscription, let them try again after the shortest rest. */
-extern void rs_sub_shorten_rest(int32 subscription_id);
+/*
+ * If workers have failed to serve a subscription, let them try again after the shortest cooldown.
+ */
+extern void rs_sub_shorten_cooldown(int32 subscription_id);
 
 /*
  * Store bytes for the subscription's next worker (delivery/search/skip.c), in place of any earlier

@@ -337,7 +337,7 @@ rs_sub_set(int32 subscription, Oid owner, Oid queue, int permits, bool leases, b
 	if (is_new)
 	{
 		pg_atomic_write_u32(&sub->failures, 0);
-		pg_atomic_write_u64(&sub->rests_until, 0);
+		pg_atomic_write_u64(&sub->cooldown_until, 0);
 	}
 	sub->database = MyDatabaseId;
 	sub->subscription = subscription;
@@ -388,7 +388,7 @@ rs_sub_heartbeat_wanted_until(Oid database, Oid owner)
 }
 
 void
-rs_sub_shorten_rest(int32 subscription_id)
+rs_sub_shorten_cooldown(int32 subscription_id)
 {
 	uint64 latest = (uint64) TimestampTzPlusMilliseconds(rs_steady_now(), rs_restart_delay(1));
 	RsSharedSub *sub;
@@ -398,8 +398,8 @@ rs_sub_shorten_rest(int32 subscription_id)
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	sub = rs_sub_find(subscription_id);
-	if (sub != NULL && pg_atomic_read_u64(&sub->rests_until) > latest)
-		pg_atomic_write_u64(&sub->rests_until, latest);
+	if (sub != NULL && pg_atomic_read_u64(&sub->cooldown_until) > latest)
+		pg_atomic_write_u64(&sub->cooldown_until, latest);
 	LWLockRelease(rs_shared->lock);
 }
 
@@ -691,8 +691,8 @@ rs_sub_fail(void)
 {
 	int failures = (int) pg_atomic_add_fetch_u32(&my_sub->failures, 1);
 
-	pg_atomic_write_u64(&my_sub->rests_until, (uint64) TimestampTzPlusMilliseconds(
-												  rs_steady_now(), rs_restart_delay(failures)));
+	pg_atomic_write_u64(&my_sub->cooldown_until, (uint64) TimestampTzPlusMilliseconds(
+													 rs_steady_now(), rs_restart_delay(failures)));
 	release(true, DT_NOEND, DT_NOEND);
 }
 

@@ -4,8 +4,8 @@
  *	  Claim rows in each form, and hold their leases or advisory keys.
  *
  * A search reads all rows of busy keys that come before the first free row.  If that keeps being
- * slow, an idle worker rests (wait.c).  In the advisory lock form, one search then also finds the
- * candidates for the next claims.
+ * slow, an idle worker has a cooldown (wait.c).  In the advisory lock form, one search then also
+ * finds the candidates for the next claims.
  *
  *-------------------------------------------------------------------------
  */

@@ -194,7 +194,7 @@ typedef enum rs_progress
 
 /* wait.c */
 extern void rs_wait(ruststream_worker *worker, int64_t time);
-extern int64_t rs_rest(ruststream_worker *worker);
+extern int64_t rs_cool_down(ruststream_worker *worker);
 extern void rs_back_off(ruststream_worker *worker);
 
 /* deliver.c */

@@ -12,9 +12,9 @@
 /* The interval at which an idle worker asks its driver for commits of other sessions. */
 #define NEWS_MS 20
 
-/* After a slow search without a result, rest this many times as long, up to a limit. */
-#define REST_FACTOR 10
-#define MAX_REST (5 * RS_SECOND)
+/* After a slow search without a result, sleep this many times as long, up to a limit. */
+#define COOLDOWN_FACTOR 10
+#define MAX_COOLDOWN (5 * RS_SECOND)
 
 /* Wait for time microseconds.  Return early if the worker must stop or there may be new rows. */
 void
@@ -33,17 +33,17 @@ rs_wait(ruststream_worker *worker, int64_t time)
 	}
 }
 
-/* Rest if searches are slow, even if there may be new rows.  Return the duration. */
+/* Sleep if searches are slow, even if there may be new rows.  Return the duration. */
 int64_t
-rs_rest(ruststream_worker *worker)
+rs_cool_down(ruststream_worker *worker)
 {
 	struct pollfd stop = {.fd = worker->stop_pipe[0], .events = POLLIN};
-	int64_t rest = REST_FACTOR * rs_search_cost(worker);
+	int64_t cooldown = COOLDOWN_FACTOR * rs_search_cost(worker);
 
-	rest = rest < MAX_REST ? rest : MAX_REST;
-	if (rest > 0)
-		(void) poll(&stop, 1, (int) (rest / RS_MILLISECOND));
-	return rest;
+	cooldown = cooldown < MAX_COOLDOWN ? cooldown : MAX_COOLDOWN;
+	if (cooldown > 0)
+		(void) poll(&stop, 1, (int) (cooldown / RS_MILLISECOND));
+	return cooldown;
 }
 
 /* Wait for a random time, which grows with the number of consecutive transient failures. */

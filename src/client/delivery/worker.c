@@ -386,7 +386,7 @@ time_until_due(ruststream_worker *worker)
 	return due - with.now > RS_MILLISECOND ? due - with.now : RS_MILLISECOND;
 }
 
-/* Wait after a step that has delivered nothing, at most for the poll interval or a rest. */
+/* Wait after a step that has delivered nothing, at most for the poll interval or a cooldown. */
 static void
 wait_while_idle(ruststream_worker *worker, rs_progress progress)
 {
@@ -402,7 +402,7 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 	}
 	else if (time > 60 * RS_SECOND)
 		time = 60 * RS_SECOND;
-	rs_wait(worker, (time < most ? time : most) - rs_rest(worker));
+	rs_wait(worker, (time < most ? time : most) - rs_cool_down(worker));
 }
 
 /* ---------------------------------------------------------------- running */

@@ -207,9 +207,9 @@ SELECT ruststream.subscribe('bare', 'bare', 'fail', batch_size => 1500, transact
 SQL
 my $skipping = "SELECT count(*) > 0 FROM ruststream.stat_worker AS w JOIN pg_stat_activity AS a USING (pid)"
   . " WHERE w.subscription = 'bare' AND w.state = 'skipping'";
-wait_for($node, $skipping, 'the worker rests after its rows have failed');
+wait_for($node, $skipping, 'the worker waits after its rows have failed');
 my $published = ask('INSERT INTO bare VALUES (0); SELECT clock_timestamp()');
-wait_for($node, "$skipping AND a.state_change > '$published'", 'the worker rests again after a wake-up');
+wait_for($node, "$skipping AND a.state_change > '$published'", 'the worker waits again after a wake-up');
 # The wait applies only to the worker whose rows failed, so each worker may try the rows once.
 my $log = slurp_file($node->logfile);
 my %tried;

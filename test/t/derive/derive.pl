@@ -67,7 +67,7 @@ ask($app, 'ALTER TABLE kinds RENAME name TO label');
 wait_for($node, "SELECT count(*) FROM document WHERE fields ? 'label'", 'a worker notices other DDL for a view below', 2, 'shop');
 ask($app, 'DROP TABLE document');
 
-# Only a worker finds this cause.  With rests that double up to 30 s, 12 attempts would take 211 s.
+# Only a worker finds this cause.  With cooldowns that double up to 30 s, 12 attempts would take 211 s.
 if (long_run())
 {
 	my $attempts = 0;

@@ -170,7 +170,7 @@ like(error_of("CALL ruststream.wait_for('woken', $patience)"), qr/subscription "
 ask("SELECT ruststream.resume('woken'); DROP FUNCTION woken");
 like(error_of("CALL ruststream.wait_for('woken', $patience)"), qr/subscription "woken" is broken: .*function/, 'and if it is broken, with the cause');
 
-# A worker that has found a subscription broken rests for a second, and status keeps its report meanwhile.
+# A worker that has found a subscription broken waits for a second, and status keeps its report meanwhile.
 follow('fixed', 0, 'NULL', "key_query => 'SELECT id FROM changed'");
 ask('INSERT INTO fixed VALUES (1); ALTER TABLE fixed RENAME id TO other');
 wait_until($node, "SELECT broken IS NOT NULL FROM ruststream_internal.counters() WHERE subscription_id = ruststream_internal.follower('fixed')");

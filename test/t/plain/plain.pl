@@ -254,7 +254,7 @@ SELECT rtrim(funcname, '0123456789') FROM pg_stat_user_functions WHERE funcname 
 SQL
 	'an idle work only looks at a queue');
 is(run_as('app', q{SELECT ruststream_internal.next_look(now() - interval '10 ms', '1 h') > now() + interval '400 ms'}), 't',
-	'it rests forty times as long as its looks took');
+	'it waits forty times as long as its looks took');
 
 run_as('app', $pause_all, queue('kept_safe', settings => q{, on_error => 'discard'}), queue('healthy'));
 for my $case (

@@ -94,7 +94,7 @@ await(int32 *current, int32 subscription)
 		return;
 	rs_set_awaited(subscription, true);
 	/* The cause of a failure may have been fixed just before the call. */
-	rs_sub_shorten_rest(subscription);
+	rs_sub_shorten_cooldown(subscription);
 	rs_wake_subscription_at_commit(rs_objects(false)->change, subscription);
 }
 

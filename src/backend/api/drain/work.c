@@ -28,7 +28,7 @@ PG_FUNCTION_INFO_V1(rs_sql_work);
 #define TURN (USECS_PER_SEC / 10)
 
 /* Skip a subscription for this long if it cannot deliver. */
-#define BROKEN_REST (10 * USECS_PER_SEC)
+#define BROKEN_COOLDOWN (10 * USECS_PER_SEC)
 
 typedef struct Work
 {
@@ -150,7 +150,7 @@ try_turn(Work *work, RsEngine *engine)
 		ThrowErrorData(error);
 		FreeErrorData(error);
 		rs_engine_forget_subscription(engine);
-		engine->skipped.all_until = rs_steady_now() + BROKEN_REST;
+		engine->skipped.all_until = rs_steady_now() + BROKEN_COOLDOWN;
 	}
 	PG_END_TRY();
 }

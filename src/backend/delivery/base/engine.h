@@ -85,10 +85,10 @@ typedef struct RsSkipped
 /* How failing retries yield claims to less urgent rows. */
 typedef struct RsYield
 {
-	int failures;            /* of retries, since a claim last found nothing */
-	RsSkipped *lower_bound;  /* for the next claim only, and when its search began; may be NULL */
-	bool was_used;           /* the last claim was yielded */
-	TimestampTz rests_until; /* until then, only a failure in a yielded claim yields */
+	int failures;           /* of retries, since a claim last found nothing */
+	RsSkipped *lower_bound; /* for the next claim only, and when its search began; may be NULL */
+	bool was_used;          /* the last claim was yielded */
+	TimestampTz cooldown_until; /* until then, only a failure in a yielded claim yields */
 } RsYield;
 
 /*

@@ -7,16 +7,16 @@
  * expensive, the engine avoids further full searches for ten times as long, in two ways:
  *
  * - It searches behind the last row that a full search has found.  New rows usually arrive there.
- * - If the full search has found nothing, a worker also rests, which means that it looks nowhere
- *	 else.  drain never rests, because it would return while a row is due.
+ * - If the full search has found nothing, a worker also has a cooldown, during which it looks
+ *	 nowhere else.  drain has none, because it would return while a row is due.
  *
  * A row that appears among the passed rows therefore waits until that time is over.  But each claim
  * still tries the first due rows (form/advisory.c), so it immediately sees if their key is
  * released.  And no row overtakes the passed rows of its own key, because a candidate whose key was
  * held during the full search causes a new one.
  *
- * A poll rests much longer, unless a key was released, because only a row that has woken no worker
- * can have appeared.
+ * A poll's cooldown is much longer, unless a key was released, because only a row that has woken no
+ * worker can have appeared.
  *
  *-------------------------------------------------------------------------
  */
@@ -172,7 +172,7 @@ rs_note_full_search(RsEngine *engine, TimestampTz began, bool was_in_vain)
 
 /* Return true if the full search must not be repeated yet. */
 static bool
-rests(RsClaim *claim, const Passed *passed)
+in_cooldown(RsClaim *claim, const Passed *passed)
 {
 	TimestampTz now = rs_steady_now();
 
@@ -199,7 +199,7 @@ rs_find_free(RsClaim *claim, bool may_shorten, int limit, RsDelivery *candidates
 
 	if (may_shorten && passed->has_row && passed->until != 0)
 		count = find_behind(engine, passed, limit, candidates);
-	if (count > 0 || rests(claim, passed))
+	if (count > 0 || in_cooldown(claim, passed))
 		return count;
 	began = rs_steady_now();
 	rs_claim_values(engine, limit, &values);

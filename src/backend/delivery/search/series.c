@@ -59,13 +59,13 @@
 #define CHUNK_SIZE 32
 
 /* If a chunk has no due row, the walk pauses for this many turns. */
-#define REST 8
+#define COOLDOWN_TURNS 8
 
 /* A claim that has a row ends the walk after this many chunks without a due row. */
 #define MAX_IN_VAIN 8
 
-/* After a claim has ended short of rows: the number of claims that rest, per chunk in vain. */
-#define RESTING_CLAIMS 64
+/* After a claim has ended short of rows: the cooldown in claims, per chunk in vain. */
+#define COOLDOWN_CLAIMS 64
 
 /*
  * A jump over FIFO groups stops at each group that comes due earlier than those before it.  If due
@@ -85,10 +85,10 @@ typedef struct RsSeriesList
 
 	NullableDatum series[MAX_KNOWN]; /* NULL: the rows without a partition key, in no series */
 	int count;
-	int next;  /* the index of the series that is tried next */
-	int tried; /* the number of series before "next" that the last claim tried */
-	int turns; /* the number of turns until the walk continues */
-	int rest;  /* for this many claims, one row is enough to end the walk */
+	int next;     /* the index of the series that is tried next */
+	int tried;    /* the number of series before "next" that the last claim tried */
+	int turns;    /* the number of turns until the walk continues */
+	int cooldown; /* for this many claims, one row is enough to end the walk */
 
 	bool has_cursor; /* false if the walk starts at the first series, else after "cursor" */
 	NullableDatum cursor;
@@ -240,7 +240,7 @@ typedef struct Search
 	int limit;
 	int found;
 	bool has_loose;      /* the search has taken rows that belong to no series */
-	bool rests;          /* see RsSeriesList.rest */
+	bool in_cooldown;    /* see RsSeriesList.cooldown */
 	bool has_many_stops; /* see SHORT_LOOK_AHEAD */
 } Search;
 
@@ -452,7 +452,7 @@ walk_on(Search *search, bool may_scan, int *added)
 	}
 	SPI_freetuptable(SPI_tuptable);
 	search->has_many_stops |= table->fifo && jumps && waiting > CHUNK_SIZE / 2;
-	list->turns = due > 0 ? due : REST;
+	list->turns = due > 0 ? due : COOLDOWN_TURNS;
 	return due;
 }
 
@@ -489,7 +489,7 @@ static bool
 wants_more(const Search *search, int in_vain)
 {
 	return search->found == 0 ||
-		   (search->found < search->limit && !search->rests && in_vain < MAX_IN_VAIN);
+		   (search->found < search->limit && !search->in_cooldown && in_vain < MAX_IN_VAIN);
 }
 
 /* Try the list, and continue the walk while the search wants more rows. */
@@ -533,9 +533,9 @@ search_series(Search *search)
 	for (int i = before; i < search->found; i++)
 		search->deliveries[i].row.is_of_walk = true;
 	/* A caller who asks for a number of rows gets them, unless the walk has become expensive. */
-	if (search->found > 0 && search->found < search->limit && !search->rests &&
+	if (search->found > 0 && search->found < search->limit && !search->in_cooldown &&
 		(!search->claim->is_requested || in_vain == MAX_IN_VAIN))
-		list->rest = RESTING_CLAIMS * Max(in_vain, 1);
+		list->cooldown = COOLDOWN_CLAIMS * Max(in_vain, 1);
 }
 
 bool
@@ -684,7 +684,7 @@ search_keys(Search *search)
 {
 	RsClaim *claim = search->claim;
 	TimestampTz began = GetCurrentTimestamp();
-	int sought = search->rests ? RS_MAX_CANDIDATES : Max(search->limit, RS_MAX_CANDIDATES);
+	int sought = search->in_cooldown ? RS_MAX_CANDIDATES : Max(search->limit, RS_MAX_CANDIDATES);
 	bool may_miss_rows = claim->is_requested && claim->engine->cursor.is_set;
 	int count = try_first_rows(search, sought);
 
@@ -693,7 +693,7 @@ search_keys(Search *search)
 	 * This search starts at the beginning, so it also finds the rows in front of a cursor.
 	 */
 	if ((count == sought || may_miss_rows) && search->found < search->limit && search->limit > 1 &&
-		!search->rests)
+		!search->in_cooldown)
 	{
 		sought *= 4;
 		count = try_first_rows(search, sought);
@@ -715,9 +715,9 @@ rs_claim_series(RsClaim *claim, int limit)
 	Search search = {.claim = claim,
 					 .deliveries = claim->deliveries,
 					 .limit = IsolationUsesXactSnapshot() ? 1 : limit,
-					 .rests = list_of(engine)->rest > 0};
+					 .in_cooldown = list_of(engine)->cooldown > 0};
 
-	engine->series.list->rest -= search.rests;
+	engine->series.list->cooldown -= search.in_cooldown;
 	if (rs_table_series(&subscription->queue.table) == RS_SERIES_PARTITION_KEY)
 		search_keys(&search);
 	else if (subscription->every_group)

@@ -42,8 +42,11 @@
 /* Retries begin to yield when this many have failed since a claim last found nothing. */
 #define FAILED_RETRIES 10
 
-/* A yielded claim reads all due rows that are more urgent.  Then rest this many times as long. */
-#define YIELD_REST 20
+/*
+ * A yielded claim reads all due rows that are more urgent.  The cooldown is this many times as
+ * long.
+ */
+#define YIELD_COOLDOWN_FACTOR 20
 
 /* ---------------------------------------------------------------- positions */
 
@@ -110,7 +113,7 @@ rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery)
 		return;
 	yield->failures = Min(yield->failures + 1, FAILED_RETRIES);
 	if (yield->failures < FAILED_RETRIES ||
-		(!yield->was_used && rs_steady_now() < yield->rests_until))
+		(!yield->was_used && rs_steady_now() < yield->cooldown_until))
 		return;
 	position.due = DT_NOEND;
 	rs_skipped_free(engine, &yield->lower_bound);
@@ -128,8 +131,8 @@ end_yield(RsEngine *engine)
 	{
 		TimestampTz now = rs_steady_now();
 
-		yield->rests_until =
-			Max(yield->rests_until, now) + (now - yield->lower_bound->until) * YIELD_REST;
+		yield->cooldown_until = Max(yield->cooldown_until, now) +
+								(now - yield->lower_bound->until) * YIELD_COOLDOWN_FACTOR;
 		rs_skipped_free(engine, &yield->lower_bound);
 	}
 	return yield->was_used;

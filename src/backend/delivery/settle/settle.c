@@ -319,7 +319,7 @@ rs_take_steps(RsClaim *claim, RsDelivery *delivery, rs_step end)
 /* ----------------------------------------------------------------- reporting */
 
 /* How long a worker waits after a delivery that failed because the disk is full. */
-#define FULL_DISK_REST INT64CONST(5000000) /* microseconds */
+#define FULL_DISK_COOLDOWN INT64CONST(5000000) /* microseconds */
 
 /* Return true if the client's encoding has all characters of a text. */
 static bool
@@ -384,7 +384,7 @@ report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 
 	/* The next rows would fail, too, and each would be logged. */
 	if (error->sqlerrcode == ERRCODE_DISK_FULL)
-		engine->skipped.all_until = rs_steady_now() + FULL_DISK_REST;
+		engine->skipped.all_until = rs_steady_now() + FULL_DISK_COOLDOWN;
 	/*
 	 * Keep ereport from processing a cancel.  The delivery is committed, and an error now would
 	 * settle and record it a second time.
