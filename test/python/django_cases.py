@@ -282,7 +282,7 @@ class Commits(TransactionTestCase):
             run_pending()
         self.assertEqual(Order.objects.exclude(invoiced_at=None).get().quantity, 5)
 
-    def test_each_gives_way_to_a_request_that_sets_done(self):
+    def test_each_yields_to_a_request_that_sets_done(self):
         def create(order, amount):
             write.call(f"billed {order.quantity}")
             update = f"UPDATE shop_order SET invoiced_at = now() WHERE id = {order.pk}"

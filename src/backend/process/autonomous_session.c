@@ -268,7 +268,7 @@ retire(uint64 answered)
  * process.  Otherwise, the next such request sets our latch.
  */
 static bool
-gives_way(void)
+yields(void)
 {
 	uint32 role;
 
@@ -308,7 +308,7 @@ receive(RsReader *reader, uint64 answered)
 		}
 		timeout = TimestampDifferenceMilliseconds(rs_steady_now(), deadline);
 		/* A new helper stays for its first call, even if that is not announced yet. */
-		if ((timeout <= 0 || (answered > 0 && gives_way())) && retire(answered))
+		if ((timeout <= 0 || (answered > 0 && yields())) && retire(answered))
 			proc_exit(0);
 		/* If the timeout is over, the caller has announced a request, which arrives soon. */
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, Max(timeout, 10),

@@ -14,7 +14,7 @@
  * process that exits, or after a command that needed a database without sessions.
  *
  * If no process is free, the launcher asks idle supervisors and autonomous sessions to exit, and
- * lets a worker give way.
+ * lets a worker yield.
  *
  * The postmaster starts the launcher only after recovery, so there are no workers on
  * a standby until it is promoted.  It also restarts the launcher whenever it ends.
@@ -421,7 +421,7 @@ make_room(RsLook *look, bool lacks_supervisor)
 	else
 		dismiss_helper(waiting->is_at_share ? waiting->owner : InvalidOid);
 
-	/* Only idle workers give way to an autonomous session. */
+	/* Only idle workers yield to an autonomous session. */
 	if (caller_waits && (waiting->since == 0 || waiting->is_at_share))
 		look->waiting = (RsWaiting){.workers = PG_INT32_MAX, .since = look->now};
 	rs_slots_missing(waiting, look->has_started);

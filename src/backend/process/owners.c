@@ -9,7 +9,7 @@
  * automatically.
  *
  * If there are not enough slots, or a role has used up its share, workers exit so that a waiting
- * role gets a slot (rs_slot_gives_way).  A role can lose its last worker this way.  It gets a new
+ * role gets a slot (rs_slot_yields).  A role can lose its last worker this way.  It gets a new
  * one when a row is due, or after a cooldown, because some rows may not have been
  * announced.  Meanwhile the role has no heartbeat either, unless a session drains, because
  * the heartbeats of idle roles could otherwise take all processes.
@@ -191,7 +191,7 @@ reap_workers(Owner *owner, TimestampTz now)
 			continue;
 		}
 		failed |= note_end(&owner->starts, worker, connected, now);
-		owner->cooldown_until = slot->gave_way == worker->cookie ? now + rs_sub_poll_delay() : 0;
+		owner->cooldown_until = slot->yielded == worker->cookie ? now + rs_sub_poll_delay() : 0;
 		rs_child_forget(worker);
 		pfree(worker);
 		owner->workers = foreach_delete_current(owner->workers, cell);
@@ -348,7 +348,7 @@ start_worker(Owner *owner, RsLook *look)
 
 /*
  * Note that a role has got no process.  The role with the fewest workers is the waiting one.  Among
- * equals, a role that has used up its share comes last, because fewer workers can give way to it.
+ * equals, a role that has used up its share comes last, because fewer workers can yield to it.
  */
 static void
 note_waiting(const Owner *owner, RsKind kind, TimestampTz since, RsLook *look)

@@ -542,7 +542,7 @@ work(void)
 		rs_process_interrupts();
 		now = rs_steady_now();
 		leaves_at = TimestampTzPlusMilliseconds(busy_at, rs_idle_timeout);
-		if (rs_slot_stop_requested() || rs_slot_gives_way(false, now) || now >= replaced_at)
+		if (rs_slot_stop_requested() || rs_slot_yields(false, now) || now >= replaced_at)
 			leave_to_successor();
 		check_memory(now);
 
@@ -556,7 +556,7 @@ work(void)
 			rs_wake_idle(true);
 			if (!rs_sub_is_waiting(MyDatabaseId, GetSessionUserId(), true, now, &until))
 			{
-				if (rs_slot_gives_way(true, now) || (now >= leaves_at && rs_slot_can_be_spared()))
+				if (rs_slot_yields(true, now) || (now >= leaves_at && rs_slot_can_be_spared()))
 					proc_exit(0);
 				wait_until(Min(until, now < leaves_at ? Min(leaves_at, replaced_at) : replaced_at));
 			}

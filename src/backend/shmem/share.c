@@ -3,7 +3,7 @@
  * share.c
  *	  The share of processes and of shared memory that one role may use.
  *
- * A running handler cannot be made to give way.  So one role never gets the last quarter of
+ * A running handler cannot be made to yield.  So one role never gets the last quarter of
  * anything that the whole server shares, even if no other role needs it yet.  The share counts in
  * all databases together, because a role can connect to several.
  *

@@ -64,7 +64,7 @@ typedef struct RsWaiting
 	Oid database;
 	Oid owner;
 	int workers;       /* the number of its workers in that database */
-	bool is_at_share;  /* it has used up its share, so only its own processes can give way */
+	bool is_at_share;  /* it has used up its share, so only its own processes can yield */
 	TimestampTz since; /* 0: nothing is waiting */
 } RsWaiting;
 
@@ -159,11 +159,11 @@ typedef struct RsSlot
 
 	/*
 	 * "connected" is the cookie of this slot's last worker that connected to its database.
-	 * gave_way is the cookie of the last worker that gave way, which means that it exited to free
+	 * yielded is the cookie of the last worker that yielded, which means that it exited to free
 	 * this slot for a waiting role.
 	 */
 	uint64 connected;
-	uint64 gave_way;
+	uint64 yielded;
 
 	Oid session_user; /* in the slot of a session: the role whose share the slot uses */
 
@@ -415,7 +415,7 @@ typedef struct RsShared
 	bool databases_full_logged;
 	bool subscriptions_full_logged;
 	RsWaiting waiting;      /* the next role to get a slot; workers read this without the lock */
-	TimestampTz room_until; /* a worker has given way, so no other one does until this time */
+	TimestampTz room_until; /* a worker has yielded, so no other one does until this time */
 	TimestampTz caller_waits_until; /* until then, a caller of autonomous waits for a process */
 	bool lacks_supervisor;          /* the launcher has found no process for a supervisor */
 	RsDatabase database[RS_MAX_DATABASES];
@@ -598,22 +598,22 @@ extern void rs_entry_leave(RsEntry *entry, uint64 cookie);
 extern RsSlot *rs_slot_allocate(Oid database, Oid owner, uint64 *cookie);
 
 /*
- * Record which role waits for a process, if any, and wake an idle worker so that it gives way.
- * has_started says that the launcher has just started a process, so the next worker may give way.
+ * Record which role waits for a process, if any, and wake an idle worker so that it yields.
+ * has_started says that the launcher has just started a process, so the next worker may yield.
  */
 extern void rs_slots_missing(const RsWaiting *waiting, bool has_started);
 
 /*
  * Return true if this worker must exit so that a waiting role gets its slot.
  *
- * An idle worker gives way, unless its own role is the waiting one.  A busy worker gives way only
+ * An idle worker yields, unless its own role is the waiting one.  A busy worker yields only
  * if it started at least a second ago, and its role has more workers than the waiting role.  If
- * the waiting role has used up its share, only its own workers in other databases give way.
+ * the waiting role has used up its share, only its own workers in other databases yield.
  *
- * Only one worker gives way at a time.  It sets RsShared.room_until, and no other worker gives way
+ * Only one worker yields at a time.  It sets RsShared.room_until, and no other worker yields
  * until then.
  */
-extern bool rs_slot_gives_way(bool idle, TimestampTz now);
+extern bool rs_slot_yields(bool idle, TimestampTz now);
 
 /* Return true if this idle worker may exit.  The last worker of a role may not. */
 extern bool rs_slot_can_be_spared(void);

@@ -21,7 +21,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
-/* After a worker has given way, the next one does so after this time at the latest. */
+/* After a worker has yielded, the next one does so after this time at the latest. */
 #define ROOM_USEC (2 * USECS_PER_SEC)
 
 RsSlot *rs_my_slot = NULL;
@@ -200,7 +200,7 @@ count_workmates(void)
 }
 
 bool
-rs_slot_gives_way(bool idle, TimestampTz now)
+rs_slot_yields(bool idle, TimestampTz now)
 {
 	const RsWaiting *waiting = &rs_shared->waiting;
 	bool gives = false;
@@ -212,11 +212,11 @@ rs_slot_gives_way(bool idle, TimestampTz now)
 		return false;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	/* Only one worker gives way at a time. */
+	/* Only one worker yields at a time. */
 	if (is_in_the_way(rs_my_slot, waiting) && rs_shared->room_until <= now)
 	{
 		rs_shared->room_until = now + ROOM_USEC;
-		rs_my_slot->gave_way = my_slot_cookie;
+		rs_my_slot->yielded = my_slot_cookie;
 		gives = true;
 	}
 	LWLockRelease(rs_shared->lock);

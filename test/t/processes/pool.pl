@@ -347,7 +347,7 @@ new_role($roles, "busy$_", "INSERT INTO busy$_.jobs (payload) SELECT '{}' FROM p
 wait_for($roles, "SELECT count(*) FROM ruststream.status WHERE subscription LIKE 'busy%' AND delivered > 0",
 	'more busy roles than workers take turns', '6');
 $roles->safe_psql('postgres', "INSERT INTO r$_.jobs (payload) VALUES ('{}')") for 1 .. 3;
-wait_for_empty($roles, "r$_.jobs", 'they give way to a role that has a task') for 1 .. 3;
+wait_for_empty($roles, "r$_.jobs", 'they yield to a role that has a task') for 1 .. 3;
 $roles->safe_psql('postgres', 'CREATE DATABASE other');
 $roles->safe_psql('other', 'CREATE EXTENSION ruststream');
 new_role($roles, 'elsewhere', 'SELECT', 'other');

@@ -59,7 +59,7 @@ INSERT INTO quick (payload) VALUES ('{}');
 SQL
 wait_for_empty($node, 'quick', 'a new subscription of another role is served');
 is($node->safe_psql('postgres', q{SELECT ruststream.autonomous('SELECT')}, extra_params => [ '-U', 'modest' ]),
-	'1', 'an idle worker gives way to an autonomous session');
+	'1', 'an idle worker yields to an autonomous session');
 is(ask("SELECT count(*) $blocked"), '5', 'the first role has stayed within its share');
 $gate->quit;
 $_->quit for @callers;

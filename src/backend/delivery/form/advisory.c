@@ -166,7 +166,7 @@ take_free_rows(RsClaim *claim, int limit, int tries, TimestampTz began)
  *
  * The walk (series.c) passes a busy partition key in one step, however many rows it has.  But it
  * needs several transactions for each head whose lock key is held, and any number of partition keys
- * can share one.  So it soon gives way to the search for free rows, and goes on only if that fails.
+ * can share one.  So it soon yields to the search for free rows, and goes on only if that fails.
  */
 static int
 take_beside_busy_keys(RsClaim *claim, bool begins_with_key, int limit, TimestampTz began)
