@@ -20,7 +20,7 @@ from .adapters import Adapter, Pooled, adapt, is_sqlalchemy
 from .deliveries import LEASE_LOST, Runner, Subscription, log, sqlstate
 from .tasks import Delivery, Handler
 
-_TICK = 0.1  # seconds
+_POLL_DELAY = 0.1  # seconds
 _PURGE_INTERVAL = 60  # seconds
 _READ_ONLY = "25006"
 
@@ -87,10 +87,10 @@ class Worker(Runner):
         try:
             self.start()
             while self.threads and not self.is_stopping:
-                time.sleep(_TICK)
+                time.sleep(_POLL_DELAY)
             log.info("finishing the running tasks")
             while self.threads:
-                time.sleep(_TICK / 10)
+                time.sleep(_POLL_DELAY / 10)
         finally:
             self.has_stopped.set()
             self.adapter.close()
@@ -175,7 +175,7 @@ class Worker(Runner):
         found = False
         for subscription in self.subscriptions:
             while self.suspects and self.is_wanted():
-                time.sleep(_TICK)
+                time.sleep(_POLL_DELAY)
             if time.monotonic() < self.skipped_until.get(subscription.name, 0):
                 continue
             try:
@@ -185,29 +185,29 @@ class Worker(Runner):
             except Exception as error:
                 # One broken subscription must not delay the others.
                 log.error("cannot serve %s: %r", subscription.name, error)
-                self.skipped_until[subscription.name] = time.monotonic() + 5 * _TICK
+                self.skipped_until[subscription.name] = time.monotonic() + 5 * _POLL_DELAY
         return found
 
-    def tick(self) -> float:
+    def poll_delay(self) -> float:
         """Return the seconds between two rounds.
 
         They are fewer while a rate limit may hold tasks back, because unused slots are lost.
         """
-        tick = _TICK
+        delay = _POLL_DELAY
         for each in self.subscriptions:
             idle = time.monotonic() - self.claimed_at.get(each.name, float("-inf"))
             if each.slot and idle < 10:
-                tick = min(tick, max(each.slot / 20, _TICK / 20))
-        return tick
+                delay = min(delay, max(each.slot / 20, _POLL_DELAY / 20))
+        return delay
 
     def wait(self) -> None:
         """Return when a task may be due."""
         name = self.subscriptions[0].name if self.subscriptions else ""
         # The plain edition can only poll, and work_in_server occupies a connection already.
         if self.is_plain or time.monotonic() < self.skipped_until.get(name, 0):
-            time.sleep(self.tick())
+            time.sleep(self.poll_delay())
             return
-        timeout = 5 * _TICK if len(self.subscriptions) == 1 else self.tick()
+        timeout = 5 * _POLL_DELAY if len(self.subscriptions) == 1 else self.poll_delay()
         with self.borrowing(self.adapter) as connection:
             self.adapter.execute(
                 connection,
@@ -265,7 +265,7 @@ class Worker(Runner):
         while not self.has_stopped.is_set():
             # Keep the connection, because the handlers may exhaust a pool.
             with _surviving(), self.borrowing(self.adapter) as connection:
-                while not self.has_stopped.wait(_TICK):
+                while not self.has_stopped.wait(_POLL_DELAY):
                     for delivery, held in self.held.copy().items():
                         now = time.monotonic()
                         if now >= held.deadline:
@@ -330,4 +330,4 @@ def _surviving() -> Iterator[None]:
         yield
     except Exception as error:
         log.error("%s: %s", type(error).__name__, error)
-        time.sleep(5 * _TICK)
+        time.sleep(5 * _POLL_DELAY)
