@@ -75,9 +75,9 @@ typedef struct RsQueue
 	AttrNumber attnum[RS_ROLE_COUNT]; /* 0: no column has the role */
 	Oid type[RS_ROLE_COUNT];          /* the column's type, or InvalidOid */
 	Oid row_type;
-	TupleDesc shape; /* the table's columns when the queue was loaded */
-	int32 schedule;  /* ruststream.schedule: the subscription that it was loaded for; otherwise 0 */
-	bool may_undo;   /* a trigger or a rule may undo a settlement */
+	TupleDesc tupdesc; /* the table's columns when the queue was loaded */
+	int32 schedule; /* ruststream.schedule: the subscription that it was loaded for; otherwise 0 */
+	bool may_undo;  /* a trigger or a rule may undo a settlement */
 	bool is_distributed; /* it is a shell of Citus, and has no rows itself */
 	bool id_may_repeat;  /* only its default keeps ids apart, because the key has more columns */
 } RsQueue;

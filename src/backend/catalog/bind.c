@@ -620,7 +620,7 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 	queue->table.only = relation->rd_rel->relkind == RELKIND_RELATION;
 	queue->is_distributed = rs_check_citus_queue(queue);
 	queue->row_type = relation->rd_rel->reltype;
-	queue->shape = CreateTupleDescCopyConstr(RelationGetDescr(relation));
+	queue->tupdesc = CreateTupleDescCopyConstr(RelationGetDescr(relation));
 
 	for (int role = 0; role < RS_ROLE_COUNT; role++)
 	{
@@ -653,14 +653,14 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 }
 
 bool
-rs_queue_has_its_shape(const RsQueue *queue)
+rs_queue_has_same_columns(const RsQueue *queue)
 {
 	Relation relation = try_relation_open(queue->relid, NoLock);
 	bool result;
 
 	if (relation == NULL)
 		return false;
-	result = equalTupleDescs(queue->shape, RelationGetDescr(relation));
+	result = equalTupleDescs(queue->tupdesc, RelationGetDescr(relation));
 	relation_close(relation, NoLock);
 	return result;
 }

@@ -324,7 +324,7 @@ extern void rs_refuse_log(Oid relid);
  * Return true if the table still has the columns that it had when the queue was loaded.  The
  * caller must have locked the table.
  */
-extern bool rs_queue_has_its_shape(const RsQueue *queue);
+extern bool rs_queue_has_same_columns(const RsQueue *queue);
 
 typedef struct RsMissingIndex
 {

@@ -93,7 +93,7 @@ check_own_column(Form_pg_attribute attribute, TupleDesc source, Relation destina
 void
 rs_check_dead_letter_columns(const RsSubscription *subscription)
 {
-	TupleDesc from = subscription->queue.shape;
+	TupleDesc from = subscription->queue.tupdesc;
 	Relation destination = relation_open(subscription->dead_letter_table, AccessShareLock);
 	TupleDesc to = RelationGetDescr(destination);
 

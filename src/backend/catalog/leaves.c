@@ -138,7 +138,7 @@ rs_leaf_queue(const RsQueue *queue, Relation leaf)
 	result->table.name = pstrdup(RelationGetRelationName(leaf));
 	result->table.only = true;
 	result->row_type = leaf->rd_rel->reltype;
-	result->shape = CreateTupleDescCopyConstr(RelationGetDescr(leaf));
+	result->tupdesc = CreateTupleDescCopyConstr(RelationGetDescr(leaf));
 	result->is_distributed = false;
 	/* Dropped columns, and ATTACH PARTITION, give columns other numbers. */
 	for (int role = 0; role < RS_ROLE_COUNT; role++)

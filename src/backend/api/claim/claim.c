@@ -89,7 +89,7 @@ load(RsEngine *engine)
 	/* After an error, keep the known subscription, because it describes the claimed rows. */
 	loaded = rs_subscription_load(engine->subscription_id, false, engine->context);
 	if (known != NULL && rs_claimed_count(engine) > 0 &&
-		(!rs_queue_has_its_shape(&known->queue) ||
+		(!rs_queue_has_same_columns(&known->queue) ||
 		 memcmp(known->queue.attnum, loaded->queue.attnum, sizeof(known->queue.attnum)) != 0))
 	{
 		MemoryContextDelete(loaded->context);

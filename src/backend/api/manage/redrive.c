@@ -226,7 +226,7 @@ refuse_row(const Redrive *redrive, const char *origin)
 static void
 refuse_duplicates(const RsQueue *queue, const RsFound *found, int count)
 {
-	Form_pg_attribute id = TupleDescAttr(queue->shape, queue->attnum[RS_ROLE_ID] - 1);
+	Form_pg_attribute id = TupleDescAttr(queue->tupdesc, queue->attnum[RS_ROLE_ID] - 1);
 
 	for (int i = 0; i < count && queue->id_may_repeat; i++)
 	{
@@ -341,7 +341,7 @@ is_carried(const RsQueue *queue, Form_pg_attribute attribute)
 static void
 bind_dead_table(Target *target, Relation dead)
 {
-	TupleDesc columns = target->queue.shape;
+	TupleDesc columns = target->queue.tupdesc;
 	const char **carried = palloc(sizeof(char *) * columns->natts);
 	int count = 0;
 

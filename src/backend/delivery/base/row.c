@@ -174,13 +174,13 @@ rs_datum_text(Datum value, Oid type)
 static Datum
 as_queue_row(const RsEngine *engine, Datum row)
 {
-	TupleDesc shape = engine->subscription->queue.shape;
-	TupleConversionMap *map = convert_tuples_by_name(engine->table->shape, shape);
+	TupleDesc tupdesc = engine->subscription->queue.tupdesc;
+	TupleConversionMap *map = convert_tuples_by_name(engine->table->tupdesc, tupdesc);
 	HeapTupleHeader header = DatumGetHeapTupleHeader(row);
 	HeapTupleData tuple = {.t_len = HeapTupleHeaderGetDatumLength(header), .t_data = header};
 
 	return heap_copy_tuple_as_datum(map != NULL ? execute_attr_map_tuple(&tuple, map) : &tuple,
-									shape);
+									tupdesc);
 }
 
 void

@@ -171,7 +171,7 @@ rs_lock_partition(const RsEngine *engine)
 		return true;
 	LockRelationOid(leaf->relid, AccessShareLock);
 	return !rs_engine_is_outdated(engine) ||
-		   (rs_queue_has_its_shape(leaf) &&
+		   (rs_queue_has_same_columns(leaf) &&
 			list_member_oid(get_partition_ancestors(leaf->relid), queue->relid));
 }
 
@@ -181,7 +181,7 @@ rs_queue_was_altered(const RsEngine *engine)
 	const RsQueue *queue = &engine->subscription->queue;
 
 	LockRelationOid(queue->relid, AccessShareLock);
-	return rs_engine_is_outdated(engine) && !rs_queue_has_its_shape(queue);
+	return rs_engine_is_outdated(engine) && !rs_queue_has_same_columns(queue);
 }
 
 void

@@ -373,7 +373,7 @@ rs_claim_fair(RsClaim *claim, int limit)
 		.compare = &lookup_type_cache(queue->type[RS_ROLE_PARTITION_KEY], TYPECACHE_CMP_PROC_FINFO)
 						->cmp_proc_finfo,
 		.collation =
-			TupleDescAttr(queue->shape, queue->attnum[RS_ROLE_PARTITION_KEY] - 1)->attcollation,
+			TupleDescAttr(queue->tupdesc, queue->attnum[RS_ROLE_PARTITION_KEY] - 1)->attcollation,
 		.limit = IsolationUsesXactSnapshot() ? 1 : limit};
 
 	ring.round = rs_turn_get(engine->subscription, engine->claim_context);

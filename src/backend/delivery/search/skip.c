@@ -67,7 +67,7 @@ rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right)
 		return left.due < right.due ? -1 : 1;
 	return DatumGetInt32(FunctionCall2Coll(
 		&lookup_type_cache(queue->type[RS_ROLE_ID], TYPECACHE_CMP_PROC_FINFO)->cmp_proc_finfo,
-		TupleDescAttr(queue->shape, queue->attnum[RS_ROLE_ID] - 1)->attcollation, left.id,
+		TupleDescAttr(queue->tupdesc, queue->attnum[RS_ROLE_ID] - 1)->attcollation, left.id,
 		right.id));
 }
 
