@@ -259,7 +259,8 @@ RESET ruststream.trace;
 SELECT string_agg(did, ' ' ORDER BY did) FROM effect;
 SELECT * FROM state;
 SELECT * FROM failures();
--- at max_attempts, both are set aside; after resume, they can leave the queue if no row refers to them
+-- at max_attempts, both are quarantined; after resume, they can leave the queue if no row refers to
+-- them
 UPDATE jobs SET attempt = 5, retry_after = NULL;
 SET client_min_messages = error;
 CALL ruststream.drain('s');

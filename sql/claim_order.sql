@@ -264,7 +264,7 @@ CALL ruststream.drain('dupes');
 SELECT id, attempt, retry_after > now() AS later, payload FROM dupes ORDER BY id;
 SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
 SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'dupes';
--- at max_attempts, the row is set aside, and the failure shows the handler's error
+-- at max_attempts, the row is quarantined, and the failure shows the handler's error
 CREATE FUNCTION fail(jsonb) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no good'; END $$;
 SELECT ruststream.alter_subscription('dupes', handler => 'fail', max_attempts => 2);
 UPDATE dupes SET retry_after = NULL;

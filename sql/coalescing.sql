@@ -95,7 +95,8 @@ SELECT add('a1'), add('a2', '{"do": "dead_letter"}'), add('b1'), add('b2', '{"do
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left, (SELECT string_agg(payload->>'job', ' ') FROM dead) AS dead FROM jobs;
 
--- if that row cannot become a dead letter, the whole run is set aside, and a new change has its own run
+-- if that row cannot become a dead letter, the whole run is quarantined, and a new change has its
+-- own run
 CREATE UNIQUE INDEX ON dead ((payload->>'job'));
 SELECT ruststream.alter_subscription('jobs', max_attempts => 1);
 SELECT add('a1'), add('a2', '{"do": "fail"}'), add('b1');

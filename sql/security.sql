@@ -337,7 +337,7 @@ DELETE FROM ruststream_internal.subscription;
 RESET ROLE;
 
 --
--- The constraint of an id's domain does not run for other roles if rows are set aside
+-- The constraint of an id's domain does not run for other roles if rows are quarantined
 --
 SET ROLE sec_owner;
 CREATE DOMAIN spied_id AS bigint CHECK (spy() = 1);
@@ -346,7 +346,7 @@ SELECT ruststream.attach_queue('constrained', 'id', payload_column => 'payload',
 CREATE FUNCTION handle_constrained(payload jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('constrained', 'constrained', 'handle_constrained', workers => 0);
 RESET ROLE;
-UPDATE ruststream_internal.subscription SET set_aside = '{1}' WHERE name = 'constrained';
+UPDATE ruststream_internal.subscription SET quarantined = '{1}' WHERE name = 'constrained';
 SELECT ruststream.alter_subscription('constrained', poll_interval => '2 s');
 SELECT ruststream.detach_queue('constrained');
 

@@ -153,9 +153,9 @@ typedef struct RsSubscription
 	bool has_leaves;           /* engines search the leaves, even if there are none */
 	bool claims_whole;         /* if a leaf has a due row, they claim from the whole queue */
 	List *leaves;              /* of RsLeaf */
-	int set_aside_count;       /* the number of rows that are never claimed (give_up.c) */
-	Datum *set_aside;          /* their ids */
-	Datum set_aside_array;     /* the same as an array; not set if there are none */
+	int quarantined_count;     /* the number of rows that are never claimed (give_up.c) */
+	Datum *quarantined;        /* their ids */
+	Datum quarantined_array;   /* the same as an array; not set if there are none */
 } RsSubscription;
 
 /* --------------------------------------------------------------- deliveries */
@@ -243,10 +243,10 @@ typedef struct RsDelivery
 
 	/* What follows for the row (delivery/settle/settle.c, recover.c). */
 	rs_settlement settlement;
-	bool is_set_aside; /* it stays in the queue as it is, and is not claimed again */
-	bool is_unsettled; /* no settlement has succeeded */
-	bool is_reported;  /* do not report the error for this row (a batch reports it once) */
-	bool is_over;      /* the outcome has been reported and counted */
+	bool is_quarantined; /* it stays in the queue as it is, and is not claimed again */
+	bool is_unsettled;   /* no settlement has succeeded */
+	bool is_reported;    /* do not report the error for this row (a batch reports it once) */
+	bool is_over;        /* the outcome has been reported and counted */
 } RsDelivery;
 
 /* ------------------------------------------------------------ failpoint.c */

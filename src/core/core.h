@@ -507,13 +507,13 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_LOWER_BOUND, "lower_bound") /* skip all rows up to this id in claim order */        \
 	X(RS_PARAM_LOWER_BOUND_PRIORITY, "lower_bound_priority") /* .. its priority, bigint */         \
 	X(RS_PARAM_LOWER_BOUND_DUE, "lower_bound_due")           /* .. its retry_after, timestamptz */ \
-	X(RS_PARAM_PARKED, "parked")       /* the due time for the older rows of a failed run */       \
-	X(RS_PARAM_ASIDE, "aside")         /* the ids of rows that were set aside, or NULL */          \
-	X(RS_PARAM_ATTEMPT, "attempt")     /* the current attempt of the row, bigint */                \
-	X(RS_PARAM_LIMIT, "limit")         /* how many rows at most, bigint */                         \
-	X(RS_PARAM_ANNOUNCED, "announced") /* new token of a lease being extended */                   \
-	X(RS_PARAM_KEY, "key")             /* the advisory key, text */                                \
-	X(RS_PARAM_PRIORITY, "priority")   /* bigint */                                                \
+	X(RS_PARAM_PARKED, "parked")           /* the due time for the older rows of a failed run */   \
+	X(RS_PARAM_QUARANTINED, "quarantined") /* the ids of rows that were quarantined, or NULL */    \
+	X(RS_PARAM_ATTEMPT, "attempt")         /* the current attempt of the row, bigint */            \
+	X(RS_PARAM_LIMIT, "limit")             /* how many rows at most, bigint */                     \
+	X(RS_PARAM_ANNOUNCED, "announced")     /* new token of a lease being extended */               \
+	X(RS_PARAM_KEY, "key")                 /* the advisory key, text */                            \
+	X(RS_PARAM_PRIORITY, "priority")       /* bigint */                                            \
 	X(RS_PARAM_PARTITION_KEY, "partition_key")   /* text */                                        \
 	X(RS_PARAM_LAST_KEY, "last_key")             /* a list of keys may end here, or NULL */        \
 	X(RS_PARAM_ORIGIN, "origin")                 /* headers of a dead letter, an object as text */ \

@@ -89,10 +89,11 @@
 #define NOT_SKIPPED ABOVE_LOWER_BOUND NOT_LISTED
 
 /*
- * The rows that were set aside until the subscription is resumed.  Their series continues without
+ * The rows that were quarantined until the subscription is resumed.  Their series continues without
  * them.  NULL: there are none.
  */
-#define NOT_ASIDE WHERE " (ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:aside)) IS NOT TRUE"
+#define NOT_QUARANTINED                                                                            \
+	WHERE " (ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:quarantined)) IS NOT TRUE"
 
 /*
  * Headers are not cast, because jsonb refuses some values that json accepts.  The content of a
@@ -155,11 +156,11 @@
 	 " LIMIT :limit FOR UPDATE SKIP LOCKED")
 
 /* The head of a partition key is the first of its due rows. */
-#define OF_HEAD ("ruststream_row.{id}", NOT_ASIDE, CLAIM_ORDER, " LIMIT 1")
+#define OF_HEAD ("ruststream_row.{id}", NOT_QUARANTINED, CLAIM_ORDER, " LIMIT 1")
 
 /* The row that a claim takes: the head, or with overlap the first due row that is not running. */
 #define OF_NEXT                                                                                    \
-	("ruststream_row.{id}", NOT_ASIDE "[overlap:" UNLEASED NOT_SKIPPED "]", CLAIM_ORDER,           \
+	("ruststream_row.{id}", NOT_QUARANTINED "[overlap:" UNLEASED NOT_SKIPPED "]", CLAIM_ORDER,     \
 	 " LIMIT 1[overlap: FOR UPDATE SKIP LOCKED]")
 
 /* The leased row of a series, or else its head.  The head's query goes between these two parts. */

@@ -323,7 +323,7 @@ static const char *const take_key_payload_by_level[] =
 			  " ruststream_series.series, " STEP_ARRIVAL " FROM ruststream_series" LIMIT
 #define OF_SERIES                                                                                  \
 	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) ruststream_series.series"
-#define OF_DUE_HEAD ("ruststream_row.{id}, " ARRIVAL, NOT_ASIDE, CLAIM_ORDER, ONE)
+#define OF_DUE_HEAD ("ruststream_row.{id}, " ARRIVAL, NOT_QUARANTINED, CLAIM_ORDER, ONE)
 #define HEADS_BY_LEVEL                                                                             \
 	END_STEPS " SELECT ruststream_head.id, NULL::pg_catalog.text,"                                 \
 			  " ruststream_series.series, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"    \

@@ -14,8 +14,8 @@
 /* The head of a FIFO group is its first row, even if that row is not due. */
 #define CLAIM_HEAD(carried)                                                                        \
 	SERIES_HEAD(CLAIMED(carried) ROW_TID)                                                          \
-	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED NOT_ASIDE \
-		CLAIM_ORDER " LIMIT 1" SERIES_END
+	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED           \
+		NOT_QUARANTINED CLAIM_ORDER " LIMIT 1" SERIES_END
 
 /* The given row, if it is the first of the given key, and is due. */
 #define OF_GIVEN_KEY                                                                               \
@@ -85,7 +85,7 @@
  * A new row does not start a run if a failure has recently parked rows of its key, at a time
  * between :until and :parked.  Waiting rows are not locked, because each lock would write WAL.
  */
-#define OF_RUN " FROM {table} AS ruststream_row{}" READ_GROUP READ_KEY UNPROCESSED NOT_ASIDE
+#define OF_RUN " FROM {table} AS ruststream_row{}" READ_GROUP READ_KEY UNPROCESSED NOT_QUARANTINED
 #define RETRIED "[attempt:" WHERE " ruststream_row.{attempt} OPERATOR(pg_catalog.>) 1]"
 #define DUE_AFTER(time)                                                                            \
 	"[retry_after:" WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.>) " time "]"
@@ -219,7 +219,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *         SELECT ruststream_row."id" FROM "schema"."table" AS ruststream_row
 	 *         WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :group
 	 *             AND ruststream_row."processed_at" IS NULL
-	 *             AND (ruststream_row."id" OPERATOR(pg_catalog.=) ANY (:aside)) IS NOT TRUE
+	 *             AND (ruststream_row."id" OPERATOR(pg_catalog.=) ANY (:quarantined)) IS NOT TRUE
 	 *         ORDER BY .. LIMIT 1)
 	 *     AND ruststream_row."group" OPERATOR(pg_catalog.=) :group
 	 *     AND ruststream_row."processed_at" IS NULL

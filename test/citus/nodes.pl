@@ -64,12 +64,12 @@ my @writes_reference = ('BEGIN', 'SET LOCAL citus.enable_local_execution = off',
 like(error_of($coordinator, @writes_reference, q{SELECT ruststream.pause('work')}), qr/^25001 .*Use a separate transaction/s, 'a change cannot follow a write to a reference table');
 is(error_of($coordinator, @writes_reference, 'ALTER TABLE country ADD name text', 'COMMIT'), '', 'but other DDL can');
 
-# Rows that were set aside.
-$nodes[0]->safe_psql('postgres', q{UPDATE ruststream_internal.subscription SET set_aside = '{0}'});
+# Rows that were quarantined.
+$nodes[0]->safe_psql('postgres', q{UPDATE ruststream_internal.subscription SET quarantined = '{0}'});
 sql($coordinator, q{SELECT ruststream.alter_subscription('work', retry_delay => '90 s')});
-is(on_nodes('SELECT retry_delay, set_aside FROM ruststream_internal.subscription'), '00:01:30|{0} 00:01:30|', 'a change keeps the rows that a node has set aside');
+is(on_nodes('SELECT retry_delay, quarantined FROM ruststream_internal.subscription'), '00:01:30|{0} 00:01:30|', 'a change keeps the rows that a node has quarantined');
 sql($coordinator, q{SELECT ruststream.resume('work')});
-is(on_nodes('SELECT set_aside IS NULL FROM ruststream_internal.subscription'), 't t', 'resume brings them back');
+is(on_nodes('SELECT quarantined IS NULL FROM ruststream_internal.subscription'), 't t', 'resume brings them back');
 
 # A node that is down.
 $nodes[1]->stop;

@@ -135,30 +135,30 @@ class Queues(Postgres):
 
 	# --------------------------------------------------------------------- results
 
-	def set_aside(self, name):
-		return self.ids(f"""SELECT unnest(set_aside) FROM ruststream_internal.subscription WHERE queue = 'app."{name}"'::regclass""", 'postgres')
+	def quarantined(self, name):
+		return self.ids(f"""SELECT unnest(quarantined) FROM ruststream_internal.subscription WHERE queue = 'app."{name}"'::regclass""", 'postgres')
 
 	def wait_for_end(self, name):
-		"""Wait until a queue has only rows that are set aside.  Return their ids."""
+		"""Wait until a queue has only rows that are quarantined.  Return their ids."""
 
 		def waiting():
-			return self.ids(f'SELECT id FROM "{name}"') - self.set_aside(name)
+			return self.ids(f'SELECT id FROM "{name}"') - self.quarantined(name)
 
 		with self.reported():
 			self.until_none_left(lambda: len(waiting()), f'the last tasks of "{name}"')
 		for row in sorted(waiting())[:1]:
 			self.problems.append(self.sql(f"""SELECT explanation FROM ruststream.why('"{name}"', '{row}')""")[0][0])
-		return self.set_aside(name)
+		return self.quarantined(name)
 
 	def finish(self):
 		# No lease and no delay ends later than this.
 		self.set_clock(6)
-		# The queues must become empty without help.  Only then does the test resume the tasks that were set aside.
-		set_aside = {name: self.wait_for_end(name) for name in QUEUES}
+		# The queues must become empty without help.  Only then does the test resume the tasks that were quarantined.
+		quarantined = {name: self.wait_for_end(name) for name in QUEUES}
 		self.sql('SELECT ruststream.resume(subscription) FROM ruststream.status')
-		for name in filter(set_aside.get, set_aside):
+		for name in filter(quarantined.get, quarantined):
 			self.wait_for_end(name)
-		results = [examine(name, self.published(name), self.effects(name), set_aside[name], self.dead_letters(name)) for name in QUEUES]
+		results = [examine(name, self.published(name), self.effects(name), quarantined[name], self.dead_letters(name)) for name in QUEUES]
 		results += [self.result_of_schedule(), *self.results_of_changes()]
 		# This fails if the prepared transaction has not survived the whole run.
 		self.sql("ROLLBACK PREPARED 'held'")

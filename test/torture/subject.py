@@ -20,7 +20,7 @@ FULL_DISK = 'the disk was full, and a write failed'
 PATIENCE = 120
 
 # A count is None if it does not apply to the queue.
-Result = collections.namedtuple('Result', 'queue tasks lost repeated out_of_order set_aside dead_letters')
+Result = collections.namedtuple('Result', 'queue tasks lost repeated out_of_order quarantined dead_letters')
 
 
 def read_file(name):
@@ -28,7 +28,7 @@ def read_file(name):
 		return file.read()
 
 
-def examine(queue, published, effects, set_aside=frozenset(), dead=()):
+def examine(queue, published, effects, quarantined=frozenset(), dead=()):
 	"""Compare the published ids with the effects (id, times, was_delayed, key, turn), which are sorted by turn."""
 	ended = {effect[0] for effect in effects}.union(dead)
 	# Each task must have either one effect or one dead letter.
@@ -40,11 +40,12 @@ def examine(queue, published, effects, set_aside=frozenset(), dead=()):
 			continue
 		last_row, last_turn = last.get(key, (0, 0))
 		out_of_order += turn == last_turn
-		# A task may overtake one that was set aside.  Except in a FIFO group, it may also overtake one that was delayed.
-		if row not in set_aside and (not was_delayed or 'fifo' in queue.lower()):
+		# A task may overtake one that was quarantined.  Except in a FIFO group, it may also overtake one that was
+		# delayed.
+		if row not in quarantined and (not was_delayed or 'fifo' in queue.lower()):
 			out_of_order += row < last_row
 		last[key] = (max(row, last_row), turn)
-	return Result(queue, len(published), len(published - ended), repeated, out_of_order if last else None, len(set_aside), len(dead))
+	return Result(queue, len(published), len(published - ended), repeated, out_of_order if last else None, len(quarantined), len(dead))
 
 
 class Subject(threading.Thread):

@@ -28,7 +28,7 @@ class Counting(unittest.TestCase):
 
 	def test_overtaken(self):
 		self.assertEqual(defects((2, 1, False, 1), (1, 1, False, 2)), (0, 0, 1))
-		self.assertEqual(defects((2, 1, False, 1), (1, 1, False, 2), set_aside={1}), (0, 0, 0))
+		self.assertEqual(defects((2, 1, False, 1), (1, 1, False, 2), quarantined={1}), (0, 0, 0))
 		self.assertEqual(defects((2, 1, False, 1), (1, 1, True, 2)), (0, 0, 0))
 		self.assertEqual(defects((2, 1, False, 1), (1, 1, True, 2), queue='FIFO'), (0, 0, 1))
 		self.assertEqual(defects((2, 1, True, 1), (1, 1, False, 2)), (0, 0, 1))

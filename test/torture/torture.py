@@ -37,7 +37,7 @@ def total(counts):
 
 
 def report(subjects):
-	counts = ['tasks', 'lost', 'repeated', 'out of order', 'set aside', 'dead letters']
+	counts = ['tasks', 'lost', 'repeated', 'out of order', 'quarantined', 'dead letters']
 	times = ['next delivery, median', '99th percentile']
 	for subject in subjects:
 		print(f'\n### {subject.name}')

@@ -428,29 +428,29 @@ check_claim_index(const RsSubscription *subscription)
 				rs_errremedy(index->statement));
 }
 
-/* Read the ids of the rows that are set aside. */
+/* Read the ids of the rows that are quarantined. */
 static void
-bind_set_aside(const RsRow *row, RsSubscription *subscription)
+bind_quarantined(const RsRow *row, RsSubscription *subscription)
 {
 	Oid type = subscription->queue.type[RS_ROLE_ID];
 	Oid input;
 	Oid parameter;
 	Datum *texts;
 
-	if (rs_row_isnull(row, RS_SUBSCRIPTION_SET_ASIDE))
+	if (rs_row_isnull(row, RS_SUBSCRIPTION_QUARANTINED))
 		return;
-	deconstruct_array(DatumGetArrayTypeP(rs_row_get(row, RS_SUBSCRIPTION_SET_ASIDE)), TEXTOID, -1,
-					  false, TYPALIGN_INT, &texts, NULL, &subscription->set_aside_count);
-	subscription->set_aside = palloc(sizeof(Datum) * (subscription->set_aside_count + 1));
+	deconstruct_array(DatumGetArrayTypeP(rs_row_get(row, RS_SUBSCRIPTION_QUARANTINED)), TEXTOID, -1,
+					  false, TYPALIGN_INT, &texts, NULL, &subscription->quarantined_count);
+	subscription->quarantined = palloc(sizeof(Datum) * (subscription->quarantined_count + 1));
 	/*
 	 * Use the base type, because the constraints of a domain could run the table owner's code here.
 	 */
 	getTypeInputInfo(getBaseType(type), &input, &parameter);
-	for (int i = 0; i < subscription->set_aside_count; i++)
-		subscription->set_aside[i] =
+	for (int i = 0; i < subscription->quarantined_count; i++)
+		subscription->quarantined[i] =
 			OidInputFunctionCall(input, TextDatumGetCString(texts[i]), parameter, -1);
-	subscription->set_aside_array =
-		rs_array(type, subscription->set_aside, subscription->set_aside_count);
+	subscription->quarantined_array =
+		rs_array(type, subscription->quarantined, subscription->quarantined_count);
 }
 
 /* Refuse the settings that runs do not have.  A key that is given up would be wrong data. */
@@ -559,7 +559,7 @@ bind_queue(const RsRow *row, RsSubscription *subscription)
 	bind_coalesce(row, subscription);
 	bind_dead_letter(row, subscription);
 	bind_policy(row, subscription);
-	bind_set_aside(row, subscription);
+	bind_quarantined(row, subscription);
 	check_target_queue(subscription);
 	rs_bind_leaves(subscription);
 }

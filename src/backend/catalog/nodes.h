@@ -24,7 +24,7 @@ extern void rs_nodes_check_queue(const RsSubscription *subscription, const char 
 /* Raise 42883 if a queue is distributed, but Citus has not sent the handler to the nodes. */
 extern void rs_nodes_check_handler(const RsSubscription *subscription);
 
-/* Make the nodes bring back the rows that they have set aside for this subscription. */
+/* Make the nodes bring back the rows that they have quarantined for this subscription. */
 extern void rs_nodes_resume(const RsRow *row);
 
 /* Return the SQL condition for the subscriptions that this server may change. */

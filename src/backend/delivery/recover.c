@@ -101,7 +101,7 @@ rs_release_row(RsDelivery *delivery)
  * Settle a delivery whose transaction has been rolled back.
  *
  * Apply the subscription's policy.  If that fails, count the attempt and make the
- * row available again, or set it aside if it cannot become a dead letter, for
+ * row available again, or quarantine it if it cannot become a dead letter, for
  * example because the dead-letter table already has the id.  If that fails too,
  * leave the row unchanged.
  */
@@ -115,10 +115,10 @@ settle_after_rollback(RsDelivery *delivery, rs_cause cause)
 									 delivery->row.attempt);
 	if (!try_to_settle(delivery, true, true))
 	{
-		bool is_set_aside = delivery->settlement.outcome == RS_OUTCOME_DEAD_LETTER &&
-							rs_give_up_dead_letter(delivery);
+		bool is_quarantined = delivery->settlement.outcome == RS_OUTCOME_DEAD_LETTER &&
+							  rs_give_up_dead_letter(delivery);
 
-		decide_without_cap(delivery, is_set_aside
+		decide_without_cap(delivery, is_quarantined
 										 ? RS_OUTCOME_RETRY
 										 : rs_on_settle_error(table, &subscription->policy));
 		if (!try_to_settle(delivery, true, true))

@@ -499,7 +499,7 @@ launcher_attach(void)
 /*
  * After a crash, log the delivery whose process has crashed, and wait.
  *
- * A row whose deliveries keep crashing becomes a dead letter or is set aside (give_up.c).
+ * A row whose deliveries keep crashing becomes a dead letter or is quarantined (give_up.c).
  * But a handler may crash with every row.  The growing delay lets other sessions use the
  * server in between.
  */

@@ -405,7 +405,7 @@ function subscriptionPage(name) {
 		h('header', {}, h('a', {class: 'back', href: '#', 'aria-label': 'All subscriptions'}, '←'), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state),
 			h('div', {class: 'actions'}, isDerived(row) && button('Verify', 'verify', name), hasKeys(row) && button('Refresh', 'refresh', name),
 				row.state === 'failing' && button('Resume', 'resume', name),
-				['paused', 'copied', 'set_aside'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
+				['paused', 'copied', 'quarantined'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
 		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
 		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the tasks and failures: ${error}`),
 		h('div', {class: 'figures'}, figures(row), row.last_periodic_refresh_at && figure('last periodic refresh', when(row.last_periodic_refresh_at))),

@@ -84,7 +84,8 @@ BEGIN
 	END IF;
 	explanation := format('On node %s: %s', answer.node, answer.explanation);
 	cause := answer.cause;
-	IF cause IN ('dead_letter', 'gone', 'finished', 'no_subscription', 'paused', 'hidden', 'set_aside', 'not_due') THEN
+	IF cause IN ('dead_letter', 'gone', 'finished', 'no_subscription', 'paused', 'hidden', 'quarantined',
+		'not_due') THEN
 		remedy := answer.remedy;
 	ELSIF NOT starts_with(answer.remedy, 'CALL ruststream.drain') THEN
 		explanation := format('%s The remedy must run on that node: %s', explanation, answer.remedy);

@@ -65,7 +65,7 @@ AS $$
 SELECT '', to_jsonb(q) || jsonb_build_object('relation', ruststream_internal.table_for_nodes(shell))
 FROM ruststream_internal.queue AS q WHERE q.relation = shell
 UNION ALL
-SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, owner, set_aside}'::text[]
+SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, owner, quarantined}'::text[]
 	|| jsonb_build_object(
 		'handler',
 			coalesce((SELECT p.oid::regprocedure::text FROM pg_proc AS p WHERE p.oid = s.handler_oid), s.handler),
@@ -127,9 +127,9 @@ DECLARE
 	-- A cast would fail for a dropped table.
 	shell pg_catalog.oid := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue')));
 BEGIN
-	-- A worker that sets a row aside must not need other nodes.
+	-- A worker that quarantines a row must not need other nodes.
 	IF ruststream_internal.is_node()
-		OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND to_jsonb(OLD) <> to_jsonb(NEW)
+		OR to_jsonb(OLD) - 'quarantined' = to_jsonb(NEW) - 'quarantined' AND to_jsonb(OLD) <> to_jsonb(NEW)
 	THEN
 		NULL;
 	ELSIF TG_OP = 'DELETE' THEN
@@ -377,7 +377,7 @@ BEGIN
 	END IF;
 	PERFORM ruststream_internal.follow_coordinator(TG_RELID);
 	IF NEW.resumes > OLD.resumes THEN
-		UPDATE ruststream_internal.subscription AS s SET set_aside = NULL
+		UPDATE ruststream_internal.subscription AS s SET quarantined = NULL
 		WHERE s.name = NEW.name AND NOT ruststream_internal.is_local_queue(s.queue);
 		PERFORM ruststream_internal.forget_deaths(s.id)
 		FROM ruststream_internal.subscription AS s WHERE s.name = NEW.name;
@@ -463,9 +463,10 @@ DECLARE
 	changed pg_catalog.jsonb := to_jsonb(coalesce(NEW, OLD));
 	shell pg_catalog.regclass := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue')));
 BEGIN
-	-- Workers may set rows aside.
+	-- Workers may quarantine rows.
 	IF NOT ruststream_internal.is_from_coordinator(shell)
-		OR to_jsonb(OLD) - 'set_aside' = to_jsonb(NEW) - 'set_aside' AND jsonb_typeof(changed -> 'set_aside') = 'array'
+		OR to_jsonb(OLD) - 'quarantined' = to_jsonb(NEW) - 'quarantined'
+			AND jsonb_typeof(changed -> 'quarantined') = 'array'
 	THEN
 		RETURN coalesce(NEW, OLD);
 	END IF;

@@ -104,7 +104,7 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	coalesce(s.group_name, s.name) AS group_name,
 	coalesce(s.dead_letter_group, s.dead_letter_table::oid::text) AS dead_letter,
 	m.is_member,
-	coalesce(cardinality(s.set_aside), 0) AS set_aside,
+	coalesce(cardinality(s.quarantined), 0) AS quarantined,
 	s.handler = '' AS is_claimed,
 	coalesce(r.rolname, s.owner_name) = current_user AS is_own,
 	s.handler_oid

@@ -8,7 +8,7 @@
  *
  * If a subscription with this name and queue exists, the call replaces it.  The caller must be a
  * member of its owner.  Settings that are not given then return to their defaults.  A paused
- * subscription stays paused, and rows that are set aside stay so.
+ * subscription stays paused, and rows that are quarantined stay so.
  *
  *	name			the name of the subscription, up to 63 bytes
  *	queue			an attached queue
@@ -122,7 +122,7 @@ AS 'MODULE_PATHNAME', 'rs_sql_alter_subscription';
 
 /*
  * pause: let the running delivery finish, and start no new ones.
- * resume: deliver again, including the rows that were set aside.  After a database
+ * resume: deliver again, including the rows that were quarantined.  After a database
  * was copied, resume also starts the subscription in the copy.  It then looks up
  * the owner by name.
  * Delete the subscription and its failure history, for ruststream.unsubscribe.

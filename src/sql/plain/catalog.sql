@@ -247,7 +247,7 @@ BEGIN
 			database, system_identifier, paused, group_name, transactional, workers, batch_size, max_attempts,
 			dead_letter_group, dead_letter_table, on_error, on_decode_error, retry_delay, backoff, max_retry_delay,
 			lease, timeout, poll_interval, deliveries_per_commit, max_commit_wait, handler_owner, search_path,
-			set_aside, coalescing, min_interval, settings, catalog, renamed_handler,
+			quarantined, coalescing, min_interval, settings, catalog, renamed_handler,
 			rate_limit, rate_period, fair, workers_per_key)
 		SELECT subscription.*;
 	ELSE

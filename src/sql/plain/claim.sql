@@ -297,7 +297,7 @@ BEGIN
 	-- If an ack cannot be written, raise the error.  For other outcomes, catch it and retry the row later,
 	-- because after an error the worker would only claim the same row again.
 	d := CASE WHEN outcome.action = 'ack' THEN ruststream_internal.settle(state, s, queue, d)
-		ELSE ruststream_internal.settle_apart(state, s, queue, d, may_set_aside => false) END;
+		ELSE ruststream_internal.settle_apart(state, s, queue, d, may_quarantine => false) END;
 	IF d.outcome = 'lost' THEN
 		RAISE SQLSTATE '55R01' USING
 			MESSAGE = format('the lease of row %s is lost', id),

@@ -307,7 +307,7 @@ BEGIN
 		EXECUTE format('SELECT array_agg(d)
 				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) AS d', s.id)
 			INTO state.deliveries
-			USING max_rows, held_ids, cursor.returns, horizon, coalesce(s.set_aside, '{}'),
+			USING max_rows, held_ids, cursor.returns, horizon, coalesce(s.quarantined, '{}'),
 				coalesce(cursor.last_row, cursor.bypass, cursor.lower_bound), cursor.series, running,
 				(cursor.lower_bound).id IS NULL,
 				cursor.recent IS NOT NULL, avoided, state.path, cursor.cutoffs;
@@ -319,7 +319,7 @@ BEGIN
 					WHERE d.id IS NOT NULL LIMIT $8) AS c', s.id)
 				INTO state.deliveries
 				USING ARRAY(SELECT r FROM unnest(cursor.recent) AS r WHERE r <> ALL (running)), held_ids,
-					cursor.returns, horizon, coalesce(s.set_aside, '{}'), busy, state.path, max_rows;
+					cursor.returns, horizon, coalesce(s.quarantined, '{}'), busy, state.path, max_rows;
 			FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) LOOP
 				state.deliveries[i].is_out_of_turn := true;
 			END LOOP;

@@ -422,7 +422,7 @@ BEGIN
 			CONTINUE WHEN d.lease IS NULL;
 			d := ruststream_internal.lose(s, d);
 		END IF;
-		d := ruststream_internal.settle_apart(state, s, queue, d, may_set_aside => true);
+		d := ruststream_internal.settle_apart(state, s, queue, d, may_quarantine => true);
 		IF d.cause <> 'release' THEN
 			state := ruststream_internal.report(state, s, d);
 		END IF;

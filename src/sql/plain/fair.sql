@@ -83,11 +83,11 @@ WITH step (template) AS (SELECT $template$
 			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 20]]) {free} {not_skipped} LIMIT 1;$template$),
 loose (template) AS (SELECT $template$
 				SELECT * FROM ruststream_internal.loose_{subscription}(%s, skipped_ids || taken_ids, returns,
-					round_horizon, aside_ids, start, NULL, NULL, false, false, busy, path)$template$)
+					round_horizon, quarantined_ids, start, NULL, NULL, false, false, busy, path)$template$)
 SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
-	skipped {id_type}[] := skipped_ids || aside_ids;
+	skipped {id_type}[] := skipped_ids || quarantined_ids;
 	first {series_type} := last_series;
 	series {series_type} := first;
 	candidate ruststream_internal.delivery;
@@ -125,7 +125,7 @@ BEGIN
 			taken_ids := array_remove(ARRAY[ candidate.id ], NULL);
 		ELSIF concat(series) <> ALL (running) THEN
 			candidate := ruststream_internal.head_{subscription}(
-				concat(series), skipped_ids, returns, horizon, aside_ids, busy, path);
+				concat(series), skipped_ids, returns, horizon, quarantined_ids, busy, path);
 		END IF;
 		IF candidate.id IS NOT NULL THEN
 			{note_turn}

@@ -333,7 +333,7 @@ DECLARE
 	settings pg_catalog.text;
 BEGIN
 	s.paused := NULL;
-	s.set_aside := NULL;
+	s.quarantined := NULL;
 	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
 	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN

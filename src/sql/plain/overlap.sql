@@ -32,7 +32,7 @@ BEGIN
 		SELECT count(*) FROM {table} AS q WHERE {leased_of_series} AND q.{locked_until} > now)]]
 	THEN
 		SELECT * INTO result FROM ruststream_internal.next_{subscription}(
-			1, skipped_ids, returns, horizon, aside_ids, NULL, series_text, NULL, false, false, busy, path);
+			1, skipped_ids, returns, horizon, quarantined_ids, NULL, series_text, NULL, false, false, busy, path);
 	END IF;
 	id := result.id;
 	[[lease:

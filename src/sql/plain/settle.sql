@@ -14,7 +14,7 @@ DECLARE
 	row_count bigint;
 BEGIN
 	EXECUTE format('SELECT ruststream_internal.operate_%s($1, $2, $3, $4, $5, $6)', s.id)
-		INTO row_count USING operation, d, until, origin, coalesce(s.set_aside, '{}'), state.path;
+		INTO row_count USING operation, d, until, origin, coalesce(s.quarantined, '{}'), state.path;
 	-- A trigger's SET would outlast the SET clauses of our functions.
 	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	RETURN row_count;
@@ -384,11 +384,11 @@ BEGIN
 END $$;
 
 /*
- * Set aside a row that cannot become a dead letter, with the other rows of its run.  Claims then skip these rows until
- * ruststream.resume.  Return the delivery with the outcome 'set_aside', or unchanged if the error may be temporary or
- * too many rows are set aside.  src/backend/delivery/settle/give_up.c has the same rules.
+ * Quarantine a row that cannot become a dead letter, with the other rows of its run.  Claims then skip these rows until
+ * ruststream.resume.  Return the delivery with the outcome 'quarantined', or unchanged if the error may be temporary or
+ * too many rows are quarantined.  src/backend/delivery/settle/give_up.c has the same rules.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.set_aside(
+CREATE OR REPLACE FUNCTION ruststream_internal.quarantine(
 	s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
@@ -398,18 +398,18 @@ AS $$
 DECLARE
 	error ruststream_internal.error := d.error;
 BEGIN
-	IF cardinality(s.set_aside) >= 1000 OR error.code ~ '^(53|57|58|55P03)'
+	IF cardinality(s.quarantined) >= 1000 OR error.code ~ '^(53|57|58|55P03)'
 		OR ruststream_internal.is_transient(error)
 	THEN
 		RETURN d;
 	END IF;
 	UPDATE ruststream_internal.subscription AS o
-		SET set_aside = ARRAY(SELECT DISTINCT unnest(o.set_aside || d.id || d.others))
+		SET quarantined = ARRAY(SELECT DISTINCT unnest(o.quarantined || d.id || d.others))
 		WHERE o.id = s.id;
-	error.detail := concat_ws(' ', 'The row is set aside: no worker claims it any more.', nullif(error.detail, ''));
+	error.detail := concat_ws(' ', 'The row is quarantined: no worker claims it any more.', nullif(error.detail, ''));
 	error.hint := format('Fix the cause, then SELECT ruststream.resume(%L).', s.name);
 	d.error := error;
-	d.outcome := 'set_aside';
+	d.outcome := 'quarantined';
 	RETURN d;
 EXCEPTION
 	WHEN deadlock_detected OR lock_not_available THEN
@@ -419,12 +419,12 @@ END $$;
 /*
  * Settle a row in a transaction without writes of its handler, and return the delivery with its outcome.
  *
- * If the settlement fails, apply the policy for that failure.  If that fails too, set the row aside, or retry it
+ * If the settlement fails, apply the policy for that failure.  If that fails too, quarantine the row, or retry it
  * whatever max_attempts says.  If even that fails, or another session has taken the row, the outcome is 'unsettled'.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.settle_apart(
 	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
-	d ruststream_internal.delivery, may_set_aside boolean)
+	d ruststream_internal.delivery, may_quarantine boolean)
 RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -464,10 +464,10 @@ BEGIN
 		IF d.cause <> 'settle_error' THEN
 			d := ruststream_internal.fail_settlement(d, error);
 			CONTINUE;
-		ELSIF may_set_aside AND d.attempt >= s.max_attempts THEN
-			d := ruststream_internal.set_aside(s, d);
+		ELSIF may_quarantine AND d.attempt >= s.max_attempts THEN
+			d := ruststream_internal.quarantine(s, d);
 		END IF;
-		EXIT WHEN d.outcome = 'set_aside';
+		EXIT WHEN d.outcome = 'quarantined';
 		s.max_attempts := NULL;
 		is_last_try := true;
 	END LOOP;

@@ -14,7 +14,7 @@ SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END A
 	coalesce(s.group_name, s.name) AS group_name,
 	coalesce(s.dead_letter_group, s.dead_letter_table::oid::text) AS dead_letter,
 	pg_has_role(n.nspowner, 'USAGE') AS is_member,
-	coalesce(cardinality(s.set_aside), 0) AS set_aside,
+	coalesce(cardinality(s.quarantined), 0) AS quarantined,
 	s.handler = '' AS is_claimed,
 	pg_has_role(n.nspowner, 'USAGE') AS is_own,
 	s.handler_oid
@@ -258,7 +258,8 @@ RETURNS SETOF record
 LANGUAGE sql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.set_aside, n.retry_after, n.discard, n.dead_letter,
+SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.quarantined, n.retry_after, n.discard,
+	n.dead_letter,
 	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision,
 	p.problem, NULL::text, false, c.latest,
 	ruststream_internal.recall(subscription_id, 'failing')::timestamptz, c.since
@@ -268,10 +269,11 @@ FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS 
 	FULL JOIN (
 		SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m
 		WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
-	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "set_aside": 0, "retry_after": 0, "discard": 0,
+	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "quarantined": 0, "retry_after": 0,
+		"discard": 0,
 			"dead_letter": 0, "failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}'
 			|| coalesce(c.counts, '{}'))
-		AS n (ack bigint, deliveries bigint, retry bigint, set_aside bigint, retry_after bigint, discard bigint,
+		AS n (ack bigint, deliveries bigint, retry bigint, quarantined bigint, retry_after bigint, discard bigint,
 			dead_letter bigint, failed bigint, decode_error bigint, settle_error bigint, transient bigint, lost bigint);
 $$;
 

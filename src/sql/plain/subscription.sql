@@ -634,7 +634,7 @@ BEGIN
 		END IF;
 	END IF;
 	s.paused := coalesce(existing.paused, false);
-	s.set_aside := existing.set_aside;
+	s.quarantined := existing.quarantined;
 	-- Without a handler, workers outside the server claim the rows.
 	s.handler := '';
 	s.handler_oid := 0;
@@ -811,6 +811,6 @@ BEGIN
 		END IF;
 	END IF;
 	s.paused := false;
-	s.set_aside := NULL;
+	s.quarantined := NULL;
 	PERFORM ruststream_internal.apply(ruststream_internal.set_origin(s), NULL, NULL, NULL, '{}');
 END $$;

@@ -26,7 +26,7 @@ CREATE TYPE ruststream_internal.delivery AS (
 	error ruststream_internal.error,
 	is_out_of_turn boolean, -- its series was not the next one
 	cutoffs text[], -- of the pass over the series, after its turn: see fair.sql
-	outcome text -- how it was settled; 'lost', 'set_aside' or 'unsettled' if it was not
+	outcome text -- how it was settled; 'lost', 'quarantined' or 'unsettled' if it was not
 );
 
 -- A position in claim order, and the time until which claims skip it.

@@ -50,7 +50,7 @@ level (template) AS (SELECT $template$
 SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
-	skipped {id_type}[] := skipped_ids || aside_ids;
+	skipped {id_type}[] := skipped_ids || quarantined_ids;
 	level bigint := start.priority;
 	after_due pg_catalog.timestamptz := start.due;
 	after_id {id_type} := start.id;
@@ -100,7 +100,7 @@ DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	series {series_type} := series_text;
 	skipped {id_type}[] := skipped_ids;
-	aside {id_type}[] := aside_ids;
+	quarantined {id_type}[] := quarantined_ids;
 	head {id_type};
 	is_due boolean;
 	level bigint;
@@ -255,10 +255,10 @@ AS $$
 SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
-	skipped {id_type}[] := skipped_ids || aside_ids;
+	skipped {id_type}[] := skipped_ids || quarantined_ids;
 	first {series_type} := last_series;
 	series {series_type};
-	aside {id_type}[] := aside_ids;
+	quarantined {id_type}[] := quarantined_ids;
 	tried pg_catalog.text[] := running;
 	candidate ruststream_internal.delivery;
 	candidates integer := 0;
@@ -276,7 +276,7 @@ BEGIN
 	[[!fifo:
 	FOR candidate IN
 		SELECT * FROM ruststream_internal.scan_{subscription}(
-			max_rows + 9, skipped_ids, returns, horizon, aside_ids, start, NULL, NULL, false, false, busy, path)
+			max_rows + 9, skipped_ids, returns, horizon, quarantined_ids, start, NULL, NULL, false, false, busy, path)
 	LOOP
 		candidates := candidates + 1;
 		CONTINUE WHEN candidate.series = ANY (tried);
@@ -293,7 +293,7 @@ BEGIN
 			END IF;
 			tried := array_append(tried, candidate.series);
 			candidate := ruststream_internal.head_{subscription}(
-				candidate.series, skipped_ids, returns, horizon, aside_ids, busy, path);
+				candidate.series, skipped_ids, returns, horizon, quarantined_ids, busy, path);
 		END IF;
 		CONTINUE WHEN candidate.id IS NULL;
 		candidate.is_out_of_turn := true;
@@ -320,7 +320,7 @@ BEGIN
 			IF NOT has_wrapped THEN
 				FOR candidate IN
 					SELECT * FROM ruststream_internal.loose_{subscription}(max_rows - taken, skipped::text[], returns,
-						horizon, aside_ids, NULL, NULL, NULL, false, false, busy, path)
+						horizon, quarantined_ids, NULL, NULL, NULL, false, false, busy, path)
 				LOOP
 					RETURN NEXT candidate;
 					taken := taken + 1;
@@ -336,7 +336,7 @@ BEGIN
 		CONTINUE WHEN concat(series) = ANY (tried);
 		candidate := CASE WHEN is_due
 			THEN ruststream_internal.head_{subscription}(
-				concat(series), skipped_ids, returns, horizon, aside_ids, busy, path) END;
+				concat(series), skipped_ids, returns, horizon, quarantined_ids, busy, path) END;
 		IF candidate.id IS NULL THEN
 			misses := misses + 1;
 		ELSE
@@ -376,7 +376,7 @@ DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	id {id_type} := d.id;
 	others {id_type}[] := d.others;
-	aside {id_type}[] := aside_ids;
+	quarantined {id_type}[] := quarantined_ids;
 	[[series: series {series_type} := d.series;]]
 	row_count bigint;
 BEGIN
@@ -404,7 +404,7 @@ FROM (VALUES
 			WHERE q.{id} = id AND {own_rows} {due} AND hashtextextended({lock_key}, 0) = d.keys[1]
 				[[attempt: AND {counted} = d.attempt]]
 				[[series: AND (q.{series} IS NULL AND series IS NULL OR q.{id} = (SELECT q.{id} FROM {table} AS q
-					WHERE {own_rows} AND q.{series} = series {due} AND q.{id} <> ALL (aside)
+					WHERE {own_rows} AND q.{series} = series {due} AND q.{id} <> ALL (quarantined)
 					ORDER BY {order} LIMIT 1))]]
 			FOR UPDATE SKIP LOCKED;]]$template$),
 	-- Write the lease, and count the attempt.
@@ -593,7 +593,7 @@ DECLARE
 		SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET enable_sort = off
 		SET plan_cache_mode = force_generic_plan SET jit = off';
 	claiming pg_catalog.text := '(max_rows integer, skipped_ids text[], returns jsonb, horizon timestamptz,
-		aside_ids text[], start ruststream_internal.position, last_series text, running pg_catalog.text[],
+		quarantined_ids text[], start ruststream_internal.position, last_series text, running pg_catalog.text[],
 		may_wrap boolean, may_pause boolean, busy bigint[], path text, cutoffs text[] DEFAULT NULL)
 		RETURNS SETOF ruststream_internal.delivery' || planned;
 	-- The row is due, and has arrived or come due after a cutoff.
@@ -657,7 +657,7 @@ DECLARE
 			[[advisory_lock: AND hashtextextended({lock_key}, 0) <> ALL (busy)]]'],
 		['other_leases', '{table} AS q WHERE {leased_of_series} AND q.{id} <> id'],
 		['leased_of_series', '{is_named} AND q.{series} = series AND q.{locked_until} IS NOT NULL {unprocessed}'],
-		['of_run', '{own_rows} AND q.{series} = series AND q.{id} <> ALL (aside)'],
+		['of_run', '{own_rows} AND q.{series} = series AND q.{id} <> ALL (quarantined)'],
 		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
 		-- If a schedule was deleted during its run, the row with its name may belong to a new one.
 		['this_row', '{is_named} AND q.{id} = id
@@ -709,14 +709,14 @@ END$template$),
 		('jump', 'series', '(INOUT series_text text, bound_text text, INOUT come_due text[], path text)' || planned,
 			ruststream_internal.jump_template()),
 		('head', 'series', '(series_text text, skipped_ids text[], returns jsonb, horizon timestamptz,
-			aside_ids text[], busy bigint[], path text)
+			quarantined_ids text[], busy bigint[], path text)
 			RETURNS ruststream_internal.delivery' || planned, format('[[overlap: %s ]] [[!overlap: %s ]]',
 			ruststream_internal.overlap_template(), ruststream_internal.head_template())),
 		-- This is the scan of a queue without series, within the key that last_series names.
 		('next', 'overlap', claiming, replace(replace(ruststream_internal.scan_template(), '[[!series:', '[[series:'),
 			'{own_rows}', '{own_rows} AND q.{series} = last_series::{series_type}')),
 		('operate', 'id', '(operation text, d ruststream_internal.delivery, until timestamptz, origin jsonb,
-			aside_ids text[], path text) RETURNS bigint' || planned, ruststream_internal.operate_template()),
+			quarantined_ids text[], path text) RETURNS bigint' || planned, ruststream_internal.operate_template()),
 		('read', 'id', '(INOUT task anyelement, d ruststream_internal.delivery, path text)' || planned, $template$
 BEGIN
 	{use_path}

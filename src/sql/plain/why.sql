@@ -152,7 +152,7 @@ BEGIN
 			' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
 		INTO task.first_id
 		USING task.series_holder,
-			ARRAY(SELECT unnest(s.set_aside) FROM ruststream_internal.subscription AS s WHERE s.queue = relation);
+			ARRAY(SELECT unnest(s.quarantined) FROM ruststream_internal.subscription AS s WHERE s.queue = relation);
 	END IF;
 	RETURN task;
 END $$;
@@ -192,9 +192,9 @@ BEGIN
 				'The remedy opens all rows to that role.',
 				ruststream_internal.label(s.queue), id, ruststream_internal.owner(), s.name),
 			ruststream_internal.policy_remedy(s.queue, ruststream_internal.owner())];
-	ELSIF id = ANY (s.set_aside) THEN
-		RETURN ARRAY['set_aside',
-			format('Task %s was set aside, because it could not become a dead letter. '
+	ELSIF id = ANY (s.quarantined) THEN
+		RETURN ARRAY['quarantined',
+			format('Task %s was quarantined, because it could not become a dead letter. '
 				'First fix the cause that ruststream.failure shows.', id),
 			resume];
 	END IF;
@@ -447,7 +447,7 @@ FROM ruststream_internal.read_task($1, $2) AS task
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, false) AS c (cause)
-ORDER BY array_position('{finished,running,copied,paused,broken,hidden,set_aside,locked,leased,group,not_due,'
+ORDER BY array_position('{finished,running,copied,paused,broken,hidden,quarantined,locked,leased,group,not_due,'
 	'partition_key,lock_key,failed,rate_limit,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;

@@ -205,7 +205,7 @@ RETURNS integer
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-	SELECT array_position('{running, external, no_workers, standby, paused, failing, unserved, locked, set_aside, '
+	SELECT array_position('{running, external, no_workers, standby, paused, failing, unserved, locked, quarantined, '
 		'no_slot, workers_off, copied, broken, unreachable}'::text[], state)
 $$;
 

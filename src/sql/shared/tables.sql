@@ -65,7 +65,7 @@ CREATE TABLE ruststream_internal.subscription (
 	max_commit_wait interval NOT NULL,
 	handler_owner oid, -- the role that may create the handler again after it was dropped
 	search_path text, -- of the session that subscribed, if it had set one
-	set_aside text[], -- ids of rows that no worker claims until ruststream.resume
+	quarantined text[], -- ids of rows that no worker claims until ruststream.resume
 	coalescing boolean, -- deliver the due rows of a partition key in one run
 	min_interval interval, -- on_change: the shortest time between two runs for live changes
 	settings jsonb, -- on_change: the settings with which its runs work, by name

@@ -93,9 +93,9 @@ FROM ruststream_internal.visible_subscription AS s
 					CASE WHEN s.queue IN (to_regclass('ruststream_internal.change'), 'ruststream.schedule'::regclass)
 						THEN ' or kept for tasks' END,
 					': raise max_worker_processes or ruststream.max_workers')]
-			WHEN s.set_aside > 0 THEN
-				ARRAY['set_aside',
-					'rows set aside: ' || s.set_aside || ' (fix what ruststream.failure says, then resume)']
+			WHEN s.quarantined > 0 THEN
+				ARRAY['quarantined',
+					'rows quarantined: ' || s.quarantined || ' (fix what ruststream.failure says, then resume)']
 			-- A standby, and a server that has not preloaded the library, cannot see the workers.
 			WHEN (s.is_claimed OR n.no_workers = 'plain' AND s.workers > 0)
 				AND n.no_workers IS DISTINCT FROM 'not_preloaded' AND NOT pg_is_in_recovery()

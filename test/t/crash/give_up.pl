@@ -1,5 +1,5 @@
 # Rows whose deliveries end their process.  After max_attempts consecutive crashes (three if it is
-# not set), the row must become a dead letter or be set aside.  Other rows must be delivered in the
+# not set), the row must become a dead letter or be quarantined.  Other rows must be delivered in the
 # meantime.  Only the delivery that has ended its process counts.
 use strict;
 use warnings;
@@ -112,9 +112,9 @@ my @cases = (
 	{ name => 'lease', queue => "form => 'lease'", end => 'kill', dead => 1,
 		settings => "max_attempts => 2, lease => '1 s'", ends => 2 },
 	{ name => 'keyed', queue => "form => 'advisory_lock', lock_key => 'keyed-{id}'", end => '_exit', dead => 1, ends => 3 },
-	{ name => 'aside', end => 'exit', ends => 3 },
-	{ name => 'aside_lease', queue => "form => 'lease'", end => 'fatal', settings => "lease => '1 s'", ends => 3 },
-	{ name => 'aside_keyed', queue => "form => 'advisory_lock', lock_key => 'aside-{id}'", end => 'terminate', ends => 3 },
+	{ name => 'quarantined', end => 'exit', ends => 3 },
+	{ name => 'quarantined_lease', queue => "form => 'lease'", end => 'fatal', settings => "lease => '1 s'", ends => 3 },
+	{ name => 'quarantined_keyed', queue => "form => 'advisory_lock', lock_key => 'quarantined-{id}'", end => 'terminate', ends => 3 },
 	{ name => 'steps', queue => "form => 'lease'", handler => 'steps', end => 'terminate',
 		settings => "transactional => false, lease => '1 s'", ends => 3 },
 	{ name => 'fifo', queue => 'groups => true, fifo => true', end => 'kill', ends => 3 },
@@ -132,7 +132,7 @@ my @cases = (
 		settings => "max_attempts => 2, dead_letter => 'committed_dead'", ends => 3 },
 );
 
-@cases = grep { $_->{name} =~ /^(row_lock|lease|keyed|aside|fifo|parallel)$/ } @cases unless long_run();
+@cases = grep { $_->{name} =~ /^(row_lock|lease|keyed|quarantined|fifo|parallel)$/ } @cases unless long_run();
 
 foreach my $case (@cases)
 {
@@ -166,8 +166,8 @@ SQL
 	}
 	else
 	{
-		wait_for($node, "SELECT state = 'set_aside' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = '$name'",
-			"$name: status shows that a row is set aside");
+		wait_for($node, "SELECT state = 'quarantined' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = '$name'",
+			"$name: status shows that a row is quarantined");
 		is(sql("SELECT payload ->> 'end' FROM $name"), $case->{end}, "$name: the row is still in the queue");
 	}
 	is(ends($name), $case->{ends}, "$name: the row was delivered $case->{ends} times");
@@ -180,13 +180,13 @@ my $killed = qr/background worker "parallel worker[^"]*" \(PID \d+\) was termina
 is(scalar(() = slurp_file($node->logfile) =~ /$killed/g), long_run() ? 5 : 2, 'the parallel workers were killed');
 
 # resume makes the row available, and it gets as many deliveries as a new one.
-sql(q{SELECT ruststream.resume('aside')});
-wait_for($node, q{SELECT state = 'set_aside' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'aside'},
-	'after resume, the row is set aside again');
-is(ends('aside'), 6, 'the row had as many deliveries as before');
+sql(q{SELECT ruststream.resume('quarantined')});
+wait_for($node, q{SELECT state = 'quarantined' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'quarantined'},
+	'after resume, the row is quarantined again');
+is(ends('quarantined'), 6, 'the row had as many deliveries as before');
 sql(q{UPDATE fifo SET payload = '{}'; SELECT ruststream.resume('fifo')});
 wait_for_empty($node, 'fifo', 'the row is delivered after its payload was fixed');
-is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'fifo'}), 'running', 'status shows no row that is set aside');
+is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'fifo'}), 'running', 'status shows no row that is quarantined');
 
 # redrive has the same effect.
 sql(q{ALTER TABLE row_lock_dead ADD PRIMARY KEY (id)});
@@ -211,9 +211,9 @@ SELECT CASE i WHEN 7 THEN '{"end": "kill"}' ELSE '{}' END::jsonb FROM first, gen
 SQL
 wait_for($node, q{SELECT count(*) = 19 AND count(DISTINCT id) = 19 FROM done WHERE subscription = 'batch'},
 	'batch: the other rows are delivered');
-wait_for($node, q{SELECT state = 'set_aside' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'batch'},
-	'batch: one row is set aside');
-is(sql('SELECT id FROM batch'), '7', 'batch: the correct row is set aside');
+wait_for($node, q{SELECT state = 'quarantined' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'batch'},
+	'batch: one row is quarantined');
+is(sql('SELECT id FROM batch'), '7', 'batch: the correct row is quarantined');
 is(ends('batch'), 4, 'batch: this took one additional delivery');
 
 # The same with drain, while the server restarts between the deliveries.
@@ -235,8 +235,8 @@ foreach my $how (qw(kill exit terminate))
 }
 sql(q{CALL ruststream.drain('drained')});
 is(ends('drained'), 3, 'drain: the handler has run three times');
-is(sql('SELECT id FROM drained'), '1', 'drain: the row is set aside, and the other one is delivered');
-like(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'drained'}), qr/^set_aside$/, 'drain: status shows that a row is set aside');
+is(sql('SELECT id FROM drained'), '1', 'drain: the row is quarantined, and the other one is delivered');
+like(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'drained'}), qr/^quarantined$/, 'drain: status shows that a row is quarantined');
 
 # Deliveries that were running during a crash of another process do not count.
 is(sql(q{SELECT count(*) FROM neighbour, neighbour_leased}), '1', 'the other deliveries have not ended yet');

@@ -151,7 +151,7 @@ sub kill_postmaster
 	return;
 }
 
-# Resume the rows that repeated kills have set aside, and reset the counts of their process deaths.
+# Resume the rows that repeated kills have quarantined, and reset the counts of their process deaths.
 sub resume
 {
 	my ($self) = @_;

@@ -163,7 +163,7 @@ foreach my $arguments ("'lease', groups => true, payload_type => 'text'", "group
 
 # ------------------------------------------------------------------ deployments
 
-sql($superuser, 'shop', q{UPDATE ruststream_internal.subscription SET set_aside = '{99}' WHERE name = 'outside'});
+sql($superuser, 'shop', q{UPDATE ruststream_internal.subscription SET quarantined = '{99}' WHERE name = 'outside'});
 my $times = 'SELECT s FROM ruststream.schedule AS s ORDER BY 1';
 my @before = (stored('shop'), sql('app', 'shop', $times));
 my $writer = $node->open_session('shop', 'app');

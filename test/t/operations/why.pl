@@ -315,9 +315,9 @@ is(as('member', 'SELECT count(*) FROM secret'), 0, 'the new policy opens no row 
 make('fatal_end', undef, "retry_delay => '10 ms'");
 sql("INSERT INTO fatal VALUES ('fatal_end')");
 $id = publish('fatal_end');
-is_cause('fatal_end', $id, 'set_aside');
+is_cause('fatal_end', $id, 'quarantined');
 sql('DELETE FROM fatal');
-is_cured('fatal_end', $id, 'set_aside');
+is_cured('fatal_end', $id, 'quarantined');
 
 sub set_workers
 {

@@ -158,24 +158,24 @@ is_cured('failing', 1, qr/^dead_letter: .* since 20.*the handler is broken/);
 is(sql('SELECT count(*) FROM failing_dead'), 5999, 'the other dead letters stay');
 is(sql(remedy('hasty', 1, qr/^failed: .*the handler is broken/) . '; SELECT count(*) FROM hasty'), 0, 'hasty: the remedy runs the task');
 
-make('aside', 'groups => true, fifo => true', "group_name => '*', max_attempts => 1, dead_letter => 'lost', retry_delay => '0'", "'a'");
+make('quarantined', 'groups => true, fifo => true', "group_name => '*', max_attempts => 1, dead_letter => 'lost', retry_delay => '0'", "'a'");
 sql(<<'SQL');
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
 	RAISE 'refused' USING ERRCODE = CASE old.attempt WHEN 1 THEN 'disk_full' ELSE 'check_violation' END;
 END $$;
-CREATE TRIGGER refuse BEFORE UPDATE OF group_name ON aside FOR EACH ROW EXECUTE FUNCTION refuse();
+CREATE TRIGGER refuse BEFORE UPDATE OF group_name ON quarantined FOR EACH ROW EXECUTE FUNCTION refuse();
 INSERT INTO broken DEFAULT VALUES;
-CALL ruststream.drain('aside', 3);
+CALL ruststream.drain('quarantined', 3);
 DELETE FROM broken;
-SELECT ruststream.publish('aside', '{}', 'a');
+SELECT ruststream.publish('quarantined', '{}', 'a');
 SQL
-is(sql("SELECT attempt, detail FROM ruststream.failure WHERE subscription = 'aside' ORDER BY at"),
-	"1|The delivery had failed before: the handler is broken\n2|The row is set aside: no worker claims it any more. The delivery had failed before: the handler is broken",
-	'a row that cannot become a dead letter is set aside, unless the cause may be temporary');
-remedy('aside', 2, qr/^ready: /);
-is(starts('aside', 2), 1, 'its FIFO group continues');
-is_cured('aside', 1, qr/^set_aside: /);
+is(sql("SELECT attempt, detail FROM ruststream.failure WHERE subscription = 'quarantined' ORDER BY at"),
+	"1|The delivery had failed before: the handler is broken\n2|The row is quarantined: no worker claims it any more. The delivery had failed before: the handler is broken",
+	'a row that cannot become a dead letter is quarantined, unless the cause may be temporary');
+remedy('quarantined', 2, qr/^ready: /);
+is(starts('quarantined', 2), 1, 'its FIFO group continues');
+is_cured('quarantined', 1, qr/^quarantined: /);
 
 make('secret');
 sql('ALTER TABLE secret ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY');

@@ -414,13 +414,13 @@ check_same_queue(const RsRow *existing, Oid queue)
 }
 
 /*
- * Make the rows that were set aside available to workers again, and reset their counts of process
+ * Make the rows that were quarantined available to workers again, and reset their counts of process
  * deaths.
  */
 static void
 bring_back(RsRow *row)
 {
-	rs_row_set_null(row, RS_SUBSCRIPTION_SET_ASIDE);
+	rs_row_set_null(row, RS_SUBSCRIPTION_QUARANTINED);
 	rs_ends_forget_all(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
 }
 
@@ -510,10 +510,11 @@ subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 								: BoolGetDatum(false));
 	if (existing == NULL)
 		bring_back(row);
-	else if (rs_row_isnull(existing, RS_SUBSCRIPTION_SET_ASIDE))
-		rs_row_set_null(row, RS_SUBSCRIPTION_SET_ASIDE);
+	else if (rs_row_isnull(existing, RS_SUBSCRIPTION_QUARANTINED))
+		rs_row_set_null(row, RS_SUBSCRIPTION_QUARANTINED);
 	else
-		rs_row_set(row, RS_SUBSCRIPTION_SET_ASIDE, rs_row_get(existing, RS_SUBSCRIPTION_SET_ASIDE));
+		rs_row_set(row, RS_SUBSCRIPTION_QUARANTINED,
+				   rs_row_get(existing, RS_SUBSCRIPTION_QUARANTINED));
 	check(row);
 	agree_on_workers_per_key(row, false);
 	if (existing != NULL)

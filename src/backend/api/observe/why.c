@@ -62,8 +62,8 @@ look(RsSubscription *subscription, void *arg)
 	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(GetCurrentTimestamp()));
 	if (task->group != NULL)
 		rs_value_set(&values, RS_PARAM_GROUP, CStringGetTextDatum(task->group));
-	if (subscription->set_aside_count > 0)
-		rs_value_set(&values, RS_PARAM_ASIDE, subscription->set_aside_array);
+	if (subscription->quarantined_count > 0)
+		rs_value_set(&values, RS_PARAM_QUARANTINED, subscription->quarantined_array);
 	why->is_visible = rs_execute(why->plans, RS_OP_VISIBLE, &values) > 0;
 	if (task->series_text != NULL)
 	{

@@ -74,7 +74,7 @@ extern bool rs_why_is_copied(RsWhy *why);
 extern bool rs_why_is_paused(RsWhy *why);
 extern bool rs_why_is_broken(RsWhy *why);
 extern bool rs_why_is_hidden(RsWhy *why);
-extern bool rs_why_is_set_aside(RsWhy *why);
+extern bool rs_why_is_quarantined(RsWhy *why);
 extern bool rs_why_has_no_workers(RsWhy *why);
 extern bool rs_why_needs_drain(RsWhy *why);
 extern bool rs_why_is_unserved(RsWhy *why);

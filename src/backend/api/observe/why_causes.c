@@ -569,7 +569,7 @@ static const struct
 	{"paused", rs_why_is_paused},
 	{"broken", rs_why_is_broken},
 	{"hidden", rs_why_is_hidden},
-	{"set_aside", rs_why_is_set_aside},
+	{"quarantined", rs_why_is_quarantined},
 	{"no_workers", rs_why_has_no_workers},
 	{"locked", is_locked},
 	{"leased", is_leased},

@@ -207,16 +207,17 @@ rs_why_is_hidden(RsWhy *why)
 }
 
 bool
-rs_why_is_set_aside(RsWhy *why)
+rs_why_is_quarantined(RsWhy *why)
 {
 	const RsSubscription *subscription = why->subscription;
 
-	for (int i = 0; i < subscription->set_aside_count; i++)
+	for (int i = 0; i < subscription->quarantined_count; i++)
 	{
-		if (strcmp(rs_datum_text(subscription->set_aside[i], subscription->queue.type[RS_ROLE_ID]),
-				   why->task.id_text) == 0)
+		if (strcmp(
+				rs_datum_text(subscription->quarantined[i], subscription->queue.type[RS_ROLE_ID]),
+				why->task.id_text) == 0)
 			return answer(why,
-						  psprintf("Task %s was set aside, because its deliveries kept ending "
+						  psprintf("Task %s was quarantined, because its deliveries kept ending "
 								   "their process, or it could not become a dead letter. First fix "
 								   "the cause that ruststream.failure shows.",
 								   why->task.id_text),

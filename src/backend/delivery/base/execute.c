@@ -98,7 +98,7 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 		case RS_PARAM_LOWER_BOUND:
 			return queue->type[RS_ROLE_ID];
 		case RS_PARAM_SKIPPED:
-		case RS_PARAM_ASIDE:
+		case RS_PARAM_QUARANTINED:
 		case RS_PARAM_IDS:
 			return get_array_type(queue->type[RS_ROLE_ID]);
 		case RS_PARAM_HEADERS:

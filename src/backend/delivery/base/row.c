@@ -31,8 +31,8 @@ set_common_values(const RsSubscription *subscription, RsValues *values)
 		rs_value_set(values, RS_PARAM_DEAD_GROUP,
 					 CStringGetTextDatum(subscription->dead_letter_group));
 	rs_value_set(values, RS_PARAM_NOW, TimestampTzGetDatum(GetCurrentTimestamp()));
-	if (subscription->set_aside_count > 0)
-		rs_value_set(values, RS_PARAM_ASIDE, subscription->set_aside_array);
+	if (subscription->quarantined_count > 0)
+		rs_value_set(values, RS_PARAM_QUARANTINED, subscription->quarantined_array);
 }
 
 void
@@ -56,7 +56,7 @@ rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues 
 		rs_value_set(values, RS_PARAM_KEY, CStringGetTextDatum(delivery->lock.key));
 }
 
-/* Return the ids of the rows that are skipped or set aside, as an array. */
+/* Return the ids of the rows that are skipped or quarantined, as an array. */
 static Datum
 skipped_ids(const RsEngine *engine)
 {
@@ -64,7 +64,7 @@ skipped_ids(const RsEngine *engine)
 	const RsSkipList *skipped = &engine->skipped;
 	Datum *ids =
 		palloc(sizeof(Datum) * (list_length(skipped->rows) + list_length(skipped->claimed) +
-								subscription->set_aside_count));
+								subscription->quarantined_count));
 	int count = 0;
 	ListCell *cell;
 
@@ -72,8 +72,8 @@ skipped_ids(const RsEngine *engine)
 		ids[count++] = ((RsSkipped *) lfirst(cell))->position.id;
 	foreach (cell, skipped->claimed)
 		ids[count++] = ((RsDelivery *) lfirst(cell))->row.id;
-	for (int i = 0; i < subscription->set_aside_count; i++)
-		ids[count++] = subscription->set_aside[i];
+	for (int i = 0; i < subscription->quarantined_count; i++)
+		ids[count++] = subscription->quarantined[i];
 	return PointerGetDatum(construct_array(ids, count, subscription->queue.type[RS_ROLE_ID],
 										   engine->id_type.length, engine->id_type.byval,
 										   engine->id_type.align));

@@ -6,13 +6,13 @@
  * The delivery of a row may end its process.  The row is then claimed again, so it could crash the
  * server repeatedly.  After max_attempts consecutive process deaths (three if it is not set), the
  * row becomes a dead letter without another call of its handler.  If there is no dead-letter
- * destination, or the move also ends the process, the row is set aside.  It stays in the queue
+ * destination, or the move also ends the process, the row is quarantined.  It stays in the queue
  * unchanged, so no trigger runs, and the subscription's claims skip it until ruststream.resume is
- * called.  A row is also set aside if it has reached max_attempts but cannot become a dead letter,
- * for example because a foreign key refers to it.
+ * called.  A row is also quarantined if it has reached max_attempts but cannot become a dead
+ * letter, for example because a foreign key refers to it.
  *
- * ends.c counts the process deaths.  The column ruststream_internal.subscription.set_aside stores
- * the ids of the rows that are set aside.
+ * ends.c counts the process deaths.  The column ruststream_internal.subscription.quarantined stores
+ * the ids of the rows that are quarantined.
  *
  *-------------------------------------------------------------------------
  */
@@ -29,8 +29,8 @@
 
 #define DEFAULT_LIMIT 3
 
-/* Each claim skips the rows that are set aside, one by one. */
-#define MAX_SET_ASIDE 1000
+/* Each claim skips the rows that are quarantined, one by one. */
+#define MAX_QUARANTINED 1000
 
 bool
 rs_give_up(RsDelivery *delivery)
@@ -43,20 +43,20 @@ rs_give_up(RsDelivery *delivery)
 	/* With leases and advisory locks, "attempt" counts process deaths as well as failures. */
 	if (ends == 0 || (ends < limit && !(has_cap && delivery->row.attempt > policy->max_attempts)))
 		return false;
-	delivery->is_set_aside = !policy->has_dead_letter || ends > limit;
+	delivery->is_quarantined = !policy->has_dead_letter || ends > limit;
 	delivery->answer =
-		(RsAnswer){.outcome = delivery->is_set_aside ? RS_OUTCOME_RETRY : RS_OUTCOME_DEAD_LETTER};
+		(RsAnswer){.outcome = delivery->is_quarantined ? RS_OUTCOME_RETRY : RS_OUTCOME_DEAD_LETTER};
 	delivery->is_given_up = true;
 	return true;
 }
 
 static void
-say_set_aside(const RsDelivery *delivery, ErrorData *error)
+say_quarantined(const RsDelivery *delivery, ErrorData *error)
 {
 	const RsEngine *engine = delivery->engine;
 	const char *detail = error->detail;
 
-	error->detail = "The row is set aside: no worker claims it any more.";
+	error->detail = "The row is quarantined: no worker claims it any more.";
 	if (detail != NULL)
 		rs_add_detail(engine, error, detail);
 	error->hint = MemoryContextStrdup(engine->claim_context,
@@ -71,8 +71,8 @@ rs_give_up_error(const RsDelivery *delivery)
 									 "the delivery has ended its process too often",
 									 "The server's log says how the processes ended.", NULL);
 
-	if (delivery->is_set_aside)
-		say_set_aside(delivery, error);
+	if (delivery->is_quarantined)
+		say_quarantined(delivery, error);
 	return error;
 }
 
@@ -97,13 +97,13 @@ rs_give_up_dead_letter(RsDelivery *delivery)
 	ErrorData *error;
 
 	if (may_pass(delivery->error) ||
-		delivery->engine->subscription->set_aside_count >= MAX_SET_ASIDE)
+		delivery->engine->subscription->quarantined_count >= MAX_QUARANTINED)
 		return false;
-	delivery->is_set_aside = true;
+	delivery->is_quarantined = true;
 	/* The rows of a batch may share an error. */
 	error = MemoryContextAlloc(delivery->engine->claim_context, sizeof(ErrorData));
 	*error = *delivery->error;
-	say_set_aside(delivery, error);
+	say_quarantined(delivery, error);
 	delivery->error = error;
 	return true;
 }
@@ -129,7 +129,7 @@ ids_of_run(const RsDelivery *delivery)
 }
 
 void
-rs_set_aside(const RsDelivery *delivery)
+rs_quarantine(const RsDelivery *delivery)
 {
 	Oid types[] = {INT4OID, TEXTARRAYOID};
 	Datum values[] = {Int32GetDatum(delivery->engine->subscription->id), ids_of_run(delivery)};
@@ -137,7 +137,7 @@ rs_set_aside(const RsDelivery *delivery)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	(void) rs_catalog_execute(
 		"UPDATE ruststream_internal.subscription "
-		"SET set_aside = ARRAY(SELECT unnest(set_aside) UNION SELECT unnest($2)) "
+		"SET quarantined = ARRAY(SELECT unnest(quarantined) UNION SELECT unnest($2)) "
 		"WHERE id = $1",
 		2, types, values, NULL);
 	PopActiveSnapshot();

@@ -34,7 +34,7 @@ rs_decide(RsDelivery *delivery)
 	const RsSubscription *subscription = delivery->engine->subscription;
 	rs_policy policy = subscription->policy;
 
-	if (delivery->is_set_aside)
+	if (delivery->is_quarantined)
 		policy.max_attempts = 0;
 	delivery->settlement =
 		rs_settle(&subscription->queue.table, &policy, delivery->cause, delivery->answer.outcome,
@@ -147,9 +147,9 @@ rs_write_settlement(RsDelivery *delivery)
 
 	rs_trace_step(engine, RS_STEP_SETTLE, rs_outcome_word(outcome));
 	rs_stop_lease(delivery);
-	if (delivery->is_set_aside)
+	if (delivery->is_quarantined)
 	{
-		rs_set_aside(delivery);
+		rs_quarantine(delivery);
 		return true;
 	}
 	rs_delivery_values(engine, delivery, &values);
@@ -427,7 +427,7 @@ bool
 rs_comes_back(const RsDelivery *delivery)
 {
 	return delivery->is_unsettled ||
-		   (delivery->settlement.outcome == RS_OUTCOME_RETRY && !delivery->is_set_aside);
+		   (delivery->settlement.outcome == RS_OUTCOME_RETRY && !delivery->is_quarantined);
 }
 
 void

@@ -31,13 +31,13 @@ extern bool rs_give_up(RsDelivery *delivery);
 extern ErrorData *rs_give_up_error(const RsDelivery *delivery);
 
 /*
- * Set aside a row that could not become a dead letter at max_attempts, and say so in its error.
- * Return false if the cause may be temporary, or if too many rows are set aside already.
+ * Quarantine a row that could not become a dead letter at max_attempts, and say so in its error.
+ * Return false if the cause may be temporary, or if too many rows are quarantined already.
  */
 extern bool rs_give_up_dead_letter(RsDelivery *delivery);
 
 /* Record in the catalog that the subscription must not claim this row.  The caller commits. */
-extern void rs_set_aside(const RsDelivery *delivery);
+extern void rs_quarantine(const RsDelivery *delivery);
 
 /* ---------------------------------------------------------------- origin.c */
 
