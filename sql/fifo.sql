@@ -1,5 +1,5 @@
 -- FIFO groups in the row lock form.  Only the head of a group is delivered, and the rows behind it
--- wait.  The isolation tests use several sessions, and series_lease.sql tests leases.
+-- wait.  The isolation tests use several sessions, and ordering_group_lease.sql tests leases.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

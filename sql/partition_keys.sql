@@ -1,5 +1,6 @@
 -- Partition keys: rows with one key are delivered one at a time, in claim order, and different keys
--- in parallel.  This tests the row lock and advisory lock forms.  series_lease.sql tests leases.
+-- in parallel.  This tests the row lock and advisory lock forms.  ordering_group_lease.sql tests
+-- leases.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

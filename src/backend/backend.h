@@ -192,12 +192,13 @@ typedef struct RsClaimedRow
 	bool was_delayed;         /* the row had a retry_after */
 	TimestampTz due;          /* the row's retry_after, if was_delayed */
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
-	TransactionId xmin;       /* of the candidate for its series' turn; see cutoff.c */
+	TransactionId xmin;       /* of the candidate for its ordering group's turn; see cutoff.c */
 	Oid table_oid;            /* row lock form: the row's location at the time of the claim */
 	ItemPointerData tid;
-	bool is_of_walk; /* its series had its turn, so it may not have been next in claim order */
-	bool has_series;
-	Datum series; /* the row's FIFO group or partition key */
+	/* its ordering group had its turn, so it may not have been next in claim order */
+	bool is_of_walk;
+	bool has_ordering_group;
+	Datum ordering_group; /* the row's FIFO group or partition key */
 	bool has_others;
 	Datum others; /* the ids of the older rows of a coalesced run, which are settled with it */
 } RsClaimedRow;

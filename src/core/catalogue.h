@@ -11,9 +11,12 @@
 
 #include "core.h"
 
-/* Bits that limit an operation to certain forms or kinds of series.  A mask of 0 allows all. */
+/*
+ * Bits that limit an operation to certain forms or kinds of ordering groups.  A mask of 0 allows
+ * all.
+ */
 #define RS_IN_FORM(form) (1u << (form))
-#define RS_WITH_SERIES(series) (1u << (series))
+#define RS_WITH_ORDERING(ordering) (1u << (ordering))
 
 /* The statements of one operation, as templates (template.h), executed in order. */
 typedef struct rs_catalogue_entry
@@ -21,8 +24,8 @@ typedef struct rs_catalogue_entry
 	const char *statements[RS_MAX_STATEMENTS];
 	rs_role needs;     /* the operation exists only if a column has this role */
 	unsigned forms;    /* the forms for which the operation exists */
-	unsigned any_form; /* ignore "forms" if the table has one of these kinds of series */
-	unsigned series;   /* the kinds of series for which the operation exists */
+	unsigned any_form; /* ignore "forms" if the table has one of these kinds of ordering groups */
+	unsigned ordering; /* the kinds of ordering groups for which the operation exists */
 
 	/*
 	 * If true, the operation exists for every table with rs_table.coalescing, whatever its form.
@@ -48,7 +51,7 @@ typedef enum rs_search
 typedef struct rs_catalogue_variant
 {
 	rs_operation operation;
-	unsigned series;   /* RS_WITH_SERIES bits; 0: any */
+	unsigned ordering; /* RS_WITH_ORDERING bits; 0: any */
 	unsigned searches; /* RS_SEARCHED bits; 0: any */
 	const char *const *pieces;
 } rs_catalogue_variant;

@@ -258,20 +258,23 @@ extern int64_t rs_next_attempt(const rs_table *table, int64_t attempt);
 extern rs_form rs_table_form(const rs_table *table);
 
 /*
- * A series is a set of rows that are processed one at a time, in claim order: a FIFO group, or the
- * rows with one partition key.
+ * An ordering group is a set of rows that are processed one at a time, in claim order: a FIFO
+ * group, or the rows with one partition key.
  */
-typedef enum rs_series
+typedef enum rs_ordering
 {
-	RS_SERIES_NONE,
-	RS_SERIES_GROUP,
-	RS_SERIES_PARTITION_KEY
-} rs_series;
+	RS_ORDERING_NONE,
+	RS_ORDERING_FIFO_GROUP,
+	RS_ORDERING_PARTITION_KEY
+} rs_ordering;
 
-extern rs_series rs_table_series(const rs_table *table);
+extern rs_ordering rs_table_ordering(const rs_table *table);
 
-/* Return the role of the column that names a row's series.  The table must have series. */
-extern rs_role rs_series_role(const rs_table *table);
+/*
+ * Return the role of the column that names a row's ordering group.  The table must have ordering
+ * groups.
+ */
+extern rs_role rs_ordering_group_role(const rs_table *table);
 
 /*
  * Check a description without reading any table.  Return the first problem, or one with .code
@@ -397,24 +400,28 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* The same claims, starting after a cursor whose priority is not NULL. */                     \
 	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority")                                \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
-	/* Claim the head of a series: the row that must be delivered next. */                         \
-	X(RS_OP_CLAIM_SERIES_ROW, "claim_series_row")                                                  \
-	X(RS_OP_CLAIM_SERIES_PAYLOAD, "claim_series_payload")                                          \
+	/* Claim the head of an ordering group: the row that must be delivered next. */                \
+	X(RS_OP_CLAIM_ORDERING_GROUP_ROW, "claim_ordering_group_row")                                  \
+	X(RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, "claim_ordering_group_payload")                          \
 	/* Claim each row of :ids that is the first of all rows of its key in :partition_keys. */      \
 	X(RS_OP_CLAIM_HEADS_ROW, "claim_heads_row")                                                    \
 	X(RS_OP_CLAIM_HEADS_PAYLOAD, "claim_heads_payload")                                            \
 	/* Claim a run: return its newest row, and the ids of its other rows. */                       \
 	X(RS_OP_CLAIM_RUN_ROW, "claim_run_row")                                                        \
 	X(RS_OP_CLAIM_RUN_PAYLOAD, "claim_run_payload")                                                \
-	X(RS_OP_SERIES, "series") /* the heads of up to :limit series, with their due times */         \
-	X(RS_OP_SERIES_BEHIND, "series_behind") /* the same, for the series after a given one */       \
-	X(RS_OP_GROUPS, "groups")               /* the same two for FIFO groups, without jumps */      \
+	/* the heads of up to :limit ordering groups, with their due times */                          \
+	X(RS_OP_ORDERING_GROUPS, "ordering_groups")                                                    \
+	/* the same, for the ordering groups after a given one */                                      \
+	X(RS_OP_ORDERING_GROUPS_BEHIND, "ordering_groups_behind")                                      \
+	X(RS_OP_GROUPS, "groups") /* the same two for FIFO groups, without jumps */                    \
 	X(RS_OP_GROUPS_BEHIND, "groups_behind")                                                        \
 	X(RS_OP_TURNS, "turns") /* a candidate for each of the first :limit partition keys */          \
 	X(RS_OP_TURNS_BEHIND, "turns_behind") /* the same, for the keys after a given one */           \
 	X(RS_OP_TURNS_NEAR, "turns_near")     /* the same, but only from the next rows of the index */ \
-	X(RS_OP_SERIES_WAITS, "series_waits") /* a series' due time and the end of its lease */        \
-	X(RS_OP_SERIES_FIRST, "series_first") /* the id of a series' leased row, or of its head */     \
+	/* an ordering group's due time and the end of its lease */                                    \
+	X(RS_OP_ORDERING_GROUP_WAITS, "ordering_group_waits")                                          \
+	/* the id of an ordering group's leased row, or of its head */                                 \
+	X(RS_OP_ORDERING_GROUP_FIRST, "ordering_group_first")                                          \
 	/* Advisory lock form: find candidates, and return their id, lock key and partition key. */    \
 	X(RS_OP_CANDIDATES, "candidates")                                                              \
 	X(RS_OP_CANDIDATES_BEHIND, "candidates_behind")                                                \
@@ -422,8 +429,10 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_FREE_CANDIDATES, "free_candidates") /* only rows whose lock key is not held */         \
 	X(RS_OP_FREE_CANDIDATES_BEHIND, "free_candidates_behind")                                      \
 	X(RS_OP_FREE_CANDIDATES_BEHIND_PRIORITY, "free_candidates_behind_priority")                    \
-	X(RS_OP_SERIES_CANDIDATE, "series_candidate") /* the head of a series, as such a candidate */  \
-	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")   /* the first candidate outside any series */     \
+	/* the head of an ordering group, as such a candidate */                                       \
+	X(RS_OP_ORDERING_GROUP_CANDIDATE, "ordering_group_candidate")                                  \
+	/* the first candidate outside any ordering group */                                           \
+	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")                                                    \
 	X(RS_OP_TAKE_ROW, "take_row") /* take one candidate, and return it like a claim */             \
 	X(RS_OP_TAKE_PAYLOAD, "take_payload")                                                          \
 	X(RS_OP_NEXT_DUE, "next_due")   /* when the next row is due; NULL: no row waits */             \
@@ -445,8 +454,9 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_END_OTHERS, "end_others")     /* end all rows of a run except the newest */            \
 	X(RS_OP_DELAY_OTHERS, "delay_others") /* .. or delay them like the newest */                   \
 	X(RS_OP_EXTEND, "extend")             /* extend a lease that is still held */                  \
-	X(RS_OP_EXPIRED, "expired") /* find the leases of a series that a claim must revoke */         \
-	X(RS_OP_REVOKE, "revoke")   /* .. and clear them */                                            \
+	/* find the leases of an ordering group that a claim must revoke */                            \
+	X(RS_OP_EXPIRED, "expired")                                                                    \
+	X(RS_OP_REVOKE, "revoke") /* .. and clear them */                                              \
 	X(RS_OP_PUBLISH, "publish")                                                                    \
 	X(RS_OP_FIND_DEAD, "find_dead")             /* dead letters: id, origin, ctid, tableoid */     \
 	X(RS_OP_FIND_DEAD_ROW, "find_dead_row")     /* the same for one id */                          \
@@ -533,8 +543,8 @@ typedef enum rs_parameter
 
 extern const char *rs_parameter_word(rs_parameter parameter);
 
-/* Return the parameter for the name of a series.  The table must have series. */
-extern rs_parameter rs_series_parameter(const rs_table *table);
+/* Return the parameter for the name of an ordering group.  The table must have ordering groups. */
+extern rs_parameter rs_ordering_group_parameter(const rs_table *table);
 
 /*
  * The most parameters of a statement.  PostgreSQL ($1) and SQLite (?1) number each parameter once,
@@ -578,9 +588,9 @@ extern rs_statement rs_statement_render(rs_dialect dialect, rs_operation operati
 /* The indexes that the claims of a table may need. */
 typedef enum rs_index
 {
-	RS_INDEX_CLAIM,  /* the rows of a group in claim order */
-	RS_INDEX_SERIES, /* the rows of a partition key; FIFO groups use RS_INDEX_CLAIM */
-	RS_INDEX_LEASE,  /* the leased rows of a series */
+	RS_INDEX_CLAIM,          /* the rows of a group in claim order */
+	RS_INDEX_ORDERING_GROUP, /* the rows of a partition key; FIFO groups use RS_INDEX_CLAIM */
+	RS_INDEX_LEASE,          /* the leased rows of an ordering group */
 	RS_INDEX_COUNT
 } rs_index;
 

@@ -37,15 +37,19 @@
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL OR"                            \
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.<=) :now)]"
-/* A column of the leased row of a series; NULL: no row is leased. */
-#define OF_SERIES_LEASE(column, which)                                                             \
+/* A column of the leased row of an ordering group; NULL: no row is leased. */
+#define OF_ORDERING_GROUP_LEASE(column, which)                                                     \
 	"(SELECT ruststream_row." column " FROM {table} AS ruststream_row{}[fifo:" READ_GROUP          \
 	"][!fifo:" READ_KEY "]" UNPROCESSED WHERE                                                      \
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.>) :now"                                   \
 	" ORDER BY ruststream_row.{locked_until}" which " LIMIT 1)"
-/* The time until which leases block a series; NULL: it has fewer live leases than it may have. */
-#define SERIES_LEASE OF_SERIES_LEASE("{locked_until}", "[overlap: DESC OFFSET {other_workers}]")
-#define RUN_LEASE OF_SERIES_LEASE("{locked_until}", "")
+/*
+ * The time until which leases block an ordering group; NULL: it has fewer live leases than it may
+ * have.
+ */
+#define ORDERING_GROUP_LEASE                                                                       \
+	OF_ORDERING_GROUP_LEASE("{locked_until}", "[overlap: DESC OFFSET {other_workers}]")
+#define RUN_LEASE OF_ORDERING_GROUP_LEASE("{locked_until}", "")
 /* A key has workers_per_key leases.  An expired one counts, because it can still be extended. */
 #define KEY_IS_FULL                                                                                \
 	" (SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_KEY UNPROCESSED WHERE     \
@@ -89,8 +93,8 @@
 #define NOT_SKIPPED ABOVE_LOWER_BOUND NOT_LISTED
 
 /*
- * The rows that were quarantined until the subscription is resumed.  Their series continues without
- * them.  NULL: there are none.
+ * The rows that were quarantined until the subscription is resumed.  Their ordering group continues
+ * without them.  NULL: there are none.
  */
 #define NOT_QUARANTINED                                                                            \
 	WHERE " (ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:quarantined)) IS NOT TRUE"
@@ -120,7 +124,7 @@
 		  " WHERE d.datname OPERATOR(pg_catalog.=) pg_catalog.current_database())"                 \
 		  " AND (k.pid IS NULL OR k.pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()))"
 
-/* The row is due, whatever its place in a series. */
+/* The row is due, whatever its place in an ordering group. */
 #define DUE                                                                                        \
 	"[retry_after:" WHERE " (ruststream_row.{retry_after} IS NULL OR"                              \
 	" ruststream_row.{retry_after} OPERATOR(pg_catalog.<=) :now)]"
@@ -133,7 +137,7 @@
 
 /*
  * Lock the rows that a claim finds.  If the table has partition keys, this claim finds only rows
- * without a key, which belong to no series.
+ * without a key, which belong to no ordering group.
  */
 #define OF_NO_KEY "[partition_key:" WHERE " ruststream_row.{partition_key} IS NULL]"
 #define KEY_FIRST "[partition_key: ruststream_row.{partition_key},]"
@@ -163,9 +167,13 @@
 	("ruststream_row.{id}", NOT_QUARANTINED "[overlap:" UNLEASED NOT_SKIPPED "]", CLAIM_ORDER,     \
 	 " LIMIT 1[overlap: FOR UPDATE SKIP LOCKED]")
 
-/* The leased row of a series, or else its head.  The head's query goes between these two parts. */
-#define SERIES_FIRST "SELECT [locked_until:COALESCE(" OF_SERIES_LEASE("{id}", "") ", ]("
-#define END_SERIES_FIRST ")[locked_until:)]"
+/*
+ * The leased row of an ordering group, or else its head.  The head's query goes between these two
+ * parts.
+ */
+#define ORDERING_GROUP_FIRST                                                                       \
+	"SELECT [locked_until:COALESCE(" OF_ORDERING_GROUP_LEASE("{id}", "") ", ]("
+#define END_ORDERING_GROUP_FIRST ")[locked_until:)]"
 
 /* Build a SELECT.  "found" lists its columns, a condition, the order, and the final clauses. */
 #define FIND(found, which) FIND_OPENED(which, OPEN found)
@@ -195,21 +203,24 @@
 #define CLAIMING (RS_IN_FORM(RS_FORM_ROW_LOCK) | RS_IN_FORM(RS_FORM_LEASE))
 #define KEYED RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
 
-/* Only the head of a series is claimed.  The query for its id goes between these two parts. */
-#define SERIES_HEAD(selected)                                                                      \
+/*
+ * Only the head of an ordering group is claimed.  The query for its id goes between these two
+ * parts.
+ */
+#define ORDERING_GROUP_HEAD(selected)                                                              \
 	"SELECT " selected " FROM {table} AS ruststream_row{}" WHERE                                   \
 	" ruststream_row.{id} OPERATOR(pg_catalog.=) ("
-#define SERIES_END                                                                                 \
+#define ORDERING_GROUP_END                                                                         \
 	")" READ_GROUP "[!fifo:" READ_KEY "]" UNPROCESSED DUE NOT_SKIPPED "[locked_until:" WHERE       \
-	" " SERIES_LEASE                                                                               \
+	" " ORDERING_GROUP_LEASE                                                                       \
 	" IS NULL[overlap: AND (ruststream_row.{locked_until} IS NOT NULL OR NOT" KEY_IS_FULL          \
 	")]] FOR UPDATE SKIP LOCKED"
 
 /* The column that names a row's FIFO group or partition key, and the order of its index. */
-#define SERIES "ruststream_row.[fifo:{group}][!fifo:{partition_key}]"
-#define SERIES_ORDER IN_CLAIM_ORDER(" " SERIES ",")
-#define OF_ALL_SERIES " FROM {table} AS ruststream_row{}[!fifo:" READ_GROUP "]" UNPROCESSED
-#define ANY_SERIES WHERE " " SERIES " IS NOT NULL"
+#define ORDERING_GROUP "ruststream_row.[fifo:{group}][!fifo:{partition_key}]"
+#define ORDERING_GROUP_ORDER IN_CLAIM_ORDER(" " ORDERING_GROUP ",")
+#define OF_ALL_ORDERING_GROUPS " FROM {table} AS ruststream_row{}[!fifo:" READ_GROUP "]" UNPROCESSED
+#define ANY_ORDERING_GROUP WHERE " " ORDERING_GROUP " IS NOT NULL"
 
 #define DUE_TIME                                                                                   \
 	"[retry_after:ruststream_row.{retry_after}][!retry_after:NULL]::pg_catalog.timestamptz"

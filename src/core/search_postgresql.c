@@ -33,25 +33,27 @@
  * priority on, each step reads up to 300 rows.  It continues with the first priority among them
  * that has a due row, or with the last one.
  */
-#define PRIORITIES(selected, series, first, which)                                                 \
-	"SELECT " selected " FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED series which     \
+#define PRIORITIES(selected, ordering_group, first, which)                                         \
+	"SELECT " selected                                                                             \
+	" FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED ordering_group which                \
 	" ORDER BY" first " ruststream_row.{priority}" NULLS " LIMIT "
 #define OF_A_PRIORITY WHERE " ruststream_row.{priority} IS NOT NULL"
 #define OF_NEXT_PRIORITY                                                                           \
 	WHERE " ruststream_row.{priority} OPERATOR(pg_catalog.>) ruststream_level.priority"
-#define AHEAD(series, first)                                                                       \
+#define AHEAD(ordering_group, first)                                                               \
 	"(" PRIORITIES(                                                                                \
-		"ruststream_row.{priority}, ruststream_row.{retry_after}", series, first,                  \
+		"ruststream_row.{priority}, ruststream_row.{retry_after}", ordering_group, first,          \
 		OF_NEXT_PRIORITY) "CASE WHEN ruststream_level.number OPERATOR(pg_catalog.<)"               \
 						  " 100 THEN 1 ELSE 300 END) AS ruststream_ahead (priority, due)"
-#define LEVELS(series, first)                                                                      \
+#define LEVELS(ordering_group, first)                                                              \
 	"WITH RECURSIVE ruststream_level (priority, number) AS ((",                                    \
-		PRIORITIES("ruststream_row.{priority}::pg_catalog.int8, 1", series, first, OF_A_PRIORITY), \
+		PRIORITIES("ruststream_row.{priority}::pg_catalog.int8, 1", ordering_group, first,         \
+				   OF_A_PRIORITY),                                                                 \
 		"1) UNION ALL SELECT (SELECT COALESCE(pg_catalog.min(ruststream_ahead.priority)"           \
 		" FILTER (WHERE ruststream_ahead.due IS NULL"                                              \
 		" OR ruststream_ahead.due OPERATOR(pg_catalog.<=) :now),"                                  \
 		" pg_catalog.max(ruststream_ahead.priority)) FROM ",                                       \
-		AHEAD(series, first),                                                                      \
+		AHEAD(ordering_group, first),                                                              \
 		"), ruststream_level.number OPERATOR(pg_catalog.+) 1"                                      \
 		" FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL) "
 #define OF_EACH_LEVEL                                                                              \
@@ -92,13 +94,13 @@
  * LIMIT :limit
  *
  * For a table with partition keys, these claims find the rows without a key.  The macro argument
- * "series" is the condition that selects the rows of one key.
+ * "ordering_group" is the condition that selects the rows of one key.
  */
-#define IN_ONE(found, series) FIND(found, series)
-#define BY_DELAY(found, series, limit) FIND_BY_DELAY(found, series), limit
-#define BY_LEVEL(found, series, levels, limit)                                                     \
-	levels, FIND_BY_DELAY(found, series OF_NO_PRIORITY), OF_EACH_LEVEL,                            \
-		FIND_BY_DELAY(found, series OF_LEVEL), END_LEVELS(limit)
+#define IN_ONE(found, ordering_group) FIND(found, ordering_group)
+#define BY_DELAY(found, ordering_group, limit) FIND_BY_DELAY(found, ordering_group), limit
+#define BY_LEVEL(found, ordering_group, levels, limit)                                             \
+	levels, FIND_BY_DELAY(found, ordering_group OF_NO_PRIORITY), OF_EACH_LEVEL,                    \
+		FIND_BY_DELAY(found, ordering_group OF_LEVEL), END_LEVELS(limit)
 #define GROUPS_LEVELS LEVELS("", "")
 #define LOOSE_LEVELS LEVELS(OF_NO_KEY, KEY_FIRST)
 
@@ -147,7 +149,7 @@ static const char *const loose_by_level[] = {BY_LEVEL(OF_LOOSE_CANDIDATES, "", L
 #define NEXT_BY_LEVEL BY_LEVEL(OF_NEXT, READ_KEY, LEVELS(READ_KEY, ""), ONE)
 #define CLAIM_HEAD(carried, ...)                                                                   \
 	{                                                                                              \
-		SERIES_HEAD(CLAIMED(carried) ROW_TID), __VA_ARGS__, SERIES_END, NULL                       \
+		ORDERING_GROUP_HEAD(CLAIMED(carried) ROW_TID), __VA_ARGS__, ORDERING_GROUP_END, NULL       \
 	}
 static const char *const claim_key_row[] = CLAIM_HEAD("ruststream_row", NEXT);
 static const char *const claim_key_row_by_delay[] = CLAIM_HEAD("ruststream_row", NEXT_BY_DELAY);
@@ -161,7 +163,7 @@ static const char *const claim_key_payload_by_level[] =
 /* The same without the lock, for candidates of the advisory lock form. */
 #define HEAD_CANDIDATE(...)                                                                        \
 	{                                                                                              \
-		SERIES_HEAD(CANDIDATE), __VA_ARGS__, ")" NOT_SKIPPED, NULL                                 \
+		ORDERING_GROUP_HEAD(CANDIDATE), __VA_ARGS__, ")" NOT_SKIPPED, NULL                         \
 	}
 static const char *const key_candidate[] = HEAD_CANDIDATE(HEAD);
 static const char *const key_candidate_by_delay[] = HEAD_CANDIDATE(HEAD_BY_DELAY);
@@ -170,7 +172,7 @@ static const char *const key_candidate_by_level[] = HEAD_CANDIDATE(HEAD_BY_LEVEL
 /* Return the id of the key's leased row, or of its head if no row is leased. */
 #define FIRST_OF_KEY(...)                                                                          \
 	{                                                                                              \
-		SERIES_FIRST, __VA_ARGS__, END_SERIES_FIRST, NULL                                          \
+		ORDERING_GROUP_FIRST, __VA_ARGS__, END_ORDERING_GROUP_FIRST, NULL                          \
 	}
 static const char *const key_first[] = FIRST_OF_KEY(HEAD);
 static const char *const key_first_by_delay[] = FIRST_OF_KEY(HEAD_BY_DELAY);
@@ -182,7 +184,7 @@ static const char *const key_first_by_level[] = FIRST_OF_KEY(HEAD_BY_LEVEL);
  *     AND (ruststream_row."partition_key" IS NULL
  *          OR ruststream_row."id" OPERATOR(pg_catalog.=) (.. the head of :partition_key ..))
  *
- * If the row has lost its key since it was found, it no longer belongs to a series.
+ * If the row has lost its key since it was found, it no longer belongs to an ordering group.
  */
 #define TAKE_HEAD(carried, ...)                                                                    \
 	{                                                                                              \
@@ -204,15 +206,17 @@ static const char *const take_key_payload_by_level[] =
  * The FIFO groups or partition keys in their order, with the id and the ARRIVAL of each head.  A
  * key without a due row has some time in the future.
  *
- * One descent of the index leads from a series to the next.  That passes any number of rows of one
- * series, but there may also be a million series whose rows all wait.  So after five series whose
- * first row waits, each step jumps to the next series that has a due row.  No single index can find
- * that series, so the step takes the earlier one of two:
+ * One descent of the index leads from an ordering group to the next.  That passes any number of
+ * rows of one ordering group, but there may also be a million ordering groups whose rows all wait.
+ * So after five ordering groups whose first row waits, each step jumps to the next ordering group
+ * that has a due row.  No single index can find that ordering group, so the step takes the earlier
+ * one of two:
  *
- * - The next series with an undelayed row.  The partial index of create_queue leads directly to it.
- * - The next series with a row whose delay is over.  This is a scan of the series' index.  It tests
- *   "retry_after" within the index, so it reads one block for 100 to 200 waiting rows.  Without the
- *   partial index, the search for undelayed rows is such a scan, too.
+ * - The next ordering group with an undelayed row.  The partial index of create_queue leads
+ *   directly to it.
+ * - The next ordering group with a row whose delay is over.  This is a scan of the ordering group's
+ *   index.  It tests "retry_after" within the index, so it reads one block for 100 to 200 waiting
+ *   rows.  Without the partial index, the search for undelayed rows is such a scan, too.
  *
  * With partition keys, the claim index leads to the due rows, but not in the order of their keys.
  * If it has at most 100 rows of one kind, their list replaces the search for that kind.  A list
@@ -226,29 +230,33 @@ static const char *const take_key_payload_by_level[] =
  * WITH RECURSIVE
  * ruststream_few_undelayed AS (.. the keys of the first 101 undelayed rows ..),
  * ruststream_few_come_due AS (.. the same for 1,001 rows whose delay is over ..),
- * ruststream_ready (series) AS (.. a skip scan of the series with undelayed rows ..),
- * ruststream_series (series, id, due, published, xid, waiting, earliest) AS (
- *     .. the first row of the first series ..
- *     UNION ALL SELECT .. FROM ruststream_series CROSS JOIN LATERAL (
- *         (.. the first row of the next series, unless the step jumps ..)
- *         UNION ALL (.. the first row of the series to which it jumps ..)) AS ruststream_next
- *     WHERE .. the series is before :last_key ..)
- * SELECT .. the id of the head .., NULL::pg_catalog.text, ruststream_series.series, .. ARRIVAL ..
- * FROM ruststream_series LIMIT :limit
+ * ruststream_ready (ordering_group) AS (.. a skip scan of the ordering groups with undelayed rows
+ * ..),
+ * ruststream_walk (ordering_group, id, due, published, xid, waiting, earliest) AS (
+ *     .. the first row of the first ordering group ..
+ *     UNION ALL SELECT .. FROM ruststream_walk CROSS JOIN LATERAL (
+ *         (.. the first row of the next ordering group, unless the step jumps ..)
+ *         UNION ALL (.. the first row of the ordering group to which it jumps ..)) AS
+ *         ruststream_next
+ *     WHERE .. the ordering group is before :last_key ..)
+ * SELECT .. the id of the head .., NULL::pg_catalog.text, ruststream_walk.ordering_group, ..
+ * ARRIVAL ..
+ * FROM ruststream_walk LIMIT :limit
  *
  * PostgreSQL evaluates only as much of each WITH query as the steps read, and only once.
  */
-#define AFTER(series) WHERE " " SERIES " OPERATOR(pg_catalog.>) " series
+#define AFTER(ordering_group) WHERE " " ORDERING_GROUP " OPERATOR(pg_catalog.>) " ordering_group
 #define AFTER_GIVEN AFTER("[fifo::group][!fifo::partition_key]")
-#define AFTER_STEP AFTER("ruststream_series.series")
+#define AFTER_STEP AFTER("ruststream_walk.ordering_group")
 #define FIRST_ROW(which)                                                                           \
-	"(SELECT " SERIES ", ruststream_row.{id}, " ARRIVAL OF_ALL_SERIES which SERIES_ORDER " LIMIT " \
+	"(SELECT " ORDERING_GROUP                                                                      \
+	", ruststream_row.{id}, " ARRIVAL OF_ALL_ORDERING_GROUPS which ORDERING_GROUP_ORDER " LIMIT "  \
 	"1)"
-#define FIRST_SERIES(rows, order) "(SELECT " SERIES rows order " LIMIT 1)"
-#define BY_SERIES " ORDER BY " SERIES
+#define FIRST_ORDERING_GROUP(rows, order) "(SELECT " ORDERING_GROUP rows order " LIMIT 1)"
+#define BY_ORDERING_GROUP " ORDER BY " ORDERING_GROUP
 
 /* The lists of due rows.  A list that reaches its limit is incomplete. */
-#define OF_FEW(limit) (SERIES, "", CLAIM_ORDER, limit)
+#define OF_FEW(limit) (ORDERING_GROUP, "", CLAIM_ORDER, limit)
 #define FEW_BY_DELAY(range, limit) FIND(OF_FEW(limit), range)
 #define FEW_BY_LEVEL(range, limit)                                                                 \
 	GROUPS_LEVELS, "(" FIND(OF_FEW(limit), OF_NO_PRIORITY range) ")" OF_EACH_LEVEL,                \
@@ -259,78 +267,87 @@ static const char *const take_key_payload_by_level[] =
 #define WHEN_FEW_UNDELAYED " WHEN NOT EXISTS (SELECT FROM ruststream_few_undelayed OFFSET 100)"
 #define WHEN_FEW_COME_DUE                                                                          \
 	" WHEN (SELECT pg_catalog.count(*) OPERATOR(pg_catalog.<=) 100"                                \
-	" OR pg_catalog.count(DISTINCT " SERIES ") OPERATOR(pg_catalog.<=) 10"                         \
+	" OR pg_catalog.count(DISTINCT " ORDERING_GROUP ") OPERATOR(pg_catalog.<=) 10"                 \
 	" FROM (TABLE ruststream_few_come_due LIMIT 101) AS ruststream_row)"                           \
 	" AND NOT EXISTS (SELECT FROM ruststream_few_come_due OFFSET 1000)"
 #define THEN_LISTED(list, which)                                                                   \
-	" THEN " FIRST_SERIES(" FROM " list " AS ruststream_row{}" which, BY_SERIES)
+	" THEN " FIRST_ORDERING_GROUP(" FROM " list " AS ruststream_row{}" which, BY_ORDERING_GROUP)
 
 /* An index does not know that its column is NOT NULL, and would be scanned to its end. */
 #define SCAN_UNDELAYED(which)                                                                      \
-	FIRST_SERIES(OF_ALL_SERIES which UNDELAYED "[never_null: AND false]", BY_SERIES)
+	FIRST_ORDERING_GROUP(OF_ALL_ORDERING_GROUPS which UNDELAYED "[never_null: AND false]",         \
+						 BY_ORDERING_GROUP)
 #define LIST_UNDELAYED(which)                                                                      \
 	"[!fifo:CASE" WHEN_FEW_UNDELAYED THEN_LISTED("ruststream_few_undelayed", which) " ELSE ]"
 #define NEXT_UNDELAYED(which) LIST_UNDELAYED(which) SCAN_UNDELAYED(which) "[!fifo: END]"
 #define READY(first)                                                                               \
-	"ruststream_ready (series) AS (SELECT " NEXT_UNDELAYED(first),                                 \
-		" UNION ALL SELECT " NEXT_UNDELAYED(AFTER("ruststream_ready.series")),                     \
-		" FROM ruststream_ready WHERE ruststream_ready.series IS NOT NULL), "
+	"ruststream_ready (ordering_group) AS (SELECT " NEXT_UNDELAYED(first),                         \
+		" UNION ALL SELECT " NEXT_UNDELAYED(AFTER("ruststream_ready.ordering_group")),             \
+		" FROM ruststream_ready WHERE ruststream_ready.ordering_group IS NOT NULL), "
 
-/* The number of waiting series and their earliest time, including the series of this step. */
-#define WAITS "(ruststream_series.due OPERATOR(pg_catalog.>) :now) IS TRUE"
-#define WAITING "(ruststream_series.waiting OPERATOR(pg_catalog.+) (" WAITS ")::pg_catalog.int4)"
-#define EARLIEST                                                                                   \
-	"LEAST(ruststream_series.earliest, CASE WHEN " WAITS " THEN ruststream_series.due END)"
+/*
+ * The number of waiting ordering groups and their earliest time, including the ordering group of
+ * this step.
+ */
+#define WAITS "(ruststream_walk.due OPERATOR(pg_catalog.>) :now) IS TRUE"
+#define WAITING "(ruststream_walk.waiting OPERATOR(pg_catalog.+) (" WAITS ")::pg_catalog.int4)"
+#define EARLIEST "LEAST(ruststream_walk.earliest, CASE WHEN " WAITS " THEN ruststream_walk.due END)"
 #define JUMPS "(" WAITING " OPERATOR(pg_catalog.>=) 5)"
 
-/* The next series with an undelayed row is the bound at which the second search can end. */
+/* The next ordering group with an undelayed row is the bound at which the second search can end. */
 #define DUE_EARLIER                                                                                \
 	WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<) LEAST(:until, " EARLIEST ")"
 #define SCAN_COME_DUE(which)                                                                       \
-	FIRST_SERIES(OF_ALL_SERIES AFTER_STEP which "[fifo:" DUE_EARLIER "][!fifo:" COME_DUE "]",      \
-				 SERIES_ORDER)
-#define BELOW_BOUND WHERE " (" SERIES " OPERATOR(pg_catalog.<) ruststream_bound.series)"
+	FIRST_ORDERING_GROUP(OF_ALL_ORDERING_GROUPS AFTER_STEP which "[fifo:" DUE_EARLIER              \
+																 "][!fifo:" COME_DUE "]",          \
+						 ORDERING_GROUP_ORDER)
+#define BELOW_BOUND                                                                                \
+	WHERE " (" ORDERING_GROUP " OPERATOR(pg_catalog.<) ruststream_bound.ordering_group)"
 #define LIST_COME_DUE                                                                              \
 	"[!fifo:" WHEN_FEW_COME_DUE THEN_LISTED("ruststream_few_come_due",                             \
 											AFTER_STEP BELOW_BOUND " IS NOT FALSE") "]"
 #define JUMP                                                                                       \
-	" UNION ALL SELECT ruststream_first.* FROM (SELECT (SELECT ruststream_ready.series"            \
-	" FROM ruststream_ready WHERE ruststream_ready.series OPERATOR(pg_catalog.>)"                  \
-	" ruststream_series.series LIMIT 1) WHERE " JUMPS " OFFSET 0) AS ruststream_bound (series)"    \
+	" UNION ALL SELECT ruststream_first.* FROM (SELECT (SELECT ruststream_ready.ordering_group"    \
+	" FROM ruststream_ready WHERE ruststream_ready.ordering_group OPERATOR(pg_catalog.>)"          \
+	" ruststream_walk.ordering_group LIMIT 1) WHERE " JUMPS                                        \
+	" OFFSET 0) AS ruststream_bound (ordering_group)"                                              \
 	" CROSS JOIN LATERAL (SELECT COALESCE(CASE" LIST_COME_DUE,                                     \
-		" WHEN ruststream_bound.series IS NULL THEN " SCAN_COME_DUE(""),                           \
+		" WHEN ruststream_bound.ordering_group IS NULL THEN " SCAN_COME_DUE(""),                   \
 		" ELSE " SCAN_COME_DUE(BELOW_BOUND),                                                       \
-		" END, ruststream_bound.series) OFFSET 0) AS ruststream_target (series) CROSS JOIN "       \
+		" END, ruststream_bound.ordering_group) OFFSET 0) AS ruststream_target (ordering_group) "  \
+		"CROSS JOIN "                                                                              \
 		"LATERAL ",                                                                                \
-		FIRST_ROW(WHERE " " SERIES " OPERATOR(pg_catalog.>=) ruststream_target.series"),           \
+		FIRST_ROW(WHERE " " ORDERING_GROUP                                                         \
+						" OPERATOR(pg_catalog.>=) ruststream_target.ordering_group"),              \
 		" AS ruststream_first"
 
 #define STEPS(first, condition)                                                                    \
-	"ruststream_series (series, id, due, published, xid, waiting, earliest)"                       \
+	"ruststream_walk (ordering_group, id, due, published, xid, waiting, earliest)"                 \
 	" AS (SELECT ruststream_first.*, 0,"                                                           \
 	" NULL::pg_catalog.timestamptz FROM " FIRST_ROW(first),                                        \
 		" AS ruststream_first UNION ALL SELECT ruststream_next.*, " WAITING ", " EARLIEST          \
-		" FROM ruststream_series CROSS JOIN LATERAL (",                                            \
+		" FROM ruststream_walk CROSS JOIN LATERAL (",                                              \
 		FIRST_ROW(AFTER_STEP condition)
 #define END_STEPS                                                                                  \
 	") AS ruststream_next[!fifo: WHERE"                                                            \
-	" (ruststream_series.series OPERATOR(pg_catalog.>=) :last_key) IS NOT TRUE])"
+	" (ruststream_walk.ordering_group OPERATOR(pg_catalog.>=) :last_key) IS NOT TRUE])"
 
 /* The first row is the head, unless it waits and its key has a less urgent row that is due. */
-#define STEP_ARRIVAL "ruststream_series.due, ruststream_series.published, ruststream_series.xid"
+#define STEP_ARRIVAL "ruststream_walk.due, ruststream_walk.published, ruststream_walk.xid"
 #define FIRST_ROWS                                                                                 \
-	END_STEPS " SELECT ruststream_series.id, NULL::pg_catalog.text,"                               \
-			  " ruststream_series.series, " STEP_ARRIVAL " FROM ruststream_series" LIMIT
-#define OF_SERIES                                                                                  \
-	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) ruststream_series.series"
+	END_STEPS " SELECT ruststream_walk.id, NULL::pg_catalog.text,"                                 \
+			  " ruststream_walk.ordering_group, " STEP_ARRIVAL " FROM ruststream_walk" LIMIT
+#define OF_ORDERING_GROUP                                                                          \
+	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) ruststream_walk.ordering_group"
 #define OF_DUE_HEAD ("ruststream_row.{id}, " ARRIVAL, NOT_QUARANTINED, CLAIM_ORDER, ONE)
 #define HEADS_BY_LEVEL                                                                             \
-	END_STEPS " SELECT ruststream_head.id, NULL::pg_catalog.text,"                                 \
-			  " ruststream_series.series, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"    \
-			  " ELSE ruststream_head.due END, ruststream_head.published, ruststream_head.xid"      \
-			  " FROM ruststream_series LEFT JOIN LATERAL ("                                        \
-			  "SELECT ruststream_series.id, " STEP_ARRIVAL " WHERE NOT " WAITS " UNION ALL (",     \
-		BY_LEVEL(OF_DUE_HEAD, OF_SERIES, LEVELS(OF_SERIES, ""), ONE),                              \
+	END_STEPS                                                                                      \
+		" SELECT ruststream_head.id, NULL::pg_catalog.text,"                                       \
+		" ruststream_walk.ordering_group, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"    \
+		" ELSE ruststream_head.due END, ruststream_head.published, ruststream_head.xid"            \
+		" FROM ruststream_walk LEFT JOIN LATERAL ("                                                \
+		"SELECT ruststream_walk.id, " STEP_ARRIVAL " WHERE NOT " WAITS " UNION ALL (",             \
+		BY_LEVEL(OF_DUE_HEAD, OF_ORDERING_GROUP, LEVELS(OF_ORDERING_GROUP, ""), ONE),              \
 		") LIMIT 1) AS ruststream_head (id, due, published, xid) ON true" LIMIT
 
 #define WALK(first) "WITH RECURSIVE ", STEPS(first, ""), FIRST_ROWS
@@ -339,15 +356,16 @@ static const char *const take_key_payload_by_level[] =
 #define WALK_KEYS(first, few)                                                                      \
 	"WITH RECURSIVE ", LISTS(few), READY(first), STEPS(first, " AND NOT " JUMPS), JUMP
 
-static const char *const all_series[] = {WALK(ANY_SERIES), NULL};
-static const char *const series_behind[] = {WALK(AFTER_GIVEN), NULL};
-static const char *const groups_by_delay[] = {WALK_GROUPS(ANY_SERIES), NULL};
+static const char *const all_ordering_groups[] = {WALK(ANY_ORDERING_GROUP), NULL};
+static const char *const ordering_groups_behind[] = {WALK(AFTER_GIVEN), NULL};
+static const char *const groups_by_delay[] = {WALK_GROUPS(ANY_ORDERING_GROUP), NULL};
 static const char *const groups_behind_by_delay[] = {WALK_GROUPS(AFTER_GIVEN), NULL};
-static const char *const keys_by_delay[] = {WALK_KEYS(ANY_SERIES, FEW_BY_DELAY), FIRST_ROWS, NULL};
+static const char *const keys_by_delay[] = {WALK_KEYS(ANY_ORDERING_GROUP, FEW_BY_DELAY), FIRST_ROWS,
+											NULL};
 static const char *const keys_behind_by_delay[] = {WALK_KEYS(AFTER_GIVEN, FEW_BY_DELAY), FIRST_ROWS,
 												   NULL};
-static const char *const keys_by_level[] = {WALK_KEYS(ANY_SERIES, FEW_BY_LEVEL), HEADS_BY_LEVEL,
-											NULL};
+static const char *const keys_by_level[] = {WALK_KEYS(ANY_ORDERING_GROUP, FEW_BY_LEVEL),
+											HEADS_BY_LEVEL, NULL};
 static const char *const keys_behind_by_level[] = {WALK_KEYS(AFTER_GIVEN, FEW_BY_LEVEL),
 												   HEADS_BY_LEVEL, NULL};
 
@@ -384,9 +402,9 @@ static const char *const next_due_by_level[] = {
 	") FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL) AS ruststream_due",
 	NULL};
 
-#define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
-#define FIFO RS_WITH_SERIES(RS_SERIES_GROUP)
-#define OTHERS RS_WITH_SERIES(RS_SERIES_NONE)
+#define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
+#define FIFO RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP)
+#define OTHERS RS_WITH_ORDERING(RS_ORDERING_NONE)
 #define PLAIN RS_SEARCHED(RS_SEARCH_PLAIN)
 #define DELAYED RS_SEARCHED(RS_SEARCH_BY_DELAY)
 #define LEVELLED RS_SEARCHED(RS_SEARCH_BY_LEVEL)
@@ -402,18 +420,18 @@ const rs_catalogue_variant rs_postgresql_variants[] = {
 	{RS_OP_CANDIDATES, 0, LEVELLED, candidates_by_level},
 	{RS_OP_FREE_CANDIDATES, 0, DELAYED, free_candidates_by_delay},
 	{RS_OP_FREE_CANDIDATES, 0, LEVELLED, free_candidates_by_level},
-	{RS_OP_CLAIM_SERIES_ROW, KEYS, PLAIN, claim_key_row},
-	{RS_OP_CLAIM_SERIES_ROW, KEYS, DELAYED, claim_key_row_by_delay},
-	{RS_OP_CLAIM_SERIES_ROW, KEYS, LEVELLED, claim_key_row_by_level},
-	{RS_OP_CLAIM_SERIES_PAYLOAD, KEYS, PLAIN, claim_key_payload},
-	{RS_OP_CLAIM_SERIES_PAYLOAD, KEYS, DELAYED, claim_key_payload_by_delay},
-	{RS_OP_CLAIM_SERIES_PAYLOAD, KEYS, LEVELLED, claim_key_payload_by_level},
-	{RS_OP_SERIES_FIRST, KEYS, PLAIN, key_first},
-	{RS_OP_SERIES_FIRST, KEYS, DELAYED, key_first_by_delay},
-	{RS_OP_SERIES_FIRST, KEYS, LEVELLED, key_first_by_level},
-	{RS_OP_SERIES_CANDIDATE, 0, PLAIN, key_candidate},
-	{RS_OP_SERIES_CANDIDATE, 0, DELAYED, key_candidate_by_delay},
-	{RS_OP_SERIES_CANDIDATE, 0, LEVELLED, key_candidate_by_level},
+	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, PLAIN, claim_key_row},
+	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, DELAYED, claim_key_row_by_delay},
+	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, LEVELLED, claim_key_row_by_level},
+	{RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, KEYS, PLAIN, claim_key_payload},
+	{RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, KEYS, DELAYED, claim_key_payload_by_delay},
+	{RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, KEYS, LEVELLED, claim_key_payload_by_level},
+	{RS_OP_ORDERING_GROUP_FIRST, KEYS, PLAIN, key_first},
+	{RS_OP_ORDERING_GROUP_FIRST, KEYS, DELAYED, key_first_by_delay},
+	{RS_OP_ORDERING_GROUP_FIRST, KEYS, LEVELLED, key_first_by_level},
+	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, PLAIN, key_candidate},
+	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, DELAYED, key_candidate_by_delay},
+	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, LEVELLED, key_candidate_by_level},
 	{RS_OP_LOOSE_CANDIDATE, 0, DELAYED, loose_by_delay},
 	{RS_OP_LOOSE_CANDIDATE, 0, LEVELLED, loose_by_level},
 	{RS_OP_TAKE_ROW, KEYS, PLAIN, take_key_row},
@@ -422,16 +440,16 @@ const rs_catalogue_variant rs_postgresql_variants[] = {
 	{RS_OP_TAKE_PAYLOAD, KEYS, PLAIN, take_key_payload},
 	{RS_OP_TAKE_PAYLOAD, KEYS, DELAYED, take_key_payload_by_delay},
 	{RS_OP_TAKE_PAYLOAD, KEYS, LEVELLED, take_key_payload_by_level},
-	{RS_OP_SERIES, 0, PLAIN, all_series},
-	{RS_OP_SERIES, FIFO, DELAYED | LEVELLED, groups_by_delay},
-	{RS_OP_SERIES, KEYS, DELAYED, keys_by_delay},
-	{RS_OP_SERIES, KEYS, LEVELLED, keys_by_level},
-	{RS_OP_SERIES_BEHIND, 0, PLAIN, series_behind},
-	{RS_OP_SERIES_BEHIND, FIFO, DELAYED | LEVELLED, groups_behind_by_delay},
-	{RS_OP_SERIES_BEHIND, KEYS, DELAYED, keys_behind_by_delay},
-	{RS_OP_SERIES_BEHIND, KEYS, LEVELLED, keys_behind_by_level},
-	{RS_OP_GROUPS, 0, 0, all_series},
-	{RS_OP_GROUPS_BEHIND, 0, 0, series_behind},
+	{RS_OP_ORDERING_GROUPS, 0, PLAIN, all_ordering_groups},
+	{RS_OP_ORDERING_GROUPS, FIFO, DELAYED | LEVELLED, groups_by_delay},
+	{RS_OP_ORDERING_GROUPS, KEYS, DELAYED, keys_by_delay},
+	{RS_OP_ORDERING_GROUPS, KEYS, LEVELLED, keys_by_level},
+	{RS_OP_ORDERING_GROUPS_BEHIND, 0, PLAIN, ordering_groups_behind},
+	{RS_OP_ORDERING_GROUPS_BEHIND, FIFO, DELAYED | LEVELLED, groups_behind_by_delay},
+	{RS_OP_ORDERING_GROUPS_BEHIND, KEYS, DELAYED, keys_behind_by_delay},
+	{RS_OP_ORDERING_GROUPS_BEHIND, KEYS, LEVELLED, keys_behind_by_level},
+	{RS_OP_GROUPS, 0, 0, all_ordering_groups},
+	{RS_OP_GROUPS_BEHIND, 0, 0, ordering_groups_behind},
 	{RS_OP_NEXT_DUE, 0, LEVELLED, next_due_by_level},
 	{.pieces = NULL},
 };

@@ -19,15 +19,15 @@ int
 rs_statement_count(rs_dialect dialect, rs_operation operation, const rs_table *table)
 {
 	const rs_catalogue_entry *entry = &catalogues[dialect]->operations[operation];
-	unsigned series = RS_WITH_SERIES(rs_table_series(table));
+	unsigned ordering = RS_WITH_ORDERING(rs_table_ordering(table));
 	int count = 0;
 
 	if (table->column[RS_ROLE_ID] == NULL || table->column[entry->needs] == NULL)
 		return 0;
 	if ((entry->of_runs ? !table->coalescing : entry->forms != 0) &&
-		(entry->forms & RS_IN_FORM(rs_table_form(table))) == 0 && (entry->any_form & series) == 0)
+		(entry->forms & RS_IN_FORM(rs_table_form(table))) == 0 && (entry->any_form & ordering) == 0)
 		return 0;
-	if (entry->series != 0 && (entry->series & series) == 0)
+	if (entry->ordering != 0 && (entry->ordering & ordering) == 0)
 		return 0;
 	while (count < RS_MAX_STATEMENTS && entry->statements[count] != NULL)
 		count++;
@@ -35,9 +35,10 @@ rs_statement_count(rs_dialect dialect, rs_operation operation, const rs_table *t
 }
 
 rs_parameter
-rs_series_parameter(const rs_table *table)
+rs_ordering_group_parameter(const rs_table *table)
 {
-	return rs_table_series(table) == RS_SERIES_GROUP ? RS_PARAM_GROUP : RS_PARAM_PARTITION_KEY;
+	return rs_table_ordering(table) == RS_ORDERING_FIFO_GROUP ? RS_PARAM_GROUP
+															  : RS_PARAM_PARTITION_KEY;
 }
 
 /* Return true if the table has columns that publish fills. */
@@ -62,7 +63,7 @@ search_of(const rs_table *table)
 static const char *const *
 variant_for(const rs_catalogue *from, rs_operation operation, const rs_table *table)
 {
-	unsigned series = RS_WITH_SERIES(rs_table_series(table));
+	unsigned ordering = RS_WITH_ORDERING(rs_table_ordering(table));
 	unsigned search = RS_SEARCHED(search_of(table));
 
 	if (operation == RS_OP_PUBLISH && !publishes_columns(table))
@@ -72,7 +73,7 @@ variant_for(const rs_catalogue *from, rs_operation operation, const rs_table *ta
 	for (const rs_catalogue_variant *variant = from->variants; variant->pieces != NULL; variant++)
 	{
 		if (variant->operation == operation &&
-			(variant->series == 0 || (variant->series & series) != 0) &&
+			(variant->ordering == 0 || (variant->ordering & ordering) != 0) &&
 			(variant->searches == 0 || (variant->searches & search) != 0))
 			return variant->pieces;
 	}
@@ -129,18 +130,19 @@ rs_index_render(rs_dialect dialect, const rs_table *table, rs_index index, char 
 bool
 rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_index index)
 {
-	rs_series series = rs_table_series(table);
+	rs_ordering ordering = rs_table_ordering(table);
 
 	if (catalogues[dialect]->indexes[index] == NULL)
 		return false;
-	if (index == RS_INDEX_SERIES)
-		return dialect == RS_DIALECT_POSTGRESQL ? series == RS_SERIES_PARTITION_KEY
+	if (index == RS_INDEX_ORDERING_GROUP)
+		return dialect == RS_DIALECT_POSTGRESQL ? ordering == RS_ORDERING_PARTITION_KEY
 												: table->coalescing;
 	/* MySQL counts the leases of a FIFO group while it locks the group's rows. */
-	if (index == RS_INDEX_LEASE && dialect == RS_DIALECT_MYSQL && series == RS_SERIES_GROUP)
+	if (index == RS_INDEX_LEASE && dialect == RS_DIALECT_MYSQL &&
+		ordering == RS_ORDERING_FIFO_GROUP)
 		return false;
 	if (index == RS_INDEX_LEASE)
-		return series != RS_SERIES_NONE && rs_table_form(table) == RS_FORM_LEASE;
+		return ordering != RS_ORDERING_NONE && rs_table_form(table) == RS_FORM_LEASE;
 	return true;
 }
 
@@ -153,15 +155,19 @@ rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index index, rs_r
 	static const unsigned has[RS_INDEX_COUNT] = {
 		[RS_INDEX_CLAIM] = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PRIORITY |
 						   1u << RS_ROLE_RETRY_AFTER | 1u << RS_ROLE_ID,
-		[RS_INDEX_SERIES] = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PARTITION_KEY |
-							1u << RS_ROLE_PRIORITY | 1u << RS_ROLE_RETRY_AFTER | 1u << RS_ROLE_ID,
+		[RS_INDEX_ORDERING_GROUP] = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PARTITION_KEY |
+									1u << RS_ROLE_PRIORITY | 1u << RS_ROLE_RETRY_AFTER |
+									1u << RS_ROLE_ID,
 		[RS_INDEX_LEASE] = 1u << RS_ROLE_PARTITION_KEY | 1u << RS_ROLE_LOCKED_UNTIL,
 	};
 	unsigned wanted = has[index];
 	int count = 0;
 
-	/* In SQLite and MySQL, the series index is used only to list the rows of a coalesced run. */
-	if (index == RS_INDEX_SERIES && dialect != RS_DIALECT_POSTGRESQL)
+	/*
+	 * In SQLite and MySQL, the ordering group index is used only to list the rows of a coalesced
+	 * run.
+	 */
+	if (index == RS_INDEX_ORDERING_GROUP && dialect != RS_DIALECT_POSTGRESQL)
 		wanted = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PARTITION_KEY;
 	if (index == RS_INDEX_LEASE && dialect != RS_DIALECT_POSTGRESQL)
 		wanted = 1u << RS_ROLE_LOCKED_UNTIL;

@@ -226,7 +226,7 @@
 	" AND (IFNULL(ruststream_row.{retry_after} <= :now, 1) OR ruststream_row.{attempt} > 1)" BY_ID
 #define OTHER_ROW THIS_ROW "[group: AND {group} = :group][processed_at: AND {processed_at} IS NULL]"
 
-#define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
+#define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
 #define UNKEYED (RS_IN_FORM(RS_FORM_ROW_LOCK) | RS_IN_FORM(RS_FORM_LEASE))
 #define KEYED RS_IN_FORM(RS_FORM_ADVISORY_LOCK)
 
@@ -336,13 +336,13 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * plain read, so it finds the head even if another session has locked that row.  SKIP LOCKED
 	 * would return a later row of the key, which the worker must not take.
 	 */
-	[RS_OP_HEAD] = {.statements = {HEAD_OF_KEY(DUE, CLAIM_ORDER)}, .series = KEYS},
+	[RS_OP_HEAD] = {.statements = {HEAD_OF_KEY(DUE, CLAIM_ORDER)}, .ordering = KEYS},
 	[RS_OP_HEAD_UNDELAYED] = {.statements = {HEAD_OF_KEY(UNDELAYED, BY_ID)},
 							  .needs = RS_ROLE_RETRY_AFTER,
-							  .series = KEYS},
+							  .ordering = KEYS},
 	[RS_OP_HEAD_COME_DUE] = {.statements = {HEAD_OF_KEY(COME_DUE, BY_DELAY)},
 							 .needs = RS_ROLE_RETRY_AFTER,
-							 .series = KEYS},
+							 .ordering = KEYS},
 
 	/*
 	 * SELECT .. as a claim .. WHERE ruststream_row.`id` = :id AND .. it can still be claimed ..
@@ -590,13 +590,13 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 						" AND CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"
 						" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)"},
 		 .needs = RS_ROLE_LOCKED_UNTIL,
-		 .series = KEYS},
+		 .ordering = KEYS},
 
 	/* Clear the lease of such a row, or all leases of a FIFO group that the claim has locked. */
 	[RS_OP_REVOKE] = {.statements = {"UPDATE {table} AS ruststream_row[fifo:{index}] SET " END_LEASE
 									 "[!fifo:" THIS_ROW "][fifo:" READ_GROUP UNPROCESSED "]"},
 					  .needs = RS_ROLE_LOCKED_UNTIL,
-					  .series = RS_WITH_SERIES(RS_SERIES_GROUP) | KEYS},
+					  .ordering = RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP) | KEYS},
 
 	/*
 	 * INSERT INTO `db`.`table`
@@ -679,7 +679,7 @@ static const char mysql_claim_index[] =
 /* ALTER TABLE `db`.`table` ADD INDEX (`locked_until`) */
 static const char mysql_lease_index[] = "ALTER TABLE {into} ADD INDEX ({locked_until})";
 
-static const char mysql_series_index[] =
+static const char mysql_ordering_group_index[] =
 	"ALTER TABLE {into} ADD INDEX ([group:{group}, ][processed_at:{processed_at}, ]"
 	"{partition_key})";
 
@@ -687,6 +687,6 @@ const rs_catalogue rs_mysql_catalogue = {
 	.operations = mysql_operations,
 	.publish_defaults = mysql_publish_defaults,
 	.indexes = {[RS_INDEX_CLAIM] = mysql_claim_index,
-				[RS_INDEX_SERIES] = mysql_series_index,
+				[RS_INDEX_ORDERING_GROUP] = mysql_ordering_group_index,
 				[RS_INDEX_LEASE] = mysql_lease_index},
 };

@@ -13,9 +13,9 @@
 
 /* The head of a FIFO group is its first row, even if that row is not due. */
 #define CLAIM_HEAD(carried)                                                                        \
-	SERIES_HEAD(CLAIMED(carried) ROW_TID)                                                          \
+	ORDERING_GROUP_HEAD(CLAIMED(carried) ROW_TID)                                                  \
 	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED           \
-		NOT_QUARANTINED CLAIM_ORDER " LIMIT 1" SERIES_END
+		NOT_QUARANTINED CLAIM_ORDER " LIMIT 1" ORDERING_GROUP_END
 
 /* The given row, if it is the first of the given key, and is due. */
 #define OF_GIVEN_KEY                                                                               \
@@ -30,7 +30,7 @@
 	" AS ruststream_first WHERE ruststream_first.id OPERATOR(pg_catalog.=) ruststream_given.id"
 #define END_GIVEN ")" READ_GROUP OF_GIVEN_KEY DUE " FOR UPDATE SKIP LOCKED) AS ruststream_head"
 #define CLAIM_HEADS(carried)                                                                       \
-	EACH_GIVEN SERIES_HEAD(CLAIMED(carried) ROW_TID) GIVEN_IF_FIRST END_GIVEN
+	EACH_GIVEN ORDERING_GROUP_HEAD(CLAIMED(carried) ROW_TID) GIVEN_IF_FIRST END_GIVEN
 
 #define TURN_ORDER IN_CLAIM_ORDER(KEY_FIRST)
 #define TURN_COLUMNS                                                                               \
@@ -40,7 +40,7 @@
 
 /*
  * The first due row of the next partition key that has one.  If 20 rows wait, this is the last of
- * them instead, because RS_OP_SERIES passes many such rows more cheaply.
+ * them instead, because RS_OP_ORDERING_GROUPS passes many such rows more cheaply.
  *
  * The window has no ORDER BY, which is expensive to start.  It counts in the order of the index
  * scan, and another order would only change when the search gives up.
@@ -118,9 +118,9 @@
 		  " FROM {table} AS ruststream_row{}" OF_THESE UNPROCESSED UNLEASED which                  \
 		  " FOR UPDATE SKIP LOCKED))"
 
-#define FIFO RS_WITH_SERIES(RS_SERIES_GROUP)
-#define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
-#define NO_SERIES RS_WITH_SERIES(RS_SERIES_NONE)
+#define FIFO RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP)
+#define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
+#define NO_ORDERING_GROUPS RS_WITH_ORDERING(RS_ORDERING_NONE)
 
 /* The subquery that computes the new headers of a moved row.  {moved} reads its column. */
 #define MADE(headers)                                                                              \
@@ -151,13 +151,13 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_CLAIM_ROW] = {.statements = {FIND(CLAIM_ROW, "")},
 						 .forms = CLAIMING,
-						 .series = NO_SERIES | KEYS},
+						 .ordering = NO_ORDERING_GROUPS | KEYS},
 
 	/* The same, with ruststream_row."payload" instead of the row. */
 	[RS_OP_CLAIM_PAYLOAD] = {.statements = {FIND(CLAIM_PAYLOAD, "")},
 							 .needs = RS_ROLE_PAYLOAD,
 							 .forms = CLAIMING,
-							 .series = NO_SERIES | KEYS},
+							 .ordering = NO_ORDERING_GROUPS | KEYS},
 
 	/*
 	 * The same two claims, for the rows after the last claimed row:
@@ -175,20 +175,20 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_CLAIM_ROW_BEHIND] = {.statements = {FIND(CLAIM_ROW, OF_NO_PRIORITY BEHIND)},
 								.forms = CLAIMING,
-								.series = NO_SERIES},
+								.ordering = NO_ORDERING_GROUPS},
 	[RS_OP_CLAIM_ROW_BEHIND_PRIORITY] = {.statements = {FIND(CLAIM_ROW, OF_PRIORITY BEHIND)},
 										 .needs = RS_ROLE_PRIORITY,
 										 .forms = CLAIMING,
-										 .series = NO_SERIES},
+										 .ordering = NO_ORDERING_GROUPS},
 	[RS_OP_CLAIM_PAYLOAD_BEHIND] = {.statements = {FIND(CLAIM_PAYLOAD, OF_NO_PRIORITY BEHIND)},
 									.needs = RS_ROLE_PAYLOAD,
 									.forms = CLAIMING,
-									.series = NO_SERIES},
+									.ordering = NO_ORDERING_GROUPS},
 	[RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY] = {.statements = {FIND(CLAIM_PAYLOAD,
 																 OF_PRIORITY BEHIND)},
 											 .needs = RS_ROLE_PRIORITY,
 											 .forms = CLAIMING,
-											 .series = NO_SERIES},
+											 .ordering = NO_ORDERING_GROUPS},
 
 	/*
 	 * SELECT ruststream_row."id", pg_catalog.concat(E'jobs-', ruststream_row."id")
@@ -210,8 +210,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 										  .any_form = KEYS},
 
 	/*
-	 * The head of a series, whose guard the session holds.  The search for the head of a FIFO group
-	 * takes no lock, because if the head is locked, no other row may be taken:
+	 * The head of an ordering group, whose guard the session holds.  The search for the head of a
+	 * FIFO group takes no lock, because if the head is locked, no other row may be taken:
 	 *
 	 * SELECT .. as a claim does ..
 	 * FROM "schema"."table" AS ruststream_row
@@ -236,13 +236,13 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * For the head of a partition key, see search_postgresql.c.
 	 */
-	[RS_OP_CLAIM_SERIES_ROW] = {.statements = {CLAIM_HEAD("ruststream_row")},
-								.forms = CLAIMING,
-								.series = FIFO | KEYS},
-	[RS_OP_CLAIM_SERIES_PAYLOAD] = {.statements = {CLAIM_HEAD("ruststream_row.{payload}")},
-									.needs = RS_ROLE_PAYLOAD,
-									.forms = CLAIMING,
-									.series = FIFO | KEYS},
+	[RS_OP_CLAIM_ORDERING_GROUP_ROW] = {.statements = {CLAIM_HEAD("ruststream_row")},
+										.forms = CLAIMING,
+										.ordering = FIFO | KEYS},
+	[RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD] = {.statements = {CLAIM_HEAD("ruststream_row.{payload}")},
+											.needs = RS_ROLE_PAYLOAD,
+											.forms = CLAIMING,
+											.ordering = FIFO | KEYS},
 
 	/*
 	 * The heads of several partition keys, whose guards the session holds.  A due row that is the
@@ -261,11 +261,11 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_CLAIM_HEADS_ROW] = {.statements = {CLAIM_HEADS("ruststream_row")},
 							   .forms = RS_IN_FORM(RS_FORM_ROW_LOCK),
-							   .series = KEYS},
+							   .ordering = KEYS},
 	[RS_OP_CLAIM_HEADS_PAYLOAD] = {.statements = {CLAIM_HEADS("ruststream_row.{payload}")},
 								   .needs = RS_ROLE_PAYLOAD,
 								   .forms = RS_IN_FORM(RS_FORM_ROW_LOCK),
-								   .series = KEYS},
+								   .ordering = KEYS},
 
 	/*
 	 * All rows of a partition key in one claim:
@@ -286,17 +286,17 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_CLAIM_RUN_ROW] = {.statements = {CLAIM_RUN("ruststream_row")},
 							 .forms = CLAIMING,
-							 .series = KEYS},
+							 .ordering = KEYS},
 	[RS_OP_CLAIM_RUN_PAYLOAD] = {.statements = {CLAIM_RUN("ruststream_row.{payload}")},
 								 .needs = RS_ROLE_PAYLOAD,
 								 .forms = CLAIMING,
-								 .series = KEYS},
+								 .ordering = KEYS},
 
 	/* search_postgresql.c has these statements. */
-	[RS_OP_SERIES] = {.statements = {""}, .series = FIFO | KEYS},
-	[RS_OP_SERIES_BEHIND] = {.statements = {""}, .series = FIFO | KEYS},
-	[RS_OP_GROUPS] = {.statements = {""}, .series = FIFO},
-	[RS_OP_GROUPS_BEHIND] = {.statements = {""}, .series = FIFO},
+	[RS_OP_ORDERING_GROUPS] = {.statements = {""}, .ordering = FIFO | KEYS},
+	[RS_OP_ORDERING_GROUPS_BEHIND] = {.statements = {""}, .ordering = FIFO | KEYS},
+	[RS_OP_GROUPS] = {.statements = {""}, .ordering = FIFO},
+	[RS_OP_GROUPS_BEHIND] = {.statements = {""}, .ordering = FIFO},
 
 	/*
 	 * A candidate for each partition key in the order of the keys, and then a row without a key.
@@ -311,8 +311,10 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * UNION ALL (.. the first row without a key, even if it is not due ..)
 	 * LIMIT :limit
 	 */
-	[RS_OP_TURNS] = {.statements = {TURNS(FIRST_TURN)}, .forms = CLAIMING, .series = KEYS},
-	[RS_OP_TURNS_BEHIND] = {.statements = {TURNS(TURN_BEHIND)}, .forms = CLAIMING, .series = KEYS},
+	[RS_OP_TURNS] = {.statements = {TURNS(FIRST_TURN)}, .forms = CLAIMING, .ordering = KEYS},
+	[RS_OP_TURNS_BEHIND] = {.statements = {TURNS(TURN_BEHIND)},
+							.forms = CLAIMING,
+							.ordering = KEYS},
 
 	/*
 	 * SELECT DISTINCT ON (ruststream_row."partition_key") .. a candidate .. FROM (
@@ -322,7 +324,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE .. the row is due ..
 	 * ORDER BY ruststream_row."partition_key" LIMIT :limit
 	 */
-	[RS_OP_TURNS_NEAR] = {.statements = {NEAR_TURNS}, .forms = CLAIMING, .series = KEYS},
+	[RS_OP_TURNS_NEAR] = {.statements = {NEAR_TURNS}, .forms = CLAIMING, .ordering = KEYS},
 
 	/*
 	 * SELECT ruststream_row."retry_after"::pg_catalog.timestamptz,
@@ -334,31 +336,32 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * or, of a partition key, SELECT NULL, (..)
 	 */
-	[RS_OP_SERIES_WAITS] =
+	[RS_OP_ORDERING_GROUP_WAITS] =
 		{.statements = {"SELECT [fifo:[retry_after:ruststream_row.{retry_after}]"
 						"[!retry_after:NULL]][!fifo:NULL]::pg_catalog.timestamptz,"
-						" [locked_until:" SERIES_LEASE "][!locked_until:NULL]"
+						" [locked_until:" ORDERING_GROUP_LEASE "][!locked_until:NULL]"
 						"::pg_catalog.timestamptz"
 						"[fifo: FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED CLAIM_ORDER
 						" LIMIT 1]"},
-		 .series = FIFO | KEYS},
+		 .ordering = FIFO | KEYS},
 
 	/*
 	 * SELECT COALESCE(
-	 *     (SELECT ruststream_row."id" .. the row of the series that is leased ..),
+	 *     (SELECT ruststream_row."id" .. the row of the ordering group that is leased ..),
 	 *     (SELECT ruststream_row."id" .. its head ..))
 	 */
-	[RS_OP_SERIES_FIRST] = {.statements = {SERIES_FIRST FIND(OF_HEAD, "") END_SERIES_FIRST},
-							.series = FIFO | KEYS},
+	[RS_OP_ORDERING_GROUP_FIRST] = {.statements = {ORDERING_GROUP_FIRST FIND(OF_HEAD, "")
+													   END_ORDERING_GROUP_FIRST},
+									.ordering = FIFO | KEYS},
 
 	/*
 	 * SELECT .. as a candidate ..  WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the head
 	 * ..)
 	 */
-	[RS_OP_SERIES_CANDIDATE] = {.statements = {""}, .forms = KEYED, .series = KEYS},
+	[RS_OP_ORDERING_GROUP_CANDIDATE] = {.statements = {""}, .forms = KEYED, .ordering = KEYS},
 	[RS_OP_LOOSE_CANDIDATE] = {.statements = {FIND(OF_LOOSE_CANDIDATES, "")},
 							   .forms = KEYED,
-							   .series = KEYS},
+							   .ordering = KEYS},
 
 	/*
 	 * Like RS_OP_CANDIDATES, but only rows whose key no other session holds:
@@ -422,7 +425,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 						" ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now" CLAIM_ORDER
 						" LIMIT 1"},
 		 .needs = RS_ROLE_RETRY_AFTER,
-		 .series = NO_SERIES | KEYS},
+		 .ordering = NO_ORDERING_GROUPS | KEYS},
 
 	/*
 	 * SELECT 1 FROM "schema"."table" AS ruststream_row
@@ -472,7 +475,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 			  "[priority: ruststream_row.{priority} DESC[!never_null: NULLS LAST],]"
 			  "[retry_after: ruststream_row.{retry_after} DESC[!never_null: NULLS LAST],]"
 			  " ruststream_row.{id} DESC LIMIT 1"},
-		 .series = NO_SERIES | KEYS},
+		 .ordering = NO_ORDERING_GROUPS | KEYS},
 
 	/* SELECT .. as a claim does .. WHERE .. it has this id .. FOR UPDATE SKIP LOCKED */
 	[RS_OP_READ_ROW] = {.statements = {"SELECT " CLAIMED("ruststream_row") ROW_TID
@@ -573,14 +576,14 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		{.statements = {"[processed_at:UPDATE {table} AS ruststream_row SET {processed_at} = :now]"
 						"[!processed_at:DELETE FROM {table} AS ruststream_row]" OTHERS_OF_RUN("")},
 		 .forms = CLAIMING,
-		 .series = KEYS},
+		 .ordering = KEYS},
 	[RS_OP_DELAY_OTHERS] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :parked"
 						"[attempt:, {attempt} = [!row_lock::attempt][row_lock:" NEXT_ATTEMPT(
 							":attempt") "]]" OTHERS_OF_RUN(DUE_BY(":until"))},
 		 .needs = RS_ROLE_RETRY_AFTER,
 		 .forms = CLAIMING,
-		 .series = KEYS},
+		 .ordering = KEYS},
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row SET "locked_until" = :until
@@ -594,7 +597,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 
 /*
  * SELECT ruststream_row."id" FROM "schema"."table" AS ruststream_row
- * WHERE .. the row is of the series, and unprocessed ..
+ * WHERE .. the row is of the ordering group, and unprocessed ..
  *     AND ruststream_row."locked_until" OPERATOR(pg_catalog.<=) :now
  * ORDER BY ruststream_row."locked_until"
  */
@@ -605,7 +608,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	"ruststream_row.{locked_until}"
 	[RS_OP_EXPIRED] = {.statements = {EXPIRED},
 					   .needs = RS_ROLE_LOCKED_UNTIL,
-					   .series = FIFO | KEYS},
+					   .ordering = FIFO | KEYS},
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row SET "locked_until" = NULL
@@ -619,7 +622,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 						" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(" EXPIRED
 						" FOR UPDATE SKIP LOCKED))[overlap: AND" KEY_IS_FULL "]"},
 		 .needs = RS_ROLE_LOCKED_UNTIL,
-		 .series = FIFO | KEYS},
+		 .ordering = FIFO | KEYS},
 
 	/*
 	 * INSERT INTO "schema"."table" AS ruststream_row
@@ -775,7 +778,7 @@ const rs_catalogue rs_postgresql_catalogue = {
 	.before_lease = postgresql_before_lease,
 	.after_lease = postgresql_after_lease,
 	.indexes = {[RS_INDEX_CLAIM] = INDEX(""),
-				[RS_INDEX_SERIES] = INDEX("{partition_key}, "),
+				[RS_INDEX_ORDERING_GROUP] = INDEX("{partition_key}, "),
 				[RS_INDEX_LEASE] = "CREATE INDEX ON {into} ([fifo:{group}, ]"
 								   "[partition_key:{partition_key}, ]{locked_until})"
 								   " WHERE ({locked_until} IS NOT NULL)"},

@@ -470,7 +470,10 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 			 {"UPDATE {table} AS ruststream_row SET {locked_until} = :until" THIS_ROW GUARD},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 
-	/* List the rows of row :id's series with expired leases.  The + selects the lease index. */
+	/*
+	 * List the rows of row :id's ordering group with expired leases.  The + selects the lease
+	 * index.
+	 */
 	[RS_OP_EXPIRED] =
 		{.statements =
 			 {"SELECT ruststream_leased.{id} FROM {table} AS ruststream_row"
@@ -479,11 +482,12 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 			  "[fifo: AND +ruststream_leased.{group} = ruststream_row.{group}]"
 			  "[!fifo: AND +ruststream_leased.{partition_key} = ruststream_row.{partition_key}]"},
 		 .needs = RS_ROLE_LOCKED_UNTIL,
-		 .series = RS_WITH_SERIES(RS_SERIES_GROUP) | RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)},
+		 .ordering = RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP) |
+					 RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)},
 	[RS_OP_REVOKE] = {.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE THIS_ROW},
 					  .needs = RS_ROLE_LOCKED_UNTIL,
-					  .series = RS_WITH_SERIES(RS_SERIES_GROUP) |
-								RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)},
+					  .ordering = RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP) |
+								  RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)},
 
 	/*
 	 * INSERT INTO "main"."table"
@@ -633,13 +637,13 @@ static const char sqlite_claim_index[] =
 static const char sqlite_lease_index[] =
 	"CREATE INDEX {lease_index} ON {bare} ({locked_until}) WHERE {locked_until} IS NOT NULL";
 
-static const char sqlite_series_index[] =
-	"CREATE INDEX {series_index} ON {bare} ([group:{group}, ]{partition_key})"
+static const char sqlite_ordering_group_index[] =
+	"CREATE INDEX {ordering_group_index} ON {bare} ([group:{group}, ]{partition_key})"
 	"[processed_at: WHERE {processed_at} IS NULL]";
 
 #define DELAYED RS_SEARCHED(RS_SEARCH_BY_DELAY)
 #define LEVELLED RS_SEARCHED(RS_SEARCH_BY_LEVEL)
-#define KEYS RS_WITH_SERIES(RS_SERIES_PARTITION_KEY)
+#define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
 
 static const rs_catalogue_variant sqlite_variants[] = {
 	{RS_OP_CLAIM_ROW, 0, DELAYED, sqlite_find_by_delay},
@@ -663,6 +667,6 @@ const rs_catalogue rs_sqlite_catalogue = {
 	.after_lease = sqlite_after_lease,
 	.before_candidate = sqlite_before_candidate,
 	.indexes = {[RS_INDEX_CLAIM] = sqlite_claim_index,
-				[RS_INDEX_SERIES] = sqlite_series_index,
+				[RS_INDEX_ORDERING_GROUP] = sqlite_ordering_group_index,
 				[RS_INDEX_LEASE] = sqlite_lease_index},
 };

@@ -19,20 +19,21 @@ rs_table_form(const rs_table *table)
 	return RS_FORM_ROW_LOCK;
 }
 
-rs_series
-rs_table_series(const rs_table *table)
+rs_ordering
+rs_table_ordering(const rs_table *table)
 {
 	if (table->fifo)
-		return RS_SERIES_GROUP;
+		return RS_ORDERING_FIFO_GROUP;
 	if (table->column[RS_ROLE_PARTITION_KEY] != NULL)
-		return RS_SERIES_PARTITION_KEY;
-	return RS_SERIES_NONE;
+		return RS_ORDERING_PARTITION_KEY;
+	return RS_ORDERING_NONE;
 }
 
 rs_role
-rs_series_role(const rs_table *table)
+rs_ordering_group_role(const rs_table *table)
 {
-	return rs_table_series(table) == RS_SERIES_GROUP ? RS_ROLE_GROUP : RS_ROLE_PARTITION_KEY;
+	return rs_table_ordering(table) == RS_ORDERING_FIFO_GROUP ? RS_ROLE_GROUP
+															  : RS_ROLE_PARTITION_KEY;
 }
 
 /* Return the first column that has two roles, or NULL. */

@@ -342,7 +342,8 @@ put_hole(rendering *out, const char *hole)
 {
 	static const rs_role claim[] = {RS_ROLE_GROUP, RS_ROLE_PRIORITY, RS_ROLE_RETRY_AFTER,
 									RS_ROLE_ID, RS_ROLE_PROCESSED_AT};
-	static const rs_role series[] = {RS_ROLE_GROUP, RS_ROLE_PARTITION_KEY, RS_ROLE_PROCESSED_AT};
+	static const rs_role ordering_group[] = {RS_ROLE_GROUP, RS_ROLE_PARTITION_KEY,
+											 RS_ROLE_PROCESSED_AT};
 	static const rs_role lease[] = {RS_ROLE_LOCKED_UNTIL};
 	const rs_table *table = out->table;
 	const char *end = strchr(hole, '}');
@@ -389,8 +390,8 @@ put_hole(rendering *out, const char *hole)
 		put_name(out, table->name);
 	else if (is_word(hole, length, "claim_index"))
 		put_index_name(out, "ruststream_claim_", claim, 5);
-	else if (is_word(hole, length, "series_index"))
-		put_index_name(out, "ruststream_series_", series, 3);
+	else if (is_word(hole, length, "ordering_group_index"))
+		put_index_name(out, "ruststream_ordering_", ordering_group, 3);
 	else if (is_word(hole, length, "lease_index"))
 		put_index_name(out, "ruststream_lease_", lease, 1);
 	else

@@ -519,12 +519,12 @@ check_id(Relation relation, Form_pg_attribute attribute, RsQueue *queue)
  * equal values must have the same text.
  */
 static void
-check_series_column(Relation relation, const RsQueue *queue)
+check_ordering_group_column(Relation relation, const RsQueue *queue)
 {
-	rs_role role = rs_series_role(&queue->table);
+	rs_role role = rs_ordering_group_role(&queue->table);
 	Form_pg_attribute attribute;
 
-	if (rs_table_series(&queue->table) == RS_SERIES_NONE)
+	if (rs_table_ordering(&queue->table) == RS_ORDERING_NONE)
 		return;
 	attribute = TupleDescAttr(RelationGetDescr(relation), queue->attnum[role] - 1);
 	if (OidIsValid(attribute->attcollation) &&
@@ -645,7 +645,7 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 		watch_partitions(queue->relid);
 	queue->may_undo = may_undo(relation);
 	queue->table.never_null = uses_plain_indexes(relation, queue);
-	check_series_column(relation, queue);
+	check_ordering_group_column(relation, queue);
 	if (queue->table.lock_key != NULL)
 		check_lock_key_columns(relation, queue->table.lock_key);
 

@@ -68,7 +68,7 @@ rs_check_citus_queue(const RsQueue *queue)
 		refuse_queue(queue, "leases or advisory locks",
 					 "Its shard could move to another node during a delivery.",
 					 "Use the row lock form.");
-	if (rs_table_series(&queue->table) != RS_SERIES_NONE)
+	if (rs_table_ordering(&queue->table) != RS_ORDERING_NONE)
 		refuse_queue(queue, "FIFO groups or partition keys",
 					 "Each node draws ids from its own range, so they do not show which task came "
 					 "first.",

@@ -99,9 +99,9 @@ bind_partitions(RsSubscription *subscription)
 	const RsQueue *queue = &subscription->queue;
 	ListCell *cell;
 
-	/* A series can have rows in several partitions. */
-	subscription->claims_whole =
-		rs_table_series(&queue->table) != RS_SERIES_NONE || has_statement_triggers(queue->relid);
+	/* An ordering group can have rows in several partitions. */
+	subscription->claims_whole = rs_table_ordering(&queue->table) != RS_ORDERING_NONE ||
+								 has_statement_triggers(queue->relid);
 	foreach (cell, find_all_inheritors(queue->relid, NoLock, NULL))
 	{
 		RsLeaf *leaf = palloc0(sizeof(RsLeaf));

@@ -202,7 +202,7 @@ rs_subscription_check_claimable(const RsSubscription *subscription)
 				errdetail("With \"coalescing\", one handler call covers several rows, and a lease "
 						  "does not show which ones."),
 				errhint("Use the row lock form, or subscribe without \"coalescing\"."));
-	if (rs_table_form(table) == RS_FORM_ROW_LOCK && rs_table_series(table) != RS_SERIES_NONE &&
+	if (rs_table_form(table) == RS_FORM_ROW_LOCK && rs_table_ordering(table) != RS_ORDERING_NONE &&
 		(table->isolation == RS_ISOLATION_REPEATABLE_READ ||
 		 table->isolation == RS_ISOLATION_SERIALIZABLE))
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),

@@ -90,7 +90,7 @@ keep_rows(RsClaim *claim)
 
 	/* Record the claim's guards, so that the cleanup after each handler keeps them. */
 	if (claim->count > 1 && !claim->is_batch && engine->session->remember_claimed &&
-		rs_table_series(&engine->subscription->queue.table) != RS_SERIES_NONE)
+		rs_table_ordering(&engine->subscription->queue.table) != RS_ORDERING_NONE)
 		engine->session->remember_claimed(engine->claim_context);
 }
 
@@ -393,8 +393,8 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	else if (result.progress == RS_PROGRESS_NOTHING && claim->has_skipped)
 		result.progress = RS_PROGRESS_SKIPPED;
 	if (result.progress != RS_PROGRESS_LIMITED)
-		engine->series.repeats = result.progress == RS_PROGRESS_TRANSIENT;
-	if (engine->series.repeats)
+		engine->turns.repeats = result.progress == RS_PROGRESS_TRANSIENT;
+	if (engine->turns.repeats)
 		rs_pass_turns(claim, 0);
 	/* Count down the rows that are claimed one at a time after a shared commit has failed. */
 	if (result.count > 0 && claim->count == 1 && engine->limit.single_rows > 0)

@@ -61,7 +61,7 @@ rs_engine_forget_subscription(RsEngine *engine)
 	engine->queue_plans = engine->plans = NULL;
 	engine->table = NULL;
 	engine->subscription = NULL;
-	engine->series.list = NULL; /* was in the subscription's memory */
+	engine->turns.list = NULL; /* was in the subscription's memory */
 	engine->passed = NIL;
 	engine->cursor.is_set = false;
 }

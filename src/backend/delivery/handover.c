@@ -5,8 +5,8 @@
  *
  * A worker that exits hands over its position, or workers that take turns would all fail on the
  * same rows.  Its last failed row becomes the lower bound (skip.c) of the next worker, which also
- * continues the walk (series.c).  This lower bound can hide urgent new rows, so it ends soon after
- * the failures do.  Each leaf has its own lower bounds.
+ * continues the walk (ordering_group.c).  This lower bound can hide urgent new rows, so it ends
+ * soon after the failures do.  Each leaf has its own lower bounds.
  *
  *-------------------------------------------------------------------------
  */
@@ -27,8 +27,9 @@ typedef struct Handover
 	int lower_bound_claims;
 	int failures;              /* see RsYield */
 	RsPosition lower_bound[2]; /* of the round and of a yield.  A NULL id in "values" means none */
-	Oid series_type;           /* InvalidOid: the walk begins with the first series */
-	char values[FLEXIBLE_ARRAY_MEMBER]; /* from datumSerialize: the two ids, and the series */
+	Oid ordering_group_type;   /* InvalidOid: the walk begins with the first ordering group */
+	/* from datumSerialize: the two ids, and the ordering group */
+	char values[FLEXIBLE_ARRAY_MEMBER];
 } Handover;
 
 static Handover *
@@ -46,10 +47,11 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 	const RsSkipped *lower_bound[2] = {skipped->lower_bound, skipped->yield.lower_bound};
 	int lower_bound_claims =
 		skipped->lower_bound_claims > 0 ? skipped->lower_bound_claims : RS_HANDOVER_CLAIMS;
-	RsIdType series_type = {.oid = InvalidOid};
-	NullableDatum series = rs_walk_position(engine, &series_type);
-	Size size = sizeof(Handover) + datumEstimateSpace(series.value, series.isnull,
-													  series_type.byval, series_type.length);
+	RsIdType ordering_group_type = {.oid = InvalidOid};
+	NullableDatum ordering_group = rs_walk_position(engine, &ordering_group_type);
+	Size size = sizeof(Handover) + datumEstimateSpace(ordering_group.value, ordering_group.isnull,
+													  ordering_group_type.byval,
+													  ordering_group_type.length);
 	RsPosition position[2] = {{0}};
 	Handover *handover;
 	ListCell *cell;
@@ -61,7 +63,7 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 			lower_bound[0] = lfirst(cell);
 	}
 	if (lower_bound[0] == NULL && skipped->yield.failures == 0 &&
-		(OidIsValid(leaf) || !OidIsValid(series_type.oid)))
+		(OidIsValid(leaf) || !OidIsValid(ordering_group_type.oid)))
 		return;
 	for (int i = 0; i < 2; i++)
 	{
@@ -77,12 +79,13 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 						   .lower_bound_claims = lower_bound_claims,
 						   .failures = skipped->yield.failures,
 						   .lower_bound = {position[0], position[1]},
-						   .series_type = series_type.oid};
+						   .ordering_group_type = ordering_group_type.oid};
 	values = handover->values;
 	for (int i = 0; i < 2; i++)
 		datumSerialize(position[i].id, lower_bound[i] == NULL, id_type->byval, id_type->length,
 					   &values);
-	datumSerialize(series.value, series.isnull, series_type.byval, series_type.length, &values);
+	datumSerialize(ordering_group.value, ordering_group.isnull, ordering_group_type.byval,
+				   ordering_group_type.length, &values);
 }
 
 void
@@ -128,7 +131,7 @@ take_over_leaf(RsEngine *engine, Handover *handover, RsSkipList *skipped)
 {
 	RsSkipped **lower_bound[2] = {&skipped->lower_bound, &skipped->yield.lower_bound};
 	char *values = handover->values;
-	NullableDatum series;
+	NullableDatum ordering_group;
 
 	for (int i = 0; i < 2; i++)
 	{
@@ -146,8 +149,8 @@ take_over_leaf(RsEngine *engine, Handover *handover, RsSkipList *skipped)
 		skipped->lower_bound_claims = handover->lower_bound_claims;
 	}
 	skipped->yield.failures = handover->failures;
-	series.value = datumRestore(&values, &series.isnull);
-	rs_continue_walk(engine, handover->series_type, series);
+	ordering_group.value = datumRestore(&values, &ordering_group.isnull);
+	rs_continue_walk(engine, handover->ordering_group_type, ordering_group);
 }
 
 void

@@ -52,7 +52,7 @@ bind_handler(rs_session *session, rs_plan *plan)
 	if (from->batch_size > 0 && plan->policy.transactional)
 		return rs_refuse(session, "Set transactional to off, or omit batch_size.",
 						 "a batch subscription cannot be transactional");
-	if (from->batch_size > 0 && rs_table_series(&plan->table) != RS_SERIES_NONE)
+	if (from->batch_size > 0 && rs_table_ordering(&plan->table) != RS_ORDERING_NONE)
 		return rs_refuse(
 			session, "Omit batch_size, because such rows are processed one at a time.",
 			"the client library does not support batches with %s, which queue \"%s\" has",

@@ -198,8 +198,8 @@ claim_run(rs_binding *with, rs_rows *found, rs_rows *others)
 }
 
 /*
- * Clear the expired leases in the series of a claimed row.  Their deliveries may still run, and
- * must not extend or settle after ours has begun.  MySQL's search does this for FIFO groups.
+ * Clear the expired leases in the ordering group of a claimed row.  Their deliveries may still run,
+ * and must not extend or settle after ours has begun.  MySQL's search does this for FIFO groups.
  */
 static bool
 revoke_leases(rs_binding with, rs_arena *arena)

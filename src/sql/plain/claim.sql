@@ -196,8 +196,9 @@ BEGIN
 	-- SKIP LOCKED does not skip the rows that this transaction has locked.  Their leases count for their keys anyway.
 	state := ruststream_internal.claim(state, s, queue, max_rows, ARRAY(
 		SELECT jsonb_populate_record(NULL::ruststream_internal.delivery,
-			jsonb_build_object('id', c.key, 'series',
-				CASE WHEN s.workers_per_key = 1 OR queue.locked_until_column IS NULL THEN c.value -> 'series' END))
+			jsonb_build_object('id', c.key, 'ordering_group',
+				CASE WHEN s.workers_per_key = 1 OR queue.locked_until_column IS NULL
+					THEN c.value -> 'ordering_group' END))
 		FROM jsonb_each(claimed) AS c WHERE c.value <> 'null'));
 	IF state.deliveries IS NULL THEN
 		IF (state.cursor).has_news THEN
@@ -216,9 +217,9 @@ BEGIN
 		IF s.rate_limit IS NOT NULL THEN
 			PERFORM ruststream_internal.use_slots(s, cardinality(state.deliveries));
 		END IF;
-		-- Another session may settle these rows, so the next claim gives the next series its turn in any case.
+		-- Another session may settle these rows, so the next claim gives the next ordering group its turn in any case.
 		state.cursor := jsonb_populate_record(state.cursor,
-			jsonb_build_object('series', (state.deliveries[cardinality(state.deliveries)]).series,
+			jsonb_build_object('ordering_group', (state.deliveries[cardinality(state.deliveries)]).ordering_group,
 				'cutoffs', (state.deliveries[cardinality(state.deliveries)]).cutoffs));
 	END IF;
 	IF s.fair THEN
@@ -339,7 +340,7 @@ BEGIN
 	extended := greatest(clock_timestamp() + make_interval(secs => ceil(ruststream_internal.seconds(s.lease))),
 		d.lease + interval '1 us');
 	IF ruststream_internal.operate(state, s, 'extend', d, extended) = 0
-		OR d.series IS NOT NULL AND d.lease <= clock_timestamp() AND s.workers_per_key = 1
+		OR d.ordering_group IS NOT NULL AND d.lease <= clock_timestamp() AND s.workers_per_key = 1
 			AND ruststream_internal.operate(state, s, 'overtaken', d) > 0
 	THEN
 		RAISE SQLSTATE '55R01' USING

@@ -79,7 +79,7 @@ BEGIN
 	IF is_full AND (cursor.lower_bound).id IS NULL THEN
 		cursor.lower_bound_returns := coalesce(cursor.lower_bound_returns, 0) + 1;
 		-- Partition keys may have run out of turn so far.  Begin at the first, so that each of them gets its turn.
-		cursor.series := CASE WHEN (ruststream_internal.queue_of(s.queue)).fifo THEN cursor.series END;
+		cursor.ordering_group := CASE WHEN (ruststream_internal.queue_of(s.queue)).fifo THEN cursor.ordering_group END;
 	END IF;
 	IF is_full OR (cursor.lower_bound).id IS NOT NULL THEN
 		count := greatest(count, cursor.lower_bound_returns);
@@ -131,17 +131,18 @@ DECLARE
 	count bigint;
 BEGIN
 	cursor.round := cursor.round - 1;
-	IF d.series IS NOT NULL THEN
+	IF d.ordering_group IS NOT NULL THEN
 		IF d.is_out_of_turn IS NOT TRUE THEN
-			cursor.series := d.series;
+			cursor.ordering_group := d.ordering_group;
 			cursor.cutoffs := d.cutoffs;
 		END IF;
-		cursor.recent := (array_remove(cursor.recent, d.series) || d.series)
+		cursor.recent := (array_remove(cursor.recent, d.ordering_group) || d.ordering_group)
 			[CASE WHEN cardinality(cursor.recent) >= 20 THEN 2 ELSE 1 END:];
-		-- A lower bound leaves each series one turn per round, so rounds must not slow down while a series succeeds.
+		-- A lower bound leaves each ordering group one turn per round, so rounds must not slow down while an ordering
+		-- group succeeds.
 		cursor.lower_bound_returns := CASE WHEN d.outcome <> 'ack' THEN cursor.lower_bound_returns END;
 	END IF;
-	cursor.streak := CASE WHEN d.outcome IN ('ack', 'retry') AND d.series IS NULL
+	cursor.streak := CASE WHEN d.outcome IN ('ack', 'retry') AND d.ordering_group IS NULL
 		THEN coalesce(cursor.streak, 0) + 1 END;
 	cursor.last_row := CASE WHEN cursor.streak >= 100 AND cursor.claims % 10 <> 0 THEN place END;
 	IF d.outcome = 'retry' OR has_failed AND d.outcome = 'unsettled' THEN
@@ -245,9 +246,9 @@ BEGIN
 END $$;
 
 /*
- * Lock up to max_rows due rows, apart from the rows, series and keys that the session has in "held".  Return the state
- * with the rows in its field "deliveries", which is NULL if there are none.  In the advisory lock form, they are
- * candidates whose keys are free.
+ * Lock up to max_rows due rows, apart from the rows, ordering groups and keys that the session has in "held".  Return
+ * the state with the rows in its field "deliveries", which is NULL if there are none.  In the advisory lock form, they
+ * are candidates whose keys are free.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.claim(
 	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
@@ -270,7 +271,7 @@ DECLARE
 BEGIN
 	FOREACH d IN ARRAY coalesce(held, '{}') LOOP
 		held_ids := held_ids || d.id;
-		running := array_remove(running || d.series, NULL);
+		running := array_remove(running || d.ordering_group, NULL);
 		busy := busy || d.keys;
 	END LOOP;
 	-- Each guard and key takes an entry in the server's lock table.
@@ -280,7 +281,7 @@ BEGIN
 	IF cursor.version IS NOT NULL THEN
 		IF cursor.version <> ruststream_internal.row_version(s) THEN
 			cursor := jsonb_populate_record(NULL::ruststream_internal.cursor,
-				jsonb_build_object('series', cursor.series, 'has_news', true));
+				jsonb_build_object('ordering_group', cursor.ordering_group, 'has_news', true));
 		END IF;
 	END IF;
 	cursor.claims := coalesce(cursor.claims, 0) + 1;
@@ -293,7 +294,7 @@ BEGIN
 	END IF;
 	IF s.fair THEN
 		turn := ruststream_internal.last_turn(s, queue);
-		cursor.series := turn[1];
+		cursor.ordering_group := turn[1];
 		cursor.cutoffs := turn[2:];
 	END IF;
 	IF (cursor.bypass).until <= now THEN
@@ -303,16 +304,16 @@ BEGIN
 		began := clock_timestamp();
 		avoided := busy || CASE WHEN (cursor.bypass).id IS NOT NULL THEN cursor.bypassed_keys END;
 		horizon := CASE WHEN queue.fifo THEN now ELSE coalesce(cursor.horizon, '-infinity') END;
-		-- Visiting all series again would reach the rows that the lower bound hides.
+		-- Visiting all ordering groups again would reach the rows that the lower bound hides.
 		EXECUTE format('SELECT array_agg(d)
 				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) AS d', s.id)
 			INTO state.deliveries
 			USING max_rows, held_ids, cursor.returns, horizon, coalesce(s.quarantined, '{}'),
-				coalesce(cursor.last_row, cursor.bypass, cursor.lower_bound), cursor.series, running,
+				coalesce(cursor.last_row, cursor.bypass, cursor.lower_bound), cursor.ordering_group, running,
 				(cursor.lower_bound).id IS NULL,
 				cursor.recent IS NOT NULL, avoided, state.path, cursor.cutoffs;
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
-			cursor.series := (state.deliveries[1]).series;
+			cursor.ordering_group := (state.deliveries[1]).ordering_group;
 			cursor.cutoffs := (state.deliveries[1]).cutoffs;
 			EXECUTE format('SELECT array_agg(d) FROM (
 					SELECT d FROM unnest($1) AS r, ruststream_internal.head_%s(r, $2, $3, $4, $5, $6, $7) AS d
@@ -371,7 +372,7 @@ DECLARE
 BEGIN
 	FOREACH d IN ARRAY deliveries LOOP
 		EXIT WHEN queue.locked_until_column IS NULL AND queue.attempt_column IS NULL;
-		IF d.lease IS NOT NULL AND d.series IS NOT NULL THEN
+		IF d.lease IS NOT NULL AND d.ordering_group IS NOT NULL THEN
 			PERFORM ruststream_internal.operate(state, s, 'revoke', d);
 		END IF;
 		IF ruststream_internal.operate(state, s, 'stamp', d) = 0 THEN

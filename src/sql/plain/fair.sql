@@ -55,7 +55,7 @@ BEGIN
 		RETURN;
 	END IF;
 	turn := ARRAY[ruststream_internal.column_type(queue.relation, queue.partition_key_column)::oid::text,
-		(deliveries[last]).series] || (deliveries[last]).cutoffs;
+		(deliveries[last]).ordering_group] || (deliveries[last]).cutoffs;
 	PERFORM ruststream_internal.remember(s.id, 'turn', turn::text);
 EXCEPTION
 	WHEN serialization_failure THEN
@@ -63,8 +63,8 @@ EXCEPTION
 END $$;
 
 /*
- * The function claim_N of such a subscription: go round the ring once, beginning after last_series.  The rows without a
- * key get one place in the claim, and also the places that are left at the end.
+ * The function claim_N of such a subscription: go round the ring once, beginning after last_ordering_group.  The rows
+ * without a key get one place in the claim, and also the places that are left at the end.
  *
  * Each step finds the next due row of another key, or gives up after 20 rows that wait.  If steps keep giving up, the
  * claim jumps to the next key with a due row.
@@ -75,11 +75,14 @@ LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 WITH step (template) AS (SELECT $template$
-			SELECT q.{series}, true {due}, {is_new}, {is_late} INTO series, is_due, is_new, is_late FROM (
-				SELECT q.{id}, q.{series}, q.xmin [[published_at: , q.{published_at}]]
+			SELECT q.{ordering_group}, true {due}, {is_new}, {is_late} INTO ordering_group, is_due, is_new, is_late
+			FROM (
+				SELECT q.{id}, q.{ordering_group}, q.xmin [[published_at: , q.{published_at}]]
 					[[lease: , q.{locked_until}]] [[retry_after: , q.{retry_after},
-					row_number() OVER (ORDER BY q.{series}, {order} ROWS UNBOUNDED PRECEDING) AS ruststream_number]]
-				FROM {table} AS q WHERE {own_rows} AND q.{series} %s ORDER BY q.{series}, {order} OFFSET 0) AS q
+					row_number() OVER (ORDER BY q.{ordering_group},
+						{order} ROWS UNBOUNDED PRECEDING) AS ruststream_number]]
+				FROM {table} AS q WHERE {own_rows} AND q.{ordering_group} %s
+				ORDER BY q.{ordering_group}, {order} OFFSET 0) AS q
 			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 20]]) {free} {not_skipped} LIMIT 1;$template$),
 loose (template) AS (SELECT $template$
 				SELECT * FROM ruststream_internal.loose_{subscription}(%s, skipped_ids || taken_ids, returns,
@@ -88,8 +91,8 @@ SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	skipped {id_type}[] := skipped_ids || quarantined_ids;
-	first {series_type} := last_series;
-	series {series_type} := first;
+	first {ordering_group_type} := last_ordering_group;
+	ordering_group {ordering_group_type} := first;
 	candidate ruststream_internal.delivery;
 	is_due boolean;
 	is_new boolean;
@@ -107,29 +110,30 @@ BEGIN
 	horizon := now;
 	{check_cutoffs}
 	LOOP
-		IF series IS NULL THEN $template$ || format(s.template, 'IS NOT NULL') || $template$
-		ELSE $template$ || format(s.template, '> series') || $template$
+		IF ordering_group IS NULL THEN $template$ || format(s.template, 'IS NOT NULL') || $template$
+		ELSE $template$ || format(s.template, '> ordering_group') || $template$
 		END IF;
 		IF has_wrapped THEN
 			-- Compare in the column's collation.
-			SELECT series > COALESCE((SELECT q.{series} FROM {table} AS q WHERE false), first) INTO is_behind;
+			SELECT ordering_group > COALESCE((SELECT q.{ordering_group} FROM {table} AS q WHERE false), first)
+			INTO is_behind;
 			EXIT WHEN is_behind IS NOT false;
 		ELSIF is_new AND is_late THEN
-			first := series; -- so that this claim can still reach it in the next round
+			first := ordering_group; -- so that this claim can still reach it in the next round
 			CONTINUE;
 		END IF;
 		candidate := NULL;
-		IF series IS NULL THEN
+		IF ordering_group IS NULL THEN
 			has_wrapped := true;
 			SELECT * INTO candidate FROM ($template$ || format(l.template, 1) || $template$) AS d;
 			taken_ids := array_remove(ARRAY[ candidate.id ], NULL);
-		ELSIF concat(series) <> ALL (running) THEN
+		ELSIF concat(ordering_group) <> ALL (running) THEN
 			candidate := ruststream_internal.head_{subscription}(
-				concat(series), skipped_ids, returns, horizon, quarantined_ids, busy, path);
+				concat(ordering_group), skipped_ids, returns, horizon, quarantined_ids, busy, path);
 		END IF;
 		IF candidate.id IS NOT NULL THEN
 			{note_turn}
-			running := array_remove(array_append(running, candidate.series), NULL);
+			running := array_remove(array_append(running, candidate.ordering_group), NULL);
 			RETURN NEXT candidate;
 			taken := taken + 1;
 		ELSIF NOT is_due THEN

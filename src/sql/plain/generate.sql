@@ -182,7 +182,7 @@ SET search_path = pg_catalog, pg_temp
 SET quote_all_identifiers = on
 AS $$
 DECLARE
-	series pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
+	ordering_group pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
 	guards pg_catalog.text[] := ruststream_internal.guards(queue);
 BEGIN
 	RETURN (SELECT jsonb_object_agg(r.name, quote_ident(ruststream_internal.role(queue, r.name)))
@@ -209,8 +209,8 @@ BEGIN
 		'always_delayed', (SELECT a.attnotnull FROM pg_attribute AS a
 			WHERE a.attrelid = queue.relation AND a.attname = queue.retry_after_column),
 		'fifo', queue.fifo,
-		'series', quote_ident(series),
-		'series_type', ruststream_internal.type_name(queue, series),
+		'ordering_group', quote_ident(ordering_group),
+		'ordering_group_type', ruststream_internal.type_name(queue, ordering_group),
 		'guard', quote_literal(guards[1]),
 		'second_guard', quote_literal(guards[2]),
 		'lock_key', CASE WHEN queue.lock_key IS NOT NULL THEN ruststream_internal.lock_key(queue) END,

@@ -1,6 +1,6 @@
 /*
- * workers_per_key above 1: the rows of a partition key overlap.  src/backend/delivery/search/series.c has the same
- * rules.
+ * workers_per_key above 1: the rows of a partition key overlap.  src/backend/delivery/search/ordering_group.c has the
+ * same rules.
  *
  * In the row lock form, a key has that many guards, whose numbers are the seeds of the hash.  In the lease form, a
  * claim counts the key's leases under its one guard.  Expired leases count too, because they can still be extended.
@@ -17,7 +17,7 @@ AS $$
 SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
-	series {series_type} := series_text;
+	ordering_group {ordering_group_type} := ordering_group_text;
 	id {id_type};
 	has_permit boolean;
 	leases bigint;
@@ -25,14 +25,15 @@ DECLARE
 BEGIN
 	{use_path}
 	FOR number IN 0 .. [[row_lock: {workers_per_key} - 1]] [[lease: 0]] LOOP
-		has_permit := pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), number));
+		has_permit := pg_try_advisory_xact_lock(hashtextextended(concat({guard}, ordering_group), number));
 		EXIT WHEN has_permit;
 	END LOOP;
 	IF has_permit [[lease: AND {workers_per_key} > (
-		SELECT count(*) FROM {table} AS q WHERE {leased_of_series} AND q.{locked_until} > now)]]
+		SELECT count(*) FROM {table} AS q WHERE {leased_of_ordering_group} AND q.{locked_until} > now)]]
 	THEN
 		SELECT * INTO result FROM ruststream_internal.next_{subscription}(
-			1, skipped_ids, returns, horizon, quarantined_ids, NULL, series_text, NULL, false, false, busy, path);
+			1, skipped_ids, returns, horizon, quarantined_ids, NULL, ordering_group_text, NULL, false, false, busy,
+			path);
 	END IF;
 	id := result.id;
 	[[lease:
@@ -60,7 +61,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	guard pg_catalog.text := (ruststream_internal.guards(queue))[1] || task.series;
+	guard pg_catalog.text := (ruststream_internal.guards(queue))[1] || task.ordering_group;
 	guards integer := CASE WHEN queue.locked_until_column IS NULL THEN s.workers_per_key ELSE 1 END;
 	running bigint;
 	stranger integer;
@@ -77,7 +78,7 @@ BEGIN
 	ELSIF queue.locked_until_column IS NOT NULL THEN
 		EXECUTE format('SELECT count(*) FROM %s AS q WHERE %s AND q.%I = %L AND q.%I > $1%s',
 			ruststream_internal.only(queue.relation), ruststream_internal.is_named(queue.relation),
-			queue.partition_key_column, task.series, queue.locked_until_column,
+			queue.partition_key_column, task.ordering_group, queue.locked_until_column,
 			' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL')
 		INTO running USING clock_timestamp();
 	END IF;

@@ -95,7 +95,7 @@ SET plan_cache_mode = force_generic_plan
 AS $$
 DECLARE
 	order_columns pg_catalog.name[] := ARRAY[queue.priority_column, queue.retry_after_column, queue.id_column];
-	series pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
+	ordering_group pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
 BEGIN
 	RETURN QUERY
 	SELECT v.number, format('CREATE INDEX ON %s (%s)%s', queue.relation, k.list,
@@ -103,9 +103,10 @@ BEGIN
 		ruststream_internal.has_index(queue.relation, k.columns, k.options, v.tested, v.is_null)
 	FROM (VALUES
 			(1, true, queue.group_column || order_columns, queue.processed_at_column, true),
-			(2, queue.partition_key_column IS NOT NULL, ARRAY[queue.group_column, series] || order_columns,
+			(2, queue.partition_key_column IS NOT NULL, ARRAY[queue.group_column, ordering_group] || order_columns,
 				queue.processed_at_column, true),
-			(3, num_nulls(series, queue.locked_until_column) = 0, ARRAY[series, queue.locked_until_column],
+			(3, num_nulls(ordering_group, queue.locked_until_column) = 0,
+				ARRAY[ordering_group, queue.locked_until_column],
 				queue.locked_until_column, false))
 		AS v (number, is_needed, columns, tested, is_null),
 		LATERAL (SELECT array_agg(c.name ORDER BY c.n) AS columns, array_agg(o.option ORDER BY c.n) AS options,

@@ -250,17 +250,18 @@ BEGIN
 END $$;
 
 /*
- * Return true if a lease has expired, and another row of its series is being claimed or has a live lease.  Our claims
- * revoke the expired lease, but those of other programs do not.  Otherwise hold the guard until the transaction ends.
+ * Return true if a lease has expired, and another row of its ordering group is being claimed or has a live lease.  Our
+ * claims revoke the expired lease, but those of other programs do not.  Otherwise hold the guard until the transaction
+ * ends.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.series_is_lost(
+CREATE OR REPLACE FUNCTION ruststream_internal.ordering_group_is_lost(
 	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN CASE WHEN d.series IS NOT NULL AND d.lease <= clock_timestamp() AND s.workers_per_key = 1
+	RETURN CASE WHEN d.ordering_group IS NOT NULL AND d.lease <= clock_timestamp() AND s.workers_per_key = 1
 		THEN ruststream_internal.operate(state, s, 'contested', d) > 0
 			OR ruststream_internal.operate(state, s, 'overtaken', d) > 0
 		ELSE false END;
@@ -308,7 +309,7 @@ BEGIN
 	IF state.traces THEN
 		PERFORM ruststream_internal.trace_step('SETTLE ' || d.outcome);
 	END IF;
-	IF ruststream_internal.series_is_lost(state, s, d) THEN
+	IF ruststream_internal.ordering_group_is_lost(state, s, d) THEN
 		RETURN ruststream_internal.lose(s, d);
 	END IF;
 

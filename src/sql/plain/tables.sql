@@ -16,7 +16,7 @@ CREATE TYPE ruststream_internal.delivery AS (
 	attempt bigint, -- as it was before the claim
 	priority bigint,
 	due timestamptz,
-	series text, -- its FIFO group or partition key
+	ordering_group text, -- its FIFO group or partition key
 	others text[], -- with coalescing, the ids of the older rows of its run
 	version tid, -- row lock form: the TID of the claimed row version
 	lease timestamptz, -- lease form
@@ -24,8 +24,8 @@ CREATE TYPE ruststream_internal.delivery AS (
 	cause text, -- 'answer', 'error', 'decode_error', 'settle_error', 'release' (no failure) or 'lost'
 	answer ruststream.outcome,
 	error ruststream_internal.error,
-	is_out_of_turn boolean, -- its series was not the next one
-	cutoffs text[], -- of the pass over the series, after its turn: see fair.sql
+	is_out_of_turn boolean, -- its ordering group was not the next one
+	cutoffs text[], -- of the pass over the ordering groups, after its turn: see fair.sql
 	outcome text -- how it was settled; 'lost', 'quarantined' or 'unsettled' if it was not
 );
 
@@ -55,8 +55,8 @@ CREATE TYPE ruststream_internal.cursor AS (
 	streak bigint,
 	claims bigint,
 	failed_retries bigint,
-	series text, -- the FIFO group or partition key that had the last turn
-	cutoffs text[], -- of that pass over the series
+	ordering_group text, -- the FIFO group or partition key that had the last turn
+	cutoffs text[], -- of that pass over the ordering groups
 	recent text[]
 );
 
@@ -90,21 +90,21 @@ CREATE TYPE ruststream_internal.state AS (
 	limited_until timestamptz -- rate_limit has kept the last claim from beginning, and may allow one at this time
 );
 
--- The state of a task.  "series" is its FIFO group or partition key, and first_id is the task that goes first in that
--- group or key.  The last three fields are pids: "holder" has locked the task's row, series_holder has locked its group
--- or partition key, and key_holder has locked its lock key.
+-- The state of a task.  "ordering_group" is its FIFO group or partition key, and first_id is the task that goes first
+-- in that group or key.  The last three fields are pids: "holder" has locked the task's row, ordering_group_holder has
+-- locked its group or partition key, and key_holder has locked its lock key.
 CREATE TYPE ruststream_internal.task AS (
 	id text,
 	is_found boolean,
 	group_name text,
-	series text,
+	ordering_group text,
 	first_id text,
 	retry_after timestamptz,
 	processed_at timestamptz,
 	locked_until timestamptz,
 	headers json,
 	holder integer,
-	series_holder integer,
+	ordering_group_holder integer,
 	key_holder integer
 );
 

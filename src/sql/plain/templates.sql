@@ -32,7 +32,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 WITH range (template) AS (SELECT $template$
 			RETURN QUERY SELECT ({delivery}).* FROM {table} AS q WHERE {own_rows} %s {free} {not_skipped}
-				ORDER BY {order} LIMIT max_rows - taken [[!series: FOR UPDATE SKIP LOCKED]];
+				ORDER BY {order} LIMIT max_rows - taken [[!ordering_group: FOR UPDATE SKIP LOCKED]];
 			GET DIAGNOSTICS found_now=ROW_COUNT;
 			taken := taken + found_now;
 			EXIT WHEN taken >= max_rows;$template$),
@@ -86,7 +86,7 @@ FROM level AS l, range AS r;
 $$;
 
 /*
- * Lock the head of a FIFO group or partition key, unless another session is processing that series.
+ * Lock the head of a FIFO group or partition key, unless another session is processing that ordering group.
  *
  * Lock the guard first, so that the next statement sees the commits of the guard's previous holder.  Find the head
  * without a lock, because a locked head must not be skipped.  If no row is taken, an error releases the guard.
@@ -98,7 +98,7 @@ AS $$
 SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
-	series {series_type} := series_text;
+	ordering_group {ordering_group_type} := ordering_group_text;
 	skipped {id_type}[] := skipped_ids;
 	quarantined {id_type}[] := quarantined_ids;
 	head {id_type};
@@ -108,9 +108,9 @@ DECLARE
 	result ruststream_internal.delivery;
 BEGIN
 	{use_path}
-	IF [[advisory_lock: hashtextextended(concat({guard}, series), 0) <> ALL (busy)]]
-		[[!advisory_lock: pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), 0))]]
-		[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, series), 0))]]
+	IF [[advisory_lock: hashtextextended(concat({guard}, ordering_group), 0) <> ALL (busy)]]
+		[[!advisory_lock: pg_try_advisory_xact_lock(hashtextextended(concat({guard}, ordering_group), 0))]]
+		[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, ordering_group), 0))]]
 	THEN
 		SELECT q.{id}, true {due} [[priority: , q.{priority}]] INTO head, is_due [[priority: , level]]
 			FROM {table} AS q WHERE {of_run} ORDER BY {order} LIMIT 1;
@@ -123,10 +123,10 @@ BEGIN
 		head := CASE WHEN is_due THEN head END;
 	END IF;
 	[[lease:
-	-- No row of the series may have a live lease.  An expired one is revoked, unless its delivery is settling.
-	IF head IS NOT NULL AND (SELECT count(*) FROM {table} AS q WHERE {leased_of_series}) > (
+	-- No row of the ordering group may have a live lease.  An expired one is revoked, unless its delivery is settling.
+	IF head IS NOT NULL AND (SELECT count(*) FROM {table} AS q WHERE {leased_of_ordering_group}) > (
 		SELECT count(*) FROM (SELECT FROM {table} AS q
-			WHERE {leased_of_series} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED) AS expired)
+			WHERE {leased_of_ordering_group} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED) AS expired)
 	THEN
 		head := NULL;
 	END IF;]]
@@ -145,7 +145,7 @@ BEGIN
 	END IF;
 	head := (SELECT r.id FROM unnest(run) AS r (id) ORDER BY r.id DESC LIMIT 1);]]
 	SELECT ({delivery}).* INTO result FROM {table} AS q
-		WHERE q.{id} = head AND {own_rows} AND q.{series} = series [[!coalescing: {due}]] {free}
+		WHERE q.{id} = head AND {own_rows} AND q.{ordering_group} = ordering_group [[!coalescing: {due}]] {free}
 			{not_skipped}
 		FOR UPDATE SKIP LOCKED;
 	IF NOT FOUND THEN
@@ -162,10 +162,10 @@ END$template$::pg_catalog.text;
 $$;
 
 /*
- * Return the last of the series without a due row that directly follow the given series, or else the given one.
- * If there is a bound, pass only the series before it.
+ * Return the last of the ordering groups without a due row that directly follow the given ordering group, or else the
+ * given one.  If there is a bound, pass only the ordering groups before it.
  *
- * Search for the next series with an undelayed row, and then for an earlier one with a row whose delay is over.
+ * Search for the next ordering group with an undelayed row, and then for an earlier one with a row whose delay is over.
  * src/core/search_postgresql.c explains the searches, and the lists that replace them if few rows are due.
  * come_due carries the second list from one jump of a claim to the next, because it can be long.
  */
@@ -179,10 +179,11 @@ WITH search (template) AS (SELECT $template$
 	FOREACH max_listed IN ARRAY ARRAY[ %3$s ] LOOP
 		EXIT WHEN few IS NOT NULL;
 		listed := ARRAY(
-			(SELECT q.{series} FROM {table} AS q WHERE {own_rows} [[priority: AND q.{priority} IS NULL]] AND %1$s
+			(SELECT q.{ordering_group} FROM {table} AS q
+				WHERE {own_rows} [[priority: AND q.{priority} IS NULL]] AND %1$s
 				ORDER BY {order} LIMIT max_listed + 1)
 			[[priority: UNION ALL SELECT r.* FROM unnest(levels) AS l (priority), LATERAL (
-				SELECT q.{series} FROM {table} AS q WHERE {own_rows} AND q.{priority} = l.priority AND %1$s
+				SELECT q.{ordering_group} FROM {table} AS q WHERE {own_rows} AND q.{priority} = l.priority AND %1$s
 				ORDER BY {order} LIMIT max_listed + 1) AS r LIMIT max_listed + 1]]);
 		few := CASE WHEN cardinality(listed) <= max_listed THEN listed END;
 		EXIT WHEN few IS NOT NULL OR max_listed >= ALL (ARRAY[ %3$s ]);
@@ -191,26 +192,28 @@ WITH search (template) AS (SELECT $template$
 	IF few IS NOT NULL AND cardinality(levels) <= 100 THEN
 		-- Compare in the column's collation.
 		SELECT r.key INTO nearest FROM (
-			SELECT COALESCE((SELECT q.{series} FROM {table} AS q WHERE false), k.key) FROM unnest(few) AS k (key)
-		) AS r (key) WHERE r.key > series AND (r.key < target) IS NOT FALSE ORDER BY r.key LIMIT 1;
+			SELECT COALESCE((SELECT q.{ordering_group} FROM {table} AS q WHERE false), k.key)
+			FROM unnest(few) AS k (key)
+		) AS r (key) WHERE r.key > ordering_group AND (r.key < target) IS NOT FALSE ORDER BY r.key LIMIT 1;
 	ELSIF target IS NULL THEN
-		SELECT q.{series} INTO nearest FROM {table} AS q
-			WHERE {own_rows} AND q.{series} > series AND %1$s ORDER BY %2$s LIMIT 1;
+		SELECT q.{ordering_group} INTO nearest FROM {table} AS q
+			WHERE {own_rows} AND q.{ordering_group} > ordering_group AND %1$s ORDER BY %2$s LIMIT 1;
 	ELSE
-		SELECT q.{series} INTO nearest FROM {table} AS q
-			WHERE {own_rows} AND q.{series} > series AND q.{series} < target AND %1$s ORDER BY %2$s LIMIT 1;
+		SELECT q.{ordering_group} INTO nearest FROM {table} AS q
+			WHERE {own_rows} AND q.{ordering_group} > ordering_group AND q.{ordering_group} < target AND %1$s
+			ORDER BY %2$s LIMIT 1;
 	END IF;
 	target := COALESCE(nearest, target);$template$)
 SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
-	series {series_type} := series_text;
+	ordering_group {ordering_group_type} := ordering_group_text;
 	levels bigint[] := ARRAY[ ]::int8[];
-	listed {series_type}[];
-	few {series_type}[]; -- the list, if it is complete
+	listed {ordering_group_type}[];
+	few {ordering_group_type}[]; -- the list, if it is complete
 	max_listed integer;
-	nearest {series_type};
-	target {series_type} := bound_text;
+	nearest {ordering_group_type};
+	target {ordering_group_type} := bound_text;
 BEGIN
 	[[retry_after:
 	{use_path}
@@ -222,33 +225,36 @@ BEGIN
 			UNION ALL SELECT r.* FROM l, LATERAL (SELECT q.{priority} FROM {table} AS q
 				WHERE {own_rows} AND q.{priority} > l.priority ORDER BY {order} LIMIT 1) AS r)
 		SELECT l.priority FROM l LIMIT 101);]] ]]
-	[[!always_delayed: $template$ || format(s.template, 'q.{retry_after} IS NULL', 'q.{series}', '100') || $template$]]
+	[[!always_delayed: $template$ || format(s.template, 'q.{retry_after} IS NULL', 'q.{ordering_group}', '100')
+		|| $template$]]
 	few := come_due; $template$
-	|| format(s.template, 'q.{retry_after} <= now', 'q.{series}, {order}', '100, 1000') || $template$
+	|| format(s.template, 'q.{retry_after} <= now', 'q.{ordering_group}, {order}', '100, 1000') || $template$
 	come_due := few;
 	IF target IS NULL THEN
-		SELECT q.{series} INTO nearest FROM {table} AS q
-			WHERE {own_rows} AND q.{series} > series ORDER BY q.{series} DESC LIMIT 1;
+		SELECT q.{ordering_group} INTO nearest FROM {table} AS q
+			WHERE {own_rows} AND q.{ordering_group} > ordering_group ORDER BY q.{ordering_group} DESC LIMIT 1;
 	ELSE
-		SELECT q.{series} INTO nearest FROM {table} AS q
-			WHERE {own_rows} AND q.{series} > series AND q.{series} < target ORDER BY q.{series} DESC LIMIT 1;
+		SELECT q.{ordering_group} INTO nearest FROM {table} AS q
+			WHERE {own_rows} AND q.{ordering_group} > ordering_group AND q.{ordering_group} < target
+			ORDER BY q.{ordering_group} DESC LIMIT 1;
 	END IF;]]
-	series_text := concat(COALESCE(nearest, series));
+	ordering_group_text := concat(COALESCE(nearest, ordering_group));
 END$template$
 FROM search AS s;
 $$;
 
 /*
  * Claim from FIFO groups or partition keys.  With keys, first try the keys of the first due rows.  If these are busy,
- * or the queue has FIFO groups, give each series a turn, beginning after last_series.  The guards do not keep this
- * transaction from the series that it has claimed already, so "running" lists these.
+ * or the queue has FIFO groups, give each ordering group a turn, beginning after last_ordering_group.  The guards do
+ * not keep this transaction from the ordering groups that it has claimed already, so "running" lists these.
  *
- * Without may_wrap, there is a lower bound, so no series may have a second turn.  That includes a key whose first row
- * is hidden by the lower bound, but whose second row is not.
+ * Without may_wrap, there is a lower bound, so no ordering group may have a second turn.  That includes a key whose
+ * first row is hidden by the lower bound, but whose second row is not.
  *
- * With may_pause, stop after many series without a due row, and return the last of them in a row without an id.
+ * With may_pause, stop after many ordering groups without a due row, and return the last of them in a row without an
+ * id.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.series_template()
+CREATE OR REPLACE FUNCTION ruststream_internal.ordering_group_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
 AS $$
@@ -256,8 +262,8 @@ SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	skipped {id_type}[] := skipped_ids || quarantined_ids;
-	first {series_type} := last_series;
-	series {series_type};
+	first {ordering_group_type} := last_ordering_group;
+	ordering_group {ordering_group_type};
 	quarantined {id_type}[] := quarantined_ids;
 	tried pg_catalog.text[] := running;
 	candidate ruststream_internal.delivery;
@@ -279,21 +285,21 @@ BEGIN
 			max_rows + 9, skipped_ids, returns, horizon, quarantined_ids, start, NULL, NULL, false, false, busy, path)
 	LOOP
 		candidates := candidates + 1;
-		CONTINUE WHEN candidate.series = ANY (tried);
-		IF candidate.series IS NULL THEN
+		CONTINUE WHEN candidate.ordering_group = ANY (tried);
+		IF candidate.ordering_group IS NULL THEN
 			skipped := array_append(skipped, candidate.id::{id_type});
 			SELECT ({delivery}).* INTO candidate FROM {table} AS q
-				WHERE q.{id} = candidate.id::{id_type} AND {own_rows} AND q.{series} IS NULL {due} {free}
+				WHERE q.{id} = candidate.id::{id_type} AND {own_rows} AND q.{ordering_group} IS NULL {due} {free}
 				FOR UPDATE SKIP LOCKED;
 		ELSE
-			series := candidate.series;
+			ordering_group := candidate.ordering_group;
 			IF NOT may_wrap THEN
 				CONTINUE WHEN candidate.id::{id_type} <> (
 					SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} ORDER BY {order} LIMIT 1);
 			END IF;
-			tried := array_append(tried, candidate.series);
+			tried := array_append(tried, candidate.ordering_group);
 			candidate := ruststream_internal.head_{subscription}(
-				candidate.series, skipped_ids, returns, horizon, quarantined_ids, busy, path);
+				candidate.ordering_group, skipped_ids, returns, horizon, quarantined_ids, busy, path);
 		END IF;
 		CONTINUE WHEN candidate.id IS NULL;
 		candidate.is_out_of_turn := true;
@@ -304,17 +310,17 @@ BEGIN
 	IF taken = max_rows OR candidates < (max_rows + 9) THEN
 		RETURN;
 	END IF;]]
-	series := first;
+	ordering_group := first;
 	{check_cutoffs}
 	LOOP
-		SELECT q.{series}, {head_is_due}, true {due}, {is_new}, {is_late}
-			INTO series, is_due, first_is_due, is_new, is_late FROM {table} AS q
-			WHERE {own_rows} AND q.{series} > series ORDER BY q.{series}, {order} LIMIT 1;
+		SELECT q.{ordering_group}, {head_is_due}, true {due}, {is_new}, {is_late}
+			INTO ordering_group, is_due, first_is_due, is_new, is_late FROM {table} AS q
+			WHERE {own_rows} AND q.{ordering_group} > ordering_group ORDER BY q.{ordering_group}, {order} LIMIT 1;
 		IF is_new AND is_late AND may_wrap THEN
-			first := series; -- so that this claim can still reach it in the next pass
+			first := ordering_group; -- so that this claim can still reach it in the next pass
 			CONTINUE;
 		END IF;
-		IF series IS NULL THEN
+		IF ordering_group IS NULL THEN
 			[[!fifo:
 			-- The rows without a key have their turn after the last key.
 			IF NOT has_wrapped THEN
@@ -329,27 +335,28 @@ BEGIN
 			EXIT WHEN has_wrapped OR NOT may_wrap AND first IS NOT NULL OR taken = max_rows;
 			has_wrapped := true;
 			cutoffs := NULL;
-			SELECT q.{series}, {head_is_due}, true {due} INTO series, is_due, first_is_due FROM {table} AS q
-				WHERE {own_rows} AND q.{series} IS NOT NULL ORDER BY q.{series}, {order} LIMIT 1;
+			SELECT q.{ordering_group}, {head_is_due}, true {due} INTO ordering_group, is_due, first_is_due
+			FROM {table} AS q
+				WHERE {own_rows} AND q.{ordering_group} IS NOT NULL ORDER BY q.{ordering_group}, {order} LIMIT 1;
 		END IF;
-		EXIT WHEN series IS NULL OR has_wrapped AND series > first;
-		CONTINUE WHEN concat(series) = ANY (tried);
+		EXIT WHEN ordering_group IS NULL OR has_wrapped AND ordering_group > first;
+		CONTINUE WHEN concat(ordering_group) = ANY (tried);
 		candidate := CASE WHEN is_due
 			THEN ruststream_internal.head_{subscription}(
-				concat(series), skipped_ids, returns, horizon, quarantined_ids, busy, path) END;
+				concat(ordering_group), skipped_ids, returns, horizon, quarantined_ids, busy, path) END;
 		IF candidate.id IS NULL THEN
 			misses := misses + 1;
 		ELSE
 			{note_turn}
-			tried := array_append(tried, candidate.series);
+			tried := array_append(tried, candidate.ordering_group);
 			RETURN NEXT candidate;
 			taken := taken + 1;
 			misses := 0;
 		END IF;
-		-- There may be a million series that wait, so a claim that has a row gives up early.
+		-- There may be a million ordering groups that wait, so a claim that has a row gives up early.
 		EXIT WHEN taken = max_rows OR taken > 0 AND misses = 100;
 		IF may_pause AND misses = 100 THEN
-			candidate.series := concat(series);
+			candidate.ordering_group := concat(ordering_group);
 			candidate.cutoffs := cutoffs;
 			RETURN NEXT candidate;
 			EXIT;
@@ -377,7 +384,7 @@ DECLARE
 	id {id_type} := d.id;
 	others {id_type}[] := d.others;
 	quarantined {id_type}[] := quarantined_ids;
-	[[series: series {series_type} := d.series;]]
+	[[ordering_group: ordering_group {ordering_group_type} := d.ordering_group;]]
 	row_count bigint;
 BEGIN
 	-- The number of changed rows would not show a duplicate, because these statements may skip rows.
@@ -403,27 +410,28 @@ FROM (VALUES
 	('take', $template$[[advisory_lock: PERFORM FROM {table} AS q
 			WHERE q.{id} = id AND {own_rows} {due} AND hashtextextended({lock_key}, 0) = d.keys[1]
 				[[attempt: AND {counted} = d.attempt]]
-				[[series: AND (q.{series} IS NULL AND series IS NULL OR q.{id} = (SELECT q.{id} FROM {table} AS q
-					WHERE {own_rows} AND q.{series} = series {due} AND q.{id} <> ALL (quarantined)
+				[[ordering_group: AND (q.{ordering_group} IS NULL AND ordering_group IS NULL
+					OR q.{id} = (SELECT q.{id} FROM {table} AS q
+					WHERE {own_rows} AND q.{ordering_group} = ordering_group {due} AND q.{id} <> ALL (quarantined)
 					ORDER BY {order} LIMIT 1))]]
 			FOR UPDATE SKIP LOCKED;]]$template$),
 	-- Write the lease, and count the attempt.
 	('stamp', $template$[[lease: UPDATE {table} AS q SET {locked_until}=d.lease [[attempt: , {count_attempt}]]
 			WHERE {is_named} AND q.{id} = id;]]
 		[[!lease: [[attempt: UPDATE {table} AS q SET {count_attempt} WHERE {is_named} AND q.{id} = id;]] ]]$template$),
-	('revoke', $template$[[lease: [[series: UPDATE {table} AS q SET {locked_until}=NULL
-			WHERE {leased_of_series} AND q.{id} <> id
+	('revoke', $template$[[lease: [[ordering_group: UPDATE {table} AS q SET {locked_until}=NULL
+			WHERE {leased_of_ordering_group} AND q.{id} <> id
 				[[overlap: AND (SELECT count(*) FROM {other_leases}) >= {workers_per_key} AND q.{id} = ANY (ARRAY(
 					SELECT q.{id} FROM {other_leases} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED))]];
 		]] ]]$template$),
 	('extend', $template$[[lease: UPDATE {table} AS q SET {locked_until}=until WHERE {this_row};]]$template$),
-	-- Find the row if another session has the guard of its series, and find a live lease of another row.
-	('contested', $template$[[series: PERFORM WHERE NOT (
-			pg_try_advisory_xact_lock(hashtextextended(concat({guard}, series), 0))
-			[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, series), 0))]]
+	-- Find the row if another session has the guard of its ordering group, and find a live lease of another row.
+	('contested', $template$[[ordering_group: PERFORM WHERE NOT (
+			pg_try_advisory_xact_lock(hashtextextended(concat({guard}, ordering_group), 0))
+			[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, ordering_group), 0))]]
 		);]]$template$),
-	('overtaken', $template$[[lease: [[series: PERFORM FROM {table} AS q
-			WHERE {leased_of_series} AND q.{locked_until} > now AND q.{id} <> id;]] ]]$template$),
+	('overtaken', $template$[[lease: [[ordering_group: PERFORM FROM {table} AS q
+			WHERE {leased_of_ordering_group} AND q.{locked_until} > now AND q.{id} <> id;]] ]]$template$),
 	-- Lock the row again after a rollback, unless another session has delivered it meanwhile.
 	('reclaim', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows}
 			[[row_lock: [[attempt: AND {counted} = d.attempt]] ]] FOR UPDATE SKIP LOCKED;$template$),
@@ -593,7 +601,7 @@ DECLARE
 		SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET enable_sort = off
 		SET plan_cache_mode = force_generic_plan SET jit = off';
 	claiming pg_catalog.text := '(max_rows integer, skipped_ids text[], returns jsonb, horizon timestamptz,
-		quarantined_ids text[], start ruststream_internal.position, last_series text, running pg_catalog.text[],
+		quarantined_ids text[], start ruststream_internal.position, last_ordering_group text, running pg_catalog.text[],
 		may_wrap boolean, may_pause boolean, busy bigint[], path text, cutoffs text[] DEFAULT NULL)
 		RETURNS SETOF ruststream_internal.delivery' || planned;
 	-- The row is due, and has arrived or come due after a cutoff.
@@ -612,12 +620,14 @@ DECLARE
 			[[attempt: {counted}]] [[!attempt: 1]],
 			[[priority: q.{priority}]] [[!priority: NULL]],
 			[[retry_after: q.{retry_after}]] [[!retry_after: NULL]],
-			[[series: CASE WHEN q.{series} IS NOT NULL THEN concat(q.{series}) END]] [[!series: NULL]],
+			[[ordering_group: CASE WHEN q.{ordering_group} IS NOT NULL THEN concat(q.{ordering_group}) END]]
+				[[!ordering_group: NULL]],
 			NULL,
 			[[row_lock: q.ctid]] [[!row_lock: NULL]],
 			[[lease: now + make_interval(secs => {lease_seconds})]] [[!lease: NULL]],
 			[[advisory_lock: array_remove(ARRAY[ hashtextextended({lock_key}, 0)
-				[[series: , CASE WHEN q.{series} IS NOT NULL THEN hashtextextended(concat({guard}, q.{series}), 0) END]]
+				[[ordering_group: , CASE WHEN q.{ordering_group} IS NOT NULL
+					THEN hashtextextended(concat({guard}, q.{ordering_group}), 0) END]]
 				], NULL)]] [[!advisory_lock: NULL]],
 			NULL, NULL, NULL, NULL, NULL, NULL)::ruststream_internal.delivery'],
 		-- Check before the handler runs.  If the handler ended its own row, the settlement would meet only the duplicate.
@@ -639,13 +649,14 @@ DECLARE
 			END IF;
 			candidate.cutoffs := cutoffs;'],
 		['next_xid', 'pg_snapshot_xmax(pg_current_snapshot())::text::int8'],
-		-- A step passes any number of waiting rows of one series, so it can be cheaper than a jump.
+		-- A step passes any number of waiting rows of one ordering group, so it can be cheaper than a jump.
 		['pass_waiting', 'waiting := waiting + 1;
 			IF waiting >= 5 THEN
-				SELECT * INTO series, come_due FROM ruststream_internal.jump_{subscription}(
-					concat(series), CASE WHEN has_wrapped AND first IS NOT NULL THEN concat(first) END, come_due, path);
+				SELECT * INTO ordering_group, come_due FROM ruststream_internal.jump_{subscription}(
+					concat(ordering_group), CASE WHEN has_wrapped AND first IS NOT NULL THEN concat(first) END,
+					come_due, path);
 			END IF;'],
-		-- This test of the first row of a series saves most calls of head_N.
+		-- This test of the first row of an ordering group saves most calls of head_N.
 		['head_is_due', '(true [[fifo: {due} AND NOT {is_waiting} OR q.{id} = ANY (skipped)]]
 			[[!fifo: [[!coalescing: [[!overlap: AND NOT ({is_waiting} {due} AND q.{id} <> ALL (skipped))]] ]] ]])'],
 		['not_skipped', 'AND q.{id} <> ALL (skipped) AND NOT {is_waiting}'],
@@ -655,9 +666,10 @@ DECLARE
 		['due', '[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= now)]]'],
 		['free', '[[lease: AND (q.{locked_until} IS NULL OR q.{locked_until} <= now)]]
 			[[advisory_lock: AND hashtextextended({lock_key}, 0) <> ALL (busy)]]'],
-		['other_leases', '{table} AS q WHERE {leased_of_series} AND q.{id} <> id'],
-		['leased_of_series', '{is_named} AND q.{series} = series AND q.{locked_until} IS NOT NULL {unprocessed}'],
-		['of_run', '{own_rows} AND q.{series} = series AND q.{id} <> ALL (quarantined)'],
+		['other_leases', '{table} AS q WHERE {leased_of_ordering_group} AND q.{id} <> id'],
+		['leased_of_ordering_group',
+			'{is_named} AND q.{ordering_group} = ordering_group AND q.{locked_until} IS NOT NULL {unprocessed}'],
+		['of_run', '{own_rows} AND q.{ordering_group} = ordering_group AND q.{id} <> ALL (quarantined)'],
 		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
 		-- If a schedule was deleted during its run, the row with its name may belong to a new one.
 		['this_row', '{is_named} AND q.{id} = id
@@ -698,23 +710,25 @@ BEGIN
 			AND (true OR {is_named} [[dead_letter_table: OR {dead_letter_is_named}]]
 				OR {handler}({null_arguments}) IS NULL));
 END$template$),
-		('claim', 'id', claiming, format('[[fair: %s ]] [[!fair: [[series: %s ]] [[!series: %s ]] ]]',
-			ruststream_internal.fair_template(), ruststream_internal.series_template(),
+		('claim', 'id', claiming, format('[[fair: %s ]] [[!fair: [[ordering_group: %s ]] [[!ordering_group: %s ]] ]]',
+			ruststream_internal.fair_template(), ruststream_internal.ordering_group_template(),
 			ruststream_internal.scan_template())),
-		-- This is the scan of a queue without series, within the range of the key's index that has no key.
+		-- This is the scan of a queue without ordering groups, within the range of the key's index that has no key.
 		('loose', 'partition_key', claiming, replace(replace(replace(ruststream_internal.scan_template(),
-			'[[!series:', '[[series:'), '{own_rows}', '{own_rows} AND q.{series} IS NULL'),
-			'{order}', 'q.{series}, {order}')),
+			'[[!ordering_group:', '[[ordering_group:'), '{own_rows}', '{own_rows} AND q.{ordering_group} IS NULL'),
+			'{order}', 'q.{ordering_group}, {order}')),
 		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),
-		('jump', 'series', '(INOUT series_text text, bound_text text, INOUT come_due text[], path text)' || planned,
+		('jump', 'ordering_group', '(INOUT ordering_group_text text, bound_text text, INOUT come_due text[], path text)'
+			|| planned,
 			ruststream_internal.jump_template()),
-		('head', 'series', '(series_text text, skipped_ids text[], returns jsonb, horizon timestamptz,
+		('head', 'ordering_group', '(ordering_group_text text, skipped_ids text[], returns jsonb, horizon timestamptz,
 			quarantined_ids text[], busy bigint[], path text)
 			RETURNS ruststream_internal.delivery' || planned, format('[[overlap: %s ]] [[!overlap: %s ]]',
 			ruststream_internal.overlap_template(), ruststream_internal.head_template())),
-		-- This is the scan of a queue without series, within the key that last_series names.
-		('next', 'overlap', claiming, replace(replace(ruststream_internal.scan_template(), '[[!series:', '[[series:'),
-			'{own_rows}', '{own_rows} AND q.{series} = last_series::{series_type}')),
+		-- This is the scan of a queue without ordering groups, within the key that last_ordering_group names.
+		('next', 'overlap', claiming,
+			replace(replace(ruststream_internal.scan_template(), '[[!ordering_group:', '[[ordering_group:'),
+			'{own_rows}', '{own_rows} AND q.{ordering_group} = last_ordering_group::{ordering_group_type}')),
 		('operate', 'id', '(operation text, d ruststream_internal.delivery, until timestamptz, origin jsonb,
 			quarantined_ids text[], path text) RETURNS bigint' || planned, ruststream_internal.operate_template()),
 		('read', 'id', '(INOUT task anyelement, d ruststream_internal.delivery, path text)' || planned, $template$

@@ -101,7 +101,7 @@ DECLARE
 	relation pg_catalog.regclass := queue.relation;
 	own_rows pg_catalog.text :=
 		format('%s AS q WHERE %s', ruststream_internal.only(relation), ruststream_internal.is_named(relation));
-	series_column pg_catalog.text :=
+	ordering_group_column pg_catalog.text :=
 		quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
 	unprocessed pg_catalog.text := coalesce(' AND ' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
 	due pg_catalog.text := CASE WHEN NOT queue.fifo
@@ -114,7 +114,7 @@ BEGIN
 	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, NULL, NULL, NULL FROM %s AND q.%1$I = %9$L',
 		queue.id_column,
 		coalesce('q.' || quote_ident(queue.group_column), 'NULL'),
-		coalesce('q.' || series_column, 'NULL'),
+		coalesce('q.' || ordering_group_column, 'NULL'),
 		coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL'),
 		coalesce('q.' || quote_ident(queue.processed_at_column), 'NULL'),
 		coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL'),
@@ -134,8 +134,8 @@ BEGIN
 		own_rows, queue.id_column, id) INTO locker, lock_key;
 	task.holder := CASE WHEN locker <> '0' THEN ruststream_internal.holder(locker, NULL) END;
 	task.key_holder := CASE WHEN lock_key IS NOT NULL THEN ruststream_internal.holder(NULL, lock_key) END;
-	IF task.series IS NOT NULL THEN
-		task.series_holder := (SELECT min(ruststream_internal.holder(NULL, g.name || task.series))
+	IF task.ordering_group IS NOT NULL THEN
+		task.ordering_group_holder := (SELECT min(ruststream_internal.holder(NULL, g.name || task.ordering_group))
 			FROM unnest(ruststream_internal.guards(queue)) AS g (name));
 		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.  If there can be
 		-- no such task, the first sort key is constant, so the query stops at the first matching row.
@@ -146,12 +146,12 @@ BEGIN
 				AND q.ruststream_locker IN (SELECT l.transactionid FROM pg_locks AS l WHERE l.pid = $1)%s) IS NOT TRUE,
 				%7$s
 			LIMIT 1',
-			queue.id_column, own_rows, series_column, task.series,
+			queue.id_column, own_rows, ordering_group_column, task.ordering_group,
 			' AND ' || quote_ident(queue.group_column) || ' = ' || quote_nullable(task.group_name),
 			unprocessed, ruststream_internal.claim_order(queue), due,
 			' OR ' || quote_ident(queue.locked_until_column) || ' > clock_timestamp()')
 		INTO task.first_id
-		USING task.series_holder,
+		USING task.ordering_group_holder,
 			ARRAY(SELECT unnest(s.quarantined) FROM ruststream_internal.subscription AS s WHERE s.queue = relation);
 	END IF;
 	RETURN task;
@@ -216,8 +216,8 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	label pg_catalog.text := ruststream_internal.label(queue.relation);
-	series_word pg_catalog.text := CASE WHEN queue.fifo THEN 'group' ELSE 'partition_key' END;
-	series_words pg_catalog.text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
+	ordering_group_word pg_catalog.text := CASE WHEN queue.fifo THEN 'group' ELSE 'partition_key' END;
+	ordering_group_words pg_catalog.text := CASE WHEN queue.fifo THEN 'FIFO group' ELSE 'partition key' END;
 	change pg_catalog.text := format('UPDATE %s SET ', label);
 	this_row pg_catalog.text := format(' WHERE %I = %L', queue.id_column, task.id);
 	drain pg_catalog.text := format('CALL ruststream.drain(%L)', s.name);
@@ -282,7 +282,7 @@ BEGIN
 
 	IF s.workers_per_key > 1 THEN
 		task.first_id := NULL;
-		task.series_holder := NULL;
+		task.ordering_group_holder := NULL;
 		key_cause := ruststream_internal.key_cause(queue, task, s);
 	END IF;
 	cause := CASE WHEN NOT is_first THEN ruststream_internal.subscription_cause(s, task.id) END;
@@ -300,9 +300,9 @@ BEGIN
 	THEN
 		first := ruststream_internal.read_task(queue, task.first_id);
 		cause := ruststream_internal.cause(queue, first, CASE WHEN first.is_found THEN s END, true);
-		RETURN ARRAY[series_word,
+		RETURN ARRAY[ordering_group_word,
 			format('Task %s waits for task %s, which has the same %s. %s',
-				task.id, task.first_id, series_words, cause[2]),
+				task.id, task.first_id, ordering_group_words, cause[2]),
 			cause[3]];
 	ELSIF task.retry_after > clock_timestamp() THEN
 		RETURN ARRAY['not_due',
@@ -312,16 +312,17 @@ BEGIN
 				ELSE change || quote_ident(queue.retry_after_column) || ' = now()' || this_row END];
 	ELSIF key_cause IS NOT NULL THEN
 		RETURN key_cause;
-	ELSIF ruststream_internal.is_delivering(task.series_holder) THEN
+	ELSIF ruststream_internal.is_delivering(task.ordering_group_holder) THEN
 		-- pg_locks does not show who has locked a row in a subtransaction that has ended, so the holder may run this
 		-- task.
-		RETURN ARRAY[series_word,
+		RETURN ARRAY[ordering_group_word,
 			format('Process %s runs task %s, or another task with the same %s.',
-				task.series_holder, task.id, series_words),
+				task.ordering_group_holder, task.id, ordering_group_words),
 			NULL];
-	ELSIF task.series_holder IS NOT NULL THEN
+	ELSIF task.ordering_group_holder IS NOT NULL THEN
 		RETURN ruststream_internal.locked(
-			series_word, task.series_holder, format('the %s of task %s', series_words, task.id));
+			ordering_group_word, task.ordering_group_holder,
+			format('the %s of task %s', ordering_group_words, task.id));
 	ELSIF task.key_holder IS NOT NULL THEN
 		RETURN ruststream_internal.locked('lock_key', task.key_holder, 'the lock key of task ' || task.id);
 	END IF;

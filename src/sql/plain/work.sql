@@ -122,15 +122,15 @@ BEGIN
 					cursor.version
 			) AS r) END);
 	END IF;
-	-- The next CALL needs the turn of the series only if rows are left.
+	-- The next CALL needs the turn of the ordering groups only if rows are left.
 	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_news OR cursor.has_new_bypass) THEN
 		state.cursor.has_new_bypass := NULL;
 		PERFORM ruststream_internal.remember(id, 'cursor', CASE
 			WHEN cursor.until IS NOT NULL OR cursor.failed_retries > 0 OR (cursor.bypass).id IS NOT NULL
-				OR cursor.series IS NOT NULL AND NOT state.is_idle
+				OR cursor.ordering_group IS NOT NULL AND NOT state.is_idle
 			THEN (SELECT ruststream_internal.utc_json(r)::text FROM (
 				SELECT cursor.round, cursor.round_began, cursor.last_row, cursor.streak, cursor.claims,
-					cursor.failed_retries, cursor.series, cursor.cutoffs, cursor.recent, cursor.bypass,
+					cursor.failed_retries, cursor.ordering_group, cursor.cutoffs, cursor.recent, cursor.bypass,
 					cursor.bypassed_keys
 			) AS r) END);
 	END IF;

@@ -55,7 +55,7 @@ foreach my $kind (sort keys %kinds)
 		my ($bad, $seconds) = @$case;
 		my $name = "${kind}_$bad";
 
-		# The last row waits behind the first one, if the queue has series.
+		# The last row waits behind the first one, if the queue has ordering groups.
 		make($name, $kinds{$kind}[0], "$kinds{$kind}[1], workers => 2",
 			qq{SELECT i, CASE WHEN i <= $bad THEN '$seconds' ELSE '"good"' END::jsonb, 100000 + (i - 1) % ($bad + 1)
 			FROM generate_series(1, $bad + 2) AS i});

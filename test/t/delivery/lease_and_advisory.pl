@@ -219,7 +219,7 @@ wait_for_empty($node, 'leased', 'leased: the subscription resumes when the defau
 
 # ------------------------------------------------------------- held keys
 
-# A prepared transaction has no pid.  With partition keys, more rows wait for it than the list of series holds.
+# A prepared transaction has no pid.  With partition keys, more rows wait for it than the list of ordering groups holds.
 ask(<<'SQL');
 CREATE FUNCTION skip(jsonb) RETURNS void LANGUAGE sql AS '';
 BEGIN;

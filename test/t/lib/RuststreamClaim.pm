@@ -20,13 +20,13 @@ sub test_claims
 	$run->('app', <<'SQL');
 SET search_path = app;
 SELECT ruststream.create_queue('outside'), ruststream.create_queue('leased', 'lease'), ruststream.create_queue('keyed', 'advisory_lock', lock_key => '{id}'),
-	ruststream.create_queue('series', groups => true, fifo => true);
+	ruststream.create_queue('ordering_group', groups => true, fifo => true);
 SELECT ruststream.subscribe(q, q::regclass, NULL, retry_delay => '1 h') FROM unnest('{outside,leased}'::text[]) AS q;
 CREATE FUNCTION ignore_keyed(task jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('keyed', 'keyed', 'ignore_keyed', workers => 0);
-SELECT ruststream.subscribe('series', 'series', NULL, group_name => '*');
+SELECT ruststream.subscribe('ordering_group', 'ordering_group', NULL, group_name => '*');
 SELECT ruststream.publish(q::regclass, to_jsonb(i)) FROM generate_series(1, 4) AS i, unnest('{outside,leased,keyed}'::text[]) AS q;
-SELECT ruststream.publish('series', to_jsonb(i), g) FROM generate_series(1, 2) AS i, unnest('{a,b}'::text[]) AS g;
+SELECT ruststream.publish('ordering_group', to_jsonb(i), g) FROM generate_series(1, 2) AS i, unnest('{a,b}'::text[]) AS g;
 SQL
 
 	is($run->('app', 'BEGIN', q{SELECT id, attempt, payload FROM ruststream.claim('outside')}, q{SELECT id FROM ruststream.claim('outside')},
@@ -41,7 +41,7 @@ SQL
 	like($error, qr/row 3 is not claimed by this transaction/, 'a worker cannot settle a row that another transaction of its session has claimed');
 	(undef, $error) = $run->('app', q{SELECT ruststream.claim('keyed')});
 	like($error, qr/rows of queue app.keyed cannot be claimed/, 'rows of the advisory lock form cannot be claimed');
-	(undef, $error) = $run->('app', 'BEGIN ISOLATION LEVEL REPEATABLE READ', q{SELECT ruststream.claim('series')});
+	(undef, $error) = $run->('app', 'BEGIN ISOLATION LEVEL REPEATABLE READ', q{SELECT ruststream.claim('ordering_group')});
 	like($error, qr/can only be claimed at read committed/, 'rows of FIFO groups cannot be claimed at repeatable read');
 	(undef, $error) = $run->('app', q{CALL ruststream.drain('outside')});
 	like($error, qr/subscription "outside" has no handler/, 'a subscription without a handler cannot be drained');
@@ -54,9 +54,9 @@ SQL
 	is($run->('app', 'SELECT attempt FROM app.checked'), '2', 'the worker can report the violation');
 
 	# Claim one row of each group.  A later transaction finds no due row, and its claim keeps no guards.
-	is($run->('app', 'BEGIN', q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('series', 10)}, q{SELECT count(*) FROM ruststream.claim('series', 10)},
-		q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}, 'ROLLBACK', q{UPDATE app.series SET retry_after = 'infinity'}, 'BEGIN',
-		q{SELECT count(*) FROM ruststream.claim('series')}, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}), "1,1\n0\n4\n0\n0",
+	is($run->('app', 'BEGIN', q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('ordering_group', 10)}, q{SELECT count(*) FROM ruststream.claim('ordering_group', 10)},
+		q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}, 'ROLLBACK', q{UPDATE app.ordering_group SET retry_after = 'infinity'}, 'BEGIN',
+		q{SELECT count(*) FROM ruststream.claim('ordering_group')}, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}), "1,1\n0\n4\n0\n0",
 		'a claim takes the head of each group, and keeps only the guards of the rows that it returns');
 
 	my ($id, $lease) = split /\|/, $run->('app', q{SELECT id, lease FROM ruststream.claim('leased')});
@@ -156,7 +156,7 @@ sub test_unserved
 	return;
 }
 
-# An expired lease ends when a more urgent row of its series is claimed, even if that row is settled already.
+# An expired lease ends when a more urgent row of its ordering group is claimed, even if that row is settled already.
 sub test_revoked_leases
 {
 	my ($run) = @_;
@@ -180,7 +180,7 @@ SQL
 
 		is($run->('app', "SELECT ruststream.extend('$name', '2', '$kept') IS NOT NULL", "UPDATE app.$name SET locked_until = 'infinity' WHERE id = 2",
 			"SELECT id, ruststream.settle('$name', id, lease => lease) FROM (SELECT * FROM ruststream.claim('$name', 2)) AS c"),
-			"t\n3|t", "$name: an expired lease can be extended until a row of its series is claimed");
+			"t\n3|t", "$name: an expired lease can be extended until a row of its ordering group is claimed");
 		is($run->('app', "SELECT ruststream.extend('$name', '1', '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}), '55R01', "$name: no extension revives the lease");
 		is($run->('app', "SELECT ruststream.settle('$name', '1', lease => '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}), '55R01', "$name: its row cannot be settled");
 	}
@@ -237,7 +237,7 @@ sub test_sessions
 {
 	my ($run) = @_;
 
-	$run->('app', queue('durable', q{, 'lease'}), q{UPDATE series SET retry_after = NULL});
+	$run->('app', queue('durable', q{, 'lease'}), q{UPDATE ordering_group SET retry_after = NULL});
 	# A background WAL flush could hide that the claim did not flush, so try several times.
 	is($run->('app', 'SET synchronous_commit = off', (q{UPDATE app.durable SET locked_until = NULL},
 		q{SELECT pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('durable') \gset} . "\nSELECT pg_current_wal_flush_lsn() > :'lsn'") x 3),
@@ -260,7 +260,7 @@ SELECT ruststream.settle('audited', id, lease => ruststream.extend('audited', id
 SELECT ruststream.purge('audited', '0');
 ROLLBACK
 SQL
-	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('series', id) FROM ruststream.claim('series')}) x 4), "a|t\nb|t\na|t\nb|t", 'FIFO groups take turns');
+	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('ordering_group', id) FROM ruststream.claim('ordering_group')}) x 4), "a|t\nb|t\na|t\nb|t", 'FIFO groups take turns');
 	return;
 }
 

@@ -4,7 +4,8 @@
  *	  ruststream.run_pending: do the runs of the caller's subscriptions in its own transaction.
  *
  * The locks of the runs are held until that transaction ends.  So these runs are a part of the
- * same series as those of the workers, and the entries that they delete need no second run.
+ * same ordering groups as those of the workers, and the entries that they delete need no second
+ * run.
  *
  *-------------------------------------------------------------------------
  */

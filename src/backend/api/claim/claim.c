@@ -121,7 +121,7 @@ check_queue(const RsSubscription *subscription)
 
 	rs_subscription_check_claimable(subscription);
 	if (IsolationUsesXactSnapshot() &&
-		(rs_table_form(table) == RS_FORM_LEASE || rs_table_series(table) != RS_SERIES_NONE))
+		(rs_table_form(table) == RS_FORM_LEASE || rs_table_ordering(table) != RS_ORDERING_NONE))
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				errmsg("rows of queue %s can only be claimed at read committed",
 					   rs_relation_label(subscription->queue.relid)),
@@ -235,7 +235,10 @@ find_unclaimed(RsClaim *claim)
 	rs_skip_before_claim(engine);
 	/* SKIP LOCKED does not skip the rows of this transaction. */
 	engine->skipped.claimed = rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED);
-	/* A session can lock its own guards again, so they do not protect the series of these rows. */
+	/*
+	 * A session can lock its own guards again, so they do not protect the ordering groups of these
+	 * rows.
+	 */
 	claim->unsettled = rs_claimed_deliveries(engine, RS_CLAIMED_UNSETTLED);
 	PG_TRY();
 	{
@@ -282,7 +285,7 @@ claim_rows(RsEngine *engine, int limit, bool only_looks)
 
 	engine->backoff.until = DT_NOEND;
 	limit = Min(limit, MAX_CLAIMED - before);
-	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
+	if (rs_table_ordering(&subscription->queue.table) != RS_ORDERING_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
 	if (limit <= 0 || !may_have_rows(&claim))
 		return claim;
@@ -417,9 +420,9 @@ read_leased(RsDelivery *delivery, Datum id, TimestampTz token)
 	delivery->lease.token = delivery->lease.announced = token;
 	if (table->column[RS_ROLE_ATTEMPT] != NULL)
 		delivery->row.attempt--; /* the claim has counted it */
-	if (rs_table_series(table) != RS_SERIES_NONE)
-		delivery->row.has_series =
-			rs_claimed_column(delivery, rs_series_role(table), &delivery->row.series);
+	if (rs_table_ordering(table) != RS_ORDERING_NONE)
+		delivery->row.has_ordering_group = rs_claimed_column(
+			delivery, rs_ordering_group_role(table), &delivery->row.ordering_group);
 	return true;
 }
 

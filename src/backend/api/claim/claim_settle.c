@@ -129,7 +129,7 @@ rs_claimed_settle(RsDelivery *delivery, Datum outcome)
 		return false;
 	rs_record_failure(delivery);
 	/* Wake a worker, because this row or the next row of its group or key may be due now. */
-	if (delivery->row.has_series || delivery->settlement.outcome != RS_OUTCOME_ACK)
+	if (delivery->row.has_ordering_group || delivery->settlement.outcome != RS_OUTCOME_ACK)
 		rs_wake_subscription_at_commit(engine->subscription->queue.relid, engine->subscription_id);
 	return true;
 }

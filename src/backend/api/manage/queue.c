@@ -547,7 +547,7 @@ attach_new_queue(Oid relid, const NewQueue *new_queue)
 	foreach (cell, missing)
 		rs_execute_as_caller(((RsMissingIndex *) lfirst(cell))->statement);
 	rs_require_same(rs_queue_missing_indexes(&queue) == NIL, rs_relation_label(relid));
-	if (rs_table_series(&queue.table) != RS_SERIES_NONE)
+	if (rs_table_ordering(&queue.table) != RS_ORDERING_NONE)
 		create_undelayed_index(relid);
 	attach(&row);
 	return relid;

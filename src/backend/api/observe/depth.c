@@ -395,7 +395,7 @@ count_queue(RsSubscription *subscription, void *arg)
 				 .strategy = BTEqualStrategyNumber};
 
 	if (queue->schedule == 0 &&
-		(rs_table_series(&queue->table) != RS_SERIES_NONE || queue->table.lock_key != NULL))
+		(rs_table_ordering(&queue->table) != RS_ORDERING_NONE || queue->table.lock_key != NULL))
 		depth->locks = rs_held_locks();
 
 	/* Count all groups except the dead-letter group: first those before it, then those after it. */

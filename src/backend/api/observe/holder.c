@@ -151,25 +151,25 @@ char *
 rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 {
 	const rs_table *table = &queue->table;
-	bool is_group = rs_table_series(table) == RS_SERIES_GROUP;
+	bool is_group = rs_table_ordering(table) == RS_ORDERING_FIFO_GROUP;
 	char *holder = NULL;
 	StringInfoData name;
 	RsGuard guard = {0};
 
 	initStringInfo(&name);
-	if (rs_table_series(table) != RS_SERIES_NONE &&
-		append_column(&name, slot, table->column[rs_series_role(table)]))
+	if (rs_table_ordering(table) != RS_ORDERING_NONE &&
+		append_column(&name, slot, table->column[rs_ordering_group_role(table)]))
 	{
 		int number = 0;
 
-		/* The series is blocked only if all its guards are. */
+		/* The ordering group is blocked only if all its guards are. */
 		do
 		{
 			guard.count = 0;
-			rs_guard_add_series(&guard, queue, name.data, number++);
+			rs_guard_add_ordering_group(&guard, queue, name.data, number++);
 			holder =
 				name_holder(locks, queue->relid, &guard, is_group ? "a group" : "a partition key");
-		} while (holder != NULL && number < rs_guards_per_series(queue));
+		} while (holder != NULL && number < rs_guards_per_ordering_group(queue));
 	}
 	if (holder == NULL && table->lock_key != NULL)
 	{

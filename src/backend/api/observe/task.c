@@ -265,7 +265,7 @@ static bool
 read_task(Search *search, TupleTableSlot *slot)
 {
 	const rs_table *table = &search->queue->table;
-	rs_role role = rs_series_role(table);
+	rs_role role = rs_ordering_group_role(table);
 	RsTask *task = search->task;
 
 	if (task->found)
@@ -287,8 +287,9 @@ read_task(Search *search, TupleTableSlot *slot)
 	task->retry_after = read_time(search, slot, RS_ROLE_RETRY_AFTER);
 	task->processed_at = read_time(search, slot, RS_ROLE_PROCESSED_AT);
 	task->locked_until = read_time(search, slot, RS_ROLE_LOCKED_UNTIL);
-	if (rs_table_series(table) != RS_SERIES_NONE && read_column(search, slot, role, &task->series))
-		task->series_text = read_text(search, slot, role);
+	if (rs_table_ordering(table) != RS_ORDERING_NONE &&
+		read_column(search, slot, role, &task->ordering_group))
+		task->ordering_group_text = read_text(search, slot, role);
 	if (table->lock_key != NULL)
 		task->lock_key = rs_row_key(table->lock_key, slot);
 	return !search->seeks_duplicate;

@@ -22,8 +22,8 @@ typedef struct RsTask
 	TransactionId writer; /* a running transaction that has written it */
 	TransactionId locker; /* a running transaction that has locked or changed it */
 	char *group;
-	Datum series; /* the group, or the partition key */
-	char *series_text;
+	Datum ordering_group; /* the group, or the partition key */
+	char *ordering_group_text;
 	char *lock_key;
 	char *headers;
 	TimestampTz retry_after;

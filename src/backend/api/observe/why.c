@@ -65,15 +65,16 @@ look(RsSubscription *subscription, void *arg)
 	if (subscription->quarantined_count > 0)
 		rs_value_set(&values, RS_PARAM_QUARANTINED, subscription->quarantined_array);
 	why->is_visible = rs_execute(why->plans, RS_OP_VISIBLE, &values) > 0;
-	if (task->series_text != NULL)
+	if (task->ordering_group_text != NULL)
 	{
 		bool isnull;
 
-		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), task->series);
+		rs_value_set(&values, rs_ordering_group_parameter(&subscription->queue.table),
+					 task->ordering_group);
 		if (subscription->workers_per_key > 1)
-			why->has_all_leases = rs_query(why->plans, RS_OP_SERIES_WAITS, &values) > 0 &&
+			why->has_all_leases = rs_query(why->plans, RS_OP_ORDERING_GROUP_WAITS, &values) > 0 &&
 								  DatumGetTimestampTz(rs_fetch(0, 2, TIMESTAMPTZOID, &isnull)) != 0;
-		else if (rs_query(why->plans, RS_OP_SERIES_FIRST, &values) > 0)
+		else if (rs_query(why->plans, RS_OP_ORDERING_GROUP_FIRST, &values) > 0)
 		{
 			why->first = rs_fetch(0, 1, subscription->queue.type[RS_ROLE_ID], &isnull);
 			why->has_first = !isnull;

@@ -403,14 +403,14 @@ is_name_locked(RsWhy *why, const RsGuard *guard, const char *what)
 }
 
 static bool
-is_behind(RsWhy *why, rs_series series, const char *what)
+is_behind(RsWhy *why, rs_ordering ordering, const char *what)
 {
 	RsGuard guard = {0};
 
-	if (why->is_first || why->task.series_text == NULL ||
-		rs_table_series(&why->queue->table) != series)
+	if (why->is_first || why->task.ordering_group_text == NULL ||
+		rs_table_ordering(&why->queue->table) != ordering)
 		return false;
-	rs_guard_add_series(&guard, why->queue, why->task.series_text, 0);
+	rs_guard_add_ordering_group(&guard, why->queue, why->task.ordering_group_text, 0);
 	if (is_name_locked(why, &guard, what))
 		return true;
 	return why->has_first && !why->subscription->coalescing &&
@@ -422,7 +422,7 @@ is_behind(RsWhy *why, rs_series series, const char *what)
 static bool
 is_behind_in_group(RsWhy *why)
 {
-	return is_behind(why, RS_SERIES_GROUP, "FIFO group");
+	return is_behind(why, RS_ORDERING_FIFO_GROUP, "FIFO group");
 }
 
 /* Explain a task whose key may have several running tasks.  Blame a holder that is no worker. */
@@ -433,12 +433,13 @@ is_key_full(RsWhy *why)
 	int limit = why->subscription->workers_per_key;
 	RsHolder stranger = {0};
 
-	for (int number = 0; !why->has_all_leases && number < rs_guards_per_series(queue); number++)
+	for (int number = 0; !why->has_all_leases && number < rs_guards_per_ordering_group(queue);
+		 number++)
 	{
 		RsGuard guard = {0};
 		RsHolder holder;
 
-		rs_guard_add_series(&guard, queue, why->task.series_text, number);
+		rs_guard_add_ordering_group(&guard, queue, why->task.ordering_group_text, number);
 		if (!find_guard_holder(&guard, &holder))
 			return false;
 		if (!holder.is_worker && !is_outside_worker(why, &holder))
@@ -460,8 +461,8 @@ static bool
 is_behind_in_key(RsWhy *why)
 {
 	if (why->subscription->workers_per_key > 1)
-		return why->task.series_text != NULL && is_key_full(why);
-	return is_behind(why, RS_SERIES_PARTITION_KEY, "partition key");
+		return why->task.ordering_group_text != NULL && is_key_full(why);
+	return is_behind(why, RS_ORDERING_PARTITION_KEY, "partition key");
 }
 
 static bool

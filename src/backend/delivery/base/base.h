@@ -167,7 +167,10 @@ extern void rs_parking_values(const rs_policy *policy, TimestampTz due, RsValues
 /* Check the type of a result's column, and copy its value, even from a TOAST table. */
 extern Datum rs_fetch(int row, int column, Oid type, bool *isnull);
 
-/* Read the due time, published_at and xmin from a row of RS_OP_TURNS, RS_OP_SERIES or the like. */
+/*
+ * Read the due time, published_at and xmin from a row of RS_OP_TURNS, RS_OP_ORDERING_GROUPS or the
+ * like.
+ */
 extern void rs_read_arrival(int row, RsClaimedRow *head);
 
 /* Return a value as its type prints it, in the current context. */
@@ -189,15 +192,21 @@ extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool cand
 
 /* ----------------------------------------------------------------- guard.c */
 
-/* The most keys or series that a claim locks.  All sessions share the server's lock table. */
+/*
+ * The most keys or ordering groups that a claim locks.  All sessions share the server's lock table.
+ */
 #define RS_MAX_GUARDS 100
 
-/* Add a lock to an RsGuard by its name, or add the locks of a series.  Neither acquires a lock. */
+/*
+ * Add a lock to an RsGuard by its name, or add the locks of an ordering group.  Neither acquires a
+ * lock.
+ */
 extern void rs_guard_add(RsGuard *guard, const char *name);
-extern void rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name, int number);
+extern void rs_guard_add_ordering_group(RsGuard *guard, const RsQueue *queue, const char *name,
+										int number);
 
-/* Return how many guards a series has.  A claim needs one of them, with any number. */
-extern int rs_guards_per_series(const RsQueue *queue);
+/* Return how many guards an ordering group has.  A claim needs one of them, with any number. */
+extern int rs_guards_per_ordering_group(const RsQueue *queue);
 
 /* Add the locks that a run of this schedule holds instead of a lock key. */
 extern void rs_guard_add_schedule(RsGuard *guard, const RsSubscription *subscription);

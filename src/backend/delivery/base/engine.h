@@ -51,7 +51,7 @@ typedef struct RsSession
 	int trace_level; /* NOTICE or LOG */
 } RsSession;
 
-/* The type of a queue's ids, or of the names of its series. */
+/* The type of a queue's ids, or of the names of its ordering groups. */
 typedef struct RsIdType
 {
 	Oid oid;
@@ -101,7 +101,7 @@ typedef struct RsSkipList
 	int lower_bound_claims; /* if that was handed over: the claims for which it remains */
 	RsSkipped *last;        /* the last row of the round, and when it was found; may be NULL */
 	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
-	TimestampTz walk_until; /* the walk of series.c does not begin again until then */
+	TimestampTz walk_until; /* the walk of ordering_group.c does not begin again until then */
 	TimestampTz all_until;  /* claim no row at all until then, after errors such as a full disk */
 	bool has_overflow;      /* this round has had a row that backoff.c could not store */
 	RsYield yield;
@@ -146,10 +146,10 @@ typedef struct RsCursor
 /* The FIFO groups or partition keys that the next claims try. */
 typedef struct RsTurns
 {
-	struct RsSeriesList *list; /* in the subscription's memory; NULL before the first use */
-	bool repeats;              /* the last claim was rolled back, so try the same series again */
-	bool is_short;             /* with "fair": all keys have fitted into the last claim */
-	int skip_scans;            /* with "fair": the chunks until a plain scan is tried */
+	struct RsOrderingGroupList *list; /* in the subscription's memory; NULL before the first use */
+	bool repeats;   /* the last claim was rolled back, so try the same ordering group again */
+	bool is_short;  /* with "fair": all keys have fitted into the last claim */
+	int skip_scans; /* with "fair": the chunks until a plain scan is tried */
 } RsTurns;
 
 typedef struct RsLeafState RsLeafState;
@@ -198,7 +198,7 @@ typedef struct RsEngine
 	RsTransients transient; /* claim.c */
 	RsCursor cursor;        /* claim.c */
 	RsLeaves leaves;        /* leaves.c */
-	RsTurns series;         /* series.c */
+	RsTurns turns;          /* ordering_group.c */
 	List *passed;           /* passed.c; in the subscription's memory */
 
 	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */

@@ -43,17 +43,17 @@ rs_guard_add(RsGuard *guard, const char *name)
 }
 
 int
-rs_guards_per_series(const RsQueue *queue)
+rs_guards_per_ordering_group(const RsQueue *queue)
 {
 	return rs_table_form(&queue->table) == RS_FORM_ROW_LOCK ? Max(queue->table.workers_per_key, 1)
 															: 1;
 }
 
 void
-rs_guard_add_series(RsGuard *guard, const RsQueue *queue, const char *name, int number)
+rs_guard_add_ordering_group(RsGuard *guard, const RsQueue *queue, const char *name, int number)
 {
 	const rs_table *table = &queue->table;
-	bool is_key = rs_table_series(table) == RS_SERIES_PARTITION_KEY;
+	bool is_key = rs_table_ordering(table) == RS_ORDERING_PARTITION_KEY;
 	char *text = psprintf("%s.%s:%s%s", table->schema, table->name, is_key ? "key:" : "", name);
 
 	add_lock(guard, text, number);

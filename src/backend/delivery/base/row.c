@@ -44,8 +44,9 @@ rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues 
 						: delivery->row.attempt;
 
 	set_common_values(subscription, values);
-	if (delivery->row.has_series)
-		rs_value_set(values, rs_series_parameter(&subscription->queue.table), delivery->row.series);
+	if (delivery->row.has_ordering_group)
+		rs_value_set(values, rs_ordering_group_parameter(&subscription->queue.table),
+					 delivery->row.ordering_group);
 	rs_value_set(values, RS_PARAM_ID, delivery->row.id);
 	rs_value_set(values, RS_PARAM_ATTEMPT, Int64GetDatum(attempt));
 	rs_value_set(values, RS_PARAM_TOKEN, TimestampTzGetDatum(delivery->lease.token));
@@ -235,7 +236,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 void
 rs_read_arrival(int row, RsClaimedRow *head)
 {
-	Datum columns[6]; /* the id, the lock key and the series come first */
+	Datum columns[6]; /* the id, the lock key and the ordering group come first */
 	bool nulls[lengthof(columns)];
 
 	Assert(SPI_tuptable->tupdesc->natts == lengthof(columns));
@@ -267,14 +268,14 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 		else
 			rs_guard_add(&candidate->lock.guard, candidate->lock.key);
 	}
-	if (rs_table_series(&queue->table) != RS_SERIES_PARTITION_KEY)
+	if (rs_table_ordering(&queue->table) != RS_ORDERING_PARTITION_KEY)
 		return;
-	candidate->row.series = rs_fetch(row, 3, queue->type[RS_ROLE_PARTITION_KEY], &isnull);
-	candidate->row.has_series = !isnull;
+	candidate->row.ordering_group = rs_fetch(row, 3, queue->type[RS_ROLE_PARTITION_KEY], &isnull);
+	candidate->row.has_ordering_group = !isnull;
 	if (!isnull)
-		rs_guard_add_series(
+		rs_guard_add_ordering_group(
 			&candidate->lock.guard, queue,
-			rs_datum_text(candidate->row.series, queue->type[RS_ROLE_PARTITION_KEY]), 0);
+			rs_datum_text(candidate->row.ordering_group, queue->type[RS_ROLE_PARTITION_KEY]), 0);
 }
 
 int

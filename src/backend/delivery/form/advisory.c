@@ -124,7 +124,7 @@ take_of_other_key(RsClaim *claim, int heads, TimestampTz began)
 {
 	claim->heads_left = heads;
 	begin(claim->engine);
-	if (rs_take_series_candidate(claim, take_head) && claim->heads_left > 0)
+	if (rs_take_ordering_group_candidate(claim, take_head) && claim->heads_left > 0)
 		return 1;
 	rs_look_ahead(claim, began);
 	return take_candidates(claim, 1, NULL, 0);
@@ -164,9 +164,10 @@ take_free_rows(RsClaim *claim, int limit, int tries, TimestampTz began)
 /*
  * Take a row of a queue with partition keys, whose first rows are busy.
  *
- * The walk (series.c) passes a busy partition key in one step, however many rows it has.  But it
- * needs several transactions for each head whose lock key is held, and any number of partition keys
- * can share one.  So it soon yields to the search for free rows, and goes on only if that fails.
+ * The walk (ordering_group.c) passes a busy partition key in one step, however many rows it has.
+ * But it needs several transactions for each head whose lock key is held, and any number of
+ * partition keys can share one.  So it soon yields to the search for free rows, and goes on only if
+ * that fails.
  */
 static int
 take_beside_busy_keys(RsClaim *claim, bool begins_with_key, int limit, TimestampTz began)
@@ -195,7 +196,7 @@ static int
 claim_rows(RsClaim *claim)
 {
 	const RsQueue *queue = &claim->engine->subscription->queue;
-	bool has_keys = rs_table_series(&queue->table) != RS_SERIES_NONE;
+	bool has_keys = rs_table_ordering(&queue->table) != RS_ORDERING_NONE;
 	int most = Min(claim->capacity, RS_MAX_GUARDS);
 	/* If the first rows belong to busy partition keys, the following rows may also be busy. */
 	int sought = Max(most, has_keys && most == 1 ? 4 : RS_MAX_CANDIDATES);
@@ -209,7 +210,7 @@ claim_rows(RsClaim *claim)
 	/* The end of a lock wakes nobody, and a schedule is polled only once a minute. */
 	claim->outlook.was_blocked |= queue->schedule != 0;
 	if (has_keys)
-		return take_beside_busy_keys(claim, candidates->row.has_series, most, began);
+		return take_beside_busy_keys(claim, candidates->row.has_ordering_group, most, began);
 	taken = take_free_rows(claim, most, RS_MAX_CANDIDATES, began);
 	return Max(taken, 0);
 }

@@ -34,14 +34,16 @@ rs_find_rows(RsClaim *claim, int limit)
 	const RsQueue *queue = &engine->subscription->queue;
 	bool is_fair = engine->subscription->fair;
 	int count = is_fair ? rs_claim_fair(claim, limit)
-				: rs_table_series(&queue->table) != RS_SERIES_NONE
-					? rs_claim_series(claim, limit)
+				: rs_table_ordering(&queue->table) != RS_ORDERING_NONE
+					? rs_claim_ordering_groups(claim, limit)
 					: rs_find_first(claim, false, deliveries, limit);
 
 	/* Another worker may take the next row of the same key. */
 	claim->outlook.may_be_more |= engine->subscription->workers_per_key > 1;
 	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
-	/* Sort the rows, because RETURNING has no defined order, and series are tried in turn. */
+	/*
+	 * Sort the rows, because RETURNING has no defined order, and ordering groups are tried in turn.
+	 */
 	if (count > 1 && !is_fair)
 		qsort_arg(deliveries, count, sizeof(RsDelivery), compare_rows,
 				  unconstify(RsQueue *, queue));

@@ -37,8 +37,8 @@ rs_claim_limit(const RsEngine *engine)
 	if (subscription->rate_limit > 0 && subscription->batch_size == 0)
 		limit = (int) Min(limit, 1 + subscription->rate_limit * subscription->max_commit_wait /
 										 subscription->rate_period);
-	/* Each row belongs to another series, and needs the guard of that series. */
-	if (rs_table_series(&subscription->queue.table) != RS_SERIES_NONE)
+	/* Each row belongs to another ordering group, and needs the guard of that ordering group. */
+	if (rs_table_ordering(&subscription->queue.table) != RS_ORDERING_NONE)
 		limit = Min(limit, RS_MAX_GUARDS);
 	return limit;
 }

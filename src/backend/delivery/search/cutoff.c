@@ -30,7 +30,7 @@ rs_take_cutoff(void)
 bool
 rs_is_after_cutoff(const RsClaimedRow *row, const RsCutoff *cutoff)
 {
-	if (!cutoff->is_set || !row->has_series)
+	if (!cutoff->is_set || !row->has_ordering_group)
 		return false;
 	if (row->was_delayed && row->due > cutoff->time)
 		return true;

@@ -5,8 +5,8 @@
  *
  * The keys form a ring, in the order of their index.  The rows without a key are one more member,
  * after the last key.  All sessions share one position in that ring: the key that had the last
- * turn (shmem/turn.c).  A claim reads the next keys by a skip scan, and series.c takes one row of
- * each.  So its cost does not depend on the number of due rows.  A busy key loses its turn.
+ * turn (shmem/turn.c).  A claim reads the next keys by a skip scan, and ordering_group.c takes one
+ * row of each.  So its cost does not depend on the number of due rows.  A busy key loses its turn.
  *
  * The position moves at the claim, so that the next claim need not pass the keys of this one.  It
  * moves back if claimed rows are released without a delivery.  No lock spans a claim, so claims
@@ -23,8 +23,8 @@
  * There are only so many old rows, and each end admits only so many new ones.
  *
  * The skip scan is cheap to start, but it reads the rows that wait, and there may be a million of
- * them.  So it soon gives up, and the claim goes on with the statement of the walk (series.c),
- * which jumps to the keys that have due rows.
+ * them.  So it soon gives up, and the claim goes on with the statement of the walk
+ * (ordering_group.c), which jumps to the keys that have due rows.
  *
  *-------------------------------------------------------------------------
  */
@@ -73,7 +73,8 @@ static const NullableDatum no_key = {.isnull = true};
 static NullableDatum
 key_of(const RsDelivery *delivery)
 {
-	return (NullableDatum){.value = delivery->row.series, .isnull = !delivery->row.has_series};
+	return (NullableDatum){.value = delivery->row.ordering_group,
+						   .isnull = !delivery->row.has_ordering_group};
 }
 
 /* Compare two keys in the order of the index. */
@@ -111,7 +112,7 @@ take_turns(Ring *ring, const RsDelivery *rows, int count)
 	RsClaim *claim = ring->claim;
 	int keys = 0;
 
-	while (keys < count && rows[keys].row.has_series)
+	while (keys < count && rows[keys].row.has_ordering_group)
 		keys++;
 	ring->found = rs_claim_candidates(claim, rows, keys, ring->found, ring->limit);
 	if (keys == count || ring->found == ring->limit)
@@ -138,12 +139,12 @@ read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
 {
 	static const rs_operation operations[3] = {[2] = RS_OP_TURNS_NEAR};
 
-	if (engine->series.skip_scans > 0)
-		engine->series.skip_scans--;
+	if (engine->turns.skip_scans > 0)
+		engine->turns.skip_scans--;
 	else if (rs_find(engine, operations, true, values, rows) == size)
 		return true;
 	else
-		engine->series.skip_scans = SKIP_SCANS;
+		engine->turns.skip_scans = SKIP_SCANS;
 	return false;
 }
 
@@ -173,8 +174,8 @@ scan_chunk(Ring *ring, NullableDatum after, int size)
 static Chunk
 walk_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int size)
 {
-	static const rs_operation operations[2][3] = {{[2] = RS_OP_SERIES_BEHIND},
-												  {[2] = RS_OP_SERIES}};
+	static const rs_operation operations[2][3] = {{[2] = RS_OP_ORDERING_GROUPS_BEHIND},
+												  {[2] = RS_OP_ORDERING_GROUPS}};
 	RsEngine *engine = ring->claim->engine;
 	Chunk chunk = {.rows = palloc0(sizeof(RsDelivery) * size)};
 	RsValues values;
@@ -196,7 +197,7 @@ walk_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int size)
 	}
 	/* The statement does not look for rows without a key, so assume that there are some. */
 	if (chunk.is_end)
-		chunk.rows[chunk.count++] = (RsDelivery){.row.has_series = false};
+		chunk.rows[chunk.count++] = (RsDelivery){.row.has_ordering_group = false};
 	return chunk;
 }
 
@@ -294,7 +295,7 @@ go_round(Ring *ring)
 	bool is_complete;
 	int assumed; /* members that walk_chunk has added */
 
-	claim->engine->series.is_short = false;
+	claim->engine->turns.is_short = false;
 	ring->wrap_until = position;
 	is_complete = take_range(ring, position, no_key);
 	assumed = ring->walks ? 1 : 0;
@@ -311,7 +312,7 @@ go_round(Ring *ring)
 			return;
 	}
 	claim->outlook.may_be_more = ring->seen > 1;
-	claim->engine->series.is_short = ring->seen - assumed <= ring->limit;
+	claim->engine->turns.is_short = ring->seen - assumed <= ring->limit;
 }
 
 /* After all turns, fill the claim with rows without a key.  It has this one already. */
@@ -348,7 +349,7 @@ list_rounds(const Ring *ring)
 	{
 		const RsClaimedRow *row = &claim->deliveries[i].row;
 
-		if (i >= ring->in_round || !row->has_series)
+		if (i >= ring->in_round || !row->has_ordering_group)
 			round.start.is_set = round.end.is_set = false;
 		else if (!round.start.is_set)
 			round.start = rs_take_cutoff();
@@ -379,15 +380,15 @@ rs_claim_fair(RsClaim *claim, int limit)
 	ring.round = rs_turn_get(engine->subscription, engine->claim_context);
 	ring.is_ending = ring.round.end.is_set;
 	/* Going round needs two statements, because it wraps. */
-	if (!engine->series.is_short || ring.is_ending ||
-		engine->skipped.walk_until > rs_steady_now() || !take_all(&ring))
+	if (!engine->turns.is_short || ring.is_ending || engine->skipped.walk_until > rs_steady_now() ||
+		!take_all(&ring))
 		go_round(&ring);
 	if (ring.found == 0)
 		rs_look_ahead(claim, began);
 	list_rounds(&ring);
 	for (int i = 0; i < claim->turns && ring.found < ring.limit; i++)
 	{
-		if (!claim->deliveries[i].row.has_series)
+		if (!claim->deliveries[i].row.has_ordering_group)
 			fill_up(&ring, &claim->deliveries[i]);
 	}
 	return ring.found;

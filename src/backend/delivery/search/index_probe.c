@@ -5,7 +5,7 @@
  *
  * A claim that finds nothing costs 50 times as much, and its plans need half a megabyte.  An index
  * probe reads the first row of each priority in the subscription's group.  It ignores locks,
- * leases, series and policies, so it can be wrong only by asking for a needless claim.
+ * leases, ordering groups and policies, so it can be wrong only by asking for a needless claim.
  *
  *-------------------------------------------------------------------------
  */

@@ -7,7 +7,7 @@
  * searches runs in the claim's transaction:
  *
  * - claim.c takes the first due rows of the claim index.
- * - series.c takes the first rows of FIFO groups or partition keys.
+ * - ordering_group.c takes the first rows of FIFO groups or partition keys.
  * - fair.c lets the partition keys take turns.
  *
  * skip.c and backoff.c hide rows that keep failing, so that these cannot starve the others.
@@ -157,10 +157,12 @@ extern bool rs_probe_index(const RsSubscription *subscription, const RsQueue *le
 /* Make our scans of this table's indexes skip pages that contain only ended rows. */
 extern void rs_skip_dead_pages(Oid table);
 
-/* ---------------------------------------------------------------- series.c */
+/* -------------------------------------------------------- ordering_group.c */
 
-/* Claim from a queue with FIFO groups or partition keys, taking at most one row per series. */
-extern int rs_claim_series(RsClaim *claim, int limit);
+/*
+ * Claim from a queue with FIFO groups or partition keys, taking at most one row per ordering group.
+ */
+extern int rs_claim_ordering_groups(RsClaim *claim, int limit);
 
 /*
  * Try the keys of these candidates, which all differ, for a claim that has "found" rows.  Return
@@ -170,31 +172,37 @@ extern int rs_claim_candidates(RsClaim *claim, const RsDelivery *rows, int count
 							   int limit);
 
 /*
- * Return the series that had the last turn (NULL: the rows without a key), and set *type only if
- * there is one.  rs_continue_walk lets the walk begin after it, if the series have that type.
+ * Return the ordering group that had the last turn (NULL: the rows without a key), and set *type
+ * only if there is one.  rs_continue_walk lets the walk begin after it, if the ordering groups have
+ * that type.
  */
 extern NullableDatum rs_walk_position(const RsEngine *engine, RsIdType *type);
-extern void rs_continue_walk(RsEngine *engine, Oid type, NullableDatum series);
+extern void rs_continue_walk(RsEngine *engine, Oid type, NullableDatum ordering_group);
 
 /*
  * Pass the first row of each partition key whose guard is free to "take", until that returns true.
  * Return false if all keys have been tried.  "take" may commit, but must then begin a transaction.
  */
 typedef bool (*RsTakeCandidate)(RsClaim *claim, const RsDelivery *candidate);
-extern bool rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take);
+extern bool rs_take_ordering_group_candidate(RsClaim *claim, RsTakeCandidate take);
 
 /*
  * Return true if our lease has expired and another session has claimed, or is claiming, any row of
- * the same series.  Our own claims revoke such a lease, but those of other libraries do not.
+ * the same ordering group.  Our own claims revoke such a lease, but those of other libraries do
+ * not.
  */
-extern bool rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values);
+extern bool rs_ordering_group_is_lost(RsEngine *engine, const RsDelivery *delivery,
+									  const RsValues *values);
 
 /* ---------------------------------------------------------------- cutoff.c */
 
 /* Return the present moment as a cutoff. */
 extern RsCutoff rs_take_cutoff(void);
 
-/* Return true if the cutoff is set, and a row of a series has arrived or come due after it. */
+/*
+ * Return true if the cutoff is set, and a row of an ordering group has arrived or come due after
+ * it.
+ */
 extern bool rs_is_after_cutoff(const RsClaimedRow *row, const RsCutoff *cutoff);
 
 /* ------------------------------------------------------------------ fair.c */

@@ -153,7 +153,7 @@ rs_write_settlement(RsDelivery *delivery)
 		return true;
 	}
 	rs_delivery_values(engine, delivery, &values);
-	if (rs_series_is_lost(engine, delivery, &values))
+	if (rs_ordering_group_is_lost(engine, delivery, &values))
 		return false;
 	now = DatumGetTimestampTz(values.value[RS_PARAM_NOW]);
 	if (outcome == RS_OUTCOME_RETRY_AFTER)

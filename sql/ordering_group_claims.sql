@@ -1,22 +1,22 @@
 -- A claim for several rows of a queue with partition keys or FIFO groups gets that many rows, one
--- of each series, and holds only the guards of these rows.
+-- of each ordering group, and holds only the guards of these rows.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
-CREATE SCHEMA rs_series_claims;
-SET search_path = rs_series_claims;
+CREATE SCHEMA rs_ordering_group_claims;
+SET search_path = rs_ordering_group_claims;
 
 SELECT ruststream.create_queue('keys', partition_key => true), ruststream.create_queue('runs', partition_key => true),
 	ruststream.create_queue('leased', partition_key => true, form => 'lease'), ruststream.create_queue('fifo', groups => true, fifo => true);
 SELECT ruststream.subscribe(q, q::regclass, NULL, coalescing => q = 'runs', group_name => CASE q WHEN 'fifo' THEN '*' END)
 FROM unnest('{keys,runs,leased,fifo}'::text[]) AS q;
 
--- Replace the rows of all queues.  The payload is the name of the series.
-CREATE FUNCTION fill(rows int, series text) RETURNS void
+-- Replace the rows of all queues.  The payload is the name of the ordering group.
+CREATE FUNCTION fill(rows int, ordering_group text) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
 	TRUNCATE keys, runs, leased, fifo RESTART IDENTITY;
-	EXECUTE format('INSERT INTO keys (partition_key, payload) SELECT s, to_jsonb(s) FROM generate_series(1, %s) AS i, concat(%s) AS s', rows, series);
+	EXECUTE format('INSERT INTO keys (partition_key, payload) SELECT s, to_jsonb(s) FROM generate_series(1, %s) AS i, concat(%s) AS s', rows, ordering_group);
 	INSERT INTO runs (partition_key, payload) SELECT partition_key, payload FROM keys ORDER BY id;
 	INSERT INTO leased (partition_key, payload) SELECT partition_key, payload FROM keys ORDER BY id;
 	INSERT INTO fifo (group_name, payload) SELECT partition_key, payload FROM keys ORDER BY id;
@@ -26,11 +26,12 @@ CREATE VIEW guards AS SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' 
 -- Claim three times from each queue.  A row of "keys" is a head if no earlier row has its key.
 CREATE VIEW claims AS
 SELECT q, ARRAY[count(*) FILTER (WHERE n = 1), count(*) FILTER (WHERE n = 2), count(*) FILTER (WHERE n = 3)] AS rows,
-	count(DISTINCT c.payload) AS series, count(*) FILTER (WHERE c.id::bigint IN (SELECT min(id) FROM keys GROUP BY partition_key)) AS heads
+	count(DISTINCT c.payload) AS ordering_group, count(*) FILTER (WHERE c.id::bigint IN (SELECT min(id) FROM keys GROUP BY partition_key)) AS heads
 FROM unnest('{keys,runs,leased,fifo}'::text[]) AS q, unnest('{100,500,100}'::int[]) WITH ORDINALITY AS a (asked, n), ruststream.claim(q, asked) AS c
 GROUP BY q ORDER BY q;
 
--- 230 series, in turn.  The third claim finds only rows behind those that the transaction has.
+-- 230 ordering groups, in turn.  The third claim finds only rows behind those that the transaction
+-- has.
 SELECT fill(460, 'i % 230');
 BEGIN;
 TABLE claims;
@@ -38,7 +39,7 @@ TABLE claims;
 TABLE guards;
 ROLLBACK;
 
--- The same behind a long series.
+-- The same behind a long ordering group.
 SELECT fill(960, 'CASE WHEN i <= 501 THEN 0 ELSE i % 230 END');
 BEGIN;
 TABLE claims;
@@ -73,7 +74,7 @@ ROLLBACK;
 
 -- Shared commits are full.
 CREATE TABLE effect (xact xid8 DEFAULT pg_current_xact_id());
-CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS 'INSERT INTO rs_series_claims.effect DEFAULT VALUES';
+CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS 'INSERT INTO rs_ordering_group_claims.effect DEFAULT VALUES';
 SELECT fill(100, 'i');
 SELECT ruststream.unsubscribe(q), ruststream.subscribe(q, q::regclass, 'handle', workers => 0, coalescing => q = 'runs',
 	group_name => CASE q WHEN 'fifo' THEN '*' END, deliveries_per_commit => 50, max_commit_wait => '60 s')
@@ -83,4 +84,4 @@ CALL ruststream.drain('runs');
 CALL ruststream.drain('fifo');
 SELECT array_agg(n) AS deliveries_per_commit FROM (SELECT count(*) AS n FROM effect GROUP BY xact) AS c;
 
-DROP SCHEMA rs_series_claims CASCADE;
+DROP SCHEMA rs_ordering_group_claims CASCADE;

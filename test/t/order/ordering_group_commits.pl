@@ -8,28 +8,28 @@ use lib "$FindBin::RealBin/../lib";
 use RuststreamTest;
 use Test::More;
 
-my $node = new_node('series_commits', conf => 'synchronous_commit = off');
+my $node = new_node('ordering_group_commits', conf => 'synchronous_commit = off');
 my $tasks = long_run() ? 20000 : 1000;
 
 $node->safe_psql('postgres', <<"SQL");
 SELECT ruststream.create_queue('keys', partition_key => true), ruststream.create_queue('fifo', groups => true, fifo => true);
 CREATE TABLE task AS
-SELECT id, series, row_number() OVER (PARTITION BY series ORDER BY id) AS number
-FROM generate_series(1, $tasks) AS id, concat(hashint4(id) % 70) AS series;
-INSERT INTO keys (partition_key, payload) SELECT series, to_jsonb(task) FROM task ORDER BY id;
-INSERT INTO fifo (group_name, payload) SELECT series, to_jsonb(task) FROM task ORDER BY id;
+SELECT id, ordering_group, row_number() OVER (PARTITION BY ordering_group ORDER BY id) AS number
+FROM generate_series(1, $tasks) AS id, concat(hashint4(id) % 70) AS ordering_group;
+INSERT INTO keys (partition_key, payload) SELECT ordering_group, to_jsonb(task) FROM task ORDER BY id;
+INSERT INTO fifo (group_name, payload) SELECT ordering_group, to_jsonb(task) FROM task ORDER BY id;
 
-CREATE TABLE progress (queue regclass, series text, number bigint DEFAULT 0, PRIMARY KEY (queue, series));
-INSERT INTO progress SELECT DISTINCT queue, series FROM task, unnest('{keys,fifo}'::regclass[]) AS queue;
+CREATE TABLE progress (queue regclass, ordering_group text, number bigint DEFAULT 0, PRIMARY KEY (queue, ordering_group));
+INSERT INTO progress SELECT DISTINCT queue, ordering_group FROM task, unnest('{keys,fifo}'::regclass[]) AS queue;
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS \$\$
 BEGIN
-	PERFORM FROM progress WHERE (queue, series, number + 1) = (d.queue, p->>'series', (p->>'number')::bigint) FOR UPDATE NOWAIT;
+	PERFORM FROM progress WHERE (queue, ordering_group, number + 1) = (d.queue, p->>'ordering_group', (p->>'number')::bigint) FOR UPDATE NOWAIT;
 	ASSERT FOUND, 'out of order';
-	UPDATE progress SET number = number + 1 WHERE (queue, series) = (d.queue, p->>'series');
+	UPDATE progress SET number = number + 1 WHERE (queue, ordering_group) = (d.queue, p->>'ordering_group');
 END \$\$;
 
 -- A foreign key prevents the ack of one more task.
-INSERT INTO fifo (id, group_name, payload) OVERRIDING SYSTEM VALUE VALUES (0, '1 bad', '{"series": "bad", "number": 1}');
+INSERT INTO fifo (id, group_name, payload) OVERRIDING SYSTEM VALUE VALUES (0, '1 bad', '{"ordering_group": "bad", "number": 1}');
 INSERT INTO progress VALUES ('fifo', 'bad');
 CREATE TABLE pin AS SELECT 0::bigint AS id;
 ALTER TABLE pin ADD FOREIGN KEY (id) REFERENCES fifo;

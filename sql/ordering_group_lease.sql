@@ -1,28 +1,22 @@
 -- FIFO groups and partition keys in the lease form.  While any row of a group or key holds a lease,
--- no other row of it is claimed.  If the library is not preloaded, drain fails (series_lease_1.out).
+-- no other row of it is claimed.  If the library is not preloaded, drain fails
+-- (ordering_group_lease_1.out).
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 RESET client_min_messages;
-CREATE SCHEMA rs_series;
-SET search_path = rs_series;
+
+CREATE SCHEMA rs_ordering_group;
+SET search_path = rs_ordering_group;
+
 SELECT ruststream.create_queue('fifo', 'lease', groups => true, fifo => true);
- create_queue 
---------------
- fifo
-(1 row)
-
 SELECT ruststream.create_queue('keys', 'lease', partition_key => true);
- create_queue 
---------------
- keys
-(1 row)
 
-CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, series text, job text, attempt int);
+CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, ordering_group text, job text, attempt int);
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN
-	INSERT INTO rs_series.noted (series, job, attempt) VALUES (p->>'series', p->>'job', d.attempt);
+	INSERT INTO rs_ordering_group.noted (ordering_group, job, attempt) VALUES (p->>'ordering_group', p->>'job', d.attempt);
 	IF d.attempt > coalesce((p->>'until')::int, 1000) THEN
 		RETURN ruststream.ack();
 	END IF;
@@ -36,185 +30,69 @@ BEGIN
 END $$;
 CREATE FUNCTION handled() RETURNS text
 LANGUAGE sql AS $$
-	WITH gone AS (DELETE FROM rs_series.noted RETURNING *)
-	SELECT string_agg(coalesce(series, '-') || job || CASE attempt WHEN 1 THEN '' ELSE '#' || attempt END, ' ' ORDER BY n) FROM gone $$;
-CREATE FUNCTION add(queue regclass, series text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT NULL, delay interval DEFAULT NULL) RETURNS void
+	WITH gone AS (DELETE FROM rs_ordering_group.noted RETURNING *)
+	SELECT string_agg(coalesce(ordering_group, '-') || job || CASE attempt WHEN 1 THEN '' ELSE '#' || attempt END, ' ' ORDER BY n) FROM gone $$;
+CREATE FUNCTION add(queue regclass, ordering_group text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT NULL, delay interval DEFAULT NULL) RETURNS void
 LANGUAGE sql AS $$
-	SELECT ruststream.publish(queue, payload || jsonb_build_object('series', series, 'job', job), CASE queue WHEN 'rs_series.fifo'::regclass THEN series END,
-		priority, delay, NULL, CASE queue WHEN 'rs_series.keys'::regclass THEN series END) $$;
+	SELECT ruststream.publish(queue, payload || jsonb_build_object('ordering_group', ordering_group, 'job', job), CASE queue WHEN 'rs_ordering_group.fifo'::regclass THEN ordering_group END,
+		priority, delay, NULL, CASE queue WHEN 'rs_ordering_group.keys'::regclass THEN ordering_group END) $$;
+
 SELECT ruststream.subscribe('a', 'fifo', 'work', workers => 0, on_error => 'retry', retry_delay => '50 ms');
- subscribe 
------------
- 
-(1 row)
-
 SELECT ruststream.subscribe('all', 'fifo', 'work', workers => 0, group_name => '*', dead_letter => 'dead', retry_delay => '50 ms', on_error => 'retry');
- subscribe 
------------
- 
-(1 row)
-
 SELECT ruststream.subscribe('keys', 'keys', 'work', workers => 0, on_error => 'retry', retry_delay => '50 ms');
- subscribe 
------------
- 
-(1 row)
 
 -- order, retries that keep their place, and delays
 SELECT count(add(q, l, i::text, priority => 3 - i / 3)) FROM generate_series(1, 4) AS i, unnest('{a,b}'::text[]) AS l, unnest('{fifo,keys}'::regclass[]) AS q;
- count 
--------
-     0
-(1 row)
-
 CALL ruststream.drain('a', 2);
 CALL ruststream.drain('a');
 SELECT handled();
-   handled   
--------------
- a3 a4 a1 a2
-(1 row)
-
 CALL ruststream.drain('all');
 SELECT handled();
-   handled   
--------------
- b3 b4 b1 b2
-(1 row)
-
 CALL ruststream.drain('keys');
 SELECT handled();
-         handled         
--------------------------
- a3 b3 a4 b4 a1 b1 a2 b2
-(1 row)
-
 SELECT add('fifo', 'a', '1', '{"do": "fail", "until": 2}'), add('fifo', 'a', '2', '{"do": "retry_after"}'), add('fifo', 'a', '3'), add('fifo', 'a', '4', priority => 1);
- add | add | add | add 
------+-----+-----+-----
-     |     |     | 
-(1 row)
-
 SET client_min_messages = error;
 CALL ruststream.drain('a');
 RESET client_min_messages;
 SELECT handled(), count(*) AS left FROM fifo;
- handled | left 
----------+------
- a1#3 a3 |    2
-(1 row)
-
 DELETE FROM fifo;
 SELECT add('fifo', 'a', '1', '{"do": "dead_letter"}'), add('fifo', 'a', '2');
- add | add 
------+-----
-     | 
-(1 row)
-
 CALL ruststream.drain('all');
 SELECT handled(), group_name, locked_until IS NULL AS free FROM fifo;
- handled | group_name | free 
----------+------------+------
- a2      | dead       | t
-(1 row)
-
 DELETE FROM fifo;
 SELECT add('keys', 'a', '1', '{"do": "fail", "until": 2}'), add('keys', 'a', '2', '{"do": "retry_after"}'), add('keys', 'a', '3'), add('keys', 'a', '4', priority => 1);
- add | add | add | add 
------+-----+-----+-----
-     |     |     | 
-(1 row)
-
 SET client_min_messages = error;
 CALL ruststream.drain('keys');
 RESET client_min_messages;
 SELECT handled(), count(*) AS left FROM keys;
-  handled   | left 
-------------+------
- a1#3 a3 a4 |    1
-(1 row)
-
 DELETE FROM keys;
+
 -- a lease on any row of a group or key keeps all its rows from being claimed; a lease that has
 -- ended, or one of another group or key, does not
 SELECT add('fifo', 'a', '1', priority => 1), add('fifo', 'a', '2', priority => 2), add('fifo', 'a', '3', priority => 3), add('fifo', 'b', '1');
- add | add | add | add 
------+-----+-----+-----
-     |     |     | 
-(1 row)
-
 UPDATE fifo SET locked_until = now() + interval '1 hour' WHERE priority = 2;
 CALL ruststream.drain('a');
 SELECT handled(), count(*) AS left FROM fifo;
- handled | left 
----------+------
-         |    4
-(1 row)
-
 CALL ruststream.drain('all');
 SELECT handled(), count(*) AS left FROM fifo;
- handled | left 
----------+------
- b1      |    3
-(1 row)
-
 UPDATE fifo SET locked_until = now() WHERE priority = 2;
 CALL ruststream.drain('all');
 SELECT handled(), count(*) AS left FROM fifo;
- handled  | left 
-----------+------
- a1 a2 a3 |    0
-(1 row)
-
 SELECT add('keys', 'a', '1', priority => 1), add('keys', 'a', '2', priority => 2), add('keys', 'a', '3', priority => 3), add('keys', 'b', '1', priority => 4),
 	add('keys', NULL, '1'), add('keys', NULL, '2', priority => 1);
- add | add | add | add | add | add 
------+-----+-----+-----+-----+-----
-     |     |     |     |     | 
-(1 row)
-
 UPDATE keys SET locked_until = now() + interval '1 hour' WHERE partition_key = 'a' AND priority = 2 OR partition_key IS NULL AND priority IS NULL;
 CALL ruststream.drain('keys');
 SELECT handled(), count(*) AS left FROM keys;
- handled | left 
----------+------
- -2 b1   |    4
-(1 row)
-
 UPDATE keys SET locked_until = now();
 CALL ruststream.drain('keys');
 SELECT handled(), count(*) AS left FROM keys;
-   handled   | left 
--------------+------
- -1 a1 a2 a3 |    0
-(1 row)
-
 -- the first due rows all belong to a leased key, so the claim must search for other keys
 SELECT count(add('keys', 'a', i::text)) FROM generate_series(1, 100) AS i;
- count 
--------
-     0
-(1 row)
-
 SELECT count(add('keys', 'k' || lpad(i::text, 3, '0'), '', priority => 1, delay => CASE i % 20 WHEN 0 THEN NULL ELSE interval '1 hour' END)) FROM generate_series(1, 100) AS i;
- count 
--------
-     0
-(1 row)
-
 SELECT add('keys', NULL, '', priority => 2);
- add 
------
- 
-(1 row)
-
 UPDATE keys SET locked_until = now() + interval '1 hour' WHERE id = (SELECT min(id) FROM keys);
 CALL ruststream.drain('keys');
 SELECT handled(), count(*) AS left FROM keys;
-          handled           | left 
-----------------------------+------
- - k020 k040 k060 k080 k100 |  195
-(1 row)
 
 SET client_min_messages = error;
-DROP SCHEMA rs_series CASCADE;
+DROP SCHEMA rs_ordering_group CASCADE;

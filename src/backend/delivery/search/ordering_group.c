@@ -1,44 +1,47 @@
 /*-------------------------------------------------------------------------
  *
- * series.c
+ * ordering_group.c
  *	  Claims from FIFO groups and partition keys.
  *
- * Both are called series here: the rows of a series are processed one at a time, in claim
- * order.  A claim first locks the guard of a series (guard.c), and then looks for its first row.
- * So it sees what the guard's last holder has committed, and no other session takes a row of the
- * series.  In the row lock form, the guard is held until the delivery's transaction ends.  In the
- * lease form, it is held until the claim is committed; then the row's lease protects the series.
- * In the advisory lock form, the session holds it together with the row's key.
+ * Both are called ordering groups here: the rows of an ordering group are processed one at a time,
+ * in claim order.  A claim first locks the guard of an ordering group (guard.c), and then looks for
+ * its first row.  So it sees what the guard's last holder has committed, and no other session takes
+ * a row of the ordering group.  In the row lock form, the guard is held until the delivery's
+ * transaction ends.  In the lease form, it is held until the claim is committed; then the row's
+ * lease protects the ordering group.  In the advisory lock form, the session holds it together with
+ * the row's key.
  *
  * With workers_per_key above 1, the rows of a key overlap.  A claim still takes one row per key,
  * but it skips the running ones.  In the row lock form, the key has that many guards.  In the lease
  * form, the claim counts the key's leases under its one guard.  Expired leases count too, because
  * their deliveries may extend them.  They are revoked only if another row needs their permit.
  *
- * Which series comes next
+ * Which ordering group comes next
  * -----------------------
  *
- * There may be a million series, most of them busy or waiting, and a claim must not take longer
- * because of them.  So the engine keeps a short list of series that may have a row to take, and
- * tries them in turn.  An outdated list does no harm, because a claim checks each series again.  A
- * series without a row to take leaves the list.
+ * There may be a million ordering groups, most of them busy or waiting, and a claim must not take
+ * longer because of them.  So the engine keeps a short list of ordering groups that may have a row
+ * to take, and tries them in turn.  An outdated list does no harm, because a claim checks each
+ * ordering group again.  An ordering group without a row to take leaves the list.
  *
- * A skip scan of the index, called the walk, fills the list.  One descent leads from a series to
- * the next.  When all series found so far have had their turn, the walk reads another chunk,
- * whose series are tried next.  So no series starves.  If no series in the list has a row to take,
- * the walk continues until it finds one, or has seen all series.  Its statement jumps over long
- * stretches of series whose rows all wait (core/search_postgresql.c).  A pass that takes several
- * claims has a cutoff, so that new series cannot keep it from returning to the first ones.
+ * A skip scan of the index, called the walk, fills the list.  One descent leads from an ordering
+ * group to the next.  When all ordering groups found so far have had their turn, the walk reads
+ * another chunk, whose ordering groups are tried next.  So no ordering group starves.  If no
+ * ordering group in the list has a row to take, the walk continues until it finds one, or has seen
+ * all ordering groups.  Its statement jumps over long stretches of ordering groups whose rows all
+ * wait (core/search_postgresql.c).  A pass that takes several claims has a cutoff, so that new
+ * ordering groups cannot keep it from returning to the first ones.
  *
  * A claim for several rows also walks on to get all of them.  But the queue may have only a few
- * series with due rows, and a million that wait.  So a claim that has a row gives up after some
- * chunks in vain.  If it ends short of rows, the next claims do not walk for more than one row.
+ * ordering groups with due rows, and a million that wait.  So a claim that has a row gives up after
+ * some chunks in vain.  If it ends short of rows, the next claims do not walk for more than one
+ * row.
  *
  * With partition keys, a claim tries the first due rows before the list, because they are next in
  * claim order.  The list is used if these rows have too few keys that are not busy.
  *
- * If a claim is rolled back, the next claim returns to the same series.  recover.c finds the
- * responsible row by claiming fewer rows, which works only if they are the same rows.
+ * If a claim is rolled back, the next claim returns to the same ordering group.  recover.c finds
+ * the responsible row by claiming fewer rows, which works only if they are the same rows.
  *
  *-------------------------------------------------------------------------
  */
@@ -55,7 +58,7 @@
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 
-/* How many series a chunk of the walk has. */
+/* How many ordering groups a chunk of the walk has. */
 #define CHUNK_SIZE 32
 
 /* If a chunk has no due row, the walk pauses for this many turns. */
@@ -74,44 +77,47 @@
  */
 #define SHORT_LOOK_AHEAD USECS_PER_SEC
 
-/* The list has room for all series of a claim, because the next claim may return to them. */
+/*
+ * The list has room for all ordering groups of a claim, because the next claim may return to them.
+ */
 #define MAX_KNOWN (RS_MAX_GUARDS + 2 * CHUNK_SIZE)
 
-typedef struct RsSeriesList
+typedef struct RsOrderingGroupList
 {
 	Oid type; /* of the group names or keys below, which are in the subscription's memory */
 	int16 length;
 	bool byval;
 
-	NullableDatum series[MAX_KNOWN]; /* NULL: the rows without a partition key, in no series */
+	/* NULL: the rows without a partition key, in no ordering group */
+	NullableDatum names[MAX_KNOWN];
 	int count;
-	int next;     /* the index of the series that is tried next */
-	int tried;    /* the number of series before "next" that the last claim tried */
+	int next;     /* the index of the ordering group that is tried next */
+	int tried;    /* the number of ordering groups before "next" that the last claim tried */
 	int turns;    /* the number of turns until the walk continues */
 	int cooldown; /* for this many claims, one row is enough to end the walk */
 
-	bool has_cursor; /* false if the walk starts at the first series, else after "cursor" */
+	bool has_cursor; /* false if the walk starts at the first ordering group, else after "cursor" */
 	NullableDatum cursor;
 	bool is_continued; /* another worker has begun this pass of the walk */
 	RsCutoff cutoff;   /* of this pass; not set before a second claim continues it */
-} RsSeriesList;
+} RsOrderingGroupList;
 
-static RsSeriesList *
+static RsOrderingGroupList *
 list_of(RsEngine *engine)
 {
 	const RsQueue *queue = &engine->subscription->queue;
-	RsSeriesList *list = engine->series.list;
+	RsOrderingGroupList *list = engine->turns.list;
 
 	if (list != NULL)
 		return list;
-	list = MemoryContextAllocZero(engine->subscription->context, sizeof(RsSeriesList));
-	list->type = queue->type[rs_series_role(&queue->table)];
+	list = MemoryContextAllocZero(engine->subscription->context, sizeof(RsOrderingGroupList));
+	list->type = queue->type[rs_ordering_group_role(&queue->table)];
 	get_typlenbyval(list->type, &list->length, &list->byval);
-	return engine->series.list = list;
+	return engine->turns.list = list;
 }
 
 static Datum
-copy_name(const RsSeriesList *list, MemoryContext context, Datum name)
+copy_name(const RsOrderingGroupList *list, MemoryContext context, Datum name)
 {
 	MemoryContext save = MemoryContextSwitchTo(context);
 	Datum copy = datumCopy(name, list->byval, list->length);
@@ -121,41 +127,47 @@ copy_name(const RsSeriesList *list, MemoryContext context, Datum name)
 }
 
 static void
-free_name(const RsSeriesList *list, NullableDatum series)
+free_name(const RsOrderingGroupList *list, NullableDatum name)
 {
-	if (!series.isnull && !list->byval)
-		pfree(DatumGetPointer(series.value));
+	if (!name.isnull && !list->byval)
+		pfree(DatumGetPointer(name.value));
 }
 
-/* Insert a series at position list->next + behind.  Return false if it is already in the list. */
+/*
+ * Insert an ordering group at position list->next + behind.  Return false if it is already in the
+ * list.
+ */
 static bool
-add_series(RsEngine *engine, int behind, NullableDatum series)
+add_ordering_group(RsEngine *engine, int behind, NullableDatum name)
 {
-	RsSeriesList *list = engine->series.list;
+	RsOrderingGroupList *list = engine->turns.list;
 	int place = (list->next + behind) % MAX_KNOWN;
 
 	for (int i = 0; i < list->count; i++)
 	{
-		NullableDatum known = list->series[i];
+		NullableDatum known = list->names[i];
 
-		if (known.isnull || series.isnull
-				? known.isnull == series.isnull
-				: datumIsEqual(known.value, series.value, list->byval, list->length))
+		if (known.isnull || name.isnull
+				? known.isnull == name.isnull
+				: datumIsEqual(known.value, name.value, list->byval, list->length))
 			return false;
 	}
-	/* If the list is full, replace the series at that position.  The walk will find it again. */
+	/*
+	 * If the list is full, replace the ordering group at that position.  The walk will find it
+	 * again.
+	 */
 	if (list->count == MAX_KNOWN)
-		free_name(list, list->series[place]);
+		free_name(list, list->names[place]);
 	else
-		memmove(&list->series[place + 1], &list->series[place],
+		memmove(&list->names[place + 1], &list->names[place],
 				sizeof(NullableDatum) * (list->count++ - place));
-	if (!series.isnull)
-		series.value = copy_name(list, engine->subscription->context, series.value);
-	list->series[place] = series;
+	if (!name.isnull)
+		name.value = copy_name(list, engine->subscription->context, name.value);
+	list->names[place] = name;
 	return true;
 }
 
-/* -------------------------------------------------------------------- one series */
+/* ------------------------------------------------------------ one ordering group */
 
 static bool
 may_overlap(const RsEngine *engine)
@@ -163,17 +175,17 @@ may_overlap(const RsEngine *engine)
 	return engine->subscription->workers_per_key > 1;
 }
 
-/* Lock a free guard of the series for this transaction.  Return false if there is none. */
+/* Lock a free guard of the ordering group for this transaction.  Return false if there is none. */
 static bool
 try_guard(RsEngine *engine, Datum name, RsGuard *guard)
 {
 	const RsQueue *queue = &engine->subscription->queue;
 	const char *text = rs_datum_text(name, list_of(engine)->type);
 
-	for (int number = 0; number < rs_guards_per_series(queue); number++)
+	for (int number = 0; number < rs_guards_per_ordering_group(queue); number++)
 	{
 		guard->count = 0;
-		rs_guard_add_series(guard, queue, text, number);
+		rs_guard_add_ordering_group(guard, queue, text, number);
 		if (rs_guard_try(guard, false))
 			return true;
 	}
@@ -181,8 +193,8 @@ try_guard(RsEngine *engine, Datum name, RsGuard *guard)
 }
 
 /*
- * Record the time until which the series waits, for the first row of its FIFO group to come due or
- * for a lease to end.  Return true if a row of the series is leased.
+ * Record the time until which the ordering group waits, for the first row of its FIFO group to come
+ * due or for a lease to end.  Return true if a row of the ordering group is leased.
  */
 static bool
 note_waits(RsEngine *engine, const RsValues *values, RsOutlook *outlook)
@@ -191,7 +203,7 @@ note_waits(RsEngine *engine, const RsValues *values, RsOutlook *outlook)
 	TimestampTz leased = 0;
 	bool isnull;
 
-	if (rs_query(engine->plans, RS_OP_SERIES_WAITS, values) == 1)
+	if (rs_query(engine->plans, RS_OP_ORDERING_GROUP_WAITS, values) == 1)
 	{
 		/* rs_fetch returns 0 for NULL. */
 		due = DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull));
@@ -204,23 +216,27 @@ note_waits(RsEngine *engine, const RsValues *values, RsOutlook *outlook)
 }
 
 bool
-rs_series_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values)
+rs_ordering_group_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values)
 {
 	RsOutlook unused = {0};
 	RsGuard guard;
 
-	if (!delivery->row.has_series || delivery->lease.token == 0 || may_overlap(engine) ||
+	if (!delivery->row.has_ordering_group || delivery->lease.token == 0 || may_overlap(engine) ||
 		Max(delivery->lease.token, delivery->lease.announced) >
 			DatumGetTimestampTz(values->value[RS_PARAM_NOW]))
 		return false;
-	/* We keep the guard, so that no session claims from the series before our transaction ends. */
-	return !try_guard(engine, delivery->row.series, &guard) || note_waits(engine, values, &unused);
+	/*
+	 * We keep the guard, so that no session claims from the ordering group before our transaction
+	 * ends.
+	 */
+	return !try_guard(engine, delivery->row.ordering_group, &guard) ||
+		   note_waits(engine, values, &unused);
 }
 
 /*
- * Clear the expired leases of a series whose guard we hold.  Their deliveries may still run, and
- * must not extend or settle after ours has begun.  Return false if such a row is locked, because
- * its extension or settlement may commit at any time.
+ * Clear the expired leases of an ordering group whose guard we hold.  Their deliveries may still
+ * run, and must not extend or settle after ours has begun.  Return false if such a row is locked,
+ * because its extension or settlement may commit at any time.
  */
 static bool
 revoke_leases(RsEngine *engine, const RsValues *values)
@@ -239,91 +255,98 @@ typedef struct Search
 	RsDelivery *deliveries;
 	int limit;
 	int found;
-	bool has_loose;      /* the search has taken rows that belong to no series */
-	bool in_cooldown;    /* see RsSeriesList.cooldown */
+	bool has_loose;      /* the search has taken rows that belong to no ordering group */
+	bool in_cooldown;    /* see RsOrderingGroupList.cooldown */
 	bool has_many_stops; /* see SHORT_LOOK_AHEAD */
 } Search;
 
 static bool
-is_of_series(const RsSeriesList *list, const RsDelivery *delivery, Datum name)
+is_of_ordering_group(const RsOrderingGroupList *list, const RsDelivery *delivery, Datum name)
 {
-	return delivery->row.has_series &&
-		   datum_image_eq(delivery->row.series, name, list->byval, list->length);
+	return delivery->row.has_ordering_group &&
+		   datum_image_eq(delivery->row.ordering_group, name, list->byval, list->length);
 }
 
-/* Return true if this transaction has claimed a row of the series, and has not settled it. */
+/*
+ * Return true if this transaction has claimed a row of the ordering group, and has not settled it.
+ */
 static bool
 is_running(const Search *search, Datum name)
 {
-	const RsSeriesList *list = list_of(search->claim->engine);
+	const RsOrderingGroupList *list = list_of(search->claim->engine);
 	ListCell *cell;
 
 	for (int i = 0; i < search->found; i++)
 	{
-		if (is_of_series(list, &search->deliveries[i], name))
+		if (is_of_ordering_group(list, &search->deliveries[i], name))
 			return true;
 	}
 	foreach (cell, search->claim->unsettled)
 	{
-		if (is_of_series(list, lfirst(cell), name))
+		if (is_of_ordering_group(list, lfirst(cell), name))
 			return true;
 	}
 	return false;
 }
 
 static void
-set_series(RsEngine *engine, RsDelivery *delivery, Datum name)
+set_ordering_group(RsEngine *engine, RsDelivery *delivery, Datum name)
 {
-	delivery->row.has_series = true;
-	delivery->row.series = copy_name(list_of(engine), engine->claim_context, name);
+	delivery->row.has_ordering_group = true;
+	delivery->row.ordering_group = copy_name(list_of(engine), engine->claim_context, name);
 }
 
 /*
- * Take the first row of a series, or the first rows that belong to no series.  Return false if no
- * such row can be taken, but true if the series is busy.  The guard of a claimed row stays locked.
- * The guard of a candidate is released, because the session locks it again before it takes the row.
+ * Take the first row of an ordering group, or the first rows that belong to no ordering group.
+ * Return false if no such row can be taken, but true if the ordering group is busy.  The guard of a
+ * claimed row stays locked.  The guard of a candidate is released, because the session locks it
+ * again before it takes the row.
  */
 static bool
-try_series(Search *search, NullableDatum series)
+try_ordering_group(Search *search, NullableDatum name)
 {
-	/* The searches for rows without a series, for the first row of one, and for all its rows. */
+	/*
+	 * The searches for rows without an ordering group, for the first row of one, and for all its
+	 * rows.
+	 */
 	static const rs_operation operations[3][3] = {
 		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_LOOSE_CANDIDATE},
-		{RS_OP_CLAIM_SERIES_ROW, RS_OP_CLAIM_SERIES_PAYLOAD, RS_OP_SERIES_CANDIDATE},
+		{RS_OP_CLAIM_ORDERING_GROUP_ROW, RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD,
+		 RS_OP_ORDERING_GROUP_CANDIDATE},
 		{RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD}};
 	RsEngine *engine = search->claim->engine;
 	const RsSubscription *subscription = engine->subscription;
-	int extent = series.isnull ? 0 : subscription->coalescing ? 2 : 1;
+	int extent = name.isnull ? 0 : subscription->coalescing ? 2 : 1;
 	RsDelivery *deliveries = search->deliveries + search->found;
 	RsGuard guard = {0};
 	RsValues values;
 	int found;
 
-	if (series.isnull ? search->has_loose : is_running(search, series.value))
+	if (name.isnull ? search->has_loose : is_running(search, name.value))
 		return true;
 	/* Take the snapshot after locking the guard. */
 	rs_engine_renew(engine);
-	if (!series.isnull && !try_guard(engine, series.value, &guard))
+	if (!name.isnull && !try_guard(engine, name.value, &guard))
 	{
 		search->claim->outlook.was_blocked = true;
 		return true;
 	}
 
-	rs_claim_values(engine, series.isnull ? search->limit - search->found : 1, &values);
-	if (!series.isnull)
-		rs_value_set(&values, rs_series_parameter(&subscription->queue.table), series.value);
+	rs_claim_values(engine, name.isnull ? search->limit - search->found : 1, &values);
+	if (!name.isnull)
+		rs_value_set(&values, rs_ordering_group_parameter(&subscription->queue.table), name.value);
 	/*
 	 * With "fair", only rows without a key are tried in claim order, which a lower bound relies on.
 	 */
-	values.isnull[RS_PARAM_LOWER_BOUND] |= subscription->fair && !series.isnull;
-	if (!series.isnull && !may_overlap(engine) && !revoke_leases(engine, &values))
+	values.isnull[RS_PARAM_LOWER_BOUND] |= subscription->fair && !name.isnull;
+	if (!name.isnull && !may_overlap(engine) && !revoke_leases(engine, &values))
 	{
 		rs_guard_release(&guard, false);
 		search->claim->outlook.was_blocked = true;
 		return true;
 	}
 	found = rs_find(engine, operations[extent], search->take != NULL, &values, deliveries);
-	if (found == 0 && !series.isnull && may_overlap(engine) &&
+	if (found == 0 && !name.isnull && may_overlap(engine) &&
 		rs_execute(engine->plans, RS_OP_REVOKE, &values) > 0)
 		found = rs_find(engine, operations[extent], false, &values, deliveries);
 	if (found == 0 || search->take != NULL)
@@ -334,36 +357,36 @@ try_series(Search *search, NullableDatum series)
 		return true;
 	}
 	search->found += found;
-	search->has_loose |= series.isnull && found > 0;
-	if (found > 0 && !series.isnull && search->take == NULL)
-		set_series(engine, deliveries, series.value);
-	else if (found == 0 && !series.isnull)
+	search->has_loose |= name.isnull && found > 0;
+	if (found > 0 && !name.isnull && search->take == NULL)
+		set_ordering_group(engine, deliveries, name.value);
+	else if (found == 0 && !name.isnull)
 		(void) note_waits(engine, &values, &search->claim->outlook);
 	return found > 0;
 }
 
 /* -------------------------------------------------------------------- the list */
 
-/* Try the next "count" series in the list, until there are enough rows. */
+/* Try the next "count" ordering groups in the list, until there are enough rows. */
 static void
 try_list(Search *search, int count)
 {
-	RsSeriesList *list = search->claim->engine->series.list;
+	RsOrderingGroupList *list = search->claim->engine->turns.list;
 
 	for (int left = count; left > 0 && search->found < search->limit; left--)
 	{
-		NullableDatum *series = &list->series[list->next %= list->count];
+		NullableDatum *name = &list->names[list->next %= list->count];
 
 		list->turns--;
-		if (try_series(search, *series))
+		if (try_ordering_group(search, *name))
 		{
 			list->next++;
 			list->tried++;
 			continue;
 		}
-		free_name(list, *series);
+		free_name(list, *name);
 		list->count--;
-		memmove(series, series + 1, sizeof(NullableDatum) * (list->count - list->next));
+		memmove(name, name + 1, sizeof(NullableDatum) * (list->count - list->next));
 	}
 }
 
@@ -378,8 +401,8 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
 }
 
 /*
- * Read the next chunk, and return the number of its series that may have a row to take.  Those
- * that the list lacks become its next series, and *added is their number.
+ * Read the next chunk, and return the number of its ordering groups that may have a row to take.
+ * Those that the list lacks become its next ordering groups, and *added is their number.
  *
  * A jump over FIFO groups can scan the whole index.  So set may_scan only if the list has no more
  * rows for the claim.
@@ -387,11 +410,11 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
 static int
 walk_on(Search *search, bool may_scan, int *added)
 {
-	static const rs_operation operations[2][2] = {{RS_OP_GROUPS, RS_OP_GROUPS_BEHIND},
-												  {RS_OP_SERIES, RS_OP_SERIES_BEHIND}};
+	static const rs_operation operations[2][2] = {
+		{RS_OP_GROUPS, RS_OP_GROUPS_BEHIND}, {RS_OP_ORDERING_GROUPS, RS_OP_ORDERING_GROUPS_BEHIND}};
 	RsClaim *claim = search->claim;
 	RsEngine *engine = claim->engine;
-	RsSeriesList *list = engine->series.list;
+	RsOrderingGroupList *list = engine->turns.list;
 	const rs_table *table = &engine->subscription->queue.table;
 	int due = 0;
 	int waiting = 0;
@@ -400,7 +423,7 @@ walk_on(Search *search, bool may_scan, int *added)
 	bool is_behind = list->has_cursor && !list->cursor.isnull;
 	int found;
 
-	/* The series below a lower bound that was handed over are next, so it ends. */
+	/* The ordering group below a lower bound that was handed over are next, so it ends. */
 	if (list->is_continued && !list->has_cursor)
 	{
 		list->is_continued = false;
@@ -409,9 +432,9 @@ walk_on(Search *search, bool may_scan, int *added)
 	*added = 0;
 	rs_claim_values(engine, CHUNK_SIZE, &values);
 	if (is_behind)
-		rs_value_set(&values, rs_series_parameter(table), list->cursor.value);
-	else if (!list->has_cursor && rs_table_series(table) == RS_SERIES_PARTITION_KEY)
-		*added = due = add_series(engine, 0, (NullableDatum){.isnull = true});
+		rs_value_set(&values, rs_ordering_group_parameter(table), list->cursor.value);
+	else if (!list->has_cursor && rs_table_ordering(table) == RS_ORDERING_PARTITION_KEY)
+		*added = due = add_ordering_group(engine, 0, (NullableDatum){.isnull = true});
 	if (search->has_many_stops)
 	{
 		TimestampTz until = DatumGetTimestampTz(values.value[RS_PARAM_NOW]) + SHORT_LOOK_AHEAD;
@@ -427,8 +450,8 @@ walk_on(Search *search, bool may_scan, int *added)
 	for (int i = 0; i < found; i++)
 	{
 		bool isnull;
-		NullableDatum series = {.value = rs_fetch(i, 3, list->type, &isnull)};
-		RsClaimedRow head = {.has_series = true};
+		NullableDatum name = {.value = rs_fetch(i, 3, list->type, &isnull)};
+		RsClaimedRow head = {.has_ordering_group = true};
 
 		rs_read_arrival(i, &head);
 		if (head.due > DatumGetTimestampTz(values.value[RS_PARAM_NOW]))
@@ -436,19 +459,19 @@ walk_on(Search *search, bool may_scan, int *added)
 			waiting++;
 			rs_note_due(&claim->outlook, head.due);
 		}
-		else if (!is_of_dead_letters(engine->subscription, series.value) &&
+		else if (!is_of_dead_letters(engine->subscription, name.value) &&
 				 !rs_is_after_cutoff(&head, &list->cutoff))
 		{
 			due++;
-			*added += add_series(engine, *added, series);
+			*added += add_ordering_group(engine, *added, name);
 		}
 		if (i == CHUNK_SIZE - 1)
 		{
 			list->cursor = (NullableDatum){
-				.value = copy_name(list, engine->subscription->context, series.value)};
+				.value = copy_name(list, engine->subscription->context, name.value)};
 			list->has_cursor = true;
 		}
-		free_name(list, series);
+		free_name(list, name);
 	}
 	SPI_freetuptable(SPI_tuptable);
 	search->has_many_stops |= table->fifo && jumps && waiting > CHUNK_SIZE / 2;
@@ -459,28 +482,28 @@ walk_on(Search *search, bool may_scan, int *added)
 NullableDatum
 rs_walk_position(const RsEngine *engine, RsIdType *type)
 {
-	const RsSeriesList *list = engine->series.list;
+	const RsOrderingGroupList *list = engine->turns.list;
 
 	if (list == NULL || (list->count == 0 && !list->has_cursor))
 		return (NullableDatum){.isnull = true};
 	*type = (RsIdType){.oid = list->type, .length = list->length, .byval = list->byval};
-	return list->count > 0 ? list->series[(list->next + list->count - 1) % list->count]
+	return list->count > 0 ? list->names[(list->next + list->count - 1) % list->count]
 						   : list->cursor;
 }
 
 void
-rs_continue_walk(RsEngine *engine, Oid type, NullableDatum series)
+rs_continue_walk(RsEngine *engine, Oid type, NullableDatum name)
 {
-	RsSeriesList *list;
+	RsOrderingGroupList *list;
 
-	if (rs_table_series(&engine->subscription->queue.table) == RS_SERIES_NONE)
+	if (rs_table_ordering(&engine->subscription->queue.table) == RS_ORDERING_NONE)
 		return;
 	list = list_of(engine);
 	if (list->type != type)
 		return;
-	if (!series.isnull)
-		series.value = copy_name(list, engine->subscription->context, series.value);
-	list->cursor = series;
+	if (!name.isnull)
+		name.value = copy_name(list, engine->subscription->context, name.value);
+	list->cursor = name;
 	list->has_cursor = list->is_continued = true;
 }
 
@@ -494,17 +517,17 @@ wants_more(const Search *search, int in_vain)
 
 /* Try the list, and continue the walk while the search wants more rows. */
 static void
-search_series(Search *search)
+search_ordering_groups(Search *search)
 {
 	RsEngine *engine = search->claim->engine;
-	RsSeriesList *list = list_of(engine);
+	RsOrderingGroupList *list = list_of(engine);
 	int before = search->found;
-	/* The walk has passed the first series, or must not return to it yet (skip.c). */
+	/* The walk has passed the first ordering group, or must not return to it yet (skip.c). */
 	bool has_begun = engine->skipped.walk_until > rs_steady_now();
 	bool has_tried_all;
 	int in_vain = 0;
 
-	if (engine->series.repeats && list->count > 0)
+	if (engine->turns.repeats && list->count > 0)
 	{
 		list->next = (list->next + list->count - Min(list->tried, list->count)) % list->count;
 		list->turns += list->tried;
@@ -520,7 +543,7 @@ search_series(Search *search)
 
 		CHECK_FOR_INTERRUPTS();
 		has_begun |= !list->has_cursor;
-		/* A search that cannot begin another pass must not leave any series to it. */
+		/* A search that cannot begin another pass must not leave any ordering group to it. */
 		if (has_begun)
 			list->cutoff.is_set = false;
 		else if (!list->cutoff.is_set)
@@ -539,12 +562,12 @@ search_series(Search *search)
 }
 
 bool
-rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take)
+rs_take_ordering_group_candidate(RsClaim *claim, RsTakeCandidate take)
 {
 	RsDelivery candidate = {.row.is_of_walk = true};
 	Search search = {.claim = claim, .take = take, .deliveries = &candidate, .limit = 1};
 
-	search_series(&search);
+	search_ordering_groups(&search);
 	return search.found > 0;
 }
 
@@ -552,8 +575,8 @@ rs_take_series_candidate(RsClaim *claim, RsTakeCandidate take)
 
 /*
  * Take the candidates that are the heads of their keys, with one statement for all.  Leave room for
- * the candidates without a key.  try_series finds the heads that this statement misses.  It also
- * gets the candidates of the walk, because these may be rows that the engine skips.
+ * the candidates without a key.  try_ordering_group finds the heads that this statement misses.  It
+ * also gets the candidates of the walk, because these may be rows that the engine skips.
  */
 static void
 take_heads(Search *search, const RsDelivery *const *candidates, int count)
@@ -575,13 +598,13 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 	{
 		const RsDelivery *candidate = candidates[i];
 
-		if (!candidate->row.has_series)
+		if (!candidate->row.has_ordering_group)
 			room -= !search->has_loose;
-		else if (!candidate->row.is_of_walk && !is_running(search, candidate->row.series) &&
+		else if (!candidate->row.is_of_walk && !is_running(search, candidate->row.ordering_group) &&
 				 rs_guard_try(&candidate->lock.guard, false))
 		{
 			ids[guards] = candidate->row.id;
-			keys[guards] = candidate->row.series;
+			keys[guards] = candidate->row.ordering_group;
 			locked[guards++] = candidate;
 		}
 	}
@@ -600,13 +623,13 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 	{
 		int row = 0;
 
-		while (row < found && (deliveries[row].row.has_series ||
+		while (row < found && (deliveries[row].row.has_ordering_group ||
 							   !datum_image_eq(deliveries[row].row.id, ids[i],
 											   engine->id_type.byval, engine->id_type.length)))
 			row++;
 		if (row < found)
 		{
-			set_series(engine, &deliveries[row], keys[i]);
+			set_ordering_group(engine, &deliveries[row], keys[i]);
 			deliveries[row].row.xmin = locked[i]->row.xmin;
 		}
 		else
@@ -633,12 +656,12 @@ try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 		const RsClaimedRow *row = &candidates[i]->row;
 		int before = search->found;
 
-		if (row->has_series || !has_tried_loose)
-			(void) try_series(search,
-							  (NullableDatum){.value = row->series, .isnull = !row->has_series});
+		if (row->has_ordering_group || !has_tried_loose)
+			(void) try_ordering_group(search, (NullableDatum){.value = row->ordering_group,
+															  .isnull = !row->has_ordering_group});
 		if (search->found > before)
 			search->deliveries[before].row.xmin = row->xmin;
-		has_tried_loose |= !row->has_series;
+		has_tried_loose |= !row->has_ordering_group;
 	}
 }
 
@@ -653,7 +676,7 @@ rs_claim_candidates(RsClaim *claim, const RsDelivery *rows, int count, int found
 		candidates[i] = &rows[i];
 	try_candidates(&search, candidates, count);
 	for (int i = found; i < search.found; i++)
-		claim->deliveries[i].row.is_of_walk = claim->deliveries[i].row.has_series;
+		claim->deliveries[i].row.is_of_walk = claim->deliveries[i].row.has_ordering_group;
 	return search.found;
 }
 
@@ -669,7 +692,7 @@ try_first_rows(Search *search, int sought)
 
 	for (int i = 0; i < due; i++)
 	{
-		if (!rows[i].row.has_series || !rs_is_repeated(rows, i))
+		if (!rows[i].row.has_ordering_group || !rs_is_repeated(rows, i))
 			candidates[count++] = &rows[i];
 	}
 	/* Another worker can take a row of another key. */
@@ -699,7 +722,7 @@ search_keys(Search *search)
 		count = try_first_rows(search, sought);
 	}
 	if (count > 0 && (search->found == 0 || (count == sought && wants_more(search, 0))))
-		search_series(search);
+		search_ordering_groups(search);
 	if (count == 0 || search->found > 0)
 		return;
 	/* All keys with due rows are busy, so find out when a row of another key comes due. */
@@ -707,7 +730,7 @@ search_keys(Search *search)
 }
 
 int
-rs_claim_series(RsClaim *claim, int limit)
+rs_claim_ordering_groups(RsClaim *claim, int limit)
 {
 	RsEngine *engine = claim->engine;
 	const RsSubscription *subscription = engine->subscription;
@@ -717,19 +740,19 @@ rs_claim_series(RsClaim *claim, int limit)
 					 .limit = IsolationUsesXactSnapshot() ? 1 : limit,
 					 .in_cooldown = list_of(engine)->cooldown > 0};
 
-	engine->series.list->cooldown -= search.in_cooldown;
-	if (rs_table_series(&subscription->queue.table) == RS_SERIES_PARTITION_KEY)
+	engine->turns.list->cooldown -= search.in_cooldown;
+	if (rs_table_ordering(&subscription->queue.table) == RS_ORDERING_PARTITION_KEY)
 		search_keys(&search);
 	else if (subscription->every_group)
 	{
-		search_series(&search);
-		claim->outlook.may_be_more = engine->series.list->count > engine->series.list->tried;
+		search_ordering_groups(&search);
+		claim->outlook.may_be_more = engine->turns.list->count > engine->turns.list->tried;
 	}
 	else
 	{
 		claim->outlook.may_be_more = false;
-		(void) try_series(&search,
-						  (NullableDatum){.value = CStringGetTextDatum(subscription->group_name)});
+		(void) try_ordering_group(
+			&search, (NullableDatum){.value = CStringGetTextDatum(subscription->group_name)});
 	}
 	return search.found;
 }

@@ -4,141 +4,68 @@
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 RESET client_min_messages;
+
 CREATE SCHEMA rs_together;
 SET search_path = rs_together;
-CREATE TABLE taken (n int GENERATED ALWAYS AS IDENTITY, call int, series text, job text);
+
+CREATE TABLE taken (n int GENERATED ALWAYS AS IDENTITY, call int, ordering_group text, job text);
 CREATE SEQUENCE calls;
 -- show the rows of each call, or of each commit, with their groups or keys
 CREATE FUNCTION taken() RETURNS TABLE (call bigint, rows text)
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM rs_together.taken RETURNING *),
-		 sets AS (SELECT g.call, min(g.n) AS first, string_agg(g.series || g.job, ' ' ORDER BY g.n) AS rows FROM gone AS g GROUP BY 1)
+		 sets AS (SELECT g.call, min(g.n) AS first, string_agg(g.ordering_group || g.job, ' ' ORDER BY g.n) AS rows FROM gone AS g GROUP BY 1)
 	SELECT row_number() OVER (ORDER BY s.first), s.rows FROM sets AS s ORDER BY 1 $$;
-CREATE FUNCTION add(queue regclass, series text, job text, priority int DEFAULT NULL) RETURNS void
+CREATE FUNCTION add(queue regclass, ordering_group text, job text, priority int DEFAULT NULL) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
 	EXECUTE format('INSERT INTO %s (%I, priority, payload) VALUES ($1, $2, $3)', queue,
 		(SELECT attname FROM pg_attribute WHERE attrelid = queue AND attname IN ('group_name', 'partition_key')))
-		USING series, priority, jsonb_build_object('series', series, 'job', job);
+		USING ordering_group, priority, jsonb_build_object('ordering_group', ordering_group, 'job', job);
 END $$;
 CREATE FUNCTION fill(queue regclass) RETURNS void
-LANGUAGE sql AS $$ SELECT count(rs_together.add(queue, series, job::text)) FROM generate_series(1, 3) AS job, unnest('{a,b,c}'::text[]) AS series $$;
+LANGUAGE sql AS $$ SELECT count(rs_together.add(queue, ordering_group, job::text)) FROM generate_series(1, 3) AS job, unnest('{a,b,c}'::text[]) AS ordering_group $$;
+
 --
 -- Batches
 --
 SELECT ruststream.create_queue('keys', partition_key => true);
- create_queue 
---------------
- keys
-(1 row)
-
 SELECT ruststream.create_queue('keys_leased', 'lease', partition_key => true);
- create_queue 
---------------
- keys_leased
-(1 row)
-
 SELECT ruststream.create_queue('keys_locked', 'advisory_lock', partition_key => true, lock_key => 'together-{id}');
- create_queue 
---------------
- keys_locked
-(1 row)
-
 SELECT ruststream.create_queue('groups', groups => true, fifo => true);
- create_queue 
---------------
- groups
-(1 row)
 
 CREATE FUNCTION once(jobs keys[]) RETURNS ruststream.outcome[]
 LANGUAGE plpgsql AS $$
 DECLARE
 	call bigint := nextval('rs_together.calls');
 BEGIN
-	INSERT INTO rs_together.taken (call, series, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
+	INSERT INTO rs_together.taken (call, ordering_group, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
 	-- each row of key a is tried twice
 	RETURN ARRAY(SELECT CASE WHEN j.partition_key = 'a' AND j.attempt = 1 THEN ruststream.retry() ELSE ruststream.ack() END
 		FROM unnest(jobs) WITH ORDINALITY AS j ORDER BY j.ordinality);
 END $$;
 SELECT ruststream.subscribe('keys', 'keys', 'once', workers => 0, batch_size => 10, transactional => false);
- subscribe 
------------
- 
-(1 row)
-
 SELECT fill('keys');
- fill 
-------
- 
-(1 row)
-
 CALL ruststream.drain('keys');
 SELECT * FROM taken();
- call |   rows   
-------+----------
-    1 | a1 b1 c1
-    2 | b2 c2
-    3 | b3 c3
-    4 | a1
-    5 | a2
-    6 | a2
-    7 | a3
-    8 | a3
-(8 rows)
-
 SELECT count(*) FROM keys;
- count 
--------
-     0
-(1 row)
 
 -- drain claims no more rows than requested
 SELECT fill('keys');
- fill 
-------
- 
-(1 row)
-
 UPDATE keys SET attempt = 2;
 CALL ruststream.drain('keys', 2);
 SELECT * FROM taken();
- call | rows  
-------+-------
-    1 | a1 b1
-(1 row)
-
 CALL ruststream.drain('keys');
 SELECT * FROM taken();
- call |   rows   
-------+----------
-    1 | c1 a2 b2
-    2 | c2 a3 b3
-    3 | c3
-(3 rows)
 
 -- rows whose key is NULL do not wait for each other
 SELECT count(add('keys', NULL, job::text)) FROM generate_series(1, 3) AS job;
- count 
--------
-     3
-(1 row)
-
 SELECT add('keys', 'a', '4'), add('keys', 'a', '5');
- add | add 
------+-----
-     | 
-(1 row)
-
 UPDATE keys SET attempt = 2;
 CALL ruststream.drain('keys');
-SELECT rows FROM (SELECT call, string_agg(coalesce(series, '-') || job, ' ' ORDER BY n) AS rows FROM taken GROUP BY call) AS t ORDER BY call;
-    rows     
--------------
- -1 -2 -3 a4
- a5
-(2 rows)
-
+SELECT rows FROM (SELECT call, string_agg(coalesce(ordering_group, '-') || job, ' ' ORDER BY n) AS rows FROM taken GROUP BY call) AS t ORDER BY call;
 DELETE FROM taken;
+
 -- advisory lock form: a batch never has two rows of one key, although a session could hold a lock
 -- twice
 CREATE FUNCTION batch_locked(jobs keys_locked[]) RETURNS void
@@ -146,54 +73,18 @@ LANGUAGE plpgsql AS $$
 DECLARE
 	call bigint := nextval('rs_together.calls');
 BEGIN
-	INSERT INTO rs_together.taken (call, series, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
+	INSERT INTO rs_together.taken (call, ordering_group, job) SELECT call, j.partition_key, j.payload->>'job' FROM unnest(jobs) AS j;
 END $$;
 SELECT ruststream.subscribe('keys_locked', 'keys_locked', 'batch_locked', workers => 0, batch_size => 10, transactional => false);
- subscribe 
------------
- 
-(1 row)
-
 SELECT fill('keys_locked');
- fill 
-------
- 
-(1 row)
-
 CALL ruststream.drain('keys_locked');
 SELECT * FROM taken();
- call |   rows   
-------+----------
-    1 | a1 b1 c1
-    2 | a2 b2 c2
-    3 | a3 b3 c3
-(3 rows)
-
 SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid();
- count 
--------
-     0
-(1 row)
-
 -- many rows of one key do not keep others from being found
 SELECT count(add('keys_locked', 'a', job::text, 0)) FROM generate_series(1, 20) AS job;
- count 
--------
-    20
-(1 row)
-
 SELECT add('keys_locked', 'b', '1', 9), add('keys_locked', 'c', '1', 9);
- add | add 
------+-----
-     | 
-(1 row)
-
 CALL ruststream.drain('keys_locked');
 SELECT count(*) AS calls, sum(cardinality(string_to_array(rows, ' '))) AS jobs, bool_and(rows !~ 'a.* a') AS one_of_each FROM taken();
- calls | jobs | one_of_each 
--------+------+-------------
-    20 |   22 | t
-(1 row)
 
 -- one subscription for all FIFO groups: each group in its own order
 CREATE FUNCTION batch_groups(jobs groups[]) RETURNS void
@@ -201,86 +92,36 @@ LANGUAGE plpgsql AS $$
 DECLARE
 	call bigint := nextval('rs_together.calls');
 BEGIN
-	INSERT INTO rs_together.taken (call, series, job) SELECT call, j.group_name, j.payload->>'job' FROM unnest(jobs) AS j;
+	INSERT INTO rs_together.taken (call, ordering_group, job) SELECT call, j.group_name, j.payload->>'job' FROM unnest(jobs) AS j;
 END $$;
 SELECT ruststream.subscribe('groups', 'groups', 'batch_groups', workers => 0, batch_size => 10, transactional => false, group_name => '*');
- subscribe 
------------
- 
-(1 row)
-
 SELECT fill('groups');
- fill 
-------
- 
-(1 row)
-
 CALL ruststream.drain('groups');
 SELECT * FROM taken();
- call |   rows   
-------+----------
-    1 | a1 b1 c1
-    2 | a2 b2 c2
-    3 | a3 b3 c3
-(3 rows)
-
 -- one FIFO group: one row at a time
 SELECT ruststream.subscribe('a', 'groups', 'batch_groups', workers => 0, batch_size => 10, transactional => false);
- subscribe 
------------
- 
-(1 row)
-
 SELECT fill('groups');
- fill 
-------
- 
-(1 row)
-
 CALL ruststream.drain('a');
 SELECT * FROM taken();
- call | rows 
-------+------
-    1 | a1
-    2 | a2
-    3 | a3
-(3 rows)
-
 DELETE FROM groups;
+
 --
 -- Shared commits
 --
 CREATE FUNCTION single(payload jsonb) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN
-	INSERT INTO rs_together.taken (call, series, job) VALUES (pg_current_xact_id()::text::bigint % 1000000000, payload->>'series', payload->>'job');
-	IF payload->>'series' = 'b' AND ruststream.attempt() = 1 THEN
+	INSERT INTO rs_together.taken (call, ordering_group, job) VALUES (pg_current_xact_id()::text::bigint % 1000000000, payload->>'ordering_group', payload->>'job');
+	IF payload->>'ordering_group' = 'b' AND ruststream.attempt() = 1 THEN
 		RAISE EXCEPTION 'the first attempt fails';
 	END IF;
 	RETURN ruststream.ack();
 END $$;
 SELECT ruststream.subscribe('keys', 'keys', 'single', workers => 0, deliveries_per_commit => 10, max_commit_wait => '60 s', retry_delay => '1 hour');
- subscribe 
------------
- 
-(1 row)
-
 SELECT fill('keys');
- fill 
-------
- 
-(1 row)
-
 SET client_min_messages = error;
 CALL ruststream.drain('keys');
 SELECT * FROM taken();
- call | rows  
-------+-------
-    1 | a1 c1
-    2 | a2 c2
-    3 | a3 c3
-(3 rows)
-
 UPDATE keys SET retry_after = NULL;
 CALL ruststream.drain('keys');
 UPDATE keys SET retry_after = NULL;
@@ -288,47 +129,16 @@ CALL ruststream.drain('keys');
 UPDATE keys SET retry_after = NULL;
 CALL ruststream.drain('keys');
 RESET client_min_messages;
-SELECT string_agg(series || job, ' ' ORDER BY n) FROM taken;
- string_agg 
-------------
- b1 b2 b3
-(1 row)
-
+SELECT string_agg(ordering_group || job, ' ' ORDER BY n) FROM taken;
 DELETE FROM taken;
 SELECT count(*) FROM keys;
- count 
--------
-     0
-(1 row)
-
 SELECT ruststream.subscribe('groups', 'groups', 'single', workers => 0, group_name => '*', deliveries_per_commit => 10, max_commit_wait => '60 s', on_error => 'discard');
- subscribe 
------------
- 
-(1 row)
-
 SELECT fill('groups');
- fill 
-------
- 
-(1 row)
-
 SET client_min_messages = error;
 CALL ruststream.drain('groups');
 RESET client_min_messages;
 SELECT * FROM taken();
- call | rows  
-------+-------
-    1 | a1 c1
-    2 | a2 c2
-    3 | a3 c3
-(3 rows)
-
 SELECT count(*) FROM groups;
- count 
--------
-     0
-(1 row)
 
 --
 -- A row that always fails transiently is eventually settled, although rows of other groups
@@ -356,124 +166,40 @@ LANGUAGE sql AS $$
 $$;
 SET client_min_messages = error;
 SELECT ruststream.subscribe('groups', 'groups', 'hopeless', workers => 0, group_name => '*', on_error => 'discard');
- subscribe 
------------
- 
-(1 row)
-
 SELECT fill_hopeless();
- fill_hopeless 
----------------
- 
-(1 row)
-
 CALL ruststream.drain('groups', 300);
 SELECT last_value, (SELECT count(*) FROM groups WHERE group_name = 'x') AS left_there, (SELECT count(*) FROM groups) FROM tries;
- last_value | left_there | count 
-------------+------------+-------
-         10 |          0 |   101
-(1 row)
-
 CALL ruststream.drain('groups');
 SELECT ruststream.alter_subscription('groups', deliveries_per_commit => 10, max_commit_wait => '60 s');
- alter_subscription 
---------------------
- 
-(1 row)
-
 SELECT fill_hopeless();
- fill_hopeless 
----------------
- 
-(1 row)
-
 CALL ruststream.drain('groups', 300);
 SELECT last_value, (SELECT count(*) FROM groups WHERE group_name = 'x') AS left_there, (SELECT count(*) FROM groups) FROM tries;
- last_value | left_there | count 
-------------+------------+-------
-         10 |          0 |   101
-(1 row)
-
 CALL ruststream.drain('groups');
 SELECT ruststream.subscribe('groups', 'groups', 'hopeless_batch', workers => 0, group_name => '*', on_error => 'discard', batch_size => 5, transactional => false);
- subscribe 
------------
- 
-(1 row)
-
 SELECT fill_hopeless();
- fill_hopeless 
----------------
- 
-(1 row)
-
 CALL ruststream.drain('groups', 300);
 SELECT last_value, (SELECT count(*) FROM groups WHERE group_name = 'x') AS left_there, (SELECT count(*) FROM groups) FROM tries;
- last_value | left_there | count 
-------------+------------+-------
-         10 |          0 |   101
-(1 row)
-
 CALL ruststream.drain('groups');
+
 -- a row that cannot be settled delays only its own group or key, not the other rows of its commit
 CREATE FUNCTION stuck() RETURNS trigger
 LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'stuck'; END $$;
 CREATE TRIGGER stuck BEFORE DELETE ON groups FOR EACH ROW WHEN (OLD.payload->>'job' = 'stuck') EXECUTE FUNCTION stuck();
 SELECT ruststream.subscribe('groups', 'groups', 'hopeless', workers => 0, group_name => '*', deliveries_per_commit => 10, max_commit_wait => '60 s', retry_delay => '1 hour');
- subscribe 
------------
- 
-(1 row)
-
 SELECT count(add('groups', 'y' || i % 40, CASE WHEN i = 5 THEN 'stuck' ELSE i::text END)) FROM generate_series(0, 1199) AS i;
- count 
--------
-  1200
-(1 row)
-
 CALL ruststream.drain('groups', 600);
 SELECT group_name, count(*) FROM groups GROUP BY 1 HAVING count(*) > 20;
- group_name | count 
-------------+-------
-(0 rows)
-
 SELECT attempt, count(*) FROM groups GROUP BY 1 ORDER BY 1;
- attempt | count 
----------+-------
-       1 |   600
-       2 |     1
-(2 rows)
-
 DROP TRIGGER stuck ON groups;
 DELETE FROM groups;
 RESET client_min_messages;
+
 -- at levels that keep a snapshot, a commit has only one row
 SELECT ruststream.create_queue('strict', groups => true, fifo => true, isolation => 'repeatable read');
- create_queue 
---------------
- strict
-(1 row)
-
 SELECT ruststream.subscribe('strict', 'strict', 'single', workers => 0, group_name => '*', deliveries_per_commit => 10, max_commit_wait => '60 s', on_error => 'discard');
-WARNING:  deliveries of queue rs_together.strict at repeatable read can fail with serialization errors
- subscribe 
------------
- 
-(1 row)
-
-SELECT count(add('strict', series, '1')) FROM unnest('{a,c}'::text[]) AS series;
- count 
--------
-     2
-(1 row)
-
+SELECT count(add('strict', ordering_group, '1')) FROM unnest('{a,c}'::text[]) AS ordering_group;
 CALL ruststream.drain('strict');
 SELECT * FROM taken();
- call | rows 
-------+------
-    1 | a1
-    2 | c1
-(2 rows)
 
 SET client_min_messages = error;
 DROP SCHEMA rs_together CASCADE;

@@ -1,14 +1,14 @@
 -- The reads and locks of a claim in queues with FIFO groups or partition keys.  Many groups, or many
 -- rows in a group that has to wait, must not cost more than ten groups.  This must hold with any
--- statistics, and with plans that were made while the queue was empty.  test/t/order/series.pl tests
--- busy partition keys, because that needs a second session.
+-- statistics, and with plans that were made while the queue was empty.
+-- test/t/order/ordering_group.pl tests busy partition keys, because that needs a second session.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
 RESET client_min_messages;
 
-CREATE SCHEMA rs_plans_series;
-SET search_path = rs_plans_series;
+CREATE SCHEMA rs_plans_ordering_group;
+SET search_path = rs_plans_ordering_group;
 CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
 
 -- Create a queue with a subscription for all its groups or keys.  To make the plans while a queue
@@ -16,15 +16,15 @@ CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION make(name text, fifo boolean) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
-	PERFORM ruststream.create_queue('rs_plans_series.' || name, groups => fifo, fifo => fifo, partition_key => NOT fifo);
+	PERFORM ruststream.create_queue('rs_plans_ordering_group.' || name, groups => fifo, fifo => fifo, partition_key => NOT fifo);
 	EXECUTE format('ALTER TABLE %I SET (autovacuum_enabled = false)', name);
-	PERFORM ruststream.subscribe(name, name::regclass, 'rs_plans_series.handle', workers => 0, group_name => CASE WHEN fifo THEN '*' END);
+	PERFORM ruststream.subscribe(name, name::regclass, 'rs_plans_ordering_group.handle', workers => 0, group_name => CASE WHEN fifo THEN '*' END);
 END $$;
-CREATE FUNCTION fill(name text, series text, rows int, priority int DEFAULT NULL, due timestamptz DEFAULT NULL) RETURNS void
+CREATE FUNCTION fill(name text, ordering_group text, rows int, priority int DEFAULT NULL, due timestamptz DEFAULT NULL) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
 	EXECUTE format('INSERT INTO %I (%I, priority, retry_after, payload) SELECT %s, $1, $2, ''{}'' FROM generate_series(1, $3) AS i', name,
-		(SELECT attname FROM pg_attribute WHERE attrelid = name::regclass AND attname IN ('group_name', 'partition_key')), series)
+		(SELECT attname FROM pg_attribute WHERE attrelid = name::regclass AND attname IN ('group_name', 'partition_key')), ordering_group)
 		USING priority, due, rows;
 END $$;
 -- blocks() counts a table's blocks read since the last call.  scans() counts all sequential scans
@@ -43,7 +43,7 @@ BEGIN
 	RETURN now - before;
 END $$;
 CREATE FUNCTION scans() RETURNS bigint
-LANGUAGE sql AS $$ SELECT sum(seq_scan)::bigint FROM pg_stat_user_tables WHERE schemaname = 'rs_plans_series' AND relname ~ 'fifo|keys' $$;
+LANGUAGE sql AS $$ SELECT sum(seq_scan)::bigint FROM pg_stat_user_tables WHERE schemaname = 'rs_plans_ordering_group' AND relname ~ 'fifo|keys' $$;
 CREATE FUNCTION start(VARIADIC names text[]) RETURNS void
 LANGUAGE sql AS $$ SELECT count(blocks(n)) FROM unnest(names) AS n $$;
 \set flush 'DO ''BEGIN PERFORM pg_stat_force_next_flush(); END'';'
@@ -76,7 +76,7 @@ SELECT :waiting <= 2 * 20000 * 10 + 200 * (4 * 10 + 2 * :ten / 200) AS waiting;
 -- with wrong statistics, which say that all rows are in one group, or that there are hardly any
 -- rows
 ANALYZE fifo_busy, fifo_many;
-UPDATE pg_class SET reltuples = 1, relpages = 1 WHERE relnamespace = 'rs_plans_series'::regnamespace AND relkind IN ('r', 'i') AND relname ~ 'fifo_ten';
+UPDATE pg_class SET reltuples = 1, relpages = 1 WHERE relnamespace = 'rs_plans_ordering_group'::regnamespace AND relkind IN ('r', 'i') AND relname ~ 'fifo_ten';
 :flush
 SELECT scans() AS before \gset
 SELECT start('fifo_ten', 'fifo_many', 'fifo_busy');
@@ -119,7 +119,7 @@ CALL ruststream.drain('keys_delayed', 200);
 SELECT scans() - :before AS sequential_scans, blocks('keys_ten') AS ten, blocks('keys_many') AS many, blocks('keys_delayed') AS delayed \gset
 SELECT :sequential_scans AS sequential_scans, :many <= 2 * :ten AS many, :delayed <= 2 * :ten AS delayed;
 ANALYZE keys_delayed, keys_many;
-UPDATE pg_class SET reltuples = 1, relpages = 1 WHERE relnamespace = 'rs_plans_series'::regnamespace AND relkind IN ('r', 'i') AND relname ~ 'keys_ten';
+UPDATE pg_class SET reltuples = 1, relpages = 1 WHERE relnamespace = 'rs_plans_ordering_group'::regnamespace AND relkind IN ('r', 'i') AND relname ~ 'keys_ten';
 -- additional indexes and planner settings that could lead to a worse plan
 CREATE INDEX ON keys_delayed (id);
 CREATE INDEX ON keys_delayed (partition_key);
@@ -187,4 +187,4 @@ SELECT (SELECT count(*) FROM fifo_parts WHERE xmax <> 0) + (SELECT count(*) FROM
 	(SELECT count(*) FROM fifo_parts), (SELECT count(*) FROM keys_parts);
 
 SET client_min_messages = error;
-DROP SCHEMA rs_plans_series CASCADE;
+DROP SCHEMA rs_plans_ordering_group CASCADE;

@@ -12,7 +12,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('series', conf => <<'CONF');
+my $node = new_node('ordering_group', conf => <<'CONF');
 max_worker_processes = 40
 max_connections = 60
 ruststream.max_workers = 32
@@ -42,15 +42,15 @@ SELECT ruststream.create_queue('keys_locked', 'advisory_lock', partition_key => 
 SELECT ruststream.create_queue('keys_strict', partition_key => true, isolation => 'repeatable read');
 SELECT ruststream.create_queue('keys_fair', partition_key => true);
 
-CREATE TABLE published (queue text, series text, id bigint, PRIMARY KEY (queue, id));
-CREATE TABLE done (queue text, series text, id bigint, n bigint, attempt integer);
+CREATE TABLE published (queue text, ordering_group text, id bigint, PRIMARY KEY (queue, id));
+CREATE TABLE done (queue text, ordering_group text, id bigint, n bigint, attempt integer);
 CREATE SEQUENCE calls;
 
 -- Publish one task with this group or key to every queue.
-CREATE FUNCTION publish(series text) RETURNS void LANGUAGE sql AS $$
+CREATE FUNCTION publish(ordering_group text) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO published
-	SELECT q, series, ruststream.publish(q::regclass, jsonb_build_object('series', series), CASE WHEN q ~ 'fifo' THEN series END,
-		partition_key => CASE WHEN q ~ 'keys' THEN series END)::bigint
+	SELECT q, ordering_group, ruststream.publish(q::regclass, jsonb_build_object('ordering_group', ordering_group), CASE WHEN q ~ 'fifo' THEN ordering_group END,
+		partition_key => CASE WHEN q ~ 'keys' THEN ordering_group END)::bigint
 	FROM unnest('{fifo,fifo_leased,fifo_strict,keys,keys_leased,keys_locked,keys_strict,keys_fair}'::text[]) AS q $$;
 
 -- A lock detects a concurrent handler of the same group or key.  The rollback of its block releases it.
@@ -58,11 +58,11 @@ CREATE FUNCTION publish(series text) RETURNS void LANGUAGE sql AS $$
 -- Every fifth task is retried once.
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 DECLARE
-	series integer := hashtext(d.queue::text || (p->>'series'));
+	ordering_group integer := hashtext(d.queue::text || (p->>'ordering_group'));
 BEGIN
-	INSERT INTO done VALUES (d.queue::text, p->>'series', d.id::bigint, nextval('calls'), d.attempt);
+	INSERT INTO done VALUES (d.queue::text, p->>'ordering_group', d.id::bigint, nextval('calls'), d.attempt);
 	BEGIN
-		IF NOT pg_try_advisory_xact_lock(1, series) THEN
+		IF NOT pg_try_advisory_xact_lock(1, ordering_group) THEN
 			RAISE EXCEPTION 'overlap';
 		END IF;
 		PERFORM pg_sleep(0.0005);
@@ -87,7 +87,7 @@ sub start_publishers
 	my ($name, $times) = @_;
 	my $script = $node->basedir . "/$name.sql";
 
-	append_to_file($script, "\\set series random(1, 5)\nSELECT publish('$name' || :client_id || '-' || :series);\n");
+	append_to_file($script, "\\set ordering_group random(1, 5)\nSELECT publish('$name' || :client_id || '-' || :ordering_group);\n");
 	my ($out, $err) = ('', '');
 	my $run = IPC::Run::start(['pgbench', '-n', '-c', '3', '-t', $times, '-f', $script, $node->connstr('postgres')],
 		'>', \$out, '2>', \$err);
@@ -104,7 +104,7 @@ sub check
 		is(ask("SELECT count(*) FROM published AS p FULL JOIN (SELECT id, count(*) FROM done WHERE queue = '$queue' GROUP BY id) AS d"
 				. " USING (id) WHERE p.queue = '$queue' AND d.count IS DISTINCT FROM 1"),
 			'0', "$when: $queue: each task was handled once");
-		is(ask("SELECT count(*) FROM (SELECT id, lag(id) OVER (PARTITION BY series ORDER BY n) AS before FROM done WHERE queue = '$queue') AS d"
+		is(ask("SELECT count(*) FROM (SELECT id, lag(id) OVER (PARTITION BY ordering_group ORDER BY n) AS before FROM done WHERE queue = '$queue') AS d"
 				. " WHERE id < before"),
 			'0', "$when: $queue: tasks of one group or key were handled in order");
 	}
