@@ -151,15 +151,15 @@ RESET client_min_messages;
 SELECT handled(), waiting();
 DROP TRIGGER refuse ON jobs;
 
--- the delivery holds the guard's two locks (named with and without the schema) while its handler
--- runs, and releases them afterwards
+-- the delivery holds the group lock's two locks (named with and without the schema) while its
+-- handler runs, and releases them afterwards
 SELECT add('a', '1', jsonb_build_object('sql', $$
 	INSERT INTO rs_fifo.noted (grp, job, attempt)
-	SELECT 'guards', count(*), 1 FROM pg_locks
+	SELECT 'group_locks', count(*), 1 FROM pg_locks
 	WHERE locktype = 'advisory' AND pid = pg_backend_pid() AND granted AND objsubid = 1 AND classid::bigint << 32 | objid::bigint IN (
 		hashtextextended('jobs:a', 0), hashtextextended('rs_fifo.jobs:a', 0))$$));
 CALL ruststream.drain('a');
-SELECT handled(), (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS guards;
+SELECT handled(), (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS group_locks;
 
 -- processed rows that are kept do not hold back others
 SELECT ruststream.create_queue('kept', groups => true, fifo => true, keep_processed => true);
@@ -272,8 +272,9 @@ CREATE INDEX ON bare (grp, until);
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare')$$);
 CREATE INDEX ON bare (grp, until) WHERE until IS NOT NULL;
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0)$$);
--- a guard is named after its FIFO group or partition key, so equal values must have the same bytes,
--- and nondeterministic collations are refused.  Mark one as such, because a server may lack ICU.
+-- a group lock is named after its FIFO group or partition key, so equal values must have the same
+-- bytes, and nondeterministic collations are refused.  Mark one as such, because a server may lack
+-- ICU.
 CREATE COLLATION any_case FROM "C";
 UPDATE pg_collation SET collisdeterministic = false WHERE oid = 'any_case'::regcollation;
 CREATE TABLE cased (id int PRIMARY KEY, grp text COLLATE any_case);

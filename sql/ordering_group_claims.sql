@@ -1,5 +1,5 @@
 -- A claim for several rows of a queue with partition keys or FIFO groups gets that many rows, one
--- of each ordering group, and holds only the guards of these rows.
+-- of each ordering group, and holds only the group locks of these rows.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
@@ -21,7 +21,7 @@ BEGIN
 	INSERT INTO leased (partition_key, payload) SELECT partition_key, payload FROM keys ORDER BY id;
 	INSERT INTO fifo (group_name, payload) SELECT partition_key, payload FROM keys ORDER BY id;
 END $$;
-CREATE VIEW guards AS SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND pid = pg_backend_pid();
+CREATE VIEW group_locks AS SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND pid = pg_backend_pid();
 
 -- Claim three times from each queue.  A row of "keys" is a head if no earlier row has its key.
 CREATE VIEW claims AS
@@ -36,7 +36,7 @@ SELECT fill(460, 'i % 230');
 BEGIN;
 TABLE claims;
 -- A FIFO group has two locks.
-TABLE guards;
+TABLE group_locks;
 ROLLBACK;
 
 -- The same behind a long ordering group.
@@ -69,7 +69,7 @@ VALUES ('a', 1, 'infinity', '0'), ('a', 2, NULL, '0'), (NULL, 2, NULL, '0'), ('b
 INSERT INTO keys (partition_key, priority, payload) SELECT 'b', 2, '0' FROM generate_series(1, 50);
 BEGIN;
 SELECT id FROM ruststream.claim('keys', 10);
-TABLE guards;
+TABLE group_locks;
 ROLLBACK;
 
 -- Shared commits are full.

@@ -77,20 +77,20 @@ SELECT add('a', '2', jsonb_build_object('sql', $$SELECT rs_partition.add('a', '1
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
 
--- the delivery holds the guard while its handler runs, and releases it afterwards
-CREATE FUNCTION guards(name text) RETURNS bigint
+-- the delivery holds the group lock while its handler runs, and releases it afterwards
+CREATE FUNCTION group_locks(name text) RETURNS bigint
 LANGUAGE sql AS $$
 	SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() AND granted AND objsubid = 1
 		AND classid::bigint << 32 | objid::bigint = hashtextextended(name, 0) $$;
-SELECT add('a', '1', jsonb_build_object('sql', $$INSERT INTO rs_partition.noted (key, job, attempt) SELECT 'guards', rs_partition.guards('rs_partition.jobs:key:a'), 1$$));
+SELECT add('a', '1', jsonb_build_object('sql', $$INSERT INTO rs_partition.noted (key, job, attempt) SELECT 'group_locks', rs_partition.group_locks('rs_partition.jobs:key:a'), 1$$));
 CALL ruststream.drain('jobs');
-SELECT handled(), (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS guards;
+SELECT handled(), (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS group_locks;
 
 -- keys of each type, and the combination with groups
 CREATE TABLE typed (id int PRIMARY KEY, grp text DEFAULT 'typed', small smallint, number int, big bigint, uid uuid, flag boolean, label varchar(10));
 CREATE INDEX ON typed (grp, id);
 CREATE FUNCTION work_typed(t typed) RETURNS void
-LANGUAGE sql AS $$ INSERT INTO rs_partition.noted (key, job, attempt) SELECT 't', t.id, rs_partition.guards(format('rs_partition.typed:key:%s', key)) FROM
+LANGUAGE sql AS $$ INSERT INTO rs_partition.noted (key, job, attempt) SELECT 't', t.id, rs_partition.group_locks(format('rs_partition.typed:key:%s', key)) FROM
 	(SELECT coalesce(t.small::text, t.number::text, t.big::text, t.uid::text, t.label, CASE t.flag WHEN true THEN 't' WHEN false THEN 'f' END) AS key) AS k $$;
 CREATE FUNCTION try(key name) RETURNS text
 LANGUAGE plpgsql AS $$
@@ -136,7 +136,7 @@ CALL ruststream.drain('strict');
 SELECT handled(), count(*) AS left FROM strict;
 
 --
--- Advisory lock form: the session holds the guard in addition to the key of the row
+-- Advisory lock form: the session holds the group lock in addition to the key of the row
 --
 SELECT ruststream.subscribe('keyed', 'keyed', 'work', workers => 0, on_error => 'retry', retry_delay => '50 ms');
 SELECT count(add(k, i::text, priority => 3 - i / 3, queue => 'keyed')) FROM generate_series(1, 4) AS i, unnest('{a,b}'::text[]) AS k;
@@ -151,23 +151,23 @@ SET client_min_messages = error;
 CALL ruststream.drain('keyed');
 RESET client_min_messages;
 SELECT handled_by_key(), count(*) AS left FROM keyed;
-SELECT add('a', '1', jsonb_build_object('sql', $$INSERT INTO rs_partition.noted (key, job, attempt) SELECT 'guards', rs_partition.guards('rs_partition.keyed:key:a'), 1$$), queue => 'keyed');
+SELECT add('a', '1', jsonb_build_object('sql', $$INSERT INTO rs_partition.noted (key, job, attempt) SELECT 'group_locks', rs_partition.group_locks('rs_partition.keyed:key:a'), 1$$), queue => 'keyed');
 SET ruststream.trace = on;
 CALL ruststream.drain('keyed');
 RESET ruststream.trace;
-SELECT handled(), (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS guards;
--- a handler that releases the guard has lost its row, and no lock remains
+SELECT handled(), (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS group_locks;
+-- a handler that releases the group lock has lost its row, and no lock remains
 SELECT add('a', '1', '{"sql": "SELECT pg_advisory_unlock(hashtextextended(''rs_partition.keyed:key:a'', 0))"}', queue => 'keyed'), add('a', '2', queue => 'keyed');
 SET client_min_messages = error;
 CALL ruststream.drain('keyed', 1);
 RESET client_min_messages;
-SELECT handled(), (SELECT count(*) FROM keyed) AS left, (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS guards;
+SELECT handled(), (SELECT count(*) FROM keyed) AS left, (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS group_locks;
 DELETE FROM keyed;
 -- locks of the caller remain
 SELECT add('a', '1', queue => 'keyed');
 SELECT pg_advisory_lock(hashtextextended('rs_partition.keyed:key:a', 0));
 CALL ruststream.drain('keyed');
-SELECT handled(), pg_advisory_unlock(hashtextextended('rs_partition.keyed:key:a', 0)) AS unlocked, (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS guards;
+SELECT handled(), pg_advisory_unlock(hashtextextended('rs_partition.keyed:key:a', 0)) AS unlocked, (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS group_locks;
 
 --
 -- Errors

@@ -161,11 +161,11 @@ typedef struct RsSubscription
 /* --------------------------------------------------------------- deliveries */
 
 /* Advisory locks that keep other sessions from a row, a FIFO group or a partition key. */
-typedef struct RsGuard
+typedef struct RsLockSet
 {
 	int count;
 	LOCKTAG tags[2];
-} RsGuard;
+} RsLockSet;
 
 /* The outcome that a handler returned. */
 typedef struct RsAnswer
@@ -223,11 +223,11 @@ typedef struct RsDelivery
 		TimestampTz announced; /* the newest token, which may not be in the row yet */
 	} lease;
 
-	/* The advisory lock form owns this (delivery/base/guard.c). */
+	/* The advisory lock form owns this (delivery/base/lock_set.c). */
 	struct
 	{
 		char *key;
-		RsGuard guard; /* the locks on that key, and on the row's partition key if it has one */
+		RsLockSet set; /* the locks on that key, and on the row's partition key if it has one */
 	} lock;
 
 	/* The handler's arguments.  They last until the next call (delivery/base/handler.c). */

@@ -56,7 +56,7 @@
 	" ruststream_row.{locked_until} IS NOT NULL ORDER BY ruststream_row.{locked_until}"            \
 	" OFFSET {other_workers} LIMIT 1) IS NOT NULL"
 /* Lease form: the row still has this delivery's lease. */
-#define GUARD                                                                                      \
+#define OWNS_LEASE                                                                                 \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :token OR"      \
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :announced)]"
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
@@ -147,7 +147,7 @@
 #define CLAIM_ROW OF_CLAIM("ruststream_row")
 #define CLAIM_PAYLOAD OF_CLAIM("ruststream_row.{payload}")
 
-/* The worker will lock the candidate's key, and take the guard of its partition key. */
+/* The worker will lock the candidate's key, and take the group lock of its partition key. */
 #define CANDIDATE                                                                                  \
 	"ruststream_row.{id}[advisory_lock:, {key}][!advisory_lock:, NULL::pg_catalog.text]"           \
 	"[partition_key:, ruststream_row.{partition_key}]"

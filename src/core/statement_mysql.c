@@ -88,7 +88,8 @@
 
 /* The row of this delivery.  In the lease form, it must still have this delivery's token. */
 #define THIS_ROW WHERE " {id} = :id"
-#define GUARD "[locked_until:" WHERE " ({locked_until} = :token OR {locked_until} = :announced)]"
+#define OWNS_LEASE                                                                                 \
+	"[locked_until:" WHERE " ({locked_until} = :token OR {locked_until} = :announced)]"
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
 /*
@@ -175,7 +176,8 @@
 														  "[partition_key:" WHERE                  \
 														  " " IS_FREE(PARTITION) "]"
 
-#define UNSETTLED "SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED GUARD
+#define UNSETTLED                                                                                  \
+	"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP UNPROCESSED OWNS_LEASE
 
 /*
  * CLAIM locks and returns one row, or several for a batch.  HEAD returns the head of a FIFO group,
@@ -444,7 +446,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * the attempt ensures that one failure is never settled twice.
 	 */
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
-										  UNPROCESSED GUARD "[!locked_until:[attempt:" WHERE
+										  UNPROCESSED OWNS_LEASE "[!locked_until:[attempt:" WHERE
 									  " " ATTEMPT " = :attempt]]"
 									  " FOR UPDATE[row_lock: SKIP LOCKED]"}},
 
@@ -471,7 +473,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_ACK] = {.statements = {"[processed_at:UPDATE {table} SET {processed_at} = :now"
 								  "[locked_until:, " END_LEASE "]]"
 								  "[!processed_at:DELETE FROM {table}]" THIS_ROW
-								  "[processed_at:" WHERE " {processed_at} IS NULL]" GUARD}},
+								  "[processed_at:" WHERE " {processed_at} IS NULL]" OWNS_LEASE}},
 
 	/* UPDATE `db`.`table` SET `attempt` = GREATEST(IFNULL(`attempt`, 1), 1) + 1 WHERE .. */
 	[RS_OP_RETRY] = {.statements = {"UPDATE {table} SET " COUNT_ATTEMPT THIS_ROW},
@@ -479,7 +481,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 					 .forms = RS_IN_FORM(RS_FORM_ROW_LOCK)},
 
 	/* UPDATE `db`.`table` SET `locked_until` = NULL WHERE `id` = :id AND (.. the token ..) */
-	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} SET " END_LEASE THIS_ROW GUARD},
+	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} SET " END_LEASE THIS_ROW OWNS_LEASE},
 					   .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
@@ -494,7 +496,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_RETRY_AFTER] = {.statements = {"UPDATE {table} SET {retry_after} = :until"
 										  "[row_lock:[attempt:, " COUNT_ATTEMPT
-										  "]][locked_until:, " END_LEASE "]" THIS_ROW GUARD},
+										  "]][locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
 						   .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -508,7 +510,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MOVE_GROUP] = {.statements = {"UPDATE {table} SET"
 										 "[headers: {headers} = " HEADERS_WITH_ORIGIN ",]"
 										 " {group} = :dead_group"
-										 "[locked_until:, " END_LEASE "]" THIS_ROW GUARD},
+										 "[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
 						  .needs = RS_ROLE_GROUP},
 
 	/*
@@ -526,9 +528,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MOVE_TABLE] = {.statements = {"INSERT INTO {dest} ({columns}) SELECT {moved} FROM"
 										 "[headers: (SELECT {columns}, " HEADERS_WITH_ORIGIN
 										 " AS ruststream_made FROM]"
-										 " {table}" THIS_ROW GUARD
+										 " {table}" THIS_ROW OWNS_LEASE
 										 "[headers:) AS ruststream_headers]",
-										 "DELETE FROM {table}" THIS_ROW GUARD}},
+										 "DELETE FROM {table}" THIS_ROW OWNS_LEASE}},
 
 	/*
 	 * UPDATE `db`.`table`
@@ -575,8 +577,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * The statement accepts the old and the new token, so the client can repeat it if the
 	 * connection was lost during the update.
 	 */
-	[RS_OP_EXTEND] = {.statements = {"UPDATE {table} SET {locked_until} = :until" THIS_ROW GUARD},
-					  .needs = RS_ROLE_LOCKED_UNTIL},
+	[RS_OP_EXTEND] =
+		{.statements = {"UPDATE {table} SET {locked_until} = :until" THIS_ROW OWNS_LEASE},
+		 .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
 	 * List the rows of row :id's partition key that have the lease of another claim.  It had

@@ -210,8 +210,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 										  .any_form = KEYS},
 
 	/*
-	 * The head of an ordering group, whose guard the session holds.  The search for the head of a
-	 * FIFO group takes no lock, because if the head is locked, no other row may be taken:
+	 * The head of an ordering group, whose group lock the session holds.  The search for the head
+	 * of a FIFO group takes no lock, because if the head is locked, no other row may be taken:
 	 *
 	 * SELECT .. as a claim does ..
 	 * FROM "schema"."table" AS ruststream_row
@@ -245,8 +245,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 											.ordering = FIFO | KEYS},
 
 	/*
-	 * The heads of several partition keys, whose guards the session holds.  A due row that is the
-	 * first of all rows of its key is the head, and one descent of the index shows that.  The
+	 * The heads of several partition keys, whose group locks the session holds.  A due row that is
+	 * the first of all rows of its key is the head, and one descent of the index shows that.  The
 	 * statement does not find a head that follows a row which is not due.
 	 *
 	 * SELECT ruststream_head.*
@@ -445,7 +445,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * This condition also guards every settlement of that form.
 	 */
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
-										  UNPROCESSED GUARD "[!locked_until:[attempt:" WHERE
+										  UNPROCESSED OWNS_LEASE "[!locked_until:[attempt:" WHERE
 									  " " ATTEMPT " OPERATOR(pg_catalog.=) :attempt]]"
 									  " FOR UPDATE SKIP LOCKED"}},
 
@@ -456,7 +456,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *     AND ruststream_row."processed_at" IS NULL
 	 */
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
-											READ_GROUP UNPROCESSED GUARD}},
+											READ_GROUP UNPROCESSED OWNS_LEASE}},
 
 	/* SELECT 1 .. WHERE .. it is the row or one of its run, and is unprocessed and due .. */
 	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" WHERE
@@ -499,7 +499,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		{.statements = {"[processed_at:UPDATE {table} AS ruststream_row SET {processed_at} = :now"
 						"[locked_until:, " END_LEASE "]]"
 						"[!processed_at:DELETE FROM {table} AS ruststream_row]" THIS_ROW UNPROCESSED
-							GUARD}},
+							OWNS_LEASE}},
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row
@@ -515,7 +515,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id AND .. the token ..
 	 */
 	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE THIS_ROW
-										  GUARD},
+										  OWNS_LEASE},
 					   .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
@@ -529,7 +529,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_RETRY_AFTER] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
 						"[row_lock:[attempt:, " COUNT_ATTEMPT "]][locked_until:, " END_LEASE
-						"]" THIS_ROW GUARD},
+						"]" THIS_ROW OWNS_LEASE},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -540,7 +540,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MOVE_GROUP] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {group} = :dead_group"
 						"[headers:, {headers} = " HEADERS_WITH_ORIGIN "]"
-						"[locked_until:, " END_LEASE "]" THIS_ROW GUARD},
+						"[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
 		 .needs = RS_ROLE_GROUP},
 
 	/*
@@ -557,10 +557,11 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * OVERRIDING keeps the id if the destination's id is an identity column.  In the lease form the
 	 * column of the lease is written as NULL.
 	 */
-	[RS_OP_MOVE_TABLE] = {.statements = {"INSERT INTO {dest} ({columns}) OVERRIDING SYSTEM VALUE"
-										 " SELECT {moved} FROM {table} AS ruststream_row" MADE(
-											 HEADERS_WITH_ORIGIN) THIS_ROW GUARD,
-										 "DELETE FROM {table} AS ruststream_row" THIS_ROW GUARD}},
+	[RS_OP_MOVE_TABLE] =
+		{.statements = {"INSERT INTO {dest} ({columns}) OVERRIDING SYSTEM VALUE"
+						" SELECT {moved} FROM {table} AS ruststream_row" MADE(HEADERS_WITH_ORIGIN)
+							THIS_ROW OWNS_LEASE,
+						"DELETE FROM {table} AS ruststream_row" THIS_ROW OWNS_LEASE}},
 
 	/*
 	 * The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for the other rows of a run.  They get the

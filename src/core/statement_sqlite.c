@@ -37,11 +37,14 @@
 #define UNPROCESSED "[processed_at:" WHERE " ruststream_row.{processed_at} IS NULL]"
 #define THIS_ROW WHERE " ruststream_row.{id} = :id"
 
-/* Lease form: UNLEASED tests that no lease is live, and GUARD tests that the row has our token. */
+/*
+ * Lease form: UNLEASED tests that no lease is live, and OWNS_LEASE tests that the row has our
+ * token.
+ */
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL"                               \
 	" OR ruststream_row.{locked_until} <= :now)]"
-#define GUARD "[locked_until:" WHERE " ruststream_row.{locked_until} IN (:token, :announced)]"
+#define OWNS_LEASE "[locked_until:" WHERE " ruststream_row.{locked_until} IN (:token, :announced)]"
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
 /*
@@ -355,14 +358,14 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * so that one failure is never settled twice.
 	 */
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
-										  UNPROCESSED GUARD "[!locked_until:[attempt:" WHERE
+										  UNPROCESSED OWNS_LEASE "[!locked_until:[attempt:" WHERE
 									  " max(ifnull(ruststream_row.{attempt}, 1), 1) = :attempt]]"}},
 	[RS_OP_CLAIMABLE] =
 		{.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW
 						"[retry_after: AND ifnull(ruststream_row.{retry_after} <= :now, 1)]"}},
 	[RS_OP_UNFINISHED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW}},
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
-											READ_GROUP UNPROCESSED GUARD}},
+											READ_GROUP UNPROCESSED OWNS_LEASE}},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "processed_at" = :now, "locked_until" = NULL
@@ -375,14 +378,14 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 		{.statements = {"[processed_at:UPDATE {table} AS ruststream_row SET {processed_at} = :now"
 						"[locked_until:, " END_LEASE "]]"
 						"[!processed_at:DELETE FROM {table} AS ruststream_row]" THIS_ROW UNPROCESSED
-							GUARD}},
+							OWNS_LEASE}},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "locked_until" = NULL
 	 * WHERE ruststream_row."id" = :id AND ruststream_row."locked_until" IN (:token, :announced)
 	 */
 	[RS_OP_RELEASE] = {.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE THIS_ROW
-										  GUARD},
+										  OWNS_LEASE},
 					   .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
@@ -393,7 +396,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_RETRY_AFTER] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
-						"[locked_until:, " END_LEASE "]" THIS_ROW GUARD},
+						"[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -404,7 +407,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MOVE_GROUP] = {.statements = {"UPDATE {table} AS ruststream_row SET"
 										 "[headers: {headers} = " HEADERS_WITH_ORIGIN
 										 ",] {group} = :dead_group"
-										 "[locked_until:, " END_LEASE "]" THIS_ROW GUARD},
+										 "[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
 						  .needs = RS_ROLE_GROUP},
 
 	/*
@@ -420,12 +423,13 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * (SELECT "id", "headers", "payload", .. headers with :origin .. AS ruststream_made
 	 *  FROM "main"."table" AS ruststream_row WHERE ..) AS ruststream_headers
 	 */
-	[RS_OP_MOVE_TABLE] = {.statements = {"INSERT INTO {dest} ({columns}) SELECT {moved} FROM"
-										 "[headers: (SELECT {columns}, " HEADERS_WITH_ORIGIN
-										 " AS ruststream_made FROM]"
-										 " {table} AS ruststream_row" THIS_ROW GUARD
-										 "[headers:) AS ruststream_headers]",
-										 "DELETE FROM {table} AS ruststream_row" THIS_ROW GUARD}},
+	[RS_OP_MOVE_TABLE] =
+		{.statements = {"INSERT INTO {dest} ({columns}) SELECT {moved} FROM"
+						"[headers: (SELECT {columns}, " HEADERS_WITH_ORIGIN
+						" AS ruststream_made FROM]"
+						" {table} AS ruststream_row" THIS_ROW OWNS_LEASE
+						"[headers:) AS ruststream_headers]",
+						"DELETE FROM {table} AS ruststream_row" THIS_ROW OWNS_LEASE}},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row
@@ -467,7 +471,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_EXTEND] =
 		{.statements =
-			 {"UPDATE {table} AS ruststream_row SET {locked_until} = :until" THIS_ROW GUARD},
+			 {"UPDATE {table} AS ruststream_row SET {locked_until} = :until" THIS_ROW OWNS_LEASE},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*

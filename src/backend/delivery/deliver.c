@@ -88,7 +88,7 @@ keep_rows(RsClaim *claim)
 		rs_decode_batch(claim);
 	engine->form->keep(claim);
 
-	/* Record the claim's guards, so that the cleanup after each handler keeps them. */
+	/* Record the claim's group locks, so that the cleanup after each handler keeps them. */
 	if (claim->count > 1 && !claim->is_batch && engine->session->remember_claimed &&
 		rs_table_ordering(&engine->subscription->queue.table) != RS_ORDERING_NONE)
 		engine->session->remember_claimed(engine->claim_context);

@@ -49,7 +49,7 @@ try_to_settle(RsDelivery *delivery, bool settles, bool records)
 		LockRelationOid(engine->subscription->queue.relid, RowExclusiveLock);
 		rs_delivery_values(engine, delivery, &values);
 		settles =
-			settles && rs_guard_is_held(&delivery->lock.guard) && rs_leaves_lock_again(engine) &&
+			settles && rs_lock_set_is_held(&delivery->lock.set) && rs_leaves_lock_again(engine) &&
 			rs_execute(engine->plans, RS_OP_RECLAIM, &values) == 1 && rs_write_settlement(delivery);
 		if (records)
 			rs_record_failure(delivery);

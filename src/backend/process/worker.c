@@ -333,7 +333,7 @@ turn_to(const RsSharedSub *sub)
 /* --------------------------------------------------------------------- one turn */
 
 /*
- * If another worker holds a guard, or another session has locked the table, no wake-up
+ * If another worker holds a group lock, or another session has locked the table, no wake-up
  * follows when they release it.  So look again after this time, and then less and less
  * often, but at least about once per second.
  */

@@ -266,9 +266,9 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 		return rs_raise(session, RUSTSTREAM_SYSTEM, "", NULL,
 						"no thread could be started to watch the handler");
 	worker->has_handled = session->handles = true;
-	session->guards = in_transaction(worker);
+	session->forbids_commit = in_transaction(worker);
 	done = call_handler(claim, session, answer);
-	session->handles = session->guards = false;
+	session->handles = session->forbids_commit = false;
 	(void) rs_watch_handler(&worker->watch, NULL, 0, NULL);
 	if (!in_transaction(worker))
 		done = check_left_open(session, done);

@@ -101,9 +101,9 @@ typedef struct rs_session
 	rs_rows passed;   /* candidates already tried, which the next search also skips */
 	bool reads_ahead; /* the search finds candidates for the next claims too */
 
-	bool pauses;  /* SQLite: a worker is delivering, and must leave room for other writers */
-	bool handles; /* a handler is running */
-	bool guards;  /* the handler runs in our transaction, which it must not end */
+	bool pauses;         /* SQLite: a worker is delivering, and must leave room for other writers */
+	bool handles;        /* a handler is running */
+	bool forbids_commit; /* the handler runs in our transaction, which it must not end */
 } rs_session;
 
 #define rs_raise(session, ...) rs_error_set((session)->error, __VA_ARGS__)

@@ -274,7 +274,7 @@ BEGIN
 		running := array_remove(running || d.ordering_group, NULL);
 		busy := busy || d.keys;
 	END LOOP;
-	-- Each guard and key takes an entry in the server's lock table.
+	-- Each group lock and key takes an entry in the server's lock table.
 	IF queue.fifo OR queue.partition_key_column IS NOT NULL OR queue.lock_key IS NOT NULL THEN
 		max_rows := least(max_rows, 100);
 	END IF;

@@ -24,8 +24,8 @@ END $$;
 
 /*
  * Return the number of rows for the next claim.  Each delivery of a shared commit uses a subtransaction, and more than
- * 64 of these would slow down all sessions.  With one snapshot, the guard of a second ordering group would come too
- * late.
+ * 64 of these would slow down all sessions.  With one snapshot, the group lock of a second ordering group would come
+ * too late.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.claim_limit(
 	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue)

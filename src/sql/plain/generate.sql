@@ -129,7 +129,7 @@ BEGIN
 END $$;
 
 -- Return the prefixes of the lock names that guard a FIFO group or partition key.  Other clients use the same names.
-CREATE OR REPLACE FUNCTION ruststream_internal.guards(queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.group_locks(queue ruststream_internal.queue)
 RETURNS text[]
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -183,7 +183,7 @@ SET quote_all_identifiers = on
 AS $$
 DECLARE
 	ordering_group pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
-	guards pg_catalog.text[] := ruststream_internal.guards(queue);
+	group_locks pg_catalog.text[] := ruststream_internal.group_locks(queue);
 BEGIN
 	RETURN (SELECT jsonb_object_agg(r.name, quote_ident(ruststream_internal.role(queue, r.name)))
 		FROM ruststream_internal.roles() AS r)
@@ -211,8 +211,8 @@ BEGIN
 		'fifo', queue.fifo,
 		'ordering_group', quote_ident(ordering_group),
 		'ordering_group_type', ruststream_internal.type_name(queue, ordering_group),
-		'guard', quote_literal(guards[1]),
-		'second_guard', quote_literal(guards[2]),
+		'group_lock', quote_literal(group_locks[1]),
+		'second_group_lock', quote_literal(group_locks[2]),
 		'lock_key', CASE WHEN queue.lock_key IS NOT NULL THEN ruststream_internal.lock_key(queue) END,
 		'lease_seconds', ceil(ruststream_internal.seconds(s.lease)),
 		'coalescing', s.coalescing,

@@ -2,13 +2,14 @@
  * workers_per_key above 1: the rows of a partition key overlap.  src/backend/delivery/search/ordering_group.c has the
  * same rules.
  *
- * In the row lock form, a key has that many guards, whose numbers are the seeds of the hash.  In the lease form, a
- * claim counts the key's leases under its one guard.  Expired leases count too, because they can still be extended.
+ * In the row lock form, a key has that many group locks, whose numbers are the seeds of the hash.  In the lease form, a
+ * claim counts the key's leases under its one group lock.  Expired leases count too, because they can still be
+ * extended.
  */
 
 /*
  * The function head_N of such a subscription: lock the first row of a key that is not running, if the key has a free
- * permit.  If no row is taken, an error releases the guard.
+ * permit.  If no row is taken, an error releases the group lock.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.overlap_template()
 RETURNS text
@@ -25,7 +26,7 @@ DECLARE
 BEGIN
 	{use_path}
 	FOR number IN 0 .. [[row_lock: {workers_per_key} - 1]] [[lease: 0]] LOOP
-		has_permit := pg_try_advisory_xact_lock(hashtextextended(concat({guard}, ordering_group), number));
+		has_permit := pg_try_advisory_xact_lock(hashtextextended(concat({group_lock}, ordering_group), number));
 		EXIT WHEN has_permit;
 	END LOOP;
 	IF has_permit [[lease: AND {workers_per_key} > (
@@ -61,8 +62,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	guard pg_catalog.text := (ruststream_internal.guards(queue))[1] || task.ordering_group;
-	guards integer := CASE WHEN queue.locked_until_column IS NULL THEN s.workers_per_key ELSE 1 END;
+	group_lock pg_catalog.text := (ruststream_internal.group_locks(queue))[1] || task.ordering_group;
+	group_locks integer := CASE WHEN queue.locked_until_column IS NULL THEN s.workers_per_key ELSE 1 END;
 	running bigint;
 	stranger integer;
 BEGIN
@@ -72,8 +73,8 @@ BEGIN
 		FROM pg_locks AS l
 		WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.database = s.database
 			AND (l.classid::bigint << 32) | l.objid::bigint IN (
-				SELECT hashtextextended(guard, n) FROM generate_series(0, guards - 1) AS n);
-	IF running >= guards AND stranger IS NOT NULL THEN
+				SELECT hashtextextended(group_lock, n) FROM generate_series(0, group_locks - 1) AS n);
+	IF running >= group_locks AND stranger IS NOT NULL THEN
 		RETURN ruststream_internal.locked('partition_key', stranger, 'the partition key of task ' || task.id);
 	ELSIF queue.locked_until_column IS NOT NULL THEN
 		EXECUTE format('SELECT count(*) FROM %s AS q WHERE %s AND q.%I = %L AND q.%I > $1%s',

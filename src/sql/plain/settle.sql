@@ -251,8 +251,8 @@ END $$;
 
 /*
  * Return true if a lease has expired, and another row of its ordering group is being claimed or has a live lease.  Our
- * claims revoke the expired lease, but those of other programs do not.  Otherwise hold the guard until the transaction
- * ends.
+ * claims revoke the expired lease, but those of other programs do not.  Otherwise hold the group lock until the
+ * transaction ends.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.ordering_group_is_lost(
 	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)

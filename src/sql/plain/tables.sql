@@ -20,7 +20,7 @@ CREATE TYPE ruststream_internal.delivery AS (
 	others text[], -- with coalescing, the ids of the older rows of its run
 	version tid, -- row lock form: the TID of the claimed row version
 	lease timestamptz, -- lease form
-	keys bigint[], -- advisory lock form: its key, and the guard of its partition key
+	keys bigint[], -- advisory lock form: its key, and the group lock of its partition key
 	cause text, -- 'answer', 'error', 'decode_error', 'settle_error', 'release' (no failure) or 'lost'
 	answer ruststream.outcome,
 	error ruststream_internal.error,

@@ -88,8 +88,9 @@ $$;
 /*
  * Lock the head of a FIFO group or partition key, unless another session is processing that ordering group.
  *
- * Lock the guard first, so that the next statement sees the commits of the guard's previous holder.  Find the head
- * without a lock, because a locked head must not be skipped.  If no row is taken, an error releases the guard.
+ * Lock the group lock first, so that the next statement sees the commits of the group lock's previous holder.  Find the
+ * head without a lock, because a locked head must not be skipped.  If no row is taken, an error releases the group
+ * lock.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.head_template()
 RETURNS text
@@ -108,9 +109,10 @@ DECLARE
 	result ruststream_internal.delivery;
 BEGIN
 	{use_path}
-	IF [[advisory_lock: hashtextextended(concat({guard}, ordering_group), 0) <> ALL (busy)]]
-		[[!advisory_lock: pg_try_advisory_xact_lock(hashtextextended(concat({guard}, ordering_group), 0))]]
-		[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, ordering_group), 0))]]
+	IF [[advisory_lock: hashtextextended(concat({group_lock}, ordering_group), 0) <> ALL (busy)]]
+		[[!advisory_lock: pg_try_advisory_xact_lock(hashtextextended(concat({group_lock}, ordering_group), 0))]]
+		[[second_group_lock: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_group_lock}, ordering_group),
+			0))]]
 	THEN
 		SELECT q.{id}, true {due} [[priority: , q.{priority}]] INTO head, is_due [[priority: , level]]
 			FROM {table} AS q WHERE {of_run} ORDER BY {order} LIMIT 1;
@@ -245,8 +247,8 @@ $$;
 
 /*
  * Claim from FIFO groups or partition keys.  With keys, first try the keys of the first due rows.  If these are busy,
- * or the queue has FIFO groups, give each ordering group a turn, beginning after last_ordering_group.  The guards do
- * not keep this transaction from the ordering groups that it has claimed already, so "running" lists these.
+ * or the queue has FIFO groups, give each ordering group a turn, beginning after last_ordering_group.  The group locks
+ * do not keep this transaction from the ordering groups that it has claimed already, so "running" lists these.
  *
  * Without may_wrap, there is a lower bound, so no ordering group may have a second turn.  That includes a key whose
  * first row is hidden by the lower bound, but whose second row is not.
@@ -425,10 +427,11 @@ FROM (VALUES
 					SELECT q.{id} FROM {other_leases} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED))]];
 		]] ]]$template$),
 	('extend', $template$[[lease: UPDATE {table} AS q SET {locked_until}=until WHERE {this_row};]]$template$),
-	-- Find the row if another session has the guard of its ordering group, and find a live lease of another row.
+	-- Find the row if another session has the group lock of its ordering group, and find a live lease of another row.
 	('contested', $template$[[ordering_group: PERFORM WHERE NOT (
-			pg_try_advisory_xact_lock(hashtextextended(concat({guard}, ordering_group), 0))
-			[[second_guard: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_guard}, ordering_group), 0))]]
+			pg_try_advisory_xact_lock(hashtextextended(concat({group_lock}, ordering_group), 0))
+			[[second_group_lock: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_group_lock},
+				ordering_group), 0))]]
 		);]]$template$),
 	('overtaken', $template$[[lease: [[ordering_group: PERFORM FROM {table} AS q
 			WHERE {leased_of_ordering_group} AND q.{locked_until} > now AND q.{id} <> id;]] ]]$template$),
@@ -627,7 +630,7 @@ DECLARE
 			[[lease: now + make_interval(secs => {lease_seconds})]] [[!lease: NULL]],
 			[[advisory_lock: array_remove(ARRAY[ hashtextextended({lock_key}, 0)
 				[[ordering_group: , CASE WHEN q.{ordering_group} IS NOT NULL
-					THEN hashtextextended(concat({guard}, q.{ordering_group}), 0) END]]
+					THEN hashtextextended(concat({group_lock}, q.{ordering_group}), 0) END]]
 				], NULL)]] [[!advisory_lock: NULL]],
 			NULL, NULL, NULL, NULL, NULL, NULL)::ruststream_internal.delivery'],
 		-- Check before the handler runs.  If the handler ended its own row, the settlement would meet only the duplicate.

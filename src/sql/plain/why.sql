@@ -136,7 +136,7 @@ BEGIN
 	task.key_holder := CASE WHEN lock_key IS NOT NULL THEN ruststream_internal.holder(NULL, lock_key) END;
 	IF task.ordering_group IS NOT NULL THEN
 		task.ordering_group_holder := (SELECT min(ruststream_internal.holder(NULL, g.name || task.ordering_group))
-			FROM unnest(ruststream_internal.guards(queue)) AS g (name));
+			FROM unnest(ruststream_internal.group_locks(queue)) AS g (name));
 		-- A task that is leased or locked goes first, even if a more urgent one has arrived since.  If there can be
 		-- no such task, the first sort key is constant, so the query stops at the first matching row.
 		EXECUTE format('SELECT q.%I::text

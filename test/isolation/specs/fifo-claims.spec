@@ -1,7 +1,7 @@
 # A FIFO group in the row lock form.  While the first row of a group is being delivered, no
 # other session gets a row of that group: not the second delivery, not the subscription to
-# all groups, and not an external client that takes the guard as the contract's locking
-# protocol requires.  While that client holds the guard, or one of its two lock names, our
+# all groups, and not an external client that takes the group lock as the contract's locking
+# protocol requires.  While that client holds the group lock, or one of its two lock names, our
 # sessions get no row of the group either.
 
 setup
@@ -49,13 +49,13 @@ step open	{ SELECT pg_advisory_unlock(1, 1); }
 
 session foreign
 step begin	{ BEGIN; }
-step guard
+step group_lock
 {
 	SELECT pg_try_advisory_xact_lock(hashtextextended('q:work', 0)) AS by_table,
 		pg_try_advisory_xact_lock(hashtextextended('public.q:work', 0)) AS by_schema;
 }
-step guard1	{ SELECT pg_try_advisory_xact_lock(hashtextextended('q:work', 0)) AS by_table; }
-step guard2	{ SELECT pg_try_advisory_xact_lock(hashtextextended('public.q:work', 0)) AS by_schema; }
+step group_lock1	{ SELECT pg_try_advisory_xact_lock(hashtextextended('q:work', 0)) AS by_table; }
+step group_lock2	{ SELECT pg_try_advisory_xact_lock(hashtextextended('public.q:work', 0)) AS by_schema; }
 step claim	{ DELETE FROM q WHERE id = (SELECT id FROM q WHERE grp = 'work' ORDER BY priority NULLS FIRST, id LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id; }
 step lock	{ SELECT id FROM q WHERE id = 1 FOR KEY SHARE; }
 step change	{ UPDATE q SET grp = 'other', priority = 0 WHERE id = 1; }
@@ -74,14 +74,15 @@ permutation close first second show open show
 permutation close first all show open all show
 # A new row that sorts first waits as well and is the next one delivered.
 permutation close first ahead second all open second show
-# Meanwhile an external client gets neither the guard nor one of its two lock names.
-permutation close first begin guard rollback open begin guard rollback
-# The external client takes the guard, then the first row.  We get the next row when it is done.
-permutation begin guard second claim all show commit second show
-permutation begin guard claim rollback second show
+# Meanwhile an external client gets neither the group lock nor one of its two lock names.
+permutation close first begin group_lock rollback open begin group_lock rollback
+# The external client takes the group lock, then the first row.  We get the next row when it is
+# done.
+permutation begin group_lock second claim all show commit second show
+permutation begin group_lock claim rollback second show
 # An external client that holds one of the two lock names blocks our claims.
-permutation begin guard1 second all show commit second show
-permutation begin guard2 second all show commit second show
+permutation begin group_lock1 second all show commit second show
+permutation begin group_lock2 second all show commit second show
 # While another session locks or updates the first row, no later row of the group is delivered.
 permutation begin lock second all show commit all show
 permutation begin change second show commit second show

@@ -1,6 +1,6 @@
 # A FIFO group in the lease form.  While any row of a group holds a live lease, no claim takes
 # a row of that group.  It does not matter whether the row is the first one, or whether the
-# lease is ours or an external client's.  The guard is held only during the claim.
+# lease is ours or an external client's.  The group lock is held only during the claim.
 #
 # Without the library preloaded the server cannot extend leases, so drain raises an error:
 # fifo-lease_1.out.
@@ -49,7 +49,7 @@ step open	{ SELECT pg_advisory_unlock(1, 1); }
 
 session foreign
 step begin	{ BEGIN; }
-step guard
+step group_lock
 {
 	SELECT pg_try_advisory_xact_lock(hashtextextended('q:work', 0)) AS by_table,
 		pg_try_advisory_xact_lock(hashtextextended('public.q:work', 0)) AS by_schema;
@@ -74,14 +74,15 @@ step show
 	ORDER BY 1, 2;
 }
 
-# The first session has the first row.  Neither we nor an external client, which does get the guard,
-# can claim another row of the group.
+# The first session has the first row.  Neither we nor an external client, which does get the group
+# lock, can claim another row of the group.
 permutation close first second all show open show
-permutation close first begin guard claim rollback open
+permutation close first begin group_lock claim rollback open
 # A new row that sorts first waits as well and is the next one delivered.
 permutation close first ahead second all open second show
-# An external client's lease blocks our claims.  So does its guard, even before it has claimed a row.
-permutation begin guard second claim commit second all show settle second show
-permutation begin guard all rollback all show
+# An external client's lease blocks our claims.  So does its group lock, even before it has claimed
+# a row.
+permutation begin group_lock second claim commit second all show settle second show
+permutation begin group_lock all rollback all show
 # The lease blocks our claims until it ends, even if its row is no longer the first one.
-permutation begin guard claim commit ahead second show expire second show
+permutation begin group_lock claim commit ahead second show expire second show

@@ -1,9 +1,9 @@
-# partition-claims.spec in the advisory lock form: the session holds the guard, and each row has an
-# advisory key of its own.
+# partition-claims.spec in the advisory lock form: the session holds the group lock, and each row
+# has an advisory key of its own.
 #
 # While a row of a partition key is being delivered, no other session gets a row of that key.
 # Rows with other keys, and rows without a key, are delivered, no matter how many rows of the busy
-# key are in front of them.  An external client that takes the guard, as the contract's locking
+# key are in front of them.  An external client that takes the group lock, as the contract's locking
 # protocol requires, excludes our sessions, and they exclude it.
 
 setup
@@ -49,7 +49,7 @@ step open	{ SELECT pg_advisory_unlock(1, 1); }
 
 session foreign
 step begin	{ BEGIN; }
-step guard	{ SELECT pg_try_advisory_xact_lock(hashtextextended('public.q:key:a', 0)) AS got; }
+step group_lock	{ SELECT pg_try_advisory_xact_lock(hashtextextended('public.q:key:a', 0)) AS got; }
 step claim	{ DELETE FROM q WHERE id = (SELECT id FROM q WHERE key = 'a' ORDER BY priority NULLS FIRST, id LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id; }
 step lock	{ SELECT id FROM q WHERE id = 1 FOR KEY SHARE; }
 step ahead	{ INSERT INTO q VALUES (0, 'a', 0); }
@@ -72,9 +72,9 @@ permutation close first all show open all show
 permutation close first many all show open
 # A new row of the busy key waits as well, even if it sorts first.
 permutation close first ahead all show open all show
-# Meanwhile an external client does not get the guard.
-permutation close first begin guard rollback open begin guard rollback
-# The external client takes the guard and a row.  We get the key's next row when it is done.
-permutation begin guard many second second show claim commit second show
+# Meanwhile an external client does not get the group lock.
+permutation close first begin group_lock rollback open begin group_lock rollback
+# The external client takes the group lock and a row.  We get the key's next row when it is done.
+permutation begin group_lock many second second show claim commit second show
 # While another session locks the first row of a key, no later row of that key is delivered.
 permutation begin lock all show commit all show

@@ -15,14 +15,14 @@ my $node = new_node('beside');
 
 sub ask { return $node->safe_psql('postgres', $_[0]); }
 
-# The crate's statements: the claim from a group, and the guard and the first row of a FIFO group.
+# The crate's statements: the claim from a group, and the group lock and the first row of a FIFO group.
 my $claim = <<'SQL';
 PREPARE claim AS
 SELECT id FROM jobs WHERE group_name = $1 AND retry_after <= $2
 ORDER BY priority, retry_after, id LIMIT $3 FOR UPDATE SKIP LOCKED;
 SQL
 my $claim_head = <<'SQL';
-PREPARE guard AS SELECT pg_try_advisory_xact_lock(hashtextextended('jobs:' || $1, 0));
+PREPARE group_lock AS SELECT pg_try_advisory_xact_lock(hashtextextended('jobs:' || $1, 0));
 PREPARE claim AS
 SELECT id FROM jobs WHERE id = (SELECT id FROM jobs WHERE group_name = $1 ORDER BY priority, retry_after, id LIMIT 1)
 	AND retry_after <= $2 FOR UPDATE SKIP LOCKED;
@@ -95,7 +95,7 @@ ask("SELECT ruststream.subscribe('mail', 'jobs', 'handle', workers => 0)");
 ask("SELECT ruststream.publish('jobs', to_jsonb(i), 'mail') FROM generate_series(1, 3) AS i");
 ask('TRUNCATE done');
 $crate->query_safe("DEALLOCATE ALL; $claim_head BEGIN");
-is($crate->query_safe("EXECUTE guard('mail')"), 't', 'the crate takes the guard of a group');
+is($crate->query_safe("EXECUTE group_lock('mail')"), 't', 'the crate takes the group lock of a group');
 is($crate->query_safe("EXECUTE claim('mail', now())"), '1', 'the crate takes the first row of the group');
 ask("CALL ruststream.drain('mail')");
 is(ask('SELECT count(*) FROM done'), '0', 'the extension delivers nothing from the group meanwhile');

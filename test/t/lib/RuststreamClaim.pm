@@ -53,11 +53,11 @@ SQL
 	like($error, qr/duplicate key value violates unique constraint "month_pkey"/, 'a settlement checks the deferred constraints of the handler');
 	is($run->('app', 'SELECT attempt FROM app.checked'), '2', 'the worker can report the violation');
 
-	# Claim one row of each group.  A later transaction finds no due row, and its claim keeps no guards.
+	# Claim one row of each group.  A later transaction finds no due row, and its claim keeps no group locks.
 	is($run->('app', 'BEGIN', q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('ordering_group', 10)}, q{SELECT count(*) FROM ruststream.claim('ordering_group', 10)},
 		q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}, 'ROLLBACK', q{UPDATE app.ordering_group SET retry_after = 'infinity'}, 'BEGIN',
 		q{SELECT count(*) FROM ruststream.claim('ordering_group')}, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}), "1,1\n0\n4\n0\n0",
-		'a claim takes the head of each group, and keeps only the guards of the rows that it returns');
+		'a claim takes the head of each group, and keeps only the group locks of the rows that it returns');
 
 	my ($id, $lease) = split /\|/, $run->('app', q{SELECT id, lease FROM ruststream.claim('leased')});
 	my $extended = $run->('app', qq{SELECT ruststream.extend('leased', '$id', '$lease')});

@@ -118,7 +118,7 @@ start_publishers('many', $tasks)->finish;
 ask("SELECT publish('alone') FROM generate_series(1, $tasks)");
 check('while clients publish');
 is(ask("SELECT sum(transient) FROM ruststream.stat_subscription WHERE subscription = 'fifo_strict'"), '0',
-	'no snapshot is older than the guard of its claim');
+	'no snapshot is older than the group lock of its claim');
 cmp_ok(ask("SELECT count(*) FROM done WHERE attempt = 2"), '>', 0, 'some tasks were retried');
 
 # Publish the next task of a group or key while the one before it is running.
@@ -184,7 +184,7 @@ foreach my $form ('row_lock', 'lease', 'advisory_lock')
 	ask("INSERT INTO ${form}_busy (partition_key, payload) SELECT 'busy', '1' FROM generate_series(1, 10000) AS i");
 	ask("INSERT INTO ${form}_busy (partition_key, payload) SELECT i % 10, '1' FROM generate_series(1, 2000) AS i");
 
-	# Another session holds the guard of the key with almost all rows.
+	# Another session holds the group lock of the key with almost all rows.
 	my ($in, $out) = ('', '');
 	my $holder = IPC::Run::start([ 'psql', '-XAtq', '-d', $node->connstr('postgres') ], '<', \$in, '>', \$out);
 	$in .= "SELECT pg_advisory_lock(hashtextextended('public.${form}_busy:key:busy', 0));\n\\echo locked\n";

@@ -84,7 +84,7 @@ SQL
 	ask($_, 'BEGIN') for @sessions;
 	is(join(',', map { claim($_, 'locks') } @sessions), '1,2,3,6,,', "$database, row locks: three rows of a key are claimed, in order");
 	is(sql("SELECT count(*) FROM generate_series(0, 3) AS n WHERE pg_try_advisory_xact_lock(hashtextextended('public.locks:key:a', n))"),
-		1, "$database, row locks: the guards have the seeds 0 to 2");
+		1, "$database, row locks: the group locks have the seeds 0 to 2");
 	is(cause('locks', 4), 'partition_key', "$database, row locks: why names the key");
 	terminate($sessions[1]{pg_pid});
 	$sessions[1]{InactiveDestroy} = 1;

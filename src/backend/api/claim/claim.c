@@ -111,8 +111,8 @@ load(RsEngine *engine)
 /*
  * Refuse queues and isolation levels with which a claim would not be safe.
  *
- * A claim must take its snapshot after it has locked the guard of a group or key, and a settlement
- * must see that a lease was extended.  So both need READ COMMITTED.
+ * A claim must take its snapshot after it has locked the group lock of a group or key, and a
+ * settlement must see that a lease was extended.  So both need READ COMMITTED.
  */
 static void
 check_queue(const RsSubscription *subscription)
@@ -236,8 +236,8 @@ find_unclaimed(RsClaim *claim)
 	/* SKIP LOCKED does not skip the rows of this transaction. */
 	engine->skipped.claimed = rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED);
 	/*
-	 * A session can lock its own guards again, so they do not protect the ordering groups of these
-	 * rows.
+	 * A session can lock its own group locks again, so they do not protect the ordering groups of
+	 * these rows.
 	 */
 	claim->unsettled = rs_claimed_deliveries(engine, RS_CLAIMED_UNSETTLED);
 	PG_TRY();
@@ -286,7 +286,7 @@ claim_rows(RsEngine *engine, int limit, bool only_looks)
 	engine->backoff.until = DT_NOEND;
 	limit = Min(limit, MAX_CLAIMED - before);
 	if (rs_table_ordering(&subscription->queue.table) != RS_ORDERING_NONE)
-		limit = Min(limit, RS_MAX_GUARDS);
+		limit = Min(limit, RS_MAX_LOCK_SETS);
 	if (limit <= 0 || !may_have_rows(&claim))
 		return claim;
 
@@ -605,7 +605,9 @@ rs_next_look(RsEngine *engine, const RsOutlook *outlook)
 
 	if (outlook->limited_until != 0)
 		return Min(next, outlook->limited_until);
-	/* The claim that had the key's guard may have left a free permit, and no wake-up follows. */
+	/*
+	 * The claim that had the key's group lock may have left a free permit, and no wake-up follows.
+	 */
 	if (outlook->was_blocked && engine->subscription->workers_per_key > 1 && rs_has_leases(engine))
 		next = Min(next, rs_steady_now() + AFTER_COLLISION);
 	if (outlook->next_due != 0)

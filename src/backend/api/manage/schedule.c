@@ -6,7 +6,7 @@
  * A schedule has two parts: a row of ruststream.schedule, and a subscription to that table.  The
  * table is a queue of the advisory lock form, with one group per schedule.  So the engine delivers
  * a schedule like any other task: it finds the handler, retries errors, records failures, pauses
- * and resumes.  A run holds locks that users cannot take (guard.c), so runs never overlap.
+ * and resumes.  A run holds locks that users cannot take (lock_set.c), so runs never overlap.
  *
  * Only one thing is different: when the task would end, a trigger sets its next time instead.  The
  * trigger runs within the UPDATE that settles the delivery, in one commit with the handler's

@@ -125,9 +125,9 @@ rs_row_key(const char *template, TupleTableSlot *slot)
 	return key.data;
 }
 
-/* Return a description of the session that holds one of the guard's locks, or NULL. */
+/* Return a description of the session that holds one of the group lock's locks, or NULL. */
 static char *
-name_holder(const List *locks, Oid queue, const RsGuard *guard, const char *what)
+name_holder(const List *locks, Oid queue, const RsLockSet *lock_set, const char *what)
 {
 	ListCell *cell;
 
@@ -135,9 +135,9 @@ name_holder(const List *locks, Oid queue, const RsGuard *guard, const char *what
 	{
 		const LockInstanceData *lock = lfirst(cell);
 
-		for (int i = 0; i < guard->count; i++)
+		for (int i = 0; i < lock_set->count; i++)
 		{
-			if (memcmp(&lock->locktag, &guard->tags[i], sizeof(LOCKTAG)) == 0 &&
+			if (memcmp(&lock->locktag, &lock_set->tags[i], sizeof(LOCKTAG)) == 0 &&
 				!rs_is_claiming(locks, lock->pid, queue))
 				return lock->pid == 0
 						   ? psprintf("a prepared transaction holds the advisory lock of %s", what)
@@ -154,7 +154,7 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 	bool is_group = rs_table_ordering(table) == RS_ORDERING_FIFO_GROUP;
 	char *holder = NULL;
 	StringInfoData name;
-	RsGuard guard = {0};
+	RsLockSet lock_set = {0};
 
 	initStringInfo(&name);
 	if (rs_table_ordering(table) != RS_ORDERING_NONE &&
@@ -162,20 +162,20 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 	{
 		int number = 0;
 
-		/* The ordering group is blocked only if all its guards are. */
+		/* The ordering group is blocked only if all its group locks are. */
 		do
 		{
-			guard.count = 0;
-			rs_guard_add_ordering_group(&guard, queue, name.data, number++);
-			holder =
-				name_holder(locks, queue->relid, &guard, is_group ? "a group" : "a partition key");
-		} while (holder != NULL && number < rs_guards_per_ordering_group(queue));
+			lock_set.count = 0;
+			rs_lock_set_add_group_lock(&lock_set, queue, name.data, number++);
+			holder = name_holder(locks, queue->relid, &lock_set,
+								 is_group ? "a group" : "a partition key");
+		} while (holder != NULL && number < rs_group_lock_count(queue));
 	}
 	if (holder == NULL && table->lock_key != NULL)
 	{
-		guard.count = 0;
-		rs_guard_add(&guard, rs_row_key(table->lock_key, slot));
-		holder = name_holder(locks, queue->relid, &guard, "a row");
+		lock_set.count = 0;
+		rs_lock_set_add(&lock_set, rs_row_key(table->lock_key, slot));
+		holder = name_holder(locks, queue->relid, &lock_set, "a row");
 	}
 	return holder;
 }

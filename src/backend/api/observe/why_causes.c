@@ -363,20 +363,21 @@ answer_behind(RsWhy *why, Datum id, const char *what)
 }
 
 static bool
-find_guard_holder(const RsGuard *guard, RsHolder *holder)
+find_lock_set_holder(const RsLockSet *lock_set, RsHolder *holder)
 {
-	uint64 hash = (uint64) guard->tags[0].locktag_field2 << 32 | guard->tags[0].locktag_field3;
+	uint64 hash =
+		(uint64) lock_set->tags[0].locktag_field2 << 32 | lock_set->tags[0].locktag_field3;
 
 	return rs_find_holder(RS_LOCK_NAME, (int64) hash, holder);
 }
 
 /* Report the holder of this advisory lock, if any.  For a worker, explain its task instead. */
 static bool
-is_name_locked(RsWhy *why, const RsGuard *guard, const char *what)
+is_name_locked(RsWhy *why, const RsLockSet *lock_set, const char *what)
 {
 	RsHolder holder;
 
-	if (!find_guard_holder(guard, &holder))
+	if (!find_lock_set_holder(lock_set, &holder))
 		return false;
 	if (!holder.is_worker && !is_outside_worker(why, &holder))
 		return answer_locked(why, &holder, psprintf("the %s of task %s", what, why->task.id_text));
@@ -405,13 +406,13 @@ is_name_locked(RsWhy *why, const RsGuard *guard, const char *what)
 static bool
 is_behind(RsWhy *why, rs_ordering ordering, const char *what)
 {
-	RsGuard guard = {0};
+	RsLockSet lock_set = {0};
 
 	if (why->is_first || why->task.ordering_group_text == NULL ||
 		rs_table_ordering(&why->queue->table) != ordering)
 		return false;
-	rs_guard_add_ordering_group(&guard, why->queue, why->task.ordering_group_text, 0);
-	if (is_name_locked(why, &guard, what))
+	rs_lock_set_add_group_lock(&lock_set, why->queue, why->task.ordering_group_text, 0);
+	if (is_name_locked(why, &lock_set, what))
 		return true;
 	return why->has_first && !why->subscription->coalescing &&
 		   strcmp(rs_datum_text(why->first, why->queue->type[RS_ROLE_ID]), why->task.id_text) !=
@@ -433,14 +434,13 @@ is_key_full(RsWhy *why)
 	int limit = why->subscription->workers_per_key;
 	RsHolder stranger = {0};
 
-	for (int number = 0; !why->has_all_leases && number < rs_guards_per_ordering_group(queue);
-		 number++)
+	for (int number = 0; !why->has_all_leases && number < rs_group_lock_count(queue); number++)
 	{
-		RsGuard guard = {0};
+		RsLockSet lock_set = {0};
 		RsHolder holder;
 
-		rs_guard_add_ordering_group(&guard, queue, why->task.ordering_group_text, number);
-		if (!find_guard_holder(&guard, &holder))
+		rs_lock_set_add_group_lock(&lock_set, queue, why->task.ordering_group_text, number);
+		if (!find_lock_set_holder(&lock_set, &holder))
 			return false;
 		if (!holder.is_worker && !is_outside_worker(why, &holder))
 			stranger = holder;
@@ -468,12 +468,12 @@ is_behind_in_key(RsWhy *why)
 static bool
 is_key_locked(RsWhy *why)
 {
-	RsGuard guard = {0};
+	RsLockSet lock_set = {0};
 
 	if (why->is_first || why->task.lock_key == NULL || why->relid == rs_objects(false)->schedule)
 		return false;
-	rs_guard_add(&guard, why->task.lock_key);
-	return is_name_locked(why, &guard, "lock key");
+	rs_lock_set_add(&lock_set, why->task.lock_key);
+	return is_name_locked(why, &lock_set, "lock key");
 }
 
 /* ------------------------------------------------------------------ time */

@@ -190,39 +190,41 @@ extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool cand
 
 #define RS_MAX_CANDIDATES 10
 
-/* ----------------------------------------------------------------- guard.c */
+/* -------------------------------------------------------------- lock_set.c */
 
 /*
  * The most keys or ordering groups that a claim locks.  All sessions share the server's lock table.
  */
-#define RS_MAX_GUARDS 100
+#define RS_MAX_LOCK_SETS 100
 
 /*
- * Add a lock to an RsGuard by its name, or add the locks of an ordering group.  Neither acquires a
- * lock.
+ * Add a lock to an RsLockSet by its name, or add the locks of an ordering group.  Neither acquires
+ * a lock.
  */
-extern void rs_guard_add(RsGuard *guard, const char *name);
-extern void rs_guard_add_ordering_group(RsGuard *guard, const RsQueue *queue, const char *name,
-										int number);
+extern void rs_lock_set_add(RsLockSet *lock_set, const char *name);
+extern void rs_lock_set_add_group_lock(RsLockSet *lock_set, const RsQueue *queue, const char *name,
+									   int number);
 
-/* Return how many guards an ordering group has.  A claim needs one of them, with any number. */
-extern int rs_guards_per_ordering_group(const RsQueue *queue);
+/*
+ * Return how many group locks an ordering group has.  A claim needs one of them, with any number.
+ */
+extern int rs_group_lock_count(const RsQueue *queue);
 
 /* Add the locks that a run of this schedule holds instead of a lock key. */
-extern void rs_guard_add_schedule(RsGuard *guard, const RsSubscription *subscription);
+extern void rs_lock_set_add_schedule(RsLockSet *lock_set, const RsSubscription *subscription);
 
-/* Acquire all locks of an RsGuard or none, without waiting, for the transaction or session. */
-extern bool rs_guard_try(const RsGuard *guard, bool for_session);
-extern bool rs_guard_is_held(const RsGuard *guard);
-extern void rs_guard_release(const RsGuard *guard, bool for_session);
+/* Acquire all locks of an RsLockSet or none, without waiting, for the transaction or session. */
+extern bool rs_lock_set_try(const RsLockSet *lock_set, bool for_session);
+extern bool rs_lock_set_is_held(const RsLockSet *lock_set);
+extern void rs_lock_set_release(const RsLockSet *lock_set, bool for_session);
 
 /*
- * Return true if deliveries[number] needs the same lock as an earlier row.  rs_guard_try cannot
+ * Return true if deliveries[number] needs the same lock as an earlier row.  rs_lock_set_try cannot
  * detect this, because a session can acquire an advisory lock that it already holds.
  */
 extern bool rs_is_repeated(const RsDelivery *deliveries, int number);
 
-/* Lock a row's key, and the guard of its partition key, without waiting. */
+/* Lock a row's key, and the group lock of its partition key, without waiting. */
 extern bool rs_lock_key(const RsEngine *engine, const RsDelivery *delivery);
 
 /* Try to lock a key that the handler released.  Return false if there is no key, or it is busy. */

@@ -227,7 +227,7 @@ typedef struct RsOutlook
 	TimestampTz next_due;      /* when a row is known to come due; 0: not known */
 	TimestampTz skipped_until; /* when a skipped row may be claimed, by rs_steady_now; 0: none */
 	TimestampTz limited_until; /* when rate_limit may allow a claim, by that clock; 0: now */
-	bool was_blocked; /* another session held a guard or a table's lock; no wake-up follows */
+	bool was_blocked; /* another session held a group lock or a table's lock; no wake-up follows */
 	bool may_be_more; /* another worker may find a row now */
 	bool is_empty;    /* a run has left no work that its snapshot shows */
 } RsOutlook;

@@ -256,7 +256,7 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 	Datum key;
 
 	candidate->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
-	candidate->lock.guard.count = 0;
+	candidate->lock.set.count = 0;
 	if (SPI_tuptable->tupdesc->natts > 3)
 		rs_read_arrival(row, &candidate->row);
 	key = rs_fetch(row, 2, TEXTOID, &isnull);
@@ -264,17 +264,17 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 	{
 		candidate->lock.key = TextDatumGetCString(key);
 		if (queue->schedule != 0)
-			rs_guard_add_schedule(&candidate->lock.guard, engine->subscription);
+			rs_lock_set_add_schedule(&candidate->lock.set, engine->subscription);
 		else
-			rs_guard_add(&candidate->lock.guard, candidate->lock.key);
+			rs_lock_set_add(&candidate->lock.set, candidate->lock.key);
 	}
 	if (rs_table_ordering(&queue->table) != RS_ORDERING_PARTITION_KEY)
 		return;
 	candidate->row.ordering_group = rs_fetch(row, 3, queue->type[RS_ROLE_PARTITION_KEY], &isnull);
 	candidate->row.has_ordering_group = !isnull;
 	if (!isnull)
-		rs_guard_add_ordering_group(
-			&candidate->lock.guard, queue,
+		rs_lock_set_add_group_lock(
+			&candidate->lock.set, queue,
 			rs_datum_text(candidate->row.ordering_group, queue->type[RS_ROLE_PARTITION_KEY]), 0);
 }
 

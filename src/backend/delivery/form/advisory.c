@@ -197,7 +197,7 @@ claim_rows(RsClaim *claim)
 {
 	const RsQueue *queue = &claim->engine->subscription->queue;
 	bool has_keys = rs_table_ordering(&queue->table) != RS_ORDERING_NONE;
-	int most = Min(claim->capacity, RS_MAX_GUARDS);
+	int most = Min(claim->capacity, RS_MAX_LOCK_SETS);
 	/* If the first rows belong to busy partition keys, the following rows may also be busy. */
 	int sought = Max(most, has_keys && most == 1 ? 4 : RS_MAX_CANDIDATES);
 	RsDelivery *candidates = palloc0(sizeof(RsDelivery) * sought);

@@ -37,9 +37,11 @@ rs_claim_limit(const RsEngine *engine)
 	if (subscription->rate_limit > 0 && subscription->batch_size == 0)
 		limit = (int) Min(limit, 1 + subscription->rate_limit * subscription->max_commit_wait /
 										 subscription->rate_period);
-	/* Each row belongs to another ordering group, and needs the guard of that ordering group. */
+	/*
+	 * Each row belongs to another ordering group, and needs the group lock of that ordering group.
+	 */
 	if (rs_table_ordering(&subscription->queue.table) != RS_ORDERING_NONE)
-		limit = Min(limit, RS_MAX_GUARDS);
+		limit = Min(limit, RS_MAX_LOCK_SETS);
 	return limit;
 }
 

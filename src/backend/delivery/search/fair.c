@@ -281,7 +281,7 @@ take_range(Ring *ring, NullableDatum after, NullableDatum last)
 		if (chunk.is_end || (!after.isnull && compare_keys(ring, after, last) >= 0))
 			return true;
 		/* Many keys may be busy, so pass them with fewer statements. */
-		size = Min(size * 2, RS_MAX_GUARDS + 1);
+		size = Min(size * 2, RS_MAX_LOCK_SETS + 1);
 	}
 	return false;
 }

@@ -4,17 +4,18 @@
  *	  Claims from FIFO groups and partition keys.
  *
  * Both are called ordering groups here: the rows of an ordering group are processed one at a time,
- * in claim order.  A claim first locks the guard of an ordering group (guard.c), and then looks for
- * its first row.  So it sees what the guard's last holder has committed, and no other session takes
- * a row of the ordering group.  In the row lock form, the guard is held until the delivery's
- * transaction ends.  In the lease form, it is held until the claim is committed; then the row's
- * lease protects the ordering group.  In the advisory lock form, the session holds it together with
- * the row's key.
+ * in claim order.  A claim first locks the group lock of an ordering group (lock_set.c), and then
+ * looks for its first row.  So it sees what the group lock's last holder has committed, and no
+ * other session takes a row of the ordering group.  In the row lock form, the group lock is held
+ * until the delivery's transaction ends.  In the lease form, it is held until the claim is
+ * committed; then the row's lease protects the ordering group.  In the advisory lock form, the
+ * session holds it together with the row's key.
  *
  * With workers_per_key above 1, the rows of a key overlap.  A claim still takes one row per key,
- * but it skips the running ones.  In the row lock form, the key has that many guards.  In the lease
- * form, the claim counts the key's leases under its one guard.  Expired leases count too, because
- * their deliveries may extend them.  They are revoked only if another row needs their permit.
+ * but it skips the running ones.  In the row lock form, the key has that many group locks.  In the
+ * lease form, the claim counts the key's leases under its one group lock.  Expired leases count
+ * too, because their deliveries may extend them.  They are revoked only if another row needs their
+ * permit.
  *
  * Which ordering group comes next
  * -----------------------
@@ -80,7 +81,7 @@
 /*
  * The list has room for all ordering groups of a claim, because the next claim may return to them.
  */
-#define MAX_KNOWN (RS_MAX_GUARDS + 2 * CHUNK_SIZE)
+#define MAX_KNOWN (RS_MAX_LOCK_SETS + 2 * CHUNK_SIZE)
 
 typedef struct RsOrderingGroupList
 {
@@ -175,18 +176,21 @@ may_overlap(const RsEngine *engine)
 	return engine->subscription->workers_per_key > 1;
 }
 
-/* Lock a free guard of the ordering group for this transaction.  Return false if there is none. */
+/*
+ * Lock a free group lock of the ordering group for this transaction.  Return false if there is
+ * none.
+ */
 static bool
-try_guard(RsEngine *engine, Datum name, RsGuard *guard)
+try_group_lock(RsEngine *engine, Datum name, RsLockSet *group_lock)
 {
 	const RsQueue *queue = &engine->subscription->queue;
 	const char *text = rs_datum_text(name, list_of(engine)->type);
 
-	for (int number = 0; number < rs_guards_per_ordering_group(queue); number++)
+	for (int number = 0; number < rs_group_lock_count(queue); number++)
 	{
-		guard->count = 0;
-		rs_guard_add_ordering_group(guard, queue, text, number);
-		if (rs_guard_try(guard, false))
+		group_lock->count = 0;
+		rs_lock_set_add_group_lock(group_lock, queue, text, number);
+		if (rs_lock_set_try(group_lock, false))
 			return true;
 	}
 	return false;
@@ -219,24 +223,24 @@ bool
 rs_ordering_group_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values)
 {
 	RsOutlook unused = {0};
-	RsGuard guard;
+	RsLockSet group_lock;
 
 	if (!delivery->row.has_ordering_group || delivery->lease.token == 0 || may_overlap(engine) ||
 		Max(delivery->lease.token, delivery->lease.announced) >
 			DatumGetTimestampTz(values->value[RS_PARAM_NOW]))
 		return false;
 	/*
-	 * We keep the guard, so that no session claims from the ordering group before our transaction
-	 * ends.
+	 * We keep the group lock, so that no session claims from the ordering group before our
+	 * transaction ends.
 	 */
-	return !try_guard(engine, delivery->row.ordering_group, &guard) ||
+	return !try_group_lock(engine, delivery->row.ordering_group, &group_lock) ||
 		   note_waits(engine, values, &unused);
 }
 
 /*
- * Clear the expired leases of an ordering group whose guard we hold.  Their deliveries may still
- * run, and must not extend or settle after ours has begun.  Return false if such a row is locked,
- * because its extension or settlement may commit at any time.
+ * Clear the expired leases of an ordering group whose group lock we hold.  Their deliveries may
+ * still run, and must not extend or settle after ours has begun.  Return false if such a row is
+ * locked, because its extension or settlement may commit at any time.
  */
 static bool
 revoke_leases(RsEngine *engine, const RsValues *values)
@@ -298,9 +302,9 @@ set_ordering_group(RsEngine *engine, RsDelivery *delivery, Datum name)
 
 /*
  * Take the first row of an ordering group, or the first rows that belong to no ordering group.
- * Return false if no such row can be taken, but true if the ordering group is busy.  The guard of a
- * claimed row stays locked.  The guard of a candidate is released, because the session locks it
- * again before it takes the row.
+ * Return false if no such row can be taken, but true if the ordering group is busy.  The group lock
+ * of a claimed row stays locked.  The group lock of a candidate is released, because the session
+ * locks it again before it takes the row.
  */
 static bool
 try_ordering_group(Search *search, NullableDatum name)
@@ -318,15 +322,15 @@ try_ordering_group(Search *search, NullableDatum name)
 	const RsSubscription *subscription = engine->subscription;
 	int extent = name.isnull ? 0 : subscription->coalescing ? 2 : 1;
 	RsDelivery *deliveries = search->deliveries + search->found;
-	RsGuard guard = {0};
+	RsLockSet group_lock = {0};
 	RsValues values;
 	int found;
 
 	if (name.isnull ? search->has_loose : is_running(search, name.value))
 		return true;
-	/* Take the snapshot after locking the guard. */
+	/* Take the snapshot after locking the group lock. */
 	rs_engine_renew(engine);
-	if (!name.isnull && !try_guard(engine, name.value, &guard))
+	if (!name.isnull && !try_group_lock(engine, name.value, &group_lock))
 	{
 		search->claim->outlook.was_blocked = true;
 		return true;
@@ -341,7 +345,7 @@ try_ordering_group(Search *search, NullableDatum name)
 	values.isnull[RS_PARAM_LOWER_BOUND] |= subscription->fair && !name.isnull;
 	if (!name.isnull && !may_overlap(engine) && !revoke_leases(engine, &values))
 	{
-		rs_guard_release(&guard, false);
+		rs_lock_set_release(&group_lock, false);
 		search->claim->outlook.was_blocked = true;
 		return true;
 	}
@@ -350,7 +354,7 @@ try_ordering_group(Search *search, NullableDatum name)
 		rs_execute(engine->plans, RS_OP_REVOKE, &values) > 0)
 		found = rs_find(engine, operations[extent], false, &values, deliveries);
 	if (found == 0 || search->take != NULL)
-		rs_guard_release(&guard, false);
+		rs_lock_set_release(&group_lock, false);
 	if (found > 0 && search->take != NULL && !search->take(search->claim, deliveries))
 	{
 		search->claim->outlook.was_blocked = true;
@@ -585,41 +589,41 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 	RsEngine *engine = search->claim->engine;
 	const RsQueue *queue = &engine->subscription->queue;
 	RsDelivery *deliveries = search->deliveries + search->found;
-	const RsDelivery *locked[RS_MAX_GUARDS];
-	Datum ids[RS_MAX_GUARDS];
-	Datum keys[RS_MAX_GUARDS];
+	const RsDelivery *locked[RS_MAX_LOCK_SETS];
+	Datum ids[RS_MAX_LOCK_SETS];
+	Datum keys[RS_MAX_LOCK_SETS];
 	int room = search->limit - search->found;
-	int guards = 0;
+	int group_locks = 0;
 	RsValues values;
 	int found;
 
-	Assert(room <= RS_MAX_GUARDS);
-	for (int i = 0; i < count && guards < room; i++)
+	Assert(room <= RS_MAX_LOCK_SETS);
+	for (int i = 0; i < count && group_locks < room; i++)
 	{
 		const RsDelivery *candidate = candidates[i];
 
 		if (!candidate->row.has_ordering_group)
 			room -= !search->has_loose;
 		else if (!candidate->row.is_of_walk && !is_running(search, candidate->row.ordering_group) &&
-				 rs_guard_try(&candidate->lock.guard, false))
+				 rs_lock_set_try(&candidate->lock.set, false))
 		{
-			ids[guards] = candidate->row.id;
-			keys[guards] = candidate->row.ordering_group;
-			locked[guards++] = candidate;
+			ids[group_locks] = candidate->row.id;
+			keys[group_locks] = candidate->row.ordering_group;
+			locked[group_locks++] = candidate;
 		}
 	}
-	if (guards == 0)
+	if (group_locks == 0)
 		return;
 
-	rs_claim_values(engine, guards, &values);
-	rs_value_set(&values, RS_PARAM_IDS, rs_array(queue->type[RS_ROLE_ID], ids, guards));
+	rs_claim_values(engine, group_locks, &values);
+	rs_value_set(&values, RS_PARAM_IDS, rs_array(queue->type[RS_ROLE_ID], ids, group_locks));
 	rs_value_set(&values, RS_PARAM_PARTITION_KEYS,
-				 rs_array(queue->type[RS_ROLE_PARTITION_KEY], keys, guards));
+				 rs_array(queue->type[RS_ROLE_PARTITION_KEY], keys, group_locks));
 	found = rs_find(engine, operations, false, &values, deliveries);
 	search->found += found;
 
-	/* Give each row its key, and release the guards of the other keys. */
-	for (int i = 0; i < guards; i++)
+	/* Give each row its key, and release the group locks of the other keys. */
+	for (int i = 0; i < group_locks; i++)
 	{
 		int row = 0;
 
@@ -633,7 +637,7 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 			deliveries[row].row.xmin = locked[i]->row.xmin;
 		}
 		else
-			rs_guard_release(&locked[i]->lock.guard, false);
+			rs_lock_set_release(&locked[i]->lock.set, false);
 	}
 }
 

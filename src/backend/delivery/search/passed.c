@@ -142,7 +142,7 @@ find_behind(RsEngine *engine, Passed *passed, int limit, RsDelivery *candidates)
 	/* The row is useless if most of the backlog is behind it. */
 	passed->has_row = rs_steady_now() - began < passed->duration / 2;
 	for (int i = 0; i < count; i++)
-		may_overtake |= has_lock(passed->held, &candidates[i].lock.guard.tags[0]);
+		may_overtake |= has_lock(passed->held, &candidates[i].lock.set.tags[0]);
 	/* If the time is over, keep the candidates, so that a lone task waits for no full search. */
 	if (may_overtake || began >= passed->until)
 		passed->until = 0;

@@ -180,8 +180,9 @@ extern NullableDatum rs_walk_position(const RsEngine *engine, RsIdType *type);
 extern void rs_continue_walk(RsEngine *engine, Oid type, NullableDatum ordering_group);
 
 /*
- * Pass the first row of each partition key whose guard is free to "take", until that returns true.
- * Return false if all keys have been tried.  "take" may commit, but must then begin a transaction.
+ * Pass the first row of each partition key whose group lock is free to "take", until that returns
+ * true.  Return false if all keys have been tried.  "take" may commit, but must then begin a
+ * transaction.
  */
 typedef bool (*RsTakeCandidate)(RsClaim *claim, const RsDelivery *candidate);
 extern bool rs_take_ordering_group_candidate(RsClaim *claim, RsTakeCandidate take);

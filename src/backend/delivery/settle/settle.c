@@ -288,7 +288,7 @@ rs_take_step(RsClaim *claim, RsDelivery *delivery, rs_step step)
 			/* Finish deferred user code before checking the key, which that code may unlock. */
 			if (delivery->lock.key != NULL)
 				rs_end_user_code(engine->session);
-			if (!rs_guard_is_held(&delivery->lock.guard))
+			if (!rs_lock_set_is_held(&delivery->lock.set))
 				return false;
 			claim->has_inserted |= rs_wake_is_marked(engine->subscription->queue.relid);
 			rs_engine_commit(engine, false);

@@ -169,23 +169,23 @@ static bool
 try_candidate(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 {
 	rs_session *base = with->session;
-	char *guard = strdup(candidate[1].text);
+	char *group_lock = strdup(candidate[1].text);
 	bool locked = false;
-	bool done = guard != NULL ? base->driver->lock_key(base, guard, &locked)
-							  : rs_out_of_memory(base->error);
+	bool done = group_lock != NULL ? base->driver->lock_key(base, group_lock, &locked)
+								   : rs_out_of_memory(base->error);
 
 	if (!locked)
 	{
-		free(guard);
+		free(group_lock);
 		return done;
 	}
-	rs_mysql_of(base)->guard = guard;
+	rs_mysql_of(base)->group_lock = group_lock;
 	if (!take_head(with, candidate, rows))
 		return false;
 	if (rows->count == 0 && reads_before_begin(with->plan))
 		return base->driver->commit(base);
 	if (rows->count == 0)
-		rs_mysql_release_guard(base);
+		rs_mysql_release_group_lock(base);
 	return true;
 }
 

@@ -166,7 +166,7 @@ rs_mysql_close(rs_session *base)
 
 	mysql_close(session->killer);
 	mysql_close(session->db);
-	free(session->guard);
+	free(session->group_lock);
 	rs_arena_free(&session->arena);
 }
 

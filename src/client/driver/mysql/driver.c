@@ -68,7 +68,7 @@ commit(rs_session *base)
 	if (!rs_mysql_run(base, has_status(base, SERVER_STATUS_AUTOCOMMIT) ? "COMMIT" : AUTOCOMMIT_ON))
 		return false;
 	rs_mysql_of(base)->may_be_open = false;
-	rs_mysql_release_guard(base);
+	rs_mysql_release_group_lock(base);
 	return true;
 }
 
@@ -91,7 +91,7 @@ rollback(rs_session *base)
 		done && (has_status(base, SERVER_STATUS_AUTOCOMMIT) || rs_mysql_run(base, AUTOCOMMIT_ON));
 	session->is_lost |= !done;
 	session->may_be_open = false;
-	rs_mysql_release_guard(base);
+	rs_mysql_release_group_lock(base);
 	return done || rs_fail_as(base, RS_LOST);
 }
 
@@ -115,7 +115,8 @@ check_writes(rs_session *base)
 {
 	const rs_mysql_session *session = rs_mysql_of(base);
 
-	if (session->guard != NULL && !rs_mysql_key_is_held(base, session->guard) && !session->is_lost)
+	if (session->group_lock != NULL && !rs_mysql_key_is_held(base, session->group_lock) &&
+		!session->is_lost)
 		return rs_raise(
 			base, RUSTSTREAM_DATABASE, "55000",
 			"A handler must not release locks that it has not taken, as RELEASE_ALL_LOCKS() does.",

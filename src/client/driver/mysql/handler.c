@@ -207,7 +207,7 @@ static bool
 run_statement(rs_session *base, statement *one, const rs_value *arguments)
 {
 	/* A commit would keep the earlier statements' writes, and a retry would repeat them. */
-	if (base->guards && one->commits)
+	if (base->forbids_commit && one->commits)
 		return rs_mysql_refuse_end(base, "would end");
 	if (!prepare(base, one))
 		return false;
@@ -275,7 +275,8 @@ clean_up(rs_session *base, rs_rows *variables)
 
 	/* The procedure's parameters may have changed, or the statements may be outdated. */
 	rs_mysql_forget_handler(base);
-	if ((!base->guards && !rs_mysql_run(base, "ROLLBACK")) || !read_variables(base, variables))
+	if ((!base->forbids_commit && !rs_mysql_run(base, "ROLLBACK")) ||
+		!read_variables(base, variables))
 		error.kind = base->error->kind;
 	*base->error = error;
 }

@@ -31,7 +31,7 @@ typedef struct rs_mysql_session
 	bool is_lost;      /* the connection is unusable */
 	bool may_be_open;  /* a transaction may be open; error responses have no status flags */
 	bool needs_set_up; /* before the next transaction, because a handler has changed settings */
-	char *guard;       /* the named lock of a partition key, held until the transaction ends */
+	char *group_lock;  /* the named lock of a partition key, held until the transaction ends */
 	int fifo_misses;   /* consecutive claims of a FIFO group that found one of its rows locked */
 
 	/* An SQL handler. */
@@ -46,7 +46,7 @@ typedef struct rs_mysql_session
 extern bool rs_mysql_lock_key(rs_session *base, const char *key, bool *locked);
 extern void rs_mysql_unlock_key(rs_session *base, const char *key);
 extern bool rs_mysql_key_is_held(rs_session *base, const char *key);
-extern void rs_mysql_release_guard(rs_session *base);
+extern void rs_mysql_release_group_lock(rs_session *base);
 
 /* connect.c */
 extern bool rs_mysql_open(rs_session *base, bool is_brief);

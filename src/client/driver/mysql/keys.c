@@ -42,12 +42,12 @@ rs_mysql_key_is_held(rs_session *base, const char *key)
 
 /* Unlock the claim's partition key.  Named locks do not end with the transaction. */
 void
-rs_mysql_release_guard(rs_session *base)
+rs_mysql_release_group_lock(rs_session *base)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
 
-	if (session->guard != NULL)
-		rs_mysql_unlock_key(base, session->guard);
-	free(session->guard);
-	session->guard = NULL;
+	if (session->group_lock != NULL)
+		rs_mysql_unlock_key(base, session->group_lock);
+	free(session->group_lock);
+	session->group_lock = NULL;
 }

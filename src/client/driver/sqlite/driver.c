@@ -43,7 +43,7 @@ authorize(void *arg, int action, const char *first, const char *second, const ch
 	session->denied_setting = false;
 	for (int i = 0; sets && i < RS_COUNT_OF(settings); i++)
 		session->denied_setting |= sqlite3_stricmp(first, settings[i]) == 0;
-	if (session->denied_setting || (action == SQLITE_TRANSACTION && session->base.guards))
+	if (session->denied_setting || (action == SQLITE_TRANSACTION && session->base.forbids_commit))
 		return SQLITE_DENY;
 	return SQLITE_OK;
 }
