@@ -214,7 +214,7 @@ static const char *const take_key_payload_by_level[] =
  *
  * - The next ordering group with an undelayed row.  The partial index of create_queue leads
  *   directly to it.
- * - The next ordering group with a row whose delay is over.  This is a scan of the ordering group's
+ * - The next ordering group with a row whose delay is over.  This is a scan of the ordering groups'
  *   index.  It tests "retry_after" within the index, so it reads one block for 100 to 200 waiting
  *   rows.  Without the partial index, the search for undelayed rows is such a scan, too.
  *
@@ -230,17 +230,15 @@ static const char *const take_key_payload_by_level[] =
  * WITH RECURSIVE
  * ruststream_few_undelayed AS (.. the keys of the first 101 undelayed rows ..),
  * ruststream_few_come_due AS (.. the same for 1,001 rows whose delay is over ..),
- * ruststream_ready (ordering_group) AS (.. a skip scan of the ordering groups with undelayed rows
- * ..),
+ * ruststream_ready (ordering_group) AS (.. a skip scan of those with undelayed rows ..),
  * ruststream_walk (ordering_group, id, due, published, xid, waiting, earliest) AS (
  *     .. the first row of the first ordering group ..
  *     UNION ALL SELECT .. FROM ruststream_walk CROSS JOIN LATERAL (
  *         (.. the first row of the next ordering group, unless the step jumps ..)
- *         UNION ALL (.. the first row of the ordering group to which it jumps ..)) AS
- *         ruststream_next
+ *         UNION ALL (.. the first row of the one to which it jumps ..)) AS ruststream_next
  *     WHERE .. the ordering group is before :last_key ..)
- * SELECT .. the id of the head .., NULL::pg_catalog.text, ruststream_walk.ordering_group, ..
- * ARRIVAL ..
+ * SELECT .. the id of the head .., NULL::pg_catalog.text, ruststream_walk.ordering_group,
+ *     .. ARRIVAL ..
  * FROM ruststream_walk LIMIT :limit
  *
  * PostgreSQL evaluates only as much of each WITH query as the steps read, and only once.
@@ -286,8 +284,7 @@ static const char *const take_key_payload_by_level[] =
 		" FROM ruststream_ready WHERE ruststream_ready.ordering_group IS NOT NULL), "
 
 /*
- * The number of waiting ordering groups and their earliest time, including the ordering group of
- * this step.
+ * The number of waiting ordering groups and their earliest time, including that of this step.
  */
 #define WAITS "(ruststream_walk.due OPERATOR(pg_catalog.>) :now) IS TRUE"
 #define WAITING "(ruststream_walk.waiting OPERATOR(pg_catalog.+) (" WAITS ")::pg_catalog.int4)"
@@ -342,11 +339,11 @@ static const char *const take_key_payload_by_level[] =
 #define OF_DUE_HEAD ("ruststream_row.{id}, " ARRIVAL, NOT_QUARANTINED, CLAIM_ORDER, ONE)
 #define HEADS_BY_LEVEL                                                                             \
 	END_STEPS                                                                                      \
-		" SELECT ruststream_head.id, NULL::pg_catalog.text,"                                       \
-		" ruststream_walk.ordering_group, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"    \
-		" ELSE ruststream_head.due END, ruststream_head.published, ruststream_head.xid"            \
-		" FROM ruststream_walk LEFT JOIN LATERAL ("                                                \
-		"SELECT ruststream_walk.id, " STEP_ARRIVAL " WHERE NOT " WAITS " UNION ALL (",             \
+	" SELECT ruststream_head.id, NULL::pg_catalog.text,"                                           \
+	" ruststream_walk.ordering_group, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"        \
+	" ELSE ruststream_head.due END, ruststream_head.published, ruststream_head.xid"                \
+	" FROM ruststream_walk LEFT JOIN LATERAL ("                                                    \
+	"SELECT ruststream_walk.id, " STEP_ARRIVAL " WHERE NOT " WAITS " UNION ALL (",                 \
 		BY_LEVEL(OF_DUE_HEAD, OF_ORDERING_GROUP, LEVELS(OF_ORDERING_GROUP, ""), ONE),              \
 		") LIMIT 1) AS ruststream_head (id, due, published, xid) ON true" LIMIT
 

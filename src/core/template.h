@@ -24,7 +24,8 @@
  *						item, b before the others
  *	{}					nothing; the next {a|b} starts a new list
  *	{claim_index}		the name of the index that claims need
- *	{ordering_group_index}		the name of the index that finds the rows of a partition key
+ *	{ordering_group_index}
+ *						the name of the index that finds the rows of a partition key
  *	{lease_index}		the name of the index that finds leased rows
  *	:id, :group, ..		a parameter: $1, $2, .. or ?1, ?2, .. by first use, or ?
  *	[role:text]			text, if the table has the role

@@ -79,8 +79,8 @@ WITH step (template) AS (SELECT $template$
 			FROM (
 				SELECT q.{id}, q.{ordering_group}, q.xmin [[published_at: , q.{published_at}]]
 					[[lease: , q.{locked_until}]] [[retry_after: , q.{retry_after},
-					row_number() OVER (ORDER BY q.{ordering_group},
-						{order} ROWS UNBOUNDED PRECEDING) AS ruststream_number]]
+					row_number() OVER (ORDER BY q.{ordering_group}, {order} ROWS UNBOUNDED PRECEDING)
+						AS ruststream_number]]
 				FROM {table} AS q WHERE {own_rows} AND q.{ordering_group} %s
 				ORDER BY q.{ordering_group}, {order} OFFSET 0) AS q
 			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 20]]) {free} {not_skipped} LIMIT 1;$template$),

@@ -259,8 +259,7 @@ LANGUAGE sql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.quarantined, n.retry_after, n.discard,
-	n.dead_letter,
-	n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision,
+	n.dead_letter, n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision,
 	p.problem, NULL::text, false, c.latest,
 	ruststream_internal.recall(subscription_id, 'failing')::timestamptz, c.since
 FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
@@ -270,9 +269,8 @@ FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS 
 		SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m
 		WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
 	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "quarantined": 0, "retry_after": 0,
-		"discard": 0,
-			"dead_letter": 0, "failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0, "lost": 0}'
-			|| coalesce(c.counts, '{}'))
+			"discard": 0, "dead_letter": 0, "failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0,
+			"lost": 0}' || coalesce(c.counts, '{}'))
 		AS n (ack bigint, deliveries bigint, retry bigint, quarantined bigint, retry_after bigint, discard bigint,
 			dead_letter bigint, failed bigint, decode_error bigint, settle_error bigint, transient bigint, lost bigint);
 $$;

@@ -88,7 +88,7 @@ $$;
 /*
  * Lock the head of a FIFO group or partition key, unless another session is processing that ordering group.
  *
- * Lock the group lock first, so that the next statement sees the commits of the group lock's previous holder.  Find the
+ * Take the group lock first, so that the next statement sees the commits of the group lock's previous holder.  Find the
  * head without a lock, because a locked head must not be skipped.  If no row is taken, an error releases the group
  * lock.
  */
@@ -111,8 +111,8 @@ BEGIN
 	{use_path}
 	IF [[advisory_lock: hashtextextended(concat({group_lock}, ordering_group), 0) <> ALL (busy)]]
 		[[!advisory_lock: pg_try_advisory_xact_lock(hashtextextended(concat({group_lock}, ordering_group), 0))]]
-		[[second_group_lock: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_group_lock}, ordering_group),
-			0))]]
+		[[second_group_lock: AND pg_try_advisory_xact_lock(
+			hashtextextended(concat({second_group_lock}, ordering_group), 0))]]
 	THEN
 		SELECT q.{id}, true {due} [[priority: , q.{priority}]] INTO head, is_due [[priority: , level]]
 			FROM {table} AS q WHERE {of_run} ORDER BY {order} LIMIT 1;
@@ -412,8 +412,8 @@ FROM (VALUES
 	('take', $template$[[advisory_lock: PERFORM FROM {table} AS q
 			WHERE q.{id} = id AND {own_rows} {due} AND hashtextextended({lock_key}, 0) = d.keys[1]
 				[[attempt: AND {counted} = d.attempt]]
-				[[ordering_group: AND (q.{ordering_group} IS NULL AND ordering_group IS NULL
-					OR q.{id} = (SELECT q.{id} FROM {table} AS q
+				[[ordering_group: AND (q.{ordering_group} IS NULL AND ordering_group IS NULL OR q.{id} = (
+					SELECT q.{id} FROM {table} AS q
 					WHERE {own_rows} AND q.{ordering_group} = ordering_group {due} AND q.{id} <> ALL (quarantined)
 					ORDER BY {order} LIMIT 1))]]
 			FOR UPDATE SKIP LOCKED;]]$template$),
@@ -430,8 +430,8 @@ FROM (VALUES
 	-- Find the row if another session has the group lock of its ordering group, and find a live lease of another row.
 	('contested', $template$[[ordering_group: PERFORM WHERE NOT (
 			pg_try_advisory_xact_lock(hashtextextended(concat({group_lock}, ordering_group), 0))
-			[[second_group_lock: AND pg_try_advisory_xact_lock(hashtextextended(concat({second_group_lock},
-				ordering_group), 0))]]
+			[[second_group_lock: AND pg_try_advisory_xact_lock(
+				hashtextextended(concat({second_group_lock}, ordering_group), 0))]]
 		);]]$template$),
 	('overtaken', $template$[[lease: [[ordering_group: PERFORM FROM {table} AS q
 			WHERE {leased_of_ordering_group} AND q.{locked_until} > now AND q.{id} <> id;]] ]]$template$),
@@ -722,8 +722,7 @@ END$template$),
 			'{order}', 'q.{ordering_group}, {order}')),
 		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),
 		('jump', 'ordering_group', '(INOUT ordering_group_text text, bound_text text, INOUT come_due text[], path text)'
-			|| planned,
-			ruststream_internal.jump_template()),
+			|| planned, ruststream_internal.jump_template()),
 		('head', 'ordering_group', '(ordering_group_text text, skipped_ids text[], returns jsonb, horizon timestamptz,
 			quarantined_ids text[], busy bigint[], path text)
 			RETURNS ruststream_internal.delivery' || planned, format('[[overlap: %s ]] [[!overlap: %s ]]',

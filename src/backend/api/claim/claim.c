@@ -111,7 +111,7 @@ load(RsEngine *engine)
 /*
  * Refuse queues and isolation levels with which a claim would not be safe.
  *
- * A claim must take its snapshot after it has locked the group lock of a group or key, and a
+ * A claim must take its snapshot after it has taken the lock of an ordering group, and a
  * settlement must see that a lease was extended.  So both need READ COMMITTED.
  */
 static void
@@ -236,7 +236,7 @@ find_unclaimed(RsClaim *claim)
 	/* SKIP LOCKED does not skip the rows of this transaction. */
 	engine->skipped.claimed = rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED);
 	/*
-	 * A session can lock its own group locks again, so they do not protect the ordering groups of
+	 * A session can take its own group locks again, so they do not protect the ordering groups of
 	 * these rows.
 	 */
 	claim->unsettled = rs_claimed_deliveries(engine, RS_CLAIMED_UNSETTLED);

@@ -125,7 +125,7 @@ rs_row_key(const char *template, TupleTableSlot *slot)
 	return key.data;
 }
 
-/* Return a description of the session that holds one of the group lock's locks, or NULL. */
+/* Return a description of the session that holds a lock of the set, or NULL. */
 static char *
 name_holder(const List *locks, Oid queue, const RsLockSet *lock_set, const char *what)
 {

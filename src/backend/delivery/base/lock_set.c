@@ -58,7 +58,7 @@ rs_lock_set_add_group_lock(RsLockSet *lock_set, const RsQueue *queue, const char
 	char *text = psprintf("%s.%s:%s%s", table->schema, table->name, is_key ? "key:" : "", name);
 
 	add_lock(lock_set, text, number);
-	/* The group lock of a FIFO group has a second lock, whose name omits the schema. */
+	/* The lock of a FIFO group has a second name, which omits the schema. */
 	if (!is_key)
 		rs_lock_set_add(lock_set, text + strlen(table->schema) + 1);
 	pfree(text);

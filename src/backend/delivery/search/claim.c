@@ -37,9 +37,7 @@ rs_claim_limit(const RsEngine *engine)
 	if (subscription->rate_limit > 0 && subscription->batch_size == 0)
 		limit = (int) Min(limit, 1 + subscription->rate_limit * subscription->max_commit_wait /
 										 subscription->rate_period);
-	/*
-	 * Each row belongs to another ordering group, and needs the group lock of that ordering group.
-	 */
+	/* Each row belongs to another ordering group, and needs its own group lock. */
 	if (rs_table_ordering(&subscription->queue.table) != RS_ORDERING_NONE)
 		limit = Min(limit, RS_MAX_LOCK_SETS);
 	return limit;

@@ -4,7 +4,7 @@
  *	  Claims from FIFO groups and partition keys.
  *
  * Both are called ordering groups here: the rows of an ordering group are processed one at a time,
- * in claim order.  A claim first locks the group lock of an ordering group (lock_set.c), and then
+ * in claim order.  A claim first takes the group lock of an ordering group (lock_set.c), and then
  * looks for its first row.  So it sees what the group lock's last holder has committed, and no
  * other session takes a row of the ordering group.  In the row lock form, the group lock is held
  * until the delivery's transaction ends.  In the lease form, it is held until the claim is
@@ -176,10 +176,7 @@ may_overlap(const RsEngine *engine)
 	return engine->subscription->workers_per_key > 1;
 }
 
-/*
- * Lock a free group lock of the ordering group for this transaction.  Return false if there is
- * none.
- */
+/* Take a free lock of the ordering group for this transaction.  Return false if there is none. */
 static bool
 try_group_lock(RsEngine *engine, Datum name, RsLockSet *group_lock)
 {
@@ -328,7 +325,7 @@ try_ordering_group(Search *search, NullableDatum name)
 
 	if (name.isnull ? search->has_loose : is_running(search, name.value))
 		return true;
-	/* Take the snapshot after locking the group lock. */
+	/* Take the snapshot after acquiring the group lock. */
 	rs_engine_renew(engine);
 	if (!name.isnull && !try_group_lock(engine, name.value, &group_lock))
 	{

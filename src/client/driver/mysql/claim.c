@@ -3,8 +3,7 @@
  * claim.c
  *	  The driver for MySQL and MariaDB: claims, which are several statements.
  *
- *	no ordering group		Read and lock due rows until enough are found.  With retry_after, each
- *	priority
+ *	unordered		Read and lock due rows until enough are found.  With retry_after, each priority
  *					has two ranges in the index: undelayed rows, and rows whose delay is over.
  *	FIFO groups		Count the group's rows, and count them again with a read that locks them and
  *					skips locked ones.  If the counts agree and no row is leased, none is running,
