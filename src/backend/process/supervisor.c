@@ -280,7 +280,7 @@ share_subscriptions(void)
 		has_problems |= subscription->problem[0] != '\0';
 	}
 	/*
-	 * Our latch is not set when a problem is fixed or an RsSharedSub is freed, so check again
+	 * Our latch is not set when a problem is fixed or shared memory has room again, so check again
 	 * later.
 	 */
 	if (has_problems || lacks_subs)

@@ -30,7 +30,7 @@ find_counters(Oid database, int32 subscription)
 {
 	Assert(LWLockHeldByMe(rs_shared->lock));
 
-	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
+	for (int i = 0; i < RS_MAX_COUNTERS; i++)
 	{
 		RsCounters *counters = &rs_shared->counters[i];
 
@@ -57,9 +57,9 @@ has_used_share(Oid role)
 {
 	int count = 0;
 
-	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
+	for (int i = 0; i < RS_MAX_COUNTERS; i++)
 		count += OidIsValid(rs_shared->counters[i].database) && rs_shared->counters[i].role == role;
-	return count >= rs_share_of(RS_MAX_SUBSCRIPTIONS);
+	return count >= rs_share_of(RS_MAX_COUNTERS);
 }
 
 /* Return the counters of a subscription in this database, or NULL if this role gets no entry. */
@@ -78,7 +78,7 @@ get_counters(int32 subscription)
 		if (!rs_shared->subscriptions_full_logged)
 			ereport(LOG, (errmsg("ruststream keeps counters for at most %d subscriptions per "
 								 "server, and %d per role",
-								 RS_MAX_SUBSCRIPTIONS, rs_share_of(RS_MAX_SUBSCRIPTIONS)),
+								 RS_MAX_COUNTERS, rs_share_of(RS_MAX_COUNTERS)),
 						  errdetail("Further subscriptions work, but show no counters.")));
 		rs_shared->subscriptions_full_logged = true;
 		return NULL;
@@ -130,7 +130,7 @@ rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep)
 	database = rs_database_find(dboid);
 	if (database != NULL && nkeep == 0)
 		database->has_subs = false;
-	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
+	for (int i = 0; i < RS_MAX_COUNTERS; i++)
 	{
 		RsCounters *counters = &rs_shared->counters[i];
 

@@ -182,7 +182,7 @@ shmem_startup(void)
 
 		for (int i = 0; i < RS_MAX_DATABASES; i++)
 			pg_atomic_init_u32(&rs_shared->database[i].failures, 0);
-		for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
+		for (int i = 0; i < RS_MAX_COUNTERS; i++)
 		{
 			RsCounters *counters = &rs_shared->counters[i];
 

@@ -39,7 +39,7 @@
 #include "utils/dsa.h"
 
 #define RS_MAX_DATABASES 256
-#define RS_MAX_SUBSCRIPTIONS 1024
+#define RS_MAX_COUNTERS 1024
 #define RS_MAX_HEARTBEATS 256
 #define RS_MAX_AUTONOMOUS 256
 #define RS_MAX_SHARED_SUBS 8192
@@ -79,7 +79,7 @@ typedef struct RsWaiting
  *	cookie != 0		a supervisor is registered; it runs if pid is set, too
  *	closing > 0		a command needs the database without sessions, so no process of ours may
  *					start or attach
- *	has_subs		the last supervisor has found subscriptions
+ *	has_subs	the last supervisor has found subscriptions
  *
  * If none of the four holds, the entry is free and dboid is invalid.
  */
@@ -159,7 +159,7 @@ typedef struct RsSlot
 
 	/*
 	 * "connected" is the cookie of this slot's last worker that connected to its database.
-	 * yielded is the cookie of the last worker that yielded, which means that it exited to free
+	 * "yielded" is the cookie of the last worker that yielded, which means that it exited to free
 	 * this slot for a waiting role.
 	 */
 	uint64 connected;
@@ -419,7 +419,7 @@ typedef struct RsShared
 	TimestampTz caller_waits_until; /* until then, a caller of autonomous waits for a process */
 	bool lacks_supervisor;          /* the launcher has found no process for a supervisor */
 	RsDatabase database[RS_MAX_DATABASES];
-	RsCounters counters[RS_MAX_SUBSCRIPTIONS];
+	RsCounters counters[RS_MAX_COUNTERS];
 	RsHeartbeat heartbeat[RS_MAX_HEARTBEATS];
 	RsEntry autonomous[RS_MAX_AUTONOMOUS];
 
@@ -750,8 +750,8 @@ extern bool rs_sub_expects_rows(Oid database, Oid owner, TimestampTz now);
 extern void rs_sub_watch(void);
 
 /*
- * Take one of the permits of the subscription that is next in turn, and return that subscription.
- * If no subscription is due, return NULL and set *until to the time at which to look again.
+ * Take a permit of the subscription that is next in turn, and return its shared state.  If none is
+ * due, return NULL and set *until to the time at which to look again.
  */
 extern RsSharedSub *rs_sub_take(TimestampTz now, TimestampTz *until);
 

@@ -15,9 +15,9 @@
  * - A worker that has claimed a row makes the subscription due again, because there may be more
  *	 rows.
  *
- * A subscription has one permit for each worker that may serve it at the same
- * time.  If all permits are taken, a publisher wakes no worker.  The worker that releases a permit
- * checks all subscriptions afterwards.  If it exits instead, it wakes another worker.
+ * A subscription has one permit for each worker that may serve it at the same time.  If all permits
+ * are taken, a publisher wakes no worker.  The worker that releases a permit checks all
+ * subscriptions afterwards.  If it exits instead, it wakes another worker.
  *
  * When a worker begins a delivery, it makes sure that an idle worker or the launcher knows the
  * time at which the next subscription is due.
@@ -60,9 +60,9 @@ static TimestampTz next_at;
 #define LONG_DELIVERY INT64CONST(10000) /* microseconds */
 
 /*
- * A worker that releases a background subscription passes its background permit on.  But that also
- * becomes free without a wake-up, for example if the role's queue is paused.  So ask again after
- * this time.
+ * A worker that releases a background subscription passes its background permit on.  But such a
+ * permit also becomes free without a wake-up, for example if the role's queue is paused.  So ask
+ * again after this time.
  */
 #define PERMIT_RETRY INT64CONST(100000) /* microseconds */
 
@@ -542,7 +542,7 @@ pass_background_permit(TimestampTz now)
 
 /*
  * Release the subscription of an exiting worker, and wake another worker.  That worker takes over
- * the subscriptions, and finds out when the next subscription is due.
+ * the role's subscriptions, and finds out when the next one is due.
  */
 static void
 give_up_subs(int code, Datum arg)

@@ -380,7 +380,7 @@ is(run_as('app', returning('full_keys', "$counted, partition_key_column => 'key'
 		"DO \$\$ DECLARE before bigint; BEGIN LOOP before := sum(attempt) FROM full_keys; $work;
 			EXIT WHEN sum(attempt) = before OR max(attempt) > 9 FROM full_keys; END LOOP; END \$\$",
 		'SELECT count(*), max(attempt) <= 9 FROM full_keys'),
-	'120|t', 'more partition keys fail than a cursor can list, and the worker comes to rest');
+	'120|t', 'more partition keys fail than a cursor can list, and the worker becomes idle');
 run_as('app', $pause_all);
 
 # ----------------------------------------------------------------------- work

@@ -251,7 +251,7 @@ rs_sql_counters(PG_FUNCTION_ARGS)
 		elog(ERROR, "ruststream_internal.counters does not fit this library");
 
 	/* Search without the lock, because most entries are free or belong to other databases. */
-	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
+	for (int i = 0; i < RS_MAX_COUNTERS; i++)
 	{
 		RsCounters *counters = &rs_shared->counters[i];
 		int32 subscription = counters->subscription;
@@ -297,7 +297,7 @@ rs_sql_percentiles(PG_FUNCTION_ARGS)
 	if (result->setDesc->natts != PERCENTILES_COLUMNS)
 		elog(ERROR, "ruststream_internal.percentiles does not fit this library");
 
-	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS && rs_shared != NULL; i++)
+	for (int i = 0; i < RS_MAX_COUNTERS && rs_shared != NULL; i++)
 	{
 		RsCounters *counters = &rs_shared->counters[i];
 		int32 subscription = counters->subscription;
@@ -399,12 +399,12 @@ rs_sql_workers(PG_FUNCTION_ARGS)
 static List *
 counted_subscriptions(void)
 {
-	int32 *ids = palloc(sizeof(int32) * RS_MAX_SUBSCRIPTIONS);
+	int32 *ids = palloc(sizeof(int32) * RS_MAX_COUNTERS);
 	int count = 0;
 	List *result = NIL;
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	for (int i = 0; i < RS_MAX_SUBSCRIPTIONS; i++)
+	for (int i = 0; i < RS_MAX_COUNTERS; i++)
 	{
 		if (rs_shared->counters[i].database == MyDatabaseId)
 			ids[count++] = rs_shared->counters[i].subscription;

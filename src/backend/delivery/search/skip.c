@@ -44,8 +44,8 @@
 #define FAILED_RETRIES 10
 
 /*
- * A yielded claim reads all due rows that are more urgent.  The cooldown is this many times as
- * long.
+ * A yielded claim reads all due rows that are more urgent.  The cooldown after it lasts this many
+ * times as long as that search.
  */
 #define YIELD_COOLDOWN_FACTOR 20
 
