@@ -147,7 +147,7 @@ extern bool rs_comparison_next(RsComparison *comparison, RsDifference *differenc
 extern void rs_comparison_end(RsComparison *comparison);
 
 /* Return the ctid of a row of a materialized view. */
-extern ItemPointer rs_place_of(const TupleTableSlot *target_row);
+extern ItemPointer rs_tid_of(const TupleTableSlot *target_row);
 
 /* Return true if two rows have the same bytes in a column, which counts from 0. */
 extern bool rs_is_same_value(const TupleTableSlot *left, const TupleTableSlot *right, int column);

@@ -79,7 +79,7 @@ rs_comparison_begin(const RsScope *scope, const RsComparer *comparer, RsRows *ke
 }
 
 ItemPointer
-rs_place_of(const TupleTableSlot *target_row)
+rs_tid_of(const TupleTableSlot *target_row)
 {
 	return (ItemPointer) DatumGetPointer(
 		target_row->tts_values[target_row->tts_tupleDescriptor->natts - 1]);

@@ -32,7 +32,7 @@
 /* The columns of a row version that still needs its index entries. */
 enum
 {
-	PLACE,
+	TID,
 	IS_UPDATE,
 	INDEXES /* an RsIndexesToUpdate */
 };
@@ -69,7 +69,7 @@ static void
 index_later(Writing *writing, bool is_update, RsIndexesToUpdate indexes)
 {
 	rs_rows_add_values(writing->unindexed,
-					   (Datum[]){[PLACE] = PointerGetDatum(&writing->row->tts_tid),
+					   (Datum[]){[TID] = PointerGetDatum(&writing->row->tts_tid),
 								 [IS_UPDATE] = BoolGetDatum(is_update),
 								 [INDEXES] = Int32GetDatum(indexes)},
 					   (bool[]){false, false, false});
@@ -106,7 +106,7 @@ record_difference(Writing *writing, const RsDifference *difference)
 	ListCell *cell;
 
 	if (before != NULL &&
-		!table_tuple_fetch_row_version(writing->view, rs_place_of(difference->target_row),
+		!table_tuple_fetch_row_version(writing->view, rs_tid_of(difference->target_row),
 									   SnapshotAny, before))
 		elog(ERROR, "could not fetch an old row of \"%s\"", RelationGetRelationName(writing->view));
 	foreach (cell, writing->recorders)
@@ -123,9 +123,9 @@ write_difference(Writing *writing, const RsDifference *difference)
 	if (difference->target_row == NULL)
 		insert_row(writing);
 	else if (difference->view_row == NULL)
-		delete_row(writing, rs_place_of(difference->target_row));
+		delete_row(writing, rs_tid_of(difference->target_row));
 	else
-		update_row(writing, rs_place_of(difference->target_row));
+		update_row(writing, rs_tid_of(difference->target_row));
 }
 
 /* -------------------------------------------------------------- the indexes */
@@ -144,7 +144,7 @@ index_rows(Writing *writing)
 
 		CHECK_FOR_INTERRUPTS();
 		if (!table_tuple_fetch_row_version(writing->view,
-										   (ItemPointer) DatumGetPointer(entry->tts_values[PLACE]),
+										   (ItemPointer) DatumGetPointer(entry->tts_values[TID]),
 										   SnapshotAny, writing->row))
 			elog(ERROR, "could not fetch a new row of \"%s\"",
 				 RelationGetRelationName(writing->view));
