@@ -12,6 +12,7 @@
 
 #include "backend/derive/apply/apply.h"
 
+#include "catalog/pg_type_d.h"
 #include "optimizer/optimizer.h"
 #include "optimizer/tlist.h"
 #include "utils/datum.h"
@@ -30,59 +31,56 @@ rs_comparer_create(const RsDefinition *definition, TupleDesc run_key, bool is_tr
 {
 	RsComparer *comparer = palloc(sizeof(RsComparer));
 	List *names = list_concat_unique(list_copy(definition->key), definition->columns);
-	List *target_names =
-		rs_is_in_place(definition) ? lappend(list_copy(names), makeString("ctid")) : names;
+	List *target_names = names;
+	RsSide view = rs_view_side(definition);
+	RsSide target = rs_target_side(definition);
 
-	*comparer =
-		(RsComparer){.definition = definition,
-					 .names = names,
-					 .columns = columns_of(rs_select_columns(rs_view_side(definition), names)),
-					 .view = is_traced ? rs_lookup_create(rs_view_side(definition), names,
-														  definition->run_key, run_key)
-									   : rs_lookup_create_whole(rs_view_side(definition), names,
-																definition->run_key, run_key),
-					 .target = rs_lookup_create(rs_target_side(definition), target_names,
-												definition->run_key, run_key)};
-	comparer->target_names = target_names;
-	comparer->target_columns =
-		columns_of(rs_select_columns(rs_target_side(definition), target_names));
-	return comparer;
-}
-
-static RsSorter *
-read_side(const RsScope *scope, const RsComparer *comparer, bool is_view, RsRows *keys,
-		  RsRange range)
-{
-	const RsDefinition *definition = comparer->definition;
-	RsSorter *rows = rs_sorter_begin(is_view ? comparer->columns : comparer->target_columns,
-									 list_length(definition->key));
-
-	if (keys != NULL)
-		rs_lookup_run(scope, is_view ? comparer->view : comparer->target, keys, rs_sorter_add,
-					  rows);
+	if (rs_is_in_place(definition))
+		target_names = lappend(list_copy(names), makeString("ctid"));
+	comparer->definition = definition;
+	comparer->names = names;
+	comparer->columns = columns_of(rs_select_columns(view, names));
+	if (is_traced)
+		comparer->view = rs_lookup_create(view, names, definition->run_key, run_key);
 	else
-		rs_range_read(
-			scope, definition, is_view ? rs_view_side(definition) : rs_target_side(definition),
-			is_view ? comparer->names : comparer->target_names, range, rs_sorter_add, rows);
-	return rows;
+		comparer->view = rs_lookup_create_whole(view, names, definition->run_key, run_key);
+	comparer->target = rs_lookup_create(target, target_names, definition->run_key, run_key);
+	comparer->target_names = target_names;
+	comparer->target_columns = columns_of(rs_select_columns(target, target_names));
+	return comparer;
 }
 
 RsComparison *
 rs_comparison_begin(const RsScope *scope, const RsComparer *comparer, RsRows *keys, RsRange range)
 {
+	const RsDefinition *definition = comparer->definition;
 	RsComparison *comparison = palloc0(sizeof(RsComparison));
 
 	comparison->comparer = comparer;
-	comparison->view = read_side(scope, comparer, true, keys, range);
-	comparison->target = read_side(scope, comparer, false, keys, range);
+	comparison->view = rs_sorter_begin(comparer->columns, list_length(definition->key));
+	comparison->target = rs_sorter_begin(comparer->target_columns, list_length(definition->key));
+	if (keys != NULL)
+	{
+		rs_lookup_run(scope, comparer->view, keys, rs_sorter_add, comparison->view);
+		rs_lookup_run(scope, comparer->target, keys, rs_sorter_add, comparison->target);
+	}
+	else
+	{
+		rs_range_read(scope, definition, rs_view_side(definition), comparer->names, range,
+					  rs_sorter_add, comparison->view);
+		rs_range_read(scope, definition, rs_target_side(definition), comparer->target_names, range,
+					  rs_sorter_add, comparison->target);
+	}
 	return comparison;
 }
 
 ItemPointer
 rs_tid_of(const TupleTableSlot *target_row)
 {
-	return (ItemPointer) DatumGetPointer(
-		target_row->tts_values[target_row->tts_tupleDescriptor->natts - 1]);
+	int last = target_row->tts_tupleDescriptor->natts - 1;
+
+	Assert(TupleDescAttr(target_row->tts_tupleDescriptor, last)->atttypid == TIDOID);
+	return (ItemPointer) DatumGetPointer(target_row->tts_values[last]);
 }
 
 bool
@@ -120,15 +118,22 @@ rs_comparison_next(RsComparison *comparison, RsDifference *difference)
 			comparison->target_row = rs_sorter_next(comparison->target);
 		if (comparison->view_row == NULL && comparison->target_row == NULL)
 			return false;
-		if (comparison->view_row == NULL || comparison->target_row == NULL)
-			comparison->order = comparison->view_row == NULL ? 1 : -1;
+		if (comparison->view_row == NULL)
+			comparison->order = 1;
+		else if (comparison->target_row == NULL)
+			comparison->order = -1;
 		else
 			comparison->order = rs_compare_keys(view, comparison->view_row, comparison->target_row);
 	} while (comparison->order == 0 && is_same_row(comparison->view_row, comparison->target_row));
 
-	difference->view_row = comparison->order <= 0 ? comparison->view_row : NULL;
-	difference->target_row = comparison->order >= 0 ? comparison->target_row : NULL;
-	difference->is_duplicate = comparison->order <= 0 && view->is_repeated;
+	*difference = (RsDifference){0};
+	if (comparison->order <= 0)
+	{
+		difference->view_row = comparison->view_row;
+		difference->is_duplicate = view->is_repeated;
+	}
+	if (comparison->order >= 0)
+		difference->target_row = comparison->target_row;
 	return true;
 }
 
@@ -150,12 +155,16 @@ rs_refuse_duplicate(const RsDefinition *definition, const TupleTableSlot *row)
 				errdetail("A key without columns is only for a view that has at most one row."),
 				errhint("Name the columns that identify a row in key."));
 	for (int i = 0; i < list_length(definition->key); i++)
-		appendStringInfo(
-			values, "%s%s", i > 0 ? "," : "",
-			row->tts_isnull[i]
-				? "null"
-				: rs_encode_value(row->tts_values[i],
-								  TupleDescAttr(row->tts_tupleDescriptor, i)->atttypid));
+	{
+		Oid type = TupleDescAttr(row->tts_tupleDescriptor, i)->atttypid;
+
+		if (i > 0)
+			appendStringInfoChar(values, ',');
+		if (row->tts_isnull[i])
+			appendStringInfoString(values, "null");
+		else
+			appendStringInfoString(values, rs_encode_value(row->tts_values[i], type));
+	}
 	ereport(
 		ERROR, errcode(ERRCODE_UNIQUE_VIOLATION),
 		errmsg("key (%s)=(%s) is not unique in view %s", rs_quoted_names(definition->key),

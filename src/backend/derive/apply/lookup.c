@@ -127,10 +127,12 @@ rs_select_key(RsSide side, List *names, List *matched, List *values, List **buck
 	forboth(name, matched, value, values)
 	{
 		Node *column = named_column(select, side, lfirst(name));
-		Node *test = lfirst(value) == NULL
-						 ? rs_null_test(column)
-						 : rs_comparison(column, BTEqualStrategyNumber, lfirst(value));
+		Node *test;
 
+		if (lfirst(value) == NULL)
+			test = rs_null_test(column);
+		else
+			test = rs_comparison(column, BTEqualStrategyNumber, lfirst(value));
 		if (IsA(test, NullTest))
 			rs_label_null_key((NullTest *) test);
 		rs_select_where(select, test);
@@ -190,10 +192,12 @@ select_at_once(RsSide side, List *names, List *matched, TupleDesc key, const Bit
 			   bool filters)
 {
 	RsSelect *select = rs_select_columns(side, names);
-	/* With several columns, the arrays also allow combinations that are no keys. */
-	int keys = key->natts > 1 || !filters ? rs_from_input(select, RS_FIRST_INPUT, key) : 0;
+	int keys = 0;
 	ListCell *cell;
 
+	/* With several columns, the arrays also allow combinations that are no keys. */
+	if (key->natts > 1 || !filters)
+		keys = rs_from_input(select, RS_FIRST_INPUT, key);
 	foreach (cell, matched)
 	{
 		AttrNumber column = foreach_current_index(cell) + 1;
@@ -339,7 +343,9 @@ cost_in_buckets(const Pattern *pattern, RsStatement *statement, int64 keys)
 {
 	Cost bucket = 1 + cost_of(pattern_for(pattern->by_bucket, NULL)->per_key, 1);
 
-	return 2 * cost_of(pattern->per_key, 1) < bucket ? 0 : cost_of(statement, keys) / bucket;
+	if (2 * cost_of(pattern->per_key, 1) < bucket)
+		return 0;
+	return cost_of(statement, keys) / bucket;
 }
 
 static Choice *
@@ -359,7 +365,12 @@ choice_for(RsLookup *lookup, const RsPatternRows *keys)
 static void
 charge(Choice *choice, TimestampTz began)
 {
-	choice->credit += (rs_steady_now() - began) * (choice->is_new ? CHOICE_LIFETIME : -1);
+	int64 elapsed = rs_steady_now() - began;
+
+	if (choice->is_new)
+		choice->credit += elapsed * CHOICE_LIFETIME;
+	else
+		choice->credit -= elapsed;
 	choice->is_new = false;
 }
 
@@ -448,8 +459,13 @@ read_pattern(const RsScope *scope, RsLookup *lookup, const RsPatternRows *keys,
 			 const Choice *choice, RsSink sink, void *arg)
 {
 	RsLookup *by_bucket = pattern_for(lookup, keys->nulls)->by_bucket;
-	RsRows *buckets = choice->buckets > 1 ? buckets_of(scope, lookup, by_bucket, keys->rows) : NULL;
+	RsRows *buckets = NULL;
 
+	if (choice->buckets > 1)
+	{
+		Assert(by_bucket != NULL);
+		buckets = buckets_of(scope, lookup, by_bucket, keys->rows);
+	}
 	if (buckets != NULL && buckets->count < choice->buckets)
 		rs_lookup_run(scope, by_bucket, buckets, filter_row,
 					  filter_for(lookup, keys->rows, sink, arg));
@@ -486,8 +502,7 @@ look_up(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void 
 void
 rs_lookup_run(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void *arg)
 {
-	look_up(scope,
-			lookup->rewritten != NULL && lookup->side.partials->is_used ? lookup->rewritten
-																		: lookup,
-			keys, sink, arg);
+	if (lookup->rewritten != NULL && lookup->side.partials->is_used)
+		lookup = lookup->rewritten;
+	look_up(scope, lookup, keys, sink, arg);
 }

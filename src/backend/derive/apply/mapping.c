@@ -117,8 +117,10 @@ bind_columns(Node *node, Builder *builder)
 		return expression_tree_mutator(node, bind_columns, builder);
 	if (position_of(builder->known, var) != InvalidAttrNumber)
 		return rs_column(builder->select, 1, position_of(builder->known, var));
-	return rs_column(builder->select, 2,
-					 builder->joined != NIL ? position_of(builder->joined, var) : var->varattno);
+	if (builder->joined == NIL)
+		return rs_column(builder->select, 2, var->varattno);
+	Assert(position_of(builder->joined, var) != InvalidAttrNumber);
+	return rs_column(builder->select, 2, position_of(builder->joined, var));
 }
 
 /*
@@ -134,10 +136,12 @@ begin_statement(List *known, bool is_join)
 
 	foreach (cell, known)
 		merges &= rs_equal_is_identical(lfirst(cell));
-	(void) rs_from_input(merges ? distinct : builder.select, RS_FIRST_INPUT,
-						 rs_columns_like(known));
 	if (!merges)
+	{
+		(void) rs_from_input(builder.select, RS_FIRST_INPUT, rs_columns_like(known));
 		return builder;
+	}
+	(void) rs_from_input(distinct, RS_FIRST_INPUT, rs_columns_like(known));
 	foreach (cell, known)
 		rs_select_value(distinct, rs_column(distinct, 1, foreach_current_index(cell) + 1));
 	rs_select_distinct(distinct);
@@ -259,9 +263,12 @@ build_route(const RsCompiled *compiled, const RsDefinition *definition, const Rs
 	{
 		const RsStep *step = list_nth(mapping->steps, i);
 		List *conditions = step->conditions;
-		List *results =
-			i < last ? carried_columns(mapping, i + 1) : cast_key(mapping, key, &conditions);
+		List *results;
 
+		if (i < last)
+			results = carried_columns(mapping, i + 1);
+		else
+			results = cast_key(mapping, key, &conditions);
 		add_step(route, compiled, known, i > 0 ? step : NULL, conditions, results);
 		known = results;
 	}
@@ -310,9 +317,13 @@ follow_route(RsRun *run, const Route *route, RsRows *changed, RsRows *keys)
 	{
 		const Step *step = lfirst(cell);
 		bool returns_keys = lnext(route->steps, cell) == NULL && route->view == NULL;
-		RsRows *result = returns_keys ? keys : rs_rows_create(scope, step->result);
-		RsRows *old = step->old != NULL ? rs_old_rows(run, step->table) : NULL;
+		RsRows *result = keys;
+		RsRows *old = NULL;
 
+		if (!returns_keys)
+			result = rs_rows_create(scope, step->result);
+		if (step->old != NULL)
+			old = rs_old_rows(run, step->table);
 		if (values->count > 0)
 			rs_statement_read(scope, step->present, values, NULL, rs_rows_add, result);
 		if (values->count > 0 && old != NULL && !RS_DEFECT("ignore_old_rows"))

@@ -102,15 +102,20 @@ delete_row(Writing *writing, ItemPointer old)
 static void
 record_difference(Writing *writing, const RsDifference *difference)
 {
-	TupleTableSlot *before = difference->target_row != NULL ? writing->old_row : NULL;
+	TupleTableSlot *before = NULL;
+	TupleTableSlot *after = NULL;
 	ListCell *cell;
 
+	if (difference->target_row != NULL)
+		before = writing->old_row;
+	if (difference->view_row != NULL)
+		after = writing->row;
 	if (before != NULL &&
 		!table_tuple_fetch_row_version(writing->view, rs_tid_of(difference->target_row),
 									   SnapshotAny, before))
 		elog(ERROR, "could not fetch an old row of \"%s\"", RelationGetRelationName(writing->view));
 	foreach (cell, writing->recorders)
-		rs_record_change(lfirst(cell), before, difference->view_row != NULL ? writing->row : NULL);
+		rs_record_change(lfirst(cell), before, after);
 }
 
 static void

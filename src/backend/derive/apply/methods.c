@@ -85,11 +85,11 @@ join_by_key(Query *query, void *arg)
 
 		get_atttypetypmodcoll(writer->definition.target, number, &present->vartype,
 							  &present->vartypmod, &present->varcollid);
-		equalities =
-			lappend(equalities,
-					bms_is_member(foreach_current_index(cell), merge->nulls)
-						? rs_null_test((Node *) present)
-						: rs_comparison((Node *) present, BTEqualStrategyNumber, (Node *) given));
+		if (bms_is_member(foreach_current_index(cell), merge->nulls))
+			equalities = lappend(equalities, rs_null_test((Node *) present));
+		else
+			equalities = lappend(
+				equalities, rs_comparison((Node *) present, BTEqualStrategyNumber, (Node *) given));
 	}
 	rs_merge_condition(query) = (Node *) make_ands_explicit(equalities);
 }
@@ -163,8 +163,10 @@ run_statements(RsRun *run, RsRows *differences, bool are_new, bool has_nulls)
 		const RsPatternRows *pattern = lfirst(cell);
 
 		rs_target_check_nulls(&writer->definition, pattern->nulls);
-		rs_statement_write(are_new ? writer->insert : merge_for(writer, pattern->nulls),
-						   pattern->rows);
+		if (are_new)
+			rs_statement_write(writer->insert, pattern->rows);
+		else
+			rs_statement_write(merge_for(writer, pattern->nulls), pattern->rows);
 		if (pattern->rows != differences)
 			rs_rows_free(pattern->rows);
 	}
@@ -313,10 +315,13 @@ static const RsMethods methods = {.map = rs_map_traced,
 static RsKeyColumn *
 indexed_column(Oid relation, AttrNumber number, Form_pg_attribute key)
 {
-	RsKeyColumn *column = palloc(sizeof(RsKeyColumn));
+	RsKeyColumn *column;
 
+	if (!rs_begins_index(relation, number, key))
+		return NULL;
+	column = palloc(sizeof(RsKeyColumn));
 	*column = (RsKeyColumn){relation, number};
-	return rs_begins_index(relation, number, key) ? column : NULL;
+	return column;
 }
 
 /* Return the indexed columns of sources that have the values of a column of the key. */
@@ -334,12 +339,17 @@ find_source_columns(const RsDerived *derived, const String *name, Form_pg_attrib
 			forboth(key_name, derived->definition.key, term, ((RsMapping *) lfirst(cell))->key)
 			{
 				const RsMapping *mapping = lfirst(cell);
-				const Var *var = lfirst(term) != NULL ? (Var *) rs_term_bare(lfirst(term)) : NULL;
+				const Var *var;
 				RsKeyColumn *column;
 
-				if (equal(lfirst(key_name), name) && list_length(mapping->steps) == 1 &&
-					var != NULL && IsA(var, Var) &&
-					(column = indexed_column(mapping->source, var->varattno, key)) != NULL)
+				if (!equal(lfirst(key_name), name) || list_length(mapping->steps) != 1 ||
+					lfirst(term) == NULL)
+					continue;
+				var = (Var *) rs_term_bare(lfirst(term));
+				if (!IsA(var, Var))
+					continue;
+				column = indexed_column(mapping->source, var->varattno, key);
+				if (column != NULL)
 					columns = lappend(columns, column);
 			}
 	return columns;
@@ -357,8 +367,11 @@ choose_range_column(RsCompiled *compiled, const RsDerived *derived)
 		RsKeyColumn *own = indexed_column(
 			compiled->target, rs_column_number(rs_target_side(&derived->definition), lfirst(cell)),
 			key);
-		List *columns = own != NULL ? find_source_columns(derived, lfirst(cell), key) : NIL;
+		List *columns;
 
+		if (own == NULL)
+			continue;
+		columns = find_source_columns(derived, lfirst(cell), key);
 		if (columns != NIL)
 		{
 			compiled->range_column = foreach_current_index(cell);
@@ -436,11 +449,14 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	foreach (cell, lappend_oid(list_copy(derived->view->tables), definition->target))
 		subscription->relations = list_concat_unique_oid(
 			subscription->relations, find_all_inheritors(lfirst_oid(cell), NoLock, NULL));
-	foreach (cell, compiled->has_partials ? definition->partials->blocks : NIL)
-		rs_watch_relation(((RsBlock *) lfirst(cell))->relation);
-	foreach (cell, compiled->has_partials ? subscription->relations : NIL)
-		(void) find_inheritance_children_extended(lfirst_oid(cell), false, NoLock,
-												  &definition->partials->is_detaching, NULL);
+	if (compiled->has_partials)
+	{
+		foreach (cell, definition->partials->blocks)
+			rs_watch_relation(((RsBlock *) lfirst(cell))->relation);
+		foreach (cell, subscription->relations)
+			(void) find_inheritance_children_extended(lfirst_oid(cell), false, NoLock,
+													  &definition->partials->is_detaching, NULL);
+	}
 	foreach (cell, compiled->sources)
 		rs_compile_changed_rows(lfirst(cell));
 	foreach (cell, compiled->sources)

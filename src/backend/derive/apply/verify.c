@@ -59,11 +59,18 @@ static RsRows *
 add_periodic_refresh(Verification *verification, RsRows *keys)
 {
 	RsRun *run = &verification->run;
-	RsRows *timed = run->compiled->clock.interval > 0 ? rs_periodic_keys(run) : NULL;
+	List *sets = list_make1(keys);
 
-	verification->awaits_periodic_refresh |= run->compiled->clock.interval > 0 && timed == NULL;
-	return rs_rows_distinct(&run->scope, keys->columns,
-							timed != NULL ? list_make2(keys, timed) : list_make1(keys));
+	if (run->compiled->clock.interval > 0)
+	{
+		RsRows *timed = rs_periodic_keys(run);
+
+		if (timed != NULL)
+			sets = lappend(sets, timed);
+		else
+			verification->awaits_periodic_refresh = true;
+	}
+	return rs_rows_distinct(&run->scope, keys->columns, sets);
 }
 
 static RsKeySet *
@@ -127,8 +134,10 @@ describe(const RsComparer *comparer, const RsDifference *difference)
 
 	if (difference->is_duplicate)
 		return "duplicate";
-	if (difference->view_row == NULL || difference->target_row == NULL)
-		return difference->view_row == NULL ? "extra" : "missing";
+	if (difference->view_row == NULL)
+		return "extra";
+	if (difference->target_row == NULL)
+		return "missing";
 	text = makeStringInfo();
 	foreach (cell, comparer->definition->columns)
 	{

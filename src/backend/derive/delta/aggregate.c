@@ -58,11 +58,14 @@ join_tables(Subquery *subquery)
 			subquery->select,
 			rs_from_input(subquery->select, rs_input_names[foreach_current_index(cell)], changed),
 			changed->natts);
-		sign =
-			sign == NULL
-				? own
-				: rs_term_call(F_INT4UM, INT4OID,
-							   list_make1(rs_term_call(F_INT4MUL, INT4OID, list_make2(sign, own))));
+		if (sign == NULL)
+			sign = own;
+		else
+		{
+			Node *product = rs_term_call(F_INT4MUL, INT4OID, list_make2(sign, own));
+
+			sign = rs_term_call(F_INT4UM, INT4OID, list_make1(product));
+		}
 	}
 	foreach (cell, subquery->block->conditions)
 		rs_select_where(subquery->select, bind_columns(lfirst(cell), subquery));
@@ -79,10 +82,11 @@ select_group(Subquery *subquery, const TupleTableSlot *group)
 
 		given->constisnull = false;
 		given->constvalue = group->tts_values[i];
-		rs_select_where(subquery->select,
-						group->tts_isnull[i]
-							? rs_null_test(value)
-							: rs_comparison(value, BTEqualStrategyNumber, (Node *) given));
+		if (group->tts_isnull[i])
+			rs_select_where(subquery->select, rs_null_test(value));
+		else
+			rs_select_where(subquery->select,
+							rs_comparison(value, BTEqualStrategyNumber, (Node *) given));
 	}
 }
 
@@ -133,6 +137,7 @@ compute(const RsPartialColumn *column, Node *value)
 				rs_aggregate(column->function, get_func_rettype(column->function), value),
 				NUMERICOID);
 		default:
+			Assert(column->kind == RS_PARTIAL_MIN || column->kind == RS_PARTIAL_MAX);
 			return rs_aggregate(column->function, column->type, value);
 	}
 }
@@ -162,6 +167,7 @@ rs_partial_query(const RsBlock *block, const TupleDesc *changed, const TupleTabl
 	foreach (cell, block->columns)
 	{
 		const RsPartialColumn *column = lfirst(cell);
+		Node *argument = NULL;
 
 		if (foreach_current_index(cell) == block->width)
 		{
@@ -171,9 +177,9 @@ rs_partial_query(const RsBlock *block, const TupleDesc *changed, const TupleTabl
 			if (sign == NULL)
 				rs_select_value(select, rs_cast(rs_bigint(1), INT4OID));
 		}
-		rs_select_value(select, compute(column, column->value != NULL
-													? column_for(select, values, column->value)
-													: NULL));
+		if (column->value != NULL)
+			argument = column_for(select, values, column->value);
+		rs_select_value(select, compute(column, argument));
 	}
 	return rs_select_end(select);
 }

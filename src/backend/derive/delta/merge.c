@@ -125,6 +125,7 @@ add_row(Writer *writer, const TupleTableSlot *row, bool is_result)
 	int sign = is_result ? DatumGetInt32(row->tts_values[block->width]) : 1;
 	MemoryContext save = MemoryContextSwitchTo(writer->context);
 
+	Assert(sign == 1 || sign == -1);
 	for (int i = block->width; i < list_length(block->columns); i++)
 	{
 		Form_pg_attribute attribute = TupleDescAttr(row->tts_tupleDescriptor, i + is_result);
@@ -133,8 +134,10 @@ add_row(Writer *writer, const TupleTableSlot *row, bool is_result)
 
 		if (row->tts_isnull[i + is_result])
 			continue;
-		value = attribute->attlen == -1 ? PointerGetDatum(PG_DETOAST_DATUM_COPY(value))
-										: datumCopy(value, attribute->attbyval, attribute->attlen);
+		if (attribute->attlen == -1)
+			value = PointerGetDatum(PG_DETOAST_DATUM_COPY(value));
+		else
+			value = datumCopy(value, attribute->attbyval, attribute->attlen);
 		if (kind == RS_PARTIAL_COUNT)
 			writer->values[i] =
 				Int64GetDatum(DatumGetInt64(writer->values[i]) + sign * DatumGetInt64(value));
@@ -154,9 +157,16 @@ clear_row(Writer *writer)
 	MemoryContextReset(writer->context);
 	for (int i = 0; i < list_length(block->columns); i++)
 	{
-		writer->values[i] = i < block->width ? writer->key->tts_values[i] : Int64GetDatum(0);
-		writer->nulls[i] = i < block->width ? writer->key->tts_isnull[i]
-											: rs_partial_column(block, i)->kind != RS_PARTIAL_COUNT;
+		if (i < block->width)
+		{
+			writer->values[i] = writer->key->tts_values[i];
+			writer->nulls[i] = writer->key->tts_isnull[i];
+		}
+		else
+		{
+			writer->values[i] = Int64GetDatum(0);
+			writer->nulls[i] = rs_partial_column(block, i)->kind != RS_PARTIAL_COUNT;
+		}
 		writer->removed[i].isnull = true;
 	}
 }
@@ -183,10 +193,12 @@ find_stored(Writer *writer)
 				writer->values[i]);
 	}
 	rs_scan_search(writer->scan, keys);
-	while ((row = rs_scan_next(writer->scan)) != NULL &&
-		   rs_compare_keys(writer->results, row, writer->key) != 0)
-		;
-	return row;
+	while ((row = rs_scan_next(writer->scan)) != NULL)
+	{
+		if (rs_compare_keys(writer->results, row, writer->key) == 0)
+			return row;
+	}
+	return NULL;
 }
 
 /* No count is negative or above that of the rows, and the sum of no rows is zero. */
@@ -251,6 +263,7 @@ end_row(Writer *writer)
 
 	if (stored != NULL)
 		add_row(writer, stored, false);
+	Assert(rs_partial_column(block, block->width)->kind == RS_PARTIAL_COUNT);
 	rows = DatumGetInt64(writer->values[block->width]);
 	check_possible(writer, rows);
 	if (rows > 0 && writer->has_old && has_lost_extreme(writer) &&
@@ -277,9 +290,10 @@ orders_of(const RsBlock *block)
 
 		orders[i].ssup_cxt = CurrentMemoryContext;
 		orders[i].ssup_collation = column->collation;
-		if (column->kind >= RS_PARTIAL_MIN)
-			PrepareSortSupportFromOrderingOp(
-				column->kind == RS_PARTIAL_MIN ? type->lt_opr : type->gt_opr, &orders[i]);
+		if (column->kind == RS_PARTIAL_MIN)
+			PrepareSortSupportFromOrderingOp(type->lt_opr, &orders[i]);
+		else if (column->kind == RS_PARTIAL_MAX)
+			PrepareSortSupportFromOrderingOp(type->gt_opr, &orders[i]);
 	}
 	return orders;
 }

@@ -98,17 +98,23 @@ static void
 read_term(RsRun *run, const RsPartials *partials, RsBlock *block, int set, RsRows **changes,
 		  RsSorter *results)
 {
-	RsRows *inputs[RS_INPUTS];
+	RsRows *inputs[RS_INPUTS] = {NULL};
 
 	for (int i = 0; i < RS_INPUTS; i++)
-		inputs[i] = set & (1 << i) ? changes[i] : NULL;
+	{
+		if ((set & (1 << i)) != 0)
+			inputs[i] = changes[i];
+	}
 	if (block->statements[set] == NULL)
 	{
 		MemoryContext save = MemoryContextSwitchTo(partials->context);
-		TupleDesc changed[RS_INPUTS];
+		TupleDesc changed[RS_INPUTS] = {NULL};
 
 		for (int i = 0; i < RS_INPUTS; i++)
-			changed[i] = inputs[i] != NULL ? CreateTupleDescCopy(inputs[i]->columns) : NULL;
+		{
+			if (inputs[i] != NULL)
+				changed[i] = CreateTupleDescCopy(inputs[i]->columns);
+		}
 		block->statements[set] =
 			rs_statement_of_inputs(rs_partial_query(block, changed, NULL), changed);
 		MemoryContextSwitchTo(save);
@@ -141,6 +147,7 @@ change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 	bool has_old = false;
 	ListCell *cell;
 
+	Assert(list_length(block->tables) <= RS_INPUTS);
 	foreach (cell, block->tables)
 	{
 		const RsSource *source = rs_source_of(run->compiled, lfirst_oid(cell));
@@ -149,7 +156,8 @@ change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 		changes[i] = rs_rows_create(&run->scope, signed_columns(source));
 		(void) add_signed(run, source, 1, changes[i]);
 		has_old |= add_signed(run, source, -1, changes[i]);
-		changed |= changes[i]->count > 0 ? 1 << i : 0;
+		if (changes[i]->count > 0)
+			changed |= 1 << i;
 	}
 	if (changed != 0)
 	{
@@ -241,8 +249,9 @@ fill(RsRun *run, RsPartials *partials)
 	TimestampTz began = rs_steady_now();
 	bool is_filled = attempt(run, fill_all, partials) == NULL;
 
-	progress->fill_at = GetCurrentTimestamp() + FILL_COOLDOWN_FACTOR * (rs_steady_now() - began) +
-						(is_filled ? 0 : FAILED_FILL_COOLDOWN);
+	progress->fill_at = GetCurrentTimestamp() + FILL_COOLDOWN_FACTOR * (rs_steady_now() - began);
+	if (!is_filled)
+		progress->fill_at += FAILED_FILL_COOLDOWN;
 	progress->is_changed = true;
 	if (!is_filled)
 		return;
@@ -263,7 +272,10 @@ rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed)
 	if (run->host == NULL)
 		is_current &= consumed->entries == 0;
 	else if (is_current && run->changes != NIL)
-		is_current = (error = attempt(run, change_all, partials)) == NULL;
+	{
+		error = attempt(run, change_all, partials);
+		is_current = error == NULL;
+	}
 	if (!is_current)
 	{
 		progress->is_changed |= progress->partials_id != 0;

@@ -219,6 +219,7 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 	MemoryContext outer;
 	List *conditions;
 	ViewScan *scan;
+	bool needs_no_index;
 
 	if (previous_hook != NULL)
 		previous_hook(level, relation, id, entry);
@@ -230,20 +231,23 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 	conditions = conditions_of(level, relation);
 	outer = MemoryContextSwitchTo(scan_context);
 	scan = palloc(sizeof(ViewScan));
-	*scan = (ViewScan){level, parent != NULL ? bms_next_member(relation->top_parent_relids, -1)
-											 : (int) id};
+	*scan = (ViewScan){.level = level, .id = (int) id};
+	if (parent != NULL)
+		scan->id = bms_next_member(relation->top_parent_relids, -1);
 	if (entry->rtekind == RTE_RELATION)
 	{
 		scan->table = entry->relid;
 		scan->remedy = rs_remedy_for_scan(level, relation);
 		scan->accesses = rs_find_accesses(entry->relid, id, conditions);
+		needs_no_index = rs_has_one_row(level, relation);
 	}
-	if (entry->rtekind == RTE_RELATION ? rs_has_one_row(level, relation)
-									   : is_restricted(level, relation))
+	else
+		needs_no_index = is_restricted(level, relation);
+	if (needs_no_index)
 	{
 		scan->accesses = list_make1(palloc(sizeof(RsAccess)));
 		*(RsAccess *) linitial(scan->accesses) =
-			(RsAccess){bms_copy(relation->lateral_relids), true};
+			(RsAccess){.needs = bms_copy(relation->lateral_relids), .is_indexed = true};
 	}
 	seen_scans = lappend(seen_scans, scan);
 	MemoryContextSwitchTo(outer);
@@ -315,7 +319,12 @@ rank(const ViewScan *scan, const List *remaining)
 
 		if (access->is_indexed)
 			return INT_MAX;
-		result += access->kind != RS_ACCESS_EQUALITY ? 1 : access->column[0] == '(' ? 2 : 3;
+		if (access->kind != RS_ACCESS_EQUALITY)
+			result += 1;
+		else if (access->column[0] == '(')
+			result += 2;
+		else
+			result += 3;
 	}
 	return result;
 }
@@ -328,7 +337,9 @@ advise_scan(const RsDerived *derived, const List *causes, const ViewScan *scan,
 	RsCost *own = rs_cost_of(derived, scan->table);
 	ListCell *cell;
 
-	foreach (cell, own != NULL ? causes : NIL)
+	if (own == NULL)
+		return;
+	foreach (cell, causes)
 	{
 		/* If no condition leads from a table to the key, no rewrite finds one that leads back. */
 		const char *remedy = own->level != RS_COST_EVERYTHING ? scan->remedy : NULL;
@@ -353,8 +364,11 @@ advise_scans(const RsDerived *derived, const List *causes, List *remaining)
 		{
 			int value = rank(lfirst(cell), remaining);
 
-			next = value > best ? lfirst(cell) : next;
-			best = Max(best, value);
+			if (value > best)
+			{
+				next = lfirst(cell);
+				best = value;
+			}
 		}
 		if (OidIsValid(next->table))
 			advise_scan(derived, causes, next, usable_accesses(next, remaining));
@@ -437,11 +451,13 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 					psprintf("Call ruststream.derive for materialized view %s too.",
 							 rs_relation_label(source->relation)));
 	if (derived->definition.key == NIL)
-		rs_cost_add(cost,
-					partials != NULL && partials->is_used && partials->refused == NIL
-						? RS_COST_KEYS
-						: RS_COST_EVERYTHING,
-					"Each change computes the only row again.", NULL);
+	{
+		RsCostLevel level = RS_COST_EVERYTHING;
+
+		if (partials != NULL && partials->is_used && partials->refused == NIL)
+			level = RS_COST_KEYS;
+		rs_cost_add(cost, level, "Each change computes the only row again.", NULL);
+	}
 	else if (source->mappings == NIL && source->reason == NULL)
 		rs_cost_add(cost, RS_COST_EVERYTHING, "Each change refreshes all keys.", NULL);
 	else if (source->mappings == NIL)

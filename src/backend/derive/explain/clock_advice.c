@@ -36,8 +36,10 @@ advise_value(const RsDerived *derived, RsCost *cost, Node *value)
 {
 	const char *text = deparse_expression(value, NIL, false, false);
 	const char *stamp = stamp_column(derived->view, value);
+	const char *remedy = NULL;
 
 	if (stamp != NULL)
+	{
 		rs_cost_add(
 			cost, RS_COST_EVERYTHING,
 			psprintf("A periodic refresh rewrites each row if %s has changed, because column "
@@ -46,17 +48,16 @@ advise_value(const RsDerived *derived, RsCost *cost, Node *value)
 			psprintf("Remove column \"%s\" from the view. A derived table can have it as an extra "
 					 "column, with a default and in reset.",
 					 stamp));
-	else
-		rs_cost_add(
-			cost, RS_COST_EVERYTHING,
-			psprintf("A periodic refresh recomputes all keys if %s has changed, because the view "
-					 "uses that "
-					 "value in another way than as a bound for a column.",
-					 text),
-			exprType(value) == DATEOID
-				? NULL
-				: "Where possible, write \"column > now() - interval '7 days'\", or use "
-				  "current_date, which changes once a day. Otherwise raise refresh_interval.");
+		return;
+	}
+	if (exprType(value) != DATEOID)
+		remedy = "Where possible, write \"column > now() - interval '7 days'\", or use "
+				 "current_date, which changes once a day. Otherwise raise refresh_interval.";
+	rs_cost_add(cost, RS_COST_EVERYTHING,
+				psprintf("A periodic refresh recomputes all keys if %s has changed, because the "
+						 "view uses that value in another way than as a bound for a column.",
+						 text),
+				remedy);
 }
 
 static void
@@ -67,6 +68,7 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 	Param *bound = makeNode(Param);
 	List *accesses;
 	List *indexes;
+	const char *remedy = NULL;
 
 	bound->paramtype = exprType(use->value);
 	accesses = rs_find_accesses(
@@ -81,15 +83,15 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 		return;
 	indexes = rs_index_statements(use->table, accesses);
 	cost->indexes = list_concat_unique(cost->indexes, indexes);
+	if (indexes == NIL)
+		remedy = "Compare the column itself with the clock, as in "
+				 "\"column > now() - interval '7 days'\".";
 	rs_cost_add(
 		cost, RS_COST_TABLE,
 		psprintf("A periodic refresh reads all of %s if %s has changed, because no index serves "
 				 "that bound.",
 				 table, deparse_expression(use->value, NIL, false, false)),
-		indexes != NIL
-			? NULL
-			: "Compare the column itself with the clock, as in \"column > now() - interval '7 "
-			  "days'\".");
+		remedy);
 }
 
 void
@@ -106,14 +108,17 @@ rs_advise_clock(RsDerived *derived)
 					psprintf("Each periodic refresh recomputes all keys of the view, because %s.",
 							 input->reason),
 					input->remedy);
-	foreach (cell, input->reason == NULL ? derived->clock : NIL)
+	else
 	{
-		const RsClockUse *use = lfirst(cell);
+		foreach (cell, derived->clock)
+		{
+			const RsClockUse *use = lfirst(cell);
 
-		if (OidIsValid(use->table))
-			advise_comparison(derived, cost, use);
-		else
-			advise_value(derived, cost, use->value);
+			if (OidIsValid(use->table))
+				advise_comparison(derived, cost, use);
+			else
+				advise_value(derived, cost, use->value);
+		}
 	}
 	derived->costs = lappend(derived->costs, cost);
 }

@@ -22,15 +22,21 @@ rs_joined(const List *strings, const char *separator)
 	ListCell *cell;
 
 	foreach (cell, strings)
-		result = result == NULL ? strVal(lfirst(cell))
-								: psprintf("%s%s%s", result, separator, strVal(lfirst(cell)));
+	{
+		if (result == NULL)
+			result = strVal(lfirst(cell));
+		else
+			result = psprintf("%s%s%s", result, separator, strVal(lfirst(cell)));
+	}
 	return result;
 }
 
 static List *
 add_line(List *lines, const char *line)
 {
-	return line != NULL ? list_append_unique(lines, makeString(pstrdup(line))) : lines;
+	if (line == NULL)
+		return lines;
+	return list_append_unique(lines, makeString(pstrdup(line)));
 }
 
 void
@@ -111,19 +117,24 @@ static char *
 line_for(const RsCost *cost, const List *costs)
 {
 	List *names = NIL;
+	char *line;
 	ListCell *cell;
 
 	foreach (cell, costs)
 	{
 		const RsCost *other = lfirst(cell);
 
-		if (other->level == cost->level && equal(other->reasons, cost->reasons))
-			names = add_line(names, OidIsValid(other->relation) ? rs_relation_label(other->relation)
-																: "periodic refreshes");
+		if (other->level != cost->level || !equal(other->reasons, cost->reasons))
+			continue;
+		if (OidIsValid(other->relation))
+			names = add_line(names, rs_relation_label(other->relation));
+		else
+			names = add_line(names, "periodic refreshes");
 	}
-	return psprintf("Cost \"%s\" for %s.%s%s", level_names[cost->level], rs_joined(names, ", "),
-					cost->reasons != NIL ? " " : "",
-					cost->reasons != NIL ? rs_joined(cost->reasons, " ") : "");
+	line = psprintf("Cost \"%s\" for %s.", level_names[cost->level], rs_joined(names, ", "));
+	if (cost->reasons == NIL)
+		return line;
+	return psprintf("%s %s", line, rs_joined(cost->reasons, " "));
 }
 
 void
@@ -135,6 +146,7 @@ rs_report_costs(const RsDerived *derived)
 	RsCostLevel worst = RS_COST_KEYS;
 	List *lines = NIL;
 	List *hints = NIL;
+	const char *summary;
 	ListCell *cell;
 	ListCell *index;
 
@@ -153,10 +165,12 @@ rs_report_costs(const RsDerived *derived)
 		rs_row_isnull(rs_subscription_row_by_id(derived->definition.subscription),
 					  RS_SUBSCRIPTION_MIN_INTERVAL))
 		hints = add_line(hints, "Set min_interval if that is too expensive.");
-	ereport(NOTICE,
-			errmsg("for %s, a change costs %s%s%s", rs_relation_label(derived->definition.target),
-				   summaries[worst], periodic != NULL ? ", and a periodic refresh " : "",
-				   periodic != NULL ? summaries[periodic->level] : ""),
-			lines != NIL ? errdetail("%s", rs_joined(lines, "\n")) : 0,
-			hints != NIL ? errhint("%s", rs_joined(hints, "\n")) : 0);
+	summary = summaries[worst];
+	if (periodic != NULL)
+		summary = psprintf("%s, and a periodic refresh %s", summary, summaries[periodic->level]);
+	ereport(
+		NOTICE,
+		errmsg("for %s, a change costs %s", rs_relation_label(derived->definition.target), summary),
+		lines != NIL ? errdetail("%s", rs_joined(lines, "\n")) : 0,
+		hints != NIL ? errhint("%s", rs_joined(hints, "\n")) : 0);
 }

@@ -22,7 +22,9 @@ label_of(const RsBlock *block)
 
 	foreach (cell, block->tables)
 		names = lappend(names, makeString(rs_relation_label(lfirst_oid(cell))));
-	return names != NIL ? rs_joined(names, " and ") : "a subquery";
+	if (names == NIL)
+		return "a subquery";
+	return rs_joined(names, " and ");
 }
 
 static char *
@@ -59,7 +61,9 @@ rs_advise_partials(RsDerived *derived)
 	ListCell *block;
 	ListCell *cost;
 
-	foreach (block, partials != NULL ? list_concat_copy(partials->blocks, partials->refused) : NIL)
+	if (partials == NULL)
+		return;
+	foreach (block, list_concat_copy(partials->blocks, partials->refused))
 		foreach (cost, derived->costs)
 		{
 			const List *tables = ((RsBlock *) lfirst(block))->tables;
@@ -106,7 +110,9 @@ rs_suggest_deltas(void *arg)
 	const RsDerived *derived = arg;
 	ListCell *cell;
 
-	foreach (cell, derived->definition.has_deltas ? NIL : rs_find_partials(derived)->blocks)
+	if (derived->definition.has_deltas)
+		return;
+	foreach (cell, rs_find_partials(derived)->blocks)
 	{
 		double rows = rows_per_group(lfirst(cell));
 

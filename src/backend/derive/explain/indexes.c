@@ -171,11 +171,16 @@ add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditio
 	if (own.is_variable || !bms_equal(own.relations, bms_make_singleton(id)) ||
 		bms_is_member(id, other.relations) || (other.relations == NULL && !other.is_variable))
 		return accesses;
-	access = palloc(sizeof(RsAccess));
-	*access = (RsAccess){
-		other.relations, is_indexed(table, id, test, conditions),
-		get_mergejoin_opfamilies(test->opno) != NIL ? RS_ACCESS_EQUALITY : RS_ACCESS_RANGE,
-		contain_mutable_functions(term) ? rs_copy_node(term) : NULL, index_column(table, id, test)};
+	access = palloc0(sizeof(RsAccess));
+	access->needs = other.relations;
+	access->is_indexed = is_indexed(table, id, test, conditions);
+	if (get_mergejoin_opfamilies(test->opno) != NIL)
+		access->kind = RS_ACCESS_EQUALITY;
+	else
+		access->kind = RS_ACCESS_RANGE;
+	if (contain_mutable_functions(term))
+		access->mutable = rs_copy_node(term);
+	access->column = index_column(table, id, test);
 	if (access->is_indexed || (access->column != NULL && !is_bounded(term, conditions)))
 		return lappend(accesses, access);
 	return accesses;
@@ -214,7 +219,9 @@ accesses_of_or(Oid table, int id, const BoolExpr *either)
 		if (!access->is_indexed)
 			missing = lappend(missing, access);
 	}
-	return missing != NIL ? missing : list_make1(access);
+	if (missing != NIL)
+		return missing;
+	return list_make1(access);
 }
 
 List *
@@ -255,7 +262,11 @@ compare_columns(const ListCell *one, const ListCell *other)
 	const char *left = strVal(lfirst(one));
 	const char *right = strVal(lfirst(other));
 
-	return (*left == '(') != (*right == '(') ? (*left == '(' ? 1 : -1) : strcmp(left, right);
+	if (*left == '(' && *right != '(')
+		return 1;
+	if (*left != '(' && *right == '(')
+		return -1;
+	return strcmp(left, right);
 }
 
 bool

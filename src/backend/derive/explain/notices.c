@@ -190,29 +190,32 @@ may_read(const RsView *view, Oid role)
 }
 
 static void
+report_grant(const RsView *view, Oid target, Oid grantee, const char *role)
+{
+	if (pg_class_aclcheck(target, grantee, ACL_SELECT) != ACLCHECK_OK || may_read(view, grantee))
+		return;
+	ereport(NOTICE,
+			errmsg("%s may read table %s, but not view %s", role, rs_relation_label(target),
+				   rs_relation_label(view->oid)),
+			errdetail("The new table got the default privileges."),
+			errhint("Run REVOKE ALL ON %s FROM %s, unless you want that.",
+					rs_relation_label(target), role));
+}
+
+static void
 report_grants(const RsView *view, Oid target)
 {
 	bool isnull;
 	Datum grants = SysCacheGetAttr(RELOID, SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(target)),
 								   Anum_pg_class_relacl, &isnull);
 	Oid *roles = NULL;
-	int count = isnull ? 0 : aclmembers(DatumGetAclP(grants), &roles);
+	int count = 0;
 
-	for (int i = -1; i < count; i++)
-	{
-		Oid grantee = i < 0 ? ACL_ID_PUBLIC : roles[i];
-		const char *role = i < 0 ? "PUBLIC" : rs_role_label(grantee);
-
-		if (pg_class_aclcheck(target, grantee, ACL_SELECT) != ACLCHECK_OK ||
-			may_read(view, grantee))
-			continue;
-		ereport(NOTICE,
-				errmsg("%s may read table %s, but not view %s", role, rs_relation_label(target),
-					   rs_relation_label(view->oid)),
-				errdetail("The new table got the default privileges."),
-				errhint("Run REVOKE ALL ON %s FROM %s, unless you want that.",
-						rs_relation_label(target), role));
-	}
+	if (!isnull)
+		count = aclmembers(DatumGetAclP(grants), &roles);
+	report_grant(view, target, ACL_ID_PUBLIC, "PUBLIC");
+	for (int i = 0; i < count; i++)
+		report_grant(view, target, roles[i], rs_role_label(roles[i]));
 }
 
 void

@@ -58,10 +58,10 @@ rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation)
 		const Query *query = level->parse;
 		/* The planner begins a query with its CTEs, and counts those that it has finished. */
 		int finished = list_length(outer->cte_plan_ids);
-		const CommonTableExpr *cte = finished < list_length(outer->parse->cteList)
-										 ? list_nth(outer->parse->cteList, finished)
-										 : NULL;
+		const CommonTableExpr *cte = NULL;
 
+		if (finished < list_length(outer->parse->cteList))
+			cte = list_nth(outer->parse->cteList, finished);
 		if (has_parameter((Node *) list_make2(query->jointree, query->havingQual), NULL))
 			break;
 		if (cte != NULL && !cte->cterecursive)
@@ -180,8 +180,10 @@ hides_partition(const Query *query)
 	{
 		List *partition = lfirst_node(WindowClause, cell)->partitionClause;
 
-		shared =
-			foreach_current_index(cell) == 0 ? partition : list_intersection(shared, partition);
+		if (foreach_current_index(cell) == 0)
+			shared = partition;
+		else
+			shared = list_intersection(shared, partition);
 	}
 	return shared != NIL && query->limitCount == NULL &&
 		   get_sortgroupclause_tle(linitial(shared), query->targetList)->resjunk;
@@ -200,9 +202,13 @@ rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source)
 	{
 		int steps = steps_to_column(derived, source, lfirst(cell));
 
-		if (steps < INT_MAX && steps <= fewest)
-			nearest = lappend(steps < fewest ? NIL : nearest, lfirst(cell));
-		fewest = Min(fewest, steps);
+		if (steps < fewest)
+		{
+			nearest = list_make1(lfirst(cell));
+			fewest = steps;
+		}
+		else if (steps == fewest && steps < INT_MAX)
+			nearest = lappend(nearest, lfirst(cell));
 	}
 	if (nearest != NIL)
 		return psprintf("Use the key (%s)%s.",
