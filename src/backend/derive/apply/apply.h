@@ -87,7 +87,10 @@ extern void rs_range_read(const RsScope *scope, const RsDefinition *definition, 
 
 /* --------------------------------------------------------------- mapping.c */
 
-/* Give a source of a compiled subscription its codec.  Then compile the mappings of each. */
+/*
+ * Give a source its codec, and compile its mappings.  A mapping joins the old rows of other
+ * sources, so call the first function for all sources before the second.
+ */
 extern void rs_compile_changed_rows(RsSource *source);
 extern void rs_compile_mappings(const RsCompiled *compiled, const RsDefinition *definition,
 								const RsTracedSource *traced, RsSource *source);
@@ -97,6 +100,7 @@ extern void rs_map_traced(RsRun *run, const RsSource *source, RsRows *changed, R
 
 /* ----------------------------------------------------------------- clock.c */
 
+/* Return what periodic refreshes need.  The interval is 0 if the view needs none. */
 extern RsClock rs_compile_clock(const RsDerived *derived);
 
 /* The method "map_span" of a derived table. */
@@ -135,6 +139,7 @@ typedef struct RsDifference
 	bool is_duplicate; /* the view has had another row with this key */
 } RsDifference;
 
+/* "is_traced" is false if no source has a mapping; see rs_lookup_create_whole. */
 extern RsComparer *rs_comparer_create(const RsDefinition *definition, TupleDesc run_key,
 									  bool is_traced);
 

@@ -5,6 +5,10 @@
  *
  * trace/clock.c says why that finds all keys, and change/periodic.c when it is done.
  *
+ * With "created > now() - interval '7 days'", the right side is a "bound", and its values at two
+ * periodic refreshes enclose a "span".  The condition can have changed only for the rows in that
+ * span, so we treat those as changed rows.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -44,10 +48,15 @@ rs_compile_clock(const RsDerived *derived)
 	Query *query;
 	ListCell *cell;
 
+	/* With an input that cannot be watched, each periodic refresh recomputes all keys anyway. */
 	if (derived->view->input.reason != NULL)
 		return clock;
 	if (derived->clock == NIL)
 		return (RsClock){0};
+	/*
+	 * One row holds the present value of each use of the clock.  A use without a table is not a
+	 * bound, so it matters only whether its value has changed.
+	 */
 	foreach (cell, derived->clock)
 	{
 		const RsClockUse *use = lfirst(cell);
@@ -80,7 +89,12 @@ compare(Oid opno, Node *term, Const *value)
 								  value->constcollid);
 }
 
-/* The bounds are constants, so that the planner sees how few rows lie between them. */
+/*
+ * Add the keys of the rows in a span.  Return false if they cannot be found, so that all keys need
+ * a refresh.
+ *
+ * The bounds are constants, so that the planner sees how few rows lie between them.
+ */
 bool
 rs_map_span(RsRun *run, int expression, RsSpan span, RsRows *keys)
 {
@@ -96,6 +110,7 @@ rs_map_span(RsRun *run, int expression, RsSpan span, RsRows *keys)
 	source = rs_source_of(run->compiled, use->table);
 	select = rs_select_begin();
 	(void) rs_from_relation(select, use->table, use->inherits);
+	/* The mappings expect the same columns as in the log. */
 	foreach (cell, source->recorded)
 		rs_select_value(select, rs_column(select, 1, lfirst_int(cell)));
 	rs_select_where(select, compare(use->at_least, bind_columns(use->term, select), span.low));

@@ -35,6 +35,7 @@ rs_comparer_create(const RsDefinition *definition, TupleDesc run_key, bool is_tr
 	RsSide view = rs_view_side(definition);
 	RsSide target = rs_target_side(definition);
 
+	/* matview.c writes without SQL, so it needs the TID of each row.  That column comes last. */
 	if (rs_is_in_place(definition))
 		target_names = lappend(list_copy(names), makeString("ctid"));
 	comparer->definition = definition;
@@ -94,6 +95,7 @@ rs_is_same_value(const TupleTableSlot *left, const TupleTableSlot *right, int co
 						  attribute->attlen);
 }
 
+/* "left" must be the view's row, so that a ctid at the end of the target's row is ignored. */
 static bool
 is_same_row(const TupleTableSlot *left, const TupleTableSlot *right)
 {
@@ -105,6 +107,14 @@ is_same_row(const TupleTableSlot *left, const TupleTableSlot *right)
 	return true;
 }
 
+/*
+ * This is a full merge join.  "order" is negative if the current key is only in the view, positive
+ * if it is only in the target, and 0 if both have it.  A side advances once its row has been used.
+ * "order" begins as 0, so the first call advances both.
+ *
+ * A row of the target matches only once.  So a duplicate in the view is a difference, even if it
+ * has the same values as its predecessor.
+ */
 bool
 rs_comparison_next(RsComparison *comparison, RsDifference *difference)
 {
@@ -118,6 +128,7 @@ rs_comparison_next(RsComparison *comparison, RsDifference *difference)
 			comparison->target_row = rs_sorter_next(comparison->target);
 		if (comparison->view_row == NULL && comparison->target_row == NULL)
 			return false;
+		/* A side that has ended sorts after all rows of the other. */
 		if (comparison->view_row == NULL)
 			comparison->order = 1;
 		else if (comparison->target_row == NULL)

@@ -30,9 +30,14 @@
 /* The estimates for = ANY assume only ten keys, so it has to look this much cheaper. */
 #define ANY_MARGIN 3
 
-/* As a plan does, a choice expires after this many times the duration of its first use. */
+/*
+ * A choice expires once its later uses have taken this many times as long as its first, which
+ * included the planning.  So it follows growing tables, and planning stays a small part of the
+ * time.
+ */
 #define CHOICE_LIFETIME 100
 
+/* How to read one pattern of NULLs, for one size class of the number of keys. */
 typedef struct Choice
 {
 	RsStatement *statement;
@@ -155,8 +160,10 @@ select_per_key(RsSide side, List *names, List *matched, TupleDesc key, const Bit
 
 	for (int i = 1; i <= key->natts; i++)
 		values = lappend(values, bms_is_member(i - 1, nulls) ? NULL : rs_column(outer, keys, i));
+	/* The values are used inside the subquery, where they are outer references. */
 	IncrementVarSublevelsUp((Node *) values, 1, 0);
 	inner = rs_select_key(side, names, matched, values, buckets);
+	/* OFFSET 0 keeps the planner from flattening the subquery into an ordinary join. */
 	rs_select_limit(inner, 0, -1);
 	rows = rs_from_subquery(outer, rs_select_end(inner), true);
 	for (int i = 1; i <= list_length(names); i++)
@@ -186,7 +193,12 @@ is_among_keys(Node *value, TupleDesc key, AttrNumber column)
 	return (Node *) any;
 }
 
-/* Without "filters", there is only a join, which the planner does not move into the view. */
+/*
+ * Return the statement that enters the view only once.
+ *
+ * With "filters", each column gets an = ANY, which the planner can move into the view.  Without,
+ * there is only a join with the keys, which it does not move there.
+ */
 static Query *
 select_at_once(RsSide side, List *names, List *matched, TupleDesc key, const Bitmapset *nulls,
 			   bool filters)
@@ -224,6 +236,7 @@ rs_lookup_create(RsSide side, List *names, List *matched, TupleDesc key)
 	RsLookup *lookup = palloc(sizeof(RsLookup));
 
 	*lookup = (RsLookup){CurrentMemoryContext, side, names, matched, key};
+	/* Each run decides anew if it can use the partial aggregates, so prepare for both cases. */
 	if (side.partials != NULL)
 		lookup->rewritten = rs_lookup_create(
 			rs_rewritten_side(side.relation, side.columns, side.partials), names, matched, key);
@@ -276,6 +289,7 @@ part_of_key(const RsLookup *lookup, const List *names)
 	return rs_columns_like(values);
 }
 
+/* Build a pattern's statements at its first use, because n columns have 2^n possible patterns. */
 static Pattern *
 pattern_for(RsLookup *lookup, const Bitmapset *nulls)
 {
@@ -331,13 +345,17 @@ choose(const Pattern *pattern, int64 keys)
 {
 	if (pattern->per_key == NULL)
 		return pattern->at_once;
+	/* So few keys stay within the margin even if each reads a whole table. */
 	if (keys <= ANY_MARGIN ||
 		cost_of(pattern->per_key, keys) <= ANY_MARGIN * cost_of(pattern->at_once, keys))
 		return pattern->per_key;
 	return pattern->at_once;
 }
 
-/* Return the cost of a statement in whole buckets, or 0 if a key is far cheaper than a bucket. */
+/*
+ * Return how many whole buckets could be read for the cost of a statement.  Return 0 if one key
+ * costs less than half a bucket, which suggests that an index serves its other columns.
+ */
 static double
 cost_in_buckets(const Pattern *pattern, RsStatement *statement, int64 keys)
 {
@@ -362,6 +380,7 @@ choice_for(RsLookup *lookup, const RsPatternRows *keys)
 	return choice;
 }
 
+/* Account for one use of a choice; see CHOICE_LIFETIME. */
 static void
 charge(Choice *choice, TimestampTz began)
 {
@@ -384,7 +403,7 @@ prefers_all_rows(RsLookup *lookup, const List *patterns)
 	double total = 0;
 	ListCell *cell;
 
-	/* The planner would move IS NULL into the view. */
+	/* The planner would move IS NULL into the view, which rs_lookup_create_whole must prevent. */
 	if (lookup->is_whole)
 		return list_length(patterns) > 1 || ((RsPatternRows *) linitial(patterns))->nulls != NULL;
 	if (list_length(patterns) == 1)
@@ -394,6 +413,7 @@ prefers_all_rows(RsLookup *lookup, const List *patterns)
 		const RsPatternRows *keys = lfirst(cell);
 		Choice *choice = choice_for(lookup, keys);
 
+		/* Adding 1 avoids a division by zero, and a share of 0, which means "not known". */
 		if (choice->share == 0)
 			choice->share = (1 + cost_of(choice->statement, keys->rows->count)) /
 							(1 + cost_of(all_rows(lookup), 0));
@@ -454,6 +474,7 @@ buckets_of(const RsScope *scope, const RsLookup *lookup, const RsLookup *by_buck
 	return rs_rows_distinct(scope, by_bucket->key, list_make1(buckets));
 }
 
+/* Read the rows for the keys of one pattern: by whole buckets if those are few, or else by key. */
 static void
 read_pattern(const RsScope *scope, RsLookup *lookup, const RsPatternRows *keys,
 			 const Choice *choice, RsSink sink, void *arg)
@@ -494,6 +515,7 @@ look_up(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void 
 		if (!reads_all)
 			read_pattern(scope, lookup, own, choice, sink, arg);
 		charge(choice, began);
+		/* Without NULLs, rs_rows_by_nulls has returned the caller's own set. */
 		if (own->rows != keys)
 			rs_rows_free(own->rows);
 	}

@@ -47,6 +47,7 @@ typedef struct Step
 	TupleDesc result;
 } Step;
 
+/* A compiled mapping.  The first step reads the changed rows, and each other its predecessor's. */
 typedef struct Route
 {
 	List *steps;
@@ -108,6 +109,10 @@ position_of(const List *columns, const Var *var)
 	return InvalidAttrNumber;
 }
 
+/*
+ * Translate a term of a mapping for one statement.  In the mapping, a Var names a relation of the
+ * whole route.  In the statement, it is a column of the values so far, or of what this step joins.
+ */
 static Node *
 bind_columns(Node *node, Builder *builder)
 {
@@ -124,7 +129,10 @@ bind_columns(Node *node, Builder *builder)
 }
 
 /*
- * Begin a statement that reads the values so far.  Before a join, merge equal ones if that is safe.
+ * Begin a statement that reads the values so far.
+ *
+ * Many changed rows can have the same values, so DISTINCT saves work before a join.  That is safe
+ * only if equal values are identical: a later cast to text could tell 1.0 from 1.00.
  */
 static Builder
 begin_statement(List *known, bool is_join)
@@ -182,6 +190,7 @@ add_step(Route *route, const RsCompiled *compiled, List *known, const RsStep *jo
 	if (join == NULL || join->call != NULL)
 		return;
 
+	/* The same join for the old rows, which have only the recorded columns. */
 	step->table = rs_source_of(compiled, join->table);
 	builder = begin_statement(known, true);
 	builder.joined = recorded_columns(step->table, join->relation);
@@ -259,6 +268,10 @@ build_route(const RsCompiled *compiled, const RsDefinition *definition, const Rs
 	List *known = recorded_columns(source, ((RsStep *) linitial(mapping->steps))->relation);
 	int last = list_length(mapping->steps) - 1;
 
+	/*
+	 * Step 0 of a mapping stands for the changed rows, which are the input of step 1.  So it needs
+	 * a statement only if there is no other step.
+	 */
 	for (int i = Min(last, 1); i <= last; i++)
 	{
 		const RsStep *step = list_nth(mapping->steps, i);
@@ -272,6 +285,10 @@ build_route(const RsCompiled *compiled, const RsDefinition *definition, const Rs
 		add_step(route, compiled, known, i > 0 ? step : NULL, conditions, results);
 		known = results;
 	}
+	/*
+	 * Complete a part of the key from both sides.  A new key is only in the view, and one that has
+	 * vanished is only in the target.
+	 */
 	if (!equal(found, definition->run_key))
 	{
 		((Step *) llast(route->steps))->result = key;
@@ -295,6 +312,7 @@ rs_compile_mappings(const RsCompiled *compiled, const RsDefinition *definition,
 	{
 		Route *route = build_route(compiled, definition, source, lfirst(cell));
 
+		/* Different mappings can compile to the same statements, which need to run only once. */
 		if (list_member(seen, route->queries))
 			continue;
 		seen = lappend(seen, route->queries);
@@ -306,6 +324,7 @@ rs_compile_mappings(const RsCompiled *compiled, const RsDefinition *definition,
 
 /* ------------------------------------------------------------------ running */
 
+/* Add the keys that one route finds.  "changed" is not freed, because other routes read it too. */
 static void
 follow_route(RsRun *run, const Route *route, RsRows *changed, RsRows *keys)
 {
@@ -334,6 +353,7 @@ follow_route(RsRun *run, const Route *route, RsRows *changed, RsRows *keys)
 	}
 	if (route->view == NULL)
 		return;
+	/* A lookup needs distinct, sorted values. */
 	values = rs_rows_distinct(scope, values->columns, list_make1(values));
 	if (values->count > 0)
 	{

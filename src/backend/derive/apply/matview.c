@@ -51,7 +51,7 @@ typedef struct Writing
 
 /* ----------------------------------------------------------------- the heap */
 
-/* Put a row of the query into writing->row. */
+/* Put a row of the query into writing->row.  It has the key first, so its columns are reordered. */
 static void
 fill_row(Writing *writing, const TupleTableSlot *wanted)
 {
@@ -65,6 +65,7 @@ fill_row(Writing *writing, const TupleTableSlot *wanted)
 	ExecStoreVirtualTuple(row);
 }
 
+/* Remember the version that has just been written.  The write has put its TID into the slot. */
 static void
 index_later(Writing *writing, bool is_update, RsIndexesToUpdate indexes)
 {
@@ -88,6 +89,7 @@ update_row(Writing *writing, ItemPointer old)
 	RsIndexesToUpdate indexes;
 
 	simple_table_tuple_update(writing->view, old, writing->row, writing->snapshot, &indexes);
+	/* After a HOT update, the old index entries lead to the new version. */
 	if (indexes != RS_NO_INDEXES)
 		index_later(writing, true, indexes);
 }
@@ -98,7 +100,10 @@ delete_row(Writing *writing, ItemPointer old)
 	simple_table_tuple_delete(writing->view, old, writing->snapshot);
 }
 
-/* Pass a difference on to the followers, before it is written. */
+/*
+ * Record a difference for the subscriptions that read this materialized view, before it is written.
+ * They need the columns in their stored order, so the old row comes from the heap.
+ */
 static void
 record_difference(Writing *writing, const RsDifference *difference)
 {
@@ -148,6 +153,7 @@ index_rows(Writing *writing)
 		MemoryContext save = MemoryContextSwitchTo(GetPerTupleMemoryContext(writing->state));
 
 		CHECK_FOR_INTERRUPTS();
+		/* The run's snapshot does not show a version that this command has written. */
 		if (!table_tuple_fetch_row_version(writing->view,
 										   (ItemPointer) DatumGetPointer(entry->tts_values[TID]),
 										   SnapshotAny, writing->row))
@@ -210,6 +216,7 @@ end_writing(Writing *writing)
 	ExecDropSingleTupleTableSlot(writing->old_row);
 	FreeExecutorState(writing->state);
 	table_close(writing->view, NoLock);
+	/* Let later commands of this transaction see the rows. */
 	CommandCounterIncrement();
 }
 

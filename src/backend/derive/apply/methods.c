@@ -3,8 +3,12 @@
  * methods.c
  *	  Compile a derived table, and write the differences between its view and its target.
  *
- * The statements that write are the only texts.  They name the target, whose OID is checked each
- * time the server has parsed them, and no function, operator or type.
+ * Statements that read are built as trees, but those that write are SQL text.  They name no
+ * function, operator or type, so search_path cannot affect them.  They do name the target, whose
+ * OID is checked each time the server has parsed them.
+ *
+ * SQL text cannot name an operator by its OID.  So the MERGE is parsed with ON true, and
+ * join_by_key puts the real condition into its tree.
  *
  *-------------------------------------------------------------------------
  */
@@ -27,6 +31,7 @@
 /* A refresh goes through ranges if its first one costs at most this part of the whole view. */
 #define SELECTIVE_COST 0.25
 
+/* What the methods need to know about a derived table.  RsCompiled.data points to it. */
 typedef struct Writer
 {
 	RsDefinition definition;
@@ -53,6 +58,7 @@ rs_comparer_of(const RsCompiled *compiled)
 
 /* --------------------------------------------------------------- statements */
 
+/* After a rename, the name in a statement's text could belong to another table. */
 static void
 check_target(Query *query, void *writer)
 {
@@ -62,7 +68,10 @@ check_target(Query *query, void *writer)
 					rs_relation_label(target));
 }
 
-/* Replace the ON of the MERGE by the equalities of the key. */
+/*
+ * Replace the ON of the MERGE by the equalities of the key.  As in lookup.c, a column that is NULL
+ * in these keys gets IS NULL, because no index serves IS NOT DISTINCT FROM.
+ */
 static void
 join_by_key(Query *query, void *arg)
 {
@@ -94,6 +103,10 @@ join_by_key(Query *query, void *arg)
 	rs_merge_condition(query) = (Node *) make_ands_explicit(equalities);
 }
 
+/*
+ * The input of these statements has the comparer's columns as c1, c2 and so on.  It has only rows
+ * that differ, so the UPDATE needs no condition.
+ */
 static void
 build_statements(Writer *writer)
 {
@@ -140,6 +153,7 @@ merge_for(Writer *writer, const Bitmapset *nulls)
 		if (bms_equal(merge->nulls, nulls))
 			return merge->statement;
 	}
+	/* Later runs use the statement too, so it must live as long as the writer. */
 	save = MemoryContextSwitchTo(GetMemoryChunkContext(writer));
 	merge = palloc(sizeof(Merge));
 	*merge =
@@ -157,6 +171,7 @@ run_statements(RsRun *run, RsRows *differences, bool are_new, bool has_nulls)
 	Writer *writer = run->compiled->data;
 	ListCell *cell;
 
+	/* A width of 0 saves the search for NULLs. */
 	foreach (cell, rs_rows_by_nulls(&run->scope, differences,
 									has_nulls ? list_length(writer->definition.key) : 0))
 	{
@@ -174,6 +189,10 @@ run_statements(RsRun *run, RsRows *differences, bool are_new, bool has_nulls)
 
 /* ------------------------------------------------------------------ methods */
 
+/*
+ * Collect all differences first, so that one statement writes many rows.  If there are none, no
+ * statement runs, and so no trigger of the target fires.
+ */
 static void
 write_table(RsRun *run, RsComparison *comparison)
 {
@@ -221,7 +240,8 @@ ignore_pages(void)
 }
 
 /*
- * Make the target equal to the view for these keys, or else for a range.  Return the view's rows.
+ * Make the target equal to the view for these keys, or for the range if "keys" is NULL.  Return the
+ * number of rows that the view has for them.
  */
 static int64
 write_differences(RsRun *run, RsRows *keys, RsRange range)
@@ -258,6 +278,7 @@ write_range(RsRun *run, RsRange range)
 	return write_differences(run, NULL, range);
 }
 
+/* Add the run keys in a range.  Those of the target count too, as their rows may have to go. */
 static void
 list_range(RsRun *run, RsRange range, RsRows *keys)
 {
@@ -278,7 +299,10 @@ cost_of_range(const RsDefinition *definition, RsRange range)
 		->planTree->total_cost;
 }
 
-/* The planner does not copy a range across a join, so a grouped subquery may be computed whole. */
+/*
+ * Return true if a range is much cheaper than the whole view.  It may not be: the planner does not
+ * copy a range across a join, so each range could compute all of a grouped subquery.
+ */
 static bool
 is_selective(RsRun *run, RsRange range)
 {
@@ -324,7 +348,10 @@ indexed_column(Oid relation, AttrNumber number, Form_pg_attribute key)
 	return column;
 }
 
-/* Return the indexed columns of sources that have the values of a column of the key. */
+/*
+ * Return the indexed columns of sources that have the values of a column of the key.  Such a column
+ * has a mapping without joins, whose term is the column itself.
+ */
 static List *
 find_source_columns(const RsDerived *derived, const String *name, Form_pg_attribute key)
 {
@@ -381,6 +408,10 @@ choose_range_column(RsCompiled *compiled, const RsDerived *derived)
 	}
 }
 
+/*
+ * Return the tracer's result for a stored source.  Raise an error if they disagree about the
+ * recorded columns, because the mappings would then misread the log.
+ */
 static const RsTracedSource *
 traced_source(const RsDerived *derived, const RsSource *source)
 {
@@ -453,6 +484,7 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	{
 		foreach (cell, definition->partials->blocks)
 			rs_watch_relation(((RsBlock *) lfirst(cell))->relation);
+		/* This only asks whether a partition is being detached.  The list is not needed. */
 		foreach (cell, subscription->relations)
 			(void) find_inheritance_children_extended(lfirst_oid(cell), false, NoLock,
 													  &definition->partials->is_detaching, NULL);

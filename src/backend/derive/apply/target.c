@@ -55,6 +55,7 @@ has_index(Oid relid, List *key, bool (*fits)(Relation table, Relation index, Lis
 
 /* ----------------------------------------------------------------- commands */
 
+/* Run the raw tree of a utility command, and make its effects visible to the next one. */
 static void
 run_command(void *command)
 {
@@ -71,6 +72,10 @@ run_command(void *command)
 	CommandCounterIncrement();
 }
 
+/*
+ * Return a name that keeps meaning the target.  "mode" should be the lock that the command needs,
+ * because upgrading a lock risks a deadlock.
+ */
 static RangeVar *
 lock_for_command(Oid target, LOCKMODE mode)
 {
@@ -103,6 +108,7 @@ create_unique_index(Oid target, List *columns)
 	}
 	create->relation = lock_for_command(target, ShareLock);
 	create->accessMethod = DEFAULT_INDEX_TYPE;
+	/* The constant is a finished expression, so parse analysis must skip it. */
 	create->unique = create->transformed = true;
 	run_command(create);
 }
@@ -142,7 +148,11 @@ rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created
 	Oid target;
 	ListCell *cell;
 
-	/* Wait for a call of derive that is creating a table of this name. */
+	/*
+	 * Wait for a call of derive that is creating a table of this name.  There is no OID to lock
+	 * yet, so the name's hash serves as a sub-object of the schema.  It is never 0, which would
+	 * lock the schema itself.
+	 */
 	LockDatabaseObject(NamespaceRelationId, schema, hash % PG_INT16_MAX + 1, ExclusiveLock);
 	*is_created = !OidIsValid(get_relname_relid(name->relname, schema));
 	if (!*is_created)
@@ -150,6 +160,7 @@ rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created
 	create->relation = makeRangeVar(rs_hold_schema_name(schema), name->relname, -1);
 	foreach (cell, rs_attributes_of(view->oid))
 		create->tableElts = lappend(create->tableElts, column_like(lfirst(cell)));
+	/* A primary key forbids NULL, so a key that can be NULL gets UNIQUE NULLS NOT DISTINCT. */
 	unique->nulls_not_distinct = key == NIL || !bms_is_empty(rs_nullable_columns(view, key));
 	unique->contype = unique->nulls_not_distinct ? CONSTR_UNIQUE : CONSTR_PRIMARY;
 	unique->keys = key;
@@ -197,6 +208,10 @@ type_of(Form_pg_attribute column)
 	return psprintf("%s COLLATE %s", type, generate_collation_name(column->attcollation));
 }
 
+/*
+ * Run ALTER COLUMN c TYPE t USING c::t, which also allows explicit casts.  If the old values are
+ * the obstacle, tell the user how to discard them: they can be derived again.
+ */
 static void
 convert_column(const RsDefinition *definition, Form_pg_attribute wanted)
 {
@@ -255,7 +270,12 @@ rs_target_populate(Oid target)
 						   rs_relation_label(target)));
 }
 
-/* Return true if an index begins with all columns of the key, or makes some of them unique. */
+/*
+ * Return true if an index finds the rows of a key without reading many others.  Either it begins
+ * with all columns of the key, in any order, or it is unique and has only columns of the key.
+ *
+ * Lookups use the default equality and the column's collation, so the index must have those too.
+ */
 static bool
 finds_key(Relation view, Relation index, List *key)
 {
@@ -341,6 +361,11 @@ rs_target_index(const RsDefinition *definition)
 
 /* ------------------------------------------------------------------ fitting */
 
+/*
+ * Return true if the target has a column that stores the view's values unchanged.  One without a
+ * typmod accepts them all.  The collation matters only in the key, because the other columns are
+ * compared by their bytes.
+ */
 static bool
 has_type_of_view(const RsDefinition *definition, String *name)
 {
@@ -380,6 +405,7 @@ follow_renames(const RsDefinition *old, const RsDefinition *new)
 	}
 }
 
+/* A column that the view has lost is not dropped, because the user may still need its values. */
 static void
 report_former_columns(const RsDefinition *old, const RsDefinition *new)
 {
@@ -404,6 +430,7 @@ rs_target_fit(const RsDefinition *old, const RsDefinition *new, bool is_call)
 {
 	ListCell *cell;
 
+	/* Positions say nothing about the columns of another view. */
 	if (old != NULL && old->view == new->view)
 		follow_renames(old, new);
 	foreach (cell, new->columns)
@@ -412,6 +439,7 @@ rs_target_fit(const RsDefinition *old, const RsDefinition *new, bool is_call)
 
 		if (has_type_of_view(new, lfirst(cell)))
 			continue;
+		/* Convert only a column that was derived before.  Any other holds the user's own data. */
 		if (rs_find_column(new->target, lfirst(cell)) == NULL)
 			alter_column(new->target, AT_AddColumn, column_like(wanted));
 		else if (is_call && old != NULL && list_member(old->columns, lfirst(cell)))
@@ -443,6 +471,7 @@ rs_target_check_names(const RsDefinition *stored)
 		Form_pg_attribute column = lfirst(cell);
 		String *name = makeString(NameStr(column->attname));
 
+		/* A rename keeps the number.  It is harmless if the view has the new name too. */
 		if (list_member_int(stored->numbers, column->attnum) && !list_member(columns, name) &&
 			!list_member(stored->columns, name))
 			ereport(ERROR, errcode(ERRCODE_UNDEFINED_COLUMN),
@@ -468,6 +497,7 @@ is_index_of_key(Relation table, Relation index, List *key)
 		Form_pg_attribute column =
 			TupleDescAttr(RelationGetDescr(table), index->rd_index->indkey.values[i] - 1);
 
+		/* An ordinary unique index allows many rows with NULL, but for us NULL is one key. */
 		if ((column->attnotnull || index->rd_index->indnullsnotdistinct) &&
 			index->rd_opfamily[i] ==
 				lookup_type_cache(column->atttypid, TYPECACHE_BTREE_OPFAMILY)->btree_opf)
@@ -528,6 +558,10 @@ refuse_writing(Oid target, int sqlstate, const char *reason)
 				"Its owner must be allowed to read, insert, update and delete."));
 }
 
+/*
+ * Runs give a value to each column of the view, so none of those may be generated.  Their INSERT
+ * omits the extra columns, so each of those needs a default, or must allow NULL.
+ */
 static void
 check_column(const RsDefinition *definition, Form_pg_attribute column)
 {

@@ -44,6 +44,7 @@ rs_refuse_verify(const RsSubscription *subscription, Oid target, const char *rea
 					quote_literal_cstr(subscription->name)));
 }
 
+/* For rs_attempt: add the keys of the log's changes, and those that already wait for a run. */
 static void
 map_log(RsRun *run, void *keys)
 {
@@ -73,6 +74,12 @@ add_periodic_refresh(Verification *verification, RsRows *keys)
 	return rs_rows_distinct(&run->scope, keys->columns, sets);
 }
 
+/*
+ * Return the keys whose rows may differ without being wrong.  Raise 55000 if they cannot be listed.
+ *
+ * A periodic refresh of all keys is no reason for that error.  Another one always follows, so it
+ * would not help the user to wait.
+ */
 static RsKeySet *
 find_waiting(Verification *verification)
 {
@@ -149,6 +156,7 @@ describe(const RsComparer *comparer, const RsDifference *difference)
 	return text->data;
 }
 
+/* Add a difference to the result, unless a run is still to come for its key. */
 static void
 report(Verification *verification, const RsDifference *difference, ReturnSetInfo *result)
 {
@@ -162,6 +170,7 @@ report(Verification *verification, const RsDifference *difference, ReturnSetInfo
 	bool is_waiting;
 	ListCell *cell;
 
+	/* Waiting and repairs go by the run key, which can be a part of the row's key. */
 	foreach (cell, run_key)
 	{
 		int i = foreach_current_index(cell);
@@ -220,6 +229,7 @@ rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result)
 	comparison = rs_comparison_begin(scope, verification.comparer, NULL, (RsRange){0});
 	while (rs_comparison_next(comparison, &difference))
 	{
+		/* Mapping the log takes time and can fail, so do it only if a row differs. */
 		if (verification.waiting == NULL)
 			verification.waiting = find_waiting(&verification);
 		MemoryContextSwitchTo(row_context);
@@ -229,7 +239,10 @@ rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result)
 	}
 	report_skipped(&verification);
 	rs_comparison_end(comparison);
-	/* A partial aggregate can be wrong even if no row differs yet. */
+	/*
+	 * A run would compute the keys from the partial aggregates, which can be wrong even if no row
+	 * differs yet.  A refresh fills them again.
+	 */
 	if (repairs && compiled->has_partials)
 		(void) rs_call_as_extension(
 			"request_refresh", 2,

@@ -6,6 +6,10 @@
  * Each is SELECT groups, classes, sign, aggregates FROM (SELECT values FROM block OFFSET 0) GROUP
  * BY groups, classes, sign.  The subquery computes a value once for its class and its sum.
  *
+ * Classes make it possible to subtract from a sum.  A numeric sum has the largest scale of its
+ * values, and is NaN if one of them is.  Subtracting that value would undo neither.  So each class
+ * of values has a row of its own, which disappears with the last of them.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -64,6 +68,7 @@ join_tables(Subquery *subquery)
 		{
 			Node *product = rs_term_call(F_INT4MUL, INT4OID, list_make2(sign, own));
 
+			/* Each changed table after the first negates the term. */
 			sign = rs_term_call(F_INT4UM, INT4OID, list_make1(product));
 		}
 	}
@@ -72,6 +77,7 @@ join_tables(Subquery *subquery)
 	return sign;
 }
 
+/* Restrict the subquery to the group of a result.  It still returns all classes of that group. */
 static void
 select_group(Subquery *subquery, const TupleTableSlot *group)
 {
@@ -103,7 +109,11 @@ column_for(const RsSelect *select, const List *values, const Node *value)
 	return rs_column(select, 1, position + 1);
 }
 
-/* scale returns NULL for NaN and the infinities, which double precision has too. */
+/*
+ * Return the expression for a value's class.  A boolean class only tells NULL from other values.
+ * Otherwise it is COALESCE(scale(value), value) as double precision: scale returns NULL for NaN and
+ * the infinities, which then stand for themselves.
+ */
 static Node *
 class_of(Node *value, Oid type)
 {
@@ -169,6 +179,10 @@ rs_partial_query(const RsBlock *block, const TupleDesc *changed, const TupleTabl
 		const RsPartialColumn *column = lfirst(cell);
 		Node *argument = NULL;
 
+		/*
+		 * The aggregates begin here, so group by all columns so far and the sign.  Without changed
+		 * tables the sign is the constant 1, which needs no grouping.
+		 */
 		if (foreach_current_index(cell) == block->width)
 		{
 			if (sign != NULL)

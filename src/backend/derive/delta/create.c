@@ -3,6 +3,9 @@
  * create.c
  *	  Create the hidden relations of partial aggregates.
  *
+ * Each is a materialized view in ruststream_internal, so no INSERT, UPDATE or DELETE can change it.
+ * Its own query returns no rows, and only gives the columns their types.  merge.c writes the rows.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -27,6 +30,10 @@ is_usable(Oid partial)
 		   ((Form_pg_class) GETSTRUCT(tuple))->relrowsecurity;
 }
 
+/*
+ * Return true if a block's relation has the right columns.  The indexes depend on which of them are
+ * groups.  The SQL function create_partial names those g1, g2 and so on.
+ */
 static bool
 fits(const RsBlock *block)
 {
@@ -59,6 +66,7 @@ rs_partials_fit(const RsDerived *derived)
 		if (!fits(lfirst(cell)) || !is_usable(((RsBlock *) lfirst(cell))->relation))
 			return false;
 	}
+	/* They are numbered from 1, so a next one is left from a view that had more blocks. */
 	return !OidIsValid(rs_find_partial(next));
 }
 

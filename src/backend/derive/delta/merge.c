@@ -6,6 +6,9 @@
  * Only the holder of RS_LOCK_RUN writes a partial aggregate.  All results for one row are added up
  * before it is written, because a single term of a join can have rows that never existed.
  *
+ * Counts and sums can be subtracted, but an "extreme", which is a minimum or a maximum, cannot.  If
+ * its value is deleted, only the tables know the next best one.  Then we "reread" that group.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -20,7 +23,7 @@
 #include "utils/numeric.h"
 #include "utils/typcache.h"
 
-/* Each of these may read a whole table, so a fill is better than more of them. */
+/* Each reread may scan a whole table, so beyond this number one fill is better. */
 #define MOST_REREADS 20
 
 typedef struct Writer
@@ -78,7 +81,9 @@ is_finite(Datum number)
 }
 
 /*
- * All values of a sum have one class.  So they are all NULL, all the same special value, or finite.
+ * Add or subtract a value that is not NULL.  All values of a sum have one class, so they are all
+ * finite, or all the same NaN or infinity.  In that case the sum is the value, whatever the sign:
+ * subtracting infinity from itself would give NaN.
  */
 static void
 add_sum(Writer *writer, int column, Datum value, int sign)
@@ -94,6 +99,7 @@ add_sum(Writer *writer, int column, Datum value, int sign)
 #define value_of(writer, column)                                                                   \
 	((NullableDatum){(writer)->values[column], (writer)->nulls[column]})
 
+/* Return a negative number if "left" is the better extreme.  Any value is better than NULL. */
 static int
 compare_extremes(const Writer *writer, int column, NullableDatum left, NullableDatum right)
 {
@@ -101,6 +107,7 @@ compare_extremes(const Writer *writer, int column, NullableDatum left, NullableD
 							   &writer->orders[column]);
 }
 
+/* Keep the best added value and the best removed value apart, for has_lost_extreme. */
 static void
 add_extreme(Writer *writer, int column, Datum value, int sign)
 {
@@ -117,7 +124,7 @@ add_extreme(Writer *writer, int column, Datum value, int sign)
 	}
 }
 
-/* Add the aggregates of a stored row, or of a result, in which they come one column later. */
+/* Add the aggregates of a stored row, or of a result, in which they follow the sign. */
 static void
 add_row(Writer *writer, const TupleTableSlot *row, bool is_result)
 {
@@ -134,6 +141,7 @@ add_row(Writer *writer, const TupleTableSlot *row, bool is_result)
 
 		if (row->tts_isnull[i + is_result])
 			continue;
+		/* The value may be kept after the slot has moved on to its next row. */
 		if (attribute->attlen == -1)
 			value = PointerGetDatum(PG_DETOAST_DATUM_COPY(value));
 		else
@@ -149,6 +157,7 @@ add_row(Writer *writer, const TupleTableSlot *row, bool is_result)
 	MemoryContextSwitchTo(save);
 }
 
+/* Begin the row for writer->key with the aggregates of no rows: 0 for a count, otherwise NULL. */
 static void
 clear_row(Writer *writer)
 {
@@ -173,6 +182,7 @@ clear_row(Writer *writer)
 
 /* ------------------------------------------------------------------ storing */
 
+/* Return the stored version of the row in progress, or NULL. */
 static TupleTableSlot *
 find_stored(Writer *writer)
 {
@@ -193,6 +203,7 @@ find_stored(Writer *writer)
 				writer->values[i]);
 	}
 	rs_scan_search(writer->scan, keys);
+	/* The index has only the groups, so look among the group's rows for the right classes. */
 	while ((row = rs_scan_next(writer->scan)) != NULL)
 	{
 		if (rs_compare_keys(writer->results, row, writer->key) == 0)
@@ -223,6 +234,10 @@ check_possible(const Writer *writer, int64 rows)
 	MemoryContextSwitchTo(save);
 }
 
+/*
+ * Return true if a removed value is at least as good as an extreme.  Another row may have the same
+ * value, but we do not count those.
+ */
 static bool
 has_lost_extreme(const Writer *writer)
 {
@@ -254,6 +269,10 @@ reread(Writer *writer)
 	rs_rows_free(rows);
 }
 
+/*
+ * Add the stored row to the sum of the results, and write it back.  A row whose count reaches 0 is
+ * deleted, as GROUP BY returns no empty group.
+ */
 static void
 end_row(Writer *writer)
 {
@@ -266,6 +285,7 @@ end_row(Writer *writer)
 	Assert(rs_partial_column(block, block->width)->kind == RS_PARTIAL_COUNT);
 	rows = DatumGetInt64(writer->values[block->width]);
 	check_possible(writer, rows);
+	/* Beyond the limit this stores a stale extreme, which the caller's fill replaces. */
 	if (rows > 0 && writer->has_old && has_lost_extreme(writer) &&
 		++writer->rereads <= MOST_REREADS)
 		reread(writer);
@@ -320,6 +340,7 @@ rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bo
 
 	writer.scan =
 		rs_scan_open(writer.store, rs_partial_index(block->name), scope->snapshot, block->groups);
+	/* The results are sorted, so those for one row are adjacent. */
 	while (result != NULL && writer.rereads <= MOST_REREADS)
 	{
 		slot_getallattrs(ExecCopySlot(writer.key, result));

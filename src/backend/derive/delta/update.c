@@ -13,8 +13,8 @@
  * tables: their changes, joined to the present rows of the others, and negated if the set has an
  * even size.
  *
- * A fill computes a partial aggregate in the run's snapshot, and ignores the entries.  It follows
- * each change that has no such entries, since that asks for a refresh.
+ * A "fill" computes a partial aggregate anew in the run's snapshot, and ignores the entries.  It is
+ * needed after a change whose rows are not in the log, such as TRUNCATE.
  *
  * A partial aggregate is only a cache.  Unless progress.partials_id shows that the partial
  * aggregates were at the log's last consumed snapshot, runs read the real view until a fill
@@ -40,7 +40,10 @@
 
 /* -------------------------------------------------------------- signed rows */
 
-/* Describe rows that have each recorded column under its number in the table, and then a sign. */
+/*
+ * Describe rows that have each recorded column under its number in the table, and then a sign.  So
+ * the block's expressions can read them in place of the table.  The gaps are NULL integers.
+ */
 static TupleDesc
 signed_columns(const RsSource *source)
 {
@@ -61,7 +64,7 @@ signed_columns(const RsSource *source)
 	return rs_columns_like(values);
 }
 
-/* Add the old or the new rows of a source.  Return false if there are none. */
+/* Add a source's old rows if "sign" is -1, or else its new ones.  Return false if it has none. */
 static bool
 add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 {
@@ -91,8 +94,8 @@ add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 /* -------------------------------------------------------------------- terms */
 
 /*
- * Add the results of the term for a set of tables.  The empty set gives the whole partial
- * aggregate.
+ * Add the results of the term for a set of tables, in which bit i stands for changes[i].  The empty
+ * set gives the whole partial aggregate.
  */
 static void
 read_term(RsRun *run, const RsPartials *partials, RsBlock *block, int set, RsRows **changes,
@@ -105,6 +108,7 @@ read_term(RsRun *run, const RsPartials *partials, RsBlock *block, int set, RsRow
 		if ((set & (1 << i)) != 0)
 			inputs[i] = changes[i];
 	}
+	/* n tables have 2^n sets, so build a statement only when it is needed, and keep it. */
 	if (block->statements[set] == NULL)
 	{
 		MemoryContext save = MemoryContextSwitchTo(partials->context);
@@ -122,6 +126,10 @@ read_term(RsRun *run, const RsPartials *partials, RsBlock *block, int set, RsRow
 	rs_statement_read_inputs(&run->scope, block->statements[set], inputs, rs_sorter_add, results);
 }
 
+/*
+ * Replace all rows of a partial aggregate.  The snapshot advances twice: the deletion must see what
+ * this run has written already, and rs_partial_add must not see the deleted rows.
+ */
 static void
 fill_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 {
@@ -139,6 +147,10 @@ fill_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 	rs_sorter_end(results);
 }
 
+/*
+ * Apply the run's changes to a partial aggregate.  If both tables of a join have changed, and A and
+ * B are their present rows, the terms are dA * B + A * dB - dA * dB.
+ */
 static void
 change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 {
@@ -164,6 +176,7 @@ change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 		RsSorter *results = rs_sorter_begin(rs_partial_result(block), block->width);
 		bool is_complete;
 
+		/* This visits each non-empty subset of the bits in "changed". */
 		for (int set = changed; set != 0; set = (set - 1) & changed)
 		{
 			if ((set & (set - 1)) == 0 || !RS_DEFECT("missing_term"))
@@ -186,7 +199,10 @@ fill_all(RsRun *run, void *arg)
 
 	foreach (cell, partials->blocks)
 		fill_block(run, partials, lfirst(cell));
-	/* The planner evaluates the expressions for unmatched rows, even if there is no such row. */
+	/*
+	 * The planner evaluates the rewritten view's expressions for unmatched rows, even if there is
+	 * no such row.  If that raises an error, let it fail the fill, so that runs read the real view.
+	 */
 	(void) rs_statement_plan(rs_statement_of_tree(partials->view, NULL, NULL), 0);
 }
 
@@ -222,7 +238,11 @@ identity_of(const RsPartials *partials)
 	return (int64) (hash | 1);
 }
 
-/* Return the error of some work, unless it only means that the run has to be repeated. */
+/*
+ * Do some work on the partial aggregates, and return its error or NULL.  They are only a cache, so
+ * the run continues with a warning.  But a conflict or a changed definition is raised as an error,
+ * because the run then has to be repeated.
+ */
 static ErrorData *
 attempt(RsRun *run, void (*work)(RsRun *run, void *arg), RsPartials *partials)
 {
@@ -242,6 +262,10 @@ attempt(RsRun *run, void (*work)(RsRun *run, void *arg), RsPartials *partials)
 	return error;
 }
 
+/*
+ * Try to fill all partial aggregates.  Even a success sets the cooldown, so that deltas which keep
+ * failing do not cause a fill in each run.
+ */
 static void
 fill(RsRun *run, RsPartials *partials)
 {
@@ -268,7 +292,11 @@ rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed)
 					  !partials->is_detaching;
 	const ErrorData *error = NULL;
 
-	/* The caller's snapshot may show rows whose triggers have not fired yet. */
+	/*
+	 * A run without a host is a part of the caller's transaction, whose snapshot may show rows
+	 * whose triggers have not fired yet.  So it can neither apply deltas nor fill.  If it consumes
+	 * entries, the partial aggregates miss them, and become invalid.
+	 */
 	if (run->host == NULL)
 		is_current &= consumed->entries == 0;
 	else if (is_current && run->changes != NIL)
@@ -280,6 +308,7 @@ rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed)
 	{
 		progress->is_changed |= progress->partials_id != 0;
 		progress->partials_id = 0;
+		/* A gap in the log is not a failure, so its fill ignores the cooldown. */
 		if (may_fill && (consumed->has_gap || rs_is_due(run, progress->fill_at)))
 			fill(run, partials);
 	}

@@ -4,9 +4,9 @@
  *	  Find what a change of each source costs: its keys, a whole table, or everything.
  *
  * A run follows conditions from a changed row to its keys, and from a key to its rows in each
- * table.  The steps of the mappings have the first.  For the second, we plan the view for one key,
- * because only the planner knows how far it can carry that key.  The catalog says if an index
- * serves a step.
+ * table.  The mappings list the conditions of the first direction.  For the second, we plan the
+ * view for one key, because only the planner knows how far it can carry that key.  The catalog says
+ * if an index serves a condition.
  *
  * The chosen plan depends on today's sizes, and a changed advice makes workers compile again.  So
  * we ignore that plan, and take the conditions that the planner considers for each scan.
@@ -119,7 +119,10 @@ advise_mapping(const RsDefinition *definition, RsCost *cost, const RsMapping *ma
 		if (step->call == NULL)
 			advise_step(cost, step->table, step->relation, step->conditions);
 	}
-	/* These columns are among those of the run key, so their index also serves that. */
+	/*
+	 * For a part of the key, a run searches the target by the found columns.  They are among those
+	 * of the run key, so their index also serves the search by the run key.
+	 */
 	if (!equal(found, definition->key))
 		advise_step(cost, definition->target, 1,
 					select_one_key(rs_target_side(definition), NIL, found, NIL)->conditions);
@@ -155,6 +158,10 @@ conditions_of(PlannerInfo *level, RelOptInfo *relation)
 		if (join_clause_is_movable_to(lfirst(cell), relation))
 			clauses = lappend(clauses, lfirst(cell));
 	}
+	/*
+	 * Equalities of joins are kept in equivalence classes, not in joininfo.  Each call returns
+	 * those of only one class, so repeat it until no new class is left.
+	 */
 	while (relation->has_eclass_joins &&
 		   (equalities = generate_implied_equalities_for_column(
 				level, relation, is_new_class, &seen, relation->lateral_referencers)) != NIL)
@@ -211,6 +218,10 @@ is_empty_level(const PlannerInfo *level)
 	return false;
 }
 
+/*
+ * The set_rel_pathlist_hook: add a FROM item to seen_scans.  The hook stays installed, and does
+ * nothing of its own outside plan_scans.
+ */
 static void
 see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entry)
 {
@@ -223,7 +234,10 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 
 	if (previous_hook != NULL)
 		previous_hook(level, relation, id, entry);
-	/* A table stands for its partitions. */
+	/*
+	 * Skip what is never read.  Also skip partitions, for which their table stands, and branches of
+	 * a UNION ALL that are not tables.
+	 */
 	if (scan_context == NULL || !is_own_level(level) || is_dummy_rel(relation) ||
 		is_empty_level(level) ||
 		(parent != NULL && (OidIsValid(parent->parent_reloid) || entry->rtekind != RTE_RELATION)))
@@ -232,6 +246,7 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 	outer = MemoryContextSwitchTo(scan_context);
 	scan = palloc(sizeof(ViewScan));
 	*scan = (ViewScan){.level = level, .id = (int) id};
+	/* The conditions of other scans refer to the UNION ALL, not to its branch. */
 	if (parent != NULL)
 		scan->id = bms_next_member(relation->top_parent_relids, -1);
 	if (entry->rtekind == RTE_RELATION)
@@ -243,6 +258,7 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 	}
 	else
 		needs_no_index = is_restricted(level, relation);
+	/* Such a scan counts as indexed, once its lateral references have values. */
 	if (needs_no_index)
 	{
 		scan->accesses = list_make1(palloc(sizeof(RsAccess)));
@@ -268,6 +284,7 @@ plan_scans(const RsDefinition *definition, const List *nulls)
 		set_rel_pathlist_hook = see_scan;
 		has_hook = true;
 	}
+	/* Settling can plan the query too, so do it before the hook collects scans. */
 	rs_statement_settle(statement);
 	rs_label_advised_query(query);
 	Assert(scan_context == NULL); /* the entrance refuses a call by a function of the view */
@@ -306,7 +323,12 @@ usable_accesses(const ViewScan *scan, const List *remaining)
 	return usable;
 }
 
-/* Prefer a scan that an index serves, then one that an index could serve, then a subquery. */
+/*
+ * Return how good a scan is as the next one; higher is better.  One that an index serves is best.
+ * Otherwise each condition that an index could serve adds points: 3 for an equality on a column, 2
+ * for one on an expression, and 1 for any other.  An unrestricted subquery gets 1, and so comes
+ * before a table without conditions.
+ */
 static int
 rank(const ViewScan *scan, const List *remaining)
 {
@@ -329,7 +351,10 @@ rank(const ViewScan *scan, const List *remaining)
 	return result;
 }
 
-/* Add a scan to the costs of the sources whose changes cause it. */
+/*
+ * Add a scan to the costs of the sources whose changes cause it.  A missing index is listed under
+ * the scanned table, on which it has to be created.
+ */
 static void
 advise_scan(const RsDerived *derived, const List *causes, const ViewScan *scan,
 			const List *accesses)
@@ -350,7 +375,11 @@ advise_scan(const RsDerived *derived, const List *causes, const ViewScan *scan,
 	}
 }
 
-/* Visit the scans in an order in which a run could get from the key to each of them. */
+/*
+ * Visit the scans in an order in which a run could get from the key to each of them.  The order
+ * matters because a join condition helps only after its other side has been read.  We always
+ * continue with the scan of the best rank.
+ */
 static void
 advise_scans(const RsDerived *derived, const List *causes, List *remaining)
 {
@@ -415,6 +444,10 @@ causes_of(const RsDerived *derived, const List *nulls)
 	return causes;
 }
 
+/*
+ * For rs_succeeds: add the costs of both directions.  A key with NULLs has its own statement
+ * (apply/lookup.c), so plan the view once for each pattern of NULLs that the mappings return.
+ */
 static void
 advise(void *arg)
 {
@@ -438,6 +471,7 @@ advise(void *arg)
 					 plan_scans(definition, lfirst(cell)));
 }
 
+/* Return the cost that follows from a source's mappings alone, whichever indexes exist. */
 static RsCost *
 cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 {
@@ -454,6 +488,7 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 	{
 		RsCostLevel level = RS_COST_EVERYTHING;
 
+		/* The only row is cheap if all its aggregates have deltas. */
 		if (partials != NULL && partials->is_used && partials->refused == NIL)
 			level = RS_COST_KEYS;
 		rs_cost_add(cost, level, "Each change computes the only row again.", NULL);

@@ -3,6 +3,10 @@
  * clock_advice.c
  *	  Find what the passing of time costs.
  *
+ * If the view compares a column with the clock, a periodic refresh reads only the rows that have
+ * crossed that bound (apply/clock.c), for which it needs an index.  Any other use of the clock can
+ * affect all keys whenever its value changes.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -31,6 +35,7 @@ stamp_column(const RsView *view, const Node *value)
 	return NULL;
 }
 
+/* Add the cost of a use of the clock that is not a bound. */
 static void
 advise_value(const RsDerived *derived, RsCost *cost, Node *value)
 {
@@ -50,6 +55,7 @@ advise_value(const RsDerived *derived, RsCost *cost, Node *value)
 					 stamp));
 		return;
 	}
+	/* A date already changes only once a day. */
 	if (exprType(value) != DATEOID)
 		remedy = "Where possible, write \"column > now() - interval '7 days'\", or use "
 				 "current_date, which changes once a day. Otherwise raise refresh_interval.";
@@ -60,6 +66,7 @@ advise_value(const RsDerived *derived, RsCost *cost, Node *value)
 				remedy);
 }
 
+/* Add the cost of finding the rows that have crossed a bound, and of treating them as changed. */
 static void
 advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 {
@@ -70,6 +77,7 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 	List *indexes;
 	const char *remedy = NULL;
 
+	/* rs_find_accesses ignores comparisons with constants, so a parameter stands for the bound. */
 	bound->paramtype = exprType(use->value);
 	accesses = rs_find_accesses(
 		use->table, 1,

@@ -3,6 +3,9 @@
  * costs.c
  *	  Give the costs of changes to the user: in ruststream.sources, and in one notice.
  *
+ * Each source has one cost, and periodic refreshes have another.  A cost has the worst level that
+ * was found for it, but the reasons and remedies of all findings.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -13,6 +16,7 @@
 #include "catalog/pg_type_d.h"
 #include "utils/builtins.h"
 
+/* In the order of RsCostLevel. */
 static const char *const level_names[] = {"keys", "table", "everything"};
 
 char *
@@ -47,7 +51,10 @@ rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *rem
 	cost->remedies = add_line(cost->remedies, remedy);
 }
 
-/* Update the three columns of a row from "first" on.  Without a cost, they are NULL. */
+/*
+ * Store the level, the missing indexes and the note, which are the columns of a catalog row from
+ * "first" on.  Without a cost, they are NULL.  "update" gets the row's first column as $1.
+ */
 static void
 store_cost(const RsRow *row, AttrNumber first, const char *update, const RsCost *cost)
 {
@@ -74,6 +81,7 @@ store_cost(const RsRow *row, AttrNumber first, const char *update, const RsCost 
 		else
 			is_same &= strcmp(TextDatumGetCString(rs_row_get(row, first + i)), texts[i]) == 0;
 	}
+	/* A write would make workers compile the subscription again. */
 	if (!is_same)
 		(void) rs_catalog_execute(update, lengthof(values),
 								  (Oid[]){INT4OID, TEXTOID, TEXTOID, TEXTOID}, values, nulls);
@@ -156,11 +164,13 @@ rs_report_costs(const RsDerived *derived)
 
 		if (cost != periodic)
 			worst = Max(worst, cost->level);
+		/* Sources with the same cost yield the same line, which is added only once. */
 		lines = add_line(lines, line_for(cost, derived->costs));
 		hints = list_concat_unique(hints, cost->remedies);
 		foreach (index, cost->indexes)
 			hints = add_line(hints, psprintf("Run %s.", strVal(lfirst(index))));
 	}
+	/* If we know no way to make runs cheaper, they can still be made rarer. */
 	if (hints == NIL && worst != RS_COST_KEYS &&
 		rs_row_isnull(rs_subscription_row_by_id(derived->definition.subscription),
 					  RS_SUBSCRIPTION_MIN_INTERVAL))

@@ -68,6 +68,7 @@ rs_advise_partials(RsDerived *derived)
 		{
 			const List *tables = ((RsBlock *) lfirst(block))->tables;
 
+			/* The lowest level adds only the note.  A block without tables is noted everywhere. */
 			if (tables == NIL || list_member_oid(tables, ((RsCost *) lfirst(cost))->relation))
 				rs_cost_add(lfirst(cost), RS_COST_KEYS, explain(lfirst(block)), NULL);
 		}
@@ -87,6 +88,7 @@ rows_per_group(const RsBlock *block)
 	{
 		HeapTuple table = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(lfirst_oid(cell)));
 
+		/* The table has never been analyzed or vacuumed, so an estimate would be a guess. */
 		if (((Form_pg_class) GETSTRUCT(table))->reltuples < 0)
 			return 0;
 		rows = Max(rows, rs_estimate_rows(lfirst_oid(cell), &pages));

@@ -3,6 +3,12 @@
  * indexes.c
  *	  Find the conditions by which an index could find the rows of a table, and look for that index.
  *
+ * Each condition is first brought into the form of a "test": an operator whose left side is a term
+ * of the table.  It is an "access" if its right side depends on the key or on another relation.  A
+ * comparison with a constant is none, because it selects the same rows for each key.
+ *
+ * Only the catalog is consulted, so the answers do not depend on sizes or statistics.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -32,7 +38,10 @@ as_scanned(List *expressions, Relation partition, Relation table, int id)
 	return expressions;
 }
 
-/* Return true if a partition has an index that begins with the left side of a test. */
+/*
+ * Return true if a partition has an index that begins with the left side of a test, and supports
+ * its operator and collation.  A partial index counts if the conditions imply its predicate.
+ */
 static bool
 has_index(Relation partition, Relation table, int id, const OpExpr *test, List *conditions)
 {
@@ -46,6 +55,7 @@ has_index(Relation partition, Relation table, int id, const OpExpr *test, List *
 		Oid collation = index->rd_indcollation[0];
 		List *terms = RelationGetIndexExpressions(index);
 
+		/* The number is 0 if the index begins with an expression, which is the first of "terms". */
 		if (number > 0)
 		{
 			Form_pg_attribute column = TupleDescAttr(partition->rd_att, number - 1);
@@ -65,6 +75,7 @@ has_index(Relation partition, Relation table, int id, const OpExpr *test, List *
 	return fits;
 }
 
+/* Return true if an index serves a test in each partition, or in a plain table itself. */
 static bool
 is_indexed(Oid relid, int id, const OpExpr *test, List *conditions)
 {
@@ -107,6 +118,7 @@ index_column(Oid table, int id, const OpExpr *test)
 		return NULL;
 	ChangeVarNodes(term, id, 1, 0);
 	column = deparse_expression(term, deparse_context_for(get_rel_name(table), table), false, true);
+	/* CREATE INDEX needs these parentheses.  Callers also recognize an expression by them. */
 	if (!IsA(term, Var))
 		column = psprintf("(%s)", column);
 	if (OidIsValid(test->inputcollid) && test->inputcollid != exprCollation(term))
@@ -181,6 +193,7 @@ add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditio
 	if (contain_mutable_functions(term))
 		access->mutable = rs_copy_node(term);
 	access->column = index_column(table, id, test);
+	/* A bucket of time needs no index on its expression, because its range is an access too. */
 	if (access->is_indexed || (access->column != NULL && !is_bounded(term, conditions)))
 		return lappend(accesses, access);
 	return accesses;
@@ -196,7 +209,10 @@ as_equality(const NullTest *test)
 	return *(OpExpr *) rs_comparison((Node *) test->arg, BTEqualStrategyNumber, (Node *) value);
 }
 
-/* An OR needs an index for each of its arms.  Return the accesses that lack one, or else any. */
+/*
+ * An OR needs an index for each of its arms.  Return an access for each arm that lacks one, or a
+ * single indexed access if none does.  Return NIL if some arm can have no index.
+ */
 static List *
 accesses_of_or(Oid table, int id, const BoolExpr *either)
 {
@@ -245,6 +261,7 @@ rs_find_accesses(Oid table, int id, List *conditions)
 			test = as_equality((NullTest *) any);
 		else
 			continue;
+		/* Put the table's side on the left.  "test" is a copy, so the condition stays as it is. */
 		if (is_opclause(lfirst(cell)) && bms_is_member(id, side_of(lsecond(test.args)).relations))
 		{
 			test.opno = get_commutator(test.opno);
@@ -289,6 +306,11 @@ index_statement(Oid table, const List *columns)
 		psprintf("CREATE INDEX ON %s (%s)", rs_relation_label(table), rs_joined(columns, ", ")));
 }
 
+/*
+ * Prefer one index with all equalities and then one range, because columns after a range hardly
+ * narrow the scan of a B-tree.  Without equalities, suggest an index for each arm of an OR, or else
+ * one for the range.
+ */
 List *
 rs_index_statements(Oid table, const List *accesses)
 {

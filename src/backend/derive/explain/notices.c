@@ -3,6 +3,8 @@
  * notices.c
  *	  Report what may surprise the user of a new definition or a new target.
  *
+ * None of this refuses a view.  Some checks are guesses, and the user may intend what they find.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -26,7 +28,10 @@
 	"\\m(now\\s*\\(|current_(date|time)|localtime|(clock|statement|transaction)_timestamp)|'(now|" \
 	"today)'"
 
-/* Return true if the body of a function visibly uses the clock. */
+/*
+ * Return true if the body of a function visibly uses the clock.  A body in standard SQL is stored
+ * as a tree.  Any other is text in some language, which we can only search for typical words.
+ */
 static bool
 mentions_clock(Oid function)
 {
@@ -42,6 +47,10 @@ mentions_clock(Oid function)
 								  REG_ADVANCED | REG_ICASE, C_COLLATION_OID, 0, NULL);
 }
 
+/*
+ * Warn about the user's own immutable functions.  We rely on that declaration, but the server does
+ * not check it.  Functions of the server and of extensions are trusted.
+ */
 static void
 report_functions(const RsView *view, const char *target)
 {
@@ -87,6 +96,7 @@ has_sorted_input(const Query *query)
 	return false;
 }
 
+/* Only built-in aggregates are known.  The prefixes also cover variants like json_agg_strict. */
 static bool
 depends_on_order(Oid aggregate)
 {
@@ -122,6 +132,7 @@ find_unordered(Node *node, Unordered *search)
 	if (IsA(node, Query))
 		return query_tree_walker((Query *) node, find_unordered,
 								 (&(Unordered){search->names, (Query *) node}), 0);
+	/* DISTINCT sorts the input too. */
 	if (IsA(node, Aggref) && call->aggorder == NIL && call->aggdistinct == NIL)
 		function = call->aggfnoid;
 	foreach (cell, search->query->windowClause)
@@ -170,7 +181,7 @@ rs_report_advice(const RsDerived *derived)
 
 /* ----------------------------------------------------------------- exposure */
 
-/* Return true if a role may read a view, and the tables that the view reads as its user. */
+/* Return true if a role may read a view, and all that security_invoker views in it read. */
 static bool
 may_read(const RsView *view, Oid role)
 {
@@ -202,6 +213,7 @@ report_grant(const RsView *view, Oid target, Oid grantee, const char *role)
 					rs_relation_label(target), role));
 }
 
+/* Default privileges can open a new target to roles from which the view hides the same rows. */
 static void
 report_grants(const RsView *view, Oid target)
 {
@@ -213,6 +225,7 @@ report_grants(const RsView *view, Oid target)
 
 	if (!isnull)
 		count = aclmembers(DatumGetAclP(grants), &roles);
+	/* aclmembers leaves out PUBLIC. */
 	report_grant(view, target, ACL_ID_PUBLIC, "PUBLIC");
 	for (int i = 0; i < count; i++)
 		report_grant(view, target, roles[i], rs_role_label(roles[i]));

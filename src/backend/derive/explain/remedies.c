@@ -60,8 +60,10 @@ rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation)
 		int finished = list_length(outer->cte_plan_ids);
 		const CommonTableExpr *cte = NULL;
 
+		/* So if one is unfinished, this level is that CTE. */
 		if (finished < list_length(outer->parse->cteList))
 			cte = list_nth(outer->parse->cteList, finished);
+		/* A parameter is the key or a value of an outer row, so this level is restricted. */
 		if (has_parameter((Node *) list_make2(query->jointree, query->havingQual), NULL))
 			break;
 		if (cte != NULL && !cte->cterecursive)
@@ -80,6 +82,7 @@ rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo *relation)
 
 /* ---------------------------------------------------- terms without an index */
 
+/* For check_functions_in_node, which goes on to the next function if this returns false. */
 static bool
 add_mutable(Oid function, void *functions)
 {
@@ -124,6 +127,7 @@ rs_remedy_for_term(Node *term)
 			case F_TIMESTAMPTZ_DATE:
 				remedy = "Cast the date to timestamp, before the view computes with it.";
 				break;
+			/* This function would still prevent an index after the others were replaced. */
 			default:
 				return NULL;
 		}
@@ -152,6 +156,7 @@ steps_to_column(const RsDerived *derived, const RsTracedSource *source, String *
 	ListCell *new;
 	ListCell *mapping;
 
+	/* Trace a copy of the definition, with this column as its whole key. */
 	trial.definition.key = list_make1(name);
 	if (!rs_succeeds(find_sources, &trial))
 		return INT_MAX;
@@ -189,7 +194,10 @@ hides_partition(const Query *query)
 		   get_sortgroupclause_tle(linitial(shared), query->targetList)->resjunk;
 }
 
-/* Try each other column as the key.  This finds the partition of a window or of DISTINCT ON. */
+/*
+ * Try each other column as the key.  This finds the partition of a window or of DISTINCT ON.
+ * Suggest the columns that need the fewest joins, in front of the old key, which keeps it unique.
+ */
 const char *
 rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source)
 {
