@@ -335,7 +335,7 @@ typedef struct Occurrence
 {
 	Query *level;
 	int depth; /* 1 for the view's top level */
-	Node **place;
+	Node **node;
 	int index;
 } Occurrence;
 
@@ -346,25 +346,25 @@ typedef struct Search
 } Search;
 
 static void
-search_from(Query *level, Node **place, Search *search)
+search_from(Query *level, Node **node, Search *search)
 {
 	Occurrence *occurrence;
 	ListCell *cell;
 
-	if (IsA(*place, FromExpr))
+	if (IsA(*node, FromExpr))
 	{
-		foreach (cell, ((FromExpr *) *place)->fromlist)
+		foreach (cell, ((FromExpr *) *node)->fromlist)
 			search_from(level, (Node **) &lfirst(cell), search);
 	}
-	else if (IsA(*place, JoinExpr))
+	else if (IsA(*node, JoinExpr))
 	{
-		search_from(level, &((JoinExpr *) *place)->larg, search);
-		search_from(level, &((JoinExpr *) *place)->rarg, search);
+		search_from(level, &((JoinExpr *) *node)->larg, search);
+		search_from(level, &((JoinExpr *) *node)->rarg, search);
 	}
-	else if (rt_fetch(((RangeTblRef *) *place)->rtindex, level->rtable)->rtekind == RTE_RELATION)
+	else if (rt_fetch(((RangeTblRef *) *node)->rtindex, level->rtable)->rtekind == RTE_RELATION)
 	{
 		occurrence = palloc(sizeof(Occurrence));
-		*occurrence = (Occurrence){level, search->depth, place, ((RangeTblRef *) *place)->rtindex};
+		*occurrence = (Occurrence){level, search->depth, node, ((RangeTblRef *) *node)->rtindex};
 		search->found = lappend(search->found, occurrence);
 	}
 }
@@ -554,7 +554,7 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 
 			if (filter == NULL)
 				continue;
-			*own->place = (Node *) makeFromExpr(list_make1(*own->place), filter);
+			*own->node = (Node *) makeFromExpr(list_make1(*own->node), filter);
 			*buckets = list_append_unique(*buckets, lfirst(name));
 		}
 	}

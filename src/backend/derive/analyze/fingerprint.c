@@ -101,7 +101,7 @@ mix_labels(uint64 *hash, Oid type)
 
 /*
  * Add the version of a materialized view's row in pg_class, which both forms of REFRESH update.
- * Its place distinguishes the versions of one transaction.
+ * Its TID distinguishes the versions of one transaction.
  */
 static void
 mix_last_refresh(uint64 *hash, Oid relid)

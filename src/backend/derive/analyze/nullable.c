@@ -27,19 +27,19 @@
 /* Nested views can make the search for one column exponentially long. */
 #define MAX_STEPS 1000
 
-/* The place of an expression. */
-typedef struct Place
+/* The scope of an expression. */
+typedef struct Scope
 {
 	const RsView *view;
 	int *steps;
-	const struct Place *outer;
+	const struct Scope *outer;
 	Query *query;
 	Node *from;   /* the part of the query's FROM for whose rows the expression is evaluated */
 	List *nulled; /* the expressions that GROUPING SETS can replace by NULL */
-} Place;
+} Scope;
 
-static bool is_never_null(Node *node, Place place);
-static bool has_complete_column(Query *query, AttrNumber number, const Place *outer);
+static bool is_never_null(Node *node, Scope scope);
+static bool has_complete_column(Query *query, AttrNumber number, const Scope *outer);
 
 /* ---------------------------------------------------------------- functions */
 
@@ -58,7 +58,7 @@ is_built_in(Oid function, const char *const names[])
 
 /* Return true if all values are never NULL, and are numbers, strings, times or booleans. */
 static bool
-are_plain_values(List *values, Place place)
+are_plain_values(List *values, Scope scope)
 {
 	ListCell *cell;
 
@@ -69,7 +69,7 @@ are_plain_values(List *values, Place place)
 		if ((category != TYPCATEGORY_NUMERIC && category != TYPCATEGORY_STRING &&
 			 category != TYPCATEGORY_DATETIME && category != TYPCATEGORY_TIMESPAN &&
 			 category != TYPCATEGORY_BOOLEAN) ||
-			!is_never_null(lfirst(cell), place))
+			!is_never_null(lfirst(cell), scope))
 			return false;
 	}
 	return true;
@@ -106,21 +106,21 @@ is_not_null_in_table(Oid table, AttrNumber number)
 }
 
 static bool
-is_complete_in_relation(Oid relation, AttrNumber number, Place place)
+is_complete_in_relation(Oid relation, AttrNumber number, Scope scope)
 {
 	ListCell *view;
 	ListCell *query;
 
-	forboth(view, place.view->views, query, place.view->queries)
+	forboth(view, scope.view->views, query, scope.view->queries)
 	{
 		if (lfirst_oid(view) == relation)
-			return has_complete_column(lfirst(query), number, &place);
+			return has_complete_column(lfirst(query), number, &scope);
 	}
 	return is_not_null_in_table(relation, number);
 }
 
 static bool
-is_complete_in_cte(const RangeTblEntry *entry, AttrNumber number, const Place *owner)
+is_complete_in_cte(const RangeTblEntry *entry, AttrNumber number, const Scope *owner)
 {
 	ListCell *cell;
 
@@ -138,26 +138,26 @@ is_complete_in_cte(const RangeTblEntry *entry, AttrNumber number, const Place *o
 
 /* Return true if no row of a FROM item has NULL in a column. */
 static bool
-is_complete_in_entry(int index, AttrNumber number, Place place)
+is_complete_in_entry(int index, AttrNumber number, Scope scope)
 {
-	const RangeTblEntry *entry = rt_fetch(index, place.query->rtable);
+	const RangeTblEntry *entry = rt_fetch(index, scope.query->rtable);
 	const FuncExpr *call;
 	ListCell *cell;
 
 	switch (entry->rtekind)
 	{
 		case RTE_RELATION:
-			return is_complete_in_relation(entry->relid, number, place);
+			return is_complete_in_relation(entry->relid, number, scope);
 		case RTE_SUBQUERY:
-			return has_complete_column(entry->subquery, number, &place);
+			return has_complete_column(entry->subquery, number, &scope);
 		case RTE_CTE:
-			return is_complete_in_cte(entry, number, &place);
+			return is_complete_in_cte(entry, number, &scope);
 		case RTE_JOIN:
-			return is_never_null(list_nth(entry->joinaliasvars, number - 1), place);
+			return is_never_null(list_nth(entry->joinaliasvars, number - 1), scope);
 		case RTE_VALUES:
 			foreach (cell, entry->values_lists)
 			{
-				if (!is_never_null(list_nth(lfirst(cell), number - 1), place))
+				if (!is_never_null(list_nth(lfirst(cell), number - 1), scope))
 					return false;
 			}
 			return true;
@@ -195,86 +195,86 @@ excludes_null(Node *condition, Node *column)
 
 /* Return true if each row of a part of FROM has a value for a column. */
 static bool
-is_complete_in(Node *from, const Var *var, Place place)
+is_complete_in(Node *from, const Var *var, Scope scope)
 {
 	const JoinExpr *join = (JoinExpr *) from;
 	ListCell *cell;
 
 	check_stack_depth();
-	place.from = from;
-	place.nulled = NIL;
+	scope.from = from;
+	scope.nulled = NIL;
 	if (IsA(from, RangeTblRef))
 		return ((RangeTblRef *) from)->rtindex == var->varno &&
-			   is_complete_in_entry(var->varno, var->varattno, place);
+			   is_complete_in_entry(var->varno, var->varattno, scope);
 	if (IsA(from, FromExpr))
 	{
 		foreach (cell, ((FromExpr *) from)->fromlist)
 		{
-			if (is_complete_in(lfirst(cell), var, place))
+			if (is_complete_in(lfirst(cell), var, scope))
 				return true;
 		}
 		return excludes_null(((FromExpr *) from)->quals, (Node *) var);
 	}
 	if (join->rtindex == var->varno)
-		return is_complete_in_entry(var->varno, var->varattno, place);
+		return is_complete_in_entry(var->varno, var->varattno, scope);
 	if (join->jointype == JOIN_INNER)
-		return excludes_null(join->quals, (Node *) var) || is_complete_in(join->larg, var, place) ||
-			   is_complete_in(join->rarg, var, place);
+		return excludes_null(join->quals, (Node *) var) || is_complete_in(join->larg, var, scope) ||
+			   is_complete_in(join->rarg, var, scope);
 	return join->jointype != JOIN_FULL &&
-		   is_complete_in(join->jointype == JOIN_LEFT ? join->larg : join->rarg, var, place);
+		   is_complete_in(join->jointype == JOIN_LEFT ? join->larg : join->rarg, var, scope);
 }
 
 /* -------------------------------------------------------------- expressions */
 
 /* Return true if each row of a part of FROM has a value for some argument of a COALESCE. */
 static bool
-has_argument_in(Node *from, List *arguments, Place place)
+has_argument_in(Node *from, List *arguments, Scope scope)
 {
 	const JoinExpr *join = (JoinExpr *) from;
 	ListCell *cell;
 
 	check_stack_depth();
-	place.from = from;
+	scope.from = from;
 	foreach (cell, arguments)
 	{
-		if (is_never_null(lfirst(cell), place))
+		if (is_never_null(lfirst(cell), scope))
 			return true;
 	}
 	foreach (cell, IsA(from, FromExpr) ? ((FromExpr *) from)->fromlist : NIL)
 	{
-		if (has_argument_in(lfirst(cell), arguments, place))
+		if (has_argument_in(lfirst(cell), arguments, scope))
 			return true;
 	}
 	if (!IsA(from, JoinExpr))
 		return false;
 	if (join->jointype == JOIN_FULL)
-		return has_argument_in(join->larg, arguments, place) &&
-			   has_argument_in(join->rarg, arguments, place);
+		return has_argument_in(join->larg, arguments, scope) &&
+			   has_argument_in(join->rarg, arguments, scope);
 	return has_argument_in(join->jointype == JOIN_RIGHT ? join->rarg : join->larg, arguments,
-						   place);
+						   scope);
 }
 
 static bool
-has_complete_results(const CaseExpr *choice, Place place)
+has_complete_results(const CaseExpr *choice, Scope scope)
 {
 	ListCell *cell;
 
 	foreach (cell, choice->args)
 	{
-		if (!is_never_null((Node *) lfirst_node(CaseWhen, cell)->result, place))
+		if (!is_never_null((Node *) lfirst_node(CaseWhen, cell)->result, scope))
 			return false;
 	}
-	return is_never_null((Node *) choice->defresult, place);
+	return is_never_null((Node *) choice->defresult, scope);
 }
 
 static bool
-is_never_null(Node *node, Place place)
+is_never_null(Node *node, Scope scope)
 {
 	static const char *const counts[] = {"count", "dense_rank", "rank", "row_number", NULL};
 	const Var *var = (Var *) node;
 
 	check_stack_depth();
-	if (node == NULL || ++*place.steps > MAX_STEPS || list_member(place.nulled, node))
+	if (node == NULL || ++*scope.steps > MAX_STEPS || list_member(scope.nulled, node))
 		return false;
 	switch (nodeTag(node))
 	{
@@ -282,24 +282,24 @@ is_never_null(Node *node, Place place)
 			return !((Const *) node)->constisnull;
 		case T_Var:
 			return var->varlevelsup == 0 && var->varattno > 0 &&
-				   is_complete_in(place.from, var, place);
+				   is_complete_in(scope.from, var, scope);
 		case T_RelabelType:
 		case T_CoerceToDomain:
-			return is_never_null(rs_term_bare(node), place);
+			return is_never_null(rs_term_bare(node), scope);
 		case T_CollateExpr:
-			return is_never_null((Node *) ((CollateExpr *) node)->arg, place);
+			return is_never_null((Node *) ((CollateExpr *) node)->arg, scope);
 		case T_CoerceViaIO:
-			return is_never_null((Node *) ((CoerceViaIO *) node)->arg, place);
+			return is_never_null((Node *) ((CoerceViaIO *) node)->arg, scope);
 		case T_CoalesceExpr:
-			return has_argument_in(place.from, ((CoalesceExpr *) node)->args, place);
+			return has_argument_in(scope.from, ((CoalesceExpr *) node)->args, scope);
 		case T_CaseExpr:
-			return has_complete_results((CaseExpr *) node, place);
+			return has_complete_results((CaseExpr *) node, scope);
 		case T_OpExpr:
 			return ((OpExpr *) node)->opno < FirstNormalObjectId &&
-				   are_plain_values(((OpExpr *) node)->args, place);
+				   are_plain_values(((OpExpr *) node)->args, scope);
 		case T_FuncExpr:
 			return always_has_result((FuncExpr *) node) &&
-				   are_plain_values(((FuncExpr *) node)->args, place);
+				   are_plain_values(((FuncExpr *) node)->args, scope);
 		case T_Aggref:
 			return is_built_in(((Aggref *) node)->aggfnoid, counts);
 		case T_WindowFunc:
@@ -316,32 +316,32 @@ is_never_null(Node *node, Place place)
 /* ------------------------------------------------------------------ queries */
 
 static bool
-is_complete_in_branch(Node *branch, AttrNumber number, Place place)
+is_complete_in_branch(Node *branch, AttrNumber number, Scope scope)
 {
 	const SetOperationStmt *operation = (SetOperationStmt *) branch;
 
 	check_stack_depth();
 	if (IsA(branch, RangeTblRef))
-		return is_complete_in_entry(((RangeTblRef *) branch)->rtindex, number, place);
-	return is_complete_in_branch(operation->larg, number, place) &&
-		   (operation->op != SETOP_UNION || is_complete_in_branch(operation->rarg, number, place));
+		return is_complete_in_entry(((RangeTblRef *) branch)->rtindex, number, scope);
+	return is_complete_in_branch(operation->larg, number, scope) &&
+		   (operation->op != SETOP_UNION || is_complete_in_branch(operation->rarg, number, scope));
 }
 
 static bool
-has_complete_column(Query *query, AttrNumber number, const Place *outer)
+has_complete_column(Query *query, AttrNumber number, const Scope *outer)
 {
 	const TargetEntry *column;
-	Place place = {outer->view, outer->steps, outer, makeNode(Query), (Node *) query->jointree};
+	Scope scope = {outer->view, outer->steps, outer, makeNode(Query), (Node *) query->jointree};
 
-	*place.query = *query;
-	rs_flatten_grouping(place.query);
+	*scope.query = *query;
+	rs_flatten_grouping(scope.query);
 	if (query->groupingSets != NIL)
-		place.nulled = get_sortgrouplist_exprs(query->groupClause, place.query->targetList);
+		scope.nulled = get_sortgrouplist_exprs(query->groupClause, scope.query->targetList);
 	/* Without a lock, the view may have got extra columns meanwhile. */
-	column = get_tle_by_resno(place.query->targetList, number);
+	column = get_tle_by_resno(scope.query->targetList, number);
 	if (column != NULL && query->setOperations != NULL)
-		return is_complete_in_branch(query->setOperations, number, place);
-	return column != NULL && is_never_null((Node *) column->expr, place);
+		return is_complete_in_branch(query->setOperations, number, scope);
+	return column != NULL && is_never_null((Node *) column->expr, scope);
 }
 
 Bitmapset *
@@ -356,23 +356,23 @@ rs_nullable_columns(const RsView *view, const List *names)
 
 		if (!has_complete_column(linitial(view->queries),
 								 get_attnum(view->oid, strVal(lfirst(cell))),
-								 &(Place){view, &steps}))
+								 &(Scope){view, &steps}))
 			nullable = bms_add_member(nullable, foreach_current_index(cell));
 	}
 	return nullable;
 }
 
-/* Return the place of a level's FROM.  "outside" has the view. */
-static const Place *
-place_of(const RsPart *level, const Place *outside)
+/* Return the scope of a level's FROM.  "outside" has the view. */
+static const Scope *
+scope_of(const RsPart *level, const Scope *outside)
 {
-	Place *place = palloc(sizeof(Place));
+	Scope *scope = palloc(sizeof(Scope));
 	Query *query = (Query *) level->node;
 
-	*place = (Place){outside->view, outside->steps,
-					 level->outer != NULL ? place_of(level->outer, outside) : outside, query,
+	*scope = (Scope){outside->view, outside->steps,
+					 level->outer != NULL ? scope_of(level->outer, outside) : outside, query,
 					 (Node *) query->jointree};
-	return place;
+	return scope;
 }
 
 bool
@@ -380,5 +380,5 @@ rs_is_never_null(const RsView *view, const RsPart *level, Node *value)
 {
 	int steps = 0;
 
-	return is_never_null(value, *place_of(level, &(Place){view, &steps}));
+	return is_never_null(value, *scope_of(level, &(Scope){view, &steps}));
 }
