@@ -15,6 +15,7 @@
  *	side.c			the view and the target as statements read them
  *	bucket.c		adds a range of time to the view, for a key such as date_trunc('day', at)
  *	block.c			finds the aggregates that can have deltas, and makes the rewritten view
+ *	redirect.c		rewrites the expressions of that view
  *	label.h			recognizes our own nodes in a copy of a tree
  *
  *-------------------------------------------------------------------------
