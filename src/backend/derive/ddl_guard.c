@@ -46,6 +46,7 @@ fingerprint(const RsEntrance *entrance)
 {
 	const RsView *view;
 
+	/* Make the changes of the last command visible in the catalog caches. */
 	CommandCounterIncrement();
 	view = rs_view_read(entrance->view);
 	if (view == NULL)
@@ -78,10 +79,12 @@ guard_command(PlannedStmt *statement, const char *text, bool is_read_only,
 				errdetail("ruststream is planning or running that query."),
 				errhint("Move the command out of the function."));
 
+	/* A command can reach the view indirectly, as by CASCADE, so compare its effect. */
 	is_compared =
 		entrance->code != RS_CODE_OURS && OidIsValid(entrance->view) && !is_harmless(command);
 	if (is_compared)
 		before = fingerprint(entrance);
+	/* An event trigger that our own command fires must not inherit its freedom. */
 	rs_begin_code(entrance->code == RS_CODE_OURS ? RS_CODE_FIRED : entrance->code);
 	next_hook(statement, text, is_read_only, context, parameters, environment, destination,
 			  completion);
@@ -98,6 +101,8 @@ guard_command(PlannedStmt *statement, const char *text, bool is_read_only,
 void
 rs_ddl_guard_init(void)
 {
-	next_hook = ProcessUtility_hook != NULL ? ProcessUtility_hook : standard_ProcessUtility;
+	next_hook = ProcessUtility_hook;
+	if (next_hook == NULL)
+		next_hook = standard_ProcessUtility;
 	ProcessUtility_hook = guard_command;
 }

@@ -6,6 +6,10 @@
  * All of this runs as the subscription's owner (catalog/entrance.h), except for the SQL functions
  * that write our tables.
  *
+ * Each compilation comes here, and usually nothing has changed.  So we first analyze the view and
+ * compare the result with what is stored, while runs continue.  Only if they differ, we stop the
+ * runs and analyze it again, because the definition may have changed while we waited.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -50,24 +54,39 @@ renamed_key(const RsDefinition *stored, const List *columns)
 	return key;
 }
 
+/*
+ * Lock a view and those below it, and return it, or NULL if it was dropped.  Only reading it shows
+ * what to lock, and a view can be replaced until then.  So repeat until all that we read was
+ * locked.
+ */
+static const RsView *
+lock_views(Oid oid)
+{
+	List *locked = NIL;
+
+	for (;;)
+	{
+		const RsView *view = rs_view_read(oid);
+		ListCell *cell;
+
+		if (view == NULL || list_difference_oid(view->views, locked) == NIL)
+			return view;
+		foreach (cell, view->views)
+			LockRelationOid(lfirst_oid(cell), AccessShareLock);
+		locked = list_concat(locked, view->views);
+	}
+}
+
 /* Lock and check the view.  "wanted" is the stored definition, unless this is a call of derive. */
 static RsDerived *
 read_view(const RsDefinition *wanted, bool is_call)
 {
 	RsDerived *derived = palloc0(sizeof(RsDerived));
 	RsDefinition *definition = &derived->definition;
-	ListCell *cell;
 
 	*definition = *wanted;
 	rs_protect_view(wanted->view, wanted->target);
-	/* Read it again if a view below it was replaced before we had the lock. */
-	for (List *locked = NIL; (derived->view = rs_view_read(wanted->view)) != NULL &&
-							 list_difference_oid(derived->view->views, locked) != NIL;
-		 locked = list_concat(locked, derived->view->views))
-	{
-		foreach (cell, derived->view->views)
-			LockRelationOid(lfirst_oid(cell), AccessShareLock);
-	}
+	derived->view = lock_views(wanted->view);
 	rs_view_check(derived->view, wanted,
 				  rs_subscription_owner(subscription_row(wanted->subscription)));
 	definition->columns = rs_column_names(wanted->view);
@@ -109,6 +128,7 @@ row_of_source(const List *rows, Oid relation)
 	return NULL;
 }
 
+/* Return true if the stored row of a source, which may be NULL, has exactly its columns. */
 static bool
 is_recorded_as(const RsRow *row, const RsTracedSource *source)
 {
@@ -118,6 +138,9 @@ is_recorded_as(const RsRow *row, const RsTracedSource *source)
 		   equal(rs_row_numbers(row, RS_SOURCE_WATCHED_NUMBERS), source->watched);
 }
 
+/*
+ * Return true if our tables already have this definition, its sources and its partial aggregates.
+ */
 static bool
 is_stored(const RsDefinition *stored, const RsDerived *derived)
 {
@@ -148,7 +171,9 @@ describe_stored(const RsDefinition *stored, const RsDefinition *wanted)
 	if (!rs_target_fits(stored, &derived->definition))
 		return NULL;
 	describe(derived);
-	return is_stored(stored, derived) ? derived : NULL;
+	if (!is_stored(stored, derived))
+		return NULL;
+	return derived;
 }
 
 /* ------------------------------------------------------------------ storing */
@@ -234,7 +259,11 @@ store_advice(RsDerived *derived)
 
 /* ----------------------------------------------------------------- defining */
 
-/* Wait for the transactions that have recorded rows without signs. */
+/*
+ * Wait for the open writers of the sources and their partitions, and block new ones until we
+ * commit.  Deltas need to know whether a row was added or removed, which those writers have not
+ * recorded.
+ */
 static void
 stop_writers(const RsView *view)
 {
@@ -283,6 +312,7 @@ redefine(int32 subscription, const RsDefinition *wanted)
 	return derived;
 }
 
+/* Like redefine, but with the settings of runs, and only if something has changed. */
 static RsDerived *
 define(int32 subscription, const RsDefinition *wanted)
 {
@@ -292,10 +322,14 @@ define(int32 subscription, const RsDefinition *wanted)
 	RsDerived *derived = NULL;
 
 	rs_use_settings(rs_derived_settings(subscription));
-	/* Only a call of derive creates triggers that were dropped. */
-	if (stored != NULL &&
-		(wanted == NULL || !DatumGetBool(rs_call_as_extension("lacks_triggers", 1, &id).value)))
-		derived = describe_stored(stored, wanted != NULL ? wanted : stored);
+	if (stored != NULL)
+	{
+		/* Only a call of derive creates triggers that were dropped, which needs redefine. */
+		if (wanted == NULL)
+			derived = describe_stored(stored, stored);
+		else if (!DatumGetBool(rs_call_as_extension("lacks_triggers", 1, &id).value))
+			derived = describe_stored(stored, wanted);
+	}
 	if (derived == NULL)
 		derived = redefine(subscription, wanted);
 	else
@@ -321,7 +355,9 @@ rs_derived_as_stored(int32 subscription)
 {
 	const RsDefinition *stored = rs_definition_read(subscription);
 
-	return stored != NULL ? describe_stored(stored, stored) : NULL;
+	if (stored == NULL)
+		return NULL;
+	return describe_stored(stored, stored);
 }
 
 /* --------------------------------------------------------------- compiling */
@@ -358,8 +394,10 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	if (stored != NULL)
 		derived = rs_derived_follow(subscription->id);
 	(void) rs_call_as_extension("check_sources", 1, &id);
-	compiled = derived != NULL ? rs_compile_derived(subscription, generation, derived)
-							   : rs_compile_function(subscription, generation);
+	if (derived != NULL)
+		compiled = rs_compile_derived(subscription, generation, derived);
+	else
+		compiled = rs_compile_function(subscription, generation);
 	rs_leave_owner();
 	MemoryContextSwitchTo(save);
 	return compiled;

@@ -31,6 +31,7 @@
 #include "parser/parsetree.h"
 #include "utils/lsyscache.h"
 
+/* Flatten a join tree into its items and its conditions. */
 static void
 survey(const Query *level, Node *node, RsFromItems *from)
 {
@@ -47,6 +48,7 @@ survey(const Query *level, Node *node, RsFromItems *from)
 		const RangeTblEntry *entry = rt_fetch(index, level->rtable);
 
 		from->items = lappend(from->items, node);
+		/* ONLY of a partitioned table has no rows, whatever happens to its partitions. */
 		if (entry->rtekind == RTE_RELATION &&
 			(entry->inh || entry->relkind != RELKIND_PARTITIONED_TABLE))
 			from->tables = bms_add_member(from->tables, index);
@@ -61,8 +63,10 @@ from_of(const Query *level)
 
 	foreach (cell, level->jointree->fromlist)
 		survey(level, lfirst(cell), &from);
-	from.conditions = list_concat(from.has_outer_join ? NIL : from.conditions,
-								  rs_conjuncts(level->jointree->quals));
+	/* With an outer join, the tree is kept, and so each ON stays where it is. */
+	if (from.has_outer_join)
+		from.conditions = NIL;
+	from.conditions = list_concat(from.conditions, rs_conjuncts(level->jointree->quals));
 	return from;
 }
 
@@ -86,7 +90,10 @@ find_nulling_joins(Node *node, RsCut *cut)
 	return true;
 }
 
-/* Return true if expressions include the primary key of a table, which is this relation in them. */
+/*
+ * Return true if each column of a primary key is one of the expressions.  "relation" is the varno
+ * that the table has in them.
+ */
 static bool
 has_primary_key(Oid table, int relation, const List *expressions)
 {
@@ -111,8 +118,10 @@ remove_block(RsCut *cut)
 	Bitmapset *joined = bms_make_singleton(1);
 	List *items = NIL;
 	List *kept = NIL;
+	Node *where = NULL;
 	ListCell *cell;
 
+	/* Below an outer join, a condition of WHERE would turn rows into NULLs, and not remove them. */
 	foreach (cell, from->conditions)
 	{
 		if (cut->nulled_by == NULL && rs_cut_is_local(lfirst(cell), cut))
@@ -121,6 +130,10 @@ remove_block(RsCut *cut)
 		else
 			kept = lappend(kept, lfirst(cell));
 	}
+	/*
+	 * Do not store a cross product.  Find the tables that conditions connect with the first one.
+	 * Each round reaches at least one more, until none is left.
+	 */
 	for (int i = 0; i < RS_INPUTS; i++)
 		foreach (cell, cut->block->conditions)
 		{
@@ -129,6 +142,11 @@ remove_block(RsCut *cut)
 		}
 	if (bms_num_members(joined) < bms_num_members(cut->tables))
 		rs_cut_refuse(cut, "no condition joins their tables");
+	if (kept != NIL)
+		where = (Node *) make_ands_explicit(kept);
+	/* The block is then one table, whose node will refer to the partial aggregate. */
+	if (from->has_outer_join)
+		return makeFromExpr(cut->level->jointree->fromlist, where);
 	foreach (cell, from->items)
 	{
 		int index = lfirst_node(RangeTblRef, cell)->rtindex;
@@ -136,8 +154,7 @@ remove_block(RsCut *cut)
 		if (index == cut->partial || !bms_is_member(index, cut->tables))
 			items = lappend(items, lfirst(cell));
 	}
-	return makeFromExpr(from->has_outer_join ? cut->level->jointree->fromlist : items,
-						kept != NIL ? (Node *) make_ands_explicit(kept) : NULL);
+	return makeFromExpr(items, where);
 }
 
 /* Refuse a partial aggregate that would have a row for each row of its block. */
@@ -196,7 +213,10 @@ tables_of(const Query *level, const Bitmapset *indexes)
 	return tables;
 }
 
-/* sql/extension/partial.sql says why the index has the name that counts. */
+/*
+ * A partial aggregate is retired by renaming its indexes (sql/extension/partial.sql), so look for
+ * the name of its first index.
+ */
 Oid
 rs_find_partial(const char *name)
 {
@@ -217,12 +237,14 @@ cut_block(Query *level, const RsFromItems *from, Bitmapset *tables, const char *
 	RsCut cut = {level, from, tables, block, bms_next_member(tables, -1)};
 	RsClauses clauses = {.outputs = level->targetList, .having = level->havingQual};
 
+	Assert(!bms_is_empty(tables) && bms_is_subset(tables, from->tables));
 	block->tables = tables_of(level, tables);
 	block->name = name;
 	block->relation = rs_find_partial(name);
-	if (bms_num_members(tables) > (from->has_outer_join ? 1 : RS_INPUTS))
-		rs_cut_refuse(&cut, from->has_outer_join ? "they read several tables beside an outer join"
-												 : "they join too many tables");
+	if (from->has_outer_join && bms_num_members(tables) > 1)
+		rs_cut_refuse(&cut, "they read several tables beside an outer join");
+	else if (bms_num_members(tables) > RS_INPUTS)
+		rs_cut_refuse(&cut, "they join too many tables");
 	for (int i = 0; i < list_length(level->jointree->fromlist); i++)
 		(void) find_nulling_joins(list_nth(level->jointree->fromlist, i), &cut);
 	cut.groups = get_sortgrouplist_exprs(level->groupClause, level->targetList);
@@ -233,6 +255,9 @@ cut_block(Query *level, const RsFromItems *from, Bitmapset *tables, const char *
 	check_size(&cut);
 	if (block->refusal != NULL)
 		return block;
+	/*
+	 * The level is unchanged up to here, so that the caller can try other tables after a refusal.
+	 */
 	level->jointree = clauses.from;
 	level->targetList = clauses.outputs;
 	level->havingQual = clauses.having;
@@ -240,29 +265,43 @@ cut_block(Query *level, const RsFromItems *from, Bitmapset *tables, const char *
 	return block;
 }
 
-/* Add the relations that min and max read to the second set, and those of others to the first. */
+/* The indexes in the range table that aggregates read. */
+typedef struct Aggregated
+{
+	Bitmapset *by_extremes; /* min and max */
+	Bitmapset *by_others;
+} Aggregated;
+
 static bool
-find_aggregated(Node *node, Bitmapset **sets)
+find_aggregated(Node *node, Aggregated *found)
 {
 	if (node == NULL || !IsA(node, Aggref))
-		return expression_tree_walker(node, find_aggregated, sets);
-	sets += rs_is_extreme((Aggref *) node);
-	*sets = bms_add_members(*sets, pull_varnos(NULL, node));
+		return expression_tree_walker(node, find_aggregated, found);
+	if (rs_is_extreme((Aggref *) node))
+		found->by_extremes = bms_add_members(found->by_extremes, pull_varnos(NULL, node));
+	else
+		found->by_others = bms_add_members(found->by_others, pull_varnos(NULL, node));
 	return false;
 }
 
+/*
+ * Return the FROM items that a block must contain. min and max also work outside a block, so their
+ * items count only if no other aggregate reads any.
+ */
 static Bitmapset *
 aggregated_items(const Query *level, const RsFromItems *from)
 {
-	Bitmapset *found[2] = {NULL};
+	Aggregated found = {0};
 	Bitmapset *items = NULL;
 	ListCell *cell;
 
-	(void) find_aggregated((Node *) list_make2(level->targetList, level->havingQual), found);
+	(void) find_aggregated((Node *) list_make2(level->targetList, level->havingQual), &found);
 	/* pull_varnos also returns outer joins. */
 	foreach (cell, from->items)
 		items = bms_add_member(items, lfirst_node(RangeTblRef, cell)->rtindex);
-	return bms_intersect(items, found[0] != NULL ? found[0] : found[1]);
+	if (found.by_others != NULL)
+		return bms_intersect(items, found.by_others);
+	return bms_intersect(items, found.by_extremes);
 }
 
 /*
@@ -303,6 +342,10 @@ cut_level(Query *level, const char *name)
 	return block;
 }
 
+/*
+ * Try each level that has aggregates, inner ones first.  The order gives the partial aggregates
+ * their names, so it must be the same each time that a view is analyzed.
+ */
 static bool
 search_levels(Node *node, RsPartials *partials)
 {
@@ -315,6 +358,7 @@ search_levels(Node *node, RsPartials *partials)
 	(void) query_tree_walker(level, search_levels, partials, QTW_IGNORE_JOINALIASES);
 	if (!level->hasAggs)
 		return false;
+	/* Let each Var refer to its FROM item, and not to a join or a grouping step above that. */
 	copy = rs_copy_node(level);
 	rs_flatten_grouping(copy);
 	rs_forget_grouping(copy);
@@ -353,6 +397,7 @@ rs_find_partials(const RsDerived *derived)
 
 	if (derived->view->input.reason == NULL)
 		return partials;
+	/* Stored sums would miss the changes of that input. */
 	foreach (cell, partials->blocks)
 		((RsBlock *) lfirst(cell))->refusal = "the view has an input that cannot be watched";
 	partials->refused = list_concat(partials->blocks, partials->refused);
@@ -386,5 +431,7 @@ rs_aggregated_columns(const RsPartials *partials, Oid table)
 List *
 rs_blocks_of(const RsDerived *derived)
 {
-	return derived->definition.partials != NULL ? derived->definition.partials->blocks : NIL;
+	if (derived->definition.partials == NULL)
+		return NIL;
+	return derived->definition.partials->blocks;
 }

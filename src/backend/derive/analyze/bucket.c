@@ -56,6 +56,7 @@ typedef enum End
 
 /* -------------------------------------------------------------- expressions */
 
+/* Return the expression "time + span".  The time is a timestamp, with or without a zone. */
 static Node *
 shift(Node *time, Interval span)
 {
@@ -65,8 +66,9 @@ shift(Node *time, Interval span)
 							 false, false);
 
 	*copy = span;
-	return rs_term_call(type == TIMESTAMPOID ? F_TIMESTAMP_PL_INTERVAL : F_TIMESTAMPTZ_PL_INTERVAL,
-						type, list_make2(time, value));
+	if (type == TIMESTAMPOID)
+		return rs_term_call(F_TIMESTAMP_PL_INTERVAL, type, list_make2(time, value));
+	return rs_term_call(F_TIMESTAMPTZ_PL_INTERVAL, type, list_make2(time, value));
 }
 
 /* Return the one of two times that is nearer to this end. */
@@ -81,24 +83,33 @@ outermost(Node *one, Node *other, End end)
 	return (Node *) result;
 }
 
-/* Return the limit of the safe days at this end, or else infinity. */
+/* Return a constant of a type of time, from the one of two values that fits the type. */
 static Node *
-last_time(Oid type, End end, bool is_safe)
+time_constant(Oid type, DateADT day, Timestamp time)
 {
-	DateADT day = end == UPPER ? DATEVAL_NOEND : DATEVAL_NOBEGIN;
-	Timestamp time = end == UPPER ? DT_NOEND : DT_NOBEGIN;
+	Datum value = type == DATEOID ? DateADTGetDatum(day) : TimestampGetDatum(time);
 
-	if (is_safe)
-	{
-		day = end * SAFE_DAYS;
-		time = day * USECS_PER_DAY;
-	}
-	return (Node *) makeConst(type, -1, InvalidOid, get_typlen(type),
-							  type == DATEOID ? DateADTGetDatum(day) : TimestampGetDatum(time),
-							  false, get_typbyval(type));
+	return (Node *) makeConst(type, -1, InvalidOid, get_typlen(type), value, false,
+							  get_typbyval(type));
 }
 
-/* Return the position of the time among the arguments of a call that this file knows. */
+static Node *
+safe_limit(Oid type, End end)
+{
+	DateADT day = end * SAFE_DAYS;
+
+	return time_constant(type, day, day * USECS_PER_DAY);
+}
+
+static Node *
+infinite_time(Oid type, End end)
+{
+	if (end == UPPER)
+		return time_constant(type, DATEVAL_NOEND, DT_NOEND);
+	return time_constant(type, DATEVAL_NOBEGIN, DT_NOBEGIN);
+}
+
+/* The time is the only argument of a cast, and the second of date_trunc, date_bin and timezone. */
 static int
 time_position(const FuncExpr *call)
 {
@@ -126,7 +137,20 @@ constant_of(const Node *node)
 {
 	const Const *value = (Const *) node;
 
-	return IsA(node, Const) && !value->constisnull ? DatumGetPointer(value->constvalue) : NULL;
+	if (!IsA(node, Const) || value->constisnull)
+		return NULL;
+	return DatumGetPointer(value->constvalue);
+}
+
+/* Return the value of a text constant.  Anything else gives "", which is no unit or zone. */
+static char *
+constant_text(const Node *node)
+{
+	const text *value = constant_of(node);
+
+	if (value == NULL)
+		return "";
+	return text_to_cstring(value);
 }
 
 /* ------------------------------------------------------------------- bounds */
@@ -135,15 +159,21 @@ constant_of(const Node *node)
 static Node *
 at_zone(Node *time, Node *zone)
 {
-	bool is_local = exprType(time) == TIMESTAMPOID;
-	Oid type = is_local ? TIMESTAMPTZOID : TIMESTAMPOID;
-	Oid function = is_local ? F_TIMEZONE_TEXT_TIMESTAMP : F_TIMEZONE_TEXT_TIMESTAMPTZ;
+	Oid type = TIMESTAMPOID;
+	Oid by_name = F_TIMEZONE_TEXT_TIMESTAMPTZ;
+	Oid by_offset = F_TIMEZONE_INTERVAL_TIMESTAMPTZ;
 
+	if (exprType(time) == TIMESTAMPOID)
+	{
+		type = TIMESTAMPTZOID;
+		by_name = F_TIMEZONE_TEXT_TIMESTAMP;
+		by_offset = F_TIMEZONE_INTERVAL_TIMESTAMP;
+	}
 	if (zone == NULL)
 		return rs_cast(time, type);
 	if (exprType(zone) == INTERVALOID)
-		function = is_local ? F_TIMEZONE_INTERVAL_TIMESTAMP : F_TIMEZONE_INTERVAL_TIMESTAMPTZ;
-	return rs_term_call(function, type, list_make2(zone, time));
+		return rs_term_call(by_offset, type, list_make2(zone, time));
+	return rs_term_call(by_name, type, list_make2(zone, time));
 }
 
 /*
@@ -174,7 +204,7 @@ span_of_unit(const Node *name)
 		{DTK_WEEK, {.time = -1, .day = 7}},        {DTK_MONTH, {.time = -1, .month = 1}},
 		{DTK_QUARTER, {.time = -1, .month = 3}},   {DTK_YEAR, {.time = -1, .month = 12}},
 		{DTK_DECADE, {.time = -1, .month = 120}}};
-	char *word = constant_of(name) != NULL ? text_to_cstring(constant_of(name)) : "";
+	char *word = constant_text(name);
 	int unit;
 
 	if (DecodeUnits(0, downcase_truncate_identifier(word, strlen(word), false), &unit) != UNITS)
@@ -191,7 +221,7 @@ span_of_unit(const Node *name)
 static bool
 may_be_abbreviation(const Node *zone)
 {
-	char *name = constant_of(zone) != NULL ? text_to_cstring(constant_of(zone)) : "";
+	char *name = constant_text(zone);
 
 	return strchr(name, '/') == NULL && pg_strcasecmp(name, "UTC") != 0;
 }
@@ -212,18 +242,27 @@ invert_date_trunc(const FuncExpr *call, Node *bound, End end)
 	{
 		int64 longest = (31 * span->month + span->day) * USECS_PER_DAY;
 
-		return shift(bound, (Interval){.time = end == UPPER ? longest + SLACK : -SLACK});
+		/* Without a reliable offset, allow for the longest unit and any change of the clocks. */
+		if (end == LOWER)
+			return shift(bound, (Interval){.time = -SLACK});
+		return shift(bound, (Interval){.time = longest + SLACK});
 	}
+	/* Days and months begin in local time, so find the end of the unit there, and convert back. */
 	if (has_zone)
 		bound = convert_bound(bound, zone, end);
 	if (end == UPPER)
 		bound = shift(rs_term_call(F_DATE_TRUNC_TEXT_TIMESTAMP, TIMESTAMPOID,
 								   list_make2(linitial(call->args), bound)),
 					  *span);
-	return has_zone ? convert_bound(bound, zone, end) : bound;
+	if (has_zone)
+		bound = convert_bound(bound, zone, end);
+	return bound;
 }
 
-/* Before February 2024, date_bin could put the first microsecond of a bin into the previous one. */
+/*
+ * The upper bound is a whole stride later, and not a microsecond less.  In releases before February
+ * 2024, date_bin could put the first microsecond of a bin into the previous one.
+ */
 static Node *
 invert_date_bin(const FuncExpr *call, Node *bound, End end)
 {
@@ -232,11 +271,12 @@ invert_date_bin(const FuncExpr *call, Node *bound, End end)
 	if (stride == NULL || stride->month != 0 || stride->day < 0 || stride->day > SAFE_DAYS ||
 		stride->time < 0 || stride->time > SAFE_DAYS * USECS_PER_DAY)
 		return NULL;
-	return end == UPPER
-			   ? shift(bound, (Interval){.time = stride->day * USECS_PER_DAY + stride->time})
-			   : bound;
+	if (end == LOWER)
+		return bound;
+	return shift(bound, (Interval){.time = stride->day * USECS_PER_DAY + stride->time});
 }
 
+/* Return the first or the last microsecond of a date, in local time. */
 static Node *
 end_of_day(Node *date, End end)
 {
@@ -286,26 +326,35 @@ static Node *
 bound_of(Node *term, Node *key, End end)
 {
 	Oid type = exprType(key);
-	Node *bound = outermost(key, last_time(type, -end, true), end);
+	Node *bound = outermost(key, safe_limit(type, -end), end);
 	CaseExpr *result = makeNode(CaseExpr);
 	CaseWhen *when = makeNode(CaseWhen);
 
 	if (!IsA(term, FuncExpr) || exprType(term) != type)
 		return NULL;
-	for (int calls = 0; !IsA(term, Var); term = time_argument((FuncExpr *) term))
+	/* Undo the calls from the outside in. */
+	for (int calls = 0; !IsA(term, Var); calls++)
 	{
-		if (!IsA(term, FuncExpr) || ++calls > MAX_CALLS ||
-			(bound = invert((FuncExpr *) term, bound, end)) == NULL ||
-			contain_var_clause(with_time((FuncExpr *) term, NULL)))
+		const FuncExpr *call = (FuncExpr *) term;
+
+		if (!IsA(term, FuncExpr) || calls == MAX_CALLS)
 			return NULL;
+		bound = invert(call, bound, end);
+		if (bound == NULL || contain_var_clause(with_time(call, NULL)))
+			return NULL;
+		term = time_argument(call);
 	}
-	when->expr =
-		(Expr *) rs_comparison(key, end == UPPER ? BTLessStrategyNumber : BTGreaterStrategyNumber,
-							   last_time(type, end, true));
+
+	/*
+	 * Avoid an overflow.  A key beyond the safe days at this end gets an infinite bound.  One
+	 * beyond the other end was clamped above.  Both only widen the range.
+	 */
+	when->expr = (Expr *) rs_comparison(
+		key, end == UPPER ? BTLessStrategyNumber : BTGreaterStrategyNumber, safe_limit(type, end));
 	when->result = (Expr *) bound;
 	result->casetype = exprType(bound);
 	result->args = list_make1(when);
-	result->defresult = (Expr *) last_time(result->casetype, end, false);
+	result->defresult = (Expr *) infinite_time(result->casetype, end);
 	return (Node *) result;
 }
 
@@ -334,9 +383,9 @@ rs_expand_view(RsSide side)
 typedef struct Occurrence
 {
 	Query *level;
-	int depth; /* 1 for the view's top level */
-	Node **node;
-	int index;
+	int depth;   /* 1 for the view's top level */
+	Node **node; /* the link to it in the join tree, where a filter can be inserted */
+	int index;   /* in the range table */
 } Occurrence;
 
 typedef struct Search
@@ -383,6 +432,7 @@ search_levels(Node *node, Search *search)
 	return false;
 }
 
+/* Return an Occurrence for each table at any level.  Copies of a query give the same order. */
 static List *
 find_occurrences(Query *query)
 {
@@ -503,12 +553,20 @@ filter_for(const Occurrence *occurrence, Node *term, const Node *value, Oid type
 	Node *lower;
 	Node *column;
 
+	/* The value belongs to the query around the view, but is used at the table's level. */
 	IncrementVarSublevelsUp(key, occurrence->depth, 0);
-	if (term == NULL || (lower = bound_of(term, key, LOWER)) == NULL)
+	if (term == NULL)
+		return NULL;
+	lower = bound_of(term, key, LOWER);
+	if (lower == NULL)
 		return NULL;
 	column = column_of(term, entry_of(occurrence)->relid);
 	if (value == NULL)
-		return has_other_nulls(term) ? NULL : rs_null_test(column);
+	{
+		if (has_other_nulls(term))
+			return NULL;
+		return rs_null_test(column);
+	}
 	occurrence->level->hasSubLinks = true;
 	return rs_copy_node(make_andclause(list_make3(
 		compare_with_bound(column, BTGreaterEqualStrategyNumber, lower),
@@ -527,6 +585,7 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 	ListCell *cell;
 
 	*buckets = NIL;
+	/* A target stores the bucket itself, so it needs no range. */
 	if (side.query == NULL && get_rel_relkind(side.relation) != RELKIND_VIEW)
 		return side;
 	forboth(name, names, value, values)
@@ -537,6 +596,7 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 
 		if (type != DATEOID && type != TIMESTAMPOID && type != TIMESTAMPTZOID)
 			continue;
+		/* Most keys have no time, so expand and trace the view only when one is found. */
 		if (query == NULL)
 		{
 			query = rs_expand_view(side);
@@ -554,6 +614,9 @@ rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
 
 			if (filter == NULL)
 				continue;
+			/*
+			 * Filter the table itself.  In WHERE, the filter would also remove rows of outer joins.
+			 */
 			*own->node = (Node *) makeFromExpr(list_make1(*own->node), filter);
 			*buckets = list_append_unique(*buckets, lfirst(name));
 		}

@@ -22,7 +22,9 @@
 static Oid
 relation_in(const RsRow *row, AttrNumber column)
 {
-	return rs_row_isnull(row, column) ? InvalidOid : DatumGetObjectId(rs_row_get(row, column));
+	if (rs_row_isnull(row, column))
+		return InvalidOid;
+	return DatumGetObjectId(rs_row_get(row, column));
 }
 
 RsDefinition *
@@ -77,9 +79,14 @@ rs_can_be_key(Form_pg_attribute column)
 	Oid type = getBaseType(column->atttypid);
 	char category = TypeCategory(type);
 
-	return category != TYPCATEGORY_ARRAY && category != TYPCATEGORY_COMPOSITE && type != MONEYOID &&
-		   (type >= FirstNormalObjectId || strncmp(format_type_be(type), "reg", 3) != 0) &&
-		   rs_collation_is_exact(column->attcollation);
+	if (category == TYPCATEGORY_ARRAY || category == TYPCATEGORY_COMPOSITE)
+		return false;
+	/* The text of money depends on the locale, and that of regclass and the like on the catalog. */
+	if (type == MONEYOID)
+		return false;
+	if (type < FirstNormalObjectId && strncmp(format_type_be(type), "reg", 3) == 0)
+		return false;
+	return rs_collation_is_exact(column->attcollation);
 }
 
 TupleDesc
@@ -121,6 +128,7 @@ rs_derived_settings(int32 subscription)
 	rs_require_same(row != NULL, "of the subscription");
 	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SETTINGS))
 		settings = rs_settings_of(rs_row_get(row, RS_SUBSCRIPTION_SETTINGS));
+	/* A function that runs as a superuser must not find another role's objects by their names. */
 	if (rs_may_be_superuser(rs_subscription_owner(row)))
 		settings = lappend(
 			settings, makeDefElem("search_path", (Node *) makeString("pg_catalog, pg_temp"), -1));

@@ -5,8 +5,10 @@
  *
  * If the hash has changed, all keys are refreshed.  The fingerprints of the sources cover the DDL
  * that changes their rows (src/sql/extension/source_fingerprint.sql), except for a REFRESH.  That
- * is hashed
- *here, because only derive can follow a materialized view.
+ * is hashed here, because only derive can follow a materialized view.
+ *
+ * A needless change of the hash costs a refresh, but a missed one leaves wrong rows.  The user's
+ * objects are not locked, so each lookup must allow for one that was dropped.
  *
  *-------------------------------------------------------------------------
  */
@@ -57,6 +59,7 @@ mix_columns(uint64 *hash, Oid relid)
 		mix_column(hash, lfirst(cell));
 }
 
+/* CREATE OR REPLACE keeps the OID, so the tree of the view does not show a new body. */
 static void
 mix_function(uint64 *hash, Oid function)
 {
@@ -75,12 +78,14 @@ mix_function(uint64 *hash, Oid function)
 
 		mix(hash, isnull ? 0 : datum_image_hash(value, false, -1));
 	}
+	/* The definition of an aggregate is its row in pg_aggregate. */
 	tuple = SearchSysCacheCopy1(AGGFNOID, ObjectIdGetDatum(function));
 	if (tuple != NULL)
 		mix(hash,
 			hash_bytes((unsigned char *) GETSTRUCT(tuple), tuple->t_len - tuple->t_data->t_hoff));
 }
 
+/* Renaming the label of an enum changes its text without a write.  Other types have no labels. */
 static void
 mix_labels(uint64 *hash, Oid type)
 {
@@ -160,6 +165,7 @@ mix_attachment(uint64 *hash, Oid table)
 	table_close(inherits, AccessShareLock);
 }
 
+/* Add what can change the target's rows without a write.  Its extra columns do not matter. */
 static void
 mix_target(uint64 *hash, Oid view, Oid target)
 {
@@ -209,7 +215,8 @@ rs_derived_fingerprint(const RsView *view, Oid target, const List *key)
 	{
 		mix_columns(&hash, get_typ_typrelid(lfirst_oid(cell)));
 		/*
-		 * The fingerprint of a source has its labels, and can tell that a new one changes nothing.
+		 * Leave the enum of a column to the fingerprint of its source, which can tell that an added
+		 * label changes no row.
 		 */
 		if (!list_member_oid(column_types, lfirst_oid(cell)))
 			mix_labels(&hash, lfirst_oid(cell));

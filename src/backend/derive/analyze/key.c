@@ -47,6 +47,7 @@ is_in_clauses(const TargetEntry *output, List *clauses)
 	return get_sortgroupref_clause_noerr(output->ressortgroupref, clauses) != NULL;
 }
 
+/* Return true if a query has windows, and an output is in the PARTITION BY of each. */
 static bool
 is_partition(const Query *query, const TargetEntry *output)
 {
@@ -62,12 +63,14 @@ is_partition(const Query *query, const TargetEntry *output)
 static bool
 may_identify(const RsTree *tree, const RsPart *part, const TargetEntry *output, Node *value)
 {
-	const RangeTblEntry *table = part != NULL ? rs_trace_table(tree, part->id) : NULL;
+	const RangeTblEntry *table;
 	ListCell *cell;
 
-	/* The Var is a column that a FULL JOIN has merged. */
+	/* The value is computed.  If the output is still a Var, a FULL JOIN has merged two columns. */
 	if (part == NULL)
 		return IsA(output->expr, Var) || IsA(value, Const) || expression_returns_set(value);
+	table = rs_trace_table(tree, part->id);
+	/* A function or VALUES may generate ids.  For a subquery, the caller looks inside. */
 	if (table == NULL)
 		return !IsA(part->node, Query);
 	foreach (cell, rs_unique_indexes(table->relid))
@@ -77,6 +80,7 @@ may_identify(const RsTree *tree, const RsPart *part, const TargetEntry *output, 
 	return false;
 }
 
+/* Return true if a value is the same for all rows of one statement, as now() is. */
 static bool
 is_constant(Node *value)
 {
@@ -109,6 +113,7 @@ classify(Columns *columns, int column, const RsPart *level, AttrNumber number)
 	bool is_distinct = is_in_clauses(output, query->distinctClause);
 	bool is_stamp = true;
 
+	/* Visit all branches, because each can add the column to a set. */
 	if (query->setOperations != NULL)
 	{
 		for (int i = 1; i <= list_length(query->rtable); i++)
@@ -176,6 +181,7 @@ set_of(const Columns *columns, const List *names)
 	return set;
 }
 
+/* All rows agree in the stamps, so the proof may use them although they are not in the key. */
 static bool
 is_unique(const Columns *columns, const Bitmapset *key, List **rules)
 {
@@ -183,7 +189,10 @@ is_unique(const Columns *columns, const Bitmapset *key, List **rules)
 		   rs_is_unique(columns->view, columns->tree, bms_union(key, columns->stamps), rules);
 }
 
-/* Return a unique set without those of the candidates that it does not need, last ones first. */
+/*
+ * Return a unique set without those of the candidates that it does not need, last ones first.
+ * Columns of PARTITION BY stay, because a change can be traced through a window only by them.
+ */
 static Bitmapset *
 shrink(const Columns *columns, Bitmapset *key, const Bitmapset *candidates)
 {
@@ -228,17 +237,19 @@ key_of_query(const Columns *columns)
 		return make_candidate(NIL, "The view has at most one row.");
 	if (!is_unique(columns, key, NULL))
 		return NULL;
-	key = shrink(columns, shrink(columns, shrink(columns, key, columns->unfit), columns->hidden),
-				 columns->all);
+	/* A column that is tried early is the most likely to go, so begin with the worst. */
+	key = shrink(columns, key, columns->unfit);
+	key = shrink(columns, key, columns->hidden);
+	key = shrink(columns, key, columns->all);
 	(void) is_unique(columns, key, &rules);
 	if (columns->partitions != NULL)
 		rules = lappend(rules, makeString("PARTITION BY"));
 	foreach (cell, rules)
-		appendStringInfo(origin, "%s%s",
-						 cell == list_head(rules)        ? ""
-						 : cell == list_last_cell(rules) ? " and "
-														 : ", ",
-						 strVal(lfirst(cell)));
+	{
+		if (cell != list_head(rules))
+			appendStringInfoString(origin, cell == list_last_cell(rules) ? " and " : ", ");
+		appendStringInfoString(origin, strVal(lfirst(cell)));
+	}
 	return make_candidate(list_concat(names_of(columns, columns->partitions),
 									  names_of(columns, bms_difference(key, columns->partitions))),
 						  psprintf("It follows from %s in the view's query.", origin->data));
@@ -251,7 +262,9 @@ keys_of_indexes(const Columns *columns, Oid target)
 	List *candidates = NIL;
 	ListCell *cell;
 
-	foreach (cell, OidIsValid(target) ? rs_unique_indexes(target) : NIL)
+	if (!OidIsValid(target))
+		return NIL;
+	foreach (cell, rs_unique_indexes(target))
 	{
 		Form_pg_index index = lfirst(cell);
 		List *key = NIL;
@@ -278,32 +291,39 @@ argument_for(List *key)
 									 F_ARRAY_OUT, rs_list_array(key, NAMEOID))));
 }
 
+/* Raise the error for a view without a provable key.  The key in its hint is only a guess. */
 static void
 ask_for_key(const Columns *columns)
 {
 	Bitmapset *plain = bms_difference(
 		columns->all, bms_union(columns->hidden, bms_union(columns->unfit, columns->stamps)));
-	List *likely = names_of(columns, bms_overlap(plain, columns->likely)
-										 ? bms_intersect(plain, columns->likely)
-										 : plain);
+	const char *hint = "Add columns that identify a row to the view.";
+
+	if (bms_overlap(plain, columns->likely))
+		plain = bms_intersect(plain, columns->likely);
+	if (!bms_is_empty(plain))
+		hint = psprintf("Pass the columns that identify a row, perhaps %s. If there "
+						"are none, add the ids of the tables to the view.",
+						argument_for(names_of(columns, plain)));
 
 	ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
 			errmsg("could not infer a key for view %s", rs_relation_label(columns->view->oid)),
 			errdetail(WHAT_A_KEY_IS " Neither a GROUP BY, a DISTINCT nor a unique index shows that "
 									"this view has one."),
-			likely != NIL ? errhint("Pass the columns that identify a row, perhaps %s. If there "
-									"are none, add the ids of the tables to the view.",
-									argument_for(likely))
-						  : errhint("Add columns that identify a row to the view."));
+			errhint("%s", hint));
 }
 
-/* A table can only have a key that one of its indexes enforces. */
+/*
+ * A table can only have a key that one of its indexes enforces.  Return the inferred key if it has
+ * an index, or else the first indexed key that is provably unique in the view, or raise an error.
+ */
 static const Candidate *
 fit_to_table(const Columns *columns, Oid target, const Candidate *inferred, const List *indexed)
 {
 	const Candidate *proven = NULL;
 	ListCell *cell;
 
+	Assert(indexed != NIL);
 	foreach (cell, indexed)
 	{
 		Bitmapset *key = set_of(columns, ((Candidate *) lfirst(cell))->key);
@@ -329,16 +349,23 @@ List *
 rs_choose_key(const RsView *view, Oid target, const char **origin)
 {
 	Columns columns = read_columns(view);
-	const RsRow *row = OidIsValid(target) ? rs_derived_row_of_target(target) : NULL;
-	List *stored = row != NULL ? rs_row_names(row, RS_DERIVED_KEY) : NIL;
+	const RsRow *row = NULL;
+	List *stored = NIL;
 	List *indexed = keys_of_indexes(&columns, target);
 	const Candidate *choice;
 
-	if (row != NULL && is_unique(&columns, set_of(&columns, stored), NULL))
-		return stored;
+	if (OidIsValid(target))
+		row = rs_derived_row_of_target(target);
+	if (row != NULL)
+	{
+		stored = rs_row_names(row, RS_DERIVED_KEY);
+		if (is_unique(&columns, set_of(&columns, stored), NULL))
+			return stored;
+	}
 	choice = key_of_query(&columns);
 	if (choice == NULL || bms_overlap(set_of(&columns, choice->key), columns.unfit))
 	{
+		/* No usable key is proven, so trust the user.  Runs refuse duplicates in any case. */
 		if (row != NULL && bms_is_subset(set_of(&columns, stored), columns.all))
 			return stored;
 		if (indexed != NIL)

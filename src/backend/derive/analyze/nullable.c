@@ -7,6 +7,9 @@
  * constraints of the tables, so it is a part of the fingerprint.  Like fingerprint.c, this takes no
  * locks.
  *
+ * A column is "complete" in a relation, or in a part of FROM, if no row of that has NULL in it.
+ * Each function here returns true only for a proof, so false is always a safe answer.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -27,12 +30,12 @@
 /* Nested views can make the search for one column exponentially long. */
 #define MAX_STEPS 1000
 
-/* The scope of an expression. */
+/* Where an expression is evaluated.  It is passed by value, so a callee can narrow it. */
 typedef struct Scope
 {
 	const RsView *view;
-	int *steps;
-	const struct Scope *outer;
+	int *steps;                /* shared by the whole search, for MAX_STEPS */
+	const struct Scope *outer; /* leads to the CTEs of enclosing queries */
 	Query *query;
 	Node *from;   /* the part of the query's FROM for whose rows the expression is evaluated */
 	List *nulled; /* the expressions that GROUPING SETS can replace by NULL */
@@ -43,11 +46,15 @@ static bool has_complete_column(Query *query, AttrNumber number, const Scope *ou
 
 /* ---------------------------------------------------------------- functions */
 
+/* Match a function against a list that ends with NULL.  A name covers all its overloads. */
 static bool
 is_built_in(Oid function, const char *const names[])
 {
-	const char *name = function < FirstNormalObjectId ? get_func_name(function) : NULL;
+	const char *name;
 
+	if (function >= FirstNormalObjectId)
+		return false;
+	name = get_func_name(function);
 	for (; name != NULL && *names != NULL; names++)
 	{
 		if (strcmp(name, *names) == 0)
@@ -56,7 +63,10 @@ is_built_in(Oid function, const char *const names[])
 	return false;
 }
 
-/* Return true if all values are never NULL, and are numbers, strings, times or booleans. */
+/*
+ * Return true if all values are never NULL, and are numbers, strings, times or booleans.  Other
+ * types can give NULL for arguments that are not, as with jsonb's -> or lower() of an empty range.
+ */
 static bool
 are_plain_values(List *values, Scope scope)
 {
@@ -96,13 +106,17 @@ is_not_null_in_table(Oid table, AttrNumber number)
 {
 	HeapTuple class = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(table));
 	HeapTuple column = SearchSysCacheCopy2(ATTNUM, ObjectIdGetDatum(table), Int16GetDatum(number));
-	Form_pg_class form = class != NULL ? (Form_pg_class) GETSTRUCT(class) : NULL;
+	Form_pg_class form;
 
-	/* A child of an inheritance parent can drop the constraint. */
-	return form != NULL && column != NULL &&
-		   (form->relkind == RELKIND_PARTITIONED_TABLE ||
-			(form->relkind == RELKIND_RELATION && !form->relhassubclass)) &&
-		   rs_is_valid_not_null((Form_pg_attribute) GETSTRUCT(column));
+	/* Without a lock, the table may have been dropped. */
+	if (class == NULL || column == NULL)
+		return false;
+	if (!rs_is_valid_not_null((Form_pg_attribute) GETSTRUCT(column)))
+		return false;
+	/* A child of an inheritance parent can drop the constraint, but a partition cannot. */
+	form = (Form_pg_class) GETSTRUCT(class);
+	return form->relkind == RELKIND_PARTITIONED_TABLE ||
+		   (form->relkind == RELKIND_RELATION && !form->relhassubclass);
 }
 
 static bool
@@ -162,6 +176,7 @@ is_complete_in_entry(int index, AttrNumber number, Scope scope)
 			}
 			return true;
 		case RTE_FUNCTION:
+			/* ROWS FROM pads the shorter of several functions with NULLs. */
 			call = (FuncExpr *) linitial_node(RangeTblFunction, entry->functions)->funcexpr;
 			return list_length(entry->functions) == 1 && IsA(call, FuncExpr) &&
 				   is_built_in(call->funcid, (const char *[]){"generate_series", NULL});
@@ -185,7 +200,9 @@ excludes_null(Node *condition, Node *column)
 		return op_strict(((OpExpr *) condition)->opno) &&
 			   (rs_is_same_column(linitial(((OpExpr *) condition)->args), column) ||
 				rs_is_same_column(llast(((OpExpr *) condition)->args), column));
-	foreach (cell, is_andclause(condition) ? ((BoolExpr *) condition)->args : NIL)
+	if (!is_andclause(condition))
+		return false;
+	foreach (cell, ((BoolExpr *) condition)->args)
 	{
 		if (excludes_null(lfirst(cell), column))
 			return true;
@@ -202,7 +219,7 @@ is_complete_in(Node *from, const Var *var, Scope scope)
 
 	check_stack_depth();
 	scope.from = from;
-	scope.nulled = NIL;
+	scope.nulled = NIL; /* FROM is evaluated before grouping */
 	if (IsA(from, RangeTblRef))
 		return ((RangeTblRef *) from)->rtindex == var->varno &&
 			   is_complete_in_entry(var->varno, var->varattno, scope);
@@ -215,13 +232,18 @@ is_complete_in(Node *from, const Var *var, Scope scope)
 		}
 		return excludes_null(((FromExpr *) from)->quals, (Node *) var);
 	}
+	Assert(IsA(from, JoinExpr));
 	if (join->rtindex == var->varno)
 		return is_complete_in_entry(var->varno, var->varattno, scope);
 	if (join->jointype == JOIN_INNER)
 		return excludes_null(join->quals, (Node *) var) || is_complete_in(join->larg, var, scope) ||
 			   is_complete_in(join->rarg, var, scope);
-	return join->jointype != JOIN_FULL &&
-		   is_complete_in(join->jointype == JOIN_LEFT ? join->larg : join->rarg, var, scope);
+	/* An outer join keeps rows that fail its condition, and fills the other side with NULLs. */
+	if (join->jointype == JOIN_FULL)
+		return false;
+	if (join->jointype == JOIN_LEFT)
+		return is_complete_in(join->larg, var, scope);
+	return is_complete_in(join->rarg, var, scope);
 }
 
 /* -------------------------------------------------------------- expressions */
@@ -240,18 +262,23 @@ has_argument_in(Node *from, List *arguments, Scope scope)
 		if (is_never_null(lfirst(cell), scope))
 			return true;
 	}
-	foreach (cell, IsA(from, FromExpr) ? ((FromExpr *) from)->fromlist : NIL)
+	if (IsA(from, FromExpr))
 	{
-		if (has_argument_in(lfirst(cell), arguments, scope))
-			return true;
+		foreach (cell, ((FromExpr *) from)->fromlist)
+		{
+			if (has_argument_in(lfirst(cell), arguments, scope))
+				return true;
+		}
 	}
 	if (!IsA(from, JoinExpr))
 		return false;
+	/* Each row of a FULL JOIN has at least one real side, as COALESCE(a.id, b.id) assumes. */
 	if (join->jointype == JOIN_FULL)
 		return has_argument_in(join->larg, arguments, scope) &&
 			   has_argument_in(join->rarg, arguments, scope);
-	return has_argument_in(join->jointype == JOIN_RIGHT ? join->rarg : join->larg, arguments,
-						   scope);
+	if (join->jointype == JOIN_RIGHT)
+		return has_argument_in(join->rarg, arguments, scope);
+	return has_argument_in(join->larg, arguments, scope);
 }
 
 static bool
@@ -315,6 +342,7 @@ is_never_null(Node *node, Scope scope)
 
 /* ------------------------------------------------------------------ queries */
 
+/* INTERSECT and EXCEPT return only rows of their left branch, so only UNION needs both. */
 static bool
 is_complete_in_branch(Node *branch, AttrNumber number, Scope scope)
 {
@@ -333,6 +361,7 @@ has_complete_column(Query *query, AttrNumber number, const Scope *outer)
 	const TargetEntry *column;
 	Scope scope = {outer->view, outer->steps, outer, makeNode(Query), (Node *) query->jointree};
 
+	/* Flatten a copy, because the fingerprint hashes the original. */
 	*scope.query = *query;
 	rs_flatten_grouping(scope.query);
 	if (query->groupingSets != NIL)
@@ -369,9 +398,9 @@ scope_of(const RsPart *level, const Scope *outside)
 	Scope *scope = palloc(sizeof(Scope));
 	Query *query = (Query *) level->node;
 
-	*scope = (Scope){outside->view, outside->steps,
-					 level->outer != NULL ? scope_of(level->outer, outside) : outside, query,
-					 (Node *) query->jointree};
+	*scope = (Scope){outside->view, outside->steps, outside, query, (Node *) query->jointree};
+	if (level->outer != NULL)
+		scope->outer = scope_of(level->outer, outside);
 	return scope;
 }
 

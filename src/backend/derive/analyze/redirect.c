@@ -112,7 +112,7 @@ rs_cut_is_local(Node *node, RsCut *cut)
 }
 
 static bool
-is_users(Oid function, void *arg)
+is_user_defined(Oid function, void *arg)
 {
 	return function >= FirstNormalObjectId;
 }
@@ -124,7 +124,7 @@ rs_cut_into_block(Node *node, RsCut *cut)
 
 	if (node == NULL)
 		return NULL;
-	if (!IsA(node, CoerceViaIO) && check_functions_in_node(node, is_users, NULL))
+	if (!IsA(node, CoerceViaIO) && check_functions_in_node(node, is_user_defined, NULL))
 		rs_cut_refuse(cut, "they need a function that is not built in");
 	if (IsA(node, FuncExpr) && ((FuncExpr *) node)->funcid == F_PG_COLUMN_SIZE)
 		rs_cut_refuse(cut, "they depend on how a value is stored");
@@ -145,11 +145,13 @@ null_like(Node *value)
 	return (Node *) makeNullConst(exprType(value), exprTypmod(value), exprCollation(value));
 }
 
+/* Return a copy of an expression with NULL for each column, as an outer join supplies it. */
 static Node *
 for_nulls(Node *node, void *arg)
 {
-	return node != NULL && IsA(node, Var) ? null_like(node)
-										  : expression_tree_mutator(node, for_nulls, arg);
+	if (node != NULL && IsA(node, Var))
+		return null_like(node);
+	return expression_tree_mutator(node, for_nulls, arg);
 }
 
 /* CASE WHEN condition THEN value ELSE otherwise END */
@@ -170,7 +172,10 @@ choice(Node *condition, Node *value, Node *otherwise)
 
 /* ---------------------------------------- columns of the partial aggregate */
 
-/* Return the number of a column, which is added if it is new. */
+/*
+ * Return the number of a column, which is added if it is new.  Columns are sorted by kind, so that
+ * can invalidate numbers that were returned earlier.
+ */
 static AttrNumber
 number_of(RsCut *cut, RsPartialColumn column)
 {
@@ -188,8 +193,10 @@ number_of(RsCut *cut, RsPartialColumn column)
 	}
 	block->columns = list_insert_nth(block->columns, position,
 									 memcpy(palloc(sizeof(column)), &column, sizeof(column)));
-	block->groups += column.kind == RS_PARTIAL_GROUP;
-	block->width += column.kind <= RS_PARTIAL_CLASS;
+	if (column.kind == RS_PARTIAL_GROUP)
+		block->groups++;
+	if (column.kind <= RS_PARTIAL_CLASS)
+		block->width++;
 	return position + 1;
 }
 
@@ -203,13 +210,15 @@ read_column(RsCut *cut, RsPartialColumn column, const Bitmapset *nulled_by)
 	return (Node *) var;
 }
 
+/* Also group by the class of a value.  An integer has only two classes: NULL and not NULL. */
 static void
 add_class(RsCut *cut, Node *value)
 {
-	(void) number_of(cut, (RsPartialColumn){RS_PARTIAL_CLASS, value,
-											.type = getBaseType(exprType(value)) == NUMERICOID
-														? FLOAT8OID
-														: BOOLOID});
+	RsPartialColumn column = {RS_PARTIAL_CLASS, value, .type = BOOLOID};
+
+	if (getBaseType(exprType(value)) == NUMERICOID)
+		column.type = FLOAT8OID;
+	(void) number_of(cut, column);
 }
 
 static const RsPartialColumn all_rows = {RS_PARTIAL_COUNT, .type = INT8OID};
@@ -218,22 +227,26 @@ static const RsPartialColumn all_rows = {RS_PARTIAL_COUNT, .type = INT8OID};
 static bool
 has_more_than_calls(Node *node, void *arg)
 {
-	return node != NULL && !IsA(node, Var) && !IsA(node, Const) &&
-		   (!(IsA(node, FuncExpr) || IsA(node, OpExpr) || IsA(node, RelabelType) ||
-			  IsA(node, List)) ||
-			expression_tree_walker(node, has_more_than_calls, arg));
+	if (node == NULL || IsA(node, Var) || IsA(node, Const))
+		return false;
+	if (IsA(node, FuncExpr) || IsA(node, OpExpr) || IsA(node, RelabelType) || IsA(node, List))
+		return expression_tree_walker(node, has_more_than_calls, arg);
+	return true;
 }
 
 /*
- * If an outer join finds no row of the partial aggregate, the view's expression is evaluated for
- * NULLs.
+ * Correct a stored value for the case that an outer join finds no row of the partial aggregate.
+ * The value is then NULL, but the view evaluates "original" for NULLs, and coalesce(x, 0) gives 0.
+ * A real row always has a count, so a NULL count identifies that case.
  */
 static Node *
 or_unmatched(RsCut *cut, Node *stored, Node *original, const Bitmapset *nulled_by)
 {
-	if (cut->nulled_by == NULL ||
-		(contain_var_clause(original) && !has_more_than_calls(original, NULL) &&
-		 !contain_nonstrict_functions(original)))
+	if (cut->nulled_by == NULL)
+		return stored;
+	/* A strict expression of a column is NULL there anyway. */
+	if (contain_var_clause(original) && !has_more_than_calls(original, NULL) &&
+		!contain_nonstrict_functions(original))
 		return stored;
 	return choice(rs_null_test(read_column(cut, all_rows, nulled_by)),
 				  rs_cast(for_nulls(original, NULL), exprType(stored)), stored);
@@ -250,10 +263,17 @@ read_group(RsCut *cut, Node *original)
 		IsA(original, Var) ? (Var *) original : linitial(pull_var_clause(original, 0));
 	Node *value = rs_cut_into_block(original, cut);
 	Oid type = getBaseType(exprType(value));
-	RsPartialColumn column = {RS_PARTIAL_GROUP, value, .type = type_is_enum(type) ? OIDOID : type,
+	RsPartialColumn column = {RS_PARTIAL_GROUP, value, .type = type,
 							  .collation = exprCollation(value)};
 
-	/* Equal numbers are identical if they have the same scale. */
+	/* Store the OID of a label, so as not to depend on the user's type. */
+	if (type_is_enum(type))
+		column.type = OIDOID;
+
+	/*
+	 * One stored value stands for all that are equal to it, so they must be indistinguishable.
+	 * Equal numbers are so if they have the same scale.
+	 */
 	if (type == NUMERICOID)
 		add_class(cut, value);
 	else if (!rs_equal_is_identical(value) || column.type >= FirstNormalObjectId ||
@@ -273,24 +293,26 @@ read_group(RsCut *cut, Node *original)
 
 /* --------------------------------------------------------------- aggregates */
 
+/* Return count(value), or count(*) for NULL, as the sum of the stored counts. */
 static Node *
 count_of(RsCut *cut, Node *value)
 {
 	RsPartialColumn column = {RS_PARTIAL_COUNT, value, .type = INT8OID};
-	Node *single =
-		value == NULL ? rs_bigint(1) : choice(rs_null_test(value), rs_bigint(0), rs_bigint(1));
+	Node *stored = read_column(cut, column, cut->nulled_by);
+	Node *single = rs_bigint(1); /* what one row adds to the count */
 	CoalesceExpr *count = makeNode(CoalesceExpr);
+	Node *sum;
 
+	if (value != NULL)
+		single = choice(rs_null_test(value), rs_bigint(0), single);
+	sum = rs_aggregate(F_SUM_INT8, NUMERICOID, or_unmatched(cut, stored, single, cut->nulled_by));
+	/* The sum of no rows is NULL, but their count is 0. */
 	count->coalescetype = INT8OID;
-	count->args =
-		list_make2(rs_cast(rs_aggregate(F_SUM_INT8, NUMERICOID,
-										or_unmatched(cut, read_column(cut, column, cut->nulled_by),
-													 single, cut->nulled_by)),
-						   INT8OID),
-				   rs_bigint(0));
+	count->args = list_make2(rs_cast(sum, INT8OID), rs_bigint(0));
 	return (Node *) count;
 }
 
+/* Return the sum of the stored sums.  It is numeric, whatever the type of the value is. */
 static Node *
 sum_of(RsCut *cut, Node *value, Oid function)
 {
@@ -302,12 +324,16 @@ sum_of(RsCut *cut, Node *value, Oid function)
 		or_unmatched(cut, read_column(cut, column, cut->nulled_by), value, cut->nulled_by));
 }
 
+/* Return the min of the stored minima, or the max of the maxima. */
 static Node *
 extreme_of(RsCut *cut, Node *value, const Aggref *call)
 {
-	RsPartialColumn column = {strcmp(get_func_name(call->aggfnoid), "min") == 0 ? RS_PARTIAL_MIN
-																				: RS_PARTIAL_MAX,
-							  value, call->aggfnoid, call->aggtype, call->aggcollid};
+	RsPartialColumn column = {RS_PARTIAL_MAX, value, call->aggfnoid, call->aggtype,
+							  call->aggcollid};
+
+	Assert(value != NULL);
+	if (strcmp(get_func_name(call->aggfnoid), "min") == 0)
+		column.kind = RS_PARTIAL_MIN;
 
 	if (column.type >= FirstNormalObjectId || column.collation >= FirstNormalObjectId ||
 		get_typtype(column.type) == TYPTYPE_PSEUDO ||
@@ -318,7 +344,10 @@ extreme_of(RsCut *cut, Node *value, const Aggref *call)
 		or_unmatched(cut, read_column(cut, column, cut->nulled_by), value, cut->nulled_by));
 }
 
-/* Return the sum that an exact sum or avg needs, or InvalidOid. */
+/*
+ * Return the sum that a sum or avg needs, or InvalidOid.  Floating-point sums are left out, because
+ * their rounding errors would accumulate.
+ */
 static Oid
 exact_sum(Oid aggregate)
 {
@@ -340,14 +369,20 @@ static Node *
 split_aggregate(RsCut *cut, Aggref *call)
 {
 	Oid sum = exact_sum(call->aggfnoid);
-	Node *value = call->args != NIL ? (Node *) linitial_node(TargetEntry, call->args)->expr : NULL;
+	Node *value = NULL; /* remains so for count(*) */
 
 	/* It does not matter to min and max how often a row of another table is joined. */
 	if (rs_is_extreme(call) && !bms_overlap(pull_varnos(NULL, (Node *) call), cut->tables))
 		return (Node *) call;
+	if (call->args != NIL)
+		value = (Node *) linitial_node(TargetEntry, call->args)->expr;
+	/* All aggregates that we accept ignore NULL, so FILTER can become a CASE in the argument. */
 	if (call->aggfilter != NULL)
-		value = choice((Node *) call->aggfilter, value != NULL ? value : rs_bigint(1),
-					   null_like(value != NULL ? value : rs_bigint(1)));
+	{
+		if (value == NULL)
+			value = rs_bigint(1);
+		value = choice((Node *) call->aggfilter, value, null_like(value));
+	}
 	if (call->aggdistinct != NIL)
 		rs_cut_refuse(cut, psprintf("%s has DISTINCT", get_func_name(call->aggfnoid)));
 	else if (call->aggfnoid != F_COUNT_ && call->aggfnoid != F_COUNT_ANY && !OidIsValid(sum) &&
@@ -366,6 +401,7 @@ split_aggregate(RsCut *cut, Aggref *call)
 		return count_of(cut, value);
 	if (sum == call->aggfnoid)
 		return rs_cast(sum_of(cut, value, sum), call->aggtype);
+	/* This is avg.  If the count is 0, the sum is NULL, so nothing is divided by zero. */
 	return rs_term_call(
 		F_NUMERIC_DIV, NUMERICOID,
 		list_make2(sum_of(cut, value, sum), rs_cast(count_of(cut, value), NUMERICOID)));
@@ -391,10 +427,18 @@ redirect(Node *node, RsCut *cut)
 		return (Node *) query_tree_mutator((Query *) node, redirect, &inner, 0);
 	}
 	inner.is_before_groups |= cut->depth == 0 && list_member(cut->groups, node);
-	if (IsA(node, Var) ? (int) ((Var *) node)->varlevelsup == cut->depth &&
-							 bms_is_member(((Var *) node)->varno, cut->tables)
-					   : cut->depth == 0 && inner.is_before_groups && rs_cut_is_local(node, cut))
+	if (IsA(node, Var))
+	{
+		const Var *var = (Var *) node;
+
+		if ((int) var->varlevelsup == cut->depth && bms_is_member(var->varno, cut->tables))
+			return read_group(cut, node);
+	}
+	else if (cut->depth == 0 && inner.is_before_groups && rs_cut_is_local(node, cut))
+	{
+		/* Store the largest expression: date(at) makes far fewer groups than "at" does. */
 		return read_group(cut, node);
+	}
 	return expression_tree_mutator(node, redirect, &inner);
 }
 

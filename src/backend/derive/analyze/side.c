@@ -14,6 +14,7 @@ rs_real_side(const RsDefinition *definition)
 {
 	RsSide side = {.relation = definition->view, .columns = definition->columns};
 
+	/* Reading a materialized view would give its stored rows, which are the target. */
 	if (rs_is_in_place(definition))
 		side.query = rs_view_query(definition->view);
 	return side;

@@ -3,6 +3,9 @@
  * sources.c
  *	  Find the sources of a derived table: their mappings, and the columns to watch and to record.
  *
+ * An UPDATE matters only if it changes a "watched" column, which is one that the view reads.  The
+ * log needs only the "recorded" columns, from which mappings find keys and deltas are computed.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -68,12 +71,15 @@ static List *
 find_recorded(const RsDerived *derived, Oid table)
 {
 	const RsPartials *partials = derived->definition.partials;
-	Bitmapset *columns = partials != NULL ? rs_aggregated_columns(partials, table) : NULL;
+	Bitmapset *columns = NULL;
 	ListCell *source;
 	ListCell *mapping;
 	ListCell *step;
 	ListCell *column;
 
+	if (partials != NULL)
+		columns = rs_aggregated_columns(partials, table);
+	/* The mapping of another source can join this table, and then needs its old rows too. */
 	foreach (source, derived->sources)
 		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
 			foreach (step, ((RsMapping *) lfirst(mapping))->steps)
@@ -104,6 +110,7 @@ create_source(const RsDerived *derived, Oid table, List *mappings)
 		if (mapping->source != table)
 			continue;
 		source->mappings = lappend(source->mappings, mapping);
+		/* If one mapping finds nothing, a change affects all keys, and the others are useless. */
 		if (mapping->found == 0)
 		{
 			source->mappings = NIL;
@@ -126,8 +133,9 @@ find_run_key(const RsDerived *derived)
 	foreach (source, derived->sources)
 		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
 			missing = list_difference(missing, rs_found_columns(definition, lfirst(mapping)));
-	return equal(missing, definition->key) ? definition->key
-										   : list_difference(definition->key, missing);
+	if (equal(missing, definition->key))
+		return definition->key;
+	return list_difference(definition->key, missing);
 }
 
 void
@@ -150,12 +158,17 @@ rs_find_sources(RsDerived *derived)
 	}
 	mappings =
 		rs_trace_view(definition->view, key, rs_nullable_columns(derived->view, definition->key));
-	derived->clock = derived->view->has_clock ? rs_trace_clock(definition->view) : NIL;
-	definition->partials = definition->has_deltas ? rs_find_partials(derived) : NULL;
+	derived->clock = NIL;
+	if (derived->view->has_clock)
+		derived->clock = rs_trace_clock(definition->view);
+	definition->partials = NULL;
+	if (definition->has_deltas)
+		definition->partials = rs_find_partials(derived);
 	derived->sources = NIL;
 	foreach (cell, derived->view->tables)
 		derived->sources =
 			lappend(derived->sources, create_source(derived, lfirst_oid(cell), mappings));
+	/* The rest depends on the mappings of all sources, so it needs a second pass. */
 	definition->run_key = find_run_key(derived);
 	foreach (cell, derived->sources)
 	{

@@ -80,6 +80,7 @@ is_known_column(const Proof *proof, const RsPart *part, int column)
 	return proof->parts[part->id].is_same || bms_is_member(column, proof->parts[part->id].columns);
 }
 
+/* Add a fact.  Facts are never removed and their number is finite, so the proof ends. */
 static void
 add_member(Proof *proof, Bitmapset **set, int member)
 {
@@ -87,7 +88,7 @@ add_member(Proof *proof, Bitmapset **set, int member)
 	*set = bms_add_member(*set, member);
 }
 
-/* Return true if the proof has been told that a value is known. */
+/* Return true if a value is recorded as known.  Unlike is_known, this ignores its arguments. */
 static bool
 is_listed(const Scope *scope, Node *bare)
 {
@@ -99,6 +100,7 @@ is_listed(const Scope *scope, Node *bare)
 		   is_known_column(scope->proof, part, ((Var *) bare)->varattno);
 }
 
+/* Record that a value is known: a column with its part, and any other with its level. */
 static void
 learn(const Scope *scope, Node *node)
 {
@@ -120,9 +122,13 @@ learn(const Scope *scope, Node *node)
 static bool
 are_inputs_known(const Scope *scope, Node *node)
 {
+	int levels_up = 0;
 	ListCell *cell;
 
-	foreach (cell, pull_vars_of_level(node, node != NULL && IsA(node, Query) ? 1 : 0))
+	/* Seen from inside a subquery, our level is one up. */
+	if (node != NULL && IsA(node, Query))
+		levels_up = 1;
+	foreach (cell, pull_vars_of_level(node, levels_up))
 	{
 		Var var = *lfirst_node(Var, cell);
 
@@ -148,10 +154,12 @@ can_differ(Node *node, Scope *scope)
 	/* A function can tell 1.0 from 1.00. */
 	if (is_listed(scope, node) && rs_equal_is_identical(node))
 		return false;
+	/* Only aligned levels are visited, so both rows have the same outer values. */
 	if (IsA(node, Var))
 		return ((Var *) node)->varlevelsup == 0;
 	if (IsA(node, Query))
 		return !are_inputs_known(scope, node);
+	/* These depend on more than one row, so known arguments prove nothing. */
 	return IsA(node, Aggref) || IsA(node, GroupingFunc) || IsA(node, WindowFunc) ||
 		   expression_tree_walker(node, can_differ, scope);
 }
@@ -159,9 +167,11 @@ can_differ(Node *node, Scope *scope)
 static bool
 is_known(const Scope *scope, Node *node)
 {
-	return is_listed(scope, rs_level_bare(scope->level, node)) ||
-		   !(can_differ(node, unconstify(Scope *, scope)) || expression_returns_set(node) ||
-			 contain_volatile_functions(node));
+	if (is_listed(scope, rs_level_bare(scope->level, node)))
+		return true;
+	if (can_differ(node, unconstify(Scope *, scope)))
+		return false;
+	return !expression_returns_set(node) && !contain_volatile_functions(node);
 }
 
 /* --------------------------------------------------------- tables and joins */
@@ -176,12 +186,19 @@ rs_unique_indexes(Oid relid)
 	foreach (cell, RelationGetIndexList(relation))
 	{
 		HeapTuple tuple = SearchSysCacheCopy1(INDEXRELID, ObjectIdGetDatum(lfirst_oid(cell)));
-		Form_pg_index index = tuple != NULL ? (Form_pg_index) GETSTRUCT(tuple) : NULL;
+		Form_pg_index index;
 
-		if (index != NULL && index->indisunique && index->indisvalid &&
-			heap_attisnull(tuple, Anum_pg_index_indpred, NULL) &&
-			heap_attisnull(tuple, Anum_pg_index_indexprs, NULL))
-			indexes = index->indisprimary ? lcons(index, indexes) : lappend(indexes, index);
+		if (tuple == NULL)
+			continue;
+		index = (Form_pg_index) GETSTRUCT(tuple);
+		if (!index->indisunique || !index->indisvalid ||
+			!heap_attisnull(tuple, Anum_pg_index_indpred, NULL) ||
+			!heap_attisnull(tuple, Anum_pg_index_indexprs, NULL))
+			continue;
+		if (index->indisprimary)
+			indexes = lcons(index, indexes);
+		else
+			indexes = lappend(indexes, index);
 	}
 	relation_close(relation, AccessShareLock);
 	return indexes;
@@ -231,12 +248,17 @@ visit_table(Proof *proof, const RsPart *part, bool is_aligned)
 	foreach (cell, indexes)
 	{
 		Form_pg_index index = lfirst(cell);
+		/* A deferrable constraint allows duplicates until it is checked. */
 		bool identifies = index->indimmediate && !known->is_same;
 
 		for (int i = 0; i < index->indnkeyatts; i++)
 		{
 			AttrNumber column = index->indkey.values[i];
 
+			/*
+			 * Even if the index allows only one row with NULL, that row looks like the NULLs of an
+			 * outer join.  An aligned part cannot have one of each.
+			 */
 			identifies &=
 				bms_is_member(column, known->columns) &&
 				(rs_column_is_not_null(table, column) || bms_is_member(column, known->equated) ||
@@ -250,7 +272,10 @@ visit_table(Proof *proof, const RsPart *part, bool is_aligned)
 	relation_close(table, NoLock);
 }
 
-/* Return true if an operator is the equality by which GROUP BY and indexes compare a value. */
+/*
+ * Return true if an operator is the equality by which GROUP BY and indexes compare a value.  A
+ * looser one, such as one that ignores case, can match several rows of a unique index.
+ */
 static bool
 is_equality_of(const OpExpr *test, Node *value)
 {
@@ -326,6 +351,7 @@ visit_join(Proof *proof, const RsPart *part, bool is_aligned)
 		Scope beside = {proof, part->level, side};
 		bool is_side_aligned = is_aligned && type != JOIN_FULL;
 
+		/* A subquery in an expression cannot multiply the rows of the join. */
 		if (side->sublink != NULL)
 			continue;
 		if (side->optional || IsA(side->node, Query))
@@ -368,7 +394,11 @@ shows_grouping(const Scope *scope, Index reference, Node *value)
 	return rs_is_never_null(scope->proof->view, scope->level, value);
 }
 
-/* The NULL of a ROLLUP looks like a group of NULLs, and a repeated set or value repeats rows. */
+/*
+ * Return true if the known values identify a row of GROUPING SETS.  They must also show which set
+ * it is from, because the NULL of a ROLLUP looks like a group of NULLs.  A set or a value that is
+ * listed twice can repeat rows.
+ */
 static bool
 are_grouping_sets_known(const Scope *scope)
 {
@@ -379,6 +409,7 @@ are_grouping_sets_known(const Scope *scope)
 	ListCell *clause;
 	ListCell *set;
 
+	/* (a, b) and (b, a, a) are the same set. */
 	foreach (set, sets)
 	{
 		List *sorted = list_concat_unique_int(NIL, lfirst(set));
@@ -474,9 +505,12 @@ find_clause(const Scope *scope)
 		return "GROUP BY";
 	if (query->groupClause == NIL && (query->hasAggs || query->havingQual != NULL))
 		return "an aggregate without GROUP BY";
-	return is_row_number_known(scope) ? "row_number()" : NULL;
+	if (is_row_number_known(scope))
+		return "row_number()";
+	return NULL;
 }
 
+/* Pass knowledge between the outputs of an aligned level and its FROM, and apply rule 5. */
 static void
 visit_level(Proof *proof, const RsPart *level)
 {
@@ -505,6 +539,7 @@ visit_level(Proof *proof, const RsPart *level)
 		mark_same(proof, level, clause);
 }
 
+/* Apply the rules once to a part and all below it.  No rule covers a function or VALUES. */
 static void
 visit(Proof *proof, const RsPart *part, bool is_aligned)
 {

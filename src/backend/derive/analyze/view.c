@@ -5,6 +5,10 @@
  *
  * This reads only the catalog, and locks nothing, so ruststream.status can use it during DDL.
  *
+ * There are two steps.  rs_view_read walks the view and those below it, and only notes obstacles.
+ * rs_view_check raises the errors, because they depend on the owner and the options: an input that
+ * no trigger can watch, such as a foreign table, is acceptable with refresh_interval.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -58,6 +62,7 @@ typedef struct Walk
 
 static bool walk_node(Node *node, Walk *walk);
 
+/* Keep only the first obstacle, because an error reports only one. */
 static void
 note(RsObstacle *obstacle, const char *reason, const char *remedy)
 {
@@ -72,7 +77,9 @@ stored_tree(int cache, HeapTuple tuple, AttrNumber column)
 	bool isnull;
 	Datum tree = SysCacheGetAttr(cache, tuple, column, &isnull);
 
-	return isnull ? NULL : stringToNode(TextDatumGetCString(tree));
+	if (isnull)
+		return NULL;
+	return stringToNode(TextDatumGetCString(tree));
 }
 
 /* -------------------------------------------------------- columns and types */
@@ -81,12 +88,15 @@ List *
 rs_attributes_of(Oid relid)
 {
 	List *attributes = NIL;
-	HeapTuple tuple;
 
-	for (AttrNumber number = 1; (tuple = SearchSysCacheCopy2(ATTNUM, ObjectIdGetDatum(relid),
-															 Int16GetDatum(number))) != NULL;
-		 number++)
+	/* A dropped column keeps its row, so the first missing number is the end. */
+	for (AttrNumber number = 1;; number++)
 	{
+		HeapTuple tuple =
+			SearchSysCacheCopy2(ATTNUM, ObjectIdGetDatum(relid), Int16GetDatum(number));
+
+		if (tuple == NULL)
+			break;
 		if (!((Form_pg_attribute) GETSTRUCT(tuple))->attisdropped)
 			attributes = lappend(attributes, GETSTRUCT(tuple));
 	}
@@ -104,6 +114,10 @@ rs_column_names(Oid relid)
 	return names;
 }
 
+/*
+ * Add a user's type and those inside it, because ALTER TYPE on any of them can change a value.  A
+ * lookup that does not apply gives InvalidOid or the type itself, which ends the recursion.
+ */
 static void
 add_type(RsView *view, Oid type)
 {
@@ -120,12 +134,15 @@ add_type(RsView *view, Oid type)
 		add_type(view, ((Form_pg_attribute) lfirst(cell))->atttypid);
 }
 
+/* Return true if the text of a value is the name of an object, which a RENAME can change. */
 static bool
 is_named_by_catalog(Oid type)
 {
 	Oid element = get_element_type(type);
 
-	switch (OidIsValid(element) ? element : type)
+	if (OidIsValid(element))
+		type = element;
+	switch (type)
 	{
 		case REGCLASSOID:
 		case REGCOLLATIONOID:
@@ -148,8 +165,9 @@ is_named_by_catalog(Oid type)
 static char *
 function_label(Oid function)
 {
-	return function < FirstNormalObjectId ? format_procedure(function)
-										  : format_procedure_qualified(function);
+	if (function < FirstNormalObjectId)
+		return format_procedure(function);
+	return format_procedure_qualified(function);
 }
 
 static bool
@@ -171,10 +189,12 @@ is_unaccent(Oid function)
 		   getExtensionOfObject(ProcedureRelationId, function) == extension;
 }
 
+/* Note a function whose result can change while its arguments and the settings stay the same. */
 static void
 check_volatility(RsView *view, Oid function, Form_pg_proc form)
 {
 	bool is_built_in = function < FirstNormalObjectId;
+	const char *remedy = STORE_IT;
 	const char *reason;
 
 	if (form->provolatile == PROVOLATILE_VOLATILE)
@@ -186,11 +206,11 @@ check_volatility(RsView *view, Oid function, Form_pg_proc form)
 		reason = "which reads the session or the catalog";
 	else
 		return;
+	if (!is_built_in)
+		remedy = "Move the function's query into the view. If its result depends only "
+				 "on its arguments, declare it IMMUTABLE, or call it through such a function.";
 	note(&view->input, psprintf("it calls function %s, %s", function_label(function), reason),
-		 is_built_in ? STORE_IT
-					 : "Move the function's query into the view. If its result depends only "
-					   "on its arguments, declare it IMMUTABLE, or call it through such a "
-					   "function.");
+		 remedy);
 }
 
 static bool
@@ -234,6 +254,10 @@ functions_below(Oid function)
 	return functions;
 }
 
+/*
+ * Add a function and those on which it depends.  This always returns false, so that
+ * check_functions_in_node continues.
+ */
 static bool
 add_function(Oid function, void *arg)
 {
@@ -245,8 +269,11 @@ add_function(Oid function, void *arg)
 	Node *defaults;
 	ListCell *cell;
 
-	if (list_member_oid(walk->is_called ? view->called : view->functions, function) ||
-		(tuple = SearchSysCacheCopy1(PROCOID, ObjectIdGetDatum(function))) == NULL)
+	/* One that was first seen inside another is visited again if the view calls it, to check it. */
+	if (list_member_oid(walk->is_called ? view->called : view->functions, function))
+		return false;
+	tuple = SearchSysCacheCopy1(PROCOID, ObjectIdGetDatum(function));
+	if (tuple == NULL)
 		return false;
 	form = (Form_pg_proc) GETSTRUCT(tuple);
 	view->functions = list_append_unique_oid(view->functions, function);
@@ -255,6 +282,7 @@ add_function(Oid function, void *arg)
 		view->called = lappend_oid(view->called, function);
 		check_volatility(view, function, form);
 	}
+	/* Only the planner inserts default arguments, so the view's tree does not have them. */
 	defaults = stored_tree(PROCOID, tuple, Anum_pg_proc_proargdefaults);
 	(void) walk_node(defaults, walk);
 	if (walk->is_called && rs_has_clock(defaults))
@@ -264,6 +292,7 @@ add_function(Oid function, void *arg)
 			 "Call a function without that default, and pass now() to it.");
 	if (function < FirstNormalObjectId)
 		return false;
+	/* Only a body in standard SQL is stored as a tree.  For others, we trust the volatility. */
 	if (has_table(stored_tree(PROCOID, tuple, Anum_pg_proc_prosqlbody), NULL))
 		note(&view->input,
 			 psprintf("it calls function %s, which reads a table", function_label(function)),
@@ -292,6 +321,7 @@ reads_time_zone(const Node *node)
 		   pg_strcasecmp(TextDatumGetCString(name->constvalue), "TimeZone") == 0;
 }
 
+/* Note the types, functions and obstacles of one node.  The caller visits its arguments. */
 static void
 check_expression(Node *node, Walk *walk)
 {
@@ -306,6 +336,7 @@ check_expression(Node *node, Walk *walk)
 	/* The input and output functions of types read only settings. */
 	if (!IsA(node, CoerceViaIO) && !is_clock && !reads_time_zone(node))
 		(void) check_functions_in_node(node, add_function, walk);
+	/* Sorting and grouping call operators that appear in no expression. */
 	if (IsA(node, SortGroupClause))
 	{
 		(void) add_function(get_opcode(((SortGroupClause *) node)->eqop), walk);
@@ -328,15 +359,18 @@ check_expression(Node *node, Walk *walk)
 
 /* ---------------------------------------------------------------- relations */
 
+/* Read the rule from the catalog, because opening the view would need a lock. */
 static void
 add_view(RsView *view, Oid oid)
 {
 	HeapTuple rule;
 	Query *query;
 
-	if (list_member_oid(view->views, oid) ||
-		(rule = SearchSysCacheCopy2(RULERELNAME, ObjectIdGetDatum(oid),
-									CStringGetDatum(ViewSelectRuleName))) == NULL)
+	if (list_member_oid(view->views, oid))
+		return;
+	rule = SearchSysCacheCopy2(RULERELNAME, ObjectIdGetDatum(oid),
+							   CStringGetDatum(ViewSelectRuleName));
+	if (rule == NULL)
 		return;
 	query = linitial((List *) stored_tree(RULERELNAME, rule, Anum_pg_rewrite_ev_action));
 	query->stmt_len = 0; /* the layout of its text must not change the fingerprint */
@@ -405,7 +439,9 @@ rs_view_read(Oid oid)
 	if (get_rel_relkind(oid) == RELKIND_VIEW || get_rel_relkind(oid) == RELKIND_MATVIEW)
 		add_view(view, oid);
 	list_sort(view->tables, list_oid_cmp);
-	return view->views != NIL ? view : NULL;
+	if (view->views == NIL)
+		return NULL;
+	return view;
 }
 
 bool
@@ -446,6 +482,7 @@ hides_rows(const RsRead *read, Oid owner)
 	bool isnull;
 	Datum options = SysCacheGetAttr(RELOID, tuple, Anum_pg_class_reloptions, &isnull);
 
+	/* Policies apply to the view's owner, or with security_invoker to the role of our runs. */
 	if (!isnull && ((ViewOptions *) view_reloptions(options, false))->security_invoker)
 		role = owner;
 	return table->relrowsecurity && !has_bypassrls_privilege(role) &&
@@ -458,16 +495,21 @@ check_read(RsView *view, const RsRead *read, Oid owner)
 	char *label = rs_relation_label(read->relation);
 	int first = bms_next_member(read->columns, -1);
 
+	/* System columns sort first.  They can change without a trigger, as ctid does in CLUSTER. */
 	if (first >= 0 && first + FirstLowInvalidHeapAttributeNumber < 0)
 		note(&view->problem, psprintf("it reads a system column of table %s", label),
 			 "Use ordinary columns.");
 	else if (hides_rows(read, owner))
+	{
+		const char *advice = "Put the policies on the derived table.";
+
+		if (get_rel_relkind(view->oid) == RELKIND_MATVIEW)
+			advice = "A materialized view has no policies, so filter it in a view above it.";
 		note(&view->problem, psprintf("row-level security hides rows of table %s from it", label),
 			 psprintf(
 				 "Let the owner of the table own the view, without FORCE ROW LEVEL SECURITY. %s",
-				 get_rel_relkind(view->oid) == RELKIND_MATVIEW
-					 ? "A materialized view has no policies, so filter it in a view above it."
-					 : "Put the policies on the derived table."));
+				 advice));
+	}
 }
 
 static void
@@ -507,13 +549,18 @@ check_tables(const RsView *view, Oid owner)
 	}
 }
 
-/* The owner of the view, or of a view below it, can replace it. */
+/*
+ * The owner of the view, or of a view below it, can replace it at any time.  Runs would then
+ * execute that role's code, so they must not have the rights of a superuser.
+ */
 static void
 check_view_owners(const RsView *view, Oid owner)
 {
 	ListCell *cell;
 
-	foreach (cell, rs_may_be_superuser(owner) ? view->views : NIL)
+	if (!rs_may_be_superuser(owner))
+		return;
+	foreach (cell, view->views)
 	{
 		Oid view_owner = rs_relation_owner(lfirst_oid(cell));
 
@@ -571,6 +618,7 @@ rs_view_check(const RsView *original, const RsDefinition *definition, Oid owner)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
 				errmsg("the view of derived table %s was dropped", rs_relation_label(target)),
 				errhint("Create the view again, and repeat the call of ruststream.derive."));
+	/* check_read notes problems that hold only for this owner, so give it a copy. */
 	view = *original;
 	label = rs_relation_label(view.oid);
 	foreach (cell, view.reads)
