@@ -79,7 +79,7 @@ typedef struct RsWaiting
  *	cookie != 0		a supervisor is registered; it runs if pid is set, too
  *	closing > 0		a command needs the database without sessions, so no process of ours may
  *					start or attach
- *	has_subs	the last supervisor has found subscriptions
+ *	has_subs		the last supervisor has found subscriptions
  *
  * If none of the four holds, the entry is free and dboid is invalid.
  */

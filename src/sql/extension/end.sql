@@ -29,7 +29,8 @@ DELETE FROM pg_init_privs AS i USING pg_class AS c
 
 /*
  * Grant an internal function only if a statement calls it with the privileges of a user.  Triggers and rs_call_own need
- * no privilege for the function that they start.  test/t/documentation/interface.pl compares these lists with the calls.
+ * no privilege for the function that they start.  test/t/documentation/interface.pl compares these lists with the
+ * calls.
  */
 DO $$
 DECLARE

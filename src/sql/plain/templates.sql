@@ -633,7 +633,7 @@ DECLARE
 					THEN hashtextextended(concat({group_lock}, q.{ordering_group}), 0) END]]
 				], NULL)]] [[!advisory_lock: NULL]],
 			NULL, NULL, NULL, NULL, NULL, NULL)::ruststream_internal.delivery'],
-		-- Check before the handler runs.  If the handler ended its own row, the settlement would meet only the duplicate.
+		-- Check before the handler runs.  If it ended its own row, the settlement would meet only the duplicate.
 		['refuse_duplicate', $template$[[id_may_repeat:
 			PERFORM ruststream_internal.operate_{subscription}('visible', d, NULL, NULL, NULL, path);]]$template$],
 		['others', 'SELECT q.{id} FROM {table} AS q WHERE q.{id} = ANY (others) {unprocessed} {free}'],
