@@ -3,6 +3,8 @@
  * log.c
  *	  Append entries to the log, and read them.
  *
+ * An entry is a row of the log.  It has the recorded columns of many changed rows.
+ *
  * The index orders the entries by their writers.  Deleted entries stay in it until the next VACUUM,
  * so a search begins at the oldest transaction that an earlier search could not see.
  *

@@ -9,7 +9,7 @@
  *
  * Three nouns describe the work in hand.  A claim (RsClaim) takes rows of the queue.  A delivery
  * (RsDelivery) is one attempt to handle one of these rows.  A call (RsCall) passes one delivery, or
- * a batch of them, to the handler.  src/README.md defines the other terms.
+ * a batch of them, to the handler.  src/README.md defines form, run and engine.
  *
  * These invariants hold in every form:
  *

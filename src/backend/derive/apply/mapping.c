@@ -3,6 +3,8 @@
  * mapping.c
  *	  Map the changed rows of a source to run keys, along the routes that the tracer has found.
  *
+ * A mapping is the joins from the changed rows of one source to the keys that they can affect.
+ *
  * Each step of a route is a statement that joins the values so far with a table.  It runs a second
  * time for the table's *old rows*: the versions that the run's own entries have deleted or
  * replaced.  The present rows would not do.  If the key is (staff.store, payment.day), and both
