@@ -53,9 +53,10 @@ NO_LOCALE = yes
 
 # The tests log in as roles that they create, which a server with peer
 # authentication refuses.  So installcheck starts a server of its own, with the
-# settings in TEMP_CONFIG, unless PGHOST or PGPORT chooses a running one.
+# settings in test/installcheck.conf and TEMP_CONFIG, unless PGHOST or PGPORT
+# chooses a running one.  That server must preload the library.
 ifeq ($(PGHOST)$(PGPORT),)
-temp_config = $(if $(TEMP_CONFIG),--temp-config=$(TEMP_CONFIG))
+temp_config = $(addprefix --temp-config=,$(srcdir)/test/installcheck.conf $(TEMP_CONFIG))
 REGRESS_OPTS = --temp-instance=./tmp_check $(temp_config)
 ISOLATION_OPTS += --temp-instance=./tmp_check_iso $(temp_config)
 REGRESS_PREP = refuse-root

@@ -1,4 +1,4 @@
-# Run script/test on each supported version of PostgreSQL.
+# Run the short tests of test/runs.txt on each supported version of PostgreSQL.
 name: test
 
 on:
@@ -36,4 +36,4 @@ jobs:
           apt-get install -y --no-install-recommends "postgresql-$VERSION"
       - uses: actions/checkout@v4
       # The script takes the installed version, and installs the other packages.
-      - run: script/test core regress isolation tap conformance client
+      - run: script/test short

@@ -25,7 +25,7 @@ sub source_dir
 	return abs_path(dirname(__FILE__) . '/../../..');
 }
 
-# Return true in "script/test long".  That run has every file that calls this function.
+# Return true in "script/test long".  test/runs.txt lists the files of that run.
 sub long_run
 {
 	return !!$ENV{RUSTSTREAM_LONG};
