@@ -1,5 +1,5 @@
 -- Batches in the lease form: one claim and one call of the handler, and each row is settled
--- separately. If the library is not preloaded, drain fails (batch_lease_1.out).
+-- separately.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

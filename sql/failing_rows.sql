@@ -1,6 +1,5 @@
 -- Failing rows neither starve the other rows nor repeat their effects.  test/t/delivery/failing_rows.pl has
 -- the tests with workers.
--- failing_rows_1.out: without the library preloaded, lease queues cannot be drained.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

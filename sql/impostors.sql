@@ -55,7 +55,6 @@ SELECT ruststream.publish('rs_here.jobs', '1');
 DROP TRIGGER again ON rs_here.jobs;
 
 -- after a column has lost its name, row.column does not call a function of that name
--- (without preloading, drain refuses leases: impostors_1.out)
 SELECT ruststream.create_queue('moving', 'lease');
 CREATE FUNCTION id(moving) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RAISE INFO ''the function runs''; RETURN 1; END';
 CREATE SEQUENCE tries;

@@ -1,6 +1,5 @@
 -- The lease form with each outcome, transactional and not.  Each test shows the trace of a delivery
--- and then the tables.  A background process extends leases, so drain fails if the
--- library is not preloaded (lease_1.out).
+-- and then the tables.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;
@@ -100,19 +99,6 @@ BEGIN
 		RAISE NOTICE 'failure % of attempt %: %', f.sqlstate, f.attempt, f.message;
 	END LOOP;
 END $$;
-
--- whether leases can be extended
-SELECT ruststream.subscribe('first', 'bare', 'handle', workers => 0);
-\set VERBOSITY default
-CALL ruststream.drain('first');
-\set VERBOSITY terse
-SELECT current_setting('shared_preload_libraries') !~ 'ruststream' AND to_regclass('ruststream_internal.memo') IS NULL AS lacks_heartbeat \gset
-\if :lacks_heartbeat
-SET client_min_messages = error;
-DROP SCHEMA rs_lease CASCADE;
-\quit
-\endif
-SELECT ruststream.unsubscribe('first');
 
 SET ruststream.trace = on;
 

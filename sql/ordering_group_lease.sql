@@ -1,6 +1,5 @@
 -- FIFO groups and partition keys in the lease form.  While any row of a group or key holds a lease,
--- no other row of it is claimed.  If the library is not preloaded, drain fails
--- (ordering_group_lease_1.out).
+-- no other row of it is claimed.
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

@@ -1,5 +1,5 @@
 -- The statements of the lease and advisory lock forms never scan a whole queue, either (see
--- plans.sql).  If the library is not preloaded, drain fails for leases (plans_forms_1.out).
+-- plans.sql).
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

@@ -319,7 +319,7 @@ TRUNCATE levels;
 CALL try('{"do": "retry_after"}');
 SELECT level, by FROM levels ORDER BY n;
 
--- the counters, if the library is preloaded: a failed settlement is one failed delivery
+-- the counters, which the plain edition lacks: a failed settlement is one failed delivery
 CREATE TRIGGER u AFTER DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION raise('kept', 'RS006');
 CALL try('{"do": "ack"}');
 SELECT current_setting('shared_preload_libraries') !~ 'ruststream' OR transient = 10 AS transient_counted,

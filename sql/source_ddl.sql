@@ -249,7 +249,7 @@ ALTER TABLE item11 DISABLE TRIGGER ruststream_f_changes;
 SELECT outcome();
 SELECT ruststream.on_change('item', 'f');
 SELECT outcome();
--- The keys of a partition that leaves are recorded.  Without preloading, their loss is reported.
+-- The keys of a partition that leaves are recorded.
 INSERT INTO item VALUES (12, 'twelve');
 SELECT outcome();
 ALTER TABLE item DETACH PARTITION item1;

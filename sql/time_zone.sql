@@ -1,5 +1,4 @@
 -- Queues work in a time zone whose offset PostgreSQL prints, but refuses to read.
--- Without preloading, drain refuses leases and claim refuses a rate limit (time_zone_1.out).
 \set VERBOSITY terse
 SET client_min_messages = error;
 CREATE EXTENSION IF NOT EXISTS ruststream;

@@ -1,8 +1,6 @@
 # ruststream.cancel at exact moments.  It ends the handler of the row that it names and
 # nothing else: not the settlement of that row, not the next delivery, not a row with the
 # same id in another queue, and not the session.
-#
-# cancel_1.out: without the library preloaded nothing can be cancelled.
 
 setup
 {

@@ -1,9 +1,6 @@
 # A FIFO group in the lease form.  While any row of a group holds a live lease, no claim takes
 # a row of that group.  It does not matter whether the row is the first one, or whether the
 # lease is ours or an external client's.  The group lock is held only during the claim.
-#
-# Without the library preloaded the server cannot extend leases, so drain raises an error:
-# fifo-lease_1.out.
 
 setup
 {

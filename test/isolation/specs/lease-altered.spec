@@ -6,8 +6,6 @@
 # A trigger makes the claim's update wait for a lock of session "gate", while "other" waits for
 # the table.  When the gate opens, the claim commits, and "other" gets the table before the
 # delivery can read it.
-#
-# See lease-claims.spec for lease-altered_1.out.
 
 setup
 {

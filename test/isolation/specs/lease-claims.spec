@@ -2,9 +2,6 @@
 # because the claim has committed.  Instead the row's lease keeps other sessions from claiming it:
 # ours, and external clients that follow the contract's locking protocol.  Likewise we respect
 # the leases of external clients.
-#
-# Without the library preloaded the server cannot extend leases, so drain raises an error:
-# lease-claims_1.out.
 
 setup
 {

@@ -2,8 +2,6 @@
 # handler runs, for example because worker and heartbeat were stopped, and another session claims
 # the row.  The first delivery must then not settle the row, whatever its outcome, and must report
 # the lost lease.  If the handler ran in the delivery's transaction, that is rolled back.
-#
-# See lease-claims.spec for lease-lost_1.out.
 
 setup
 {

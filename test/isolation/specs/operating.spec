@@ -1,7 +1,5 @@
 # redrive, purge and the deletion of old history rows neither wait for running deliveries nor take
 # their rows.  Deliveries do not wait for these functions either.
-#
-# See lease-claims.spec for operating_1.out.
 
 setup
 {

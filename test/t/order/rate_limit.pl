@@ -184,9 +184,4 @@ sql(q{SELECT ruststream.subscribe('other', q, 'handle'), ruststream.publish(q, '
 wait_for_empty($node, 'other', 'the only worker serves other subscriptions while it waits for the limit');
 is(sql('SELECT count(*) FROM undone'), '1', 'a shared commit does not use the slots of later days');
 
-$node->append_conf('postgresql.conf', "shared_preload_libraries = ''");
-$node->restart;
-like(error_of(q{CALL ruststream.drain('undone')}), qr/cannot keep its rate_limit.*shared_preload_libraries/s,
-	'without shared memory, drain refuses the limit');
-
 done_testing();

@@ -309,6 +309,23 @@ is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers
 	'without preloading, the settings exist');
 
 $plain->safe_psql('postgres', <<'SQL');
+CREATE FUNCTION ignore(jsonb) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'ignore', workers => 0);
+SELECT ruststream.subscribe('limited', ruststream.create_queue('limited'), 'ignore', workers => 0, rate_limit => 1);
+SELECT ruststream.publish('limited', '{}');
+SQL
+foreach my $case (
+	[ "CALL ruststream.drain('leased')", 'nothing extends its leases' ],
+	[ "CALL ruststream.drain('limited')", 'cannot keep its rate_limit' ],
+	[ "SELECT ruststream.claim('limited')", 'cannot keep its rate_limit' ],
+	[ "SELECT ruststream.cancel('jobs', '1')", 'cannot be cancelled on this server' ])
+{
+	my ($statement, $message) = @$case;
+	like(($plain->psql('postgres', $statement))[2], qr/ERROR: .*$message.*HINT:  Add ruststream to shared_preload_libraries/s,
+		"without preloading, $statement is refused");
+}
+
+$plain->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION follow(ids bigint[]) RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pg_advisory_xact_lock(1)';
 SELECT ruststream.on_change('done', 'follow', key => '{id}');
 SQL
