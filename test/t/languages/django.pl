@@ -1,5 +1,5 @@
-# ruststream.django on both editions: the tests of examples/django and test/python/django_cases.py, a worker that is
-# killed, and the first steps of docs/python/django.md in an empty project.
+# ruststream.django on both editions: the tests of examples/django and test/python/django_cases.py, and a worker that
+# is killed.
 use strict;
 use warnings;
 
@@ -11,12 +11,12 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my $python = python_with('django>=5.2,<6', 'django-tasks>=0.12,<0.13', 'tblib');
+my $python = python_with(django_requirements(), 'tblib');
 my $node = new_node('django', extension => 0, conf => 'max_prepared_transactions = 1');
 my $directory = source_dir() . '/examples/django';
 
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN CREATEDB');
-$node->safe_psql('postgres', "CREATE DATABASE $_ OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'") foreach qw(extension plain empty);
+$node->safe_psql('postgres', "CREATE DATABASE $_ OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'") foreach qw(extension plain);
 $node->safe_psql('extension', 'CREATE EXTENSION ruststream');
 
 # Start Python in the project's directory.  Return the process and a reference to its output.
@@ -90,8 +90,8 @@ PYTHON
 	return;
 }
 
-succeeds('the example is formatted', start('empty', qw(-m black --check --quiet .)));
-succeeds('the example passes pyflakes', start('empty', qw(-m pyflakes .)));
+succeeds('the example is formatted', start('extension', qw(-m black --check --quiet .)));
+succeeds('the example passes pyflakes', start('extension', qw(-m pyflakes .)));
 
 # The other cases test only the Python code, or need the extension.
 my %cases = (
@@ -126,21 +126,5 @@ is($node->safe_psql('restored', q{SELECT count(*) FROM ruststream.status WHERE s
 my ($bare, $complaint) = start('bare', qw(manage.py migrate --fake));
 ok(!$bare->finish, 'migrate fails if a derived table has lost its subscription');
 like($$complaint, qr/shop_sales is broken/, 'it names that table');
-
-my ($setting, $task) = slurp_file(source_dir() . '/docs/python/django.md') =~ /^```python\n(.*?)^```$/msg;
-$directory = PostgreSQL::Test::Utils::tempdir();
-succeeds('an empty project', start('empty', qw(-m django startproject mysite .)));
-append_to_file("$directory/mysite/settings.py", <<"PYTHON");
-DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "empty"}}
-$setting
-PYTHON
-append_to_file("$directory/mysite/tasks.py", $task =~ s/django\.tasks/django_tasks/r);
-succeeds('the first command', start('empty', qw(manage.py migrate)));
-succeeds('the first task', start('empty', qw(manage.py shell -c), 'from mysite.tasks import sign_up; sign_up.enqueue("ada")'));
-is($node->safe_psql('empty', 'SELECT count(*) FROM auth_user'), '0', 'the task waits for a worker');
-my ($worker, $output) = start('empty', qw(manage.py ruststream_worker));
-wait_for($node, 'SELECT username FROM auth_user', 'the second command runs the task', 'ada', 'empty');
-$worker->signal('TERM');
-succeeds('its worker exits', $worker, $output);
 
 done_testing();

@@ -12,7 +12,7 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my $python = python_with('django>=5.2,<6', 'django-tasks>=0.12,<0.13', 'tblib', 'pytest-django>=4.8,<5');
+my $python = python_with(django_requirements(), 'tblib', 'pytest-django>=4.8,<5');
 my $node = new_node('databases', extension => 0, conf => 'max_prepared_transactions = 1', init => { extra => ['--encoding=UTF8'] });
 my $project = PostgreSQL::Test::Utils::tempdir();
 

@@ -18,7 +18,8 @@ local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);
 # Another file installs pytest-django, which has fixtures with the names of ours.
 local $ENV{PYTEST_DISABLE_PLUGIN_AUTOLOAD} = 1;
 
-my @selection = long_run() ? () : ('-m', 'not long');
+# The long run does not repeat the tests of the short one.
+my @selection = ('-m', long_run() ? 'long' : 'not long');
 my $passed = IPC::Run::run([ $python, qw(-m pytest -v --tb=short -p no:cacheprovider), @selection, glob(source_dir() . '/test/python/test_*.py') ],
 	'<', \undef, '>&', \my $output);
 

@@ -10,7 +10,9 @@ use File::Spec;
 use PostgreSQL::Test::Utils;
 use RuststreamTest;
 
-our @EXPORT = qw(adapt_to_plain python_with);
+our @EXPORT = qw(adapt_to_plain django_requirements python_with);
+
+sub django_requirements { return ('django>=5.2,<6', 'django-tasks>=0.12,<0.13'); }
 
 # Return the path of a Python that has ruststream, psycopg and these further requirements of pip.
 # It also sees Debian's packages, such as pip and pytest, because installing them again takes seconds.

@@ -131,8 +131,15 @@ DO \$\$ BEGIN RAISE NOTICE 'locks: %', (SELECT count(*) FROM pg_locks WHERE lock
 SELECT ruststream.unsubscribe('look');
 SQL
 	}
+}
 
-	like(error_of(<<'SQL'), qr/attempt [2-4]$/m, "$database: the waits for a backoff count together") if long_run();
+# These drains sleep for seconds, so they belong to the long run, which does not repeat the other checks.
+if (long_run())
+{
+	foreach my $name (qw(plain postgres))
+	{
+		$database = $name;
+		like(error_of(<<'SQL'), qr/attempt [2-4]$/m, "$database: the waits for a backoff count together");
 CREATE FUNCTION not_yet(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry()';
 SELECT ruststream.subscribe('again', ruststream.create_queue('again'), 'not_yet', workers => 0, retry_delay => '4.5 s', max_retry_delay => '4.5 s');
 SELECT ruststream.publish('again', '{}');
@@ -140,6 +147,9 @@ CALL ruststream.drain('again');
 DO $$ BEGIN RAISE NOTICE 'attempt %', (SELECT attempt FROM again); END $$;
 SELECT ruststream.unsubscribe('again');
 SQL
+	}
+	done_testing();
+	exit;
 }
 
 $database = 'plain';
