@@ -335,7 +335,7 @@ ALTER MATERIALIZED VIEW first_name RENAME TO total;
 DROP MATERIALIZED VIEW dropped;
 CREATE MATERIALIZED VIEW dropped AS TABLE item;
 SQL
-my $definitions = sql('app', 'stored', 'SET client_min_messages = error; SELECT ruststream.definitions()');
+$definitions = sql('app', 'stored', 'SET client_min_messages = error; SELECT ruststream.definitions()');
 my $followed = q{INSERT INTO item VALUES (2); SELECT FROM ruststream.run_pending('above');
 	SELECT *, (SELECT count(*) FROM pg_index WHERE indrelid = 'total'::regclass) FROM above};
 
