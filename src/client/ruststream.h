@@ -175,8 +175,8 @@ RUSTSTREAM_API ruststream_code ruststream_install(ruststream *handle, bool with_
 
 /*
  * The roles of a table's columns.  Each role except the id turns on one behaviour
- * (docs/queues/concepts.md).  A column for the lease selects the lease form, and a lock key the advisory
- * lock form.  With neither, the queue has the row lock form, which SQLite does not support.
+ * (docs/queues/concepts.md).  A column for the lease selects the lease form, and a lock key the
+ * advisory lock form.  With neither, the queue has the row lock form, which SQLite lacks.
  */
 typedef struct ruststream_queue
 {

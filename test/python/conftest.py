@@ -1,4 +1,4 @@
-"""Fixtures: a database of each edition on the server in PGHOST.  See test/t/languages/python.pl."""
+"""Fixtures for python.pl: a database of each edition on the server in PGHOST."""
 
 import os
 import threading

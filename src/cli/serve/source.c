@@ -49,7 +49,7 @@ source_open(const request *asked)
 	return result;
 }
 
-/* Return true if a state needs no operator's attention.  docs/operations/operations.md lists the states. */
+/* Return true if a state (see docs/operations/operations.md) needs no operator's attention. */
 static bool
 is_healthy(const char *state)
 {
