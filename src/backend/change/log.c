@@ -43,7 +43,7 @@ enum
 static const Oid types[NATTS] = {INT4OID, BOOLOID,        XID8OID, TEXTOID,
 								 XID8OID, TIMESTAMPTZOID, INT4OID, REGCLASSOID,
 								 INT4OID, TEXTARRAYOID,   BOOLOID};
-static const RsStoreShape shape = {"change", NATTS, types};
+static const RsStoreLayout layout = {"change", NATTS, types};
 
 static const char *const kind_words[] = {[RS_ENTRY_KEYS] = "keys",
 										 [RS_ENTRY_ROWS] = "rows",
@@ -53,7 +53,7 @@ static const char *const kind_words[] = {[RS_ENTRY_KEYS] = "keys",
 void
 rs_log_append(const RsLogEntry *entry)
 {
-	RsStore *log = rs_store_open(&shape, RowExclusiveLock);
+	RsStore *log = rs_store_open(&layout, RowExclusiveLock);
 	Datum values[NATTS] = {
 		[SUBSCRIPTION_ID] = Int32GetDatum(entry->subscription),
 		[IS_BULK] = BoolGetDatum(entry->is_bulk),
@@ -113,7 +113,7 @@ entry_of(const TupleTableSlot *row)
 static int64
 visit(const RsLogSearch *search, bool only_bulk, bool (*use)(const RsLogEntry *, void *), void *arg)
 {
-	RsStore *log = rs_store_open(&shape, search->deletes ? RowExclusiveLock : AccessShareLock);
+	RsStore *log = rs_store_open(&layout, search->deletes ? RowExclusiveLock : AccessShareLock);
 	RsScan *scan = rs_scan_open(log, "change_order", search->snapshot, 3);
 	bool goes_on = true;
 	int64 count = 0;

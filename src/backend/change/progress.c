@@ -116,7 +116,7 @@ static const Oid types[NATTS] = {
 	INT8OID,        TIMESTAMPTZOID, XID8OID,        XID8OID,        BOOLOID,        BOOLOID,
 	TIMESTAMPTZOID, TIMESTAMPTZOID, INT4OID,        TEXTOID,        INT8OID,        INT8OID,
 	INT8OID,        INT4OID,        INT4OID,        TIMESTAMPTZOID, TIMESTAMPTZOID};
-static const RsStoreShape shape = {"progress", NATTS, types};
+static const RsStoreLayout layout = {"progress", NATTS, types};
 
 FullTransactionId
 rs_older_cause(FullTransactionId left, FullTransactionId right)
@@ -145,7 +145,7 @@ progress_of(const TupleTableSlot *row)
 	const Datum *values = row->tts_values;
 
 	return (RsRunProgress){
-		.place = row->tts_tid,
+		.tid = row->tts_tid,
 		.pace.batch_keys = DatumGetInt32(values[BATCH_KEYS]),
 		.pace.shortest = DatumGetInt64(values[SHORTEST]),
 		.pace.page_time = DatumGetFloat8(values[PAGE_TIME]),
@@ -181,7 +181,7 @@ progress_of(const TupleTableSlot *row)
 void
 rs_progress_read(int32 subscription, Snapshot snapshot, RsRunProgress *progress)
 {
-	RsStore *store = rs_store_open(&shape, AccessShareLock);
+	RsStore *store = rs_store_open(&layout, AccessShareLock);
 	RsScan *scan = rs_scan_open(store, "progress_pkey", snapshot, 1);
 	const TupleTableSlot *row;
 	ScanKeyData key;
@@ -246,10 +246,10 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 	/* unsubscribe waits for no run, and the user's function may have called it or resume. */
 	CommandCounterIncrement();
 	rs_progress_read(subscription, SnapshotSelf, &present);
-	store = rs_store_open(&shape, RowExclusiveLock);
-	if (ItemPointerIsValid(&present.place))
-		rs_store_update(store, &present.place, values, nulls);
-	else if (!ItemPointerIsValid(&progress->place))
+	store = rs_store_open(&layout, RowExclusiveLock);
+	if (ItemPointerIsValid(&present.tid))
+		rs_store_update(store, &present.tid, values, nulls);
+	else if (!ItemPointerIsValid(&progress->tid))
 		rs_store_insert(store, values, nulls);
 	rs_store_close(store);
 }

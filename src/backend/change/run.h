@@ -126,7 +126,7 @@ typedef struct RsRefresh
 /* A row of ruststream_internal.progress, where change_tables.sql explains the fields. */
 typedef struct RsRunProgress
 {
-	ItemPointerData place; /* invalid: the row does not exist yet */
+	ItemPointerData tid; /* invalid: the row does not exist yet */
 	bool is_changed;
 	RsPace pace;
 	TimestampTz consumed_at;

@@ -30,18 +30,18 @@ require_unaltered(bool is_unaltered, const char *name)
 }
 
 RsStore *
-rs_store_open(const RsStoreShape *shape, LOCKMODE mode)
+rs_store_open(const RsStoreLayout *layout, LOCKMODE mode)
 {
-	Oid relid = get_relname_relid(shape->name, get_namespace_oid(RS_INTERNAL_SCHEMA, false));
+	Oid relid = get_relname_relid(layout->name, get_namespace_oid(RS_INTERNAL_SCHEMA, false));
 	RsStore *store = palloc0(sizeof(RsStore));
 	bool fits;
 
-	require_unaltered(OidIsValid(relid), shape->name);
+	require_unaltered(OidIsValid(relid), layout->name);
 	store->table = table_open(relid, mode);
-	fits = RelationGetNumberOfAttributes(store->table) == shape->natts;
-	for (int i = 0; fits && i < shape->natts; i++)
-		fits = TupleDescAttr(RelationGetDescr(store->table), i)->atttypid == shape->types[i];
-	require_unaltered(fits, shape->name);
+	fits = RelationGetNumberOfAttributes(store->table) == layout->natts;
+	for (int i = 0; fits && i < layout->natts; i++)
+		fits = TupleDescAttr(RelationGetDescr(store->table), i)->atttypid == layout->types[i];
+	require_unaltered(fits, layout->name);
 	return store;
 }
 
@@ -54,9 +54,9 @@ rs_store_close(RsStore *store)
 	pfree(store);
 }
 
-/* Insert a row, or replace the one in this place. */
+/* Insert a row, or replace the one with this TID. */
 static void
-write_row(RsStore *store, ItemPointer place, Datum *values, bool *nulls)
+write_row(RsStore *store, ItemPointer tid, Datum *values, bool *nulls)
 {
 	HeapTuple tuple = heap_form_tuple(RelationGetDescr(store->table), values, nulls);
 
@@ -69,10 +69,10 @@ write_row(RsStore *store, ItemPointer place, Datum *values, bool *nulls)
 	}
 	/* A commit has no snapshot any more, but PostgreSQL 18 wants one for a table with TOAST. */
 	PushActiveSnapshot(ActiveSnapshotSet() ? GetActiveSnapshot() : GetTransactionSnapshot());
-	if (place == NULL)
+	if (tid == NULL)
 		CatalogTupleInsertWithInfo(store->table, tuple, store->indexes);
 	else
-		CatalogTupleUpdateWithInfo(store->table, place, tuple, store->indexes);
+		CatalogTupleUpdateWithInfo(store->table, tid, tuple, store->indexes);
 	PopActiveSnapshot();
 	heap_freetuple(tuple);
 }
@@ -84,15 +84,15 @@ rs_store_insert(RsStore *store, Datum *values, bool *nulls)
 }
 
 void
-rs_store_update(RsStore *store, ItemPointer place, Datum *values, bool *nulls)
+rs_store_update(RsStore *store, ItemPointer tid, Datum *values, bool *nulls)
 {
-	write_row(store, place, values, nulls);
+	write_row(store, tid, values, nulls);
 }
 
 void
-rs_store_delete(RsStore *store, ItemPointer place)
+rs_store_delete(RsStore *store, ItemPointer tid)
 {
-	CatalogTupleDelete(store->table, place);
+	CatalogTupleDelete(store->table, tid);
 }
 
 RsScan *

@@ -18,12 +18,12 @@
 #include "storage/lockdefs.h"
 
 /* One of our tables, as the C code expects it. */
-typedef struct RsStoreShape
+typedef struct RsStoreLayout
 {
 	const char *name;
 	int natts;
 	const Oid *types;
-} RsStoreShape;
+} RsStoreLayout;
 
 typedef struct RsStore
 {
@@ -35,13 +35,13 @@ typedef struct RsStore
  * Open a table, and lock it until the transaction ends.  Error: 55000 if a superuser has altered
  * it. This also works if the extension has another version, so that writes to sources do not fail.
  */
-extern RsStore *rs_store_open(const RsStoreShape *shape, LOCKMODE mode);
+extern RsStore *rs_store_open(const RsStoreLayout *layout, LOCKMODE mode);
 extern void rs_store_close(RsStore *store);
 extern void rs_store_insert(RsStore *store, Datum *values, bool *nulls);
 
 /* Replace or delete a row.  The caller's locks must keep other sessions from changing it. */
-extern void rs_store_update(RsStore *store, ItemPointer place, Datum *values, bool *nulls);
-extern void rs_store_delete(RsStore *store, ItemPointer place);
+extern void rs_store_update(RsStore *store, ItemPointer tid, Datum *values, bool *nulls);
+extern void rs_store_delete(RsStore *store, ItemPointer tid);
 
 typedef struct RsScan
 {
@@ -55,7 +55,7 @@ typedef struct RsScan
 extern RsScan *rs_scan_open(RsStore *store, const char *index, Snapshot snapshot, int keys);
 extern void rs_scan_search(RsScan *scan, ScanKey keys);
 
-/* Return the next row with all its values, or NULL.  Its place is in tts_tid. */
+/* Return the next row with all its values, or NULL.  Its TID is in tts_tid. */
 extern TupleTableSlot *rs_scan_next(RsScan *scan);
 extern void rs_scan_close(RsScan *scan);
 

@@ -52,7 +52,7 @@ enum
 static const Oid types[NATTS] = {INT4OID,     TEXTOID,      TIMESTAMPTZOID, INT4OID,
 								 XID8OID,     INT4OID,      INT4OID,        INT4OID,
 								 REGCLASSOID, TEXTARRAYOID, TIMESTAMPTZOID};
-static const RsStoreShape shape = {"waiting", NATTS, types};
+static const RsStoreLayout layout = {"waiting", NATTS, types};
 
 static const char *const lane_words[] = {[RS_LANE_LIVE] = "live",
 										 [RS_LANE_SPLIT] = "split",
@@ -65,8 +65,8 @@ typedef struct Set
 	RsRun *run;
 	int32 subscription;
 	RsStore *store;
-	SnapshotData twin_snapshot;
-	RsScan *twins;
+	SnapshotData duplicate_snapshot;
+	RsScan *duplicates;
 	SnapshotData lane_snapshot;
 	RsScan *lane;
 } Set;
@@ -78,10 +78,10 @@ open_set(Set *set, RsRun *run)
 {
 	set->run = run;
 	set->subscription = run->compiled->subscription->id;
-	set->store = rs_store_open(&shape, RowExclusiveLock);
-	InitDirtySnapshot(set->twin_snapshot);
+	set->store = rs_store_open(&layout, RowExclusiveLock);
+	InitDirtySnapshot(set->duplicate_snapshot);
 	InitDirtySnapshot(set->lane_snapshot);
-	set->twins = rs_scan_open(set->store, "waiting_hash", &set->twin_snapshot, 2);
+	set->duplicates = rs_scan_open(set->store, "waiting_hash", &set->duplicate_snapshot, 2);
 	set->lane = rs_scan_open(set->store, "waiting_order", &set->lane_snapshot, 2);
 	(void) rs_lock_run(set->subscription, RS_LOCK_SET, true);
 	/* A command cannot delete a row that it has inserted itself. */
@@ -92,7 +92,7 @@ static void
 close_set(Set *set)
 {
 	rs_unlock_run(set->subscription, RS_LOCK_SET);
-	rs_scan_close(set->twins);
+	rs_scan_close(set->duplicates);
 	rs_scan_close(set->lane);
 	rs_store_close(set->store);
 }
@@ -167,21 +167,21 @@ search_lane(RsScan *scan, int32 subscription, RsLane lane)
 	search(scan, subscription, F_TEXTEQ, CStringGetTextDatum(lane_words[lane]));
 }
 
-/* Find a row for the same key that is not in use.  It stays in set->twins->row. */
+/* Find a row for the same key that is not in use.  It stays in set->duplicates->row. */
 static bool
-find_twin(Set *set, const RsWaitingKey *item, RsWaitingKey *twin)
+find_duplicate(Set *set, const RsWaitingKey *item, RsWaitingKey *duplicate)
 {
 	const TupleTableSlot *row;
 
-	search(set->twins, set->subscription, F_INT4EQ, Int32GetDatum(item->hash));
-	while ((row = rs_scan_next(set->twins)) != NULL)
+	search(set->duplicates, set->subscription, F_INT4EQ, Int32GetDatum(item->hash));
+	while ((row = rs_scan_next(set->duplicates)) != NULL)
 	{
-		*twin = item_of(row);
-		if (!is_in_use(&set->twin_snapshot) && twin->source == item->source &&
-			twin->part == item->part &&
-			(twin->texts == 0 || item->texts == 0
-				 ? twin->texts == item->texts
-				 : datum_image_eq(twin->texts, item->texts, false, -1)))
+		*duplicate = item_of(row);
+		if (!is_in_use(&set->duplicate_snapshot) && duplicate->source == item->source &&
+			duplicate->part == item->part &&
+			(duplicate->texts == 0 || item->texts == 0
+				 ? duplicate->texts == item->texts
+				 : datum_image_eq(duplicate->texts, item->texts, false, -1)))
 			return true;
 	}
 	return false;
@@ -189,46 +189,46 @@ find_twin(Set *set, const RsWaitingKey *item, RsWaitingKey *twin)
 
 /* ------------------------------------------------------------------- adding */
 
-/* Let a key's row, which find_twin has just found, also stand for a new item. */
+/* Let a key's row, which find_duplicate has just found, also stand for a new item. */
 static void
-merge(Set *set, const RsWaitingKey *twin, RsWaitingKey item)
+merge(Set *set, const RsWaitingKey *duplicate, RsWaitingKey item)
 {
 	bool is_retry = item.lane == RS_LANE_SPLIT || item.lane == RS_LANE_FAILED;
-	bool is_faster = item.lane == RS_LANE_LIVE && twin->lane == RS_LANE_BULK;
+	bool is_faster = item.lane == RS_LANE_LIVE && duplicate->lane == RS_LANE_BULK;
 
-	item.tries.cause = rs_older_cause(item.tries.cause, twin->tries.cause);
-	item.tries.since = Min(item.tries.since, twin->tries.since);
-	item.tries.failures = Max(item.tries.failures, twin->tries.failures);
-	item.tries.waits = Max(item.tries.waits, twin->tries.waits);
-	if (!is_retry && twin->lane == RS_LANE_FAILED)
+	item.tries.cause = rs_older_cause(item.tries.cause, duplicate->tries.cause);
+	item.tries.since = Min(item.tries.since, duplicate->tries.since);
+	item.tries.failures = Max(item.tries.failures, duplicate->tries.failures);
+	item.tries.waits = Max(item.tries.waits, duplicate->tries.waits);
+	if (!is_retry && duplicate->lane == RS_LANE_FAILED)
 	{
 		/* The change may have removed the reason of the failure. */
 		item.lane = RS_LANE_FAILED;
-		item.due = Min(twin->due, GetCurrentTimestamp());
+		item.due = Min(duplicate->due, GetCurrentTimestamp());
 	}
 	else if (!is_retry && !is_faster)
 	{
-		item.lane = twin->lane;
-		item.due = twin->due;
+		item.lane = duplicate->lane;
+		item.due = duplicate->due;
 	}
-	if (item.lane == twin->lane && item.due == twin->due &&
-		FullTransactionIdEquals(item.tries.cause, twin->tries.cause))
+	if (item.lane == duplicate->lane && item.due == duplicate->due &&
+		FullTransactionIdEquals(item.tries.cause, duplicate->tries.cause))
 		return;
-	rs_store_delete(set->store, &set->twins->row->tts_tid);
+	rs_store_delete(set->store, &set->duplicates->row->tts_tid);
 	insert(set, &item);
-	set->run->handled += twin->lane == RS_LANE_BULK && item.lane != RS_LANE_BULK;
+	set->run->handled += duplicate->lane == RS_LANE_BULK && item.lane != RS_LANE_BULK;
 }
 
-/* "is_new" is true if the caller knows that the item has no twin. */
+/* "is_new" is true if the caller knows that the item has no duplicate. */
 static void
 add(Set *set, const RsWaitingKey *item, bool is_new)
 {
 	RsRunProgress *progress = &set->run->progress;
-	RsWaitingKey twin;
+	RsWaitingKey duplicate;
 
-	if (!is_new && find_twin(set, item, &twin))
+	if (!is_new && find_duplicate(set, item, &duplicate))
 	{
-		merge(set, &twin, *item);
+		merge(set, &duplicate, *item);
 		return;
 	}
 	insert(set, item);
@@ -405,19 +405,19 @@ static void
 absorb_key(Set *set, const RsWaitingKey *item, TupleTableSlot *key, void *arg)
 {
 	Absorption *absorption = arg;
-	RsWaitingKey twin;
-	bool has_twin = find_twin(set, item, &twin);
+	RsWaitingKey duplicate;
+	bool has_duplicate = find_duplicate(set, item, &duplicate);
 
-	if (has_twin && (twin.lane == RS_LANE_SPLIT || twin.lane == RS_LANE_FAILED))
+	if (has_duplicate && (duplicate.lane == RS_LANE_SPLIT || duplicate.lane == RS_LANE_FAILED))
 	{
-		merge(set, &twin, *item);
+		merge(set, &duplicate, *item);
 		return;
 	}
-	if (has_twin)
+	if (has_duplicate)
 	{
-		absorption->tries->cause = rs_older_cause(absorption->tries->cause, twin.tries.cause);
-		absorption->tries->since = Min(absorption->tries->since, twin.tries.since);
-		remove_row(set, set->twins, &twin);
+		absorption->tries->cause = rs_older_cause(absorption->tries->cause, duplicate.tries.cause);
+		absorption->tries->since = Min(absorption->tries->since, duplicate.tries.since);
+		remove_row(set, set->duplicates, &duplicate);
 	}
 	rs_rows_add(key, absorption->remaining);
 }
@@ -502,7 +502,7 @@ rs_waiting_note_empty(RsRun *run)
 {
 	int32 subscription = run->compiled->subscription->id;
 	RsRunProgress *progress = &run->progress;
-	RsStore *store = rs_store_open(&shape, AccessShareLock);
+	RsStore *store = rs_store_open(&layout, AccessShareLock);
 	RsScan *scan;
 
 	/* Show this run's own changes of the set. */
@@ -523,7 +523,7 @@ rs_waiting_note_empty(RsRun *run)
 void
 rs_waiting_read(RsRun *run, RsRows *keys)
 {
-	RsStore *store = rs_store_open(&shape, AccessShareLock);
+	RsStore *store = rs_store_open(&layout, AccessShareLock);
 	RsScan *scan = rs_scan_open(store, "waiting_order", run->scope.snapshot, 2);
 	const TupleTableSlot *row;
 

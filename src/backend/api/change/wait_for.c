@@ -100,7 +100,7 @@ await(int32 *current, int32 subscription)
 
 /* End the transaction.  The next one sees each new commit. */
 static void
-begin_anew(void)
+restart_transaction(void)
 {
 	SPI_commit();
 	XactIsoLevel = XACT_READ_COMMITTED;
@@ -137,14 +137,14 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 			   rs_interval_microseconds(PG_GETARG_INTERVAL_P(1), "timeout", 0, RS_MAX_INTERVAL);
 
 	SPI_connect_ext(SPI_OPT_NONATOMIC);
-	begin_anew();
+	restart_transaction();
 	awaited[0] = rs_call_own("awaited", 1, fcinfo->args);
 	MemoryContextSwitchTo(lasting);
 	awaited[0].value = datumCopy(awaited[0].value, false, -1);
 	links = DatumGetInt32(DirectFunctionCall1(array_cardinality, awaited[0].value)) - 1;
 	(void) rs_call_as_extension("check_awaited", 1, awaited);
 	/* Read the horizon after the check, which may have asked for a refresh. */
-	begin_anew();
+	restart_transaction();
 	awaited[1].value = FullTransactionIdGetDatum(ReadNextFullTransactionId());
 	for (;;)
 	{
@@ -172,7 +172,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 			explain_at = rs_steady_now() + EXPLAIN_USEC;
 		}
 		await(&current, rs_subscription_id(TextDatumGetCString(name.value), true));
-		begin_anew();
+		restart_transaction();
 		rs_wait_for_settlement(deadline);
 	}
 	await(&current, 0);

@@ -54,7 +54,7 @@ open_partial(const RsBlock *block)
 	for (int i = 0; i < list_length(block->columns); i++)
 		types[i] = rs_partial_column(block, i)->type;
 	return rs_store_open(
-		&(RsStoreShape){get_rel_name(block->relation), list_length(block->columns), types},
+		&(RsStoreLayout){get_rel_name(block->relation), list_length(block->columns), types},
 		RowExclusiveLock);
 }
 
