@@ -16,6 +16,14 @@
 /* A serialization failure or a deadlock is a failure only after this many waits. */
 #define MOST_TRANSIENT 10
 
+static bool
+is_fatal(const RsRun *run, const ErrorData *error)
+{
+	if (run->host != NULL)
+		return run->host->is_fatal(error);
+	return error->sqlerrcode == ERRCODE_QUERY_CANCELED;
+}
+
 ErrorData *
 rs_attempt(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 {
@@ -40,8 +48,7 @@ rs_attempt(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 	PG_END_TRY();
 	MemoryContextSwitchTo(context);
 	CurrentResourceOwner = owner;
-	if (error != NULL && (run->host != NULL ? run->host->is_fatal(error)
-											: error->sqlerrcode == ERRCODE_QUERY_CANCELED))
+	if (error != NULL && is_fatal(run, error))
 		ReThrowError(error);
 	return error;
 }
@@ -77,8 +84,9 @@ rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error)
 		int64 delay = Min(tries->waits, 10) * (int64) 10000;
 
 		tries->waits++;
-		return GetCurrentTimestamp() +
-			   (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE ? delay : 0);
+		if (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE)
+			return GetCurrentTimestamp() + delay;
+		return GetCurrentTimestamp();
 	}
 	tries->waits = 0;
 	tries->failures++;

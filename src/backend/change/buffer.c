@@ -86,6 +86,7 @@ make_array(const RowBuffer *buffer, int width)
 			next += strlen(next) + 1;
 		}
 	}
+	Assert(next == buffer->values.data + buffer->values.len);
 	return PointerGetDatum(construct_md_array(values, nulls, 2, dimensions, lower_bounds, TEXTOID,
 											  -1, false, TYPALIGN_INT));
 }

@@ -65,6 +65,7 @@ rs_decode_value(const RsCodec *codec, int index, const char *text)
 	int nest_level;
 	Datum value;
 
+	Assert(index >= 0 && index < list_length(codec->positions));
 	if (Array_nulls)
 		return rs_value_from_text(&codec->forms[index], text);
 	/* Without this setting, a NULL in an array would be read as a word. */
@@ -168,12 +169,12 @@ rs_hash_key(const TupleTableSlot *key)
 	{
 		Form_pg_attribute column = TupleDescAttr(key->tts_tupleDescriptor, i);
 		TypeCacheEntry *type = lookup_type_cache(column->atttypid, TYPECACHE_HASH_PROC_FINFO);
+		Datum part = UInt32GetDatum(0);
 
-		hash = hash_combine(hash, key->tts_isnull[i]
-									  ? 0
-									  : DatumGetUInt32(FunctionCall1Coll(&type->hash_proc_finfo,
-																		 column->attcollation,
-																		 key->tts_values[i])));
+		if (!key->tts_isnull[i])
+			part =
+				FunctionCall1Coll(&type->hash_proc_finfo, column->attcollation, key->tts_values[i]);
+		hash = hash_combine(hash, DatumGetUInt32(part));
 	}
 	return (int32) hash;
 }

@@ -41,11 +41,11 @@ rs_settings_of(Datum object)
 		if (token == WJB_KEY)
 			name = pnstrdup(value.val.string.val, value.val.string.len);
 		else if (token == WJB_VALUE && value.type == jbvString)
-			settings =
-				lappend(settings, makeDefElem(name,
-											  (Node *) makeString(pnstrdup(value.val.string.val,
-																		   value.val.string.len)),
-											  -1));
+		{
+			char *text = pnstrdup(value.val.string.val, value.val.string.len);
+
+			settings = lappend(settings, makeDefElem(name, (Node *) makeString(text), -1));
+		}
 	}
 	return settings;
 }

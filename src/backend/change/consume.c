@@ -168,6 +168,7 @@ write_whole(RsRun *run, void *arg)
 	ErrorData *error;
 	int64 rows;
 
+	Assert(run->compiled->methods->write_range != NULL);
 	cause = rs_older_cause(cause, rs_older_cause(refresh->cause, refresh->next_cause));
 	cause = rs_older_cause(cause, rs_waiting_clear(run, false));
 	/* After an error, do not try this again until a refresh has measured it. */
@@ -254,9 +255,11 @@ carry_out(RsRun *run, Keys *keys, rs_strategy strategy)
 				write_in_pieces(run, keys->live, keys->consumed.cause);
 			break;
 		case RS_STRATEGY_BATCHES:
+			Assert(may_split(run));
 			write_in_batches(run, keys);
 			break;
 		case RS_STRATEGY_RANGES:
+			Assert(may_split(run));
 			refresh_in_ranges(run, keys);
 			break;
 	}
@@ -320,10 +323,15 @@ must_wait(RsRun *run)
 			   !rs_is_due(run, progress->failed_at + compiled->subscription->policy.retry_delay);
 	if (compiled->is_consistent && !rs_cooldown_is_over(run))
 		return true;
-	/* The clock may have gone back. */
-	return compiled->min_interval > 0 && progress->consumed_at <= GetCurrentTimestamp() &&
-		   !rs_is_due(run, progress->consumed_at + compiled->min_interval) &&
-		   !rs_log_has_bulk(&search);
+	if (compiled->min_interval == 0)
+		return false;
+	/* If the clock has been set back, the wait could be far longer than min_interval. */
+	if (progress->consumed_at > GetCurrentTimestamp())
+		return false;
+	if (rs_is_due(run, progress->consumed_at + compiled->min_interval))
+		return false;
+	/* min_interval collects small changes, and does not delay a large one. */
+	return !rs_log_has_bulk(&search);
 }
 
 bool

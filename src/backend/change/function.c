@@ -78,11 +78,13 @@ build_call(Oid function, const RsCompiled *compiled)
 
 		parameter->paramkind = PARAM_EXTERN;
 		parameter->paramid = i + 1;
-		parameter->paramtype =
-			compiled->writes_sets ? get_array_type(column->atttypid) : column->atttypid;
+		parameter->paramtype = column->atttypid;
+		if (compiled->writes_sets)
+			parameter->paramtype = get_array_type(column->atttypid);
 		parameter->paramtypmod = -1;
 		parameter->paramcollid = column->attcollation;
-		collation = OidIsValid(collation) ? collation : column->attcollation;
+		if (!OidIsValid(collation))
+			collation = column->attcollation;
 		arguments = lappend(arguments, rs_cast((Node *) parameter, types[i]));
 	}
 	return (Expr *) makeFuncExpr(function, result, arguments, InvalidOid, collation,

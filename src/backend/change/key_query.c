@@ -71,15 +71,22 @@ find_columns(Node *node, ColumnSearch *search)
 		Bitmapset **columns = &search->query->columns;
 
 		if (entry->rtekind == RTE_NAMEDTUPLESTORE)
-			*columns = var->varattno > 0
-						   ? bms_add_member(*columns, var->varattno)
-						   : bms_add_range(*columns, 1, search->query->changed->natts);
-		/* A merged column, or the whole row of a join, stands for columns of the joined parts. */
+		{
+			if (var->varattno > 0)
+				*columns = bms_add_member(*columns, var->varattno);
+			else
+				*columns = bms_add_range(*columns, 1, search->query->changed->natts);
+		}
 		else if (entry->rtekind == RTE_JOIN)
-			return find_columns(
-				var->varattno > 0 ? list_nth(entry->joinaliasvars, var->varattno - 1)
-								  : entry->joinaliasvars,
-				&(ColumnSearch){search->query, list_copy_tail(search->levels, var->varlevelsup)});
+		{
+			/* A merged column or a whole row of a join stands for columns of the joined parts. */
+			ColumnSearch from_join = {search->query,
+									  list_copy_tail(search->levels, var->varlevelsup)};
+
+			if (var->varattno > 0)
+				return find_columns(list_nth(entry->joinaliasvars, var->varattno - 1), &from_join);
+			return find_columns((Node *) entry->joinaliasvars, &from_join);
+		}
 	}
 	return expression_tree_walker(node, find_columns, search);
 }
@@ -171,6 +178,8 @@ rs_key_query_check(RsKeyQuery *query)
 	PG_CATCH();
 	{
 		int category = ERRCODE_TO_CATEGORY(geterrcode());
+		const char *hint =
+			"Write one SELECT that returns the columns of the key, and changes nothing.";
 		const ErrorData *error;
 
 		if (geterrcode() == ERRCODE_DATATYPE_MISMATCH ||
@@ -180,11 +189,10 @@ rs_key_query_check(RsKeyQuery *query)
 		MemoryContextSwitchTo(context);
 		error = CopyErrorData();
 		FlushErrorState();
-		ereport(
-			ERROR, errcode(error->sqlerrcode), errmsg("key_query is not valid: %s", error->message),
-			errhint("%s", error->hint != NULL ? error->hint
-											  : "Write one SELECT that returns the columns of the "
-												"key, and changes nothing."));
+		if (error->hint != NULL)
+			hint = error->hint;
+		ereport(ERROR, errcode(error->sqlerrcode),
+				errmsg("key_query is not valid: %s", error->message), errhint("%s", hint));
 	}
 	PG_END_TRY();
 	query->report = NULL;

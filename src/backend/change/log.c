@@ -94,19 +94,22 @@ static RsLogEntry
 entry_of(const TupleTableSlot *row)
 {
 	const Datum *values = row->tts_values;
-
-	return (RsLogEntry){
+	RsLogEntry entry = {
 		.subscription = DatumGetInt32(values[SUBSCRIPTION_ID]),
 		.kind = kind_of(row),
 		.is_bulk = DatumGetBool(values[IS_BULK]),
 		.cause = DatumGetFullTransactionId(values[CAUSE]),
 		.at = DatumGetTimestampTz(values[AT]),
-		.source = row->tts_isnull[SOURCE_ID] ? 0 : DatumGetInt32(values[SOURCE_ID]),
-		.part = row->tts_isnull[PART] ? InvalidOid : DatumGetObjectId(values[PART]),
 		.rows = DatumGetInt32(values[ROWS]),
 		.values = values[VALS],
 		.has_old = DatumGetBool(values[HAS_OLD]),
 	};
+
+	if (!row->tts_isnull[SOURCE_ID])
+		entry.source = DatumGetInt32(values[SOURCE_ID]);
+	if (!row->tts_isnull[PART])
+		entry.part = DatumGetObjectId(values[PART]);
+	return entry;
 }
 
 /* Visit the bulk entries and then, if wanted, the others, until the function returns false. */

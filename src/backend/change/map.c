@@ -63,8 +63,10 @@ create_changes(RsRun *run, const RsSource *source, bool is_bulk)
 static void
 add_entry(RsChanges *changes, Datum texts, bool has_old, Oid part)
 {
-	Oid table = OidIsValid(part) || changes->source == NULL ? part : changes->source->relation;
+	Oid table = part;
 
+	if (!OidIsValid(part) && changes->source != NULL)
+		table = changes->source->relation;
 	rs_rows_add_values(changes->entries,
 					   (Datum[NATTS]){texts, BoolGetDatum(has_old), ObjectIdGetDatum(table)},
 					   (bool[NATTS]){[VALUES] = texts == 0});
@@ -111,10 +113,12 @@ read_entry(const RsLogEntry *entry, void *arg)
 	/* A definition that removes or replaces a source asks for a refresh, if that is necessary. */
 	else if (source != NULL)
 	{
+		Datum texts = 0;
+
+		if (entry->kind == RS_ENTRY_ROWS)
+			texts = entry->values;
 		consumed->wants_all |= source->is_untraced;
-		add_entry(changes_for(run, source, entry->is_bulk),
-				  entry->kind == RS_ENTRY_ROWS ? entry->values : (Datum) 0, entry->has_old,
-				  entry->part);
+		add_entry(changes_for(run, source, entry->is_bulk), texts, entry->has_old, entry->part);
 	}
 	return true;
 }
@@ -193,7 +197,10 @@ map(RsRun *run, void *arg)
 
 	if (source != NULL && source->is_untraced)
 		return;
-	changed = holds_keys ? mapping->keys : rs_rows_create(&run->scope, codec->columns);
+	if (holds_keys)
+		changed = mapping->keys;
+	else
+		changed = rs_rows_create(&run->scope, codec->columns);
 	rs_each_stored_row (entry, mapping->changes->entries)
 	{
 		mapping->is_decoding = !entry->tts_isnull[VALUES];
@@ -277,11 +284,15 @@ create_item(const RsSource *source, RsTries tries, Oid table, Datum texts)
 {
 	RsWaitingKey *item = palloc(sizeof(RsWaitingKey));
 
-	*item = (RsWaitingKey){.hash = texts != 0 ? datum_image_hash(texts, false, -1) : table,
-						   .tries = tries,
-						   .source = source->id,
-						   .part = texts == 0 && table != source->relation ? table : InvalidOid,
-						   .texts = texts};
+	*item = (RsWaitingKey){.tries = tries, .source = source->id, .texts = texts};
+	if (texts != 0)
+		item->hash = datum_image_hash(texts, false, -1);
+	else
+	{
+		item->hash = table;
+		if (table != source->relation)
+			item->part = table;
+	}
 	return item;
 }
 
@@ -297,6 +308,7 @@ isolate(RsRun *run, const RsChanges *changes, RsTries tries, const ErrorData *er
 	TupleTableSlot *entry = rs_rows_first(changes->entries);
 	List *items = NIL;
 
+	Assert(changes->source != NULL);
 	while (entry != NULL)
 	{
 		if (entry->tts_isnull[VALUES])

@@ -146,8 +146,9 @@ map_spans(RsRun *run, void *arg)
 	{
 		RsSpan span = spans->spans[i];
 
-		if (compare(span.low, span.high, &spans->order[i]) != 0 &&
-			(span.high->constisnull || !compiled->methods->map_span(run, i, span, spans->keys)))
+		if (compare(span.low, span.high, &spans->order[i]) == 0)
+			continue;
+		if (span.high->constisnull || !compiled->methods->map_span(run, i, span, spans->keys))
 			spans->keys = NULL;
 	}
 }

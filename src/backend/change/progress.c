@@ -121,38 +121,40 @@ static const RsStoreLayout layout = {"progress", NATTS, types};
 FullTransactionId
 rs_older_cause(FullTransactionId left, FullTransactionId right)
 {
-	if (!FullTransactionIdIsValid(left) || !FullTransactionIdIsValid(right))
-		return FullTransactionIdIsValid(left) ? left : right;
-	return FullTransactionIdPrecedes(left, right) ? left : right;
+	if (!FullTransactionIdIsValid(left))
+		return right;
+	if (!FullTransactionIdIsValid(right) || FullTransactionIdPrecedes(left, right))
+		return left;
+	return right;
 }
 
 static FullTransactionId
 cause_in(const TupleTableSlot *row, int column)
 {
-	return row->tts_isnull[column] ? InvalidFullTransactionId
-								   : DatumGetFullTransactionId(row->tts_values[column]);
+	if (row->tts_isnull[column])
+		return InvalidFullTransactionId;
+	return DatumGetFullTransactionId(row->tts_values[column]);
 }
 
 static char *
 text_in(const TupleTableSlot *row, int column)
 {
-	return row->tts_isnull[column] ? NULL : TextDatumGetCString(row->tts_values[column]);
+	if (row->tts_isnull[column])
+		return NULL;
+	return TextDatumGetCString(row->tts_values[column]);
 }
 
 static RsRunProgress
 progress_of(const TupleTableSlot *row)
 {
 	const Datum *values = row->tts_values;
-
-	return (RsRunProgress){
+	RsRunProgress progress = {
 		.tid = row->tts_tid,
 		.pace.batch_keys = DatumGetInt32(values[BATCH_KEYS]),
 		.pace.shortest = DatumGetInt64(values[SHORTEST]),
 		.pace.page_time = DatumGetFloat8(values[PAGE_TIME]),
 		.consumed_at = DatumGetTimestampTz(values[CONSUMED_AT]),
 		.periodic_at = DatumGetTimestampTz(values[PERIODIC_AT]),
-		.clock = row->tts_isnull[CLOCK] ? (Datum) 0
-										: PointerGetDatum(PG_DETOAST_DATUM_COPY(values[CLOCK])),
 		.partials_id = DatumGetInt64(values[PARTIALS_ID]),
 		.fill_at = DatumGetTimestampTz(values[FILL_AT]),
 		.partial_error = text_in(row, PARTIAL_ERROR),
@@ -176,6 +178,10 @@ progress_of(const TupleTableSlot *row)
 		.failed_at = DatumGetTimestampTz(values[FAILED_AT]),
 		.retry_at = DatumGetTimestampTz(values[RETRY_AT]),
 	};
+
+	if (!row->tts_isnull[CLOCK])
+		progress.clock = PointerGetDatum(PG_DETOAST_DATUM_COPY(values[CLOCK]));
+	return progress;
 }
 
 void
@@ -191,7 +197,10 @@ rs_progress_read(int32 subscription, Snapshot snapshot, RsRunProgress *progress)
 	scan->direction = BackwardScanDirection;
 	rs_scan_search(scan, &key);
 	row = rs_scan_next(scan);
-	*progress = row != NULL ? progress_of(row) : (RsRunProgress){.has_waiting = true};
+	if (row != NULL)
+		*progress = progress_of(row);
+	else
+		*progress = (RsRunProgress){.has_waiting = true};
 	rs_scan_close(scan);
 	rs_store_close(store);
 }
@@ -210,9 +219,6 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[CLOCK] = progress->clock,
 		[PARTIALS_ID] = Int64GetDatum(progress->partials_id),
 		[FILL_AT] = TimestampTzGetDatum(progress->fill_at),
-		[PARTIAL_ERROR] = progress->partial_error != NULL
-							  ? CStringGetTextDatum(progress->partial_error)
-							  : (Datum) 0,
 		[HAS_WAITING] = BoolGetDatum(progress->has_waiting),
 		[ADDED] = Int64GetDatum(progress->added),
 		[HANDLED] = Int64GetDatum(progress->handled),
@@ -224,7 +230,6 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[COOLDOWN_UNTIL] = TimestampTzGetDatum(progress->cooldown_until),
 		[REFRESH_SINCE] = TimestampTzGetDatum(progress->refresh.since),
 		[REFRESH_COLUMN] = Int32GetDatum(progress->refresh.column),
-		[REFRESH_POSITION] = position != NULL ? CStringGetTextDatum(position) : (Datum) 0,
 		[REFRESH_ROWS] = Int64GetDatum(progress->refresh.rows),
 		[REFRESH_TOTAL] = Int64GetDatum(progress->refresh.total),
 		[REFRESH_DURATION] = Int64GetDatum(progress->refresh.duration),
@@ -243,6 +248,10 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 
 	if (!progress->is_changed)
 		return;
+	if (progress->partial_error != NULL)
+		values[PARTIAL_ERROR] = CStringGetTextDatum(progress->partial_error);
+	if (position != NULL)
+		values[REFRESH_POSITION] = CStringGetTextDatum(position);
 	/* unsubscribe waits for no run, and the user's function may have called it or resume. */
 	CommandCounterIncrement();
 	rs_progress_read(subscription, SnapshotSelf, &present);

@@ -145,6 +145,7 @@ record_update(const RsRecorder *recorder, TupleTableSlot *before, TupleTableSlot
 void
 rs_record_change(const RsRecorder *recorder, TupleTableSlot *before, TupleTableSlot *after)
 {
+	Assert(before != NULL || after != NULL);
 	if (before == NULL)
 		rs_record_row(recorder, after, RS_ROW_NEW);
 	else if (after == NULL)
@@ -161,10 +162,11 @@ is_proper_call(const TriggerData *trigger)
 {
 	TriggerEvent event = trigger->tg_event;
 
-	return trigger->tg_trigger->tgnargs == 1 &&
-		   (TRIGGER_FIRED_BY_TRUNCATE(event)
-				? TRIGGER_FIRED_BEFORE(event)
-				: TRIGGER_FIRED_AFTER(event) && TRIGGER_FIRED_FOR_ROW(event));
+	if (trigger->tg_trigger->tgnargs != 1)
+		return false;
+	if (TRIGGER_FIRED_BY_TRUNCATE(event))
+		return TRIGGER_FIRED_BEFORE(event);
+	return TRIGGER_FIRED_AFTER(event) && TRIGGER_FIRED_FOR_ROW(event);
 }
 
 /*
@@ -194,10 +196,13 @@ rs_sql_record_change(PG_FUNCTION_ARGS)
 		PG_RETURN_POINTER(NULL);
 	}
 	recorder = recorder_of(trigger);
-	if (recorder != NULL && TRIGGER_FIRED_BY_INSERT(trigger->tg_event))
+	if (recorder == NULL)
+		PG_RETURN_POINTER(NULL);
+	if (TRIGGER_FIRED_BY_INSERT(trigger->tg_event))
 		rs_record_change(recorder, NULL, trigger->tg_trigslot);
-	else if (recorder != NULL)
-		rs_record_change(recorder, trigger->tg_trigslot,
-						 TRIGGER_FIRED_BY_UPDATE(trigger->tg_event) ? trigger->tg_newslot : NULL);
+	else if (TRIGGER_FIRED_BY_UPDATE(trigger->tg_event))
+		rs_record_change(recorder, trigger->tg_trigslot, trigger->tg_newslot);
+	else
+		rs_record_change(recorder, trigger->tg_trigslot, NULL);
 	PG_RETURN_POINTER(NULL);
 }

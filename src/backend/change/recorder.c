@@ -59,11 +59,16 @@ find_columns(const RsRow *source, AttrNumber names, AttrNumber numbers, bool is_
 	while (array_iterate(iterator, &element, &isnull))
 	{
 		const char *name = NULL;
+		AttrNumber number = InvalidAttrNumber;
 
-		if (!isnull)
-			name = is_copied ? NameStr(*DatumGetName(element))
-							 : get_attname(relation, DatumGetInt16(element), true);
-		columns = lappend_int(columns, name == NULL ? 0 : Max(get_attnum(table, name), 0));
+		if (!isnull && is_copied)
+			name = NameStr(*DatumGetName(element));
+		else if (!isnull)
+			name = get_attname(relation, DatumGetInt16(element), true);
+		if (name != NULL)
+			number = get_attnum(table, name);
+		/* A system column, whose number is negative, counts as dropped. */
+		columns = lappend_int(columns, Max(number, InvalidAttrNumber));
 	}
 	return columns;
 }
@@ -109,7 +114,9 @@ find_monetary(const RsRow *subscription)
 		return NULL;
 	value = jsonb_get_element(DatumGetJsonbP(rs_row_get(subscription, RS_SUBSCRIPTION_SETTINGS)),
 							  &name, 1, &isnull, true);
-	return isnull ? NULL : TextDatumGetCString(value);
+	if (isnull)
+		return NULL;
+	return TextDatumGetCString(value);
 }
 
 /* Return the numbers of the watched columns in "table". */
@@ -227,9 +234,11 @@ rs_recorders_of_matview(Relation view)
 	{
 		const RsRow *subscription = rs_subscription_row_for_writer_by_id(
 			DatumGetInt32(rs_row_get(lfirst(cell), RS_SOURCE_SUBSCRIPTION_ID)));
-		RsRecorder *recorder =
-			subscription != NULL ? rs_recorder_make(subscription, lfirst(cell), view) : NULL;
+		RsRecorder *recorder;
 
+		if (subscription == NULL)
+			continue;
+		recorder = rs_recorder_make(subscription, lfirst(cell), view);
 		if (recorder != NULL)
 			recorders = lappend(recorders, recorder);
 	}
@@ -252,12 +261,13 @@ append_values(const RsRecorder *recorder, TupleTableSlot *row, StringInfo text)
 
 		if (column->number != InvalidAttrNumber)
 			value = slot_getattr(row, column->number, &isnull);
-		appendStringInfoCharMacro(text, isnull ? RS_VALUE_NULL : RS_VALUE_TEXT);
 		if (isnull)
 		{
+			appendStringInfoCharMacro(text, RS_VALUE_NULL);
 			is_complete = false;
 			continue;
 		}
+		appendStringInfoCharMacro(text, RS_VALUE_TEXT);
 		appendStringInfoString(text, rs_value_to_text(&column->form, value));
 		while (column->is_trimmed && text->data[text->len - 1] == ' ')
 			text->len--;
@@ -335,6 +345,7 @@ rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind)
 	is_complete = append_portable_values(recorder, row, &text);
 	if (nest_level > 0)
 		AtEOXact_GUC(true, nest_level);
-	if (!recorder->origin.holds_keys || (is_complete && !is_own_change(&recorder->origin, &text)))
-		rs_buffer_add(&recorder->origin, &text, kind);
+	if (recorder->origin.holds_keys && (!is_complete || is_own_change(&recorder->origin, &text)))
+		return;
+	rs_buffer_add(&recorder->origin, &text, kind);
 }

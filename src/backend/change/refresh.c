@@ -26,13 +26,18 @@ void
 rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down)
 {
 	RsRunProgress *progress = &run->progress;
-	bool has_begun = progress->refresh.position != NULL;
-	FullTransactionId *wanted =
-		has_begun ? &progress->refresh.next_cause : &progress->refresh.cause;
-	bool *cools_down =
-		has_begun ? &progress->refresh.next_cools_down : &progress->refresh.cools_down;
+	FullTransactionId *wanted = &progress->refresh.cause;
+	bool *cools_down = &progress->refresh.cools_down;
 
-	*cools_down = may_cool_down && (*cools_down || !FullTransactionIdIsValid(*wanted));
+	if (progress->refresh.position != NULL)
+	{
+		wanted = &progress->refresh.next_cause;
+		cools_down = &progress->refresh.next_cools_down;
+	}
+	if (FullTransactionIdIsValid(*wanted))
+		*cools_down &= may_cool_down;
+	else
+		*cools_down = may_cool_down;
 	if (!FullTransactionIdIsValid(progress->refresh.cause))
 		progress->refresh.since = GetCurrentTimestamp();
 	*wanted = rs_older_cause(*wanted, cause);
@@ -65,8 +70,11 @@ rs_cooldown_is_over(RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
 
-	return compiled->min_interval > 0 || rs_is_due(run, run->progress.cooldown_until) ||
-		   run->host->is_awaited || rs_is_awaited(compiled->subscription->id);
+	if (compiled->min_interval > 0 || rs_is_due(run, run->progress.cooldown_until))
+		return true;
+	/* Without a host, everything is due. */
+	Assert(run->host != NULL);
+	return run->host->is_awaited || rs_is_awaited(compiled->subscription->id);
 }
 
 /* ------------------------------------------------------------------- ranges */
@@ -90,6 +98,7 @@ limit_range(RsRun *run, const RsKeyColumn *column, int64 rows, RsRange *range)
 	RsRows *found = rs_rows_create(&run->scope, rs_columns_like(list_make1(value)));
 	const TupleTableSlot *row;
 
+	Assert(rows > 0);
 	rs_select_value(select, value);
 	rs_select_range(select, value, *range);
 	rs_select_order(select);
@@ -223,8 +232,21 @@ rs_refresh_is_due(RsRun *run)
 {
 	const RsRefresh *refresh = &run->progress.refresh;
 
-	return FullTransactionIdIsValid(refresh->cause) && rs_is_due(run, run->progress.retry_at) &&
-		   (!refresh->cools_down || refresh->position != NULL || rs_cooldown_is_over(run));
+	if (!FullTransactionIdIsValid(refresh->cause) || !rs_is_due(run, run->progress.retry_at))
+		return false;
+	if (refresh->cools_down && refresh->position == NULL)
+		return rs_cooldown_is_over(run);
+	return true;
+}
+
+static int64
+next_range_rows(const RsCompiled *compiled)
+{
+	if (compiled->methods->write_range == NULL)
+		return compiled->pace.batch_keys;
+	if (compiled->range_rows > 0)
+		return compiled->range_rows;
+	return FIRST_RANGE_ROWS;
 }
 
 void
@@ -232,8 +254,7 @@ rs_refresh_range(RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
 	bool writes_range = compiled->methods->write_range != NULL;
-	int64 range_rows = compiled->range_rows > 0 ? compiled->range_rows : FIRST_RANGE_ROWS;
-	Step step = {.rows = RS_LIMITED(writes_range ? range_rows : compiled->pace.batch_keys)};
+	Step step = {.rows = RS_LIMITED(next_range_rows(compiled))};
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
 	int64 rows;

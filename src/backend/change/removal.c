@@ -106,11 +106,13 @@ void
 rs_record_truncate(const char *subscription, Relation table)
 {
 	Oid relid = RelationGetRelid(table);
-	List *tables = table->rd_rel->relkind == RELKIND_PARTITIONED_TABLE
-					   ? find_all_inheritors(relid, AccessExclusiveLock, NULL)
-					   : list_make1_oid(relid);
+	List *tables;
 	ListCell *cell;
 
+	if (table->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
+		tables = find_all_inheritors(relid, AccessExclusiveLock, NULL);
+	else
+		tables = list_make1_oid(relid);
 	/* A detached partition may keep this trigger, so only a missing subscription is reported. */
 	if (rs_recorder_find(subscription, table,
 						 rs_subscription_row_for_writer(subscription) == NULL) == NULL)
@@ -301,11 +303,17 @@ before_drop(Oid relid)
 static void
 after_inheritance_change(Oid child, Oid parent)
 {
-	List *sources = get_rel_relispartition(child) ? sources_above(parent) : NIL;
-	List *tables = sources == NIL ? NIL : find_all_inheritors(child, AccessExclusiveLock, NULL);
+	List *sources;
+	List *tables;
 	ListCell *cell;
 	LOCKTAG tag;
 
+	if (!get_rel_relispartition(child))
+		return;
+	sources = sources_above(parent);
+	if (sources == NIL)
+		return;
+	tables = find_all_inheritors(child, AccessExclusiveLock, NULL);
 	SET_LOCKTAG_RELATION(tag, MyDatabaseId, parent);
 	foreach (cell, sources)
 	{

@@ -70,7 +70,9 @@ append_lexeme(StringInfo text, TSQuery query, const QueryOperand *operand)
 			appendStringInfoChar(text, '\\');
 		appendStringInfoChar(text, *letter);
 	}
-	appendStringInfoString(text, operand->prefix ? "':*" : "':");
+	appendStringInfoString(text, "':");
+	if (operand->prefix)
+		appendStringInfoChar(text, '*');
 	/* The lowest bit stands for the weight D. */
 	for (int bit = 0; bit < 4; bit++)
 	{
@@ -99,8 +101,10 @@ append_query_item(StringInfo text, TSQuery query, const QueryItem *item)
 		append_query_item(text, query, item + node->left);
 		if (node->oper == OP_PHRASE)
 			appendStringInfo(text, " <%d> ", node->distance);
+		else if (node->oper == OP_AND)
+			appendStringInfoString(text, " & ");
 		else
-			appendStringInfoString(text, node->oper == OP_AND ? " & " : " | ");
+			appendStringInfoString(text, " | ");
 	}
 	append_query_item(text, query, item + 1);
 	appendStringInfoChar(text, ')');

@@ -110,11 +110,14 @@ item_of(const TupleTableSlot *row)
 		.tries.since = DatumGetTimestampTz(values[SINCE]),
 		.tries.failures = DatumGetInt32(values[FAILURES]),
 		.tries.waits = DatumGetInt32(values[WAITS]),
-		.source = row->tts_isnull[SOURCE_ID] ? 0 : DatumGetInt32(values[SOURCE_ID]),
-		.part = row->tts_isnull[PART] ? InvalidOid : DatumGetObjectId(values[PART]),
-		.texts = row->tts_isnull[VALS] ? (Datum) 0 : values[VALS],
 	};
 
+	if (!row->tts_isnull[SOURCE_ID])
+		item.source = DatumGetInt32(values[SOURCE_ID]);
+	if (!row->tts_isnull[PART])
+		item.part = DatumGetObjectId(values[PART]);
+	if (!row->tts_isnull[VALS])
+		item.texts = values[VALS];
 	while (item.lane > 0 && strcmp(word, lane_words[item.lane]) != 0)
 		item.lane--;
 	pfree((char *) word);
@@ -167,6 +170,16 @@ search_lane(RsScan *scan, int32 subscription, RsLane lane)
 	search(scan, subscription, F_TEXTEQ, CStringGetTextDatum(lane_words[lane]));
 }
 
+static bool
+is_same_item(const RsWaitingKey *left, const RsWaitingKey *right)
+{
+	if (left->source != right->source || left->part != right->part)
+		return false;
+	if (left->texts == 0 || right->texts == 0)
+		return left->texts == right->texts;
+	return datum_image_eq(left->texts, right->texts, false, -1);
+}
+
 /* Find a row for the same key that is not in use.  It stays in set->duplicates->row. */
 static bool
 find_duplicate(Set *set, const RsWaitingKey *item, RsWaitingKey *duplicate)
@@ -177,11 +190,7 @@ find_duplicate(Set *set, const RsWaitingKey *item, RsWaitingKey *duplicate)
 	while ((row = rs_scan_next(set->duplicates)) != NULL)
 	{
 		*duplicate = item_of(row);
-		if (!is_in_use(&set->duplicate_snapshot) && duplicate->source == item->source &&
-			duplicate->part == item->part &&
-			(duplicate->texts == 0 || item->texts == 0
-				 ? duplicate->texts == item->texts
-				 : datum_image_eq(duplicate->texts, item->texts, false, -1)))
+		if (!is_in_use(&set->duplicate_snapshot) && is_same_item(duplicate, item))
 			return true;
 	}
 	return false;
@@ -216,7 +225,8 @@ merge(Set *set, const RsWaitingKey *duplicate, RsWaitingKey item)
 		return;
 	rs_store_delete(set->store, &set->duplicates->row->tts_tid);
 	insert(set, &item);
-	set->run->handled += duplicate->lane == RS_LANE_BULK && item.lane != RS_LANE_BULK;
+	if (duplicate->lane == RS_LANE_BULK && item.lane != RS_LANE_BULK)
+		set->run->handled++;
 }
 
 /* "is_new" is true if the caller knows that the item has no duplicate. */
@@ -335,11 +345,14 @@ rs_waiting_put_back(RsRun *run, List *items, const ErrorData *error)
 
 		item->lane = RS_LANE_SPLIT;
 		/* The rows of one half have the same time. */
-		item->due = now + (foreach_current_index(cell) >= list_length(items) / 2);
+		item->due = now;
+		if (foreach_current_index(cell) >= list_length(items) / 2)
+			item->due++;
 		if (list_length(items) > 1)
 			continue;
 		item->due = rs_count_error(run, &item->tries, id_of(run, item), error);
-		item->lane = item->tries.waits > 0 ? RS_LANE_SPLIT : RS_LANE_FAILED;
+		if (item->tries.waits == 0)
+			item->lane = RS_LANE_FAILED;
 	}
 	open_set(&set, run);
 	foreach (cell, items)
@@ -356,7 +369,8 @@ static void
 remove_row(Set *set, const RsScan *scan, const RsWaitingKey *item)
 {
 	rs_store_delete(set->store, &scan->row->tts_tid);
-	set->run->handled += item->lane == RS_LANE_BULK;
+	if (item->lane == RS_LANE_BULK)
+		set->run->handled++;
 }
 
 /* Return true if an item can be tried together with the first one of a batch. */
@@ -383,8 +397,9 @@ rs_waiting_pick(RsRun *run, RsLane lane, int limit)
 
 		if (is_in_use(&set.lane_snapshot))
 			continue;
-		if ((items != NIL && !belongs_to(&item, linitial(items))) ||
-			(has_delay && !rs_is_due(run, item.due)))
+		if (items != NIL && !belongs_to(&item, linitial(items)))
+			break;
+		if (has_delay && !rs_is_due(run, item.due))
 			break;
 		if (item.texts != 0)
 			item.texts = PointerGetDatum(PG_DETOAST_DATUM_COPY(item.texts));

@@ -40,8 +40,9 @@ rs_batch_time(const RsRun *run)
 	const RsCompiled *compiled = run->compiled;
 	int64 time = Max(BATCH_USEC, 3 * compiled->pace.shortest);
 
-	return compiled->subscription->timeout > 0 ? Min(time, compiled->subscription->timeout / 2)
-											   : time;
+	if (compiled->subscription->timeout > 0)
+		time = Min(time, compiled->subscription->timeout / 2);
+	return time;
 }
 
 static void
@@ -55,7 +56,11 @@ adapt_pace(RsRun *run, int64 keys, int64 duration)
 		pace->shortest = duration;
 	fitting = keys * rs_batch_time(run) / Max(duration, 1);
 	if (keys >= pace->batch_keys || fitting < keys)
-		pace->batch_keys = Max(Min(Min(fitting, 10 * keys), compiled->methods->largest_batch), 1);
+	{
+		int64 most = Min(10 * keys, compiled->methods->largest_batch);
+
+		pace->batch_keys = Max(Min(fitting, most), 1);
+	}
 }
 
 int64
@@ -71,6 +76,7 @@ rs_short_run_keys(const RsRun *run)
 double
 rs_time_per_key(const RsRun *run)
 {
+	Assert(run->compiled->pace.batch_keys > 0);
 	return rs_batch_time(run) / run->compiled->pace.batch_keys;
 }
 
@@ -101,7 +107,10 @@ rs_note_time_of_all(RsRun *run, int64 duration)
 {
 	double pages = source_pages(run);
 
-	run->compiled->pace.page_time = pages >= FEWEST_MEASURED_PAGES ? duration / pages : 0;
+	if (pages >= FEWEST_MEASURED_PAGES)
+		run->compiled->pace.page_time = duration / pages;
+	else
+		run->compiled->pace.page_time = 0;
 }
 
 /* ------------------------------------------------------------------ writing */
@@ -132,8 +141,13 @@ is_being_written(const char *recorded, void *arg)
 	}
 	/* Reading a composite key runs the constraints of its domains. */
 	rs_begin_code(RS_CODE_VIEW);
-	for (int i = 0; i < codec->columns->natts; i++, recorded += strlen(recorded) + 1)
-		key[i].value = rs_decode_value(codec, i, recorded + 1); /* skip RS_VALUE_TEXT */
+	for (int i = 0; i < codec->columns->natts; i++)
+	{
+		/* rs_record_row does not ask about a key with NULL. */
+		Assert(*recorded == RS_VALUE_TEXT);
+		key[i].value = rs_decode_value(codec, i, recorded + 1);
+		recorded += strlen(recorded) + 1;
+	}
 	rs_end_code();
 	return rs_key_set_has(write->key_set, key);
 }
@@ -150,19 +164,28 @@ call_method(void *arg)
 		write->count = methods->write_range(write->run, write->range);
 }
 
+static const char *
+label_of(RsRows *keys)
+{
+	const TupleTableSlot *first;
+
+	if (keys == NULL)
+		return "";
+	first = rs_rows_first(keys);
+	if (first == NULL || keys->columns->natts == 0)
+		return "";
+	if (first->tts_isnull[0])
+		return "NULL";
+	return rs_encode_value(first->tts_values[0], TupleDescAttr(keys->columns, 0)->atttypid);
+}
+
 static void
 write_watched(RsRun *run, void *arg)
 {
 	Write *write = arg;
 	int nest_level = NewGUCNestLevel();
-	const TupleTableSlot *first = write->keys != NULL ? rs_rows_first(write->keys) : NULL;
-	const char *first_key = "";
+	const char *first_key = label_of(write->keys);
 
-	if (first != NULL && write->keys->columns->natts > 0)
-		first_key = first->tts_isnull[0]
-						? "NULL"
-						: rs_encode_value(first->tts_values[0],
-										  TupleDescAttr(write->keys->columns, 0)->atttypid);
 	if (run->host != NULL)
 		run->host->watch(run, first_key, Max(write->count, 1), call_method, write);
 	else
@@ -178,11 +201,12 @@ try_write(Write *write, FullTransactionId cause)
 	RsWriter writer = {.subscription = run->compiled->subscription->id,
 					   .cause = cause,
 					   .width = run->compiled->key->columns->natts,
-					   .is_being_written = write->keys != NULL ? is_being_written : NULL,
 					   .arg = write};
 	ErrorData *volatile error = NULL;
 
 	Assert(rs_writing_run == NULL);
+	if (write->keys != NULL)
+		writer.is_being_written = is_being_written;
 	rs_writing_run = &writer;
 	PG_TRY();
 	{
@@ -290,7 +314,11 @@ rs_write_batch(RsRun *run, List *items)
 	if (keys == NULL)
 		return;
 	if (((RsWaitingKey *) linitial(items))->source != 0)
+	{
 		rs_write_or_add(run, keys, cause, since);
-	else if ((error = rs_write_keys(run, keys, cause)) != NULL)
+		return;
+	}
+	error = rs_write_keys(run, keys, cause);
+	if (error != NULL)
 		rs_waiting_put_back(run, items, error);
 }

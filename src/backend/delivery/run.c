@@ -48,7 +48,10 @@ watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *)
 	rs_stats_state(RS_WORKER_DELIVERING);
 	rs_signals_watch_exit();
 	rs_stats_delivery_begin(&shown, keys);
-	was_fatal = keys > 1 ? rs_ends_of_batch(subscription->id) : rs_ends_in_a_row() > 0;
+	if (keys > 1)
+		was_fatal = rs_ends_of_batch(subscription->id);
+	else
+		was_fatal = rs_ends_in_a_row() > 0;
 	if (keys == 1 || run->compiled->is_consistent)
 		rs_ends_forget(subscription->id, first_key);
 	if (was_fatal)

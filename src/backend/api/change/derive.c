@@ -305,7 +305,10 @@ read_arguments(FunctionCallInfo fcinfo)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED), errmsg("derive needs a target"),
 				errhint("Write ruststream.derive('materialized_view') or "
 						"ruststream.derive('table', 'view')."));
-	wanted.view = PG_ARGISNULL(VIEW) ? find_matview(fcinfo) : PG_GETARG_OID(VIEW);
+	if (PG_ARGISNULL(VIEW))
+		wanted.view = find_matview(fcinfo);
+	else
+		wanted.view = PG_GETARG_OID(VIEW);
 	if (!PG_ARGISNULL(RESET))
 		wanted.reset = list_concat_unique(NIL, rs_array_names(PG_GETARG_DATUM(RESET)));
 	list_sort(wanted.reset, compare_names);
@@ -339,7 +342,10 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 					: errhint("Create an ordinary view with the query, and pass its name as the "
 							  "second argument."));
 	rs_flush_changes();
-	wanted.target = PG_ARGISNULL(VIEW) ? wanted.view : RangeVarGetRelid(target, NoLock, true);
+	if (PG_ARGISNULL(VIEW))
+		wanted.target = wanted.view;
+	else
+		wanted.target = RangeVarGetRelid(target, NoLock, true);
 	wanted.columns = rs_column_names(wanted.view);
 	existing = find_subscription(wanted.target);
 	owner = choose_owner(existing, view);
@@ -426,9 +432,12 @@ rs_sql_redefine(PG_FUNCTION_ARGS)
 	int32 id = PG_GETARG_INT32(0);
 	const RsRow *row = rs_subscription_row_by_id(id);
 	const RsDefinition *stored = rs_definition_read(id);
-	const RsView *view = stored != NULL ? rs_view_read(stored->view) : NULL;
+	const RsView *view;
 	ListCell *cell;
 
+	if (stored == NULL)
+		PG_RETURN_VOID();
+	view = rs_view_read(stored->view);
 	if (view == NULL || row == NULL || rs_subscription_is_copied(row) ||
 		rs_subscription_owner(row) != GetUserId())
 		PG_RETURN_VOID();
@@ -471,8 +480,11 @@ Datum
 rs_sql_derived_fingerprint(PG_FUNCTION_ARGS)
 {
 	const RsDefinition *stored = rs_definition_read(PG_GETARG_INT32(0));
-	const RsView *view = stored != NULL ? rs_view_read(stored->view) : NULL;
+	const RsView *view;
 
+	if (stored == NULL)
+		PG_RETURN_NULL();
+	view = rs_view_read(stored->view);
 	if (view == NULL)
 		PG_RETURN_NULL();
 	PG_RETURN_INT64(rs_derived_fingerprint(view, stored->target, stored->key));

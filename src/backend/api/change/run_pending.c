@@ -48,13 +48,17 @@ static List *
 find_own(const char *name)
 {
 	const RsObjects *objects = rs_objects(false);
-	int32 named = name != NULL ? rs_follower(name) : 0;
-	List *chain = name != NULL ? rs_array_numbers(rs_call_for(named, "upstream").value) : NIL;
+	int32 named = 0;
+	List *chain = NIL;
 	List *ids = NIL;
 	ListCell *cell;
 
 	if (name != NULL)
+	{
+		named = rs_follower(name);
+		chain = rs_array_numbers(rs_call_for(named, "upstream").value);
 		rs_check_member(named);
+	}
 	foreach (cell, rs_catalog_find(objects->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
 								   ObjectIdGetDatum(objects->change)))
 	{

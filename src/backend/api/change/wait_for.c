@@ -73,12 +73,17 @@ may_be_served(const char *name)
 static void
 refuse_without_workers(const char *name)
 {
+	const char *reason = "The library is not in shared_preload_libraries.";
+	const char *remedy = "Add it and restart the server";
+
+	if (rs_preloaded())
+	{
+		reason = "The setting ruststream.workers is off.";
+		remedy = "Turn it on";
+	}
 	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-			errmsg("no worker can serve subscription \"%s\"", name),
-			rs_preloaded() ? errdetail("The setting ruststream.workers is off.")
-						   : errdetail("The library is not in shared_preload_libraries."),
-			errhint("%s, or use ruststream.drain instead of wait_for.",
-					rs_preloaded() ? "Turn it on" : "Add it and restart the server"));
+			errmsg("no worker can serve subscription \"%s\"", name), errdetail("%s", reason),
+			errhint("%s, or use ruststream.drain instead of wait_for.", remedy));
 }
 
 /* End the cooldowns of a subscription from the next commit on.  0 stands for none. */
@@ -154,10 +159,11 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 		/* Prepare before looking, so that no commit in between is missed. */
 		rs_wait_for_settlement_begin();
 		name = rs_call_as_extension("first_awaited", 2, awaited);
-		if (name.isnull && links-- <= 0)
-			break;
 		if (name.isnull)
 		{
+			if (links <= 0)
+				break;
+			links--;
 			awaited[1].value = FullTransactionIdGetDatum(ReadNextFullTransactionId());
 			continue;
 		}
