@@ -3,6 +3,10 @@
  * attempt.c
  *	  Try work in a subtransaction, and decide when to try it again after an error.
  *
+ * There are two kinds of errors.  After a conflict with another transaction, the run backs off: it
+ * records nothing, and the work is soon tried again.  Any other error is a failure, which appears
+ * in ruststream.failure, and is retried with exponentially growing delays.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -16,6 +20,10 @@
 /* A serialization failure or a deadlock is a failure only after this many waits. */
 #define MOST_TRANSIENT 10
 
+/*
+ * Return true if an error must end the run.  Only a host has a timeout of its own, so without one,
+ * each cancel is meant for the caller's statement.
+ */
 static bool
 is_fatal(const RsRun *run, const ErrorData *error)
 {
@@ -32,6 +40,7 @@ rs_attempt(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 	ErrorData *volatile error = NULL;
 
 	BeginInternalSubTransaction(NULL);
+	/* The results of the work belong in the caller's context, not in the subtransaction's. */
 	MemoryContextSwitchTo(context);
 	PG_TRY();
 	{
@@ -60,7 +69,7 @@ rs_is_conflict(const ErrorData *error)
 		   ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_TRANSACTION_ROLLBACK;
 }
 
-/* Return true if an error only means that the run has met other work. */
+/* Return true if an error only means that the run has collided with another transaction. */
 static bool
 should_back_off(const RsTries *tries, const ErrorData *error)
 {
@@ -102,6 +111,7 @@ rs_postpone(RsRun *run, const ErrorData *error)
 	RsRunProgress *progress = &run->progress;
 	RsTries tries = {.failures = progress->failures, .waits = progress->waits};
 
+	/* The empty id stands for all keys. */
 	progress->retry_at = rs_count_error(run, &tries, "", error);
 	progress->failed_at = GetCurrentTimestamp();
 	progress->failures = tries.failures;

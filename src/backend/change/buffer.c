@@ -32,6 +32,10 @@ PG_FUNCTION_INFO_V1(rs_sql_flush_changes);
 #define FULL_ROWS 1000
 #define FULL_BYTES (256 * 1024)
 
+/*
+ * The size of a buffer's cache of recent rows, by which it skips duplicates.  A miss only makes the
+ * entry larger, because runs remove duplicate keys anyway.
+ */
 #define REMEMBERED_ROWS 128
 
 typedef struct RowBuffer
@@ -169,6 +173,10 @@ flush(Changed *changed)
 	}
 }
 
+/*
+ * Find or create the state of a source.  Its id alone is not enough, because the transaction may
+ * have dropped the extension and created it again.
+ */
 static Changed *
 find_changed(const RsOrigin *origin, bool is_negative)
 {
@@ -221,7 +229,11 @@ rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind)
 		&buffer->remembered[hash_bytes((unsigned char *) row->data, row->len) % REMEMBERED_ROWS];
 
 	buffer->has_old |= kind != RS_ROW_NEW;
-	/* Many changed rows often have one key.  An unused offset is 0, where a row begins as well. */
+	/*
+	 * Skip a row that the buffer already has, because many changed rows often have one key.
+	 * Partial aggregates must count each row, except after the removal of a table, which makes a
+	 * run fill them again.  An unused offset is 0, where a row begins as well.
+	 */
 	if ((!origin->is_signed || kind == RS_ROW_REMOVED || RS_DEFECT("merge_equal_rows")) &&
 		row->len <= buffer->values.len - *offset &&
 		memcmp(buffer->values.data + *offset, row->data, row->len) == 0)
@@ -242,7 +254,8 @@ rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind)
 }
 
 /*
- * Keep the buffers of outer subtransactions, because the current one may roll back their entries.
+ * This also writes the buffers of outer subtransactions.  But their entries then belong to the
+ * current one, which may still roll back.  So these buffers stay, with a written_level.
  */
 void
 rs_flush_changes(void)
@@ -294,6 +307,10 @@ commit_level(Changed *changed, int level)
 	}
 }
 
+/*
+ * Drop the buffers of an aborted subtransaction.  Outer buffers that it has written have lost their
+ * entries, and must be written again.
+ */
 static void
 abort_level(Changed *changed, int level)
 {
@@ -322,6 +339,10 @@ end_subtransaction(SubXactEvent event, SubTransactionId id, SubTransactionId par
 	}
 }
 
+/*
+ * Write all buffers before a commit or a prepare.  At any other event, only forget the list, whose
+ * memory ends with the transaction.
+ */
 static void
 end_transaction(XactEvent event, void *arg)
 {

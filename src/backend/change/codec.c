@@ -91,7 +91,10 @@ rs_decode(const RsCodec *codec, Datum texts, RsRows *rows)
 	bool *is_null;
 	int count;
 
-	/* A key without columns is an empty array. */
+	/*
+	 * An entry has two dimensions and a waiting key has one, so the last is always the width.  A
+	 * key without columns is an empty array.
+	 */
 	if (ARR_NDIM(array) == 0 && codec->positions == NIL)
 		rs_rows_add_values(rows, values, nulls);
 	else if (ARR_NDIM(array) == 0 || ARR_DIMS(array)[ARR_NDIM(array) - 1] != width)
@@ -160,6 +163,7 @@ rs_encode_key(const TupleTableSlot *row, int width)
 											  TEXTOID, -1, false, TYPALIGN_INT));
 }
 
+/* Hash the values and not their texts, so that equal keys such as 1.0 and 1.00 agree. */
 int32
 rs_hash_key(const TupleTableSlot *key)
 {

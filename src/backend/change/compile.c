@@ -3,6 +3,9 @@
  * compile.c
  *	  Compile the parts of a subscription that on_change and derive have in common.
  *
+ * A compiled subscription has everything that runs would otherwise look up or build each time.
+ * function.c completes it for on_change, and derive/ for derive.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -136,12 +139,14 @@ rs_begins_index(Oid relid, AttrNumber number, Form_pg_attribute key)
 	{
 		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
 
+		/* The index must have all rows, in the order by which ranges compare their values. */
 		is_found |= index->rd_index->indisvalid && index->rd_index->indkey.values[0] == number &&
 					index->rd_opfamily[0] == family &&
 					index->rd_indcollation[0] == key->attcollation &&
 					RelationGetIndexPredicate(index) == NIL;
 		index_close(index, NoLock);
 	}
+	/* Values of the column become the ends of ranges without a cast. */
 	is_found &=
 		getBaseType(column->atttypid) == key->atttypid && column->attcollation == key->attcollation;
 	relation_close(table, NoLock);

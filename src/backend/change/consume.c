@@ -19,9 +19,9 @@
 typedef struct Keys
 {
 	RsConsumed consumed;
-	RsRows *live; /* those of the sources and sizes of changes that have led to few keys */
-	RsRows *bulk;
-	bool clock_wants_all;
+	RsRows *live;         /* the keys of small changes, distinct and sorted */
+	RsRows *bulk;         /* the same for large changes; a key can be in both */
+	bool clock_wants_all; /* a periodic refresh needs all keys */
 } Keys;
 
 /* Return the union of sets of keys, each of which is distinct and sorted. */
@@ -38,11 +38,13 @@ static bool
 read_log(RsRun *run, Keys *keys)
 {
 	keys->consumed = rs_read_changes(run, true);
+	/* Without entries, no transaction has caused the work that may follow. */
 	if (keys->consumed.entries == 0)
 	{
 		keys->consumed.cause = RS_PERIODIC_CAUSE;
 		keys->consumed.oldest = GetCurrentTimestamp();
 	}
+	/* Writes read the partial aggregates, so these must be brought up to date first. */
 	if (run->compiled->has_partials &&
 		run->compiled->methods->update_partials(run, &keys->consumed))
 		keys->consumed.wants_all = keys->consumed.is_urgent = true;
@@ -51,6 +53,10 @@ read_log(RsRun *run, Keys *keys)
 	return run->has_consumed;
 }
 
+/*
+ * Fill keys->live and keys->bulk.  Each RsChanges is judged by its own number of keys, so that a
+ * bulk load of one source does not delay a small change of another.
+ */
 static void
 map_all(RsRun *run, Keys *keys)
 {
@@ -62,6 +68,7 @@ map_all(RsRun *run, Keys *keys)
 	foreach (cell, run->changes)
 	{
 		sets = lappend(sets, rs_try_map_changes(run, lfirst(cell), &keys->consumed));
+		/* After a failed mapping, any row of a target may be stale. */
 		if (llast(sets) == NULL && OidIsValid(run->compiled->target))
 		{
 			keys->consumed.wants_all = keys->consumed.is_urgent = true;
@@ -96,6 +103,10 @@ add_all_keys(RsRun *run, Keys *keys)
 	keys->bulk = rs_distinct_keys(run, list_make2(all, keys->bulk));
 }
 
+/*
+ * Return true if the run may leave work to later runs.  With "consistent", readers must not see a
+ * part of a change.  Without a host, all runs share one transaction, so it would gain nothing.
+ */
 static bool
 may_split(const RsRun *run)
 {
@@ -129,6 +140,7 @@ find_keys(RsRun *run, Keys *keys)
 	}
 }
 
+/* Collect the input of rs_choose_strategy. */
 static rs_run_measurements
 measure(const RsRun *run, const Keys *keys)
 {
@@ -142,9 +154,12 @@ measure(const RsRun *run, const Keys *keys)
 									.short_run_keys = rs_short_run_keys(run)};
 	double pages;
 
-	/* Otherwise the clock gets a refresh of its own, for which changed keys must not wait. */
+	/* A run that may be split leaves the clock to a separate refresh: see carry_out. */
 	if (!measured.may_split)
 		measured.wants_all |= keys->clock_wants_all;
+	/*
+	 * The estimates open each source and partition, and the choice needs them only for many keys.
+	 */
 	if (measured.has_target && measured.keys > measured.short_run_keys)
 	{
 		measured.waiting_keys = Max(run->progress.added - run->progress.handled, 0);
@@ -180,6 +195,7 @@ write_whole(RsRun *run, void *arg)
 	if (consumed->wants_all && !consumed->is_urgent)
 		rs_cooldown_begin(run, rs_steady_now() - began);
 	rs_end_postponement(run);
+	/* Clear this first, or rs_refresh_end would begin the following refresh. */
 	refresh->next_cause = InvalidFullTransactionId;
 	if (FullTransactionIdIsValid(refresh->cause))
 		rs_refresh_end(run);
@@ -231,6 +247,7 @@ refresh_in_ranges(RsRun *run, const Keys *keys)
 		return;
 	}
 	rs_write_or_add(run, keys->live, consumed->cause, consumed->oldest);
+	/* The refresh replaces the new bulk keys and the waiting ones, so it inherits their cause. */
 	if (keys->bulk->count > 0)
 		rs_refresh_request(run, rs_older_cause(consumed->cause, rs_waiting_clear(run, true)),
 						   false);
@@ -270,6 +287,7 @@ carry_out(RsRun *run, Keys *keys, rs_strategy strategy)
 
 /* ------------------------------------------------------------------ the run */
 
+/* Read the log, find the keys, choose a strategy, and carry it out.  "arg" is an empty Keys. */
 static void
 consume_and_write(RsRun *run, void *arg)
 {
@@ -303,6 +321,10 @@ consume_consistently(RsRun *run, Keys *keys)
 		return;
 	}
 	rs_require_current(run);
+	/*
+	 * The rollback has not undone the changes in memory.  Keep the old horizon too, or the next
+	 * search would skip the restored entries.
+	 */
 	run->progress = progress;
 	run->result = result;
 	run->result.horizon = run->compiled->horizon;
@@ -317,7 +339,9 @@ must_wait(RsRun *run)
 	const RsRunProgress *progress = &run->progress;
 	RsLogSearch search = {compiled->subscription->id, run->scope.snapshot, compiled->horizon};
 
-	/* A new change may have removed the reason of the error. */
+	/*
+	 * A new change may have fixed the cause of the error, so it shortens the wait to retry_delay.
+	 */
 	if (compiled->is_consistent && !rs_is_due(run, progress->retry_at))
 		return !rs_log_has_newer(&search, progress->failed_at) ||
 			   !rs_is_due(run, progress->failed_at + compiled->subscription->policy.retry_delay);
@@ -358,8 +382,8 @@ rs_consume_log(RsRun *run)
 			rs_end_postponement(run);
 	}
 	/*
-	 * A periodic refresh counts only if it needs all keys, since min_interval then replaces its
-	 * cooldown.
+	 * Begin the next min_interval.  A periodic refresh alone does so only if it needs all keys,
+	 * because min_interval then replaces its cooldown.
 	 */
 	if (run->compiled->min_interval > 0 &&
 		(run->changes != NIL || keys.consumed.wants_all || keys.clock_wants_all))

@@ -3,6 +3,10 @@
  * function.c
  *	  Compile a subscription of on_change, and call its function.
  *
+ * The function's arguments define the key.  It takes either one key per call, or one array per
+ * column with all keys of a write.  We do not know which tables it writes.  So a refresh can list
+ * only the keys that the sources have now, and not those that have vanished.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -47,6 +51,7 @@ map(RsRun *run, const RsSource *source, RsRows *changed, RsRows *keys)
 	rs_key_query_run(&run->scope, source->mapping, changed, keys);
 }
 
+/* Add the keys of the present rows of all sources, as if each row in the range had changed. */
 static void
 list_range(RsRun *run, RsRange range, RsRows *keys)
 {
@@ -91,6 +96,7 @@ build_call(Oid function, const RsCompiled *compiled)
 								 COERCE_EXPLICIT_CALL);
 }
 
+/* Call the function once, in a new snapshot that shows the effects of the previous call. */
 static void
 evaluate(ExprState *call, ExprContext *context)
 {
@@ -112,6 +118,7 @@ array_of_column(RsRows *keys, int column)
 	Oid type = TupleDescAttr(keys->columns, column)->atttypid;
 	ArrayBuildState *array = initArrayResult(type, CurrentMemoryContext, false);
 
+	/* rs_distinct_keys has removed the keys that contain NULL. */
 	rs_each_stored_row (key, keys)
 		accumArrayResult(array, key->tts_values[column], false, type, CurrentMemoryContext);
 	return makeArrayResult(array, CurrentMemoryContext);
@@ -167,6 +174,10 @@ static const RsMethods methods = {.map = map,
 								  .first_batch = 10,
 								  .largest_batch = 1000};
 
+/*
+ * Give a source its key query, and a codec for the rows of "changed".  That relation lacks the
+ * dropped columns of the table, so the recorded columns are found by name.
+ */
 static void
 compile_key_query(const RsCompiled *compiled, RsSource *source, const char *text)
 {
@@ -194,6 +205,7 @@ find_range_columns(const RsCompiled *compiled)
 		const RsSource *source = lfirst(cell);
 		RsKeyColumn *column = palloc(sizeof(RsKeyColumn));
 
+		/* With a key query, a range of keys is no range of the source's rows. */
 		if (source->codec != compiled->key)
 			return NIL;
 		*column = (RsKeyColumn){source->relation, linitial_int(source->recorded)};

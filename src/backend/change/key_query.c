@@ -50,6 +50,10 @@ typedef struct ColumnSearch
 	List *levels; /* the enclosing queries, innermost first */
 } ColumnSearch;
 
+/*
+ * Collect the columns of "changed" that a query reads, because the trigger records only these.  A
+ * whole-row reference reads them all.
+ */
 static bool
 find_columns(Node *node, ColumnSearch *search)
 {
@@ -109,6 +113,10 @@ enclose(Query *parsed)
 	*parsed = *outer;
 }
 
+/*
+ * Check that a parsed query only reads and returns the key, and cast its results to the key's
+ * types.  rs_key_query_check puts "key_query is not valid" before the short messages.
+ */
 static void
 cast_results(Query *parsed, void *arg)
 {
@@ -182,6 +190,9 @@ rs_key_query_check(RsKeyQuery *query)
 			"Write one SELECT that returns the columns of the key, and changes nothing.";
 		const ErrorData *error;
 
+		/*
+		 * Reword only the errors about the text.  Those of check_types already name the key query.
+		 */
 		if (geterrcode() == ERRCODE_DATATYPE_MISMATCH ||
 			(category != ERRCODE_SYNTAX_ERROR_OR_ACCESS_RULE_VIOLATION &&
 			 category != ERRCODE_FEATURE_NOT_SUPPORTED))

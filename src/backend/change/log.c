@@ -24,6 +24,7 @@
 #include "utils/timestamp.h"
 #include "utils/xid8.h"
 
+/* The columns, in the order of change_tables.sql. */
 enum
 {
 	SUBSCRIPTION_ID,
@@ -68,6 +69,7 @@ rs_log_append(const RsLogEntry *entry)
 	};
 	bool nulls[NATTS] = {[SOURCE_ID] = entry->kind != RS_ENTRY_ROWS, [PART] = true};
 
+	/* Only SQL statements insert the kinds "table" and "refresh". */
 	Assert(entry->values != 0);
 	rs_store_insert(log, values, nulls);
 	rs_wake_subscription_at_commit(RelationGetRelid(log->table), entry->subscription);
@@ -121,6 +123,7 @@ visit(const RsLogSearch *search, bool only_bulk, bool (*use)(const RsLogEntry *,
 	bool goes_on = true;
 	int64 count = 0;
 
+	/* The index has is_bulk before the writer, so each value needs its own search. */
 	for (int is_bulk = 1; is_bulk >= only_bulk && goes_on; is_bulk--)
 	{
 		ScanKeyData keys[3];
@@ -163,6 +166,7 @@ bool
 rs_log_has_bulk(const RsLogSearch *search)
 {
 	Assert(!search->deletes);
+	/* Each entry is later than -infinity, so the search ends at the first. */
 	return visit(search, true, is_not_after, &(TimestampTz){DT_NOBEGIN}) != 0;
 }
 
@@ -173,6 +177,10 @@ rs_log_has_newer(const RsLogSearch *search, TimestampTz time)
 	return visit(search, false, is_not_after, &time) < 0;
 }
 
+/*
+ * All transactions before the snapshot's xmin have ended, so they can add no entry.  xmin has only
+ * 32 bits, and gets its epoch from its distance to the next transaction id.
+ */
 FullTransactionId
 rs_log_horizon(Snapshot snapshot)
 {

@@ -1,8 +1,9 @@
 /*-------------------------------------------------------------------------
  *
  * log.h
- *	  The log, ruststream_internal.change.  src/sql/extension/change_tables.sql explains its
- *columns.
+ *	  The log, ruststream_internal.change.
+ *
+ * src/sql/extension/change_tables.sql explains its columns.
  *
  *-------------------------------------------------------------------------
  */

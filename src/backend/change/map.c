@@ -3,6 +3,10 @@
  * map.c
  *	  Read the entries of the log, and map their rows to keys.
  *
+ * Reading only sorts the entries by source, and keeps their texts.  Decoding and mapping can fail,
+ * so they come later, in a subtransaction per group of entries.  try_map decides what an error
+ * means.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -95,6 +99,7 @@ typedef struct Reading
 	RsConsumed consumed;
 } Reading;
 
+/* Add an entry to the summary, and its rows to run->changes.  Never ends the search. */
 static bool
 read_entry(const RsLogEntry *entry, void *arg)
 {
@@ -155,6 +160,7 @@ read_table(RsRun *run, const RsSource *source, Oid table, RsRange range, RsRows 
 		return;
 	select = rs_select_begin();
 	item = rs_from_relation(select, table, true);
+	/* Select the same values that the trigger would record, and NULL for other columns. */
 	for (int i = 0; i < columns->natts; i++)
 	{
 		Form_pg_attribute column = TupleDescAttr(columns, i);
@@ -183,9 +189,13 @@ typedef struct Mapping
 	const RsChanges *changes;
 	RsRange range;
 	RsRows *keys;
-	bool is_decoding;
+	bool is_decoding; /* after an error: rs_decode has raised it */
 } Mapping;
 
+/*
+ * Decode the entries of a Mapping, and add their keys.  All rows go through one call of the method.
+ * Rows that are keys already need no call.
+ */
 static void
 map(RsRun *run, void *arg)
 {
@@ -195,6 +205,7 @@ map(RsRun *run, void *arg)
 	bool holds_keys = codec == run->compiled->key;
 	RsRows *changed;
 
+	/* read_entry has asked for all keys instead. */
 	if (source != NULL && source->is_untraced)
 		return;
 	if (holds_keys)
@@ -267,6 +278,7 @@ rs_old_rows(RsRun *run, const RsSource *source)
 
 		if (changes->source != source || !changes->has_old)
 			continue;
+		/* The first group of the source that has old rows caches those of all its groups. */
 		if (changes->old_rows == NULL)
 			changes->old_rows = rs_changed_rows(run, source, true);
 		return changes->old_rows;
@@ -279,6 +291,7 @@ rs_old_rows(RsRun *run, const RsSource *source)
 /* The number of rows that join the set together after an error. */
 #define ROWS_PER_HALVING 1000
 
+/* Return a waiting item for one recorded row, or for a whole table if "texts" is 0. */
 static RsWaitingKey *
 create_item(const RsSource *source, RsTries tries, Oid table, Datum texts)
 {
@@ -337,8 +350,8 @@ isolate(RsRun *run, const RsChanges *changes, RsTries tries, const ErrorData *er
 }
 
 /*
- * Return true if an error of rs_decode means that the values are given up.  An unknown name, as in
- * a regclass, may come back, so the rows of a source wait for it.
+ * Return true if an error of rs_decode is permanent, so that the values must be discarded.  An
+ * unknown name, as in a regclass, may come back, so the rows of a source wait for it.
  */
 static bool
 is_unreadable(const RsChanges *changes, const ErrorData *error)
@@ -351,7 +364,10 @@ is_unreadable(const RsChanges *changes, const ErrorData *error)
 }
 
 /*
- * Return the error if the rows should be tried again.  Set mapping->keys to NULL after any error.
+ * Map in a subtransaction.  After any error, set mapping->keys to NULL.
+ *
+ * Return the error if the rows should be tried again.  That happens only for on_change, where no
+ * refresh could find the keys of deleted rows.  A derived table can refresh all keys instead.
  */
 static ErrorData *
 try_map(RsRun *run, Mapping *mapping)
@@ -364,6 +380,7 @@ try_map(RsRun *run, Mapping *mapping)
 	if (error == NULL)
 		return NULL;
 	mapping->keys = NULL;
+	/* If DDL has caused the error, the rows are not to blame. */
 	rs_require_current(run);
 	if (mapping->is_decoding && is_unreadable(mapping->changes, error))
 	{
@@ -374,6 +391,7 @@ try_map(RsRun *run, Mapping *mapping)
 		ReThrowError(error);
 	if (!OidIsValid(compiled->target))
 		return error;
+	/* Repeating the run is cheaper than a refresh.  The abort restores the entries. */
 	if (rs_is_conflict(error))
 		ReThrowError(error);
 	/* A mapping lacks the filters of the view, so it can fail for rows that the view never sees. */
@@ -426,6 +444,7 @@ rs_try_map_waiting(RsRun *run, List *items)
 	ErrorData *error;
 	ListCell *cell;
 
+	/* The source has been removed or replaced since, so discard its rows. */
 	if (id != 0 && changes->source == NULL)
 		return NULL;
 	foreach (cell, items)

@@ -45,6 +45,7 @@ compare(const Const *left, const Const *right, SortSupport order)
 							   right->constisnull, order);
 }
 
+/* Extend each span so that it contains the value of its expression in this row. */
 static void
 widen(Spans *spans, const TupleTableSlot *row)
 {
@@ -64,7 +65,10 @@ widen(Spans *spans, const TupleTableSlot *row)
 	}
 }
 
-/* Stored values may be those of an older view.  Then they raise an error, or do no harm. */
+/*
+ * Compute the spans of this run's values, and of the stored ones if has_stored is set.  Those may
+ * belong to an older view.  Then they raise an error, or do no harm.
+ */
 static void
 find_spans(RsRun *run, void *arg)
 {
@@ -135,6 +139,7 @@ rs_periodic_is_due(RsRun *run)
 	return clock->interval > 0 && !schedule(run);
 }
 
+/* Add the keys of each expression whose value has changed, or set spans->keys to NULL. */
 static void
 map_spans(RsRun *run, void *arg)
 {
@@ -168,6 +173,10 @@ rs_periodic_keys(RsRun *run)
 	return rs_rows_distinct(&run->scope, key, list_make1(spans.keys));
 }
 
+/*
+ * Widen the stored spans, or begin new ones after a periodic refresh.  After an error, they are
+ * unknown.  They then stay so until the next periodic refresh, which handles all keys.
+ */
 static void
 store_spans(RsRun *run)
 {

@@ -22,6 +22,7 @@
 
 /* -------------------------------------------------------------------- locks */
 
+/* Use an object lock and no advisory lock, which any role could take to block the runs. */
 static LOCKTAG
 tag_of(int32 subscription, RsRunLock lock)
 {
@@ -51,6 +52,7 @@ void
 rs_stop_runs(int32 subscription)
 {
 	(void) rs_lock_run(subscription, RS_LOCK_RUN, true);
+	/* Unlike LockRelationOid, LockAcquire does not catch up with the DDL during its wait. */
 	AcceptInvalidationMessages();
 }
 
@@ -59,6 +61,7 @@ rs_set_awaited(int32 subscription, bool is_awaited)
 {
 	LOCKTAG tag = tag_of(subscription, RS_LOCK_AWAITED);
 
+	/* It is a session lock, because wait_for commits before each sleep. */
 	if (is_awaited)
 		(void) LockAcquire(&tag, RowShareLock, true, false);
 	else
@@ -68,6 +71,7 @@ rs_set_awaited(int32 subscription, bool is_awaited)
 bool
 rs_is_awaited(int32 subscription)
 {
+	/* The exclusive lock is only a probe, which fails if a session shares the lock. */
 	if (!rs_lock_run(subscription, RS_LOCK_AWAITED, false))
 		return true;
 	rs_unlock_run(subscription, RS_LOCK_AWAITED);
@@ -76,6 +80,7 @@ rs_is_awaited(int32 subscription)
 
 /* ------------------------------------------------------------------ the row */
 
+/* The columns, in the order of change_tables.sql. */
 enum
 {
 	SUBSCRIPTION_ID,
@@ -193,10 +198,14 @@ rs_progress_read(int32 subscription, Snapshot snapshot, RsRunProgress *progress)
 	ScanKeyData key;
 
 	ScanKeyInit(&key, 1, BTEqualStrategyNumber, F_INT4EQ, Int32GetDatum(subscription));
-	/* With the clock, each run adds a version, and an old snapshot keeps them all. */
+	/*
+	 * If a view uses the clock, each run adds a version of the row, and an old snapshot keeps them
+	 * all.  The newest is usually last in the index, so search backward.
+	 */
 	scan->direction = BackwardScanDirection;
 	rs_scan_search(scan, &key);
 	row = rs_scan_next(scan);
+	/* Without a row, nothing is known about the set, so a run has to look at it. */
 	if (row != NULL)
 		*progress = progress_of(row);
 	else
@@ -252,7 +261,11 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		values[PARTIAL_ERROR] = CStringGetTextDatum(progress->partial_error);
 	if (position != NULL)
 		values[REFRESH_POSITION] = CStringGetTextDatum(position);
-	/* unsubscribe waits for no run, and the user's function may have called it or resume. */
+	/*
+	 * Find the row again, because it may have been deleted or updated since the run read it.
+	 * unsubscribe waits for no run, and the user's function may have called unsubscribe or resume.
+	 * A deleted row must not come back.
+	 */
 	CommandCounterIncrement();
 	rs_progress_read(subscription, SnapshotSelf, &present);
 	store = rs_store_open(&layout, RowExclusiveLock);

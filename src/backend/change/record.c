@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * record.c
- *	  The trigger that records the changes of a table for ruststream.on_change.
+ *	  The trigger that records the changes of a source, for on_change and derive.
  *
  * It is a row trigger, so it also fires for a statement that names a partition, and on a subscriber
  * of logical replication.
@@ -74,6 +74,7 @@ recorder_of(const TriggerData *trigger)
 	save = MemoryContextSwitchTo(context);
 	recorder = rs_recorder_find(trigger->tg_trigger->tgargs[0], trigger->tg_relation, true);
 	MemoryContextSwitchTo(save);
+	/* Enter it only now, so that an error above leaves no incomplete entry. */
 	entry = hash_search(triggers, &id, HASH_ENTER, NULL);
 	entry->recorder = recorder;
 	return recorder;
@@ -134,6 +135,7 @@ record_update(const RsRecorder *recorder, TupleTableSlot *before, TupleTableSlot
 	{
 		if (has_changed(before, after, lfirst_int(cell)))
 		{
+			/* The recorded values are the same, but a new row alone would count as an insert. */
 			if (recorder->origin.is_signed)
 				rs_record_row(recorder, before, RS_ROW_OLD);
 			rs_record_row(recorder, after, RS_ROW_NEW);

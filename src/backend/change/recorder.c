@@ -158,6 +158,7 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 		.holds_keys = rs_row_isnull(source, RS_SOURCE_KEY_QUERY) &&
 					  !DatumGetBool(rs_row_get(source, RS_SOURCE_IS_TRACED)),
 		.is_signed = derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_DELTAS)),
+		/* An array cannot have empty rows, so a row without columns is one NULL. */
 		.width = Max(list_length(recorded), 1),
 		.log = get_relname_relid("change", get_namespace_oid(RS_INTERNAL_SCHEMA, false)),
 	};
@@ -210,6 +211,7 @@ rs_recorder_find(const char *subscription, Relation table, bool warns)
 	List *sources = NIL;
 	ListCell *cell;
 
+	/* The caller may cache the result, which DDL on any of these tables must invalidate. */
 	foreach (cell, tables)
 		rs_watch_relation(lfirst_oid(cell));
 	if (row != NULL)
@@ -269,6 +271,7 @@ append_values(const RsRecorder *recorder, TupleTableSlot *row, StringInfo text)
 		}
 		appendStringInfoCharMacro(text, RS_VALUE_TEXT);
 		appendStringInfoString(text, rs_value_to_text(&column->form, value));
+		/* At the latest, this stops at RS_VALUE_TEXT. */
 		while (column->is_trimmed && text->data[text->len - 1] == ' ')
 			text->len--;
 		appendStringInfoCharMacro(text, '\0');
@@ -277,8 +280,9 @@ append_values(const RsRecorder *recorder, TupleTableSlot *row, StringInfo text)
 }
 
 /*
- * Do the same with settings that give a text the same meaning in every session.  This assigns the
- * variables, because changing the settings would cost more than the rest of the trigger.
+ * Do the same with the settings of rs_use_portable_styles, which give a text the same meaning in
+ * every session.  This assigns the variables, because changing the settings would cost more than
+ * the rest of the trigger.
  */
 static bool
 append_portable_values(const RsRecorder *recorder, TupleTableSlot *row, StringInfo text)
@@ -345,6 +349,7 @@ rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind)
 	is_complete = append_portable_values(recorder, row, &text);
 	if (nest_level > 0)
 		AtEOXact_GUC(true, nest_level);
+	/* A function is not called for a key with NULL, so such a key needs no entry. */
 	if (recorder->origin.holds_keys && (!is_complete || is_own_change(&recorder->origin, &text)))
 		return;
 	rs_buffer_add(&recorder->origin, &text, kind);

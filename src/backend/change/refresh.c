@@ -6,6 +6,10 @@
  * The ranges divide the values of one column of the key.  Their ends come from indexes, but any
  * ends would do, because the first range and the last have no limit.
  *
+ * Each run stores the end of its range in the same commit as its writes, so a refresh continues
+ * after a restart.  The ranges have different snapshots.  That is safe, because a change behind the
+ * stored position is in the log like any other.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -29,11 +33,13 @@ rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down)
 	FullTransactionId *wanted = &progress->refresh.cause;
 	bool *cools_down = &progress->refresh.cools_down;
 
+	/* The finished ranges may have missed this change, so it needs another refresh. */
 	if (progress->refresh.position != NULL)
 	{
 		wanted = &progress->refresh.next_cause;
 		cools_down = &progress->refresh.next_cools_down;
 	}
+	/* A refresh waits for a cooldown only if all its requests allow that. */
 	if (FullTransactionIdIsValid(*wanted))
 		*cools_down &= may_cool_down;
 	else
@@ -106,10 +112,12 @@ limit_range(RsRun *run, const RsKeyColumn *column, int64 rows, RsRange *range)
 	rs_statement_read(&run->scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL,
 					  NULL, rs_rows_add, found);
 	row = rs_rows_first(found);
+	/* If the table has fewer values in the range, the end stays as it is. */
 	if (row != NULL && !row->tts_isnull[0])
 		range->upper = constant(run->compiled, row->tts_values[0]);
 }
 
+/* One run's part of a refresh.  "rows" is the intended size of the range, not a count. */
 typedef struct Step
 {
 	RsRange range;
@@ -135,6 +143,10 @@ has_cheap_ranges(RsRun *run, const Step *first)
 	return compiled->methods->is_selective(run, second);
 }
 
+/*
+ * Set step->range to the range after the stored position.  Begin again if a new definition has
+ * chosen another column.  If ranges are expensive, the first one covers all keys.
+ */
 static void
 choose_range(RsRun *run, void *arg)
 {
@@ -193,7 +205,10 @@ write_by_keys(RsRun *run, Step *step)
 	return NULL;
 }
 
-/* Note that a range has been handled in this time. */
+/*
+ * Note that a range has been handled in this many microseconds.  End the refresh after the last
+ * range.  Otherwise store the position, and choose the size of the next range.
+ */
 static void
 advance(RsRun *run, const Step *step, int64 duration)
 {
@@ -224,6 +239,9 @@ advance(RsRun *run, const Step *step, int64 duration)
 	if (step->rows == 1)
 		compiled->shortest_range = duration;
 	time = Max(rs_batch_time(run), 3 * compiled->shortest_range);
+	/*
+	 * Aim at that time, but grow at most tenfold, because one range may have been unusually cheap.
+	 */
 	compiled->range_rows = Max(Min(step->rows * time / Max(duration, 1), step->rows * 10), 1);
 }
 
@@ -234,11 +252,13 @@ rs_refresh_is_due(RsRun *run)
 
 	if (!FullTransactionIdIsValid(refresh->cause) || !rs_is_due(run, run->progress.retry_at))
 		return false;
+	/* A cooldown delays only the first range. */
 	if (refresh->cools_down && refresh->position == NULL)
 		return rs_cooldown_is_over(run);
 	return true;
 }
 
+/* Return the size of the next range.  Without a target, its keys should make one batch. */
 static int64
 next_range_rows(const RsCompiled *compiled)
 {

@@ -122,6 +122,7 @@ rs_record_truncate(const char *subscription, Relation table)
 		Relation leaf = table_open(lfirst_oid(cell), NoLock);
 		const RsRecorder *recorder = NULL;
 
+		/* A partition that has its own trigger records its rows when that fires. */
 		if (leaf->rd_rel->relkind == RELKIND_RELATION &&
 			(leaf == table || !has_truncate_trigger(leaf, subscription)))
 			recorder = rs_recorder_find(subscription, leaf, false);
@@ -282,6 +283,7 @@ table_lost_with(Oid relid)
 	return owner;
 }
 
+/* Record the rows of a dropped partition, at the last moment at which they can be read. */
 static void
 before_drop(Oid relid)
 {
@@ -293,7 +295,7 @@ before_drop(Oid relid)
 
 /*
  * Record the rows of a partition that is being detached.  PostgreSQL has deleted its row in
- * pg_inherits, but still marks it as a partition.  That mark is missing during ATTACH.  CREATE
+ * pg_inherits, but still marks it as a partition.  During ATTACH, it does not do so yet.  CREATE
  * TABLE .. PARTITION OF comes here too, but its table is empty.
  *
  * DETACH CONCURRENTLY, which takes a weaker lock, has hidden the rows since an earlier commit.  Key

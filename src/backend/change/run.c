@@ -3,6 +3,10 @@
  * run.c
  *	  Lock a subscription, and choose what its next run does.
  *
+ * A subscription can have several kinds of work at once: entries in the log, waiting keys in four
+ * lanes, and a refresh.  A run does the first kind that has something to do, and the next run
+ * continues the round from there.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -12,6 +16,7 @@
 #include "storage/proc.h"
 #include "utils/guc.h"
 
+/* The first four are a batch from that lane, and can be cast to RsLane. */
 typedef enum Work
 {
 	LIVE = RS_LANE_LIVE,
@@ -28,6 +33,12 @@ static const Work turns[] = {CONSUME, LIVE, SPLIT,  CONSUME, LIVE, BULK,
 
 bool rs_is_running = false;
 
+/*
+ * Write the next range of a refresh, or return false if none is due.
+ *
+ * Here and in try_batch, partial aggregates must match the snapshot of the write, so the run
+ * consumes the log first.  A run without a host does not use them.
+ */
 static bool
 try_range(RsRun *run)
 {
@@ -63,6 +74,7 @@ try_work(RsRun *run, Work work)
 {
 	if (work == CONSUME)
 		return rs_consume_log(run);
+	/* A batch or a range would show readers a part of a change. */
 	if (run->compiled->is_consistent)
 		return false;
 	if (work == RANGE)
@@ -70,6 +82,7 @@ try_work(RsRun *run, Work work)
 	return run->progress.has_waiting && try_batch(run, (RsLane) work);
 }
 
+/* Try each kind of work at most once.  Return false if none has anything to do. */
 static bool
 do_next_work(RsRun *run)
 {
@@ -98,7 +111,10 @@ differs_much(double left, double right)
 	return left > 2 * right || right > 2 * left;
 }
 
-/* Store the progress.  A small run usually changes nothing in it. */
+/*
+ * Store the progress.  The pace varies with each write, so only a large difference counts as a
+ * change.  A small run then usually leaves no dead version of the row.
+ */
 static void
 save_progress(RsRun *run)
 {
@@ -110,11 +126,13 @@ save_progress(RsRun *run)
 							differs_much(progress->pace.page_time, compiled->pace.page_time);
 	progress->pace = compiled->pace;
 	progress->handled += run->handled;
+	/* Look at the set only if it may have become empty. */
 	if (progress->has_waiting && (!run->result.has_run || progress->handled >= progress->added))
 		rs_waiting_note_empty(run);
 	rs_progress_write(compiled->subscription->id, progress);
 }
 
+/* In the first run after compiling, continue with the pace that earlier runs have stored. */
 static void
 begin_pace(RsRun *run)
 {
@@ -127,6 +145,10 @@ begin_pace(RsRun *run)
 		compiled->pace.batch_keys = compiled->methods->first_batch;
 }
 
+/*
+ * If a run and an application wait for each other, the run should give up before the deadlock
+ * detector can abort the application's transaction.
+ */
 void
 rs_limit_lock_waits(void)
 {
@@ -142,6 +164,7 @@ rs_count_wait(int32 subscription)
 	RsRunProgress progress;
 	RsScope scope;
 
+	/* Skip the count if another run has begun, or if the subscription is gone. */
 	if (!rs_lock_run(subscription, RS_LOCK_RUN, false) ||
 		rs_subscription_row_by_id(subscription) == NULL)
 		return;

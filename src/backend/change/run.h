@@ -29,6 +29,12 @@
  * A subscription has one run at a time.  A run takes its snapshot after it has got RS_LOCK_RUN, and
  * keeps that lock until it commits.
  *
+ * Causes
+ *
+ * All work carries a "cause": the oldest transaction whose change has led to it.  wait_for returns
+ * when no work with a cause before its own start remains.  So if one piece of work replaces others,
+ * it must inherit their oldest cause.
+ *
  *-------------------------------------------------------------------------
  */
 #ifndef RUSTSTREAM_RUN_H
@@ -109,6 +115,10 @@ typedef struct RsPace
 	double page_time; /* the duration of a write of all keys, per page of the sources; 0: unknown */
 } RsPace;
 
+/*
+ * The state of a refresh in ranges.  The fields "next_" describe a second refresh, which was
+ * requested after this one had begun, and will follow it.
+ */
 typedef struct RsRefresh
 {
 	FullTransactionId cause; /* invalid: no refresh is wanted */
@@ -187,7 +197,7 @@ typedef struct RsKeyColumn
 	AttrNumber number;
 } RsKeyColumn;
 
-/* The values from "low" to "high", which count too. */
+/* The values from "low" to "high", inclusive. */
 typedef struct RsSpan
 {
 	Const *low;
@@ -260,12 +270,12 @@ typedef struct RsCompiled
 	const RsMethods *methods;
 	void *data; /* for the methods */
 
-	/* These carry knowledge from one run to the next. */
-	FullTransactionId horizon;
-	int turn;
+	/* These carry knowledge from one run to the next, but only within this process. */
+	FullTransactionId horizon; /* older transactions have left no entry in the log */
+	int turn;                  /* the next position in "turns" of run.c */
 	bool had_periodic_refresh;
 	RsPace pace;
-	int64 range_rows;
+	int64 range_rows;     /* the size of the next range; 0: not measured */
 	int64 shortest_range; /* the duration of a range of one row in this refresh, or 0 */
 	TimestampTz swap_at;  /* no run tries write_swaps before this time */
 } RsCompiled;
@@ -328,12 +338,12 @@ typedef struct RsRunResult
 struct RsRun
 {
 	RsCompiled *compiled;
-	const RsRunHost
-		*host; /* NULL: the run is a part of the caller's transaction, and raises errors */
+	/* NULL in run_pending: the run is a part of the caller's transaction, and raises errors. */
+	const RsRunHost *host;
 	RsScope scope;
-	bool has_consumed;
-	bool is_periodic;
-	bool is_bulk; /* it writes keys of a backfill, a refresh or a large change */
+	bool has_consumed; /* it has found entries in the log, or is periodic */
+	bool is_periodic;  /* it includes a periodic refresh */
+	bool is_bulk;      /* it writes keys of a backfill, a refresh or a large change */
 	RsRunProgress progress;
 	List *changes; /* of RsChanges: the entries that it has read */
 	int64 handled; /* the keys that it has removed from the bulk lane */
@@ -425,7 +435,10 @@ typedef struct RsTries
  */
 extern TimestampTz rs_count_error(RsRun *run, RsTries *tries, char *id, const ErrorData *error);
 
-/* The same for work that cannot be split: a refresh, or a run with "consistent". */
+/*
+ * Count an error that belongs to no single key: that of a refresh, or of a run with "consistent".
+ * The retry state is then in run->progress.  The second function resets it.
+ */
 extern void rs_postpone(RsRun *run, const ErrorData *error);
 extern void rs_end_postponement(RsRun *run);
 
@@ -437,17 +450,21 @@ extern void rs_report_unreadable(RsRun *run);
  */
 extern void rs_require_current(const RsRun *run);
 
-/* Return true if a time has come.  Otherwise note it in the result. */
+/*
+ * Return true if a time has come, and always without a host.  Otherwise lower result.next_due to
+ * that time, so that the worker wakes up for it.
+ */
 extern bool rs_is_due(RsRun *run, TimestampTz time);
 
 /* --------------------------------------------------------------- waiting.c */
 
+/* The parts of the set.  Runs serve them in turn, so a backlog in one does not block the others. */
 typedef enum RsLane
 {
-	RS_LANE_LIVE,
-	RS_LANE_SPLIT,
-	RS_LANE_BULK,
-	RS_LANE_FAILED
+	RS_LANE_LIVE,  /* the keys of small changes */
+	RS_LANE_SPLIT, /* the halves of a failed batch, and single keys that have backed off */
+	RS_LANE_BULK,  /* the keys of large changes, backfills and refreshes */
+	RS_LANE_FAILED /* single keys that have failed, and wait for their next attempt */
 } RsLane;
 
 /*
@@ -471,7 +488,10 @@ extern void rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTrans
 /* Return an RsWaitingKey for each of these keys.  They are not in the set yet. */
 extern List *rs_waiting_of_keys(RsRows *keys, RsTries tries);
 
-/* Put back the items whose work has raised an error: in halves, until the cause is alone. */
+/*
+ * Put back the items whose work has raised an error.  Their two halves are retried separately,
+ * until the failing item is alone.  Without a host, raise the error instead.
+ */
 extern void rs_waiting_put_back(RsRun *run, List *items, const ErrorData *error);
 
 /* Remove and return at most "limit" items of a lane. */
@@ -498,7 +518,7 @@ extern void rs_waiting_read(RsRun *run, RsRows *keys);
 
 /* ------------------------------------------------------------------- map.c */
 
-/* The entries of one source and one size that a run has read. */
+/* The entries of one source that a run has read: either the bulk entries, or the others. */
 typedef struct RsChanges
 {
 	const RsSource *source; /* NULL: they hold keys */
@@ -550,7 +570,7 @@ extern RsRows *rs_changed_rows(RsRun *run, const RsSource *source, bool has_old)
 
 /* ----------------------------------------------------------------- write.c */
 
-/* Up to this many keys go before those of large changes, even if they have to wait. */
+/* A change of up to this many keys counts as small.  If they must wait, they use the live lane. */
 #define RS_LIVE_KEYS RS_LIMITED(1000)
 
 /* Return how long a batch should take, and so the wait of a live change, in microseconds. */

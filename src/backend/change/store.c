@@ -3,6 +3,10 @@
  * store.c
  *	  Read and write the log, the waiting keys and the progress directly, without the executor.
  *
+ * The functions for system catalogs do the writing, because they maintain indexes without an
+ * executor state.  They support no expression indexes, and check no types.  So this file first
+ * checks that the table is as the C code expects it.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"

@@ -204,6 +204,7 @@ checksum(Datum value, Oid declared)
 	return hash;
 }
 
+/* Read the value behind the checksum.  Error: 22P02 if it is not the value that was written. */
 static Datum
 read_with_checksum(RsTextForm *form, const char *text)
 {

@@ -33,6 +33,7 @@
 /* Long work lets other sessions have RS_LOCK_SET after this many keys. */
 #define KEYS_PER_LOCK 1000
 
+/* The columns, in the order of change_tables.sql. */
 enum
 {
 	SUBSCRIPTION_ID,
@@ -59,7 +60,11 @@ static const char *const lane_words[] = {[RS_LANE_LIVE] = "live",
 										 [RS_LANE_BULK] = "bulk",
 										 [RS_LANE_FAILED] = "failed"};
 
-/* The open set of a subscription.  Its scans show uncommitted changes. */
+/*
+ * The open set of a subscription, with one scan by hash and one by lane.  Both use dirty snapshots.
+ * Such a snapshot reports which running transaction has changed the last row found, so each scan
+ * has its own.
+ */
 typedef struct Set
 {
 	RsRun *run;
@@ -73,6 +78,7 @@ typedef struct Set
 
 /* --------------------------------------------------------------------- rows */
 
+/* Open the scans, and hold RS_LOCK_SET until close_set. */
 static void
 open_set(Set *set, RsRun *run)
 {
@@ -97,6 +103,7 @@ close_set(Set *set)
 	rs_store_close(set->store);
 }
 
+/* Read a row.  The texts are not copied, so they are valid only until the scan moves on. */
 static RsWaitingKey
 item_of(const TupleTableSlot *row)
 {
@@ -198,7 +205,14 @@ find_duplicate(Set *set, const RsWaitingKey *item, RsWaitingKey *duplicate)
 
 /* ------------------------------------------------------------------- adding */
 
-/* Let a key's row, which find_duplicate has just found, also stand for a new item. */
+/*
+ * Let a key's row, which find_duplicate has just found, also stand for a new item.
+ *
+ * The row gets the older cause and the higher counts.  It keeps its lane and its position, so that
+ * a key that changes often does not starve.  There are three exceptions.  An item that comes back
+ * after an error brings its own lane and time.  A small change moves a key from the bulk lane to
+ * the live lane.  And any change makes a failed key due.
+ */
 static void
 merge(Set *set, const RsWaitingKey *duplicate, RsWaitingKey item)
 {
@@ -220,6 +234,7 @@ merge(Set *set, const RsWaitingKey *duplicate, RsWaitingKey item)
 		item.lane = duplicate->lane;
 		item.due = duplicate->due;
 	}
+	/* Usually nothing that matters has changed, and the row needs no new version. */
 	if (item.lane == duplicate->lane && item.due == duplicate->due &&
 		FullTransactionIdEquals(item.tries.cause, duplicate->tries.cause))
 		return;
@@ -229,7 +244,10 @@ merge(Set *set, const RsWaitingKey *duplicate, RsWaitingKey item)
 		set->run->handled++;
 }
 
-/* "is_new" is true if the caller knows that the item has no duplicate. */
+/*
+ * Insert or merge an item.  "is_new" saves the search, if the caller knows that there is no
+ * duplicate.
+ */
 static void
 add(Set *set, const RsWaitingKey *item, bool is_new)
 {
@@ -294,6 +312,7 @@ rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId cau
 
 	if (keys->count == 0)
 		return;
+	/* The keys are distinct, so in an empty set none of them can meet a duplicate. */
 	for_each_key(run, keys, model, add_key, &was_empty);
 }
 
@@ -344,12 +363,15 @@ rs_waiting_put_back(RsRun *run, List *items, const ErrorData *error)
 		RsWaitingKey *item = lfirst(cell);
 
 		item->lane = RS_LANE_SPLIT;
-		/* The rows of one half have the same time. */
+		/*
+		 * A batch of this lane has the rows with one time, so a microsecond separates the halves.
+		 */
 		item->due = now;
 		if (foreach_current_index(cell) >= list_length(items) / 2)
 			item->due++;
 		if (list_length(items) > 1)
 			continue;
+		/* The item is alone, so the error is its own.  A failure resets "waits". */
 		item->due = rs_count_error(run, &item->tries, id_of(run, item), error);
 		if (item->tries.waits == 0)
 			item->lane = RS_LANE_FAILED;
@@ -358,6 +380,7 @@ rs_waiting_put_back(RsRun *run, List *items, const ErrorData *error)
 	foreach (cell, items)
 	{
 		add(&set, lfirst(cell), false);
+		/* Rows of a source can be equal, so the next item may replace this row. */
 		CommandCounterIncrement();
 	}
 	close_set(&set);
@@ -373,7 +396,10 @@ remove_row(Set *set, const RsScan *scan, const RsWaitingKey *item)
 		set->run->handled++;
 }
 
-/* Return true if an item can be tried together with the first one of a batch. */
+/*
+ * Return true if an item can be tried together with the first one of a batch.  A batch has one
+ * source, a failed key is tried alone, and the halves of a failed batch must stay apart.
+ */
 static bool
 belongs_to(const RsWaitingKey *item, const RsWaitingKey *first)
 {
@@ -399,6 +425,7 @@ rs_waiting_pick(RsRun *run, RsLane lane, int limit)
 			continue;
 		if (items != NIL && !belongs_to(&item, linitial(items)))
 			break;
+		/* The scan is in the order of "due", so no later row has an earlier time. */
 		if (has_delay && !rs_is_due(run, item.due))
 			break;
 		if (item.texts != 0)
@@ -423,6 +450,7 @@ absorb_key(Set *set, const RsWaitingKey *item, TupleTableSlot *key, void *arg)
 	RsWaitingKey duplicate;
 	bool has_duplicate = find_duplicate(set, item, &duplicate);
 
+	/* A key that may fail again stays in the set, or it would fail the other keys too. */
 	if (has_duplicate && (duplicate.lane == RS_LANE_SPLIT || duplicate.lane == RS_LANE_FAILED))
 	{
 		merge(set, &duplicate, *item);
@@ -494,6 +522,7 @@ rs_waiting_hasten(RsRun *run)
 	{
 		RsWaitingKey item = item_of(row);
 
+		/* The test of "due" also skips the rows that this loop has inserted. */
 		if (is_in_use(&set.lane_snapshot) || item.due <= now)
 			continue;
 		item.due = now;

@@ -3,6 +3,9 @@
  * write.c
  *	  Write keys or a range, measure how long that takes, and put back what has failed.
  *
+ * New changes wait while a run writes, so writes should be short.  But the cost of a key depends on
+ * the user's view or function.  So each write is timed, and sets the size of the next batch.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -12,6 +15,7 @@
 
 #include "utils/guc.h"
 
+/* The intended duration of a batch: long compared with a commit, but a short delay for others. */
 #define BATCH_USEC 20000
 
 /* A run writes this many batches itself, so that it rarely splits a transaction. */
@@ -45,6 +49,7 @@ rs_batch_time(const RsRun *run)
 	return time;
 }
 
+/* Learn from a successful write of this many keys in this many microseconds. */
 static void
 adapt_pace(RsRun *run, int64 keys, int64 duration)
 {
@@ -52,9 +57,11 @@ adapt_pace(RsRun *run, int64 keys, int64 duration)
 	RsPace *pace = &compiled->pace;
 	double fitting;
 
+	/* Only a statement or call for many keys has a fixed cost that they can share. */
 	if (compiled->writes_sets && (keys == 1 || duration < pace->shortest))
 		pace->shortest = duration;
 	fitting = keys * rs_batch_time(run) / Max(duration, 1);
+	/* A write of less than a batch says little, unless even that was too slow. */
 	if (keys >= pace->batch_keys || fitting < keys)
 	{
 		int64 most = Min(10 * keys, compiled->methods->largest_batch);
@@ -68,6 +75,7 @@ rs_short_run_keys(const RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
 
+	/* A function gets one batch at a time, and several batches might exceed a timeout. */
 	if (!OidIsValid(compiled->target) || compiled->subscription->timeout > 0)
 		return RS_LIMITED(compiled->pace.batch_keys);
 	return RS_LIMITED(Max(SHORT_RUN_BATCHES * compiled->pace.batch_keys, FEWEST_SHORT_RUN_KEYS));
@@ -132,6 +140,9 @@ is_being_written(const char *recorded, void *arg)
 	const RsCodec *codec = write->run->compiled->key;
 	NullableDatum *key = palloc0(sizeof(NullableDatum) * codec->columns->natts);
 
+	/*
+	 * Few functions change their own source, so build this on demand.  It must outlive the trigger.
+	 */
 	if (write->key_set == NULL)
 	{
 		MemoryContext save = MemoryContextSwitchTo(write->run->scope.context);
@@ -164,6 +175,7 @@ call_method(void *arg)
 		write->count = methods->write_range(write->run, write->range);
 }
 
+/* Return the first value of the first key, by which the host identifies a write, or "". */
 static const char *
 label_of(RsRows *keys)
 {
@@ -194,6 +206,10 @@ write_watched(RsRun *run, void *arg)
 	AtEOXact_GUC(false, nest_level);
 }
 
+/*
+ * Write in a subtransaction, and return NULL or the error.  Meanwhile, rs_writing_run tells the
+ * triggers of sources which cause their entries inherit, and which keys they need not record.
+ */
 static ErrorData *
 try_write(Write *write, FullTransactionId cause)
 {
@@ -260,6 +276,7 @@ rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
 	if (error == NULL)
 		adapt_pace(run, keys->count, rs_steady_now() - began);
 	else if (error->sqlerrcode == ERRCODE_QUERY_CANCELED)
+		/* The timeout has passed, so the true duration is unknown. */
 		run->compiled->pace.batch_keys = Max(keys->count / 4, 1);
 	return write_swaps(run, cause, error);
 }
@@ -313,6 +330,7 @@ rs_write_batch(RsRun *run, List *items)
 	keys = rs_try_map_waiting(run, items);
 	if (keys == NULL)
 		return;
+	/* Rows of a source are done once they are mapped.  Their keys are new work, of any size. */
 	if (((RsWaitingKey *) linitial(items))->source != 0)
 	{
 		rs_write_or_add(run, keys, cause, since);

@@ -32,8 +32,10 @@ write_and_check(void *arg)
 }
 
 /*
- * If such a write has ended its process, raise an error in its place.  The run then divides its
- * keys until each is alone, and the fatal key waits like any other that fails.  With
+ * Do a write under the timeout, and show it as a delivery.
+ *
+ * If an earlier attempt at it has ended its process, raise an error instead.  The run then divides
+ * its keys until each is alone, and the fatal key waits like any other that fails.  With
  * "consistent" nothing is divided, so the whole run fails once, and waits in the same way.
  */
 static void
@@ -69,6 +71,7 @@ fail(const RsRun *run, char *id, int attempt, const ErrorData *error)
 					  &(RsDelivery){.row.id_text = id, .row.attempt = attempt}, error);
 }
 
+/* Count each written key and each failure as one delivery, as for the rows of a queue. */
 static void
 count_run(RsEngine *engine, const RsRunResult *result)
 {
@@ -90,6 +93,7 @@ rs_run(RsClaim *claim)
 	RsRunResult result = rs_run_once(engine->compiled, &host);
 
 	rs_engine_commit(engine, false);
+	/* Only now are the consumed entries gone for good, so that searches may skip them. */
 	engine->compiled->horizon = result.horizon;
 	claim->outlook.next_due = result.next_due;
 	if (!result.has_run)
@@ -108,7 +112,10 @@ rs_recover_run(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
 
-	/* The errors of keys never get here. */
+	/*
+	 * The run handles the errors of keys itself, so this error is about the whole run.  The
+	 * subscription may be outdated, so load it again.
+	 */
 	rs_engine_forget_subscription(engine);
 	if (claim->error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE)
 	{

@@ -74,6 +74,10 @@ check_target_name(Oid target, const RsView *view)
 					"column of a source."));
 }
 
+/*
+ * Raise 42501 unless the view's owner has the privileges of a source's owner.  A role that can
+ * become superuser is also refused for the table of a role that cannot.
+ */
 static void
 check_source_owner(const RsView *view, Oid owner, Oid table)
 {
@@ -233,7 +237,7 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	(void) rs_call_as_extension(
 		"configure_derived", 2,
 		(NullableDatum[]){{Int32GetDatum(id)}, rs_call_own("session_settings", 1, &path)});
-	/* Runs find each duplicate, but this one comes before any source is locked. */
+	/* Runs would find a duplicate key too, but this reports it before any source is locked. */
 	if (old == NULL || old->view != wanted->view || !equal(old->key, wanted->key))
 	{
 		int nest_level = NewGUCNestLevel();
@@ -311,9 +315,11 @@ read_arguments(FunctionCallInfo fcinfo)
 		wanted.view = PG_GETARG_OID(VIEW);
 	if (!PG_ARGISNULL(RESET))
 		wanted.reset = list_concat_unique(NIL, rs_array_names(PG_GETARG_DATUM(RESET)));
+	/* The order of these names must not make two definitions differ. */
 	list_sort(wanted.reset, compare_names);
 	if (!PG_ARGISNULL(REFRESH_INTERVAL))
 		wanted.refresh_interval = PG_GETARG_INTERVAL_P(REFRESH_INTERVAL);
+	/* Only check the interval. */
 	(void) rs_refresh_interval(&wanted);
 	return wanted;
 }
@@ -425,7 +431,10 @@ rs_sql_verify(PG_FUNCTION_ARGS)
 
 /* --------------------------------------------------------------- for our SQL */
 
-/* ruststream_internal.redefine(id, views) */
+/*
+ * ruststream_internal.redefine(id, views): adapt a derived table if it reads one of these views.
+ * Does nothing unless the caller is the subscription's owner.
+ */
 Datum
 rs_sql_redefine(PG_FUNCTION_ARGS)
 {

@@ -3,6 +3,8 @@
  * refresh.c
  *	  ruststream.refresh: handle all keys again, or those of a query.
  *
+ * This only appends entries to the log.  Later runs do the work.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -53,6 +55,7 @@ refresh_keys(const RsSubscription *subscription, const char *text)
 	error_context_stack = &context;
 	rs_key_query_run(&scope, query, NULL, keys);
 	error_context_stack = context.previous;
+	/* A derived table can have a key with NULL, but a function is not called for one. */
 	if (rs_derived_row(subscription->id) != NULL)
 		keys = rs_rows_distinct(&scope, key, list_make1(keys));
 	else
@@ -78,6 +81,7 @@ rs_sql_refresh(PG_FUNCTION_ARGS)
 		refresh_keys(subscription, text_to_cstring(PG_GETARG_TEXT_PP(1)));
 	else
 	{
+		/* refresh_all deletes waiting keys, perhaps beside a run: see change/waiting.c. */
 		(void) rs_lock_run(id, RS_LOCK_SET, true);
 		(void) rs_call_for(id, "refresh_all");
 		rs_unlock_run(id, RS_LOCK_SET);

@@ -3,9 +3,8 @@
  * run_pending.c
  *	  ruststream.run_pending: do the runs of the caller's subscriptions in its own transaction.
  *
- * The locks of the runs are held until that transaction ends.  So these runs are a part of the
- * same ordering groups as those of the workers, and the entries that they delete need no second
- * run.
+ * The locks of the runs are held until that transaction ends.  So these runs never overlap
+ * with those of the workers, and the entries that they delete need no second run.
  *
  *-------------------------------------------------------------------------
  */
@@ -108,6 +107,7 @@ rs_sql_run_pending(PG_FUNCTION_ARGS)
 	ids = find_own(PG_ARGISNULL(0) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(0)));
 	compiled = palloc0(sizeof(RsCompiled *) * list_length(ids));
 	rs_flush_changes();
+	/* A run can change the source of another subscription, so repeat until all are idle. */
 	while (has_run)
 	{
 		has_run = false;
@@ -119,6 +119,7 @@ rs_sql_run_pending(PG_FUNCTION_ARGS)
 			/* A materialized view has no triggers or constraints. */
 			if (!OidIsValid(compiled[i]->subscription->in_place))
 				rs_prepare_for_writes(compiled[i]->subscription->owner);
+			/* A run reads only the log, and not this transaction's buffers. */
 			rs_flush_changes();
 			result = rs_run_once(compiled[i], NULL);
 			keys += result.keys;

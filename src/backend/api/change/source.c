@@ -3,6 +3,9 @@
  * source.c
  *	  The parts of on_change and unsubscribe that check their caller and the key query.
  *
+ * on_change and unsubscribe are written in SQL, and run as their caller.  That role cannot write
+ * our tables, so these functions check it and then write as the extension's owner.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -110,7 +113,10 @@ rs_sql_function_of(PG_FUNCTION_ARGS)
 	PG_RETURN_OID(rs_load_as_member(PG_GETARG_INT32(0))->handler.function);
 }
 
-/* ruststream_internal.alter_table(relation, statement) */
+/*
+ * ruststream_internal.alter_table(relation, statement): run a statement as the caller, but as the
+ * table's owner if the caller is a superuser.
+ */
 Datum
 rs_sql_alter_table(PG_FUNCTION_ARGS)
 {

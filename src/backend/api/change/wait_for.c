@@ -86,7 +86,10 @@ refuse_without_workers(const char *name)
 			errhint("%s, or use ruststream.drain instead of wait_for.", remedy));
 }
 
-/* End the cooldowns of a subscription from the next commit on.  0 stands for none. */
+/*
+ * Make this the subscription that the session waits for, or none if it is 0.  Its runs then skip
+ * their cooldowns.  The caller's next commit wakes a worker for it.
+ */
 static void
 await(int32 *current, int32 subscription)
 {
@@ -128,7 +131,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	TimestampTz refuse_at = rs_steady_now() + UNSERVED_USEC;
 	TimestampTz deadline;
 	int32 current = 0;
-	int links; /* the further horizons: see first_awaited() */
+	int links; /* how often the horizon is still to be renewed: see first_awaited() */
 
 	if (rs_call_is_atomic(fcinfo))
 		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),
@@ -161,6 +164,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 		name = rs_call_as_extension("first_awaited", 2, awaited);
 		if (name.isnull)
 		{
+			/* A run may have passed awaited work down a chain, under a newer cause. */
 			if (links <= 0)
 				break;
 			links--;
