@@ -15,6 +15,7 @@
 #include "utils/guc.h"
 
 #include "backend/api/autonomous/autonomous.h"
+#include "backend/change/run.h"
 
 int rs_autonomous_depth = 0;
 
@@ -111,16 +112,12 @@ rs_get_error(RsReader *reader)
 int
 rs_begin_transmission(void)
 {
-	static const char *const settings[][2] = {
-		{"search_path", "pg_catalog"}, /* so that names are written with their schema */
-		{"DateStyle", "ISO"},          {"IntervalStyle", "postgres"}, {"extra_float_digits", "3"},
-		{"lc_monetary", "C"},          {"TimeZone", "GMT"},           {"array_nulls", "on"},
-	};
-	int nest_level = NewGUCNestLevel();
+	int nest_level = rs_use_portable_styles();
 
-	for (int i = 0; i < (int) lengthof(settings); i++)
-		(void) set_config_option(settings[i][0], settings[i][1], PGC_USERSET, PGC_S_SESSION,
-								 GUC_ACTION_SAVE, true, 0, false);
+	/* Names are then written with their schema. */
+	rs_use_setting("search_path", "pg_catalog");
+	rs_use_setting("lc_monetary", "C");
+	rs_use_setting("array_nulls", "on");
 	return nest_level;
 }
 
