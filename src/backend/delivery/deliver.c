@@ -64,7 +64,7 @@ claim_rows(RsClaim *claim, int64 max_rows)
 	rs_skip_before_claim(engine);
 	claim->count = engine->form->claim(claim);
 	rs_rate_keep(claim->count);
-	claim->has_skipped |= engine->backoff.until != DT_NOEND;
+	claim->has_skipped |= engine->claims.backoff.until != DT_NOEND;
 	return claim->count > 0;
 }
 
@@ -323,7 +323,7 @@ deliver(RsClaim *claim, int64 max_rows)
 			(void) rs_take_step(claim, claim->current, RS_STEP_ROLLBACK_TO);
 			if (violates_deferrable(claim->call.error))
 			{
-				engine->limit.single_rows = 1;
+				engine->claims.limit.single_rows = 1;
 				break;
 			}
 		}
@@ -358,9 +358,9 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	RsDelivered result;
 	TimestampTz began = rs_steady_now();
 
-	engine->backoff.until = DT_NOEND;
+	engine->claims.backoff.until = DT_NOEND;
 	/* Claim nothing while backing off after a full disk or repeated failures. */
-	if (engine->skipped.all_until > began)
+	if (engine->claims.skipped.all_until > began)
 		return (RsDelivered){.progress = RS_PROGRESS_SKIPPED};
 	MemoryContextReset(engine->delivery_context);
 	MemoryContextReset(engine->claim_context);
@@ -393,12 +393,12 @@ deliver_or_recover(RsEngine *engine, int64 max_rows)
 	else if (result.progress == RS_PROGRESS_NOTHING && claim->has_skipped)
 		result.progress = RS_PROGRESS_SKIPPED;
 	if (result.progress != RS_PROGRESS_LIMITED)
-		engine->turns.repeats = result.progress == RS_PROGRESS_TRANSIENT;
-	if (engine->turns.repeats)
+		engine->claims.turns.repeats = result.progress == RS_PROGRESS_TRANSIENT;
+	if (engine->claims.turns.repeats)
 		rs_pass_turns(claim, 0);
 	/* Count down the rows that are claimed one at a time after a shared commit has failed. */
-	if (result.count > 0 && claim->count == 1 && engine->limit.single_rows > 0)
-		engine->limit.single_rows--;
+	if (result.count > 0 && claim->count == 1 && engine->claims.limit.single_rows > 0)
+		engine->claims.limit.single_rows--;
 	rs_stats_delivery_end();
 	if (result.progress == RS_PROGRESS_DELIVERED)
 		rs_wake_waiting(); /* sessions in ruststream.wait_for */

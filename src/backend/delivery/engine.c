@@ -40,13 +40,13 @@ rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id
 	engine->context = AllocSetContextCreate(parent, "ruststream engine", ALLOCSET_DEFAULT_SIZES);
 	engine->delivery_context =
 		AllocSetContextCreate(engine->context, "ruststream delivery", ALLOCSET_DEFAULT_SIZES);
-	engine->cursor.context =
+	engine->claims.cursor.context =
 		AllocSetContextCreate(engine->context, "ruststream cursor", ALLOCSET_SMALL_SIZES);
 	engine->claim_context =
 		AllocSetContextCreate(engine->context, "ruststream claim", ALLOCSET_DEFAULT_SIZES);
 	engine->subscription_id = subscription_id;
-	engine->backoff.until = DT_NOEND;
-	SpinLockInit(&engine->backoff.failing.mutex);
+	engine->claims.backoff.until = DT_NOEND;
+	SpinLockInit(&engine->claims.backoff.failing.mutex);
 }
 
 void
@@ -61,9 +61,9 @@ rs_engine_forget_subscription(RsEngine *engine)
 	engine->queue_plans = engine->plans = NULL;
 	engine->table = NULL;
 	engine->subscription = NULL;
-	engine->turns.list = NULL; /* was in the subscription's memory */
-	engine->passed = NIL;
-	engine->cursor.is_set = false;
+	engine->claims.turns.list = NULL; /* was in the subscription's memory */
+	engine->claims.passed = NIL;
+	engine->claims.cursor.is_set = false;
 }
 
 void

@@ -94,9 +94,9 @@ rs_hand_over(RsEngine *engine)
 	StringInfoData buffer;
 
 	initStringInfo(&buffer);
-	if (engine->leaves.current == NULL)
-		hand_over_leaf(engine, InvalidOid, &engine->skipped, &buffer);
-	for (int i = 0; i < list_length(engine->leaves.states); i++)
+	if (engine->claims.leaves.current == NULL)
+		hand_over_leaf(engine, InvalidOid, &engine->claims.skipped, &buffer);
+	for (int i = 0; i < list_length(engine->claims.leaves.states); i++)
 	{
 		Oid leaf;
 		const RsSkipList *skipped = rs_leaves_skipped(engine, i, &leaf);
@@ -114,8 +114,8 @@ static RsSkipList *
 skipped_of(RsEngine *engine, Oid leaf)
 {
 	if (!OidIsValid(leaf))
-		return engine->leaves.current == NULL ? &engine->skipped : NULL;
-	for (int i = 0; i < list_length(engine->leaves.states); i++)
+		return engine->claims.leaves.current == NULL ? &engine->claims.skipped : NULL;
+	for (int i = 0; i < list_length(engine->claims.leaves.states); i++)
 	{
 		Oid relid;
 		RsSkipList *skipped = rs_leaves_skipped(engine, i, &relid);

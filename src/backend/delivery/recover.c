@@ -255,11 +255,12 @@ after_failed_claim(RsEngine *engine, ErrorData *error, bool is_transient)
 		rs_stats_delivery_end();
 		ReThrowError(error);
 	}
-	if (++engine->transient.claims < RS_TRANSIENT_LIMIT)
+	if (++engine->claims.transient.claims < RS_TRANSIENT_LIMIT)
 		return RS_PROGRESS_TRANSIENT;
-	engine->transient.claims = 0;
-	engine->skipped.all_until = rs_steady_now() + Min(engine->subscription->policy.retry_delay,
-													  engine->subscription->poll_interval);
+	engine->claims.transient.claims = 0;
+	engine->claims.skipped.all_until =
+		rs_steady_now() +
+		Min(engine->subscription->policy.retry_delay, engine->subscription->poll_interval);
 	return RS_PROGRESS_SKIPPED;
 }
 
@@ -291,7 +292,7 @@ rs_recover(RsClaim *claim)
 	if (claim->shares_commit && !claim->is_batch)
 	{
 		/* Several deliveries shared the transaction, so repeat them one at a time. */
-		engine->limit.single_rows = claim->count;
+		engine->claims.limit.single_rows = claim->count;
 		/* If a handler has failed, its row is known, so count that failure below. */
 		if (!in_handler)
 			return again;
@@ -304,7 +305,7 @@ rs_recover(RsClaim *claim)
 	if (!is_transient && claim->shares_commit && claim->is_batch)
 	{
 		/* Settle the responsible row if it is known.  Claim the others in half-size batches. */
-		engine->limit.estimate = claim->count / 2;
+		engine->claims.limit.estimate = claim->count / 2;
 		failed = claim->settling;
 		count = failed != NULL ? 1 : 0;
 	}

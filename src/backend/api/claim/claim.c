@@ -234,7 +234,7 @@ find_unclaimed(RsClaim *claim)
 
 	rs_skip_before_claim(engine);
 	/* SKIP LOCKED does not skip the rows of this transaction. */
-	engine->skipped.claimed = rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED);
+	engine->claims.skipped.claimed = rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED);
 	/*
 	 * A session can take its own group locks again, so they do not protect the ordering groups of
 	 * these rows.
@@ -244,9 +244,9 @@ find_unclaimed(RsClaim *claim)
 	{
 		count = rs_find_rows(claim, claim->capacity);
 		if (count == 0 && (rs_end_round(engine, began) ||
-						   list_length(failed) < list_length(engine->skipped.claimed)))
+						   list_length(failed) < list_length(engine->claims.skipped.claimed)))
 		{
-			engine->skipped.claimed = failed;
+			engine->claims.skipped.claimed = failed;
 			count = rs_find_rows(claim, claim->capacity);
 		}
 		if (count > 0)
@@ -254,7 +254,7 @@ find_unclaimed(RsClaim *claim)
 	}
 	PG_FINALLY();
 	{
-		engine->skipped.claimed = NIL;
+		engine->claims.skipped.claimed = NIL;
 		rs_rate_keep(count);
 	}
 	PG_END_TRY();
@@ -283,7 +283,7 @@ claim_rows(RsEngine *engine, int limit, bool only_looks)
 	int before = list_length(rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED));
 	RsClaim claim = {.engine = engine, .is_requested = true};
 
-	engine->backoff.until = DT_NOEND;
+	engine->claims.backoff.until = DT_NOEND;
 	limit = Min(limit, MAX_CLAIMED - before);
 	if (rs_table_ordering(&subscription->queue.table) != RS_ORDERING_NONE)
 		limit = Min(limit, RS_MAX_LOCK_SETS);

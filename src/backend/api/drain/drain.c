@@ -377,13 +377,13 @@ report_rows_left(const RsEngine *engine)
 	/* A claim that has found its table locked may not have loaded the subscription. */
 	if (engine->subscription == NULL)
 		return;
-	count = rs_returns_waiting(engine->backoff.returns, engine->subscription);
+	count = rs_returns_waiting(engine->claims.backoff.returns, engine->subscription);
 	if (count == 0)
 		return;
 	ereport(NOTICE, errcode(ERRCODE_ROWS_LEFT),
 			errmsg("subscription \"%s\": rows left in their backoff: %d%s",
 				   engine->subscription->name, count,
-				   engine->backoff.failing.overflow.count > 0 ? " or more" : ""),
+				   engine->claims.backoff.failing.overflow.count > 0 ? " or more" : ""),
 			errhint("Call ruststream.drain again to try them now."));
 }
 
@@ -416,7 +416,7 @@ deliver_all(void *arg)
 				break;
 			case RS_PROGRESS_SKIPPED:
 				/* A pause of all claims, as after a full disk, is not the backoff of a row. */
-				if (result.outlook.skipped_until <= engine->skipped.all_until)
+				if (result.outlook.skipped_until <= engine->claims.skipped.all_until)
 					wait_until(result.outlook.skipped_until);
 				else
 					continues = wait_for_backoff(drain, result.outlook.skipped_until);

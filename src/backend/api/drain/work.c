@@ -150,7 +150,7 @@ try_turn(Work *work, RsEngine *engine)
 		ThrowErrorData(error);
 		FreeErrorData(error);
 		rs_engine_forget_subscription(engine);
-		engine->skipped.all_until = rs_steady_now() + BROKEN_COOLDOWN;
+		engine->claims.skipped.all_until = rs_steady_now() + BROKEN_COOLDOWN;
 	}
 	PG_END_TRY();
 }
@@ -171,7 +171,7 @@ serve(void *arg)
 		{
 			RsEngine *engine = lfirst(cell);
 
-			if (engine->skipped.all_until <= rs_steady_now())
+			if (engine->claims.skipped.all_until <= rs_steady_now())
 				try_turn(work, engine);
 		}
 		rs_stats_state(RS_WORKER_IDLE);

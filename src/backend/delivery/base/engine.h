@@ -158,13 +158,72 @@ typedef struct RsLeafState RsLeafState;
 typedef struct RsLeaves
 {
 	List *states;         /* of RsLeafState, in the engine's memory */
-	RsLeafState *current; /* the leaf whose rows are in RsEngine.skipped; may be NULL */
+	RsLeafState *current; /* the leaf whose rows are in RsClaimState.skipped; may be NULL */
 	int position;         /* in "states": the leaf that has its turn, or is looked at next */
 	bool has_turn;        /* that leaf is the current one, and the next claim reads it */
 	int unseen;           /* the number of leaves that this search has not finished with */
 	TimestampTz search_began;
 	TimestampTz turn_ends;
 } RsLeaves;
+
+/*
+ * Everything that an engine remembers from one claim to the next.  It affects which due row comes
+ * next, and what the search costs, but never who owns a row.  So a crash may lose all of it.  A
+ * "reload" below is a new load of the subscription.  The named files are in search/.
+ */
+typedef struct RsClaimState
+{
+	/*
+	 * Saves locking more rows than one commit has time for, and finds the row that makes a batch or
+	 * a shared commit fail (claim.c).  It is never reset: successful claims raise it again.
+	 */
+	RsLimit limit;
+
+	/*
+	 * Keeps rows that are due again at once from starving those behind them (skip.c).  A row leaves
+	 * when its delay and the round have ended.  All leave when the subscription is changed or
+	 * resumed.  Each leaf has its own list, and this is the current leaf's.
+	 */
+	RsSkipList skipped;
+
+	/*
+	 * Saves the deliveries and log lines of rows that always fail (backoff.c).  Each claim resets
+	 * the times.  A row's count lasts until a delivery no longer leaves the row due.
+	 */
+	RsBackoff backoff;
+
+	/*
+	 * Keeps serialization failures and deadlocks from being retried for ever (claim.c).  The end of
+	 * a delivery resets the count of its row and that of the claims.
+	 */
+	RsTransients transient;
+
+	/*
+	 * Saves reading the index entries of ended rows (claim.c).  Each search uses it up, and an
+	 * ended row sets it again.  It expires within RS_CURSOR_MAX_LIFE.  A reload, another leaf's
+	 * turn and the end of a round of skipped rows also reset it.
+	 */
+	RsCursor cursor;
+
+	/*
+	 * Saves probing all partitions or shards before each claim (leaves.c).  A turn ends when its
+	 * time is over or its leaf has no due row.  A reload frees the plans, but keeps the position.
+	 */
+	RsLeaves leaves;
+
+	/*
+	 * Saves visiting the ordering groups that are busy or waiting (ordering_group.c).  A reload
+	 * drops their list.  With "fair", it saves a statement that recent claims have not needed,
+	 * until a claim finds more keys or a count runs out (fair.c).
+	 */
+	RsTurns turns;
+
+	/*
+	 * In the advisory lock form, saves reading the backlog of a held key (passed.c).  Each full
+	 * search replaces its table's entry.  A reload drops the list with the subscription's memory.
+	 */
+	List *passed;
+} RsClaimState;
 
 /* The state that a session keeps to deliver the rows of one subscription. */
 typedef struct RsEngine
@@ -191,15 +250,7 @@ typedef struct RsEngine
 	TransactionId version;       /* of the subscription, to notice a resume */
 	struct RsCompiled *compiled; /* instead of plans and form, if the subscription has runs */
 
-	/* These carry knowledge from one claim to the next. */
-	RsLimit limit;          /* claim.c */
-	RsSkipList skipped;     /* skip.c */
-	RsBackoff backoff;      /* backoff.c */
-	RsTransients transient; /* claim.c */
-	RsCursor cursor;        /* claim.c */
-	RsLeaves leaves;        /* leaves.c */
-	RsTurns turns;          /* ordering_group.c */
-	List *passed;           /* passed.c; in the subscription's memory */
+	RsClaimState claims;
 
 	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */
 

@@ -62,7 +62,7 @@ static Datum
 skipped_ids(const RsEngine *engine)
 {
 	const RsSubscription *subscription = engine->subscription;
-	const RsSkipList *skipped = &engine->skipped;
+	const RsSkipList *skipped = &engine->claims.skipped;
 	Datum *ids =
 		palloc(sizeof(Datum) * (list_length(skipped->rows) + list_length(skipped->claimed) +
 								subscription->quarantined_count));
@@ -96,7 +96,7 @@ void
 rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 {
 	const RsSubscription *subscription = engine->subscription;
-	const RsSkipList *skipped = &engine->skipped;
+	const RsSkipList *skipped = &engine->claims.skipped;
 	const RsSkipped *highest =
 		skipped->yield.lower_bound != NULL ? skipped->yield.lower_bound : skipped->lower_bound;
 

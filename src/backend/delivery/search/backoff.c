@@ -45,7 +45,7 @@ keeps_own_counts(const RsEngine *engine)
 static RsReturns *
 returns_of(const RsEngine *engine)
 {
-	return keeps_own_counts(engine) ? engine->backoff.returns : rs_returns_shared();
+	return keeps_own_counts(engine) ? engine->claims.backoff.returns : rs_returns_shared();
 }
 
 /* Lock what is known about the subscription's failures.  Reset it after a resume. */
@@ -55,7 +55,7 @@ lock_failing(RsEngine *engine)
 	RsFailing *failing = engine->is_drain ? NULL : rs_stats_failing();
 
 	if (failing == NULL)
-		failing = &engine->backoff.failing;
+		failing = &engine->claims.backoff.failing;
 	SpinLockAcquire(&failing->mutex);
 	if (failing->version != engine->subscription->version)
 	{
@@ -105,7 +105,7 @@ store(const RsDelivery *delivery, RsReturn value)
 	RsEngine *engine = delivery->engine;
 
 	if (returns_of(engine) == NULL)
-		engine->backoff.returns = rs_returns_create(engine->context);
+		engine->claims.backoff.returns = rs_returns_create(engine->context);
 	return rs_returns_put(returns_of(engine), engine->subscription, delivery->row.id_text, value);
 }
 
@@ -124,12 +124,12 @@ rs_back_off(const RsDelivery *delivery)
 		RsReturn *all = &failing->overflow;
 
 		/* Count rounds, because a long one can outlast several waits. */
-		if (all->until <= now && !delivery->engine->skipped.has_overflow)
+		if (all->until <= now && !delivery->engine->claims.skipped.has_overflow)
 		{
 			all->count = all->until < now - RS_RETURN_LIFE ? 1 : Min(all->count, PG_INT16_MAX) + 1;
 			all->until = end_of_wait(delivery, all->count, now);
 		}
-		delivery->engine->skipped.has_overflow = true;
+		delivery->engine->claims.skipped.has_overflow = true;
 		row = (RsReturn){.count = all->count, .until = end_of_wait(delivery, all->count, now)};
 	}
 	if (row.count >= FAILING_RETURNS && row.until != DT_NOEND)
@@ -154,7 +154,7 @@ rs_end_backoff(const RsDelivery *delivery)
 										  .is_delayed = true});
 		return;
 	}
-	rs_returns_delete(engine->backoff.returns, subscription, delivery->row.id_text);
+	rs_returns_delete(engine->claims.backoff.returns, subscription, delivery->row.id_text);
 	rs_returns_delete(rs_returns_shared(), subscription, delivery->row.id_text);
 }
 
@@ -164,8 +164,8 @@ void
 rs_backoff_begin_claim(RsEngine *engine)
 {
 	claiming = engine;
-	engine->backoff.claim_began = rs_steady_now();
-	engine->backoff.until = DT_NOEND;
+	engine->claims.backoff.claim_began = rs_steady_now();
+	engine->claims.backoff.until = DT_NOEND;
 }
 
 void
@@ -185,9 +185,9 @@ rs_sql_is_waiting(PG_FUNCTION_ARGS)
 		PG_RETURN_BOOL(false);
 	row = rs_returns_get(returns_of(claiming), claiming->subscription,
 						 rs_datum_text(PG_GETARG_DATUM(0), get_fn_expr_argtype(fcinfo->flinfo, 0)));
-	if (!row.is_hidden || row.until <= claiming->backoff.claim_began)
+	if (!row.is_hidden || row.until <= claiming->claims.backoff.claim_began)
 		PG_RETURN_BOOL(false);
-	claiming->backoff.until = Min(claiming->backoff.until, row.until);
+	claiming->claims.backoff.until = Min(claiming->claims.backoff.until, row.until);
 	PG_RETURN_BOOL(true);
 }
 

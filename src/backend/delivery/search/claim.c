@@ -29,10 +29,10 @@ rs_claim_limit(const RsEngine *engine)
 				: subscription->max_commit_wait == 0 ? 1
 													 : subscription->deliveries_per_commit;
 
-	if (engine->limit.single_rows > 0 || rs_ends_of_batch(subscription->id))
+	if (engine->claims.limit.single_rows > 0 || rs_ends_of_batch(subscription->id))
 		return 1;
-	if (engine->limit.estimate > 0)
-		limit = Min(limit, engine->limit.estimate);
+	if (engine->claims.limit.estimate > 0)
+		limit = Min(limit, engine->claims.limit.estimate);
 	/* A shared commit may release rows, which would waste their slots.  So keep it short. */
 	if (subscription->rate_limit > 0 && subscription->batch_size == 0)
 		limit = (int) Min(limit, 1 + subscription->rate_limit * subscription->max_commit_wait /
@@ -64,8 +64,9 @@ rs_adapt_limit(const RsClaim *claim)
 	if (subscription->batch_size > 0)
 	{
 		/* After a failure has made batches smaller, they grow again. */
-		engine->limit.estimate =
-			engine->limit.estimate * 2 < subscription->batch_size ? engine->limit.estimate * 2 : 0;
+		engine->claims.limit.estimate = engine->claims.limit.estimate * 2 < subscription->batch_size
+											? engine->claims.limit.estimate * 2
+											: 0;
 		return;
 	}
 	if (limit == 1)
@@ -76,7 +77,7 @@ rs_adapt_limit(const RsClaim *claim)
 	/* Claim at least two, or we would not notice when handlers need fewer subtransactions. */
 	if (claim->subtransactions > 0)
 		limit = Min(limit, Max(RS_MAX_SUBTRANSACTIONS / claim->subtransactions, 2));
-	engine->limit.estimate = Max((int) limit, 1);
+	engine->claims.limit.estimate = Max((int) limit, 1);
 }
 
 /* -------------------------------------------------------- transient failures */
@@ -85,7 +86,7 @@ int
 rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
 {
 	uint64 id_hash = rs_id_hash(id);
-	RsTransient *entry = &engine->transient.rows[id_hash % RS_MAX_TRANSIENT];
+	RsTransient *entry = &engine->claims.transient.rows[id_hash % RS_MAX_TRANSIENT];
 
 	if (entry->id_hash == id_hash)
 		entry->count = has_failed ? entry->count + 1 : 0;
@@ -119,12 +120,13 @@ rs_set_cursor(RsEngine *engine, const RsDelivery *delivery)
 {
 	MemoryContext save;
 
-	MemoryContextReset(engine->cursor.context);
-	save = MemoryContextSwitchTo(engine->cursor.context);
-	engine->cursor.id = datumCopy(delivery->row.id, engine->id_type.byval, engine->id_type.length);
-	engine->cursor.priority = delivery->row.priority;
-	engine->cursor.priority_isnull = delivery->row.priority_isnull;
-	engine->cursor.is_set = true;
+	MemoryContextReset(engine->claims.cursor.context);
+	save = MemoryContextSwitchTo(engine->claims.cursor.context);
+	engine->claims.cursor.id =
+		datumCopy(delivery->row.id, engine->id_type.byval, engine->id_type.length);
+	engine->claims.cursor.priority = delivery->row.priority;
+	engine->claims.cursor.priority_isnull = delivery->row.priority_isnull;
+	engine->claims.cursor.is_set = true;
 	MemoryContextSwitchTo(save);
 }
 
@@ -134,15 +136,15 @@ use_cursor(RsEngine *engine, RsValues *values)
 {
 	TimestampTz now = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
 	/* If the clock was set back, treat the cursor as expired. */
-	bool lasts = engine->cursor.is_set && now < engine->cursor.until &&
-				 engine->cursor.until - now <= RS_CURSOR_MAX_LIFE;
+	bool lasts = engine->claims.cursor.is_set && now < engine->claims.cursor.until &&
+				 engine->claims.cursor.until - now <= RS_CURSOR_MAX_LIFE;
 
-	engine->cursor.is_set = false;
+	engine->claims.cursor.is_set = false;
 	if (!lasts)
 		return false;
-	rs_value_set(values, RS_PARAM_ID, engine->cursor.id);
-	if (!engine->cursor.priority_isnull)
-		rs_value_set(values, RS_PARAM_PRIORITY, Int64GetDatum(engine->cursor.priority));
+	rs_value_set(values, RS_PARAM_ID, engine->claims.cursor.id);
+	if (!engine->claims.cursor.priority_isnull)
+		rs_value_set(values, RS_PARAM_PRIORITY, Int64GetDatum(engine->claims.cursor.priority));
 	return true;
 }
 
@@ -188,14 +190,14 @@ rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit
 
 	rs_claim_values(engine, limit, &values);
 	if (use_cursor(engine, &values))
-		found = rs_find(engine, searches[engine->cursor.priority_isnull ? 1 : 2], candidates,
+		found = rs_find(engine, searches[engine->claims.cursor.priority_isnull ? 1 : 2], candidates,
 						&values, deliveries);
 	if (found > 0)
 		return found;
 
 	found = rs_find(engine, searches[0], candidates, &values, deliveries);
 	now = GetCurrentTimestamp();
-	engine->cursor.until =
+	engine->claims.cursor.until =
 		now + Min((now - DatumGetTimestampTz(values.value[RS_PARAM_NOW])) * RS_CURSOR_LIFE,
 				  (TimestampTz) RS_CURSOR_MAX_LIFE);
 	if (found == 0)

@@ -139,12 +139,12 @@ read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
 {
 	static const rs_operation operations[3] = {[2] = RS_OP_TURNS_NEAR};
 
-	if (engine->turns.skip_scans > 0)
-		engine->turns.skip_scans--;
+	if (engine->claims.turns.skip_scans > 0)
+		engine->claims.turns.skip_scans--;
 	else if (rs_find(engine, operations, true, values, rows) == size)
 		return true;
 	else
-		engine->turns.skip_scans = SKIP_SCANS;
+		engine->claims.turns.skip_scans = SKIP_SCANS;
 	return false;
 }
 
@@ -295,7 +295,7 @@ go_round(Ring *ring)
 	bool is_complete;
 	int assumed; /* members that walk_chunk has added */
 
-	claim->engine->turns.is_short = false;
+	claim->engine->claims.turns.is_short = false;
 	ring->wrap_until = position;
 	is_complete = take_range(ring, position, no_key);
 	assumed = ring->walks ? 1 : 0;
@@ -306,20 +306,20 @@ go_round(Ring *ring)
 	if (!position.isnull)
 	{
 		/* Rows that have left the list of skipped rows early must not run again yet (skip.c). */
-		if (claim->engine->skipped.walk_until > rs_steady_now())
+		if (claim->engine->claims.skipped.walk_until > rs_steady_now())
 			return;
 		if (!take_range(ring, no_key, ring->wrap_until))
 			return;
 	}
 	claim->outlook.may_be_more = ring->seen > 1;
-	claim->engine->turns.is_short = ring->seen - assumed <= ring->limit;
+	claim->engine->claims.turns.is_short = ring->seen - assumed <= ring->limit;
 }
 
 /* After all turns, fill the claim with rows without a key.  It has this one already. */
 static void
 fill_up(Ring *ring, RsDelivery *row)
 {
-	RsSkipList *skipped = &ring->claim->engine->skipped;
+	RsSkipList *skipped = &ring->claim->engine->claims.skipped;
 	List *claimed = skipped->claimed;
 
 	/* SKIP LOCKED does not skip the rows of this transaction. */
@@ -380,8 +380,8 @@ rs_claim_fair(RsClaim *claim, int limit)
 	ring.round = rs_turn_get(engine->subscription, engine->claim_context);
 	ring.is_ending = ring.round.end.is_set;
 	/* Going round needs two statements, because it wraps. */
-	if (!engine->turns.is_short || ring.is_ending || engine->skipped.walk_until > rs_steady_now() ||
-		!take_all(&ring))
+	if (!engine->claims.turns.is_short || ring.is_ending ||
+		engine->claims.skipped.walk_until > rs_steady_now() || !take_all(&ring))
 		go_round(&ring);
 	if (ring.found == 0)
 		rs_look_ahead(claim, began);

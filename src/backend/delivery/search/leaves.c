@@ -45,28 +45,28 @@ struct RsLeafState
 static void
 switch_to(RsEngine *engine, RsLeafState *state)
 {
-	RsLeaves *leaves = &engine->leaves;
-	TimestampTz all_until = engine->skipped.all_until;
+	RsLeaves *leaves = &engine->claims.leaves;
+	TimestampTz all_until = engine->claims.skipped.all_until;
 
 	if (leaves->current == state)
 		return;
 	if (leaves->current != NULL)
-		leaves->current->skipped = engine->skipped;
+		leaves->current->skipped = engine->claims.skipped;
 	else
 		(void) rs_end_round(engine, DT_NOEND);
-	engine->skipped = state != NULL ? state->skipped : (RsSkipList){0};
-	engine->skipped.all_until = all_until;
-	engine->cursor.is_set = false;
+	engine->claims.skipped = state != NULL ? state->skipped : (RsSkipList){0};
+	engine->claims.skipped.all_until = all_until;
+	engine->claims.cursor.is_set = false;
 	leaves->current = state;
 }
 
 RsSkipList *
 rs_leaves_skipped(RsEngine *engine, int number, Oid *relid)
 {
-	RsLeafState *state = list_nth(engine->leaves.states, number);
+	RsLeafState *state = list_nth(engine->claims.leaves.states, number);
 
 	*relid = state->leaf.relid;
-	return state == engine->leaves.current ? &engine->skipped : &state->skipped;
+	return state == engine->claims.leaves.current ? &engine->claims.skipped : &state->skipped;
 }
 
 /* ------------------------------------------------------------------ loading */
@@ -93,7 +93,7 @@ void
 rs_leaves_take(RsEngine *engine)
 {
 	MemoryContext save = MemoryContextSwitchTo(engine->context);
-	RsLeaves *leaves = &engine->leaves;
+	RsLeaves *leaves = &engine->claims.leaves;
 	List *old = leaves->states;
 	List *none = NIL;
 	List **kept = rs_keeps_skipping(engine) ? &old : &none;
@@ -130,7 +130,7 @@ rs_leaves_forget(RsEngine *engine)
 {
 	ListCell *cell;
 
-	foreach (cell, engine->leaves.states)
+	foreach (cell, engine->claims.leaves.states)
 	{
 		RsLeafState *state = lfirst(cell);
 
@@ -139,7 +139,7 @@ rs_leaves_forget(RsEngine *engine)
 		state->plans = NULL;
 		state->queue = NULL;
 	}
-	engine->leaves.has_turn = false;
+	engine->claims.leaves.has_turn = false;
 }
 
 /*
@@ -241,16 +241,16 @@ end_turn(RsLeaves *leaves)
 static bool
 turn_is_over(const RsEngine *engine, TimestampTz now)
 {
-	bool needs_cursor = engine->skipped.rows != NIL && engine->cursor.is_set &&
-						GetCurrentTimestamp() < engine->cursor.until;
+	bool needs_cursor = engine->claims.skipped.rows != NIL && engine->claims.cursor.is_set &&
+						GetCurrentTimestamp() < engine->claims.cursor.until;
 
-	return now >= engine->leaves.turn_ends + (needs_cursor ? RS_CURSOR_MAX_LIFE : 0);
+	return now >= engine->claims.leaves.turn_ends + (needs_cursor ? RS_CURSOR_MAX_LIFE : 0);
 }
 
 void
 rs_leaves_begin_search(RsEngine *engine)
 {
-	RsLeaves *leaves = &engine->leaves;
+	RsLeaves *leaves = &engine->claims.leaves;
 
 	leaves->unseen = list_length(leaves->states);
 	if (leaves->unseen == 0)
@@ -263,7 +263,7 @@ rs_leaves_begin_search(RsEngine *engine)
 bool
 rs_leaves_choose(RsEngine *engine, RsOutlook *outlook)
 {
-	RsLeaves *leaves = &engine->leaves;
+	RsLeaves *leaves = &engine->claims.leaves;
 
 	for (; leaves->unseen > 0; leaves->unseen--, end_turn(leaves))
 	{
@@ -296,7 +296,7 @@ rs_leaves_choose(RsEngine *engine, RsOutlook *outlook)
 bool
 rs_leaves_pass(RsEngine *engine)
 {
-	RsLeaves *leaves = &engine->leaves;
+	RsLeaves *leaves = &engine->claims.leaves;
 
 	if (!leaves->has_turn)
 		return false;
@@ -313,7 +313,7 @@ rs_leaves_lock_again(RsEngine *engine)
 
 	if (!queue->is_distributed)
 		return rs_lock_partition(engine);
-	leaf = &engine->leaves.current->leaf;
+	leaf = &engine->claims.leaves.current->leaf;
 	if (!lock_leaf(engine, leaf))
 		return false;
 	if (!rs_engine_is_outdated(engine))

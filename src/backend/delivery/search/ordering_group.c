@@ -107,14 +107,14 @@ static RsOrderingGroupList *
 list_of(RsEngine *engine)
 {
 	const RsQueue *queue = &engine->subscription->queue;
-	RsOrderingGroupList *list = engine->turns.list;
+	RsOrderingGroupList *list = engine->claims.turns.list;
 
 	if (list != NULL)
 		return list;
 	list = MemoryContextAllocZero(engine->subscription->context, sizeof(RsOrderingGroupList));
 	list->type = queue->type[rs_ordering_group_role(&queue->table)];
 	get_typlenbyval(list->type, &list->length, &list->byval);
-	return engine->turns.list = list;
+	return engine->claims.turns.list = list;
 }
 
 static Datum
@@ -141,7 +141,7 @@ free_name(const RsOrderingGroupList *list, NullableDatum name)
 static bool
 add_ordering_group(RsEngine *engine, int behind, NullableDatum name)
 {
-	RsOrderingGroupList *list = engine->turns.list;
+	RsOrderingGroupList *list = engine->claims.turns.list;
 	int place = (list->next + behind) % MAX_KNOWN;
 
 	for (int i = 0; i < list->count; i++)
@@ -372,7 +372,7 @@ try_ordering_group(Search *search, NullableDatum name)
 static void
 try_list(Search *search, int count)
 {
-	RsOrderingGroupList *list = search->claim->engine->turns.list;
+	RsOrderingGroupList *list = search->claim->engine->claims.turns.list;
 
 	for (int left = count; left > 0 && search->found < search->limit; left--)
 	{
@@ -415,7 +415,7 @@ walk_on(Search *search, bool may_scan, int *added)
 		{RS_OP_GROUPS, RS_OP_GROUPS_BEHIND}, {RS_OP_ORDERING_GROUPS, RS_OP_ORDERING_GROUPS_BEHIND}};
 	RsClaim *claim = search->claim;
 	RsEngine *engine = claim->engine;
-	RsOrderingGroupList *list = engine->turns.list;
+	RsOrderingGroupList *list = engine->claims.turns.list;
 	const rs_table *table = &engine->subscription->queue.table;
 	int due = 0;
 	int waiting = 0;
@@ -483,7 +483,7 @@ walk_on(Search *search, bool may_scan, int *added)
 NullableDatum
 rs_walk_position(const RsEngine *engine, RsIdType *type)
 {
-	const RsOrderingGroupList *list = engine->turns.list;
+	const RsOrderingGroupList *list = engine->claims.turns.list;
 
 	if (list == NULL || (list->count == 0 && !list->has_cursor))
 		return (NullableDatum){.isnull = true};
@@ -524,11 +524,11 @@ search_ordering_groups(Search *search)
 	RsOrderingGroupList *list = list_of(engine);
 	int before = search->found;
 	/* The walk has passed the first ordering group, or must not return to it yet (skip.c). */
-	bool has_begun = engine->skipped.walk_until > rs_steady_now();
+	bool has_begun = engine->claims.skipped.walk_until > rs_steady_now();
 	bool has_tried_all;
 	int in_vain = 0;
 
-	if (engine->turns.repeats && list->count > 0)
+	if (engine->claims.turns.repeats && list->count > 0)
 	{
 		list->next = (list->next + list->count - Min(list->tried, list->count)) % list->count;
 		list->turns += list->tried;
@@ -709,7 +709,7 @@ search_keys(Search *search)
 	RsClaim *claim = search->claim;
 	TimestampTz began = GetCurrentTimestamp();
 	int sought = search->in_cooldown ? RS_MAX_CANDIDATES : Max(search->limit, RS_MAX_CANDIDATES);
-	bool may_miss_rows = claim->is_requested && claim->engine->cursor.is_set;
+	bool may_miss_rows = claim->is_requested && claim->engine->claims.cursor.is_set;
 	int count = try_first_rows(search, sought);
 
 	/*
@@ -741,13 +741,14 @@ rs_claim_ordering_groups(RsClaim *claim, int limit)
 					 .limit = IsolationUsesXactSnapshot() ? 1 : limit,
 					 .in_cooldown = list_of(engine)->cooldown > 0};
 
-	engine->turns.list->cooldown -= search.in_cooldown;
+	engine->claims.turns.list->cooldown -= search.in_cooldown;
 	if (rs_table_ordering(&subscription->queue.table) == RS_ORDERING_PARTITION_KEY)
 		search_keys(&search);
 	else if (subscription->every_group)
 	{
 		search_ordering_groups(&search);
-		claim->outlook.may_be_more = engine->turns.list->count > engine->turns.list->tried;
+		claim->outlook.may_be_more =
+			engine->claims.turns.list->count > engine->claims.turns.list->tried;
 	}
 	else
 	{

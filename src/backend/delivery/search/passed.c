@@ -64,7 +64,7 @@ passed_of(RsEngine *engine)
 	Passed *passed;
 	ListCell *cell;
 
-	foreach (cell, engine->passed)
+	foreach (cell, engine->claims.passed)
 	{
 		passed = lfirst(cell);
 		if (passed->table == engine->table)
@@ -76,7 +76,7 @@ passed_of(RsEngine *engine)
 	passed->held.tags = palloc(0);
 	passed->row_context =
 		AllocSetContextCreate(CurrentMemoryContext, "ruststream passed", ALLOCSET_SMALL_SIZES);
-	engine->passed = lappend(engine->passed, passed);
+	engine->claims.passed = lappend(engine->claims.passed, passed);
 	MemoryContextSwitchTo(save);
 	return passed;
 }
@@ -219,7 +219,7 @@ rs_note_free_row(RsEngine *engine, const RsClaimedRow *row)
 	/*
 	 * A claim behind a cursor would not try the first rows, and so not see that their key is free.
 	 */
-	engine->cursor.until = DT_NOBEGIN;
+	engine->claims.cursor.until = DT_NOBEGIN;
 	/* The search behind a row reads only rows without a delay. */
 	if (passed->has_row || row->was_delayed)
 		return;

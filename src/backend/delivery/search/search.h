@@ -12,6 +12,7 @@
  *
  * skip.c and backoff.c hide rows that keep failing, so that these cannot starve the others.
  * dead_pages.c and passed.c avoid reading the same index entries in every claim.
+ * RsClaimState (base/engine.h) has what these searches remember between claims.
  *
  *-------------------------------------------------------------------------
  */

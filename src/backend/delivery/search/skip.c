@@ -107,7 +107,7 @@ void
 rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery)
 {
 	const RsQueue *queue = &engine->subscription->queue;
-	RsYield *yield = &engine->skipped.yield;
+	RsYield *yield = &engine->claims.skipped.yield;
 	RsPosition position = rs_position_of(&delivery->row);
 
 	if (queue->attnum[RS_ROLE_PRIORITY] == 0 || queue->table.fifo || !delivery->row.was_delayed)
@@ -125,7 +125,7 @@ rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery)
 static bool
 end_yield(RsEngine *engine)
 {
-	RsYield *yield = &engine->skipped.yield;
+	RsYield *yield = &engine->claims.skipped.yield;
 
 	yield->was_used = yield->lower_bound != NULL;
 	if (yield->was_used)
@@ -148,12 +148,12 @@ rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until)
 	MemoryContext save = MemoryContextSwitchTo(engine->context);
 
 	row->waits_for_round = !delivery->row.is_of_walk && !engine->subscription->queue.table.fifo;
-	engine->skipped.rows = lappend(engine->skipped.rows, row);
+	engine->claims.skipped.rows = lappend(engine->claims.skipped.rows, row);
 	MemoryContextSwitchTo(save);
-	if (engine->skipped.lower_bound_claims > 0)
-		engine->skipped.lower_bound_claims = RS_HANDOVER_CLAIMS;
+	if (engine->claims.skipped.lower_bound_claims > 0)
+		engine->claims.skipped.lower_bound_claims = RS_HANDOVER_CLAIMS;
 	if (row->waits_for_round && !delivery->row.was_delayed &&
-		list_length(engine->skipped.rows) > LONG_LIST)
+		list_length(engine->claims.skipped.rows) > LONG_LIST)
 		rs_set_cursor(engine, delivery);
 }
 
@@ -161,7 +161,7 @@ rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until)
 static bool
 release(RsEngine *engine, TimestampTz time, bool ends_round)
 {
-	RsSkipList *skipped = &engine->skipped;
+	RsSkipList *skipped = &engine->claims.skipped;
 	int before = list_length(skipped->rows);
 	ListCell *cell;
 
@@ -180,7 +180,7 @@ release(RsEngine *engine, TimestampTz time, bool ends_round)
 bool
 rs_end_round(RsEngine *engine, TimestampTz time)
 {
-	RsSkipList *skipped = &engine->skipped;
+	RsSkipList *skipped = &engine->claims.skipped;
 	bool has_released;
 
 	skipped->yield.failures = 0;
@@ -195,14 +195,14 @@ rs_end_round(RsEngine *engine, TimestampTz time)
 	}
 	rs_skipped_free(engine, &skipped->last);
 	if (has_released)
-		engine->cursor.is_set = skipped->has_overflow = false;
+		engine->claims.cursor.is_set = skipped->has_overflow = false;
 	return has_released;
 }
 
 TimestampTz
 rs_skipped_until(RsEngine *engine)
 {
-	const RsSkipList *skipped = &engine->skipped;
+	const RsSkipList *skipped = &engine->claims.skipped;
 	TimestampTz now = rs_steady_now();
 	TimestampTz first = skipped->walk_until > now ? skipped->walk_until : DT_NOEND;
 	ListCell *cell;
@@ -222,9 +222,9 @@ rs_next_skipped(RsEngine *engine)
 {
 	TimestampTz listed = rs_skipped_until(engine);
 
-	if (engine->backoff.until == DT_NOEND)
+	if (engine->claims.backoff.until == DT_NOEND)
 		return listed;
-	return listed != 0 ? Min(listed, engine->backoff.until) : engine->backoff.until;
+	return listed != 0 ? Min(listed, engine->claims.backoff.until) : engine->claims.backoff.until;
 }
 
 bool
@@ -238,7 +238,7 @@ rs_keeps_skipping(const RsEngine *engine)
 static void
 shorten(RsEngine *engine)
 {
-	RsSkipList *skipped = &engine->skipped;
+	RsSkipList *skipped = &engine->claims.skipped;
 	RsSkipped *first = linitial(skipped->rows);
 	ListCell *cell;
 
@@ -286,7 +286,7 @@ find_last(RsEngine *engine, TimestampTz now)
 		row.priority = DatumGetInt64(rs_fetch(0, 2, INT8OID, &row.priority_isnull));
 		row.due = DatumGetTimestampTz(rs_fetch(0, 3, TIMESTAMPTZOID, &isnull));
 		row.was_delayed = !isnull;
-		engine->skipped.last = rs_skipped_create(engine, rs_position_of(&row), now);
+		engine->claims.skipped.last = rs_skipped_create(engine, rs_position_of(&row), now);
 	}
 	SPI_freetuptable(SPI_tuptable);
 }
@@ -298,18 +298,19 @@ rs_skip_before_claim(RsEngine *engine)
 	TimestampTz now;
 
 	rs_backoff_begin_claim(engine);
-	if (engine->skipped.yield.lower_bound != NULL)
-		engine->skipped.yield.lower_bound->until = rs_steady_now();
+	if (engine->claims.skipped.yield.lower_bound != NULL)
+		engine->claims.skipped.yield.lower_bound->until = rs_steady_now();
 	/* A yielded claim has left due rows in front of its cursor. */
-	if (engine->skipped.yield.was_used)
-		engine->cursor.is_set = false;
-	if (engine->skipped.lower_bound_claims > 0 && --engine->skipped.lower_bound_claims == 0)
-		rs_skipped_free(engine, &engine->skipped.lower_bound);
+	if (engine->claims.skipped.yield.was_used)
+		engine->claims.cursor.is_set = false;
+	if (engine->claims.skipped.lower_bound_claims > 0 &&
+		--engine->claims.skipped.lower_bound_claims == 0)
+		rs_skipped_free(engine, &engine->claims.skipped.lower_bound);
 	/* This needs the catalog, which rs_skip_row cannot read after a commit. */
-	while (list_length(engine->skipped.rows) > MAX_LISTED)
+	while (list_length(engine->claims.skipped.rows) > MAX_LISTED)
 		shorten(engine);
 	now = rs_steady_now();
-	if (until != 0 && until <= now && engine->skipped.last == NULL)
+	if (until != 0 && until <= now && engine->claims.skipped.last == NULL)
 		find_last(engine, now);
 }
 
@@ -317,7 +318,7 @@ void
 rs_skip_after_claim(const RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
-	const RsSkipped *last = engine->skipped.last;
+	const RsSkipped *last = engine->claims.skipped.last;
 
 	if (!end_yield(engine) && last != NULL &&
 		rs_compare_positions(&engine->subscription->queue, rs_position_of(&claim->deliveries->row),
@@ -328,7 +329,7 @@ rs_skip_after_claim(const RsClaim *claim)
 void
 rs_end_handed_lower_bound(RsEngine *engine)
 {
-	if (engine->skipped.lower_bound_claims > 0)
-		rs_skipped_free(engine, &engine->skipped.lower_bound);
-	engine->skipped.lower_bound_claims = 0;
+	if (engine->claims.skipped.lower_bound_claims > 0)
+		rs_skipped_free(engine, &engine->claims.skipped.lower_bound);
+	engine->claims.skipped.lower_bound_claims = 0;
 }

@@ -384,7 +384,7 @@ report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 
 	/* The next rows would fail, too, and each would be logged. */
 	if (error->sqlerrcode == ERRCODE_DISK_FULL)
-		engine->skipped.all_until = rs_steady_now() + FULL_DISK_COOLDOWN;
+		engine->claims.skipped.all_until = rs_steady_now() + FULL_DISK_COOLDOWN;
 	/*
 	 * Keep ereport from processing a cancel.  The delivery is committed, and an error now would
 	 * settle and record it a second time.
@@ -460,7 +460,7 @@ rs_conclude(RsDelivery *delivery)
 			report_failure(delivery, 1, delivery->error);
 		rs_stats_count(RS_COUNT_FAILED);
 	}
-	engine->transient.claims = 0;
+	engine->claims.transient.claims = 0;
 	(void) rs_count_transient(engine, delivery->row.id_text, false);
 	/* Do this also for a row that was given up, because it may be redriven or resumed. */
 	rs_ends_forget(engine->subscription->id, delivery->row.id_text);
