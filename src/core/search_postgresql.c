@@ -311,9 +311,8 @@ static const char *const take_key_payload_by_level[] =
 	" CROSS JOIN LATERAL (SELECT COALESCE(CASE" LIST_COME_DUE,                                     \
 		" WHEN ruststream_bound.ordering_group IS NULL THEN " SCAN_COME_DUE(""),                   \
 		" ELSE " SCAN_COME_DUE(BELOW_BOUND),                                                       \
-		" END, ruststream_bound.ordering_group) OFFSET 0) AS ruststream_target (ordering_group) "  \
-		"CROSS JOIN "                                                                              \
-		"LATERAL ",                                                                                \
+		" END, ruststream_bound.ordering_group) OFFSET 0) AS ruststream_target (ordering_group)"   \
+		" CROSS JOIN LATERAL ",                                                                    \
 		FIRST_ROW(WHERE " " ORDERING_GROUP                                                         \
 						" OPERATOR(pg_catalog.>=) ruststream_target.ordering_group"),              \
 		" AS ruststream_first"

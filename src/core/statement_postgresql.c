@@ -102,12 +102,11 @@
 		":now") " AND EXISTS (SELECT FROM ruststream_due)]"
 #define CLAIM_RUN(carried)                                                                         \
 	"WITH ruststream_due AS MATERIALIZED (" DUE_OF_RUN "), ruststream_run AS MATERIALIZED ("       \
-	"SELECT ruststream_due.id FROM ruststream_due" WAITING_OF_RUN ") SELECT " CLAIMED(carried)     \
-		ROW_TID                                                                                    \
-		", ARRAY(SELECT ruststream_run.id FROM ruststream_run WHERE"                               \
-		" ruststream_run.id OPERATOR(pg_catalog.<>) ruststream_row.{id})"                          \
+	"SELECT id FROM ruststream_due" WAITING_OF_RUN ") SELECT " CLAIMED(carried) ROW_TID            \
+		", ARRAY(SELECT id FROM ruststream_run WHERE"                                              \
+		" id OPERATOR(pg_catalog.<>) ruststream_row.{id})"                                         \
 		" FROM {table} AS ruststream_row{}" WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=)"    \
-		" (SELECT ruststream_run.id FROM ruststream_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED      \
+		" (SELECT id FROM ruststream_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED                     \
 		" FOR UPDATE SKIP LOCKED"
 
 #define OF_THESE WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:ids)"
