@@ -116,7 +116,9 @@ class Pooled(Adapter):
 
     def for_async(self) -> Adapter:
         with self.lock:
-            self.counterpart = self.counterpart or AsyncPooled(self.url, self.pool.max_size)
+            self.counterpart = self.counterpart or AsyncPooled(
+                self.url, self.pool.max_size
+            )
             return self.counterpart
 
     def close(self) -> None:

@@ -185,7 +185,9 @@ class Worker(Runner):
             except Exception as error:
                 # One broken subscription must not delay the others.
                 log.error("cannot serve %s: %r", subscription.name, error)
-                self.skipped_until[subscription.name] = time.monotonic() + 5 * _POLL_DELAY
+                self.skipped_until[subscription.name] = (
+                    time.monotonic() + 5 * _POLL_DELAY
+                )
         return found
 
     def poll_delay(self) -> float:
