@@ -173,9 +173,9 @@ SELECT count(*) FROM ruststream.status WHERE subscription = 'once';
 -- Triggers without a source, and without a subscription, as after a restore of the schema alone.
 --
 CREATE VIEW orphans AS SELECT subscription, queue, state, explanation FROM ruststream.status WHERE explanation ~ 'only the trigger';
-DELETE FROM ruststream_internal.source WHERE relation = 'kind'::regclass;
+DELETE FROM ruststream_internal.source WHERE relation = 'kind'::regclass \; DELETE FROM ruststream_internal.pending;
 TABLE orphans;
-DELETE FROM ruststream_internal.subscription WHERE name = 'items';
+DELETE FROM ruststream_internal.subscription WHERE name = 'items' \; DELETE FROM ruststream_internal.pending;
 TABLE orphans;
 SET ROLE regress_rs_monitor;
 SELECT state FROM ruststream.status WHERE subscription = 'items';

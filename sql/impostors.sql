@@ -82,7 +82,8 @@ CREATE DOMAIN rs_impostor.body AS text;
 CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION swap_before();
 SELECT ruststream.create_queue('typed', payload_type => 'rs_here.body');
 DROP EVENT TRIGGER rs_swap;
-SELECT count(*) FROM pg_trigger WHERE tgrelid IN ('rs_here.own'::regclass, 'rs_impostor.own'::regclass);
+-- on_change creates its triggers by OID, and fires no event trigger.
+SELECT tgrelid::regclass, tgname FROM pg_trigger WHERE tgrelid IN ('rs_here.own'::regclass, 'rs_impostor.own'::regclass) ORDER BY 2;
 DROP SCHEMA rs_here, rs_impostor CASCADE;
 
 -- a policy gets the owner's search path and settings, and not the caller's view or settings

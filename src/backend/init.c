@@ -101,6 +101,7 @@ _PG_init(void)
 	rs_partial_init();
 	rs_wake_init();
 	rs_buffer_init();
+	rs_reconcile_init();
 
 	/* During pg_upgrade, none of our processes may run. */
 	if (!process_shared_preload_libraries_in_progress || IsBinaryUpgrade)

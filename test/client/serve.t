@@ -105,7 +105,8 @@ if (has_extension())
 	like((ask('GET', "${place}metrics"))[1], qr/^ruststream_progress\{subscription="items".*\} 0\.25.*^ruststream_time_left_seconds\{/ms, 'a backfill has metrics');
 	app('INSERT INTO item VALUES (41)');
 	like((run('why', server->url, 'items', 41))[1], qr/^Key 41 waits/, '"ruststream why" answers for a key');
-	server->sql(app('SELECT current_database()'), q{DELETE FROM ruststream_internal.subscription WHERE name = 'items'});
+	server->sql(app('SELECT current_database()'),
+		q{BEGIN; DELETE FROM ruststream_internal.subscription WHERE name = 'items'; DELETE FROM ruststream_internal.pending; COMMIT});
 	like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="items".*\} 0$/m, 'a trigger without its subscription is not healthy');
 	app('DROP TABLE item');
 }

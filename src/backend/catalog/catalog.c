@@ -355,6 +355,19 @@ rs_source_rows_of_table(Oid relid)
 	return find_for_writer("source", RS_SOURCE_RELATION, F_OIDEQ, ObjectIdGetDatum(relid));
 }
 
+List *
+rs_pending_rows_of_table(Oid relid)
+{
+	return find_for_writer("pending", RS_PENDING_RELATION, F_OIDEQ, ObjectIdGetDatum(relid));
+}
+
+bool
+rs_has_pending_rows(void)
+{
+	return find_for_writer("pending", RS_PENDING_RELATION, F_OIDNE, ObjectIdGetDatum(InvalidOid)) !=
+		   NIL;
+}
+
 RsRow *
 rs_derived_row(int32 subscription_id)
 {

@@ -106,6 +106,15 @@ enum
 	RS_SOURCE_NOTE
 };
 
+/* The first columns of ruststream_internal.pending. */
+enum
+{
+	RS_PENDING_ID = 1,
+	RS_PENDING_SUBSCRIPTION_ID,
+	RS_PENDING_NAME,
+	RS_PENDING_RELATION
+};
+
 /* The first columns of ruststream_internal.derived. */
 enum
 {
@@ -227,6 +236,10 @@ extern List *rs_source_rows(int32 subscription_id);
 
 /* Return the rows of ruststream_internal.source for a table, in the same way. */
 extern List *rs_source_rows_of_table(Oid relid);
+
+/* Return the rows of ruststream_internal.pending for a table, in the same way. */
+extern List *rs_pending_rows_of_table(Oid relid);
+extern bool rs_has_pending_rows(void);
 
 /* Return the row of ruststream_internal.derived for a subscription in the same way, or NULL. */
 extern RsRow *rs_derived_row(int32 subscription_id);

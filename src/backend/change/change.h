@@ -70,7 +70,7 @@ extern RsRecorder *rs_recorder_find(const char *subscription, Relation table, bo
 
 /*
  * Return the recorders of all subscriptions that follow a materialized view, which has no triggers.
- * The caller must have locked it as a writer, so that no follower is added meanwhile.
+ * The caller must have locked it as a writer, so that a new follower waits for it.
  */
 extern List *rs_recorders_of_matview(Relation view);
 
@@ -118,6 +118,20 @@ extern const RsWriter *rs_writing_run;
 
 /* Register the transaction callbacks.  Called by _PG_init. */
 extern void rs_buffer_init(void);
+
+/* ------------------------------------------------------------- reconcile.c */
+
+/* Just before this transaction commits, carry out the pending rows whose locks are free. */
+extern void rs_reconcile_at_commit(void);
+
+/*
+ * For the supervisor: try the next pending row, in a transaction that does nothing else.  Return
+ * the milliseconds until the next call is due, or -1 if no row is left.
+ */
+extern int rs_reconcile_step(void);
+
+/* Install the callback and the hook.  Called by _PG_init. */
+extern void rs_reconcile_init(void);
 
 /* --------------------------------------------------------------- removal.c */
 

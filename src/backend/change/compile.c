@@ -80,6 +80,24 @@ rs_use_settings(const List *settings)
 
 /* --------------------------------------------------------- the subscription */
 
+/* Return true if runs must wait for the triggers or the old writers of a source. */
+static bool
+is_pending(int32 subscription, const RsRow *source)
+{
+	Oid relation = DatumGetObjectId(rs_row_get(source, RS_SOURCE_RELATION));
+	ListCell *cell;
+
+	/* on_change has locked its source instead. */
+	if (!DatumGetBool(rs_row_get(source, RS_SOURCE_IS_TRACED)))
+		return false;
+	foreach (cell, rs_pending_rows_of_table(relation))
+	{
+		if (DatumGetInt32(rs_row_get(lfirst(cell), RS_PENDING_SUBSCRIPTION_ID)) == subscription)
+			return true;
+	}
+	return false;
+}
+
 RsCompiled *
 rs_compile_begin(const RsSubscription *subscription, uint64 generation)
 {
@@ -105,6 +123,7 @@ rs_compile_begin(const RsSubscription *subscription, uint64 generation)
 		if (!rs_row_isnull(lfirst(cell), RS_SOURCE_KEY_QUERY))
 			source->key_query = TextDatumGetCString(rs_row_get(lfirst(cell), RS_SOURCE_KEY_QUERY));
 		source->recorded = rs_row_numbers(lfirst(cell), RS_SOURCE_RECORDED_NUMBERS);
+		compiled->is_pending |= is_pending(subscription->id, lfirst(cell));
 		compiled->sources = lappend(compiled->sources, source);
 	}
 	return compiled;

@@ -203,6 +203,26 @@ warn_of_orphan(const char *subscription, Relation table, bool exists)
 					"the original database, ruststream.definitions() returns the calls."));
 }
 
+/* Return true if a subscription's triggers on one of these tables wait to be dropped. */
+static bool
+is_retired(const char *subscription, const List *tables)
+{
+	ListCell *table;
+	ListCell *row;
+
+	foreach (table, tables)
+	{
+		foreach (row, rs_pending_rows_of_table(lfirst_oid(table)))
+		{
+			const char *name = TextDatumGetCString(rs_row_get(lfirst(row), RS_PENDING_NAME));
+
+			if (strcmp(name, subscription) == 0)
+				return true;
+		}
+	}
+	return false;
+}
+
 RsRecorder *
 rs_recorder_find(const char *subscription, Relation table, bool warns)
 {
@@ -221,7 +241,7 @@ rs_recorder_find(const char *subscription, Relation table, bool warns)
 		if (list_member_oid(tables, DatumGetObjectId(rs_row_get(lfirst(cell), RS_SOURCE_RELATION))))
 			return rs_recorder_make(row, lfirst(cell), table);
 	}
-	if (warns)
+	if (warns && !is_retired(subscription, tables))
 		warn_of_orphan(subscription, table, row != NULL);
 	return NULL;
 }

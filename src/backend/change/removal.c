@@ -204,14 +204,22 @@ release_partition(const List *sources, Oid relid)
 		Oid types[] = {INT4OID, OIDOID};
 		Datum values[] = {rs_row_get(lfirst(cell), RS_SOURCE_ID), ObjectIdGetDatum(relid)};
 
+		/* Do not wait for an open migration of a view.  A partition left listed causes a refresh.
+		 */
+		const char *wait =
+			DatumGetBool(rs_row_get(lfirst(cell), RS_SOURCE_IS_TRACED)) ? "SKIP LOCKED" : "";
+
 		if (!record_partition(lfirst(cell), leaf))
 			continue;
 		/* The last transaction of DETACH CONCURRENTLY has no snapshot. */
 		PushActiveSnapshot(GetTransactionSnapshot());
-		(void) rs_catalog_execute("UPDATE ruststream_internal.source "
-								  "SET partitions = array_remove(partitions, $2) "
-								  "WHERE id = $1 AND $2 = ANY (partitions)",
-								  lengthof(values), types, values, NULL);
+		(void) rs_catalog_execute(
+			psprintf(
+				"UPDATE ruststream_internal.source SET partitions = array_remove(partitions, $2) "
+				"WHERE id = (SELECT id FROM ruststream_internal.source "
+				"WHERE id = $1 AND $2 = ANY (partitions) FOR NO KEY UPDATE %s)",
+				wait),
+			lengthof(values), types, values, NULL);
 		PopActiveSnapshot();
 	}
 	table_close(leaf, NoLock);

@@ -181,6 +181,8 @@ lock_and_work(RsRun *run)
 {
 	int32 id = run->compiled->subscription->id;
 
+	if (run->compiled->is_pending)
+		return;
 	/* Wait for no other run, unless this one is a part of the caller's transaction. */
 	if (!rs_lock_run(id, RS_LOCK_RUN, run->host == NULL))
 	{

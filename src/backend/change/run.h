@@ -257,6 +257,7 @@ typedef struct RsCompiled
 	uint64 generation;
 	List *settings; /* of DefElem */
 	int64 min_interval;
+	bool is_pending; /* a source is, so there must be no run yet (reconcile.c) */
 	bool is_consistent;
 	bool has_partials; /* each run must consume the log before it writes */
 	bool writes_sets;  /* one statement or call handles all keys of a write */

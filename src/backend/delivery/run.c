@@ -11,6 +11,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/citus_commit.h"
+#include "backend/change/change.h"
 #include "backend/change/run.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shmem.h"
@@ -85,13 +86,27 @@ count_run(RsEngine *engine, const RsRunResult *result)
 	engine->has_recorded_failures |= result->failures > 0;
 }
 
+/* Try the pending tables in place of a run, because a server without workers has no supervisor. */
+static RsProgress
+reconcile_for_drain(RsEngine *engine)
+{
+	rs_reconcile_at_commit();
+	rs_engine_commit(engine, false);
+	if (engine->generation != rs_catalog_generation())
+		return RS_PROGRESS_TRANSIENT;
+	return RS_PROGRESS_NOTHING;
+}
+
 RsProgress
 rs_run(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
 	RsRunHost host = {watch, fail, rs_is_session_cancel, engine->is_drain};
-	RsRunResult result = rs_run_once(engine->compiled, &host);
+	RsRunResult result;
 
+	if (engine->is_drain && engine->compiled->is_pending)
+		return reconcile_for_drain(engine);
+	result = rs_run_once(engine->compiled, &host);
 	rs_engine_commit(engine, false);
 	/* Only now are the consumed entries gone for good, so that searches may skip them. */
 	engine->compiled->horizon = result.horizon;

@@ -18,7 +18,6 @@
 #include "backend/compat.h"
 #include "backend/derive/derive.h"
 
-#include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
 #include "storage/lmgr.h"
 #include "utils/builtins.h"
@@ -205,10 +204,6 @@ store_sources(const RsDerived *derived, bool is_call)
 									 {rs_list_array(source->watched, INT2OID), source->watches_all},
 									 {BoolGetDatum(is_call)}};
 
-		/* Block a REFRESH and the runs that write it, as stop_writers does for a table. */
-		if (get_rel_relkind(source->relation) == RELKIND_MATVIEW &&
-			!is_recorded_as(row_of_source(rows, source->relation), source))
-			LockRelationOid(source->relation, ShareRowExclusiveLock);
 		is_stale |= DatumGetBool(
 			rs_call_as_extension("define_traced_source", lengthof(arguments), arguments).value);
 	}
@@ -260,20 +255,18 @@ store_advice(RsDerived *derived)
 /* ----------------------------------------------------------------- defining */
 
 /*
- * Wait for the open writers of the sources and their partitions, and block new ones until we
- * commit.  Deltas need to know whether a row was added or removed, which those writers have not
- * recorded.
+ * Let runs wait for the open writers of all sources.  Deltas need to know whether a row was added
+ * or removed, which those writers do not record.
  */
 static void
-stop_writers(const RsView *view)
+outlast_writers(int32 subscription, const RsView *view)
 {
 	ListCell *cell;
 
 	foreach (cell, view->tables)
-	{
-		LockRelationOid(lfirst_oid(cell), ShareRowExclusiveLock);
-		(void) find_all_inheritors(lfirst_oid(cell), ShareRowExclusiveLock, NULL);
-	}
+		(void) rs_call_as_extension(
+			"add_pending", 2,
+			(NullableDatum[]){{Int32GetDatum(subscription)}, {ObjectIdGetDatum(lfirst_oid(cell))}});
 }
 
 /* Store a new definition.  If "wanted" is NULL, it is the stored one, brought up to date. */
@@ -301,7 +294,7 @@ redefine(int32 subscription, const RsDefinition *wanted)
 	is_stale = store_sources(derived, is_call);
 	if (derived->definition.has_deltas && stored != NULL && !stored->has_deltas)
 	{
-		stop_writers(derived->view);
+		outlast_writers(subscription, derived->view);
 		is_stale = true;
 	}
 	rs_partials_create(derived);
@@ -387,7 +380,7 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	rs_enter_as_owner(subscription->owner);
 	if (view != NULL)
 		watch_view(view);
-	(void) rs_call_as_extension("follow", 1, &id);
+	(void) rs_call_as_extension("follow", 2, (NullableDatum[]){id, {BoolGetDatum(true)}});
 	/* Only this check knows the name of a dropped materialized view. */
 	if (stored != NULL && !OidIsValid(stored->target))
 		(void) rs_call_as_extension("check_sources", 1, &id);

@@ -13,7 +13,8 @@
  * any time.  The launcher starts a new supervisor when there is work for one.
  *
  * It is connected as the bootstrap superuser.  So it reads only our own catalogs, and
- * never a user's table.
+ * never a user's table.  It also creates and drops the triggers that a commit has left pending,
+ * each as the owner of its table (change/reconcile.c).
  *
  *-------------------------------------------------------------------------
  */
@@ -31,6 +32,7 @@
 #include "postmaster/bgworker.h"
 #include "postmaster/interrupt.h"
 #include "storage/ipc.h"
+#include "tcop/tcopprot.h"
 #include "utils/guc.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
@@ -38,6 +40,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/nodes.h"
+#include "backend/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
@@ -68,6 +71,7 @@ static List *subscriptions = NIL;
 static bool must_forget = true;
 
 static TimestampTz read_again_at = 0;
+static TimestampTz reconcile_at = 0;
 static TimestampTz last_prune = 0;
 
 /* ------------------------------------------------------- reading subscriptions */
@@ -294,6 +298,32 @@ share_subscriptions(void)
 	ConditionVariableBroadcast(&rs_shared->started);
 }
 
+/* -------------------------------------------------------------------- triggers */
+
+/* Try the next pending table, and set reconcile_at.  Return true if the pass over them goes on. */
+static bool
+reconcile_next_table(void)
+{
+	int msec;
+
+	pgstat_report_activity(STATE_RUNNING, "reconciling ruststream_internal.pending");
+	SetCurrentStatementStartTimestamp();
+	StartTransactionCommand();
+	/* The table must not stay locked while the commit waits for a standby. */
+	(void) set_config_option("synchronous_commit", "local", PGC_SUSET, PGC_S_SESSION,
+							 GUC_ACTION_LOCAL, true, 0, false);
+	/* lock_timeout works by this signal. */
+	pqsignal(SIGINT, StatementCancelHandler);
+	msec = rs_reconcile_step();
+	pqsignal(SIGINT, PG_SIG_IGN);
+	QueryCancelPending = false;
+	CommitTransactionCommand();
+
+	/* The end of another transaction does not set our latch, so we have to look again. */
+	reconcile_at = msec < 0 ? DT_NOEND : TimestampTzPlusMilliseconds(rs_steady_now(), msec);
+	return msec == 0;
+}
+
 /* -------------------------------------------------------------------- failures */
 
 /*
@@ -416,8 +446,10 @@ rs_supervisor_main(Datum arg)
 			share_subscriptions();
 		if (is_wanted)
 			leaves_at = TimestampTzPlusMilliseconds(rs_steady_now(), rs_idle_timeout);
+		if ((must_read || reconcile_at <= rs_steady_now()) && reconcile_next_table())
+			continue;
 		until = prune_failures();
-		until = Min(until, read_again_at);
+		until = Min(until, Min(read_again_at, reconcile_at));
 		pgstat_report_stat(true);
 		if (rs_supervisor_leaves(leaves_at <= rs_steady_now(), until))
 			proc_exit(0);

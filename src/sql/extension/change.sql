@@ -40,6 +40,33 @@ RETURNS void
 LANGUAGE c STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_alter_table';
 
+-- Create a trigger for rows or for TRUNCATE that fires always.  With "replaces", one with this name may exist.
+CREATE OR REPLACE FUNCTION ruststream_internal.create_trigger(relation regclass, name name, subscription text,
+	for_rows boolean, replaces boolean)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_create_trigger';
+
+CREATE OR REPLACE FUNCTION ruststream_internal.drop_trigger(relation regclass, trigger oid)
+RETURNS void
+LANGUAGE c STRICT
+AS 'MODULE_PATHNAME', 'rs_sql_drop_trigger';
+
+/*
+ * Lock a relation and its partitions in the mode ShareRowExclusiveLock or AccessExclusiveLock.  Wait at most "wait"
+ * milliseconds for all of them together, or as any statement does if that is NULL.  Error: 55P03.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.lock_tree(root regclass, mode text, wait integer)
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_lock_tree';
+
+-- Try the rows of ruststream_internal.pending just before the commit, and wake the supervisor for the remaining ones.
+CREATE OR REPLACE FUNCTION ruststream_internal.reconcile_at_commit()
+RETURNS void
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_reconcile_at_commit';
+
 -- Check a key query, and add or replace a source.  Error: 42501 not a member of the subscription's owner.
 CREATE OR REPLACE FUNCTION ruststream_internal.add_source(subscription_id integer, path text, source regclass,
 	key name[], columns name[], key_query text, backfill boolean)

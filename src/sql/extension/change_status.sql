@@ -84,6 +84,7 @@ BEGIN
 	RETURN coalesce(
 		ruststream_internal.first_loss($1)
 			|| '. Delete the results of keys that no longer exist, then call ruststream.refresh.',
+		ruststream_internal.pending_problem($1),
 		ruststream_internal.replication_problem($1));
 EXCEPTION
 	WHEN lock_not_available THEN
@@ -124,7 +125,8 @@ END $$;
  * progress and time_left are about a refresh, or else about the bulk lane.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.log_depth(subscription_id integer, OUT ready bigint, OUT waiting bigint,
-	OUT capped boolean, OUT oldest interval, OUT problem text, OUT progress double precision, OUT time_left interval)
+	OUT capped boolean, OUT oldest interval, OUT problem text, OUT progress double precision, OUT time_left interval,
+	OUT blocker text)
 RETURNS record
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -141,6 +143,7 @@ DECLARE
 	spent interval;
 BEGIN
 	problem := coalesce(ruststream_internal.change_problem($1), ruststream_internal.upstream_problem($1));
+	blocker := CASE WHEN problem IS NULL THEN ruststream_internal.pending_blocker($1) END;
 	SELECT coalesce(sum(greatest(c.rows, 1)), 0) AS rows, count(*) = 100000 AS is_capped, min(c.at) AS since,
 		bool_or(c.kind IN ('table', 'refresh')) IS TRUE AS has_whole, bool_or(c.is_bulk) AS has_bulk
 	INTO log FROM (SELECT * FROM ruststream_internal.change AS o WHERE o.subscription_id = $1 LIMIT 100000) AS c;

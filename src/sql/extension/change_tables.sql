@@ -49,6 +49,20 @@ CREATE TABLE ruststream_internal.derived (
 	names text[] -- those of a materialized view: at the last call of derive, and when it was dropped or dumped
 );
 
+-- A table whose triggers or writers have yet to follow a change in "source".  See src/backend/change/reconcile.c.
+CREATE TABLE ruststream_internal.pending (
+	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream_internal.subscription_id'),
+	subscription_id integer NOT NULL, -- it may have been deleted
+	name text NOT NULL, -- that of the subscription, which is the argument of its triggers
+	relation regclass NOT NULL,
+	is_restored boolean NOT NULL DEFAULT false, -- it comes from a dump, whose restore may still create the triggers
+	added_by xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(),
+	added_at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
+	old_writers text[], -- the virtual ids of the transactions that must end first; NULL: not listed yet
+	retry_at timestamptz, -- the supervisor does not ask for the table's lock before
+	error text -- why the triggers could not be changed, other than a lock
+);
+
 /*
  * The log.  Its rows are called entries.  Writers only append them, and a run deletes all that it sees.  They can come
  * from an edited dump, so they contain no code.  There are four kinds:
@@ -151,6 +165,7 @@ ALTER TABLE ruststream_internal.progress ALTER refresh_position SET STATISTICS 0
 
 COMMENT ON TABLE ruststream_internal.source IS 'the tables that subscriptions follow; read them in ruststream.sources';
 COMMENT ON TABLE ruststream_internal.derived IS 'the tables that are kept equal to views';
+COMMENT ON TABLE ruststream_internal.pending IS 'the tables whose triggers or writers must follow a new definition';
 COMMENT ON TABLE ruststream_internal.change IS 'recorded changes that wait for a run';
 COMMENT ON TABLE ruststream_internal.waiting IS 'keys that wait for a later run';
 COMMENT ON TABLE ruststream_internal.progress IS 'the state of the runs of each subscription';

@@ -13,7 +13,8 @@ GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.
 GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.subscription_id,
 	ruststream.schedule, ruststream_internal.source, ruststream_internal.derived, ruststream_internal.change,
-	ruststream_internal.waiting, ruststream_internal.progress, ruststream_internal.loss TO pg_database_owner;
+	ruststream_internal.waiting, ruststream_internal.progress, ruststream_internal.loss, ruststream_internal.pending
+	TO pg_database_owner;
 
 DO $$
 BEGIN
@@ -50,10 +51,10 @@ BEGIN
 
 		-- These parts of on_change, derive, unsubscribe, wait_for and their views run as the caller.  A role also needs
 		-- record_change to create a trigger or a partition.
-		|| '{add_source, alter_table, alter_trigger, check_table, derived_table, drop_triggers, failure_id,
-			flush_changes, follower, function_of, has_tables, may_follow, missing_index, on_change, record_change,
-			redefine, refuse_citus, refuse_derived, refuse_orphans, refuse_wait, remove_source, set_trigger,
-			setting_names, subscribe_to_log, tree, trigger, unsubscribe, upstream, watched}'
+		|| '{add_source, check_table, derived_table, failure_id, flush_changes, follower, function_of, has_tables,
+			may_follow, missing_index, on_change, record_change, redefine, refuse_citus, refuse_derived,
+			refuse_orphans, refuse_wait, remove_source, setting_names, subscribe_to_log, tree, unsubscribe,
+			upstream, watched}'
 	LOOP
 		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);
 	END LOOP;

@@ -47,7 +47,7 @@ BEGIN
 END $$;
 
 /*
- * Remove the triggers and the sources of dropped materialized views.  Their subscriptions stay, and are broken, because
+ * Delete the sources of dropped materialized views.  Their subscriptions stay, and are broken, because
  * a migration that creates the view again would otherwise leave it stale in silence.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.forget_matviews()
@@ -68,7 +68,6 @@ BEGIN
 			clock_note = NULL, names = d.names || gone.object_identity
 		WHERE d.subscription_id = gone.id AND d.target = gone.objid;
 		CONTINUE WHEN NOT FOUND;
-		PERFORM ruststream_internal.drop_triggers(gone.name, current_user, NULL);
 		DELETE FROM ruststream_internal.source AS s WHERE s.subscription_id = gone.id;
 		RAISE NOTICE 'subscription "%" is broken without materialized view %', gone.name, gone.object_identity USING
 			HINT = format('Call ruststream.derive for its successor, or run SELECT ruststream.unsubscribe(%L).',

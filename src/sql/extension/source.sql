@@ -116,7 +116,7 @@ $$;
 
 /*
  * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows
- * of a queue remain.
+ * of a queue remain.  The triggers are dropped at the commit, or later if their table is in use.
  *
  *	source	only stop following this table.  The last source takes the subscription with it
  *
@@ -142,7 +142,7 @@ BEGIN
 		PERFORM ruststream_internal.refuse_derived(s.target) FROM ruststream.sources AS s WHERE s.subscription = name;
 	END IF;
 	IF id IS NOT NULL THEN
-		PERFORM ruststream_internal.flush_changes(), ruststream_internal.drop_triggers(name, current_user, source);
+		PERFORM ruststream_internal.flush_changes();
 	END IF;
 	IF cardinality(relations) > 1 THEN
 		PERFORM ruststream_internal.remove_source(id, source);

@@ -22,21 +22,8 @@ SELECT jsonb_object_agg(n, current_setting(n)) || jsonb_build_object('search_pat
 FROM unnest(ruststream_internal.setting_names()) AS n;
 $$;
 
-/*
- * Keep runs and writers away.  All earlier changes are then committed, and all later ones are recorded in the new way.
- * LOCK TABLE refuses a materialized view, so derive/define.c locks it.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.stop_writers(u ruststream_internal.subscription, source regclass)
-RETURNS void
-LANGUAGE sql
-AS $$
-SELECT ruststream_internal.check_table(u.owner, source);
-SELECT ruststream_internal.stop_runs(u.id);
-SELECT ruststream_internal.alter_table(source, format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', source))
-FROM pg_class AS c WHERE c.oid = source AND c.relkind <> 'm';
-$$;
-
--- Add or replace a source whose triggers exist.  If "is_stale", results from the former definition may be wrong.
+-- Add or replace a source that has its triggers or is pending.
+-- If "is_stale", results from the former definition may be wrong.
 CREATE OR REPLACE FUNCTION ruststream_internal.replace_source(u ruststream_internal.subscription,
 	s ruststream_internal.source, is_stale boolean)
 RETURNS void
@@ -222,8 +209,17 @@ AS $$
 DECLARE
 	former pg_catalog.regclass;
 BEGIN
-	PERFORM ruststream_internal.stop_writers(u, s.relation);
-	IF is_added AND NOT s.backfill AND EXISTS (SELECT FROM ruststream_internal.trigger(u.name, s.relation, true)) THEN
+	-- Keep runs and writers away.  Then all earlier changes are committed, and later ones are recorded in the new way.
+	PERFORM ruststream_internal.check_table(u.owner, s.relation);
+	PERFORM ruststream_internal.stop_runs(u.id);
+	PERFORM ruststream_internal.lock_tree(s.relation, 'ShareRowExclusiveLock', NULL);
+	-- The triggers of a former source above or below this one would collide with the new ones.
+	PERFORM ruststream_internal.drop_unwanted_triggers(p.name, p.relation) FROM ruststream_internal.pending AS p
+	WHERE p.name = u.name AND p.relation <> s.relation
+		AND ruststream_internal.root(p.relation) = ruststream_internal.root(s.relation);
+	IF is_added AND NOT s.backfill AND EXISTS (
+		SELECT FROM ruststream_internal.orphan AS o WHERE o.subscription = u.name AND o.relation = s.relation)
+	THEN
 		RAISE NOTICE 'table % had a trigger for subscription "%", but was not its source', s.relation, u.name USING
 			DETAIL = 'This happens after a restore without the subscriptions. '
 				'Earlier changes may not have been handled.',

@@ -73,7 +73,7 @@ AS $$
 DECLARE
 	is_doubtful boolean := current_setting('transaction_isolation') NOT LIKE 'read %';
 	tables pg_catalog.oid[];
-	id integer;
+	follower integer;
 BEGIN
 	IF to_regclass('ruststream_internal.source') IS NULL
 		OR current_setting('ruststream_session.sets_trigger', true) = 'on'
@@ -86,14 +86,17 @@ BEGIN
 	is_doubtful := is_doubtful
 		OR TG_TAG IN ('CREATE VIEW', 'CREATE RULE') AND EXISTS (SELECT FROM ruststream_internal.derived);
 	tables := ruststream_internal.concerned_tables(TG_EVENT, TG_TAG);
-	FOR id IN SELECT s.subscription_id FROM ruststream_internal.source AS s
+	FOR follower IN SELECT s.subscription_id FROM ruststream_internal.source AS s
 		WHERE ruststream_internal.concerns(s, TG_EVENT, TG_TAG, tables)
 		UNION SELECT d.subscription_id FROM ruststream_internal.derived AS d
 		WHERE TG_TAG = 'REFRESH MATERIALIZED VIEW' AND d.target = ANY (tables)
 		ORDER BY 1
 	LOOP
 		BEGIN
-			PERFORM ruststream_internal.follow(id);
+			-- Only a command for a source may leave that source locked.
+			PERFORM ruststream_internal.follow(follower, TG_EVENT = 'ddl_command_end' AND EXISTS (
+				SELECT FROM ruststream_internal.source AS s
+				WHERE s.subscription_id = follower AND s.relation = ANY (tables)));
 		EXCEPTION
 			WHEN OTHERS THEN
 				is_doubtful := true;

@@ -158,7 +158,7 @@ DECLARE
 BEGIN
 	PERFORM ruststream_internal.check_table(owner, s.relation);
 	FOR bad IN SELECT l.relation FROM ruststream_internal.lacking_triggers(subscription, s.relation) AS l
-		WHERE l.is_needed ORDER BY l.relation <> s.relation
+		WHERE l.is_needed AND NOT (SELECT ruststream_internal.is_pending(s)) ORDER BY l.relation <> s.relation
 	LOOP
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('a trigger of subscription "%s" on table %s is missing or not always enabled',

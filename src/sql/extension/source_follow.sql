@@ -28,30 +28,43 @@ BEGIN
 	WHERE s.id = $1 AND ruststream_internal.is_here(s.database, s.catalog, s.system_identifier);
 END $$;
 
--- Give new partitions their TRUNCATE trigger, and take it from detached ones.  Skip a table that is in use.
+-- Give new partitions their TRUNCATE trigger.  Skip a table that is in use.
 CREATE OR REPLACE FUNCTION ruststream_internal.follow_partitions(u ruststream_internal.subscription,
-	old ruststream_internal.source, new ruststream_internal.source)
+	s ruststream_internal.source)
 RETURNS void
 LANGUAGE plpgsql
 SET lock_timeout = 1
 AS $$
 DECLARE
-	p pg_catalog.record;
+	partition pg_catalog.oid;
 BEGIN
-	FOR p IN SELECT c.oid, c.oid = ANY (new.partitions) AS is_wanted
-		FROM jsonb_each((old.fingerprint -> 'tables') || (new.fingerprint -> 'tables')) AS t
-			JOIN pg_class AS c ON c.oid = t.key::oid
-		WHERE pg_has_role(u.owner, c.relowner, 'USAGE') AND CASE
-			WHEN c.oid = ANY (new.partitions) THEN t.value ->> 'truncate' IS NULL
-			ELSE NOT EXISTS (SELECT FROM ruststream_internal.trigger(u.name, c.oid, true)) END
+	FOR partition IN SELECT c.oid
+		FROM jsonb_each(s.fingerprint -> 'tables') AS t JOIN pg_class AS c ON c.oid = t.key::oid
+		WHERE pg_has_role(u.owner, c.relowner, 'USAGE') AND c.oid = ANY (s.partitions)
+			AND t.value ->> 'truncate' IS NULL
 	LOOP
 		BEGIN
-			PERFORM ruststream_internal.set_trigger(u.name, p.oid, false, p.is_wanted);
+			PERFORM ruststream_internal.set_trigger(u.name, partition, false);
 		EXCEPTION
 			WHEN lock_not_available OR object_in_use OR insufficient_privilege OR undefined_table THEN
 				NULL;
 		END;
 	END LOOP;
+END $$;
+
+-- Store a new look at a source.  Let the partitions that it has lost since "old" lose their TRUNCATE trigger.
+CREATE OR REPLACE FUNCTION ruststream_internal.store_look(old ruststream_internal.source,
+	new ruststream_internal.source)
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	PERFORM ruststream_internal.store_source(new);
+	PERFORM ruststream_internal.add_pending(new.subscription_id, c.oid)
+	FROM jsonb_object_keys(old.fingerprint -> 'tables') AS t JOIN pg_class AS c ON c.oid = t::oid
+	WHERE NOT new.fingerprint -> 'tables' ? t AND NOT EXISTS (
+		SELECT FROM ruststream_internal.source AS s
+		WHERE s.subscription_id = new.subscription_id AND s.relation = c.oid);
 END $$;
 
 -- Return the partitions whose rows DETACH CONCURRENTLY has hidden between two looks.
@@ -67,7 +80,7 @@ $$;
 
 -- Do the work of follow for one source.  Return true if its changes are not being recorded.
 CREATE OR REPLACE FUNCTION ruststream_internal.follow_source(u ruststream_internal.subscription,
-	old ruststream_internal.source)
+	old ruststream_internal.source, may_lock boolean)
 RETURNS boolean
 LANGUAGE plpgsql
 AS $$
@@ -76,10 +89,10 @@ DECLARE
 	difference pg_catalog.record;
 	hidden pg_catalog.oid[];
 BEGIN
-	IF NOT new.fingerprint ? 'gap'
-		AND (old IS DISTINCT FROM new OR new.fingerprint @? '$.tables.*.truncate ? (@ == null)')
+	IF may_lock AND NOT new.fingerprint ? 'gap' AND new.fingerprint @? '$.tables.*.truncate ? (@ == null)'
+		AND NOT ruststream_internal.is_pending(new)
 	THEN
-		PERFORM ruststream_internal.follow_partitions(u, old, new);
+		PERFORM ruststream_internal.follow_partitions(u, new);
 		new := ruststream_internal.look_at(u.name, u.owner, old);
 	END IF;
 	IF old IS NOT DISTINCT FROM new THEN
@@ -105,7 +118,7 @@ BEGIN
 	END IF;
 	new := ruststream_internal.look_at(u.name, u.owner, old);
 	IF old IS DISTINCT FROM new THEN
-		PERFORM ruststream_internal.store_source(new);
+		PERFORM ruststream_internal.store_look(old, new);
 	END IF;
 	IF new.fingerprint ? 'gap' THEN
 		RETURN true;
@@ -128,8 +141,10 @@ END $$;
 /*
  * Compare the sources with the catalog.  If they have changed in a way that fires no trigger, ask for their keys again.
  * If nothing has changed, write nothing and wait for nothing.
+ *
+ * With may_lock, also complete the triggers where that is possible at once.  That blocks writers until the commit.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.follow(subscription_id integer)
+CREATE OR REPLACE FUNCTION ruststream_internal.follow(subscription_id integer, may_lock boolean DEFAULT true)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -147,9 +162,10 @@ BEGIN
 	END IF;
 	FOR s IN SELECT * FROM ruststream_internal.source AS o WHERE o.subscription_id = u.id ORDER BY o.id LOOP
 		-- The gap is stored first, so that the second look asks for a refresh.
-		CONTINUE WHEN ruststream_internal.follow_source(u, s) IS NOT TRUE;
+		CONTINUE WHEN ruststream_internal.follow_source(u, s, may_lock) IS NOT TRUE;
+		CONTINUE WHEN NOT may_lock;
 		CONTINUE WHEN NOT ruststream_internal.restore_triggers(u.name, u.owner, s.relation);
-		PERFORM ruststream_internal.follow_source(u, o) FROM ruststream_internal.source AS o WHERE o.id = s.id;
+		PERFORM ruststream_internal.follow_source(u, o, true) FROM ruststream_internal.source AS o WHERE o.id = s.id;
 	END LOOP;
 END $$;
 
@@ -222,7 +238,6 @@ BEGIN
 		WHERE t.oid IS NULL AND d.target IS NOT NULL OR v.oid IS NULL AND d.view IS NOT NULL ORDER BY u.id
 	LOOP
 		IF gone.is_target THEN
-			PERFORM ruststream_internal.drop_triggers(gone.name, current_user, NULL);
 			PERFORM ruststream_internal.forget_subscription(gone.id, 'its derived table');
 		ELSE
 			-- A concurrent call of derive may have stored a new view.
@@ -258,15 +273,26 @@ AS $$
 DECLARE
 	s ruststream_internal.source;
 	gap pg_catalog.text;
+	lacks_triggers boolean;
 BEGIN
 	IF ruststream_internal.is_here(old.database, old.catalog, old.system_identifier) THEN
 		RETURN NULL;
 	END IF;
+	PERFORM ruststream_internal.stop_runs(new.id);
 	PERFORM ruststream_internal.renew_log(new.id);
+	UPDATE ruststream_internal.pending AS p SET is_restored = false, added_by = DEFAULT WHERE p.is_restored;
+	PERFORM ruststream_internal.reconcile_at_commit();
 	UPDATE ruststream_internal.derived AS d SET numbers = NULL WHERE d.subscription_id = new.id;
 	FOR s IN SELECT * FROM ruststream_internal.source AS o WHERE o.subscription_id = new.id ORDER BY o.id LOOP
 		gap := 'changes were not recorded after this error: ' || (s.fingerprint ->> 'gap');
-		IF ruststream_internal.repair_triggers(new.name, new.owner, s.relation) OR gap IS NOT NULL THEN
+		lacks_triggers := EXISTS (
+			SELECT FROM ruststream_internal.lacking_triggers(new.name, s.relation) AS l WHERE l.is_needed);
+		IF NOT s.is_traced THEN
+			PERFORM ruststream_internal.repair_triggers(new.name, new.owner, s.relation);
+		ELSIF lacks_triggers THEN
+			PERFORM ruststream_internal.add_pending(new.id, s.relation);
+		END IF;
+		IF lacks_triggers OR gap IS NOT NULL THEN
 			PERFORM ruststream_internal.request_refresh(new.id, gap);
 		END IF;
 		s.recorded_numbers := NULL;

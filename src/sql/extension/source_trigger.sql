@@ -1,6 +1,5 @@
 /*
- * Find, create, repair and drop the triggers of sources.  These functions read only the catalog and public views, so
- * any role can use them for its own tables.
+ * Find, create, repair and drop the triggers of sources.
  */
 
 -- Return a subscription's trigger for rows or for TRUNCATE on a table.  Without a SET clause, the planner inlines this.
@@ -17,19 +16,18 @@ LIMIT 1;
 $$;
 
 -- Execute DDL for our triggers.  The event triggers skip it, because they would take the state in between for a gap.
-CREATE OR REPLACE FUNCTION ruststream_internal.alter_trigger(relation regclass, VARIADIC statements text[])
+CREATE OR REPLACE FUNCTION ruststream_internal.alter_trigger(relation regclass, statement text)
 RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT set_config('ruststream_session.sets_trigger', 'on', true);
-SELECT ruststream_internal.alter_table(relation, s) FROM unnest(statements) AS s;
+SELECT ruststream_internal.alter_table(relation, statement);
 SELECT set_config('ruststream_session.sets_trigger', '', true);
 $$;
 
--- Create or repair such a trigger, or drop it if "is_wanted" is false.
-CREATE OR REPLACE FUNCTION ruststream_internal.set_trigger(subscription text, relation regclass, for_rows boolean,
-	is_wanted boolean)
+-- Create or repair a subscription's trigger for rows or for TRUNCATE.
+CREATE OR REPLACE FUNCTION ruststream_internal.set_trigger(subscription text, relation regclass, for_rows boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -41,16 +39,7 @@ DECLARE
 			ELSE left(encode(sha256(convert_to(subscription, 'UTF8')), 'hex'), 32) END,
 		CASE WHEN for_rows THEN 'changes' ELSE 'truncate' END));
 BEGIN
-	IF is_wanted THEN
-		PERFORM ruststream_internal.alter_trigger(relation,
-			format('CREATE %s TRIGGER %I %s ON %s FOR EACH %s EXECUTE FUNCTION ruststream_internal.record_change(%L)',
-				CASE WHEN existing IS NOT NULL THEN 'OR REPLACE' END, name,
-				CASE WHEN for_rows THEN 'AFTER INSERT OR UPDATE OR DELETE' ELSE 'BEFORE TRUNCATE' END,
-				relation, CASE WHEN for_rows THEN 'ROW' ELSE 'STATEMENT' END, subscription),
-			format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', relation, name));
-	ELSIF existing IS NOT NULL THEN
-		PERFORM ruststream_internal.alter_trigger(relation, format('DROP TRIGGER %I ON %s', name, relation));
-	END IF;
+	PERFORM ruststream_internal.create_trigger(relation, name, subscription, for_rows, existing IS NOT NULL);
 END $$;
 
 /*
@@ -70,25 +59,22 @@ BEGIN
 		AND (SELECT t.is_on FROM ruststream_internal.trigger(subscription, c.oid, k.for_rows) AS t) IS NOT TRUE;
 END $$;
 
--- Give a source the triggers that it lacks, as far as "owner" may.  Return true if changes may have been missed.
+-- Give a source the triggers that it lacks, as far as "owner" may.
 CREATE OR REPLACE FUNCTION ruststream_internal.repair_triggers(subscription text, owner oid, source oid)
-RETURNS boolean
+RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	was_needed boolean := false;
 	t pg_catalog.record;
 BEGIN
 	-- Partitions inherit the row trigger.
-	FOR t IN SELECT DISTINCT CASE WHEN l.for_rows THEN source ELSE l.relation END AS relation, l.for_rows, l.is_needed
+	FOR t IN SELECT DISTINCT CASE WHEN l.for_rows THEN source ELSE l.relation END AS relation, l.for_rows
 		FROM ruststream_internal.lacking_triggers(subscription, source) AS l ORDER BY 1, 2 DESC
 	LOOP
-		PERFORM ruststream_internal.set_trigger(subscription, c.oid, t.for_rows, true)
+		PERFORM ruststream_internal.set_trigger(subscription, c.oid, t.for_rows)
 			FROM pg_class AS c WHERE c.oid = t.relation AND pg_has_role(owner, c.relowner, 'USAGE');
-		was_needed := was_needed OR t.is_needed;
 	END LOOP;
-	RETURN was_needed;
 END $$;
 
 /*
@@ -129,38 +115,37 @@ SELECT EXISTS (
 		FROM pg_roles AS s WHERE s.rolsuper));
 $$;
 
-/*
- * Drop a subscription's triggers on a source, or on all tables, as far as "role" may.  That waits for the writers, so
- * none of them adds an entry later.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.drop_triggers(name text, role name, source regclass)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
+-- Return the triggers with a subscription's name on a table and its partitions that none of its sources needs.
+CREATE OR REPLACE FUNCTION ruststream_internal.unwanted_triggers(subscription text, root oid)
+RETURNS TABLE (relation oid, trigger oid)
+LANGUAGE plpgsql STABLE
 AS $$
 DECLARE
-	owner pg_catalog.name := (SELECT v.owner FROM ruststream_internal.visible_subscription AS v WHERE v.name = $1);
-	t pg_catalog.record;
+	tables pg_catalog.oid[] := ruststream_internal.tree(root);
+	sources pg_catalog.oid[] := ARRAY(
+		SELECT s.relation FROM ruststream_internal.source AS s
+			JOIN ruststream_internal.subscription AS u ON u.id = s.subscription_id
+		WHERE u.name = subscription);
+	followed pg_catalog.oid[] := ARRAY(SELECT unnest(ruststream_internal.tree(s)) FROM unnest(sources) AS s);
 BEGIN
-	FOR t IN SELECT g.tgname, g.tgrelid::regclass AS relation, g.tgtype & 1 = 1 AS for_rows, c.relowner
-		FROM pg_trigger AS g JOIN pg_class AS c ON c.oid = g.tgrelid
-		WHERE g.tgfoid = 'ruststream_internal.record_change'::regproc AND g.tgparentid = 0 AND c.relpersistence <> 't'
-			AND g.tgargs = convert_to(name, getdatabaseencoding()) || decode('00', 'hex')
-			AND (source IS NULL OR g.tgrelid = ANY (ruststream_internal.tree(source)))
-		ORDER BY c.relispartition, g.tgrelid, g.tgname
-	LOOP
-		IF NOT ruststream_internal.may_follow(owner, t.relowner) THEN
-			-- The trigger is forged, unless a source or its partition has got another owner.
-			CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream.sources AS s
-				WHERE s.subscription = name AND t.relation = ANY (ruststream_internal.tree(s.source)));
-		END IF;
-		IF pg_has_role(role, t.relowner, 'USAGE') THEN
-			PERFORM ruststream_internal.set_trigger(name, t.relation, t.for_rows, false);
-		ELSE
-			RAISE WARNING 'trigger "%" remains on table %, which belongs to another role', t.tgname, t.relation
-				USING HINT = format('Run DROP TRIGGER %I ON %s as that role.', t.tgname, t.relation);
-		END IF;
-	END LOOP;
+	-- Partitions inherit the row trigger, but have their own for TRUNCATE.
+	RETURN QUERY SELECT t.tgrelid, t.oid FROM pg_trigger AS t
+	WHERE t.tgrelid = ANY (tables) AND t.tgparentid = 0 AND t.tgfoid = 'ruststream_internal.record_change'::regproc
+		AND t.tgargs = convert_to(subscription, getdatabaseencoding()) || decode('00', 'hex')
+		AND t.tgrelid <> ALL (CASE WHEN t.tgtype & 1 = 1 THEN sources ELSE followed END);
+END $$;
+
+-- Drop these triggers.  Unless the caller has locked the table, this waits for it as any statement does.
+CREATE OR REPLACE FUNCTION ruststream_internal.drop_unwanted_triggers(subscription text, root oid)
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	IF EXISTS (SELECT FROM ruststream_internal.unwanted_triggers(subscription, root)) THEN
+		PERFORM ruststream_internal.lock_tree(root, 'AccessExclusiveLock', NULL);
+		PERFORM ruststream_internal.drop_trigger(t.relation, t.trigger)
+		FROM ruststream_internal.unwanted_triggers(subscription, root) AS t;
+	END IF;
 END $$;
 
 -- The row triggers that record for no subscription, as after a schema-only restore.
@@ -175,6 +160,7 @@ FROM pg_trigger AS t
 WHERE t.tgfoid = (SELECT to_regprocedure('ruststream_internal.record_change()')) AND t.tgparentid = 0
 	AND t.tgtype & 1 = 1 -- FOR EACH ROW
 	AND c.relpersistence <> 't' -- any role can create such a table, but it was never a source
+	AND NOT EXISTS (SELECT FROM ruststream_internal.pending AS p WHERE p.name = a.name AND p.relation = t.tgrelid)
 	AND (pg_has_role(c.relowner, 'USAGE') OR pg_has_role('pg_monitor', 'USAGE'))
 	AND NOT EXISTS (
 		SELECT FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id AND o.relation = t.tgrelid);

@@ -1,4 +1,4 @@
-# A new follower of a materialized view and a writer of that view wait for each other, so that no change is lost.
+# The fill of a new follower of a materialized view waits for the writers of that view, so that no change is lost.
 
 setup
 {
@@ -37,12 +37,12 @@ step end { COMMIT; }
 step entries { SELECT c.vals FROM ruststream_internal.change AS c JOIN ruststream_internal.source AS s ON s.id = c.source_id WHERE s.relation = 'stored'::regclass; }
 step result { TABLE follower; }
 
-permutation change open refresh follow commit catch_up result
+permutation change open refresh follow catch_up commit result
 permutation change begin follow catch_up refresh end catch_up result
 # The snapshot of the REFRESH does not show the follower.
 permutation change open_old follow catch_up refresh commit catch_up result
 # A repeated call does not wait.
 permutation follow change open refresh follow commit catch_up result
 # A run is such a writer.  It finds a follower that was added while it waited.
-permutation derive change open run follow commit catch_up result
-permutation derive change begin follow run end entries
+permutation derive change open run follow catch_up commit result
+permutation derive begin follow catch_up change run end entries

@@ -206,7 +206,7 @@ subscribe(const NullableDatum *arguments, NullableDatum path, NullableDatum name
 			.value);
 }
 
-/* This may take long, so it comes before any source is locked against writers. */
+/* This may take long, so it comes before the runs are stopped. */
 static void
 prepare_matview(const RsDefinition *wanted, const RsView *view)
 {
@@ -233,11 +233,11 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	rs_view_check(view, wanted, owner);
 	if (key_origin != NULL)
 		rs_report_key(wanted, key_origin);
-	(void) rs_call_for(id, "follow");
+	rs_follow(id, false);
 	(void) rs_call_as_extension(
 		"configure_derived", 2,
 		(NullableDatum[]){{Int32GetDatum(id)}, rs_call_own("session_settings", 1, &path)});
-	/* Runs would find a duplicate key too, but this reports it before any source is locked. */
+	/* Runs would find a duplicate key too, but this reports it to the caller. */
 	if (old == NULL || old->view != wanted->view || !equal(old->key, wanted->key))
 	{
 		int nest_level = NewGUCNestLevel();
@@ -249,6 +249,8 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	if (rs_is_in_place(wanted))
 		prepare_matview(wanted, view);
 	rs_derived_define(wanted);
+	/* The caller may have locked a table for which an earlier call still waits. */
+	rs_reconcile_at_commit();
 	(void) rs_call_for(id, "store_name");
 	if (old != NULL && OidIsValid(old->target) && old->target != wanted->target)
 		ereport(NOTICE,
@@ -411,7 +413,7 @@ rs_sql_verify(PG_FUNCTION_ARGS)
 	rs_lock_relations(subscription);
 	rs_flush_changes();
 	if (!XactReadOnly)
-		(void) rs_call_for(subscription->id, "follow");
+		rs_follow(subscription->id, true);
 	(void) rs_call_for(subscription->id, "check_sources");
 	derived = rs_derived_as_stored(subscription->id);
 	if (derived == NULL)
@@ -455,7 +457,7 @@ rs_sql_redefine(PG_FUNCTION_ARGS)
 		if (!list_member_oid(view->views, (Oid) lfirst_int(cell)))
 			continue;
 		rs_enter_as_owner(GetUserId());
-		(void) rs_call_for(id, "follow");
+		rs_follow(id, false);
 		(void) rs_derived_follow(id);
 		(void) rs_call_for(id, "check_sources");
 		rs_leave_owner();

@@ -36,4 +36,10 @@ extern void rs_lock_relations(const RsSubscription *subscription);
 /* Call an SQL function that takes a subscription's id, as the extension's owner. */
 extern NullableDatum rs_call_for(int32 id, const char *function);
 
+/*
+ * Compare a subscription's sources with the catalog.  With may_lock, also complete their triggers,
+ * which blocks writers until the commit.
+ */
+extern void rs_follow(int32 id, bool may_lock);
+
 #endif /* RUSTSTREAM_MEMBER_H */

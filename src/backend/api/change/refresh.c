@@ -75,7 +75,7 @@ rs_sql_refresh(PG_FUNCTION_ARGS)
 	PreventCommandIfReadOnly("ruststream.refresh");
 	rs_refuse_reentry();
 	rs_flush_changes();
-	(void) rs_call_for(id, "follow");
+	rs_follow(id, true);
 	(void) rs_call_for(id, "check_sources");
 	if (!PG_ARGISNULL(1))
 		refresh_keys(subscription, text_to_cstring(PG_GETARG_TEXT_PP(1)));

@@ -89,6 +89,11 @@ prepare(int32 id, RsCompiled *compiled)
 		LockRelationOid(subscription->in_place, RowExclusiveLock);
 	rs_stop_runs(id);
 	compiled = rs_compile(subscription, generation);
+	if (compiled->is_pending)
+	{
+		(void) rs_call_for(id, "reconcile_sources");
+		compiled->is_pending = false;
+	}
 	rs_lock_relations(subscription);
 	return compiled;
 }

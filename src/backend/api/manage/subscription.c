@@ -15,6 +15,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/entrance.h"
 #include "backend/catalog/nodes.h"
+#include "backend/change/run.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 
@@ -634,6 +635,8 @@ rs_sql_unsubscribe(PG_FUNCTION_ARGS)
 	Oid type = INT4OID;
 	Datum id = rs_row_get(row, RS_SUBSCRIPTION_ID);
 
+	/* A run in progress must not write after those of a successor. */
+	rs_stop_runs(DatumGetInt32(id));
 	(void) rs_catalog_execute(
 		"DELETE FROM ruststream_internal.failure_history WHERE subscription_id = $1", 1, &type, &id,
 		NULL);

@@ -515,7 +515,8 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 
 	if (depth.log != (Datum) 0)
 	{
-		static const int columns[] = {READY, WAITING, CAPPED, OLDEST, PROBLEM, PROGRESS, TIME_LEFT};
+		static const int columns[] = {READY,   WAITING,  CAPPED,    OLDEST,
+									  PROBLEM, PROGRESS, TIME_LEFT, BLOCKER};
 
 		for (int i = 0; i < (int) lengthof(columns); i++)
 			values[columns[i]] =

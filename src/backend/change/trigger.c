@@ -1,0 +1,86 @@
+/*-------------------------------------------------------------------------
+ *
+ * trigger.c
+ *	  Create and drop the triggers of sources.
+ *
+ * These are no SQL commands, for three reasons.  They act on an OID, not on a name.  They fire no
+ * event trigger, so they can run just before a commit and in the supervisor.  And ALTER TABLE ..
+ * ENABLE ALWAYS would refuse a table whose deferred constraints wait.
+ *
+ * Opening a partitioned table can run the functions of its partition key, so we become the table's
+ * owner first.  Only our own SQL may call these functions, and it checks the privileges.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/entrance.h"
+#include "backend/change/change.h"
+
+#include "access/xact.h"
+#include "catalog/dependency.h"
+#include "catalog/pg_trigger.h"
+#include "commands/trigger.h"
+#include "storage/lmgr.h"
+#include "utils/builtins.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_create_trigger);
+PG_FUNCTION_INFO_V1(rs_sql_drop_trigger);
+
+/* Lock a table, and become its owner until rs_leave_owner. */
+static void
+enter_table(Oid table, LOCKMODE mode)
+{
+	Oid owner;
+
+	LockRelationOid(table, mode);
+	owner = rs_relation_owner(table);
+	if (!OidIsValid(owner))
+		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
+				errmsg("table with OID %u does not exist", table));
+	rs_enter_as_owner(owner);
+}
+
+/* ruststream_internal.create_trigger(relation, name, subscription, for_rows, replaces) */
+Datum
+rs_sql_create_trigger(PG_FUNCTION_ARGS)
+{
+	Oid table = PG_GETARG_OID(0);
+	CreateTrigStmt *create = makeNode(CreateTrigStmt);
+
+	create->trigname = NameStr(*PG_GETARG_NAME(1));
+	create->funcname =
+		list_make2(makeString(pstrdup(RS_INTERNAL_SCHEMA)), makeString(pstrdup("record_change")));
+	create->args = list_make1(makeString(text_to_cstring(PG_GETARG_TEXT_PP(2))));
+	create->row = PG_GETARG_BOOL(3);
+	create->replace = PG_GETARG_BOOL(4);
+	if (create->row)
+	{
+		create->timing = TRIGGER_TYPE_AFTER;
+		create->events = TRIGGER_TYPE_INSERT | TRIGGER_TYPE_UPDATE | TRIGGER_TYPE_DELETE;
+	}
+	else
+	{
+		create->timing = TRIGGER_TYPE_BEFORE;
+		create->events = TRIGGER_TYPE_TRUNCATE;
+	}
+	enter_table(table, ShareRowExclusiveLock);
+	(void) CreateTriggerFiringOn(create, NULL, table, InvalidOid, InvalidOid, InvalidOid,
+								 InvalidOid, InvalidOid, NULL, false, false, TRIGGER_FIRES_ALWAYS);
+	CommandCounterIncrement();
+	rs_leave_owner();
+	PG_RETURN_VOID();
+}
+
+/* ruststream_internal.drop_trigger(relation, trigger) */
+Datum
+rs_sql_drop_trigger(PG_FUNCTION_ARGS)
+{
+	ObjectAddress trigger;
+
+	ObjectAddressSet(trigger, TriggerRelationId, PG_GETARG_OID(1));
+	enter_table(PG_GETARG_OID(0), AccessExclusiveLock);
+	performDeletion(&trigger, DROP_RESTRICT, PERFORM_DELETION_INTERNAL);
+	rs_leave_owner();
+	PG_RETURN_VOID();
+}

@@ -1,0 +1,147 @@
+# Redefine views at random, beside long and prepared writers and kills.  No migration and no writer may wait for the
+# other, since this script runs both.  Each target must equal its query after each round.
+#
+# MODEL_SEED repeats the statements of an earlier run.  MODEL_ROUNDS sets the number of rounds.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use List::Util qw(any);
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $seed = $ENV{MODEL_SEED} || 1 + int rand 1e9;
+srand $seed;
+note "MODEL_SEED=$seed";
+
+my $timeout = "$PostgreSQL::Test::Utils::timeout_default s";
+my $node = new_node('deploy_model', conf => <<"CONF");
+max_prepared_transactions = 4
+ruststream.crash_restart_delay = 0
+client_min_messages = error
+lock_timeout = '$timeout'
+jit = off
+CONF
+my ($session, @writers);
+
+sub connect_all { return ($session, @writers) = map { $node->open_session('postgres') } 0 .. 2; }
+sub ask { return RuststreamNode::rows_of($session, @_); }
+sub pick { return $_[ rand @_ ]; }
+
+connect_all();
+ask(<<'SQL');
+CREATE TABLE plain (id int PRIMARY KEY, a int, b int, c int);
+CREATE TABLE parted (LIKE plain INCLUDING ALL) PARTITION BY RANGE (id);
+CREATE TABLE parted_low PARTITION OF parted FOR VALUES FROM (0) TO (10);
+CREATE TABLE parted_high PARTITION OF parted DEFAULT;
+INSERT INTO plain SELECT i, i % 3, i % 5, i % 7 FROM generate_series(0, 19) AS i;
+INSERT INTO parted TABLE plain;
+SQL
+
+my %queries;    # by target
+
+# Each writer has its own rows, so writers do not wait for each other.
+sub write_as
+{
+	my ($number) = @_;
+
+	$writers[$number]->do(sprintf 'UPDATE %s SET %s = (%2$s + 1) %% 7 WHERE id %% 4 = %d',
+		pick(qw(plain plain parted parted_low)), pick(qw(a b c)), $number + pick(0, 2));
+	return;
+}
+
+sub random_query
+{
+	my ($key, $value) = map { pick(qw(a b c)) } 1, 2;
+
+	return "SELECT t.$key AS k, sum(t.$value) AS v FROM "
+	  . pick('plain AS t', 'parted AS t', 'parted_low AS t', 'plain AS t JOIN parted AS u ON u.id = t.c WHERE u.a < 4')
+	  . ' GROUP BY 1';
+}
+
+# Return a target, its new query, and the statements that deploy it.
+sub migration
+{
+	my $target = pick(qw(stored copy));
+	my $query = pick(random_query(), random_query(), $queries{$target} // ());
+	my $option = pick('deltas => false', 'deltas => true', 'consistent => true');
+	my @stop = $queries{$target} && rand 3 < 1 ? "SELECT ruststream.unsubscribe('$target')" : ();
+
+	return $target, $query, @stop, "CREATE OR REPLACE VIEW wanted AS $query",
+	  "SELECT ruststream.derive('copy', 'wanted', $option)"
+	  if $target eq 'copy';
+	return $target, $query, @stop, 'DROP MATERIALIZED VIEW IF EXISTS stored CASCADE',
+	  "CREATE MATERIALIZED VIEW stored AS $query", 'CREATE MATERIALIZED VIEW above AS TABLE stored',
+	  "SELECT ruststream.derive('stored', $option), ruststream.derive('above', key => '{k}')";
+}
+
+sub migrate
+{
+	my ($target, $query, @statements) = migration();
+	my $end = pick(('COMMIT') x 4, 'ROLLBACK', "PREPARE TRANSACTION 'migration'");
+
+	ask($_) for 'BEGIN', @statements;
+	write_as(pick(0, 1));
+	ask($end);
+	ask("COMMIT PREPARED 'migration'") if $end =~ /^PREPARE/;
+	return if $end eq 'ROLLBACK';
+	$queries{$target} = $query;
+	$queries{above} = $query if $target eq 'stored';
+	return;
+}
+
+# Wait until each subscription has done its work or waits for a writer, so that a premature fill has happened.
+sub let_workers_work
+{
+	return wait_until($node, q{SELECT NOT EXISTS (SELECT FROM ruststream.status WHERE state <> 'locked' AND ready > 0)});
+}
+
+# Do one round, and return the rows that differ.
+sub round
+{
+	my ($number) = @_;
+	my @long = grep { rand 4 < 3 } 0, 1;
+	my @prepared = grep { rand 3 < 1 } @long;
+
+	$writers[$_]->do('BEGIN'), write_as($_) for @long;
+	migrate() for 1 .. pick(1, 1, 2);
+	write_as($_) for 0, 1;
+	$writers[$_]->do("PREPARE TRANSACTION 'writer $_'") for @prepared;
+	if ($number % 6 == 0)
+	{
+		$_->{InactiveDestroy} = 1 for $session, @writers;
+		$node->stop('immediate');
+		$node->start;
+		connect_all();
+	}
+	elsif ($number % 3 == 0)
+	{
+		ask(q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type ~ '^ruststream (worker|supervisor)'});
+	}
+	let_workers_work();
+	$_->do('COMMIT') for @writers;
+	ask("COMMIT PREPARED 'writer $_'") for @prepared;
+
+	ask("CALL ruststream.wait_for(timeout => '$timeout')");
+	return join '', map {
+		ask("SELECT '$_ has ' || r::text FROM (TABLE $_ EXCEPT ALL $queries{$_}) AS r
+			UNION ALL SELECT '$_ lacks ' || r::text FROM ($queries{$_} EXCEPT ALL TABLE $_) AS r")
+	} sort keys %queries;
+}
+
+my $wrong = '';
+$wrong ||= round($_) for 1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 24 : 6);
+is($wrong, '', 'all targets equal their queries after each round') or diag "MODEL_SEED=$seed";
+wait_for_empty($node, 'ruststream_internal.pending', 'no table stays pending');
+is(ask(q{SELECT count(*) FROM pg_trigger WHERE tgname LIKE 'ruststream%changes' AND tgparentid = 0}),
+	ask(q{SELECT count(*) FROM ruststream.sources WHERE source::text <> 'stored'}),
+	'only the sources have triggers');
+wait_for_empty($node, 'ruststream_internal.change', 'late writers leave no entries');
+
+ask(q{CREATE OR REPLACE FUNCTION ruststream_internal.old_writers(p ruststream_internal.pending)
+	RETURNS TABLE (id text, pid integer, backend_type text, began_at timestamptz) LANGUAGE plpgsql AS 'BEGIN END'});
+ok((any { round(1) } 1 .. 200), 'without the wait for old writers, a target differs');
+
+done_testing();
