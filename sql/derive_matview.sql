@@ -198,6 +198,7 @@ REFRESH MATERIALIZED VIEW total;
 TABLE total ORDER BY 1;
 SELECT count(*) FROM ruststream_internal.change WHERE subscription_id = ruststream_internal.follower('total');
 SELECT outcome();
+CREATE UNIQUE INDEX ON total (id);
 REFRESH MATERIALIZED VIEW CONCURRENTLY total;
 TABLE total ORDER BY 1;
 SELECT outcome();
@@ -211,11 +212,9 @@ SET TimeZone = 'UTC';
 SELECT ruststream.unsubscribe('total');
 DROP MATERIALIZED VIEW total;
 
--- Old rows with a duplicate need a REFRESH for a new index.  With an index of the user's, a run removes them.
+-- Our index accepts old rows with a duplicate, and a run removes them.
 CREATE MATERIALIZED VIEW total AS SELECT extract(day FROM at) AS day, id FROM event;
 DELETE FROM event WHERE id = 1;
-SELECT ruststream.derive('total', key => '{day}', workers => 0);
-CREATE INDEX ON total (day);
 SELECT ruststream.derive('total', key => '{day}', workers => 0);
 SELECT outcome();
 INSERT INTO event VALUES (3, '2026-01-01 13:00 UTC');

@@ -7,6 +7,7 @@ setup
 	CREATE TABLE item (id int PRIMARY KEY, value text);
 	INSERT INTO item VALUES (1, 'old');
 	CREATE MATERIALIZED VIEW stored AS TABLE item;
+	CREATE UNIQUE INDEX ON stored (id);
 }
 
 teardown

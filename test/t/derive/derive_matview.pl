@@ -42,6 +42,8 @@ CREATE INDEX ON single (md5(body)) WHERE body IS NOT NULL;
 CREATE INDEX ON single USING brin (summarized);
 CREATE INDEX ON single USING gin (tags);
 CREATE INDEX ON single USING hash (kind);
+CREATE UNIQUE INDEX ON single (kind, id);
+CREATE UNIQUE INDEX ON by_id (id);
 CREATE UNIQUE INDEX ON ranked (kind, place);
 SELECT ruststream.derive('single', key => '{kind, id}'), ruststream.derive('by_id', key => '{id}'),
 	ruststream.derive('ranked', key => '{kind, id}', consistent => true);

@@ -90,9 +90,9 @@ column_like(Form_pg_attribute column)
 						 column->attcollation);
 }
 
-/* Create a unique index.  Without columns it is on a constant, so it allows only one row. */
+/* Create an index.  Without columns it is on a constant, so a unique one allows only one row. */
 static void
-create_unique_index(Oid target, List *columns)
+create_index(Oid target, List *columns, bool is_unique)
 {
 	IndexStmt *create = makeNode(IndexStmt);
 
@@ -109,7 +109,8 @@ create_unique_index(Oid target, List *columns)
 	create->relation = lock_for_command(target, ShareLock);
 	create->accessMethod = DEFAULT_INDEX_TYPE;
 	/* The constant is a finished expression, so parse analysis must skip it. */
-	create->unique = create->transformed = true;
+	create->transformed = true;
+	create->unique = is_unique;
 	run_command(create);
 }
 
@@ -170,7 +171,7 @@ rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created
 	run_command(create);
 	target = get_relname_relid(name->relname, schema);
 	if (key == NIL)
-		create_unique_index(target, NIL);
+		create_index(target, NIL, true);
 	if (unique->contype != CONSTR_PRIMARY)
 		replicate_whole_rows(target);
 	return target;
@@ -310,37 +311,10 @@ check_may_index(Oid target, List *columns)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("role \"%s\" may not create an index on materialized view %s", role, label),
 				errdetail("Runs need an index to find its rows by their key."),
-				errhint("Let a superuser run CREATE UNIQUE INDEX ON %s (%s), or GRANT CREATE ON "
+				errhint("Let a superuser run CREATE INDEX ON %s (%s), or GRANT CREATE ON "
 						"SCHEMA %s TO %s.",
 						label, rs_quoted_names(columns),
 						quote_identifier(get_namespace_name(schema)), quote_identifier(role)));
-}
-
-/* Create the unique index of a materialized view.  Add a hint to the error for a duplicate. */
-static void
-index_matview(Oid target, List *columns)
-{
-	MemoryContext context = CurrentMemoryContext;
-	char *label = rs_relation_label(target);
-
-	PG_TRY();
-	{
-		create_unique_index(target, columns);
-	}
-	PG_CATCH();
-	{
-		ErrorData *error;
-
-		MemoryContextSwitchTo(context);
-		error = CopyErrorData();
-		FlushErrorState();
-		if (error->sqlerrcode == ERRCODE_UNIQUE_VIOLATION)
-			error->hint = psprintf("Name all columns that identify a row in key. If only the old "
-								   "rows have duplicates, run REFRESH MATERIALIZED VIEW %s first.",
-								   label);
-		ReThrowError(error);
-	}
-	PG_END_TRY();
 }
 
 void
@@ -352,9 +326,10 @@ rs_target_index(const RsDefinition *definition)
 	if (columns == NIL || has_index(definition->target, definition->run_key, finds_key))
 		return;
 	check_may_index(definition->target, columns);
-	index_matview(definition->target, columns);
+	/* A unique index could make a REFRESH or a restore fail. */
+	create_index(definition->target, columns, false);
 	ereport(NOTICE,
-			errmsg("created a unique index on (%s) of materialized view %s",
+			errmsg("created an index on (%s) of materialized view %s",
 				   rs_quoted_names(columns), rs_relation_label(definition->target)),
 			errdetail("Runs find its rows by their key."));
 }
