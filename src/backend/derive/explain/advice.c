@@ -343,7 +343,7 @@ rank(const ViewScan *scan, const List *remaining)
 			return INT_MAX;
 		if (access->kind != RS_ACCESS_EQUALITY)
 			result += 1;
-		else if (access->column[0] == '(')
+		else if (access->is_expression)
 			result += 2;
 		else
 			result += 3;

@@ -37,6 +37,7 @@ typedef struct RsAccess
 	RsAccessKind kind;
 	Node *mutable; /* the table's side, if that is not immutable and so can have no index */
 	char *column;  /* the table's side, for CREATE INDEX; NULL if no B-tree serves the condition */
+	bool is_expression; /* "column" is more than a column of the table */
 } RsAccess;
 
 /* Return the accesses among simplified conditions, in which the table is relation "id". */

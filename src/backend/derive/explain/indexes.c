@@ -104,9 +104,9 @@ default_strategy(Oid opno, const Node *term)
 	return get_op_opfamily_strategy(opno, family);
 }
 
-/* Return the left side of a test as a column of CREATE INDEX, or NULL if no B-tree serves it. */
-static char *
-index_column(Oid table, int id, const OpExpr *test)
+/* Describe the left side of a test as a column of CREATE INDEX, if a B-tree can serve it. */
+static void
+set_index_column(RsAccess *access, Oid table, int id, const OpExpr *test)
 {
 	Node *term = rs_copy_node(linitial(test->args));
 	char *column;
@@ -115,15 +115,15 @@ index_column(Oid table, int id, const OpExpr *test)
 	if (default_strategy(test->opno, rs_term_bare(term)) != 0)
 		term = rs_term_bare(term);
 	else if (default_strategy(test->opno, term) == 0)
-		return NULL;
+		return;
 	ChangeVarNodes(term, id, 1, 0);
 	column = deparse_expression(term, deparse_context_for(get_rel_name(table), table), false, true);
-	/* CREATE INDEX needs these parentheses.  Callers also recognize an expression by them. */
-	if (!IsA(term, Var))
+	access->is_expression = !IsA(term, Var);
+	if (access->is_expression)
 		column = psprintf("(%s)", column);
 	if (OidIsValid(test->inputcollid) && test->inputcollid != exprCollation(term))
 		column = psprintf("%s COLLATE %s", column, generate_collation_name(test->inputcollid));
-	return column;
+	access->column = column;
 }
 
 /* What a side of a condition reads. */
@@ -192,7 +192,7 @@ add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditio
 		access->kind = RS_ACCESS_RANGE;
 	if (contain_mutable_functions(term))
 		access->mutable = rs_copy_node(term);
-	access->column = index_column(table, id, test);
+	set_index_column(access, table, id, test);
 	/* A bucket of time needs no index on its expression, because its range is an access too. */
 	if (access->is_indexed || (access->column != NULL && !is_bounded(term, conditions)))
 		return lappend(accesses, access);
@@ -276,14 +276,12 @@ rs_find_accesses(Oid table, int id, List *conditions)
 static int
 compare_columns(const ListCell *one, const ListCell *other)
 {
-	const char *left = strVal(lfirst(one));
-	const char *right = strVal(lfirst(other));
+	const RsAccess *left = lfirst(one);
+	const RsAccess *right = lfirst(other);
 
-	if (*left == '(' && *right != '(')
-		return 1;
-	if (*left != '(' && *right == '(')
-		return -1;
-	return strcmp(left, right);
+	if (left->is_expression != right->is_expression)
+		return left->is_expression ? 1 : -1;
+	return strcmp(left->column, right->column);
 }
 
 bool
@@ -314,6 +312,7 @@ index_statement(Oid table, const List *columns)
 List *
 rs_index_statements(Oid table, const List *accesses)
 {
+	List *equalities = NIL;
 	List *columns = NIL;
 	List *range = NIL;
 	List *arms = NIL;
@@ -327,13 +326,15 @@ rs_index_statements(Oid table, const List *accesses)
 		if (access->mutable != NULL)
 			continue;
 		if (access->kind == RS_ACCESS_EQUALITY)
-			columns = list_concat_unique(columns, column);
+			equalities = lappend(equalities, lfirst(cell));
 		else if (access->kind == RS_ACCESS_ARM)
 			arms = list_append_unique(arms, index_statement(table, column));
 		else if (range == NIL)
 			range = column;
 	}
-	list_sort(columns, compare_columns);
+	list_sort(equalities, compare_columns);
+	foreach (cell, equalities)
+		columns = list_append_unique(columns, makeString(((RsAccess *) lfirst(cell))->column));
 	if (columns == NIL && (arms != NIL || range == NIL))
 		return arms;
 	return list_make1(index_statement(table, list_concat_unique(columns, range)));
