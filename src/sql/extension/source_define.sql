@@ -255,7 +255,7 @@ BEGIN
 	INTO s.relation, s.recorded, s.watched, s.key_query, s.key_types, s.backfill, s.is_traced;
 	s := ruststream_internal.find_source_columns(s);
 	PERFORM ruststream_internal.check_fit(o, function)
-		FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 AND o.relation <> $2;
+		FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 AND o.relation <> $2 ORDER BY o.id;
 	PERFORM ruststream_internal.check_fit(s, function);
 
 	SELECT o.* INTO old FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 AND o.relation = $2;
