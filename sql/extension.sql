@@ -139,15 +139,22 @@ SET ROLE ext_user;
 CREATE EXTENSION ruststream;
 RESET ROLE;
 -- CREATE EXTENSION never takes over an existing object.
-CREATE SCHEMA ruststream;
+CREATE SCHEMA ruststream AUTHORIZATION ext_user CREATE TABLE planted ();
 \set VERBOSITY terse
 CREATE EXTENSION ruststream;
 \set VERBOSITY default
-DROP SCHEMA ruststream;
+DROP TABLE ruststream.planted;
 CREATE SCHEMA elsewhere;
 CREATE EXTENSION ruststream SCHEMA elsewhere;
 DROP SCHEMA elsewhere;
+-- It replaces empty schemas, which Rails' schema.rb creates.  Their owner and their grants vanish.
+CREATE SCHEMA ruststream_internal;
+GRANT CREATE ON SCHEMA ruststream_internal TO ext_user;
+ALTER DEFAULT PRIVILEGES IN SCHEMA ruststream_internal GRANT SELECT ON TABLES TO ext_user;
 CREATE EXTENSION ruststream;
+SELECT nspname, has_schema_privilege('ext_user', oid, 'CREATE') AS may_create,
+    EXISTS (SELECT FROM pg_default_acl WHERE defaclnamespace = n.oid) AS has_defaults
+FROM pg_namespace AS n WHERE nspname ~ '^ruststream' ORDER BY 1;
 ALTER EXTENSION ruststream SET SCHEMA public;
 -- A session that has used the old extension can use the new one.
 SET ROLE ext_user;

@@ -5,6 +5,15 @@
 -- complain if the script is sourced in psql rather than run by CREATE EXTENSION
 \echo Use "CREATE EXTENSION ruststream" to load this file. \quit
 
+-- Rails' schema.rb creates our schemas first.  Replace empty ones, so that nothing remains of their owner and grants.
+DO $$
+BEGIN
+	DROP SCHEMA IF EXISTS ruststream, ruststream_internal RESTRICT;
+EXCEPTION
+	WHEN dependent_objects_still_exist THEN
+		NULL; -- the hint of this error would advise CASCADE
+END $$;
+
 -- This fails if a schema exists, so CREATE OR REPLACE never takes over another role's object.
 CREATE SCHEMA ruststream;
 CREATE SCHEMA ruststream_internal;
