@@ -62,6 +62,12 @@ BEGIN;
 UPDATE ruststream_internal.waiting SET due = now() WHERE lane = 'failed';
 CALL explain_timeout();
 ROLLBACK;
+-- A long transaction can commit a change that is older than the waiting key.  status shows its age.
+UPDATE ruststream_internal.waiting SET due = now() WHERE lane = 'failed';
+UPDATE item SET touched = 3 WHERE id = 999;
+UPDATE ruststream_internal.change SET at = at - interval '2 days';
+CALL ruststream.drain('runs');
+SELECT oldest > '1 day' AS is_old FROM ruststream.status WHERE subscription = 'runs';
 -- run_pending does not wait for the delay, and raises the error.
 SELECT ruststream.run_pending('runs');
 DELETE FROM bad;

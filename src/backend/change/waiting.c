@@ -205,13 +205,20 @@ find_duplicate(Set *set, const RsWaitingKey *item, RsWaitingKey *duplicate)
 
 /* ------------------------------------------------------------------- adding */
 
+static bool
+is_same_tries(const RsTries *left, const RsTries *right)
+{
+	return FullTransactionIdEquals(left->cause, right->cause) && left->since == right->since &&
+		   left->failures == right->failures && left->waits == right->waits;
+}
+
 /*
  * Let a key's row, which find_duplicate has just found, also stand for a new item.
  *
- * The row gets the older cause and the higher counts.  It keeps its lane and its position, so that
- * a key that changes often does not starve.  There are three exceptions.  An item that comes back
- * after an error brings its own lane and time.  A small change moves a key from the bulk lane to
- * the live lane.  And any change makes a failed key due.
+ * The row gets the older cause, the older "since" and the higher counts.  It keeps its lane and its
+ * position, so that a key that changes often does not starve.  There are three exceptions.  An item
+ * that comes back after an error brings its own lane and time.  A small change moves a key from the
+ * bulk lane to the live lane.  And any change makes a failed key due.
  */
 static void
 merge(Set *set, const RsWaitingKey *duplicate, RsWaitingKey item)
@@ -234,9 +241,9 @@ merge(Set *set, const RsWaitingKey *duplicate, RsWaitingKey item)
 		item.lane = duplicate->lane;
 		item.due = duplicate->due;
 	}
-	/* Usually nothing that matters has changed, and the row needs no new version. */
+	/* Usually nothing has changed, and the row needs no new version. */
 	if (item.lane == duplicate->lane && item.due == duplicate->due &&
-		FullTransactionIdEquals(item.tries.cause, duplicate->tries.cause))
+		is_same_tries(&item.tries, &duplicate->tries))
 		return;
 	rs_store_delete(set->store, &set->duplicates->row->tts_tid);
 	insert(set, &item);
