@@ -142,7 +142,7 @@ static bool
 add_ordering_group(RsEngine *engine, int behind, NullableDatum name)
 {
 	RsOrderingGroupList *list = engine->claims.turns.list;
-	int place = (list->next + behind) % MAX_KNOWN;
+	int position = (list->next + behind) % MAX_KNOWN;
 
 	for (int i = 0; i < list->count; i++)
 	{
@@ -158,13 +158,13 @@ add_ordering_group(RsEngine *engine, int behind, NullableDatum name)
 	 * again.
 	 */
 	if (list->count == MAX_KNOWN)
-		free_name(list, list->names[place]);
+		free_name(list, list->names[position]);
 	else
-		memmove(&list->names[place + 1], &list->names[place],
-				sizeof(NullableDatum) * (list->count++ - place));
+		memmove(&list->names[position + 1], &list->names[position],
+				sizeof(NullableDatum) * (list->count++ - position));
 	if (!name.isnull)
 		name.value = copy_name(list, engine->subscription->context, name.value);
-	list->names[place] = name;
+	list->names[position] = name;
 	return true;
 }
 
