@@ -178,10 +178,13 @@ rs_flatten_grouping(Query *query)
 #if PG_VERSION_NUM < 160000
 #define rs_take_permissions(query, state) ((void) 0)
 #define rs_selected_columns(query, entry) ((entry)->selectedCols)
+#define rs_checked_role(query, entry) ((entry)->checkAsUser)
 #else
 #define rs_take_permissions(query, state) ((query)->rteperminfos = (state)->p_rteperminfos)
 #define rs_selected_columns(query, entry)                                                          \
 	(getRTEPermissionInfo((query)->rteperminfos, entry)->selectedCols)
+#define rs_checked_role(query, entry)                                                              \
+	(getRTEPermissionInfo((query)->rteperminfos, entry)->checkAsUser)
 #endif
 
 /* Let a query read a relation of its range table with the privileges of a role. */

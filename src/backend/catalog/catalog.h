@@ -470,6 +470,12 @@ extern Oid rs_role_for_table(Oid relid, Oid other);
 extern bool rs_owns_table(Oid relid);
 
 /*
+ * Return true if a table's row-level security applies to a role.  Unlike check_enable_rls, this
+ * gives the same answer inside the action of a foreign key, so the result can be cached.
+ */
+extern bool rs_has_policies_for(Oid relid, Oid role);
+
+/*
  * Check a table and then its partitions.  Return the first one whose owner is not a superuser, or
  * InvalidOid. rs_watch_relation is called for each of them.
  */

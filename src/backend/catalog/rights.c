@@ -57,6 +57,22 @@ rs_owns_table(Oid relid)
 		   rs_class_ownercheck(relid, GetUserId());
 }
 
+bool
+rs_has_policies_for(Oid relid, Oid role)
+{
+	HeapTuple tuple = SearchSysCache1(RELOID, ObjectIdGetDatum(relid));
+	Form_pg_class table;
+	bool applies;
+
+	if (!HeapTupleIsValid(tuple))
+		return false;
+	table = (Form_pg_class) GETSTRUCT(tuple);
+	applies = table->relrowsecurity && !has_bypassrls_privilege(role) &&
+			  (table->relforcerowsecurity || !has_privs_of_role(role, table->relowner));
+	ReleaseSysCache(tuple);
+	return applies;
+}
+
 /*
  * A delivery runs the triggers, defaults and policies of a table and of its partitions as the
  * subscription's owner.  If that role is a superuser, the table's owner could use them to run code
@@ -78,8 +94,8 @@ rs_check_superuser(Oid owner, Oid relid)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("a superuser's subscription cannot use materialized view %s of role %s",
 					   rs_relation_label(table), quote_identifier(of_table)),
-				errhint("Give the view to a superuser. Or let that role own the sources too, "
-						"unsubscribe if a subscription exists, and repeat the call of "
+				errhint("Give the view to a superuser. Or unsubscribe if a subscription exists, "
+						"and repeat the call of "
 						"ruststream.derive."));
 	ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 			errmsg("a superuser can only subscribe to tables owned by superusers"),

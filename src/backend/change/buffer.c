@@ -104,6 +104,14 @@ append_entry(const Changed *changed, const RowBuffer *buffer)
 	/* wait_for also waits for the changes that a run causes. */
 	if (rs_writing_run != NULL && FullTransactionIdPrecedes(rs_writing_run->cause, cause))
 		cause = rs_writing_run->cause;
+	if (origin->is_lapsed)
+	{
+		rs_log_append(&(RsLogEntry){.subscription = origin->subscription,
+									.kind = RS_ENTRY_REFRESH,
+									.is_bulk = true,
+									.cause = cause});
+		return;
+	}
 	rs_log_append(&(RsLogEntry){.subscription = origin->subscription,
 								.kind = origin->holds_keys ? RS_ENTRY_KEYS : RS_ENTRY_ROWS,
 								.is_bulk = buffer->is_bulk || changed->rows > FULL_ROWS,
@@ -188,7 +196,8 @@ find_changed(const RsOrigin *origin, bool is_negative)
 	{
 		changed = lfirst(cell);
 		if (changed->origin.source == origin->source && changed->origin.log == origin->log &&
-			changed->origin.width == origin->width && changed->is_negative == is_negative)
+			changed->origin.width == origin->width &&
+			changed->origin.is_lapsed == origin->is_lapsed && changed->is_negative == is_negative)
 			return changed;
 	}
 	save = MemoryContextSwitchTo(TopTransactionContext);
@@ -249,6 +258,18 @@ rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind)
 		return;
 	}
 	buffer->is_bulk |= kind == RS_ROW_REMOVED;
+	if (is_committing)
+		flush(changed);
+}
+
+void
+rs_buffer_add_refresh(const RsOrigin *origin)
+{
+	Changed *changed = find_changed(origin, false);
+
+	/* The empty buffer stands for the request. */
+	Assert(origin->is_lapsed);
+	(void) find_buffer(changed);
 	if (is_committing)
 		flush(changed);
 }

@@ -30,6 +30,7 @@ typedef struct RsOrigin
 	int32 source;
 	bool holds_keys; /* its recorded columns are the key */
 	bool is_signed;  /* for deltas: rows are not merged, and old ones have their own entries */
+	bool is_lapsed;  /* the owner may not see its rows, so an entry only asks for a refresh */
 	int width;       /* the number of values per row, at least 1 */
 	Oid log;
 } RsOrigin;
@@ -57,8 +58,8 @@ extern List *rs_table_and_ancestors(Oid relid);
 
 /*
  * Return the recorder of a source for a table, in the current context.  The arguments are rows of
- * ruststream_internal.subscription and ruststream_internal.source.  Return NULL if the
- * subscription's owner no longer has the privileges of the source's owner.
+ * ruststream_internal.subscription and ruststream_internal.source.  For on_change, return NULL if
+ * the subscription's owner no longer has the privileges of the source's owner.
  */
 extern RsRecorder *rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table);
 
@@ -98,6 +99,9 @@ extern void rs_record_change(const RsRecorder *recorder, TupleTableSlot *before,
 
 /* Add a row to the log before the current subtransaction commits. */
 extern void rs_buffer_add(const RsOrigin *origin, const StringInfoData *row, RsRowKind kind);
+
+/* For a lapsed source, add a request for a refresh instead, once per subtransaction. */
+extern void rs_buffer_add_refresh(const RsOrigin *origin);
 
 /* Append all rows to the log now. */
 extern void rs_flush_changes(void);

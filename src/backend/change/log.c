@@ -67,10 +67,12 @@ rs_log_append(const RsLogEntry *entry)
 		[VALS] = entry->values,
 		[HAS_OLD] = BoolGetDatum(entry->has_old),
 	};
-	bool nulls[NATTS] = {[SOURCE_ID] = entry->kind != RS_ENTRY_ROWS, [PART] = true};
+	bool nulls[NATTS] = {[SOURCE_ID] = entry->kind != RS_ENTRY_ROWS,
+						 [PART] = true,
+						 [VALS] = entry->kind == RS_ENTRY_REFRESH};
 
-	/* Only SQL statements insert the kinds "table" and "refresh". */
-	Assert(entry->values != 0);
+	/* Only SQL statements insert the kind "table". */
+	Assert(entry->values != 0 || entry->kind == RS_ENTRY_REFRESH);
 	rs_store_insert(log, values, nulls);
 	rs_wake_subscription_at_commit(RelationGetRelid(log->table), entry->subscription);
 	rs_store_close(log);

@@ -18,6 +18,7 @@
 #include "catalog/pg_type_d.h"
 #include "common/hashfn.h"
 #include "nodes/makefuncs.h"
+#include "parser/parsetree.h"
 #include "storage/lmgr.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
@@ -152,6 +153,7 @@ read_table(RsRun *run, const RsSource *source, Oid table, RsRange range, RsRows 
 {
 	TupleDesc columns = source->codec->columns;
 	RsSelect *select;
+	Query *query;
 	int item;
 
 	/* The partition may have been dropped or detached since.  A pending DETACH still counts. */
@@ -180,8 +182,15 @@ read_table(RsRun *run, const RsSource *source, Oid table, RsRange range, RsRows 
 			rs_select_range(select, value, range);
 		rs_select_value(select, rs_cast(value, column->atttypid));
 	}
-	rs_statement_read(&run->scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL,
-					  NULL, rs_rows_add, rows);
+	query = rs_select_end(select);
+	/* A GRANT on the source lets a view read the rows of its partitions, but not name them. */
+	if (OidIsValid(run->compiled->target) && table != source->relation && !rs_owns_table(table))
+	{
+		rs_check_right(GetUserId(), source->relation, ACL_SELECT, "SELECT", "SELECT");
+		rs_checked_role(query, rt_fetch(item, query->rtable)) = rs_relation_owner(table);
+	}
+	rs_statement_read(&run->scope, rs_statement_of_tree(query, NULL, NULL), NULL, NULL, rs_rows_add,
+					  rows);
 }
 
 typedef struct Mapping

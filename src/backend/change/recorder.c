@@ -6,6 +6,11 @@
  * A source's row stores its columns twice: by number, so that they can be renamed, and by name,
  * because a restored table may number its columns differently.  So may a partition.
  *
+ * While the owner of a derived table lacks its privileges on a source, the source is lapsed.  Its
+ * writers then record no value, but ask for a refresh, which runs when the privileges are back.
+ * That request commits with the write.  So it does not matter whether any other session has seen
+ * the lapse, or how late a writer notices its end.  A lapse without a write needs no refresh.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -136,10 +141,24 @@ find_watched(const RsRow *source, bool is_copied, Relation table)
 	return watched;
 }
 
+/* Return true if a role may see all changes of a source of derive.  check_table has the errors. */
+static bool
+may_see_changes(Oid role, Oid source)
+{
+	const AclMode needed = ACL_SELECT | ACL_TRIGGER;
+
+	if (rs_has_policies_for(source, role))
+		return false;
+	return has_privs_of_role(role, rs_relation_owner(source)) ||
+		   pg_class_aclmask(source, role, needed, ACLMASK_ALL) == needed;
+}
+
 RsRecorder *
 rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 {
 	Oid relation = DatumGetObjectId(rs_row_get(source, RS_SOURCE_RELATION));
+	Oid owner = rs_subscription_owner(subscription);
+	bool is_traced = DatumGetBool(rs_row_get(source, RS_SOURCE_IS_TRACED));
 	bool is_copied = rs_subscription_is_copied(subscription);
 	const RsRow *derived =
 		rs_derived_row(DatumGetInt32(rs_row_get(subscription, RS_SUBSCRIPTION_ID)));
@@ -147,7 +166,7 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 	List *recorded;
 	ListCell *cell;
 
-	if (!has_privs_of_role(rs_subscription_owner(subscription), rs_relation_owner(relation)))
+	if (!is_traced && !has_privs_of_role(owner, rs_relation_owner(relation)))
 		return NULL;
 	recorded = find_columns(source, RS_SOURCE_RECORDED, RS_SOURCE_RECORDED_NUMBERS, is_copied,
 							RelationGetRelid(table));
@@ -155,8 +174,8 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 	recorder->origin = (RsOrigin){
 		.subscription = DatumGetInt32(rs_row_get(subscription, RS_SUBSCRIPTION_ID)),
 		.source = DatumGetInt32(rs_row_get(source, RS_SOURCE_ID)),
-		.holds_keys = rs_row_isnull(source, RS_SOURCE_KEY_QUERY) &&
-					  !DatumGetBool(rs_row_get(source, RS_SOURCE_IS_TRACED)),
+		.holds_keys = rs_row_isnull(source, RS_SOURCE_KEY_QUERY) && !is_traced,
+		.is_lapsed = is_traced && !may_see_changes(owner, relation),
 		.is_signed = derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_DELTAS)),
 		/* An array cannot have empty rows, so a row without columns is one NULL. */
 		.width = Max(list_length(recorded), 1),
@@ -355,6 +374,11 @@ rs_record_row(const RsRecorder *recorder, TupleTableSlot *row, RsRowKind kind)
 
 	if (kind == RS_ROW_OLD && RS_DEFECT("record_no_old_row"))
 		return;
+	if (recorder->origin.is_lapsed)
+	{
+		rs_buffer_add_refresh(&recorder->origin);
+		return;
+	}
 	if (recorder->uses_settings)
 	{
 		nest_level = NewGUCNestLevel();

@@ -77,6 +77,9 @@ record_table(const RsRecorder *recorder, Relation table)
 		rs_record_row(recorder, slot, RS_ROW_REMOVED);
 		MemoryContextSwitchTo(save);
 		MemoryContextReset(context);
+		/* One request for a refresh covers all rows. */
+		if (recorder->origin.is_lapsed)
+			break;
 	}
 	table_endscan(scan);
 	UnregisterSnapshot(snapshot);

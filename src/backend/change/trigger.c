@@ -14,6 +14,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/distrust.h"
 #include "backend/catalog/entrance.h"
 #include "backend/change/change.h"
 
@@ -21,8 +22,11 @@
 #include "catalog/dependency.h"
 #include "catalog/pg_trigger.h"
 #include "commands/trigger.h"
+#include "miscadmin.h"
 #include "storage/lmgr.h"
+#include "utils/acl.h"
 #include "utils/builtins.h"
+#include "utils/lsyscache.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_create_trigger);
 PG_FUNCTION_INFO_V1(rs_sql_drop_trigger);
@@ -39,6 +43,10 @@ enter_table(Oid table, LOCKMODE mode)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
 				errmsg("table with OID %u does not exist", table));
 	rs_enter_as_owner(owner);
+	/* A session that has only a GRANT on the table must not influence the partition key. */
+	if (get_rel_relkind(table) == RELKIND_PARTITIONED_TABLE &&
+		!has_privs_of_role(GetOuterUserId(), owner))
+		rs_distrust_caller("pg_catalog");
 }
 
 /* ruststream_internal.create_trigger(relation, name, subscription, for_rows, replaces) */

@@ -11,15 +11,42 @@
  *	labels	the labels of the enums in these columns, by OID, and the names of their fields.  A dropped field gets
  *			another name
  *	names	for on_change, the present and former names of the table, each with its schema
- *	owner	the table's owner, and the versions of that ownership and of the subscriber's membership in that role.  They
- *			show a gap that REASSIGN OWNED or REVOKE has caused, which fire no event trigger
+ *	owner	for on_change, the table's owner, and the versions of that ownership and of the subscriber's membership in
+ *			that role.  They show a gap that REASSIGN OWNED or REVOKE has caused, which fire no event trigger
  *	gap		if present: why changes were not recorded for a while
  *
  * These functions write nothing and lock no table.  So they do not wait for DDL.
  */
 
--- Raise an error unless a subscription of this owner can follow a table.  Any role can use this.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_table(owner oid, source regclass)
+-- Raise an error unless a role that does not own a table may see all its changes.  recorder.c has the same rule.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_grants(owner oid, source regclass, noun text)
+RETURNS void
+LANGUAGE plpgsql STABLE
+AS $$
+DECLARE
+	role pg_catalog.name := pg_get_userbyid(owner);
+	lacking pg_catalog.text[] := ARRAY(
+		SELECT p FROM unnest('{SELECT, TRIGGER}'::text[]) AS p WHERE NOT has_table_privilege(owner, source, p));
+BEGIN
+	IF lacking <> '{}' THEN
+		RAISE insufficient_privilege USING
+			MESSAGE = format('role "%s" lacks %s on %s %s', role, array_to_string(lacking, ' and '), noun, source),
+			HINT = format('Run GRANT %s ON %s TO %I.', array_to_string(lacking, ', '), source, role);
+	ELSIF (SELECT c.relrowsecurity AND NOT r.rolbypassrls FROM pg_class AS c, pg_roles AS r
+		WHERE c.oid = source AND r.oid = owner)
+	THEN
+		RAISE feature_not_supported USING
+			MESSAGE = format('the row-level security of table %s applies to role "%s"', source, role),
+			DETAIL = 'The recorded changes would include the hidden rows.',
+			HINT = format('Let the owner of the table own and derive the view, or run ALTER ROLE %I BYPASSRLS.', role);
+	END IF;
+END $$;
+
+/*
+ * Raise an error unless a subscription of this owner can use a table.  It must own a target, and a source of on_change.
+ * Any role can use this with must_own.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.check_table(owner oid, source regclass, must_own boolean DEFAULT true)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -38,11 +65,11 @@ BEGIN
 		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream_internal.tree(source))::oid[])
 		GROUP BY 2, 3, 4, 5, 6, 7 ORDER BY 2 DESC, 1
 	LOOP
-		remedy := CASE t.relkind WHEN 'm' THEN format('Run ALTER MATERIALIZED VIEW %s OWNER TO %I. Or let %s own the '
-			'sources too, unsubscribe if a subscription exists, and call ruststream.derive as that role.',
+		remedy := CASE t.relkind WHEN 'm' THEN format('Run ALTER MATERIALIZED VIEW %s OWNER TO %I. Or unsubscribe if a '
+			'subscription exists, and call ruststream.derive as %s.',
 			source, role, t.relowner::regrole)
 			ELSE format('Unsubscribe if a subscription exists, and repeat the call as %s.', t.relowner::regrole) END;
-		IF t.is_source AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
+		IF t.is_source AND must_own AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
 			RAISE insufficient_privilege USING
 				MESSAGE = format('role "%s" must be owner of %s %s', role, t.noun, source), HINT = remedy;
 		ELSIF t.relkind NOT IN ('r', 'p', 'm') THEN
@@ -71,6 +98,8 @@ BEGIN
 				DETAIL = 'A backfill or a refresh would miss the hidden rows.',
 				HINT = format('Run ALTER TABLE %s NO FORCE ROW LEVEL SECURITY, or ALTER ROLE %I BYPASSRLS.',
 					t.label, role);
+		ELSIF t.is_source AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
+			PERFORM ruststream_internal.check_grants(owner, source, t.noun);
 		END IF;
 	END LOOP;
 	IF NOT FOUND THEN
@@ -156,7 +185,7 @@ AS $$
 DECLARE
 	bad pg_catalog.regclass;
 BEGIN
-	PERFORM ruststream_internal.check_table(owner, s.relation);
+	PERFORM ruststream_internal.check_table(owner, s.relation, must_own => NOT s.is_traced);
 	FOR bad IN SELECT l.relation FROM ruststream_internal.lacking_triggers(subscription, s.relation) AS l
 		WHERE l.is_needed AND NOT (SELECT ruststream_internal.is_pending(s)) ORDER BY l.relation <> s.relation
 	LOOP
@@ -213,7 +242,7 @@ DECLARE
 	ownership pg_catalog.jsonb;
 BEGIN
 	s.partitions := ARRAY(SELECT t::oid FROM jsonb_object_keys(tables) AS t ORDER BY 1);
-	SELECT CASE WHEN NOT s.is_traced THEN jsonb_build_object(s.relation::text, ARRAY[n.nspname, c.relname]) END,
+	SELECT jsonb_build_object(s.relation::text, ARRAY[n.nspname, c.relname]),
 		jsonb_build_object('role', c.relowner, 'versions', ARRAY(
 			SELECT d.xmin::text FROM pg_shdepend AS d
 			WHERE d.dbid = (SELECT b.oid FROM pg_database AS b WHERE b.datname = current_database())
@@ -223,7 +252,7 @@ BEGIN
 			WHERE c.relowner <> owner AND pg_has_role(owner, m.member, 'USAGE')
 				AND pg_has_role(m.roleid, c.relowner, 'USAGE')))
 	INTO names, ownership
-	FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = s.relation;
+	FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE c.oid = s.relation AND NOT s.is_traced;
 
 	-- xmin alone would hide the second change of a column in one transaction.
 	WITH followed AS (

@@ -40,8 +40,8 @@ DECLARE
 BEGIN
 	FOR partition IN SELECT c.oid
 		FROM jsonb_each(s.fingerprint -> 'tables') AS t JOIN pg_class AS c ON c.oid = t.key::oid
-		WHERE pg_has_role(u.owner, c.relowner, 'USAGE') AND c.oid = ANY (s.partitions)
-			AND t.value ->> 'truncate' IS NULL
+		WHERE c.oid = ANY (s.partitions) AND t.value ->> 'truncate' IS NULL
+			AND ruststream_internal.may_set_trigger(u.owner, s.relation, c.oid)
 	LOOP
 		BEGIN
 			PERFORM ruststream_internal.set_trigger(u.name, partition, false);

@@ -149,6 +149,11 @@ BEGIN
 			remedy := remedy || format(' If the table is never free, run LOCK TABLE %s IN %s MODE '
 				'and repeat the call of ruststream.derive, in one transaction.', ruststream_internal.root(p.relation),
 				CASE mode WHEN 'AccessExclusiveLock' THEN 'ACCESS EXCLUSIVE' ELSE 'SHARE ROW EXCLUSIVE' END);
+			IF NOT has_table_privilege((SELECT u.owner FROM ruststream_internal.subscription AS u WHERE u.id = $1),
+				ruststream_internal.root(p.relation), 'UPDATE, DELETE, TRUNCATE')
+			THEN
+				remedy := remedy || ' Do that as a member of the owners of both the table and the view.';
+			END IF;
 		END IF;
 		RETURN format('it starts when process %s releases table %s. %s', oldest.pid, p.relation, remedy);
 	END LOOP;

@@ -29,7 +29,7 @@ DECLARE
 BEGIN
 	-- Do not hold up the writers for a table that we would refuse.
 	IF is_wanted THEN
-		PERFORM ruststream_internal.check_table(u.owner, p.relation);
+		PERFORM ruststream_internal.check_table(u.owner, p.relation, must_own => false);
 	END IF;
 	PERFORM ruststream_internal.lock_tree(root, mode, wait);
 	IF mode = 'AccessExclusiveLock' THEN

@@ -59,6 +59,19 @@ BEGIN
 		AND (SELECT t.is_on FROM ruststream_internal.trigger(subscription, c.oid, k.for_rows) AS t) IS NOT TRUE;
 END $$;
 
+/*
+ * Return true if a subscription of "owner" may have a trigger on a source or on one of its partitions.  A GRANT on the
+ * source also counts for the partitions of the source's owner, as it does for a SELECT.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.may_set_trigger(owner oid, source oid, relation oid)
+RETURNS boolean
+LANGUAGE sql STABLE
+AS $$
+SELECT pg_has_role(owner, c.relowner, 'USAGE')
+	OR has_table_privilege(owner, source, 'TRIGGER') AND c.relowner = s.relowner
+FROM pg_class AS s, pg_class AS c WHERE s.oid = source AND c.oid = relation;
+$$;
+
 -- Give a source the triggers that it lacks, as far as "owner" may.
 CREATE OR REPLACE FUNCTION ruststream_internal.repair_triggers(subscription text, owner oid, source oid)
 RETURNS void
@@ -72,8 +85,8 @@ BEGIN
 	FOR t IN SELECT DISTINCT CASE WHEN l.for_rows THEN source ELSE l.relation END AS relation, l.for_rows
 		FROM ruststream_internal.lacking_triggers(subscription, source) AS l ORDER BY 1, 2 DESC
 	LOOP
-		PERFORM ruststream_internal.set_trigger(subscription, c.oid, t.for_rows)
-			FROM pg_class AS c WHERE c.oid = t.relation AND pg_has_role(owner, c.relowner, 'USAGE');
+		PERFORM ruststream_internal.set_trigger(subscription, t.relation, t.for_rows)
+		WHERE ruststream_internal.may_set_trigger(owner, source, t.relation);
 	END LOOP;
 END $$;
 
@@ -90,9 +103,9 @@ AS $$
 BEGIN
 	PERFORM ruststream_internal.alter_trigger(l.relation,
 		format('ALTER TABLE ONLY %s ENABLE ALWAYS TRIGGER %I', l.relation, t.name))
-	FROM ruststream_internal.lacking_triggers(subscription, source) AS l JOIN pg_class AS c ON c.oid = l.relation,
+	FROM ruststream_internal.lacking_triggers(subscription, source) AS l,
 		ruststream_internal.trigger(subscription, l.relation, l.for_rows) AS t
-	WHERE t.enabled = 'O' AND pg_has_role(owner, c.relowner, 'USAGE');
+	WHERE t.enabled = 'O' AND ruststream_internal.may_set_trigger(owner, source, l.relation);
 	RETURN FOUND;
 EXCEPTION
 	WHEN lock_not_available OR object_in_use OR insufficient_privilege OR undefined_table THEN
@@ -102,6 +115,7 @@ END $$;
 /*
  * Return true if a subscription of this role may follow the tables of "owner", as in check_table.  Any role can put a
  * trigger with the name of another's subscription on its own table, and that trigger must not affect the subscription.
+ * So grants do not count here, because that role could also give them.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.may_follow(role name, owner oid)
 RETURNS boolean

@@ -74,10 +74,7 @@ check_target_name(Oid target, const RsView *view)
 					"column of a source."));
 }
 
-/*
- * Raise 42501 unless the view's owner has the privileges of a source's owner.  A role that can
- * become superuser is also refused for the table of a role that cannot.
- */
+/* Raise 42501 if the view's owner can become a superuser, but the owner of a source cannot. */
 static void
 check_source_owner(const RsView *view, Oid owner, Oid table)
 {
@@ -88,8 +85,7 @@ check_source_owner(const RsView *view, Oid owner, Oid table)
 	if (table < FirstNormalObjectId ||
 		(kind != RELKIND_RELATION && kind != RELKIND_PARTITIONED_TABLE && kind != RELKIND_MATVIEW))
 		return;
-	if (!has_privs_of_role(owner, table_owner) ||
-		(rs_may_be_superuser(owner) && !rs_may_be_superuser(table_owner)))
+	if (rs_may_be_superuser(owner) && !rs_may_be_superuser(table_owner))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("view %s and %s have different owners", rs_relation_label(view->oid),
 					   rs_table_phrase(table)),
@@ -118,7 +114,7 @@ find_subscription(Oid target)
 /*
  * Return the role that runs the view.  An existing subscription keeps its owner, and a new one
  * belongs to the view's owner.  A caller that is no member of that role cannot become it.  Such a
- * caller has chosen another role's view over its own tables, and owns the subscription itself.
+ * caller has chosen another role's view, and owns the subscription itself.
  */
 static Oid
 choose_owner(int32 existing, const RsView *view)

@@ -70,9 +70,10 @@ rs_sql_add_source(PG_FUNCTION_ARGS)
 		PG_RETURN_NULL();
 	rs_refuse_reentry();
 	subscription = rs_load_as_member(PG_GETARG_INT32(ID));
-	(void) rs_call_as_extension(
-		"check_table", 2,
-		(NullableDatum[]){{ObjectIdGetDatum(subscription->owner)}, arguments[SOURCE]});
+	(void) rs_call_as_extension("check_table", 3,
+								(NullableDatum[]){{ObjectIdGetDatum(subscription->owner)},
+												  arguments[SOURCE],
+												  {BoolGetDatum(true)}});
 	settings = rs_call_as_extension(
 		"settings_for", 3,
 		(NullableDatum[]){arguments[ID], arguments[SOURCE],

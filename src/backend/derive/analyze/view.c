@@ -477,7 +477,6 @@ static bool
 hides_rows(const RsRead *read, Oid owner)
 {
 	HeapTuple tuple;
-	Form_pg_class table = class_of(read->relation, &tuple);
 	Oid role = class_of(read->reader, &tuple)->relowner;
 	bool isnull;
 	Datum options = SysCacheGetAttr(RELOID, tuple, Anum_pg_class_reloptions, &isnull);
@@ -485,8 +484,7 @@ hides_rows(const RsRead *read, Oid owner)
 	/* Policies apply to the view's owner, or with security_invoker to the role of our runs. */
 	if (!isnull && ((ViewOptions *) view_reloptions(options, false))->security_invoker)
 		role = owner;
-	return table->relrowsecurity && !has_bypassrls_privilege(role) &&
-		   (table->relforcerowsecurity || !has_privs_of_role(role, table->relowner));
+	return rs_has_policies_for(read->relation, role);
 }
 
 static void
@@ -513,10 +511,12 @@ check_read(RsView *view, const RsRead *read, Oid owner)
 }
 
 static void
-check_table(Oid owner, Oid table)
+check_table(Oid owner, Oid table, bool must_own)
 {
-	(void) rs_call_as_extension(
-		"check_table", 2, (NullableDatum[]){{ObjectIdGetDatum(owner)}, {ObjectIdGetDatum(table)}});
+	(void) rs_call_as_extension("check_table", 3,
+								(NullableDatum[]){{ObjectIdGetDatum(owner)},
+												  {ObjectIdGetDatum(table)},
+												  {BoolGetDatum(must_own)}});
 }
 
 static void
@@ -529,7 +529,7 @@ check_tables(const RsView *view, Oid owner)
 	{
 		HeapTuple tuple;
 
-		check_table(owner, lfirst_oid(table));
+		check_table(owner, lfirst_oid(table), false);
 		if (!class_of(lfirst_oid(table), &tuple)->relispopulated)
 			ereport(
 				ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
@@ -630,7 +630,7 @@ rs_view_check(const RsView *original, const RsDefinition *definition, Oid owner)
 				errhint("Use a permanent view, which workers can read."));
 	/* A GRANT would not help a role that does not own the target. */
 	if (OidIsValid(target))
-		check_table(owner, target);
+		check_table(owner, target, true);
 	if (pg_class_aclcheck(view.oid, owner, ACL_SELECT) != ACLCHECK_OK)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("role \"%s\" may not read view %s", GetUserNameFromId(owner, false), label),
