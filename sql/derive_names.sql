@@ -72,7 +72,7 @@ END $$;
 SELECT swapped, call, attempt(swapped, change, 'SELECT ' || call)
 FROM unnest('{rs_read, rs_written}'::text[]) AS swapped,
 	unnest(ARRAY['INSERT INTO rs_read.part VALUES (2, 20)', 'UPDATE rs_read.part SET amount = 11']) AS change,
-	unnest(ARRAY[$$ruststream.run_pending('copy')$$, $$count(*) FROM ruststream.verify('rs_written.copy')$$]) AS call;
+	unnest(ARRAY[$$ruststream.run_pending('rs_written.copy')$$, $$count(*) FROM ruststream.verify('rs_written.copy')$$]) AS call;
 -- derive itself runs the view before it adds a column to the target.
 CREATE VIEW wider AS SELECT *, amount AS again FROM rs_read.items;
 SELECT swapped, attempt(swapped, 'SELECT', $$SELECT ruststream.derive('rs_written.copy', 'wider', '{id, label}')$$)

@@ -25,6 +25,18 @@
 /* The most tries to settle a task, a second apart.  If all fail, the task is delivered again. */
 #define SETTLE_TRIES 30
 
+/* The qualified name of the target in row "o" of ruststream.sources. */
+#define TARGET_NAME                                                                                \
+	"(pg_catalog.pg_identify_object('pg_catalog.pg_class'::pg_catalog.regclass,"                   \
+	" o.target, 0)).identity"
+
+/* The own name of subscription $1, which may also be the name of a target. */
+#define OWN_NAME                                                                                   \
+	"coalesce((SELECT n.name FROM ruststream.subscriptions AS n"                                   \
+	" WHERE n.name OPERATOR(pg_catalog.=) $1),"                                                    \
+	" (SELECT o.subscription FROM ruststream.sources AS o WHERE $1 OPERATOR(pg_catalog.=)"         \
+	" ANY (ARRAY[o.target::pg_catalog.text, " TARGET_NAME "]) LIMIT 1))"
+
 /* SQLSTATEs. */
 #define READ_ONLY "25006"
 #define UNTRANSLATABLE "22P05"
@@ -228,7 +240,7 @@ load(worker *me, const char *name)
 			 " CASE WHEN dead_letter IS NULL THEN 'retry_after' ELSE 'dead_letter' END),"
 			 " extract(epoch FROM lease), retry_after_column,"
 			 " extract(epoch FROM max_retry_delay)"
-			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) $1",
+			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) " OWN_NAME,
 			 PARAMETERS(name)))
 		return false;
 	if (PQntuples(me->result) == 0)
@@ -274,7 +286,7 @@ drain(worker *me, const char *name)
 		if (!run(me,
 				 "SELECT pg_catalog.sum(deliveries OPERATOR(pg_catalog.-) retried)"
 				 " FROM ruststream.stat_subscription"
-				 " WHERE subscription OPERATOR(pg_catalog.=) $1",
+				 " WHERE subscription OPERATOR(pg_catalog.=) " OWN_NAME,
 				 PARAMETERS(name)))
 			return false;
 		/*
@@ -325,11 +337,13 @@ drain_all(worker *me)
 
 	/* In the plain SQL edition, the owner's members deliver too, and drain refuses other roles. */
 	if (!run(me,
-			 "SELECT s.name FROM ruststream.subscriptions AS s"
+			 "SELECT coalesce((SELECT " TARGET_NAME " FROM ruststream.sources AS o"
+			 " WHERE o.subscription OPERATOR(pg_catalog.=) s.name LIMIT 1), s.name)"
+			 " FROM ruststream.subscriptions AS s"
 			 " JOIN ruststream.status AS t ON t.subscription OPERATOR(pg_catalog.=) s.name"
 			 " WHERE s.handler IS NOT NULL AND (s.owner OPERATOR(pg_catalog.=) CURRENT_USER"
 			 " OR pg_catalog.to_regclass('ruststream_internal.memo') IS NOT NULL)"
-			 " AND t.state OPERATOR(pg_catalog.<>) 'paused' ORDER BY 1",
+			 " AND t.state OPERATOR(pg_catalog.<>) 'paused' ORDER BY s.name",
 			 NULL))
 		return false;
 	names = keep_result(me);

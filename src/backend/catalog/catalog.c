@@ -542,6 +542,27 @@ rs_call_as_extension(const char *name, int count, const NullableDatum *arguments
 	return result;
 }
 
+NullableDatum
+rs_resolve_name(NullableDatum name)
+{
+	Datum schemas;
+	Datum caller;
+
+	if (name.isnull)
+		return name;
+	schemas = DirectFunctionCall1(current_schemas, BoolGetDatum(false));
+	caller = DirectFunctionCall1(namein, CStringGetDatum(GetUserNameFromId(GetUserId(), false)));
+	return rs_call_own("resolve_name", 3, (NullableDatum[]){name, {schemas}, {caller}});
+}
+
+char *
+rs_subscription_literal(const char *name)
+{
+	NullableDatum own = {CStringGetTextDatum(name)};
+
+	return quote_literal_cstr(TextDatumGetCString(rs_call_own("unambiguous_name", 1, &own).value));
+}
+
 char *
 rs_hold_schema_name(Oid schema)
 {

@@ -205,6 +205,15 @@ extern void rs_catalog_init(void);
 extern int32 rs_subscription_id(const char *name, bool missing_ok);
 
 /*
+ * Return the own name of the subscription that a user's argument means, which may name a target.
+ * NULL and an unknown name stay as they are.  See resolve_name in extension/change_name.sql.
+ */
+extern NullableDatum rs_resolve_name(NullableDatum name);
+
+/* Return a quoted literal for a hint, which means a subscription under any search path. */
+extern char *rs_subscription_literal(const char *name);
+
+/*
  * Return the rows of a catalog whose column equals key, in the order of their keys.  equal is
  * the function of the equality operator.  The rows are in the current context.
  *

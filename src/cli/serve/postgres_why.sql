@@ -4,5 +4,8 @@ SELECT CASE WHEN EXISTS (
 		SELECT FROM ruststream.subscriptions AS s
 		WHERE s.name OPERATOR(pg_catalog.=) $1
 			AND s.queue OPERATOR(pg_catalog.=) pg_catalog.to_regclass('ruststream_internal.change'))
-	THEN pg_catalog.to_jsonb(ruststream.why(subscription => $1, key => $2))
+	THEN pg_catalog.to_jsonb(ruststream.why(key => $2, subscription => coalesce((
+		-- Under that path, the subscription's own name may mean another target.
+		SELECT (pg_catalog.pg_identify_object('pg_catalog.pg_class'::pg_catalog.regclass, o.target, 0)).identity
+		FROM ruststream.sources AS o WHERE o.subscription OPERATOR(pg_catalog.=) $1 LIMIT 1), $1)))
 	ELSE pg_catalog.to_jsonb(ruststream.why($1::pg_catalog.regclass, $2)) END

@@ -25,7 +25,7 @@ SELECT s.id AS subscription_id,
 		|| quote_literal(s.settings) || E');\n' AS set_settings,
 	coalesce((
 		SELECT ruststream_internal.call('derive', json_build_object(
-			'target', coalesce(d.target::text, d.names[cardinality(d.names)]),
+			'target', n.name,
 			'view', CASE WHEN d.view <> d.target THEN d.view END,
 			'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
 			'refresh_interval', d.refresh_interval, 'deltas', nullif(d.deltas, false),
@@ -41,7 +41,8 @@ SELECT s.id AS subscription_id,
 		FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id))
 		|| CASE WHEN (s.backoff, s.poll_interval) = ('exponential', '1 s') THEN ''
 			ELSE ', ' || ruststream_internal.call('alter_subscription',
-				json_build_object('name', s.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END AS calls,
+				json_build_object('name', n.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END
+		|| CASE WHEN s.paused THEN format(', ruststream.pause(%L)', n.name) ELSE '' END AS calls,
 	CASE WHEN s.settings IS NOT NULL THEN
 		E'\nSELECT pg_catalog.set_config(name, NULL, false) '
 		'FROM pg_catalog.unnest(ruststream_internal.setting_names()) AS name;' END AS reset_settings,
@@ -52,4 +53,7 @@ SELECT s.id AS subscription_id,
 			AND (d.target IS NOT NULL OR d.columns = '{}')) AS lacks_view,
 	ruststream_internal.upstream(s.id) AS upstream
 FROM ruststream_internal.subscription AS s JOIN handler AS h ON h.subscription_id = s.id
+	-- In another database, the subscription of a target may get another name.
+	LEFT JOIN ruststream_internal.derived AS t ON t.subscription_id = s.id
+	CROSS JOIN LATERAL (SELECT coalesce(t.target::text, t.names[cardinality(t.names)], s.name)) AS n (name)
 WHERE s.queue = 'ruststream_internal.change'::regclass;

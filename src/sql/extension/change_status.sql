@@ -271,7 +271,8 @@ BEGIN
 		WHEN hit.lane = 'failed' AND hit.due > clock_timestamp() THEN
 			ARRAY['failed', format('Key %s has failed%s. Attempt %s is due at %s.',
 					key, error, hit.failures + 1, date_trunc('second', hit.due)),
-				format('SELECT ruststream.refresh(%L, %L)', u.name, hit.key_query)]
+				format('SELECT ruststream.refresh(%L, %L)',
+					ruststream_internal.unambiguous_name(u.name), hit.key_query)]
 		WHEN hit.lane = 'new' AND p.consumed_at + u.min_interval > clock_timestamp() THEN
 			ARRAY['min_interval', format('Key %s waits for min_interval, at most until %s.',
 				key, date_trunc('second', p.consumed_at + u.min_interval))]
@@ -306,7 +307,8 @@ BEGIN
 		cause := CASE status.state WHEN 'locked' THEN 'table_locked' ELSE status.state END;
 		explanation := format('Subscription %s is %s.',
 			subscription, concat_ws(': ', status.state, rtrim(status.explanation, '.')));
-		remedy := CASE WHEN cause IN ('copied', 'paused') THEN format('SELECT ruststream.resume(%L)', subscription) END;
+		remedy := CASE WHEN cause IN ('copied', 'paused')
+			THEN format('SELECT ruststream.resume(%L)', ruststream_internal.unambiguous_name(subscription)) END;
 		RETURN;
 	END IF;
 	answer := ruststream_internal.explain_key(ruststream_internal.subscription_here(id), key);
@@ -315,7 +317,8 @@ BEGIN
 	THEN
 		answer := ARRAY[CASE status.state WHEN 'no_slot' THEN 'no_slot' ELSE 'no_workers' END,
 			format('%s Subscription %s has no workers (%s).', answer[2], subscription, status.explanation),
-			CASE WHEN status.state <> 'standby' THEN format('CALL ruststream.drain(%L)', subscription) END];
+			CASE WHEN status.state <> 'standby'
+				THEN format('CALL ruststream.drain(%L)', ruststream_internal.unambiguous_name(subscription)) END];
 	END IF;
 	SELECT answer[1], answer[2], answer[3] INTO cause, explanation, remedy;
 END $$;

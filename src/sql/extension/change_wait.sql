@@ -11,7 +11,7 @@ BEGIN
 	RAISE object_not_in_prerequisite_state USING
 		MESSAGE = format('subscription "%s" is %s', subscription, concat_ws(': ', state, reason)),
 		HINT = CASE state WHEN 'broken' THEN 'Fix that cause. ruststream.status shows when it is gone.'
-			ELSE format('Run SELECT ruststream.resume(%L).', subscription) END;
+			ELSE format('Run SELECT ruststream.resume(%L).', ruststream_internal.unambiguous_name(subscription)) END;
 END $$;
 
 -- Return true if a subscription has a source or a target.  Any role may ask for that.

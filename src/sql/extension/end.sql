@@ -54,7 +54,7 @@ BEGIN
 		|| '{add_source, check_table, derived_table, failure_id, flush_changes, follower, function_of, has_tables,
 			may_follow, missing_index, on_change, record_change, redefine, refuse_citus, refuse_derived,
 			refuse_orphans, refuse_wait, remove_source, setting_names, subscribe_to_log, tree, unsubscribe,
-			upstream, watched}'
+			resolve_name, unambiguous_name, unsubscribe_from, upstream, watched}'
 	LOOP
 		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);
 	END LOOP;

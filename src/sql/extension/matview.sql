@@ -20,6 +20,7 @@ BEGIN
 	IF d.names IS DISTINCT FROM wanted THEN
 		UPDATE ruststream_internal.derived AS o SET names = wanted WHERE o.subscription_id = $1;
 	END IF;
+	PERFORM ruststream_internal.follow_swap(d.target);
 END $$;
 
 -- Raise an error with a hint if a subscription has no materialized view that it can write, or the wrong one.
@@ -32,7 +33,7 @@ BEGIN
 	IF d.target IS NULL THEN
 		RAISE undefined_table USING MESSAGE = format('materialized view %s was dropped', d.names[1]),
 			HINT = format('Create it again and call ruststream.derive for it, '
-				'or run SELECT ruststream.unsubscribe(%L).', subscription);
+				'or run SELECT ruststream.unsubscribe(%L).', ruststream_internal.unambiguous_name(subscription));
 	ELSIF NOT (SELECT c.relispopulated FROM pg_class AS c WHERE c.oid = d.target) THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('materialized view %s has not been populated', d.target),
@@ -48,7 +49,8 @@ END $$;
 
 /*
  * Delete the sources of dropped materialized views.  Their subscriptions stay, and are broken, because
- * a migration that creates the view again would otherwise leave it stale in silence.
+ * a migration that creates the view again would otherwise leave it stale in silence.  But delete a subscription if
+ * the view's schema is dropped too, or if its successor is already derived.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.forget_matviews()
 RETURNS void
@@ -56,9 +58,11 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	schemas pg_catalog.text[] := ARRAY(
+		SELECT o.object_name FROM pg_event_trigger_dropped_objects() AS o WHERE o.object_type = 'schema');
 	gone pg_catalog.record;
 BEGIN
-	FOR gone IN SELECT u.id, u.name, o.objid, o.object_identity
+	FOR gone IN SELECT u.id, u.name, d.names, o.objid, o.schema_name, o.object_identity
 		FROM pg_event_trigger_dropped_objects() AS o JOIN ruststream_internal.derived AS d ON d.target = o.objid
 			JOIN ruststream_internal.subscription AS u ON u.id = d.subscription_id
 		WHERE o.object_type = 'materialized view' ORDER BY u.id
@@ -69,10 +73,17 @@ BEGIN
 		WHERE d.subscription_id = gone.id AND d.target = gone.objid;
 		CONTINUE WHEN NOT FOUND;
 		DELETE FROM ruststream_internal.source AS s WHERE s.subscription_id = gone.id;
+		PERFORM ruststream_internal.follow_swap(to_regclass(gone.names[1]));
+		CONTINUE WHEN gone.schema_name = ANY (schemas)
+			OR NOT EXISTS (SELECT FROM ruststream_internal.subscription AS u WHERE u.id = gone.id);
 		RAISE NOTICE 'subscription "%" is broken without materialized view %', gone.name, gone.object_identity USING
 			HINT = format('Call ruststream.derive for its successor, or run SELECT ruststream.unsubscribe(%L).',
-				gone.name);
+				ruststream_internal.unambiguous_name(gone.name));
 	END LOOP;
+	PERFORM ruststream_internal.forget_subscription(d.subscription_id, 'its schema')
+	FROM ruststream_internal.derived AS d
+	WHERE d.target IS NULL AND (parse_ident(ruststream_internal.target_name(d)))[1] = ANY (schemas)
+	ORDER BY d.subscription_id;
 END $$;
 
 /*

@@ -114,16 +114,8 @@ SELECT ruststream_internal.on_change(pg_catalog.current_setting('search_path'), 
 	key_query, name, backfill, workers, min_interval, timeout, retry_delay, max_retry_delay);
 $$;
 
-/*
- * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows
- * of a queue remain.  The triggers are dropped at the commit, or later if their table is in use.
- *
- *	source	only stop following this table.  The last source takes the subscription with it
- *
- * Only members of the owner may call it.  Errors: 42704 no such subscription or source, 42809 it does not follow
- * tables, 42501.
- */
-CREATE OR REPLACE FUNCTION ruststream.unsubscribe(name text, source regclass DEFAULT NULL)
+-- Do the work of unsubscribe, given the subscription's own name.
+CREATE OR REPLACE FUNCTION ruststream_internal.unsubscribe_from(name text, source regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -150,3 +142,20 @@ BEGIN
 		PERFORM ruststream_internal.unsubscribe(name);
 	END IF;
 END $$;
+
+/*
+ * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows
+ * of a queue remain.  The triggers are dropped at the commit, or later if their table is in use.
+ *
+ *	source	only stop following this table.  The last source takes the subscription with it
+ *
+ * Only members of the owner may call it.  Errors: 42704 no such subscription or source, 42809 it does not follow
+ * tables, 42501.
+ */
+CREATE OR REPLACE FUNCTION ruststream.unsubscribe(name text, source regclass DEFAULT NULL)
+RETURNS void
+LANGUAGE sql
+AS $$
+SELECT ruststream_internal.unsubscribe_from(
+	ruststream_internal.resolve_name(name, pg_catalog.current_schemas(false), CURRENT_USER), source);
+$$;

@@ -221,6 +221,33 @@ BEGIN
 END $$;
 
 /*
+ * If a target has taken the name of another derived materialized view of its owner, make it that view's successor.  It
+ * keeps its own subscription, so it needs no new triggers and no fill.  The other one ends when its view is dropped.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.follow_swap(target regclass)
+RETURNS void
+LANGUAGE plpgsql STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	name pg_catalog.text := target::text;
+	former ruststream_internal.derived;
+BEGIN
+	FOR former IN SELECT o.* FROM ruststream_internal.derived AS o, ruststream_internal.derived AS d
+		WHERE d.target = $1 AND o.subscription_id <> d.subscription_id AND name = ANY (o.names)
+			AND (ruststream_internal.subscription_here(o.subscription_id)).owner
+				= (ruststream_internal.subscription_here(d.subscription_id)).owner
+		ORDER BY o.subscription_id
+	LOOP
+		-- The next migration may use the provisional name again, and must not take this subscription with it.
+		UPDATE ruststream_internal.derived AS d SET names = ARRAY[name] WHERE d.target = $1 AND d.names <> ARRAY[name];
+		IF former.target IS NULL THEN
+			PERFORM ruststream_internal.forget_subscription(former.subscription_id, 'the former ' || name);
+		END IF;
+	END LOOP;
+END $$;
+
+/*
  * Delete the sources whose tables were dropped, and the subscriptions of on_change that have no other.  Also delete the
  * subscription of a dropped derived table, and note a dropped view.
  */

@@ -71,7 +71,7 @@ SELECT s.id, concat(
 			'coalescing', coalesce(s.coalescing, false), 'rate_limit', s.rate_limit, 'rate_period', s.rate_period,
 			'fair', s.fair, 'workers_per_key', s.workers_per_key))
 	END,
-	CASE WHEN s.paused THEN format(', ruststream.pause(%L)', s.name) END, ';',
+	CASE WHEN s.paused AND x.subscription_id IS NULL THEN format(', ruststream.pause(%L)', s.name) END, ';',
 	coalesce(x.reset_settings, CASE WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END)),
 	CASE WHEN h.is_missing THEN format('the handler of subscription "%s"', s.name)
 		WHEN x.lacks_view THEN format('the view of subscription "%s"', s.name) END,

@@ -177,9 +177,10 @@ hand_over_table(Oid table, Oid owner, bool is_created)
 
 /* Create or alter the subscription, with the settings of the call.  Return its id. */
 static int32
-subscribe(const NullableDatum *arguments, NullableDatum path, NullableDatum name,
-		  const RsDefinition *wanted)
+subscribe(const NullableDatum *arguments, NullableDatum name, const RsDefinition *wanted)
 {
+	/* Under the caller's path, the name might mean another target. */
+	NullableDatum path = {CStringGetTextDatum("pg_catalog, pg_temp")};
 	const RsDefinition *old =
 		rs_definition_read(rs_subscription_id(TextDatumGetCString(name.value), true));
 
@@ -377,7 +378,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	rs_enter_as_owner(owner);
 	rs_protect_view(wanted.view, wanted.target);
 	rs_begin_code(RS_CODE_OURS);
-	wanted.subscription = subscribe(fcinfo->args, path, name_for(wanted.target), &wanted);
+	wanted.subscription = subscribe(fcinfo->args, name_for(wanted.target), &wanted);
 	rs_end_code();
 	define(&wanted, view, path, key_origin);
 	rs_leave_owner();

@@ -69,7 +69,8 @@ refresh_keys(const RsSubscription *subscription, const char *text)
 Datum
 rs_sql_refresh(PG_FUNCTION_ARGS)
 {
-	int32 id = rs_follower(PG_ARGISNULL(0) ? "" : text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	int32 id = rs_follower(
+		PG_ARGISNULL(0) ? "" : TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value));
 	const RsSubscription *subscription = rs_load_as_member(id);
 
 	PreventCommandIfReadOnly("ruststream.refresh");

@@ -105,11 +105,13 @@ rs_sql_run_pending(PG_FUNCTION_ARGS)
 	RsCompiled **compiled;
 	bool has_run = true;
 	int64 keys = 0;
+	NullableDatum name;
 	List *ids;
 
 	check_session();
-	(void) rs_call_own("refuse_orphans", 1, fcinfo->args);
-	ids = find_own(PG_ARGISNULL(0) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	name = rs_resolve_name(fcinfo->args[0]);
+	(void) rs_call_own("refuse_orphans", 1, &name);
+	ids = find_own(name.isnull ? NULL : TextDatumGetCString(name.value));
 	compiled = palloc0(sizeof(RsCompiled *) * list_length(ids));
 	rs_flush_changes();
 	/* A run can change the source of another subscription, so repeat until all are idle. */

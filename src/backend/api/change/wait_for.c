@@ -146,7 +146,7 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 
 	SPI_connect_ext(SPI_OPT_NONATOMIC);
 	restart_transaction();
-	awaited[0] = rs_call_own("awaited", 1, fcinfo->args);
+	awaited[0] = rs_call_own("awaited", 1, (NullableDatum[]){rs_resolve_name(fcinfo->args[0])});
 	MemoryContextSwitchTo(lasting);
 	awaited[0].value = datumCopy(awaited[0].value, false, -1);
 	links = DatumGetInt32(DirectFunctionCall1(array_cardinality, awaited[0].value)) - 1;

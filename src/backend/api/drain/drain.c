@@ -456,7 +456,7 @@ check_caller(const RsSubscription *subscription)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("subscription \"%s\" is paused", subscription->name),
 				errhint("Run SELECT ruststream.resume(%s) first.",
-						quote_literal_cstr(subscription->name)));
+						rs_subscription_literal(subscription->name)));
 }
 
 /* True if the running CALL comes from a function or procedure. */
@@ -594,7 +594,7 @@ rs_sql_drain(PG_FUNCTION_ARGS)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("max_deliveries must not be negative"));
 
-	id = rs_drain_find_subscription(text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	id = rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value));
 	rs_engine_init(&drain.engine, &rs_drain_session, id, PortalContext);
 	drain.engine.is_drain = true;
 	rs_drain_run(deliver_all, &drain, &engines);

@@ -205,7 +205,8 @@ rs_sql_work(PG_FUNCTION_ARGS)
 	work.deadline = rs_steady_now() + rs_interval_microseconds(PG_GETARG_INTERVAL_P(0), "duration",
 															   0, RS_MAX_INTERVAL);
 	if (!PG_ARGISNULL(1))
-		work.named = rs_drain_find_subscription(text_to_cstring(PG_GETARG_TEXT_PP(1)));
+		work.named =
+			rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[1]).value));
 	rs_drain_run(serve, &work, &work.engines);
 	PG_RETURN_VOID();
 }

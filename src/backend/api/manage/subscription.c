@@ -222,7 +222,7 @@ warn(const RsSubscription *subscription)
 				errdetail("ruststream is not in shared_preload_libraries."),
 				errhint("Add it there and restart the server, or deliver with "
 						"CALL ruststream.drain(%s).",
-						quote_literal_cstr(subscription->name)));
+						rs_subscription_literal(subscription->name)));
 }
 
 /* -------------------------------------------------------- rows and privileges */
@@ -280,7 +280,7 @@ existing_subscription(FunctionCallInfo fcinfo)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "name"));
 	rs_refuse_reentry();
-	name = text_to_cstring(PG_GETARG_TEXT_PP(0));
+	name = TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value);
 	row = own_subscription(name);
 	if (row == NULL)
 		(void) rs_subscription_id(name, false); /* raises the error */

@@ -423,12 +423,13 @@ counted_subscriptions(void)
 Datum
 rs_sql_reset_stats(PG_FUNCTION_ARGS)
 {
+	NullableDatum resolved = rs_resolve_name(fcinfo->args[0]);
 	List *subscriptions;
 	ListCell *cell;
 
 	if (!PG_ARGISNULL(0))
 	{
-		char *name = text_to_cstring(PG_GETARG_TEXT_PP(0));
+		char *name = TextDatumGetCString(resolved.value);
 		int32 id = rs_subscription_id(name, false);
 
 		if (rs_subscription_visibility(id) != RS_SEES_ALL)
@@ -446,6 +447,6 @@ rs_sql_reset_stats(PG_FUNCTION_ARGS)
 			rs_stats_reset(lfirst_int(cell));
 	}
 	if (rs_has_citus())
-		(void) rs_call_own("reset_on_nodes", 1, fcinfo->args);
+		(void) rs_call_own("reset_on_nodes", 1, &resolved);
 	PG_RETURN_VOID();
 }

@@ -197,9 +197,12 @@ rs_sql_why(PG_FUNCTION_ARGS)
 
 	if (!PG_ARGISNULL(2) || !PG_ARGISNULL(3))
 	{
-		if (!PG_ARGISNULL(2))
-			rs_check_member(rs_follower(text_to_cstring(PG_GETARG_TEXT_PP(2))));
-		return rs_call_as_extension("why_key", 4, fcinfo->args).value;
+		NullableDatum name = rs_resolve_name(fcinfo->args[2]);
+		NullableDatum arguments[] = {fcinfo->args[0], fcinfo->args[1], name, fcinfo->args[3]};
+
+		if (!name.isnull)
+			rs_check_member(rs_follower(TextDatumGetCString(name.value)));
+		return rs_call_as_extension("why_key", 4, arguments).value;
 	}
 	if (PG_ARGISNULL(0) || PG_ARGISNULL(1))
 		PG_RETURN_NULL();

@@ -41,7 +41,7 @@ rs_refuse_verify(const RsSubscription *subscription, Oid target, const char *rea
 			errmsg("%s has not caught up with its view", rs_table_phrase(target)),
 			errdetail("%s", reason),
 			errhint("Run CALL ruststream.wait_for(%s), and verify again.",
-					quote_literal_cstr(subscription->name)));
+					rs_subscription_literal(subscription->name)));
 }
 
 /* For rs_attempt: add the keys of the log's changes, and those that already wait for a run. */

@@ -7,12 +7,6 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS
 from django.db.migrations.operations.base import Operation
 
-# If another subscription had the table's name, derive has chosen a different name.
-UNSUBSCRIBE = (
-    "SELECT ruststream.unsubscribe(coalesce(min(subscription), %s))"
-    " FROM ruststream.sources WHERE target = to_regclass(%s)"
-)
-
 
 class Derive(Operation):
     """Keep an existing materialized view fresh, or a new table equal to a query.
@@ -72,7 +66,7 @@ class Derive(Operation):
             self.derive(editor, self.old_query)
         elif editor.connection.alias == DEFAULT_DB_ALIAS:
             table, view = map(editor.quote_name, [self.table, f"{self.table}_view"])
-            editor.execute(UNSUBSCRIBE, [self.table, table])
+            editor.execute("SELECT ruststream.unsubscribe(%s)", [table])
             if self.query is not None:
                 editor.execute(f"DROP TABLE {table}; DROP VIEW IF EXISTS {view}", None)
 

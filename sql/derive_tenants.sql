@@ -1,0 +1,108 @@
+-- A name means the same target in every call: with one schema per tenant, beside a hostile role, and after a swap.
+\set VERBOSITY terse
+\pset tuples_only on
+\pset format unaligned
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE SCHEMA rs_north CREATE TABLE person (team int);
+CREATE SCHEMA rs_south CREATE TABLE person (team int);
+\set query 'SELECT team, count(*) FROM person GROUP BY team'
+\set list 'SELECT s.name, d.target, s.paused FROM ruststream_internal.subscription AS s'
+\set list :list ' LEFT JOIN ruststream_internal.derived AS d ON d.subscription_id = s.id'
+\set list :list ' WHERE s.name ~ ''sizes'' ORDER BY s.id'
+SET search_path = rs_north;
+CREATE MATERIALIZED VIEW sizes AS :query;
+SELECT ruststream.derive('sizes', workers => 0), ruststream.run_pending('sizes');
+SET search_path = rs_south;
+CREATE MATERIALIZED VIEW sizes AS :query;
+SELECT ruststream.unsubscribe('sizes');
+SELECT ruststream.derive('sizes', workers => 0), ruststream.run_pending('sizes');
+
+-- Each call reaches the view in the path.
+INSERT INTO person VALUES (1);
+SELECT ruststream.pause('sizes');
+:list;
+CALL ruststream.wait_for('sizes');
+CALL ruststream.drain('sizes');
+CALL ruststream.work('0', 'sizes');
+SELECT ruststream.resume('SIZES'), ruststream.pause('rs_north.sizes');
+:list;
+SELECT ruststream.run_pending('sizes');
+TABLE sizes;
+SELECT ruststream.refresh('sizes', 'SELECT 1'), ruststream.run_pending('rs_south.sizes');
+SELECT ruststream.reset_stats('rs_north.sizes');
+SELECT ruststream.alter_subscription('sizes', retry_delay => '2 s'), ruststream.derive('rs_north.sizes', retry_delay => '3 s');
+SELECT name, retry_delay FROM ruststream.subscriptions WHERE name ~ 'sizes' ORDER BY 2;
+
+-- Remedies and definitions work under any path.
+SELECT remedy FROM ruststream.why(subscription => 'rs_north.sizes', key => '1');
+SELECT substring(d FROM 'ruststream.pause[^;]*') FROM ruststream.definitions() AS d WHERE d ~ 'rs_north.sizes';
+\set VERBOSITY default
+\set SHOW_CONTEXT never
+CALL ruststream.wait_for('rs_north.sizes');
+CALL ruststream.drain('rs_north.sizes');
+\set VERBOSITY terse
+SELECT ruststream.resume('rs_north.sizes');
+
+-- The name of a dropped view still means its subscription.
+DROP MATERIALIZED VIEW sizes;
+SELECT ruststream.unsubscribe('sizes');
+:list;
+
+-- A role attracts no call by a target in another role's schema, or by the name of a subscription.
+CREATE ROLE regress_rs_rival;
+GRANT ALL ON SCHEMA rs_south TO regress_rs_rival;
+SET ROLE regress_rs_rival;
+CREATE TABLE bait (id int PRIMARY KEY);
+CREATE MATERIALIZED VIEW sizes AS TABLE bait;
+SELECT ruststream.derive('sizes', workers => 0), ruststream.pause('sizes');
+CREATE FUNCTION ignore(int) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.on_change('bait', 'ignore', name => 'rs_north.sizes', workers => 0);
+RESET ROLE;
+SELECT ruststream.pause('sizes');
+SELECT ruststream.pause('rs_north.sizes');
+:list;
+
+-- Dropping a schema leaves no subscription, even if the view was dropped earlier.
+DROP SCHEMA rs_south CASCADE;
+DROP ROLE regress_rs_rival;
+SET search_path = rs_north;
+CREATE SCHEMA rs_south;
+CREATE MATERIALIZED VIEW rs_south.sizes AS :query;
+SELECT ruststream.derive('rs_south.sizes', workers => 0);
+DROP MATERIALIZED VIEW rs_south.sizes;
+DROP SCHEMA rs_south;
+:list;
+
+-- Swap: derive, drop, rename.
+CREATE MATERIALIZED VIEW sizes_next AS :query;
+SELECT ruststream.derive('sizes_next', workers => 0);
+DROP MATERIALIZED VIEW sizes;
+ALTER MATERIALIZED VIEW sizes_next RENAME TO sizes;
+:list;
+
+-- Swap with the same provisional name: derive, rename both, drop.
+CREATE MATERIALIZED VIEW sizes_next AS :query;
+SELECT ruststream.derive('sizes_next', workers => 0);
+:list;
+ALTER TABLE sizes RENAME TO sizes_old;
+ALTER TABLE sizes_next RENAME TO sizes;
+DROP MATERIALIZED VIEW sizes_old;
+:list;
+
+-- Swap: drop, rename, derive.
+CREATE MATERIALIZED VIEW sizes_next AS :query;
+DROP MATERIALIZED VIEW sizes;
+ALTER MATERIALIZED VIEW sizes_next RENAME TO sizes;
+SELECT ruststream.derive('sizes');
+INSERT INTO person VALUES (7);
+CALL ruststream.drain('sizes');
+CALL ruststream.wait_for('sizes');
+TABLE sizes;
+
+-- The owner's subscription of another kind keeps its only name.
+CREATE FUNCTION ignore(int) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.on_change('person', 'ignore', '{team}', name => 'sizes', workers => 0), ruststream.pause('sizes');
+:list;
+DROP SCHEMA rs_north CASCADE;
+:list;
