@@ -329,8 +329,8 @@ rs_target_index(const RsDefinition *definition)
 	/* A unique index could make a REFRESH or a restore fail. */
 	create_index(definition->target, columns, false);
 	ereport(NOTICE,
-			errmsg("created an index on (%s) of materialized view %s",
-				   rs_quoted_names(columns), rs_relation_label(definition->target)),
+			errmsg("created an index on (%s) of materialized view %s", rs_quoted_names(columns),
+				   rs_relation_label(definition->target)),
 			errdetail("Runs find its rows by their key."));
 }
 
