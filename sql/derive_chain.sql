@@ -102,8 +102,8 @@ BEGIN;
 CREATE MATERIALIZED VIEW large AS SELECT sum, shop FROM total WHERE sum > 10;
 SELECT ruststream.derive('large', workers => 0);
 SELECT key FROM ruststream_internal.derived WHERE target = 'large'::regclass;
-CREATE MATERIALIZED VIEW sums AS SELECT sum FROM total;
-SELECT ruststream.derive('sums', workers => 0);
+CREATE VIEW sums AS SELECT sum FROM total;
+SELECT ruststream.derive('sums_kept', 'sums', workers => 0);
 ROLLBACK;
 
 -- The definitions also work on views without data if a follower was derived first.

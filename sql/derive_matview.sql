@@ -190,7 +190,6 @@ TABLE triggers;
 CREATE TABLE event (id int PRIMARY KEY, at timestamptz);
 INSERT INTO event VALUES (1, '2026-01-01 23:00 UTC'), (2, '2026-01-01 12:00 UTC');
 CREATE MATERIALIZED VIEW total AS SELECT id, extract(day FROM at) AS day FROM event;
-SELECT ruststream.derive('total', key => '{day}', workers => 0);
 SELECT ruststream.derive('total', key => '{id}', workers => 0);
 SELECT outcome();
 SET TimeZone = 'Asia/Tokyo';

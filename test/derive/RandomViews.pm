@@ -11,7 +11,7 @@ use warnings;
 use Exporter 'import';
 use List::Util qw(uniq);
 
-our @EXPORT = qw(create_tables random_view random_write random_rows random_clock);
+our @EXPORT = qw(create_tables primary_keys random_view random_write random_rows random_clock);
 
 sub pick { return $_[ rand @_ ]; }
 sub chance { return rand() < $_[0]; }
@@ -54,6 +54,17 @@ CREATE INDEX ON a (at); CREATE INDEX ON b (at); CREATE INDEX ON c (at); CREATE I
 SQL
 }
 
+# Whether the current view is for tables without a primary key, which then get identical rows.
+my $has_duplicates;
+
+# Return statements that empty the tables, and add or drop their primary keys.
+sub primary_keys
+{
+	my ($are_wanted) = @_;
+
+	return map { "TRUNCATE $_; ALTER TABLE $_ " . ($are_wanted ? 'ADD PRIMARY KEY (id)' : "DROP CONSTRAINT ${_}_pkey") } qw(a b c d);
+}
+
 sub number { return pick(1, 1, 2, 2, 3, 3, 4, 'NULL'); }
 sub name { return pick("'x'", "'xx'", "'yy'", 'NULL'); }
 
@@ -83,7 +94,10 @@ sub random_write
 	my $table = pick(@_);
 	my ($id, $other) = (pick(1 .. 5), pick(1 .. 5));
 	my $set = sub { my ($column, $value) = @{ pick(@{ $columns{$table} }) }; "UPDATE $table SET $column = " . $value->() };
+	my $one_copy = "ctid = (SELECT ctid FROM $table WHERE id = $id ORDER BY ${table}::text LIMIT 1)";
 
+	return pick(("INSERT INTO $table SELECT * FROM $table WHERE $one_copy") x 2, "DELETE FROM $table WHERE $one_copy", $set->() . " WHERE $one_copy")
+		if $has_duplicates && chance(0.5);
 	return one_of(
 		3 => sub { "INSERT INTO $table VALUES @{[ row($table, $id) ]} ON CONFLICT DO NOTHING" },
 		2 => sub { "DELETE FROM $table WHERE id = $id; INSERT INTO $table VALUES " . row($table, $id) },
@@ -360,12 +374,13 @@ sub unkeyed_query
 }
 
 # Return the statements that create the views below a view, the view's query, and its key if one is known.  The writes
-# and the clock then use the times of this view.
+# and the clock then use the times of this view.  If the argument is true, the view and the writes make duplicates.
 sub random_view
 {
 	local @ctes;
 	my @with;
 
+	($has_duplicates) = @_;
 	($has_windows, $has_buckets) = (chance(0.5), chance(0.3));
 	$windows = $has_windows ? pick(1, 2, 2, 3, 6) : 0;
 	$season = pick(@seasons, $seasons[0]);
@@ -377,7 +392,7 @@ sub random_view
 		push @ctes, $with[-1] =~ /^(\w+)/;
 		$names++;
 	}
-	my ($query, $key) = chance(0.85) ? keyed_query() : unkeyed_query();
+	my ($query, $key) = chance($has_duplicates ? 0.15 : 0.85) ? keyed_query() : unkeyed_query();
 
 	$query = 'WITH ' . join(', ', @with) . " $query" if @with;
 	return ([@nested], $query, $key);

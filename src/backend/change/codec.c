@@ -37,6 +37,14 @@ rs_codec_create(TupleDesc columns, List *positions)
 	return codec;
 }
 
+bool
+rs_is_key_type(Oid type)
+{
+	const TypeCacheEntry *entry = lookup_type_cache(type, TYPECACHE_LT_OPR | TYPECACHE_HASH_PROC);
+
+	return OidIsValid(entry->lt_opr) && OidIsValid(entry->hash_proc);
+}
+
 RsCodec *
 rs_key_codec_create(TupleDesc columns)
 {
@@ -44,12 +52,11 @@ rs_key_codec_create(TupleDesc columns)
 
 	for (int i = 0; i < columns->natts; i++)
 	{
-		const TypeCacheEntry *type = lookup_type_cache(TupleDescAttr(columns, i)->atttypid,
-													   TYPECACHE_LT_OPR | TYPECACHE_HASH_PROC);
+		Oid type = TupleDescAttr(columns, i)->atttypid;
 
-		if (!OidIsValid(type->lt_opr) || !OidIsValid(type->hash_proc))
+		if (!rs_is_key_type(type))
 			ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
-					errmsg("a key cannot be of type %s", format_type_be(type->type_id)),
+					errmsg("a key cannot be of type %s", format_type_be(type)),
 					errdetail("Its values cannot be sorted and hashed."),
 					errhint("Use another key, or convert it to another type."));
 		positions = lappend_int(positions, i + 1);

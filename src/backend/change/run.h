@@ -66,6 +66,9 @@ extern RsCodec *rs_codec_create(TupleDesc columns, List *positions);
  */
 extern RsCodec *rs_key_codec_create(TupleDesc columns);
 
+/* Return true if the values of a type can be sorted and hashed, as those of a key must. */
+extern bool rs_is_key_type(Oid type);
+
 /*
  * Add the rows in an array of texts.  Errors: those of class 22, if a text does not fit its type.
  */

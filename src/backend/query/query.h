@@ -110,6 +110,8 @@ typedef struct RsSorter
 
 extern RsSorter *rs_sorter_begin(TupleDesc columns, int width);
 extern void rs_sorter_add(TupleTableSlot *row, void *sorter);
+
+/* Return the next row, or NULL.  The previous row stays valid until one more call. */
 extern TupleTableSlot *rs_sorter_next(RsSorter *sorter);
 extern void rs_sorter_end(RsSorter *sorter);
 
@@ -119,6 +121,10 @@ extern SortSupport rs_key_order(TupleDesc columns, int width);
 /* Compare the keys of two rows in the order of a sorter. */
 extern int rs_compare_keys(const RsSorter *sorter, const TupleTableSlot *left,
 						   const TupleTableSlot *right);
+
+/* The same for a merge, in which NULL stands for a side that has ended, and comes last. */
+extern int rs_merge_order(const RsSorter *sorter, const TupleTableSlot *left,
+						  const TupleTableSlot *right);
 
 /* Return the distinct rows of a list of RsRows, in order.  This frees the inputs. */
 extern RsRows *rs_rows_distinct(const RsScope *scope, TupleDesc columns, List *inputs);

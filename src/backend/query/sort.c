@@ -44,6 +44,17 @@ rs_compare_keys(const RsSorter *sorter, const TupleTableSlot *left, const TupleT
 	return result;
 }
 
+int
+rs_merge_order(const RsSorter *sorter, const TupleTableSlot *left, const TupleTableSlot *right)
+{
+	Assert(left != NULL || right != NULL);
+	if (left == NULL)
+		return 1;
+	if (right == NULL)
+		return -1;
+	return rs_compare_keys(sorter, left, right);
+}
+
 /* ------------------------------------------------------------------ sorters */
 
 RsSorter *

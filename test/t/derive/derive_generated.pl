@@ -21,6 +21,7 @@ run(create_tables());
 
 # The statements for the current view, and what the views have covered.
 my (@history, %count);
+my $has_primary_keys = 1;
 
 sub step
 {
@@ -33,14 +34,15 @@ sub step
 sub case_of
 {
 	srand $_[0];
-	my ($nested, $query, $key) = random_view();
+	my $has_duplicates = $_[0] % 4 == 1;
+	my ($nested, $query, $key) = random_view($has_duplicates);
 	my $sql = join ";\n", @$nested, "CREATE VIEW random AS $query";
 	my $has_clock = $sql =~ /now\(\)|current_|localtime/;
 
 	return {
-		sql => $sql, query => $query, key => $key, has_clock => $has_clock,
+		sql => $sql, query => $query, key => $key, has_clock => $has_clock, has_duplicates => $has_duplicates,
 		omits_key => !$key || rand() < 0.5,
-		is_materialized => rand() < 0.4,
+		is_materialized => rand() < 0.4 || $has_duplicates,
 		zone => ('America/Havana', 'America/Havana', 'UTC')[ rand 3 ],
 		setting => (('consistent => false') x 2, 'consistent => true')[ rand($has_clock ? 2 : 3) ] };
 }
@@ -53,23 +55,31 @@ sub create_view
 	run(ask("SELECT DISTINCT format('SELECT ruststream.unsubscribe(%L)', subscription) FROM ruststream.sources"));
 	run(ask("SELECT format('DROP %s IF EXISTS %I CASCADE', CASE relkind WHEN 'r' THEN 'TABLE' WHEN 'v' THEN 'VIEW' ELSE 'MATERIALIZED VIEW' END, relname)
 		FROM pg_class WHERE relnamespace = 'app'::regnamespace AND (relkind = 'v' OR relname = 'target')"));
-	@history = ();
+	run(primary_keys($has_primary_keys = !$has_primary_keys)) if $has_primary_keys == $case->{has_duplicates};
+	@history = $has_primary_keys ? () : primary_keys(0);
 	return 1 if eval { step("SET TimeZone = '$case->{zone}'", clock_with_periodic_refresh(random_clock()), random_rows(), $case->{sql}, 'EXPLAIN TABLE random'); 1 };
 	die "$case->{sql}\n$@" if $@ !~ /FULL JOIN is only supported/;
 	return;
 }
 
-# Call derive.  Return false if it asks for a key, and the view has none.
+# Call derive.  Return false if it asks for the key of a table, and the view has none.
 sub derive
 {
 	my ($case) = @_;
 	my $call = sub { step("SELECT ruststream.derive('target', @{[ join ', ', $case->{is_materialized} ? () : q('random'), @_, $case->{setting} ]}, min_interval => '0')") };
 
 	step("CREATE MATERIALIZED VIEW target AS $case->{query}", random_rows()) if $case->{is_materialized};
+
+	# Any column of a materialized view can be its key.
+	if ($case->{has_duplicates} && rand() < 0.3)
+	{
+		$call->("key => '{@{[ ask(q(SELECT attname FROM pg_attribute WHERE attrelid = 'target'::regclass AND attnum = 1)) ]}}'");
+		return ++$count{'taken with an arbitrary key'};
+	}
 	if ($case->{omits_key})
 	{
 		return ++$count{'taken with an inferred key'} if eval { $call->(); 1 };
-		die $@ if $@ !~ /could not infer a key/;
+		die $@ if $case->{is_materialized} || $@ !~ /could not infer a key/;
 		pop @history;
 		$count{ $case->{key} ? 'asked for the key' : 'refused without a key' }++;
 		return if !$case->{key};
@@ -133,6 +143,7 @@ sub check
 		my @wrong = ask(differences('target', 'random') . " UNION ALL SELECT 'failed: ' || f FROM ruststream.failure f");
 		die join(', ', @wrong) . "\n" if @wrong;
 		$count{$_}++ for 'comparisons', ask("SELECT 'comparisons with rows' FROM target LIMIT 1"),
+			$case->{has_duplicates} ? ask("SELECT 'comparisons with duplicates' FROM target GROUP BY target HAVING count(*) > 1 LIMIT 1") : (),
 			$case->{key} && @{ $case->{key} } ? ask("SELECT 'comparisons with NULL in a key' FROM target WHERE k IS NULL LIMIT 1") : ();
 	}
 	return;
@@ -167,7 +178,8 @@ my @defects = (
 	[ 'keys with NULL are ignored', 'ignore_null_keys', qr/JOIN/, 19 ],
 	[ 'a periodic refresh skips the rows on a bound', 'open_range', qr/now\(\)/, 155 ],
 	[ 'runs do not widen the range of the next periodic refresh', 'no_widening', qr/now\(\)/, 155 ],
-	[ 'the range of a bucket has no slack', 'no_slack', qr/date_trunc\('day', t/, 1654 ]);
+	[ 'the range of a bucket has no slack', 'no_slack', qr/date_trunc\('day', t/, 1654 ],
+	[ 'the copies of a row count as one', 'ignore_copies', qr/AS k0/, 145 ]);
 
 for (@defects)
 {

@@ -67,10 +67,17 @@ for my $view (@views)
 	{
 		my $call = "SELECT ruststream.derive('$target', @{[ $target =~ /_table$/ ? qq('$view', ) : '' ]}min_interval => '0'";
 		my $way = eval { run("$call)"); 'inferred' } // ($@ =~ /could not infer a key/ ? 'asked' : $@);
+		my $costs = sub { join ', ', ask("SELECT coalesce(source::text, 'clock') || ' ' || cost FROM ruststream.sources WHERE target = '$target'::regclass ORDER BY 1") };
 
+		# A materialized view is never asked.  It then gets the table's key, so that both count the same keys below.
+		if ($target =~ /_matview$/ && $shapes{$view}[0] eq 'asked')
+		{
+			is("$way|" . $costs->(), "inferred|$shapes{$view}[2]", "$target costs the same without a unique key");
+			$way = 'asked';
+		}
 		run("$call, key => '{$shapes{$view}[1]}')") if $way eq 'asked';
 		is(join('|', $way, $node->safe_psql('postgres', "SELECT array_to_string(key, ',') FROM ruststream_internal.derived WHERE target = 'app.$target'::regclass"),
-				join ', ', ask("SELECT coalesce(source::text, 'clock') || ' ' || cost FROM ruststream.sources WHERE target = '$target'::regclass ORDER BY 1")),
+				$costs->()),
 			join('|', @{ $shapes{$view} }), "the key and the costs of $target");
 	}
 }

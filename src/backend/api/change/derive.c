@@ -234,8 +234,9 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	(void) rs_call_as_extension(
 		"configure_derived", 2,
 		(NullableDatum[]){{Int32GetDatum(id)}, rs_call_own("session_settings", 1, &path)});
-	/* Runs would find a duplicate key too, but this reports it to the caller. */
-	if (old == NULL || old->view != wanted->view || !equal(old->key, wanted->key))
+	/* Runs would find a duplicate of a table's key too, but this reports it to the caller. */
+	if (!rs_is_in_place(wanted) &&
+		(old == NULL || old->view != wanted->view || !equal(old->key, wanted->key)))
 	{
 		int nest_level = NewGUCNestLevel();
 
@@ -360,6 +361,8 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 		wanted.key = rs_choose_key(view, wanted.target, &key_origin);
 		rs_leave_owner();
 	}
+	else if (rs_is_in_place(&wanted))
+		wanted.key = rs_usable_key(wanted.view, wanted.key, &key_origin);
 	(void) rs_key_columns(wanted.view, wanted.key);
 	if (!OidIsValid(wanted.target))
 	{

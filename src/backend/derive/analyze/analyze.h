@@ -94,7 +94,7 @@ typedef struct RsDefinition
 	int32 subscription;
 	Oid target; /* InvalidOid: it was a materialized view, and was dropped */
 	Oid view;   /* InvalidOid: it was dropped */
-	List *key;
+	List *key;  /* unique in a table, but perhaps not in a materialized view */
 	List *reset;
 	List *columns;              /* those of the view */
 	List *numbers;              /* their numbers in the target; NIL after a restore */
@@ -141,10 +141,16 @@ extern bool rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset
 
 /*
  * Return the key for a call of derive that names none.  That is the stored key if it is still
- * valid.  Otherwise infer one and set "origin" to a sentence about it, or raise an error.  The
- * target may be InvalidOid.
+ * valid.  Otherwise infer one and set "origin" to a sentence about it.  The target may be
+ * InvalidOid.  Error: 42P16 if no unique key is found, unless the target is a materialized view.
  */
 extern List *rs_choose_key(const RsView *view, Oid target, const char **origin);
+
+/*
+ * Return the given key of a materialized view without the columns whose types cannot be in a key.
+ * If there are any, set "origin" to a sentence about them.
+ */
+extern List *rs_usable_key(Oid view, List *key, const char **origin);
 
 /* Report an inferred key. */
 extern void rs_report_key(const RsDefinition *definition, const char *origin);
@@ -176,6 +182,9 @@ typedef struct RsDerived
 	List *clock;   /* of RsClockUse */
 	List *costs;   /* of RsCost; rs_advise sets them */
 } RsDerived;
+
+/* Return the RsMapping of all tables of a view, which this locks, for a key of these columns. */
+extern List *rs_mappings_to(const RsView *view, List *names);
 
 /* Trace the view, which this locks.  Set the sources, the clock and the run key. */
 extern void rs_find_sources(RsDerived *derived);

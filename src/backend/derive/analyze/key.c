@@ -7,6 +7,9 @@
  * be traced.  We start with all columns, and drop each one that unique.c does not need.  A
  * set of columns has their numbers in the view.
  *
+ * A materialized view needs no unique key.  Any columns give the right result, so they are chosen
+ * for the cost: changes should be traced to them, and few rows should share their values.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -15,6 +18,7 @@
 #include "backend/derive/analyze/analyze.h"
 
 #include "catalog/pg_type_d.h"
+#include "nodes/makefuncs.h"
 #include "nodes/nodeFuncs.h"
 #include "optimizer/optimizer.h"
 #include "parser/parsetree.h"
@@ -25,6 +29,12 @@
 
 #define WHAT_A_KEY_IS                                                                              \
 	"A key is a set of columns in which no two rows of the view agree, like a primary key."
+
+/*
+ * A key that is not unique gets more columns than this only to trace further tables.  Writers
+ * record each column, and each can double the number of statements for NULLs.
+ */
+#define ENOUGH_COLUMNS 4
 
 /* The columns of a view, by the origin of their values. */
 typedef struct Columns
@@ -37,6 +47,8 @@ typedef struct Columns
 	Bitmapset *hidden;     /* an aggregate, a window or DISTINCT ON chooses their values */
 	Bitmapset *partitions; /* each window of a level is partitioned by them */
 	Bitmapset *likely;     /* they are grouped, generated, or in a unique index of their table */
+	Bitmapset *indexed;    /* an index of their table begins with them */
+	Bitmapset *generated;  /* a set-returning function or VALUES gives their values */
 } Columns;
 
 /* ------------------------------------------------------------------ origins */
@@ -78,6 +90,28 @@ may_identify(const RsTree *tree, const RsPart *part, const TargetEntry *output, 
 			if (((Form_pg_index) lfirst(cell))->indkey.values[i] == ((Var *) value)->varattno)
 				return true;
 	return false;
+}
+
+/* Return true if a set-returning function or VALUES gives a value.  Its part may be NULL. */
+static bool
+is_generated(const RsPart *part, Node *value)
+{
+	if (part == NULL)
+		return expression_returns_set(value);
+	return IsA(part->node, RangeTblEntry) &&
+		   ((RangeTblEntry *) part->node)->rtekind != RTE_RELATION;
+}
+
+/* Return true if a part is a table with an index that begins with this column of it. */
+static bool
+begins_index(const RsTree *tree, const RsPart *part, const Var *column)
+{
+	const RangeTblEntry *table = rs_trace_table(tree, part->id);
+	TupleDesc type = rs_columns_like(
+		list_make1(makeNullConst(getBaseType(column->vartype), -1, column->varcollid)));
+
+	return table != NULL && column->varattno > 0 &&
+		   rs_begins_index(table->relid, column->varattno, TupleDescAttr(type, 0));
 }
 
 /* Return true if a value is the same for all rows of one statement, as now() is. */
@@ -131,9 +165,19 @@ classify(Columns *columns, int column, const RsPart *level, AttrNumber number)
 	if (query->groupClause != NIL || is_distinct ||
 		may_identify(columns->tree, part, output, value))
 		columns->likely = bms_add_member(columns->likely, column);
+	if (is_generated(part, value))
+		columns->generated = bms_add_member(columns->generated, column);
+	if (part != NULL && begins_index(columns->tree, part, (Var *) value))
+		columns->indexed = bms_add_member(columns->indexed, column);
 	if (part != NULL && IsA(part->node, Query))
 		return classify(columns, column, part, ((Var *) value)->varattno);
 	return is_constant(value) && contain_mutable_functions(value);
+}
+
+static bool
+has_usable_type(Form_pg_attribute column)
+{
+	return rs_can_be_key(column) && rs_is_key_type(getBaseType(column->atttypid));
 }
 
 static Columns
@@ -147,7 +191,7 @@ read_columns(const RsView *view)
 		Form_pg_attribute column = lfirst(cell);
 
 		columns.all = bms_add_member(columns.all, column->attnum);
-		if (!rs_can_be_key(column))
+		if (!has_usable_type(column))
 			columns.unfit = bms_add_member(columns.unfit, column->attnum);
 		if (classify(&columns, column->attnum, linitial(columns.tree->parts), column->attnum))
 			columns.stamps = bms_add_member(columns.stamps, column->attnum);
@@ -179,6 +223,14 @@ set_of(const Columns *columns, const List *names)
 	foreach (cell, names)
 		set = bms_add_member(set, Max(0, get_attnum(columns->view->oid, strVal(lfirst(cell)))));
 	return set;
+}
+
+/* Return the columns that are worth trying if no key is proven. */
+static Bitmapset *
+plain_columns(const Columns *columns)
+{
+	return bms_difference(columns->all,
+						  bms_union(columns->hidden, bms_union(columns->unfit, columns->stamps)));
 }
 
 /* All rows agree in the stamps, so the proof may use them although they are not in the key. */
@@ -281,6 +333,87 @@ keys_of_indexes(const Columns *columns, Oid target)
 	return candidates;
 }
 
+/* ------------------------------------------------- keys that are not unique */
+
+/* How far changes can be traced to some columns.  The lists have the OIDs of tables. */
+typedef struct Reach
+{
+	List *found;  /* a mapping of the table finds a column, if only as a constant */
+	List *traced; /* all its mappings do, and not all values are constants */
+} Reach;
+
+static Reach
+reach_of(const Columns *columns, List *key)
+{
+	Reach reach = {NIL, NIL};
+	List *lost = NIL;
+	ListCell *cell;
+
+	foreach (cell, rs_mappings_to(columns->view, key))
+	{
+		const RsMapping *mapping = lfirst(cell);
+
+		if (mapping->found == 0)
+			lost = lappend_oid(lost, mapping->source);
+		else
+			reach.found = list_append_unique_oid(reach.found, mapping->source);
+		if (contain_var_clause((Node *) mapping->key))
+			reach.traced = list_append_unique_oid(reach.traced, mapping->source);
+	}
+	reach.traced = list_difference_oid(reach.traced, lost);
+	return reach;
+}
+
+/*
+ * Add those candidates to a key that help with a table that it does not trace yet.  "traced" has
+ * the other tables, and is kept up to date.
+ */
+static List *
+extend_key(const Columns *columns, List *key, const Bitmapset *candidates, List **traced)
+{
+	const List *traced_before = *traced;
+	ListCell *cell;
+
+	foreach (cell, list_difference(names_of(columns, candidates), key))
+	{
+		bool has_enough = list_length(key) >= ENOUGH_COLUMNS;
+		const List *done = has_enough ? *traced : traced_before;
+		Reach own;
+
+		if (list_difference_oid(columns->view->tables, done) == NIL)
+			break;
+		own = reach_of(columns, list_make1(lfirst(cell)));
+		if (list_difference_oid(has_enough ? own.traced : own.found, done) == NIL)
+			continue;
+		key = lappend(key, lfirst(cell));
+		/* Two columns together can trace a table that the view reads twice. */
+		*traced = list_length(key) == 1 ? own.traced : reach_of(columns, key).traced;
+	}
+	return key;
+}
+
+/* Return columns to which changes can be traced, or else the key without columns. */
+static Candidate *
+key_of_tracing(const Columns *columns)
+{
+	Bitmapset *plain = plain_columns(columns);
+	/* With the elements of a list in the key, a run would expand the list once for each. */
+	Bitmapset *ids = bms_difference(columns->likely, columns->generated);
+	Bitmapset *likely = bms_intersect(plain, bms_union(ids, columns->partitions));
+	Bitmapset *others = bms_difference(plain, likely);
+	List *traced = NIL;
+	List *key = NIL;
+
+	/* Ids give small groups, and an index at least finds a group quickly. */
+	key = extend_key(columns, key, likely, &traced);
+	key = extend_key(columns, key, bms_intersect(others, columns->indexed), &traced);
+	key = extend_key(columns, key, bms_difference(others, columns->indexed), &traced);
+	if (traced == NIL)
+		return make_candidate(NIL, "No change can be traced to a column that can be in a key, so "
+								   "runs compare all rows.");
+	return make_candidate(key, "Changes can be traced to these columns. Rows may share a key.");
+}
+
 /* ----------------------------------------------------------------- choosing */
 
 /* Return names as the argument of derive. */
@@ -295,8 +428,7 @@ argument_for(List *key)
 static void
 ask_for_key(const Columns *columns)
 {
-	Bitmapset *plain = bms_difference(
-		columns->all, bms_union(columns->hidden, bms_union(columns->unfit, columns->stamps)));
+	Bitmapset *plain = plain_columns(columns);
 	const char *hint = "Add columns that identify a row to the view.";
 
 	if (bms_overlap(plain, columns->likely))
@@ -365,11 +497,13 @@ rs_choose_key(const RsView *view, Oid target, const char **origin)
 	choice = key_of_query(&columns);
 	if (choice == NULL || bms_overlap(set_of(&columns, choice->key), columns.unfit))
 	{
-		/* No usable key is proven, so trust the user.  Runs refuse duplicates in any case. */
+		/* No usable key is proven, so trust the user.  Runs do not rely on uniqueness. */
 		if (row != NULL && bms_is_subset(set_of(&columns, stored), columns.all))
 			return stored;
 		if (indexed != NIL)
 			choice = linitial(indexed);
+		else if (target == view->oid)
+			choice = key_of_tracing(&columns);
 	}
 	else if (target != view->oid && indexed != NIL && choice->key != NIL)
 		choice = fit_to_table(&columns, target, choice, indexed);
@@ -380,6 +514,26 @@ rs_choose_key(const RsView *view, Oid target, const char **origin)
 	}
 	*origin = choice->origin;
 	return choice->key;
+}
+
+List *
+rs_usable_key(Oid view, List *key, const char **origin)
+{
+	List *unusable = NIL;
+	ListCell *cell;
+
+	foreach (cell, key)
+	{
+		Form_pg_attribute column = rs_find_column(view, lfirst(cell));
+
+		/* rs_key_columns reports a wrong name. */
+		if (column != NULL && !has_usable_type(column))
+			unusable = lappend(unusable, lfirst(cell));
+	}
+	if (unusable != NIL)
+		*origin = psprintf("A key cannot have the type or collation of %s. Rows may share a key.",
+						   rs_quoted_names(unusable));
+	return list_difference(key, unusable);
 }
 
 void

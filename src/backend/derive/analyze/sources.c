@@ -138,26 +138,32 @@ find_run_key(const RsDerived *derived)
 	return list_difference(definition->key, missing);
 }
 
+List *
+rs_mappings_to(const RsView *view, List *names)
+{
+	TupleDesc columns = rs_key_columns(view->oid, names);
+	List *key = NIL;
+	ListCell *cell;
+
+	rs_require_entrance();
+	foreach (cell, names)
+	{
+		Form_pg_attribute column = TupleDescAttr(columns, foreach_current_index(cell));
+
+		key = lappend(key, makeVar(0, get_attnum(view->oid, strVal(lfirst(cell))), column->atttypid,
+								   -1, column->attcollation, 0));
+	}
+	return rs_trace_view(view->oid, key, rs_nullable_columns(view, names));
+}
+
 void
 rs_find_sources(RsDerived *derived)
 {
 	RsDefinition *definition = &derived->definition;
-	TupleDesc columns = rs_key_columns(definition->view, definition->key);
-	List *key = NIL;
-	List *mappings;
+	List *mappings = rs_mappings_to(derived->view, definition->key);
 	ListCell *cell;
 	ListCell *mapping;
 
-	rs_require_entrance();
-	foreach (cell, definition->key)
-	{
-		Form_pg_attribute column = TupleDescAttr(columns, foreach_current_index(cell));
-
-		key = lappend(key, makeVar(0, get_attnum(definition->view, strVal(lfirst(cell))),
-								   column->atttypid, -1, column->attcollation, 0));
-	}
-	mappings =
-		rs_trace_view(definition->view, key, rs_nullable_columns(derived->view, definition->key));
 	derived->clock = NIL;
 	if (derived->view->has_clock)
 		derived->clock = rs_trace_clock(definition->view);

@@ -11,8 +11,9 @@
  * 1. The columns of a same part are known.  So is an expression of known values.
  * 2. If one side of a true equality is known, so is the other.  So is a value that IS NULL.
  * 3. A table is same if the columns of a unique index are known, and cannot be NULL twice.  The
- *	  key of a target works too.  A materialized view has no NOT NULL, so if it is not derived, we
- *	  trust its only unique index.
+ *	  key of a derived table works too, but that of a materialized view needs a proof from its own
+ *	  query.  A materialized view has no NOT NULL, so we trust its only unique index.  If it is
+ *	  derived, its key must be known as well.
  * 4. A join is same if both of its sides are.
  * 5. A level is same if its FROM is, or if its GROUP BY or DISTINCT is known, or if it has at most
  *	  one row.  A set-returning function that is evaluated after these clauses prevents that.
@@ -21,7 +22,8 @@
  * a row for both rows of the view or for neither.  The optional side of an outer join is aligned if
  * everything else in the join's condition is known.
  *
- * Runs do not rely on a proof, because they refuse duplicates of any key.
+ * Runs do not rely on a proof, because they refuse duplicates in a table, and keep them in a
+ * materialized view.
  *
  *-------------------------------------------------------------------------
  */
@@ -52,12 +54,14 @@ typedef struct Knowledge
 	Bitmapset *columns; /* the known ones */
 	Bitmapset *equated; /* those that an equality keeps from being NULL */
 	List *expressions;  /* the known ones of a level, other than columns */
+	bool is_key_tried;  /* the proof for the key of this materialized view has been tried */
 } Knowledge;
 
 typedef struct Proof
 {
 	const RsView *view;
-	Knowledge *parts; /* by id */
+	Knowledge *parts;          /* by id */
+	const struct Proof *outer; /* the proof for a view above, which needs this one; or NULL */
 	bool has_grown;
 } Proof;
 
@@ -71,6 +75,8 @@ typedef struct Scope
 
 static bool is_known(const Scope *scope, Node *node);
 static void visit(Proof *proof, const RsPart *part, bool is_aligned);
+static bool prove(const Proof *outer, const RsView *view, const RsTree *tree,
+				  const Bitmapset *columns, List **rules);
 
 /* ------------------------------------------------------- columns and values */
 
@@ -212,21 +218,41 @@ mark_same(Proof *proof, const RsPart *part, const char *rule)
 	proof->has_grown = true;
 }
 
-/* Return true if a relation is a target whose key is among these columns. */
-static bool
-has_derived_key(Oid relid, const Bitmapset *columns)
+/* Return the numbers of the columns in a target's key. */
+static Bitmapset *
+key_of_target(Oid target, const RsRow *derived)
 {
-	const RsRow *row = rs_derived_row_of_target(relid);
+	Bitmapset *key = NULL;
 	ListCell *cell;
 
-	if (row == NULL)
+	foreach (cell, rs_row_names(derived, RS_DERIVED_KEY))
+		key = bms_add_member(key, get_attnum(target, strVal(lfirst(cell))));
+	return key;
+}
+
+/*
+ * Return true if the key of a target is unique.  Other columns that are unique in its query would
+ * not do, because runs may write two keys at different times.
+ */
+static bool
+has_unique_key(Proof *proof, const RsPart *part, const RsRow *derived)
+{
+	const RangeTblEntry *entry = (RangeTblEntry *) part->node;
+
+	if (entry->relkind != RELKIND_MATVIEW)
+		return true;
+	/* After a success, the part is same, and is not visited again. */
+	if (proof->parts[part->id].is_key_tried)
 		return false;
-	foreach (cell, rs_row_names(row, RS_DERIVED_KEY))
+	proof->parts[part->id].is_key_tried = true;
+	/* A replaced view can close a cycle, which derive refuses only later. */
+	for (const Proof *above = proof; above != NULL; above = above->outer)
 	{
-		if (!bms_is_member(get_attnum(relid, strVal(lfirst(cell))), columns))
+		if (above->view->oid == entry->relid)
 			return false;
 	}
-	return true;
+	return prove(proof, rs_view_read(entry->relid), rs_trace_tree(entry->relid),
+				 key_of_target(entry->relid, derived), NULL);
 }
 
 /* Rule 3. */
@@ -242,8 +268,11 @@ visit_table(Proof *proof, const RsPart *part, bool is_aligned)
 	bool has_children =
 		entry->inh && entry->relkind == RELKIND_RELATION && table->rd_rel->relhassubclass;
 	List *indexes = has_children ? NIL : rs_unique_indexes(entry->relid);
+	const RsRow *derived = rs_derived_row_of_target(entry->relid);
+	bool is_key_known =
+		derived != NULL && bms_is_subset(key_of_target(entry->relid, derived), known->columns);
 	bool is_trusted = entry->relkind == RELKIND_MATVIEW && list_length(indexes) == 1 &&
-					  rs_derived_row_of_target(entry->relid) == NULL;
+					  (derived == NULL || is_key_known);
 
 	foreach (cell, indexes)
 	{
@@ -267,7 +296,7 @@ visit_table(Proof *proof, const RsPart *part, bool is_aligned)
 		if (identifies)
 			mark_same(proof, part, index->indisprimary ? "a primary key" : "a unique index");
 	}
-	if (!known->is_same && is_aligned && has_derived_key(entry->relid, known->columns))
+	if (!known->is_same && is_aligned && is_key_known && has_unique_key(proof, part, derived))
 		mark_same(proof, part, "the key of a derived source");
 	relation_close(table, NoLock);
 }
@@ -571,14 +600,15 @@ add_rules(const Proof *proof, const RsPart *part, List *rules)
 	return rules;
 }
 
-bool
-rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns, List **rules)
+static bool
+prove(const Proof *outer, const RsView *view, const RsTree *tree, const Bitmapset *columns,
+	  List **rules)
 {
 	MemoryContext scratch =
 		AllocSetContextCreate(CurrentMemoryContext, "ruststream proof", ALLOCSET_DEFAULT_SIZES);
 	MemoryContext save = MemoryContextSwitchTo(scratch);
 	const RsPart *top = linitial(tree->parts);
-	Proof proof = {view, palloc0((list_length(tree->parts) + 1) * sizeof(Knowledge))};
+	Proof proof = {view, palloc0((list_length(tree->parts) + 1) * sizeof(Knowledge)), outer};
 	bool is_unique;
 
 	proof.parts[top->id].columns = bms_copy(columns);
@@ -594,4 +624,10 @@ rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns, L
 		*rules = add_rules(&proof, top, NIL);
 	MemoryContextDelete(scratch);
 	return is_unique;
+}
+
+bool
+rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns, List **rules)
+{
+	return prove(NULL, view, tree, columns, rules);
 }

@@ -8,6 +8,7 @@
  *	mapping.c		maps changed rows to keys, and says why no key is missed
  *	clock.c			maps the passing of time to keys
  *	compare.c		finds the differences between the view and the target
+ *	group.c			finds those among the rows of one key
  *	methods.c		compiles the methods of runs, and writes the differences into a table
  *	matview.c		writes them into a materialized view
  *	verify.c		reports them
@@ -120,15 +121,18 @@ typedef struct RsComparer
 	RsLookup *target;
 } RsComparer;
 
+typedef struct RsGroup RsGroup;
+
 /* A comparison in progress. */
 typedef struct RsComparison
 {
+	const RsScope *scope;
 	const RsComparer *comparer;
 	RsSorter *view;
 	RsSorter *target;
 	TupleTableSlot *view_row; /* those that come next, or NULL */
 	TupleTableSlot *target_row;
-	int order; /* how they compare, when they have been returned */
+	RsGroup *group; /* its differences come before those rows; or NULL */
 } RsComparison;
 
 /* Rows with one key that differ.  One of them may be NULL. */
@@ -136,7 +140,7 @@ typedef struct RsDifference
 {
 	TupleTableSlot *view_row;
 	TupleTableSlot *target_row;
-	bool is_duplicate; /* the view has had another row with this key */
+	bool is_duplicate; /* the target is a table, and the view has had another row with this key */
 } RsDifference;
 
 /* "is_traced" is false if no source has a mapping; see rs_lookup_create_whole. */
@@ -162,6 +166,20 @@ extern void rs_refuse_duplicate(const RsDefinition *definition, const TupleTable
 
 /* Raise that error if the first rows of the view have a duplicate. */
 extern void rs_probe_duplicates(const RsDefinition *definition);
+
+/* ----------------------------------------------------------------- group.c */
+
+/* Collect the rows that both sides have for one key. */
+extern RsGroup *rs_group_begin(const RsScope *scope, const RsComparer *comparer);
+extern void rs_group_add_view_row(const RsGroup *group, const TupleTableSlot *row);
+extern void rs_group_add_target_row(const RsGroup *group, const TupleTableSlot *row);
+
+/* Cancel identical rows against each other.  Call this once, after all rows have been added. */
+extern void rs_group_match(const RsGroup *group);
+
+/* Find the next difference among the remaining rows.  It is valid until the next call. */
+extern bool rs_group_next(const RsGroup *group, RsDifference *difference);
+extern void rs_group_end(RsGroup *group);
 
 /* --------------------------------------------------------------- methods.c */
 

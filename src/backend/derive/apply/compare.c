@@ -6,6 +6,9 @@
  * Both sides are sorted by the key, and merged.  Values are compared by their bytes, because json
  * has no equality, and because 1.0 is equal to 1.00.
  *
+ * A table has one row per key.  In a materialized view, a key names a group of rows, which must
+ * become equal as a multiset.  The merge passes such a group to group.c if it meets a difference.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -57,6 +60,7 @@ rs_comparison_begin(const RsScope *scope, const RsComparer *comparer, RsRows *ke
 	const RsDefinition *definition = comparer->definition;
 	RsComparison *comparison = palloc0(sizeof(RsComparison));
 
+	comparison->scope = scope;
 	comparison->comparer = comparer;
 	comparison->view = rs_sorter_begin(comparer->columns, list_length(definition->key));
 	comparison->target = rs_sorter_begin(comparer->target_columns, list_length(definition->key));
@@ -72,6 +76,8 @@ rs_comparison_begin(const RsScope *scope, const RsComparer *comparer, RsRows *ke
 		rs_range_read(scope, definition, rs_target_side(definition), comparer->target_names, range,
 					  rs_sorter_add, comparison->target);
 	}
+	comparison->view_row = rs_sorter_next(comparison->view);
+	comparison->target_row = rs_sorter_next(comparison->target);
 	return comparison;
 }
 
@@ -107,50 +113,104 @@ is_same_row(const TupleTableSlot *left, const TupleTableSlot *right)
 	return true;
 }
 
+/* Return the next row of a side, and read the one after it. */
+static TupleTableSlot *
+take_row(RsSorter *side, TupleTableSlot **next)
+{
+	TupleTableSlot *row = *next;
+
+	*next = rs_sorter_next(side);
+	return row;
+}
+
+/* Return true if the next row of a side has the key of the row that was taken last. */
+static bool
+continues_key(const RsSorter *side, const TupleTableSlot *next)
+{
+	return next != NULL && side->is_repeated;
+}
+
 /*
- * This is a full merge join.  "order" is negative if the current key is only in the view, positive
- * if it is only in the target, and 0 if both have it.  A side advances once its row has been used.
- * "order" begins as 0, so the first call advances both.
+ * Continue the full merge join up to the next rows that differ.  Return false at its end.
  *
- * A row of the target matches only once.  So a duplicate in the view is a difference, even if it
- * has the same values as its predecessor.
+ * A row matches only once.  So a further copy on one side is a difference.
  */
+static bool
+merge_next(RsComparison *comparison, RsDifference *difference)
+{
+	bool needs_unique_key = !rs_is_in_place(comparison->comparer->definition);
+
+	while (comparison->view_row != NULL || comparison->target_row != NULL)
+	{
+		int order = rs_merge_order(comparison->view, comparison->view_row, comparison->target_row);
+
+		*difference = (RsDifference){0};
+		if (order <= 0)
+		{
+			difference->is_duplicate = needs_unique_key && comparison->view->is_repeated;
+			difference->view_row = take_row(comparison->view, &comparison->view_row);
+		}
+		if (order >= 0)
+			difference->target_row = take_row(comparison->target, &comparison->target_row);
+		if (order != 0 || !is_same_row(difference->view_row, difference->target_row))
+			return true;
+	}
+	return false;
+}
+
+/* Return true if a row of the merge's last difference may still match a later row of its key. */
+static bool
+may_match_later(const RsComparison *comparison, const RsDifference *difference)
+{
+	if (!rs_is_in_place(comparison->comparer->definition))
+		return false;
+	/* A row comes alone only if the other side has no more rows of that key. */
+	if (difference->view_row == NULL || difference->target_row == NULL)
+		return false;
+	return continues_key(comparison->view, comparison->view_row) ||
+		   continues_key(comparison->target, comparison->target_row);
+}
+
+/* Return a matched group of these two rows and the remaining rows of their key. */
+static RsGroup *
+take_group(RsComparison *comparison, const RsDifference *first)
+{
+	RsGroup *group = rs_group_begin(comparison->scope, comparison->comparer);
+
+	rs_group_add_view_row(group, first->view_row);
+	rs_group_add_target_row(group, first->target_row);
+	while (continues_key(comparison->view, comparison->view_row))
+		rs_group_add_view_row(group, take_row(comparison->view, &comparison->view_row));
+	while (continues_key(comparison->target, comparison->target_row))
+		rs_group_add_target_row(group, take_row(comparison->target, &comparison->target_row));
+	rs_group_match(group);
+	return group;
+}
+
 bool
 rs_comparison_next(RsComparison *comparison, RsDifference *difference)
 {
-	const RsSorter *view = comparison->view;
-
-	do
+	for (;;)
 	{
-		if (comparison->order <= 0)
-			comparison->view_row = rs_sorter_next(comparison->view);
-		if (comparison->order >= 0)
-			comparison->target_row = rs_sorter_next(comparison->target);
-		if (comparison->view_row == NULL && comparison->target_row == NULL)
+		if (comparison->group != NULL)
+		{
+			if (rs_group_next(comparison->group, difference))
+				return true;
+			rs_group_end(comparison->group);
+			comparison->group = NULL;
+		}
+		if (!merge_next(comparison, difference))
 			return false;
-		/* A side that has ended sorts after all rows of the other. */
-		if (comparison->view_row == NULL)
-			comparison->order = 1;
-		else if (comparison->target_row == NULL)
-			comparison->order = -1;
-		else
-			comparison->order = rs_compare_keys(view, comparison->view_row, comparison->target_row);
-	} while (comparison->order == 0 && is_same_row(comparison->view_row, comparison->target_row));
-
-	*difference = (RsDifference){0};
-	if (comparison->order <= 0)
-	{
-		difference->view_row = comparison->view_row;
-		difference->is_duplicate = view->is_repeated;
+		if (!may_match_later(comparison, difference))
+			return true;
+		comparison->group = take_group(comparison, difference);
 	}
-	if (comparison->order >= 0)
-		difference->target_row = comparison->target_row;
-	return true;
 }
 
 void
 rs_comparison_end(RsComparison *comparison)
 {
+	Assert(comparison->group == NULL); /* all callers read to the end */
 	rs_sorter_end(comparison->view);
 	rs_sorter_end(comparison->target);
 }

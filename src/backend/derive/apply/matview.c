@@ -237,11 +237,8 @@ rs_matview_write(const RsScope *scope, RsComparison *comparison)
 	PushCopiedSnapshot(scope->snapshot);
 	do
 	{
-		MemoryContext save;
+		MemoryContext save = MemoryContextSwitchTo(GetPerTupleMemoryContext(writing.state));
 
-		if (difference.is_duplicate)
-			rs_refuse_duplicate(comparison->comparer->definition, difference.view_row);
-		save = MemoryContextSwitchTo(GetPerTupleMemoryContext(writing.state));
 		write_difference(&writing, &difference);
 		MemoryContextSwitchTo(save);
 		ResetPerTupleExprContext(writing.state);

@@ -471,6 +471,16 @@ advise(void *arg)
 					 plan_scans(definition, lfirst(cell)));
 }
 
+/* Return true if the key has no columns because the target has at most one row. */
+static bool
+has_only_one_row(const RsDerived *derived)
+{
+	if (derived->definition.key != NIL)
+		return false;
+	return !rs_is_in_place(&derived->definition) ||
+		   rs_is_unique(derived->view, rs_trace_tree(derived->view->oid), NULL, NULL);
+}
+
 /* Return the cost that follows from a source's mappings alone, whichever indexes exist. */
 static RsCost *
 cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
@@ -484,7 +494,7 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 		rs_cost_add(cost, RS_COST_EVERYTHING, "Each REFRESH of it refreshes all keys.",
 					psprintf("Call ruststream.derive for materialized view %s too.",
 							 rs_relation_label(source->relation)));
-	if (derived->definition.key == NIL)
+	if (has_only_one_row(derived))
 	{
 		RsCostLevel level = RS_COST_EVERYTHING;
 
@@ -493,6 +503,9 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 			level = RS_COST_KEYS;
 		rs_cost_add(cost, level, "Each change computes the only row again.", NULL);
 	}
+	else if (derived->definition.key == NIL)
+		rs_cost_add(cost, RS_COST_EVERYTHING,
+					"Each change computes all rows again, because the key has no columns.", NULL);
 	else if (source->mappings == NIL && source->reason == NULL)
 		rs_cost_add(cost, RS_COST_EVERYTHING, "Each change refreshes all keys.", NULL);
 	else if (source->mappings == NIL)
