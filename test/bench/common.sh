@@ -77,6 +77,5 @@ CPU of a single-row writer / without a trigger
 CPU per key for an empty function of one key
 a live change behind the mapped keys of all rows, median
 commit to result, idle server, not flushed, median
-the speed of an expensive function, 2 workers / 1
 TITLES
 }

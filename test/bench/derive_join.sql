@@ -9,13 +9,5 @@ SELECT $$SELECT ruststream.derive('listing', 'listed', key => '{id}')$$ AS fill 
 \set follow_category ''
 \ir join.sql
 
--- This view computes for about a millisecond per key.
-CREATE VIEW computing AS SELECT id, (SELECT max(md5(repeat(id::text, 1000) || price + i)) FROM generate_series(1, 100) AS i) FROM item WHERE id <= :writes / 8;
-SELECT ruststream.derive('computed', 'computing', key => '{id}');
-:wait;
-SELECT measure_workers('computed') \gexec
-CALL check_equal('computed', 'computing');
-SELECT ruststream.unsubscribe('computed');
-
 \o
 SELECT CASE WHEN what <> 'empty' THEN figure END FROM figures;

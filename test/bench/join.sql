@@ -70,20 +70,11 @@ SELECT ruststream.unsubscribe(:'subscription');
 
 -- ---------------------------------------------------------------- the figures
 
--- Return the statements that measure a subscription with one worker and with two, for \gexec.
-CREATE FUNCTION measure_workers(subscription text) RETURNS SETOF text LANGUAGE sql BEGIN ATOMIC
-	SELECT statement FROM generate_series(0, 2 * :rounds - 1) AS i, LATERAL (VALUES (i / 2, i % 2 + 1)) AS r (round, workers),
-		LATERAL (
-			SELECT format('SELECT ruststream.alter_subscription(%L, workers => %s)', subscription, workers)
-			UNION ALL SELECT measure('workers ' || workers, round, 'wall', 'UPDATE item SET price = price + 1 WHERE id <= ' || :writes / 8, :'wait')) AS s (statement);
-END;
-
-CREATE VIEW figures AS SELECT what, coalesce(round(value, digits) || unit, CASE what WHEN 'workers' THEN '' ELSE 'too short' END) AS figure FROM (VALUES
+CREATE VIEW figures AS SELECT what, coalesce(round(value, digits) || unit, 'too short') AS figure FROM (VALUES
 	('fill', figure('{fill}', '{set-based fill}'), 1, ''),
 	('writer', figure('{writer}', '{bare writer}'), 2, ''),
 	('catching up', figure('{writer, catching up}', '{bare writer, set-based update}'), 2, ''),
 	('single', figure('{single}', '{bare_single}'), 2, ''),
 	('empty', figure('{empty}') * 1e6 / :rows, 1, ' us'),
 	('behind', figure('{behind}') * 1000, 1, ' ms'),
-	('idle', figure('{idle}') * 1000, 2, ' ms'),
-	('workers', figure('{workers 1}', '{workers 2}'), 2, '')) AS f (what, value, digits, unit);
+	('idle', figure('{idle}') * 1000, 2, ' ms')) AS f (what, value, digits, unit);

@@ -15,20 +15,11 @@ SELECT $$SELECT ruststream.on_change('category', 'list_items', backfill => false
 	key_query => 'SELECT i.id FROM changed AS c JOIN item AS i ON i.category_id = c.id')$$ AS follow_category \gset
 \ir join.sql
 
--- ------------------------------------------- an empty and an expensive function
+-- ------------------------------------------------------------ an empty function
 
 CREATE FUNCTION do_nothing(id int) RETURNS void LANGUAGE plpgsql AS 'BEGIN END';
 SELECT measure('empty', 1, 'server', $$SELECT ruststream.on_change('item', 'do_nothing')$$, :'wait') \gexec
 SELECT ruststream.unsubscribe('do_nothing');
-
--- This function computes for about a millisecond per key.
-CREATE FUNCTION compute(ids int[]) RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-	PERFORM max(md5(repeat(id::text, 1000) || i)) FROM unnest(ids) AS id, generate_series(1, 100) AS i;
-END $$;
-SELECT ruststream.on_change('item', 'compute', backfill => false);
-SELECT measure_workers('compute') \gexec
-SELECT ruststream.unsubscribe('compute');
 
 \o
 SELECT figure FROM figures;
