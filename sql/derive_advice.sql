@@ -65,7 +65,7 @@ END $$;
 BEGIN;
 CALL derive_shapes();
 SELECT subscription, source, cost, missing_index FROM advice;
-DO $$ BEGIN EXECUTE (SELECT string_agg(DISTINCT i, '; ') FROM advice, string_to_table(missing_index, '; ') AS i); END $$;
+DO $$ BEGIN EXECUTE (SELECT string_agg(DISTINCT replace(i, 'CONCURRENTLY', ''), '; ') FROM advice, string_to_table(missing_index, '; ') AS i); END $$;
 CALL derive_shapes();
 TABLE advice;
 ROLLBACK;
@@ -142,7 +142,7 @@ CREATE VIEW called AS SELECT same(j, j) AS k FROM rs_far;
 CREATE VIEW compared AS SELECT nullif(j, j)::text AS k FROM rs_far;
 RESET search_path;
 SELECT ruststream.derive(v, ('rs_far.' || v)::regclass, '{k}', workers => 0) FROM unnest('{called, compared}'::text[]) AS v;
-SELECT missing_index FROM advice WHERE subscription = 'called';
+SELECT note FROM advice WHERE subscription = 'called';
 DROP TABLE called, compared;
 RESET client_min_messages;
 

@@ -26,6 +26,7 @@ BEGIN
 		EXECUTE 'CREATE VIEW v AS ' || query;
 		PERFORM ruststream.derive('t', 'v', key, workers => 0);
 		FOR command IN SELECT DISTINCT string_to_table(missing_index, '; ') COLLATE "C" FROM ruststream.sources WHERE subscription = 't' ORDER BY 1 LOOP
+			command := replace(command, 'CONCURRENTLY ', '');
 			EXECUTE command;
 			result := result || command;
 		END LOOP;

@@ -4,8 +4,8 @@
  *	  Read and write the log, the waiting keys and the progress directly, without the executor.
  *
  * The functions for system catalogs do the writing, because they maintain indexes without an
- * executor state.  They support no expression indexes, and check no types.  So this file first
- * checks that the table is as the C code expects it.
+ * executor state.  They check no types, so this file first checks that the table is as the C code
+ * expects it.  They support no expression indexes, so some partial aggregates do need the executor.
  *
  *-------------------------------------------------------------------------
  */
@@ -18,6 +18,7 @@
 #include "access/htup_details.h"
 #include "access/table.h"
 #include "catalog/namespace.h"
+#include "executor/executor.h"
 #include "nodes/execnodes.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
@@ -54,8 +55,50 @@ rs_store_close(RsStore *store)
 {
 	if (store->indexes != NULL)
 		CatalogCloseIndexes(store->indexes);
+	if (store->state != NULL)
+	{
+		ExecResetTupleTable(store->state->es_tupleTable, false);
+		FreeExecutorState(store->state);
+	}
 	table_close(store->table, NoLock);
 	pfree(store);
+}
+
+/* Open the indexes.  Only those of a partial aggregate may have expressions, which are hashes. */
+static void
+open_indexes(RsStore *store)
+{
+	MemoryContext save = MemoryContextSwitchTo(GetMemoryChunkContext(store));
+	bool has_expressions = false;
+
+	store->indexes = CatalogOpenIndexes(store->table);
+	for (int i = 0; i < store->indexes->ri_NumIndices; i++)
+		has_expressions |= store->indexes->ri_IndexRelationInfo[i]->ii_Expressions != NIL;
+	if (has_expressions)
+	{
+		require_unaltered(store->table->rd_rel->relkind == RELKIND_MATVIEW,
+						  RelationGetRelationName(store->table));
+		store->state = CreateExecutorState();
+		store->row = table_slot_create(store->table, &store->state->es_tupleTable);
+	}
+	MemoryContextSwitchTo(save);
+}
+
+static void
+write_with_executor(RsStore *store, ItemPointer tid, HeapTuple tuple)
+{
+	MemoryContext save = MemoryContextSwitchTo(GetPerTupleMemoryContext(store->state));
+	RsIndexesToUpdate indexes = RS_ALL_INDEXES;
+
+	ExecForceStoreHeapTuple(tuple, store->row, false);
+	if (tid == NULL)
+		simple_table_tuple_insert(store->table, store->row);
+	else
+		simple_table_tuple_update(store->table, tid, store->row, GetActiveSnapshot(), &indexes);
+	if (indexes != RS_NO_INDEXES)
+		rs_insert_index_tuples(store->indexes, store->row, store->state, tid != NULL, indexes);
+	MemoryContextSwitchTo(save);
+	ResetPerTupleExprContext(store->state);
 }
 
 /* Insert a row, or replace the one with this TID. */
@@ -65,15 +108,12 @@ write_row(RsStore *store, ItemPointer tid, Datum *values, bool *nulls)
 	HeapTuple tuple = heap_form_tuple(RelationGetDescr(store->table), values, nulls);
 
 	if (store->indexes == NULL)
-	{
-		store->indexes = CatalogOpenIndexes(store->table);
-		for (int i = 0; i < store->indexes->ri_NumIndices; i++)
-			require_unaltered(store->indexes->ri_IndexRelationInfo[i]->ii_Expressions == NIL,
-							  RelationGetRelationName(store->table));
-	}
+		open_indexes(store);
 	/* A commit has no snapshot any more, but PostgreSQL 18 wants one for a table with TOAST. */
 	PushActiveSnapshot(ActiveSnapshotSet() ? GetActiveSnapshot() : GetTransactionSnapshot());
-	if (tid == NULL)
+	if (store->state != NULL)
+		write_with_executor(store, tid, tuple);
+	else if (tid == NULL)
 		CatalogTupleInsertWithInfo(store->table, tuple, store->indexes);
 	else
 		CatalogTupleUpdateWithInfo(store->table, tid, tuple, store->indexes);

@@ -29,6 +29,8 @@ typedef struct RsStore
 {
 	Relation table;
 	CatalogIndexState indexes; /* NULL until the first insert */
+	struct EState *state;      /* NULL unless an index has an expression */
+	TupleTableSlot *row;       /* likewise */
 } RsStore;
 
 /*

@@ -10,6 +10,7 @@
  *	sort.c		sorts rows by a key
  *	select.c	builds a SELECT
  *	fence.c		keeps its conditions out of a view that the planner would then refuse
+ *	hashed.c	lets it find long values by their hashes
  *	statement.c	plans and executes it
  *
  *-------------------------------------------------------------------------
@@ -20,6 +21,7 @@
 #include "access/xact.h"
 #include "executor/spi.h"
 #include "executor/tuptable.h"
+#include "nodes/pathnodes.h"
 #include "parser/parse_node.h"
 #include "utils/sortsupport.h"
 #include "utils/tuplesort.h"
@@ -204,6 +206,34 @@ extern bool rs_has_full_join(Query *query);
 
 /* Change a tree, so that the planner computes each of its views and subqueries as a whole. */
 extern void rs_fence(Query *query);
+
+/* ---------------------------------------------------------------- hashed.c */
+
+/*
+ * Return true if each value of an expression fits into an entry of a B-tree, of which other columns
+ * take up to "used" bytes.  If so, add its size to these.
+ */
+extern bool rs_reserve_entry(const Node *value, int *used);
+
+/* Return the expression that an index has in place of a long value, or NULL if it has no hash. */
+extern Node *rs_hash_of(Node *value, Oid collation);
+
+/* Return the result of that expression, for a type that is not an array. */
+extern int32 rs_hash_datum(Datum value, bool is_null, Oid type, Oid collation);
+
+/* Return the value in such an expression, or NULL for any other expression. */
+extern Node *rs_hashed_value(const Node *hash);
+
+/* Return true if an index on "hash" serves a test, whose argument "side" (0 or 1) is the table's.
+ */
+extern bool rs_hash_serves(const Node *hash, const OpExpr *test, int side);
+
+/* Return the RestrictInfos that a scan could check, if the relations that they read come first. */
+extern List *rs_scan_clauses(PlannerInfo *level, RelOptInfo *relation);
+
+/* Let the planner use such indexes, or not.  Return the old state, which the caller must restore.
+ */
+extern bool rs_plan_with_hashes(bool is_wanted);
 
 /* ------------------------------------------------------------- statement.c */
 

@@ -213,6 +213,24 @@ most_rows(RsRows *const *inputs)
 	return rows;
 }
 
+/* Any execution may plan the statement again. */
+static void
+execute_plan(const RsStatement *statement, SPIPlanPtr plan, const SPIExecuteOptions *options)
+{
+	bool had_hashes = rs_plan_with_hashes(true);
+
+	PG_TRY();
+	{
+		if (SPI_execute_plan_extended(plan, options) < 0)
+			elog(ERROR, "could not execute \"%s\"", statement->text);
+	}
+	PG_FINALLY();
+	{
+		(void) rs_plan_with_hashes(had_hashes);
+	}
+	PG_END_TRY();
+}
+
 static void
 execute(RsStatement *statement, RsRows *const *inputs, const SPIExecuteOptions *options)
 {
@@ -231,8 +249,7 @@ execute(RsStatement *statement, RsRows *const *inputs, const SPIExecuteOptions *
 		sized->plan = plan;
 		sized->credit = -1;
 	}
-	if (SPI_execute_plan_extended(sized->plan, options) < 0)
-		elog(ERROR, "could not execute \"%s\"", statement->text);
+	execute_plan(statement, sized->plan, options);
 	SPI_finish();
 	sized->credit += (rs_steady_now() - began) * (is_new ? PLAN_LIFETIME : -1);
 }
@@ -279,6 +296,24 @@ rs_statement_write(RsStatement *statement, RsRows *first)
 	PopActiveSnapshot();
 }
 
+static CachedPlan *
+cached_plan(SPIPlanPtr plan)
+{
+	bool had_hashes = rs_plan_with_hashes(true);
+	CachedPlan *volatile cached = NULL;
+
+	PG_TRY();
+	{
+		cached = SPI_plan_get_cached_plan(plan);
+	}
+	PG_FINALLY();
+	{
+		(void) rs_plan_with_hashes(had_hashes);
+	}
+	PG_END_TRY();
+	return cached;
+}
+
 static PlannedStmt *
 make_plan(RsStatement *statement, int64 rows)
 {
@@ -288,7 +323,7 @@ make_plan(RsStatement *statement, int64 rows)
 
 	PushActiveSnapshot(GetTransactionSnapshot());
 	connect_with_inputs(statement, (RsRows *[RS_INPUTS]){NULL});
-	cached = SPI_plan_get_cached_plan(prepare(&statement->plans[rs_size_class(rows)]));
+	cached = cached_plan(prepare(&statement->plans[rs_size_class(rows)]));
 	MemoryContextSwitchTo(context);
 	planned = rs_copy_node(linitial(cached->stmt_list));
 	ReleaseCachedPlan(cached, NULL);

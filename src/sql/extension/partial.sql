@@ -38,8 +38,11 @@ BEGIN
 		FROM unnest(types, collations) WITH ORDINALITY AS c (type, collation_id, n)));
 	FOR head IN 1..groups LOOP
 		CONTINUE WHEN head > 1 AND types[head] = 'boolean'::regtype;
+		-- A value of variable length may not fit into an index.  See src/backend/query/hashed.c.
 		EXECUTE format('CREATE INDEX %I ON %s (%s)', name || '_' || head, partial, (
-			SELECT string_agg('g' || n, ', ' ORDER BY n < head, n) FROM generate_series(1, groups) AS n));
+			SELECT string_agg(format(CASE WHEN t.typlen < 0 THEN 'hash_array(ARRAY[g%s])' ELSE 'g%s' END, n),
+				', ' ORDER BY n < head, n)
+			FROM generate_series(1, groups) AS n JOIN pg_type AS t ON t.oid = types[n]));
 	END LOOP;
 	-- Default privileges must not expose it.
 	FOR grantee IN SELECT DISTINCT coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC')

@@ -2,13 +2,37 @@
  * The view ruststream.sources.
  */
 
--- Return the statement that creates an index for a key, or NULL if an index begins with one of its columns.
+/*
+ * Return the statement that creates an index for a key, or NULL if an index begins with one of its columns.
+ *
+ * The index must refuse no row, and the user's own queries must be able to use it.  So it is a B-tree on the columns
+ * of limited length.  If there are none, it has one column.  SP-GiST is then better than a hash index, which is slow
+ * with many duplicates, but it only compares the bytes of texts.  If neither takes the type, the result is NULL too.
+ */
 CREATE OR REPLACE FUNCTION ruststream_internal.missing_index(relation regclass, key name[])
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT format('CREATE INDEX ON %s (%s)', relation, (SELECT string_agg(quote_ident(k), ', ') FROM unnest(key) AS k))
+WITH part AS (
+	SELECT k.n, quote_ident(k.name) AS name, CASE
+		-- An entry has room for 600 characters of four bytes, or for four numbers of the largest precision.
+		WHEN a.attlen > 0 OR b.type = 'numeric'::regtype AND b.typmod > 0 AND cardinality(key) <= 4
+			OR b.type IN ('varchar'::regtype, 'bpchar'::regtype) AND b.typmod BETWEEN 0 AND 600 / cardinality(key)
+			THEN 'btree'
+		WHEN b.type IN ('text'::regtype, 'varchar'::regtype)
+			AND (SELECT l.collisdeterministic FROM pg_collation AS l WHERE l.oid = a.attcollation) THEN 'spgist'
+		WHEN EXISTS (SELECT FROM pg_opclass AS o JOIN pg_am AS m ON m.oid = o.opcmethod
+			WHERE m.amname = 'hash' AND o.opcdefault AND o.opcintype IN (b.type, t.typelem)) THEN 'hash' END AS method
+	FROM unnest(key) WITH ORDINALITY AS k (name, n)
+	JOIN pg_attribute AS a ON a.attrelid = relation AND a.attname = k.name
+	JOIN pg_type AS t ON t.oid = a.atttypid,
+	LATERAL (SELECT coalesce(nullif(t.typbasetype, 0), t.oid), greatest(a.atttypmod, t.typtypmod)) AS b (type, typmod))
+SELECT format('CREATE INDEX %sON %s ', CASE WHEN c.oid = relation OR NOT c.relispartition THEN 'CONCURRENTLY ' END,
+	relation) || coalesce(
+		(SELECT '(' || string_agg(p.name, ', ' ORDER BY p.n) || ')' FROM part AS p WHERE p.method = 'btree'),
+		(SELECT format('USING %s (%s)', p.method, p.name) FROM part AS p WHERE p.method <> 'btree'
+			ORDER BY p.n LIMIT 1))
 FROM pg_class AS c
 WHERE c.oid = ANY (ruststream_internal.tree(relation)) AND c.relkind = 'r' AND NOT EXISTS (
 	SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]

@@ -285,6 +285,11 @@ read_group(RsCut *cut, Node *original)
 				"they group or join by a value of type %s, and a partial aggregate cannot store "
 				"its type or collation exactly",
 				format_type_be(type)));
+	if (get_typlen(type) < 0 &&
+		(type_is_array(type) || rs_hash_of(value, column.collation) == NULL))
+		rs_cut_refuse(cut, psprintf("they group or join by a value of type %s, which can be too "
+									"long for an index",
+									format_type_be(type)));
 	return or_unmatched(cut,
 						rs_relabel(read_column(cut, column, rs_nulling_joins(first)),
 								   exprType(value), column.collation),

@@ -90,25 +90,26 @@ column_like(Form_pg_attribute column)
 						 column->attcollation);
 }
 
-/* Create an index.  Without columns it is on a constant, so a unique one allows only one row. */
+/* Create a B-tree on columns or expressions of the target, which they read as relation 1. */
 static void
-create_index(Oid target, List *columns, bool is_unique)
+create_index(Oid target, List *terms, bool is_unique)
 {
 	IndexStmt *create = makeNode(IndexStmt);
+	ListCell *cell;
 
-	for (int i = 0; i < Max(list_length(columns), 1); i++)
+	foreach (cell, terms)
 	{
 		IndexElem *element = makeNode(IndexElem);
 
-		if (columns != NIL)
-			element->name = strVal(list_nth(columns, i));
+		if (IsA(lfirst(cell), Var))
+			element->name = get_attname(target, lfirst_node(Var, cell)->varattno, false);
 		else
-			element->expr = makeBoolConst(true, false);
+			element->expr = lfirst(cell);
 		create->indexParams = lappend(create->indexParams, element);
 	}
 	create->relation = lock_for_command(target, ShareLock);
 	create->accessMethod = DEFAULT_INDEX_TYPE;
-	/* The constant is a finished expression, so parse analysis must skip it. */
+	/* The expressions are finished, so parse analysis must skip them. */
 	create->transformed = true;
 	create->unique = is_unique;
 	run_command(create);
@@ -170,8 +171,9 @@ rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created
 		create->tableElts = lappend(create->tableElts, unique);
 	run_command(create);
 	target = get_relname_relid(name->relname, schema);
+	/* A unique index on a constant allows only one row. */
 	if (key == NIL)
-		create_index(target, NIL, true);
+		create_index(target, list_make1(makeBoolConst(true, false)), true);
 	if (unique->contype != CONSTR_PRIMARY)
 		replicate_whole_rows(target);
 	return target;
@@ -272,27 +274,79 @@ rs_target_populate(Oid target)
 }
 
 /*
+ * Return the terms of an index on these columns that refuses no row.  A column that can be long
+ * gives its hash, or is left out if its type has none.  Set "names" to the remaining columns.
+ */
+static List *
+index_terms(Oid target, const List *columns, List **names)
+{
+	List *terms = NIL;
+	int used = 0;
+	ListCell *cell;
+
+	*names = NIL;
+	foreach (cell, columns)
+	{
+		Form_pg_attribute column = rs_find_column(target, lfirst(cell));
+		Node *term = (Node *) makeVar(1, column->attnum, column->atttypid, column->atttypmod,
+									  column->attcollation, 0);
+
+		if (!rs_reserve_entry(term, &used))
+			term = rs_hash_of(term, column->attcollation);
+		if (term == NULL || list_length(terms) == INDEX_MAX_KEYS)
+			continue;
+		terms = lappend(terms, term);
+		*names = lappend(*names, lfirst(cell));
+	}
+	return terms;
+}
+
+/*
+ * Return the column of a view that an index finds by its column "i", or NULL.  Lookups use the
+ * default equality and the column's collation, so the index must have those too.
+ *
+ * "expressions" has the index's expressions from that column on, and loses the one that is used.
+ */
+static Form_pg_attribute
+found_column(Relation view, Relation index, int i, List **expressions)
+{
+	AttrNumber number = index->rd_index->indkey.values[i];
+	Form_pg_attribute column;
+
+	if (number == 0)
+	{
+		const Var *value = (Var *) rs_hashed_value(linitial(*expressions));
+
+		*expressions = list_delete_first(*expressions);
+		if (value == NULL || !IsA(value, Var) || value->varattno <= 0)
+			return NULL;
+		return TupleDescAttr(RelationGetDescr(view), value->varattno - 1);
+	}
+	column = TupleDescAttr(RelationGetDescr(view), number - 1);
+	if (index->rd_indcollation[i] != column->attcollation ||
+		index->rd_opfamily[i] !=
+			lookup_type_cache(column->atttypid, TYPECACHE_BTREE_OPFAMILY)->btree_opf)
+		return NULL;
+	return column;
+}
+
+/*
  * Return true if an index finds the rows of a key without reading many others.  Either it begins
  * with all columns of the key, in any order, or it is unique and has only columns of the key.
- *
- * Lookups use the default equality and the column's collation, so the index must have those too.
  */
 static bool
 finds_key(Relation view, Relation index, List *key)
 {
+	List *expressions = RelationGetIndexExpressions(index);
 	List *names = NIL;
 
-	for (int i = 0; i < index->rd_index->indnkeyatts && index->rd_index->indkey.values[i] > 0; i++)
+	for (int i = 0; i < index->rd_index->indnkeyatts; i++)
 	{
-		Form_pg_attribute column =
-			TupleDescAttr(RelationGetDescr(view), index->rd_index->indkey.values[i] - 1);
-		String *name = makeString(NameStr(column->attname));
+		Form_pg_attribute column = found_column(view, index, i, &expressions);
 
-		if (!list_member(key, name) || index->rd_indcollation[i] != column->attcollation ||
-			index->rd_opfamily[i] !=
-				lookup_type_cache(column->atttypid, TYPECACHE_BTREE_OPFAMILY)->btree_opf)
+		if (column == NULL || !list_member(key, makeString(NameStr(column->attname))))
 			break;
-		names = lappend(names, name);
+		names = lappend(names, makeString(NameStr(column->attname)));
 	}
 	return index->rd_index->indisvalid && RelationGetIndexPredicate(index) == NIL &&
 		   (list_difference(key, names) == NIL ||
@@ -301,8 +355,9 @@ finds_key(Relation view, Relation index, List *key)
 
 /* Even the owner needs this privilege, and the server's error does not mention the index. */
 static void
-check_may_index(Oid target, List *columns)
+check_may_index(Oid target, List *terms)
 {
+	List *context = deparse_context_for(get_rel_name(target), target);
 	Oid schema = get_rel_namespace(target);
 	char *label = rs_relation_label(target);
 	char *role = GetUserNameFromId(GetUserId(), false);
@@ -311,23 +366,28 @@ check_may_index(Oid target, List *columns)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("role \"%s\" may not create an index on materialized view %s", role, label),
 				errdetail("Runs need an index to find its rows by their key."),
-				errhint("Let a superuser run CREATE INDEX ON %s (%s), or GRANT CREATE ON "
-						"SCHEMA %s TO %s.",
-						label, rs_quoted_names(columns),
+				errhint("Let a superuser run CREATE INDEX CONCURRENTLY ON %s (%s), or GRANT "
+						"CREATE ON SCHEMA %s TO %s.",
+						label, deparse_expression((Node *) terms, context, false, false),
 						quote_identifier(get_namespace_name(schema)), quote_identifier(role)));
 }
 
 void
 rs_target_index(const RsDefinition *definition)
 {
+	Oid target = definition->target;
+	List *searched;
+	List *columns;
 	/* Runs search by the run key, so its columns come first. */
-	List *columns = list_union(definition->run_key, definition->key);
+	List *terms = index_terms(target, list_union(definition->run_key, definition->key), &columns);
 
-	if (columns == NIL || has_index(definition->target, definition->run_key, finds_key))
+	(void) index_terms(target, definition->run_key, &searched);
+	if (terms == NIL || has_index(target, definition->run_key, finds_key) ||
+		has_index(target, searched, finds_key))
 		return;
-	check_may_index(definition->target, columns);
+	check_may_index(target, terms);
 	/* A unique index could make a REFRESH or a restore fail. */
-	create_index(definition->target, columns, false);
+	create_index(target, terms, false);
 	ereport(NOTICE,
 			errmsg("created an index on (%s) of materialized view %s", rs_quoted_names(columns),
 				   rs_relation_label(definition->target)),
@@ -496,11 +556,12 @@ check_key(Relation table, List *key)
 				errhint("Run CREATE UNIQUE INDEX ON %s ((true)).",
 						rs_relation_label(RelationGetRelid(table))));
 	if (!is_found)
-		ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
-				errmsg("table %s has no primary key on (%s)",
-					   rs_relation_label(RelationGetRelid(table)), rs_quoted_names(key)),
-				errhint("Add that primary key. If the key can be NULL, add UNIQUE NULLS NOT "
-						"DISTINCT on these columns."));
+		ereport(
+			ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
+			errmsg("table %s has no primary key on (%s)",
+				   rs_relation_label(RelationGetRelid(table)), rs_quoted_names(key)),
+			errhint("Add that primary key. If the key can be NULL, add UNIQUE NULLS NOT "
+					"DISTINCT on these columns. Drop the constraint or index of a former key."));
 }
 
 void

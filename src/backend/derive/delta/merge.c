@@ -16,6 +16,8 @@
 #include "backend/change/store.h"
 #include "backend/derive/delta/delta.h"
 
+#include "utils/fmgroids.h"
+#include "utils/rel.h"
 #include "utils/builtins.h"
 #include "utils/datum.h"
 #include "utils/lsyscache.h"
@@ -193,7 +195,12 @@ find_stored(Writer *writer)
 	{
 		const RsPartialColumn *column = rs_partial_column(writer->block, i);
 
-		if (writer->nulls[i])
+		/* The SQL function create_partial indexes the hash of such a value. */
+		if (TupleDescAttr(RelationGetDescr(writer->store->table), i)->attlen < 0)
+			ScanKeyInit(&keys[i], i + 1, BTEqualStrategyNumber, F_INT4EQ,
+						Int32GetDatum(rs_hash_datum(writer->values[i], writer->nulls[i],
+													column->type, column->collation)));
+		else if (writer->nulls[i])
 			ScanKeyEntryInitialize(&keys[i], SK_ISNULL | SK_SEARCHNULL, i + 1, InvalidStrategy,
 								   InvalidOid, InvalidOid, InvalidOid, 0);
 		else
@@ -203,7 +210,7 @@ find_stored(Writer *writer)
 				writer->values[i]);
 	}
 	rs_scan_search(writer->scan, keys);
-	/* The index has only the groups, so look among the group's rows for the right classes. */
+	/* The index lacks the classes, and different groups can have the same hashes. */
 	while ((row = rs_scan_next(writer->scan)) != NULL)
 	{
 		if (rs_compare_keys(writer->results, row, writer->key) == 0)

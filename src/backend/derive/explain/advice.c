@@ -62,8 +62,17 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 	{
 		const RsAccess *access = linitial(accesses);
 
-		why = psprintf("%s is not immutable, and so can have no index", access->column);
-		remedy = rs_remedy_for_term(access->mutable);
+		if (access->mutable != NULL)
+		{
+			why = psprintf("%s is not immutable, and so can have no index", access->column);
+			remedy = rs_remedy_for_term(access->mutable);
+		}
+		else
+		{
+			why = psprintf("%s has no index", access->column);
+			remedy = "Such an index would refuse a row whose value is too long or "
+					 "cannot be computed. Create it only if the table can have no such row.";
+		}
 	}
 	rs_cost_add(cost, RS_COST_TABLE,
 				psprintf("A run reads all of %s, because %s.", rs_table_phrase(table), why),
@@ -129,47 +138,6 @@ advise_mapping(const RsDefinition *definition, RsCost *cost, const RsMapping *ma
 }
 
 /* ---------------------------------------------------- from a key to its rows */
-
-/* Accept each class of equal terms once. */
-static bool
-is_new_class(PlannerInfo *level, RelOptInfo *relation, EquivalenceClass *class,
-			 EquivalenceMember *member, void *arg)
-{
-	List **seen = arg;
-
-	if (list_member_ptr(*seen, class))
-		return false;
-	*seen = lappend(*seen, class);
-	return true;
-}
-
-/* Return the conditions that a scan could check, if the relations that they read come before it. */
-static List *
-conditions_of(PlannerInfo *level, RelOptInfo *relation)
-{
-	List *clauses = list_copy(relation->baserestrictinfo);
-	List *conditions = NIL;
-	List *seen = NIL;
-	List *equalities;
-	ListCell *cell;
-
-	foreach (cell, relation->joininfo)
-	{
-		if (join_clause_is_movable_to(lfirst(cell), relation))
-			clauses = lappend(clauses, lfirst(cell));
-	}
-	/*
-	 * Equalities of joins are kept in equivalence classes, not in joininfo.  Each call returns
-	 * those of only one class, so repeat it until no new class is left.
-	 */
-	while (relation->has_eclass_joins &&
-		   (equalities = generate_implied_equalities_for_column(
-				level, relation, is_new_class, &seen, relation->lateral_referencers)) != NIL)
-		clauses = list_concat(clauses, equalities);
-	foreach (cell, clauses)
-		conditions = lappend(conditions, lfirst_node(RestrictInfo, cell)->clause);
-	return conditions;
-}
 
 /* Return true if a subquery or a function depends on the key or on another relation. */
 static bool
@@ -242,7 +210,7 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 		is_empty_level(level) ||
 		(parent != NULL && (OidIsValid(parent->parent_reloid) || entry->rtekind != RTE_RELATION)))
 		return;
-	conditions = conditions_of(level, relation);
+	conditions = extract_actual_clauses(rs_scan_clauses(level, relation), false);
 	outer = MemoryContextSwitchTo(scan_context);
 	scan = palloc(sizeof(ViewScan));
 	*scan = (ViewScan){.level = level, .id = (int) id};

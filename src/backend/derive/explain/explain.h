@@ -4,6 +4,7 @@
  *	  The directory derive/explain/: estimates and advice for people.  No run depends on them.
  *
  *	indexes.c		says if an index serves a condition
+ *	fallible.c		says if an index on an expression could make a write fail
  *	costs.c			stores and reports the costs
  *	advice.c		finds the cost of a change of each source
  *	clock_advice.c	finds the cost of the passing of time
@@ -38,6 +39,8 @@ typedef struct RsAccess
 	Node *mutable; /* the table's side, if that is not immutable and so can have no index */
 	char *column;  /* the table's side, for CREATE INDEX; NULL if no B-tree serves the condition */
 	bool is_expression; /* "column" is more than a column of the table */
+	Node *value;        /* the same as a tree; NULL if it is mutable, or if computing it can fail */
+	char *hash;         /* its hash, for CREATE INDEX; NULL if that would not serve the condition */
 } RsAccess;
 
 /* Return the accesses among simplified conditions, in which the table is relation "id". */
@@ -46,8 +49,16 @@ extern List *rs_find_accesses(Oid table, int id, List *conditions);
 /* Return true if one of these accesses has an index. */
 extern bool rs_has_index(const List *accesses);
 
-/* Return the statements that create indexes for these accesses, or NIL if none can serve them. */
+/*
+ * Return the statements that create indexes for these accesses, or NIL if none can serve them
+ * without the risk of refusing a row.
+ */
 extern List *rs_index_statements(Oid table, const List *accesses);
+
+/* -------------------------------------------------------------- fallible.c */
+
+/* Return true unless a simplified expression is known to have a result for each row. */
+extern bool rs_can_fail(Node *term);
 
 /* ----------------------------------------------------------------- costs.c */
 

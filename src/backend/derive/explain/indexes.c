@@ -29,6 +29,17 @@
 #include "utils/ruleutils.h"
 #include "utils/typcache.h"
 
+/* The scan of a table for which accesses are wanted. */
+typedef struct Search
+{
+	Oid table;
+	int id;
+	List *conditions;
+	bool uses_hashes; /* query/hashed.c serves no ANY, and no arm of an OR */
+} Search;
+
+static List *find_accesses(Search search);
+
 /* Return an expression or the predicate of a partition's index in terms of a scan of its table. */
 static List *
 as_scanned(List *expressions, Relation partition, Relation table, int id)
@@ -43,7 +54,7 @@ as_scanned(List *expressions, Relation partition, Relation table, int id)
  * its operator and collation.  A partial index counts if the conditions imply its predicate.
  */
 static bool
-has_index(Relation partition, Relation table, int id, const OpExpr *test, List *conditions)
+has_index(Relation partition, Relation table, Search search, const OpExpr *test)
 {
 	bool fits = false;
 	ListCell *cell;
@@ -54,6 +65,9 @@ has_index(Relation partition, Relation table, int id, const OpExpr *test, List *
 		AttrNumber number = index->rd_index->indkey.values[0];
 		Oid collation = index->rd_indcollation[0];
 		List *terms = RelationGetIndexExpressions(index);
+		List *predicate = as_scanned(RelationGetIndexPredicate(index), partition, table, search.id);
+		Node *first;
+		bool serves;
 
 		/* The number is 0 if the index begins with an expression, which is the first of "terms". */
 		if (number > 0)
@@ -63,13 +77,13 @@ has_index(Relation partition, Relation table, int id, const OpExpr *test, List *
 			terms = list_make1(
 				makeVar(1, number, column->atttypid, column->atttypmod, column->attcollation, 0));
 		}
-		fits |=
-			index->rd_index->indisvalid && op_in_opfamily(test->opno, index->rd_opfamily[0]) &&
-			(!OidIsValid(collation) || collation == test->inputcollid) &&
-			equal(rs_term_bare(linitial(as_scanned(terms, partition, table, id))),
-				  rs_term_bare(linitial(test->args))) &&
-			predicate_implied_by(as_scanned(RelationGetIndexPredicate(index), partition, table, id),
-								 conditions, false);
+		first = linitial(as_scanned(terms, partition, table, search.id));
+		serves = op_in_opfamily(test->opno, index->rd_opfamily[0]) &&
+				 (!OidIsValid(collation) || collation == test->inputcollid) &&
+				 equal(rs_term_bare(first), rs_term_bare(linitial(test->args)));
+		serves |= search.uses_hashes && rs_hash_serves(first, test, 0);
+		fits |= serves && index->rd_index->indisvalid &&
+				predicate_implied_by(predicate, search.conditions, false);
 		index_close(index, AccessShareLock);
 	}
 	return fits;
@@ -77,18 +91,18 @@ has_index(Relation partition, Relation table, int id, const OpExpr *test, List *
 
 /* Return true if an index serves a test in each partition, or in a plain table itself. */
 static bool
-is_indexed(Oid relid, int id, const OpExpr *test, List *conditions)
+is_indexed(Search search, const OpExpr *test)
 {
-	Relation table = relation_open(relid, AccessShareLock);
+	Relation table = relation_open(search.table, AccessShareLock);
 	bool result = true;
 	ListCell *cell;
 
-	foreach (cell, find_all_inheritors(relid, AccessShareLock, NULL))
+	foreach (cell, find_all_inheritors(search.table, AccessShareLock, NULL))
 	{
 		Relation partition = relation_open(lfirst_oid(cell), NoLock);
 
 		if (result && RELKIND_HAS_STORAGE(partition->rd_rel->relkind))
-			result = has_index(partition, table, id, test, conditions);
+			result = has_index(partition, table, search, test);
 		relation_close(partition, NoLock);
 	}
 	relation_close(table, NoLock);
@@ -106,9 +120,12 @@ default_strategy(Oid opno, const Node *term)
 
 /* Describe the left side of a test as a column of CREATE INDEX, if a B-tree can serve it. */
 static void
-set_index_column(RsAccess *access, Oid table, int id, const OpExpr *test)
+set_index_column(RsAccess *access, Search search, const OpExpr *test)
 {
+	Oid table = search.table;
 	Node *term = rs_copy_node(linitial(test->args));
+	const Node *hash;
+	bool has_hash;
 	char *column;
 
 	/* An index on varchar serves the equality of text, but one on citext does not. */
@@ -116,7 +133,9 @@ set_index_column(RsAccess *access, Oid table, int id, const OpExpr *test)
 		term = rs_term_bare(term);
 	else if (default_strategy(test->opno, term) == 0)
 		return;
-	ChangeVarNodes(term, id, 1, 0);
+	hash = rs_hash_of(term, test->inputcollid);
+	has_hash = search.uses_hashes && hash != NULL && rs_hash_serves(hash, test, 0);
+	ChangeVarNodes(term, search.id, 1, 0);
 	column = deparse_expression(term, deparse_context_for(get_rel_name(table), table), false, true);
 	access->is_expression = !IsA(term, Var);
 	if (access->is_expression)
@@ -124,6 +143,13 @@ set_index_column(RsAccess *access, Oid table, int id, const OpExpr *test)
 	if (OidIsValid(test->inputcollid) && test->inputcollid != exprCollation(term))
 		column = psprintf("%s COLLATE %s", column, generate_collation_name(test->inputcollid));
 	access->column = column;
+	if (access->mutable != NULL || rs_can_fail(term))
+		return;
+	access->value = term;
+	if (has_hash && type_is_array_domain(exprType(term)))
+		access->hash = psprintf("hash_array(%s)", column);
+	else if (has_hash)
+		access->hash = psprintf("hash_array(ARRAY[%s])", column);
 }
 
 /* What a side of a condition reads. */
@@ -173,8 +199,9 @@ is_bounded(Node *term, const List *conditions)
 
 /* Add an access if a test compares a term of the table with the key or with other relations. */
 static List *
-add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditions)
+add_access(List *accesses, Search search, const OpExpr *test)
 {
+	int id = search.id;
 	Node *term = linitial(test->args);
 	Side own = side_of(term);
 	Side other = side_of(lsecond(test->args));
@@ -185,16 +212,16 @@ add_access(List *accesses, Oid table, int id, const OpExpr *test, List *conditio
 		return accesses;
 	access = palloc0(sizeof(RsAccess));
 	access->needs = other.relations;
-	access->is_indexed = is_indexed(table, id, test, conditions);
+	access->is_indexed = is_indexed(search, test);
 	if (get_mergejoin_opfamilies(test->opno) != NIL)
 		access->kind = RS_ACCESS_EQUALITY;
 	else
 		access->kind = RS_ACCESS_RANGE;
 	if (contain_mutable_functions(term))
 		access->mutable = rs_copy_node(term);
-	set_index_column(access, table, id, test);
+	set_index_column(access, search, test);
 	/* A bucket of time needs no index on its expression, because its range is an access too. */
-	if (access->is_indexed || (access->column != NULL && !is_bounded(term, conditions)))
+	if (access->is_indexed || (access->column != NULL && !is_bounded(term, search.conditions)))
 		return lappend(accesses, access);
 	return accesses;
 }
@@ -222,7 +249,7 @@ accesses_of_or(Oid table, int id, const BoolExpr *either)
 
 	foreach (cell, either->args)
 	{
-		List *own = rs_find_accesses(table, id, make_ands_implicit(lfirst(cell)));
+		List *own = find_accesses((Search){table, id, make_ands_implicit(lfirst(cell)), false});
 
 		if (own == NIL)
 			return NIL;
@@ -240,19 +267,21 @@ accesses_of_or(Oid table, int id, const BoolExpr *either)
 	return list_make1(access);
 }
 
-List *
-rs_find_accesses(Oid table, int id, List *conditions)
+static List *
+find_accesses(Search search)
 {
+	int id = search.id;
 	List *accesses = NIL;
 	ListCell *cell;
 
-	foreach (cell, conditions)
+	foreach (cell, search.conditions)
 	{
 		const ScalarArrayOpExpr *any = lfirst(cell);
+		Search own = search;
 		OpExpr test;
 
 		if (is_orclause(lfirst(cell)))
-			accesses = list_concat(accesses, accesses_of_or(table, id, lfirst(cell)));
+			accesses = list_concat(accesses, accesses_of_or(search.table, id, lfirst(cell)));
 		if (IsA(any, ScalarArrayOpExpr) && any->useOr)
 			test = (OpExpr){.opno = any->opno, .inputcollid = any->inputcollid, .args = any->args};
 		else if (is_opclause(lfirst(cell)) && get_rightop(lfirst(cell)) != NULL)
@@ -267,9 +296,16 @@ rs_find_accesses(Oid table, int id, List *conditions)
 			test.opno = get_commutator(test.opno);
 			test.args = list_make2(lsecond(test.args), linitial(test.args));
 		}
-		accesses = add_access(accesses, table, id, &test, conditions);
+		own.uses_hashes &= !IsA(any, ScalarArrayOpExpr);
+		accesses = add_access(accesses, own, &test);
 	}
 	return accesses;
+}
+
+List *
+rs_find_accesses(Oid table, int id, List *conditions)
+{
+	return find_accesses((Search){table, id, conditions, true});
 }
 
 /* Columns come first, because an expression is often a period, which many keys share. */
@@ -297,11 +333,41 @@ rs_has_index(const List *accesses)
 	return false;
 }
 
+/* Return the statement for one index with the columns of these accesses, as far as they fit. */
 static String *
-index_statement(Oid table, const List *columns)
+index_statement(Oid table, const List *accesses)
 {
-	return makeString(
-		psprintf("CREATE INDEX ON %s (%s)", rs_relation_label(table), rs_joined(columns, ", ")));
+	bool is_partitioned = get_rel_relkind(table) == RELKIND_PARTITIONED_TABLE;
+	List *seen = NIL;
+	List *columns = NIL;
+	int used = 0;
+	ListCell *cell;
+
+	foreach (cell, accesses)
+	{
+		const RsAccess *access = lfirst(cell);
+
+		if (list_member(seen, makeString(access->column)) || list_length(columns) == INDEX_MAX_KEYS)
+			continue;
+		seen = lappend(seen, makeString(access->column));
+		if (rs_reserve_entry(access->value, &used))
+			columns = lappend(columns, makeString(access->column));
+		else if (access->hash != NULL)
+			columns = lappend(columns, makeString(access->hash));
+	}
+	Assert(columns != NIL);
+	return makeString(psprintf("CREATE INDEX %sON %s (%s)", is_partitioned ? "" : "CONCURRENTLY ",
+							   rs_relation_label(table), rs_joined(columns, ", ")));
+}
+
+/* Return true if an access can have an index that refuses no row. */
+static bool
+is_safe(const RsAccess *access)
+{
+	int used = 0;
+
+	return access->value != NULL &&
+		   (access->hash != NULL || rs_reserve_entry(access->value, &used));
 }
 
 /*
@@ -313,7 +379,6 @@ List *
 rs_index_statements(Oid table, const List *accesses)
 {
 	List *equalities = NIL;
-	List *columns = NIL;
 	List *range = NIL;
 	List *arms = NIL;
 	ListCell *cell;
@@ -321,9 +386,9 @@ rs_index_statements(Oid table, const List *accesses)
 	foreach (cell, accesses)
 	{
 		const RsAccess *access = lfirst(cell);
-		List *column = list_make1(makeString(access->column));
+		List *column = list_make1(lfirst(cell));
 
-		if (access->mutable != NULL)
+		if (!is_safe(access))
 			continue;
 		if (access->kind == RS_ACCESS_EQUALITY)
 			equalities = lappend(equalities, lfirst(cell));
@@ -333,9 +398,7 @@ rs_index_statements(Oid table, const List *accesses)
 			range = column;
 	}
 	list_sort(equalities, compare_columns);
-	foreach (cell, equalities)
-		columns = list_append_unique(columns, makeString(((RsAccess *) lfirst(cell))->column));
-	if (columns == NIL && (arms != NIL || range == NIL))
+	if (equalities == NIL && (arms != NIL || range == NIL))
 		return arms;
-	return list_make1(index_statement(table, list_concat_unique(columns, range)));
+	return list_make1(index_statement(table, list_concat(equalities, range)));
 }
