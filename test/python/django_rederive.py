@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 from django.core.management import CommandError, call_command
 from django.db import models
-from django.db.migrations import AlterField, Migration, RemoveField
+from django.db.migrations import AlterField, Migration, RemoveField, RunSQL
 from django.db.migrations.loader import MigrationLoader
 from django.test import TransactionTestCase
 from django_cases import migrate, prune, query
@@ -54,6 +54,17 @@ class Rederiving(TransactionTestCase):
 
         self.enterContext(patch.object(MigrationLoader, "load_disk", load_disk))
         self.addCleanup(migrate, "shop", "0002")
+
+    def test_migrate_prints_the_notices_of_derive(self):
+        self.add_migration(
+            RunSQL("DROP TABLE IF EXISTS absent", RunSQL.noop),
+            Derive("sizes", "SELECT quantity, count(*) FROM shop_order GROUP BY 1"),
+        )
+        output = migrate()
+        self.assertRegex(output, r"(?s)0003\.\.\.\n +NOTICE: .*HINT: .*CREATE INDEX")
+        self.assertNotIn("absent", output)
+        migrate("shop", "0002")
+        self.assertEqual(migrate("--verbosity=0"), "")
 
     def test_the_error_names_the_remedy(self):
         self.add_migration(WIDEN)

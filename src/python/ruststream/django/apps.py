@@ -11,7 +11,7 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django.utils.module_loading import autodiscover_modules
 
 from .. import definitions
-from . import backend, databases, rederive
+from . import backend, databases, notices, rederive
 from .adapter import Django
 
 
@@ -32,11 +32,14 @@ class Config(AppConfig):
         post_migrate.connect(after_migrate, self)
 
 
-def before_migrate(using: str, **kwargs: Any) -> None:
+def before_migrate(using: str, verbosity: int, **kwargs: Any) -> None:
     """Install the schema and the queues, which the migrations may use."""
     if using == DEFAULT_DB_ALIAS:
-        databases.install(kwargs.get("plan") or [])
-        rederive.explain_refusals(kwargs.get("plan") or [])
+        plan = kwargs.get("plan") or []
+        databases.install(plan)
+        rederive.explain_refusals(plan)
+        if verbosity:
+            notices.print_during(plan, kwargs.get("stdout", sys.stdout))
         # A copied subscription would not follow the migrations.
         with connection.cursor() as cursor:
             cursor.execute("SELECT ruststream.resume()")
