@@ -115,3 +115,9 @@ END $$;
 CREATE TRIGGER forget_partials AFTER DELETE ON ruststream_internal.derived FOR EACH ROW WHEN (old.deltas)
 	EXECUTE FUNCTION ruststream_internal.forget_partials();
 ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER forget_partials;
+
+-- A subscription outlives its view.  Its partial aggregates must not keep pg_restore --clean from dropping their types.
+CREATE TRIGGER forget_partials_of_view AFTER UPDATE ON ruststream_internal.derived FOR EACH ROW
+	WHEN (old.deltas AND old.view IS NOT NULL AND new.view IS NULL)
+	EXECUTE FUNCTION ruststream_internal.forget_partials();
+ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER forget_partials_of_view;
