@@ -332,7 +332,7 @@ BEGIN
 				THEN
 					PERFORM ruststream_internal.store_on_node('ruststream_internal.subscription', 'name', wanted,
 						ruststream_internal.made_here()
-							|| jsonb_build_object('id', nextval('ruststream_internal.subscription_id')));
+							|| jsonb_build_object('id', ruststream_internal.next_id()));
 				END IF;
 			END IF;
 		END LOOP;

@@ -35,7 +35,7 @@ DECLARE
 BEGIN
 	SELECT o.* INTO old FROM ruststream_internal.source AS o
 	WHERE o.subscription_id = u.id AND o.relation = s.relation FOR UPDATE;
-	s.id := coalesce(old.id, nextval('ruststream_internal.subscription_id'));
+	s.id := coalesce(old.id, ruststream_internal.next_id());
 	s.subscription_id := u.id;
 	s := ruststream_internal.rebind(s);
 	PERFORM ruststream_internal.check_bound(u.name, u.owner, s);
@@ -57,7 +57,7 @@ BEGIN
 		ruststream_internal.with_fingerprint(u.name, u.owner, ruststream_internal.rebind(old)));
 	IF (s.key_query IS NULL, s.recorded_numbers) <> (old.key_query IS NULL, old.recorded_numbers) THEN
 		-- The new definition cannot map the rows that the old one has recorded.
-		s.id := nextval('ruststream_internal.subscription_id');
+		s.id := ruststream_internal.next_id();
 		is_stale := true;
 		IF NOT old.recorded_numbers
 			<@ ARRAY(SELECT a.attnum FROM pg_attribute AS a WHERE a.attrelid = s.relation AND NOT a.attisdropped)

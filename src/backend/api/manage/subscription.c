@@ -28,7 +28,6 @@
 #include "catalog/pg_proc.h"
 #include "catalog/pg_type_d.h"
 #include "commands/dbcommands.h"
-#include "commands/sequence.h"
 #include "storage/lmgr.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
@@ -499,12 +498,9 @@ subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 	table_close(relation, NoLock);
 	take_settings(fcinfo, first, row);
 
-	/* Do not check the privileges of the caller, because the sequence belongs to the extension. */
 	rs_row_set(row, RS_SUBSCRIPTION_ID,
-			   existing != NULL
-				   ? rs_row_get(existing, RS_SUBSCRIPTION_ID)
-				   : Int32GetDatum((int32) nextval_internal(
-						 get_relname_relid("subscription_id", rs_objects(false)->schema), false)));
+			   existing != NULL ? rs_row_get(existing, RS_SUBSCRIPTION_ID)
+								: rs_call_as_extension("next_id", 0, NULL).value);
 	/* Each deployment repeats the call, so it must not undo a pause or bring back bad rows. */
 	rs_row_set(row, RS_SUBSCRIPTION_PAUSED,
 			   existing != NULL ? rs_row_get(existing, RS_SUBSCRIPTION_PAUSED)
@@ -521,6 +517,8 @@ subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 	if (existing != NULL)
 	{
 		/* The call starts a copied subscription. */
+		if (rs_subscription_is_copied(existing))
+			(void) rs_call_as_extension("advance_sequences", 0, NULL);
 		if (!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)))
 			note_pause(existing, false);
 		rs_catalog_update(catalog, row);
@@ -670,9 +668,12 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 				errmsg("role \"%s\", the owner of subscription \"%s\", does not exist here",
 					   NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME))),
 					   text_to_cstring(PG_GETARG_TEXT_PP(0))),
-				errhint("Unsubscribe, and define it again as the role that should own it."));
+				errhint("Repeat the call of ruststream.derive. For other subscriptions, "
+						"unsubscribe, and define them again as the role that should own them."));
 
 	note_pause(row, false);
+	if (rs_subscription_is_copied(row))
+		(void) rs_call_as_extension("advance_sequences", 0, NULL);
 
 	/*
 	 * In a copy of the database, the OIDs of the handler and its owner are not valid.  Find it like
