@@ -358,11 +358,10 @@ my %calls = (see => q{SELECT ruststream.on_change('item', 'see')}, item_copy => 
 foreach my $owner (qw(app missing))
 {
 	sql($superuser, 'ownerless', "UPDATE ruststream_internal.subscription SET owner_name = '$owner'");
-	like(($node->psql('ownerless', $calls{$_}))[2], qr/HINT: .*unsubscribe/i, "$_ of role $owner: a repeated call names the remedy")
-	  foreach sort keys %calls;
+	like(($node->psql('ownerless', $calls{see}))[2], qr/HINT: .*unsubscribe/i, "on_change of role $owner: a repeated call names the remedy");
 }
 sql($superuser, 'ownerless', "INSERT INTO item VALUES (5)");
-sql($superuser, 'ownerless', "SELECT ruststream.unsubscribe('$_'); $calls{$_}") foreach sort keys %calls;
+sql($superuser, 'ownerless', "SELECT ruststream.unsubscribe('see'); $calls{see}; $calls{item_copy}");
 is(sql($superuser, 'ownerless', 'SELECT ruststream.run_pending(); TABLE seen INTERSECT TABLE item_copy ORDER BY 1'), "1\n2\n5", 'the remedy works');
 
 # ------------------------------------------------------------- renamed handlers

@@ -111,26 +111,72 @@ find_subscription(Oid target)
 	return rs_subscription_id(TextDatumGetCString(name_for(target).value), true);
 }
 
+/* Return the owner of a subscription.  It may not exist, as after a restore on another server. */
+static Oid
+present_owner(int32 id)
+{
+	const RsRow *row = rs_subscription_row_by_id(id);
+
+	rs_require_same(row != NULL, "of the subscription");
+	return rs_subscription_owner(row);
+}
+
 /*
- * Return the role that runs the view.  An existing subscription keeps its owner, and a new one
- * belongs to the view's owner.  A caller that is no member of that role cannot become it.  Such a
- * caller has chosen another role's view, and owns the subscription itself.
+ * Return true if the owner of a subscription stays.  It does if it owns the view.  If the view and
+ * the target have different owners, it also stays as long as it may write the target.
+ */
+static bool
+keeps_subscription(Oid present, Oid view_owner, Oid target)
+{
+	Oid target_owner = rs_relation_owner(target);
+
+	if (present == view_owner)
+		return true;
+	return target_owner != view_owner && has_privs_of_role(present, target_owner);
+}
+
+/*
+ * Raise 42501 unless the caller may take a subscription from its owner.  The owner of its target
+ * may.  But a relation that has only taken the name of another role's target gives no such right,
+ * except in a restored dump, where a materialized view has nothing but its name.
+ */
+static void
+check_may_take(int32 id, Oid target)
+{
+	const RsDefinition *stored = rs_definition_read(id);
+	const RsRow *row = rs_subscription_row_by_id(id);
+	bool is_its_target;
+
+	rs_require_same(stored != NULL && row != NULL, "of the subscription");
+	if (OidIsValid(stored->target))
+		is_its_target = stored->target == target;
+	else
+		is_its_target = rs_subscription_is_copied(row);
+	if (!is_its_target || !rs_class_ownercheck(target, GetUserId()))
+		rs_check_member(id);
+}
+
+/*
+ * Return the role that runs the view, which is usually the view's present owner.  A caller that is
+ * no member of that role cannot become it.  Such a caller has chosen another role's view, and owns
+ * the subscription itself.
  */
 static Oid
-choose_owner(int32 existing, const RsView *view)
+choose_owner(int32 existing, const RsView *view, Oid target)
 {
 	Oid owner = rs_relation_owner(view->oid);
 	ListCell *cell;
 
 	if (existing != 0)
 	{
-		Oid present;
+		Oid present = present_owner(existing);
 
-		rs_check_member(existing);
-		present = rs_subscription_owner(rs_subscription_row_by_id(existing));
-		/* A restored subscription may name a role that this server lacks. */
-		if (OidIsValid(present))
+		if (keeps_subscription(present, owner, target))
+		{
+			rs_check_member(existing);
 			return present;
+		}
+		check_may_take(existing, target);
 	}
 	if (!has_privs_of_role(GetUserId(), owner))
 		return GetUserId();
@@ -170,9 +216,8 @@ hand_over_table(Oid table, Oid owner, bool is_created)
 				errmsg("role \"%s\" must be owner of table %s", GetUserNameFromId(owner, false),
 					   rs_relation_label(table)),
 				errdetail("Runs write the table as that role."),
-				errhint("Run ALTER TABLE %s OWNER TO %s. To give an existing subscription to the "
-						"view's new owner instead, unsubscribe first.",
-						rs_relation_label(table), rs_role_label(owner)));
+				errhint("Run ALTER TABLE %s OWNER TO %s.", rs_relation_label(table),
+						rs_role_label(owner)));
 }
 
 /* Create or alter the subscription, with the settings of the call.  Return its id. */
@@ -354,7 +399,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 		wanted.target = RangeVarGetRelid(target, NoLock, true);
 	wanted.columns = rs_column_names(wanted.view);
 	existing = find_subscription(wanted.target);
-	owner = choose_owner(existing, view);
+	owner = choose_owner(existing, view, wanted.target);
 	if (PG_ARGISNULL(KEY))
 	{
 		rs_enter_as_owner(owner);
@@ -370,13 +415,17 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 		wanted.target = rs_target_create(target, view, wanted.key, &is_created);
 		/* The table may continue a subscription, or a concurrent call may have created both. */
 		existing = find_subscription(wanted.target);
-		owner = choose_owner(existing, view);
+		owner = choose_owner(existing, view, wanted.target);
 	}
 	check_target_name(wanted.target, view);
 	if (existing == 0 && (PG_ARGISNULL(WORKERS) || PG_GETARG_INT32(WORKERS) > 0))
 		check_may_connect(owner);
 	if (owner != GetUserId() && !rs_is_in_place(&wanted))
 		hand_over_table(wanted.target, owner, is_created);
+	if (existing != 0 && present_owner(existing) != owner)
+		(void) rs_call_as_extension(
+			"change_owner", 2,
+			(NullableDatum[]){{Int32GetDatum(existing)}, {ObjectIdGetDatum(owner)}});
 
 	rs_enter_as_owner(owner);
 	rs_protect_view(wanted.view, wanted.target);
