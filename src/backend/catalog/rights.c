@@ -355,5 +355,7 @@ rs_catalog_check(void)
 	check_grants(get_relname_relid("waiting", objects->schema), ATTACHING);
 	check_grants(get_relname_relid("progress", objects->schema), ATTACHING);
 	check_grants(get_relname_relid("loss", objects->schema), ATTACHING);
+	check_grants(get_relname_relid("pending", objects->schema), ATTACHING);
+	check_grants(get_relname_relid("dumped", objects->schema), ATTACHING);
 	check_grants(get_relname_relid("derived", objects->schema), WRITING | ATTACHING);
 }

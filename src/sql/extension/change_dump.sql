@@ -1,21 +1,6 @@
 /*
- * The part of shared/dump.sql that concerns on_change and derive.
+ * The part of definitions() that concerns on_change and derive.
  */
-
-SELECT pg_extension_config_dump('ruststream_internal.source', '');
-SELECT pg_extension_config_dump('ruststream_internal.derived', '');
-SELECT pg_extension_config_dump('ruststream_internal.change', '');
-SELECT pg_extension_config_dump('ruststream_internal.waiting', '');
-SELECT pg_extension_config_dump('ruststream_internal.progress', '');
-SELECT pg_extension_config_dump('ruststream_internal.loss', '');
-
--- pg_dump appends this text to its SELECT.  It leaves out materialized views, for the reason in matview.sql.
-SELECT pg_extension_config_dump('ruststream_internal.pending', $filter$
-	WHERE false
-	UNION ALL
-	SELECT r.* FROM ruststream_internal.pending AS p JOIN pg_catalog.pg_class AS c ON c.oid = p.relation,
-		pg_catalog.jsonb_populate_record(p, '{"is_restored": true, "old_writers": null}') AS r
-	WHERE c.relkind <> 'm' $filter$);
 
 -- The calls that define each such subscription of the caller, and the statements before and after them.
 CREATE OR REPLACE VIEW ruststream_internal.change_definition WITH (security_barrier) AS

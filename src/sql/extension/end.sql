@@ -13,8 +13,8 @@ GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.
 GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.subscription_id,
 	ruststream.schedule, ruststream_internal.source, ruststream_internal.derived, ruststream_internal.change,
-	ruststream_internal.waiting, ruststream_internal.progress, ruststream_internal.loss, ruststream_internal.pending
-	TO pg_database_owner;
+	ruststream_internal.waiting, ruststream_internal.progress, ruststream_internal.loss, ruststream_internal.pending,
+	ruststream_internal.dumped TO pg_database_owner;
 
 DO $$
 BEGIN

@@ -123,18 +123,3 @@ CREATE OR REPLACE TRIGGER resume_matview AFTER UPDATE ON ruststream_internal.sub
 		AND (old.database, old.catalog, old.system_identifier) <> (new.database, new.catalog, new.system_identifier))
 	EXECUTE FUNCTION ruststream_internal.resume_matview();
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER resume_matview;
-
-/*
- * A dump has the name of a materialized view in place of its regclass.  If its query relies on a primary key, as GROUP
- * BY may, a restore creates it only after all rows have been loaded.  pg_dump appends this text to its SELECT.
- */
-SELECT pg_catalog.pg_extension_config_dump('ruststream_internal.derived', $filter$
-	WHERE (target = view) IS NOT TRUE
-	UNION ALL
-	SELECT r.* FROM ruststream_internal.derived AS d, pg_catalog.jsonb_populate_record(d, pg_catalog.jsonb_build_object(
-		'target', NULL, 'view', NULL, 'names', d.names || d.target::pg_catalog.text)) AS r
-	WHERE d.target = d.view $filter$);
-
--- For the same reason, a dump leaves out such sources.  The restore refreshes them, so all keys are needed anyway.
-SELECT pg_catalog.pg_extension_config_dump('ruststream_internal.source',
-	$filter$WHERE relation NOT IN (SELECT c.oid FROM pg_catalog.pg_class AS c WHERE c.relkind = 'm')$filter$);

@@ -1,0 +1,170 @@
+# A call of derive makes no restore fail.  After each way of copying a database, repeating the calls repairs the
+# subscriptions, and new definitions work.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('restores', extension => 0,
+	conf => "log_statement = none\nruststream.workers = off\nwal_level = logical\nmax_wal_senders = 10\nmax_worker_processes = 16\n"
+	  . 'wal_retrieve_retry_interval = 10ms');
+my $directory = PostgreSQL::Test::Utils::tempdir();
+my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
+
+# Run each script in a transaction.  Return the rows of the last statement.
+sub sql
+{
+	my ($role, $database, @scripts) = @_;
+	my $session = $node->open_session($database, $role);
+
+	return (map { RuststreamNode::rows_of($session, $_) } @scripts)[-1];
+}
+
+sub shell
+{
+	my ($commands, $what) = @_;
+
+	local $Test::Builder::Level = $Test::Builder::Level + 1;
+	return $node->command_ok([ 'sh', '-ec', "cd '$directory'\n$commands" ], "$what: the restore succeeds");
+}
+
+sub create_database
+{
+	my ($name, $owner, $template) = @_;
+
+	sql($superuser, 'postgres', "CREATE DATABASE $name OWNER $owner TEMPLATE $template STRATEGY file_copy");
+	return;
+}
+
+# Tenant a has a chain from a materialized view with deltas to a table.  The view of tenant b has the same name.
+my %calls = (
+	a => q{SELECT ruststream.derive('a.total', deltas => true), ruststream.derive('a.report', 'a.report_view', '{kind}')},
+	b => q{SELECT ruststream.derive('b.total')});
+my %results = (a => 'a.report', b => 'b.total');
+
+# Change the sources before and after the repeated calls, and define a new view.  All results must then be right.
+sub is_repaired
+{
+	my ($role, $database, @tenants) = @_;
+
+	local $Test::Builder::Level = $Test::Builder::Level + 1;
+	@tenants = qw(a b) unless @tenants;
+	my @writes = map { "INSERT INTO $_.item VALUES ('new', 5)" } @tenants;
+	my @checks = map { "(SELECT sum(amount) FROM $results{$_}) = (SELECT sum(amount) FROM $_.item)" } @tenants;
+	my $outcome = eval {
+		sql($role, $database, 'SET client_min_messages = error', @writes,
+			q{CREATE MATERIALIZED VIEW added AS SELECT count(*) FROM a.item; SELECT ruststream.derive('added')},
+			@calls{@tenants}, 'SELECT ruststream.run_pending()', @writes, 'SELECT ruststream.run_pending()',
+			'SELECT DISTINCT owner, state, (' . join(' AND ', @checks, '(TABLE added) = (SELECT count(*) FROM a.item)')
+			  . ')::text FROM ruststream.status');
+	} // $@;
+	return is($outcome, "$role|workers_off|true", "$database: the calls repair the subscriptions");
+}
+
+sql($superuser, 'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN');
+create_database('blank', 'app', 'template0');
+sql($superuser, 'blank', 'CREATE EXTENSION ruststream');
+create_database('shop', 'app', 'blank');
+sql('app', 'shop', <<"SQL") foreach qw(a b);
+CREATE SCHEMA $_;
+CREATE TYPE $_.kind AS ENUM ('old', 'new');
+CREATE TABLE $_.item (kind $_.kind NOT NULL, amount int NOT NULL);
+CREATE MATERIALIZED VIEW $_.total AS SELECT kind, sum(amount) AS amount FROM $_.item GROUP BY kind;
+SQL
+sql('app', 'shop', 'CREATE VIEW a.report_view AS TABLE a.total', $calls{a}, 'SELECT ruststream.run_pending()');
+create_database('migrated', 'app', 'shop');
+
+# In the dump, a change of tenant a waits, and the source of tenant b lacks its triggers.
+my $writer = $node->open_session('shop', 'app');
+$writer->do(q{BEGIN; INSERT INTO b.item VALUES ('old', 1)});
+sql('app', 'shop', q{INSERT INTO a.item VALUES ('old', 1)}, $calls{b});
+is(sql('app', 'shop', 'SELECT relation FROM ruststream_internal.pending'), 'b.item', 'a source is pending');
+system_or_bail('pg_dump', '--format=custom', "--file=$directory/dump", $node->connstr('shop'));
+$writer->do('COMMIT');
+$writer->disconnect;
+
+# ------------------------------------------------------------------ whole dumps
+
+create_database('parallel', 'app', 'blank');
+shell('pg_restore --jobs=3 --no-acl --dbname=parallel dump', 'parallel');
+is(sql('app', 'parallel', 'SELECT ruststream.resume()', q{INSERT INTO b.item VALUES ('old', 2)}, 'SELECT ruststream.run_pending()',
+	'TABLE a.report UNION ALL SELECT kind::text::a.kind, amount FROM b.total'), "old|1\nold|2", 'resume suffices, also for the pending source');
+is_repaired('app', 'parallel');
+
+create_database('cloned', 'app', 'shop');
+is_repaired('app', 'cloned');
+
+# The partial aggregates of "deltas" depend on a type that these restores drop.
+foreach my $options ('', '--schema=a --schema=b')
+{
+	sql('app', 'cloned', q{SELECT ruststream.unsubscribe('added'); DROP MATERIALIZED VIEW added});
+	shell("pg_dump --clean $options --file=clean.sql cloned\npsql -Xq -v ON_ERROR_STOP=1 -f clean.sql cloned", "--clean $options");
+	is_repaired('app', 'cloned');
+}
+
+# ---------------------------------------------------------------- partial dumps
+
+create_database($_, 'app', 'blank') foreach qw(schema_only one_tenant no_target);
+shell('pg_restore --schema-only --dbname=schema_only dump', 'schema_only');
+is_repaired('app', 'schema_only');
+
+shell('pg_dump --exclude-schema=b --inserts shop | psql -Xq -v ON_ERROR_STOP=1 one_tenant 2>warnings', 'one_tenant');
+like(slurp_file("$directory/warnings"), qr/WARNING: +subscription "b.total" was not restored/, 'it warns of the other tenant');
+is_repaired('app', 'one_tenant', 'a');
+
+shell('pg_dump --exclude-table=a.report shop | psql -Xq -v ON_ERROR_STOP=1 no_target', 'no_target');
+is_repaired('app', 'no_target');
+
+# This database has the subscriptions already, with higher ids than the dump's sequence.
+sql('app', 'migrated', $calls{a}, $calls{b}, q{SELECT ruststream.unsubscribe('b.total')}, $calls{b});
+shell('pg_restore --data-only --single-transaction --dbname=migrated dump', 'migrated');
+is_repaired('app', 'migrated');
+
+# ---------------------------------------------------------- logical replication
+
+# It copies our tables, but not their sequences.
+create_database('replica', 'app', 'blank');
+shell('pg_restore --schema-only --dbname=replica dump', 'replica');
+my $failure = q{INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, sqlstate)
+	VALUES (now(), 0, '', 0, 'P0001') RETURNING id};
+sql($superuser, 'shop', $failure, 'CREATE PUBLICATION everything FOR ALL TABLES', q{SELECT pg_create_logical_replication_slot('move', 'pgoutput')});
+sql($superuser, 'replica', 'CREATE SUBSCRIPTION move CONNECTION $$' . $node->connstr('shop') . '$$ PUBLICATION everything WITH (create_slot = false)');
+wait_until($node, q{SELECT bool_and(srsubstate IN ('s', 'r')) FROM pg_subscription_rel}, 't', 'replica');
+sql('app', 'shop', q{INSERT INTO a.item VALUES ('old', 7)}, 'SELECT ruststream.run_pending()');
+wait_until($node, 'SELECT sum(amount) FROM a.report', 8, 'replica');
+sql($superuser, 'replica', 'DROP SUBSCRIPTION move');
+is_repaired('app', 'replica');
+is(sql($superuser, 'replica', $failure), 2, 'a new failure gets an unused id');
+
+# ----------------------------------------------------------------- other owners
+
+create_database($_, 'heir', 'blank') foreach qw(ownerless with_role given);
+shell('pg_restore --no-owner --dbname=ownerless dump', 'ownerless');
+is_repaired($superuser, 'ownerless');
+
+# As for any extension, an ordinary role gets errors for the extension's comment and tables, and pg_restore goes on.
+$node->run_log([ qw(pg_restore --no-owner --role=heir --dbname=with_role), "$directory/dump" ]);
+is_repaired('heir', 'with_role');
+
+# The objects get an ordinary owner, and the server lacks the former one.
+shell(q{pg_restore --file=- dump | sed 's/OWNER TO app/OWNER TO heir/' | psql -Xq -v ON_ERROR_STOP=1 given}, 'given');
+sql($superuser, 'postgres', 'ALTER ROLE app RENAME TO stranger');
+sql('heir', 'given', 'GRANT USAGE ON SCHEMA b TO stranger; GRANT ALL ON b.item, b.total TO stranger');
+like(eval { sql('stranger', 'given', $calls{b}) } // $@, qr/must be a member of the owner/, 'a role that does not own the view cannot take its subscription');
+is_repaired('heir', 'given');
+
+# A view can also get another owner without a copy.  Only the pause and the arguments of the subscription remain.
+sql('heir', 'given', q{SET search_path = b; SELECT ruststream.derive('b.total', timeout => '1 h'), ruststream.pause('b.total')},
+	q{INSERT INTO item VALUES ('old', 1)});
+sql($superuser, 'given', 'ALTER TABLE b.item OWNER TO stranger; ALTER TABLE b.total OWNER TO stranger');
+sql('stranger', 'given', "SET search_path = public; $calls{b}");
+is(sql($superuser, 'given', <<'SQL'), 'stranger|true|01:00:00|public|refresh', 'the new owner gets neither the search path nor the log of the former one');
+SELECT DISTINCT owner::regrole, paused::text, timeout, settings ->> 'search_path', kind
+FROM ruststream_internal.subscription JOIN ruststream_internal.change ON subscription_id = id WHERE name = 'b.total'
+SQL
+
+done_testing();
