@@ -84,7 +84,7 @@ CREATE TABLE ruststream_internal.derived (
 -- A table whose triggers or writers have yet to follow a change in "source".  See src/backend/change/reconcile.c.
 CREATE TABLE ruststream_internal.pending (
 	id integer PRIMARY KEY DEFAULT ruststream_internal.next_id(),
-	subscription_id integer NOT NULL, -- it may have been deleted
+	subscription_id integer NOT NULL, -- it may have been deleted; 0: the triggers come from a dump
 	name text NOT NULL, -- that of the subscription, which is the argument of its triggers
 	relation regclass NOT NULL,
 	is_restored boolean NOT NULL DEFAULT false, -- it comes from a dump, whose restore may still create the triggers

@@ -110,7 +110,8 @@ foreach my $options ('', '--schema=a --schema=b')
 
 create_database($_, 'app', 'blank') foreach qw(schema_only one_tenant no_target);
 shell('pg_restore --schema-only --dbname=schema_only dump', 'schema_only');
-is_repaired('app', 'schema_only');
+# In this order, the tenants' subscriptions get other names than the restored triggers have.
+is_repaired('app', 'schema_only', qw(b a));
 
 shell('pg_dump --exclude-schema=b --inserts shop | psql -Xq -v ON_ERROR_STOP=1 one_tenant 2>warnings', 'one_tenant');
 like(slurp_file("$directory/warnings"), qr/WARNING: +subscription "b.total" was not restored/, 'it warns of the other tenant');

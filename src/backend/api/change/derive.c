@@ -292,6 +292,8 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	if (rs_is_in_place(wanted))
 		prepare_matview(wanted, view);
 	rs_derived_define(wanted);
+	if (old == NULL)
+		(void) rs_call_for(id, "retire_orphans");
 	/* The caller may have locked a table for which an earlier call still waits. */
 	rs_reconcile_at_commit();
 	(void) rs_call_for(id, "store_name");
