@@ -141,7 +141,7 @@ find_watched(const RsRow *source, bool is_copied, Relation table)
 	return watched;
 }
 
-/* Return true if a role may see all changes of a source of derive.  check_table has the errors. */
+/* Return true if a role may see all changes of a source of derive.  check_access has the errors. */
 static bool
 may_see_changes(Oid role, Oid source)
 {

@@ -18,25 +18,37 @@
  * These functions write nothing and lock no table.  So they do not wait for DDL.
  */
 
--- Raise an error unless a role that does not own a table may see all its changes.  recorder.c has the same rule.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_grants(owner oid, source regclass, noun text)
+-- Raise an error unless a role may see all changes of a source or of its partition.  See also recorder.c.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_access(owner oid, relation regclass, is_source boolean, noun text)
 RETURNS void
 LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	role pg_catalog.name := pg_get_userbyid(owner);
-	lacking pg_catalog.text[] := ARRAY(
-		SELECT p FROM unnest('{SELECT, TRIGGER}'::text[]) AS p WHERE NOT has_table_privilege(owner, source, p));
+	t pg_catalog.record;
+	lacking pg_catalog.text[];
 BEGIN
+	SELECT c.relowner, c.relforcerowsecurity AS is_forced, c.relrowsecurity
+		AND NOT (SELECT r.rolbypassrls OR r.rolsuper FROM pg_roles AS r WHERE r.oid = owner) AS has_policies
+	INTO t FROM pg_class AS c WHERE c.oid = relation;
+	IF t.has_policies AND t.is_forced THEN
+		RAISE feature_not_supported USING MESSAGE = format('table %s has forced row-level security', relation),
+			DETAIL = 'A backfill or a refresh would miss the hidden rows.',
+			HINT = format('Run ALTER TABLE %s NO FORCE ROW LEVEL SECURITY, or ALTER ROLE %I BYPASSRLS.',
+				relation, role);
+	ELSIF NOT is_source OR pg_has_role(owner, t.relowner, 'USAGE') THEN
+		RETURN;
+	END IF;
+	lacking := ARRAY(
+		SELECT p FROM unnest('{SELECT, TRIGGER}'::text[]) AS p WHERE NOT has_table_privilege(owner, relation, p));
 	IF lacking <> '{}' THEN
 		RAISE insufficient_privilege USING
-			MESSAGE = format('role "%s" lacks %s on %s %s', role, array_to_string(lacking, ' and '), noun, source),
-			HINT = format('Run GRANT %s ON %s TO %I.', array_to_string(lacking, ', '), source, role);
-	ELSIF (SELECT c.relrowsecurity AND NOT r.rolbypassrls FROM pg_class AS c, pg_roles AS r
-		WHERE c.oid = source AND r.oid = owner)
-	THEN
+			MESSAGE = format('role "%s" lacks %s on %s %s', role, array_to_string(lacking, ' and '), noun, relation),
+			HINT = format('Run GRANT %s ON %s TO %I.', array_to_string(lacking, ', '), relation, role);
+	ELSIF t.has_policies THEN
 		RAISE feature_not_supported USING
-			MESSAGE = format('the row-level security of table %s applies to role "%s"', source, role),
+			MESSAGE = format('the row-level security of table %s applies to role "%s"', relation, role),
 			DETAIL = 'The recorded changes would include the hidden rows.',
 			HINT = format('Let the owner of the table own and derive the view, or run ALTER ROLE %I BYPASSRLS.', role);
 	END IF;
@@ -44,7 +56,7 @@ END $$;
 
 /*
  * Raise an error unless a subscription of this owner can use a table.  It must own a target, and a source of on_change.
- * Any role can use this with must_own.
+ * Any role can use this.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_table(owner oid, source regclass, must_own boolean DEFAULT true)
 RETURNS void
@@ -93,14 +105,8 @@ BEGIN
 				DETAIL = format('Role %I is or can become a superuser, but %s %s belongs to %s.',
 					role, t.noun, t.label, t.relowner::regrole),
 				HINT = remedy;
-		ELSIF t.hides_rows AND NOT (SELECT r.rolbypassrls OR r.rolsuper FROM pg_roles AS r WHERE r.oid = owner) THEN
-			RAISE feature_not_supported USING MESSAGE = format('table %s has forced row-level security', t.label),
-				DETAIL = 'A backfill or a refresh would miss the hidden rows.',
-				HINT = format('Run ALTER TABLE %s NO FORCE ROW LEVEL SECURITY, or ALTER ROLE %I BYPASSRLS.',
-					t.label, role);
-		ELSIF t.is_source AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
-			PERFORM ruststream_internal.check_grants(owner, source, t.noun);
 		END IF;
+		PERFORM ruststream_internal.check_access(owner, t.label, t.is_source, t.noun);
 	END LOOP;
 	IF NOT FOUND THEN
 		RAISE undefined_table USING MESSAGE = format('table with OID %s does not exist', source::oid),

@@ -85,8 +85,9 @@ BEGIN
 	FOR t IN SELECT DISTINCT CASE WHEN l.for_rows THEN source ELSE l.relation END AS relation, l.for_rows
 		FROM ruststream_internal.lacking_triggers(subscription, source) AS l ORDER BY 1, 2 DESC
 	LOOP
-		PERFORM ruststream_internal.set_trigger(subscription, t.relation, t.for_rows)
-		WHERE ruststream_internal.may_set_trigger(owner, source, t.relation);
+		IF ruststream_internal.may_set_trigger(owner, source, t.relation) THEN
+			PERFORM ruststream_internal.set_trigger(subscription, t.relation, t.for_rows);
+		END IF;
 	END LOOP;
 END $$;
 
