@@ -30,7 +30,8 @@ SELECT s.id AS subscription_id,
 		|| CASE WHEN s.paused THEN format(', ruststream.pause(%L)', n.name) ELSE '' END AS calls,
 	CASE WHEN s.settings IS NOT NULL THEN
 		E'\nSELECT pg_catalog.set_config(name, NULL, false) '
-		'FROM pg_catalog.unnest(ruststream_internal.setting_names()) AS name;' END AS reset_settings,
+		'FROM pg_catalog.unnest(' || quote_literal(ARRAY(SELECT jsonb_object_keys(s.settings)))
+		|| '::pg_catalog.text[]) AS name;' END AS reset_settings,
 	EXISTS (
 		SELECT FROM ruststream_internal.derived AS d
 		WHERE d.subscription_id = s.id AND NOT EXISTS (SELECT FROM pg_class AS o WHERE o.oid = d.view)

@@ -17,6 +17,7 @@
 #include "commands/tablecmds.h"
 #include "funcapi.h"
 #include "tcop/utility.h"
+#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
 #include "utils/lsyscache.h"
@@ -262,6 +263,21 @@ prepare_matview(const RsDefinition *wanted, const RsView *view)
 	AtEOXact_GUC(false, nest_level);
 }
 
+/* Return the settings of this session that the runs of a view keep, as jsonb. */
+static NullableDatum
+settings_for_runs(const RsView *view, NullableDatum path)
+{
+	ArrayBuildState *named = initArrayResult(TEXTOID, CurrentMemoryContext, false);
+	ListCell *cell;
+
+	foreach (cell, view->settings)
+		(void) accumArrayResult(named, CStringGetTextDatum(strVal(lfirst(cell))), false, TEXTOID,
+								CurrentMemoryContext);
+	return rs_call_own("add_view_settings", 2,
+					   (NullableDatum[]){rs_call_own("session_settings", 1, &path),
+										 {makeArrayResult(named, CurrentMemoryContext)}});
+}
+
 /* The part of derive that runs the view.  "key_origin" is NULL unless the key was just inferred. */
 static void
 define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char *key_origin)
@@ -278,7 +294,7 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	rs_follow(id, false);
 	(void) rs_call_as_extension(
 		"configure_derived", 2,
-		(NullableDatum[]){{Int32GetDatum(id)}, rs_call_own("session_settings", 1, &path)});
+		(NullableDatum[]){{Int32GetDatum(id)}, settings_for_runs(view, path)});
 	/* Runs would find a duplicate of a table's key too, but this reports it to the caller. */
 	if (!rs_is_in_place(wanted) &&
 		(old == NULL || old->view != wanted->view || !equal(old->key, wanted->key)))

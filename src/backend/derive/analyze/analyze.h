@@ -55,9 +55,10 @@ typedef struct RsView
 	List *reads;   /* of RsRead */
 	List *tables;  /* sorted */
 	List *functions;
-	List *called; /* those of the functions that are not only called by other functions */
-	List *types;  /* those that are not built in, with their elements, base types and fields */
-	bool has_in;  /* it has an IN or ANY with a subquery */
+	List *called;   /* those of the functions that are not only called by other functions */
+	List *types;    /* those that are not built in, with their elements, base types and fields */
+	List *settings; /* the constant arguments of current_setting, as String nodes */
+	bool has_in;    /* it has an IN or ANY with a subquery */
 	bool has_clock;
 	RsObstacle input;   /* the first of those that cannot be watched, apart from the clock */
 	RsObstacle problem; /* the first reason to refuse it even with refresh_interval */

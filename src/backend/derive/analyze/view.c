@@ -306,19 +306,22 @@ add_function(Oid function, void *arg)
 
 /* -------------------------------------------------------------- expressions */
 
-/* Return true for current_setting('TimeZone'), which is the same in all runs. */
-static bool
-reads_time_zone(const Node *node)
+/* Return the name in a call of current_setting with a constant, or NULL for any other node. */
+static char *
+named_setting(const Node *node)
 {
 	const FuncExpr *call = (const FuncExpr *) node;
 	const Const *name;
 
 	if (!IsA(node, FuncExpr) ||
 		(call->funcid != F_CURRENT_SETTING_TEXT && call->funcid != F_CURRENT_SETTING_TEXT_BOOL))
-		return false;
+		return NULL;
 	name = linitial(call->args);
-	return IsA(name, Const) && !name->constisnull &&
-		   pg_strcasecmp(TextDatumGetCString(name->constvalue), "TimeZone") == 0;
+	while (IsA(name, RelabelType))
+		name = (const Const *) ((const RelabelType *) name)->arg;
+	if (!IsA(name, Const) || name->constisnull)
+		return NULL;
+	return TextDatumGetCString(name->constvalue);
 }
 
 /* Note the types, functions and obstacles of one node.  The caller visits its arguments. */
@@ -329,12 +332,17 @@ check_expression(Node *node, Walk *walk)
 	bool is_value = IsA(node, Var) || IsA(node, Const) || IsA(node, RelabelType) ||
 					IsA(node, CoerceViaIO) || IsA(node, FieldSelect);
 	bool is_clock = rs_reads_clock(node);
+	char *setting = named_setting(node);
+	/* The time zone is the same in all runs. */
+	bool is_time_zone = setting != NULL && pg_strcasecmp(setting, "TimeZone") == 0;
 
+	if (setting != NULL)
+		view->settings = list_append_unique(view->settings, makeString(setting));
 	if (is_value || IsA(node, FuncExpr) || IsA(node, OpExpr) || IsA(node, Aggref) ||
 		IsA(node, RowExpr) || IsA(node, CoerceToDomain) || IsA(node, ArrayCoerceExpr))
 		add_type(view, exprType(node));
 	/* The input and output functions of types read only settings. */
-	if (!IsA(node, CoerceViaIO) && !is_clock && !reads_time_zone(node))
+	if (!IsA(node, CoerceViaIO) && !is_clock && !is_time_zone)
 		(void) check_functions_in_node(node, add_function, walk);
 	/* Sorting and grouping call operators that appear in no expression. */
 	if (IsA(node, SortGroupClause))
