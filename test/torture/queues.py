@@ -192,7 +192,7 @@ ruststream.crash_restart_delay = 0
 	settings = ", timeout => '200 ms'"
 	# The derived tables, their keys and further arguments of derive, by their titles in the report.
 	derived = {
-		'derive, a join': ('byline', 'id', ''),
+		'derive, a join': ('byline', 'id', 'consistent => true'),
 		'derive, a consistent rollup of that join': ('category_authors', 'category_id', 'consistent => true'),
 		'derive, a materialized view': ('author_category', 'id', ''),
 		'derive, a consistent ledger with deltas': ('balance', 'account_id', 'deltas => true, consistent => true'),

@@ -320,6 +320,7 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 						  rs_relation_label(wanted->target)),
 				errhint("Call ruststream.derive for it if you still need it."));
 	(void) rs_call_for(id, "check_sources");
+	(void) rs_call_for(id, "check_readers");
 	(void) rs_load_as_member(id);
 }
 
