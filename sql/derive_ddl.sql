@@ -15,7 +15,7 @@ DECLARE
 	have text;
 	want text;
 BEGIN
-	PERFORM ruststream.run_pending('target');
+	PERFORM ruststream.run_pending(coalesce(target::text, 'target'));
 	view := coalesce(view, 'v');
 	columns := (SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) FROM pg_attribute WHERE attrelid = view);
 	EXECUTE format(rows, columns, coalesce(target, 'target')) INTO have;
