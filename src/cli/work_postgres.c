@@ -337,9 +337,10 @@ drain_all(worker *me)
 
 	/* In the plain SQL edition, the owner's members deliver too, and drain refuses other roles. */
 	if (!run(me,
-			 "SELECT coalesce((SELECT " TARGET_NAME " FROM ruststream.sources AS o"
-			 " WHERE o.subscription OPERATOR(pg_catalog.=) s.name LIMIT 1), s.name)"
-			 " FROM ruststream.subscriptions AS s"
+			 "SET LOCAL jit = off;" /* compiling these views can take seconds */
+			 " SELECT coalesce(" TARGET_NAME ", s.name) FROM ruststream.subscriptions AS s"
+			 " LEFT JOIN (SELECT DISTINCT subscription, target FROM ruststream.sources) AS o"
+			 " ON o.subscription OPERATOR(pg_catalog.=) s.name"
 			 " JOIN ruststream.status AS t ON t.subscription OPERATOR(pg_catalog.=) s.name"
 			 " WHERE s.handler IS NOT NULL AND (s.owner OPERATOR(pg_catalog.=) CURRENT_USER"
 			 " OR pg_catalog.to_regclass('ruststream_internal.memo') IS NOT NULL)"

@@ -56,11 +56,11 @@ def stop_workers_for_tests() -> None:
     with connection.cursor() as cursor:
         # Under the search path, a subscription's own name may mean another target.
         cursor.execute(
-            "SELECT ruststream.alter_subscription(coalesce(("
-            "SELECT (pg_identify_object('pg_class'::regclass, target, 0)).identity"
-            " FROM ruststream.sources WHERE subscription = name LIMIT 1"
-            "), name), workers => 0)"
-            " FROM ruststream.subscriptions"
+            "SELECT ruststream.alter_subscription(coalesce("
+            "(pg_identify_object('pg_class'::regclass, target, 0)).identity, name"
+            "), workers => 0) FROM ruststream.subscriptions"
+            " LEFT JOIN (SELECT DISTINCT subscription, target FROM ruststream.sources)"
+            " AS o ON subscription = name"
             " WHERE handler IS NOT NULL AND workers > 0 AND owner = current_user"
             " AND EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream')"
         )
