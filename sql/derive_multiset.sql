@@ -63,6 +63,8 @@ SELECT try('SELECT unnest(tags) AS tag FROM note');
 SELECT try('SELECT doc, spot FROM visit');
 SELECT try('SELECT tags, zone, count(*) FROM note GROUP BY 1, 2');
 SELECT try('SELECT DISTINCT bits, n::money, zone FROM visit');
+-- More columns than an index can have.
+SELECT split_part(try('SELECT DISTINCT ' || string_agg(format('id + %s AS c%1$s', i), ', ') || ' FROM note'), '} ', 2) FROM generate_series(1, 33) AS i;
 -- Given keys.
 SELECT try('TABLE note', '{zone}');
 SELECT try('TABLE note', '{}');
