@@ -17,6 +17,7 @@
 #include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
+#include "utils/lsyscache.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_lock_tree);
 
@@ -37,7 +38,9 @@ try_lock_all(Oid root, LOCKMODE mode)
 				UnlockRelationOid(list_nth_oid(tables, held), mode);
 			return table;
 		}
-		tables = list_concat(tables, find_inheritance_children(table, NoLock));
+		/* This also skips a table that has been dropped. */
+		if (get_rel_relkind(table) == RELKIND_PARTITIONED_TABLE)
+			tables = list_concat(tables, find_inheritance_children(table, NoLock));
 	}
 	return InvalidOid;
 }
@@ -95,7 +98,8 @@ rs_sql_lock_tree(PG_FUNCTION_ARGS)
 	if (PG_ARGISNULL(2))
 	{
 		LockRelationOid(root, mode);
-		(void) find_all_inheritors(root, mode, NULL);
+		if (get_rel_relkind(root) == RELKIND_PARTITIONED_TABLE)
+			(void) find_all_inheritors(root, mode, NULL);
 	}
 	else
 		lock_all_until(root, mode,

@@ -59,6 +59,11 @@ is($node->psql('restored', q{SELECT ruststream.derive('stored');
 	BEGIN; SELECT ruststream.unsubscribe('stored'); DROP EXTENSION ruststream; COMMIT}),
 	0, 'DROP EXTENSION needs no CASCADE after unsubscribe');
 
+is(($node->psql('postgres', q{SET client_min_messages = warning; CREATE TABLE brief (id int PRIMARY KEY);
+	CREATE MATERIALIZED VIEW above AS TABLE brief;
+	BEGIN; SELECT ruststream.derive('above'), ruststream.unsubscribe('above'); DROP TABLE brief CASCADE; COMMIT}))[2],
+	'', 'a pending table can be dropped');
+
 # ------------------------------------------------------------ creating triggers
 
 $application->do('BEGIN; INSERT INTO item DEFAULT VALUES');
