@@ -257,7 +257,7 @@ CREATE MATERIALIZED VIEW closed.kinds AS SELECT id, name FROM kind;
 ALTER MATERIALIZED VIEW closed.kinds OWNER TO app
 SQL
 like(eval { ask($owner, "SELECT ruststream.derive('closed.kinds', key => '{id}')") } // $@,
-	qr/HINT: .*CREATE UNIQUE INDEX ON closed\.kinds \(id\).*GRANT CREATE ON SCHEMA closed TO app/,
+	qr/HINT: .*CREATE INDEX CONCURRENTLY ON closed\.kinds \(id\).*GRANT CREATE ON SCHEMA closed TO app/,
 	'if the owner may not create the index of a materialized view, the error has the remedies');
 ask($root, 'DROP SCHEMA closed CASCADE');
 
