@@ -42,6 +42,28 @@ BEGIN
 END $$;
 
 /*
+ * Add pending rows for the partitions that have left a pending table.  DETACH removes only the row trigger, and there
+ * may have been no source to notice that the one for TRUNCATE remains.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.retire_detached(p ruststream_internal.pending)
+RETURNS void
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	detached pg_catalog.oid[] := ARRAY(
+		SELECT t.tgrelid FROM pg_trigger AS t
+		WHERE t.tgfoid = 'ruststream_internal.record_change'::regproc
+			AND t.tgargs = convert_to(p.name, getdatabaseencoding()) || decode('00', 'hex')
+		GROUP BY t.tgrelid HAVING bool_and(t.tgtype & 1 = 0));
+BEGIN
+	INSERT INTO ruststream_internal.pending (subscription_id, name, relation)
+	SELECT p.subscription_id, p.name, c.oid FROM pg_class AS c
+	WHERE c.oid = ANY (detached) AND c.relkind = 'r' AND c.relpersistence <> 't'
+		AND EXISTS (SELECT FROM ruststream_internal.unwanted_triggers(p.name, c.oid))
+		AND NOT EXISTS (SELECT FROM ruststream_internal.pending AS o WHERE o.name = p.name AND o.relation = c.oid);
+END $$;
+
+/*
  * Delete a pending row whose triggers are as they should be, and let the runs begin.  If the table has old writers,
  * only note them.  If the caller has locked the table against writers, there are none.
  */
@@ -65,6 +87,9 @@ BEGIN
 		RETURN;
 	END IF;
 	DELETE FROM ruststream_internal.pending AS o WHERE o.id = p.id;
+	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = p.relation AND c.relkind <> 'p') THEN
+		PERFORM ruststream_internal.retire_detached(p);
+	END IF;
 	PERFORM ruststream_internal.forget_late_changes(p.subscription_id);
 	SELECT o.* INTO s FROM ruststream_internal.source AS o WHERE o.id = s.id FOR NO KEY UPDATE;
 	IF FOUND THEN

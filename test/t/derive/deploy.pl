@@ -106,6 +106,12 @@ ask(q{DROP TRIGGER ruststream_stored_changes ON item; SELECT ruststream.derive('
 is_fresh('that remedy works too');
 unsubscribe();
 
+ask(q{CREATE TABLE item_old PARTITION OF item FOR VALUES FROM (-9) TO (0); SELECT ruststream.derive('stored')});
+is_fresh('the table has a second partition');
+ask(q{BEGIN; SELECT ruststream.unsubscribe('stored'); ALTER TABLE item DETACH PARTITION item_old; COMMIT});
+wait_for($node, q{SELECT count(*) FROM pg_trigger WHERE tgrelid IN ('item'::regclass, 'item_old'::regclass)},
+	'a partition that leaves a pending table loses its trigger too', 0);
+
 # --------------------------------------------------------- without a supervisor
 
 $_->disconnect for $session, $application;
