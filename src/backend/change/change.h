@@ -125,8 +125,8 @@ extern void rs_buffer_init(void);
 
 /* ------------------------------------------------------------- reconcile.c */
 
-/* Just before this transaction commits, carry out the pending rows whose locks are free. */
-extern void rs_reconcile_at_commit(void);
+/* Just before the commit, carry out a subscription's pending rows whose locks are free. */
+extern void rs_reconcile_at_commit(int32 subscription);
 
 /*
  * For the supervisor: try the next pending row, in a transaction that does nothing else.  Return

@@ -45,13 +45,15 @@
 PG_FUNCTION_INFO_V1(rs_sql_reconcile_at_commit);
 
 static bool reconciles_at_commit = false;
+static int32 named_subscription = 0; /* by this transaction's last rs_reconcile_at_commit */
 static ProcessUtility_hook_type next_hook;
 
 /* ------------------------------------------------------------ at the commit */
 
 void
-rs_reconcile_at_commit(void)
+rs_reconcile_at_commit(int32 subscription)
 {
+	named_subscription = subscription;
 	reconciles_at_commit = true;
 }
 
@@ -59,7 +61,7 @@ rs_reconcile_at_commit(void)
 Datum
 rs_sql_reconcile_at_commit(PG_FUNCTION_ARGS)
 {
-	rs_reconcile_at_commit();
+	reconciles_at_commit = true;
 	rs_wake_supervisor_at_commit();
 	PG_RETURN_VOID();
 }
@@ -72,11 +74,13 @@ static void
 end_transaction(XactEvent event, void *arg)
 {
 	bool is_wanted = reconciles_at_commit;
+	NullableDatum subscription = {Int32GetDatum(named_subscription)};
 
+	named_subscription = 0;
 	reconciles_at_commit = false;
 	if (is_wanted && event == XACT_EVENT_PRE_COMMIT && !IsolationUsesXactSnapshot() &&
 		!XactReadOnly && rs_objects(true) != NULL)
-		(void) rs_call_as_extension("reconcile_free_tables", 0, NULL);
+		(void) rs_call_as_extension("reconcile_free_tables", 1, &subscription);
 }
 
 /* -------------------------------------------------------- in the background */

@@ -90,7 +90,7 @@ count_run(RsEngine *engine, const RsRunResult *result)
 static RsProgress
 reconcile_for_drain(RsEngine *engine)
 {
-	rs_reconcile_at_commit();
+	rs_reconcile_at_commit(engine->subscription_id);
 	rs_engine_commit(engine, false);
 	if (engine->generation != rs_catalog_generation())
 		return RS_PROGRESS_TRANSIENT;

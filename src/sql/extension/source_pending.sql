@@ -147,7 +147,8 @@ BEGIN
 		remedy := 'Wait for that transaction, or end it.';
 		IF mode IS NOT NULL THEN
 			remedy := remedy || format(' If the table is never free, run LOCK TABLE %s IN %s MODE '
-				'and repeat the call of ruststream.derive, in one transaction.', ruststream_internal.root(p.relation),
+				'and repeat the call of ruststream.derive, in one transaction at read committed.',
+				ruststream_internal.root(p.relation),
 				CASE mode WHEN 'AccessExclusiveLock' THEN 'ACCESS EXCLUSIVE' ELSE 'SHARE ROW EXCLUSIVE' END);
 			IF NOT has_table_privilege((SELECT u.owner FROM ruststream_internal.subscription AS u WHERE u.id = $1),
 				ruststream_internal.root(p.relation), 'UPDATE, DELETE, TRUNCATE')

@@ -161,23 +161,35 @@ END $$;
 
 /*
  * Just before a commit, carry out the pending rows whose locks are free.  Take only tables that the session could lock
- * by itself.  The locks last until the commit, so stop as soon as another session waits for one.
+ * by itself.  Creating a trigger may run a partition key, so do that only for the given subscription and those that
+ * the transaction has changed.
+ *
+ * The locks last until the commit.  So once another session waits for one, go on only with the tables that the
+ * transaction had locked before, as pending_blocker advises.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.reconcile_free_tables()
+CREATE OR REPLACE FUNCTION ruststream_internal.reconcile_free_tables(subscription_id integer)
 RETURNS void
 LANGUAGE plpgsql
 SET jit = off
 AS $$
 DECLARE
+	concerned integer[] := $1 || ARRAY(
+		SELECT o.subscription_id FROM ruststream_internal.pending AS o
+		WHERE o.added_by = pg_current_xact_id_if_assigned());
 	rows ruststream_internal.pending[] := ARRAY(
 		SELECT o FROM ruststream_internal.pending_here() AS o LEFT JOIN pg_class AS c ON c.oid = o.relation
-		WHERE c.oid IS NULL OR pg_has_role(session_user, c.relowner, 'MEMBER')
-			OR has_table_privilege(session_user, c.oid, 'TRIGGER')
+		WHERE (o.subscription_id = ANY (concerned) OR (ruststream_internal.pending_source(o)).id IS NULL)
+			AND (c.oid IS NULL OR pg_has_role(session_user, c.relowner, 'MEMBER')
+				OR has_table_privilege(session_user, c.oid, 'TRIGGER'))
 		ORDER BY o.id);
 	drops pg_catalog.regclass[] := ARRAY(
 		SELECT o.relation FROM unnest(rows) AS o
 		WHERE o.added_by = pg_current_xact_id_if_assigned() AND (ruststream_internal.pending_source(o)).id IS NULL);
 	deadline CONSTANT pg_catalog.timestamptz := clock_timestamp() + interval '100 ms';
+	held pg_catalog.oid[] := ARRAY(
+		SELECT l.relation FROM pg_locks AS l
+		WHERE l.pid = pg_backend_pid() AND l.locktype = 'relation'
+			AND l.mode IN ('ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'));
 	locked pg_catalog.oid[] := '{}';
 	p ruststream_internal.pending;
 BEGIN
@@ -191,7 +203,8 @@ BEGIN
 		PERFORM pg_sleep(0.002);
 	END LOOP;
 	FOREACH p IN ARRAY rows LOOP
-		EXIT WHEN EXISTS (SELECT FROM pg_locks AS l WHERE NOT l.granted AND l.relation = ANY (locked));
+		CONTINUE WHEN p.relation <> ALL (held)
+			AND EXISTS (SELECT FROM pg_locks AS l WHERE NOT l.granted AND l.relation = ANY (locked));
 		PERFORM ruststream_internal.try_pending(p.id, 0);
 		locked := locked || ruststream_internal.tree(ruststream_internal.root(p.relation));
 	END LOOP;

@@ -112,6 +112,17 @@ ask(q{BEGIN; SELECT ruststream.unsubscribe('stored'); ALTER TABLE item DETACH PA
 wait_for($node, q{SELECT count(*) FROM pg_trigger WHERE tgrelid IN ('item'::regclass, 'item_old'::regclass)},
 	'a partition that leaves a pending table loses its trigger too', 0);
 
+# The writer that waits for the migration keeps the supervisor away afterwards.
+ask('CREATE MATERIALIZED VIEW second AS TABLE item');
+ask(qq{BEGIN; $remedy; SELECT ruststream.derive('stored'), ruststream.derive('second')});
+$application->do('BEGIN; INSERT INTO item DEFAULT VALUES', { pg_async => PG_ASYNC });
+wait_until($node, "SELECT pg_blocking_pids($application->{pg_pid}) <> '{}'");
+is(ask("COMMIT; $triggers"), 4, 'LOCK TABLE serves two views, although a writer waits');
+$application->pg_result;
+$application->do('COMMIT');
+ask(q{SELECT ruststream.unsubscribe('second')});
+unsubscribe();
+
 # --------------------------------------------------------- without a supervisor
 
 $_->disconnect for $session, $application;

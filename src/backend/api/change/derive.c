@@ -311,7 +311,7 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	if (old == NULL)
 		(void) rs_call_for(id, "retire_orphans");
 	/* The caller may have locked a table for which an earlier call still waits. */
-	rs_reconcile_at_commit();
+	rs_reconcile_at_commit(id);
 	(void) rs_call_for(id, "store_name");
 	if (old != NULL && OidIsValid(old->target) && old->target != wanted->target)
 		ereport(NOTICE,
