@@ -34,19 +34,23 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/entrance.h"
 #include "backend/change/change.h"
 #include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
+#include "catalog/objectaccess.h"
 #include "miscadmin.h"
 #include "tcop/utility.h"
 #include "utils/acl.h"
+#include "utils/lsyscache.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_reconcile_at_commit);
 
 static bool reconciles_at_commit = false;
 static int32 named_subscription = 0; /* by this transaction's last rs_reconcile_at_commit */
 static ProcessUtility_hook_type next_hook;
+static object_access_hook_type next_access_hook;
 
 /* ------------------------------------------------------------ at the commit */
 
@@ -85,6 +89,24 @@ end_transaction(XactEvent event, void *arg)
 
 /* -------------------------------------------------------- in the background */
 
+/*
+ * Creating a trigger evaluates the constant parts of a partition key.  The supervisor serves all
+ * roles, and a function could keep it for ever, even by catching a timeout.  So allow only
+ * leakproof ones, which include the usual casts, and which only a superuser can declare.
+ */
+static void
+refuse_owners_code(ObjectAccessType access, Oid class, Oid object, int column, void *arg)
+{
+	if (next_access_hook != NULL)
+		next_access_hook(access, class, object, column, arg);
+	/* The message contains the remedy, because status shows no hint of this error. */
+	if (access == OAT_FUNCTION_EXECUTE && rs_entrance() != NULL && !get_func_leakproof(object))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("a partition key calls function %s, so the transaction of "
+					   "ruststream.derive must lock the table in SHARE ROW EXCLUSIVE mode",
+					   get_func_name(object)));
+}
+
 int
 rs_reconcile_step(void)
 {
@@ -94,7 +116,12 @@ rs_reconcile_step(void)
 	/* Most databases have no such row, and need not compile the functions. */
 	if (rs_objects(true) == NULL || !rs_has_pending_rows())
 		return -1;
+
+	/* An error ends the process, and so need not restore the hook. */
+	next_access_hook = object_access_hook;
+	object_access_hook = refuse_owners_code;
 	result = rs_call_as_extension("reconcile_next", 1, &(NullableDatum){Int32GetDatum(previous)});
+	object_access_hook = next_access_hook;
 	if (!result.isnull)
 	{
 		previous = DatumGetInt32(result.value);

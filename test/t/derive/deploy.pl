@@ -123,6 +123,27 @@ $application->do('COMMIT');
 ask(q{SELECT ruststream.unsubscribe('second')});
 unsubscribe();
 
+# ------------------------------------------------- the code of a partition key
+
+ask(<<'SQL');
+CREATE FUNCTION zero() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM pg_sleep(3600) WHERE current_setting('application_name') ~ 'supervisor|stranger';
+	RETURN 0;
+END $$;
+CREATE TABLE trap (id bigint) PARTITION BY RANGE ((id % 8::bigint), (id + zero()));
+CREATE TABLE trap_all PARTITION OF trap DEFAULT;
+CREATE MATERIALIZED VIEW bait AS TABLE trap;
+SQL
+ask(q{BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT ruststream.derive('bait', workers => 0); COMMIT});
+wait_for($node, q{SELECT explanation ~ 'calls function zero' FROM ruststream.status WHERE subscription = 'bait'},
+	'the supervisor calls a cast, but no function of a user');
+is($node->psql('postgres', q{SET application_name = stranger; SELECT ruststream.derive('stored')},
+	timeout => $PostgreSQL::Test::Utils::timeout_default), 0, 'nor does the commit of another view');
+ask(q{BEGIN; LOCK TABLE trap IN SHARE ROW EXCLUSIVE MODE; SELECT ruststream.derive('bait'); COMMIT});
+wait_for($node, 'SELECT count(*) FROM ruststream_internal.pending', 'the call for the view itself does', 0);
+unsubscribe();
+
 # --------------------------------------------------------- without a supervisor
 
 $_->disconnect for $session, $application;
