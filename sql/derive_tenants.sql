@@ -74,6 +74,15 @@ DROP MATERIALIZED VIEW rs_south.sizes;
 DROP SCHEMA rs_south;
 :list;
 
+-- A renamed tenant keeps its subscription when a new one takes its former name.
+ALTER SCHEMA rs_north RENAME TO rs_west;
+CREATE SCHEMA rs_north CREATE TABLE person (team int);
+CREATE MATERIALIZED VIEW sizes AS :query;
+SELECT ruststream.derive('sizes', workers => 0);
+:list;
+DROP SCHEMA rs_north CASCADE;
+ALTER SCHEMA rs_west RENAME TO rs_north;
+
 -- Swap: derive, drop, rename.
 CREATE MATERIALIZED VIEW sizes_next AS :query;
 SELECT ruststream.derive('sizes_next', workers => 0);
