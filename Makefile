@@ -16,7 +16,7 @@ SQL_TABLES = $(call sql_files,shared,schema tables)
 SQL_BEFORE = $(call sql_files,shared,version outcomes remedy queue headers clip citus)
 SQL_AFTER = $(call sql_files,shared,publish schedule call)
 SQL_CHANGE = $(call sql_files,extension,change_log source_key source_view source_trigger source_pending source_fingerprint \
-	source_follow source_reconcile source_define change_name source change_status change_wait change_dump)
+	source_follow source_reconcile source_define change_name source change_status change_collapse change_wait change_dump)
 SQL_DERIVE = $(call sql_files,extension,derive_check derive partial source_event)
 SQL_VIEWS = $(call sql_files,shared,ask_nodes views dump)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,change_tables catalog nodes citus_dead_letter citus_replace queue subscription change schedule publish \

@@ -23,7 +23,7 @@ CREATE PROCEDURE write(times int) LANGUAGE plpgsql AS $$
 DECLARE
 	chosen int;
 BEGIN
-	PERFORM ruststream.pause('result');
+	PERFORM ruststream.alter_subscription('result', workers => 0);
 	FOR i IN 1 .. times LOOP
 		chosen := random() * 100000;
 		IF i % 4 = 0 THEN
@@ -41,7 +41,7 @@ FROM generate_series(1, :rounds) AS round,
 	LATERAL (
 		SELECT unnest(ARRAY[format('CALL write(%s)', times), 'VACUUM ANALYZE rental, payment'])
 		UNION ALL
-		SELECT measure(what, round, 'server', $$SELECT ruststream.resume('result')$$, :'wait')
+		SELECT measure(what, round, 'server', $$SELECT ruststream.alter_subscription('result', workers => 1)$$, :'wait')
 	) AS s (statement) \gexec
 CALL check_equal('result', 'wanted');
 

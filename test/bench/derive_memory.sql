@@ -5,9 +5,9 @@ CREATE TABLE item (id int PRIMARY KEY, price int);
 CREATE VIEW wanted AS SELECT id, 2 * price AS price FROM item;
 SELECT ruststream.derive('result', 'wanted', key => '{id}', timeout => :timeout);
 :wait;
-SELECT ruststream.pause('result');
+SELECT ruststream.alter_subscription('result', workers => 0);
 INSERT INTO item SELECT i, i FROM generate_series(1, :rows) AS i;
-SELECT measure('catching up', 1, 'wall', $$SELECT ruststream.resume('result')$$, :'wait') \gexec
+SELECT measure('catching up', 1, 'wall', $$SELECT ruststream.alter_subscription('result', workers => 1)$$, :'wait') \gexec
 
 \o
 SELECT round(figure('{catching up}')) || ' s' FROM result HAVING count(*) = :rows;

@@ -368,6 +368,13 @@ rs_has_pending_rows(void)
 		   NIL;
 }
 
+bool
+rs_has_derived_rows(void)
+{
+	return find_for_writer("derived", RS_DERIVED_SUBSCRIPTION_ID, F_INT4NE, Int32GetDatum(0)) !=
+		   NIL;
+}
+
 RsRow *
 rs_derived_row(int32 subscription_id)
 {

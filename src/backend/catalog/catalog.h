@@ -252,6 +252,7 @@ extern bool rs_has_pending_rows(void);
 
 /* Return the row of ruststream_internal.derived for a subscription in the same way, or NULL. */
 extern RsRow *rs_derived_row(int32 subscription_id);
+extern bool rs_has_derived_rows(void);
 extern RsRow *rs_derived_row_of_target(Oid relid);
 
 /* Return true if ruststream.derive keeps this table equal to a view. */

@@ -95,31 +95,30 @@ make_array(const RowBuffer *buffer, int width)
 											  -1, false, TYPALIGN_INT));
 }
 
-static void
-append_entry(const Changed *changed, const RowBuffer *buffer)
+static RsLogEntry *
+make_entry(const Changed *changed, const RowBuffer *buffer)
 {
 	const RsOrigin *origin = &changed->origin;
-	FullTransactionId cause = GetTopFullTransactionId();
+	RsLogEntry *entry = palloc0(sizeof(RsLogEntry));
 
+	entry->subscription = origin->subscription;
+	entry->cause = GetTopFullTransactionId();
 	/* wait_for also waits for the changes that a run causes. */
-	if (rs_writing_run != NULL && FullTransactionIdPrecedes(rs_writing_run->cause, cause))
-		cause = rs_writing_run->cause;
+	if (rs_writing_run != NULL && FullTransactionIdPrecedes(rs_writing_run->cause, entry->cause))
+		entry->cause = rs_writing_run->cause;
 	if (origin->is_lapsed)
 	{
-		rs_log_append(&(RsLogEntry){.subscription = origin->subscription,
-									.kind = RS_ENTRY_REFRESH,
-									.is_bulk = true,
-									.cause = cause});
-		return;
+		entry->kind = RS_ENTRY_REFRESH;
+		entry->is_bulk = true;
+		return entry;
 	}
-	rs_log_append(&(RsLogEntry){.subscription = origin->subscription,
-								.kind = origin->holds_keys ? RS_ENTRY_KEYS : RS_ENTRY_ROWS,
-								.is_bulk = buffer->is_bulk || changed->rows > FULL_ROWS,
-								.cause = cause,
-								.source = origin->source,
-								.rows = buffer->rows,
-								.values = make_array(buffer, origin->width),
-								.has_old = buffer->has_old});
+	entry->kind = origin->holds_keys ? RS_ENTRY_KEYS : RS_ENTRY_ROWS;
+	entry->is_bulk = buffer->is_bulk || changed->rows > FULL_ROWS;
+	entry->source = origin->source;
+	entry->rows = buffer->rows;
+	entry->values = make_array(buffer, origin->width);
+	entry->has_old = buffer->has_old;
+	return entry;
 }
 
 /* Return true unless this transaction has removed the subscription since it recorded the rows. */
@@ -135,21 +134,57 @@ is_subscribed(Changed *changed)
 	return true;
 }
 
-/* Write a buffer to the log, in the current subtransaction. */
-static void
-write_buffer(Changed *changed, const RowBuffer *buffer)
+/* Entries that are inserted together, because opening the log costs more than adding a row. */
+typedef struct Insertion
 {
-	MemoryContext context =
-		AllocSetContextCreate(CurTransactionContext, "ruststream entry", ALLOCSET_DEFAULT_SIZES);
-	MemoryContext save = MemoryContextSwitchTo(context);
+	MemoryContext context; /* NULL until the first buffer is added */
+	Oid locked_log;
+	List *entries;
+} Insertion;
 
-	/* The transaction may have dropped the extension meanwhile. */
-	LockRelationOid(changed->origin.log, RowExclusiveLock);
-	if (SearchSysCacheExists1(RELOID, ObjectIdGetDatum(changed->origin.log)) &&
-		is_subscribed(changed))
-		append_entry(changed, buffer);
+/* Lock the log.  Return false if the transaction has dropped the extension meanwhile. */
+static bool
+lock_log(Insertion *insertion, Oid log)
+{
+	if (insertion->locked_log == log)
+		return true;
+	LockRelationOid(log, RowExclusiveLock);
+	if (!SearchSysCacheExists1(RELOID, ObjectIdGetDatum(log)))
+		return false;
+	insertion->locked_log = log;
+	return true;
+}
+
+static void
+add_buffer(Insertion *insertion, Changed *changed, const RowBuffer *buffer)
+{
+	MemoryContext save;
+
+	if (insertion->context == NULL)
+		insertion->context = AllocSetContextCreate(CurTransactionContext, "ruststream entries",
+												   ALLOCSET_DEFAULT_SIZES);
+	save = MemoryContextSwitchTo(insertion->context);
+	if (lock_log(insertion, changed->origin.log) && is_subscribed(changed))
+		insertion->entries = lappend(insertion->entries, make_entry(changed, buffer));
 	MemoryContextSwitchTo(save);
-	MemoryContextDelete(context);
+}
+
+/*
+ * Write the added buffers to the log, in the current subtransaction.  The caller may have dropped
+ * them already, because an error here aborts that subtransaction.
+ */
+static void
+insert_entries(Insertion *insertion)
+{
+	MemoryContext save;
+
+	if (insertion->context == NULL)
+		return;
+	save = MemoryContextSwitchTo(insertion->context);
+	if (insertion->entries != NIL)
+		rs_log_append(insertion->entries);
+	MemoryContextSwitchTo(save);
+	MemoryContextDelete(insertion->context);
 }
 
 /* ------------------------------------------------------------------ buffers */
@@ -170,15 +205,37 @@ has_buffer_of(const Changed *changed, int level)
 	return changed->buffer != NULL && changed->buffer->level >= level;
 }
 
+/* Move a source's buffer of the current subtransaction to an insertion. */
+static void
+move_buffer(Insertion *insertion, Changed *changed)
+{
+	while (has_buffer_of(changed, GetCurrentTransactionNestLevel()))
+	{
+		add_buffer(insertion, changed, changed->buffer);
+		drop_buffer(&changed->buffer);
+	}
+}
+
 /* Write and drop a source's buffer of the current subtransaction. */
 static void
 flush(Changed *changed)
 {
-	while (has_buffer_of(changed, GetCurrentTransactionNestLevel()))
-	{
-		write_buffer(changed, changed->buffer);
-		drop_buffer(&changed->buffer);
-	}
+	Insertion insertion = {0};
+
+	move_buffer(&insertion, changed);
+	insert_entries(&insertion);
+}
+
+/* Do the same for all sources. */
+static void
+flush_all(void)
+{
+	Insertion insertion = {0};
+	ListCell *cell;
+
+	foreach (cell, changed_sources)
+		move_buffer(&insertion, lfirst(cell));
+	insert_entries(&insertion);
 }
 
 /*
@@ -281,21 +338,23 @@ rs_buffer_add_refresh(const RsOrigin *origin)
 void
 rs_flush_changes(void)
 {
+	Insertion insertion = {0};
 	ListCell *cell;
 
 	foreach (cell, changed_sources)
 	{
 		Changed *changed = lfirst(cell);
 
-		flush(changed);
+		move_buffer(&insertion, changed);
 		for (RowBuffer *buffer = changed->buffer; buffer != NULL; buffer = buffer->outer)
 		{
 			if (buffer->written_level > 0)
 				continue;
-			write_buffer(changed, buffer);
+			add_buffer(&insertion, changed, buffer);
 			buffer->written_level = GetCurrentTransactionNestLevel();
 		}
 	}
+	insert_entries(&insertion);
 }
 
 /* ruststream_internal.flush_changes() */
@@ -349,11 +408,11 @@ end_subtransaction(SubXactEvent event, SubTransactionId id, SubTransactionId par
 {
 	ListCell *cell;
 
+	if (event == SUBXACT_EVENT_PRE_COMMIT_SUB)
+		flush_all();
 	foreach (cell, changed_sources)
 	{
-		if (event == SUBXACT_EVENT_PRE_COMMIT_SUB)
-			flush(lfirst(cell));
-		else if (event == SUBXACT_EVENT_COMMIT_SUB)
+		if (event == SUBXACT_EVENT_COMMIT_SUB)
 			commit_level(lfirst(cell), GetCurrentTransactionNestLevel());
 		else if (event == SUBXACT_EVENT_ABORT_SUB)
 			abort_level(lfirst(cell), GetCurrentTransactionNestLevel());
@@ -367,13 +426,11 @@ end_subtransaction(SubXactEvent event, SubTransactionId id, SubTransactionId par
 static void
 end_transaction(XactEvent event, void *arg)
 {
-	ListCell *cell;
-
 	is_committing = event == XACT_EVENT_PRE_COMMIT || event == XACT_EVENT_PRE_PREPARE;
-	if (!is_committing)
+	if (is_committing)
+		flush_all();
+	else
 		changed_sources = NIL;
-	foreach (cell, changed_sources)
-		flush(lfirst(cell));
 }
 
 void

@@ -230,7 +230,7 @@ rs_log_keys(int32 subscription, RsRows *keys)
 		for (; key != NULL && entry.rows < ENTRY_KEYS; key = rs_rows_next(keys), entry.rows++)
 			accumArrayResultArr(texts, row_of_entry(key), false, TEXTARRAYOID, context);
 		entry.values = makeArrayResultArr(texts, context, false);
-		rs_log_append(&entry);
+		rs_log_append(list_make1(&entry));
 		MemoryContextReset(context);
 	}
 	MemoryContextSwitchTo(save);

@@ -16,13 +16,21 @@
 #include "backend/change/store.h"
 #include "backend/shmem/shmem.h"
 
+#include "access/htup_details.h"
 #include "access/xact.h"
 #include "catalog/pg_type_d.h"
+#include "common/pg_prng.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/rel.h"
 #include "utils/timestamp.h"
 #include "utils/xid8.h"
+
+/*
+ * The supervisor looks for large backlogs about whenever a subscription has got this many bytes of
+ * entries (change_collapse.sql).  That is about 5,000 entries of single rows.
+ */
+#define BYTES_PER_LOOK (512 * 1024)
 
 /* The columns, in the order of change_tables.sql. */
 enum
@@ -51,17 +59,16 @@ static const char *const kind_words[] = {[RS_ENTRY_KEYS] = "keys",
 										 [RS_ENTRY_TABLE] = "table",
 										 [RS_ENTRY_REFRESH] = "refresh"};
 
-void
-rs_log_append(const RsLogEntry *entry)
+static HeapTuple
+tuple_of(const RsLogEntry *entry, TupleDesc columns, TimestampTz now)
 {
-	RsStore *log = rs_store_open(&layout, RowExclusiveLock);
 	Datum values[NATTS] = {
 		[SUBSCRIPTION_ID] = Int32GetDatum(entry->subscription),
 		[IS_BULK] = BoolGetDatum(entry->is_bulk),
 		[WRITER] = FullTransactionIdGetDatum(GetTopFullTransactionId()),
 		[KIND] = CStringGetTextDatum(kind_words[entry->kind]),
 		[CAUSE] = FullTransactionIdGetDatum(entry->cause),
-		[AT] = TimestampTzGetDatum(GetCurrentTimestamp()),
+		[AT] = TimestampTzGetDatum(now),
 		[SOURCE_ID] = Int32GetDatum(entry->source),
 		[ROWS] = Int32GetDatum(entry->rows),
 		[VALS] = entry->values,
@@ -73,9 +80,33 @@ rs_log_append(const RsLogEntry *entry)
 
 	/* Only SQL statements insert the kind "table". */
 	Assert(entry->values != 0 || entry->kind == RS_ENTRY_REFRESH);
-	rs_store_insert(log, values, nulls);
-	rs_wake_subscription_at_commit(RelationGetRelid(log->table), entry->subscription);
+	return heap_form_tuple(columns, values, nulls);
+}
+
+void
+rs_log_append(const List *entries)
+{
+	RsStore *log = rs_store_open(&layout, RowExclusiveLock);
+	List *tuples = NIL;
+	TimestampTz now = GetCurrentTimestamp();
+	uint32 largest = 0;
+	ListCell *cell;
+
+	foreach (cell, entries)
+	{
+		const RsLogEntry *entry = lfirst(cell);
+		HeapTuple tuple = tuple_of(entry, RelationGetDescr(log->table), now);
+
+		largest = Max(largest, tuple->t_len);
+		tuples = lappend(tuples, tuple);
+		rs_wake_subscription_at_commit(RelationGetRelid(log->table), entry->subscription);
+	}
+	rs_store_insert_all(log, tuples);
 	rs_store_close(log);
+
+	/* Chance replaces a counter, which all writers would have to share. */
+	if (pg_prng_uint32(&pg_global_prng_state) % BYTES_PER_LOOK < largest)
+		rs_wake_supervisor_at_commit();
 }
 
 /* An entry can come from an edited dump.  If it makes no sense, it stands for a refresh. */

@@ -12,6 +12,7 @@
 
 #include "access/transam.h"
 #include "datatype/timestamp.h"
+#include "nodes/pg_list.h"
 #include "utils/snapshot.h"
 
 typedef enum RsEntryKind
@@ -36,8 +37,11 @@ typedef struct RsLogEntry
 	bool has_old;
 } RsLogEntry;
 
-/* Append an entry, and wake a worker after the commit.  This does not read the log. */
-extern void rs_log_append(const RsLogEntry *entry);
+/*
+ * Append a list of RsLogEntry, and wake workers after the commit.  This does not read the log, and
+ * leaves garbage in the current context.
+ */
+extern void rs_log_append(const List *entries);
 
 /* A search for the entries of a subscription. */
 typedef struct RsLogSearch

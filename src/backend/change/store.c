@@ -15,6 +15,7 @@
 #include "backend/change/store.h"
 #include "backend/compat.h"
 
+#include "access/heaptoast.h"
 #include "access/htup_details.h"
 #include "access/table.h"
 #include "catalog/namespace.h"
@@ -101,6 +102,13 @@ write_with_executor(RsStore *store, ItemPointer tid, HeapTuple tuple)
 	ResetPerTupleExprContext(store->state);
 }
 
+/* A commit has no snapshot any more, but PostgreSQL 18 wants one for a table with TOAST. */
+static void
+push_snapshot(void)
+{
+	PushActiveSnapshot(ActiveSnapshotSet() ? GetActiveSnapshot() : GetTransactionSnapshot());
+}
+
 /* Insert a row, or replace the one with this TID. */
 static void
 write_row(RsStore *store, ItemPointer tid, Datum *values, bool *nulls)
@@ -109,8 +117,7 @@ write_row(RsStore *store, ItemPointer tid, Datum *values, bool *nulls)
 
 	if (store->indexes == NULL)
 		open_indexes(store);
-	/* A commit has no snapshot any more, but PostgreSQL 18 wants one for a table with TOAST. */
-	PushActiveSnapshot(ActiveSnapshotSet() ? GetActiveSnapshot() : GetTransactionSnapshot());
+	push_snapshot();
 	if (store->state != NULL)
 		write_with_executor(store, tid, tuple);
 	else if (tid == NULL)
@@ -125,6 +132,34 @@ void
 rs_store_insert(RsStore *store, Datum *values, bool *nulls)
 {
 	write_row(store, NULL, values, nulls);
+}
+
+void
+rs_store_insert_all(RsStore *store, const List *tuples)
+{
+	/* Slots do not pin a copy, and so need not be dropped one by one. */
+	TupleDesc columns = CreateTupleDescCopy(RelationGetDescr(store->table));
+	TupleTableSlot **rows = palloc(sizeof(TupleTableSlot *) * list_length(tuples));
+	int count = 0;
+	ListCell *cell;
+
+	if (store->indexes == NULL)
+		open_indexes(store);
+	Assert(store->state == NULL);
+	push_snapshot();
+	foreach (cell, tuples)
+	{
+		HeapTuple tuple = lfirst(cell);
+
+		/* The function for many rows would give the index no TID for a tuple that it toasts. */
+		if (HeapTupleHasExternal(tuple) || tuple->t_len > TOAST_TUPLE_THRESHOLD)
+			CatalogTupleInsertWithInfo(store->table, tuple, store->indexes);
+		else
+			rows[count++] = ExecStoreHeapTuple(
+				tuple, MakeSingleTupleTableSlot(columns, &TTSOpsHeapTuple), true);
+	}
+	CatalogTuplesMultiInsertWithInfo(store->table, rows, count, store->indexes);
+	PopActiveSnapshot();
 }
 
 void

@@ -45,6 +45,9 @@ extern void rs_store_insert(RsStore *store, Datum *values, bool *nulls);
 extern void rs_store_update(RsStore *store, ItemPointer tid, Datum *values, bool *nulls);
 extern void rs_store_delete(RsStore *store, ItemPointer tid);
 
+/* Insert a list of HeapTuple, with one record of WAL per page.  No index may have expressions. */
+extern void rs_store_insert_all(RsStore *store, const List *tuples);
+
 typedef struct RsScan
 {
 	Relation index;

@@ -1,12 +1,14 @@
 /*-------------------------------------------------------------------------
  *
  * supervisor.c
- *	  The supervisor of a database: copies the subscriptions to shared memory, and
- *	  deletes old failures.
+ *	  The supervisor of a database: copies the subscriptions to shared memory, collapses large
+ *	  backlogs of the change log, and deletes old failures.
  *
  * Its latch is set when a subscription has changed, the configuration was reloaded, or a failure
  * was recorded.  The supervisor then reads the subscriptions in a short transaction.  On a node of
  * Citus, it first takes over those of the coordinator, and does so regularly.
+ *
+ * Writers of the change log also set its latch now and then (change/log.c).
  *
  * Deliveries do not need the supervisor.  So an idle supervisor exits if its process is needed, or
  * after ruststream.idle_timeout unless it is the server's last one.  An error may also end it at
@@ -298,7 +300,37 @@ share_subscriptions(void)
 	ConditionVariableBroadcast(&rs_shared->started);
 }
 
-/* -------------------------------------------------------------------- triggers */
+/* ------------------------------------------------------------ triggers and log */
+
+/* Timeouts work by the signal for a cancel, which the supervisor otherwise ignores. */
+static void
+allow_timeouts(void)
+{
+	pqsignal(SIGINT, StatementCancelHandler);
+}
+
+static void
+ignore_timeouts(void)
+{
+	pqsignal(SIGINT, PG_SIG_IGN);
+	QueryCancelPending = false;
+}
+
+/* Bound the log of the targets that have no runs. */
+static void
+collapse_backlogs(void)
+{
+	pgstat_report_activity(STATE_RUNNING, "collapsing ruststream_internal.change");
+	SetCurrentStatementStartTimestamp();
+	StartTransactionCommand();
+	if (rs_objects(true) != NULL && rs_has_derived_rows())
+	{
+		allow_timeouts();
+		(void) rs_call_as_extension("collapse_backlogs", 0, NULL);
+		ignore_timeouts();
+	}
+	CommitTransactionCommand();
+}
 
 /* Try the next pending table, and set reconcile_at.  Return true if the pass over them goes on. */
 static bool
@@ -312,11 +344,9 @@ reconcile_next_table(void)
 	/* The table must not stay locked while the commit waits for a standby. */
 	(void) set_config_option("synchronous_commit", "local", PGC_SUSET, PGC_S_SESSION,
 							 GUC_ACTION_LOCAL, true, 0, false);
-	/* lock_timeout works by this signal. */
-	pqsignal(SIGINT, StatementCancelHandler);
+	allow_timeouts();
 	msec = rs_reconcile_step();
-	pqsignal(SIGINT, PG_SIG_IGN);
-	QueryCancelPending = false;
+	ignore_timeouts();
 	CommitTransactionCommand();
 
 	/* The end of another transaction does not set our latch, so we have to look again. */
@@ -443,7 +473,10 @@ rs_supervisor_main(Datum arg)
 			proc_exit(0);
 		}
 		if (must_read)
+		{
 			share_subscriptions();
+			collapse_backlogs();
+		}
 		if (is_wanted)
 			leaves_at = TimestampTzPlusMilliseconds(rs_steady_now(), rs_idle_timeout);
 		if ((must_read || reconcile_at <= rs_steady_now()) && reconcile_next_table())
