@@ -770,8 +770,19 @@ typedef enum rs_strategy
 	RS_STRATEGY_KEYS,    /* write these keys now */
 	RS_STRATEGY_BATCHES, /* let them wait, so that later runs write a batch each */
 	RS_STRATEGY_WHOLE,   /* compute the whole view now */
-	RS_STRATEGY_RANGES   /* refresh all keys, one range per later run */
+	RS_STRATEGY_RANGES,  /* refresh all keys, one range per later run */
+	RS_STRATEGY_FALLBACK /* compute the whole view now, exactly as the user wrote it */
 } rs_strategy;
+
+/* Why a shortcut, such as a mapping or a lookup, has given no result. */
+typedef enum rs_setback
+{
+	RS_SETBACK_NONE,
+	RS_SETBACK_INTERRUPTED, /* a lock timeout, another conflict, or a user's cancel */
+	RS_SETBACK_FAILED,      /* any other error */
+	RS_SETBACK_SLOW,        /* it has exceeded rs_shortcut_limit */
+	RS_SETBACK_EXPECTED     /* it was not tried, because it was too slow in the last runs */
+} rs_setback;
 
 /* The facts from which a run chooses.  Times are in microseconds. */
 typedef struct rs_run_measurements
@@ -780,6 +791,10 @@ typedef struct rs_run_measurements
 	bool may_split;  /* it may leave work to later runs, unlike "consistent" and run_pending */
 	bool wants_all;  /* a change may affect any key */
 	int64_t timeout; /* of one write; 0: none */
+
+	rs_setback setback;
+	int64_t slow_runs;        /* so many runs in a row have fallen back to save time */
+	bool fallback_has_failed; /* recently */
 
 	int64_t keys;           /* the number of keys that it has found */
 	bool has_large_change;  /* one source alone has led to many of them */
@@ -792,7 +807,10 @@ typedef struct rs_run_measurements
 	double whole_time; /* to compute the whole view; 0: not known */
 } rs_run_measurements;
 
-/* Choose the strategy of a run.  Without may_split, it is RS_STRATEGY_KEYS or RS_STRATEGY_WHOLE. */
+/* Choose the strategy of a run.  Without may_split, it has neither batches nor ranges. */
 extern rs_strategy rs_choose_strategy(const rs_run_measurements *run);
+
+/* Return the microseconds that all shortcuts of a run may take, from those of the whole view. */
+extern int64_t rs_shortcut_limit(double whole_time);
 
 #endif /* RUSTSTREAM_CORE_H */

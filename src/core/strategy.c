@@ -25,6 +25,43 @@
  */
 #define MOST_OF_TARGET 0.5
 
+/* Shortcuts may take this many times as long as the whole view. */
+#define SHORTCUT_FACTOR 3
+
+/* But they always get this many microseconds, because their first use includes the planning. */
+#define SHORTEST_LIMIT 250000
+
+/* If shortcuts keep being too slow, one of this many runs still tries them. */
+#define LONGEST_PROBE_INTERVAL 64
+
+int64_t
+rs_shortcut_limit(double whole_time)
+{
+	int64_t limit = (int64_t) (SHORTCUT_FACTOR * whole_time);
+
+	return limit > SHORTEST_LIMIT ? limit : SHORTEST_LIMIT;
+}
+
+/* Return true if a run should try its shortcuts: after 0, 1, 4, 16, 64, 128, .. slow runs. */
+static bool
+tries_shortcuts(int64_t slow_runs)
+{
+	return slow_runs == 1 || slow_runs == 4 || slow_runs == 16 ||
+		   slow_runs % LONGEST_PROBE_INTERVAL == 0;
+}
+
+static bool
+needs_fallback(const rs_run_measurements *run)
+{
+	/* The whole view would meet the same lock, and a user who cancels wants no more work. */
+	if (!run->has_target || run->setback == RS_SETBACK_INTERRUPTED)
+		return false;
+	/* If the view itself fails, only smaller writes can save the other keys. */
+	if (run->fallback_has_failed && run->may_split)
+		return false;
+	return run->setback != RS_SETBACK_NONE || !tries_shortcuts(run->slow_runs);
+}
+
 static bool
 has_many_keys(const rs_run_measurements *run)
 {
@@ -69,6 +106,8 @@ choose_for_one_run(const rs_run_measurements *run)
 rs_strategy
 rs_choose_strategy(const rs_run_measurements *run)
 {
+	if (needs_fallback(run))
+		return RS_STRATEGY_FALLBACK;
 	if (!run->may_split)
 		return choose_for_one_run(run);
 	if (run->has_target && has_many_keys(run))

@@ -1141,7 +1141,8 @@ test_strategy(void)
 	static const char *const words[] = {[RS_STRATEGY_KEYS] = "keys",
 										[RS_STRATEGY_BATCHES] = "batches",
 										[RS_STRATEGY_WHOLE] = "whole",
-										[RS_STRATEGY_RANGES] = "ranges"};
+										[RS_STRATEGY_RANGES] = "ranges",
+										[RS_STRATEGY_FALLBACK] = "fallback"};
 	static const struct
 	{
 		const char *name;
@@ -1239,6 +1240,31 @@ test_strategy(void)
 		 {.has_target = true, .keys = 50000, .target_rows = 1000000, .whole_time = 4000000}},
 		{"unsplit, all keys", {.has_target = true, .wants_all = true}},
 		{"unsplit, a function", {.wants_all = true, .keys = 5000}},
+		{"an error", {.has_target = true, .may_split = true, .setback = RS_SETBACK_FAILED}},
+		{"too slow", {.has_target = true, .may_split = true, .setback = RS_SETBACK_SLOW}},
+		{"a lock timeout or a cancel",
+		 {.has_target = true, .may_split = true, .setback = RS_SETBACK_INTERRUPTED}},
+		{"an error of a function", {.may_split = true, .setback = RS_SETBACK_FAILED}},
+		{"the view fails too",
+		 {.has_target = true,
+		  .may_split = true,
+		  .setback = RS_SETBACK_FAILED,
+		  .fallback_has_failed = true}},
+		{"the same without keys",
+		 {.has_target = true,
+		  .may_split = true,
+		  .wants_all = true,
+		  .setback = RS_SETBACK_FAILED,
+		  .fallback_has_failed = true}},
+		{"unsplit, the view has failed",
+		 {.has_target = true, .setback = RS_SETBACK_FAILED, .fallback_has_failed = true}},
+		{"slow runs: 1", {.has_target = true, .may_split = true, .slow_runs = 1}},
+		{"slow runs: 2", {.has_target = true, .may_split = true, .slow_runs = 2}},
+		{"slow runs: 4", {.has_target = true, .may_split = true, .slow_runs = 4}},
+		{"slow runs: 15", {.has_target = true, .may_split = true, .slow_runs = 15}},
+		{"slow runs: 16", {.has_target = true, .may_split = true, .slow_runs = 16}},
+		{"slow runs: 127", {.has_target = true, .may_split = true, .slow_runs = 127}},
+		{"slow runs: 128", {.has_target = true, .may_split = true, .slow_runs = 128}},
 	};
 
 	for (size_t i = 0; i < COUNT_OF(cases); i++)
@@ -1249,6 +1275,7 @@ test_strategy(void)
 		run.short_run_keys = 100;
 		printf("%s -> %s\n", cases[i].name, words[rs_choose_strategy(&run)]);
 	}
+	printf("limits: %d, %d\n", (int) rs_shortcut_limit(0), (int) rs_shortcut_limit(1000000));
 }
 
 /* ------------------------------------------------------------------- main */

@@ -27,7 +27,7 @@ SQL
 	return $node;
 }
 
-# Execute statements, and die after a warning.  A mapping that fails refreshes all keys and warns, which would hide an invalid query.
+# Execute statements, and die after a warning.  A run warns if it falls back to the whole view, which would hide an invalid query.
 sub run
 {
 	my $warning;

@@ -103,14 +103,14 @@ add_all_keys(RsRun *run, Keys *keys)
 	keys->bulk = rs_distinct_keys(run, list_make2(all, keys->bulk));
 }
 
-/*
- * Return true if the run may leave work to later runs.  With "consistent", readers must not see a
- * part of a change.  Without a host, all runs share one transaction, so it would gain nothing.
- */
+/* Return true if the last runs have shown that the keys are not worth finding. */
 static bool
-may_split(const RsRun *run)
+expects_setback(const RsRun *run)
 {
-	return run->host != NULL && !run->compiled->is_consistent;
+	rs_run_measurements measured = rs_measure_setback(run, RS_SETBACK_NONE);
+
+	measured.slow_runs = run->progress.fallback.slow_runs;
+	return rs_choose_strategy(&measured) == RS_STRATEGY_FALLBACK;
 }
 
 /* Find the keys of the consumed entries.  A run that cannot be split gets all of them as live. */
@@ -119,7 +119,16 @@ find_keys(RsRun *run, Keys *keys)
 {
 	bool has_target = OidIsValid(run->compiled->target);
 
-	if (may_split(run))
+	/* The partial aggregates have dealt with their own errors. */
+	run->setback = RS_SETBACK_NONE;
+	if (expects_setback(run))
+	{
+		run->setback = RS_SETBACK_EXPECTED;
+		keys->consumed.wants_all = keys->consumed.is_urgent = true;
+		keys->live = keys->bulk = unite(run, NIL);
+		return;
+	}
+	if (rs_may_split(run))
 	{
 		map_all(run, keys);
 		return;
@@ -145,15 +154,14 @@ static rs_run_measurements
 measure(const RsRun *run, const Keys *keys)
 {
 	const RsCompiled *compiled = run->compiled;
-	rs_run_measurements measured = {.has_target = OidIsValid(compiled->target),
-									.may_split = may_split(run),
-									.wants_all = keys->consumed.wants_all,
-									.timeout = compiled->subscription->timeout,
-									.keys = keys->live->count + keys->bulk->count,
-									.has_large_change = keys->bulk->count > 0,
-									.short_run_keys = rs_short_run_keys(run)};
+	rs_run_measurements measured = rs_measure_setback(run, run->setback);
 	double pages;
 
+	measured.wants_all = keys->consumed.wants_all;
+	measured.timeout = compiled->subscription->timeout;
+	measured.keys = keys->live->count + keys->bulk->count;
+	measured.has_large_change = keys->bulk->count > 0;
+	measured.short_run_keys = rs_short_run_keys(run);
 	/* A run that may be split leaves the clock to a separate refresh: see carry_out. */
 	if (!measured.may_split)
 		measured.wants_all |= keys->clock_wants_all;
@@ -177,28 +185,23 @@ static void
 write_whole(RsRun *run, void *arg)
 {
 	const RsConsumed *consumed = &((const Keys *) arg)->consumed;
-	FullTransactionId cause = consumed->cause;
-	RsRefresh *refresh = &run->progress.refresh;
 	TimestampTz began = rs_steady_now();
-	ErrorData *error;
-	int64 rows;
 
-	Assert(run->compiled->methods->write_range != NULL);
-	cause = rs_older_cause(cause, rs_older_cause(refresh->cause, refresh->next_cause));
-	cause = rs_older_cause(cause, rs_waiting_clear(run, false));
 	/* After an error, do not try this again until a refresh has measured it. */
 	run->compiled->pace.page_time = 0;
-	error = rs_write_range(run, (RsRange){0}, cause, &rows);
-	if (error != NULL)
-		ReThrowError(error);
-	rs_note_time_of_all(run, rs_steady_now() - began);
+	rs_write_all(run, consumed->cause);
 	if (consumed->wants_all && !consumed->is_urgent)
 		rs_cooldown_begin(run, rs_steady_now() - began);
-	rs_end_postponement(run);
-	/* Clear this first, or rs_refresh_end would begin the following refresh. */
-	refresh->next_cause = InvalidFullTransactionId;
-	if (FullTransactionIdIsValid(refresh->cause))
-		rs_refresh_end(run);
+}
+
+static bool
+fall_back(RsRun *run, const Keys *keys)
+{
+	ErrorData *error = rs_fall_back(run, keys->consumed.cause, run->mapping_error);
+
+	if (error != NULL && !rs_may_split(run))
+		ReThrowError(error);
+	return error == NULL;
 }
 
 /* Write any number of keys in the run's snapshot, and raise the error of any of them. */
@@ -207,7 +210,7 @@ write_in_pieces(RsRun *run, RsRows *keys, FullTransactionId cause)
 {
 	TupleTableSlot *key = rs_rows_first(keys);
 
-	while (key != NULL)
+	while (key != NULL && !run->has_written_all)
 	{
 		RsRows *piece = rs_rows_create(&run->scope, keys->columns);
 		ErrorData *error;
@@ -259,24 +262,26 @@ carry_out(RsRun *run, Keys *keys, rs_strategy strategy)
 {
 	switch (strategy)
 	{
+		case RS_STRATEGY_FALLBACK:
+			return fall_back(run, keys);
 		case RS_STRATEGY_WHOLE:
-			if (may_split(run))
+			if (rs_may_split(run))
 				return rs_attempt(run, write_whole, keys) == NULL;
 			write_whole(run, keys);
 			return true;
 		case RS_STRATEGY_KEYS:
 			Assert(keys->bulk->count == 0);
-			if (may_split(run))
+			if (rs_may_split(run))
 				rs_write_or_add(run, keys->live, keys->consumed.cause, keys->consumed.oldest);
 			else
 				write_in_pieces(run, keys->live, keys->consumed.cause);
 			break;
 		case RS_STRATEGY_BATCHES:
-			Assert(may_split(run));
+			Assert(rs_may_split(run));
 			write_in_batches(run, keys);
 			break;
 		case RS_STRATEGY_RANGES:
-			Assert(may_split(run));
+			Assert(rs_may_split(run));
 			refresh_in_ranges(run, keys);
 			break;
 	}
@@ -297,13 +302,14 @@ consume_and_write(RsRun *run, void *arg)
 	if (!read_log(run, keys))
 		return;
 	find_keys(run, keys);
-	if (RS_DEFECT("write_in_new_snapshot") && !may_split(run))
+	if (RS_DEFECT("write_in_new_snapshot") && !rs_may_split(run))
 		rs_scope_renew(&run->scope);
 	measured = measure(run, keys);
 	if (carry_out(run, keys, rs_choose_strategy(&measured)))
 		return;
 	/* Choose again without the whole view.  The other strategies find the key that fails. */
 	measured.whole_time = 0;
+	measured.fallback_has_failed = true;
 	(void) carry_out(run, keys, rs_choose_strategy(&measured));
 }
 
@@ -400,7 +406,7 @@ rs_catch_up(RsRun *run)
 	Keys keys = {0};
 
 	run->result.horizon = rs_log_horizon(run->scope.snapshot);
-	Assert(may_split(run));
+	Assert(rs_may_split(run));
 	consume_and_write(run, &keys);
 	rs_scope_advance(&run->scope);
 }

@@ -199,7 +199,16 @@ typedef struct Mapping
 	RsRange range;
 	RsRows *keys;
 	bool is_decoding; /* after an error: rs_decode has raised it */
+	RsRows *changed;
 } Mapping;
+
+static void
+call_method(RsRun *run, void *arg)
+{
+	Mapping *mapping = arg;
+
+	run->compiled->methods->map(run, mapping->changes->source, mapping->changed, mapping->keys);
+}
 
 /*
  * Decode the entries of a Mapping, and add their keys.  All rows go through one call of the method.
@@ -233,8 +242,9 @@ map(RsRun *run, void *arg)
 	mapping->is_decoding = false;
 	if (holds_keys)
 		return;
+	mapping->changed = changed;
 	if (changed->count > 0)
-		run->compiled->methods->map(run, source, changed, mapping->keys);
+		rs_take_shortcut(run, call_method, mapping);
 	rs_rows_free(changed);
 }
 
@@ -376,7 +386,7 @@ is_unreadable(const RsChanges *changes, const ErrorData *error)
  * Map in a subtransaction.  After any error, set mapping->keys to NULL.
  *
  * Return the error if the rows should be tried again.  That happens only for on_change, where no
- * refresh could find the keys of deleted rows.  A derived table can refresh all keys instead.
+ * refresh could find the keys of deleted rows.  A derived table has the fallback instead.
  */
 static ErrorData *
 try_map(RsRun *run, Mapping *mapping)
@@ -403,12 +413,7 @@ try_map(RsRun *run, Mapping *mapping)
 	/* Repeating the run is cheaper than a refresh.  The abort restores the entries. */
 	if (rs_is_conflict(error))
 		ReThrowError(error);
-	/* A mapping lacks the filters of the view, so it can fail for rows that the view never sees. */
-	ereport(WARNING,
-			errmsg("could not find the changed keys of derived table %s: %s",
-				   rs_relation_label(compiled->target), error->message),
-			errdetail("All keys are refreshed instead."),
-			errhint("If this happens often, make the view's keys and joins safe for all rows."));
+	run->mapping_error = error;
 	return NULL;
 }
 

@@ -146,7 +146,6 @@ map_spans(RsRun *run, void *arg)
 	const RsCompiled *compiled = run->compiled;
 	Spans *spans = arg;
 
-	find_spans(run, spans);
 	for (int i = 0; i < compiled->clock.codec->columns->natts && spans->keys != NULL; i++)
 	{
 		RsSpan span = spans->spans[i];
@@ -158,17 +157,28 @@ map_spans(RsRun *run, void *arg)
 	}
 }
 
+static void
+map_spans_within_limit(RsRun *run, void *spans)
+{
+	find_spans(run, spans);
+	rs_take_shortcut(run, map_spans, spans);
+}
+
 RsRows *
 rs_periodic_keys(RsRun *run)
 {
 	TupleDesc key = run->compiled->key->columns;
 	Spans spans = {.has_stored = true};
+	const ErrorData *error;
 
 	if (run->compiled->clock.values == NULL || run->progress.clock == 0)
 		return NULL;
 	spans.keys = rs_rows_create(&run->scope, key);
-	/* After an error, the refresh either succeeds or reports the cause. */
-	if (rs_attempt(run, map_spans, &spans) != NULL || spans.keys == NULL)
+	/* After an error, the write of all keys either succeeds or reports the cause. */
+	error = rs_attempt(run, map_spans_within_limit, &spans);
+	if (error != NULL)
+		run->mapping_error = error;
+	if (error != NULL || spans.keys == NULL)
 		return NULL;
 	return rs_rows_distinct(&run->scope, key, list_make1(spans.keys));
 }

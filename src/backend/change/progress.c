@@ -112,6 +112,9 @@ enum
 	WAITS,
 	FAILED_AT,
 	RETRY_AT,
+	WHOLE_TIME,
+	SLOW_RUNS,
+	FALLBACK_AT,
 	NATTS
 };
 
@@ -120,7 +123,8 @@ static const Oid types[NATTS] = {
 	TEXTARRAYOID,   INT8OID,        TIMESTAMPTZOID, TEXTOID,        BOOLOID,        INT8OID,
 	INT8OID,        TIMESTAMPTZOID, XID8OID,        XID8OID,        BOOLOID,        BOOLOID,
 	TIMESTAMPTZOID, TIMESTAMPTZOID, INT4OID,        TEXTOID,        INT8OID,        INT8OID,
-	INT8OID,        INT4OID,        INT4OID,        TIMESTAMPTZOID, TIMESTAMPTZOID};
+	INT8OID,        INT4OID,        INT4OID,        TIMESTAMPTZOID, TIMESTAMPTZOID, INT8OID,
+	INT8OID,        TIMESTAMPTZOID};
 static const RsStoreLayout layout = {"progress", NATTS, types};
 
 FullTransactionId
@@ -182,6 +186,9 @@ progress_of(const TupleTableSlot *row)
 		.waits = DatumGetInt32(values[WAITS]),
 		.failed_at = DatumGetTimestampTz(values[FAILED_AT]),
 		.retry_at = DatumGetTimestampTz(values[RETRY_AT]),
+		.fallback.whole_time = DatumGetInt64(values[WHOLE_TIME]),
+		.fallback.slow_runs = DatumGetInt64(values[SLOW_RUNS]),
+		.fallback.not_before = DatumGetTimestampTz(values[FALLBACK_AT]),
 	};
 
 	if (!row->tts_isnull[CLOCK])
@@ -246,6 +253,9 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[WAITS] = Int32GetDatum(progress->waits),
 		[FAILED_AT] = TimestampTzGetDatum(progress->failed_at),
 		[RETRY_AT] = TimestampTzGetDatum(progress->retry_at),
+		[WHOLE_TIME] = Int64GetDatum(progress->fallback.whole_time),
+		[SLOW_RUNS] = Int64GetDatum(progress->fallback.slow_runs),
+		[FALLBACK_AT] = TimestampTzGetDatum(progress->fallback.not_before),
 	};
 	bool nulls[NATTS] = {[CLOCK] = progress->clock == 0,
 						 [PARTIAL_ERROR] = progress->partial_error == NULL,

@@ -33,6 +33,8 @@ rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down)
 	FullTransactionId *wanted = &progress->refresh.cause;
 	bool *cools_down = &progress->refresh.cools_down;
 
+	if (run->has_written_all)
+		return;
 	/* The finished ranges may have missed this change, so it needs another refresh. */
 	if (progress->refresh.position != NULL)
 	{
@@ -277,13 +279,12 @@ rs_refresh_range(RsRun *run)
 	Step step = {.rows = RS_LIMITED(next_range_rows(compiled))};
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
-	int64 rows;
 
 	run->progress.is_changed = true;
 	error = rs_attempt(run, choose_range, &step);
 	if (error == NULL && writes_range)
 	{
-		error = rs_write_range(run, step.range, run->progress.refresh.cause, &rows);
+		error = rs_write_range(run, step.range, run->progress.refresh.cause);
 		/* If a range fails, its keys show which of them is the cause. */
 		if (error != NULL && !compiled->has_unstable_keys)
 			error = write_by_keys(run, &step);
@@ -297,5 +298,7 @@ rs_refresh_range(RsRun *run)
 		return;
 	}
 	rs_end_postponement(run);
-	advance(run, &step, rs_steady_now() - began);
+	/* A fallback has ended the refresh. */
+	if (!run->has_written_all)
+		advance(run, &step, rs_steady_now() - began);
 }

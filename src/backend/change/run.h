@@ -136,6 +136,14 @@ typedef struct RsRefresh
 	int64 duration;
 } RsRefresh;
 
+/* What runs have learned about the fallback. */
+typedef struct RsFallback
+{
+	int64 whole_time;
+	int64 slow_runs;
+	TimestampTz not_before;
+} RsFallback;
+
 /* A row of ruststream_internal.progress, where change_tables.sql explains the fields. */
 typedef struct RsRunProgress
 {
@@ -152,6 +160,7 @@ typedef struct RsRunProgress
 	int64 added;
 	int64 handled;
 	TimestampTz added_since;
+	RsFallback fallback;
 	RsRefresh refresh;
 	TimestampTz cooldown_until;
 	int failures;
@@ -281,7 +290,9 @@ typedef struct RsCompiled
 	RsPace pace;
 	int64 range_rows;     /* the size of the next range; 0: not measured */
 	int64 shortest_range; /* the duration of a range of one row in this refresh, or 0 */
-	TimestampTz swap_at;  /* no run tries write_swaps before this time */
+	double pages;         /* a recent result of rs_source_pages */
+	TimestampTz count_pages_at;
+	bool has_reported_fallback;
 } RsCompiled;
 
 /*
@@ -352,6 +363,12 @@ struct RsRun
 	List *changes; /* of RsChanges: the entries that it has read */
 	int64 handled; /* the keys that it has removed from the bulk lane */
 	RsRunResult result;
+
+	int64 shortcut_time; /* the microseconds of CPU that its shortcuts have used */
+	rs_setback setback;  /* that of the current mappings, or of the current write */
+	const ErrorData *mapping_error;
+	bool has_tried_fallback; /* from then on, its writes read the real view, and have no limit */
+	bool has_written_all;    /* so all other work for its snapshot is needless */
 };
 
 /*
@@ -365,6 +382,16 @@ extern RsRunResult rs_run_once(RsCompiled *compiled, const RsRunHost *host);
 
 /* True during that call. */
 extern bool rs_is_running;
+
+/*
+ * Return true if the run may leave work to later runs.  With "consistent", readers must not see a
+ * part of a change.  Without a host, all runs share one transaction, so it would gain nothing.
+ */
+static inline bool
+rs_may_split(const RsRun *run)
+{
+	return run->host != NULL && !run->compiled->is_consistent;
+}
 
 /* Wait for a lock at most a tenth of deadlock_timeout, until the nest level of settings ends. */
 extern void rs_limit_lock_waits(void);
@@ -459,6 +486,29 @@ extern void rs_require_current(const RsRun *run);
  * that time, so that the worker wakes up for it.
  */
 extern bool rs_is_due(RsRun *run, TimestampTz time);
+
+/* ----------------------------------------------------------------- limit.c */
+
+/*
+ * Call a function within the run's limit for shortcuts.  Use this inside rs_attempt.
+ *
+ * Errors: 54000 at the limit, and those of the function.  Each sets run->setback.
+ */
+extern void rs_take_shortcut(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg);
+
+/* -------------------------------------------------------------- fallback.c */
+
+/* Write all keys, and drop the waiting keys and a refresh.  Raises the error of the write. */
+extern void rs_write_all(RsRun *run, FullTransactionId cause);
+
+/* Return the input from which rs_choose_strategy judges a setback. */
+extern rs_run_measurements rs_measure_setback(const RsRun *run, rs_setback setback);
+
+/* Return true if this setback would now lead to the fallback.  A run has at most one. */
+extern bool rs_falls_back_after(const RsRun *run, rs_setback setback);
+
+/* Try the fallback.  Return NULL, or else its error.  "reason" is for the log, and may be NULL. */
+extern ErrorData *rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason);
 
 /* --------------------------------------------------------------- waiting.c */
 
@@ -580,9 +630,9 @@ extern RsRows *rs_changed_rows(RsRun *run, const RsSource *source, bool has_old)
 /* Return how long a batch should take, and so the wait of a live change, in microseconds. */
 extern double rs_batch_time(const RsRun *run);
 
-/* Write keys, or a range, in a subtransaction.  Return NULL, or else the error. */
+/* Write keys or a range in a subtransaction, and fall back if needed.  Return NULL or the error. */
 extern ErrorData *rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause);
-extern ErrorData *rs_write_range(RsRun *run, RsRange range, FullTransactionId cause, int64 *rows);
+extern ErrorData *rs_write_range(RsRun *run, RsRange range, FullTransactionId cause);
 
 /* Return the number of keys that a run may write itself, and the microseconds for one key. */
 extern int64 rs_short_run_keys(const RsRun *run);
@@ -596,6 +646,7 @@ extern void rs_write_batch(RsRun *run, List *items);
 
 /* Estimate the time for all keys from the number of the sources' pages, or return 0. */
 extern double rs_time_of_all(const RsRun *run);
+extern double rs_source_pages(const RsRun *run);
 extern void rs_note_time_of_all(RsRun *run, int64 duration);
 
 /* -------------------------------------------------------------- function.c */

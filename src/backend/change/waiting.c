@@ -317,7 +317,7 @@ rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId cau
 	RsWaitingKey model = {.lane = lane, .due = since, .tries = {cause, since}};
 	bool was_empty = !run->progress.has_waiting;
 
-	if (keys->count == 0)
+	if (keys->count == 0 || run->has_written_all)
 		return;
 	/* The keys are distinct, so in an empty set none of them can meet a duplicate. */
 	for_each_key(run, keys, model, add_key, &was_empty);

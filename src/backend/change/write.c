@@ -27,11 +27,6 @@
 /* Smaller sources say nothing about the time that they will take when they have grown. */
 #define FEWEST_MEASURED_PAGES 20
 
-/*
- * If the view itself violates a unique index, write_swaps pauses for this many times its duration.
- */
-#define SWAP_COOLDOWN_FACTOR 20
-
 /* --------------------------------------------------------------------- pace */
 
 /*
@@ -88,8 +83,8 @@ rs_time_per_key(const RsRun *run)
 	return rs_batch_time(run) / run->compiled->pace.batch_keys;
 }
 
-static double
-source_pages(const RsRun *run)
+double
+rs_source_pages(const RsRun *run)
 {
 	double total = 0;
 	ListCell *cell;
@@ -107,14 +102,15 @@ source_pages(const RsRun *run)
 double
 rs_time_of_all(const RsRun *run)
 {
-	return run->compiled->pace.page_time * source_pages(run);
+	return run->compiled->pace.page_time * rs_source_pages(run);
 }
 
 void
 rs_note_time_of_all(RsRun *run, int64 duration)
 {
-	double pages = source_pages(run);
+	double pages = rs_source_pages(run);
 
+	run->progress.fallback.whole_time = duration;
 	if (pages >= FEWEST_MEASURED_PAGES)
 		run->compiled->pace.page_time = duration / pages;
 	else
@@ -223,6 +219,7 @@ try_write(Write *write, FullTransactionId cause)
 	Assert(rs_writing_run == NULL);
 	if (write->keys != NULL)
 		writer.is_being_written = is_being_written;
+	run->setback = RS_SETBACK_NONE;
 	rs_writing_run = &writer;
 	PG_TRY();
 	{
@@ -239,28 +236,37 @@ try_write(Write *write, FullTransactionId cause)
 }
 
 /*
- * Rows of a materialized view can swap the values of a unique index, but only in one write.  So if
- * such an index has refused a write, try all keys.  Return NULL, or else the given error.
+ * Return true if a write may have failed only because it had too few keys.  Rows of a materialized
+ * view can swap the values of a unique index, but only in one write.
+ */
+static bool
+may_have_split_swap(const Write *write, const ErrorData *error)
+{
+	bool is_part = write->keys != NULL || write->range.lower != NULL || write->range.upper != NULL;
+
+	return is_part && error->sqlerrcode == ERRCODE_UNIQUE_VIOLATION &&
+		   error->constraint_name != NULL &&
+		   OidIsValid(write->run->compiled->subscription->in_place);
+}
+
+/* Fall back after the error of a write, if that can help.  Return NULL, or else the write's error.
  */
 static ErrorData *
-write_swaps(RsRun *run, FullTransactionId cause, ErrorData *error)
+recover(Write *write, FullTransactionId cause, ErrorData *error)
 {
-	RsCompiled *compiled = run->compiled;
-	TimestampTz began = rs_steady_now();
+	RsRun *run = write->run;
+	rs_setback setback = run->setback;
 
-	if (error == NULL || error->sqlerrcode != ERRCODE_UNIQUE_VIOLATION ||
-		error->constraint_name == NULL || !OidIsValid(compiled->subscription->in_place) ||
-		!rs_is_due(run, compiled->swap_at))
+	if (may_have_split_swap(write, error))
+		setback = RS_SETBACK_FAILED;
+	if (!rs_falls_back_after(run, setback))
 		return error;
-	rs_scope_advance(&run->scope);
-	if (try_write(&(Write){.run = run}, cause) != NULL)
-	{
-		compiled->swap_at =
-			GetCurrentTimestamp() + SWAP_COOLDOWN_FACTOR * (rs_steady_now() - began);
-		return error;
-	}
-	rs_scope_advance(&run->scope);
-	return NULL;
+	if (rs_fall_back(run, cause, error) == NULL)
+		return NULL;
+	/* No key must fail because of our limit, which no longer applies now. */
+	if (setback == RS_SETBACK_SLOW)
+		return try_write(write, cause);
+	return error;
 }
 
 ErrorData *
@@ -270,25 +276,31 @@ rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
 
-	if (keys->count == 0)
+	if (keys->count == 0 || run->has_written_all)
 		return NULL;
 	error = try_write(&write, cause);
 	if (error == NULL)
+	{
 		adapt_pace(run, keys->count, rs_steady_now() - began);
-	else if (error->sqlerrcode == ERRCODE_QUERY_CANCELED)
-		/* The timeout has passed, so the true duration is unknown. */
+		run->progress.is_changed |= run->progress.fallback.slow_runs > 0;
+		run->progress.fallback.slow_runs = 0;
+		return NULL;
+	}
+	/* After the timeout or the limit, the true duration is unknown. */
+	if (error->sqlerrcode == ERRCODE_QUERY_CANCELED || run->setback == RS_SETBACK_SLOW)
 		run->compiled->pace.batch_keys = Max(keys->count / 4, 1);
-	return write_swaps(run, cause, error);
+	return recover(&write, cause, error);
 }
 
 ErrorData *
-rs_write_range(RsRun *run, RsRange range, FullTransactionId cause, int64 *rows)
+rs_write_range(RsRun *run, RsRange range, FullTransactionId cause)
 {
 	Write write = {.run = run, .range = range};
 	ErrorData *error = try_write(&write, cause);
 
-	*rows = write.count;
-	return error;
+	if (error == NULL)
+		return NULL;
+	return recover(&write, cause, error);
 }
 
 void

@@ -239,6 +239,43 @@ ignore_pages(void)
 	rs_use_setting("seq_page_cost", "0");
 }
 
+/* The arguments and the result of rs_comparison_begin. */
+typedef struct Reading
+{
+	RsRows *keys;
+	RsRange range;
+	RsComparison *comparison;
+} Reading;
+
+static void
+read_sides(RsRun *run, void *arg)
+{
+	Reading *reading = arg;
+
+	reading->comparison = rs_comparison_begin(&run->scope, rs_comparer_of(run->compiled),
+											  reading->keys, reading->range);
+}
+
+/* Read both sides.  That is a shortcut if the fallback is available, and would read differently. */
+static RsComparison *
+begin_comparison(RsRun *run, RsRows *keys, RsRange range)
+{
+	RsPartials *partials = ((const Writer *) run->compiled->data)->definition.partials;
+	Reading reading = {keys, range};
+	bool is_shortcut = keys != NULL || range.lower != NULL || range.upper != NULL;
+
+	if (partials != NULL)
+	{
+		partials->is_used &= !run->has_tried_fallback;
+		is_shortcut |= partials->is_used;
+	}
+	if (is_shortcut && rs_falls_back_after(run, RS_SETBACK_SLOW))
+		rs_take_shortcut(run, read_sides, &reading);
+	else
+		read_sides(run, &reading);
+	return reading.comparison;
+}
+
 /*
  * Make the target equal to the view for these keys, or for the range if "keys" is NULL.  Return the
  * number of rows that the view has for them.
@@ -255,7 +292,7 @@ write_differences(RsRun *run, RsRows *keys, RsRange range)
 	/* Read a range with the kind of plan that is_selective has judged. */
 	if (range.upper != NULL)
 		ignore_pages();
-	comparison = rs_comparison_begin(&run->scope, writer->comparer, keys, range);
+	comparison = begin_comparison(run, keys, range);
 	AtEOXact_GUC(false, nest_level);
 	rows = comparison->view->count;
 	if (rs_is_in_place(&writer->definition))

@@ -216,6 +216,13 @@ change_all(RsRun *run, void *arg)
 		change_block(run, partials, lfirst(cell));
 }
 
+/* The terms can be far larger than the join itself, for example if the same rows change often. */
+static void
+change_within_limit(RsRun *run, void *partials)
+{
+	rs_take_shortcut(run, change_all, partials);
+}
+
 /* -------------------------------------------------------------------- state */
 
 /*
@@ -301,7 +308,7 @@ rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed)
 		is_current &= consumed->entries == 0;
 	else if (is_current && run->changes != NIL)
 	{
-		error = attempt(run, change_all, partials);
+		error = attempt(run, change_within_limit, partials);
 		is_current = error == NULL;
 	}
 	if (!is_current)
