@@ -51,17 +51,17 @@ SELECT costs('{d}', $$SELECT extract(dow FROM at AT TIME ZONE 'UTC') AS d, count
 SELECT costs('{m}', $$SELECT date_trunc('month', day)::date + 1 AS m, count(*) FROM ord GROUP BY 1$$);
 SELECT costs('{m}', $$SELECT date_trunc('month', day::timestamp)::date + 1 AS m, count(*) FROM ord GROUP BY 1$$);
 
--- A CTE that is read twice
-SELECT costs('{cust}', 'WITH s AS (SELECT cust, payer, count(*) FROM ord GROUP BY 1, 2)
+-- A CTE that is read twice, and whose key is an expression
+SELECT costs('{cust}', 'WITH s AS (SELECT cust / 10 AS cust, payer, count(*) FROM ord GROUP BY 1, 2)
 	SELECT cust, count(*) FROM s JOIN s AS other USING (cust) GROUP BY 1');
-SELECT costs('{cust}', 'WITH s AS NOT MATERIALIZED (SELECT cust, payer, count(*) FROM ord GROUP BY 1, 2)
+SELECT costs('{cust}', 'WITH s AS NOT MATERIALIZED (SELECT cust / 10 AS cust, payer, count(*) FROM ord GROUP BY 1, 2)
 	SELECT cust, count(*) FROM s JOIN s AS other USING (cust) GROUP BY 1');
 
--- Subqueries that are joined by another column than the key
-SELECT costs('{cust}', 'SELECT cust, sum(q) FROM ord o JOIN (SELECT ord, sum(qty) AS q FROM item GROUP BY 1) i ON i.ord = o.id GROUP BY 1');
-SELECT costs('{cust}', 'SELECT cust, sum(q) FROM ord o, LATERAL (SELECT ord, sum(qty) AS q FROM item WHERE ord = o.id GROUP BY 1) i GROUP BY 1');
-SELECT costs('{cust}', 'SELECT cust, sum(r) FROM ord o JOIN (SELECT ord, rank() OVER (PARTITION BY ord ORDER BY qty) AS r FROM item) i ON i.ord = o.id GROUP BY 1');
-SELECT costs('{cust}', 'SELECT cust, sum(r) FROM ord o, LATERAL (SELECT ord, rank() OVER (PARTITION BY ord ORDER BY qty) AS r FROM item WHERE ord = o.id) i GROUP BY 1');
+-- Subqueries that are joined by another column than the key, which is an expression
+SELECT costs('{cust}', 'SELECT cust / 10 AS cust, sum(q) FROM ord o JOIN (SELECT ord, sum(qty) AS q FROM item GROUP BY 1) i ON i.ord = o.id GROUP BY 1');
+SELECT costs('{cust}', 'SELECT cust / 10 AS cust, sum(q) FROM ord o, LATERAL (SELECT ord, sum(qty) AS q FROM item WHERE ord = o.id GROUP BY 1) i GROUP BY 1');
+SELECT costs('{cust}', 'SELECT cust / 10 AS cust, sum(r) FROM ord o JOIN (SELECT ord, rank() OVER (PARTITION BY ord ORDER BY qty) AS r FROM item) i ON i.ord = o.id GROUP BY 1');
+SELECT costs('{cust}', 'SELECT cust / 10 AS cust, sum(r) FROM ord o, LATERAL (SELECT ord, rank() OVER (PARTITION BY ord ORDER BY qty) AS r FROM item WHERE ord = o.id) i GROUP BY 1');
 
 -- A FULL JOIN, whose sides cannot be LATERAL
 SELECT costs('{k}', 'SELECT coalesce(o.cust, -i.ord) AS k, sum(q) FROM ord o FULL JOIN (SELECT ord, sum(qty) AS q FROM item GROUP BY 1) i ON i.ord = o.id GROUP BY 1');

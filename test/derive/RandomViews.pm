@@ -363,6 +363,35 @@ sub keyed_query
 		1 => sub { ("SELECT $sums $body" . having($inputs), []) });
 }
 
+# Return a query like keyed_query, whose key the planner cannot carry to all tables.  It joins one subquery once or twice,
+# by the key or by another column.  Two readers of a CTE often need different rows of it.
+sub enclosing_query
+{
+	my ($from, $inputs) = do { $budget = 0; item([]) };
+	my $k = $has_buckets ? bucket($inputs) : pick(@$inputs) =~ s/\.n$/.v/r;
+	my $link = !$has_buckets && chance(0.5) ? $k : pick(@$inputs);
+	my $inner = do { $budget = pick(1, 1, 2); query([]) };
+	my ($with, $item) = chance(0.7) ? ("WITH shared AS ($inner) ", 'shared') : ('', "($inner)");
+	my (@values, @where);
+
+	for my $alias ('x', $with ? 'y' : ())
+	{
+		my $on = "$alias.@{[ pick(qw(p p p q)) ]} = " . (chance(0.8) ? $link : pick(@$inputs, @values));
+
+		if (chance(0.2))
+		{
+			push @where, pick('', 'NOT ') . "EXISTS (SELECT FROM $item $alias WHERE $on)";
+			next;
+		}
+		$from .= " @{[ pick(('LEFT') x 4, 'INNER', 'INNER', 'RIGHT', 'FULL') ]} JOIN $item $alias ON $on";
+		push @values, map { "$alias.$_" } qw(p q r);
+	}
+	my $rest = "sum(hashtext(ROW(@{[ join ', ', @values ]})::text)) FROM $from" . (@where ? ' WHERE ' . join ' AND ', @where : '');
+
+	return ("${with}SELECT $k AS k, $rest GROUP BY 1", ['k']) if chance(0.7);
+	return ("${with}SELECT $k AS k, @{[ output($inputs) ]} AS l, $rest GROUP BY 1, 2", [qw(k l)]);
+}
+
 # Return a query whose rows need not be unique.  It tempts derive to infer a key that is none.
 sub unkeyed_query
 {
@@ -374,18 +403,24 @@ sub unkeyed_query
 }
 
 # Return the statements that create the views below a view, the view's query, and its key if one is known.  The writes
-# and the clock then use the times of this view.  If the argument is true, the view and the writes make duplicates.
+# and the clock then use the times of this view.  If the first argument is true, the view and the writes make duplicates.
+# The second asks for an enclosing_query.
 sub random_view
 {
 	local @ctes;
 	my @with;
 
-	($has_duplicates) = @_;
+	($has_duplicates, my $is_enclosing) = @_;
 	($has_windows, $has_buckets) = (chance(0.5), chance(0.3));
 	$windows = $has_windows ? pick(1, 2, 2, 3, 6) : 0;
 	$season = pick(@seasons, $seasons[0]);
 	($names, $budget, @nested) = (0, $has_windows || $has_buckets ? pick(1, 1, 2, 2, 3, 4) : pick(2, 3, 3, 4, 4, 5));
 	%time_of = ();
+	if ($is_enclosing)
+	{
+		my ($query, $key) = enclosing_query();
+		return ([@nested], $query, $key);
+	}
 	while (@with < 2 && chance(0.15))
 	{
 		push @with, "cte$names AS " . pick('', 'MATERIALIZED ') . "(@{[ query([]) ]})";

@@ -46,6 +46,7 @@ typedef struct RsPart
 	struct RsPart *outer;    /* the level that varlevelsup = 1 refers to */
 	struct RsPart **entries; /* its parts, by their index in the range table */
 	SubLink *sublink;        /* the sublink whose query it is, or NULL */
+	CommonTableExpr *cte;    /* the CTE whose query it is a copy of, or NULL */
 } RsPart;
 
 typedef struct RsTree

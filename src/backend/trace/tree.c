@@ -123,6 +123,7 @@ add_cte(RsTree *tree, RsPart *parent, RangeTblEntry *entry)
 			continue;
 		tree->expanded = lappend(tree->expanded, cte);
 		part = add_level(tree, parent, owner, (Query *) rs_copy_node(cte->ctequery));
+		part->cte = cte;
 		if (cte->cterecursive)
 			part->opaque = "it is read by a recursive CTE";
 		return part;

@@ -35,7 +35,7 @@ sub case_of
 {
 	srand $_[0];
 	my $has_duplicates = $_[0] % 4 == 1;
-	my ($nested, $query, $key) = random_view($has_duplicates);
+	my ($nested, $query, $key) = random_view($has_duplicates, $_[0] % 7 == 0);
 	my $sql = join ";\n", @$nested, "CREATE VIEW random AS $query";
 	my $has_clock = $sql =~ /now\(\)|current_|localtime/;
 
@@ -179,6 +179,8 @@ my @defects = (
 	[ 'a periodic refresh skips the rows on a bound', 'open_range', qr/now\(\)/, 155 ],
 	[ 'runs do not widen the range of the next periodic refresh', 'no_widening', qr/now\(\)/, 155 ],
 	[ 'the range of a bucket has no slack', 'no_slack', qr/date_trunc\('day', t/, 1654 ],
+	[ 'a CTE is filtered for its first reader alone', 'first_filter', qr/WITH shared/, 203 ],
+	[ 'a semi-join follows only the first mapping', 'first_semi_join', qr/WITH shared/, 35 ],
 	[ 'the copies of a row count as one', 'ignore_copies', qr/AS k0/, 145 ]);
 
 for (@defects)

@@ -13,7 +13,8 @@
  *	fingerprint.c	notices DDL that can make the target differ from the view
  *	sources.c		the sources, their mappings and their columns
  *	side.c			the view and the target as statements read them
- *	bucket.c		adds a range of time to the view, for a key such as date_trunc('day', at)
+ *	bucket.c		the range of time for a key such as date_trunc('day', at)
+ *	pushdown.c		filters the tables of the view by the key of a lookup
  *	block.c			finds the aggregates that can have deltas, and makes the rewritten view
  *	redirect.c		rewrites the expressions of that view
  *	label.h			recognizes our own nodes in a copy of a tree
@@ -222,6 +223,17 @@ extern AttrNumber rs_column_number(RsSide side, const String *name);
 
 /* ---------------------------------------------------------------- bucket.c */
 
+/* Return true if a bucket of time can have this base type. */
+extern bool rs_can_be_bucket(Oid type);
+
+/*
+ * Return a condition with a range, for the rows of a table in which a term is equal to a value of
+ * this type.  A NULL value means IS NULL.  Return NULL if the term is no bucket.
+ */
+extern Node *rs_bucket_filter(Oid table, Node *term, Node *value, Oid type);
+
+/* -------------------------------------------------------------- pushdown.c */
+
 /*
  * Return a copy of a side's query in which all views are subqueries.  It checks their privileges.
  */
@@ -229,10 +241,10 @@ extern Query *rs_expand_view(RsSide side);
 
 /*
  * Return a side that has the same rows in which the columns "names" are equal to "values", but
- * reads only a range of time for each column that is a bucket.  Set "buckets" to their names.  The
+ * reads less.  Its other rows can be wrong.  Set "buckets" to the names of buckets of time.  The
  * values are expressions of the query that reads the side.  A NULL in that list means IS NULL.
  */
-extern RsSide rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets);
+extern RsSide rs_push_down_key(RsSide side, List *names, List *values, List **buckets);
 
 /* ----------------------------------------------------------------- block.c */
 

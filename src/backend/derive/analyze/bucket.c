@@ -4,14 +4,7 @@
  *	  Let the lookup of a key that is a bucket of time read only a range of the time.
  *
  * The planner cannot use an index on "at", or skip partitions, for date_trunc('day', at) = key.  So
- * we copy the view's tree, and filter an occurrence of a table by a range of that column.
- *
- * Why the rows of the key stay the same
- *
- * Suppose that each mapping of an occurrence computes a column of the key by the same term of the
- * changed row.  Then a row in which the term has another value does not matter to the key
- * (trace/facts.c), so the occurrence can do without it.  We trace that column alone, so the other
- * columns of the key may be NULL.  In a CTE, this must hold for each reader.
+ * the filter that pushdown.c puts on a table has a range of that column.
  *
  * A range contains all times for which the term has the key's value, and sometimes more.  So the
  * filter also checks the term.  Otherwise the view would compute incomplete groups for other keys,
@@ -28,9 +21,7 @@
 #include "nodes/makefuncs.h"
 #include "nodes/nodeFuncs.h"
 #include "optimizer/optimizer.h"
-#include "parser/parsetree.h"
 #include "parser/scansup.h"
-#include "rewrite/rewriteHandler.h"
 #include "rewrite/rewriteManip.h"
 #include "utils/builtins.h"
 #include "utils/date.h"
@@ -358,133 +349,7 @@ bound_of(Node *term, Node *key, End end)
 	return (Node *) result;
 }
 
-/* --------------------------------------------------------- editing the view */
-
-Query *
-rs_expand_view(RsSide side)
-{
-	Query *query = rs_copy_node(side.query);
-
-	if (query == NULL)
-	{
-		RsSelect *select = rs_select_begin();
-		int view = rs_from_relation(select, side.relation, true);
-		int columns = list_length(rs_column_names(side.relation));
-
-		for (int i = 1; i <= columns; i++)
-			rs_select_value(select, rs_column(select, view, i));
-		query = rs_select_end(select);
-	}
-	AcquireRewriteLocks(query, true, false);
-	return linitial(QueryRewrite(query));
-}
-
-/* A table in a join tree. */
-typedef struct Occurrence
-{
-	Query *level;
-	int depth;   /* 1 for the view's top level */
-	Node **node; /* the link to it in the join tree, where a filter can be inserted */
-	int index;   /* in the range table */
-} Occurrence;
-
-typedef struct Search
-{
-	int depth;
-	List *found;
-} Search;
-
-static void
-search_from(Query *level, Node **node, Search *search)
-{
-	Occurrence *occurrence;
-	ListCell *cell;
-
-	if (IsA(*node, FromExpr))
-	{
-		foreach (cell, ((FromExpr *) *node)->fromlist)
-			search_from(level, (Node **) &lfirst(cell), search);
-	}
-	else if (IsA(*node, JoinExpr))
-	{
-		search_from(level, &((JoinExpr *) *node)->larg, search);
-		search_from(level, &((JoinExpr *) *node)->rarg, search);
-	}
-	else if (rt_fetch(((RangeTblRef *) *node)->rtindex, level->rtable)->rtekind == RTE_RELATION)
-	{
-		occurrence = palloc(sizeof(Occurrence));
-		*occurrence = (Occurrence){level, search->depth, node, ((RangeTblRef *) *node)->rtindex};
-		search->found = lappend(search->found, occurrence);
-	}
-}
-
-static bool
-search_levels(Node *node, Search *search)
-{
-	Query *level = (Query *) node;
-
-	if (node == NULL || !IsA(node, Query))
-		return expression_tree_walker(node, search_levels, search);
-	search->depth++;
-	search_from(level, (Node **) &level->jointree, search);
-	(void) query_tree_walker(level, search_levels, search, 0);
-	search->depth--;
-	return false;
-}
-
-/* Return an Occurrence for each table at any level.  Copies of a query give the same order. */
-static List *
-find_occurrences(Query *query)
-{
-	Search search = {0};
-
-	(void) search_levels((Node *) query, &search);
-	return search.found;
-}
-
-static RangeTblEntry *
-entry_of(const Occurrence *occurrence)
-{
-	return rt_fetch(occurrence->index, occurrence->level->rtable);
-}
-
-/* Trace a copy of a query, in which each table has its position in find_occurrences as a label. */
-static RsTree *
-trace_occurrences(const Query *query)
-{
-	Query *copy = rs_copy_node(query);
-	ListCell *cell;
-
-	foreach (cell, find_occurrences(copy))
-		rs_label_occurrence(entry_of(lfirst(cell)), foreach_current_index(cell));
-	return rs_trace_query(copy);
-}
-
-/* Return the term by which the row of an occurrence always gives the traced column, or NULL. */
-static Node *
-own_term(const RsTree *tree, const List *mappings, const Occurrence *occurrence, int position)
-{
-	Node *result = NULL;
-	ListCell *cell;
-
-	foreach (cell, mappings)
-	{
-		const RsMapping *mapping = lfirst(cell);
-		int id = ((RsStep *) linitial(mapping->steps))->relation;
-		Node *term = rs_copy_node(linitial(mapping->key));
-
-		if (rs_occurrence_position(rs_trace_table(tree, id)) != position)
-			continue;
-		if (!bms_equal(rs_term_relations(term), bms_make_singleton(id)))
-			return NULL;
-		term = rs_term_bare(term);
-		ChangeVarNodes(term, id, occurrence->index, 0);
-		if (result != NULL && !equal(term, result))
-			return NULL;
-		result = term;
-	}
-	return result;
-}
+/* --------------------------------------------------------------- the filter */
 
 /* Return the column of a bucket as its table declares it, and then cast to its base type. */
 static Node *
@@ -545,83 +410,33 @@ has_other_nulls(const Node *term)
 	return has_other_nulls(time_argument(call));
 }
 
-/* Return a condition for the rows whose term has a value.  Return NULL if it is no bucket. */
-static Node *
-filter_for(const Occurrence *occurrence, Node *term, const Node *value, Oid type)
+bool
+rs_can_be_bucket(Oid type)
 {
-	Node *key = value != NULL ? rs_copy_node(value) : makeNullConst(type, -1, InvalidOid);
+	return type == DATEOID || type == TIMESTAMPOID || type == TIMESTAMPTZOID;
+}
+
+Node *
+rs_bucket_filter(Oid table, Node *term, Node *value, Oid type)
+{
+	Node *key = value != NULL ? value : (Node *) makeNullConst(type, -1, InvalidOid);
 	Node *lower;
 	Node *column;
 
-	/* The value belongs to the query around the view, but is used at the table's level. */
-	IncrementVarSublevelsUp(key, occurrence->depth, 0);
-	if (term == NULL)
+	if (!rs_can_be_bucket(type))
 		return NULL;
 	lower = bound_of(term, key, LOWER);
 	if (lower == NULL)
 		return NULL;
-	column = column_of(term, entry_of(occurrence)->relid);
+	column = column_of(term, table);
 	if (value == NULL)
 	{
 		if (has_other_nulls(term))
 			return NULL;
 		return rs_null_test(column);
 	}
-	occurrence->level->hasSubLinks = true;
 	return rs_copy_node(make_andclause(list_make3(
 		compare_with_bound(column, BTGreaterEqualStrategyNumber, lower),
 		compare_with_bound(column, BTLessEqualStrategyNumber, bound_of(term, key, UPPER)),
 		rs_comparison(with_column(term, column), BTEqualStrategyNumber, key))));
-}
-
-RsSide
-rs_restrict_buckets(RsSide side, List *names, List *values, List **buckets)
-{
-	Query *query = NULL;
-	const RsTree *tree = NULL;
-	List *occurrences = NIL;
-	ListCell *name;
-	ListCell *value;
-	ListCell *cell;
-
-	*buckets = NIL;
-	/* A target stores the bucket itself, so it needs no range. */
-	if (side.query == NULL && get_rel_relkind(side.relation) != RELKIND_VIEW)
-		return side;
-	forboth(name, names, value, values)
-	{
-		AttrNumber number = rs_column_number(side, lfirst(name));
-		Oid type = getBaseType(get_atttype(side.relation, number));
-		List *mappings;
-
-		if (type != DATEOID && type != TIMESTAMPOID && type != TIMESTAMPTZOID)
-			continue;
-		/* Most keys have no time, so expand and trace the view only when one is found. */
-		if (query == NULL)
-		{
-			query = rs_expand_view(side);
-			tree = trace_occurrences(query);
-			occurrences = find_occurrences(query);
-		}
-		mappings = rs_trace_mappings(tree, side.relation,
-									 list_make1(makeVar(0, number, type, -1, InvalidOid, 0)),
-									 lfirst(value) == NULL ? bms_make_singleton(0) : NULL);
-		foreach (cell, occurrences)
-		{
-			const Occurrence *own = lfirst(cell);
-			Node *term = own_term(tree, mappings, own, foreach_current_index(cell));
-			Node *filter = filter_for(own, term, lfirst(value), type);
-
-			if (filter == NULL)
-				continue;
-			/*
-			 * Filter the table itself.  In WHERE, the filter would also remove rows of outer joins.
-			 */
-			*own->node = (Node *) makeFromExpr(list_make1(*own->node), filter);
-			*buckets = list_append_unique(*buckets, lfirst(name));
-		}
-	}
-	if (*buckets != NIL)
-		side.query = query;
-	return side;
 }

@@ -58,7 +58,7 @@ extern RsSelect *rs_select_columns(RsSide side, List *names);
 
 /*
  * The same for the rows whose columns "matched" have these values.  A NULL in that list means
- * IS NULL.  See rs_restrict_buckets.
+ * IS NULL.  See rs_push_down_key.
  */
 extern RsSelect *rs_select_key(RsSide side, List *names, List *matched, List *values,
 							   List **buckets);

@@ -4,8 +4,8 @@
  *	  Read the rows of given keys, or of a range, from a view or a table.
  *
  * There are two statements for keys.  One enters the view once per key, through LATERAL.  The
- * planner copies such an equality across joins and into grouped subqueries, so it normally reads
- * only the rows of the key.  If it cannot, it would read a whole table per key.  The other
+ * planner copies such an equality across joins and pushdown.c carries it further.  So it normally
+ * reads only the rows of the key.  If it cannot, it would read a whole table per key.  The other
  * statement then reads that table only once, with = ANY.
  *
  * For a bucket of time, the first statement reads a range (bucket.c).  If many keys share a bucket,
@@ -124,8 +124,7 @@ rs_range_read(const RsScope *scope, const RsDefinition *definition, RsSide side,
 RsSelect *
 rs_select_key(RsSide side, List *names, List *matched, List *values, List **buckets)
 {
-	RsSelect *select =
-		rs_select_columns(rs_restrict_buckets(side, matched, values, buckets), names);
+	RsSelect *select = rs_select_columns(rs_push_down_key(side, matched, values, buckets), names);
 	ListCell *name;
 	ListCell *value;
 
@@ -341,13 +340,22 @@ cost_of(RsStatement *statement, int64 keys)
 }
 
 static RsStatement *
-choose(const Pattern *pattern, int64 keys)
+choose(RsLookup *lookup, const Pattern *pattern, int64 keys)
 {
+	Cost per_key;
+	Cost at_once;
+
 	if (pattern->per_key == NULL)
 		return pattern->at_once;
 	/* So few keys stay within the margin even if each reads a whole table. */
-	if (keys <= ANY_MARGIN ||
-		cost_of(pattern->per_key, keys) <= ANY_MARGIN * cost_of(pattern->at_once, keys))
+	if (keys <= ANY_MARGIN)
+		return pattern->per_key;
+	per_key = cost_of(pattern->per_key, keys);
+	at_once = cost_of(pattern->at_once, keys);
+	if (per_key <= at_once)
+		return pattern->per_key;
+	/* The margin ends at the cost of all rows, because no number of keys selects more. */
+	if (per_key <= ANY_MARGIN * at_once && per_key <= cost_of(all_rows(lookup), 0))
 		return pattern->per_key;
 	return pattern->at_once;
 }
@@ -374,7 +382,7 @@ choice_for(RsLookup *lookup, const RsPatternRows *keys)
 
 	if (choice->statement != NULL && choice->credit >= 0)
 		return choice;
-	*choice = (Choice){choose(pattern, keys->rows->count), true};
+	*choice = (Choice){choose(lookup, pattern, keys->rows->count), true};
 	if (pattern->by_bucket != NULL && rs_size_class(keys->rows->count) > 0)
 		choice->buckets = cost_in_buckets(pattern, choice->statement, keys->rows->count);
 	return choice;
