@@ -115,3 +115,20 @@ SELECT ruststream.on_change('person', 'ignore', '{team}', name => 'sizes', worke
 :list;
 DROP SCHEMA rs_north CASCADE;
 :list;
+
+-- After a schema-only restore, the definition of a renamed view removes its former triggers, but no others.
+CREATE SCHEMA rs_north CREATE TABLE person (team int);
+CREATE MATERIALIZED VIEW sizes_next AS :query;
+SELECT ruststream.derive('sizes_next', workers => 0);
+ALTER MATERIALIZED VIEW sizes_next RENAME TO sizes;
+SELECT d AS calls FROM ruststream.definitions() AS d WHERE d ~ 'rs_north.sizes' \gset
+SELECT string_agg(pg_get_triggerdef(oid), ';') AS triggers FROM pg_trigger WHERE tgrelid = 'person'::regclass \gset
+SELECT ruststream.unsubscribe('sizes');
+CREATE PROCEDURE restore(script text) LANGUAGE plpgsql AS 'BEGIN EXECUTE script; END';
+CALL restore(:'triggers');
+CALL restore(replace(:'triggers', 'sizes_next', 'sizes_other'));
+CALL restore(:'calls');
+SELECT subscription, state FROM ruststream.status WHERE subscription ~ 'sizes' ORDER BY 1;
+SELECT tgname FROM pg_trigger WHERE tgrelid = 'rs_north.person'::regclass ORDER BY 1;
+SELECT current_setting('ruststream_session.former_name') = '';
+DROP SCHEMA rs_north CASCADE;

@@ -7,7 +7,7 @@ CREATE OR REPLACE VIEW ruststream_internal.change_definition WITH (security_barr
 WITH handler AS MATERIALIZED (SELECT * FROM ruststream_internal.own_handler)
 SELECT s.id AS subscription_id,
 	'SELECT pg_catalog.set_config(key, value, false) FROM pg_catalog.jsonb_each_text('
-		|| quote_literal(s.settings) || E');\n' AS set_settings,
+		|| quote_literal(x.settings) || E');\n' AS set_settings,
 	coalesce((
 		SELECT ruststream_internal.call('derive', json_build_object(
 			'target', n.name,
@@ -28,9 +28,9 @@ SELECT s.id AS subscription_id,
 			ELSE ', ' || ruststream_internal.call('alter_subscription',
 				json_build_object('name', n.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END
 		|| CASE WHEN s.paused THEN format(', ruststream.pause(%L)', n.name) ELSE '' END AS calls,
-	CASE WHEN s.settings IS NOT NULL THEN
+	CASE WHEN x.settings IS NOT NULL THEN
 		E'\nSELECT pg_catalog.set_config(name, NULL, false) '
-		'FROM pg_catalog.unnest(' || quote_literal(ARRAY(SELECT jsonb_object_keys(s.settings)))
+		'FROM pg_catalog.unnest(' || quote_literal(ARRAY(SELECT jsonb_object_keys(x.settings)))
 		|| '::pg_catalog.text[]) AS name;' END AS reset_settings,
 	EXISTS (
 		SELECT FROM ruststream_internal.derived AS d
@@ -42,4 +42,8 @@ FROM ruststream_internal.subscription AS s JOIN handler AS h ON h.subscription_i
 	-- In another database, the subscription of a target may get another name.
 	LEFT JOIN ruststream_internal.derived AS t ON t.subscription_id = s.id
 	CROSS JOIN LATERAL (SELECT coalesce(t.target::text, t.names[cardinality(t.names)], s.name)) AS n (name)
+	-- The triggers of a renamed target have a name that retire_orphans cannot guess.
+	CROSS JOIN LATERAL (
+		SELECT s.settings || CASE WHEN s.name = n.name OR quote_ident(s.name) = split_part(n.name, '.', 2) THEN '{}'
+			ELSE jsonb_build_object('ruststream_session.former_name', s.name) END) AS x (settings)
 WHERE s.queue = 'ruststream_internal.change'::regclass;
