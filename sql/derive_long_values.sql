@@ -157,4 +157,15 @@ SELECT ruststream.derive('total', workers => 0);
 SELECT outcome($$INSERT INTO event (n, kind) VALUES (0, 'other')$$);
 SELECT ruststream.unsubscribe('total');
 
+-- The advised hash of a domain also serves a join that finds the keys.
+CREATE DOMAIN address AS text CHECK (VALUE <> '');
+CREATE TABLE reader (id int PRIMARY KEY, mail address);
+CREATE TABLE bounce (mail address);
+CREATE MATERIALIZED VIEW bounces AS SELECT id, count(*) FROM reader JOIN bounce USING (mail) GROUP BY id;
+SELECT ruststream.derive('bounces', workers => 0);
+CREATE INDEX ON reader (hash_array(ARRAY[mail]));
+CREATE INDEX ON bounce (hash_array(ARRAY[mail]));
+SELECT ruststream.derive('bounces');
+SELECT source, cost, missing_index FROM ruststream.sources WHERE subscription = 'bounces' ORDER BY source::text;
+
 DROP SCHEMA rs_long CASCADE;

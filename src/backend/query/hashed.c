@@ -48,6 +48,19 @@ without_labels(Node *value)
 	return value;
 }
 
+/* Compare columns by their position, because a mapping reads a domain in its base type. */
+static bool
+is_same_value(Node *left, Node *right)
+{
+	const Var *one = (Var *) without_labels(left);
+	const Var *other = (Var *) without_labels(right);
+
+	if (IsA(one, Var) && IsA(other, Var))
+		return one->varno == other->varno && one->varattno == other->varattno &&
+			   one->varlevelsup == other->varlevelsup;
+	return equal(one, other);
+}
+
 bool
 rs_reserve_entry(const Node *value, int *used)
 {
@@ -124,7 +137,7 @@ rs_hash_serves(const Node *hash, const OpExpr *test, int side)
 	Node *own = list_nth(test->args, side);
 
 	/* The equality of records also takes two different types. */
-	return value != NULL && equal(without_labels(value), without_labels(own)) &&
+	return value != NULL && is_same_value(value, own) &&
 		   test->opno == lookup_type_cache(exprType(value), TYPECACHE_EQ_OPR)->eq_opr &&
 		   test->inputcollid == exprInputCollation(hash) &&
 		   getBaseType(exprType(own)) == getBaseType(exprType(list_nth(test->args, 1 - side)));
@@ -148,7 +161,7 @@ implied_condition(Node *hash, Node *condition)
 	const OpExpr *test = (OpExpr *) condition;
 
 	if (IsA(condition, NullTest) && null->nulltesttype == IS_NULL && !null->argisrow &&
-		equal(without_labels((Node *) null->arg), without_labels(value)))
+		is_same_value((Node *) null->arg, value))
 	{
 		if (type_is_array_domain(exprType(value)))
 			return rs_null_test(hash);
