@@ -18,6 +18,11 @@
 /* With more combinations of choices than this, an occurrence is traced without making any. */
 #define MAX_COMBINATIONS 64
 
+/* The same for a table, once all its occurrences together have tried this many alternatives. */
+#define MAX_ALTERNATIVES 256
+
+uint64 rs_trace_effort;
+
 typedef struct Occurrence
 {
 	const RsTree *tree;
@@ -25,6 +30,7 @@ typedef struct Occurrence
 	Oid view;
 	RsTracedKey key;
 	MemoryContext results;
+	int *alternatives; /* how many have been tried for its table */
 } Occurrence;
 
 /* Return a reason with the name of a column in place of its %s. */
@@ -51,17 +57,26 @@ copy_step(const RsFacts *facts, const RsStep *original)
 	return step;
 }
 
-/* Return the mapping for some choices.  Only the result is in the caller's memory. */
-static RsMapping *
-map(const Occurrence *occurrence, RsChoices *choices)
+static RsFacts *
+find_facts(const Occurrence *occurrence, RsChoices *choices)
 {
-	const RsFacts *facts =
-		rs_trace_facts(occurrence->tree, occurrence->part, &occurrence->key, choices);
+	rs_trace_effort += list_length(occurrence->tree->parts);
+	return rs_trace_facts(occurrence->tree, occurrence->part, &occurrence->key, choices);
+}
+
+/* Return the mapping for some facts.  Only the result is in the caller's memory. */
+static RsMapping *
+map(const Occurrence *occurrence, const RsFacts *facts)
+{
+	MemoryContext scratch =
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream route", ALLOCSET_DEFAULT_SIZES);
+	MemoryContext save = MemoryContextSwitchTo(scratch);
 	const RsRoute *route = rs_trace_route(facts, occurrence->key.columns);
-	MemoryContext save = MemoryContextSwitchTo(occurrence->results);
-	RsMapping *mapping = palloc0(sizeof(RsMapping));
+	RsMapping *mapping;
 	ListCell *cell;
 
+	MemoryContextSwitchTo(occurrence->results);
+	mapping = palloc0(sizeof(RsMapping));
 	mapping->source = rs_trace_table(occurrence->tree, occurrence->part->id)->relid;
 	mapping->key = rs_copy_node(route->key);
 	mapping->found = route->found;
@@ -76,29 +91,56 @@ map(const Occurrence *occurrence, RsChoices *choices)
 									  get_attname(occurrence->view, column->varattno, false));
 	}
 	MemoryContextSwitchTo(save);
+	MemoryContextDelete(scratch);
 	return mapping;
+}
+
+/*
+ * Return the facts for each combination of choices, or NIL if there are too many.  Facts are much
+ * cheaper than routes, so we know that before we look for any route.
+ */
+static List *
+find_combinations(const Occurrence *occurrence)
+{
+	RsChoices choices = {NIL};
+	List *combinations = list_make1(find_facts(occurrence, &choices));
+
+	while (rs_next_choices(&choices))
+	{
+		if (list_length(combinations) == MAX_COMBINATIONS ||
+			*occurrence->alternatives == MAX_ALTERNATIVES)
+			return NIL;
+		(*occurrence->alternatives)++;
+		combinations = lappend(combinations, find_facts(occurrence, &choices));
+	}
+	return combinations;
 }
 
 /* Return the mappings of an occurrence: one if that finds the key, or else one per choice. */
 static List *
 map_occurrence(const Occurrence *occurrence)
 {
-	RsMapping *single = map(occurrence, NULL);
-	RsChoices choices = {NIL};
+	RsMapping *single = map(occurrence, find_facts(occurrence, NULL));
+	List *combinations;
 	List *mappings = NIL;
+	ListCell *cell;
 
 	if (single->reason == NULL)
 		return list_make1(single);
-	do
+	combinations = find_combinations(occurrence);
+	if (combinations == NIL)
 	{
-		RsMapping *mapping = map(occurrence, &choices);
+		single->reason = "the view has too many combinations of UNION, COALESCE and NULL";
+		return list_make1(single);
+	}
+	foreach (cell, combinations)
+	{
+		RsMapping *mapping = map(occurrence, lfirst(cell));
 
 		if (mapping->found == 0)
 			return list_make1(single->found == 0 ? mapping : single);
-		if (list_length(mappings) == MAX_COMBINATIONS)
-			return list_make1(single);
 		mappings = lappend(mappings, mapping);
-	} while (rs_next_choices(&choices));
+	}
 	return mappings;
 }
 
@@ -123,6 +165,18 @@ map_with_nulls(const Occurrence *occurrence, Bitmapset *nullable)
 	return map_occurrence(&with_nulls);
 }
 
+/* Return the id of the first part that reads the same table as this one. */
+static int
+first_occurrence(const RsTree *tree, const RsPart *part)
+{
+	Oid table = rs_trace_table(tree, part->id)->relid;
+	int id = 1;
+
+	while (rs_trace_table(tree, id) == NULL || rs_trace_table(tree, id)->relid != table)
+		id++;
+	return id;
+}
+
 List *
 rs_trace_view(Oid view, List *key, Bitmapset *nullable)
 {
@@ -136,8 +190,11 @@ rs_trace_mappings(const RsTree *tree, Oid view, List *key, Bitmapset *nullable)
 	MemoryContext scratch =
 		AllocSetContextCreate(CurrentMemoryContext, "ruststream trace", ALLOCSET_DEFAULT_SIZES);
 	List *mappings = NIL;
+	int *alternatives = palloc0(sizeof(int) * (list_length(tree->parts) + 1));
+	const RsPart *top = linitial(tree->parts);
 	ListCell *cell;
 
+	rs_trace_effort += list_length(((Query *) top->node)->targetList);
 	foreach (cell, occurrence.tree->parts)
 	{
 		List *found;
@@ -145,6 +202,7 @@ rs_trace_mappings(const RsTree *tree, Oid view, List *key, Bitmapset *nullable)
 		occurrence.part = lfirst(cell);
 		if (rs_trace_table(occurrence.tree, occurrence.part->id) == NULL)
 			continue;
+		occurrence.alternatives = &alternatives[first_occurrence(tree, occurrence.part)];
 		MemoryContextSwitchTo(scratch);
 		found = map_with_nulls(&occurrence, nullable);
 		MemoryContextSwitchTo(occurrence.results);

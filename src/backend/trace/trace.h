@@ -134,6 +134,14 @@ extern List *rs_trace_view(Oid view, List *key, Bitmapset *nullable);
 /* The same for a tree of the view that the caller has made. */
 extern List *rs_trace_mappings(const RsTree *tree, Oid view, List *key, Bitmapset *nullable);
 
+/*
+ * The number of parts and columns that tracing has visited in this process.  A search that traces
+ * one key after another stops when this has grown by RS_SEARCH_EFFORT, which takes a few tenths of
+ * a second.  Unlike a time limit, that gives the same result on each server.
+ */
+extern uint64 rs_trace_effort;
+#define RS_SEARCH_EFFORT 300000
+
 /* Return the distinct Vars that the key of a mapping needs, and its steps from this one on. */
 extern List *rs_mapping_columns(const RsMapping *mapping, int first_step);
 

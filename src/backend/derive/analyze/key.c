@@ -26,6 +26,7 @@
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
+#include "utils/memutils.h"
 
 #define WHAT_A_KEY_IS                                                                              \
 	"A key is a set of columns in which no two rows of the view agree, like a primary key."
@@ -347,9 +348,14 @@ reach_of(const Columns *columns, List *key)
 {
 	Reach reach = {NIL, NIL};
 	List *lost = NIL;
+	MemoryContext scratch =
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream key", ALLOCSET_DEFAULT_SIZES);
+	MemoryContext save = MemoryContextSwitchTo(scratch);
+	List *mappings = rs_mappings_to(columns->view, key);
 	ListCell *cell;
 
-	foreach (cell, rs_mappings_to(columns->view, key))
+	MemoryContextSwitchTo(save);
+	foreach (cell, mappings)
 	{
 		const RsMapping *mapping = lfirst(cell);
 
@@ -361,15 +367,17 @@ reach_of(const Columns *columns, List *key)
 			reach.traced = list_append_unique_oid(reach.traced, mapping->source);
 	}
 	reach.traced = list_difference_oid(reach.traced, lost);
+	MemoryContextDelete(scratch);
 	return reach;
 }
 
 /*
  * Add those candidates to a key that help with a table that it does not trace yet.  "traced" has
- * the other tables, and is kept up to date.
+ * the other tables, and is kept up to date.  Stop when rs_trace_effort has reached "limit".
  */
 static List *
-extend_key(const Columns *columns, List *key, const Bitmapset *candidates, List **traced)
+extend_key(const Columns *columns, List *key, const Bitmapset *candidates, List **traced,
+		   uint64 limit)
 {
 	const List *traced_before = *traced;
 	ListCell *cell;
@@ -380,7 +388,7 @@ extend_key(const Columns *columns, List *key, const Bitmapset *candidates, List 
 		const List *done = has_enough ? *traced : traced_before;
 		Reach own;
 
-		if (list_difference_oid(columns->view->tables, done) == NIL)
+		if (list_difference_oid(columns->view->tables, done) == NIL || rs_trace_effort >= limit)
 			break;
 		own = reach_of(columns, list_make1(lfirst(cell)));
 		if (list_difference_oid(has_enough ? own.traced : own.found, done) == NIL)
@@ -401,13 +409,14 @@ key_of_tracing(const Columns *columns)
 	Bitmapset *ids = bms_difference(columns->likely, columns->generated);
 	Bitmapset *likely = bms_intersect(plain, bms_union(ids, columns->partitions));
 	Bitmapset *others = bms_difference(plain, likely);
+	uint64 limit = rs_trace_effort + RS_SEARCH_EFFORT;
 	List *traced = NIL;
 	List *key = NIL;
 
 	/* Ids give small groups, and an index at least finds a group quickly. */
-	key = extend_key(columns, key, likely, &traced);
-	key = extend_key(columns, key, bms_intersect(others, columns->indexed), &traced);
-	key = extend_key(columns, key, bms_difference(others, columns->indexed), &traced);
+	key = extend_key(columns, key, likely, &traced, limit);
+	key = extend_key(columns, key, bms_intersect(others, columns->indexed), &traced, limit);
+	key = extend_key(columns, key, bms_difference(others, columns->indexed), &traced, limit);
 	if (traced == NIL)
 		return make_candidate(NIL, "No change can be traced to a column that can be in a key, so "
 								   "runs compare all rows.");

@@ -451,7 +451,7 @@ has_only_one_row(const RsDerived *derived)
 
 /* Return the cost that follows from a source's mappings alone, whichever indexes exist. */
 static RsCost *
-cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
+cost_of_tracing(const RsDerived *derived, const RsTracedSource *source, const List *trials)
 {
 	const RsPartials *partials = derived->definition.partials;
 	RsCost *cost = palloc0(sizeof(RsCost));
@@ -479,7 +479,7 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 	else if (source->mappings == NIL)
 		rs_cost_add(cost, RS_COST_EVERYTHING,
 					psprintf("Each change refreshes all keys, because %s.", source->reason),
-					rs_remedy_for_source(derived, source));
+					rs_remedy_for_source(derived, source, trials));
 	else if (source->reason != NULL)
 		rs_cost_add(cost, RS_COST_KEYS,
 					psprintf("A change leads to a part of the key, because %s.", source->reason),
@@ -490,11 +490,12 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source)
 void
 rs_advise(RsDerived *derived)
 {
+	const List *trials = rs_try_other_keys(derived);
 	ListCell *cell;
 
 	derived->costs = NIL;
 	foreach (cell, derived->sources)
-		derived->costs = lappend(derived->costs, cost_of_tracing(derived, lfirst(cell)));
+		derived->costs = lappend(derived->costs, cost_of_tracing(derived, lfirst(cell), trials));
 	/* Advice must not refuse a view. */
 	(void) rs_succeeds(advise, derived);
 }

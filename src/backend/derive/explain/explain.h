@@ -120,6 +120,12 @@ extern void rs_suggest_deltas(void *derived);
 
 /* -------------------------------------------------------------- remedies.c */
 
+/*
+ * If a source has no mappings, try other columns as the key, within RS_SEARCH_EFFORT.  Return the
+ * trials for rs_remedy_for_source.
+ */
+extern List *rs_try_other_keys(const RsDerived *derived);
+
 /* Each of these returns a sentence, or NULL if we know of no remedy. */
 
 /* Return how the key could reach a relation that the planner reads completely. */
@@ -129,7 +135,8 @@ extern const char *rs_remedy_for_scan(const PlannerInfo *level, const RelOptInfo
 extern const char *rs_remedy_for_term(Node *term);
 
 /* Return how the key could be extended, so that a source without mappings gets some. */
-extern const char *rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source);
+extern const char *rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source,
+										const List *trials);
 
 /* --------------------------------------------------------------- notices.c */
 

@@ -19,6 +19,7 @@
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
+#include "utils/memutils.h"
 
 /* ------------------------------------------------------- the form of the view */
 
@@ -137,41 +138,91 @@ rs_remedy_for_term(Node *term)
 
 /* ------------------------------------------------------------------ the key */
 
+/* The result of tracing the view with one column as its whole key. */
+typedef struct Trial
+{
+	String *column;
+	List *traced; /* the OIDs of the sources that find the column */
+	int steps;    /* the total of their mappings */
+} Trial;
+
 static void
 find_sources(void *derived)
 {
 	rs_find_sources(derived);
 }
 
-/*
- * Return the number of steps by which the traced sources and this one find a column of the view.
- * Return INT_MAX if one of them does not, or if the column cannot be a key.
- */
-static int
-steps_to_column(const RsDerived *derived, const RsTracedSource *source, String *name)
+/* Return NULL if the column cannot be a key, or if a source that is traced now does not find it. */
+static Trial *
+try_column(const RsDerived *derived, String *name, MemoryContext scratch)
 {
-	RsDerived trial = *derived;
-	int steps = 0;
+	Trial *trial = palloc0(sizeof(Trial));
+	MemoryContext save = MemoryContextSwitchTo(scratch);
+	RsDerived copy = *derived;
+	bool is_key;
 	ListCell *old;
 	ListCell *new;
 	ListCell *mapping;
 
-	/* Trace a copy of the definition, with this column as its whole key. */
-	trial.definition.key = list_make1(name);
-	if (!rs_succeeds(find_sources, &trial))
-		return INT_MAX;
-	forboth(old, derived->sources, new, trial.sources)
+	copy.definition.key = list_make1(name);
+	is_key = rs_succeeds(find_sources, &copy);
+	MemoryContextSwitchTo(save);
+	if (!is_key)
+		return NULL;
+	trial->column = name;
+	forboth(old, derived->sources, new, copy.sources)
 	{
 		const RsTracedSource *tried = lfirst(new);
 
 		/* A constant is found without reading a column. */
-		if ((lfirst(old) == source || ((RsTracedSource *) lfirst(old))->mappings != NIL) &&
-			(tried->mappings == NIL || tried->recorded == NIL))
-			return INT_MAX;
+		if (tried->mappings != NIL && tried->recorded != NIL)
+			trial->traced = lappend_oid(trial->traced, tried->relation);
+		else if (((RsTracedSource *) lfirst(old))->mappings != NIL)
+			return NULL;
 		foreach (mapping, tried->mappings)
-			steps += list_length(((RsMapping *) lfirst(mapping))->steps);
+			trial->steps += list_length(((RsMapping *) lfirst(mapping))->steps);
 	}
-	return steps;
+	return trial;
+}
+
+static bool
+has_untraced_source(const RsDerived *derived)
+{
+	ListCell *cell;
+
+	foreach (cell, derived->sources)
+	{
+		if (((RsTracedSource *) lfirst(cell))->mappings == NIL)
+			return true;
+	}
+	return false;
+}
+
+List *
+rs_try_other_keys(const RsDerived *derived)
+{
+	const RsDefinition *definition = &derived->definition;
+	uint64 limit = rs_trace_effort + RS_SEARCH_EFFORT;
+	MemoryContext scratch;
+	List *trials = NIL;
+	ListCell *cell;
+
+	if (definition->key == NIL || !has_untraced_source(derived))
+		return NIL;
+	scratch =
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream trial", ALLOCSET_DEFAULT_SIZES);
+	foreach (cell, list_difference(definition->columns, definition->key))
+	{
+		Trial *trial = try_column(derived, lfirst(cell), scratch);
+
+		MemoryContextReset(scratch);
+		if (trial != NULL)
+			trials = lappend(trials, trial);
+		if (rs_trace_effort >= limit)
+			break;
+	}
+	MemoryContextDelete(scratch);
+	return trials;
 }
 
 /* Return true if all windows of a query have one partition, which the query does not return. */
@@ -195,28 +246,27 @@ hides_partition(const Query *query)
 }
 
 /*
- * Try each other column as the key.  This finds the partition of a window or of DISTINCT ON.
+ * The trials find the partition of a window or of DISTINCT ON.
  * Suggest the columns that need the fewest joins, in front of the old key, which keeps it unique.
  */
 const char *
-rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source)
+rs_remedy_for_source(const RsDerived *derived, const RsTracedSource *source, const List *trials)
 {
 	const RsDefinition *definition = &derived->definition;
 	List *nearest = NIL;
 	int fewest = INT_MAX;
 	ListCell *cell;
 
-	foreach (cell, list_difference(definition->columns, definition->key))
+	foreach (cell, trials)
 	{
-		int steps = steps_to_column(derived, source, lfirst(cell));
+		const Trial *trial = lfirst(cell);
 
-		if (steps < fewest)
-		{
-			nearest = list_make1(lfirst(cell));
-			fewest = steps;
-		}
-		else if (steps == fewest && steps < INT_MAX)
-			nearest = lappend(nearest, lfirst(cell));
+		if (!list_member_oid(trial->traced, source->relation) || trial->steps > fewest)
+			continue;
+		if (trial->steps < fewest)
+			nearest = NIL;
+		nearest = lappend(nearest, trial->column);
+		fewest = trial->steps;
 	}
 	if (nearest != NIL)
 		return psprintf("Use the key (%s)%s.",
