@@ -158,6 +158,7 @@ is_stored(const RsDefinition *stored, const RsDerived *derived)
 		   equal(stored->numbers, wanted->numbers) && equal(stored->run_key, wanted->run_key) &&
 		   stored->has_deltas == wanted->has_deltas && rs_partials_fit(derived) &&
 		   stored->is_consistent == wanted->is_consistent &&
+		   stored->is_periodic == wanted->is_periodic &&
 		   rs_refresh_interval(stored) == rs_refresh_interval(wanted);
 }
 
@@ -219,7 +220,7 @@ store_definition(const RsDerived *derived, bool is_stale)
 
 	for (int i = 0; i < run_key->natts; i++)
 		types = lappend_oid(types, TupleDescAttr(run_key, i)->atttypid);
-	(void) rs_call_as_extension("store_derived", 13,
+	(void) rs_call_as_extension("store_derived", 14,
 								(NullableDatum[]){{Int32GetDatum(definition->subscription)},
 												  {ObjectIdGetDatum(definition->target)},
 												  {ObjectIdGetDatum(definition->view)},
@@ -232,24 +233,9 @@ store_definition(const RsDerived *derived, bool is_stale)
 												  {IntervalPGetDatum(definition->refresh_interval),
 												   definition->refresh_interval == NULL},
 												  {BoolGetDatum(definition->has_deltas)},
+												  {BoolGetDatum(definition->is_periodic)},
 												  {rs_list_array(types, REGTYPEOID)},
 												  {BoolGetDatum(is_stale)}});
-}
-
-static void
-store_advice(RsDerived *derived)
-{
-	RsPartials *partials = derived->definition.partials;
-
-	/* The advice is for runs that read the rewritten view. */
-	if (partials != NULL)
-		partials->is_used = partials->blocks != NIL;
-	rs_advise(derived);
-	if (partials != NULL)
-		partials->is_used = false;
-	rs_advise_partials(derived);
-	rs_advise_clock(derived);
-	rs_store_costs(derived);
 }
 
 /* ----------------------------------------------------------------- defining */
@@ -269,9 +255,12 @@ outlast_writers(int32 subscription, const RsView *view)
 			(NullableDatum[]){{Int32GetDatum(subscription)}, {ObjectIdGetDatum(lfirst_oid(cell))}});
 }
 
-/* Store a new definition.  If "wanted" is NULL, it is the stored one, brought up to date. */
+/*
+ * Store a new definition.  If "wanted" is NULL, it is the stored one, brought up to date.  If
+ * "advises" is true and the view or its sources are new, report the advice.
+ */
 static RsDerived *
-redefine(int32 subscription, const RsDefinition *wanted)
+redefine(int32 subscription, const RsDefinition *wanted, bool advises)
 {
 	bool is_call = wanted != NULL;
 	const RsDefinition *stored;
@@ -299,15 +288,17 @@ redefine(int32 subscription, const RsDefinition *wanted)
 	}
 	rs_partials_create(derived);
 	store_definition(derived, is_stale);
-	store_advice(derived);
-	if (is_stale || stored == NULL || stored->view != derived->definition.view)
+	if (advises && (is_stale || stored == NULL || stored->view != derived->definition.view))
+	{
+		rs_advise(derived);
 		rs_report_advice(derived);
+	}
 	return derived;
 }
 
 /* Like redefine, but with the settings of runs, and only if something has changed. */
 static RsDerived *
-define(int32 subscription, const RsDefinition *wanted)
+define(int32 subscription, const RsDefinition *wanted, bool advises)
 {
 	int nest_level = NewGUCNestLevel();
 	const RsDefinition *stored = rs_definition_read(subscription);
@@ -324,23 +315,21 @@ define(int32 subscription, const RsDefinition *wanted)
 			derived = describe_stored(stored, wanted);
 	}
 	if (derived == NULL)
-		derived = redefine(subscription, wanted);
-	else
-		store_advice(derived);
+		derived = redefine(subscription, wanted, advises);
 	AtEOXact_GUC(false, nest_level);
 	return derived;
 }
 
-RsDerived *
+void
 rs_derived_follow(int32 subscription)
 {
-	return define(subscription, NULL);
+	(void) define(subscription, NULL, true);
 }
 
 void
 rs_derived_define(const RsDefinition *wanted)
 {
-	(void) define(wanted->subscription, wanted);
+	(void) define(wanted->subscription, wanted, true);
 }
 
 RsDerived *
@@ -385,7 +374,7 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	if (stored != NULL && !OidIsValid(stored->target))
 		(void) rs_call_as_extension("check_sources", 1, &id);
 	if (stored != NULL)
-		derived = rs_derived_follow(subscription->id);
+		derived = define(subscription->id, NULL, false);
 	(void) rs_call_as_extension("check_sources", 1, &id);
 	if (derived != NULL)
 		compiled = rs_compile_derived(subscription, generation, derived);

@@ -28,10 +28,10 @@
 /* ---------------------------------------------------------------- define.c */
 
 /*
- * Bring the stored definition up to date with the catalog, as the subscription's owner, and return
- * the derived table.  If nothing has changed, write nothing and wait for nothing.
+ * Bring the stored definition up to date with the catalog, as the subscription's owner, and report
+ * the new advice.  If nothing has changed, write nothing and wait for nothing.
  */
-extern RsDerived *rs_derived_follow(int32 subscription);
+extern void rs_derived_follow(int32 subscription);
 
 /* Return the derived table as it is stored, and write nothing.  Return NULL if that is outdated. */
 extern RsDerived *rs_derived_as_stored(int32 subscription);

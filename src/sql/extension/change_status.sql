@@ -25,7 +25,7 @@ SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
 				WHERE w.subscription_id = v.id AND w.lane = l ORDER BY w.due LIMIT 1) AS o)) AS d (at)
 		WHERE d.at < clock_timestamp() - interval '1 min') AS is_in_backoff,
 	(SELECT nullif(p.periodic_at, '2000-01-01 UTC') FROM ruststream_internal.derived AS d
-		WHERE d.subscription_id = v.id AND d.clock_cost IS NOT NULL) AS last_periodic_refresh_at
+		WHERE d.subscription_id = v.id AND d.is_periodic) AS last_periodic_refresh_at
 FROM ruststream_internal.visible_subscription AS v
 	LEFT JOIN ruststream_internal.progress AS p ON p.subscription_id = v.id
 	LEFT JOIN LATERAL (

@@ -48,9 +48,6 @@ CREATE TABLE ruststream_internal.source (
 	watched name[], -- NULL: every column
 	watched_numbers smallint[],
 	is_traced boolean NOT NULL, -- it belongs to a derived table, whose view says how its rows lead to keys
-	cost text, -- this and the next two are the advice for a traced source
-	missing_index text,
-	note text,
 	partitions oid[] NOT NULL DEFAULT '{}', -- the tables that held its rows when we last looked
 	fingerprint jsonb, -- what else we saw in the catalog then
 	backfill boolean NOT NULL,
@@ -71,11 +68,7 @@ CREATE TABLE ruststream_internal.derived (
 	consistent boolean NOT NULL,
 	refresh_interval interval, -- NULL: the default, and the view must have no input that we cannot watch
 	deltas boolean NOT NULL,
-	-- This and the next two are the advice for periodic refreshes, as for a source; NULL: there are no periodic
-	-- refreshes.
-	clock_cost text,
-	clock_index text,
-	clock_note text,
+	is_periodic boolean NOT NULL, -- it has periodic refreshes
 	run_types regtype[] NOT NULL,
 	fingerprint bigint, -- what we saw in the catalog when we last looked
 	names text[] -- those of a materialized view: at the last call of derive, and when it was dropped or dumped

@@ -39,7 +39,7 @@ DECLARE
 BEGIN
 	FOREACH name IN ARRAY
 		-- The views, why and the command line read these.  They return only what their caller may see.
-		'{call, citus_kind, counters, depth, is_here, left, no_workers, percentiles, policy_remedy, tasks,
+		'{advice, call, citus_kind, counters, depth, is_here, left, no_workers, percentiles, policy_remedy, tasks,
 			workers}'::text[]
 
 		-- The statements of claims, settlements and redrive run as the owner of the subscription.

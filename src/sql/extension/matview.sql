@@ -68,8 +68,8 @@ BEGIN
 		WHERE o.object_type = 'materialized view' ORDER BY u.id
 	LOOP
 		UPDATE ruststream_internal.derived AS d
-		SET target = NULL, view = NULL, columns = '{}', numbers = NULL, clock_cost = NULL, clock_index = NULL,
-			clock_note = NULL, names = d.names || gone.object_identity
+		SET target = NULL, view = NULL, columns = '{}', numbers = NULL, is_periodic = false,
+			names = d.names || gone.object_identity
 		WHERE d.subscription_id = gone.id AND d.target = gone.objid;
 		CONTINUE WHEN NOT FOUND;
 		DELETE FROM ruststream_internal.source AS s WHERE s.subscription_id = gone.id;

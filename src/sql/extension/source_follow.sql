@@ -2,7 +2,7 @@
  * Keep the sources in step with the catalog: after DDL, after a DROP, and in a copy of the database.
  */
 
--- Add or update the row of a source, except for its advice.
+-- Add or update the row of a source.
 CREATE OR REPLACE FUNCTION ruststream_internal.store_source(s ruststream_internal.source)
 RETURNS void
 LANGUAGE sql

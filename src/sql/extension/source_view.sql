@@ -52,23 +52,39 @@ SELECT ARRAY(
 WHERE s.watched IS NOT NULL;
 $$;
 
--- One row per table that a subscription follows.  Only members of its owner see a key_query, which may contain values.
+/*
+ * Return the cost, missing_index or note for a source of a derived table.  The source 0 stands for periodic refreshes.
+ * This analyzes the view as its owner, and returns NULL unless the caller is a member of that role.  COST lets the
+ * planner check the other conditions of a query first.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.advice(subscription_id integer, source oid, column_name text)
+RETURNS text
+LANGUAGE c STABLE STRICT COST 100
+AS 'MODULE_PATHNAME', 'rs_sql_advice';
+
+/*
+ * One row per table that a subscription follows.  Only members of its owner see a key_query, which may contain values.
+ * The advice is outside the UNION and its OFFSET, so that the planner can omit it for unwanted rows and columns.
+ */
 CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
-SELECT v.name AS subscription, s.relation AS source, ruststream_internal.watched(s) AS columns,
-	CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN s.recorded END AS key,
-	CASE WHEN v.is_member THEN s.key_query END AS key_query,
-	CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN ruststream_internal.missing_index(s.relation, s.recorded)
-		WHEN v.is_member THEN s.missing_index END AS missing_index,
-	nullif(concat_ws(' ', s.note, (
-		SELECT 'The partial aggregates are not in use after an error: ' || p.partial_error || '.'
-		FROM ruststream_internal.progress AS p JOIN ruststream_internal.derived AS d USING (subscription_id)
-		WHERE p.subscription_id = v.id AND d.deltas AND v.is_member)), '') AS note,
-	(SELECT d.target FROM ruststream_internal.derived AS d WHERE d.subscription_id = v.id) AS target,
-	s.cost
-FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.source AS s ON s.subscription_id = v.id
-UNION ALL
-SELECT v.name, NULL, NULL, NULL, NULL, CASE WHEN v.is_member THEN d.clock_index END,
-	CASE WHEN v.is_member THEN d.clock_note END, d.target, d.clock_cost
-FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id
-WHERE d.clock_cost IS NOT NULL
-OFFSET 0;
+SELECT o.subscription, o.source, o.columns, o.key, o.key_query,
+	CASE WHEN o.key IS NOT NULL THEN ruststream_internal.missing_index(o.source, o.key)
+		ELSE ruststream_internal.advice(o.derived_id, coalesce(o.source, 0), 'missing_index') END AS missing_index,
+	nullif(concat_ws(' ', ruststream_internal.advice(o.derived_id, coalesce(o.source, 0), 'note'), o.note), '') AS note,
+	o.target,
+	ruststream_internal.advice(o.derived_id, coalesce(o.source, 0), 'cost') AS cost
+FROM (
+	SELECT v.name AS subscription, s.relation AS source, ruststream_internal.watched(s) AS columns,
+		CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN s.recorded END AS key,
+		CASE WHEN v.is_member THEN s.key_query END AS key_query,
+		(SELECT 'The partial aggregates are not in use after an error: ' || p.partial_error || '.'
+			FROM ruststream_internal.progress AS p
+			WHERE p.subscription_id = v.id AND d.deltas AND v.is_member) AS note,
+		d.target, d.subscription_id AS derived_id
+	FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.source AS s ON s.subscription_id = v.id
+		LEFT JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id
+	UNION ALL
+	SELECT v.name, NULL, NULL, NULL, NULL, NULL, d.target, d.subscription_id
+	FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id
+	WHERE d.is_periodic
+	OFFSET 0) AS o;

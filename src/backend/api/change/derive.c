@@ -526,7 +526,7 @@ rs_sql_redefine(PG_FUNCTION_ARGS)
 			continue;
 		rs_enter_as_owner(GetUserId());
 		rs_follow(id, false);
-		(void) rs_derived_follow(id);
+		rs_derived_follow(id);
 		(void) rs_call_for(id, "check_sources");
 		rs_leave_owner();
 		break;

@@ -102,6 +102,7 @@ typedef struct RsDefinition
 	List *numbers;              /* their numbers in the target; NIL after a restore */
 	List *run_key;              /* the columns of the key that mappings find */
 	Interval *refresh_interval; /* NULL: it was not given */
+	bool is_periodic;           /* it has periodic refreshes; rs_find_sources sets this */
 	bool is_consistent;
 	bool has_deltas;
 	RsPartials *partials; /* with deltas, rs_find_sources sets them */

@@ -45,6 +45,7 @@ rs_definition_read(int32 subscription)
 		.columns = rs_row_names(row, RS_DERIVED_COLUMNS),
 		.numbers = rs_row_numbers(row, RS_DERIVED_NUMBERS),
 		.run_key = rs_row_names(row, RS_DERIVED_RUN_KEY),
+		.is_periodic = DatumGetBool(rs_row_get(row, RS_DERIVED_IS_PERIODIC)),
 		.is_consistent = DatumGetBool(rs_row_get(row, RS_DERIVED_CONSISTENT)),
 		.has_deltas = DatumGetBool(rs_row_get(row, RS_DERIVED_DELTAS)),
 	};

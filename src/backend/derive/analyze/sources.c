@@ -167,6 +167,7 @@ rs_find_sources(RsDerived *derived)
 	derived->clock = NIL;
 	if (derived->view->has_clock)
 		derived->clock = rs_trace_clock(definition->view);
+	definition->is_periodic = derived->clock != NIL || derived->view->input.reason != NULL;
 	definition->partials = NULL;
 	if (definition->has_deltas)
 		definition->partials = rs_find_partials(derived);

@@ -8,7 +8,7 @@
  * view for one key, because only the planner knows how far it can carry that key.  The catalog says
  * if an index serves a condition.
  *
- * The chosen plan depends on today's sizes, and a changed advice makes workers compile again.  So
+ * The chosen plan depends on today's sizes, but the advice must hold when the tables grow.  So
  * we ignore that plan, and take the conditions that the planner considers for each scan.
  *
  *-------------------------------------------------------------------------
@@ -491,11 +491,19 @@ void
 rs_advise(RsDerived *derived)
 {
 	const List *trials = rs_try_other_keys(derived);
+	RsPartials *partials = derived->definition.partials;
 	ListCell *cell;
 
+	/* The advice is for runs that read the rewritten view. */
+	if (partials != NULL)
+		partials->is_used = partials->blocks != NIL;
 	derived->costs = NIL;
 	foreach (cell, derived->sources)
 		derived->costs = lappend(derived->costs, cost_of_tracing(derived, lfirst(cell), trials));
 	/* Advice must not refuse a view. */
 	(void) rs_succeeds(advise, derived);
+	if (partials != NULL)
+		partials->is_used = false;
+	rs_advise_partials(derived);
+	rs_advise_clock(derived);
 }

@@ -109,7 +109,7 @@ rs_advise_clock(RsDerived *derived)
 	RsCost *cost = palloc0(sizeof(RsCost));
 	ListCell *cell;
 
-	if (input->reason == NULL && derived->clock == NIL)
+	if (!derived->definition.is_periodic)
 		return;
 	if (input->reason != NULL)
 		rs_cost_add(cost, RS_COST_EVERYTHING,

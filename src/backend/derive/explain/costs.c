@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * costs.c
- *	  Give the costs of changes to the user: in ruststream.sources, and in one notice.
+ *	  Collect the costs of changes, and report them in one notice.
  *
  * Each source has one cost, and periodic refreshes have another.  A cost has the worst level that
  * was found for it, but the reasons and remedies of all findings.
@@ -12,9 +12,6 @@
 
 #include "backend/catalog/own_statement.h"
 #include "backend/derive/explain/explain.h"
-
-#include "catalog/pg_type_d.h"
-#include "utils/builtins.h"
 
 /* In the order of RsCostLevel. */
 static const char *const level_names[] = {"keys", "table", "everything"};
@@ -51,42 +48,6 @@ rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *rem
 	cost->remedies = add_line(cost->remedies, remedy);
 }
 
-/*
- * Store the level, the missing indexes and the note, which are the columns of a catalog row from
- * "first" on.  Without a cost, they are NULL.  "update" gets the row's first column as $1.
- */
-static void
-store_cost(const RsRow *row, AttrNumber first, const char *update, const RsCost *cost)
-{
-	const char *texts[3] = {NULL};
-	Datum values[] = {rs_row_get(row, 1), 0, 0, 0};
-	char nulls[] = " nnn";
-	bool is_same = true;
-
-	if (cost != NULL)
-	{
-		texts[0] = level_names[cost->level];
-		texts[1] = rs_joined(cost->indexes, "; ");
-		texts[2] = rs_joined(list_concat_copy(cost->reasons, cost->remedies), " ");
-	}
-	for (int i = 0; i < (int) lengthof(texts); i++)
-	{
-		if (texts[i] != NULL)
-		{
-			values[i + 1] = CStringGetTextDatum(texts[i]);
-			nulls[i + 1] = ' ';
-		}
-		if (rs_row_isnull(row, first + i) || texts[i] == NULL)
-			is_same &= rs_row_isnull(row, first + i) && texts[i] == NULL;
-		else
-			is_same &= strcmp(TextDatumGetCString(rs_row_get(row, first + i)), texts[i]) == 0;
-	}
-	/* A write would make workers compile the subscription again. */
-	if (!is_same)
-		(void) rs_catalog_execute(update, lengthof(values),
-								  (Oid[]){INT4OID, TEXTOID, TEXTOID, TEXTOID}, values, nulls);
-}
-
 RsCost *
 rs_cost_of(const RsDerived *derived, Oid relation)
 {
@@ -100,24 +61,10 @@ rs_cost_of(const RsDerived *derived, Oid relation)
 	return NULL;
 }
 
-void
-rs_store_costs(const RsDerived *derived)
+const char *
+rs_cost_name(RsCostLevel level)
 {
-	int32 subscription = derived->definition.subscription;
-	const RsRow *row = rs_derived_row(subscription);
-	ListCell *cell;
-
-	foreach (cell, rs_source_rows(subscription))
-		store_cost(
-			lfirst(cell), RS_SOURCE_COST,
-			"UPDATE ruststream_internal.source SET (cost, missing_index, note) = ($2, $3, $4) "
-			"WHERE id = $1",
-			rs_cost_of(derived, DatumGetObjectId(rs_row_get(lfirst(cell), RS_SOURCE_RELATION))));
-	if (row != NULL)
-		store_cost(row, RS_DERIVED_CLOCK_COST,
-				   "UPDATE ruststream_internal.derived SET (clock_cost, clock_index, clock_note) = "
-				   "($2, $3, $4) WHERE subscription_id = $1",
-				   rs_cost_of(derived, InvalidOid));
+	return level_names[level];
 }
 
 /* Return the line of the notice for all sources that have the same cost for the same reasons. */

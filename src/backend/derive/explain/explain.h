@@ -3,9 +3,11 @@
  * explain.h
  *	  The directory derive/explain/: estimates and advice for people.  No run depends on them.
  *
+ * Nothing here is stored, and workers compute none of it.
+ *
  *	indexes.c		says if an index serves a condition
  *	fallible.c		says if an index on an expression could make a write fail
- *	costs.c			stores and reports the costs
+ *	costs.c			collects and reports the costs
  *	advice.c		finds the cost of a change of each source
  *	clock_advice.c	finds the cost of the passing of time
  *	delta_advice.c	says which aggregates have deltas
@@ -85,8 +87,8 @@ extern void rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, con
 /* Return the cost of a source or of a periodic refresh, or NULL. */
 extern RsCost *rs_cost_of(const RsDerived *derived, Oid relation);
 
-/* Store the costs for ruststream.sources.  Write nothing if they have not changed. */
-extern void rs_store_costs(const RsDerived *derived);
+/* Return the word for a level, as in ruststream.sources. */
+extern const char *rs_cost_name(RsCostLevel level);
 
 /* Return a list of String nodes as one text, or NULL if it is empty. */
 extern char *rs_joined(const List *strings, const char *separator);
