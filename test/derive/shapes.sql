@@ -84,7 +84,7 @@ CREATE VIEW depot_day AS
     FROM depot d, (SELECT generate_series(now() - interval '9 days', now(), interval '1 day')::date AS day) c;
 
 -- 10. A stamp of the refresh, and a key that an outer join makes NULL. Infer (depot_id, condition), and keep empty depots.
--- Each periodic refresh rewrites each row: advise moving the stamp to the target, with a default and reset.
+-- The stamp says when its row was written, unless refresh_interval is given.
 CREATE VIEW depot_stock AS
     SELECT now() AS counted_at, d.depot_id, b.condition, count(b.bike_id) AS bikes
     FROM depot d LEFT JOIN bike b USING (depot_id) GROUP BY d.depot_id, b.condition;

@@ -112,6 +112,7 @@ describe(RsDerived *derived)
 		definition->numbers =
 			lappend_int(definition->numbers, get_attnum(definition->target, strVal(lfirst(cell))));
 	rs_find_sources(derived);
+	rs_view_check_clock(derived->view, definition);
 }
 
 static const RsRow *
@@ -257,7 +258,7 @@ outlast_writers(int32 subscription, const RsView *view)
 
 /*
  * Store a new definition.  If "wanted" is NULL, it is the stored one, brought up to date.  If
- * "advises" is true and the view or its sources are new, report the advice.
+ * "advises" is true and the view, its sources or its use of the clock are new, report the advice.
  */
 static RsDerived *
 redefine(int32 subscription, const RsDefinition *wanted, bool advises)
@@ -288,7 +289,8 @@ redefine(int32 subscription, const RsDefinition *wanted, bool advises)
 	}
 	rs_partials_create(derived);
 	store_definition(derived, is_stale);
-	if (advises && (is_stale || stored == NULL || stored->view != derived->definition.view))
+	if (advises && (is_stale || stored == NULL || stored->view != derived->definition.view ||
+					stored->is_periodic != derived->definition.is_periodic))
 	{
 		rs_advise(derived);
 		rs_report_advice(derived);

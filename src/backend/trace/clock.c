@@ -198,9 +198,9 @@ search_part(Search *search, const RsPart *part)
 }
 
 List *
-rs_trace_clock(Oid view)
+rs_trace_clock(const RsTree *tree)
 {
-	Search search = {rs_trace_tree(view)};
+	Search search = {tree};
 
 	search_part(&search, linitial(search.tree->parts));
 	return search.uses;

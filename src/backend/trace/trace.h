@@ -171,7 +171,13 @@ extern bool rs_reads_clock(Node *node);
 extern bool rs_has_clock(Node *node);
 
 /* clock.c.  Return the distinct RsClockUse of a view. */
-extern List *rs_trace_clock(Oid view);
+extern List *rs_trace_clock(const RsTree *tree);
+
+/*
+ * stamp.c.  If a column of the view is only the current timestamp, replace that by NULL in the
+ * tree, so that it is no use of the clock.  Return true in that case.
+ */
+extern bool rs_remove_stamp(const RsTree *tree, AttrNumber column);
 
 /* facts.c */
 extern RsFacts *rs_trace_facts(const RsTree *tree, const RsPart *source, const RsTracedKey *key,

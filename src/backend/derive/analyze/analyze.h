@@ -71,6 +71,9 @@ extern RsView *rs_view_read(Oid view);
 /* Raise an error with a hint unless a subscription of this owner can keep the target equal. */
 extern void rs_view_check(const RsView *view, const struct RsDefinition *definition, Oid owner);
 
+/* Raise 0A000 if a consistent target would need periodic refreshes.  Only tracing shows that. */
+extern void rs_view_check_clock(const RsView *view, const struct RsDefinition *definition);
+
 /* Return true if a view reads a column of a table.  The number 0 stands for the whole row. */
 extern bool rs_view_reads_column(const RsView *view, Oid table, AttrNumber number);
 
@@ -98,9 +101,10 @@ typedef struct RsDefinition
 	Oid view;   /* InvalidOid: it was dropped */
 	List *key;  /* unique in a table, but perhaps not in a materialized view */
 	List *reset;
-	List *columns;              /* those of the view */
-	List *numbers;              /* their numbers in the target; NIL after a restore */
-	List *run_key;              /* the columns of the key that mappings find */
+	List *columns; /* those of the view */
+	List *numbers; /* their numbers in the target; NIL after a restore */
+	List *run_key; /* the columns of the key that mappings find */
+	List *stamps;  /* those that say when a row was written; rs_find_sources sets them */
 	Interval *refresh_interval; /* NULL: it was not given */
 	bool is_periodic;           /* it has periodic refreshes; rs_find_sources sets this */
 	bool is_consistent;

@@ -156,6 +156,30 @@ rs_mappings_to(const RsView *view, List *names)
 	return rs_trace_view(view->oid, key, rs_nullable_columns(view, names));
 }
 
+/* Set the stamps, and the other uses of the clock. */
+static void
+find_clock(RsDerived *derived)
+{
+	RsDefinition *definition = &derived->definition;
+	/* Without a table, only the clock can cause a run. */
+	bool allows_stamps = definition->refresh_interval == NULL && derived->view->tables != NIL;
+	const RsTree *tree;
+	ListCell *cell;
+
+	definition->stamps = NIL;
+	derived->clock = NIL;
+	if (!derived->view->has_clock)
+		return;
+	tree = rs_trace_tree(definition->view);
+	foreach (cell, definition->columns)
+	{
+		if (allows_stamps && !list_member(definition->key, lfirst(cell)) &&
+			rs_remove_stamp(tree, foreach_current_index(cell) + 1))
+			definition->stamps = lappend(definition->stamps, lfirst(cell));
+	}
+	derived->clock = rs_trace_clock(tree);
+}
+
 void
 rs_find_sources(RsDerived *derived)
 {
@@ -164,9 +188,7 @@ rs_find_sources(RsDerived *derived)
 	ListCell *cell;
 	ListCell *mapping;
 
-	derived->clock = NIL;
-	if (derived->view->has_clock)
-		derived->clock = rs_trace_clock(definition->view);
+	find_clock(derived);
 	definition->is_periodic = derived->clock != NIL || derived->view->input.reason != NULL;
 	definition->partials = NULL;
 	if (definition->has_deltas)

@@ -41,6 +41,7 @@
 #include "utils/syscache.h"
 
 #define STORE_IT "Store that value in a table, and join it."
+#define NOT_CONSISTENT "Leave out consistent, because such a view has no one result for a snapshot."
 
 /*
  * The built-in stable functions that read the session or the catalog.  The others read
@@ -600,9 +601,8 @@ check_inputs(const RsView *view, const RsDefinition *definition)
 
 	if (view->problem.reason != NULL)
 		refuse(view, view->problem.reason, view->problem.remedy);
-	if (definition->is_consistent && (view->has_clock || input->reason != NULL))
-		refuse(view, input->reason != NULL ? input->reason : "it uses the clock",
-			   "Leave out consistent, because such a view has no one result for a snapshot.");
+	if (definition->is_consistent && input->reason != NULL)
+		refuse(view, input->reason, NOT_CONSISTENT);
 	if (input->reason != NULL && definition->refresh_interval == NULL)
 		refuse(view, input->reason,
 			   psprintf("Pass refresh_interval => '1 min' to derive, which then refreshes all keys "
@@ -612,6 +612,13 @@ check_inputs(const RsView *view, const RsDefinition *definition)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				errmsg("view %s reads no table", rs_relation_label(view->oid)),
 				errhint("Use CREATE TABLE AS for constant rows."));
+}
+
+void
+rs_view_check_clock(const RsView *view, const RsDefinition *definition)
+{
+	if (definition->is_consistent && definition->is_periodic)
+		refuse(view, "it uses the clock", NOT_CONSISTENT);
 }
 
 void

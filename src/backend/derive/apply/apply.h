@@ -115,6 +115,7 @@ typedef struct RsComparer
 	const RsDefinition *definition;
 	List *names;
 	TupleDesc columns;
+	Bitmapset *stamps;  /* their positions in "names", from 0 */
 	List *target_names; /* the same as "names", and for a materialized view also its ctid */
 	TupleDesc target_columns;
 	RsLookup *view;
@@ -158,8 +159,12 @@ extern void rs_comparison_end(RsComparison *comparison);
 /* Return the ctid of a row of a materialized view. */
 extern ItemPointer rs_tid_of(const TupleTableSlot *target_row);
 
-/* Return true if two rows have the same bytes in a column, which counts from 0. */
-extern bool rs_is_same_value(const TupleTableSlot *left, const TupleTableSlot *right, int column);
+/*
+ * Return true if two rows have the same bytes in a column, which counts from 0.  For a stamp, it
+ * matters only whether it is NULL, as it can be after an outer join.
+ */
+extern bool rs_is_same_value(const RsComparer *comparer, const TupleTableSlot *left,
+							 const TupleTableSlot *right, int column);
 
 /* Raise 23505 for a row of the view, which begins with its key. */
 extern void rs_refuse_duplicate(const RsDefinition *definition, const TupleTableSlot *row);

@@ -37,12 +37,19 @@ rs_comparer_create(const RsDefinition *definition, TupleDesc run_key, bool is_tr
 	List *target_names = names;
 	RsSide view = rs_view_side(definition);
 	RsSide target = rs_target_side(definition);
+	ListCell *cell;
 
 	/* matview.c writes without SQL, so it needs the TID of each row.  That column comes last. */
 	if (rs_is_in_place(definition))
 		target_names = lappend(list_copy(names), makeString("ctid"));
 	comparer->definition = definition;
 	comparer->names = names;
+	comparer->stamps = NULL;
+	foreach (cell, names)
+	{
+		if (list_member(definition->stamps, lfirst(cell)))
+			comparer->stamps = bms_add_member(comparer->stamps, foreach_current_index(cell));
+	}
 	comparer->columns = columns_of(rs_select_columns(view, names));
 	if (is_traced)
 		comparer->view = rs_lookup_create(view, names, definition->run_key, run_key);
@@ -91,23 +98,26 @@ rs_tid_of(const TupleTableSlot *target_row)
 }
 
 bool
-rs_is_same_value(const TupleTableSlot *left, const TupleTableSlot *right, int column)
+rs_is_same_value(const RsComparer *comparer, const TupleTableSlot *left,
+				 const TupleTableSlot *right, int column)
 {
 	Form_pg_attribute attribute = TupleDescAttr(left->tts_tupleDescriptor, column);
 
 	if (left->tts_isnull[column] || right->tts_isnull[column])
 		return left->tts_isnull[column] && right->tts_isnull[column];
+	if (bms_is_member(column, comparer->stamps))
+		return true;
 	return datum_image_eq(left->tts_values[column], right->tts_values[column], attribute->attbyval,
 						  attribute->attlen);
 }
 
 /* "left" must be the view's row, so that a ctid at the end of the target's row is ignored. */
 static bool
-is_same_row(const TupleTableSlot *left, const TupleTableSlot *right)
+is_same_row(const RsComparer *comparer, const TupleTableSlot *left, const TupleTableSlot *right)
 {
 	for (int i = 0; i < left->tts_tupleDescriptor->natts; i++)
 	{
-		if (!rs_is_same_value(left, right, i))
+		if (!rs_is_same_value(comparer, left, right, i))
 			return false;
 	}
 	return true;
@@ -152,7 +162,8 @@ merge_next(RsComparison *comparison, RsDifference *difference)
 		}
 		if (order >= 0)
 			difference->target_row = take_row(comparison->target, &comparison->target_row);
-		if (order != 0 || !is_same_row(difference->view_row, difference->target_row))
+		if (order != 0 ||
+			!is_same_row(comparison->comparer, difference->view_row, difference->target_row))
 			return true;
 	}
 	return false;

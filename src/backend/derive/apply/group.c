@@ -31,25 +31,26 @@ struct RsGroup
 {
 	MemoryContext context;
 	MemoryContext row_context;
-	int width; /* the number of columns in an image, which excludes the target's ctid */
+	const RsComparer *comparer;
 	Half view;
 	Half target;
 };
 
 /* Return bytes that are equal for two rows exactly if rs_is_same_value holds for each column. */
 static bytea *
-image_of(const TupleTableSlot *row, int width)
+image_of(const RsComparer *comparer, const TupleTableSlot *row)
 {
 	StringInfoData image;
 
 	pq_begintypsend(&image);
-	for (int i = 0; i < width; i++)
+	/* These columns exclude the target's ctid. */
+	for (int i = 0; i < comparer->columns->natts; i++)
 	{
 		Form_pg_attribute column = TupleDescAttr(row->tts_tupleDescriptor, i);
 		Datum value = row->tts_values[i];
 
 		pq_sendbyte(&image, row->tts_isnull[i]);
-		if (row->tts_isnull[i])
+		if (row->tts_isnull[i] || bms_is_member(i, comparer->stamps))
 			continue;
 		if (column->attbyval)
 			pq_sendbytes(&image, (char *) &value, sizeof(Datum));
@@ -91,7 +92,7 @@ rs_group_begin(const RsScope *scope, const RsComparer *comparer)
 
 	group->context = context;
 	group->row_context = AllocSetContextCreate(context, "ruststream image", ALLOCSET_DEFAULT_SIZES);
-	group->width = comparer->columns->natts;
+	group->comparer = comparer;
 	group->view = begin_half(scope, comparer->columns);
 	group->target = begin_half(scope, comparer->target_columns);
 	MemoryContextSwitchTo(save);
@@ -105,7 +106,7 @@ add_row(const RsGroup *group, const Half *half, const TupleTableSlot *row)
 	TupleTableSlot *imaged = ExecClearTuple(half->imaged);
 	int count = row->tts_tupleDescriptor->natts;
 
-	imaged->tts_values[0] = PointerGetDatum(image_of(row, group->width));
+	imaged->tts_values[0] = PointerGetDatum(image_of(group->comparer, row));
 	imaged->tts_isnull[0] = false;
 	memcpy(imaged->tts_values + 1, row->tts_values, sizeof(Datum) * count);
 	memcpy(imaged->tts_isnull + 1, row->tts_isnull, sizeof(bool) * count);

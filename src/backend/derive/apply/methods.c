@@ -482,7 +482,7 @@ has_mappings(const RsDerived *derived)
 static bool
 has_unstable_keys(const RsDerived *derived)
 {
-	bool is_unstable = derived->view->has_clock;
+	bool is_unstable = derived->clock != NIL;
 	ListCell *cell;
 
 	foreach (cell, derived->view->called)

@@ -148,7 +148,7 @@ describe(const RsComparer *comparer, const RsDifference *difference)
 	text = makeStringInfo();
 	foreach (cell, comparer->definition->columns)
 	{
-		if (!rs_is_same_value(difference->view_row, difference->target_row,
+		if (!rs_is_same_value(comparer, difference->view_row, difference->target_row,
 							  position_of(comparer, lfirst(cell))))
 			appendStringInfo(text, "%s%s", text->len == 0 ? "differs in " : ", ",
 							 strVal(lfirst(cell)));

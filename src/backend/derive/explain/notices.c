@@ -165,6 +165,21 @@ report_aggregates(const RsView *view)
 			errhint("Add an ORDER BY that identifies an element to the call, or to its OVER."));
 }
 
+static void
+report_stamps(const RsDefinition *definition)
+{
+	ListCell *cell;
+
+	foreach (cell, definition->stamps)
+		ereport(NOTICE,
+				errmsg("column \"%s\" of %s says when its row was last written",
+					   strVal(lfirst(cell)), rs_relation_label(definition->target)),
+				errdetail("It causes no periodic refresh, and verify ignores its value."),
+				definition->is_consistent
+					? 0
+					: errhint("Pass refresh_interval if it must follow the clock."));
+}
+
 void
 rs_report_advice(const RsDerived *derived)
 {
@@ -172,6 +187,7 @@ rs_report_advice(const RsDerived *derived)
 
 	report_functions(derived->view, rs_table_phrase(derived->definition.target));
 	report_aggregates(derived->view);
+	report_stamps(&derived->definition);
 	rs_report_costs(derived);
 	(void) rs_succeeds(rs_suggest_deltas, (void *) derived);
 	if (derived->definition.refresh_interval != NULL && rs_cost_of(derived, InvalidOid) == NULL)
