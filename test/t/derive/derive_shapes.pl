@@ -66,6 +66,8 @@ for my $view (@views)
 	for my $target (targets($view))
 	{
 		my $call = "SELECT ruststream.derive('$target', @{[ $target =~ /_table$/ ? qq('$view', ) : '' ]}min_interval => '0'";
+		# These have a stamp, which must follow the clock so that the target equals the view.
+		$call .= ", refresh_interval => '1 min'" if $view =~ /^(?:depot_stock|front_page)$/;
 		my $way = eval { run("$call)"); 'inferred' } // ($@ =~ /could not infer a key/ ? 'asked' : $@);
 		my $costs = sub { join ', ', ask("SELECT coalesce(source::text, 'clock') || ' ' || cost FROM ruststream.sources WHERE target = '$target'::regclass ORDER BY 1") };
 
