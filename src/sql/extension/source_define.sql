@@ -254,8 +254,9 @@ BEGIN
 	SELECT source, recorded, watched, key_query, key_types, backfill, false
 	INTO s.relation, s.recorded, s.watched, s.key_query, s.key_types, s.backfill, s.is_traced;
 	s := ruststream_internal.find_source_columns(s);
-	PERFORM ruststream_internal.check_fit(o, function)
-		FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 AND o.relation <> $2 ORDER BY o.id;
+	PERFORM ruststream_internal.check_fit(sorted.o, function) FROM (
+		SELECT o FROM ruststream_internal.source AS o
+		WHERE o.subscription_id = $1 AND o.relation <> $2 ORDER BY o.id) AS sorted;
 	PERFORM ruststream_internal.check_fit(s, function);
 
 	SELECT o.* INTO old FROM ruststream_internal.source AS o WHERE o.subscription_id = $1 AND o.relation = $2;
