@@ -523,6 +523,10 @@ look_up(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void 
 		if (!reads_all)
 			read_pattern(scope, lookup, own, choice, sink, arg);
 		charge(choice, began);
+		/* A read of all rows has served each pattern.  Otherwise each pays only for its own read.
+		 */
+		if (!reads_all)
+			began = rs_steady_now();
 		/* Without NULLs, rs_rows_by_nulls has returned the caller's own set. */
 		if (own->rows != keys)
 			rs_rows_free(own->rows);
