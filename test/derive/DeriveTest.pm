@@ -10,6 +10,7 @@ use RuststreamTest;
 our @EXPORT = qw(start_server run ask clock_with_periodic_refresh clock_without_periodic_refresh differences);
 
 my $app;
+our $expects_division_by_zero;
 
 # Start a server without workers, and return it.
 sub start_server
@@ -28,10 +29,11 @@ SQL
 }
 
 # Execute statements, and die after a warning.  A run warns if it falls back to the whole view, which would hide an invalid query.
+# Only the divisions by zero of RandomViews::guarded_expression are expected.
 sub run
 {
 	my $warning;
-	local $SIG{__WARN__} = sub { $warning //= $_[0] };
+	local $SIG{__WARN__} = sub { $warning //= $_[0] if !($expects_division_by_zero && $_[0] =~ /division by zero/) };
 
 	$app->do($_) for @_;
 	die $warning if $warning;

@@ -122,6 +122,8 @@ my ($names, $budget, @nested);
 my ($has_windows, $has_buckets, %time_of);
 # The number of windows that it may still add.  One that cannot be traced makes each periodic refresh recompute all keys.
 my $windows;
+# Whether its key fails for rows that it ignores.
+my $has_guard;
 # The CTEs that the current query may read.
 our @ctes;
 
@@ -280,16 +282,27 @@ sub joined
 	return ($from, $left);
 }
 
-# Return the clauses FROM and WHERE, and their values.
+# Return an expression that fails for some rows, and a condition that excludes these rows.  The casts make the condition
+# expensive, so that the planner evaluates a condition on the expression first.
+sub guarded_expression
+{
+	my $value = output(@_);
+	return ("(12 / (($value) - 2))", "($value)::text::numeric::text::numeric IS DISTINCT FROM 2");
+}
+
+# Return the clauses FROM and WHERE, and their values.  On request, also return an expression that needs this WHERE.
 sub body
 {
-	my ($outer) = @_;
+	my ($outer, $wants_guard) = @_;
 	my ($from, $inputs) = joined($outer);
 	my @where = @$outer && chance(0.9) ? comparison($inputs, $outer) : ();
 
 	push @where, @$outer && chance(0.5) ? comparison($inputs, $outer) : filter($inputs) while chance(0.3);
 	push @where, time_window($inputs) if $windows > 0 && chance(0.25);
-	return ("FROM $from" . (@where ? ' WHERE ' . join ' AND ', @where : ''), $inputs);
+	my ($guarded, @guard) = $wants_guard ? guarded_expression($inputs) : ();
+
+	push @where, @guard;
+	return ("FROM $from" . (@where ? ' WHERE ' . join ' AND ', @where : ''), $inputs, $guarded);
 }
 
 sub aggregate_filter { return $windows > 0 && chance(0.25) ? " FILTER (WHERE @{[ time_window(@_) ]})" : ''; }
@@ -342,11 +355,12 @@ sub query
 # Return a query for the top of a view, and the columns of a unique key.
 sub keyed_query
 {
-	my ($body, $inputs) = body([]);
+	my ($body, $inputs, $guarded) = body([], $has_guard);
 	my ($k, $l) = map { output($inputs) } 1, 2;
 
 	$k = chance(0.8) ? bucket($inputs) : time_column($inputs) if $has_buckets;
 	($k, $l) = ($l, $k) if $has_buckets && chance(0.15);
+	($k, $l) = ($guarded, $k) if $guarded;
 	my $digest = 'hashtext(ROW(' . join(', ', map { output($inputs) } 1 .. 4) . ')::text)';
 	my $extra = $budget > 0 && chance(0.5) ? scalar_sublink($inputs) : 0;
 	my $sums = "sum($digest)@{[ aggregate_filter($inputs) ]}, sum($extra) AS extra";
@@ -404,13 +418,13 @@ sub unkeyed_query
 
 # Return the statements that create the views below a view, the view's query, and its key if one is known.  The writes
 # and the clock then use the times of this view.  If the first argument is true, the view and the writes make duplicates.
-# The second asks for an enclosing_query.
+# The second asks for an enclosing_query, and the third for a key that can fail.
 sub random_view
 {
 	local @ctes;
 	my @with;
 
-	($has_duplicates, my $is_enclosing) = @_;
+	($has_duplicates, my $is_enclosing, $has_guard) = @_;
 	($has_windows, $has_buckets) = (chance(0.5), chance(0.3));
 	$windows = $has_windows ? pick(1, 2, 2, 3, 6) : 0;
 	$season = pick(@seasons, $seasons[0]);

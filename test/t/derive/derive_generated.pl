@@ -35,12 +35,13 @@ sub case_of
 {
 	srand $_[0];
 	my $has_duplicates = $_[0] % 4 == 1;
-	my ($nested, $query, $key) = random_view($has_duplicates, $_[0] % 7 == 0);
+	my $has_guard = $_[0] % 8 == 2;
+	my ($nested, $query, $key) = random_view($has_duplicates, $_[0] % 7 == 0, $has_guard);
 	my $sql = join ";\n", @$nested, "CREATE VIEW random AS $query";
 	my $has_clock = $sql =~ /now\(\)|current_|localtime/;
 
 	return {
-		sql => $sql, query => $query, key => $key, has_clock => $has_clock, has_duplicates => $has_duplicates,
+		sql => $sql, query => $query, key => $key, has_clock => $has_clock, has_duplicates => $has_duplicates, has_guard => $has_guard,
 		omits_key => !$key || rand() < 0.5,
 		is_materialized => rand() < 0.4 || $has_duplicates,
 		zone => ('America/Havana', 'America/Havana', 'UTC')[ rand 3 ],
@@ -58,7 +59,7 @@ sub create_view
 	run(primary_keys($has_primary_keys = !$has_primary_keys)) if $has_primary_keys == $case->{has_duplicates};
 	@history = $has_primary_keys ? () : primary_keys(0);
 	return 1 if eval { step("SET TimeZone = '$case->{zone}'", clock_with_periodic_refresh(random_clock()), random_rows(), $case->{sql}, 'EXPLAIN TABLE random'); 1 };
-	die "$case->{sql}\n$@" if $@ !~ /FULL JOIN is only supported/;
+	die "$case->{sql}\n$@" if $@ !~ /FULL JOIN is only supported|division by zero/;
 	return;
 }
 
@@ -124,6 +125,7 @@ sub pass_time
 sub check
 {
 	my ($case, $rounds) = @_;
+	local $DeriveTest::expects_division_by_zero = $case->{has_guard};
 
 	derive($case) or return;
 	drain();
@@ -181,6 +183,7 @@ my @defects = (
 	[ 'the range of a bucket has no slack', 'no_slack', qr/date_trunc\('day', t/, 1654 ],
 	[ 'a CTE is filtered for its first reader alone', 'first_filter', qr/WITH shared/, 203 ],
 	[ 'a semi-join follows only the first mapping', 'first_semi_join', qr/WITH shared/, 35 ],
+	[ 'the fallback writes nothing', 'empty_fallback', qr{12 / }, 2 ],
 	[ 'the copies of a row count as one', 'ignore_copies', qr/AS k0/, 145 ]);
 
 for (@defects)
