@@ -37,6 +37,26 @@ CALL ruststream.drain('costly', 1);
 SELECT (SELECT count(*) FROM unindexed), (SELECT count(*) FROM costly);
 DROP TABLE unindexed, costly;
 
+-- The same holds if each range is cheap, but all together read far more than one pass.  Here they would join all lines,
+-- while one pass begins with the few wanted orders.
+CREATE TABLE orders AS SELECT id, id % 50 AS segment FROM generate_series(1, 2000) AS id;
+CREATE TABLE line AS SELECT id AS order_id, amount FROM orders, generate_series(1, 4) AS amount;
+ALTER TABLE orders ADD PRIMARY KEY (id);
+CREATE INDEX ON orders (segment);
+CREATE INDEX ON line (order_id);
+ANALYZE orders, line;
+CREATE VIEW revenue AS SELECT order_id, sum(amount) FROM orders JOIN line ON order_id = id WHERE segment = 0 GROUP BY 1;
+SELECT ruststream.derive('one_pass', 'revenue', workers => 0, deltas => false);
+CREATE VIEW rows_read AS SELECT sum(seq_tup_read + idx_tup_fetch) AS n FROM pg_stat_user_tables WHERE relid = 'line'::regclass;
+SET enable_seqscan = off;
+SELECT FROM pg_stat_force_next_flush();
+SELECT n AS before FROM rows_read \gset
+CALL ruststream.drain('one_pass');
+SELECT FROM pg_stat_force_next_flush();
+SELECT (SELECT count(*) FROM one_pass), n - :before BETWEEN 160 AND 3 * 160 FROM rows_read;
+RESET enable_seqscan;
+DROP TABLE one_pass;
+
 --
 -- A key waits once, however often it changes.
 --

@@ -127,8 +127,51 @@ typedef struct Step
 	RsRows *keys;
 } Step;
 
+/* Return the number of a table's rows that the planner expects in a range. */
+static double
+planned_rows(const RsKeyColumn *column, RsRange range)
+{
+	RsSelect *select = rs_select_begin();
+	Node *value =
+		rs_column(select, rs_from_relation(select, column->relation, true), column->number);
+	RsStatement *statement;
+
+	rs_select_value(select, value);
+	rs_select_range(select, value, range);
+	statement = rs_statement_of_tree(rs_select_end(select), NULL, NULL);
+	return Max(rs_statement_plan(statement, 0)->planTree->plan_rows, 1);
+}
+
 /*
- * Return false if a range costs nearly as much as all keys.  Ask for the second range, because
+ * Return a range's share of the largest source.  Use the planner's estimate and not a count,
+ * because the range's cost has the same error.
+ */
+static double
+share_of(const RsCompiled *compiled, RsRange range)
+{
+	double most = 1;
+	double in_range = 1;
+	ListCell *cell;
+
+	foreach (cell, compiled->range_columns)
+	{
+		double all;
+
+		/* The target is no part of the view's cost, and may still be empty. */
+		if (((RsKeyColumn *) lfirst(cell))->relation == compiled->target)
+			continue;
+		all = planned_rows(lfirst(cell), (RsRange){0});
+		if (all > most)
+		{
+			most = all;
+			in_range = planned_rows(lfirst(cell), range);
+		}
+	}
+	return in_range / most;
+}
+
+/*
+ * Return false if all ranges together cost far more than one pass.  Judge the second range, because
  * without statistics the planner expects a third of all rows in one that has only one limit.
  */
 static bool
@@ -142,7 +185,7 @@ has_cheap_ranges(RsRun *run, const Step *first)
 		return true;
 	foreach (cell, compiled->range_columns)
 		limit_range(run, lfirst(cell), first->rows, &second);
-	return compiled->methods->is_selective(run, second);
+	return compiled->methods->is_selective(run, second, share_of(compiled, second));
 }
 
 /*

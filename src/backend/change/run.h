@@ -240,11 +240,11 @@ typedef struct RsMethods
 
 	/*
 	 * Only a subscription that knows its target has these.  The first handles a range without a
-	 * list of its keys, and returns its number of rows.  The second returns false if a range costs
-	 * nearly as much as all keys.
+	 * list of its keys, and returns its number of rows.  The second returns false if one pass is
+	 * better than ranges like this one, which has the given share of all rows.
 	 */
 	int64 (*write_range)(RsRun *run, RsRange range);
-	bool (*is_selective)(RsRun *run, RsRange range);
+	bool (*is_selective)(RsRun *run, RsRange range, double share);
 
 	/*
 	 * Add the keys that can differ between the values in a span of one expression of the clock.

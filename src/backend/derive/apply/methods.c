@@ -22,6 +22,7 @@
 #include "catalog/pg_proc.h"
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"
+#include "optimizer/optimizer.h"
 #include "parser/parsetree.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
@@ -30,6 +31,15 @@
 
 /* A refresh goes through ranges if its first one costs at most this part of the whole view. */
 #define SELECTIVE_COST 0.25
+
+/* Besides, all ranges together may cost only this many times as much as one pass. */
+#define ALL_RANGES_COST 3
+
+/*
+ * They may cost this many cpu_tuple_cost more for each row of the view.  That is a few index
+ * searches, which matter little beside comparing and writing the row.
+ */
+#define ROW_ALLOWANCE 150
 
 /* What the methods need to know about a derived table.  RsCompiled.data points to it. */
 typedef struct Writer
@@ -327,31 +337,36 @@ list_range(RsRun *run, RsRange range, RsRows *keys)
 					  keys);
 }
 
-static Cost
-cost_of_range(const RsDefinition *definition, RsRange range)
+static const Plan *
+plan_of_range(const RsDefinition *definition, RsRange range)
 {
 	return rs_statement_plan(
 			   rs_range_statement(definition, rs_view_side(definition), definition->columns, range),
 			   0)
-		->planTree->total_cost;
+		->planTree;
 }
 
 /*
- * Return true if a range is much cheaper than the whole view.  It may not be: the planner does not
- * copy a range across a join, so each range could compute all of a grouped subquery.
+ * Return true if ranges are cheap enough.  The planner does not copy a range across a join.  So
+ * each range could compute all of a grouped subquery, or search for the partner of each row
+ * although the view keeps few of them.
  */
 static bool
-is_selective(RsRun *run, RsRange range)
+is_selective(RsRun *run, RsRange range, double share)
 {
 	const RsDefinition *definition = &((const Writer *) run->compiled->data)->definition;
 	int nest_level = NewGUCNestLevel();
-	bool is_cheap;
+	const Plan *whole;
+	Cost most;
+	Cost cost;
 
 	ignore_pages();
-	is_cheap = cost_of_range(definition, range) <=
-			   SELECTIVE_COST * cost_of_range(definition, (RsRange){0});
+	cost = plan_of_range(definition, range)->total_cost;
+	whole = plan_of_range(definition, (RsRange){0});
+	most = ALL_RANGES_COST * whole->total_cost + ROW_ALLOWANCE * cpu_tuple_cost * whole->plan_rows;
+	most = Min(share * most, SELECTIVE_COST * whole->total_cost);
 	AtEOXact_GUC(false, nest_level);
-	return is_cheap;
+	return cost <= most;
 }
 
 static bool
