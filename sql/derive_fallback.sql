@@ -160,6 +160,9 @@ SET client_min_messages = warning;
 CALL ruststream.drain('summed');
 SET client_min_messages = error;
 TABLE summed;
+-- The delta has used up the run's limit, so the mapping got no time of its own.
+SELECT slow_runs FROM ruststream_internal.progress JOIN ruststream_internal.derived USING (subscription_id)
+	WHERE target = 'summed'::regclass;
 SELECT FROM ruststream.unsubscribe('summed');
 
 -- A range never ends.  The function recognizes a range by its planner settings.
