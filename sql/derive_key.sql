@@ -133,8 +133,6 @@ SELECT ruststream.derive('by_tags_kept', 'by_tags', workers => 0);
 -- A refused view gets no notice about its key.
 CREATE VIEW by_chance AS SELECT id, random() FROM shop;
 SELECT ruststream.derive('by_chance_kept', 'by_chance', workers => 0);
--- No hint asks for a setting that the call has.
-SELECT ruststream.derive('total_rested', 'total', min_interval => '1 s', workers => 0);
 CREATE VIEW by_shop AS SELECT shop, min(at) AS at, count(*) FROM sale GROUP BY shop;
 SELECT ruststream.derive('by_shop_kept', 'by_shop', workers => 0);
 SELECT ruststream.run_pending('by_shop_kept') \gset

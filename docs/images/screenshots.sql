@@ -71,7 +71,7 @@ CREATE VIEW product_sum AS
 	SELECT p.name AS product, p.stock, sum(i.amount) AS amount FROM product AS p LEFT JOIN invoice AS i ON i.product = p.name GROUP BY p.name;
 SELECT ruststream.derive('product_sales', 'product_sum', key => '{product}');
 CREATE VIEW supplier_sum AS SELECT supplier, sum(amount) AS amount FROM product_sales JOIN supply USING (product) GROUP BY supplier;
-SELECT ruststream.derive('supplier_sales', 'supplier_sum', key => '{supplier}', min_interval => '10 min');
+SELECT ruststream.derive('supplier_sales', 'supplier_sum', key => '{supplier}', target_lag => '10 min');
 
 CREATE SEQUENCE order_number;
 

@@ -813,4 +813,23 @@ extern rs_strategy rs_choose_strategy(const rs_run_measurements *run);
 /* Return the microseconds that all shortcuts of a run may take, from those of the whole view. */
 extern int64_t rs_shortcut_limit(double whole_time);
 
+/* ----------------------------------------------------------------- pacing.c */
+
+#define RS_NO_TARGET_LAG (-1)
+
+/* A run of derive that has just ended.  Times are in microseconds. */
+typedef struct rs_run_cost
+{
+	int64_t cost; /* the time for which it has kept a core busy */
+	int64_t duration;
+	int64_t keys;       /* the distinct keys of its changes */
+	int64_t rows;       /* the changed rows */
+	int64_t cooldown;   /* the last result of rs_cooldown_after, minus the time since then */
+	int64_t target_lag; /* or RS_NO_TARGET_LAG */
+	bool collects;      /* the next run gains if it waits for more changes */
+} rs_run_cost;
+
+/* Return how long the next run must wait.  A negative time is saved, and shortens later waits. */
+extern int64_t rs_cooldown_after(const rs_run_cost *run);
+
 #endif /* RUSTSTREAM_CORE_H */

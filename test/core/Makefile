@@ -14,7 +14,7 @@ build = build
 
 sources := $(notdir $(wildcard $(core)/*.c))
 objects := $(sources:%.c=$(build)/%.o)
-sections = settle statement problem key isolation backoff strategy buffer time schedule scan statement_sqlite \
+sections = settle statement problem key isolation backoff strategy pacing buffer time schedule scan statement_sqlite \
 	statement_mysql
 
 # The external symbols that the core may use: some of <string.h>, and those that

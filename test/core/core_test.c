@@ -1278,6 +1278,39 @@ test_strategy(void)
 	printf("limits: %d, %d\n", (int) rs_shortcut_limit(0), (int) rs_shortcut_limit(1000000));
 }
 
+/* ----------------------------------------------------------------- pacing */
+
+static void
+test_pacing(void)
+{
+	static const struct
+	{
+		const char *name;
+		rs_run_cost run; /* cost, duration, keys, rows, cooldown, target_lag, collects */
+	} cases[] = {
+		{"within the allowance", {1020, 1020, 1, 1, -1020, RS_NO_TARGET_LAG, true}},
+		{"just beyond it", {1021, 1021, 1, 1, 0, RS_NO_TARGET_LAG, true}},
+		{"many cheap keys", {400000, 400000, 1000, 1000, -400000, RS_NO_TARGET_LAG, true}},
+		{"many rows of one key", {121000, 121000, 1, 1000, 0, RS_NO_TARGET_LAG, true}},
+		{"a wait for a lock", {900, 5000000, 1, 1, -5000000, RS_NO_TARGET_LAG, true}},
+		{"expensive", {201000, 201000, 1, 0, -200000, RS_NO_TARGET_LAG, true}},
+		{"after a pause", {201000, 201000, 1, 0, -500000, RS_NO_TARGET_LAG, true}},
+		{"after a long pause", {201000, 201000, 1, 0, -60000000, RS_NO_TARGET_LAG, true}},
+		{"one slow run", {51000, 51000, 1, 0, -60000000, RS_NO_TARGET_LAG, true}},
+		{"in a shorter cooldown", {201000, 201000, 1, 0, 1000000, RS_NO_TARGET_LAG, false}},
+		{"in a longer cooldown", {201000, 201000, 1, 0, 3000000, RS_NO_TARGET_LAG, false}},
+		{"target_lag shortens", {201000, 250000, 1, 0, 0, 1000000, true}},
+		{"target_lag is long enough", {201000, 250000, 1, 0, 0, 3000000, true}},
+		{"target_lag is out of reach", {201000, 250000, 1, 0, 0, 300000, true}},
+		{"target_lag is 0", {201000, 250000, 1, 0, 0, 0, true}},
+		{"target_lag collects", {900, 1000, 1, 1, -1000, 1000000, true}},
+		{"nothing to collect", {900, 1000, 1, 1, -1000, 1000000, false}},
+	};
+
+	for (size_t i = 0; i < sizeof(cases) / sizeof(cases[0]); i++)
+		printf("%s -> %lld\n", cases[i].name, (long long) rs_cooldown_after(&cases[i].run));
+}
+
 /* ------------------------------------------------------------------- main */
 
 int
@@ -1295,6 +1328,7 @@ main(int argc, char **argv)
 		{"isolation", test_isolation},
 		{"backoff", test_backoff},
 		{"strategy", test_strategy},
+		{"pacing", test_pacing},
 		{"buffer", test_buffer},
 		{"time", test_time},
 		{"schedule", test_schedule},

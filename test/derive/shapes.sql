@@ -25,7 +25,7 @@ CREATE VIEW bike_demand AS
     LEFT JOIN (SELECT bike_id, count(*) AS rides FROM ride WHERE began_at > now() - interval '7 days' GROUP BY 1) w USING (bike_id)
     LEFT JOIN (SELECT bike_id, count(*) AS rides FROM ride WHERE began_at > now() - interval '1 month' GROUP BY 1) m USING (bike_id);
 
--- 2. One row over a window. Needs no key. Each write reads the whole window, so advise min_interval.
+-- 2. One row over a window. Needs no key. Each write reads the whole window.
 -- A periodic refresh does nothing unless a ride crossed the bound.
 CREATE VIEW fortnight_total AS
     SELECT count(DISTINCT rider_id) AS riders, sum(fare) AS fares FROM ride WHERE began_at > now() - interval '14 days';

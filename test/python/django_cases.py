@@ -418,11 +418,12 @@ class Migrations(TransactionTestCase):
                 f'CREATE MATERIALIZED VIEW "Recent" AS {recent}',
                 'DROP MATERIALIZED VIEW "Recent"',
             ),
-            Derive("Recent", refresh_interval=timedelta(hours=2)),
+            Derive("Recent", refresh_interval=timedelta(hours=2), target_lag="3 s"),
         ]
         with connection.schema_editor() as editor:
             migration.apply(ProjectState(), editor)
         self.assertIn("02:00:00", definition_of("Recent"))
+        self.assertIn("target_lag => '00:00:03'", definition_of("Recent"))
         message = Message.objects.create(text="a")
         run_pending()
         self.assertEqual(query('TABLE "Recent"'), [(message.pk,)])

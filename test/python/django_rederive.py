@@ -96,7 +96,7 @@ class Rederiving(TransactionTestCase):
                 JOIN shop_sales AS s USING (product_id) JOIN "Big" USING (product_id);
             SET TimeZone = 'Asia/Tokyo';
             SELECT ruststream.derive('"Big"', deltas => true, workers => 0);
-            SELECT ruststream.derive('top', workers => 0, min_interval => '1 ms');
+            SELECT ruststream.derive('top', workers => 0, target_lag => '1 ms');
             SET TimeZone = 'UTC';
             ALTER DEFAULT PRIVILEGES GRANT UPDATE ON TABLES TO PUBLIC
             """

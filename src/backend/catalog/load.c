@@ -512,6 +512,10 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 	(void) interval_setting(row, RS_SUBSCRIPTION_MIN_INTERVAL, "min_interval", 0, RS_MAX_INTERVAL);
 	foreach (cell, rs_source_rows(subscription->id))
 		bind_relation(subscription, lfirst(cell), RS_SOURCE_RELATION);
+	if (derived != NULL && !rs_row_isnull(row, RS_SUBSCRIPTION_MIN_INTERVAL))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("only a subscription of ruststream.on_change has min_interval"),
+				errhint("Pass target_lag to ruststream.derive instead."));
 	if (derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_CONSISTENT)) &&
 		!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),

@@ -105,6 +105,7 @@ RsCompiled *
 rs_compile_begin(const RsSubscription *subscription, uint64 generation)
 {
 	const RsRow *row = rs_subscription_row_by_id(subscription->id);
+	const RsRow *derived = rs_derived_row(subscription->id);
 	RsCompiled *compiled = palloc0(sizeof(RsCompiled));
 	ListCell *cell;
 
@@ -117,6 +118,11 @@ rs_compile_begin(const RsSubscription *subscription, uint64 generation)
 		compiled->min_interval = rs_interval_microseconds(
 			DatumGetIntervalP(rs_row_get(row, RS_SUBSCRIPTION_MIN_INTERVAL)), "min_interval", 0,
 			RS_MAX_INTERVAL);
+	compiled->target_lag = RS_NO_TARGET_LAG;
+	if (derived != NULL && !rs_row_isnull(derived, RS_DERIVED_TARGET_LAG))
+		compiled->target_lag =
+			rs_interval_microseconds(DatumGetIntervalP(rs_row_get(derived, RS_DERIVED_TARGET_LAG)),
+									 "target_lag", 0, RS_MAX_INTERVAL);
 	foreach (cell, rs_source_rows(subscription->id))
 	{
 		RsSource *source = palloc0(sizeof(RsSource));

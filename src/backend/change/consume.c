@@ -47,7 +47,7 @@ read_log(RsRun *run, Keys *keys)
 	/* Writes read the partial aggregates, so these must be brought up to date first. */
 	if (run->compiled->has_partials &&
 		run->compiled->methods->update_partials(run, &keys->consumed))
-		keys->consumed.wants_all = keys->consumed.is_urgent = true;
+		keys->consumed.wants_all = true;
 	run->is_periodic = rs_periodic_is_due(run);
 	run->has_consumed = keys->consumed.entries > 0 || run->is_periodic;
 	return run->has_consumed;
@@ -71,7 +71,7 @@ map_all(RsRun *run, Keys *keys)
 		/* After a failed mapping, any row of a target may be stale. */
 		if (llast(sets) == NULL && OidIsValid(run->compiled->target))
 		{
-			keys->consumed.wants_all = keys->consumed.is_urgent = true;
+			keys->consumed.wants_all = true;
 			break;
 		}
 	}
@@ -91,6 +91,7 @@ map_all(RsRun *run, Keys *keys)
 	}
 	keys->live = unite(run, live);
 	keys->bulk = unite(run, bulk);
+	run->due_keys += keys->live->count + keys->bulk->count;
 }
 
 /* Add all keys of on_change.  A separate refresh would call the function twice for changed keys. */
@@ -124,7 +125,7 @@ find_keys(RsRun *run, Keys *keys)
 	if (expects_setback(run))
 	{
 		run->setback = RS_SETBACK_EXPECTED;
-		keys->consumed.wants_all = keys->consumed.is_urgent = true;
+		keys->consumed.wants_all = true;
 		keys->live = keys->bulk = unite(run, NIL);
 		return;
 	}
@@ -185,13 +186,10 @@ static void
 write_whole(RsRun *run, void *arg)
 {
 	const RsConsumed *consumed = &((const Keys *) arg)->consumed;
-	TimestampTz began = rs_steady_now();
 
 	/* After an error, do not try this again until a refresh has measured it. */
 	run->compiled->pace.page_time = 0;
 	rs_write_all(run, consumed->cause);
-	if (consumed->wants_all && !consumed->is_urgent)
-		rs_cooldown_begin(run, rs_steady_now() - began);
 }
 
 static bool
@@ -242,7 +240,7 @@ refresh_in_ranges(RsRun *run, const Keys *keys)
 	const RsConsumed *consumed = &keys->consumed;
 
 	if (consumed->wants_all)
-		rs_refresh_request(run, consumed->cause, !consumed->is_urgent);
+		rs_refresh_request(run, consumed->cause, !run->is_requested);
 	/* Without a target, a refresh cannot find the keys that have vanished, so it replaces none. */
 	if (!OidIsValid(run->compiled->target))
 	{
@@ -250,10 +248,16 @@ refresh_in_ranges(RsRun *run, const Keys *keys)
 		return;
 	}
 	rs_write_or_add(run, keys->live, consumed->cause, consumed->oldest);
+	if (keys->bulk->count == 0)
+		return;
 	/* The refresh replaces the new bulk keys and the waiting ones, so it inherits their cause. */
-	if (keys->bulk->count > 0)
-		rs_refresh_request(run, rs_older_cause(consumed->cause, rs_waiting_clear(run, true)),
-						   false);
+	rs_refresh_request(run, rs_older_cause(consumed->cause, rs_waiting_clear(run, true)),
+					   !run->is_requested && !run->progress.added_by_request);
+	/* It also gets their allowance. */
+	if (run->progress.refresh.position == NULL)
+		run->progress.refresh.keys += keys->bulk->count + run->handled;
+	else
+		run->progress.refresh.next_keys += keys->bulk->count + run->handled;
 }
 
 /* Return false if the whole view has failed.  A run that cannot be split raises all errors. */
@@ -351,7 +355,9 @@ must_wait(RsRun *run)
 	if (compiled->is_consistent && !rs_is_due(run, progress->retry_at))
 		return !rs_log_has_newer(&search, progress->failed_at) ||
 			   !rs_is_due(run, progress->failed_at + compiled->subscription->policy.retry_delay);
-	if (compiled->is_consistent && !rs_cooldown_is_over(run))
+	run->result.cools_down =
+		!rs_cooldown_is_over(run, progress->live_cooldown) && !rs_log_has_request(&search);
+	if (run->result.cools_down)
 		return true;
 	if (compiled->min_interval == 0)
 		return false;
@@ -387,12 +393,10 @@ rs_consume_log(RsRun *run)
 		if (run->compiled->is_consistent || !FullTransactionIdIsValid(run->progress.refresh.cause))
 			rs_end_postponement(run);
 	}
-	/*
-	 * Begin the next min_interval.  A periodic refresh alone does so only if it needs all keys,
-	 * because min_interval then replaces its cooldown.
-	 */
-	if (run->compiled->min_interval > 0 &&
-		(run->changes != NIL || keys.consumed.wants_all || keys.clock_wants_all))
+	if (run->has_consumed)
+		rs_cooldown_after_live(run);
+	/* Begin the next min_interval. */
+	if (run->compiled->min_interval > 0 && (run->changes != NIL || keys.consumed.wants_all))
 	{
 		run->progress.consumed_at = GetCurrentTimestamp();
 		run->progress.is_changed = true;

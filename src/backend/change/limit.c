@@ -40,9 +40,9 @@ static volatile int64 deadline = 0;
 static volatile sig_atomic_t has_expired = false;
 static volatile sig_atomic_t was_signalled = false;
 
-/* Return microseconds.  Unlike getrusage, this is safe in a signal handler. */
-static int64
-cpu_time(void)
+/* Unlike getrusage, this is safe in a signal handler. */
+int64
+rs_cpu_time(void)
 {
 	struct timespec time;
 
@@ -53,7 +53,7 @@ cpu_time(void)
 static void
 check_deadline(void)
 {
-	if (has_expired || was_signalled || QueryCancelPending || cpu_time() < deadline)
+	if (has_expired || was_signalled || QueryCancelPending || rs_cpu_time() < deadline)
 		return;
 	has_expired = true;
 	QueryCancelPending = true;
@@ -149,7 +149,7 @@ rs_take_shortcut(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 	remaining = rs_shortcut_limit(time_of_fallback(run)) - run->shortcut_time;
 	if (remaining <= 0)
 		raise_too_slow(run);
-	began = cpu_time();
+	began = rs_cpu_time();
 	start_timer(began, remaining);
 	PG_TRY();
 	{
@@ -158,7 +158,7 @@ rs_take_shortcut(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 	PG_CATCH();
 	{
 		stop_timer();
-		run->shortcut_time += cpu_time() - began;
+		run->shortcut_time += rs_cpu_time() - began;
 		MemoryContextSwitchTo(context);
 		if (was_signalled || rs_is_conflict(&(ErrorData){.sqlerrcode = geterrcode()}))
 			run->setback = RS_SETBACK_INTERRUPTED;
@@ -173,7 +173,7 @@ rs_take_shortcut(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 	}
 	PG_END_TRY();
 	stop_timer();
-	run->shortcut_time += cpu_time() - began;
+	run->shortcut_time += rs_cpu_time() - began;
 	/* A function may have caught the cancel, and returned another value because of it. */
 	if (has_expired)
 		raise_too_slow(run);

@@ -210,6 +210,26 @@ rs_log_has_newer(const RsLogSearch *search, TimestampTz time)
 	return visit(search, false, is_not_after, &time) < 0;
 }
 
+bool
+rs_is_request(const RsLogEntry *entry)
+{
+	return entry->kind == RS_ENTRY_REFRESH || entry->kind == RS_ENTRY_KEYS;
+}
+
+static bool
+is_no_request(const RsLogEntry *entry, void *arg)
+{
+	return !rs_is_request(entry);
+}
+
+bool
+rs_log_has_request(const RsLogSearch *search)
+{
+	Assert(!search->deletes);
+	/* Requests are bulk entries. */
+	return visit(search, true, is_no_request, NULL) < 0;
+}
+
 /*
  * All transactions before the snapshot's xmin have ended, so they can add no entry.  xmin has only
  * 32 bits, and gets its epoch from its distance to the next transaction id.

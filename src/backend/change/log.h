@@ -63,6 +63,13 @@ extern int64 rs_log_read(const RsLogSearch *search, bool (*use)(const RsLogEntry
 extern bool rs_log_has_bulk(const RsLogSearch *search);
 extern bool rs_log_has_newer(const RsLogSearch *search, TimestampTz time);
 
+/*
+ * Return true if an entry of a derived table asks for a fill or a refresh, of all keys or of some,
+ * or if the snapshot shows such an entry.  The triggers of its sources record rows instead.
+ */
+extern bool rs_is_request(const RsLogEntry *entry);
+extern bool rs_log_has_request(const RsLogSearch *search);
+
 /* Return the horizon that holds when all entries of this snapshot have been deleted. */
 extern FullTransactionId rs_log_horizon(Snapshot snapshot);
 

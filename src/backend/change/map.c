@@ -108,9 +108,10 @@ read_entry(const RsLogEntry *entry, void *arg)
 	RsConsumed *consumed = &((Reading *) arg)->consumed;
 	const RsSource *source = find_source(run->compiled, entry->source);
 
+	run->changed_rows += entry->rows;
+	run->is_requested |= rs_is_request(entry);
 	consumed->cause = rs_older_cause(consumed->cause, entry->cause);
 	consumed->oldest = Min(consumed->oldest, entry->at);
-	consumed->is_urgent |= entry->kind == RS_ENTRY_REFRESH || entry->kind == RS_ENTRY_TABLE;
 	consumed->has_gap |= entry->kind != RS_ENTRY_ROWS || source == NULL;
 	if (entry->kind == RS_ENTRY_REFRESH)
 		consumed->wants_all = true;

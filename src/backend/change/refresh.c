@@ -23,9 +23,6 @@
 
 #define FIRST_RANGE_ROWS 100
 
-/* A cooldown is this many times as long as the refresh before it. */
-#define COOLDOWN_FACTOR 4
-
 void
 rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down)
 {
@@ -61,28 +58,10 @@ rs_refresh_end(RsRun *run)
 
 	progress->refresh = (RsRefresh){.cause = progress->refresh.next_cause,
 									.cools_down = progress->refresh.next_cools_down,
+									.keys = progress->refresh.next_keys,
 									.since = GetCurrentTimestamp()};
 	progress->is_changed = true;
 	run->compiled->range_rows = run->compiled->shortest_range = 0;
-}
-
-void
-rs_cooldown_begin(RsRun *run, int64 duration)
-{
-	run->progress.cooldown_until = GetCurrentTimestamp() + COOLDOWN_FACTOR * duration;
-	run->progress.is_changed = true;
-}
-
-bool
-rs_cooldown_is_over(RsRun *run)
-{
-	const RsCompiled *compiled = run->compiled;
-
-	if (compiled->min_interval > 0 || rs_is_due(run, run->progress.cooldown_until))
-		return true;
-	/* Without a host, everything is due. */
-	Assert(run->host != NULL);
-	return run->host->is_awaited || rs_is_awaited(compiled->subscription->id);
 }
 
 /* ------------------------------------------------------------------- ranges */
@@ -270,8 +249,7 @@ advance(RsRun *run, const Step *step, int64 duration)
 		/* Ranges list no keys, so they may have written keys that still count as failed. */
 		if (OidIsValid(compiled->target))
 			rs_waiting_hasten(run);
-		if (refresh->cools_down)
-			rs_cooldown_begin(run, refresh->duration);
+		rs_cooldown_after_refresh(run);
 		rs_refresh_end(run);
 		return;
 	}
@@ -299,7 +277,7 @@ rs_refresh_is_due(RsRun *run)
 		return false;
 	/* A cooldown delays only the first range. */
 	if (refresh->cools_down && refresh->position == NULL)
-		return rs_cooldown_is_over(run);
+		return rs_cooldown_is_over(run, run->progress.bulk_cooldown);
 	return true;
 }
 
@@ -324,6 +302,7 @@ rs_refresh_range(RsRun *run)
 	ErrorData *error;
 
 	run->progress.is_changed = true;
+	run->is_requested |= !run->progress.refresh.cools_down;
 	error = rs_attempt(run, choose_range, &step);
 	if (error == NULL && writes_range)
 	{

@@ -50,14 +50,20 @@ try_range(RsRun *run)
 	/* Consuming the log may have written all keys. */
 	if (FullTransactionIdIsValid(run->progress.refresh.cause))
 		rs_refresh_range(run);
+	/* The whole view has ended the refresh before its last range. */
+	if (run->has_written_all && !run->is_requested)
+		rs_cooldown_after_bulk(run);
 	return true;
 }
 
 static bool
 try_batch(RsRun *run, RsLane lane)
 {
-	List *items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.batch_keys));
+	List *items;
 
+	if (lane == RS_LANE_BULK && rs_cooldown_delays_bulk(run))
+		return false;
+	items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.batch_keys));
 	if (items == NIL)
 		return false;
 	/* Show the removal of these keys to the rest of the run. */
@@ -65,7 +71,12 @@ try_batch(RsRun *run, RsLane lane)
 	if (run->compiled->has_partials && run->host != NULL)
 		rs_catch_up(run);
 	run->is_bulk = lane == RS_LANE_BULK;
+	run->due_keys += list_length(items);
 	rs_write_batch(run, items);
+	if (lane == RS_LANE_LIVE)
+		rs_cooldown_after_live(run);
+	else if (lane == RS_LANE_BULK)
+		rs_cooldown_after_bulk(run);
 	return true;
 }
 
@@ -194,6 +205,7 @@ lock_and_work(RsRun *run)
 	rs_scope_renew(&run->scope);
 	rs_progress_read(id, run->scope.snapshot, &run->progress);
 	begin_pace(run);
+	rs_cooldown_prepare(run);
 	run->result.has_run = do_next_work(run);
 	rs_note_clock(run);
 	save_progress(run);

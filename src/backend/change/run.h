@@ -128,6 +128,8 @@ typedef struct RsRefresh
 	FullTransactionId next_cause;
 	bool cools_down;
 	bool next_cools_down;
+	int64 keys;
+	int64 next_keys;
 	TimestampTz since;
 	int column;
 	char *position; /* NULL: it has not begun */
@@ -160,9 +162,12 @@ typedef struct RsRunProgress
 	int64 added;
 	int64 handled;
 	TimestampTz added_since;
+	bool added_by_request;
 	RsFallback fallback;
 	RsRefresh refresh;
-	TimestampTz cooldown_until;
+	TimestampTz paced_at;
+	TimestampTz live_cooldown;
+	TimestampTz bulk_cooldown;
 	int failures;
 	int waits;
 	TimestampTz failed_at;
@@ -267,9 +272,10 @@ typedef struct RsCompiled
 {
 	const RsSubscription *subscription; /* its memory holds all of this */
 	uint64 generation;
-	List *settings; /* of DefElem */
-	int64 min_interval;
-	bool is_pending; /* a source is, so there must be no run yet (reconcile.c) */
+	List *settings;     /* of DefElem */
+	int64 min_interval; /* only for on_change */
+	int64 target_lag;   /* only for derive; or RS_NO_TARGET_LAG */
+	bool is_pending;    /* a source is, so there must be no run yet (reconcile.c) */
 	bool is_consistent;
 	bool has_partials; /* each run must consume the log before it writes */
 	bool writes_sets;  /* one statement or call handles all keys of a write */
@@ -287,6 +293,7 @@ typedef struct RsCompiled
 	FullTransactionId horizon; /* older transactions have left no entry in the log */
 	int turn;                  /* the next position in "turns" of run.c */
 	bool had_periodic_refresh;
+	TimestampTz live_cooldown; /* that of the progress, even if it was not stored */
 	RsPace pace;
 	int64 range_rows;     /* the size of the next range; 0: not measured */
 	int64 shortest_range; /* the duration of a range of one row in this refresh, or 0 */
@@ -346,6 +353,7 @@ typedef struct RsRunResult
 	int64 keys;   /* the keys that are done */
 	int failures;
 	bool was_blocked; /* another session holds RS_LOCK_RUN */
+	bool cools_down;  /* new changes would wait, at least until next_due */
 	TimestampTz next_due;
 	FullTransactionId horizon; /* that of the subscription after the commit */
 } RsRunResult;
@@ -369,6 +377,13 @@ struct RsRun
 	const ErrorData *mapping_error;
 	bool has_tried_fallback; /* from then on, its writes read the real view, and have no limit */
 	bool has_written_all;    /* so all other work for its snapshot is needless */
+
+	/* These are for its cooldown. */
+	TimestampTz began_at;
+	int64 cpu_before;
+	int64 changed_rows;
+	int64 due_keys;    /* those that it has found, or taken from the set */
+	bool is_requested; /* its work is for an entry for which rs_is_request holds */
 };
 
 /*
@@ -405,7 +420,7 @@ extern bool rs_refresh_is_due(RsRun *run);
 extern void rs_refresh_range(RsRun *run);
 
 /*
- * Consume the log whatever min_interval says, so that other work can follow in the same snapshot.
+ * Consume the log even during a cooldown, so that other work can follow in the same snapshot.
  */
 extern void rs_catch_up(RsRun *run);
 
@@ -413,13 +428,21 @@ extern void rs_catch_up(RsRun *run);
 extern void rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down);
 extern void rs_refresh_end(RsRun *run);
 
-/*
- * Untraced sources and periodic refreshes could keep a worker refreshing all the time.  So after
- * such a refresh of this duration, the next one waits for a cooldown.  min_interval replaces that,
- * and wait_for ends it.
- */
-extern void rs_cooldown_begin(RsRun *run, int64 duration);
-extern bool rs_cooldown_is_over(RsRun *run);
+/* -------------------------------------------------------------- cooldown.c */
+
+/* Begin to measure a run that has just read its progress. */
+extern void rs_cooldown_prepare(RsRun *run);
+
+/* Return true if the run need not wait for a cooldown with this end.  See also rs_is_due. */
+extern bool rs_cooldown_is_over(RsRun *run, TimestampTz end);
+
+/* Return true if the next batch of the bulk lane must wait. */
+extern bool rs_cooldown_delays_bulk(RsRun *run);
+
+/* Begin the cooldown after new changes, one run of bulk work, or the last range of a refresh. */
+extern void rs_cooldown_after_live(RsRun *run);
+extern void rs_cooldown_after_bulk(RsRun *run);
+extern void rs_cooldown_after_refresh(RsRun *run);
 
 /* -------------------------------------------------------------- periodic.c */
 
@@ -488,6 +511,9 @@ extern void rs_require_current(const RsRun *run);
 extern bool rs_is_due(RsRun *run, TimestampTz time);
 
 /* ----------------------------------------------------------------- limit.c */
+
+/* Return the CPU time of this process in microseconds.  Waits for locks or the disk add none. */
+extern int64 rs_cpu_time(void);
 
 /*
  * Call a function within the run's limit for shortcuts.  Use this inside rs_attempt.
@@ -589,7 +615,6 @@ typedef struct RsConsumed
 	int64 entries;
 	bool wants_all; /* an entry asks for a refresh, or changes a source that is not traced */
 	bool has_gap;   /* the entries' rows may not be all that has changed */
-	bool is_urgent; /* that refresh must not wait for a cooldown */
 	FullTransactionId cause;
 	TimestampTz oldest;
 } RsConsumed;

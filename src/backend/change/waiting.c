@@ -319,6 +319,8 @@ rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId cau
 
 	if (keys->count == 0 || run->has_written_all)
 		return;
+	if (lane == RS_LANE_BULK && run->is_requested)
+		run->progress.added_by_request = run->progress.is_changed = true;
 	/* The keys are distinct, so in an empty set none of them can meet a duplicate. */
 	for_each_key(run, keys, model, add_key, &was_empty);
 }
@@ -566,6 +568,7 @@ rs_waiting_note_empty(RsRun *run)
 								has_rows(scan, subscription, RS_LANE_LIVE);
 		progress->is_changed |= !progress->has_waiting || progress->added > 0;
 		progress->added = progress->handled = 0;
+		progress->added_by_request = false;
 	}
 	rs_scan_close(scan);
 	rs_store_close(store);

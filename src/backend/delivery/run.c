@@ -113,6 +113,8 @@ rs_run(RsClaim *claim)
 	claim->outlook.next_due = result.next_due;
 	if (!result.has_run)
 	{
+		if (result.cools_down)
+			rs_sub_cool_down(rs_steady_time(result.next_due));
 		claim->outlook.was_blocked = result.was_blocked;
 		return RS_PROGRESS_NOTHING;
 	}

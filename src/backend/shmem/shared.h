@@ -248,7 +248,7 @@ typedef struct RsSharedSub
 	pg_atomic_uint32 announced;      /* 1: rows may be due */
 	pg_atomic_uint32 called;         /* 1: the launcher was woken because no worker is idle */
 	pg_atomic_uint32 failures;       /* consecutive failed attempts to serve it */
-	pg_atomic_uint64 cooldown_until; /* after a failure, do not serve it before this time */
+	pg_atomic_uint64 cooldown_until; /* do not serve it before this time */
 	pg_atomic_uint64 due_at;         /* the time at which the next known row is due */
 	pg_atomic_uint64 poll_at;        /* the time at which to poll for rows that woke no worker */
 	pg_atomic_uint64 turn_at;        /* the waiting one with the lowest value is served next */

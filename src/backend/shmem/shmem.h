@@ -142,8 +142,12 @@ extern void rs_sub_broken(int32 subscription_id, const char *reason, const char 
 
 /*
  * If workers have failed to serve a subscription, let them try again after the shortest cooldown.
+ * Otherwise undo rs_sub_cool_down.
  */
 extern void rs_sub_shorten_cooldown(int32 subscription_id);
+
+/* Let no worker look at the taken subscription before this time, or else for a short while. */
+extern void rs_sub_cool_down(TimestampTz until);
 
 /*
  * Store bytes for the subscription's next worker (delivery/search/skip.c), in place of any earlier

@@ -66,6 +66,12 @@ static TimestampTz next_at;
  */
 #define PERMIT_RETRY INT64CONST(100000) /* microseconds */
 
+/*
+ * During the cooldown of a derived table, a look for each commit would cost more than the runs.
+ * But a commit may have requested a refresh, so a worker still looks this often if there are any.
+ */
+#define COOLDOWN_LOOK INT64CONST(100000) /* microseconds */
+
 /* ----------------------------------------------------- waiting subscriptions */
 
 static bool
@@ -220,9 +226,14 @@ call_launcher(RsSharedSub *sub)
 static void
 announce(RsSharedSub *sub)
 {
-	pg_atomic_write_u32(&sub->announced, 1);
-	/* Look for a worker only after the flag was written. */
-	pg_memory_barrier();
+	/* This is a barrier, so we look for a worker only after the flag was written. */
+	bool was_announced = pg_atomic_exchange_u32(&sub->announced, 1) != 0;
+	TimestampTz cooldown_until = (TimestampTz) pg_atomic_read_u64(&sub->cooldown_until);
+
+	/* Since the first announcement, a worker or the launcher waits for the end of the cooldown. */
+	if (was_announced && cooldown_until != 0 && pg_atomic_read_u32(&sub->failures) == 0 &&
+		cooldown_until > rs_steady_now())
+		return;
 	if (rs_sub_has_permit(sub) && !wake_worker(MyDatabaseId, sub->owner))
 		call_launcher(sub);
 }
@@ -398,6 +409,8 @@ rs_sub_shorten_cooldown(int32 subscription_id)
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	sub = rs_sub_find(subscription_id);
+	if (sub != NULL && pg_atomic_read_u32(&sub->failures) == 0)
+		latest = 0;
 	if (sub != NULL && pg_atomic_read_u64(&sub->cooldown_until) > latest)
 		pg_atomic_write_u64(&sub->cooldown_until, latest);
 	LWLockRelease(rs_shared->lock);
@@ -684,6 +697,16 @@ rs_sub_release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
 {
 	pg_atomic_write_u32(&my_sub->failures, 0);
 	release(look_again, due_at, poll_at);
+}
+
+void
+rs_sub_cool_down(TimestampTz until)
+{
+	TimestampTz latest = rs_steady_now() + COOLDOWN_LOOK;
+
+	/* A session in ruststream.work has taken no subscription. */
+	if (my_sub != NULL)
+		pg_atomic_write_u64(&my_sub->cooldown_until, (uint64) Min(until, latest));
 }
 
 void

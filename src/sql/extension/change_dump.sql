@@ -14,7 +14,7 @@ SELECT s.id AS subscription_id,
 			'view', CASE WHEN d.view <> d.target THEN d.view END,
 			'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
 			'refresh_interval', d.refresh_interval, 'deltas', nullif(d.deltas, false),
-			'consistent', nullif(d.consistent, false), 'workers', s.workers, 'min_interval', s.min_interval,
+			'consistent', nullif(d.consistent, false), 'target_lag', d.target_lag, 'workers', s.workers,
 			'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
 		FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id), (
 		SELECT string_agg(ruststream_internal.call('on_change', json_build_object(

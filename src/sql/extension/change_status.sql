@@ -6,7 +6,7 @@
  * How often the work of each subscription has failed or backed off in a row.  "failure" is a sentence about the key
  * that has failed most often.  is_stopped is true if work fails that cannot be split, so that no key gets past it.
  * is_in_backoff is true if keys have failed, and no work has been due for a minute.  last_periodic_refresh_at is the
- * time of the last periodic refresh.
+ * time of the last periodic refresh.  cooldown_until is the end of the last cooldown that can delay its work.
  */
 CREATE OR REPLACE VIEW ruststream_internal.retry_state WITH (security_barrier) AS
 SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
@@ -25,7 +25,10 @@ SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
 				WHERE w.subscription_id = v.id AND w.lane = l ORDER BY w.due LIMIT 1) AS o)) AS d (at)
 		WHERE d.at < clock_timestamp() - interval '1 min') AS is_in_backoff,
 	(SELECT nullif(p.periodic_at, '2000-01-01 UTC') FROM ruststream_internal.derived AS d
-		WHERE d.subscription_id = v.id AND d.is_periodic) AS last_periodic_refresh_at
+		WHERE d.subscription_id = v.id AND d.is_periodic) AS last_periodic_refresh_at,
+	greatest(p.live_cooldown, CASE
+		WHEN p.refresh_cause IS NOT NULL AND p.refresh_cools_down OR p.added > p.handled AND NOT p.added_by_request
+		THEN p.bulk_cooldown END) AS cooldown_until
 FROM ruststream_internal.visible_subscription AS v
 	LEFT JOIN ruststream_internal.progress AS p ON p.subscription_id = v.id
 	LEFT JOIN LATERAL (
@@ -264,6 +267,10 @@ BEGIN
 		WHEN hit.lane IS NULL THEN ARRAY['finished', format('No committed change waits for key %s.', key)]
 		WHEN p.failures > 0 AND hit.lane <> 'failed' THEN
 			ARRAY['failed', format('Key %s may be in a run that cannot be split, and has failed%s.', key, error)]
+		WHEN hit.lane = 'new' AND p.live_cooldown > clock_timestamp() THEN
+			ARRAY['cooldown', format('Key %s may be among changes that wait for a cooldown, at most until %s.',
+					key, date_trunc('second', p.live_cooldown)),
+				format('CALL ruststream.wait_for(%L)', ruststream_internal.unambiguous_name(u.name))]
 		WHEN hit.vals IS NULL THEN
 			ARRAY['unmapped', format('Key %s may be among waiting changes whose keys are not known here: '
 				'a backfill, a refresh, or rows for a key_query.', key)]

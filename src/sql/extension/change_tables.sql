@@ -68,6 +68,7 @@ CREATE TABLE ruststream_internal.derived (
 	consistent boolean NOT NULL,
 	refresh_interval interval, -- NULL: the default, and the view must have no input that we cannot watch
 	deltas boolean NOT NULL,
+	target_lag interval, -- NULL: only the cost of runs decides their cooldowns
 	is_periodic boolean NOT NULL, -- it has periodic refreshes
 	run_types regtype[] NOT NULL,
 	fingerprint bigint, -- what we saw in the catalog when we last looked
@@ -147,7 +148,7 @@ CREATE TABLE ruststream_internal.progress (
 	batch_keys integer NOT NULL DEFAULT 0, -- the size of a batch; 0: not known
 	shortest bigint NOT NULL DEFAULT 0, -- the microseconds that a write of hardly any keys takes
 	page_time float8 NOT NULL DEFAULT 0, -- those of a write of all keys, per page of the sources; 0: not known
-	consumed_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- with min_interval, when the log was last consumed
+	consumed_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the last read of the log, if runs are spaced
 	periodic_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the now() of the last periodic refresh
 	clock text[], -- the lowest and the highest values of the clock since then; NULL: not known
 	-- Identifies the partial aggregates that were at the log's last consumed snapshot; 0: none were.
@@ -160,9 +161,14 @@ CREATE TABLE ruststream_internal.progress (
 	added_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	refresh_cause xid8, -- NULL: no refresh is wanted
 	next_cause xid8, -- that of a refresh that begins when this one has ended
-	refresh_cools_down boolean NOT NULL DEFAULT false, -- only untraced sources and periodic refreshes have asked for it
+	refresh_cools_down boolean NOT NULL DEFAULT false, -- only changes and periodic refreshes have asked for it
 	next_cools_down boolean NOT NULL DEFAULT false,
-	cooldown_until timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- such a refresh does not begin before
+	refresh_keys bigint NOT NULL DEFAULT 0, -- the keys of large changes that it has replaced, for its allowance
+	next_keys bigint NOT NULL DEFAULT 0,
+	added_by_request boolean NOT NULL DEFAULT false, -- the bulk lane has keys of a fill or of ruststream.refresh
+	paced_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- when one of the next two was last set
+	live_cooldown timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the log is not consumed before
+	bulk_cooldown timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- no refresh and no bulk batch begins before
 	refresh_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	refresh_column integer NOT NULL DEFAULT 0, -- the column of the key whose values the ranges divide
 	refresh_position text, -- the end of the last range; NULL: the refresh has not begun

@@ -94,8 +94,8 @@ CREATE OR REPLACE FUNCTION ruststream.derive(
 	refresh_interval interval DEFAULT NULL,
 	consistent boolean DEFAULT false,
 	deltas boolean DEFAULT false,
+	target_lag interval DEFAULT NULL,
 	workers integer DEFAULT NULL,
-	min_interval interval DEFAULT NULL,
 	timeout interval DEFAULT NULL,
 	retry_delay interval DEFAULT NULL,
 	max_retry_delay interval DEFAULT NULL)
@@ -124,7 +124,8 @@ WHERE false;
 
 CREATE OR REPLACE VIEW ruststream_internal.retry_state AS
 SELECT NULL::integer AS subscription_id, NULL::boolean AS is_stopped, NULL::integer AS failures, NULL::integer AS waits,
-	NULL::text AS failure, NULL::boolean AS is_in_backoff, NULL::timestamptz AS last_periodic_refresh_at
+	NULL::text AS failure, NULL::boolean AS is_in_backoff, NULL::timestamptz AS last_periodic_refresh_at,
+	NULL::timestamptz AS cooldown_until
 WHERE false;
 
 CREATE OR REPLACE VIEW ruststream_internal.orphan AS

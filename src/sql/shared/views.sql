@@ -37,7 +37,8 @@ CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
 retry_state AS MATERIALIZED (
-	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_in_backoff, o.last_periodic_refresh_at
+	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_in_backoff, o.last_periodic_refresh_at,
+		o.cooldown_until
 	FROM ruststream_internal.retry_state AS o)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
@@ -129,6 +130,9 @@ FROM ruststream_internal.visible_subscription AS s
 				ARRAY['no_slot', 'no process is free for the supervisor: raise max_worker_processes']
 			WHEN n.no_workers = 'too_many' THEN
 				ARRAY['no_slot', 'its owner or the server has too many subscriptions: delete some']
+			WHEN b.cooldown_until > clock_timestamp() AND d.ready > 0 THEN
+				ARRAY['running', format('changes wait for a cooldown until %s (a lower target_lag shortens it)',
+					date_trunc('second', b.cooldown_until))]
 			ELSE ARRAY['running']
 		END AS answer
 		OFFSET 0) AS t -- otherwise the planner copies this CASE to each of its uses

@@ -74,7 +74,7 @@ sub add_target
 	my $is_materialized = chance(0.4) && @targets;    # kill_workers needs a table
 	my $sql = join ";\n", @nested, "CREATE VIEW view_$name AS $query", "EXPLAIN TABLE view_$name",
 	  $is_materialized ? "CREATE MATERIALIZED VIEW target_$name AS TABLE view_$name" : (),
-	  sprintf("SELECT ruststream.derive('target_$name', %s, '{$key}', deltas => true, consistent => %s, workers => %d, min_interval => '0')",
+	  sprintf("SELECT ruststream.derive('target_$name', %s, '{$key}', deltas => true, consistent => %s, workers => %d, target_lag => '0')",
 		$is_materialized ? 'NULL' : "'view_$name'", chance(0.3) ? 'true' : 'false', $has_workers),
 	  $is_materialized ? () : "CREATE TRIGGER stall AFTER UPDATE ON target_$name FOR EACH ROW EXECUTE FUNCTION stall()";
 

@@ -67,7 +67,7 @@ sub create_view
 sub derive
 {
 	my ($case) = @_;
-	my $call = sub { step("SELECT ruststream.derive('target', @{[ join ', ', $case->{is_materialized} ? () : q('random'), @_, $case->{setting} ]}, min_interval => '0')") };
+	my $call = sub { step("SELECT ruststream.derive('target', @{[ join ', ', $case->{is_materialized} ? () : q('random'), @_, $case->{setting} ]}, target_lag => '0')") };
 
 	step("CREATE MATERIALIZED VIEW target AS $case->{query}", random_rows()) if $case->{is_materialized};
 

@@ -113,13 +113,12 @@ CREATE VIEW gross AS SELECT id, price * (SELECT max(rate) FROM tax) AS price FRO
 SELECT ruststream.derive('offer', 'gross');
 SQL
 ask(q{CALL ruststream.wait_for('offer')});
-my $began = ask('UPDATE tax SET rate = 3 RETURNING clock_timestamp()');
-wait_for($node, "SELECT cooldown_until > '$began' FROM " . progress_of('offer'), 'a refresh for an untraced source begins a cooldown');
+ask($_) for 'UPDATE tax SET rate = 3', q{CALL ruststream.wait_for('offer')};
 
 sub cool_down_long
 {
 	ask(q{BEGIN; SELECT ruststream_internal.stop_runs(ruststream_internal.follower('offer'));
-		UPDATE ruststream_internal.progress SET cooldown_until = clock_timestamp() + '1 day'; COMMIT});
+		UPDATE ruststream_internal.progress SET bulk_cooldown = clock_timestamp() + '1 day'; COMMIT});
 	return;
 }
 
@@ -139,10 +138,6 @@ ask(q{CALL ruststream.wait_for('offer')});
 cool_down_long();
 wait_until($node, 'SELECT refresh_cools_down AND refresh_cause IS NOT NULL FROM ' . progress_of('offer'));
 ask(q{CALL ruststream.wait_for('offer')});
-is(ask(q{SELECT cooldown_until > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a periodic refresh');
-
-ask(q{SELECT ruststream.derive('offer', 'gross', refresh_interval => '1 ms', min_interval => '1 h')});
-$began = ask('SELECT clock_timestamp()');
-wait_for($node, "SELECT consumed_at > '$began'::timestamptz - interval '1 h' FROM " . progress_of('offer'), 'min_interval also spaces such periodic refreshes');
+is(ask(q{SELECT bulk_cooldown > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a periodic refresh');
 
 done_testing();

@@ -65,7 +65,7 @@ for my $view (@views)
 	run("CREATE UNIQUE INDEX ON ${view}_matview ($unique{$view})") if $unique{$view};
 	for my $target (targets($view))
 	{
-		my $call = "SELECT ruststream.derive('$target', @{[ $target =~ /_table$/ ? qq('$view', ) : '' ]}min_interval => '0'";
+		my $call = "SELECT ruststream.derive('$target', @{[ $target =~ /_table$/ ? qq('$view', ) : '' ]}target_lag => '0'";
 		# These have a stamp, which must follow the clock so that the target equals the view.
 		$call .= ", refresh_interval => '1 min'" if $view =~ /^(?:depot_stock|front_page)$/;
 		my $way = eval { run("$call)"); 'inferred' } // ($@ =~ /could not infer a key/ ? 'asked' : $@);

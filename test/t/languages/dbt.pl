@@ -88,7 +88,7 @@ GRANT INSERT ON hook TO dbt;
 SQL
 
 my $by_year = <<'JINJA';
-{{ config(materialized='derived', meta={'derive': {'key': ['year'], 'retry_delay': '2 s'}},
+{{ config(materialized='derived', meta={'derive': {'key': ['year'], 'retry_delay': '2 s', 'target_lag': '0'}},
     indexes=[{'columns': ['amount', 'year'], 'unique': true}], grants={'select': ['ann']},
     pre_hook="INSERT INTO hook (name) VALUES ('pre')",
     post_hook=["INSERT INTO hook (name) VALUES ('post')", after_commit("INSERT INTO hook (name) VALUES ('last')")]) }}
@@ -150,6 +150,7 @@ is(indexes(), 'CREATE hash (amount)', 'indexes follow the configuration');
 is(sql("SELECT to_regclass('by_hand')"), 'by_hand', 'other indexes stay');
 is(readers(), 'bob', 'grants follow it');
 is(sql("SELECT retry_delay FROM ruststream.subscriptions WHERE name = 'by_year'"), '00:00:03', 'and so do settings');
+like(sql('SELECT ruststream.definitions()'), qr/target_lag => '00:00:00'/, 'meta can set target_lag');
 
 # Failures
 sql("SELECT ruststream.pause('by_day')");

@@ -39,8 +39,8 @@ enum
 	REFRESH_INTERVAL,
 	CONSISTENT,
 	DELTAS,
+	TARGET_LAG,
 	WORKERS,
-	MIN_INTERVAL,
 	TIMEOUT,
 	RETRY_DELAY,
 	MAX_RETRY_DELAY
@@ -242,7 +242,7 @@ subscribe(const NullableDatum *arguments, NullableDatum name, const RsDefinition
 							  name,
 							  {CStringGetTextDatum("ruststream_internal.derived_table(text[])")},
 							  arguments[WORKERS],
-							  arguments[MIN_INTERVAL],
+							  {.isnull = true},
 							  arguments[TIMEOUT],
 							  arguments[RETRY_DELAY],
 							  arguments[MAX_RETRY_DELAY]})
@@ -383,8 +383,11 @@ read_arguments(FunctionCallInfo fcinfo)
 	list_sort(wanted.reset, compare_names);
 	if (!PG_ARGISNULL(REFRESH_INTERVAL))
 		wanted.refresh_interval = PG_GETARG_INTERVAL_P(REFRESH_INTERVAL);
-	/* Only check the interval. */
+	/* Only check the intervals. */
 	(void) rs_refresh_interval(&wanted);
+	if (!PG_ARGISNULL(TARGET_LAG))
+		(void) rs_interval_microseconds(PG_GETARG_INTERVAL_P(TARGET_LAG), "target_lag", 0,
+										RS_MAX_INTERVAL);
 	return wanted;
 }
 
@@ -452,6 +455,9 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	wanted.subscription = subscribe(fcinfo->args, name_for(wanted.target), &wanted);
 	rs_end_code();
 	define(&wanted, view, path, key_origin);
+	(void) rs_call_as_extension(
+		"store_target_lag", 2,
+		(NullableDatum[]){{Int32GetDatum(wanted.subscription)}, fcinfo->args[TARGET_LAG]});
 	rs_leave_owner();
 	if (is_created)
 		rs_report_exposure(view, wanted.target);

@@ -117,11 +117,6 @@ rs_report_costs(const RsDerived *derived)
 		foreach (index, cost->indexes)
 			hints = add_line(hints, psprintf("Run %s.", strVal(lfirst(index))));
 	}
-	/* If we know no way to make runs cheaper, they can still be made rarer. */
-	if (hints == NIL && worst != RS_COST_KEYS &&
-		rs_row_isnull(rs_subscription_row_by_id(derived->definition.subscription),
-					  RS_SUBSCRIPTION_MIN_INTERVAL))
-		hints = add_line(hints, "Set min_interval if that is too expensive.");
 	summary = summaries[worst];
 	if (periodic != NULL)
 		summary = psprintf("%s, and a periodic refresh %s", summary, summaries[periodic->level]);

@@ -29,6 +29,7 @@ class Derive(Operation):
         refresh_interval: timedelta | str | None = None,
         consistent: bool = False,
         deltas: bool = False,
+        target_lag: timedelta | str | None = None,
     ) -> None:
         if old_query is not None and (query is None or isinstance(self, Underive)):
             raise TypeError("old_query is only for a Derive with a query")
@@ -39,6 +40,7 @@ class Derive(Operation):
         self.refresh_interval = refresh_interval
         self.consistent = consistent
         self.deltas = deltas
+        self.target_lag = target_lag
 
     def state_forwards(self, app_label: str, state: Any) -> None:
         """Change no model, because the table's model has managed = False."""
@@ -53,9 +55,9 @@ class Derive(Operation):
                 editor.execute(f"CREATE VIEW {view} AS {query}", None)
             options = [self.refresh_interval, self.consistent, self.deltas]
             editor.execute(
-                "SELECT ruststream.derive(%s, %s, %s,"
+                "SELECT ruststream.derive(%s, %s, %s, target_lag => %s,"
                 " refresh_interval => %s, consistent => %s, deltas => %s)",
-                [table, view, self.key, *options],
+                [table, view, self.key, self.target_lag, *options],
             )
 
     def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
