@@ -144,7 +144,7 @@ CALL settle();
 SELECT substring(d FROM 'deltas => [^,]*') FROM ruststream.definitions() AS d WHERE d LIKE '%alone%';
 
 --
--- Refusals, and the suggestion.
+-- Refusals.
 --
 CREATE FUNCTION refusal(query text) RETURNS text LANGUAGE plpgsql SET client_min_messages = error AS $$
 DECLARE
@@ -195,15 +195,6 @@ BEGIN
 		END;
 	END LOOP;
 END $$;
-
-CREATE TABLE vote (choice int NOT NULL);
-CREATE INDEX ON vote (choice);
-INSERT INTO vote SELECT i % 2 FROM generate_series(1, 3000) AS i;
-ANALYZE vote;
-CREATE VIEW votes AS SELECT choice, count(*) FROM vote GROUP BY 1;
-RESET client_min_messages;
-SELECT ruststream.derive('result', 'votes', key => '{choice}', workers => 0);
-SELECT ruststream.derive('result', 'votes', deltas => true);
 
 \c - :me
 SET client_min_messages = warning;

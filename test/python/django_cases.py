@@ -437,6 +437,15 @@ class Migrations(TransactionTestCase):
             migration.unapply(ProjectState(), editor)
         self.assertEqual(definition_of("Recent"), "")
 
+    def test_derive_leaves_deltas_to_the_extension(self):
+        total = Derive("chosen", "SELECT count(*) FROM shop_message")
+        with connection.schema_editor() as editor:
+            total.database_forwards("shop", editor)
+        self.assertIn("derive", definition_of("chosen_view"))
+        self.assertNotIn("deltas", definition_of("chosen_view"))
+        with connection.schema_editor() as editor:
+            total.database_backwards("shop", editor)
+
     def test_derive_beside_a_subscription_of_its_name(self):
         query("SELECT ruststream.subscribe('sum', ruststream.create_queue('q'), NULL)")
         self.addCleanup(query, "DROP TABLE q")

@@ -176,7 +176,7 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 		.source = DatumGetInt32(rs_row_get(source, RS_SOURCE_ID)),
 		.holds_keys = rs_row_isnull(source, RS_SOURCE_KEY_QUERY) && !is_traced,
 		.is_lapsed = is_traced && !may_see_changes(owner, relation),
-		.is_signed = derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_DELTAS)),
+		.is_signed = derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_HAS_DELTAS)),
 		/* An array cannot have empty rows, so a row without columns is one NULL. */
 		.width = Max(list_length(recorded), 1),
 		.log = get_relname_relid("change", get_namespace_oid(RS_INTERNAL_SCHEMA, false)),

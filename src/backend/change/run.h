@@ -287,7 +287,8 @@ typedef struct RsCompiled
 	Oid target;          /* InvalidOid: only the function knows it */
 	RsClock clock;
 	const RsMethods *methods;
-	void *data; /* for the methods */
+	void *data;              /* for the methods */
+	struct RsTuning *tuning; /* for derive/tune.c; NULL for on_change */
 
 	/* These carry knowledge from one run to the next, but only within this process. */
 	FullTransactionId horizon; /* older transactions have left no entry in the log */

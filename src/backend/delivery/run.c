@@ -14,6 +14,7 @@
 #include "backend/change/change.h"
 #include "backend/change/run.h"
 #include "backend/delivery/delivery.h"
+#include "backend/derive/derive.h"
 #include "backend/shmem/shmem.h"
 
 typedef struct Write
@@ -97,16 +98,29 @@ reconcile_for_drain(RsEngine *engine)
 	return RS_PROGRESS_NOTHING;
 }
 
+static void
+tune(const RsEngine *engine)
+{
+	engine->session->begin(RS_ISOLATION_READ_COMMITTED);
+	MemoryContextSwitchTo(engine->delivery_context);
+	rs_tune(engine->compiled);
+	engine->session->commit();
+	MemoryContextSwitchTo(engine->delivery_context);
+}
+
 RsProgress
 rs_run(RsClaim *claim)
 {
 	RsEngine *engine = claim->engine;
 	RsRunHost host = {watch, fail, rs_is_session_cancel, engine->is_drain};
+	TimestampTz began = rs_steady_now();
 	RsRunResult result;
+	bool needs_tuning;
 
 	if (engine->is_drain && engine->compiled->is_pending)
 		return reconcile_for_drain(engine);
 	result = rs_run_once(engine->compiled, &host);
+	needs_tuning = result.has_run && rs_needs_tuning(engine->compiled, rs_steady_now() - began);
 	rs_engine_commit(engine, false);
 	/* Only now are the consumed entries gone for good, so that searches may skip them. */
 	engine->compiled->horizon = result.horizon;
@@ -118,9 +132,12 @@ rs_run(RsClaim *claim)
 		claim->outlook.was_blocked = result.was_blocked;
 		return RS_PROGRESS_NOTHING;
 	}
-	claim->outlook.is_empty = result.is_last;
+	/* A switch to deltas asks for a refresh. */
+	claim->outlook.is_empty = result.is_last && !needs_tuning;
 	count_run(engine, &result);
 	claim->done = Min(result.keys + result.failures, INT_MAX);
+	if (needs_tuning)
+		tune(engine);
 	return RS_PROGRESS_DELIVERED;
 }
 

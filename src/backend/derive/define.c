@@ -157,6 +157,7 @@ is_stored(const RsDefinition *stored, const RsDerived *derived)
 	return list_length(rows) == list_length(derived->sources) && stored->view == wanted->view &&
 		   equal(stored->key, wanted->key) && equal(stored->reset, wanted->reset) &&
 		   equal(stored->numbers, wanted->numbers) && equal(stored->run_key, wanted->run_key) &&
+		   stored->chooses_deltas == wanted->chooses_deltas &&
 		   stored->has_deltas == wanted->has_deltas && rs_partials_fit(derived) &&
 		   stored->is_consistent == wanted->is_consistent &&
 		   stored->is_periodic == wanted->is_periodic &&
@@ -171,6 +172,9 @@ describe_stored(const RsDefinition *stored, const RsDefinition *wanted)
 
 	if (!rs_target_fits(stored, &derived->definition))
 		return NULL;
+	/* A repeated call changes nothing, even if the tables have grown or shrunk. */
+	if (wanted->chooses_deltas)
+		derived->definition.has_deltas = stored->has_deltas;
 	describe(derived);
 	if (!is_stored(stored, derived))
 		return NULL;
@@ -221,22 +225,24 @@ store_definition(const RsDerived *derived, bool is_stale)
 
 	for (int i = 0; i < run_key->natts; i++)
 		types = lappend_oid(types, TupleDescAttr(run_key, i)->atttypid);
-	(void) rs_call_as_extension("store_derived", 14,
-								(NullableDatum[]){{Int32GetDatum(definition->subscription)},
-												  {ObjectIdGetDatum(definition->target)},
-												  {ObjectIdGetDatum(definition->view)},
-												  {rs_list_array(definition->key, NAMEOID)},
-												  {rs_list_array(definition->reset, NAMEOID)},
-												  {rs_list_array(definition->columns, NAMEOID)},
-												  {rs_list_array(definition->numbers, INT2OID)},
-												  {rs_list_array(definition->run_key, NAMEOID)},
-												  {BoolGetDatum(definition->is_consistent)},
-												  {IntervalPGetDatum(definition->refresh_interval),
-												   definition->refresh_interval == NULL},
-												  {BoolGetDatum(definition->has_deltas)},
-												  {BoolGetDatum(definition->is_periodic)},
-												  {rs_list_array(types, REGTYPEOID)},
-												  {BoolGetDatum(is_stale)}});
+	(void) rs_call_as_extension(
+		"store_derived", 15,
+		(NullableDatum[]){
+			{Int32GetDatum(definition->subscription)},
+			{ObjectIdGetDatum(definition->target)},
+			{ObjectIdGetDatum(definition->view)},
+			{rs_list_array(definition->key, NAMEOID)},
+			{rs_list_array(definition->reset, NAMEOID)},
+			{rs_list_array(definition->columns, NAMEOID)},
+			{rs_list_array(definition->numbers, INT2OID)},
+			{rs_list_array(definition->run_key, NAMEOID)},
+			{BoolGetDatum(definition->is_consistent)},
+			{IntervalPGetDatum(definition->refresh_interval), definition->refresh_interval == NULL},
+			{BoolGetDatum(definition->has_deltas), definition->chooses_deltas},
+			{BoolGetDatum(definition->has_deltas)},
+			{BoolGetDatum(definition->is_periodic)},
+			{rs_list_array(types, REGTYPEOID)},
+			{BoolGetDatum(is_stale)}});
 }
 
 /* ----------------------------------------------------------------- defining */
@@ -250,10 +256,29 @@ outlast_writers(int32 subscription, const RsView *view)
 {
 	ListCell *cell;
 
+	if (RS_DEFECT("switch_beside_old_writers"))
+		return;
 	foreach (cell, view->tables)
 		(void) rs_call_as_extension(
 			"add_pending", 2,
 			(NullableDatum[]){{Int32GetDatum(subscription)}, {ObjectIdGetDatum(lfirst_oid(cell))}});
+}
+
+/*
+ * Give deltas to a derived table that was described without them, if they pay.  Once chosen, they
+ * stay as long as the view does, because each switch costs a refresh.
+ */
+static void
+choose_deltas(RsDerived *derived, const RsDefinition *stored)
+{
+	RsDefinition *definition = &derived->definition;
+	bool were_chosen = stored != NULL && stored->chooses_deltas && stored->has_deltas &&
+					   stored->view == definition->view;
+
+	if (!were_chosen && !rs_prefers_deltas(derived))
+		return;
+	definition->has_deltas = true;
+	rs_find_sources(derived);
 }
 
 /*
@@ -279,7 +304,9 @@ redefine(int32 subscription, const RsDefinition *wanted, bool advises)
 	derived = read_view(wanted, is_call);
 	rs_target_fit(stored, &derived->definition, is_call);
 	describe(derived);
-	if (is_call)
+	if (wanted->chooses_deltas && !wanted->has_deltas)
+		choose_deltas(derived, stored);
+	if (is_call && !wanted->chooses_deltas)
 		rs_require_partial(derived);
 	is_stale = store_sources(derived, is_call);
 	if (derived->definition.has_deltas && stored != NULL && !stored->has_deltas)
@@ -334,6 +361,12 @@ rs_derived_define(const RsDefinition *wanted)
 	(void) define(wanted->subscription, wanted, true);
 }
 
+void
+rs_derived_choose_again(int32 subscription)
+{
+	(void) redefine(subscription, NULL, false);
+}
+
 RsDerived *
 rs_derived_as_stored(int32 subscription)
 {
@@ -379,7 +412,11 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 		derived = define(subscription->id, NULL, false);
 	(void) rs_call_as_extension("check_sources", 1, &id);
 	if (derived != NULL)
+	{
 		compiled = rs_compile_derived(subscription, generation, derived);
+		compiled->tuning = palloc(sizeof(RsTuning));
+		*compiled->tuning = (RsTuning){.derived = derived};
+	}
 	else
 		compiled = rs_compile_function(subscription, generation);
 	rs_leave_owner();

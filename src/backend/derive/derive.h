@@ -11,6 +11,7 @@
  *
  * Each of these uses only the later ones:
  *
+ *	tune.c		switches to deltas, and analyzes partial aggregates, between two runs
  *	define.c	stores a definition, for a call of derive or after DDL, and compiles it
  *	ddl_guard.c	refuses DDL for the view by the code that we run
  *	explain/	estimates and advice for people
@@ -40,10 +41,31 @@ extern RsDerived *rs_derived_as_stored(int32 subscription);
 extern void rs_derived_define(const RsDefinition *wanted);
 
 /*
+ * Stop the runs, and store the definition again, with deltas if they are now our choice.  The
+ * caller must have entered as the owner, with the settings of runs.
+ */
+extern void rs_derived_choose_again(int32 subscription);
+
+/*
  * Compare a subscription of on_change or derive with the catalog, check it and compile it, in its
  * memory.  This enters as its owner.
  */
 extern RsCompiled *rs_compile(RsSubscription *subscription, uint64 generation);
+
+/* ------------------------------------------------------------------ tune.c */
+
+typedef struct RsTuning
+{
+	const RsDerived *derived;
+	int64 credit; /* the microseconds that slow runs may take until the next choice */
+} RsTuning;
+
+/* In the transaction of a run that took these microseconds, return true if rs_tune should follow.
+ */
+extern bool rs_needs_tuning(const RsCompiled *compiled, int64 duration);
+
+/* Adapt a derived table to the sizes of its tables, in a transaction that does nothing else. */
+extern void rs_tune(const RsCompiled *compiled);
 
 /* ------------------------------------------------------------- ddl_guard.c */
 

@@ -13,7 +13,7 @@ SELECT s.id AS subscription_id,
 			'target', n.name,
 			'view', CASE WHEN d.view <> d.target THEN d.view END,
 			'key', d.key::text, 'reset', nullif(d.reset, '{}')::text,
-			'refresh_interval', d.refresh_interval, 'deltas', nullif(d.deltas, false),
+			'refresh_interval', d.refresh_interval, 'deltas', d.deltas,
 			'consistent', nullif(d.consistent, false), 'target_lag', d.target_lag, 'workers', s.workers,
 			'timeout', s.timeout, 'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay))
 		FROM ruststream_internal.derived AS d WHERE d.subscription_id = s.id), (

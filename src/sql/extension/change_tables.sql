@@ -67,7 +67,8 @@ CREATE TABLE ruststream_internal.derived (
 	run_key name[] NOT NULL, -- the columns of the key that runs get; a run replaces all rows with these values
 	consistent boolean NOT NULL,
 	refresh_interval interval, -- NULL: the default, and the view must have no input that we cannot watch
-	deltas boolean NOT NULL,
+	deltas boolean, -- as given; NULL: the call and the workers choose
+	has_deltas boolean NOT NULL, -- as given or chosen
 	target_lag interval, -- NULL: only the cost of runs decides their cooldowns
 	is_periodic boolean NOT NULL, -- it has periodic refreshes
 	run_types regtype[] NOT NULL,

@@ -55,6 +55,30 @@ BEGIN
 	UPDATE pg_class AS c SET relrowsecurity = true WHERE c.oid = partial::regclass;
 END $$;
 
+-- Give a partial aggregate statistics, unless a vacuum is working on it.
+CREATE OR REPLACE FUNCTION ruststream_internal.analyze_partial(partial regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET client_min_messages = error
+SET log_min_messages = error
+AS $$
+BEGIN
+	EXECUTE format('ANALYZE (SKIP_LOCKED) %s', partial);
+END $$;
+
+-- Return true if a transaction that writes a source is prepared or old, so that it may not end soon.
+CREATE OR REPLACE FUNCTION ruststream_internal.has_long_writer(subscription_id integer)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN EXISTS (
+		SELECT FROM ruststream_internal.source AS s, ruststream_internal.blockers(s.relation, NULL) AS b
+		WHERE s.subscription_id = $1 AND (b.pid IS NULL OR b.began_at < clock_timestamp() - interval '5 s'));
+END $$;
+
 -- Drop a retired partial aggregate and the objects that depend on it, unless another session keeps one of them locked.
 CREATE OR REPLACE FUNCTION ruststream_internal.try_drop_partial(partial regclass, patience text)
 RETURNS void
@@ -112,12 +136,12 @@ BEGIN
 	RETURN NULL;
 END $$;
 
-CREATE TRIGGER forget_partials AFTER DELETE ON ruststream_internal.derived FOR EACH ROW WHEN (old.deltas)
+CREATE TRIGGER forget_partials AFTER DELETE ON ruststream_internal.derived FOR EACH ROW WHEN (old.has_deltas)
 	EXECUTE FUNCTION ruststream_internal.forget_partials();
 ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER forget_partials;
 
 -- A subscription outlives its view.  Its partial aggregates must not keep pg_restore --clean from dropping their types.
 CREATE TRIGGER forget_partials_of_view AFTER UPDATE ON ruststream_internal.derived FOR EACH ROW
-	WHEN (old.deltas AND old.view IS NOT NULL AND new.view IS NULL)
+	WHEN (old.has_deltas AND old.view IS NOT NULL AND new.view IS NULL)
 	EXECUTE FUNCTION ruststream_internal.forget_partials();
 ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER forget_partials_of_view;

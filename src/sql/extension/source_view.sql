@@ -79,7 +79,7 @@ FROM (
 		CASE WHEN v.is_member THEN s.key_query END AS key_query,
 		(SELECT 'The partial aggregates are not in use after an error: ' || p.partial_error || '.'
 			FROM ruststream_internal.progress AS p
-			WHERE p.subscription_id = v.id AND d.deltas AND v.is_member) AS note,
+			WHERE p.subscription_id = v.id AND d.has_deltas AND v.is_member) AS note,
 		d.target, d.subscription_id AS derived_id
 	FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.source AS s ON s.subscription_id = v.id
 		LEFT JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id

@@ -93,7 +93,7 @@ CREATE OR REPLACE FUNCTION ruststream.derive(
 	reset name[] DEFAULT NULL,
 	refresh_interval interval DEFAULT NULL,
 	consistent boolean DEFAULT false,
-	deltas boolean DEFAULT false,
+	deltas boolean DEFAULT NULL,
 	target_lag interval DEFAULT NULL,
 	workers integer DEFAULT NULL,
 	timeout interval DEFAULT NULL,

@@ -365,6 +365,7 @@ static RsDefinition
 read_arguments(FunctionCallInfo fcinfo)
 {
 	RsDefinition wanted = {.is_consistent = !PG_ARGISNULL(CONSISTENT) && PG_GETARG_BOOL(CONSISTENT),
+						   .chooses_deltas = PG_ARGISNULL(DELTAS),
 						   .has_deltas = !PG_ARGISNULL(DELTAS) && PG_GETARG_BOOL(DELTAS)};
 
 	if (!PG_ARGISNULL(KEY))

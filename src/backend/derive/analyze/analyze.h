@@ -108,6 +108,7 @@ typedef struct RsDefinition
 	Interval *refresh_interval; /* NULL: it was not given */
 	bool is_periodic;           /* it has periodic refreshes; rs_find_sources sets this */
 	bool is_consistent;
+	bool chooses_deltas; /* "deltas" is NULL, so the next field is our own choice */
 	bool has_deltas;
 	RsPartials *partials; /* with deltas, rs_find_sources sets them */
 } RsDefinition;

@@ -47,7 +47,8 @@ rs_definition_read(int32 subscription)
 		.run_key = rs_row_names(row, RS_DERIVED_RUN_KEY),
 		.is_periodic = DatumGetBool(rs_row_get(row, RS_DERIVED_IS_PERIODIC)),
 		.is_consistent = DatumGetBool(rs_row_get(row, RS_DERIVED_CONSISTENT)),
-		.has_deltas = DatumGetBool(rs_row_get(row, RS_DERIVED_DELTAS)),
+		.chooses_deltas = rs_row_isnull(row, RS_DERIVED_DELTAS),
+		.has_deltas = DatumGetBool(rs_row_get(row, RS_DERIVED_HAS_DELTAS)),
 	};
 	if (!rs_row_isnull(row, RS_DERIVED_REFRESH_INTERVAL))
 		definition->refresh_interval =

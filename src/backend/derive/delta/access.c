@@ -1,13 +1,16 @@
 /*-------------------------------------------------------------------------
  *
  * access.c
- *	  Keep readers away from the hidden relation of a partial aggregate.
+ *	  Keep readers and REFRESH away from the hidden relation of a partial aggregate.
  *
  * A member of pg_read_all_data may read any relation, but a partial aggregate can contain values
  * that the policies of its tables hide.  So create_partial marks it for row-level security.
  * pg_stats and COPY respect that mark, but the rewriter ignores it on a materialized view.  We
  * enforce it while a query is planned, before the planner can pass the statistics to an operator of
  * the reader.
+ *
+ * Many applications refresh all of pg_matviews, and have never asked for a partial aggregate.  Its
+ * REFRESH would fail, or for a superuser empty it.  So that command does nothing, for any role.
  *
  *-------------------------------------------------------------------------
  */
@@ -16,12 +19,15 @@
 #include "backend/compat.h"
 #include "backend/derive/delta/delta.h"
 
+#include "catalog/namespace.h"
 #include "optimizer/pathnode.h"
 #include "optimizer/plancat.h"
+#include "tcop/utility.h"
 #include "utils/lsyscache.h"
 #include "utils/rls.h"
 
 static void (*previous_hook)(RS_RELATION_PARAMETERS);
+static ProcessUtility_hook_type next_utility_hook;
 
 static void
 check_reader(RS_RELATION_PARAMETERS)
@@ -43,9 +49,40 @@ check_reader(RS_RELATION_PARAMETERS)
 				errhint("Read the target of ruststream.derive instead."));
 }
 
+/* Return true if a command refreshes a partial aggregate, other than WITH NO DATA. */
+static bool
+refreshes_partial(const Node *command)
+{
+	const RefreshMatViewStmt *refresh = (const RefreshMatViewStmt *) command;
+	const RangeVar *name;
+
+	if (!IsA(command, RefreshMatViewStmt) || refresh->skipData)
+		return false;
+	name = refresh->relation;
+	/* Our schema has no other materialized views.  This one may be gone since it was listed. */
+	if (name->schemaname != NULL)
+		return strcmp(name->schemaname, RS_INTERNAL_SCHEMA) == 0;
+	/* An application with only one schema may use matviewname alone. */
+	return !OidIsValid(RelnameGetRelid(name->relname)) &&
+		   get_rel_relkind(get_relname_relid(
+			   name->relname, get_namespace_oid(RS_INTERNAL_SCHEMA, true))) == RELKIND_MATVIEW;
+}
+
+static void
+skip_refresh(PlannedStmt *statement, const char *text, bool is_read_only,
+			 ProcessUtilityContext context, ParamListInfo parameters, QueryEnvironment *environment,
+			 DestReceiver *destination, QueryCompletion *completion)
+{
+	if (!refreshes_partial(statement->utilityStmt))
+		next_utility_hook(statement, text, is_read_only, context, parameters, environment,
+						  destination, completion);
+}
+
 void
 rs_partial_init(void)
 {
+	next_utility_hook = ProcessUtility_hook != NULL ? ProcessUtility_hook : standard_ProcessUtility;
+	ProcessUtility_hook = skip_refresh;
 	previous_hook = rs_relation_hook;
 	rs_relation_hook = check_reader;
 }

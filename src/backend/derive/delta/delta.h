@@ -7,7 +7,7 @@
  * analyze/block.h explains their structure.
  *
  *	create.c		creates the hidden relations
- *	access.c		keeps readers away from them
+ *	access.c		keeps readers and REFRESH away from them
  *	aggregate.c		aggregates the rows of a block, or their changes
  *	merge.c			adds such results to a partial aggregate
  *	update.c		brings them to a run's snapshot, and says why that is right
@@ -28,7 +28,7 @@ extern void rs_partials_create(RsDerived *derived);
 
 /* ---------------------------------------------------------------- access.c */
 
-/* Install the hook that refuses queries of a partial aggregate. */
+/* Install the hooks that refuse queries of a partial aggregate, and skip its REFRESH. */
 extern void rs_partial_init(void);
 
 /* ------------------------------------------------------------- aggregate.c */

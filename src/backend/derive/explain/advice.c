@@ -439,6 +439,38 @@ advise(void *arg)
 					 plan_scans(definition, lfirst(cell)));
 }
 
+Cost
+rs_cost_of_lookup(const RsDerived *derived)
+{
+	const RsDefinition *definition = &derived->definition;
+	List *matched = definition->run_key;
+	List *patterns = list_make1(NIL);
+	Cost highest = 0;
+	ListCell *source;
+	ListCell *cell;
+
+	foreach (source, derived->sources)
+	{
+		const List *mappings = ((RsTracedSource *) lfirst(source))->mappings;
+
+		/* A change of such a source computes the whole view. */
+		if (mappings == NIL)
+			matched = NIL;
+		foreach (cell, mappings)
+			patterns = list_append_unique(patterns, null_columns(definition, lfirst(cell)));
+	}
+	foreach (cell, patterns)
+	{
+		RsSelect *select =
+			select_one_key(rs_real_side(definition), definition->columns, matched, lfirst(cell));
+		RsStatement *statement = rs_statement_of_tree(rs_select_end(select), NULL, NULL);
+		Cost cost = rs_statement_plan(statement, 1)->planTree->total_cost;
+
+		highest = Max(highest, cost);
+	}
+	return highest;
+}
+
 /* Return true if the key has no columns because the target has at most one row. */
 static bool
 has_only_one_row(const RsDerived *derived)

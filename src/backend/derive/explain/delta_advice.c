@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * delta_advice.c
- *	  Tell the user which aggregates have deltas, and suggest deltas for large groups.
+ *	  Tell the user which aggregates have deltas, and estimate if deltas would pay.
  *
  *-------------------------------------------------------------------------
  */
@@ -9,10 +9,18 @@
 
 #include "backend/derive/explain/explain.h"
 
+#include "catalog/pg_inherits.h"
 #include "utils/syscache.h"
 
-/* derive suggests deltas if a row of a partial aggregate would stand for this many rows. */
-#define LARGE_GROUP 1000
+/*
+ * Deltas pay if the planner's cost of one key reaches this, which is a few milliseconds.  For
+ * cheaper keys, they only add work to writers, runs and fills.  The rows per group would be a worse
+ * measure, because expressions have no statistics, and a key may not reach its table at all.
+ */
+#define EXPENSIVE_LOOKUP 500
+
+/* If all tables of a block have fewer rows, the cost has another cause. */
+#define LARGE_TABLE 1000
 
 static char *
 label_of(const RsBlock *block)
@@ -74,54 +82,70 @@ rs_advise_partials(RsDerived *derived)
 		}
 }
 
-/* Return the estimated rows of a block's largest table per row of its partial aggregate, or 0. */
-static double
-rows_per_group(const RsBlock *block)
+/* Return true if a table or one of its partitions has been analyzed while it had rows. */
+static bool
+has_statistics(Oid table)
 {
-	RsBlock groups = *block;
-	Query *query;
-	double rows = 0;
+	ListCell *part;
+	ListCell *column;
+
+	foreach (part, find_all_inheritors(table, NoLock, NULL))
+		foreach (column, rs_attributes_of(lfirst_oid(part)))
+		{
+			if (SearchSysCacheExists3(STATRELATTINH, ObjectIdGetDatum(lfirst_oid(part)),
+									  Int16GetDatum(((Form_pg_attribute) lfirst(column))->attnum),
+									  BoolGetDatum(false)))
+				return true;
+		}
+	return false;
+}
+
+/*
+ * Return true if one of these tables is large and has statistics.  Without them, the planner takes
+ * each group for a 200th of its table, and the choice would outlast that guess.
+ */
+static bool
+has_large_table(const List *tables)
+{
 	double pages;
 	ListCell *cell;
 
-	foreach (cell, block->tables)
+	foreach (cell, tables)
 	{
-		HeapTuple table = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(lfirst_oid(cell)));
-
-		/* The table has never been analyzed or vacuumed, so an estimate would be a guess. */
-		if (((Form_pg_class) GETSTRUCT(table))->reltuples < 0)
-			return 0;
-		rows = Max(rows, rs_estimate_rows(lfirst_oid(cell), &pages));
+		if (rs_estimate_rows(lfirst_oid(cell), &pages) >= LARGE_TABLE &&
+			has_statistics(lfirst_oid(cell)))
+			return true;
 	}
-	/*
-	 * Plan only the groups and the count.  Without OFFSET, the planner sees the tables' statistics.
-	 */
-	groups.width = block->groups;
-	groups.columns = lappend(list_truncate(list_copy(block->columns), block->groups),
-							 rs_partial_column(block, block->width));
-	query = rs_partial_query(&groups, (TupleDesc[RS_INPUTS]){NULL}, NULL);
-	linitial_node(RangeTblEntry, query->rtable)->subquery->limitOffset = NULL;
-	return rows /
-		   Max(rs_statement_plan(rs_statement_of_tree(query, NULL, NULL), 0)->planTree->plan_rows,
-			   1);
+	return false;
 }
 
-void
-rs_suggest_deltas(void *arg)
+typedef struct Estimate
 {
-	const RsDerived *derived = arg;
+	const RsDerived *derived;
+	bool prefers_deltas;
+} Estimate;
+
+static void
+estimate_deltas(void *arg)
+{
+	Estimate *estimate = arg;
+	List *tables = NIL;
 	ListCell *cell;
 
-	if (derived->definition.has_deltas)
-		return;
-	foreach (cell, rs_find_partials(derived)->blocks)
-	{
-		double rows = rows_per_group(lfirst(cell));
+	foreach (cell, rs_find_partials(estimate->derived)->blocks)
+		tables = list_concat_unique_oid(tables, ((RsBlock *) lfirst(cell))->tables);
+	estimate->prefers_deltas =
+		has_large_table(tables) && rs_cost_of_lookup(estimate->derived) >= EXPENSIVE_LOOKUP;
+}
 
-		if (rows >= LARGE_GROUP)
-			ereport(NOTICE,
-					errmsg("a change of %s computes a large group again", label_of(lfirst(cell))),
-					errdetail("The statistics show more than %d rows per group.", LARGE_GROUP),
-					errhint("Add deltas => true, so that the cost does not grow with the group."));
-	}
+bool
+rs_prefers_deltas(const RsDerived *derived)
+{
+	Estimate estimate = {derived};
+
+	/* Only a preloaded library hides partial aggregates from all sessions (delta/access.c). */
+	if (!rs_preloaded() || !has_large_table(derived->view->tables))
+		return false;
+	/* An estimate must not refuse a view. */
+	return rs_succeeds(estimate_deltas, &estimate) && estimate.prefers_deltas;
 }

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * explain.h
- *	  The directory derive/explain/: estimates and advice for people.  No run depends on them.
+ *	  The directory derive/explain/: estimates and advice.  No result of a run depends on them.
  *
  * Nothing here is stored, and workers compute none of it.
  *
@@ -10,7 +10,7 @@
  *	costs.c			collects and reports the costs
  *	advice.c		finds the cost of a change of each source
  *	clock_advice.c	finds the cost of the passing of time
- *	delta_advice.c	says which aggregates have deltas
+ *	delta_advice.c	says if deltas would pay, and which aggregates have them
  *	remedies.c		says how another view or key would lower a cost
  *	notices.c		reports other surprises
  *
@@ -101,6 +101,9 @@ extern void rs_report_costs(const RsDerived *derived);
 /* Set the costs.  This plans the view, so it must run as the owner. */
 extern void rs_advise(RsDerived *derived);
 
+/* Return the planner's cost of the most expensive lookup of one key, without deltas. */
+extern Cost rs_cost_of_lookup(const RsDerived *derived);
+
 /* ---------------------------------------------------------- clock_advice.c */
 
 /*
@@ -117,8 +120,11 @@ extern void rs_require_partial(const RsDerived *derived);
 /* Add to the costs which blocks have a partial aggregate. */
 extern void rs_advise_partials(RsDerived *derived);
 
-/* For rs_succeeds: suggest deltas for an RsDerived that has large groups. */
-extern void rs_suggest_deltas(void *derived);
+/*
+ * Return true if deltas would pay for a view whose sources have been found.  This plans the view,
+ * so it must run as the owner.  It changes nothing, and needs neither a subscription nor a target.
+ */
+extern bool rs_prefers_deltas(const RsDerived *derived);
 
 /* -------------------------------------------------------------- remedies.c */
 

@@ -189,7 +189,6 @@ rs_report_advice(const RsDerived *derived)
 	report_aggregates(derived->view);
 	report_stamps(&derived->definition);
 	rs_report_costs(derived);
-	(void) rs_succeeds(rs_suggest_deltas, (void *) derived);
 	if (derived->definition.refresh_interval != NULL && rs_cost_of(derived, InvalidOid) == NULL)
 		ereport(NOTICE, errmsg("refresh_interval has no effect for %s", target),
 				errdetail("The view uses neither the clock nor an input that cannot be watched."));

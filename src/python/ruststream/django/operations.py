@@ -28,7 +28,7 @@ class Derive(Operation):
         key: Sequence[str] | None = None,
         refresh_interval: timedelta | str | None = None,
         consistent: bool = False,
-        deltas: bool = False,
+        deltas: bool | None = None,
         target_lag: timedelta | str | None = None,
     ) -> None:
         if old_query is not None and (query is None or isinstance(self, Underive)):

@@ -1,0 +1,79 @@
+# After the bare call, one write makes a worker read only a bounded number of rows for each view of derive/costs.sql.
+# That also holds after some writes if the view was derived on empty tables.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib", "$FindBin::RealBin/../../derive";
+use DeriveTest 'differences';
+use PostgreSQL::Test::Utils;
+use RuststreamTest;
+use Test::More;
+
+my $node = new_node('derive_costs', conf => <<'CONF');
+autovacuum = off
+jit = off
+max_parallel_workers_per_gather = 0
+client_min_messages = warning
+ruststream.crash_restart_delay = 0
+shared_buffers = 64MB
+CONF
+my $session = $node->open_session('postgres');
+
+sub ask { return (map { RuststreamNode::rows_of($session, $_) } @_)[-1]; }
+sub wait_for { return ask("CALL ruststream.wait_for('$_[0]', timeout => '$PostgreSQL::Test::Utils::timeout_default s')"); }
+
+# Return the rows read so far.  Only its exit makes a worker report its counts immediately.
+sub rows_read
+{
+	wait_until($node, q{SELECT NOT EXISTS (SELECT FROM pg_stat_activity
+		WHERE backend_type = 'ruststream worker' AND wait_event_type IS DISTINCT FROM 'Extension')});
+	my $pids = ask(q{SELECT coalesce(array_agg(pid) FILTER (WHERE pg_terminate_backend(pid)), '{}')::text
+		FROM pg_stat_activity WHERE backend_type = 'ruststream worker'});
+
+	wait_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = ANY ('$pids'))");
+	return ask('SELECT pg_stat_force_next_flush()', q{SELECT sum(pg_stat_get_tuples_returned(oid)) FROM pg_class
+		WHERE relnamespace = 'public'::regnamespace OR relname ~ '^partial_'});
+}
+
+# Measure the only view that has runs, after a number of writes, and drop it.
+sub check
+{
+	my ($name, $bound, $writes, $when) = @_;
+
+	wait_for($name);
+	ask('CALL write()'), wait_for($name) for 1 .. $writes;
+	my $before = rows_read();
+
+	ask('CALL write()');
+	wait_for($name);
+	my $rows = rows_read() - $before;
+
+	ok($rows > 0 && $rows <= $bound, "$name, derived $when the load, reads $rows rows of at most $bound");
+	# The clock may have passed a row since the last run.
+	is(ask(differences($name, "${name}_query")), '', 'and is right') if $name ne 'trailing_sum';
+	ask("SELECT ruststream.unsubscribe('$name')");
+	return;
+}
+
+ask(slurp_file(source_dir() . '/test/derive/costs.sql'));
+my @shapes = @{ $session->selectall_arrayref('SELECT * FROM shape WHERE bound IS NOT NULL', { Slice => {} }) };
+
+# The views share their tables, so all but the measured one are paused.
+for (@shapes)
+{
+	ask("CREATE VIEW $_->{name}_query AS $_->{query}", "CREATE MATERIALIZED VIEW $_->{name} AS $_->{query}",
+		"SELECT ruststream.derive('$_->{name}')");
+	wait_for($_->{name});
+	ask("SELECT ruststream.pause('$_->{name}')");
+}
+ask('CALL load()', 'ANALYZE bike, ride, fee');
+for (@shapes)
+{
+	ask("SELECT ruststream.resume('$_->{name}')");
+	check($_->{name}, $_->{bound}, 2, 'before');
+	ask("SELECT ruststream.derive('$_->{name}')");
+	check($_->{name}, $_->{bound}, 0, 'after');
+}
+
+done_testing();
