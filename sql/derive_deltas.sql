@@ -19,6 +19,10 @@ CREATE TABLE posting (account int, kind kind, amount numeric, pieces int, at dat
 INSERT INTO account VALUES (1, 'north', 1), (2, 'north', 2), (3, 'south', NULL), (4, NULL, 4);
 INSERT INTO posting SELECT 1 + i % 3, (enum_range(NULL::kind))[i % 3], i / 4.0, i % 5, date '2030-01-01' + i, i FROM generate_series(1, 30) AS i;
 
+CREATE VIEW large AS SELECT account AS id, 2 * amount AS doubled FROM posting WHERE pieces > 1;
+CREATE VIEW barrier WITH (security_barrier) AS TABLE large;
+CREATE DOMAIN quantity AS int;
+
 CREATE TABLE shape (name text, query text);
 INSERT INTO shape VALUES
 	('alone', 'SELECT kind, count(*) n, count(amount), sum(amount), avg(amount), avg(pieces) p, sum(pieces) FILTER (WHERE amount > 2) f FROM posting GROUP BY 1'),
@@ -31,6 +35,11 @@ INSERT INTO shape VALUES
 	('scalars', 'SELECT id, (SELECT count(*) FROM posting WHERE account = a.id) n, (SELECT sum(weight) FROM posting WHERE account = a.id) FROM account a'),
 	('inner_join', 'SELECT region, sum(amount * fee), count(*), min(at), max(amount) FILTER (WHERE scale(amount) = 16) FROM posting JOIN account ON id = account GROUP BY 1'),
 	('self_join', 'SELECT p.kind, count(*), sum(q.pieces) FROM posting p JOIN posting q ON q.pieces = p.account GROUP BY 1'),
+	('distinct_values', 'SELECT account, count(DISTINCT kind), array_agg(DISTINCT pieces) FILTER (WHERE amount > 2), sum(amount) FROM posting GROUP BY 1'),
+	('rolled_up', 'SELECT kind, pieces % 2 AS odd, grouping(kind), count(*) FROM posting GROUP BY CUBE (1, 2) HAVING kind IS DISTINCT FROM ''cash'''),
+	('unnested', 'SELECT unnest(ARRAY[account, pieces]), generate_series(1, pieces), count(*), max(at) FROM posting GROUP BY 1, 2'),
+	('unnested_from', 'SELECT region, sum(n), min(n) FROM posting, unnest(ARRAY[account, pieces]) n JOIN account ON id = n WHERE n <> 2 GROUP BY 1'),
+	('over_view', 'SELECT region, sum(doubled) FROM (SELECT * FROM large WHERE doubled < 12) l JOIN account USING (id) GROUP BY 1'),
 	('month', 'SELECT extract(month FROM at) AS month, sum(pieces) FROM posting GROUP BY 1');
 SELECT format('CREATE MATERIALIZED VIEW %I AS %s', name, query), format('CREATE VIEW %I AS %s', 'v_' || name, query) FROM shape \gexec
 SELECT count(ruststream.derive(name, deltas => true, workers => 0)) FROM shape;
@@ -162,14 +171,16 @@ CREATE FUNCTION twice(int) RETURNS int IMMUTABLE RETURN $1 * 2;
 SELECT refusal(query) FROM unnest(ARRAY[
 	'SELECT id k FROM account',
 	'SELECT account k, sum(weight) FROM posting GROUP BY 1',
-	'SELECT account k, count(DISTINCT kind) FROM posting GROUP BY 1',
+	'SELECT region k, count(DISTINCT id) FROM account GROUP BY 1',
 	'SELECT account k, count(*) FROM posting WHERE at > current_date GROUP BY 1',
 	'SELECT account k, sum(twice(pieces)) FROM posting GROUP BY 1',
 	'SELECT account k, count(*) FROM posting WHERE random() < 2 GROUP BY 1',
 	'SELECT weight k, count(*) FROM posting GROUP BY 1',
 	'SELECT id k, sum(fee) FROM account GROUP BY 1',
-	'SELECT account k, count(*) FROM posting WHERE account > 0 GROUP BY ROLLUP (1)',
-	'SELECT account k, count(*) FROM (SELECT * FROM posting) p GROUP BY 1',
+	'SELECT pieces::quantity k, count(*) FROM posting GROUP BY ROLLUP (1)',
+	'SELECT account k, count(p) FROM (SELECT * FROM posting) p GROUP BY 1',
+	'SELECT id k, count(*) FROM barrier GROUP BY 1',
+	'SELECT n k, count(*) FROM posting LEFT JOIN unnest(ARRAY[pieces]) n ON true GROUP BY 1',
 	'SELECT id k, sum(fee * pieces) FROM account LEFT JOIN posting ON account = id GROUP BY 1']) AS query;
 
 -- The constructors and functions of SQL/JSON have clauses that are no values.

@@ -245,6 +245,46 @@ rs_forget_grouping(Query *query)
 #endif
 }
 
+/* Return the place of the expressions in a query's entry for GROUP BY, or NULL if it has none. */
+static inline List **
+rs_grouping_step(const Query *query)
+{
+#if PG_VERSION_NUM >= 180000
+	foreach_node(RangeTblEntry, entry, query->rtable)
+	{
+		if (entry->rtekind == RTE_GROUP)
+			return &entry->groupexprs;
+	}
+#endif
+	return NULL;
+}
+
+/* Move the range table of "other", with its checks of privileges, to the end of a query's. */
+static inline void
+rs_append_range_table(Query *query, Query *other)
+{
+#if PG_VERSION_NUM >= 160000
+	ListCell *cell;
+
+	foreach (cell, other->rtable)
+	{
+		RangeTblEntry *entry = lfirst(cell);
+
+		if (entry->perminfoindex != 0)
+			entry->perminfoindex += list_length(query->rteperminfos);
+	}
+	query->rteperminfos = list_concat(query->rteperminfos, other->rteperminfos);
+#endif
+	query->rtable = list_concat(query->rtable, other->rtable);
+}
+
+/* The argument of a callback of replace_rte_variables. */
+#if PG_VERSION_NUM < 190000
+typedef Var RsReplacedVar;
+#else
+typedef const Var RsReplacedVar;
+#endif
+
 /* The ON of a MERGE, which has its own field from PostgreSQL 17 on. */
 #if PG_VERSION_NUM < 170000
 #define rs_merge_condition(query) ((query)->jointree->quals)

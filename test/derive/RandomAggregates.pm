@@ -87,12 +87,36 @@ my ($names, $budget, @ctes, @nested);
 # The prefix of those views.
 my $prefix;
 
+# A test can ask for more views with one feature: view, distinct, unnest or rollup.
+our $favorite = '';
+
+sub often { return $_[0] eq $favorite ? 0.8 : $_[1]; }
+
+# Return a view or a subquery that has the columns of a table, and no aggregate.
+sub simple_view
+{
+	my ($table) = @_;
+	my $name = "${prefix}_s" . ++$names;
+	my $join = chance(0.25) ? pick('JOIN', 'LEFT JOIN') . ' a y ON y.id = x.g' : '';
+	my $v = $join ? pick('y.v', 'coalesce(y.v, 2)') : pick(('x.v') x 3, 'x.g', '2', 'coalesce(x.v, 1)');
+	my $query = "SELECT x.id, x.g, $v AS v, x.n, x.e, x.s, x.at FROM $table x $join WHERE " . pick('x.id <> 2', 'x.v IS DISTINCT FROM 1', 'true');
+
+	return "($query)" if chance(0.5);
+	push @nested, "CREATE VIEW $name AS $query";
+	return $name;
+}
+
+sub unnest { return pick("unnest(ARRAY[@{[ integer(@_) ]}, @{[ integer(@_) ]}])", "unnest(array_remove(ARRAY[@{[ integer(@_) ]}::bigint], 2::bigint))"); }
+
 # An "item" is a table or a subquery in FROM.  It has its SQL, its alias, and the names of its columns of each kind.
 sub table
 {
 	my $alias = 't' . ++$names;
+	my $table = $_[0] // pick(qw(a b c));
 
-	return { sql => ($_[0] // pick(qw(a b c))) . " $alias", alias => $alias, is_table => 1, integers => [qw(id g g v)] };
+	# The caller that names a table needs its primary key.
+	$table = simple_view($table) while !@_ && chance($table =~ /^\w$/ ? often('view', 0.12) : 0.2);
+	return { sql => "$table $alias", alias => $alias, is_table => 1, integers => [qw(id g g v)] };
 }
 
 # Return an item with aggregates, which has the unique column g, the integer v and the numeric n.
@@ -155,6 +179,8 @@ sub aggregate
 {
 	my $extreme = pick(qw(min max));
 
+	return pick('count(DISTINCT ' . pick(integer(@_), numeric(@_), column(pick(qw(e s)), tables(@_))), 'sum(DISTINCT ' . integer(@_)) . ')' . filter(@_)
+	  if chance(often('distinct', 0.12));
 	return count(@_) if chance(0.3);
 	return sum(@_) if chance(0.6);
 	return "trim_scale($extreme(@{[ numeric(@_) ]})@{[ filter(@_) ]})" if chance(0.25);
@@ -194,6 +220,13 @@ sub from
 		push @items, $item;
 		$sql .= ' AND ' . condition(chance(0.5) && $item->{is_table} ? $item : @items) if chance(0.25);
 	}
+	if (chance(often('unnest', 0.15) / 2))
+	{
+		my $alias = 't' . ++$names;
+
+		$sql .= ", @{[ unnest(pick(tables(@items))) ]} $alias (element)";
+		$items[0] = { %{ $items[0] }, merged => "$alias.element" };
+	}
 	return ("$sql WHERE " . (chance(0.35) ? condition(@items) : 'true'), @items);
 }
 
@@ -226,11 +259,20 @@ sub grouped_query
 	my @read = $has_primary_key && @items > 1 ? aggregated(@items[ 1 .. $#items ], tables(@items) > 1 ? () : $items[0]) : aggregated(@items);
 	my @values = map { aggregate(@read) } 0 .. rand 3;
 
+	push @groups, unnest(@read) if chance(often('unnest', 0.15) / 2);
+	my $list = join ', ', @groups;
+
+	# GROUPING tells a total from a group of NULLs, so it is a part of the key.
+	if (@groups && !$has_primary_key && $list !~ /unnest/ && chance(often('rollup', 0.2)))
+	{
+		push @groups, "grouping($list)";
+		$list = pick("ROLLUP ($list)", "CUBE ($list)", "GROUPING SETS ($list, ())");
+	}
 	push @values, "$items[0]{alias}.s" if $has_primary_key;
 	push @values, scalar_subquery($groups[0]) if @groups && $groups[0] =~ /^t\d+\.(?:id|g|v)$/ && chance(0.2);
 	push @values, pick("rank() OVER (ORDER BY @{[ sum(@read) ]})", "sum(@{[ sum(@read) ]}) OVER ()") if chance(0.15);
 	return ('SELECT ' . join(', ', named('k', map { /^t\d+\.n$/ ? "trim_scale($_)" : $_ } @groups), named('v', @values)) . " FROM $from"
-		  . (@groups ? ' GROUP BY ' . join ', ', @groups : '') . having(@read)
+		  . (@groups ? " GROUP BY $list" : '') . having(@read)
 		  . (@groups && chance(0.12) ? ' ORDER BY ' . join(', ', count(@read), 1 .. @groups) . ' LIMIT 2' : ''), scalar @groups);
 }
 

@@ -302,9 +302,12 @@ cmp_ok(reads_of_insert('false'), '>', 2000, 'without deltas, it reads all of the
 
 # Each defect has a seed that finds it soon.  The search starts there to save time, so update the seed after a change of
 # the generator.
-for ([ 'the scale is ignored', 'ignore_scale', 3 ], [ 'equal rows are merged', 'merge_equal_rows', 2 ], [ 'a join lacks a term', 'missing_term', 7 ])
+for ([ 'the scale is ignored', 'ignore_scale', 3 ], [ 'equal rows are merged', 'merge_equal_rows', 2 ], [ 'a join lacks a term', 'missing_term', 7 ],
+	[ 'DISTINCT is ignored', 'ignore_distinct', 1, 'distinct' ], [ 'equal elements are merged', 'merge_equal_elements', 1, 'unnest' ],
+	[ 'a total is missing', 'lose_totals', 1, 'rollup' ], [ 'a merged view loses its WHERE', 'ignore_inner_where', 1, 'view' ])
 {
-	my ($name, $defect, $known_seed) = @$_;
+	my ($name, $defect, $known_seed, $feature) = @$_;
+	local $RandomAggregates::favorite = $feature // '';
 	my $found;
 
 	$_->do("SET ruststream.defect = $defect") for @writers;

@@ -17,6 +17,7 @@
  *	pushdown.c		filters the tables of the view by the key of a lookup
  *	block.c			finds the aggregates that can have deltas, and makes the rewritten view
  *	redirect.c		rewrites the expressions of that view
+ *	pull_up.c		merges simple views into the query that aggregates them
  *	label.h			recognizes our own nodes in a copy of a tree
  *
  *-------------------------------------------------------------------------

@@ -25,10 +25,12 @@
 #include "catalog/namespace.h"
 #include "catalog/pg_authid_d.h"
 #include "catalog/pg_constraint.h"
+#include "funcapi.h"
 #include "nodes/makefuncs.h"
 #include "nodes/nodeFuncs.h"
 #include "optimizer/optimizer.h"
 #include "parser/parsetree.h"
+#include "rewrite/rewriteManip.h"
 #include "utils/lsyscache.h"
 
 /* Flatten a join tree into its items and its conditions. */
@@ -55,6 +57,37 @@ survey(const Query *level, Node *node, RsFromItems *from)
 	}
 }
 
+/* Return the call of a FROM item that is a lateral function with one column, or else NULL. */
+static Node *
+lateral_call(const Query *level, int index)
+{
+	const RangeTblEntry *entry = rt_fetch(index, level->rtable);
+	Node *call;
+
+	if (!entry->lateral || list_length(entry->functions) != 1 || entry->funcordinality)
+		return NULL;
+	call = linitial_node(RangeTblFunction, entry->functions)->funcexpr;
+	return get_expr_result_type(call, NULL, NULL) == TYPEFUNC_SCALAR ? call : NULL;
+}
+
+static bool
+has_outer_column(Node *node, void *arg)
+{
+	if (node != NULL && IsA(node, Var))
+		return ((Var *) node)->varlevelsup > 0;
+	return node != NULL &&
+		   (IsA(node, Aggref) || expression_tree_walker(node, has_outer_column, arg));
+}
+
+/* Return the expressions of GROUP BY. */
+static List *
+groups_of(const Query *level)
+{
+	if (rs_grouping_step(level) != NULL)
+		return *rs_grouping_step(level);
+	return get_sortgrouplist_exprs(level->groupClause, level->targetList);
+}
+
 static RsFromItems
 from_of(const Query *level)
 {
@@ -67,6 +100,15 @@ from_of(const Query *level)
 	if (from.has_outer_join)
 		from.conditions = NIL;
 	from.conditions = list_concat(from.conditions, rs_conjuncts(level->jointree->quals));
+	foreach (cell, from.items)
+	{
+		int index = lfirst_node(RangeTblRef, cell)->rtindex;
+		Node *call = lateral_call(level, index);
+
+		if (call != NULL && !from.has_outer_join && !checkExprHasSubLink(call) &&
+			!has_outer_column(call, NULL) && bms_is_subset(pull_varnos(NULL, call), from.tables))
+			from.calls = bms_add_member(from.calls, index);
+	}
 	return from;
 }
 
@@ -110,12 +152,34 @@ has_primary_key(Oid table, int relation, const List *expressions)
 	return key != NULL && bms_is_subset(key, columns);
 }
 
+/* Return true if conditions and calls connect all items of a block. */
+static bool
+is_connected(const RsBlock *block)
+{
+	int items = list_length(block->tables);
+	Bitmapset *joined = bms_make_singleton(1);
+	List *links = NIL;
+	ListCell *cell;
+
+	foreach (cell, block->conditions)
+		links = lappend(links, rs_term_relations(lfirst(cell)));
+	foreach (cell, block->calls)
+		links = lappend(links, bms_add_member(rs_term_relations(lfirst(cell)), ++items));
+	/* Each round reaches at least one more item, until none is left. */
+	for (int i = 0; i < items; i++)
+		foreach (cell, links)
+		{
+			if (bms_overlap(lfirst(cell), joined))
+				joined = bms_add_members(joined, lfirst(cell));
+		}
+	return bms_num_members(joined) == items;
+}
+
 /* Move the conditions that the block can check into it.  Return the FROM without the block. */
 static FromExpr *
 remove_block(RsCut *cut)
 {
 	const RsFromItems *from = cut->from;
-	Bitmapset *joined = bms_make_singleton(1);
 	List *items = NIL;
 	List *kept = NIL;
 	Node *where = NULL;
@@ -130,17 +194,11 @@ remove_block(RsCut *cut)
 		else
 			kept = lappend(kept, lfirst(cell));
 	}
-	/*
-	 * Do not store a cross product.  Find the tables that conditions connect with the first one.
-	 * Each round reaches at least one more, until none is left.
-	 */
-	for (int i = 0; i < RS_INPUTS; i++)
-		foreach (cell, cut->block->conditions)
-		{
-			if (bms_overlap(rs_term_relations(lfirst(cell)), joined))
-				joined = bms_add_members(joined, rs_term_relations(lfirst(cell)));
-		}
-	if (bms_num_members(joined) < bms_num_members(cut->tables))
+	for (int index = -1; (index = bms_next_member(from->calls, index)) >= 0;)
+		cut->block->calls =
+			lappend(cut->block->calls, rs_cut_into_block(lateral_call(cut->level, index), cut));
+	/* Do not store a cross product. */
+	if (!is_connected(cut->block))
 		rs_cut_refuse(cut, "no condition joins their tables");
 	if (kept != NIL)
 		where = (Node *) make_ands_explicit(kept);
@@ -151,7 +209,7 @@ remove_block(RsCut *cut)
 	{
 		int index = lfirst_node(RangeTblRef, cell)->rtindex;
 
-		if (index == cut->partial || !bms_is_member(index, cut->tables))
+		if (index == cut->partial || !rs_cut_contains(cut, index))
 			items = lappend(items, lfirst(cell));
 	}
 	return makeFromExpr(items, where);
@@ -199,6 +257,13 @@ add_partial_entry(RsCut *cut)
 	/* Nothing reads the columns of the joins any more. */
 	foreach (cell, level->rtable)
 		lfirst_node(RangeTblEntry, cell)->joinaliasvars = NIL;
+	/* The calls read columns that the query no longer has. */
+	for (int index = -1; (index = bms_next_member(cut->from->calls, index)) >= 0;)
+	{
+		RangeTblEntry *call = rt_fetch(index, level->rtable);
+
+		*call = (RangeTblEntry){.type = T_RangeTblEntry, .rtekind = RTE_RESULT, .eref = call->eref};
+	}
 	level->rtable = lappend(level->rtable, rt_fetch(cut->partial, level->rtable));
 	lfirst(list_nth_cell(level->rtable, cut->partial - 1)) = entry;
 }
@@ -236,6 +301,7 @@ cut_block(Query *level, const RsFromItems *from, Bitmapset *tables, const char *
 	RsBlock *block = palloc0(sizeof(RsBlock));
 	RsCut cut = {level, from, tables, block, bms_next_member(tables, -1)};
 	RsClauses clauses = {.outputs = level->targetList, .having = level->havingQual};
+	List **step = rs_grouping_step(level);
 
 	Assert(!bms_is_empty(tables) && bms_is_subset(tables, from->tables));
 	block->tables = tables_of(level, tables);
@@ -247,7 +313,9 @@ cut_block(Query *level, const RsFromItems *from, Bitmapset *tables, const char *
 		rs_cut_refuse(&cut, "they join too many tables");
 	for (int i = 0; i < list_length(level->jointree->fromlist); i++)
 		(void) find_nulling_joins(list_nth(level->jointree->fromlist, i), &cut);
-	cut.groups = get_sortgrouplist_exprs(level->groupClause, level->targetList);
+	cut.groups = groups_of(level);
+	if (step != NULL)
+		clauses.groups = *step;
 	clauses.from = remove_block(&cut);
 	if (rs_has_clock((Node *) clauses.from))
 		rs_cut_refuse(&cut, "they depend on the clock");
@@ -261,6 +329,12 @@ cut_block(Query *level, const RsFromItems *from, Bitmapset *tables, const char *
 	level->jointree = clauses.from;
 	level->targetList = clauses.outputs;
 	level->havingQual = clauses.having;
+	if (step != NULL)
+		*step = clauses.groups;
+	level->hasTargetSRFs =
+		expression_returns_set((Node *) list_make2(clauses.outputs, clauses.groups));
+	if (RS_DEFECT("lose_totals") && level->groupingSets != NIL)
+		level->groupingSets = linitial_node(GroupingSet, level->groupingSets)->content;
 	add_partial_entry(&cut);
 	return block;
 }
@@ -268,7 +342,7 @@ cut_block(Query *level, const RsFromItems *from, Bitmapset *tables, const char *
 /* The indexes in the range table that aggregates read. */
 typedef struct Aggregated
 {
-	Bitmapset *by_extremes; /* min and max */
+	Bitmapset *by_extremes; /* min, max, and those with DISTINCT */
 	Bitmapset *by_others;
 } Aggregated;
 
@@ -277,7 +351,7 @@ find_aggregated(Node *node, Aggregated *found)
 {
 	if (node == NULL || !IsA(node, Aggref))
 		return expression_tree_walker(node, find_aggregated, found);
-	if (rs_is_extreme((Aggref *) node))
+	if (rs_is_extreme((Aggref *) node) || ((Aggref *) node)->aggdistinct != NIL)
 		found->by_extremes = bms_add_members(found->by_extremes, pull_varnos(NULL, node));
 	else
 		found->by_others = bms_add_members(found->by_others, pull_varnos(NULL, node));
@@ -285,8 +359,9 @@ find_aggregated(Node *node, Aggregated *found)
 }
 
 /*
- * Return the FROM items that a block must contain. min and max also work outside a block, so their
- * items count only if no other aggregate reads any.
+ * Return the FROM items that a block must contain, with their tables in place of calls.  min, max
+ * and DISTINCT also work outside a block, so their items count only if no other aggregate reads
+ * any.
  */
 static Bitmapset *
 aggregated_items(const Query *level, const RsFromItems *from)
@@ -299,9 +374,10 @@ aggregated_items(const Query *level, const RsFromItems *from)
 	/* pull_varnos also returns outer joins. */
 	foreach (cell, from->items)
 		items = bms_add_member(items, lfirst_node(RangeTblRef, cell)->rtindex);
-	if (found.by_others != NULL)
-		return bms_intersect(items, found.by_others);
-	return bms_intersect(items, found.by_extremes);
+	items = bms_intersect(items, found.by_others != NULL ? found.by_others : found.by_extremes);
+	for (int index = -1; (index = bms_next_member(from->calls, index)) >= 0;)
+		items = bms_add_members(items, pull_varnos(NULL, lateral_call(level, index)));
+	return bms_difference(items, from->calls);
 }
 
 /*
@@ -312,7 +388,7 @@ static RsBlock *
 cut_level(Query *level, const char *name)
 {
 	RsBlock *block = palloc0(sizeof(RsBlock));
-	List *groups = get_sortgrouplist_exprs(level->groupClause, level->targetList);
+	List *groups = groups_of(level);
 	RsFromItems from = from_of(level);
 	Bitmapset *read = aggregated_items(level, &from);
 	Bitmapset *wide = bms_copy(read);
@@ -326,20 +402,44 @@ cut_level(Query *level, const char *name)
 	}
 	foreach (cell, level->rtable)
 	{
-		if (lfirst_node(RangeTblEntry, cell)->lateral)
+		if (lfirst_node(RangeTblEntry, cell)->lateral &&
+			!bms_is_member(foreach_current_index(cell) + 1, from.calls))
 			block->refusal = "their FROM has a LATERAL item";
 	}
-	if (level->groupingSets != NIL)
-		block->refusal = "they have ROLLUP, CUBE or GROUPING SETS";
-	else if (bms_is_empty(wide) || !bms_is_subset(wide, from.tables))
+	if (bms_is_empty(wide) || !bms_is_subset(wide, from.tables))
 		block->refusal =
-			"they aggregate the rows of a subquery, a view or a function, or only one row";
+			"they aggregate only one row, or a subquery, view or function that cannot be merged";
 	if (block->refusal != NULL)
 		return block;
 	block = cut_block(level, &from, wide, name);
 	if (block->refusal != NULL && !bms_is_empty(read) && !bms_equal(read, wide))
 		block = cut_block(level, &from, read, name);
 	return block;
+}
+
+/*
+ * Like cut_level, but first try with the simple subqueries merged into the query.  If that fails, a
+ * block may still be possible beside them.
+ */
+static RsBlock *
+cut_merged(Query *level, const char *name)
+{
+	RsFromItems from = from_of(level);
+	Query *merged = rs_pull_up(level, &from);
+	RsBlock *block;
+	RsBlock *beside;
+
+	check_stack_depth();
+	if (merged == NULL)
+		return cut_level(level, name);
+	block = cut_merged(merged, name);
+	if (block->refusal == NULL)
+	{
+		*level = *merged;
+		return block;
+	}
+	beside = cut_level(level, name);
+	return beside->refusal == NULL ? beside : block;
 }
 
 /*
@@ -358,15 +458,16 @@ search_levels(Node *node, RsPartials *partials)
 	(void) query_tree_walker(level, search_levels, partials, QTW_IGNORE_JOINALIASES);
 	if (!level->hasAggs)
 		return false;
-	/* Let each Var refer to its FROM item, and not to a join or a grouping step above that. */
 	copy = rs_copy_node(level);
-	rs_flatten_grouping(copy);
-	rs_forget_grouping(copy);
-	copy->targetList = (List *) rs_flatten_joins(copy, (Node *) copy->targetList);
-	copy->havingQual = rs_flatten_joins(copy, copy->havingQual);
-	copy->jointree = (FromExpr *) rs_flatten_joins(copy, (Node *) copy->jointree);
-	block =
-		cut_level(copy, rs_partial_name(partials->subscription, list_length(partials->blocks) + 1));
+	/* Without its grouping step, PostgreSQL 18 would move conditions below a ROLLUP. */
+	if (copy->groupingSets == NIL)
+	{
+		rs_flatten_grouping(copy);
+		rs_forget_grouping(copy);
+	}
+	rs_flatten_level(copy);
+	block = cut_merged(copy,
+					   rs_partial_name(partials->subscription, list_length(partials->blocks) + 1));
 	if (block->refusal != NULL)
 		partials->refused = lappend(partials->refused, block);
 	else
@@ -415,14 +516,17 @@ rs_aggregated_columns(const RsPartials *partials, Oid table)
 	foreach (cell, partials->blocks)
 	{
 		const RsBlock *block = lfirst(cell);
-		List *read = list_copy(block->conditions);
+		List *read = list_concat_copy(block->conditions, block->calls);
 
 		foreach (part, block->columns)
 			read = lappend(read, ((RsPartialColumn *) lfirst(part))->value);
 		foreach (part, pull_var_clause((Node *) read, 0))
 		{
-			if (list_nth_oid(block->tables, lfirst_node(Var, part)->varno - 1) == table)
-				columns = bms_add_member(columns, lfirst_node(Var, part)->varattno);
+			const Var *var = lfirst(part);
+
+			if (var->varno <= list_length(block->tables) &&
+				list_nth_oid(block->tables, var->varno - 1) == table)
+				columns = bms_add_member(columns, var->varattno);
 		}
 	}
 	return columns;

@@ -40,11 +40,12 @@ typedef struct RsPartialColumn
 	Oid collation;
 } RsPartialColumn;
 
-/* The varno in an expression of a block is a position in "tables", from 1. */
+/* The varno in an expression of a block is a position in "tables" and then "calls", from 1. */
 typedef struct RsBlock
 {
 	List *tables;        /* at most RS_INPUTS, unless it is refused */
 	const char *refusal; /* if set, why it has no partial aggregate, and the rest is not set */
+	List *calls;         /* the functions in FROM that read its tables, such as unnest */
 	List *conditions;
 	List *columns; /* of RsPartialColumn */
 	int groups;    /* the number of columns of the first kind */

@@ -6,7 +6,8 @@
  * Rows of a block that agree in all that the rest of their query reads from them are joined,
  * filtered and grouped alike.  So one row of the partial aggregate can stand for them, if each
  * aggregate takes its partial results: count(x) becomes sum(count), sum(x) becomes sum(sum), and
- * avg is their ratio.
+ * avg is their ratio.  An aggregate with DISTINCT ignores how many rows have a value, so it stays
+ * as it is, and its arguments become groups.
  *
  * The sum of numeric values has their largest scale, and no subtraction removes a NaN.  So a
  * partial aggregate is also grouped by the class of each summed value.  The results then have
@@ -38,6 +39,12 @@ rs_cut_refuse(RsCut *cut, const char *reason)
 		cut->block->refusal = reason;
 }
 
+bool
+rs_cut_contains(const RsCut *cut, int index)
+{
+	return bms_is_member(index, cut->tables) || bms_is_member(index, cut->from->calls);
+}
+
 /* -------------------------------------------------------------- expressions */
 
 /* Return true if an expression needs more than a row of the block. */
@@ -47,8 +54,7 @@ is_foreign(Node *node, RsCut *cut)
 	if (node == NULL)
 		return false;
 	if (IsA(node, Var))
-		return ((Var *) node)->varlevelsup > 0 ||
-			   !bms_is_member(((Var *) node)->varno, cut->tables);
+		return ((Var *) node)->varlevelsup > 0 || !rs_cut_contains(cut, ((Var *) node)->varno);
 	return IsA(node, SubLink) || IsA(node, Param) || expression_tree_walker(node, is_foreign, cut);
 }
 
@@ -108,7 +114,28 @@ bool
 rs_cut_is_local(Node *node, RsCut *cut)
 {
 	return is_value(node) && contain_var_clause(node) && !is_foreign(node, cut) &&
-		   !reads_case_value(node, NULL) && !expression_returns_set(node);
+		   !reads_case_value(node, NULL) && (cut->stores_sets || !expression_returns_set(node));
+}
+
+/*
+ * Return true if the block can evaluate the set-returning functions of GROUP BY.  They advance
+ * together, so it must take all or none.  Below an outer join, an empty set would turn a row into
+ * NULLs, and not remove it.
+ */
+static bool
+can_store_sets(RsCut cut)
+{
+	ListCell *cell;
+
+	cut.stores_sets = true;
+	foreach (cell, cut.groups)
+	{
+		Node *group = lfirst(cell);
+
+		if (expression_returns_set(group) && (!rs_cut_is_local(group, &cut) || rs_has_clock(group)))
+			return false;
+	}
+	return cut.nulled_by == NULL;
 }
 
 static bool
@@ -121,6 +148,7 @@ Node *
 rs_cut_into_block(Node *node, RsCut *cut)
 {
 	const Var *var = (Var *) node;
+	int position;
 
 	if (node == NULL)
 		return NULL;
@@ -132,11 +160,18 @@ rs_cut_into_block(Node *node, RsCut *cut)
 		rs_cut_refuse(cut, "they depend on the clock");
 	if (!IsA(node, Var))
 		return expression_tree_mutator(node, rs_cut_into_block, cut);
-	if (var->varattno <= 0 ||
-		get_attgenerated(rt_fetch(var->varno, cut->level->rtable)->relid, var->varattno) == 'v')
-		rs_cut_refuse(cut, "they read a whole row or a virtual column");
-	return (Node *) makeVar(bms_member_index(cut->tables, var->varno) + 1, var->varattno,
-							var->vartype, var->vartypmod, var->varcollid, 0);
+	if (bms_is_member(var->varno, cut->from->calls))
+		position = bms_num_members(cut->tables) + bms_member_index(cut->from->calls, var->varno);
+	else
+	{
+		Oid table = rt_fetch(var->varno, cut->level->rtable)->relid;
+
+		if (var->varattno <= 0 || get_attgenerated(table, var->varattno) == 'v')
+			rs_cut_refuse(cut, "they read a whole row or a virtual column");
+		position = bms_member_index(cut->tables, var->varno);
+	}
+	return (Node *) makeVar(position + 1, var->varattno, var->vartype, var->vartypmod,
+							var->varcollid, 0);
 }
 
 static Node *
@@ -271,6 +306,15 @@ read_group(RsCut *cut, Node *original)
 		column.type = OIDOID;
 
 	/*
+	 * ROLLUP would set the relabeled value to NULL, but not the stored column.  A subquery reads
+	 * that column, and so does a cast of a domain to its base type.
+	 */
+	if (cut->level->groupingSets != NIL && column.type != exprType(value) &&
+		(cut->depth > 0 || (type != exprType(value) && list_member(cut->groups, original))))
+		rs_cut_refuse(cut,
+					  "they have grouping sets of a domain, or of an enum that a subquery reads");
+
+	/*
 	 * One stored value stands for all that are equal to it, so they must be indistinguishable.
 	 * Equal numbers are so if they have the same scale.
 	 */
@@ -377,7 +421,8 @@ split_aggregate(RsCut *cut, Aggref *call)
 	Node *value = NULL; /* remains so for count(*) */
 
 	/* It does not matter to min and max how often a row of another table is joined. */
-	if (rs_is_extreme(call) && !bms_overlap(pull_varnos(NULL, (Node *) call), cut->tables))
+	if (rs_is_extreme(call) &&
+		!bms_overlap(pull_varnos(NULL, (Node *) call), bms_union(cut->tables, cut->from->calls)))
 		return (Node *) call;
 	if (call->args != NIL)
 		value = (Node *) linitial_node(TargetEntry, call->args)->expr;
@@ -388,10 +433,8 @@ split_aggregate(RsCut *cut, Aggref *call)
 			value = rs_bigint(1);
 		value = choice((Node *) call->aggfilter, value, null_like(value));
 	}
-	if (call->aggdistinct != NIL)
-		rs_cut_refuse(cut, psprintf("%s has DISTINCT", get_func_name(call->aggfnoid)));
-	else if (call->aggfnoid != F_COUNT_ && call->aggfnoid != F_COUNT_ANY && !OidIsValid(sum) &&
-			 !rs_is_extreme(call))
+	if (call->aggfnoid != F_COUNT_ && call->aggfnoid != F_COUNT_ANY && !OidIsValid(sum) &&
+		!rs_is_extreme(call))
 		rs_cut_refuse(cut,
 					  psprintf("%s is not count, min, max, or a sum or avg of integers or numeric",
 							   format_procedure(call->aggfnoid)));
@@ -424,7 +467,11 @@ redirect(Node *node, RsCut *cut)
 	{
 		if (cut->depth > 0)
 			rs_cut_refuse(cut, "one of them is inside a subquery");
-		return split_aggregate(cut, (Aggref *) node);
+		if (((Aggref *) node)->aggdistinct == NIL || rs_is_extreme((Aggref *) node) ||
+			RS_DEFECT("ignore_distinct"))
+			return split_aggregate(cut, (Aggref *) node);
+		inner.is_before_groups = true;
+		return expression_tree_mutator(node, redirect, &inner);
 	}
 	if (IsA(node, Query))
 	{
@@ -436,7 +483,7 @@ redirect(Node *node, RsCut *cut)
 	{
 		const Var *var = (Var *) node;
 
-		if ((int) var->varlevelsup == cut->depth && bms_is_member(var->varno, cut->tables))
+		if ((int) var->varlevelsup == cut->depth && rs_cut_contains(cut, var->varno))
 			return read_group(cut, node);
 	}
 	else if (cut->depth == 0 && inner.is_before_groups && rs_cut_is_local(node, cut))
@@ -452,12 +499,14 @@ rs_cut_redirect(RsCut *cut, RsClauses original)
 {
 	RsClauses result = {0};
 
+	cut->stores_sets = can_store_sets(*cut);
 	(void) number_of(cut, all_rows);
 	/* A new column changes the numbers of others, so only the second pass gets them right. */
 	for (int pass = 0; pass < 2; pass++)
 	{
 		cut->is_before_groups = true;
 		result.from = (FromExpr *) redirect((Node *) original.from, cut);
+		result.groups = (List *) redirect((Node *) original.groups, cut);
 		cut->is_before_groups = false;
 		result.outputs = (List *) redirect((Node *) original.outputs, cut);
 		result.having = redirect(original.having, cut);

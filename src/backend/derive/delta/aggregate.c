@@ -72,12 +72,17 @@ join_tables(Subquery *subquery)
 			sign = rs_term_call(F_INT4UM, INT4OID, list_make1(product));
 		}
 	}
+	foreach (cell, subquery->block->calls)
+		(void) rs_from_call(subquery->select, bind_columns(lfirst(cell), subquery));
 	foreach (cell, subquery->block->conditions)
 		rs_select_where(subquery->select, bind_columns(lfirst(cell), subquery));
 	return sign;
 }
 
-/* Restrict the subquery to the group of a result.  It still returns all classes of that group. */
+/*
+ * Restrict the subquery to the group of a result.  It still returns all classes of that group, and
+ * all values of a set-returning function, which WHERE cannot call.
+ */
 static void
 select_group(Subquery *subquery, const TupleTableSlot *group)
 {
@@ -86,6 +91,8 @@ select_group(Subquery *subquery, const TupleTableSlot *group)
 		Node *value = bind_columns(rs_partial_column(subquery->block, i)->value, subquery);
 		Const *given = makeNullConst(getBaseType(exprType(value)), -1, exprCollation(value));
 
+		if (expression_returns_set(value))
+			continue;
 		given->constisnull = false;
 		given->constvalue = group->tts_values[i];
 		if (group->tts_isnull[i])
@@ -172,6 +179,10 @@ rs_partial_query(const RsBlock *block, const TupleDesc *changed, const TupleTabl
 		rs_select_value(subquery.select, sign);
 	if (group != NULL)
 		select_group(&subquery, group);
+	subquery.select->query->hasTargetSRFs = expression_returns_set((Node *) values);
+	if (RS_DEFECT("merge_equal_elements") &&
+		(subquery.select->query->hasTargetSRFs || block->calls != NIL))
+		rs_select_distinct(subquery.select);
 	rs_select_limit(subquery.select, 0, -1);
 	(void) rs_from_subquery(select, rs_select_end(subquery.select), false);
 	foreach (cell, block->columns)
