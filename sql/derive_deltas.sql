@@ -172,7 +172,7 @@ SELECT refusal(query) FROM unnest(ARRAY[
 	'SELECT id k FROM account',
 	'SELECT account k, sum(weight) FROM posting GROUP BY 1',
 	'SELECT region k, count(DISTINCT id) FROM account GROUP BY 1',
-	'SELECT account k, count(*) FROM posting WHERE at > current_date GROUP BY 1',
+	'SELECT account k, count(*) FROM posting WHERE at::timestamp > now() OR pieces = 1 GROUP BY 1',
 	'SELECT account k, sum(twice(pieces)) FROM posting GROUP BY 1',
 	'SELECT account k, count(*) FROM posting WHERE random() < 2 GROUP BY 1',
 	'SELECT weight k, count(*) FROM posting GROUP BY 1',

@@ -10,7 +10,7 @@ use warnings;
 use Exporter 'import';
 use List::Util qw(uniq);
 
-our @EXPORT = qw(pick chance new_rows random_write random_view);
+our @EXPORT = qw(pick chance new_rows random_clock random_write random_view);
 
 sub pick { return $_[ rand @_ ]; }
 sub chance { return rand() < $_[0]; }
@@ -47,6 +47,8 @@ my %tables = (
 	lineitem => [ 30, id => undef, l_orderkey => [ 1 .. 4 ], l_suppkey => [ 1 .. 4 ], l_quantity => $numbers,
 		l_extendedprice => $prices, l_discount => $rates, l_tax => $rates, l_returnflag => $words,
 		l_linestatus => literals(qw(F O)), l_shipdate => literals(('1998-09-02') x 3, '1998-09-03') ]);
+
+sub random_clock { return pick(@{ literals(qw(2030-01-01 2030-01-02 2030-01-20 2030-02-01 2030-02-03 2030-03-01)) }); }
 
 # Return an INSERT of the rows with these numbers.  In a table without a key, equal numbers give equal rows.
 sub insert
@@ -87,8 +89,10 @@ my ($names, $budget, @ctes, @nested);
 # The prefix of those views.
 my $prefix;
 
-# A test can ask for more views with one feature: view, distinct, unnest or rollup.
+# A test can ask for more views with one feature: view, distinct, unnest, rollup or clock.
 our $favorite = '';
+# A test sets this if it controls the clock of the runs.
+our $has_clock;
 
 sub often { return $_[0] eq $favorite ? 0.8 : $_[1]; }
 
@@ -170,6 +174,16 @@ sub condition
 			"$one <= (SELECT count(*) FROM b $alias WHERE $alias.g >= $other)") : ());
 }
 
+# Return a condition on the clock.
+sub bound
+{
+	my $at = column('at', tables(@_));
+	my $now = pick('now()', 'localtimestamp', 'current_date', '(SELECT now())', "nullif(current_date, '2030-01-20')");
+
+	return pick("$at > $now - interval '1 day'", "$now <= $at", "$at < $now + interval '1 month'",
+		"$at BETWEEN $now - interval '1 month' AND $now + interval '1 day'", "${at}::date <> $now");
+}
+
 sub filter { return chance(0.25) ? ' FILTER (WHERE ' . condition(@_) . ')' : ''; }
 sub count { return 'count(' . pick('*', '*', integer(@_), numeric(@_), column(pick(qw(e s)), tables(@_))) . ')' . filter(@_); }
 sub sum { return pick(qw(sum sum avg)) . '(' . pick(numeric(@_), numeric(@_), integer(@_), chance(0.2) ? '1.5' : ()) . ')' . filter(@_); }
@@ -227,7 +241,7 @@ sub from
 		$sql .= ", @{[ unnest(pick(tables(@items))) ]} $alias (element)";
 		$items[0] = { %{ $items[0] }, merged => "$alias.element" };
 	}
-	return ("$sql WHERE " . (chance(0.35) ? condition(@items) : 'true'), @items);
+	return ("$sql WHERE " . (chance(0.35) ? condition(@items) : 'true') . ($has_clock && chance(often('clock', 0.2)) ? ' AND ' . bound(@items) : ''), @items);
 }
 
 sub group

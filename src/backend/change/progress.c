@@ -91,6 +91,7 @@ enum
 	PERIODIC_AT,
 	CLOCK,
 	PARTIALS_ID,
+	PARTIAL_BOUNDS,
 	FILL_AT,
 	PARTIAL_ERROR,
 	HAS_WAITING,
@@ -125,12 +126,12 @@ enum
 
 static const Oid types[NATTS] = {
 	INT4OID,        INT4OID,        INT8OID,        FLOAT8OID,      TIMESTAMPTZOID, TIMESTAMPTZOID,
-	TEXTARRAYOID,   INT8OID,        TIMESTAMPTZOID, TEXTOID,        BOOLOID,        INT8OID,
-	INT8OID,        TIMESTAMPTZOID, XID8OID,        XID8OID,        BOOLOID,        BOOLOID,
-	INT8OID,        INT8OID,        BOOLOID,        TIMESTAMPTZOID, TIMESTAMPTZOID, TIMESTAMPTZOID,
-	TIMESTAMPTZOID, INT4OID,        TEXTOID,        INT8OID,        INT8OID,        INT8OID,
-	INT4OID,        INT4OID,        TIMESTAMPTZOID, TIMESTAMPTZOID, INT8OID,        INT8OID,
-	TIMESTAMPTZOID};
+	TEXTARRAYOID,   INT8OID,        TEXTARRAYOID,   TIMESTAMPTZOID, TEXTOID,        BOOLOID,
+	INT8OID,        INT8OID,        TIMESTAMPTZOID, XID8OID,        XID8OID,        BOOLOID,
+	BOOLOID,        INT8OID,        INT8OID,        BOOLOID,        TIMESTAMPTZOID, TIMESTAMPTZOID,
+	TIMESTAMPTZOID, TIMESTAMPTZOID, INT4OID,        TEXTOID,        INT8OID,        INT8OID,
+	INT8OID,        INT4OID,        INT4OID,        TIMESTAMPTZOID, TIMESTAMPTZOID, INT8OID,
+	INT8OID,        TIMESTAMPTZOID};
 static const RsStoreLayout layout = {"progress", NATTS, types};
 
 FullTransactionId
@@ -202,6 +203,8 @@ progress_of(const TupleTableSlot *row)
 		.fallback.not_before = DatumGetTimestampTz(values[FALLBACK_AT]),
 	};
 
+	if (!row->tts_isnull[PARTIAL_BOUNDS])
+		progress.partial_bounds = PointerGetDatum(PG_DETOAST_DATUM_COPY(values[PARTIAL_BOUNDS]));
 	if (!row->tts_isnull[CLOCK])
 		progress.clock = PointerGetDatum(PG_DETOAST_DATUM_COPY(values[CLOCK]));
 	return progress;
@@ -245,6 +248,7 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[PERIODIC_AT] = TimestampTzGetDatum(progress->periodic_at),
 		[CLOCK] = progress->clock,
 		[PARTIALS_ID] = Int64GetDatum(progress->partials_id),
+		[PARTIAL_BOUNDS] = progress->partial_bounds,
 		[FILL_AT] = TimestampTzGetDatum(progress->fill_at),
 		[HAS_WAITING] = BoolGetDatum(progress->has_waiting),
 		[ADDED] = Int64GetDatum(progress->added),
@@ -274,6 +278,7 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[FALLBACK_AT] = TimestampTzGetDatum(progress->fallback.not_before),
 	};
 	bool nulls[NATTS] = {[CLOCK] = progress->clock == 0,
+						 [PARTIAL_BOUNDS] = progress->partial_bounds == 0,
 						 [PARTIAL_ERROR] = progress->partial_error == NULL,
 						 [REFRESH_CAUSE] = !FullTransactionIdIsValid(progress->refresh.cause),
 						 [NEXT_CAUSE] = !FullTransactionIdIsValid(progress->refresh.next_cause),

@@ -156,6 +156,7 @@ typedef struct RsRunProgress
 	TimestampTz periodic_at;
 	Datum clock;
 	int64 partials_id;
+	Datum partial_bounds;
 	TimestampTz fill_at;
 	char *partial_error;
 	bool has_waiting;

@@ -58,12 +58,13 @@ depends_on_rows(Node *node, void *arg)
 }
 
 /* Return true if a node can be selected alone, and has the same value during a whole run. */
-static bool
-is_clock_value(Node *node)
+bool
+rs_is_clock_value(Node *node)
 {
 	return (IsA(node, FuncExpr) || IsA(node, OpExpr) || IsA(node, SQLValueFunction) ||
 			IsA(node, CoerceViaIO) || IsA(node, RelabelType) || IsA(node, CaseExpr) ||
-			IsA(node, CoalesceExpr) || IsA(node, MinMaxExpr) || IsA(node, SubLink)) &&
+			IsA(node, CoalesceExpr) || IsA(node, MinMaxExpr) || IsA(node, NullIfExpr) ||
+			IsA(node, SubLink)) &&
 		   rs_has_clock(node) && !depends_on_rows(node, NULL) && !expression_returns_set(node) &&
 		   !contain_volatile_functions(node);
 }
@@ -108,7 +109,7 @@ add_comparison(Search *search, const OpExpr *test, Node *expression, Node *value
 	List *terms;
 	ListCell *cell;
 
-	if (!is_clock_value(value) || exprCollation(value) != test->inputcollid ||
+	if (!rs_is_clock_value(value) || exprCollation(value) != test->inputcollid ||
 		!(op_in_opfamily(test->opno, family) || op_in_opfamily(get_negator(test->opno), family)))
 		return false;
 	/* A later local time can be an earlier moment, in the hour that summer time skips. */
@@ -154,7 +155,7 @@ search_expression(Node *node, Search *search)
 
 	if (node == NULL)
 		return false;
-	if (is_clock_value(node))
+	if (rs_is_clock_value(node))
 	{
 		add_use(search, (RsClockUse){node});
 		return false;

@@ -172,6 +172,7 @@ extern bool rs_has_clock(Node *node);
 
 /* clock.c.  Return the distinct RsClockUse of a view. */
 extern List *rs_trace_clock(const RsTree *tree);
+extern bool rs_is_clock_value(Node *node);
 
 /*
  * stamp.c.  If a column of the view is only the current timestamp, replace that by NULL in the

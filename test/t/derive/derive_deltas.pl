@@ -72,10 +72,11 @@ sub add_target
 {
 	my ($name, $query, $key, @nested) = @_;
 	my $is_materialized = chance(0.4) && @targets;    # kill_workers needs a table
+	my $has_clock = any { /now\(|localtimestamp|current_date/ } $query, @nested;
 	my $sql = join ";\n", @nested, "CREATE VIEW view_$name AS $query", "EXPLAIN TABLE view_$name",
 	  $is_materialized ? "CREATE MATERIALIZED VIEW target_$name AS TABLE view_$name" : (),
 	  sprintf("SELECT ruststream.derive('target_$name', %s, '{$key}', deltas => true, consistent => %s, workers => %d, target_lag => '0')",
-		$is_materialized ? 'NULL' : "'view_$name'", chance(0.3) ? 'true' : 'false', $has_workers),
+		$is_materialized ? 'NULL' : "'view_$name'", chance(0.3) && !$has_clock ? 'true' : 'false', $has_workers),
 	  $is_materialized ? () : "CREATE TRIGGER stall AFTER UPDATE ON target_$name FOR EACH ROW EXECUTE FUNCTION stall()";
 
 	if (!eval { run($sql); 1 })
@@ -85,7 +86,7 @@ sub add_target
 		return;
 	}
 	push @targets, { name => $name, sql => $sql, comparisons => 0, with_rows => 0, by_deltas => 0, filled => '',
-		tables => [ ask("SELECT source::text FROM ruststream.sources WHERE subscription = 'target_$name' ORDER BY 1") ] };
+		tables => [ ask("SELECT source::text FROM ruststream.sources WHERE subscription = 'target_$name' AND source IS NOT NULL ORDER BY 1") ] };
 	return;
 }
 
@@ -100,6 +101,7 @@ sub add_shapes
 sub add_random_views
 {
 	my $number = 0;
+	local $RandomAggregates::has_clock = !$has_workers;
 
 	add_target(++$number, random_view("nested_$number")) while @targets < $_[0];
 	return;
@@ -143,6 +145,7 @@ sub interleave
 	for (1 .. pick(3, 8, 15))
 	{
 		step(pick(@writers));
+		run(clock_without_periodic_refresh(random_clock())) if !$has_workers && chance(0.2);
 		run("CALL ruststream.work('0 s', 'target_$_->{name}')") for grep { !$has_workers && chance(0.15) } @targets;
 	}
 	return;
@@ -171,6 +174,7 @@ sub kill_workers
 # and so hide a defect.  Therefore the partial aggregates must be in use, and no run may have warned.
 sub compare
 {
+	run(clock_with_periodic_refresh(random_clock())) if !$has_workers;
 	run($has_workers ? "CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeout_default s')"
 		: map { "CALL ruststream.drain('target_$_->{name}')" } @targets);
 	my %filled = map { split /\|/ } ask_admin('SELECT s.name, p.fill_at FROM ruststream_internal.progress AS p
@@ -222,6 +226,7 @@ sub check
 	drop_targets();
 	new_warnings();
 	$has_workers = $with_workers ? 1 : 0;
+	run($has_workers ? 'RESET ruststream.clock' : 'SET ruststream.clock = ' . random_clock());
 	my $is_right = eval {
 		$add->();
 		@tables = tables_of(@targets);
@@ -298,13 +303,51 @@ run('RESET ruststream.key_limit', 'CREATE TABLE vote AS SELECT i % 2 AS choice, 
 is(reads_of_insert('true'), 0, 'with deltas, an insert reads no rows of its group');
 cmp_ok(reads_of_insert('false'), '>', 2000, 'without deltas, it reads all of them');
 
+# ------------------------------------------------------------------------ the clock
+
+# The clock jumps around the hour that summer time skips, and the table has local times in that hour.  At 04:00, the bound is NULL.
+drop_targets();
+run("SET TimeZone = 'Europe/Berlin'", "SET ruststream.clock = '2030-03-31 00:00Z'", <<'SQL');
+CREATE TABLE visit AS SELECT generate_series(timestamp '2030-03-29', '2030-04-02', '1 min') AS at;
+CREATE INDEX ON visit (at);
+ANALYZE visit;
+CREATE VIEW view_visits AS SELECT 1 AS k, count(*) FROM visit WHERE at > nullif(now(), '2030-03-31 04:00Z');
+SELECT ruststream.derive('target_visits', 'view_visits', '{k}', deltas => true, workers => 0);
+SQL
+for my $time (qw(00:50 01:10 01:40 01:20 02:30 04:00 04:00 03:00))
+{
+	run(clock_with_periodic_refresh("'2030-03-31 ${time}Z'"), "INSERT INTO visit VALUES ('2030-03-31 03:30')", "CALL ruststream.drain('target_visits')");
+	is_deeply([ ask('SELECT count FROM target_visits') ],
+		[ ask("SELECT count(*) FILTER (WHERE at > nullif(now(), '2030-03-31 04:00Z')) FROM visit") ], "a bound moves to $time");
+}
+run('RESET TimeZone');
+
+# ------------------------------------------------------------ a view of another owner
+
+drop_targets();
+ask_admin($_) for 'CREATE ROLE other', 'CREATE VIEW public.heavy AS SELECT * FROM app.vote WHERE weight > 2',
+  'ALTER VIEW public.heavy OWNER TO other', 'GRANT SELECT ON app.vote TO other', 'GRANT SELECT ON public.heavy TO app';
+run('CREATE VIEW view_heavy AS SELECT choice, count(*) FROM public.heavy GROUP BY 1');
+for ([ 'public.heavy', 'app' ], [ 'app.vote', 'other' ])
+{
+	my ($relation, $role) = @$_;
+
+	run("SELECT ruststream.derive('target_heavy', 'view_heavy', deltas => true, workers => 0)", "CALL ruststream.drain('target_heavy')");
+	ask_admin("REVOKE SELECT ON $relation FROM $role");
+	eval { run('INSERT INTO vote VALUES (1, 5)', "CALL ruststream.drain('target_heavy')") };
+	like(join('', $@, ask('SELECT f::text FROM ruststream.failure f')), qr/permission denied/, "a merged view still needs the privilege of $role on $relation");
+	ask_admin("GRANT SELECT ON $relation TO $role");
+	run('DROP TABLE target_heavy');
+}
+
 # ---------------------------------------------------------------------- the defects
 
 # Each defect has a seed that finds it soon.  The search starts there to save time, so update the seed after a change of
 # the generator.
-for ([ 'the scale is ignored', 'ignore_scale', 3 ], [ 'equal rows are merged', 'merge_equal_rows', 2 ], [ 'a join lacks a term', 'missing_term', 7 ],
-	[ 'DISTINCT is ignored', 'ignore_distinct', 1, 'distinct' ], [ 'equal elements are merged', 'merge_equal_elements', 1, 'unnest' ],
-	[ 'a total is missing', 'lose_totals', 1, 'rollup' ], [ 'a merged view loses its WHERE', 'ignore_inner_where', 1, 'view' ])
+for ([ 'the scale is ignored', 'ignore_scale', 3 ], [ 'equal rows are merged', 'merge_equal_rows', 2 ], [ 'a join lacks a term', 'missing_term', 8 ],
+	[ 'DISTINCT is ignored', 'ignore_distinct', 1, 'distinct' ], [ 'equal elements are merged', 'merge_equal_elements', 9, 'unnest' ],
+	[ 'a total is missing', 'lose_totals', 2, 'rollup' ], [ 'a merged view loses its WHERE', 'ignore_inner_where', 2, 'view' ],
+	[ 'rows never expire', 'rows_never_expire', 1, 'clock' ])
 {
 	my ($name, $defect, $known_seed, $feature) = @$_;
 	local $RandomAggregates::favorite = $feature // '';

@@ -191,7 +191,7 @@ remove_block(RsCut *cut)
 		if (cut->nulled_by == NULL && rs_cut_is_local(lfirst(cell), cut))
 			cut->block->conditions =
 				lappend(cut->block->conditions, rs_cut_into_block(lfirst(cell), cut));
-		else
+		else if (cut->nulled_by != NULL || !rs_cut_add_bound(cut, lfirst(cell)))
 			kept = lappend(kept, lfirst(cell));
 	}
 	for (int index = -1; (index = bms_next_member(from->calls, index)) >= 0;)
@@ -317,8 +317,6 @@ cut_block(Query *level, const RsFromItems *from, Bitmapset *tables, const char *
 	if (step != NULL)
 		clauses.groups = *step;
 	clauses.from = remove_block(&cut);
-	if (rs_has_clock((Node *) clauses.from))
-		rs_cut_refuse(&cut, "they depend on the clock");
 	clauses = rs_cut_redirect(&cut, clauses);
 	check_size(&cut);
 	if (block->refusal != NULL)
@@ -473,6 +471,7 @@ search_levels(Node *node, RsPartials *partials)
 	else
 	{
 		partials->blocks = lappend(partials->blocks, block);
+		partials->bounds = list_concat(partials->bounds, block->bounds);
 		*level = *copy;
 	}
 	return false;
@@ -518,6 +517,8 @@ rs_aggregated_columns(const RsPartials *partials, Oid table)
 		const RsBlock *block = lfirst(cell);
 		List *read = list_concat_copy(block->conditions, block->calls);
 
+		foreach (part, block->bounds)
+			read = lappend(read, ((RsBlockBound *) lfirst(part))->term);
 		foreach (part, block->columns)
 			read = lappend(read, ((RsPartialColumn *) lfirst(part))->value);
 		foreach (part, pull_var_clause((Node *) read, 0))

@@ -40,6 +40,24 @@ typedef struct RsPartialColumn
 	Oid collation;
 } RsPartialColumn;
 
+/* A condition of a block such as "at > now() - interval '7 days'".  delta/bound.c explains it. */
+typedef struct RsBlockBound
+{
+	Node *term;    /* the left side, which reads the block */
+	Oid test;      /* the operator: <, <=, >= or > */
+	Node *value;   /* the right side, which reads the clock and no row */
+	bool is_lower; /* the operator is >= or > */
+
+	/* For runs.  The values are valid only in the run that has set them. */
+	NullableDatum applied; /* the value that the block's queries use */
+	NullableDatum wanted;  /* the value at the run's time */
+	RsStatement *entering; /* these read the rows between the two */
+	RsStatement *leaving;
+} RsBlockBound;
+
+/* The input of a statement that has the values of the bounds.  No table can then use it. */
+#define RS_BOUNDS_INPUT (RS_INPUTS - 1)
+
 /* The varno in an expression of a block is a position in "tables" and then "calls", from 1. */
 typedef struct RsBlock
 {
@@ -47,6 +65,7 @@ typedef struct RsBlock
 	const char *refusal; /* if set, why it has no partial aggregate, and the rest is not set */
 	List *calls;         /* the functions in FROM that read its tables, such as unnest */
 	List *conditions;
+	List *bounds;  /* of RsBlockBound */
 	List *columns; /* of RsPartialColumn */
 	int groups;    /* the number of columns of the first kind */
 	int width;     /* that of the first two kinds */
@@ -66,6 +85,10 @@ typedef struct RsPartials
 	Query *view;       /* the rewritten view */
 	bool is_detaching; /* DETACH CONCURRENTLY hides rows, whose changes are still recorded */
 	bool is_used; /* they are at the snapshot of the present run, so it reads the rewritten view */
+
+	List *bounds;              /* those of all blocks */
+	RsStatement *bound_values; /* selects their values; NULL until a run needs it */
+	RsCodec *bound_codec;
 } RsPartials;
 
 #define rs_partial_name(subscription, number) psprintf("partial_%d_%d", subscription, number)

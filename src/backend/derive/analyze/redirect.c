@@ -114,7 +114,8 @@ bool
 rs_cut_is_local(Node *node, RsCut *cut)
 {
 	return is_value(node) && contain_var_clause(node) && !is_foreign(node, cut) &&
-		   !reads_case_value(node, NULL) && (cut->stores_sets || !expression_returns_set(node));
+		   !reads_case_value(node, NULL) && !rs_has_clock(node) &&
+		   (cut->stores_sets || !expression_returns_set(node));
 }
 
 /*
@@ -132,7 +133,7 @@ can_store_sets(RsCut cut)
 	{
 		Node *group = lfirst(cell);
 
-		if (expression_returns_set(group) && (!rs_cut_is_local(group, &cut) || rs_has_clock(group)))
+		if (expression_returns_set(group) && !rs_cut_is_local(group, &cut))
 			return false;
 	}
 	return cut.nulled_by == NULL;
@@ -172,6 +173,43 @@ rs_cut_into_block(Node *node, RsCut *cut)
 	}
 	return (Node *) makeVar(position + 1, var->varattno, var->vartype, var->vartypmod,
 							var->varcollid, 0);
+}
+
+/* Add the bound "term test value", or return false. */
+static bool
+add_bound(RsCut *cut, Node *term, Oid test, Node *value)
+{
+	Oid family = lookup_type_cache(exprType(value), TYPECACHE_BTREE_OPFAMILY)->btree_opf;
+	int strategy = get_op_opfamily_strategy(test, family);
+	RsBlockBound *bound;
+
+	if (strategy == InvalidStrategy || strategy == BTEqualStrategyNumber ||
+		test >= FirstNormalObjectId || exprType(value) >= FirstNormalObjectId ||
+		!rs_is_clock_value(value) || !rs_cut_is_local(term, cut))
+		return false;
+	/* Values must sort as the test sees them, but a later local time can be an earlier moment. */
+	if (exprType(term) == TIMESTAMPTZOID && exprType(value) == TIMESTAMPOID)
+	{
+		value = rs_cast(value, TIMESTAMPTZOID);
+		test = get_opfamily_member(family, TIMESTAMPTZOID, TIMESTAMPTZOID, strategy);
+	}
+	bound = palloc(sizeof(RsBlockBound));
+	*bound = (RsBlockBound){rs_cut_into_block(term, cut), test, value,
+							.is_lower = strategy > BTEqualStrategyNumber};
+	cut->block->bounds = lappend(cut->block->bounds, bound);
+	return true;
+}
+
+bool
+rs_cut_add_bound(RsCut *cut, Node *condition)
+{
+	const OpExpr *test = (OpExpr *) condition;
+
+	if (!IsA(condition, OpExpr) || list_length(test->args) != 2 || OidIsValid(test->inputcollid) ||
+		bms_num_members(cut->tables) > RS_BOUNDS_INPUT)
+		return false;
+	return add_bound(cut, linitial(test->args), test->opno, lsecond(test->args)) ||
+		   add_bound(cut, lsecond(test->args), get_commutator(test->opno), linitial(test->args));
 }
 
 static Node *
@@ -300,6 +338,10 @@ read_group(RsCut *cut, Node *original)
 	Oid type = getBaseType(exprType(value));
 	RsPartialColumn column = {RS_PARTIAL_GROUP, value, .type = type,
 							  .collation = exprCollation(value)};
+
+	/* The rewritten view can compare a group with the clock, but only dates repeat often enough. */
+	if (cut->is_beside_clock && type != DATEOID && type != BOOLOID)
+		rs_cut_refuse(cut, "they depend on the clock");
 
 	/* Store the OID of a label, so as not to depend on the user's type. */
 	if (type_is_enum(type))
@@ -491,6 +533,8 @@ redirect(Node *node, RsCut *cut)
 		/* Store the largest expression: date(at) makes far fewer groups than "at" does. */
 		return read_group(cut, node);
 	}
+	if (inner.is_before_groups && is_value(node) && !IsA(node, BoolExpr) && rs_has_clock(node))
+		inner.is_beside_clock = true;
 	return expression_tree_mutator(node, redirect, &inner);
 }
 

@@ -33,6 +33,7 @@ typedef struct RsCut
 	bool stores_sets;      /* the block evaluates those of them that return sets */
 	int depth;             /* of the subquery that a mutator is in */
 	bool is_before_groups; /* a mutator is in an expression that is evaluated for each row */
+	bool is_beside_clock;  /* it is in such an expression that also reads the clock */
 } RsCut;
 
 /* The clauses of a query that can read its block. */
@@ -61,6 +62,9 @@ extern bool rs_cut_is_local(Node *node, RsCut *cut);
  * must subtract exactly what inserting it added, so refuse what could give another result later.
  */
 extern Node *rs_cut_into_block(Node *node, RsCut *cut);
+
+/* Add a condition to the bounds of the block.  Return false if it does not have their form. */
+extern bool rs_cut_add_bound(RsCut *cut, Node *condition);
 
 /* Return copies of the clauses that read the partial aggregate, and set its columns. */
 extern RsClauses rs_cut_redirect(RsCut *cut, RsClauses original);

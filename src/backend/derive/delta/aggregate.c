@@ -76,6 +76,10 @@ join_tables(Subquery *subquery)
 		(void) rs_from_call(subquery->select, bind_columns(lfirst(cell), subquery));
 	foreach (cell, subquery->block->conditions)
 		rs_select_where(subquery->select, bind_columns(lfirst(cell), subquery));
+	for (int i = 0; i < list_length(subquery->block->bounds); i++)
+		rs_select_where(
+			subquery->select,
+			bind_columns(rs_bound_condition(subquery->block, i, false, false), subquery));
 	return sign;
 }
 
@@ -207,6 +211,25 @@ rs_partial_query(const RsBlock *block, const TupleDesc *changed, const TupleTabl
 		rs_select_value(select, compute(column, argument));
 	}
 	return rs_select_end(select);
+}
+
+Query *
+rs_crossing_query(const RsBlock *block, int index, int sign)
+{
+	RsBlock crossing = *block;
+	Query *query;
+
+	/* The rows fail the narrower value of this bound, but pass its wider one and all others. */
+	crossing.bounds = NIL;
+	crossing.conditions =
+		lappend(list_copy(block->conditions), rs_bound_condition(block, index, sign < 0, true));
+	for (int i = 0; i < list_length(block->bounds); i++)
+		crossing.conditions = lappend(crossing.conditions,
+									  rs_bound_condition(block, i, i == index && sign > 0, false));
+	query = rs_partial_query(&crossing, (TupleDesc[RS_INPUTS]){NULL}, NULL);
+	list_nth_node(TargetEntry, query->targetList, block->width)->expr =
+		(Expr *) rs_cast(rs_bigint(sign), INT4OID);
+	return query;
 }
 
 TupleDesc

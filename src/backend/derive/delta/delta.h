@@ -8,6 +8,7 @@
  *
  *	create.c		creates the hidden relations
  *	access.c		keeps readers and REFRESH away from them
+ *	bound.c			keeps the values of the clock for which they are right
  *	aggregate.c		aggregates the rows of a block, or their changes
  *	merge.c			adds such results to a partial aggregate
  *	update.c		brings them to a run's snapshot, and says why that is right
@@ -31,6 +32,29 @@ extern void rs_partials_create(RsDerived *derived);
 /* Install the hooks that refuse queries of a partial aggregate, and skip its REFRESH. */
 extern void rs_partial_init(void);
 
+/* ----------------------------------------------------------------- bound.c */
+
+/*
+ * Set the values of all bounds for a run.  The applied ones come from "stored", or are the wanted
+ * ones if that is 0.  Return the wanted ones as an array of texts, or 0 if there are no bounds.
+ */
+extern Datum rs_bounds_begin(const RsScope *scope, RsPartials *partials, Datum stored);
+
+/* Return 1 if the wanted value admits more rows than the applied one, -1 if fewer, or else 0. */
+extern int rs_bound_direction(const RsBlockBound *bound);
+
+/* Return the condition for a block's bound, which counts from 0, at one of its two values. */
+extern Node *rs_bound_condition(const RsBlock *block, int index, bool is_wanted, bool is_negated);
+
+/*
+ * Make and run the statement for a query of a block, with the values of its bounds.  "changed" and
+ * "changes" are the RS_INPUTS inputs for its tables, or NULL.
+ */
+extern RsStatement *rs_block_statement(const RsBlock *block, Query *query,
+									   const TupleDesc *changed);
+extern void rs_block_read(const RsScope *scope, const RsBlock *block, RsStatement *statement,
+						  RsRows *const *changes, RsSink sink, void *arg);
+
 /* ------------------------------------------------------------- aggregate.c */
 
 /* A "result" is a row of these queries: groups, classes, a sign (1 or -1), and aggregates. */
@@ -43,6 +67,9 @@ extern void rs_partial_init(void);
 extern Query *rs_partial_query(const RsBlock *block, const TupleDesc *changed,
 							   const TupleTableSlot *group);
 extern TupleDesc rs_partial_result(const RsBlock *block);
+
+/* Return the query for the rows that enter (sign 1) or leave (-1) a block if one bound moves. */
+extern Query *rs_crossing_query(const RsBlock *block, int index, int sign);
 
 /* ----------------------------------------------------------------- merge.c */
 

@@ -30,6 +30,7 @@
 #include "catalog/pg_type_d.h"
 #include "common/hashfn.h"
 #include "nodes/makefuncs.h"
+#include "utils/datum.h"
 #include "utils/guc.h"
 #include "utils/rel.h"
 #include "utils/timestamp.h"
@@ -120,10 +121,58 @@ read_term(RsRun *run, const RsPartials *partials, RsBlock *block, int set, RsRow
 				changed[i] = CreateTupleDescCopy(inputs[i]->columns);
 		}
 		block->statements[set] =
-			rs_statement_of_inputs(rs_partial_query(block, changed, NULL), changed);
+			rs_block_statement(block, rs_partial_query(block, changed, NULL), changed);
 		MemoryContextSwitchTo(save);
 	}
-	rs_statement_read_inputs(&run->scope, block->statements[set], inputs, rs_sorter_add, results);
+	rs_block_read(&run->scope, block, block->statements[set], inputs, rs_sorter_add, results);
+}
+
+/*
+ * Move the bounds to their wanted values, one after the other, and add the results for the rows
+ * that cross them.  Return true if rows have left.
+ */
+static bool
+move_bounds(RsRun *run, const RsPartials *partials, const RsBlock *block, RsSorter *results)
+{
+	bool has_old = false;
+
+	for (int i = 0; i < list_length(block->bounds); i++)
+	{
+		RsBlockBound *bound = list_nth(block->bounds, i);
+		int sign = rs_bound_direction(bound);
+		RsStatement **statement = sign > 0 ? &bound->entering : &bound->leaving;
+		int64 before = results->count;
+
+		if (sign == 0 || (sign < 0 && RS_DEFECT("rows_never_expire")))
+			continue;
+		if (*statement == NULL)
+		{
+			MemoryContext save = MemoryContextSwitchTo(partials->context);
+
+			*statement = rs_block_statement(block, rs_crossing_query(block, i, sign), NULL);
+			MemoryContextSwitchTo(save);
+		}
+		rs_block_read(&run->scope, block, *statement, NULL, rs_sorter_add, results);
+		bound->applied = bound->wanted;
+		has_old |= sign < 0 && results->count > before;
+	}
+	return has_old;
+}
+
+/* Return false if a bound has become NULL, or was so.  All rows then leave or enter. */
+static bool
+can_move_bounds(const RsBlock *block)
+{
+	ListCell *cell;
+
+	foreach (cell, block->bounds)
+	{
+		const RsBlockBound *bound = lfirst(cell);
+
+		if (bound->applied.isnull != bound->wanted.isnull)
+			return false;
+	}
+	return true;
 }
 
 /*
@@ -136,6 +185,12 @@ fill_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 	RsSorter *results = rs_sorter_begin(rs_partial_result(block), block->width);
 	int nest_level = NewGUCNestLevel();
 
+	for (int i = 0; i < list_length(block->bounds); i++)
+	{
+		RsBlockBound *bound = list_nth(block->bounds, i);
+
+		bound->applied = bound->wanted;
+	}
 	/* The planner expects as many classes as values, so it would sort all rows of the block. */
 	rs_use_setting("enable_sort", "off");
 	rs_scope_advance(&run->scope);
@@ -171,7 +226,7 @@ change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 		if (changes[i]->count > 0)
 			changed |= 1 << i;
 	}
-	if (changed != 0)
+	if (changed != 0 || block->bounds != NIL)
 	{
 		RsSorter *results = rs_sorter_begin(rs_partial_result(block), block->width);
 		bool is_complete;
@@ -182,6 +237,7 @@ change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 			if ((set & (set - 1)) == 0 || !RS_DEFECT("missing_term"))
 				read_term(run, partials, block, set, changes, results);
 		}
+		has_old |= move_bounds(run, partials, block, results);
 		is_complete = rs_partial_add(&run->scope, block, results, has_old);
 		rs_sorter_end(results);
 		if (!is_complete)
@@ -194,7 +250,8 @@ change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 static void
 fill_all(RsRun *run, void *arg)
 {
-	const RsPartials *partials = arg;
+	RsPartials *partials = arg;
+	Datum bounds = rs_bounds_begin(&run->scope, partials, 0);
 	ListCell *cell;
 
 	foreach (cell, partials->blocks)
@@ -204,16 +261,35 @@ fill_all(RsRun *run, void *arg)
 	 * no such row.  If that raises an error, let it fail the fill, so that runs read the real view.
 	 */
 	(void) rs_statement_plan(rs_statement_of_tree(partials->view, NULL, NULL), 0);
+	run->progress.partial_bounds = bounds;
 }
 
 static void
 change_all(RsRun *run, void *arg)
 {
-	const RsPartials *partials = arg;
+	RsPartials *partials = arg;
+	RsRunProgress *progress = &run->progress;
+	Datum bounds = rs_bounds_begin(&run->scope, partials, progress->partial_bounds);
 	ListCell *cell;
 
 	foreach (cell, partials->blocks)
-		change_block(run, partials, lfirst(cell));
+	{
+		if (can_move_bounds(lfirst(cell)))
+			change_block(run, partials, lfirst(cell));
+		else
+			fill_block(run, partials, lfirst(cell));
+	}
+	progress->is_changed |=
+		bounds != 0 && !datum_image_eq(bounds, progress->partial_bounds, false, -1);
+	progress->partial_bounds = bounds;
+}
+
+/* Return true if the run may read the view.  An idle run moves no bound, so it writes nothing. */
+static bool
+may_read_view(RsRun *run, const RsConsumed *consumed)
+{
+	return consumed->entries > 0 || run->progress.has_waiting ||
+		   FullTransactionIdIsValid(run->progress.refresh.cause) || rs_periodic_is_due(run);
 }
 
 /* The terms can be far larger than the join itself, for example if the same rows change often. */
@@ -227,12 +303,12 @@ change_within_limit(RsRun *run, void *partials)
 
 /*
  * Return a number other than 0 that changes if a partial aggregate gets another file, as from a
- * REFRESH.
+ * REFRESH.  It also changes with the number of bounds, so that each has a stored value.
  */
 static int64
 identity_of(const RsPartials *partials)
 {
-	uint64 hash = 0;
+	uint64 hash = list_length(partials->bounds);
 	ListCell *cell;
 
 	foreach (cell, partials->blocks)
@@ -306,7 +382,8 @@ rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed)
 	 */
 	if (run->host == NULL)
 		is_current &= consumed->entries == 0;
-	else if (is_current && run->changes != NIL)
+	else if (is_current &&
+			 (run->changes != NIL || (partials->bounds != NIL && may_read_view(run, consumed))))
 	{
 		error = attempt(run, change_within_limit, partials);
 		is_current = error == NULL;
