@@ -31,6 +31,12 @@
 #define ANY_MARGIN 3
 
 /*
+ * Without statistics, two index scans of a small table look more expensive than all its rows.  This
+ * margin is below 2, which is the cost of two statements that each compute the whole view.
+ */
+#define ALL_ROWS_MARGIN 1.5
+
+/*
  * A choice expires once its later uses have taken this many times as long as its first, which
  * included the planning.  So it follows growing tables, and planning stays a small part of the
  * time.
@@ -427,7 +433,7 @@ prefers_all_rows(RsLookup *lookup, const List *patterns)
 							(1 + cost_of(all_rows(lookup), 0));
 		total += choice->share;
 	}
-	return total >= 1;
+	return total >= ALL_ROWS_MARGIN;
 }
 
 /* ------------------------------------------------------------------- running */
