@@ -219,3 +219,19 @@ rs_estimate_rows(Oid relid, double *pages)
 	}
 	return total;
 }
+
+double
+rs_source_pages(const RsRun *run)
+{
+	double total = 0;
+	ListCell *cell;
+
+	foreach (cell, run->compiled->sources)
+	{
+		double pages;
+
+		(void) rs_estimate_rows(((RsSource *) lfirst(cell))->relation, &pages);
+		total += pages;
+	}
+	return total;
+}

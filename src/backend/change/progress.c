@@ -144,6 +144,19 @@ rs_older_cause(FullTransactionId left, FullTransactionId right)
 	return right;
 }
 
+void
+rs_refresh_end(RsRun *run)
+{
+	RsRunProgress *progress = &run->progress;
+
+	progress->refresh = (RsRefresh){.cause = progress->refresh.next_cause,
+									.cools_down = progress->refresh.next_cools_down,
+									.keys = progress->refresh.next_keys,
+									.since = GetCurrentTimestamp()};
+	progress->is_changed = true;
+	run->compiled->range_rows = run->compiled->shortest_range = 0;
+}
+
 static FullTransactionId
 cause_in(const TupleTableSlot *row, int column)
 {

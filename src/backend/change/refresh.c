@@ -51,19 +51,6 @@ rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down)
 	progress->is_changed = true;
 }
 
-void
-rs_refresh_end(RsRun *run)
-{
-	RsRunProgress *progress = &run->progress;
-
-	progress->refresh = (RsRefresh){.cause = progress->refresh.next_cause,
-									.cools_down = progress->refresh.next_cools_down,
-									.keys = progress->refresh.next_keys,
-									.since = GetCurrentTimestamp()};
-	progress->is_changed = true;
-	run->compiled->range_rows = run->compiled->shortest_range = 0;
-}
-
 /* ------------------------------------------------------------------- ranges */
 
 static Const *

@@ -180,6 +180,9 @@ extern void rs_progress_read(int32 subscription, Snapshot snapshot, RsRunProgres
 /* Store the row if it has changed.  The caller must have held RS_LOCK_RUN when it read the row. */
 extern void rs_progress_write(int32 subscription, RsRunProgress *progress);
 
+/* End the refresh in run->progress, and begin the following one. */
+extern void rs_refresh_end(RsRun *run);
+
 /* Return the older of two causes, of which either may be invalid. */
 extern FullTransactionId rs_older_cause(FullTransactionId left, FullTransactionId right);
 
@@ -329,6 +332,9 @@ extern void rs_select_range(RsSelect *select, Node *value, RsRange range);
 /* Return the estimated rows of a table with its partitions, and set *pages. */
 extern double rs_estimate_rows(Oid relid, double *pages);
 
+/* Return the pages of all sources together. */
+extern double rs_source_pages(const RsRun *run);
+
 /* ------------------------------------------------------------------- a run */
 
 /* What a worker or a drain adds to a run. */
@@ -428,7 +434,6 @@ extern void rs_catch_up(RsRun *run);
 
 /* Ask for a refresh.  If one has begun, the new one follows it. */
 extern void rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down);
-extern void rs_refresh_end(RsRun *run);
 
 /* -------------------------------------------------------------- cooldown.c */
 
@@ -523,20 +528,6 @@ extern int64 rs_cpu_time(void);
  * Errors: 54000 at the limit, and those of the function.  Each sets run->setback.
  */
 extern void rs_take_shortcut(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg);
-
-/* -------------------------------------------------------------- fallback.c */
-
-/* Write all keys, and drop the waiting keys and a refresh.  Raises the error of the write. */
-extern void rs_write_all(RsRun *run, FullTransactionId cause);
-
-/* Return the input from which rs_choose_strategy judges a setback. */
-extern rs_run_measurements rs_measure_setback(const RsRun *run, rs_setback setback);
-
-/* Return true if this setback would now lead to the fallback.  A run has at most one. */
-extern bool rs_falls_back_after(const RsRun *run, rs_setback setback);
-
-/* Try the fallback.  Return NULL, or else its error.  "reason" is for the log, and may be NULL. */
-extern ErrorData *rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason);
 
 /* --------------------------------------------------------------- waiting.c */
 
@@ -661,6 +652,18 @@ extern double rs_batch_time(const RsRun *run);
 extern ErrorData *rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause);
 extern ErrorData *rs_write_range(RsRun *run, RsRange range, FullTransactionId cause);
 
+/* Write all keys, and drop the waiting keys and a refresh.  Raises the error of the write. */
+extern void rs_write_all(RsRun *run, FullTransactionId cause);
+
+/* Return the input from which rs_choose_strategy judges a setback. */
+extern rs_run_measurements rs_measure_setback(const RsRun *run, rs_setback setback);
+
+/* Return true if this setback would now lead to the fallback.  A run has at most one. */
+extern bool rs_falls_back_after(const RsRun *run, rs_setback setback);
+
+/* Try the fallback.  Return NULL, or else its error.  "reason" is for the log, and may be NULL. */
+extern ErrorData *rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason);
+
 /* Return the number of keys that a run may write itself, and the microseconds for one key. */
 extern int64 rs_short_run_keys(const RsRun *run);
 extern double rs_time_per_key(const RsRun *run);
@@ -673,7 +676,6 @@ extern void rs_write_batch(RsRun *run, List *items);
 
 /* Estimate the time for all keys from the number of the sources' pages, or return 0. */
 extern double rs_time_of_all(const RsRun *run);
-extern double rs_source_pages(const RsRun *run);
 extern void rs_note_time_of_all(RsRun *run, int64 duration);
 
 /* -------------------------------------------------------------- function.c */
