@@ -284,6 +284,7 @@ rs_refresh_range(RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
 	bool writes_range = compiled->methods->write_range != NULL;
+	bool cools_down = run->progress.refresh.cools_down;
 	Step step = {.rows = RS_LIMITED(next_range_rows(compiled))};
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
@@ -307,7 +308,9 @@ rs_refresh_range(RsRun *run)
 		return;
 	}
 	rs_end_postponement(run);
-	/* A fallback has ended the refresh. */
+	/* A fallback has ended the refresh, but its cooldown must still follow. */
 	if (!run->has_written_all)
 		advance(run, &step, rs_steady_now() - began);
+	else if (cools_down)
+		rs_cooldown_after_bulk(run);
 }
