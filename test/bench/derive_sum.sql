@@ -26,8 +26,7 @@ SELECT unnest(CASE :'way'
 	WHEN 'trigger' THEN ARRAY['CREATE TABLE result AS TABLE wanted', 'ALTER TABLE result ADD PRIMARY KEY (id)',
 		'CREATE TRIGGER add_delta AFTER INSERT ON sale FOR EACH ROW EXECUTE FUNCTION add_delta()']
 	WHEN 'derive' THEN ARRAY[$$SELECT ruststream.derive('result', 'wanted', key => '{id}', deltas => false)$$]
-	WHEN 'target_lag'
-		THEN ARRAY[$$SELECT ruststream.derive('result', 'wanted', key => '{id}', deltas => false, target_lag => '1 s')$$]
+	WHEN 'target_lag' THEN ARRAY[$$SELECT ruststream.derive('result', 'wanted', key => '{id}', deltas => false, target_lag => '1 s')$$]
 	WHEN 'deltas' THEN ARRAY[$$SELECT ruststream.derive('result', 'wanted', key => '{id}', deltas => true)$$]
 	END) \gexec
 :wait;
