@@ -21,7 +21,7 @@ CONF
 my $session = $node->open_session('postgres');
 
 sub ask { return (map { RuststreamNode::rows_of($session, $_) } @_)[-1]; }
-sub wait_for { return ask("CALL ruststream.wait_for('$_[0]', timeout => '$PostgreSQL::Test::Utils::timeout_default s')"); }
+sub catch_up { return ask("CALL ruststream.wait_for('$_[0]', timeout => '$PostgreSQL::Test::Utils::timeout_default s')"); }
 
 # Return the rows read so far.  Only its exit makes a worker report its counts immediately.
 sub rows_read
@@ -41,12 +41,12 @@ sub check
 {
 	my ($name, $bound, $writes, $when) = @_;
 
-	wait_for($name);
-	ask('CALL write()'), wait_for($name) for 1 .. $writes;
+	catch_up($name);
+	ask('CALL write()'), catch_up($name) for 1 .. $writes;
 	my $before = rows_read();
 
 	ask('CALL write()');
-	wait_for($name);
+	catch_up($name);
 	my $rows = rows_read() - $before;
 
 	ok($rows > 0 && $rows <= $bound, "$name, derived $when the load, reads $rows rows of at most $bound");
@@ -64,7 +64,7 @@ for (@shapes)
 {
 	ask("CREATE VIEW $_->{name}_query AS $_->{query}", "CREATE MATERIALIZED VIEW $_->{name} AS $_->{query}",
 		"SELECT ruststream.derive('$_->{name}')");
-	wait_for($_->{name});
+	catch_up($_->{name});
 	ask("SELECT ruststream.pause('$_->{name}')");
 }
 ask('CALL load()', 'ANALYZE bike, ride, fee');
