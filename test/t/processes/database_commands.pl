@@ -9,7 +9,8 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('ddl', extension => 0);
+# The test compares lists of processes, so none may exit by itself on a slow machine.
+my $node = new_node('ddl', extension => 0, conf => "ruststream.idle_timeout = '1 h'");
 
 my $setup = <<'SQL';
 CREATE EXTENSION ruststream;
