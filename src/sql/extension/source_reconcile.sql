@@ -289,6 +289,15 @@ SELECT min(ruststream_internal.patience(p, 20,
 FROM ruststream_internal.pending_here() AS p;
 $$;
 
+-- For drain: wait for other sessions that are carrying out the pending rows of a subscription, and keep them away.
+CREATE OR REPLACE FUNCTION ruststream_internal.lock_pending(subscription_id integer)
+RETURNS void
+LANGUAGE sql
+SET lock_timeout = '1 s'
+AS $$
+SELECT FROM ruststream_internal.pending AS p WHERE p.subscription_id = $1 ORDER BY p.id FOR UPDATE;
+$$;
+
 -- For run_pending: give all sources of a subscription their triggers, and wait for their writers.
 CREATE OR REPLACE FUNCTION ruststream_internal.reconcile_sources(subscription_id integer)
 RETURNS void
