@@ -104,13 +104,10 @@ enclose(Query *parsed)
 {
 	RsSelect *select = rs_select_begin();
 	int item = rs_from_subquery(select, rs_copy_node(parsed), false);
-	Query *outer;
 
 	for (int number = 1; number <= count_nonjunk_tlist_entries(parsed->targetList); number++)
 		rs_select_value(select, rs_column(select, item, number));
-	outer = rs_select_end(select);
-	outer->queryId = parsed->queryId;
-	*parsed = *outer;
+	*parsed = *rs_select_end(select);
 }
 
 /*
@@ -216,6 +213,7 @@ rs_key_query_run(const RsScope *scope, RsKeyQuery *query, RsRows *changed, RsRow
 	int nest_level = NewGUCNestLevel();
 
 	rs_use_plain_queries();
-	rs_statement_read(scope, query->statement, changed, NULL, rs_rows_add, keys);
+	rs_statement_read(scope, "map changes to keys", query->statement, changed, NULL, rs_rows_add,
+					  keys);
 	AtEOXact_GUC(false, nest_level);
 }

@@ -190,8 +190,8 @@ read_table(RsRun *run, const RsSource *source, Oid table, RsRange range, RsRows 
 		rs_check_right(GetUserId(), source->relation, ACL_SELECT, "SELECT", "SELECT");
 		rs_checked_role(query, rt_fetch(item, query->rtable)) = rs_relation_owner(table);
 	}
-	rs_statement_read(&run->scope, rs_statement_of_tree(query, NULL, NULL), NULL, NULL, rs_rows_add,
-					  rows);
+	rs_statement_read(&run->scope, "read a source", rs_statement_of_tree(query, NULL, NULL), NULL,
+					  NULL, rs_rows_add, rows);
 }
 
 typedef struct Mapping

@@ -77,7 +77,8 @@ find_spans(RsRun *run, void *arg)
 	RsRows *values = rs_rows_create(&run->scope, columns);
 	Spans *spans = arg;
 
-	rs_statement_read(&run->scope, clock->values, NULL, NULL, rs_rows_add, values);
+	rs_statement_read(&run->scope, "read the clock", clock->values, NULL, NULL, rs_rows_add,
+					  values);
 	if (spans->has_stored)
 		rs_decode(clock->codec, run->progress.clock, values);
 	spans->spans = palloc0(sizeof(RsSpan) * columns->natts);

@@ -77,8 +77,9 @@ limit_range(RsRun *run, const RsKeyColumn *column, int64 rows, RsRange *range)
 	rs_select_range(select, value, *range);
 	rs_select_order(select);
 	rs_select_limit(select, rows - 1, 1);
-	rs_statement_read(&run->scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL,
-					  NULL, rs_rows_add, found);
+	rs_statement_read(&run->scope, "find the end of a range",
+					  rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL,
+					  rs_rows_add, found);
 	row = rs_rows_first(found);
 	/* If the table has fewer values in the range, the end stays as it is. */
 	if (row != NULL && !row->tts_isnull[0])

@@ -14,6 +14,7 @@
 #include "backend/change/run.h"
 
 #include "storage/proc.h"
+#include "tcop/tcopprot.h"
 #include "utils/guc.h"
 
 /* The first four are a batch from that lane, and can be cast to RsLane. */
@@ -214,6 +215,14 @@ lock_and_work(RsRun *run)
 						  run->progress.retry_at == 0;
 }
 
+static const char *
+subject_of(const RsCompiled *compiled)
+{
+	if (OidIsValid(compiled->target))
+		return rs_relation_label(compiled->target);
+	return compiled->subscription->name;
+}
+
 RsRunResult
 rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 {
@@ -221,6 +230,8 @@ rs_run_once(RsCompiled *compiled, const RsRunHost *host)
 
 	rs_enter_as_owner(compiled->subscription->owner);
 	rs_scope_begin(&run.scope);
+	/* A session that has called us keeps the text of its own statement. */
+	rs_scope_name(&run.scope, subject_of(compiled), host != NULL && debug_query_string == NULL);
 	rs_use_settings(compiled->settings);
 	if (host != NULL)
 		rs_limit_lock_waits();

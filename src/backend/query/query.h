@@ -38,7 +38,9 @@ typedef struct RsScope
 	MemoryContext context;
 	MemoryContext outer;
 	ResourceOwner owner;
-	Snapshot snapshot; /* all queries of the scope read this */
+	Snapshot snapshot;    /* all queries of the scope read this */
+	const char *subject;  /* see rs_scope_name; NULL: its statements have no label */
+	const char *activity; /* for pg_stat_activity between statements; NULL: report nothing */
 } RsScope;
 
 /* Begin a scope, take its snapshot, and switch to its memory. */
@@ -253,17 +255,27 @@ typedef void (*RsEdit)(Query *query, void *arg);
 extern RsStatement *rs_statement_of_tree(Query *query, TupleDesc first, TupleDesc second);
 extern RsStatement *rs_statement_of_text(const char *text, TupleDesc first, RsEdit edit, void *arg);
 
-/* Run a query in the scope's snapshot.  The inputs must fit the statement. */
-extern void rs_statement_read(const RsScope *scope, RsStatement *statement, RsRows *first,
-							  RsRows *second, RsSink sink, void *arg);
+/*
+ * Name the target or the subscription for which a scope works, for the labels of its statements.
+ * If "shows_activity" is true, they also replace this process's text in pg_stat_activity.
+ */
+extern void rs_scope_name(RsScope *scope, const char *subject, bool shows_activity);
+
+/*
+ * Run a query in the scope's snapshot.  The inputs must fit the statement.  "step" says in a few
+ * constant words what it does, and must be the same for each execution.
+ */
+extern void rs_statement_read(const RsScope *scope, const char *step, RsStatement *statement,
+							  RsRows *first, RsRows *second, RsSink sink, void *arg);
 
 /* The same two for arrays of RS_INPUTS inputs, of which any may be NULL. */
 extern RsStatement *rs_statement_of_inputs(Query *query, const TupleDesc *inputs);
-extern void rs_statement_read_inputs(const RsScope *scope, RsStatement *statement,
+extern void rs_statement_read_inputs(const RsScope *scope, const char *step, RsStatement *statement,
 									 RsRows *const *inputs, RsSink sink, void *arg);
 
 /* Run a statement that changes a table, in a new snapshot. */
-extern void rs_statement_write(RsStatement *statement, RsRows *first);
+extern void rs_statement_write(const RsScope *scope, const char *step, RsStatement *statement,
+							   RsRows *first);
 
 /* Return the plan for inputs of this size, without running it. */
 extern PlannedStmt *rs_statement_plan(RsStatement *statement, int64 rows);

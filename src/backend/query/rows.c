@@ -24,6 +24,7 @@ rs_scope_begin(RsScope *scope)
 	scope->outer = MemoryContextSwitchTo(scope->context);
 	scope->owner = ResourceOwnerCreate(CurrentResourceOwner, "ruststream scope");
 	scope->snapshot = NULL;
+	scope->subject = scope->activity = NULL;
 	rs_scope_renew(scope);
 }
 

@@ -9,6 +9,11 @@
  * Nothing invalidates a plan if a table grows, and a plan for an empty table can be very slow for a
  * full one.  So a plan expires when it has run a hundred times as long as its first use took.
  *
+ * The text of a run's statement begins with a label: a comment that names the target and the step.
+ * Its query id is a hash of that text.  The server's own id would not do, because it is the same
+ * for all empty SELECTs.  An id of the tree would vary with the NULLs of a key and with the form of
+ * a lookup, and would keep an old name in pg_stat_statements after a rename.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -18,9 +23,11 @@
 #include "backend/compat.h"
 #include "backend/query/query.h"
 
+#include "common/hashfn.h"
 #include "nodes/nodeFuncs.h"
 #include "parser/analyze.h"
 #include "rewrite/rewriteHandler.h"
+#include "utils/backend_status.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
 
@@ -37,6 +44,7 @@ typedef struct SizedPlan
 struct RsStatement
 {
 	const char *text;
+	bool has_label;
 	RsEdit edit;
 	void *arg;
 	bool may_need_fence; /* "arg" is a tree that has not been planned yet */
@@ -58,6 +66,58 @@ rs_size_class(int64 rows)
 	while (class < RS_SIZE_CLASSES - 1 && rows >= INT64CONST(4) << (2 * class))
 		class ++;
 	return class;
+}
+
+/* ------------------------------------------------------------------- labels */
+
+static char *
+label_for(const RsScope *scope, const char *step)
+{
+	return psprintf("/* ruststream %s: %s */", scope->subject, step);
+}
+
+static void
+show_activity(const RsScope *scope, const char *text)
+{
+	if (scope->activity != NULL)
+		pgstat_report_activity(STATE_RUNNING, text);
+}
+
+void
+rs_scope_name(RsScope *scope, const char *subject, bool shows_activity)
+{
+	StringInfo safe = makeStringInfo();
+
+	/* The server parses the label, so a name must neither end its comment nor begin another. */
+	for (const char *next = subject; *next != '\0'; next++)
+	{
+		appendStringInfoChar(safe, *next);
+		if ((next[0] == '*' && next[1] == '/') || (next[0] == '/' && next[1] == '*'))
+			appendStringInfoChar(safe, ' ');
+	}
+	scope->subject = safe->data;
+	if (shows_activity)
+		scope->activity = label_for(scope, "run");
+	show_activity(scope, scope->activity);
+}
+
+static void
+add_label(const RsScope *scope, const char *step, RsStatement *statement)
+{
+	statement->text =
+		MemoryContextStrdup(GetMemoryChunkContext(statement),
+							psprintf("%s %s", label_for(scope, step), statement->text));
+	statement->has_label = true;
+}
+
+static void
+set_query_id(Query *query, const char *text)
+{
+	/* 0 would mean that it has none. */
+	query->queryId = hash_bytes_extended((const unsigned char *) text, strlen(text), 0) | 1;
+	/* Use the whole text.  From PostgreSQL 18 on, a statement begins after its leading comments. */
+	query->stmt_location = 0;
+	query->stmt_len = 0;
 }
 
 /* ------------------------------------------------------------------ parsing */
@@ -97,9 +157,12 @@ edit_query(ParseState *state, Query *query, RsJumble jumble)
 	{
 		const SizedPlan *sized = state->p_ref_hook_state;
 		double rows = 1 << (2 * (sized - sized->statement->plans));
+		bool computes_ids = query->queryId != 0;
 
 		sized->statement->edit(query, sized->statement->arg);
 		(void) estimate_inputs((Node *) query, &rows);
+		if (computes_ids && sized->statement->has_label)
+			set_query_id(query, state->p_sourcetext);
 	}
 	if (previous_hook != NULL)
 		previous_hook(state, query, jumble);
@@ -155,8 +218,7 @@ rs_statement_of_text(const char *text, TupleDesc first, RsEdit edit, void *arg)
 RsStatement *
 rs_statement_of_tree(Query *query, TupleDesc first, TupleDesc second)
 {
-	RsStatement *statement =
-		rs_statement_of_text("SELECT /* built by ruststream */", first, replace_by_tree, query);
+	RsStatement *statement = rs_statement_of_text("SELECT", first, replace_by_tree, query);
 
 	statement->inputs[1] = second;
 	statement->may_need_fence = true;
@@ -232,12 +294,15 @@ execute_plan(const RsStatement *statement, SPIPlanPtr plan, const SPIExecuteOpti
 }
 
 static void
-execute(RsStatement *statement, RsRows *const *inputs, const SPIExecuteOptions *options)
+execute(const RsScope *scope, const char *step, RsStatement *statement, RsRows *const *inputs,
+		const SPIExecuteOptions *options)
 {
 	SizedPlan *sized = &statement->plans[rs_size_class(most_rows(inputs))];
 	TimestampTz began = rs_steady_now();
 	bool is_new = sized->plan == NULL || sized->credit < 0;
 
+	if (!statement->has_label && scope->subject != NULL)
+		add_label(scope, step, statement);
 	rs_statement_settle(statement);
 	connect_with_inputs(statement, inputs);
 	if (is_new)
@@ -249,7 +314,10 @@ execute(RsStatement *statement, RsRows *const *inputs, const SPIExecuteOptions *
 		sized->plan = plan;
 		sized->credit = -1;
 	}
+	/* This also clears the query id of the process, which the executor then sets. */
+	show_activity(scope, statement->text);
 	execute_plan(statement, sized->plan, options);
+	show_activity(scope, scope->activity);
 	SPI_finish();
 	sized->credit += (rs_steady_now() - began) * (is_new ? PLAN_LIFETIME : -1);
 }
@@ -269,30 +337,32 @@ receive(TupleTableSlot *row, DestReceiver *self)
 }
 
 void
-rs_statement_read_inputs(const RsScope *scope, RsStatement *statement, RsRows *const *inputs,
-						 RsSink sink, void *arg)
+rs_statement_read_inputs(const RsScope *scope, const char *step, RsStatement *statement,
+						 RsRows *const *inputs, RsSink sink, void *arg)
 {
 	Receiver receiver = {.base = *None_Receiver, .sink = sink, .arg = arg};
 	SPIExecuteOptions options = {.read_only = true, .dest = &receiver.base};
 
 	receiver.base.receiveSlot = receive;
 	PushActiveSnapshot(scope->snapshot);
-	execute(statement, inputs, &options);
+	execute(scope, step, statement, inputs, &options);
 	PopActiveSnapshot();
 }
 
 void
-rs_statement_read(const RsScope *scope, RsStatement *statement, RsRows *first, RsRows *second,
-				  RsSink sink, void *arg)
+rs_statement_read(const RsScope *scope, const char *step, RsStatement *statement, RsRows *first,
+				  RsRows *second, RsSink sink, void *arg)
 {
-	rs_statement_read_inputs(scope, statement, (RsRows *[RS_INPUTS]){first, second}, sink, arg);
+	rs_statement_read_inputs(scope, step, statement, (RsRows *[RS_INPUTS]){first, second}, sink,
+							 arg);
 }
 
 void
-rs_statement_write(RsStatement *statement, RsRows *first)
+rs_statement_write(const RsScope *scope, const char *step, RsStatement *statement, RsRows *first)
 {
 	PushActiveSnapshot(GetTransactionSnapshot());
-	execute(statement, (RsRows *[RS_INPUTS]){first}, &(SPIExecuteOptions){.dest = None_Receiver});
+	execute(scope, step, statement, (RsRows *[RS_INPUTS]){first},
+			&(SPIExecuteOptions){.dest = None_Receiver});
 	PopActiveSnapshot();
 }
 

@@ -116,8 +116,9 @@ rs_map_span(RsRun *run, int expression, RsSpan span, RsRows *keys)
 	rs_select_where(select, compare(use->at_least, bind_columns(use->term, select), span.low));
 	rs_select_where(select, compare(use->at_most, bind_columns(use->term, select), span.high));
 	crossed = rs_rows_create(&run->scope, source->codec->columns);
-	rs_statement_read(&run->scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL,
-					  NULL, rs_rows_add, crossed);
+	rs_statement_read(&run->scope, "find rows that crossed a bound",
+					  rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL,
+					  rs_rows_add, crossed);
 	is_mapped = crossed->count == 0 || !source->is_untraced;
 	if (crossed->count > 0)
 		rs_map_traced(run, source, crossed, keys);

@@ -267,7 +267,8 @@ rs_probe_duplicates(const RsDefinition *definition)
 	select = rs_select_columns(rs_view_side(definition), definition->key);
 	keys = rs_sorter_begin(columns_of(select), list_length(definition->key));
 	rs_select_limit(select, 0, PROBED_ROWS);
-	rs_statement_read(&scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL,
+	rs_statement_read(&scope, "probe for duplicates",
+					  rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL,
 					  rs_sorter_add, keys);
 	while ((row = rs_sorter_next(keys)) != NULL)
 	{

@@ -109,22 +109,37 @@ rs_range_statement(const RsDefinition *definition, RsSide side, List *names, RsR
 	return rs_statement_of_tree(rs_select_end(select), NULL, NULL);
 }
 
+static bool
+is_target(RsSide side)
+{
+	return side.numbers != NIL;
+}
+
+static const char *
+step_of_range(RsSide side, RsRange range)
+{
+	if (range.lower == NULL && range.upper == NULL)
+		return is_target(side) ? "read the whole target" : "compute the whole view";
+	return is_target(side) ? "read a range of the target" : "compute a range of the view";
+}
+
 void
 rs_range_read(const RsScope *scope, const RsDefinition *definition, RsSide side, List *names,
 			  RsRange range, RsSink sink, void *arg)
 {
 	RsSelect *select;
 
-	rs_statement_read(scope, rs_range_statement(definition, side, names, range), NULL, NULL, sink,
-					  arg);
+	rs_statement_read(scope, step_of_range(side, range),
+					  rs_range_statement(definition, side, names, range), NULL, NULL, sink, arg);
 	if (range.lower == NULL || range.upper != NULL)
 		return;
 	/* The last range also has NULL.  An OR could keep the planner from using an index. */
 	select = rs_select_columns(side, names);
 	rs_select_where(select, rs_null_test(named_column(
 								select, side, list_nth(definition->run_key, range.column))));
-	rs_statement_read(scope, rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL,
-					  sink, arg);
+	rs_statement_read(scope, step_of_range(side, range),
+					  rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL, sink,
+					  arg);
 }
 
 RsSelect *
@@ -488,6 +503,14 @@ buckets_of(const RsScope *scope, const RsLookup *lookup, const RsLookup *by_buck
 	return rs_rows_distinct(scope, by_bucket->key, list_make1(buckets));
 }
 
+static const char *
+step_of_lookup(const RsLookup *lookup)
+{
+	if (lookup->is_whole)
+		return step_of_range(lookup->side, (RsRange){0});
+	return is_target(lookup->side) ? "look up keys in the target" : "look up keys in the view";
+}
+
 /* Read the rows for the keys of one pattern: by whole buckets if those are few, or else by key. */
 static void
 read_pattern(const RsScope *scope, RsLookup *lookup, const RsPatternRows *keys,
@@ -505,7 +528,8 @@ read_pattern(const RsScope *scope, RsLookup *lookup, const RsPatternRows *keys,
 		rs_lookup_run(scope, by_bucket, buckets, filter_row,
 					  filter_for(lookup, keys->rows, sink, arg));
 	else
-		rs_statement_read(scope, choice->statement, keys->rows, NULL, sink, arg);
+		rs_statement_read(scope, step_of_lookup(lookup), choice->statement, keys->rows, NULL, sink,
+						  arg);
 	if (buckets != NULL)
 		rs_rows_free(buckets);
 }
@@ -519,8 +543,8 @@ look_up(const RsScope *scope, RsLookup *lookup, RsRows *keys, RsSink sink, void 
 	ListCell *cell;
 
 	if (reads_all)
-		rs_statement_read(scope, all_rows(lookup), NULL, NULL, filter_row,
-						  filter_for(lookup, keys, sink, arg));
+		rs_statement_read(scope, step_of_range(lookup->side, (RsRange){0}), all_rows(lookup), NULL,
+						  NULL, filter_row, filter_for(lookup, keys, sink, arg));
 	foreach (cell, patterns)
 	{
 		const RsPatternRows *own = lfirst(cell);

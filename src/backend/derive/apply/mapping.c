@@ -346,9 +346,11 @@ follow_route(RsRun *run, const Route *route, RsRows *changed, RsRows *keys)
 		if (step->old != NULL)
 			old = rs_old_rows(run, step->table);
 		if (values->count > 0)
-			rs_statement_read(scope, step->present, values, NULL, rs_rows_add, result);
+			rs_statement_read(scope, "map changes to keys", step->present, values, NULL,
+							  rs_rows_add, result);
 		if (values->count > 0 && old != NULL && !RS_DEFECT("ignore_old_rows"))
-			rs_statement_read(scope, step->old, values, old, rs_rows_add, result);
+			rs_statement_read(scope, "map changes to keys", step->old, values, old, rs_rows_add,
+							  result);
 		if (values != changed)
 			rs_rows_free(values);
 		values = result;

@@ -41,6 +41,8 @@
  */
 #define ROW_ALLOWANCE 150
 
+#define WRITE_STEP "write the target"
+
 /* What the methods need to know about a derived table.  RsCompiled.data points to it. */
 typedef struct Writer
 {
@@ -49,7 +51,8 @@ typedef struct Writer
 	TupleDesc differences; /* the comparer's columns, and whether only the target has the row */
 	const char *merge_text;
 	List *merges;
-	RsStatement *insert; /* much cheaper, if the target has none of the keys */
+	RsStatement *insert;  /* much cheaper, if the target has none of the keys */
+	RsStatement *one_row; /* in place of these, for write_matview */
 } Writer;
 
 /* The MERGE for the keys that have NULL in the same columns. */
@@ -189,9 +192,10 @@ run_statements(RsRun *run, RsRows *differences, bool are_new, bool has_nulls)
 
 		rs_target_check_nulls(&writer->definition, pattern->nulls);
 		if (are_new)
-			rs_statement_write(writer->insert, pattern->rows);
+			rs_statement_write(&run->scope, WRITE_STEP, writer->insert, pattern->rows);
 		else
-			rs_statement_write(merge_for(writer, pattern->nulls), pattern->rows);
+			rs_statement_write(&run->scope, WRITE_STEP, merge_for(writer, pattern->nulls),
+							   pattern->rows);
 		if (pattern->rows != differences)
 			rs_rows_free(pattern->rows);
 	}
@@ -236,6 +240,37 @@ write_table(RsRun *run, RsComparison *comparison)
 		rs_end_writes();
 	}
 	rs_rows_free(differences);
+}
+
+/* The arguments of rs_matview_write, and the memory of its caller. */
+typedef struct MatviewWrite
+{
+	const RsScope *scope;
+	RsComparison *comparison;
+	MemoryContext context;
+} MatviewWrite;
+
+static void
+write_as_sink(TupleTableSlot *row, void *arg)
+{
+	const MatviewWrite *write = arg;
+	MemoryContext save = MemoryContextSwitchTo(write->context);
+
+	rs_matview_write(write->scope, write->comparison);
+	MemoryContextSwitchTo(save);
+}
+
+/*
+ * No statement can write a materialized view.  So write it while an empty SELECT delivers its only
+ * row, which lets pg_stat_statements and auto_explain measure the work.
+ */
+static void
+write_matview(RsRun *run, RsComparison *comparison)
+{
+	const Writer *writer = run->compiled->data;
+	MatviewWrite write = {&run->scope, comparison, CurrentMemoryContext};
+
+	rs_statement_read(&run->scope, WRITE_STEP, writer->one_row, NULL, NULL, write_as_sink, &write);
 }
 
 /*
@@ -306,7 +341,7 @@ write_differences(RsRun *run, RsRows *keys, RsRange range)
 	AtEOXact_GUC(false, nest_level);
 	rows = comparison->view->count;
 	if (rs_is_in_place(&writer->definition))
-		rs_matview_write(&run->scope, comparison);
+		write_matview(run, comparison);
 	else
 		write_table(run, comparison);
 	rs_comparison_end(comparison);
@@ -549,7 +584,9 @@ rs_compile_derived(RsSubscription *subscription, uint64 generation, const RsDeri
 	choose_range_column(compiled, derived);
 	writer->comparer =
 		rs_comparer_create(definition, compiled->key->columns, has_mappings(derived));
-	if (!rs_is_in_place(definition))
+	if (rs_is_in_place(definition))
+		writer->one_row = rs_statement_of_tree(rs_select_end(rs_select_begin()), NULL, NULL);
+	else
 		build_statements(writer);
 	return compiled;
 }

@@ -73,7 +73,8 @@ rs_bounds_begin(const RsScope *scope, RsPartials *partials, Datum stored)
 	if (partials->bound_values == NULL)
 		compile_values(partials);
 	rows = rs_rows_create(scope, partials->bound_codec->columns);
-	rs_statement_read(scope, partials->bound_values, NULL, NULL, rs_rows_add, rows);
+	rs_statement_read(scope, "read the clock", partials->bound_values, NULL, NULL, rs_rows_add,
+					  rows);
 	if (stored != 0)
 		rs_decode(partials->bound_codec, stored, rows);
 
@@ -154,7 +155,7 @@ input_row(const RsScope *scope, const RsBlock *block)
 }
 
 void
-rs_block_read(const RsScope *scope, const RsBlock *block, RsStatement *statement,
+rs_block_read(const RsScope *scope, const char *step, const RsBlock *block, RsStatement *statement,
 			  RsRows *const *changes, RsSink sink, void *arg)
 {
 	RsRows *inputs[RS_INPUTS] = {NULL};
@@ -163,7 +164,7 @@ rs_block_read(const RsScope *scope, const RsBlock *block, RsStatement *statement
 		memcpy(inputs, changes, sizeof(inputs));
 	if (block->bounds != NIL)
 		inputs[RS_BOUNDS_INPUT] = input_row(scope, block);
-	rs_statement_read_inputs(scope, statement, inputs, sink, arg);
+	rs_statement_read_inputs(scope, step, statement, inputs, sink, arg);
 	if (block->bounds != NIL)
 		rs_rows_free(inputs[RS_BOUNDS_INPUT]);
 }

@@ -52,8 +52,8 @@ extern Node *rs_bound_condition(const RsBlock *block, int index, bool is_wanted,
  */
 extern RsStatement *rs_block_statement(const RsBlock *block, Query *query,
 									   const TupleDesc *changed);
-extern void rs_block_read(const RsScope *scope, const RsBlock *block, RsStatement *statement,
-						  RsRows *const *changes, RsSink sink, void *arg);
+extern void rs_block_read(const RsScope *scope, const char *step, const RsBlock *block,
+						  RsStatement *statement, RsRows *const *changes, RsSink sink, void *arg);
 
 /* ------------------------------------------------------------- aggregate.c */
 

@@ -264,8 +264,8 @@ reread(Writer *writer)
 	RsRows *rows = rs_rows_create(writer->scope, writer->key->tts_tupleDescriptor);
 	Query *query = rs_partial_query(writer->block, (TupleDesc[RS_INPUTS]){NULL}, writer->key);
 
-	rs_block_read(writer->scope, writer->block, rs_block_statement(writer->block, query, NULL),
-				  NULL, rs_rows_add, rows);
+	rs_block_read(writer->scope, "compute a group again", writer->block,
+				  rs_block_statement(writer->block, query, NULL), NULL, rs_rows_add, rows);
 	rs_each_stored_row (row, rows)
 	{
 		if (rs_compare_keys(writer->results, row, writer->key) != 0)

@@ -124,7 +124,8 @@ read_term(RsRun *run, const RsPartials *partials, RsBlock *block, int set, RsRow
 			rs_block_statement(block, rs_partial_query(block, changed, NULL), changed);
 		MemoryContextSwitchTo(save);
 	}
-	rs_block_read(&run->scope, block, block->statements[set], inputs, rs_sorter_add, results);
+	rs_block_read(&run->scope, set == 0 ? "fill a partial aggregate" : "compute deltas", block,
+				  block->statements[set], inputs, rs_sorter_add, results);
 }
 
 /*
@@ -152,7 +153,8 @@ move_bounds(RsRun *run, const RsPartials *partials, const RsBlock *block, RsSort
 			*statement = rs_block_statement(block, rs_crossing_query(block, i, sign), NULL);
 			MemoryContextSwitchTo(save);
 		}
-		rs_block_read(&run->scope, block, *statement, NULL, rs_sorter_add, results);
+		rs_block_read(&run->scope, "compute deltas of the clock", block, *statement, NULL,
+					  rs_sorter_add, results);
 		bound->applied = bound->wanted;
 		has_old |= sign < 0 && results->count > before;
 	}
