@@ -51,7 +51,7 @@ INSERT INTO shape VALUES
 	('collation', '{name}', 'SELECT name COLLATE "POSIX" AS name, count(*) FROM cust GROUP BY 1'),
 	('window_by_other', '{id}', 'SELECT c.id, max(r) FROM cust c JOIN (SELECT staff, rank() OVER (PARTITION BY staff ORDER BY at) r FROM ord) o
 		ON o.staff = length(c.name) GROUP BY 1');
-CREATE VIEW advice AS SELECT subscription, source, cost, missing_index, note FROM ruststream.sources WHERE coalesce(missing_index, note) IS NOT NULL
+CREATE VIEW advice AS SELECT subscription, source, method, missing_index, note FROM ruststream.sources WHERE coalesce(missing_index, note) IS NOT NULL
 	ORDER BY subscription COLLATE "C", source::text COLLATE "C";
 CREATE PROCEDURE derive_shapes() LANGUAGE plpgsql SET client_min_messages = error AS $$
 DECLARE
@@ -64,7 +64,7 @@ BEGIN
 END $$;
 BEGIN;
 CALL derive_shapes();
-SELECT subscription, source, cost, missing_index FROM advice;
+SELECT subscription, source, method, missing_index FROM advice;
 DO $$ BEGIN EXECUTE (SELECT string_agg(DISTINCT replace(i, 'CONCURRENTLY', ''), '; ') FROM advice, string_to_table(missing_index, '; ') AS i); END $$;
 CALL derive_shapes();
 TABLE advice;

@@ -74,10 +74,10 @@ TABLE states;
 SELECT fresh_report();
 
 -- Once it is derived, the materialized view passes on its old and new rows, if a watched column has changed.
-SELECT cost, note FROM ruststream.sources WHERE source = 'total'::regclass;
+SELECT method, note FROM ruststream.sources WHERE source = 'total'::regclass;
 SELECT ruststream.derive('total', key => '{shop}', workers => 0);
 SELECT fresh_report();
-SELECT cost, note FROM ruststream.sources WHERE source = 'total'::regclass;
+SELECT method, note FROM ruststream.sources WHERE source = 'total'::regclass;
 DELETE FROM sale WHERE id = 2;
 UPDATE sale SET amount = 6 WHERE id = 3;
 INSERT INTO sale VALUES (4, 4, 40);

@@ -29,7 +29,7 @@ BEGIN
 	EXECUTE 'CREATE VIEW v AS ' || query;
 	PERFORM ruststream.derive('t', 'v', key => '{id}', workers => 0);
 	PERFORM ruststream.run_pending('t');
-	answer := (SELECT concat_ws(' | ', cost, missing_index, note) FROM ruststream.sources WHERE subscription = 't' AND source IS NULL);
+	answer := (SELECT concat_ws(' | ', method, missing_index, note) FROM ruststream.sources WHERE subscription = 't' AND source IS NULL);
 	DROP TABLE t;
 	DROP VIEW v;
 	RETURN coalesce(answer, 'no periodic refreshes');

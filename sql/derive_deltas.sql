@@ -43,7 +43,7 @@ INSERT INTO shape VALUES
 	('month', 'SELECT extract(month FROM at) AS month, sum(pieces) FROM posting GROUP BY 1');
 SELECT format('CREATE MATERIALIZED VIEW %I AS %s', name, query), format('CREATE VIEW %I AS %s', 'v_' || name, query) FROM shape \gexec
 SELECT count(ruststream.derive(name, deltas => true, workers => 0)) FROM shape;
-SELECT subscription, source, cost, substring(note FROM 'The aggregates.*') FROM ruststream.sources WHERE note LIKE '%aggregates%' ORDER BY 1, source::text;
+SELECT subscription, source, method, substring(note FROM 'The aggregates.*') FROM ruststream.sources WHERE note LIKE '%aggregates%' ORDER BY 1, source::text;
 
 -- Return the shapes that differ from their views as text.
 CREATE FUNCTION wrong() RETURNS SETOF text LANGUAGE plpgsql AS $$

@@ -46,7 +46,7 @@ BEGIN
 	RETURN NEXT outcome(format('INSERT INTO item SELECT %s FROM long, unnest(ARRAY[digits, ''7'']) AS t;
 		INSERT INTO item DEFAULT VALUES', columns));
 	RETURN NEXT outcome(format('INSERT INTO item SELECT %s FROM long AS l (t); INSERT INTO item DEFAULT VALUES', columns));
-	RETURN QUERY SELECT cost FROM ruststream.sources WHERE subscription = 'total';
+	RETURN QUERY SELECT method FROM ruststream.sources WHERE subscription = 'total';
 	PERFORM ruststream.unsubscribe('total');
 	REFRESH MATERIALIZED VIEW total;
 	DROP TABLE item CASCADE;
@@ -131,7 +131,7 @@ CREATE MATERIALIZED VIEW by_field AS SELECT lower(data ->> 'value'), n / 100, co
 CREATE TABLE item (bound numeric PRIMARY KEY);
 CREATE MATERIALIZED VIEW by_range AS SELECT bound, count(*) FROM item JOIN event ON amount > bound GROUP BY 1;
 SELECT ruststream.derive(v, workers => 0) FROM unnest('{by_cast, by_ratio, by_field, by_range}'::text[]) AS v;
-SELECT subscription, cost, note FROM ruststream.sources WHERE source = 'event'::regclass ORDER BY 1;
+SELECT subscription, method, note FROM ruststream.sources WHERE source = 'event'::regclass ORDER BY 1;
 -- The function of on_change searches by itself, so it gets an index on the value.
 CREATE FUNCTION on_kind(kind text) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION on_amount(amount numeric) RETURNS void LANGUAGE sql AS '';
@@ -166,6 +166,6 @@ SELECT ruststream.derive('bounces', workers => 0);
 CREATE INDEX ON reader (hash_array(ARRAY[mail]));
 CREATE INDEX ON bounce (hash_array(ARRAY[mail]));
 SELECT ruststream.derive('bounces');
-SELECT source, cost, missing_index FROM ruststream.sources WHERE subscription = 'bounces' ORDER BY source::text;
+SELECT source, method, missing_index FROM ruststream.sources WHERE subscription = 'bounces' ORDER BY source::text;
 
 DROP SCHEMA rs_long CASCADE;

@@ -38,7 +38,7 @@ BEGIN
 	INSERT INTO note VALUES (3, 0, '["red", "red", "green"]', '{y}');
 	INSERT INTO visit SELECT * FROM visit WHERE zone = 1;
 	RAISE USING MESSAGE = concat_ws(' ', (SELECT key FROM ruststream_internal.derived WHERE target::text = 'tried'),
-		(SELECT string_agg(DISTINCT note, ' ') FROM ruststream.sources WHERE subscription = 'tried' AND cost = 'everything'),
+		(SELECT string_agg(DISTINCT note, ' ') FROM ruststream.sources WHERE subscription = 'tried' AND method = 'full'),
 		outcome('tried'::text));
 EXCEPTION WHEN OTHERS THEN
 	RETURN sqlerrm;

@@ -49,7 +49,7 @@ CREATE VIEW by_either AS SELECT town, NULL AS kind, count(*) FROM sale s JOIN sh
 	UNION ALL SELECT NULL, kind, count(*) FROM sale WHERE kind IS NOT NULL GROUP BY 2;
 BEGIN;
 SELECT ruststream.derive('town', 'by_town', '{town}', workers => 0), ruststream.derive('either', 'by_either', '{town, kind}', workers => 0);
-SELECT subscription, source, cost, missing_index FROM ruststream.sources WHERE subscription IN ('town', 'either') ORDER BY 1, source::text;
+SELECT subscription, source, method, missing_index FROM ruststream.sources WHERE subscription IN ('town', 'either') ORDER BY 1, source::text;
 ROLLBACK;
 
 -- The same in place.

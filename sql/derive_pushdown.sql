@@ -46,7 +46,7 @@ BEGIN
 	PERFORM ruststream.run_pending('target');
 	reads := rows_read() - reads;
 	EXECUTE format('SELECT count(*) FROM ((TABLE target EXCEPT ALL (%s)) UNION ALL ((%1$s) EXCEPT ALL TABLE target)) AS wrong', query) INTO result;
-	SELECT format('costs %s, reads %s, %s wrong', string_agg(DISTINCT cost::text, ' and '),
+	SELECT format('costs %s, reads %s, %s wrong', string_agg(DISTINCT method::text, ' and '),
 			CASE WHEN reads < 100 THEN 'few rows' WHEN reads < 15000 THEN 'tables' ELSE 'tables repeatedly' END, result)
 		INTO result FROM ruststream.sources WHERE subscription = 'target';
 	RAISE assert_failure;

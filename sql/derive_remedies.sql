@@ -31,8 +31,8 @@ BEGIN
 			result := result || command;
 		END LOOP;
 		PERFORM ruststream.derive('t', 'v', key, workers => 0);
-		result := result || ARRAY(SELECT concat_ws(': ', string_agg(source::text, ', ' ORDER BY source::text), cost, note)
-			FROM ruststream.sources WHERE subscription = 't' GROUP BY cost, note ORDER BY 1);
+		result := result || ARRAY(SELECT concat_ws(': ', string_agg(source::text, ', ' ORDER BY source::text), method, note)
+			FROM ruststream.sources WHERE subscription = 't' GROUP BY method, note ORDER BY 1);
 		RAISE assert_failure;
 	EXCEPTION WHEN assert_failure THEN
 		RETURN QUERY SELECT replace(unnest(result), 'rs_remedies.', '');
@@ -92,7 +92,7 @@ SELECT ruststream.derive('kept', key => '{cust, id}', workers => 0);
 SELECT ruststream.derive('spent', 'running', '{id}', workers => 0);
 ALTER TABLE spent DROP CONSTRAINT spent_pkey, ADD PRIMARY KEY (cust, id);
 SELECT ruststream.derive('spent', 'running', '{cust, id}', workers => 0);
-SELECT DISTINCT cost FROM ruststream.sources WHERE subscription IN ('spent', 'kept');
+SELECT DISTINCT method FROM ruststream.sources WHERE subscription IN ('spent', 'kept');
 DROP TABLE spent;
 
 --

@@ -71,7 +71,7 @@ SELECT now() AS began \gset
 SELECT ruststream.derive('copies', refresh_interval => '1 h');
 SELECT ruststream.run_pending('copies') > 0;
 SELECT count(*) FROM copies WHERE at > :'began';
-SELECT subscription, cost, note FROM ruststream.sources WHERE source IS NULL;
+SELECT subscription, method, note FROM ruststream.sources WHERE source IS NULL;
 SELECT ruststream.derive('whole', 'total', consistent => true, refresh_interval => '1 h');
 
 SELECT count(ruststream.unsubscribe(name)) FROM target;

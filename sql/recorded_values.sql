@@ -123,7 +123,7 @@ CREATE MATERIALIZED VIEW by_all AS
 	SELECT DISTINCT coalesce(times[1]::text, (visit).opens::text, tsquerysend((visit).words)::text, lower(hours)::text,
 		pages[1]::text, jsonb_path_query_array('[-3]', path)::text) AS value FROM lossy;
 SELECT ruststream.derive('by_day', deltas => true, workers => 0), ruststream.derive('by_all', workers => 0);
-SELECT subscription, cost FROM ruststream.sources WHERE source = 'lossy'::regclass ORDER BY 1;
+SELECT subscription, method FROM ruststream.sources WHERE source = 'lossy'::regclass ORDER BY 1;
 CALL ruststream.drain('by_day');
 CALL ruststream.drain('by_all');
 SET TIME ZONE 120;

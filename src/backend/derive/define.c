@@ -377,6 +377,43 @@ rs_derived_as_stored(int32 subscription)
 	return describe_stored(stored, stored);
 }
 
+RsDerived *
+rs_derived_preview(Oid view, NullableDatum key)
+{
+	RsDerived *derived = palloc0(sizeof(RsDerived));
+	RsDefinition *definition = &derived->definition;
+	const RsRow *row = rs_derived_row_of_target(view);
+	const RsDefinition *stored = NULL;
+	const char *origin;
+
+	if (row != NULL)
+		stored = rs_definition_read(DatumGetInt32(rs_row_get(row, RS_DERIVED_SUBSCRIPTION_ID)));
+	derived->view = lock_views(view);
+	/* The view could be dropped or given away until it was locked. */
+	rs_require_same(derived->view != NULL && rs_relation_owner(view) == GetUserId(),
+					rs_relation_label(view));
+	definition->view = view;
+	if (get_rel_relkind(view) == RELKIND_MATVIEW)
+		definition->target = view;
+	definition->columns = rs_column_names(view);
+	for (int i = 1; i <= list_length(definition->columns); i++)
+		definition->numbers = lappend_int(definition->numbers, i);
+	rs_view_check(derived->view, definition, GetUserId());
+	if (key.isnull)
+		definition->key = rs_choose_key(derived->view, definition->target, &origin);
+	else if (rs_is_in_place(definition))
+		definition->key = rs_usable_key(view, rs_array_names(key.value), &origin);
+	else
+		definition->key = rs_array_names(key.value);
+	rs_find_sources(derived);
+	/* Only check the privilege. */
+	if (rs_is_in_place(definition))
+		(void) rs_target_needs_index(definition);
+	choose_deltas(derived, stored);
+	rs_use_stand_ins(derived);
+	return derived;
+}
+
 /* --------------------------------------------------------------- compiling */
 
 /* Compile again after DDL for a view, or for a table that defines one of its row types. */

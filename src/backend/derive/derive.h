@@ -37,6 +37,13 @@ extern void rs_derived_follow(int32 subscription);
 /* Return the derived table as it is stored, and write nothing.  Return NULL if that is outdated. */
 extern RsDerived *rs_derived_as_stored(int32 subscription);
 
+/*
+ * Return what a call of derive without options would define for a view, and write nothing.  "key"
+ * is that call's argument.  The caller must have entered as the view's owner, with the settings of
+ * runs.  Errors: the refusals of derive, except those that need the rows or the name of a table.
+ */
+extern RsDerived *rs_derived_preview(Oid view, NullableDatum key);
+
 /* Store the definition that a call of derive wants.  The subscription must exist. */
 extern void rs_derived_define(const RsDefinition *wanted);
 

@@ -3,12 +3,13 @@
 {# Log the sources of a derived view whose changes are expensive, with the remedy. #}
 {% macro log_costs(view) %}
 	{% set query %}
-		SELECT coalesce(source::pg_catalog.text, 'the clock'), cost, pg_catalog.concat_ws(' ', note, missing_index)
+		SELECT coalesce(source::pg_catalog.text, 'the clock'), method, pg_catalog.concat_ws(' ', note, missing_index)
 		FROM ruststream.sources
-		WHERE target = {{ ruststream.oid_of(view) }} AND (cost <> 'keys' OR missing_index IS NOT NULL) ORDER BY 1
+		WHERE target = {{ ruststream.oid_of(view) }} AND (method IN ('scan', 'full') OR missing_index IS NOT NULL)
+		ORDER BY 1
 	{% endset %}
-	{% for source, cost, advice in run_query(query) %}
-		{% do log(model.name ~ ': a change of ' ~ source ~ ' has the cost "' ~ cost ~ '". ' ~ advice, info=true) %}
+	{% for source, method, advice in run_query(query) %}
+		{% do log(model.name ~ ': a change of ' ~ source ~ ' has the method "' ~ method ~ '". ' ~ advice, info=true) %}
 	{% endfor %}
 {% endmacro %}
 

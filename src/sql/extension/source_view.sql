@@ -53,7 +53,7 @@ WHERE s.watched IS NOT NULL;
 $$;
 
 /*
- * Return the cost, missing_index or note for a source of a derived table.  The source 0 stands for periodic refreshes.
+ * Return a column of ruststream.explain for a source of a derived table.  The source 0 stands for periodic refreshes.
  * This analyzes the view as its owner, and returns NULL unless the caller is a member of that role.  COST lets the
  * planner check the other conditions of a query first.
  */
@@ -71,8 +71,9 @@ SELECT o.subscription, o.source, o.columns, o.key, o.key_query,
 	CASE WHEN o.key IS NOT NULL THEN ruststream_internal.missing_index(o.source, o.key)
 		ELSE ruststream_internal.advice(o.derived_id, coalesce(o.source, 0), 'missing_index') END AS missing_index,
 	nullif(concat_ws(' ', ruststream_internal.advice(o.derived_id, coalesce(o.source, 0), 'note'), o.note), '') AS note,
-	o.target,
-	ruststream_internal.advice(o.derived_id, coalesce(o.source, 0), 'cost') AS cost
+	o.target, o.key_columns,
+	ruststream_internal.advice(o.derived_id, coalesce(o.source, 0), 'method') AS method,
+	ruststream_internal.advice(o.derived_id, coalesce(o.source, 0), 'relative_cost')::real AS relative_cost
 FROM (
 	SELECT v.name AS subscription, s.relation AS source, ruststream_internal.watched(s) AS columns,
 		CASE WHEN s.key_query IS NULL AND NOT s.is_traced THEN s.recorded END AS key,
@@ -80,11 +81,11 @@ FROM (
 		(SELECT 'The partial aggregates are not in use after an error: ' || p.partial_error || '.'
 			FROM ruststream_internal.progress AS p
 			WHERE p.subscription_id = v.id AND d.has_deltas AND v.is_member) AS note,
-		d.target, d.subscription_id AS derived_id
+		d.target, d.key AS key_columns, d.subscription_id AS derived_id
 	FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.source AS s ON s.subscription_id = v.id
 		LEFT JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id
 	UNION ALL
-	SELECT v.name, NULL, NULL, NULL, NULL, NULL, d.target, d.subscription_id
+	SELECT v.name, NULL, NULL, NULL, NULL, NULL, d.target, d.key, d.subscription_id
 	FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id
 	WHERE d.is_periodic
 	OFFSET 0) AS o;

@@ -106,6 +106,14 @@ BEGIN
 	PERFORM ruststream_internal.need_change_log('derive');
 END $$;
 
+CREATE OR REPLACE FUNCTION ruststream.explain(view regclass, key name[] DEFAULT NULL)
+RETURNS TABLE (source regclass, key_columns name[], method text, relative_cost real, missing_index text, note text)
+LANGUAGE plpgsql ROWS 3
+AS $$
+BEGIN
+	PERFORM ruststream_internal.need_extension('explain', 'Install the extension on a server that can load it.');
+END $$;
+
 CREATE OR REPLACE FUNCTION ruststream.verify(target regclass, repair boolean DEFAULT false)
 RETURNS TABLE (key text, difference text)
 LANGUAGE plpgsql
@@ -119,7 +127,7 @@ END $$;
 CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
 SELECT NULL::text AS subscription, NULL::regclass AS source, NULL::name[] AS columns, NULL::name[] AS key,
 	NULL::text AS key_query, NULL::text COLLATE "C" AS missing_index, NULL::text AS note, NULL::regclass AS target,
-	NULL::text AS cost
+	NULL::name[] AS key_columns, NULL::text AS method, NULL::real AS relative_cost
 WHERE false;
 
 CREATE OR REPLACE VIEW ruststream_internal.retry_state AS

@@ -28,6 +28,8 @@ COMMENT ON FUNCTION ruststream.alter_subscription
 COMMENT ON FUNCTION ruststream.on_change
 	IS 'after each change of a table, call a function with the keys that the change affects';
 COMMENT ON FUNCTION ruststream.derive IS 'keep a materialized view fresh, or a table equal to a view';
+COMMENT ON FUNCTION ruststream.explain
+	IS 'return what derive would do for each source of a view, and the estimated cost; changes nothing';
 COMMENT ON FUNCTION ruststream.verify
 	IS 'return the keys whose rows differ between a target of derive and its query; with repair, refresh them';
 COMMENT ON FUNCTION ruststream.unsubscribe

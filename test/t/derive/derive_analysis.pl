@@ -43,7 +43,7 @@ cmp_ok(peak_of('keyless', "SELECT * FROM $sheets, generate_series(1, c1_1) AS a,
 my $union = join ' UNION ALL ', map { "SELECT c1_$_ AS card FROM sheet1" } 1 .. 4;
 answer("CREATE MATERIALIZED VIEW compared AS WITH u AS ($union) SELECT card FROM u " . join(' ', map { "JOIN u AS u$_ USING (card)" } 1 .. 3),
 	"SELECT ruststream.derive('compared', key => '{card}', workers => 0)");
-like(answer("SELECT cost, note FROM ruststream.sources WHERE subscription = 'compared'"), qr/^everything\|.*too many combinations/,
+like(answer("SELECT method, note FROM ruststream.sources WHERE subscription = 'compared'"), qr/^full\|.*too many combinations/,
 	'tracing gives up on a source with too many alternatives');
 answer(map { "SELECT ruststream.unsubscribe('$_')" } qw(ranked keyless compared));
 
@@ -70,10 +70,12 @@ sub planners
 	return join ',', $messages =~ /planned by (\w+)/g;
 }
 
-my $costs = "SELECT subscription, cost, note FROM ruststream.sources WHERE source = 'item'::regclass ORDER BY 1";
-is(planners('BEGIN READ ONLY; TABLE ruststream.sources'), 'shop', 'all rows and columns share one analysis, as the owner');
-is(planners('SELECT subscription, source, columns, key, target FROM ruststream.sources'), '', 'other columns need none');
-is(planners("SELECT * FROM ruststream.sources WHERE cost <> 'keys' AND target = 'items'::regclass"), '', 'nor do other targets');
+my $costs = "SELECT subscription, method, note FROM ruststream.sources WHERE source = 'item'::regclass ORDER BY 1";
+my $one_analysis = planners("SELECT method FROM ruststream.sources WHERE source = 'sale'::regclass");
+like($one_analysis, qr/^shop(,shop)*$/, 'the analysis runs as the owner');
+is(planners('BEGIN READ ONLY; TABLE ruststream.sources'), $one_analysis, 'all rows and columns share one analysis');
+is(planners('SELECT subscription, source, columns, key, target, key_columns FROM ruststream.sources'), '', 'other columns need none');
+is(planners("SELECT * FROM ruststream.sources WHERE method <> 'keys' AND target = 'items'::regclass"), '', 'nor do other targets');
 is(planners("SELECT ruststream.run_pending('sold')"), '', 'nor does compiling');
 is(answer('SET ROLE watcher', $costs), "items||\nsold||", 'only members get advice');
 

@@ -131,10 +131,10 @@ sub check
 	drain();
 
 	# A write to a table that is not traced refreshes all keys, which would repair any error.
-	my %cost = map { split /\|/ } ask("SELECT coalesce(source::text, 'clock'), cost FROM ruststream.sources");
-	my @traced = grep { ($cost{$_} // 'everything') ne 'everything' } qw(a b c d);
+	my %cost = map { split /\|/ } ask("SELECT coalesce(source::text, 'clock'), method FROM ruststream.sources");
+	my @traced = grep { ($cost{$_} // 'full') ne 'full' } qw(a b c d);
 
-	$count{$_}++ for 'taken', $case->{is_materialized} ? 'materialized' : (), (grep { $_ eq 'everything' } values %cost) ? () : 'fully traced',
+	$count{$_}++ for 'taken', $case->{is_materialized} ? 'materialized' : (), (grep { $_ eq 'full' } values %cost) ? () : 'fully traced',
 		$cost{clock} ? "with a clock that costs $cost{clock}" : ();
 	@traced = qw(a b c d) if !@traced;
 	for (1 .. $rounds)

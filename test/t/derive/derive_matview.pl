@@ -144,7 +144,7 @@ sub check
 	is(mistakes($node), '', "after $what, the views are right and pass amcheck");
 	$node->wait_for_catchup($standby);
 	is(mistakes($standby), '', "after $what, so do those of the standby");
-	is($standby->safe_psql('postgres', 'SELECT bool_or(cost IS NOT NULL) FROM ruststream.sources'), 't', 'the standby computes costs');
+	is($standby->safe_psql('postgres', 'SELECT bool_or(method IS NOT NULL) FROM ruststream.sources'), 't', 'the standby computes costs');
 	return;
 }
 

@@ -33,17 +33,17 @@ SQL
 # Each view has how it gets its key, the key, and the cost of each source.
 my %shapes = (
 	bike_demand => [ inferred => 'bike_id', 'bike keys, clock keys, ride keys' ],
-	fortnight_total => [ inferred => '', 'clock everything, ride everything' ],
+	fortnight_total => [ inferred => '', 'clock full, ride full' ],
 	bike_distance => [ inferred => 'bike_id', 'clock keys, meter keys' ],
-	depot_distance => [ asked => 'depot_id,period', 'bike keys, clock table, meter table' ],
+	depot_distance => [ asked => 'depot_id,period', 'bike keys, clock scan, meter scan' ],
 	previous_hour => [ inferred => 'ride_id', 'bike keys, clock keys, depot keys, ride keys' ],
-	feature_count => [ inferred => 'feature', 'bike table, clock table' ],
+	feature_count => [ inferred => 'feature', 'bike scan, clock scan' ],
 	rider_trend => [ inferred => 'rider_id', 'clock keys, ride keys' ],
-	rider_month => [ inferred => 'rider_id,month', 'clock everything, ride keys' ],
-	depot_day => [ asked => 'depot_id,day', 'bike keys, clock everything, depot keys, meter keys' ],
-	depot_stock => [ inferred => 'depot_id,condition', 'bike keys, clock everything, depot keys' ],
-	front_page => [ inferred => '', 'bike everything, clock everything, rider everything' ],
-	bike_wear => [ inferred => 'bike_id', 'bike keys, clock everything' ],
+	rider_month => [ inferred => 'rider_id,month', 'clock full, ride keys' ],
+	depot_day => [ asked => 'depot_id,day', 'bike keys, clock full, depot keys, meter keys' ],
+	depot_stock => [ inferred => 'depot_id,condition', 'bike keys, clock full, depot keys' ],
+	front_page => [ inferred => '', 'bike full, clock full, rider full' ],
+	bike_wear => [ inferred => 'bike_id', 'bike keys, clock full' ],
 	daily_fares => [ inferred => 'day', 'ride keys' ],
 	monthly_fares => [ inferred => 'month,bike_id', 'ride keys' ],
 	rider_day => [ inferred => 'rider_id,year,yday', 'ride keys' ],
@@ -69,7 +69,7 @@ for my $view (@views)
 		# These have a stamp, which must follow the clock so that the target equals the view.
 		$call .= ", refresh_interval => '1 min'" if $view =~ /^(?:depot_stock|front_page)$/;
 		my $way = eval { run("$call)"); 'inferred' } // ($@ =~ /could not infer a key/ ? 'asked' : $@);
-		my $costs = sub { join ', ', ask("SELECT coalesce(source::text, 'clock') || ' ' || cost FROM ruststream.sources WHERE target = '$target'::regclass ORDER BY 1") };
+		my $costs = sub { join ', ', ask("SELECT coalesce(source::text, 'clock') || ' ' || method FROM ruststream.sources WHERE target = '$target'::regclass ORDER BY 1") };
 
 		# A materialized view is never asked.  It then gets the table's key, so that both count the same keys below.
 		if ($target =~ /_matview$/ && $shapes{$view}[0] eq 'asked')

@@ -190,8 +190,8 @@ choose_owner(int32 existing, const RsView *view, Oid target)
 }
 
 /* The caller may not expect that another role has to connect, so say why. */
-static void
-check_may_connect(Oid owner)
+void
+rs_check_may_connect(Oid owner)
 {
 	char reason[2 * NAMEDATALEN];
 
@@ -442,7 +442,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	}
 	check_target_name(wanted.target, view);
 	if (existing == 0 && (PG_ARGISNULL(WORKERS) || PG_GETARG_INT32(WORKERS) > 0))
-		check_may_connect(owner);
+		rs_check_may_connect(owner);
 	if (owner != GetUserId() && !rs_is_in_place(&wanted))
 		hand_over_table(wanted.target, owner, is_created);
 	if (existing != 0 && present_owner(existing) != owner)

@@ -19,6 +19,9 @@
  */
 extern void rs_set_serving(bool is_serving);
 
+/* derive.c.  Raise 42501 if a view's owner is not the caller, and its workers could not connect. */
+extern void rs_check_may_connect(Oid owner);
+
 /*
  * Return the id of the subscription of on_change or derive with this name.  Errors: 42704, 42809.
  */

@@ -97,10 +97,10 @@ extern bool rs_is_never_null(const RsView *view, const RsPart *level, Node *valu
 /* A row of ruststream_internal.derived.  The lists of columns have String nodes. */
 typedef struct RsDefinition
 {
-	int32 subscription;
-	Oid target; /* InvalidOid: it was a materialized view, and was dropped */
-	Oid view;   /* InvalidOid: it was dropped */
-	List *key;  /* unique in a table, but perhaps not in a materialized view */
+	int32 subscription; /* 0 in a preview, in which an ordinary view has no target either */
+	Oid target;         /* InvalidOid: it was a materialized view, and was dropped */
+	Oid view;           /* InvalidOid: it was dropped */
+	List *key;          /* unique in a table, but perhaps not in a materialized view */
 	List *reset;
 	List *columns; /* those of the view */
 	List *numbers; /* their numbers in the target; NIL after a restore */
@@ -133,6 +133,9 @@ extern TupleDesc rs_key_columns(Oid view, List *names);
 
 /* Return the settings of a derived table's runs, for rs_use_settings. */
 extern List *rs_derived_settings(int32 subscription);
+
+/* Append those that all runs of this owner have, whichever session has called derive. */
+extern List *rs_add_fixed_settings(List *settings, Oid owner);
 
 /* ---------------------------------------------------------------- unique.c */
 

@@ -122,6 +122,18 @@ rs_key_columns(Oid view, List *names)
 }
 
 List *
+rs_add_fixed_settings(List *settings, Oid owner)
+{
+	/* A function that runs as a superuser must not find another role's objects by their names. */
+	if (rs_may_be_superuser(owner))
+		settings = lappend(
+			settings, makeDefElem("search_path", (Node *) makeString("pg_catalog, pg_temp"), -1));
+	/* JIT can take a second even for one key.  A new policy must raise an error, not hide rows. */
+	settings = lappend(settings, makeDefElem("jit", (Node *) makeString("off"), -1));
+	return lappend(settings, makeDefElem("row_security", (Node *) makeString("off"), -1));
+}
+
+List *
 rs_derived_settings(int32 subscription)
 {
 	const RsRow *row = rs_subscription_row_by_id(subscription);
@@ -130,11 +142,5 @@ rs_derived_settings(int32 subscription)
 	rs_require_same(row != NULL, "of the subscription");
 	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SETTINGS))
 		settings = rs_settings_of(rs_row_get(row, RS_SUBSCRIPTION_SETTINGS));
-	/* A function that runs as a superuser must not find another role's objects by their names. */
-	if (rs_may_be_superuser(rs_subscription_owner(row)))
-		settings = lappend(
-			settings, makeDefElem("search_path", (Node *) makeString("pg_catalog, pg_temp"), -1));
-	/* JIT can take a second even for one key.  A new policy must raise an error, not hide rows. */
-	settings = lappend(settings, makeDefElem("jit", (Node *) makeString("off"), -1));
-	return lappend(settings, makeDefElem("row_security", (Node *) makeString("off"), -1));
+	return rs_add_fixed_settings(settings, rs_subscription_owner(row));
 }

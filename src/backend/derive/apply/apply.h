@@ -31,6 +31,9 @@ extern void rs_target_populate(Oid target);
 /* Create an index on the key of a materialized view, unless one serves its run key, and say so. */
 extern void rs_target_index(const RsDefinition *definition);
 
+/* Return true if that would create an index.  Error: 42501 if it would lack the privilege. */
+extern bool rs_target_needs_index(const RsDefinition *definition);
+
 /* Return true if rs_target_fit has nothing to do. */
 extern bool rs_target_fits(const RsDefinition *old, const RsDefinition *new);
 

@@ -372,22 +372,39 @@ check_may_index(Oid target, List *terms)
 						quote_identifier(get_namespace_name(schema)), quote_identifier(role)));
 }
 
-void
-rs_target_index(const RsDefinition *definition)
+/* Return index_terms for the key.  Runs search by the run key, so its columns come first. */
+static List *
+key_terms(const RsDefinition *definition, List **columns)
+{
+	return index_terms(definition->target, list_union(definition->run_key, definition->key),
+					   columns);
+}
+
+bool
+rs_target_needs_index(const RsDefinition *definition)
 {
 	Oid target = definition->target;
 	List *searched;
 	List *columns;
-	/* Runs search by the run key, so its columns come first. */
-	List *terms = index_terms(target, list_union(definition->run_key, definition->key), &columns);
+	List *terms = key_terms(definition, &columns);
 
 	(void) index_terms(target, definition->run_key, &searched);
 	if (terms == NIL || has_index(target, definition->run_key, finds_key) ||
 		has_index(target, searched, finds_key))
-		return;
+		return false;
 	check_may_index(target, terms);
+	return true;
+}
+
+void
+rs_target_index(const RsDefinition *definition)
+{
+	List *columns;
+
+	if (!rs_target_needs_index(definition))
+		return;
 	/* A unique index could make a REFRESH or a restore fail. */
-	create_index(target, terms, false);
+	create_index(definition->target, key_terms(definition, &columns), false);
 	ereport(NOTICE,
 			errmsg("created an index on (%s) of materialized view %s", rs_quoted_names(columns),
 				   rs_relation_label(definition->target)),

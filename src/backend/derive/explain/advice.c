@@ -15,6 +15,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 #include "backend/derive/explain/explain.h"
 
@@ -74,6 +75,7 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 					 "cannot be computed. Create it only if the table can have no such row.";
 		}
 	}
+	cost->scanned = list_append_unique_oid(cost->scanned, table);
 	rs_cost_add(cost, RS_COST_TABLE,
 				psprintf("A run reads all of %s, because %s.", rs_table_phrase(table), why),
 				remedy);
@@ -82,9 +84,21 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 
 /* ---------------------------------------------- from a changed row to keys */
 
-/* SELECT * FROM relation WHERE matched = $1 AND .., but with IS NULL for the names in "nulls" */
-static RsSelect *
-select_one_key(RsSide side, List *names, List *matched, const List *nulls)
+Node *
+rs_unknown_value(const Node *column, int number)
+{
+	Param *value = makeNode(Param);
+
+	value->paramkind = PARAM_EXTERN;
+	value->paramid = number;
+	value->paramtype = getBaseType(exprType(column));
+	value->paramtypmod = value->location = -1;
+	value->paramcollid = exprCollation(column);
+	return (Node *) value;
+}
+
+RsSelect *
+rs_select_one_key(RsSide side, List *names, List *matched, const List *nulls)
 {
 	const RsSelect *select = rs_select_columns(side, NIL);
 	List *values = NIL;
@@ -94,13 +108,8 @@ select_one_key(RsSide side, List *names, List *matched, const List *nulls)
 	foreach (cell, matched)
 	{
 		Node *column = rs_column(select, 1, rs_column_number(side, lfirst(cell)));
-		Param *value = makeNode(Param);
+		Node *value = rs_unknown_value(column, foreach_current_index(cell) + 1);
 
-		value->paramkind = PARAM_EXTERN;
-		value->paramid = foreach_current_index(cell) + 1;
-		value->paramtype = getBaseType(exprType(column));
-		value->paramtypmod = value->location = -1;
-		value->paramcollid = exprCollation(column);
 		values = lappend(values, list_member(nulls, lfirst(cell)) ? NULL : value);
 	}
 	return rs_select_key(side, names, matched, values, &buckets);
@@ -113,6 +122,32 @@ advise_step(RsCost *cost, Oid table, int id, List *conditions)
 	List *accesses = rs_find_accesses(table, id, (List *) expression_planner((Expr *) conditions));
 
 	cost->indexes = list_concat_unique(cost->indexes, add_read(cost, table, accesses, NULL));
+}
+
+/* Return true if derive has not been called, but would create an index for these columns. */
+static bool
+will_have_index(const RsDefinition *definition, const List *found)
+{
+	if (definition->subscription != 0)
+		return false;
+	if (!rs_is_in_place(definition))
+		return list_member(found, linitial(definition->key));
+	return list_member(found, linitial(definition->run_key)) && rs_target_needs_index(definition);
+}
+
+/* Add the cost of searching the target by some columns of its key. */
+static void
+advise_target(const RsDefinition *definition, RsCost *cost, List *found)
+{
+	if (will_have_index(definition, found))
+		return;
+	if (OidIsValid(definition->target))
+		advise_step(cost, definition->target, 1,
+					rs_select_one_key(rs_target_side(definition), NIL, found, NIL)->conditions);
+	else
+		rs_cost_add(cost, RS_COST_TABLE,
+					"A run reads all of the new table, because an index is missing.",
+					psprintf("Create an index on (%s) of that table.", rs_quoted_names(found)));
 }
 
 static void
@@ -133,8 +168,7 @@ advise_mapping(const RsDefinition *definition, RsCost *cost, const RsMapping *ma
 	 * of the run key, so their index also serves the search by the run key.
 	 */
 	if (!equal(found, definition->key))
-		advise_step(cost, definition->target, 1,
-					select_one_key(rs_target_side(definition), NIL, found, NIL)->conditions);
+		advise_target(definition, cost, found);
 }
 
 /* ---------------------------------------------------- from a key to its rows */
@@ -153,6 +187,24 @@ is_restricted(const PlannerInfo *level, const RelOptInfo *relation)
 			return true;
 	}
 	return !bms_is_empty(relation->lateral_relids);
+}
+
+/* A partial aggregate will have an index for each column that a condition can read. */
+static List *
+accesses_of_stand_in(PlannerInfo *level, int id, const List *conditions)
+{
+	List *accesses = NIL;
+	ListCell *cell;
+
+	foreach (cell, conditions)
+	{
+		RsAccess *access = palloc0(sizeof(RsAccess));
+
+		access->needs = bms_del_member(pull_varnos(level, lfirst(cell)), id);
+		access->is_indexed = true;
+		accesses = lappend(accesses, access);
+	}
+	return accesses;
 }
 
 /*
@@ -198,7 +250,7 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 	MemoryContext outer;
 	List *conditions;
 	ViewScan *scan;
-	bool needs_no_index;
+	bool needs_no_index = false;
 
 	if (previous_hook != NULL)
 		previous_hook(level, relation, id, entry);
@@ -224,6 +276,8 @@ see_scan(PlannerInfo *level, RelOptInfo *relation, Index id, RangeTblEntry *entr
 		scan->accesses = rs_find_accesses(entry->relid, id, conditions);
 		needs_no_index = rs_has_one_row(level, relation);
 	}
+	else if (entry->rtekind == RTE_NAMEDTUPLESTORE)
+		scan->accesses = accesses_of_stand_in(level, id, conditions);
 	else
 		needs_no_index = is_restricted(level, relation);
 	/* Such a scan counts as indexed, once its lateral references have values. */
@@ -242,8 +296,8 @@ static List *
 plan_scans(const RsDefinition *definition, const List *nulls)
 {
 	static bool has_hook;
-	Query *query = rs_select_end(
-		select_one_key(rs_view_side(definition), definition->columns, definition->run_key, nulls));
+	Query *query = rs_select_end(rs_select_one_key(rs_view_side(definition), definition->columns,
+												   definition->run_key, nulls));
 	RsStatement *statement = rs_statement_of_tree(query, NULL, NULL);
 
 	if (!has_hook)
@@ -375,9 +429,8 @@ advise_scans(const RsDerived *derived, const List *causes, List *remaining)
 
 /* ---------------------------------------------------------------- interface */
 
-/* Return the names of the key's columns for which a mapping returns the constant NULL. */
-static List *
-null_columns(const RsDefinition *definition, const RsMapping *mapping)
+List *
+rs_null_columns(const RsDefinition *definition, const RsMapping *mapping)
 {
 	List *names = NIL;
 	ListCell *name;
@@ -405,7 +458,7 @@ causes_of(const RsDerived *derived, const List *nulls)
 	{
 		foreach (mapping, ((RsTracedSource *) lfirst(source))->mappings)
 		{
-			if (equal(null_columns(&derived->definition, lfirst(mapping)), nulls))
+			if (equal(rs_null_columns(&derived->definition, lfirst(mapping)), nulls))
 				causes = list_append_unique_ptr(causes, lfirst(cost));
 		}
 	}
@@ -431,7 +484,7 @@ advise(void *arg)
 		foreach (cell, ((RsTracedSource *) lfirst(source))->mappings)
 		{
 			advise_mapping(definition, lfirst(cost), lfirst(cell));
-			patterns = list_append_unique(patterns, null_columns(definition, lfirst(cell)));
+			patterns = list_append_unique(patterns, rs_null_columns(definition, lfirst(cell)));
 		}
 	}
 	foreach (cell, patterns)
@@ -457,12 +510,12 @@ rs_cost_of_lookup(const RsDerived *derived)
 		if (mappings == NIL)
 			matched = NIL;
 		foreach (cell, mappings)
-			patterns = list_append_unique(patterns, null_columns(definition, lfirst(cell)));
+			patterns = list_append_unique(patterns, rs_null_columns(definition, lfirst(cell)));
 	}
 	foreach (cell, patterns)
 	{
 		RsSelect *select =
-			select_one_key(rs_real_side(definition), definition->columns, matched, lfirst(cell));
+			rs_select_one_key(rs_real_side(definition), definition->columns, matched, lfirst(cell));
 		RsStatement *statement = rs_statement_of_tree(rs_select_end(select), NULL, NULL);
 		Cost cost = rs_statement_plan(statement, 1)->planTree->total_cost;
 
@@ -481,6 +534,12 @@ has_only_one_row(const RsDerived *derived)
 		   rs_is_unique(derived->view, rs_trace_tree(derived->view->oid), NULL, NULL);
 }
 
+bool
+rs_changes_by_refresh(Oid source)
+{
+	return get_rel_relkind(source) == RELKIND_MATVIEW && rs_derived_row_of_target(source) == NULL;
+}
+
 /* Return the cost that follows from a source's mappings alone, whichever indexes exist. */
 static RsCost *
 cost_of_tracing(const RsDerived *derived, const RsTracedSource *source, const List *trials)
@@ -489,8 +548,7 @@ cost_of_tracing(const RsDerived *derived, const RsTracedSource *source, const Li
 	RsCost *cost = palloc0(sizeof(RsCost));
 
 	cost->relation = source->relation;
-	if (get_rel_relkind(source->relation) == RELKIND_MATVIEW &&
-		rs_derived_row_of_target(source->relation) == NULL)
+	if (rs_changes_by_refresh(source->relation))
 		rs_cost_add(cost, RS_COST_EVERYTHING, "Each REFRESH of it refreshes all keys.",
 					psprintf("Call ruststream.derive for materialized view %s too.",
 							 rs_relation_label(source->relation)));

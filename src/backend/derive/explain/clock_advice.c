@@ -83,12 +83,14 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 		use->table, 1,
 		list_make1(make_opclause(use->at_least, BOOLOID, false, (Expr *) use->term, (Expr *) bound,
 								 InvalidOid, exprCollation(use->value))));
+	cost->has_deltas |= source->has_deltas;
 	if (source->level != RS_COST_KEYS)
 		rs_cost_add(cost, source->level,
 					psprintf("A row of %s that crosses a bound costs as much as a change.", table),
 					NULL);
 	if (rs_has_index(accesses))
 		return;
+	cost->scanned = list_append_unique_oid(cost->scanned, use->table);
 	indexes = rs_index_statements(use->table, accesses);
 	cost->indexes = list_concat_unique(cost->indexes, indexes);
 	if (indexes == NIL)

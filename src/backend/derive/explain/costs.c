@@ -62,9 +62,13 @@ rs_cost_of(const RsDerived *derived, Oid relation)
 }
 
 const char *
-rs_cost_name(RsCostLevel level)
+rs_method_name(const RsCost *cost)
 {
-	return level_names[level];
+	if (cost->level == RS_COST_EVERYTHING)
+		return "full";
+	if (cost->level == RS_COST_TABLE)
+		return "scan";
+	return cost->has_deltas ? "deltas" : "keys";
 }
 
 /* Return the line of the notice for all sources that have the same cost for the same reasons. */

@@ -77,8 +77,10 @@ rs_advise_partials(RsDerived *derived)
 			const List *tables = ((RsBlock *) lfirst(block))->tables;
 
 			/* The lowest level adds only the note.  A block without tables is noted everywhere. */
-			if (tables == NIL || list_member_oid(tables, ((RsCost *) lfirst(cost))->relation))
-				rs_cost_add(lfirst(cost), RS_COST_KEYS, explain(lfirst(block)), NULL);
+			if (tables != NIL && !list_member_oid(tables, ((RsCost *) lfirst(cost))->relation))
+				continue;
+			rs_cost_add(lfirst(cost), RS_COST_KEYS, explain(lfirst(block)), NULL);
+			((RsCost *) lfirst(cost))->has_deltas |= ((RsBlock *) lfirst(block))->refusal == NULL;
 		}
 }
 

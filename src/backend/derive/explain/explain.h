@@ -11,6 +11,8 @@
  *	advice.c		finds the cost of a change of each source
  *	clock_advice.c	finds the cost of the passing of time
  *	delta_advice.c	says if deltas would pay, and which aggregates have them
+ *	stand_in.c		plans partial aggregates that do not exist
+ *	estimate.c		estimates each cost as a part of a REFRESH
  *	remedies.c		says how another view or key would lower a cost
  *	notices.c		reports other surprises
  *
@@ -79,6 +81,9 @@ typedef struct RsCost
 	List *reasons;  /* sentences */
 	List *remedies; /* sentences */
 	List *indexes;  /* the statements that create the missing ones */
+	List *scanned;  /* the OIDs of the tables that a run reads completely */
+	bool has_deltas;
+	double relative; /* a REFRESH is 1; rs_estimate sets this */
 } RsCost;
 
 /* Raise a cost to at least this level.  Each sentence may be NULL. */
@@ -87,8 +92,8 @@ extern void rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, con
 /* Return the cost of a source or of a periodic refresh, or NULL. */
 extern RsCost *rs_cost_of(const RsDerived *derived, Oid relation);
 
-/* Return the word for a level, as in ruststream.sources. */
-extern const char *rs_cost_name(RsCostLevel level);
+/* Return the column "method" of ruststream.explain. */
+extern const char *rs_method_name(const RsCost *cost);
 
 /* Return a list of String nodes as one text, or NULL if it is empty. */
 extern char *rs_joined(const List *strings, const char *separator);
@@ -103,6 +108,34 @@ extern void rs_advise(RsDerived *derived);
 
 /* Return the planner's cost of the most expensive lookup of one key, without deltas. */
 extern Cost rs_cost_of_lookup(const RsDerived *derived);
+
+/* Return a parameter with this number that stands for some value of a column. */
+extern Node *rs_unknown_value(const Node *column, int number);
+
+/* SELECT names FROM side WHERE matched = $1 AND .., but with IS NULL for the names in "nulls" */
+extern RsSelect *rs_select_one_key(RsSide side, List *names, List *matched, const List *nulls);
+
+/* Return the names of the key's columns for which a mapping returns the constant NULL. */
+extern List *rs_null_columns(const RsDefinition *definition, const RsMapping *mapping);
+
+/* Return true if a source is a materialized view that is not derived. */
+extern bool rs_changes_by_refresh(Oid source);
+
+/* -------------------------------------------------------------- stand_in.c */
+
+/* Let the rewritten view read a stand-in for each partial aggregate that does not exist. */
+extern void rs_use_stand_ins(const RsDerived *derived);
+
+/* Return their estimated sizes for the next function, or NIL if there are none. */
+extern List *rs_measure_stand_ins(const RsDerived *derived);
+
+/* End a SELECT, and return a plan that is good only for its estimates. */
+extern const Plan *rs_plan_with_stand_ins(RsSelect *select, const List *stand_ins);
+
+/* -------------------------------------------------------------- estimate.c */
+
+/* Set the relative costs, after rs_advise and as the owner.  Errors: those of planning the view. */
+extern void rs_estimate(RsDerived *derived);
 
 /* ---------------------------------------------------------- clock_advice.c */
 
