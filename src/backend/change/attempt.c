@@ -133,10 +133,10 @@ void
 rs_report_unreadable(RsRun *run)
 {
 	(void) rs_call_as_extension(
-		"request_refresh", 2,
-		(NullableDatum[]){
-			{Int32GetDatum(run->compiled->subscription->id)},
-			{CStringGetTextDatum("a recorded value is no longer valid for its type")}});
+		"request_refresh", 3,
+		(NullableDatum[]){{Int32GetDatum(run->compiled->subscription->id)},
+						  {CStringGetTextDatum("a recorded value is no longer valid for its type")},
+						  {0, true}});
 }
 
 void

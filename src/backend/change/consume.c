@@ -47,7 +47,10 @@ read_log(RsRun *run, Keys *keys)
 	/* Writes read the partial aggregates, so these must be brought up to date first. */
 	if (run->compiled->has_partials &&
 		run->compiled->methods->update_partials(run, &keys->consumed))
+	{
 		keys->consumed.wants_all = true;
+		rs_note_reason(run, RS_REFRESH_PARTIALS);
+	}
 	run->is_periodic = rs_periodic_is_due(run);
 	run->has_consumed = keys->consumed.entries > 0 || run->is_periodic;
 	return run->has_consumed;
@@ -72,6 +75,8 @@ map_all(RsRun *run, Keys *keys)
 		if (llast(sets) == NULL && OidIsValid(run->compiled->target))
 		{
 			keys->consumed.wants_all = true;
+			rs_note_reason(run,
+						   run->setback == RS_SETBACK_SLOW ? RS_REFRESH_SLOW : RS_REFRESH_FAILED);
 			break;
 		}
 	}
@@ -79,6 +84,8 @@ map_all(RsRun *run, Keys *keys)
 	{
 		sets = lappend(sets, rs_periodic_keys(run));
 		keys->clock_wants_all = llast(sets) == NULL;
+		if (keys->clock_wants_all)
+			rs_note_reason(run, RS_REFRESH_PERIODIC);
 	}
 	foreach (cell, sets)
 	{
@@ -190,6 +197,7 @@ write_whole(RsRun *run, void *arg)
 	/* After an error, do not try this again until a refresh has measured it. */
 	run->compiled->pace.page_time = 0;
 	rs_write_all(run, consumed->cause);
+	rs_note_reason(run, RS_REFRESH_MANY_KEYS);
 }
 
 static bool
@@ -250,6 +258,7 @@ refresh_in_ranges(RsRun *run, const Keys *keys)
 	rs_write_or_add(run, keys->live, consumed->cause, consumed->oldest);
 	if (keys->bulk->count == 0)
 		return;
+	rs_note_reason(run, RS_REFRESH_MANY_KEYS);
 	/* The refresh replaces the new bulk keys and the waiting ones, so it inherits their cause. */
 	rs_refresh_request(run, rs_older_cause(consumed->cause, rs_waiting_clear(run, true)),
 					   !run->is_requested && !run->progress.added_by_request);

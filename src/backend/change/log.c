@@ -20,6 +20,7 @@
 #include "access/xact.h"
 #include "catalog/pg_type_d.h"
 #include "common/pg_prng.h"
+#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/rel.h"
@@ -136,10 +137,11 @@ entry_of(const TupleTableSlot *row)
 		.cause = DatumGetFullTransactionId(values[CAUSE]),
 		.at = DatumGetTimestampTz(values[AT]),
 		.rows = DatumGetInt32(values[ROWS]),
-		.values = values[VALS],
 		.has_old = DatumGetBool(values[HAS_OLD]),
 	};
 
+	if (!row->tts_isnull[VALS])
+		entry.values = values[VALS];
 	if (!row->tts_isnull[SOURCE_ID])
 		entry.source = DatumGetInt32(values[SOURCE_ID]);
 	if (!row->tts_isnull[PART])
@@ -214,6 +216,27 @@ bool
 rs_is_request(const RsLogEntry *entry)
 {
 	return entry->kind == RS_ENTRY_REFRESH || entry->kind == RS_ENTRY_KEYS;
+}
+
+RsRefreshReason
+rs_reason_of(const RsLogEntry *entry)
+{
+	bool is_null = true;
+	Datum first = 0;
+	const char *word;
+
+	Assert(entry->kind == RS_ENTRY_REFRESH);
+	if (entry->values != 0)
+		first =
+			array_get_element(entry->values, 1, (int[]){1}, -1, -1, false, TYPALIGN_INT, &is_null);
+	word = is_null ? "" : TextDatumGetCString(first);
+	if (strcmp(word, "fill") == 0)
+		return RS_REFRESH_FILL;
+	if (strcmp(word, "request") == 0)
+		return RS_REFRESH_REQUEST;
+	if (strcmp(word, "backlog") == 0)
+		return RS_REFRESH_BACKLOG;
+	return RS_REFRESH_GAP;
 }
 
 static bool

@@ -10,6 +10,8 @@
 #ifndef RUSTSTREAM_LOG_H
 #define RUSTSTREAM_LOG_H
 
+#include "backend/shmem/view_stats.h"
+
 #include "access/transam.h"
 #include "datatype/timestamp.h"
 #include "nodes/pg_list.h"
@@ -69,6 +71,9 @@ extern bool rs_log_has_newer(const RsLogSearch *search, TimestampTz time);
  */
 extern bool rs_is_request(const RsLogEntry *entry);
 extern bool rs_log_has_request(const RsLogSearch *search);
+
+/* Return the reason of an entry of the kind "refresh". */
+extern RsRefreshReason rs_reason_of(const RsLogEntry *entry);
 
 /* Return the horizon that holds when all entries of this snapshot have been deleted. */
 extern FullTransactionId rs_log_horizon(Snapshot snapshot);

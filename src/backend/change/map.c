@@ -114,7 +114,10 @@ read_entry(const RsLogEntry *entry, void *arg)
 	consumed->oldest = Min(consumed->oldest, entry->at);
 	consumed->has_gap |= entry->kind != RS_ENTRY_ROWS || source == NULL;
 	if (entry->kind == RS_ENTRY_REFRESH)
+	{
 		consumed->wants_all = true;
+		rs_note_reason(run, rs_reason_of(entry));
+	}
 	else if (entry->kind == RS_ENTRY_KEYS)
 		add_entry(changes_for(run, NULL, entry->is_bulk), entry->values, false, InvalidOid);
 	/* A definition that removes or replaces a source asks for a refresh, if that is necessary. */
@@ -125,6 +128,8 @@ read_entry(const RsLogEntry *entry, void *arg)
 		if (entry->kind == RS_ENTRY_ROWS)
 			texts = entry->values;
 		consumed->wants_all |= source->is_untraced;
+		if (source->is_untraced)
+			rs_note_reason(run, RS_REFRESH_UNTRACED);
 		add_entry(changes_for(run, source, entry->is_bulk), texts, entry->has_old, entry->part);
 	}
 	return true;

@@ -239,6 +239,7 @@ advance(RsRun *run, const Step *step, int64 duration)
 			rs_waiting_hasten(run);
 		rs_cooldown_after_refresh(run);
 		rs_refresh_end(run);
+		run->work.full_refreshes++;
 		return;
 	}
 	nest_level = rs_use_portable_styles();

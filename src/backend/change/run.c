@@ -188,6 +188,31 @@ rs_count_wait(int32 subscription)
 	rs_scope_end(&scope);
 }
 
+/* Do the next work, and add it to the figures of a derived table. */
+static void
+do_measured_work(RsRun *run)
+{
+	RsViewStats *volatile stats = NULL;
+
+	if (OidIsValid(run->compiled->target))
+		stats = rs_stats_of_view(run->compiled->subscription->id);
+	rs_view_stats_begin(stats);
+	PG_TRY();
+	{
+		run->result.has_run = do_next_work(run);
+	}
+	PG_CATCH();
+	{
+		/* A run that fails has used the server too. */
+		rs_view_stats_end(stats, &(RsViewWork){.runs = 1});
+		PG_RE_THROW();
+	}
+	PG_END_TRY();
+	run->work.runs = run->result.has_run ? 1 : 0;
+	run->work.changes = run->changed_rows;
+	rs_view_stats_end(stats, &run->work);
+}
+
 static void
 lock_and_work(RsRun *run)
 {
@@ -207,7 +232,7 @@ lock_and_work(RsRun *run)
 	rs_progress_read(id, run->scope.snapshot, &run->progress);
 	begin_pace(run);
 	rs_cooldown_prepare(run);
-	run->result.has_run = do_next_work(run);
+	do_measured_work(run);
 	rs_note_clock(run);
 	save_progress(run);
 	run->result.is_last = run->has_consumed && !run->progress.has_waiting &&

@@ -392,7 +392,16 @@ struct RsRun
 	int64 changed_rows;
 	int64 due_keys;    /* those that it has found, or taken from the set */
 	bool is_requested; /* its work is for an entry for which rs_is_request holds */
+
+	RsViewWork work; /* for ruststream.stat_view */
 };
+
+/* Note a reason why this run computes the whole view, or asks for a refresh. */
+static inline void
+rs_note_reason(RsRun *run, RsRefreshReason reason)
+{
+	run->work.reason = Max(run->work.reason, reason);
+}
 
 /*
  * Do one run as the owner, in the current transaction, which must be at read committed.  The caller

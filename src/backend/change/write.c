@@ -253,6 +253,7 @@ rs_write_all(RsRun *run, FullTransactionId cause)
 	if (FullTransactionIdIsValid(refresh->cause))
 		rs_refresh_end(run);
 	run->has_written_all = true;
+	run->work.full_refreshes++;
 }
 
 rs_run_measurements
@@ -321,7 +322,12 @@ rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason)
 	}
 	/* An error usually comes early, so only a slow shortcut is worth avoiding in later runs. */
 	if (setback == RS_SETBACK_SLOW || setback == RS_SETBACK_EXPECTED)
+	{
 		fallback->slow_runs++;
+		rs_note_reason(run, RS_REFRESH_SLOW);
+	}
+	else
+		rs_note_reason(run, RS_REFRESH_FAILED);
 	report_fallback(run, setback == RS_SETBACK_FAILED ? WARNING : LOG, reason);
 	return NULL;
 }

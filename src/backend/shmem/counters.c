@@ -49,6 +49,7 @@ set_to_zero(RsCounters *counters)
 		pg_atomic_write_u64(&counters->rate[i], 0);
 	rs_histogram_clear(&counters->waiting);
 	rs_histogram_clear(&counters->running);
+	rs_view_stats_clear(&counters->view);
 	counters->reset_at = GetCurrentTimestamp();
 }
 
@@ -84,6 +85,9 @@ get_counters(int32 subscription)
 		return NULL;
 	}
 
+	SpinLockAcquire(&counters->view.mutex);
+	counters->view.figures.running_pid = 0;
+	SpinLockRelease(&counters->view.mutex);
 	set_to_zero(counters);
 	pg_atomic_write_u64(&counters->served_at, 0);
 	SpinLockAcquire(&counters->failing.mutex);
@@ -180,6 +184,22 @@ RsSharedTurn *
 rs_stats_turn(void)
 {
 	return has_counters() ? &my_counters->turn : NULL;
+}
+
+RsViewStats *
+rs_stats_of_view(int32 subscription)
+{
+	RsCounters *counters;
+
+	if (rs_shared == NULL)
+		return NULL;
+	if (has_counters() && my_subscription == subscription)
+		return &my_counters->view;
+	/* Keep my_counters, because the handler of another subscription may call run_pending. */
+	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
+	counters = get_counters(subscription);
+	LWLockRelease(rs_shared->lock);
+	return counters != NULL ? &counters->view : NULL;
 }
 
 void

@@ -194,6 +194,7 @@ shmem_startup(void)
 			rs_histogram_init(&counters->waiting);
 			rs_histogram_init(&counters->running);
 			SpinLockInit(&counters->failing.mutex);
+			SpinLockInit(&counters->view.mutex);
 			SpinLockInit(&counters->turn.mutex);
 		}
 		for (int i = 0; i < rs_shared->slots; i++)

@@ -33,6 +33,7 @@
 #include "backend/shmem/returns.h"
 #include "backend/shmem/shmem.h"
 #include "backend/shmem/turn.h"
+#include "backend/shmem/view_stats.h"
 
 #include "storage/condition_variable.h"
 #include "storage/spin.h"
@@ -341,6 +342,7 @@ typedef struct RsCounters
 
 	RsFailing failing; /* has its own lock */
 	RsSharedTurn turn; /* has its own lock */
+	RsViewStats view;  /* has its own lock */
 } RsCounters;
 
 /* A delivery whose process has crashed the server. */

@@ -59,8 +59,8 @@ BEGIN
 			PERFORM ruststream_internal.stop_runs(id);
 			WITH gone AS (
 				DELETE FROM ruststream_internal.change AS c WHERE c.subscription_id = id RETURNING c.cause, c.at)
-			INSERT INTO ruststream_internal.change (subscription_id, kind, cause, at)
-			SELECT id, 'refresh', min(g.cause), min(g.at) FROM gone AS g HAVING count(*) > 0;
+			INSERT INTO ruststream_internal.change (subscription_id, kind, vals, cause, at)
+			SELECT id, 'refresh', '{backlog}', min(g.cause), min(g.at) FROM gone AS g HAVING count(*) > 0;
 		EXCEPTION
 			WHEN lock_not_available THEN
 				NULL;

@@ -58,11 +58,12 @@ $$;
 
 /*
  * Ask for all keys.  If "lost" is not NULL, keys may also have vanished for that reason.  That does not matter to a
- * derived table, whose target has them.
+ * derived table, whose target has them.  "reason" is a word for stat_view (see change_tables.sql).
  *
  * The refresh may replace waiting work, so it gets the oldest cause.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.request_refresh(subscription_id integer, lost text)
+CREATE OR REPLACE FUNCTION ruststream_internal.request_refresh(subscription_id integer, lost text,
+	reason text DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -73,8 +74,8 @@ BEGIN
 		WHERE lost IS NOT NULL
 			AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1)
 			AND NOT EXISTS (SELECT FROM ruststream_internal.loss AS l WHERE l.subscription_id = $1 AND l.reason = lost);
-	INSERT INTO ruststream_internal.change (subscription_id, kind, cause)
-		VALUES ($1, 'refresh', least(pg_current_xact_id(),
+	INSERT INTO ruststream_internal.change (subscription_id, kind, vals, cause)
+		VALUES ($1, 'refresh', nullif(ARRAY[$3], '{NULL}'), least(pg_current_xact_id(),
 			(SELECT min(c.cause) FROM ruststream_internal.change AS c WHERE c.subscription_id = $1),
 			(SELECT min(w.cause) FROM ruststream_internal.waiting AS w WHERE w.subscription_id = $1)));
 	PERFORM ruststream_internal.wake_runs($1);
@@ -86,7 +87,7 @@ RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT ruststream_internal.request_refresh($1, NULL);
+SELECT ruststream_internal.request_refresh($1, NULL, 'request');
 DELETE FROM ruststream_internal.loss AS l WHERE l.subscription_id = $1;
 DELETE FROM ruststream_internal.waiting AS w WHERE w.ctid = ANY (ARRAY(
 	SELECT o.ctid FROM ruststream_internal.waiting AS o

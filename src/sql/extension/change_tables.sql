@@ -97,7 +97,7 @@ CREATE TABLE ruststream_internal.pending (
  *	keys	vals has keys
  *	rows	vals has the recorded columns of rows of a source, which must be mapped to keys
  *	table	it stands for all rows of a source, or of its partition "part"
- *	refresh	it stands for all keys
+ *	refresh	it stands for all keys.  vals may have the reason for stat_view: fill, request or backlog
  */
 CREATE TABLE ruststream_internal.change (
 	subscription_id integer NOT NULL,

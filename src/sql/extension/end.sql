@@ -6,7 +6,7 @@ GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO PUBLIC;
 GRANT USAGE ON TYPE ruststream.form TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO PUBLIC;
 GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
-	ruststream.stat_function, ruststream.stat_worker, ruststream.running_delivery,
+	ruststream.stat_function, ruststream.stat_view, ruststream.stat_worker, ruststream.running_delivery,
 	ruststream.failure, ruststream.subscriptions, ruststream.schedules, ruststream.sources,
 	ruststream_internal.visible_subscription, ruststream_internal.definition, ruststream_internal.orphan,
 	ruststream_internal.retry_state TO PUBLIC;
@@ -40,7 +40,7 @@ BEGIN
 	FOREACH name IN ARRAY
 		-- The views, why and the command line read these.  They return only what their caller may see.
 		'{advice, call, citus_kind, counters, depth, is_here, left, no_workers, percentiles, policy_remedy, tasks,
-			workers}'::text[]
+			state_for_reader, view_figures, workers}'::text[]
 
 		-- The statements of claims, settlements and redrive run as the owner of the subscription.
 		|| '{change_headers, header, is_waiting}'

@@ -130,6 +130,13 @@ SELECT NULL::text AS subscription, NULL::regclass AS source, NULL::name[] AS col
 	NULL::name[] AS key_columns, NULL::text AS method, NULL::real AS relative_cost
 WHERE false;
 
+CREATE OR REPLACE VIEW ruststream.stat_view WITH (security_barrier) AS
+SELECT NULL::regclass AS target, NULL::text AS state, NULL::interval AS lag, NULL::bigint AS runs,
+	NULL::bigint AS full_refreshes, NULL::text AS last_full_refresh_reason, NULL::bigint AS changes,
+	NULL::bigint AS rows_written, NULL::interval AS total_time, NULL::float8 AS busy, NULL::float8 AS progress,
+	NULL::interval AS time_left, NULL::timestamptz AS last_periodic_refresh_at
+WHERE false;
+
 CREATE OR REPLACE VIEW ruststream_internal.retry_state AS
 SELECT NULL::integer AS subscription_id, NULL::boolean AS is_stopped, NULL::integer AS failures, NULL::integer AS waits,
 	NULL::text AS failure, NULL::boolean AS is_in_backoff, NULL::timestamptz AS last_periodic_refresh_at,

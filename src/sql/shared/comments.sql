@@ -67,3 +67,4 @@ COMMENT ON FUNCTION ruststream.reset_stats IS 'reset the counters of one subscri
 COMMENT ON FUNCTION ruststream.redrive IS 'move dead letters back to their queues; returns their number';
 COMMENT ON FUNCTION ruststream.purge
 	IS 'delete rows that were processed longer ago than the given interval; returns their number';
+COMMENT ON VIEW ruststream.stat_view IS 'one row per target of derive: its state, its lag, and the cost of its runs';

@@ -69,5 +69,7 @@ ask(qq{CREATE VIEW wanted AS $plain_query; SELECT ruststream.derive('broken', 'w
 ask($wait);
 is(ask("TABLE $_->[0] ORDER BY 1"), ask("$_->[1] ORDER BY 1"), "the $_->[0] target is right afterwards")
   for [ paused => $plain_query ], [ broken => $plain_query ], [ pending => $query ];
+is(ask(q{SELECT last_full_refresh_reason FROM ruststream.stat_view WHERE target = 'wide'::regclass}),
+	'the backlog grew too large', 'stat_view names the reason of the refresh');
 
 done_testing();

@@ -201,8 +201,11 @@ extern const RsComparer *rs_comparer_of(const RsCompiled *compiled);
 
 /* --------------------------------------------------------------- matview.c */
 
-/* Write all differences of a comparison.  Error: 42501 unless the current user owns the view. */
-extern void rs_matview_write(const RsScope *scope, RsComparison *comparison);
+/*
+ * Write all differences of a comparison, and return their number.  Error: 42501 unless the current
+ * user owns the view.
+ */
+extern int64 rs_matview_write(const RsScope *scope, RsComparison *comparison);
 
 /* ---------------------------------------------------------------- verify.c */
 

@@ -220,15 +220,16 @@ end_writing(Writing *writing)
 	CommandCounterIncrement();
 }
 
-void
+int64
 rs_matview_write(const RsScope *scope, RsComparison *comparison)
 {
 	RsDifference difference;
 	RsIdentity caller;
 	Writing writing;
+	int64 written = 0;
 
 	if (!rs_comparison_next(comparison, &difference))
-		return;
+		return 0;
 	begin_writing(&writing, scope, comparison->comparer);
 	/* As in a REFRESH, the expressions of indexes run as the owner, in a restricted operation. */
 	rs_become(GetUserId(), &caller);
@@ -240,6 +241,7 @@ rs_matview_write(const RsScope *scope, RsComparison *comparison)
 		MemoryContext save = MemoryContextSwitchTo(GetPerTupleMemoryContext(writing.state));
 
 		write_difference(&writing, &difference);
+		written++;
 		MemoryContextSwitchTo(save);
 		ResetPerTupleExprContext(writing.state);
 	} while (rs_comparison_next(comparison, &difference));
@@ -248,4 +250,5 @@ rs_matview_write(const RsScope *scope, RsComparison *comparison)
 	PopActiveSnapshot();
 	rs_become_again(&caller);
 	end_writing(&writing);
+	return written;
 }

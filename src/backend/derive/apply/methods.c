@@ -239,13 +239,14 @@ write_table(RsRun *run, RsComparison *comparison)
 		run_statements(run, differences, are_new, has_nulls);
 		rs_end_writes();
 	}
+	run->work.rows_written += differences->count;
 	rs_rows_free(differences);
 }
 
-/* The arguments of rs_matview_write, and the memory of its caller. */
+/* The arguments of write_matview, and the memory of its caller. */
 typedef struct MatviewWrite
 {
-	const RsScope *scope;
+	RsRun *run;
 	RsComparison *comparison;
 	MemoryContext context;
 } MatviewWrite;
@@ -256,7 +257,7 @@ write_as_sink(TupleTableSlot *row, void *arg)
 	const MatviewWrite *write = arg;
 	MemoryContext save = MemoryContextSwitchTo(write->context);
 
-	rs_matview_write(write->scope, write->comparison);
+	write->run->work.rows_written += rs_matview_write(&write->run->scope, write->comparison);
 	MemoryContextSwitchTo(save);
 }
 
@@ -268,7 +269,7 @@ static void
 write_matview(RsRun *run, RsComparison *comparison)
 {
 	const Writer *writer = run->compiled->data;
-	MatviewWrite write = {&run->scope, comparison, CurrentMemoryContext};
+	MatviewWrite write = {run, comparison, CurrentMemoryContext};
 
 	rs_statement_read(&run->scope, WRITE_STEP, writer->one_row, NULL, NULL, write_as_sink, &write);
 }

@@ -1,0 +1,102 @@
+/*-------------------------------------------------------------------------
+ *
+ * stat_view.c
+ *	  The functions of ruststream.stat_view.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/api/observe/observe.h"
+#include "backend/catalog/catalog.h"
+#include "backend/compat.h"
+#include "backend/shmem/shared.h"
+
+#include "funcapi.h"
+#include "miscadmin.h"
+#include "utils/acl.h"
+#include "utils/builtins.h"
+#include "utils/timestamp.h"
+#include "utils/tuplestore.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_view_figures);
+PG_FUNCTION_INFO_V1(rs_sql_state_for_reader);
+
+#define FIGURES_COLUMNS 8
+
+/* Monitoring roles read these texts, so they never quote an error. */
+static const char *const reason_words[] = {
+	[RS_REFRESH_NONE] = "",
+	[RS_REFRESH_MANY_KEYS] = "many keys changed",
+	[RS_REFRESH_PERIODIC] = "periodic refresh",
+	[RS_REFRESH_PARTIALS] = "partial aggregates were rebuilt",
+	[RS_REFRESH_UNTRACED] = "an untraced source changed",
+	[RS_REFRESH_SLOW] = "the incremental run was too slow",
+	[RS_REFRESH_FAILED] = "the incremental run failed",
+	[RS_REFRESH_GAP] = "DDL or a restore",
+	[RS_REFRESH_BACKLOG] = "the backlog grew too large",
+	[RS_REFRESH_REQUEST] = "requested by refresh or verify",
+	[RS_REFRESH_FILL] = "fill after a new definition",
+};
+
+static void
+put_figures(ReturnSetInfo *result, int32 subscription, const RsViewFigures *figures, double busy)
+{
+	const RsViewWork *work = &figures->work;
+	Interval total_time = {.time = figures->total_time};
+	Datum values[FIGURES_COLUMNS] = {
+		Int32GetDatum(subscription),         Int64GetDatum(work->runs),
+		Int64GetDatum(work->full_refreshes), CStringGetTextDatum(reason_words[work->reason]),
+		Int64GetDatum(work->changes),        Int64GetDatum(work->rows_written),
+		IntervalPGetDatum(&total_time),      Float8GetDatum(busy)};
+	bool nulls[FIGURES_COLUMNS] = {[3] = work->reason == RS_REFRESH_NONE};
+
+	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
+}
+
+/* ruststream_internal.view_figures(): the subscriptions of this database that the caller may see */
+Datum
+rs_sql_view_figures(PG_FUNCTION_ARGS)
+{
+	ReturnSetInfo *result = (ReturnSetInfo *) fcinfo->resultinfo;
+
+	InitMaterializedSRF(fcinfo, 0);
+	if (result->setDesc->natts != FIGURES_COLUMNS)
+		elog(ERROR, "ruststream_internal.view_figures does not fit this library");
+
+	for (int i = 0; i < RS_MAX_COUNTERS && rs_shared != NULL; i++)
+	{
+		RsCounters *counters = &rs_shared->counters[i];
+		int32 subscription = counters->subscription;
+		RsViewFigures figures;
+		double busy;
+
+		if (counters->database != MyDatabaseId ||
+			rs_subscription_visibility(subscription) == RS_SEES_NOTHING)
+			continue;
+		busy = rs_view_stats_read(&counters->view, &figures);
+		/* No lock is held, so the entry may have gone to another subscription in the meantime. */
+		pg_read_barrier();
+		if (counters->database == MyDatabaseId && counters->subscription == subscription)
+			put_figures(result, subscription, &figures, busy);
+	}
+	PG_RETURN_NULL();
+}
+
+/*
+ * ruststream_internal.state_for_reader(target regclass) returns (state, lag), or NULL unless the
+ * caller may select from the target.  A SECURITY DEFINER function would not know its caller.
+ */
+Datum
+rs_sql_state_for_reader(PG_FUNCTION_ARGS)
+{
+	bool is_missing = false;
+	NullableDatum answer;
+
+	if (pg_class_aclcheck_ext(PG_GETARG_OID(0), GetUserId(), ACL_SELECT, &is_missing) !=
+		ACLCHECK_OK)
+		PG_RETURN_NULL();
+	answer = rs_call_as_extension("state_of_target", 1, fcinfo->args);
+	fcinfo->isnull = answer.isnull;
+	return answer.value;
+}

@@ -1,0 +1,85 @@
+/*-------------------------------------------------------------------------
+ *
+ * view_stats.h
+ *	  The measured figures of a derived table, for ruststream.stat_view.
+ *
+ * They are a part of the subscription's counters, so a run writes no row for them.  Like the
+ * server's own statistics, they include the work of transactions that are rolled back later.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_VIEW_STATS_H
+#define RUSTSTREAM_VIEW_STATS_H
+
+#include "datatype/timestamp.h"
+#include "storage/spin.h"
+
+/* Why all rows of a view are computed.  If a run has several reasons, it reports the greatest. */
+typedef enum RsRefreshReason
+{
+	RS_REFRESH_NONE,
+	RS_REFRESH_MANY_KEYS,
+	RS_REFRESH_PERIODIC,
+	RS_REFRESH_PARTIALS,
+	RS_REFRESH_UNTRACED,
+	RS_REFRESH_SLOW,
+	RS_REFRESH_FAILED,
+	RS_REFRESH_GAP,
+	RS_REFRESH_BACKLOG,
+	RS_REFRESH_REQUEST,
+	RS_REFRESH_FILL
+} RsRefreshReason;
+
+/* The work of one run, or the sum of many. */
+typedef struct RsViewWork
+{
+	int64 runs;
+	int64 full_refreshes;   /* finished ones */
+	RsRefreshReason reason; /* that of the newest full refresh, which may not have finished */
+	int64 changes;
+	int64 rows_written;
+} RsViewWork;
+
+/* The last minute is divided into this many periods. */
+#define RS_BUSY_PERIODS 12
+
+/* Times are in microseconds, on the clock of rs_steady_now. */
+typedef struct RsViewFigures
+{
+	RsViewWork work;
+	int64 total_time;
+	struct
+	{
+		int64 period;
+		int64 time;
+	} busy[RS_BUSY_PERIODS];
+	int running_pid; /* the process of the run in progress, or 0 */
+	TimestampTz running_since;
+} RsViewFigures;
+
+typedef struct RsViewStats
+{
+	slock_t mutex;
+	RsViewFigures figures;
+} RsViewStats;
+
+/*
+ * Begin and end the measurement of a run, while holding its RS_LOCK_RUN.  If work->runs is 0, the
+ * run has found nothing to do, and does not count.  "stats" may be NULL.  They raise no error.
+ */
+extern void rs_view_stats_begin(RsViewStats *stats);
+extern void rs_view_stats_end(RsViewStats *stats, const RsViewWork *work);
+
+/* Set the figures to zero.  A run in progress counts from now on. */
+extern void rs_view_stats_clear(RsViewStats *stats);
+
+/*
+ * Copy the figures, including the time of a run in progress.  Return the share of the last minute
+ * that runs have taken, from 0 to 1.
+ */
+extern double rs_view_stats_read(RsViewStats *stats, RsViewFigures *figures);
+
+/* counters.c: find or add the entry of a subscription.  Return NULL if it gets no counters. */
+extern RsViewStats *rs_stats_of_view(int32 subscription);
+
+#endif /* RUSTSTREAM_VIEW_STATS_H */
