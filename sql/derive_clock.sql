@@ -97,6 +97,7 @@ DROP TABLE price;
 CREATE VIEW owned AS SELECT c.relname::text COLLATE "C", a.id FROM pg_class AS c LEFT JOIN account AS a ON a.name = c.relname
 	WHERE c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = 'rs_clock') AND c.relname LIKE 'ra%';
 SELECT ruststream.derive('listing', 'owned', key => '{relname}', refresh_interval => '1 ms', workers => 0);
+SELECT source, method, note FROM ruststream.sources WHERE target = 'rs_clock.listing'::regclass ORDER BY 1;
 CALL await_periodic_refresh('listing');
 CREATE TABLE rain ();
 CALL await_periodic_refresh('listing');

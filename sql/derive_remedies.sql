@@ -68,6 +68,17 @@ SELECT costs('{k}', 'SELECT coalesce(o.cust, -i.ord) AS k, sum(q) FROM ord o FUL
 SELECT costs('{k}', 'SELECT k, sum(q) FROM (SELECT o.cust AS k, qty AS q FROM ord o LEFT JOIN item i ON i.ord = o.id
 	UNION ALL SELECT -ord, qty FROM item WHERE NOT EXISTS (SELECT FROM ord o WHERE o.id = item.ord)) u GROUP BY 1');
 
+-- Three of these rewrites end with an index that is left to the user, because it could refuse a row.
+BEGIN;
+CREATE INDEX ON ord (extract(dow FROM at AT TIME ZONE 'UTC'));
+CREATE INDEX ON ord ((date_trunc('month', day::timestamp)::date + 1));
+CREATE INDEX ON item ((-ord));
+SELECT costs('{d}', $$SELECT extract(dow FROM at AT TIME ZONE 'UTC') AS d, count(*) FROM ord GROUP BY 1$$);
+SELECT costs('{m}', $$SELECT date_trunc('month', day::timestamp)::date + 1 AS m, count(*) FROM ord GROUP BY 1$$);
+SELECT costs('{k}', 'SELECT k, sum(q) FROM (SELECT o.cust AS k, qty AS q FROM ord o LEFT JOIN item i ON i.ord = o.id
+	UNION ALL SELECT -ord, qty FROM item WHERE NOT EXISTS (SELECT FROM ord o WHERE o.id = item.ord)) u GROUP BY 1');
+ROLLBACK;
+
 -- The partition of a window or of DISTINCT ON belongs into the key.  A constant, or a column that follows from it, does not.
 SELECT costs('{id}', 'SELECT id, sum(amount) OVER (PARTITION BY cust ORDER BY id) FROM ord');
 CREATE VIEW running AS SELECT o.id, cust, town, 1 AS one, '{}'::json AS j, sum(amount) OVER (PARTITION BY cust ORDER BY o.id) FROM ord o JOIN cust c ON c.id = o.cust;

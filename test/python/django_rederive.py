@@ -61,7 +61,7 @@ class Rederiving(TransactionTestCase):
             Derive("sizes", "SELECT quantity, count(*) FROM shop_order GROUP BY 1"),
         )
         output = migrate()
-        self.assertRegex(output, r"(?s)0003\.\.\.\n +NOTICE: .*HINT: .*CREATE INDEX")
+        self.assertRegex(output, r"(?s)0003\.\.\.\n +NOTICE: .*HINT: .*\.explain\(")
         self.assertNotIn("absent", output)
         migrate("shop", "0002")
         self.assertEqual(migrate("--verbosity=0"), "")

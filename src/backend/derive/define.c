@@ -282,11 +282,11 @@ choose_deltas(RsDerived *derived, const RsDefinition *stored)
 }
 
 /*
- * Store a new definition.  If "wanted" is NULL, it is the stored one, brought up to date.  If
- * "advises" is true and the view, its sources or its use of the clock are new, report the advice.
+ * Store a new definition.  If "wanted" is NULL, it is the stored one, brought up to date.
+ * Unless "is_new" is NULL, set it to whether the view, its sources or its use of the clock are new.
  */
 static RsDerived *
-redefine(int32 subscription, const RsDefinition *wanted, bool advises)
+redefine(int32 subscription, const RsDefinition *wanted, bool *is_new)
 {
 	bool is_call = wanted != NULL;
 	const RsDefinition *stored;
@@ -316,18 +316,15 @@ redefine(int32 subscription, const RsDefinition *wanted, bool advises)
 	}
 	rs_partials_create(derived);
 	store_definition(derived, is_stale);
-	if (advises && (is_stale || stored == NULL || stored->view != derived->definition.view ||
-					stored->is_periodic != derived->definition.is_periodic))
-	{
-		rs_advise(derived);
-		rs_report_advice(derived);
-	}
+	if (is_new != NULL)
+		*is_new = is_stale || stored == NULL || stored->view != derived->definition.view ||
+				  stored->is_periodic != derived->definition.is_periodic;
 	return derived;
 }
 
 /* Like redefine, but with the settings of runs, and only if something has changed. */
 static RsDerived *
-define(int32 subscription, const RsDefinition *wanted, bool advises)
+define(int32 subscription, const RsDefinition *wanted, bool *is_new)
 {
 	int nest_level = NewGUCNestLevel();
 	const RsDefinition *stored = rs_definition_read(subscription);
@@ -344,27 +341,40 @@ define(int32 subscription, const RsDefinition *wanted, bool advises)
 			derived = describe_stored(stored, wanted);
 	}
 	if (derived == NULL)
-		derived = redefine(subscription, wanted, advises);
+		derived = redefine(subscription, wanted, is_new);
 	AtEOXact_GUC(false, nest_level);
 	return derived;
+}
+
+/* A repeated call that changes nothing stays silent. */
+static void
+define_and_report(int32 subscription, const RsDefinition *wanted, List *remarks)
+{
+	bool is_new = false;
+	const RsDerived *derived = define(subscription, wanted, &is_new);
+
+	if (is_new)
+		rs_report_results(derived);
+	if (is_new || remarks != NIL)
+		rs_report_definition(derived, remarks);
 }
 
 void
 rs_derived_follow(int32 subscription)
 {
-	(void) define(subscription, NULL, true);
+	define_and_report(subscription, NULL, NIL);
 }
 
 void
-rs_derived_define(const RsDefinition *wanted)
+rs_derived_define(const RsDefinition *wanted, List *remarks)
 {
-	(void) define(wanted->subscription, wanted, true);
+	define_and_report(wanted->subscription, wanted, remarks);
 }
 
 void
 rs_derived_choose_again(int32 subscription)
 {
-	(void) redefine(subscription, NULL, false);
+	(void) redefine(subscription, NULL, NULL);
 }
 
 RsDerived *
@@ -446,7 +456,7 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	if (stored != NULL && !OidIsValid(stored->target))
 		(void) rs_call_as_extension("check_sources", 1, &id);
 	if (stored != NULL)
-		derived = define(subscription->id, NULL, false);
+		derived = define(subscription->id, NULL, NULL);
 	(void) rs_call_as_extension("check_sources", 1, &id);
 	if (derived != NULL)
 	{

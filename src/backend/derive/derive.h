@@ -30,7 +30,7 @@
 
 /*
  * Bring the stored definition up to date with the catalog, as the subscription's owner, and report
- * the new advice.  If nothing has changed, write nothing and wait for nothing.
+ * a change.  If nothing has changed, write nothing and wait for nothing.
  */
 extern void rs_derived_follow(int32 subscription);
 
@@ -44,8 +44,11 @@ extern RsDerived *rs_derived_as_stored(int32 subscription);
  */
 extern RsDerived *rs_derived_preview(Oid view, NullableDatum key);
 
-/* Store the definition that a call of derive wants.  The subscription must exist. */
-extern void rs_derived_define(const RsDefinition *wanted);
+/*
+ * Store the definition that a call of derive wants, and report it with these remarks (see
+ * rs_report_definition).  The subscription must exist.
+ */
+extern void rs_derived_define(const RsDefinition *wanted, List *remarks);
 
 /*
  * Stop the runs, and store the definition again, with deltas if they are now our choice.  The

@@ -77,6 +77,7 @@ is(planners('BEGIN READ ONLY; TABLE ruststream.sources'), $one_analysis, 'all ro
 is(planners('SELECT subscription, source, columns, key, target, key_columns FROM ruststream.sources'), '', 'other columns need none');
 is(planners("SELECT * FROM ruststream.sources WHERE method <> 'keys' AND target = 'items'::regclass"), '', 'nor do other targets');
 is(planners("SELECT ruststream.run_pending('sold')"), '', 'nor does compiling');
+is(planners("BEGIN; SELECT ruststream.unsubscribe('sold'); SELECT ruststream.derive('sold', workers => 0); ROLLBACK"), '', 'nor does derive');
 is(answer('SET ROLE watcher', $costs), "items||\nsold||", 'only members get advice');
 
 my $locker = $node->background_psql('postgres');

@@ -249,18 +249,28 @@ subscribe(const NullableDatum *arguments, NullableDatum name, const RsDefinition
 			.value);
 }
 
-/* This may take long, so it comes before the runs are stopped. */
-static void
+/*
+ * Populate and index a materialized view, and return sentences about what was needed.  This may
+ * take long, so it comes before the runs are stopped.
+ */
+static List *
 prepare_matview(const RsDefinition *wanted, const RsView *view)
 {
 	RsDerived derived = {.definition = *wanted, .view = view};
 	int nest_level = NewGUCNestLevel();
+	List *remarks = NIL;
+	List *indexed;
 
 	rs_use_settings(rs_derived_settings(wanted->subscription));
-	rs_target_populate(wanted->target);
+	if (rs_target_populate(wanted->target))
+		remarks = lappend(remarks, makeString("The view had no data, so it was refreshed."));
 	rs_find_sources(&derived);
-	rs_target_index(&derived.definition);
+	indexed = rs_target_index(&derived.definition);
+	if (indexed != NIL)
+		remarks = lappend(remarks, makeString(psprintf("An index on (%s) was created.",
+													   rs_quoted_names(indexed))));
 	AtEOXact_GUC(false, nest_level);
+	return remarks;
 }
 
 /* Return the settings of this session that the runs of a view keep, as jsonb. */
@@ -285,12 +295,13 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 	int32 id = wanted->subscription;
 	Oid owner = rs_subscription_owner(rs_subscription_row_by_id(id));
 	const RsDefinition *old = rs_definition_read(id);
+	List *remarks = NIL;
 
 	/* A concurrent call may have created the subscription for another role. */
 	rs_require_same(owner == GetUserId(), rs_relation_label(wanted->target));
 	rs_view_check(view, wanted, owner);
 	if (key_origin != NULL)
-		rs_report_key(wanted, key_origin);
+		remarks = lappend(remarks, makeString(pstrdup(key_origin)));
 	rs_follow(id, false);
 	(void) rs_call_as_extension(
 		"configure_derived", 2,
@@ -306,8 +317,8 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 		AtEOXact_GUC(false, nest_level);
 	}
 	if (rs_is_in_place(wanted))
-		prepare_matview(wanted, view);
-	rs_derived_define(wanted);
+		remarks = list_concat(remarks, prepare_matview(wanted, view));
+	rs_derived_define(wanted, remarks);
 	if (old == NULL)
 		(void) rs_call_for(id, "retire_orphans");
 	/* The caller may have locked a table for which an earlier call still waits. */

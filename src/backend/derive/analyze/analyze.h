@@ -149,6 +149,9 @@ extern List *rs_unique_indexes(Oid relid);
 extern bool rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns,
 						 List **rules);
 
+/* Return true unless each DISTINCT ON of a view provably has only one possible result. */
+extern bool rs_has_ties(const RsView *view);
+
 /* ------------------------------------------------------------------- key.c */
 
 /*
@@ -164,8 +167,8 @@ extern List *rs_choose_key(const RsView *view, Oid target, const char **origin);
  */
 extern List *rs_usable_key(Oid view, List *key, const char **origin);
 
-/* Report an inferred key. */
-extern void rs_report_key(const RsDefinition *definition, const char *origin);
+/* Return a key as a named argument in SQL, for a message. */
+extern char *rs_key_argument(List *key);
 
 /* ----------------------------------------------------------- fingerprint.c */
 

@@ -305,7 +305,7 @@ key_of_query(const Columns *columns)
 	}
 	return make_candidate(list_concat(names_of(columns, columns->partitions),
 									  names_of(columns, bms_difference(key, columns->partitions))),
-						  psprintf("It follows from %s in the view's query.", origin->data));
+						  psprintf("The key follows from %s in the view's query.", origin->data));
 }
 
 /* Return the keys that the unique indexes of the target give, the primary key first. */
@@ -327,9 +327,10 @@ keys_of_indexes(const Columns *columns, Oid target)
 				key, makeString(get_attname(target, index->indkey.values[i], false)));
 		key = list_difference(key, names_of(columns, columns->stamps));
 		if (bms_is_subset(set_of(columns, key), bms_difference(columns->all, columns->unfit)))
-			candidates = lappend(
-				candidates, make_candidate(key, psprintf("It is taken from the unique index %s.",
-														 rs_relation_label(index->indexrelid))));
+			candidates =
+				lappend(candidates,
+						make_candidate(key, psprintf("The key is taken from the unique index %s.",
+													 rs_relation_label(index->indexrelid))));
 	}
 	return candidates;
 }
@@ -426,8 +427,8 @@ key_of_tracing(const Columns *columns)
 /* ----------------------------------------------------------------- choosing */
 
 /* Return names as the argument of derive. */
-static char *
-argument_for(List *key)
+char *
+rs_key_argument(List *key)
 {
 	return psprintf("key => %s", quote_literal_cstr(OidOutputFunctionCall(
 									 F_ARRAY_OUT, rs_list_array(key, NAMEOID))));
@@ -445,7 +446,7 @@ ask_for_key(const Columns *columns)
 	if (!bms_is_empty(plain))
 		hint = psprintf("Pass the columns that identify a row, perhaps %s. If there "
 						"are none, add the ids of the tables to the view.",
-						argument_for(names_of(columns, plain)));
+						rs_key_argument(names_of(columns, plain)));
 
 	ereport(ERROR, errcode(ERRCODE_INVALID_TABLE_DEFINITION),
 			errmsg("could not infer a key for view %s", rs_relation_label(columns->view->oid)),
@@ -482,7 +483,7 @@ fit_to_table(const Columns *columns, Oid target, const Candidate *inferred, cons
 				errdetail(WHAT_A_KEY_IS " %s", inferred->origin),
 				errhint("Replace the table's index by one on that key, or drop the table. If its "
 						"index is right, pass %s.",
-						argument_for(((Candidate *) linitial(indexed))->key)));
+						rs_key_argument(((Candidate *) linitial(indexed))->key)));
 	return proven;
 }
 
@@ -543,13 +544,4 @@ rs_usable_key(Oid view, List *key, const char **origin)
 		*origin = psprintf("A key cannot have the type or collation of %s. Rows may share a key.",
 						   rs_quoted_names(unusable));
 	return list_difference(key, unusable);
-}
-
-void
-rs_report_key(const RsDefinition *definition, const char *origin)
-{
-	ereport(NOTICE,
-			errmsg("using %s for view %s", argument_for(definition->key),
-				   rs_relation_label(definition->view)),
-			errdetail("%s", origin));
 }

@@ -62,6 +62,7 @@ typedef struct Proof
 	const RsView *view;
 	Knowledge *parts;          /* by id */
 	const struct Proof *outer; /* the proof for a view above, which needs this one; or NULL */
+	const RsPart *unfiltered;  /* a level that is taken before its DISTINCT and LIMIT, or NULL */
 	bool has_grown;
 } Proof;
 
@@ -513,8 +514,9 @@ find_clause(const Scope *scope)
 {
 	const Query *query = (Query *) scope->level->node;
 	const SetOperationStmt *operation = (SetOperationStmt *) query->setOperations;
+	bool is_filtered = scope->level != scope->proof->unfiltered;
 
-	if (has_limit_one(query))
+	if (is_filtered && has_limit_one(query))
 		return "LIMIT 1";
 	if (operation != NULL)
 	{
@@ -523,7 +525,8 @@ find_clause(const Scope *scope)
 				return NULL;
 		return operation->op == SETOP_UNION ? "UNION" : "INTERSECT or EXCEPT";
 	}
-	if (query->distinctClause != NIL && are_clauses_known(scope, query->distinctClause) &&
+	if (is_filtered && query->distinctClause != NIL &&
+		are_clauses_known(scope, query->distinctClause) &&
 		!multiplies_after(query, list_concat_copy(query->distinctClause, query->groupClause)))
 		return query->hasDistinctOn ? "DISTINCT ON" : "DISTINCT";
 	if (multiplies_after(query, query->groupClause))
@@ -600,6 +603,17 @@ add_rules(const Proof *proof, const RsPart *part, List *rules)
 	return rules;
 }
 
+static void
+apply_rules(Proof *proof, const RsPart *level)
+{
+	do
+	{
+		CHECK_FOR_INTERRUPTS();
+		proof->has_grown = false;
+		visit(proof, level, true);
+	} while (proof->has_grown);
+}
+
 static bool
 prove(const Proof *outer, const RsView *view, const RsTree *tree, const Bitmapset *columns,
 	  List **rules)
@@ -612,12 +626,7 @@ prove(const Proof *outer, const RsView *view, const RsTree *tree, const Bitmapse
 	bool is_unique;
 
 	proof.parts[top->id].columns = bms_copy(columns);
-	do
-	{
-		CHECK_FOR_INTERRUPTS();
-		proof.has_grown = false;
-		visit(&proof, top, true);
-	} while (proof.has_grown);
+	apply_rules(&proof, top);
 	MemoryContextSwitchTo(save);
 	is_unique = proof.parts[top->id].is_same;
 	if (is_unique && rules != NULL)
@@ -630,4 +639,47 @@ bool
 rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns, List **rules)
 {
 	return prove(NULL, view, tree, columns, rules);
+}
+
+/* --------------------------------------------------------------------- ties */
+
+/* Return true if two rows that agree in DISTINCT ON and ORDER BY can differ in an output. */
+static bool
+level_has_ties(const RsView *view, const RsTree *tree, const RsPart *level)
+{
+	const Query *query = (Query *) level->node;
+	Proof proof = {.view = view,
+				   .parts = palloc0((list_length(tree->parts) + 1) * sizeof(Knowledge)),
+				   .unfiltered = level};
+	ListCell *cell;
+
+	foreach (cell, list_concat_copy(query->distinctClause, query->sortClause))
+		add_member(&proof, &proof.parts[level->id].columns,
+				   get_sortgroupclause_tle(lfirst(cell), query->targetList)->resno);
+	apply_rules(&proof, level);
+	foreach (cell, query->targetList)
+	{
+		const TargetEntry *output = lfirst(cell);
+
+		if (!output->resjunk && !is_known_column(&proof, level, output->resno))
+			return true;
+	}
+	return false;
+}
+
+bool
+rs_has_ties(const RsView *view)
+{
+	const RsTree *tree = rs_trace_tree(view->oid);
+	ListCell *cell;
+
+	foreach (cell, tree->parts)
+	{
+		const RsPart *part = lfirst(cell);
+
+		if (IsA(part->node, Query) && ((Query *) part->node)->hasDistinctOn &&
+			level_has_ties(view, tree, part))
+			return true;
+	}
+	return false;
 }

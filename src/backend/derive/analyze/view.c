@@ -290,7 +290,7 @@ add_function(Oid function, void *arg)
 		note(&view->input,
 			 psprintf("it calls function %s, which has the clock as a default",
 					  function_label(function)),
-			 "Call a function without that default, and pass now() to it.");
+			 "Compare the column with now() in the view itself.");
 	if (function < FirstNormalObjectId)
 		return false;
 	/* Only a body in standard SQL is stored as a tree.  For others, we trust the volatility. */

@@ -25,11 +25,14 @@
 /* Create a table for a view, unless another session has just done so.  Return its OID. */
 extern Oid rs_target_create(RangeVar *name, const RsView *view, List *key, bool *is_created);
 
-/* Refresh a materialized view that has not been populated, and say so. */
-extern void rs_target_populate(Oid target);
+/* Refresh a materialized view that has not been populated.  Return false if it has been. */
+extern bool rs_target_populate(Oid target);
 
-/* Create an index on the key of a materialized view, unless one serves its run key, and say so. */
-extern void rs_target_index(const RsDefinition *definition);
+/*
+ * Create an index on the key of a materialized view, unless one serves its run key.  Return the
+ * names of its columns, or NIL.
+ */
+extern List *rs_target_index(const RsDefinition *definition);
 
 /* Return true if that would create an index.  Error: 42501 if it would lack the privilege. */
 extern bool rs_target_needs_index(const RsDefinition *definition);

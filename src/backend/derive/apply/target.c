@@ -257,7 +257,7 @@ convert_column(const RsDefinition *definition, Form_pg_attribute wanted)
 
 /* ------------------------------------------------------- materialized views */
 
-void
+bool
 rs_target_populate(Oid target)
 {
 	Relation view = relation_open(target, AccessShareLock);
@@ -266,11 +266,10 @@ rs_target_populate(Oid target)
 
 	relation_close(view, NoLock);
 	if (is_populated)
-		return;
+		return false;
 	refresh->relation = lock_for_command(target, AccessExclusiveLock);
 	run_command(refresh);
-	ereport(NOTICE, errmsg("materialized view %s had no data, so derive has refreshed it",
-						   rs_relation_label(target)));
+	return true;
 }
 
 /*
@@ -396,19 +395,16 @@ rs_target_needs_index(const RsDefinition *definition)
 	return true;
 }
 
-void
+List *
 rs_target_index(const RsDefinition *definition)
 {
 	List *columns;
 
 	if (!rs_target_needs_index(definition))
-		return;
+		return NIL;
 	/* A unique index could make a REFRESH or a restore fail. */
 	create_index(definition->target, key_terms(definition, &columns), false);
-	ereport(NOTICE,
-			errmsg("created an index on (%s) of materialized view %s", rs_quoted_names(columns),
-				   rs_relation_label(definition->target)),
-			errdetail("Runs find its rows by their key."));
+	return columns;
 }
 
 /* ------------------------------------------------------------------ fitting */

@@ -55,11 +55,10 @@ rs_require_partial(const RsDerived *derived)
 		return;
 	foreach (cell, definition->partials->refused)
 		reasons = list_append_unique(reasons, makeString(explain(lfirst(cell))));
-	ereport(
-		ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-		errmsg("view %s cannot use deltas", rs_relation_label(definition->view)),
-		errdetail("%s", reasons != NIL ? rs_joined(reasons, "\n") : "It has no aggregate."),
-		errhint("Leave out deltas, or move the other aggregates into a subquery of their own."));
+	ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+			errmsg("view %s cannot use deltas", rs_relation_label(definition->view)),
+			errdetail("%s", reasons != NIL ? rs_joined(reasons, "\n") : "It has no aggregate."),
+			errhint("Leave out deltas, or move the other aggregates into a view of their own."));
 }
 
 void

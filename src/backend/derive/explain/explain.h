@@ -7,14 +7,14 @@
  *
  *	indexes.c		says if an index serves a condition
  *	fallible.c		says if an index on an expression could make a write fail
- *	costs.c			collects and reports the costs
+ *	costs.c			collects the costs
  *	advice.c		finds the cost of a change of each source
  *	clock_advice.c	finds the cost of the passing of time
  *	delta_advice.c	says if deltas would pay, and which aggregates have them
  *	stand_in.c		plans partial aggregates that do not exist
  *	estimate.c		estimates each cost as a part of a REFRESH
  *	remedies.c		says how another view or key would lower a cost
- *	notices.c		reports other surprises
+ *	notices.c		reports a new definition and its surprises
  *
  *-------------------------------------------------------------------------
  */
@@ -98,9 +98,6 @@ extern const char *rs_method_name(const RsCost *cost);
 /* Return a list of String nodes as one text, or NULL if it is empty. */
 extern char *rs_joined(const List *strings, const char *separator);
 
-/* Report all costs in one notice. */
-extern void rs_report_costs(const RsDerived *derived);
-
 /* ---------------------------------------------------------------- advice.c */
 
 /* Set the costs.  This plans the view, so it must run as the owner. */
@@ -181,8 +178,14 @@ extern const char *rs_remedy_for_source(const RsDerived *derived, const RsTraced
 
 /* --------------------------------------------------------------- notices.c */
 
-/* Report what may surprise the user of a new definition, and of a target that derive created. */
-extern void rs_report_advice(const RsDerived *derived);
+/*
+ * Name the key in one notice, and point to ruststream.explain.  "remarks" has sentences for its
+ * detail, as String nodes.
+ */
+extern void rs_report_definition(const RsDerived *derived, List *remarks);
+
+/* Report what may surprise in the rows of a new definition, and in a target that derive created. */
+extern void rs_report_results(const RsDerived *derived);
 extern void rs_report_exposure(const RsView *view, Oid target);
 
 #endif /* RUSTSTREAM_EXPLAIN_H */

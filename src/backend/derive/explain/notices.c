@@ -4,6 +4,7 @@
  *	  Report what may surprise the user of a new definition or a new target.
  *
  * None of this refuses a view.  Some checks are guesses, and the user may intend what they find.
+ * Costs are left to ruststream.explain, so that a migration does not pay for their analysis.
  *
  *-------------------------------------------------------------------------
  */
@@ -180,18 +181,54 @@ report_stamps(const RsDefinition *definition)
 					: errhint("Pass refresh_interval if it must follow the clock."));
 }
 
-void
-rs_report_advice(const RsDerived *derived)
+static void
+report_ties(const RsView *view)
 {
-	const char *target = rs_relation_label(derived->definition.target);
+	if (rs_has_ties(view))
+		ereport(
+			NOTICE,
+			errmsg("view %s uses DISTINCT ON with possible ties", rs_relation_label(view->oid)),
+			errdetail("The chosen row can change between runs, and verify reports such rows as "
+					  "different."),
+			errhint("End its ORDER BY with columns that identify a row, such as a primary key."));
+}
 
+void
+rs_report_results(const RsDerived *derived)
+{
 	report_functions(derived->view, rs_table_phrase(derived->definition.target));
 	report_aggregates(derived->view);
+	report_ties(derived->view);
 	report_stamps(&derived->definition);
-	rs_report_costs(derived);
-	if (derived->definition.refresh_interval != NULL && rs_cost_of(derived, InvalidOid) == NULL)
-		ereport(NOTICE, errmsg("refresh_interval has no effect for %s", target),
-				errdetail("The view uses neither the clock nor an input that cannot be watched."));
+}
+
+/* Return a FROM clause for the costs.  explain takes neither deltas nor refresh_interval. */
+static const char *
+source_of_costs(const RsDefinition *definition)
+{
+	if (!definition->chooses_deltas ||
+		(definition->refresh_interval != NULL && definition->is_periodic))
+		return psprintf("ruststream.sources WHERE target = %s::regclass",
+						quote_literal_cstr(rs_relation_label(definition->target)));
+	return psprintf("ruststream.explain(%s, %s)",
+					quote_literal_cstr(rs_relation_label(definition->view)),
+					rs_key_argument(definition->key));
+}
+
+void
+rs_report_definition(const RsDerived *derived, List *remarks)
+{
+	const RsDefinition *definition = &derived->definition;
+	const char *key = rs_key_argument(definition->key);
+
+	if (definition->chooses_deltas && definition->has_deltas)
+		remarks = lappend(remarks, makeString("Runs use deltas."));
+	if (definition->refresh_interval != NULL && !definition->is_periodic)
+		remarks = lappend(remarks, makeString("The view needs no refresh_interval."));
+	ereport(NOTICE, errmsg("%s is derived with %s", rs_relation_label(definition->target), key),
+			remarks != NIL ? errdetail("%s", rs_joined(remarks, " ")) : 0,
+			errhint("Run SELECT * FROM %s for costs and missing indexes.",
+					source_of_costs(definition)));
 }
 
 /* ----------------------------------------------------------------- exposure */
