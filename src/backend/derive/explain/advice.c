@@ -84,42 +84,10 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 
 /* ---------------------------------------------- from a changed row to keys */
 
-Node *
-rs_unknown_value(const Node *column, int number)
-{
-	Param *value = makeNode(Param);
-
-	value->paramkind = PARAM_EXTERN;
-	value->paramid = number;
-	value->paramtype = getBaseType(exprType(column));
-	value->paramtypmod = value->location = -1;
-	value->paramcollid = exprCollation(column);
-	return (Node *) value;
-}
-
-RsSelect *
-rs_select_one_key(RsSide side, List *names, List *matched, const List *nulls)
-{
-	const RsSelect *select = rs_select_columns(side, NIL);
-	List *values = NIL;
-	List *buckets;
-	ListCell *cell;
-
-	foreach (cell, matched)
-	{
-		Node *column = rs_column(select, 1, rs_column_number(side, lfirst(cell)));
-		Node *value = rs_unknown_value(column, foreach_current_index(cell) + 1);
-
-		values = lappend(values, list_member(nulls, lfirst(cell)) ? NULL : value);
-	}
-	return rs_select_key(side, names, matched, values, &buckets);
-}
-
 static void
 advise_step(RsCost *cost, Oid table, int id, List *conditions)
 {
-	/* The expressions of indexes are simplified too. */
-	List *accesses = rs_find_accesses(table, id, (List *) expression_planner((Expr *) conditions));
+	List *accesses = rs_find_traced_accesses(table, id, conditions);
 
 	cost->indexes = list_concat_unique(cost->indexes, add_read(cost, table, accesses, NULL));
 }
@@ -429,22 +397,6 @@ advise_scans(const RsDerived *derived, const List *causes, List *remaining)
 
 /* ---------------------------------------------------------------- interface */
 
-List *
-rs_null_columns(const RsDefinition *definition, const RsMapping *mapping)
-{
-	List *names = NIL;
-	ListCell *name;
-	ListCell *term;
-
-	forboth(name, definition->key, term, mapping->key)
-	{
-		if (lfirst(term) != NULL && IsA(lfirst(term), Const) &&
-			((Const *) lfirst(term))->constisnull)
-			names = lappend(names, lfirst(name));
-	}
-	return names;
-}
-
 /* Return the costs of the sources that have a mapping with these NULLs. */
 static List *
 causes_of(const RsDerived *derived, const List *nulls)
@@ -490,38 +442,6 @@ advise(void *arg)
 	foreach (cell, patterns)
 		advise_scans(derived, causes_of(derived, lfirst(cell)),
 					 plan_scans(definition, lfirst(cell)));
-}
-
-Cost
-rs_cost_of_lookup(const RsDerived *derived)
-{
-	const RsDefinition *definition = &derived->definition;
-	List *matched = definition->run_key;
-	List *patterns = list_make1(NIL);
-	Cost highest = 0;
-	ListCell *source;
-	ListCell *cell;
-
-	foreach (source, derived->sources)
-	{
-		const List *mappings = ((RsTracedSource *) lfirst(source))->mappings;
-
-		/* A change of such a source computes the whole view. */
-		if (mappings == NIL)
-			matched = NIL;
-		foreach (cell, mappings)
-			patterns = list_append_unique(patterns, rs_null_columns(definition, lfirst(cell)));
-	}
-	foreach (cell, patterns)
-	{
-		RsSelect *select =
-			rs_select_one_key(rs_real_side(definition), definition->columns, matched, lfirst(cell));
-		RsStatement *statement = rs_statement_of_tree(rs_select_end(select), NULL, NULL);
-		Cost cost = rs_statement_plan(statement, 1)->planTree->total_cost;
-
-		highest = Max(highest, cost);
-	}
-	return highest;
 }
 
 /* Return true if the key has no columns because the target has at most one row. */

@@ -79,7 +79,7 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 
 	/* rs_find_accesses ignores comparisons with constants, so a parameter stands for the bound. */
 	bound->paramtype = exprType(use->value);
-	accesses = rs_find_accesses(
+	accesses = rs_find_traced_accesses(
 		use->table, 1,
 		list_make1(make_opclause(use->at_least, BOOLOID, false, (Expr *) use->term, (Expr *) bound,
 								 InvalidOid, exprCollation(use->value))));

@@ -7,7 +7,12 @@
  *
  *	indexes.c		says if an index serves a condition
  *	fallible.c		says if an index on an expression could make a write fail
+<<<<<<< HEAD
  *	costs.c			collects the costs
+=======
+ *	costs.c			collects and reports the costs
+ *	one_key.c		builds the lookup of one key
+>>>>>>> ed3ddeee (derive: do not advise an index that exists for COLLATE or a domain)
  *	advice.c		finds the cost of a change of each source
  *	clock_advice.c	finds the cost of the passing of time
  *	delta_advice.c	says if deltas would pay, and which aggregates have them
@@ -49,6 +54,9 @@ typedef struct RsAccess
 
 /* Return the accesses among simplified conditions, in which the table is relation "id". */
 extern List *rs_find_accesses(Oid table, int id, List *conditions);
+
+/* The same for conditions on terms of the tracer. */
+extern List *rs_find_traced_accesses(Oid table, int id, List *conditions);
 
 /* Return true if one of these accesses has an index. */
 extern bool rs_has_index(const List *accesses);
@@ -98,10 +106,7 @@ extern const char *rs_method_name(const RsCost *cost);
 /* Return a list of String nodes as one text, or NULL if it is empty. */
 extern char *rs_joined(const List *strings, const char *separator);
 
-/* ---------------------------------------------------------------- advice.c */
-
-/* Set the costs.  This plans the view, so it must run as the owner. */
-extern void rs_advise(RsDerived *derived);
+/* --------------------------------------------------------------- one_key.c */
 
 /* Return the planner's cost of the most expensive lookup of one key, without deltas. */
 extern Cost rs_cost_of_lookup(const RsDerived *derived);
@@ -114,6 +119,11 @@ extern RsSelect *rs_select_one_key(RsSide side, List *names, List *matched, cons
 
 /* Return the names of the key's columns for which a mapping returns the constant NULL. */
 extern List *rs_null_columns(const RsDefinition *definition, const RsMapping *mapping);
+
+/* ---------------------------------------------------------------- advice.c */
+
+/* Set the costs.  This plans the view, so it must run as the owner. */
+extern void rs_advise(RsDerived *derived);
 
 /* Return true if a source is a materialized view that is not derived. */
 extern bool rs_changes_by_refresh(Oid source);

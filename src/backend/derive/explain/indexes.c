@@ -118,6 +118,24 @@ default_strategy(Oid opno, const Node *term)
 	return get_op_opfamily_strategy(opno, family);
 }
 
+/*
+ * Return a simplified term with its COLLATE clauses.  The planner has turned each into a label of a
+ * type, whose text does not show its collation.
+ */
+static Node *
+restore_collations(Node *node, void *unused)
+{
+	RelabelType *label;
+
+	node = expression_tree_mutator(node, restore_collations, unused);
+	if (node == NULL || !IsA(node, RelabelType))
+		return node;
+	label = (RelabelType *) node;
+	if (OidIsValid(exprCollation((Node *) label->arg)))
+		label->arg = (Expr *) rs_term_collate((Node *) label->arg, label->resultcollid);
+	return node;
+}
+
 /* Describe the left side of a test as a column of CREATE INDEX, if a B-tree can serve it. */
 static void
 set_index_column(RsAccess *access, Search search, const OpExpr *test)
@@ -136,7 +154,8 @@ set_index_column(RsAccess *access, Search search, const OpExpr *test)
 	hash = rs_hash_of(term, test->inputcollid);
 	has_hash = search.uses_hashes && hash != NULL && rs_hash_serves(hash, test, 0);
 	ChangeVarNodes(term, search.id, 1, 0);
-	column = deparse_expression(term, deparse_context_for(get_rel_name(table), table), false, true);
+	column = deparse_expression(restore_collations(term, NULL),
+								deparse_context_for(get_rel_name(table), table), false, true);
 	access->is_expression = !IsA(term, Var);
 	if (access->is_expression)
 		column = psprintf("(%s)", column);
@@ -306,6 +325,29 @@ List *
 rs_find_accesses(Oid table, int id, List *conditions)
 {
 	return find_accesses((Search){table, id, conditions, true});
+}
+
+/* A term of the tracer reads a domain in its base type, but an index has the declared type. */
+static Node *
+declare_columns(Node *node, Search *search)
+{
+	Var *column;
+
+	if (node == NULL || !IsA(node, Var) || ((Var *) node)->varno != search->id)
+		return expression_tree_mutator(node, declare_columns, search);
+	column = rs_copy_node(node);
+	get_atttypetypmodcoll(search->table, column->varattno, &column->vartype, &column->vartypmod,
+						  &column->varcollid);
+	return rs_relabel((Node *) column, exprType(node), exprCollation(node));
+}
+
+List *
+rs_find_traced_accesses(Oid table, int id, List *conditions)
+{
+	Node *declared = declare_columns((Node *) conditions, &(Search){table, id});
+
+	/* The expressions of indexes are simplified too. */
+	return rs_find_accesses(table, id, (List *) expression_planner((Expr *) declared));
 }
 
 /* Columns come first, because an expression is often a period, which many keys share. */
