@@ -1,5 +1,5 @@
 # After the bare call, one write makes a worker read only a bounded number of rows for each view of derive/costs.sql.
-# That also holds after some writes if the view was derived on empty tables.
+# That also holds after some writes if the view was derived on empty tables.  explain predicts which views are expensive.
 use strict;
 use warnings;
 
@@ -36,7 +36,7 @@ sub rows_read
 		WHERE relnamespace = 'public'::regnamespace OR relname ~ '^partial_'});
 }
 
-# Measure the only view that has runs, after a number of writes, and drop it.
+# Measure the only view that has runs, after a number of writes, and drop it.  Return the rows that it has read.
 sub check
 {
 	my ($name, $bound, $writes, $when) = @_;
@@ -49,10 +49,27 @@ sub check
 	catch_up($name);
 	my $rows = rows_read() - $before;
 
-	ok($rows > 0 && $rows <= $bound, "$name, derived $when the load, reads $rows rows of at most $bound");
+	ok($rows > 0 && $rows <= $bound, "$name, derived $when the load, reads $rows rows of at most $bound") if defined $bound;
 	# The clock may have passed a row since the last run.
 	is(ask(differences($name, "${name}_query")), '', 'and is right') if $name ne 'trailing_sum';
 	ask("SELECT ruststream.unsubscribe('$name')");
+	return $rows;
+}
+
+# Explain a view, derive it, and compare the prediction with the definition and with the rows that a write reads.
+sub check_estimate
+{
+	my ($name, $bound) = @_;
+	my $advice = q{SELECT string_agg((source, key_columns, method, missing_index, note)::text, ' ' ORDER BY source) FROM};
+	my $predicted = ask("$advice ruststream.explain('$name')");
+	my $estimate = ask("SELECT relative_cost FROM ruststream.explain('$name') WHERE source = 'ride'::regclass");
+
+	ask("SELECT ruststream.derive('$name')");
+	is($predicted, ask("$advice ruststream.sources WHERE subscription = '$name'"), "explain says what derive does for $name");
+	my $part = check($name, $bound, 0, 'after') / 100_000;
+
+	cmp_ok($estimate, '>=', 0.01, "$name reads $part of the rides, and is not estimated to be cheap") if $part > 0.1;
+	cmp_ok($estimate, '<', 0.1, "$name reads $part of the rides, and is not estimated to be expensive") if $part < 0.01;
 	return;
 }
 
@@ -72,8 +89,12 @@ for (@shapes)
 {
 	ask("SELECT ruststream.resume('$_->{name}')");
 	check($_->{name}, $_->{bound}, 2, 'before');
-	ask("SELECT ruststream.derive('$_->{name}')");
-	check($_->{name}, $_->{bound}, 0, 'after');
+	check_estimate($_->{name}, $_->{bound});
+}
+for (@{ $session->selectall_arrayref('SELECT * FROM shape WHERE bound IS NULL', { Slice => {} }) })
+{
+	ask("CREATE VIEW $_->{name}_query AS $_->{query}", "CREATE MATERIALIZED VIEW $_->{name} AS $_->{query}");
+	check_estimate($_->{name}, undef);
 }
 
 done_testing();

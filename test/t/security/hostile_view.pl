@@ -121,6 +121,7 @@ my @entry_points = (
 	[ 'a derive that populates', "$matview WITH NO DATA", 'postgres', $in_place ],
 	[ 'a derive of a table', schema(), 'postgres', $table ],
 	[ 'a repeated derive', "$matview; $in_place", 'tenant', $in_place ],
+	[ 'explain', $matview, 'postgres', q{SELECT ruststream.explain('target')} ],
 	[ 'verify', "$matview; $in_place; $change", 'tenant', q{SELECT ruststream.verify('target')} ],
 	[ 'run_pending', schema() . "$table; $change", 'postgres', $run_pending ],
 	[ 'drain', schema() . "$table; $change", 'tenant', $drain ],

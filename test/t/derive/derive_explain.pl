@@ -1,0 +1,139 @@
+# ruststream.explain says what derive would do, and changes nothing.  derive_costs.pl compares it with measured runs.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = RuststreamNode->new('derive_explain');
+$node->init(allows_streaming => 1);
+# At this cost per row, small tables get deltas.
+$node->append_conf('postgresql.conf', "shared_preload_libraries = 'ruststream'\nautovacuum = off\ncpu_tuple_cost = 1");
+$node->start;
+
+sub admin { return $node->safe_psql('postgres', join ';', 'SET client_min_messages = error', @_); }
+sub answer { return admin('SET ROLE shop', @_); }
+
+admin('CREATE EXTENSION ruststream', 'CREATE ROLE shop LOGIN', 'CREATE ROLE stranger', 'GRANT CREATE ON SCHEMA public TO shop');
+answer(<<'SQL');
+CREATE DOMAIN tag AS varchar(9) COLLATE "C";
+CREATE TABLE store (store int PRIMARY KEY, name text, code varchar(9), tag tag);
+CREATE TABLE sale (id int PRIMARY KEY, store int NOT NULL, item int NOT NULL, at timestamptz, label text, code varchar(9));
+INSERT INTO store SELECT generate_series(0, 2);
+INSERT INTO sale SELECT i, i % 3, i % 1000, now() FROM generate_series(1, 3000) AS i;
+CREATE INDEX ON sale (store);
+ANALYZE store, sale;
+CREATE FUNCTION tell(text) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RAISE INFO '% by %', $1, current_user; RETURN 1; END $$;
+CREATE VIEW joined AS SELECT id, name FROM sale JOIN store USING (store);
+CREATE VIEW paired AS SELECT id, s.store FROM sale, store AS s;
+CREATE VIEW keyless AS SELECT store FROM sale;
+CREATE MATERIALIZED VIEW summed AS SELECT store, name, sum(item) FROM store JOIN sale USING (store) GROUP BY store.store WITH NO DATA;
+CREATE MATERIALIZED VIEW unindexed AS SELECT DISTINCT ON (item) item, id FROM sale ORDER BY item, id;
+CREATE MATERIALIZED VIEW ranked AS SELECT id, rank() OVER (ORDER BY item) FROM sale WITH NO DATA;
+CREATE MATERIALIZED VIEW recent AS SELECT id FROM sale WHERE at > now() - interval '1 day';
+CREATE MATERIALIZED VIEW telling AS SELECT store, tell('planned') AS p, tell('executed' || store) FROM store WITH NO DATA;
+CREATE MATERIALIZED VIEW volatile AS SELECT store, random() FROM store;
+CREATE MATERIALIZED VIEW failing AS SELECT store, 1 / 0 FROM store WITH NO DATA;
+SQL
+
+# ------------------------------------------------------------------------ a survey
+
+my $survey = <<'SQL';
+SELECT relname, source, key_columns, method, missing_index,
+	CASE WHEN relative_cost < 0.01 THEN 'low' WHEN relative_cost = 1 THEN 'all' WHEN relative_cost > 0.1 THEN 'high' END
+FROM pg_class AS c, ruststream.explain(c.oid) WHERE relkind IN ('m', 'v') AND relnamespace = 'public'::regnamespace ORDER BY 1, 2
+SQL
+chomp(my $expected = <<'ROWS');
+failing|||refused||
+joined|store|{id}|keys||all
+joined|sale|{id}|keys||low
+keyless|||refused||
+paired|store|{id,store}|scan||high
+paired|sale|{id,store}|keys||low
+ranked|sale|{id}|full||all
+recent|sale|{id}|keys||low
+recent||{id}|scan|CREATE INDEX CONCURRENTLY ON public.sale (at)|high
+summed|store|{store}|keys||low
+summed|sale|{store}|deltas||low
+telling|store|{store}|keys||all
+unindexed|sale|{item}|scan|CREATE INDEX CONCURRENTLY ON public.sale (item)|high
+volatile|||refused||
+ROWS
+
+is(answer('BEGIN READ ONLY', $survey), $expected, 'a survey works in a read-only transaction, despite bad views');
+is(answer('BEGIN', $survey, q{SELECT pg_current_xact_id_if_assigned(), count(*) FROM pg_locks WHERE pid = pg_backend_pid() AND relation >= 16384}),
+	"$expected\n|0", 'it writes nothing, and keeps no lock');
+
+my (undef, undef, $messages) = $node->psql('postgres', $survey, on_error_die => 1);
+like($messages, qr/\A(.*INFO:  planned by shop\n?)+\z/, 'it plans a view as its owner, does not execute it, and prints nothing');
+
+$node->backup('backup');
+my $standby = RuststreamNode->new('derive_explain_standby');
+$standby->init_from_backup($node, 'backup', has_streaming => 1);
+$standby->start;
+is($standby->safe_psql('postgres', "\\set VERBOSITY terse\n$survey"), $expected, 'it works on a standby');
+$standby->stop;
+
+# ------------------------------------------------------------- locks and refusals
+
+sub refusal { return "SELECT note FROM ruststream.explain($_[0]) WHERE method = 'refused'"; }
+
+# EXCLUSIVE conflicts with each mode above ACCESS SHARE.  Only a concurrent REFRESH takes it for a materialized view.
+answer('CREATE UNIQUE INDEX ON recent (id)');
+my $locker = $node->background_psql('postgres');
+$locker->query_safe('BEGIN; LOCK sale, store, joined IN EXCLUSIVE MODE; REFRESH MATERIALIZED VIEW CONCURRENTLY recent');
+is(answer($survey), $expected, 'it takes no lock above ACCESS SHARE');
+$locker->query_safe('LOCK sale');
+like(answer(refusal(q{'joined'})), qr/is locked\.$/, 'a locked table does not block it');
+$locker->query_safe('ROLLBACK');
+$locker->quit;
+
+like(answer(refusal(q{'volatile'})), qr/^View public.volatile can change .* Pass refresh_interval/, 'a refusal has its reason and hint');
+like(answer(refusal(q{'sale'})), qr/is not a view/, 'a table is refused');
+like(answer(refusal('1')), qr/is not a view/, 'so is a missing relation');
+like(answer(refusal(q{'joined', '{wrong}'})), qr/"wrong"/, 'and a wrong key');
+like(admin('SET ROLE stranger', refusal(q{'joined'})), qr/^Permission denied .* owner shop\.$/, 'and another role');
+like(admin('BEGIN', 'ALTER ROLE shop NOLOGIN', refusal(q{'joined'})), qr/LOGIN/, 'and an owner that can have no workers');
+is(answer('SELECT count(*) FROM ruststream.explain(NULL)'), 0, 'NULL has no rows');
+is(answer(q{SELECT key_columns, method FROM ruststream.explain('unindexed', '{id}')}), '{id}|full', 'a given key is used');
+
+# -------------------------------------------------------------- the same as derive
+
+my $advice = 'SELECT source, key_columns, method, relative_cost > 0, missing_index, note FROM';
+
+for my $view (qw(joined summed unindexed recent))
+{
+	my $explain = "$advice ruststream.explain('$view') ORDER BY 1";
+	my $predicted = answer($explain);
+	my $arguments = $view eq 'joined' ? "'copy', '$view'" : "'$view'";
+
+	is(answer('BEGIN', "SELECT FROM ruststream.derive($arguments)", "$advice ruststream.sources ORDER BY 1", $explain),
+		"$predicted\n$predicted", "after derive, sources and explain say the same for $view");
+}
+
+# ---------------------------------------------------------------------- collations
+
+for my $join ('s.name = a.label COLLATE "POSIX"', 's.code COLLATE "POSIX" = a.code', 's.name COLLATE "POSIX" = a.code COLLATE "POSIX"',
+	'lower(s.name COLLATE "POSIX") = lower(a.code COLLATE "POSIX")', 'lower(s.name) COLLATE "POSIX" = lower(a.label)',
+	's.tag = a.code COLLATE "POSIX"', 'lower(s.tag COLLATE "POSIX") = a.label')
+{
+	is(answer('BEGIN', "CREATE VIEW collated AS SELECT s.store, array_agg(a.id) FROM store AS s JOIN sale AS a ON $join GROUP BY 1", <<'SQL'),
+SELECT DISTINCT replace(string_to_table(missing_index, '; '), 'CONCURRENTLY', '') FROM ruststream.explain('collated') \gexec
+SELECT DISTINCT method, missing_index FROM ruststream.explain('collated')
+SQL
+		'keys|', "the advised indexes serve $join");
+}
+
+# --------------------------------------------------------------- the plain edition
+
+my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
+system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
+admin('CREATE DATABASE plain');
+$node->safe_psql('plain', slurp_file($script));
+(undef, undef, $messages) = $node->psql('plain', "\\set VERBOSITY sqlstate\nSELECT ruststream.explain('pg_roles')");
+like($messages, qr/ERROR:  0A000/, 'the plain edition refuses');
+
+done_testing();
