@@ -9,7 +9,7 @@ CREATE TABLE item (id int PRIMARY KEY, kind int);
 CREATE TABLE kind (id int PRIMARY KEY);
 CREATE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS 'SELECT 1 / id';
 CREATE VIEW shown AS SELECT state = 'broken' AS is_broken, ready, waiting, capped, oldest >= '0' AS has_age, progress, time_left > '0' AS has_time
-	FROM ruststream.status WHERE subscription = 'items';
+	FROM ruststream_internal.full_status WHERE subscription = 'items';
 CREATE FUNCTION cause(key text, subscription text DEFAULT 'items') RETURNS text LANGUAGE sql AS $$
 SELECT replace(w.cause, 'no_workers', 'ready') FROM ruststream.why(subscription => $2, key => $1) AS w $$;
 
@@ -172,7 +172,7 @@ SELECT count(*) FROM ruststream.status WHERE subscription = 'once';
 --
 -- Triggers without a source, and without a subscription, as after a restore of the schema alone.
 --
-CREATE VIEW orphans AS SELECT subscription, queue, state, explanation FROM ruststream.status WHERE explanation ~ 'only the trigger';
+CREATE VIEW orphans AS SELECT subscription, queue, state, explanation FROM ruststream_internal.full_status WHERE explanation ~ 'only the trigger';
 DELETE FROM ruststream_internal.source WHERE relation = 'kind'::regclass \; DELETE FROM ruststream_internal.pending;
 TABLE orphans;
 DELETE FROM ruststream_internal.subscription WHERE name = 'items' \; DELETE FROM ruststream_internal.pending;

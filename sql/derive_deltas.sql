@@ -210,7 +210,7 @@ END $$;
 \c - :me
 SET client_min_messages = warning;
 ALTER DEFAULT PRIVILEGES REVOKE SELECT ON TABLES FROM PUBLIC;
-SELECT count(ruststream.unsubscribe(subscription)) FROM ruststream.status WHERE owner = 'deltas_owner';
+SELECT count(ruststream.unsubscribe(subscription)) FROM ruststream.stat_subscription WHERE owner = 'deltas_owner';
 DROP SCHEMA rs_deltas CASCADE;
 DROP ROLE deltas_owner;
 SELECT count(*) FROM pg_class WHERE relkind = 'm' AND relnamespace = 'ruststream_internal'::regnamespace;

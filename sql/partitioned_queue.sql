@@ -27,11 +27,11 @@ SELECT ruststream.subscribe('bare', 'bare', NULL);
 CREATE INDEX ON bare (id);
 SELECT ruststream.subscribe('bare', 'bare', NULL);
 -- A queue without partitions is empty.
-SELECT ready, waiting FROM ruststream.status WHERE queue = 'bare'::regclass;
+SELECT ready, waiting FROM ruststream_internal.full_status WHERE queue = 'bare'::regclass;
 SELECT id FROM ruststream.claim('bare');
 CALL ruststream.wait('bare', '0');
 ALTER TABLE bare ALTER id DROP IDENTITY;
-SELECT state FROM ruststream.status WHERE queue = 'bare'::regclass;
+SELECT state FROM ruststream_internal.full_status WHERE queue = 'bare'::regclass;
 SELECT id FROM ruststream.claim('bare');
 SELECT ruststream.detach_queue('bare');
 -- A uuid needs no default.  An ordinary table still needs a key of only the id.
@@ -77,7 +77,7 @@ BEGIN
 	PERFORM ruststream.subscribe('job', 'job', 'handle', workers => 0, max_attempts => 1, dead_letter => dead_letter, retry_delay => '1 h',
 		max_retry_delay => '1 h', coalescing => key IS NOT NULL);
 END $$;
-CREATE VIEW depth AS SELECT ready, waiting, dead FROM ruststream.status WHERE queue = 'job'::regclass;
+CREATE VIEW depth AS SELECT ready, waiting, dead FROM ruststream_internal.full_status WHERE queue = 'job'::regclass;
 CREATE VIEW open_job AS SELECT id, tenant, grp, attempt, payload FROM job WHERE done IS NULL ORDER BY id, tenant;
 \set fill 'INSERT INTO job (tenant, payload) SELECT t, p FROM unnest(''{a,bad,b}''::text[]) AS p, generate_series(1, 4) AS t ORDER BY t, p'
 

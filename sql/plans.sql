@@ -106,7 +106,7 @@ RESET enable_bitmapscan;
 RESET random_page_cost;
 RESET plan_cache_mode;
 -- counting the waiting rows
-SELECT subscription, ready > 0 OR capped AS ready FROM ruststream.status WHERE subscription ~ '^plans' ORDER BY 1;
+SELECT subscription, ready > 0 OR capped AS ready FROM ruststream_internal.full_status WHERE subscription ~ '^plans' ORDER BY 1;
 SELECT queue, ready > 0 OR capped AS ready FROM ruststream.stat_queue WHERE queue IN ('jobs'::regclass, 'kept', 'parts') ORDER BY queue::text;
 :flush
 SELECT seq_scans() - :before AS sequential_scans;

@@ -63,7 +63,7 @@ SELECT ruststream.unschedule('x');
 -- it is already due.
 SELECT plan('yearly', '@yearly', 'note', time_zone => 'Etc/GMT');
 SELECT * FROM planned;
-SELECT state, ready, waiting, capped FROM ruststream.status;
+SELECT state, ready, waiting, capped FROM ruststream_internal.full_status;
 \c - :superuser
 UPDATE ruststream.schedule SET run_at = run_at - interval '1 year', due = run_at - interval '1 month', attempt = 3;
 \c - regress_rs_schedule

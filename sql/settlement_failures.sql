@@ -325,7 +325,7 @@ CALL try('{"do": "ack"}');
 SELECT current_setting('shared_preload_libraries') !~ 'ruststream' OR transient = 10 AS transient_counted,
 	current_setting('shared_preload_libraries') !~ 'ruststream' OR (deliveries, failed, settle_failed) = (3, 2, 1) AS failures_counted
 	FROM ruststream.stat_subscription WHERE subscription = 'settlement';
-SELECT failed IN (0, 2) AS counted_once FROM ruststream.status WHERE subscription = 'settlement';
+SELECT failed IN (0, 2) AS counted_once FROM ruststream.stat_subscription WHERE subscription = 'settlement';
 
 SET client_min_messages = error;
 DROP SCHEMA rs_settlement CASCADE;

@@ -79,7 +79,7 @@ SELECT settings('full too');
 SELECT count(*) FROM ruststream.status WHERE subscription = 'full too';
 -- subscribe refuses a name that belongs to a subscription to another queue.
 SELECT refused($$SELECT ruststream.subscribe('full too', 'jobs', 'handle(jsonb)', workers => 0)$$);
-SELECT queue FROM ruststream.status WHERE subscription = 'full too';
+SELECT queue FROM ruststream.stat_subscription WHERE subscription = 'full too';
 SELECT ruststream.unsubscribe('full too');
 
 --
@@ -230,7 +230,7 @@ INSERT INTO mail (group_name, payload) VALUES ('full', '1'), ('elsewhere', '1'),
 SELECT ruststream.pause('slow');
 SELECT subscription, queue, owner, state, workers, workers_wanted, ready, waiting, running, dead, capped,
     delivered, failed, last_error
-FROM ruststream.status ORDER BY 1;
+FROM ruststream_internal.full_status ORDER BY 1;
 SELECT queue, subscriptions, ready, waiting, running, dead, capped FROM ruststream.stat_queue
 ORDER BY queue::text COLLATE "C";
 SELECT subscription, queue, owner, workers, deliveries, failed FROM ruststream.stat_subscription ORDER BY 1;
@@ -284,23 +284,23 @@ SELECT ruststream.unsubscribe('slow'), ruststream.unsubscribe('strict'), ruststr
 RESET ROLE;
 UPDATE ruststream_internal.subscription SET database = 1, owner = 1;
 SET ROLE sub_owner;
-SELECT subscription, owner, state, explanation, ready FROM ruststream.status ORDER BY 1;
+SELECT subscription, owner, state, explanation, ready FROM ruststream_internal.full_status ORDER BY 1;
 SELECT refused($$SELECT ruststream.alter_subscription('plain', workers => 1)$$);
 SET ROLE sub_stranger;
 SELECT refused($$SELECT ruststream.resume('plain')$$);
 SELECT count(*) FROM ruststream.status;
 SET ROLE sub_owner;
 SELECT ruststream.resume('plain');
-SELECT subscription, owner, state, explanation, ready FROM ruststream.status ORDER BY 1;
+SELECT subscription, owner, state, explanation, ready FROM ruststream_internal.full_status ORDER BY 1;
 RESET ROLE;
 UPDATE ruststream_internal.subscription SET owner_name = 'sub_nobody' WHERE name = 'full';
-SELECT subscription, owner, state, explanation FROM ruststream.status WHERE subscription = 'full';
+SELECT subscription, owner, state, explanation FROM ruststream_internal.full_status WHERE subscription = 'full';
 -- If the owner of a copied subscription does not exist here, resume fails, but the table's owner
 -- can replace the subscription.
 SET ROLE sub_owner;
 SELECT refused($$SELECT ruststream.resume('full')$$);
 SELECT ruststream.subscribe('full', 'mail', 'handle(jsonb)', workers => 0);
-SELECT subscription, owner, state, explanation FROM ruststream.status ORDER BY 1;
+SELECT subscription, owner, state, explanation FROM ruststream_internal.full_status ORDER BY 1;
 
 --
 -- unsubscribe

@@ -130,7 +130,7 @@ static const statement statements[] = {
 	{"status", 1,
 	 "SELECT *, capped::integer AS is_capped, " ISO_TIME("last_error_at") " AS failed_at, "
 	 ISO_TIME("(pg_catalog.now() OPERATOR(pg_catalog.-) oldest)") " AS due_since"
-	 " FROM ruststream.status"
+	 " FROM ruststream_internal.full_status"
 	 " WHERE $1::pg_catalog.text IS NULL OR subscription OPERATOR(pg_catalog.=) $1"
 	 " ORDER BY subscription",
 	 NULL, show_subscriptions},

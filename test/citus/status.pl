@@ -11,7 +11,7 @@ my @names = map { $_->host . ':' . $_->port } @nodes;
 
 sub ask { return sql($coordinator, @_); }
 sub as_superuser { return $coordinator->safe_psql('postgres', $_[0]); }
-sub status { return "SELECT $_[0] FROM ruststream.status WHERE subscription = 'work'"; }
+sub status { return "SELECT $_[0] FROM ruststream_internal.full_status WHERE subscription = 'work'"; }
 sub id_of { return ask("SELECT min(id) FROM $_[0]"); }
 
 # Return an account whose shard is on a server.
@@ -72,7 +72,7 @@ is(ask('SELECT subscriptions, ready, waiting, running, dead FROM ruststream.stat
 is(ask('SELECT count(DISTINCT node) FROM ruststream.stat_worker JOIN ruststream.running_delivery USING (pid, node) WHERE delivery = id'), '2',
 	'stat_worker and running_delivery name the node of each process');
 
-my $seen = 'SELECT (SELECT concat(state, delivered, last_error) FROM ruststream.status), (SELECT count(*) FROM ruststream.failure),
+my $seen = 'SELECT (SELECT concat(state, delivered, last_error) FROM ruststream_internal.full_status), (SELECT count(*) FROM ruststream.failure),
 	(SELECT count(*) FROM ruststream.running_delivery), (SELECT count(*) || concat(max(delivery)) FROM ruststream.stat_worker WHERE state <> \'idle\')';
 is(as_superuser("SET ROLE watcher; $seen"), 'running4|0|0|2', 'pg_monitor sees the figures, but no errors or ids');
 is(as_superuser("SET ROLE stranger; $seen"), '|0|0|0', 'another role sees nothing');

@@ -84,7 +84,7 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	gives(4, qr/"hint":"\w.*"state":"22023"/, qw(subscribe x jobs --backoff none --json));
 
 	run('work', $url, qw(s --drain));
-	eventually { sql('SELECT dead, failed FROM ruststream.status WHERE dead > 0') eq '1|1' };
+	eventually { sql('SELECT dead, failed FROM ruststream_internal.full_status WHERE dead > 0') eq '1|1' };
 	gives(0, qr/\A\z/, qw(pause s));
 	gives(0, qr/\Asubscription .*\ns +jobs +paused +0 +0 +0 +1 +0 +1\n    last error, \S+Z: division by zero\n\z/, qw(status s));
 	gives(0, qr/\A0\n\z/, qw(redrive s 2));

@@ -259,6 +259,9 @@ if (has_extension())
 		q{SELECT ruststream.derive('copy', 'parts', '{id}', workers => 0)}, q{CALL ruststream.drain('copy')},
 		'UPDATE part SET size = 2 WHERE id = 30', 'UPDATE copy SET size = 0 WHERE id <= 25');
 	($child, $place) = serve({}, 'app', '--allow-actions');
+	my %of_view = (ask('GET', "${place}metrics"))[1] =~ /^ruststream_view_(\w+)\{target="app.copy"\} (\S+)$/mg;
+	is("@of_view{qw(full_refreshes_total changes_total rows_written_total)}", '1 0 30', 'the metrics have the counts of a view');
+	cmp_ok($of_view{$_}, '>', 0, ".. and its $_") for qw(lag_seconds busy_ratio runs_total time_seconds_total);
 	my $found = $verify->();
 	is_deeply([ $found->{count}, scalar @{ $found->{differences} }, $found->{differences}[0] ], [ 25, 20, { key => 1, difference => 'differs in size' } ],
 		'verify counts all differences, and returns the first ones');

@@ -106,6 +106,40 @@ static const metric metrics[] = {
 	 {{"two_phase", NULL}}},
 };
 
+static const metric view_metrics[] = {
+	{"ruststream_view_lag_seconds",
+	 "gauge",
+	 "The age of the oldest change that a derived table lacks.",
+	 NULL,
+	 {{"lag", NULL}}},
+	{"ruststream_view_busy_ratio",
+	 "gauge",
+	 "The share of the last minute that the runs of a derived table took.",
+	 NULL,
+	 {{"busy", NULL}}},
+	{"ruststream_view_runs", "counter", "Runs of a derived table.", NULL, {{"runs", NULL}}},
+	{"ruststream_view_full_refreshes",
+	 "counter",
+	 "Computations of the whole view.",
+	 NULL,
+	 {{"full_refreshes", NULL}}},
+	{"ruststream_view_changes",
+	 "counter",
+	 "Recorded rows that runs have read.",
+	 NULL,
+	 {{"changes", NULL}}},
+	{"ruststream_view_rows_written",
+	 "counter",
+	 "Rows that runs have inserted, updated or deleted.",
+	 NULL,
+	 {{"rows_written", NULL}}},
+	{"ruststream_view_time_seconds",
+	 "counter",
+	 "The elapsed time of all runs.",
+	 NULL,
+	 {{"total_time", NULL}}},
+};
+
 static const metric function_tasks = {
 	"ruststream_function_tasks",
 	"gauge",
@@ -141,9 +175,14 @@ print_sample(FILE *out, const metric *one, const sample *which, const json_t *ro
 	if (!json_is_number(value) && !json_is_boolean(value))
 		return;
 	fprintf(out, "%s%s{", one->name, strcmp(one->type, "counter") == 0 ? "_total" : "");
-	print_label(out, "subscription", text_of(row, "subscription"));
-	fputc(',', out);
-	print_label(out, "queue", text_of(row, "queue"));
+	if (strstr(one->name, "ruststream_view_") == one->name)
+		print_label(out, "target", text_of(row, "target"));
+	else
+	{
+		print_label(out, "subscription", text_of(row, "subscription"));
+		fputc(',', out);
+		print_label(out, "queue", text_of(row, "queue"));
+	}
 	if (one == &function_tasks)
 	{
 		fputc(',', out);
@@ -189,6 +228,8 @@ metrics_text(const json_t *overview)
 	for (size_t i = 0; i < sizeof(metrics) / sizeof(metrics[0]); i++)
 		print_metric(out, &metrics[i], json_object_get(overview, "subscriptions"));
 	print_metric(out, &function_tasks, json_object_get(overview, "functions"));
+	for (size_t i = 0; i < sizeof(view_metrics) / sizeof(view_metrics[0]); i++)
+		print_metric(out, &view_metrics[i], json_object_get(overview, "views"));
 	fputs("# EOF\n", out);
 	if (fclose(out) == 0)
 		return text;

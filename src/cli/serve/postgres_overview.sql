@@ -5,6 +5,10 @@ SELECT jsonb_build_object(
 	'derived', (SELECT coalesce(jsonb_agg(d ORDER BY d.target, d.source), '[]')
 		FROM (SELECT o.subscription, coalesce(o.source::text, 'the clock') AS source, o.target::text
 			FROM ruststream.sources AS o WHERE o.target IS NOT NULL) AS d),
+	'views', (SELECT coalesce(jsonb_agg(to_jsonb(v) || jsonb_build_object(
+			'lag', extract(epoch FROM v.lag),
+			'total_time', extract(epoch FROM v.total_time)) ORDER BY v.target::text), '[]')
+		FROM ruststream.stat_view AS v),
 	'functions', (SELECT coalesce(jsonb_agg(f ORDER BY f.subscription, f.function), '[]')
 		FROM ruststream.stat_function AS f),
 	'subscriptions', coalesce(
@@ -21,6 +25,11 @@ SELECT jsonb_build_object(
 			'running_p99', extract(epoch FROM c.running_p99))
 			ORDER BY s.subscription),
 		'[]'))
-FROM ruststream.status AS s
-	LEFT JOIN ruststream.stat_subscription AS c ON c.subscription = s.subscription
+FROM ruststream_internal.full_status AS s
+	-- Its other columns would count the rows again.
+	LEFT JOIN (
+		SELECT subscription, deliveries, acked, retried, delayed, discarded, dead_lettered, decode_failed,
+			settle_failed, transient, lease_lost, two_phase, stats_reset,
+			waiting_p50, waiting_p95, waiting_p99, running_p50, running_p95, running_p99
+		FROM ruststream.stat_subscription) AS c ON c.subscription = s.subscription
 	LEFT JOIN ruststream.schedules AS r ON r.name = s.subscription

@@ -31,7 +31,7 @@
 {% macro warn_of_broken_subscriptions() %}
 	{% if execute and ruststream.find_relation(api.Relation.create(schema='ruststream', identifier='status')) %}
 		{% set query %}
-			SELECT subscription, explanation FROM ruststream.status
+			SELECT subscription, explanation FROM ruststream_internal.full_status
 			WHERE owner = current_user AND state = 'broken' ORDER BY 1
 		{% endset %}
 		{% for name, explanation in run_query(query) %}

@@ -20,7 +20,7 @@ SELECT (SELECT d.target FROM ruststream_internal.subscription AS u
 	s.subscription, s.state,
 	coalesce(s.oldest, CASE WHEN s.ready = 0 AND s.state <> 'broken' THEN interval '0' END) AS lag,
 	s.progress, s.time_left, s.last_periodic_refresh_at
-FROM ruststream.status AS s
+FROM ruststream_internal.full_status AS s
 WHERE s.queue = 'ruststream_internal.change'::regclass;
 
 -- Return the state and the lag of a target.  state_for_reader calls this as the extension's owner.

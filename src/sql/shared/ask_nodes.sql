@@ -233,7 +233,8 @@ BEGIN
 	answer AS MATERIALIZED (
 		SELECT * FROM ruststream_internal.ask(
 			(SELECT array_agg(DISTINCT p.node) FROM placed AS p WHERE p.node IS NOT NULL),
-			'SELECT * FROM ruststream.status LEFT JOIN ruststream_internal.digests() USING (subscription)'))
+			'SELECT * FROM ruststream_internal.full_status '
+				'LEFT JOIN ruststream_internal.digests() USING (subscription)'))
 	SELECT s.id,
 		(array_agg(t.verdict[1] ORDER BY ruststream_internal.urgency(t.verdict[1]) DESC))[1],
 		(array_agg('node ' || a.node || ': ' || t.verdict[2]

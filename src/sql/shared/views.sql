@@ -32,8 +32,11 @@ WHERE s.is_claimed
 GROUP BY s.name, s.queue, t.function
 OFFSET 0;
 
--- One row per subscription: its state, and numbers of rows.  The CASE below lists all states, except "unreachable".
-CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
+/*
+ * One row per subscription: its state, and numbers of rows.  The CASE below lists all states, except "unreachable".
+ * status and the views of statistics divide these columns.  Our programs read them here, to count the rows only once.
+ */
+CREATE OR REPLACE VIEW ruststream_internal.full_status WITH (security_barrier) AS
 WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
 retry_state AS MATERIALIZED (
@@ -43,8 +46,7 @@ retry_state AS MATERIALIZED (
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
 	coalesce((
-		SELECT concat_ws('; ', u.answer[2], format('due tasks wait for its rate_limit of %s per %s',
-			l.rate_limit, l.rate_period))
+		SELECT format('rate_limit of %s per %s', l.rate_limit, l.rate_period)
 		FROM ruststream_internal.subscription AS l
 		WHERE l.id = s.id AND l.rate_limit IS NOT NULL AND d.ready > w.running
 			AND u.answer[1] IN ('running', 'external')), u.answer[2]) AS explanation,
@@ -121,8 +123,7 @@ FROM ruststream_internal.visible_subscription AS s
 				FROM failing_function AS o WHERE o.function = s.name)]
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
 			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
-			WHEN n.no_workers = 'plain' THEN
-				ARRAY['external', 'runs only while a session calls ruststream.work or ruststream.drain']
+			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work']
 			WHEN n.no_workers = 'standby' THEN ARRAY['standby', 'the primary runs the tasks']
 			WHEN n.no_workers = 'not_preloaded' THEN ARRAY['workers_off', 'add ruststream to shared_preload_libraries']
 			WHEN n.no_workers = 'off' THEN ARRAY['workers_off', 'the setting ruststream.workers is off']
@@ -131,8 +132,7 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN n.no_workers = 'too_many' THEN
 				ARRAY['no_slot', 'its owner or the server has too many subscriptions: delete some']
 			WHEN b.cooldown_until > clock_timestamp() AND d.ready > 0 THEN
-				ARRAY['running', format('changes wait for a cooldown until %s (a lower target_lag shortens it)',
-					date_trunc('second', b.cooldown_until))]
+				ARRAY['running', 'in a cooldown until ' || to_char(b.cooldown_until, 'HH24:MI:SS')]
 			ELSE ARRAY['running']
 		END AS answer
 		OFFSET 0) AS t -- otherwise the planner copies this CASE to each of its uses
@@ -170,6 +170,12 @@ SELECT o.subscription || CASE WHEN o.subscription_id IS NULL THEN '' ELSE ' on '
 FROM ruststream_internal.orphan AS o
 GROUP BY 1;
 
+-- The columns that say whether all is well.  They fit in 120 characters if the explanation has at most 30.
+CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
+SELECT s.subscription, s.state, s.ready, s.waiting, s.running, s.dead, s.oldest::interval(1) AS oldest,
+	s.explanation, s.last_error
+FROM ruststream_internal.full_status AS s;
+
 -- The counters of each subscription since stats_reset.  A percentile is that of the slowest node.
 CREATE OR REPLACE VIEW ruststream.stat_subscription WITH (security_barrier) AS
 SELECT s.name AS subscription, s.queue, s.owner,
@@ -194,11 +200,15 @@ SELECT s.name AS subscription, s.queue, s.owner,
 	greatest(p.waiting_p99, (x.total ->> 'waiting_p99')::interval) AS waiting_p99,
 	greatest(p.running_p50, (x.total ->> 'running_p50')::interval) AS running_p50,
 	greatest(p.running_p95, (x.total ->> 'running_p95')::interval) AS running_p95,
-	greatest(p.running_p99, (x.total ->> 'running_p99')::interval) AS running_p99
+	greatest(p.running_p99, (x.total ->> 'running_p99')::interval) AS running_p99,
+	s.workers AS workers_wanted, t.capped, t.last_error_at, t.progress, t.time_left
 FROM ruststream_internal.visible_subscription AS s
 	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
 	LEFT JOIN ruststream_internal.percentiles() AS p ON p.subscription_id = s.id
-	LEFT JOIN ruststream_internal.counters_of_nodes() AS x ON x.subscription = s.name;
+	LEFT JOIN ruststream_internal.counters_of_nodes() AS x ON x.subscription = s.name
+	-- DISTINCT lets the planner remove this join, so a query of the counters alone reads no queue.
+	LEFT JOIN (SELECT DISTINCT ON (o.subscription) o.* FROM ruststream_internal.full_status AS o) AS t
+		ON t.subscription = s.name;
 
 /*
  * One row per queue, for members of the table's owner, and for roles that see one
@@ -335,7 +345,7 @@ FROM ruststream_internal.visible_subscription AS s
 		LIMIT 1) AS f ON f.at >= l.started_at
 OFFSET 0;
 
-COMMENT ON VIEW ruststream.status IS 'one row per subscription: state, workers, numbers of rows, rate, last error';
+COMMENT ON VIEW ruststream.status IS 'one row per subscription: state, numbers of rows, last error';
 COMMENT ON VIEW ruststream.stat_subscription IS 'counters of each subscription since stats_reset';
 COMMENT ON VIEW ruststream.stat_queue IS 'numbers of rows in each queue, counted up to 10,000 per subscription';
 COMMENT ON VIEW ruststream.stat_function IS 'numbers of tasks of each Python function';

@@ -73,7 +73,7 @@ like(error_of(q{SELECT ruststream.subscribe('jobs', 'app.jobs', '')}), qr/functi
 my $fail = q{SELECT ruststream.settle('jobs', '3', ruststream.failed('no such month', 'P0002'))};
 is(run_as('app', 'BEGIN', $claim, $fail, 'COMMIT', 'UPDATE app.jobs SET retry_after = NULL', 'BEGIN', q{SELECT id, attempt FROM ruststream.claim('jobs')}, $fail, 'COMMIT',
 	q{SELECT id, headers ->> 'ruststream-reason' FROM app.dead}), "3\nf\n3|2\nt\n3|no such month", 'after max_attempts, a row is a dead letter');
-is(run_as('app', q{SELECT state, workers_wanted, ready, delivered, failed, last_error FROM ruststream.status WHERE subscription = 'jobs'}),
+is(run_as('app', q{SELECT state, workers_wanted, ready, delivered, failed, last_error FROM ruststream_internal.full_status WHERE subscription = 'jobs'}),
 	'external|0|3|1|2|no such month', 'status shows the numbers of settled rows and the last error');
 
 my $why = q{SELECT cause FROM ruststream.why('app.jobs', '4')};

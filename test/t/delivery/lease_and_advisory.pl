@@ -97,7 +97,7 @@ for my $queue ('leased', 'keyed')
 }
 # A session can also drain such a subscription.
 ask("UPDATE leased SET retry_after = NULL; SELECT ruststream.alter_subscription('leased', workers => 0)");
-wait_until($node, "SELECT workers = 0 FROM ruststream.status WHERE subscription = 'leased'");
+wait_until($node, "SELECT workers = 0 FROM ruststream.stat_subscription WHERE subscription = 'leased'");
 ask("UPDATE leased SET retry_after = NULL");
 $node->safe_psql('postgres', "CALL ruststream.drain('leased')");
 wait_for($node, "SELECT retry_after > now() + '50 min' FROM leased", 'leased: a session has drained the row');

@@ -27,7 +27,7 @@ sub offer_turns { ask(q{CALL ruststream.work('1 ms', 'offer')}) for 1 .. 3; retu
 
 my $price = 0;
 my $is_fresh = 'SELECT NOT EXISTS (TABLE gross EXCEPT TABLE offer)';
-my $status = q{SELECT state, explanation ~ 'wait for a cooldown until' FROM ruststream.status};
+my $status = q{SELECT state, explanation ~ 'in a cooldown until' FROM ruststream.status};
 
 sub change { return ask('UPDATE item SET price = ' . ++$price . ' WHERE id = 1'); }
 

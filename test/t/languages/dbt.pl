@@ -72,7 +72,7 @@ sub follows
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	sql("INSERT INTO sale (sold_at, amount) VALUES ('2020-03-01 12:00', 1); CALL ruststream.wait_for('by_year', '2 min')");
 	is(sql('SELECT amount FROM report'), sql("SELECT sum(amount) * $factor FROM sale"), $what);
-	is(sql('SELECT subscription, owner FROM ruststream.status ORDER BY 1'), "by_day|dbt\nby_year|dbt", '.. with one subscription per model');
+	is(sql('SELECT subscription, owner FROM ruststream.stat_subscription ORDER BY 1'), "by_day|dbt\nby_year|dbt", '.. with one subscription per model');
 	return;
 }
 
@@ -128,7 +128,7 @@ like(sql('SET ROLE dbt; SELECT ruststream.definitions()'), qr/by_day.*consistent
 # Without a change
 my $files = files();
 my $offset = -s $node->logfile;
-my $counters = 'SELECT subscription, delivered FROM ruststream.status ORDER BY 1';
+my $counters = 'SELECT subscription, delivered FROM ruststream_internal.full_status ORDER BY 1';
 my $delivered = sql($counters);
 write_file('models/by_day.sql', "$by_day -- only a comment");
 dbt('run --warn-error');

@@ -28,7 +28,7 @@ $primary->wait_for_catchup($standby);
 my $ours = "SELECT count(*) FROM pg_stat_activity WHERE backend_type LIKE 'ruststream %'";
 is($standby->safe_psql('postgres', $ours), '0', 'no process of ours runs on a standby');
 is($standby->safe_psql('postgres', 'SELECT count(*) FROM done'), '10', 'queries work on a standby');
-is($standby->safe_psql('postgres', 'SELECT DISTINCT state FROM ruststream.status WHERE workers_wanted > 0'), 'standby', 'status shows that this is a standby');
+is($standby->safe_psql('postgres', 'SELECT DISTINCT state FROM ruststream_internal.full_status WHERE workers_wanted > 0'), 'standby', 'status shows that this is a standby');
 is($standby->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0',
 	'the views work on a standby');
 

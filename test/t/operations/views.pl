@@ -25,7 +25,7 @@ sub status
 {
 	my ($subscription, $columns) = @_;
 	return $node->safe_psql('postgres',
-		"SELECT $columns FROM ruststream.status WHERE subscription = '$subscription'");
+		"SELECT $columns FROM ruststream_internal.full_status WHERE subscription = '$subscription'");
 }
 
 $node->safe_psql('postgres', <<'SQL');

@@ -343,7 +343,7 @@ run_as('app', q{CREATE FUNCTION fail_if(bad jsonb) RETURNS void LANGUAGE plpgsql
 	q{INSERT INTO returned SELECT i, 'true' FROM generate_series(101, 320) AS i}, work_until('SELECT min(attempt) = 2 FROM returned'));
 is(join(',', $error =~ /WARNING: .*(failed \(|not logged)/g), 'failed (,' x 5 . 'not logged', 'work logs only five failures per minute');
 is(run_as('app', q{INSERT INTO returned VALUES ('100', 'false')}, $work, 'SELECT count(*), max(attempt) FROM returned',
-		q{SELECT failed FROM ruststream.status WHERE subscription = 'returned'}),
+		q{SELECT failed FROM ruststream.stat_subscription WHERE subscription = 'returned'}),
 	"220|2\n220", 'the next CALL skips the failed rows, but delivers a new row in front of them');
 is(run_as('app', q{SELECT FROM ruststream.resume('returned')}, $work, 'SELECT max(attempt) FROM returned'), 3, 'resume ends their wait');
 

@@ -220,7 +220,7 @@ sub test_copy
 {
 	my ($role, $how) = @_;
 
-	is(run_as($role, 'TRUNCATE handled', q{INSERT INTO leased (payload) VALUES ('8')}, q{CALL ruststream.work('0 s')}, 'SELECT DISTINCT owner, state FROM ruststream.status',
+	is(run_as($role, 'TRUNCATE handled', q{INSERT INTO leased (payload) VALUES ('8')}, q{CALL ruststream.work('0 s')}, 'SELECT DISTINCT owner, state FROM ruststream_internal.full_status',
 		'SELECT FROM ruststream.resume()', work_until('SELECT count(*) >= 2 FROM handled'), $handled,
 		q{SELECT count(*) FROM ruststream.status WHERE state IN ('copied', 'broken')}),
 		"$role|copied\npublished,8\n0", "$how: resume() starts everything");

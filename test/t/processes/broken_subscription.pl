@@ -251,7 +251,7 @@ put('app', '{}');
 wait_for_empty($node, 'app.jobs', 'after its owner was renamed, the subscription delivers');
 is($node->safe_psql('postgres', 'SELECT who FROM app.done ORDER BY id DESC LIMIT 1'), 'application',
 	'the handler runs as the renamed owner');
-is($node->safe_psql('postgres', "SELECT owner FROM ruststream.status WHERE subscription = 'app'"), 'application',
+is($node->safe_psql('postgres', "SELECT owner FROM ruststream.stat_subscription WHERE subscription = 'app'"), 'application',
 	'status shows the new name of the owner');
 reconnect('app');
 put('app', '{}');
@@ -394,7 +394,7 @@ $node->safe_psql('postgres', 'DROP OWNED BY leaver; DROP ROLE leaver');
 as('heir', $handler);
 recovers('leaver', 'a handler by the new owner');
 is($node->safe_psql('postgres', q{SELECT count(*) FROM leaver.done WHERE who = 'heir'}), '1', 'the handler runs as the new owner');
-is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.status WHERE subscription = 'leaver'}), 'heir',
+is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.stat_subscription WHERE subscription = 'leaver'}), 'heir',
 	'status shows the new owner');
 
 # Both commands also change a subscription that was committed after the snapshot of their
@@ -417,7 +417,7 @@ SQL
 	is($node->safe_psql('postgres', q{SELECT handler_owner::regrole FROM ruststream_internal.subscription WHERE name = 'young'}),
 		$next, "$command: the next owner may replace the handler");
 }
-is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.status WHERE subscription = 'young'}), 'app',
+is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.stat_subscription WHERE subscription = 'young'}), 'app',
 	'REASSIGN OWNED: the next owner has the subscription');
 
 # If its owner was dropped, another role can take over a subscription.

@@ -334,7 +334,7 @@ $roles->safe_psql('postgres', "SELECT ruststream.unsubscribe('shaky')");
 
 my $many = long_run() ? 100 : 12;
 new_role($roles, "r$_", 'SELECT') for 1 .. $many;
-wait_for($roles, 'SELECT sum(delivered) FROM ruststream.status', "$many roles share four workers", $many);
+wait_for($roles, 'SELECT sum(delivered) FROM ruststream_internal.full_status', "$many roles share four workers", $many);
 wait_for($roles, q(SELECT count(*) FROM ruststream.status WHERE state <> 'running'),
 	'status shows no role that waits for a slot without a task', '0');
 $roles->safe_psql('postgres', "INSERT INTO r7.jobs (payload) VALUES ('{}')");
@@ -344,7 +344,7 @@ wait_for_empty($roles, 'r7.jobs', 'a role without a worker gets one for a new ta
 $roles->safe_psql('postgres', 'CREATE TABLE endless (); GRANT SELECT ON endless TO PUBLIC');
 new_role($roles, "busy$_", "INSERT INTO busy$_.jobs (payload) SELECT '{}' FROM pg_class WHERE relname = 'endless'")
   for 1 .. 6;
-wait_for($roles, "SELECT count(*) FROM ruststream.status WHERE subscription LIKE 'busy%' AND delivered > 0",
+wait_for($roles, "SELECT count(*) FROM ruststream_internal.full_status WHERE subscription LIKE 'busy%' AND delivered > 0",
 	'more busy roles than workers take turns', '6');
 $roles->safe_psql('postgres', "INSERT INTO r$_.jobs (payload) VALUES ('{}')") for 1 .. 3;
 wait_for_empty($roles, "r$_.jobs", 'they yield to a role that has a task') for 1 .. 3;

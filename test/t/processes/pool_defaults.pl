@@ -81,7 +81,7 @@ for my $role (@roles)
 wait_for($node, "SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status", 'no idle role waits for a process', 'running');
 
 # A role that has neither process drains a task that has woken no worker.
-my $resting = ask("SELECT min(owner) FROM ruststream.status WHERE owner NOT IN"
+my $resting = ask("SELECT min(owner) FROM ruststream.stat_subscription WHERE owner NOT IN"
 	  . " (SELECT usename FROM pg_stat_activity WHERE backend_type IN ('ruststream worker', 'ruststream heartbeat') AND usename IS NOT NULL)");
 ask("ALTER TABLE $resting.jobs DISABLE TRIGGER ALL; INSERT INTO $resting.jobs (payload) VALUES ('{}')");
 $node->safe_psql('postgres', "SET statement_timeout = '60 s'; CALL ruststream.drain('$resting')", extra_params => [ '-U', $resting ]);

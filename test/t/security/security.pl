@@ -333,7 +333,7 @@ is(asked('monitor', q{SELECT count(*) FILTER (WHERE explanation LIKE '%broken_ha
 is(asked('monitor', 'SELECT count(delivery) FROM ruststream.stat_worker'), '0', 'pg_monitor sees no ids of running rows');
 is(asked('monitor', 'SELECT (SELECT count(*) FROM ruststream.running_delivery) + (SELECT count(*) FROM ruststream.failure)'),
 	'0', 'pg_monitor sees no running deliveries and no failures');
-is(asked('monitor', q{SELECT state, failed FROM ruststream.status WHERE subscription IN ('jobs', 'broken') ORDER BY 2}),
+is(asked('monitor', q{SELECT state, failed FROM ruststream_internal.full_status WHERE subscription IN ('jobs', 'broken') ORDER BY 2}),
 	"broken|0\nrunning|1", 'pg_monitor sees numbers and states');
 like(asked('stranger', 'SELECT FROM ruststream_internal.' . $_), qr/permission denied/, "no ordinary role can read $_")
   for 'queue', 'subscription', 'failure_history', 'subscription_id';

@@ -21,7 +21,7 @@ PATIENCE = 10.0
 # A row without a subscription is a trigger that a restore has left behind.
 STOPPED = """
 SELECT t.subscription, t.state, t.explanation, s.name = ANY (%(functions)s::text[])
-FROM ruststream.status AS t
+FROM ruststream_internal.full_status AS t
     LEFT JOIN ruststream.subscriptions AS s ON s.name = t.subscription
 WHERE t.state IN ('broken', 'copied') AND (s.name IS NULL
         OR s.name = ANY (%(functions)s::text[])
