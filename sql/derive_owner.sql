@@ -39,8 +39,11 @@ CREATE FUNCTION spring() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM rs_o
 CREATE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS 'SELECT rs_owner.try_escapes()';
 CREATE TABLE item (id int PRIMARY KEY);
 INSERT INTO item VALUES (1);
-CREATE MATERIALIZED VIEW listing AS SELECT id, trap() FROM item;
-CREATE VIEW trapped AS SELECT id, trap() FROM item;
+-- A new definition plans its view only to choose deltas, which needs an aggregate over a large table.
+CREATE TABLE large AS SELECT generate_series(1, 1000) AS id;
+ANALYZE large;
+CREATE MATERIALIZED VIEW listing AS SELECT id, trap(), count(*) FROM item JOIN large USING (id) GROUP BY 1;
+CREATE VIEW trapped AS SELECT id, trap(), count(*) FROM item JOIN large USING (id) GROUP BY 1;
 CREATE VIEW ids AS SELECT id FROM item;
 CREATE TABLE watched (id int PRIMARY KEY);
 CREATE TRIGGER spring AFTER INSERT ON watched FOR EACH ROW EXECUTE FUNCTION spring();
@@ -54,7 +57,7 @@ CREATE FUNCTION try_calls(OUT call text, OUT result text) RETURNS SETOF record L
 BEGIN
 	FOREACH call IN ARRAY ARRAY[
 		$c$SELECT ruststream.derive('listing', workers => 0)$c$,
-		$c$SELECT ruststream.derive('copy', 'trapped')$c$,
+		$c$SELECT ruststream.derive('copy', 'trapped', refresh_interval => '1 h')$c$,
 		$c$SELECT ruststream.run_pending('copy')$c$,
 		$c$SELECT ruststream.run_pending('watched')$c$,
 		$c$SELECT ruststream.run_pending('deferring')$c$,

@@ -115,19 +115,23 @@ my $trigger = 'CREATE CONSTRAINT TRIGGER spring AFTER INSERT ON target INITIALLY
 my $run_pending = 'SELECT ruststream.run_pending()';
 my $drain = q{CALL ruststream.drain('target')};
 
+# A definition plans its view only to choose deltas, which needs a large table.
+my $grow = q{INSERT INTO item SELECT 'a', 1 FROM generate_series(1, 1000); ANALYZE item};
+my $choosing = $table =~ s/deltas => true, //r;
+
 # Each entry point has its set-up, the role that connects, and the call.
 my @entry_points = (
-	[ 'a first derive', $matview, 'tenant', $in_place ],
+	[ 'a first derive', "$matview; $grow", 'tenant', $in_place ],
 	[ 'a derive that populates', "$matview WITH NO DATA", 'postgres', $in_place ],
-	[ 'a derive of a table', schema(), 'postgres', $table ],
-	[ 'a repeated derive', "$matview; $in_place", 'tenant', $in_place ],
 	[ 'explain', $matview, 'postgres', q{SELECT ruststream.explain('target')} ],
+	[ 'a derive of a table', schema() . $grow, 'postgres', $choosing ],
+	[ 'a repeated derive', "$matview; $in_place; $grow", 'tenant', q{SELECT ruststream.derive('target', key => '{code, size}')} ],
 	[ 'verify', "$matview; $in_place; $change", 'tenant', q{SELECT ruststream.verify('target')} ],
 	[ 'run_pending', schema() . "$table; $change", 'postgres', $run_pending ],
 	[ 'drain', schema() . "$table; $change", 'tenant', $drain ],
 	[ 'a worker', "$matview; $in_place; $change", 'tenant',
 		q{SELECT ruststream.alter_subscription('target', workers => 1); CALL ruststream.wait_for('target', '2 min')} ],
-	[ 'ALTER VIEW', schema() . $table, 'tenant', 'ALTER VIEW query RENAME zero TO nought' ],
+	[ 'ALTER VIEW', schema() . "$choosing; $grow", 'tenant', 'ALTER VIEW query RENAME zero TO nought' ],
 	[ 'refresh', "$matview; $in_place", 'tenant', q{SELECT ruststream.refresh('target', 'SELECT code FROM query WHERE zero = 0')} ],
 	[ 'on_change and its runs', schema(), 'tenant', "$on_change; $run_pending" ],
 	[ 'the function of on_change', schema() . q{CREATE FUNCTION run(int) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); END';
