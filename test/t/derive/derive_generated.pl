@@ -7,13 +7,14 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib", "$FindBin::RealBin/../../derive";
+use DBD::Pg qw(PG_ASYNC);
 use DeriveTest;
 use RandomViews;
 use RuststreamTest;
 use Test::More;
 
 my $first_seed = $ENV{DERIVE_SEED} || 1 + int rand 1e9;
-my $views = $ENV{DERIVE_VIEWS} || (long_run() ? 150 : 10);
+my $views = $ENV{DERIVE_VIEWS} || (long_run() ? 100 : 10);
 note "DERIVE_SEED=$first_seed";
 
 my $node = start_server('derive_generated');
@@ -121,10 +122,32 @@ sub pass_time
 	return;
 }
 
-# Derive the target, and write for some rounds.  Die at the first difference.
+# Let other sessions commit while runs go on.  A session that conflicts with the other one skips its remaining writes.
+sub write_concurrently
+{
+	my ($writers, @tables) = @_;
+
+	for my $writer (@$writers)
+	{
+		my @writes = map { random_write(@tables) } 1 .. 4;
+
+		push @history, map { "/* concurrently */ $_" } @writes;
+		$writer->do(join('; ', 'SELECT', map { "BEGIN; $_; SELECT pg_sleep(random() / 100); COMMIT" } @writes), { pg_async => PG_ASYNC });
+	}
+	run("CALL ruststream.drain('target')") while grep { !$_->pg_ready } @$writers;
+	for my $writer (@$writers)
+	{
+		next if eval { $writer->pg_result; ++$count{'concurrent writers'} };
+		die $@ if $@ !~ /deadlock detected|duplicate key/;
+		$writer->do('ROLLBACK');
+	}
+	return;
+}
+
+# Derive the target, and write for some rounds, the last one with the sessions in @writers.  Die at the first difference.
 sub check
 {
-	my ($case, $rounds) = @_;
+	my ($case, $rounds, @writers) = @_;
 	local $DeriveTest::expects_division_by_zero = $case->{has_guard};
 
 	derive($case) or return;
@@ -141,6 +164,7 @@ sub check
 	{
 		pass_time($case, @traced) if $case->{has_clock};
 		write_to($case, @traced) for $case->{has_clock} ? 1 .. rand 2 : 0 .. rand 4;
+		write_concurrently(\@writers, @traced) if $_ == $rounds;
 		drain();
 		my @wrong = ask(differences('target', 'random') . " UNION ALL SELECT 'failed: ' || f FROM ruststream.failure f");
 		die join(', ', @wrong) . "\n" if @wrong;
@@ -156,13 +180,16 @@ sub find_difference { return eval { check(@_); 1 } ? () : join ";\n", @history, 
 
 # ------------------------------------------------------------------- the real engine
 
+my @writers = map { $node->open_session('postgres') } 1, 2;
+$_->do(q{SET deadlock_timeout = '20 ms'; SET ROLE app}) for @writers;
+
 my ($done, @failures) = (0);
 for (my $seed = $first_seed; $done < $views && @failures < 3; $seed++)
 {
 	my $case = case_of($seed);
 
 	create_view($case) or next;
-	push @failures, map { "DERIVE_SEED=$seed:\n$_" } find_difference($case, 4);
+	push @failures, map { "DERIVE_SEED=$seed:\n$_" } find_difference($case, 4, @writers);
 	$done++;
 }
 is(join("\n\n", @failures), '', "$done random views stay equal to their targets (" . join(', ', map { "$_: $count{$_}" } sort keys %count) . ')');
