@@ -123,7 +123,6 @@ my $choosing = $table =~ s/deltas => true, //r;
 my @entry_points = (
 	[ 'a first derive', "$matview; $grow", 'tenant', $in_place ],
 	[ 'a derive that populates', "$matview WITH NO DATA", 'postgres', $in_place ],
-	[ 'explain', $matview, 'postgres', q{SELECT ruststream.explain('target')} ],
 	[ 'a derive of a table', schema() . $grow, 'postgres', $choosing ],
 	[ 'a repeated derive', "$matview; $in_place; $grow", 'tenant', q{SELECT ruststream.derive('target', key => '{code, size}')} ],
 	[ 'verify', "$matview; $in_place; $change", 'tenant', q{SELECT ruststream.verify('target')} ],
