@@ -75,7 +75,7 @@ typedef struct RsTuning
 extern bool rs_needs_tuning(const RsCompiled *compiled, int64 duration);
 
 /* Adapt a derived table to the sizes of its tables, in a transaction that does nothing else. */
-extern void rs_tune(const RsCompiled *compiled);
+extern void rs_tune(RsCompiled *compiled);
 
 /* ------------------------------------------------------------- ddl_guard.c */
 

@@ -31,6 +31,9 @@
 /* A choice expires once slow runs have taken this many times as long as the choice itself. */
 #define CHOICE_LIFETIME 20
 
+/* After a switch has failed, the next one waits this many microseconds. */
+#define FAILED_SWITCH_DELAY (10 * USECS_PER_MINUTE)
+
 /* Return the OIDs of the partial aggregates that are new, or have doubled since their analysis. */
 static List *
 grown_partials(const RsDerived *derived)
@@ -83,24 +86,55 @@ try_lock(const RsCompiled *compiled)
 }
 
 static void
-choose_again(const RsCompiled *compiled)
+switch_if_useful(RsRun *run, void *arg)
 {
-	const RsDerived *derived = compiled->tuning->derived;
+	const RsCompiled *compiled = run->compiled;
 	NullableDatum id = {Int32GetDatum(compiled->subscription->id)};
+
+	/* After a switch, runs wait for the open writers.  Slow runs are better than none. */
+	if (rs_prefers_deltas(compiled->tuning->derived) &&
+		!DatumGetBool(rs_call_as_extension("has_long_writer", 1, &id).value))
+		rs_derived_choose_again(compiled->subscription->id);
+}
+
+/*
+ * Nobody has asked for the switch, so its error must not break the subscription.  The delay is
+ * stored, because even DDL that was rolled back can make the compiled subscription outdated.
+ */
+static void
+postpone_switch(RsRun *run, ErrorData *error)
+{
+	if (rs_is_conflict(error))
+		ReThrowError(error);
+	ereport(WARNING, errcode(error->sqlerrcode),
+			errmsg("could not switch derived table %s to deltas: %s",
+				   rs_relation_label(run->compiled->target), error->message),
+			errhint("Fix that cause, or call ruststream.derive with deltas => false."));
+	run->progress.fill_at = GetCurrentTimestamp() + FAILED_SWITCH_DELAY;
+	run->progress.is_changed = true;
+	rs_progress_write(run->compiled->subscription->id, &run->progress);
+}
+
+static void
+choose_again(RsCompiled *compiled)
+{
+	RsRun run = {.compiled = compiled};
 	TimestampTz began = rs_steady_now();
+	ErrorData *error = NULL;
 
 	rs_enter_as_owner(compiled->subscription->owner);
 	rs_use_settings(compiled->settings);
-	/* After a switch, runs wait for the open writers.  Slow runs are better than none. */
-	if (rs_prefers_deltas(derived) &&
-		!DatumGetBool(rs_call_as_extension("has_long_writer", 1, &id).value))
-		rs_derived_choose_again(compiled->subscription->id);
+	rs_progress_read(compiled->subscription->id, GetActiveSnapshot(), &run.progress);
+	if (run.progress.fill_at <= GetCurrentTimestamp())
+		error = rs_attempt(&run, switch_if_useful, NULL);
+	if (error != NULL)
+		postpone_switch(&run, error);
 	rs_leave_owner();
 	compiled->tuning->credit = CHOICE_LIFETIME * (rs_steady_now() - began);
 }
 
 void
-rs_tune(const RsCompiled *compiled)
+rs_tune(RsCompiled *compiled)
 {
 	const RsDerived *derived = compiled->tuning->derived;
 	int nest_level;

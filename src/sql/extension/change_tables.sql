@@ -155,7 +155,7 @@ CREATE TABLE ruststream_internal.progress (
 	-- Identifies the partial aggregates that were at the log's last consumed snapshot; 0: none were.
 	partials_id bigint NOT NULL DEFAULT 0,
 	partial_bounds text[], -- the values of the clock for which they are right; NULL: they have no such bounds
-	fill_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- after an error, they are not filled before
+	fill_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- after an error, they are not created or filled before
 	partial_error text,
 	has_waiting boolean NOT NULL DEFAULT true, -- false: the set is empty, so runs need not read it
 	added bigint NOT NULL DEFAULT 0, -- the keys that have joined the bulk lane since it was last empty
