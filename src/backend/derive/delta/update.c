@@ -326,18 +326,22 @@ identity_of(const RsPartials *partials)
 /*
  * Do some work on the partial aggregates, and return its error or NULL.  They are only a cache, so
  * the run continues with a warning.  But a conflict or a changed definition is raised as an error,
- * because the run then has to be repeated.
+ * because the run then has to be repeated.  It is no fault if a large change exceeds the limit.
  */
 static ErrorData *
 attempt(RsRun *run, void (*work)(RsRun *run, void *arg), RsPartials *partials)
 {
-	ErrorData *error = rs_attempt(run, work, partials);
+	ErrorData *error;
 
+	run->setback = RS_SETBACK_NONE;
+	error = rs_attempt(run, work, partials);
 	if (error == NULL)
 		return NULL;
 	rs_require_current(run);
 	if (rs_is_conflict(error))
 		ReThrowError(error);
+	if (run->setback == RS_SETBACK_SLOW)
+		return error;
 	ereport(WARNING,
 			errmsg("could not keep the partial aggregates of derived table %s: %s",
 				   rs_relation_label(run->compiled->target), error->message),
@@ -375,6 +379,7 @@ rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed)
 	bool may_fill = run->host != NULL && !partials->is_detaching;
 	bool is_current = progress->partials_id == identity_of(partials) && !consumed->has_gap &&
 					  !partials->is_detaching;
+	bool was_slow = false;
 	const ErrorData *error = NULL;
 
 	/*
@@ -389,13 +394,14 @@ rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed)
 	{
 		error = attempt(run, change_within_limit, partials);
 		is_current = error == NULL;
+		was_slow = run->setback == RS_SETBACK_SLOW;
 	}
 	if (!is_current)
 	{
 		progress->is_changed |= progress->partials_id != 0;
 		progress->partials_id = 0;
-		/* A gap in the log is not a failure, so its fill ignores the cooldown. */
-		if (may_fill && (consumed->has_gap || rs_is_due(run, progress->fill_at)))
+		/* A gap in the log and slow deltas are not failures, so their fill ignores the cooldown. */
+		if (may_fill && (consumed->has_gap || was_slow || rs_is_due(run, progress->fill_at)))
 			fill(run, partials);
 	}
 	rs_scope_advance(&run->scope);
