@@ -348,6 +348,12 @@ consume_consistently(RsRun *run, Keys *keys)
 	run->result = result;
 	run->result.horizon = run->compiled->horizon;
 	rs_postpone(run, error);
+	/* Each attempt reads the same entries again, so they must not spare it the cooldown. */
+	if (run->progress.failures > 0)
+	{
+		run->is_requested = false;
+		run->due_keys = run->changed_rows = 0;
+	}
 }
 
 /* Return true if the entries have to wait, for min_interval, a cooldown or after an error. */
@@ -357,15 +363,19 @@ must_wait(RsRun *run)
 	const RsCompiled *compiled = run->compiled;
 	const RsRunProgress *progress = &run->progress;
 	RsLogSearch search = {compiled->subscription->id, run->scope.snapshot, compiled->horizon};
+	bool has_failed = compiled->is_consistent && progress->failures > 0;
 
 	/*
 	 * A new change may have fixed the cause of the error, so it shortens the wait to retry_delay.
 	 */
-	if (compiled->is_consistent && !rs_is_due(run, progress->retry_at))
-		return !rs_log_has_newer(&search, progress->failed_at) ||
-			   !rs_is_due(run, progress->failed_at + compiled->subscription->policy.retry_delay);
+	if (compiled->is_consistent && !rs_is_due(run, progress->retry_at) &&
+		(!rs_log_has_newer(&search, progress->failed_at) ||
+		 !rs_is_due(run, progress->failed_at + compiled->subscription->policy.retry_delay)))
+		return true;
+	/* A request that has failed is still in the log, but has had its turn. */
 	run->result.cools_down =
-		!rs_cooldown_is_over(run, progress->live_cooldown) && !rs_log_has_request(&search);
+		!rs_cooldown_is_over(run, progress->live_cooldown) &&
+		!rs_log_has_request(&search, has_failed ? progress->failed_at : DT_NOBEGIN);
 	if (run->result.cools_down)
 		return true;
 	if (compiled->min_interval == 0)

@@ -11,7 +11,8 @@
  * - The bulk cooldown delays and follows each batch of the bulk lane, and each refresh as a whole.
  *
  * Work that a user has requested or awaits has no cooldown before or after it.  Keys that have
- * failed have their retry delays instead.
+ * failed have their retry delays instead.  But a change shortens the retry delay of a refresh or of
+ * a run with "consistent", so these also cool down after a failure, even if they were requested.
  *
  *-------------------------------------------------------------------------
  */

@@ -240,17 +240,17 @@ rs_reason_of(const RsLogEntry *entry)
 }
 
 static bool
-is_no_request(const RsLogEntry *entry, void *arg)
+is_no_new_request(const RsLogEntry *entry, void *after)
 {
-	return !rs_is_request(entry);
+	return !rs_is_request(entry) || is_not_after(entry, after);
 }
 
 bool
-rs_log_has_request(const RsLogSearch *search)
+rs_log_has_request(const RsLogSearch *search, TimestampTz after)
 {
 	Assert(!search->deletes);
 	/* Requests are bulk entries. */
-	return visit(search, true, is_no_request, NULL) < 0;
+	return visit(search, true, is_no_new_request, &after) < 0;
 }
 
 /*

@@ -67,10 +67,11 @@ extern bool rs_log_has_newer(const RsLogSearch *search, TimestampTz time);
 
 /*
  * Return true if an entry of a derived table asks for a fill or a refresh, of all keys or of some,
- * or if the snapshot shows such an entry.  The triggers of its sources record rows instead.
+ * or if the snapshot shows such an entry from after a time.  The triggers of its sources record
+ * rows instead.
  */
 extern bool rs_is_request(const RsLogEntry *entry);
-extern bool rs_log_has_request(const RsLogSearch *search);
+extern bool rs_log_has_request(const RsLogSearch *search, TimestampTz after);
 
 /* Return the reason of an entry of the kind "refresh". */
 extern RsRefreshReason rs_reason_of(const RsLogEntry *entry);

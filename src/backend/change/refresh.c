@@ -264,8 +264,8 @@ rs_refresh_is_due(RsRun *run)
 
 	if (!FullTransactionIdIsValid(refresh->cause) || !rs_is_due(run, run->progress.retry_at))
 		return false;
-	/* A cooldown delays only the first range. */
-	if (refresh->cools_down && refresh->position == NULL)
+	/* A cooldown delays only the first range, and one that has failed. */
+	if (refresh->cools_down && (refresh->position == NULL || run->progress.failures > 0))
 		return rs_cooldown_is_over(run, run->progress.bulk_cooldown);
 	return true;
 }
@@ -286,7 +286,6 @@ rs_refresh_range(RsRun *run)
 {
 	const RsCompiled *compiled = run->compiled;
 	bool writes_range = compiled->methods->write_range != NULL;
-	bool cools_down = run->progress.refresh.cools_down;
 	Step step = {.rows = RS_LIMITED(next_range_rows(compiled))};
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
@@ -307,12 +306,16 @@ rs_refresh_range(RsRun *run)
 	{
 		rs_require_current(run);
 		rs_postpone(run, error);
+		/* Each change ends the retry delay, so even a requested refresh must now cool down. */
+		if (run->progress.failures > 0)
+		{
+			run->progress.refresh.cools_down = true;
+			rs_cooldown_after_bulk(run);
+		}
 		return;
 	}
 	rs_end_postponement(run);
-	/* A fallback has ended the refresh, but its cooldown must still follow. */
+	/* A fallback has already ended the refresh. */
 	if (!run->has_written_all)
 		advance(run, &step, rs_steady_now() - began);
-	else if (cools_down)
-		rs_cooldown_after_bulk(run);
 }

@@ -107,7 +107,8 @@ BEGIN
 		PERFORM ruststream_internal.stop_runs($1);
 		UPDATE ruststream_internal.waiting AS w SET due = now()
 		WHERE w.subscription_id = $1 AND w.lane = 'failed' AND w.due > now();
-		UPDATE ruststream_internal.progress AS p SET retry_at = DEFAULT WHERE p.subscription_id = $1;
+		UPDATE ruststream_internal.progress AS p
+		SET retry_at = DEFAULT, live_cooldown = DEFAULT, bulk_cooldown = DEFAULT WHERE p.subscription_id = $1;
 	END IF;
 END $$;
 

@@ -103,6 +103,31 @@ set_progress(q{paced_at = now() + '1 day', live_cooldown = now() + '1 day 1 s'})
 change();
 wait_for($node, $is_fresh, 'a clock that is set back ends a cooldown');
 
+# ---------------------------------------------------------------------- a view that fails as a whole
+
+my $gross = 'CREATE OR REPLACE VIEW gross AS SELECT id, price * (SELECT max(rate) FROM tax) AS price FROM item';
+
+ask("$gross WHERE (SELECT sum(sqrt(n::numeric)) / min(rate) FROM tax, generate_series(1, 20000) AS n) > 0");
+for my $case ([ 'true', 'live_cooldown', 'a consistent run' ], [ 'false', 'bulk_cooldown', 'a refresh' ])
+{
+	my ($consistent, $cooldown, $name) = @$case;
+
+	ask("SELECT ruststream.derive('offer', 'gross', consistent => $consistent)");
+	catch_up();
+	ask(q{UPDATE tax SET rate = 0; SELECT ruststream.refresh('offer')});
+	wait_for($node, 'SELECT failures > 0 AND paced_at >= failed_at FROM ruststream_internal.progress',
+		"$name that was requested cools down after a failure");
+
+	set_progress("$cooldown = now() + '1 day', retry_at = now() + '1 day'");
+	ask(q{SELECT ruststream.alter_subscription('offer', retry_delay => '1 ms')});
+	ask('UPDATE tax SET rate = ' . (1000 + ++$price));
+	offer_turns();
+	is(ask($is_fresh), 'f', 'a change does not end that cooldown');
+	ask(q{SELECT ruststream.resume('offer')});
+	wait_for($node, $is_fresh, 'resume does');
+}
+ask($gross);
+
 # ---------------------------------------------------------------------- large changes
 
 # With a timeout, a run writes only one batch.  The source is too small to measure, so no run writes the whole view.
