@@ -9,10 +9,12 @@
  * - The live cooldown delays consuming the log.  It follows those runs, and the batches of the live
  *	 lane.  These batches do not wait, because their changes already have.
  * - The bulk cooldown delays and follows each batch of the bulk lane, and each refresh as a whole.
+ *	 So it does for the retry of a failed key, because retry delays do not limit the sum of many.
  *
- * Work that a user has requested or awaits has no cooldown before or after it.  Keys that have
- * failed have their retry delays instead.  But a change shortens the retry delay of a refresh or of
- * a run with "consistent", so these also cool down after a failure, even if they were requested.
+ * Work that a user has requested or awaits has no cooldown before or after it.  But a change
+ * shortens the retry delay of a refresh or of a run with "consistent", so these cool down after a
+ * failure, even if they were requested.  The halves of a failed batch never wait, because most of
+ * their keys are usually right.
  *
  *-------------------------------------------------------------------------
  */
@@ -113,7 +115,7 @@ rs_cooldown_after_bulk(RsRun *run)
 {
 	rs_run_cost cost = {.keys = run->due_keys, .rows = run->changed_rows};
 
-	if (!is_paced(run) || run->progress.added_by_request)
+	if (!is_paced(run))
 		return;
 	cost.cost = rs_cpu_time() - run->cpu_before;
 	cost.duration = Max(GetCurrentTimestamp() - run->began_at, 0);

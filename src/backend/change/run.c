@@ -64,6 +64,8 @@ try_batch(RsRun *run, RsLane lane)
 
 	if (lane == RS_LANE_BULK && rs_cooldown_delays_bulk(run))
 		return false;
+	if (lane == RS_LANE_FAILED && !rs_cooldown_is_over(run, run->progress.bulk_cooldown))
+		return false;
 	items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.batch_keys));
 	if (items == NIL)
 		return false;
@@ -76,7 +78,10 @@ try_batch(RsRun *run, RsLane lane)
 	rs_write_batch(run, items);
 	if (lane == RS_LANE_LIVE)
 		rs_cooldown_after_live(run);
-	else if (lane == RS_LANE_BULK)
+	else if (lane == RS_LANE_BULK && !run->progress.added_by_request)
+		rs_cooldown_after_bulk(run);
+	/* A failed fallback has its own delay, and one that succeeds leaves no keys. */
+	if (lane == RS_LANE_FAILED && !run->has_tried_fallback)
 		rs_cooldown_after_bulk(run);
 	return true;
 }

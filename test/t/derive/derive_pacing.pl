@@ -128,6 +128,22 @@ for my $case ([ 'true', 'live_cooldown', 'a consistent run' ], [ 'false', 'bulk_
 }
 ask($gross);
 
+# ---------------------------------------------------------------------- a key that fails
+
+ask(q{CREATE TRIGGER toil_first BEFORE UPDATE ON offer FOR EACH STATEMENT EXECUTE FUNCTION toil();
+	ALTER TABLE offer ADD CONSTRAINT not_free CHECK (price <> 0); INSERT INTO effort VALUES (20000)});
+catch_up();
+set_progress('bulk_cooldown = DEFAULT');
+ask('UPDATE item SET price = 0');
+wait_for($node, q{SELECT bulk_cooldown > '2001-01-01' FROM ruststream_internal.progress}, 'the retries of a key cool down');
+set_progress(q{bulk_cooldown = now() + '1 day'});
+change();
+ask('ALTER TABLE offer DROP CONSTRAINT not_free; DROP TRIGGER toil_first ON offer; DELETE FROM effort');
+offer_turns();
+is(ask($is_fresh), 'f', 'a change of the key does not end that cooldown');
+ask(q{SELECT ruststream.resume('offer')});
+wait_for($node, $is_fresh, 'resume does');
+
 # ---------------------------------------------------------------------- large changes
 
 # With a timeout, a run writes only one batch.  The source is too small to measure, so no run writes the whole view.
