@@ -124,6 +124,10 @@ extern int run_on_postgres(const request *asked);
 #define NOT_INSTALLED "ruststream 0.3 or later is not installed in this database"
 #define NOT_INSTALLED_HINT "Run CREATE EXTENSION ruststream, or ruststream install."
 
+/* explain_postgres.c: print the result of explain_postgres.sql.  Return an exit code. */
+struct pg_result;
+extern int show_explanation(const request *asked, const struct pg_result *result);
+
 /* work_thread.c */
 typedef enum work_stage
 {

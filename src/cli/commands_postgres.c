@@ -11,6 +11,7 @@
  */
 #include "cli/cli.h"
 
+#include "cli/explain_postgres.sql.h"
 #include "cli/ruststream.sql.h"
 
 #include <libpq-fe.h>
@@ -120,6 +121,7 @@ static const statement statements[] = {
 	 NULL},
 	{"subscribe --schedule", 1, "SELECT ruststream.schedule($1", SETTINGS "schedule catch-up ", NULL},
 	{"unsubscribe", 1, "SELECT ruststream.unsubscribe($1)", NULL, NULL},
+	{"explain", 1, rs_explain_postgres_sql, NULL, show_explanation},
 	{"pause", 1, "SELECT ruststream.pause($1)", NULL, NULL},
 	{"resume", 1, "SELECT ruststream.resume($1)", NULL, NULL},
 	{"redrive", 2,

@@ -194,6 +194,14 @@ static const option_text work_options[] = {
 	{"timeout", "TIME", "PostgreSQL: cancel programs and requests that run longer"},
 	{NULL, NULL, NULL}};
 
+/* Refuse explain on SQLite and MySQL.  run_on_postgres has the command itself. */
+static int
+refuse_explain(const request *asked, ruststream *db)
+{
+	(void) db;
+	return fail_with(asked, EXIT_REFUSED, "explain needs PostgreSQL with the extension");
+}
+
 #ifndef RS_WITH_HTTP
 int
 run_serve(const request *asked, ruststream *db)
@@ -252,7 +260,9 @@ static const command commands[] = {
 	 "status sqlite:app.db", no_options, .run = show_status},
 	{"why", "TABLE ID", 2, 2, "say why a task waits, and what to do about it",
 	 "why sqlite:app.db email 42", no_options, .run = run_why, .connects = true},
-	{"serve", "", 0, 0, "serve a web page and metrics about the subscriptions",
+	{"explain", "[VIEW]", 0, 1, "estimate the cost of deriving a view, or each materialized view",
+	 "explain postgres://shop@/shop", no_options, .run = refuse_explain},
+	{"serve", "", 0, 0, "serve a web page and metrics about views and subscriptions",
 	 "serve postgres://shop@/shop --allow-actions", serve_options, .run = run_serve,
 	 .connects = true},
 };
@@ -265,7 +275,7 @@ static void
 print_help(void)
 {
 	printf("Use any table of a database as a transactional task queue.\n"
-		   "On PostgreSQL, also watch the subscriptions that keep derived data fresh.\n\n"
+		   "On PostgreSQL, also see what it costs to keep materialized views fresh.\n\n"
 		   "Usage: ruststream COMMAND URL [ARGUMENT ..] [OPTION ..]\n\nCommands:\n");
 	for (int i = 0; i < COMMAND_COUNT; i++)
 		printf("  %-12s %-16s %s\n", commands[i].name, commands[i].words, commands[i].help);
@@ -304,6 +314,9 @@ print_command_help(const command *one)
 	}
 	printf("  %-26s %s\n", "--json", "print results and errors as JSON");
 	printf("\nExample:\n  ruststream %s\n", one->example);
+	if (strcmp(one->name, "explain") == 0)
+		printf("\nThis changes nothing. relative_cost estimates the work for one changed row of a\n"
+			   "source, where a REFRESH is 1. Reasons and missing indexes follow the table.\n");
 	if (strcmp(one->name, "subscribe") == 0)
 		printf(
 			"\nSQL may use :id, :payload, :attempt and :headers. The outcome is ack by default.\n"

@@ -52,7 +52,7 @@ program := $(filter-out $(if $(HTTP),,%/serve.c) $(if $(filter postgres,$(DRIVER
 headers := $(wildcard $(addprefix $(source)/,core/*.h client/*.h client/*/*.h client/driver/*/*.h))
 program_headers := $(wildcard $(source)/cli/*.h $(source)/cli/*/*.h)
 schemas := $(patsubst %,$(BUILD)/%.h,$(call files,client/driver/*/*.sql))
-pages := $(patsubst %,$(BUILD)/%.h,$(call files,cli/serve/*.sql cli/serve/page.*))
+pages := $(patsubst %,$(BUILD)/%.h,$(call files,cli/*.sql cli/serve/*.sql cli/serve/page.*))
 
 WARNINGS = -Wall -Wextra -pedantic -Wmissing-prototypes -Wstrict-prototypes -Wshadow
 COMPILE = $(CC) -std=c11 -D_GNU_SOURCE $(WARNINGS) $(CFLAGS) -fPIC -fvisibility=hidden -pthread \

@@ -15,7 +15,7 @@ my $url = url();
 
 ($code, $out, $err) = run('help');
 ok($code == 0 && $out =~ /Exit status/ && $err eq '', 'help');
-for my $command (qw(install attach detach subscribe unsubscribe pause resume work publish status))
+for my $command (qw(install attach detach subscribe unsubscribe pause resume work publish status explain))
 {
 	($code, $out) = run('help', $command);
 	ok($code == 0 && $out =~ /^Usage: ruststream $command URL/ && $out =~ /^Example:\n  ruststream $command [a-z@]/m, "help $command");

@@ -99,6 +99,39 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	gives(3, qr/subscription "t"/, $_, 't') for qw(status pause resume redrive unsubscribe);
 }
 
+# -------------------------------------------------------------------- explain
+
+if (has_extension())
+{
+	use_database('postgres');
+	gives(0, qr/\Ano materialized views\n\z/, 'explain');
+	gives(0, qr/\A\[\]\n\z/, 'explain', '--json');
+	sql('CREATE TABLE sale (id int PRIMARY KEY, shop int NOT NULL)', 'INSERT INTO sale SELECT n, n % 500 FROM generate_series(1, 5000) AS n', 'ANALYZE sale',
+		'CREATE VIEW sales AS TABLE sale', 'CREATE MATERIALIZED VIEW shops AS SELECT shop, array_agg(id ORDER BY id) FROM sale GROUP BY shop',
+		qq{CREATE MATERIALIZED VIEW "\xe5\xba\x97\e" AS TABLE sale});
+	server()->sql('postgres', 'CREATE MATERIALIZED VIEW public.theirs AS SELECT 1 AS one');
+	# The survey must omit the materialized view that holds these partial aggregates.
+	sql('CREATE VIEW counts AS SELECT shop, count(*) FROM sale GROUP BY shop', q{SELECT ruststream.derive('counted', 'counts', deltas => true, workers => 0)},
+		q{CALL ruststream.drain('counted')});
+	my ($table, $notes) = split /\n\n/, must('explain', $url), 2;
+	like($table, qr/\Aview +key +source +method +relative_cost\n.*^shops +shop +sale +(scan|full) +\d\.\d{4}  \[\d\]/ms, 'explain surveys all materialized views');
+	like($table, qr/^public\.theirs +- +- +refused +-  \[\d\]/m, '.. also those of other roles');
+	like($notes, qr/^\[\d\] shops\n(    .*\n)*    CREATE INDEX .*sale.*shop/m, '.. and prints the missing index');
+	like($table, qr/\\x1b"/, '.. but no control character');
+	# The Chinese character has three bytes, and takes two columns.
+	my @widths = map { length(s/\xe5\xba\x97/xx/r =~ s/  \[\d\]$//r) } split /\n/, $table;
+	is_deeply(\@widths, [ ($widths[0]) x 4 ], '.. and aligns the table');
+	gives(0, qr/\Aview .*\nsales +id +sale +keys +\S+\n\z/, qw(explain sales));
+	is_deeply([ @{ decode_json(must('explain', $url, 'sales', '--json'))->[0] }{qw(view key_columns method)} ], [ 'sales', ['id'], 'keys' ], '.. or prints JSON');
+	gives(3, qr/"none" does not exist/, qw(explain none));
+}
+use_database('fresh');
+sql('CREATE MATERIALIZED VIEW one AS SELECT 1');
+gives(4, qr/extension/, 'explain');
+like((run('explain', ClientTest::url() . '?mode=rwc'))[2], qr/needs PostgreSQL/, 'SQLite has no explain');
+
+# -------------------------------------------------------------------- upgrade
+
 sql(q{CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE AS $$ SELECT '0.2.9'::text $$});
 gives(0, qr/\Aupgraded the plain SQL edition from 0\.2\.9 to \Q$version\E\n\z/, 'install');
 is(sql('SELECT ruststream.version(), count(*) FROM ruststream.subscriptions'), "$version|2", '.. and keeps the subscriptions');
