@@ -12,7 +12,7 @@ INSERT INTO product VALUES
 CREATE TABLE invoice (
 	number int GENERATED ALWAYS AS IDENTITY,
 	order_number int NOT NULL UNIQUE,
-	customer text NOT NULL,
+	customer varchar(40) NOT NULL,
 	product text NOT NULL,
 	amount numeric(10, 2) NOT NULL,
 	attempt int NOT NULL
@@ -73,10 +73,22 @@ SELECT ruststream.derive('product_sales', 'product_sum', key => '{product}');
 CREATE VIEW supplier_sum AS SELECT supplier, sum(amount) AS amount FROM product_sales JOIN supply USING (product) GROUP BY supplier;
 SELECT ruststream.derive('supplier_sales', 'supplier_sum', key => '{supplier}', target_lag => '10 min');
 
+-- Two materialized views.  The first one lacks an index, and the second one is not derived.
+CREATE TABLE customer (name varchar(40) PRIMARY KEY, country text NOT NULL);
+INSERT INTO customer SELECT 'customer ' || n, 'NL' FROM generate_series(0, 499) AS n;
+INSERT INTO invoice (order_number, customer, product, amount, attempt)
+	SELECT -n, 'customer ' || n % 500, 'tray', 12.75, 1 FROM generate_series(1, 20000) AS n;
+ANALYZE customer, invoice;
+CREATE MATERIALIZED VIEW customer_value AS
+	SELECT c.name, c.country, sum(i.amount) AS amount, array_agg(DISTINCT i.product) AS products
+	FROM customer AS c JOIN invoice AS i ON i.customer = c.name GROUP BY c.name;
+SELECT ruststream.derive('customer_value', target_lag => '2 min');
+CREATE MATERIALIZED VIEW low_stock AS SELECT name, stock FROM product WHERE stock < 100;
+
 CREATE SEQUENCE order_number;
 
 CREATE FUNCTION place_order(number bigint) RETURNS text
-RETURN ruststream.publish('orders', jsonb_build_object('order', number, 'customer', 'Ada', 'quantity', 1,
+RETURN ruststream.publish('orders', jsonb_build_object('order', number, 'customer', 'customer ' || number % 50, 'quantity', 1,
 	'product', CASE WHEN number % 777 = 0 THEN 'samovar' ELSE (ARRAY['teapot', 'cup', 'kettle'])[1 + number % 3] END));
 
 -- Publish the tasks of one minute.

@@ -245,6 +245,57 @@ if (has_extension())
 	shows('.figures', qr/last periodic refresh\s+(just now|\d+ \w+ ago)/, '.. and so does the page of the subscription');
 	$browser->click(button('verify'));
 	shows('[data-key=Verify]', qr/No key differs/, '.. which can verify a materialized view');
+
+	my $queue_words = qr/queue|task|dead|deliver|subscription|payload|NaN|undefined|null\b/;
+	app('CREATE TABLE visit (id int PRIMARY KEY, site int NOT NULL)', 'INSERT INTO visit SELECT n, n % 500 FROM generate_series(1, 5000) AS n', 'ANALYZE visit',
+		"CREATE MATERIALIZED VIEW sites AS SELECT site, array_agg(10000 / id ORDER BY id), '$evil' AS evil FROM visit GROUP BY site");
+	$browser->go("$place#");
+	shows('.candidate', qr/^app.sites\s+not derived yet/, 'the overview lists the materialized views that are not derived');
+	unlike($browser->value(q{document.querySelector('[data-key=views]').outerHTML}), $queue_words, '.. and has no word of queues for views');
+	is($browser->value(q{(overview.views.forEach(view => view.busy = {second: 0.5, first: 0.1}[view.subscription] ?? 0), show(),
+		[...document.querySelectorAll('.view .name b')].map(one => one.innerText).join())}), 'second,first,recent', '.. and sorts them by load');
+	$browser->click('.candidate');
+	shows('main', qr/app.visit\s+(scan|full).*CREATE INDEX.*derive\('app.sites'\)/s, 'the page of such a view says what derive would do');
+	app(q{SELECT ruststream.derive('sites', workers => 0)}, q{CALL ruststream.drain('sites')});
+	shows('[data-key=Settings]', qr/key\s+site\b/, '.. and becomes the page of the derived view, with its key');
+	shows('[data-key=Query]', qr/<script>.*GROUP BY/s, '.. its query');
+	shows('[data-key=Sources]', qr/app.visit\s+(scan|full).*% of a REFRESH.*Missing index\s+CREATE INDEX/s, '.. and its sources');
+	$browser->value('performance.clearResourceTimings()');
+	refresh();
+	ok($browser->wait_for(q{document.querySelector('.chart .lag').getAttribute('d')}), '.. a chart of its lag');
+	app(q{CALL ruststream.drain('sites')});
+	ok($browser->wait_for(q{document.querySelector('.chart .busy').getAttribute('d')}), '.. and of its busy time');
+	my $reason = app(q{SELECT last_full_refresh_reason FROM ruststream.stat_view WHERE target = 'sites'::regclass});
+	shows('[data-key="Last full refresh"] p', qr/^\Q$reason\E$/, '.. the reason of the last full refresh');
+	app('INSERT INTO visit VALUES (0, 1)', 'SET client_min_messages = error', q{CALL ruststream.drain('sites')});
+	shows('[data-key=Failures]', qr/division by zero.*key 1\b/s, '.. and its failures');
+	unlike($browser->value(q{document.querySelector('main').outerHTML}), $queue_words, '.. but no word of queues');
+	is($browser->value(q{performance.getEntriesByType('resource').filter(one => one.name.includes('api/view')).length}), 0, 'updates do not analyze the view');
+	$browser->resize(360, 740);
+	ok($browser->value('document.documentElement.scrollWidth <= 360'), 'the page of a view fits on a phone');
+	$browser->resize(1200, 900);
+	app(split /\n/, $browser->value(q{document.querySelector('[data-key=Sources] pre').innerText}));
+	$browser->click('[data-analyze]');
+	shows('[data-key=Sources]', qr/app.visit\s+keys(?!.*Missing index)/s, 'a new analysis shows the effect of the index');
+
+	server->sql('postgres', 'CREATE ROLE watcher LOGIN IN ROLE pg_monitor');
+	my ($watcher, $watched) = serve({}, 'watcher');
+	$browser->go("$watched#sites");
+	shows('main', qr/runs\s+[1-9].*app.visit.*owner.*GROUP BY.*key\s+site\b/s, 'a monitoring role sees a view, even without access to its schema');
+	stop($watcher);
+}
+else
+{
+	app('CREATE MATERIALIZED VIEW one AS SELECT 1', q{SELECT ruststream.pause('outside')});
+	shows('.row[href="#outside"]', qr/paused/, 'the overview follows a pause');
+	ok(!$browser->value(q{document.querySelector('[data-key=views]')}), '.. and offers no views in the plain SQL edition');
+
+	server->sql('postgres', 'CREATE ROLE monitor LOGIN');
+	app(ClientTest::documented('editions/plain-sql.md', qr/A monitoring role needs these:\s+```sql(.*?)```/s));
+	my ($watcher, $watched) = serve({}, 'monitor');
+	$browser->go($watched);
+	shows('.row[href="#outside"]', qr/paused/, '.. where the documented grants suffice for a monitoring role');
+	stop($watcher);
 }
 
 $browser->go("$place#mails");

@@ -6,6 +6,8 @@
  * The database has only cumulative counters.  The difference between two samples is added to the
  * minute of the second sample, so the chart begins when the program starts.
  *
+ * A view also has its highest sampled lag in each minute, and its busy share at the minute's end.
+ *
  *-------------------------------------------------------------------------
  */
 #include "cli/serve/serve.h"
@@ -31,6 +33,8 @@ typedef struct series
 	time_t minute; /* of the last sample */
 	growth delivered;
 	growth failed;
+	double lag[MINUTES]; /* in seconds, by the minute modulo MINUTES */
+	double busy[MINUTES];
 	time_t rate_since; /* the start of the current interval; rate_from is the count at that time */
 	json_int_t rate_from;
 	double rate; /* of the previous interval */
@@ -109,6 +113,8 @@ advance(series *one, time_t minute)
 		one->minute++;
 		one->delivered.minutes[one->minute % MINUTES] = 0;
 		one->failed.minutes[one->minute % MINUTES] = 0;
+		one->lag[one->minute % MINUTES] = 0;
+		one->busy[one->minute % MINUTES] = 0;
 	}
 }
 
@@ -140,6 +146,26 @@ minutes_array(const growth *counter, time_t minute)
 	return result;
 }
 
+/* Record the lag and the busy share of a view, and add their history to its row. */
+static void
+sample_view(series *one, json_t *row)
+{
+	double lag = json_number_value(json_object_get(row, "lag"));
+	json_t *lags = json_array();
+	json_t *shares = json_array();
+
+	if (lag > one->lag[one->minute % MINUTES])
+		one->lag[one->minute % MINUTES] = lag;
+	one->busy[one->minute % MINUTES] = json_number_value(json_object_get(row, "busy"));
+	for (time_t i = one->minute + 1; i <= one->minute + MINUTES; i++)
+	{
+		json_array_append_new(lags, json_real(one->lag[i % MINUTES]));
+		json_array_append_new(shares, json_real(one->busy[i % MINUTES]));
+	}
+	json_object_set_new(row, "lag_by_minute", lags);
+	json_object_set_new(row, "busy_by_minute", shares);
+}
+
 /* Free the series of subscriptions that have not appeared for an hour. */
 static void
 prune(history *all, time_t minute)
@@ -166,6 +192,8 @@ history_add(history *all, json_t *overview, time_t now)
 		json_int_t delivered = json_integer_value(json_object_get(row, "delivered"));
 		json_int_t failed = json_integer_value(json_object_get(row, "failed"));
 		series *one = find_series(all, text_of(row, "subscription"), now, delivered, failed);
+		json_t *view = find_member(json_object_get(overview, "views"), "subscription",
+								   text_of(row, "subscription"));
 
 		if (one == NULL)
 			return;
@@ -176,5 +204,7 @@ history_add(history *all, json_t *overview, time_t now)
 			json_object_set_new(row, "rate", json_real(measure_rate(one, now)));
 		json_object_set_new(row, "delivered_by_minute", minutes_array(&one->delivered, minute));
 		json_object_set_new(row, "failed_by_minute", minutes_array(&one->failed, minute));
+		if (view != NULL)
+			sample_view(one, view);
 	}
 }

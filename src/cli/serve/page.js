@@ -13,6 +13,7 @@ const STATES = ['ready', 'waiting', 'running', 'dead'];
 
 let overview = null; // the newest answers
 let detail = null;
+let analysis = null; // the query and sources of the shown view
 let why = null; // the answer about one task
 let choice = {}; // the listed tasks, as postgres_tasks.sql describes them
 let selected = new Set(); // the keys of selected dead letters
@@ -98,10 +99,13 @@ function when(text) {
 const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 ? '+' : '');
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
+const compact = value => value >= 1e7 ? value.toLocaleString(undefined, {notation: 'compact'}) : number(value);
+const percent = share => share === null ? '–' : share === 0 ? '0' : share < 0.0001 ? '< 0.01 %' : `${number(Number((100 * share).toPrecision(2)))} %`;
+const elapsed = seconds => seconds === null ? '–' : seconds === 0 ? '0' : duration(seconds);
 const errorText = answer => answer.error + (answer.hint ? `. ${answer.hint}` : '');
 const plain = name => name.replace(/^public\./, '');
 const hasKeys = row => row.queue === 'ruststream_internal.change'; // a subscription of on_change
-const isDerived = row => overview.derived?.some(one => one.subscription === row.subscription);
+const viewOf = row => overview.views?.find(view => view.subscription === row.subscription);
 const kind = row => !row.healthy ? 'ill' : ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
 
 /* ----------------------------------------------------------------- parts */
@@ -111,23 +115,26 @@ const sum = values => values.reduce((a, b) => a + b);
 const lastHour = row => `In the last hour: ${number(sum(row.delivered_by_minute))} delivered, ` +
 	`${number(sum(row.failed_by_minute))} failed, at most ${number(most(row))} per minute`;
 
-/* Draw the last hour with one bar per minute.  Failures are stacked on top of deliveries. */
-function chart(row) {
-	const delivered = row.delivered_by_minute, failed = row.failed_by_minute;
-	const top = 1.03 * Math.max(1, most(row)); // with room for the smallest bar of failures
+/* Draw the last hour with one bar per minute.  A layer has a class, its values, and optionally the values below them. */
+function barChart(label, top, ...layers) {
 	const bars = (values, below) => values.map((value, i) => value === 0 ? '' :
-		`M${i + 0.1} ${(40 - 40 * below[i] / top).toFixed(2)}h.8v${(-Math.max(1, 40 * value / top)).toFixed(2)}h-.8z`).join('');
-	return h('svg', {viewBox: '0 0 60 40', preserveAspectRatio: 'none', role: 'img', 'aria-label': lastHour(row), class: 'chart'},
+		`M${i + 0.1} ${(40 - 40 * (below?.[i] ?? 0) / top).toFixed(2)}h.8v${(-Math.max(1, 40 * value / top)).toFixed(2)}h-.8z`).join('');
+	return h('svg', {viewBox: '0 0 60 40', preserveAspectRatio: 'none', role: 'img', 'aria-label': label, class: 'chart'},
 		h('path', {class: 'axis', d: 'M0 39.5h60v.5h-60z'}),
-		h('path', {class: 'delivered', d: bars(delivered, delivered.map(() => 0))}),
-		h('path', {class: 'failed', d: bars(failed, delivered)}));
+		layers.map(([name, values, below]) => h('path', {class: name, d: bars(values, below)})));
 }
+
+/* Stack the failures on top of the deliveries, with room for the smallest bar of failures. */
+const chart = row => barChart(lastHour(row), 1.03 * most(row),
+	['delivered', row.delivered_by_minute], ['failed', row.failed_by_minute, row.delivered_by_minute]);
+
+const timeAxis = peak => h('p', {class: 'line facts'}, h('span', {}, '60 min ago'), h('span', {}, `peak: ${peak}`), h('span', {}, 'now'));
 
 const hourPart = row => h('figure', {},
 	h('figcaption', {}, h('h2', {}, 'The last hour'),
 		['delivered', 'failed'].map(key => h('span', {class: 'key ' + key}, `${number(sum(row[key + '_by_minute']))} ${key}`))),
 	chart(row),
-	h('p', {class: 'line facts'}, h('span', {}, '60 min ago'), h('span', {}, `peak: ${number(most(row))} per minute`), h('span', {}, 'now')));
+	timeAxis(`${number(most(row))} per minute`));
 
 /* Draw the bar of a backfill or refresh, or nothing. */
 const progressPart = row => typeof row.progress === 'number' && h('div', {class: 'progress facts', 'data-key': 'progress'},
@@ -136,6 +143,7 @@ const progressPart = row => typeof row.progress === 'number' && h('div', {class:
 
 const MEANINGS = {ready: 'Tasks that are due', waiting: 'Tasks that are delayed, or wait for a retry',
 	failed: 'Failed deliveries since the counters were reset', dead: 'Dead letters', oldest: 'How long the oldest task has been due, or the age of the oldest unhandled change',
+	busy: 'The share of the last minute that its runs took', lag: 'The age of the oldest change that is not applied yet',
 	'last periodic refresh': 'When the passing of time was last applied'};
 
 const figure = (label, value, mark) =>
@@ -156,8 +164,8 @@ const button = (label, action, name, id) => overview.allows_actions &&
 
 const section = (title, ...content) => h('section', {'data-key': title}, h('h2', {}, title), ...content);
 
-/* Show a task's id as a button that asks why the task waits. */
-const task = id => id !== null && h('button', {class: 'link', 'data-why': id, title: 'Why does it wait?'}, `task ${id}`);
+/* Show a task's id, or a key, as a button that asks why it waits. */
+const task = (id, noun = 'task') => id !== null && h('button', {class: 'link', 'data-why': id, title: 'Why does it wait?'}, `${noun} ${id}`);
 
 /* -------------------------------------------------------- derived tables */
 
@@ -212,7 +220,7 @@ function graphPart() {
 		h(one.row ? 'a' : 'div', {class: 'table ' + (one.row ? 'target ' + kind(one.row) : 'source'), href: one.row ? '#' + encodeURIComponent(one.row.subscription) : null,
 			title: one.name + (one.row ? ', from ' + one.inputs.map(input => input.name).join(', ') : '')},
 			h('b', {}, plain(one.name)), h('span', {}, one.row ? lagText(one) : 'source')));
-	return section('Derived tables', h('div', {class: 'graph'},
+	return section('Dependencies', h('div', {class: 'graph'},
 		h('svg', {width: (used.length - 1) * STEP_X + WIDTH, height: Math.max(...used) - STEP_Y + HEIGHT}, arrows, tables.map(box))));
 }
 
@@ -227,48 +235,169 @@ function verificationPart({answer, ended}) {
 			'Ended ', when(new Date(1000 * ended).toISOString()), '.'));
 }
 
+/* ---------------------------------------------------------------- views */
+
+const METHODS = {deltas: 'adds each change to the stored aggregates', keys: 'recomputes only the affected keys',
+	scan: 'writes only the affected keys, but reads a whole table', full: 'recomputes the whole view'};
+
+const peak = (view, key) => Math.max(...view[key + '_by_minute']);
+const byLoad = (a, b) => viewOf(b).busy - viewOf(a).busy || viewOf(b).total_time - viewOf(a).total_time;
+const viewExplanation = row => row.state === 'standby' ? 'the primary keeps it fresh' : row.explanation;
+
+const viewFigures = view => [
+	figure('busy', percent(view.busy)),
+	figure('lag', elapsed(view.lag)),
+	figure('runs', compact(view.runs)),
+	figure('full refreshes', number(view.full_refreshes)),
+	figure('changes', compact(view.changes)),
+	figure('rows written', compact(view.rows_written))];
+
+/* Say why a view does not run, or else how fresh it is kept. */
+function viewSubject(row, view) {
+	if (row.healthy && row.last_periodic_refresh_at)
+		return ['last periodic refresh ', when(row.last_periodic_refresh_at)];
+	if (row.state !== 'running' && viewExplanation(row))
+		return viewExplanation(row);
+	if (view.target_lag)
+		return `target lag ${duration(view.target_lag)}`;
+	return view.view === view.target ? 'materialized view' : 'derived table';
+}
+
+/* Show a view in the overview.  All charts end at the same busy share "top", so that they can be compared. */
+function viewRow(row, top) {
+	const view = viewOf(row);
+	return h('a', {class: 'row view ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
+		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, viewSubject(row, view))),
+		barChart(`Busy time in the last hour: at most ${percent(peak(view, 'busy'))}`, top, ['busy', view.busy_by_minute]),
+		viewFigures(view), progressPart(row));
+}
+
+const candidateRow = name => h('a', {class: 'row candidate idle', href: '#/' + encodeURIComponent(name), 'data-key': 'candidate ' + name},
+	h('div', {class: 'name'}, h('b', {}, plain(name)), h('span', {}, 'not derived yet')), h('span', {}, 'What would it cost? →'));
+
+const viewChart = (view, key, title, format) => h('figure', {},
+	h('figcaption', {}, h('h2', {}, title)),
+	barChart(`${title} in the last hour`, peak(view, key), [key, view[key + '_by_minute']]),
+	timeAxis(format(peak(view, key))));
+
+const sourceItem = one => h('li', {},
+	h('p', {class: 'bar'},
+		h('b', {}, one.source !== null ? plain(one.source) : one.method === 'refused' ? 'the view' : 'the clock'),
+		one.method && h('span', {class: 'state ' + one.method}, one.method)),
+	one.relative_cost !== null && h('p', {class: 'facts'},
+		`${one.source === null ? 'A periodic refresh' : 'A changed row'} costs an estimated ${percent(one.relative_cost)} of a REFRESH.`),
+	(one.note ?? METHODS[one.method]) && h('p', {class: 'note'}, one.note ?? `A run ${METHODS[one.method]}.`),
+	one.missing_index && [h('p', {class: 'note message'}, 'Missing index'), h('pre', {}, one.missing_index)]);
+
+function analysisParts() {
+	const {sources, definition, error} = analysis ?? {};
+	return [
+		section('Sources',
+			sources ? h('ul', {}, sources.map(sourceItem)) : h('p', {role: 'status'}, error ? `Cannot analyze the view: ${error}` : 'Analyzing the view …'),
+			sources?.some(one => one.method === null && one.note === null) && h('p', {class: 'answer facts'}, 'Only the owner of the view can see methods and costs.'),
+			(sources || error) && h('button', {'data-analyze': true}, 'Analyze again')),
+		definition && section('Query', h('pre', {}, definition))];
+}
+
+function viewPage(row, more, error) {
+	const view = viewOf(row), name = row.subscription;
+	const {owner, workers, min_interval, timeout} = more?.settings ?? {};
+	const settings = {key: view.key.join(', '), view: view.view === view.target ? null : view.view, owner, workers,
+		target_lag: view.target_lag, refresh_interval: view.refresh_interval, min_interval: min_interval || null, timeout};
+	return h('main', {'data-key': name},
+		pageHeader(row),
+		row.state !== 'running' && viewExplanation(row) && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, viewExplanation(row)),
+		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the settings and failures: ${error}`),
+		h('div', {class: 'figures'}, viewFigures(view), figure('total time', elapsed(view.total_time)),
+			row.waiting > 0 && figure('failing keys', count(row, 'waiting'), 'bad'),
+			row.last_periodic_refresh_at && figure('last periodic refresh', when(row.last_periodic_refresh_at))),
+		progressPart(row),
+		h('div', {class: 'columns even', 'data-key': 'charts'}, viewChart(view, 'busy', 'Busy time', percent), viewChart(view, 'lag', 'Lag', elapsed)),
+		h('div', {class: 'columns', 'data-key': 'columns'},
+			h('div', {},
+				more?.verification && verificationPart(more.verification),
+				more?.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(one => failure(one, 'key')))),
+				view.target && analysisParts()),
+			h('div', {},
+				section('Last full refresh', h('p', {}, view.last_full_refresh_reason ?? 'none is recorded')),
+				section('Settings', h('dl', {}, Object.entries(settings).filter(([, value]) => (value ?? '') !== '').map(setting))),
+				more && whyPart(row, name),
+				// This comes last, because a cooldown begins and ends all the time.
+				row.state === 'running' && row.explanation && section('Now', h('p', {}, row.explanation)))));
+}
+
+/* Show what derive would do with a materialized view. */
+function candidatePage(name) {
+	const key = analysis?.sources?.[0]?.key_columns;
+	return h('main', {'data-key': 'candidate ' + name},
+		h('header', {}, backLink(), h('h1', {}, plain(name)), h('span', {class: 'state idle'}, 'not derived yet')),
+		h('div', {class: 'columns'}, h('div', {}, analysisParts()),
+			analysis?.sources?.every(one => one.method !== 'refused') && h('div', {}, section('Keep it fresh',
+				key?.length > 0 && h('dl', {}, setting(['key', key.join(', ')])), h('pre', {}, analysis.call)))));
+}
+
 /* ---------------------------------------------------------------- pages */
 
+const backLink = () => h('a', {class: 'back', href: '#', 'aria-label': 'Overview'}, '←');
+
+function pageHeader(row) {
+	const name = row.subscription;
+	return h('header', {}, backLink(), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state),
+		h('div', {class: 'actions'}, viewOf(row) && button('Verify', 'verify', name), hasKeys(row) && button('Refresh', 'refresh', name),
+			row.state === 'failing' && button('Resume', 'resume', name),
+			['paused', 'copied', 'quarantined'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name)));
+}
+
 /* Say what a subscription serves. */
-const subject = row => row.next_time ? ['next run ', when(row.next_time)] :
-	row.last_periodic_refresh_at ? ['derived table · last periodic refresh ', when(row.last_periodic_refresh_at)] :
-		isDerived(row) ? 'derived table' : hasKeys(row) ? 'on_change' : plain(row.queue);
+const subject = row => row.next_time ? ['next run ', when(row.next_time)] : hasKeys(row) ? 'on_change' : plain(row.queue);
 
 function subscriptionRow(row) {
 	return h('a', {class: 'row ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
-		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, (row.next_time || row.last_periodic_refresh_at) && row.healthy ? subject(row) : row.explanation ?? subject(row))),
+		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time && row.healthy ? subject(row) : row.explanation ?? subject(row))),
 		chart(row), ...figures(row), progressPart(row));
 }
 
 /* Say in one line whether something needs attention. */
-function headline(rows) {
-	const ill = rows.filter(row => !row.healthy).length, dead = rows.filter(row => row.dead > 0).length;
-	const idle = rows.filter(row => kind(row) === 'idle').length;
-	return ill ? `${some(ill, 'subscription', 'subscriptions')} cannot deliver` :
-		dead ? `${some(dead, 'subscription has', 'subscriptions have')} dead letters` :
-		idle ? `${some(idle, 'subscription is', 'subscriptions are')} not running` : 'All is well';
+function headline(views, others) {
+	const problems = [
+		[others.filter(row => !row.healthy), 'subscription', 'subscriptions', 'cannot deliver'],
+		[views.filter(row => !row.healthy), 'view needs', 'views need', 'attention'],
+		[others.filter(row => row.dead > 0), 'subscription has', 'subscriptions have', 'dead letters'],
+		[others.filter(row => kind(row) === 'idle'), 'subscription is', 'subscriptions are', 'not running'],
+		[views.filter(row => kind(row) === 'idle'), 'view is', 'views are', 'not kept fresh']];
+	for (const [rows, one, many, problem] of problems)
+		if (rows.length > 0)
+			return `${some(rows.length, one, many)} ${problem}`;
+	return views.length + others.length > 0 ? 'All is well' : 'No view is derived yet';
 }
 
 function overviewPage() {
-	const rows = overview.subscriptions;
-	const shown = rows.filter(row => (row.subscription + ' ' + row.queue).toLowerCase().includes(filter.toLowerCase()));
-	const total = key => rows[0][key].map((_, i) => sum(rows.map(row => row[key][i])));
-	if (rows.length === 0)
-		return h('main', {'data-key': 'all'}, h('p', {class: 'empty'}, 'There is no subscription that you may see.'));
+	const views = overview.subscriptions.filter(viewOf).sort(byLoad), others = overview.subscriptions.filter(row => !viewOf(row));
+	const candidates = overview.not_derived ?? [], all = overview.subscriptions.length + candidates.length;
+	const matches = text => text.toLowerCase().includes(filter.toLowerCase());
+	const total = key => others[0][key].map((_, i) => sum(others.map(row => row[key][i])));
+	const top = Math.max(...views.map(row => peak(viewOf(row), 'busy')));
+	const viewRows = [...views.filter(row => matches(row.subscription)).map(row => viewRow(row, top)), ...candidates.filter(matches).map(candidateRow)];
+	const otherRows = others.filter(row => matches(row.subscription + ' ' + row.queue)).map(subscriptionRow);
+	if (all === 0)
+		return h('main', {'data-key': 'all'}, h('p', {class: 'empty'}, 'There is no view or subscription that you may see.'));
 	return h('main', {'data-key': 'all'},
-		h('header', {}, h('h1', {}, headline(rows))),
-		hourPart({delivered_by_minute: total('delivered_by_minute'), failed_by_minute: total('failed_by_minute')}),
-		rows.length > 8 && h('input', {type: 'search', value: filter, placeholder: `Find among ${rows.length} subscriptions`, 'aria-label': 'Find a subscription', 'data-key': 'filter'}),
-		h('div', {class: 'rows', 'data-key': 'rows'}, shown.map(subscriptionRow)),
+		h('header', {}, h('h1', {}, headline(views, others)),
+			(all > 8 || filter !== '') && h('input', {type: 'search', value: filter, placeholder: 'Find by name', 'aria-label': 'Find by name'})),
+		viewRows.length > 0 && h('div', {class: 'group', 'data-key': 'views'},
+			h('h2', {}, 'Views', h('span', {class: 'facts'}, 'busiest first')), h('div', {class: 'rows'}, viewRows)),
+		otherRows.length > 0 && h('div', {class: 'group', 'data-key': 'others'},
+			h('h2', {}, 'Queues and schedules'), h('div', {class: 'rows'}, otherRows),
+			hourPart({delivered_by_minute: total('delivered_by_minute'), failed_by_minute: total('failed_by_minute')})),
 		overview.derived?.length > 0 && graphPart());
 }
 
-function failure(one) {
+function failure(one, noun) {
 	return h('li', {},
 		h('p', {class: 'message'}, one.message),
 		one.detail && (one.detail.includes('\n') ? h('details', {}, h('summary', {}, 'Traceback'), h('pre', {}, one.detail)) : h('p', {}, one.detail)),
 		one.hint && h('p', {}, 'Hint: ' + one.hint),
-		h('p', {class: 'facts'}, some(one.count, 'time', 'times'), ' · ', when(one.at), one.id && ' · ', one.id && task(one.id),
+		h('p', {class: 'facts'}, some(one.count, 'time', 'times'), ' · ', when(one.at), one.id && ' · ', one.id && task(one.id, noun),
 			one.sqlstate && ` · ${one.sqlstate}`));
 }
 
@@ -344,7 +473,8 @@ const ORDER = ['queue', 'owner', 'handler', 'program', 'group_name', 'transactio
 const place = ([name]) => (ORDER.indexOf(name) + ORDER.length + 1) % (ORDER.length + 1);
 
 function setting([name, value]) {
-	const times = ['retry_delay', 'max_retry_delay', 'lease', 'timeout', 'poll_interval', 'max_commit_wait', 'min_interval', 'rate_period'];
+	const times = ['retry_delay', 'max_retry_delay', 'lease', 'timeout', 'poll_interval', 'max_commit_wait', 'min_interval', 'rate_period',
+		'target_lag', 'refresh_interval'];
 	const text = times.includes(name) ? duration(value) : value === true ? 'on' : value === false ? 'off' : String(value);
 	return [h('dt', {}, name), h('dd', {}, /^\S+\(\S*\)$/.test(text) ? text.replaceAll('pg_catalog.', '').replaceAll(',', ', ') : text)];
 }
@@ -398,26 +528,24 @@ function subscriptionPage(name) {
 		return h('main', {'data-key': name}, h('p', {class: 'empty'}, `There is no subscription "${name}" that you may see.`));
 	const error = detail?.name === name && detail.error;
 	const more = detail?.name === name && !error ? detail : null;
+	if (viewOf(row))
+		return viewPage(row, more, error);
 	const lists = more && !more.letters;
 	const settings = more && Object.entries(more.settings).filter(([key, value]) => value !== null && key !== 'name')
 		.sort((a, b) => place(a) - place(b));
 	return h('main', {'data-key': name},
-		h('header', {}, h('a', {class: 'back', href: '#', 'aria-label': 'All subscriptions'}, '←'), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state),
-			h('div', {class: 'actions'}, isDerived(row) && button('Verify', 'verify', name), hasKeys(row) && button('Refresh', 'refresh', name),
-				row.state === 'failing' && button('Resume', 'resume', name),
-				['paused', 'copied', 'quarantined'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name))),
+		pageHeader(row),
 		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
 		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the tasks and failures: ${error}`),
-		h('div', {class: 'figures'}, figures(row), row.last_periodic_refresh_at && figure('last periodic refresh', when(row.last_periodic_refresh_at))),
+		h('div', {class: 'figures'}, figures(row)),
 		progressPart(row),
 		hourPart(row),
 		more && h('div', {class: 'columns', 'data-key': 'columns'},
 			h('div', {},
-				more.verification && verificationPart(more.verification),
 				more.schedule && schedule(more.schedule, name),
 				functionsPart(name),
 				lists ? tasksPart(row, more, name) : whyPart(row, name),
-				more.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(failure))),
+				more.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(one => failure(one, hasKeys(row) ? 'key' : 'task')))),
 				!lists && row.dead > 0 && deadLetters(row, more, name),
 				// This list comes last, because its length changes all the time.
 				!lists && more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => runningTask(one, name))))),
@@ -426,11 +554,15 @@ function subscriptionPage(name) {
 
 /* ---------------------------------------------------------------- updates */
 
+/* The address of a subscription ends with "#NAME", and that of a view that is not derived with "#/NAME". */
+const isCandidate = () => location.hash.startsWith('#/');
+
 function chosen() {
+	const name = location.hash.slice(isCandidate() ? 2 : 1);
 	try {
-		return decodeURIComponent(location.hash.slice(1));
+		return decodeURIComponent(name);
 	} catch {
-		return location.hash.slice(1);
+		return name;
 	}
 }
 
@@ -442,7 +574,7 @@ function show() {
 			overview && h('span', {}, `${overview.database} · ${overview.server}`),
 			h('span', {class: offline ? 'live off' : 'live', role: 'status'}, offline ? 'not connected' : 'live')),
 		trouble && h('p', {class: 'notice ill', role: 'alert', 'data-key': 'trouble'}, trouble),
-		overview && (name ? subscriptionPage(name) : overviewPage()));
+		overview && (isCandidate() ? candidatePage(name) : name ? subscriptionPage(name) : overviewPage()));
 	morph(document.getElementById('page'), page);
 }
 
@@ -464,7 +596,7 @@ async function askDetail(name) {
 	const one = row && await ask('subscription', {name}).catch(failed);
 	if (!one || name !== chosen())
 		return null;
-	if (one.error)
+	if (one.error || viewOf(row))
 		return {...one, name};
 	if (choice.state === undefined && choice.id === undefined)
 		choice = {state: ['dead', ...STATES].find(state => row[state] > 0) ?? 'ready'};
@@ -473,6 +605,16 @@ async function askDetail(name) {
 	if (!one.list || one.list.refused)
 		one.letters = await ask('dead_letters', {name}).catch(failed);
 	return one;
+}
+
+/* Ask for the query and sources of the shown view.  This is expensive, so it happens once per visit. */
+async function analyze() {
+	const name = isCandidate() ? chosen() : viewOf({subscription: chosen()})?.target;
+	if (!name || analysis?.name === name)
+		return;
+	const started = analysis = {name};
+	Object.assign(started, await ask('view', {name}).catch(error => ({error: error.message})));
+	show();
 }
 
 let refreshes = 0;
@@ -485,7 +627,11 @@ async function refresh() {
 			await explain(name, why.id);
 		if (number !== refreshes)
 			return; // a newer refresh has begun
+		const derived = isCandidate() && overview.views?.find(view => view.target === name && view.subscription);
+		if (derived)
+			return location.replace('#' + encodeURIComponent(derived.subscription));
 		detail = one;
+		analyze();
 		if (offline)
 			trouble = null;
 		offline = false;
@@ -566,6 +712,11 @@ addEventListener('click', event => {
 		askWhy(chosen(), button.dataset.why);
 	else if (button && button.dataset.choice)
 		choose(JSON.parse(button.dataset.choice));
+	else if (button && 'analyze' in button.dataset) {
+		analysis = null;
+		analyze();
+		show();
+	}
 });
 addEventListener('submit', event => {
 	event.preventDefault();
@@ -581,6 +732,7 @@ addEventListener('input', event => {
 	}
 });
 addEventListener('hashchange', () => {
+	analysis = null;
 	choice = {};
 	selected = new Set();
 	why = null;

@@ -20,6 +20,7 @@
 #include "cli/serve/postgres_subscription.sql.h"
 #include "cli/serve/postgres_tasks.sql.h"
 #include "cli/serve/postgres_verify.sql.h"
+#include "cli/serve/postgres_view.sql.h"
 #include "cli/serve/postgres_why.sql.h"
 
 #include <libpq-fe.h>
@@ -49,16 +50,17 @@ typedef struct postgres
 } postgres;
 
 /*
- * Each returns a single value, which is JSON.  $1 is a subscription, $2 a task's id or a choice of
- * tasks, and $3 the purpose of that choice.  The member "query" of the value is another query,
- * which gives the answer.  The member "execute" is a statement that changes a user's table.  The
- * answer then has the statement's number of rows as "count".
+ * Each returns a single value, which is JSON.  $1 is a subscription or view, $2 a task's id or a
+ * choice of tasks, and $3 the purpose of that choice.  The member "query" of the value is another
+ * query, which gives the answer.  The member "execute" is a statement that changes a user's table.
+ * The answer then has the statement's number of rows as "count".
  */
 static const char *const statements[QUESTION_COUNT] = {
 	[ASK_OVERVIEW] = rs_postgres_overview_sql,
 	[ASK_SUBSCRIPTION] = rs_postgres_subscription_sql,
 	[ASK_DEAD_LETTERS] = rs_postgres_dead_letters_sql,
 	[ASK_TASKS] = rs_postgres_tasks_sql,
+	[ASK_VIEW] = rs_postgres_view_sql,
 	[ASK_WHY] = rs_postgres_why_sql,
 	[DO_PAUSE] = "SELECT '{}'::jsonb FROM ruststream.pause($1)",
 	[DO_RESUME] = "SELECT '{}'::jsonb FROM ruststream.resume($1)",
@@ -179,10 +181,12 @@ static bool
 begin(postgres *me, question asked)
 {
 	bool writes = asked >= DO_PAUSE && asked != DO_VERIFY;
-	char sql[128];
+	char sql[192];
 
-	(void) snprintf(sql, sizeof(sql), "BEGIN%s; SET LOCAL statement_timeout = '%ds'%s",
+	/* A REFRESH locks its view for long, and all other questions would wait behind this one. */
+	(void) snprintf(sql, sizeof(sql), "BEGIN%s; SET LOCAL statement_timeout = '%ds'%s%s",
 					writes ? "" : " READ ONLY", me->seconds,
+					asked == ASK_VIEW ? "; SET LOCAL lock_timeout = '1s'" : "",
 					asked == ASK_WHY ? "" : "; SET LOCAL search_path = pg_catalog, pg_temp");
 	if (run(me, sql, 0) && !(writes && is_read_only(me)))
 		return true;

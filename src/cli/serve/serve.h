@@ -6,7 +6,7 @@
  *	serve.c				the web server and its access control
  *	source.c			the interface to a database of any engine
  *	answer.c			helpers that read a source's answers
- *	history.c			each subscription's deliveries in the last hour
+ *	history.c			each subscription's deliveries, lag and load in the last hour
  *	metrics.c			the figures in OpenMetrics format
  *	postgres.c			answers from PostgreSQL
  *	tables.c			answers from SQLite, MySQL and MariaDB
@@ -31,6 +31,7 @@ typedef enum question
 	ASK_SUBSCRIPTION, /* name (of a subscription): its settings, running tasks and failures */
 	ASK_DEAD_LETTERS, /* name */
 	ASK_TASKS,        /* name, choice (JSON, see postgres_tasks.sql); only PostgreSQL */
+	ASK_VIEW,         /* the name of a view or target: its query and costs; only PostgreSQL */
 	ASK_WHY,          /* the name of a queue, id */
 	DO_PAUSE,         /* name */
 	DO_RESUME,        /* name */

@@ -9,7 +9,7 @@ GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat
 	ruststream.stat_function, ruststream.stat_view, ruststream.stat_worker, ruststream.running_delivery,
 	ruststream.failure, ruststream.subscriptions, ruststream.schedules, ruststream.sources,
 	ruststream_internal.visible_subscription, ruststream_internal.definition, ruststream_internal.orphan,
-	ruststream_internal.retry_state, ruststream_internal.full_status TO PUBLIC;
+	ruststream_internal.retry_state, ruststream_internal.full_status, ruststream_internal.visible_target TO PUBLIC;
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.
 GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.subscription_id,
 	ruststream.schedule, ruststream_internal.source, ruststream_internal.derived, ruststream_internal.change,

@@ -89,3 +89,8 @@ FROM (
 	FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id
 	WHERE d.is_periodic
 	OFFSET 0) AS o;
+
+-- The definition of each target whose subscription the user may see, for the console.
+CREATE OR REPLACE VIEW ruststream_internal.visible_target WITH (security_barrier) AS
+SELECT v.name AS subscription, d.target, d.view, d.key, d.target_lag, d.refresh_interval
+FROM ruststream_internal.visible_subscription AS v JOIN ruststream_internal.derived AS d ON d.subscription_id = v.id;

@@ -143,6 +143,11 @@ SELECT NULL::integer AS subscription_id, NULL::boolean AS is_stopped, NULL::inte
 	NULL::timestamptz AS cooldown_until
 WHERE false;
 
+CREATE OR REPLACE VIEW ruststream_internal.visible_target AS
+SELECT NULL::text AS subscription, NULL::regclass AS target, NULL::regclass AS view, NULL::name[] AS key,
+	NULL::interval AS target_lag, NULL::interval AS refresh_interval
+WHERE false;
+
 CREATE OR REPLACE VIEW ruststream_internal.orphan AS
 SELECT NULL::text AS subscription, NULL::integer AS subscription_id, NULL::regclass AS relation, NULL::oid AS owner
 WHERE false;
