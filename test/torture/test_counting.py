@@ -5,6 +5,7 @@ import unittest
 
 from process import next_step
 from server import find_defects
+from soak import keeps_growing
 from subject import examine
 
 
@@ -49,6 +50,15 @@ class Counting(unittest.TestCase):
 			'HANDLER,SETTLE,COMMIT,BEGIN': None,
 		}.items():
 			self.assertEqual(functools.reduce(next_step, words.split(','), None), step, words)
+
+
+class Growth(unittest.TestCase):
+	def test_a_leak_keeps_growing(self):
+		self.assertTrue(keeps_growing([50 + 3 * i for i in range(20)], noise=20))
+
+	def test_warming_up_a_step_and_a_sawtooth_do_not(self):
+		for values in [10, 20, 40] + [80] * 17, [50] * 12 + [90] * 8, [10, 30, 50, 70, 90] * 4:
+			self.assertFalse(keeps_growing(values, noise=20))
 
 
 unittest.main()
