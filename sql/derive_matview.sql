@@ -253,8 +253,6 @@ TABLE state;
 -- The other remedy.
 ALTER MATERIALIZED VIEW total OWNER TO rs_matview_other;
 ALTER TABLE event OWNER TO rs_matview_other;
-SET ROLE rs_matview_owner;
-SELECT ruststream.unsubscribe('total');
 SET ROLE rs_matview_other;
 SELECT ruststream.derive('total', workers => 0);
 SELECT ruststream.unsubscribe('total', 'event');
@@ -275,6 +273,9 @@ SELECT outcome();
 
 -- A superuser's subscription stops if the view passes to an ordinary role.
 ALTER MATERIALIZED VIEW total OWNER TO rs_matview_other;
+TABLE state;
+ALTER TABLE event OWNER TO rs_matview_other;
+SELECT ruststream.derive('total', key => '{id}', workers => 0);
 TABLE state;
 SELECT ruststream.unsubscribe('total');
 

@@ -94,9 +94,7 @@ rs_check_superuser(Oid owner, Oid relid)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("a superuser's subscription cannot use materialized view %s of role %s",
 					   rs_relation_label(table), quote_identifier(of_table)),
-				errhint("Give the view to a superuser. Or unsubscribe if a subscription exists, "
-						"and repeat the call of "
-						"ruststream.derive."));
+				errhint("Give the view to a superuser, or repeat the call of ruststream.derive."));
 	ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 			errmsg("a superuser can only subscribe to tables owned by superusers"),
 			errdetail("Table %s is owned by %s, whose triggers and policies would run as %s%s.",

@@ -77,10 +77,15 @@ BEGIN
 		FROM pg_class AS c WHERE c.oid = ANY ((SELECT ruststream_internal.tree(source))::oid[])
 		GROUP BY 2, 3, 4, 5, 6, 7 ORDER BY 2 DESC, 1
 	LOOP
-		remedy := CASE t.relkind WHEN 'm' THEN format('Run ALTER MATERIALIZED VIEW %s OWNER TO %I. Or unsubscribe if a '
-			'subscription exists, and call ruststream.derive as %s.',
-			source, role, t.relowner::regrole)
-			ELSE format('Unsubscribe if a subscription exists, and repeat the call as %s.', t.relowner::regrole) END;
+		-- A repeated derive gives its subscription to the view's owner, whoever calls.  on_change keeps the old owner.
+		remedy := CASE
+			WHEN NOT must_own THEN
+				format('Let %s own the view and its target, and then call ruststream.derive.', t.relowner::regrole)
+			WHEN t.relkind = 'm' THEN
+				format('Run ALTER MATERIALIZED VIEW %s OWNER TO %I. Or call ruststream.derive as %s.',
+					source, role, t.relowner::regrole)
+			ELSE format('Repeat the call as %s. Unless it derives a view of that role, unsubscribe first if a '
+				'subscription exists.', t.relowner::regrole) END;
 		IF t.is_source AND must_own AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
 			RAISE insufficient_privilege USING
 				MESSAGE = format('role "%s" must be owner of %s %s', role, t.noun, source), HINT = remedy;

@@ -580,8 +580,7 @@ check_view_owners(const RsView *view, Oid owner)
 				errdetail("Role %s is or can become a superuser, but view %s belongs to %s.",
 						  rs_role_label(owner), rs_relation_label(lfirst_oid(cell)),
 						  rs_role_label(view_owner)),
-				errhint("Let one role own the views and tables. Unsubscribe if the derived table "
-						"exists, and repeat the call."));
+				errhint("Let one role own the views and tables, and then call ruststream.derive."));
 	}
 }
 
