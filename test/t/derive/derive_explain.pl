@@ -103,6 +103,16 @@ like(answer('BEGIN', 'CREATE SEQUENCE calls', q{CREATE FUNCTION bump() RETURNS i
 is(answer('SELECT count(*) FROM ruststream.explain(NULL)'), 0, 'NULL has no rows');
 is(answer(q{SELECT key_columns, method FROM ruststream.explain('unindexed', '{id}')}), '{id}|full', 'a given key is used');
 
+my @of_superuser = ('BEGIN', 'CREATE MATERIALIZED VIEW pasted AS SELECT store FROM store');
+like(admin(@of_superuser, refusal(q{'pasted'})), qr/Let shop own the view/, "a superuser's view on an ordinary role's table is refused");
+is(admin(@of_superuser, 'ALTER TABLE pasted OWNER TO shop', refusal(q{'pasted'})), '', 'and the hint helps');
+
+my ($documented) = slurp_file(source_dir() . '/docs/sql-reference.md') =~ /surveys a database: `(.*?)`/;
+is(admin('BEGIN', 'CREATE SCHEMA closed', 'CREATE MATERIALIZED VIEW closed.other AS SELECT 1', 'SET ROLE shop',
+		q{SELECT FROM ruststream.derive('summed', deltas => true)},
+		"SELECT view::text FROM ($documented) AS s WHERE method = 'refused' ORDER BY 1"),
+	"closed.other\nfailing\nvolatile", 'the documented survey needs no USAGE on schemas, and omits partial aggregates');
+
 # -------------------------------------------------------------- the same as derive
 
 my $advice = 'SELECT source, key_columns, method, relative_cost > 0, missing_index, note FROM';
