@@ -107,6 +107,15 @@ my @of_superuser = ('BEGIN', 'CREATE MATERIALIZED VIEW pasted AS SELECT store FR
 like(admin(@of_superuser, refusal(q{'pasted'})), qr/Let shop own the view/, "a superuser's view on an ordinary role's table is refused");
 is(admin(@of_superuser, 'ALTER TABLE pasted OWNER TO shop', refusal(q{'pasted'})), '', 'and the hint helps');
 
+(undef, undef, $messages) = $node->psql('postgres', <<'SQL', on_error_die => 1);
+BEGIN;
+CREATE VIEW lent AS SELECT store FROM store;
+GRANT SELECT ON lent TO shop;
+SET ROLE shop;
+SELECT ruststream.derive('borrowed', 'lent');
+SQL
+like($messages, qr/HINT:  Run SELECT \* FROM ruststream\.sources/, "derive does not point to explain for another role's view");
+
 my ($documented) = slurp_file(source_dir() . '/docs/sql-reference.md') =~ /surveys a database: `(.*?)`/;
 is(admin('BEGIN', 'CREATE SCHEMA closed', 'CREATE MATERIALIZED VIEW closed.other AS SELECT 1', 'SET ROLE shop',
 		q{SELECT FROM ruststream.derive('summed', deltas => true)},

@@ -202,11 +202,14 @@ rs_report_results(const RsDerived *derived)
 	report_stamps(&derived->definition);
 }
 
-/* Return a FROM clause for the costs.  explain takes neither deltas nor refresh_interval. */
+/*
+ * Return a FROM clause for the costs.  explain takes neither deltas nor refresh_interval, and
+ * assumes that the view's owner has the subscription.
+ */
 static const char *
 source_of_costs(const RsDefinition *definition)
 {
-	if (!definition->chooses_deltas ||
+	if (!definition->chooses_deltas || rs_relation_owner(definition->view) != GetUserId() ||
 		(definition->refresh_interval != NULL && definition->is_periodic))
 		return psprintf("ruststream.sources WHERE target = %s::regclass",
 						quote_literal_cstr(rs_relation_label(definition->target)));
