@@ -266,9 +266,9 @@ forget_database(Oid dboid)
 	LWLockRelease(rs_shared->lock);
 }
 
-/* Return false if no process is free. */
+/* Return false if no process is free, and set *last_start to the start of the previous one. */
 static bool
-start_supervisor(Oid dboid)
+start_supervisor(Oid dboid, TimestampTz *last_start)
 {
 	BackgroundWorker worker = {0};
 	BackgroundWorkerHandle *handle;
@@ -290,6 +290,7 @@ start_supervisor(Oid dboid)
 	database->pid = 0;
 	database->settled = false;
 	database->yields = false;
+	*last_start = database->started_at;
 	database->started_at = rs_steady_now();
 	LWLockRelease(rs_shared->lock);
 
@@ -321,7 +322,10 @@ start_supervisor(Oid dboid)
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	if (database->dboid == dboid && database->cookie == args.cookie)
+	{
 		database->cookie = 0;
+		database->started_at = *last_start;
+	}
 	LWLockRelease(rs_shared->lock);
 	return false;
 }
@@ -331,17 +335,25 @@ static bool
 serve_databases(RsLook *look)
 {
 	Oid dboid = choose_database(look->now, &look->until);
+	TimestampTz last_start = 0;
 
 	if (!OidIsValid(dboid))
 		return true;
 	if (!can_connect(dboid))
 		forget_database(dboid);
-	else if (start_supervisor(dboid))
+	else if (start_supervisor(dboid, &last_start))
 		look->has_started = true;
 	else
 	{
+		TimestampTz urgent_at = last_start + RS_ROTATION_USEC;
+		RsWaiting waiting = {
+			.database = dboid, .is_urgent = urgent_at <= look->now, .since = look->now};
+
 		look->lacks_process = true;
-		look->waiting = (RsWaiting){.database = dboid, .since = look->now};
+		if (!waiting.is_urgent)
+			look->until = Min(look->until, urgent_at);
+		if (waiting.is_urgent || rs_slots_have_spare(&waiting, look->now))
+			look->waiting = waiting;
 		return false;
 	}
 	/* Look again immediately, because waiting for a lock may have reset our latch. */
@@ -422,8 +434,8 @@ make_room(RsLook *look, bool lacks_supervisor)
 		dismiss_helper(waiting->is_at_share ? waiting->owner : InvalidOid);
 
 	/* Only idle workers yield to an autonomous session. */
-	if (caller_waits && (waiting->since == 0 || waiting->is_at_share))
-		look->waiting = (RsWaiting){.workers = PG_INT32_MAX, .since = look->now};
+	if (caller_waits && (!waiting->is_urgent || waiting->is_at_share))
+		look->waiting = (RsWaiting){.workers = PG_INT32_MAX, .is_urgent = true, .since = look->now};
 	rs_slots_missing(waiting, look->has_started);
 	if (waiting->since == 0)
 		return;
@@ -452,7 +464,8 @@ look_around(void)
 	rs_owners_serve(&look);
 	if (has_new_supervisor)
 		is_turn_of_workers = true;
-	else if (is_turn_of_workers && (look.has_started || !look.lacks_process))
+	else if (is_turn_of_workers &&
+			 (look.has_started || !look.lacks_process || !look.waiting.is_urgent))
 	{
 		is_turn_of_workers = false;
 		look.until = look.now;

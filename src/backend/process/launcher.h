@@ -15,6 +15,12 @@
 
 #include "backend/shmem/shared.h"
 
+/*
+ * For this long after a role's worker has yielded, or a database's supervisor has started, the next
+ * one is not urgent.  This bounds the rate at which they replace other workers.
+ */
+#define RS_ROTATION_USEC USECS_PER_SEC
+
 /* A worker or heartbeat that this launcher has registered, or has found in shared memory. */
 typedef struct RsChild
 {

@@ -16,7 +16,8 @@
  *
  * A new worker must connect and load its subscriptions, which costs more than many deliveries.  So
  * no worker exits for a role whose own workers are only briefly busy, or that would only poll
- * (may_evict).
+ * (may_evict).  And a role that loses a worker which it uses would evict the next one.  So only a
+ * spare worker exits, unless the need is urgent (is_starved).
  *
  *-------------------------------------------------------------------------
  */
@@ -63,17 +64,22 @@ typedef struct Owner
 	bool needs_heartbeat; /* it may hold leases now */
 	RsChild heartbeat;
 	Starts heartbeats;
+	TimestampTz needs_heartbeat_since;
 
 	bool needs_workers;
 	List *workers; /* of RsChild */
 	Starts starts;
 	TimestampTz waits_since;    /* when it began to wait for a free worker, or DT_NOEND */
 	TimestampTz cooldown_until; /* until then, it needs a worker only if a row is due */
+	TimestampTz yielded_at;     /* when one of its workers last yielded */
 	bool lacks_slot;            /* rows may be due, but no worker can take them */
 } Owner;
 
 /* In TopMemoryContext. */
 static List *owners = NIL;
+
+/* The latest yielded_at of all roles. */
+static TimestampTz any_yielded_at = 0;
 
 static Owner *
 find_owner(Oid database, Oid role)
@@ -191,7 +197,12 @@ reap_workers(Owner *owner, TimestampTz now)
 			continue;
 		}
 		failed |= note_end(&owner->starts, worker, connected, now);
-		owner->cooldown_until = slot->yielded == worker->cookie ? now + rs_sub_poll_delay() : 0;
+		owner->cooldown_until = 0;
+		if (slot->yielded == worker->cookie)
+		{
+			owner->cooldown_until = now + rs_sub_poll_delay();
+			owner->yielded_at = any_yielded_at = now;
+		}
 		rs_child_forget(worker);
 		pfree(worker);
 		owner->workers = foreach_delete_current(owner->workers, cell);
@@ -347,23 +358,43 @@ start_worker(Owner *owner, RsLook *look)
 }
 
 /*
- * Note that a role has got no process.  The role with the fewest workers is the waiting one.  Among
- * equals, a role that has used up its share comes last, because fewer workers can yield to it.
+ * Return true if one waiting role comes before another.  An urgent need comes first, and then the
+ * role with the fewest workers.  Fewer workers can yield to a role that has used up its share, so
+ * its urgency does not count, and it comes last among equals.
  */
-static void
-note_waiting(const Owner *owner, RsKind kind, TimestampTz since, RsLook *look)
+static bool
+comes_before(const RsWaiting *one, const RsWaiting *other)
 {
-	const RsWaiting *first = &look->waiting;
+	const RsWaiting *urgent = one->is_urgent ? one : other;
+
+	if (one->is_urgent != other->is_urgent && !urgent->is_at_share)
+		return one->is_urgent;
+	if (one->workers != other->workers)
+		return one->workers < other->workers;
+	return other->is_at_share && !one->is_at_share;
+}
+
+/* Note that a role has got no process, so that a worker yields to it. */
+static void
+note_waiting(const Owner *owner, RsKind kind, TimestampTz since, bool is_urgent, RsLook *look)
+{
 	RsWaiting waiting = {.database = owner->database,
 						 .owner = owner->role,
 						 .workers = list_length(owner->workers),
+						 .is_urgent = is_urgent,
 						 .since = since};
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	waiting.is_at_share = !rs_share_allows(owner->role, kind);
 	LWLockRelease(rs_shared->lock);
-	if (first->since == 0 || waiting.workers < first->workers ||
-		(waiting.workers == first->workers && first->is_at_share && !waiting.is_at_share))
+	if (!is_urgent)
+	{
+		/* Our latch is not set when a worker becomes spare, or the need becomes urgent. */
+		look->until = Min(look->until, look->now + SLOW_USEC);
+		if (!rs_slots_have_spare(&waiting, look->now))
+			return;
+	}
+	if (look->waiting.since == 0 || comes_before(&waiting, &look->waiting))
 		look->waiting = waiting;
 }
 
@@ -467,6 +498,13 @@ may_evict(const Owner *owner, TimestampTz now)
 	return is_stuck(owner, SLOW_USEC) && rs_sub_expects_rows(owner->database, owner->role, now);
 }
 
+/* Return true if this waiting role may even take the slot of a worker that another role uses. */
+static bool
+is_starved(const Owner *owner, TimestampTz now)
+{
+	return owner->lacks_slot && now - owner->yielded_at >= RS_ROTATION_USEC;
+}
+
 /* Start a worker for a role, if it needs one. */
 static void
 adjust_workers(Owner *owner, RsLook *look)
@@ -474,7 +512,10 @@ adjust_workers(Owner *owner, RsLook *look)
 	owner->lacks_slot = false;
 	if (!needs_worker(owner, look->now, &look->until))
 		return;
-	if (start_worker(owner, look))
+	/* A slot that is free just after a worker has yielded will probably be wanted back. */
+	if (look->now - any_yielded_at < RS_ROTATION_USEC && !may_evict(owner, look->now))
+		look->until = Min(look->until, look->now + SLOW_USEC);
+	else if (start_worker(owner, look))
 		owner->waits_since = DT_NOEND;
 	else if (owner->waits_since == DT_NOEND)
 	{
@@ -486,7 +527,8 @@ adjust_workers(Owner *owner, RsLook *look)
 	{
 		owner->lacks_slot = is_stuck(owner, STUCK_USEC);
 		if (may_evict(owner, look->now))
-			note_waiting(owner, RS_KIND_WORKER, owner->waits_since, look);
+			note_waiting(owner, RS_KIND_WORKER, owner->waits_since, is_starved(owner, look->now),
+						 look);
 		else
 			look->until = Min(look->until, look->now + SLOW_USEC);
 	}
@@ -514,6 +556,8 @@ is_served(const Owner *owner, TimestampTz now, TimestampTz *until)
 static void
 adjust_heartbeat(Owner *owner, RsLook *look)
 {
+	if (!owner->needs_heartbeat)
+		owner->needs_heartbeat_since = look->now;
 	owner->needs_heartbeat = owner->has_leases && is_served(owner, look->now, &look->until);
 	/* Ask it to exit, or withdraw that request.  It exits when no delivery holds a lease. */
 	if (owner->heartbeat.entry != NULL && owner->heartbeat.stopping == owner->needs_heartbeat)
@@ -523,7 +567,12 @@ adjust_heartbeat(Owner *owner, RsLook *look)
 	if (owner->heartbeats.next > look->now)
 		look->until = Min(look->until, owner->heartbeats.next);
 	else if (!start_heartbeat(owner, look))
-		note_waiting(owner, RS_KIND_HEARTBEAT, look->now, look);
+	{
+		/* At first, a supervisor or the heartbeat of an evicted role may be about to exit. */
+		bool is_urgent = look->now - owner->needs_heartbeat_since >= SLOW_USEC;
+
+		note_waiting(owner, RS_KIND_HEARTBEAT, look->now, is_urgent, look);
+	}
 }
 
 static RsHindrance

@@ -205,6 +205,7 @@ shmem_startup(void)
 			pg_atomic_init_u32(&slot->idle, 0);
 			pg_atomic_init_u64(&slot->looks_at, 0);
 			pg_atomic_init_u64(&slot->busy_since, 0);
+			pg_atomic_init_u64(&slot->used_at, 0);
 			pg_atomic_init_u32(&slot->entry.stop, 0);
 			pg_atomic_init_u32(&slot->changecount, 0);
 			for (int j = 0; j < RS_MAX_HELPERS; j++)

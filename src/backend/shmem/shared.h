@@ -66,6 +66,7 @@ typedef struct RsWaiting
 	Oid owner;
 	int workers;       /* the number of its workers in that database */
 	bool is_at_share;  /* it has used up its share, so only its own processes can yield */
+	bool is_urgent;    /* if not, only a spare worker yields */
 	TimestampTz since; /* 0: nothing is waiting */
 } RsWaiting;
 
@@ -165,6 +166,8 @@ typedef struct RsSlot
 	 */
 	uint64 connected;
 	uint64 yielded;
+
+	pg_atomic_uint64 used_at; /* the end of the worker's last turn that was not an empty poll */
 
 	Oid session_user; /* in the slot of a session: the role whose share the slot uses */
 
@@ -600,6 +603,13 @@ extern void rs_entry_leave(RsEntry *entry, uint64 cookie);
 extern RsSlot *rs_slot_allocate(Oid database, Oid owner, uint64 *cookie);
 
 /*
+ * Return true if a spare worker could yield to the waiting role.  An idle worker is spare if its
+ * role has another one, or has not used it lately.  A busy worker is spare if its role keeps at
+ * least as many workers as the waiting role then has.
+ */
+extern bool rs_slots_have_spare(const RsWaiting *waiting, TimestampTz now);
+
+/*
  * Record which role waits for a process, if any, and wake an idle worker so that it yields.
  * has_started says that the launcher has just started a process, so the next worker may yield.
  */
@@ -610,7 +620,8 @@ extern void rs_slots_missing(const RsWaiting *waiting, bool has_started);
  *
  * An idle worker yields, unless its own role is the waiting one.  A busy worker yields only
  * if it started at least a second ago, and its role has more workers than the waiting role.  If
- * the waiting role has used up its share, only its own workers in other databases yield.
+ * the waiting role has used up its share, only its own workers in other databases yield.  Unless
+ * the need is urgent, the worker must also be spare (rs_slots_have_spare).
  *
  * Only one worker yields at a time.  It sets RsShared.room_until, and no other worker yields
  * until then.

@@ -24,6 +24,9 @@
 /* After a worker has yielded, the next one does so after this time at the latest. */
 #define ROOM_USEC (2 * USECS_PER_SEC)
 
+/* A role that has used its last worker within this time would probably soon want it back. */
+#define IN_USE_USEC (2 * USECS_PER_SEC)
+
 RsSlot *rs_my_slot = NULL;
 
 static uint64 my_slot_cookie = 0;
@@ -130,6 +133,7 @@ take_slot(int from, int to, Oid database, Oid owner)
 		slot->delivering = false;
 		pg_atomic_write_u32(&slot->idle, 0);
 		pg_atomic_write_u64(&slot->busy_since, (uint64) rs_steady_now());
+		pg_atomic_write_u64(&slot->used_at, 0);
 		return slot;
 	}
 	return NULL;
@@ -170,9 +174,54 @@ is_in_the_way(const RsSlot *slot, const RsWaiting *waiting)
 		   (!waiting->is_at_share || slot->entry.owner == waiting->owner);
 }
 
+/* Count the workers of this slot's role in its database, including its own. */
+static int
+count_workmates(const RsSlot *slot)
+{
+	int count = 0;
+
+	for (int i = 0; i < rs_shared->worker_slots; i++)
+		count += is_of(&rs_shared->slot[i], slot->entry.database, slot->entry.owner);
+	return count;
+}
+
+/* Return the time at which a role last needed this idle worker, or 0 if it has another one. */
+static TimestampTz
+needed_at(RsSlot *slot)
+{
+	return count_workmates(slot) > 1 ? 0 : (TimestampTz) pg_atomic_read_u64(&slot->used_at);
+}
+
+static bool
+is_spare(RsSlot *slot, bool idle, const RsWaiting *waiting, TimestampTz now)
+{
+	if (idle)
+		return needed_at(slot) <= now - IN_USE_USEC;
+	return count_workmates(slot) - 1 > waiting->workers;
+}
+
+bool
+rs_slots_have_spare(const RsWaiting *waiting, TimestampTz now)
+{
+	bool found = false;
+
+	LWLockAcquire(rs_shared->lock, LW_SHARED);
+	for (int i = 0; i < rs_shared->worker_slots && !found; i++)
+	{
+		RsSlot *slot = &rs_shared->slot[i];
+
+		found = is_in_the_way(slot, waiting) &&
+				is_spare(slot, pg_atomic_read_u32(&slot->idle) != 0, waiting, now);
+	}
+	LWLockRelease(rs_shared->lock);
+	return found;
+}
+
 void
 rs_slots_missing(const RsWaiting *waiting, bool has_started)
 {
+	RsSlot *least_needed = NULL;
+
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	rs_shared->waiting = *waiting;
 	if (has_started || waiting->since == 0)
@@ -183,20 +232,12 @@ rs_slots_missing(const RsWaiting *waiting, bool has_started)
 
 		if (pg_atomic_read_u32(&slot->idle) == 0 || !is_in_the_way(slot, waiting))
 			continue;
-		SetLatch(slot->entry.latch);
-		break;
+		if (least_needed == NULL || needed_at(slot) < needed_at(least_needed))
+			least_needed = slot;
 	}
+	if (least_needed != NULL)
+		SetLatch(least_needed->entry.latch);
 	LWLockRelease(rs_shared->lock);
-}
-
-static int
-count_workmates(void)
-{
-	int count = 0;
-
-	for (int i = 0; i < rs_shared->worker_slots; i++)
-		count += is_of(&rs_shared->slot[i], MyDatabaseId, rs_my_slot->entry.owner);
-	return count;
 }
 
 bool
@@ -208,7 +249,9 @@ rs_slot_yields(bool idle, TimestampTz now)
 	if (!is_in_the_way(rs_my_slot, waiting))
 		return false;
 	if (!idle && (now - rs_my_slot->entry.attached_at < USECS_PER_SEC ||
-				  count_workmates() <= waiting->workers))
+				  count_workmates(rs_my_slot) <= waiting->workers))
+		return false;
+	if (!waiting->is_urgent && !is_spare(rs_my_slot, idle, waiting, now))
 		return false;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);

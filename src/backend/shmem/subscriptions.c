@@ -684,6 +684,8 @@ release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
 	my_sub = NULL;
 	if (look_again)
 		pg_atomic_write_u32(&sub->announced, 1);
+	if (look_again || !is_poll)
+		pg_atomic_write_u64(&rs_my_slot->used_at, (uint64) now);
 	lower(&sub->due_at, due_at);
 	lower(&sub->poll_at, poll_at);
 	pg_atomic_write_u64(&sub->turn_at, (uint64) (now + spent * others_waiting));
