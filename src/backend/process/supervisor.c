@@ -482,6 +482,9 @@ rs_supervisor_main(Datum arg)
 		if ((must_read || reconcile_at <= rs_steady_now()) && reconcile_next_table())
 			continue;
 		until = prune_failures();
+		/* If we left now, the launcher would start another supervisor only for that look. */
+		if (until <= rs_steady_now())
+			continue;
 		until = Min(until, Min(read_again_at, reconcile_at));
 		pgstat_report_stat(true);
 		if (rs_supervisor_leaves(leaves_at <= rs_steady_now(), until))
