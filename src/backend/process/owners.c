@@ -172,6 +172,25 @@ note_end(Starts *starts, const RsChild *child, bool started, TimestampTz now)
 	return true;
 }
 
+/* Note that a worker of this role has yielded. */
+static void
+note_yield(Owner *owner, TimestampTz now)
+{
+	/* This needs no lock, because only the launcher writes it. */
+	const Owner *waiting = find_owner(rs_shared->waiting.database, rs_shared->waiting.owner);
+
+	owner->cooldown_until = now + rs_sub_poll_delay();
+	owner->yielded_at = any_yielded_at = now;
+
+	/*
+	 * If a worker and its heartbeat exit for another heartbeat, one process stays free.  A new
+	 * worker could take it at once, but its own heartbeat would then evict the next role.
+	 */
+	if (owner->has_leases && waiting != NULL && waiting->needs_heartbeat &&
+		waiting->heartbeat.entry == NULL)
+		owner->starts.next = now + RS_ROTATION_USEC;
+}
+
 static bool
 reap_workers(Owner *owner, TimestampTz now)
 {
@@ -199,10 +218,7 @@ reap_workers(Owner *owner, TimestampTz now)
 		failed |= note_end(&owner->starts, worker, connected, now);
 		owner->cooldown_until = 0;
 		if (slot->yielded == worker->cookie)
-		{
-			owner->cooldown_until = now + rs_sub_poll_delay();
-			owner->yielded_at = any_yielded_at = now;
-		}
+			note_yield(owner, now);
 		rs_child_forget(worker);
 		pfree(worker);
 		owner->workers = foreach_delete_current(owner->workers, cell);
