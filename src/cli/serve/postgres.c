@@ -184,7 +184,8 @@ begin(postgres *me, question asked)
 	char sql[192];
 
 	/* A REFRESH locks its view for long, and all other questions would wait behind this one. */
-	(void) snprintf(sql, sizeof(sql), "BEGIN%s; SET LOCAL statement_timeout = '%ds'%s%s",
+	(void) snprintf(sql, sizeof(sql),
+					"BEGIN%s; SET LOCAL jit = off; SET LOCAL statement_timeout = '%ds'%s%s",
 					writes ? "" : " READ ONLY", me->seconds,
 					asked == ASK_VIEW ? "; SET LOCAL lock_timeout = '1s'" : "",
 					asked == ASK_WHY ? "" : "; SET LOCAL search_path = pg_catalog, pg_temp");
