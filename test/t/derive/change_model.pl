@@ -330,13 +330,13 @@ sub round_with_stall
 	return differences();
 }
 
-# Send a signal to a worker that is in a run.  A stalled run ensures that there is one.
+# Send a signal to a worker that is in a run.  A stalled run ensures that there is one, but may not have written yet.
 sub kill_worker
 {
 	my ($signal) = @_;
 
 	$count{kills} += kill $signal, RuststreamNode::rows_of($killer, "SELECT pid FROM pg_stat_activity WHERE datname = current_database()
-		AND backend_xid IS NOT NULL AND backend_type = 'ruststream worker' ORDER BY random() LIMIT 1");
+		AND (backend_xid IS NOT NULL OR wait_event = 'advisory') AND backend_type = 'ruststream worker' ORDER BY random() LIMIT 1");
 	return;
 }
 
