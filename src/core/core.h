@@ -775,14 +775,14 @@ typedef enum rs_strategy
 } rs_strategy;
 
 /* Why a shortcut, such as a mapping or a lookup, has given no result. */
-typedef enum rs_setback
+typedef enum rs_shortcut_result
 {
-	RS_SETBACK_NONE,
-	RS_SETBACK_INTERRUPTED, /* a lock timeout, another conflict, or a user's cancel */
-	RS_SETBACK_FAILED,      /* any other error */
-	RS_SETBACK_SLOW,        /* it has exceeded rs_shortcut_limit */
-	RS_SETBACK_EXPECTED     /* it was not tried, because it was too slow in the last runs */
-} rs_setback;
+	RS_SHORTCUT_OK,
+	RS_SHORTCUT_INTERRUPTED, /* a lock timeout, another conflict, or a user's cancel */
+	RS_SHORTCUT_FAILED,      /* any other error */
+	RS_SHORTCUT_SLOW,        /* it has exceeded rs_shortcut_limit */
+	RS_SHORTCUT_SKIPPED      /* it was not tried, because it was too slow in the last runs */
+} rs_shortcut_result;
 
 /* The facts from which a run chooses.  Times are in microseconds. */
 typedef struct rs_run_measurements
@@ -792,7 +792,7 @@ typedef struct rs_run_measurements
 	bool wants_all;  /* a change may affect any key */
 	int64_t timeout; /* of one write; 0: none */
 
-	rs_setback setback;
+	rs_shortcut_result shortcut;
 	int64_t slow_runs;        /* so many runs in a row have fallen back to save time */
 	bool fallback_has_failed; /* recently */
 

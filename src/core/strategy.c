@@ -54,12 +54,12 @@ static bool
 needs_fallback(const rs_run_measurements *run)
 {
 	/* The whole view would meet the same lock, and a user who cancels wants no more work. */
-	if (!run->has_target || run->setback == RS_SETBACK_INTERRUPTED)
+	if (!run->has_target || run->shortcut == RS_SHORTCUT_INTERRUPTED)
 		return false;
 	/* If the view itself fails, only smaller writes can save the other keys. */
 	if (run->fallback_has_failed && run->may_split)
 		return false;
-	return run->setback != RS_SETBACK_NONE || !tries_shortcuts(run->slow_runs);
+	return run->shortcut != RS_SHORTCUT_OK || !tries_shortcuts(run->slow_runs);
 }
 
 static bool

@@ -76,7 +76,7 @@ map_all(RsRun *run, Keys *keys)
 		{
 			keys->consumed.wants_all = true;
 			rs_note_reason(run,
-						   run->setback == RS_SETBACK_SLOW ? RS_REFRESH_SLOW : RS_REFRESH_FAILED);
+						   run->shortcut == RS_SHORTCUT_SLOW ? RS_REFRESH_SLOW : RS_REFRESH_FAILED);
 			break;
 		}
 	}
@@ -113,9 +113,9 @@ add_all_keys(RsRun *run, Keys *keys)
 
 /* Return true if the last runs have shown that the keys are not worth finding. */
 static bool
-expects_setback(const RsRun *run)
+skips_shortcuts(const RsRun *run)
 {
-	rs_run_measurements measured = rs_measure_setback(run, RS_SETBACK_NONE);
+	rs_run_measurements measured = rs_measure_shortcut(run, RS_SHORTCUT_OK);
 
 	measured.slow_runs = run->progress.fallback.slow_runs;
 	return rs_choose_strategy(&measured) == RS_STRATEGY_FALLBACK;
@@ -128,10 +128,10 @@ find_keys(RsRun *run, Keys *keys)
 	bool has_target = OidIsValid(run->compiled->target);
 
 	/* The partial aggregates have dealt with their own errors. */
-	run->setback = RS_SETBACK_NONE;
-	if (expects_setback(run))
+	run->shortcut = RS_SHORTCUT_OK;
+	if (skips_shortcuts(run))
 	{
-		run->setback = RS_SETBACK_EXPECTED;
+		run->shortcut = RS_SHORTCUT_SKIPPED;
 		keys->consumed.wants_all = true;
 		keys->live = keys->bulk = unite(run, NIL);
 		return;
@@ -162,7 +162,7 @@ static rs_run_measurements
 measure(const RsRun *run, const Keys *keys)
 {
 	const RsCompiled *compiled = run->compiled;
-	rs_run_measurements measured = rs_measure_setback(run, run->setback);
+	rs_run_measurements measured = rs_measure_shortcut(run, run->shortcut);
 	double pages;
 
 	measured.wants_all = keys->consumed.wants_all;

@@ -127,7 +127,7 @@ stop_timer(void)
 static void
 raise_too_slow(RsRun *run)
 {
-	run->setback = RS_SETBACK_SLOW;
+	run->shortcut = RS_SHORTCUT_SLOW;
 	ereport(ERROR, errcode(ERRCODE_PROGRAM_LIMIT_EXCEEDED),
 			errmsg("following the changes takes longer than computing the whole view"),
 			errhint("Look for missing indexes in ruststream.sources."));
@@ -161,9 +161,9 @@ rs_take_shortcut(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 		run->shortcut_time += rs_cpu_time() - began;
 		MemoryContextSwitchTo(context);
 		if (was_signalled || rs_is_conflict(&(ErrorData){.sqlerrcode = geterrcode()}))
-			run->setback = RS_SETBACK_INTERRUPTED;
+			run->shortcut = RS_SHORTCUT_INTERRUPTED;
 		else if (!has_expired)
-			run->setback = RS_SETBACK_FAILED;
+			run->shortcut = RS_SHORTCUT_FAILED;
 		else
 		{
 			FlushErrorState();

@@ -380,8 +380,8 @@ struct RsRun
 	int64 handled; /* the keys that it has removed from the bulk lane */
 	RsRunResult result;
 
-	int64 shortcut_time; /* the microseconds of CPU that its shortcuts have used */
-	rs_setback setback;  /* that of the current mappings, or of the current write */
+	int64 shortcut_time;         /* the microseconds of CPU that its shortcuts have used */
+	rs_shortcut_result shortcut; /* that of the current mappings, or of the current write */
 	const ErrorData *mapping_error;
 	bool has_tried_fallback; /* from then on, its writes read the real view, and have no limit */
 	bool has_written_all;    /* so all other work for its snapshot is needless */
@@ -534,7 +534,7 @@ extern int64 rs_cpu_time(void);
 /*
  * Call a function within the run's limit for shortcuts.  Use this inside rs_attempt.
  *
- * Errors: 54000 at the limit, and those of the function.  Each sets run->setback.
+ * Errors: 54000 at the limit, and those of the function.  Each sets run->shortcut.
  */
 extern void rs_take_shortcut(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg);
 
@@ -664,11 +664,11 @@ extern ErrorData *rs_write_range(RsRun *run, RsRange range, FullTransactionId ca
 /* Write all keys, and drop the waiting keys and a refresh.  Raises the error of the write. */
 extern void rs_write_all(RsRun *run, FullTransactionId cause);
 
-/* Return the input from which rs_choose_strategy judges a setback. */
-extern rs_run_measurements rs_measure_setback(const RsRun *run, rs_setback setback);
+/* Return the input from which rs_choose_strategy judges the result of a shortcut. */
+extern rs_run_measurements rs_measure_shortcut(const RsRun *run, rs_shortcut_result shortcut);
 
-/* Return true if this setback would now lead to the fallback.  A run has at most one. */
-extern bool rs_falls_back_after(const RsRun *run, rs_setback setback);
+/* Return true if this result would now lead to the fallback.  A run has at most one. */
+extern bool rs_falls_back_after(const RsRun *run, rs_shortcut_result shortcut);
 
 /* Try the fallback.  Return NULL, or else its error.  "reason" is for the log, and may be NULL. */
 extern ErrorData *rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason);

@@ -215,7 +215,7 @@ try_write(Write *write, FullTransactionId cause)
 	Assert(rs_writing_run == NULL);
 	if (write->keys != NULL)
 		writer.is_being_written = is_being_written;
-	run->setback = RS_SETBACK_NONE;
+	run->shortcut = RS_SHORTCUT_OK;
 	rs_writing_run = &writer;
 	PG_TRY();
 	{
@@ -257,20 +257,20 @@ rs_write_all(RsRun *run, FullTransactionId cause)
 }
 
 rs_run_measurements
-rs_measure_setback(const RsRun *run, rs_setback setback)
+rs_measure_shortcut(const RsRun *run, rs_shortcut_result shortcut)
 {
 	return (rs_run_measurements){.has_target = OidIsValid(run->compiled->target),
 								 .may_split = rs_may_split(run),
-								 .setback = setback,
+								 .shortcut = shortcut,
 								 .fallback_has_failed =
 									 run->has_tried_fallback ||
 									 run->progress.fallback.not_before > GetCurrentTimestamp()};
 }
 
 bool
-rs_falls_back_after(const RsRun *run, rs_setback setback)
+rs_falls_back_after(const RsRun *run, rs_shortcut_result shortcut)
 {
-	rs_run_measurements measured = rs_measure_setback(run, setback);
+	rs_run_measurements measured = rs_measure_shortcut(run, shortcut);
 
 	return !run->has_tried_fallback && rs_choose_strategy(&measured) == RS_STRATEGY_FALLBACK;
 }
@@ -301,7 +301,7 @@ ErrorData *
 rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason)
 {
 	RsFallback *fallback = &run->progress.fallback;
-	rs_setback setback = run->setback;
+	rs_shortcut_result shortcut = run->shortcut;
 	TimestampTz began = rs_steady_now();
 	int64 handled = run->handled;
 	ErrorData *error;
@@ -321,14 +321,14 @@ rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason)
 		return error;
 	}
 	/* An error usually comes early, so only a slow shortcut is worth avoiding in later runs. */
-	if (setback == RS_SETBACK_SLOW || setback == RS_SETBACK_EXPECTED)
+	if (shortcut == RS_SHORTCUT_SLOW || shortcut == RS_SHORTCUT_SKIPPED)
 	{
 		fallback->slow_runs++;
 		rs_note_reason(run, RS_REFRESH_SLOW);
 	}
 	else
 		rs_note_reason(run, RS_REFRESH_FAILED);
-	report_fallback(run, setback == RS_SETBACK_FAILED ? WARNING : LOG, reason);
+	report_fallback(run, shortcut == RS_SHORTCUT_FAILED ? WARNING : LOG, reason);
 	return NULL;
 }
 
@@ -352,16 +352,16 @@ static ErrorData *
 recover(Write *write, FullTransactionId cause, ErrorData *error)
 {
 	RsRun *run = write->run;
-	rs_setback setback = run->setback;
+	rs_shortcut_result shortcut = run->shortcut;
 
 	if (may_have_split_swap(write, error))
-		setback = RS_SETBACK_FAILED;
-	if (!rs_falls_back_after(run, setback))
+		shortcut = RS_SHORTCUT_FAILED;
+	if (!rs_falls_back_after(run, shortcut))
 		return error;
 	if (rs_fall_back(run, cause, error) == NULL)
 		return NULL;
 	/* No key must fail because of our limit, which no longer applies now. */
-	if (setback == RS_SETBACK_SLOW)
+	if (shortcut == RS_SHORTCUT_SLOW)
 		return try_write(write, cause);
 	return error;
 }
@@ -386,7 +386,7 @@ rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
 		return NULL;
 	}
 	/* After the timeout or the limit, the true duration is unknown. */
-	if (error->sqlerrcode == ERRCODE_QUERY_CANCELED || run->setback == RS_SETBACK_SLOW)
+	if (error->sqlerrcode == ERRCODE_QUERY_CANCELED || run->shortcut == RS_SHORTCUT_SLOW)
 		run->compiled->pace.batch_keys = Max(keys->count / 4, 1);
 	return recover(&write, cause, error);
 }

@@ -315,7 +315,7 @@ begin_comparison(RsRun *run, RsRows *keys, RsRange range)
 		partials->is_used &= !run->has_tried_fallback;
 		is_shortcut |= partials->is_used;
 	}
-	if (is_shortcut && rs_falls_back_after(run, RS_SETBACK_SLOW))
+	if (is_shortcut && rs_falls_back_after(run, RS_SHORTCUT_SLOW))
 		rs_take_shortcut(run, read_sides, &reading);
 	else
 		read_sides(run, &reading);

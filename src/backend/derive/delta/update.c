@@ -333,14 +333,14 @@ attempt(RsRun *run, void (*work)(RsRun *run, void *arg), RsPartials *partials)
 {
 	ErrorData *error;
 
-	run->setback = RS_SETBACK_NONE;
+	run->shortcut = RS_SHORTCUT_OK;
 	error = rs_attempt(run, work, partials);
 	if (error == NULL)
 		return NULL;
 	rs_require_current(run);
 	if (rs_is_conflict(error))
 		ReThrowError(error);
-	if (run->setback == RS_SETBACK_SLOW)
+	if (run->shortcut == RS_SHORTCUT_SLOW)
 		return error;
 	ereport(WARNING,
 			errmsg("could not keep the partial aggregates of derived table %s: %s",
@@ -394,7 +394,7 @@ rs_partials_update(RsRun *run, RsPartials *partials, const RsConsumed *consumed)
 	{
 		error = attempt(run, change_within_limit, partials);
 		is_current = error == NULL;
-		was_slow = run->setback == RS_SETBACK_SLOW;
+		was_slow = run->shortcut == RS_SHORTCUT_SLOW;
 	}
 	if (!is_current)
 	{
