@@ -56,13 +56,10 @@ nav:
       - Migrating: docs/evaluation/migrating.md
   - Reference:
       - SQL reference: docs/sql-reference.md
-      - Migrations in Django: docs/python/django-migrations.md
+      - Python and Django reference: docs/python/python-reference.md
       - Client reference: docs/editions/client-reference.md
       - Why does a task wait?: docs/operations/why.md
       - The web page and metrics: docs/operations/serve.md
-      - Databases for Python and Django: docs/python/python-databases.md
-      - Python functions in operation: docs/python/python-functions.md
-      - Results and shared queues in Python: docs/python/django-tasks.md
       - Privileges: docs/operations/privileges.md
       - Differences between the editions: docs/editions/editions.md
       - Recipes: examples/README.md
