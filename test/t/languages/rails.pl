@@ -84,7 +84,7 @@ in_project('sh', '-c', $save_definitions);
 }
 
 # Scenic would add the view to schema.rb, but Debian has no package of it.
-append_to_file("$project/db/schema.rb", 'ActiveRecord::Base.connection.' . ($migration =~ /(execute "CREATE .*)/)[0]);
+append_to_file("$project/db/schema.rb", 'ActiveRecord::Base.connection.' . ($migration =~ /(execute "CREATE [^"]*")/)[0]);
 
 my $tests = <<"RUBY";
 require "active_support/test_case"
