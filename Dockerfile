@@ -1,4 +1,4 @@
-# Images with ruststream, which keeps derived data fresh, and makes any table a transactional task queue:
+# Images with ruststream, which makes any table a transactional task queue, and keeps derived data fresh:
 # a PostgreSQL server with a demo, and an extension image for CloudNativePG.
 # docs/installing.md shows how to build and run both.
 # 15 to 19.  The image for CloudNativePG needs at least 18.

@@ -5,7 +5,7 @@
 # -DRUSTSTREAM_FAILPOINTS for a build with the failure points that tests use.
 EXTENSION = ruststream
 MODULE_big = ruststream
-PGFILEDESC = "ruststream - keeps derived data fresh, and makes any table a transactional task queue"
+PGFILEDESC = "ruststream - makes any table a transactional task queue, and keeps derived data fresh"
 
 # Only the control file contains the version.
 EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream.control)

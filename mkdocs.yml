@@ -1,6 +1,6 @@
 # The website, which docs/build-website builds with Zensical.
 site_name: ruststream
-site_description: Derived data that stays fresh, and any PostgreSQL table as a transactional task queue
+site_description: A transactional task queue inside PostgreSQL, and materialized views that stay fresh
 docs_dir: pages
 site_dir: website
 

@@ -213,6 +213,8 @@ for my $case (
 
 # ------------------------------------------------------------ the documentation
 
+like(ClientTest::run_readme(''), qr/^7\n\z/m, "the README's commands deliver a task");
+
 # The commands of the introduction in docs/editions/client.md, and their output.
 {
 	my $example = documented('editions/client.md', qr/^## Five minutes\n+```\n(.*?)^```$/ms);

@@ -8,7 +8,7 @@
  * schema ruststream_internal.  Other roles can execute some of its functions, which extension/end.sql lists.
  */
 
-COMMENT ON SCHEMA ruststream IS 'keeps derived data fresh, and makes any table a transactional task queue';
+COMMENT ON SCHEMA ruststream IS 'makes any table a transactional task queue, and keeps derived data fresh';
 COMMENT ON SCHEMA ruststream_internal IS 'the state and the helpers of ruststream; not part of its interface';
 
 -- The way in which workers claim the rows of a queue.
