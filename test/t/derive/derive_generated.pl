@@ -208,7 +208,7 @@ my @defects = (
 	[ 'a periodic refresh skips the rows on a bound', 'open_range', qr/now\(\)/, 155 ],
 	[ 'runs do not widen the range of the next periodic refresh', 'no_widening', qr/now\(\)/, 155 ],
 	[ 'the range of a bucket has no slack', 'no_slack', qr/date_trunc\('day', t/, 1654 ],
-	[ 'a CTE is filtered for its first reader alone', 'first_filter', qr/WITH shared/, 203 ],
+	[ 'a CTE is filtered for its first reader alone', 'first_filter', qr/WITH shared/, 294 ],
 	[ 'a semi-join follows only the first mapping', 'first_semi_join', qr/WITH shared/, 35 ],
 	[ 'the fallback writes nothing', 'empty_fallback', qr{12 / }, 2 ],
 	[ 'the copies of a row count as one', 'ignore_copies', qr/AS k0/, 145 ]);
