@@ -498,9 +498,10 @@ rs_target_fit(const RsDefinition *old, const RsDefinition *new, bool is_call)
 				errmsg("column \"%s\" of table %s does not have the type that it has in view %s",
 					   strVal(lfirst(cell)), rs_relation_label(new->target),
 					   rs_relation_label(new->view)),
-				errhint("Run ALTER TABLE %s ALTER %s TYPE %s, or cast the column in the view.",
+				errhint("Run ALTER TABLE %s ALTER %s TYPE %s USING %s::%s, or cast the column in "
+						"the view.",
 						rs_relation_label(new->target), quote_identifier(strVal(lfirst(cell))),
-						type_of(wanted)));
+						type_of(wanted), quote_identifier(strVal(lfirst(cell))), type_of(wanted)));
 	}
 	if (old != NULL)
 		report_former_columns(old, new);
