@@ -298,7 +298,7 @@ SQL
 	append_to_file("$dump.first", join '', grep { / subscription / } @entries);
 	append_to_file("$dump.rest", join '', grep { !/ subscription / } @entries);
 	shell($superuser, "$restore_into --schema-only\n$restore_into --use-list=$dump.first", "$edition: subscriptions can be loaded first");
-	like(sql('app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'), qr/^yearly\|.*\|copied\|/m,
+	like(sql('app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'), qr/^yearly\|copied\|/m,
 		"$edition: the views work meanwhile");
 	shell($superuser, "$restore_into --use-list=$dump.rest", "$edition: the other tables can be loaded backward");
 	is(outcome_of("${name}_backward", $result), $expected, "$edition: that result works like the original, too");

@@ -60,7 +60,7 @@ sub is_repaired
 			q{CREATE MATERIALIZED VIEW added AS SELECT count(*) FROM a.item; SELECT ruststream.derive('added')},
 			@calls{@tenants}, 'SELECT ruststream.run_pending()', @writes, 'SELECT ruststream.run_pending()',
 			'SELECT DISTINCT owner, state, (' . join(' AND ', @checks, '(TABLE added) = (SELECT count(*) FROM a.item)')
-			  . ')::text FROM ruststream.status');
+			  . ')::text FROM ruststream_internal.full_status');
 	} // $@;
 	return is($outcome, "$role|workers_off|true", "$database: the calls repair the subscriptions");
 }
