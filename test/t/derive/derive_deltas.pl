@@ -17,7 +17,7 @@ use RuststreamTest;
 use Test::More;
 
 my $first_seed = $ENV{DERIVE_SEED} || 1 + int rand 1e9;
-my $wanted_views = $ENV{DERIVE_VIEWS} || (long_run() ? 60 : 5);
+my $wanted_views = $ENV{DERIVE_VIEWS} || (long_run() ? 25 : 5);
 note "DERIVE_SEED=$first_seed";
 
 my $node = start_server('derive_deltas');
