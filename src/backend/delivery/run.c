@@ -91,9 +91,10 @@ count_run(RsEngine *engine, const RsRunResult *result)
 static RsProgress
 reconcile_for_drain(RsEngine *engine)
 {
+	NullableDatum id = {Int32GetDatum(engine->subscription_id)};
+
 	/* The supervisor may be finishing a row right now.  If we skipped it, we would return early. */
-	(void) rs_call_as_extension("lock_pending", 1,
-								&(NullableDatum){Int32GetDatum(engine->subscription_id)});
+	(void) rs_call_as_extension("lock_pending", 1, &id);
 	rs_reconcile_at_commit(engine->subscription_id);
 	rs_engine_commit(engine, false);
 	if (engine->generation != rs_catalog_generation())
