@@ -21,20 +21,21 @@ SELECT ruststream.derive('result', 'wanted');
 :wait;
 VACUUM ANALYZE result;
 
--- Each probe ends with a run, so the second one has as many cooldowns as runs.
+-- Each probe ends with a run, so the second one has as many cooldowns as runs.  It must be longer than the
+-- cooldown of the slowest run, which can be ten seconds.
 CREATE PROCEDURE probe_share(rate int, seconds float) LANGUAGE plpgsql AS $$
 DECLARE
 	cpu float;
 	began float;
 BEGIN
-	CALL probe('warming up', rate, seconds / 6, 1);
+	CALL probe('warming up', rate, seconds / 10, 1);
 	cpu := reading('others');
 	began := reading('wall');
 	CALL probe(rate::text, rate, seconds, 1);
 	INSERT INTO measured VALUES ('share', rate, (reading('others') - cpu) / (reading('wall') - began));
 END $$;
 
-SELECT format('CALL probe_share(%s, %s)', rate, :seconds / 2.0) FROM unnest('{5, 20, 200}'::int[]) AS rate \gexec
+SELECT format('CALL probe_share(%s, %s)', rate, :seconds / 3.0) FROM unnest('{5, 20, 200}'::int[]) AS rate \gexec
 :wait;
 CALL check_equal('result', 'wanted');
 
