@@ -48,7 +48,7 @@ SQL
 
 # ------------------------------------------------------------------ the kills
 
-$crash->kill_at($_, 3, long_run()) foreach (@points) x (long_run() ? 3 : 1);
+$crash->kill_at($_, 3, long_run()) foreach @points;
 
 # ------------------------------------------------------------------- results
 

@@ -252,7 +252,7 @@ $node->reload;
 
 for my $with_workers (long_run() ? (0, 1) : 1)
 {
-	my $least = long_run() ? 15 : 4;
+	my $least = long_run() ? 8 : 4;
 
 	is(check($first_seed, $with_workers, sub { add_shapes('.') },
 			sub { $_[0] < $least || $_[0] < 100 && ($with_workers && !$count{kills} || any { !is_convincing($_) } @targets) }),

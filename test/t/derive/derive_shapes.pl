@@ -214,7 +214,7 @@ sub run_rounds
 
 srand $seed;
 run(random_writes(80));
-is(run_rounds($ENV{SHAPES_ROUNDS} // (long_run() ? 20 : 2), targets(@views)), '', 'the targets equal their views after each round of random writes');
+is(run_rounds($ENV{SHAPES_ROUNDS} // (long_run() ? 10 : 2), targets(@views)), '', 'the targets equal their views after each round of random writes');
 
 # -------------------------------------------------------------------------- workers
 

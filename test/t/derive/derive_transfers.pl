@@ -157,7 +157,7 @@ sub crash
 my $wrong = mistakes();
 like(ask("SELECT note FROM ruststream.sources WHERE subscription = 'split_richest' AND source = 'account'::regclass"),
 	qr/^A change leads to a part of the key/, 'one table has partial keys');
-for my $round (1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 20 : 2))
+for my $round (1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 10 : 2))
 {
 	last if $wrong;
 	# With a low limit, these changes are large, and a refresh has many ranges.

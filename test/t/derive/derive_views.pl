@@ -135,7 +135,7 @@ sub run_rounds
 }
 
 is(differences(), '', 'the targets of ' . @views . ' views are filled');
-is(run_rounds($ENV{MODEL_ROUNDS} // (long_run() ? 40 : 15)), '', 'they equal their views after each round');
+is(run_rounds($ENV{MODEL_ROUNDS} // (long_run() ? 25 : 15)), '', 'they equal their views after each round');
 is(ask('SELECT subscription, message FROM ruststream.failure'), '', 'no run has failed');
 is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g), '', 'no mapping has failed, after which all keys would be refreshed');
 

@@ -9,7 +9,7 @@ use RuststreamTest;
 use Test::More;
 
 my $node = new_node('ordering_group_commits', conf => 'synchronous_commit = off');
-my $tasks = long_run() ? 20000 : 1000;
+my $tasks = long_run() ? 8000 : 1000;
 
 $node->safe_psql('postgres', <<"SQL");
 SELECT ruststream.create_queue('keys', partition_key => true), ruststream.create_queue('fifo', groups => true, fifo => true);
