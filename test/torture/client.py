@@ -1,4 +1,4 @@
-"""The client: processes of "ruststream work" that serve a SQLite file or a MariaDB server."""
+"""The client: processes of "ruststream work" that serve a SQLite file, or a MariaDB or MySQL server."""
 
 import contextlib
 import random
@@ -194,12 +194,15 @@ class Mariadb(Client):
 	identity = 'BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY'
 	time_type = 'DATETIME(6)'
 	database = None
+	program = '/usr/sbin/mariadbd'
+	installation = ['mariadb-install-db', '--auth-root-authentication-method=normal', '--skip-test-db', '--force']
+	settings = ['--innodb-log-file-size=8M']
 
 	def start_engine(self, directory):
-		settings = ['--no-defaults', f'--datadir={directory}/data', f'--tmpdir={self.place}', '--innodb-log-file-size=8M']
-		subprocess.run(['mariadb-install-db', *settings, '--auth-root-authentication-method=normal', '--skip-test-db', '--force'],
-			check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-		self.server = Service(['/usr/sbin/mariadbd', *settings, f'--socket={self.place}/socket', '--skip-networking'], f'{self.place}/log')
+		settings = ['--no-defaults', f'--datadir={directory}/data', f'--tmpdir={self.place}', *self.settings]
+		installer, *options = self.installation
+		subprocess.run([installer, *settings, *options], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+		self.server = Service([self.program, *settings, f'--socket={self.place}/socket', '--skip-networking'], f'{self.place}/log')
 		self.cleanup.callback(self.server.end)
 		self.name += ' ' + self.sql('CREATE DATABASE app', 'SELECT VERSION()')[0][0].split('-')[0]
 		self.database = 'app'
@@ -214,3 +217,10 @@ class Mariadb(Client):
 	def look(self):
 		self.server.keep_running()
 		super().look()
+
+
+class Mysql(Mariadb):
+	name = 'The client, MySQL'
+	program = 'mysqld'
+	installation = ['mysqld', '--initialize-insecure']
+	settings = ['--innodb-redo-log-capacity=16M', '--skip-log-bin', '--loose-mysqlx=off', '--secure-file-priv=NULL']

@@ -11,12 +11,12 @@ import signal
 import sys
 import tempfile
 
-from client import Mariadb, Sqlite
+from client import Mariadb, Mysql, Sqlite
 from process import STEPS
 from programs import PROGRAMS
 from queues import Extension, Plain
 
-SUBJECTS = {'extension': Extension, 'plain': Plain, 'sqlite': Sqlite, 'mariadb': Mariadb, **PROGRAMS}
+SUBJECTS = {'extension': Extension, 'plain': Plain, 'sqlite': Sqlite, 'mariadb': Mariadb, 'mysql': Mysql, **PROGRAMS}
 
 
 def print_table(head, rows):
