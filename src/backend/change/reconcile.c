@@ -44,6 +44,7 @@
 #include "tcop/utility.h"
 #include "utils/acl.h"
 #include "utils/lsyscache.h"
+#include "utils/portal.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_reconcile_at_commit);
 
@@ -84,7 +85,14 @@ end_transaction(XactEvent event, void *arg)
 	reconciles_at_commit = false;
 	if (is_wanted && event == XACT_EVENT_PRE_COMMIT && !IsolationUsesXactSnapshot() &&
 		!XactReadOnly && rs_objects(true) != NULL)
+	{
 		(void) rs_call_as_extension("reconcile_free_tables", 1, &subscription);
+		/*
+		 * The server has closed the cursors already.  One that a partition key has opened since
+		 * would outlast its buffers and its snapshot.
+		 */
+		(void) PreCommit_Portals(false);
+	}
 }
 
 /* -------------------------------------------------------- in the background */

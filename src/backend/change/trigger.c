@@ -18,8 +18,10 @@
 #include "backend/catalog/entrance.h"
 #include "backend/change/change.h"
 
+#include "access/relation.h"
 #include "access/xact.h"
 #include "catalog/dependency.h"
+#include "catalog/pg_inherits.h"
 #include "catalog/pg_trigger.h"
 #include "commands/trigger.h"
 #include "miscadmin.h"
@@ -27,6 +29,7 @@
 #include "utils/acl.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
+#include "utils/partcache.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_create_trigger);
 PG_FUNCTION_INFO_V1(rs_sql_drop_trigger);
@@ -49,12 +52,41 @@ enter_table(Oid table, LOCKMODE mode)
 		rs_distrust_caller("pg_catalog");
 }
 
+/*
+ * A row trigger is also created on all partitions, which evaluates their partition keys.  Those of
+ * other owners must not run as the table's owner, so evaluate them first, each as its own owner.
+ * Return these relations.  While one is open, even an invalidation keeps its key.
+ */
+static List *
+load_keys_of_other_owners(Oid table)
+{
+	List *opened = NIL;
+	ListCell *cell;
+
+	LockRelationOid(table, ShareRowExclusiveLock);
+	foreach (cell, find_all_inheritors(table, ShareRowExclusiveLock, NULL))
+	{
+		Oid partition = lfirst_oid(cell);
+
+		if (get_rel_relkind(partition) != RELKIND_PARTITIONED_TABLE ||
+			rs_relation_owner(partition) == rs_relation_owner(table))
+			continue;
+		enter_table(partition, ShareRowExclusiveLock);
+		opened = lappend(opened, relation_open(partition, NoLock));
+		(void) RelationGetPartitionKey(llast(opened));
+		rs_leave_owner();
+	}
+	return opened;
+}
+
 /* ruststream_internal.create_trigger(relation, name, subscription, for_rows, replaces) */
 Datum
 rs_sql_create_trigger(PG_FUNCTION_ARGS)
 {
 	Oid table = PG_GETARG_OID(0);
 	CreateTrigStmt *create = makeNode(CreateTrigStmt);
+	List *opened = NIL;
+	ListCell *cell;
 
 	create->trigname = NameStr(*PG_GETARG_NAME(1));
 	create->funcname =
@@ -66,6 +98,7 @@ rs_sql_create_trigger(PG_FUNCTION_ARGS)
 	{
 		create->timing = TRIGGER_TYPE_AFTER;
 		create->events = TRIGGER_TYPE_INSERT | TRIGGER_TYPE_UPDATE | TRIGGER_TYPE_DELETE;
+		opened = load_keys_of_other_owners(table);
 	}
 	else
 	{
@@ -77,6 +110,8 @@ rs_sql_create_trigger(PG_FUNCTION_ARGS)
 								 InvalidOid, InvalidOid, NULL, false, false, TRIGGER_FIRES_ALWAYS);
 	CommandCounterIncrement();
 	rs_leave_owner();
+	foreach (cell, opened)
+		relation_close(lfirst(cell), NoLock);
 	PG_RETURN_VOID();
 }
 

@@ -13,6 +13,7 @@
 #include "postgres.h"
 
 #include "backend/api/claim/claim.h"
+#include "backend/catalog/entrance.h"
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/shmem.h"
 
@@ -241,6 +242,8 @@ rs_claimed_enter(void)
 {
 	static bool registered = false;
 
+	/* A partition key can run after refuse_unsettled (change/reconcile.c). */
+	rs_refuse_reentry();
 	if (entered_by != InvalidSubTransactionId)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("rows cannot be claimed or settled during another claim or settlement"),
