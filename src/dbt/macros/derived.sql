@@ -63,11 +63,10 @@
 {# Wait until a derived view has all committed changes.  Fail if its subscription is paused or broken. #}
 {% macro wait_for(view) %}
 	{% set timeout = var('ruststream_timeout', '10 min') %}
-	{% set query = 'SELECT DISTINCT subscription FROM ruststream.sources WHERE target = ' ~ ruststream.oid_of(view) %}
-	{% for row in run_query(query) %}
-		{% call statement('wait') %}
-			CALL ruststream.wait_for({{ ruststream.quoted(row.subscription) }}, {{ ruststream.quoted(timeout) }})
-		{% endcall %}
-		{% do adapter.commit() %}
-	{% endfor %}
+	{# The subscription's own name could mean another relation in the search path. #}
+	{% set name = view.include(database=false) %}
+	{% call statement('wait') %}
+		CALL ruststream.wait_for({{ ruststream.quoted(name) }}, {{ ruststream.quoted(timeout) }})
+	{% endcall %}
+	{% do adapter.commit() %}
 {% endmacro %}

@@ -85,6 +85,7 @@ ALTER TABLE sale OWNER TO app;
 GRANT SELECT, TRIGGER ON sale TO dbt;
 CREATE TABLE hook (id int GENERATED ALWAYS AS IDENTITY, name text);
 GRANT INSERT ON hook TO dbt;
+CREATE TABLE by_day (); -- in dbt's search path, unlike the model of that name
 SQL
 
 my $by_year = <<'JINJA';
