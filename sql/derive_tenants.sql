@@ -61,11 +61,27 @@ SELECT ruststream.on_change('bait', 'ignore', name => 'rs_north.sizes', workers 
 RESET ROLE;
 SELECT ruststream.pause('sizes');
 SELECT ruststream.pause('rs_north.sizes');
+SET search_path = pg_catalog;
+SELECT ruststream.pause('rs_north.sizes');
+SET search_path = rs_south;
+:list;
+
+-- Nor does the name that its view once had block another role's derive.
+CREATE ROLE regress_rs_heir;
+GRANT ALL ON SCHEMA rs_south TO regress_rs_heir;
+GRANT SELECT, TRIGGER ON person TO regress_rs_heir;
+DROP MATERIALIZED VIEW sizes;
+SET ROLE regress_rs_heir;
+CREATE MATERIALIZED VIEW sizes AS :query;
+SELECT ruststream.derive('sizes', workers => 0), ruststream.run_pending('sizes');
+SET ROLE regress_rs_rival;
+SELECT ruststream.unsubscribe('rs_south.sizes');
+RESET ROLE;
 :list;
 
 -- Dropping a schema leaves no subscription, even if the view was dropped earlier.
 DROP SCHEMA rs_south CASCADE;
-DROP ROLE regress_rs_rival;
+DROP ROLE regress_rs_rival, regress_rs_heir;
 SET search_path = rs_north;
 CREATE SCHEMA rs_south;
 CREATE MATERIALIZED VIEW rs_south.sizes AS :query;

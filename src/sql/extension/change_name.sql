@@ -66,7 +66,12 @@ $$;
  * unchanged.  Any role may ask, because pg_trigger shows these names too.
  *
  * A target comes first.  The exceptions keep each subscription within reach of its owner, and keep other roles from
- * attracting a call by their choice of a name.  Errors: 42704 the relation is not derived, 42P09 ambiguous.
+ * attracting a call by their choice of a name.
+ *
+ * Our own functions and the console have no path, and pass names from the catalog.  So those come first without a path,
+ * unless another role could thus attract the call of a script that names a target.
+ *
+ * Errors: 42704 the relation is not derived, 42P09 ambiguous.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.resolve_name(name text, schemas name[], caller name)
 RETURNS text
@@ -98,7 +103,11 @@ BEGIN
 	SELECT ruststream_internal.target_name(d) INTO other_target FROM ruststream_internal.derived AS d
 	WHERE d.subscription_id = by_name.id;
 	IF schemas = '{}' AND pg_has_role(caller, name_owner, 'USAGE') THEN
-		RETURN name; -- our own functions and the console have no path, and pass names from the catalog
+		IF by_path.id IS NULL OR name_owner = path_owner OR pg_get_userbyid(name_owner) = caller
+			OR NOT pg_has_role(caller, path_owner, 'USAGE')
+		THEN
+			RETURN name;
+		END IF;
 	ELSIF by_path.id IS NULL AND other_target IS NULL THEN
 		RETURN name;
 	ELSIF by_path.id IS NULL THEN
@@ -111,6 +120,8 @@ BEGIN
 		IF name_owner = path_owner OR NOT pg_has_role(caller, path_owner, 'USAGE') THEN
 			RETURN name;
 		END IF;
+	ELSIF other_target = hit.qualified AND NOT pg_has_role(caller, path_owner, 'USAGE') THEN
+		RETURN name; -- another role's target has the name of the caller's dropped view
 	ELSIF name_owner = path_owner
 		OR (SELECT pg_has_role(path_owner, n.nspowner, 'USAGE') FROM pg_namespace AS n WHERE n.oid = hit.schema)
 	THEN

@@ -100,7 +100,9 @@ check_source_owner(const RsView *view, Oid owner, Oid table)
 static NullableDatum
 name_for(Oid target)
 {
-	return rs_call_as_extension("name_for", 1, (NullableDatum[]){{ObjectIdGetDatum(target)}});
+	return rs_call_as_extension(
+		"name_for", 2,
+		(NullableDatum[]){{ObjectIdGetDatum(target)}, {ObjectIdGetDatum(GetUserId())}});
 }
 
 /* Return the id of the subscription that a call for a target continues, or 0. */
