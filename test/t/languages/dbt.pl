@@ -151,7 +151,7 @@ is(indexes(), 'CREATE hash (amount)', 'indexes follow the configuration');
 is(sql("SELECT to_regclass('by_hand')"), 'by_hand', 'other indexes stay');
 is(readers(), 'bob', 'grants follow it');
 is(sql("SELECT retry_delay FROM ruststream.subscriptions WHERE name = 'by_year'"), '00:00:03', 'and so do settings');
-like(sql('SELECT ruststream.definitions()'), qr/target_lag => '00:00:00'/, 'meta can set target_lag');
+like(sql('SET ROLE dbt; SELECT ruststream.definitions()'), qr/target_lag => '00:00:00'/, 'meta can set target_lag');
 
 # Failures
 sql("SELECT ruststream.pause('by_day')");
