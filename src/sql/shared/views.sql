@@ -94,7 +94,7 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN c.lacks_slot AND d.ready IS DISTINCT FROM 0 THEN
 				ARRAY['no_slot', concat('all workers that its owner may use are busy',
 					CASE WHEN s.queue IN (to_regclass('ruststream_internal.change'), 'ruststream.schedule'::regclass)
-						THEN ' or kept for tasks' END,
+						THEN ' or reserved' END,
 					': raise max_worker_processes or ruststream.max_workers')]
 			WHEN s.quarantined > 0 THEN
 				ARRAY['quarantined',
@@ -124,7 +124,7 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN s.is_claimed THEN ARRAY['external', 'served by ruststream.claim']
 			WHEN s.workers = 0 THEN ARRAY['no_workers', 'drained by CALL only']
 			WHEN n.no_workers = 'plain' THEN ARRAY['external', 'served by ruststream.work']
-			WHEN n.no_workers = 'standby' THEN ARRAY['standby', 'the primary runs the tasks']
+			WHEN n.no_workers = 'standby' THEN ARRAY['standby', 'workers run on the primary']
 			WHEN n.no_workers = 'not_preloaded' THEN ARRAY['workers_off', 'add ruststream to shared_preload_libraries']
 			WHEN n.no_workers = 'off' THEN ARRAY['workers_off', 'the setting ruststream.workers is off']
 			WHEN n.no_workers = 'no_supervisor' THEN

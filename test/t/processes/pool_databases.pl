@@ -106,7 +106,7 @@ my $start_both = "INSERT INTO fact VALUES (1); SELECT ruststream.run_now('yearly
 $node->safe_psql('postgres', $start_both);
 wait_until($node, $slow_workers, '2');
 $node->safe_psql('second', $start_both);
-wait_for($node, "SELECT count(*) FROM ruststream.status WHERE state = 'no_slot' AND explanation ~ 'kept for tasks'",
+wait_for($node, "SELECT count(*) FROM ruststream.status WHERE state = 'no_slot' AND explanation ~ 'busy or reserved'",
 	'a run and a schedule wait for two others', '2', 'second');
 for my $database (@databases)
 {
