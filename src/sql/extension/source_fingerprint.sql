@@ -97,7 +97,7 @@ BEGIN
 			RAISE wrong_object_type USING MESSAGE = format('table %s has inheritance children', source),
 				DETAIL = 'Their changes do not fire its triggers.', HINT = 'Use a partitioned table.';
 		ELSIF t.relpersistence = 't' THEN
-			RAISE wrong_object_type USING MESSAGE = 'a source cannot be a temporary table',
+			RAISE wrong_object_type USING MESSAGE = 'a source or target cannot be a temporary table',
 				HINT = 'Use a permanent table, which other sessions can see.';
 		ELSIF t.relpersistence = 'u' AND t.relkind = 'r' THEN
 			RAISE wrong_object_type USING MESSAGE = format('table %s is unlogged', t.label),
