@@ -354,6 +354,17 @@ index_sql(const rs_table *table, rs_index which)
 	return buffer;
 }
 
+char *
+rs_index_remedy(Oid table, const char *statement)
+{
+	const char *rest = strstr(statement, " ON ");
+
+	Assert(rest != NULL);
+	if (get_rel_relkind(table) == RELKIND_PARTITIONED_TABLE)
+		return pstrdup(statement);
+	return psprintf("%.*s CONCURRENTLY%s", (int) (rest - statement), statement, rest);
+}
+
 Oid
 rs_queue_claim_index(const RsQueue *queue)
 {
@@ -500,7 +511,7 @@ check_id(Relation relation, Form_pg_attribute attribute, RsQueue *queue)
 				errmsg("id column %s of table %s is not unique on its own", name, label),
 				errdetail("It must be the only column of a valid unique index. The index must use "
 						  "the column's collation, and be neither partial nor deferrable."),
-				rs_errremedy(psprintf("CREATE UNIQUE INDEX ON %s (%s)", label, name)));
+				rs_errremedy(psprintf("CREATE UNIQUE INDEX CONCURRENTLY ON %s (%s)", label, name)));
 	if (!has_id_index(relation, ID_IS_IN_KEY, attribute->attnum))
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("id column %s of table %s is not part of a unique key", name, label),

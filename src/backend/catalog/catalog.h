@@ -358,6 +358,12 @@ typedef struct RsMissingIndex
 /* Return an RsMissingIndex, in the current context, for each index that a queue lacks. */
 extern List *rs_queue_missing_indexes(const RsQueue *queue);
 
+/*
+ * Return a CREATE INDEX command without an index name in the form that we advise: with
+ * CONCURRENTLY, so that it blocks no writer, unless the table is partitioned and so refuses that.
+ */
+extern char *rs_index_remedy(Oid table, const char *statement);
+
 /* Return the index that claims scan, or InvalidOid.  Its first column is the group, if any. */
 extern Oid rs_queue_claim_index(const RsQueue *queue);
 

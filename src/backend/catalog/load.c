@@ -425,7 +425,7 @@ check_claim_index(const RsSubscription *subscription)
 				errmsg("queue %s has no index that %s",
 					   rs_relation_label(subscription->queue.relid), index->kind),
 				errdetail("Without it, each %s would read the whole table.", index->reader),
-				rs_errremedy(index->statement));
+				rs_errremedy(rs_index_remedy(subscription->queue.relid, index->statement)));
 }
 
 /* Read the ids of the rows that are quarantined. */

@@ -120,6 +120,16 @@ BEGIN
 	ORDER BY v.number;
 END $$;
 
+-- Add CONCURRENTLY to a CREATE INDEX that we advise, so that it blocks no writer.  A partitioned table refuses that.
+CREATE OR REPLACE FUNCTION ruststream_internal.index_remedy(relation regclass, statement text)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT CASE c.relkind WHEN 'p' THEN statement ELSE regexp_replace(statement, ' ON ', ' CONCURRENTLY ON ') END
+FROM pg_class AS c WHERE c.oid = relation;
+$$;
+
 -- Return CREATE INDEX commands for the indexes that claims need, and that the table lacks.
 CREATE OR REPLACE FUNCTION ruststream_internal.missing_indexes(queue ruststream_internal.queue)
 RETURNS TABLE (statement text, kind text, reader text)
@@ -274,7 +284,7 @@ BEGIN
 			MESSAGE = subject || ' is not unique on its own',
 			DETAIL = 'It must be the only column of a valid unique index. '
 				'The index must use the column''s collation, and be neither partial nor deferrable.',
-			HINT = format('Run CREATE UNIQUE INDEX ON %s (%I).', queue.relation, queue.id_column);
+			HINT = format('Run CREATE UNIQUE INDEX CONCURRENTLY ON %s (%I).', queue.relation, queue.id_column);
 	ELSIF NOT indexes.is_in_key THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = subject || ' is not part of a unique key',
@@ -593,7 +603,8 @@ BEGIN
 	FOR missing IN SELECT * FROM ruststream_internal.missing_indexes(queue) LOOP
 		RAISE NOTICE USING
 			MESSAGE = format('queue %s has no index that %s', ruststream_internal.label(queue.relation), missing.kind),
-			HINT = format('Before you subscribe, run %s.', missing.statement);
+			HINT = format('Before you subscribe, run %s.',
+				ruststream_internal.index_remedy(queue.relation, missing.statement));
 	END LOOP;
 END $$;
 

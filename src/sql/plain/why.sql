@@ -247,8 +247,9 @@ BEGIN
 					dead.source, dead.subscription, task.id)]
 			WHEN dead.unread IS NOT NULL THEN ARRAY['gone',
 				format('Task %s is not in the queue. It may be a dead letter, but %s is too large to search without '
-					'an index. Ask again after the remedy.', task.id, dead.unread),
-				format('CREATE INDEX ON %s (%I)', dead.unread, queue.id_column)]
+					'an index. Ask again after the remedy.', task.id, ruststream_internal.label(dead.unread)),
+				ruststream_internal.index_remedy(dead.unread,
+					format('CREATE INDEX ON %s (%I)', ruststream_internal.label(dead.unread), queue.id_column))]
 			WHEN NOT task.is_found THEN ARRAY['gone',
 				format('There is no task %s. It has finished and was deleted, '
 					'or the transaction that inserted it has not committed%s.', task.id,
@@ -385,7 +386,7 @@ $$;
 -- Find the task among the dead letters that the caller may read.
 CREATE OR REPLACE FUNCTION ruststream_internal.find_dead_letter(
 	queue ruststream_internal.queue, task ruststream_internal.task,
-	OUT source text, OUT place text, OUT headers json, OUT unread text, OUT subscription text)
+	OUT source text, OUT place text, OUT headers json, OUT unread regclass, OUT subscription text)
 RETURNS record
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -409,7 +410,7 @@ BEGIN
 				WHERE i.indrelid = s.dead_letter_table AND i.indisvalid AND i.indpred IS NULL
 					AND a.attname = queue.id_column)
 			THEN
-				unread := ruststream_internal.label(s.dead_letter_table);
+				unread := s.dead_letter_table;
 				CONTINUE;
 			END IF;
 			-- Queues can share a dead-letter table, so skip rows whose origin header names another existing table.

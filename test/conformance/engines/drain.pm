@@ -160,7 +160,8 @@ sub attach
 	$argument{delete_finished} = 'true' unless $argument{processed_at_column};
 	my ($text, $well) = $self->try('SELECT ruststream.attach_queue(' . arguments(%argument) . ')');
 	return $text unless $well;
-	while ($text =~ /(CREATE INDEX .*?)\.?$/mg) { $self->sql($1); }
+	# CONCURRENTLY would wait for the open transactions of other sessions.
+	while ($text =~ /CREATE INDEX (?:CONCURRENTLY )?(ON .*?)\.?$/mg) { $self->sql("CREATE INDEX $1"); }
 	return '';
 }
 

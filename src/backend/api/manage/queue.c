@@ -251,7 +251,7 @@ attach(RsRow *row)
 
 		ereport(NOTICE,
 				errmsg("queue %s has no index that %s", rs_relation_label(relid), index->kind),
-				errhint("Before you subscribe, run %s.", index->statement));
+				errhint("Before you subscribe, run %s.", rs_index_remedy(relid, index->statement)));
 	}
 }
 

@@ -204,13 +204,14 @@ is_gone(RsWhy *why)
 	if (OidIsValid(why->task.unread))
 	{
 		char *table = rs_relation_label(why->task.unread);
+		char *statement = psprintf("CREATE INDEX ON %s (%s)", table,
+								   quote_identifier(why->queue->table.column[RS_ROLE_ID]));
 
 		return answer(why,
 					  psprintf("Task %s is not in the queue. It may be a dead letter, but %s is "
 							   "too large to search without an index. Ask again after the remedy.",
 							   why->task.id_text, table),
-					  psprintf("CREATE INDEX ON %s (%s)", table,
-							   quote_identifier(why->queue->table.column[RS_ROLE_ID])));
+					  rs_index_remedy(why->task.unread, statement));
 	}
 	return answer(why,
 				  psprintf("There is no task %s. It has finished and was deleted, or it was "
