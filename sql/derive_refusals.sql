@@ -181,8 +181,9 @@ RESET ROLE;
 SELECT try('REVOKE SELECT ON v FROM regress_rs_refused', 'CALL derive()', 'GRANT SELECT ON v TO regress_rs_refused;');
 SELECT try('ALTER TABLE s OWNER TO regress_rs_neighbor; GRANT SELECT ON s TO PUBLIC', 'CALL derive()', 'GRANT TRIGGER ON s TO regress_rs_refused;');
 SELECT try('ALTER TABLE p OWNER TO regress_rs_neighbor', $$CALL derive('p')$$, 'ALTER TABLE p OWNER TO regress_rs_refused;');
-SELECT try('ALTER ROLE regress_rs_refused NOLOGIN', $$SELECT ruststream.derive('t', 'v')$$,
-	'ALTER ROLE regress_rs_refused LOGIN;', 'GRANT regress_rs_refused TO regress_rs_neighbor; ALTER VIEW v OWNER TO regress_rs_neighbor;');
+SELECT try(format('REVOKE CONNECT ON DATABASE %1$I FROM PUBLIC; GRANT CONNECT ON DATABASE %1$I TO regress_rs_neighbor', current_database()),
+	$$SELECT ruststream.derive('t', 'v')$$, format('GRANT CONNECT ON DATABASE %I TO regress_rs_refused;', current_database()),
+	'GRANT regress_rs_refused TO regress_rs_neighbor; ALTER VIEW v OWNER TO regress_rs_neighbor;');
 SELECT try('ALTER VIEW v OWNER TO CURRENT_USER', 'CALL derive()', 'ALTER VIEW v OWNER TO regress_rs_refused;');
 SELECT try('ALTER TABLE s OWNER TO CURRENT_USER; GRANT SELECT ON s TO PUBLIC; CREATE VIEW w AS TABLE v', $$CALL derive('t', 'w')$$, 'ALTER VIEW v OWNER TO CURRENT_USER;');
 SELECT try('REVOKE CREATE ON SCHEMA rs_refusals FROM PUBLIC', $$CALL derive('m', NULL)$$,

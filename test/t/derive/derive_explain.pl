@@ -96,7 +96,8 @@ like(answer(refusal(q{'sale'})), qr/is not a view/, 'a table is refused');
 like(answer(refusal('1')), qr/is not a view/, 'so is a missing relation');
 like(answer(refusal(q{'joined', '{wrong}'})), qr/"wrong"/, 'and a wrong key');
 like(admin('SET ROLE stranger', refusal(q{'joined'})), qr/^Permission denied .* owner shop\.$/, 'and another role');
-like(admin('BEGIN', 'ALTER ROLE shop NOLOGIN', refusal(q{'joined'})), qr/LOGIN/, 'and an owner that can have no workers');
+like(admin('BEGIN', 'REVOKE CONNECT ON DATABASE postgres FROM PUBLIC', refusal(q{'joined'})), qr/CONNECT/,
+	'and an owner that can have no workers');
 like(answer('BEGIN', 'CREATE SEQUENCE calls', q{CREATE FUNCTION bump() RETURNS int IMMUTABLE LANGUAGE sql AS $$ SELECT nextval('calls') $$},
 		'CREATE VIEW writing AS SELECT id, bump() FROM sale', refusal(q{'writing'})),
 	qr/read-only transaction/, 'a function that the planner calls cannot write');
