@@ -53,6 +53,27 @@ set_clock('2030-01-01 11:00');
 wait_for($node, 'TABLE slow', 'a periodic refresh covers the clock of each run', '1|2');
 ask('DROP TABLE slow');
 
+# In the hour that summer time skips, an index does not have local times in the order of their moments.
+set_clock('2030-03-31 00:00Z');
+ask(<<'SQL');
+BEGIN;
+SET LOCAL TimeZone = 'Europe/Berlin';
+CREATE TABLE slot (id serial PRIMARY KEY, at timestamp UNIQUE);
+INSERT INTO slot (at) SELECT generate_series(timestamp '2030-03-29', '2030-04-02', '1 min');
+ANALYZE slot;
+CREATE MATERIALIZED VIEW open_slot AS SELECT id, at > now() AS is_open FROM slot;
+SELECT ruststream.derive('open_slot', workers => 0);
+COMMIT;
+SQL
+for my $time (qw(00:50 01:10 01:20 01:40 02:30))
+{
+	set_clock("2030-03-31 ${time}Z");
+	ask(q{CALL ruststream.drain('open_slot')});
+	is(ask("SELECT count(*) FROM slot JOIN open_slot USING (id) WHERE is_open <> (at AT TIME ZONE 'Europe/Berlin' > '2030-03-31 ${time}Z')"),
+		0, "at $time, a periodic refresh finds the local times around the change to summer time");
+}
+ask('DROP TABLE slot CASCADE');
+
 # 30 days of a window have 1,000,000 rows in the long form.  Each account has four of them.
 my $rows = long_run() ? 1_000_000 : 40_000;
 set_clock('2030-02-01');

@@ -80,13 +80,22 @@ bind_columns(Node *node, RsSelect *select)
 	return expression_tree_mutator(node, bind_columns, select);
 }
 
+/* Return the condition for one end of a span. */
 static Node *
-compare(Oid opno, Node *term, Const *value)
+within(const RsClockUse *use, RsSelect *select, Const *end, bool is_lower)
 {
+	Oid opno = is_lower ? use->at_least : use->at_most;
+	Node *term = bind_columns(use->term, select);
+	Expr *test;
+
 	if (RS_DEFECT("open_range"))
 		opno = get_negator(get_commutator(opno));
-	return (Node *) make_opclause(opno, BOOLOID, false, (Expr *) term, (Expr *) value, InvalidOid,
-								  value->constcollid);
+	test = make_opclause(opno, BOOLOID, false, (Expr *) term, (Expr *) end, InvalidOid,
+						 end->constcollid);
+	if (exprType(use->term) == TIMESTAMPOID && end->consttype == TIMESTAMPTZOID)
+		return rs_local_time_test(test, term, rs_local_time_limit((Node *) end, is_lower),
+								  is_lower);
+	return (Node *) test;
 }
 
 /*
@@ -113,8 +122,8 @@ rs_map_span(RsRun *run, int expression, RsSpan span, RsRows *keys)
 	/* The mappings expect the same columns as in the log. */
 	foreach (cell, source->recorded)
 		rs_select_value(select, rs_column(select, 1, lfirst_int(cell)));
-	rs_select_where(select, compare(use->at_least, bind_columns(use->term, select), span.low));
-	rs_select_where(select, compare(use->at_most, bind_columns(use->term, select), span.high));
+	rs_select_where(select, within(use, select, span.low, true));
+	rs_select_where(select, within(use, select, span.high, false));
 	crossed = rs_rows_create(&run->scope, source->codec->columns);
 	rs_statement_read(&run->scope, "find rows that crossed a bound",
 					  rs_statement_of_tree(rs_select_end(select), NULL, NULL), NULL, NULL,

@@ -208,30 +208,36 @@ local_time(Node *moment, int days)
 						list_make2(rs_cast(later, TIMESTAMPOID), shift));
 }
 
-/*
- * Return a comparison of a local time with a moment, in a form that is safe for an index.
- *
- * In the hour that summer time skips, a later local time can be an earlier moment.  So an index
- * scan can miss rows that pass "test", and they would stay in the sums for ever.  We hide the test
- * from indexes, and give them a local time that is wide enough for the offsets of both seasons.
- */
-static Node *
-for_local_time(const RsBlock *block, Expr *test, Node *term, AttrNumber column, bool is_lower)
+Node *
+rs_local_time_limit(Node *moment, bool is_lower)
 {
-	RsSelect *input = select_input(block);
-	Node *moment = rs_column(input, 1, column);
 	MinMaxExpr *limit = makeNode(MinMaxExpr);
-	BooleanTest *hidden = makeNode(BooleanTest);
-	Node *range;
 
 	limit->minmaxtype = TIMESTAMPOID;
 	limit->op = is_lower ? IS_LEAST : IS_GREATEST;
 	limit->args = list_make2(local_time(moment, -1), local_time(moment, 1));
-	range = rs_comparison(term, is_lower ? BTGreaterEqualStrategyNumber : BTLessEqualStrategyNumber,
-						  parameter(input, (Node *) limit));
+	return (Node *) limit;
+}
+
+Node *
+rs_local_time_test(Expr *test, Node *term, Node *limit, bool is_lower)
+{
+	StrategyNumber strategy = is_lower ? BTGreaterEqualStrategyNumber : BTLessEqualStrategyNumber;
+	BooleanTest *hidden = makeNode(BooleanTest);
+
 	hidden->arg = test;
 	hidden->booltesttype = IS_TRUE;
-	return (Node *) make_andclause(list_make2(range, hidden));
+	return (Node *) make_andclause(list_make2(rs_comparison(term, strategy, limit), hidden));
+}
+
+/* The moment is a column of the input.  A missed row would stay in the sums for ever. */
+static Node *
+for_local_time(const RsBlock *block, Expr *test, Node *term, AttrNumber column, bool is_lower)
+{
+	RsSelect *input = select_input(block);
+	Node *limit = rs_local_time_limit(rs_column(input, 1, column), is_lower);
+
+	return rs_local_time_test(test, term, parameter(input, limit), is_lower);
 }
 
 Node *

@@ -47,6 +47,18 @@ extern int rs_bound_direction(const RsBlockBound *bound);
 extern Node *rs_bound_condition(const RsBlock *block, int index, bool is_wanted, bool is_negated);
 
 /*
+ * Return "test", which compares the local time "term" with a moment, in a form that is safe for an
+ * index.  is_lower says that the moment is a lower bound.
+ *
+ * In the hour that summer time skips, a later local time can be an earlier moment, so an index scan
+ * can miss rows that pass the test.  We hide the test from indexes, and give them "limit" instead.
+ */
+extern Node *rs_local_time_test(Expr *test, Node *term, Node *limit, bool is_lower);
+
+/* Return that limit: a local time that is wide enough for the offsets of both seasons. */
+extern Node *rs_local_time_limit(Node *moment, bool is_lower);
+
+/*
  * Make and run the statement for a query of a block, with the values of its bounds.  "changed" and
  * "changes" are the RS_INPUTS inputs for its tables, or NULL.
  */
