@@ -132,7 +132,8 @@ sub overview
 	my $place;
 
 	require HTTP::Tiny;
-	eventually { ($place) = contents("$child->{files}.out") =~ /^(http\S+)\n/; $place };
+	eventually { ($place) = contents("$child->{files}.out") =~ /^(http\S+)\n/; $place || has_ended($child) };
+	confess 'serve has ended: ', join(' ', finish($child)) if !$place;
 	my $answer = HTTP::Tiny->new(no_proxy => '127.0.0.1')->get("${place}api/overview");
 	kill 'TERM', $child->{pid};
 	finish($child);
