@@ -88,8 +88,8 @@ end_transaction(XactEvent event, void *arg)
 	{
 		(void) rs_call_as_extension("reconcile_free_tables", 1, &subscription);
 		/*
-		 * The server has closed the cursors already.  One that a partition key has opened since
-		 * would outlast its buffers and its snapshot.
+		 * Creating a trigger has called the functions in its table's PARTITION BY clause.  The
+		 * server closed the cursors before that, so any new one would outlast its snapshot.
 		 */
 		(void) PreCommit_Portals(false);
 	}
@@ -98,8 +98,8 @@ end_transaction(XactEvent event, void *arg)
 /* -------------------------------------------------------- in the background */
 
 /*
- * Creating a trigger evaluates the constant parts of a partition key.  The supervisor serves all
- * roles, and a function could keep it for ever, even by catching a timeout.  So allow only
+ * Creating a trigger evaluates the constant parts of a PARTITION BY clause.  The supervisor serves
+ * all roles, and a function could keep it for ever, even by catching a timeout.  So allow only
  * leakproof ones, which include the usual casts, and which only a superuser can declare.
  */
 static void

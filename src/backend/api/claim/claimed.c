@@ -242,7 +242,10 @@ rs_claimed_enter(void)
 {
 	static bool registered = false;
 
-	/* A partition key can run after refuse_unsettled (change/reconcile.c). */
+	/*
+	 * change/reconcile.c creates triggers during a commit, which calls the functions in a table's
+	 * PARTITION BY clause.  A claim by one of them would come too late for refuse_unsettled.
+	 */
 	rs_refuse_reentry();
 	if (entered_by != InvalidSubTransactionId)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),

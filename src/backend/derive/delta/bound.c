@@ -230,7 +230,10 @@ rs_local_time_test(Expr *test, Node *term, Node *limit, bool is_lower)
 	return (Node *) make_andclause(list_make2(rs_comparison(term, strategy, limit), hidden));
 }
 
-/* The moment is a column of the input.  A missed row would stay in the sums for ever. */
+/*
+ * Apply rs_local_time_test to a bound that is a column of the input.  Otherwise an index scan could
+ * miss a row in the hour that summer time skips, and the sums would stay wrong.
+ */
 static Node *
 for_local_time(const RsBlock *block, Expr *test, Node *term, AttrNumber column, bool is_lower)
 {
