@@ -65,7 +65,7 @@ PREPARE bare_single AS INSERT INTO bare_sale (store, day, amount, version) VALUE
 PREPARE single AS INSERT INTO small_sale (store, day, amount, version) VALUES ($1 % 4, $1 % 365, 1, 0);
 SELECT measure(name, round, 'session',
 	VARIADIC ARRAY(SELECT format('EXECUTE %s(%s)', name, i) FROM generate_series(1, :writes) AS i))
-FROM generate_series(1, :rounds) AS round, unnest('{bare_single, single}'::text[]) AS name
+FROM generate_series(1, :short_rounds) AS round, unnest('{bare_single, single}'::text[]) AS name
 ORDER BY round, name \gexec
 
 :wait;
