@@ -98,6 +98,8 @@ like(answer(refusal(q{'joined', '{wrong}'})), qr/"wrong"/, 'and a wrong key');
 like(admin('SET ROLE stranger', refusal(q{'joined'})), qr/^Permission denied .* owner shop\.$/, 'and another role');
 like(admin('BEGIN', 'REVOKE CONNECT ON DATABASE postgres FROM PUBLIC', refusal(q{'joined'})), qr/CONNECT/,
 	'and an owner that can have no workers');
+like(admin('BEGIN', 'ALTER ROLE shop NOLOGIN', refusal(q{'joined'})), $node->pg_version < 17 ? qr/LOGIN/ : qr/\A\z/,
+	'an owner needs LOGIN only before PostgreSQL 17');
 like(answer('BEGIN', 'CREATE SEQUENCE calls', q{CREATE FUNCTION bump() RETURNS int IMMUTABLE LANGUAGE sql AS $$ SELECT nextval('calls') $$},
 		'CREATE VIEW writing AS SELECT id, bump() FROM sale', refusal(q{'writing'})),
 	qr/read-only transaction/, 'a function that the planner calls cannot write');
