@@ -611,6 +611,12 @@ extern bool rs_write_may_defer(Oid relid);
  */
 extern bool rs_update_runs_code(Relation relation, const char *column);
 
+/*
+ * Return true if a table's PARTITION BY clause has a user's function or a cast to a domain.  This
+ * reads the catalog, because the relation cache would simplify the clause.
+ */
+extern bool rs_partition_key_runs_code(Oid relid);
+
 /* ---------------------------------------------------------------- remedy.c */
 
 /* Within ereport: add the hint "Run <sql>.", and keep the SQL for rs_remedy. */

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * user_code.c
- *	  Find out whether a write to a table would run users' code.
+ *	  Find out whether a write to a table, or its partition key, would run users' code.
  *
  * A process that is about to exit must run no such code at all.  It can no longer be interrupted,
  * so a function that waits or does not end would block its exit forever.  The server's own
@@ -16,6 +16,7 @@
 #include "catalog/namespace.h"
 #include "catalog/pg_index.h"
 #include "catalog/pg_inherits.h"
+#include "catalog/pg_partitioned_table.h"
 #include "catalog/pg_trigger.h"
 #include "catalog/pg_type.h"
 #include "commands/trigger.h"
@@ -198,4 +199,22 @@ rs_update_runs_code(Relation relation, const char *column)
 			return true;
 	}
 	return false;
+}
+
+/* ----------------------------------------------------------- partition keys */
+
+bool
+rs_partition_key_runs_code(Oid relid)
+{
+	HeapTuple tuple = SearchSysCache1(PARTRELID, ObjectIdGetDatum(relid));
+	Datum stored;
+	bool isnull;
+	bool result;
+
+	if (!HeapTupleIsValid(tuple))
+		return false;
+	stored = SysCacheGetAttr(PARTRELID, tuple, Anum_pg_partitioned_table_partexprs, &isnull);
+	result = !isnull && expression_runs_code(TextDatumGetCString(stored));
+	ReleaseSysCache(tuple);
+	return result;
 }

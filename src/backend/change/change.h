@@ -134,6 +134,9 @@ extern void rs_reconcile_at_commit(int32 subscription);
  */
 extern int rs_reconcile_step(void);
 
+/* Within rs_reconcile_step, raise 55000 if a locked table's partition key has users' code. */
+extern void rs_reconcile_check_key(Oid table);
+
 /* Install the callback and the hook.  Called by _PG_init. */
 extern void rs_reconcile_init(void);
 

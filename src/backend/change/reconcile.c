@@ -50,6 +50,7 @@ PG_FUNCTION_INFO_V1(rs_sql_reconcile_at_commit);
 
 static bool reconciles_at_commit = false;
 static int32 named_subscription = 0; /* by this transaction's last rs_reconcile_at_commit */
+static bool is_in_step = false;      /* of the supervisor, in rs_reconcile_step */
 static ProcessUtility_hook_type next_hook;
 static object_access_hook_type next_access_hook;
 
@@ -97,22 +98,38 @@ end_transaction(XactEvent event, void *arg)
 
 /* -------------------------------------------------------- in the background */
 
+/* The message contains the remedy, because status shows no hint of this error. */
+static void
+refuse_key(void)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("a partition key calls a function, so the transaction of "
+				   "ruststream.derive must lock the table in SHARE ROW EXCLUSIVE mode"));
+}
+
 /*
- * Creating a trigger evaluates the constant parts of a PARTITION BY clause.  The supervisor serves
- * all roles, and a function could keep it for ever, even by catching a timeout.  So allow only
- * leakproof ones, which include the usual casts, and which only a superuser can declare.
+ * Creating a trigger simplifies the PARTITION BY clause.  The supervisor serves all roles, and a
+ * timeout cannot protect it from users' functions.  They can catch the error, and the server checks
+ * for no interrupt while it inlines nested SQL functions.  So refuse them before the key is loaded.
+ */
+void
+rs_reconcile_check_key(Oid table)
+{
+	if (is_in_step && rs_partition_key_runs_code(table))
+		refuse_key();
+}
+
+/*
+ * Simplifying also calls the server's own functions if their arguments are constant, and some of
+ * them can take very long.  So allow only leakproof ones, which include the usual casts.
  */
 static void
-refuse_owners_code(ObjectAccessType access, Oid class, Oid object, int column, void *arg)
+refuse_slow_calls(ObjectAccessType access, Oid class, Oid object, int column, void *arg)
 {
 	if (next_access_hook != NULL)
 		next_access_hook(access, class, object, column, arg);
-	/* The message contains the remedy, because status shows no hint of this error. */
 	if (access == OAT_FUNCTION_EXECUTE && rs_entrance() != NULL && !get_func_leakproof(object))
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("a partition key calls function %s, so the transaction of "
-					   "ruststream.derive must lock the table in SHARE ROW EXCLUSIVE mode",
-					   get_func_name(object)));
+		refuse_key();
 }
 
 int
@@ -125,10 +142,12 @@ rs_reconcile_step(void)
 	if (rs_objects(true) == NULL || !rs_has_pending_rows())
 		return -1;
 
-	/* An error ends the process, and so need not restore the hook. */
+	/* An error ends the process, and so need not restore the hook or the flag. */
 	next_access_hook = object_access_hook;
-	object_access_hook = refuse_owners_code;
+	object_access_hook = refuse_slow_calls;
+	is_in_step = true;
 	result = rs_call_as_extension("reconcile_next", 1, &(NullableDatum){Int32GetDatum(previous)});
+	is_in_step = false;
 	object_access_hook = next_access_hook;
 	if (!result.isnull)
 	{

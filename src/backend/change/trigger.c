@@ -68,6 +68,7 @@ load_keys_of_other_owners(Oid table)
 	{
 		Oid partition = lfirst_oid(cell);
 
+		rs_reconcile_check_key(partition);
 		if (get_rel_relkind(partition) != RELKIND_PARTITIONED_TABLE ||
 			rs_relation_owner(partition) == rs_relation_owner(table))
 			continue;

@@ -136,13 +136,26 @@ CREATE TABLE trap_all PARTITION OF trap DEFAULT;
 CREATE MATERIALIZED VIEW bait AS TABLE trap;
 SQL
 ask(q{BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT ruststream.derive('bait', workers => 0); COMMIT});
-wait_for($node, q{SELECT explanation ~ 'calls function zero' FROM ruststream.status WHERE subscription = 'bait'},
-	'the supervisor calls a cast, but no function of a user');
+wait_for($node, q{SELECT explanation ~ 'partition key calls' FROM ruststream.status WHERE subscription = 'bait'},
+	'the supervisor calls no function of a user');
 is($node->psql('postgres', q{SET application_name = stranger; SELECT ruststream.derive('stored')},
 	timeout => $PostgreSQL::Test::Utils::timeout_default), 0, 'nor does the commit of another view');
 ask(q{BEGIN; LOCK TABLE trap IN SHARE ROW EXCLUSIVE MODE; SELECT ruststream.derive('bait'); COMMIT});
 wait_for($node, 'SELECT count(*) FROM ruststream_internal.pending', 'the call for the view itself does', 0);
 unsubscribe();
+
+# The server inlines "same" without calling it.  Forty nested functions of that kind would take days.
+ask('CREATE FUNCTION same(id bigint) RETURNS bigint IMMUTABLE RETURN id; CREATE DOMAIN amount AS bigint');
+for (['same(id)', 'refuses'], ['id::amount', 'refuses'], ['id + factorial(3)', 'refuses'], ['id % 8::bigint', 'accepts'])
+{
+	my ($key, $outcome) = @$_;
+	ask(qq{DROP TABLE trap CASCADE; CREATE TABLE trap (id bigint) PARTITION BY RANGE (id);
+		CREATE TABLE trap_all PARTITION OF trap DEFAULT PARTITION BY RANGE (($key));
+		CREATE MATERIALIZED VIEW bait AS TABLE trap});
+	ask(q{BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT ruststream.derive('bait', workers => 0); COMMIT});
+	wait_for($node, q{SELECT CASE WHEN count(*) = 0 THEN 'accepts' WHEN bool_or(error ~ 'partition key') THEN 'refuses' END
+		FROM ruststream_internal.pending WHERE relation = 'trap'::regclass}, "the supervisor $outcome the key $key", $outcome);
+}
 
 # --------------------------------------------------------- without a supervisor
 
