@@ -82,8 +82,8 @@ BEGIN
 			WHEN NOT must_own THEN
 				format('Let %s own the view and its target, and then call ruststream.derive.', t.relowner::regrole)
 			WHEN t.relkind = 'm' THEN
-				format('Run ALTER MATERIALIZED VIEW %s OWNER TO %I. Or call ruststream.derive as %s.',
-					source, role, t.relowner::regrole)
+				format('If you trust its query, run ALTER MATERIALIZED VIEW %s OWNER TO %I. '
+					'Or call ruststream.derive as %s.', source, role, t.relowner::regrole)
 			ELSE format('Repeat the call as %s. Unless it derives a view of that role, unsubscribe first if a '
 				'subscription exists.', t.relowner::regrole) END;
 		IF t.is_source AND must_own AND NOT pg_has_role(owner, t.relowner, 'USAGE') THEN
