@@ -79,6 +79,17 @@ SELECT ruststream.unsubscribe('rs_south.sizes');
 RESET ROLE;
 :list;
 
+-- Another role's view with a former name is no successor: it breaks nothing, and attracts no call.
+ALTER MATERIALIZED VIEW sizes RENAME TO sizes_kept;
+SET ROLE regress_rs_rival;
+CREATE MATERIALIZED VIEW sizes AS TABLE bait;
+RESET ROLE;
+INSERT INTO person VALUES (2);
+SELECT ruststream.run_pending('sizes_kept');
+SELECT ruststream.pause('rs_south."sizes"');
+SELECT ruststream.derive('sizes', workers => 0);
+:list;
+
 -- Dropping a schema leaves no subscription, even if the view was dropped earlier.
 DROP SCHEMA rs_south CASCADE;
 DROP ROLE regress_rs_rival, regress_rs_heir;

@@ -16,6 +16,22 @@ SELECT coalesce(d.target::text, d.names[cardinality(d.names)]);
 $$;
 
 /*
+ * Return true if a relation with a former name of a derived materialized view can be its successor.  While that view
+ * exists, the relation's owner must be a member of the view's owner, as a role that renames the view must be.
+ *
+ * A restored subscription has only the last name of its view until resume, and no columns if the view was dropped.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.can_succeed(d ruststream_internal.derived, relation oid)
+RETURNS boolean
+LANGUAGE sql STABLE
+AS $$
+SELECT d.columns = '{}' OR NOT EXISTS (
+	SELECT FROM pg_class AS c, pg_class AS former
+	WHERE c.oid = $2 AND former.oid = coalesce(d.target, to_regclass(ruststream_internal.target_name(d)))
+		AND NOT pg_has_role(c.relowner, former.relowner, 'MEMBER'));
+$$;
+
+/*
  * Find the first of these schemas that has a table or a materialized view with a name, or a subscription that has lost
  * such a view.  Return NULLs if there is none.  subscription_id is NULL for a relation that is not derived.
  */
@@ -48,6 +64,7 @@ BEGIN
 		LEFT JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = w.relname AND c.relkind IN ('r', 'p', 'm')
 		LEFT JOIN ruststream_internal.derived AS d
 			ON d.target = c.oid OR q.name = ANY (d.names) AND (d.target IS NULL OR c.relkind = 'm')
+				AND ruststream_internal.can_succeed(d, c.oid)
 	WHERE c.oid IS NOT NULL OR d.subscription_id IS NOT NULL
 	ORDER BY w.spelling, w.place, (d.target = c.oid) IS NOT TRUE, d.subscription_id LIMIT 1;
 END $$;

@@ -39,6 +39,7 @@ BEGIN
 			MESSAGE = format('materialized view %s has not been populated', d.target),
 			HINT = format('Run REFRESH MATERIALIZED VIEW %s.', d.target);
 	ELSIF EXISTS (SELECT FROM pg_class AS c WHERE c.oid = to_regclass(d.names[1]) AND c.relkind = 'm'
+		AND ruststream_internal.can_succeed(d, c.oid)
 		AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS o WHERE o.target = c.oid))
 	THEN
 		RAISE object_not_in_prerequisite_state USING
