@@ -42,7 +42,10 @@ my $derive = q{SELECT ruststream.derive('total', workers => 0)};
 my $drain = q{CALL ruststream.drain('total')};
 my $differences = differences('total', 'wanted');
 
-# Replace the tables by empty ones, and the view.
+ask(q{CREATE FUNCTION slowly(bigint) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.001); RETURN 0; END'});
+
+# Replace the tables by empty ones, and the view.  Only a run of at least a millisecond repeats the choice, so an index
+# on the view's aggregate makes each of its writes that slow.
 sub create
 {
 	my ($query) = @_;
@@ -53,6 +56,7 @@ CREATE TABLE sale (id int NOT NULL, shop int NOT NULL, amount int, kind kind NOT
 CREATE INDEX ON sale (id);
 CREATE VIEW wanted AS $query;
 CREATE MATERIALIZED VIEW total AS $query;
+CREATE INDEX ON total (slowly(sum));
 SQL
 }
 
@@ -176,7 +180,7 @@ sub round
 {
 	my @open = @{ pick([0], [1], [ 0, 1 ]) };
 
-	create(sprintf 'SELECT shop, %s FROM sale GROUP BY 1', pick('count(*)', 'sum(shop)', 'sum(amount), max(amount)'));
+	create(sprintf 'SELECT shop, %s FROM sale GROUP BY 1', pick('count(*) AS sum', 'sum(shop)', 'sum(amount), max(amount)'));
 	ask($derive, $drain, $load, 'ANALYZE sale');
 	$writers[$_]->do(pick('BEGIN', 'BEGIN ISOLATION LEVEL REPEATABLE READ')), write_as($_) for @open;
 	for my $ending (@open)
