@@ -28,6 +28,10 @@ rs_become(Oid role, RsIdentity *before)
 		SetUserIdAndSecContext(role, before->sec_context | SECURITY_LOCAL_USERID_CHANGE |
 										 SECURITY_RESTRICTED_OPERATION);
 	before->nest_level = NewGUCNestLevel();
+	/* Any role can have plans sent to its client, and they contain the values of parameters. */
+	if (Debug_print_plan && role != before->user)
+		(void) set_config_option("debug_print_plan", "off", PGC_USERSET, PGC_S_SESSION,
+								 GUC_ACTION_SAVE, true, 0, false);
 }
 
 void

@@ -56,8 +56,8 @@ BEGIN
 	RETURN ids;
 END $$;
 
--- Raise an error if a subscription is paused, or may lack changes.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_awaited(ids integer[])
+-- Raise an error if a subscription is paused, or may lack changes.  Only members of its owner get the reason.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_awaited(ids integer[], caller oid)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -90,7 +90,8 @@ BEGIN
 			EXIT;
 		END LOOP;
 		IF problem IS NOT NULL THEN
-			PERFORM ruststream_internal.refuse_wait(s.name, 'broken', problem);
+			PERFORM ruststream_internal.refuse_wait(s.name, 'broken',
+				CASE WHEN pg_has_role(caller, s.owner, 'USAGE') THEN problem ELSE 'its owner can see the reason' END);
 		END IF;
 	END LOOP;
 END $$;

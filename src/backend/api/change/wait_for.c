@@ -150,7 +150,8 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	MemoryContextSwitchTo(lasting);
 	awaited[0].value = datumCopy(awaited[0].value, false, -1);
 	links = DatumGetInt32(DirectFunctionCall1(array_cardinality, awaited[0].value)) - 1;
-	(void) rs_call_as_extension("check_awaited", 1, awaited);
+	(void) rs_call_as_extension("check_awaited", 2,
+								(NullableDatum[]){awaited[0], {ObjectIdGetDatum(GetUserId())}});
 	/* Read the horizon after the check, which may have asked for a refresh. */
 	restart_transaction();
 	awaited[1].value = FullTransactionIdGetDatum(ReadNextFullTransactionId());
