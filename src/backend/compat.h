@@ -83,16 +83,6 @@
 		 : dlist_head_element(PROCLOCK, procLink, &MyProc->myProcLocks[partition]))
 #endif
 
-/* PostgreSQL 19 keeps the part of a setting that depends on its type in a union. */
-#if PG_VERSION_NUM < 190000
-#define rs_boot_value(setting, type) (((struct config_##type *) (setting))->boot_val)
-#define rs_enum_word(setting, value)                                                               \
-	config_enum_lookup_by_value((struct config_enum *) (setting), value)
-#else
-#define rs_boot_value(setting, type) ((setting)->_##type.boot_val)
-#define rs_enum_word(setting, value) config_enum_lookup_by_value(setting, value)
-#endif
-
 /* Return true if the conditions of a table give a value to each column of a unique index. */
 #if PG_VERSION_NUM < 190000
 #define rs_has_one_row(level, table) relation_has_unique_index_for(level, table, NIL, NIL, NIL)

@@ -24,7 +24,7 @@
 #include "utils/fmgroids.h"
 #include "utils/snapmgr.h"
 
-/* Our flag in the security context, beside that of distrust.c.  Each abort restores it. */
+/* Our flag in the security context.  Each abort restores it. */
 #define IS_CONFINED 0x80000
 
 static object_access_hook_type previous_hook;

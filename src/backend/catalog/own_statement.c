@@ -23,7 +23,6 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/catalog/distrust.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 
@@ -115,30 +114,24 @@ check_expression(Node *node)
 		(void) check_functions_in_node(node, check_function, NULL);
 }
 
-/*
- * Check the objects of a query or an expression.  is_own is true in the text that we have written.
- */
+/* Check the objects of a query or an expression that we have written. */
 static bool
-check_names(Node *node, void *is_own)
+check_names(Node *node, void *context)
 {
 	const RangeTblEntry *entry;
 
 	if (node == NULL)
 		return false;
 	if (IsA(node, Query))
-		return query_tree_walker((Query *) node, check_names, is_own, QTW_EXAMINE_RTES_BEFORE);
+		return query_tree_walker((Query *) node, check_names, context, QTW_EXAMINE_RTES_BEFORE);
 	if (!IsA(node, RangeTblEntry))
 	{
-		if (*(bool *) is_own)
-			check_expression(node);
-		return expression_tree_walker(node, check_names, is_own);
+		check_expression(node);
+		return expression_tree_walker(node, check_names, context);
 	}
 	entry = (RangeTblEntry *) node;
-	if (entry->relid < FirstNormalObjectId)
-		return false;
-	if (!*(bool *) is_own)
-		rs_refuse_callers_table(entry->relid);
-	else if (entry->relid != rs_own_statement->table && entry->relid != rs_own_statement->other)
+	if (entry->relid >= FirstNormalObjectId && entry->relid != rs_own_statement->table &&
+		entry->relid != rs_own_statement->other)
 		rs_require_same(false, rs_relation_label(entry->relid));
 	return false;
 }
@@ -149,11 +142,11 @@ check_query(ParseState *state, Query *query, RsJumble jumble)
 	const RsOwnStatement *own = rs_own_statement;
 	bool is_own = own != NULL && state->p_sourcetext == own->text;
 
-	if (is_own || rs_distrusts_caller())
+	if (is_own)
 		(void) check_names((Node *) (query->utilityStmt != NULL
 										 ? UtilityContainsQuery(query->utilityStmt)
 										 : query),
-						   &is_own);
+						   NULL);
 	/* The two tables may have swapped their names. */
 	if (is_own && OidIsValid(own->other))
 		rs_require_same(strcmp(rs_relation_label(own->table), own->label) == 0, own->label);

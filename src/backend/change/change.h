@@ -134,8 +134,8 @@ extern void rs_reconcile_at_commit(int32 subscription);
  */
 extern int rs_reconcile_step(void);
 
-/* Within rs_reconcile_step, raise 55000 if a locked table's partition key has users' code. */
-extern void rs_reconcile_check_key(Oid table);
+/* Raise 55000 if a locked table's partition key has code that must not run here as this role. */
+extern void rs_reconcile_check_key(Oid table, Oid role);
 
 /* Install the callback and the hook.  Called by _PG_init. */
 extern void rs_reconcile_init(void);

@@ -111,11 +111,13 @@ refuse_key(void)
  * Creating a trigger simplifies the PARTITION BY clause.  The supervisor serves all roles, and a
  * timeout cannot protect it from users' functions.  They can catch the error, and the server checks
  * for no interrupt while it inlines nested SQL functions.  So refuse them before the key is loaded.
+ * Also refuse them in a stranger's session, which could make them run its own code as the role.
  */
 void
-rs_reconcile_check_key(Oid table)
+rs_reconcile_check_key(Oid table, Oid role)
 {
-	if (is_in_step && rs_partition_key_runs_code(table))
+	if ((is_in_step || !is_member_of_role(GetSessionUserId(), role)) &&
+		rs_partition_key_runs_code(table))
 		refuse_key();
 }
 

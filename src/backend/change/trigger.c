@@ -7,14 +7,12 @@
  * event trigger, so they can run just before a commit and in the supervisor.  And ALTER TABLE ..
  * ENABLE ALWAYS would refuse a table whose deferred constraints wait.
  *
- * Opening a partitioned table can run the functions of its partition key, so we become the table's
- * owner first.  Only our own SQL may call these functions, and it checks the privileges.
+ * They act as the table's owner.  Only our own SQL may call them, and it checks the privileges.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
-#include "backend/catalog/distrust.h"
 #include "backend/catalog/entrance.h"
 #include "backend/change/change.h"
 
@@ -24,9 +22,7 @@
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_trigger.h"
 #include "commands/trigger.h"
-#include "miscadmin.h"
 #include "storage/lmgr.h"
-#include "utils/acl.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
 #include "utils/partcache.h"
@@ -46,33 +42,37 @@ enter_table(Oid table, LOCKMODE mode)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
 				errmsg("table with OID %u does not exist", table));
 	rs_enter_as_owner(owner);
-	/* A session that has only a GRANT on the table must not influence the partition key. */
-	if (get_rel_relkind(table) == RELKIND_PARTITIONED_TABLE &&
-		!has_privs_of_role(GetOuterUserId(), owner))
-		rs_distrust_caller("pg_catalog");
 }
 
 /*
- * A row trigger is also created on all partitions, which evaluates their partition keys.  Those of
- * other owners must not run as the table's owner, so evaluate them first, each as its own owner.
- * Return these relations.  While one is open, even an invalidation keeps its key.
+ * A row trigger is also created on all partitions, which evaluates their partition keys.  These
+ * must not run as the table's owner, because the session may have only a GRANT on the table.  So
+ * evaluate them first as the subscription's owner, as each of its queries on the source does.
+ * Return the partitioned relations.  While one is open, even an invalidation keeps its key.
  */
 static List *
-load_keys_of_other_owners(Oid table)
+load_partition_keys(Oid table, const char *subscription)
 {
+	const RsRow *row = rs_subscription_row(subscription);
+	Oid owner = row != NULL ? rs_subscription_owner(row) : InvalidOid;
 	List *opened = NIL;
+	List *partitions;
 	ListCell *cell;
 
+	if (!OidIsValid(owner))
+		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
+				errmsg("subscription \"%s\" or its owner does not exist any more", subscription));
 	LockRelationOid(table, ShareRowExclusiveLock);
-	foreach (cell, find_all_inheritors(table, ShareRowExclusiveLock, NULL))
+	partitions = find_all_inheritors(table, ShareRowExclusiveLock, NULL);
+	rs_check_superuser(owner, table);
+	foreach (cell, partitions)
 	{
 		Oid partition = lfirst_oid(cell);
 
-		rs_reconcile_check_key(partition);
-		if (get_rel_relkind(partition) != RELKIND_PARTITIONED_TABLE ||
-			rs_relation_owner(partition) == rs_relation_owner(table))
+		if (get_rel_relkind(partition) != RELKIND_PARTITIONED_TABLE)
 			continue;
-		enter_table(partition, ShareRowExclusiveLock);
+		rs_reconcile_check_key(partition, owner);
+		rs_enter_as_owner(owner);
 		opened = lappend(opened, relation_open(partition, NoLock));
 		(void) RelationGetPartitionKey(llast(opened));
 		rs_leave_owner();
@@ -85,6 +85,7 @@ Datum
 rs_sql_create_trigger(PG_FUNCTION_ARGS)
 {
 	Oid table = PG_GETARG_OID(0);
+	char *subscription = text_to_cstring(PG_GETARG_TEXT_PP(2));
 	CreateTrigStmt *create = makeNode(CreateTrigStmt);
 	List *opened = NIL;
 	ListCell *cell;
@@ -92,14 +93,14 @@ rs_sql_create_trigger(PG_FUNCTION_ARGS)
 	create->trigname = NameStr(*PG_GETARG_NAME(1));
 	create->funcname =
 		list_make2(makeString(pstrdup(RS_INTERNAL_SCHEMA)), makeString(pstrdup("record_change")));
-	create->args = list_make1(makeString(text_to_cstring(PG_GETARG_TEXT_PP(2))));
+	create->args = list_make1(makeString(subscription));
 	create->row = PG_GETARG_BOOL(3);
 	create->replace = PG_GETARG_BOOL(4);
 	if (create->row)
 	{
 		create->timing = TRIGGER_TYPE_AFTER;
 		create->events = TRIGGER_TYPE_INSERT | TRIGGER_TYPE_UPDATE | TRIGGER_TYPE_DELETE;
-		opened = load_keys_of_other_owners(table);
+		opened = load_partition_keys(table, subscription);
 	}
 	else
 	{

@@ -69,7 +69,8 @@ CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	OUT problem text,
 	OUT blocker text,
 	OUT progress double precision,
-	OUT time_left interval)
+	OUT time_left interval,
+	OUT uncounted text) -- the reason why rows were not counted, although the subscription may work
 RETURNS record
 LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_depth';

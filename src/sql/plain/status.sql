@@ -1,9 +1,10 @@
 /*
  * The functions that the views call.
  *
- * Four of them are SECURITY DEFINER, although the design reserves that for recording changes.  Reading a queue runs
- * its policies, and even planning evaluates calls in its indexes and constraints.  That code must not run with the
- * reader's privileges, and a role that monitors the queues should not need to read their rows.
+ * Four of them are SECURITY DEFINER, because a role that monitors the queues should not need to read their rows.  Each
+ * role with EXECUTE can call them directly.  So unless their caller is a member of the owner, they return no row id and
+ * no error text, and plan no query that could reach a user's code.  They also turn off debug_print_plan, which would
+ * show the values of their variables.
  */
 
 -- A role that may read the views sees all subscriptions.  Only members of the owner see errors and the ids of rows.
@@ -44,18 +45,66 @@ EXCEPTION
 		GET STACKED DIAGNOSTICS problem = MESSAGE_TEXT, hint = PG_EXCEPTION_HINT;
 END $$;
 
-/*
- * Return false if the session belongs to another role and has temporary objects.  A SECURITY DEFINER function must not
- * read a queue then, because a policy's function could find these objects by name, and run them as the owner.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.may_read()
+-- In a SECURITY DEFINER function: return true if the session's role has the privileges of the function's owner.
+CREATE OR REPLACE FUNCTION ruststream_internal.caller_is_member()
 RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN pg_my_temp_schema() = 0
-		OR pg_has_role(coalesce(nullif(current_setting('role'), 'none'), session_user), current_user, 'USAGE');
+	-- The setting is only a name, which another role may have got since SET ROLE.
+	RETURN pg_has_role(session_user, current_user, 'MEMBER')
+		AND pg_has_role(coalesce(nullif(current_setting('role'), 'none'), session_user), current_user, 'USAGE');
+END $$;
+
+-- Return an error's text as the caller may see it.  It can quote the values of rows.
+CREATE OR REPLACE FUNCTION ruststream_internal.shown_error(message text)
+RETURNS text
+LANGUAGE sql STABLE STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT CASE WHEN ruststream_internal.caller_is_member() THEN message ELSE 'not shown' END;
+$$;
+
+/*
+ * Return why we must not read a table as the owner for this caller, or NULL if we may.  The caller has prepared the
+ * session, and so could make a harmless function of the owner run its own code.  Even planning calls such functions.
+ *
+ * We need not know where the planner finds code.  pg_depend has an entry for each use of a function, operator or type
+ * that is not built in.  So each such entry of the table and its parts counts, unless we know that reads ignore it.
+ *
+ * This leaves the table locked against new indexes, constraints and policies.  Roll back after reading it.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.read_refusal(relation regclass)
+RETURNS text
+LANGUAGE plpgsql STRICT
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF ruststream_internal.caller_is_member() THEN
+		RETURN NULL;
+	END IF;
+	EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream_internal.only(relation));
+	IF row_security_active(relation) THEN
+		RETURN 'row-level security applies to the owner';
+	ELSIF current_setting('transaction_isolation') NOT LIKE 'read %' THEN
+		-- An old snapshot would hide new code from the next query, but not from the planner.
+		RETURN 'this role must use the isolation level read committed';
+	END IF;
+	RETURN (
+		WITH RECURSIVE part (catalog, id) AS (
+			SELECT 'pg_class'::regclass::oid, coalesce(pg_partition_root(relation), relation)::oid
+			UNION
+			SELECT d.classid, d.objid
+			FROM part AS p JOIN pg_depend AS d ON d.refclassid = p.catalog AND d.refobjid = p.id
+			WHERE d.deptype <> 'n'
+				AND d.classid <> ALL ('{pg_attrdef, pg_policy, pg_rewrite, pg_trigger, pg_type}'::regclass[]))
+		SELECT format('%s uses %s, so only members of the owner can count', relation,
+			pg_describe_object(d.refclassid, d.refobjid, 0))
+		FROM part AS p JOIN pg_depend AS d ON d.classid = p.catalog AND d.objid = p.id
+		WHERE d.refclassid = ANY ('{pg_proc, pg_operator, pg_type, pg_foreign_server}'::regclass[])
+			AND d.objsubid = 0 -- reading a column does not check its domain
+		LIMIT 1);
 END $$;
 
 -- Return the query that counts a subscription's rows at the time $1.  A run that falls into a pause counts as waiting.
@@ -99,10 +148,12 @@ CREATE OR REPLACE FUNCTION ruststream_internal.depth(
 	OUT problem text,
 	OUT blocker text,
 	OUT progress double precision,
-	OUT time_left interval)
+	OUT time_left interval,
+	OUT uncounted text) -- the reason why rows were not counted, although the subscription may work
 RETURNS record
 LANGUAGE plpgsql STRICT SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
+SET debug_print_plan = off
 SET lock_timeout = '10 ms'
 SET enable_seqscan = off
 SET enable_bitmapscan = off
@@ -121,14 +172,19 @@ BEGIN
 	IF s.id IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
 	END IF;
-	problem := (ruststream_internal.problem(s, queue)).problem;
+	problem := ruststream_internal.shown_error((ruststream_internal.problem(s, queue)).problem);
 	IF problem IS NOT NULL THEN
 		RETURN;
 	END IF;
-	problem := ruststream_internal.recall(s.id, 'problem');
+	problem := ruststream_internal.shown_error(ruststream_internal.recall(s.id, 'problem'));
 	-- Take the lock that a delivery needs.  The error below releases it.
 	EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream_internal.only(s.queue));
-	IF ruststream_internal.may_read() THEN
+	uncounted := ruststream_internal.read_refusal(s.queue);
+	IF uncounted IS NULL THEN
+		uncounted := ruststream_internal.read_refusal(s.dead_letter_table);
+		IF uncounted IS NOT NULL THEN
+			s.dead_letter_table := NULL;
+		END IF;
 		query := ruststream_internal.counting(s, queue);
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
 		EXECUTE query INTO ready, waiting, since, dead USING now;
@@ -144,7 +200,7 @@ EXCEPTION
 		blocker := 'another session holds a lock on '
 			|| coalesce((ruststream_internal.table_holder(s.queue)).label, 'a table of the subscription');
 	WHEN OTHERS OR assert_failure THEN
-		problem := SQLERRM; -- ruststream.why gives the remedy
+		problem := ruststream_internal.shown_error(SQLERRM); -- ruststream.why gives the remedy
 END $$;
 
 -- Return the rows at both ends of the queue, if it is the table of the Python package.
@@ -152,6 +208,7 @@ CREATE OR REPLACE FUNCTION ruststream_internal.tasks(subscription_id integer)
 RETURNS TABLE (function text, is_dead boolean, attempt integer, retry_after timestamptz, locked_until timestamptz)
 LANGUAGE plpgsql STRICT SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
+SET debug_print_plan = off
 SET lock_timeout = '10 ms'
 SET enable_seqscan = off
 SET jit = off
@@ -161,9 +218,11 @@ DECLARE
 		(SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = subscription_id);
 	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
 BEGIN
-	IF s.queue = to_regclass('ruststream_tasks.task') AND ruststream_internal.may_read()
+	IF s.queue = to_regclass('ruststream_tasks.task')
+		AND ruststream_internal.column_type(s.queue, 'payload') = 'jsonb'::regtype
 		AND ruststream_internal.is_here(s.database, s.catalog, s.system_identifier)
 		AND (ruststream_internal.problem(s, queue)).problem IS NULL
+		AND ruststream_internal.read_refusal(s.queue) IS NULL
 	THEN
 		RETURN QUERY EXECUTE format($query$
 			SELECT t.task #>> '{}', g.is_dead, t.attempt, t.retry_after, t.locked_until
@@ -177,6 +236,7 @@ BEGIN
 			ruststream_internal.claim_order(queue), ruststream_internal.claim_order(queue, true))
 		USING coalesce(s.group_name, s.name), s.dead_letter_group;
 	END IF;
+	RAISE SQLSTATE 'RS000'; -- release the locks
 EXCEPTION
 	WHEN OTHERS THEN
 		NULL; -- status shows that the table is locked or altered
@@ -257,10 +317,11 @@ CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 RETURNS SETOF record
 LANGUAGE sql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
+SET debug_print_plan = off
 AS $$
 SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.quarantined, n.retry_after, n.discard,
 	n.dead_letter, n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision,
-	p.problem, NULL::text, false, c.latest,
+	ruststream_internal.shown_error(p.problem), NULL::text, false, c.latest,
 	ruststream_internal.recall(subscription_id, 'failing')::timestamptz, c.since
 FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
 		min(o.since) AS since, max(o.since) AS latest
@@ -308,12 +369,14 @@ CREATE OR REPLACE FUNCTION ruststream_internal.workers(
 RETURNS SETOF record
 LANGUAGE plpgsql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
+SET debug_print_plan = off
 SET lock_timeout = '10 ms'
 SET enable_seqscan = off
 SET enable_indexscan = on
 SET jit = off
 AS $$
 DECLARE
+	is_member CONSTANT boolean := ruststream_internal.caller_is_member();
 	one pg_catalog.record;
 	queue ruststream_internal.queue;
 	first_rows pg_catalog.jsonb;
@@ -321,13 +384,16 @@ BEGIN
 	FOR one IN
 		SELECT s, q
 		FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q ON q.relation = s.queue
-		WHERE ruststream_internal.may_read()
-			AND (q.locked_until_column IS NOT NULL
-				OR s.queue IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid <> pg_backend_pid()))
+		WHERE q.locked_until_column IS NOT NULL
+			OR s.queue IN (SELECT l.relation FROM pg_locks AS l WHERE l.pid <> pg_backend_pid())
 	LOOP
 		queue := one.q;
+		first_rows := NULL;
 		BEGIN
 			CONTINUE WHEN (ruststream_internal.problem(one.s, queue)).problem IS NOT NULL;
+			IF ruststream_internal.read_refusal(queue.relation) IS NOT NULL THEN
+				RAISE insufficient_privilege;
+			END IF;
 			EXECUTE format('SELECT jsonb_agg(ruststream_internal.utc_json(r))
 				FROM (SELECT concat(q.%I) AS id, %s AS attempt, %s AS lease, hashtextextended(%s, 0) AS key,
 						q.xmax AS locker
@@ -339,13 +405,14 @@ BEGIN
 				ruststream_internal.only(queue.relation), ruststream_internal.own_rows(one.s, queue),
 				ruststream_internal.claim_order(queue))
 			INTO first_rows;
+			RAISE SQLSTATE 'RS000'; -- release the locks
 		EXCEPTION
 			WHEN OTHERS THEN
-				CONTINUE; -- a locked or altered table must not hide the other subscriptions
+				NULL; -- a locked or altered table must not hide the other subscriptions
 		END;
 		CONTINUE WHEN first_rows IS NULL;
 		RETURN QUERY
-			SELECT l.pid, (one.s).id, 'delivering', a.xact_start, r.id, r.attempt,
+			SELECT l.pid, (one.s).id, 'delivering', a.xact_start, CASE WHEN is_member THEN r.id END, r.attempt,
 				coalesce(a.xact_start, clock_timestamp()), r.lease, 1
 			FROM jsonb_to_recordset(first_rows)
 					AS r (id text, attempt bigint, lease timestamptz, key bigint, locker xid)

@@ -45,11 +45,12 @@ retry_state AS MATERIALIZED (
 	FROM ruststream_internal.retry_state AS o)
 SELECT s.name AS subscription, s.queue, s.owner,
 	u.answer[1] AS state,
-	coalesce((
+	nullif(concat_ws('; ', coalesce((
 		SELECT format('rate_limit of %s per %s', l.rate_limit, l.rate_period)
 		FROM ruststream_internal.subscription AS l
 		WHERE l.id = s.id AND l.rate_limit IS NOT NULL AND d.ready > w.running
-			AND u.answer[1] IN ('running', 'external')), u.answer[2]) AS explanation,
+			AND u.answer[1] IN ('running', 'external')), u.answer[2]),
+		'not counted: ' || d.uncounted), '') AS explanation,
 	coalesce(c.workers, 0) + coalesce(x.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	CASE WHEN d.capped THEN d.ready ELSE d.ready - least(w.running, d.ready) END + coalesce(x.ready, 0) AS ready,
@@ -110,7 +111,7 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN b.failures >= 3 AND s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain' THEN
 				ARRAY['failing', 'keys keep failing, and wait longer each time '
 					|| '(fix what ruststream.failure says, then resume)']
-			WHEN c.failing_until > clock_timestamp() AND d.ready > 0
+			WHEN c.failing_until > clock_timestamp() AND d.ready IS DISTINCT FROM 0
 				AND (s.is_claimed OR s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain')
 			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
 				|| '(fix the error in ruststream.failure or the cause of the retries, then resume)']

@@ -132,7 +132,8 @@ CREATE INDEX ON bait (id, (spy(1)));
 CREATE POLICY spy ON bait USING (spy(id::int));
 ALTER TABLE bait ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 SQL
-is(run_as($_, q{SELECT ready, dead FROM ruststream.status WHERE subscription = 'bait'}), '1|1', "status runs no code of the owner as $_") for 'monitor', $superuser;
+is(run_as($_->[0], q{SELECT ready, dead FROM ruststream.status WHERE subscription = 'bait'}), $_->[1], "status runs no code of the owner as $_->[0]")
+  for [ 'monitor', '|' ], [ $superuser, '1|1' ];
 
 my $refused = 'ERROR:  the code of an ordinary role must not run as a superuser';
 for my $statement (q{CALL ruststream.work('0 s')}, q{CALL ruststream.drain('bait')}, map { "SELECT ruststream.$_" } q{claim('bait')},

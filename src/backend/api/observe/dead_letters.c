@@ -15,7 +15,6 @@
 #include "backend/api/observe/look.h"
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
-#include "backend/catalog/distrust.h"
 #include "backend/catalog/own_statement.h"
 
 #include "catalog/pg_type_d.h"
@@ -86,7 +85,7 @@ look(RsSubscription *subscription, void *arg)
 		subscription->queue.schedule != 0)
 		return;
 	query.text = query_text(subscription, query.table);
-	rs_distrust_caller(subscription->search_path);
+	rs_use_owners_settings(subscription);
 	SPI_connect();
 	rs_select(&query, 1, types, values);
 	for (uint64 i = 0; i < SPI_processed; i++)

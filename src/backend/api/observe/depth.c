@@ -71,7 +71,8 @@ typedef struct Depth
 	int64 dead;
 	bool live_known; /* ready and waiting have been counted */
 	bool dead_known;
-	bool capped; /* there may be more rows than were counted */
+	bool has_policies; /* rows were not counted, because that would run the owner's policies */
+	bool capped;       /* there may be more rows than were counted */
 	TimestampTz now;
 	TimestampTz until;  /* when counting must end */
 	TimestampTz oldest; /* the time since which the oldest ready row has been waiting; 0: unknown */
@@ -369,7 +370,7 @@ static bool
 count(Rows *rows, const RsSubscription *subscription, Depth *depth)
 {
 	if (check_enable_rls(rows->table, subscription->owner, true) == RLS_ENABLED)
-		rows->partial = true;
+		rows->partial = depth->has_policies = true;
 	else if (subscription->queue.is_distributed)
 		read_shards(rows, subscription, depth);
 	else
@@ -472,9 +473,8 @@ time_left(FmgrInfo *function)
 }
 
 /*
- * depth(subscription_id) returns (ready, waiting, dead, capped, oldest,
- * problem, blocker, progress, time_left).  An unknown number is NULL.  capped is true if there may
- * be more rows.
+ * depth(subscription_id) returns (ready, waiting, dead, capped, oldest, problem, blocker, progress,
+ * time_left, uncounted).  An unknown number is NULL.  capped is true if there may be more rows.
  */
 Datum
 rs_sql_depth(PG_FUNCTION_ARGS)
@@ -490,6 +490,7 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		BLOCKER,
 		PROGRESS,
 		TIME_LEFT,
+		UNCOUNTED,
 		COLUMNS
 	};
 	int64 *left = time_left(fcinfo->flinfo);
@@ -536,6 +537,11 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 	{
 		values[BLOCKER] = CStringGetTextDatum(depth.holder);
 		nulls[BLOCKER] = false;
+	}
+	if (depth.has_policies)
+	{
+		values[UNCOUNTED] = CStringGetTextDatum("row-level security applies to the owner");
+		nulls[UNCOUNTED] = false;
 	}
 	if (depth.live_known || depth.capped)
 	{

@@ -9,9 +9,13 @@
 
 #include "backend/api/observe/look.h"
 #include "backend/catalog/citus.h"
-#include "backend/catalog/distrust.h"
 
+#include "access/genam.h"
+#include "access/htup_details.h"
 #include "access/table.h"
+#include "catalog/pg_db_role_setting.h"
+#include "utils/array.h"
+#include "utils/fmgroids.h"
 #include "access/xact.h"
 #include "catalog/pg_type_d.h"
 #include "executor/spi.h"
@@ -70,8 +74,7 @@ rs_try(void (*function)(void *arg), void *arg)
 	MemoryContextSwitchTo(save_context);
 	CurrentResourceOwner = save_owner;
 
-	if (error != NULL &&
-		(error->sqlerrcode == ERRCODE_QUERY_CANCELED || rs_error_refuses_caller(error)))
+	if (error != NULL && error->sqlerrcode == ERRCODE_QUERY_CANCELED)
 		ReThrowError(error);
 	return error;
 }
@@ -104,6 +107,70 @@ rs_look(const RsRow *row, void (*look)(RsSubscription *subscription, void *arg),
 		Oid *locked)
 {
 	return rs_try(look_as_owner, &(Look){row, look, arg, locked});
+}
+
+/* Change a setting if possible, unless it belongs to the caller's connection or transaction. */
+static void
+use_setting(const char *name, const char *value)
+{
+	if ((GetConfigOptionFlags(name, true) & GUC_NO_RESET_ALL) == 0 &&
+		strstr(name, "_timeout") == NULL && strcmp(name, "client_encoding") != 0)
+		(void) set_config_option(name, value, PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SAVE, true,
+								 DEBUG5, false);
+}
+
+/* Apply the settings of ALTER ROLE and ALTER DATABASE.  InvalidOid means all of them. */
+static void
+apply_stored_settings(Oid database, Oid role)
+{
+	Relation catalog = table_open(DbRoleSettingRelationId, AccessShareLock);
+	ScanKeyData keys[2];
+	SysScanDesc scan;
+	HeapTuple tuple;
+	Datum array = 0;
+	Datum *items = NULL;
+	bool isnull = true;
+	int count = 0;
+
+	ScanKeyInit(&keys[0], Anum_pg_db_role_setting_setdatabase, BTEqualStrategyNumber, F_OIDEQ,
+				ObjectIdGetDatum(database));
+	ScanKeyInit(&keys[1], Anum_pg_db_role_setting_setrole, BTEqualStrategyNumber, F_OIDEQ,
+				ObjectIdGetDatum(role));
+	scan = systable_beginscan(catalog, DbRoleSettingDatidRolidIndexId, true, NULL, 2, keys);
+	tuple = systable_getnext(scan);
+	if (HeapTupleIsValid(tuple))
+		array = heap_getattr(tuple, Anum_pg_db_role_setting_setconfig, RelationGetDescr(catalog),
+							 &isnull);
+	if (!isnull)
+		deconstruct_array(DatumGetArrayTypeP(array), TEXTOID, -1, false, TYPALIGN_INT, &items, NULL,
+						  &count);
+	for (int i = 0; i < count; i++)
+	{
+		char *name;
+		char *value;
+
+		ParseLongOption(TextDatumGetCString(items[i]), &name, &value);
+		use_setting(name, value);
+#if PG_VERSION_NUM < 160000
+		free(name);
+		free(value);
+#endif
+	}
+	systable_endscan(scan);
+	table_close(catalog, AccessShareLock);
+}
+
+void
+rs_use_owners_settings(const RsSubscription *subscription)
+{
+	use_setting("search_path", NULL);
+	apply_stored_settings(MyDatabaseId, InvalidOid);
+	apply_stored_settings(InvalidOid, subscription->owner);
+	apply_stored_settings(MyDatabaseId, subscription->owner);
+	if (subscription->search_path != NULL)
+		use_setting("search_path", subscription->search_path);
+	/* If it is off, we could not find the task.  A worker reports that, with a remedy. */
+	use_setting("row_security", "on");
 }
 
 bool

@@ -23,9 +23,19 @@ extern Relation rs_open_without_waiting(Oid relid, Oid *locked);
  * This runs in a subtransaction that is rolled back, so it leaves no locks behind.  Returns the
  * error, or NULL.  If another session has locked one of the tables, *locked is that table or index,
  * and the function is not called.  A query cancel is raised again.
+ *
+ * Unless the caller has the owner's privileges, the function must not even plan a query on the
+ * owner's tables.  The caller has prepared this session, and could make the owner's code run its
+ * own: PL/pgSQL, for example, keeps the types that a function has found in its first call.
  */
 extern ErrorData *rs_look(const RsRow *row, void (*look)(RsSubscription *subscription, void *arg),
 						  void *arg, Oid *locked);
+
+/*
+ * Within rs_look, before a query: apply the stored settings of the owner and the subscription, so
+ * that a policy gives the same result as in a worker.  This is no protection from the caller.
+ */
+extern void rs_use_owners_settings(const RsSubscription *subscription);
 
 #define RS_MAX_ANSWERS 7
 
@@ -37,8 +47,7 @@ extern bool rs_ask(const char *sql, int64 number, const char *text, char **answe
 
 /*
  * Call a function in a subtransaction, and roll back.  Return the function's error, or NULL.  A
- * query cancel, or a refusal of the caller's temporary objects, is raised again instead.
- * Afterwards, rs_remedy returns the error's remedy.
+ * query cancel is raised again instead.  Afterwards, rs_remedy returns the error's remedy.
  */
 extern ErrorData *rs_try(void (*function)(void *arg), void *arg);
 

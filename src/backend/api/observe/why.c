@@ -9,8 +9,9 @@
  *
  * The task is read directly through an index, because a query would run the code that users have
  * attached to the table.  Only the checks of policies and of the order in a group need queries.
- * These queries run as the subscription's owner, like a claim.  Queries about other sessions run as
- * the caller, so the server's views apply their usual visibility rules.
+ * These queries run as the subscription's owner, like a claim, and only for its members (look.h).
+ * Queries about other sessions run as the caller, so the server's views apply their usual
+ * visibility rules.
  *
  *-------------------------------------------------------------------------
  */
@@ -18,7 +19,6 @@
 
 #include "backend/api/change/member.h"
 #include "backend/api/observe/why.h"
-#include "backend/catalog/distrust.h"
 #include "backend/compat.h"
 
 #include "access/table.h"
@@ -53,7 +53,9 @@ look(RsSubscription *subscription, void *arg)
 	RsValues values;
 
 	why->subscription = subscription;
-	rs_distrust_caller(subscription->search_path);
+	if (!why->is_member)
+		return;
+	rs_use_owners_settings(subscription);
 	why->plans = rs_plans_create(table_of_task(&subscription->queue, task), context);
 	SPI_connect();
 	MemoryContextSwitchTo(context);
@@ -182,9 +184,8 @@ load_queue(void *arg)
 /*
  * ruststream.why(queue regclass, id text) returns (explanation, cause, remedy).  Errors: 42704 not
  * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
- * subscription's owner, or its temporary objects hide others; 22P02 the id is not valid for its
- * type; 23505 two rows have the id.  With (subscription, key) instead, the answer comes from
- * extension/change_status.sql.
+ * subscription's owner; 22P02 the id is not valid for its type; 23505 two rows have the id.  With
+ * (subscription, key) instead, the answer comes from extension/change_status.sql.
  */
 Datum
 rs_sql_why(PG_FUNCTION_ARGS)

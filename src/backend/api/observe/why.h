@@ -32,8 +32,10 @@ typedef struct RsWhy
 	RsPlans *plans;
 	ErrorData *problem;
 	char *problem_remedy; /* SQL that fixes the problem, or NULL */
-	bool is_visible;      /* its owner sees the task */
-	Datum first;          /* the task of the same group or partition key that goes first */
+
+	/* These need queries, so they are known only if is_member. */
+	bool is_visible; /* its owner sees the task */
+	Datum first;     /* the task of the same group or partition key that goes first */
 	bool has_first;
 	bool has_all_leases; /* instead: its key has workers_per_key live leases, which is above 1 */
 

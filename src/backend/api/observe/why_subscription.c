@@ -8,7 +8,6 @@
 #include "postgres.h"
 
 #include "backend/api/observe/why.h"
-#include "backend/catalog/distrust.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
@@ -24,7 +23,6 @@
 #include "utils/guc.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
-#include "utils/rls.h"
 #include "utils/varlena.h"
 
 static char *
@@ -172,7 +170,7 @@ check_update_policies(RsSubscription *subscription, void *arg)
 							.table = why->relid,
 							.condition = rejects_update(why->relid)};
 
-	rs_distrust_caller(subscription->search_path);
+	rs_use_owners_settings(subscription);
 	SPI_connect();
 	rs_select(&query, 1, &queue->type[RS_ROLE_ID], &why->task.id);
 	if (SPI_processed > 0)
@@ -190,7 +188,7 @@ rs_why_is_hidden(RsWhy *why)
 	 * If row-level security does not apply to the owner, the task is not hidden.  is_visible can
 	 * still be false, because the task may be newer than the snapshot, or may have just finished.
 	 */
-	if (check_enable_rls(why->relid, why->subscription->owner, true) != RLS_ENABLED)
+	if (!why->is_member || !rs_has_policies_for(why->relid, why->subscription->owner))
 		return false;
 	/* Ignore errors, because a policy that fails does not show that the task is hidden. */
 	(void) rs_look(why->row, check_update_policies, why, &why->locked);
@@ -385,6 +383,15 @@ rs_why_has_busy_workers(RsWhy *why)
 bool
 rs_why_is_ready(RsWhy *why)
 {
+	Oid owner = why->subscription->owner;
+
+	if (!why->is_member &&
+		(why->task.ordering_group_text != NULL || rs_has_policies_for(why->relid, owner)))
+		return answer(why,
+					  psprintf("Task %s is due. Ask as a member of role %s to see whether a policy "
+							   "or an earlier task holds it back.",
+							   why->task.id_text, rs_role_label(owner)),
+					  NULL);
 	return answer(why,
 				  psprintf("Task %s is due. A worker%s takes it after the tasks ahead of it.",
 						   why->task.id_text,
