@@ -126,7 +126,7 @@ as('keeper', <<'SQL');
 ALTER POLICY p ON keeper.moody USING (keeper.refuse('ruststream: %'));
 SELECT ruststream.alter_subscription('moody', workers => 1);
 SQL
-wait_for($node, "SELECT state = 'broken' AND explanation = 'moody' FROM ruststream.status WHERE subscription = 'moody'",
+wait_for($node, "SELECT state = 'broken' AND explanation LIKE 'moody; not counted: %' FROM ruststream.status WHERE subscription = 'moody'",
 	'a subscription whose policy fails is broken');
 as('keeper', 'ALTER POLICY p ON keeper.moody USING (true)');
 wait_for_empty($node, 'keeper.moody', 'the subscription resumes when the policy has changed');

@@ -297,6 +297,8 @@ $session = session("BEGIN; INSERT INTO secret (id, payload) OVERRIDING SYSTEM VA
 is(why('secret', 100, 'other')->{cause}, 'gone', 'an uncommitted task is not revealed');
 is(why('secret', 100)->{cause}, 'uncommitted', 'the owner of the table learns of the task');
 $session->query_safe('ROLLBACK');
+is_cause('secret', $id, 'ready', qr/Ask as a member of role other/);
+as('postgres', 'GRANT other TO app');
 is_cause('secret', $id, 'hidden');
 sql('DROP POLICY nothing ON secret; CREATE POLICY reading ON secret FOR SELECT USING (true)');
 is_cured('secret', $id, 'hidden');
@@ -307,6 +309,7 @@ foreach my $command (qw(UPDATE SELECT ALL))
 	sql(qq{CREATE POLICY "no $command" ON secret AS RESTRICTIVE FOR $command USING (EXISTS (SELECT WHERE secret.id < 0))});
 	is_cured('secret', publish('secret'), 'hidden');
 }
+as('postgres', 'REVOKE other FROM app');
 publish('secret', "delay => '1 h'");
 is(as('member', 'SELECT count(*) FROM secret'), 0, 'restrictive policies still apply to other roles');
 sql(qq{DROP POLICY "$_" ON secret}) foreach 'reading', 'no SELECT', 'no ALL';
