@@ -207,6 +207,18 @@ BEGIN
 	END LOOP;
 END $$;
 
+-- With the primary key, the partial aggregate has the same types, but is grouped by the floor and not by the room.
+CREATE TABLE room AS SELECT i AS id, 3 - i AS floor FROM generate_series(1, 2) AS i;
+ALTER TABLE room ALTER id SET NOT NULL;
+CREATE TABLE meter AS SELECT i AS floor, 100 * i AS used FROM generate_series(1, 2) AS i;
+CREATE MATERIALIZED VIEW usage AS SELECT id, sum(used) FROM room JOIN meter USING (floor) GROUP BY id;
+SELECT ruststream.derive('usage', deltas => true, workers => 0);
+CALL ruststream.drain('usage');
+ALTER TABLE room ADD PRIMARY KEY (id);
+UPDATE meter SET used = used + 1;
+CALL ruststream.drain('usage');
+TABLE usage ORDER BY id;
+
 \c - :me
 SET client_min_messages = warning;
 ALTER DEFAULT PRIVILEGES REVOKE SELECT ON TABLES FROM PUBLIC;

@@ -175,6 +175,12 @@ extern char *rs_key_argument(List *key);
 /* Return a number that changes if DDL may have made a target differ from its view. */
 extern int64 rs_derived_fingerprint(const RsView *view, Oid target, const List *key);
 
+/*
+ * Return a hash of the whole definitions of these blocks.  The same view can get other blocks, for
+ * example when a table gets a primary key.
+ */
+extern uint64 rs_blocks_fingerprint(const List *blocks);
+
 /* --------------------------------------------------------------- sources.c */
 
 /* A table of the view. */

@@ -485,6 +485,7 @@ find_blocks(Query *view, int32 subscription)
 
 	*partials = (RsPartials){CurrentMemoryContext, subscription, .view = view};
 	(void) search_levels((Node *) view, partials);
+	partials->fingerprint = rs_blocks_fingerprint(partials->blocks);
 	return partials;
 }
 

@@ -58,7 +58,10 @@ typedef struct RsBlockBound
 /* The input of a statement that has the values of the bounds.  No table can then use it. */
 #define RS_BOUNDS_INPUT (RS_INPUTS - 1)
 
-/* The varno in an expression of a block is a position in "tables" and then "calls", from 1. */
+/*
+ * The varno in an expression of a block is a position in "tables" and then "calls", from 1.
+ * rs_blocks_fingerprint must cover each field that determines the rows of the partial aggregate.
+ */
 typedef struct RsBlock
 {
 	List *tables;        /* at most RS_INPUTS, unless it is refused */
@@ -80,10 +83,11 @@ typedef struct RsPartials
 {
 	MemoryContext context;
 	int32 subscription;
-	List *blocks;      /* those that have a partial aggregate */
-	List *refused;     /* the others */
-	Query *view;       /* the rewritten view */
-	bool is_detaching; /* DETACH CONCURRENTLY hides rows, whose changes are still recorded */
+	List *blocks;       /* those that have a partial aggregate */
+	List *refused;      /* the others */
+	uint64 fingerprint; /* of the definitions of "blocks" */
+	Query *view;        /* the rewritten view */
+	bool is_detaching;  /* DETACH CONCURRENTLY hides rows, whose changes are still recorded */
 	bool is_used; /* they are at the snapshot of the present run, so it reads the rewritten view */
 
 	List *bounds;              /* those of all blocks */

@@ -226,3 +226,36 @@ rs_derived_fingerprint(const RsView *view, Oid target, const List *key)
 	mix_target(&hash, view->oid, target);
 	return (int64) hash;
 }
+
+uint64
+rs_blocks_fingerprint(const List *blocks)
+{
+	uint64 hash = 0;
+	ListCell *cell;
+	ListCell *part;
+
+	foreach (cell, blocks)
+	{
+		const RsBlock *block = lfirst(cell);
+
+		mix_text(&hash, nodeToString(list_make3(block->tables, block->calls, block->conditions)));
+		foreach (part, block->bounds)
+		{
+			const RsBlockBound *bound = lfirst(part);
+
+			mix_text(&hash, nodeToString(list_make2(bound->term, bound->value)));
+			mix(&hash, bound->test);
+		}
+		foreach (part, block->columns)
+		{
+			const RsPartialColumn *column = lfirst(part);
+
+			mix(&hash, column->kind);
+			mix_text(&hash, nodeToString(column->value));
+			mix(&hash, column->function);
+			mix(&hash, column->type);
+			mix(&hash, column->collation);
+		}
+	}
+	return hash;
+}

@@ -304,13 +304,13 @@ change_within_limit(RsRun *run, void *partials)
 /* -------------------------------------------------------------------- state */
 
 /*
- * Return a number other than 0 that changes if a partial aggregate gets another file, as from a
- * REFRESH.  It also changes with the number of bounds, so that each has a stored value.
+ * Return a number other than 0 that changes if a partial aggregate gets another definition, or
+ * another file, as from a REFRESH.
  */
 static int64
 identity_of(const RsPartials *partials)
 {
-	uint64 hash = list_length(partials->bounds);
+	uint64 hash = RS_DEFECT("ignore_definition") ? 0 : partials->fingerprint;
 	ListCell *cell;
 
 	foreach (cell, partials->blocks)
