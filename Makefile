@@ -21,11 +21,12 @@ SQL_DERIVE = $(call sql_files,extension,derive_check derive partial source_event
 SQL_VIEWS = $(call sql_files,shared,ask_nodes views dump)
 SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,change_tables catalog nodes citus_dead_letter citus_replace queue subscription change schedule publish \
 	handler deliver claim operate redrive status call_nodes why) $(SQL_AFTER) $(SQL_CHANGE) $(SQL_DERIVE) $(SQL_VIEWS) \
-	src/sql/extension/stat_view.sql src/sql/shared/comments.sql $(call sql_files,extension,matview restore privileges end)
+	src/sql/extension/stat_view.sql src/sql/shared/comments.sql $(call sql_files,extension,matview restore) \
+	src/sql/shared/guard.sql $(call sql_files,extension,privileges end)
 SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription templates generate \
 	keys rate fair overlap cursor settle \
 	deliver work claim publish operate redrive schedule status why unsupported) $(SQL_AFTER) $(SQL_VIEWS) \
-	src/sql/plain/obsolete.sql src/sql/shared/comments.sql src/sql/plain/end.sql
+	src/sql/shared/guard.sql src/sql/plain/obsolete.sql src/sql/shared/comments.sql src/sql/plain/end.sql
 
 EXTENSION_SCRIPT = ruststream--$(EXTVERSION).sql
 FROM_PLAIN_SCRIPT = ruststream--plain--$(EXTVERSION).sql

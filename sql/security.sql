@@ -311,19 +311,11 @@ GRANT ALL ON ALL TABLES IN SCHEMA ruststream TO sec_owner;
 SELECT has_table_privilege('sec_owner', 'ruststream.schedule', 'SELECT') AS may_read,
 	refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
 ROLLBACK;
--- If another role can write them anyway, nothing is delivered or subscribed.
-ALTER EVENT TRIGGER ruststream_revoke_writing DISABLE;
-GRANT INSERT ON ruststream_internal.queue TO sec_owner;
-SELECT refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
-CALL ruststream.drain('parts');
-REVOKE ALL ON ruststream_internal.queue FROM sec_owner;
-GRANT UPDATE (handler) ON ruststream_internal.subscription TO PUBLIC;
-SELECT refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
-REVOKE ALL ON ruststream_internal.subscription FROM PUBLIC;
+-- That also holds for a column.
+GRANT REFERENCES (id) ON ruststream_internal.subscription TO PUBLIC;
 GRANT TRIGGER ON ruststream_internal.failure_history TO sec_owner;
-SELECT refused($$SELECT ruststream.alter_subscription('parts', workers => 0)$$);
-REVOKE ALL ON ruststream_internal.failure_history FROM sec_owner;
-ALTER EVENT TRIGGER ruststream_revoke_writing ENABLE ALWAYS;
+SELECT has_any_column_privilege('sec_owner', 'ruststream_internal.subscription', 'REFERENCES') AS may_refer,
+	has_table_privilege('sec_owner', 'ruststream_internal.failure_history', 'TRIGGER') AS may_attach;
 -- the privilege to read them is allowed
 GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.failure_history TO sec_owner;
 SELECT ruststream.alter_subscription('parts', workers => 0);

@@ -133,7 +133,6 @@ find_objects(RsObjects *objects)
 		return false;
 	objects->queue = get_relname_relid("queue", objects->schema);
 	objects->subscription = get_relname_relid("subscription", objects->schema);
-	objects->failure_history = get_relname_relid("failure_history", objects->schema);
 	objects->schedule = get_relname_relid("schedule", interface);
 	objects->source = get_relname_relid("source", objects->schema);
 	objects->change = get_relname_relid("change", objects->schema);
@@ -141,9 +140,8 @@ find_objects(RsObjects *objects)
 	objects->delivery_type = find_type("delivery", interface);
 	objects->owner = rs_relation_owner(objects->subscription);
 	return OidIsValid(objects->queue) && OidIsValid(objects->subscription) &&
-		   OidIsValid(objects->failure_history) && OidIsValid(objects->schedule) &&
-		   OidIsValid(objects->outcome_type) && OidIsValid(objects->delivery_type) &&
-		   OidIsValid(objects->owner);
+		   OidIsValid(objects->schedule) && OidIsValid(objects->outcome_type) &&
+		   OidIsValid(objects->delivery_type) && OidIsValid(objects->owner);
 }
 
 const RsObjects *

@@ -176,7 +176,6 @@ typedef struct RsObjects
 	Oid owner;  /* the extension's owner; we write our tables as this role */
 	Oid queue;  /* the table ruststream_internal.queue */
 	Oid subscription;
-	Oid failure_history;
 	Oid schedule; /* the queue of the schedules */
 	Oid source;
 	Oid change; /* the log, which stands in for the queue of a subscription of on_change */
@@ -524,12 +523,6 @@ typedef enum RsRefusal
 
 /* Return why no process can connect to this database as this role, and write it in words. */
 extern RsRefusal rs_owner_refusal(Oid owner, char *reason, Size size);
-
-/*
- * Raise an error if a role that is not a superuser may write our catalogs, or attach triggers to
- * them. Such a role could run code as any other role.
- */
-extern void rs_catalog_check(void);
 
 /* -------------------------------------------------------------- interval.c */
 

@@ -574,7 +574,6 @@ fill(const RsRow *row, RsSubscription *subscription)
 	char *handler = text_setting(row, RS_SUBSCRIPTION_HANDLER);
 	RsHandlerUse use;
 
-	rs_catalog_check();
 	subscription->id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 	subscription->name = text_setting(row, RS_SUBSCRIPTION_NAME);
 	subscription->owner = rs_subscription_owner(row);

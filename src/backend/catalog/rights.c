@@ -12,13 +12,11 @@
 #include "backend/compat.h"
 
 #include "access/htup_details.h"
-#include "catalog/pg_attribute.h"
 #include "catalog/pg_auth_members.h"
 #include "catalog/pg_authid.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_inherits.h"
 #include "utils/acl.h"
-#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/catcache.h"
 #include "utils/lsyscache.h"
@@ -250,77 +248,6 @@ rs_role_for_table(Oid relid, Oid other)
 	return rs_may_be_superuser(caller) || has_privs_of_role(caller, owner) ? owner : caller;
 }
 
-/* --------------------------------------------------- privileges on our catalogs */
-
-#define WRITING (ACL_INSERT | ACL_UPDATE | ACL_DELETE | ACL_TRUNCATE)
-
-/*
- * The privileges that let a role make its own code run when we write to our table.  REFERENCES is
- * included because, through a foreign key, our write can fire triggers of the referring table.
- */
-#define ATTACHING (ACL_TRIGGER | ACL_REFERENCES)
-
-/*
- * Raise an error if this list grants one of the privileges to a role that is neither owner nor
- * superuser.
- */
-static void
-check_acl(Oid relid, Oid owner, Datum list, AclMode rights)
-{
-	Acl *acl = DatumGetAclPCopy(list);
-	/* The same as ACL_DAT, but without a compiler warning.  The array has no nulls. */
-	const AclItem *items = (AclItem *) ((char *) acl + ARR_OVERHEAD_NONULLS(ARR_NDIM(acl)));
-
-	for (int i = 0; i < ACL_NUM(acl); i++)
-	{
-		Oid grantee = items[i].ai_grantee;
-		const char *name;
-
-		if ((ACLITEM_GET_PRIVS(items[i]) & rights) == 0 || grantee == owner ||
-			rs_may_be_superuser(grantee))
-			continue;
-		name = grantee == ACL_ID_PUBLIC ? "PUBLIC"
-										: quote_identifier(GetUserNameFromId(grantee, false));
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("table %s has unsafe privileges for %s", rs_relation_label(relid), name),
-				errdetail("A role that can write the tables of ruststream, or attach triggers to "
-						  "them, can run code as other roles."),
-				rs_errremedy(psprintf("REVOKE ALL ON %s FROM %s", rs_relation_label(relid), name)));
-	}
-	pfree(acl);
-}
-
-/* Check the privileges on the table and on each of its columns. */
-static void
-check_grants(Oid relid, AclMode rights)
-{
-	HeapTuple tuple = SearchSysCache1(RELOID, ObjectIdGetDatum(relid));
-	Oid owner;
-	Datum list;
-	bool isnull;
-	int natts;
-
-	if (!HeapTupleIsValid(tuple))
-		return;
-	owner = ((Form_pg_class) GETSTRUCT(tuple))->relowner;
-	natts = ((Form_pg_class) GETSTRUCT(tuple))->relnatts;
-	list = SysCacheGetAttr(RELOID, tuple, Anum_pg_class_relacl, &isnull);
-	if (!isnull)
-		check_acl(relid, owner, list, rights);
-	ReleaseSysCache(tuple);
-
-	for (int attnum = 1; attnum <= natts; attnum++)
-	{
-		tuple = SearchSysCache2(ATTNUM, ObjectIdGetDatum(relid), Int16GetDatum(attnum));
-		if (!HeapTupleIsValid(tuple))
-			continue;
-		list = SysCacheGetAttr(ATTNUM, tuple, Anum_pg_attribute_attacl, &isnull);
-		if (!isnull)
-			check_acl(relid, owner, list, rights);
-		ReleaseSysCache(tuple);
-	}
-}
-
 void
 rs_check_member(int32 id)
 {
@@ -337,23 +264,4 @@ rs_check_member(int32 id)
 					   TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME))),
 				errhint("Use role %s, or a role that inherits its privileges.",
 						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
-}
-
-void
-rs_catalog_check(void)
-{
-	const RsObjects *objects = rs_objects(false);
-
-	check_grants(objects->queue, WRITING | ATTACHING);
-	check_grants(objects->subscription, WRITING | ATTACHING);
-	check_grants(objects->failure_history, ATTACHING);
-	check_grants(objects->schedule, WRITING | ATTACHING);
-	check_grants(objects->source, WRITING | ATTACHING);
-	check_grants(objects->change, ATTACHING);
-	check_grants(get_relname_relid("waiting", objects->schema), ATTACHING);
-	check_grants(get_relname_relid("progress", objects->schema), ATTACHING);
-	check_grants(get_relname_relid("loss", objects->schema), ATTACHING);
-	check_grants(get_relname_relid("pending", objects->schema), ATTACHING);
-	check_grants(get_relname_relid("dumped", objects->schema), ATTACHING);
-	check_grants(get_relname_relid("derived", objects->schema), WRITING | ATTACHING);
 }

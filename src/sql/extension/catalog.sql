@@ -21,9 +21,6 @@ ALTER TABLE ruststream_internal.source ENABLE ALWAYS TRIGGER changed;
 CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.derived
 	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
 ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER changed;
-CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream.schedule
-	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
-ALTER TABLE ruststream.schedule ENABLE ALWAYS TRIGGER changed;
 ALTER TABLE ruststream_internal.queue ENABLE ALWAYS TRIGGER changed;
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER changed;
 

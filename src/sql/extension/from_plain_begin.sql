@@ -19,7 +19,8 @@ BEGIN
 			HINT = 'Upgrade the older one first.';
 	END IF;
 
-	-- The shared files create this trigger again.
+	-- The shared files create these triggers again.
+	DROP FUNCTION ruststream_internal.guard() CASCADE;
 	DROP TRIGGER settle ON ruststream.schedule;
 
 	-- Drop the internal routines, except those that our views call.

@@ -9,8 +9,8 @@
 ALTER TABLE ruststream_internal.failure_history ENABLE ROW LEVEL SECURITY;
 
 /*
- * After a GRANT, revoke the privileges that let a role write our tables.  GRANT ALL ON ALL TABLES IN SCHEMA would
- * otherwise stop all deliveries (src/backend/catalog/rights.c).
+ * After a GRANT, revoke the privileges to write our tables, or to attach code to them.  With TRIGGER or REFERENCES, a
+ * role could make its triggers run as our owner.  REVOKE on a table also applies to its columns.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.revoke_writing()
 RETURNS event_trigger
@@ -24,7 +24,8 @@ BEGIN
 			CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END AS role
 		FROM pg_extension AS e
 			JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid) AND d.deptype = 'e'
-			JOIN pg_class AS c ON (c.tableoid, c.oid) = (d.classid, d.objid), aclexplode(c.relacl) AS g
+			JOIN pg_class AS c ON (c.tableoid, c.oid) = (d.classid, d.objid)
+			JOIN pg_attribute AS a ON a.attrelid = c.oid, aclexplode(c.relacl || a.attacl) AS g
 		WHERE e.extname = 'ruststream' AND c.relkind = 'r' AND g.grantee <> c.relowner
 			AND g.privilege_type IN ('INSERT', 'UPDATE', 'DELETE', 'TRUNCATE', 'REFERENCES', 'TRIGGER')
 		GROUP BY g.grantee ORDER BY g.grantee
@@ -51,8 +52,8 @@ BEGIN
 			FROM pg_namespace WHERE oid = ANY (schemas)
 			UNION ALL
 			SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || oid::regclass,
-				relowner, relacl
-			FROM pg_class WHERE relnamespace = ANY (schemas)
+				relowner, relacl || attacl
+			FROM pg_class JOIN pg_attribute ON attrelid = oid WHERE relnamespace = ANY (schemas)
 			UNION ALL
 			SELECT 'ROUTINE ' || oid::regprocedure, proowner,
 				coalesce(proacl, acldefault('f', proowner))

@@ -196,15 +196,11 @@ sql('ALTER FUNCTION parts_handle OWNER TO CURRENT_USER');
 wait_for_empty($node, 'parts', 'the task is delivered when a superuser owns the handler again');
 wait_for($node, state_of('parts'), 'status shows that the subscription runs again', 'running');
 
-# A running worker also notices a GRANT.
-sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
-sql('GRANT UPDATE (handler) ON ruststream_internal.subscription TO bob');
+# A GRANT on a column of our tables has no effect, so deliveries continue.
+sql('SET client_min_messages = error; GRANT UPDATE (handler) ON ruststream_internal.subscription TO bob');
+is(sql(q{SELECT has_any_column_privilege('bob', 'ruststream_internal.subscription', 'UPDATE')}), 'f', 'a role gets no privilege to write a column');
 put('parts', 'VALUES (4)');
-wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%unsafe privileges for bob' FROM ruststream.status WHERE subscription = 'parts'",
-	'a superuser does not deliver if another role may write the tables of ruststream');
-is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
-sql('REVOKE ALL ON ruststream_internal.subscription FROM bob');
-wait_for_empty($node, 'parts', 'the task is delivered when that privilege was revoked');
+wait_for_empty($node, 'parts', 'a task is delivered after that GRANT');
 
 # ------------------------------------------------------------ swapped names
 

@@ -14,7 +14,6 @@
 #include "catalog/partition.h"
 #include "commands/trigger.h"
 #include "fmgr.h"
-#include "miscadmin.h"
 #include "utils/inval.h"
 #include "utils/rel.h"
 
@@ -26,9 +25,6 @@ PG_FUNCTION_INFO_V1(rs_sql_announce);
  * Statement trigger on ruststream_internal.queue and ruststream_internal.subscription: tell other
  * sessions that the table has changed.  The server does not do that automatically, because only our
  * own code caches these rows.
- *
- * Only the owner may write the tables.  Refuse other roles that have the privilege, such as members
- * of pg_write_all_data.  ruststream.schedule has the trigger only for this check.
  */
 Datum
 rs_sql_changed(PG_FUNCTION_ARGS)
@@ -40,13 +36,6 @@ rs_sql_changed(PG_FUNCTION_ARGS)
 				errmsg("function \"%s\" was not called by trigger manager",
 					   "ruststream_internal.changed"));
 	relation = ((TriggerData *) fcinfo->context)->tg_relation;
-	if (!rs_class_ownercheck(RelationGetRelid(relation), GetUserId()))
-		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("only its owner can write table %s",
-					   rs_relation_label(RelationGetRelid(relation))),
-				errhint("Use the functions of ruststream."));
-	if (strcmp(RelationGetRelationName(relation), "schedule") == 0)
-		PG_RETURN_POINTER(NULL);
 	CacheInvalidateRelcache(relation);
 	rs_wake_supervisor_at_commit();
 	PG_RETURN_POINTER(NULL);

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * access.c
- *	  Keep readers and REFRESH away from the hidden relation of a partial aggregate.
+ *	  Keep readers, writers and REFRESH away from the hidden relation of a partial aggregate.
  *
  * A member of pg_read_all_data may read any relation, but a partial aggregate can contain values
  * that the policies of its tables hide.  So create_partial marks it for row-level security.
@@ -20,6 +20,7 @@
 #include "backend/derive/delta/delta.h"
 
 #include "catalog/namespace.h"
+#include "executor/executor.h"
 #include "optimizer/pathnode.h"
 #include "optimizer/plancat.h"
 #include "tcop/utility.h"
@@ -28,6 +29,7 @@
 
 static void (*previous_hook)(RS_RELATION_PARAMETERS);
 static ProcessUtility_hook_type next_utility_hook;
+static ExecutorStart_hook_type next_start_hook;
 
 static void
 check_reader(RS_RELATION_PARAMETERS)
@@ -47,6 +49,28 @@ check_reader(RS_RELATION_PARAMETERS)
 				errmsg("permission denied for materialized view %s", get_rel_name(table->relid)),
 				errdetail("It can contain values that row-level security hides."),
 				errhint("Read the target of ruststream.derive instead."));
+}
+
+/*
+ * Refuse a statement that writes a partial aggregate.  PostgreSQL allows that for any materialized
+ * view while REFRESH .. CONCURRENTLY writes another one, whose indexes can call a user's function.
+ */
+static void
+check_writer(QueryDesc *query, int flags)
+{
+	ListCell *cell;
+
+	foreach (cell, query->plannedstmt->rtable)
+	{
+		const RangeTblEntry *table = lfirst(cell);
+
+		if (table->rellockmode == RowExclusiveLock && table->relkind == RELKIND_MATVIEW &&
+			check_enable_rls(table->relid, InvalidOid, true) != RLS_NONE)
+			ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+					errmsg("cannot change materialized view \"%s\"", get_rel_name(table->relid)),
+					errhint("Write the sources of ruststream.derive instead."));
+	}
+	next_start_hook(query, flags);
 }
 
 /* Return true if a command refreshes a partial aggregate, other than WITH NO DATA. */
@@ -85,4 +109,6 @@ rs_partial_init(void)
 	ProcessUtility_hook = skip_refresh;
 	previous_hook = rs_relation_hook;
 	rs_relation_hook = check_reader;
+	next_start_hook = ExecutorStart_hook != NULL ? ExecutorStart_hook : standard_ExecutorStart;
+	ExecutorStart_hook = check_writer;
 }

@@ -7,7 +7,7 @@
  * analyze/block.h explains their structure.
  *
  *	create.c		creates the hidden relations
- *	access.c		keeps readers and REFRESH away from them
+ *	access.c		keeps readers, writers and REFRESH away from them
  *	bound.c			keeps the values of the clock for which they are right
  *	aggregate.c		aggregates the rows of a block, or their changes
  *	merge.c			adds such results to a partial aggregate
