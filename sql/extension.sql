@@ -39,7 +39,7 @@ SELECT relname FROM pg_class
 WHERE relnamespace = 'ruststream'::regnamespace AND relkind IN ('r', 'v')
     AND obj_description(oid, 'pg_class') IS NULL;
 
--- A dump contains the queues, the subscriptions and the sequence of their ids.
+-- A dump contains the table that carries our rows, and the sequence of their ids.
 SELECT unnest(extconfig)::regclass FROM pg_extension WHERE extname = 'ruststream' ORDER BY 1;
 
 --

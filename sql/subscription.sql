@@ -28,7 +28,8 @@ CREATE FUNCTION settings(subscription text) RETURNS text LANGUAGE sql SECURITY D
 SET search_path = pg_catalog, pg_temp AS $$
     SELECT string_agg(s.key || '=' || s.value, ' ' ORDER BY s.key)
     FROM ruststream_internal.subscription AS r,
-        jsonb_each_text(to_jsonb(r) - '{id,name,queue,handler_oid,handler_owner,owner,database,catalog,system_identifier,search_path}'::text[]) AS s
+        jsonb_each_text(to_jsonb(r) - '{id,name,queue,handler_oid,handler_owner,owner,is_reassigned,database,catalog,system_identifier,search_path}'::text[]
+            || (SELECT jsonb_build_object('owner_name', v.owner) FROM ruststream_internal.visible_subscription AS v WHERE v.id = r.id)) AS s
     WHERE r.name = subscription AND s.value IS NOT NULL
       AND (s.key, s.value) NOT IN (VALUES ('backoff', 'exponential'), ('lease', '00:00:30'),
           ('deliveries_per_commit', '1'), ('max_commit_wait', '00:00:00.01'),
@@ -282,7 +283,7 @@ SELECT DISTINCT subscription FROM ruststream_internal.failure_history;
 SET ROLE sub_owner;
 SELECT ruststream.unsubscribe('slow'), ruststream.unsubscribe('strict'), ruststream.unsubscribe('to table');
 RESET ROLE;
-UPDATE ruststream_internal.subscription SET database = 1, owner = 1;
+UPDATE ruststream_internal.subscription SET database = 1;
 SET ROLE sub_owner;
 SELECT subscription, owner, state, explanation, ready FROM ruststream_internal.full_status ORDER BY 1;
 SELECT refused($$SELECT ruststream.alter_subscription('plain', workers => 1)$$);
@@ -293,7 +294,7 @@ SET ROLE sub_owner;
 SELECT ruststream.resume('plain');
 SELECT subscription, owner, state, explanation, ready FROM ruststream_internal.full_status ORDER BY 1;
 RESET ROLE;
-UPDATE ruststream_internal.subscription SET owner_name = 'sub_nobody' WHERE name = 'full';
+UPDATE ruststream_internal.subscription SET owner = 0 WHERE name = 'full';
 SELECT subscription, owner, state, explanation FROM ruststream_internal.full_status WHERE subscription = 'full';
 -- If the owner of a copied subscription does not exist here, resume fails, but the table's owner
 -- can replace the subscription.

@@ -86,7 +86,7 @@ sql($coordinator, 'BEGIN', 'SET LOCAL citus.multi_shard_modify_mode = sequential
 	q{SELECT ruststream.create_queue('jobs', colocate_with => 'effect')}, q{CREATE FUNCTION handle(job tasks) RETURNS void LANGUAGE plpgsql AS 'BEGIN END'}, 'COMMIT');
 delivers('the nodes follow new names of the queue, the handler and its schema', 'tasks');
 $coordinator->safe_psql('postgres', $_) for 'ALTER ROLE app RENAME TO renamed';
-wait_for($nodes[0], 'SELECT owner_name, owner::regrole FROM ruststream_internal.subscription', 'a node follows the new name of the owner', 'renamed|renamed');
+wait_for($nodes[0], q{SELECT definition ->> 'owner', owner FROM ruststream_internal.subscription JOIN ruststream_internal.node_definition USING (name)}, 'a node follows the new name of the owner', 'renamed|renamed');
 $coordinator->safe_psql('postgres', $_) for 'CREATE ROLE app LOGIN', 'GRANT CREATE ON SCHEMA public TO app', 'GRANT renamed TO app';
 sql($coordinator, 'REASSIGN OWNED BY renamed TO app');
 is(on_nodes('SELECT owner::regrole FROM ruststream_internal.subscription'), 'app app', 'REASSIGN OWNED reaches the nodes');

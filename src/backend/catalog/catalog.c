@@ -450,10 +450,15 @@ rs_refuse_copied(const char *name)
 Oid
 rs_subscription_owner(const RsRow *row)
 {
-	if (rs_subscription_is_copied(row))
-		return get_role_oid(NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME))),
-							true);
 	return DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_OWNER));
+}
+
+const char *
+rs_subscription_owner_name(const RsRow *row)
+{
+	Datum name = DirectFunctionCall1(pg_get_userbyid, rs_row_get(row, RS_SUBSCRIPTION_OWNER));
+
+	return NameStr(*DatumGetName(name));
 }
 
 char *

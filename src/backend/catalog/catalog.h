@@ -53,7 +53,7 @@ enum
 	RS_SUBSCRIPTION_HANDLER,
 	RS_SUBSCRIPTION_HANDLER_OID,
 	RS_SUBSCRIPTION_OWNER,
-	RS_SUBSCRIPTION_OWNER_NAME,
+	RS_SUBSCRIPTION_IS_REASSIGNED,
 	RS_SUBSCRIPTION_DATABASE,
 	RS_SUBSCRIPTION_SYSTEM_IDENTIFIER,
 	RS_SUBSCRIPTION_PAUSED,
@@ -258,18 +258,16 @@ extern bool rs_is_derived(Oid relid);
 
 /*
  * Return true if this subscription was made in another database or on another server, or was
- * restored from a dump.  The OIDs and column numbers in its row are then not valid.
+ * restored from a dump.  The OID of its handler and its column numbers are then not valid.
  */
 extern bool rs_subscription_is_copied(const RsRow *row);
 
 /* Raise the error 55000 for a copied subscription that is asked to deliver. */
 extern void rs_refuse_copied(const char *name);
 
-/*
- * Return the owner.  If the subscription was copied, this is the role with the stored name.  Return
- * InvalidOid if the role does not exist.
- */
+/* Return the owner, or its name for a message.  The role may not exist. */
 extern Oid rs_subscription_owner(const RsRow *row);
+extern const char *rs_subscription_owner_name(const RsRow *row);
 
 /* Return the group that a subscription reads if its queue has groups.  "*" means every group. */
 extern char *rs_subscription_group(const RsRow *row);

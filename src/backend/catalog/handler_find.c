@@ -452,9 +452,7 @@ rs_handler_resolve(const char *text, Oid function, Oid function_owner, const RsH
 	else if (OidIsValid(function))
 	{
 		find_successor(text, use, handler);
-		/* resume passes no owner for the handler of a copy, which was not dropped. */
-		if (OidIsValid(function_owner))
-			check_successor(handler->function, function_owner, owner);
+		check_successor(handler->function, function_owner, owner);
 	}
 	else if (arguments_of(pstrdup(text)) != NULL)
 		find_by_signature(text,

@@ -263,5 +263,5 @@ rs_check_member(int32 id)
 				errmsg("must be a member of the owner of subscription \"%s\"",
 					   TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME))),
 				errhint("Use role %s, or a role that inherits its privileges.",
-						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
+						rs_subscription_owner_name(row)));
 }

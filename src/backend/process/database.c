@@ -385,15 +385,16 @@ reassigned_owners(Node *command, Oid *new_owner)
 }
 
 /*
- * Give subscriptions to the new owner, as the command does with queues and handlers.  Skip
- * subscriptions that were copied from another server, because their OIDs mean other roles.
+ * Give subscriptions to the new owner, as the command does with queues and handlers.
+ *
+ * If that role is or may become a superuser, pause them.  Administrators run the command to drop a
+ * role, and do not expect that the role's code then runs with their privileges.
  */
 static void
 reassign_subscriptions(const List *owners, Oid new_owner)
 {
-	Oid types[] = {OIDOID, TEXTOID, OIDOID, INT8OID};
-	Datum values[] = {ObjectIdGetDatum(new_owner),
-					  CStringGetTextDatum(GetUserNameFromId(new_owner, false)),
+	Oid types[] = {OIDOID, BOOLOID, OIDOID, INT8OID};
+	Datum values[] = {ObjectIdGetDatum(new_owner), BoolGetDatum(rs_may_be_superuser(new_owner)),
 					  ObjectIdGetDatum(InvalidOid), Int64GetDatum((int64) GetSystemIdentifier())};
 	ListCell *cell;
 
@@ -403,8 +404,12 @@ reassign_subscriptions(const List *owners, Oid new_owner)
 	{
 		values[2] = ObjectIdGetDatum(lfirst_oid(cell));
 		(void) rs_catalog_execute(
-			psprintf("UPDATE ruststream_internal.subscription SET owner = $1, owner_name = $2 "
-					 "WHERE owner = $3 AND system_identifier = $4 AND %s",
+			psprintf("WITH moved AS (UPDATE ruststream_internal.subscription SET owner = $1, "
+					 "paused = paused OR $2, is_reassigned = is_reassigned OR $2 "
+					 "WHERE owner = $3 AND owner <> $1 AND %s RETURNING name) "
+					 "SELECT ruststream_internal.pause_schedule(r.id, true, false) "
+					 "FROM moved JOIN ruststream.schedule AS r ON r.id = moved.name "
+					 "WHERE $2 AND r.paused_at IS NULL",
 					 rs_nodes_own_subscriptions()),
 			lengthof(values), types, values, NULL);
 		(void) rs_catalog_execute(

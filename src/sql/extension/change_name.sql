@@ -69,15 +69,6 @@ BEGIN
 	ORDER BY w.spelling, w.place, (d.target = c.oid) IS NOT TRUE, d.subscription_id LIMIT 1;
 END $$;
 
--- Return the owner of a subscription, or 0 if it is a copy whose owner does not exist here.
-CREATE OR REPLACE FUNCTION ruststream_internal.owner_here(s ruststream_internal.subscription)
-RETURNS oid
-LANGUAGE sql STABLE
-AS $$
-SELECT CASE WHEN ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN s.owner
-	ELSE coalesce(to_regrole(quote_ident(s.owner_name))::oid, 0) END;
-$$;
-
 /*
  * Return the own name of the subscription that a caller with these schemas in its path means.  Return an unknown name
  * unchanged.  Any role may ask, because pg_trigger shows these names too.
@@ -115,8 +106,8 @@ BEGIN
 		RETURN coalesce(by_path.name, name);
 	END IF;
 
-	path_owner := ruststream_internal.owner_here(by_path);
-	name_owner := ruststream_internal.owner_here(by_name);
+	path_owner := by_path.owner;
+	name_owner := by_name.owner;
 	SELECT ruststream_internal.target_name(d) INTO other_target FROM ruststream_internal.derived AS d
 	WHERE d.subscription_id = by_name.id;
 	IF schemas = '{}' AND pg_has_role(caller, name_owner, 'USAGE') THEN
@@ -146,7 +137,7 @@ BEGIN
 	END IF;
 	RAISE ambiguous_alias USING MESSAGE = format('subscription name "%s" is ambiguous', name),
 		DETAIL = format('It can mean target %s of role %s, or a subscription of role %s.',
-			hit.qualified, by_path.owner_name, by_name.owner_name),
+			hit.qualified, pg_get_userbyid(by_path.owner), pg_get_userbyid(by_name.owner)),
 		HINT = 'Write a target with its schema, or use SET ROLE to become the owner of the one that you mean.';
 END $$;
 

@@ -65,12 +65,12 @@ AS $$
 SELECT '', to_jsonb(q) || jsonb_build_object('relation', ruststream_internal.table_for_nodes(shell))
 FROM ruststream_internal.queue AS q WHERE q.relation = shell
 UNION ALL
-SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, owner, quarantined}'::text[]
+SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, quarantined}'::text[]
 	|| jsonb_build_object(
 		'handler',
 			coalesce((SELECT p.oid::regprocedure::text FROM pg_proc AS p WHERE p.oid = s.handler_oid), s.handler),
 		'handler_owner', (SELECT r.rolname FROM pg_roles AS r WHERE r.oid = s.handler_owner),
-		'owner_name', pg_get_userbyid(s.owner),
+		'owner', pg_get_userbyid(s.owner),
 		'dead_letter_table', ruststream_internal.table_for_nodes(s.dead_letter_table))
 FROM ruststream_internal.subscription AS s, pg_database AS d, pg_control_system() AS c
 WHERE s.queue = shell AND d.datname = current_database()
@@ -323,7 +323,7 @@ BEGIN
 					coalesce(ruststream_internal.table_on_node(d.definition -> 'dead_letter_table'), missing) END;
 				wanted := d.definition - '{database, catalog, system_identifier}'::text[] || jsonb_build_object(
 					'queue', d.shell, 'dead_letter_table', dead_letter, 'handler_oid', missing,
-					'owner', coalesce(to_regrole(quote_ident(d.definition ->> 'owner_name'))::oid, missing),
+					'owner', coalesce(to_regrole(quote_ident(d.definition ->> 'owner'))::oid, missing)::regrole,
 					'handler_owner', coalesce(to_regrole(quote_ident(d.definition ->> 'handler_owner'))::oid, missing));
 				is_complete := is_complete AND dead_letter IS DISTINCT FROM missing
 					AND missing::text NOT IN (wanted ->> 'owner', wanted ->> 'handler_owner');

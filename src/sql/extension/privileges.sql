@@ -4,7 +4,7 @@
 
 /*
  * Failures can quote rows that a policy hides from a member of pg_read_all_data.  The tables that pg_dump reads cannot
- * have this protection (shared/dump.sql).
+ * have this protection (restore.sql).
  */
 ALTER TABLE ruststream_internal.failure_history ENABLE ROW LEVEL SECURITY;
 

@@ -21,7 +21,7 @@ BEGIN
 	END IF;
 
 	-- The extension runs each subscription as its own owner.
-	UPDATE ruststream_internal.subscription SET owner = n.nspowner, owner_name = pg_get_userbyid(n.nspowner)
+	UPDATE ruststream_internal.subscription SET owner = n.nspowner
 	FROM pg_namespace AS n WHERE n.nspname = 'ruststream';
 
 	-- The functions of each subscription.

@@ -10,18 +10,11 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	existing pg_catalog.record;
+	is_new boolean := NOT EXISTS (SELECT FROM ruststream_internal.visible_subscription AS v
+		WHERE v.name = $2 AND v.queue = 'ruststream_internal.change'::regclass);
 BEGIN
-	SELECT v.id, v.copied, v.paused INTO existing FROM ruststream_internal.visible_subscription AS v
-	WHERE v.name = $2 AND v.queue = 'ruststream_internal.change'::regclass;
-	IF existing.copied THEN
-		PERFORM ruststream.resume(name);
-		IF existing.paused THEN
-			PERFORM ruststream.pause(name);
-		END IF;
-	END IF;
 	PERFORM set_config('search_path', path, true);
-	IF existing.id IS NULL THEN
+	IF is_new THEN
 		PERFORM ruststream.subscribe(name, 'ruststream_internal.change', handler, workers => 0);
 		workers := coalesce(workers, 1);
 	END IF;

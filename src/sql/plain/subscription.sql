@@ -342,8 +342,8 @@ BEGIN
 				OR fitting = ARRAY[p.oid] AND (s.batch_size IS NOT NULL
 					OR p.proargtypes[0] = (SELECT c.reltype FROM pg_class AS c WHERE c.oid = s.queue)))
 		ORDER BY p.oid = ANY (fitting) DESC;
-	IF FOUND AND successor.proowner <> s.handler_owner AND successor.owner <> ruststream_internal.owner()
-		AND NOT ruststream_internal.may_be_superuser(successor.owner)
+	IF FOUND AND successor.proowner IS DISTINCT FROM s.handler_owner
+		AND successor.owner <> ruststream_internal.owner() AND NOT ruststream_internal.may_be_superuser(successor.owner)
 	THEN
 		RAISE insufficient_privilege USING
 			MESSAGE = format('role "%s" cannot replace the dropped handler %s', successor.owner, s.handler),
@@ -642,15 +642,15 @@ BEGIN
 		ruststream_internal.defaults() || jsonb_strip_nulls(settings));
 END $$;
 
--- Mark a subscription as made in this database.  Only the extension reads the stored owner, after a move to it.
+-- Mark a subscription as made in this database.  Store no owner, because a restore would fail without that role.
 CREATE OR REPLACE FUNCTION ruststream_internal.set_origin(s ruststream_internal.subscription)
 RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	s.owner_name := ruststream_internal.owner();
-	s.owner := quote_ident(s.owner_name)::regrole;
+	s.owner := 0;
+	s.is_reassigned := false;
 	s.database := (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database());
 	s.catalog := 'ruststream_internal.subscription'::regclass;
 	s.system_identifier := ruststream_internal.system_identifier();
@@ -676,7 +676,13 @@ DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_locked(name);
 	word pg_catalog.text;
 BEGIN
-	PERFORM ruststream_internal.refuse_copied(s);
+	IF handler IS NULL THEN
+		PERFORM ruststream_internal.refuse_copied(s);
+	ELSE
+		-- Naming a handler starts a copy, because resume may have refused the stored one.
+		PERFORM ruststream_internal.note_pause(s, s.paused);
+		s := ruststream_internal.set_origin(s);
+	END IF;
 	FOREACH word IN ARRAY coalesce(reset, '{}') LOOP
 		IF word IS NULL OR NOT ruststream_internal.defaults() ? word THEN
 			RAISE invalid_parameter_value USING
@@ -805,9 +811,10 @@ BEGIN
 		-- The stored OIDs may belong to other objects, and the types in the signature may have been renamed.  No
 		-- function has the OID 1.
 		IF s.handler <> '' THEN
-			SELECT coalesce(s.renamed_handler, s.handler), 1, NULL INTO s.handler, s.handler_oid, s.handler_owner;
-			s := ruststream_internal.set_handler(s, coalesce(nullif(ruststream_internal.handler_of(s), 1),
-				ruststream_internal.find_handler('', s.handler, s, ruststream_internal.queue_found(s.queue))::oid));
+			SELECT coalesce(s.renamed_handler, s.handler), 1 INTO s.handler, s.handler_oid;
+			IF s.system_identifier = 0 OR s.system_identifier <> ruststream_internal.system_identifier() THEN
+				s.handler_owner := NULL;
+			END IF;
 		END IF;
 	END IF;
 	s.paused := false;

@@ -149,3 +149,15 @@ CREATE TABLE ruststream_internal.counter (
 );
 -- A publication FOR ALL TABLES would otherwise refuse deletes.
 ALTER TABLE ruststream_internal.counter REPLICA IDENTITY FULL;
+-- If pg_tle installs this edition as an extension, make pg_dump include our rows.  Otherwise the calls raise an error.
+DO $$
+BEGIN
+	PERFORM pg_extension_config_dump('ruststream_internal.queue', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.subscription', '');
+	PERFORM pg_extension_config_dump('ruststream_internal.subscription_id', '');
+	PERFORM pg_extension_config_dump('ruststream.schedule', '');
+EXCEPTION
+	WHEN feature_not_supported THEN
+		NULL;
+END $$;
+

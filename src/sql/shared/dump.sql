@@ -1,25 +1,6 @@
 /*
- * Dumps and copies of a database: include our rows in a dump, define the same objects without these rows, and
- * start copied subscriptions.
+ * Dumps and copies of a database: define the same objects without our rows, and start copied subscriptions.
  */
-
-/*
- * Make pg_dump include the rows of these tables.  The plain edition needs this only if pg_tle installs it as an
- * extension.  Otherwise the calls raise feature_not_supported.
- *
- * The owner of the database may read these tables (extension/end.sql).  They must not have row-level security, because
- * pg_dump would fail for that role.
- */
-DO $$
-BEGIN
-	PERFORM pg_extension_config_dump('ruststream_internal.queue', '');
-	PERFORM pg_extension_config_dump('ruststream_internal.subscription', '');
-	PERFORM pg_extension_config_dump('ruststream_internal.subscription_id', '');
-	PERFORM pg_extension_config_dump('ruststream.schedule', '');
-EXCEPTION
-	WHEN feature_not_supported THEN
-		NULL;
-END $$;
 
 /*
  * The statements that definitions() returns.  This is a view, because the caller may not read the tables.
@@ -113,7 +94,8 @@ END $$;
 
 /*
  * resume: start all copied subscriptions of whose owner the caller is a member.  A subscription that was paused in the
- * original database stays paused.  If resume(name) refuses a subscription, warn and start the others.
+ * original database stays paused.  If resume(name) refuses a subscription, warn and start the others.  Only
+ * resume(name) accepts a subscription that REASSIGN OWNED has paused.
  */
 CREATE OR REPLACE FUNCTION ruststream.resume()
 RETURNS void
@@ -124,7 +106,7 @@ DECLARE
 	s pg_catalog.record;
 BEGIN
 	FOR s IN SELECT v.name, v.paused FROM ruststream_internal.visible_subscription AS v
-		WHERE v.copied AND v.is_member ORDER BY v.id
+		WHERE v.copied AND v.is_member AND NOT v.is_reassigned ORDER BY v.id
 	LOOP
 		BEGIN
 			PERFORM ruststream.resume(s.name);

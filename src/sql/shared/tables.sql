@@ -1,10 +1,12 @@
 /*
  * The tables.  Only our functions write them, and users read them through the views.
  *
- * The tables must survive pg_upgrade, which assigns new OIDs to functions and
- * roles.  So handlers are stored as text.  handler_oid, which follows renames, is
- * used only in the database in which it was looked up.  A subscription stores its
- * owner and its database, so that a copy of the database can be recognized.
+ * The tables must survive pg_upgrade, which assigns new OIDs to functions.  So handlers are stored as text.
+ * handler_oid, which follows renames, is used only in the database in which it was looked up, and handler_owner only on
+ * that server.  A subscription stores its database, so that a copy of the database can be recognized.
+ *
+ * The tables store no name of a role, because another role can take it.  A regrole reaches a copy under its current
+ * name, like the owner of a table.
  *
  * The tables have no foreign keys, because pg_restore loads them in any order.  So readers must expect a row whose
  * parent is missing.  A function that adds a row locks its parent until the commit.  A function that deletes a queue
@@ -41,9 +43,9 @@ CREATE TABLE ruststream_internal.subscription (
 	queue regclass NOT NULL,
 	handler text NOT NULL,
 	handler_oid oid NOT NULL,
-	owner oid NOT NULL,
-	owner_name name NOT NULL,
-	database oid NOT NULL,
+	owner regrole NOT NULL, -- 0 in the plain edition, and if a restore did not find the role
+	is_reassigned boolean NOT NULL, -- it is paused because REASSIGN OWNED gave it to a superuser
+	database oid NOT NULL, -- 0 after a restore by the extension, until it is resumed
 	system_identifier bigint NOT NULL,
 	paused boolean NOT NULL,
 	group_name text,

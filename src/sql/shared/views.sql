@@ -81,6 +81,8 @@ FROM ruststream_internal.visible_subscription AS s
 		OFFSET 0) AS b ON true
 	CROSS JOIN LATERAL (
 		SELECT CASE
+			WHEN s.is_reassigned THEN
+				ARRAY['paused', 'REASSIGN OWNED gave it to a superuser: review its code, then resume it by name']
 			WHEN s.copied THEN ARRAY['copied', 'it was made in another database: resume it to start it here']
 			WHEN s.paused THEN ARRAY['paused']
 			WHEN d.blocker IS NOT NULL THEN ARRAY['locked', d.blocker]

@@ -49,7 +49,7 @@ SQL
 # Return the descriptions of all queues and subscriptions, without OIDs.
 my $registered = <<'SQL';
 SELECT q.relation::text, q.id_column, q.group_column, q.payload_column, q.attempt_column, q.isolation FROM ruststream_internal.queue AS q ORDER BY 1;
-SELECT s.name, s.queue::text, s.handler, s.owner_name, s.paused, s.group_name, s.workers, s.max_attempts,
+SELECT s.name, s.queue::text, s.handler, s.owner, s.paused, s.group_name, s.workers, s.max_attempts,
 	s.dead_letter_group, s.retry_delay, s.backoff FROM ruststream_internal.subscription AS s ORDER BY 1
 SQL
 my $original = $node->safe_psql('original', $registered);

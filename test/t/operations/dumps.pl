@@ -57,7 +57,7 @@ sub stored
 	return sql($superuser, $_[0], <<'SQL');
 SELECT to_jsonb(q)::text FROM ruststream_internal.queue AS q
 UNION ALL
-SELECT (to_jsonb(s) - '{id, handler, handler_oid, handler_owner, owner, owner_name, database, catalog, system_identifier}'::text[]
+SELECT (to_jsonb(s) - '{id, handler, handler_oid, handler_owner, owner, database, catalog, system_identifier}'::text[]
 		|| jsonb_build_object('handler', handler_oid::regprocedure,
 		'transactional', transactional IS NOT FALSE, 'coalescing', coalescing IS TRUE))::text
 FROM ruststream_internal.subscription AS s
@@ -126,7 +126,7 @@ my $original = stored('shop');
 
 shell('app', $save, 'the owner of the database dumps it, and saves its definitions');
 is(sql('app', 'shop', "SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
-	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '10|0', 'the owner may read all dumped tables, and none has row-level security');
+	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '2|0', 'the owner may read all dumped tables, and none has row-level security');
 is(sql('app', 'shop', <<'SQL'), '', 'the owner can do nothing else with them');
 SELECT relname FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND CASE relkind
 	WHEN 'r' THEN has_table_privilege(oid, 'DELETE, TRUNCATE, TRIGGER')
@@ -295,8 +295,8 @@ SQL
 	# Now our triggers exist before the rows, and monitoring reads the views while the subscriptions lack all other rows.
 	my @entries = reverse grep { / (TABLE DATA|SEQUENCE SET) / } `pg_restore --list $dump`;
 	my $restore_into = "pg_restore --dbname=${name}_backward $dump";
-	append_to_file("$dump.first", join '', grep { / subscription / } @entries);
-	append_to_file("$dump.rest", join '', grep { !/ subscription / } @entries);
+	append_to_file("$dump.first", join '', grep { / (subscription|dumped) / } @entries);
+	append_to_file("$dump.rest", join '', grep { !/ (subscription|dumped) / } @entries);
 	shell($superuser, "$restore_into --schema-only\n$restore_into --use-list=$dump.first", "$edition: subscriptions can be loaded first");
 	like(sql('app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'), qr/^yearly\|copied\|/m,
 		"$edition: the views work meanwhile");
@@ -355,9 +355,9 @@ is(sql('app', 'stored_schema', $followed), '2|1|1', 'after a restore of the sche
 sql($superuser, 'postgres', 'CREATE DATABASE ownerless STRATEGY file_copy');
 shell($superuser, 'pg_restore --no-owner --dbname=ownerless extension.dump', 'a superuser restores a dump without its owners');
 my %calls = (see => q{SELECT ruststream.on_change('item', 'see')}, item_copy => q{SELECT ruststream.derive('item_copy', 'item_view')});
-foreach my $owner (qw(app missing))
+foreach my $owner (qw(app 0))
 {
-	sql($superuser, 'ownerless', "UPDATE ruststream_internal.subscription SET owner_name = '$owner'");
+	sql($superuser, 'ownerless', "UPDATE ruststream_internal.subscription SET owner = '$owner'");
 	like(($node->psql('ownerless', $calls{see}))[2], qr/HINT: .*unsubscribe/i, "on_change of role $owner: a repeated call names the remedy");
 }
 sql($superuser, 'ownerless', "INSERT INTO item VALUES (5)");

@@ -152,8 +152,8 @@ $node->run_log([ qw(pg_restore --no-owner --role=heir --dbname=with_role), "$dir
 is_repaired('heir', 'with_role');
 
 # The objects get an ordinary owner, and the server lacks the former one.
-shell(q{pg_restore --file=- dump | sed 's/OWNER TO app/OWNER TO heir/' | psql -Xq -v ON_ERROR_STOP=1 given}, 'given');
 sql($superuser, 'postgres', 'ALTER ROLE app RENAME TO stranger');
+shell(q{pg_restore --file=- dump | sed 's/OWNER TO app/OWNER TO heir/' | psql -Xq -v ON_ERROR_STOP=1 given}, 'given');
 sql('heir', 'given', 'GRANT USAGE ON SCHEMA b TO stranger; GRANT ALL ON b.item, b.total TO stranger');
 like(eval { sql('stranger', 'given', $calls{b}) } // $@, qr/must be a member of the owner/, 'a role that does not own the view cannot take its subscription');
 is_repaired('heir', 'given');

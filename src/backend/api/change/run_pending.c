@@ -63,6 +63,9 @@ find_own(const char *name)
 	{
 		int32 id = DatumGetInt32(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_ID));
 
+		/* Unlike other pauses, that of REASSIGN OWNED protects a superuser from unknown code. */
+		if (id != named && DatumGetBool(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_IS_REASSIGNED)))
+			continue;
 		if (has_privs_of_role(GetUserId(), rs_subscription_owner(lfirst(cell))) &&
 			(name == NULL || id == named || list_member_int(chain, id)))
 			ids = lappend_int(ids, id);

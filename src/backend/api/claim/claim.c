@@ -153,8 +153,7 @@ find_subscription(const char *name, int32 id)
 	if (!has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("must be a member of the owner of subscription \"%s\"", name),
-				errhint("Use a role that is a member of %s.",
-						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
+				errhint("Use a role that is a member of %s.", rs_subscription_owner_name(row)));
 	rs_refuse_log(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)));
 	if (rs_subscription_is_copied(row))
 		rs_refuse_copied(name);

@@ -264,8 +264,7 @@ own_subscription(const char *name)
 	if (row != NULL && !may_change(row))
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("must be a member of the owner of subscription \"%s\"", name),
-				errhint("Use a role that is a member of %s.",
-						NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME)))));
+				errhint("Use a role that is a member of %s.", rs_subscription_owner_name(row)));
 	return row;
 }
 
@@ -298,15 +297,10 @@ check_name(const char *name)
 				errdetail("\"%s\" has %zu bytes.", name, strlen(name)));
 }
 
-/* Store the owner in a row, together with this database. */
+/* Mark a subscription as made in this database. */
 static void
-set_owner(RsRow *row, Oid owner)
+set_origin(RsRow *row)
 {
-	Name name = palloc0(sizeof(NameData));
-
-	namestrcpy(name, GetUserNameFromId(owner, false));
-	rs_row_set(row, RS_SUBSCRIPTION_OWNER, ObjectIdGetDatum(owner));
-	rs_row_set(row, RS_SUBSCRIPTION_OWNER_NAME, NameGetDatum(name));
 	rs_row_set(row, RS_SUBSCRIPTION_DATABASE, ObjectIdGetDatum(MyDatabaseId));
 	rs_row_set(row, RS_SUBSCRIPTION_CATALOG, ObjectIdGetDatum(rs_objects(false)->subscription));
 	rs_row_set(row, RS_SUBSCRIPTION_SYSTEM_IDENTIFIER,
@@ -490,7 +484,8 @@ subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 	set_handler(row, rs_row_isnull(row, RS_SUBSCRIPTION_HANDLER)
 						 ? NULL
 						 : TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_HANDLER)));
-	set_owner(row, GetUserId());
+	rs_row_set(row, RS_SUBSCRIPTION_OWNER, ObjectIdGetDatum(GetUserId()));
+	set_origin(row);
 
 	relation = table_open(catalog, AccessShareLock);
 	for (int i = 0; i < (int) lengthof(settings); i++)
@@ -504,6 +499,9 @@ subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 	/* Each deployment repeats the call, so it must not undo a pause or bring back bad rows. */
 	rs_row_set(row, RS_SUBSCRIPTION_PAUSED,
 			   existing != NULL ? rs_row_get(existing, RS_SUBSCRIPTION_PAUSED)
+								: BoolGetDatum(false));
+	rs_row_set(row, RS_SUBSCRIPTION_IS_REASSIGNED,
+			   existing != NULL ? rs_row_get(existing, RS_SUBSCRIPTION_IS_REASSIGNED)
 								: BoolGetDatum(false));
 	if (existing == NULL)
 		bring_back(row);
@@ -608,7 +606,14 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 	RsRow *row = existing_subscription(fcinfo);
 
 	if (rs_subscription_is_copied(row))
-		rs_refuse_copied(text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	{
+		/* Naming a handler starts a copy, because resume may have refused the stored one. */
+		if (PG_ARGISNULL(handler))
+			rs_refuse_copied(text_to_cstring(PG_GETARG_TEXT_PP(0)));
+		(void) rs_call_as_extension("advance_sequences", 0, NULL);
+		note_pause(row, DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)));
+		set_origin(row);
+	}
 
 	if (!PG_ARGISNULL(reset))
 		reset_settings(PG_GETARG_ARRAYTYPE_P(reset), row);
@@ -620,8 +625,6 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 
 	check(row);
 	agree_on_workers_per_key(row, true);
-	/* The role may have been renamed meanwhile. */
-	set_owner(row, rs_subscription_owner(row));
 	rs_catalog_update(rs_objects(false)->subscription, row);
 	PG_RETURN_VOID();
 }
@@ -665,8 +668,7 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 
 	if (!role_exists(owner))
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
-				errmsg("role \"%s\", the owner of subscription \"%s\", does not exist here",
-					   NameStr(*DatumGetName(rs_row_get(row, RS_SUBSCRIPTION_OWNER_NAME))),
+				errmsg("the owner of subscription \"%s\" does not exist here",
 					   text_to_cstring(PG_GETARG_TEXT_PP(0))),
 				errhint("Repeat the call of ruststream.derive. For other subscriptions, "
 						"unsubscribe, and define them again as the role that should own them."));
@@ -676,18 +678,21 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 		(void) rs_call_as_extension("advance_sequences", 0, NULL);
 
 	/*
-	 * In a copy of the database, the OIDs of the handler and its owner are not valid.  Find it like
-	 * the successor of a dropped one, because the types in its signature may have been renamed.
+	 * In a copy of the database, the OID of the handler is not valid.  Find and check it like
+	 * the successor of a dropped one, because another role may have taken its name.
 	 */
 	if (rs_subscription_is_copied(row))
 	{
 		rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(UNUSED_FUNCTION_OID));
-		rs_row_set_null(row, RS_SUBSCRIPTION_HANDLER_OWNER);
+		if ((uint64) DatumGetInt64(rs_row_get(row, RS_SUBSCRIPTION_SYSTEM_IDENTIFIER)) !=
+			GetSystemIdentifier())
+			rs_row_set_null(row, RS_SUBSCRIPTION_HANDLER_OWNER);
 		if (!rs_row_isnull(row, RS_SUBSCRIPTION_RENAMED_HANDLER))
 			rs_row_set(row, RS_SUBSCRIPTION_HANDLER,
 					   rs_row_get(row, RS_SUBSCRIPTION_RENAMED_HANDLER));
 	}
-	set_owner(row, owner);
+	set_origin(row);
+	rs_row_set(row, RS_SUBSCRIPTION_IS_REASSIGNED, BoolGetDatum(false));
 	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(false));
 	bring_back(row);
 	check(row);
