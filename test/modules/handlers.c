@@ -11,7 +11,6 @@
 #include "executor/executor.h"
 #include "executor/spi.h"
 #include "fmgr.h"
-#include "storage/ipc.h"
 #include "utils/builtins.h"
 #include "utils/memutils.h"
 
@@ -22,7 +21,6 @@ PG_FUNCTION_INFO_V1(fail_on_row);
 PG_FUNCTION_INFO_V1(leak);
 PG_FUNCTION_INFO_V1(ignore_signal);
 PG_FUNCTION_INFO_V1(end_process);
-PG_FUNCTION_INFO_V1(stop_at_exit);
 
 /* note_payload(text) returns void: stores the payload. */
 Datum
@@ -89,20 +87,5 @@ end_process(PG_FUNCTION_ARGS)
 	else if (strcmp(how, "_exit") == 0)
 		_exit(1);
 	ereport(FATAL, errmsg("the process ends by \"%s\"", how));
-	PG_RETURN_VOID();
-}
-
-static void
-stop_process(int code, Datum arg)
-{
-	raise(SIGSTOP);
-}
-
-/* stop_at_exit(jsonb) returns void: adds an exit callback in which the process waits for SIGCONT.
- */
-Datum
-stop_at_exit(PG_FUNCTION_ARGS)
-{
-	before_shmem_exit(stop_process, (Datum) 0);
 	PG_RETURN_VOID();
 }

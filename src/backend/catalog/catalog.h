@@ -594,15 +594,6 @@ extern void rs_become_confined(Oid role, RsIdentity *before);
 extern bool rs_write_may_defer(Oid relid);
 
 /*
- * Return true if an update of this column would run users' code: triggers, policies, rules or
- * constraints.
- *
- * The caller has opened the table and locked it for the update.  This also locks its partitions,
- * without waiting, and returns true if another session holds a conflicting lock.
- */
-extern bool rs_update_runs_code(Relation relation, const char *column);
-
-/*
  * Return true if a table's PARTITION BY clause has a user's function or a cast to a domain.  This
  * reads the catalog, because the relation cache would simplify the clause.
  */

@@ -1,11 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * user_code.c
- *	  Find out whether a write to a table, or its partition key, would run users' code.
- *
- * A process that is about to exit must run no such code at all.  It can no longer be interrupted,
- * so a function that waits or does not end would block its exit forever.  The server's own
- * functions are trusted.  So foreign keys and ordinary CHECK constraints do not count.
+ *	  Find out whether a write may defer a trigger, and whether a partition key runs users' code.
  *
  *-------------------------------------------------------------------------
  */
@@ -14,14 +10,9 @@
 #include "access/relation.h"
 #include "access/transam.h"
 #include "catalog/namespace.h"
-#include "catalog/pg_index.h"
-#include "catalog/pg_inherits.h"
 #include "catalog/pg_partitioned_table.h"
-#include "catalog/pg_trigger.h"
-#include "catalog/pg_type.h"
 #include "commands/trigger.h"
 #include "nodes/nodeFuncs.h"
-#include "storage/lmgr.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
@@ -60,7 +51,7 @@ rs_write_may_defer(Oid relid)
 	return result;
 }
 
-/* ----------------------------------------------------------- exiting processes */
+/* ----------------------------------------------------------- partition keys */
 
 static bool
 is_users(Oid function, void *context)
@@ -77,132 +68,6 @@ calls_users(Node *node, void *context)
 		   expression_tree_walker(node, calls_users, context);
 }
 
-/* Return true if a stored expression calls users' functions.  stored may be NULL. */
-static bool
-expression_runs_code(const char *stored)
-{
-	return stored != NULL && calls_users(stringToNode(stored), NULL);
-}
-
-static bool
-triggers_run_code(const TriggerDesc *triggers)
-{
-	for (int i = 0; triggers != NULL && i < triggers->numtriggers; i++)
-	{
-		const Trigger *trigger = &triggers->triggers[i];
-
-		if (TRIGGER_FOR_UPDATE(trigger->tgtype) && trigger->tgenabled != TRIGGER_DISABLED &&
-			is_users(trigger->tgfoid, NULL))
-			return true;
-	}
-	return false;
-}
-
-/*
- * Return true if an update of this column would run users' code in a CHECK constraint, a domain or
- * a generated column.
- */
-static bool
-columns_run_code(TupleDesc descriptor, const char *column)
-{
-	const TupleConstr *constraints = descriptor->constr;
-
-	for (int i = 0; i < descriptor->natts; i++)
-	{
-		Form_pg_attribute attribute = TupleDescAttr(descriptor, i);
-		bool written =
-			attribute->attgenerated != '\0' || strcmp(NameStr(attribute->attname), column) == 0;
-
-		if (!attribute->attisdropped && written &&
-			get_typtype(attribute->atttypid) == TYPTYPE_DOMAIN)
-			return true;
-	}
-	for (int i = 0; constraints != NULL && i < constraints->num_check; i++)
-	{
-		if (expression_runs_code(constraints->check[i].ccbin))
-			return true;
-	}
-	for (int i = 0; constraints != NULL && i < constraints->num_defval; i++)
-	{
-		const AttrDefault *value = &constraints->defval[i];
-
-		if (TupleDescAttr(descriptor, value->adnum - 1)->attgenerated != '\0' &&
-			expression_runs_code(value->adbin))
-			return true;
-	}
-	return false;
-}
-
-static bool
-index_runs_code(Oid index)
-{
-	HeapTuple tuple = SearchSysCache1(INDEXRELID, ObjectIdGetDatum(index));
-	static const AttrNumber columns[] = {Anum_pg_index_indexprs, Anum_pg_index_indpred};
-	bool result = false;
-
-	if (!HeapTupleIsValid(tuple))
-		return true;
-	for (int i = 0; i < (int) lengthof(columns) && !result; i++)
-	{
-		bool isnull;
-		Datum stored = SysCacheGetAttr(INDEXRELID, tuple, columns[i], &isnull);
-
-		result = !isnull && expression_runs_code(TextDatumGetCString(stored));
-	}
-	ReleaseSysCache(tuple);
-	return result;
-}
-
-static bool
-relation_runs_code(Relation relation, const char *column)
-{
-	ListCell *cell;
-
-	if (relation->rd_rel->relrowsecurity || relation->rd_rules != NULL ||
-		triggers_run_code(relation->trigdesc) ||
-		columns_run_code(RelationGetDescr(relation), column))
-		return true;
-	foreach (cell, RelationGetIndexList(relation))
-	{
-		if (index_runs_code(lfirst_oid(cell)))
-			return true;
-	}
-	return false;
-}
-
-static bool
-partition_runs_code(Oid partition, const char *column)
-{
-	Relation relation;
-	bool result;
-
-	if (!ConditionalLockRelationOid(partition, RowExclusiveLock))
-		return true;
-	relation = try_relation_open(partition, NoLock);
-	if (relation == NULL)
-		return true;
-	result = relation_runs_code(relation, column);
-	relation_close(relation, NoLock);
-	return result;
-}
-
-bool
-rs_update_runs_code(Relation relation, const char *column)
-{
-	ListCell *cell;
-
-	if (relation->rd_rel->relkind != RELKIND_PARTITIONED_TABLE)
-		return relation_runs_code(relation, column);
-	foreach (cell, find_all_inheritors(RelationGetRelid(relation), NoLock, NULL))
-	{
-		if (partition_runs_code(lfirst_oid(cell), column))
-			return true;
-	}
-	return false;
-}
-
-/* ----------------------------------------------------------- partition keys */
-
 bool
 rs_partition_key_runs_code(Oid relid)
 {
@@ -214,7 +79,7 @@ rs_partition_key_runs_code(Oid relid)
 	if (!HeapTupleIsValid(tuple))
 		return false;
 	stored = SysCacheGetAttr(PARTRELID, tuple, Anum_pg_partitioned_table_partexprs, &isnull);
-	result = !isnull && expression_runs_code(TextDatumGetCString(stored));
+	result = !isnull && calls_users(stringToNode(TextDatumGetCString(stored)), NULL);
 	ReleaseSysCache(tuple);
 	return result;
 }

@@ -56,7 +56,7 @@ try_to_settle(RsDelivery *delivery, bool settles, bool records)
 		rs_engine_commit(engine, false);
 		delivery->is_unsettled = !settles;
 		if (settles)
-			rs_forget_lease(delivery);
+			delivery->lease.is_leased = false;
 	}
 	PG_CATCH();
 	{
@@ -92,7 +92,7 @@ rs_release_row(RsDelivery *delivery)
 	{
 		decide_without_cap(delivery, RS_OUTCOME_RETRY);
 		(void) try_to_settle(delivery, true, false);
-		rs_forget_lease(delivery);
+		delivery->lease.is_leased = false;
 	}
 	rs_unlock_key(delivery->engine, delivery);
 }

@@ -259,33 +259,5 @@ sql(q{INSERT INTO finish DEFAULT VALUES});
 wait_for_empty($node, 'neighbour', 'the other row is delivered');
 wait_for_empty($node, 'neighbour_leased', 'the other leased row is delivered');
 
-# An exiting worker counts the crash before it releases its lease.  Exit callbacks run in reverse
-# order, so this worker stops after the release, but before the callbacks of its first delivery.
-$node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
-$node->restart;
-sql(<<"SQL");
-CREATE FUNCTION stop_at_exit(jsonb) RETURNS void LANGUAGE c AS '$library';
-SELECT ruststream.create_queue('earlier'), ruststream.create_queue('released', form => 'lease');
-SELECT ruststream.subscribe('earlier', 'earlier', 'stop_at_exit'),
-	ruststream.subscribe('released', 'released', 'handle', workers => 0, lease => '1 h');
-INSERT INTO earlier (payload) VALUES ('{}');
-INSERT INTO released (payload) VALUES ('{"end": "fatal"}');
-SQL
-wait_until_empty($node, 'earlier');
-my ($worker) = backends_of($node, 'ruststream worker');
-my $drain = q{CALL ruststream.drain('released')};
-foreach (1 .. 2)
-{
-	$node->psql('postgres', $drain);
-	wait_until_empty($node, 'ruststream.running_delivery');
-	sql('UPDATE released SET locked_until = NULL');
-}
-sql(q{SELECT ruststream.alter_subscription('released', workers => 1)});
-wait_until($node, "SELECT pg_read_file('/proc/$worker/stat') LIKE '%) T %'");
-is(sql('SELECT locked_until IS NULL FROM released'), 't', 'the worker has released the lease');
-$node->psql('postgres', $drain);
-is(ends('released'), 3, 'the next session already sees the third crash');
-kill 'CONT', $worker;
-
 $node->stop;
 done_testing();

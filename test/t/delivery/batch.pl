@@ -116,7 +116,8 @@ foreach my $queue (sort keys %queues)
 	wait_for_empty($node, $queue, "$queue: a batch ends");
 	$pid = start_slow($queue);
 	ask("SELECT pg_terminate_backend($pid, 60000); DELETE FROM wait");
-	wait_for_empty($node, $queue, "$queue: a terminated worker releases all its rows");
+	ask('UPDATE leased SET locked_until = now()') if $queue eq 'leased';
+	wait_for_empty($node, $queue, "$queue: all rows of a terminated worker are delivered again");
 	is(ask("SELECT count(*), count(DISTINCT id), min(attempt) FROM handled WHERE queue = '$queue'"),
 		"8|8|$attempt_after{$queue}", "$queue: the writes of its handler are undone");
 }
@@ -172,13 +173,14 @@ ask('DELETE FROM wait');
 wait_until_empty($node, 'leased');
 is(ask('SELECT count(*), count(DISTINCT id) FROM handled'), '800|800', 'each row was handled once');
 
-# The leases are released after a delivery, and when a worker is terminated or killed.
+# The heartbeat's entries are freed after a delivery, and when a worker is terminated or killed.
 foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 {
 	ask('TRUNCATE handled, leased; INSERT INTO wait DEFAULT VALUES');
 	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
 	wait_until($node, "SELECT count(*) > 0 FROM ruststream.running_delivery WHERE subscription = 'leased'");
 	ask("SELECT $how FROM ruststream.running_delivery WHERE subscription = 'leased'");
+	ask('UPDATE leased SET locked_until = now()') if $how =~ /terminate/;
 	ask('DELETE FROM wait');
 	wait_for_empty($node, 'leased', "all rows end after $how");
 	ask("SELECT ruststream.alter_subscription('leased', workers => 1)");

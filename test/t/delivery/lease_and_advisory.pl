@@ -127,16 +127,19 @@ sub start_slow
 	return ask("SELECT pid FROM ruststream.running_delivery WHERE subscription = '$queue'");
 }
 
-# Triggers that only call functions of the server do not prevent the worker from releasing its row.
-ask(<<'SQL');
-CREATE TABLE account (id int PRIMARY KEY);
-ALTER TABLE leased ADD COLUMN account int REFERENCES account, ADD CHECK (attempt > 0);
-SQL
+# A process that exits cannot be interrupted any more.  So it runs no SQL, not even to release its row.
+sub expire_lease
+{
+	is(ask('SELECT attempt, locked_until > now() FROM leased'), '2|t', 'leased: the row is still leased after its worker has ended');
+	return ask('UPDATE leased SET locked_until = now()');
+}
+
 for my $queue ('leased', 'keyed')
 {
 	my $pid = start_slow($queue);
 	ask("SELECT pg_terminate_backend($pid, 60000)");
-	wait_for_empty($node, $queue, "$queue: a terminated worker releases its row");
+	expire_lease() if $queue eq 'leased';
+	wait_for_empty($node, $queue, "$queue: the row of a terminated worker is delivered again");
 	is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = '$queue'"), '2',
 		"$queue: the writes of its handler are undone, and the attempt was counted");
 }
@@ -161,30 +164,11 @@ wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE application_nam
 ask("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'");
 $holder->query_safe('SELECT pg_advisory_unlock(7)');
 $holder->quit;
-wait_for_empty($node, 'leased', 'leased: a worker that is terminated during its settlement releases its row');
+expire_lease();
+wait_for_empty($node, 'leased', 'leased: the row of a terminated settlement is delivered again');
 is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = 'leased'"), '2',
 	'leased: the writes of its handler are undone, and the attempt was counted');
 ask("DROP TRIGGER settles_slowly ON leased; SELECT ruststream.alter_subscription('leased', handler => 'slow')");
-
-# A process that exits cannot be interrupted any more.  So it must not run user code, such as a
-# trigger of a partition.
-ask(<<'SQL');
-CREATE TABLE parted (id int PRIMARY KEY, payload jsonb, locked_until timestamptz) PARTITION BY RANGE (id);
-CREATE TABLE parted_1 PARTITION OF parted FOR VALUES FROM (1) TO (9);
-CREATE TRIGGER releases_slowly BEFORE UPDATE ON parted_1 FOR EACH ROW
-	WHEN (NEW.locked_until IS NULL) EXECUTE FUNCTION wait_for_key();
-SELECT ruststream.attach_queue('parted', 'id', payload_column => 'payload', locked_until_column => 'locked_until', delete_finished => true);
-SELECT ruststream.subscribe('parted', 'parted', 'slow');
-SQL
-$holder = $node->background_psql('postgres');
-$holder->query_safe('SELECT pg_advisory_lock(7)');
-ask("DELETE FROM ran; INSERT INTO parted VALUES (1, '1')");
-wait_for($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'parted'", 'parted: a delivery is running');
-is(ask("SELECT pg_terminate_backend(pid, 60000) FROM ruststream.running_delivery WHERE subscription = 'parted'"), 't',
-	"parted: a terminated worker runs no trigger of a partition");
-$holder->query_safe('SELECT pg_advisory_unlock(7)');
-$holder->quit;
-ask("SELECT ruststream.unsubscribe('parted')");
 
 # Kill the worker.  The keys of its session end with the process, but a lease does not.
 my $pid = start_slow('keyed');
@@ -200,8 +184,7 @@ $pid = start_slow('leased');
 ask('CHECKPOINT');
 kill 'KILL', $pid;
 wait_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)");
-is(ask('SELECT attempt, locked_until > now() FROM leased'), '2|t', 'leased: the row of a killed worker is still leased');
-ask('UPDATE leased SET locked_until = now()');
+expire_lease();
 wait_for_empty($node, 'leased', 'leased: the row is delivered when its lease ends');
 
 # -------------------------------------------------- default isolation level

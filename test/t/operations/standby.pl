@@ -91,7 +91,7 @@ wait_until($standby, 'SHOW synchronous_standby_names', 'gone');
 $standby->stop('fast');
 $standby->append_conf('postgresql.conf', "synchronous_standby_names = ''\nruststream.workers = off\n");
 $standby->start;
-is( $standby->safe_psql('postgres', <<'SQL'), '0', 'the server stops, and its rows are released');
+is( $standby->safe_psql('postgres', <<'SQL'), '4', 'the server stops, and its rows stay leased');
 SELECT count(*) FROM (TABLE leased UNION ALL TABLE batches) AS row WHERE locked_until IS NOT NULL
 SQL
 $standby->stop;

@@ -114,7 +114,8 @@ ask(q{SELECT ruststream.subscribe('long', 'long', 'wait', workers => 2, lease =>
 my $running = "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'long'";
 wait_for($node, $running, 'one run has all rows of the key');
 is(ask('SELECT count(*) FROM long WHERE locked_until IS NOT NULL'), '1', 'only one of them is leased');
-ask("SELECT pg_terminate_backend(pid) FROM ruststream.running_delivery WHERE subscription = 'long'");
+ask("SELECT pg_terminate_backend(pid, 60000) FROM ruststream.running_delivery WHERE subscription = 'long'");
+ask('UPDATE long SET locked_until = now() WHERE locked_until IS NOT NULL');
 wait_for($node, "$running AND attempt = 2", 'after its worker was terminated, the run starts again');
 $holder->query_safe('SELECT pg_advisory_unlock(7)');
 $holder->quit;

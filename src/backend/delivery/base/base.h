@@ -235,14 +235,11 @@ extern void rs_unlock_key(const RsEngine *engine, RsDelivery *delivery);
 
 /* --------------------------------------------------------------- renewal.c */
 
-/* Let the heartbeat extend the leases of a committed claim.  A worker releases them if it exits. */
+/* Let the heartbeat extend the leases of a committed claim. */
 extern void rs_start_leases(RsDelivery *deliveries, int count);
 
 /* Stop extending the lease, if any, and update both of its tokens. */
 extern void rs_stop_lease(RsDelivery *delivery);
-
-/* Record that the lease is gone, so that this process does not try to release it at exit. */
-extern void rs_forget_lease(RsDelivery *delivery);
 
 /* --------------------------------------------------------------- signals.c */
 
@@ -260,13 +257,7 @@ extern void rs_signals_suspect(void);
 /* Restore our signal handlers before the session waits. */
 extern void rs_signals_restore(void);
 
-/*
- * Count a crash for the row if its delivery has caused this process to exit.  An exiting process
- * must call this before it releases the row, so that the next worker sees the count.
- */
-extern void rs_signals_count_exit(int code, Datum arg);
-
-/* Make PostgreSQL call rs_signals_count_exit when this process exits, before it rolls back. */
+/* If a delivery makes this process exit, count a crash for its row, before the rollback. */
 extern void rs_signals_watch_exit(void);
 
 #endif /* RUSTSTREAM_DELIVERY_BASE_H */

@@ -91,15 +91,12 @@ told_to_quit(int signal_number, siginfo_t *info, void *context)
 	call_session(signal_number, info, context);
 }
 
-void
-rs_signals_count_exit(int code, Datum arg)
+static void
+count_exit(int code, Datum arg)
 {
-	static bool was_called = false;
-
-	if (!was_called && rs_my_slot != NULL && rs_my_slot->delivering && !terminated_by_other &&
+	if (rs_my_slot != NULL && rs_my_slot->delivering && !terminated_by_other &&
 		!ClientConnectionLost && PostmasterIsAlive())
 		rs_ends_by_delivery();
-	was_called = true;
 }
 
 void
@@ -108,7 +105,7 @@ rs_signals_watch_exit(void)
 	static bool registered = false;
 
 	if (!registered)
-		before_shmem_exit(rs_signals_count_exit, (Datum) 0);
+		before_shmem_exit(count_exit, (Datum) 0);
 	registered = true;
 }
 

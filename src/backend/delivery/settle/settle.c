@@ -445,7 +445,7 @@ rs_conclude(RsDelivery *delivery)
 
 	HOLD_CANCEL_INTERRUPTS(); /* as in report_failure */
 	delivery->is_over = true;
-	rs_forget_lease(delivery);
+	delivery->lease.is_leased = false;
 	if (delivery->settlement.lacks_retry_after)
 		report_lack_of_column(delivery);
 	if (rs_comes_back(delivery))
