@@ -138,7 +138,8 @@ BEGIN
 				'or choose the subscription that gets the rows: subscription => ..';
 	END IF;
 
-	FOR target IN
+	-- A loop over a query would have a cursor, which a trigger could move.
+	FOREACH target IN ARRAY ARRAY(SELECT t FROM (
 		SELECT (array_agg(s))[1] AS s, array_agg(s.queue) OVER () AS queues, coalesce(named.group_name, named.name,
 			CASE WHEN count(DISTINCT coalesce(s.group_name, s.name)) = 1
 				THEN min(coalesce(s.group_name, s.name)) END) AS group_name
@@ -146,7 +147,7 @@ BEGIN
 		WHERE s.id = named.id
 			OR CASE WHEN is_group THEN s.dead_letter_group = $2 AND named.id IS NULL ELSE s.dead_letter_table = dead END
 		GROUP BY s.queue
-		ORDER BY s.queue = named.queue DESC, min(s.id)
+		ORDER BY s.queue = named.queue DESC, min(s.id)) AS t)
 	LOOP
 		IF is_group THEN
 			moved := moved + ruststream_internal.redrive_group(path, target.s, source, target.group_name, id);

@@ -54,7 +54,7 @@ CREATE FUNCTION publish(ordering_group text) RETURNS void LANGUAGE sql AS $$
 	FROM unnest('{fifo,fifo_leased,fifo_strict,keys,keys_leased,keys_locked,keys_strict,keys_fair}'::text[]) AS q $$;
 
 -- A lock detects a concurrent handler of the same group or key.  The rollback of its block releases it.
--- A session lock would not work, because a terminated worker releases its row before such locks.
+-- A session lock would not work, because a terminated worker releases its row lock before such locks.
 -- Every fifth task is retried once.
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 DECLARE

@@ -1,19 +1,12 @@
 # A function of a view calls each of our routines and runs many kinds of DDL, from each entry point.  That must neither
 # crash the server nor raise an internal error.
-#
-# The function tries a group of these actions each time it is called, and keeps the effects of those that succeed.
-# One action can spoil a later one, so the long run has more groups.  RUSTSTREAM_GROUPS=200 tries each action alone.
 use strict;
 use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
-use RuststreamTest;
-use PostgreSQL::Test::Utils;
+use RuststreamHostile;
 use Test::More;
-
-my $groups = $ENV{RUSTSTREAM_GROUPS} // (long_run() ? 5 : 1);
-my $node = new_node('hostile_view', conf => "log_statement = none\nlog_line_prefix = '%e '\nlog_min_messages = warning\n");
 
 my @commands = (
 	(map { "ALTER TABLE $_ RENAME code TO spare; ALTER TABLE $_ RENAME size TO code; ALTER TABLE $_ RENAME spare TO size" }
@@ -32,64 +25,13 @@ my @commands = (
 	'DROP VIEW query CASCADE',
 	'DROP FUNCTION trap CASCADE',
 	'DROP SCHEMA shop CASCADE',
-	'SET CONSTRAINTS ALL IMMEDIATE',
-	'DISCARD PLANS',
-	'CLOSE ALL',
 	q{SELECT ruststream.derive('bystander')},
 	q{SELECT ruststream.derive('target', 'query', '{code, size}')},
 	q{SELECT ruststream.refresh('target', 'SELECT ''a''')},
 	q{SELECT ruststream.verify('target', repair => true)},
 	'SELECT count(state) FROM ruststream.status');
 
-$node->safe_psql('postgres', <<'SQL' . join '', map { "INSERT INTO action (command) VALUES (\$\$$_\$\$);" } @commands);
-CREATE ROLE tenant LOGIN;
-GRANT CREATE ON DATABASE postgres TO tenant;
-ALTER DATABASE postgres SET search_path = shop, public;
-CREATE TABLE public.action (id serial, command text);
-CREATE TABLE public.armed (groups int, number int);
-CREATE SEQUENCE public.calls;
-GRANT ALL ON action, armed, calls TO tenant;
-
--- Call each routine with the arguments that concern the running subscription.
-INSERT INTO action (command)
-SELECT format('%s %s.%I(%s)', CASE p.prokind WHEN 'p' THEN 'CALL' ELSE 'SELECT' END, p.pronamespace::regnamespace, p.proname, (
-	SELECT string_agg(CASE WHEN p.provariadic <> 0 AND a.n = p.pronargs THEN 'VARIADIC ' ELSE '' END || CASE
-		WHEN p.proargnames[a.n] = 'handler' THEN '''handle'''
-		WHEN p.proargnames[a.n] = 'statement' THEN '''ALTER TABLE target RENAME code TO other'''
-		WHEN p.proargnames[a.n] IN ('source', 'relation') THEN '''item''::regclass'
-		WHEN a.type IN ('text', 'name', 'regclass') THEN format('''target''::%s', a.type)
-		WHEN a.type = 'integer'::regtype THEN 'ruststream_internal.follower(''target'')'
-		WHEN a.type = 'oid[]'::regtype THEN 'ARRAY[''query''::regclass]'
-		WHEN a.type = 'boolean'::regtype THEN 'false'
-		ELSE format('NULL::%s', a.type) END, ', ' ORDER BY a.n)
-	FROM unnest(p.proargtypes::regtype[]) WITH ORDINALITY AS a (type, n)
-	WHERE a.n <= greatest(p.pronargs - p.pronargdefaults, 1)))
-FROM pg_proc AS p
-WHERE p.pronamespace::regnamespace::text LIKE 'ruststream%' AND has_function_privilege('tenant', p.oid, 'EXECUTE')
-ORDER BY p.proname, p.oid;
-
-CREATE FUNCTION public.act() RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-	command text;
-BEGIN
-	-- An action may call this function again, and may cause further runs without end.
-	IF current_setting('test.is_acting', true) = 'on' OR NOT EXISTS (TABLE public.armed) OR nextval('public.calls') > 6 THEN
-		RETURN;
-	END IF;
-	SET LOCAL test.is_acting = on;
-	SET LOCAL search_path = shop;
-	FOREACH command IN ARRAY ARRAY(SELECT a.command FROM public.action AS a, public.armed WHERE id % groups = number ORDER BY id DESC) LOOP
-		BEGIN
-			EXECUTE command;
-		EXCEPTION
-			WHEN internal_error THEN RAISE WARNING '%: %', command, SQLERRM USING ERRCODE = 'XX000';
-			WHEN OTHERS THEN NULL;
-		END;
-	END LOOP;
-	SET LOCAL test.is_acting = off;
-END $$;
-CREATE FUNCTION public.spring() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); RETURN NULL; END';
-SQL
+my $node = hostile_node('extension', @commands);
 
 # Return the statements for a view with this expression.  The planner calls trap(0), and the executor the other one.
 sub schema
@@ -119,7 +61,6 @@ my $drain = q{CALL ruststream.drain('target')};
 my $grow = q{INSERT INTO item SELECT 'a', 1 FROM generate_series(1, 1000); ANALYZE item};
 my $choosing = $table =~ s/deltas => true, //r;
 
-# Each entry point has its set-up, the role that connects, and the call.
 my @entry_points = (
 	[ 'a first derive', "$matview; $grow", 'tenant', $in_place ],
 	[ 'a derive that populates', "$matview WITH NO DATA", 'postgres', $in_place ],
@@ -140,33 +81,6 @@ my @entry_points = (
 	[ 'a trigger of the target', schema('0') . "$table; $change;" . sprintf($trigger, 'IMMEDIATE'), 'postgres', $run_pending ],
 	[ 'a deferred trigger', schema('0') . "$table; $change;" . sprintf($trigger, 'DEFERRED'), 'tenant', $drain ]);
 
-my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
-
-for (@entry_points)
-{
-	my ($name, $set_up, $role, $call) = @$_;
-	my $offset = -s $node->logfile;
-	my $script = '';
-
-	$role = $superuser if $role eq 'postgres';
-	$script .= <<"SQL" for 0 .. $groups - 1;
-SET ROLE tenant;
-$set_up;
-RESET ROLE;
-INSERT INTO armed VALUES ($groups, $_);
-SELECT setval('calls', 1, false);
-$call;
-SELECT 'has acted' FROM calls WHERE is_called;
-DELETE FROM armed;
-SELECT 'XX000 ' || message FROM ruststream.failure WHERE sqlstate = 'XX000';
-SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
-DROP SCHEMA IF EXISTS shop CASCADE;
-SQL
-	my (undef, $output) = $node->psql('postgres', $script, on_error_stop => 0, extra_params => [ '-U', $role ]);
-	my @problems = grep { /^XX000|terminated by signal/ } split /\n/, "$output\n" . slurp_file($node->logfile, $offset);
-
-	is(scalar(() = $output =~ /^has acted$/mg), $groups, "$name: the function runs, and the session survives");
-	is(join("\n", @problems), '', "$name: no internal error");
-}
+try_entry_points($node, @entry_points);
 
 done_testing();

@@ -29,6 +29,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
+#include "access/relation.h"
 #include "access/xact.h"
 #include "commands/trigger.h"
 #include "executor/executor.h"
@@ -167,12 +168,24 @@ lease_may_defer(const RsEngine *engine)
 	return rs_has_leases(engine) && rs_write_may_defer(engine->subscription->queue.relid);
 }
 
+/* The state that begin leaves for end. */
+typedef struct Call
+{
+	RsIdentity caller;
+
+	/*
+	 * We read rows by the columns that the engine has loaded.  Our lock does not keep a cast or a
+	 * trigger in this session from changing them, but the server refuses to alter an open table.
+	 */
+	Relation queue;
+} Call;
+
 /*
  * Begin one of the functions below: connect to SPI and become the subscription's owner.  The next
  * call for this subscription resets the memory context.
  */
 static RsEngine *
-begin(const char *name, bool settles, RsIdentity *caller)
+begin(const char *name, bool settles, Call *call)
 {
 	int32 id = rs_subscription_id(name, false);
 	RsRow *row = find_subscription(name, id);
@@ -187,13 +200,14 @@ begin(const char *name, bool settles, RsIdentity *caller)
 	engine = get_engine(id);
 	LockRelationOid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)), RowExclusiveLock);
 	load(engine);
+	call->queue = relation_open(engine->subscription->queue.relid, NoLock);
 	check_queue(engine->subscription);
 	rs_stats_served(id);
 
 	if (rs_must_confine(engine->subscription->owner) && (settles || lease_may_defer(engine)))
 		rs_fire_deferred_constraints();
 	SPI_connect();
-	rs_become_confined(engine->subscription->owner, caller);
+	rs_become_confined(engine->subscription->owner, &call->caller);
 	if (rs_claimed_count(engine) == 0)
 		MemoryContextReset(engine->claim_context);
 	MemoryContextReset(engine->delivery_context);
@@ -202,9 +216,10 @@ begin(const char *name, bool settles, RsIdentity *caller)
 }
 
 static void
-end(const RsIdentity *caller)
+end(const Call *call)
 {
-	rs_become_again(caller);
+	rs_become_again(&call->caller);
+	relation_close(call->queue, NoLock);
 	SPI_finish();
 	rs_claimed_leave();
 }
@@ -341,7 +356,7 @@ Datum
 rs_sql_claim(PG_FUNCTION_ARGS)
 {
 	char *name = text_argument(fcinfo, 0, "subscription");
-	RsIdentity caller;
+	Call call;
 	RsEngine *engine;
 	RsClaim claim;
 
@@ -353,7 +368,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	InitMaterializedSRF(fcinfo, 0);
 	if (is_paused(name))
 		return (Datum) 0;
-	engine = begin(name, false, &caller);
+	engine = begin(name, false, &call);
 	check_declared_level(&engine->subscription->queue);
 	claim = claim_rows(engine, PG_GETARG_INT32(1), false);
 	refuse_duplicates(&claim);
@@ -367,7 +382,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 		rs_claimant_add(engine->subscription, delivery);
 		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, delivery);
 	}
-	end(&caller);
+	end(&call);
 	return (Datum) 0;
 }
 
@@ -481,7 +496,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 {
 	char *name = text_argument(fcinfo, 0, "subscription");
 	char *id_text = text_argument(fcinfo, 1, "id");
-	RsIdentity caller;
+	Call call;
 	RsEngine *engine;
 	Datum id;
 	bool result;
@@ -489,7 +504,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	if (PG_ARGISNULL(2))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "outcome"));
-	engine = begin(name, true, &caller);
+	engine = begin(name, true, &call);
 	check_lease(engine, !PG_ARGISNULL(3));
 	id = rs_task_id(&engine->subscription->queue, id_text);
 	id_text = rs_datum_text(id, engine->subscription->queue.type[RS_ROLE_ID]);
@@ -512,7 +527,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 		rs_claimed_add(&delivery, GetCurrentSubTransactionId());
 		result = has_ended(&delivery);
 	}
-	end(&caller);
+	end(&call);
 	check_constraints();
 	PG_RETURN_BOOL(result);
 }
@@ -526,8 +541,8 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 {
 	char *name = text_argument(fcinfo, 0, "subscription");
 	char *id_text = text_argument(fcinfo, 1, "id");
-	RsIdentity caller;
-	RsEngine *engine = begin(name, false, &caller);
+	Call call;
+	RsEngine *engine = begin(name, false, &call);
 	const RsQueue *queue = &engine->subscription->queue;
 	Datum id;
 	TimestampTz token;
@@ -543,7 +558,7 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	rs_claimant_extend(engine->subscription, rs_datum_text(id, queue->type[RS_ROLE_ID]), token,
 					   until);
 	ForceSyncCommit();
-	end(&caller);
+	end(&call);
 	PG_RETURN_DATUM(rs_lease_text(until));
 }
 
@@ -559,7 +574,7 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 {
 	TimestampTz now = rs_steady_now();
 	TimestampTz next;
-	RsIdentity caller;
+	Call call;
 	RsEngine *engine;
 	RsClaim claim;
 
@@ -569,11 +584,11 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 		return false;
 	}
 	PushActiveSnapshot(GetTransactionSnapshot());
-	engine = begin(name, false, &caller);
+	engine = begin(name, false, &call);
 	claim = claim_rows(engine, 1, true);
 	next = rs_next_look(engine, &claim.outlook);
 	*until = Min(*until, Min(next, now + MAX_SLEEP));
-	end(&caller);
+	end(&call);
 	PopActiveSnapshot();
 	return claim.count > 0;
 }

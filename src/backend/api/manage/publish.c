@@ -73,7 +73,7 @@ typedef struct Publisher
 {
 	MemoryContext context;
 	uint64 generation; /* the generation of the catalog when this was made */
-	int uses;          /* how many calls are executing it, because triggers can publish, too */
+	int uses;          /* how many calls use it, because any code of a user can publish, too */
 	RsQueue queue;     /* only with the columns that get a value */
 	bool empty_headers;
 	RsPlans *plans;
@@ -350,29 +350,41 @@ set_values(FunctionCallInfo fcinfo, const Publisher *publisher, RsValues *values
 
 /* --------------------------------------------------------------------- publish */
 
-/*
- * Insert the row.  Return its id in the given memory context, or NULL if a trigger has prevented
- * the insert.
- */
+/* Insert the row, and return its id.  A trigger, a rule or a cast can make the result NULL. */
 static char *
-insert_row(Publisher *publisher, const RsValues *values, MemoryContext context)
+insert_row(FunctionCallInfo fcinfo, const Publisher *publisher)
 {
-	char *volatile id = NULL;
+	MemoryContext context = CurrentMemoryContext;
+	Oid queue = publisher->queue.relid;
+	Oid role = GetUserId();
+	RsValues values;
+	bool is_confined;
+	RsIdentity caller;
+	char *id = NULL;
 
+	set_values(fcinfo, publisher, &values);
+
+	/*
+	 * If the caller has the privileges of the table's owner, or can get them as a superuser, insert
+	 * as that owner.  Any other caller needs its own privileges and policies, as with an INSERT.
+	 */
+	if (rs_may_be_superuser(role) || rs_owns_table(queue))
+		role = rs_role_for_table(queue, InvalidOid);
+	is_confined = rs_must_confine(role);
+	if (is_confined)
+	{
+		/* If possible, let the rest of the caller's transaction keep its deferred constraints. */
+		if (rs_write_may_defer(queue))
+			rs_fire_deferred_constraints();
+		rs_become_confined(role, &caller);
+	}
 	SPI_connect();
-	publisher->uses++;
-	PG_TRY();
-	{
-		if (rs_query(publisher->plans, RS_OP_PUBLISH, values) == 1)
-			id = MemoryContextStrdup(context,
-									 SPI_getvalue(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, 1));
-	}
-	PG_FINALLY();
-	{
-		publisher->uses--;
-	}
-	PG_END_TRY();
+	MemoryContextSwitchTo(context);
+	if (rs_query(publisher->plans, RS_OP_PUBLISH, &values) == 1)
+		id = SPI_getvalue(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, 1);
 	SPI_finish();
+	if (is_confined)
+		rs_become_again(&caller);
 	return id;
 }
 
@@ -381,11 +393,7 @@ rs_sql_publish(PG_FUNCTION_ARGS)
 {
 	PublishKey key = {0};
 	Publisher *publisher;
-	RsValues values;
-	Oid role = GetUserId();
-	bool is_confined;
-	RsIdentity caller;
-	char *id;
+	char *volatile id = NULL;
 
 	if (PG_ARGISNULL(ARG_QUEUE))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
@@ -399,25 +407,16 @@ rs_sql_publish(PG_FUNCTION_ARGS)
 	/* Take the lock of the INSERT now, so that the table stays as we check it. */
 	LockRelationOid(key.queue, RowExclusiveLock);
 	publisher = find_publisher(&key);
-	set_values(fcinfo, publisher, &values);
-
-	/*
-	 * If the caller has the privileges of the table's owner, or can get them as a superuser, insert
-	 * as that owner.  Any other caller needs its own privileges and policies, as with an INSERT.
-	 */
-	if (rs_may_be_superuser(role) || rs_owns_table(key.queue))
-		role = rs_role_for_table(key.queue, InvalidOid);
-	is_confined = rs_must_confine(role);
-	if (is_confined)
+	publisher->uses++;
+	PG_TRY();
 	{
-		/* If possible, let the rest of the caller's transaction keep its deferred constraints. */
-		if (rs_write_may_defer(key.queue))
-			rs_fire_deferred_constraints();
-		rs_become_confined(role, &caller);
+		id = insert_row(fcinfo, publisher);
 	}
-	id = insert_row(publisher, &values, CurrentMemoryContext);
-	if (is_confined)
-		rs_become_again(&caller);
+	PG_FINALLY();
+	{
+		publisher->uses--;
+	}
+	PG_END_TRY();
 
 	rs_fence_commit();
 	/* Wake workers here, because the table may have no wake trigger. */

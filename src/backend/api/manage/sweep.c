@@ -4,7 +4,7 @@
  *	  Find many rows of a table, and move or delete them in the caller's
  *	  transaction.  redrive.c and purge.c use this.
  *
- * A cursor finds the rows and locks them, but skips rows that other sessions have
+ * One query finds the rows and locks them, but skips rows that other sessions have
  * locked.  The rows are processed in chunks, so memory does not grow with their
  * number, and the table is read only once.
  *
@@ -16,76 +16,100 @@
 #include "backend/delivery/delivery.h"
 
 #include "catalog/pg_type_d.h"
-#include "miscadmin.h"
 #include "utils/memutils.h"
 
 /* The number of rows in one chunk. */
 #define CHUNK_SIZE 1000
 
-/* Read the rows of the current chunk. */
-static int
-read_chunk(const RsSweep *sweep, RsFound *found)
+/* Receives the rows of the query, and processes them while that query is running. */
+typedef struct Chunk
 {
-	SPITupleTable *table = SPI_tuptable;
-	int count = (int) SPI_processed;
+	DestReceiver receiver;
+	const RsSweep *sweep;
+	ErrorContextCallback *callers_errors;
+	MemoryContext context; /* holds the values of the rows */
+	RsFound *found;
+	int count;
+	int64 done; /* the processed rows of all chunks */
+} Chunk;
+
+static void
+begin_chunks(DestReceiver *receiver, int operation, TupleDesc columns)
+{
+	((Chunk *) receiver)->found = palloc(sizeof(RsFound) * CHUNK_SIZE);
+}
+
+static void
+process_chunk(DestReceiver *receiver)
+{
+	Chunk *chunk = (Chunk *) receiver;
+	ErrorContextCallback *save_errors = error_context_stack;
+
+	if (chunk->count == 0)
+		return;
+	/* The running query occupies its connection to SPI, and is not the cause of any error here. */
+	SPI_connect();
+	error_context_stack = chunk->callers_errors;
+	chunk->done += chunk->sweep->work(chunk->sweep->arg, chunk->found, chunk->count);
+	error_context_stack = save_errors;
+	SPI_finish();
+	MemoryContextReset(chunk->context);
+	chunk->count = 0;
+}
+
+static RsFound
+read_row(const RsSweep *sweep, HeapTuple row, TupleDesc columns)
+{
+	RsFound found = {0};
 	bool isnull = false;
 
-	for (int i = 0; i < count; i++)
-	{
-		if (OidIsValid(sweep->id_type))
-			found[i].id = rs_fetch(i, 1, sweep->id_type, &isnull);
-		if (isnull)
-			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
-					errmsg("a row of table %s has no id", rs_relation_label(sweep->table)),
-					errhint("Set its id, and make the column NOT NULL."));
-		if (table->tupdesc->natts == 1)
-			continue;
-		found[i].origin = SPI_getvalue(table->vals[i], table->tupdesc, 2);
-		found[i].tid = rs_fetch(i, 3, TIDOID, &isnull);
-		found[i].table = rs_fetch(i, 4, OIDOID, &isnull);
-	}
-	SPI_freetuptable(table);
-	return count;
+	if (OidIsValid(sweep->id_type))
+		found.id = rs_copy_column(row, columns, 1, sweep->id_type, &isnull);
+	if (isnull)
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("a row of table %s has no id", rs_relation_label(sweep->table)),
+				errhint("Set its id, and make the column NOT NULL."));
+	if (columns->natts == 1)
+		return found;
+	found.origin = SPI_getvalue(row, columns, 2);
+	found.tid = rs_copy_column(row, columns, 3, TIDOID, &isnull);
+	found.table = rs_copy_column(row, columns, 4, OIDOID, &isnull);
+	return found;
+}
+
+static bool
+add_row(TupleTableSlot *slot, DestReceiver *receiver)
+{
+	Chunk *chunk = (Chunk *) receiver;
+	MemoryContext save_context = MemoryContextSwitchTo(chunk->context);
+
+	chunk->found[chunk->count++] =
+		read_row(chunk->sweep, ExecCopySlotHeapTuple(slot), slot->tts_tupleDescriptor);
+	MemoryContextSwitchTo(save_context);
+	if (chunk->count == CHUNK_SIZE)
+		process_chunk(receiver);
+	return true;
 }
 
 int64
 rs_sweep(RsSweep *sweep)
 {
-	MemoryContext chunk =
-		AllocSetContextCreate(CurrentMemoryContext, "ruststream chunk", ALLOCSET_DEFAULT_SIZES);
-	MemoryContext save_context = CurrentMemoryContext;
+	Chunk chunk = {
+		.receiver = {.rStartup = begin_chunks, .receiveSlot = add_row, .rShutdown = process_chunk},
+		.sweep = sweep,
+		.callers_errors = error_context_stack};
 	Oid role = rs_role_for_table(sweep->table, sweep->other);
 	RsIdentity caller;
-	Portal portal;
-	int64 done = 0;
 
+	chunk.context =
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream chunk", ALLOCSET_DEFAULT_SIZES);
 	if (rs_must_confine(role))
 		rs_fire_deferred_constraints();
 	rs_become_confined(role, &caller);
-	portal = rs_open_cursor(sweep->finder, sweep->find, &sweep->values);
-	for (;;)
-	{
-		RsFound *found;
-		int count;
-
-		CHECK_FOR_INTERRUPTS();
-		SPI_cursor_fetch(portal, true, CHUNK_SIZE);
-		/* SPI has switched to its own memory context. */
-		MemoryContextSwitchTo(chunk);
-		found = palloc0(sizeof(RsFound) * CHUNK_SIZE);
-		count = read_chunk(sweep, found);
-		if (count > 0)
-			done += sweep->work(sweep->arg, found, count);
-		MemoryContextSwitchTo(save_context);
-		MemoryContextReset(chunk);
-		if (count == 0)
-			break;
-	}
-
-	SPI_cursor_close(portal);
+	rs_query_into(sweep->finder, sweep->find, &sweep->values, &chunk.receiver);
 	rs_become_again(&caller);
-	MemoryContextDelete(chunk);
-	return done;
+	MemoryContextDelete(chunk.context);
+	return chunk.done;
 }
 
 Datum

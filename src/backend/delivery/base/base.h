@@ -164,8 +164,15 @@ extern void rs_claim_values(RsEngine *engine, int limit, RsValues *values);
  */
 extern void rs_parking_values(const rs_policy *policy, TimestampTz due, RsValues *values);
 
-/* Check the type of a result's column, and copy its value, even from a TOAST table. */
+/* Check the type of a column, and copy its value.  Reading a toasted value needs a snapshot. */
+extern Datum rs_copy_column(HeapTuple row, TupleDesc descriptor, int column, Oid type,
+							bool *isnull);
+
+/* Do the same for a row of SPI_tuptable, and copy the value even from a TOAST table. */
 extern Datum rs_fetch(int row, int column, Oid type, bool *isnull);
+
+/* Like rs_fetch, but raise 22004 for NULL.  A user's code can get around any NOT NULL. */
+extern Datum rs_fetch_required(int row, int column, Oid type);
 
 /*
  * Read the due time, published_at and xmin from a row of RS_OP_TURNS, RS_OP_ORDERING_GROUPS or the

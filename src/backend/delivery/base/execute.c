@@ -254,9 +254,22 @@ execute_plan(const RsQueue *queue, SPIPlanPtr plan, Datum *value, const char *nu
 	return 0;
 }
 
-/* Execute one statement.  If portal is not NULL, open a cursor for it instead. */
+/* Execute a prepared SELECT for a receiver, and return SPI's result code. */
+static int
+send_rows(SPIPlanPtr plan, const Datum *value, const char *nulls, DestReceiver *receiver)
+{
+	SPIExecuteOptions options = {.params = makeParamList(SPI_getargcount(plan)), .dest = receiver};
+
+	for (int i = 0; i < options.params->numParams; i++)
+		options.params->params[i] = (ParamExternData){
+			.value = value[i], .isnull = nulls[i] == 'n', .ptype = SPI_getargtypeid(plan, i)};
+	return SPI_execute_plan_extended(plan, &options);
+}
+
+/* Execute one statement.  If receiver is NULL, leave its rows in SPI_tuptable. */
 static void
-run(RsPlans *plans, rs_operation operation, int index, const RsValues *values, Portal *portal)
+run(RsPlans *plans, rs_operation operation, int index, const RsValues *values,
+	DestReceiver *receiver)
 {
 	MemoryContext save_context = CurrentMemoryContext;
 	const RsOwnStatement *outer = rs_own_statement;
@@ -275,14 +288,14 @@ run(RsPlans *plans, rs_operation operation, int index, const RsValues *values, P
 	{
 		Datum value[RS_MAX_PARAMETERS];
 		char nulls[RS_MAX_PARAMETERS];
-		int rc = 0;
+		int rc;
 
 		if (plan->plan == NULL)
 			prepare(plans, operation, index);
 		list_values(plan, values, value, nulls);
 		rs_own_statement = &plan->own;
-		if (portal != NULL)
-			*portal = SPI_cursor_open(NULL, plan->plan, value, nulls, false);
+		if (receiver != NULL)
+			rc = send_rows(plan->plan, value, nulls, receiver);
 		else
 			rc = execute_plan(plans->queue, plan->plan, value, nulls, values->ignores_own_writes);
 		if (rc < 0)
@@ -347,11 +360,13 @@ most_rows(const rs_statement *statement, const RsValues *values)
 	return most;
 }
 
-int64
-rs_query(RsPlans *plans, rs_operation operation, const RsValues *values)
+/* Like rs_execute, but keep the last result. */
+static int64
+run_all(RsPlans *plans, rs_operation operation, const RsValues *values)
 {
 	int64 processed = -1;
 
+	SPI_tuptable = NULL;
 	if (plans->count[operation] < 0)
 	{
 		plans->count[operation] =
@@ -378,9 +393,17 @@ rs_query(RsPlans *plans, rs_operation operation, const RsValues *values)
 }
 
 int64
+rs_query(RsPlans *plans, rs_operation operation, const RsValues *values)
+{
+	(void) run_all(plans, operation, values);
+	/* A rule can take the count from one of its actions, and RETURNING from another. */
+	return SPI_tuptable != NULL ? (int64) SPI_tuptable->numvals : 0;
+}
+
+int64
 rs_execute(RsPlans *plans, rs_operation operation, const RsValues *values)
 {
-	int64 processed = rs_query(plans, operation, values);
+	int64 processed = run_all(plans, operation, values);
 
 	SPI_freetuptable(SPI_tuptable);
 	SPI_tuptable = NULL;
@@ -398,11 +421,9 @@ rs_refuse_duplicate_id(RsPlans *plans, Datum id, bool before_own_writes)
 	(void) rs_execute(plans, RS_OP_VISIBLE, &values);
 }
 
-Portal
-rs_open_cursor(RsPlans *plans, rs_operation operation, const RsValues *values)
+void
+rs_query_into(RsPlans *plans, rs_operation operation, const RsValues *values,
+			  DestReceiver *receiver)
 {
-	Portal portal = NULL;
-
-	run(plans, operation, 0, values, &portal);
-	return portal;
+	run(plans, operation, 0, values, receiver);
 }

@@ -11,7 +11,6 @@
 #include "backend/backend.h"
 
 #include "executor/spi.h"
-#include "utils/portal.h"
 
 /* ---------------------------------------------------------------- execute.c */
 
@@ -49,8 +48,8 @@ extern void rs_value_set(RsValues *values, rs_parameter parameter, Datum value);
  * operation has no statement for this table.  The statements of a schedule run as
  * the extension's owner, so check that an id from a user belongs to that schedule.
  *
- * rs_query leaves the last result in SPI_tuptable.  The caller must free it,
- * because in drain SPI keeps its memory until the CALL ends.
+ * rs_query instead returns the number of rows that it leaves in SPI_tuptable.  The caller must
+ * free them, because in drain SPI keeps its memory until the CALL ends.
  */
 extern int64 rs_execute(RsPlans *plans, rs_operation operation, const RsValues *values);
 extern int64 rs_query(RsPlans *plans, rs_operation operation, const RsValues *values);
@@ -61,8 +60,12 @@ extern void rs_check_ids_differ(const RsQueue *queue, int64 rows, int64 expected
 /* Raise 23505 if two rows have this id, or had it before the writes of this transaction. */
 extern void rs_refuse_duplicate_id(RsPlans *plans, Datum id, bool before_own_writes);
 
-/* Open a cursor for an operation that consists of one SELECT.  Read it with SPI_cursor_fetch. */
-extern Portal rs_open_cursor(RsPlans *plans, rs_operation operation, const RsValues *values);
+/*
+ * Execute an operation that consists of one SELECT, and pass each row to the receiver.  Use this
+ * instead of a cursor, which a user's code could move or close, even while it is being planned.
+ */
+extern void rs_query_into(RsPlans *plans, rs_operation operation, const RsValues *values,
+						  DestReceiver *receiver);
 
 /* ---------------------------------------------------------------- planner.c */
 

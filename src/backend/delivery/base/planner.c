@@ -26,6 +26,7 @@
 #include "backend/compat.h"
 #include "backend/delivery/base/execute.h"
 
+#include "access/relation.h"
 #include "nodes/pathnodes.h"
 #include "optimizer/pathnode.h"
 #include "optimizer/plancat.h"
@@ -140,6 +141,28 @@ plan_as(bool own, PLANNER_PARAMETERS)
 	return result;
 }
 
+/*
+ * Plan one of our statements.  The planner calls users' functions, so keep the tables open.  The
+ * server then refuses to alter or drop them.
+ */
+static PlannedStmt *
+plan_with_open_tables(const RsOwnStatement *own, PLANNER_PARAMETERS)
+{
+	Relation table = relation_open(own->table, AccessShareLock);
+	Relation other = NULL;
+	PlannedStmt *result;
+
+	/* Only the INSERT of a move uses the second table, and other statements must not wait for it.
+	 */
+	if (OidIsValid(own->other) && parse->commandType == CMD_INSERT)
+		other = relation_open(own->other, AccessShareLock);
+	result = plan_as(own->uses_index, PLANNER_VALUES);
+	if (other != NULL)
+		relation_close(other, AccessShareLock);
+	relation_close(table, AccessShareLock);
+	return result;
+}
+
 static PlannedStmt *
 rs_planner(PLANNER_PARAMETERS)
 {
@@ -166,20 +189,21 @@ rs_planner(PLANNER_PARAMETERS)
 	int nest_level;
 	PlannedStmt *result;
 
-	if (rs_own_statement == NULL || query_string != rs_own_statement->text ||
-		!rs_own_statement->uses_index)
+	if (rs_own_statement == NULL || query_string != rs_own_statement->text)
 	{
 		if (!planning_own)
 			return plan(PLANNER_VALUES);
 		return plan_as(false, PLANNER_VALUES);
 	}
+	if (!rs_own_statement->uses_index)
+		return plan_with_open_tables(rs_own_statement, PLANNER_VALUES);
 
 	/* After an error, the abort of the (sub)transaction resets the level. */
 	nest_level = NewGUCNestLevel();
 	for (size_t i = 0; i < lengthof(settings); i++)
 		(void) set_config_option(settings[i].name, settings[i].value, PGC_USERSET, PGC_S_SESSION,
 								 GUC_ACTION_SAVE, true, 0, false);
-	result = plan_as(true, PLANNER_VALUES);
+	result = plan_with_open_tables(rs_own_statement, PLANNER_VALUES);
 	AtEOXact_GUC(true, nest_level);
 	return result;
 }

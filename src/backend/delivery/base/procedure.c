@@ -68,7 +68,7 @@ make_portal(const RsHandler *handler, ParamListInfo parameters)
 	RawStmt *raw = linitial_node(RawStmt, pg_parse_query(text));
 	List *queries;
 	const CallStmt *call;
-	Portal portal = CreateNewPortal();
+	Portal portal;
 
 	for (int i = 0; i < parameters->numParams; i++)
 		types[i] = parameters->params[i].ptype;
@@ -78,6 +78,8 @@ make_portal(const RsHandler *handler, ParamListInfo parameters)
 	call = castNode(CallStmt, linitial_node(Query, queries)->utilityStmt);
 	rs_require_same(call->funcexpr->funcid == handler->function, handler->name);
 
+	/* No code of a user may run until the portal is active, because CLOSE ALL would free it. */
+	portal = CreateNewPortal();
 	portal->visible = false;
 	PortalDefineQuery(portal, NULL, text, CMDTAG_CALL,
 					  pg_plan_queries(queries, text, CURSOR_OPT_PARALLEL_OK, NULL), NULL);

@@ -128,11 +128,9 @@ rs_claim_values(RsEngine *engine, int limit, RsValues *values)
 
 /* ------------------------------------------------------------------ results */
 
-/* Like rs_fetch, but leave a large value in its TOAST table.  Reading it then needs a snapshot. */
-static Datum
-fetch_toasted(int row, int column, Oid type, bool *isnull)
+Datum
+rs_copy_column(HeapTuple row, TupleDesc descriptor, int column, Oid type, bool *isnull)
 {
-	TupleDesc descriptor = SPI_tuptable->tupdesc;
 	Form_pg_attribute attribute = TupleDescAttr(descriptor, column - 1);
 	Datum value;
 
@@ -142,8 +140,16 @@ fetch_toasted(int row, int column, Oid type, bool *isnull)
 		ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
 				errmsg("column %d of a claim is of type %s, not %s", column,
 					   format_type_be(attribute->atttypid), format_type_be(type)));
-	value = SPI_getbinval(SPI_tuptable->vals[row], descriptor, column, isnull);
+	value = SPI_getbinval(row, descriptor, column, isnull);
 	return *isnull ? (Datum) 0 : datumCopy(value, attribute->attbyval, attribute->attlen);
+}
+
+/* Like rs_fetch, but leave a large value in its TOAST table. */
+static Datum
+fetch_toasted(int row, int column, Oid type, bool *isnull)
+{
+	Assert((uint64) row < SPI_tuptable->numvals);
+	return rs_copy_column(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, column, type, isnull);
 }
 
 Datum
@@ -158,6 +164,20 @@ rs_fetch(int row, int column, Oid type, bool *isnull)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	value = PointerGetDatum(PG_DETOAST_DATUM(value));
 	PopActiveSnapshot();
+	return value;
+}
+
+Datum
+rs_fetch_required(int row, int column, Oid type)
+{
+	bool isnull;
+	Datum value = rs_fetch(row, column, type, &isnull);
+
+	if (isnull)
+		ereport(
+			ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+			errmsg("column \"%s\" of a claim is null", SPI_fname(SPI_tuptable->tupdesc, column)),
+			errhint("Give each row of the queue a value, and make the column NOT NULL."));
 	return value;
 }
 
@@ -200,7 +220,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	bool isnull;
 
 	delivery->claimed_at = DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
-	delivery->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
+	delivery->row.id = rs_fetch_required(row, 1, queue->type[RS_ROLE_ID]);
 	delivery->row.id_text = rs_datum_text(delivery->row.id, queue->type[RS_ROLE_ID]);
 	delivery->row.attempt = DatumGetInt64(rs_fetch(row, 2, INT8OID, &isnull));
 	delivery->row.headers = rs_fetch(row, 3, headers_type, &delivery->row.headers_isnull);
@@ -227,7 +247,7 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	{
 		Oid ids = get_array_type(queue->type[RS_ROLE_ID]);
 
-		delivery->row.others = rs_fetch(row, SPI_tuptable->tupdesc->natts, ids, &isnull);
+		delivery->row.others = rs_fetch_required(row, SPI_tuptable->tupdesc->natts, ids);
 		delivery->row.has_others = ARR_NDIM(DatumGetArrayTypeP(delivery->row.others)) > 0;
 	}
 	MemoryContextSwitchTo(save);
@@ -255,6 +275,7 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 	bool isnull;
 	Datum key;
 
+	/* Only a row of the walk can lack an id, and it is claimed by its key.  See is_of_walk. */
 	candidate->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
 	candidate->lock.set.count = 0;
 	if (SPI_tuptable->tupdesc->natts > 3)

@@ -167,7 +167,6 @@ rs_look_ahead(RsClaim *claim, TimestampTz since)
 
 	rs_claim_values(engine, 1, &values);
 	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(since));
-	SPI_tuptable = NULL;
 	/* A table without delays has no such statement.  rs_fetch returns 0 for NULL. */
 	if (rs_query(engine->plans, RS_OP_NEXT_DUE, &values) == 1)
 		rs_note_due(&claim->outlook, DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull)));

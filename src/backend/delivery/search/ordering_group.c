@@ -450,8 +450,7 @@ walk_on(Search *search, bool may_scan, int *added)
 	list->has_cursor = false;
 	for (int i = 0; i < found; i++)
 	{
-		bool isnull;
-		NullableDatum name = {.value = rs_fetch(i, 3, list->type, &isnull)};
+		NullableDatum name = {.value = rs_fetch_required(i, 3, list->type)};
 		RsClaimedRow head = {.has_ordering_group = true};
 
 		rs_read_arrival(i, &head);

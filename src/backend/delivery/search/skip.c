@@ -282,7 +282,7 @@ find_last(RsEngine *engine, TimestampTz now)
 	rs_claim_values(engine, 1, &values);
 	if (rs_query(engine->plans, RS_OP_LAST, &values) == 1)
 	{
-		row.id = rs_fetch(0, 1, id_type, &isnull);
+		row.id = rs_fetch_required(0, 1, id_type);
 		row.priority = DatumGetInt64(rs_fetch(0, 2, INT8OID, &row.priority_isnull));
 		row.due = DatumGetTimestampTz(rs_fetch(0, 3, TIMESTAMPTZOID, &isnull));
 		row.was_delayed = !isnull;

@@ -1,0 +1,154 @@
+# The code of a queue's owner calls each of our routines and runs many kinds of DDL, during each call for that queue.
+# That must neither crash the server nor raise an internal error.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamHostile;
+use RuststreamTest;
+use Test::More;
+
+my @commands = (
+	'DROP SCHEMA shop CASCADE',
+	'DROP FUNCTION handle',
+	(map { ("DROP TABLE $_ CASCADE", "ALTER TABLE $_ RENAME TO former_$_", "ALTER TABLE $_ DROP payload CASCADE", "TRUNCATE $_",
+			"DELETE FROM $_", "REINDEX TABLE $_", "CREATE TABLE heir () INHERITS ($_)", "ALTER TABLE $_ ADD more int",
+			"ALTER TABLE $_ RENAME id TO spare; ALTER TABLE $_ RENAME payload TO id; ALTER TABLE $_ RENAME spare TO payload",
+			"ALTER TABLE $_ ALTER payload TYPE bigint USING 1000000000", "ALTER TABLE $_ ALTER attempt TYPE text",
+			"ALTER TABLE $_ DROP CONSTRAINT ${_}_pkey, ALTER id DROP NOT NULL; UPDATE $_ SET id = NULL",
+			"CREATE RULE park AS ON INSERT TO $_ DO INSTEAD INSERT INTO item DEFAULT VALUES RETURNING item.*",
+			"CREATE RULE stay AS ON UPDATE TO $_ DO INSTEAD UPDATE item SET id = NULL RETURNING item.*",
+			"CREATE RULE keep AS ON DELETE TO $_ DO INSTEAD SELECT 1") } qw(target dead)),
+	q{ANALYZE target; SELECT ruststream.publish('target', '1')},
+	q{SELECT ruststream.purge('target', '0')},
+	q{SELECT ruststream.redrive('dead')},
+	'SELECT count(state) FROM ruststream.status');
+
+my %forms = (row_lock => '', lease => ", locked_until_column => 'until'", advisory_lock => ", lock_key => '{id}'");
+
+# The ids are passed by reference, so that an unexpected NULL crashes.
+sub schema
+{
+	my ($form) = @_;
+	return <<"SQL";
+CREATE SCHEMA shop;
+CREATE TYPE mood AS ENUM ('calm');
+CREATE TABLE item (id text, attempt int, payload jsonb, key text, done timestamptz, until timestamptz, mood mood DEFAULT 'calm');
+CREATE TABLE target (LIKE item INCLUDING ALL, PRIMARY KEY (id));
+ALTER TABLE target ALTER id SET DEFAULT gen_random_uuid(), ALTER attempt SET DEFAULT 1;
+CREATE TABLE dead (LIKE target INCLUDING ALL);
+CREATE INDEX ON target (id) WHERE done IS NULL;
+CREATE INDEX ON target (key, id) WHERE done IS NULL;
+CREATE INDEX ON target (key, until) WHERE until IS NOT NULL;
+INSERT INTO item VALUES (NULL), (NULL);
+INSERT INTO target VALUES ('a', 1, '1', 'a', NULL), ('b', 1, '2', 'b', NULL), ('c', 1, '1', NULL, '2000-01-01');
+INSERT INTO dead VALUES ('d', 1, '1');
+CREATE FUNCTION trap(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); RETURN 0; END';
+CREATE FUNCTION handle(jsonb) RETURNS ruststream.outcome
+	RETURN CASE WHEN \$1 = '1' THEN ruststream.ack() ELSE ruststream.dead_letter() END;
+SELECT ruststream.attach_queue('target', 'id', attempt_column => 'attempt', payload_column => 'payload',
+	partition_key_column => 'key', processed_at_column => 'done'$forms{$form});
+SELECT ruststream.subscribe('target', 'target', 'handle', workers => 0, dead_letter => 'dead');
+SQL
+}
+
+sub on_tables { return join ';', map { $_[0] =~ s/%s/$_/gr } qw(target dead) }
+
+my $trigger = 'CREATE CONSTRAINT TRIGGER spring AFTER INSERT OR UPDATE OR DELETE ON %s';
+my $policy = 'ALTER TABLE %s ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; CREATE POLICY trap ON %s USING';
+my %places = (
+	trigger => on_tables("$trigger FOR EACH ROW EXECUTE FUNCTION spring()"),
+	deferred => on_tables("$trigger INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION spring()"),
+	planner => on_tables("$policy (trap(0) = 0)") . '; DISCARD PLANS',
+	policy => on_tables("$policy (trap(length(tableoid::text)) = 0)"),
+	default => 'ALTER TABLE target ALTER attempt SET DEFAULT 1 + trap(0)',
+	cast => 'CREATE FUNCTION shown(mood) RETURNS json RETURN to_json(trap(length($1::text))); CREATE CAST (mood AS json) WITH FUNCTION shown',
+	handler => q{CREATE OR REPLACE FUNCTION handle(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT public.act(); SELECT ruststream.ack()'},
+	procedure => q{CREATE PROCEDURE steps(jsonb) LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); COMMIT; PERFORM public.act(); END';
+		SELECT ruststream.alter_subscription('target', handler => 'steps', transactional => false)});
+
+my @writes = qw(trigger planner deferred policy);
+my $claim = q{FROM ruststream.claim('target', 2)};
+my $drain = q{CALL ruststream.drain('target', 2)};
+my $worker = q{SELECT ruststream.alter_subscription('target', workers => 1);
+	SET statement_timeout = '1 min';
+	DO 'BEGIN WHILE NOT (SELECT is_called FROM calls) LOOP PERFORM pg_sleep(0.01); END LOOP; END';
+	TRUNCATE armed}; # waits for the transaction that is acting
+
+# Each call has a form, and the places in which it runs the owner's code.  Only the long run tries more than the first.
+my @calls = (
+	[ 'publish', 'row_lock', q{SELECT ruststream.publish('target', '1')}, 'default', @writes ],
+	[ 'purge', 'row_lock', q{SELECT ruststream.purge('target', '0')}, @writes ],
+	[ 'redrive', 'row_lock', q{SELECT ruststream.redrive('dead')}, @writes ],
+	[ 'settle', 'row_lock', "SELECT ruststream.settle('target', id) $claim", 'cast', @writes ],
+	[ 'settle', 'lease', "SELECT ruststream.settle('target', id, ruststream.dead_letter(), lease) $claim", @writes ],
+	[ 'extend', 'lease', "SELECT ruststream.extend('target', id, lease) $claim", 'cast', @writes ],
+	[ 'wait', 'lease', q{CALL ruststream.wait('target', '0')}, qw(planner policy) ],
+	[ 'why', 'row_lock', q{SELECT ruststream.why('target', 'a')}, qw(planner policy) ],
+	[ 'dead_letters', 'row_lock', q{SELECT ruststream.dead_letters('target')}, qw(planner policy) ],
+	[ 'drain', 'row_lock', $drain, 'handler', @writes ],
+	[ 'drain', 'lease', $drain, 'procedure', @writes ],
+	[ 'drain', 'advisory_lock', $drain, @writes, 'handler' ],
+	[ 'a worker', 'lease', $worker, qw(handler trigger deferred) ]);
+
+my %nodes = map { $_ => hostile_node($_, @commands) } 'extension', long_run() ? 'plain' : ();
+
+for my $edition (sort keys %nodes)
+{
+	for (@calls)
+	{
+		my ($name, $form, $call, @places) = @$_;
+
+		if ($edition eq 'plain')
+		{
+			next if $call eq $worker;
+			# This edition calls no procedures.  And any SQL fails with an internal error if its planning drops its table.
+			@places = (grep { !/procedure|planner|default/ } @places)[0];
+		}
+		try_entry_points($nodes{$edition},
+			map { [ "$edition, $name, $form, $_", schema($form) . $places{$_}, 'tenant', $call ] } long_run() ? @places : $places[0]);
+	}
+}
+
+# Check the result or the error of a case that needs exactly one action, or none.
+sub single_case
+{
+	my ($name, $action, $sql, $expected) = @_;
+	my (undef, $output, $errors) = $nodes{extension}->psql('postgres', <<"SQL");
+BEGIN;
+CREATE OR REPLACE FUNCTION public.act() RETURNS void LANGUAGE plpgsql AS \$\$ BEGIN $action; END \$\$;
+SET ROLE tenant;
+@{[ schema('row_lock') ]}
+RESET ROLE;
+$sql;
+ROLLBACK;
+SQL
+	return like("$output\n$errors", $expected, $name);
+}
+
+single_case("the $_ cannot alter the queue during a claim", 'ALTER TABLE shop.target ALTER attempt TYPE text',
+	"$places{$_}; SELECT $claim", qr/cannot ALTER TABLE "target"/) for 'cast', 'planner';
+single_case('a rule counts a row without returning it', 'NULL', <<'SQL', qr/^no id$/m);
+CREATE RULE a AS ON INSERT TO target DO INSTEAD INSERT INTO item VALUES ('x') RETURNING item.*;
+CREATE RULE b AS ON INSERT TO target DO INSTEAD INSERT INTO item VALUES ('y');
+SELECT coalesce(ruststream.publish('target', '1'), 'no id')
+SQL
+single_case('publish fires an earlier deferred trigger, which changes the queue and publishes',
+	q{GRANT SELECT ON target TO PUBLIC; PERFORM ruststream.publish('target', '7')}, <<"SQL", qr/^2 tasks$/m);
+ALTER TABLE target ADD UNIQUE (until) DEFERRABLE;
+@{[ sprintf $trigger, 'item' ]} INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION spring();
+INSERT INTO item DEFAULT VALUES;
+SELECT ruststream.publish('target', '7');
+SELECT count(*) || ' tasks' FROM target WHERE payload = '7'
+SQL
+# Since PostgreSQL 18, any owner gets this state with NOT NULL NOT VALID.
+single_case('a claim skips ids that are NULL despite their constraint', 'NULL', <<"SQL", qr/^0 rows$/m);
+PREPARE set_not_null AS UPDATE pg_attribute SET attnotnull = \$1 WHERE attrelid = 'target'::regclass AND attname = 'id';
+EXECUTE set_not_null(false);
+UPDATE target SET id = NULL;
+EXECUTE set_not_null(true);
+SELECT count(*) || ' rows' $claim
+SQL
+
+done_testing();
