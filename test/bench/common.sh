@@ -1,4 +1,4 @@
-# What test/bench/changes and test/bench/derive share.  Source script/lib.sh first, and set the array JOIN_SIZES.
+# What test/bench/changes, cpu and derive share.  Source script/lib.sh first.  measure_join needs the array JOIN_SIZES.
 # shellcheck shell=bash
 
 # Build the extension, and start a server with the role bench.
@@ -22,6 +22,7 @@ shared_buffers = 1GB
 max_wal_size = 8GB
 checkpoint_timeout = 1h
 synchronous_commit = off
+max_prepared_transactions = 1
 track_commit_timestamp = on
 # If "script/bench derive peers" loads pg_trickle, it refreshes as often as it can, and stays in its mode.
 pg_trickle.scheduler_interval_ms = 100
@@ -32,6 +33,14 @@ pg_trickle.differential_max_change_ratio = 0
 pg_trickle.cdc_trigger_mode = row
 CONF
 	sql -c 'CREATE ROLE bench LOGIN IN ROLE pg_checkpoint, pg_read_all_data, pg_read_server_files'
+}
+
+# Build the commit EARLIER, and start its server on port 5433.
+start_earlier_server() {
+	as_server mkdir "$WORK/earlier"
+	git -C "$TOP" archive "$EARLIER" | as_server tar -C "$WORK/earlier" -xf -
+	build "$WORK/earlier" "$WORK/earlier_stage"
+	PGPORT=5433 start_bench_instance earlier_data "$WORK/earlier_stage"
 }
 
 # create_database NAME

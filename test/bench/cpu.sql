@@ -1,0 +1,30 @@
+-- One round of test/bench/cpu: drain :tasks tasks, and print this session's microseconds of CPU per task.
+\o /dev/null
+SET client_min_messages = error;
+SELECT :'case' = 'an old snapshot' AS keeps_dead_rows \gset
+CREATE OR REPLACE FUNCTION nothing(jsonb) RETURNS void LANGUAGE plpgsql AS 'BEGIN END';
+CREATE OR REPLACE FUNCTION microseconds() RETURNS bigint
+RETURN split_part(pg_read_file('/proc/self/schedstat'), ' ', 1)::bigint / 1000;
+
+SELECT ruststream.create_queue('task', CASE :'case' WHEN 'leases' THEN 'lease' ELSE 'row_lock' END::ruststream.form,
+	partition_key => :'case' = 'partition keys');
+SELECT ruststream.subscribe('task', 'task', 'nothing', workers => 0,
+	deliveries_per_commit => CASE :'case' WHEN 'shared commits' THEN 20 ELSE 1 END);
+SELECT count(ruststream.publish('task', '{}', partition_key => CASE :'case' WHEN 'partition keys' THEN (n % 100)::text END))
+FROM generate_series(1, :tasks + 20) AS n;
+
+\if :keeps_dead_rows
+	BEGIN;
+	SELECT pg_current_xact_id();
+	PREPARE TRANSACTION 'old';
+\endif
+CALL ruststream.drain('task', 20); -- compiles and plans
+SELECT microseconds() AS began \gset
+CALL ruststream.drain('task');
+SELECT (microseconds() - :began) / :tasks AS per_task WHERE NOT EXISTS (SELECT FROM task) \gset
+\if :keeps_dead_rows
+	ROLLBACK PREPARED 'old';
+\endif
+SELECT ruststream.unsubscribe('task');
+DROP TABLE task;
+\echo :per_task
