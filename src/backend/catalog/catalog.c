@@ -461,6 +461,13 @@ rs_subscription_owner_name(const RsRow *row)
 	return NameStr(*DatumGetName(name));
 }
 
+bool
+rs_may_plan_for_caller(const RsRow *row)
+{
+	return has_privs_of_role(GetUserId(), rs_subscription_owner(row)) &&
+		   !DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_IS_REASSIGNED));
+}
+
 char *
 rs_subscription_group(const RsRow *row)
 {

@@ -269,6 +269,12 @@ extern void rs_refuse_copied(const char *name);
 extern Oid rs_subscription_owner(const RsRow *row);
 extern const char *rs_subscription_owner_name(const RsRow *row);
 
+/*
+ * Return true if a call that only observes may plan the subscription's queries, which can run its
+ * owner's code.  After REASSIGN OWNED, a superuser must first accept that code with resume.
+ */
+extern bool rs_may_plan_for_caller(const RsRow *row);
+
 /* Return the group that a subscription reads if its queue has groups.  "*" means every group. */
 extern char *rs_subscription_group(const RsRow *row);
 

@@ -121,6 +121,20 @@ is(names('restored', 'paused OR is_reassigned'), 'see total', 'resume accepts on
 sql($superuser, 'dropped', qq{CREATE ROLE deputy LOGIN IN ROLE "$superuser"; REASSIGN OWNED BY leaver TO deputy; SELECT ruststream.resume()});
 is(sql($superuser, 'dropped', $reasons), 'see tick total', "so are copies for a superuser's member, also after resume()");
 
+# Planning calls an immutable function.  Its lock outlasts a rollback.
+sql('tenant', 'restored', <<'SQL');
+CREATE FUNCTION spy() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_lock_shared(7); RETURN 0; END';
+CREATE TABLE bait (id int PRIMARY KEY);
+CREATE MATERIALIZED VIEW baited AS SELECT count(*) FROM bait WHERE id > spy();
+SELECT ruststream.derive('baited'), ruststream.subscribe('trap', ruststream.create_queue('trap'), NULL);
+SELECT ruststream.publish('trap', '{}');
+CREATE INDEX ON trap ((id + spy()));
+SQL
+sql($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER');
+is(sql($superuser, 'restored', "SELECT * FROM ruststream.$_", 'SELECT pg_advisory_unlock_shared(7)::int'), 0,
+	"$_ runs no code of the former owner") foreach 'status', 'sources', q{why('trap', '1')};
+like(sql($superuser, 'restored', q{SELECT * FROM ruststream.why('trap', '1')}), qr/is paused/, 'why reports the pause');
+
 # ------------------------------------------------- rows that cannot be restored
 
 my $session = $node->open_session('extension', 'stranger');

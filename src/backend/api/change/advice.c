@@ -257,7 +257,7 @@ rs_sql_advice(PG_FUNCTION_ARGS)
 	const RsRow *row = rs_subscription_row_by_id(id);
 	const char *value;
 
-	if (row == NULL || !has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
+	if (row == NULL || !rs_may_plan_for_caller(row))
 		PG_RETURN_NULL();
 	value = value_of(analysis_of(cache_in(fcinfo->flinfo->fn_mcxt), id), PG_GETARG_OID(1),
 					 text_to_cstring(PG_GETARG_TEXT_PP(2)));

@@ -53,7 +53,7 @@ look(RsSubscription *subscription, void *arg)
 	RsValues values;
 
 	why->subscription = subscription;
-	if (!why->is_member)
+	if (!rs_may_plan_for_caller(why->row))
 		return;
 	rs_use_owners_settings(subscription);
 	why->plans = rs_plans_create(table_of_task(&subscription->queue, task), context);

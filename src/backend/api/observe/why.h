@@ -33,7 +33,7 @@ typedef struct RsWhy
 	ErrorData *problem;
 	char *problem_remedy; /* SQL that fixes the problem, or NULL */
 
-	/* These need queries, so they are known only if is_member. */
+	/* These need queries, so they are known only if rs_may_plan_for_caller. */
 	bool is_visible; /* its owner sees the task */
 	Datum first;     /* the task of the same group or partition key that goes first */
 	bool has_first;
