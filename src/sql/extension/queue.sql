@@ -59,8 +59,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
  *
  * Errors: 42501 not the owner, 42809 not a table, 42703 no such column, 42804
  * unsuitable type, 22023 an invalid combination of arguments, 55000 the id is not
- * unique, 55006 the queue has subscriptions, and its id_column, locked_until_column or
- * lock_key would change, except to follow a renamed column.
+ * unique, 55006 the queue has subscriptions, and its id_column, locked_until_column, lock_key,
+ * processed_at_column or group_column would change, except to follow a renamed column.
  */
 CREATE OR REPLACE FUNCTION ruststream.attach_queue(
 	queue regclass,

@@ -6,15 +6,20 @@
  * Refuse to change the columns by which deliveries find and lock their rows.  Otherwise, a delivery with the new
  * description could take a row that a delivery with the old description is handling.  A column that the table no longer
  * has may be replaced, because it was renamed or dropped, and so the old description cannot deliver.
+ *
+ * Also refuse to change the columns that say which rows are the tasks of a subscription.  A queue that has deleted its
+ * finished rows may begin to keep them, because no finished row becomes a task again.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_protection(relation regclass,
-	old_id name, new_id name, old_lease name, new_lease name, old_key text, new_key text)
+	old_id name, new_id name, old_lease name, new_lease name, old_key text, new_key text,
+	old_processed_at name, new_processed_at name, old_group name, new_group name)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	piece pg_catalog.text := '[{][{]|[}][}]|[{]([^{}]*)[}]'; -- a literal brace, or a column
+	changed pg_catalog.text;
 BEGIN
 	IF regexp_split_to_array(old_key, piece) IS DISTINCT FROM regexp_split_to_array(new_key, piece) OR EXISTS (
 		SELECT FROM unnest(
@@ -29,6 +34,54 @@ BEGIN
 			DETAIL = 'Its id_column, locked_until_column and lock_key cannot change, '
 				'because a row that is being handled could be handled twice.',
 			HINT = 'Detach the queue first.  That deletes its subscriptions.';
+	END IF;
+	SELECT c.argument INTO changed
+	FROM (VALUES ('processed_at_column', coalesce(old_processed_at, new_processed_at), new_processed_at),
+		('group_column', old_group, new_group)) AS c (argument, old_name, new_name)
+	WHERE c.old_name IS DISTINCT FROM c.new_name AND (num_nulls(c.old_name, c.new_name) > 0
+		OR EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = c.old_name));
+	IF FOUND THEN
+		RAISE object_in_use USING
+			MESSAGE = format('cannot change the %s of queue %s, which has subscriptions', changed, relation),
+			DETAIL = 'All subscriptions of a table use the same columns, so they would repeat or miss tasks.',
+			HINT = 'Give a second job its own queue, as the recipe examples/two-jobs.sql shows. '
+				'To replace the column, unsubscribe first.';
+	END IF;
+END $$;
+
+/*
+ * Warn if a subscription begins to share its rows with another handler.  Call this before it is stored.
+ * Two subscriptions without handlers count too, because the workers of one program need only one subscription.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_shared_rows(
+	name text, queue regclass, handler text, group_name text, dead_letter_group text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	own_group pg_catalog.text := coalesce(group_name, name);
+	other pg_catalog.text;
+BEGIN
+	-- In our own tables, each row belongs to one subscription.
+	IF queue IN ('ruststream.schedule'::regclass, to_regclass('ruststream_internal.change'))
+		OR EXISTS (SELECT FROM ruststream_internal.subscription AS s
+			WHERE s.name = $1 AND s.handler = $3 AND coalesce(s.group_name, s.name) = own_group)
+	THEN
+		RETURN;
+	END IF;
+	SELECT s.name INTO other
+	FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q ON q.relation = s.queue,
+		coalesce(s.group_name, s.name) AS other_group
+	WHERE s.queue = $2 AND s.name <> $1 AND (coalesce(s.renamed_handler, s.handler) <> $3 OR $3 = '')
+		AND (q.group_column IS NULL OR other_group = own_group
+			OR own_group = '*' AND other_group IS DISTINCT FROM $5
+			OR other_group = '*' AND own_group IS DISTINCT FROM s.dead_letter_group)
+	ORDER BY s.id LIMIT 1;
+	IF FOUND THEN
+		RAISE WARNING 'subscriptions "%" and "%" share the rows of queue %', other, name, queue USING
+			DETAIL = 'Each row goes to only one of their handlers.',
+			HINT = 'Give each job its own queue or group, as the recipe examples/two-jobs.sql shows.';
 	END IF;
 END $$;
 

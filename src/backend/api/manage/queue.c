@@ -173,7 +173,8 @@ static void
 check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 {
 	static const AttrNumber columns[] = {RS_QUEUE_ID_COLUMN, RS_QUEUE_LOCKED_UNTIL_COLUMN,
-										 RS_QUEUE_LOCK_KEY};
+										 RS_QUEUE_LOCK_KEY, RS_QUEUE_PROCESSED_AT_COLUMN,
+										 RS_QUEUE_GROUP_COLUMN};
 	NullableDatum arguments[1 + 2 * lengthof(columns)] = {{ObjectIdGetDatum(relid)}};
 
 	if (old == NULL || subscriptions_of(relid) == NIL)

@@ -470,6 +470,20 @@ agree_on_workers_per_key(const RsRow *row, bool changes_all)
 			TextDatumGetCString(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_NAME)));
 }
 
+/* Warn if another handler gets some of this subscription's rows.  See shared/queue.sql. */
+static void
+warn_of_shared_rows(const RsRow *row)
+{
+	static const AttrNumber columns[] = {RS_SUBSCRIPTION_NAME, RS_SUBSCRIPTION_QUEUE,
+										 RS_SUBSCRIPTION_HANDLER, RS_SUBSCRIPTION_GROUP_NAME,
+										 RS_SUBSCRIPTION_DEAD_LETTER_GROUP};
+	NullableDatum arguments[lengthof(columns)];
+
+	for (int i = 0; i < (int) lengthof(columns); i++)
+		arguments[i] = (NullableDatum){rs_row_get(row, columns[i]), rs_row_isnull(row, columns[i])};
+	(void) rs_call_as_extension("warn_of_shared_rows", lengthof(arguments), arguments);
+}
+
 /*
  * Store a subscription.  If existing is not NULL, replace that subscription.  row contains the
  * name, queue and handler.  first is the number of the argument with the first setting.
@@ -512,6 +526,7 @@ subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 				   rs_row_get(existing, RS_SUBSCRIPTION_QUARANTINED));
 	check(row);
 	agree_on_workers_per_key(row, false);
+	warn_of_shared_rows(row);
 	if (existing != NULL)
 	{
 		/* The call starts a copied subscription. */
@@ -625,6 +640,7 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 
 	check(row);
 	agree_on_workers_per_key(row, true);
+	warn_of_shared_rows(row);
 	rs_catalog_update(rs_objects(false)->subscription, row);
 	PG_RETURN_VOID();
 }

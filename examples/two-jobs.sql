@@ -1,0 +1,44 @@
+/*
+ * Two jobs for each row of one table: invoice each order, and mail each order.
+ *
+ * A row is one task, and goes to one handler.  So the second job gets its own queue, which a trigger fills.
+ * Each job then fails and retries without the other.
+ */
+CREATE TABLE orders (order_id int PRIMARY KEY, invoiced_at timestamptz);
+CREATE INDEX ON orders (order_id) WHERE invoiced_at IS NULL;
+CREATE TABLE done (job text, order_id int);
+
+-- The first job uses the table itself.
+CREATE FUNCTION invoice(o orders) RETURNS void LANGUAGE sql AS $$ INSERT INTO done VALUES ('invoice', o.order_id) $$;
+SELECT ruststream.attach_queue('orders', 'order_id', processed_at_column => 'invoiced_at');
+SELECT ruststream.subscribe('invoicing', 'orders', 'invoice');
+INSERT INTO orders SELECT generate_series(1, 100);
+
+-- The second job gets the id of each order.
+SELECT ruststream.create_queue('order_mail', payload_type => 'int');
+CREATE FUNCTION mail(order_id int) RETURNS void LANGUAGE sql AS $$ INSERT INTO done VALUES ('mail', order_id) $$;
+SELECT ruststream.subscribe('mailing', 'order_mail', 'mail');
+
+-- With SECURITY DEFINER, the writers of orders need no privilege on the queue.
+CREATE FUNCTION enqueue_mail() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = public, pg_temp AS $$
+BEGIN
+    INSERT INTO order_mail (payload) VALUES (new.order_id);
+    RETURN NULL;
+END $$;
+
+BEGIN;
+CREATE TRIGGER enqueue_mail AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION enqueue_mail();
+-- Leave this out if old orders need no mail.  Writers wait until the commit, so each order gets one task.
+INSERT INTO order_mail (payload) SELECT order_id FROM orders;
+COMMIT;
+
+INSERT INTO orders SELECT generate_series(101, 200);
+
+-- Wait for both jobs.
+DO $$ BEGIN WHILE EXISTS (SELECT FROM orders WHERE invoiced_at IS NULL) OR EXISTS (SELECT FROM order_mail) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+
+SELECT job, count(*) AS runs, count(DISTINCT order_id) AS orders FROM done GROUP BY job ORDER BY job;
+--    job   | runs | orders
+-- ---------+------+--------
+--  invoice |  200 |    200
+--  mail    |  200 |    200
