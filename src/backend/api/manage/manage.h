@@ -15,4 +15,12 @@
 
 #include "backend/catalog/catalog.h"
 
+#include "storage/lockdefs.h"
+
+/*
+ * lock_table.c: lock a table, but not its partitions, and let other sessions pass during the wait.
+ * Errors: 55P03 if all tries together exceed lock_timeout, 40P01.
+ */
+extern void rs_lock_in_tries(Oid relid, LOCKMODE mode);
+
 #endif /* RUSTSTREAM_MANAGE_H */

@@ -236,7 +236,7 @@ attach(RsRow *row)
 	if (changes)
 	{
 		/* Sessions that attach the same table wait for each other. */
-		LockRelationOid(relid, ShareRowExclusiveLock);
+		rs_lock_in_tries(relid, ShareRowExclusiveLock);
 		require_owner(relid);
 		check_new_description(relid, rs_queue_row(relid), row);
 	}
@@ -650,8 +650,8 @@ rs_sql_detach_queue(PG_FUNCTION_ARGS)
 		 * Take the lock that dropping the trigger needs now.  Upgrading a weaker lock later could
 		 * deadlock with a delivery.
 		 */
-		LockRelationOid(relid,
-						has_wake_trigger(relid) ? AccessExclusiveLock : ShareRowExclusiveLock);
+		rs_lock_in_tries(relid,
+						 has_wake_trigger(relid) ? AccessExclusiveLock : ShareRowExclusiveLock);
 	}
 	if (rs_queue_row(relid) == NULL)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
