@@ -22,9 +22,11 @@
 #include "catalog/objectaddress.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_inherits.h"
+#include "catalog/pg_namespace.h"
 #include "catalog/pg_type_d.h"
 #include "commands/dbcommands.h"
 #include "commands/defrem.h"
+#include "common/hashfn.h"
 #include "parser/parse_func.h"
 #include "storage/lmgr.h"
 #include "utils/builtins.h"
@@ -554,6 +556,18 @@ attach_new_queue(Oid relid, const NewQueue *new_queue)
 	return relid;
 }
 
+/*
+ * Wait for other transactions that create a queue with this name.  The lock is on a part of the
+ * schema.  The server itself locks only part 0, and equal hashes only cause a needless wait.
+ */
+static void
+lock_name(Oid schema, const char *name)
+{
+	uint32 hash = hash_bytes((const unsigned char *) name, (int) strlen(name));
+
+	LockDatabaseObject(NamespaceRelationId, schema, 1 + hash % PG_INT16_MAX, ExclusiveLock);
+}
+
 /* Return the table with this name, which is written as in SQL.  Create it if it does not exist. */
 static Oid
 find_or_create_table(text *name, const NewQueue *new_queue)
@@ -568,6 +582,8 @@ find_or_create_table(text *name, const NewQueue *new_queue)
 		ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				errmsg("a queue cannot be created in another database"));
 	schema = RangeVarGetCreationNamespace(relation);
+	if (rs_queue_row(get_relname_relid(relation->relname, schema)) == NULL)
+		lock_name(schema, relation->relname);
 	relid = get_relname_relid(relation->relname, schema);
 	if (!OidIsValid(relid))
 	{
