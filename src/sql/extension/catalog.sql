@@ -45,6 +45,7 @@ DECLARE
 							 AND o.classid = 'pg_class'::regclass
 							 AND NOT o.is_temporary);
 	has_schema boolean := EXISTS (SELECT FROM pg_event_trigger_dropped_objects() AS o WHERE o.object_type = 'schema');
+	deleted pg_catalog.text;
 BEGIN
 	IF dropped = '{}' AND NOT has_schema OR to_regclass('ruststream_internal.queue') IS NULL THEN
 		RETURN;
@@ -55,7 +56,12 @@ BEGIN
 		DELETE FROM ruststream_internal.failure_history AS f
 			USING ruststream_internal.subscription AS s
 			WHERE f.subscription_id = s.id AND s.queue = ANY (dropped);
-		DELETE FROM ruststream_internal.subscription AS s WHERE s.queue = ANY (dropped);
+		FOR deleted IN
+			WITH d AS (DELETE FROM ruststream_internal.subscription AS s WHERE s.queue = ANY (dropped) RETURNING s.*)
+			SELECT d.name FROM d ORDER BY d.id
+		LOOP
+			RAISE NOTICE 'subscription "%" was deleted with its queue', deleted;
+		END LOOP;
 		DELETE FROM ruststream_internal.queue AS q WHERE q.relation = ANY (dropped);
 	END IF;
 	IF to_regclass('ruststream_internal.derived') IS NOT NULL THEN

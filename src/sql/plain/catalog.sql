@@ -211,8 +211,9 @@ BEGIN
 	IF NOT FOUND THEN
 		INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, priority_column,
 			partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
-			headers_column, payload_column, lock_key, isolation, published_at_column)
+			headers_column, payload_column, lock_key, isolation, published_at_column, attached_as)
 		SELECT ($1).*;
+		PERFORM ruststream_internal.report_old_rows(queue.relation, queue.processed_at_column);
 		RETURN;
 	END IF;
 	IF EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = existing.relation) THEN
@@ -223,7 +224,7 @@ BEGIN
 	UPDATE ruststream_internal.queue AS q
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column,
 			attempt_column, processed_at_column, locked_until_column, headers_column, payload_column, lock_key,
-			isolation, published_at_column) = ROW(($1).*)
+			isolation, published_at_column, attached_as) = ROW(($1).*)
 		WHERE q.relation = existing.relation;
 	PERFORM ruststream_internal.remember(s.id, 'checked', NULL) FROM ruststream_internal.subscription AS s
 		WHERE s.queue = existing.relation;
@@ -274,21 +275,21 @@ DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = s
 SELECT ruststream_internal.remember(s.id, 'deleted', s.queue::oid::text);
 $$;
 
--- Delete a queue and its subscriptions, and return their names.  The caller must then call sweep().
+-- Delete a queue and its subscriptions, and report their names.  The caller must then call sweep().
 CREATE OR REPLACE FUNCTION ruststream_internal.delete_queue(relation regclass)
-RETURNS text[]
+RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	names pg_catalog.text[];
+	s ruststream_internal.subscription;
 BEGIN
 	-- This waits for the sessions that are adding a subscription.
 	DELETE FROM ruststream_internal.queue AS q WHERE q.relation = $1;
-	names := ARRAY(SELECT s.name FROM ruststream_internal.subscription AS s WHERE s.queue = relation ORDER BY s.name);
-	PERFORM ruststream_internal.delete_subscription(s) FROM ruststream_internal.subscription AS s
-		WHERE s.queue = relation;
-	RETURN names;
+	FOR s IN SELECT * FROM ruststream_internal.subscription AS o WHERE o.queue = relation ORDER BY o.id LOOP
+		PERFORM ruststream_internal.delete_subscription(s);
+		RAISE NOTICE 'subscription "%" was deleted with its queue', s.name;
+	END LOOP;
 END $$;
 
 /*

@@ -603,6 +603,7 @@ BEGIN
 			HINT = 'Use a partitioned table, or use each child table separately.';
 	END IF;
 	PERFORM ruststream_internal.sweep();
+	queue.attached_as := ruststream_internal.schema_and_name(queue.relation);
 	IF ruststream_internal.queue_of(queue.relation) IS DISTINCT FROM queue THEN
 		-- Sessions that attach the same table wait for each other.
 		EXECUTE format('LOCK ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', queue.relation);
@@ -669,7 +670,7 @@ BEGIN
 	PERFORM ruststream_internal.attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
 		partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
 		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'),
-		published_at_column));
+		published_at_column, NULL));
 END $$;
 
 /*
@@ -726,8 +727,6 @@ RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	name pg_catalog.text;
 BEGIN
 	PERFORM ruststream_internal.require('queue', queue);
 	PERFORM ruststream_internal.queue_found(queue);
@@ -741,9 +740,7 @@ BEGIN
 	END IF;
 	-- Wait for running deliveries, because the table could be attached again in another form.
 	PERFORM ruststream_internal.lock_in_tries(queue);
-	FOREACH name IN ARRAY ruststream_internal.delete_queue(queue) LOOP
-		RAISE NOTICE 'subscription "%" was deleted with its queue', name;
-	END LOOP;
+	PERFORM ruststream_internal.delete_queue(queue);
 	PERFORM ruststream_internal.sweep();
 END $$;
 

@@ -182,3 +182,34 @@ BEGIN
 	END LOOP;
 	RETURN tree;
 END $$;
+
+-- Return the present schema and name of a table, whatever the snapshot, or NULL if it was dropped.
+CREATE OR REPLACE FUNCTION ruststream_internal.schema_and_name(relation regclass)
+RETURNS name[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (pg_identify_object_as_address('pg_class'::regclass, relation, 0)).object_names;
+END $$;
+
+/*
+ * Report that the rows of a new queue become tasks, unless its files are empty.  Do not search for unfinished rows,
+ * because that could read the whole table while its writers wait.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.report_old_rows(queue regclass, processed_at_column name)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF NOT EXISTS (SELECT FROM unnest(ruststream_internal.tree(queue)) AS t WHERE pg_relation_size(t) > 0) THEN
+		RETURN;
+	ELSIF processed_at_column IS NULL THEN
+		RAISE NOTICE 'existing rows of table % become tasks, and are deleted when they are finished', queue USING
+			HINT = 'To keep them, attach the table with processed_at_column before you subscribe.';
+	ELSE
+		RAISE NOTICE 'existing rows of table % become tasks if their "%" is null', queue, processed_at_column USING
+			HINT = 'To skip old rows, set that column before you subscribe.';
+	END IF;
+END $$;

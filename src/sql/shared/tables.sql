@@ -31,7 +31,8 @@ CREATE TABLE ruststream_internal.queue (
 	payload_column name,
 	lock_key text,
 	isolation text,
-	published_at_column name
+	published_at_column name,
+	attached_as name[] -- its schema and name when it was last attached; only for status to notice a replacement
 );
 
 CREATE SEQUENCE ruststream_internal.subscription_id AS integer;

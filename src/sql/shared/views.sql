@@ -79,6 +79,15 @@ FROM ruststream_internal.visible_subscription AS s
 		SELECT * FROM retry_state AS o
 		WHERE s.queue = to_regclass('ruststream_internal.change') AND o.subscription_id = s.id
 		OFFSET 0) AS b ON true
+	-- Publishers use a queue's name, so their tasks go to the table that has taken it.
+	LEFT JOIN LATERAL (
+		SELECT o.oid::regclass AS successor
+		FROM ruststream_internal.queue AS q
+			JOIN pg_catalog.pg_class AS o
+				ON o.relname = q.attached_as[2] AND o.relnamespace = to_regnamespace(quote_ident(q.attached_as[1]))
+		WHERE q.relation = s.queue AND o.oid <> s.queue AND o.relkind IN ('r', 'p')
+			AND NOT EXISTS (SELECT FROM ruststream_internal.subscription AS l WHERE l.queue = o.oid)
+		LIMIT 1) AS r ON true
 	CROSS JOIN LATERAL (
 		SELECT CASE
 			WHEN s.is_reassigned THEN
@@ -89,6 +98,10 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN d.problem IS NOT NULL OR c.broken IS NOT NULL THEN
 				ARRAY['broken',
 					CASE WHEN s.is_member THEN coalesce(d.problem, c.broken) ELSE 'its owner can see the reason' END]
+			WHEN r.successor IS NOT NULL THEN
+				ARRAY['broken', format('table %1$s has taken the name of its queue %2$s, and is not served: '
+					'unsubscribe, attach %1$s and subscribe to it, or attach %2$s again to keep it',
+					r.successor, s.queue)]
 			WHEN b.waits >= 3 THEN
 				ARRAY['locked', 'its runs keep backing off from another session that holds a lock (see pg_locks)']
 			WHEN b.is_stopped THEN
@@ -312,7 +325,7 @@ SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
 	u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
 	coalesce(u.coalescing, false) AS coalescing, u.rate_limit, u.rate_period, u.fair, u.workers_per_key, u.min_interval,
 	(SELECT q.retry_after_column FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS retry_after_column,
-	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation')
+	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation' - 'attached_as')
 		FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS queue_settings
 FROM ruststream_internal.visible_subscription AS s
 	JOIN ruststream_internal.subscription AS u ON u.id = s.id

@@ -208,13 +208,31 @@ spell_isolation(RsRow *row)
 		rs_row_set(row, RS_QUEUE_ISOLATION, CStringGetTextDatum(rs_isolation_word(level)));
 }
 
+/* Add the table's present schema and name to its description. */
+static void
+remember_name(Oid relid, RsRow *row)
+{
+	NullableDatum table = {ObjectIdGetDatum(relid)};
+	NullableDatum names = rs_call_own("schema_and_name", 1, &table);
+
+	rs_require_same(!names.isnull, rs_relation_label(relid));
+	rs_row_set(row, RS_QUEUE_ATTACHED_AS, names.value);
+}
+
 /* Store a description that was checked, and create the trigger. */
 static void
 store_description(Oid relid, const RsRow *row)
 {
 	create_wake_trigger(relid);
 	if (rs_queue_row(relid) == NULL)
+	{
+		NullableDatum arguments[] = {{ObjectIdGetDatum(relid)},
+									 {rs_row_get(row, RS_QUEUE_PROCESSED_AT_COLUMN),
+									  rs_row_isnull(row, RS_QUEUE_PROCESSED_AT_COLUMN)}};
+
 		rs_catalog_insert(rs_objects(false)->queue, row);
+		(void) rs_call_own("report_old_rows", lengthof(arguments), arguments);
+	}
 	else
 		rs_catalog_update(rs_objects(false)->queue, row);
 }
@@ -234,6 +252,7 @@ attach(RsRow *row)
 
 	require_owner(relid);
 	spell_isolation(row);
+	remember_name(relid, row);
 	changes = !is_attached_as(relid, row);
 	if (changes)
 	{
@@ -282,11 +301,12 @@ check_finished_rows(bool keeps, bool deletes)
 Datum
 rs_sql_attach_queue(PG_FUNCTION_ARGS)
 {
-	const int delete_finished = RS_QUEUE_NATTS; /* its argument follows those for the columns */
+	const int delete_finished = RS_QUEUE_ATTACHED_AS - 1; /* it follows the columns' arguments */
 	RsRow row = {0};
 
 	require_argument(fcinfo, 0, "queue");
-	for (int i = 0; i < RS_QUEUE_NATTS; i++)
+	memset(row.nulls, true, sizeof(row.nulls));
+	for (int i = 0; i < delete_finished; i++)
 	{
 		row.values[i] = PG_GETARG_DATUM(i);
 		row.nulls[i] = PG_ARGISNULL(i);
