@@ -13,9 +13,10 @@ CREATE FUNCTION report_yesterday(scheduled timestamptz) RETURNS void LANGUAGE sq
         FROM sale WHERE sold_at >= scheduled::date - 1 AND sold_at < scheduled::date
     ON CONFLICT (day) DO UPDATE SET amount = excluded.amount
 $$;
-SELECT ruststream.schedule('daily-total', '30 0 * * *', 'report_yesterday', catch_up => true);
+SELECT ruststream.schedule('daily-total', '30 0 * * *', 'report_yesterday', time_zone => 'Asia/Tokyo', catch_up => true);
 
--- Try it now.
+-- Try it now.  The function's dates are those of the schedule's zone.
+SET TimeZone = 'Asia/Tokyo';
 INSERT INTO sale VALUES (current_date - interval '2 hours', 10), (current_date - interval '1 hour', 5);
 SELECT ruststream.run_now('daily-total');
 

@@ -535,6 +535,7 @@ BEGIN
 
 	error := NULL;
 	BEGIN
+		[[is_schedule: context := set_config('TimeZone', ruststream_internal.schedule_zone({name}), true);]]
 		context := set_config('ruststream_session.delivery', first_context, true);
 		context := set_config('ruststream_session.attempt',
 			LEAST((deliveries[ called[1] ]).attempt, 2147483647)::text, true);

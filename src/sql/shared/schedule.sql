@@ -12,6 +12,16 @@ SELECT format('%s (extra run added by run_now at %s UTC)',
 	name, to_char(at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS.US'));
 $$;
 
+-- Return the time zone for a schedule's function.  If the schedule has just been deleted, return the session's zone.
+CREATE OR REPLACE FUNCTION ruststream_internal.schedule_zone(name text)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN coalesce((SELECT r.time_zone FROM ruststream.schedule AS r WHERE r.id = $1), current_setting('TimeZone'));
+END $$;
+
 -- Begin or end the pause of a schedule.  In a copy of the database, the pause covers all earlier times.  A schedule
 -- that is behind has to remember several pauses, so keep each until run_at has passed it.  The caller must own the
 -- table.

@@ -244,8 +244,16 @@ rs_handler_answer(const RsHandler *handler, const RsCall *call, Datum datum, boo
 }
 
 void
-rs_handler_search_path(const RsSubscription *subscription, GucAction action)
+rs_handler_settings(const RsSubscription *subscription, GucAction action)
 {
+	if (subscription->queue.schedule != 0)
+	{
+		NullableDatum name = {CStringGetTextDatum(subscription->name)};
+		Datum zone = rs_call_as_extension("schedule_zone", 1, &name).value;
+
+		(void) set_config_option("TimeZone", TextDatumGetCString(zone), PGC_USERSET, PGC_S_SESSION,
+								 action, true, 0, false);
+	}
 	if (subscription->search_path != NULL)
 		(void) set_config_option("search_path", subscription->search_path, PGC_USERSET,
 								 PGC_S_SESSION, action, true, 0, false);
@@ -295,7 +303,7 @@ rs_handler_call(const RsSubscription *subscription, const RsCall *call)
 	InvokeFunctionExecuteHook(handler->function);
 
 	/* The caller ends this nest level after the deferred triggers of the handler's writes. */
-	rs_handler_search_path(subscription, GUC_ACTION_SAVE);
+	rs_handler_settings(subscription, GUC_ACTION_SAVE);
 	fmgr_info_cxt(handler->function, &flinfo, CurrentMemoryContext);
 	/* The function may have been replaced since the subscription was loaded. */
 	if (flinfo.fn_strict && delivery->row.input_isnull)

@@ -37,10 +37,10 @@ extern void rs_handler_decode(const RsSubscription *subscription, RsDelivery *de
 extern RsAnswer rs_handler_call(const RsSubscription *subscription, const RsCall *call);
 
 /*
- * Set the handler's search path.  With GUC_ACTION_SET, this works like SET.  With GUC_ACTION_SAVE,
- * the path lasts only for the current nest level.
+ * Set the handler's search path, and the time zone of a schedule.  With GUC_ACTION_SET, this works
+ * like SET.  With GUC_ACTION_SAVE, the settings last only for the current nest level.
  */
-extern void rs_handler_search_path(const RsSubscription *subscription, GucAction action);
+extern void rs_handler_settings(const RsSubscription *subscription, GucAction action);
 
 /* Build a handler's first and second argument, or read its result.  Procedures use these too. */
 extern NullableDatum rs_handler_input(const RsSubscription *subscription, const RsCall *call);

@@ -113,8 +113,8 @@ rs_procedure_call(const RsSubscription *subscription, const RsCall *call)
 	RsAnswer answer = {.outcome = RS_OUTCOME_ACK};
 	Portal portal;
 
-	/* The search path must survive the procedure's commits.  The session resets it afterwards. */
-	rs_handler_search_path(subscription, GUC_ACTION_SET);
+	/* The settings must survive the procedure's commits.  The session resets them afterwards. */
+	rs_handler_settings(subscription, GUC_ACTION_SET);
 	parameters->numParams = 0;
 	if (!handler->takes_nothing)
 	{
