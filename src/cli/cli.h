@@ -142,6 +142,7 @@ typedef struct work_thread
 	const request *asked;
 	pthread_t thread;
 	bool is_started;
+	bool serves_schedules;     /* PostgreSQL, without a name: schedules instead of queues */
 	int code;                  /* its exit code */
 	char problem[1024];        /* the last error message that it printed */
 	ruststream_worker *worker; /* SQLite and MySQL: the running worker, or NULL */

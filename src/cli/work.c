@@ -193,6 +193,15 @@ choose_from_arguments(const request *asked)
 		result = work_postgres(threads, true);
 #endif
 	}
+	/* Schedules get their own sessions, so that a slow one does not stop the queues. */
+	if (asked->word_count == 0 && !option_flag(asked, "drain"))
+	{
+		for (int i = 0; i < workers; i++)
+		{
+			add_threads(asked, "", 1);
+			threads->serves_schedules = true;
+		}
+	}
 	return result;
 }
 

@@ -309,20 +309,23 @@ drain(worker *me, const char *name)
 }
 
 /*
- * Deliver for one subscription, or for all if name is NULL.  Repeated calls of drain would not do,
- * because each one tries the failing rows again, whatever their backoff.
+ * Deliver for one subscription, or if name is NULL for all queues or all schedules.  Repeated calls
+ * of drain would not do, because each one tries the failing rows again, whatever their backoff.
  */
 static bool
 serve_functions(worker *me, const char *name)
 {
+	const char *call = "CALL ruststream.work('1 s', $1)";
+
+	if (name == NULL)
+		call = me->thread->serves_schedules ? "CALL ruststream.work('1 s', schedules => true)"
+											: "CALL ruststream.work('1 s', schedules => false)";
 	while (stage == STAGE_RUNNING)
 	{
 		json_decref(me->problems[1]);
 		me->problems[1] = me->problems[0];
 		me->problems[0] = json_object();
-		if (!run(me,
-				 name != NULL ? "CALL ruststream.work('1 s', $1)" : "CALL ruststream.work('1 s')",
-				 PARAMETERS(name)))
+		if (!run(me, call, PARAMETERS(name)))
 			return false;
 		me->thread->problem[0] = '\0';
 	}

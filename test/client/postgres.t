@@ -97,7 +97,17 @@ for my $case (['1h', '1|2', 'the running function finishes, and no other starts'
 	is((finish($worker))[0], 0, "a stop with a grace of $case->[0]");
 	is(app('SELECT count(*), (SELECT count(*) FROM jobs) FROM effect'), $case->[1], ".. $case->[2]");
 }
+
+fresh('row_lock', "'handle'", 'workers => 1');
+$gate->do('SELECT pg_advisory_unlock_all(), pg_advisory_lock(0)');
+app(q{CREATE FUNCTION slow() RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(0)'},
+	q{SELECT ruststream.schedule(n, '@yearly', 'slow'), ruststream.run_now(n) FROM unnest('{slow, slower}'::text[]) AS n});
+$worker = start({}, 'work', $url);
+shows("SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'advisory'", 't', 'a schedule runs');
+publish(1);
+shows('SELECT count(*) FROM effect', 1, '.. and does not stop the queues');
 $gate->close;
+stop($worker);
 
 # Negative payloads always come back.
 app(q{CREATE FUNCTION again(payload jsonb) RETURNS ruststream.outcome LANGUAGE sql
@@ -123,12 +133,12 @@ publish(1 .. 7);
 exits(0, qr/\A(.*row \d failed.*\n){5}.*further failures.*\n.*: 2 failures were not logged/, 'work', $url, 's', '--drain', '--exec', 'false');
 
 $worker = start({}, 'work', $url);
-shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 1, 'without names, the worker calls work');
+shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 2, 'without names, the worker calls work');
 server()->stop('immediate');
 server()->start;
 fresh('row_lock', "'handle'", 'workers => 1');
 publish(1);
-shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 1, '.. also after a crash of the server');
+shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 2, '.. also after a crash of the server');
 shows('SELECT count(*) FROM effect', 1, '.. and a new subscription is served');
 is(stop($worker), 0, '.. until SIGTERM');
 

@@ -117,6 +117,7 @@ class Worker(Runner):
         threading.Thread(target=self.keep_leases, daemon=True).start()
         if self.is_plain:
             self.spawn(self.work_in_server)
+            self.spawn(self.run_schedules)
         for _ in range(self.concurrency):
             self.spawn(self.work)
 
@@ -139,9 +140,20 @@ class Worker(Runner):
         return not self.is_stopping and threading.current_thread() in self.threads
 
     def work_in_server(self) -> None:
-        """Serve the SQL handlers and schedules of the plain edition."""
+        """Serve the SQL handlers of the plain edition."""
         with self.borrowing(self.adapter) as connection:
-            self.adapter.execute(connection, "CALL ruststream.work('0.5 s')")
+            self.adapter.execute(
+                connection, "CALL ruststream.work('0.5 s', schedules => false)"
+            )
+
+    def run_schedules(self) -> None:
+        """Run the due schedules of the plain edition, so that a slow one stops no queue."""
+        with self.borrowing(self.adapter) as connection:
+            self.adapter.execute(
+                connection, "CALL ruststream.work('0 s', schedules => true)"
+            )
+        # Wait without a connection, because the pool may be small.
+        time.sleep(2 * _POLL_DELAY)
 
     def work(self) -> None:
         """Wait for a task, and then deliver tasks until none is due."""

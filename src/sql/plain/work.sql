@@ -295,7 +295,7 @@ END $$;
  * Return the subscriptions for which work should claim now, and the shortest poll_interval of all.  Leave out those
  * whose table is locked.  A subscription that has failed before comes last, so that it cannot use up each CALL.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.look(path text, named integer,
+CREATE OR REPLACE FUNCTION ruststream_internal.look(path text, named integer, schedules boolean,
 	OUT due integer[], OUT poll_interval interval)
 RETURNS record
 LANGUAGE plpgsql
@@ -321,6 +321,7 @@ BEGIN
 				WHERE o.subscription_id = u.id AND o.kind IN ('checked', 'cursor', 'problem')
 				ORDER BY o.kind) AS kinds OFFSET 0) AS m
 		WHERE coalesce(u.id = named, u.workers > 0) AND u.handler_oid <> 0 AND NOT u.paused
+			AND (schedules IS NULL OR schedules = (u.queue = 'ruststream.schedule'::regclass))
 		ORDER BY 'cursor' = ANY (m.kinds), u.name
 	LOOP
 		poll_interval := least(poll_interval, s.poll_interval);
@@ -358,7 +359,8 @@ BEGIN
 	RETURN clock_timestamp() + least(greatest((clock_timestamp() - began) * 45, '100 ms'), poll_interval, '1 s');
 END $$;
 
-CREATE OR REPLACE PROCEDURE ruststream.work(duration interval, subscription text DEFAULT NULL)
+CREATE OR REPLACE PROCEDURE ruststream.work(
+	duration interval, subscription text DEFAULT NULL, schedules boolean DEFAULT NULL)
 LANGUAGE plpgsql
 AS $$
 DECLARE
@@ -387,7 +389,7 @@ BEGIN
 		LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
 		began := pg_catalog.clock_timestamp();
-		look := ruststream_internal.look(path, named);
+		look := ruststream_internal.look(path, named, schedules);
 		is_idle := true;
 		wakes_at := until;
 		FOREACH id IN ARRAY look.due LOOP

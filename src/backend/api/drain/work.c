@@ -33,6 +33,8 @@ PG_FUNCTION_INFO_V1(rs_sql_work);
 typedef struct Work
 {
 	int32 named; /* the only subscription to serve, or 0 */
+	bool serves_schedules;
+	bool serves_others;
 	TimestampTz deadline;
 	TimestampTz next_look; /* when a row may be due, unless a transaction publishes earlier */
 	List *engines;         /* in PortalContext */
@@ -40,7 +42,7 @@ typedef struct Work
 
 /* Return the ids of the caller's subscriptions that are to be served, in the current context. */
 static List *
-list_subscriptions(int32 named)
+list_subscriptions(const Work *work)
 {
 	List *rows = rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_OWNER, F_OIDEQ,
 								 ObjectIdGetDatum(GetUserId()));
@@ -51,9 +53,12 @@ list_subscriptions(int32 named)
 	{
 		const RsRow *row = lfirst(cell);
 		int32 id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
+		Oid queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
 
-		if ((named != 0 ? id == named
-						: DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 0) &&
+		if (!(queue == rs_objects(false)->schedule ? work->serves_schedules : work->serves_others))
+			continue;
+		if ((work->named != 0 ? id == work->named
+							  : DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 0) &&
 			OidIsValid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID))) &&
 			!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) &&
 			!rs_subscription_is_copied(row))
@@ -70,7 +75,7 @@ update_engines(Work *work)
 	ListCell *cell;
 
 	MemoryContextSwitchTo(TopTransactionContext);
-	ids = list_subscriptions(work->named);
+	ids = list_subscriptions(work);
 	MemoryContextSwitchTo(PortalContext);
 	foreach (cell, work->engines)
 	{
@@ -182,7 +187,7 @@ serve(void *arg)
 }
 
 /*
- * ruststream.work(duration interval, subscription text): deliver for one or all subscriptions of
+ * ruststream.work(duration, subscription, schedules): deliver for one or all subscriptions of
  * the caller until the time is over.  Each of them has at least one turn.  Errors: 25001 inside a
  * transaction block, 25006 read-only, 42501 after SET ROLE, and with a name those of drain.
  */
@@ -207,6 +212,8 @@ rs_sql_work(PG_FUNCTION_ARGS)
 	if (!PG_ARGISNULL(1))
 		work.named =
 			rs_drain_find_subscription(TextDatumGetCString(rs_resolve_name(fcinfo->args[1]).value));
+	work.serves_schedules = PG_ARGISNULL(2) || PG_GETARG_BOOL(2);
+	work.serves_others = PG_ARGISNULL(2) || !PG_GETARG_BOOL(2);
 	rs_drain_run(serve, &work, &work.engines);
 	PG_RETURN_VOID();
 }
