@@ -51,19 +51,24 @@ SELECT ruststream.alter_subscription('embed', dead_letter => 'dead');
 CREATE TABLE other (LIKE vec INCLUDING ALL);
 SELECT ruststream.attach_queue('other', 'id', delete_finished => true);
 SELECT ruststream.subscribe('other', 'other', NULL, dead_letter => 'vec');
-SELECT ruststream.attach_queue('vec', 'id', delete_finished => true, locked_until_column => 'until');
-TABLE state;
-SELECT count(*) FROM ruststream.claim('embed');
+SELECT ruststream.unsubscribe('embed'), ruststream.attach_queue('vec', 'id', delete_finished => true, locked_until_column => 'until'),
+	ruststream.subscribe('embed', 'vec', NULL);
 
 --
 -- Deliveries write no column of the view.
 --
+ALTER TABLE vec RENAME done TO away;
 SELECT ruststream.attach_queue('vec', 'id', processed_at_column => 'at', locked_until_column => 'until');
+ALTER TABLE vec RENAME away TO done;
+TABLE state;
+SELECT count(*) FROM ruststream.claim('embed');
 SELECT ruststream.subscribe('embed', 'vec', NULL);
-SELECT ruststream.attach_queue('vec', 'id', 'topic', processed_at_column => 'done', locked_until_column => 'until');
+SELECT ruststream.unsubscribe('embed'), ruststream.attach_queue('vec', 'id', 'topic', processed_at_column => 'done', locked_until_column => 'until'),
+	ruststream.subscribe('embed', 'vec', NULL);
 TABLE state;
 SELECT ruststream.alter_subscription('embed', dead_letter => 'failed');
-SELECT ruststream.attach_queue('vec', 'id', 'lane', processed_at_column => 'done', locked_until_column => 'until');
+SELECT ruststream.unsubscribe('embed'), ruststream.attach_queue('vec', 'id', 'lane', processed_at_column => 'done', locked_until_column => 'until'),
+	ruststream.subscribe('embed', 'vec', NULL);
 SELECT ruststream.alter_subscription('embed', dead_letter => 'failed');
 
 --

@@ -215,13 +215,15 @@ def test_sql_ascii(db, edition):
 def test_cron(db, work):
     times = []
     ruststream.cron("0 3 1 1 *", name="one")(lambda at: times.append(at))
-    ruststream.cron("0 3 1 1 *", name="two")(lambda connection, at: times.append(at))
+    in_tokyo = ruststream.cron("0 3 1 1 *", name="two", time_zone="Asia/Tokyo")
+    in_tokyo(lambda connection, at: times.append(at))
     # Another role could create this function in a shared schema.
     db.execute("CREATE FUNCTION jsonb_build_array(timestamptz) RETURNS int RETURN 0")
     work()
     db.execute("SELECT ruststream.run_now(name) FROM ruststream.schedules")
     db.until(lambda: len(times) == 2)
     assert all(isinstance(at, datetime) and at.tzinfo for at in times)
+    assert sorted(f"{at:%z}" for at in times) == ["+0000", "+0900"]
     ruststream.cron("@daily", name="x" * 64)(print)
     with pytest.raises(ValueError, match="the name x+ exceeds"):
         ruststream.apply(db.connection)

@@ -1,0 +1,163 @@
+# Deploy queues and schedules beside an application, in both editions.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use DBD::Pg qw(:async);
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('deployments',
+	conf => "autovacuum = off\nruststream.workers = off\nlog_statement = none\ndeadlock_timeout = 200ms\ntimezone = 'America/Lima'");
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE plain OWNER app; GRANT CREATE ON SCHEMA public TO app');
+$node->safe_psql('plain', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [ '-U', 'app' ]);
+my ($database, $deployment, $open, $application);
+
+sub rows { return RuststreamNode::rows_of($deployment, $_[0]); }
+
+# Return the notices and warnings of statements, and their error with its SQLSTATE.
+sub messages
+{
+	my $messages = '';
+	local $SIG{__WARN__} = sub { $messages .= $_[0] };
+
+	eval { $deployment->do($_[0]) } or $messages .= $deployment->state . ' ' . $deployment->errstr;
+	return $messages;
+}
+
+# Start a statement, and return when it waits for a lock.
+sub start_blocked
+{
+	my ($session, $sql) = @_;
+
+	$session->do($sql, { pg_async => PG_ASYNC });
+	return wait_until($node, "SELECT count(*) > 0 FROM pg_locks WHERE pid = $session->{pg_pid} AND NOT granted");
+}
+
+sub attach { return "SELECT ruststream.attach_queue('orders', 'id', $_[0])"; }
+sub subscribe { return messages("SELECT ruststream.subscribe($_[0])"); }
+my $attach = attach("processed_at_column => 'invoiced_at'");
+my $detach = "SELECT ruststream.detach_queue('orders')";
+
+sub test_locks
+{
+	# The plain edition attaches without a strong lock.
+	rows($attach) if $database eq 'plain';
+	for my $call ($database eq 'plain' ? () : $attach, $detach)
+	{
+		$open->do('BEGIN; INSERT INTO orders DEFAULT VALUES');
+		like(messages("SET LOCAL lock_timeout = 120; $call"), qr/^55P03/, "$call obeys lock_timeout");
+		start_blocked($deployment, "BEGIN; $call");
+		ok(eval { $application->do('TABLE orders; INSERT INTO orders DEFAULT VALUES') }, '.. lets the application pass');
+		$open->do('COMMIT');
+		ok($deployment->pg_result, '.. ends after the open transaction');
+		is(rows("SELECT current_setting('lock_timeout'), current_setting('deadlock_timeout')"), '0|200ms', '.. and keeps the settings');
+		rows('COMMIT');
+	}
+
+	rows($attach);
+	rows('BEGIN; LOCK seen');
+	start_blocked($open, 'INSERT INTO orders DEFAULT VALUES; TABLE seen');
+	wait_until($node, "SELECT bool_or(waitstart < clock_timestamp() - interval '300 ms') FROM pg_locks");
+	like(messages($detach), qr/^40P01/, 'the tries find a deadlock that the other session no longer looks for');
+	rows('ROLLBACK');
+	$open->pg_result;
+	rows($detach);
+
+	$open->do("BEGIN; SELECT ruststream.create_queue('job', partition_key => true)");
+	start_blocked($deployment, "SELECT ruststream.create_queue('job', partition_key => true)");
+	$open->do('COMMIT');
+	ok(eval { $deployment->pg_result }, 'concurrent calls of create_queue succeed') or diag($@);
+	return;
+}
+
+sub test_second_job
+{
+	like(messages($attach), qr/existing rows of table public.orders become tasks if their "invoiced_at"/, 'attaching reports old rows');
+	is(messages($attach), '', '.. only once');
+	is(subscribe("'$_', 'orders', 'invoice'"), '', 'one handler can have several subscriptions') for qw(invoicing more);
+	like(messages(attach($_)), qr/^55006.*two-jobs\.sql/s, "$_ is refused")
+	  for "processed_at_column => 'mailed_at'", 'delete_finished => true', "processed_at_column => 'invoiced_at', group_column => 'kind'";
+	rows('ALTER TABLE orders RENAME invoiced_at TO billed_at');
+	is(messages(attach("processed_at_column => 'billed_at'")), '', 'a renamed column can be followed');
+	like(subscribe("'mailing', 'orders', 'mail'"), qr/^WARNING.*"invoicing" and "mailing" share the rows/, 'a second handler gets a warning');
+	is(subscribe("'mailing', 'orders', 'mail'"), '', '.. only once');
+	like(messages("SELECT ruststream.alter_subscription('more', handler => 'mail')"), qr/share the rows/, '.. also from alter_subscription');
+
+	rows("$detach; CREATE INDEX ON orders (kind, id)");
+	like(messages(attach("delete_finished => true, group_column => 'kind', fifo => true")), qr/become tasks, and are deleted/, 'attaching announces deletions');
+	is(subscribe("'all', 'orders', 'invoice', group_name => '*', dead_letter => 'dead'") . subscribe("'dead', 'orders', 'mail'"), '', 'groups share no rows');
+	like(subscribe("'one', 'orders', 'mail'"), qr/"all" and "one" share/, '.. except with the group *');
+	like(subscribe("'outside', 'orders', NULL, group_name => 'dead'"), qr/"dead" and "outside" share/, '.. or within one group');
+	like(messages(attach("delete_finished => true, group_column => 'region', fifo => true")), qr/^55006/, 'another group column is refused');
+	rows($detach);
+	return;
+}
+
+sub test_replacement
+{
+	my $problem = "SELECT explanation FROM ruststream.status WHERE state = 'broken'";
+
+	subscribe("'job', 'job', NULL");
+	rows('ALTER TABLE job RENAME TO job_old; CREATE VIEW job AS TABLE job_old');
+	is(rows($problem), '', 'a queue can be renamed, and leave a view behind');
+	rows('DROP VIEW job; CREATE TABLE job (LIKE job_old INCLUDING ALL)');
+	like(rows($problem), qr/^table job has taken the name of its queue job_old/, 'status shows a replaced table');
+	is(messages("SELECT ruststream.create_queue('job', partition_key => true)"), '', 'an empty table is attached silently');
+	isnt(rows($problem), '', '.. and is still not served');
+	rows("SELECT ruststream.create_queue('job_old', partition_key => true)");
+	is(rows($problem), '', 'attaching the old table accepts its new name');
+	like(messages('DROP TABLE job_old') . ($database eq 'plain' ? subscribe("'next', 'job', NULL") : ''),
+		qr/^NOTICE:  subscription "job" was deleted with its queue/, 'a drop names the subscriptions');
+	return;
+}
+
+sub test_schedules
+{
+	my $note = "INSERT INTO seen VALUES (current_setting('TimeZone'))";
+
+	rows("CREATE FUNCTION note() RETURNS void LANGUAGE sql AS \$\$ $note \$\$;
+		CREATE FUNCTION note_task(jsonb) RETURNS void LANGUAGE sql AS \$\$ $note \$\$;
+		CREATE PROCEDURE note_later() LANGUAGE plpgsql AS \$\$ BEGIN COMMIT; $note; END \$\$;
+		SELECT ruststream.subscribe('q', ruststream.create_queue('q'), 'note_task')");
+	for my $case ([ 'Asia/Tokyo', "'note'" ], [ 'Europe/Berlin', "'note'" ],
+		$database eq 'plain' ? () : [ 'Asia/Dubai', "'note_later', transactional => false" ])
+	{
+		my ($zone, $handler) = @$case;
+
+		rows("TRUNCATE seen; INSERT INTO q DEFAULT VALUES;
+			SELECT ruststream.schedule('tick', '\@yearly', $handler, time_zone => '$zone'), ruststream.run_now('tick')");
+		rows("CALL ruststream.work('0', schedules => true)");
+		is(rows('DELETE FROM seen RETURNING *'), $zone, "only the schedule runs, in $zone");
+		rows("SELECT ruststream.run_now('tick')");
+		rows("CALL ruststream.work('0', schedules => false)");
+		is(rows('TABLE seen'), 'America/Lima', ".. and then only the task, in the server's zone");
+		rows("CALL ruststream.drain('tick')");
+	}
+	return;
+}
+
+for my $name (qw(postgres plain))
+{
+	$database = $name;
+	note "database $database";
+	($deployment, $open, $application) = map { $node->open_session($database, 'app') } 1 .. 3;
+	$_->do("SET statement_timeout = '$PostgreSQL::Test::Utils::timeout_default s'") for $deployment, $application;
+	rows(<<'SQL');
+CREATE TABLE orders (id serial PRIMARY KEY, kind text, region text, invoiced_at timestamptz, mailed_at timestamptz);
+CREATE INDEX ON orders (id) WHERE invoiced_at IS NULL;
+CREATE TABLE seen (zone text);
+CREATE FUNCTION invoice(orders) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION mail(orders) RETURNS void LANGUAGE sql AS '';
+SQL
+	rows('SET client_min_messages = warning');
+	test_locks();
+	rows('RESET client_min_messages');
+	test_second_job();
+	test_replacement();
+	test_schedules();
+}
+
+done_testing();
