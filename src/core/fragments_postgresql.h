@@ -29,6 +29,12 @@
 
 #define READ_GROUP "[group:" WHERE " ruststream_row.{group} OPERATOR(pg_catalog.=) :group]"
 #define UNPROCESSED "[processed_at:" WHERE " ruststream_row.{processed_at} IS NULL]"
+
+/*
+ * The lock of a claim, which the examples show as FOR UPDATE.  If ended rows stay, the weaker lock
+ * excludes other claims as well, but does not block the check of a foreign key.
+ */
+#define LOCK_ROWS " FOR[processed_at: NO KEY] UPDATE SKIP LOCKED"
 #define READ_KEY WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) :partition_key"
 #define KEYS_BEHIND WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) :partition_key"
 #define THIS_ROW WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) :id"
@@ -143,7 +149,7 @@
 #define KEY_FIRST "[partition_key: ruststream_row.{partition_key},]"
 #define OF_CLAIM(carried)                                                                          \
 	(CLAIMED(carried) ROW_TID, OF_NO_KEY UNLEASED NOT_SKIPPED, IN_CLAIM_ORDER(KEY_FIRST),          \
-	 " LIMIT :limit FOR UPDATE SKIP LOCKED")
+	 " LIMIT :limit" LOCK_ROWS)
 #define CLAIM_ROW OF_CLAIM("ruststream_row")
 #define CLAIM_PAYLOAD OF_CLAIM("ruststream_row.{payload}")
 
@@ -153,11 +159,11 @@
 	"[partition_key:, ruststream_row.{partition_key}]"
 #define OF_CANDIDATES (CANDIDATE, UNLEASED NOT_SKIPPED, CLAIM_ORDER, " LIMIT :limit")
 #define OF_FREE_CANDIDATES                                                                         \
-	(CANDIDATE, KEY_IS_FREE NOT_SKIPPED, CLAIM_ORDER, " LIMIT :limit FOR UPDATE SKIP LOCKED")
+	(CANDIDATE, KEY_IS_FREE NOT_SKIPPED, CLAIM_ORDER, " LIMIT :limit" LOCK_ROWS)
 
 #define OF_LOOSE_CANDIDATES                                                                        \
 	(CANDIDATE, OF_NO_KEY KEY_IS_FREE NOT_SKIPPED, IN_CLAIM_ORDER(KEY_FIRST),                      \
-	 " LIMIT :limit FOR UPDATE SKIP LOCKED")
+	 " LIMIT :limit" LOCK_ROWS)
 
 /* The head of a partition key is the first of its due rows. */
 #define OF_HEAD ("ruststream_row.{id}", NOT_QUARANTINED, CLAIM_ORDER, " LIMIT 1")
@@ -165,7 +171,7 @@
 /* The row that a claim takes: the head, or with overlap the first due row that is not running. */
 #define OF_NEXT                                                                                    \
 	("ruststream_row.{id}", NOT_QUARANTINED "[overlap:" UNLEASED NOT_SKIPPED "]", CLAIM_ORDER,     \
-	 " LIMIT 1[overlap: FOR UPDATE SKIP LOCKED]")
+	 " LIMIT 1[overlap:" LOCK_ROWS "]")
 
 /*
  * The leased row of an ordering group, or else its head.  The head's query goes between these two
@@ -214,7 +220,7 @@
 	")" READ_GROUP "[!fifo:" READ_KEY "]" UNPROCESSED DUE NOT_SKIPPED "[locked_until:" WHERE       \
 	" " ORDERING_GROUP_LEASE                                                                       \
 	" IS NULL[overlap: AND (ruststream_row.{locked_until} IS NOT NULL OR NOT" KEY_IS_FULL          \
-	")]] FOR UPDATE SKIP LOCKED"
+	")]]" LOCK_ROWS
 
 /* The column that names a row's FIFO group or partition key, and the order of its index. */
 #define ORDERING_GROUP "ruststream_row.[fifo:{group}][!fifo:{partition_key}]"
@@ -236,8 +242,8 @@
 		carried) " FROM {table} AS ruststream_row{}" THIS_ROW READ_GROUP UNPROCESSED DUE WHERE     \
 				 " {key} OPERATOR(pg_catalog.=) :key"
 #define TAKE_END                                                                                   \
-	" FOR UPDATE SKIP LOCKED) [attempt:UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT        \
-		OF_FOUND "][!attempt:SELECT ruststream_found.* FROM ruststream_found]"
+	LOCK_ROWS ") [attempt:UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT OF_FOUND            \
+			  "][!attempt:SELECT ruststream_found.* FROM ruststream_found]"
 
 extern const rs_catalogue_variant rs_postgresql_variants[];
 

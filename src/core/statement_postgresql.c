@@ -28,7 +28,7 @@
 	"SELECT ruststream_first.id FROM (SELECT ruststream_row.{id} AS id"                            \
 	" FROM {table} AS ruststream_row{}" READ_GROUP OF_GIVEN_KEY CLAIM_ORDER " LIMIT 1)"            \
 	" AS ruststream_first WHERE ruststream_first.id OPERATOR(pg_catalog.=) ruststream_given.id"
-#define END_GIVEN ")" READ_GROUP OF_GIVEN_KEY DUE " FOR UPDATE SKIP LOCKED) AS ruststream_head"
+#define END_GIVEN ")" READ_GROUP OF_GIVEN_KEY DUE LOCK_ROWS ") AS ruststream_head"
 #define CLAIM_HEADS(carried)                                                                       \
 	EACH_GIVEN ORDERING_GROUP_HEAD(CLAIMED(carried) ROW_TID) GIVEN_IF_FIRST END_GIVEN
 
@@ -96,26 +96,24 @@
 #define DUE_OF_RUN                                                                                 \
 	"SELECT ruststream_row.{id} AS id" OF_RUN DUE " AND (NOT EXISTS (" JUST_PARKED                 \
 	") OR EXISTS (SELECT" OF_RUN DUE RETRIED "))[locked_until: AND " RUN_LEASE                     \
-	" IS NULL] FOR UPDATE SKIP LOCKED"
+	" IS NULL]" LOCK_ROWS
 #define WAITING_OF_RUN                                                                             \
 	"[retry_after: UNION ALL SELECT ruststream_row.{id}" OF_RUN RETRIED DUE_AFTER(                 \
-		":now") " AND EXISTS (SELECT FROM ruststream_due)]"
+		":now") " AND EXISTS (SELECT FROM rs_due)]"
 #define CLAIM_RUN(carried)                                                                         \
-	"WITH ruststream_due AS MATERIALIZED (" DUE_OF_RUN "), ruststream_run AS MATERIALIZED ("       \
-	"SELECT id FROM ruststream_due" WAITING_OF_RUN ") SELECT " CLAIMED(carried) ROW_TID            \
-		", ARRAY(SELECT id FROM ruststream_run WHERE"                                              \
+	"WITH rs_due AS MATERIALIZED (" DUE_OF_RUN "), rs_run AS MATERIALIZED ("                       \
+	"SELECT id FROM rs_due" WAITING_OF_RUN ") SELECT " CLAIMED(carried) ROW_TID                    \
+		", ARRAY(SELECT id FROM rs_run WHERE"                                                      \
 		" id OPERATOR(pg_catalog.<>) ruststream_row.{id})"                                         \
 		" FROM {table} AS ruststream_row{}" WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=)"    \
-		" (SELECT id FROM ruststream_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED                     \
-		" FOR UPDATE SKIP LOCKED"
+		" (SELECT id FROM rs_run ORDER BY 1 DESC LIMIT 1)" NOT_SKIPPED LOCK_ROWS
 
 #define OF_THESE WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (:ids)"
 
 /* The other rows of a run, except those that another session has taken in the meantime. */
 #define OTHERS_OF_RUN(which)                                                                       \
 	WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(SELECT ruststream_row.{id}"      \
-		  " FROM {table} AS ruststream_row{}" OF_THESE UNPROCESSED UNLEASED which                  \
-		  " FOR UPDATE SKIP LOCKED))"
+		  " FROM {table} AS ruststream_row{}" OF_THESE UNPROCESSED UNLEASED which LOCK_ROWS "))"
 
 #define FIFO RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP)
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
@@ -269,13 +267,13 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * All rows of a partition key in one claim:
 	 *
-	 * WITH ruststream_due AS MATERIALIZED (
+	 * WITH rs_due AS MATERIALIZED (
 	 *     SELECT ruststream_row."id" AS id FROM "schema"."table" AS ruststream_row
 	 *     WHERE ruststream_row."partition_key" OPERATOR(pg_catalog.=) :partition_key
 	 *         AND .. as above ..
 	 *         AND (NOT EXISTS (.. a row that was just parked ..) OR EXISTS (.. a due retry ..))
 	 *     FOR UPDATE SKIP LOCKED),
-	 * ruststream_run AS MATERIALIZED (.. these rows, and those that wait for a retry ..)
+	 * rs_run AS MATERIALIZED (.. these rows, and those that wait for a retry ..)
 	 * SELECT .. as a claim does .., ARRAY(.. the ids of the others ..)
 	 * FROM "schema"."table" AS ruststream_row
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the largest id of the run ..)
@@ -445,8 +443,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
 										  UNPROCESSED OWNS_LEASE "[!locked_until:[attempt:" WHERE
-									  " " ATTEMPT " OPERATOR(pg_catalog.=) :attempt]]"
-									  " FOR UPDATE SKIP LOCKED"}},
+									  " " ATTEMPT " OPERATOR(pg_catalog.=) :attempt]]" LOCK_ROWS}},
 
 	/*
 	 * SELECT 1 FROM "schema"."table" AS ruststream_row
@@ -478,8 +475,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 
 	/* SELECT .. as a claim does .. WHERE .. it has this id .. FOR UPDATE SKIP LOCKED */
 	[RS_OP_READ_ROW] = {.statements = {"SELECT " CLAIMED("ruststream_row") ROW_TID
-									   " FROM {table} AS ruststream_row" THIS_ROW
-									   " FOR UPDATE SKIP LOCKED"}},
+									   " FROM {table} AS ruststream_row" THIS_ROW LOCK_ROWS}},
 
 	/* SELECT 1 FROM "schema"."table" AS ruststream_row WHERE .. it has this id .. */
 	[RS_OP_VISIBLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW}},
@@ -619,8 +615,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_REVOKE] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET " END_LEASE WHERE
-						" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(" EXPIRED
-						" FOR UPDATE SKIP LOCKED))[overlap: AND" KEY_IS_FULL "]"},
+						" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(" EXPIRED LOCK_ROWS
+						"))[overlap: AND" KEY_IS_FULL "]"},
 		 .needs = RS_ROLE_LOCKED_UNTIL,
 		 .ordering = FIFO | KEYS},
 

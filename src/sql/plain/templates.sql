@@ -32,7 +32,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 WITH range (template) AS (SELECT $template$
 			RETURN QUERY SELECT ({delivery}).* FROM {table} AS q WHERE {own_rows} %s {free} {not_skipped}
-				ORDER BY {order} LIMIT max_rows - taken [[!ordering_group: FOR UPDATE SKIP LOCKED]];
+				ORDER BY {order} LIMIT max_rows - taken [[!ordering_group: {lock_rows}]];
 			GET DIAGNOSTICS found_now=ROW_COUNT;
 			taken := taken + found_now;
 			EXIT WHEN taken >= max_rows;$template$),
@@ -128,7 +128,7 @@ BEGIN
 	-- No row of the ordering group may have a live lease.  An expired one is revoked, unless its delivery is settling.
 	IF head IS NOT NULL AND (SELECT count(*) FROM {table} AS q WHERE {leased_of_ordering_group}) > (
 		SELECT count(*) FROM (SELECT FROM {table} AS q
-			WHERE {leased_of_ordering_group} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED) AS expired)
+			WHERE {leased_of_ordering_group} AND q.{locked_until} <= now {lock_rows}) AS expired)
 	THEN
 		head := NULL;
 	END IF;]]
@@ -139,7 +139,7 @@ BEGIN
 			AND q.{retry_after} > ({parked} - make_interval(secs => {retry_seconds})))
 		OR EXISTS (SELECT FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 {due}))
 	THEN
-		run := ARRAY(SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} FOR UPDATE SKIP LOCKED);
+		run := ARRAY(SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} {lock_rows});
 	END IF;
 	IF cardinality(run) > 0 THEN
 		run := run || ARRAY(
@@ -149,7 +149,7 @@ BEGIN
 	SELECT ({delivery}).* INTO result FROM {table} AS q
 		WHERE q.{id} = head AND {own_rows} AND q.{ordering_group} = ordering_group [[!coalescing: {due}]] {free}
 			{not_skipped}
-		FOR UPDATE SKIP LOCKED;
+		{lock_rows};
 	IF NOT FOUND THEN
 		RAISE SQLSTATE 'RS000';
 	END IF;
@@ -292,7 +292,7 @@ BEGIN
 			skipped := array_append(skipped, candidate.id::{id_type});
 			SELECT ({delivery}).* INTO candidate FROM {table} AS q
 				WHERE q.{id} = candidate.id::{id_type} AND {own_rows} AND q.{ordering_group} IS NULL {due} {free}
-				FOR UPDATE SKIP LOCKED;
+				{lock_rows};
 		ELSE
 			ordering_group := candidate.ordering_group;
 			IF NOT may_wrap THEN
@@ -416,7 +416,7 @@ FROM (VALUES
 					SELECT q.{id} FROM {table} AS q
 					WHERE {own_rows} AND q.{ordering_group} = ordering_group {due} AND q.{id} <> ALL (quarantined)
 					ORDER BY {order} LIMIT 1))]]
-			FOR UPDATE SKIP LOCKED;]]$template$),
+			{lock_rows};]]$template$),
 	-- Write the lease, and count the attempt.
 	('stamp', $template$[[lease: UPDATE {table} AS q SET {locked_until}=d.lease [[attempt: , {count_attempt}]]
 			WHERE {is_named} AND q.{id} = id;]]
@@ -424,7 +424,7 @@ FROM (VALUES
 	('revoke', $template$[[lease: [[ordering_group: UPDATE {table} AS q SET {locked_until}=NULL
 			WHERE {leased_of_ordering_group} AND q.{id} <> id
 				[[overlap: AND (SELECT count(*) FROM {other_leases}) >= {workers_per_key} AND q.{id} = ANY (ARRAY(
-					SELECT q.{id} FROM {other_leases} AND q.{locked_until} <= now FOR UPDATE SKIP LOCKED))]];
+					SELECT q.{id} FROM {other_leases} AND q.{locked_until} <= now {lock_rows}))]];
 		]] ]]$template$),
 	('extend', $template$[[lease: UPDATE {table} AS q SET {locked_until}=until WHERE {this_row};]]$template$),
 	-- Find the row if another session has the group lock of its ordering group, and find a live lease of another row.
@@ -437,7 +437,7 @@ FROM (VALUES
 			WHERE {leased_of_ordering_group} AND q.{locked_until} > now AND q.{id} <> id;]] ]]$template$),
 	-- Lock the row again after a rollback, unless another session has delivered it meanwhile.
 	('reclaim', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows}
-			[[row_lock: [[attempt: AND {counted} = d.attempt]] ]] FOR UPDATE SKIP LOCKED;$template$),
+			[[row_lock: [[attempt: AND {counted} = d.attempt]] ]] {lock_rows};$template$),
 	('unchanged', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows}
 			[[attempt: AND {counted} = {next_attempt}]]
 			[[retry_after: AND COALESCE(q.{retry_after}, '-infinity') = COALESCE(d.due, '-infinity')]];$template$),
@@ -457,14 +457,14 @@ FROM (VALUES
 			INSERT INTO {dead_letter_table} ({moved_columns}) OVERRIDING SYSTEM VALUE
 			SELECT {moved_values} FROM q [[headers: , LATERAL (SELECT {dead_headers}) AS h (value)]];]]$template$),
 	('end_others', $template$[[coalescing: {end}
-			WHERE {is_named} AND q.{id} = ANY (ARRAY({others} FOR UPDATE SKIP LOCKED));]]$template$),
+			WHERE {is_named} AND q.{id} = ANY (ARRAY({others} {lock_rows}));]]$template$),
 	-- The older rows of a failed run wait until its newest row has ended, so later failures need not write them again.
 	('park_others', $template$[[coalescing: UPDATE {table} AS q
 			SET {retry_after}=GREATEST(until, {parked}), {attempt}={next_attempt}
 			WHERE {is_named} AND q.{id} = ANY (ARRAY({others}
 				AND (q.{retry_after} IS NULL
 					OR q.{retry_after} <= GREATEST(until, now + make_interval(secs => {longest_retry_seconds})))
-				FOR UPDATE SKIP LOCKED));]]$template$),
+				{lock_rows}));]]$template$),
 	('unsettled', $template$PERFORM WHERE NOT {is_named}
 			OR EXISTS (SELECT FROM {table} AS q WHERE {this_row} AND {own_rows});$template$),
 	('claimable', $template$PERFORM FROM {table} AS q WHERE q.{id} = ANY (array_append(others, id)) AND {own_rows}
@@ -680,6 +680,7 @@ DECLARE
 			[[lease: AND q.{locked_until} = d.lease]] [[advisory_lock: {unprocessed}]]
 			[[is_schedule:
 				AND EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = {subscription})]]'],
+		['lock_rows', 'FOR [[processed_at: NO KEY]] UPDATE SKIP LOCKED'], -- see LOCK_ROWS in the core
 		['unprocessed', '[[processed_at: AND q.{processed_at} IS NULL]]'],
 		['end', '[[processed_at: UPDATE {table} AS q SET {processed_at}=now [[lease: , {locked_until}=NULL]] ]]
 			[[!processed_at: DELETE FROM {table} AS q]]'],

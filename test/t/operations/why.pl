@@ -351,15 +351,18 @@ wait_for($node, 'SELECT count(*) = 1 FROM started', 'a copied task starts', 't',
 
 sql("SELECT ruststream.pause('plain')");
 $id = publish('plain');
-$session = session("BEGIN; SELECT id FROM plain WHERE id = $id FOR KEY SHARE");
-my $sharer = session("BEGIN; SELECT id FROM plain WHERE id = $id FOR KEY SHARE");
+# The lock of a foreign key stops no claim, so why must not name its session.
+my $referrer = session("BEGIN; SELECT id FROM plain WHERE id = $id FOR KEY SHARE");
+$session = session("BEGIN; SELECT id FROM plain WHERE id = $id FOR SHARE");
+my $sharer = session("BEGIN; SELECT id FROM plain WHERE id = $id FOR SHARE");
 sql("SELECT ruststream.resume('plain')");
 $sharer->query_safe('COMMIT');
 $why = is_cause('plain', $id, 'locked', qr/^Process \d+ has locked task $id/);
-unlike($why->{explanation}, qr/KEY SHARE/, 'a query that the server hides is not shown');
-like(why('plain', $id, 'postgres')->{explanation}, qr/last query: .*KEY SHARE/, 'the query is shown to roles that may see it');
+unlike($why->{explanation}, qr/FOR SHARE/, 'a query that the server hides is not shown');
+like(why('plain', $id, 'postgres')->{explanation}, qr/last query: .*FOR SHARE/, 'the query is shown to roles that may see it');
 $node->safe_psql('postgres', $why->{remedy});
 has_started('plain', $id);
+$referrer->query_safe('COMMIT');
 
 # Switch the workers off instead of pausing, because resume would wait for the table lock.
 set_workers('off');

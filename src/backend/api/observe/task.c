@@ -240,21 +240,27 @@ running_transaction(TransactionId xid)
 										  : InvalidTransactionId;
 }
 
-/* Return a transaction that has locked or changed the row and is in progress. */
+/*
+ * Return a transaction that has locked or changed the row and is in progress.  If the queue keeps
+ * its rows, ignore the lock of a foreign key, because it does not stop a claim.
+ */
 static TransactionId
-find_locker(HeapTupleHeader row)
+find_locker(HeapTupleHeader row, bool keeps_rows)
 {
 	TransactionId xmax = HeapTupleHeaderGetRawXmax(row);
 	MultiXactMember *members;
 	int count;
 
-	if ((row->t_infomask & HEAP_XMAX_INVALID) != 0)
+	if ((row->t_infomask & HEAP_XMAX_INVALID) != 0 ||
+		(keeps_rows && HEAP_XMAX_IS_KEYSHR_LOCKED(row->t_infomask)))
 		return InvalidTransactionId;
 	if ((row->t_infomask & HEAP_XMAX_IS_MULTI) == 0)
 		return running_transaction(xmax);
 	count = GetMultiXactIdMembers(xmax, &members, false, HEAP_XMAX_IS_LOCKED_ONLY(row->t_infomask));
 	for (int i = 0; i < count; i++)
 	{
+		if (keeps_rows && members[i].status == MultiXactStatusForKeyShare)
+			continue;
 		if (TransactionIdIsInProgress(members[i].xid))
 			return running_transaction(members[i].xid);
 	}
@@ -278,7 +284,7 @@ read_task(Search *search, TupleTableSlot *slot)
 		HeapTupleHeader row = ExecFetchSlotHeapTuple(slot, false, NULL)->t_data;
 
 		task->writer = running_transaction(HeapTupleHeaderGetXmin(row));
-		task->locker = find_locker(row);
+		task->locker = find_locker(row, table->column[RS_ROLE_PROCESSED_AT] != NULL);
 	}
 	task->found = true;
 	task->table = slot->tts_tableOid;
