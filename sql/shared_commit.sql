@@ -284,9 +284,23 @@ CALL fill('{"note": "a"}',
 	'{"note": "d", "sql": "INSERT INTO rs_commits.parent VALUES (1)"}',
 	'{"note": "e"}');
 CALL ruststream.drain('work');
-TABLE commits;
+SELECT id, attempt FROM effect ORDER BY id;
 TABLE rows;
 SELECT id, message FROM failures WHERE message ~ 'child|parent';
+
+-- The same holds for a deferred trigger whose error names no constraint.
+CREATE TABLE entry (amount int);
+CREATE FUNCTION check_sum() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	ASSERT (SELECT sum(amount) FROM rs_commits.entry) = 0, 'unbalanced';
+	RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER check_sum AFTER INSERT ON entry INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION check_sum();
+\set balanced '{"sql": "INSERT INTO rs_commits.entry VALUES (1); INSERT INTO rs_commits.entry VALUES (-1)"}'
+CALL fill(:'balanced', :'balanced', '{"sql": "INSERT INTO rs_commits.entry VALUES (1)"}', :'balanced');
+CALL ruststream.drain('work');
+SELECT id, attempt FROM effect ORDER BY id;
+TABLE rows;
 
 -- Everything that a handler leaves in the session is removed before the next delivery.
 CREATE ROLE regress_rs_commits;

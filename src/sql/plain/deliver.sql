@@ -65,19 +65,6 @@ BEGIN
 	RETURN deliveries;
 END $$;
 
-/*
- * Return true if a handler's error may come from a constraint that should have been deferred.  An earlier delivery of a
- * shared commit has made all constraints immediate.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.may_need_deferral(error ruststream_internal.error)
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN error.code IN ('23503', '23505', '23P01') AND EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred);
-END $$;
-
 -- Count a delivery that has ended, and warn of its failure.
 CREATE OR REPLACE FUNCTION ruststream_internal.report(
 	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
@@ -220,7 +207,12 @@ BEGIN
 				IF ruststream_internal.is_transient(error) OR ruststream_internal.is_cancel(error) THEN
 					RAISE SQLSTATE 'RS000';
 				END IF;
-				EXIT WHEN i > 1 AND ruststream_internal.may_need_deferral(error);
+				-- An earlier delivery has made all constraints immediate, and SQL cannot undo that.  A trigger can
+				-- raise any error, so repeat the task alone before an attempt counts.
+				IF i > 1 AND EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred) THEN
+					state.single_rows := cardinality(done) + 1; -- each report below subtracts one
+					EXIT;
+				END IF;
 			END IF;
 			IF NOT locks_rows AND NOT (is_transactional AND d.cause = 'answer' AND (d.answer).action = 'ack') THEN
 				IF state.traces AND is_transactional THEN
