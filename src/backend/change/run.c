@@ -12,6 +12,7 @@
 #include "postgres.h"
 
 #include "backend/change/run.h"
+#include "backend/deadlock.h"
 
 #include "storage/proc.h"
 #include "tcop/tcopprot.h"
@@ -171,7 +172,7 @@ rs_limit_lock_waits(void)
 {
 	char milliseconds[16];
 
-	snprintf(milliseconds, sizeof(milliseconds), "%d", Max(DeadlockTimeout / 10, 1));
+	snprintf(milliseconds, sizeof(milliseconds), "%d", Max(rs_usual_deadlock_timeout() / 10, 1));
 	rs_use_setting("lock_timeout", milliseconds);
 }
 

@@ -16,6 +16,9 @@
 
 #include "storage/lmgr.h"
 
+/* Let the winner of a deadlock lock the row first, because a claim does not queue behind it. */
+#define DEADLOCK_PAUSE_MSEC 20
+
 /* Clean the session, and raise the cancel again. */
 static void
 rethrow_cancel(RsEngine *engine, ErrorData *error)
@@ -283,6 +286,9 @@ rs_recover(RsClaim *claim)
 	}
 	if (is_transient)
 		rs_stats_count(RS_COUNT_TRANSIENT);
+	if (claim->error->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED && engine->session->is_process)
+		engine->claims.skipped.all_until =
+			TimestampTzPlusMilliseconds(rs_steady_now(), DEADLOCK_PAUSE_MSEC);
 	if (claim->stage == RS_STAGE_CLAIM)
 	{
 		release_all(claim);

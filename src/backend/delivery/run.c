@@ -13,6 +13,7 @@
 #include "backend/catalog/citus_commit.h"
 #include "backend/change/change.h"
 #include "backend/change/run.h"
+#include "backend/deadlock.h"
 #include "backend/delivery/delivery.h"
 #include "backend/derive/derive.h"
 #include "backend/shmem/shmem.h"
@@ -121,6 +122,8 @@ rs_run(RsClaim *claim)
 	RsRunResult result;
 	bool needs_tuning;
 
+	/* A run limits its waits for locks instead, to fractions of the usual deadlock_timeout. */
+	rs_deadlock_end_turn();
 	if (engine->is_drain && engine->compiled->is_pending)
 		return reconcile_for_drain(engine);
 	result = rs_run_once(engine->compiled, &host);

@@ -17,6 +17,7 @@
 
 #include "backend/catalog/citus_commit.h"
 #include "backend/compat.h"
+#include "backend/deadlock.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
 #include "backend/shmem/shared.h"
@@ -565,6 +566,7 @@ work(void)
 		}
 
 		turn_to(sub);
+		rs_deadlock_begin_turn();
 		PG_TRY();
 		{
 			serve(&current->engine);
@@ -574,6 +576,7 @@ work(void)
 			end_failed_turn();
 		}
 		PG_END_TRY();
+		rs_deadlock_end_turn();
 	}
 }
 
@@ -597,6 +600,7 @@ rs_worker_main(Datum arg)
 	rs_slot_connected();
 	rs_process_name("ruststream worker");
 	rs_signals_take();
+	rs_deadlock_init();
 
 	worker_context =
 		AllocSetContextCreate(TopMemoryContext, "ruststream worker", ALLOCSET_DEFAULT_SIZES);

@@ -44,6 +44,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/change/text_form.h"
 #include "backend/compat.h"
+#include "backend/deadlock.h"
 #include "backend/shmem/shared.h"
 
 /* Wait on the latch for this time first, and then in a way that the deadlock detector sees. */
@@ -421,7 +422,7 @@ wait_for_end(VirtualTransactionId transaction)
 	int save_deadlock_timeout = DeadlockTimeout;
 
 	LockTimeout = 0;
-	DeadlockTimeout = Min(DeadlockTimeout, 1000);
+	DeadlockTimeout = Min(rs_usual_deadlock_timeout(), 1000);
 	PG_TRY();
 	{
 		(void) VirtualXactLock(transaction, true);

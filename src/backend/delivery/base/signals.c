@@ -18,6 +18,7 @@
 
 #include <signal.h>
 
+#include "backend/deadlock.h"
 #include "backend/delivery/base/base.h"
 #include "backend/shmem/shared.h"
 
@@ -36,6 +37,7 @@
 #define RESTORE_MSEC 100
 
 static void terminated(int signal_number, siginfo_t *info, void *context);
+static void alarmed(int signal_number, siginfo_t *info, void *context);
 static void told_to_quit(int signal_number, siginfo_t *info, void *context);
 
 /* The preserved signals.  SIGINT is omitted, because interrupt.c sets it up for each delivery. */
@@ -46,7 +48,7 @@ static struct
 	struct sigaction session;
 	struct sigaction ours;
 } signals[] = {
-	{SIGTERM, terminated}, {SIGQUIT, told_to_quit}, {SIGHUP}, {SIGALRM}, {SIGUSR1},
+	{SIGTERM, terminated}, {SIGQUIT, told_to_quit}, {SIGHUP}, {SIGALRM, alarmed}, {SIGUSR1},
 };
 
 static bool handler_has_run = false; /* a task's handler ran since the last rs_signals_restore */
@@ -89,6 +91,20 @@ told_to_quit(int signal_number, siginfo_t *info, void *context)
 	if (rs_my_slot != NULL)
 		rs_my_slot->delivering = false;
 	call_session(signal_number, info, context);
+}
+
+/* Follow each of a worker's checks for deadlocks by another one.  See deadlock.c. */
+static void
+alarmed(int signal_number, siginfo_t *info, void *context)
+{
+	int save_errno = errno;
+	bool was_planned = rs_deadlock_check_is_planned();
+
+	call_session(signal_number, info, context);
+	/* If a timeout has fired, the interrupted code is not changing the list of timeouts. */
+	if (was_planned && !rs_deadlock_check_is_planned())
+		rs_deadlock_plan_check();
+	errno = save_errno;
 }
 
 static void

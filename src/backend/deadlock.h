@@ -1,0 +1,27 @@
+/*-------------------------------------------------------------------------
+ *
+ * deadlock.h
+ *	  Make a worker the victim of its deadlocks.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_DEADLOCK_H
+#define RUSTSTREAM_DEADLOCK_H
+
+/* Call this once in each worker. */
+extern void rs_deadlock_init(void);
+
+/* Lower deadlock_timeout, and restore it, so that a reload between two turns takes effect. */
+extern void rs_deadlock_begin_turn(void);
+extern void rs_deadlock_end_turn(void);
+
+/* Return deadlock_timeout as it is configured, in any process. */
+extern int rs_usual_deadlock_timeout(void);
+
+/* Return true if this is a worker's turn, and the timer of a check is running. */
+extern bool rs_deadlock_check_is_planned(void);
+
+/* Start the timer of another check if the worker still waits for a lock. */
+extern void rs_deadlock_plan_check(void);
+
+#endif /* RUSTSTREAM_DEADLOCK_H */
