@@ -80,5 +80,15 @@ CALL ruststream.drain('retry', 30);
 SELECT id FROM polls;
 SELECT ruststream.unsubscribe('retry');
 
+-- A drain ends although each row is due again before its next turn.  The first row does not return.
+SELECT ruststream.create_queue('payments');
+CREATE FUNCTION ask(delay jsonb) RETURNS ruststream.outcome
+LANGUAGE sql AS $$ SELECT ruststream.retry_after(delay::int * interval '1 us') $$;
+SELECT ruststream.subscribe('payments', 'payments', 'ask', workers => 0);
+INSERT INTO payments (payload) VALUES ('2000000000'), ('1'), ('0'), ('1'), ('0'), ('1');
+CALL ruststream.drain('payments');
+SELECT min(attempt) >= 5 AND max(attempt) < 10 AS few_passes FROM payments WHERE id > 1;
+SELECT ruststream.unsubscribe('payments');
+
 SET client_min_messages = warning;
 DROP SCHEMA rs_retry CASCADE;

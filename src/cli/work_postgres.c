@@ -67,6 +67,7 @@ typedef struct worker
 	void *connections;   /* the HTTP connections, if the handler is a URL */
 	json_t *problems[2]; /* sets of warnings: of this CALL of work, and of the previous one */
 	rs_log_limit *log_limit;
+	rs_delay_cycle delays; /* of a drain without max_attempts */
 
 	/* The subscription's settings; times are in microseconds. */
 	PGresult *settings;
@@ -284,7 +285,8 @@ drain(worker *me, const char *name)
 		char number[16];
 
 		if (!run(me,
-				 "SELECT pg_catalog.sum(deliveries OPERATOR(pg_catalog.-) retried)"
+				 "SELECT pg_catalog.sum(deliveries OPERATOR(pg_catalog.-) retried"
+				 " OPERATOR(pg_catalog.-) delayed)"
 				 " FROM ruststream.stat_subscription"
 				 " WHERE subscription OPERATOR(pg_catalog.=) " OWN_NAME,
 				 PARAMETERS(name)))
@@ -533,6 +535,9 @@ settle(worker *me, task *one)
 		memcpy(one->answer.reason, me->error.message, sizeof(one->answer.reason));
 		is_settled = write_answer(me, one);
 	}
+	if (me->drains && me->max_attempts == 0)
+		rs_delay_cycle_count(&me->delays, one->delivery.id,
+							 one->answer.failed ? RS_OUTCOME_RETRY_AFTER : one->answer.outcome);
 	me->thread->delivered++;
 	me->thread->failed += !is_settled || one->answer.failed;
 	if (!is_settled && rs_may_log(me->log_limit, &notices))
@@ -688,7 +693,7 @@ serve_program(worker *me, const char *name)
 	me->log_limit = rs_log_limit_open(me->thread->asked->url, name);
 	if (me->log_limit == NULL)
 		return rs_out_of_memory(&me->error);
-	while (stage == STAGE_RUNNING)
+	while (stage == STAGE_RUNNING && !rs_delay_cycle_found(&me->delays))
 	{
 		rs_log_omitted(me->log_limit, &notices);
 		if ((rs_monotonic() - me->loaded_at > RS_SECOND && !load(me, name)) || !claim(me))

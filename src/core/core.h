@@ -500,6 +500,24 @@ typedef enum rs_operation
 /* The SQLSTATE of the notice with which ruststream.drain reports that it has left such rows. */
 #define RS_STATE_ROWS_LEFT "01R01"
 
+/*
+ * Detects that a drain only goes round rows that ask for delays.  It watches one delayed row.  If
+ * that does not return, it watches another one for twice as long, so it needs no list of rows.
+ */
+typedef struct rs_delay_cycle
+{
+	uint64_t watched; /* the hash of the row's id */
+	int times;        /* the delays of that row; 0: no row is watched */
+	int64_t others;   /* the delays of other rows since its last one */
+	int64_t span;     /* the limit of others */
+} rs_delay_cycle;
+
+/* Count a delivery's outcome.  The end of a task resets the cycle, because it is progress. */
+extern void rs_delay_cycle_count(rs_delay_cycle *cycle, const char *id, rs_outcome outcome);
+
+/* Return true if a row was delayed five times while no task has ended. */
+extern bool rs_delay_cycle_found(const rs_delay_cycle *cycle);
+
 extern const char *rs_operation_word(rs_operation operation);
 
 /*

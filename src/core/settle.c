@@ -187,3 +187,32 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_cause cause, rs_out
 	result.steps = steps_of(&steps_of_form[form][policy->transactional], cause, result.outcome);
 	return result;
 }
+
+/* The same number as in the plain SQL edition's drain. */
+#define CYCLE_TIMES 5
+
+void
+rs_delay_cycle_count(rs_delay_cycle *cycle, const char *id, rs_outcome outcome)
+{
+	uint64_t hash = 0;
+
+	if (!tries_again(outcome))
+		*cycle = (rs_delay_cycle){0};
+	if (outcome != RS_OUTCOME_RETRY_AFTER || rs_delay_cycle_found(cycle))
+		return;
+	for (; *id != '\0'; id++)
+		hash = hash * 1000003 + (unsigned char) *id;
+	if (hash == cycle->watched)
+	{
+		cycle->times++;
+		cycle->others = 0;
+	}
+	else if (++cycle->others > cycle->span)
+		*cycle = (rs_delay_cycle){.watched = hash, .times = 1, .span = cycle->span * 2 + 1};
+}
+
+bool
+rs_delay_cycle_found(const rs_delay_cycle *cycle)
+{
+	return cycle->times >= CYCLE_TIMES;
+}

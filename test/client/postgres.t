@@ -109,6 +109,15 @@ shows('SELECT count(*) FROM effect', 1, '.. and does not stop the queues');
 $gate->close;
 stop($worker);
 
+app(q{CREATE FUNCTION later(jsonb) RETURNS ruststream.outcome LANGUAGE sql RETURN ruststream.retry_after('1 us')});
+fresh('row_lock', "'later'");
+publish(1, 2, 3);
+is((run('work', $url, '--drain'))[0], 0, 'a drain ends although each task keeps asking for a delay');
+fresh('row_lock', 'NULL');
+app("SELECT ruststream.alter_subscription('s', retry_delay => '1 ms', max_retry_delay => '1 ms')");
+publish(1 .. 10);
+is((run('work', $url, 's', '--drain', '--exec', 'false'))[0], 0, '.. or its program keeps failing');
+
 # Negative payloads always come back.
 app(q{CREATE FUNCTION again(payload jsonb) RETURNS ruststream.outcome LANGUAGE sql
 	AS 'SELECT CASE WHEN payload::integer < 0 THEN ruststream.retry() ELSE ruststream.ack() END'});

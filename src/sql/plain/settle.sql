@@ -560,9 +560,42 @@ BEGIN
 			format('row %s is retried immediately: queue %s has no retry_after column', d.id, s.queue),
 			'Attach the queue with retry_after_column to delay its rows.');
 	END IF;
+	IF d.outcome = 'retry_after' OR state.cycle_id IS NOT NULL THEN
+		state := ruststream_internal.count_delay(state, s, d);
+	END IF;
 	state.remaining := state.remaining - 1;
 	state.single_rows := nullif(state.single_rows - 1, 0);
 	state.transients := state.transients - d.id - '';
 	state.cursor := ruststream_internal.advance(state.cursor, s, d, is_drain => state.is_work IS false);
 	RETURN state;
 END $$;
+-- Detect that a drain only goes round rows that ask for delays, as the core's rs_delay_cycle_count does.
+CREATE OR REPLACE FUNCTION ruststream_internal.count_delay(
+	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
+RETURNS ruststream_internal.state
+LANGUAGE plpgsql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF state.is_work IS NOT false OR state.remaining IS NOT NULL OR s.max_attempts IS NOT NULL THEN
+		RETURN state;
+	ELSIF d.outcome IN ('ack', 'discard', 'dead_letter') THEN
+		state.cycle_id := NULL;
+		state.cycle_times := NULL;
+		state.cycle_span := NULL;
+	ELSIF d.outcome <> 'retry_after' OR state.cycle_times >= 5 THEN
+		RETURN state;
+	ELSIF d.id = state.cycle_id THEN
+		state.cycle_times := state.cycle_times + 1;
+		state.cycle_others := 0;
+	ELSIF state.cycle_others < state.cycle_span THEN
+		state.cycle_others := state.cycle_others + 1;
+	ELSE
+		state.cycle_id := d.id;
+		state.cycle_times := 1;
+		state.cycle_others := 0;
+		state.cycle_span := coalesce(state.cycle_span, 0) * 2 + 1;
+	END IF;
+	RETURN state;
+END $$;
+

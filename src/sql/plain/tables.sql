@@ -76,6 +76,10 @@ CREATE TYPE ruststream_internal.state AS (
 	has_claimed boolean, -- in this turn
 	has_delivered boolean, -- in the last turn
 	remaining bigint, -- the deliveries until drain ends
+	cycle_id text, -- these four are the core's rs_delay_cycle, for a drain without a limit
+	cycle_times integer,
+	cycle_others bigint,
+	cycle_span bigint,
 	single_rows integer, -- claim this many rows one at a time, because a shared commit has failed
 	row_limit integer, -- claim no more rows, because recent claims could not deliver more
 	deliveries ruststream_internal.delivery[], -- the rows that wait for the next step

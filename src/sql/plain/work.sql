@@ -154,7 +154,7 @@ BEGIN
 	LOOP
 		state := ruststream_internal.step(state);
 		EXIT WHEN state.is_idle OR state.step OPERATOR(pg_catalog.=) 'claim'
-			AND ((state.error).code IS NOT NULL
+			AND ((state.error).code IS NOT NULL OR state.cycle_times OPERATOR(pg_catalog.>=) 5
 				OR state.has_claimed AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until);
 		IF state.is_undone
 			OR state.level OPERATOR(pg_catalog.<>) pg_catalog.current_setting('default_transaction_isolation')
@@ -273,6 +273,11 @@ BEGIN
 	state := ruststream_internal.begin_drain(subscription, max_deliveries, pg_catalog.current_setting('search_path'));
 	LOOP
 		CALL ruststream_internal.run(state, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '1 s');
+		IF state.cycle_times OPERATOR(pg_catalog.>=) 5 THEN
+			RAISE NOTICE USING ERRCODE = '01R01', MESSAGE = 'drain ends because the due rows keep being delayed',
+				HINT = 'Call ruststream.drain again to try them now.';
+			RETURN;
+		END IF;
 		CONTINUE WHEN NOT state.is_idle;
 		IF state.remaining OPERATOR(pg_catalog.<=) 0 THEN
 			RETURN;

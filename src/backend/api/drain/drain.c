@@ -387,6 +387,14 @@ report_rows_left(const RsEngine *engine)
 			errhint("Call ruststream.drain again to try them now."));
 }
 
+static void
+report_delay_cycle(void)
+{
+	ereport(NOTICE, errcode(ERRCODE_ROWS_LEFT),
+			errmsg("drain ends because the due rows keep being delayed"),
+			errhint("Call ruststream.drain again to try them now."));
+}
+
 /* Deliver until no row is worth waiting for, or until the limit is reached. */
 static void
 deliver_all(void *arg)
@@ -407,6 +415,11 @@ deliver_all(void *arg)
 		{
 			case RS_PROGRESS_DELIVERED:
 				delivered += result.count;
+				if (limit < 0 && rs_delay_cycle_found(&engine->delays))
+				{
+					report_delay_cycle();
+					return;
+				}
 				if (delivered - pruned < PRUNE_DELIVERIES)
 					break;
 				rs_drain_prune_failures(engine);

@@ -260,6 +260,7 @@ typedef struct RsEngine
 	bool is_polling;            /* it expects no row: only poll_interval has passed */
 	bool only_looks;            /* ignore rate_limit, and roll back a claim that finds a row */
 	bool has_recorded_failures; /* the caller prunes the failure history, and clears this */
+	rs_delay_cycle delays;      /* of a drain without max_attempts */
 } RsEngine;
 
 typedef enum RsProgress

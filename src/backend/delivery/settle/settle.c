@@ -454,6 +454,9 @@ rs_conclude(RsDelivery *delivery)
 		rs_end_backoff(delivery);
 	if (outcome == RS_OUTCOME_RETRY_AFTER && !delivery->is_unsettled)
 		rs_yield_after_delay(engine, delivery);
+	if (engine->is_drain && !delivery->is_unsettled &&
+		engine->subscription->policy.max_attempts == 0)
+		rs_delay_cycle_count(&engine->delays, delivery->row.id_text, outcome);
 	if (delivery->error != NULL)
 	{
 		if (!delivery->is_reported)
