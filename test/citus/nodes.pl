@@ -179,7 +179,7 @@ is(on_nodes(q{SELECT queue FROM ruststream_internal.subscription WHERE name = 'w
 
 # The end of the definitions.
 my ($dump) = run_command([ 'pg_dump', $coordinator->connstr('postgres') ]);
-ok($dump =~ /COPY ruststream_internal.subscription/ && $dump !~ /node_definition/, 'a dump has the subscriptions only once');
+ok((() = $dump =~ /"name": "work"/g) == 1 && $dump !~ /node_definition/, 'a dump has the subscriptions only once');
 sql($coordinator, q{SELECT ruststream.unsubscribe('late')}, q{SELECT ruststream.detach_queue('mail')}, 'DROP TABLE tasks CASCADE');
 is(on_nodes(q{SELECT count(*), (SELECT string_agg(relation::text, ',' ORDER BY relation::text) FROM ruststream_internal.queue) FROM ruststream_internal.subscription}),
 	'0|jobs,late 0|jobs,late 0|jobs,late', 'unsubscribe, detach_queue and DROP TABLE reach the nodes');
