@@ -9,9 +9,9 @@ SET search_path = rs_batch;
 
 -- valid batch handlers -----------------------------------------------------------------
 
-CREATE TABLE jobs (id bigint PRIMARY KEY, priority int, retry_after timestamptz, attempt int NOT NULL DEFAULT 1,
+CREATE TABLE jobs (id bigint PRIMARY KEY, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1,
 	headers jsonb, payload jsonb);
-CREATE INDEX ON jobs (priority NULLS FIRST, retry_after NULLS FIRST, id);
+CREATE INDEX ON jobs (priority, retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', priority_column => 'priority', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', headers_column => 'headers', payload_column => 'payload', delete_finished => true);
 CREATE TABLE dead (LIKE jobs);
@@ -120,8 +120,8 @@ END $$;
 CREATE TABLE deferred (i int UNIQUE, other int DEFAULT 7 REFERENCES deferred (i) DEFERRABLE INITIALLY DEFERRED);
 SELECT ruststream.subscribe('s', 'jobs', 'handle', workers => 0, batch_size => 4, transactional => false, max_attempts => 5, dead_letter => 'dead', retry_delay => '1 hour');
 
-CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after IS NOT NULL AS delayed, payload FROM jobs
-	UNION ALL SELECT 'dead', id, attempt, retry_after IS NOT NULL, payload FROM dead ORDER BY 1 DESC, 2;
+CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after <> 'epoch' AS delayed, payload FROM jobs
+	UNION ALL SELECT 'dead', id, attempt, retry_after <> 'epoch', payload FROM dead ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text, hint text)
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM ruststream_internal.failure_history RETURNING *)
@@ -129,9 +129,9 @@ LANGUAGE sql AS $$
 $$;
 
 INSERT INTO jobs (id, priority, retry_after, attempt, headers, payload) VALUES
-	(1, 2, NULL, 1, NULL, '{"do": "ack"}'), (2, 1, '2020-01-01', 3, '{"n": "2"}', '{"do": "retry_after"}'),
-	(3, 1, NULL, 1, NULL, '{"do": "discard"}'), (4, NULL, NULL, 1, NULL, '{"do": "dead_letter"}'),
-	(5, 1, NULL, 2, NULL, '{"do": "ack"}'), (6, 1, '2019-01-01', 5, NULL, '{"do": "retry_after"}');
+	(1, 2, 'epoch', 1, NULL, '{"do": "ack"}'), (2, 1, '2020-01-01', 3, '{"n": "2"}', '{"do": "retry_after"}'),
+	(3, 1, 'epoch', 1, NULL, '{"do": "discard"}'), (4, 0, 'epoch', 1, NULL, '{"do": "dead_letter"}'),
+	(5, 1, 'epoch', 2, NULL, '{"do": "ack"}'), (6, 1, '2019-01-01', 5, NULL, '{"do": "retry_after"}');
 SET ruststream.trace = on;
 CALL ruststream.drain('s', 4);
 SELECT * FROM state;
@@ -261,7 +261,7 @@ SELECT * FROM state;
 SELECT * FROM failures();
 -- at max_attempts, both are quarantined; after resume, they can leave the queue if no row refers to
 -- them
-UPDATE jobs SET attempt = 5, retry_after = NULL;
+UPDATE jobs SET attempt = 5, retry_after = 'epoch';
 SET client_min_messages = error;
 CALL ruststream.drain('s');
 RESET client_min_messages;
@@ -282,7 +282,7 @@ SET client_min_messages = error;
 SELECT ruststream.alter_subscription('s', batch_size => 40);
 CALL ruststream.drain('s');
 RESET client_min_messages;
-SELECT count(*), min(attempt), max(attempt), count(retry_after) AS delayed FROM jobs;
+SELECT count(*), min(attempt), max(attempt), count(*) FILTER (WHERE retry_after > now()) AS delayed FROM jobs;
 SELECT count(*) AS failures, count(DISTINCT id) AS rows FROM failures();
 DROP TABLE holds;
 TRUNCATE jobs, dead, effect;

@@ -7,9 +7,9 @@ RESET client_min_messages;
 CREATE SCHEMA rs_batch_advisory;
 SET search_path = rs_batch_advisory;
 
-CREATE TABLE jobs (id bigint PRIMARY KEY, account int, priority int, retry_after timestamptz, attempt int NOT NULL DEFAULT 1,
+CREATE TABLE jobs (id bigint PRIMARY KEY, account int, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1,
 	headers json, payload jsonb);
-CREATE INDEX ON jobs (priority NULLS FIRST, retry_after NULLS FIRST, id);
+CREATE INDEX ON jobs (priority, retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', priority_column => 'priority', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', headers_column => 'headers', payload_column => 'payload', lock_key => 'rs-batch-{account}', delete_finished => true);
 CREATE TABLE dead (LIKE jobs);
@@ -37,8 +37,8 @@ BEGIN
 	RETURN rs_batch_advisory.answers(jobs);
 END $$;
 SELECT ruststream.subscribe('ba', 'jobs', 'handle', workers => 0, batch_size => 3, transactional => false, max_attempts => 5, dead_letter => 'dead');
-CREATE VIEW state AS SELECT 'jobs' AS t, id, account, attempt, retry_after IS NOT NULL AS delayed FROM jobs
-	UNION ALL SELECT 'dead', id, account, attempt, retry_after IS NOT NULL FROM dead ORDER BY 1 DESC, 2;
+CREATE VIEW state AS SELECT 'jobs' AS t, id, account, attempt, retry_after <> 'epoch' AS delayed FROM jobs
+	UNION ALL SELECT 'dead', id, account, attempt, retry_after <> 'epoch' FROM dead ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text)
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM ruststream_internal.failure_history RETURNING *)
@@ -47,7 +47,7 @@ $$;
 
 -- the first row of each account, in claim order
 INSERT INTO jobs (id, account, priority, payload) VALUES
-	(1, 1, 1, '{"do": "retry_after"}'), (2, 1, 1, NULL), (3, 2, 1, '{"do": "discard"}'), (4, 3, NULL, '{"do": "dead_letter"}'),
+	(1, 1, 1, '{"do": "retry_after"}'), (2, 1, 1, NULL), (3, 2, 1, '{"do": "discard"}'), (4, 3, 0, '{"do": "dead_letter"}'),
 	(5, 3, 1, NULL), (6, 4, 1, NULL), (7, 2, 1, NULL);
 SET ruststream.trace = on;
 CALL ruststream.drain('ba', 3);

@@ -8,9 +8,9 @@ RESET client_min_messages;
 CREATE SCHEMA rs_batch_lease;
 SET search_path = rs_batch_lease;
 
-CREATE TABLE jobs (id bigint PRIMARY KEY, priority int, retry_after timestamptz, attempt int NOT NULL DEFAULT 1,
+CREATE TABLE jobs (id bigint PRIMARY KEY, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1,
 	headers json, payload jsonb, locked_until timestamptz);
-CREATE INDEX ON jobs (priority NULLS FIRST, retry_after NULLS FIRST, id);
+CREATE INDEX ON jobs (priority, retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', priority_column => 'priority', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', headers_column => 'headers', payload_column => 'payload', locked_until_column => 'locked_until', delete_finished => true);
 CREATE TABLE dead (LIKE jobs);
@@ -38,8 +38,8 @@ BEGIN
 END $$;
 CREATE FUNCTION perform(command text) RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE command; END $$;
 SELECT ruststream.subscribe('bl', 'jobs', 'handle', workers => 0, batch_size => 4, transactional => false, max_attempts => 5, dead_letter => 'dead');
-CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after IS NOT NULL AS delayed, locked_until IS NOT NULL AS leased FROM jobs
-	UNION ALL SELECT 'dead', id, attempt, retry_after IS NOT NULL, locked_until IS NOT NULL FROM dead ORDER BY 1 DESC, 2;
+CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after <> 'epoch' AS delayed, locked_until IS NOT NULL AS leased FROM jobs
+	UNION ALL SELECT 'dead', id, attempt, retry_after <> 'epoch', locked_until IS NOT NULL FROM dead ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text)
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM ruststream_internal.failure_history RETURNING *)
@@ -48,9 +48,9 @@ $$;
 
 -- each outcome, in claim order
 INSERT INTO jobs (id, priority, retry_after, attempt, payload) VALUES
-	(1, 2, NULL, 1, '{"do": "ack"}'), (2, 1, '2020-01-01', 3, '{"do": "retry_after"}'),
-	(3, 1, NULL, 1, '{"do": "discard"}'), (4, NULL, NULL, 1, '{"do": "dead_letter"}'),
-	(5, 1, NULL, 2, '{"do": "retry"}'), (6, 1, '2019-01-01', 5, '{"do": "retry_after"}');
+	(1, 2, 'epoch', 1, '{"do": "ack"}'), (2, 1, '2020-01-01', 3, '{"do": "retry_after"}'),
+	(3, 1, 'epoch', 1, '{"do": "discard"}'), (4, 0, 'epoch', 1, '{"do": "dead_letter"}'),
+	(5, 1, 'epoch', 2, '{"do": "retry"}'), (6, 1, '2019-01-01', 5, '{"do": "retry_after"}');
 SET ruststream.trace = on;
 CALL ruststream.drain('bl', 4);
 SELECT * FROM state;

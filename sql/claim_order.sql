@@ -12,37 +12,37 @@ CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, id text);
 CREATE FUNCTION note(jsonb) RETURNS void
 LANGUAGE sql AS 'INSERT INTO rs_order.noted (id) SELECT (ruststream.delivery()).id';
 
--- priority first, then retry_after, then id; NULL comes first, even before -1
-CREATE TABLE jobs (id int PRIMARY KEY, priority int, retry_after timestamptz, payload jsonb);
-CREATE INDEX ON jobs (priority NULLS FIRST, retry_after NULLS FIRST, id);
+-- priority first, then retry_after, then id
+CREATE TABLE jobs (id int PRIMARY KEY, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), payload jsonb);
+CREATE INDEX ON jobs (priority, retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', priority_column => 'priority', retry_after_column => 'retry_after',
 	payload_column => 'payload', delete_finished => true);
 SELECT ruststream.subscribe('jobs', 'jobs', 'note', workers => 0);
 
 INSERT INTO jobs (id, priority, retry_after)
-	SELECT row_number() OVER (ORDER BY md5(p || ' ' || d)), nullif(p, '')::int, nullif(d, '')::timestamptz
-	FROM unnest('{"",-1,0,1}'::text[]) AS p, unnest('{"",2001-01-01,2002-01-01,3000-01-01}'::text[]) AS d;
+	SELECT row_number() OVER (ORDER BY md5(p || ' ' || d)), p::int, d::timestamptz
+	FROM unnest('{-2,-1,0,1}'::text[]) AS p, unnest('{-infinity,2001-01-01,2002-01-01,3000-01-01}'::text[]) AS d;
 INSERT INTO jobs SELECT id + 100, priority, retry_after FROM jobs;
 CREATE TABLE before AS SELECT * FROM jobs;
 CALL ruststream.drain('jobs');
 SELECT b.priority, b.retry_after::date, string_agg(b.id::text, ' ' ORDER BY n) AS ids, min(n), max(n)
 	FROM noted JOIN before AS b ON b.id = noted.id::int GROUP BY 1, 2 ORDER BY 4;
 SELECT (SELECT array_agg(id::int ORDER BY n) FROM noted) =
-	(SELECT array_agg(id ORDER BY priority NULLS FIRST, retry_after NULLS FIRST, id) FROM before
-	 WHERE retry_after IS NULL OR retry_after <= now()) AS in_claim_order;
+	(SELECT array_agg(id ORDER BY priority, retry_after, id) FROM before
+	 WHERE retry_after <= now()) AS in_claim_order;
 -- a row that is not due
-SELECT priority, retry_after::date, count(*) FROM jobs GROUP BY 1, 2 ORDER BY 1 NULLS FIRST;
+SELECT priority, retry_after::date, count(*) FROM jobs GROUP BY 1, 2 ORDER BY 1;
 
 -- more priorities than a claim checks one by one, most of them with delayed rows
 TRUNCATE jobs, noted, before;
 INSERT INTO jobs (id, priority, retry_after)
 	SELECT i, CASE WHEN i BETWEEN 1500 AND 2500 THEN 1500 ELSE i END,
-		CASE i % 37 WHEN 0 THEN NULL WHEN 1 THEN '2001-01-01'::timestamptz ELSE '3000-01-01' END
+		CASE i % 37 WHEN 0 THEN '-infinity' WHEN 1 THEN '2001-01-01'::timestamptz ELSE '3000-01-01' END
 	FROM generate_series(1, 4000) AS i;
 INSERT INTO before SELECT * FROM jobs;
 CALL ruststream.drain('jobs');
 SELECT count(*), array_agg(id::int ORDER BY n) =
-	(SELECT array_agg(id ORDER BY priority, retry_after NULLS FIRST, id) FROM before WHERE id % 37 < 2) AS in_claim_order
+	(SELECT array_agg(id ORDER BY priority, retry_after, id) FROM before WHERE id % 37 < 2) AS in_claim_order
 	FROM noted;
 
 -- a row that is due now, by the current time, not by the start of the transaction
@@ -101,8 +101,8 @@ SELECT id, grp, processed_at IS NOT NULL AS processed FROM groups ORDER BY id;
 CREATE PROCEDURE drain_ids(type text, ids text[])
 LANGUAGE plpgsql AS $$
 BEGIN
-	EXECUTE format('CREATE TABLE rs_order.ids (id %s PRIMARY KEY, priority smallint, payload jsonb)', type);
-	CREATE INDEX ON rs_order.ids (priority NULLS FIRST, id);
+	EXECUTE format('CREATE TABLE rs_order.ids (id %s PRIMARY KEY, priority smallint NOT NULL DEFAULT 0, payload jsonb)', type);
+	CREATE INDEX ON rs_order.ids (priority, id);
 	PERFORM ruststream.attach_queue('rs_order.ids', 'id', priority_column => 'priority', payload_column => 'payload', delete_finished => true);
 	PERFORM ruststream.subscribe('ids', 'rs_order.ids', 'rs_order.note', workers => 0);
 	EXECUTE format('INSERT INTO rs_order.ids (id) SELECT i::%s FROM unnest($1) AS i', type) USING ids;
@@ -124,11 +124,11 @@ CALL drain_ids('rs_order.positive', '{3,1,2}');
 
 -- domains for priority and retry_after
 CREATE DOMAIN moment AS timestamptz;
-CREATE TABLE ranks (id int PRIMARY KEY, priority positive, due moment);
-CREATE INDEX ON ranks (priority NULLS FIRST, due NULLS FIRST, id);
+CREATE TABLE ranks (id int PRIMARY KEY, priority positive NOT NULL, due moment NOT NULL);
+CREATE INDEX ON ranks (priority, due, id);
 SELECT ruststream.attach_queue('ranks', 'id', priority_column => 'priority', retry_after_column => 'due', delete_finished => true);
 SELECT ruststream.subscribe('ranks', 'ranks', NULL);
-INSERT INTO ranks VALUES (1, 3, NULL), (2, 1, 'infinity'), (3, 2, '2000-01-01');
+INSERT INTO ranks VALUES (1, 3, now()), (2, 1, 'infinity'), (3, 2, '2000-01-01');
 SELECT id, ruststream.settle('ranks', id) FROM ruststream.claim('ranks', 5);
 SELECT id FROM ruststream.claim('ranks');
 SELECT ruststream.detach_queue('ranks');
@@ -136,13 +136,13 @@ DROP TABLE ranks;
 
 -- a partitioned table
 TRUNCATE noted;
-CREATE TABLE parts (id int PRIMARY KEY, retry_after timestamptz, attempt int, payload jsonb) PARTITION BY RANGE (id);
+CREATE TABLE parts (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int, payload jsonb) PARTITION BY RANGE (id);
 CREATE TABLE parts_1 PARTITION OF parts FOR VALUES FROM (1) TO (10);
 -- a partition whose columns have another order
-CREATE TABLE parts_2 (payload jsonb, attempt int, gone int, id int NOT NULL, retry_after timestamptz);
+CREATE TABLE parts_2 (payload jsonb, attempt int, gone int, id int NOT NULL, retry_after timestamptz NOT NULL DEFAULT clock_timestamp());
 ALTER TABLE parts_2 DROP COLUMN gone;
 ALTER TABLE parts ATTACH PARTITION parts_2 FOR VALUES FROM (10) TO (20);
-CREATE INDEX ON parts (retry_after NULLS FIRST, id);
+CREATE INDEX ON parts (retry_after, id);
 SELECT ruststream.attach_queue('parts', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
 	payload_column => 'payload', delete_finished => true);
 CREATE FUNCTION handle_part(parts) RETURNS ruststream.outcome
@@ -187,18 +187,18 @@ SELECT id, attempt, payload FROM parent_dead;
 -- names that need quotes, and names of 63 bytes
 TRUNCATE noted;
 CREATE SCHEMA "rs ""odd"" schema";
-CREATE TABLE "rs ""odd"" schema"."select" ("order" int PRIMARY KEY, "Group" text, "a""b" int,
-	"{id} $1" int, "where it's due" timestamptz, "Pay load" jsonb, "Done" timestamptz, "h" jsonb);
-CREATE INDEX ON "rs ""odd"" schema"."select" ("Group", "a""b" NULLS FIRST, "where it's due" NULLS FIRST, "order")
+CREATE TABLE "rs ""odd"" schema"."select" ("order" int PRIMARY KEY, "Group" text, "a""b" int NOT NULL,
+	"{id} $1" int, "where it's due" timestamptz NOT NULL DEFAULT clock_timestamp(), "Pay load" jsonb, "Done" timestamptz, "h" jsonb);
+CREATE INDEX ON "rs ""odd"" schema"."select" ("Group", "a""b", "where it's due", "order")
 	WHERE "Done" IS NULL;
 SELECT ruststream.attach_queue('"rs ""odd"" schema"."select"', 'order', group_column => 'Group',
 	priority_column => 'a"b', attempt_column => '{id} $1', retry_after_column => 'where it''s due',
 	payload_column => 'Pay load', processed_at_column => 'Done', headers_column => 'h');
 SELECT ruststream.subscribe('it''s a "name"', '"rs ""odd"" schema"."select"', 'note_kind', workers => 0,
 	dead_letter => 'a ''dead'' "group"', group_name => 'a "group"''s');
-INSERT INTO "rs ""odd"" schema"."select" VALUES (1, 'a "group"''s', 1, NULL, NULL, '{"do": "retry"}'),
-	(2, 'a "group"''s', 1, NULL, NULL, '{"do": "dead_letter"}'), (3, 'a "group"''s', 0, NULL, NULL, '{}'),
-	(4, 'other', 1, NULL, NULL, '{}');
+INSERT INTO "rs ""odd"" schema"."select" VALUES (1, 'a "group"''s', 1, NULL, now(), '{"do": "retry"}'),
+	(2, 'a "group"''s', 1, NULL, now(), '{"do": "dead_letter"}'), (3, 'a "group"''s', 0, NULL, now(), '{}'),
+	(4, 'other', 1, NULL, now(), '{}');
 CALL ruststream.drain('it''s a "name"');
 SELECT string_agg(id, ' ' ORDER BY n) AS ids FROM noted;
 SELECT "order", "Group", "{id} $1", "Done" IS NOT NULL AS processed FROM "rs ""odd"" schema"."select" ORDER BY 1;
@@ -251,14 +251,14 @@ SELECT * FROM source;
 SELECT id, attempt, thrice, payload, at::date, tags, price, "Odd name", note, serial, nothing FROM destination ORDER BY id;
 
 -- the id exists already in the dead-letter table: the settlement fails, and no row is lost
-CREATE TABLE dupes (id int PRIMARY KEY, attempt int DEFAULT 1, retry_after timestamptz, payload jsonb);
-CREATE INDEX ON dupes (retry_after NULLS FIRST, id);
+CREATE TABLE dupes (id int PRIMARY KEY, attempt int DEFAULT 1, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), payload jsonb);
+CREATE INDEX ON dupes (retry_after, id);
 CREATE TABLE dupes_dead (LIKE dupes INCLUDING INDEXES);
 SELECT ruststream.attach_queue('dupes', 'id', attempt_column => 'attempt', retry_after_column => 'retry_after',
 	payload_column => 'payload', delete_finished => true);
 SELECT ruststream.subscribe('dupes', 'dupes', 'note_kind', workers => 0, dead_letter => 'dupes_dead', retry_delay => '1 hour');
-INSERT INTO dupes_dead VALUES (1, 3, NULL, '{"the": "first"}');
-INSERT INTO dupes VALUES (1, 1, NULL, '{"do": "dead_letter"}'), (2, 1, NULL, '{"do": "dead_letter"}');
+INSERT INTO dupes_dead VALUES (1, 3, now(), '{"the": "first"}');
+INSERT INTO dupes VALUES (1, 1, now(), '{"do": "dead_letter"}'), (2, 1, now(), '{"do": "dead_letter"}');
 SET ruststream.trace = on;
 CALL ruststream.drain('dupes');
 SELECT id, attempt, retry_after > now() AS later, payload FROM dupes ORDER BY id;
@@ -267,7 +267,7 @@ SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'dupes
 -- at max_attempts, the row is quarantined, and the failure shows the handler's error
 CREATE FUNCTION fail(jsonb) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no good'; END $$;
 SELECT ruststream.alter_subscription('dupes', handler => 'fail', max_attempts => 2);
-UPDATE dupes SET retry_after = NULL;
+UPDATE dupes SET retry_after = 'epoch';
 CALL ruststream.drain('dupes');
 RESET ruststream.trace;
 SELECT id, attempt, retry_after > now() AS later, payload FROM dupes ORDER BY id;

@@ -34,12 +34,12 @@ CREATE FUNCTION handled() RETURNS text
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM rs_coalescing.noted RETURNING *)
 	SELECT string_agg(job, ' ' ORDER BY job) FROM gone $$;
-CREATE FUNCTION add(job text, payload jsonb DEFAULT '{}', delay interval DEFAULT NULL, priority int DEFAULT NULL,
+CREATE FUNCTION add(job text, payload jsonb DEFAULT '{}', delay interval DEFAULT NULL, priority int DEFAULT 0,
 	queue regclass DEFAULT 'rs_coalescing.jobs') RETURNS void
 LANGUAGE sql AS $$
 	SELECT ruststream.publish(queue, payload || jsonb_build_object('job', job), NULL, priority, delay, NULL, nullif(left(job, 1), '-')) $$;
 CREATE VIEW left_over AS
-	SELECT payload->>'job' AS job, attempt, retry_after IS NOT NULL AS waits
+	SELECT payload->>'job' AS job, attempt, retry_after > clock_timestamp() AS waits
 	FROM jobs ORDER BY 1;
 -- Let an hour pass for the rows that a failure has parked, so that a new row starts a run.
 CREATE PROCEDURE rest() LANGUAGE sql AS $$

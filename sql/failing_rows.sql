@@ -25,10 +25,10 @@ RETURN (SELECT string_agg(DISTINCT message, '; ') FROM ruststream.failure WHERE 
 CREATE PROCEDURE make(q text, form text, roles text DEFAULT '', settings text DEFAULT '', attempt text DEFAULT 'int')
 LANGUAGE plpgsql AS $$
 BEGIN
-	EXECUTE format('CREATE TABLE %I (id int PRIMARY KEY, payload jsonb, attempt %s, priority int, key text,
+	EXECUTE format('CREATE TABLE %I (id int PRIMARY KEY, payload jsonb, attempt %s, priority int NOT NULL DEFAULT 0, key text,
 		lease timestamptz, done timestamptz)', q, attempt);
 	EXECUTE format('CREATE INDEX ON %1$I (id) WHERE done IS NULL; CREATE INDEX ON %1$I (key, id) WHERE done IS NULL;
-		CREATE INDEX ON %1$I (priority NULLS FIRST, id) WHERE done IS NULL', q);
+		CREATE INDEX ON %1$I (priority, id) WHERE done IS NULL', q);
 	EXECUTE format($f$SELECT ruststream.attach_queue(%L, 'id', payload_column => 'payload', attempt_column => 'attempt',
 		processed_at_column => 'done' %s %s)$f$, q, roles,
 		CASE form WHEN 'lease' THEN $f$, locked_until_column => 'lease'$f$
@@ -49,7 +49,7 @@ SELECT * FROM effect ORDER BY 1;
 
 -- also if there are more of them than a worker can list, in an order that is not that of the ids
 CALL make('many', 'row_lock', $$, priority_column => 'priority'$$, ', deliveries_per_commit => 50');
-INSERT INTO many (id, payload, priority) SELECT i, to_jsonb(i > 1), nullif(2 - i / 500, 0) FROM generate_series(1, 1200) AS i;
+INSERT INTO many (id, payload, priority) SELECT i, to_jsonb(i > 1), 2 - i / 500 FROM generate_series(1, 1200) AS i;
 UPDATE many SET priority = 3 WHERE id = 1;
 CALL ruststream.drain('many', 1200 + 1199);
 SELECT effects('many'), min(attempt), max(attempt) FROM many;
@@ -101,13 +101,13 @@ BEGIN
 	RETURN NULL;
 END $$;
 CREATE CONSTRAINT TRIGGER revive AFTER DELETE ON ruled INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION revive('0');
-UPDATE ruled SET retry_after = NULL;
+UPDATE ruled SET retry_after = 'epoch';
 CALL ruststream.drain('ruled', 3);
 SELECT effects('ruled'), attempt FROM ruled;
 -- but a trigger may repeat a task later
 DROP TRIGGER revive ON ruled;
 CREATE TRIGGER revive AFTER DELETE ON ruled FOR EACH ROW EXECUTE FUNCTION revive('1 hour');
-UPDATE ruled SET retry_after = NULL;
+UPDATE ruled SET retry_after = 'epoch';
 CALL ruststream.drain('ruled', 3);
 SELECT effects('ruled'), attempt FROM ruled;
 

@@ -9,8 +9,8 @@ RESET client_min_messages;
 CREATE SCHEMA rs_failure;
 SET search_path = rs_failure;
 
-CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz, attempt int NOT NULL DEFAULT 1, payload jsonb);
-CREATE INDEX ON jobs (retry_after NULLS FIRST, id);
+CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb);
+CREATE INDEX ON jobs (retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
 	payload_column => 'payload', delete_finished => true);
 CREATE TABLE numbers (n int CHECK (n > 0));
@@ -142,8 +142,8 @@ SET search_path = rs_failure;
 
 ----------------------------------------------------------------------- backoff
 
-CREATE TABLE waits (id int PRIMARY KEY, retry_after timestamptz, attempt int NOT NULL DEFAULT 1, payload jsonb);
-CREATE INDEX ON waits (retry_after NULLS FIRST, id);
+CREATE TABLE waits (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb);
+CREATE INDEX ON waits (retry_after, id);
 SELECT ruststream.attach_queue('waits', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
 SELECT ruststream.subscribe('waits', 'waits', 'fail', workers => 0);
 
@@ -164,7 +164,7 @@ BEGIN
 		due := (SELECT retry_after FROM rs_failure.waits WHERE attempt = i + 1);
 		said := said || ' ' || CASE WHEN due BETWEEN before + 0.75 * wanted[i] AND clock_timestamp() + wanted[i]
 			THEN 'as wanted' ELSE coalesce((due - before)::text, 'NULL') || ' instead of ' || wanted[i] END;
-		UPDATE rs_failure.waits SET retry_after = NULL;
+		UPDATE rs_failure.waits SET retry_after = 'epoch';
 	END LOOP;
 	RAISE INFO '% of %, at most %:%', kind, delay, cap, said;
 END $$;
@@ -180,7 +180,7 @@ CALL backoff('exponential', '1 hour', '0', '0', '0');
 CALL backoff('exponential', '1 mon', '100 years', '30 days', '60 days');
 -- the delay does not overflow
 DELETE FROM waits;
-INSERT INTO waits VALUES (1, NULL, 2147483646), (2, NULL, 0), (3, NULL, -5);
+INSERT INTO waits VALUES (1, now(), 2147483646), (2, now(), 0), (3, now(), -5);
 SELECT ruststream.alter_subscription('waits', backoff => 'exponential', retry_delay => '10 min', max_retry_delay => '1 hour');
 CALL ruststream.drain('waits');
 SELECT id, attempt, retry_after - now() BETWEEN '7 min' AND '10 min' AS first, retry_after - now() BETWEEN '44 min' AND '1 hour' AS capped
@@ -205,9 +205,9 @@ SELECT id, CASE id WHEN 1 THEN retry_after - '2 hours'::interval WHEN 2 THEN ret
 -- an attempt with the largest possible value does not overflow
 DELETE FROM waits;
 SELECT ruststream.alter_subscription('waits', handler => 'fail', retry_delay => '100 ms');
-INSERT INTO waits VALUES (1, NULL, 2147483647);
+INSERT INTO waits VALUES (1, now(), 2147483647);
 CALL ruststream.drain('waits', 1);
-SELECT id, attempt, retry_after IS NOT NULL AS waits FROM waits;
+SELECT id, attempt, retry_after > clock_timestamp() AS waits FROM waits;
 
 DROP SCHEMA rs_failure CASCADE;
 DROP SCHEMA rs_failure_owned CASCADE;

@@ -7,7 +7,7 @@ CREATE SCHEMA rs_fair;
 SET search_path = rs_fair;
 
 -- The payload of a row is its key and its number within that key.  "-" stands for no key.
-CREATE FUNCTION add(queue text, key text, rows int, priority int DEFAULT 0, due timestamptz DEFAULT NULL) RETURNS void
+CREATE FUNCTION add(queue text, key text, rows int, priority int DEFAULT 0, due timestamptz DEFAULT clock_timestamp()) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
 	EXECUTE format('INSERT INTO %s (partition_key, priority, retry_after, payload)

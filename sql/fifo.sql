@@ -44,8 +44,8 @@ LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM rs_fifo.noted RETURNING *)
 	SELECT string_agg(grp || job || CASE attempt WHEN 1 THEN '' ELSE '#' || attempt END, ' ' ORDER BY grp, n) FROM gone $$;
 CREATE FUNCTION waiting() RETURNS text
-LANGUAGE sql AS $$ SELECT string_agg(group_name || (payload->>'job'), ' ' ORDER BY group_name, priority NULLS FIRST, retry_after NULLS FIRST, id) FROM rs_fifo.jobs $$;
-CREATE FUNCTION add(grp text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT NULL, delay interval DEFAULT NULL) RETURNS void
+LANGUAGE sql AS $$ SELECT string_agg(group_name || (payload->>'job'), ' ' ORDER BY group_name, priority, retry_after, id) FROM rs_fifo.jobs $$;
+CREATE FUNCTION add(grp text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT 0, delay interval DEFAULT NULL) RETURNS void
 LANGUAGE sql AS $$ SELECT ruststream.publish('rs_fifo.jobs', payload || jsonb_build_object('job', job), grp, priority, delay) $$;
 
 SELECT ruststream.subscribe('a', 'jobs', 'work', workers => 0, retry_delay => '0');
@@ -210,10 +210,10 @@ DELETE FROM jobs;
 SELECT count(add('g' || lpad(i::text, 4, '0'), '', delay => CASE i % 50 WHEN 0 THEN NULL ELSE interval '1 hour' END)) FROM generate_series(1, 1000) AS i;
 CALL ruststream.drain('all');
 SELECT handled(), (SELECT count(*) FROM jobs) AS left;
-UPDATE jobs SET retry_after = NULL WHERE group_name ~ '99$';
+UPDATE jobs SET retry_after = 'epoch' WHERE group_name ~ '99$';
 CALL ruststream.drain('all');
 SELECT handled(), (SELECT count(*) FROM jobs) AS left;
-UPDATE jobs SET retry_after = NULL;
+UPDATE jobs SET retry_after = 'epoch';
 CALL ruststream.drain('all');
 SELECT (SELECT array_agg(grp ORDER BY n) = array_agg(grp ORDER BY grp) FROM noted) AS one_after_the_other, count(*) FROM noted;
 SELECT handled() IS NOT NULL AS handled, (SELECT count(*) FROM jobs) AS left;

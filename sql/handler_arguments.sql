@@ -120,8 +120,8 @@ SELECT what FROM given ORDER BY n;
 ----------------------------------------------------------- without a payload
 
 TRUNCATE given;
-CREATE TABLE empty (id int PRIMARY KEY, retry_after timestamptz, payload jsonb);
-CREATE INDEX ON empty (retry_after NULLS FIRST, id);
+CREATE TABLE empty (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT 'epoch', payload jsonb);
+CREATE INDEX ON empty (retry_after, id);
 SELECT ruststream.attach_queue('empty', 'id', retry_after_column => 'retry_after', payload_column => 'payload', delete_finished => true);
 CREATE FUNCTION take_any(jsonb) RETURNS void
 LANGUAGE sql AS $$ SELECT rs_payload.given(CASE WHEN $1 IS NULL THEN 'NULL' ELSE $1::text END) $$;
@@ -130,13 +130,13 @@ LANGUAGE sql STRICT AS $$ SELECT rs_payload.given($1::text) $$;
 CREATE FUNCTION take_strict_text(text, ruststream.delivery) RETURNS ruststream.outcome
 LANGUAGE plpgsql STRICT AS $$ BEGIN PERFORM rs_payload.given($1); RETURN ruststream.ack(); END $$;
 SELECT ruststream.subscribe('empty', 'empty', 'take_any', workers => 0);
-INSERT INTO empty VALUES (1, NULL, NULL), (2, NULL, 'null');
+INSERT INTO empty VALUES (1, DEFAULT, NULL), (2, DEFAULT, 'null');
 CALL ruststream.drain('empty');
 SELECT ruststream.alter_subscription('empty', handler => 'take_strict');
-INSERT INTO empty VALUES (3, NULL, NULL), (4, NULL, 'null');
+INSERT INTO empty VALUES (3, DEFAULT, NULL), (4, DEFAULT, 'null');
 CALL ruststream.drain('empty');
 SELECT ruststream.alter_subscription('empty', handler => 'take_strict_text', on_decode_error => 'discard');
-INSERT INTO empty VALUES (5, NULL, NULL), (6, NULL, '6');
+INSERT INTO empty VALUES (5, DEFAULT, NULL), (6, DEFAULT, '6');
 CALL ruststream.drain('empty');
 SELECT id, what FROM given ORDER BY n;
 SELECT id, retry_after > now() AS later FROM empty;
@@ -152,8 +152,8 @@ SELECT id, what FROM given ORDER BY n;
 
 ------------------------------------------------------------- on_decode_error
 
-CREATE TABLE bad (id int PRIMARY KEY, grp text, retry_after timestamptz, attempt int DEFAULT 1, payload text);
-CREATE INDEX ON bad (grp, retry_after NULLS FIRST, id);
+CREATE TABLE bad (id int PRIMARY KEY, grp text, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int DEFAULT 1, payload text);
+CREATE INDEX ON bad (grp, retry_after, id);
 SELECT ruststream.attach_queue('bad', 'id', group_column => 'grp', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
 CREATE FUNCTION take_json(jsonb) RETURNS void
@@ -169,7 +169,7 @@ BEGIN
 	TRUNCATE rs_payload.bad, rs_payload.given;
 	INSERT INTO rs_payload.bad (id, grp, attempt, payload) VALUES (1, 'bad', attempt, '{bad'), (2, 'bad', attempt, '[]');
 	CALL ruststream.drain('bad', 2);
-	FOR r IN SELECT id, grp, b.attempt, CASE WHEN retry_after IS NULL THEN 'now'
+	FOR r IN SELECT id, grp, b.attempt, CASE WHEN retry_after = 'epoch' THEN 'now'
 			WHEN retry_after > clock_timestamp() THEN 'later' ELSE 'due' END AS back FROM rs_payload.bad b ORDER BY id
 	LOOP
 		RAISE NOTICE 'left: row % group % attempt % back %', r.id, r.grp, r.attempt, r.back;
@@ -199,8 +199,8 @@ SELECT id, attempt, sqlstate, message, count(*) FROM ruststream.failure WHERE su
 --------------------------------------------------------- ruststream.delivery
 
 TRUNCATE given;
-CREATE TABLE mail (id uuid PRIMARY KEY, attempt int, headers jsonb, payload jsonb, retry_after timestamptz);
-CREATE INDEX ON mail (retry_after NULLS FIRST, id);
+CREATE TABLE mail (id uuid PRIMARY KEY, attempt int, headers jsonb, payload jsonb, retry_after timestamptz NOT NULL DEFAULT 'epoch');
+CREATE INDEX ON mail (retry_after, id);
 SELECT ruststream.attach_queue('mail', 'id', attempt_column => 'attempt', headers_column => 'headers',
 	payload_column => 'payload', retry_after_column => 'retry_after', delete_finished => true);
 CREATE FUNCTION describe(d ruststream.delivery) RETURNS text

@@ -31,13 +31,13 @@ LANGUAGE plpgsql AS $$ BEGIN IF OLD.attempt = 1 THEN RAISE EXCEPTION 'not at fir
 CREATE PROCEDURE make(name text, level text)
 LANGUAGE plpgsql AS $$
 BEGIN
-	EXECUTE format('CREATE TABLE rs_levels.%1$I (id int PRIMARY KEY, retry_after timestamptz, attempt int NOT NULL DEFAULT 1, payload jsonb);
-		CREATE INDEX ON rs_levels.%1$I (retry_after NULLS FIRST, id);
+	EXECUTE format('CREATE TABLE rs_levels.%1$I (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb);
+		CREATE INDEX ON rs_levels.%1$I (retry_after, id);
 		CREATE TRIGGER a BEFORE UPDATE OR DELETE ON rs_levels.%1$I FOR EACH ROW EXECUTE FUNCTION rs_levels.note_level()', name);
 	PERFORM ruststream.attach_queue(format('rs_levels.%I', name)::regclass, 'id', retry_after_column => 'retry_after',
 		attempt_column => 'attempt', payload_column => 'payload', isolation => level, delete_finished => true);
 	PERFORM ruststream.subscribe(name, format('rs_levels.%I', name), 'rs_levels.handle', workers => 0, retry_delay => '1 hour');
-	EXECUTE format('INSERT INTO rs_levels.%I VALUES (1, NULL, 1, ''{"do": "ack"}''), (2, NULL, 1, ''{"do": "retry_after"}'')', name);
+	EXECUTE format('INSERT INTO rs_levels.%I VALUES (1, DEFAULT, 1, ''{"do": "ack"}''), (2, DEFAULT, 1, ''{"do": "retry_after"}'')', name);
 END $$;
 
 -- a queue of the row lock form above READ COMMITTED causes a warning
@@ -61,9 +61,9 @@ SELECT queue, level, who FROM seen ORDER BY n;
 
 -- each delivery uses the declared level, regardless of the session's level
 TRUNCATE seen;
-INSERT INTO "default" VALUES (3, NULL, 1, '{"do": "ack"}');
-INSERT INTO committed VALUES (3, NULL, 1, '{"do": "ack"}');
-INSERT INTO repeatable VALUES (3, NULL, 1, '{"do": "ack"}');
+INSERT INTO "default" VALUES (3, DEFAULT, 1, '{"do": "ack"}');
+INSERT INTO committed VALUES (3, DEFAULT, 1, '{"do": "ack"}');
+INSERT INTO repeatable VALUES (3, DEFAULT, 1, '{"do": "ack"}');
 SET default_transaction_isolation = serializable;
 CALL ruststream.drain('default');
 CALL ruststream.drain('committed');
@@ -75,7 +75,7 @@ SELECT queue, level, who FROM seen ORDER BY n;
 
 -- READ UNCOMMITTED as the server's default runs as READ COMMITTED
 TRUNCATE seen;
-INSERT INTO "default" VALUES (4, NULL, 1, '{"do": "ack"}');
+INSERT INTO "default" VALUES (4, DEFAULT, 1, '{"do": "ack"}');
 SET default_transaction_isolation = 'read uncommitted';
 CALL ruststream.drain('default');
 RESET default_transaction_isolation;
@@ -94,7 +94,7 @@ BEGIN
 	RETURN rs_levels.handle(p, d);
 END $$;
 SELECT ruststream.alter_subscription('default', handler => 'change_level');
-INSERT INTO "default" SELECT i, NULL, 1, '{"do": "ack"}' FROM generate_series(11, 13) AS i;
+INSERT INTO "default" SELECT i, now(), 1, '{"do": "ack"}' FROM generate_series(11, 13) AS i;
 CALL ruststream.drain('default');
 SELECT queue, level, who FROM seen ORDER BY n;
 SELECT id, sqlstate FROM ruststream.failure WHERE subscription = 'default';
@@ -106,22 +106,22 @@ CREATE TRIGGER b BEFORE DELETE ON serial FOR EACH ROW EXECUTE FUNCTION refuse_fi
 CREATE TRIGGER b BEFORE DELETE ON "default" FOR EACH ROW EXECUTE FUNCTION refuse_first();
 SELECT ruststream.alter_subscription('default', handler => 'handle');
 TRUNCATE seen;
-INSERT INTO serial VALUES (5, NULL, 1, '{"do": "ack"}');
+INSERT INTO serial VALUES (5, DEFAULT, 1, '{"do": "ack"}');
 CALL ruststream.drain('serial');
-INSERT INTO "default" VALUES (5, NULL, 1, '{"do": "ack"}');
+INSERT INTO "default" VALUES (5, DEFAULT, 1, '{"do": "ack"}');
 SET default_transaction_isolation = serializable;
 CALL ruststream.drain('default');
 RESET default_transaction_isolation;
 SELECT queue, level, who FROM seen ORDER BY n;
 TRUNCATE seen;
 ALTER TABLE serial DISABLE TRIGGER a;
-UPDATE serial SET retry_after = NULL WHERE id = 5;
+UPDATE serial SET retry_after = 'epoch' WHERE id = 5;
 ALTER TABLE serial ENABLE TRIGGER a;
 CALL ruststream.drain('serial');
 SELECT queue, level, who FROM seen ORDER BY n;
 
 -- a read-only session cannot deliver, and the rows are unchanged
-INSERT INTO committed VALUES (6, NULL, 1, '{"do": "ack"}');
+INSERT INTO committed VALUES (6, DEFAULT, 1, '{"do": "ack"}');
 SET default_transaction_read_only = on;
 CALL ruststream.drain('committed');
 RESET default_transaction_read_only;

@@ -20,15 +20,15 @@ CREATE FUNCTION fail(jsonb) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE E'no
 
 -- Infinite times.  They have no age, so they do not hide the oldest row.
 SELECT ruststream.subscribe('odd_times', ruststream.create_queue('times', form => 'lease'), 'fail', workers => 0);
-INSERT INTO times (retry_after, published_at, locked_until) VALUES ('-infinity', now(), NULL), (NULL, '-infinity', '-infinity'),
-	('infinity', 'infinity', NULL), (now() - interval '2 days', now(), NULL), (NULL, now(), 'infinity');
+INSERT INTO times (retry_after, published_at, locked_until) VALUES ('-infinity', now(), NULL), ('-infinity', '-infinity', '-infinity'),
+	('infinity', 'infinity', NULL), (now() - interval '2 days', NULL, NULL), (DEFAULT, now(), 'infinity');
 SELECT states();
 SELECT waiting, date_trunc('day', oldest) FROM ruststream.status WHERE subscription = 'odd_times';
 SELECT id, (ruststream.why('times', id::text)).cause IN ('not_due', 'leased') AS waits FROM times ORDER BY id;
 
 -- Each of these changes breaks one subscription.
-CREATE TABLE keyed (id int PRIMARY KEY, account int, due timestamptz, payload jsonb);
-CREATE INDEX ON keyed (due NULLS FIRST, id);
+CREATE TABLE keyed (id int PRIMARY KEY, account int, due timestamptz NOT NULL DEFAULT clock_timestamp(), payload jsonb);
+CREATE INDEX ON keyed (due, id);
 SELECT ruststream.attach_queue('keyed', 'id', lock_key => 'account-{account}', retry_after_column => 'due', payload_column => 'payload',
 	delete_finished => true), ruststream.subscribe('odd_keyed', 'keyed', 'fail', workers => 0);
 INSERT INTO keyed VALUES (1, 1, now());

@@ -16,7 +16,7 @@ LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM rs_together.taken RETURNING *),
 		 sets AS (SELECT g.call, min(g.n) AS first, string_agg(g.ordering_group || g.job, ' ' ORDER BY g.n) AS rows FROM gone AS g GROUP BY 1)
 	SELECT row_number() OVER (ORDER BY s.first), s.rows FROM sets AS s ORDER BY 1 $$;
-CREATE FUNCTION add(queue regclass, ordering_group text, job text, priority int DEFAULT NULL) RETURNS void
+CREATE FUNCTION add(queue regclass, ordering_group text, job text, priority int DEFAULT 0) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
 	EXECUTE format('INSERT INTO %s (%I, priority, payload) VALUES ($1, $2, $3)', queue,
@@ -122,11 +122,11 @@ SELECT fill('keys');
 SET client_min_messages = error;
 CALL ruststream.drain('keys');
 SELECT * FROM taken();
-UPDATE keys SET retry_after = NULL;
+UPDATE keys SET retry_after = 'epoch';
 CALL ruststream.drain('keys');
-UPDATE keys SET retry_after = NULL;
+UPDATE keys SET retry_after = 'epoch';
 CALL ruststream.drain('keys');
-UPDATE keys SET retry_after = NULL;
+UPDATE keys SET retry_after = 'epoch';
 CALL ruststream.drain('keys');
 RESET client_min_messages;
 SELECT string_agg(ordering_group || job, ' ' ORDER BY n) FROM taken;

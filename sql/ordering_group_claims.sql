@@ -49,7 +49,7 @@ ROLLBACK;
 SELECT fill(2, 'i');
 BEGIN;
 SELECT id FROM ruststream.claim('keys', 10);
-INSERT INTO keys (partition_key, retry_after, priority, payload) VALUES ('1', NULL, 1, '0'), ('2', NULL, 1, '0');
+INSERT INTO keys (partition_key, retry_after, priority, payload) VALUES ('1', DEFAULT, 1, '0'), ('2', DEFAULT, 1, '0');
 UPDATE keys SET priority = 2 WHERE id <= 2;
 SELECT id FROM ruststream.claim('keys', 10);
 SELECT ruststream.settle('keys', '1');
@@ -65,7 +65,7 @@ SELECT id FROM leased WHERE locked_until IS NULL ORDER BY id;
 -- Rows without a key are claimed once.  A row that is not due holds back no row of its key.
 TRUNCATE keys RESTART IDENTITY;
 INSERT INTO keys (partition_key, priority, retry_after, payload)
-VALUES ('a', 1, 'infinity', '0'), ('a', 2, NULL, '0'), (NULL, 2, NULL, '0'), ('b', 2, NULL, '0'), (NULL, 2, NULL, '0');
+VALUES ('a', 1, 'infinity', '0'), ('a', 2, DEFAULT, '0'), (NULL, 2, DEFAULT, '0'), ('b', 2, DEFAULT, '0'), (NULL, 2, DEFAULT, '0');
 INSERT INTO keys (partition_key, priority, payload) SELECT 'b', 2, '0' FROM generate_series(1, 50);
 BEGIN;
 SELECT id FROM ruststream.claim('keys', 10);

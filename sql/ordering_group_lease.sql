@@ -31,7 +31,7 @@ CREATE FUNCTION handled() RETURNS text
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM rs_ordering_group.noted RETURNING *)
 	SELECT string_agg(coalesce(ordering_group, '-') || job || CASE attempt WHEN 1 THEN '' ELSE '#' || attempt END, ' ' ORDER BY n) FROM gone $$;
-CREATE FUNCTION add(queue regclass, ordering_group text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT NULL, delay interval DEFAULT NULL) RETURNS void
+CREATE FUNCTION add(queue regclass, ordering_group text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT 0, delay interval DEFAULT NULL) RETURNS void
 LANGUAGE sql AS $$
 	SELECT ruststream.publish(queue, payload || jsonb_build_object('ordering_group', ordering_group, 'job', job), CASE queue WHEN 'rs_ordering_group.fifo'::regclass THEN ordering_group END,
 		priority, delay, NULL, CASE queue WHEN 'rs_ordering_group.keys'::regclass THEN ordering_group END) $$;
@@ -79,7 +79,7 @@ CALL ruststream.drain('all');
 SELECT handled(), count(*) AS left FROM fifo;
 SELECT add('keys', 'a', '1', priority => 1), add('keys', 'a', '2', priority => 2), add('keys', 'a', '3', priority => 3), add('keys', 'b', '1', priority => 4),
 	add('keys', NULL, '1'), add('keys', NULL, '2', priority => 1);
-UPDATE keys SET locked_until = now() + interval '1 hour' WHERE partition_key = 'a' AND priority = 2 OR partition_key IS NULL AND priority IS NULL;
+UPDATE keys SET locked_until = now() + interval '1 hour' WHERE partition_key = 'a' AND priority = 2 OR partition_key IS NULL AND priority = 0;
 CALL ruststream.drain('keys');
 SELECT handled(), count(*) AS left FROM keys;
 UPDATE keys SET locked_until = now();

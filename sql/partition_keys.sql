@@ -39,7 +39,7 @@ CREATE FUNCTION handled_by_key() RETURNS text
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM rs_partition.noted RETURNING *)
 	SELECT string_agg(coalesce(key, '-') || job || CASE attempt WHEN 1 THEN '' ELSE '#' || attempt END, ' ' ORDER BY key, n) FROM gone $$;
-CREATE FUNCTION add(key text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT NULL, delay interval DEFAULT NULL,
+CREATE FUNCTION add(key text, job text, payload jsonb DEFAULT '{}', priority int DEFAULT 0, delay interval DEFAULT NULL,
 	queue regclass DEFAULT 'rs_partition.jobs') RETURNS void
 LANGUAGE sql AS $$ SELECT ruststream.publish(queue, payload || jsonb_build_object('key', key, 'job', job), NULL, priority, delay, NULL, key) $$;
 
@@ -183,15 +183,15 @@ EXCEPTION WHEN OTHERS THEN
 	GET STACKED DIAGNOSTICS state = RETURNED_SQLSTATE, message = MESSAGE_TEXT, hint = PG_EXCEPTION_HINT;
 	RETURN state || ' ' || message || E'\n -> ' || hint;
 END $$;
-CREATE TABLE bare (id int PRIMARY KEY, customer text, at timestamptz);
+CREATE TABLE bare (id int PRIMARY KEY, customer text, at timestamptz NOT NULL DEFAULT clock_timestamp());
 SELECT ruststream.attach_queue('bare', 'id', partition_key_column => 'customer', retry_after_column => 'at', delete_finished => true);
 CREATE FUNCTION work_bare(bare) RETURNS void LANGUAGE sql AS '';
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0)$$);
-CREATE INDEX ON bare (at NULLS FIRST, id);
+CREATE INDEX ON bare (at, id);
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0)$$);
-CREATE INDEX ON bare (customer DESC, at NULLS FIRST, id);
+CREATE INDEX ON bare (customer DESC, at, id);
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0)$$);
-CREATE INDEX ON bare (customer, at NULLS FIRST, id);
+CREATE INDEX ON bare (customer, at, id);
 SELECT refused($$SELECT ruststream.subscribe('bare', 'bare', 'work_bare', workers => 0)$$);
 SELECT refused($$SELECT ruststream.subscribe('jobs', 'jobs', 'work', group_name => '*')$$);
 

@@ -8,9 +8,9 @@ RESET client_min_messages;
 CREATE SCHEMA rs_plans;
 SET search_path = rs_plans;
 
-CREATE TABLE jobs (id bigint PRIMARY KEY, grp text NOT NULL DEFAULT 'plans', priority int, retry_after timestamptz, attempt int NOT NULL DEFAULT 1, payload jsonb)
+CREATE TABLE jobs (id bigint PRIMARY KEY, grp text NOT NULL DEFAULT 'plans', priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb)
 	WITH (autovacuum_enabled = false);
-CREATE INDEX ON jobs (grp, priority NULLS FIRST, retry_after NULLS FIRST, id);
+CREATE INDEX ON jobs (grp, priority, retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', group_column => 'grp', priority_column => 'priority', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
 CREATE TABLE kept (id bigint PRIMARY KEY, processed_at timestamptz, payload jsonb) WITH (autovacuum_enabled = false);
@@ -132,12 +132,12 @@ SELECT index_scans() AS before \gset
 CALL ruststream.drain('plans', 20);
 :flush
 SELECT index_scans() - :before < 5000 AS few_index_scans, count(*) > 15000 AS many_priorities FROM jobs;
-UPDATE jobs SET priority = NULL;
+UPDATE jobs SET priority = 0;
 -- settlements that fail
 CREATE FUNCTION refuse() RETURNS trigger
 LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'refused'; END $$;
 CREATE TRIGGER t BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION refuse();
-UPDATE jobs SET retry_after = NULL, payload = '{}' WHERE id BETWEEN 1001 AND 1003;
+UPDATE jobs SET retry_after = 'epoch', payload = '{}' WHERE id BETWEEN 1001 AND 1003;
 :flush
 SELECT seq_scans() AS before \gset
 CALL ruststream.drain('plans', 3);
@@ -145,7 +145,7 @@ CALL ruststream.drain('plans', 3);
 SELECT seq_scans() - :before AS sequential_scans;
 DROP TRIGGER t ON jobs;
 -- a handler that has ended its own row
-UPDATE jobs SET retry_after = NULL, payload = jsonb_build_object('sql', 'DELETE FROM rs_plans.jobs WHERE id = ' || id) WHERE id BETWEEN 2001 AND 2003;
+UPDATE jobs SET retry_after = 'epoch', payload = jsonb_build_object('sql', 'DELETE FROM rs_plans.jobs WHERE id = ' || id) WHERE id BETWEEN 2001 AND 2003;
 :flush
 SELECT seq_scans() AS before \gset
 CALL ruststream.drain('plans', 3);
@@ -154,8 +154,8 @@ SELECT seq_scans() - :before AS sequential_scans;
 SELECT count(*) FROM jobs WHERE id BETWEEN 2001 AND 2003;
 
 -- only the claimed row is locked
-CREATE TABLE locks (id int PRIMARY KEY, priority int, payload jsonb) WITH (autovacuum_enabled = false);
-CREATE INDEX ON locks (priority NULLS FIRST, id);
+CREATE TABLE locks (id int PRIMARY KEY, priority int NOT NULL DEFAULT 0, payload jsonb) WITH (autovacuum_enabled = false);
+CREATE INDEX ON locks (priority, id);
 SELECT ruststream.attach_queue('locks', 'id', priority_column => 'priority', payload_column => 'payload', delete_finished => true);
 SELECT ruststream.subscribe('plans locks', 'locks', 'handle', workers => 0);
 INSERT INTO locks SELECT i, i % 10, '{}' FROM generate_series(1, 20000) AS i;

@@ -29,10 +29,10 @@ END $$;
 
 -- 3,000 keys wait.  One has a backlog, which hides the due rows of two others.  These two keys also
 -- have a more urgent row that waits.
-CREATE TABLE task (key text, priority int, due timestamptz);
-INSERT INTO task SELECT i, NULL, '3000-01-01' FROM generate_series(1000, 3999) AS i ORDER BY i % 20, i;
+CREATE TABLE task (key text, priority int NOT NULL DEFAULT 0, due timestamptz NOT NULL DEFAULT clock_timestamp());
+INSERT INTO task SELECT i, 0, '3000-01-01' FROM generate_series(1000, 3999) AS i ORDER BY i % 20, i;
 INSERT INTO task SELECT '20005' FROM generate_series(1, 150);
-INSERT INTO task VALUES ('1500', 1, '2000-01-01'), ('3500', 2, NULL);
+INSERT INTO task VALUES ('1500', 1, '2000-01-01'), ('3500', 2, DEFAULT);
 
 SELECT ruststream.create_queue('leased', 'lease', partition_key => true),
 	ruststream.create_queue('locked', partition_key => true, groups => true, keep_processed => true);
@@ -46,12 +46,12 @@ TABLE both_forms;
 SELECT ruststream.alter_subscription('leased', workers_per_key => 2), ruststream.alter_subscription('locked', coalescing => true);
 TABLE both_forms;
 
--- A repeated call makes no second index for undelayed rows.  Claims also work without that index,
+-- A repeated call makes no second delay index.  Claims also work without that index,
 -- and if the backlog consists of rows whose delay is over.
 SELECT ruststream.create_queue('locked', partition_key => true, groups => true, keep_processed => true);
-SELECT indexdef FROM pg_indexes WHERE schemaname = 'rs_plans_delayed' AND tablename = 'locked' AND indexdef LIKE '%retry_after IS NULL%';
-DROP INDEX locked_group_name_partition_key_id_idx;
-UPDATE leased SET retry_after = '2000-01-01' WHERE partition_key = '20005';
+SELECT indexdef FROM pg_indexes WHERE schemaname = 'rs_plans_delayed' AND tablename = 'locked' AND indexdef LIKE '%published_at%';
+DROP INDEX locked_group_name_case_partition_key_idx;
+UPDATE leased SET retry_after = '2000-01-01', published_at = '1999-01-01' WHERE partition_key = '20005';
 ANALYZE leased, locked;
 TABLE both_forms;
 
@@ -60,23 +60,23 @@ TABLE both_forms;
 TRUNCATE leased;
 ALTER INDEX leased_partition_key_priority_retry_after_id_idx SET (fillfactor = 10);
 ALTER TABLE leased SET (fillfactor = 20);
-INSERT INTO leased (partition_key, retry_after)
-SELECT CASE WHEN i % 6 = 0 THEN '25' ELSE rpad(i::text, 400) END, now() + i % 6 * interval '1 day' FROM generate_series(1000, 3999) AS i;
+INSERT INTO leased (published_at, partition_key, retry_after)
+SELECT '1999-01-01', CASE WHEN i % 6 = 0 THEN '25' ELSE rpad(i::text, 400) END, now() + i % 6 * interval '1 day' FROM generate_series(1000, 3999) AS i;
 SELECT claims('leased');
 
--- A table without priorities, whose keys are not text, and whose rows all have a time.
+-- A table without priorities, whose keys are not text, and which has no published_at.
 CREATE TABLE attached (id serial PRIMARY KEY, partition_key int, due timestamptz NOT NULL);
 CREATE INDEX ON attached (due, id);
 CREATE INDEX ON attached (partition_key, due, id);
 SELECT ruststream.attach_queue('attached', 'id', partition_key_column => 'partition_key', retry_after_column => 'due', delete_finished => true);
 SELECT ruststream.subscribe('attached', 'attached', NULL);
-INSERT INTO attached (partition_key, due) SELECT key::int, coalesce(due, '2000-01-01') FROM task;
+INSERT INTO attached (partition_key, due) SELECT key::int, due FROM task;
 SELECT claims('attached');
 
 -- In a FIFO group, the row that waits blocks the less urgent one.
 SELECT ruststream.create_queue('fifo', 'lease', groups => true, fifo => true);
 SELECT ruststream.subscribe('fifo', 'fifo', NULL, group_name => '*', lease => '1 h');
-INSERT INTO fifo (group_name, priority, retry_after) TABLE task UNION ALL VALUES ('3000', NULL::int, '2000-01-01'::timestamptz);
+INSERT INTO fifo (group_name, priority, retry_after) TABLE task UNION ALL VALUES ('3000', 0, '2000-01-01'::timestamptz);
 SELECT claims('fifo'), claims('fifo', 10);
 -- Each group comes due earlier than the one before it.
 TRUNCATE fifo;

@@ -9,9 +9,9 @@ CREATE SCHEMA rs_plans_forms;
 SET search_path = rs_plans_forms;
 
 -- a table with every role for each form, and a partitioned table that only has an id
-CREATE TABLE leased (id bigint PRIMARY KEY, grp text NOT NULL DEFAULT 'leased', priority int, retry_after timestamptz,
+CREATE TABLE leased (id bigint PRIMARY KEY, grp text NOT NULL DEFAULT 'leased', priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(),
 	attempt int NOT NULL DEFAULT 1, processed_at timestamptz, locked_until timestamptz, payload jsonb) WITH (autovacuum_enabled = false);
-CREATE INDEX ON leased (grp, priority NULLS FIRST, retry_after NULLS FIRST, id) WHERE processed_at IS NULL;
+CREATE INDEX ON leased (grp, priority, retry_after, id) WHERE processed_at IS NULL;
 SELECT ruststream.attach_queue('leased', 'id', group_column => 'grp', priority_column => 'priority', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', processed_at_column => 'processed_at', locked_until_column => 'locked_until', payload_column => 'payload');
 CREATE TABLE keyed (LIKE leased INCLUDING ALL) WITH (autovacuum_enabled = false);
@@ -90,13 +90,13 @@ RESET plan_cache_mode;
 
 -- 60 rows were delivered
 SELECT count(*) FILTER (WHERE processed_at IS NOT NULL) AS processed, count(*) FILTER (WHERE grp = 'dead') AS dead,
-	count(*) FILTER (WHERE retry_after IS NOT NULL) AS delayed FROM keyed;
+	count(*) FILTER (WHERE retry_after > clock_timestamp()) AS delayed FROM keyed;
 
 -- an ack does not search the claim index for an id that no index declares unique
-CREATE TABLE tenants (tenant int, id bigserial, retry_after timestamptz, processed_at timestamptz, payload jsonb DEFAULT '{}', PRIMARY KEY (id, tenant))
+CREATE TABLE tenants (tenant int, id bigserial, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), processed_at timestamptz, payload jsonb DEFAULT '{}', PRIMARY KEY (id, tenant))
 	PARTITION BY LIST (tenant);
 CREATE TABLE tenants_1 PARTITION OF tenants FOR VALUES IN (1) WITH (autovacuum_enabled = false);
-CREATE INDEX ON tenants (retry_after NULLS FIRST, id) WHERE processed_at IS NULL;
+CREATE INDEX ON tenants (retry_after, id) WHERE processed_at IS NULL;
 SELECT ruststream.attach_queue('tenants', 'id', retry_after_column => 'retry_after', processed_at_column => 'processed_at', payload_column => 'payload');
 SELECT ruststream.subscribe('tenants', 'tenants', 'handle', workers => 0);
 INSERT INTO tenants (tenant) SELECT 1 FROM generate_series(1, 20000);

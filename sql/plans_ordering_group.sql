@@ -20,7 +20,7 @@ BEGIN
 	EXECUTE format('ALTER TABLE %I SET (autovacuum_enabled = false)', name);
 	PERFORM ruststream.subscribe(name, name::regclass, 'rs_plans_ordering_group.handle', workers => 0, group_name => CASE WHEN fifo THEN '*' END);
 END $$;
-CREATE FUNCTION fill(name text, ordering_group text, rows int, priority int DEFAULT NULL, due timestamptz DEFAULT NULL) RETURNS void
+CREATE FUNCTION fill(name text, ordering_group text, rows int, priority int DEFAULT 0, due timestamptz DEFAULT clock_timestamp()) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
 	EXECUTE format('INSERT INTO %I (%I, priority, retry_after, payload) SELECT %s, $1, $2, ''{}'' FROM generate_series(1, $3) AS i', name,
@@ -57,7 +57,7 @@ SELECT fill('fifo_ten', 'i % 10', 10000), fill('fifo_many', 'i', 10000);
 -- the head of a group with many rows is not due; ten other groups are delivered
 SELECT fill('fifo_busy', $$'busy'$$, 1, 1, '3000-01-01'), fill('fifo_busy', $$'busy'$$, 20000, 2), fill('fifo_busy', 'i % 10', 10000);
 -- many groups, most of which are not due
-SELECT fill('fifo_waiting', $$'waiting ' || i$$, 20000, NULL, '3000-01-01'), fill('fifo_waiting', 'i % 10', 10000);
+SELECT fill('fifo_waiting', $$'waiting ' || i$$, 20000, 0, '3000-01-01'), fill('fifo_waiting', 'i % 10', 10000);
 :flush
 SELECT scans() AS before \gset
 SELECT start('fifo_ten', 'fifo_many', 'fifo_busy', 'fifo_waiting');
@@ -107,7 +107,7 @@ SELECT make('keys_ten', false), make('keys_many', false), make('keys_delayed', f
 CALL ruststream.drain('keys_ten');
 SELECT fill('keys_ten', 'i % 10', 10000, 5), fill('keys_many', 'i', 10000, 5);
 -- any number of delayed rows, also within one key
-SELECT fill('keys_delayed', $$'one'$$, 10000, NULL, '3000-01-01'), fill('keys_delayed', 'i', 10000, NULL, '3000-01-01'), fill('keys_delayed', $$'one'$$, 5000, 5),
+SELECT fill('keys_delayed', $$'one'$$, 10000, 0, '3000-01-01'), fill('keys_delayed', 'i', 10000, 0, '3000-01-01'), fill('keys_delayed', $$'one'$$, 5000, 5),
 	fill('keys_delayed', 'i % 10', 5000, 5);
 :flush
 SELECT scans() AS before \gset
@@ -143,7 +143,7 @@ SELECT (SELECT count(*) FROM keys_ten WHERE xmax <> 0) + (SELECT count(*) FROM k
 SELECT (SELECT count(*) FROM keys_ten), (SELECT count(*) FROM keys_many), (SELECT count(*) FROM keys_delayed);
 -- A poll that finds no due row reads only a few blocks.  First remove the dead rows by truncating
 -- and refilling the table.  VACUUM might leave them, because autovacuum may hold an old snapshot.
-CREATE TABLE waiting AS SELECT * FROM keys_delayed WHERE retry_after IS NOT NULL;
+CREATE TABLE waiting AS SELECT * FROM keys_delayed WHERE retry_after > clock_timestamp();
 TRUNCATE keys_delayed;
 INSERT INTO keys_delayed OVERRIDING SYSTEM VALUE SELECT * FROM waiting;
 :flush
@@ -156,18 +156,18 @@ SELECT blocks('keys_delayed') < 60 AS few;
 --
 -- Partitioned tables
 --
-CREATE TABLE fifo_parts (id bigint PRIMARY KEY, grp text, retry_after timestamptz) PARTITION BY HASH (id);
+CREATE TABLE fifo_parts (id bigint PRIMARY KEY, grp text, retry_after timestamptz NOT NULL DEFAULT clock_timestamp()) PARTITION BY HASH (id);
 CREATE TABLE fifo_parts_0 PARTITION OF fifo_parts FOR VALUES WITH (MODULUS 2, REMAINDER 0) WITH (autovacuum_enabled = false);
 CREATE TABLE fifo_parts_1 PARTITION OF fifo_parts FOR VALUES WITH (MODULUS 2, REMAINDER 1) WITH (autovacuum_enabled = false);
-CREATE INDEX ON fifo_parts (grp, retry_after NULLS FIRST, id);
+CREATE INDEX ON fifo_parts (grp, retry_after, id);
 SELECT ruststream.attach_queue('fifo_parts', 'id', group_column => 'grp', retry_after_column => 'retry_after', fifo => true, delete_finished => true);
 CREATE FUNCTION handle_fifo_part(fifo_parts) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('fifo_parts', 'fifo_parts', 'handle_fifo_part', workers => 0, group_name => '*');
-CREATE TABLE keys_parts (id bigint PRIMARY KEY, key int, priority int, retry_after timestamptz) PARTITION BY HASH (id);
+CREATE TABLE keys_parts (id bigint PRIMARY KEY, key int, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp()) PARTITION BY HASH (id);
 CREATE TABLE keys_parts_0 PARTITION OF keys_parts FOR VALUES WITH (MODULUS 2, REMAINDER 0) WITH (autovacuum_enabled = false);
 CREATE TABLE keys_parts_1 PARTITION OF keys_parts FOR VALUES WITH (MODULUS 2, REMAINDER 1) WITH (autovacuum_enabled = false);
-CREATE INDEX ON keys_parts (priority NULLS FIRST, retry_after NULLS FIRST, id);
-CREATE INDEX ON keys_parts (key, priority NULLS FIRST, retry_after NULLS FIRST, id);
+CREATE INDEX ON keys_parts (priority, retry_after, id);
+CREATE INDEX ON keys_parts (key, priority, retry_after, id);
 SELECT ruststream.attach_queue('keys_parts', 'id', priority_column => 'priority', partition_key_column => 'key', retry_after_column => 'retry_after', delete_finished => true);
 CREATE FUNCTION handle_keys_part(keys_parts) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('keys_parts', 'keys_parts', 'handle_keys_part', workers => 0);

@@ -9,8 +9,8 @@ CREATE SCHEMA rs_procedures;
 SET search_path = rs_procedures;
 GRANT USAGE ON SCHEMA rs_procedures TO regress_ruststream_other;
 
-CREATE TABLE keyed (id bigint PRIMARY KEY, attempt int NOT NULL DEFAULT 1, retry_after timestamptz, payload jsonb NOT NULL DEFAULT '{}');
-CREATE INDEX ON keyed (retry_after NULLS FIRST, id);
+CREATE TABLE keyed (id bigint PRIMARY KEY, attempt int NOT NULL DEFAULT 1, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), payload jsonb NOT NULL DEFAULT '{}');
+CREATE INDEX ON keyed (retry_after, id);
 SELECT ruststream.attach_queue('keyed', 'id', attempt_column => 'attempt', retry_after_column => 'retry_after',
 	payload_column => 'payload', lock_key => 'keyed-{id}', delete_finished => true);
 CREATE TABLE ran (id text, attempt int, what text, work_mem text DEFAULT current_setting('work_mem'), role name DEFAULT nullif(current_user, session_user));

@@ -100,7 +100,7 @@ SELECT refused(format('SELECT ruststream.publish(%s)', a)) FROM (VALUES
 ) AS v (a);
 
 -- If no headers are given, an empty object is stored, unless the column has a default.
-CREATE TABLE headed (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, priority smallint, k int, h json NOT NULL);
+CREATE TABLE headed (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, priority smallint NOT NULL DEFAULT 0, k int, h json NOT NULL);
 SET client_min_messages = warning;
 SELECT ruststream.attach_queue('headed', 'id', headers_column => 'h', priority_column => 'priority',
     partition_key_column => 'k', delete_finished => true);
@@ -173,7 +173,7 @@ SELECT oldest('waits') IS NULL AS nobody_waits;
 SELECT ruststream.publish('waits', '1', priority => 1) IS NOT NULL AS published;
 SELECT oldest('waits');
 -- The oldest task is not necessarily the next one.
-INSERT INTO waits (priority, published_at) VALUES (2, now() - interval '5 hours');
+INSERT INTO waits (priority, retry_after, published_at) VALUES (2, 'epoch', now() - interval '5 hours');
 SELECT oldest('waits');
 -- A delay never counts as waiting time, even after it has passed.
 INSERT INTO waits (published_at, retry_after) VALUES
@@ -181,7 +181,7 @@ INSERT INTO waits (published_at, retry_after) VALUES
 SELECT oldest('waits');
 -- A redriven task counts as new.
 DELETE FROM waits;
-INSERT INTO dead_waits (id, attempt, headers, published_at) VALUES (1, 3, '{}', now() - interval '9 hours');
+INSERT INTO dead_waits (id, priority, retry_after, attempt, headers, published_at) VALUES (1, 0, 'epoch', 3, '{}', now() - interval '9 hours');
 SELECT ruststream.redrive('dead_waits');
 SELECT oldest('waits');
 -- A table whose only roles are id and published_at.

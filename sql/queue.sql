@@ -110,8 +110,8 @@ WHERE relname IN ('fifo_only', 'keyless', 'key_for_nothing', 'bad_key', 'dirty',
 CREATE TABLE email_jobs (
     job_id uuid PRIMARY KEY,
     "for" text NOT NULL,
-    urgency smallint,
-    not_before timestamptz,
+    urgency smallint NOT NULL DEFAULT 0,
+    not_before timestamptz NOT NULL,
     tries smallint DEFAULT 1,
     done_at timestamptz,
     meta json,
@@ -242,39 +242,28 @@ SET ROLE queue_owner;
 --
 -- Indexes that serve the claims
 --
-CREATE TABLE indexed (id bigint PRIMARY KEY, grp text NOT NULL, prio int, at timestamptz, done timestamptz);
+CREATE TABLE indexed (id bigint PRIMARY KEY, grp text NOT NULL, prio int NOT NULL DEFAULT 0, at timestamptz NOT NULL, done timestamptz);
 CREATE FUNCTION attach_indexed() RETURNS void LANGUAGE sql AS $$
     SELECT ruststream.attach_queue('queue_test.indexed', 'id', group_column => 'grp',
         priority_column => 'prio', retry_after_column => 'at', processed_at_column => 'done')
 $$;
 -- Indexes that differ only in the order of NULLs, the direction, a column, the predicate, or the
 -- operator class.
-CREATE INDEX ON indexed (grp, prio, at, id) WHERE done IS NULL;
-CREATE INDEX ON indexed (grp, prio NULLS FIRST, at DESC, id) WHERE done IS NULL;
-CREATE INDEX ON indexed (grp, prio NULLS FIRST, at NULLS FIRST) WHERE done IS NULL;
-CREATE INDEX ON indexed (grp, prio NULLS FIRST, at NULLS FIRST, id);
-CREATE INDEX ON indexed (grp, prio NULLS FIRST, at NULLS FIRST, id) WHERE done IS NULL AND prio > 0;
-CREATE INDEX ON indexed (grp, prio NULLS FIRST, at NULLS FIRST, id) WHERE done IS NOT NULL;
-CREATE INDEX ON indexed (grp text_pattern_ops, prio NULLS FIRST, at NULLS FIRST, id) WHERE done IS NULL;
-CREATE INDEX ON indexed (grp COLLATE "C", prio NULLS FIRST, at NULLS FIRST, id) WHERE done IS NULL;
+CREATE INDEX ON indexed (grp, prio NULLS FIRST, at, id) WHERE done IS NULL;
+CREATE INDEX ON indexed (grp, prio, at DESC, id) WHERE done IS NULL;
+CREATE INDEX ON indexed (grp, prio, at) WHERE done IS NULL;
+CREATE INDEX ON indexed (grp, prio, at, id);
+CREATE INDEX ON indexed (grp, prio, at, id) WHERE done IS NULL AND prio > 0;
+CREATE INDEX ON indexed (grp, prio, at, id) WHERE done IS NOT NULL;
+CREATE INDEX ON indexed (grp text_pattern_ops, prio, at, id) WHERE done IS NULL;
+CREATE INDEX ON indexed (grp COLLATE "C", prio, at, id) WHERE done IS NULL;
 SELECT attach_indexed();
 SELECT ruststream.detach_queue('indexed');
 -- Included columns are allowed.
-CREATE INDEX ON indexed (grp, prio NULLS FIRST, at NULLS FIRST, id) INCLUDE (done) WHERE done IS NULL;
+CREATE INDEX ON indexed (grp, prio, at, id) INCLUDE (done) WHERE done IS NULL;
 SELECT attach_indexed();
 SELECT ruststream.detach_queue('indexed');
 DROP TABLE indexed;
--- If no column can be NULL, a plain index also serves, and the notice shows such a command.
-CREATE TABLE never_null (id bigint PRIMARY KEY, customer int, prio int NOT NULL, at timestamptz NOT NULL);
-CREATE INDEX ON never_null (prio, at, id);
-SELECT ruststream.attach_queue('never_null', 'id', priority_column => 'prio', retry_after_column => 'at', delete_finished => true);
-SELECT ruststream.detach_queue('never_null');
-SELECT ruststream.attach_queue('never_null', 'id', priority_column => 'prio', retry_after_column => 'at',
-    partition_key_column => 'customer', delete_finished => true);
-SELECT ruststream.detach_queue('never_null');
-ALTER TABLE never_null ALTER at DROP NOT NULL;
-SELECT ruststream.attach_queue('never_null', 'id', priority_column => 'prio', retry_after_column => 'at', delete_finished => true);
-DROP TABLE never_null;
 
 --
 -- Detaching and dropping

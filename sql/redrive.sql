@@ -51,7 +51,7 @@ SELECT count(*) FROM jobs WHERE group_name = 'dead';
 SELECT ruststream.redrive('dead', subscription => 'fax "machine"');
 SELECT ruststream.redrive('dead', subscription => 'fax "machine"');
 SELECT ruststream.redrive('dead');
-SELECT id, group_name, attempt, retry_after, priority, headers FROM jobs ORDER BY id;
+SELECT id, group_name, attempt, retry_after <= now() AS is_due, priority, headers FROM jobs ORDER BY id;
 UPDATE mood SET fails = false;
 CALL ruststream.drain('mail');
 CALL ruststream.drain('fax "machine"');
@@ -77,13 +77,13 @@ SELECT * FROM texts ORDER BY id;
 -- Two queues with different columns share one dead-letter table.
 SELECT ruststream.create_queue('orders', keep_processed => true);
 CREATE TABLE bills (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, headers jsonb, payload jsonb, tries int NOT NULL,
-	due timestamptz, twice text GENERATED ALWAYS AS (payload::text || payload::text) STORED);
-CREATE INDEX ON bills (due NULLS FIRST, id);
+	due timestamptz NOT NULL DEFAULT clock_timestamp(), twice text GENERATED ALWAYS AS (payload::text || payload::text) STORED);
+CREATE INDEX ON bills (due, id);
 SELECT ruststream.attach_queue('bills', 'id', headers_column => 'headers', payload_column => 'payload', attempt_column => 'tries',
 	retry_after_column => 'due', delete_finished => true);
 CREATE TABLE "dead letters" (LIKE orders);
-ALTER TABLE "dead letters" ADD tries int, ADD due timestamptz, ADD since timestamptz DEFAULT now(),
-	ALTER attempt DROP NOT NULL;
+ALTER TABLE "dead letters" ADD tries int, ADD due timestamptz NOT NULL DEFAULT clock_timestamp(), ADD since timestamptz DEFAULT now(),
+	ALTER attempt DROP NOT NULL, ALTER priority SET DEFAULT 0, ALTER retry_after DROP NOT NULL;
 SELECT ruststream.subscribe('orders', 'orders', 'serve', workers => 0, dead_letter => '"dead letters"', max_attempts => 3, retry_delay => '0');
 SELECT ruststream.subscribe('bills', 'bills', 'serve', workers => 0, dead_letter => '"dead letters"', max_attempts => 1);
 SELECT ruststream.publish('orders', '{"order": 1}', priority => 7, headers => '{"mine": "1"}');
@@ -98,8 +98,8 @@ INSERT INTO "dead letters" (id, payload, headers, tries) VALUES (100, '{"bill": 
 SELECT ruststream.redrive('"dead letters"');
 SELECT ruststream.redrive('rs_redrive."dead letters"', subscription => 'bills');
 SELECT count(*) FROM "dead letters";
-SELECT id, priority, attempt, retry_after, processed_at, headers, payload FROM orders ORDER BY id;
-SELECT * FROM bills ORDER BY id;
+SELECT id, priority, attempt, retry_after <= now() AS is_due, processed_at, headers, payload FROM orders ORDER BY id;
+SELECT id, headers, payload, tries, due <= now() AS is_due, twice FROM bills ORDER BY id;
 UPDATE mood SET fails = false;
 CALL ruststream.drain('orders');
 CALL ruststream.drain('bills');
@@ -146,7 +146,7 @@ CREATE TABLE parted (LIKE orders) PARTITION BY HASH (id);
 CREATE TABLE parted_0 PARTITION OF parted FOR VALUES WITH (MODULUS 2, REMAINDER 0);
 CREATE TABLE parted_1 PARTITION OF parted FOR VALUES WITH (MODULUS 2, REMAINDER 1);
 SELECT ruststream.alter_subscription('orders', dead_letter => 'parted');
-INSERT INTO parted (id, attempt, headers, payload) SELECT i, 9, '{}', '{}' FROM generate_series(1, 40) AS i;
+INSERT INTO parted (id, priority, retry_after, attempt, headers, payload) SELECT i, 0, now(), 9, '{}', '{}' FROM generate_series(1, 40) AS i;
 SELECT ruststream.redrive('parted', id => '7');
 SELECT (SELECT count(*) FROM parted), array_agg(id ORDER BY id) FROM orders;
 SELECT ruststream.redrive('parted');

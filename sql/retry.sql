@@ -68,8 +68,8 @@ SELECT id, coalesce(attempt, 1) AS attempt FROM jobs ORDER BY id;
 SELECT ruststream.unsubscribe('retry');
 
 -- An urgent row whose delay is always over lets the less urgent rows run.
-CREATE TABLE polls (id int PRIMARY KEY, urgency int, due timestamptz);
-CREATE INDEX ON polls (urgency NULLS FIRST, due NULLS FIRST, id);
+CREATE TABLE polls (id int PRIMARY KEY, urgency int NOT NULL DEFAULT 0, due timestamptz NOT NULL DEFAULT clock_timestamp());
+CREATE INDEX ON polls (urgency, due, id);
 CREATE FUNCTION poll(task polls) RETURNS ruststream.outcome
 LANGUAGE sql AS $$ SELECT CASE task.id WHEN 1 THEN ruststream.retry_after('0') ELSE ruststream.ack() END $$;
 SELECT ruststream.attach_queue('polls', 'id', priority_column => 'urgency', retry_after_column => 'due',

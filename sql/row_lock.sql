@@ -9,23 +9,23 @@ CREATE SCHEMA rs_row_lock;
 SET search_path = rs_row_lock;
 
 -- a table with every role, which deletes finished rows; dead letters go to another group
-CREATE TABLE "full" (id bigint PRIMARY KEY, group_name text NOT NULL, priority int, retry_after timestamptz,
+CREATE TABLE "full" (id bigint PRIMARY KEY, group_name text NOT NULL, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(),
 	attempt int NOT NULL DEFAULT 1, headers jsonb, payload jsonb);
-CREATE INDEX ON "full" (group_name, priority NULLS FIRST, retry_after NULLS FIRST, id);
+CREATE INDEX ON "full" (group_name, priority, retry_after, id);
 SELECT ruststream.attach_queue('full', 'id', group_column => 'group_name', priority_column => 'priority',
 	retry_after_column => 'retry_after', attempt_column => 'attempt', headers_column => 'headers',
 	payload_column => 'payload', delete_finished => true);
 
 -- a table that keeps finished rows; dead letters go to another group
-CREATE TABLE kept (id bigint PRIMARY KEY, group_name text NOT NULL, retry_after timestamptz, attempt int,
+CREATE TABLE kept (id bigint PRIMARY KEY, group_name text NOT NULL, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int,
 	processed_at timestamptz, payload jsonb);
-CREATE INDEX ON kept (group_name, retry_after NULLS FIRST, id) WHERE processed_at IS NULL;
+CREATE INDEX ON kept (group_name, retry_after, id) WHERE processed_at IS NULL;
 SELECT ruststream.attach_queue('kept', 'id', group_column => 'group_name', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', processed_at_column => 'processed_at', payload_column => 'payload');
 
 -- a table without groups; dead letters go to another table
-CREATE TABLE plain (id bigint PRIMARY KEY, retry_after timestamptz, attempt smallint, payload jsonb);
-CREATE INDEX ON plain (retry_after NULLS FIRST, id);
+CREATE TABLE plain (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt smallint, payload jsonb);
+CREATE INDEX ON plain (retry_after, id);
 SELECT ruststream.attach_queue('plain', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
 	payload_column => 'payload', delete_finished => true);
 CREATE TABLE plain_dead (LIKE plain, note text DEFAULT 'moved');
@@ -35,8 +35,8 @@ CREATE TABLE counted (id bigint PRIMARY KEY, attempt bigint, payload jsonb);
 SELECT ruststream.attach_queue('counted', 'id', attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
 
 -- a table that can delay rows, but does not count attempts
-CREATE TABLE delayed (id bigint PRIMARY KEY, retry_after timestamptz, payload jsonb);
-CREATE INDEX ON delayed (retry_after NULLS FIRST, id);
+CREATE TABLE delayed (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), payload jsonb);
+CREATE INDEX ON delayed (retry_after, id);
 SELECT ruststream.attach_queue('delayed', 'id', retry_after_column => 'retry_after', payload_column => 'payload', delete_finished => true);
 
 -- a table with only an id and a payload
@@ -90,6 +90,7 @@ LANGUAGE sql AS $$
 		WHEN key = 'processed_at' THEN to_jsonb('now'::text)
 		WHEN key = 'headers' THEN value - 'ruststream-dead-lettered-at'
 		WHEN key = 'retry_after' THEN to_jsonb(CASE
+			WHEN (value #>> '{}')::timestamptz = 'epoch' THEN 'unchanged'
 			WHEN minutes <= 0 THEN 'due'
 			WHEN minutes BETWEEN 7.4 AND 10 THEN 'after the backoff'
 			WHEN minutes BETWEEN 58 AND 60 THEN 'in an hour'
@@ -114,7 +115,7 @@ BEGIN
 	DELETE FROM rs_row_lock.effect;
 	DELETE FROM ruststream_internal.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', queue, queue)
-		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
+		USING jsonb_build_object('id', 1, 'group_name', 'work', 'priority', 0, 'retry_after', 'epoch', 'attempt', attempt, 'payload', job);
 	RAISE NOTICE '== % %: % attempt %', queue, subscription, job, attempt;
 
 	CALL ruststream.drain(subscription, 1);
@@ -280,8 +281,8 @@ CALL try('plain', '{"do": "discard", "sql": "UPDATE rs_row_lock.plain SET attemp
 CALL try('full', '{"do": "dead_letter", "sql": "UPDATE rs_row_lock.full SET priority = 50"}');
 
 -- a row that the handler inserts appears only with the ack
-CALL try('plain', '{"do": "ack", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, NULL, 1)"}');
-CALL try('plain', '{"do": "discard", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, NULL, 1)"}');
+CALL try('plain', '{"do": "ack", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, to_timestamp(0), 1)"}');
+CALL try('plain', '{"do": "discard", "sql": "INSERT INTO rs_row_lock.plain VALUES (2, to_timestamp(0), 1)"}');
 CALL try('delayed', '{"do": "retry", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', NULL);
 CALL try('delayed', '{"do": "retry_after", "delay": "1 hour", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', NULL);
 CALL try('delayed', '{"do": "error", "sql": "INSERT INTO rs_row_lock.delayed VALUES (2)"}', NULL);
@@ -295,7 +296,7 @@ SELECT payload FROM bare;
 RESET ruststream.trace;
 DELETE FROM effect;
 DELETE FROM delayed;
-INSERT INTO delayed SELECT i, NULL, jsonb_build_object('do', CASE WHEN i % 3 = 0 THEN 'error' ELSE 'ack' END)
+INSERT INTO delayed SELECT i, now(), jsonb_build_object('do', CASE WHEN i % 3 = 0 THEN 'error' ELSE 'ack' END)
 	FROM generate_series(1, 9) AS i;
 SET client_min_messages = error;
 CALL ruststream.drain('delayed');

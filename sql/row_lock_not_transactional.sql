@@ -9,17 +9,17 @@ CREATE SCHEMA rs_apart;
 SET search_path = rs_apart;
 
 -- a table with every role, which deletes finished rows; dead letters go to another group
-CREATE TABLE "full" (id bigint PRIMARY KEY, group_name text NOT NULL, priority int, retry_after timestamptz,
+CREATE TABLE "full" (id bigint PRIMARY KEY, group_name text NOT NULL, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(),
 	attempt int NOT NULL DEFAULT 1, headers jsonb, payload jsonb);
-CREATE INDEX ON "full" (group_name, priority NULLS FIRST, retry_after NULLS FIRST, id);
+CREATE INDEX ON "full" (group_name, priority, retry_after, id);
 SELECT ruststream.attach_queue('full', 'id', group_column => 'group_name', priority_column => 'priority',
 	retry_after_column => 'retry_after', attempt_column => 'attempt', headers_column => 'headers',
 	payload_column => 'payload', delete_finished => true);
 
 -- a table that keeps finished rows; dead letters go to another table
-CREATE TABLE kept (id bigint PRIMARY KEY, retry_after timestamptz, attempt int,
+CREATE TABLE kept (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int,
 	processed_at timestamptz, payload jsonb);
-CREATE INDEX ON kept (retry_after NULLS FIRST, id) WHERE processed_at IS NULL;
+CREATE INDEX ON kept (retry_after, id) WHERE processed_at IS NULL;
 SELECT ruststream.attach_queue('kept', 'id', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', processed_at_column => 'processed_at', payload_column => 'payload');
 CREATE TABLE dead (LIKE kept, note text DEFAULT 'moved');
@@ -62,6 +62,7 @@ LANGUAGE sql AS $$
 		WHEN key = 'retry_after' THEN to_jsonb(CASE
 			WHEN (value #>> '{}')::timestamptz - clock_timestamp() BETWEEN '7 min' AND '10 min' THEN 'after the backoff'
 			WHEN (value #>> '{}')::timestamptz - clock_timestamp() BETWEEN '58 min' AND '60 min' THEN 'in an hour'
+			WHEN (value #>> '{}')::timestamptz = 'epoch' THEN 'unchanged'
 			ELSE 'some other time' END)
 		ELSE value END)
 	FROM jsonb_each(r - 'payload')
@@ -81,7 +82,7 @@ BEGIN
 	DELETE FROM rs_apart.effect;
 	DELETE FROM ruststream_internal.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', s.queue, s.queue)
-		USING jsonb_build_object('id', 1, 'group_name', 'work', 'attempt', attempt, 'payload', job);
+		USING jsonb_build_object('id', 1, 'group_name', 'work', 'priority', 0, 'retry_after', 'epoch', 'attempt', attempt, 'payload', job);
 	RAISE NOTICE '== % %: % attempt %', s.queue, subscription, job, attempt;
 
 	CALL ruststream.drain(subscription, 1);

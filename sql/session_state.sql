@@ -12,8 +12,8 @@ CREATE SCHEMA rs_hygiene;
 GRANT USAGE ON SCHEMA rs_hygiene TO regress_rs_hygiene_other;
 SET search_path = rs_hygiene, public;
 
-CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz, attempt int NOT NULL DEFAULT 1, payload jsonb);
-CREATE INDEX ON jobs (retry_after NULLS FIRST, id);
+CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb);
+CREATE INDEX ON jobs (retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
 	payload_column => 'payload', delete_finished => true);
 

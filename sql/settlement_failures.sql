@@ -9,8 +9,8 @@ RESET client_min_messages;
 CREATE SCHEMA rs_settlement;
 SET search_path = rs_settlement;
 
-CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz, attempt int NOT NULL DEFAULT 1, payload jsonb);
-CREATE INDEX ON jobs (retry_after NULLS FIRST, id);
+CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1, payload jsonb);
+CREATE INDEX ON jobs (retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
 	payload_column => 'payload', delete_finished => true);
 CREATE TABLE jobs_dead (LIKE jobs);
@@ -54,7 +54,7 @@ BEGIN
 	PERFORM setval('rs_settlement.calls', 1, false);
 	COMMIT;
 	CALL ruststream.drain('settlement', max_deliveries);
-	FOR r IN SELECT id, attempt, CASE WHEN retry_after IS NULL THEN 'now' ELSE 'later' END AS back FROM rs_settlement.jobs
+	FOR r IN SELECT id, attempt, CASE WHEN retry_after = 'epoch' THEN 'now' ELSE 'later' END AS back FROM rs_settlement.jobs
 	LOOP
 		RAISE NOTICE 'row % attempt % back %', r.id, r.attempt, r.back;
 	END LOOP;
@@ -199,8 +199,8 @@ CREATE ROLE regress_rs_settlement LOGIN;
 CREATE SCHEMA rs_settlement_rls AUTHORIZATION regress_rs_settlement;
 \connect - regress_rs_settlement
 SET search_path = rs_settlement_rls;
-CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz, attempt int NOT NULL DEFAULT 1, payload jsonb);
-CREATE INDEX ON jobs (retry_after NULLS FIRST, id);
+CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1, payload jsonb);
+CREATE INDEX ON jobs (retry_after, id);
 CREATE TABLE effect (id text);
 CREATE FUNCTION handle(jsonb, d ruststream.delivery) RETURNS void
 LANGUAGE sql AS 'INSERT INTO rs_settlement_rls.effect VALUES (d.id)';
@@ -224,7 +224,7 @@ INSERT INTO jobs VALUES (4), (5);
 CALL ruststream.drain('rls');
 SELECT id, attempt, retry_after > now() AS later FROM jobs ORDER BY id;
 -- no change of the row is possible, so it stays as it is, and its worker skips it
-UPDATE jobs SET retry_after = NULL;
+UPDATE jobs SET retry_after = 'epoch';
 DROP POLICY change ON jobs;
 CREATE POLICY change ON jobs FOR UPDATE USING (true) WITH CHECK (false);
 SELECT ruststream.alter_subscription('rls', retry_delay => '10 s');

@@ -9,8 +9,8 @@ RESET client_min_messages;
 CREATE SCHEMA rs_commits;
 SET search_path = rs_commits;
 
-CREATE TABLE jobs (id bigint PRIMARY KEY, retry_after timestamptz, attempt int NOT NULL DEFAULT 1, payload jsonb);
-CREATE INDEX ON jobs (retry_after NULLS FIRST, id);
+CREATE TABLE jobs (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb);
+CREATE INDEX ON jobs (retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
 	payload_column => 'payload', delete_finished => true);
 CREATE TABLE dead (LIKE jobs);
@@ -340,7 +340,7 @@ INSERT INTO jobs (id, payload)
 	SELECT row_number() OVER (ORDER BY k.n, w.n), jsonb_build_object('leave', what) || kept
 	FROM unnest('{setting,path,role,prepared,cursor,hold,table,lock,listen}'::text[]) WITH ORDINALITY AS w (what, n),
 		unnest('{"{}", "{\"do\": \"discard\"}"}'::jsonb[]) WITH ORDINALITY AS k (kept, n);
-INSERT INTO jobs VALUES (100, NULL, 1, '{"leave": "setting"}');
+INSERT INTO jobs VALUES (100, DEFAULT, 1, '{"leave": "setting"}');
 CALL ruststream.drain('work');
 -- Show the acked deliveries and the state that each has found.  All have found the same.
 SELECT count(*), note FROM effect GROUP BY note;

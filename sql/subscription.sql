@@ -91,7 +91,7 @@ SELECT ruststream.attach_queue('bare', 'id', delete_finished => true);
 CREATE TABLE dead_bare (id int, extra text NOT NULL);
 CREATE TABLE dead_other (id bigint);
 CREATE TEMP TABLE dead_temp (id int);
-CREATE TABLE slow (id int PRIMARY KEY, prio int);
+CREATE TABLE slow (id int PRIMARY KEY, prio int NOT NULL DEFAULT 0);
 SET client_min_messages = warning;
 SELECT ruststream.attach_queue('slow', 'id', priority_column => 'prio', delete_finished => true);
 RESET client_min_messages;
@@ -157,7 +157,7 @@ SELECT refused(format('SELECT ruststream.subscribe(%s)', a)) FROM (VALUES
 ) AS v (a);
 
 -- When the index exists, subscribe succeeds.
-CREATE INDEX ON slow (prio NULLS FIRST, id);
+CREATE INDEX ON slow (prio, id);
 SELECT ruststream.subscribe('slow', 'slow', 'on_slow', workers => 0);
 
 -- Above read committed, deliveries can conflict.

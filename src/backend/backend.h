@@ -187,10 +187,8 @@ typedef struct RsClaimedRow
 	bool headers_isnull;
 	Datum input; /* the whole row, or its raw payload */
 	bool input_isnull;
-	int64 priority;
-	bool priority_isnull;
-	bool was_delayed;         /* the row had a retry_after */
-	TimestampTz due;          /* the row's retry_after, if was_delayed */
+	int64 priority;           /* 0 if the queue has no such column */
+	TimestampTz due;          /* its retry_after; DT_NOBEGIN if the queue has no such column */
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
 	TransactionId xmin;       /* of the candidate for its ordering group's turn; see cutoff.c */
 	Oid table_oid;            /* row lock form: the row's location at the time of the claim */

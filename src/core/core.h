@@ -241,9 +241,9 @@ typedef struct rs_table
 	bool fifo;                         /* process one row of a group at a time */
 	bool headers_are_json;             /* the headers column has type json, not jsonb */
 	bool only;                         /* a plain table, read without its inheritance children */
-	bool never_null;      /* PostgreSQL: priority and retry_after are NOT NULL; omit NULLS FIRST */
-	const char *lock_key; /* key template of the advisory lock form, or NULL */
-	int64_t attempt_max;  /* the largest value of the attempt column; 0: that of 64 bits */
+	bool has_delay_index;              /* PostgreSQL: see search_postgresql.c */
+	const char *lock_key;              /* key template of the advisory lock form, or NULL */
+	int64_t attempt_max; /* the largest value of the attempt column; 0: that of 64 bits */
 	rs_isolation isolation;
 	rs_mode mode;            /* SQLite: the transaction mode */
 	const char *claim_index; /* MySQL: the index that claims must use; NULL: any */
@@ -394,12 +394,9 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* Row lock and lease forms: return id, attempt, headers, the row, priority, retry_after. */   \
 	X(RS_OP_CLAIM_ROW, "claim_row")                                                                \
 	X(RS_OP_CLAIM_PAYLOAD, "claim_payload") /* the same, with the payload instead of the row */    \
-	/* The same claims, starting after a cursor whose priority is NULL. */                         \
+	/* The same claims, starting after a cursor. */                                                \
 	X(RS_OP_CLAIM_ROW_BEHIND, "claim_row_behind")                                                  \
 	X(RS_OP_CLAIM_PAYLOAD_BEHIND, "claim_payload_behind")                                          \
-	/* The same claims, starting after a cursor whose priority is not NULL. */                     \
-	X(RS_OP_CLAIM_ROW_BEHIND_PRIORITY, "claim_row_behind_priority")                                \
-	X(RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY, "claim_payload_behind_priority")                        \
 	/* Claim the head of an ordering group: the row that must be delivered next. */                \
 	X(RS_OP_CLAIM_ORDERING_GROUP_ROW, "claim_ordering_group_row")                                  \
 	X(RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, "claim_ordering_group_payload")                          \
@@ -425,10 +422,8 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* Advisory lock form: find candidates, and return their id, lock key and partition key. */    \
 	X(RS_OP_CANDIDATES, "candidates")                                                              \
 	X(RS_OP_CANDIDATES_BEHIND, "candidates_behind")                                                \
-	X(RS_OP_CANDIDATES_BEHIND_PRIORITY, "candidates_behind_priority")                              \
 	X(RS_OP_FREE_CANDIDATES, "free_candidates") /* only rows whose lock key is not held */         \
 	X(RS_OP_FREE_CANDIDATES_BEHIND, "free_candidates_behind")                                      \
-	X(RS_OP_FREE_CANDIDATES_BEHIND_PRIORITY, "free_candidates_behind_priority")                    \
 	/* the head of an ordering group, as such a candidate */                                       \
 	X(RS_OP_ORDERING_GROUP_CANDIDATE, "ordering_group_candidate")                                  \
 	/* the first candidate outside any ordering group */                                           \
@@ -441,7 +436,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_CLAIMABLE, "claimable") /* test whether a settlement has left a row due */             \
 	X(RS_OP_MORE_CANDIDATES, "more_candidates") /* SQLite: find many candidates at once */         \
 	X(RS_OP_UNFINISHED, "unfinished") /* test whether a row is still a task, without locking it */ \
-	X(RS_OP_LAST, "last")             /* the last row in claim order: id, priority, retry_after */ \
+	X(RS_OP_COUNT_DUE, "count_due")   /* count the due rows, up to :limit */                       \
 	X(RS_OP_VISIBLE, "visible")       /* test whether the current user sees a row */               \
 	X(RS_OP_READ_ROW, "read_row")     /* lock a row by id, and return it like a claim */           \
 	X(RS_OP_ACK, "ack")               /* end the row: delete it, or mark it as processed */        \
@@ -619,8 +614,7 @@ extern bool rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_ind
  * rs_statement_render, without parameters.
  *
  * rs_index_columns writes the roles of the index's columns into roles[], in order.  It returns
- * their number, which is at most RS_ROLE_COUNT.  All columns are ascending.  The columns priority
- * and retry_after are NULLS FIRST, unless never_null is set.
+ * their number, which is at most RS_ROLE_COUNT.  All columns are ascending.
  *
  * The lease index contains only leased rows.  The other indexes contain only unprocessed rows, if
  * the table has processed_at.  MySQL has no partial indexes, so it uses processed_at as an index

@@ -67,16 +67,13 @@
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :announced)]"
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
-/* ORDER BY must match the index's NULLS FIRST or NULLS LAST, even if there are no NULLs. */
-#define NULLS "[!never_null: NULLS FIRST]"
-
 /*
  * The order of the indexes from rs_index_render, without the columns that are compared for
  * equality.
  */
 #define IN_CLAIM_ORDER(first)                                                                      \
-	" ORDER BY" first "[priority: ruststream_row.{priority}" NULLS ",]"                            \
-	"[retry_after: ruststream_row.{retry_after}" NULLS ",] ruststream_row.{id}"
+	" ORDER BY" first "[priority: ruststream_row.{priority},]"                                     \
+	"[retry_after: ruststream_row.{retry_after},] ruststream_row.{id}"
 #define CLAIM_ORDER IN_CLAIM_ORDER("")
 
 /* NULL and 0 count as the first attempt. */
@@ -89,8 +86,8 @@
 /* The rows that this worker skips for now, because they came back.  See skip.c and backoff.c. */
 #define ABOVE_LOWER_BOUND                                                                          \
 	"[!fifo:" WHERE " (:lower_bound IS NULL OR ROW("                                               \
-	"[priority:COALESCE(ruststream_row.{priority}::pg_catalog.int8, '-9223372036854775808'), ]"    \
-	"[retry_after:COALESCE(ruststream_row.{retry_after}, '-infinity'), ]ruststream_row.{id})"      \
+	"[priority:ruststream_row.{priority}, ]"                                                       \
+	"[retry_after:ruststream_row.{retry_after}, ]ruststream_row.{id})"                             \
 	" OPERATOR(pg_catalog.>) ROW([priority::lower_bound_priority, ]"                               \
 	"[retry_after::lower_bound_due, ]:lower_bound))]"
 #define NOT_LISTED                                                                                 \
@@ -131,9 +128,7 @@
 		  " AND (k.pid IS NULL OR k.pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()))"
 
 /* The row is due, whatever its place in an ordering group. */
-#define DUE                                                                                        \
-	"[retry_after:" WHERE " (ruststream_row.{retry_after} IS NULL OR"                              \
-	" ruststream_row.{retry_after} OPERATOR(pg_catalog.<=) :now)]"
+#define DUE "[retry_after:" WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<=) :now]"
 
 /*
  * Row lock form: the row's location, which shows whether the row has changed within its claim's
@@ -190,14 +185,13 @@
 	" FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED which condition order end
 
 /*
- * The rows that follow the last claimed row, have the same priority, and have no delay.  With
- * these conditions, the index scan starts directly after the last claimed row.
+ * The due rows that follow the last claimed row, and have the same priority.  With these
+ * conditions, the index scan starts directly after the last claimed row.
  */
 #define BEHIND                                                                                     \
-	"[retry_after:" WHERE " ruststream_row.{retry_after} IS NULL]" WHERE                           \
-	" ruststream_row.{id} OPERATOR(pg_catalog.>) :id"
-#define OF_NO_PRIORITY "[priority:" WHERE " ruststream_row.{priority} IS NULL]"
-#define OF_PRIORITY WHERE " ruststream_row.{priority} OPERATOR(pg_catalog.=) :priority"
+	"[priority:" WHERE " ruststream_row.{priority} OPERATOR(pg_catalog.=) :priority]" WHERE        \
+	" ([retry_after:ruststream_row.{retry_after}, ]ruststream_row.{id})"                           \
+	" OPERATOR(pg_catalog.>) ([retry_after::until, ]:id)" DUE
 
 /* If one statement finds and changes a row, it returns the row as it was before the change. */
 #define FOUND                                                                                      \

@@ -10,22 +10,12 @@
 #include "fragments_postgresql.h"
 
 /*
- * A claim reads the ranges of the index in claim order: for each priority, the rows without a
- * delay, and then the rows whose delay is over.  A single scan with a filter would read all waiting
- * rows whenever nothing is due.  With a million scheduled tasks, each poll would take a second.  A
- * claim stops at its limit.  If nothing is due, it costs a few descents of the index for each
- * priority.
+ * A claim reads one range of the index for each priority: the rows that are due.  A single scan
+ * with a filter would read all waiting rows whenever nothing is due.  With a million scheduled
+ * tasks, each poll would take a second.  A claim stops at its limit.  If nothing is due, it costs
+ * two descents of the index for each priority.
  */
-#define UNDELAYED WHERE " ruststream_row.{retry_after} IS NULL"
-#define COME_DUE WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<=) :now"
 #define OF_LEVEL WHERE " ruststream_row.{priority} OPERATOR(pg_catalog.=) ruststream_level.priority"
-
-#define FIND_UNDELAYED(found, which) FIND(found, which UNDELAYED)
-#define FIND_COME_DUE(found, which) FIND(found, which COME_DUE)
-#define FIND_BY_DELAY(found, which)                                                                \
-	"SELECT * FROM (" FIND_UNDELAYED(found, which) ") AS ruststream_undelayed UNION ALL SELECT * " \
-												   "FROM (" FIND_COME_DUE(                         \
-													   found, which) ") AS ruststream_come_due"
 
 /*
  * Find the next priority by one descent of the index.  Each waiting task may have a priority of its
@@ -36,8 +26,7 @@
 #define PRIORITIES(selected, ordering_group, first, which)                                         \
 	"SELECT " selected                                                                             \
 	" FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED ordering_group which                \
-	" ORDER BY" first " ruststream_row.{priority}" NULLS " LIMIT "
-#define OF_A_PRIORITY WHERE " ruststream_row.{priority} IS NOT NULL"
+	" ORDER BY" first " ruststream_row.{priority} LIMIT "
 #define OF_NEXT_PRIORITY                                                                           \
 	WHERE " ruststream_row.{priority} OPERATOR(pg_catalog.>) ruststream_level.priority"
 #define AHEAD(ordering_group, first)                                                               \
@@ -45,72 +34,54 @@
 		"ruststream_row.{priority}, ruststream_row.{retry_after}", ordering_group, first,          \
 		OF_NEXT_PRIORITY) "CASE WHEN ruststream_level.number OPERATOR(pg_catalog.<)"               \
 						  " 100 THEN 1 ELSE 300 END) AS ruststream_ahead (priority, due)"
+#define FIRST_LEVEL(ordering_group, first)                                                         \
+	PRIORITIES("ruststream_row.{priority}::pg_catalog.int8, 1", ordering_group, first, "") "1"
+#define NEXT_LEVEL(ordering_group, first)                                                          \
+	"SELECT COALESCE(pg_catalog.min(ruststream_ahead.priority)"                                    \
+	" FILTER (WHERE ruststream_ahead.due OPERATOR(pg_catalog.<=) :now),"                           \
+	" pg_catalog.max(ruststream_ahead.priority)) FROM " AHEAD(ordering_group, first)
+#define WITH_LEVELS(first_level, next_level)                                                       \
+	"WITH RECURSIVE ruststream_level (priority, number) AS ((" first_level ") UNION ALL"           \
+	" SELECT (" next_level "), ruststream_level.number OPERATOR(pg_catalog.+) 1"                   \
+	" FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL) "
 #define LEVELS(ordering_group, first)                                                              \
-	"WITH RECURSIVE ruststream_level (priority, number) AS ((",                                    \
-		PRIORITIES("ruststream_row.{priority}::pg_catalog.int8, 1", ordering_group, first,         \
-				   OF_A_PRIORITY),                                                                 \
-		"1) UNION ALL SELECT (SELECT COALESCE(pg_catalog.min(ruststream_ahead.priority)"           \
-		" FILTER (WHERE ruststream_ahead.due IS NULL"                                              \
-		" OR ruststream_ahead.due OPERATOR(pg_catalog.<=) :now),"                                  \
-		" pg_catalog.max(ruststream_ahead.priority)) FROM ",                                       \
-		AHEAD(ordering_group, first),                                                              \
-		"), ruststream_level.number OPERATOR(pg_catalog.+) 1"                                      \
-		" FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL) "
-#define OF_EACH_LEVEL                                                                              \
-	" UNION ALL SELECT ruststream_found.* FROM ruststream_level CROSS JOIN LATERAL ("
-#define END_LEVELS(limit)                                                                          \
-	limit ") AS ruststream_found WHERE ruststream_level.priority IS NOT NULL" limit
+	WITH_LEVELS(FIRST_LEVEL(ordering_group, first), NEXT_LEVEL(ordering_group, first))
+#define OF_EACH_LEVEL "SELECT ruststream_found.* FROM ruststream_level CROSS JOIN LATERAL ("
+#define END_LEVELS ") AS ruststream_found WHERE ruststream_level.priority IS NOT NULL"
 
 /*
- * The claims of a table with retry_after.  Each (.. condition ..) stands for the usual claim of
- * statement_postgresql.c, including its ORDER BY and LIMIT, with that condition added.
- *
- * SELECT * FROM (.. ruststream_row."retry_after" IS NULL ..) AS ruststream_undelayed
- * UNION ALL SELECT * FROM (.. ruststream_row."retry_after" OPERATOR(pg_catalog.<=) :now ..)
- *     AS ruststream_come_due
- * LIMIT :limit
- *
- * and with priority as well
+ * The claims of a table with priority and retry_after:
  *
  * WITH RECURSIVE ruststream_level (priority, number) AS (
  *     (SELECT ruststream_row."priority"::pg_catalog.int8, 1 FROM ..
- *      WHERE .. AND ruststream_row."priority" IS NOT NULL
- *      ORDER BY ruststream_row."priority" NULLS FIRST LIMIT 1)
+ *      ORDER BY ruststream_row."priority" LIMIT 1)
  *     UNION ALL SELECT
  *         (SELECT COALESCE(.. the first priority that is due, or the last ..) FROM (
  *              SELECT ruststream_row."priority", ruststream_row."retry_after" FROM ..
  *              WHERE .. AND ruststream_row."priority" OPERATOR(pg_catalog.>)
  *                           ruststream_level.priority
- *              ORDER BY ruststream_row."priority" NULLS FIRST
+ *              ORDER BY ruststream_row."priority"
  *              LIMIT CASE WHEN ruststream_level.number OPERATOR(pg_catalog.<) 100
  *                    THEN 1 ELSE 300 END) AS ruststream_ahead (priority, due)),
  *         ruststream_level.number OPERATOR(pg_catalog.+) 1
  *     FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL)
- * .. the two ranges of "priority" IS NULL, as above ..
- * UNION ALL SELECT ruststream_found.* FROM ruststream_level CROSS JOIN LATERAL (
- *     .. the two ranges of "priority" OPERATOR(pg_catalog.=) ruststream_level.priority ..
- *     LIMIT :limit) AS ruststream_found
+ * SELECT ruststream_found.* FROM ruststream_level CROSS JOIN LATERAL (
+ *     .. the usual claim, for "priority" OPERATOR(pg_catalog.=) ruststream_level.priority ..)
+ *     AS ruststream_found
  * WHERE ruststream_level.priority IS NOT NULL
  * LIMIT :limit
  *
  * For a table with partition keys, these claims find the rows without a key.  The macro argument
  * "ordering_group" is the condition that selects the rows of one key.
  */
-#define IN_ONE(found, ordering_group) FIND(found, ordering_group)
-#define BY_DELAY(found, ordering_group, limit) FIND_BY_DELAY(found, ordering_group), limit
+#define IN_ONE(found, ordering_group) FIND(found, ordering_group DUE)
 #define BY_LEVEL(found, ordering_group, levels, limit)                                             \
-	levels, FIND_BY_DELAY(found, ordering_group OF_NO_PRIORITY), OF_EACH_LEVEL,                    \
-		FIND_BY_DELAY(found, ordering_group OF_LEVEL), END_LEVELS(limit)
+	levels OF_EACH_LEVEL, IN_ONE(found, ordering_group OF_LEVEL), END_LEVELS limit
 #define GROUPS_LEVELS LEVELS("", "")
 #define LOOSE_LEVELS LEVELS(OF_NO_KEY, KEY_FIRST)
 
 #define LIMIT " LIMIT :limit"
 
-static const char *const claim_row_by_delay[] = {BY_DELAY(CLAIM_ROW, "", LIMIT), NULL};
-static const char *const claim_payload_by_delay[] = {BY_DELAY(CLAIM_PAYLOAD, "", LIMIT), NULL};
-static const char *const candidates_by_delay[] = {BY_DELAY(OF_CANDIDATES, "", LIMIT), NULL};
-static const char *const free_candidates_by_delay[] = {BY_DELAY(OF_FREE_CANDIDATES, "", LIMIT),
-													   NULL};
 static const char *const claim_row_by_level[] = {BY_LEVEL(CLAIM_ROW, "", GROUPS_LEVELS, LIMIT),
 												 NULL};
 static const char *const claim_payload_by_level[] = {
@@ -123,9 +94,15 @@ static const char *const claim_loose_row_by_level[] = {BY_LEVEL(CLAIM_ROW, "", L
 													   NULL};
 static const char *const claim_loose_payload_by_level[] = {
 	BY_LEVEL(CLAIM_PAYLOAD, "", LOOSE_LEVELS, LIMIT), NULL};
-static const char *const loose_by_delay[] = {BY_DELAY(OF_LOOSE_CANDIDATES, "", LIMIT), NULL};
 static const char *const loose_by_level[] = {BY_LEVEL(OF_LOOSE_CANDIDATES, "", LOOSE_LEVELS, LIMIT),
 											 NULL};
+
+/* SELECT pg_catalog.count(*) FROM (.. the first :limit due rows ..) AS ruststream_due */
+#define OF_COUNT ("1", "", CLAIM_ORDER, LIMIT)
+#define COUNT(...) "SELECT pg_catalog.count(*) FROM (", __VA_ARGS__, ") AS ruststream_due"
+static const char *const count_due[] = {COUNT(IN_ONE(OF_COUNT, "")), NULL};
+static const char *const count_due_by_level[] = {
+	COUNT(BY_LEVEL(OF_COUNT, "", GROUPS_LEVELS, LIMIT)), NULL};
 
 /*
  * The head of a partition key is the first of its due rows.  The search for it takes no lock,
@@ -141,22 +118,17 @@ static const char *const loose_by_level[] = {BY_LEVEL(OF_LOOSE_CANDIDATES, "", L
  */
 #define ONE " LIMIT 1"
 #define HEAD IN_ONE(OF_HEAD, READ_KEY)
-#define HEAD_BY_DELAY BY_DELAY(OF_HEAD, READ_KEY, ONE)
 #define HEAD_BY_LEVEL BY_LEVEL(OF_HEAD, READ_KEY, LEVELS(READ_KEY, ""), ONE)
 
 #define NEXT IN_ONE(OF_NEXT, READ_KEY)
-#define NEXT_BY_DELAY BY_DELAY(OF_NEXT, READ_KEY, ONE)
 #define NEXT_BY_LEVEL BY_LEVEL(OF_NEXT, READ_KEY, LEVELS(READ_KEY, ""), ONE)
 #define CLAIM_HEAD(carried, ...)                                                                   \
 	{                                                                                              \
 		ORDERING_GROUP_HEAD(CLAIMED(carried) ROW_TID), __VA_ARGS__, ORDERING_GROUP_END, NULL       \
 	}
 static const char *const claim_key_row[] = CLAIM_HEAD("ruststream_row", NEXT);
-static const char *const claim_key_row_by_delay[] = CLAIM_HEAD("ruststream_row", NEXT_BY_DELAY);
 static const char *const claim_key_row_by_level[] = CLAIM_HEAD("ruststream_row", NEXT_BY_LEVEL);
 static const char *const claim_key_payload[] = CLAIM_HEAD("ruststream_row.{payload}", NEXT);
-static const char *const claim_key_payload_by_delay[] =
-	CLAIM_HEAD("ruststream_row.{payload}", NEXT_BY_DELAY);
 static const char *const claim_key_payload_by_level[] =
 	CLAIM_HEAD("ruststream_row.{payload}", NEXT_BY_LEVEL);
 
@@ -166,7 +138,6 @@ static const char *const claim_key_payload_by_level[] =
 		ORDERING_GROUP_HEAD(CANDIDATE), __VA_ARGS__, ")" NOT_SKIPPED, NULL                         \
 	}
 static const char *const key_candidate[] = HEAD_CANDIDATE(HEAD);
-static const char *const key_candidate_by_delay[] = HEAD_CANDIDATE(HEAD_BY_DELAY);
 static const char *const key_candidate_by_level[] = HEAD_CANDIDATE(HEAD_BY_LEVEL);
 
 /* Return the id of the key's leased row, or of its head if no row is leased. */
@@ -175,7 +146,6 @@ static const char *const key_candidate_by_level[] = HEAD_CANDIDATE(HEAD_BY_LEVEL
 		ORDERING_GROUP_FIRST, __VA_ARGS__, END_ORDERING_GROUP_FIRST, NULL                          \
 	}
 static const char *const key_first[] = FIRST_OF_KEY(HEAD);
-static const char *const key_first_by_delay[] = FIRST_OF_KEY(HEAD_BY_DELAY);
 static const char *const key_first_by_level[] = FIRST_OF_KEY(HEAD_BY_LEVEL);
 
 /*
@@ -194,11 +164,8 @@ static const char *const key_first_by_level[] = FIRST_OF_KEY(HEAD_BY_LEVEL);
 			__VA_ARGS__, "))" TAKE_END, NULL                                                       \
 	}
 static const char *const take_key_row[] = TAKE_HEAD("ruststream_row", HEAD);
-static const char *const take_key_row_by_delay[] = TAKE_HEAD("ruststream_row", HEAD_BY_DELAY);
 static const char *const take_key_row_by_level[] = TAKE_HEAD("ruststream_row", HEAD_BY_LEVEL);
 static const char *const take_key_payload[] = TAKE_HEAD("ruststream_row.{payload}", HEAD);
-static const char *const take_key_payload_by_delay[] =
-	TAKE_HEAD("ruststream_row.{payload}", HEAD_BY_DELAY);
 static const char *const take_key_payload_by_level[] =
 	TAKE_HEAD("ruststream_row.{payload}", HEAD_BY_LEVEL);
 
@@ -209,27 +176,24 @@ static const char *const take_key_payload_by_level[] =
  * One descent of the index leads from an ordering group to the next.  That passes any number of
  * rows of one ordering group, but there may also be a million ordering groups whose rows all wait.
  * So after five ordering groups whose first row waits, each step jumps to the next ordering group
- * that has a due row.  No single index can find that ordering group, so the step takes the earlier
- * one of two:
- *
- * - The next ordering group with an undelayed row.  The partial index of create_queue leads
- *   directly to it.
- * - The next ordering group with a row whose delay is over.  This is a scan of the ordering groups'
- *   index.  It tests "retry_after" within the index, so it reads one block for 100 to 200 waiting
- *   rows.  Without the partial index, the search for undelayed rows is such a scan, too.
+ * that has a due row.  The jump is a scan of the ordering groups' index.  It tests "retry_after"
+ * within the index, so it reads one block for 100 to 200 waiting rows.
  *
  * With partition keys, the claim index leads to the due rows, but not in the order of their keys.
- * If it has at most 100 rows of one kind, their list replaces the search for that kind.  A list
- * can cost one block per row, while the claims of a round share one scan.  So a longer list pays
- * only if few keys are due: up to 1,000 rows whose delay is over, if the first have up to 10 keys.
+ * If at most 100 rows are due, their list replaces the scan.  A list can cost one block per row,
+ * while the claims of a round share one scan.  So a longer list pays only if few keys are due: up
+ * to 1,000 rows, if the first have up to 10 keys.
  *
- * FIFO groups have no such index, so each jump scans, and RS_OP_GROUPS does without jumps.  Only
+ * A backlog would make that list too long.  So the optional delay index (sql/shared/queue.sql)
+ * keeps the rows that were published without a delay in the order of their keys.  It leads directly
+ * to the next key with such a row, and the list needs only the rows whose delay is over.
+ *
+ * FIFO groups have neither index, so each jump scans, and RS_OP_GROUPS does without jumps.  Only
  * this statement tells the worker when the next group comes due.  So the scan also stops at
  * each group that comes due earlier than all groups before it, and than :until if that is set.
  *
  * WITH RECURSIVE
- * ruststream_few_undelayed AS (.. the keys of the first 101 undelayed rows ..),
- * ruststream_few_come_due AS (.. the same for 1,001 rows whose delay is over ..),
+ * ruststream_few_come_due AS (.. the keys of the first 1,001 rows of the list ..),
  * ruststream_ready (ordering_group) AS (.. a skip scan of those with undelayed rows ..),
  * ruststream_walk (ordering_group, id, due, published, xid, waiting, earliest) AS (
  *     .. the first row of the first ordering group ..
@@ -253,16 +217,25 @@ static const char *const take_key_payload_by_level[] =
 #define FIRST_ORDERING_GROUP(rows, order) "(SELECT " ORDERING_GROUP rows order " LIMIT 1)"
 #define BY_ORDERING_GROUP " ORDER BY " ORDERING_GROUP
 
-/* The lists of due rows.  A list that reaches its limit is incomplete. */
-#define OF_FEW(limit) (ORDERING_GROUP, "", CLAIM_ORDER, limit)
-#define FEW_BY_DELAY(range, limit) FIND(OF_FEW(limit), range)
-#define FEW_BY_LEVEL(range, limit)                                                                 \
-	GROUPS_LEVELS, "(" FIND(OF_FEW(limit), OF_NO_PRIORITY range) ")" OF_EACH_LEVEL,                \
-		FIND(OF_FEW(limit), OF_LEVEL range) END_LEVELS("") limit
-#define LISTS(few)                                                                                 \
-	"ruststream_few_undelayed AS MATERIALIZED (", few(UNDELAYED, " LIMIT 101"),                    \
-		"), ruststream_few_come_due AS MATERIALIZED (", few(COME_DUE, " LIMIT 1001"), "), "
-#define WHEN_FEW_UNDELAYED " WHEN NOT EXISTS (SELECT FROM ruststream_few_undelayed OFFSET 100)"
+/* The expression of the delay index. */
+#define DELAY                                                                                      \
+	" (CASE WHEN ruststream_row.{retry_after} OPERATOR(pg_catalog.>)"                              \
+	" ruststream_row.{published_at} THEN ruststream_row.{retry_after} ELSE '-infinity' END)"
+
+/* The list of due rows.  If it reaches its limit, it is incomplete. */
+#define FEW " LIMIT 1001"
+#define OF_FEW (ORDERING_GROUP, "", CLAIM_ORDER, FEW)
+#define FEW_BY_DELAY IN_ONE(OF_FEW, "")
+#define FEW_BY_LEVEL                                                                               \
+	GROUPS_LEVELS OF_EACH_LEVEL IN_ONE(OF_FEW, OF_LEVEL)                                           \
+	END_LEVELS FEW
+#define FEW_DELAYED                                                                                \
+	"SELECT " ORDERING_GROUP OF_ALL_ORDERING_GROUPS ANY_ORDERING_GROUP " AND" DELAY                \
+	" OPERATOR(pg_catalog.>) '-infinity' AND" DELAY                                                \
+	" OPERATOR(pg_catalog.<=) :now ORDER BY" DELAY FEW
+#define LIST(few)                                                                                  \
+	"ruststream_few_come_due AS MATERIALIZED ([delay_index:" FEW_DELAYED "][!delay_index:" few     \
+	"]), "
 #define WHEN_FEW_COME_DUE                                                                          \
 	" WHEN (SELECT pg_catalog.count(*) OPERATOR(pg_catalog.<=) 100"                                \
 	" OR pg_catalog.count(DISTINCT " ORDERING_GROUP ") OPERATOR(pg_catalog.<=) 10"                 \
@@ -271,17 +244,15 @@ static const char *const take_key_payload_by_level[] =
 #define THEN_LISTED(list, which)                                                                   \
 	" THEN " FIRST_ORDERING_GROUP(" FROM " list " AS ruststream_row{}" which, BY_ORDERING_GROUP)
 
-/* An index does not know that its column is NOT NULL, and would be scanned to its end. */
-#define SCAN_UNDELAYED(which)                                                                      \
-	FIRST_ORDERING_GROUP(OF_ALL_ORDERING_GROUPS which UNDELAYED "[never_null: AND false]",         \
+#define NEXT_UNDELAYED(which)                                                                      \
+	FIRST_ORDERING_GROUP(OF_ALL_ORDERING_GROUPS which " AND" DELAY                                 \
+													  " OPERATOR(pg_catalog.=) '-infinity'",       \
 						 BY_ORDERING_GROUP)
-#define LIST_UNDELAYED(which)                                                                      \
-	"[!fifo:CASE" WHEN_FEW_UNDELAYED THEN_LISTED("ruststream_few_undelayed", which) " ELSE ]"
-#define NEXT_UNDELAYED(which) LIST_UNDELAYED(which) SCAN_UNDELAYED(which) "[!fifo: END]"
-#define READY(first)                                                                               \
-	"ruststream_ready (ordering_group) AS (SELECT " NEXT_UNDELAYED(first),                         \
-		" UNION ALL SELECT " NEXT_UNDELAYED(AFTER("ruststream_ready.ordering_group")),             \
-		" FROM ruststream_ready WHERE ruststream_ready.ordering_group IS NOT NULL), "
+#define LATER_UNDELAYED NEXT_UNDELAYED(AFTER("ruststream_ready.ordering_group"))
+#define READY_FROM(first)                                                                          \
+	"[delay_index:ruststream_ready (ordering_group) AS (SELECT " first                             \
+	" UNION ALL SELECT " LATER_UNDELAYED                                                           \
+	" FROM ruststream_ready WHERE ruststream_ready.ordering_group IS NOT NULL), ]"
 
 /*
  * The number of waiting ordering groups and their earliest time, including that of this step.
@@ -291,26 +262,29 @@ static const char *const take_key_payload_by_level[] =
 #define EARLIEST "LEAST(ruststream_walk.earliest, CASE WHEN " WAITS " THEN ruststream_walk.due END)"
 #define JUMPS "(" WAITING " OPERATOR(pg_catalog.>=) 5)"
 
-/* The next ordering group with an undelayed row is the bound at which the second search can end. */
+/* The next ordering group with an undelayed row is the bound at which the scan can end. */
 #define DUE_EARLIER                                                                                \
 	WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<) LEAST(:until, " EARLIEST ")"
 #define SCAN_COME_DUE(which)                                                                       \
 	FIRST_ORDERING_GROUP(OF_ALL_ORDERING_GROUPS AFTER_STEP which "[fifo:" DUE_EARLIER              \
-																 "][!fifo:" COME_DUE "]",          \
+																 "][!fifo:" DUE "]",               \
 						 ORDERING_GROUP_ORDER)
+/* Without the delay index, the bound is a NULL of the ordering group's type. */
+#define BOUND                                                                                      \
+	"(SELECT [delay_index:(SELECT ruststream_ready.ordering_group FROM ruststream_ready"           \
+	" WHERE ruststream_ready.ordering_group OPERATOR(pg_catalog.>) ruststream_walk.ordering_group" \
+	" LIMIT 1)][!delay_index:CASE WHEN false THEN ruststream_walk.ordering_group END] "            \
+	"WHERE " JUMPS " OFFSET 0) AS ruststream_bound (ordering_group)"
 #define BELOW_BOUND                                                                                \
 	WHERE " (" ORDERING_GROUP " OPERATOR(pg_catalog.<) ruststream_bound.ordering_group)"
 #define LIST_COME_DUE                                                                              \
 	"[!fifo:" WHEN_FEW_COME_DUE THEN_LISTED("ruststream_few_come_due",                             \
 											AFTER_STEP BELOW_BOUND " IS NOT FALSE") "]"
 #define JUMP                                                                                       \
-	" UNION ALL SELECT ruststream_first.* FROM (SELECT (SELECT ruststream_ready.ordering_group"    \
-	" FROM ruststream_ready WHERE ruststream_ready.ordering_group OPERATOR(pg_catalog.>)"          \
-	" ruststream_walk.ordering_group LIMIT 1) WHERE " JUMPS                                        \
-	" OFFSET 0) AS ruststream_bound (ordering_group)"                                              \
+	" UNION ALL SELECT ruststream_first.* FROM " BOUND                                             \
 	" CROSS JOIN LATERAL (SELECT COALESCE(CASE" LIST_COME_DUE,                                     \
 		" WHEN ruststream_bound.ordering_group IS NULL THEN " SCAN_COME_DUE(""),                   \
-		" ELSE " SCAN_COME_DUE(BELOW_BOUND),                                                       \
+		"[delay_index: ELSE " SCAN_COME_DUE(BELOW_BOUND) "]",                                      \
 		" END, ruststream_bound.ordering_group) OFFSET 0) AS ruststream_target (ordering_group)"   \
 		" CROSS JOIN LATERAL ",                                                                    \
 		FIRST_ROW(WHERE " " ORDERING_GROUP                                                         \
@@ -347,10 +321,10 @@ static const char *const take_key_payload_by_level[] =
 		") LIMIT 1) AS ruststream_head (id, due, published, xid) ON true" LIMIT
 
 #define WALK(first) "WITH RECURSIVE ", STEPS(first, ""), FIRST_ROWS
-#define WALK_GROUPS(first)                                                                         \
-	"WITH RECURSIVE ", READY(first), STEPS(first, " AND NOT " JUMPS), JUMP, FIRST_ROWS
+#define WALK_GROUPS(first) "WITH RECURSIVE ", STEPS(first, " AND NOT " JUMPS), JUMP, FIRST_ROWS
 #define WALK_KEYS(first, few)                                                                      \
-	"WITH RECURSIVE ", LISTS(few), READY(first), STEPS(first, " AND NOT " JUMPS), JUMP
+	"WITH RECURSIVE ", LIST(few), READY_FROM(NEXT_UNDELAYED(first)),                               \
+		STEPS(first, " AND NOT " JUMPS), JUMP
 
 static const char *const all_ordering_groups[] = {WALK(ANY_ORDERING_GROUP), NULL};
 static const char *const ordering_groups_behind[] = {WALK(AFTER_GIVEN), NULL};
@@ -372,10 +346,9 @@ static const char *const keys_behind_by_level[] = {WALK_KEYS(AFTER_GIVEN, FEW_BY
  * future "retry_after" in the index:
  *
  * WITH RECURSIVE ruststream_level (priority, due, number) AS (..)
- * SELECT pg_catalog.min(ruststream_due.due) FROM (
- *     SELECT (.. the first "retry_after" of "priority" IS NULL that is later than now ..) AS due
- *     UNION ALL SELECT LEAST(ruststream_level.due, (.. the same of the priority ..))
- *     FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL) AS ruststream_due
+ * SELECT pg_catalog.min(LEAST(ruststream_level.due,
+ *     (.. the first "retry_after" of the priority that is later than now ..)))
+ * FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL
  */
 #define NEXT_DUE(which)                                                                            \
 	"(SELECT ruststream_row.{retry_after} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED \
@@ -384,18 +357,16 @@ static const char *const keys_behind_by_level[] = {WALK_KEYS(AFTER_GIVEN, FEW_BY
 static const char *const next_due_by_level[] = {
 	"WITH RECURSIVE ruststream_level (priority, due, number) AS ((",
 	PRIORITIES("ruststream_row.{priority}::pg_catalog.int8, NULL::pg_catalog.timestamptz, 1", "",
-			   "", OF_A_PRIORITY),
+			   "", ""),
 	"1) UNION ALL SELECT ruststream_next.priority, ruststream_next.due,"
 	" ruststream_level.number OPERATOR(pg_catalog.+) 1 FROM ruststream_level CROSS JOIN LATERAL"
 	" (SELECT pg_catalog.max(ruststream_ahead.priority), pg_catalog.min(ruststream_ahead.due)"
 	" FILTER (WHERE ruststream_ahead.due OPERATOR(pg_catalog.>) :now) FROM ",
 	AHEAD("", ""),
 	") AS ruststream_next (priority, due) WHERE ruststream_level.priority IS NOT NULL)"
-	" SELECT pg_catalog.min(ruststream_due.due)::pg_catalog.timestamptz FROM (SELECT ",
-	NEXT_DUE(OF_NO_PRIORITY),
-	" AS due UNION ALL SELECT LEAST(ruststream_level.due, ",
+	" SELECT pg_catalog.min(LEAST(ruststream_level.due, ",
 	NEXT_DUE(OF_LEVEL),
-	") FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL) AS ruststream_due",
+	"))::pg_catalog.timestamptz FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL",
 	NULL};
 
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
@@ -406,35 +377,24 @@ static const char *const next_due_by_level[] = {
 #define LEVELLED RS_SEARCHED(RS_SEARCH_BY_LEVEL)
 
 const rs_catalogue_variant rs_postgresql_variants[] = {
-	{RS_OP_CLAIM_ROW, 0, DELAYED, claim_row_by_delay},
 	{RS_OP_CLAIM_ROW, OTHERS, LEVELLED, claim_row_by_level},
 	{RS_OP_CLAIM_ROW, KEYS, LEVELLED, claim_loose_row_by_level},
-	{RS_OP_CLAIM_PAYLOAD, 0, DELAYED, claim_payload_by_delay},
 	{RS_OP_CLAIM_PAYLOAD, OTHERS, LEVELLED, claim_payload_by_level},
 	{RS_OP_CLAIM_PAYLOAD, KEYS, LEVELLED, claim_loose_payload_by_level},
-	{RS_OP_CANDIDATES, 0, DELAYED, candidates_by_delay},
 	{RS_OP_CANDIDATES, 0, LEVELLED, candidates_by_level},
-	{RS_OP_FREE_CANDIDATES, 0, DELAYED, free_candidates_by_delay},
 	{RS_OP_FREE_CANDIDATES, 0, LEVELLED, free_candidates_by_level},
-	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, PLAIN, claim_key_row},
-	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, DELAYED, claim_key_row_by_delay},
+	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, PLAIN | DELAYED, claim_key_row},
 	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, LEVELLED, claim_key_row_by_level},
-	{RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, KEYS, PLAIN, claim_key_payload},
-	{RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, KEYS, DELAYED, claim_key_payload_by_delay},
+	{RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, KEYS, PLAIN | DELAYED, claim_key_payload},
 	{RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, KEYS, LEVELLED, claim_key_payload_by_level},
-	{RS_OP_ORDERING_GROUP_FIRST, KEYS, PLAIN, key_first},
-	{RS_OP_ORDERING_GROUP_FIRST, KEYS, DELAYED, key_first_by_delay},
+	{RS_OP_ORDERING_GROUP_FIRST, KEYS, PLAIN | DELAYED, key_first},
 	{RS_OP_ORDERING_GROUP_FIRST, KEYS, LEVELLED, key_first_by_level},
-	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, PLAIN, key_candidate},
-	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, DELAYED, key_candidate_by_delay},
+	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, PLAIN | DELAYED, key_candidate},
 	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, LEVELLED, key_candidate_by_level},
-	{RS_OP_LOOSE_CANDIDATE, 0, DELAYED, loose_by_delay},
 	{RS_OP_LOOSE_CANDIDATE, 0, LEVELLED, loose_by_level},
-	{RS_OP_TAKE_ROW, KEYS, PLAIN, take_key_row},
-	{RS_OP_TAKE_ROW, KEYS, DELAYED, take_key_row_by_delay},
+	{RS_OP_TAKE_ROW, KEYS, PLAIN | DELAYED, take_key_row},
 	{RS_OP_TAKE_ROW, KEYS, LEVELLED, take_key_row_by_level},
-	{RS_OP_TAKE_PAYLOAD, KEYS, PLAIN, take_key_payload},
-	{RS_OP_TAKE_PAYLOAD, KEYS, DELAYED, take_key_payload_by_delay},
+	{RS_OP_TAKE_PAYLOAD, KEYS, PLAIN | DELAYED, take_key_payload},
 	{RS_OP_TAKE_PAYLOAD, KEYS, LEVELLED, take_key_payload_by_level},
 	{RS_OP_ORDERING_GROUPS, 0, PLAIN, all_ordering_groups},
 	{RS_OP_ORDERING_GROUPS, FIFO, DELAYED | LEVELLED, groups_by_delay},
@@ -446,6 +406,8 @@ const rs_catalogue_variant rs_postgresql_variants[] = {
 	{RS_OP_ORDERING_GROUPS_BEHIND, KEYS, LEVELLED, keys_behind_by_level},
 	{RS_OP_GROUPS, 0, 0, all_ordering_groups},
 	{RS_OP_GROUPS_BEHIND, 0, 0, ordering_groups_behind},
+	{RS_OP_COUNT_DUE, 0, PLAIN | DELAYED, count_due},
+	{RS_OP_COUNT_DUE, 0, LEVELLED, count_due_by_level},
 	{RS_OP_NEXT_DUE, 0, LEVELLED, next_due_by_level},
 	{.pieces = NULL},
 };

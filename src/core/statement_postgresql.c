@@ -141,17 +141,17 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * FROM "schema"."table" AS ruststream_row
 	 * WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :group
 	 *     AND ruststream_row."processed_at" IS NULL
-	 * ORDER BY ruststream_row."priority" NULLS FIRST, ruststream_row."id"
+	 * ORDER BY ruststream_row."priority", ruststream_row."id"
 	 * LIMIT :limit FOR UPDATE SKIP LOCKED
 	 *
-	 * With retry_after, see search_postgresql.c.
+	 * With retry_after, the row must also be due.  With both columns, see search_postgresql.c.
 	 */
-	[RS_OP_CLAIM_ROW] = {.statements = {FIND(CLAIM_ROW, "")},
+	[RS_OP_CLAIM_ROW] = {.statements = {FIND(CLAIM_ROW, DUE)},
 						 .forms = CLAIMING,
 						 .ordering = NO_ORDERING_GROUPS | KEYS},
 
 	/* The same, with ruststream_row."payload" instead of the row. */
-	[RS_OP_CLAIM_PAYLOAD] = {.statements = {FIND(CLAIM_PAYLOAD, "")},
+	[RS_OP_CLAIM_PAYLOAD] = {.statements = {FIND(CLAIM_PAYLOAD, DUE)},
 							 .needs = RS_ROLE_PAYLOAD,
 							 .forms = CLAIMING,
 							 .ordering = NO_ORDERING_GROUPS | KEYS},
@@ -161,31 +161,19 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * .. WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :group
 	 *     AND ruststream_row."processed_at" IS NULL
-	 *     AND ruststream_row."priority" IS NULL
-	 *     AND ruststream_row."retry_after" IS NULL
-	 *     AND ruststream_row."id" OPERATOR(pg_catalog.>) :id
-	 * ORDER BY ..
-	 *
-	 * or, if that row had a priority,
-	 *
 	 *     AND ruststream_row."priority" OPERATOR(pg_catalog.=) :priority
+	 *     AND (ruststream_row."retry_after", ruststream_row."id")
+	 *         OPERATOR(pg_catalog.>) (:until, :id)
+	 *     AND ruststream_row."retry_after" OPERATOR(pg_catalog.<=) :now
+	 * ORDER BY ..
 	 */
-	[RS_OP_CLAIM_ROW_BEHIND] = {.statements = {FIND(CLAIM_ROW, OF_NO_PRIORITY BEHIND)},
+	[RS_OP_CLAIM_ROW_BEHIND] = {.statements = {FIND(CLAIM_ROW, BEHIND)},
 								.forms = CLAIMING,
 								.ordering = NO_ORDERING_GROUPS},
-	[RS_OP_CLAIM_ROW_BEHIND_PRIORITY] = {.statements = {FIND(CLAIM_ROW, OF_PRIORITY BEHIND)},
-										 .needs = RS_ROLE_PRIORITY,
-										 .forms = CLAIMING,
-										 .ordering = NO_ORDERING_GROUPS},
-	[RS_OP_CLAIM_PAYLOAD_BEHIND] = {.statements = {FIND(CLAIM_PAYLOAD, OF_NO_PRIORITY BEHIND)},
+	[RS_OP_CLAIM_PAYLOAD_BEHIND] = {.statements = {FIND(CLAIM_PAYLOAD, BEHIND)},
 									.needs = RS_ROLE_PAYLOAD,
 									.forms = CLAIMING,
 									.ordering = NO_ORDERING_GROUPS},
-	[RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY] = {.statements = {FIND(CLAIM_PAYLOAD,
-																 OF_PRIORITY BEHIND)},
-											 .needs = RS_ROLE_PRIORITY,
-											 .forms = CLAIMING,
-											 .ordering = NO_ORDERING_GROUPS},
 
 	/*
 	 * SELECT ruststream_row."id", pg_catalog.concat(E'jobs-', ruststream_row."id")
@@ -195,16 +183,12 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * The statement locks no row, so finding a candidate does not reserve it.
 	 */
-	[RS_OP_CANDIDATES] = {.statements = {FIND(OF_CANDIDATES, "")},
+	[RS_OP_CANDIDATES] = {.statements = {FIND(OF_CANDIDATES, DUE)},
 						  .forms = KEYED,
 						  .any_form = KEYS},
-	[RS_OP_CANDIDATES_BEHIND] = {.statements = {FIND(OF_CANDIDATES, OF_NO_PRIORITY BEHIND)},
+	[RS_OP_CANDIDATES_BEHIND] = {.statements = {FIND(OF_CANDIDATES, BEHIND)},
 								 .forms = KEYED,
 								 .any_form = KEYS},
-	[RS_OP_CANDIDATES_BEHIND_PRIORITY] = {.statements = {FIND(OF_CANDIDATES, OF_PRIORITY BEHIND)},
-										  .needs = RS_ROLE_PRIORITY,
-										  .forms = KEYED,
-										  .any_form = KEYS},
 
 	/*
 	 * The head of an ordering group, whose group lock the session holds.  The search for the head
@@ -220,8 +204,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *         ORDER BY .. LIMIT 1)
 	 *     AND ruststream_row."group" OPERATOR(pg_catalog.=) :group
 	 *     AND ruststream_row."processed_at" IS NULL
-	 *     AND (ruststream_row."retry_after" IS NULL
-	 *          OR ruststream_row."retry_after" OPERATOR(pg_catalog.<=) :now)
+	 *     AND ruststream_row."retry_after" OPERATOR(pg_catalog.<=) :now
 	 *     AND ruststream_row."id" OPERATOR(pg_catalog.<>) ALL (:skipped)
 	 *     AND NOT ruststream_internal.is_waiting(ruststream_row."id")
 	 *     AND (SELECT ruststream_row."locked_until" FROM "schema"."table" AS ruststream_row
@@ -356,7 +339,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * ..)
 	 */
 	[RS_OP_ORDERING_GROUP_CANDIDATE] = {.statements = {""}, .forms = KEYED, .ordering = KEYS},
-	[RS_OP_LOOSE_CANDIDATE] = {.statements = {FIND(OF_LOOSE_CANDIDATES, "")},
+	[RS_OP_LOOSE_CANDIDATE] = {.statements = {FIND(OF_LOOSE_CANDIDATES, DUE)},
 							   .forms = KEYED,
 							   .ordering = KEYS},
 
@@ -371,14 +354,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * so they must not use up the LIMIT.  The search holds its own row locks only until its
 	 * transaction ends.
 	 */
-	[RS_OP_FREE_CANDIDATES] = {.statements = {FIND(OF_FREE_CANDIDATES, "")}, .forms = KEYED},
-	[RS_OP_FREE_CANDIDATES_BEHIND] = {.statements = {FIND(OF_FREE_CANDIDATES,
-														  OF_NO_PRIORITY BEHIND)},
+	[RS_OP_FREE_CANDIDATES] = {.statements = {FIND(OF_FREE_CANDIDATES, DUE)}, .forms = KEYED},
+	[RS_OP_FREE_CANDIDATES_BEHIND] = {.statements = {FIND(OF_FREE_CANDIDATES, BEHIND)},
 									  .forms = KEYED},
-	[RS_OP_FREE_CANDIDATES_BEHIND_PRIORITY] = {.statements = {FIND(OF_FREE_CANDIDATES,
-																   OF_PRIORITY BEHIND)},
-											   .needs = RS_ROLE_PRIORITY,
-											   .forms = KEYED},
 
 	/*
 	 * WITH ruststream_found (id, attempt, headers, input, priority, retry_after) AS MATERIALIZED (
@@ -387,8 +365,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *     WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
 	 *         AND ruststream_row."group" OPERATOR(pg_catalog.=) :group
 	 *         AND ruststream_row."processed_at" IS NULL
-	 *         AND (ruststream_row."retry_after" IS NULL
-	 *              OR ruststream_row."retry_after" OPERATOR(pg_catalog.<=) :now)
+	 *         AND ruststream_row."retry_after" OPERATOR(pg_catalog.<=) :now
 	 *         AND the key OPERATOR(pg_catalog.=) :key
 	 *     FOR UPDATE SKIP LOCKED)
 	 * UPDATE "schema"."table" AS ruststream_row
@@ -410,8 +387,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :group
 	 *     AND ruststream_row."processed_at" IS NULL
 	 *     AND ruststream_row."retry_after" OPERATOR(pg_catalog.>) :now
-	 * ORDER BY ruststream_row."priority" NULLS FIRST,
-	 *     ruststream_row."retry_after" NULLS FIRST, ruststream_row."id"
+	 * ORDER BY ruststream_row."priority", ruststream_row."retry_after", ruststream_row."id"
 	 * LIMIT 1
 	 *
 	 * or, with priorities, the earliest result of this statement for each priority.
@@ -460,18 +436,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 										"(pg_catalog.array_append(:ids, :id))" READ_GROUP
 											UNPROCESSED DUE " LIMIT 1"}},
 
-	/* SELECT .. its position .. ORDER BY .. the reverse of the claim order .. LIMIT 1 */
-	[RS_OP_LAST] =
-		{.statements =
-			 {"SELECT ruststream_row.{id},"
-			  " [priority:ruststream_row.{priority}][!priority:NULL]::pg_catalog.int8,"
-			  " [retry_after:ruststream_row.{retry_after}][!retry_after:NULL]::pg_catalog."
-			  "timestamptz"
-			  " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED " ORDER BY"
-			  "[priority: ruststream_row.{priority} DESC[!never_null: NULLS LAST],]"
-			  "[retry_after: ruststream_row.{retry_after} DESC[!never_null: NULLS LAST],]"
-			  " ruststream_row.{id} DESC LIMIT 1"},
-		 .ordering = NO_ORDERING_GROUPS | KEYS},
+	/* search_postgresql.c has this statement. */
+	[RS_OP_COUNT_DUE] = {.statements = {""}, .ordering = NO_ORDERING_GROUPS | KEYS},
 
 	/* SELECT .. as a claim does .. WHERE .. it has this id .. FOR UPDATE SKIP LOCKED */
 	[RS_OP_READ_ROW] = {.statements = {"SELECT " CLAIMED("ruststream_row") ROW_TID
@@ -647,8 +613,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * FROM "schema"."table" AS ruststream_row
 	 * WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :dead_group
 	 *     AND ruststream_row."processed_at" IS NULL
-	 * ORDER BY ruststream_row."priority" NULLS FIRST,
-	 *     ruststream_row."retry_after" NULLS FIRST, ruststream_row."id"
+	 * ORDER BY ruststream_row."priority", ruststream_row."retry_after", ruststream_row."id"
 	 * FOR UPDATE SKIP LOCKED
 	 *
 	 * For a table without groups, the header is 'ruststream-origin-queue'. Running rows are
@@ -662,7 +627,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row
-	 * SET "group" = ruststream_found.origin, "attempt" = 1, "retry_after" = DEFAULT,
+	 * SET "group" = ruststream_found.origin, "attempt" = 1, "retry_after" = :now,
 	 *     "published_at" = DEFAULT, "headers" = .. without :origin_headers ..
 	 * FROM ROWS FROM (pg_catalog.unnest(:ids), pg_catalog.unnest(:groups))
 	 *     AS ruststream_found (id, origin)
@@ -670,7 +635,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_REDRIVE_GROUP] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {group} = ruststream_found.origin"
-						"[attempt:, {attempt} = 1][retry_after:, {retry_after} = DEFAULT]"
+						"[attempt:, {attempt} = 1][retry_after:, {retry_after} = :now]"
 						"[published_at:, {published_at} = DEFAULT]"
 						"[locked_until:, " END_LEASE "]"
 						"[headers:, {headers} = " HEADERS_WITHOUT_ORIGIN "]"
@@ -687,9 +652,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *     WHERE ruststream_row.ctid OPERATOR(pg_catalog.=) ruststream_found.tid
 	 *         AND ruststream_row.tableoid OPERATOR(pg_catalog.=) ruststream_found.relation
 	 *     RETURNING ruststream_row.*)
-	 * INSERT INTO "schema"."table" ("id", "headers", "payload", "attempt")
+	 * INSERT INTO "schema"."table" ("id", "headers", "payload", "attempt", "retry_after")
 	 *     OVERRIDING SYSTEM VALUE
-	 * SELECT "id", ruststream_headers.ruststream_made, "payload", 1 FROM ruststream_row
+	 * SELECT "id", ruststream_headers.ruststream_made, "payload", 1, :now FROM ruststream_row
 	 *     CROSS JOIN LATERAL (SELECT .. headers without :origin_headers ..)
 	 *     AS ruststream_headers (ruststream_made)
 	 *
@@ -703,8 +668,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 						" ruststream_row.ctid OPERATOR(pg_catalog.=) ruststream_found.tid AND"
 						" ruststream_row.tableoid OPERATOR(pg_catalog.=) ruststream_found.relation"
 						" RETURNING ruststream_row.*) INSERT INTO {into} "
-						"({columns}[attempt:, {attempt}]) OVERRIDING SYSTEM VALUE"
-						" SELECT {moved}[attempt:, 1] FROM ruststream_row" MADE(
+						"({columns}[attempt:, {attempt}][retry_after:, {retry_after}])"
+						" OVERRIDING SYSTEM VALUE"
+						" SELECT {moved}[attempt:, 1][retry_after:, :now] FROM ruststream_row" MADE(
 							HEADERS_WITHOUT_ORIGIN)}},
 
 	/*
@@ -753,8 +719,8 @@ static const char *const postgresql_publish_defaults[] = {
 	" RETURNING ruststream_row.{id}::pg_catalog.text", NULL};
 
 /*
- * CREATE INDEX ON "schema"."table" ("group", "priority" NULLS FIRST,
- *     "retry_after" NULLS FIRST, "id") WHERE ("processed_at" IS NULL)
+ * CREATE INDEX ON "schema"."table" ("group", "priority",
+ *     "retry_after", "id") WHERE ("processed_at" IS NULL)
  *
  * The index for partition keys has (.. "partition_key", "priority" ..).  The index for leases is
  *
@@ -764,8 +730,8 @@ static const char *const postgresql_publish_defaults[] = {
  * or ("partition_key", "locked_until").  rs_index_columns lists the roles of the same columns.
  */
 #define INDEX(first)                                                                               \
-	"CREATE INDEX ON {into} ([group:{group}, ]" first "[priority:{priority}" NULLS ", ]"           \
-	"[retry_after:{retry_after}" NULLS ", ]{id})[processed_at: WHERE ({processed_at} IS NULL)]"
+	"CREATE INDEX ON {into} ([group:{group}, ]" first "[priority:{priority}, ]"                    \
+	"[retry_after:{retry_after}, ]{id})[processed_at: WHERE ({processed_at} IS NULL)]"
 
 const rs_catalogue rs_postgresql_catalogue = {
 	.operations = postgresql_operations,

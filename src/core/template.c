@@ -429,7 +429,7 @@ holds(const rs_table *table, const char *name, size_t length)
 		return table->workers_per_key > 1;
 	return column_of(table, name, length) != NULL ||
 		   (is_word(name, length, "json") && table->headers_are_json) ||
-		   (is_word(name, length, "never_null") && table->never_null) ||
+		   (is_word(name, length, "delay_index") && table->has_delay_index) ||
 		   is_word(name, length, rs_form_word(rs_table_form(table)));
 }
 

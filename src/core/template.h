@@ -32,7 +32,7 @@
  *	[!role:text]		text, if the table does not have the role
  *	[row_lock:text]		text, if the table has this claim form
  *	[json:text]			text, if the headers are json
- *	[never_null:text]	text, if this flag of the table is set
+ *	[delay_index:text]	text, if the table has the delay index
  *	[coalescing:text]		text, if the table coalesces
  *	[overlap:text]		text, if workers_per_key is above 1
  *	[fifo:text]			text, if the table is fifo

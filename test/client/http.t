@@ -230,7 +230,7 @@ for (sort keys %ENGINE)
 	my @roles = qw(id payload headers attempt retry_after locked_until);
 	if ($name eq 'postgres')
 	{
-		ask('CREATE INDEX ON jobs (retry_after NULLS FIRST, id)',
+		ask('CREATE INDEX ON jobs (retry_after, id)',
 			"SELECT ruststream.attach_queue('jobs', delete_finished => true, " . join(', ', map { "${_}_column => '$_'" } @roles) . ')');
 	}
 	else

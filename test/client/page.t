@@ -204,7 +204,7 @@ if (has_extension())
 	shows('.figures', qr/oldest\s+\d/, '.. but can be refreshed, and then shows the age of that work');
 }
 
-app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)}, q{INSERT INTO calls (payload, retry_after) VALUES ('{}', now() - interval '1 h')});
+app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)}, q{INSERT INTO calls (payload, retry_after, published_at) VALUES ('{}', now() - interval '1 h', now() - interval '1 h')});
 $browser->go("$place#");
 ok($browser->wait_for(q{/unserved/.test(document.querySelector('.row.ill[href="#outside"]')?.innerText)}), 'a missing worker is shown as a problem');
 shows('h1', qr/cannot deliver/, '.. also in the headline');

@@ -52,8 +52,8 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 {
 	use_database($_);
 	sql(q{SELECT ruststream.create_queue('jobs')}, 'CREATE TABLE dead (LIKE jobs)',
-		'CREATE TABLE "o\'dd" (id serial PRIMARY KEY, grp text, urgency integer, part integer, due timestamptz, headers jsonb, payload jsonb)',
-		map({ qq{CREATE INDEX ON "o'dd" ($_, urgency NULLS FIRST, due NULLS FIRST, id)} } 'grp', 'grp, part'),
+		'CREATE TABLE "o\'dd" (id serial PRIMARY KEY, grp text, urgency integer NOT NULL DEFAULT 0, part integer, due timestamptz NOT NULL DEFAULT clock_timestamp(), headers jsonb, payload jsonb)',
+		map({ qq{CREATE INDEX ON "o'dd" ($_, urgency, due, id)} } 'grp', 'grp, part'),
 		q{SELECT ruststream.attach_queue('"o''dd"', 'id', group_column => 'grp', priority_column => 'urgency', partition_key_column => 'part',
 			retry_after_column => 'due', headers_column => 'headers', payload_column => 'payload', delete_finished => true)},
 		q{CREATE FUNCTION handle(payload jsonb) RETURNS void LANGUAGE sql AS 'SELECT 1 / payload::integer'},

@@ -111,7 +111,7 @@ if (has_extension())
 	app('DROP TABLE item');
 }
 app(q{SELECT ruststream.subscribe('calls', ruststream.create_queue('calls'), NULL)},
-	q{INSERT INTO calls (payload, retry_after) VALUES ('{}', now() - interval '1 h')});
+	q{INSERT INTO calls (payload, retry_after, published_at) VALUES ('{}', now() - interval '1 h', now() - interval '1 h')});
 like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="calls".*\} 0$/m, 'a subscription without its worker is not healthy');
 app(q{CALL ruststream.wait('calls', '1 h')});
 like((ask('GET', "${place}metrics"))[1], qr/^ruststream_healthy\{subscription="calls".*\} 1$/m, '.. until a worker asks for tasks');
@@ -147,13 +147,13 @@ is(is_paused(), 'f', '.. and it is no longer paused');
 is(status('POST', "${place}api/pause?name=none", %page), 409, 'a failed action returns 409');
 
 # A queue with groups, leases, odd names and no headers, served from outside.
-app(q{CREATE TABLE "a%s'b" ("i%d" text PRIMARY KEY, "g'" text NOT NULL, f int, attempt int NOT NULL DEFAULT 1, due timestamptz, until timestamptz, done timestamptz)},
-	q{CREATE INDEX ON "a%s'b" ("g'", due NULLS FIRST, "i%d") WHERE done IS NULL},
+app(q{CREATE TABLE "a%s'b" ("i%d" text PRIMARY KEY, "g'" text NOT NULL, f int, attempt int NOT NULL DEFAULT 1, due timestamptz NOT NULL DEFAULT clock_timestamp(), until timestamptz, done timestamptz)},
+	q{CREATE INDEX ON "a%s'b" ("g'", due, "i%d") WHERE done IS NULL},
 	q{SELECT ruststream.attach_queue('"a%s''b"', id_column => 'i%d', group_column => $$g'$$, attempt_column => 'attempt', retry_after_column => 'due',
 		locked_until_column => 'until', processed_at_column => 'done')},
 	q{SELECT ruststream.subscribe('odd', '"a%s''b"', NULL, dead_letter => 'd''%s')},
-	q{INSERT INTO "a%s'b" ("i%d", "g'", due, until, done) VALUES ('r''1', 'odd', NULL, NULL, NULL), ('w', 'odd', 'infinity', NULL, NULL), ('l', 'odd', NULL, 'infinity', NULL),
-		('p', 'odd', NULL, NULL, now()), ('o', 'other', NULL, NULL, NULL), ('d''1', 'd''%s', NULL, NULL, NULL), ('d2', 'd''%s', NULL, NULL, NULL), ('d3', 'd''%s', NULL, NULL, now())});
+	q{INSERT INTO "a%s'b" ("i%d", "g'", due, until, done) VALUES ('r''1', 'odd', DEFAULT, NULL, NULL), ('w', 'odd', 'infinity', NULL, NULL), ('l', 'odd', DEFAULT, 'infinity', NULL),
+		('p', 'odd', DEFAULT, NULL, now()), ('o', 'other', DEFAULT, NULL, NULL), ('d''1', 'd''%s', DEFAULT, NULL, NULL), ('d2', 'd''%s', DEFAULT, NULL, NULL), ('d3', 'd''%s', DEFAULT, NULL, now())});
 sub tasks { my $answer = (ask('GET', "${place}api/tasks?name=odd&choice=" . choice(@_)))[1]; return @{ $answer->{tasks} // die "$answer->{error}\n" }; }
 is_deeply([ map { join ' ', map { $_->{id} } tasks(state => $_) } qw(ready waiting running dead) ], [ "r'1", 'w', 'l', "d2 d'1" ], 'each state lists its own tasks');
 is_deeply([ map { $_->{state} } map { tasks(id => $_) } "r'1", "d'1", 'o', 'p' ], [ 'ready', 'dead' ], 'a search finds them in any state');

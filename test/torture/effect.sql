@@ -3,7 +3,7 @@
 -- A repeated task increments "times".  A unique violation would hide the repetition, because an error
 -- only leads to another attempt.  "turn" numbers the effects of a FIFO group or partition key.  The handler
 -- reads the last number before it waits, so two tasks that run at the same time get the same one.
--- was_delayed says that the task had a retry_after, so later tasks with its partition key could overtake it.
+-- was_delayed says that the task had a delay, so later tasks with its partition key could overtake it.
 
 CREATE TABLE published (queue text, id bigint, PRIMARY KEY (queue, id));
 CREATE TABLE effect (queue text, id bigint, times int, was_delayed boolean, group_key text, turn bigint, CONSTRAINT once UNIQUE (queue, id));

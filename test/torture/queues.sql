@@ -5,7 +5,7 @@ CREATE FUNCTION handle(task jsonb, d ruststream.delivery) RETURNS ruststream.out
 DECLARE
 	was_delayed boolean;
 BEGIN
-	EXECUTE format('SELECT retry_after IS NOT NULL FROM %I WHERE id = $1', d.subscription) INTO was_delayed USING d.id::bigint;
+	EXECUTE format('SELECT retry_after > published_at FROM %I WHERE id = $1', d.subscription) INTO was_delayed USING d.id::bigint;
 	PERFORM leave_effect(d.subscription, d.id::bigint, was_delayed, task ->> 'key', d.id::bigint % 3 * 0.01);
 	IF d.attempt = 1 AND d.id::bigint % 50 = 1 THEN
 		RETURN ruststream.retry();

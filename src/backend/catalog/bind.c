@@ -140,6 +140,15 @@ check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 					   "GENERATED ALWAYS",
 					   name, rs_role_word(role)),
 				errhint("Use a column that can be written."));
+	if ((role == RS_ROLE_PRIORITY || role == RS_ROLE_RETRY_AFTER) &&
+		!rs_column_is_not_null(relation, attribute->attnum))
+	{
+		NullableDatum arguments[] = {{ObjectIdGetDatum(RelationGetRelid(relation))},
+									 {NameGetDatum(&attribute->attname)},
+									 {CStringGetTextDatum(rs_role_word(role))}};
+
+		(void) rs_call_own("refuse_nullable", lengthof(arguments), arguments);
+	}
 	if (rs_role_needs_null(role) && attribute->attnotnull)
 		ereport(ERROR, errcode(ERRCODE_NOT_NULL_VIOLATION),
 				errmsg("column \"%s\" cannot be the %s column: it is NOT NULL", name,
@@ -265,8 +274,6 @@ index_key_fits(Relation index, int i, Relation relation, rs_role role, const RsQ
 		return false;
 	if (role == RS_ROLE_GROUP && !queue->table.fifo)
 		return true; /* only one group is read, so the order does not matter */
-	if ((role == RS_ROLE_PRIORITY || role == RS_ROLE_RETRY_AFTER) && !queue->table.never_null)
-		return order == INDOPTION_NULLS_FIRST;
 	return order == 0;
 }
 
@@ -323,25 +330,40 @@ find_index(Relation relation, rs_index which, const RsQueue *queue)
 }
 
 /*
- * Return true if our claims may use indexes without NULLS FIRST.  Other queue libraries that claim
- * from the same table use such indexes.  Both priority and retry_after must be NOT NULL.  If the
- * table has a claim index with NULLS FIRST, return false so that claims use that index, because
- * the table may have no other claim index.
+ * Return true if an index has the shape of the delay index (sql/shared/queue.sql): the group, an
+ * expression that is a time, and the partition key.  A mistake would only make claims slower.
  */
 static bool
-uses_plain_indexes(Relation relation, const RsQueue *queue)
+is_delay_index(Relation index, Relation relation, const RsQueue *queue)
 {
-	static const rs_role roles[] = {RS_ROLE_PRIORITY, RS_ROLE_RETRY_AFTER};
+	AttrNumber group = queue->attnum[RS_ROLE_GROUP];
+	int place = group != InvalidAttrNumber ? 1 : 0;
 
-	for (int i = 0; i < (int) lengthof(roles); i++)
+	return index_is_usable(index) && index->rd_index->indnkeyatts == place + 2 &&
+		   (place == 0 || index_key_compares(index, 0, relation, group)) &&
+		   index->rd_index->indkey.values[place] == InvalidAttrNumber &&
+		   index->rd_opcintype[place] == TIMESTAMPTZOID &&
+		   index_key_compares(index, place + 1, relation, queue->attnum[RS_ROLE_PARTITION_KEY]);
+}
+
+static bool
+has_delay_index(Relation relation, const RsQueue *queue)
+{
+	const char *const *column = queue->table.column;
+	bool result = false;
+	ListCell *cell;
+
+	if (column[RS_ROLE_PARTITION_KEY] == NULL || column[RS_ROLE_RETRY_AFTER] == NULL ||
+		column[RS_ROLE_PUBLISHED_AT] == NULL)
+		return false;
+	foreach (cell, RelationGetIndexList(relation))
 	{
-		AttrNumber attnum = queue->attnum[roles[i]];
+		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
 
-		if (attnum != InvalidAttrNumber &&
-			!TupleDescAttr(RelationGetDescr(relation), attnum - 1)->attnotnull)
-			return false;
+		result |= is_delay_index(index, relation, queue);
+		index_close(index, AccessShareLock);
 	}
-	return !OidIsValid(find_index(relation, RS_INDEX_CLAIM, queue));
+	return result;
 }
 
 static char *
@@ -655,7 +677,7 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
 		watch_partitions(queue->relid);
 	queue->may_undo = may_undo(relation);
-	queue->table.never_null = uses_plain_indexes(relation, queue);
+	queue->table.has_delay_index = has_delay_index(relation, queue);
 	check_ordering_group_column(relation, queue);
 	if (queue->table.lock_key != NULL)
 		check_lock_key_columns(relation, queue->table.lock_key);

@@ -214,7 +214,7 @@ void
 rs_stats_waited(const RsDelivery *delivery, TimestampTz now)
 {
 	const RsClaimedRow *row = &delivery->row;
-	TimestampTz since = row->was_delayed ? Max(row->due, row->published_at) : row->published_at;
+	TimestampTz since = Max(row->due, row->published_at);
 
 	if (has_counters() && !TIMESTAMP_NOT_FINITE(since))
 		rs_histogram_add(&my_counters->waiting, since, now);

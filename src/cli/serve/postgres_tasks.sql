@@ -37,10 +37,7 @@ part AS (
 					WHERE a.attrelid = s.dead_table AND a.attname = s.headers_column AND a.atttypid = 'jsonb'::regtype)
 				THEN '(q.' || replace(quote_ident(s.headers_column), '%', '%%') || ' ->> %L)'
 			ELSE 'ruststream_internal.header(q.' || replace(quote_ident(s.headers_column), '%', '%%') || '::json, %L)'
-		END AS header,
-		-- Sort as the index for claims does.
-		CASE WHEN EXISTS (SELECT FROM pg_index AS i WHERE i.indrelid = s.queue AND 2 = ANY (i.indoption))
-			THEN ' NULLS FIRST, ' ELSE ', ' END AS nulls
+		END AS header
 	FROM subscription AS s),
 clause AS (
 	SELECT p.*, r.is_running, r.reason,
@@ -101,11 +98,11 @@ SELECT CASE
 				SELECT jsonb_build_object('reason', f.message, 'sqlstate', f.sqlstate, 'detail', f.detail)
 				FROM failure AS f WHERE f.id = t.id), '{}')
 			FROM (SELECT %s, CASE WHEN %s THEN 'running' WHEN %s > now() THEN 'waiting' ELSE 'ready' END AS state,
-					coalesce(%3$s, %s) AS at
+					greatest(%3$s, %s) AS at
 				FROM %s AS q WHERE %s ORDER BY %s %s) AS t$$,
 			q.columns, q.is_running, q.due, q.published, q.queue_name, q.is_live,
-			concat('q.' || quote_ident(q.priority_column) || q.nulls,
-				'q.' || quote_ident(q.retry_after_column) || q.nulls, q.id),
+			concat('q.' || quote_ident(q.priority_column) || ', ',
+				'q.' || quote_ident(q.retry_after_column) || ', ', q.id),
 			q.page),
 		CASE WHEN q.from_dead IS NULL THEN 'SELECT NULL::jsonb WHERE false' ELSE format($$SELECT to_jsonb(t) FROM (
 				SELECT %s, 'dead' AS state, %s AS key, %s AS reason, f.detail, coalesce(%s, f.sqlstate) AS sqlstate,

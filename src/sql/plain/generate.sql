@@ -64,26 +64,6 @@ BEGIN
 		FROM pg_class AS c WHERE c.oid = relation);
 END $$;
 
-/*
- * Return true if claims sort priority and retry_after with NULLS FIRST.  If neither column can be null, they may use an
- * index without that option, as other queue libraries do.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.nulls_first(queue ruststream_internal.queue)
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF EXISTS (SELECT FROM pg_attribute AS a
-		WHERE a.attrelid = queue.relation AND a.attname IN (queue.priority_column, queue.retry_after_column)
-			AND NOT a.attnotnull)
-	THEN
-		RETURN true;
-	END IF;
-	RETURN num_nonnulls(queue.priority_column, queue.retry_after_column) > 0
-		AND (SELECT i.is_present FROM ruststream_internal.indexes(queue, true) AS i WHERE i.number = 1);
-END $$;
-
 -- Return the order of claims, for row "q".
 CREATE OR REPLACE FUNCTION ruststream_internal.claim_order(
 	queue ruststream_internal.queue, is_reversed boolean DEFAULT false)
@@ -92,12 +72,10 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	direction pg_catalog.text := CASE WHEN is_reversed THEN ' DESC' END;
-	nulls pg_catalog.text := concat(direction, CASE WHEN ruststream_internal.nulls_first(queue)
-		THEN CASE WHEN is_reversed THEN ' NULLS LAST' ELSE ' NULLS FIRST' END END, ', ');
+	direction pg_catalog.text := CASE WHEN is_reversed THEN ' DESC' ELSE '' END;
 BEGIN
-	RETURN concat('q.' || quote_ident(queue.priority_column) || nulls,
-		'q.' || quote_ident(queue.retry_after_column) || nulls, 'q.' || quote_ident(queue.id_column), direction);
+	RETURN concat_ws(', ', 'q.' || quote_ident(queue.priority_column) || direction,
+		'q.' || quote_ident(queue.retry_after_column) || direction, 'q.' || quote_ident(queue.id_column) || direction);
 END $$;
 
 -- Return the condition of the unfinished rows "q" that a subscription reads.
@@ -206,8 +184,7 @@ BEGIN
 		-- The count stops at the column's largest value, because an overflow would fail the claim.
 		'last_counted', CASE ruststream_internal.column_type(queue.relation, queue.attempt_column)
 			WHEN 'int2'::regtype THEN 32766 WHEN 'int4'::regtype THEN 2147483646 ELSE 9223372036854775806 END,
-		'always_delayed', (SELECT a.attnotnull FROM pg_attribute AS a
-			WHERE a.attrelid = queue.relation AND a.attname = queue.retry_after_column),
+		'delay_index', ruststream_internal.has_delay_index(queue),
 		'fifo', queue.fifo,
 		'ordering_group', quote_ident(ordering_group),
 		'ordering_group_type', ruststream_internal.type_name(queue, ordering_group),

@@ -49,6 +49,8 @@ BEGIN
 			CASE WHEN dead_queue.lock_key IS NOT NULL THEN format(
 				' AND pg_catalog.hashtextextended(%s, 0) OPERATOR(pg_catalog.<>) ALL (%L)',
 				ruststream_internal.lock_key(dead_queue), ruststream_internal.busy_keys(s)) END),
+		-- All rows come due at one time, so that their ids order them.
+		'now', '(SELECT pg_catalog.clock_timestamp())',
 		'order', ruststream_internal.claim_order(dead_queue))
 	FROM ruststream_internal.roles() AS r;
 END $$;
@@ -63,7 +65,7 @@ AS $$
 SELECT ruststream_internal.change_rows(path, s.queue,
 	'SELECT q.ctid, q.tableoid, COALESCE(CASE WHEN {origin} <> {source} THEN {origin} END, {fallback}) FROM {table} AS q
 		WHERE {is_free} AND q.{group} = {source} ORDER BY {order}',
-	'UPDATE {table} AS q SET {group}=f.destination [[attempt: , {attempt}=1]] [[retry_after: , {retry_after}=DEFAULT]]
+	'UPDATE {table} AS q SET {group}=f.destination [[attempt: , {attempt}=1]] [[retry_after: , {retry_after}={now}]]
 		[[published_at: , {published_at}=DEFAULT]] [[locked_until: , {locked_until}=NULL]]
 		[[headers: , {headers}={new_headers}]] FROM {found}',
 	ruststream_internal.dead_parts(s, s.queue, id)
@@ -86,8 +88,8 @@ SELECT ruststream_internal.change_rows(path, dead,
 			LATERAL (SELECT CASE WHEN {origin} = ANY ({queues}::text[]) THEN {origin} ELSE {fallback} END) AS d (name)
 		WHERE {is_free} AND (d.name = {label}) IS NOT FALSE ORDER BY {order}',
 	'WITH q AS (DELETE FROM {table} AS q USING {found} RETURNING q.*)
-		INSERT INTO {into} ({columns} [[attempt: , {attempt}]]) OVERRIDING SYSTEM VALUE
-		SELECT {values} [[attempt: , 1]] FROM q WHERE {into_is_named}',
+		INSERT INTO {into} ({columns} [[attempt: , {attempt}]] [[retry_after: , {retry_after}]]) OVERRIDING SYSTEM VALUE
+		SELECT {values} [[attempt: , 1]] [[retry_after: , {now}]] FROM q WHERE {into_is_named}',
 	p.parts || jsonb_build_object('queues', quote_literal(queues::text[]), 'fallback', quote_nullable(fallback),
 		'label', quote_literal(s.queue), 'into', s.queue, 'into_is_named', ruststream_internal.is_named(s.queue))
 	-- The other columns get their defaults, as if the row had just been published.

@@ -120,7 +120,7 @@ DECLARE
 BEGIN
 	RETURN format('SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
 			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since)), %s
-		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, COALESCE(%2$s, %4$s) AS since
+		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, GREATEST(%2$s, %4$s) AS since
 			FROM %5$s AS q WHERE %6$s ORDER BY %7$s LIMIT 10000) AS c',
 		coalesce('(SELECT pg_catalog.count(*) FROM (SELECT FROM '
 			|| coalesce(ruststream_internal.only(s.dead_letter_table),

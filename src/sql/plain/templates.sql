@@ -22,67 +22,57 @@
 /*
  * Return the rows after the position "start" in claim order.
  *
- * This reads the index one range after another: for each priority the rows without a delay, then those whose delay is
- * over.  So it never reads rows that wait.
+ * This reads the due rows of one priority after another, so it never reads rows that wait.  Each range begins at the
+ * row that has shown its priority, so that a claim passes the index entries of finished rows only once.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.scan_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-WITH range (template) AS (SELECT $template$
-			RETURN QUERY SELECT ({delivery}).* FROM {table} AS q WHERE {own_rows} %s {free} {not_skipped}
+WITH range (template, from_first) AS (SELECT $template$
+			RETURN QUERY SELECT ({delivery}).* FROM {table} AS q WHERE {own_rows} %s {due} {free} {not_skipped}
 				ORDER BY {order} LIMIT max_rows - taken [[!ordering_group: {lock_rows}]];
 			GET DIAGNOSTICS found_now=ROW_COUNT;
 			taken := taken + found_now;
-			EXIT WHEN taken >= max_rows;$template$),
-level (template) AS (SELECT $template$
-		IF after_id IS NULL THEN $template$
-			|| format(r.template, '%1$s [[retry_after: AND q.{retry_after} IS NULL]]') || $template$
-		ELSIF after_due IS NULL THEN $template$
-			|| format(r.template, '%1$s [[retry_after: AND q.{retry_after} IS NULL]] AND q.{id} > after_id')
-			|| $template$
-		END IF;
-		[[retry_after: $template$ || format(r.template, $template$%1$s
-				AND q.{retry_after} >= COALESCE(after_due, '-infinity') AND q.{retry_after} <= now
-				AND (after_due IS NULL OR q.{retry_after} > after_due OR q.{id} > after_id)$template$) || ']]'
-	FROM range AS r)
+			EXIT WHEN taken >= max_rows;$template$,
+	'[[priority: AND q.{priority} = level]]
+		AND ([[retry_after: q.{retry_after},]] q.{id}) %s ([[retry_after: first_due,]] first_id)')
 SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	skipped {id_type}[] := skipped_ids || quarantined_ids;
 	level bigint := start.priority;
-	after_due pg_catalog.timestamptz := start.due;
-	after_id {id_type} := start.id;
+	first_due pg_catalog.timestamptz := start.due;
+	first_id {id_type} := start.id;
 	taken integer := 0;
 	found_now integer;
 	levels integer := 0;
 BEGIN
 	{use_path}
 	LOOP
-		IF level IS NULL THEN $template$ || format(l.template, '[[priority: AND q.{priority} IS NULL]]') || $template$
-		[[priority: ELSE $template$ || format(l.template, 'AND q.{priority} = level') || $template$ ]]
-		END IF;
-		[[priority:
-		IF level IS NULL THEN
-			SELECT q.{priority} INTO level FROM {table} AS q
-				WHERE {own_rows} AND q.{priority} IS NOT NULL ORDER BY {order} LIMIT 1;
+		IF first_id IS NULL THEN
+			[[priority: SELECT {order_values} INTO level, first_due, first_id FROM {table} AS q
+				WHERE {own_rows} ORDER BY {order} LIMIT 1;]]
+			[[!priority: $template$ || format(r.template, '') || $template$ ]]
 		ELSE
-			SELECT q.{priority} INTO level FROM {table} AS q
-				WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1;
-		END IF;]]
-		EXIT WHEN level IS NULL;
+			IF levels = 0 THEN $template$ || format(r.template, format(r.from_first, '>')) || $template$
+			[[priority: ELSIF (first_due > now) IS NOT TRUE THEN $template$
+				|| format(r.template, format(r.from_first, '>=')) || $template$ ]]
+			END IF;
+			[[priority: SELECT {order_values} INTO level, first_due, first_id FROM {table} AS q
+				WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1;]]
+		END IF;
+		EXIT [[priority: WHEN level IS NULL]];
 		[[priority:
 		-- If many priorities have only rows that wait, one scan of these rows is cheaper.
 		levels := levels + 1;
-		IF levels = 100 THEN $template$ || format(r.template, 'AND q.{priority} >= level {due}') || $template$
+		IF levels = 100 THEN $template$ || format(r.template, 'AND q.{priority} >= level') || $template$
 			EXIT;
 		END IF;]]
-		after_due := NULL;
-		after_id := NULL;
 	END LOOP;
 END$template$
-FROM level AS l, range AS r;
+FROM range AS r;
 $$;
 
 /*
@@ -120,7 +110,7 @@ BEGIN
 		[[!fifo: [[priority:
 		WHILE NOT is_due LOOP
 			SELECT q.{id}, true {due}, q.{priority} INTO head, is_due, level FROM {table} AS q
-				WHERE {of_run} AND q.{priority} > COALESCE(level, '-9223372036854775808') ORDER BY {order} LIMIT 1;
+				WHERE {of_run} AND q.{priority} > level ORDER BY {order} LIMIT 1;
 		END LOOP;]] ]]
 		head := CASE WHEN is_due THEN head END;
 	END IF;
@@ -167,29 +157,50 @@ $$;
  * Return the last of the ordering groups without a due row that directly follow the given ordering group, or else the
  * given one.  If there is a bound, pass only the ordering groups before it.
  *
- * Search for the next ordering group with an undelayed row, and then for an earlier one with a row whose delay is over.
- * src/core/search_postgresql.c explains the searches, and the lists that replace them if few rows are due.
- * come_due carries the second list from one jump of a claim to the next, because it can be long.
+ * src/core/search_postgresql.c explains the scan, the list that replaces it if few rows are due, and the delay index.
+ * come_due carries the list from one jump of a claim to the next, because it can be long.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.jump_template()
 RETURNS text
 LANGUAGE sql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-WITH search (template) AS (SELECT $template$
-	[[!fifo:
-	FOREACH max_listed IN ARRAY ARRAY[ %3$s ] LOOP
-		EXIT WHEN few IS NOT NULL;
+SELECT $template$
+DECLARE
+	now pg_catalog.timestamptz := clock_timestamp();
+	ordering_group {ordering_group_type} := ordering_group_text;
+	levels bigint[] := ARRAY[ ]::int8[];
+	listed {ordering_group_type}[];
+	few {ordering_group_type}[] := come_due; -- the list, if it is complete
+	max_listed integer;
+	nearest {ordering_group_type};
+	target {ordering_group_type} := bound_text;
+BEGIN
+	[[retry_after:
+	{use_path}
+	[[delay_index:
+	SELECT CASE WHEN (q.{ordering_group} < target) IS NOT FALSE THEN q.{ordering_group} END INTO nearest
+		FROM {table} AS q WHERE {own_rows} AND {delay} = '-infinity' AND q.{ordering_group} > ordering_group
+		ORDER BY q.{ordering_group} LIMIT 1;
+	target := COALESCE(nearest, target);]]
+	[[!fifo: [[!delay_index: [[priority:
+	levels := ARRAY(
+		WITH RECURSIVE l (priority) AS (
+			(SELECT q.{priority} FROM {table} AS q WHERE {own_rows} ORDER BY {order} LIMIT 1)
+			UNION ALL SELECT r.* FROM l, LATERAL (SELECT q.{priority} FROM {table} AS q
+				WHERE {own_rows} AND q.{priority} > l.priority ORDER BY {order} LIMIT 1) AS r)
+		SELECT l.priority FROM l LIMIT 101);]] ]]
+	FOREACH max_listed IN ARRAY ARRAY[ 100, 1000 ] LOOP
+		EXIT WHEN few IS NOT NULL OR (SELECT count(DISTINCT k.key) FROM unnest(listed) AS k (key)) > 10;
 		listed := ARRAY(
-			(SELECT q.{ordering_group} FROM {table} AS q
-				WHERE {own_rows} [[priority: AND q.{priority} IS NULL]] AND %1$s
-				ORDER BY {order} LIMIT max_listed + 1)
-			[[priority: UNION ALL SELECT r.* FROM unnest(levels) AS l (priority), LATERAL (
-				SELECT q.{ordering_group} FROM {table} AS q WHERE {own_rows} AND q.{priority} = l.priority AND %1$s
-				ORDER BY {order} LIMIT max_listed + 1) AS r LIMIT max_listed + 1]]);
+			[[delay_index: SELECT q.{ordering_group} FROM {table} AS q WHERE {own_rows}
+				AND q.{ordering_group} IS NOT NULL AND {delay} > '-infinity' AND {delay} <= now ORDER BY {delay}]]
+			[[!delay_index: SELECT r.* FROM [[priority: unnest(levels) AS l (priority),]] LATERAL (
+				SELECT q.{ordering_group} FROM {table} AS q
+				WHERE {own_rows} [[priority: AND q.{priority} = l.priority]] {due}
+				ORDER BY {order} LIMIT max_listed + 1) AS r]]
+			LIMIT max_listed + 1);
 		few := CASE WHEN cardinality(listed) <= max_listed THEN listed END;
-		EXIT WHEN few IS NOT NULL OR max_listed >= ALL (ARRAY[ %3$s ]);
-		EXIT WHEN (SELECT count(DISTINCT k.key) FROM unnest(listed) AS k (key)) > 10;
 	END LOOP;]]
 	IF few IS NOT NULL AND cardinality(levels) <= 100 THEN
 		-- Compare in the column's collation.
@@ -199,38 +210,13 @@ WITH search (template) AS (SELECT $template$
 		) AS r (key) WHERE r.key > ordering_group AND (r.key < target) IS NOT FALSE ORDER BY r.key LIMIT 1;
 	ELSIF target IS NULL THEN
 		SELECT q.{ordering_group} INTO nearest FROM {table} AS q
-			WHERE {own_rows} AND q.{ordering_group} > ordering_group AND %1$s ORDER BY %2$s LIMIT 1;
+			WHERE {own_rows} AND q.{ordering_group} > ordering_group {due} ORDER BY q.{ordering_group}, {order} LIMIT 1;
 	ELSE
 		SELECT q.{ordering_group} INTO nearest FROM {table} AS q
-			WHERE {own_rows} AND q.{ordering_group} > ordering_group AND q.{ordering_group} < target AND %1$s
-			ORDER BY %2$s LIMIT 1;
+			WHERE {own_rows} AND q.{ordering_group} > ordering_group AND q.{ordering_group} < target {due}
+			ORDER BY q.{ordering_group}, {order} LIMIT 1;
 	END IF;
-	target := COALESCE(nearest, target);$template$)
-SELECT $template$
-DECLARE
-	now pg_catalog.timestamptz := clock_timestamp();
-	ordering_group {ordering_group_type} := ordering_group_text;
-	levels bigint[] := ARRAY[ ]::int8[];
-	listed {ordering_group_type}[];
-	few {ordering_group_type}[]; -- the list, if it is complete
-	max_listed integer;
-	nearest {ordering_group_type};
-	target {ordering_group_type} := bound_text;
-BEGIN
-	[[retry_after:
-	{use_path}
-	[[!fifo: [[priority:
-	levels := ARRAY(
-		WITH RECURSIVE l (priority) AS (
-			(SELECT q.{priority} FROM {table} AS q
-				WHERE {own_rows} AND q.{priority} IS NOT NULL ORDER BY {order} LIMIT 1)
-			UNION ALL SELECT r.* FROM l, LATERAL (SELECT q.{priority} FROM {table} AS q
-				WHERE {own_rows} AND q.{priority} > l.priority ORDER BY {order} LIMIT 1) AS r)
-		SELECT l.priority FROM l LIMIT 101);]] ]]
-	[[!always_delayed: $template$ || format(s.template, 'q.{retry_after} IS NULL', 'q.{ordering_group}', '100')
-		|| $template$]]
-	few := come_due; $template$
-	|| format(s.template, 'q.{retry_after} <= now', 'q.{ordering_group}, {order}', '100, 1000') || $template$
+	target := COALESCE(nearest, target);
 	come_due := few;
 	IF target IS NULL THEN
 		SELECT q.{ordering_group} INTO nearest FROM {table} AS q
@@ -241,8 +227,7 @@ BEGIN
 			ORDER BY q.{ordering_group} DESC LIMIT 1;
 	END IF;]]
 	ordering_group_text := concat(COALESCE(nearest, ordering_group));
-END$template$
-FROM search AS s;
+END$template$::pg_catalog.text;
 $$;
 
 /*
@@ -667,7 +652,10 @@ DECLARE
 		-- cursor.sql explains the list of returns.
 		['is_waiting', '(returns IS NOT NULL AND
 			(jsonb_array_element_text(jsonb_object_field(returns, q.{id}::text), 1)::timestamptz > horizon) IS TRUE)'],
-		['due', '[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= now)]]'],
+		['due', '[[retry_after: AND q.{retry_after} <= now]]'],
+		['order_values', 'q.{priority}, [[retry_after: q.{retry_after}]] [[!retry_after: NULL::timestamptz]], q.{id}'],
+		-- The expression of the delay index.
+		['delay', '(CASE WHEN q.{retry_after} > q.{published_at} THEN q.{retry_after} ELSE ''-infinity'' END)'],
 		['free', '[[lease: AND (q.{locked_until} IS NULL OR q.{locked_until} <= now)]]
 			[[advisory_lock: AND hashtextextended({lock_key}, 0) <> ALL (busy)]]'],
 		['other_leases', '{table} AS q WHERE {leased_of_ordering_group} AND q.{id} <> id'],
@@ -698,7 +686,7 @@ BEGIN
 	{use_path}
 	-- The first row is the first one that is due, unless there are priorities or several groups.
 	RETURN NOT {is_named} OR COALESCE((
-		SELECT [[!priority: [[!fifo: [[retry_after: (q.{retry_after} <= clock_timestamp()) IS NOT FALSE AND]] ]] ]] true
+		SELECT [[!priority: [[!fifo: [[retry_after: q.{retry_after} <= clock_timestamp() AND]] ]] ]] true
 		FROM {table} AS q WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1), false);
 END$template$),
 		-- PostgreSQL plans a statement again after any change of an object that the statement names.

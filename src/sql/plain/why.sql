@@ -105,7 +105,7 @@ DECLARE
 		quote_ident(CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END);
 	unprocessed pg_catalog.text := coalesce(' AND ' || quote_ident(queue.processed_at_column) || ' IS NULL', '');
 	due pg_catalog.text := CASE WHEN NOT queue.fifo
-		THEN ' AND (' || quote_ident(queue.retry_after_column) || ' <= clock_timestamp()) IS NOT FALSE' END;
+		THEN ' AND ' || quote_ident(queue.retry_after_column) || ' <= clock_timestamp()' END;
 	task ruststream_internal.task;
 	locker pg_catalog.xid;
 	lock_key pg_catalog.text;

@@ -86,29 +86,71 @@ BEGIN
 END $$;
 
 /*
- * Return the command for the index by which claims jump over the FIFO groups or partition keys whose rows all wait.
- * The table must be one of create_queue, and have such groups or keys.  Return NULL if it has the index already.
+ * Refuse a priority or retry_after column that allows NULL.  No command of the hint reads or rewrites the table while
+ * it blocks other sessions.  A volatile default for a new column would, and so would SET NOT NULL without the check.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_nullable(relation regclass, column_name name, role text)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	is_time boolean := role = 'retry_after';
+BEGIN
+	RAISE object_not_in_prerequisite_state USING
+		MESSAGE = format('%s column %I of table %s may be null', role, column_name, relation),
+		DETAIL = 'Tasks are ordered by this column, so each task needs a value.',
+		HINT = format('Make the column NOT NULL. Statements that write an explicit NULL then fail. '
+			'Commit each of these commands separately, and on a large table run the UPDATE in batches: '
+			'ALTER TABLE %1$s ALTER %2$I SET DEFAULT %3$s; '
+			'UPDATE %1$s SET %2$I = %4$s WHERE %2$I IS NULL; '
+			'ALTER TABLE %1$s ADD CONSTRAINT ruststream_filled CHECK (%2$I IS NOT NULL) NOT VALID; '
+			'ALTER TABLE %1$s VALIDATE CONSTRAINT ruststream_filled; '
+			'ALTER TABLE %1$s ALTER %2$I SET NOT NULL; '
+			'ALTER TABLE %1$s DROP CONSTRAINT ruststream_filled; '
+			'Or add a new column, which rewrites no row, and name it in %5$s_column: '
+			'ALTER TABLE %1$s ADD task_%5$s %6$s NOT NULL DEFAULT %4$s;'
+			|| CASE WHEN is_time THEN ' ALTER TABLE %1$s ALTER task_%5$s SET DEFAULT %3$s;' ELSE '' END,
+			relation, column_name, CASE WHEN is_time THEN 'clock_timestamp()' ELSE '0' END,
+			CASE WHEN is_time THEN 'now()' ELSE '0' END, role, CASE WHEN is_time THEN 'timestamptz' ELSE 'integer' END);
+END $$;
+
+-- Warn if the default of a retry_after column is a literal.  Evaluating the default instead could run a user's code.
+CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_constant_time(relation regclass, column_name name)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF (SELECT starts_with(pg_get_expr(d.adbin, d.adrelid), '''')
+		FROM pg_attribute AS a JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+		WHERE a.attrelid = relation AND a.attname = column_name)
+	THEN
+		RAISE WARNING USING
+			MESSAGE = format('retry_after column %I of table %s has a constant default', column_name, relation),
+			DETAIL = 'Retries and delayed tasks wait for as long as there are new tasks.',
+			HINT = format('Run ALTER TABLE %s ALTER %I SET DEFAULT clock_timestamp().', relation, column_name);
+	END IF;
+END $$;
+
+/*
+ * Return the command for the delay index, by which claims jump over the partition keys whose rows all wait.  It sorts
+ * delayed rows by their time, and the others by their key.  The table must be one of create_queue, and have keys.
  *
+ * The first condition is always true.  It keeps the planner from scanning this index for the rows of one key.
  * Claims also work without this index, so attach_queue does not ask for it.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.undelayed_index(relation regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.delay_index(relation regclass)
 RETURNS text
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	present pg_catalog.name[] := ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = relation);
-	columns pg_catalog.name[] := ARRAY(
-		SELECT c FROM unnest('{group_name, partition_key, id}'::name[]) AS c WHERE c = ANY (present));
 BEGIN
-	IF EXISTS (SELECT FROM pg_index AS i WHERE i.indrelid = relation AND i.indpred IS NOT NULL AND columns = ARRAY(
-		SELECT a.attname FROM unnest(i.indkey) WITH ORDINALITY AS k (attnum, n)
-		JOIN pg_attribute AS a ON a.attrelid = relation AND a.attnum = k.attnum ORDER BY k.n))
-	THEN
-		RETURN NULL;
-	END IF;
-	RETURN format('CREATE INDEX ON %s (%s) WHERE retry_after IS NULL%s%s', relation, array_to_string(columns, ', '),
-		CASE WHEN 'partition_key' = ANY (present) THEN ' AND partition_key IS NOT NULL' END,
+	RETURN format('CREATE INDEX ON %s (%s%s, partition_key) WHERE %3$s IS NOT NULL AND partition_key IS NOT NULL%s',
+		relation, CASE WHEN 'group_name' = ANY (present) THEN 'group_name, ' END,
+		'(CASE WHEN retry_after OPERATOR(pg_catalog.>) published_at THEN retry_after ELSE ''-infinity'' END)',
 		CASE WHEN 'processed_at' = ANY (present) THEN ' AND processed_at IS NULL' END);
 END $$;
 

@@ -104,7 +104,7 @@ CREATE TABLE ruststream.schedule (
 	pauses tstzmultirange NOT NULL DEFAULT '{}',
 	missed bigint NOT NULL DEFAULT 0
 );
-CREATE INDEX schedule_due ON ruststream.schedule (name, due NULLS FIRST, id) WHERE processed_at IS NULL;
+CREATE INDEX schedule_due ON ruststream.schedule (name, due, id) WHERE processed_at IS NULL;
 
 -- The newest failures of each subscription.  pg_dump does not include them.
 CREATE TABLE ruststream_internal.failure_history (

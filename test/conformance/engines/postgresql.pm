@@ -10,9 +10,9 @@ our @ISA = ('Conformance::engine');
 
 my %TYPE = (
 	group => 'group_name text NOT NULL',
-	priority => 'priority integer',
+	priority => 'priority integer NOT NULL DEFAULT 0',
 	partition_key => 'partition_key text',
-	retry_after => 'retry_after timestamptz',
+	retry_after => 'retry_after timestamptz NOT NULL DEFAULT clock_timestamp()',
 	attempt => 'attempt integer',
 	processed_at => 'processed_at timestamptz',
 	headers => 'headers jsonb',

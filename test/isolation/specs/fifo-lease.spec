@@ -5,8 +5,8 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE TABLE q (id integer PRIMARY KEY, grp text, priority integer, payload text, attempt integer DEFAULT 1, locked_until timestamptz);
-	CREATE INDEX ON q (grp, priority NULLS FIRST, id);
+	CREATE TABLE q (id integer PRIMARY KEY, grp text, priority integer NOT NULL DEFAULT 0, payload text, attempt integer DEFAULT 1, locked_until timestamptz);
+	CREATE INDEX ON q (grp, priority, id);
 	CREATE INDEX ON q (grp, locked_until) WHERE locked_until IS NOT NULL;
 	CREATE TABLE done (task text, attempt integer, session name DEFAULT current_setting('application_name'));
 
@@ -55,7 +55,7 @@ step group_lock
 step claim
 {
 	UPDATE q SET locked_until = clock_timestamp() + '30 s', attempt = attempt + 1
-	WHERE id = (SELECT id FROM q WHERE grp = 'work' ORDER BY priority NULLS FIRST, id LIMIT 1 FOR UPDATE SKIP LOCKED)
+	WHERE id = (SELECT id FROM q WHERE grp = 'work' ORDER BY priority, id LIMIT 1 FOR UPDATE SKIP LOCKED)
 		AND NOT EXISTS (SELECT FROM q AS l WHERE l.grp = 'work' AND l.locked_until > clock_timestamp())
 	RETURNING id, attempt;
 }

@@ -9,8 +9,8 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE TABLE q (id integer PRIMARY KEY, grp text, priority integer, payload text);
-	CREATE INDEX ON q (grp, priority NULLS FIRST, id);
+	CREATE TABLE q (id integer PRIMARY KEY, grp text, priority integer NOT NULL DEFAULT 0, payload text);
+	CREATE INDEX ON q (grp, priority, id);
 	CREATE TABLE done (task text, session name DEFAULT current_setting('application_name'));
 
 	-- Each task waits for the advisory lock with its own id.
@@ -59,7 +59,7 @@ step group_lock
 }
 step group_lock1	{ SELECT pg_try_advisory_xact_lock(hashtextextended('q:work', 0)) AS by_table; }
 step group_lock2	{ SELECT pg_try_advisory_xact_lock(hashtextextended('public.q:work', 0)) AS by_schema; }
-step claim	{ DELETE FROM q WHERE id = (SELECT id FROM q WHERE grp = 'work' ORDER BY priority NULLS FIRST, id LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id; }
+step claim	{ DELETE FROM q WHERE id = (SELECT id FROM q WHERE grp = 'work' ORDER BY priority, id LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id; }
 step lock	{ SELECT id FROM q WHERE id = 1 FOR KEY SHARE; }
 step change	{ UPDATE q SET grp = 'other', priority = 0 WHERE id = 1; }
 step ahead	{ INSERT INTO q VALUES (0, 'work', 0); }
@@ -68,7 +68,7 @@ step rollback	{ ROLLBACK; }
 step show
 {
 	SELECT 'done' AS what, task, session FROM done
-	UNION ALL SELECT 'waiting in ' || grp, string_agg(id::text, ' ' ORDER BY priority NULLS FIRST, id), NULL FROM q GROUP BY grp
+	UNION ALL SELECT 'waiting in ' || grp, string_agg(id::text, ' ' ORDER BY priority, id), NULL FROM q GROUP BY grp
 	ORDER BY 1, 2;
 }
 

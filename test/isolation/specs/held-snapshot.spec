@@ -7,9 +7,9 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE TABLE q (id integer PRIMARY KEY, priority integer, attempt integer NOT NULL DEFAULT 1);
+	CREATE TABLE q (id integer PRIMARY KEY, priority integer NOT NULL DEFAULT 0, attempt integer NOT NULL DEFAULT 1);
 	CREATE TABLE done (id integer, session name DEFAULT current_setting('application_name'));
-	CREATE INDEX q_claims ON q (priority NULLS FIRST, id);
+	CREATE INDEX q_claims ON q (priority, id);
 
 	-- The first attempt of task 500 waits for a lock and then asks for a retry.
 	CREATE FUNCTION work(task q) RETURNS ruststream.outcome

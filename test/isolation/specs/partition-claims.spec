@@ -8,9 +8,9 @@
 setup
 {
 	SET client_min_messages = error;
-	CREATE TABLE q (id integer PRIMARY KEY, key text, priority integer, payload text);
-	CREATE INDEX ON q (priority NULLS FIRST, id);
-	CREATE INDEX ON q (key, priority NULLS FIRST, id);
+	CREATE TABLE q (id integer PRIMARY KEY, key text, priority integer NOT NULL DEFAULT 0, payload text);
+	CREATE INDEX ON q (priority, id);
+	CREATE INDEX ON q (key, priority, id);
 	CREATE TABLE done (n serial, task text, session name DEFAULT current_setting('application_name'));
 
 	-- Each task waits for the advisory lock with its own id.
@@ -48,7 +48,7 @@ step open	{ SELECT pg_advisory_unlock(1, 1); }
 session foreign
 step begin	{ BEGIN; }
 step group_lock	{ SELECT pg_try_advisory_xact_lock(hashtextextended('public.q:key:a', 0)) AS got; }
-step claim	{ DELETE FROM q WHERE id = (SELECT id FROM q WHERE key = 'a' ORDER BY priority NULLS FIRST, id LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id; }
+step claim	{ DELETE FROM q WHERE id = (SELECT id FROM q WHERE key = 'a' ORDER BY priority, id LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id; }
 step lock	{ SELECT id FROM q WHERE id = 1 FOR KEY SHARE; }
 step ahead	{ INSERT INTO q VALUES (0, 'a', 0); }
 step many	{ INSERT INTO q SELECT i, 'a', 0 FROM generate_series(101, 200) AS i; }
@@ -59,7 +59,7 @@ step show
 {
 	SELECT 'done by ' || session AS what, string_agg(task, ' ' ORDER BY task::int BETWEEN 21 AND 22, task::int BETWEEN 11 AND 12, n) AS tasks FROM done GROUP BY session
 	UNION ALL SELECT 'waiting of ' || coalesce(key, 'none'),
-		CASE WHEN count(*) > 10 THEN count(*)::text ELSE string_agg(id::text, ' ' ORDER BY priority NULLS FIRST, id) END FROM q GROUP BY key
+		CASE WHEN count(*) > 10 THEN count(*)::text ELSE string_agg(id::text, ' ' ORDER BY priority, id) END FROM q GROUP BY key
 	ORDER BY 1, 2;
 }
 

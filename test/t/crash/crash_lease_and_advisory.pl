@@ -85,16 +85,15 @@ SQL
 	return;
 }
 
-# Add $number tasks that run for $seconds, if fewer than $few are left.  Set their retry_after, so
-# that rows which return to the queue are delivered before new ones.
+# Add $number tasks that run for $seconds, if fewer than $few are left.
 sub publish
 {
 	my ($queue, $seconds, $few, $number) = @_;
 
 	$crash->try_sql(<<"SQL");
 WITH task AS (
-	INSERT INTO $queue (payload, retry_after)
-	SELECT '{"seconds": $seconds}', clock_timestamp() FROM generate_series(1, $number)
+	INSERT INTO $queue (payload)
+	SELECT '{"seconds": $seconds}' FROM generate_series(1, $number)
 	WHERE (SELECT count(*) FROM (SELECT FROM $queue LIMIT $few) AS waiting) < $few
 	RETURNING id)
 INSERT INTO ${queue}_published SELECT id FROM task

@@ -71,7 +71,7 @@ like(error_of(q{SELECT ruststream.subscribe('jobs', 'app.jobs', '')}), qr/functi
 # ---------------------------------------------- policies, counters and the views
 
 my $fail = q{SELECT ruststream.settle('jobs', '3', ruststream.failed('no such month', 'P0002'))};
-is(run_as('app', 'BEGIN', $claim, $fail, 'COMMIT', 'UPDATE app.jobs SET retry_after = NULL', 'BEGIN', q{SELECT id, attempt FROM ruststream.claim('jobs')}, $fail, 'COMMIT',
+is(run_as('app', 'BEGIN', $claim, $fail, 'COMMIT', 'UPDATE app.jobs SET retry_after = to_timestamp(0)', 'BEGIN', q{SELECT id, attempt FROM ruststream.claim('jobs')}, $fail, 'COMMIT',
 	q{SELECT id, headers ->> 'ruststream-reason' FROM app.dead}), "3\nf\n3|2\nt\n3|no such month", 'after max_attempts, a row is a dead letter');
 is(run_as('app', q{SELECT state, workers_wanted, ready, delivered, failed, last_error FROM ruststream_internal.full_status WHERE subscription = 'jobs'}),
 	'external|0|3|1|2|no such month', 'status shows the numbers of settled rows and the last error');
@@ -108,7 +108,7 @@ is(run_as('app', 'BEGIN', q{SELECT id FROM ruststream.claim('changes', 10)}, q{S
 
 run_as('app', q{UPDATE app.jobs SET retry_after = 'infinity'}, q{SELECT ruststream.alter_subscription('jobs', poll_interval => '1 h')});
 is(run_as('app', q{SELECT FROM ruststream.subscribe('awaited', ruststream.create_queue('app.awaited'), NULL)}, q{CALL ruststream.wait('awaited', '0 s')},
-	q{INSERT INTO app.awaited (published_at) VALUES (now() - interval '1 h')}, q{SELECT state FROM ruststream.status WHERE subscription = 'awaited'}),
+	q{INSERT INTO app.awaited (retry_after, published_at) VALUES ('epoch', now() - interval '1 h')}, q{SELECT state FROM ruststream.status WHERE subscription = 'awaited'}),
 	'external', 'a worker that has waited counts as present');
 my $waiting = $node->background_psql('postgres', on_error_stop => 0, extra_params => [ '-U', 'app' ]);
 $waiting->query_until(qr/begun/, "\\echo begun\nCALL ruststream.wait('jobs', '1 h');\n\\echo due\n");

@@ -88,9 +88,9 @@ SET client_min_messages = error;
 DROP TABLE IF EXISTS gate.q;
 TRUNCATE gate.done, gate.seen, gate.t;
 INSERT INTO gate.t VALUES (1, 'old');
-CREATE TABLE gate.q (id integer PRIMARY KEY, payload text, attempt integer DEFAULT 1, retry_after timestamptz,
+CREATE TABLE gate.q (id integer PRIMARY KEY, payload text, attempt integer DEFAULT 1, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(),
 	processed_at timestamptz);
-CREATE INDEX ON gate.q (retry_after NULLS FIRST, id) WHERE processed_at IS NULL;
+CREATE INDEX ON gate.q (retry_after, id) WHERE processed_at IS NULL;
 CREATE INDEX ON gate.q (id) WHERE processed_at IS NULL;
 ALTER TABLE gate.q ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE POLICY gate ON gate.q USING (gate.gate()) WITH CHECK (true);

@@ -30,10 +30,10 @@ sub make
 	$id_type //= 'int';
 
 	$node->safe_psql('postgres', <<"SQL");
-CREATE TABLE $name (id $id_type PRIMARY KEY, payload jsonb, key text, urgency int, due timestamptz, lease timestamptz);
+CREATE TABLE $name (id $id_type PRIMARY KEY, payload jsonb, key text, urgency int NOT NULL DEFAULT 0, due timestamptz NOT NULL DEFAULT clock_timestamp(), lease timestamptz);
 CREATE INDEX ON $name (key, id);
-CREATE INDEX ON $name (urgency NULLS FIRST, due NULLS FIRST, id);
-CREATE INDEX ON $name (key, urgency NULLS FIRST, due NULLS FIRST, id);
+CREATE INDEX ON $name (urgency, due, id);
+CREATE INDEX ON $name (key, urgency, due, id);
 INSERT INTO $name $rows;
 SELECT ruststream.attach_queue('$name', 'id', payload_column => 'payload', delete_finished => true $roles);
 SELECT ruststream.subscribe('$name', '$name', 'work', retry_delay => '10 ms' $settings);
@@ -72,7 +72,7 @@ my $soon = ", backoff => 'constant'";
 foreach my $kind (long_run() ? qw(row_lock shared lease advisory keys) : qw(row_lock keys))
 {
 	make("urgent_$kind", $delays . $kinds{$kind}[0], $soon . $kinds{$kind}[1],
-		q{SELECT i, CASE WHEN i <= 6 THEN '0.02' ELSE '"good"' END::jsonb, i, nullif((i - 1) / 3, 0), now()
+		q{SELECT i, CASE WHEN i <= 6 THEN '0.02' ELSE '"good"' END::jsonb, i, (i - 1) / 3, now()
 		FROM generate_series(1, 7) AS i});
 	wait_for($node, "SELECT count(*) = 6 FROM urgent_$kind", "$kind: a good row passes the retries of urgent bad rows");
 	$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('urgent_$kind')");
@@ -127,7 +127,7 @@ is($node->safe_psql('postgres', q{SELECT FROM ruststream.alter_subscription('lou
 $node->safe_psql('postgres', "SELECT ruststream.unsubscribe('loud')");
 
 make('uncounted', $delays, ', workers => 0', 'VALUES (1)');
-my $fail = q{UPDATE uncounted SET due = NULL; SELECT FROM ruststream.claim('uncounted') AS c, ruststream.settle('uncounted', c.id, ruststream.failed('no'));};
+my $fail = q{UPDATE uncounted SET due = 'epoch'; SELECT FROM ruststream.claim('uncounted') AS c, ruststream.settle('uncounted', c.id, ruststream.failed('no'));};
 is($node->safe_psql('postgres', qq{SELECT FROM ruststream.alter_subscription('uncounted', retry_delay => '1 h', max_retry_delay => '1 d');
 	$fail $fail SELECT due > now() + '1 h' FROM uncounted}), 't', 'the backoff grows without an attempt column');
 

@@ -96,9 +96,9 @@ for my $queue ('leased', 'keyed')
 	is(ask("SELECT count(*) FROM ran WHERE queue = 'answered $queue'"), '2', "$queue: the writes of the procedure remain");
 }
 # A session can also drain such a subscription.
-ask("UPDATE leased SET retry_after = NULL; SELECT ruststream.alter_subscription('leased', workers => 0)");
+ask("UPDATE leased SET retry_after = 'epoch'; SELECT ruststream.alter_subscription('leased', workers => 0)");
 wait_until($node, "SELECT workers = 0 FROM ruststream.stat_subscription WHERE subscription = 'leased'");
-ask("UPDATE leased SET retry_after = NULL");
+ask("UPDATE leased SET retry_after = 'epoch'");
 $node->safe_psql('postgres', "CALL ruststream.drain('leased')");
 wait_for($node, "SELECT retry_after > now() + '50 min' FROM leased", 'leased: a session has drained the row');
 ask("SELECT ruststream.alter_subscription('leased', workers => 1)");

@@ -20,7 +20,7 @@ BEGIN
 	SET LOCAL client_min_messages = error;
 	DROP TABLE IF EXISTS jobs CASCADE;
 	TRUNCATE done;
-	CREATE TABLE jobs (gone int, id bigserial, tenant int, grp text DEFAULT 's', priority int, retry_after timestamptz,
+	CREATE TABLE jobs (gone int, id bigserial, tenant int, grp text DEFAULT 's', priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(),
 		attempt int DEFAULT 1, locked_until timestamptz, key text, payload text, PRIMARY KEY (id, tenant)) PARTITION BY LIST (tenant);
 	ALTER TABLE jobs DROP gone;
 	FOR i IN 1 .. 5 LOOP
@@ -48,7 +48,7 @@ END $make$;
 SQL
 
 my $roles = "group_column => ''grp'', priority_column => ''priority'', retry_after_column => ''retry_after'', attempt_column => ''attempt''";
-my $index = 'grp, priority NULLS FIRST, retry_after NULLS FIRST, id';
+my $index = 'grp, priority, retry_after, id';
 
 sub make_queue
 {
@@ -95,8 +95,8 @@ is(sql('SELECT count(*) FROM done'), 0, '.. and its writes are undone');
 # No leaf has a due row of this group, except behind rows of more urgent priorities.
 sql(<<'SQL');
 INSERT INTO jobs (tenant, priority, retry_after, grp)
-SELECT tenant, priority, now() + '1 day', 's' FROM generate_series(1, 5) AS tenant, unnest('{NULL, 1, 2}'::int[]) AS priority
-UNION ALL SELECT tenant, NULL, NULL, grp FROM generate_series(1, 5) AS tenant, unnest('{dead, z}'::text[]) AS grp
+SELECT tenant, priority, now() + '1 day', 's' FROM generate_series(1, 5) AS tenant, unnest('{0, 1, 2}'::int[]) AS priority
+UNION ALL SELECT tenant, 0, now(), grp FROM generate_series(1, 5) AS tenant, unnest('{dead, z}'::text[]) AS grp
 UNION ALL SELECT 3, 3, clock_timestamp() + '300 ms', 's'
 SQL
 wait_for($node, 'SELECT count(*) = 1 FROM done', 'a delayed task is delivered when it is due');
@@ -134,7 +134,7 @@ wait_for($node, "SELECT grp = 'dead' FROM jobs", '.. and ends it');
 make_queue('');
 
 sql(<<'SQL');
-CREATE TABLE late (payload text, key text, locked_until timestamptz, attempt int, retry_after timestamptz, priority int,
+CREATE TABLE late (payload text, key text, locked_until timestamptz, attempt int, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), priority int NOT NULL DEFAULT 0,
 	grp text, tenant int NOT NULL, id bigint NOT NULL);
 INSERT INTO late (id, tenant, grp, payload) VALUES (1000, 6, 's', 'late');
 ALTER TABLE jobs ATTACH PARTITION late FOR VALUES IN (6);
@@ -216,7 +216,7 @@ is(sql('SELECT array_agg(id ORDER BY number) = array_agg(id ORDER BY id) FROM do
 	't', 'the tasks of a partition key keep their order across leaves');
 
 sql(<<'SQL');
-CREATE TABLE ranked (id serial, priority int, PRIMARY KEY (id, priority)) PARTITION BY LIST (priority);
+CREATE TABLE ranked (id serial, priority int NOT NULL DEFAULT 0, PRIMARY KEY (id, priority)) PARTITION BY LIST (priority);
 CREATE TABLE ranked_2 PARTITION OF ranked FOR VALUES IN (2);
 CREATE TABLE ranked_1 PARTITION OF ranked FOR VALUES IN (1);
 CREATE INDEX ON ranked (priority, id);

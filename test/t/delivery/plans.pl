@@ -42,9 +42,9 @@ foreach my $queue (sort keys %queues)
 	my $setting = $queues{$queue}{batch} ? ', batch_size => 5, transactional => false' : '';
 
 	ask(<<"SQL");
-CREATE TABLE $queue (id bigint NOT NULL GENERATED ALWAYS AS IDENTITY, priority integer, retry_after timestamptz,
+CREATE TABLE $queue (id bigint NOT NULL GENERATED ALWAYS AS IDENTITY, priority integer NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(),
 	attempt integer, $queues{$queue}{column} payload text);
-CREATE INDEX ON $queue (priority NULLS FIRST, retry_after NULLS FIRST, id);
+CREATE INDEX ON $queue (priority, retry_after, id);
 ALTER TABLE $queue ADD PRIMARY KEY (id);
 SELECT ruststream.attach_queue('$queue', 'id', priority_column => 'priority', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', payload_column => 'payload'$queues{$queue}{attach}, delete_finished => true);
@@ -99,7 +99,7 @@ ALTER TABLE held ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE FUNCTION look() RETURNS void LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 BEGIN
 	SET LOCAL app.whole = 'yes';
-	INSERT INTO held.seen (rows) SELECT count(payload) FROM (SELECT payload FROM held.held WHERE retry_after IS NULL ORDER BY retry_after NULLS FIRST, id) AS r;
+	INSERT INTO held.seen (rows) SELECT count(payload) FROM (SELECT payload FROM held.held WHERE retry_after < 'infinity' ORDER BY retry_after, id) AS r;
 	SET LOCAL app.whole = 'no';
 END $$;
 CREATE FUNCTION handle(payload jsonb) RETURNS void LANGUAGE sql AS $$ SELECT held.look() WHERE payload = '1001' $$;

@@ -10,7 +10,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $page = slurp_file(source_dir() . '/docs/evaluation/beside-ruststream-sqlx.md');
-my ($recipe, $drop) = $page =~ /^```sql\n(.*?)^```$/msg;
+my ($recipe) = $page =~ /^```sql\n(.*?)^```$/msg;
 my $node = new_node('beside');
 
 sub ask { return $node->safe_psql('postgres', $_[0]); }
@@ -48,9 +48,8 @@ is(ask("$claim EXECUTE claim('mail', now(), 10)"), "3\n6\n1\n2", 'the crate gets
 ask("CALL ruststream.drain('mail', 1)");
 is(ask('SELECT id FROM done'), '3', 'the extension starts with the same task');
 
-# With only the plain index, neither the crate nor the extension sorts or scans the table.
-ask($drop);
-is(ask("SELECT count(*) FROM pg_index WHERE indrelid = 'jobs'::regclass AND NOT indisprimary"), '1', 'one index remains');
+# With the index of create_queue, neither the crate nor the extension sorts or scans the table.
+is(ask("SELECT count(*) FROM pg_index WHERE indrelid = 'jobs'::regclass AND NOT indisprimary"), '1', 'both sides share one index');
 my $plan = ask("SET enable_seqscan = off; $claim EXPLAIN (COSTS OFF) EXECUTE claim('mail', now(), 10)");
 like($plan, qr/Index Scan using jobs_group/, 'the crate uses this index') or diag($plan);
 unlike($plan, qr/Sort/, 'the crate does not sort');
@@ -79,18 +78,12 @@ SQL
 ask("CALL ruststream.drain('mail')");
 is(ask('SELECT the_crate_sees FROM done WHERE id = 6'), 'attempt 2, 0', 'the extension delivers a task that the crate has returned, and the crate skips it meanwhile');
 is(ask("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'"), $scans,
-	'the extension uses the plain index as well');
+	'the extension uses this index as well');
 is(ask("SELECT string_agg(id::text, ' ' ORDER BY id) FROM jobs WHERE group_name <> 'bulk'"), '4 5', 'the remaining tasks are not due or have another group');
-
-# If a column can be NULL, claims need an index with NULLS FIRST.
-ask('ALTER TABLE jobs ALTER priority DROP NOT NULL');
-my ($status, undef, $error) = $node->psql('postgres', "CALL ruststream.drain('mail')");
-like($error, qr/no index that serves its claims.*CREATE INDEX .*"priority" NULLS FIRST/s, 'the extension refuses the plain index if priority can be NULL');
 
 # FIFO groups: only one task at a time, whether the crate or the extension processes it.
 ask('DROP TABLE jobs');
 ask($recipe =~ s/groups => true/groups => true, fifo => true/r);
-ask($drop);
 ask("SELECT ruststream.subscribe('mail', 'jobs', 'handle', workers => 0)");
 ask("SELECT ruststream.publish('jobs', to_jsonb(i), 'mail') FROM generate_series(1, 3) AS i");
 ask('TRUNCATE done');

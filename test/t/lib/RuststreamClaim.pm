@@ -32,7 +32,7 @@ SQL
 	is($run->('app', 'BEGIN', q{SELECT id, attempt, payload FROM ruststream.claim('outside')}, q{SELECT id FROM ruststream.claim('outside')},
 		q{SELECT ruststream.settle('outside', '1')}, 'SAVEPOINT s', q{INSERT INTO app.done VALUES (2, 'undone')}, 'ROLLBACK TO s',
 		q{SELECT ruststream.settle('outside', '2', ruststream.failed('broken', 'XX001'))}, 'COMMIT',
-		q{SELECT id, attempt, retry_after IS NOT NULL FROM app.outside ORDER BY id}, q{SELECT id, sqlstate, message FROM ruststream.failure WHERE subscription = 'outside'}),
+		q{SELECT id, attempt, retry_after > published_at FROM app.outside ORDER BY id}, q{SELECT id, sqlstate, message FROM ruststream.failure WHERE subscription = 'outside'}),
 		"1|1|1\n2\nt\nf\n2|2|t\n3|1|f\n4|1|f\n2|XX001|broken", 'a worker claims rows and settles them');
 
 	(undef, $error) = $run->('app', q{SELECT ruststream.settle('outside', '3')});
@@ -96,7 +96,7 @@ sub test_one_transaction
 		queue($name, ", '$form'", q{, retry_delay => '1 h', max_attempts => 3, dead_letter => 'given_up'}));
 
 	is($run->('app', @begin, $deliver->('discard()'), $deliver->('retry()'), $deliver->(q{failed('no')}), $deliver->('ack()'),
-		"UPDATE $name SET retry_after = NULL", $deliver->(q{failed('no')}), $deliver->('ack()')),
+		"UPDATE $name SET retry_after = 'epoch'", $deliver->(q{failed('no')}), $deliver->('ack()')),
 		"1|1|t\n2|1|f\n2|2|f\n2|3|t", "$form: a transaction claims a retried row again when it is due, and settle says whether the task has ended");
 	is($run->('app', @begin, "SELECT FROM ruststream.alter_subscription('$name', on_error => 'retry')", ($deliver->(q{failed('no')})) x 3),
 		"1|1|f\n2|1|f", "$form: it skips a failed row for retry_delay, even if the row is due");
@@ -142,13 +142,13 @@ sub test_unserved
 	my $state = q{SELECT state FROM ruststream.status WHERE subscription = 'lonely'};
 
 	is($run->('app', queue('lonely', q{, 'lease'}), $state), 'external', 'a task that has just become due needs no worker yet');
-	is($run->('app', q{UPDATE app.lonely SET published_at = now() - interval '1 h'}, $state), 'unserved', 'an old task does');
+	is($run->('app', q{UPDATE app.lonely SET retry_after = 'epoch', published_at = now() - interval '1 h'}, $state), 'unserved', 'an old task does');
 	like($run->('app', q{SELECT cause, explanation FROM ruststream.why('app.lonely', '1')}), qr/^no_workers\|.*start a worker that calls ruststream.claim/, 'why says what to start');
 	is($run->('app', q{SELECT id, lease FROM ruststream.claim('lonely') \gset} . "\n$state", q{SELECT ruststream.settle('lonely', :'id', lease => :'lease')}, $state),
 		"external\nt\nexternal", 'a worker counts while it has a lease, and after its settlement');
 
 	my $look = sub { "SELECT state FROM ruststream.status WHERE subscription = '$_[0]'" };
-	my $age = sub { "UPDATE $_[0] SET published_at = now() - interval '1 h'" };
+	my $age = sub { "UPDATE $_[0] SET retry_after = 'epoch', published_at = now() - interval '1 h'" };
 	is($run->('app', queue('watched'), $age->('watched'), $look->('watched'), q{CALL ruststream.wait('watched', '1 h')}, $look->('watched')),
 		"unserved\nexternal", 'a worker that waits counts');
 	is($run->('app', queue('crashing', q{, 'lease'}), $age->('crashing'), $look->('crashing'), q{SELECT id FROM ruststream.claim('crashing')},
@@ -237,7 +237,7 @@ sub test_sessions
 {
 	my ($run) = @_;
 
-	$run->('app', queue('durable', q{, 'lease'}), q{UPDATE ordering_group SET retry_after = NULL});
+	$run->('app', queue('durable', q{, 'lease'}), q{UPDATE ordering_group SET retry_after = 'epoch'});
 	# A background WAL flush could hide that the claim did not flush, so try several times.
 	is($run->('app', 'SET synchronous_commit = off', (q{UPDATE app.durable SET locked_until = NULL},
 		q{SELECT pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('durable') \gset} . "\nSELECT pg_current_wal_flush_lsn() > :'lsn'") x 3),
@@ -246,7 +246,7 @@ sub test_sessions
 		"t\npublic", "claim and settle keep the worker's search path");
 	is($run->('app', queue('eastern', q{, 'lease'}), q{SET DateStyle = SQL}, q{SET TimeZone = 'Asia/Shanghai'}, q{SELECT ruststream.publish('eastern', '3', delay => '1 h')},
 		q{SELECT ruststream.settle('eastern', id, ruststream.retry_after('1 h'), lease) FROM ruststream.claim('eastern')},
-		q{SELECT count(*) FROM eastern WHERE retry_after < now() + '2 h'}), "3\nf\n2", 'leases and delays do not depend on DateStyle');
+		q{SELECT count(*) FROM eastern WHERE retry_after BETWEEN now() AND now() + '2 h'}), "3\nf\n2", 'leases and delays do not depend on DateStyle');
 	is(($run->('app', <<'SQL'))[1], '', "a queue's triggers run with the caller's search path, and its operators are not used");
 BEGIN;
 CREATE FUNCTION trap(text[], text[]) RETURNS text[] LANGUAGE plpgsql AS $$BEGIN RAISE 'trapped'; END$$;

@@ -56,8 +56,8 @@ foreach my $name (sort keys %queue)
 {
 	sql("SELECT ruststream.subscribe('$name', '$name', " . ($handler{$name} // "'work'") . ')');
 	is(hours($name, 'waiting'), '||', "$name: no percentiles before the first delivery");
-	sql("INSERT INTO $name (payload, published_at)
-		SELECT '{}', now() - interval '1 h' * width_bucket(n, '{1, 51, 96, 100}'::int[]) FROM generate_series(1, 100) AS n");
+	sql("INSERT INTO $name (retry_after, payload, published_at)
+		SELECT 'epoch', '{}', now() - interval '1 h' * width_bucket(n, '{1, 51, 96, 100}'::int[]) FROM generate_series(1, 100) AS n");
 	sql("SELECT ruststream.settle('claimed', id) FROM ruststream.claim('claimed', 25);" x 4) if $name eq 'claimed';
 	wait_until_empty($node, $name);
 	is(hours($name, 'waiting'), '1|2|3', "$name: the waits");
@@ -76,12 +76,12 @@ sub deliver
 }
 
 is(deliver("'{}', now() - interval '9 h', now() - interval '2 h'"), '2|2|2', 'a delay does not count as waiting time');
-is(deliver("'{}', NULL, NULL"), '||', 'a task without a time is not counted');
+is(deliver("'{}', NULL, '-infinity'"), '||', 'a task without a time is not counted');
 is(deliver("'{}', '-infinity', '-infinity'"), '||', 'a task with an infinite time is not counted');
-is(deliver("'{}', '4000-01-01 BC', NULL"), '18|18|18', 'the last bucket takes the longest waits');
-is(deliver("'{}', '290000-01-01', NULL"), '0|0|0', 'the first bucket takes times in the future');
+is(deliver("'{}', '4000-01-01 BC', '-infinity'"), '18|18|18', 'the last bucket takes the longest waits');
+is(deliver("'{}', '290000-01-01', '-infinity'"), '0|0|0', 'the first bucket takes times in the future');
 
-deliver(q{'{"minutes": 120}', now(), NULL});
+deliver(q{'{"minutes": 120}', now(), '-infinity'});
 is(hours('locked', 'running'), '2|2|2', 'a long run');
 sql('SELECT advance(1)');
 is(hours('locked', 'running'), '2|2|2', 'the run still counts after a minute');

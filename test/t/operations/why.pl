@@ -160,7 +160,7 @@ is_cured('grouped', publish('grouped', "group_name => 'unknown'"), 'no_subscript
 sql("ALTER TABLE grouped ALTER group_name DROP NOT NULL; INSERT INTO grouped (payload) VALUES ('{}')");
 is_cured('grouped', 2, 'no_subscription', like => qr/has no group/);
 
-sql("CREATE TABLE plain_dead (LIKE plain);
+sql("CREATE TABLE plain_dead (LIKE plain INCLUDING DEFAULTS);
 	SELECT ruststream.alter_subscription('plain', dead_letter => 'plain_dead', max_attempts => 1);
 	INSERT INTO broken VALUES ('plain'), ('grouped')");
 my %dead = (plain => publish('plain'), grouped => publish('grouped', "group_name => 'known'"));
@@ -463,7 +463,7 @@ foreach my $form (qw(row_lock lease))
 	make($fifo, "form => '$form', groups => true, fifo => true", "group_name => '*', retry_delay => '1 h'");
 	sql("INSERT INTO broken VALUES ('$fifo')");
 	publish($fifo, "group_name => 'a', priority => 1");
-	wait_until($node, "SELECT retry_after IS NOT NULL FROM $fifo");
+	wait_until($node, "SELECT retry_after > published_at FROM $fifo");
 	sql('DELETE FROM broken');
 	publish($fifo, "group_name => 'a', priority => 2");
 	is_cured($fifo, 2, 'group', like => qr/^Task 2 waits for task 1,.*Task 1 is not due until .*the handler is broken/);

@@ -84,7 +84,7 @@ SQL
 	$ask->(<<'SQL');
 TRUNCATE log;
 SELECT ruststream.create_queue('rising', partition_key => true);
-ALTER TABLE rising ALTER published_at DROP DEFAULT, ALTER id SET INCREMENT -1 RESTART 100;
+ALTER TABLE rising ALTER published_at DROP DEFAULT, ALTER retry_after SET DEFAULT 'epoch', ALTER id SET INCREMENT -1 RESTART 100;
 INSERT INTO rising (partition_key) VALUES ('11'), ('12'), ('99');
 CREATE FUNCTION note_rising(task rising) RETURNS void LANGUAGE sql AS 'INSERT INTO log (key) VALUES (task.partition_key)';
 SELECT ruststream.subscribe('rising', 'rising', 'note_rising', workers => 0, fair => true);

@@ -49,11 +49,11 @@ sub slow_deliveries_until
 
 my $insert = 'INSERT INTO slow (id, priority, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES';
 ask("$insert (2, 5, '{}', 'infinity')");
-cmp_ok(slow_deliveries_until("$insert (1, 5, '{}', NULL)", 'id = 1'),
+cmp_ok(slow_deliveries_until("$insert (1, 5, '{}', to_timestamp(0))", 'id = 1'),
 	'<', 10, 'a task with a smaller id waits for fewer than ten deliveries');
-cmp_ok(slow_deliveries_until('UPDATE slow SET retry_after = NULL WHERE id = 2', 'id = 2'),
+cmp_ok(slow_deliveries_until('UPDATE slow SET retry_after = to_timestamp(0) WHERE id = 2', 'id = 2'),
 	'<', 10, 'a task that another session releases waits for fewer than ten deliveries');
-cmp_ok(slow_deliveries_until("$insert (5000, 1, '{}', NULL)", 'id = 5000'),
+cmp_ok(slow_deliveries_until("$insert (5000, 1, '{}', to_timestamp(0))", 'id = 5000'),
 	'<', 10, 'a more urgent task waits for fewer than ten deliveries');
 
 # ------------------------------------------------------------------ turns by time

@@ -232,7 +232,7 @@ my $pause_all = 'SELECT FROM ruststream.status, ruststream.pause(subscription)';
 my $age_counts = q{UPDATE ruststream_internal.counter SET since = since - interval '2 min'};
 my $unserved = state_of('unserved');
 is(run_as('app', $pause_all, queue('unserved', handler => 'ASSERT false;', settings => q{, on_error => 'retry', retry_delay => '1 h'}),
-		q{UPDATE unserved SET published_at = now() - interval '1 h'}, $unserved, $work, $unserved, $age_counts, $unserved, $work, $unserved),
+		q{UPDATE unserved SET retry_after = 'epoch', published_at = now() - interval '1 h'}, $unserved, $work, $unserved, $age_counts, $unserved, $work, $unserved),
 	"unserved\nexternal\nunserved\nexternal", 'status misses work after a minute, but not while work skips the failed rows');
 
 # One count in 50 merges the older rows of the counters.
@@ -331,8 +331,8 @@ for my $form (qw(row_lock lease))
 sub returning
 {
 	my ($name, $roles, $settings) = @_;
-	return ($pause_all, "CREATE TABLE $name (id text PRIMARY KEY, bad jsonb, attempt int DEFAULT 1, key text, due timestamptz)",
-		"CREATE INDEX ON $name (key, id)", "CREATE INDEX ON $name (due NULLS FIRST, id)",
+	return ($pause_all, "CREATE TABLE $name (id text PRIMARY KEY, bad jsonb, attempt int DEFAULT 1, key text, due timestamptz NOT NULL DEFAULT clock_timestamp())",
+		"CREATE INDEX ON $name (key, id)", "CREATE INDEX ON $name (due, id)",
 		"SELECT FROM ruststream.attach_queue('$name', 'id', payload_column => 'bad', delete_finished => true $roles)",
 		"SELECT FROM ruststream.subscribe('$name', '$name', 'fail_if' $settings)");
 }
@@ -360,7 +360,7 @@ is(run_as('app', q{CREATE FUNCTION again(jsonb) RETURNS ruststream.outcome LANGU
 		q{SELECT cause, remedy FROM ruststream.why('retried', '1')}),
 	"3\nfailed|SELECT ruststream.resume('retried')", 'only the first retry of a row does not wait, and why explains that');
 is(run_as('app', returning('uncounted', q{, retry_after_column => 'due'}, q{, retry_delay => '1 h', max_retry_delay => '1 day'}),
-		q{INSERT INTO uncounted VALUES ('1', 'true')}, ('UPDATE uncounted SET due = NULL', $work) x 3, q{SELECT due > now() + '2 h' FROM uncounted}),
+		q{INSERT INTO uncounted VALUES ('1', 'true')}, ('UPDATE uncounted SET due = to_timestamp(0)', $work) x 3, q{SELECT due > now() + '2 h' FROM uncounted}),
 	't', 'so does the delay in a table that counts no attempts');
 
 # Fifty of these ids fill the list.  The good row is last in claim order.

@@ -35,7 +35,7 @@ sub make
 	my ($name, @arguments) = @_;
 	my ($queue, $subscription, $task) = map { $_ ? ", $_" : '' } @arguments[ 0 .. 2 ];
 
-	return sql("SELECT ruststream.create_queue('$name'$queue); CREATE TABLE ${name}_dead (LIKE $name);
+	return sql("SELECT ruststream.create_queue('$name'$queue); CREATE TABLE ${name}_dead (LIKE $name INCLUDING DEFAULTS);
 		SELECT ruststream.subscribe('$name', '$name', 'handler'$subscription); SELECT ruststream.publish('$name', '{}'$task)");
 }
 

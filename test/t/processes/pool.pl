@@ -127,7 +127,7 @@ CREATE FUNCTION handle_key(task jsonb) RETURNS void LANGUAGE sql
 SELECT ruststream.create_queue('keyed', partition_key => true);
 SELECT ruststream.subscribe('keyed', 'keyed', 'handle_key', workers => 2, poll_interval => '1 h');
 SQL
-for my $case ([ 'comes due later', 1, "clock_timestamp() + '0.5 s'" ], [ 'stands behind many rows', 30, 'NULL' ])
+for my $case ([ 'comes due later', 1, "clock_timestamp() + '0.5 s'" ], [ 'stands behind many rows', 30, 'DEFAULT' ])
 {
 	my ($what, $rows, $retry_after) = @$case;
 
@@ -150,7 +150,7 @@ $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', <<'SQL');
 SELECT ruststream.create_queue('loose', form => 'advisory_lock', lock_key => 'loose-{id}', partition_key => true);
 SELECT ruststream.subscribe('loose', 'loose', 'handle_key', workers => 2, poll_interval => '1 h');
-INSERT INTO loose (payload, retry_after) VALUES ('{"gate": 1}', NULL), ('{}', clock_timestamp() + '0.5 s');
+INSERT INTO loose (payload, retry_after) VALUES ('{"gate": 1}', DEFAULT), ('{}', clock_timestamp() + '0.5 s');
 SQL
 wait_for($node, 'SELECT count(*) FROM loose', 'a delayed row starts while the key of another row is locked', '1');
 $gate->quit;

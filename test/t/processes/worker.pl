@@ -99,7 +99,7 @@ for my $become ('SET ROLE postgres', 'SET SESSION AUTHORIZATION postgres')
 wait_for($node, "SELECT count(DISTINCT id) = 2 FROM ruststream.failure WHERE sqlstate = '42501'",
 	'a handler cannot become a superuser');
 is(app('SELECT count(*) > 0 FROM jobs'), 't', 'the task of the failed handler remains');
-app(q{UPDATE jobs SET payload = '{"become": "RESET ROLE"}', retry_after = NULL});
+app(q{UPDATE jobs SET payload = '{"become": "RESET ROLE"}', retry_after = 'epoch'});
 wait_for_empty($node, 'app.jobs', 'the task is delivered when the handler does not try to become a superuser');
 is(app("SELECT DISTINCT who FROM ran WHERE what = 'handler after RESET'"), 'app app off',
 	'RESET ROLE and RESET SESSION AUTHORIZATION do not give other privileges');

@@ -143,7 +143,7 @@ advance_cursor(void)
 	const RsSubscription *subscription = delivery == NULL ? NULL : delivery->engine->subscription;
 
 	if (subscription != NULL && !rs_has_leases(delivery->engine) &&
-		!rs_wake_is_marked(subscription->queue.relid) && !delivery->row.was_delayed)
+		!rs_wake_is_marked(subscription->queue.relid))
 		rs_set_cursor(delivery->engine, delivery);
 }
 

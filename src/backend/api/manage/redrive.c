@@ -54,6 +54,7 @@ typedef struct Redrive
 	char *id;         /* of the only dead letter that moves; NULL: all of them do */
 	char *dead_group; /* NULL: the dead letters are in dead_table */
 	Oid dead_table;
+	TimestampTz now; /* all rows come due at one time, so that their ids order them */
 	List *targets;
 	Target *fallback; /* the target of rows whose headers name none; NULL: unknown */
 	Target *target;   /* the target of the current sweep */
@@ -262,6 +263,7 @@ redrive_to_groups(void *arg, RsFound *found, int count)
 	rs_values_init(&values);
 	rs_value_set(&values, RS_PARAM_IDS, rs_found_ids(target->queue.type[RS_ROLE_ID], found, count));
 	rs_value_set(&values, RS_PARAM_GROUPS, rs_array(TEXTOID, groups, count));
+	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(redrive->now));
 	rs_value_set(&values, RS_PARAM_ORIGIN_HEADERS, rs_origin_headers());
 	done = rs_execute(target->plans, RS_OP_REDRIVE_GROUP, &values);
 	rs_check_swept(done, count, "moved", target->queue.relid);
@@ -313,6 +315,7 @@ redrive_to_table(void *arg, RsFound *found, int count)
 	rs_values_init(&values);
 	rs_value_set(&values, RS_PARAM_TIDS, rs_array(TIDOID, tids, taken));
 	rs_value_set(&values, RS_PARAM_TABLES, rs_array(OIDOID, tables, taken));
+	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(redrive->now));
 	rs_value_set(&values, RS_PARAM_ORIGIN_HEADERS, rs_origin_headers());
 	done = rs_execute(target->plans, RS_OP_REDRIVE_TABLE, &values);
 	rs_check_swept(done, taken, "moved", redrive->dead_table);
@@ -323,7 +326,7 @@ redrive_to_table(void *arg, RsFound *found, int count)
 static bool
 is_carried(const RsQueue *queue, Form_pg_attribute attribute)
 {
-	/* These columns get their defaults, as if the row had just been published. */
+	/* These columns get new values, as if the row had just been published. */
 	static const rs_role anew[] = {RS_ROLE_RETRY_AFTER, RS_ROLE_ATTEMPT, RS_ROLE_PROCESSED_AT,
 								   RS_ROLE_LOCKED_UNTIL, RS_ROLE_PUBLISHED_AT};
 
@@ -522,7 +525,7 @@ Datum
 rs_sql_redrive(PG_FUNCTION_ARGS)
 {
 	char *subscription = PG_ARGISNULL(1) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(1));
-	Redrive redrive = {0};
+	Redrive redrive = {.now = GetCurrentTimestamp()};
 	int64 done;
 	ListCell *cell;
 

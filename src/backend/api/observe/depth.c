@@ -183,6 +183,7 @@ static void
 count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 {
 	TimestampTz since;
+	TimestampTz published;
 	bool has_time;
 
 	rows->count++;
@@ -199,8 +200,12 @@ count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 	depth->ready++;
 	if (depth->locks != NIL && depth->holder == NULL)
 		depth->holder = rs_row_holder(depth->locks, rows->queue, slot);
-	if (!has_time)
-		has_time = read_time(rows, slot, RS_ROLE_PUBLISHED_AT, &since);
+	/* retry_after can have a constant default, which is long before the row's arrival. */
+	if (read_time(rows, slot, RS_ROLE_PUBLISHED_AT, &published))
+	{
+		since = has_time ? Max(since, published) : published;
+		has_time = true;
+	}
 	/* A row that is due since -infinity has no age. */
 	if (has_time && !TIMESTAMP_NOT_FINITE(since) && since <= depth->now &&
 		(depth->oldest == 0 || since < depth->oldest))

@@ -67,7 +67,7 @@ typedef struct RsLimit
 	int single_rows; /* the number of rows still to be claimed one at a time after a failure */
 } RsLimit;
 
-/* A row's position in claim order.  The smallest value of a type stands for NULL. */
+/* A row's position in claim order. */
 typedef struct RsPosition
 {
 	int64 priority;
@@ -81,6 +81,14 @@ typedef struct RsSkipped
 	TimestampTz until;
 	bool waits_for_round; /* skip it also after that time, until the round ends */
 } RsSkipped;
+
+/* The deliveries for which skipped rows wait after their delay. */
+typedef struct RsSkipRound
+{
+	TimestampTz began; /* 0: no row waits for the end of a round yet */
+	int64 remaining;   /* deliveries */
+	bool is_counted;   /* "remaining" covers all due rows */
+} RsSkipRound;
 
 /* How failing retries yield claims to less urgent rows. */
 typedef struct RsYield
@@ -99,11 +107,11 @@ typedef struct RsSkipList
 	List *rows;             /* of RsSkipped, in the order of their failures */
 	RsSkipped *lower_bound; /* skip all rows up to this one as well; may be NULL */
 	int lower_bound_claims; /* if that was handed over: the claims for which it remains */
-	RsSkipped *last;        /* the last row of the round, and when it was found; may be NULL */
 	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
 	TimestampTz walk_until; /* the walk of ordering_group.c does not begin again until then */
 	TimestampTz all_until;  /* claim no row at all until then, after errors such as a full disk */
 	bool has_overflow;      /* this round has had a row that backoff.c could not store */
+	RsSkipRound round;
 	RsYield yield;
 } RsSkipList;
 
@@ -137,9 +145,7 @@ typedef struct RsCursor
 {
 	MemoryContext context;
 	bool is_set;
-	Datum id;
-	int64 priority;
-	bool priority_isnull;
+	RsPosition position;
 	TimestampTz until;
 } RsCursor;
 

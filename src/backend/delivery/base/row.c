@@ -229,10 +229,10 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 			  &delivery->row.input_isnull);
 	if (!takes_payload && engine->table != queue)
 		delivery->row.input = as_queue_row(engine, delivery->row.input);
-	delivery->row.priority =
-		DatumGetInt64(rs_fetch(row, 5, INT8OID, &delivery->row.priority_isnull));
+	delivery->row.priority = DatumGetInt64(rs_fetch(row, 5, INT8OID, &isnull));
 	delivery->row.due = DatumGetTimestampTz(rs_fetch(row, 6, TIMESTAMPTZOID, &isnull));
-	delivery->row.was_delayed = !isnull;
+	if (isnull)
+		delivery->row.due = DT_NOBEGIN;
 	/* Read the last columns in one pass, because rs_fetch walks the tuple for each of them. */
 	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
 	delivery->row.published_at = DT_NOBEGIN;
@@ -261,8 +261,7 @@ rs_read_arrival(int row, RsClaimedRow *head)
 
 	Assert(SPI_tuptable->tupdesc->natts == lengthof(columns));
 	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
-	head->was_delayed = !nulls[3];
-	head->due = nulls[3] ? 0 : DatumGetTimestampTz(columns[3]);
+	head->due = nulls[3] ? DT_NOBEGIN : DatumGetTimestampTz(columns[3]);
 	head->published_at = nulls[4] ? DT_NOBEGIN : DatumGetTimestampTz(columns[4]);
 	head->xmin = DatumGetTransactionId(columns[5]);
 }

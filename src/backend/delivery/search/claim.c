@@ -4,9 +4,8 @@
  *	  How many rows a claim takes, and the search for the first rows that are due.
  *
  * The queue's index sorts rows in the order of delivery, so a claim takes the first available row.
- * For each priority, it reads the rows without a delay, and then the rows whose delay is over.  So
- * it does not read a million tasks that are due later.  The cursor (below) and dead_pages.c keep it
- * from reading rows that have ended.
+ * For each priority, it reads only the due rows, and not a million tasks that are due later.  The
+ * cursor (below) and dead_pages.c keep it from reading rows that have ended.
  *
  *-------------------------------------------------------------------------
  */
@@ -115,6 +114,12 @@ rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
  */
 #define RS_CURSOR_LIFE 20
 
+RsPosition
+rs_position_of(const RsClaimedRow *row)
+{
+	return (RsPosition){.priority = row->priority, .due = row->due, .id = row->id};
+}
+
 void
 rs_set_cursor(RsEngine *engine, const RsDelivery *delivery)
 {
@@ -122,12 +127,19 @@ rs_set_cursor(RsEngine *engine, const RsDelivery *delivery)
 
 	MemoryContextReset(engine->claims.cursor.context);
 	save = MemoryContextSwitchTo(engine->claims.cursor.context);
-	engine->claims.cursor.id =
+	engine->claims.cursor.position = rs_position_of(&delivery->row);
+	engine->claims.cursor.position.id =
 		datumCopy(delivery->row.id, engine->id_type.byval, engine->id_type.length);
-	engine->claims.cursor.priority = delivery->row.priority;
-	engine->claims.cursor.priority_isnull = delivery->row.priority_isnull;
 	engine->claims.cursor.is_set = true;
 	MemoryContextSwitchTo(save);
+}
+
+void
+rs_search_behind(RsValues *values, RsPosition position)
+{
+	rs_value_set(values, RS_PARAM_PRIORITY, Int64GetDatum(position.priority));
+	rs_value_set(values, RS_PARAM_UNTIL, TimestampTzGetDatum(position.due));
+	rs_value_set(values, RS_PARAM_ID, position.id);
 }
 
 /* Let a search begin after the cursor.  Return false if there is none, or if it has expired. */
@@ -142,9 +154,7 @@ use_cursor(RsEngine *engine, RsValues *values)
 	engine->claims.cursor.is_set = false;
 	if (!lasts)
 		return false;
-	rs_value_set(values, RS_PARAM_ID, engine->claims.cursor.id);
-	if (!engine->claims.cursor.priority_isnull)
-		rs_value_set(values, RS_PARAM_PRIORITY, Int64GetDatum(engine->claims.cursor.priority));
+	rs_search_behind(values, engine->claims.cursor.position);
 	return true;
 }
 
@@ -176,12 +186,10 @@ rs_look_ahead(RsClaim *claim, TimestampTz since)
 int
 rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit)
 {
-	/* The searches: from the beginning, after a cursor, and after a cursor that has a priority. */
-	static const rs_operation searches[3][3] = {
+	/* The searches: from the beginning, and after a cursor. */
+	static const rs_operation searches[2][3] = {
 		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_CANDIDATES},
-		{RS_OP_CLAIM_ROW_BEHIND, RS_OP_CLAIM_PAYLOAD_BEHIND, RS_OP_CANDIDATES_BEHIND},
-		{RS_OP_CLAIM_ROW_BEHIND_PRIORITY, RS_OP_CLAIM_PAYLOAD_BEHIND_PRIORITY,
-		 RS_OP_CANDIDATES_BEHIND_PRIORITY}};
+		{RS_OP_CLAIM_ROW_BEHIND, RS_OP_CLAIM_PAYLOAD_BEHIND, RS_OP_CANDIDATES_BEHIND}};
 	RsEngine *engine = claim->engine;
 	RsValues values;
 	TimestampTz now;
@@ -189,8 +197,7 @@ rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit
 
 	rs_claim_values(engine, limit, &values);
 	if (use_cursor(engine, &values))
-		found = rs_find(engine, searches[engine->claims.cursor.priority_isnull ? 1 : 2], candidates,
-						&values, deliveries);
+		found = rs_find(engine, searches[1], candidates, &values, deliveries);
 	if (found > 0)
 		return found;
 

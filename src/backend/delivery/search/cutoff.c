@@ -32,7 +32,7 @@ rs_is_after_cutoff(const RsClaimedRow *row, const RsCutoff *cutoff)
 {
 	if (!cutoff->is_set || !row->has_ordering_group)
 		return false;
-	if (row->was_delayed && row->due > cutoff->time)
+	if (row->due > cutoff->time)
 		return true;
 	if (row->published_at != DT_NOBEGIN && row->published_at <= GetCurrentTimestamp())
 		return row->published_at > cutoff->time;

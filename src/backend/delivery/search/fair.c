@@ -126,8 +126,7 @@ take_turns(Ring *ring, const RsDelivery *rows, int count)
 static bool
 is_waiting(const RsDelivery *candidate, const RsValues *values)
 {
-	return candidate->row.was_delayed &&
-		   candidate->row.due > DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
+	return candidate->row.due > DatumGetTimestampTz(values->value[RS_PARAM_NOW]);
 }
 
 /*

@@ -34,22 +34,15 @@ typedef struct IndexProbe
 
 /* Compare a role's column, which is the index's column with this number, to a value. */
 static ScanKeyData
-make_key(const IndexProbe *probe, rs_role role, int number, StrategyNumber strategy,
-		 NullableDatum value)
+make_key(const IndexProbe *probe, rs_role role, int number, StrategyNumber strategy, Datum value)
 {
 	Relation index = probe->index;
 	Oid type = index->rd_opcintype[number];
 	ScanKeyData key;
 
-	if (value.isnull)
-		ScanKeyEntryInitialize(&key, SK_ISNULL | SK_SEARCHNOTNULL, probe->queue->attnum[role],
-							   InvalidStrategy, InvalidOid, InvalidOid, InvalidOid, (Datum) 0);
-	else
-		ScanKeyEntryInitialize(
-			&key, 0, probe->queue->attnum[role], strategy, InvalidOid,
-			index->rd_indcollation[number],
-			get_opcode(get_opfamily_member(index->rd_opfamily[number], type, type, strategy)),
-			value.value);
+	ScanKeyEntryInitialize(
+		&key, 0, probe->queue->attnum[role], strategy, InvalidOid, index->rd_indcollation[number],
+		get_opcode(get_opfamily_member(index->rd_opfamily[number], type, type, strategy)), value);
 	return key;
 }
 
@@ -77,14 +70,14 @@ next_priority(IndexProbe *probe, TimestampTz *due)
 	SysScanDesc scan;
 	HeapTuple row;
 
-	if (probe->has_priority && probe->queue->attnum[RS_ROLE_PRIORITY] == InvalidAttrNumber)
+	if (probe->has_priority && probe->priority.isnull)
 		return false;
 	if (probe->group != NULL)
 		keys[count++] = make_key(probe, RS_ROLE_GROUP, 0, BTEqualStrategyNumber,
-								 (NullableDatum){.value = CStringGetTextDatum(probe->group)});
+								 CStringGetTextDatum(probe->group));
 	if (probe->has_priority)
 		keys[count++] = make_key(probe, RS_ROLE_PRIORITY, probe->group != NULL,
-								 BTGreaterStrategyNumber, probe->priority);
+								 BTGreaterStrategyNumber, probe->priority.value);
 	/* This snapshot neither takes predicate locks nor fixes the transaction's snapshot. */
 	scan = systable_beginscan_ordered(probe->table, probe->index, SnapshotSelf, count, keys);
 	row = systable_getnext_ordered(scan, ForwardScanDirection);

@@ -53,8 +53,7 @@ typedef struct Passed
 	/* The row behind which the engine searches. */
 	bool has_row;
 	MemoryContext row_context;
-	Datum id;
-	NullableDatum priority;
+	RsPosition position;
 } Passed;
 
 static Passed *
@@ -128,17 +127,15 @@ are_still_held(Locks before)
 static int
 find_behind(RsEngine *engine, Passed *passed, int limit, RsDelivery *candidates)
 {
-	static const rs_operation searches[2][3] = {{[2] = RS_OP_FREE_CANDIDATES_BEHIND_PRIORITY},
-												{[2] = RS_OP_FREE_CANDIDATES_BEHIND}};
+	static const rs_operation search[3] = {[2] = RS_OP_FREE_CANDIDATES_BEHIND};
 	TimestampTz began = rs_steady_now();
 	RsValues values;
 	bool may_overtake = false;
 	int count;
 
 	rs_claim_values(engine, limit, &values);
-	rs_value_set(&values, RS_PARAM_ID, passed->id);
-	rs_value_set(&values, RS_PARAM_PRIORITY, passed->priority.value);
-	count = rs_find(engine, searches[passed->priority.isnull], true, &values, candidates);
+	rs_search_behind(&values, passed->position);
+	count = rs_find(engine, search, true, &values, candidates);
 	/* The row is useless if most of the backlog is behind it. */
 	passed->has_row = rs_steady_now() - began < passed->duration / 2;
 	for (int i = 0; i < count; i++)
@@ -220,13 +217,12 @@ rs_note_free_row(RsEngine *engine, const RsClaimedRow *row)
 	 * A claim behind a cursor would not try the first rows, and so not see that their key is free.
 	 */
 	engine->claims.cursor.until = DT_NOBEGIN;
-	/* The search behind a row reads only rows without a delay. */
-	if (passed->has_row || row->was_delayed)
+	if (passed->has_row)
 		return;
 	MemoryContextReset(passed->row_context);
 	save = MemoryContextSwitchTo(passed->row_context);
-	passed->id = datumCopy(row->id, engine->id_type.byval, engine->id_type.length);
-	passed->priority = (NullableDatum){Int64GetDatum(row->priority), row->priority_isnull};
+	passed->position = rs_position_of(row);
+	passed->position.id = datumCopy(row->id, engine->id_type.byval, engine->id_type.length);
 	passed->has_row = true;
 	MemoryContextSwitchTo(save);
 }

@@ -40,6 +40,10 @@ extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
 
 /* Set the cursor, so that the next claim starts its search after this ended row. */
 extern void rs_set_cursor(RsEngine *engine, const RsDelivery *delivery);
+
+/* Return a row's position, or set the parameters of a search behind a position. */
+extern RsPosition rs_position_of(const RsClaimedRow *row);
+extern void rs_search_behind(RsValues *values, RsPosition position);
 #define RS_CURSOR_MAX_LIFE 250000 /* microseconds */
 
 /* Find the first due rows.  If none is due, this calls rs_look_ahead to get the next due time. */
@@ -49,8 +53,7 @@ extern void rs_note_due(RsOutlook *outlook, TimestampTz due); /* may make next_d
 
 /* ------------------------------------------------------------------ skip.c */
 
-/* Return a row's position, or compare two positions in claim order, inside a transaction. */
-extern RsPosition rs_position_of(const RsClaimedRow *row);
+/* Compare two positions in claim order, inside a transaction. */
 extern int rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right);
 
 /* Copy a position into the engine's memory.  Free *row, if there is one, and set it to NULL. */

@@ -6,8 +6,9 @@
  * Such a row has failed, or its outcome was retry.  It waits for a time (backoff.c).  That is not
  * enough, because the first of many rows is due again before the last has failed.  So the engine
  * works in rounds, and skips a row until the end of a round as well.  A round ends when a claim
- * finds nothing.  A busy queue may never be empty, so a round also ends when claims have passed
- * the row that was last in claim order.
+ * finds nothing.  A busy queue may never be empty, so a round also ends after as many deliveries as
+ * rows were due.  No position in claim order can mark that end, because claims never reach a less
+ * urgent row while urgent ones keep arriving.
  *
  * The list of skipped rows is limited.  If it is full, the row that comes first in claim order
  * leaves it and becomes the lower bound, and claims skip all rows up to that bound.  Earlier
@@ -40,6 +41,9 @@
 /* With a longer list, it is too expensive to begin each claim at the first row. */
 #define LONG_LIST 100
 
+/* A round counts a longer backlog only after this many deliveries, because most end earlier. */
+#define SHORT_ROUND 1000
+
 /* Retries begin to yield when this many have failed since a claim last found nothing. */
 #define FAILED_RETRIES 10
 
@@ -50,14 +54,6 @@
 #define YIELD_COOLDOWN_FACTOR 20
 
 /* ---------------------------------------------------------------- positions */
-
-RsPosition
-rs_position_of(const RsClaimedRow *row)
-{
-	return (RsPosition){.priority = row->priority_isnull ? PG_INT64_MIN : row->priority,
-						.due = row->was_delayed ? row->due : DT_NOBEGIN,
-						.id = row->id};
-}
 
 int
 rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right)
@@ -109,8 +105,9 @@ rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery)
 	const RsQueue *queue = &engine->subscription->queue;
 	RsYield *yield = &engine->claims.skipped.yield;
 	RsPosition position = rs_position_of(&delivery->row);
+	bool is_first_attempt = queue->attnum[RS_ROLE_ATTEMPT] != 0 && delivery->row.attempt <= 1;
 
-	if (queue->attnum[RS_ROLE_PRIORITY] == 0 || queue->table.fifo || !delivery->row.was_delayed)
+	if (queue->attnum[RS_ROLE_PRIORITY] == 0 || queue->table.fifo || is_first_attempt)
 		return;
 	yield->failures = Min(yield->failures + 1, FAILED_RETRIES);
 	if (yield->failures < FAILED_RETRIES ||
@@ -152,8 +149,7 @@ rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until)
 	MemoryContextSwitchTo(save);
 	if (engine->claims.skipped.lower_bound_claims > 0)
 		engine->claims.skipped.lower_bound_claims = RS_HANDOVER_CLAIMS;
-	if (row->waits_for_round && !delivery->row.was_delayed &&
-		list_length(engine->claims.skipped.rows) > LONG_LIST)
+	if (row->waits_for_round && list_length(engine->claims.skipped.rows) > LONG_LIST)
 		rs_set_cursor(engine, delivery);
 }
 
@@ -193,7 +189,7 @@ rs_end_round(RsEngine *engine, TimestampTz time)
 		rs_skipped_free(engine, &skipped->lower_bound);
 		has_released = true;
 	}
-	rs_skipped_free(engine, &skipped->last);
+	skipped->round.began = 0;
 	if (has_released)
 		engine->claims.cursor.is_set = skipped->has_overflow = false;
 	return has_released;
@@ -270,32 +266,46 @@ shorten(RsEngine *engine)
 
 /* ------------------------------------------------------------------- rounds */
 
-/* Remember the last row in claim order, whose claim ends the round. */
+/* Let the round last one delivery for each due row, up to a limit. */
 static void
-find_last(RsEngine *engine, TimestampTz now)
+count_round(RsEngine *engine, int limit)
 {
-	Oid id_type = engine->subscription->queue.type[RS_ROLE_ID];
-	RsClaimedRow row = {0};
+	RsSkipRound *round = &engine->claims.skipped.round;
 	RsValues values;
-	bool isnull;
 
-	rs_claim_values(engine, 1, &values);
-	if (rs_query(engine->plans, RS_OP_LAST, &values) == 1)
-	{
-		row.id = rs_fetch_required(0, 1, id_type);
-		row.priority = DatumGetInt64(rs_fetch(0, 2, INT8OID, &row.priority_isnull));
-		row.due = DatumGetTimestampTz(rs_fetch(0, 3, TIMESTAMPTZOID, &isnull));
-		row.was_delayed = !isnull;
-		engine->claims.skipped.last = rs_skipped_create(engine, rs_position_of(&row), now);
-	}
+	round->remaining = 0;
+	rs_claim_values(engine, limit, &values);
+	/* FIFO groups have no such statement, and their rows wait for no round. */
+	if (rs_query(engine->plans, RS_OP_COUNT_DUE, &values) == 1)
+		round->remaining = DatumGetInt64(rs_fetch_required(0, 1, INT8OID));
+	round->is_counted = round->remaining < limit;
 	SPI_freetuptable(SPI_tuptable);
+}
+
+/* Begin, extend or end the round.  "until" is the end of the first delay, or 0. */
+static void
+advance_round(RsEngine *engine, TimestampTz until)
+{
+	RsSkipRound *round = &engine->claims.skipped.round;
+	TimestampTz now = rs_steady_now();
+
+	if (round->began == 0 && until != 0 && until <= now)
+	{
+		count_round(engine, SHORT_ROUND);
+		round->began = now;
+	}
+	if (round->began == 0 || round->remaining > 0)
+		return;
+	if (round->is_counted)
+		(void) rs_end_round(engine, round->began);
+	else
+		count_round(engine, PG_INT32_MAX);
 }
 
 void
 rs_skip_before_claim(RsEngine *engine)
 {
 	TimestampTz until = rs_skipped_until(engine);
-	TimestampTz now;
 
 	rs_backoff_begin_claim(engine);
 	if (engine->claims.skipped.yield.lower_bound != NULL)
@@ -309,21 +319,13 @@ rs_skip_before_claim(RsEngine *engine)
 	/* This needs the catalog, which rs_skip_row cannot read after a commit. */
 	while (list_length(engine->claims.skipped.rows) > MAX_LISTED)
 		shorten(engine);
-	now = rs_steady_now();
-	if (until != 0 && until <= now && engine->claims.skipped.last == NULL)
-		find_last(engine, now);
+	advance_round(engine, until);
 }
 
 void
 rs_skip_after_claim(const RsClaim *claim)
 {
-	RsEngine *engine = claim->engine;
-	const RsSkipped *last = engine->claims.skipped.last;
-
-	if (!end_yield(engine) && last != NULL &&
-		rs_compare_positions(&engine->subscription->queue, rs_position_of(&claim->deliveries->row),
-							 last->position) > 0)
-		(void) rs_end_round(engine, last->until);
+	(void) end_yield(claim->engine);
 }
 
 void

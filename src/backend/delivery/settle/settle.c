@@ -452,6 +452,7 @@ rs_conclude(RsDelivery *delivery)
 		rs_skip_row(engine, delivery, rs_back_off(delivery));
 	else
 		rs_end_backoff(delivery);
+	engine->claims.skipped.round.remaining--;
 	if (outcome == RS_OUTCOME_RETRY_AFTER && !delivery->is_unsettled)
 		rs_yield_after_delay(engine, delivery);
 	if (engine->is_drain && !delivery->is_unsettled &&
