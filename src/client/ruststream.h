@@ -288,7 +288,8 @@ typedef struct ruststream_task
 
 /*
  * Insert a row.  A plain INSERT works too.  Inside a handler, with the worker's own handle, the row
- * is part of the delivery, and appears when the delivery's ack commits.
+ * is part of the delivery, and appears when the delivery's ack commits.  Each omitted value
+ * gets its column's default.
  *
  * 	id, size	receives the row's id as text, truncated to size; may be NULL, 0
  *

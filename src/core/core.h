@@ -249,6 +249,9 @@ typedef struct rs_table
 	const char *claim_index; /* MySQL: the index that claims must use; NULL: any */
 	bool coalescing;         /* SQLite, MySQL: one handler call for a partition key's due rows */
 	int workers_per_key;     /* PostgreSQL: if above 1, the rows of a partition key may overlap */
+
+	/* MySQL: the column is a TIMESTAMP, so statements see it in the session's time zone. */
+	bool is_zoned[RS_ROLE_COUNT];
 } rs_table;
 
 /* Return an attempt after it was counted.  The count stops at the column's largest value. */
@@ -464,16 +467,14 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_DEPTH, "depth")                     /* count ready and waiting rows, to a limit */     \
 	X(RS_OP_DEPTH_DEAD_GROUP, "depth_dead_group")                                                  \
 	X(RS_OP_DEPTH_DEAD_TABLE, "depth_dead_table")                                                  \
+	X(RS_OP_UNREADABLE, "unreadable") /* SQLite: find a row whose retry_after is no time */        \
 	/* The statements of claims on MySQL and MariaDB (statement_mysql.c). */                       \
-	X(RS_OP_CLAIM_UNDELAYED, "claim_undelayed") /* rows of one priority without a delay */         \
-	X(RS_OP_CLAIM_COME_DUE, "claim_come_due")   /* .. and rows whose delay is over */              \
-	X(RS_OP_CANDIDATES_UNDELAYED, "candidates_undelayed")                                          \
+	X(RS_OP_CLAIM_COME_DUE, "claim_come_due") /* the due rows of one priority */                   \
 	X(RS_OP_CANDIDATES_COME_DUE, "candidates_come_due")                                            \
 	X(RS_OP_LEVEL, "level")             /* the first priority, or the next after :priority */      \
 	X(RS_OP_COUNT_GROUP, "count_group") /* FIFO: count all rows, and the unlocked rows */          \
 	/* Find the head of row :id's partition key: among all due rows, or in one index range. */     \
 	X(RS_OP_HEAD, "head")                                                                          \
-	X(RS_OP_HEAD_UNDELAYED, "head_undelayed")                                                      \
 	X(RS_OP_HEAD_COME_DUE, "head_come_due")                                                        \
 	X(RS_OP_LOCK_CANDIDATE, "lock_candidate") /* lock that head, and return it like a claim */     \
 	X(RS_OP_STAMP, "stamp")                   /* lease: write the token and count the attempt */   \

@@ -22,7 +22,7 @@ typedef struct type_rule
 
 #define MYSQL_INTEGERS "tinyint smallint mediumint int bigint"
 #define MYSQL_KEYS MYSQL_INTEGERS " char varchar tinytext text mediumtext longtext uuid enum"
-#define MYSQL_TIME "datetime timestamp", "Use a DATETIME or TIMESTAMP column, with times in UTC."
+#define MYSQL_TIME "datetime timestamp", "Use a TIMESTAMP column, or a DATETIME with times in UTC."
 
 static const type_rule postgresql_rules[RS_ROLE_COUNT] = {
 	[RS_ROLE_ID] = {PG_INTEGERS " uuid text varchar",

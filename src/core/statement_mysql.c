@@ -37,20 +37,17 @@
 
 #define READ_GROUP "[group:" WHERE " ruststream_row.{group} = :group]"
 #define UNPROCESSED "[processed_at:" WHERE " ruststream_row.{processed_at} IS NULL]"
-#define DUE                                                                                        \
-	"[retry_after:" WHERE " (ruststream_row.{retry_after} IS NULL"                                 \
-	" OR ruststream_row.{retry_after} <= :now)]"
+#define DUE "[retry_after:" WHERE " ruststream_row.{retry_after} <= {retry_after:now}]"
 #define UNLEASED                                                                                   \
 	"[locked_until:" WHERE " (ruststream_row.{locked_until} IS NULL"                               \
-	" OR ruststream_row.{locked_until} <= :now)]"
+	" OR ruststream_row.{locked_until} <= {locked_until:now})]"
 
 /*
  * Exclude the rows up to the lower bound in claim order, and the other rows of their partition
  * keys.  If the lower bound's row is gone, exclude nothing.  See client/delivery/skip.c.
  */
 #define POSITION(row)                                                                              \
-	"[priority:IFNULL(" row ".{priority}, -9223372036854775808), ][retry_after:IFNULL(" row        \
-	".{retry_after}, '1000-01-01'), ]" row ".{id}"
+	"[priority:" row ".{priority}, ][retry_after:" row ".{retry_after}, ]" row ".{id}"
 #define BELOW_LOWER_BOUND(row)                                                                     \
 	"(" POSITION(row) ") <= (SELECT " POSITION(                                                    \
 		"ruststream_bound") " FROM {table} AS ruststream_bound WHERE ruststream_bound.{id} = "     \
@@ -63,7 +60,7 @@
 						  " FROM {table} AS ruststream_below WHERE[group: "                        \
 						  "ruststream_below.{group} = :group AND]"                                 \
 						  "[processed_at: ruststream_below.{processed_at} IS NULL AND]"            \
-						  "[retry_after: IFNULL(ruststream_below.{retry_after} <= :now, 1) "       \
+						  "[retry_after: ruststream_below.{retry_after} <= {retry_after:now} "     \
 						  "AND] " BELOW_LOWER_BOUND("ruststream_below") ")) IS NOT TRUE]))"
 
 /*
@@ -81,15 +78,15 @@
 		"[group: ruststream_skipped.{group} = :group AND]"                                         \
 		"[coalescing: ruststream_skipped.{id} >= ruststream_row.{id} AND]"                         \
 		"[processed_at: ruststream_skipped.{processed_at} IS NULL AND]"                            \
-		"[retry_after: (ruststream_skipped.{retry_after} IS NULL"                                  \
-		" OR ruststream_skipped.{retry_after} <= :now) AND]"                                       \
+		"[retry_after: ruststream_skipped.{retry_after} <= {retry_after:now} AND]"                 \
 		" ruststream_skipped.{id}" SKIPPED ")) IS NOT TRUE]"
 #define ROWS " FROM {table} AS ruststream_row{index}"
 
 /* The row of this delivery.  In the lease form, it must still have this delivery's token. */
 #define THIS_ROW WHERE " {id} = :id"
 #define OWNS_LEASE                                                                                 \
-	"[locked_until:" WHERE " ({locked_until} = :token OR {locked_until} = :announced)]"
+	"[locked_until:" WHERE                                                                         \
+	" ({locked_until} = {locked_until:token} OR {locked_until} = {locked_until:announced})]"
 #define END_LEASE "[locked_until:{locked_until} = NULL]"
 
 /*
@@ -119,18 +116,14 @@
 /* All dead letters, or the one with this id. */
 #define ALL_OR_ONE WHERE " (:id IS NULL OR {id} = :id)"
 
-/* The order of the index from rs_index_render.  NULL sorts first by default. */
+/* The order of the index from rs_index_render. */
 #define CLAIM_ORDER                                                                                \
 	" ORDER BY[priority: ruststream_row.{priority},][retry_after: ruststream_row.{retry_after},]"  \
 	" ruststream_row.{id}"
 
-/*
- * Two ranges of that index: the rows of one priority without a delay, and those whose delay is
- * over.
- */
-#define OF_LEVEL "[priority:" WHERE " ruststream_row.{priority} <=> :priority]"
-#define UNDELAYED OF_LEVEL WHERE " ruststream_row.{retry_after} IS NULL"
-#define COME_DUE OF_LEVEL WHERE " ruststream_row.{retry_after} <= :now"
+/* A range of that index: the due rows of one priority. */
+#define OF_LEVEL "[priority:" WHERE " ruststream_row.{priority} = :priority]"
+#define COME_DUE OF_LEVEL WHERE " ruststream_row.{retry_after} <= {retry_after:now}"
 #define BY_ID " ORDER BY ruststream_row.{id}"
 #define BY_DELAY " ORDER BY ruststream_row.{retry_after}, ruststream_row.{id}"
 
@@ -169,7 +162,8 @@
 #define KEY_UNLEASED                                                                               \
 	"[partition_key:[locked_until:" WHERE " (ruststream_row.{partition_key} IS NULL"               \
 	" OR ruststream_row.{partition_key} NOT IN (SELECT ruststream_leased.{partition_key}"          \
-	" FROM {table} AS ruststream_leased WHERE ruststream_leased.{locked_until} > :now"             \
+	" FROM {table} AS ruststream_leased WHERE ruststream_leased.{locked_until} > "                 \
+	"{locked_until:now}"                                                                           \
 	" AND ruststream_leased.{partition_key} IS NOT NULL))]]"
 #define KEY_NOT_IN_WORK                                                                            \
 	KEY_UNLEASED "[advisory_lock:" WHERE " " IS_FREE(KEY) "]"                                      \
@@ -187,9 +181,9 @@
 	"SELECT " CLAIMED ROWS READ_GROUP UNPROCESSED range UNLEASED NOT_SKIPPED order                 \
 	" LIMIT :limit FOR UPDATE SKIP LOCKED"
 #define HEAD                                                                                       \
-	"SELECT " CLAIMED ", [retry_after:ruststream_row.{retry_after} IS NULL"                        \
-	" OR ruststream_row.{retry_after} <= :now][!retry_after:1]" ROWS READ_GROUP UNPROCESSED        \
-		CLAIM_ORDER " LIMIT 1 FOR UPDATE"
+	"SELECT " CLAIMED                                                                              \
+	", [retry_after:ruststream_row.{retry_after} <= {retry_after:now}][!retry_after:1]" ROWS       \
+		READ_GROUP UNPROCESSED CLAIM_ORDER " LIMIT 1 FOR UPDATE"
 
 /*
  * Find candidates.  Return three columns: the id, the name of the lock that the worker needs
@@ -213,8 +207,8 @@
 	" STRAIGHT_JOIN {table} AS ruststream_row{index}" WHERE                                        \
 	" ruststream_chosen.{id} = :id[group:" WHERE " ruststream_chosen.{group} = :group]"            \
 	"[processed_at:" WHERE " ruststream_chosen.{processed_at} IS NULL]"                            \
-	"[retry_after:" WHERE " (ruststream_chosen.{retry_after} IS NULL"                              \
-	" OR ruststream_chosen.{retry_after} <= :now)]" READ_GROUP UNPROCESSED range WHERE             \
+	"[retry_after:" WHERE                                                                          \
+	" ruststream_chosen.{retry_after} <= {retry_after:now}]" READ_GROUP UNPROCESSED range WHERE    \
 	" CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"                                      \
 	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)" order " LIMIT 1"
 
@@ -225,7 +219,8 @@
 	" AND ruststream_row.{partition_key} = ruststream_chosen.{partition_key}"                      \
 	" AND CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"                                  \
 	" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)"                                 \
-	" AND (IFNULL(ruststream_row.{retry_after} <= :now, 1) OR ruststream_row.{attempt} > 1)" BY_ID
+	" AND (ruststream_row.{retry_after} <= {retry_after:now} OR ruststream_row.{attempt} > "       \
+	"1)" BY_ID
 #define OTHER_ROW THIS_ROW "[group: AND {group} = :group][processed_at: AND {processed_at} IS NULL]"
 
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
@@ -238,7 +233,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *     ruststream_row.`payload`
 	 * FROM `db`.`table` AS ruststream_row FORCE INDEX (`ruststream_claim`)
 	 * WHERE ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS NULL
-	 *     AND (ruststream_row.`retry_after` IS NULL OR ruststream_row.`retry_after` <= :now)
+	 *     AND ruststream_row.`retry_after` <= :now
 	 *     AND (ruststream_row.`locked_until` IS NULL OR ruststream_row.`locked_until` <= :now)
 	 *     AND (ruststream_row.`id` IN (:skipped)) IS NOT TRUE
 	 * ORDER BY ruststream_row.`priority`, ruststream_row.`retry_after`, ruststream_row.`id`
@@ -250,19 +245,14 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * For a FIFO group, after RS_OP_COUNT_GROUP has locked its rows:
 	 *
-	 * SELECT .., ruststream_row.`retry_after` IS NULL OR ruststream_row.`retry_after` <= :now
+	 * SELECT .., ruststream_row.`retry_after` <= :now
 	 * FROM .. WHERE ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS NULL
 	 * ORDER BY .. LIMIT 1 FOR UPDATE
 	 */
 	[RS_OP_CLAIM_ROW] = {.statements = {"[fifo:" HEAD "][!fifo:" CLAIM(DUE, CLAIM_ORDER) "]"},
 						 .forms = UNKEYED},
 
-	/* .. AND ruststream_row.`priority` <=> :priority AND ruststream_row.`retry_after` IS NULL .. */
-	[RS_OP_CLAIM_UNDELAYED] = {.statements = {CLAIM(UNDELAYED, BY_ID)},
-							   .needs = RS_ROLE_RETRY_AFTER,
-							   .forms = UNKEYED},
-
-	/* .. AND ruststream_row.`priority` <=> :priority AND ruststream_row.`retry_after` <= :now .. */
+	/* .. AND ruststream_row.`priority` = :priority AND ruststream_row.`retry_after` <= :now .. */
 	[RS_OP_CLAIM_COME_DUE] = {.statements = {CLAIM(COME_DUE, BY_DELAY)},
 							  .needs = RS_ROLE_RETRY_AFTER,
 							  .forms = UNKEYED},
@@ -290,7 +280,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_COUNT_GROUP] =
 		{.statements = {"SELECT COUNT(*)" ROWS READ_GROUP UNPROCESSED,
 						"SELECT COUNT(*), [locked_until:COUNT(CASE WHEN"
-						" ruststream_row.{locked_until} > :now THEN 1 END)]"
+						" ruststream_row.{locked_until} > {locked_until:now} THEN 1 END)]"
 						"[!locked_until:0], "
 						"[locked_until:COUNT(ruststream_row.{locked_until})][!locked_until:0]" ROWS
 							READ_GROUP UNPROCESSED " FOR UPDATE SKIP LOCKED"},
@@ -319,8 +309,6 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * the worker locks the key, and then finds the head with RS_OP_HEAD.
 	 */
 	[RS_OP_CANDIDATES] = {.statements = {CANDIDATES(DUE, CLAIM_ORDER)}},
-	[RS_OP_CANDIDATES_UNDELAYED] = {.statements = {CANDIDATES(UNDELAYED, BY_ID)},
-									.needs = RS_ROLE_RETRY_AFTER},
 	[RS_OP_CANDIDATES_COME_DUE] = {.statements = {CANDIDATES(COME_DUE, BY_DELAY)},
 								   .needs = RS_ROLE_RETRY_AFTER},
 
@@ -339,9 +327,6 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * would return a later row of the key, which the worker must not take.
 	 */
 	[RS_OP_HEAD] = {.statements = {HEAD_OF_KEY(DUE, CLAIM_ORDER)}, .ordering = KEYS},
-	[RS_OP_HEAD_UNDELAYED] = {.statements = {HEAD_OF_KEY(UNDELAYED, BY_ID)},
-							  .needs = RS_ROLE_RETRY_AFTER,
-							  .ordering = KEYS},
 	[RS_OP_HEAD_COME_DUE] = {.statements = {HEAD_OF_KEY(COME_DUE, BY_DELAY)},
 							 .needs = RS_ROLE_RETRY_AFTER,
 							 .ordering = KEYS},
@@ -374,16 +359,15 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 							 .of_runs = true},
 
 	/* The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for one of the other rows of a run. */
-	[RS_OP_END_OTHERS] =
-		{.statements =
-			 {"[processed_at:UPDATE {table} SET {processed_at} = :now[locked_until:, " END_LEASE
-			  "]]"
-			  "[!processed_at:DELETE FROM {table}]" OTHER_ROW},
-		 .of_runs = true},
+	[RS_OP_END_OTHERS] = {.statements = {"[processed_at:UPDATE {table} SET {processed_at} = "
+										 "{processed_at:now}[locked_until:, " END_LEASE "]]"
+										 "[!processed_at:DELETE FROM {table}]" OTHER_ROW},
+						  .of_runs = true},
 	[RS_OP_DELAY_OTHERS] =
-		{.statements = {"UPDATE {table} SET {retry_after} = :parked,"
+		{.statements = {"UPDATE {table} SET {retry_after} = {retry_after:parked},"
 						" {attempt} = [!row_lock::attempt][row_lock:LEAST(:attempt, "
-						"{last_counted}) + 1]" OTHER_ROW " AND IFNULL({retry_after} <= :until, 1)"},
+						"{last_counted}) + 1]" OTHER_ROW
+						" AND {retry_after} <= {retry_after:until}"},
 		 .of_runs = true},
 
 	/*
@@ -393,7 +377,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * The row is already locked.
 	 */
-	[RS_OP_STAMP] = {.statements = {"UPDATE {table} SET {locked_until} = :token"
+	[RS_OP_STAMP] = {.statements = {"UPDATE {table} SET {locked_until} = {locked_until:token}"
 									"[attempt:, " COUNT_ATTEMPT "]" THIS_ROW},
 					 .needs = RS_ROLE_LOCKED_UNTIL},
 
@@ -401,7 +385,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
  * SELECT ruststream_row.`id`, GREATEST(IFNULL(`attempt`, 1), 1), .. FROM .. AS ruststream_row
  * WHERE ruststream_row.`id` = :id AND ruststream_row.`group` = :group
  *     AND ruststream_row.`processed_at` IS NULL
- *     AND (ruststream_row.`retry_after` IS NULL OR ruststream_row.`retry_after` <= :now)
+ *     AND ruststream_row.`retry_after` <= :now
  *     AND CONVERT(the key USING utf8mb4) COLLATE utf8mb4_bin = :key
  * FOR UPDATE
  */
@@ -426,8 +410,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * hint, because workers also poll.
 	 */
 	[RS_OP_NEXT_DUE] =
-		{.statements = {"SELECT ruststream_row.{retry_after}" ROWS READ_GROUP UNPROCESSED WHERE
-						" ruststream_row.{retry_after} > :now" CLAIM_ORDER " LIMIT 1"},
+		{.statements = {"SELECT ruststream_row.{retry_after}{to_utc}" ROWS READ_GROUP UNPROCESSED
+							WHERE " ruststream_row.{retry_after} > {retry_after:now}" CLAIM_ORDER
+						" LIMIT 1"},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -470,10 +455,11 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *
 	 * or, without processed_at, DELETE FROM `db`.`table` WHERE .. the same ..
 	 */
-	[RS_OP_ACK] = {.statements = {"[processed_at:UPDATE {table} SET {processed_at} = :now"
-								  "[locked_until:, " END_LEASE "]]"
-								  "[!processed_at:DELETE FROM {table}]" THIS_ROW
-								  "[processed_at:" WHERE " {processed_at} IS NULL]" OWNS_LEASE}},
+	[RS_OP_ACK] =
+		{.statements = {"[processed_at:UPDATE {table} SET {processed_at} = {processed_at:now}"
+						"[locked_until:, " END_LEASE "]]"
+						"[!processed_at:DELETE FROM {table}]" THIS_ROW "[processed_at:" WHERE
+						" {processed_at} IS NULL]" OWNS_LEASE}},
 
 	/* UPDATE `db`.`table` SET `attempt` = GREATEST(IFNULL(`attempt`, 1), 1) + 1 WHERE .. */
 	[RS_OP_RETRY] = {.statements = {"UPDATE {table} SET " COUNT_ATTEMPT THIS_ROW},
@@ -494,7 +480,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * UPDATE `db`.`table` SET `retry_after` = :until, `locked_until` = NULL
 	 * WHERE `id` = :id AND (.. the token ..)
 	 */
-	[RS_OP_RETRY_AFTER] = {.statements = {"UPDATE {table} SET {retry_after} = :until"
+	[RS_OP_RETRY_AFTER] = {.statements = {"UPDATE {table} SET {retry_after} = {retry_after:until}"
 										  "[row_lock:[attempt:, " COUNT_ATTEMPT
 										  "]][locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
 						   .needs = RS_ROLE_RETRY_AFTER},
@@ -534,20 +520,21 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 
 	/*
 	 * UPDATE `db`.`table`
-	 * SET `attempt` = 1, `retry_after` = NULL, `headers` = .. without the origin ..,
+	 * SET `attempt` = 1, `retry_after` = :until, `headers` = .. without the origin ..,
 	 *     `group` = :group
 	 * WHERE `group` = :dead_group AND `processed_at` IS NULL
 	 *     AND (`locked_until` IS NULL OR `locked_until` <= :now)
 	 *     AND .. the headers name :group, or no group .. AND (:id IS NULL OR `id` = :id)
 	 */
 	[RS_OP_GIVE_BACK_GROUP] =
-		{.statements = {"UPDATE {table} SET[attempt: {attempt} = 1,]"
-						"[retry_after: {retry_after} = NULL,]"
-						"[headers: {headers} = " HEADERS_WITHOUT_ORIGIN ",] {group} = :group" WHERE
-						" {group} = :dead_group[processed_at:" WHERE " {processed_at} IS NULL]"
-						"[locked_until:" WHERE
-						" ({locked_until} IS NULL OR {locked_until} <= :now)]" FROM_HERE(
-							"group", ":group") ALL_OR_ONE},
+		{.statements =
+			 {"UPDATE {table} SET[attempt: {attempt} = 1,]"
+			  "[retry_after: {retry_after} = {retry_after:until},]"
+			  "[headers: {headers} = " HEADERS_WITHOUT_ORIGIN ",] {group} = :group" WHERE
+			  " {group} = :dead_group[processed_at:" WHERE " {processed_at} IS NULL]"
+			  "[locked_until:" WHERE
+			  " ({locked_until} IS NULL OR {locked_until} <= {locked_until:now})]" FROM_HERE(
+				  "group", ":group") ALL_OR_ONE},
 		 .needs = RS_ROLE_GROUP},
 
 	/*
@@ -563,8 +550,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * INSERT, because their ids are not in the queue.
 	 */
 	[RS_OP_GIVE_BACK_TABLE] =
-		{.statements = {"INSERT INTO {into} ({columns}[attempt:, {attempt}])"
-						" SELECT {moved}[attempt:, 1] FROM"
+		{.statements = {"INSERT INTO {into} ({columns}[attempt:, {attempt}]"
+						"[retry_after:, {retry_after}])"
+						" SELECT {moved}[attempt:, 1][retry_after:, {retry_after:until}] FROM"
 						"[headers: (SELECT {columns}, " HEADERS_WITHOUT_ORIGIN
 						" AS ruststream_made FROM] {dest}" FROM_HERE("queue", ":origin") ALL_OR_ONE
 						"[headers:) AS ruststream_headers]",
@@ -578,7 +566,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * connection was lost during the update.
 	 */
 	[RS_OP_EXTEND] =
-		{.statements = {"UPDATE {table} SET {locked_until} = :until" THIS_ROW OWNS_LEASE},
+		{.statements =
+			 {"UPDATE {table} SET {locked_until} = {locked_until:until}" THIS_ROW OWNS_LEASE},
 		 .needs = RS_ROLE_LOCKED_UNTIL},
 
 	/*
@@ -589,7 +578,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 		{.statements = {"SELECT ruststream_row.{id} FROM {table} AS ruststream_chosen"
 						" STRAIGHT_JOIN {table} AS ruststream_row" WHERE
 						" ruststream_chosen.{id} = :id" UNPROCESSED
-						" AND ruststream_row.{locked_until} <> :token"
+						" AND ruststream_row.{locked_until} <> {locked_until:token}"
 						" AND CAST(CONCAT(ruststream_row.{partition_key}) AS BINARY)"
 						" = CAST(CONCAT(ruststream_chosen.{partition_key}) AS BINARY)"},
 		 .needs = RS_ROLE_LOCKED_UNTIL,
@@ -604,8 +593,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * INSERT INTO `db`.`table`
 	 *     (`group`, `priority`, `retry_after`, `partition_key`, `headers`, `payload`)
-	 * VALUES (:group, COALESCE(:priority, DEFAULT(`priority`)), :until, :partition_key, :headers,
-	 *     :payload)
+	 * VALUES (:group, :priority, :until, :partition_key, :headers, :payload)
 	 */
 	[RS_OP_PUBLISH] = {.statements = {"INSERT INTO {into}"
 									  "[group:{ (|, }{group}][priority:{ (|, }{priority}]"
@@ -613,24 +601,20 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 									  "[partition_key:{ (|, }{partition_key}]"
 									  "[headers:{ (|, }{headers}][payload:{ (|, }{payload}]"
 									  "[group:{) VALUES (|, }:group][priority:{) VALUES (|, }"
-									  "COALESCE(:priority, DEFAULT({priority}))]"
-									  "[retry_after:{) VALUES (|, }:until]"
+									  ":priority]"
+									  "[retry_after:{) VALUES (|, }{retry_after:until}]"
 									  "[partition_key:{) VALUES (|, }:partition_key]"
 									  "[headers:{) VALUES (|, }:headers]"
 									  "[payload:{) VALUES (|, }:payload])"}},
 
 	/*
-	 * SELECT COUNT(CASE WHEN ruststream_counted.leased = 0 AND (ruststream_counted.due IS NULL
-	 *         OR ruststream_counted.due <= :now) THEN 1 END),
-	 *     COUNT(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due > :now
-	 *         THEN 1 END),
-	 *     MIN(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due <= :now
-	 *         THEN ruststream_counted.due END),
-	 *     COUNT(CASE WHEN ruststream_counted.leased = 1 THEN 1 END)
-	 * FROM (SELECT ruststream_row.`retry_after` AS due,
-	 *         COALESCE(ruststream_row.`locked_until` > :now, 0) AS leased FROM ..
-	 *     WHERE ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS NULL
-	 *     ORDER BY .. LIMIT :limit) AS ruststream_counted
+	 * SELECT COUNT(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due <= :now THEN
+	 * 1 END), COUNT(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due > :now THEN
+	 * 1 END), MIN(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due <= :now THEN
+	 * ruststream_counted.due END), COUNT(CASE WHEN ruststream_counted.leased = 1 THEN 1 END) FROM
+	 * (SELECT ruststream_row.`retry_after` AS due, COALESCE(ruststream_row.`locked_until` > :now,
+	 * 0) AS leased FROM .. WHERE ruststream_row.`group` = :group AND ruststream_row.`processed_at`
+	 * IS NULL ORDER BY .. LIMIT :limit) AS ruststream_counted
 	 *
 	 * The columns are: ready rows, waiting rows, the time since which the oldest row has been
 	 * ready, and running rows.
@@ -638,15 +622,17 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_DEPTH] =
 		{.statements =
 			 {"SELECT COUNT(CASE WHEN ruststream_counted.leased = 0"
-			  " AND (ruststream_counted.due IS NULL OR ruststream_counted.due <= :now)"
+			  " AND ruststream_counted.due <= {retry_after:now}"
 			  " THEN 1 END),"
 			  " COUNT(CASE WHEN ruststream_counted.leased = 0"
-			  " AND ruststream_counted.due > :now THEN 1 END),"
-			  " MIN(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due <= :now"
-			  " THEN ruststream_counted.due END),"
+			  " AND ruststream_counted.due > {retry_after:now} THEN 1 END),"
+			  " MIN(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due <= "
+			  "{retry_after:now}"
+			  " THEN ruststream_counted.due END){to_utc},"
 			  " COUNT(CASE WHEN ruststream_counted.leased = 1 THEN 1 END)"
 			  " FROM (SELECT [retry_after:ruststream_row.{retry_after}][!retry_after:NULL] AS due,"
-			  " [locked_until:COALESCE(ruststream_row.{locked_until} > :now, 0)][!locked_until:0]"
+			  " [locked_until:COALESCE(ruststream_row.{locked_until} > {locked_until:now}, "
+			  "0)][!locked_until:0]"
 			  " AS leased" ROWS READ_GROUP UNPROCESSED CLAIM_ORDER
 			  " LIMIT :limit) AS ruststream_counted"}},
 

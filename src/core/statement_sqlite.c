@@ -6,6 +6,7 @@
  *-------------------------------------------------------------------------
  */
 #include "catalogue.h"
+#include "template.h"
 
 /*
  * Rules for the templates (template.h describes their syntax)
@@ -13,7 +14,9 @@
  *
  * SQLite locks the whole database, so there is no row lock form.  A claim is one statement that
  * finds a row and writes the lease.  No other session can write meanwhile, so FIFO groups and
- * partition keys need no locks of their own.  Times are text that sorts chronologically (time.c).
+ * partition keys need no locks of their own.  We write times as text that sorts chronologically
+ * (time.c).  Applications write retry_after too, so statements and the index use its value, {due}.
+ * The comments show the plain column in its place.
  *
  * The client's driver registers these functions on the connection:
  *
@@ -73,12 +76,15 @@
 	"[headers:" WHERE " ifnull(CASE WHEN json_valid({headers}) THEN"                               \
 	" json_extract({headers}, '$.\"ruststream-origin-" what "\"') END, " here ") = " here "]"
 
+/* A value of {due} as a time that time.c reads.  An unreadable time becomes NULL. */
+#define AS_TEXT(due) "strftime('%Y-%m-%dT%H:%M:%f+00:00', " due ")"
+
 /* All dead letters, or the one with this id. */
 #define ALL_OR_ONE WHERE " (:id IS NULL OR {id} = :id)"
 
-/* The order of the index from rs_index_render, without the group.  NULL sorts first by default. */
+/* The order of the index from rs_index_render, without the group. */
 #define CLAIM_ORDER                                                                                \
-	" ORDER BY[priority: ruststream_row.{priority},][retry_after: ruststream_row.{retry_after},]"  \
+	" ORDER BY[priority: ruststream_row.{priority},][retry_after: {due ruststream_row},]"          \
 	" ruststream_row.{id}"
 
 /* NULL and 0 count as the first attempt. */
@@ -107,8 +113,7 @@
  * keys.  If the lower bound's row is gone, exclude nothing.  See client/delivery/skip.c.
  */
 #define POSITION(row)                                                                              \
-	"[priority:IFNULL(" row ".{priority}, -9e999), ][retry_after:IFNULL(" row                      \
-	".{retry_after}, ''), ]" row ".{id}"
+	"[priority:IFNULL(" row ".{priority}, -9e999), ][retry_after:{due " row "}, ]" row ".{id}"
 #define BELOW_LOWER_BOUND(row)                                                                     \
 	"(" POSITION(row) ") <= (SELECT " POSITION(                                                    \
 		"ruststream_bound") " FROM {table} AS ruststream_bound WHERE ruststream_bound.{id} = "     \
@@ -121,7 +126,7 @@
 						  " FROM {table} AS ruststream_below WHERE[group: "                        \
 						  "ruststream_below.{group} = :group AND]"                                 \
 						  "[processed_at: ruststream_below.{processed_at} IS NULL AND]"            \
-						  "[retry_after: IFNULL(ruststream_below.{retry_after} <= :now, 1) "       \
+						  "[retry_after: {due ruststream_below} <= {due:now} "                     \
 						  "AND] " BELOW_LOWER_BOUND("ruststream_below") ")) IS NOT TRUE]))"
 
 /*
@@ -142,8 +147,7 @@
 		"[coalescing: AND ruststream_skipped.{id} >= ruststream_row.{id}]"                         \
 		"[group: AND ruststream_skipped.{group} = :group]"                                         \
 		"[processed_at: AND ruststream_skipped.{processed_at} IS NULL]"                            \
-		"[retry_after: AND (ruststream_skipped.{retry_after} IS NULL"                              \
-		" OR ruststream_skipped.{retry_after} <= :now)]"                                           \
+		"[retry_after: AND {due ruststream_skipped} <= {due:now}]"                                 \
 		" AND ruststream_skipped.{partition_key} IS NOT NULL))]"
 
 /* Find the first claimable row in an index range. */
@@ -163,20 +167,19 @@
  */
 #define FIND_HEAD                                                                                  \
 	"(SELECT ruststream_head.id FROM (SELECT ruststream_row.{id} AS id,"                           \
-	" [retry_after:ruststream_row.{retry_after}][!retry_after:NULL] AS due"                        \
+	" [retry_after:{due ruststream_row}][!retry_after:0] AS due"                                   \
 	" FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED CLAIM_ORDER                         \
 	" LIMIT 1) AS ruststream_head"                                                                 \
-	" WHERE (ruststream_head.due IS NULL OR ruststream_head.due <= :now)"                          \
+	" WHERE ruststream_head.due <= {due:now}"                                                      \
 	" AND NOT ruststream_is_skipped(ruststream_head.id)"                                           \
 	" AND NOT EXISTS (SELECT 1 FROM {table} AS ruststream_leased"                                  \
 	" WHERE +ruststream_leased.{group} = :group AND ruststream_leased.{locked_until} > :now))"
 
 /*
- * A claim reads the ranges of the index in claim order: for each priority, the rows without a
- * delay, and then the rows whose delay is over.  So it does not read a million waiting rows.
+ * A claim reads the ranges of the index in claim order: for each priority, the due rows.
+ * So it does not read a million waiting rows.
  */
-#define UNDELAYED WHERE " ruststream_row.{retry_after} IS NULL"
-#define COME_DUE WHERE " ruststream_row.{retry_after} <= :now"
+#define COME_DUE WHERE " {due ruststream_row} <= {due:now}"
 #define OF_NO_PRIORITY WHERE " ruststream_row.{priority} IS NULL"
 #define OF_LEVEL WHERE " ruststream_row.{priority} = ruststream_level.priority"
 
@@ -193,12 +196,11 @@
 #define FIRST_LEVEL IN_ORDER(PRIORITY, " IS NOT NULL") "1)"
 #define NEXT_LEVEL IN_ORDER(PRIORITY, " > ruststream_level.priority") "1)"
 #define ROWS_AHEAD                                                                                 \
-	IN_ORDER(PRIORITY " AS priority, ruststream_row.{retry_after} AS due",                         \
-			 " > ruststream_level.priority")                                                       \
+	IN_ORDER(PRIORITY " AS priority, {due ruststream_row} AS due", " > ruststream_level.priority") \
 	"300) AS ruststream_ahead"
 #define FIRST_DUE                                                                                  \
 	"min(ruststream_ahead.priority) FILTER"                                                        \
-	" (WHERE ruststream_ahead.due IS NULL OR ruststream_ahead.due <= :now)"
+	" (WHERE ruststream_ahead.due <= {due:now})"
 #define LEVELS                                                                                     \
 	"WITH RECURSIVE ruststream_level (priority, number) AS (SELECT " FIRST_LEVEL ", 1"             \
 	" UNION ALL SELECT CASE WHEN ruststream_level.number < 100 THEN " NEXT_LEVEL                   \
@@ -210,15 +212,14 @@
 #define TAKE                                                                                       \
 	"[attempt:UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT "]"                             \
 	"[!attempt:SELECT " CLAIMED " FROM {table} AS ruststream_row]" THIS_ROW READ_GROUP UNPROCESSED \
-	"[retry_after:" WHERE " (ruststream_row.{retry_after} IS NULL"                                 \
-	" OR ruststream_row.{retry_after} <= :now)]" WHERE " {key} = :key"
+	"[retry_after:" WHERE " {due ruststream_row} <= {due:now}]" WHERE " {key} = :key"
 #define TAKE_HEAD WHERE " (ruststream_row.{partition_key} IS NULL OR ruststream_row.{id} = "
 #define TAKE_END "[attempt: RETURNING " CLAIMED "]"
 
 #define LIST_RUN                                                                                   \
 	"SELECT ruststream_row.{id} FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED WHERE       \
 	" ruststream_row.{partition_key} = (SELECT {partition_key} FROM {table} WHERE {id} = :id)"     \
-	" AND (ifnull(ruststream_row.{retry_after} <= :now, 1) OR ruststream_row.{attempt} > 1)"       \
+	" AND ({due ruststream_row} <= {due:now} OR ruststream_row.{attempt} > 1)"                     \
 	" ORDER BY +ruststream_row.{id}"
 #define OTHER_ROW THIS_ROW READ_GROUP UNPROCESSED
 
@@ -252,7 +253,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *         FROM "main"."table" AS ruststream_row
 	 *         WHERE ruststream_row."group" = :group AND ruststream_row."processed_at" IS NULL
 	 *         ORDER BY .. LIMIT 1) AS ruststream_head
-	 *     WHERE (ruststream_head.due IS NULL OR ruststream_head.due <= :now)
+	 *     WHERE ruststream_head.due <= :now
 	 *         AND NOT ruststream_is_skipped(ruststream_head.id)
 	 *         AND NOT EXISTS (SELECT 1 FROM "main"."table" AS ruststream_leased
 	 *             WHERE +ruststream_leased."group" = :group
@@ -280,8 +281,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MORE_CANDIDATES] =
 		{.statements = {"SELECT " CANDIDATE " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED
 						"[retry_after:" WHERE
-						" ifnull(ruststream_row.{retry_after} <= :now, 1)]" KEY_NOT_IN_WORK
-							NOT_SKIPPED CLAIM_ORDER " LIMIT :limit"},
+						" {due ruststream_row} <= {due:now}]" KEY_NOT_IN_WORK NOT_SKIPPED
+							CLAIM_ORDER " LIMIT :limit"},
 		 .forms = KEYED},
 
 	/*
@@ -303,14 +304,14 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_DELAY_OTHERS] =
 		{.statements = {"UPDATE {table} AS ruststream_row"
 						" SET {retry_after} = :parked, {attempt} = :attempt" OTHER_ROW
-						" AND ifnull(ruststream_row.{retry_after} <= :until, 1)"},
+						" AND {due ruststream_row} <= {due:until}"},
 		 .of_runs = true},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "attempt" = max(ifnull("attempt", 1), 1) + 1
 	 * WHERE ruststream_row."id" = :id AND ruststream_row."group" = :group
 	 *     AND ruststream_row."processed_at" IS NULL
-	 *     AND (ruststream_row."retry_after" IS NULL OR ruststream_row."retry_after" <= :now)
+	 *     AND ruststream_row."retry_after" <= :now
 	 *     AND the key = :key
 	 *     AND (ruststream_row."partition_key" IS NULL OR ruststream_row."id" = (
 	 *         .. the id of that partition key's head ..))
@@ -338,11 +339,11 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * The statement uses the claim order, so the claim's index serves it.  The result is only a
 	 * hint, because workers also poll.
 	 */
-	[RS_OP_NEXT_DUE] = {.statements = {"SELECT ruststream_row.{retry_after}"
-									   " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED
-										   WHERE " ruststream_row.{retry_after} > :now" CLAIM_ORDER
-									   " LIMIT 1"},
-						.needs = RS_ROLE_RETRY_AFTER},
+	[RS_OP_NEXT_DUE] =
+		{.statements = {"SELECT " AS_TEXT(
+			 "{due ruststream_row}") " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED WHERE
+									 " {due ruststream_row} > {due:now}" CLAIM_ORDER " LIMIT 1"},
+		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
 	 * SELECT 1 FROM "main"."table" AS ruststream_row
@@ -360,9 +361,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_RECLAIM] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW READ_GROUP
 										  UNPROCESSED OWNS_LEASE "[!locked_until:[attempt:" WHERE
 									  " max(ifnull(ruststream_row.{attempt}, 1), 1) = :attempt]]"}},
-	[RS_OP_CLAIMABLE] =
-		{.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW
-						"[retry_after: AND ifnull(ruststream_row.{retry_after} <= :now, 1)]"}},
+	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW
+										"[retry_after: AND {due ruststream_row} <= {due:now}]"}},
 	[RS_OP_UNFINISHED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" OTHER_ROW}},
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
 											READ_GROUP UNPROCESSED OWNS_LEASE}},
@@ -433,7 +433,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row
-	 * SET "attempt" = 1, "retry_after" = NULL, "headers" = .. without the origin ..,
+	 * SET "attempt" = 1, "retry_after" = :until, "headers" = .. without the origin ..,
 	 *     "group" = :group
 	 * WHERE ruststream_row."group" = :dead_group AND ruststream_row."processed_at" IS NULL
 	 *     AND (ruststream_row."locked_until" IS NULL OR ruststream_row."locked_until" <= :now)
@@ -441,7 +441,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_GIVE_BACK_GROUP] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET[attempt: {attempt} = 1,]"
-						"[retry_after: {retry_after} = NULL,]"
+						"[retry_after: {retry_after} = :until,]"
 						"[headers: {headers} = " HEADERS_WITHOUT_ORIGIN ",] {group} = :group" WHERE
 						" ruststream_row.{group} = :dead_group" UNPROCESSED UNLEASED FROM_HERE(
 							"group", ":group") ALL_OR_ONE},
@@ -457,8 +457,9 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * DELETE FROM "main"."dest" WHERE .. the same .. AND "id" IN (SELECT "id" FROM "main"."table")
 	 */
 	[RS_OP_GIVE_BACK_TABLE] =
-		{.statements = {"INSERT INTO {into} ({columns}[attempt:, {attempt}])"
-						" SELECT {moved}[attempt:, 1] FROM"
+		{.statements = {"INSERT INTO {into} ({columns}[attempt:, {attempt}]"
+						"[retry_after:, {retry_after}])"
+						" SELECT {moved}[attempt:, 1][retry_after:, {retry_after:until}] FROM"
 						"[headers: (SELECT {columns}, " HEADERS_WITHOUT_ORIGIN
 						" AS ruststream_made FROM] {dest}" FROM_HERE("queue", ":origin") ALL_OR_ONE
 						"[headers:) AS ruststream_headers]",
@@ -512,7 +513,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 
 	/*
 	 * SELECT count(*) FILTER (WHERE NOT ruststream_counted.leased
-	 *         AND (ruststream_counted.due IS NULL OR ruststream_counted.due <= :now)),
+	 *         AND ruststream_counted.due <= :now),
 	 *     count(*) FILTER (WHERE NOT ruststream_counted.leased AND ruststream_counted.due > :now),
 	 *     min(ruststream_counted.due) FILTER (WHERE NOT ruststream_counted.leased
 	 *         AND ruststream_counted.due <= :now),
@@ -527,18 +528,22 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * ready, and running rows.
 	 */
 	[RS_OP_DEPTH] =
-		{.statements =
-			 {"SELECT count(*) FILTER (WHERE NOT ruststream_counted.leased"
-			  " AND (ruststream_counted.due IS NULL OR ruststream_counted.due <= :now)),"
-			  " count(*) FILTER (WHERE NOT ruststream_counted.leased"
-			  " AND ruststream_counted.due > :now),"
-			  " min(ruststream_counted.due) FILTER (WHERE NOT ruststream_counted.leased"
-			  " AND ruststream_counted.due <= :now),"
-			  " count(*) FILTER (WHERE ruststream_counted.leased)"
-			  " FROM (SELECT [retry_after:ruststream_row.{retry_after}][!retry_after:NULL] AS due,"
-			  " [locked_until:ifnull(ruststream_row.{locked_until} > :now, 0)][!locked_until:0]"
-			  " AS leased FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED CLAIM_ORDER
-			  " LIMIT :limit) AS ruststream_counted"}},
+		{.statements = {"SELECT count(*) FILTER (WHERE NOT ruststream_counted.leased"
+						" AND ruststream_counted.due <= {due:now}),"
+						" count(*) FILTER (WHERE NOT ruststream_counted.leased"
+						" AND ruststream_counted.due > {due:now}),"
+						" " AS_TEXT(
+							"min(nullif(ruststream_counted.due, 0)) FILTER (WHERE"
+							" NOT ruststream_counted.leased AND ruststream_counted.due <= "
+							"{due:now})") ","
+										  " count(*) FILTER (WHERE ruststream_counted.leased)"
+										  " FROM (SELECT [retry_after:{due "
+										  "ruststream_row}][!retry_after:0] AS due,"
+										  " [locked_until:ifnull(ruststream_row.{locked_until} > "
+										  ":now, 0)][!locked_until:0]"
+										  " AS leased FROM {table} AS ruststream_row" READ_GROUP
+											  UNPROCESSED CLAIM_ORDER
+										  " LIMIT :limit) AS ruststream_counted"}},
 
 	/*
 	 * SELECT count(*) FROM (SELECT 1 FROM "main"."table" AS ruststream_row
@@ -551,6 +556,21 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 											   " LIMIT :limit) AS ruststream_counted"},
 								.needs = RS_ROLE_GROUP},
 
+	/*
+	 * Return the id of a row whose retry_after is no time.  Such rows are the last of their
+	 * priority in the index.  The list of priorities ends with NULL, which is a priority too.
+	 */
+	[RS_OP_UNREADABLE] =
+		{.statements =
+			 {"[priority:WITH RECURSIVE ruststream_level (priority) AS (SELECT " FIRST_LEVEL
+			  " UNION ALL SELECT " NEXT_LEVEL " FROM ruststream_level"
+			  " WHERE ruststream_level.priority IS NOT NULL) ]"
+			  "SELECT quote(ruststream_row.{id}) FROM [priority:ruststream_level CROSS JOIN ]"
+			  "{table} AS ruststream_row{}" READ_GROUP UNPROCESSED "[priority:" WHERE " " PRIORITY
+			  " IS ruststream_level.priority]" WHERE " {due ruststream_row} = " RS_UNREADABLE_TIME
+			  " LIMIT 1"},
+		 .needs = RS_ROLE_RETRY_AFTER},
+
 	/* SELECT count(*) FROM (SELECT 1 FROM "main"."dest" LIMIT :limit) AS ruststream_counted */
 	[RS_OP_DEPTH_DEAD_TABLE] = {.statements = {"SELECT count(*) FROM (SELECT 1 FROM {dest}"
 											   " LIMIT :limit) AS ruststream_counted"}},
@@ -560,13 +580,11 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
  * The searches for a table with retry_after.  Each (.. condition ..) stands for the subquery of
  * RS_OP_CLAIM_ROW, with that condition added.
  *
- * coalesce((.. ruststream_row."retry_after" IS NULL ..),
- *     (.. ruststream_row."retry_after" <= :now ..))
+ * (.. ruststream_row."retry_after" <= :now ..)
  *
  * and with priority as well
  *
- * coalesce((.. "priority" IS NULL AND "retry_after" IS NULL ..),
- *     (.. "priority" IS NULL AND "retry_after" <= :now ..),
+ * coalesce((.. "priority" IS NULL AND "retry_after" <= :now ..),
  *     (WITH RECURSIVE ruststream_level (priority, number) AS (
  *         SELECT (SELECT ruststream_row."priority" FROM .. WHERE .. AND ruststream_row."priority"
  *             IS NOT NULL ORDER BY ruststream_row."priority" LIMIT 1), 1
@@ -576,36 +594,30 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
  *                 FROM (.. the next 300 rows ..) AS ruststream_ahead) END,
  *             ruststream_level.number + 1
  *         FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL)
- *     SELECT coalesce((.. "priority" = ruststream_level.priority AND "retry_after" IS NULL ..),
- *         (.. "priority" = ruststream_level.priority AND "retry_after" <= :now ..)) AS found
+ *     SELECT (.. "priority" = ruststream_level.priority AND "retry_after" <= :now ..) AS found
  *     FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL AND found IS NOT NULL
  *     LIMIT 1))
  */
 static const char *const sqlite_find_by_delay[] = {"[fifo:" FIND_HEAD "]",
-												   "[!fifo:coalesce(" FIND(UNDELAYED) ",]",
-												   "[!fifo: " FIND(COME_DUE) ")]", NULL};
+												   "[!fifo:" FIND(COME_DUE) "]", NULL};
 
 static const char *const sqlite_find_by_level[] = {
 	"[fifo:" FIND_HEAD "]",
-	"[!fifo:coalesce(" FIND(OF_NO_PRIORITY UNDELAYED) ",]",
-	"[!fifo: " FIND(OF_NO_PRIORITY COME_DUE) ",]",
+	"[!fifo:coalesce(" FIND(OF_NO_PRIORITY COME_DUE) ",]",
 	"[!fifo: (" LEVELS "]",
-	"[!fifo: SELECT coalesce(" FIND(OF_LEVEL UNDELAYED) ",]",
-	"[!fifo: " FIND(OF_LEVEL COME_DUE) ") AS found]",
+	"[!fifo: SELECT " FIND(OF_LEVEL COME_DUE) " AS found]",
 	"[!fifo: FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL"
 	" AND found IS NOT NULL LIMIT 1))]",
 	NULL};
 
-static const char *const sqlite_take_by_delay[] = {
-	TAKE TAKE_HEAD, "coalesce(" FIND_OF_KEY(UNDELAYED) ", " FIND_OF_KEY(COME_DUE) "))" TAKE_END,
-	NULL};
+static const char *const sqlite_take_by_delay[] = {TAKE TAKE_HEAD,
+												   FIND_OF_KEY(COME_DUE) ")" TAKE_END, NULL};
 
 static const char *const sqlite_take_by_level[] = {
 	TAKE TAKE_HEAD,
-	"coalesce(" FIND_OF_KEY(OF_NO_PRIORITY UNDELAYED) ", " FIND_OF_KEY(OF_NO_PRIORITY COME_DUE) ",",
+	"coalesce(" FIND_OF_KEY(OF_NO_PRIORITY COME_DUE) ",",
 	" (" LEVELS,
-	" SELECT coalesce(" FIND_OF_KEY(OF_LEVEL UNDELAYED) ", " FIND_OF_KEY(
-		OF_LEVEL COME_DUE) ") AS found",
+	" SELECT " FIND_OF_KEY(OF_LEVEL COME_DUE) " AS found",
 	" FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL AND found IS NOT NULL"
 	" LIMIT 1)))" TAKE_END,
 	NULL};
@@ -632,7 +644,7 @@ static const char *const sqlite_publish_defaults[] = {
  */
 static const char sqlite_claim_index[] =
 	"CREATE INDEX {claim_index} ON {bare} ([group:{group}, ][priority:{priority}, ]"
-	"[retry_after:{retry_after}, ]{id})[processed_at: WHERE {processed_at} IS NULL]";
+	"[retry_after:{due}, ]{id})[processed_at: WHERE {processed_at} IS NULL]";
 
 /*
  * CREATE INDEX "ruststream_lease_table_locked_until" ON "table" ("locked_until")

@@ -281,16 +281,24 @@ is_word(const char *text, size_t length, const char *word)
 	return strlen(word) == length && memcmp(text, word, length) == 0;
 }
 
+/* Return the role of this name, or RS_ROLE_COUNT. */
+static rs_role
+role_named(const char *name, size_t length)
+{
+	rs_role role = 0;
+
+	while (role < RS_ROLE_COUNT && !is_word(name, length, rs_role_word(role)))
+		role++;
+	return role;
+}
+
 /* Return the column with the role of this name, or NULL. */
 static const char *
 column_of(const rs_table *table, const char *role_name, size_t length)
 {
-	for (int role = 0; role < RS_ROLE_COUNT; role++)
-	{
-		if (is_word(role_name, length, rs_role_word((rs_role) role)))
-			return table->column[role];
-	}
-	return NULL;
+	rs_role role = role_named(role_name, length);
+
+	return role < RS_ROLE_COUNT ? table->column[role] : NULL;
 }
 
 /*
@@ -328,13 +336,64 @@ put_index_name(rendering *out, const char *purpose, const rs_role *roles, int co
 	"[group: AND ruststream_failed.{group} = :group]"                                              \
 	"[processed_at: AND ruststream_failed.{processed_at} IS NULL]"                                 \
 	"[priority: AND ruststream_failed.{partition_key} = ruststream_row.{partition_key}]"           \
-	" AND ruststream_failed.{retry_after} " due "))"
-#define JUST_PARKED KEY_HAS_FAILED_ROW("> :until AND ruststream_failed.{retry_after} <= :parked")
-#define RETRY_IS_DUE KEY_HAS_FAILED_ROW("<= :now")
+	" AND {due ruststream_failed} " due "))"
+#define JUST_PARKED KEY_HAS_FAILED_ROW("> {due:until} AND {due ruststream_failed} <= {due:parked}")
+#define RETRY_IS_DUE KEY_HAS_FAILED_ROW("<= {due:now}")
 #define MAY_START_RUN                                                                              \
 	"(ruststream_row.{attempt} > 1 OR " JUST_PARKED " IS NOT TRUE OR " RETRY_IS_DUE ")"
 
 static void put_template(rendering *out, const char *cursor);
+static const char *put_named_parameter(rendering *out, const char *name);
+
+/*
+ * Write the value by which retry_after is compared.  The alias may be empty.
+ *
+ * Applications write SQLite's times in many forms, so compare their Julian days.  NULL comes first.
+ * Demand a date, because julianday also accepts a number, a time of day, and the word "now", with
+ * which the index would make the application's INSERT fail.
+ */
+static void
+put_due(rendering *out, const char *alias, size_t length)
+{
+	static const char julian_day[] =
+		"CASE WHEN @ IS NULL THEN 0 WHEN substr(@, 5, 1) = '-'"
+		" THEN ifnull(julianday(@), " RS_UNREADABLE_TIME ") ELSE " RS_UNREADABLE_TIME " END";
+
+	for (const char *at = out->dialect == RS_DIALECT_SQLITE ? julian_day : "@"; *at != '\0'; at++)
+	{
+		if (*at != '@')
+		{
+			put(out, at, 1);
+			continue;
+		}
+		put(out, alias, length);
+		put_text(out, length > 0 ? "." : "");
+		put_name(out, out->table->column[RS_ROLE_RETRY_AFTER]);
+	}
+}
+
+/* Write a placeholder {role:parameter} or {due:parameter}.  The parameter is a time in UTC. */
+static void
+put_time(rendering *out, const char *hole, const char *colon)
+{
+	size_t length = (size_t) (colon - hole);
+	bool is_due = is_word(hole, length, "due");
+	rs_role role = is_due ? RS_ROLE_RETRY_AFTER : role_named(hole, length);
+	const char *after = "";
+
+	if (is_due && out->dialect == RS_DIALECT_SQLITE)
+	{
+		put_text(out, "julianday(");
+		after = ")";
+	}
+	else if (role < RS_ROLE_COUNT && out->table->is_zoned[role])
+	{
+		put_text(out, "(CAST(");
+		after = " AS DATETIME(6)) + " RS_SESSION_OFFSET ")";
+	}
+	(void) put_named_parameter(out, colon + 1);
+	put_text(out, after);
+}
 
 /* Write the text for a placeholder, and return the position after the placeholder. */
 static const char *
@@ -348,12 +407,21 @@ put_hole(rendering *out, const char *hole)
 	const rs_table *table = out->table;
 	const char *end = strchr(hole, '}');
 	const char *bar = strchr(hole, '|');
+	const char *colon = strchr(hole, ':');
 	size_t length = (size_t) (end - hole);
 
 	if (length == 0)
 		out->separator_length = 0;
 	else if (bar != NULL && bar < end)
 		put_separator(out, hole, bar, length);
+	else if (colon != NULL && colon < end)
+		put_time(out, hole, colon);
+	else if (is_word(hole, length, "due"))
+		put_due(out, "", 0);
+	else if (strncmp(hole, "due ", strlen("due ")) == 0)
+		put_due(out, hole + strlen("due "), length - strlen("due "));
+	else if (is_word(hole, length, "to_utc"))
+		put_text(out, table->is_zoned[RS_ROLE_RETRY_AFTER] ? " - " RS_SESSION_OFFSET : "");
 	else if (is_word(hole, length, "table"))
 	{
 		if (table->only)
@@ -468,7 +536,7 @@ put_template(rendering *out, const char *cursor)
 			put(out, cursor, 2);
 			cursor += 2;
 		}
-		else if (*cursor == ':')
+		else if (cursor[0] == ':' && cursor[1] >= 'a' && cursor[1] <= 'z')
 			cursor = put_named_parameter(out, cursor + 1);
 		else
 			put(out, cursor++, 1);

@@ -17,6 +17,10 @@
  *	{partition}			MySQL: the text that names the lock of the row's partition key,
  *						or of the row if it has no key
  *	{may_start_run}		SQLite, MySQL: false for a new row whose coalesced key has just failed
+ *	{due}, {due alias}	SQLite, MySQL: the value by which retry_after is compared and sorted
+ *	{due:now}			a time parameter, for a comparison with {due}
+ *	{locked_until:now}	a time parameter, in the form of the column with this role
+ *	{to_utc}			MySQL: converts the preceding value of retry_after to UTC
  *	{index}				MySQL: FORCE INDEX, if the description names the claims' index
  *	{last_counted}		the largest attempt to which its column can add 1
  *	{other_workers}		workers_per_key minus 1
@@ -45,6 +49,15 @@
 #define RUSTSTREAM_TEMPLATE_H
 
 #include "core.h"
+
+/* SQLite: the {due} of a value that is no time.  It is later than all times. */
+#define RS_UNREADABLE_TIME "9e9"
+
+/*
+ * MySQL: the session's offset from UTC.  A statement that contains this text needs a time zone
+ * whose offset never changes.  The driver provides one (client/driver/mysql/time.c).
+ */
+#define RS_SESSION_OFFSET "INTERVAL TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), NOW()) SECOND"
 
 /*
  * Write a template, which is given as pieces that end with NULL, into buffer.  The text is

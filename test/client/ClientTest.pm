@@ -13,7 +13,7 @@ use Time::HiRes qw(sleep time);
 
 use Sqlite;
 
-our @EXPORT = qw(new_database run must start finish has_ended deadline eventually said appears sql refuses wait_for url program documented long_run overview);
+our @EXPORT = qw(new_database run must start finish has_ended deadline eventually said appears sql refuses wait_for url program documented long_run overview on_each_engine);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../src/client/build/ruststream';
@@ -41,6 +41,27 @@ sub new_database
 	must('attach', url(), 'leased', qw(--delete-finished --id id --payload payload --attempt attempt --retry-after retry_after
 		  --locked-until locked_until --create-index));
 	must('attach', url(), 'keyed', qw(--id id --payload payload --attempt attempt --lock-key key-{id} --delete-finished));
+	return;
+}
+
+# Call a function as a subtest for SQLite and for MySQL or MariaDB.  It gets the URL, a function that runs SQL, and the server if there is one.
+sub on_each_engine(&)
+{
+	my ($test) = @_;
+
+	require MysqlServer;
+	for my $name (qw(sqlite mysql))
+	{
+		Test::More::subtest($name => sub {
+			Test::More::plan(skip_all => "this build does not support $name") if must('--version') !~ /\b$name\b/;
+			Test::More::plan(skip_all => MysqlServer::missing()) if $name eq 'mysql' && MysqlServer::missing();
+			# With a binary log, which MySQL has by default, the server refuses some defaults.
+			my $server = $name eq 'mysql' ? MysqlServer->new(log_bin => 'binlog', binlog_format => 'ROW') : undef;
+
+			must('install', $server ? $server->url : (url() . '?mode=rwc', '--wal'));
+			$test->($server ? ($server->url, sub { $server->sql(@_) }, $server) : (url(), \&sql));
+		});
+	}
 	return;
 }
 

@@ -129,9 +129,9 @@ sub order
 	my (@expected, @rows);
 	for my $n (1 .. 60)
 	{
-		my ($priority, $ago) = ((5, 'NULL', 3)[$n % 3], $n % 4 == 0 ? 'NULL' : -1000 - $n);
+		my ($priority, $ago) = ((5, -1, 3)[$n % 3], $n % 4 == 0 ? -9999 : -1000 - $n);
 		push @rows, '(' . join(', ', map { $engine->value(@$_) } [payload => "r$n"], [priority => $priority], [retry_after => $ago]) . ')';
-		push @expected, [$priority eq 'NULL' ? -1 : $priority, $ago eq 'NULL' ? -9999 : $ago, $n];
+		push @expected, [$priority, $ago, $n];
 	}
 	$engine->sql('INSERT INTO jobs (payload, priority, retry_after) VALUES ' . join ', ', @rows);
 	@expected = sort { $a->[0] <=> $b->[0] || $a->[1] <=> $b->[1] || $a->[2] <=> $b->[2] } @expected;

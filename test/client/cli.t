@@ -168,10 +168,12 @@ for my $case (
 }
 sql('CREATE TABLE plain (id INTEGER PRIMARY KEY, due TEXT, until TEXT)');
 ($code, $out, $err) = run('attach', $url, 'plain', qw(--id id --retry-after due --locked-until until --delete-finished));
-ok($code == 0 && $err =~ /CREATE INDEX "ruststream_claim_plain_due_id" ON "plain" \("due", "id"\)/, 'a missing index is reported');
+ok($code == 0 && $err =~ /CREATE INDEX "ruststream_claim_plain_due_id" ON "plain" \(CASE .*julianday\("due"\).*, "id"\)/, 'a missing index is reported');
+my ($indexed) = $err =~ /CREATE INDEX .* ON (.*)/;
+sql('CREATE INDEX by_text ON plain (due, id); CREATE INDEX by_day ON plain (date(due), id)');
 ($code, $out, $err) = run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1');
 ok($code == 4 && $err =~ /hint: Use --create-index, or run: CREATE INDEX/, '.. and subscribe requires it');
-sql('CREATE INDEX mine ON plain (due, id)');
+sql("CREATE INDEX mine ON $indexed");
 is((run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1'))[0], 0, '.. but accepts an index that the user has created');
 is((run('detach', $url, 'plain'))[0], 4, 'detach refuses a queue that has a subscription');
 ($code, $out, $err) = run('subscribe', $url, 's', 'leased', '--handler', 'SELECT 1');
@@ -186,8 +188,8 @@ for my $more (['--delete-finished'], ['--delete-finished', '--retry-after', 'due
 	($code, $out, $err) = run('attach', $url, 'twice', qw(--id id --locked-until until --create-index), @$more);
 	is($code, 0, "attached and indexed: @$more") or diag($err);
 	is((run('subscribe', $url, 's', 'twice', '--handler', 'SELECT 1'))[0], 0, '.. so that it can be subscribed to');
+	run('unsubscribe', $url, 's');
 }
-run('unsubscribe', $url, 's');
 
 # A queue that reuses ids cannot have a dead-letter table, because that can contain each id only once.
 my $COLUMNS = 'payload TEXT, until TEXT';
@@ -565,8 +567,9 @@ rename("$file.away", $file);
 sql("INSERT INTO leased (payload) VALUES ('e')");
 ok(wait_for('SELECT count(*) FROM effect', 2), '.. and resumes when the file is back');
 
-sql('ALTER TABLE leased ADD processed_at TEXT');
-run('attach', $url, 'leased', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
+# attach refuses this change while the queue has a subscription, so it only adds the index.
+sql("ALTER TABLE leased ADD processed_at TEXT; UPDATE ruststream_queue SET processed_at_column = 'processed_at' WHERE name = 'leased'");
+must('attach', $url, 'leased', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
 	  --processed-at processed_at --create-index));
 $rounds = 0;
 do
@@ -601,25 +604,24 @@ must('subscribe', $url, qw(s leased --handler), 'SELECT 1');
 sql($TIMES);
 must('work', $url, '--drain');
 is(sql($REMAINING), 'later4', 'a time in any usual form is due neither early nor late');
-is(sql("UPDATE leased SET retry_after = '2999-01-01 00:59:59.9999'; SELECT DISTINCT substr(retry_after, 11, 1) FROM leased"), 'T', 'an UPDATE gets the same form');
-for my $value ('4102444800', '2488069.5', "'23:59'", "'2100-01-01 noon'", "' 2030-01-01T12:00:00+00:00'", "'01/02/2030T12:00:00+00:00'")
-{
-	ok(!eval { sql("INSERT INTO leased (retry_after) VALUES ($value)"); 1 } && $@ =~ /invalid time in leased\.retry_after/, "$value is refused as a time");
-}
-$worker = start({}, 'work', $url);
-sql("INSERT INTO leased (payload) VALUES ('due')");
-wait_for($REMAINING, 'later4');
-sql("BEGIN IMMEDIATE; DROP TRIGGER ruststream_time_insert_leased; $TIMES; COMMIT");
-ok(wait_for($REMAINING, 'later8'), 'a running worker restores a trigger that a migration has dropped');
-kill 'TERM', $worker->{pid};
-finish($worker);
-sql("DROP TRIGGER ruststream_time_insert_leased; INSERT INTO leased (id, payload, retry_after) VALUES (777, 'due', 'soon')");
-like((run('work', $url, '--drain'))[2], qr/invalid time in leased\.retry_after of the row with id = 777/, 'a claim names the row in which a migration has left no time');
-sql('UPDATE leased SET retry_after = date() WHERE id = 777');
+
+sql(q{CREATE TABLE reminder (id INTEGER PRIMARY KEY, urgency INT, at DATETIME, until TEXT); INSERT INTO reminder (at) VALUES ('2130-01-31 09:00:00.123456')});
+must('attach', $url, qw(reminder --id id --priority urgency --retry-after at --locked-until until --delete-finished --create-index));
+must('subscribe', $url, qw(r reminder --handler), 'INSERT INTO effect (id) VALUES (:id)');
+sql(q{INSERT INTO reminder (at) VALUES ('2130-01-31 10:00'), ('2020-01-01 12:00'), ('2020-01-01T11:00Z'), ('2020-01-01T19:00+09:00')});
 must('work', $url, '--drain');
-is(sql($REMAINING), 'later8', '.. and succeeds when that row is fixed');
-must('unsubscribe', $url, 's');
-must('detach', $url, 'leased');
-is(sql("SELECT count(*) FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 'leased'"), 0, 'detach removes the triggers');
+is(sql('SELECT group_concat(id) FROM effect'), '5,4,3', 'times are ordered by their values');
+is(sql('SELECT group_concat(at) FROM reminder'), '2130-01-31 09:00:00.123456,2130-01-31 10:00', ".. and keep the application's form");
+for my $values ('NULL, 4102444800', '1, 2400000.5', "NULL, '23:59'", "-1, '2000-01-01 noon'", "0, 'now'", "0, ''")
+{
+	sql("REPLACE INTO reminder (id, urgency, at) VALUES (777, $values)");
+	must('work', $url, '--drain');
+	like(must('status', $url, 'r'), qr/ failing .*\n +row 777 never runs, because its time in "at" is unreadable/, "status shows an unreadable time: $values");
+}
+sql('UPDATE reminder SET at = date() WHERE id = 777');
+unlike(must('status', $url, 'r'), qr/failing/, '.. until it is fixed');
+sql('ALTER TABLE reminder RENAME at TO remind_at');
+must('attach', $url, qw(reminder --id id --priority urgency --retry-after remind_at --locked-until until --delete-finished));
+is((run('work', $url, '--drain'))[0], 0, 'the index of a renamed time still serves claims');
 
 done_testing();

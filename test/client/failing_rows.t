@@ -10,6 +10,7 @@ use POSIX ();
 use Test::More;
 
 my $drivers = `@{[program()]} --version`;
+my $PAST = "'2000-01-01'";
 my $BAD = long_run() ? 300 : 70;    # more than a short round
 
 my %ENGINE = (
@@ -18,14 +19,14 @@ my %ENGINE = (
 		time => 'TEXT', text => 'TEXT', most => '9223372036854775807', earlier => q{strftime('%Y-%m-%dT%H:%M:%fZ', due, '-61 minutes')},
 		span => '(julianday(max(at)) - julianday(min(at))) * 86400',
 		backlog => 'SELECT value AS seq FROM generate_series(1, 100000)',
-		undo => 'AFTER UPDATE OF done, due ON jobs WHEN new.id = 1 BEGIN UPDATE jobs SET done = NULL, due = NULL WHERE id = 1; END',
+		undo => "AFTER UPDATE OF done, due ON jobs WHEN new.id = 1 BEGIN UPDATE jobs SET done = NULL, due = $PAST WHERE id = 1; END",
 	},
 	mysql => {
 		start => sub { return if MysqlServer::missing(); my $server = MysqlServer->new; return ($server->url, sub { $server->sql(@_) }, $server) },
 		time => 'DATETIME', text => 'VARCHAR(20)', most => 32767, earlier => 'due - INTERVAL 61 MINUTE',
 		span => 'TIMESTAMPDIFF(MICROSECOND, MIN(at), MAX(at)) / 1e6',
 		backlog => 'SELECT 100 * a.seq + b.seq AS seq FROM seq_1_to_200 AS a, seq_1_to_100 AS b',
-		undo => 'BEFORE UPDATE ON jobs FOR EACH ROW SET new.done = IF(new.id = 1, NULL, new.done), new.due = NULL',
+		undo => "BEFORE UPDATE ON jobs FOR EACH ROW SET new.done = IF(new.id = 1, NULL, new.done), new.due = $PAST",
 	},
 );
 
@@ -37,8 +38,8 @@ for my $name (sort keys %ENGINE)
 		skip "this build does not support $name", 1 if $drivers !~ /\b$name\b/;
 		my ($url, $sql, $server) = $engine->{start}->();
 		skip "there is no server for $name", 1 if !$url;
-		my $columns = "id BIGINT NOT NULL PRIMARY KEY, payload TEXT, attempt SMALLINT, urgency INT, part $engine->{text},"
-		  . " lease $engine->{time}, due $engine->{time}, done $engine->{time}";
+		my $columns = "id BIGINT NOT NULL PRIMARY KEY, payload TEXT, attempt SMALLINT, urgency INT NOT NULL DEFAULT 0, part $engine->{text},"
+		  . " lease $engine->{time}, due $engine->{time} NOT NULL DEFAULT $PAST, done $engine->{time}";
 
 		# Attach the queue again with these roles.  The handler fails for a row without a payload.
 		my $prepare = sub {
@@ -117,11 +118,11 @@ for my $name (sort keys %ENGINE)
 		}
 
 		# Whole seconds would leave pauses between the retries, in which the good row could pass.
-		$sql->('ALTER TABLE jobs MODIFY due DATETIME(6)') if $name eq 'mysql';
+		$sql->("ALTER TABLE jobs MODIFY due DATETIME(6) NOT NULL DEFAULT $PAST") if $name eq 'mysql';
 		$prepare->([qw(--priority urgency --retry-after due)], qw(--retry-delay 1ms --backoff constant));
 		$sql->('INSERT INTO jobs (id, payload, urgency) VALUES ' . join(', ', map { "($_, NULL, $_ % 2)" } 1 .. 60) . ", (5000, 'x', 2)");
 		$works_until->('EXISTS (SELECT 1 FROM seen)', 'a good row passes the retries of urgent bad rows');
-		$sql->("ALTER TABLE jobs MODIFY due $engine->{time}") if $name eq 'mysql';
+		$sql->("ALTER TABLE jobs MODIFY due $engine->{time} NOT NULL DEFAULT $PAST") if $name eq 'mysql';
 
 		$prepare->([], qw(--retry-delay 1ms));
 		$sql->("INSERT INTO jobs (id, payload, attempt) VALUES (1, NULL, $engine->{most}), (2, 'x', $engine->{most})");
@@ -131,7 +132,7 @@ for my $name (sort keys %ENGINE)
 		$prepare->([qw(--partition-key part --retry-after due)], qw(--retry-delay 1h --coalescing));
 		$sql->("INSERT INTO jobs (id, part) VALUES (1, 'a'), (2, 'a')");
 		run('work', $url, '--drain');
-		$sql->('UPDATE jobs SET due = NULL WHERE id = 2');
+		$sql->("UPDATE jobs SET due = $PAST WHERE id = 2");
 		run('work', $url, '--drain');
 		is($sql->('SELECT GROUP_CONCAT(attempt) FROM (SELECT attempt FROM jobs ORDER BY id) AS j'), '2,3', "$name: a second failure of a run writes only its newest row");
 
@@ -142,7 +143,7 @@ for my $name (sort keys %ENGINE)
 			$runs->("INSERT INTO jobs (id, part) VALUES (1, 'a'), (2, 'a'), (3, 'b'), (4, 'b')");
 			is($runs->("INSERT INTO jobs (id, part, payload) VALUES (5, 'a', 'x'), (6, 'b', 'x'), (7, 'c', 'x'), (8, NULL, 'x')"),
 				'7,8', "$name: a new row gives a key that has just failed no new chance (@$roles)");
-			is($runs->('UPDATE jobs SET due = NULL WHERE id = 2'), '5,7,8', "$name: .. but joins its retry");
+			is($runs->("UPDATE jobs SET due = $PAST WHERE id = 2"), '5,7,8', "$name: .. but joins its retry");
 			is($runs->("UPDATE jobs SET due = $engine->{earlier} WHERE id = 3"), '5,6,7,8', "$name: .. or runs after retry_delay");
 		}
 

@@ -38,6 +38,7 @@ sub check_narrow_columns
 		my ($set, $table, @roles) = @$case;
 
 		$sql->("DELETE FROM jobs; DELETE FROM graves; DELETE FROM ruststream_failure; " . join ';', map { "ALTER TABLE $_ MODIFY headers TEXT CHARACTER SET $set" } qw(jobs graves));
+		$sql->('DELETE FROM ruststream_subscription');
 		must('attach', $url, 'jobs', qw(--id id --headers headers --locked-until locked_until --delete-finished --create-index), @roles);
 		must('subscribe', $url, qw(s jobs --dead-letter graves --exec), q{printf 'bad \360\237\230\200 %0900d'; exit 13});
 		$sql->("INSERT INTO jobs (id, kind, headers) VALUES (1, 's', NULL), (2, 's', JSON_OBJECT('mine', REPEAT('x', 65000)))");
@@ -69,6 +70,7 @@ for my $name (sort keys %ENGINE)
 				my $columns = "(id $engine->{id}, kind $engine->{group}, headers $json, payload VARCHAR(50), locked_until $engine->{lease})";
 				$sql->("CREATE TABLE $_ $columns") for qw(jobs graves);
 				$sql->('CREATE TABLE strict_effect (id INTEGER NOT NULL)');
+				$sql->('DELETE FROM ruststream_subscription');
 				must('attach', $url, 'jobs', qw(--id id --headers headers --payload payload --locked-until locked_until --delete-finished --create-index), @$attached);
 				must('subscribe', $url, 's', 'jobs', '--group', $group, '--handler', $engine->{handler}, '--on-error', 'dead_letter', '--dead-letter', $dead);
 				$sql->("INSERT INTO jobs (id, kind, headers, payload) VALUES (1, 'jobs', '{\"mine\": \"1\"}', 'dead'), (2, 'jobs', NULL, 'dead'),"

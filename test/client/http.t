@@ -115,7 +115,7 @@ sub responses
 	setsockopt($request{reset}{socket}, SOL_SOCKET, SO_LINGER, pack('ii', 1, 0));
 	close $request{reset}{socket};
 	like((finish($worker))[2], qr/delivered 10, of which 5 failed/, 'each request has its own outcome');
-	is(ask('SELECT id FROM jobs WHERE retry_after IS NOT NULL ORDER BY id'), 'busy,date,error,missing,redirect,reset,seconds,truncated', '.. and only 2xx and 410 end a task');
+	is(ask(q{SELECT id FROM jobs WHERE retry_after > '2001-01-01' ORDER BY id}), 'busy,date,error,missing,redirect,reset,seconds,truncated', '.. and only 2xx and 410 end a task');
 	# The backoff is about one hour, and max_retry_delay is five.
 	my ($early, $late) = map { POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + $_ * 3600)) } 4, 5.5;
 	is(ask("SELECT id FROM jobs WHERE retry_after BETWEEN '$early' AND '$late' ORDER BY id"), 'date,seconds', '429 and 503 obey Retry-After, up to max_retry_delay');
@@ -153,7 +153,7 @@ sub parallel
 	kill 'TERM', $worker->{pid};
 	said($worker, qr/stopping/);
 	is(stop($worker), 0, 'a second signal interrupts the worker');
-	is(ask('SELECT COUNT(*), COUNT(locked_until), COUNT(retry_after) FROM jobs'), '3 0 1', '.. which settles the answered tasks, and releases the others');
+	is(ask(q{SELECT COUNT(*), COUNT(locked_until), COUNT(CASE WHEN retry_after > '2001-01-01' THEN 1 END) FROM jobs}), '3 0 1', '.. which settles the answered tasks, and releases the others');
 	return;
 }
 
@@ -226,7 +226,7 @@ for (sort keys %ENGINE)
 {
 	($name, $engine) = ($_, $ENGINE{$_});
 	ask("CREATE TABLE jobs (id VARCHAR(40) NOT NULL PRIMARY KEY, payload $engine->{json}, headers $engine->{json}, attempt INTEGER,"
-		  . " retry_after $engine->{time}, locked_until $engine->{time})");
+		  . " retry_after $engine->{time} NOT NULL DEFAULT '2000-01-01', locked_until $engine->{time})");
 	my @roles = qw(id payload headers attempt retry_after locked_until);
 	if ($name eq 'postgres')
 	{

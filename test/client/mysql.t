@@ -68,7 +68,7 @@ my ($index) = $err =~ /(ALTER TABLE .*\))/;
 is($index, 'ALTER TABLE `app`.`jobs` ADD INDEX (`group_name`, `priority`, `retry_after`, `id`)', 'a missing index is reported');
 ($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
 ok($code == 4 && index($err, $index) >= 0, '.. and subscribe requires it');
-sql('CREATE TABLE twice (id INT PRIMARY KEY, due DATETIME(6), until DATETIME, line INT)');
+sql('CREATE TABLE twice (id INT PRIMARY KEY, due DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), until DATETIME, line INT)');
 for my $more ([], ['--retry-after', 'due'], ['--retry-after', 'due', '--partition-key', 'line', '--locked-until', 'until'])
 {
 	($code, $out, $err) = run('attach', $url, 'twice', qw(--id id --delete-finished --create-index), @$more);
@@ -216,7 +216,7 @@ subscribe('START TRANSACTION; ' . $EFFECT, qw(--transactional off));
 work();
 is(left(), '10', 'a transaction that is left open is undone');
 like(sql('SELECT message FROM ruststream_failure'), qr/left a transaction open/, '.. and recorded as a failure');
-sql('UPDATE jobs SET retry_after = NULL');
+sql('UPDATE jobs SET retry_after = UTC_TIMESTAMP()');
 subscribe("$EFFECT; SET \@ruststream_outcome = 'discard'", qw(--transactional off));
 work();
 is(left(), '01', 'otherwise its writes are kept whatever it answers');

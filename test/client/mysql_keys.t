@@ -215,7 +215,7 @@ is(left(), '10', '.. and its writes');
 
 # A settlement counts the rows that it finds, even if it writes the values that they already have.
 new_queue('advisory_lock', qw(--retry-after retry_after));
-sql("CREATE TRIGGER later BEFORE UPDATE ON jobs FOR EACH ROW SET NEW.retry_after = IF(NEW.retry_after IS NULL, NULL, '2099-01-01')");
+sql("CREATE TRIGGER later BEFORE UPDATE ON jobs FOR EACH ROW SET NEW.retry_after = IF(NEW.retry_after = OLD.retry_after, NEW.retry_after, '2099-01-01')");
 sql("INSERT INTO jobs (payload) VALUES ('a')");
 subscribe("UPDATE jobs SET retry_after = '2098-01-01' WHERE id = :id; SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = 60", '--transactional', 'off');
 work();

@@ -59,7 +59,7 @@ subscribe("SELECT COUNT(*) FROM other; DO GET_LOCK('migrated', 600); SELECT COUN
 $session->do("DO GET_LOCK('migrated', 0)");
 $worker = start({}, 'work', $url, '--drain');
 wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE state = 'User lock'", 1);
-sql('ALTER TABLE jobs MODIFY priority BIGINT');
+sql('ALTER TABLE jobs MODIFY priority BIGINT NOT NULL DEFAULT 0');
 $session->do("DO RELEASE_LOCK('migrated')");
 finish($worker);
 is(left(), '01', 'a migration of the queue during a delivery discards no task');

@@ -35,8 +35,8 @@ sub new_queue
 	my @keys = $form eq 'row_lock' ? () : qw(--partition-key account);
 
 	sql('DROP DATABASE IF EXISTS app; CREATE DATABASE app', '');
-	sql("CREATE TABLE jobs (id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, group_name $text NOT NULL, priority INT, account $text,"
-		  . " retry_after DATETIME(6), attempt INT, locked_until DATETIME, headers JSON, payload $payload);"
+	sql("CREATE TABLE jobs (id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, group_name $text NOT NULL, priority INT NOT NULL DEFAULT 0, account $text,"
+		  . " retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), attempt INT, locked_until DATETIME, headers JSON, payload $payload);"
 		  . " CREATE TABLE effect (number BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, id BIGINT, payload $payload, headers JSON)");
 	sql($given{after}) if $given{after};
 	must('install', $url);

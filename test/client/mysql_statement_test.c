@@ -41,8 +41,10 @@ static const char *const columns[RS_ROLE_COUNT] = {
 
 static const char create[] =
 	"CREATE TABLE queue (id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,"
-	" `grou``p` VARCHAR(50) NOT NULL DEFAULT 'g', priority INT, `partition` VARCHAR(50),"
-	" retry_after DATETIME(6), attempt INT, processed_at DATETIME(6), locked_until DATETIME,"
+	" `grou``p` VARCHAR(50) NOT NULL DEFAULT 'g', priority INT NOT NULL DEFAULT 3,"
+	" `partition` VARCHAR(50),"
+	" retry_after DATETIME(6) NOT NULL DEFAULT '2000-01-01',"
+	" attempt INT, processed_at DATETIME(6), locked_until DATETIME,"
 	" `order` TEXT) ENGINE = InnoDB";
 
 static void
@@ -238,8 +240,7 @@ check_table(const rs_table *table)
 
 			id = 3;
 			check_statement(text, (rs_operation) operation, &rendered);
-			if (operation != RS_OP_HEAD && operation != RS_OP_HEAD_UNDELAYED &&
-				operation != RS_OP_HEAD_COME_DUE)
+			if (operation != RS_OP_HEAD && operation != RS_OP_HEAD_COME_DUE)
 				continue;
 			/*
 			 * Another session often ends the row before this statement runs.  The statement must

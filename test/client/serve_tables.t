@@ -104,7 +104,7 @@ SKIP:
 {
 	skip MysqlServer::missing(), 1 if MysqlServer::missing() || `@{[ program() ]} --version` !~ /mysql/;
 	my $server = MysqlServer->new;
-	my $columns = 'payload TEXT, attempt INT, retry_after DATETIME(6), locked_until DATETIME, headers JSON';
+	my $columns = 'payload TEXT, attempt INT, retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), locked_until DATETIME, headers JSON';
 	$server->sql("CREATE TABLE task (id BIGINT AUTO_INCREMENT PRIMARY KEY, $columns); CREATE TABLE task_dead (id BIGINT PRIMARY KEY, $columns);"
 		  . 'CREATE TABLE note (text TEXT CHECK (length(text) < 5))');
 	check($server->{kind}, $server->url, sub { $server->sql(@_) });

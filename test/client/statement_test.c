@@ -196,8 +196,10 @@ test_takes(void)
 
 	run("CREATE TABLE lines (id INTEGER PRIMARY KEY, partition TEXT, priority INTEGER,"
 		" retry_after TEXT, attempt INTEGER);"
-		"INSERT INTO lines (id, partition, priority, retry_after) VALUES (1, 'k', NULL, '2030'),"
-		" (2, 'other', NULL, NULL), (3, 'k', 2, '2025'), (4, 'k', 2, NULL), (5, 'k', 1, '2025'),"
+		"INSERT INTO lines (id, partition, priority, retry_after) VALUES (1, 'k', NULL, "
+		"'2030-01-01'),"
+		" (2, 'other', NULL, NULL), (3, 'k', 2, '2025-01-01'), (4, 'k', 2, NULL), (5, 'k', 1, "
+		"'2025-01-01'),"
 		" (6, NULL, 9, NULL), (7, NULL, 9, NULL)");
 	ok(takes(&table, 1) && !takes(&table, 3) && !takes(&table, 5), "only the first id is taken");
 	ok(takes(&table, 7), "any row without a partition key may be taken");
@@ -207,7 +209,7 @@ test_takes(void)
 	table.column[RS_ROLE_PRIORITY] = "priority";
 	ok(takes(&table, 5) && !takes(&table, 4) && !takes(&table, 3) && !takes(&table, 1),
 	   "with priorities, only the due row with the lowest value is taken");
-	run("UPDATE lines SET priority = NULL, retry_after = '2025' WHERE id = 1");
+	run("UPDATE lines SET priority = NULL, retry_after = '2025-01-01' WHERE id = 1");
 	table.column[RS_ROLE_ATTEMPT] = "attempt";
 	ok(takes(&table, 1) && !takes(&table, 5), "a row that has become due goes first");
 }

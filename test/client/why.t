@@ -38,7 +38,7 @@ sub make
 	my ($name, $queue, $subscription) = @_;
 	my $time = $server ? 'DATETIME' : 'TEXT';
 	my $counts = $server ? '' : ' AUTOINCREMENT';
-	my $columns = "payload TEXT, kind VARCHAR(50), priority INT, attempt INT, headers TEXT, due $time, done $time, lease $time";
+	my $columns = "payload TEXT, kind VARCHAR(50), priority INT NOT NULL DEFAULT 0, attempt INT, headers TEXT, due $time NOT NULL DEFAULT '2000-01-01', done $time, lease $time";
 
 	sql("CREATE TABLE $name (id INTEGER PRIMARY KEY$counts, $columns); CREATE TABLE ${name}_dead (id INTEGER NOT NULL, $columns)");
 	command('attach', $name, qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --create-index), split ' ', $queue);

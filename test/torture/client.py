@@ -33,7 +33,7 @@ MARIADB = {
 
 # effect.sql explains the columns.
 HANDLER = """INSERT INTO effect (queue, id, times, was_delayed, group_key, turn)
-	SELECT '{queue}', :id, 1, (SELECT retry_after IS NOT NULL FROM {queue} WHERE id = :id), NULLIF(:payload, ''), 1 + COALESCE(MAX(e.turn), 0)
+	SELECT '{queue}', :id, 1, (SELECT retry_after > '2001-01-01' FROM {queue} WHERE id = :id), NULLIF(:payload, ''), 1 + COALESCE(MAX(e.turn), 0)
 	FROM effect AS e WHERE e.queue = '{queue}' AND e.group_key = :payload """
 
 SERVER = 'the server'
@@ -65,8 +65,10 @@ class Client(Subject):
 			'CREATE INDEX effect_turn ON effect (queue, group_key, turn)')
 		self.call('install')
 		for name, (roles, processes) in self.queues.items():
+			# A constant keeps the tasks of a group or key in the order of their ids, whatever the clock does.
+			default = "'2000-01-01'" if 'fifo' in name or 'keys' in name else self.clock
 			self.sql(f"""CREATE TABLE {name} (id {self.identity}, group_name VARCHAR(40), partition_key VARCHAR(40), payload VARCHAR(40) NOT NULL,
-				attempt INT, retry_after {self.time_type}, locked_until {self.time_type})""")
+				attempt INT, retry_after {self.time_type} NOT NULL DEFAULT {default}, locked_until {self.time_type})""")
 			self.call('attach', name, '--id', 'id', '--payload', 'payload', '--attempt', 'attempt', '--retry-after', 'retry_after',
 				'--delete-finished', '--create-index', *roles)
 			# Only the policy "retry" keeps a row's place in its FIFO group.
@@ -175,6 +177,7 @@ class Sqlite(Client):
 	handler_end = 'ON CONFLICT (queue, id) DO UPDATE SET times = times + 1; SELECT ruststream_retry() WHERE :attempt = 1 AND :id % 50 = 0'
 	identity = 'INTEGER PRIMARY KEY AUTOINCREMENT'
 	time_type = 'TEXT'
+	clock = "(strftime('%Y-%m-%d %H:%M:%f', 'now'))"
 
 	def start_engine(self, directory):
 		self.file = f'{directory}/queue.db'
@@ -193,6 +196,7 @@ class Mariadb(Client):
 		SET @ruststream_outcome = IF(:attempt = 1 AND :id % 50 = 0, 'retry', NULL)"""
 	identity = 'BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY'
 	time_type = 'DATETIME(6)'
+	clock = '(UTC_TIMESTAMP(6))'
 	database = None
 	program = '/usr/sbin/mariadbd'
 	installation = ['mariadb-install-db', '--auth-root-authentication-method=normal', '--skip-test-db', '--force']

@@ -118,8 +118,8 @@ static const char failures_query[] =
 static const char leased_template[] =
 	"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, {locked_until} FROM {table}{index}"
 	" WHERE TRUE[group: AND {group} = :group]" UNFINISHED
-	" ORDER BY[priority: {priority},][retry_after: {retry_after},] {id} LIMIT 10000) AS front"
-	" WHERE {locked_until} > :now LIMIT 50";
+	" ORDER BY[priority: {priority},][retry_after: {due},] {id} LIMIT 10000) AS front"
+	" WHERE {locked_until} > {locked_until:now} LIMIT 50";
 
 /* Return true if two messages differ only in numbers. */
 static bool
@@ -300,10 +300,10 @@ retry(tables *me, const char *name, const char *id)
 	if (plan->subscription.schedule != NULL)
 		return run_now(me, plan);
 	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL)
-		(void) tables_find(
-			me, plan, "",
-			"UPDATE {table} SET {retry_after} = :now WHERE {id} = :id AND {retry_after} > :now",
-			id);
+		(void) tables_find(me, plan, "",
+						   "UPDATE {table} SET {retry_after} = {retry_after:now}"
+						   " WHERE {id} = :id AND {due} > {due:now}",
+						   id);
 	return json_object();
 }
 

@@ -44,14 +44,15 @@ typedef struct inquiry
 
 #define PRINT(...) rs_print(&why->me->arena, __VA_ARGS__)
 #define COLUMN(role) "[" role ":CAST({" role "} AS CHAR)][!" role ":NULL]"
-#define IF_LATER(role)                                                                             \
-	"[" role ":CASE WHEN {" role "} > :now THEN CAST({" role "} AS CHAR) END][!" role ":NULL]"
+#define IF_LATER(role, value)                                                                      \
+	"[" role ":CASE WHEN {" value "} > {" value ":now} THEN CAST({" role "} AS CHAR) END][!" role  \
+	":NULL]"
 
 /* The unfinished tasks of the subscription, in claim order. */
 #define UNFINISHED                                                                                 \
 	"FROM {table}{index} WHERE TRUE[group: AND {group} = :group][processed_at: AND "               \
 	"{processed_at} IS NULL]"
-#define CLAIM_ORDER " ORDER BY[priority: {priority},][retry_after: {retry_after},] {id}"
+#define CLAIM_ORDER " ORDER BY[priority: {priority},][retry_after: {due},] {id}"
 #define SAME_KEY "{partition_key} = (SELECT {partition_key} FROM {table} WHERE {id} = :id)"
 
 static void explain(inquiry *why);
@@ -76,8 +77,9 @@ read_task(inquiry *why, const char *id)
 	/* clang-format off */
 	static const char template[] =
 		"SELECT CAST({id} AS CHAR), " COLUMN("group") ", " COLUMN("partition_key") ", "
-		COLUMN("headers") ", " COLUMN("processed_at") ", " IF_LATER("retry_after") ", "
-		IF_LATER("locked_until") ", [advisory_lock:CAST({key} AS CHAR)][!advisory_lock:NULL]"
+		COLUMN("headers") ", " COLUMN("processed_at") ", " IF_LATER("retry_after", "due") ", "
+		IF_LATER("locked_until", "locked_until")
+		", [advisory_lock:CAST({key} AS CHAR)][!advisory_lock:NULL]"
 		" FROM {table} AS ruststream_row WHERE {id} = :id";
 	/* clang-format on */
 
@@ -116,6 +118,10 @@ make_due(inquiry *why)
 	const tables *me = why->me;
 	rs_time_text time = me->db->driver->format_time(me->now - me->now % RS_SECOND, false);
 	const char *now = literal(why, time.text);
+
+	/* The user's session would read the literal as a local time. */
+	if (why->plan->table.is_zoned[RS_ROLE_RETRY_AFTER])
+		now = "CURRENT_TIMESTAMP";
 
 	/*
 	 * run_at is the scheduled time of this run, and the worker computes the next run from it.  If
@@ -413,7 +419,7 @@ is_behind_running(inquiry *why, const char *member, const char *what)
 	/* The inner query makes the planner use the index on the leases. */
 	static const char leased[] =
 		"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, [fifo:{group}][!fifo:{partition_key}]"
-		" FROM {table} WHERE {locked_until} > :now LIMIT 1000) AS leased"
+		" FROM {table} WHERE {locked_until} > {locked_until:now} LIMIT 1000) AS leased"
 		" WHERE [fifo:{group} = :group][!fifo:" SAME_KEY "] LIMIT 1";
 
 	for (size_t i = 0; i < json_array_size(why->workers); i++)
@@ -442,8 +448,8 @@ is_behind_in_key(inquiry *why)
 	static const char head[] =
 		"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, {partition_key}[priority:, {priority}]"
 		"[retry_after:, {retry_after}] " UNFINISHED CLAIM_ORDER
-		" LIMIT 1000) AS front WHERE " SAME_KEY
-		"[retry_after: AND COALESCE({retry_after} <= :now, TRUE)]" CLAIM_ORDER " LIMIT 1";
+		" LIMIT 1000) AS front WHERE " SAME_KEY "[retry_after: AND {due} <= {due:now}]" CLAIM_ORDER
+		" LIMIT 1";
 	static const char lock[] = "SELECT {partition} FROM {table} AS ruststream_row WHERE {id} = :id";
 
 	if (why->is_first || text_of(why->task, "partition_key") == NULL)

@@ -23,6 +23,19 @@ extern bool rs_complete_subscription(rs_session *session, rs_plan *plan);
 /* Return true if two loaded subscriptions and their descriptions are equal. */
 extern bool rs_same_settings(const rs_plan *a, const rs_plan *b);
 
+/* The values of each row in rs_plan.columns. */
+enum
+{
+	RS_COLUMN_NAME,
+	RS_COLUMN_TYPE,
+	RS_COLUMN_IS_NULLABLE,
+	RS_COLUMN_IS_GENERATED,
+	RS_COLUMN_REUSES_VALUES,
+	RS_COLUMN_DEFAULT,
+	RS_COLUMN_MAX,      /* MySQL only: the largest value, if the column is an integer */
+	RS_COLUMN_FULL_TYPE /* MySQL only: with its precision and sign */
+};
+
 /* check_queue.c: check the queue's description against its table, and complete the plan. */
 extern bool rs_bind_queue(rs_session *session, rs_plan *plan);
 extern bool rs_check_writable(rs_session *session, const rs_plan *plan);
@@ -30,6 +43,12 @@ extern bool rs_bind_dead_table(rs_session *session, rs_plan *plan);
 extern bool rs_check_dead_columns(rs_session *session, const rs_plan *plan);
 /* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */
 extern const char *rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index);
+/* Return the column with this name, or NULL.  The name may be NULL. */
+extern const rs_value *rs_find_column(const rs_rows *columns, const char *name);
+
+/* check_order.c: refuse, or warn about, columns of a bound queue that spoil the claim order. */
+extern bool rs_check_order(rs_session *session, rs_plan *plan);
+extern void rs_warn_about_order(ruststream *handle, rs_plan *plan);
 
 /* check_subscription.c: call rs_bind_queue, and check the subscription's settings. */
 extern bool rs_bind_subscription(rs_session *session, rs_plan *plan);

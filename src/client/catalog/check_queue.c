@@ -11,19 +11,14 @@
 
 #include <strings.h>
 
-/* The columns of the results of rs_driver.look. */
+/* The columns of the indexes from rs_driver.look. */
 enum
 {
-	COLUMN_NAME,
-	COLUMN_TYPE,
-	COLUMN_IS_NULLABLE,
-	COLUMN_IS_GENERATED,
-	COLUMN_REUSES_VALUES,
-	COLUMN_MAX, /* MySQL only: the largest value, if the column is an integer */
-	INDEX_NAME = 0,
+	INDEX_NAME,
 	INDEX_IS_UNIQUE,
 	INDEX_COLUMN,
-	INDEX_IF_PARTIAL
+	INDEX_IF_PARTIAL,
+	INDEX_IF_EXPRESSION /* SQLite only */
 };
 
 /* Read a table's structure, and replace *name by the database's spelling. */
@@ -42,13 +37,12 @@ read_structure(rs_session *session, const char **schema, const char **name, rs_r
 
 /* ---------------------------------------------------------------- columns */
 
-/* Return the column with this name, or NULL.  The name may be NULL. */
-static const rs_value *
-find_column(const rs_rows *columns, const char *name)
+const rs_value *
+rs_find_column(const rs_rows *columns, const char *name)
 {
 	for (int i = 0; i < columns->count && name != NULL; i++)
 	{
-		if (strcmp(columns->row[i][COLUMN_NAME].text, name) == 0)
+		if (strcmp(columns->row[i][RS_COLUMN_NAME].text, name) == 0)
 			return columns->row[i];
 	}
 	return NULL;
@@ -58,7 +52,7 @@ find_column(const rs_rows *columns, const char *name)
 static bool
 check_column(rs_session *session, const rs_plan *plan, const char *name, rs_role role)
 {
-	const rs_value *column = find_column(&plan->columns, name);
+	const rs_value *column = rs_find_column(&plan->columns, name);
 	rs_dialect dialect = session->driver->dialect;
 	bool of_key = role == RS_ROLE_COUNT;
 	const char *type;
@@ -69,7 +63,7 @@ check_column(rs_session *session, const rs_plan *plan, const char *name, rs_role
 						 "Write names exactly as in the table, including upper and lower case.",
 						 "table \"%s\" has no column \"%s\", which %s names", plan->table.name,
 						 name, of_key ? "the lock key" : "its description");
-	type = column[COLUMN_TYPE].text;
+	type = column[RS_COLUMN_TYPE].text;
 	hint = of_key ? rs_key_refuses_type(dialect, type) : rs_role_refuses_type(dialect, role, type);
 	return hint == NULL || rs_refuse(session, hint, "column \"%s\" of type %s cannot be %s %s",
 									 name, type, of_key ? "part of a" : "the queue's",
@@ -107,13 +101,15 @@ rs_check_writable(rs_session *session, const rs_plan *plan)
 	for (rs_role role = 0; role < RS_ROLE_COUNT; role++)
 	{
 		const char *name = plan->table.column[role];
-		const rs_value *column = find_column(&plan->columns, name);
+		const rs_value *column = rs_find_column(&plan->columns, name);
 
-		if (column != NULL && rs_role_is_written(role) && column[COLUMN_IS_GENERATED].integer != 0)
+		if (column != NULL && rs_role_is_written(role) &&
+			column[RS_COLUMN_IS_GENERATED].integer != 0)
 			return rs_refuse(session, "Name a column that can be written.",
 							 "generated column \"%s\" cannot be the queue's %s", name,
 							 rs_role_word(role));
-		if (column != NULL && rs_role_needs_null(role) && column[COLUMN_IS_NULLABLE].integer == 0)
+		if (column != NULL && rs_role_needs_null(role) &&
+			column[RS_COLUMN_IS_NULLABLE].integer == 0)
 			return rs_refuse(session, "Allow NULL in the column.",
 							 "NOT NULL column \"%s\" cannot be the queue's %s", name,
 							 rs_role_word(role));
@@ -127,6 +123,17 @@ static bool
 is_column(const rs_value *part, const char *name)
 {
 	return part[INDEX_COLUMN].text != NULL && strcasecmp(part[INDEX_COLUMN].text, name) == 0;
+}
+
+/* Return true if a part of an index sorts by a role as claims do. */
+static bool
+sorts_by(rs_dialect dialect, rs_plan *plan, const rs_value *part, rs_role role)
+{
+	if (dialect != RS_DIALECT_SQLITE || role != RS_ROLE_RETRY_AFTER)
+		return is_column(part, plan->table.column[role]);
+	/* SQLite shows an expression only as a part of the index's definition. */
+	return part[INDEX_IF_EXPRESSION].text != NULL &&
+		   strstr(part[INDEX_IF_EXPRESSION].text, rs_render(dialect, plan, "{due}")) != NULL;
 }
 
 /* Return the number of columns of the index that starts at this row. */
@@ -146,9 +153,10 @@ width_of(const rs_rows *indexes, int first)
  * ends_with_id means that the database adds the id to each index.
  */
 static bool
-index_is_suitable(rs_dialect dialect, const rs_table *table, rs_index index, rs_value *const *parts,
+index_is_suitable(rs_dialect dialect, rs_plan *plan, rs_index index, rs_value *const *parts,
 				  int width, bool ends_with_id)
 {
+	const rs_table *table = &plan->table;
 	const char *processed = table->column[RS_ROLE_PROCESSED_AT];
 	const char *partial = parts[0][INDEX_IF_PARTIAL].text;
 	rs_role roles[RS_ROLE_COUNT];
@@ -157,7 +165,7 @@ index_is_suitable(rs_dialect dialect, const rs_table *table, rs_index index, rs_
 
 	for (int i = 0; i < count; i++)
 	{
-		if (i < width ? !is_column(parts[i], table->column[roles[i]])
+		if (i < width ? !sorts_by(dialect, plan, parts[i], roles[i])
 					  : !ends_with_id || roles[i] != RS_ROLE_ID)
 			return false;
 		if (roles[i] == RS_ROLE_PROCESSED_AT)
@@ -192,7 +200,7 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 	{
 		for (int i = 0; i < indexes->count && plan->index[index] == NULL; i += width_of(indexes, i))
 		{
-			if (index_is_suitable(session->driver->dialect, &plan->table, index, &indexes->row[i],
+			if (index_is_suitable(session->driver->dialect, plan, index, &indexes->row[i],
 								  width_of(indexes, i), is_primary))
 				plan->index[index] = indexes->row[i][INDEX_NAME].text;
 		}
@@ -270,17 +278,24 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 		!check_problem(session, rs_table_check_dialect(dialect, table)))
 		return false;
 	if (!read_structure(session, &table->schema, &table->name, &plan->columns, &indexes) ||
-		!check_columns(session, plan) || !check_indexes(session, plan, &indexes))
+		!check_columns(session, plan) || !check_indexes(session, plan, &indexes) ||
+		!rs_check_memory(session, &plan->arena))
 		return false;
-	column = find_column(&plan->columns, plan->queue.payload_column);
+	for (rs_role role = 0; role < RS_ROLE_COUNT && dialect == RS_DIALECT_MYSQL; role++)
+	{
+		column = rs_find_column(&plan->columns, table->column[role]);
+		table->is_zoned[role] =
+			column != NULL && strcmp(column[RS_COLUMN_TYPE].text, "timestamp") == 0;
+	}
+	column = rs_find_column(&plan->columns, plan->queue.payload_column);
 	plan->payload_is_bytes =
-		column != NULL && rs_type_stores_bytes(dialect, column[COLUMN_TYPE].text);
-	column = find_column(&plan->columns, plan->queue.attempt_column);
+		column != NULL && rs_type_stores_bytes(dialect, column[RS_COLUMN_TYPE].text);
+	column = rs_find_column(&plan->columns, plan->queue.attempt_column);
 	if (column != NULL && dialect == RS_DIALECT_MYSQL)
-		table->attempt_max = column[COLUMN_MAX].integer;
-	column = find_column(&plan->columns, plan->queue.id_column);
-	plan->reuses_ids = column[COLUMN_REUSES_VALUES].integer != 0;
-	return column[COLUMN_IS_NULLABLE].integer == 0 ||
+		table->attempt_max = column[RS_COLUMN_MAX].integer;
+	column = rs_find_column(&plan->columns, plan->queue.id_column);
+	plan->reuses_ids = column[RS_COLUMN_REUSES_VALUES].integer != 0;
+	return column[RS_COLUMN_IS_NULLABLE].integer == 0 ||
 		   rs_refuse(session,
 					 "Declare the column NOT NULL, because a row without an id cannot be settled.",
 					 "column \"%s\" of table \"%s\" may be NULL", plan->queue.id_column,
@@ -304,12 +319,12 @@ rs_bind_dead_table(rs_session *session, rs_plan *plan)
 						 "the dead letters of \"%s\" cannot go into the same table", dead->name);
 	for (int i = 0; i < plan->columns.count; i++)
 	{
-		const char *name = plan->columns.row[i][COLUMN_NAME].text;
-		const rs_value *to = find_column(&columns, name);
+		const char *name = plan->columns.row[i][RS_COLUMN_NAME].text;
+		const rs_value *to = rs_find_column(&columns, name);
 
-		if (plan->columns.row[i][COLUMN_IS_GENERATED].integer != 0)
+		if (plan->columns.row[i][RS_COLUMN_IS_GENERATED].integer != 0)
 			continue;
-		if (plan->unmovable == NULL && (to == NULL || to[COLUMN_IS_GENERATED].integer != 0))
+		if (plan->unmovable == NULL && (to == NULL || to[RS_COLUMN_IS_GENERATED].integer != 0))
 			plan->unmovable = name;
 		names[dead->column_count++] = name;
 	}

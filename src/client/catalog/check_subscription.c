@@ -122,7 +122,8 @@ rs_bind_subscription(rs_session *session, rs_plan *plan)
 		return rs_refuse(session, "Create a subscription for each group.",
 						 "the client library does not support the group \"*\"");
 	return rs_check_schedule(session, from) && rs_bind_queue(session, plan) &&
-		   check_indexes(session, plan) && bind_handler(session, plan) &&
-		   bind_dead_letter(session, plan) && bind_policy(session, plan) &&
+		   rs_check_order(session, plan) && check_indexes(session, plan) &&
+		   bind_handler(session, plan) && bind_dead_letter(session, plan) &&
+		   bind_policy(session, plan) &&
 		   (session->driver->check_plan == NULL || session->driver->check_plan(session, plan));
 }

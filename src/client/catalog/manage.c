@@ -71,18 +71,71 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 	return rs_check_memory(handle->session, &plan->arena);
 }
 
+/* Refuse to give a role to another column, or to none, unless its old column was renamed. */
 static bool
-set_triggers(rs_session *session, const rs_table *table)
+check_same_column(rs_session *session, const rs_plan *plan, rs_role role, rs_value old)
 {
-	return session->driver->set_triggers == NULL || session->driver->set_triggers(session, table);
+	rs_value new = rs_text(plan->table.column[role]);
+
+	if (old.text == NULL && new.text == NULL)
+		return true;
+	if (old.text != NULL && new.text != NULL &&
+		(strcmp(old.text, new.text) == 0 || rs_find_column(&plan->columns, old.text) == NULL))
+		return true;
+	return rs_refuse(session,
+					 "Give a second job its own queue, as \"Two jobs for one table\" in the client "
+					 "reference shows. To change the first job, unsubscribe first.",
+					 "cannot change the column for %s while queue \"%s\" has subscriptions",
+					 rs_role_word(role), plan->table.name);
 }
 
+/* Keep the description for a second job from changing which rows the subscriptions get. */
 static bool
-write_queue(rs_session *session, void *arg)
+check_same_job(rs_session *session, rs_plan *plan)
 {
-	rs_plan *plan = arg;
+	static const char query[] =
+		"SELECT processed_at_column, group_column FROM ruststream_queue"
+		" WHERE name = ? AND name IN (SELECT queue FROM ruststream_subscription)";
+	rs_rows old = {.arena = &plan->arena};
 
-	return rs_store_queue(session, plan) && set_triggers(session, &plan->table);
+	if (!rs_query(session, &old, query, RS_VALUES(rs_text(plan->table.name))))
+		return false;
+	return old.count == 0 ||
+		   (check_same_column(session, plan, RS_ROLE_PROCESSED_AT, old.row[0][0]) &&
+			check_same_column(session, plan, RS_ROLE_GROUP, old.row[0][1]));
+}
+
+/* Say so if this description turns existing rows into tasks. */
+static bool
+report_old_rows(ruststream *handle, rs_plan *plan)
+{
+	static const char attached[] =
+		"SELECT 1 FROM ruststream_queue WHERE name = ? AND COALESCE(processed_at_column, '') = ?";
+	rs_session *session = handle->session;
+	const char *processed = plan->queue.processed_at_column;
+	const char *unfinished =
+		rs_render(handle->driver->dialect, plan,
+				  "SELECT 1 FROM {table}[processed_at: WHERE {processed_at} IS NULL] LIMIT 1");
+
+	if (!rs_check_memory(session, &plan->arena) ||
+		!rs_query(
+			session, NULL, attached,
+			RS_VALUES(rs_text(plan->table.name), rs_text(processed != NULL ? processed : ""))))
+		return false;
+	if (session->found > 0)
+		return true;
+	if (!rs_query(session, NULL, unfinished, NULL, 0))
+		return false;
+	if (session->found > 0 && processed != NULL)
+		rs_notice(&handle->notices,
+				  "the existing rows of \"%s\" become tasks; "
+				  "to skip a row, set its \"%s\" before you subscribe",
+				  plan->table.name, processed);
+	else if (session->found > 0)
+		rs_notice(&handle->notices,
+				  "the existing rows of \"%s\" become tasks, and are deleted when they finish",
+				  plan->table.name);
+	return true;
 }
 
 static bool
@@ -99,11 +152,14 @@ attach(ruststream *handle, rs_plan *plan)
 	/* Store the level in the spelling of the core. */
 	if (plan->queue.isolation != NULL && plan->table.isolation != RS_ISOLATION_DEFAULT)
 		plan->queue.isolation = rs_isolation_word(plan->table.isolation);
-	return rs_check_writable(session, plan) && check_finished_rows(session, &plan->queue) &&
-		   rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) &&
-		   check_ids(session, plan, session->found > 0) &&
-		   create_or_suggest_indexes(handle, plan, plan->queue.create_index) &&
-		   rs_transact(session, RS_TRIES, write_queue, plan);
+	if (!rs_check_writable(session, plan) || !check_finished_rows(session, &plan->queue) ||
+		!rs_check_order(session, plan) || !check_same_job(session, plan) ||
+		!rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) ||
+		!check_ids(session, plan, session->found > 0))
+		return false;
+	rs_warn_about_order(handle, plan);
+	return create_or_suggest_indexes(handle, plan, plan->queue.create_index) &&
+		   report_old_rows(handle, plan) && rs_transact(session, RS_TRIES, rs_store_queue, plan);
 }
 
 ruststream_code
@@ -126,8 +182,7 @@ detach(rs_session *session, rs_arena *arena, rs_value table)
 		return rs_refuse(session, "Unsubscribe first.", "subscription \"%s\" reads queue \"%s\"",
 						 readers.row[0][0].text, table.text);
 	return rs_query(session, NULL, "DELETE FROM ruststream_queue WHERE name = ?", &table, 1) &&
-		   rs_check_found(session, "queue", table.text) &&
-		   set_triggers(session, &(rs_table){.name = table.text});
+		   rs_check_found(session, "queue", table.text);
 }
 
 ruststream_code
@@ -164,6 +219,32 @@ write_subscription(rs_session *session, void *arg)
 		   rs_update_schedule(session, plan);
 }
 
+/* Warn if another handler reads the same rows, because each row goes to only one of them. */
+static bool
+warn_about_shared_rows(ruststream *handle, rs_plan *plan)
+{
+	static const char query[] =
+		"SELECT name FROM ruststream_subscription WHERE queue = ? AND name <> ?"
+		" AND (? = 0 OR COALESCE(group_name, name) = ?) AND COALESCE(handler, program, '') <> ?"
+		" ORDER BY name LIMIT 1";
+	const ruststream_subscription *given = &plan->subscription;
+	const char *handler = given->handler != NULL ? given->handler : given->program;
+	rs_rows other = {.arena = &plan->arena};
+
+	if (!rs_query(handle->session, &other, query,
+				  RS_VALUES(rs_text(given->queue), rs_text(given->name),
+							rs_integer(plan->queue.group_column != NULL), rs_text(plan->group),
+							rs_text(handler != NULL ? handler : ""))))
+		return false;
+	if (other.count > 0)
+		rs_notice(
+			&handle->notices,
+			"warning: subscription \"%s\" reads the same rows with another handler, and each "
+			"row goes to only one of them; see \"Two jobs for one table\" in the client reference",
+			other.row[0][0].text);
+	return true;
+}
+
 static bool
 subscribe(ruststream *handle, rs_plan *plan)
 {
@@ -185,6 +266,7 @@ subscribe(ruststream *handle, rs_plan *plan)
 		return false;
 	return rs_bind_subscription(session, plan) && rs_check_dead_columns(session, plan) &&
 		   check_ids(session, plan, given->dead_letter != NULL) &&
+		   warn_about_shared_rows(handle, plan) &&
 		   rs_transact(session, RS_TRIES, write_subscription, plan);
 }
 

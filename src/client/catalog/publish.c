@@ -28,10 +28,24 @@ check_headers(rs_session *session, const char *headers)
 					 parsed == NULL ? problem.text : "not every value is a string");
 }
 
-/* Check that the table has a column for each given value. */
+/* Return true if the INSERT can leave out a column for which the caller has given no value. */
 static bool
-check_roles(rs_session *session, const rs_table *table, const ruststream_task *task)
+can_omit(const rs_value *column, rs_role role)
 {
+	if (column[RS_COLUMN_DEFAULT].kind != RS_NULL || column[RS_COLUMN_IS_GENERATED].integer != 0)
+		return true;
+	return column[RS_COLUMN_IS_NULLABLE].integer != 0 && role != RS_ROLE_GROUP &&
+		   role != RS_ROLE_HEADERS;
+}
+
+/*
+ * Check that the table has a column for each given value.  Remove the roles of omitted values from
+ * the plan, so that their columns get their defaults.
+ */
+static bool
+choose_columns(rs_session *session, rs_plan *plan, const ruststream_task *task)
+{
+	rs_table *table = &plan->table;
 	const bool is_given[RS_ROLE_COUNT] = {
 		[RS_ROLE_GROUP] = task->group_name != NULL,
 		[RS_ROLE_PRIORITY] = task->has_priority,
@@ -43,9 +57,13 @@ check_roles(rs_session *session, const rs_table *table, const ruststream_task *t
 
 	for (rs_role role = 0; role < RS_ROLE_COUNT; role++)
 	{
-		if (is_given[role] && table->column[role] == NULL)
+		const rs_value *column = rs_find_column(&plan->columns, table->column[role]);
+
+		if (is_given[role] && column == NULL)
 			return rs_refuse(session, "Attach the queue with this column, or omit the value.",
 							 "queue \"%s\" has no column for %s", table->name, rs_role_word(role));
+		if (!is_given[role] && role != RS_ROLE_ID && column != NULL && can_omit(column, role))
+			table->column[role] = NULL;
 	}
 	if (table->column[RS_ROLE_GROUP] != NULL && task->group_name == NULL)
 		return rs_refuse(session, "Name the group that gets the row.",
@@ -61,14 +79,13 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 	if (task->table == NULL)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the task has no table name");
 	if (!rs_load_queue(session, plan, task->table) || !rs_bind_queue(session, plan) ||
-		!check_roles(session, &plan->table, task) ||
+		!choose_columns(session, plan, task) ||
 		(task->headers != NULL && !check_headers(session, task->headers)))
 		return false;
 	with.value[RS_PARAM_GROUP] = rs_text(task->group_name);
 	with.value[RS_PARAM_PARTITION_KEY] = rs_text(task->partition_key);
 	with.value[RS_PARAM_HEADERS] = rs_text(task->headers != NULL ? task->headers : "{}");
-	if (task->has_priority)
-		with.value[RS_PARAM_PRIORITY] = rs_integer(task->priority);
+	with.value[RS_PARAM_PRIORITY] = rs_integer(task->has_priority ? task->priority : 0);
 	if (task->payload != NULL)
 		with.value[RS_PARAM_PAYLOAD] =
 			(rs_value){.kind = plan->payload_is_bytes ? RS_BYTES : RS_TEXT,
@@ -77,7 +94,8 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 	/* Reserve the memory for the id, because the call must not fail after the row is inserted. */
 	(void) rs_alloc(id->arena, 1);
 	return rs_check_memory(session, id->arena) &&
-		   (task->delay <= 0 || rs_bind_until(&with, rs_microseconds(task->delay))) &&
+		   (plan->table.column[RS_ROLE_RETRY_AFTER] == NULL ||
+			rs_bind_until(&with, task->delay > 0 ? rs_microseconds(task->delay) : 0)) &&
 		   rs_run(&with, RS_OP_PUBLISH, id);
 }
 

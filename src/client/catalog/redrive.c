@@ -27,6 +27,22 @@ omit_state_columns(rs_plan *plan)
 	plan->destination.column_count = count;
 }
 
+/*
+ * Bind one due time for all rows, so that they keep their order by id.  If new tasks get NULL,
+ * which only SQLite allows, leave it NULL, because the rows would otherwise wait behind them all.
+ */
+static bool
+bind_due_time(rs_binding *with)
+{
+	const rs_value *column =
+		rs_find_column(&with->plan->columns, with->plan->queue.retry_after_column);
+
+	if (column == NULL ||
+		(column[RS_COLUMN_IS_NULLABLE].integer != 0 && column[RS_COLUMN_DEFAULT].kind == RS_NULL))
+		return true;
+	return rs_bind_until(with, 0);
+}
+
 typedef struct redriving
 {
 	rs_plan plan;
@@ -47,7 +63,8 @@ move_back(rs_session *session, void *arg)
 	omit_state_columns(&work->plan);
 	with.value[RS_PARAM_ID] = rs_text(work->id);
 	with.value[RS_PARAM_ORIGIN] = rs_text(subscription->queue);
-	if (!rs_run(&with,
+	if (!bind_due_time(&with) ||
+		!rs_run(&with,
 				work->plan.policy.dead_letter_is_table ? RS_OP_GIVE_BACK_TABLE
 													   : RS_OP_GIVE_BACK_GROUP,
 				NULL))

@@ -35,6 +35,26 @@ count_rows(rs_session *session, rs_plan *plan, ruststream_status *status)
 	return true;
 }
 
+/* Report a row that never becomes due because its time is unreadable.  Only SQLite can have one. */
+static bool
+find_unreadable_time(rs_session *session, rs_plan *plan, ruststream_status *status)
+{
+	rs_rows found = {.arena = &plan->arena};
+	rs_binding with = rs_binding_of(session, plan);
+
+	if (!rs_run(&with, RS_OP_UNREADABLE, &found))
+		return false;
+	if (found.count == 0 || strcmp(status->state, "broken") == 0)
+		return true;
+	if (strcmp(status->state, "paused") != 0)
+		status->state = "failing";
+	status->explanation = rs_print(&plan->arena,
+								   "row %s never runs, because its time in \"%s\" is unreadable"
+								   " (write a text such as 2030-01-31 12:00:00+01:00)",
+								   found.row[0][0].text, plan->queue.retry_after_column);
+	return true;
+}
+
 /* Report one subscription.  If it is broken, this becomes its state, not an error of the call. */
 static bool
 report_status(rs_session *session, const rs_value *row, ruststream_status_callback callback,
@@ -58,7 +78,8 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 	bool done;
 
 	if (!rs_load_subscription(session, &plan, status.subscription) ||
-		!rs_bind_subscription(session, &plan) || !count_rows(session, &plan, &status))
+		!rs_bind_subscription(session, &plan) || !count_rows(session, &plan, &status) ||
+		!find_unreadable_time(session, &plan, &status))
 	{
 		status.state = "broken";
 		status.explanation = rs_print(&plan.arena, "%s", session->error->message);

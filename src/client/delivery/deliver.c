@@ -118,6 +118,10 @@ handle_rows(rs_claim *claim)
 	}
 	else if (worker->plan.policy.transactional && !rs_begin(worker, claim->purpose))
 		return false;
+	/* The handler of a schedule runs in the schedule's time zone, which is always UTC. */
+	if (worker->plan.subscription.schedule != NULL && session->driver->use_utc != NULL &&
+		!session->driver->use_utc(session))
+		return false;
 	RS_FAILPOINT("after_begin_delivery");
 	return claim->given_count == 0 || rs_handle(claim);
 }

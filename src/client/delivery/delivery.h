@@ -141,6 +141,7 @@ struct ruststream_worker
 	const char *program; /* the same for its command or URL */
 	void *connections;   /* to the subscription's URL */
 	bool is_loaded;
+	bool drains;      /* it runs until no row is due */
 	bool has_handled; /* a handler has run in the session */
 
 	rs_arena arena;     /* reset before each claim */

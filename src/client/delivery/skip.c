@@ -216,6 +216,28 @@ yield_after_delay(const rs_row *row)
 		replace_id(&skipped->next_yield, copy_id(row->id));
 }
 
+/*
+ * Skip a row that keeps being delayed until the drain ends.  Otherwise the drain would never end if
+ * a pass over the rows takes longer than their delay.
+ *
+ * With many rows, the list may lack the room to count them all.  But the rows before this one in
+ * claim order have had their turns as well, so leave them too, and make room for less urgent rows.
+ */
+static void
+leave_row(const rs_row *row)
+{
+	rs_skip_list *skipped = &row->worker->skipped;
+
+	if (count_rows(skipped) >= MAX_LISTED / 2)
+	{
+		replace_id(&skipped->lower_bound, copy_id(row->id));
+		skipped->lower_bound_until = INT64_MAX;
+		clear_rows(&skipped->released);
+		skipped->released = (rs_returned_rows){0};
+	}
+	add_row(&skipped->listed, (rs_returned){copy_id(row->id), INT64_MAX, DRAIN_TIMES});
+}
+
 /* Call this at the end of each delivery. */
 void
 rs_skip_after_delivery(const rs_row *row)
@@ -230,10 +252,14 @@ rs_skip_after_delivery(const rs_row *row)
 		skip_row(row, times + 1);
 	else if (row->settlement.outcome == RS_OUTCOME_RETRY_AFTER)
 	{
+		bool drains = row->worker->drains;
+		bool needs_count = !row->settlement.delay_is_given &&
+						   row->worker->plan.table.column[RS_ROLE_ATTEMPT] == NULL;
+
 		yield_after_delay(row);
-		if (!row->settlement.delay_is_given &&
-			row->worker->plan.table.column[RS_ROLE_ATTEMPT] == NULL &&
-			count_rows(skipped) < MAX_LISTED)
+		if (drains && times + 1 >= DRAIN_TIMES)
+			leave_row(row);
+		else if ((drains || needs_count) && count_rows(skipped) < MAX_LISTED)
 			add_row(&skipped->released,
 					(rs_returned){copy_id(row->id), rs_monotonic() + MINUTE, times + 1});
 	}

@@ -380,7 +380,8 @@ time_until_due(ruststream_worker *worker)
 	rs_arena_reset(&worker->arena);
 	if (!rs_run(&with, RS_OP_NEXT_DUE, &next))
 		(void) rs_roll_back(with.session);
-	if (next.count == 0 || !rs_time_parse(next.row[0][0].text, next.row[0][0].length, &due))
+	if (next.count == 0 || next.row[0][0].kind == RS_NULL ||
+		!rs_time_parse(next.row[0][0].text, next.row[0][0].length, &due))
 		return INT64_MAX;
 	/* Wait at least a millisecond, the precision of stored times, to avoid a busy loop. */
 	return due - with.now > RS_MILLISECOND ? due - with.now : RS_MILLISECOND;
@@ -444,7 +445,7 @@ deliver_in_turn(ruststream_worker *worker)
  * passes the time for which it may still wait for skipped rows.
  */
 static rs_progress
-step(ruststream_worker *worker, bool drains, int64_t may_wait)
+step(ruststream_worker *worker, int64_t may_wait)
 {
 	int64_t now = rs_monotonic();
 	/* Reload a schedule before each claim, so that no run starts after it was paused. */
@@ -457,7 +458,7 @@ step(ruststream_worker *worker, bool drains, int64_t may_wait)
 		rs_end_long_round(worker, now);
 		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : deliver_in_turn(worker);
 	}
-	if (progress == RS_PROGRESS_SKIPPED && drains &&
+	if (progress == RS_PROGRESS_SKIPPED && worker->drains &&
 		!rs_drain_waits(&worker->skipped, now + may_wait))
 	{
 		rs_notice(&worker->handle->notices, "subscription \"%s\": rows left in their backoff: %d%s",
@@ -491,7 +492,7 @@ ruststream_worker_step(ruststream_worker *worker, bool *delivered)
 	if (rs_in_handler(worker->handle))
 		return rs_leave(worker->handle, NULL, rs_enter(worker->handle, RS_NEEDS_NO_HANDLER));
 	do
-		progress = step(worker, false, 0);
+		progress = step(worker, 0);
 	while (progress == RS_PROGRESS_TRANSIENT && !atomic_load(&worker->stops));
 	report_if_due(worker, RUSTSTREAM_DRAIN);
 	if (delivered != NULL)
@@ -507,11 +508,12 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 
 	if (rs_in_handler(worker->handle))
 		return rs_leave(worker->handle, NULL, rs_enter(worker->handle, RS_NEEDS_NO_HANDLER));
-	if (how == RUSTSTREAM_DRAIN)
+	worker->drains = how == RUSTSTREAM_DRAIN;
+	if (worker->drains)
 		rs_forget_skipped(&worker->skipped);
 	report_if_due(worker, how);
 	while (!atomic_load(&worker->stops) &&
-		   (progress = step(worker, how == RUSTSTREAM_DRAIN, may_wait)) != RS_PROGRESS_RELEASED)
+		   (progress = step(worker, may_wait)) != RS_PROGRESS_RELEASED)
 	{
 		bool is_idle = progress == RS_PROGRESS_NOTHING || progress == RS_PROGRESS_BROKEN;
 
@@ -530,6 +532,10 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 			may_wait = waited < may_wait ? may_wait - waited : 0;
 		}
 	}
+	/* Later calls must deliver the rows that this drain has left. */
+	if (worker->drains)
+		rs_forget_skipped(&worker->skipped);
+	worker->drains = false;
 	flush_counts(worker);
 	return rs_leave(worker->handle, NULL,
 					how == RUSTSTREAM_FOREVER || progress != RS_PROGRESS_BROKEN);

@@ -177,6 +177,8 @@ typedef struct rs_driver
 	bool (*now)(rs_session *session, int64_t *now);
 	/* Format a time.  A token (the end of a lease) is rounded to its column's precision. */
 	rs_time_text (*format_time)(int64_t time, bool is_token);
+	/* Let the next handler run in UTC.  NULL if sessions have no time zone. */
+	bool (*use_utc)(rs_session *session);
 
 	/*
 	 * Find up to limit rows in claim order, in the open transaction.  In the advisory lock form
@@ -201,14 +203,14 @@ typedef struct rs_driver
 	 * Read the structure of a table.  The columns of the results are:
 	 *
 	 *	table	schema, name.  A missing or unsuitable table is an error
-	 *	columns	name, type in lower case, and three flags: nullable, generated, reuses deleted ids
+	 *	columns	name, type in lower case, three flags (nullable, generated, reuses deleted ids),
+	 *			and the default in upper case
 	 *	indexes	name, is unique, column (NULL if it is a prefix or descending), CREATE INDEX if
-	 *			partial; ordered by index and position
+	 *			partial, and on SQLite CREATE INDEX if the column is an ascending expression;
+	 *			ordered by index and position
 	 */
 	bool (*look)(rs_session *session, const char *name, rs_rows *table, rs_rows *columns,
 				 rs_rows *indexes);
-	/* Create the triggers that a table's roles need, and drop our others.  May be NULL. */
-	bool (*set_triggers)(rs_session *session, const rs_table *table);
 	/* Check that this server can serve a subscription.  May be NULL. */
 	bool (*check_plan)(rs_session *session, const struct rs_plan *plan);
 
@@ -321,7 +323,6 @@ typedef struct rs_plan
 	const char *index[RS_INDEX_COUNT]; /* the names of suitable indexes, or NULL */
 	bool reuses_ids;                   /* SQLite: a new row may get the id of a deleted one */
 	bool payload_is_bytes;             /* its column stores bytes, not text */
-	int64_t checked_schema;            /* SQLite: the last schema_version that had our triggers */
 	rs_destination destination;
 	const char *unmovable; /* a column that the destination cannot store, or NULL */
 
@@ -351,6 +352,8 @@ extern bool rs_bind_now(rs_binding *with);
 extern bool rs_bind_until(rs_binding *with, int64_t delay);
 /* Return the number of an operation's statements. */
 extern int rs_count_statements(const rs_binding *with, rs_operation operation);
+/* Render a template without parameters.  Return "" if the plan's arena is exhausted. */
+extern const char *rs_render(rs_dialect dialect, rs_plan *plan, const char *template);
 /* Return statement number index, and fill in its parameter values.  Return NULL on failure. */
 extern const rs_command *rs_bind(rs_binding *with, rs_operation operation, int index,
 								 rs_value values[RS_MAX_PARAMETERS]);

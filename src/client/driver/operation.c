@@ -6,6 +6,7 @@
  *-------------------------------------------------------------------------
  */
 #include "client/driver/driver.h"
+#include "core/template.h"
 
 rs_binding
 rs_binding_of(rs_session *session, rs_plan *plan)
@@ -43,6 +44,19 @@ int
 rs_count_statements(const rs_binding *with, rs_operation operation)
 {
 	return rs_statement_count(with->session->driver->dialect, operation, &with->plan->table);
+}
+
+const char *
+rs_render(rs_dialect dialect, rs_plan *plan, const char *template)
+{
+	const char *const pieces[] = {template, NULL};
+	size_t size = rs_template_render(dialect, &plan->table, NULL, pieces, NULL, 0).length + 1;
+	char *text = rs_alloc(&plan->arena, size);
+
+	if (text == NULL)
+		return "";
+	(void) rs_template_render(dialect, &plan->table, NULL, pieces, text, size);
+	return text;
 }
 
 static rs_command *

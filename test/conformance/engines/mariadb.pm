@@ -10,9 +10,9 @@ our @ISA = ('Conformance::commandline');
 
 my %TYPE = (
 	group => 'group_name VARCHAR(100) NOT NULL',
-	priority => 'priority INT',
+	priority => 'priority INT NOT NULL DEFAULT 0',
 	partition_key => 'partition_key VARCHAR(100)',
-	retry_after => 'retry_after DATETIME(6)',
+	retry_after => 'retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))',
 	attempt => 'attempt INT',
 	processed_at => 'processed_at DATETIME(6)',
 	headers => 'headers JSON',

@@ -13,9 +13,9 @@ our @ISA = ('Conformance::commandline');
 
 my %TYPE = (
 	group => 'group_name TEXT NOT NULL',
-	priority => 'priority INTEGER',
+	priority => 'priority INTEGER NOT NULL DEFAULT 0',
 	partition_key => 'partition_key TEXT',
-	retry_after => 'retry_after TEXT',
+	retry_after => "retry_after TEXT NOT NULL DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now'))",
 	attempt => 'attempt INTEGER',
 	processed_at => 'processed_at TEXT',
 	headers => 'headers TEXT',
@@ -157,7 +157,7 @@ sub rows
 	my ($self, $table, $scenario) = @_;
 	my %has = map { $_ => 1 } @{ $scenario->{roles} };
 	my $attempt = $has{attempt} ? "ifnull(attempt, 1)" : "'-'";
-	my $waiting = $has{retry_after} ? "CASE WHEN retry_after > strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now') THEN ' waiting' ELSE '' END" : "''";
+	my $waiting = $has{retry_after} ? "CASE WHEN julianday(retry_after) > julianday() THEN ' waiting' ELSE '' END" : "''";
 	my $processed = $has{processed_at} ? "CASE WHEN processed_at IS NULL THEN '' ELSE ' processed' END" : "''";
 	my $leased = $scenario->{form} eq 'lease' ? "CASE WHEN locked_until IS NULL THEN '' ELSE ' leased' END" : "''";
 	my $group = $has{group} ? "CASE group_name WHEN 'jobs' THEN '' ELSE ' group=' || group_name END" : "''";

@@ -4,7 +4,7 @@
  *	  The driver for MySQL and MariaDB: claims, which are several statements.
  *
  *	unordered		Read and lock due rows until enough are found.  With retry_after, each priority
- *					has two ranges in the index: undelayed rows, and rows whose delay is over.
+ *					has its own range of due rows in the index.
  *	FIFO groups		Count the group's rows, and count them again with a read that locks them and
  *					skips locked ones.  If the counts agree and no row is leased, none is running,
  *					so take the first one (the head).
@@ -89,15 +89,14 @@ read_range(rs_binding *with, rs_operation operation, int wanted, rs_rows *rows)
 					  command->statement.parameter_count);
 }
 
-/* Statements for [0] tables without retry_after, [1] undelayed rows, [2] delayed rows now due. */
-typedef rs_operation ranges[3];
+/* Statements for [0] tables without retry_after, [1] the due rows of one priority. */
+typedef rs_operation ranges[2];
 
-static const ranges of_rows = {RS_OP_CLAIM_ROW, RS_OP_CLAIM_UNDELAYED, RS_OP_CLAIM_COME_DUE};
-static const ranges of_head = {RS_OP_HEAD, RS_OP_HEAD_UNDELAYED, RS_OP_HEAD_COME_DUE};
-static const ranges of_candidates = {RS_OP_CANDIDATES, RS_OP_CANDIDATES_UNDELAYED,
-									 RS_OP_CANDIDATES_COME_DUE};
+static const ranges of_rows = {RS_OP_CLAIM_ROW, RS_OP_CLAIM_COME_DUE};
+static const ranges of_head = {RS_OP_HEAD, RS_OP_HEAD_COME_DUE};
+static const ranges of_candidates = {RS_OP_CANDIDATES, RS_OP_CANDIDATES_COME_DUE};
 
-/* Read the ranges of each priority in claim order, so that rows due later are never read. */
+/* Read the range of each priority in claim order, so that rows due later are never read. */
 static bool
 read_ranges(rs_binding *with, const ranges of, int limit, rs_rows *rows)
 {
@@ -111,15 +110,16 @@ read_ranges(rs_binding *with, const ranges of, int limit, rs_rows *rows)
 	{
 		rs_rows level = {.arena = rows->arena};
 
-		/* NULL sorts before every number. */
-		if (priority->kind == RS_NULL)
-			*priority = rs_integer(INT64_MIN);
 		if (has_priority && !rs_run_one(with, RS_OP_LEVEL, is_first ? 0 : 1, &level))
 			return false;
 		if (has_priority && level.count == 0)
 			break;
 		*priority = has_priority ? level.row[0][0] : RS_VALUE_NULL;
-		if (!read_range(with, of[1], wanted, rows) || !read_range(with, of[2], wanted, rows))
+		/* A migration has allowed NULL.  The worker then checks its table, and names the fix. */
+		if (has_priority && priority->kind == RS_NULL)
+			return rs_refuse(with->session, "Declare the column NOT NULL.",
+							 "a task has no priority");
+		if (!read_range(with, of[1], wanted, rows))
 			return false;
 	}
 	return true;

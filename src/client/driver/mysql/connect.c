@@ -3,7 +3,7 @@
  * connect.c
  *	  The driver for MySQL and MariaDB: connections and their settings.
  *
- * A session uses READ COMMITTED, UTC and a fixed SQL mode, regardless of the server's defaults.
+ * A session uses READ COMMITTED and a fixed SQL mode, regardless of the server's defaults.
  * "Affected rows" means matched rows, not changed ones, because settlements check that count.
  *
  *-------------------------------------------------------------------------
@@ -90,7 +90,7 @@ rs_mysql_set_up(rs_session *base)
 {
 	/* Avoid idle timeouts, because the session is idle while a program or callback runs. */
 	static const char ours[] =
-		"SET SESSION time_zone = '+00:00', completion_type = 'NO_CHAIN',"
+		"SET SESSION completion_type = 'NO_CHAIN',"
 		" sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION', wait_timeout = 31536000"
 		" /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0,"
 		" idle_write_transaction_timeout = 0 */";
@@ -108,7 +108,7 @@ rs_mysql_set_up(rs_session *base)
 #define LIMITS(timeout)                                                                            \
 	"CONCAT('SET SESSION sql_select_limit = ', @@sql_select_limit, ', sql_safe_updates = ',"       \
 	" @@sql_safe_updates, ', foreign_key_checks = ', @@foreign_key_checks, ', " timeout            \
-	" = ', @@" timeout ")"
+	" = ', @@" timeout ", ', time_zone = ', QUOTE(@@time_zone))"
 #define SETTINGS(transaction, timeout)                                                             \
 	"CONCAT_WS(' ', DATABASE(), @@time_zone, @@sql_mode, @@character_set_client,"                  \
 	" @@character_set_results, @@collation_connection, @@completion_type, @@sql_select_limit,"     \
@@ -124,14 +124,19 @@ remember_settings(rs_mysql_session *session)
 
 	session->settings = session->is_mariadb ? SETTINGS("tx", "max_statement_time")
 											: SETTINGS("transaction", "max_execution_time");
-	(void) snprintf(query, sizeof(query), "SELECT DATABASE(), %s, %s LIMIT 1", session->settings,
-					session->is_mariadb ? LIMITS("max_statement_time")
-										: LIMITS("max_execution_time"));
+	(void) snprintf(
+		query, sizeof(query),
+		"SELECT DATABASE(), %s, %s,"
+		" LEFT(@@time_zone, 1) IN ('+', '-')"
+		" OR IF(@@time_zone = 'SYSTEM', @@system_time_zone, @@time_zone) = 'UTC' LIMIT 1",
+		session->settings,
+		session->is_mariadb ? LIMITS("max_statement_time") : LIMITS("max_execution_time"));
 	if (!rs_query(&session->base, &rows, query, NULL, 0))
 		return false;
 	session->database = rows.row[0][0].text;
 	session->ours = rows.row[0][1];
 	session->limits = rows.row[0][2].text;
+	session->has_fixed_offset = rows.row[0][3].integer != 0;
 	return true;
 }
 

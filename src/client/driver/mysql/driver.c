@@ -124,36 +124,6 @@ check_writes(rs_session *base)
 	return use_savepoint(base, "RELEASE SAVEPOINT ruststream_claim");
 }
 
-/* ------------------------------------------------------------------ times */
-
-/* Write "YYYY-MM-DD HH:MM:SS.ffffff".  A token is rounded up, so that no lease gets shorter. */
-static rs_time_text
-format_time(int64_t time, bool is_token)
-{
-	const size_t length = strlen("YYYY-MM-DD HH:MM:SS");
-	int64_t fraction = (time % RS_SECOND + RS_SECOND) % RS_SECOND;
-	rs_time_text result;
-
-	rs_time_format(is_token ? time + RS_SECOND - 1 : time, result.text);
-	result.text[strlen("YYYY-MM-DD")] = ' ';
-	result.text[length] = '\0';
-	if (!is_token)
-		(void) snprintf(result.text + length, sizeof(result.text) - length, ".%06d",
-						(int) fraction);
-	return result;
-}
-
-/* Read the clock with SYSDATE, because a handler can change NOW by setting "timestamp". */
-static bool
-now(rs_session *base, int64_t *result)
-{
-	bool done = rs_execute(
-		base, NULL, "SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', SYSDATE(6)) LIMIT 1", NULL, 0);
-
-	*result = base->number;
-	return done;
-}
-
 /* ----------------------------------------------------------------- tables */
 
 #define OF_TABLE " WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?"
@@ -174,9 +144,10 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 	static const char of_columns[] =
 		"SELECT COLUMN_NAME, DATA_TYPE, IS_NULLABLE = 'YES',"
 		" EXTRA REGEXP '(VIRTUAL|STORED|PERSISTENT) GENERATED', 0,"
+		" NULLIF(UPPER(CONVERT(COLUMN_DEFAULT USING utf8mb4)), 'NULL'),"
 		" CAST(~0 >> (CASE DATA_TYPE WHEN 'tinyint' THEN 56 WHEN 'smallint' THEN 48"
 		" WHEN 'mediumint' THEN 40 WHEN 'int' THEN 32 ELSE 0 END"
-		" + (COLUMN_TYPE NOT LIKE '%unsigned%' OR DATA_TYPE = 'bigint')) AS SIGNED)"
+		" + (COLUMN_TYPE NOT LIKE '%unsigned%' OR DATA_TYPE = 'bigint')) AS SIGNED), COLUMN_TYPE"
 		" FROM information_schema.COLUMNS" OF_TABLE " ORDER BY ORDINAL_POSITION";
 	const rs_mysql_session *session = rs_mysql_of(base);
 	const rs_value *found;
@@ -284,10 +255,11 @@ const rs_driver rs_mysql_driver = {
 	.rollback = rollback,
 	.savepoint = savepoint,
 	.rollback_to = rollback_to,
-	.execute = rs_mysql_execute,
+	.execute = rs_mysql_execute_in_zone,
 	.drop = rs_mysql_drop,
-	.now = now,
-	.format_time = format_time,
+	.now = rs_mysql_now,
+	.format_time = rs_mysql_format_time,
+	.use_utc = rs_mysql_use_utc,
 	.search = rs_mysql_search,
 	.find_head = rs_mysql_find_head,
 	.lock_key = rs_mysql_lock_key,

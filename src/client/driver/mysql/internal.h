@@ -18,6 +18,7 @@ typedef struct rs_mysql_session
 	rs_session base;
 	MYSQL *db;
 	bool is_mariadb;
+	bool has_fixed_offset; /* its time zone is UTC or an offset */
 	unsigned long thread_id;
 	MYSQL *killer; /* the connection of rs_driver.interrupt, opened when it is first needed */
 
@@ -25,7 +26,7 @@ typedef struct rs_mysql_session
 	const char *database; /* of the URL, in the server's spelling */
 	const char *settings; /* an SQL expression that lists the settings our statements need */
 	rs_value ours;        /* the value of that expression after rs_mysql_set_up */
-	const char *limits;   /* a SET statement that restores the session's initial limits */
+	const char *limits;   /* a SET statement that restores the session's limits and time zone */
 
 	unsigned code;     /* the number of the last error */
 	bool is_lost;      /* the connection is unusable */
@@ -67,6 +68,13 @@ extern bool rs_mysql_start(rs_session *base, MYSQL_STMT *prepared, const rs_valu
 extern bool rs_mysql_execute(rs_session *base, void **prepared, const char *text,
 							 const rs_value *values, int count, rs_rows *rows);
 extern void rs_mysql_drop(void *prepared);
+
+/* time.c */
+extern rs_time_text rs_mysql_format_time(int64_t time, bool is_token);
+extern bool rs_mysql_now(rs_session *base, int64_t *result);
+extern bool rs_mysql_use_utc(rs_session *base);
+extern bool rs_mysql_execute_in_zone(rs_session *base, void **prepared, const char *text,
+									 const rs_value *values, int count, rs_rows *rows);
 
 /* claim.c */
 extern bool rs_mysql_search(rs_binding *with, int limit, rs_rows *rows);

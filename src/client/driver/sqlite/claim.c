@@ -265,8 +265,6 @@ rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows)
 {
 	bool leases = with->plan->form == RS_FORM_LEASE && !with->plan->table.coalescing;
 
-	if (!rs_sqlite_keep_triggers(with->session, with->plan))
-		return false;
 	do
 	{
 		if (!leases)

@@ -195,13 +195,15 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 	static const char of_table[] = "SELECT 'main', name, type = 'view' FROM sqlite_schema"
 								   " WHERE name = ? COLLATE NOCASE AND type IN ('table', 'view')";
 	static const char of_columns[] = "SELECT name, lower(type), NOT (\"notnull\" OR " IS_ROWID
-									 "), hidden, " IS_ROWID " FROM pragma_table_xinfo(?1)";
+									 "), hidden, " IS_ROWID ", nullif(upper(dflt_value), 'NULL')"
+									 " FROM pragma_table_xinfo(?1)";
 	static const char of_indexes[] =
 		"SELECT l.name, l.\"unique\", iif(x.desc AND l.origin <> 'pk', NULL, x.name),"
 		" (SELECT sql FROM sqlite_schema WHERE l.partial AND type = 'index' AND name = l.name),"
+		" (SELECT sql FROM sqlite_schema WHERE x.cid = -2 AND NOT x.desc AND name = l.name),"
 		" x.seqno FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x WHERE x.key"
-		" UNION ALL SELECT '', 1, name, NULL, 0 FROM pragma_table_xinfo(?1) WHERE " IS_ROWID
-		" ORDER BY 1, 5";
+		" UNION ALL SELECT '', 1, name, NULL, NULL, 0 FROM pragma_table_xinfo(?1) WHERE " IS_ROWID
+		" ORDER BY 1, 6";
 	rs_value value = rs_text(name);
 
 	if (!rs_execute(base, table, of_table, &value, 1) || !rs_check_found(base, "table", name))
@@ -278,7 +280,6 @@ const rs_driver rs_sqlite_driver = {
 	.unlock_key = rs_sqlite_unlock_key,
 	.key_is_held = rs_sqlite_key_is_held,
 	.look = read_structure,
-	.set_triggers = rs_sqlite_set_triggers,
 	.check_handler = rs_sqlite_check_handler,
 	.call_handler = rs_sqlite_call_handler,
 	.forget_handler = rs_sqlite_forget_handler,

@@ -59,10 +59,6 @@ extern rs_value rs_sqlite_value(sqlite3_value *value);
 /* lock.c */
 extern void rs_sqlite_register_waits(rs_session *base);
 
-/* triggers.c */
-extern bool rs_sqlite_set_triggers(rs_session *base, const rs_table *table);
-extern bool rs_sqlite_keep_triggers(rs_session *base, rs_plan *plan);
-
 /* claim.c */
 extern bool rs_sqlite_register_claims(rs_session *base);
 extern bool rs_sqlite_search(rs_binding *with, int limit, rs_rows *rows);

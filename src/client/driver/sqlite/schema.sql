@@ -84,7 +84,9 @@ CREATE TABLE ruststream_schedule (
 	pauses TEXT NOT NULL
 );
 
-CREATE INDEX ruststream_schedule_due ON ruststream_schedule (name, due, id);
+-- Claims need exactly this expression, which is {due} in core/template.h.
+CREATE INDEX ruststream_schedule_due ON ruststream_schedule (name,
+	CASE WHEN "due" IS NULL THEN 0 WHEN substr("due", 5, 1) = '-' THEN ifnull(julianday("due"), 9e9) ELSE 9e9 END, id);
 
 -- The newest failures of each subscription, 1,000 at most.
 CREATE TABLE ruststream_failure (

@@ -1,0 +1,126 @@
+/*-------------------------------------------------------------------------
+ *
+ * check_order.c
+ *	  Check that each task of a queue gets a priority and a time.
+ *
+ * NULL sorts first.  So while tasks with NULL keep arriving, no retry, delayed task or urgent task
+ * would run.  SQLite cannot add NOT NULL or a default to a column, so it gets only warnings.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/catalog/catalog.h"
+
+#include <ctype.h>
+
+/* The running clock.  UTC_TIMESTAMP alone is the start of a statement, which may wait for locks. */
+#define MYSQL_CLOCK                                                                                \
+	"(UTC_TIMESTAMP(6) + INTERVAL TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)) MICROSECOND)"
+#define SQLITE_CLOCK "(strftime('%Y-%m-%d %H:%M:%f', 'now'))"
+
+static const rs_value *
+column_of(const rs_plan *plan, rs_role role)
+{
+	return rs_find_column(&plan->columns, plan->table.column[role]);
+}
+
+static bool
+is_nullable(const rs_plan *plan, rs_role role)
+{
+	const rs_value *column = column_of(plan, role);
+
+	return column != NULL && column[RS_COLUMN_IS_NULLABLE].integer != 0;
+}
+
+/* Return the default that gives each task the current time.  NULL: out of memory. */
+static const char *
+clock_default(rs_dialect dialect, rs_plan *plan)
+{
+	const char *type;
+
+	if (dialect == RS_DIALECT_SQLITE)
+		return SQLITE_CLOCK;
+	if (!plan->table.is_zoned[RS_ROLE_RETRY_AFTER])
+		return MYSQL_CLOCK;
+	/* Other expressions yield a local time, which is ambiguous in the hour that repeats. */
+	type = column_of(plan, RS_ROLE_RETRY_AFTER)[RS_COLUMN_FULL_TYPE].text;
+	return rs_print(&plan->arena, "CURRENT_TIMESTAMP%s", type + strlen("timestamp"));
+}
+
+/*
+ * Refuse a nullable column of MySQL.  The hint's statements let the application keep writing: the
+ * UPDATE is short, and InnoDB adds NOT NULL online if the type stays the same.
+ */
+static bool
+refuse_nullable(rs_session *session, rs_plan *plan, rs_role role)
+{
+	bool is_time = role == RS_ROLE_RETRY_AFTER;
+	const char *table = rs_render(RS_DIALECT_MYSQL, plan, "{bare}");
+	const char *name = rs_render(RS_DIALECT_MYSQL, plan, is_time ? "{retry_after}" : "{priority}");
+	const char *type = column_of(plan, role)[RS_COLUMN_FULL_TYPE].text;
+	const char *value = is_time ? clock_default(RS_DIALECT_MYSQL, plan) : "0";
+
+	if (!rs_check_memory(session, &plan->arena))
+		return false;
+	return rs_refuse(session,
+					 rs_print(&plan->arena,
+							  "Run \"ALTER TABLE %s MODIFY %s %s NULL DEFAULT %s\". "
+							  "Repeat \"UPDATE %s SET %s = %s WHERE %s IS NULL LIMIT 10000\" "
+							  "at READ COMMITTED until it changes no row. "
+							  "Then run the ALTER TABLE with NOT NULL. "
+							  "An explicit NULL then fails, so if your application writes or needs "
+							  "NULL there, add a new column for the queue instead.",
+							  table, name, type, value, table, name, is_time ? "'2000-01-01'" : "0",
+							  name),
+					 "nullable column \"%s\" cannot be the queue's %s", plan->table.column[role],
+					 rs_role_word(role));
+}
+
+bool
+rs_check_order(rs_session *session, rs_plan *plan)
+{
+	if (session->driver->dialect == RS_DIALECT_SQLITE)
+		return true;
+	if (is_nullable(plan, RS_ROLE_PRIORITY))
+		return refuse_nullable(session, plan, RS_ROLE_PRIORITY);
+	if (is_nullable(plan, RS_ROLE_RETRY_AFTER))
+		return refuse_nullable(session, plan, RS_ROLE_RETRY_AFTER);
+	return true;
+}
+
+/* Return the reason why the column for retry_after delays some tasks, or NULL. */
+static const char *
+flaw_of_time(rs_dialect dialect, const rs_plan *plan)
+{
+	const rs_value *column = column_of(plan, RS_ROLE_RETRY_AFTER);
+	const char *value = column != NULL ? column[RS_COLUMN_DEFAULT].text : NULL;
+
+	if (is_nullable(plan, RS_ROLE_RETRY_AFTER))
+		return "allows NULL, and retries and delayed tasks wait behind all tasks with NULL";
+	if (value == NULL)
+		return NULL;
+	/* In FIFO groups and partition keys, a constant is the way to a strict order by id. */
+	if ((value[0] == '\'' || isdigit((unsigned char) value[0])) &&
+		rs_table_ordering(&plan->table) == RS_ORDERING_NONE)
+		return "has a constant default, so retries and delayed tasks wait behind all new tasks";
+	if (dialect == RS_DIALECT_MYSQL && !plan->table.is_zoned[RS_ROLE_RETRY_AFTER] &&
+		strncmp(value, "CURRENT_TIMESTAMP", strlen("CURRENT_TIMESTAMP")) == 0)
+		return "has the local time as its default, but workers read a DATETIME as UTC";
+	return NULL;
+}
+
+void
+rs_warn_about_order(ruststream *handle, rs_plan *plan)
+{
+	rs_dialect dialect = handle->driver->dialect;
+	const char *flaw = flaw_of_time(dialect, plan);
+	const char *value = clock_default(dialect, plan);
+
+	if (is_nullable(plan, RS_ROLE_PRIORITY))
+		rs_notice(&handle->notices,
+				  "warning: column \"%s\" allows NULL, which runs before every priority; "
+				  "declare it NOT NULL DEFAULT 0",
+				  plan->table.column[RS_ROLE_PRIORITY]);
+	if (flaw != NULL && value != NULL)
+		rs_notice(&handle->notices, "warning: column \"%s\" %s; declare it NOT NULL DEFAULT %s",
+				  plan->table.column[RS_ROLE_RETRY_AFTER], flaw, value);
+}

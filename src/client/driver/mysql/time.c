@@ -1,0 +1,89 @@
+/*-------------------------------------------------------------------------
+ *
+ * time.c
+ *	  The driver for MySQL and MariaDB: the clock and time zones.
+ *
+ * A session keeps the server's time zone, because handlers, triggers and defaults write the
+ * application's times.  Our parameters are in UTC, and so is a DATETIME column that has a role.
+ *
+ * The server compares and writes a TIMESTAMP as a local time, which is ambiguous in the hour that
+ * repeats.  So a statement on such a column runs with the zone's current offset in place of the
+ * zone.  Each time then has one spelling, and CURRENT_TIMESTAMP is still the local time.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/driver/mysql/internal.h"
+#include "core/template.h"
+
+/* Write "YYYY-MM-DD HH:MM:SS.ffffff".  A token is rounded up, so that no lease gets shorter. */
+rs_time_text
+rs_mysql_format_time(int64_t time, bool is_token)
+{
+	const size_t length = strlen("YYYY-MM-DD HH:MM:SS");
+	int64_t fraction = (time % RS_SECOND + RS_SECOND) % RS_SECOND;
+	rs_time_text result;
+
+	rs_time_format(is_token ? time + RS_SECOND - 1 : time, result.text);
+	result.text[strlen("YYYY-MM-DD")] = ' ';
+	result.text[length] = '\0';
+	if (!is_token)
+		(void) snprintf(result.text + length, sizeof(result.text) - length, ".%06d",
+						(int) fraction);
+	return result;
+}
+
+/*
+ * Read the running clock.  A handler can stop UTC_TIMESTAMP and NOW by setting "timestamp".
+ * SYSDATE keeps running, but it is a local time.  So trust it only for a small correction.
+ */
+bool
+rs_mysql_now(rs_session *base, int64_t *result)
+{
+	static const char corrected[] =
+		"SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))"
+		" + TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)),"
+		" TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) LIMIT 1";
+	rs_arena arena = {0};
+	rs_rows times = {.arena = &arena};
+	bool done = rs_execute(base, &times, corrected, NULL, 0);
+
+	*result = base->number;
+	if (done && llabs(*result - times.row[0][1].integer) > RS_SECOND)
+	{
+		done = rs_mysql_run(base, "SET timestamp = DEFAULT") &&
+			   rs_execute(base, &times, corrected, NULL, 0);
+		if (done)
+			*result = times.row[1][1].integer;
+	}
+	rs_arena_free(&arena);
+	return done;
+}
+
+/* Switch to UTC until the next transaction begins. */
+bool
+rs_mysql_use_utc(rs_session *base)
+{
+	rs_mysql_of(base)->needs_set_up = true;
+	return rs_mysql_run(base, "SET time_zone = '+00:00'");
+}
+
+/* Execute a statement, with a fixed offset from UTC if it needs one. */
+bool
+rs_mysql_execute_in_zone(rs_session *base, void **prepared, const char *text,
+						 const rs_value *values, int count, rs_rows *rows)
+{
+	static const char fix_offset[] = "SET @ruststream_zone = @@time_zone,"
+									 " time_zone = CONCAT(IF(NOW() < UTC_TIMESTAMP(), '', '+'),"
+									 " TIME_FORMAT(TIMEDIFF(NOW(), UTC_TIMESTAMP()), '%H:%i'))";
+	bool done;
+
+	if (rs_mysql_of(base)->has_fixed_offset || strstr(text, RS_SESSION_OFFSET) == NULL)
+		return rs_mysql_execute(base, prepared, text, values, count, rows);
+	if (!rs_mysql_run(base, fix_offset))
+		return false;
+	done = rs_mysql_execute(base, prepared, text, values, count, rows);
+	if (rs_mysql_run(base, "SET time_zone = @ruststream_zone"))
+		return done;
+	rs_mysql_of(base)->needs_set_up = true;
+	return false;
+}
