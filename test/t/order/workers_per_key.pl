@@ -161,7 +161,14 @@ SQL
 		sql('TRUNCATE seen; SELECT pg_advisory_lock(1, 0)');
 		make($name, $form, "$settings, workers => 5", ('a') x 100);
 		wait_for($node, "SELECT count(*) $at_gate", "$case: three workers begin without a poll", 3);
-		terminate(sql("SELECT min(pid) $at_gate"));
+		my ($pid, $task) = split /\|/, sql("SELECT pid, id FROM ruststream.running_delivery WHERE subscription = '$name' LIMIT 1");
+		terminate($pid);
+		if ($form eq 'lease')
+		{
+			# The killed worker keeps its lease, and the others expect it to last an hour.
+			expire($name, $task);
+			sql("INSERT INTO $name SELECT * FROM $name WHERE false");
+		}
 		wait_for($node, "SELECT count(*) $at_gate", "$case: a worker replaces a killed one", 3);
 		sql('SELECT pg_advisory_unlock(1, 0)');
 		wait_until($node, "SELECT count(*) FROM $name", 0, $database);
