@@ -70,6 +70,9 @@ class Queues(Postgres):
 	def create(self, name, queue, subscription):
 		handler = 'handle'
 		self.sql(f"""SELECT ruststream.create_queue('"{name}"' {queue and ',' + queue})""")
+		if 'fifo' in queue or 'partition_key' in queue:
+			# A constant keeps the tasks of a group or key in the order of their ids, although the clock jumps.
+			self.sql(f"""ALTER TABLE "{name}" ALTER retry_after SET DEFAULT 'epoch'""")
 		if name in DEAD_LETTERS:
 			self.sql(f'CREATE TABLE {DEAD_LETTERS[name]} (LIKE "{name}")')
 		if 'batch_size' in subscription:

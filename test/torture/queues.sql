@@ -5,7 +5,7 @@ CREATE FUNCTION handle(task jsonb, d ruststream.delivery) RETURNS ruststream.out
 DECLARE
 	was_delayed boolean;
 BEGIN
-	EXECUTE format('SELECT retry_after > published_at FROM %I WHERE id = $1', d.subscription) INTO was_delayed USING d.id::bigint;
+	EXECUTE format('SELECT retry_after <> ''epoch'' FROM %I WHERE id = $1', d.subscription) INTO was_delayed USING d.id::bigint;
 	PERFORM leave_effect(d.subscription, d.id::bigint, was_delayed, task ->> 'key', d.id::bigint % 3 * 0.01);
 	IF d.attempt = 1 AND d.id::bigint % 50 = 1 THEN
 		RETURN ruststream.retry();
@@ -28,7 +28,7 @@ BEGIN
 			WHERE (SELECT count(*) < 40 FROM %1$I WHERE id > (SELECT max(id) - 400 FROM published WHERE queue = %1$L))
 			RETURNING id)
 		INSERT INTO published SELECT %1$L, id FROM task
-	$query$, queue, coalesce(key_column, 'priority'), CASE WHEN key_column IS NULL THEN 'NULL' ELSE 'key' END,
+	$query$, queue, coalesce(key_column, 'priority'), CASE WHEN key_column IS NULL THEN '0' ELSE 'key' END,
 		CASE WHEN key_column IS NULL THEN 'NULL' ELSE $key$'key ' || (random() * 9)::int$key$ END);
 END $$;
 
