@@ -392,7 +392,7 @@ Datum
 rs_sql_publish(PG_FUNCTION_ARGS)
 {
 	PublishKey key = {0};
-	Publisher *publisher;
+	Publisher *volatile publisher;
 	char *volatile id = NULL;
 
 	if (PG_ARGISNULL(ARG_QUEUE))
