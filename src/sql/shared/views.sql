@@ -86,7 +86,6 @@ FROM ruststream_internal.visible_subscription AS s
 			JOIN pg_catalog.pg_class AS o
 				ON o.relname = q.attached_as[2] AND o.relnamespace = to_regnamespace(quote_ident(q.attached_as[1]))
 		WHERE q.relation = s.queue AND o.oid <> s.queue AND o.relkind IN ('r', 'p')
-			AND NOT EXISTS (SELECT FROM ruststream_internal.subscription AS l WHERE l.queue = o.oid)
 		LIMIT 1) AS r ON true
 	CROSS JOIN LATERAL (
 		SELECT CASE
@@ -99,7 +98,7 @@ FROM ruststream_internal.visible_subscription AS s
 				ARRAY['broken',
 					CASE WHEN s.is_member THEN coalesce(d.problem, c.broken) ELSE 'its owner can see the reason' END]
 			WHEN r.successor IS NOT NULL THEN
-				ARRAY['broken', format('table %1$s has taken the name of its queue %2$s, and is not served: '
+				ARRAY['broken', format('table %1$s has taken the name of its queue %2$s: move the remaining tasks, '
 					'unsubscribe, attach %1$s and subscribe to it, or attach %2$s again to keep it',
 					r.successor, s.queue)]
 			WHEN b.waits >= 3 THEN

@@ -107,6 +107,9 @@ sub test_replacement
 	like(rows($problem), qr/^table job has taken the name of its queue job_old/, 'status shows a replaced table');
 	is(messages("SELECT ruststream.create_queue('job', partition_key => true)"), '', 'an empty table is attached silently');
 	isnt(rows($problem), '', '.. and is still not served');
+	subscribe("'other', 'job', NULL");
+	isnt(rows($problem), '', '.. by this subscription, even if it has another one');
+	rows("SELECT ruststream.unsubscribe('other')");
 	rows("SELECT ruststream.create_queue('job_old', partition_key => true)");
 	is(rows($problem), '', 'attaching the old table accepts its new name');
 	like(messages('DROP TABLE job_old') . ($database eq 'plain' ? subscribe("'next', 'job', NULL") : ''),
