@@ -302,6 +302,20 @@ CALL ruststream.drain('work');
 SELECT id, attempt FROM effect ORDER BY id;
 TABLE rows;
 
+-- It also holds if the handler would turn that error into an outcome.
+CREATE FUNCTION book(task jsonb) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
+BEGIN
+	INSERT INTO rs_commits.entry VALUES (7);
+	INSERT INTO rs_commits.entry VALUES (-7);
+	RETURN ruststream.ack();
+EXCEPTION WHEN assert_failure THEN
+	RETURN ruststream.discard();
+END $$;
+SELECT ruststream.subscribe('book', ruststream.create_queue('booking'), 'book', workers => 0, deliveries_per_commit => 10, max_commit_wait => '1 s');
+INSERT INTO booking (payload) SELECT '{}' FROM generate_series(1, 5);
+CALL ruststream.drain('book');
+SELECT count(*), ruststream.unsubscribe('book') FROM entry WHERE amount = 7;
+
 -- Everything that a handler leaves in the session is removed before the next delivery.
 CREATE ROLE regress_rs_commits;
 CREATE FUNCTION leave(what text) RETURNS void LANGUAGE plpgsql AS $$

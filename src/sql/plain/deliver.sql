@@ -207,9 +207,11 @@ BEGIN
 				IF ruststream_internal.is_transient(error) OR ruststream_internal.is_cancel(error) THEN
 					RAISE SQLSTATE 'RS000';
 				END IF;
-				-- An earlier delivery has made all constraints immediate, and SQL cannot undo that.  A trigger can
-				-- raise any error, so repeat the task alone before an attempt counts.
-				IF i > 1 AND EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred) THEN
+			END IF;
+			-- An earlier delivery has made all constraints immediate, and SQL cannot undo that.  A trigger can raise
+			-- any error, which the handler can turn into an outcome.  So repeat the task alone before that counts.
+			IF i > 1 AND (error.code IS NOT NULL OR is_transactional AND (d.answer).action <> 'ack') THEN
+				IF EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred) THEN
 					state.single_rows := cardinality(done) + 1; -- each report below subtracts one
 					EXIT;
 				END IF;
