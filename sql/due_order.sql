@@ -74,7 +74,7 @@ CALL ruststream.drain('fifo');
 SELECT ids FROM delivered();
 
 -- Attaching refuses nullable columns.  Both ways of the hint work, and neither rewrites the table.
-CREATE TABLE "Own" (id int PRIMARY KEY, "Rank" int, due timestamptz);
+CREATE TABLE "Own" (id int PRIMARY KEY, "Rank" int DEFAULT 5, due timestamptz);
 INSERT INTO "Own" VALUES (1, NULL, NULL);
 SELECT pg_relation_filenode('"Own"') AS file \gset
 CREATE FUNCTION follow_hint(priority name, retry_after name) RETURNS SETOF text LANGUAGE plpgsql AS $$

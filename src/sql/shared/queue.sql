@@ -96,6 +96,11 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	is_time boolean := role = 'retry_after';
+	-- Another default for a priority would change which tasks are urgent.
+	usual_priority pg_catalog.text := coalesce((
+		SELECT pg_get_expr(d.adbin, d.adrelid)
+		FROM pg_attribute AS a JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+		WHERE a.attrelid = relation AND a.attname = column_name), '0');
 BEGIN
 	RAISE object_not_in_prerequisite_state USING
 		MESSAGE = format('%s column %I of table %s may be null', role, column_name, relation),
@@ -110,9 +115,11 @@ BEGIN
 			'ALTER TABLE %1$s DROP CONSTRAINT ruststream_filled; '
 			'Or add a new column, which rewrites no row, and name it in %5$s_column: '
 			'ALTER TABLE %1$s ADD task_%5$s %6$s NOT NULL DEFAULT %4$s;'
-			|| CASE WHEN is_time THEN ' ALTER TABLE %1$s ALTER task_%5$s SET DEFAULT %3$s;' ELSE '' END,
-			relation, column_name, CASE WHEN is_time THEN 'clock_timestamp()' ELSE '0' END,
-			CASE WHEN is_time THEN 'now()' ELSE '0' END, role, CASE WHEN is_time THEN 'timestamptz' ELSE 'integer' END);
+			|| CASE WHEN is_time THEN ' ALTER TABLE %1$s ALTER task_%5$s SET DEFAULT %3$s;' ELSE '' END
+			|| ' Workers then ignore the old column, so first copy its values for the waiting tasks.',
+			relation, column_name, CASE WHEN is_time THEN 'clock_timestamp()' ELSE usual_priority END,
+			CASE WHEN is_time THEN 'now()' ELSE usual_priority END,
+			role, CASE WHEN is_time THEN 'timestamptz' ELSE 'integer' END);
 END $$;
 
 -- Warn if the default of a retry_after column is a literal.  Evaluating the default instead could run a user's code.
