@@ -447,13 +447,12 @@ FROM (VALUES
 	('park_others', $template$[[coalescing: UPDATE {table} AS q
 			SET {retry_after}=GREATEST(until, {parked}), {attempt}={next_attempt}
 			WHERE {is_named} AND q.{id} = ANY (ARRAY({others}
-				AND (q.{retry_after} IS NULL
-					OR q.{retry_after} <= GREATEST(until, now + make_interval(secs => {longest_retry_seconds})))
+				AND q.{retry_after} <= GREATEST(until, now + make_interval(secs => {longest_retry_seconds}))
 				{lock_rows}));]]$template$),
 	('unsettled', $template$PERFORM WHERE NOT {is_named}
 			OR EXISTS (SELECT FROM {table} AS q WHERE {this_row} AND {own_rows});$template$),
 	('claimable', $template$PERFORM FROM {table} AS q WHERE q.{id} = ANY (array_append(others, id)) AND {own_rows}
-			[[retry_after: AND (q.{retry_after} IS NULL OR q.{retry_after} <= until)]] LIMIT 1;$template$),
+			[[retry_after: AND q.{retry_after} <= until]] LIMIT 1;$template$),
 	('due', $template$PERFORM FROM {table} AS q WHERE {own_rows} {due};$template$)) AS o (name, statement);
 $$;
 
