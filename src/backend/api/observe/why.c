@@ -53,7 +53,7 @@ look(RsSubscription *subscription, void *arg)
 	RsValues values;
 
 	why->subscription = subscription;
-	if (!rs_may_plan_for_caller(why->row))
+	if (!why->may_plan)
 		return;
 	rs_use_owners_settings(subscription);
 	why->plans = rs_plans_create(table_of_task(&subscription->queue, task), context);
@@ -92,6 +92,7 @@ choose_subscription(RsWhy *why, const RsRow *row)
 	why->row = row;
 	why->name = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
 	why->is_member = has_privs_of_role(GetUserId(), rs_subscription_owner(row));
+	why->may_plan = rs_may_plan_for_caller(row);
 	if (!rs_subscription_is_copied(row))
 	{
 		why->problem = rs_look(row, look, why, &why->locked);

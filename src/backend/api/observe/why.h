@@ -28,12 +28,13 @@ typedef struct RsWhy
 	const RsRow *row;
 	char *name;
 	bool is_member; /* the caller is a member of its owner */
+	bool may_plan;  /* the result of rs_may_plan_for_caller */
 	RsSubscription *subscription;
 	RsPlans *plans;
 	ErrorData *problem;
 	char *problem_remedy; /* SQL that fixes the problem, or NULL */
 
-	/* These need queries, so they are known only if rs_may_plan_for_caller. */
+	/* These need queries, so they are known only if may_plan. */
 	bool is_visible; /* its owner sees the task */
 	Datum first;     /* the task of the same group or partition key that goes first */
 	bool has_first;

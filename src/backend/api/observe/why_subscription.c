@@ -188,8 +188,7 @@ rs_why_is_hidden(RsWhy *why)
 	 * If row-level security does not apply to the owner, the task is not hidden.  is_visible can
 	 * still be false, because the task may be newer than the snapshot, or may have just finished.
 	 */
-	if (!rs_may_plan_for_caller(why->row) ||
-		!rs_has_policies_for(why->relid, why->subscription->owner))
+	if (!why->may_plan || !rs_has_policies_for(why->relid, why->subscription->owner))
 		return false;
 	/* Ignore errors, because a policy that fails does not show that the task is hidden. */
 	(void) rs_look(why->row, check_update_policies, why, &why->locked);
