@@ -37,6 +37,9 @@ WITH target AS (
     WHERE i.indisunique AND i.indrelid IN (TABLE target)
         OR (SELECT i.indkey::int2[] <@ array_agg(attnum) AND bool_or(is_in_our_indexes)
             FROM role WHERE relation = i.indrelid AND attnum = ANY (i.indkey))
+        -- The delay index of create_queue has a CASE expression.
+        OR i.indrelid IN (SELECT relation FROM role) AND '{case, partition_key}'
+            <@ ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = i.indexrelid)
 )
 SELECT n.nspname, pg_table_is_visible(c.oid), c.relname, o.kind, o.name
 FROM object AS o JOIN pg_class AS c ON c.oid = o.relation
