@@ -46,13 +46,14 @@ CREATE TABLE log (n serial, key text);
 CREATE FUNCTION handle(task q) RETURNS void LANGUAGE sql AS 'INSERT INTO log (key) VALUES (task.partition_key)';
 SELECT ruststream.subscribe('q', 'q', 'handle', workers => 0, fair => true, lease => '1 h');
 SQL
-	$add->(q{'large'}, 50);
+	# Fill several blocks, so that in both measurements a lease moves its row to another block.
+	$add->(q{'large'}, 500);
 	$add->(q{'small'}, 2);
 	my $before = $blocks->();
 	$ask->("DELETE FROM q WHERE partition_key = 'small'");
 	$add->(q{'large'}, $backlog);
 	$add->(q{'small'}, 2);
-	cmp_ok($blocks->(), '<', 3 * $before, "$edition, $form: the cost of a claim does not depend on the backlog");
+	cmp_ok($blocks->(), '<', 2 * $before, "$edition, $form: the cost of a claim does not depend on the backlog");
 
 	# Let the turns continue after the last key.
 	$claim->() eq 'small' or $claim->();

@@ -57,7 +57,7 @@ BEGIN
 		WHEN 'delete next' THEN DELETE FROM jobs WHERE id > job.id AND payload = '"deleted"';
 		WHEN 'publish again' THEN INSERT INTO jobs (id, payload) VALUES (job.id - 1, '"again"') ON CONFLICT DO NOTHING;
 		WHEN 'change own' THEN UPDATE jobs SET headers = '{}' WHERE id = job.id;
-		WHEN 'overtake' THEN INSERT INTO jobs (id, payload) VALUES (-1, '"early"');
+		WHEN 'overtake' THEN INSERT INTO jobs (id, retry_after, payload) VALUES (-1, 'epoch', '"early"');
 		WHEN 'set' THEN SET work_mem = '123 kB'; PERFORM pg_advisory_lock(123);
 		ELSE NULL;
 	END CASE;
@@ -154,7 +154,7 @@ if (long_run())
 	cmp_ok(reads_of('jobs', backlog(2000), q{CALL ruststream.drain('jobs')}), '<', 30_000, 'most claims continue behind the finished rows');
 	$snapshot->quit;
 	is(run_as('app', insert('overtake'), backlog(1000), q{CALL ruststream.drain('jobs', 300)}, q{SELECT word FROM app.done WHERE id < 0}), 'early',
-		'a smaller id that arrives later does not wait for the whole backlog');
+		'a row that arrives later with an earlier time does not wait for the whole backlog');
 	run_as('app', 'TRUNCATE app.jobs, app.done');
 }
 
