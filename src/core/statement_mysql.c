@@ -622,7 +622,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_DEPTH] =
 		{.statements =
 			 {"SELECT COUNT(CASE WHEN ruststream_counted.leased = 0"
-			  " AND ruststream_counted.due <= {retry_after:now}"
+			  "[retry_after: AND ruststream_counted.due <= {retry_after:now}]"
 			  " THEN 1 END),"
 			  " COUNT(CASE WHEN ruststream_counted.leased = 0"
 			  " AND ruststream_counted.due > {retry_after:now} THEN 1 END),"

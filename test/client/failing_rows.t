@@ -65,6 +65,7 @@ for my $name (sort keys %ENGINE)
 			$prepare->($roles, qw(--retry-delay 1ms));
 			$sql->('INSERT INTO jobs (id, payload, urgency, part) VALUES ' . join(', ', map { "($_, NULL, -$_, 'k$_')" } 1 .. $BAD)
 				  . ", (5000, 'x', 1, 'k$BAD'), (5001, 'x', 1, 'good')");
+			like(must('status', $url), qr/^s .* @{[ $BAD + 2 ]} /m, "$name: rows without a time count as ready, and so make a round longer");
 			$works_until->('EXISTS (SELECT 1 FROM seen WHERE id = 5001)', "a good row passes $BAD bad rows (@$roles)");
 		}
 		is($sql->('SELECT COUNT(*) FROM seen'), 1, "$name: a row waits behind the failing row of its key");
