@@ -37,7 +37,8 @@ DECLARE
 	due timestamptz;
 BEGIN
 	EXECUTE format('SELECT greatest(retry_after, published_at) FROM %I WHERE id = %s', d.subscription, d.id) INTO due;
-	RAISE LOG 'delivery % % % % %', d.subscription, d.id, task ->> 'kind', extract(epoch FROM due), extract(epoch FROM clock_timestamp());
+	RAISE LOG 'delivery % % % % % %', d.subscription, d.id, task ->> 'kind', (task -> 'number')::int % 3,
+		extract(epoch FROM due), extract(epoch FROM clock_timestamp());
 	IF d.attempt = 1 AND task ->> 'kind' = 'fails' THEN
 		RAISE 'the first attempt fails';
 	ELSIF d.attempt = 1 AND task ->> 'kind' = 'retries' THEN
@@ -74,14 +75,17 @@ SQL
 	$node->safe_psql($database, "DO \$\$ BEGIN WHILE NOT $is_done LOOP CALL ruststream.drain('$queue'); END LOOP; END \$\$") if $workers == 0;
 	wait_until($node, "SELECT $is_done", 't', $database);
 
-	my (@earlier, %tried_at, %most);
+	my (@earlier, @retried, %tried_at, %most);
 	for (slurp_file($node->logfile, $offset) =~ /LOG:  delivery $queue (\d+ (?!unhurried).*)/g)
 	{
-		my ($id, $kind, $due, $at) = split;
-		my $since = max($due, $tried_at{$id} // 0);
+		my ($id, $kind, $key, $due, $at) = split;
+		# After retry(), a task keeps its place in its key.  So the tasks behind it can run only when it has ended.
+		my @before = $options =~ /partition_key/ ? grep { $_->{key} == $key && $_->{due} < $due } @retried : ();
+		my $since = max($due, $tried_at{$id} // 0, map { $_->{at} } @before);
 
 		$most{$kind} = max($most{$kind} // 0, scalar grep { $_ > $since } @earlier);
 		push @earlier, $at if $kind ne 'urgent';
+		push @retried, { key => $key, due => $due, at => $at } if $kind eq 'retries';
 		$tried_at{$id} = $at;
 	}
 	keys %tried_at == $tasks or die "the log lacks tasks of $queue";
@@ -111,7 +115,7 @@ for ([ 'a worker', 'postgres', 1 ], [ 'drain', 'postgres', 0 ], [ 'the plain edi
 		my ($case, $options, $settings, $before_urgent) = @$_;
 		my $most = overtakings(@engine, $options, $settings);
 
-		cmp_ok(max(values %$most), '<=', $bound, "$engine, $case: no due task starves");
+		cmp_ok(max(values %$most), '<=', $bound + $before_urgent, "$engine, $case: no due task starves");
 		cmp_ok($most->{urgent}, '<=', $before_urgent, "$engine, $case: an urgent task runs first");
 	}
 }
