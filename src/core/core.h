@@ -497,8 +497,9 @@ typedef enum rs_operation
 #define RS_STATE_ROWS_LEFT "01R01"
 
 /*
- * Detects that a drain only goes round rows that ask for delays.  It watches one delayed row.  If
- * that does not return, it watches another one for twice as long, so it needs no list of rows.
+ * Detects that a drain only repeats rows that ask for delays.  As in Brent's cycle detection, it
+ * watches one delayed row.  If that does not return, it watches another one for twice as long, so
+ * it needs no list of rows.
  */
 typedef struct rs_delay_cycle
 {

@@ -76,7 +76,7 @@
 	"[headers:" WHERE " ifnull(CASE WHEN json_valid({headers}) THEN"                               \
 	" json_extract({headers}, '$.\"ruststream-origin-" what "\"') END, " here ") = " here "]"
 
-/* A value of {due} as a time that time.c reads.  An unreadable time becomes NULL. */
+/* Convert a value of {due} to a text for rs_time_parse.  An unreadable time becomes NULL. */
 #define AS_TEXT(due) "strftime('%Y-%m-%dT%H:%M:%f+00:00', " due ")"
 
 /* All dead letters, or the one with this id. */

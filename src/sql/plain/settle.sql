@@ -569,7 +569,8 @@ BEGIN
 	state.cursor := ruststream_internal.advance(state.cursor, s, d, is_drain => state.is_work IS false);
 	RETURN state;
 END $$;
--- Detect that a drain only goes round rows that ask for delays, as the core's rs_delay_cycle_count does.
+
+-- Detect that a drain only repeats rows that ask for delays, as the core's rs_delay_cycle_count does.
 CREATE OR REPLACE FUNCTION ruststream_internal.count_delay(
 	state ruststream_internal.state, s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS ruststream_internal.state
