@@ -53,6 +53,8 @@ sub check
 	# The clock may have passed a row since the last run.
 	is(ask(differences($name, "${name}_query")), '', 'and is right') if $name ne 'trailing_sum';
 	ask("SELECT ruststream.unsubscribe('$name')");
+	# If a worker was using the tables, the supervisor locks them later to drop the triggers.
+	wait_until($node, 'SELECT NOT EXISTS (SELECT FROM ruststream_internal.pending)');
 	return $rows;
 }
 

@@ -88,7 +88,14 @@ $locker->query_safe('BEGIN; LOCK sale, store, joined IN EXCLUSIVE MODE; REFRESH 
 is(answer($survey), $expected, 'it takes no lock above ACCESS SHARE');
 $locker->query_safe('LOCK sale');
 like(answer(refusal(q{'joined'})), qr/is locked\.$/, 'a locked table does not block it');
+
+my $asker = $node->open_session('postgres');
+$asker->do("SET deadlock_timeout = '1 h'");
+$asker->do(refusal(q{'joined'}), { pg_async => DBD::Pg::PG_ASYNC() });
+wait_until($node, "SELECT EXISTS (SELECT FROM pg_locks WHERE waitstart < now() - interval '20 ms')");
 $locker->query_safe('ROLLBACK');
+cmp_ok($asker->pg_result, '==', 0, 'a short lock is no reason to refuse a view');
+$asker->disconnect;
 $locker->quit;
 
 like(answer(refusal(q{'volatile'})), qr/^View public.volatile can change .* Pass refresh_interval/, 'a refusal has its reason and hint');

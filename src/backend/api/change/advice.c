@@ -7,7 +7,9 @@
  * reads.  All calls of one query share one analysis per subscription.
  *
  * One query can cover all views, so a broken or locked one must neither fail nor block it.
- * Each analysis has a read-only subtransaction, whose rollback also releases its locks.
+ * Each analysis has a read-only subtransaction, whose rollback also releases its locks.  It
+ * outlasts a short lock, such as the supervisor's while that drops a trigger.  After one wait has
+ * timed out, the query waits no more.
  *
  *-------------------------------------------------------------------------
  */
@@ -16,6 +18,7 @@
 #include "backend/api/change/member.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
+#include "backend/deadlock.h"
 
 #include "access/xact.h"
 #include "catalog/namespace.h"
@@ -58,6 +61,7 @@ typedef struct Cache
 	MemoryContext context;
 	MemoryContextCallback at_end;
 	List *analyses;
+	bool has_timed_out; /* a wait for a lock has failed */
 } Cache;
 
 /* That of the query that has called last, or NULL if that query has ended. */
@@ -107,12 +111,14 @@ enter_preview(Oid view, NullableDatum key)
 
 /* Return the derived table with its costs.  The caller must roll back its subtransaction. */
 static const RsDerived *
-find_costs(const Analysis *analysis)
+find_costs(const Cache *cache, const Analysis *analysis)
 {
+	/* Give up before the check for deadlocks can abort a migration that waits for us. */
+	int patience = cache->has_timed_out ? 1 : Max(rs_usual_deadlock_timeout() / 2, 1);
 	RsDerived *derived;
 
 	XactReadOnly = true;
-	rs_use_setting("lock_timeout", "1ms");
+	rs_use_setting("lock_timeout", psprintf("%d", patience));
 	if (analysis->subscription != 0)
 		derived = enter_stored(analysis->subscription);
 	else
@@ -145,7 +151,7 @@ copy_costs(const List *costs)
 
 /* Answer a request.  Raise an error only if the query or its transaction must end. */
 static Analysis *
-analyze(const Analysis *request)
+analyze(Cache *cache, const Analysis *request)
 {
 	MemoryContext context = CurrentMemoryContext;
 	ResourceOwner owner = CurrentResourceOwner;
@@ -157,7 +163,7 @@ analyze(const Analysis *request)
 	MemoryContextSwitchTo(CurTransactionContext);
 	PG_TRY();
 	{
-		const RsDerived *derived = find_costs(request);
+		const RsDerived *derived = find_costs(cache, request);
 
 		MemoryContextSwitchTo(context);
 		analysis->key = rs_copy_node(derived->definition.key);
@@ -178,7 +184,10 @@ analyze(const Analysis *request)
 	if (ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_OPERATOR_INTERVENTION)
 		ReThrowError(error);
 	if (error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE)
+	{
+		cache->has_timed_out = true;
 		error->message = pstrdup("the view or one of its tables is locked");
+	}
 	analysis->failure = error;
 	return analysis;
 }
@@ -217,7 +226,7 @@ analysis_of(Cache *cache, int32 id)
 			return lfirst(cell);
 	}
 	save = MemoryContextSwitchTo(cache->context);
-	cache->analyses = lappend(cache->analyses, analyze(&(Analysis){.subscription = id}));
+	cache->analyses = lappend(cache->analyses, analyze(cache, &(Analysis){.subscription = id}));
 	MemoryContextSwitchTo(save);
 	return llast(cache->analyses);
 }
@@ -309,7 +318,8 @@ rs_sql_explain(PG_FUNCTION_ARGS)
 	InitMaterializedSRF(fcinfo, 0);
 	if (PG_ARGISNULL(0) || is_partial_aggregate(PG_GETARG_OID(0)))
 		return (Datum) 0;
-	analysis = analyze(&(Analysis){.view = PG_GETARG_OID(0), .given_key = fcinfo->args[1]});
+	analysis = analyze(cache_in(fcinfo->flinfo->fn_mcxt),
+					   &(Analysis){.view = PG_GETARG_OID(0), .given_key = fcinfo->args[1]});
 	if (analysis->failure != NULL)
 	{
 		values[METHOD] = "refused";
