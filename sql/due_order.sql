@@ -41,6 +41,19 @@ SELECT count(ruststream.publish('jobs', '1'));
 SELECT priority, retry_after = 'epoch' AS is_constant FROM jobs;
 SELECT oldest < '1 h' AS is_young FROM ruststream.status WHERE subscription = 'jobs';
 
+-- That holds for every column, and for the default of a domain.  A group without a default must be given.
+CREATE DOMAIN lane AS text DEFAULT 'of the domain';
+CREATE TABLE filled (id serial PRIMARY KEY, lane lane DEFAULT 'mail', key text DEFAULT 'k', attempt int DEFAULT 3,
+	headers jsonb DEFAULT '{"a": "b"}', payload jsonb DEFAULT '1');
+SELECT ruststream.attach_queue('filled', 'id', group_column => 'lane', partition_key_column => 'key', attempt_column => 'attempt',
+	headers_column => 'headers', payload_column => 'payload', delete_finished => true);
+SELECT ruststream.publish('filled', NULL), ruststream.publish('filled', '2', group_name => 'given');
+ALTER TABLE filled ALTER lane DROP DEFAULT;
+SELECT ruststream.publish('filled', '3');
+ALTER TABLE filled ALTER lane TYPE text;
+SELECT ruststream.publish('filled', '4');
+SELECT * FROM filled ORDER BY id;
+
 -- Only a queue without FIFO groups or keys gets a warning for such a default.
 \set ordered 'SELECT ruststream.create_queue(''keys'', partition_key => true), ruststream.create_queue(''fifo'', groups => true, fifo => true)'
 :ordered;

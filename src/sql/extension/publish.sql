@@ -9,7 +9,7 @@
  *
  *	payload		stored in the payload column, whose type is jsonb, json, text,
  *				varchar, or bytea (the JSON text in UTF-8)
- *	group_name	the task's group; required if the queue has groups
+ *	group_name	the task's group; required if the group column has no default
  *	priority	tasks with a smaller priority are delivered first
  *	delay		deliver the task only after this time has passed
  *	headers		a JSON object whose values are strings

@@ -32,7 +32,9 @@ BEGIN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('queue %s has no column for %s', queue, missing),
 			HINT = format('Leave out %s, or attach the queue with such a column.', missing);
-	ELSIF q.group_column IS NOT NULL AND group_name IS NULL THEN
+	ELSIF q.group_column IS NOT NULL AND group_name IS NULL
+		AND ruststream_internal.lacks_default(queue, q.group_column)
+	THEN
 		RAISE null_value_not_allowed USING
 			MESSAGE = format('queue %s has groups, so group_name is needed', queue),
 			HINT = 'Name the group that the task is for.';
@@ -48,9 +50,7 @@ BEGIN
 			HINT = 'Use INSERT for payloads of this type.';
 	END IF;
 	-- A task without headers gets the column's default, or else an empty object.
-	IF headers IS NULL AND EXISTS (
-		SELECT FROM pg_attribute AS a WHERE a.attrelid = queue AND a.attname = q.headers_column AND NOT a.atthasdef)
-	THEN
+	IF headers IS NULL AND ruststream_internal.lacks_default(queue, q.headers_column) THEN
 		headers := '{}';
 	END IF;
 	RETURN (

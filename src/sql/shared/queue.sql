@@ -122,6 +122,18 @@ BEGIN
 			role, CASE WHEN is_time THEN 'timestamptz' ELSE 'integer' END);
 END $$;
 
+-- Return true if the column exists, and would be NULL when an INSERT omits it.  A domain can have a default, too.
+CREATE OR REPLACE FUNCTION ruststream_internal.lacks_default(relation regclass, column_name name)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN EXISTS (SELECT FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = a.atttypid
+		WHERE a.attrelid = relation AND a.attname = column_name
+			AND NOT a.atthasdef AND a.attidentity = '' AND t.typdefault IS NULL);
+END $$;
+
 -- Warn if the default of a retry_after column is a literal.  Evaluating the default instead could run a user's code.
 CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_constant_time(relation regclass, column_name name)
 RETURNS void

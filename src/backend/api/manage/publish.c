@@ -92,12 +92,14 @@ static bool
 column_lacks_default(Oid relid, AttrNumber attnum)
 {
 	HeapTuple tuple = SearchSysCache2(ATTNUM, ObjectIdGetDatum(relid), Int16GetDatum(attnum));
+	Form_pg_attribute column;
 	bool result;
 
 	if (!HeapTupleIsValid(tuple))
 		elog(ERROR, "cache lookup failed for attribute %d of relation %u", attnum, relid);
-	result = !((Form_pg_attribute) GETSTRUCT(tuple))->atthasdef &&
-			 ((Form_pg_attribute) GETSTRUCT(tuple))->attidentity == '\0';
+	column = (Form_pg_attribute) GETSTRUCT(tuple);
+	result = !column->atthasdef && column->attidentity == '\0' &&
+			 get_typdefault(column->atttypid) == NULL;
 	ReleaseSysCache(tuple);
 	return result;
 }
@@ -145,7 +147,7 @@ keep_given_columns(Publisher *publisher, uint32 given)
 							rs_role_word(role)));
 		if (is_given || column[role] == NULL)
 			continue;
-		if (role == RS_ROLE_GROUP)
+		if (role == RS_ROLE_GROUP && column_lacks_default(queue->relid, queue->attnum[role]))
 			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 					errmsg("queue %s has groups, but group_name is not given",
 						   rs_relation_label(queue->relid)),
