@@ -86,7 +86,7 @@ CALL ruststream.drain('jobs');
 CALL ruststream.drain('fifo');
 SELECT ids FROM delivered();
 
--- Attaching refuses nullable columns.  Both ways of the hint work, and neither rewrites the table.
+-- Attaching refuses all nullable columns at once.  Both ways of the hint work, and neither rewrites the table.
 CREATE TABLE "Own" (id int PRIMARY KEY, "Rank" int DEFAULT 5, due timestamptz);
 INSERT INTO "Own" VALUES (1, NULL, NULL);
 SELECT pg_relation_filenode('"Own"') AS file \gset
@@ -100,14 +100,21 @@ BEGIN
 EXCEPTION
 	WHEN object_not_in_prerequisite_state THEN
 		GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
-		RETURN QUERY SELECT unnest(SQLERRM || regexp_split_to_array(hint, '(?<=[.:;]) '));
+		RETURN QUERY SELECT unnest(SQLERRM || regexp_split_to_array(hint, '(?<=[.:;])\s'));
 		FOR command IN SELECT (regexp_matches(hint, '(?<=[:;] )(?:ALTER|UPDATE)[^;]*', 'g'))[1] LOOP
 			EXECUTE command;
 		END LOOP;
 END $$;
 SELECT follow_hint('Rank', 'due');
-SELECT follow_hint('Rank', 'due');
 SELECT follow_hint('Rank', 'due'), follow_hint('task_priority', 'task_retry_after'), pg_relation_filenode('"Own"') = :file AS is_same_file;
+
+-- Without a default, publish would fail, so attaching warns.
+ALTER TABLE "Own" ALTER "Rank" DROP DEFAULT, ALTER due DROP DEFAULT;
+SET client_min_messages = warning;
+\set VERBOSITY default
+SELECT follow_hint('Rank', 'due');
+\set VERBOSITY terse
+SET client_min_messages = error;
 
 -- A column that loses NOT NULL breaks the subscription until it is fixed.
 \set state 'SELECT state FROM ruststream.status WHERE subscription = ''jobs'''
@@ -116,7 +123,11 @@ ALTER TABLE jobs ALTER priority DROP NOT NULL;
 ALTER TABLE jobs ALTER priority SET NOT NULL, ALTER retry_after DROP NOT NULL;
 :state;
 CALL ruststream.drain('jobs');
-ALTER TABLE jobs ALTER retry_after SET NOT NULL;
+ALTER TABLE jobs ALTER priority DROP NOT NULL;
+INSERT INTO jobs (id, payload, priority, retry_after) VALUES (0, '"repaired"', NULL, NULL);
+SELECT explanation FROM ruststream.status WHERE subscription = 'jobs';
+SELECT remedy FROM ruststream.why('jobs', '0') \gexec
 CALL ruststream.drain('jobs');
+SELECT tasks FROM delivered();
 
 DROP SCHEMA rs_due_order CASCADE;

@@ -140,15 +140,6 @@ check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 					   "GENERATED ALWAYS",
 					   name, rs_role_word(role)),
 				errhint("Use a column that can be written."));
-	if ((role == RS_ROLE_PRIORITY || role == RS_ROLE_RETRY_AFTER) &&
-		!rs_column_is_not_null(relation, attribute->attnum))
-	{
-		NullableDatum arguments[] = {{ObjectIdGetDatum(RelationGetRelid(relation))},
-									 {NameGetDatum(&attribute->attname)},
-									 {CStringGetTextDatum(rs_role_word(role))}};
-
-		(void) rs_call_own("refuse_nullable", lengthof(arguments), arguments);
-	}
 	if (rs_role_needs_null(role) && attribute->attnotnull)
 		ereport(ERROR, errcode(ERRCODE_NOT_NULL_VIOLATION),
 				errmsg("column \"%s\" cannot be the %s column: it is NOT NULL", name,
@@ -156,6 +147,34 @@ check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 				rs_errremedy(psprintf("ALTER TABLE %s ALTER COLUMN %s DROP NOT NULL",
 									  rs_relation_label(RelationGetRelid(relation)),
 									  quote_identifier(name))));
+}
+
+/* Return the name of a role's column if that column allows NULL, and otherwise NULL. */
+static NullableDatum
+name_if_nullable(Relation relation, const RsQueue *queue, rs_role role)
+{
+	AttrNumber attnum = queue->attnum[role];
+
+	if (queue->table.column[role] == NULL || rs_column_is_not_null(relation, attnum))
+		return (NullableDatum){.isnull = true};
+	return (NullableDatum){NameGetDatum(&TupleDescAttr(queue->tupdesc, attnum - 1)->attname)};
+}
+
+/* Check that each task has a priority and a time.  One error names both columns. */
+static void
+check_order_columns(Relation relation, const RsQueue *queue)
+{
+	NullableDatum priority = name_if_nullable(relation, queue, RS_ROLE_PRIORITY);
+	NullableDatum retry_after = name_if_nullable(relation, queue, RS_ROLE_RETRY_AFTER);
+	NullableDatum arguments[] = {{ObjectIdGetDatum(queue->relid)}, priority, retry_after};
+	NullableDatum remedy;
+
+	if (priority.isnull && retry_after.isnull)
+		return;
+	remedy = rs_call_own("nullable_remedy", lengthof(arguments), arguments);
+	Assert(!remedy.isnull);
+	rs_remedy_set(TextDatumGetCString(remedy.value));
+	(void) rs_call_own("refuse_nullable", lengthof(arguments), arguments);
 }
 
 static void
@@ -670,6 +689,7 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 		queue->attnum[role] = attribute->attnum;
 		queue->type[role] = attribute->atttypid;
 	}
+	check_order_columns(relation, queue);
 	queue->table.headers_are_json = queue->type[RS_ROLE_HEADERS] == JSONOID;
 	queue->table.attempt_max = queue->type[RS_ROLE_ATTEMPT] == INT2OID   ? PG_INT16_MAX
 							   : queue->type[RS_ROLE_ATTEMPT] == INT4OID ? PG_INT32_MAX

@@ -617,6 +617,9 @@ extern int rs_errremedy(const char *sql);
  * before the code that may fail.
  */
 extern char *rs_remedy(void);
+
+/* Remember the remedy for the next error, which has a hint of its own. */
+extern void rs_remedy_set(const char *sql);
 extern void rs_remedy_clear(void);
 
 #endif /* RUSTSTREAM_CATALOG_H */

@@ -16,11 +16,17 @@
 
 static char *remedy = NULL; /* in TopMemoryContext */
 
-int
-rs_errremedy(const char *sql)
+void
+rs_remedy_set(const char *sql)
 {
 	rs_remedy_clear();
 	remedy = MemoryContextStrdup(TopMemoryContext, sql);
+}
+
+int
+rs_errremedy(const char *sql)
+{
+	rs_remedy_set(sql);
 	return errhint("Run %s.", sql);
 }
 

@@ -45,6 +45,9 @@ BEGIN
 		-- The statements of claims, settlements and redrive run as the owner of the subscription.
 		|| '{change_headers, header, is_waiting}'
 
+		-- The checks of a queue's columns run as the caller.  These read only the system catalogs.
+		|| '{lacks_default, order_columns}'
+
 		-- The views and some functions ask the nodes of Citus, which answer with the privileges of the same role.
 		|| '{adds_up_nodes, answer, ask, call_on_nodes, counters_of_nodes, digests, has_shards, is_asked, nodes_of,
 			rows_of_nodes, status_of_nodes, urgency}'

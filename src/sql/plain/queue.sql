@@ -342,7 +342,7 @@ DECLARE
 	base pg_catalog.oid;
 	typmod integer;
 BEGIN
-	SELECT c.atttypid, c.atttypmod, c.attgenerated, c.attidentity, c.atthasdef, c.attnotnull, c.attcollation, c.attnum
+	SELECT c.atttypid, c.atttypmod, c.attgenerated, c.attidentity, c.atthasdef, c.attnotnull, c.attcollation
 		INTO a FROM pg_attribute AS c
 		WHERE c.attrelid = queue.relation AND c.attname = name AND c.attnum > 0 AND NOT c.attisdropped;
 	IF NOT FOUND THEN
@@ -376,10 +376,10 @@ BEGIN
 		RAISE not_null_violation USING
 			MESSAGE = refusal || 'it is NOT NULL',
 			HINT = format('Run ALTER TABLE %s ALTER COLUMN %I DROP NOT NULL.', queue.relation, name);
-	ELSIF role IN ('priority', 'retry_after') AND (NOT a.attnotnull OR EXISTS (SELECT FROM pg_constraint AS c
-		WHERE c.conrelid = queue.relation AND c.contype = 'n' AND c.conkey = ARRAY[a.attnum] AND NOT c.convalidated))
-	THEN
-		PERFORM ruststream_internal.refuse_nullable(queue.relation, name, role);
+	ELSIF role IN ('priority', 'retry_after') AND ruststream_internal.if_nullable(queue.relation, name) IS NOT NULL THEN
+		PERFORM ruststream_internal.refuse_nullable(queue.relation,
+			ruststream_internal.if_nullable(queue.relation, queue.priority_column),
+			ruststream_internal.if_nullable(queue.relation, queue.retry_after_column));
 	ELSIF role = 'id' AND NOT a.attnotnull THEN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = format('id column %I of table %s may be null', name, queue.relation),
@@ -428,6 +428,19 @@ BEGIN
 	IF queue.lock_key IS NOT NULL THEN
 		PERFORM ruststream_internal.lock_key(queue);
 	END IF;
+END $$;
+
+-- Return the name of a column if it allows NULL, and otherwise NULL.  Since PostgreSQL 18, NOT NULL can be NOT VALID.
+CREATE OR REPLACE FUNCTION ruststream_internal.if_nullable(relation regclass, column_name name)
+RETURNS name
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT a.attname FROM pg_attribute AS a
+		WHERE a.attrelid = relation AND a.attname = column_name AND (NOT a.attnotnull OR EXISTS (
+			SELECT FROM pg_constraint AS c
+			WHERE c.conrelid = relation AND c.contype = 'n' AND c.conkey = ARRAY[a.attnum] AND NOT c.convalidated)));
 END $$;
 
 /*
@@ -630,6 +643,7 @@ BEGIN
 		EXECUTE format('LOCK ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', queue.relation);
 		PERFORM ruststream_internal.store_queue(queue);
 	END IF;
+	PERFORM ruststream_internal.warn_of_no_default(queue.relation, queue.priority_column, queue.retry_after_column);
 	IF NOT queue.fifo AND queue.partition_key_column IS NULL THEN
 		PERFORM ruststream_internal.warn_of_constant_time(queue.relation, queue.retry_after_column);
 	END IF;

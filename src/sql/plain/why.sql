@@ -486,7 +486,9 @@ BEGIN
 			GET STACKED DIAGNOSTICS hint = PG_EXCEPTION_HINT;
 			cause := 'broken';
 			explanation := upper(left(SQLERRM, 1)) || substr(SQLERRM, 2) || '.';
-			remedy := substring(hint FROM '^Run (.*)[.]$');
+			remedy := coalesce(substring(hint FROM '^Run (.*)[.]$'), ruststream_internal.nullable_remedy(queue,
+				ruststream_internal.if_nullable(queue, found_queue.priority_column),
+				ruststream_internal.if_nullable(queue, found_queue.retry_after_column)));
 			RETURN;
 	END;
 	PERFORM pg_stat_clear_snapshot();

@@ -86,26 +86,43 @@ BEGIN
 END $$;
 
 /*
- * Refuse a priority or retry_after column that allows NULL.  No command of the hint reads or rewrites the table while
- * it blocks other sessions.  A volatile default for a new column would, and so would SET NOT NULL without the check.
+ * Return a row for each of the two columns whose name is not NULL, with the type and the default that we recommend,
+ * and a value for existing rows.  A priority keeps its default, because another would change which tasks are urgent.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.refuse_nullable(relation regclass, column_name name, role text)
+CREATE OR REPLACE FUNCTION ruststream_internal.order_columns(relation regclass, priority name, retry_after name)
+RETURNS TABLE (role text, column_name name, type text, for_new_rows text, for_old_rows text)
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT 'priority', priority, 'integer', usual, usual
+FROM coalesce((
+	SELECT pg_get_expr(d.adbin, d.adrelid)
+	FROM pg_attribute AS a JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+	WHERE a.attrelid = relation AND a.attname = priority), '0') AS usual
+WHERE priority IS NOT NULL
+UNION ALL
+SELECT 'retry_after', retry_after, 'timestamptz', 'clock_timestamp()', 'now()' WHERE retry_after IS NOT NULL;
+$$;
+
+/*
+ * Refuse these columns, which allow NULL.  Either name can be NULL.  No command of the hint reads or rewrites the table
+ * while it blocks other sessions.  A volatile default for a new column would, and so would SET NOT NULL without the
+ * check.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_nullable(relation regclass, priority name, retry_after name)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	is_time boolean := role = 'retry_after';
-	-- Another default for a priority would change which tasks are urgent.
-	usual_priority pg_catalog.text := coalesce((
-		SELECT pg_get_expr(d.adbin, d.adrelid)
-		FROM pg_attribute AS a JOIN pg_attrdef AS d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
-		WHERE a.attrelid = relation AND a.attname = column_name), '0');
+	c pg_catalog.record;
+	names pg_catalog.text;
+	hint pg_catalog.text;
 BEGIN
-	RAISE object_not_in_prerequisite_state USING
-		MESSAGE = format('%s column %I of table %s may be null', role, column_name, relation),
-		DETAIL = 'Tasks are ordered by this column, so each task needs a value.',
-		HINT = format('Make the column NOT NULL. Statements that write an explicit NULL then fail. '
+	FOR c IN SELECT * FROM ruststream_internal.order_columns(relation, priority, retry_after) LOOP
+		names := concat_ws(' and ', names, format('%s column %I', c.role, c.column_name));
+		hint := concat_ws(E'\n', hint, format(
+			'Make column %2$I NOT NULL. Statements that write an explicit NULL then fail. '
 			'Commit each of these commands separately, and on a large table run the UPDATE in batches: '
 			'ALTER TABLE %1$s ALTER %2$I SET DEFAULT %3$s; '
 			'UPDATE %1$s SET %2$I = %4$s WHERE %2$I IS NULL; '
@@ -115,12 +132,28 @@ BEGIN
 			'ALTER TABLE %1$s DROP CONSTRAINT ruststream_filled; '
 			'Or add a new column, which rewrites no row, and name it in %5$s_column: '
 			'ALTER TABLE %1$s ADD task_%5$s %6$s NOT NULL DEFAULT %4$s;'
-			|| CASE WHEN is_time THEN ' ALTER TABLE %1$s ALTER task_%5$s SET DEFAULT %3$s;' ELSE '' END
+			|| CASE c.role WHEN 'retry_after' THEN ' ALTER TABLE %1$s ALTER task_%5$s SET DEFAULT %3$s;' ELSE '' END
 			|| ' Workers then ignore the old column, so first copy its values for the waiting tasks.',
-			relation, column_name, CASE WHEN is_time THEN 'clock_timestamp()' ELSE usual_priority END,
-			CASE WHEN is_time THEN 'now()' ELSE usual_priority END,
-			role, CASE WHEN is_time THEN 'timestamptz' ELSE 'integer' END);
+			relation, c.column_name, c.for_new_rows, c.for_old_rows, c.role, c.type));
+	END LOOP;
+	IF FOUND THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('%s of table %s must be NOT NULL', names, relation),
+			DETAIL = 'Tasks are ordered by priority and time, so each task needs a value.',
+			HINT = hint;
+	END IF;
 END $$;
+
+-- Return the remedy that ruststream.why offers for the error of refuse_nullable.
+CREATE OR REPLACE FUNCTION ruststream_internal.nullable_remedy(relation regclass, priority name, retry_after name)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT string_agg(format('UPDATE %1$s SET %2$I = %3$s WHERE %2$I IS NULL; ALTER TABLE %1$s ALTER %2$I SET NOT NULL',
+	relation, c.column_name, c.for_old_rows), '; ' ORDER BY c.role)
+FROM ruststream_internal.order_columns(relation, priority, retry_after) AS c;
+$$;
 
 -- Return true if the column exists, and would be NULL when an INSERT omits it.  A domain can have a default, too.
 CREATE OR REPLACE FUNCTION ruststream_internal.lacks_default(relation regclass, column_name name)
@@ -132,6 +165,24 @@ BEGIN
 	RETURN EXISTS (SELECT FROM pg_attribute AS a JOIN pg_type AS t ON t.oid = a.atttypid
 		WHERE a.attrelid = relation AND a.attname = column_name
 			AND NOT a.atthasdef AND a.attidentity = '' AND t.typdefault IS NULL);
+END $$;
+
+-- Warn if one of these columns has no default.  That is no error, because the application may always give a value.
+CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_no_default(relation regclass, priority name, retry_after name)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	c pg_catalog.record;
+BEGIN
+	FOR c IN SELECT * FROM ruststream_internal.order_columns(relation, priority, retry_after) LOOP
+		CONTINUE WHEN NOT ruststream_internal.lacks_default(relation, c.column_name);
+		RAISE WARNING USING
+			MESSAGE = format('%s column %I of table %s has no default', c.role, c.column_name, relation),
+			DETAIL = 'ruststream.publish and INSERT fail if they omit its value.',
+			HINT = format('Run ALTER TABLE %s ALTER %I SET DEFAULT %s.', relation, c.column_name, c.for_new_rows);
+	END LOOP;
 END $$;
 
 -- Warn if the default of a retry_after column is a literal.  Evaluating the default instead could run a user's code.

@@ -237,6 +237,21 @@ store_description(Oid relid, const RsRow *row)
 		rs_catalog_update(rs_objects(false)->queue, row);
 }
 
+/* Warn if the priority or the time has no default, or one that starves retries. */
+static void
+warn_of_defaults(const RsQueue *queue, const RsRow *row)
+{
+	NullableDatum table = {ObjectIdGetDatum(queue->relid)};
+	NullableDatum priority = {rs_row_get(row, RS_QUEUE_PRIORITY_COLUMN),
+							  rs_row_isnull(row, RS_QUEUE_PRIORITY_COLUMN)};
+	NullableDatum retry_after = {rs_row_get(row, RS_QUEUE_RETRY_AFTER_COLUMN),
+								 rs_row_isnull(row, RS_QUEUE_RETRY_AFTER_COLUMN)};
+
+	(void) rs_call_own("warn_of_no_default", 3, (NullableDatum[]){table, priority, retry_after});
+	if (rs_table_ordering(&queue->table) == RS_ORDERING_NONE && !retry_after.isnull)
+		(void) rs_call_own("warn_of_constant_time", 2, (NullableDatum[]){table, retry_after});
+}
+
 /*
  * Check the description in row, and attach its table.  If that is a queue already, replace its
  * description.  A call that changes nothing takes no lock that blocks writers.
@@ -265,14 +280,7 @@ attach(RsRow *row)
 	refuse_inheritance(relid);
 	if (changes || (queue.is_distributed && !rs_nodes_know(relid, "")))
 		store_description(relid, row);
-	if (rs_table_ordering(&queue.table) == RS_ORDERING_NONE &&
-		!rs_row_isnull(row, RS_QUEUE_RETRY_AFTER_COLUMN))
-	{
-		NullableDatum column[] = {{ObjectIdGetDatum(relid)},
-								  {rs_row_get(row, RS_QUEUE_RETRY_AFTER_COLUMN)}};
-
-		(void) rs_call_own("warn_of_constant_time", lengthof(column), column);
-	}
+	warn_of_defaults(&queue, row);
 
 	missing = rs_queue_missing_indexes(&queue);
 	foreach (cell, missing)
