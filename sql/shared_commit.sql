@@ -316,6 +316,18 @@ INSERT INTO booking (payload) SELECT '{}' FROM generate_series(1, 5);
 CALL ruststream.drain('book');
 SELECT count(*), ruststream.unsubscribe('book') FROM entry WHERE amount = 7;
 
+-- A deferred trigger that never fails sees all of a handler's writes, too.
+CREATE TABLE balance (amount bigint);
+CREATE OR REPLACE FUNCTION check_sum() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+	INSERT INTO rs_commits.balance SELECT sum(amount) FROM rs_commits.entry;
+	RETURN NULL;
+END $$;
+CALL fill(:'balanced', :'balanced', :'balanced');
+CALL ruststream.drain('work');
+SELECT amount, count(*) FROM balance GROUP BY amount;
+DROP TABLE entry;
+
 -- Everything that a handler leaves in the session is removed before the next delivery.
 CREATE ROLE regress_rs_commits;
 CREATE FUNCTION leave(what text) RETURNS void LANGUAGE plpgsql AS $$

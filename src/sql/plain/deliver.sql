@@ -208,8 +208,8 @@ BEGIN
 					RAISE SQLSTATE 'RS000';
 				END IF;
 			END IF;
-			-- An earlier delivery has made all constraints immediate, and SQL cannot undo that.  A trigger can raise
-			-- any error, which the handler can turn into an outcome.  So repeat the task alone before that counts.
+			-- An earlier delivery has made all constraints immediate, and SQL cannot undo that.  The handler can turn
+			-- a violation into any error or outcome.  So repeat the task alone before that counts.
 			IF i > 1 AND (error.code IS NOT NULL OR is_transactional AND (d.answer).action <> 'ack') THEN
 				IF EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred) THEN
 					state.single_rows := cardinality(done) + 1; -- each report below subtracts one
@@ -242,6 +242,14 @@ BEGIN
 			EXIT WHEN i = cardinality(state.deliveries) OR clock_timestamp() - began >= s.max_commit_wait;
 			EXIT WHEN NOT EXISTS (
 				SELECT FROM ruststream_internal.subscription AS o WHERE o.id = s.id AND o.ctid = version);
+			-- A deferred trigger would fire in the middle of the next handler.  Unlike a foreign key, it could then do
+			-- harm without failing.  We cannot know which tables that handler writes, so the other tasks run alone.
+			IF i = 1 AND s.batch_size IS NULL THEN
+				IF EXISTS (SELECT FROM pg_constraint AS c WHERE c.condeferred AND c.contype = 't') THEN
+					state.single_rows := cardinality(state.deliveries);
+					EXIT;
+				END IF;
+			END IF;
 		END LOOP;
 	EXCEPTION
 		WHEN OTHERS OR assert_failure OR query_canceled THEN
