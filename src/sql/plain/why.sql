@@ -133,6 +133,22 @@ BEGIN
 		CASE WHEN queue.lock_key IS NULL THEN 'NULL' ELSE ruststream_internal.lock_key(queue) END,
 		own_rows, queue.id_column, id) INTO locker, lock_key;
 	task.holder := CASE WHEN locker <> '0' THEN ruststream_internal.holder(locker, NULL) END;
+	-- If the queue keeps its rows, the lock of a foreign key does not stop a claim.  SQL cannot read the mode of a row
+	-- lock, so try the lock of a claim, and release it immediately.
+	IF task.holder IS NOT NULL AND queue.processed_at_column IS NOT NULL THEN
+		BEGIN
+			EXECUTE format('SELECT FROM %s AND q.%I = %L FOR NO KEY UPDATE SKIP LOCKED', own_rows, queue.id_column, id);
+			GET DIAGNOSTICS row_count = ROW_COUNT;
+			IF row_count > 0 THEN
+				RAISE SQLSTATE 'RS000';
+			END IF;
+		EXCEPTION
+			WHEN SQLSTATE 'RS000' THEN
+				task.holder := NULL;
+			WHEN insufficient_privilege OR read_only_sql_transaction OR serialization_failure THEN
+				NULL; -- assume that the lock stops claims
+		END;
+	END IF;
 	task.key_holder := CASE WHEN lock_key IS NOT NULL THEN ruststream_internal.holder(NULL, lock_key) END;
 	IF task.ordering_group IS NOT NULL THEN
 		task.ordering_group_holder := (SELECT min(ruststream_internal.holder(NULL, g.name || task.ordering_group))

@@ -17,6 +17,7 @@ teardown { DROP TABLE line, orders; }
 
 session worker
 setup { BEGIN; }
+step why { SELECT cause = 'locked' AS is_locked FROM ruststream.why('orders', '1'); }
 step claim { SELECT id FROM ruststream.claim('orders'); }
 teardown { ROLLBACK; }
 
@@ -28,3 +29,7 @@ teardown { ROLLBACK; }
 
 permutation claim refer rival
 permutation refer claim
+
+# why blames only a lock that stops claims, and keeps no lock itself.
+permutation refer why rival
+permutation rival why
