@@ -158,6 +158,22 @@ BEGIN
 	END IF;
 END $$;
 
+-- Return true if a time zone has this name.  The SET clause restores the caller's zone.
+CREATE OR REPLACE FUNCTION ruststream_internal.is_time_zone(name text)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+SET TimeZone = 'UTC'
+AS $$
+BEGIN
+	PERFORM set_config('TimeZone', name, true);
+	-- The server accepts any name that contains a number.  Only such names need the view, which is slow.
+	RETURN name !~ '[0-9]' OR EXISTS (SELECT FROM pg_timezone_names AS z WHERE lower(z.name) = lower($1));
+EXCEPTION
+	WHEN invalid_parameter_value THEN
+		RETURN false;
+END $$;
+
 CREATE OR REPLACE FUNCTION ruststream_internal.schedule(
 	path text, path_is_set boolean, name text, schedule text, handler text, time_zone text, catch_up boolean,
 	settings jsonb)
@@ -168,10 +184,7 @@ AS $$
 BEGIN
 	IF schedule IS NULL OR handler IS NULL OR time_zone IS NULL OR catch_up IS NULL THEN
 		RAISE null_value_not_allowed USING MESSAGE = 'schedule, handler, time_zone and catch_up must not be null';
-	-- The server accepts any name that contains a number as a time zone, so check such names.
-	ELSIF time_zone ~ '[0-9]'
-		AND NOT EXISTS (SELECT FROM pg_timezone_names AS z WHERE lower(z.name) = lower(time_zone))
-	THEN
+	ELSIF NOT ruststream_internal.is_time_zone(time_zone) THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('time zone "%s" does not exist', time_zone),
 			HINT = 'Use a name from the view pg_timezone_names, such as "Europe/Berlin".';

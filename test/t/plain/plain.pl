@@ -560,4 +560,7 @@ is($error, '', 'a dropped queue can be made again');
 	q{SELECT ruststream.attach_queue('app.nested', 'id', attempt_column => 'attempt', delete_finished => true)});
 is($error, '', 'a column can have a domain over another domain');
 
+(undef, $error) = run_as('app', q{SELECT ruststream.schedule('tokyo', '@daily', 'now', time_zone => 'JST')});
+like($error, qr/"JST" does not exist\nHINT: .*pg_timezone_names/, 'an unknown time zone gets a hint');
+
 done_testing();
