@@ -106,6 +106,11 @@ on_each_engine
 		like($drain->(), qr/rows left in their backoff: \d+ or more/, '.. and leaves many rows together, so that its list has room');
 	}
 
+	# --------------------------------------------------------------- unsuitable times
+
+	like($create->('INT NOT NULL', "DATETIME NOT NULL DEFAULT $_", @lease), qr/warning: column "due" has the local time/, "the default $_ gets a warning")
+	  for $server ? ('NOW()', '(SYSDATE())', '(NOW() + INTERVAL 1 MINUTE)') : "(datetime('now', 'localtime'))";
+
 	# --------------------------------------------------------------------------- NULL
 
 	if (!$server)
@@ -113,7 +118,19 @@ on_each_engine
 		like($create->('INT', 'TEXT', @lease), qr/^0 .*warning: column "urgency" allows NULL.*\n.*warning: column "due" allows NULL/, 'NULL gets warnings');
 		return;
 	}
-	like($create->('INT NOT NULL', 'DATETIME NOT NULL DEFAULT NOW()'), qr/warning: column "due" has the local time/, 'a local default gets a warning');
+	for (['-5', "'2001-01-01'", "= '2001-01-01'"], ['(ABS(2) - 7)', '(UTC_TIMESTAMP() + INTERVAL 9 DAY)', '> NOW() + INTERVAL 7 DAY'])
+	{
+		my ($priority, $time, $is_kept) = @$_;
+		$create->("INT DEFAULT $priority", "DATETIME DEFAULT $time");
+		$sql->('INSERT INTO jobs (urgency) VALUES (NULL)');
+		for (qw(urgency due))
+		{
+			my ($alter, $update) = $attach->() =~ /"((?:ALTER|UPDATE) .*?)"/g;
+			$sql->("$alter; $update; " . $alter =~ s/NULL/NOT NULL/r);
+		}
+		$add->('new');
+		is($sql->("SELECT COUNT(*) FROM jobs WHERE urgency = -5 AND due $is_kept"), 2, "the hints keep the defaults $priority and $time");
+	}
 	for my $time ('DATETIME', 'TIMESTAMP(3) NULL')
 	{
 		$create->('SMALLINT UNSIGNED', $time);

@@ -10,8 +10,6 @@
  */
 #include "client/catalog/catalog.h"
 
-#include <ctype.h>
-
 /* The running clock.  UTC_TIMESTAMP alone is the start of a statement, which may wait for locks. */
 #define MYSQL_CLOCK                                                                                \
 	"(UTC_TIMESTAMP(6) + INTERVAL TIMESTAMPDIFF(MICROSECOND, NOW(6), SYSDATE(6)) MICROSECOND)"
@@ -46,6 +44,39 @@ clock_default(rs_dialect dialect, rs_plan *plan)
 	return rs_print(&plan->arena, "CURRENT_TIMESTAMP%s", type + strlen("timestamp"));
 }
 
+/* Return true if a default is a literal.  MySQL shows literals without quotes. */
+static bool
+is_constant(const char *value)
+{
+	return value[0] == '\'' || value[strspn(value, "0123456789-:. ")] == '\0';
+}
+
+/* Return true if a default of retry_after is a local time, which workers would read as UTC. */
+static bool
+is_local(const rs_plan *plan, const char *value, rs_dialect dialect)
+{
+	if (dialect == RS_DIALECT_SQLITE)
+		return strcasestr(value, "'localtime'") != NULL;
+	/* Of MySQL's clocks, only those named UTC_.. ignore the session's zone. */
+	return !plan->table.is_zoned[RS_ROLE_RETRY_AFTER] && !is_constant(value) &&
+		   strcasestr(value, "utc_") == NULL;
+}
+
+/* Return the default for MySQL's MODIFY, which drops a default that it does not repeat. */
+static const char *
+default_to_declare(rs_plan *plan, rs_role role)
+{
+	const char *value = column_of(plan, role)[RS_COLUMN_DEFAULT].text;
+
+	if (role == RS_ROLE_RETRY_AFTER && (value == NULL || is_local(plan, value, RS_DIALECT_MYSQL)))
+		return clock_default(RS_DIALECT_MYSQL, plan);
+	if (value == NULL)
+		return "0";
+	if (value[0] == '\'' || strcasestr(value, "CURRENT_TIMESTAMP") == value)
+		return value;
+	return rs_print(&plan->arena, is_constant(value) ? "'%s'" : "(%s)", value);
+}
+
 /*
  * Refuse a nullable column of MySQL.  The hint's statements let the application keep writing: the
  * UPDATE is short, and InnoDB adds NOT NULL online if the type stays the same.
@@ -57,7 +88,7 @@ refuse_nullable(rs_session *session, rs_plan *plan, rs_role role)
 	const char *table = rs_render(RS_DIALECT_MYSQL, plan, "{bare}");
 	const char *name = rs_render(RS_DIALECT_MYSQL, plan, is_time ? "{retry_after}" : "{priority}");
 	const char *type = column_of(plan, role)[RS_COLUMN_FULL_TYPE].text;
-	const char *value = is_time ? clock_default(RS_DIALECT_MYSQL, plan) : "0";
+	const char *value = default_to_declare(plan, role);
 
 	if (!rs_check_memory(session, &plan->arena))
 		return false;
@@ -69,8 +100,8 @@ refuse_nullable(rs_session *session, rs_plan *plan, rs_role role)
 							  "Then run the ALTER TABLE with NOT NULL. "
 							  "An explicit NULL then fails, so if your application writes or needs "
 							  "NULL there, add a new column for the queue instead.",
-							  table, name, type, value, table, name, is_time ? "'2000-01-01'" : "0",
-							  name),
+							  table, name, type, value, table, name,
+							  is_time ? "'2000-01-01'" : "DEFAULT", name),
 					 "nullable column \"%s\" cannot be the queue's %s", plan->table.column[role],
 					 rs_role_word(role));
 }
@@ -99,12 +130,10 @@ flaw_of_time(rs_dialect dialect, const rs_plan *plan)
 	if (value == NULL)
 		return NULL;
 	/* In FIFO groups and partition keys, a constant is the way to a strict order by id. */
-	if ((value[0] == '\'' || isdigit((unsigned char) value[0])) &&
-		rs_table_ordering(&plan->table) == RS_ORDERING_NONE)
+	if (is_constant(value) && rs_table_ordering(&plan->table) == RS_ORDERING_NONE)
 		return "has a constant default, so retries and delayed tasks wait behind all new tasks";
-	if (dialect == RS_DIALECT_MYSQL && !plan->table.is_zoned[RS_ROLE_RETRY_AFTER] &&
-		strncmp(value, "CURRENT_TIMESTAMP", strlen("CURRENT_TIMESTAMP")) == 0)
-		return "has the local time as its default, but workers read a DATETIME as UTC";
+	if (is_local(plan, value, dialect))
+		return "has the local time as its default, but workers read it as UTC";
 	return NULL;
 }
 

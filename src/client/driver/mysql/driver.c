@@ -144,7 +144,7 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 	static const char of_columns[] =
 		"SELECT COLUMN_NAME, DATA_TYPE, IS_NULLABLE = 'YES',"
 		" EXTRA REGEXP '(VIRTUAL|STORED|PERSISTENT) GENERATED', 0,"
-		" NULLIF(UPPER(CONVERT(COLUMN_DEFAULT USING utf8mb4)), 'NULL'),"
+		" NULLIF(CONVERT(COLUMN_DEFAULT USING utf8mb4), 'NULL'),"
 		" CAST(~0 >> (CASE DATA_TYPE WHEN 'tinyint' THEN 56 WHEN 'smallint' THEN 48"
 		" WHEN 'mediumint' THEN 40 WHEN 'int' THEN 32 ELSE 0 END"
 		" + (COLUMN_TYPE NOT LIKE '%unsigned%' OR DATA_TYPE = 'bigint')) AS SIGNED), COLUMN_TYPE"
