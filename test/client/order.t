@@ -71,6 +71,9 @@ on_each_engine
 	is($sql->("SELECT COUNT(*) FROM jobs WHERE urgency = 7 AND due = '2000-01-01' AND part = 's' AND payload = 'new'"), 1, 'publish uses the defaults');
 	unlike($attach->(@lease, split), qr/warning/, "a constant time gets no warning with $_") for '--partition-key part', '--group part --fifo';
 	like($attach->(@lease), qr/^0 .*warning: column "due" has a constant default/, '.. but otherwise it does');
+	$usual->(@lease, qw(--group part));
+	must('publish', $url, 'jobs');
+	is($sql->('SELECT part FROM jobs'), 's', "publish uses the group's default");
 	$create->('INT NOT NULL', 'DATETIME NOT NULL', @lease);
 	must('publish', $url, 'jobs');
 	is($sql->("SELECT urgency FROM jobs WHERE due > '2020-01-01'"), 0, 'without defaults, publish writes 0 and the present');

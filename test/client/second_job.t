@@ -22,7 +22,9 @@ on_each_engine
 	like($attach->(split), qr/^4 .*cannot change the column .*Two jobs for one table/s, "a subscription prevents $_")
 	  for '--processed-at shipped', '--delete-finished', '--processed-at billed --group kind';
 	$sql->('ALTER TABLE orders RENAME COLUMN billed TO invoiced');
-	like($attach->(qw(--processed-at invoiced)), qr/^0 /, 'attach follows a renamed column');
+	$sql->('ALTER TABLE orders ADD paid DATETIME');
+	like($attach->(qw(--processed-at paid)), qr/^4 .*cannot change the column/, 'another column cannot replace a renamed one');
+	like($attach->(qw(--processed-at invoiced)), qr/^0 .*warning: column "invoiced" replaces "billed"/, 'attach follows a renamed column');
 
 	is($subscribe->(qw(more orders invoice)), 0, 'subscriptions can share a handler');
 	like($subscribe->(qw(more orders parcel)), qr/^0.*warning: subscription "bill" reads the same rows/, 'two handlers for the same rows get a warning');
@@ -41,6 +43,14 @@ on_each_engine
 	$subscribe->(qw(bill orders invoice));
 	is($subscribe->(qw(more orders parcel)), 0, 'handlers of different groups get no warning');
 	like($subscribe->(qw(more orders parcel --group bill)), qr/reads the same rows/, '.. but those of one group do');
+	$sql->('ALTER TABLE orders RENAME COLUMN kind TO job; ALTER TABLE orders ADD region VARCHAR(9)');
+	like($attach->(qw(--processed-at invoiced --group region)), qr/^4 .*cannot change the column/, 'another column cannot replace a renamed group');
+	like($attach->(qw(--processed-at invoiced --group job)), qr/^0 /, 'attach follows a renamed group');
+
+	$sql->('ALTER TABLE to_ship ADD done DATETIME; INSERT INTO to_ship (id) VALUES (7)');
+	must('attach', $url, qw(to_ship --id id --locked-until locked_until --processed-at done --create-index));
+	must('work', $url, qw(ship --drain));
+	is($sql->('SELECT id FROM to_ship WHERE done IS NOT NULL'), 7, 'a queue with subscriptions can begin to keep its finished rows');
 };
 
 done_testing();

@@ -71,18 +71,32 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 	return rs_check_memory(handle->session, &plan->arena);
 }
 
-/* Refuse to give a role to another column, or to none, unless its old column was renamed. */
+/*
+ * Refuse to give a role to another column, or to none, unless its old column was renamed.
+ *
+ * Columns have no identity here, and their positions change when one is dropped.  But the index for
+ * claims follows a renamed column.  Another column may have such an index too, so also warn.
+ */
 static bool
-check_same_column(rs_session *session, const rs_plan *plan, rs_role role, rs_value old)
+check_same_column(ruststream *handle, const rs_plan *plan, rs_role role, rs_value old)
 {
 	rs_value new = rs_text(plan->table.column[role]);
 
-	if (old.text == NULL && new.text == NULL)
+	/* A queue may begin to keep its finished rows, because none of them becomes a task again. */
+	if (old.text == NULL && (new.text == NULL || role == RS_ROLE_PROCESSED_AT))
 		return true;
-	if (old.text != NULL && new.text != NULL &&
-		(strcmp(old.text, new.text) == 0 || rs_find_column(&plan->columns, old.text) == NULL))
+	if (rs_value_equal(&old, &new))
 		return true;
-	return rs_refuse(session,
+	if (old.text != NULL && new.text != NULL && rs_find_column(&plan->columns, old.text) == NULL &&
+		plan->index[RS_INDEX_CLAIM] != NULL)
+	{
+		rs_notice(&handle->notices,
+				  "warning: column \"%s\" replaces \"%s\"; "
+				  "unless it has the same values, subscriptions repeat or miss tasks",
+				  new.text, old.text);
+		return true;
+	}
+	return rs_refuse(handle->session,
 					 "Give a second job its own queue, as \"Two jobs for one table\" in the client "
 					 "reference shows. To change the first job, unsubscribe first.",
 					 "cannot change the column for %s while queue \"%s\" has subscriptions",
@@ -91,18 +105,18 @@ check_same_column(rs_session *session, const rs_plan *plan, rs_role role, rs_val
 
 /* Keep the description for a second job from changing which rows the subscriptions get. */
 static bool
-check_same_job(rs_session *session, rs_plan *plan)
+check_same_job(ruststream *handle, rs_plan *plan)
 {
 	static const char query[] =
 		"SELECT processed_at_column, group_column FROM ruststream_queue"
 		" WHERE name = ? AND name IN (SELECT queue FROM ruststream_subscription)";
 	rs_rows old = {.arena = &plan->arena};
 
-	if (!rs_query(session, &old, query, RS_VALUES(rs_text(plan->table.name))))
+	if (!rs_query(handle->session, &old, query, RS_VALUES(rs_text(plan->table.name))))
 		return false;
 	return old.count == 0 ||
-		   (check_same_column(session, plan, RS_ROLE_PROCESSED_AT, old.row[0][0]) &&
-			check_same_column(session, plan, RS_ROLE_GROUP, old.row[0][1]));
+		   (check_same_column(handle, plan, RS_ROLE_PROCESSED_AT, old.row[0][0]) &&
+			check_same_column(handle, plan, RS_ROLE_GROUP, old.row[0][1]));
 }
 
 /* Say so if this description turns existing rows into tasks. */
@@ -153,7 +167,7 @@ attach(ruststream *handle, rs_plan *plan)
 	if (plan->queue.isolation != NULL && plan->table.isolation != RS_ISOLATION_DEFAULT)
 		plan->queue.isolation = rs_isolation_word(plan->table.isolation);
 	if (!rs_check_writable(session, plan) || !check_finished_rows(session, &plan->queue) ||
-		!rs_check_order(session, plan) || !check_same_job(session, plan) ||
+		!rs_check_order(session, plan) || !check_same_job(handle, plan) ||
 		!rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) ||
 		!check_ids(session, plan, session->found > 0))
 		return false;
