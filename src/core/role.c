@@ -66,12 +66,26 @@ hint_of(const type_rule *rule, const char *type)
 	return rule->types == NULL || rs_is_among(type, rule->types) ? NULL : rule->hint;
 }
 
+/*
+ * A column of SQLite stores any value, unless its table is STRICT.  But an application that
+ * declares a time as a number neither writes nor reads our texts.
+ */
+static const char *
+sqlite_hint_of(rs_role role, const char *type)
+{
+	bool is_time =
+		role == RS_ROLE_RETRY_AFTER || role == RS_ROLE_PROCESSED_AT || role == RS_ROLE_LOCKED_UNTIL;
+
+	if (is_time && (strstr(type, "int") != NULL || rs_is_among(type, "real float double")))
+		return "Use a TEXT or DATETIME column, with times such as 2030-01-31 12:00:00 in UTC.";
+	return NULL;
+}
+
 const char *
 rs_role_refuses_type(rs_dialect dialect, rs_role role, const char *type)
 {
-	/* A column of SQLite stores any value, whatever its declared type. */
 	if (dialect == RS_DIALECT_SQLITE)
-		return NULL;
+		return sqlite_hint_of(role, type);
 	return hint_of(dialect == RS_DIALECT_MYSQL ? &mysql_rules[role] : &postgresql_rules[role],
 				   type);
 }

@@ -118,7 +118,10 @@ on_each_engine
 
 	if (!$server)
 	{
-		like($create->('INT', 'TEXT', @lease), qr/^0 .*warning: column "urgency" allows NULL.*\n.*warning: column "due" allows NULL/, 'NULL gets warnings');
+		like($create->('INT', 'TEXT', @lease), qr/^0 .*warning: column "urgency" allows NULL.*rebuild.*\n.*warning: column "due" allows NULL.*rebuild/, 'NULL gets warnings');
+		$sql->('INSERT INTO jobs (due) VALUES (1700000000000)');
+		like($attach->(@lease), qr/^0 .*warning: column "due" has unreadable times/s, 'so do numbers in place of times');
+		like($create->('INT', $_, @lease), qr/^4 .*column "due" of type .*Use a TEXT/s, "a time cannot be $_") for qw(BIGINT REAL);
 		return;
 	}
 	for (['-5', "'2001-01-01'", "= '2001-01-01'"], ['(ABS(2) - 7)', '(UTC_TIMESTAMP() + INTERVAL 9 DAY)', '> NOW() + INTERVAL 7 DAY'])

@@ -110,6 +110,7 @@ sub check_tasks
 	has_started($id);
 	is_cured('mail', $id, qr/^finished: .* at 20/);
 	is_cured('mail', add('mail', due => $later), qr/^not_due: .* until 2100/);
+	is_cured('mail', add('mail', due => 1700000000), qr/^broken: .* '1700000000' is unreadable/) if !$server;
 	is_cured('mail', add('mail', lease => $later), qr/^leased: .* until 2100/);
 	command('pause', 'mail');
 	like(command('why', 'mail', add('mail')), qr/\ASubscription mail is paused\.\ncause:  paused\nremedy: ruststream resume \S+ mail\n\z/, "$engine: the answer as text");

@@ -13,6 +13,7 @@
  *-------------------------------------------------------------------------
  */
 #include "cli/serve/tables.h"
+#include "core/template.h"
 
 #include <string.h>
 
@@ -488,6 +489,25 @@ last_failure(inquiry *why)
 }
 
 static bool
+has_unreadable_time(inquiry *why)
+{
+	static const char template[] = "SELECT quote({retry_after}) FROM {table}"
+								   " WHERE {id} = :id AND {due} = " RS_UNREADABLE_TIME;
+	const char *time;
+
+	if (why->me->db->driver->dialect != RS_DIALECT_SQLITE ||
+		why->plan->table.column[RS_ROLE_RETRY_AFTER] == NULL)
+		return false;
+	time = text_of(find_row(why, "time", template), "time");
+	return time != NULL &&
+		   answer(why,
+				  PRINT("Task %s never runs, because its time %s is unreadable. Write a text such "
+						"as 2030-01-31 12:00:00+01:00. The remedy makes it due now.",
+						why->id, time),
+				  make_due(why));
+}
+
+static bool
 is_not_due(inquiry *why)
 {
 	const char *time = text_of(why->task, "due");
@@ -542,6 +562,7 @@ static const struct
 	{"table_locked", is_database_locked},
 	{"paused", is_paused},
 	{"broken", is_broken},
+	{"broken", has_unreadable_time},
 	{"locked", is_locked},
 	{"leased", is_leased},
 	{"group", is_behind_in_group},

@@ -48,7 +48,7 @@ extern const rs_value *rs_find_column(const rs_rows *columns, const char *name);
 
 /* check_order.c: refuse, or warn about, columns of a bound queue that spoil the claim order. */
 extern bool rs_check_order(rs_session *session, rs_plan *plan);
-extern void rs_warn_about_order(ruststream *handle, rs_plan *plan);
+extern bool rs_warn_about_order(ruststream *handle, rs_plan *plan);
 
 /* check_subscription.c: call rs_bind_queue, and check the subscription's settings. */
 extern bool rs_bind_subscription(rs_session *session, rs_plan *plan);

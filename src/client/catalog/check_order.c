@@ -9,6 +9,7 @@
  *-------------------------------------------------------------------------
  */
 #include "client/catalog/catalog.h"
+#include "core/template.h"
 
 /* The running clock.  UTC_TIMESTAMP alone is the start of a statement, which may wait for locks. */
 #define MYSQL_CLOCK                                                                                \
@@ -137,19 +138,43 @@ flaw_of_time(rs_dialect dialect, const rs_plan *plan)
 	return NULL;
 }
 
-void
+/* Some libraries write numbers into SQLite's DATETIME.  A sample shows that, at a bounded cost. */
+static bool
+warn_about_unreadable_times(ruststream *handle, rs_plan *plan)
+{
+	const char *query;
+
+	if (handle->driver->dialect != RS_DIALECT_SQLITE || plan->queue.retry_after_column == NULL)
+		return true;
+	query = rs_render(RS_DIALECT_SQLITE, plan,
+					  "SELECT 1 FROM (SELECT {retry_after} FROM {table} ORDER BY {id} DESC"
+					  " LIMIT 1000) WHERE {due} = " RS_UNREADABLE_TIME " LIMIT 1");
+	if (!rs_check_memory(handle->session, &plan->arena) ||
+		!rs_query(handle->session, NULL, query, NULL, 0))
+		return false;
+	if (handle->session->found > 0)
+		rs_notice(&handle->notices,
+				  "warning: column \"%s\" has unreadable times, and such rows never run; "
+				  "write a text such as 2030-01-31 12:00:00+01:00",
+				  plan->queue.retry_after_column);
+	return true;
+}
+
+bool
 rs_warn_about_order(ruststream *handle, rs_plan *plan)
 {
 	rs_dialect dialect = handle->driver->dialect;
 	const char *flaw = flaw_of_time(dialect, plan);
 	const char *value = clock_default(dialect, plan);
+	const char *remedy = dialect == RS_DIALECT_SQLITE ? "rebuild the table to declare" : "declare";
 
 	if (is_nullable(plan, RS_ROLE_PRIORITY))
 		rs_notice(&handle->notices,
 				  "warning: column \"%s\" allows NULL, which runs before every priority; "
-				  "declare it NOT NULL DEFAULT 0",
-				  plan->table.column[RS_ROLE_PRIORITY]);
+				  "%s it NOT NULL DEFAULT 0",
+				  plan->table.column[RS_ROLE_PRIORITY], remedy);
 	if (flaw != NULL && value != NULL)
-		rs_notice(&handle->notices, "warning: column \"%s\" %s; declare it NOT NULL DEFAULT %s",
-				  plan->table.column[RS_ROLE_RETRY_AFTER], flaw, value);
+		rs_notice(&handle->notices, "warning: column \"%s\" %s; %s it NOT NULL DEFAULT %s",
+				  plan->table.column[RS_ROLE_RETRY_AFTER], flaw, remedy, value);
+	return warn_about_unreadable_times(handle, plan);
 }

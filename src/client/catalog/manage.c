@@ -171,8 +171,8 @@ attach(ruststream *handle, rs_plan *plan)
 		!rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) ||
 		!check_ids(session, plan, session->found > 0))
 		return false;
-	rs_warn_about_order(handle, plan);
-	return create_or_suggest_indexes(handle, plan, plan->queue.create_index) &&
+	return rs_warn_about_order(handle, plan) &&
+		   create_or_suggest_indexes(handle, plan, plan->queue.create_index) &&
 		   report_old_rows(handle, plan) && rs_transact(session, RS_TRIES, rs_store_queue, plan);
 }
 
