@@ -113,6 +113,7 @@ on_each_engine
 
 	like($create->('INT NOT NULL', "DATETIME NOT NULL DEFAULT $_", @lease), qr/warning: column "due" has the local time/, "the default $_ gets a warning")
 	  for $server ? ('NOW()', '(SYSDATE())', '(NOW() + INTERVAL 1 MINUTE)') : "(datetime('now', 'localtime'))";
+	like($create->('INT NOT NULL', 'TIMESTAMP NOT NULL DEFAULT NOW() ON UPDATE NOW()'), qr/^4 .*"due" with ON UPDATE/, 'ON UPDATE is refused') if $server;
 
 	# --------------------------------------------------------------------------- NULL
 

@@ -32,8 +32,9 @@ enum
 	RS_COLUMN_IS_GENERATED,
 	RS_COLUMN_REUSES_VALUES,
 	RS_COLUMN_DEFAULT,
-	RS_COLUMN_MAX,      /* MySQL only: the largest value, if the column is an integer */
-	RS_COLUMN_FULL_TYPE /* MySQL only: with its precision and sign */
+	RS_COLUMN_MAX,          /* MySQL only: the largest value, if the column is an integer */
+	RS_COLUMN_FULL_TYPE,    /* MySQL only: with its precision and sign */
+	RS_COLUMN_HAS_ON_UPDATE /* MySQL only */
 };
 
 /* check_queue.c: check the queue's description against its table, and complete the plan. */

@@ -108,6 +108,13 @@ rs_check_writable(rs_session *session, const rs_plan *plan)
 			return rs_refuse(session, "Name a column that can be written.",
 							 "generated column \"%s\" cannot be the queue's %s", name,
 							 rs_role_word(role));
+		/* Any UPDATE of the row would end its delay or its lease, or mark it as finished. */
+		if (column != NULL && rs_role_is_written(role) &&
+			session->driver->dialect == RS_DIALECT_MYSQL &&
+			column[RS_COLUMN_HAS_ON_UPDATE].integer != 0)
+			return rs_refuse(session, "Declare the column with a DEFAULT and without ON UPDATE.",
+							 "column \"%s\" with ON UPDATE cannot be the queue's %s", name,
+							 rs_role_word(role));
 		if (column != NULL && rs_role_needs_null(role) &&
 			column[RS_COLUMN_IS_NULLABLE].integer == 0)
 			return rs_refuse(session, "Allow NULL in the column.",

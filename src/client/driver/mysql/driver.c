@@ -147,7 +147,8 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 		" NULLIF(CONVERT(COLUMN_DEFAULT USING utf8mb4), 'NULL'),"
 		" CAST(~0 >> (CASE DATA_TYPE WHEN 'tinyint' THEN 56 WHEN 'smallint' THEN 48"
 		" WHEN 'mediumint' THEN 40 WHEN 'int' THEN 32 ELSE 0 END"
-		" + (COLUMN_TYPE NOT LIKE '%unsigned%' OR DATA_TYPE = 'bigint')) AS SIGNED), COLUMN_TYPE"
+		" + (COLUMN_TYPE NOT LIKE '%unsigned%' OR DATA_TYPE = 'bigint')) AS SIGNED), COLUMN_TYPE,"
+		" LOWER(EXTRA) LIKE '%on update%'"
 		" FROM information_schema.COLUMNS" OF_TABLE " ORDER BY ORDINAL_POSITION";
 	const rs_mysql_session *session = rs_mysql_of(base);
 	const rs_value *found;
