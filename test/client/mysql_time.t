@@ -63,4 +63,16 @@ sql("UPDATE ruststream_schedule SET run_at = '2020-01-01', due = '2020-01-01'");
 must('work', $url, qw(tick --drain));
 is(sql('SELECT zone FROM invoice WHERE id = 0'), '+00:00', "a schedule's handler sees the schedule's time zone");
 
+sql("SET GLOBAL time_zone = '+09:00'; DELETE FROM jobs; ALTER TABLE jobs MODIFY due DATETIME NOT NULL");
+my $worker = ClientTest::start({}, 'work', $url);
+my $delivers = sub {
+	must('publish', $url, qw(jobs --delay 1ms));
+	return ClientTest::eventually { sql('SELECT COUNT(*) FROM jobs WHERE done IS NULL') == 0 };
+};
+$delivers->();
+sql('ALTER TABLE jobs MODIFY due TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP');
+ok($delivers->(), 'a running worker notices that a DATETIME has become a TIMESTAMP');
+kill 'TERM', $worker->{pid};
+ClientTest::finish($worker);
+
 done_testing();

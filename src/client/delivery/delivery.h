@@ -172,6 +172,7 @@ struct ruststream_worker
 	bool is_registered;
 	int64_t next_flush; /* monotonic, like the next two */
 	int64_t next_look;
+	int64_t next_types; /* when to check the types of the time columns */
 	int64_t next_seen;
 	char name[]; /* of the subscription */
 };

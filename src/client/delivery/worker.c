@@ -13,6 +13,7 @@
 
 /* The interval at which a worker checks for changes of its subscription and writes its counters. */
 #define LOOK_INTERVAL RS_SECOND
+#define TYPES_INTERVAL (5 * RS_SECOND)
 #define FLUSH_INTERVAL RS_SECOND
 #define SEEN_INTERVAL (5 * RS_SECOND)
 
@@ -59,14 +60,35 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
 			   "subscription \"%s\" has no handler", worker->name);
 }
 
-/* Switch to a newly loaded plan if its settings differ.  *plan then receives the old plan. */
+/*
+ * Check every few seconds that no migration has changed a DATETIME into a TIMESTAMP, or back.  Our
+ * statements would still succeed, but be off by the server's offset from UTC.
+ */
+static bool
+has_same_time_types(ruststream_worker *worker)
+{
+	rs_session *session = worker->handle->session;
+	rs_plan current = {.queue = worker->plan.queue};
+	bool is_same;
+
+	if (session->driver->dialect != RS_DIALECT_MYSQL || rs_monotonic() < worker->next_types)
+		return true;
+	worker->next_types = rs_monotonic() + TYPES_INTERVAL;
+	is_same = rs_bind_queue(session, &current) &&
+			  memcmp(current.table.is_zoned, worker->plan.table.is_zoned,
+					 sizeof(current.table.is_zoned)) == 0;
+	rs_arena_free(&current.arena);
+	return is_same;
+}
+
+/* Switch to a newly loaded plan if it differs.  *plan then receives the old plan. */
 static bool
 switch_plan(ruststream_worker *worker, rs_plan *plan)
 {
 	rs_session *session = worker->handle->session;
 	rs_plan previous = worker->plan;
 
-	if (worker->is_loaded && rs_same_settings(plan, &previous))
+	if (worker->is_loaded && rs_same_settings(plan, &previous) && has_same_time_types(worker))
 		return true;
 	if (!rs_bind_subscription(session, plan) || !check_handler(worker, plan))
 		return false;
@@ -85,6 +107,7 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	rs_forget_statements(session);
 	worker->limit = plan->subscription.batch_size > 0 ? plan->subscription.batch_size : 1;
 	worker->next_look = worker->candidates_until = worker->slow_searches = 0;
+	worker->next_types = rs_monotonic() + TYPES_INTERVAL;
 	worker->plan = *plan;
 	*plan = previous;
 	return true;
