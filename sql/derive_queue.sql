@@ -57,12 +57,14 @@ SELECT ruststream.unsubscribe('embed'), ruststream.attach_queue('vec', 'id', del
 --
 -- Deliveries write no column of the view.
 --
-ALTER TABLE vec RENAME done TO away;
-SELECT ruststream.attach_queue('vec', 'id', processed_at_column => 'at', locked_until_column => 'until');
-ALTER TABLE vec RENAME away TO done;
+ALTER TABLE vec RENAME until TO away;
+SELECT ruststream.attach_queue('vec', 'id', processed_at_column => 'done', locked_until_column => 'at');
+ALTER TABLE vec RENAME away TO until;
 TABLE state;
 SELECT count(*) FROM ruststream.claim('embed');
 SELECT ruststream.subscribe('embed', 'vec', NULL);
+SELECT ruststream.unsubscribe('embed'), ruststream.attach_queue('vec', 'id', processed_at_column => 'at', locked_until_column => 'until'),
+	ruststream.subscribe('embed', 'vec', NULL);
 SELECT ruststream.unsubscribe('embed'), ruststream.attach_queue('vec', 'id', 'topic', processed_at_column => 'done', locked_until_column => 'until'),
 	ruststream.subscribe('embed', 'vec', NULL);
 TABLE state;

@@ -27,7 +27,7 @@ END $$;
 CREATE FUNCTION roles(queue regclass) RETURNS text LANGUAGE sql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp AS $$
     SELECT string_agg(key || '=' || value, ' ' ORDER BY key)
-    FROM ruststream_internal.queue AS q, jsonb_each_text(to_jsonb(q) - 'relation' - 'attached_as')
+    FROM ruststream_internal.queue AS q, jsonb_each_text(to_jsonb(q) - 'relation' - 'attached_as' - 'column_numbers')
     WHERE q.relation = queue AND value IS NOT NULL
 $$;
 

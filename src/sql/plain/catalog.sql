@@ -45,19 +45,6 @@ BEGIN
 	RETURN make_interval(secs => ruststream_internal.seconds(span));
 END $$;
 
--- Return 0 if the server does not show its identifier to the caller.
-CREATE OR REPLACE FUNCTION ruststream_internal.system_identifier()
-RETURNS bigint
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	RETURN (pg_control_system()).system_identifier;
-EXCEPTION
-	WHEN insufficient_privilege THEN
-		RETURN 0;
-END $$;
-
 -- Return true if a subscription was made in this database, and false if this is a copy of that database.
 CREATE OR REPLACE FUNCTION ruststream_internal.is_here(database oid, catalog oid, system_identifier bigint)
 RETURNS boolean
@@ -211,7 +198,7 @@ BEGIN
 	IF NOT FOUND THEN
 		INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, priority_column,
 			partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
-			headers_column, payload_column, lock_key, isolation, published_at_column, attached_as)
+			headers_column, payload_column, lock_key, isolation, published_at_column, attached_as, column_numbers)
 		SELECT ($1).*;
 		PERFORM ruststream_internal.report_old_rows(queue.relation, queue.processed_at_column);
 		RETURN;
@@ -219,12 +206,13 @@ BEGIN
 	IF EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = existing.relation) THEN
 		PERFORM ruststream_internal.check_protection(queue.relation, existing.id_column, queue.id_column,
 			existing.locked_until_column, queue.locked_until_column, existing.lock_key, queue.lock_key,
-			existing.processed_at_column, queue.processed_at_column, existing.group_column, queue.group_column);
+			existing.processed_at_column, queue.processed_at_column, existing.group_column, queue.group_column,
+			existing.column_numbers, queue.column_numbers);
 	END IF;
 	UPDATE ruststream_internal.queue AS q
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column,
 			attempt_column, processed_at_column, locked_until_column, headers_column, payload_column, lock_key,
-			isolation, published_at_column, attached_as) = ROW(($1).*)
+			isolation, published_at_column, attached_as, column_numbers) = ROW(($1).*)
 		WHERE q.relation = existing.relation;
 	PERFORM ruststream_internal.remember(s.id, 'checked', NULL) FROM ruststream_internal.subscription AS s
 		WHERE s.queue = existing.relation;

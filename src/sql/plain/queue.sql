@@ -638,6 +638,8 @@ BEGIN
 	END IF;
 	PERFORM ruststream_internal.sweep();
 	queue.attached_as := ruststream_internal.schema_and_name(queue.relation);
+	queue.column_numbers :=
+		ruststream_internal.column_numbers(queue.relation, queue.processed_at_column, queue.group_column);
 	IF ruststream_internal.queue_of(queue.relation) IS DISTINCT FROM queue THEN
 		-- Sessions that attach the same table wait for each other.
 		EXECUTE format('LOCK ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', queue.relation);
@@ -708,7 +710,7 @@ BEGIN
 	PERFORM ruststream_internal.attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
 		partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
 		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'),
-		published_at_column, NULL));
+		published_at_column, NULL, NULL));
 END $$;
 
 /*

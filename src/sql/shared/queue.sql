@@ -2,6 +2,36 @@
  * The rules of both editions for creating a queue, and for changing it while it has subscriptions.
  */
 
+-- Return 0 if the server does not show its identifier to the caller.
+CREATE OR REPLACE FUNCTION ruststream_internal.system_identifier()
+RETURNS bigint
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (pg_control_system()).system_identifier;
+EXCEPTION
+	WHEN insufficient_privilege THEN
+		RETURN 0;
+END $$;
+
+/*
+ * Return the numbers by which check_protection recognizes two columns after a rename.  A restore can renumber columns,
+ * so the numbers are valid only for their origin.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.column_numbers(
+	relation regclass, processed_at_column name, group_column name)
+RETURNS jsonb
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN (SELECT jsonb_build_object('origin', ARRAY[ruststream_internal.system_identifier(), relation::bigint],
+			'processed_at_column', min(a.attnum) FILTER (WHERE a.attname = processed_at_column),
+			'group_column', min(a.attnum) FILTER (WHERE a.attname = group_column))
+		FROM pg_attribute AS a WHERE a.attrelid = relation);
+END $$;
+
 /*
  * Refuse to change the columns by which deliveries find and lock their rows.  Otherwise, a delivery with the new
  * description could take a row that a delivery with the old description is handling.  A column that the table no longer
@@ -12,7 +42,7 @@
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_protection(relation regclass,
 	old_id name, new_id name, old_lease name, new_lease name, old_key text, new_key text,
-	old_processed_at name, new_processed_at name, old_group name, new_group name)
+	old_processed_at name, new_processed_at name, old_group name, new_group name, old_numbers jsonb, new_numbers jsonb)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -38,8 +68,17 @@ BEGIN
 	SELECT c.argument INTO changed
 	FROM (VALUES ('processed_at_column', coalesce(old_processed_at, new_processed_at), new_processed_at),
 		('group_column', old_group, new_group)) AS c (argument, old_name, new_name)
-	WHERE c.old_name IS DISTINCT FROM c.new_name AND (num_nulls(c.old_name, c.new_name) > 0
-		OR EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = c.old_name));
+		LEFT JOIN pg_attribute AS present ON present.attrelid = relation AND NOT present.attisdropped
+			AND present.attnum = (old_numbers ->> c.argument)::smallint
+	WHERE CASE
+		WHEN c.old_name IS NULL OR c.new_name IS NULL THEN c.old_name IS DISTINCT FROM c.new_name
+		-- The caller reports that the old name no longer exists.
+		WHEN c.new_name = c.old_name AND new_numbers ->> c.argument IS NULL THEN false
+		WHEN old_numbers -> 'origin' = new_numbers -> 'origin' THEN c.new_name <> coalesce(present.attname, c.old_name)
+		-- In a restored copy, assume that a missing column was renamed.
+		ELSE c.new_name <> c.old_name
+			AND EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = c.old_name)
+	END;
 	IF FOUND THEN
 		RAISE object_in_use USING
 			MESSAGE = format('cannot change the %s of queue %s, which has subscriptions', changed, relation),

@@ -324,7 +324,7 @@ SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
 	u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
 	coalesce(u.coalescing, false) AS coalescing, u.rate_limit, u.rate_period, u.fair, u.workers_per_key, u.min_interval,
 	(SELECT q.retry_after_column FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS retry_after_column,
-	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation' - 'attached_as')
+	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation' - 'attached_as' - 'column_numbers')
 		FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS queue_settings
 FROM ruststream_internal.visible_subscription AS s
 	JOIN ruststream_internal.subscription AS u ON u.id = s.id

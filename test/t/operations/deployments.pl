@@ -81,7 +81,17 @@ sub test_second_job
 	like(messages(attach($_)), qr/^55006.*two-jobs\.sql/s, "$_ is refused")
 	  for "processed_at_column => 'mailed_at'", 'delete_finished => true', "processed_at_column => 'invoiced_at', group_column => 'kind'";
 	rows('ALTER TABLE orders RENAME invoiced_at TO billed_at');
-	is(messages(attach("processed_at_column => 'billed_at'")), '', 'a renamed column can be followed');
+	like(messages(attach("processed_at_column => 'mailed_at'")), qr/^55006/, 'another column is refused after a rename');
+	rows('ALTER TABLE orders ADD invoiced_at timestamptz');
+	like(messages($attach), qr/^55006/, '.. even if it has the old name');
+	is(messages(attach("processed_at_column => 'billed_at'")), '', '.. but the renamed column can be followed');
+
+	# Imitate a restore that has given the stored number to mailed_at.
+	$node->safe_psql($database, q{UPDATE ruststream_internal.queue SET column_numbers = column_numbers || '{"origin": [1, 1], "processed_at_column": 5}'
+		WHERE relation = 'orders'::regclass});
+	like(messages(attach("processed_at_column => 'mailed_at'")), qr/^55006/, 'a copy ignores the numbers of columns');
+	rows('ALTER TABLE orders RENAME billed_at TO charged_at');
+	is(messages(attach("processed_at_column => 'charged_at'")), '', '.. and can follow a rename');
 	like(subscribe("'mailing', 'orders', 'mail'"), qr/^WARNING.*"invoicing" and "mailing" share the rows/, 'a second handler gets a warning');
 	is(subscribe("'mailing', 'orders', 'mail'"), '', '.. only once');
 	like(messages("SELECT ruststream.alter_subscription('more', handler => 'mail')"), qr/share the rows/, '.. also from alter_subscription');
@@ -92,6 +102,9 @@ sub test_second_job
 	like(subscribe("'one', 'orders', 'mail'"), qr/"all" and "one" share/, '.. except with the group *');
 	like(subscribe("'outside', 'orders', NULL, group_name => 'dead'"), qr/"dead" and "outside" share/, '.. or within one group');
 	like(messages(attach("delete_finished => true, group_column => 'region', fifo => true")), qr/^55006/, 'another group column is refused');
+	rows('ALTER TABLE orders RENAME kind TO sort');
+	like(messages(attach("delete_finished => true, group_column => 'region', fifo => true")), qr/^55006/, '.. also after a rename');
+	is(messages(attach("delete_finished => true, group_column => 'sort', fifo => true")), '', '.. which can be followed');
 	rows($detach);
 	return;
 }

@@ -55,7 +55,7 @@ sub create_database
 sub stored
 {
 	return sql($superuser, $_[0], <<'SQL');
-SELECT to_jsonb(q)::text FROM ruststream_internal.queue AS q
+SELECT (to_jsonb(q) - 'column_numbers')::text FROM ruststream_internal.queue AS q
 UNION ALL
 SELECT (to_jsonb(s) - '{id, handler, handler_oid, handler_owner, owner, database, catalog, system_identifier}'::text[]
 		|| jsonb_build_object('handler', handler_oid::regprocedure,

@@ -174,9 +174,9 @@ subscriptions_of(Oid relid)
 static void
 check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 {
-	static const AttrNumber columns[] = {RS_QUEUE_ID_COLUMN, RS_QUEUE_LOCKED_UNTIL_COLUMN,
-										 RS_QUEUE_LOCK_KEY, RS_QUEUE_PROCESSED_AT_COLUMN,
-										 RS_QUEUE_GROUP_COLUMN};
+	static const AttrNumber columns[] = {RS_QUEUE_ID_COLUMN,    RS_QUEUE_LOCKED_UNTIL_COLUMN,
+										 RS_QUEUE_LOCK_KEY,     RS_QUEUE_PROCESSED_AT_COLUMN,
+										 RS_QUEUE_GROUP_COLUMN, RS_QUEUE_COLUMN_NUMBERS};
 	NullableDatum arguments[1 + 2 * lengthof(columns)] = {{ObjectIdGetDatum(relid)}};
 
 	if (old == NULL || subscriptions_of(relid) == NIL)
@@ -208,15 +208,22 @@ spell_isolation(RsRow *row)
 		rs_row_set(row, RS_QUEUE_ISOLATION, CStringGetTextDatum(rs_isolation_word(level)));
 }
 
-/* Add the table's present schema and name to its description. */
+/* Add the table's present schema, name and column numbers to its description. */
 static void
-remember_name(Oid relid, RsRow *row)
+identify_table(Oid relid, RsRow *row)
 {
 	NullableDatum table = {ObjectIdGetDatum(relid)};
+	NullableDatum columns[] = {
+		table,
+		{rs_row_get(row, RS_QUEUE_PROCESSED_AT_COLUMN),
+		 rs_row_isnull(row, RS_QUEUE_PROCESSED_AT_COLUMN)},
+		{rs_row_get(row, RS_QUEUE_GROUP_COLUMN), rs_row_isnull(row, RS_QUEUE_GROUP_COLUMN)}};
 	NullableDatum names = rs_call_own("schema_and_name", 1, &table);
 
 	rs_require_same(!names.isnull, rs_relation_label(relid));
 	rs_row_set(row, RS_QUEUE_ATTACHED_AS, names.value);
+	rs_row_set(row, RS_QUEUE_COLUMN_NUMBERS,
+			   rs_call_as_extension("column_numbers", lengthof(columns), columns).value);
 }
 
 /* Store a description that was checked, and create the trigger. */
@@ -267,13 +274,14 @@ attach(RsRow *row)
 
 	require_owner(relid);
 	spell_isolation(row);
-	remember_name(relid, row);
+	identify_table(relid, row);
 	changes = !is_attached_as(relid, row);
 	if (changes)
 	{
 		/* Sessions that attach the same table wait for each other. */
 		rs_lock_in_tries(relid, ShareRowExclusiveLock);
 		require_owner(relid);
+		identify_table(relid, row); /* it may have been altered during the wait */
 		check_new_description(relid, rs_queue_row(relid), row);
 	}
 	rs_queue_bind(row, &queue);
