@@ -603,6 +603,7 @@ BEGIN
 		RAISE null_value_not_allowed USING MESSAGE = 'name and queue must not be null';
 	END IF;
 	PERFORM ruststream_internal.sweep();
+	PERFORM ruststream_internal.follow_queue_name(name, queue);
 	s := ruststream_internal.subscription_of(name);
 	IF s.queue <> queue THEN
 		RAISE duplicate_object USING

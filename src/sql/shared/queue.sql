@@ -345,6 +345,26 @@ BEGIN
 END $$;
 
 /*
+ * Store the present name of a renamed queue, so that status notices if another table takes that name later.  Call this
+ * when "subscriber" subscribes.  Keep a name that is already taken, if status reports that for other subscriptions.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.follow_queue_name(subscriber text, queue regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	stored pg_catalog.name[] := (SELECT q.attached_as FROM ruststream_internal.queue AS q WHERE q.relation = $2);
+	present pg_catalog.name[] := ruststream_internal.schema_and_name(queue);
+BEGIN
+	IF stored <> present AND NOT EXISTS (SELECT FROM pg_tables AS t, ruststream_internal.subscription AS s
+		WHERE t.schemaname = stored[1] AND t.tablename = stored[2] AND s.queue = $2 AND s.name <> subscriber)
+	THEN
+		UPDATE ruststream_internal.queue AS q SET attached_as = present WHERE q.relation = $2;
+	END IF;
+END $$;
+
+/*
  * Report that the rows of a new queue become tasks, unless its files are empty.  Do not search for unfinished rows,
  * because that could read the whole table while its writers wait.
  */

@@ -32,7 +32,7 @@ CREATE TABLE ruststream_internal.queue (
 	lock_key text,
 	isolation text,
 	published_at_column name,
-	attached_as name[], -- its schema and name when it was last attached; only for status to notice a replacement
+	attached_as name[], -- its schema and name at the last attach or subscribe; only for status to notice a replacement
 	column_numbers jsonb -- see the function column_numbers
 );
 

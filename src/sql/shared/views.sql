@@ -99,7 +99,8 @@ FROM ruststream_internal.visible_subscription AS s
 					CASE WHEN s.is_member THEN coalesce(d.problem, c.broken) ELSE 'its owner can see the reason' END]
 			WHEN r.successor IS NOT NULL THEN
 				ARRAY['broken', format('table %1$s has taken the name of its queue %2$s: move the remaining tasks, '
-					'unsubscribe, attach %1$s and subscribe to it, or attach %2$s again to keep it',
+					'unsubscribe, attach %1$s, recreate the handler if it takes the row type, and subscribe; '
+					'or attach %2$s again to keep it',
 					r.successor, s.queue)]
 			WHEN b.waits >= 3 THEN
 				ARRAY['locked', 'its runs keep backing off from another session that holds a lock (see pg_locks)']

@@ -127,6 +127,14 @@ sub test_replacement
 	is(rows($problem), '', 'attaching the old table accepts its new name');
 	like(messages('DROP TABLE job_old') . ($database eq 'plain' ? subscribe("'next', 'job', NULL") : ''),
 		qr/^NOTICE:  subscription "job" was deleted with its queue/, 'a drop names the subscriptions');
+
+	rows("SELECT ruststream.create_queue('draft'); ALTER TABLE draft RENAME TO letter");
+	subscribe("'letter', 'letter', NULL");
+	rows('ALTER TABLE letter RENAME TO letter_old; CREATE TABLE letter (LIKE letter_old)');
+	like(rows($problem), qr/^table letter has taken.*recreate the handler/, 'status watches the name that subscribe saw');
+	subscribe("'rest', 'letter_old', NULL");
+	isnt(rows("$problem AND subscription = 'letter'"), '', '.. and another subscription does not hide the replacement');
+	messages("SELECT ruststream.detach_queue('letter_old')");
 	return;
 }
 

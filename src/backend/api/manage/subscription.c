@@ -558,6 +558,7 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 					errmsg("argument \"%s\" must not be null", required[i]));
 	}
 	rs_refuse_reentry();
+	(void) rs_call_as_extension("follow_queue_name", lengthof(required), fcinfo->args);
 	existing = own_subscription(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 	if (existing != NULL)
 		check_same_queue(existing, PG_GETARG_OID(1));
