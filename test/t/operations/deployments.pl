@@ -109,6 +109,21 @@ sub test_second_job
 	return;
 }
 
+sub test_partitions
+{
+	messages(<<'SQL');
+CREATE TABLE whole (id int PRIMARY KEY) PARTITION BY LIST (id);
+CREATE TABLE part1 PARTITION OF whole FOR VALUES IN (1);
+CREATE TABLE part2 PARTITION OF whole FOR VALUES IN (2);
+SELECT ruststream.attach_queue(t, 'id', delete_finished => true) FROM unnest('{whole, part1, part2}'::regclass[]) AS t;
+SQL
+	is(subscribe("'part1', 'part1', NULL"), '', 'a partition can have a subscription');
+	like(subscribe("'whole', 'whole', NULL"), qr/"part1" and "whole" share/, 'a table shares rows with its partition');
+	like(subscribe("'part2', 'part2', NULL"), qr/"whole" and "part2" share/, '.. and a partition with its parent, but not its sibling');
+	messages("SELECT ruststream.detach_queue('$_')") for qw(whole part1 part2);
+	return;
+}
+
 sub test_replacement
 {
 	my $problem = "SELECT explanation FROM ruststream.status WHERE state = 'broken'";
@@ -180,6 +195,7 @@ SQL
 	test_locks();
 	rows('RESET client_min_messages');
 	test_second_job();
+	test_partitions();
 	test_replacement();
 	test_schedules();
 }
