@@ -11,6 +11,7 @@
 #include "postgres.h"
 
 #include "backend/api/manage/manage.h"
+#include "backend/deadlock.h"
 
 #include "access/xact.h"
 #include "miscadmin.h"
@@ -86,7 +87,7 @@ poll_lock(Oid relid, LOCKMODE mode, TimestampTz until)
 static TimestampTz
 end_of_period(TimestampTz deadline)
 {
-	TimestampTz end = TimestampTzPlusMilliseconds(rs_steady_now(), DeadlockTimeout / 2);
+	TimestampTz end = TimestampTzPlusMilliseconds(rs_steady_now(), rs_usual_deadlock_timeout() / 2);
 
 	return Min(end, deadline);
 }
