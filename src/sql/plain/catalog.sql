@@ -199,7 +199,9 @@ BEGIN
 		INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, priority_column,
 			partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
 			headers_column, payload_column, lock_key, isolation, published_at_column, attached_as, column_numbers)
-		SELECT ($1).*;
+		SELECT ($1).*
+		-- The table is locked, so only a row that the snapshot does not show can conflict.  That raises 40001.
+		ON CONFLICT DO NOTHING;
 		PERFORM ruststream_internal.report_old_rows(queue.relation, queue.processed_at_column);
 		RETURN;
 	END IF;
@@ -239,7 +241,9 @@ BEGIN
 			lease, timeout, poll_interval, deliveries_per_commit, max_commit_wait, handler_owner, search_path,
 			quarantined, coalescing, min_interval, settings, catalog, renamed_handler,
 			rate_limit, rate_period, fair, workers_per_key)
-		SELECT subscription.*;
+		SELECT subscription.*
+		-- Raise 40001 instead of 23505 if the transaction's snapshot does not show the other row.
+		ON CONFLICT (name) DO NOTHING RETURNING id INTO STRICT subscription.id;
 	ELSE
 		EXECUTE (SELECT format('UPDATE ruststream_internal.subscription SET (%s) = (SELECT ($1).*) WHERE id = ($1).id',
 				string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum))

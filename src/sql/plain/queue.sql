@@ -206,6 +206,11 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = relation) THEN
+		IF ruststream_internal.schema_and_name(relation) IS NOT NULL THEN
+			RAISE serialization_failure USING
+				MESSAGE = format('table %s was created by a concurrent transaction', relation),
+				HINT = 'Retry the transaction, or run it at read committed.';
+		END IF;
 		RAISE undefined_table USING MESSAGE = format('table with OID %s does not exist', relation::oid);
 	ELSIF NOT ruststream_internal.owns_table(relation) THEN
 		RAISE insufficient_privilege USING MESSAGE = format('must be owner of table %s', relation);
@@ -540,9 +545,12 @@ BEGIN
 	-- Wait for other transactions that create this queue.  Only a table's lock refreshes the cache of to_regclass.
 	IF (ruststream_internal.queue_of(to_regclass(label))).relation IS NULL THEN
 		PERFORM pg_advisory_xact_lock(hashtext('ruststream'), hashtext(label));
-		IF EXISTS (SELECT FROM pg_tables AS t WHERE t.schemaname = names[1] AND t.tablename = names[2]) THEN
+		BEGIN
 			EXECUTE format('LOCK ONLY %s IN ACCESS SHARE MODE', label);
-		END IF;
+		EXCEPTION
+			WHEN undefined_table OR wrong_object_type THEN
+				NULL; -- It is created or refused below.
+		END;
 	END IF;
 
 	IF to_regclass(label) IS NULL THEN

@@ -604,6 +604,10 @@ BEGIN
 	END IF;
 	PERFORM ruststream_internal.sweep();
 	PERFORM ruststream_internal.follow_queue_name(name, queue);
+	-- Wait for other transactions that create this subscription.
+	IF (ruststream_internal.subscription_of(name)).id IS NULL THEN
+		PERFORM pg_advisory_xact_lock(hashtext('ruststream.subscribe'), hashtext(name));
+	END IF;
 	s := ruststream_internal.subscription_of(name);
 	IF s.queue <> queue THEN
 		RAISE duplicate_object USING

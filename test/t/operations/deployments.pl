@@ -65,11 +65,24 @@ sub test_locks
 	rows('ROLLBACK');
 	$open->pg_result;
 	rows($detach);
+	return;
+}
 
-	$open->do("BEGIN; SELECT ruststream.create_queue('job', partition_key => true)");
-	start_blocked($deployment, "SELECT ruststream.create_queue('job', partition_key => true)");
-	$open->do('COMMIT');
-	ok(eval { $deployment->pg_result }, 'concurrent calls of create_queue succeed') or diag($@);
+sub test_concurrent_calls
+{
+	for my $level ('read committed', 'repeatable read')
+	{
+		for my $call ("create_queue('twice')", "subscribe('twice', 'twice', NULL)", "schedule('yearly', '\@yearly', 'nothing')")
+		{
+			$open->do("BEGIN; SELECT ruststream.$call");
+			start_blocked($deployment, "BEGIN ISOLATION LEVEL $level; SELECT ruststream.$call");
+			$open->do('COMMIT');
+			is(eval { $deployment->pg_result } ? 'ok' : $deployment->state,
+				$database eq 'plain' && $level eq 'repeatable read' ? '40001' : 'ok', "concurrent calls of $call at $level") or diag($@);
+			rows('ROLLBACK');
+		}
+		rows("SELECT ruststream.unschedule('yearly'), ruststream.detach_queue('twice'); DROP TABLE twice");
+	}
 	return;
 }
 
@@ -128,7 +141,7 @@ sub test_replacement
 {
 	my $problem = "SELECT explanation FROM ruststream.status WHERE state = 'broken'";
 
-	subscribe("'job', 'job', NULL");
+	subscribe("'job', ruststream.create_queue('job', partition_key => true), NULL");
 	rows('ALTER TABLE job RENAME TO job_old; CREATE VIEW job AS TABLE job_old');
 	is(rows($problem), '', 'a queue can be renamed, and leave a view behind');
 	rows('DROP VIEW job; CREATE TABLE job (LIKE job_old INCLUDING ALL)');
@@ -189,10 +202,12 @@ CREATE TABLE orders (id serial PRIMARY KEY, kind text, region text, invoiced_at 
 CREATE INDEX ON orders (id) WHERE invoiced_at IS NULL;
 CREATE TABLE seen (zone text);
 CREATE FUNCTION invoice(orders) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION nothing() RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION mail(orders) RETURNS void LANGUAGE sql AS '';
 SQL
 	rows('SET client_min_messages = warning');
 	test_locks();
+	test_concurrent_calls();
 	rows('RESET client_min_messages');
 	test_second_job();
 	test_partitions();

@@ -28,6 +28,7 @@
 #include "catalog/pg_proc.h"
 #include "catalog/pg_type_d.h"
 #include "commands/dbcommands.h"
+#include "common/hashfn.h"
 #include "storage/lmgr.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
@@ -543,6 +544,25 @@ subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
 	}
 }
 
+/* The locks of change/progress.c have the same class, but low numbers. */
+#define NAME_LOCK PG_INT16_MAX
+
+/* Lock and return the subscription with this name.  If none exists, lock the name and return NULL.
+ */
+static RsRow *
+reserve_name(const char *name)
+{
+	RsRow *row = own_subscription(name);
+
+	if (row != NULL)
+		return row;
+	LockDatabaseObject(rs_objects(false)->subscription,
+					   hash_bytes((const unsigned char *) name, (int) strlen(name)), NAME_LOCK,
+					   ExclusiveLock);
+	/* Another transaction may have created it during the wait. */
+	return own_subscription(name);
+}
+
 Datum
 rs_sql_subscribe(PG_FUNCTION_ARGS)
 {
@@ -559,7 +579,7 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 	}
 	rs_refuse_reentry();
 	(void) rs_call_as_extension("follow_queue_name", lengthof(required), fcinfo->args);
-	existing = own_subscription(text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	existing = reserve_name(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 	if (existing != NULL)
 		check_same_queue(existing, PG_GETARG_OID(1));
 	if (existing != NULL && PG_GETARG_OID(1) == rs_objects(false)->change)
