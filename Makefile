@@ -1,5 +1,6 @@
 # make && make install && make installcheck builds, installs and tests the extension for the
-# PostgreSQL version (15 to 19) whose pg_config is in PG_CONFIG.
+# PostgreSQL version (15 to 19) whose pg_config is in PG_CONFIG.  To build in another directory, run
+# "make -f SOURCE/Makefile" there.  CONTRIBUTING.md shows how to run single tests.
 #
 # RUSTSTREAM_CFLAGS contains additional compiler flags, for example -Werror, or
 # -DRUSTSTREAM_FAILPOINTS for a build with the failure points that tests use.
@@ -7,48 +8,39 @@ EXTENSION = ruststream
 MODULE_big = ruststream
 PGFILEDESC = "ruststream - makes any table a transactional task queue, and keeps derived data fresh"
 
-# Only the control file contains the version.
-EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" ruststream.control)
+# The source tree.  PGXS has it in srcdir, but too late for the lists below.
+top := $(patsubst %/,%,$(dir $(firstword $(MAKEFILE_LIST))))
+# Return the files of the source tree that match some patterns, relative to its top.
+files = $(sort $(patsubst $(top)/%,%,$(wildcard $(addprefix $(top)/,$(1)))))
 
-# The SQL scripts are concatenations of files in src/sql.  A file can use the objects of earlier files.
-sql_files = $(patsubst %,src/sql/$(1)/%.sql,$(2))
-SQL_TABLES = $(call sql_files,shared,schema tables)
-SQL_BEFORE = $(call sql_files,shared,version outcomes remedy queue headers clip citus)
-SQL_AFTER = $(call sql_files,shared,publish schedule call)
-SQL_CHANGE = $(call sql_files,extension,change_log source_key source_view source_trigger source_pending source_fingerprint \
-	source_follow source_reconcile source_define change_name source change_status change_collapse change_wait change_dump)
-SQL_DERIVE = $(call sql_files,extension,derive_check derive partial source_event)
-SQL_VIEWS = $(call sql_files,shared,ask_nodes views dump)
-SQL_EXTENSION = $(SQL_BEFORE) $(call sql_files,extension,change_tables catalog nodes citus_dead_letter citus_replace queue subscription change schedule publish \
-	handler deliver claim operate redrive status call_nodes why) $(SQL_AFTER) $(SQL_CHANGE) $(SQL_DERIVE) $(SQL_VIEWS) \
-	src/sql/extension/stat_view.sql src/sql/shared/comments.sql $(call sql_files,extension,matview restore) \
-	src/sql/shared/guard.sql $(call sql_files,extension,privileges end)
-SQL_PLAIN = $(SQL_BEFORE) $(call sql_files,plain,owner catalog queue subscription templates generate \
-	keys rate fair overlap cursor settle \
-	deliver work claim publish operate redrive schedule status why unsupported) $(SQL_AFTER) $(SQL_VIEWS) \
-	src/sql/shared/guard.sql src/sql/plain/obsolete.sql src/sql/shared/comments.sql src/sql/plain/end.sql
+# Only the control file contains the version.
+EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" $(top)/ruststream.control)
+
+# An SQL script is the concatenation of the files in src/sql/NAME.list.  Each can use the objects of earlier ones.
+SQL = $(top)/src/sql
+listed = $(SQL)/$(1).list $(addprefix $(SQL)/,$(shell cat $(SQL)/$(1).list))
 
 EXTENSION_SCRIPT = ruststream--$(EXTVERSION).sql
 FROM_PLAIN_SCRIPT = ruststream--plain--$(EXTVERSION).sql
 PLAIN_SCRIPT = ruststream.sql
 DATA_built = $(EXTENSION_SCRIPT) $(FROM_PLAIN_SCRIPT)
-EXTRA_CLEAN = $(PLAIN_SCRIPT) test/precompiled/postgres.h.gch
+EXTRA_CLEAN = $(PLAIN_SCRIPT) $(OBJS:.o=.d) test/precompiled/postgres.h.gch
 # The scripts that are installed as they are, such as the upgrades ruststream--OLD--NEW.sql.
-DATA = $(sort $(wildcard src/sql/extension/ruststream--*.sql))
+DATA = $(call files,src/sql/extension/ruststream--*.sql)
 
-CORE_SOURCES = $(sort $(wildcard src/core/*.c))
-BACKEND_SOURCES = $(sort $(wildcard src/backend/*.c src/backend/*/*.c src/backend/*/*/*.c))
-CLIENT_SOURCES = $(sort $(wildcard src/client/*/*.c src/client/driver/*/*.c src/cli/*.c src/cli/*/*.c))
-RS_HEADERS = $(sort $(wildcard src/core/*.h src/backend/*.h src/backend/*/*.h src/backend/*/*/*.h))
+BACKEND_DIRECTORIES = src/backend src/backend/* src/backend/*/* src/backend/*/*/*
+CORE_SOURCES := $(call files,src/core/*.c)
+BACKEND_SOURCES := $(call files,$(BACKEND_DIRECTORIES:=/*.c))
+CLIENT_SOURCES := $(call files,src/client/*/*.c src/client/driver/*/*.c src/cli/*.c src/cli/*/*.c)
 OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(BACKEND_SOURCES))
 
 PG_CPPFLAGS = -I$(srcdir)/src -DRUSTSTREAM_VERSION='"$(EXTVERSION)"'
 PG_CFLAGS = -std=gnu11 $(RUSTSTREAM_WARNINGS) $(RUSTSTREAM_CFLAGS)
 RUSTSTREAM_WARNINGS = -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers
 
-REGRESS = $(patsubst sql/%.sql,%,$(sort $(wildcard sql/*.sql)))
-ISOLATION = $(patsubst test/isolation/specs/%.spec,%,$(sort $(wildcard test/isolation/specs/*.spec)))
-ISOLATION_OPTS = --inputdir=test/isolation --load-extension=ruststream
+REGRESS = $(patsubst sql/%.sql,%,$(call files,sql/*.sql))
+ISOLATION = $(patsubst test/isolation/specs/%.spec,%,$(call files,test/isolation/specs/*.spec))
+ISOLATION_OPTS = --inputdir=$(top)/test/isolation --load-extension=ruststream
 ENCODING = UTF8
 NO_LOCALE = yes
 
@@ -84,16 +76,21 @@ endif
 refuse-root:
 	@[ "$$(id -u)" != 0 ] || { echo 'PostgreSQL does not run as root. Run "make installcheck" as another user, or script/test.' >&2; exit 1; }
 
+make_client = $(MAKE) -C $(top)/src/client $(if $(filter .,$(top)),,BUILD=$(CURDIR)/src/client/build)
+
 client:
-	$(MAKE) -C src/client all
+	+$(make_client) all
 
 # The edition in plain SQL: one file for servers that cannot load an extension.
 plain: $(PLAIN_SCRIPT)
 
-$(PLAIN_SCRIPT) print-plain: src/sql/plain/begin.sql $(SQL_TABLES) $(call sql_files,plain,tables upgrade) $(SQL_PLAIN)
-$(EXTENSION_SCRIPT): src/sql/extension/begin.sql $(SQL_TABLES) $(SQL_EXTENSION)
-$(FROM_PLAIN_SCRIPT): src/sql/extension/from_plain_begin.sql $(SQL_EXTENSION) src/sql/extension/from_plain_end.sql
-concatenate = sed 's/@VERSION@/$(EXTVERSION)/' $^
+$(PLAIN_SCRIPT) print-plain: $(call listed,plain)
+$(EXTENSION_SCRIPT): $(call listed,extension)
+# The move from the plain edition keeps the schemas and the tables.
+$(FROM_PLAIN_SCRIPT): $(SQL)/extension/from_plain_begin.sql \
+	$(filter-out %/extension/begin.sql %/shared/schema.sql %/shared/tables.sql,$(call listed,extension)) \
+	$(SQL)/extension/from_plain_end.sql
+concatenate = sed 's/@VERSION@/$(EXTVERSION)/' $(filter %.sql,$^)
 $(PLAIN_SCRIPT) $(DATA_built):
 	$(concatenate) >$@.new
 	mv $@.new $@
@@ -103,7 +100,7 @@ print-plain:
 	@$(concatenate)
 
 install-client uninstall-client clean-client:
-	$(MAKE) -C src/client $(@:-client=)
+	+$(make_client) $(@:-client=)
 
 # The directory for packages and archives.
 DIST = dist
@@ -118,16 +115,19 @@ pgxn:
 	mkdir -p $(DIST)
 	git archive --format=zip --prefix=$(pgxn_name)/ -o $(DIST)/$(pgxn_name).zip HEAD
 
-# Every object depends on every header, because there are few files.
-$(OBJS): $(RS_HEADERS) ruststream.control
+# The compiler lists the headers of each object.  PGXS's autodepend would confuse files with the same base name.
+$(OBJS): %.o: %.c ruststream.control
+	@mkdir -p $(@D)
+	$(CC) $(CFLAGS) $(CPPFLAGS) -MMD -MP -c -o $@ $<
+-include $(wildcard $(OBJS:.o=.d))
 
 # ------------------------------------------------------------ for developers
 
 CLANG ?= clang
 CLANG_FORMAT ?= clang-format
 CPPCHECK ?= cppcheck
-FORMATTED = $(CORE_SOURCES) $(BACKEND_SOURCES) $(CLIENT_SOURCES) $(RS_HEADERS) \
-	$(sort $(wildcard src/client/ruststream.h $(addsuffix *.h,$(dir $(CLIENT_SOURCES))) test/core/*.[ch] test/client/*.[ch] test/fuzz/*.[ch]))
+FORMATTED = $(CORE_SOURCES) $(BACKEND_SOURCES) $(CLIENT_SOURCES) $(call files,src/core/*.h $(BACKEND_DIRECTORIES:=/*.h) \
+	src/client/ruststream.h $(addsuffix *.h,$(dir $(CLIENT_SOURCES))) test/core/*.[ch] test/client/*.[ch] test/fuzz/*.[ch])
 
 .PHONY: version format format-check cppcheck clang-check walls
 

@@ -304,7 +304,7 @@ cleanup() {
 # copy_source DIRECTORY: copy the source tree without built files.
 copy_source() {
 	as_server mkdir -p "$1"
-	tar -C "$TOP" --exclude=./.git --exclude=./dist --exclude='*.o' --exclude='*.so' --exclude='*.bc' \
+	tar -C "$TOP" --exclude=./.git --exclude=./dist --exclude='*.[od]' --exclude='*.so' --exclude='*.bc' \
 		--exclude=./results --exclude=./output_iso --exclude=./tmp_check --exclude=./log \
 		--exclude=./test/core/build --exclude='./src/client/build*' \
 		--exclude=./test/fuzz/build -cf - . |

@@ -49,8 +49,6 @@ files = $(patsubst $(source)/%,%,$(wildcard $(addprefix $(source)/,$(1))))
 sources := $(call files,core/*.c client/*/*.c $(library_drivers:%=client/driver/%/*.c))
 program := $(filter-out $(if $(HTTP),,%/serve.c) $(if $(filter postgres,$(DRIVERS)),,%postgres.c), \
 	$(call files,cli/*.c cli/*/*.c))
-headers := $(wildcard $(addprefix $(source)/,core/*.h client/*.h client/*/*.h client/driver/*/*.h))
-program_headers := $(wildcard $(source)/cli/*.h $(source)/cli/*/*.h)
 schemas := $(patsubst %,$(BUILD)/%.h,$(call files,client/driver/*/*.sql))
 pages := $(patsubst %,$(BUILD)/%.h,$(call files,cli/*.sql cli/serve/*.sql cli/serve/page.*))
 
@@ -79,14 +77,14 @@ no-engine:
 $(BUILD):
 	mkdir -p $@
 
-# Every object depends on every header, because there are few files.  The file "choice" records the drivers
-# and flags, so that changing them rebuilds everything.
-$(objects) $(program_objects): $(BUILD)/%.o: $(source)/%.c $(headers) $(BUILD)/choice $(top)/ruststream.control
+# The file "choice" records the drivers and flags, so that changing them rebuilds everything.
+$(objects) $(program_objects): $(BUILD)/%.o: $(source)/%.c $(BUILD)/choice $(top)/ruststream.control
 	@mkdir -p $(@D)
-	$(COMPILE) -c -o $@ $<
+	$(COMPILE) -MMD -MP -c -o $@ $<
+-include $(wildcard $(objects:.o=.d) $(program_objects:.o=.d))
 
 $(filter $(BUILD)/client/driver/%,$(objects)): $(schemas)
-$(program_objects): $(program_headers) $(pages)
+$(program_objects): $(pages)
 
 $(BUILD)/choice: always | $(BUILD)
 	@echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' | cmp -s - $@ || echo '$(DRIVERS) $(HTTP) $(CLIENT_CFLAGS) $(CFLAGS)' > $@
@@ -101,7 +99,7 @@ $(schemas) $(pages): $(BUILD)/%.h: $(source)/%
 $(BUILD)/cli/commands_postgres.o: $(BUILD)/cli/ruststream.sql.h
 $(BUILD)/cli/ruststream.sql.h: $(BUILD)/cli/ruststream.sql
 	$(embed)
-$(BUILD)/cli/ruststream.sql: $(wildcard $(source)/sql/plain/* $(source)/sql/shared/*) $(top)/Makefile $(top)/ruststream.control
+$(BUILD)/cli/ruststream.sql: $(wildcard $(source)/sql/plain/* $(source)/sql/shared/*) $(source)/sql/plain.list $(top)/ruststream.control
 	@mkdir -p $(@D)
 	MAKEFLAGS= $(MAKE) -s --no-print-directory -C $(top) PG_CONFIG=true print-plain > $@.new
 	mv $@.new $@
