@@ -19,12 +19,12 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/own_statement.h"
-#include "backend/change/change.h"
+#include "backend/view/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/base/execute.h"
-#include "backend/derive/derive.h"
+#include "backend/view/derive/derive.h"
 #include "backend/process/process.h"
-#include "backend/query/query.h"
+#include "backend/view/query/query.h"
 #include "backend/shmem/shared.h"
 
 #if PG_VERSION_NUM >= 180000

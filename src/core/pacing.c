@@ -5,7 +5,7 @@
  *
  * Waiting saves work only if several changes can share it, as they share the scan of a table or of
  * a large group.  The rest of the work is the allowance, and causes no cooldown.
- * backend/change/cooldown.c measures, and lets the runs wait.
+ * backend/view/change/cooldown.c measures, and lets the runs wait.
  *
  *-------------------------------------------------------------------------
  */

@@ -9,7 +9,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
-#include "backend/derive/derive.h"
+#include "backend/view/derive/derive.h"
 #include "backend/shmem/rate.h"
 #include "backend/shmem/shmem.h"
 

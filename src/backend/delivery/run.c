@@ -11,11 +11,11 @@
 #include "postgres.h"
 
 #include "backend/catalog/citus_commit.h"
-#include "backend/change/change.h"
-#include "backend/change/run.h"
+#include "backend/view/change/change.h"
+#include "backend/view/change/run.h"
 #include "backend/deadlock.h"
 #include "backend/delivery/delivery.h"
-#include "backend/derive/derive.h"
+#include "backend/view/derive/derive.h"
 #include "backend/shmem/shmem.h"
 
 typedef struct Write

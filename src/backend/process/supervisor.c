@@ -42,7 +42,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/nodes.h"
-#include "backend/change/change.h"
+#include "backend/view/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"

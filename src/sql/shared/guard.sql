@@ -2,7 +2,7 @@
  * The guard of our tables.  This file must follow all files that create one.
  *
  * Our tables decide which code runs as which role.  Privileges cannot protect them, because members of
- * pg_write_all_data may write any table.  src/backend/derive/delta/access.c guards the partial aggregates, which cannot
+ * pg_write_all_data may write any table.  view/derive/delta/access.c guards the partial aggregates, which cannot
  * have triggers.
  */
 

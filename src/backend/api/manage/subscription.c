@@ -15,7 +15,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/entrance.h"
 #include "backend/catalog/nodes.h"
-#include "backend/change/run.h"
+#include "backend/view/change/run.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 

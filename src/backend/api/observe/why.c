@@ -17,7 +17,7 @@
  */
 #include "postgres.h"
 
-#include "backend/api/change/member.h"
+#include "backend/view/api/member.h"
 #include "backend/api/observe/why.h"
 #include "backend/compat.h"
 

@@ -1,0 +1,62 @@
+/*-------------------------------------------------------------------------
+ *
+ * member.c
+ *	  Check the caller of a function of on_change or derive.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/view/api/member.h"
+
+#include "miscadmin.h"
+#include "storage/lmgr.h"
+#include "utils/acl.h"
+#include "utils/builtins.h"
+
+int32
+rs_follower(const char *name)
+{
+	int32 id = rs_subscription_id(name, false);
+
+	if (DatumGetObjectId(rs_row_get(rs_subscription_row_by_id(id), RS_SUBSCRIPTION_QUEUE)) !=
+		rs_objects(false)->change)
+		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+				errmsg("subscription \"%s\" does not follow the changes of a table", name),
+				errhint("Name a subscription of ruststream.derive or ruststream.on_change."));
+	return id;
+}
+
+RsSubscription *
+rs_load_as_member(int32 id)
+{
+	RsSubscription *subscription;
+
+	rs_check_member(id);
+	subscription = rs_subscription_load(id, false, CurrentMemoryContext);
+	if (subscription->copied)
+		rs_refuse_copied(subscription->name);
+	return subscription;
+}
+
+void
+rs_lock_relations(const RsSubscription *subscription)
+{
+	ListCell *cell;
+
+	foreach (cell, subscription->relations)
+		LockRelationOid(lfirst_oid(cell), AccessShareLock);
+}
+
+NullableDatum
+rs_call_for(int32 id, const char *function)
+{
+	return rs_call_as_extension(function, 1, &(NullableDatum){Int32GetDatum(id)});
+}
+
+void
+rs_follow(int32 id, bool may_lock)
+{
+	(void) rs_call_as_extension("follow", 2,
+								(NullableDatum[]){{Int32GetDatum(id)}, {BoolGetDatum(may_lock)}});
+}

@@ -1,0 +1,135 @@
+/*-------------------------------------------------------------------------
+ *
+ * cooldown.c
+ *	  Measure the runs of a derived table, and let expensive ones wait.
+ *
+ * core/pacing.c has the rule.  A subscription has two cooldowns, so that a cheap change does not
+ * wait because of an expensive refresh:
+ *
+ * - The live cooldown delays consuming the log.  It follows those runs, and the batches of the live
+ *	 lane.  These batches do not wait, because their changes already have.
+ * - The bulk cooldown delays and follows each batch of the bulk lane, and each refresh as a whole.
+ *	 So it does for the retry of a failed key, because retry delays do not limit the sum of many.
+ *
+ * Work that a user has requested or awaits has no cooldown before or after it.  But a change
+ * shortens the retry delay of a refresh or of a run with "consistent", so these cool down after a
+ * failure, even if they were requested.  The halves of a failed batch never wait, because most of
+ * their keys are usually right.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/view/change/run.h"
+
+#include "utils/timestamp.h"
+
+/*
+ * A cheap run often exceeds its allowance a little, which must not cost a new version of the
+ * progress.  Up to this cost in microseconds, only its process remembers the saved time
+ * that it has used.
+ */
+#define UNSTORED_COST 5000
+
+static bool
+is_paced(const RsRun *run)
+{
+	return OidIsValid(run->compiled->target) && run->compiled->target_lag != 0 &&
+		   run->host != NULL && !run->host->is_awaited;
+}
+
+void
+rs_cooldown_prepare(RsRun *run)
+{
+	RsRunProgress *progress = &run->progress;
+
+	if (!is_paced(run))
+		return;
+	run->began_at = GetCurrentTimestamp();
+	run->cpu_before = rs_cpu_time();
+	/* If the clock has been set back, the cooldowns could last far too long. */
+	if (progress->paced_at > run->began_at)
+	{
+		progress->paced_at = progress->live_cooldown = progress->bulk_cooldown = 0;
+		progress->is_changed = true;
+	}
+	progress->live_cooldown =
+		Max(progress->live_cooldown, Min(run->compiled->live_cooldown, run->began_at));
+}
+
+bool
+rs_cooldown_is_over(RsRun *run, TimestampTz end)
+{
+	return !is_paced(run) || rs_is_due(run, end) || rs_is_awaited(run->compiled->subscription->id);
+}
+
+bool
+rs_cooldown_delays_bulk(RsRun *run)
+{
+	const RsRunProgress *progress = &run->progress;
+	TimestampTz end = progress->bulk_cooldown;
+
+	/* The last key waits for the cooldowns of all batches, so target_lag must limit their sum. */
+	if (run->compiled->target_lag != RS_NO_TARGET_LAG)
+		end = Min(end, progress->added_since + run->compiled->target_lag / 4);
+	return !progress->added_by_request && !rs_cooldown_is_over(run, end);
+}
+
+/* Apply the rule to the end of one of the cooldowns in run->progress. */
+static void
+charge(RsRun *run, rs_run_cost cost, TimestampTz *end)
+{
+	TimestampTz now = GetCurrentTimestamp();
+	int64 cooldown;
+
+	cost.cooldown = *end - now;
+	cost.target_lag = run->compiled->target_lag;
+	cooldown = rs_cooldown_after(&cost);
+	if (cooldown == cost.cooldown || rs_is_awaited(run->compiled->subscription->id))
+		return;
+	*end = now + cooldown;
+	run->progress.paced_at = now;
+	run->progress.is_changed |= cooldown > 0 || cost.cooldown > 0 || cost.cost > UNSTORED_COST;
+}
+
+void
+rs_cooldown_after_live(RsRun *run)
+{
+	RsRunProgress *progress = &run->progress;
+	rs_run_cost cost = {
+		.keys = run->due_keys, .rows = run->changed_rows, .collects = run->changes != NIL};
+
+	if (!is_paced(run) || run->is_requested)
+		return;
+	cost.cost = rs_cpu_time() - run->cpu_before;
+	/* For the lag of a change, the run that consumes it and the batches that follow are one. */
+	if (run->has_consumed)
+		progress->consumed_at = run->began_at;
+	cost.duration = Max(GetCurrentTimestamp() - progress->consumed_at, 0);
+	charge(run, cost, &progress->live_cooldown);
+	run->compiled->live_cooldown = progress->live_cooldown;
+}
+
+void
+rs_cooldown_after_bulk(RsRun *run)
+{
+	rs_run_cost cost = {.keys = run->due_keys, .rows = run->changed_rows};
+
+	if (!is_paced(run))
+		return;
+	cost.cost = rs_cpu_time() - run->cpu_before;
+	cost.duration = Max(GetCurrentTimestamp() - run->began_at, 0);
+	charge(run, cost, &run->progress.bulk_cooldown);
+}
+
+/* The elapsed time counts here, because a refresh may keep a foreign server busy instead of us. */
+void
+rs_cooldown_after_refresh(RsRun *run)
+{
+	const RsRefresh *refresh = &run->progress.refresh;
+	rs_run_cost cost = {
+		.cost = refresh->duration, .duration = refresh->duration, .keys = refresh->keys};
+
+	if (is_paced(run) && refresh->cools_down)
+		charge(run, cost, &run->progress.bulk_cooldown);
+}

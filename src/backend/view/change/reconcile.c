@@ -1,0 +1,196 @@
+/*-------------------------------------------------------------------------
+ *
+ * reconcile.c
+ *	  Let triggers and writers follow our catalog, without holding up the application.
+ *
+ * CREATE TRIGGER blocks the writers of a table until the commit, and DROP TRIGGER also its readers.
+ * A migration may go on for minutes.  So derive, unsubscribe and the drop of a target change only
+ * our catalog, and add a row to ruststream_internal.pending for each table concerned.  While a
+ * source is pending, its subscription has no runs.  A trigger that waits to be dropped records
+ * nothing, and a new subscription with the same name takes it over.
+ *
+ * A pending row is carried out (sql/extension/source_reconcile.sql) by the first of these:
+ *
+ * - The commit of its transaction, if the lock is free.  It never waits for a lock.
+ * - The supervisor, one row per transaction.  It waits briefly, as lock_tree.c describes.
+ * - run_pending, which needs the triggers now, and waits like any statement.
+ *
+ * Why no change is missed
+ *
+ * The definition asks for a refresh, which begins when no source is pending.  A row ends only after
+ * each transaction that may write the table without the trigger or the new definition has ended.
+ * So the refresh sees what these have written, and all later writers record their changes.
+ *
+ * If we have locked the table to create the trigger, there is no such transaction.  If the trigger
+ * exists, as for a changed view, we need no lock.  A session reads the invalidations of our catalog
+ * when it locks the table.  So only the transactions that held a writer's lock when the definition
+ * committed can be old writers.  We list the writers once after that commit, and outlast them.
+ * CREATE INDEX CONCURRENTLY relies on the same argument.
+ *
+ * A new source of on_change cannot wait in this way, and so takes its lock in the call.  It has no
+ * target in which a refresh could find the keys that were deleted before the trigger existed.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/entrance.h"
+#include "backend/view/change/change.h"
+#include "backend/shmem/shmem.h"
+
+#include "access/xact.h"
+#include "catalog/objectaccess.h"
+#include "miscadmin.h"
+#include "tcop/utility.h"
+#include "utils/acl.h"
+#include "utils/lsyscache.h"
+#include "utils/portal.h"
+
+PG_FUNCTION_INFO_V1(rs_sql_reconcile_at_commit);
+
+static bool reconciles_at_commit = false;
+static int32 named_subscription = 0; /* by this transaction's last rs_reconcile_at_commit */
+static bool is_in_step = false;      /* of the supervisor, in rs_reconcile_step */
+static ProcessUtility_hook_type next_hook;
+static object_access_hook_type next_access_hook;
+
+/* ------------------------------------------------------------ at the commit */
+
+void
+rs_reconcile_at_commit(int32 subscription)
+{
+	named_subscription = subscription;
+	reconciles_at_commit = true;
+}
+
+/* ruststream_internal.reconcile_at_commit() */
+Datum
+rs_sql_reconcile_at_commit(PG_FUNCTION_ARGS)
+{
+	reconciles_at_commit = true;
+	rs_wake_supervisor_at_commit();
+	PG_RETURN_VOID();
+}
+
+/*
+ * Leave the work to the supervisor at PREPARE TRANSACTION, which would keep the locks, and if the
+ * transaction's snapshot may hide triggers or sources.
+ */
+static void
+end_transaction(XactEvent event, void *arg)
+{
+	bool is_wanted = reconciles_at_commit;
+	NullableDatum subscription = {Int32GetDatum(named_subscription)};
+
+	named_subscription = 0;
+	reconciles_at_commit = false;
+	if (is_wanted && event == XACT_EVENT_PRE_COMMIT && !IsolationUsesXactSnapshot() &&
+		!XactReadOnly && rs_objects(true) != NULL)
+	{
+		(void) rs_call_as_extension("reconcile_free_tables", 1, &subscription);
+		/*
+		 * Creating a trigger has called the functions in its table's PARTITION BY clause.  The
+		 * server closed the cursors before that, so any new one would outlast its snapshot.
+		 */
+		(void) PreCommit_Portals(false);
+	}
+}
+
+/* -------------------------------------------------------- in the background */
+
+/* The message contains the remedy, because status shows no hint of this error. */
+static void
+refuse_key(void)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("a partition key calls a function, so the transaction of "
+				   "ruststream.derive must lock the table in SHARE ROW EXCLUSIVE mode"));
+}
+
+/*
+ * Creating a trigger simplifies the PARTITION BY clause.  The supervisor serves all roles, and a
+ * timeout cannot protect it from users' functions.  They can catch the error, and the server checks
+ * for no interrupt while it inlines nested SQL functions.  So refuse them before the key is loaded.
+ * Also refuse them in a stranger's session, which could make them run its own code as the role.
+ */
+void
+rs_reconcile_check_key(Oid table, Oid role)
+{
+	if ((is_in_step || !is_member_of_role(GetSessionUserId(), role)) &&
+		rs_partition_key_runs_code(table))
+		refuse_key();
+}
+
+/*
+ * Simplifying also calls the server's own functions if their arguments are constant, and some of
+ * them can take very long.  So allow only leakproof ones, which include the usual casts.
+ */
+static void
+refuse_slow_calls(ObjectAccessType access, Oid class, Oid object, int column, void *arg)
+{
+	if (next_access_hook != NULL)
+		next_access_hook(access, class, object, column, arg);
+	if (access == OAT_FUNCTION_EXECUTE && rs_entrance() != NULL && !get_func_leakproof(object))
+		refuse_key();
+}
+
+int
+rs_reconcile_step(void)
+{
+	static int32 previous = 0; /* the row of the previous step; 0: a new pass begins */
+	NullableDatum result;
+
+	/* Most databases have no such row, and need not compile the functions. */
+	if (rs_objects(true) == NULL || !rs_has_pending_rows())
+		return -1;
+
+	/* An error ends the process, and so need not restore the hook or the flag. */
+	next_access_hook = object_access_hook;
+	object_access_hook = refuse_slow_calls;
+	is_in_step = true;
+	result = rs_call_as_extension("reconcile_next", 1, &(NullableDatum){Int32GetDatum(previous)});
+	is_in_step = false;
+	object_access_hook = next_access_hook;
+	if (!result.isnull)
+	{
+		previous = DatumGetInt32(result.value);
+		return 0;
+	}
+	previous = 0;
+	result = rs_call_as_extension("reconcile_delay", 0, NULL);
+	return result.isnull ? -1 : DatumGetInt32(result.value);
+}
+
+/* ----------------------------------------------------------- DROP EXTENSION */
+
+/* Return true if a command drops our extension without CASCADE, and has the privilege for that. */
+static bool
+drops_extension(const Node *command)
+{
+	const DropStmt *drop = (const DropStmt *) command;
+
+	return IsA(command, DropStmt) && drop->removeType == OBJECT_EXTENSION &&
+		   drop->behavior == DROP_RESTRICT &&
+		   list_member(drop->objects, makeString(pstrdup("ruststream"))) && !XactReadOnly &&
+		   rs_objects(true) != NULL && has_privs_of_role(GetUserId(), rs_objects(false)->owner);
+}
+
+static void
+before_command(PlannedStmt *statement, const char *text, bool is_read_only,
+			   ProcessUtilityContext context, ParamListInfo parameters,
+			   QueryEnvironment *environment, DestReceiver *destination,
+			   QueryCompletion *completion)
+{
+	if (drops_extension(statement->utilityStmt) && rs_has_pending_rows())
+		(void) rs_call_as_extension("drop_pending_triggers", 0, NULL);
+	next_hook(statement, text, is_read_only, context, parameters, environment, destination,
+			  completion);
+}
+
+void
+rs_reconcile_init(void)
+{
+	RegisterXactCallback(end_transaction, NULL);
+	next_hook = ProcessUtility_hook != NULL ? ProcessUtility_hook : standard_ProcessUtility;
+	ProcessUtility_hook = before_command;
+}

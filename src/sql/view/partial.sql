@@ -1,0 +1,147 @@
+/*
+ * The hidden relations of "deltas".  src/backend/view/derive/analyze/block.h explains them.
+ *
+ * A partial aggregate is a materialized view, because no publication includes one, and no statement can edit it.  It
+ * belongs to the extension, so dumps leave it out.
+ *
+ * Any role can make an object depend on a partial aggregate, or keep it locked, because PostgreSQL checks privileges
+ * only when a query runs.  So nothing may have to wait until a partial aggregate is dropped.  We find a partial
+ * aggregate by the name of its first index, and retire it by renaming its indexes, which conflicts with no lock that
+ * such a role can hold.
+ *
+ * Any owner of a view can cause this DDL, which runs as a superuser.  So it must not fire the users' event triggers.
+ */
+
+-- Create an empty partial aggregate.  Each of its first "groups" columns begins an index, which has the others too.
+CREATE OR REPLACE FUNCTION ruststream_internal.create_partial(name text, types regtype[], collations oid[],
+	groups integer)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET default_tablespace = ''
+SET client_min_messages = warning
+SET session_replication_role = replica
+AS $$
+DECLARE
+	partial pg_catalog.text := format('ruststream_internal.%I', name);
+	grantee pg_catalog.text;
+BEGIN
+	-- A retired partial aggregate may still have this name.
+	FOR n IN 2..2147483647 LOOP
+		EXIT WHEN to_regclass(partial) IS NULL;
+		partial := format('ruststream_internal.%I', name || '_v' || n);
+	END LOOP;
+	EXECUTE format('CREATE MATERIALIZED VIEW %s USING heap AS SELECT %s WHERE false', partial, (
+		SELECT string_agg(concat('NULL::', format_type(c.type, -1),
+			' COLLATE ' || nullif(c.collation_id, 0)::regcollation,
+			CASE WHEN c.n <= groups THEN ' AS g' ELSE ' AS c' END, c.n), ', ' ORDER BY c.n)
+		FROM unnest(types, collations) WITH ORDINALITY AS c (type, collation_id, n)));
+	FOR head IN 1..groups LOOP
+		CONTINUE WHEN head > 1 AND types[head] = 'boolean'::regtype;
+		-- A value of variable length may not fit into an index.  See src/backend/view/query/hashed.c.
+		EXECUTE format('CREATE INDEX %I ON %s (%s)', name || '_' || head, partial, (
+			SELECT string_agg(format(CASE WHEN t.typlen < 0 THEN 'hash_array(ARRAY[g%s])' ELSE 'g%s' END, n),
+				', ' ORDER BY n < head, n)
+			FROM generate_series(1, groups) AS n JOIN pg_type AS t ON t.oid = types[n]));
+	END LOOP;
+	-- Default privileges must not expose it.
+	FOR grantee IN SELECT DISTINCT coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC')
+		FROM pg_class AS c, aclexplode(c.relacl) AS a WHERE c.oid = partial::regclass AND a.grantee <> c.relowner
+	LOOP
+		EXECUTE format('REVOKE ALL ON %s FROM %s', partial, grantee);
+	END LOOP;
+	EXECUTE format('ALTER EXTENSION ruststream ADD MATERIALIZED VIEW %s', partial);
+	-- See src/backend/view/derive/delta/access.c.  ENABLE ROW LEVEL SECURITY refuses a materialized view.
+	UPDATE pg_class AS c SET relrowsecurity = true WHERE c.oid = partial::regclass;
+END $$;
+
+-- Give a partial aggregate statistics, unless a vacuum is working on it.
+CREATE OR REPLACE FUNCTION ruststream_internal.analyze_partial(partial regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET client_min_messages = error
+SET log_min_messages = error
+AS $$
+BEGIN
+	EXECUTE format('ANALYZE (SKIP_LOCKED) %s', partial);
+END $$;
+
+-- Return true if a transaction that writes a source is prepared or old, so that it may not end soon.
+CREATE OR REPLACE FUNCTION ruststream_internal.has_long_writer(subscription_id integer)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN EXISTS (
+		SELECT FROM ruststream_internal.source AS s, ruststream_internal.blockers(s.relation, NULL) AS b
+		WHERE s.subscription_id = $1 AND (b.pid IS NULL OR b.began_at < clock_timestamp() - interval '5 s'));
+END $$;
+
+-- Drop a retired partial aggregate and the objects that depend on it, unless another session keeps one of them locked.
+CREATE OR REPLACE FUNCTION ruststream_internal.try_drop_partial(partial regclass, patience text)
+RETURNS void
+LANGUAGE plpgsql
+SET lock_timeout = 0 -- restores the caller's value at the end
+AS $$
+BEGIN
+	PERFORM set_config('lock_timeout', patience, true);
+	EXECUTE format('ALTER EXTENSION ruststream DROP MATERIALIZED VIEW %s', partial);
+	EXECUTE format('DROP MATERIALIZED VIEW %s CASCADE', partial);
+EXCEPTION
+	WHEN OTHERS THEN
+		NULL; -- the next call of drop_partials tries again
+END $$;
+
+-- Retire the partial aggregates of a subscription.  Then try to drop them, and those that earlier calls have left.
+CREATE OR REPLACE FUNCTION ruststream_internal.drop_partials(subscription_id integer)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET client_min_messages = warning
+SET session_replication_role = replica
+AS $$
+DECLARE
+	index pg_catalog.regclass;
+	retired pg_catalog.oid[] := '{}';
+BEGIN
+	PERFORM ruststream_internal.stop_runs(subscription_id);
+	-- to_regclass also finds an index that is newer than the snapshot.
+	FOR n IN 1..2147483647 LOOP
+		EXIT WHEN to_regclass(format('ruststream_internal.partial_%s_%s_1', subscription_id, n)) IS NULL;
+		FOR head IN 1..current_setting('max_index_keys')::integer LOOP
+			index := to_regclass(format('ruststream_internal.partial_%s_%s_%s', subscription_id, n, head));
+			CONTINUE WHEN index IS NULL;
+			EXECUTE format('ALTER INDEX %s RENAME TO retired_%s', index, index::oid);
+			retired := retired || index::oid;
+		END LOOP;
+	END LOOP;
+	-- Do not wait again for the partial aggregates of earlier calls, because another role could keep any number of them
+	-- locked.
+	PERFORM ruststream_internal.try_drop_partial(i.indrelid,
+		CASE WHEN bool_or(c.oid = ANY (retired)) THEN '100 ms' ELSE '1 ms' END)
+	FROM pg_class AS c JOIN pg_index AS i ON i.indexrelid = c.oid
+	WHERE c.relnamespace = 'ruststream_internal'::regnamespace AND starts_with(c.relname, 'retired_')
+	GROUP BY i.indrelid;
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream_internal.forget_partials()
+RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	PERFORM ruststream_internal.drop_partials(old.subscription_id);
+	RETURN NULL;
+END $$;
+
+CREATE TRIGGER forget_partials AFTER DELETE ON ruststream_internal.derived FOR EACH ROW WHEN (old.has_deltas)
+	EXECUTE FUNCTION ruststream_internal.forget_partials();
+ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER forget_partials;
+
+-- A subscription outlives its view.  Its partial aggregates must not keep pg_restore --clean from dropping their types.
+CREATE TRIGGER forget_partials_of_view AFTER UPDATE ON ruststream_internal.derived FOR EACH ROW
+	WHEN (old.has_deltas AND old.view IS NOT NULL AND new.view IS NULL)
+	EXECUTE FUNCTION ruststream_internal.forget_partials();
+ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER forget_partials_of_view;
