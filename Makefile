@@ -34,7 +34,7 @@ BACKEND_SOURCES := $(call files,$(BACKEND_DIRECTORIES:=/*.c))
 CLIENT_SOURCES := $(call files,src/client/*/*.c src/client/driver/*/*.c src/cli/*.c src/cli/*/*.c)
 OBJS = $(patsubst %.c,%.o,$(CORE_SOURCES) $(BACKEND_SOURCES))
 
-PG_CPPFLAGS = -I$(srcdir)/src -DRUSTSTREAM_VERSION='"$(EXTVERSION)"'
+PG_CPPFLAGS = -I$(top)/src -DRUSTSTREAM_VERSION='"$(EXTVERSION)"'
 PG_CFLAGS = -std=gnu11 $(RUSTSTREAM_WARNINGS) $(RUSTSTREAM_CFLAGS)
 RUSTSTREAM_WARNINGS = -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-initializers
 
@@ -74,7 +74,17 @@ endif
 
 .PHONY: refuse-root
 refuse-root:
-	@[ "$$(id -u)" != 0 ] || { echo 'PostgreSQL does not run as root. Run "make installcheck" as another user, or script/test.' >&2; exit 1; }
+	@[ "$$(id -u)" != 0 ] || { echo 'PostgreSQL does not run as root. Run the tests as another user, or use script/test.' >&2; exit 1; }
+
+# Run the TAP tests in PROVE_TESTS on the installed extension.  Their paths are relative to the source tree.
+# By default, run those of the main run in test/runs.txt.
+PROVE_TESTS = $(call files,$(addprefix test/t/*/,$(filter %.pl,$(shell $(top)/test/select main))))
+.PHONY: prove_installcheck
+prove_installcheck: export PG_CONFIG := $(PG_CONFIG)
+prove_installcheck: export RUSTSTREAM_BUILD = $(CURDIR)
+prove_installcheck: export RUSTSTREAM_TEMPLATES = $(CURDIR)/tmp_check
+prove_installcheck: refuse-root $(PLAIN_SCRIPT)
+	$(prove_installcheck)
 
 make_client = $(MAKE) -C $(top)/src/client $(if $(filter .,$(top)),,BUILD=$(CURDIR)/src/client/build)
 

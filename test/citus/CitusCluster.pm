@@ -99,7 +99,7 @@ sub install_plain
 {
 	my ($coordinator, $role) = @_;
 
-	$coordinator->safe_psql('postgres', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [ '-U', $role // 'app' ]);
+	$coordinator->safe_psql('postgres', slurp_file(plain_script()), extra_params => [ '-U', $role // 'app' ]);
 	return;
 }
 

@@ -34,7 +34,7 @@ sub torture
 
 command_ok([ '/usr/bin/python3', "$source/test/torture/test_counting.py" ], 'the report counts each kind of defect, and no idle worker');
 
-my ($status, $report) = torture(12, $ENV{TEMP_CONFIG}, qw(extension plain python));
+my ($status, $report) = torture(12, $ENV{TEMP_CONFIG} // '/dev/null', qw(extension plain python));
 is($status, 0, 'the run has no problem') or diag($report);
 # The queue of the worker in Python promises no order.
 my %out_of_order = ('The extension' => 0, 'The plain SQL edition' => 0, 'The worker in Python' => '-');
@@ -45,11 +45,8 @@ like($report, qr/^\| derive, a consistent ledger with deltas \| [1-9]\d* \| 0 \|
 
 system_or_bail('sed', '-i', '-f', "$source/test/torture/broken.sed", "$source/src/backend/delivery/settle/settle.c");
 system_or_bail('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", 'RUSTSTREAM_CFLAGS=-DRUSTSTREAM_FAILPOINTS', "DESTDIR=$place/stage", 'install');
-my $settings = slurp_file($ENV{TEMP_CONFIG});
-chomp(my $libraries = `$pg_config --pkglibdir`);
-my ($stage) = $settings =~ m{'(/[^':]*?)\Q$libraries\E:} or BAIL_OUT('where is the extension installed?');
-$settings =~ s/\Q$stage\E/$place\/stage/g;
-append_to_file("$place/broken.conf", $settings);
+my ($settings) = run_command([ 'bash', '-c', 'source "$0/script/lib.sh" && choose_postgres && stage_conf "$1"', $source, "$place/stage" ]);
+append_to_file("$place/broken.conf", "$settings\n");
 
 # The run ends at the first repeated task, usually after a few kills.
 ($status, $report) = torture(300, "$place/broken.conf", 'extension');

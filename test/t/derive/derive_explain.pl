@@ -161,8 +161,7 @@ SQL
 
 # --------------------------------------------------------------- the plain edition
 
-my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
-system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
+my $script = plain_script();
 admin('CREATE DATABASE plain');
 $node->safe_psql('plain', slurp_file($script));
 (undef, undef, $messages) = $node->psql('plain', "\\set VERBOSITY sqlstate\nSELECT ruststream.explain('pg_roles')");

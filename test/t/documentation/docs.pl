@@ -69,7 +69,7 @@ sub installation
 	my $create = "CREATE DATABASE $database OWNER app STRATEGY file_copy";
 
 	return "$create;\n\\connect $database app\n" if $name ne 'plain-sql.md' && $name ne 'follow-by-trigger.sql';
-	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ source_dir() ]}/ruststream.sql\n";
+	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ plain_script() ]}\n";
 }
 
 # An expected output starts with psql's header and the line below it.

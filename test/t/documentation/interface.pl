@@ -13,7 +13,7 @@ use Test::More;
 
 my $source = source_dir();
 my $node = new_node('interface', preload => 0, extension => 0, conf => 'log_statement = none');
-my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file("$source/ruststream.sql"));
+my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file(plain_script()));
 
 # Return the names of the first list that the second one lacks.
 sub only_in

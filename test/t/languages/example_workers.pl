@@ -38,8 +38,7 @@ my %languages = (
 
 my $node = new_node('workers', extension => 0, conf => "max_prepared_transactions = 1\nrestart_after_crash = on");
 my $directory = PostgreSQL::Test::Utils::tempdir();
-my $script = "$directory/ruststream.sql";
-system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
+my $script = plain_script();
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
 

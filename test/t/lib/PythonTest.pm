@@ -6,7 +6,6 @@ use warnings;
 
 use Exporter 'import';
 use Fcntl qw(LOCK_EX);
-use File::Spec;
 use PostgreSQL::Test::Utils;
 use RuststreamTest;
 
@@ -19,7 +18,7 @@ sub django_requirements { return ('django>=5.2,<6', 'django-tasks>=0.12,<0.13');
 sub python_with
 {
 	my @requirements = @_;
-	my $directory = File::Spec->tmpdir() . '/python';
+	my $directory = "$ENV{RUSTSTREAM_TEMPLATES}/python";
 	my $python = "$directory/bin/python";
 
 	open(my $lock, '>', "$directory.lock") or die $!;

@@ -29,7 +29,7 @@ sub hostile_node
 		conf => "log_statement = none\nlog_line_prefix = '%e '\nlog_min_messages = warning");
 
 	$node->safe_psql('postgres', 'CREATE ROLE tenant LOGIN; GRANT CREATE ON DATABASE postgres TO tenant');
-	$node->safe_psql('postgres', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [qw(-U tenant)]) if $is_plain;
+	$node->safe_psql('postgres', slurp_file(plain_script()), extra_params => [qw(-U tenant)]) if $is_plain;
 	$node->safe_psql('postgres', <<'SQL' . join '', map { "INSERT INTO action (command) VALUES (\$\$$_\$\$);" } @commands, @session_commands);
 ALTER DATABASE postgres SET search_path = shop, public;
 CREATE TABLE public.action (id serial, command text);

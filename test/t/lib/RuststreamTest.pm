@@ -17,12 +17,18 @@ use RuststreamNode;
 use Test::More;
 
 our @EXPORT = qw(new_node source_dir wait_for wait_for_empty wait_until wait_until_empty work_until
-  poll_until backends_of long_run build_handlers build_locale schedule_times stop_while_idle);
+  plain_script poll_until backends_of long_run build_handlers build_locale schedule_times stop_while_idle);
 
 # Return the top directory of the source tree.
 sub source_dir
 {
 	return abs_path(dirname(__FILE__) . '/../../..');
+}
+
+# Return the path of the plain SQL edition, which script/test or "make prove_installcheck" has built.
+sub plain_script
+{
+	return ($ENV{RUSTSTREAM_BUILD} // source_dir()) . '/ruststream.sql';
 }
 
 # Return true in "script/test long".  test/runs.txt lists the files of that run.

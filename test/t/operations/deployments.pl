@@ -12,7 +12,7 @@ use Test::More;
 my $node = new_node('deployments',
 	conf => "autovacuum = off\nruststream.workers = off\nlog_statement = none\ndeadlock_timeout = 200ms\ntimezone = 'America/Lima'");
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE plain OWNER app; GRANT CREATE ON SCHEMA public TO app');
-$node->safe_psql('plain', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [ '-U', 'app' ]);
+$node->safe_psql('plain', slurp_file(plain_script()), extra_params => [ '-U', 'app' ]);
 my ($database, $deployment, $open, $application);
 
 sub rows { return RuststreamNode::rows_of($deployment, $_[0]); }

@@ -227,9 +227,8 @@ is(stored('shop'), $original, 'the database again has the same definitions');
 
 # ------------------------------------------------------------ the plain edition
 
-system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$directory/ruststream.sql", 'plain');
 sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach qw(plain empty_plain);
-sql('app', 'plain', slurp_file("$directory/ruststream.sql"));
+sql('app', 'plain', slurp_file(plain_script()));
 # The subscription "outside" gets another id when the definitions run.
 sql('app', 'plain', <<'SQL');
 SELECT ruststream.create_queue('jobs');
@@ -273,7 +272,7 @@ foreach my $edition (qw(extension plain))
 	my $result = $edition eq 'plain' ? 'item' : '(TABLE seen INTERSECT TABLE item_copy) AS r';
 
 	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach $name, map { "${name}_$_" } qw(jobs backward data);
-	$edition eq 'plain' ? sql('app', $name, slurp_file("$directory/ruststream.sql")) : sql($superuser, $name, 'CREATE EXTENSION ruststream');
+	$edition eq 'plain' ? sql('app', $name, slurp_file(plain_script())) : sql($superuser, $name, 'CREATE EXTENSION ruststream');
 	sql('app', $name, <<'SQL');
 CREATE TABLE item (id int PRIMARY KEY);
 CREATE TABLE seen (id int);

@@ -42,10 +42,9 @@ sub names
 }
 
 sql($superuser, 'postgres', map { "CREATE ROLE $_ LOGIN" } qw(app friend stranger tenant));
-system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$directory/ruststream.sql", 'plain');
 create_database($_) foreach qw(extension plain);
 sql($superuser, 'extension', 'CREATE EXTENSION ruststream');
-sql('app', 'plain', slurp_file("$directory/ruststream.sql"));
+sql('app', 'plain', slurp_file(plain_script()));
 
 # --------------------------------------------------------------------- handlers
 

@@ -15,7 +15,7 @@ for my $edition (qw(extension plain))
 {
 	$node->safe_psql('postgres', "CREATE DATABASE $edition TEMPLATE template0");
 	$node->safe_psql($edition,
-		$edition eq 'plain' ? slurp_file(source_dir() . '/ruststream.sql') : 'CREATE EXTENSION IF NOT EXISTS ruststream');
+		$edition eq 'plain' ? slurp_file(plain_script()) : 'CREATE EXTENSION IF NOT EXISTS ruststream');
 	is($node->safe_psql($edition, <<'SQL'), 'none', "$edition: no view reaches jit_above_cost");
 CREATE FUNCTION cost_of(view regclass) RETURNS float LANGUAGE plpgsql SET jit = off AS $$
 DECLARE

@@ -21,7 +21,7 @@ for ([ 'extension', 'lease' ], [ 'plain', 'lease' ], long_run() ? [ 'extension',
 
 	$node->safe_psql('postgres', "CREATE DATABASE $database TEMPLATE template0");
 	$node->safe_psql($database,
-		$edition eq 'plain' ? slurp_file(source_dir() . '/ruststream.sql') : 'CREATE EXTENSION IF NOT EXISTS ruststream');
+		$edition eq 'plain' ? slurp_file(plain_script()) : 'CREATE EXTENSION IF NOT EXISTS ruststream');
 
 	# Each call has a new session, as behind a pooler.
 	my $ask = sub { $node->safe_psql($database, $_[0]) };

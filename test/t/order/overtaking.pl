@@ -19,7 +19,7 @@ note "MODEL_SEED=$seed";
 
 my $node = new_node('overtaking', conf => 'log_statement = none');
 $node->safe_psql('postgres', 'CREATE DATABASE plain');
-$node->safe_psql('plain', slurp_file(source_dir() . '/ruststream.sql'));
+$node->safe_psql('plain', slurp_file(plain_script()));
 $node->safe_psql($_, <<"SQL") for qw(postgres plain);
 CREATE FUNCTION add_task(queue regclass, number int) RETURNS void LANGUAGE plpgsql AS \$\$
 DECLARE

@@ -11,8 +11,7 @@ use Test::More;
 
 $ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
 my $node = new_node('rate_limit', conf => 'ruststream.max_workers = 8');
-my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
-system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$script", 'plain');
+my $script = plain_script();
 $node->safe_psql('postgres', 'CREATE DATABASE plain');
 $node->safe_psql('plain', slurp_file($script));
 

@@ -53,7 +53,7 @@ my $at_gate = "FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 2 AND cl
 
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE extension OWNER app; CREATE DATABASE plain OWNER app TEMPLATE template0');
 $node->safe_psql('extension', 'CREATE EXTENSION IF NOT EXISTS ruststream');
-$node->safe_psql('plain', slurp_file(source_dir() . '/ruststream.sql'), extra_params => [ '-U', 'app' ]);
+$node->safe_psql('plain', slurp_file(plain_script()), extra_params => [ '-U', 'app' ]);
 
 for (qw(extension plain))
 {

@@ -57,7 +57,7 @@ local $ENV{PGOPTIONS} = '-c intervalstyle=postgres_verbose';
 my $conf = "autovacuum = off\njit = off\nlog_statement = none\nlog_line_prefix = '%e %b '\nmax_connections = 30";
 my @nodes = (new_node('extension', extension => 0, conf => $conf), new_node('plain', preload => 0, extension => 0, conf => $conf));
 $nodes[0]->safe_psql('template1', 'CREATE EXTENSION ruststream');
-$nodes[1]->safe_psql('template1', slurp_file("$source/ruststream.sql"));
+$nodes[1]->safe_psql('template1', slurp_file(plain_script()));
 
 # Reduce the output of psql to statements, rows and SQLSTATEs.  Keep the notices of the test's own functions.
 sub regress_results
@@ -92,7 +92,7 @@ sub with_owner
 	my $unseen = sub { "\\set ECHO none\n$_[0]\n\\echo end of setup\n\\set ECHO all\n" };
 
 	$input =~ s{^CREATE ROLE $owner\b.*\n\K}{$unseen->("DROP SCHEMA ruststream, ruststream_internal CASCADE; GRANT CREATE ON DATABASE regression TO $owner;
-		SET ROLE $owner;\n\\i $source/ruststream.sql\nRESET ROLE;")}me or die "the test does not create $owner";
+		SET ROLE $owner;\n\\i @{[ plain_script() ]}\nRESET ROLE;")}me or die "the test does not create $owner";
 	$input =~ s{^(?=DROP ROLE (?!IF).*\b$owner\b)}{$unseen->("DROP OWNED BY $owner CASCADE;")}me;
 	return $input;
 }

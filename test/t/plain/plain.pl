@@ -14,9 +14,7 @@ use Test::More;
 my $node = new_node('plain', preload => 0, extension => 0, conf => 'max_prepared_transactions = 1');
 my $database = 'plain';
 $ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout_default}s";
-my $source = source_dir();
-my $script = PostgreSQL::Test::Utils::tempdir() . '/ruststream.sql';
-system_or_bail('make', '-s', '-C', $source, "PLAIN_SCRIPT=$script", 'plain');
+my $script = plain_script();
 
 $node->safe_psql('postgres', $_) for 'CREATE ROLE app LOGIN', 'CREATE DATABASE plain OWNER app';
 

@@ -17,7 +17,7 @@ $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE member LOGIN IN
 my $database = 'postgres';
 sub sql { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) }
 
-sql(slurp_file(source_dir() . '/ruststream.sql'));
+sql(slurp_file(plain_script()));
 sql(<<'SQL');
 CREATE TABLE started (subscription text, id text);
 CREATE TABLE broken ();

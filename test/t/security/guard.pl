@@ -15,9 +15,7 @@ max_wal_senders = 4
 wal_retrieve_retry_interval = 100ms
 client_min_messages = error
 CONF
-my $directory = PostgreSQL::Test::Utils::tempdir();
-system_or_bail('make', '-s', '-C', source_dir(), "PLAIN_SCRIPT=$directory/ruststream.sql", 'plain');
-my $plain = 'SET ROLE app; ' . slurp_file("$directory/ruststream.sql") . 'RESET ROLE;';
+my $plain = 'SET ROLE app; ' . slurp_file(plain_script()) . 'RESET ROLE;';
 my %install = (
 	extension => 'CREATE EXTENSION ruststream',
 	plain => $plain,

@@ -98,7 +98,7 @@ sub status_of { return "SELECT state, ready, explanation FROM ruststream.status 
 for my $edition ('plain', 'extension')
 {
 	$database = $edition eq 'plain' ? 'plain' : 'postgres';
-	run_as('app', scalar qx{make -s -C @{[ source_dir() ]} print-plain},
+	run_as('app', PostgreSQL::Test::Utils::slurp_file(plain_script()),
 		slurp_file(source_dir() . '/docs/editions/plain-sql.md') =~ /^(GRANT [^;]* monitor);/mg)
 	  if $edition eq 'plain';
 	run_as('app', $set_up, map {
