@@ -210,7 +210,6 @@ want_release_tools() {
 	want_debian_tools
 	want git /usr/bin/git
 	want unzip /usr/bin/unzip
-	want python3-venv /usr/share/doc/python3-venv
 }
 
 # The packages for the web page of "ruststream serve", and a browser to test it.
@@ -312,11 +311,14 @@ copy_source() {
 	as_server chmod -R u+w "$1"
 }
 
-# build SOURCE STAGE [FLAGS]: build, and install into the directory STAGE.
+# build DIRECTORY STAGE [FLAGS [ARGUMENT..]]: run make with these arguments, and install into the directory STAGE.
+# script/test passes its own builds to the demos, in RUSTSTREAM_BUILT_EXTENSION and RUSTSTREAM_BUILT_CLIENT.
 build() {
 	local log=$WORK/tmp/build.log
-	local command=(as_server make -s -C "$1" PG_CONFIG="$PG_CONFIG" RUSTSTREAM_CFLAGS="${3:-}")
-	if ! { "${command[@]}" -j "$(nproc)" all && "${command[@]}" DESTDIR="$2" install; } \
+	local command=(as_server make -s -C "$1" PG_CONFIG="$PG_CONFIG" RUSTSTREAM_CFLAGS="${3:-}" "${@:4}")
+	if [ -n "${RUSTSTREAM_BUILT_EXTENSION:-}" ]; then
+		as_server ln -s "$RUSTSTREAM_BUILT_EXTENSION" "$2"
+	elif ! { "${command[@]}" -j "$(nproc)" all && "${command[@]}" DESTDIR="$2" install; } \
 		>"$log" 2>&1; then
 		cat "$log" >&2
 		return 1
@@ -328,9 +330,9 @@ build() {
 build_client() {
 	local log=$WORK/tmp/build.log
 	copy_source "$1"
+	PROGRAM=${RUSTSTREAM_BUILT_CLIENT:-$1/src/client/build/ruststream}
+	[ ! -x "$PROGRAM" ] || return 0
 	as_server make -s -C "$1/src/client" -j "$(nproc)" >"$log" 2>&1 || { cat "$log" >&2; return 1; }
-	# shellcheck disable=SC2034  # the scripts use it
-	PROGRAM=$1/src/client/build/ruststream
 }
 
 # stage_conf STAGE: print the settings by which a server finds the files in STAGE.
