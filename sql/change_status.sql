@@ -39,6 +39,7 @@ INSERT INTO item VALUES (101);
 TABLE shown;
 SELECT * FROM ruststream.why(subscription => 'items', key => '101');
 SELECT count(*) FROM ruststream.stat_queue WHERE queue = 'ruststream_internal.change'::regclass;
+SELECT kind, queue, queue_settings FROM ruststream.subscriptions WHERE name = 'items';
 
 --
 -- A failed key waits, and keeps the age of its change.  The remedy tries it again.

@@ -186,7 +186,7 @@ SELECT outcome();
 ALTER TABLE target ADD PRIMARY KEY (number);
 CREATE FUNCTION handle(int) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.alter_subscription('target', 'handle');
-TABLE state;
+SELECT kind, queue, handler FROM ruststream.subscriptions WHERE name = 'target';
 
 --
 -- Drop the view to retype the key, while changes wait

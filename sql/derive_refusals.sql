@@ -81,7 +81,6 @@ SELECT try('', $$CALL derive('t', 's')$$, $$CALL derive('t', 'v')$$);
 SELECT try('', $$CALL derive('m', NULL, reset => '{x}')$$, $$CALL derive('m', NULL)$$);
 SELECT try('', $$CALL derive(reset => '{x}')$$, 'CREATE TABLE t (id int PRIMARY KEY, n int, x int);', 'CALL derive(); ALTER TABLE t ADD x int;');
 SELECT try('', $$SELECT ruststream.verify('m')$$, $$CALL derive('m', NULL);$$);
-SELECT try('', $$SELECT ruststream_internal.derived_table('{}')$$, 'CALL derive()');
 
 --
 -- The key
@@ -116,7 +115,7 @@ SELECT try('ALTER TABLE p ADD x int NOT NULL', $$CALL derive('p')$$, 'ALTER TABL
 SELECT try($$CALL derive('p1')$$, $$CALL derive('p')$$, $$SELECT ruststream.unsubscribe('p1');$$);
 SELECT try($$CALL derive('m', NULL); REFRESH MATERIALIZED VIEW m WITH NO DATA$$, $$CALL fill('m')$$, 'REFRESH MATERIALIZED VIEW m;');
 CREATE FUNCTION handle(int) RETURNS void LANGUAGE sql AS '';
-SELECT try($$CALL derive(); SELECT ruststream.alter_subscription('t', 'handle')$$, $$CALL fill('t')$$, 'CALL derive()');
+SELECT try('CALL derive()', $$SELECT ruststream.alter_subscription('t', 'handle')$$, $$SELECT ruststream.alter_subscription('t')$$);
 
 --
 -- The view and its sources

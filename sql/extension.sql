@@ -113,7 +113,7 @@ SET session_replication_role = replica;
 SELECT ruststream.create_queue('ext_test.second');
 DROP TABLE second;
 RESET session_replication_role;
-SELECT relation FROM ruststream_internal.queue WHERE relation <> 'ruststream_internal.change'::regclass;
+SELECT relation FROM ruststream_internal.queue;
 
 -- The queue's trigger depends on the extension.  DROP EXTENSION .. CASCADE drops the trigger and
 -- the handlers, but not the table.

@@ -144,7 +144,8 @@ SELECT ruststream.on_change('showing', 'mixed');
 SELECT ruststream.alter_subscription('show', on_error => 'discard');
 SELECT ruststream.alter_subscription('show', max_attempts => 3, dead_letter => 'jobs');
 SELECT ruststream.alter_subscription('change_jobs', min_interval => '1 s');
-SELECT ruststream.subscribe('show', 'ruststream_internal.change', 'show');
+SELECT ruststream.subscribe('show', 'jobs', 'show');
+SELECT ruststream.subscribe('log', 'ruststream_internal.change', 'show');
 
 --
 -- Another role can write to a source and wait, but can neither read nor change the log

@@ -288,6 +288,6 @@ SELECT attached();
 RESET ROLE;
 SET client_min_messages = warning;
 DROP OWNED BY queue_owner CASCADE;
-SELECT count(*) AS queues FROM ruststream_internal.queue WHERE relation <> 'ruststream_internal.change'::regclass;
+SELECT count(*) AS queues FROM ruststream_internal.queue;
 
 DROP ROLE queue_owner, queue_stranger;

@@ -113,6 +113,15 @@ typedef struct RsHandler
 	bool strict;
 } RsHandler;
 
+/* The values of the column subscription.kind.  The last two have runs, and no queue. */
+typedef enum RsSubscriptionKind
+{
+	RS_FOR_QUEUE,    /* made by subscribe */
+	RS_FOR_SCHEDULE, /* made by schedule */
+	RS_FOR_CHANGE,   /* made by on_change */
+	RS_FOR_VIEW      /* made by derive; it has no handler */
+} RsSubscriptionKind;
+
 /*
  * A loaded subscription.  Everything in it is in one memory context.  It is loaded again when an
  * object that it depends on may have changed (rs_catalog_generation).
@@ -124,6 +133,7 @@ typedef struct RsSubscription
 	TransactionId version; /* of its row, so that resume and each other change give it a new one */
 	char *name;
 	Oid owner;
+	RsSubscriptionKind kind;
 	char *group_name; /* NULL: the table has no groups, or every group is read */
 	bool every_group; /* read every group of a fifo queue, each in its own order */
 	RsQueue queue;
@@ -147,8 +157,9 @@ typedef struct RsSubscription
 	int deliveries_per_commit; /* row lock form: how many deliveries may share a commit */
 	int64 max_commit_wait;     /* microseconds */
 	char *search_path;         /* for the handler; NULL: the session's */
-	bool has_runs;             /* it was made by on_change, and has runs instead of deliveries */
-	List *relations;           /* the OIDs of its sources, and of its target and view */
+	bool has_runs;             /* it has runs instead of deliveries, so "queue" is not set */
+	bool is_claimed;           /* workers outside the server claim its rows */
+	List *relations;           /* the OIDs of the tables and views that its runs use */
 	Oid in_place;              /* its target, if that is a materialized view */
 	bool has_leaves;           /* engines search the leaves, even if there are none */
 	bool claims_whole;         /* if a leaf has a due row, they claim from the whole queue */

@@ -236,6 +236,8 @@ time_setting(const worker *me, int column)
 static bool
 load(worker *me, const char *name)
 {
+	bool is_claimed;
+
 	if (!run(me,
 			 "SELECT handler, queue, max_attempts, coalesce(on_decode_error,"
 			 " CASE WHEN dead_letter IS NULL THEN 'retry_after' ELSE 'dead_letter' END),"
@@ -248,7 +250,9 @@ load(worker *me, const char *name)
 		return rs_error_set(&me->error, RUSTSTREAM_NOT_FOUND, "",
 							"Connect as its owner, or create it with ruststream.subscribe.",
 							"there is no subscription \"%s\"", name);
-	if (PQgetisnull(me->result, 0, 0) == (me->program == NULL))
+	/* A view has no handler either, but it has no queue from which to claim. */
+	is_claimed = PQgetisnull(me->result, 0, 0) && !PQgetisnull(me->result, 0, 1);
+	if (is_claimed == (me->program == NULL))
 		return rs_error_set(
 			&me->error, RUSTSTREAM_REFUSED, "",
 			"Use --exec or --url for subscriptions with handler => NULL, and for no others.",
@@ -347,7 +351,8 @@ drain_all(worker *me)
 			 " LEFT JOIN (SELECT DISTINCT subscription, target FROM ruststream.sources) AS o"
 			 " ON o.subscription OPERATOR(pg_catalog.=) s.name"
 			 " JOIN ruststream.status AS t ON t.subscription OPERATOR(pg_catalog.=) s.name"
-			 " WHERE s.handler IS NOT NULL AND (s.owner OPERATOR(pg_catalog.=) CURRENT_USER"
+			 " WHERE (s.handler IS NOT NULL OR s.queue IS NULL)"
+			 " AND (s.owner OPERATOR(pg_catalog.=) CURRENT_USER"
 			 " OR pg_catalog.to_regclass('ruststream_internal.memo') IS NOT NULL)"
 			 " AND t.state OPERATOR(pg_catalog.<>) 'paused' ORDER BY s.name",
 			 NULL))

@@ -732,19 +732,17 @@ rs_queue_row_of(Oid relid)
 }
 
 void
-rs_refuse_log(Oid relid)
+rs_refuse_internal_table(Oid relid)
 {
-	if (relid == rs_objects(false)->change)
+	if (get_rel_namespace(relid) == rs_objects(false)->schema)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
-				errmsg("table ruststream_internal.change is not a queue of tasks"),
-				errdetail("It is the private log of all subscriptions of ruststream.on_change."),
-				errhint("Use ruststream.refresh, run_pending, wait_for, or why(subscription => .., "
-						"key => ..)."));
+				errmsg("table %s belongs to the extension", rs_relation_label(relid)),
+				errhint("Use a table of your own."));
 }
 
 void
 rs_queue_load(Oid relid, RsQueue *queue)
 {
-	rs_refuse_log(relid);
+	rs_refuse_internal_table(relid);
 	rs_queue_bind(rs_queue_row_of(relid), queue);
 }

@@ -429,6 +429,56 @@ rs_subscription_id(const char *name, bool missing_ok)
 	return 0;
 }
 
+static const char *const kind_words[] = {[RS_FOR_QUEUE] = "queue",
+										 [RS_FOR_SCHEDULE] = "schedule",
+										 [RS_FOR_CHANGE] = "change",
+										 [RS_FOR_VIEW] = "view"};
+
+RsSubscriptionKind
+rs_subscription_kind(const RsRow *row)
+{
+	const char *word = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_KIND));
+
+	for (int i = 0; i < (int) lengthof(kind_words); i++)
+	{
+		if (strcmp(word, kind_words[i]) == 0)
+			return (RsSubscriptionKind) i;
+	}
+	elog(ERROR, "unrecognized kind of subscription: \"%s\"", word);
+}
+
+const char *
+rs_subscription_kind_word(RsSubscriptionKind kind)
+{
+	return kind_words[kind];
+}
+
+bool
+rs_subscription_has_runs(const RsRow *row)
+{
+	RsSubscriptionKind kind = rs_subscription_kind(row);
+
+	return kind == RS_FOR_CHANGE || kind == RS_FOR_VIEW;
+}
+
+bool
+rs_subscription_is_claimed(const RsRow *row)
+{
+	return rs_subscription_kind(row) == RS_FOR_QUEUE &&
+		   TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_HANDLER))[0] == '\0';
+}
+
+void
+rs_require_queue(const RsRow *row)
+{
+	if (rs_subscription_has_runs(row))
+		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
+				errmsg("subscription \"%s\" has no queue of tasks",
+					   TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME))),
+				errhint("Use ruststream.refresh, run_pending, wait_for, or why(subscription => .., "
+						"key => ..)."));
+}
+
 bool
 rs_subscription_is_copied(const RsRow *row)
 {

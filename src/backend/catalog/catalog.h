@@ -51,6 +51,7 @@ enum
 {
 	RS_SUBSCRIPTION_ID = 1,
 	RS_SUBSCRIPTION_NAME,
+	RS_SUBSCRIPTION_KIND,
 	RS_SUBSCRIPTION_QUEUE,
 	RS_SUBSCRIPTION_HANDLER,
 	RS_SUBSCRIPTION_HANDLER_OID,
@@ -180,7 +181,7 @@ typedef struct RsObjects
 	Oid subscription;
 	Oid schedule; /* the queue of the schedules */
 	Oid source;
-	Oid change; /* the log, which stands in for the queue of a subscription of on_change */
+	Oid change; /* the log */
 	Oid outcome_type;
 	Oid delivery_type;
 } RsObjects;
@@ -264,6 +265,19 @@ extern bool rs_is_derived(Oid relid);
  */
 extern bool rs_subscription_is_copied(const RsRow *row);
 
+/* Return the kind of a subscription, and the word that is stored for a kind. */
+extern RsSubscriptionKind rs_subscription_kind(const RsRow *row);
+extern const char *rs_subscription_kind_word(RsSubscriptionKind kind);
+
+/* Return true for a subscription of on_change or derive. */
+extern bool rs_subscription_has_runs(const RsRow *row);
+
+/* Return true if workers outside the server claim the rows of this subscription. */
+extern bool rs_subscription_is_claimed(const RsRow *row);
+
+/* Raise 42809 if the subscription has no queue. */
+extern void rs_require_queue(const RsRow *row);
+
 /* Raise the error 55000 for a copied subscription that is asked to deliver. */
 extern void rs_refuse_copied(const char *name);
 
@@ -342,11 +356,8 @@ extern char *rs_quoted_names(const List *names);
  */
 extern void rs_queue_load(Oid relid, RsQueue *queue);
 
-/*
- * Raise 42809 if the table is ruststream_internal.change, the "queue" of the subscriptions of
- * on_change.
- */
-extern void rs_refuse_log(Oid relid);
+/* Raise 42809 for one of our internal tables. */
+extern void rs_refuse_internal_table(Oid relid);
 
 /*
  * Return true if the table still has the columns that it had when the queue was loaded.  The

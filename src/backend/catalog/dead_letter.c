@@ -165,7 +165,7 @@ rs_bind_dead_letter_table(RsSubscription *subscription)
 	Relation destination;
 	Form_pg_attribute id;
 
-	rs_refuse_log(relid);
+	rs_refuse_internal_table(relid);
 	if (relid == subscription->queue.relid)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("a queue cannot be its own dead-letter table"),

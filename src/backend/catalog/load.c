@@ -247,7 +247,7 @@ bind_schedule(const RsRow *row, RsSubscription *subscription)
 {
 	const char *dead_letter = text_setting(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP);
 
-	if (subscription->queue.relid != rs_objects(false)->schedule)
+	if (subscription->kind != RS_FOR_SCHEDULE)
 		return;
 	if (!rs_row_isnull(row, RS_SUBSCRIPTION_GROUP_NAME) || dead_letter == NULL ||
 		dead_letter[0] != '\0' || text_setting(row, RS_SUBSCRIPTION_HANDLER)[0] == '\0')
@@ -364,7 +364,7 @@ bind_sharing(const RsRow *row, RsSubscription *subscription)
 	subscription->fair = DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_FAIR));
 	subscription->workers_per_key =
 		integer_setting(row, RS_SUBSCRIPTION_WORKERS_PER_KEY, "workers_per_key", 1, 1000, 1);
-	if ((subscription->has_runs || subscription->queue.relid == rs_objects(false)->schedule) &&
+	if (subscription->kind != RS_FOR_QUEUE &&
 		(subscription->rate_limit > 0 || subscription->fair || subscription->workers_per_key > 1))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("only a subscription to a queue has rate_limit, fair and workers_per_key"),
@@ -462,8 +462,7 @@ check_run_settings(const RsRow *row)
 		RS_SUBSCRIPTION_BATCH_SIZE,        RS_SUBSCRIPTION_MAX_ATTEMPTS,
 		RS_SUBSCRIPTION_DEAD_LETTER_GROUP, RS_SUBSCRIPTION_DEAD_LETTER_TABLE,
 		RS_SUBSCRIPTION_ON_ERROR,          RS_SUBSCRIPTION_ON_DECODE_ERROR};
-	bool fits = text_setting(row, RS_SUBSCRIPTION_HANDLER)[0] != '\0' &&
-				strcmp(text_setting(row, RS_SUBSCRIPTION_BACKOFF), "exponential") == 0 &&
+	bool fits = strcmp(text_setting(row, RS_SUBSCRIPTION_BACKOFF), "exponential") == 0 &&
 				DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT)) == 1;
 
 	for (int i = 0; i < (int) lengthof(absent); i++)
@@ -502,8 +501,7 @@ bind_sources(const RsRow *row, RsSubscription *subscription)
 	ListCell *cell;
 
 	check_run_settings(row);
-	subscription->queue.table.schema = RS_INTERNAL_SCHEMA;
-	subscription->queue.table.name = "change";
+	subscription->relations = list_make1_oid(rs_objects(false)->change);
 	subscription->policy.transactional = true;
 	subscription->policy.retry_delay =
 		interval_setting(row, RS_SUBSCRIPTION_RETRY_DELAY, "retry_delay", 0, RS_MAX_INTERVAL);
@@ -578,7 +576,9 @@ fill(const RsRow *row, RsSubscription *subscription)
 	subscription->name = text_setting(row, RS_SUBSCRIPTION_NAME);
 	subscription->owner = rs_subscription_owner(row);
 	subscription->queue.relid = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
-	subscription->has_runs = subscription->queue.relid == rs_objects(false)->change;
+	subscription->kind = rs_subscription_kind(row);
+	subscription->has_runs = rs_subscription_has_runs(row);
+	subscription->is_claimed = rs_subscription_is_claimed(row);
 	subscription->paused = DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED));
 	subscription->copied = rs_subscription_is_copied(row);
 	subscription->workers = integer_setting(row, RS_SUBSCRIPTION_WORKERS, "workers", 0, 1000, 1);
@@ -604,8 +604,10 @@ fill(const RsRow *row, RsSubscription *subscription)
 	if (!subscription->has_runs)
 		check_claim_index(subscription);
 	rs_nodes_check_queue(subscription, handler);
-	/* Workers outside the server claim the rows. */
-	if (handler[0] == '\0')
+	subscription->handler.name = handler;
+	if (subscription->kind == RS_FOR_VIEW)
+		return;
+	if (subscription->is_claimed)
 	{
 		if (!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT))
 			ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
@@ -615,7 +617,6 @@ fill(const RsRow *row, RsSubscription *subscription)
 							"ruststream work --timeout."));
 		rs_subscription_check_claimable(subscription);
 		subscription->workers = 0;
-		subscription->handler.name = handler;
 		return;
 	}
 	use = (RsHandlerUse){.queue = &subscription->queue,

@@ -168,9 +168,11 @@ rs_check_owner(const RsSubscription *subscription)
 			ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 			errmsg("the owner of subscription \"%s\" does not exist any more", subscription->name),
 			errhint("Subscribe again as another role, or unsubscribe."));
+	if (subscription->has_runs)
+		return;
 	rs_check_superuser(owner, relid);
-	/* The statements of a schedule, and those on the log, run as the extension's owner. */
-	if (relid == rs_objects(false)->schedule || subscription->has_runs)
+	/* The statements of a schedule run as the extension's owner. */
+	if (subscription->kind == RS_FOR_SCHEDULE)
 		return;
 	rs_check_schema_usage(owner, relid);
 	rs_check_right(owner, relid, ACL_SELECT, "SELECT", needed);
@@ -253,8 +255,7 @@ rs_check_member(int32 id)
 {
 	const RsRow *row = rs_subscription_row_by_id(id);
 
-	if (row == NULL ||
-		DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) != rs_objects(false)->change)
+	if (row == NULL || !rs_subscription_has_runs(row))
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 				errmsg("subscription %d of ruststream.on_change does not exist", id),
 				errhint("Look up the name in the view ruststream.status."));

@@ -280,7 +280,7 @@ rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress
 		}
 		if (engine->subscription == NULL ||
 			is_stopped(engine, engine->subscription->paused, engine->subscription->workers) ||
-			engine->subscription->copied || !OidIsValid(engine->subscription->handler.function))
+			engine->subscription->copied || engine->subscription->is_claimed)
 		{
 			*progress = RS_PROGRESS_QUIET;
 			return false;

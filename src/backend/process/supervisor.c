@@ -163,8 +163,7 @@ take_row(HeapTuple tuple, TupleDesc desc)
 	subscription->listed = true;
 	subscription->queue = DatumGetObjectId(SPI_getbinval(tuple, desc, 2, &isnull));
 	subscription->owner = DatumGetObjectId(SPI_getbinval(tuple, desc, 3, &isnull));
-	subscription->is_background = subscription->queue == rs_objects(false)->change ||
-								  subscription->queue == rs_objects(false)->schedule;
+	subscription->is_background = DatumGetBool(SPI_getbinval(tuple, desc, 11, &isnull));
 	/* After a change, the failures of an earlier version do not count. */
 	subscription->is_new = subscription->version != version;
 	subscription->version = version;
@@ -221,14 +220,17 @@ read_subscriptions(void)
 		follow_coordinator();
 		SPI_connect();
 		PushActiveSnapshot(GetTransactionSnapshot());
-		if (SPI_execute(
-				"SELECT s.id, s.queue::pg_catalog.oid, s.owner, s.database, "
-				"s.system_identifier, s.paused OR s.handler OPERATOR(pg_catalog.=) '', "
-				"s.workers, s.xmin, "
-				"q.locked_until_column IS NOT NULL, s.dead_letter_table::pg_catalog.oid "
-				"FROM ruststream_internal.subscription AS s JOIN ruststream_internal.queue AS q "
-				"ON q.relation OPERATOR(pg_catalog.=) s.queue ORDER BY s.id",
-				true, 0) != SPI_OK_SELECT)
+		if (SPI_execute("SELECT s.id, s.queue::pg_catalog.oid, s.owner, s.database, "
+						"s.system_identifier, s.paused OR s.handler OPERATOR(pg_catalog.=) '' "
+						"AND s.kind OPERATOR(pg_catalog.=) 'queue', "
+						"s.workers, s.xmin, "
+						"q.locked_until_column IS NOT NULL, s.dead_letter_table::pg_catalog.oid, "
+						"s.kind OPERATOR(pg_catalog.<>) 'queue' "
+						"FROM ruststream_internal.subscription AS s "
+						"LEFT JOIN ruststream_internal.queue AS q "
+						"ON q.relation OPERATOR(pg_catalog.=) s.queue "
+						"WHERE q.relation IS NOT NULL OR s.queue IS NULL ORDER BY s.id",
+						true, 0) != SPI_OK_SELECT)
 			elog(ERROR, "could not read the subscriptions");
 		for (uint64 i = 0; i < SPI_processed; i++)
 			take_row(SPI_tuptable->vals[i], SPI_tuptable->tupdesc);

@@ -207,9 +207,12 @@ show_subscription(const RsSubscription *subscription)
 {
 	snprintf(our_name, sizeof(our_name), "ruststream: %s", subscription->name);
 	SetConfigOption("application_name", our_name, PGC_USERSET, PGC_S_SESSION);
-	snprintf(activity, sizeof(activity), "deliver from %s.%s to %s",
-			 subscription->queue.table.schema, subscription->queue.table.name,
-			 subscription->handler.name);
+	if (subscription->has_runs)
+		snprintf(activity, sizeof(activity), "apply the changes of %s", subscription->name);
+	else
+		snprintf(activity, sizeof(activity), "deliver from %s.%s to %s",
+				 subscription->queue.table.schema, subscription->queue.table.name,
+				 subscription->handler.name);
 	pgstat_report_activity(STATE_RUNNING, activity);
 }
 

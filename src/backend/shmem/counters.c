@@ -248,8 +248,11 @@ rs_stats_attach(const RsSubscription *subscription)
 	if (rs_shared == NULL)
 		return;
 
-	snprintf(queue_name, sizeof(queue_name), "%s.%s", subscription->queue.table.schema,
-			 subscription->queue.table.name);
+	if (subscription->has_runs)
+		strlcpy(queue_name, "the changes", sizeof(queue_name));
+	else
+		snprintf(queue_name, sizeof(queue_name), "%s.%s", subscription->queue.table.schema,
+				 subscription->queue.table.name);
 
 	rs_slot_attach_session();
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);

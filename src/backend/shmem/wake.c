@@ -28,7 +28,7 @@
 /* If a transaction publishes to more queues than this, wake the workers of all queues. */
 #define MAX_MARKED 16
 
-/* A queue, or one of its subscriptions. */
+/* A queue, or one subscription.  The queue of a subscription with runs is InvalidOid. */
 typedef struct Mark
 {
 	Oid queue;
@@ -123,7 +123,13 @@ rs_wake_prepared_at_commit(void)
 			lock->locktag.locktag_field1 != MyDatabaseId)
 			continue;
 		if ((lock->holdMask & LOCKBIT_ON(RowExclusiveLock)) != 0)
+		{
 			rs_wake_table_at_commit(lock->locktag.locktag_field2);
+			/* Our own tables hold the work of the subscriptions that have no queue. */
+			if (OidIsValid(our_schema) &&
+				get_rel_namespace(lock->locktag.locktag_field2) == our_schema)
+				marked_all = true;
+		}
 		if (lock->holdMask >= LOCKBIT_ON(RowExclusiveLock) &&
 			concerns_supervisor(lock->locktag.locktag_field2, our_schema))
 			rs_wake_supervisor_at_commit();

@@ -155,7 +155,8 @@ static void
 print_label(FILE *out, const char *name, const char *value)
 {
 	fprintf(out, "%s=\"", name);
-	for (; *value != '\0'; value++)
+	/* To Prometheus, an empty label is a missing one. */
+	for (; value != NULL && *value != '\0'; value++)
 	{
 		if (*value == '\n')
 			fputs("\\n", out);

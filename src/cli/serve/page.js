@@ -104,7 +104,7 @@ const percent = share => share === null ? '–' : share === 0 ? '0' : share < 0.
 const elapsed = seconds => seconds === null ? '–' : seconds === 0 ? '0' : duration(seconds);
 const errorText = answer => answer.error + (answer.hint ? `. ${answer.hint}` : '');
 const plain = name => name.replace(/^public\./, '');
-const hasKeys = row => row.queue === 'ruststream_internal.change'; // a subscription of on_change
+const hasKeys = row => row.kind === 'change' || row.kind === 'view';
 const viewOf = row => overview.views?.find(view => view.subscription === row.subscription);
 const kind = row => !row.healthy ? 'ill' : ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
 
@@ -378,7 +378,7 @@ function overviewPage() {
 	const total = key => others[0][key].map((_, i) => sum(others.map(row => row[key][i])));
 	const top = Math.max(...views.map(row => peak(viewOf(row), 'busy')));
 	const viewRows = [...views.filter(row => matches(row.subscription)).map(row => viewRow(row, top)), ...candidates.filter(matches).map(candidateRow)];
-	const otherRows = others.filter(row => matches(row.subscription + ' ' + row.queue)).map(subscriptionRow);
+	const otherRows = others.filter(row => matches(row.subscription + ' ' + (row.queue ?? ''))).map(subscriptionRow);
 	if (all === 0)
 		return h('main', {'data-key': 'all'}, h('p', {class: 'empty'}, 'There is no view or subscription that you may see.'));
 	return h('main', {'data-key': 'all'},

@@ -1,7 +1,6 @@
 -- The settings, running tasks and failures of subscription $1, for "ruststream serve".
 SELECT jsonb_build_object(
-	'has_tasks', s.queue <> 'ruststream.schedule'::regclass
-		AND s.queue IS DISTINCT FROM to_regclass('ruststream_internal.change'),
+	'has_tasks', s.kind = 'queue',
 	'settings', (to_jsonb(s) || jsonb_build_object(
 		'retry_delay', extract(epoch FROM s.retry_delay),
 		'max_retry_delay', extract(epoch FROM s.max_retry_delay),
@@ -12,14 +11,14 @@ SELECT jsonb_build_object(
 		'min_interval', extract(epoch FROM s.min_interval),
 		'max_commit_wait', extract(epoch FROM s.max_commit_wait)))
 		-- Remove the settings that have no effect on this subscription.
-		- '{retry_after_column, queue_settings}'::text[]
-		- CASE s.queue
-			WHEN to_regclass('ruststream_internal.change')
+		- '{kind, retry_after_column, queue_settings}'::text[]
+		- CASE
+			WHEN s.kind IN ('change', 'view')
 				THEN '{queue, group_name, transactional, batch_size, on_error, on_decode_error, backoff, poll_interval}'
-			WHEN 'ruststream.schedule'::regclass THEN '{queue, group_name, on_decode_error}' ELSE '{}' END::text[]
-		- CASE WHEN EXISTS (SELECT FROM ruststream.sources AS o WHERE o.subscription = s.name AND o.target IS NOT NULL)
-			THEN '{handler}' ELSE '{}' END::text[]
-		- CASE WHEN s.handler IS NULL THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
+			WHEN s.kind = 'schedule' THEN '{queue, group_name, on_decode_error}' ELSE '{}' END::text[]
+		- CASE WHEN s.kind = 'view' THEN '{handler}' ELSE '{}' END::text[]
+		- CASE WHEN s.kind = 'queue' AND s.handler IS NULL
+			THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
 		- CASE WHEN s.deliveries_per_commit = 1 THEN '{deliveries_per_commit, max_commit_wait}' ELSE '{}' END::text[]
 		- CASE WHEN s.queue_settings ? 'locked_until_column' THEN '{}' ELSE '{lease}' END::text[]
 		- CASE WHEN s.rate_limit IS NULL THEN '{rate_limit, rate_period}' ELSE '{}' END::text[]
@@ -32,7 +31,7 @@ SELECT jsonb_build_object(
 	'running', (
 		SELECT coalesce(jsonb_agg(to_jsonb(d) || jsonb_build_object(
 			-- The plain SQL edition cannot cancel, and no edition can cancel a worker outside the server.
-			'can_cancel', s.handler IS NOT NULL
+			'can_cancel', s.handler IS NOT NULL AND s.queue IS NOT NULL
 				AND EXISTS (SELECT FROM pg_proc AS p
 					WHERE p.oid = 'ruststream.cancel'::regproc AND p.probin IS NOT NULL),
 			'seconds', extract(epoch FROM clock_timestamp() - d.since)) ORDER BY d.since), '[]')

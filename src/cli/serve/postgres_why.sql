@@ -2,8 +2,7 @@
 -- The user's search_path finds the queue, so all other names are qualified.
 SELECT CASE WHEN EXISTS (
 		SELECT FROM ruststream.subscriptions AS s
-		WHERE s.name OPERATOR(pg_catalog.=) $1
-			AND s.queue OPERATOR(pg_catalog.=) pg_catalog.to_regclass('ruststream_internal.change'))
+		WHERE s.name OPERATOR(pg_catalog.=) $1 AND s.queue IS NULL)
 	THEN pg_catalog.to_jsonb(ruststream.why(key => $2, subscription => coalesce((
 		-- Under that path, the subscription's own name may mean another target.
 		SELECT (pg_catalog.pg_identify_object('pg_catalog.pg_class'::pg_catalog.regclass, o.target, 0)).identity

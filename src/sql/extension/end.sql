@@ -54,9 +54,9 @@ BEGIN
 
 		-- These parts of on_change, derive, unsubscribe, wait_for and their views run as the caller.  A role also needs
 		-- record_change to create a trigger or a partition.
-		|| '{add_source, check_access, check_table, derived_table, failure_id, flush_changes, follower, function_of,
+		|| '{add_source, check_access, check_table, failure_id, flush_changes, follower, function_of,
 			has_tables, may_follow, missing_index, on_change, record_change, redefine, refuse_citus, refuse_derived,
-			refuse_orphans, refuse_wait, remove_source, setting_names, subscribe_to_log, tree, unsubscribe,
+			refuse_orphans, refuse_wait, remove_source, setting_names, subscribe_to_changes, tree, unsubscribe,
 			resolve_name, unambiguous_name, unsubscribe_from, upstream, watched}'
 	LOOP
 		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);

@@ -128,7 +128,7 @@ DECLARE
 	shell pg_catalog.oid := regclassin(textout(coalesce(changed ->> 'relation', changed ->> 'queue')));
 BEGIN
 	-- A worker that quarantines a row must not need other nodes.
-	IF ruststream_internal.is_node()
+	IF shell IS NULL OR ruststream_internal.is_node()
 		OR to_jsonb(OLD) - 'quarantined' = to_jsonb(NEW) - 'quarantined' AND to_jsonb(OLD) <> to_jsonb(NEW)
 	THEN
 		NULL;
@@ -235,13 +235,13 @@ BEGIN
 	ORDER BY s.shardid LIMIT 1;
 END $$;
 
--- Return true if a node has a queue for itself, and not from the coordinator.
+-- Return true if a node has a queue for itself, and not from the coordinator.  NULL, for no queue, is local too.
 CREATE FUNCTION ruststream_internal.is_local_queue(relation regclass)
 RETURNS boolean
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT EXISTS (SELECT FROM pg_class WHERE oid = relation)
+SELECT relation IS NULL OR EXISTS (SELECT FROM pg_class WHERE oid = relation)
 	AND ruststream_internal.citus_kind(relation) IS DISTINCT FROM 'distributed table';
 $$;
 

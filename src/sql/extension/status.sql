@@ -99,17 +99,18 @@ AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
  * members of its owner see the texts of errors and the ids of rows.
  */
 CREATE OR REPLACE VIEW ruststream_internal.visible_subscription WITH (security_barrier) AS
-SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers,
+SELECT s.id, s.name, s.kind, s.queue, CASE WHEN c.is_claimed THEN 0 ELSE s.workers END AS workers,
 	s.paused, NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) AS copied,
 	pg_catalog.pg_get_userbyid(s.owner) AS owner,
 	coalesce(s.group_name, s.name) AS group_name,
 	coalesce(s.dead_letter_group, s.dead_letter_table::oid::text) AS dead_letter,
 	m.is_member,
 	coalesce(cardinality(s.quarantined), 0) AS quarantined,
-	s.handler = '' AS is_claimed,
+	c.is_claimed,
 	m.is_member AND pg_catalog.pg_get_userbyid(s.owner) = current_user AS is_own,
 	s.handler_oid, s.is_reassigned
 FROM ruststream_internal.subscription AS s
 	CROSS JOIN LATERAL (SELECT pg_catalog.pg_has_role(s.owner, 'USAGE') AS is_member) AS m
+	CROSS JOIN LATERAL (SELECT s.kind = 'queue' AND s.handler = '' AS is_claimed) AS c
 WHERE m.is_member OR pg_catalog.pg_has_role('pg_monitor', 'USAGE')
 OFFSET 0;

@@ -235,7 +235,7 @@ BEGIN
 			PERFORM ruststream_internal.queue_found(subscription.queue);
 		END IF;
 		subscription.id := nextval('ruststream_internal.subscription_id');
-		INSERT INTO ruststream_internal.subscription (id, name, queue, handler, handler_oid, owner, is_reassigned,
+		INSERT INTO ruststream_internal.subscription (id, name, kind, queue, handler, handler_oid, owner, is_reassigned,
 			database, system_identifier, paused, group_name, transactional, workers, batch_size, max_attempts,
 			dead_letter_group, dead_letter_table, on_error, on_decode_error, retry_delay, backoff, max_retry_delay,
 			lease, timeout, poll_interval, deliveries_per_commit, max_commit_wait, handler_owner, search_path,

@@ -9,7 +9,7 @@
 
 -- A role that may read the views sees all subscriptions.  Only members of the owner see errors and the ids of rows.
 CREATE OR REPLACE VIEW ruststream_internal.visible_subscription WITH (security_barrier) AS
-SELECT s.id, s.name, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers, s.paused,
+SELECT s.id, s.name, s.kind, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.workers END AS workers, s.paused,
 	NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) AS copied,
 	pg_get_userbyid(n.nspowner) AS owner,
 	coalesce(s.group_name, s.name) AS group_name,

@@ -199,7 +199,7 @@ BEGIN
 			hint := 'Set dead_letter to a group or table for such rows.';
 		END IF;
 	END LOOP;
-	IF s.queue = 'ruststream.schedule'::regclass AND (s.rate_limit IS NOT NULL OR s.fair OR s.workers_per_key > 1) THEN
+	IF s.kind = 'schedule' AND (s.rate_limit IS NOT NULL OR s.fair OR s.workers_per_key > 1) THEN
 		problem := 'only a subscription to a queue has rate_limit, fair and workers_per_key';
 		hint := 'Leave out these settings.';
 	ELSIF s.min_interval IS NOT NULL THEN
@@ -214,7 +214,7 @@ BEGIN
 	ELSIF s.max_attempts IS NOT NULL AND queue.attempt_column IS NULL THEN
 		problem := 'max_attempts needs a queue that counts attempts';
 		hint := 'Attach the queue with attempt_column.';
-	ELSIF s.queue = 'ruststream.schedule'::regclass
+	ELSIF s.kind = 'schedule'
 		AND (s.group_name IS NOT NULL OR s.dead_letter_group IS DISTINCT FROM '' OR s.handler = '')
 	THEN
 		problem := 'a schedule needs a handler, and has no group_name or dead_letter';
@@ -616,6 +616,7 @@ BEGIN
 	END IF;
 	s := NULL;
 	s.name := name;
+	s.kind := CASE queue WHEN 'ruststream.schedule'::regclass THEN 'schedule' ELSE 'queue' END;
 	s.queue := queue;
 	PERFORM ruststream_internal.begin_anew(s, path, path_is_set, handler, settings);
 END $$;

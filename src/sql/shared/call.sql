@@ -26,7 +26,7 @@ SELECT s.id AS subscription_id, coalesce(p.oid::regprocedure::text, k.signature)
 	s.handler <> '' AND p.oid IS NULL AS is_missing
 FROM ruststream_internal.subscription AS s
 	JOIN ruststream_internal.visible_subscription AS v ON v.id = s.id
-	JOIN pg_class AS c ON c.oid = s.queue
+	LEFT JOIN pg_class AS c ON c.oid = s.queue
 	JOIN pg_database AS d ON d.datname = current_database()
 	CROSS JOIN coalesce(CASE WHEN v.copied THEN s.renamed_handler END, nullif(s.handler, '')) AS k (signature)
 	CROSS JOIN LATERAL parse_ident(k.signature, false) AS n (part)
@@ -42,4 +42,4 @@ FROM ruststream_internal.subscription AS s
 				OR f.proowner = s.handler_owner AND ruststream_internal.is_here(d.oid, s.tableoid, s.system_identifier)
 				OR EXISTS (SELECT FROM pg_roles AS r WHERE r.rolsuper AND pg_has_role(f.proowner, r.oid, 'MEMBER')))
 		 ORDER BY e.is_same DESC LIMIT 1))) AS p (oid)
-WHERE v.is_own;
+WHERE v.is_own AND (c.oid IS NOT NULL OR s.queue IS NULL);

@@ -105,8 +105,8 @@ DECLARE
 	relatives pg_catalog.oid[] := ruststream_internal.tree(queue) || ARRAY(SELECT pg_partition_ancestors(queue)::oid);
 	other pg_catalog.text;
 BEGIN
-	-- In our own tables, each row belongs to one subscription.
-	IF queue IN ('ruststream.schedule'::regclass, to_regclass('ruststream_internal.change'))
+	-- In our own table, each row belongs to one subscription.
+	IF queue = 'ruststream.schedule'::regclass
 		OR EXISTS (SELECT FROM ruststream_internal.subscription AS s
 			WHERE s.name = $1 AND s.handler = $3 AND coalesce(s.group_name, s.name) = own_group)
 	THEN

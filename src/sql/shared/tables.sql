@@ -42,8 +42,9 @@ CREATE SEQUENCE ruststream_internal.subscription_id AS integer;
 CREATE TABLE ruststream_internal.subscription (
 	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream_internal.subscription_id'),
 	name text NOT NULL UNIQUE,
-	queue regclass NOT NULL,
-	handler text NOT NULL,
+	kind text NOT NULL, -- queue, schedule, change or view: made by subscribe, schedule, on_change or derive
+	queue regclass, -- NULL for the kinds change and view
+	handler text NOT NULL, -- empty for a view, and if workers outside the server claim the rows
 	handler_oid oid NOT NULL,
 	owner regrole NOT NULL, -- 0 in the plain edition, and if a restore did not find the role
 	is_reassigned boolean NOT NULL, -- it is paused because REASSIGN OWNED gave it to a superuser
@@ -113,7 +114,7 @@ CREATE TABLE ruststream_internal.failure_history (
 	at timestamptz NOT NULL,
 	subscription_id integer NOT NULL,
 	subscription text NOT NULL,
-	queue oid NOT NULL,
+	queue oid NOT NULL, -- 0 if the subscription has none
 	row_id text,
 	attempt bigint,
 	sqlstate text NOT NULL,

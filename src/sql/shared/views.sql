@@ -1,7 +1,6 @@
 /*
  * The views.  Each edition defines the view visible_subscription, and the functions that they call, in its status.sql.
- * The plain edition has no change log, so to_regclass returns NULL for it, and the views retry state and orphan are
- * empty.
+ * The plain edition has no change log, so its views retry_state and orphan are empty.
  *
  * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN
  * ANALYZE counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
@@ -43,7 +42,7 @@ retry_state AS MATERIALIZED (
 	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_in_backoff, o.last_periodic_refresh_at,
 		o.cooldown_until
 	FROM ruststream_internal.retry_state AS o)
-SELECT s.name AS subscription, s.queue, s.owner,
+SELECT s.name AS subscription, s.kind, s.queue, s.owner,
 	u.answer[1] AS state,
 	nullif(concat_ws('; ', coalesce((
 		SELECT format('rate_limit of %s per %s', l.rate_limit, l.rate_period)
@@ -77,7 +76,7 @@ FROM ruststream_internal.visible_subscription AS s
 		WHERE i.subscription_id = s.id AND i.delivery_since IS NOT NULL) AS w
 	LEFT JOIN LATERAL (
 		SELECT * FROM retry_state AS o
-		WHERE s.queue = to_regclass('ruststream_internal.change') AND o.subscription_id = s.id
+		WHERE s.kind IN ('change', 'view') AND o.subscription_id = s.id
 		OFFSET 0) AS b ON true
 	-- Publishers use a queue's name, so their tasks go to the table that has taken it.
 	LEFT JOIN LATERAL (
@@ -109,8 +108,7 @@ FROM ruststream_internal.visible_subscription AS s
 					|| '(fix what last_error says, then resume)']
 			WHEN c.lacks_slot AND d.ready IS DISTINCT FROM 0 THEN
 				ARRAY['no_slot', concat('all workers that its owner may use are busy',
-					CASE WHEN s.queue IN (to_regclass('ruststream_internal.change'), 'ruststream.schedule'::regclass)
-						THEN ' or reserved' END,
+					CASE WHEN s.kind <> 'queue' THEN ' or reserved' END,
 					': raise max_worker_processes or ruststream.max_workers')]
 			WHEN s.quarantined > 0 THEN
 				ARRAY['quarantined',
@@ -131,8 +129,7 @@ FROM ruststream_internal.visible_subscription AS s
 			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
 				|| '(fix the error in ruststream.failure or the cause of the retries, then resume)']
 			-- The Python package gives the name of a function to the subscription that publishes its tasks.
-			WHEN s.queue IN (to_regclass('ruststream_internal.change'), 'ruststream.schedule'::regclass)
-				AND s.name IN (SELECT o.function FROM failing_function AS o)
+			WHEN s.kind <> 'queue' AND s.name IN (SELECT o.function FROM failing_function AS o)
 			THEN ARRAY['failing', (
 				SELECT format('its tasks fail (to be retried: %s, dead: %s): see the subscription %s',
 					sum(o.failing), sum(o.dead), string_agg(o.subscription, ', '))
@@ -177,7 +174,7 @@ UNION ALL
 -- The triggers of on_change that record for no subscription.  If a subscription has the name, add the table to keep it
 -- unique.
 SELECT o.subscription || CASE WHEN o.subscription_id IS NULL THEN '' ELSE ' on ' || o.relation END,
-	to_regclass('ruststream_internal.change'), min(pg_get_userbyid(o.owner))::name, 'broken',
+	'change', NULL, min(pg_get_userbyid(o.owner))::name, 'broken',
 	format('the changes of %s are not recorded, because only the trigger exists. Call ruststream.derive or '
 		'ruststream.on_change again, or drop the trigger. '
 		'In the original database, ruststream.definitions() returns the calls.',
@@ -269,7 +266,6 @@ FROM ruststream_internal.queue AS q
 				FROM ruststream_internal.workers() AS i
 				WHERE i.subscription_id = v.id AND i.delivery_since IS NOT NULL) AS w
 		WHERE v.queue = q.relation) AS s ON true
-WHERE q.relation IS DISTINCT FROM to_regclass('ruststream_internal.change')
 GROUP BY q.relation, r.relowner
 HAVING pg_catalog.pg_has_role(r.relowner, 'USAGE')
 	OR pg_catalog.pg_has_role('pg_monitor', 'USAGE')
@@ -301,7 +297,7 @@ FROM ruststream_internal.rows_of_nodes('running_delivery') AS x,
 
 -- The newest failures of each subscription.
 CREATE OR REPLACE VIEW ruststream.failure WITH (security_barrier) AS
-(SELECT f.at, s.name AS subscription, f.queue::regclass AS queue, f.row_id AS id, f.attempt,
+(SELECT f.at, s.name AS subscription, nullif(f.queue, 0)::regclass AS queue, f.row_id AS id, f.attempt,
 	f.sqlstate, f.message, f.detail, f.hint, f.context, NULL::text AS node
 FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL (
@@ -318,7 +314,7 @@ ORDER BY e.at);
 
 -- One row per subscription: its settings.
 CREATE OR REPLACE VIEW ruststream.subscriptions WITH (security_barrier) AS
-SELECT s.name, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
+SELECT s.name, s.kind, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
 	coalesce(u.transactional, true) AS transactional, u.workers, u.batch_size,
 	u.max_attempts, coalesce(u.dead_letter_group, u.dead_letter_table::regclass::text) AS dead_letter,
 	u.on_error, u.on_decode_error, u.retry_delay, u.backoff, u.max_retry_delay,

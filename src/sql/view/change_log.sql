@@ -12,14 +12,14 @@ LANGUAGE plpgsql STABLE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	queue pg_catalog.regclass;
+	kind pg_catalog.text;
 BEGIN
-	SELECT s.id, s.queue INTO id, queue FROM ruststream_internal.subscription AS s WHERE s.name = subscription;
+	SELECT s.id, s.kind INTO id, kind FROM ruststream_internal.subscription AS s WHERE s.name = subscription;
 	IF id IS NULL THEN
 		RAISE undefined_object USING MESSAGE = format('subscription "%s" does not exist', subscription),
 			HINT = 'Look up the name in the view ruststream.status. After a schema-only restore, '
 				'run the calls that ruststream.definitions() returns in the original database.';
-	ELSIF queue <> 'ruststream_internal.change'::regclass THEN
+	ELSIF kind NOT IN ('change', 'view') THEN
 		RAISE wrong_object_type USING
 			MESSAGE = format('subscription "%s" does not follow the changes of a table', subscription),
 			HINT = 'Name a subscription of ruststream.derive or ruststream.on_change.';
@@ -162,7 +162,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE TRIGGER delete_parts BEFORE DELETE ON ruststream_internal.subscription FOR EACH ROW
-	WHEN (old.queue = 'ruststream_internal.change'::regclass OR old.queue = 'ruststream.schedule'::regclass)
+	WHEN (old.kind <> 'queue')
 	EXECUTE FUNCTION ruststream_internal.delete_parts();
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER delete_parts;
 
@@ -189,4 +189,4 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE TRIGGER forget_changes AFTER DELETE ON ruststream_internal.subscription FOR EACH ROW
-	WHEN (old.queue = 'ruststream_internal.change'::regclass) EXECUTE FUNCTION ruststream_internal.forget_changes();
+	WHEN (old.kind IN ('change', 'view')) EXECUTE FUNCTION ruststream_internal.forget_changes();

@@ -37,7 +37,7 @@ FROM ruststream_internal.visible_subscription AS v
 				WHERE o.subscription_id = v.id AND o.lane = 'failed' AND o.failures > 0 LIMIT 1000) AS w
 			LEFT JOIN ruststream_internal.source AS s ON s.id = w.source_id
 		ORDER BY w.failures DESC, w.due LIMIT 1) AS f ON true
-WHERE v.queue = 'ruststream_internal.change'::regclass;
+WHERE v.kind IN ('change', 'view');
 
 /*
  * Return the reason why logical replication does not bring the changes of a source, followed by the remedy, or NULL.

@@ -40,7 +40,7 @@ BEGIN
 		ids := ids || ruststream_internal.upstream(ids[1]);
 	END IF;
 	FOR s IN SELECT v.id, v.name, v.copied FROM ruststream_internal.visible_subscription AS v
-		WHERE v.queue = 'ruststream_internal.change'::regclass AND v.is_member AND ($1 IS NULL OR v.id = ANY (ids))
+		WHERE v.kind IN ('change', 'view') AND v.is_member AND ($1 IS NULL OR v.id = ANY (ids))
 			-- A role needs no privilege to subscribe without a table.  That must not fail a superuser's call.
 			AND ($1 IS NOT NULL OR v.is_own OR ruststream_internal.has_tables(v.id))
 	LOOP

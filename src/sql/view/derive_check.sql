@@ -118,25 +118,12 @@ BEGIN
 				CASE WHEN d.target = d.view THEN 'materialized view' ELSE 'table' END, d.target),
 			HINT = format('Change view %s, so that it reads neither its target nor one that is derived from it.',
 				d.view);
-	ELSIF u.handler_oid <> 'ruststream_internal.derived_table(text[])'::regprocedure THEN
-		RAISE invalid_parameter_value USING MESSAGE = format('subscription "%s" cannot have a handler', u.name),
-			HINT = 'Repeat the call of ruststream.derive.';
 	END IF;
 	FOR other IN SELECT o.target FROM ruststream_internal.derived_with(d.target) AS o WHERE o.target <> d.target LOOP
 		RAISE duplicate_object USING MESSAGE = format('table %s shares rows with derived table %s', d.target, other),
 			HINT = 'Derive either a partitioned table or its partitions.';
 	END LOOP;
 	PERFORM ruststream_internal.check_consistent(d);
-END $$;
-
--- The handler of each derived table's subscription.  Runs execute their own statements in its place.
-CREATE OR REPLACE FUNCTION ruststream_internal.derived_table(keys text[])
-RETURNS void
-LANGUAGE plpgsql
-AS $$
-BEGIN
-	RAISE wrong_object_type USING MESSAGE = 'ruststream_internal.derived_table only marks a subscription',
-		HINT = 'Call ruststream.derive.';
 END $$;
 
 /*

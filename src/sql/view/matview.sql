@@ -120,7 +120,7 @@ END $$;
 
 -- Triggers fire in the order of their names, so this one precedes resume_sources.
 CREATE OR REPLACE TRIGGER resume_matview AFTER UPDATE ON ruststream_internal.subscription FOR EACH ROW
-	WHEN (new.queue = 'ruststream_internal.change'::regclass
+	WHEN (new.kind IN ('change', 'view')
 		AND (old.database, old.catalog, old.system_identifier) <> (new.database, new.catalog, new.system_identifier))
 	EXECUTE FUNCTION ruststream_internal.resume_matview();
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER resume_matview;

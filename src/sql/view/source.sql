@@ -2,26 +2,12 @@
  * on_change and unsubscribe.  These functions run as their caller.
  */
 
--- Create or alter the subscription for a call of on_change or derive, and return its id.  "path" finds the handler.
-CREATE OR REPLACE FUNCTION ruststream_internal.subscribe_to_log(path text, name text, handler text, workers integer,
+-- Create or alter the subscription for a call of on_change, and return its id.  The search path finds the handler.
+CREATE OR REPLACE FUNCTION ruststream_internal.subscribe_to_changes(name text, handler text, workers integer,
 	min_interval interval, timeout interval, retry_delay interval, max_retry_delay interval)
 RETURNS integer
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	is_new boolean := NOT EXISTS (SELECT FROM ruststream_internal.visible_subscription AS v
-		WHERE v.name = $2 AND v.queue = 'ruststream_internal.change'::regclass);
-BEGIN
-	PERFORM set_config('search_path', path, true);
-	IF is_new THEN
-		PERFORM ruststream.subscribe(name, 'ruststream_internal.change', handler, workers => 0);
-		workers := coalesce(workers, 1);
-	END IF;
-	PERFORM ruststream.alter_subscription(name, handler, workers => workers, min_interval => min_interval,
-		timeout => timeout, retry_delay => retry_delay, max_retry_delay => max_retry_delay);
-	RETURN ruststream_internal.follower(name);
-END $$;
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_subscribe_to_changes';
 
 CREATE OR REPLACE FUNCTION ruststream_internal.on_change(path text, source regclass, handler text, key name[],
 	columns name[], key_query text, name text, backfill boolean, workers integer, min_interval interval,
@@ -31,7 +17,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	subscription pg_catalog.text;
+	own_name pg_catalog.text;
 	id integer;
 BEGIN
 	IF source IS NULL OR handler IS NULL THEN
@@ -46,9 +32,9 @@ BEGIN
 			HINT = 'Name at least one column, or leave out the argument.';
 	END IF;
 	PERFORM ruststream_internal.flush_changes();
-	subscription := coalesce(name, (SELECT n[cardinality(n)]::name FROM parse_ident(handler, false) AS n));
+	own_name := coalesce(name, (SELECT n[cardinality(n)]::name FROM parse_ident(handler, false) AS n));
 	PERFORM ruststream_internal.check_table((SELECT r.oid FROM pg_roles AS r WHERE r.rolname = coalesce(
-		(SELECT v.owner FROM ruststream_internal.visible_subscription AS v WHERE v.name = subscription), current_user)),
+		(SELECT v.owner FROM ruststream_internal.visible_subscription AS v WHERE v.name = own_name), current_user)),
 		source);
 	IF (SELECT c.relkind FROM pg_class AS c WHERE c.oid = source) = 'm' THEN
 		RAISE wrong_object_type USING MESSAGE = format('on_change cannot follow materialized view %s', source),
@@ -56,11 +42,15 @@ BEGIN
 			HINT = 'Follow its tables, or a table that ruststream.derive keeps equal to it.';
 	END IF;
 	EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', source);
-	id := ruststream_internal.subscribe_to_log(path, subscription, handler, workers, min_interval, timeout, retry_delay,
+	PERFORM ruststream_internal.refuse_derived(t.target)
+		FROM ruststream_internal.visible_target AS t WHERE t.subscription = own_name;
+	PERFORM set_config('search_path', path, true);
+	id := ruststream_internal.subscribe_to_changes(own_name, handler, workers, min_interval, timeout, retry_delay,
 		max_retry_delay);
+	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	PERFORM ruststream_internal.add_source(id, path, source, key, columns, rtrim(key_query, E'; \t\r\n'),
 		coalesce(backfill, true));
-	RETURN subscription;
+	RETURN own_name;
 END $$;
 
 /*
@@ -115,7 +105,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	id integer := (SELECT v.id FROM ruststream_internal.visible_subscription AS v
-		WHERE v.name = $1 AND v.queue = 'ruststream_internal.change'::regclass AND v.is_member);
+		WHERE v.name = $1 AND v.kind IN ('change', 'view') AND v.is_member);
 	relations pg_catalog.regclass[];
 BEGIN
 	IF source IS NOT NULL AND ruststream_internal.follower(name) = id THEN

@@ -170,7 +170,7 @@ BEGIN
 		RETURN;
 	END IF;
 	FOR s IN SELECT v.id, v.name FROM ruststream_internal.visible_subscription AS v
-		WHERE v.queue = 'ruststream_internal.change'::regclass AND v.is_own AND NOT v.copied ORDER BY v.id
+		WHERE v.kind IN ('change', 'view') AND v.is_own AND NOT v.copied ORDER BY v.id
 	LOOP
 		BEGIN
 			PERFORM ruststream_internal.redefine(s.id, views);

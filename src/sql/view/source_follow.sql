@@ -332,7 +332,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE TRIGGER resume_sources AFTER UPDATE ON ruststream_internal.subscription FOR EACH ROW
-	WHEN (new.queue = 'ruststream_internal.change'::regclass
+	WHEN (new.kind IN ('change', 'view')
 		AND (old.database, old.catalog, old.system_identifier) <> (new.database, new.catalog, new.system_identifier))
 	EXECUTE FUNCTION ruststream_internal.resume_sources();
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER resume_sources;

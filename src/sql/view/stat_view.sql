@@ -21,7 +21,7 @@ SELECT (SELECT d.target FROM ruststream_internal.subscription AS u
 	coalesce(s.oldest, CASE WHEN s.ready = 0 AND s.state <> 'broken' THEN interval '0' END) AS lag,
 	s.progress, s.time_left, s.last_periodic_refresh_at
 FROM ruststream_internal.full_status AS s
-WHERE s.queue = 'ruststream_internal.change'::regclass;
+WHERE s.kind IN ('change', 'view');
 
 -- Return the state and the lag of a target.  state_for_reader calls this as the extension's owner.
 CREATE OR REPLACE FUNCTION ruststream_internal.state_of_target(target regclass, OUT state text, OUT lag interval)

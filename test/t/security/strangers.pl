@@ -97,9 +97,9 @@ sub forge { return "CREATE TRIGGER $_[1] AFTER INSERT ON $_[0] FOR EACH ROW EXEC
 ask($guest, 'CREATE TABLE lasting (id int)', forge('own', 'totals'), forge('own', 'unknown'), forge('lasting', 'totals'));
 is(outcome($root, "CALL ruststream.wait_for($_)"), '', "forged triggers do not fail a superuser's wait_for($_)") for q{'totals'}, '';
 
-sub squat { return "SELECT ruststream.subscribe('$_[0]', 'ruststream_internal.change', 'ruststream_internal.derived_table', workers => 0)"; }
+sub squat { return "SELECT ruststream_internal.subscribe_to_changes('$_[0]', 'pg_temp.ignore', 0, NULL, NULL, NULL, NULL)"; }
 
-ask($guest, map { squat($_) } qw(copy shop.copy 2_copy));
+ask($guest, q{CREATE FUNCTION pg_temp.ignore(int) RETURNS void LANGUAGE sql AS ''}, map { squat($_) } qw(copy shop.copy 2_copy));
 is(outcome($root, 'CALL ruststream.wait_for()'), '', 'nor do subscriptions without a table');
 is(outcome($shop, q{SELECT ruststream.derive('copy', 'sums', workers => 0)}, q{SELECT subscription FROM ruststream.sources WHERE target = 'copy'::regclass}),
 	'3_copy', 'derive finds a name that is not taken');

@@ -155,7 +155,7 @@ find_subscription(const char *name, int32 id)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("must be a member of the owner of subscription \"%s\"", name),
 				errhint("Use a role that is a member of %s.", rs_subscription_owner_name(row)));
-	rs_refuse_log(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)));
+	rs_require_queue(row);
 	if (rs_subscription_is_copied(row))
 		rs_refuse_copied(name);
 	return row;

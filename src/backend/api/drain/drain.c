@@ -452,7 +452,7 @@ deliver_all(void *arg)
 static void
 require_handler(const RsSubscription *subscription)
 {
-	if (!subscription->copied && !OidIsValid(subscription->handler.function))
+	if (!subscription->copied && subscription->is_claimed)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("subscription \"%s\" has no handler", subscription->name),
 				errhint("Claim its rows with ruststream.claim."));

@@ -53,13 +53,13 @@ list_subscriptions(const Work *work)
 	{
 		const RsRow *row = lfirst(cell);
 		int32 id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
-		Oid queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
+		bool is_schedule = rs_subscription_kind(row) == RS_FOR_SCHEDULE;
 
-		if (!(queue == rs_objects(false)->schedule ? work->serves_schedules : work->serves_others))
+		if (!(is_schedule ? work->serves_schedules : work->serves_others))
 			continue;
 		if ((work->named != 0 ? id == work->named
 							  : DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 0) &&
-			OidIsValid(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID))) &&
+			!rs_subscription_is_claimed(row) &&
 			!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) &&
 			!rs_subscription_is_copied(row))
 			ids = lappend_int(ids, id);

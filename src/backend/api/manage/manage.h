@@ -23,4 +23,21 @@
  */
 extern void rs_lock_in_tries(Oid relid, LOCKMODE mode);
 
+/* The options of on_change and derive.  NULL keeps the present value, or the default. */
+typedef struct RsRunOptions
+{
+	NullableDatum workers;
+	NullableDatum min_interval;
+	NullableDatum timeout;
+	NullableDatum retry_delay;
+	NullableDatum max_retry_delay;
+} RsRunOptions;
+
+/*
+ * Create or alter a subscription that has runs, as the current user, and return its id.  This also
+ * starts a copied one.  The current search path finds the handler, which is NULL for a view.
+ */
+extern int32 rs_subscribe_without_queue(const char *name, RsSubscriptionKind kind,
+										const char *handler, const RsRunOptions *options);
+
 #endif /* RUSTSTREAM_MANAGE_H */

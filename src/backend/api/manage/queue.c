@@ -57,7 +57,7 @@ require_argument(FunctionCallInfo fcinfo, int argument, const char *name)
 static void
 require_owner(Oid relid)
 {
-	rs_refuse_log(relid);
+	rs_refuse_internal_table(relid);
 	if (get_rel_name(relid) == NULL)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
 				errmsg("table with OID %u does not exist", relid));

@@ -168,6 +168,7 @@ find_targets(Redrive *redrive, const char *subscription)
 				ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("permission denied for subscription \"%s\"", subscription),
 				errhint("Use a role that is a member of the owner of the queue or subscription."));
+		rs_require_queue(named);
 		redrive->fallback = add_target(redrive, named);
 		if (redrive->dead_group == NULL && !OidIsValid(redrive->dead_table))
 		{

@@ -508,8 +508,7 @@ check_schedule(const char *name)
 {
 	RsRow *row = rs_subscription_row(name);
 
-	if (row == NULL ||
-		DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) != rs_objects(false)->schedule)
+	if (row == NULL || rs_subscription_kind(row) != RS_FOR_SCHEDULE)
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
 				errmsg("schedule \"%s\" does not exist", name),
 				errhint("Look up the name in the view ruststream.schedules."));

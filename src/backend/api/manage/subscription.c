@@ -132,9 +132,8 @@ set_dead_letter(text *dead_letter, RsRow *row)
 
 	rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP);
 	rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE);
-	if (queue_row == NULL)
-		return; /* it is not a queue, and loading the subscription will raise that error */
-	if (!rs_row_isnull(queue_row, RS_QUEUE_GROUP_COLUMN))
+	/* Without a queue, loading the subscription will raise an error. */
+	if (queue_row == NULL || !rs_row_isnull(queue_row, RS_QUEUE_GROUP_COLUMN))
 		rs_row_set(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP, PointerGetDatum(dead_letter));
 	else
 	{
@@ -235,7 +234,7 @@ role_exists(Oid role)
 
 /*
  * Return true if the caller may change this subscription.  Members of its owner may.  If that role
- * does not exist in this server, members of the queue's owner may.
+ * does not exist in this server, members of the queue's owner may, and superusers.
  */
 static bool
 may_change(const RsRow *row)
@@ -244,7 +243,7 @@ may_change(const RsRow *row)
 
 	if (role_exists(owner))
 		return has_privs_of_role(GetUserId(), owner);
-	return rs_owns_table(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)));
+	return superuser() || rs_owns_table(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)));
 }
 
 /*
@@ -335,12 +334,13 @@ session_has_search_path(void)
 
 /*
  * Store the search path of the session, so that the handler also runs with it.  If the
- * session has set none, workers use the defaults of the role and the database.
+ * session has set none, workers use the defaults of the role and the database.  Runs store their
+ * own settings.
  */
 static void
 remember_search_path(RsRow *row)
 {
-	if (session_has_search_path())
+	if (!rs_subscription_has_runs(row) && session_has_search_path())
 		rs_row_set(row, RS_SUBSCRIPTION_SEARCH_PATH,
 				   CStringGetTextDatum(GetConfigOption("search_path", false, false)));
 	else
@@ -364,6 +364,8 @@ check(RsRow *row)
 	rs_row_set(row, RS_SUBSCRIPTION_HANDLER, CStringGetTextDatum(subscription->handler.name));
 	rs_row_set_null(row, RS_SUBSCRIPTION_RENAMED_HANDLER);
 	rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(subscription->handler.function));
+	if (!subscription->is_claimed)
+		warn(subscription);
 	if (!OidIsValid(subscription->handler.function))
 		return;
 	/*
@@ -373,13 +375,17 @@ check(RsRow *row)
 	LockDatabaseObject(ProcedureRelationId, subscription->handler.function, 0, AccessShareLock);
 	rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OWNER,
 			   ObjectIdGetDatum(rs_function_owner(subscription->handler.function)));
-	warn(subscription);
 }
 
 /* Set the handler.  Without one, the row has an empty text, which names no function. */
 static void
 set_handler(RsRow *row, const char *handler)
 {
+	if (handler != NULL && rs_subscription_kind(row) == RS_FOR_VIEW)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("subscription \"%s\" cannot have a handler",
+					   TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME))),
+				errhint("Leave out handler. To change the result, replace the view."));
 	if (handler != NULL && handler[0] == '\0')
 		ereport(ERROR, errcode(ERRCODE_UNDEFINED_FUNCTION), errmsg("function \"\" does not exist"),
 				errhint("Pass NULL for a subscription without a handler. Its workers call "
@@ -391,21 +397,24 @@ set_handler(RsRow *row, const char *handler)
 }
 
 /*
- * Refuse to replace an existing subscription if it reads a different queue.  That queue's tasks
+ * Refuse to replace an existing subscription if it has another kind or queue.  Its tasks or changes
  * would lose their handler, and the caller would not learn of it.
  */
 static void
-check_same_queue(const RsRow *existing, Oid queue)
+check_same_use(const RsRow *existing, RsSubscriptionKind kind, Oid queue)
 {
 	Oid other = DatumGetObjectId(rs_row_get(existing, RS_SUBSCRIPTION_QUEUE));
+	const char *use = "the changes of a table";
 
-	if (other != queue)
-		ereport(ERROR, errcode(ERRCODE_DUPLICATE_OBJECT),
-				errmsg("subscription \"%s\" already exists for queue %s",
-					   TextDatumGetCString(rs_row_get(existing, RS_SUBSCRIPTION_NAME)),
-					   rs_relation_label(other)),
-				errhint("Choose another name, or delete that subscription first with "
-						"ruststream.unsubscribe."));
+	if (rs_subscription_kind(existing) == kind && other == queue)
+		return;
+	if (OidIsValid(other))
+		use = psprintf("queue %s", rs_relation_label(other));
+	ereport(ERROR, errcode(ERRCODE_DUPLICATE_OBJECT),
+			errmsg("subscription \"%s\" already exists for %s",
+				   TextDatumGetCString(rs_row_get(existing, RS_SUBSCRIPTION_NAME)), use),
+			errhint("Choose another name, or delete that subscription first with "
+					"ruststream.unsubscribe."));
 }
 
 /*
@@ -485,63 +494,87 @@ warn_of_shared_rows(const RsRow *row)
 	(void) rs_call_as_extension("warn_of_shared_rows", lengthof(arguments), arguments);
 }
 
-/*
- * Store a subscription.  If existing is not NULL, replace that subscription.  row contains the
- * name, queue and handler.  first is the number of the argument with the first setting.
- */
-static void
-subscribe(FunctionCallInfo fcinfo, int first, const RsRow *existing, RsRow *row)
+/* Make the row of a subscription that the caller owns, with the default settings and no id. */
+static RsRow *
+new_row(const char *name, RsSubscriptionKind kind, const char *handler)
 {
-	Oid catalog = rs_objects(false)->subscription;
-	Relation relation;
+	RsRow *row = palloc0(sizeof(RsRow));
+	Relation relation = table_open(rs_objects(false)->subscription, AccessShareLock);
 
-	check_name(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME)));
-	set_handler(row, rs_row_isnull(row, RS_SUBSCRIPTION_HANDLER)
-						 ? NULL
-						 : TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_HANDLER)));
+	check_name(name);
+	memset(row->nulls, true, sizeof(row->nulls));
+	rs_row_set(row, RS_SUBSCRIPTION_NAME, CStringGetTextDatum(name));
+	rs_row_set(row, RS_SUBSCRIPTION_KIND, CStringGetTextDatum(rs_subscription_kind_word(kind)));
 	rs_row_set(row, RS_SUBSCRIPTION_OWNER, ObjectIdGetDatum(GetUserId()));
+	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(false));
+	rs_row_set(row, RS_SUBSCRIPTION_IS_REASSIGNED, BoolGetDatum(false));
+	set_handler(row, handler);
 	set_origin(row);
-
-	relation = table_open(catalog, AccessShareLock);
 	for (int i = 0; i < (int) lengthof(settings); i++)
 		reset_setting(&settings[i], RelationGetDescr(relation), row);
 	table_close(relation, NoLock);
-	take_settings(fcinfo, first, row);
+	return row;
+}
 
-	rs_row_set(row, RS_SUBSCRIPTION_ID,
-			   existing != NULL ? rs_row_get(existing, RS_SUBSCRIPTION_ID)
-								: rs_call_as_extension("next_id", 0, NULL).value);
-	/* Each deployment repeats the call, so it must not undo a pause or bring back bad rows. */
-	rs_row_set(row, RS_SUBSCRIPTION_PAUSED,
-			   existing != NULL ? rs_row_get(existing, RS_SUBSCRIPTION_PAUSED)
-								: BoolGetDatum(false));
-	rs_row_set(row, RS_SUBSCRIPTION_IS_REASSIGNED,
-			   existing != NULL ? rs_row_get(existing, RS_SUBSCRIPTION_IS_REASSIGNED)
-								: BoolGetDatum(false));
-	if (existing == NULL)
-		bring_back(row);
-	else if (rs_row_isnull(existing, RS_SUBSCRIPTION_QUARANTINED))
-		rs_row_set_null(row, RS_SUBSCRIPTION_QUARANTINED);
-	else
-		rs_row_set(row, RS_SUBSCRIPTION_QUARANTINED,
-				   rs_row_get(existing, RS_SUBSCRIPTION_QUARANTINED));
+/* Check a row, and compare it with the other subscriptions of its queue. */
+static void
+check_with_others(RsRow *row, bool changes_all)
+{
 	check(row);
-	agree_on_workers_per_key(row, false);
+	if (rs_subscription_kind(row) != RS_FOR_QUEUE)
+		return;
+	agree_on_workers_per_key(row, changes_all);
 	warn_of_shared_rows(row);
-	if (existing != NULL)
-	{
-		/* The call starts a copied subscription. */
-		if (rs_subscription_is_copied(existing))
-			(void) rs_call_as_extension("advance_sequences", 0, NULL);
-		if (!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)))
-			note_pause(existing, false);
-		rs_catalog_update(catalog, row);
-	}
-	else
-	{
+}
+
+/* Give a new row its id, check it, and store it. */
+static void
+insert(RsRow *row)
+{
+	rs_row_set(row, RS_SUBSCRIPTION_ID, rs_call_as_extension("next_id", 0, NULL).value);
+	bring_back(row);
+	check_with_others(row, false);
+	if (!rs_subscription_has_runs(row))
 		lock_queue(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
-		rs_catalog_insert(catalog, row);
+	rs_catalog_insert(rs_objects(false)->subscription, row);
+}
+
+/* Check a new row, and store it in place of an existing one. */
+static void
+replace(const RsRow *existing, RsRow *row)
+{
+	/* Each deployment repeats the call, so it must not undo a pause or bring back bad rows. */
+	static const AttrNumber kept[] = {RS_SUBSCRIPTION_ID, RS_SUBSCRIPTION_PAUSED,
+									  RS_SUBSCRIPTION_IS_REASSIGNED, RS_SUBSCRIPTION_QUARANTINED};
+
+	for (int i = 0; i < (int) lengthof(kept); i++)
+	{
+		if (!rs_row_isnull(existing, kept[i]))
+			rs_row_set(row, kept[i], rs_row_get(existing, kept[i]));
 	}
+	check_with_others(row, false);
+	/* The call starts a copied subscription. */
+	if (rs_subscription_is_copied(existing))
+		(void) rs_call_as_extension("advance_sequences", 0, NULL);
+	if (!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)))
+		note_pause(existing, false);
+	rs_catalog_update(rs_objects(false)->subscription, row);
+}
+
+/*
+ * Change the handler of an existing row.  This starts a copied subscription, because resume may
+ * have refused the stored handler.
+ */
+static void
+change_handler(RsRow *row, const char *handler)
+{
+	if (rs_subscription_is_copied(row))
+	{
+		(void) rs_call_as_extension("advance_sequences", 0, NULL);
+		note_pause(row, DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)));
+		set_origin(row);
+	}
+	set_handler(row, handler);
 }
 
 /* The locks of change/progress.c have the same class, but low numbers. */
@@ -569,7 +602,9 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 	static const char *const required[] = {"name", "queue"};
 	const int first_setting = 3;
 	RsRow *existing;
-	RsRow row = {0};
+	RsRow *row;
+	RsSubscriptionKind kind;
+	char *name;
 
 	for (int i = 0; i < (int) lengthof(required); i++)
 	{
@@ -579,33 +614,60 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 	}
 	rs_refuse_reentry();
 	(void) rs_call_as_extension("follow_queue_name", lengthof(required), fcinfo->args);
-	existing = reserve_name(text_to_cstring(PG_GETARG_TEXT_PP(0)));
+	name = text_to_cstring(PG_GETARG_TEXT_PP(0));
+	kind = PG_GETARG_OID(1) == rs_objects(false)->schedule ? RS_FOR_SCHEDULE : RS_FOR_QUEUE;
+	existing = reserve_name(name);
 	if (existing != NULL)
-		check_same_queue(existing, PG_GETARG_OID(1));
-	if (existing != NULL && PG_GETARG_OID(1) == rs_objects(false)->change)
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("subscription \"%s\" was made by ruststream.on_change",
-					   text_to_cstring(PG_GETARG_TEXT_PP(0))),
-				errhint("Change it with ruststream.on_change or ruststream.alter_subscription."));
+		check_same_use(existing, kind, PG_GETARG_OID(1));
 
-	rs_row_set(&row, RS_SUBSCRIPTION_NAME, PG_GETARG_DATUM(0));
-	rs_row_set(&row, RS_SUBSCRIPTION_QUEUE, PG_GETARG_DATUM(1));
-	rs_row_set_null(&row, RS_SUBSCRIPTION_HANDLER);
-	if (!PG_ARGISNULL(2))
-		rs_row_set(&row, RS_SUBSCRIPTION_HANDLER, PG_GETARG_DATUM(2));
-	rs_row_set_null(&row, RS_SUBSCRIPTION_MIN_INTERVAL);
-	rs_row_set_null(&row, RS_SUBSCRIPTION_SETTINGS);
-	/*
-	 * on_change subscribes to the log.  A restore would collide with a row that was always there.
-	 */
-	if (PG_GETARG_OID(1) == rs_objects(false)->change && rs_queue_row(PG_GETARG_OID(1)) == NULL)
-		(void) rs_catalog_execute(
-			"INSERT INTO ruststream_internal.queue (relation, id_column, fifo) "
-			"VALUES ('ruststream_internal.change', 'vals', false) "
-			"ON CONFLICT DO NOTHING",
-			0, NULL, NULL, NULL);
-	subscribe(fcinfo, first_setting, existing, &row);
+	row = new_row(name, kind, PG_ARGISNULL(2) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(2)));
+	rs_row_set(row, RS_SUBSCRIPTION_QUEUE, PG_GETARG_DATUM(1));
+	take_settings(fcinfo, first_setting, row);
+	if (existing == NULL)
+		insert(row);
+	else
+		replace(existing, row);
 	PG_RETURN_VOID();
+}
+
+static void
+set_if_given(RsRow *row, AttrNumber column, NullableDatum given)
+{
+	if (!given.isnull)
+		rs_row_set(row, column, given.value);
+}
+
+int32
+rs_subscribe_without_queue(const char *name, RsSubscriptionKind kind, const char *handler,
+						   const RsRunOptions *options)
+{
+	RsRow *row;
+	bool is_new;
+
+	Assert(kind == (handler != NULL ? RS_FOR_CHANGE : RS_FOR_VIEW));
+	rs_refuse_reentry();
+	row = reserve_name(name);
+	is_new = row == NULL;
+	if (is_new)
+		row = new_row(name, kind, handler);
+	else
+	{
+		check_same_use(row, kind, InvalidOid);
+		change_handler(row, handler);
+	}
+	set_if_given(row, RS_SUBSCRIPTION_WORKERS, options->workers);
+	set_if_given(row, RS_SUBSCRIPTION_MIN_INTERVAL, options->min_interval);
+	set_if_given(row, RS_SUBSCRIPTION_TIMEOUT, options->timeout);
+	set_if_given(row, RS_SUBSCRIPTION_RETRY_DELAY, options->retry_delay);
+	set_if_given(row, RS_SUBSCRIPTION_MAX_RETRY_DELAY, options->max_retry_delay);
+	if (is_new)
+		insert(row);
+	else
+	{
+		check(row);
+		rs_catalog_update(rs_objects(false)->subscription, row);
+	}
+	return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 }
 
 /* Reset the settings that the array names to their defaults. */
@@ -641,27 +703,18 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 	const int reset = min_interval + 1;
 	RsRow *row = existing_subscription(fcinfo);
 
-	if (rs_subscription_is_copied(row))
-	{
-		/* Naming a handler starts a copy, because resume may have refused the stored one. */
-		if (PG_ARGISNULL(handler))
-			rs_refuse_copied(text_to_cstring(PG_GETARG_TEXT_PP(0)));
-		(void) rs_call_as_extension("advance_sequences", 0, NULL);
-		note_pause(row, DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)));
-		set_origin(row);
-	}
+	if (!PG_ARGISNULL(handler))
+		change_handler(row, text_to_cstring(PG_GETARG_TEXT_PP(handler)));
+	else if (rs_subscription_is_copied(row))
+		rs_refuse_copied(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 
 	if (!PG_ARGISNULL(reset))
 		reset_settings(PG_GETARG_ARRAYTYPE_P(reset), row);
-	if (!PG_ARGISNULL(handler))
-		set_handler(row, text_to_cstring(PG_GETARG_TEXT_PP(handler)));
 	take_settings(fcinfo, first_setting, row);
 	if (!PG_ARGISNULL(min_interval))
 		rs_row_set(row, RS_SUBSCRIPTION_MIN_INTERVAL, PG_GETARG_DATUM(min_interval));
 
-	check(row);
-	agree_on_workers_per_key(row, true);
-	warn_of_shared_rows(row);
+	check_with_others(row, true);
 	rs_catalog_update(rs_objects(false)->subscription, row);
 	PG_RETURN_VOID();
 }
@@ -735,7 +788,7 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 	check(row);
 	rs_catalog_update(rs_objects(false)->subscription, row);
 	rs_nodes_resume(row);
-	if (DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) == rs_objects(false)->change)
+	if (rs_subscription_has_runs(row))
 		(void) rs_call_as_extension("end_backoffs", 1,
 									&(NullableDatum){rs_row_get(row, RS_SUBSCRIPTION_ID)});
 	/* The new version of the row ends all backoffs, so rows may be due. */

@@ -452,8 +452,7 @@ count_log(RsSubscription *subscription, void *arg)
 static void
 look(const RsRow *row, Depth *depth)
 {
-	bool has_runs =
-		DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) == rs_objects(false)->change;
+	bool has_runs = rs_subscription_has_runs(row);
 	ErrorData *error = rs_look(row, has_runs ? count_log : count_queue, depth, &depth->locked);
 
 	/* For a queue, ruststream.why gives the remedy. */

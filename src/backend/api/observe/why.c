@@ -210,7 +210,7 @@ rs_sql_why(PG_FUNCTION_ARGS)
 		PG_RETURN_NULL();
 	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)
 		elog(ERROR, "return type must be a row type");
-	rs_refuse_log(why.relid);
+	rs_refuse_internal_table(why.relid);
 	(void) rs_queue_row_of(why.relid);
 	why.label = rs_relation_label(why.relid);
 	why.sees_all = rs_why_reads_all(why.relid);

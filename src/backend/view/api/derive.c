@@ -7,6 +7,7 @@
  */
 #include "postgres.h"
 
+#include "backend/api/manage/manage.h"
 #include "backend/view/api/member.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/view/change/change.h"
@@ -227,8 +228,11 @@ hand_over_table(Oid table, Oid owner, bool is_created)
 static int32
 subscribe(const NullableDatum *arguments, NullableDatum name, const RsDefinition *wanted)
 {
-	/* Under the caller's path, the name might mean another target. */
-	NullableDatum path = {CStringGetTextDatum("pg_catalog, pg_temp")};
+	RsRunOptions options = {.workers = arguments[WORKERS],
+							.min_interval = {.isnull = true},
+							.timeout = arguments[TIMEOUT],
+							.retry_delay = arguments[RETRY_DELAY],
+							.max_retry_delay = arguments[MAX_RETRY_DELAY]};
 	const RsDefinition *old =
 		rs_definition_read(rs_subscription_id(TextDatumGetCString(name.value), true));
 
@@ -237,18 +241,7 @@ subscribe(const NullableDatum *arguments, NullableDatum name, const RsDefinition
 		(void) rs_catalog_execute(
 			"UPDATE ruststream_internal.derived SET consistent = false WHERE subscription_id = $1",
 			1, (Oid[]){INT4OID}, (Datum[]){Int32GetDatum(old->subscription)}, NULL);
-	return DatumGetInt32(
-		rs_call_own(
-			"subscribe_to_log", 8,
-			(NullableDatum[]){path,
-							  name,
-							  {CStringGetTextDatum("ruststream_internal.derived_table(text[])")},
-							  arguments[WORKERS],
-							  {.isnull = true},
-							  arguments[TIMEOUT],
-							  arguments[RETRY_DELAY],
-							  arguments[MAX_RETRY_DELAY]})
-			.value);
+	return rs_subscribe_without_queue(TextDatumGetCString(name.value), RS_FOR_VIEW, NULL, &options);
 }
 
 /*

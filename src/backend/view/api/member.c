@@ -19,8 +19,7 @@ rs_follower(const char *name)
 {
 	int32 id = rs_subscription_id(name, false);
 
-	if (DatumGetObjectId(rs_row_get(rs_subscription_row_by_id(id), RS_SUBSCRIPTION_QUEUE)) !=
-		rs_objects(false)->change)
+	if (!rs_subscription_has_runs(rs_subscription_row_by_id(id)))
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("subscription \"%s\" does not follow the changes of a table", name),
 				errhint("Name a subscription of ruststream.derive or ruststream.on_change."));

@@ -58,11 +58,13 @@ find_own(const char *name)
 		chain = rs_array_numbers(rs_call_for(named, "upstream").value);
 		rs_check_member(named);
 	}
-	foreach (cell, rs_catalog_find(objects->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
-								   ObjectIdGetDatum(objects->change)))
+	foreach (cell,
+			 rs_catalog_find(objects->subscription, RS_SUBSCRIPTION_ID, F_INT4NE, Int32GetDatum(0)))
 	{
 		int32 id = DatumGetInt32(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_ID));
 
+		if (!rs_subscription_has_runs(lfirst(cell)))
+			continue;
 		/* Unlike other pauses, that of REASSIGN OWNED protects a superuser from unknown code. */
 		if (id != named && DatumGetBool(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_IS_REASSIGNED)))
 			continue;

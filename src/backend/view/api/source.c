@@ -10,6 +10,7 @@
  */
 #include "postgres.h"
 
+#include "backend/api/manage/manage.h"
 #include "backend/view/api/member.h"
 #include "backend/shmem/shmem.h"
 
@@ -19,6 +20,7 @@
 
 PG_FUNCTION_INFO_V1(rs_sql_add_source);
 PG_FUNCTION_INFO_V1(rs_sql_remove_source);
+PG_FUNCTION_INFO_V1(rs_sql_subscribe_to_changes);
 PG_FUNCTION_INFO_V1(rs_sql_function_of);
 PG_FUNCTION_INFO_V1(rs_sql_alter_table);
 PG_FUNCTION_INFO_V1(rs_sql_wake_runs);
@@ -107,6 +109,25 @@ rs_sql_remove_source(PG_FUNCTION_ARGS)
 	PG_RETURN_VOID();
 }
 
+/*
+ * ruststream_internal.subscribe_to_changes(name, handler, workers, min_interval, timeout,
+ * retry_delay, max_retry_delay)
+ */
+Datum
+rs_sql_subscribe_to_changes(PG_FUNCTION_ARGS)
+{
+	RsRunOptions options = {.workers = fcinfo->args[2],
+							.min_interval = fcinfo->args[3],
+							.timeout = fcinfo->args[4],
+							.retry_delay = fcinfo->args[5],
+							.max_retry_delay = fcinfo->args[6]};
+
+	if (PG_ARGISNULL(0) || PG_ARGISNULL(1))
+		PG_RETURN_NULL();
+	PG_RETURN_INT32(rs_subscribe_without_queue(text_to_cstring(PG_GETARG_TEXT_PP(0)), RS_FOR_CHANGE,
+											   text_to_cstring(PG_GETARG_TEXT_PP(1)), &options));
+}
+
 /* ruststream_internal.function_of(id) */
 Datum
 rs_sql_function_of(PG_FUNCTION_ARGS)
@@ -137,7 +158,7 @@ rs_sql_alter_table(PG_FUNCTION_ARGS)
 Datum
 rs_sql_wake_runs(PG_FUNCTION_ARGS)
 {
-	rs_wake_subscription_at_commit(rs_objects(false)->change, PG_GETARG_INT32(0));
+	rs_wake_subscription_at_commit(InvalidOid, PG_GETARG_INT32(0));
 	PG_RETURN_VOID();
 }
 

@@ -103,7 +103,7 @@ await(int32 *current, int32 subscription)
 	rs_set_awaited(subscription, true);
 	/* The cause of a failure may have been fixed just before the call. */
 	rs_sub_shorten_cooldown(subscription);
-	rs_wake_subscription_at_commit(rs_objects(false)->change, subscription);
+	rs_wake_subscription_at_commit(InvalidOid, subscription);
 }
 
 /* End the transaction.  The next one sees each new commit. */

@@ -100,7 +100,7 @@ rs_log_append(const List *entries)
 
 		largest = Max(largest, tuple->t_len);
 		tuples = lappend(tuples, tuple);
-		rs_wake_subscription_at_commit(RelationGetRelid(log->table), entry->subscription);
+		rs_wake_subscription_at_commit(InvalidOid, entry->subscription);
 	}
 	rs_store_insert_all(log, tuples);
 	rs_store_close(log);

@@ -61,7 +61,8 @@ def stop_workers_for_tests() -> None:
             "), workers => 0) FROM ruststream.subscriptions"
             " LEFT JOIN (SELECT DISTINCT subscription, target FROM ruststream.sources)"
             " AS o ON subscription = name"
-            " WHERE handler IS NOT NULL AND workers > 0 AND owner = current_user"
+            " WHERE (handler IS NOT NULL OR kind = 'view')"
+            " AND workers > 0 AND owner = current_user"
             " AND EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream')"
         )
         # The workers may have handled any part of the changes of data migrations.  If a

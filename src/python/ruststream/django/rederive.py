@@ -25,7 +25,7 @@ FROM ruststream_internal.full_status AS t
     LEFT JOIN ruststream.subscriptions AS s ON s.name = t.subscription
 WHERE t.state IN ('broken', 'copied') AND (s.name IS NULL
         OR s.name = ANY (%(functions)s::text[])
-        OR starts_with(s.handler, 'ruststream_internal.derived_table('))
+        OR s.kind = 'view')
     AND t.owner IN (SELECT rolname FROM pg_roles WHERE pg_has_role(oid, 'USAGE'))
 ORDER BY 1
 """
