@@ -34,7 +34,6 @@
 #include "commands/defrem.h"
 #include "commands/extension.h"
 #include "miscadmin.h"
-#include "tcop/utility.h"
 #include "utils/acl.h"
 #include "utils/builtins.h"
 #include "utils/inval.h"
@@ -46,6 +45,7 @@
 #include "backend/compat.h"
 #include "backend/process/process.h"
 #include "backend/shmem/shared.h"
+#include "backend/utility.h"
 
 /* Wait as long as the standard code does.  After that, it reports the remaining sessions. */
 #define LEAVE_TIMEOUT_MSEC 5000
@@ -64,8 +64,6 @@ typedef struct Closed
 
 static Closed closed[MAX_CLOSED];
 static int nclosed = 0;
-
-static ProcessUtility_hook_type previous_process_utility = NULL;
 
 /*
  * Terminate our processes in a database and return their number.  If signal is false, only
@@ -449,12 +447,9 @@ follow_handlers(void)
 }
 
 static void
-process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
-				ProcessUtilityContext context, ParamListInfo params, QueryEnvironment *queryEnv,
-				DestReceiver *dest, QueryCompletion *qc)
+process_utility(Node *command, ProcessUtilityContext context, RsUtilityCall *call)
 {
 	/* Read the statement before the command runs, because the command may free it. */
-	Node *command = pstmt->utilityStmt;
 	bool prepared = IsA(command, TransactionStmt) &&
 					((TransactionStmt *) command)->kind == TRANS_STMT_COMMIT_PREPARED;
 	bool had_extension = prepared && has_extension();
@@ -473,12 +468,7 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 	if (had_extension)
 		rs_wake_prepared_at_commit();
 
-	if (previous_process_utility != NULL)
-		previous_process_utility(pstmt, queryString, readOnlyTree, context, params, queryEnv, dest,
-								 qc);
-	else
-		standard_ProcessUtility(pstmt, queryString, readOnlyTree, context, params, queryEnv, dest,
-								qc);
+	rs_utility_continue(call);
 
 	/* From PostgreSQL 18 on, a cache remembers that the extension was missing. */
 	if (prepared && !had_extension)
@@ -501,8 +491,7 @@ process_utility(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 void
 rs_database_init(void)
 {
-	previous_process_utility = ProcessUtility_hook;
-	ProcessUtility_hook = process_utility;
+	rs_utility_wrap(process_utility);
 	RegisterResourceReleaseCallback(resource_release, NULL);
 	RegisterXactCallback(xact_callback, NULL);
 }

@@ -12,6 +12,7 @@
 #include "backend/api/drain/drain.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
+#include "backend/utility.h"
 
 #include "access/xact.h"
 #include "catalog/dependency.h"
@@ -21,7 +22,6 @@
 #include "miscadmin.h"
 #include "storage/lock.h"
 #include "storage/proc.h"
-#include "tcop/utility.h"
 #include "utils/builtins.h"
 #include "utils/guc.h"
 #include "utils/guc_tables.h"
@@ -165,14 +165,10 @@ static List *callers_state;
 static SPIPlanPtr cursors_plan;
 static SPIPlanPtr session_state_plan;
 
-static ProcessUtility_hook_type previous_process_utility = NULL;
-
 static void
-note_command(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
-			 ProcessUtilityContext context, ParamListInfo params, QueryEnvironment *queryEnv,
-			 DestReceiver *dest, QueryCompletion *qc)
+note_command(Node *command, ProcessUtilityContext context, RsUtilityCall *call)
 {
-	switch (nodeTag(pstmt->utilityStmt))
+	switch (nodeTag(command))
 	{
 		case T_PrepareStmt:
 		case T_DeclareCursorStmt:
@@ -182,26 +178,7 @@ note_command(PlannedStmt *pstmt, const char *queryString, bool readOnlyTree,
 		default:
 			break;
 	}
-	if (previous_process_utility != NULL)
-		previous_process_utility(pstmt, queryString, readOnlyTree, context, params, queryEnv, dest,
-								 qc);
-	else
-		standard_ProcessUtility(pstmt, queryString, readOnlyTree, context, params, queryEnv, dest,
-								qc);
-}
-
-/* Watch the session's commands, from its first drain on. */
-static void
-listen_to_commands(void)
-{
-	static bool listening = false;
-
-	if (!listening)
-	{
-		previous_process_utility = ProcessUtility_hook;
-		ProcessUtility_hook = note_command;
-	}
-	listening = true;
+	rs_utility_continue(call);
 }
 
 /* A row of the query: its columns, and all of them as one text. */
@@ -276,7 +253,7 @@ rs_drain_remember_session(MemoryContext context)
 	claims_locks = (HeldLocks){0};
 	MemoryContextSwitchTo(save);
 	may_have_left = false;
-	listen_to_commands();
+	rs_utility_wrap(note_command);
 }
 
 static bool

@@ -37,11 +37,11 @@
 #include "backend/catalog/entrance.h"
 #include "backend/view/change/change.h"
 #include "backend/shmem/shmem.h"
+#include "backend/utility.h"
 
 #include "access/xact.h"
 #include "catalog/objectaccess.h"
 #include "miscadmin.h"
-#include "tcop/utility.h"
 #include "utils/acl.h"
 #include "utils/lsyscache.h"
 #include "utils/portal.h"
@@ -51,7 +51,6 @@ PG_FUNCTION_INFO_V1(rs_sql_reconcile_at_commit);
 static bool reconciles_at_commit = false;
 static int32 named_subscription = 0; /* by this transaction's last rs_reconcile_at_commit */
 static bool is_in_step = false;      /* of the supervisor, in rs_reconcile_step */
-static ProcessUtility_hook_type next_hook;
 static object_access_hook_type next_access_hook;
 
 /* ------------------------------------------------------------ at the commit */
@@ -176,21 +175,16 @@ drops_extension(const Node *command)
 }
 
 static void
-before_command(PlannedStmt *statement, const char *text, bool is_read_only,
-			   ProcessUtilityContext context, ParamListInfo parameters,
-			   QueryEnvironment *environment, DestReceiver *destination,
-			   QueryCompletion *completion)
+before_command(Node *command, ProcessUtilityContext context, RsUtilityCall *call)
 {
-	if (drops_extension(statement->utilityStmt) && rs_has_pending_rows())
+	if (drops_extension(command) && rs_has_pending_rows())
 		(void) rs_call_as_extension("drop_pending_triggers", 0, NULL);
-	next_hook(statement, text, is_read_only, context, parameters, environment, destination,
-			  completion);
+	rs_utility_continue(call);
 }
 
 void
 rs_reconcile_init(void)
 {
 	RegisterXactCallback(end_transaction, NULL);
-	next_hook = ProcessUtility_hook != NULL ? ProcessUtility_hook : standard_ProcessUtility;
-	ProcessUtility_hook = before_command;
+	rs_utility_wrap(before_command);
 }

@@ -12,10 +12,7 @@
 #include "postgres.h"
 
 #include "backend/view/derive/derive.h"
-
-#include "tcop/utility.h"
-
-static ProcessUtility_hook_type next_hook;
+#include "backend/utility.h"
 
 /* Return true for a command that changes no existing object, and fires no deferred trigger. */
 static bool
@@ -55,12 +52,9 @@ fingerprint(const RsEntrance *entrance)
 }
 
 static void
-guard_command(PlannedStmt *statement, const char *text, bool is_read_only,
-			  ProcessUtilityContext context, ParamListInfo parameters,
-			  QueryEnvironment *environment, DestReceiver *destination, QueryCompletion *completion)
+guard_command(Node *command, ProcessUtilityContext context, RsUtilityCall *call)
 {
 	const RsEntrance *entrance = rs_entrance();
-	Node *command = statement->utilityStmt;
 	bool is_compared;
 	int64 before = 0;
 
@@ -68,8 +62,7 @@ guard_command(PlannedStmt *statement, const char *text, bool is_read_only,
 	if (entrance == NULL || context == PROCESS_UTILITY_SUBCOMMAND || IsA(command, CallStmt) ||
 		IsA(command, DoStmt))
 	{
-		next_hook(statement, text, is_read_only, context, parameters, environment, destination,
-				  completion);
+		rs_utility_continue(call);
 		return;
 	}
 	if (entrance->code == RS_CODE_VIEW && !is_harmless(command))
@@ -86,8 +79,7 @@ guard_command(PlannedStmt *statement, const char *text, bool is_read_only,
 		before = fingerprint(entrance);
 	/* An event trigger that our own command fires must not inherit its freedom. */
 	rs_begin_code(entrance->code == RS_CODE_OURS ? RS_CODE_FIRED : entrance->code);
-	next_hook(statement, text, is_read_only, context, parameters, environment, destination,
-			  completion);
+	rs_utility_continue(call);
 	rs_end_code();
 
 	/* The error undoes the command, even if the owner's code catches it. */
@@ -101,8 +93,5 @@ guard_command(PlannedStmt *statement, const char *text, bool is_read_only,
 void
 rs_ddl_guard_init(void)
 {
-	next_hook = ProcessUtility_hook;
-	if (next_hook == NULL)
-		next_hook = standard_ProcessUtility;
-	ProcessUtility_hook = guard_command;
+	rs_utility_wrap(guard_command);
 }

@@ -18,17 +18,16 @@
 
 #include "backend/compat.h"
 #include "backend/view/derive/delta/delta.h"
+#include "backend/utility.h"
 
 #include "catalog/namespace.h"
 #include "executor/executor.h"
 #include "optimizer/pathnode.h"
 #include "optimizer/plancat.h"
-#include "tcop/utility.h"
 #include "utils/lsyscache.h"
 #include "utils/rls.h"
 
 static void (*previous_hook)(RS_RELATION_PARAMETERS);
-static ProcessUtility_hook_type next_utility_hook;
 static ExecutorStart_hook_type next_start_hook;
 
 static void
@@ -93,20 +92,16 @@ refreshes_partial(const Node *command)
 }
 
 static void
-skip_refresh(PlannedStmt *statement, const char *text, bool is_read_only,
-			 ProcessUtilityContext context, ParamListInfo parameters, QueryEnvironment *environment,
-			 DestReceiver *destination, QueryCompletion *completion)
+skip_refresh(Node *command, ProcessUtilityContext context, RsUtilityCall *call)
 {
-	if (!refreshes_partial(statement->utilityStmt))
-		next_utility_hook(statement, text, is_read_only, context, parameters, environment,
-						  destination, completion);
+	if (!refreshes_partial(command))
+		rs_utility_continue(call);
 }
 
 void
 rs_partial_init(void)
 {
-	next_utility_hook = ProcessUtility_hook != NULL ? ProcessUtility_hook : standard_ProcessUtility;
-	ProcessUtility_hook = skip_refresh;
+	rs_utility_wrap(skip_refresh);
 	previous_hook = rs_relation_hook;
 	rs_relation_hook = check_reader;
 	next_start_hook = ExecutorStart_hook != NULL ? ExecutorStart_hook : standard_ExecutorStart;

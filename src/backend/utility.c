@@ -1,0 +1,84 @@
+/*-------------------------------------------------------------------------
+ *
+ * utility.c
+ *	  Our only ProcessUtility_hook, which passes each command through the registered wrappers.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/utility.h"
+
+#define MAX_WRAPPERS 8
+
+struct RsUtilityCall
+{
+	int remaining; /* the number of wrappers that have not seen the command */
+
+	/* The arguments of ProcessUtility. */
+	PlannedStmt *statement;
+	const char *text;
+	bool is_read_only;
+	ProcessUtilityContext context;
+	ParamListInfo parameters;
+	QueryEnvironment *environment;
+	DestReceiver *destination;
+	QueryCompletion *completion;
+};
+
+/* The innermost comes first, so a wrapper that is added during a command does not disturb it. */
+static RsUtilityWrapper wrappers[MAX_WRAPPERS];
+static int wrapper_count = 0;
+
+static ProcessUtility_hook_type next_hook = standard_ProcessUtility;
+
+void
+rs_utility_continue(RsUtilityCall *call)
+{
+	if (call->remaining > 0)
+	{
+		call->remaining--;
+		wrappers[call->remaining](call->statement->utilityStmt, call->context, call);
+	}
+	else
+		next_hook(call->statement, call->text, call->is_read_only, call->context, call->parameters,
+				  call->environment, call->destination, call->completion);
+}
+
+static void
+process_utility(PlannedStmt *statement, const char *text, bool is_read_only,
+				ProcessUtilityContext context, ParamListInfo parameters,
+				QueryEnvironment *environment, DestReceiver *destination,
+				QueryCompletion *completion)
+{
+	RsUtilityCall call = {.remaining = wrapper_count,
+						  .statement = statement,
+						  .text = text,
+						  .is_read_only = is_read_only,
+						  .context = context,
+						  .parameters = parameters,
+						  .environment = environment,
+						  .destination = destination,
+						  .completion = completion};
+
+	rs_utility_continue(&call);
+}
+
+void
+rs_utility_wrap(RsUtilityWrapper wrapper)
+{
+	for (int i = 0; i < wrapper_count; i++)
+	{
+		if (wrappers[i] == wrapper)
+			return;
+	}
+	if (wrapper_count == MAX_WRAPPERS)
+		elog(ERROR, "too many wrappers of utility commands");
+	if (wrapper_count == 0)
+	{
+		if (ProcessUtility_hook != NULL)
+			next_hook = ProcessUtility_hook;
+		ProcessUtility_hook = process_utility;
+	}
+	wrappers[wrapper_count++] = wrapper;
+}
