@@ -18,15 +18,10 @@ GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, rus
 
 DO $$
 BEGIN
-	-- Every role may use the row types of the interface.
+	-- Every role may use the composite types of the interface.
 	EXECUTE (SELECT format('GRANT USAGE ON TYPE %s TO PUBLIC', string_agg(c.reltype::regtype::text, ', '))
-		FROM pg_class AS c WHERE c.relnamespace = 'ruststream'::regnamespace AND c.relkind IN ('r', 'v', 'c'));
+		FROM pg_class AS c WHERE c.relnamespace = 'ruststream'::regnamespace AND c.relkind = 'c');
 END $$;
-
--- pg_dump would warn about each of these entries, because it cannot dump the privileges on a table's row type.
-DELETE FROM pg_init_privs AS i USING pg_class AS c
-	WHERE i.classoid = 'pg_type'::regclass AND i.objoid = c.reltype AND c.relkind <> 'c'
-		AND c.relnamespace IN ('ruststream'::regnamespace, 'ruststream_internal'::regnamespace);
 
 /*
  * Grant an internal function only if a statement calls it with the privileges of a user.  Triggers and rs_call_own need

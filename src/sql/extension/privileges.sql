@@ -62,6 +62,8 @@ BEGIN
 			SELECT 'TYPE ' || oid::regtype, typowner,
 				CASE typnamespace WHEN schemas[2] THEN coalesce(typacl, acldefault('T', typowner)) ELSE typacl END
 			FROM pg_type WHERE typnamespace = ANY (schemas) AND typelem = 0
+				-- Skip the row types of relations.  They get no default privileges, and pg_dump warns if they have any.
+				AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = typrelid AND c.relkind <> 'c')
 		) AS o (object, owner, acl), aclexplode(o.acl) AS g
 		WHERE g.grantee <> o.owner
 	LOOP

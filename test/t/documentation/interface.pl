@@ -95,6 +95,8 @@ is(only_in(\@granted, [ keys %is_needed ]), '', 'it grants no other');
 is(join(' ', column(q{SELECT proname FROM pg_proc
 	WHERE pronamespace = 'ruststream'::regnamespace AND NOT has_function_privilege('public', oid, 'EXECUTE')})), '', 'it grants the whole interface');
 is(join(' ', column(q{SELECT typname FROM pg_type
-	WHERE typnamespace = 'ruststream_internal'::regnamespace AND has_type_privilege('public', oid, 'USAGE')})), '', 'no object of a user can depend on an internal type');
+	WHERE typnamespace = 'ruststream_internal'::regnamespace AND has_type_privilege('public', oid, 'USAGE')
+		AND NOT EXISTS (SELECT FROM pg_class WHERE reltype IN (pg_type.oid, typelem) AND relkind <> 'c')})),
+	'', 'it grants no internal type, except the row types of relations');
 
 done_testing();

@@ -87,7 +87,7 @@ SELECT DISTINCT o.name FROM (
 	UNION ALL SELECT relname, relowner, relacl FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream'
 	UNION ALL SELECT proname, proowner, coalesce(proacl, acldefault('f', proowner)) FROM pg_proc WHERE pronamespace::regnamespace::text ~ '^ruststream'
 	UNION ALL SELECT typname, typowner, coalesce(typacl, acldefault('T', typowner)) FROM pg_type
-		WHERE typnamespace::regnamespace::text ~ '^ruststream' AND typelem = 0
+		WHERE typrelid NOT IN (SELECT oid FROM pg_class WHERE relkind <> 'c') AND typnamespace::regnamespace::text ~ '^ruststream' AND typelem = 0
 ) AS o (name, owner, acl) LEFT JOIN aclexplode(o.acl) AS g ON true
 WHERE o.owner <> 'app'::regrole OR g.grantee IN (0, 'stranger'::regrole)
 SQL
