@@ -177,6 +177,17 @@ rs_flatten_grouping(Query *query)
 	(getRTEPermissionInfo((query)->rteperminfos, entry)->checkAsUser)
 #endif
 
+/* That list is also a parameter of ExecutorCheckPerms_hook. */
+#if PG_VERSION_NUM < 160000
+#define RS_PERMISSION_PARAMETERS List *range_table, bool reports
+#define RS_PERMISSION_VALUES range_table, reports
+#define rs_permission_role(entry) ((entry)->checkAsUser)
+#else
+#define RS_PERMISSION_PARAMETERS List *range_table, List *permissions, bool reports
+#define RS_PERMISSION_VALUES range_table, permissions, reports
+#define rs_permission_role(entry) (getRTEPermissionInfo(permissions, entry)->checkAsUser)
+#endif
+
 /* Let a query read a relation of its range table with the privileges of a role. */
 static inline void
 rs_read_as(Query *query, RangeTblEntry *entry, Oid role)

@@ -14,7 +14,7 @@
 
 -- Create an empty partial aggregate.  Each of its first "groups" columns begins an index, which has the others too.
 CREATE OR REPLACE FUNCTION ruststream_internal.create_partial(name text, types regtype[], collations oid[],
-	groups integer)
+	groups integer, hides_values boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -44,6 +44,11 @@ BEGIN
 				', ' ORDER BY n < head, n)
 			FROM generate_series(1, groups) AS n JOIN pg_type AS t ON t.oid = types[n]));
 	END LOOP;
+	IF hides_values THEN
+		EXECUTE format('ALTER MATERIALIZED VIEW %s %s', partial, (
+			SELECT string_agg(format('ALTER %I SET STATISTICS 0', a.attname), ', ')
+			FROM pg_attribute AS a WHERE a.attrelid = partial::regclass AND a.attnum > 0));
+	END IF;
 	-- Default privileges must not expose it.
 	FOR grantee IN SELECT DISTINCT coalesce(nullif(a.grantee, 0)::regrole::text, 'PUBLIC')
 		FROM pg_class AS c, aclexplode(c.relacl) AS a WHERE c.oid = partial::regclass AND a.grantee <> c.relowner
@@ -51,8 +56,6 @@ BEGIN
 		EXECUTE format('REVOKE ALL ON %s FROM %s', partial, grantee);
 	END LOOP;
 	EXECUTE format('ALTER EXTENSION ruststream ADD MATERIALIZED VIEW %s', partial);
-	-- See src/backend/view/derive/delta/access.c.  ENABLE ROW LEVEL SECURITY refuses a materialized view.
-	UPDATE pg_class AS c SET relrowsecurity = true WHERE c.oid = partial::regclass;
 END $$;
 
 -- Give a partial aggregate statistics, unless a vacuum is working on it.

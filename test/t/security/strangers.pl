@@ -53,7 +53,20 @@ is(join(' ', grep { outcome($reader, "SELECT r::text FROM $_ AS r") =~ /secret/ 
 	'ruststream_internal.change ruststream_internal.waiting', 'a reader finds hidden values only in tables that a dump needs');
 is(ask($reader, q{SELECT tablename FROM pg_stats AS s WHERE schemaname ~ '^ruststream' AND s::text ~ 'secret'}), '', 'pg_stats has none');
 like(outcome($reader, "EXPLAIN SELECT FROM $partial WHERE g1 = 'guess'"), qr/permission denied/, 'the planner does not reveal them');
+like(outcome($reader, "COPY $partial TO STDOUT"), qr/permission denied/, 'nor does COPY');
+like(outcome($root, "PREPARE stored AS TABLE $partial", 'EXECUTE stored', 'SET LOCAL ROLE reader; EXECUTE stored'),
+	qr/permission denied/, "nor does another role's plan");
 ask($shop, 'ALTER TABLE totals DROP CONSTRAINT single', q{SELECT ruststream.resume('totals')}, $drain);
+
+for ([ DISABLE => 1 ], [ ENABLE => 0 ])
+{
+	my ($action, $columns) = @$_;
+
+	ask($shop, "ALTER TABLE sale $action ROW LEVEL SECURITY", $drain);
+	ask($root, "ANALYZE $partial");
+	is(ask($reader, q{SELECT count(*) FROM pg_stats AS s WHERE schemaname ~ '^ruststream' AND s::text ~ 'secret'}),
+		$columns, "the statistics follow $action ROW LEVEL SECURITY");
+}
 
 # ------------------------------------------------------- calls and event triggers
 

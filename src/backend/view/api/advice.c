@@ -298,14 +298,6 @@ add_row(const ReturnSetInfo *result, const char **values)
 	tuplestore_puttuple(result->setResult, BuildTupleFromCStrings(inputs, (char **) values));
 }
 
-/* Our schema has no other materialized views. */
-static bool
-is_partial_aggregate(Oid relation)
-{
-	return get_rel_relkind(relation) == RELKIND_MATVIEW &&
-		   get_rel_namespace(relation) == get_namespace_oid(RS_INTERNAL_SCHEMA, false);
-}
-
 /* ruststream.explain(view, key).  A survey must not list our partial aggregates as refused. */
 Datum
 rs_sql_explain(PG_FUNCTION_ARGS)
@@ -316,7 +308,7 @@ rs_sql_explain(PG_FUNCTION_ARGS)
 	ListCell *cell;
 
 	InitMaterializedSRF(fcinfo, 0);
-	if (PG_ARGISNULL(0) || is_partial_aggregate(PG_GETARG_OID(0)))
+	if (PG_ARGISNULL(0) || rs_is_partial(PG_GETARG_OID(0)))
 		return (Datum) 0;
 	analysis = analyze(cache_in(fcinfo->flinfo->fn_mcxt),
 					   &(Analysis){.view = PG_GETARG_OID(0), .given_key = fcinfo->args[1]});

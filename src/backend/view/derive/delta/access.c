@@ -4,10 +4,8 @@
  *	  Keep readers, writers and REFRESH away from the hidden relation of a partial aggregate.
  *
  * A member of pg_read_all_data may read any relation, but a partial aggregate can contain values
- * that the policies of its tables hide.  So create_partial marks it for row-level security.
- * pg_stats and COPY respect that mark, but the rewriter ignores it on a materialized view.  We
- * enforce it while a query is planned, before the planner can pass the statistics to an operator of
- * the reader.
+ * that the policies of its tables hide.  A materialized view cannot have row-level security, so
+ * hooks refuse the roles to which it would apply.  create.c keeps such values out of pg_stats.
  *
  * Many applications refresh all of pg_matviews, and have never asked for a partial aggregate.  Its
  * REFRESH would fail, or for a superuser empty it.  So that command does nothing, for any role.
@@ -22,54 +20,80 @@
 
 #include "catalog/namespace.h"
 #include "executor/executor.h"
+#include "miscadmin.h"
 #include "optimizer/pathnode.h"
 #include "optimizer/plancat.h"
+#include "utils/acl.h"
 #include "utils/lsyscache.h"
-#include "utils/rls.h"
 
 static void (*previous_hook)(RS_RELATION_PARAMETERS);
-static ExecutorStart_hook_type next_start_hook;
+static ExecutorCheckPerms_hook_type previous_check_hook;
 
+/* Our schema has no other materialized views. */
+bool
+rs_is_partial(Oid relation)
+{
+	return get_rel_relkind(relation) == RELKIND_MATVIEW &&
+		   get_rel_namespace(relation) == get_namespace_oid(RS_INTERNAL_SCHEMA, true);
+}
+
+/* Each statement of the server gets here, so other kinds of relations must cost no lookup. */
+static bool
+is_partial_entry(const RangeTblEntry *entry)
+{
+	return entry->rtekind == RTE_RELATION && entry->relkind == RELKIND_MATVIEW &&
+		   rs_is_partial(entry->relid);
+}
+
+/* InvalidOid stands for the current user.  Runs read a partial aggregate as a superuser. */
 static void
-check_reader(RS_RELATION_PARAMETERS)
+check_reader(Oid partial, Oid role)
+{
+	if (!OidIsValid(role))
+		role = GetUserId();
+	if (!has_bypassrls_privilege(role) && !rs_class_ownercheck(partial, role))
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("permission denied for materialized view %s", get_rel_name(partial)),
+				errdetail("It can contain values that row-level security hides."),
+				errhint("Read the target of ruststream.derive instead."));
+}
+
+/* Refuse a reader before the planner can pass the statistics to one of its operators. */
+static void
+check_planning(RS_RELATION_PARAMETERS)
 {
 	const RangeTblEntry *table = root->simple_rte_array[rel->relid];
 
 	if (previous_hook != NULL)
 		previous_hook(RS_RELATION_VALUES);
-	if (table->rtekind != RTE_RELATION || table->relkind != RELKIND_MATVIEW)
-		return;
-	/*
-	 * No command sets the mark on a materialized view.  Runs read a partial aggregate as a
-	 * superuser.
-	 */
-	if (check_enable_rls(table->relid, rel->userid, true) == RLS_ENABLED)
-		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("permission denied for materialized view %s", get_rel_name(table->relid)),
-				errdetail("It can contain values that row-level security hides."),
-				errhint("Read the target of ruststream.derive instead."));
+	if (is_partial_entry(table))
+		check_reader(table->relid, rel->userid);
 }
 
 /*
- * Refuse a statement that writes a partial aggregate.  PostgreSQL allows that for any materialized
- * view while REFRESH .. CONCURRENTLY writes another one, whose indexes can call a user's function.
+ * Refuse a reader that needs no planner, because it uses COPY or a stored plan.
+ *
+ * Also refuse each writer.  PostgreSQL lets a statement write any materialized view while REFRESH
+ * .. CONCURRENTLY writes another one, whose indexes can call a user's function.
  */
-static void
-check_writer(QueryDesc *query, int flags)
+static bool
+check_execution(RS_PERMISSION_PARAMETERS)
 {
 	ListCell *cell;
 
-	foreach (cell, query->plannedstmt->rtable)
+	foreach (cell, range_table)
 	{
-		const RangeTblEntry *table = lfirst(cell);
+		RangeTblEntry *table = lfirst(cell);
 
-		if (table->rellockmode == RowExclusiveLock && table->relkind == RELKIND_MATVIEW &&
-			check_enable_rls(table->relid, InvalidOid, true) != RLS_NONE)
+		if (!is_partial_entry(table))
+			continue;
+		if (table->rellockmode == RowExclusiveLock)
 			ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 					errmsg("cannot change materialized view \"%s\"", get_rel_name(table->relid)),
 					errhint("Write the sources of ruststream.derive instead."));
+		check_reader(table->relid, rs_permission_role(table));
 	}
-	next_start_hook(query, flags);
+	return previous_check_hook == NULL || previous_check_hook(RS_PERMISSION_VALUES);
 }
 
 /* Return true if a command refreshes a partial aggregate, other than WITH NO DATA. */
@@ -82,7 +106,7 @@ refreshes_partial(const Node *command)
 	if (!IsA(command, RefreshMatViewStmt) || refresh->skipData)
 		return false;
 	name = refresh->relation;
-	/* Our schema has no other materialized views.  This one may be gone since it was listed. */
+	/* The partial aggregate may be gone since it was listed. */
 	if (name->schemaname != NULL)
 		return strcmp(name->schemaname, RS_INTERNAL_SCHEMA) == 0;
 	/* An application with only one schema may use matviewname alone. */
@@ -103,7 +127,7 @@ rs_partial_init(void)
 {
 	rs_utility_wrap(skip_refresh);
 	previous_hook = rs_relation_hook;
-	rs_relation_hook = check_reader;
-	next_start_hook = ExecutorStart_hook != NULL ? ExecutorStart_hook : standard_ExecutorStart;
-	ExecutorStart_hook = check_writer;
+	rs_relation_hook = check_planning;
+	previous_check_hook = ExecutorCheckPerms_hook;
+	ExecutorCheckPerms_hook = check_execution;
 }

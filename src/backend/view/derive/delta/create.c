@@ -15,19 +15,48 @@
 #include "catalog/pg_type_d.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
+#include "utils/rls.h"
 #include "utils/syscache.h"
 
 /*
- * No query can read a partial aggregate after a superuser's REFRESH .. WITH NO DATA.  After
- * pg_upgrade, it lacks its mark for row-level security.
+ * Return true if a table of the block has row-level security.  pg_stats hides the values of such a
+ * table, but would show those of its partial aggregate.  So that gets no statistics of columns.
  */
 static bool
-is_usable(Oid partial)
+has_hidden_values(const RsBlock *block)
 {
-	HeapTuple tuple = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(partial));
+	ListCell *cell;
+
+	foreach (cell, block->tables)
+	{
+		if (check_enable_rls(lfirst_oid(cell), InvalidOid, true) != RLS_NONE)
+			return true;
+	}
+	return false;
+}
+
+/* Return true if the SQL function create_partial has turned off the statistics. */
+static bool
+hides_values(Oid partial)
+{
+	HeapTuple column = SearchSysCacheCopyAttNum(partial, 1);
+	bool is_default;
+	Datum target;
+
+	if (column == NULL)
+		return false;
+	target = SysCacheGetAttr(ATTNUM, column, Anum_pg_attribute_attstattarget, &is_default);
+	return !is_default && DatumGetInt16(target) == 0;
+}
+
+/* No query can read a partial aggregate after a superuser's REFRESH .. WITH NO DATA. */
+static bool
+is_usable(const RsBlock *block)
+{
+	HeapTuple tuple = SearchSysCacheCopy1(RELOID, ObjectIdGetDatum(block->relation));
 
 	return tuple != NULL && ((Form_pg_class) GETSTRUCT(tuple))->relispopulated &&
-		   ((Form_pg_class) GETSTRUCT(tuple))->relrowsecurity;
+		   hides_values(block->relation) == has_hidden_values(block);
 }
 
 /*
@@ -63,7 +92,7 @@ rs_partials_fit(const RsDerived *derived)
 
 	foreach (cell, rs_blocks_of(derived))
 	{
-		if (!fits(lfirst(cell)) || !is_usable(((RsBlock *) lfirst(cell))->relation))
+		if (!fits(lfirst(cell)) || !is_usable(lfirst(cell)))
 			return false;
 	}
 	/* They are numbered from 1, so a next one is left from a view that had more blocks. */
@@ -82,11 +111,12 @@ create_partial(const RsBlock *block)
 		types = lappend_oid(types, ((RsPartialColumn *) lfirst(cell))->type);
 		collations = lappend_oid(collations, ((RsPartialColumn *) lfirst(cell))->collation);
 	}
-	(void) rs_call_as_extension("create_partial", 4,
+	(void) rs_call_as_extension("create_partial", 5,
 								(NullableDatum[]){{CStringGetTextDatum(block->name)},
 												  {rs_list_array(types, REGTYPEOID)},
 												  {rs_list_array(collations, OIDOID)},
-												  {Int32GetDatum(block->groups)}});
+												  {Int32GetDatum(block->groups)},
+												  {BoolGetDatum(has_hidden_values(block))}});
 }
 
 void

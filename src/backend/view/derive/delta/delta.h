@@ -29,6 +29,8 @@ extern void rs_partials_create(RsDerived *derived);
 
 /* ---------------------------------------------------------------- access.c */
 
+extern bool rs_is_partial(Oid relation);
+
 /* Install the hooks that refuse queries of a partial aggregate, and skip its REFRESH. */
 extern void rs_partial_init(void);
 
