@@ -22,6 +22,7 @@
 #include "backend/view/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/base/execute.h"
+#include "backend/delivery/search/search.h"
 #include "backend/view/derive/derive.h"
 #include "backend/process/process.h"
 #include "backend/view/query/query.h"
@@ -91,6 +92,7 @@ _PG_init(void)
 	rs_failpoint_init();
 	MarkGUCPrefixReserved("ruststream");
 
+	rs_dead_pages_init();
 	rs_catalog_init();
 	rs_statement_init();
 	rs_confine_init();

@@ -17,7 +17,8 @@
  * that function, but skips pages only in our own statements.  Other scans get every entry, because
  * their snapshots may still see the ended rows.
  *
- * This depends on the internals of B-trees, so ruststream.skip_dead_pages can turn it off.
+ * This depends on the internals of B-trees, so ruststream.skip_dead_pages can turn it off.  A minor
+ * release may change them, so it is also off on any other version than that of the build.
  *
  *-------------------------------------------------------------------------
  */
@@ -33,6 +34,7 @@
 #include "access/xact.h"
 #include "catalog/pg_am_d.h"
 #include "storage/bufmgr.h"
+#include "utils/builtins.h"
 #include "utils/hsearch.h"
 #include "utils/memutils.h"
 #include "utils/rel.h"
@@ -56,7 +58,28 @@ typedef struct DeadPage
 
 bool rs_skips_dead_pages = true;
 
+static bool is_built_for_server = false;
 static HTAB *dead_pages;
+
+void
+rs_dead_pages_init(void)
+{
+	int server = pg_strtoint32(GetConfigOption("server_version_num", false, false));
+	int build = PG_VERSION_NUM;
+
+	if (RS_DEFECT("other_minor_version"))
+		build++;
+	is_built_for_server = (build == server);
+	if (!is_built_for_server)
+		ereport(
+			LOG, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+			errmsg("ruststream.skip_dead_pages has no effect on this server"),
+			errdetail(
+				"The library was built for PostgreSQL %d.%d, but the server has version %d.%d.",
+				build / 10000, build % 10000, server / 10000, server % 10000),
+			errhint(
+				"Build ruststream for this version, to keep claims fast beside an old snapshot."));
+}
 
 static bool
 is_found(IndexFetchTableData *fetch, ItemPointerData row, Snapshot snapshot, TupleTableSlot *slot)
@@ -202,9 +225,12 @@ rs_skip_dead_pages(Oid table)
 {
 	/* From PostgreSQL 19 on, all B-trees share one constant structure, so use a copy. */
 	static IndexAmRoutine skipping;
-	Relation relation = rs_skips_dead_pages ? RelationIdGetRelation(table) : NULL;
+	Relation relation;
 	ListCell *cell;
 
+	if (!rs_skips_dead_pages || !is_built_for_server)
+		return;
+	relation = RelationIdGetRelation(table);
 	if (relation == NULL)
 		return;
 	foreach (cell, RelationGetIndexList(relation))

@@ -158,6 +158,9 @@ extern bool rs_probe_index(const RsSubscription *subscription, const RsQueue *le
 
 /* ------------------------------------------------------------ dead_pages.c */
 
+/* Compare the server's version with that of the build, and log a difference. */
+extern void rs_dead_pages_init(void);
+
 /* Make our scans of this table's indexes skip pages that contain only ended rows. */
 extern void rs_skip_dead_pages(Oid table);
 
