@@ -23,10 +23,14 @@ BEGIN
 					AND c.relname ~ ('_' || (hashtext(o.object_name COLLATE "C")::bigint & 4294967295) || '$')));
 	ELSE
 		BEGIN
+			-- currval usually fails, so call it only for a name that a shard could have.
 			replaced := ARRAY(SELECT o.objid FROM pg_event_trigger_ddl_commands() AS o
-				WHERE o.object_type = 'table' AND o.object_identity ~ ('_' || currval('pg_dist_shardid_seq') || '"?$'));
+				WHERE o.object_type = 'table' AND CASE WHEN o.object_identity ~ '_[0-9]+"?$'
+					THEN o.object_identity ~ ('_' || currval('pg_dist_shardid_seq') || '"?$') END);
 		EXCEPTION
 			WHEN object_not_in_prerequisite_state THEN
+				RAISE LOG 'ruststream assumes that Citus is not replacing the altered table: %', SQLERRM
+					USING ERRCODE = SQLSTATE;
 				RETURN; -- this session has created no shard
 		END;
 	END IF;

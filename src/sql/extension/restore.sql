@@ -132,6 +132,8 @@ EXCEPTION
 		THEN
 			RAISE WARNING 'subscription "%" was not restored: %', subscription ->> 'name', SQLERRM
 				USING ERRCODE = SQLSTATE, HINT = 'Define it again if you need it here.';
+		ELSE
+			RAISE LOG 'ruststream skipped some rows of a dump: %', SQLERRM USING ERRCODE = SQLSTATE;
 		END IF;
 END $$;
 

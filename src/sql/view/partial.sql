@@ -94,7 +94,9 @@ BEGIN
 	EXECUTE format('DROP MATERIALIZED VIEW %s CASCADE', partial);
 EXCEPTION
 	WHEN OTHERS THEN
-		NULL; -- the next call of drop_partials tries again
+		-- The next call of drop_partials tries again.
+		PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
+			format('could not drop partial aggregate %s', partial));
 END $$;
 
 -- Retire the partial aggregates of a subscription.  Then try to drop them, and those that earlier calls have left.

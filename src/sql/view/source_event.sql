@@ -64,7 +64,8 @@ BEGIN
 	WHERE d.target = ANY (tables);
 EXCEPTION
 	WHEN lock_not_available OR serialization_failure THEN
-		NULL; -- the former subscription stays broken, and its hint asks for a call of derive
+		-- The former subscription stays broken, and its hint asks for a call of derive.
+		PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM, 'could not follow a renamed target');
 END $$;
 
 /*
@@ -112,6 +113,8 @@ BEGIN
 				WHERE s.subscription_id = follower AND s.relation = ANY (tables)));
 		EXCEPTION
 			WHEN OTHERS THEN
+				PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
+					format('leaves it to the workers to follow %s', TG_TAG));
 				is_doubtful := true;
 		END;
 	END LOOP;
@@ -128,7 +131,8 @@ BEGIN
 	END IF;
 EXCEPTION
 	WHEN OTHERS THEN
-		NULL;
+		PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
+			format('could not look for the sources that %s concerns', TG_TAG));
 END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_sources_before ON ddl_command_start WHEN TAG IN ('ALTER TABLE')
@@ -184,7 +188,8 @@ BEGIN
 	END LOOP;
 EXCEPTION
 	WHEN OTHERS THEN
-		NULL; -- the role may not use our schema, or our library is missing
+		-- The role may not use our schema, or our library is missing.
+		RAISE LOG 'ruststream could not look for derived views after %: %', TG_TAG, SQLERRM USING ERRCODE = SQLSTATE;
 END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_views ON ddl_command_end

@@ -305,8 +305,12 @@ BEGIN
 	RETURN ruststream_internal.with_fingerprint(subscription, owner, bound);
 EXCEPTION
 	WHEN undefined_column OR ambiguous_column OR feature_not_supported OR undefined_table THEN
+		PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
+			format('cannot follow a source of subscription "%s"', subscription));
 		RETURN s;
 	WHEN insufficient_privilege OR wrong_object_type OR object_not_in_prerequisite_state THEN
+		PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
+			format('cannot follow a source of subscription "%s"', subscription));
 		s.fingerprint := jsonb_build_object('gap', SQLERRM) || s.fingerprint;
 		RETURN s;
 END $$;

@@ -47,7 +47,8 @@ BEGIN
 			PERFORM ruststream_internal.set_trigger(u.name, partition, false);
 		EXCEPTION
 			WHEN lock_not_available OR object_in_use OR insufficient_privilege OR undefined_table THEN
-				NULL;
+				PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
+					format('could not create a trigger on partition %s', partition::regclass));
 		END;
 	END LOOP;
 END $$;
@@ -111,6 +112,8 @@ BEGIN
 		END IF;
 	EXCEPTION
 		WHEN serialization_failure THEN
+			PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
+				format('could not update a source of subscription "%s"', u.name));
 			RETURN false; -- a session with a newer snapshot has looked
 	END;
 	IF old.id IS NULL THEN

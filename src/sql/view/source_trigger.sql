@@ -110,6 +110,8 @@ BEGIN
 	RETURN FOUND;
 EXCEPTION
 	WHEN lock_not_available OR object_in_use OR insufficient_privilege OR undefined_table THEN
+		PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
+			format('could not enable the triggers of subscription "%s"', subscription));
 		RETURN false;
 END $$;
 

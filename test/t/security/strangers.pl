@@ -103,6 +103,13 @@ ask($guest, q{CREATE TEMP TABLE own (id int); CREATE TYPE pg_temp.mood AS ENUM (
 ask($shop, 'VACUUM FULL sale');
 is(held_after($_), '', "nor does $_") for 'ALTER TABLE own ADD note text', q{ALTER TYPE mood ADD VALUE 'bad'};
 
+ask($root, 'BEGIN', 'LOCK ruststream_internal.source');
+my ($status, undef, $messages) = $node->psql('postgres', 'SET ROLE guest; SET client_min_messages = log; CREATE TEMP TABLE brief ()');
+ask($root, 'ROLLBACK');
+is($status, 0, "an error in our event trigger does not fail a guest's command");
+like(slurp_file($node->logfile), qr/LOG: .*could not look for the sources that CREATE TABLE concerns: .*lock timeout/, 'the log has the error');
+unlike($messages, qr/lock timeout/, 'the guest does not see it');
+
 # -------------------------------------------------------------- forged triggers
 
 sub forge { return "CREATE TRIGGER $_[1] AFTER INSERT ON $_[0] FOR EACH ROW EXECUTE FUNCTION ruststream_internal.record_change('$_[1]')"; }

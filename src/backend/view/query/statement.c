@@ -438,6 +438,9 @@ rs_succeeds(void (*work)(void *arg), void *arg)
 						  ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_TRANSACTION_ROLLBACK ||
 						  ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_OPERATOR_INTERVENTION))
 		ReThrowError(error);
+	if (error != NULL)
+		ereport(LOG_SERVER_ONLY, errcode(error->sqlerrcode),
+				errmsg("ruststream could not plan a form of a query: %s", error->message));
 	return error == NULL;
 }
 

@@ -1,0 +1,86 @@
+# docs/operations/footprint.md says what the extension does to the server.  Compare it with the source.
+use strict;
+use warnings;
+
+use File::Find;
+use FindBin;
+use List::Util qw(uniq);
+use Test::More;
+
+my $top = "$FindBin::Bin/../../..";
+
+sub content
+{
+	my ($file) = @_;
+	open(my $handle, '<', $file) or die "$file: $!";
+	local $/;
+	return <$handle>;
+}
+
+# Return the files of a directory by their relative paths, without comments.
+sub sources
+{
+	my ($directory, $suffix, $literal, $comment) = @_;
+	my %files;
+
+	find({ no_chdir => 1, wanted => sub {
+		$files{ substr($_, length "$top/$directory/") } = content($_) =~ s{($literal)|$comment}{$1 // ''}ger if /$suffix/;
+	} }, "$top/$directory");
+	return %files;
+}
+
+my %c = sources('src/backend', qr/\.[ch]$/, qr/"(?:\\.|[^"\\\n])*"/, qr{/\*.*?\*/}s);
+my %sql = sources('src/sql', qr/\.sql$/, qr/'[^'\n]*'/, qr{--[^\n]*|/\*.*?\*/}s);
+
+# Return "file: capture" for the matches of a pattern.
+sub matches
+{
+	my ($pattern, %files) = @_;
+	return uniq map { my $file = $_; map { "$file: $_" } $files{$file} =~ /$pattern/g } sort keys %files;
+}
+
+is_deeply([ matches(qr/\b(ProcessUtility_hook) =/, %c) ], ['utility.c: ProcessUtility_hook'], 'one file has a ProcessUtility_hook');
+
+# -------------------------------------------------------------- system catalogs
+
+my $write = qr/\b(?:UPDATE|(?:INSERT|MERGE)\s+INTO|DELETE\s+FROM|TRUNCATE)[\s"]+(?:ONLY\s+)?(pg_[\w.]+)/i;
+
+is_deeply([ matches($write, %c, %sql) ], [], 'no statement writes a system catalog');
+like($_, $write, "it would find $_") for 'UPDATE pg_class AS c', 'DELETE FROM " "pg_catalog.pg_init_privs';
+is_deeply(
+	[ matches(qr/\b(CatalogTuple|simple_heap_|heap_(?:insert|update|delete|inplace)|systable_inplace)/, %c) ],
+	[ 'delivery/settle/tid.c: simple_heap_', 'view/change/store.c: CatalogTuple' ],
+	'the functions that write catalogs serve only queues and our own tables');
+is_deeply([ matches(qr/_open\((\w+RelationId),\s*+(?!AccessShareLock)/, %c) ], [], 'the C code opens catalogs only to read them');
+
+# --------------------------------------------------------------- event triggers
+
+my %body;
+for (@sql{ grep { !m{^plain/} } keys %sql })
+{
+	$body{$1} .= $2 while /^CREATE (?:OR REPLACE )?FUNCTION ruststream_internal\.(\w+)(.*?)(?=^CREATE |\z)/gms;
+}
+
+# An event trigger can fire the triggers of our tables, so begin with both kinds.
+my @unread = grep { $body{$_} =~ /^RETURNS (?:event_)?trigger/m } keys %body;
+my %reached;
+while (my $name = shift @unread)
+{
+	next if $reached{$name} || !$body{$name};
+	$reached{$name} = $body{$name};
+	push @unread, $body{$name} =~ /ruststream_internal\.(\w+)\(/g;
+}
+ok($reached{try_drop_partial}, 'the walk follows indirect calls');
+
+my @silent;
+for my $name (sort keys %reached)
+{
+	while ($reached{$name} =~ /^(\t*)EXCEPTION\s+WHEN (.*?)^\1END\b/gms)
+	{
+		my ($indent, $arms) = ($1, $2);
+		push @silent, $name if grep { !/\bRAISE\b(?! DEBUG| INFO| NOTICE)|\.log_error\(/ } split /^$indent\tWHEN /m, $arms;
+	}
+}
+is("@silent", '', 'event triggers and their functions log or raise each error that they catch');
+
+done_testing();
