@@ -17,15 +17,14 @@
 #include "miscadmin.h"
 #include "utils/guc.h"
 
+#include "backend/catalog/entrance.h"
+#include "backend/view/view.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/own_statement.h"
-#include "backend/view/change/change.h"
 #include "backend/compat.h"
 #include "backend/delivery/base/execute.h"
 #include "backend/delivery/search/search.h"
-#include "backend/view/derive/derive.h"
 #include "backend/process/process.h"
-#include "backend/view/query/query.h"
 #include "backend/shmem/shared.h"
 
 #if PG_VERSION_NUM >= 180000
@@ -97,13 +96,9 @@ _PG_init(void)
 	rs_statement_init();
 	rs_confine_init();
 	rs_entrance_init();
-	rs_ddl_guard_init();
-	rs_query_init();
 	rs_planner_init();
-	rs_partial_init();
 	rs_wake_init();
-	rs_buffer_init();
-	rs_reconcile_init();
+	rs_view_init();
 
 	/* During pg_upgrade, none of our processes may run. */
 	if (!process_shared_preload_libraries_in_progress || IsBinaryUpgrade)
@@ -112,6 +107,5 @@ _PG_init(void)
 	rs_shared_init();
 	rs_ends_init();
 	rs_database_init();
-	rs_removal_init();
 	rs_launcher_register();
 }

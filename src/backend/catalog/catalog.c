@@ -14,6 +14,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view_methods.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/entrance.h"
 #include "backend/compat.h"
@@ -26,12 +27,10 @@
 #include "access/xact.h"
 #include "access/xlog.h"
 #include "catalog/namespace.h"
-#include "catalog/partition.h"
 #include "catalog/pg_attribute.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_collation.h"
 #include "catalog/pg_extension.h"
-#include "catalog/pg_inherits.h"
 #include "catalog/pg_proc.h"
 #include "catalog/pg_type.h"
 #include "commands/extension.h"
@@ -134,8 +133,6 @@ find_objects(RsObjects *objects)
 	objects->queue = get_relname_relid("queue", objects->schema);
 	objects->subscription = get_relname_relid("subscription", objects->schema);
 	objects->schedule = get_relname_relid("schedule", interface);
-	objects->source = get_relname_relid("source", objects->schema);
-	objects->change = get_relname_relid("change", objects->schema);
 	objects->outcome_type = find_type("outcome", interface);
 	objects->delivery_type = find_type("delivery", interface);
 	objects->owner = rs_relation_owner(objects->subscription);
@@ -165,7 +162,6 @@ rs_objects(bool missing_ok)
 	}
 	rs_watch_relation(found.queue);
 	rs_watch_relation(found.subscription);
-	rs_watch_relation(found.source);
 	objects = found;
 	/* If something has changed during the search, the next call searches again. */
 	objects_generation = before;
@@ -194,9 +190,9 @@ read_row(HeapTuple tuple, TupleDesc descriptor)
 	return row;
 }
 
-/* Return the version of the extension in this database. */
+/* Return the version of an extension in this database. */
 static char *
-installed_version(void)
+installed_version(const char *extension)
 {
 	Relation relation = table_open(ExtensionRelationId, AccessShareLock);
 	char *version = "none";
@@ -206,7 +202,7 @@ installed_version(void)
 	bool isnull;
 
 	ScanKeyInit(&key, Anum_pg_extension_extname, BTEqualStrategyNumber, F_NAMEEQ,
-				CStringGetDatum("ruststream"));
+				CStringGetDatum(extension));
 	scan = systable_beginscan(relation, ExtensionNameIndexId, true, NULL, 1, &key);
 	if (HeapTupleIsValid(tuple = systable_getnext(scan)))
 		version = TextDatumGetCString(
@@ -216,16 +212,21 @@ installed_version(void)
 	return version;
 }
 
-static void
-refuse_other_version(void)
+bool
+rs_has_library_version(const char *extension)
 {
-	ereport(
-		ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-		errmsg(
-			"extension \"ruststream\" in this database does not match the version of its library"),
-		errdetail("The extension has version %s. The library has version %s.", installed_version(),
-				  RUSTSTREAM_VERSION),
-		errhint("Run ALTER EXTENSION ruststream UPDATE."));
+	return strcmp(installed_version(extension), RUSTSTREAM_VERSION) == 0;
+}
+
+void
+rs_refuse_other_version(const char *extension)
+{
+	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("extension \"%s\" in this database does not match the version of its library",
+				   extension),
+			errdetail("The extension has version %s. The library has version %s.",
+					  installed_version(extension), RUSTSTREAM_VERSION),
+			errhint("Run ALTER EXTENSION %s UPDATE.", extension));
 }
 
 /* The first column of each table is an integer or an OID. */
@@ -250,7 +251,7 @@ find_rows(Oid catalog, int natts, AttrNumber column, RegProcedure equal, Datum k
 	HeapTuple tuple;
 
 	if (natts > 0 && RelationGetNumberOfAttributes(relation) != natts)
-		refuse_other_version();
+		rs_refuse_other_version("ruststream");
 	ScanKeyInit(&scan_key, column, BTEqualStrategyNumber, equal, key);
 	/*
 	 * The snapshot shows the newest committed rows and those of this transaction.  The scan does
@@ -278,15 +279,15 @@ rs_catalog_find(Oid catalog, AttrNumber column, RegProcedure equal, Datum key)
 	static uint64 checked_generation = 0;
 	bool is_queue = catalog == rs_objects(false)->queue;
 
-	if (checked_generation != generation && strcmp(installed_version(), RUSTSTREAM_VERSION) != 0)
-		refuse_other_version();
+	if (checked_generation != generation && !rs_has_library_version("ruststream"))
+		rs_refuse_other_version("ruststream");
 	checked_generation = generation;
 	return find_rows(catalog, is_queue ? RS_QUEUE_NATTS : RS_SUBSCRIPTION_NATTS, column, equal,
 					 key);
 }
 
-static RsRow *
-only_row(List *rows)
+RsRow *
+rs_only_row(List *rows)
 {
 	return rows == NIL ? NULL : linitial(rows);
 }
@@ -294,15 +295,15 @@ only_row(List *rows)
 RsRow *
 rs_queue_row(Oid relid)
 {
-	return only_row(rs_catalog_find(rs_objects(false)->queue, RS_QUEUE_RELATION, F_OIDEQ,
-									ObjectIdGetDatum(relid)));
+	return rs_only_row(rs_catalog_find(rs_objects(false)->queue, RS_QUEUE_RELATION, F_OIDEQ,
+									   ObjectIdGetDatum(relid)));
 }
 
 RsRow *
 rs_subscription_row(const char *name)
 {
-	return only_row(rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_NAME, F_TEXTEQ,
-									CStringGetTextDatum(name)));
+	return rs_only_row(rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_NAME,
+									   F_TEXTEQ, CStringGetTextDatum(name)));
 }
 
 /* Return the table of subscriptions, or InvalidOid.  The extension may have another version. */
@@ -314,105 +315,26 @@ subscription_table(void)
 	return OidIsValid(schema) ? get_relname_relid("subscription", schema) : InvalidOid;
 }
 
-/* Find rows in one of our tables, which may be missing or of another version. */
-static List *
-find_for_writer(const char *table, AttrNumber column, RegProcedure equal, Datum key)
+List *
+rs_catalog_find_by_name(const char *table, AttrNumber column, RegProcedure equal, Datum key)
 {
 	Oid catalog = get_relname_relid(table, get_namespace_oid(RS_INTERNAL_SCHEMA, true));
+	Relation relation = OidIsValid(catalog) ? try_table_open(catalog, AccessShareLock) : NULL;
+	List *rows;
 
-	if (!OidIsValid(catalog))
+	if (relation == NULL)
 		return NIL;
 	rs_watch_relation(catalog);
-	return find_rows(catalog, 0, column, equal, key);
-}
-
-RsRow *
-rs_subscription_row_for_writer(const char *name)
-{
-	return only_row(
-		find_for_writer("subscription", RS_SUBSCRIPTION_NAME, F_TEXTEQ, CStringGetTextDatum(name)));
-}
-
-RsRow *
-rs_subscription_row_for_writer_by_id(int32 id)
-{
-	return only_row(
-		find_for_writer("subscription", RS_SUBSCRIPTION_ID, F_INT4EQ, Int32GetDatum(id)));
-}
-
-List *
-rs_source_rows(int32 subscription_id)
-{
-	return find_for_writer("source", RS_SOURCE_SUBSCRIPTION_ID, F_INT4EQ,
-						   Int32GetDatum(subscription_id));
-}
-
-List *
-rs_source_rows_of_table(Oid relid)
-{
-	return find_for_writer("source", RS_SOURCE_RELATION, F_OIDEQ, ObjectIdGetDatum(relid));
-}
-
-List *
-rs_pending_rows_of_table(Oid relid)
-{
-	return find_for_writer("pending", RS_PENDING_RELATION, F_OIDEQ, ObjectIdGetDatum(relid));
-}
-
-bool
-rs_has_pending_rows(void)
-{
-	return find_for_writer("pending", RS_PENDING_RELATION, F_OIDNE, ObjectIdGetDatum(InvalidOid)) !=
-		   NIL;
-}
-
-bool
-rs_has_derived_rows(void)
-{
-	return find_for_writer("derived", RS_DERIVED_SUBSCRIPTION_ID, F_INT4NE, Int32GetDatum(0)) !=
-		   NIL;
-}
-
-RsRow *
-rs_derived_row(int32 subscription_id)
-{
-	return only_row(find_for_writer("derived", RS_DERIVED_SUBSCRIPTION_ID, F_INT4EQ,
-									Int32GetDatum(subscription_id)));
-}
-
-RsRow *
-rs_derived_row_of_target(Oid relid)
-{
-	return only_row(
-		find_for_writer("derived", RS_DERIVED_TARGET, F_OIDEQ, ObjectIdGetDatum(relid)));
-}
-
-/* Return true if a table, one of its partitions or one of its ancestors is a derived table. */
-bool
-rs_is_derived(Oid relid)
-{
-	List *tables;
-	List *all_derived;
-	ListCell *cell;
-
-	if (!OidIsValid(relid))
-		return false;
-	tables = list_concat(find_all_inheritors(relid, NoLock, NULL), get_partition_ancestors(relid));
-	all_derived =
-		find_for_writer("derived", RS_DERIVED_TARGET, F_OIDNE, ObjectIdGetDatum(InvalidOid));
-	foreach (cell, all_derived)
-	{
-		if (list_member_oid(tables, DatumGetObjectId(rs_row_get(lfirst(cell), RS_DERIVED_TARGET))))
-			return true;
-	}
-	return false;
+	rows = find_rows(catalog, 0, column, equal, key);
+	table_close(relation, AccessShareLock);
+	return rows;
 }
 
 RsRow *
 rs_subscription_row_by_id(int32 id)
 {
-	return only_row(rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_ID, F_INT4EQ,
-									Int32GetDatum(id)));
+	return rs_only_row(rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_ID,
+									   F_INT4EQ, Int32GetDatum(id)));
 }
 
 int32
@@ -571,7 +493,7 @@ own_function(const char *name)
 	}
 	ReleaseSysCacheList(list);
 	if (!OidIsValid(function))
-		refuse_other_version();
+		rs_refuse_other_version("ruststream");
 	return function;
 }
 
@@ -612,32 +534,13 @@ rs_call_as_extension(const char *name, int count, const NullableDatum *arguments
 NullableDatum
 rs_resolve_name(NullableDatum name)
 {
-	Datum schemas;
-	Datum caller;
-
-	if (name.isnull)
-		return name;
-	schemas = DirectFunctionCall1(current_schemas, BoolGetDatum(false));
-	caller = DirectFunctionCall1(namein, CStringGetDatum(GetUserNameFromId(GetUserId(), false)));
-	return rs_call_own("resolve_name", 3, (NullableDatum[]){name, {schemas}, {caller}});
+	return rs_views->resolve_name(name);
 }
 
 char *
 rs_subscription_literal(const char *name)
 {
-	NullableDatum own = {CStringGetTextDatum(name)};
-
-	return quote_literal_cstr(TextDatumGetCString(rs_call_own("unambiguous_name", 1, &own).value));
-}
-
-char *
-rs_hold_schema_name(Oid schema)
-{
-	/* ALTER SCHEMA takes no lock on the schema, but it has to update this row. */
-	(void) rs_catalog_execute("SELECT FROM pg_namespace WHERE oid = $1 FOR SHARE", 1,
-							  (Oid[]){OIDOID}, (Datum[]){ObjectIdGetDatum(schema)}, NULL);
-	AcceptInvalidationMessages();
-	return get_namespace_name(schema);
+	return quote_literal_cstr(rs_views->unambiguous_name(name));
 }
 
 /* Write a row by an INSERT or UPDATE, in which $1, $2, .. are the values of the columns. */
@@ -738,14 +641,6 @@ rs_relation_label(Oid relid)
 	if (name == NULL)
 		return psprintf("%u", relid);
 	return quote_qualified_identifier(get_namespace_name(get_rel_namespace(relid)), name);
-}
-
-char *
-rs_table_phrase(Oid relid)
-{
-	return psprintf("%s %s",
-					get_rel_relkind(relid) == RELKIND_MATVIEW ? "materialized view" : "table",
-					rs_relation_label(relid));
 }
 
 char *

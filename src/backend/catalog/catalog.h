@@ -92,48 +92,6 @@ enum
 	RS_SUBSCRIPTION_NATTS = RS_SUBSCRIPTION_WORKERS_PER_KEY
 };
 
-/* The first columns of ruststream_internal.source. */
-enum
-{
-	RS_SOURCE_ID = 1,
-	RS_SOURCE_SUBSCRIPTION_ID,
-	RS_SOURCE_RELATION,
-	RS_SOURCE_KEY_QUERY,
-	RS_SOURCE_RECORDED,
-	RS_SOURCE_RECORDED_NUMBERS,
-	RS_SOURCE_WATCHED,
-	RS_SOURCE_WATCHED_NUMBERS,
-	RS_SOURCE_IS_TRACED
-};
-
-/* The first columns of ruststream_internal.pending. */
-enum
-{
-	RS_PENDING_ID = 1,
-	RS_PENDING_SUBSCRIPTION_ID,
-	RS_PENDING_NAME,
-	RS_PENDING_RELATION
-};
-
-/* The first columns of ruststream_internal.derived. */
-enum
-{
-	RS_DERIVED_SUBSCRIPTION_ID = 1,
-	RS_DERIVED_TARGET,
-	RS_DERIVED_VIEW,
-	RS_DERIVED_KEY,
-	RS_DERIVED_RESET,
-	RS_DERIVED_COLUMNS,
-	RS_DERIVED_NUMBERS,
-	RS_DERIVED_RUN_KEY,
-	RS_DERIVED_CONSISTENT,
-	RS_DERIVED_REFRESH_INTERVAL,
-	RS_DERIVED_DELTAS,
-	RS_DERIVED_HAS_DELTAS,
-	RS_DERIVED_TARGET_LAG,
-	RS_DERIVED_IS_PERIODIC
-};
-
 #define RS_MAX_NATTS RS_SUBSCRIPTION_NATTS
 
 /* A row of one of these tables.  values[attnum - 1] belongs to column attnum. */
@@ -180,8 +138,6 @@ typedef struct RsObjects
 	Oid queue;  /* the table ruststream_internal.queue */
 	Oid subscription;
 	Oid schedule; /* the queue of the schedules */
-	Oid source;
-	Oid change; /* the log */
 	Oid outcome_type;
 	Oid delivery_type;
 } RsObjects;
@@ -207,7 +163,7 @@ extern int32 rs_subscription_id(const char *name, bool missing_ok);
 
 /*
  * Return the own name of the subscription that a user's argument means, which may name a target.
- * NULL and an unknown name stay as they are.  See resolve_name in extension/change_name.sql.
+ * NULL and an unknown name stay as they are.
  */
 extern NullableDatum rs_resolve_name(NullableDatum name);
 
@@ -222,6 +178,17 @@ extern char *rs_subscription_literal(const char *name);
  */
 extern List *rs_catalog_find(Oid catalog, AttrNumber column, RegProcedure equal, Datum key);
 
+/* Do the same for a table of our schema, which may be missing or of another version. */
+extern List *rs_catalog_find_by_name(const char *table, AttrNumber column, RegProcedure equal,
+									 Datum key);
+
+/* Return the first of these rows, or NULL. */
+extern RsRow *rs_only_row(List *rows);
+
+/* Return true if one of our extensions has the library's version.  The other raises 55000. */
+extern bool rs_has_library_version(const char *extension);
+extern void rs_refuse_other_version(const char *extension);
+
 /*
  * Lock a table and its indexes without waiting.  Return InvalidOid on success, or else the table or
  * index that another session has locked.
@@ -232,32 +199,6 @@ extern Oid rs_try_lock_table(Oid relid, LOCKMODE mode);
 extern RsRow *rs_queue_row(Oid relid);
 extern RsRow *rs_subscription_row(const char *name);
 extern RsRow *rs_subscription_row_by_id(int32 id);
-
-/*
- * Return the row of a subscription, or NULL, for a trigger on a user's table.  After an upgrade of
- * the package, the library is newer than the extension in this database.  This function then still
- * works, so that writes to the table do not fail.
- */
-extern RsRow *rs_subscription_row_for_writer(const char *name);
-extern RsRow *rs_subscription_row_for_writer_by_id(int32 id);
-
-/* Return the rows of ruststream_internal.source that belong to a subscription, in the same way. */
-extern List *rs_source_rows(int32 subscription_id);
-
-/* Return the rows of ruststream_internal.source for a table, in the same way. */
-extern List *rs_source_rows_of_table(Oid relid);
-
-/* Return the rows of ruststream_internal.pending for a table, in the same way. */
-extern List *rs_pending_rows_of_table(Oid relid);
-extern bool rs_has_pending_rows(void);
-
-/* Return the row of ruststream_internal.derived for a subscription in the same way, or NULL. */
-extern RsRow *rs_derived_row(int32 subscription_id);
-extern bool rs_has_derived_rows(void);
-extern RsRow *rs_derived_row_of_target(Oid relid);
-
-/* Return true if ruststream.derive keeps this table equal to a view. */
-extern bool rs_is_derived(Oid relid);
 
 /*
  * Return true if this subscription was made in another database or on another server, or was
@@ -312,9 +253,6 @@ extern NullableDatum rs_call_own(const char *name, int count, const NullableDatu
 extern NullableDatum rs_call_as_extension(const char *name, int count,
 										  const NullableDatum *arguments);
 
-/* Return the name of a schema, and keep it from being renamed until the transaction ends. */
-extern char *rs_hold_schema_name(Oid schema);
-
 /* From now on, changes of this relation also change rs_catalog_generation. */
 extern void rs_watch_relation(Oid relid);
 
@@ -328,25 +266,6 @@ extern Datum rs_array(Oid type, Datum *values, int count);
 /* Return the schema and name of a relation, quoted if necessary, for messages and SQL. */
 extern char *rs_relation_label(Oid relid);
 extern char *rs_role_label(Oid role);
-
-/* Return "materialized view" or "table", followed by that label. */
-extern char *rs_table_phrase(Oid relid);
-
-/* ---------------------------------------------------------------- arrays.c */
-
-/* Return the elements of a name[] as String nodes, and those of an array of integers or OIDs. */
-extern List *rs_array_names(Datum array);
-extern List *rs_array_numbers(Datum array);
-
-#define rs_row_names(row, column) rs_array_names(rs_row_get(row, column))
-#define rs_row_numbers(row, column)                                                                \
-	(rs_row_isnull(row, column) ? NIL : rs_array_numbers(rs_row_get(row, column)))
-
-/* Return a list of integers, of OIDs or of String nodes as an array of this type. */
-extern Datum rs_list_array(const List *list, Oid type);
-
-/* Return such names as in SQL, with commas. */
-extern char *rs_quoted_names(const List *names);
 
 /* ------------------------------------------------------------------ bind.c */
 
@@ -478,12 +397,6 @@ extern bool rs_try_lock_dead_letter_table(int32 subscription_id);
 
 /* ---------------------------------------------------------------- rights.c */
 
-/*
- * Raise an error unless the caller is a member of the owner of a subscription of on_change or
- * derive.
- */
-extern void rs_check_member(int32 id);
-
 /* Return true if the role is a superuser, or may SET ROLE to one. */
 extern bool rs_may_be_superuser(Oid role);
 
@@ -612,12 +525,6 @@ extern void rs_become_confined(Oid role, RsIdentity *before);
 
 /* Return true if a write to this locked table may defer a trigger, itself or through a trigger. */
 extern bool rs_write_may_defer(Oid relid);
-
-/*
- * Return true if a table's PARTITION BY clause has a user's function or a cast to a domain.  This
- * reads the catalog, because the relation cache would simplify the clause.
- */
-extern bool rs_partition_key_runs_code(Oid relid);
 
 /* ---------------------------------------------------------------- remedy.c */
 

@@ -11,13 +11,13 @@
  */
 #include "postgres.h"
 
+#include "backend/view_methods.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/nodes.h"
 #include "backend/compat.h"
 
 #include "access/xact.h"
 #include "access/xlog.h"
-#include "catalog/pg_inherits.h"
 #include "catalog/pg_type_d.h"
 #include "common/int.h"
 #include "datatype/timestamp.h"
@@ -453,98 +453,17 @@ bind_quarantined(const RsRow *row, RsSubscription *subscription)
 		rs_array(type, subscription->quarantined, subscription->quarantined_count);
 }
 
-/* Refuse the settings that runs do not have.  A key that is given up would be wrong data. */
+/* Bind a subscription that has runs. */
 static void
-check_run_settings(const RsRow *row)
+bind_runs(const RsRow *row, RsSubscription *subscription)
 {
-	static const AttrNumber absent[] = {
-		RS_SUBSCRIPTION_GROUP_NAME,        RS_SUBSCRIPTION_TRANSACTIONAL,
-		RS_SUBSCRIPTION_BATCH_SIZE,        RS_SUBSCRIPTION_MAX_ATTEMPTS,
-		RS_SUBSCRIPTION_DEAD_LETTER_GROUP, RS_SUBSCRIPTION_DEAD_LETTER_TABLE,
-		RS_SUBSCRIPTION_ON_ERROR,          RS_SUBSCRIPTION_ON_DECODE_ERROR};
-	bool fits = strcmp(text_setting(row, RS_SUBSCRIPTION_BACKOFF), "exponential") == 0 &&
-				DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT)) == 1;
-
-	for (int i = 0; i < (int) lengthof(absent); i++)
-		fits &= rs_row_isnull(row, absent[i]);
-	if (!fits)
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("a subscription of ruststream.on_change does not have this setting"),
-				errhint("Set only handler, workers, min_interval, timeout, retry_delay, "
-						"max_retry_delay and poll_interval."));
-	if (DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 1)
-		ereport(
-			ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-			errmsg("a subscription of derive or on_change cannot have several workers"),
-			errdetail("It has one run at a time."),
-			errhint("Set workers to 0 or 1. To do slow work in parallel, put it into a queue."));
-}
-
-/* Add a relation that runs use.  Watch it and its partitions, without a lock. */
-static void
-bind_relation(RsSubscription *subscription, const RsRow *row, AttrNumber column)
-{
-	Oid relid = DatumGetObjectId(rs_row_get(row, column));
-	ListCell *part;
-
-	foreach (part, find_all_inheritors(relid, NoLock, NULL))
-		rs_watch_relation(lfirst_oid(part));
-	rs_check_superuser(subscription->owner, relid);
-	subscription->relations = lappend_oid(subscription->relations, relid);
-}
-
-/* Bind a subscription of on_change or derive. */
-static void
-bind_sources(const RsRow *row, RsSubscription *subscription)
-{
-	const RsRow *derived = rs_derived_row(subscription->id);
-	ListCell *cell;
-
-	check_run_settings(row);
-	subscription->relations = list_make1_oid(rs_objects(false)->change);
 	subscription->policy.transactional = true;
 	subscription->policy.retry_delay =
 		interval_setting(row, RS_SUBSCRIPTION_RETRY_DELAY, "retry_delay", 0, RS_MAX_INTERVAL);
 	subscription->policy.max_retry_delay = interval_setting(row, RS_SUBSCRIPTION_MAX_RETRY_DELAY,
 															"max_retry_delay", 0, RS_MAX_INTERVAL);
 	(void) interval_setting(row, RS_SUBSCRIPTION_MIN_INTERVAL, "min_interval", 0, RS_MAX_INTERVAL);
-	foreach (cell, rs_source_rows(subscription->id))
-		bind_relation(subscription, lfirst(cell), RS_SOURCE_RELATION);
-	if (derived != NULL && !rs_row_isnull(row, RS_SUBSCRIPTION_MIN_INTERVAL))
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("only a subscription of ruststream.on_change has min_interval"),
-				errhint("Pass target_lag to ruststream.derive instead."));
-	if (derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_CONSISTENT)) &&
-		!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT))
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("a consistent derived table cannot have a timeout"),
-				errdetail("Its runs are never split."),
-				errhint("Leave out either consistent or timeout. Reset an earlier timeout with "
-						"ruststream.alter_subscription."));
-	if (derived == NULL || rs_row_isnull(derived, RS_DERIVED_TARGET))
-		return;
-	bind_relation(subscription, derived, RS_DERIVED_TARGET);
-	if (rs_row_isnull(derived, RS_DERIVED_VIEW))
-		return;
-	if (rs_row_get(derived, RS_DERIVED_VIEW) == rs_row_get(derived, RS_DERIVED_TARGET))
-		subscription->in_place = DatumGetObjectId(rs_row_get(derived, RS_DERIVED_TARGET));
-	else
-		bind_relation(subscription, derived, RS_DERIVED_VIEW);
-}
-
-/* Check a subscription that would write a derived table. */
-static void
-check_target_queue(const RsSubscription *subscription)
-{
-	Oid dead_letter_table = subscription->dead_letter_table;
-	NullableDatum arguments[] = {
-		{ObjectIdGetDatum(subscription->queue.relid), false},
-		{BoolGetDatum(subscription->policy.transactional), false},
-		{ObjectIdGetDatum(dead_letter_table), !OidIsValid(dead_letter_table)},
-		{BoolGetDatum(subscription->dead_letter_group != NULL), false}};
-
-	if (rs_is_derived(subscription->queue.relid) || rs_is_derived(dead_letter_table))
-		(void) rs_call_as_extension("check_target_queue", lengthof(arguments), arguments);
+	rs_views->load(row, subscription);
 }
 
 static void
@@ -562,7 +481,7 @@ bind_queue(const RsRow *row, RsSubscription *subscription)
 	bind_dead_letter(row, subscription);
 	bind_policy(row, subscription);
 	bind_quarantined(row, subscription);
-	check_target_queue(subscription);
+	rs_views->check_queue(subscription);
 	rs_bind_leaves(subscription);
 }
 
@@ -592,7 +511,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 	rs_check_owner(subscription);
 	bind_sharing(row, subscription);
 	if (subscription->has_runs)
-		bind_sources(row, subscription);
+		bind_runs(row, subscription);
 	else
 		bind_queue(row, subscription);
 	subscription->lease = lease_setting(row);

@@ -249,20 +249,3 @@ rs_role_for_table(Oid relid, Oid other)
 	owner = rs_relation_owner(table);
 	return rs_may_be_superuser(caller) || has_privs_of_role(caller, owner) ? owner : caller;
 }
-
-void
-rs_check_member(int32 id)
-{
-	const RsRow *row = rs_subscription_row_by_id(id);
-
-	if (row == NULL || !rs_subscription_has_runs(row))
-		ereport(ERROR, errcode(ERRCODE_UNDEFINED_OBJECT),
-				errmsg("subscription %d of ruststream.on_change does not exist", id),
-				errhint("Look up the name in the view ruststream.status."));
-	if (!has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
-		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
-				errmsg("must be a member of the owner of subscription \"%s\"",
-					   TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME))),
-				errhint("Use role %s, or a role that inherits its privileges.",
-						rs_subscription_owner_name(row)));
-}

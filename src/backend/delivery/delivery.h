@@ -122,10 +122,4 @@ extern void rs_lose(RsDelivery *delivery);
 extern void rs_recover_row(RsDelivery *delivery);
 extern RsDelivered rs_recover(RsClaim *claim);
 
-/* -------------------------------------------------------------------- run.c */
-
-/* Do one run in the claim's transaction, and commit.  After an error, call rs_recover_run. */
-extern RsProgress rs_run(RsClaim *claim);
-extern RsDelivered rs_recover_run(RsClaim *claim);
-
 #endif /* RUSTSTREAM_DELIVERY_H */

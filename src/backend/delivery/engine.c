@@ -9,7 +9,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
-#include "backend/view/derive/derive.h"
+#include "backend/view_methods.h"
 #include "backend/shmem/rate.h"
 #include "backend/shmem/shmem.h"
 
@@ -190,8 +190,8 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 }
 
 /*
- * Take a subscription that has runs.  If it can run here, compile it.  That raises an error if it
- * is broken, which rs_recover_run handles.
+ * Take a subscription that has runs.  If it can run here, prepare it.  That raises an error if it
+ * is broken, which the method "recover" handles.
  */
 static void
 take_with_runs(RsEngine *engine, RsSubscription *subscription)
@@ -199,13 +199,7 @@ take_with_runs(RsEngine *engine, RsSubscription *subscription)
 	engine->subscription = subscription;
 	engine->claim_isolation = RS_ISOLATION_READ_COMMITTED;
 	if (!subscription->paused && !subscription->copied && subscription->owner == GetUserId())
-	{
-		int nest_level = NewGUCNestLevel();
-
-		rs_limit_lock_waits();
-		engine->compiled = rs_compile(subscription, engine->generation);
-		AtEOXact_GUC(false, nest_level);
-	}
+		rs_views->prepare(engine);
 }
 
 /* Load the subscription in a separate transaction.  Return false if one of its tables is locked. */

@@ -36,7 +36,7 @@
 
 #include "backend/api/autonomous/autonomous.h"
 #include "backend/catalog/citus_commit.h"
-#include "backend/view/change/text_form.h"
+#include "backend/text_form.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"

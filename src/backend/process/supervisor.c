@@ -1,22 +1,19 @@
 /*-------------------------------------------------------------------------
  *
  * supervisor.c
- *	  The supervisor of a database: copies the subscriptions to shared memory, collapses large
- *	  backlogs of the change log, and deletes old failures.
+ *	  The supervisor of a database: copies the subscriptions to shared memory, deletes old
+ *	  failures, and does the background work of the views.
  *
  * Its latch is set when a subscription has changed, the configuration was reloaded, or a failure
  * was recorded.  The supervisor then reads the subscriptions in a short transaction.  On a node of
  * Citus, it first takes over those of the coordinator, and does so regularly.
- *
- * Writers of the change log also set its latch now and then (change/log.c).
  *
  * Deliveries do not need the supervisor.  So an idle supervisor exits if its process is needed, or
  * after ruststream.idle_timeout unless it is the server's last one.  An error may also end it at
  * any time.  The launcher starts a new supervisor when there is work for one.
  *
  * It is connected as the bootstrap superuser.  So it reads only our own catalogs, and
- * never a user's table.  It also creates and drops the triggers that a commit has left pending,
- * each as the owner of its table (change/reconcile.c).
+ * never a user's table.
  *
  *-------------------------------------------------------------------------
  */
@@ -42,7 +39,7 @@
 
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/nodes.h"
-#include "backend/view/change/change.h"
+#include "backend/view_methods.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
@@ -73,7 +70,7 @@ static List *subscriptions = NIL;
 static bool must_forget = true;
 
 static TimestampTz read_again_at = 0;
-static TimestampTz reconcile_at = 0;
+static TimestampTz views_due_at = 0;
 static TimestampTz last_prune = 0;
 
 /* ------------------------------------------------------- reading subscriptions */
@@ -302,57 +299,15 @@ share_subscriptions(void)
 	ConditionVariableBroadcast(&rs_shared->started);
 }
 
-/* ------------------------------------------------------------ triggers and log */
+/* -------------------------------------------------------------------- views */
 
-/* Timeouts work by the signal for a cancel, which the supervisor otherwise ignores. */
-static void
-allow_timeouts(void)
-{
-	pqsignal(SIGINT, StatementCancelHandler);
-}
-
-static void
-ignore_timeouts(void)
-{
-	pqsignal(SIGINT, PG_SIG_IGN);
-	QueryCancelPending = false;
-}
-
-/* Bound the log of the targets that have no runs. */
-static void
-collapse_backlogs(void)
-{
-	pgstat_report_activity(STATE_RUNNING, "collapsing ruststream_internal.change");
-	SetCurrentStatementStartTimestamp();
-	StartTransactionCommand();
-	if (rs_objects(true) != NULL && rs_has_derived_rows())
-	{
-		allow_timeouts();
-		(void) rs_call_as_extension("collapse_backlogs", 0, NULL);
-		ignore_timeouts();
-	}
-	CommitTransactionCommand();
-}
-
-/* Try the next pending table, and set reconcile_at.  Return true if the pass over them goes on. */
+/* Let the views do a step, and set views_due_at.  Return true if the next one is due now. */
 static bool
-reconcile_next_table(void)
+supervise_views(bool is_woken)
 {
-	int msec;
+	int msec = rs_views->supervise(is_woken);
 
-	pgstat_report_activity(STATE_RUNNING, "reconciling ruststream_internal.pending");
-	SetCurrentStatementStartTimestamp();
-	StartTransactionCommand();
-	/* The table must not stay locked while the commit waits for a standby. */
-	(void) set_config_option("synchronous_commit", "local", PGC_SUSET, PGC_S_SESSION,
-							 GUC_ACTION_LOCAL, true, 0, false);
-	allow_timeouts();
-	msec = rs_reconcile_step();
-	ignore_timeouts();
-	CommitTransactionCommand();
-
-	/* The end of another transaction does not set our latch, so we have to look again. */
-	reconcile_at = msec < 0 ? DT_NOEND : TimestampTzPlusMilliseconds(rs_steady_now(), msec);
+	views_due_at = msec < 0 ? DT_NOEND : TimestampTzPlusMilliseconds(rs_steady_now(), msec);
 	return msec == 0;
 }
 
@@ -475,19 +430,16 @@ rs_supervisor_main(Datum arg)
 			proc_exit(0);
 		}
 		if (must_read)
-		{
 			share_subscriptions();
-			collapse_backlogs();
-		}
 		if (is_wanted)
 			leaves_at = TimestampTzPlusMilliseconds(rs_steady_now(), rs_idle_timeout);
-		if ((must_read || reconcile_at <= rs_steady_now()) && reconcile_next_table())
+		if ((must_read || views_due_at <= rs_steady_now()) && supervise_views(must_read))
 			continue;
 		until = prune_failures();
 		/* If we left now, the launcher would start another supervisor only for that look. */
 		if (until <= rs_steady_now())
 			continue;
-		until = Min(until, Min(read_again_at, reconcile_at));
+		until = Min(until, Min(read_again_at, views_due_at));
 		pgstat_report_stat(true);
 		if (rs_supervisor_leaves(leaves_at <= rs_steady_now(), until))
 			proc_exit(0);

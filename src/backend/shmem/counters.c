@@ -16,6 +16,7 @@
 #include "common/hashfn.h"
 #include "miscadmin.h"
 
+#include "backend/view_methods.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
@@ -49,7 +50,7 @@ set_to_zero(RsCounters *counters)
 		pg_atomic_write_u64(&counters->rate[i], 0);
 	rs_histogram_clear(&counters->waiting);
 	rs_histogram_clear(&counters->running);
-	rs_view_stats_clear(&counters->view);
+	rs_views->reset_stats(&counters->view);
 	counters->reset_at = GetCurrentTimestamp();
 }
 
@@ -86,7 +87,7 @@ get_counters(int32 subscription)
 	}
 
 	SpinLockAcquire(&counters->view.mutex);
-	counters->view.figures.running_pid = 0;
+	memset(counters->view.data, 0, sizeof(counters->view.data));
 	SpinLockRelease(&counters->view.mutex);
 	set_to_zero(counters);
 	pg_atomic_write_u64(&counters->served_at, 0);

@@ -33,7 +33,6 @@
 #include "backend/shmem/returns.h"
 #include "backend/shmem/shmem.h"
 #include "backend/shmem/turn.h"
-#include "backend/shmem/view_stats.h"
 
 #include "storage/condition_variable.h"
 #include "storage/spin.h"

@@ -18,6 +18,16 @@
 
 /* --------------------------------------------------------------- counters.c */
 
+/* The part of a subscription's counters that only the views understand.  It begins as zeros. */
+typedef struct RsViewStats
+{
+	slock_t mutex;
+	int64 data[32];
+} RsViewStats;
+
+/* Find or add that part.  Return NULL if the subscription gets no counters. */
+extern RsViewStats *rs_stats_of_view(int32 subscription);
+
 #define RS_COUNTERS(X)                                                                             \
 	X(RS_COUNT_DELIVERIES, "deliveries")                                                           \
 	X(RS_COUNT_ACKED, "acked")                                                                     \

@@ -92,8 +92,7 @@ rs_wake_subscription_at_commit(Oid queue, int32 subscription)
 static bool
 concerns_supervisor(Oid relid, Oid our_schema)
 {
-	static const char *const prefixes[] = {"queue", "subscription", "source", "derived",
-										   "node_definition"};
+	static const char *const prefixes[] = {"queue", "subscription", "node_definition"};
 	const char *name = get_rel_namespace(relid) == our_schema ? get_rel_name(relid) : NULL;
 
 	for (int i = 0; name != NULL && i < (int) lengthof(prefixes); i++)

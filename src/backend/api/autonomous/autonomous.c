@@ -42,7 +42,7 @@
 
 #include "backend/api/autonomous/autonomous.h"
 #include "backend/catalog/catalog.h"
-#include "backend/view/change/text_form.h"
+#include "backend/text_form.h"
 #include "backend/compat.h"
 #include "backend/deadlock.h"
 #include "backend/shmem/shared.h"

@@ -15,7 +15,7 @@
 #include "utils/guc.h"
 
 #include "backend/api/autonomous/autonomous.h"
-#include "backend/view/change/run.h"
+#include "backend/text_form.h"
 
 int rs_autonomous_depth = 0;
 

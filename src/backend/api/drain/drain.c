@@ -15,7 +15,6 @@
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus.h"
-#include "backend/view/api/member.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"

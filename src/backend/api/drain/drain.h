@@ -47,4 +47,13 @@ extern void rs_drain_remember_claimed(MemoryContext context);
 extern void rs_drain_remember_settings(void);
 extern void rs_drain_restore_settings(void);
 
+/*
+ * wait_for.c.  Show or stop showing to wait_for that this session delivers for the role that has
+ * connected.
+ */
+extern void rs_set_serving(bool is_serving);
+
+/* Return true if the subscription asks for no workers, or if a session stands in for them. */
+extern bool rs_may_be_served(const char *name);
+
 #endif /* RUSTSTREAM_DRAIN_H */

@@ -10,6 +10,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view_methods.h"
 #include "backend/api/manage/sweep.h"
 #include "backend/catalog/own_statement.h"
 
@@ -87,7 +88,7 @@ rs_sql_purge(PG_FUNCTION_ARGS)
 				errmsg("queue %s keeps no processed rows", rs_relation_label(relid)),
 				errdetail("It has no processed_at column, so processed rows are deleted."),
 				errhint("Add such a column, and attach the table with processed_at_column."));
-	if (rs_is_derived(relid))
+	if (rs_views->is_target(relid))
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("derived table %s cannot be purged", rs_relation_label(relid)),
 				errhint("Remove the rows from its view instead."));

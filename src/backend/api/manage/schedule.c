@@ -545,8 +545,8 @@ rs_sql_unschedule(PG_FUNCTION_ARGS)
 
 	check_schedule(text_argument(fcinfo, 0, "name"));
 	SPI_connect();
-	(void) SPI_execute_with_args("SELECT ruststream_internal.unsubscribe_from($1, NULL)", 1, types,
-								 values, NULL, false, 0);
+	(void) SPI_execute_with_args("SELECT ruststream_internal.unsubscribe($1)", 1, types, values,
+								 NULL, false, 0);
 	SPI_finish();
 	PG_RETURN_VOID();
 }

@@ -15,7 +15,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/entrance.h"
 #include "backend/catalog/nodes.h"
-#include "backend/view/change/run.h"
+#include "backend/view_methods.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 
@@ -727,7 +727,8 @@ rs_sql_unsubscribe(PG_FUNCTION_ARGS)
 	Datum id = rs_row_get(row, RS_SUBSCRIPTION_ID);
 
 	/* A run in progress must not write after those of a successor. */
-	rs_stop_runs(DatumGetInt32(id));
+	if (rs_subscription_has_runs(row))
+		rs_views->stop(DatumGetInt32(id));
 	(void) rs_catalog_execute(
 		"DELETE FROM ruststream_internal.failure_history WHERE subscription_id = $1", 1, &type, &id,
 		NULL);
@@ -789,8 +790,7 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 	rs_catalog_update(rs_objects(false)->subscription, row);
 	rs_nodes_resume(row);
 	if (rs_subscription_has_runs(row))
-		(void) rs_call_as_extension("end_backoffs", 1,
-									&(NullableDatum){rs_row_get(row, RS_SUBSCRIPTION_ID)});
+		rs_views->resume(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
 	/* The new version of the row ends all backoffs, so rows may be due. */
 	rs_wake_subscription_at_commit(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)),
 								   DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));

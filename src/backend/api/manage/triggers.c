@@ -11,6 +11,7 @@
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
 
+#include "storage/lmgr.h"
 #include "catalog/partition.h"
 #include "commands/trigger.h"
 #include "fmgr.h"
@@ -22,9 +23,8 @@ PG_FUNCTION_INFO_V1(rs_sql_wake_trigger);
 PG_FUNCTION_INFO_V1(rs_sql_announce);
 
 /*
- * Statement trigger on ruststream_internal.queue and ruststream_internal.subscription: tell other
- * sessions that the table has changed.  The server does not do that automatically, because only our
- * own code caches these rows.
+ * Statement trigger on the tables that define subscriptions: tell other sessions that the table has
+ * changed.  The server does not do that automatically, because only our own code caches these rows.
  */
 Datum
 rs_sql_changed(PG_FUNCTION_ARGS)
@@ -38,6 +38,9 @@ rs_sql_changed(PG_FUNCTION_ARGS)
 	relation = ((TriggerData *) fcinfo->context)->tg_relation;
 	CacheInvalidateRelcache(relation);
 	rs_wake_supervisor_at_commit();
+	/* If the transaction is prepared, rs_wake_prepared_at_commit knows it only by this lock. */
+	if (rs_objects(true) != NULL)
+		LockRelationOid(rs_objects(false)->subscription, RowExclusiveLock);
 	PG_RETURN_POINTER(NULL);
 }
 

@@ -12,6 +12,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view_methods.h"
 #include "backend/api/observe/holder.h"
 #include "backend/api/observe/look.h"
 #include "backend/api/observe/observe.h"
@@ -80,7 +81,7 @@ typedef struct Depth
 	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
 	List *locks;        /* advisory locks that may keep rows from being claimed */
 	char *holder;       /* the holder of a ready row's lock, in words, or NULL */
-	Datum log;          /* the result of log_depth(), for a subscription of on_change */
+	Datum log;          /* the result of the method "depth", if the subscription has runs */
 	ReturnSetInfo *tasks; /* if not NULL, it gets a row for each task */
 } Depth;
 
@@ -428,24 +429,12 @@ count_queue(RsSubscription *subscription, void *arg)
 	depth->dead = dead.count;
 }
 
-/* The log is our own table, so a query can count it.  That query also checks the sources. */
 static void
 count_log(RsSubscription *subscription, void *arg)
 {
 	Depth *depth = arg;
-	NullableDatum id = {.value = Int32GetDatum(subscription->id)};
-	ListCell *source;
-	ListCell *part;
 
-	foreach (source, subscription->relations)
-		foreach (part, find_all_inheritors(lfirst_oid(source), NoLock, NULL))
-			if (!OidIsValid(depth->locked))
-				depth->locked = rs_try_lock_table(lfirst_oid(part), AccessShareLock);
-	/* Runs also wait for a REFRESH CONCURRENTLY, which admits readers. */
-	if (!OidIsValid(depth->locked) && OidIsValid(subscription->in_place))
-		depth->locked = rs_try_lock_table(subscription->in_place, RowExclusiveLock);
-	if (!OidIsValid(depth->locked))
-		depth->log = datumCopy(rs_call_as_extension("log_depth", 1, &id).value, false, -1);
+	depth->log = rs_views->depth(subscription, &depth->locked);
 }
 
 /* Count the rows of a subscription.  An error becomes the subscription's problem in the view. */

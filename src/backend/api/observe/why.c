@@ -17,7 +17,7 @@
  */
 #include "postgres.h"
 
-#include "backend/view/api/member.h"
+#include "backend/view_methods.h"
 #include "backend/api/observe/why.h"
 #include "backend/compat.h"
 
@@ -186,7 +186,7 @@ load_queue(void *arg)
  * ruststream.why(queue regclass, id text) returns (explanation, cause, remedy).  Errors: 42704 not
  * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
  * subscription's owner; 22P02 the id is not valid for its type; 23505 two rows have the id.  With
- * (subscription, key) instead, the answer comes from extension/change_status.sql.
+ * (subscription, key) instead, the views answer.
  */
 Datum
 rs_sql_why(PG_FUNCTION_ARGS)
@@ -198,14 +198,7 @@ rs_sql_why(PG_FUNCTION_ARGS)
 	bool nulls[3] = {false};
 
 	if (!PG_ARGISNULL(2) || !PG_ARGISNULL(3))
-	{
-		NullableDatum name = rs_resolve_name(fcinfo->args[2]);
-		NullableDatum arguments[] = {fcinfo->args[0], fcinfo->args[1], name, fcinfo->args[3]};
-
-		if (!name.isnull)
-			rs_check_member(rs_follower(TextDatumGetCString(name.value)));
-		return rs_call_as_extension("why_key", 4, arguments).value;
-	}
+		return rs_views->why(fcinfo);
 	if (PG_ARGISNULL(0) || PG_ARGISNULL(1))
 		PG_RETURN_NULL();
 	if (get_call_result_type(fcinfo, NULL, &descriptor) != TYPEFUNC_COMPOSITE)

@@ -269,16 +269,6 @@ typedef struct RsEngine
 	rs_delay_cycle delays;      /* of a drain without max_attempts */
 } RsEngine;
 
-typedef enum RsProgress
-{
-	RS_PROGRESS_DELIVERED, /* a row has ended, or has returned to the queue */
-	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure or a look: claim again */
-	RS_PROGRESS_NOTHING,   /* nothing is due */
-	RS_PROGRESS_SKIPPED,   /* only skipped rows are due */
-	RS_PROGRESS_LIMITED, /* rate_limit allows no claim now, so it is unknown whether rows are due */
-	RS_PROGRESS_QUIET    /* the subscription is paused, copied, gone or without a handler */
-} RsProgress;
-
 /* What a claim's search has learned about the rows that it did not take. */
 typedef struct RsOutlook
 {

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * member.h
- *	  The directory api/change/: the SQL functions of on_change and derive.
+ *	  The directory view/api/: the SQL functions of on_change and derive.
  *
  * They check their caller, run the user's code as the subscription's owner (catalog/entrance.h),
  * and call the SQL functions that use our tables as the extension's owner.
@@ -13,11 +13,8 @@
 
 #include "backend/view/derive/derive.h"
 
-/*
- * wait_for.c.  Show or stop showing to wait_for that this session delivers for the role that has
- * connected.
- */
-extern void rs_set_serving(bool is_serving);
+/* wait_for.c.  The method "wait_for" of RsViewMethods. */
+extern void rs_wait_for_runs(NullableDatum subscription, Interval *timeout);
 
 /* derive.c.  Raise 42501 if a view's owner is not the caller, and its workers could not connect. */
 extern void rs_check_may_connect(Oid owner);

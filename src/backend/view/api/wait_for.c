@@ -3,13 +3,14 @@
  * wait_for.c
  *	  ruststream.wait_for: wait until the changes that were committed before have been handled.
  *
- * src/sql/extension/change_wait.sql decides what to wait for.  This loop sleeps without a snapshot
+ * src/sql/view/change_wait.sql decides what to wait for.  This loop sleeps without a snapshot
  * until a run has committed.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
+#include "backend/api/drain/drain.h"
 #include "backend/view/api/member.h"
 #include "backend/compat.h"
 #include "backend/shmem/shmem.h"
@@ -19,56 +20,17 @@
 #include "catalog/pg_type_d.h"
 #include "executor/spi.h"
 #include "miscadmin.h"
-#include "storage/lock.h"
 #include "utils/builtins.h"
 #include "utils/datum.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
 #include "utils/xid8.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_wait_for);
-
 /* While it waits, look this often whether the subscription has become broken or paused. */
 #define EXPLAIN_USEC USECS_PER_SEC
 
 /* If nothing serves a subscription, wait this long for a session that is between two calls. */
 #define UNSERVED_USEC (USECS_PER_SEC / 4)
-
-/* Sessions in drain or work show that by a lock, because there may be no shared memory of ours. */
-static LOCKTAG
-serving_lock(Oid owner)
-{
-	return (LOCKTAG){.locktag_field1 = MyDatabaseId,
-					 .locktag_field2 = owner,
-					 .locktag_type = LOCKTAG_USERLOCK,
-					 .locktag_lockmethodid = USER_LOCKMETHOD};
-}
-
-void
-rs_set_serving(bool is_serving)
-{
-	LOCKTAG tag = serving_lock(GetAuthenticatedUserId());
-
-	if (is_serving)
-		(void) LockAcquire(&tag, ShareLock, true, false);
-	else if (rs_lock_held_by_me(&tag, ShareLock)) /* a handler may have released it */
-		(void) LockRelease(&tag, ShareLock, true);
-}
-
-/* Return true if the subscription asks for no workers, or if a session stands in for them. */
-static bool
-may_be_served(const char *name)
-{
-	const RsRow *row = rs_subscription_row(name);
-	LOCKTAG tag;
-	int sessions;
-
-	if (row == NULL || DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) == 0)
-		return true;
-	tag = serving_lock(rs_subscription_owner(row));
-	(void) GetLockConflicts(&tag, ExclusiveLock, &sessions);
-	return sessions > 0;
-}
 
 static void
 refuse_without_workers(const char *name)
@@ -115,13 +77,8 @@ restart_transaction(void)
 	MemoryContextSwitchTo(CurTransactionContext);
 }
 
-/*
- * ruststream.wait_for(subscription, timeout).  Errors: 25001 inside a transaction block, 42704 no
- * such subscription, 42809 it does not follow tables, 55000 it is paused or broken, no worker can
- * serve it, or the timeout has passed.
- */
-Datum
-rs_sql_wait_for(PG_FUNCTION_ARGS)
+void
+rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 {
 	MemoryContext lasting = CurrentMemoryContext;
 	NullableDatum awaited[2] = {{0}}; /* the ids of the subscriptions, and the horizon */
@@ -133,20 +90,19 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	int32 current = 0;
 	int links; /* how often the horizon is still to be renewed: see first_awaited() */
 
-	if (rs_call_is_atomic(fcinfo))
-		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),
-				errmsg("ruststream.wait_for cannot be called inside a transaction block"),
-				errdetail("Changes are handled after their commit."),
-				errhint("COMMIT first, or use ruststream.run_pending."));
-	if (PG_ARGISNULL(1))
-		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
-				errmsg("argument \"%s\" must not be null", "timeout"));
-	deadline = rs_steady_now() +
-			   rs_interval_microseconds(PG_GETARG_INTERVAL_P(1), "timeout", 0, RS_MAX_INTERVAL);
+	deadline = rs_steady_now() + rs_interval_microseconds(timeout, "timeout", 0, RS_MAX_INTERVAL);
+	if (!rs_has_views())
+	{
+		if (subscription.isnull)
+			return;
+		/* For a wrong name, its own error says more than that of the missing extension. */
+		(void) rs_follower(TextDatumGetCString(subscription.value));
+	}
+	rs_require_views();
 
 	SPI_connect_ext(SPI_OPT_NONATOMIC);
 	restart_transaction();
-	awaited[0] = rs_call_own("awaited", 1, (NullableDatum[]){rs_resolve_name(fcinfo->args[0])});
+	awaited[0] = rs_call_own("awaited", 1, (NullableDatum[]){rs_resolve_name(subscription)});
 	MemoryContextSwitchTo(lasting);
 	awaited[0].value = datumCopy(awaited[0].value, false, -1);
 	links = DatumGetInt32(DirectFunctionCall1(array_cardinality, awaited[0].value)) - 1;
@@ -173,13 +129,13 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 			continue;
 		}
 		is_late = rs_steady_now() >= deadline;
-		lacks_workers = lacks_workers && !may_be_served(TextDatumGetCString(name.value));
+		lacks_workers = lacks_workers && !rs_may_be_served(TextDatumGetCString(name.value));
 		if (lacks_workers && !is_late && rs_steady_now() >= refuse_at)
 			refuse_without_workers(TextDatumGetCString(name.value));
 		if (is_late || rs_steady_now() >= explain_at)
 		{
 			(void) rs_call_own("explain_wait", 2,
-							   (NullableDatum[]){name, {PG_GETARG_DATUM(1), !is_late}});
+							   (NullableDatum[]){name, {IntervalPGetDatum(timeout), !is_late}});
 			explain_at = rs_steady_now() + EXPLAIN_USEC;
 		}
 		await(&current, rs_subscription_id(TextDatumGetCString(name.value), true));
@@ -189,5 +145,4 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	await(&current, 0);
 	rs_wait_for_settlement_end();
 	SPI_finish();
-	PG_RETURN_VOID();
 }

@@ -128,21 +128,6 @@ rs_decode(const RsCodec *codec, Datum texts, RsRows *rows)
 
 /* ------------------------------------------------------------------ writing */
 
-int
-rs_use_portable_styles(void)
-{
-	static const char *const styles[][2] = {{"DateStyle", "ISO"},
-											{"IntervalStyle", "postgres"},
-											{"extra_float_digits", "1"},
-											{"TimeZone", RS_LOG_TIME_ZONE}};
-	int nest_level = NewGUCNestLevel();
-
-	for (int i = 0; i < (int) lengthof(styles); i++)
-		(void) set_config_option(styles[i][0], styles[i][1], PGC_USERSET, PGC_S_SESSION,
-								 GUC_ACTION_SAVE, true, 0, false);
-	return nest_level;
-}
-
 char *
 rs_encode_value(Datum value, Oid type)
 {

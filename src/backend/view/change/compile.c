@@ -54,17 +54,6 @@ rs_settings_of(Datum object)
 }
 
 void
-rs_use_setting(const char *name, const char *value)
-{
-	/* A custom setting does not exist until the process has set it. */
-	const char *present = GetConfigOption(name, true, false);
-
-	if (present == NULL || strcmp(present, value) != 0)
-		(void) set_config_option(name, value, PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SAVE, true, 0,
-								 false);
-}
-
-void
 rs_use_plain_queries(void)
 {
 	rs_use_setting("jit", "off");

@@ -10,7 +10,7 @@
 #ifndef RUSTSTREAM_LOG_H
 #define RUSTSTREAM_LOG_H
 
-#include "backend/shmem/view_stats.h"
+#include "backend/view/change/stats.h"
 
 #include "access/transam.h"
 #include "datatype/timestamp.h"

@@ -39,6 +39,11 @@
 #include "backend/shmem/shmem.h"
 #include "backend/utility.h"
 
+#include "utils/syscache.h"
+#include "utils/builtins.h"
+#include "nodes/nodeFuncs.h"
+#include "catalog/pg_partitioned_table.h"
+#include "access/transam.h"
 #include "access/xact.h"
 #include "catalog/objectaccess.h"
 #include "miscadmin.h"
@@ -84,7 +89,7 @@ end_transaction(XactEvent event, void *arg)
 	named_subscription = 0;
 	reconciles_at_commit = false;
 	if (is_wanted && event == XACT_EVENT_PRE_COMMIT && !IsolationUsesXactSnapshot() &&
-		!XactReadOnly && rs_objects(true) != NULL)
+		!XactReadOnly && rs_has_views())
 	{
 		(void) rs_call_as_extension("reconcile_free_tables", 1, &subscription);
 		/*
@@ -96,6 +101,41 @@ end_transaction(XactEvent event, void *arg)
 }
 
 /* -------------------------------------------------------- in the background */
+
+static bool
+is_users(Oid function, void *context)
+{
+	return function >= FirstNormalObjectId;
+}
+
+static bool
+calls_users(Node *node, void *context)
+{
+	if (node == NULL)
+		return false;
+	return IsA(node, CoerceToDomain) || check_functions_in_node(node, is_users, context) ||
+		   expression_tree_walker(node, calls_users, context);
+}
+
+/*
+ * Return true if a table's PARTITION BY clause has a user's function or a cast to a domain.  This
+ * reads the catalog, because the relation cache would simplify the clause.
+ */
+static bool
+partition_key_runs_code(Oid relid)
+{
+	HeapTuple tuple = SearchSysCache1(PARTRELID, ObjectIdGetDatum(relid));
+	Datum stored;
+	bool isnull;
+	bool result;
+
+	if (!HeapTupleIsValid(tuple))
+		return false;
+	stored = SysCacheGetAttr(PARTRELID, tuple, Anum_pg_partitioned_table_partexprs, &isnull);
+	result = !isnull && calls_users(stringToNode(TextDatumGetCString(stored)), NULL);
+	ReleaseSysCache(tuple);
+	return result;
+}
 
 /* The message contains the remedy, because status shows no hint of this error. */
 static void
@@ -116,7 +156,7 @@ void
 rs_reconcile_check_key(Oid table, Oid role)
 {
 	if ((is_in_step || !is_member_of_role(GetSessionUserId(), role)) &&
-		rs_partition_key_runs_code(table))
+		partition_key_runs_code(table))
 		refuse_key();
 }
 
@@ -140,7 +180,7 @@ rs_reconcile_step(void)
 	NullableDatum result;
 
 	/* Most databases have no such row, and need not compile the functions. */
-	if (rs_objects(true) == NULL || !rs_has_pending_rows())
+	if (!rs_hold_views() || !rs_has_pending_rows())
 		return -1;
 
 	/* An error ends the process, and so need not restore the hook or the flag. */

@@ -182,7 +182,7 @@ rs_recorder_make(const RsRow *subscription, const RsRow *source, Relation table)
 		.log = get_relname_relid("change", get_namespace_oid(RS_INTERNAL_SCHEMA, false)),
 	};
 	recorder->watched = find_watched(source, is_copied, table);
-	recorder->time_zone = pg_tzset(RS_LOG_TIME_ZONE);
+	recorder->time_zone = pg_tzset(RS_TEXT_TIME_ZONE);
 	recorder->monetary = find_monetary(subscription);
 	recorder->columns = palloc0(sizeof(RsRecordedColumn) * recorder->origin.width);
 	foreach (cell, recorded)

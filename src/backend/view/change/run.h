@@ -40,10 +40,10 @@
 #ifndef RUSTSTREAM_RUN_H
 #define RUSTSTREAM_RUN_H
 
-#include "backend/catalog/catalog.h"
+#include "backend/view/catalog/catalog.h"
 #include "backend/catalog/entrance.h"
 #include "backend/view/change/log.h"
-#include "backend/view/change/text_form.h"
+#include "backend/text_form.h"
 #include "backend/view/query/query.h"
 
 typedef struct RsRun RsRun;
@@ -79,9 +79,6 @@ extern Datum rs_decode_value(const RsCodec *codec, int index, const char *text);
 extern Datum rs_encode_key(const TupleTableSlot *row, int width);
 extern char *rs_encode_value(Datum value, Oid type);
 extern int32 rs_hash_key(const TupleTableSlot *key);
-
-/* Make texts mean the same in each session, until the returned nest level of settings ends. */
-extern int rs_use_portable_styles(void);
 
 /* Return an array of texts as the id of a key or a row in ruststream.failure. */
 extern char *rs_failure_id(Oid source, Datum texts);
@@ -318,7 +315,6 @@ extern const RsSource *rs_source_of(const RsCompiled *compiled, Oid table);
 /* Use the subscription's settings until the current nest level of settings ends. */
 extern void rs_use_settings(const List *settings);
 extern List *rs_settings_of(Datum object);
-extern void rs_use_setting(const char *name, const char *value);
 
 /* In the same way, turn off JIT, and let hidden rows raise an error instead of being left out. */
 extern void rs_use_plain_queries(void);

@@ -7,7 +7,7 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/catalog.h"
+#include "backend/view/catalog/catalog.h"
 
 #include "catalog/pg_type_d.h"
 #include "nodes/value.h"

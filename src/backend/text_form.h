@@ -1,15 +1,15 @@
 /*-------------------------------------------------------------------------
  *
  * text_form.h
- *	  Turn a value into the text that the log stores, and back.
+ *	  Turn a value into a text for another session, and back.
  *
- * The log has texts, because it must survive a dump and a change of a column's type.  A run must
- * read exactly the value that the writer had, or else fail to read it, and then refresh all keys.
- * Another value would silently lead to another key.
+ * The arguments of ruststream.autonomous and the views' change log are texts, because a text
+ * survives a dump and a change of its type.  The reader must get exactly the value that the writer
+ * had, or else an error.
  *
  * The output and input functions of most types give that, if the writer uses portable settings
  * (rs_use_portable_styles).  text_form.c lists the exceptions, and sql/recorded_values.sql tries
- * each built-in type.  ruststream.autonomous passes its arguments in the same form.
+ * each built-in type.
  *
  *-------------------------------------------------------------------------
  */
@@ -18,8 +18,8 @@
 
 #include "fmgr.h"
 
-/* The zone in which the log has each timestamptz.  This one needs no file of time zones. */
-#define RS_LOG_TIME_ZONE "GMT"
+/* The zone of the text of each timestamptz.  This one needs no file of time zones. */
+#define RS_TEXT_TIME_ZONE "GMT"
 
 /* The conversion of one type in one direction. */
 typedef struct RsTextForm
@@ -38,5 +38,11 @@ extern char *rs_value_to_text(RsTextForm *form, Datum value);
 
 /* Errors: those of the type's input function, and 22P02 if the text has lost information. */
 extern Datum rs_value_from_text(RsTextForm *form, const char *text);
+
+/* Make texts mean the same in each session, until the returned nest level of settings ends. */
+extern int rs_use_portable_styles(void);
+
+/* Use a setting until the current nest level of settings ends. */
+extern void rs_use_setting(const char *name, const char *value);
 
 #endif /* RUSTSTREAM_TEXT_FORM_H */

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * view_stats.h
+ * stats.h
  *	  The measured figures of a derived table, for ruststream.stat_view.
  *
  * They are a part of the subscription's counters, so a run writes no row for them.  Like the
@@ -11,8 +11,7 @@
 #ifndef RUSTSTREAM_VIEW_STATS_H
 #define RUSTSTREAM_VIEW_STATS_H
 
-#include "datatype/timestamp.h"
-#include "storage/spin.h"
+#include "backend/shmem/shmem.h"
 
 /* Why all rows of a view are computed.  If a run has several reasons, it reports the greatest. */
 typedef enum RsRefreshReason
@@ -57,12 +56,6 @@ typedef struct RsViewFigures
 	TimestampTz running_since;
 } RsViewFigures;
 
-typedef struct RsViewStats
-{
-	slock_t mutex;
-	RsViewFigures figures;
-} RsViewStats;
-
 /*
  * Begin and end the measurement of a run, while holding its RS_LOCK_RUN.  If work->runs is 0, the
  * run has found nothing to do, and does not count.  "stats" may be NULL.  They raise no error.
@@ -78,8 +71,5 @@ extern void rs_view_stats_clear(RsViewStats *stats);
  * that runs have taken, from 0 to 1.
  */
 extern double rs_view_stats_read(RsViewStats *stats, RsViewFigures *figures);
-
-/* counters.c: find or add the entry of a subscription.  Return NULL if it gets no counters. */
-extern RsViewStats *rs_stats_of_view(int32 subscription);
 
 #endif /* RUSTSTREAM_VIEW_STATS_H */

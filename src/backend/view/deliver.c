@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * run.c
+ * deliver.c
  *	  Do one run of a subscription of on_change or derive, in a worker or a drain.
  *
  * change/run.h has the run itself.  This file adds the transaction, the timeout, the protection
@@ -10,6 +10,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view/view.h"
 #include "backend/catalog/citus_commit.h"
 #include "backend/view/change/change.h"
 #include "backend/view/change/run.h"
@@ -111,6 +112,16 @@ tune(const RsEngine *engine)
 	rs_tune(engine->compiled);
 	engine->session->commit();
 	MemoryContextSwitchTo(engine->delivery_context);
+}
+
+void
+rs_prepare_runs(RsEngine *engine)
+{
+	int nest_level = NewGUCNestLevel();
+
+	rs_limit_lock_waits();
+	engine->compiled = rs_compile(engine->subscription, engine->generation);
+	AtEOXact_GUC(false, nest_level);
 }
 
 RsProgress

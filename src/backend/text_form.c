@@ -18,9 +18,10 @@
  */
 #include "postgres.h"
 
-#include "backend/view/change/text_form.h"
+#include "backend/text_form.h"
 #include "backend/compat.h"
 
+#include "utils/guc.h"
 #include "catalog/pg_type.h"
 #include "common/hashfn.h"
 #include "executor/executor.h"
@@ -270,4 +271,32 @@ rs_value_from_text(RsTextForm *form, const char *text)
 	if (form->has_checksum)
 		return read_with_checksum(form, text);
 	return InputFunctionCall(&form->function, (char *) text, form->input_parameter, -1);
+}
+
+/* ----------------------------------------------------------------- settings */
+
+int
+rs_use_portable_styles(void)
+{
+	static const char *const styles[][2] = {{"DateStyle", "ISO"},
+											{"IntervalStyle", "postgres"},
+											{"extra_float_digits", "1"},
+											{"TimeZone", RS_TEXT_TIME_ZONE}};
+	int nest_level = NewGUCNestLevel();
+
+	for (int i = 0; i < (int) lengthof(styles); i++)
+		(void) set_config_option(styles[i][0], styles[i][1], PGC_USERSET, PGC_S_SESSION,
+								 GUC_ACTION_SAVE, true, 0, false);
+	return nest_level;
+}
+
+void
+rs_use_setting(const char *name, const char *value)
+{
+	/* A custom setting does not exist until the process has set it. */
+	const char *present = GetConfigOption(name, true, false);
+
+	if (present == NULL || strcmp(present, value) != 0)
+		(void) set_config_option(name, value, PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SAVE, true, 0,
+								 false);
 }

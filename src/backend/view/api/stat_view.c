@@ -7,6 +7,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view/change/stats.h"
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"

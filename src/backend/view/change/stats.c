@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * view_stats.c
+ * stats.c
  *	  Add up the work and the time of the runs of a derived table.
  *
  *-------------------------------------------------------------------------
@@ -8,12 +8,20 @@
 #include "postgres.h"
 
 #include "backend/backend.h"
-#include "backend/shmem/view_stats.h"
+#include "backend/view/change/stats.h"
 
 #include "miscadmin.h"
 #include "storage/procarray.h"
 
 #define PERIOD (USECS_PER_MINUTE / RS_BUSY_PERIODS)
+
+static RsViewFigures *
+metrics_of(RsViewStats *stats)
+{
+	StaticAssertDecl(sizeof(RsViewFigures) <= sizeof(stats->data), "RsViewStats is too small");
+
+	return (RsViewFigures *) stats->data;
+}
 
 /* Return the beginning of the oldest period that still counts. */
 static TimestampTz
@@ -51,8 +59,8 @@ rs_view_stats_begin(RsViewStats *stats)
 	if (stats == NULL)
 		return;
 	SpinLockAcquire(&stats->mutex);
-	stats->figures.running_pid = MyProcPid;
-	stats->figures.running_since = now;
+	metrics_of(stats)->running_pid = MyProcPid;
+	metrics_of(stats)->running_since = now;
 	SpinLockRelease(&stats->mutex);
 }
 
@@ -64,7 +72,7 @@ rs_view_stats_end(RsViewStats *stats, const RsViewWork *work)
 
 	if (stats == NULL)
 		return;
-	figures = &stats->figures;
+	figures = metrics_of(stats);
 	SpinLockAcquire(&stats->mutex);
 	/* The entry may have gone to another subscription since the run began. */
 	if (figures->running_pid == MyProcPid)
@@ -88,8 +96,8 @@ rs_view_stats_clear(RsViewStats *stats)
 	RsViewFigures empty = {.running_since = rs_steady_now()};
 
 	SpinLockAcquire(&stats->mutex);
-	empty.running_pid = stats->figures.running_pid;
-	stats->figures = empty;
+	empty.running_pid = metrics_of(stats)->running_pid;
+	*metrics_of(stats) = empty;
 	SpinLockRelease(&stats->mutex);
 }
 
@@ -100,7 +108,7 @@ rs_view_stats_read(RsViewStats *stats, RsViewFigures *figures)
 	int64 busy = 0;
 
 	SpinLockAcquire(&stats->mutex);
-	*figures = stats->figures;
+	*figures = *metrics_of(stats);
 	SpinLockRelease(&stats->mutex);
 	/* A process that was terminated during a run has left its pid. */
 	if (BackendPidGetProc(figures->running_pid) != NULL)

@@ -1,0 +1,104 @@
+/*-------------------------------------------------------------------------
+ *
+ * load.c
+ *	  The views' part of loading a subscription.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/view/catalog/catalog.h"
+
+#include "catalog/pg_inherits.h"
+#include "utils/builtins.h"
+#include "utils/lsyscache.h"
+
+/* Refuse the settings that runs do not have.  A key that is given up would be wrong data. */
+static void
+check_run_settings(const RsRow *row)
+{
+	static const AttrNumber absent[] = {
+		RS_SUBSCRIPTION_GROUP_NAME,        RS_SUBSCRIPTION_TRANSACTIONAL,
+		RS_SUBSCRIPTION_BATCH_SIZE,        RS_SUBSCRIPTION_MAX_ATTEMPTS,
+		RS_SUBSCRIPTION_DEAD_LETTER_GROUP, RS_SUBSCRIPTION_DEAD_LETTER_TABLE,
+		RS_SUBSCRIPTION_ON_ERROR,          RS_SUBSCRIPTION_ON_DECODE_ERROR};
+	bool fits =
+		strcmp(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_BACKOFF)), "exponential") == 0 &&
+		DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT)) == 1;
+
+	for (int i = 0; i < (int) lengthof(absent); i++)
+		fits &= rs_row_isnull(row, absent[i]);
+	if (!fits)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("a subscription of ruststream.on_change does not have this setting"),
+				errhint("Set only handler, workers, min_interval, timeout, retry_delay, "
+						"max_retry_delay and poll_interval."));
+	if (DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 1)
+		ereport(
+			ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+			errmsg("a subscription of derive or on_change cannot have several workers"),
+			errdetail("It has one run at a time."),
+			errhint("Set workers to 0 or 1. To do slow work in parallel, put it into a queue."));
+}
+
+/* Add a relation that runs use.  Watch it and its partitions, without a lock. */
+static void
+bind_relation(RsSubscription *subscription, const RsRow *row, AttrNumber column)
+{
+	Oid relid = DatumGetObjectId(rs_row_get(row, column));
+	ListCell *part;
+
+	foreach (part, find_all_inheritors(relid, NoLock, NULL))
+		rs_watch_relation(lfirst_oid(part));
+	rs_check_superuser(subscription->owner, relid);
+	subscription->relations = lappend_oid(subscription->relations, relid);
+}
+
+void
+rs_bind_sources(const RsRow *row, RsSubscription *subscription)
+{
+	const RsRow *derived = rs_derived_row(subscription->id);
+	ListCell *cell;
+
+	rs_require_views();
+	check_run_settings(row);
+	subscription->relations =
+		list_make1_oid(get_relname_relid("change", rs_objects(false)->schema));
+	foreach (cell, rs_source_rows(subscription->id))
+		bind_relation(subscription, lfirst(cell), RS_SOURCE_RELATION);
+	if (derived != NULL && !rs_row_isnull(row, RS_SUBSCRIPTION_MIN_INTERVAL))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("only a subscription of ruststream.on_change has min_interval"),
+				errhint("Pass target_lag to ruststream.derive instead."));
+	if (derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_CONSISTENT)) &&
+		!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("a consistent derived table cannot have a timeout"),
+				errdetail("Its runs are never split."),
+				errhint("Leave out either consistent or timeout. Reset an earlier timeout with "
+						"ruststream.alter_subscription."));
+	if (derived == NULL || rs_row_isnull(derived, RS_DERIVED_TARGET))
+		return;
+	bind_relation(subscription, derived, RS_DERIVED_TARGET);
+	if (rs_row_isnull(derived, RS_DERIVED_VIEW))
+		return;
+	if (rs_row_get(derived, RS_DERIVED_VIEW) == rs_row_get(derived, RS_DERIVED_TARGET))
+		subscription->in_place = DatumGetObjectId(rs_row_get(derived, RS_DERIVED_TARGET));
+	else
+		bind_relation(subscription, derived, RS_DERIVED_VIEW);
+}
+
+void
+rs_check_target_queue(const RsSubscription *subscription)
+{
+	Oid dead_letter_table = subscription->dead_letter_table;
+	NullableDatum arguments[] = {
+		{ObjectIdGetDatum(subscription->queue.relid), false},
+		{BoolGetDatum(subscription->policy.transactional), false},
+		{ObjectIdGetDatum(dead_letter_table), !OidIsValid(dead_letter_table)},
+		{BoolGetDatum(subscription->dead_letter_group != NULL), false}};
+
+	if ((rs_is_derived(subscription->queue.relid) || rs_is_derived(dead_letter_table)) &&
+		rs_hold_views())
+		(void) rs_call_as_extension("check_target_queue", lengthof(arguments), arguments);
+}

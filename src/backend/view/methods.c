@@ -1,0 +1,110 @@
+/*-------------------------------------------------------------------------
+ *
+ * methods.c
+ *	  Connect the views to the queue.  backend/view_methods.h describes each method.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/view/api/member.h"
+#include "backend/view/change/change.h"
+#include "backend/view/view.h"
+#include "backend/view_methods.h"
+
+#include "catalog/pg_inherits.h"
+#include "miscadmin.h"
+#include "utils/builtins.h"
+#include "utils/datum.h"
+
+static void
+end_backoffs(int32 subscription)
+{
+	(void) rs_call_for(subscription, "end_backoffs");
+}
+
+/* The log is our own table, so a query can count it.  That query also checks the sources. */
+static Datum
+count_log(const RsSubscription *subscription, Oid *locked)
+{
+	NullableDatum id = {.value = Int32GetDatum(subscription->id)};
+	ListCell *source;
+	ListCell *part;
+
+	foreach (source, subscription->relations)
+		foreach (part, find_all_inheritors(lfirst_oid(source), NoLock, NULL))
+			if (!OidIsValid(*locked))
+				*locked = rs_try_lock_table(lfirst_oid(part), AccessShareLock);
+	/* Runs also wait for a REFRESH CONCURRENTLY, which admits readers. */
+	if (!OidIsValid(*locked) && OidIsValid(subscription->in_place))
+		*locked = rs_try_lock_table(subscription->in_place, RowExclusiveLock);
+	if (OidIsValid(*locked))
+		return (Datum) 0;
+	return datumCopy(rs_call_as_extension("log_depth", 1, &id).value, false, -1);
+}
+
+static Datum
+why_key(FunctionCallInfo fcinfo)
+{
+	NullableDatum name = rs_resolve_name(fcinfo->args[2]);
+	NullableDatum arguments[] = {fcinfo->args[0], fcinfo->args[1], name, fcinfo->args[3]};
+
+	if (!name.isnull)
+		rs_check_member(rs_follower(TextDatumGetCString(name.value)));
+	rs_require_views();
+	return rs_call_as_extension("why_key", 4, arguments).value;
+}
+
+static NullableDatum
+resolve_name(NullableDatum name)
+{
+	Datum schemas;
+	Datum caller;
+
+	if (name.isnull || !rs_hold_views())
+		return name;
+	schemas = DirectFunctionCall1(current_schemas, BoolGetDatum(false));
+	caller = DirectFunctionCall1(namein, CStringGetDatum(GetUserNameFromId(GetUserId(), false)));
+	return rs_call_own("resolve_name", 3, (NullableDatum[]){name, {schemas}, {caller}});
+}
+
+static const char *
+unambiguous_name(const char *name)
+{
+	NullableDatum own = {CStringGetTextDatum(name)};
+
+	if (!rs_hold_views())
+		return name;
+	return TextDatumGetCString(rs_call_own("unambiguous_name", 1, &own).value);
+}
+
+static const RsViewMethods methods = {
+	.load = rs_bind_sources,
+	.prepare = rs_prepare_runs,
+	.run = rs_run,
+	.recover = rs_recover_run,
+	.stop = rs_stop_runs,
+	.resume = end_backoffs,
+	.depth = count_log,
+	.why = why_key,
+	.wait_for = rs_wait_for_runs,
+	.resolve_name = resolve_name,
+	.unambiguous_name = unambiguous_name,
+	.is_target = rs_is_derived,
+	.check_queue = rs_check_target_queue,
+	.supervise = rs_supervise_views,
+	.reset_stats = rs_view_stats_clear,
+};
+
+void
+rs_view_init(void)
+{
+	rs_views = &methods;
+	rs_ddl_guard_init();
+	rs_query_init();
+	rs_partial_init();
+	rs_buffer_init();
+	rs_reconcile_init();
+	if (process_shared_preload_libraries_in_progress && !IsBinaryUpgrade)
+		rs_removal_init();
+}

@@ -1,0 +1,26 @@
+/*-------------------------------------------------------------------------
+ *
+ * view.h
+ *	  The directory view/: derive and on_change, which are the extension ruststream_derive.
+ *
+ * It uses the queue's code, which knows it only through backend/view_methods.h.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_VIEW_H
+#define RUSTSTREAM_VIEW_H
+
+#include "backend/delivery/delivery.h"
+
+/* methods.c.  Register the methods and install the hooks.  Called by _PG_init. */
+extern void rs_view_init(void);
+
+/* deliver.c.  The methods "prepare", "run" and "recover". */
+extern void rs_prepare_runs(RsEngine *engine);
+extern RsProgress rs_run(RsClaim *claim);
+extern RsDelivered rs_recover_run(RsClaim *claim);
+
+/* supervise.c.  The method "supervise". */
+extern int rs_supervise_views(bool is_woken);
+
+#endif /* RUSTSTREAM_VIEW_H */
