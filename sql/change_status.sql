@@ -125,7 +125,7 @@ CALL ruststream.wait('items', '0');
 SELECT ruststream.publish('ruststream_internal.change', '{}');
 SELECT ruststream.purge('ruststream_internal.change', '0');
 SELECT ruststream.redrive('item', subscription => 'items');
-SELECT ruststream.attach_queue('ruststream_internal.change', 'cause', delete_finished => true);
+SELECT ruststream.attach_queue('ruststream_internal.change', 'origin_xid', delete_finished => true);
 SELECT ruststream.detach_queue('ruststream_internal.change');
 SELECT ruststream.create_queue('jobs');
 CREATE FUNCTION job(payload jsonb) RETURNS void LANGUAGE sql AS '';

@@ -196,7 +196,7 @@ SELECT s.id, o.id AS source FROM ruststream_internal.subscription AS s
 JOIN ruststream_internal.source AS o ON o.subscription_id = s.id WHERE s.name = 'pass' \gset
 -- A running wait_for must also wait for a refresh that replaces a change, and notice a loss.
 BEGIN;
-INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, cause, failures, source_id, vals)
+INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, origin_xid, failures, source_id, vals)
 VALUES (:id, 'failed', now(), 0, '3', 1, :source, '{1}');
 SELECT ruststream.refresh('pass');
 SELECT ruststream_internal.first_awaited(ARRAY[:id], '4');

@@ -205,7 +205,7 @@ typedef struct RsClaimedRow
 	Oid table_oid;            /* row lock form: the row's location at the time of the claim */
 	ItemPointerData tid;
 	/* its ordering group had its turn, so it may not have been next in claim order */
-	bool is_of_walk;
+	bool is_from_group_scan;
 	bool has_ordering_group;
 	Datum ordering_group; /* the row's FIFO group or partition key */
 	bool has_others;
@@ -247,9 +247,9 @@ typedef struct RsDelivery
 
 	/* How the handler's call has ended (delivery/handle.c). */
 	RsAnswer answer;
-	ErrorData *error; /* why the delivery failed, in the claim's memory */
-	rs_cause cause;   /* whether the handler answered, or where the error was raised */
-	bool is_given_up; /* the handler was not called: see give_up.c */
+	ErrorData *error;         /* why the delivery failed, in the claim's memory */
+	rs_attempt_status status; /* whether the handler answered, or where the error was raised */
+	bool is_given_up;         /* the handler was not called: see give_up.c */
 
 	/* What follows for the row (delivery/settle/settle.c, recover.c). */
 	rs_settlement settlement;

@@ -53,14 +53,14 @@ rs_deadlock_init(void)
 }
 
 void
-rs_deadlock_begin_turn(void)
+rs_deadlock_lower_timeout(void)
 {
 	usual_timeout = DeadlockTimeout;
 	DeadlockTimeout = Max(usual_timeout / 100, 1);
 }
 
 void
-rs_deadlock_end_turn(void)
+rs_deadlock_restore_timeout(void)
 {
 	DeadlockTimeout = rs_usual_deadlock_timeout();
 	usual_timeout = 0;

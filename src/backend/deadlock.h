@@ -12,8 +12,8 @@
 extern void rs_deadlock_init(void);
 
 /* Lower deadlock_timeout, and restore it, so that a reload between two turns takes effect. */
-extern void rs_deadlock_begin_turn(void);
-extern void rs_deadlock_end_turn(void);
+extern void rs_deadlock_lower_timeout(void);
+extern void rs_deadlock_restore_timeout(void);
 
 /* Return deadlock_timeout as it is configured, in any process. */
 extern int rs_usual_deadlock_timeout(void);

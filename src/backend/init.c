@@ -105,7 +105,7 @@ _PG_init(void)
 		return;
 
 	rs_shared_init();
-	rs_ends_init();
+	rs_crashes_init();
 	rs_database_init();
 	rs_launcher_register();
 }

@@ -415,9 +415,10 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	X(RS_OP_ORDERING_GROUPS_BEHIND, "ordering_groups_behind")                                      \
 	X(RS_OP_GROUPS, "groups") /* the same two for FIFO groups, without jumps */                    \
 	X(RS_OP_GROUPS_BEHIND, "groups_behind")                                                        \
-	X(RS_OP_TURNS, "turns") /* a candidate for each of the first :limit partition keys */          \
-	X(RS_OP_TURNS_BEHIND, "turns_behind") /* the same, for the keys after a given one */           \
-	X(RS_OP_TURNS_NEAR, "turns_near")     /* the same, but only from the next rows of the index */ \
+	X(RS_OP_NEXT_KEYS, "next_keys") /* a candidate for each of the first :limit partition keys */  \
+	X(RS_OP_NEXT_KEYS_BEHIND, "next_keys_behind") /* the same, for the keys after a given one */   \
+	X(RS_OP_NEXT_KEYS_NEAR,                                                                        \
+	  "next_keys_near") /* the same, but only from the next rows of the index */                   \
 	/* an ordering group's due time and the end of its lease */                                    \
 	X(RS_OP_ORDERING_GROUP_WAITS, "ordering_group_waits")                                          \
 	/* the id of an ordering group's leased row, or of its head */                                 \
@@ -430,7 +431,7 @@ extern bool rs_key_column(const char *lock_key, int n, const char **start, size_
 	/* the head of an ordering group, as such a candidate */                                       \
 	X(RS_OP_ORDERING_GROUP_CANDIDATE, "ordering_group_candidate")                                  \
 	/* the first candidate outside any ordering group */                                           \
-	X(RS_OP_LOOSE_CANDIDATE, "loose_candidate")                                                    \
+	X(RS_OP_KEYLESS_CANDIDATE, "keyless_candidate")                                                \
 	X(RS_OP_TAKE_ROW, "take_row") /* take one candidate, and return it like a claim */             \
 	X(RS_OP_TAKE_PAYLOAD, "take_payload")                                                          \
 	X(RS_OP_NEXT_DUE, "next_due")   /* when the next row is due; NULL: no row waits */             \
@@ -630,13 +631,13 @@ extern int rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index 
 /* ----------------------------------------------------------------- settle.c */
 
 /* How a delivery ended, before the subscription's settings (rs_policy) are applied. */
-typedef enum rs_cause
+typedef enum rs_attempt_status
 {
-	RS_CAUSE_ANSWER,       /* the handler returned an outcome */
-	RS_CAUSE_ERROR,        /* the handler failed */
-	RS_CAUSE_DECODE_ERROR, /* the row did not decode */
-	RS_CAUSE_SETTLE_ERROR  /* the ack's settlement or COMMIT failed */
-} rs_cause;
+	RS_ATTEMPT_ANSWERED,     /* the handler returned an outcome */
+	RS_ATTEMPT_ERROR,        /* the handler failed */
+	RS_ATTEMPT_DECODE_ERROR, /* the row did not decode */
+	RS_ATTEMPT_SETTLE_ERROR  /* the ack's settlement or COMMIT failed */
+} rs_attempt_status;
 
 typedef struct rs_policy
 {
@@ -680,10 +681,11 @@ typedef struct rs_settlement
 
 /*
  * Decide how to settle one delivery.  The arguments "answer" and has_answer_delay (the handler
- * returned a delay) are used only with RS_CAUSE_ANSWER.  "attempt" is 1 for the first delivery.
+ * returned a delay) are used only with RS_ATTEMPT_ANSWERED.  "attempt" is 1 for the first delivery.
  */
-extern rs_settlement rs_settle(const rs_table *table, const rs_policy *policy, rs_cause cause,
-							   rs_outcome answer, bool has_answer_delay, int64_t attempt);
+extern rs_settlement rs_settle(const rs_table *table, const rs_policy *policy,
+							   rs_attempt_status status, rs_outcome answer, bool has_answer_delay,
+							   int64_t attempt);
 
 /* ------------------------------------------------------------------- time.c */
 

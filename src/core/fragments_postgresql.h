@@ -156,7 +156,7 @@
 #define OF_FREE_CANDIDATES                                                                         \
 	(CANDIDATE, KEY_IS_FREE NOT_SKIPPED, CLAIM_ORDER, " LIMIT :limit" LOCK_ROWS)
 
-#define OF_LOOSE_CANDIDATES                                                                        \
+#define OF_KEYLESS_CANDIDATES                                                                      \
 	(CANDIDATE, OF_NO_KEY KEY_IS_FREE NOT_SKIPPED, IN_CLAIM_ORDER(KEY_FIRST),                      \
 	 " LIMIT :limit" LOCK_ROWS)
 

@@ -78,7 +78,7 @@
 #define BY_LEVEL(found, ordering_group, levels, limit)                                             \
 	levels OF_EACH_LEVEL, IN_ONE(found, ordering_group OF_LEVEL), END_LEVELS limit
 #define GROUPS_LEVELS LEVELS("", "")
-#define LOOSE_LEVELS LEVELS(OF_NO_KEY, KEY_FIRST)
+#define KEYLESS_LEVELS LEVELS(OF_NO_KEY, KEY_FIRST)
 
 #define LIMIT " LIMIT :limit"
 
@@ -90,12 +90,12 @@ static const char *const candidates_by_level[] = {BY_LEVEL(OF_CANDIDATES, "", GR
 												  NULL};
 static const char *const free_candidates_by_level[] = {
 	BY_LEVEL(OF_FREE_CANDIDATES, "", GROUPS_LEVELS, LIMIT), NULL};
-static const char *const claim_loose_row_by_level[] = {BY_LEVEL(CLAIM_ROW, "", LOOSE_LEVELS, LIMIT),
-													   NULL};
-static const char *const claim_loose_payload_by_level[] = {
-	BY_LEVEL(CLAIM_PAYLOAD, "", LOOSE_LEVELS, LIMIT), NULL};
-static const char *const loose_by_level[] = {BY_LEVEL(OF_LOOSE_CANDIDATES, "", LOOSE_LEVELS, LIMIT),
-											 NULL};
+static const char *const claim_keyless_row_by_level[] = {
+	BY_LEVEL(CLAIM_ROW, "", KEYLESS_LEVELS, LIMIT), NULL};
+static const char *const claim_keyless_payload_by_level[] = {
+	BY_LEVEL(CLAIM_PAYLOAD, "", KEYLESS_LEVELS, LIMIT), NULL};
+static const char *const keyless_by_level[] = {
+	BY_LEVEL(OF_KEYLESS_CANDIDATES, "", KEYLESS_LEVELS, LIMIT), NULL};
 
 /* SELECT pg_catalog.count(*) FROM (.. the first :limit due rows ..) AS ruststream_due */
 #define OF_COUNT ("1", "", CLAIM_ORDER, LIMIT)
@@ -195,21 +195,21 @@ static const char *const take_key_payload_by_level[] =
  * WITH RECURSIVE
  * ruststream_few_come_due AS (.. the keys of the first 1,001 rows of the list ..),
  * ruststream_ready (ordering_group) AS (.. a skip scan of those with undelayed rows ..),
- * ruststream_walk (ordering_group, id, due, published, xid, waiting, earliest) AS (
+ * ruststream_scan (ordering_group, id, due, published, xid, waiting, earliest) AS (
  *     .. the first row of the first ordering group ..
- *     UNION ALL SELECT .. FROM ruststream_walk CROSS JOIN LATERAL (
+ *     UNION ALL SELECT .. FROM ruststream_scan CROSS JOIN LATERAL (
  *         (.. the first row of the next ordering group, unless the step jumps ..)
  *         UNION ALL (.. the first row of the one to which it jumps ..)) AS ruststream_next
  *     WHERE .. the ordering group is before :last_key ..)
- * SELECT .. the id of the head .., NULL::pg_catalog.text, ruststream_walk.ordering_group,
+ * SELECT .. the id of the head .., NULL::pg_catalog.text, ruststream_scan.ordering_group,
  *     .. ARRIVAL ..
- * FROM ruststream_walk LIMIT :limit
+ * FROM ruststream_scan LIMIT :limit
  *
  * PostgreSQL evaluates only as much of each WITH query as the steps read, and only once.
  */
 #define AFTER(ordering_group) WHERE " " ORDERING_GROUP " OPERATOR(pg_catalog.>) " ordering_group
 #define AFTER_GIVEN AFTER("[fifo::group][!fifo::partition_key]")
-#define AFTER_STEP AFTER("ruststream_walk.ordering_group")
+#define AFTER_STEP AFTER("ruststream_scan.ordering_group")
 #define FIRST_ROW(which)                                                                           \
 	"(SELECT " ORDERING_GROUP                                                                      \
 	", ruststream_row.{id}, " ARRIVAL OF_ALL_ORDERING_GROUPS which ORDERING_GROUP_ORDER " LIMIT "  \
@@ -257,9 +257,9 @@ static const char *const take_key_payload_by_level[] =
 /*
  * The number of waiting ordering groups and their earliest time, including that of this step.
  */
-#define WAITS "(ruststream_walk.due OPERATOR(pg_catalog.>) :now) IS TRUE"
-#define WAITING "(ruststream_walk.waiting OPERATOR(pg_catalog.+) (" WAITS ")::pg_catalog.int4)"
-#define EARLIEST "LEAST(ruststream_walk.earliest, CASE WHEN " WAITS " THEN ruststream_walk.due END)"
+#define WAITS "(ruststream_scan.due OPERATOR(pg_catalog.>) :now) IS TRUE"
+#define WAITING "(ruststream_scan.waiting OPERATOR(pg_catalog.+) (" WAITS ")::pg_catalog.int4)"
+#define EARLIEST "LEAST(ruststream_scan.earliest, CASE WHEN " WAITS " THEN ruststream_scan.due END)"
 #define JUMPS "(" WAITING " OPERATOR(pg_catalog.>=) 5)"
 
 /* The next ordering group with an undelayed row is the bound at which the scan can end. */
@@ -272,8 +272,8 @@ static const char *const take_key_payload_by_level[] =
 /* Without the delay index, the bound is a NULL of the ordering group's type. */
 #define BOUND                                                                                      \
 	"(SELECT [delay_index:(SELECT ruststream_ready.ordering_group FROM ruststream_ready"           \
-	" WHERE ruststream_ready.ordering_group OPERATOR(pg_catalog.>) ruststream_walk.ordering_group" \
-	" LIMIT 1)][!delay_index:CASE WHEN false THEN ruststream_walk.ordering_group END] "            \
+	" WHERE ruststream_ready.ordering_group OPERATOR(pg_catalog.>) ruststream_scan.ordering_group" \
+	" LIMIT 1)][!delay_index:CASE WHEN false THEN ruststream_scan.ordering_group END] "            \
 	"WHERE " JUMPS " OFFSET 0) AS ruststream_bound (ordering_group)"
 #define BELOW_BOUND                                                                                \
 	WHERE " (" ORDERING_GROUP " OPERATOR(pg_catalog.<) ruststream_bound.ordering_group)"
@@ -292,51 +292,51 @@ static const char *const take_key_payload_by_level[] =
 		" AS ruststream_first"
 
 #define STEPS(first, condition)                                                                    \
-	"ruststream_walk (ordering_group, id, due, published, xid, waiting, earliest)"                 \
+	"ruststream_scan (ordering_group, id, due, published, xid, waiting, earliest)"                 \
 	" AS (SELECT ruststream_first.*, 0,"                                                           \
 	" NULL::pg_catalog.timestamptz FROM " FIRST_ROW(first),                                        \
 		" AS ruststream_first UNION ALL SELECT ruststream_next.*, " WAITING ", " EARLIEST          \
-		" FROM ruststream_walk CROSS JOIN LATERAL (",                                              \
+		" FROM ruststream_scan CROSS JOIN LATERAL (",                                              \
 		FIRST_ROW(AFTER_STEP condition)
 #define END_STEPS                                                                                  \
 	") AS ruststream_next[!fifo: WHERE"                                                            \
-	" (ruststream_walk.ordering_group OPERATOR(pg_catalog.>=) :last_key) IS NOT TRUE])"
+	" (ruststream_scan.ordering_group OPERATOR(pg_catalog.>=) :last_key) IS NOT TRUE])"
 
 /* The first row is the head, unless it waits and its key has a less urgent row that is due. */
-#define STEP_ARRIVAL "ruststream_walk.due, ruststream_walk.published, ruststream_walk.xid"
+#define STEP_ARRIVAL "ruststream_scan.due, ruststream_scan.published, ruststream_scan.xid"
 #define FIRST_ROWS                                                                                 \
-	END_STEPS " SELECT ruststream_walk.id, NULL::pg_catalog.text,"                                 \
-			  " ruststream_walk.ordering_group, " STEP_ARRIVAL " FROM ruststream_walk" LIMIT
+	END_STEPS " SELECT ruststream_scan.id, NULL::pg_catalog.text,"                                 \
+			  " ruststream_scan.ordering_group, " STEP_ARRIVAL " FROM ruststream_scan" LIMIT
 #define OF_ORDERING_GROUP                                                                          \
-	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) ruststream_walk.ordering_group"
+	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) ruststream_scan.ordering_group"
 #define OF_DUE_HEAD ("ruststream_row.{id}, " ARRIVAL, NOT_QUARANTINED, CLAIM_ORDER, ONE)
 #define HEADS_BY_LEVEL                                                                             \
 	END_STEPS                                                                                      \
 	" SELECT ruststream_head.id, NULL::pg_catalog.text,"                                           \
-	" ruststream_walk.ordering_group, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"        \
+	" ruststream_scan.ordering_group, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"        \
 	" ELSE ruststream_head.due END, ruststream_head.published, ruststream_head.xid"                \
-	" FROM ruststream_walk LEFT JOIN LATERAL ("                                                    \
-	"SELECT ruststream_walk.id, " STEP_ARRIVAL " WHERE NOT " WAITS " UNION ALL (",                 \
+	" FROM ruststream_scan LEFT JOIN LATERAL ("                                                    \
+	"SELECT ruststream_scan.id, " STEP_ARRIVAL " WHERE NOT " WAITS " UNION ALL (",                 \
 		BY_LEVEL(OF_DUE_HEAD, OF_ORDERING_GROUP, LEVELS(OF_ORDERING_GROUP, ""), ONE),              \
 		") LIMIT 1) AS ruststream_head (id, due, published, xid) ON true" LIMIT
 
-#define WALK(first) "WITH RECURSIVE ", STEPS(first, ""), FIRST_ROWS
-#define WALK_GROUPS(first) "WITH RECURSIVE ", STEPS(first, " AND NOT " JUMPS), JUMP, FIRST_ROWS
-#define WALK_KEYS(first, few)                                                                      \
+#define SCAN(first) "WITH RECURSIVE ", STEPS(first, ""), FIRST_ROWS
+#define SCAN_GROUPS(first) "WITH RECURSIVE ", STEPS(first, " AND NOT " JUMPS), JUMP, FIRST_ROWS
+#define SCAN_KEYS(first, few)                                                                      \
 	"WITH RECURSIVE ", LIST(few), READY_FROM(NEXT_UNDELAYED(first)),                               \
 		STEPS(first, " AND NOT " JUMPS), JUMP
 
-static const char *const all_ordering_groups[] = {WALK(ANY_ORDERING_GROUP), NULL};
-static const char *const ordering_groups_behind[] = {WALK(AFTER_GIVEN), NULL};
-static const char *const groups_by_delay[] = {WALK_GROUPS(ANY_ORDERING_GROUP), NULL};
-static const char *const groups_behind_by_delay[] = {WALK_GROUPS(AFTER_GIVEN), NULL};
-static const char *const keys_by_delay[] = {WALK_KEYS(ANY_ORDERING_GROUP, FEW_BY_DELAY), FIRST_ROWS,
+static const char *const all_ordering_groups[] = {SCAN(ANY_ORDERING_GROUP), NULL};
+static const char *const ordering_groups_behind[] = {SCAN(AFTER_GIVEN), NULL};
+static const char *const groups_by_delay[] = {SCAN_GROUPS(ANY_ORDERING_GROUP), NULL};
+static const char *const groups_behind_by_delay[] = {SCAN_GROUPS(AFTER_GIVEN), NULL};
+static const char *const keys_by_delay[] = {SCAN_KEYS(ANY_ORDERING_GROUP, FEW_BY_DELAY), FIRST_ROWS,
 											NULL};
-static const char *const keys_behind_by_delay[] = {WALK_KEYS(AFTER_GIVEN, FEW_BY_DELAY), FIRST_ROWS,
+static const char *const keys_behind_by_delay[] = {SCAN_KEYS(AFTER_GIVEN, FEW_BY_DELAY), FIRST_ROWS,
 												   NULL};
-static const char *const keys_by_level[] = {WALK_KEYS(ANY_ORDERING_GROUP, FEW_BY_LEVEL),
+static const char *const keys_by_level[] = {SCAN_KEYS(ANY_ORDERING_GROUP, FEW_BY_LEVEL),
 											HEADS_BY_LEVEL, NULL};
-static const char *const keys_behind_by_level[] = {WALK_KEYS(AFTER_GIVEN, FEW_BY_LEVEL),
+static const char *const keys_behind_by_level[] = {SCAN_KEYS(AFTER_GIVEN, FEW_BY_LEVEL),
 												   HEADS_BY_LEVEL, NULL};
 
 /*
@@ -378,9 +378,9 @@ static const char *const next_due_by_level[] = {
 
 const rs_catalogue_variant rs_postgresql_variants[] = {
 	{RS_OP_CLAIM_ROW, OTHERS, LEVELLED, claim_row_by_level},
-	{RS_OP_CLAIM_ROW, KEYS, LEVELLED, claim_loose_row_by_level},
+	{RS_OP_CLAIM_ROW, KEYS, LEVELLED, claim_keyless_row_by_level},
 	{RS_OP_CLAIM_PAYLOAD, OTHERS, LEVELLED, claim_payload_by_level},
-	{RS_OP_CLAIM_PAYLOAD, KEYS, LEVELLED, claim_loose_payload_by_level},
+	{RS_OP_CLAIM_PAYLOAD, KEYS, LEVELLED, claim_keyless_payload_by_level},
 	{RS_OP_CANDIDATES, 0, LEVELLED, candidates_by_level},
 	{RS_OP_FREE_CANDIDATES, 0, LEVELLED, free_candidates_by_level},
 	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, PLAIN | DELAYED, claim_key_row},
@@ -391,7 +391,7 @@ const rs_catalogue_variant rs_postgresql_variants[] = {
 	{RS_OP_ORDERING_GROUP_FIRST, KEYS, LEVELLED, key_first_by_level},
 	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, PLAIN | DELAYED, key_candidate},
 	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, LEVELLED, key_candidate_by_level},
-	{RS_OP_LOOSE_CANDIDATE, 0, LEVELLED, loose_by_level},
+	{RS_OP_KEYLESS_CANDIDATE, 0, LEVELLED, keyless_by_level},
 	{RS_OP_TAKE_ROW, KEYS, PLAIN | DELAYED, take_key_row},
 	{RS_OP_TAKE_ROW, KEYS, LEVELLED, take_key_row_by_level},
 	{RS_OP_TAKE_PAYLOAD, KEYS, PLAIN | DELAYED, take_key_payload},

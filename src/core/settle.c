@@ -100,17 +100,18 @@ tries_again(rs_outcome outcome)
 
 /* Return the requested outcome, before the table's roles and max_attempts are considered. */
 static rs_outcome
-wanted_outcome(const rs_table *table, const rs_policy *policy, rs_cause cause, rs_outcome answer)
+wanted_outcome(const rs_table *table, const rs_policy *policy, rs_attempt_status status,
+			   rs_outcome answer)
 {
-	switch (cause)
+	switch (status)
 	{
-		case RS_CAUSE_ANSWER:
+		case RS_ATTEMPT_ANSWERED:
 			return answer;
-		case RS_CAUSE_DECODE_ERROR:
+		case RS_ATTEMPT_DECODE_ERROR:
 			return policy->on_decode_error;
-		case RS_CAUSE_SETTLE_ERROR:
+		case RS_ATTEMPT_SETTLE_ERROR:
 			return rs_on_settle_error(table, policy);
-		case RS_CAUSE_ERROR:
+		case RS_ATTEMPT_ERROR:
 			break;
 	}
 	return policy->on_error;
@@ -141,22 +142,22 @@ operation_of(rs_form form, rs_outcome outcome, const rs_policy *policy)
 }
 
 static const rs_step *
-steps_of(const form_steps *from, rs_cause cause, rs_outcome outcome)
+steps_of(const form_steps *from, rs_attempt_status status, rs_outcome outcome)
 {
-	if (cause == RS_CAUSE_SETTLE_ERROR)
+	if (status == RS_ATTEMPT_SETTLE_ERROR)
 		return from->after_failed_ack;
-	if (cause != RS_CAUSE_ANSWER && from->after_error != NULL)
+	if (status != RS_ATTEMPT_ANSWERED && from->after_error != NULL)
 		return from->after_error;
 	return from->endings[outcome];
 }
 
 rs_settlement
-rs_settle(const rs_table *table, const rs_policy *policy, rs_cause cause, rs_outcome answer,
-		  bool has_answer_delay, int64_t attempt)
+rs_settle(const rs_table *table, const rs_policy *policy, rs_attempt_status status,
+		  rs_outcome answer, bool has_answer_delay, int64_t attempt)
 {
-	rs_settlement result = {.outcome = wanted_outcome(table, policy, cause, answer)};
+	rs_settlement result = {.outcome = wanted_outcome(table, policy, status, answer)};
 	rs_form form = rs_table_form(table);
-	bool is_answer = cause == RS_CAUSE_ANSWER;
+	bool is_answer = status == RS_ATTEMPT_ANSWERED;
 
 	if (result.outcome == RS_OUTCOME_DEAD_LETTER && !policy->has_dead_letter)
 	{
@@ -184,7 +185,7 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_cause cause, rs_out
 	result.counts_attempt = form == RS_FORM_ROW_LOCK && tries_again(result.outcome) &&
 							table->column[RS_ROLE_ATTEMPT] != NULL;
 	result.operation = operation_of(form, result.outcome, policy);
-	result.steps = steps_of(&steps_of_form[form][policy->transactional], cause, result.outcome);
+	result.steps = steps_of(&steps_of_form[form][policy->transactional], status, result.outcome);
 	return result;
 }
 

@@ -32,8 +32,8 @@
 #define CLAIM_HEADS(carried)                                                                       \
 	EACH_GIVEN ORDERING_GROUP_HEAD(CLAIMED(carried) ROW_TID) GIVEN_IF_FIRST END_GIVEN
 
-#define TURN_ORDER IN_CLAIM_ORDER(KEY_FIRST)
-#define TURN_COLUMNS                                                                               \
+#define HEAD_ORDER IN_CLAIM_ORDER(KEY_FIRST)
+#define KEY_HEAD_COLUMNS                                                                           \
 	"ruststream_row.{id}, ruststream_row.{partition_key}"                                          \
 	"[locked_until:, ruststream_row.{locked_until}][retry_after:, ruststream_row.{retry_after}]"   \
 	"[published_at:, ruststream_row.{published_at}], ruststream_row.xmin"
@@ -45,34 +45,34 @@
  * The window has no ORDER BY, which is expensive to start.  It counts in the order of the index
  * scan, and another order would only change when the search gives up.
  */
-#define NEXT_TURN(which)                                                                           \
+#define KEY_HEAD(which)                                                                            \
 	"SELECT ruststream_row.{id}, ruststream_row.{partition_key}, " ARRIVAL                         \
-	" FROM (SELECT " TURN_COLUMNS "[retry_after:, pg_catalog.row_number() OVER"                    \
+	" FROM (SELECT " KEY_HEAD_COLUMNS "[retry_after:, pg_catalog.row_number() OVER"                \
 	" (ROWS UNBOUNDED PRECEDING) AS ruststream_number] FROM {table} AS "                           \
-	"ruststream_row{}" READ_GROUP UNPROCESSED which TURN_ORDER " OFFSET 0)"                        \
+	"ruststream_row{}" READ_GROUP UNPROCESSED which HEAD_ORDER " OFFSET 0)"                        \
 	" AS ruststream_row{}[retry_after:" WHERE " (ruststream_row.ruststream_number"                 \
 	" OPERATOR(pg_catalog.>=) 20 OR (ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now)"    \
 	" IS NOT TRUE)]" UNLEASED NOT_LISTED " LIMIT 1"
-#define FIRST_TURN NEXT_TURN(WHERE " ruststream_row.{partition_key} IS NOT NULL")
-#define TURN_BEHIND NEXT_TURN(KEYS_BEHIND)
-#define SECOND_TURN                                                                                \
-	NEXT_TURN(WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) ruststream_turn.key")
-#define LOOSE_TURN                                                                                 \
+#define FIRST_KEY_HEAD KEY_HEAD(WHERE " ruststream_row.{partition_key} IS NOT NULL")
+#define KEY_HEAD_BEHIND KEY_HEAD(KEYS_BEHIND)
+#define NEXT_KEY_HEAD                                                                              \
+	KEY_HEAD(WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) ruststream_keys.key")
+#define KEYLESS_HEAD                                                                               \
 	FIND((CANDIDATE                                                                                \
 		  ", NULL::pg_catalog.timestamptz, NULL::pg_catalog.timestamptz, NULL::pg_catalog.xid",    \
-		  OF_NO_KEY, TURN_ORDER, " LIMIT 1"),                                                      \
+		  OF_NO_KEY, HEAD_ORDER, " LIMIT 1"),                                                      \
 		 "")
-#define TURNS(first)                                                                               \
-	"WITH RECURSIVE ruststream_turn (id, key, due, published, xid) AS ((" first ") UNION ALL"      \
-	" SELECT ruststream_next.* FROM ruststream_turn CROSS JOIN LATERAL (" SECOND_TURN ")"          \
-	" AS ruststream_next WHERE (ruststream_turn.due OPERATOR(pg_catalog.>) :now) IS NOT TRUE)"     \
-	" SELECT id, NULL::pg_catalog.text, key, due, published, xid FROM ruststream_turn UNION ALL "  \
-	"(" LOOSE_TURN ") LIMIT :limit"
+#define NEXT_KEYS(first)                                                                           \
+	"WITH RECURSIVE ruststream_keys (id, key, due, published, xid) AS ((" first ") UNION ALL"      \
+	" SELECT ruststream_next.* FROM ruststream_keys CROSS JOIN LATERAL (" NEXT_KEY_HEAD ")"        \
+	" AS ruststream_next WHERE (ruststream_keys.due OPERATOR(pg_catalog.>) :now) IS NOT TRUE)"     \
+	" SELECT id, NULL::pg_catalog.text, key, due, published, xid FROM ruststream_keys UNION ALL "  \
+	"(" KEYLESS_HEAD ") LIMIT :limit"
 
-/* Reading ten rows takes about as long as a step of TURNS. */
+/* Reading ten rows takes about as long as a step of NEXT_KEYS. */
 #define NEAR_ROWS                                                                                  \
-	FIND((TURN_COLUMNS, KEYS_BEHIND, TURN_ORDER, " LIMIT :limit OPERATOR(pg_catalog.*) 10"), "")
-#define NEAR_TURNS                                                                                 \
+	FIND((KEY_HEAD_COLUMNS, KEYS_BEHIND, HEAD_ORDER, " LIMIT :limit OPERATOR(pg_catalog.*) 10"), "")
+#define NEXT_KEYS_NEAR                                                                             \
 	"SELECT DISTINCT ON (ruststream_row.{partition_key}) " CANDIDATE ", " ARRIVAL                  \
 	" FROM (" NEAR_ROWS ")"                                                                        \
 	" AS ruststream_row{}" DUE UNLEASED NOT_LISTED                                                 \
@@ -282,19 +282,21 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * A candidate for each partition key in the order of the keys, and then a row without a key.
 	 * If a candidate is not due, the statement has given up, and the later keys are missing.
 	 *
-	 * WITH RECURSIVE ruststream_turn (id, key, due, published, xid) AS (
+	 * WITH RECURSIVE ruststream_keys (id, key, due, published, xid) AS (
 	 *     (.. the first due row of the first key ..)
-	 *     UNION ALL SELECT ruststream_next.* FROM ruststream_turn
+	 *     UNION ALL SELECT ruststream_next.* FROM ruststream_keys
 	 *     CROSS JOIN LATERAL (.. the first due row after that key ..) AS ruststream_next
-	 *     WHERE .. ruststream_turn is due ..)
-	 * SELECT id, NULL::pg_catalog.text, key, due, published, xid FROM ruststream_turn
+	 *     WHERE .. ruststream_keys is due ..)
+	 * SELECT id, NULL::pg_catalog.text, key, due, published, xid FROM ruststream_keys
 	 * UNION ALL (.. the first row without a key, even if it is not due ..)
 	 * LIMIT :limit
 	 */
-	[RS_OP_TURNS] = {.statements = {TURNS(FIRST_TURN)}, .forms = CLAIMING, .ordering = KEYS},
-	[RS_OP_TURNS_BEHIND] = {.statements = {TURNS(TURN_BEHIND)},
-							.forms = CLAIMING,
-							.ordering = KEYS},
+	[RS_OP_NEXT_KEYS] = {.statements = {NEXT_KEYS(FIRST_KEY_HEAD)},
+						 .forms = CLAIMING,
+						 .ordering = KEYS},
+	[RS_OP_NEXT_KEYS_BEHIND] = {.statements = {NEXT_KEYS(KEY_HEAD_BEHIND)},
+								.forms = CLAIMING,
+								.ordering = KEYS},
 
 	/*
 	 * SELECT DISTINCT ON (ruststream_row."partition_key") .. a candidate .. FROM (
@@ -304,7 +306,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE .. the row is due ..
 	 * ORDER BY ruststream_row."partition_key" LIMIT :limit
 	 */
-	[RS_OP_TURNS_NEAR] = {.statements = {NEAR_TURNS}, .forms = CLAIMING, .ordering = KEYS},
+	[RS_OP_NEXT_KEYS_NEAR] = {.statements = {NEXT_KEYS_NEAR}, .forms = CLAIMING, .ordering = KEYS},
 
 	/*
 	 * SELECT ruststream_row."retry_after"::pg_catalog.timestamptz,
@@ -339,9 +341,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * ..)
 	 */
 	[RS_OP_ORDERING_GROUP_CANDIDATE] = {.statements = {""}, .forms = KEYED, .ordering = KEYS},
-	[RS_OP_LOOSE_CANDIDATE] = {.statements = {FIND(OF_LOOSE_CANDIDATES, DUE)},
-							   .forms = KEYED,
-							   .ordering = KEYS},
+	[RS_OP_KEYLESS_CANDIDATE] = {.statements = {FIND(OF_KEYLESS_CANDIDATES, DUE)},
+								 .forms = KEYED,
+								 .ordering = KEYS},
 
 	/*
 	 * Like RS_OP_CANDIDATES, but only rows whose key no other session holds:

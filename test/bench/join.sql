@@ -51,7 +51,7 @@ BEGIN
 		END LOOP;
 		seconds := date_part('epoch', clock_timestamp()) - began;
 		EXIT WHEN is_behind AND NOT EXISTS (SELECT FROM ruststream_internal.waiting WHERE lane = 'bulk')
-			AND NOT EXISTS (SELECT FROM ruststream_internal.progress WHERE refresh_cause IS NOT NULL);
+			AND NOT EXISTS (SELECT FROM ruststream_internal.progress WHERE refresh_origin_xid IS NOT NULL);
 		INSERT INTO measured VALUES (what, i, seconds);
 	END LOOP;
 END $$;

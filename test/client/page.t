@@ -37,7 +37,7 @@ my $browser = Browser->new;
 
 sub tab { return $browser->click(qq{.tabs [data-choice='{"state":"$_[0]"}']}); }
 
-# Wait until the text of an element matches.  A busy server may omit a figure from one answer.
+# Wait until the text of an element matches.  A busy server may omit a metric from one answer.
 sub shows
 {
 	my ($selector, $pattern, $what) = @_;
@@ -96,7 +96,7 @@ is($browser->value(q{performance.getEntriesByType('resource').filter(one => !one
 # An opened payload stays open while the page updates itself.
 $browser->click('summary');
 app(q{SELECT ruststream.publish('mails', '{}', delay => '1 h')});
-ok($browser->wait_for(q{/waiting\s*1/.test(document.querySelector('.figures').innerText)}), 'the page updates itself');
+ok($browser->wait_for(q{/waiting\s*1/.test(document.querySelector('.metrics').innerText)}), 'the page updates itself');
 ok($browser->value(q{document.querySelector('details').open}), '.. and keeps expanded payloads open');
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), '.. and fits on a phone');
@@ -201,7 +201,7 @@ if (has_extension())
 	ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar vanishes at the end');
 	ok(!$browser->value(qq{document.querySelector("@{[ button('verify') ]}")}), 'on_change has nothing to verify');
 	refresh();
-	shows('.figures', qr/oldest\s+\d/, '.. but can be refreshed, and then shows the age of that work');
+	shows('.metrics', qr/oldest\s+\d/, '.. but can be refreshed, and then shows the age of that work');
 }
 
 app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)}, q{INSERT INTO calls (payload, retry_after, published_at) VALUES ('{}', now() - interval '1 h', now() - interval '1 h')});
@@ -235,14 +235,14 @@ if (has_extension())
 	$browser->click(button('verify'));
 	shows('[data-key=Verify]', qr/No key differs/, '.. as verify confirms');
 
-	unlike($browser->value(q{document.querySelector('.figures').innerText}), qr/periodic/, 'a view without the clock has no periodic refreshes');
+	unlike($browser->value(q{document.querySelector('.metrics').innerText}), qr/periodic/, 'a view without the clock has no periodic refreshes');
 	app(q{CREATE MATERIALIZED VIEW recent AS SELECT id FROM "<b>sale" WHERE now() > '2020-01-01'},
 		q{SELECT ruststream.derive('recent', workers => 0)}, q{CALL ruststream.drain('recent')});
 	$browser->go("$place#");
 	shows('.row[href="#recent"]', qr/last periodic refresh (just now|\d+ \w+ ago)/, 'the overview shows the last periodic refresh');
 	ok($browser->wait_for("/the clock: source/.test($graph)"), '.. and the clock as a source');
 	$browser->click('.row[href="#recent"]');
-	shows('.figures', qr/last periodic refresh\s+(just now|\d+ \w+ ago)/, '.. and so does the page of the subscription');
+	shows('.metrics', qr/last periodic refresh\s+(just now|\d+ \w+ ago)/, '.. and so does the page of the subscription');
 	$browser->click(button('verify'));
 	shows('[data-key=Verify]', qr/No key differs/, '.. which can verify a materialized view');
 

@@ -59,7 +59,7 @@ is(status('GET', "${place}page.c"), 404, 'other paths are not found');
 my (undef, $overview) = ask('GET', "${place}api/overview");
 my ($jobs) = grep { $_->{subscription} eq 'jobs' } @{ $overview->{subscriptions} };
 is_deeply([ @$jobs{qw(queue state ready waiting dead delivered failed)} ],
-	[ 'app.jobs', 'no_workers', 1, 1, 2, 5, 2 ], 'the overview has figures');
+	[ 'app.jobs', 'no_workers', 1, 1, 2, 5, 2 ], 'the overview has metrics');
 is(scalar @{ $jobs->{delivered_by_minute} }, 60, '.. and the last hour');
 ok(!$overview->{allows_actions}, '.. and says that actions are disabled');
 

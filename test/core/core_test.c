@@ -245,18 +245,18 @@ print_settlements(const char *label, const rs_table *table, const rs_policy *pol
 	for (int answer = 0; answer < RS_OUTCOME_COUNT; answer++)
 	{
 		snprintf(how, sizeof(how), "answer %s", rs_outcome_word((rs_outcome) answer));
-		print_settlement(
-			how, rs_settle(table, policy, RS_CAUSE_ANSWER, (rs_outcome) answer, false, attempt));
+		print_settlement(how, rs_settle(table, policy, RS_ATTEMPT_ANSWERED, (rs_outcome) answer,
+										false, attempt));
 	}
 	print_settlement(
 		"answer retry_after with its delay",
-		rs_settle(table, policy, RS_CAUSE_ANSWER, RS_OUTCOME_RETRY_AFTER, true, attempt));
+		rs_settle(table, policy, RS_ATTEMPT_ANSWERED, RS_OUTCOME_RETRY_AFTER, true, attempt));
 	print_settlement("error",
-					 rs_settle(table, policy, RS_CAUSE_ERROR, RS_OUTCOME_ACK, false, attempt));
-	print_settlement("decode error", rs_settle(table, policy, RS_CAUSE_DECODE_ERROR, RS_OUTCOME_ACK,
-											   false, attempt));
-	print_settlement("settle error", rs_settle(table, policy, RS_CAUSE_SETTLE_ERROR, RS_OUTCOME_ACK,
-											   false, attempt));
+					 rs_settle(table, policy, RS_ATTEMPT_ERROR, RS_OUTCOME_ACK, false, attempt));
+	print_settlement("decode error", rs_settle(table, policy, RS_ATTEMPT_DECODE_ERROR,
+											   RS_OUTCOME_ACK, false, attempt));
+	print_settlement("settle error", rs_settle(table, policy, RS_ATTEMPT_SETTLE_ERROR,
+											   RS_OUTCOME_ACK, false, attempt));
 }
 
 static rs_policy

@@ -1,4 +1,4 @@
-"""Tasks that schedules and changes publish, and the figures of each function."""
+"""Tasks that schedules and changes publish, and the metrics of each function."""
 
 import psycopg
 import pytest
@@ -122,14 +122,14 @@ def test_a_failure_shows_behind_a_large_backfill(db):
     )
     state = "SELECT state FROM ruststream.status WHERE subscription = 'follow'"
     assert db.column(state) == ["failing"]
-    figures = "SELECT failing, ready <= 10001 FROM ruststream.stat_function"
-    assert db.execute(figures).fetchall() == [(1, True)]
+    metrics = "SELECT failing, ready <= 10001 FROM ruststream.stat_function"
+    assert db.execute(metrics).fetchall() == [(1, True)]
 
 
 @pytest.mark.parametrize("edition", ["extension"], indirect=True)
-def test_figures_of_each_function(db):
+def test_metrics_of_each_function(db):
     state = "SELECT state FROM ruststream.status WHERE subscription = 'follow'"
-    figures = """SELECT function, ready, waiting, running, failing, dead
+    metrics = """SELECT function, ready, waiting, running, failing, dead
         FROM ruststream.stat_function ORDER BY 1"""
     mail = ruststream.task(name="mail")(print)
     ruststream.queue(lease="1 h", retry_delay="1 h")
@@ -139,16 +139,16 @@ def test_figures_of_each_function(db):
     mail.enqueue(db.connection)
     mail.using(delay=3600).enqueue(db.connection)
     mails = "mail", 1, 1, 0, 0, 0
-    assert db.execute(figures).fetchall() == [("follow", 0, 0, 1, 0, 0), mails]
+    assert db.execute(metrics).fetchall() == [("follow", 0, 0, 1, 0, 0), mails]
     assert db.column(state) == ["no_workers"]
 
     where = "WHERE payload ->> 'task' = 'follow'"
     db.execute(f"UPDATE {TASKS} SET locked_until = NULL {where}")
-    assert db.execute(figures).fetchall() == [("follow", 1, 0, 0, 1, 0), mails]
+    assert db.execute(metrics).fetchall() == [("follow", 1, 0, 0, 1, 0), mails]
     assert db.column(state) == ["failing"]
 
     db.execute(f"UPDATE {TASKS} SET group_name = 'default.dead' {where}")
-    assert db.execute(figures).fetchall() == [("follow", 0, 0, 0, 0, 1), mails]
+    assert db.execute(metrics).fetchall() == [("follow", 0, 0, 0, 0, 1), mails]
     assert db.column(state) == ["failing"]
 
     db.execute("SELECT ruststream.redrive('default.dead')")

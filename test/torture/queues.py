@@ -31,7 +31,7 @@ TIMEOUT = 'a handler timed out'
 INTERRUPTED_RUN = 'a run of derive was interrupted before its commit'
 
 UNHANDLED_CHANGES = """SELECT (SELECT count(*) FROM ruststream_internal.change) + (SELECT count(*) FROM ruststream_internal.waiting)
-	+ (SELECT count(refresh_cause) FROM ruststream_internal.progress)"""
+	+ (SELECT count(refresh_origin_xid) FROM ruststream_internal.progress)"""
 
 
 class Queues(Postgres):

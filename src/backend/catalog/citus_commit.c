@@ -49,9 +49,9 @@ static const Citus *
 find_citus(void)
 {
 	static Citus citus;
-	static bool has_looked = false;
+	static bool has_searched = false;
 
-	if (!has_looked)
+	if (!has_searched)
 	{
 		citus.is_loaded = dlsym(RTLD_DEFAULT, "citus_version") != NULL;
 		citus.uses_two_phases =
@@ -62,7 +62,7 @@ find_citus(void)
 		if (GetConfigOption("ruststream_test.hides_symbols", true, false) != NULL)
 			citus.use_two_phases = NULL;
 #endif
-		has_looked = true;
+		has_searched = true;
 	}
 	return citus.is_loaded ? &citus : NULL;
 }

@@ -61,7 +61,8 @@ extern void rs_engine_forget_subscription(RsEngine *engine);
  * Begin the claim's transaction, after reloading the subscription if it has changed.  If nothing
  * can be claimed, store the reason in *progress, and return false with no transaction open.
  */
-extern bool rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress);
+extern bool rs_engine_begin_claim(RsEngine *engine, RsRemainingRows *remaining,
+								  RsProgress *progress);
 
 /*
  * Raise a transient error if the subscription was stopped or deleted since the claim began. Without

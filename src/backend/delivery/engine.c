@@ -61,7 +61,7 @@ rs_engine_forget_subscription(RsEngine *engine)
 	engine->queue_plans = engine->plans = NULL;
 	engine->table = NULL;
 	engine->subscription = NULL;
-	engine->claims.turns.list = NULL; /* was in the subscription's memory */
+	engine->claims.round_robin.list = NULL; /* was in the subscription's memory */
 	engine->claims.passed = NIL;
 	engine->claims.cursor.is_set = false;
 }
@@ -260,7 +260,7 @@ is_stopped(const RsEngine *engine, bool paused, int workers)
 }
 
 bool
-rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress)
+rs_engine_begin_claim(RsEngine *engine, RsRemainingRows *remaining, RsProgress *progress)
 {
 	bool has_table;
 
@@ -269,7 +269,7 @@ rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress
 	{
 		if (engine->subscription == NULL && !load_subscription(engine))
 		{
-			outlook->was_blocked = true;
+			remaining->was_blocked = true;
 			return false;
 		}
 		if (engine->subscription == NULL ||
@@ -286,14 +286,15 @@ rs_engine_begin_claim(RsEngine *engine, RsOutlook *outlook, RsProgress *progress
 		if (!lock_queue(engine))
 		{
 			engine->session->rollback();
-			outlook->was_blocked = true;
+			remaining->was_blocked = true;
 			return false;
 		}
 		/* Ask before a leaf gets its turn, because the turn would end during the wait. */
-		outlook->limited_until = engine->only_looks ? 0 : rs_rate_reserve(engine->subscription, 0);
-		has_table = outlook->limited_until == 0 &&
+		remaining->limited_until =
+			engine->only_peeks ? 0 : rs_rate_reserve(engine->subscription, 0);
+		has_table = remaining->limited_until == 0 &&
 					(!engine->subscription->has_leaves || rs_engine_is_outdated(engine) ||
-					 rs_leaves_choose(engine, outlook));
+					 rs_leaves_choose(engine, remaining));
 		/* Changes of the catalogs are noticed only inside a transaction. */
 		if (!rs_engine_is_outdated(engine))
 			break;

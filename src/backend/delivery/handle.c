@@ -95,7 +95,7 @@ decode_row(RsDelivery *delivery)
 	PG_CATCH();
 	{
 		delivery->error = keep_handler_error(engine);
-		delivery->cause = RS_CAUSE_DECODE_ERROR;
+		delivery->status = RS_ATTEMPT_DECODE_ERROR;
 		RollbackAndReleaseCurrentSubTransaction();
 	}
 	PG_END_TRY();
@@ -217,18 +217,18 @@ call_apart(RsClaim *claim)
 }
 
 /* Return how the call has ended. */
-static rs_cause
-cause_of(const RsClaim *claim)
+static rs_attempt_status
+status_of(const RsClaim *claim)
 {
 	const ErrorData *error = claim->call.error;
 
 	if (error == NULL)
-		return RS_CAUSE_ANSWER;
+		return RS_ATTEMPT_ANSWERED;
 	/* A cancel during decoding is not a decode error, because the row may be valid. */
 	if (!claim->is_batch && claim->stage == RS_STAGE_DECODE &&
 		error->sqlerrcode != ERRCODE_QUERY_CANCELED)
-		return RS_CAUSE_DECODE_ERROR;
-	return RS_CAUSE_ERROR;
+		return RS_ATTEMPT_DECODE_ERROR;
+	return RS_ATTEMPT_ERROR;
 }
 
 /* Copy the call's answer or error to each of its deliveries. */
@@ -243,7 +243,7 @@ distribute_answers(RsClaim *claim)
 
 		delivery->answer = call->answer.each != NULL ? call->answer.each[i] : call->answer;
 		delivery->error = call->error;
-		delivery->cause = cause_of(claim);
+		delivery->status = status_of(claim);
 		delivery->is_reported = claim->is_batch && call->error != NULL;
 	}
 }

@@ -48,7 +48,7 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 	int lower_bound_claims =
 		skipped->lower_bound_claims > 0 ? skipped->lower_bound_claims : RS_HANDOVER_CLAIMS;
 	RsIdType ordering_group_type = {.oid = InvalidOid};
-	NullableDatum ordering_group = rs_walk_position(engine, &ordering_group_type);
+	NullableDatum ordering_group = rs_group_scan_position(engine, &ordering_group_type);
 	Size size = sizeof(Handover) + datumEstimateSpace(ordering_group.value, ordering_group.isnull,
 													  ordering_group_type.byval,
 													  ordering_group_type.length);
@@ -150,7 +150,7 @@ take_over_leaf(RsEngine *engine, Handover *handover, RsSkipList *skipped)
 	}
 	skipped->yield.failures = handover->failures;
 	ordering_group.value = datumRestore(&values, &ordering_group.isnull);
-	rs_continue_walk(engine, handover->ordering_group_type, ordering_group);
+	rs_continue_group_scan(engine, handover->ordering_group_type, ordering_group);
 }
 
 void

@@ -32,14 +32,14 @@
 #include "utils/timeout.h"
 
 /* The reason why the current or last call of the handler was cancelled. */
-typedef enum Cause
+typedef enum CancelReason
 {
-	CAUSE_NONE,
-	CAUSE_TIMEOUT,
-	CAUSE_CANCEL
-} Cause;
+	NOT_CANCELLED,
+	CANCELLED_BY_TIMEOUT,
+	CANCELLED_BY_REQUEST
+} CancelReason;
 
-static volatile sig_atomic_t cause = CAUSE_NONE;
+static volatile sig_atomic_t cancel_reason = NOT_CANCELLED;
 
 /* The signal of ruststream.cancel has arrived. */
 static volatile sig_atomic_t signal_seen = false;
@@ -54,13 +54,13 @@ static struct sigaction session_action;
 /* ------------------------------------------------------------ in signal handlers */
 
 static void
-cancel_run(Cause by)
+cancel_run(CancelReason by)
 {
 	/* If no cancel is pending, an earlier cancel of the session has been processed. */
 	if (!QueryCancelPending)
 		session_cancelled = false;
-	if (cause == CAUSE_NONE)
-		cause = by;
+	if (cancel_reason == NOT_CANCELLED)
+		cancel_reason = by;
 	QueryCancelPending = true;
 	InterruptPending = true;
 	SetLatch(MyLatch);
@@ -69,7 +69,7 @@ cancel_run(Cause by)
 static void
 run_timed_out(void)
 {
-	cancel_run(CAUSE_TIMEOUT);
+	cancel_run(CANCELLED_BY_TIMEOUT);
 }
 
 static void
@@ -81,7 +81,7 @@ run_signalled(int signal_number, siginfo_t *info, void *context)
 		(pg_atomic_read_u32(&rs_my_slot->run) & RS_RUN_CANCELLED) != 0)
 	{
 		signal_seen = true;
-		cancel_run(CAUSE_CANCEL);
+		cancel_run(CANCELLED_BY_REQUEST);
 	}
 	else
 	{
@@ -108,7 +108,7 @@ take_signal(struct sigaction *previous)
 static void
 enter_run(const RsSubscription *subscription)
 {
-	cause = CAUSE_NONE;
+	cancel_reason = NOT_CANCELLED;
 	signal_seen = false;
 	session_cancelled = false;
 	take_signal(&session_action);
@@ -141,8 +141,8 @@ receive_cancel(void)
 	LWLockRelease(rs_shared->lock);
 	take_signal(NULL);
 	sigprocmask(SIG_SETMASK, &UnBlockSig, NULL);
-	if (cause == CAUSE_NONE)
-		cause = CAUSE_CANCEL;
+	if (cancel_reason == NOT_CANCELLED)
+		cancel_reason = CANCELLED_BY_REQUEST;
 }
 
 /* End the call.  No cancel of it can hit later steps. */
@@ -161,7 +161,7 @@ leave_run(const RsSubscription *subscription)
 	}
 	sigaction(SIGINT, &session_action, NULL);
 	rs_signals_suspect();
-	if (cause != CAUSE_NONE && !session_cancelled)
+	if (cancel_reason != NOT_CANCELLED && !session_cancelled)
 		QueryCancelPending = false;
 }
 
@@ -191,7 +191,7 @@ word_error(const RsSubscription *subscription, ErrorData *error)
 	error->sqlerrcode = ERRCODE_QUERY_CANCELED;
 	error->funcname = NULL;
 	error->filename = NULL;
-	if (cause == CAUSE_TIMEOUT)
+	if (cancel_reason == CANCELLED_BY_TIMEOUT)
 	{
 		error->message = psprintf("the handler was cancelled after its timeout of %s",
 								  rs_interval_text(subscription->timeout));
@@ -228,7 +228,8 @@ rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void
 					errmsg("Citus has cancelled the handler to end a deadlock between nodes"),
 					errhint("Let all transactions change their rows in the same order."));
 		}
-		if (cause == CAUSE_NONE || (session_cancelled && geterrcode() == ERRCODE_QUERY_CANCELED))
+		if (cancel_reason == NOT_CANCELLED ||
+			(session_cancelled && geterrcode() == ERRCODE_QUERY_CANCELED))
 			PG_RE_THROW();
 		MemoryContextSwitchTo(context);
 		error = CopyErrorData();
@@ -240,7 +241,7 @@ rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void
 	leave_run(subscription);
 
 	/* The handler has caught the cancel, or has finished at the same moment. */
-	if (cause != CAUSE_NONE)
+	if (cancel_reason != NOT_CANCELLED)
 	{
 		ErrorData returned = {0};
 

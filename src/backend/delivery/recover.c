@@ -85,7 +85,7 @@ decide_without_cap(RsDelivery *delivery, rs_outcome outcome)
 
 	policy.max_attempts = 0;
 	delivery->settlement = rs_settle(&delivery->engine->subscription->queue.table, &policy,
-									 RS_CAUSE_ANSWER, outcome, false, delivery->row.attempt);
+									 RS_ATTEMPT_ANSWERED, outcome, false, delivery->row.attempt);
 }
 
 void
@@ -109,12 +109,12 @@ rs_release_row(RsDelivery *delivery)
  * leave the row unchanged.
  */
 static void
-settle_after_rollback(RsDelivery *delivery, rs_cause cause)
+settle_after_rollback(RsDelivery *delivery, rs_attempt_status status)
 {
 	const RsSubscription *subscription = delivery->engine->subscription;
 	const rs_table *table = &subscription->queue.table;
 
-	delivery->settlement = rs_settle(table, &subscription->policy, cause, RS_OUTCOME_ACK, false,
+	delivery->settlement = rs_settle(table, &subscription->policy, status, RS_OUTCOME_ACK, false,
 									 delivery->row.attempt);
 	if (!try_to_settle(delivery, true, true))
 	{
@@ -169,7 +169,7 @@ rs_lose(RsDelivery *delivery)
 	 */
 	if (rs_lock_key_again(delivery->engine, delivery))
 	{
-		settle_after_rollback(delivery, RS_CAUSE_SETTLE_ERROR);
+		settle_after_rollback(delivery, RS_ATTEMPT_SETTLE_ERROR);
 		return;
 	}
 	(void) try_to_settle(delivery, false, true);
@@ -188,7 +188,7 @@ rs_recover_row(RsDelivery *delivery)
 	if (!rs_is_transient(delivery->error))
 		rs_stats_count(RS_COUNT_SETTLE_FAILED);
 	delivery->is_reported = false;
-	settle_after_rollback(delivery, RS_CAUSE_SETTLE_ERROR);
+	settle_after_rollback(delivery, RS_ATTEMPT_SETTLE_ERROR);
 }
 
 /* ------------------------------------------------------------ the whole claim */
@@ -222,7 +222,7 @@ count_transient(RsClaim *claim)
 
 /* Settle deliveries of the failed call.  Report the error only once. */
 static void
-settle_failed(RsClaim *claim, RsDelivery *deliveries, int count, rs_cause cause)
+settle_failed(RsClaim *claim, RsDelivery *deliveries, int count, rs_attempt_status status)
 {
 	bool is_one = count == 1;
 
@@ -237,14 +237,14 @@ settle_failed(RsClaim *claim, RsDelivery *deliveries, int count, rs_cause cause)
 
 		if (delivery->is_over)
 			continue;
-		if (claim->is_batch && delivery->cause == RS_CAUSE_DECODE_ERROR)
+		if (claim->is_batch && delivery->status == RS_ATTEMPT_DECODE_ERROR)
 		{
-			settle_after_rollback(delivery, RS_CAUSE_DECODE_ERROR);
+			settle_after_rollback(delivery, RS_ATTEMPT_DECODE_ERROR);
 			continue;
 		}
 		delivery->is_reported = !is_one;
 		delivery->error = claim->error;
-		settle_after_rollback(delivery, cause);
+		settle_after_rollback(delivery, status);
 	}
 }
 
@@ -317,6 +317,6 @@ rs_recover(RsClaim *claim)
 	}
 	if (!is_transient)
 		rs_stats_count(RS_COUNT_SETTLE_FAILED);
-	settle_failed(claim, failed, count, in_handler ? RS_CAUSE_ERROR : RS_CAUSE_SETTLE_ERROR);
+	settle_failed(claim, failed, count, in_handler ? RS_ATTEMPT_ERROR : RS_ATTEMPT_SETTLE_ERROR);
 	return count > 0 ? (RsDelivered){.progress = RS_PROGRESS_DELIVERED, .count = count} : again;
 }

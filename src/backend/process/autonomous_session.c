@@ -218,7 +218,7 @@ answer_request(RsReader *reader, StringInfo answer)
 	uint64 rows;
 
 	rs_put_number(answer, number);
-	rs_ends_help(shared->caller);
+	rs_crashes_register_helper(shared->caller);
 	PG_TRY();
 	{
 		if (!begin_call(number))
@@ -241,7 +241,7 @@ answer_request(RsReader *reader, StringInfo answer)
 		rs_put_error(answer, error);
 	}
 	PG_END_TRY();
-	rs_ends_stop_helping();
+	rs_crashes_unregister_helper();
 	MemoryContextSwitchTo(context);
 	debug_query_string = NULL;
 	/* A late cancel must not affect the next call. */

@@ -46,7 +46,7 @@ static int nseen;
 
 /* List the leases of our owner's deliveries that must be extended. */
 static void
-look_at_leases(void)
+check_leases(void)
 {
 	nseen = 0;
 	for (int i = 0; i < rs_shared->leases; i++)
@@ -166,7 +166,7 @@ static bool
 publish(TimestampTz until, bool busy, uint32 leases_taken)
 {
 	pg_atomic_write_u32(&me->busy, busy ? 1 : 0);
-	pg_atomic_write_u64(&me->looks_at, (uint64) until);
+	pg_atomic_write_u64(&me->next_check_at, (uint64) until);
 	pg_memory_barrier();
 	return pg_atomic_read_u32(&me->leases_taken) == leases_taken;
 }
@@ -182,7 +182,7 @@ beat(void)
 
 	rs_process_interrupts();
 	pg_memory_barrier();
-	look_at_leases();
+	check_leases();
 	if (nseen == 0 && pg_atomic_read_u32(&me->entry.stop) != 0)
 		proc_exit(0);
 

@@ -332,9 +332,9 @@ start_supervisor(Oid dboid, TimestampTz *last_start)
 
 /* Start the next supervisor, if one is needed.  Return false if no process is free for it. */
 static bool
-serve_databases(RsLook *look)
+serve_databases(RsLauncherCycle *cycle)
 {
-	Oid dboid = choose_database(look->now, &look->until);
+	Oid dboid = choose_database(cycle->now, &cycle->until);
 	TimestampTz last_start = 0;
 
 	if (!OidIsValid(dboid))
@@ -342,22 +342,22 @@ serve_databases(RsLook *look)
 	if (!can_connect(dboid))
 		forget_database(dboid);
 	else if (start_supervisor(dboid, &last_start))
-		look->has_started = true;
+		cycle->has_started = true;
 	else
 	{
 		TimestampTz urgent_at = last_start + RS_ROTATION_USEC;
 		RsWaiting waiting = {
-			.database = dboid, .is_urgent = urgent_at <= look->now, .since = look->now};
+			.database = dboid, .is_urgent = urgent_at <= cycle->now, .since = cycle->now};
 
-		look->lacks_process = true;
+		cycle->lacks_process = true;
 		if (!waiting.is_urgent)
-			look->until = Min(look->until, urgent_at);
-		if (waiting.is_urgent || rs_slots_have_spare(&waiting, look->now))
-			look->waiting = waiting;
+			cycle->until = Min(cycle->until, urgent_at);
+		if (waiting.is_urgent || rs_slots_have_spare(&waiting, cycle->now))
+			cycle->waiting = waiting;
 		return false;
 	}
 	/* Look again immediately, because waiting for a lock may have reset our latch. */
-	look->until = look->now;
+	cycle->until = cycle->now;
 	return true;
 }
 
@@ -407,17 +407,17 @@ dismiss_helper(Oid role)
 
 /* Ask other processes to exit for the one that is missing, or withdraw the requests. */
 static void
-make_room(RsLook *look, bool lacks_supervisor)
+make_room(RsLauncherCycle *cycle, bool lacks_supervisor)
 {
-	const RsWaiting *waiting = &look->waiting;
+	const RsWaiting *waiting = &cycle->waiting;
 	bool caller_waits;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	rs_shared->lacks_supervisor = lacks_supervisor;
-	caller_waits = rs_shared->caller_waits_until > look->now;
+	caller_waits = rs_shared->caller_waits_until > cycle->now;
 	if (caller_waits)
-		look->until = Min(look->until, rs_shared->caller_waits_until);
-	for (int i = 0; i < RS_MAX_DATABASES && (look->lacks_process || caller_waits); i++)
+		cycle->until = Min(cycle->until, rs_shared->caller_waits_until);
+	for (int i = 0; i < RS_MAX_DATABASES && (cycle->lacks_process || caller_waits); i++)
 	{
 		RsDatabase *database = &rs_shared->database[i];
 
@@ -428,51 +428,52 @@ make_room(RsLook *look, bool lacks_supervisor)
 	}
 	LWLockRelease(rs_shared->lock);
 
-	if (look->lacks_process)
+	if (cycle->lacks_process)
 		dismiss_helper(RS_ANY_ROLE);
 	else
 		dismiss_helper(waiting->is_at_share ? waiting->owner : InvalidOid);
 
 	/* Only idle workers yield to an autonomous session. */
 	if (caller_waits && (!waiting->is_urgent || waiting->is_at_share))
-		look->waiting = (RsWaiting){.workers = PG_INT32_MAX, .is_urgent = true, .since = look->now};
-	rs_slots_missing(waiting, look->has_started);
+		cycle->waiting =
+			(RsWaiting){.workers = PG_INT32_MAX, .is_urgent = true, .since = cycle->now};
+	rs_slots_missing(waiting, cycle->has_started);
 	if (waiting->since == 0)
 		return;
-	look->until = Min(look->until, TimestampTzPlusMilliseconds(look->now, RETRY_MSEC));
+	cycle->until = Min(cycle->until, TimestampTzPlusMilliseconds(cycle->now, RETRY_MSEC));
 	/* Do not complain if the role has workers and only waits for a further one. */
-	if (waiting->workers == 0 && look->now - waiting->since > USECS_PER_SEC)
-		complain(look->now);
+	if (waiting->workers == 0 && cycle->now - waiting->since > USECS_PER_SEC)
+		complain(cycle->now);
 }
 
 /* Start and stop processes.  Return the time at which to look again. */
 static TimestampTz
-look_around(void)
+run_cycle(void)
 {
 	/* If processes are scarce, supervisors take turns with workers, so that neither starves. */
-	static bool is_turn_of_workers = false;
-	RsLook look = {.now = rs_steady_now(), .until = DT_NOEND};
+	static bool workers_go_first = false;
+	RsLauncherCycle cycle = {.now = rs_steady_now(), .until = DT_NOEND};
 	bool lacks_supervisor = false;
 	bool has_new_supervisor;
 
 	check_registrations();
-	if (!is_turn_of_workers)
-		lacks_supervisor = !serve_databases(&look);
-	has_new_supervisor = look.has_started;
-	look.has_started = false;
+	if (!workers_go_first)
+		lacks_supervisor = !serve_databases(&cycle);
+	has_new_supervisor = cycle.has_started;
+	cycle.has_started = false;
 
-	rs_owners_serve(&look);
+	rs_owners_serve(&cycle);
 	if (has_new_supervisor)
-		is_turn_of_workers = true;
-	else if (is_turn_of_workers &&
-			 (look.has_started || !look.lacks_process || !look.waiting.is_urgent))
+		workers_go_first = true;
+	else if (workers_go_first &&
+			 (cycle.has_started || !cycle.lacks_process || !cycle.waiting.is_urgent))
 	{
-		is_turn_of_workers = false;
-		look.until = look.now;
+		workers_go_first = false;
+		cycle.until = cycle.now;
 	}
-	look.has_started |= has_new_supervisor;
-	make_room(&look, lacks_supervisor || (is_turn_of_workers && look.lacks_process));
-	return look.until;
+	cycle.has_started |= has_new_supervisor;
+	make_room(&cycle, lacks_supervisor || (workers_go_first && cycle.lacks_process));
+	return cycle.until;
 }
 
 /* -------------------------------------------------------------------- main */
@@ -573,6 +574,6 @@ rs_launcher_main(Datum arg)
 		rs_process_interrupts_or_exit(1);
 		if (rs_workers_enabled != had_workers)
 			want_all_databases();
-		rs_process_wait(look_around());
+		rs_process_wait(run_cycle());
 	}
 }

@@ -36,14 +36,14 @@ typedef struct RsChild
 } RsChild;
 
 /* What the launcher finds in one look at all databases and roles. */
-typedef struct RsLook
+typedef struct RsLauncherCycle
 {
 	TimestampTz now;
 	TimestampTz until;  /* the time at which to look again */
 	RsWaiting waiting;  /* the first that could not get a process */
 	bool lacks_process; /* all of max_worker_processes are in use */
 	bool has_started;   /* a process was registered */
-} RsLook;
+} RsLauncherCycle;
 
 /* ----------------------------------------------------------------- child.c */
 
@@ -72,6 +72,6 @@ extern void rs_child_forget(RsChild *child);
 extern void rs_owners_adopt(void);
 
 /* Start missing workers and heartbeats, stop unneeded ones, and tell status what is missing. */
-extern void rs_owners_serve(RsLook *look);
+extern void rs_owners_serve(RsLauncherCycle *cycle);
 
 #endif /* RUSTSTREAM_LAUNCHER_H */

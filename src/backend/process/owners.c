@@ -328,7 +328,7 @@ read_subs(TimestampTz now)
  */
 static bool
 start_child(const Owner *owner, const char *kind, int number, RsEntry *entry, uint64 cookie,
-			RsChild *child, RsLook *look)
+			RsChild *child, RsLauncherCycle *cycle)
 {
 	BackgroundWorker process = {0};
 	RsChildArgs args = {
@@ -342,32 +342,32 @@ start_child(const Owner *owner, const char *kind, int number, RsEntry *entry, ui
 	StaticAssertStmt(sizeof(args) <= BGW_EXTRALEN, "arguments must fit");
 	memcpy(process.bgw_extra, &args, sizeof(args));
 	registered = rs_child_register(child, entry, cookie, owner->database, owner->role, &process);
-	look->has_started |= registered;
-	look->lacks_process |= !registered;
+	cycle->has_started |= registered;
+	cycle->lacks_process |= !registered;
 	return registered;
 }
 
 /* Start a heartbeat.  Return false if there is no process for it. */
 static bool
-start_heartbeat(Owner *owner, RsLook *look)
+start_heartbeat(Owner *owner, RsLauncherCycle *cycle)
 {
 	uint64 cookie;
 	RsHeartbeat *heartbeat = rs_heartbeat_allocate(owner->database, owner->role, &cookie);
 
 	return heartbeat != NULL && start_child(owner, "heartbeat", heartbeat - rs_shared->heartbeat,
-											&heartbeat->entry, cookie, &owner->heartbeat, look);
+											&heartbeat->entry, cookie, &owner->heartbeat, cycle);
 }
 
 /* Start a worker.  Return false if there is no slot or no process for it. */
 static bool
-start_worker(Owner *owner, RsLook *look)
+start_worker(Owner *owner, RsLauncherCycle *cycle)
 {
 	uint64 cookie;
 	RsSlot *slot = rs_slot_allocate(owner->database, owner->role, &cookie);
 	RsChild worker;
 
 	if (slot == NULL ||
-		!start_child(owner, "worker", slot - rs_shared->slot, &slot->entry, cookie, &worker, look))
+		!start_child(owner, "worker", slot - rs_shared->slot, &slot->entry, cookie, &worker, cycle))
 		return false;
 	add_worker(owner, &worker);
 	return true;
@@ -392,7 +392,8 @@ comes_before(const RsWaiting *one, const RsWaiting *other)
 
 /* Note that a role has got no process, so that a worker yields to it. */
 static void
-note_waiting(const Owner *owner, RsKind kind, TimestampTz since, bool is_urgent, RsLook *look)
+note_waiting(const Owner *owner, RsKind kind, TimestampTz since, bool is_urgent,
+			 RsLauncherCycle *cycle)
 {
 	RsWaiting waiting = {.database = owner->database,
 						 .owner = owner->role,
@@ -406,12 +407,12 @@ note_waiting(const Owner *owner, RsKind kind, TimestampTz since, bool is_urgent,
 	if (!is_urgent)
 	{
 		/* Our latch is not set when a worker becomes spare, or the need becomes urgent. */
-		look->until = Min(look->until, look->now + SLOW_USEC);
-		if (!rs_slots_have_spare(&waiting, look->now))
+		cycle->until = Min(cycle->until, cycle->now + SLOW_USEC);
+		if (!rs_slots_have_spare(&waiting, cycle->now))
 			return;
 	}
-	if (look->waiting.since == 0 || comes_before(&waiting, &look->waiting))
-		look->waiting = waiting;
+	if (cycle->waiting.since == 0 || comes_before(&waiting, &cycle->waiting))
+		cycle->waiting = waiting;
 }
 
 /*
@@ -419,7 +420,7 @@ note_waiting(const Owner *owner, RsKind kind, TimestampTz since, bool is_urgent,
  * time at which its next row is due.
  */
 static void
-look_at_owner(Owner *owner, TimestampTz now, TimestampTz *until)
+check_owner(Owner *owner, TimestampTz now, TimestampTz *until)
 {
 	bool in_cooldown = owner->workers == NIL && owner->cooldown_until > now;
 	TimestampTz next = in_cooldown ? owner->cooldown_until : DT_NOEND;
@@ -523,30 +524,30 @@ is_starved(const Owner *owner, TimestampTz now)
 
 /* Start a worker for a role, if it needs one. */
 static void
-adjust_workers(Owner *owner, RsLook *look)
+adjust_workers(Owner *owner, RsLauncherCycle *cycle)
 {
 	owner->lacks_slot = false;
-	if (!needs_worker(owner, look->now, &look->until))
+	if (!needs_worker(owner, cycle->now, &cycle->until))
 		return;
 	/* A slot that is free just after a worker has yielded will probably be wanted back. */
-	if (look->now - any_yielded_at < RS_ROTATION_USEC && !may_evict(owner, look->now))
-		look->until = Min(look->until, look->now + SLOW_USEC);
-	else if (start_worker(owner, look))
+	if (cycle->now - any_yielded_at < RS_ROTATION_USEC && !may_evict(owner, cycle->now))
+		cycle->until = Min(cycle->until, cycle->now + SLOW_USEC);
+	else if (start_worker(owner, cycle))
 		owner->waits_since = DT_NOEND;
 	else if (owner->waits_since == DT_NOEND)
 	{
 		/* The role needs no worker until a row is due. */
-		owner->cooldown_until = look->now + rs_sub_poll_delay();
-		look->until = Min(look->until, owner->cooldown_until);
+		owner->cooldown_until = cycle->now + rs_sub_poll_delay();
+		cycle->until = Min(cycle->until, owner->cooldown_until);
 	}
 	else
 	{
 		owner->lacks_slot = is_stuck(owner, STUCK_USEC);
-		if (may_evict(owner, look->now))
-			note_waiting(owner, RS_KIND_WORKER, owner->waits_since, is_starved(owner, look->now),
-						 look);
+		if (may_evict(owner, cycle->now))
+			note_waiting(owner, RS_KIND_WORKER, owner->waits_since, is_starved(owner, cycle->now),
+						 cycle);
 		else
-			look->until = Min(look->until, look->now + SLOW_USEC);
+			cycle->until = Min(cycle->until, cycle->now + SLOW_USEC);
 	}
 }
 
@@ -570,24 +571,24 @@ is_served(const Owner *owner, TimestampTz now, TimestampTz *until)
 
 /* Start a role's heartbeat if the role may take leases now, and stop it otherwise. */
 static void
-adjust_heartbeat(Owner *owner, RsLook *look)
+adjust_heartbeat(Owner *owner, RsLauncherCycle *cycle)
 {
 	if (!owner->needs_heartbeat)
-		owner->needs_heartbeat_since = look->now;
-	owner->needs_heartbeat = owner->has_leases && is_served(owner, look->now, &look->until);
+		owner->needs_heartbeat_since = cycle->now;
+	owner->needs_heartbeat = owner->has_leases && is_served(owner, cycle->now, &cycle->until);
 	/* Ask it to exit, or withdraw that request.  It exits when no delivery holds a lease. */
 	if (owner->heartbeat.entry != NULL && owner->heartbeat.stopping == owner->needs_heartbeat)
 		rs_child_tell(&owner->heartbeat, !owner->needs_heartbeat);
 	if (!owner->needs_heartbeat || owner->heartbeat.entry != NULL)
 		return;
-	if (owner->heartbeats.next > look->now)
-		look->until = Min(look->until, owner->heartbeats.next);
-	else if (!start_heartbeat(owner, look))
+	if (owner->heartbeats.next > cycle->now)
+		cycle->until = Min(cycle->until, owner->heartbeats.next);
+	else if (!start_heartbeat(owner, cycle))
 	{
 		/* At first, a supervisor or the heartbeat of an evicted role may be about to exit. */
-		bool is_urgent = look->now - owner->needs_heartbeat_since >= SLOW_USEC;
+		bool is_urgent = cycle->now - owner->needs_heartbeat_since >= SLOW_USEC;
 
-		note_waiting(owner, RS_KIND_HEARTBEAT, look->now, is_urgent, look);
+		note_waiting(owner, RS_KIND_HEARTBEAT, cycle->now, is_urgent, cycle);
 	}
 }
 
@@ -608,31 +609,31 @@ hindrance_of(const RsSharedSub *sub)
 }
 
 void
-rs_owners_serve(RsLook *look)
+rs_owners_serve(RsLauncherCycle *cycle)
 {
 	static TimestampTz watched_at = 0;
 	ListCell *cell;
 
 	/* Let busy workers set our latch again, but at most once per WATCH_USEC. */
-	if (look->now - watched_at < WATCH_USEC)
-		look->until = Min(look->until, watched_at + WATCH_USEC);
+	if (cycle->now - watched_at < WATCH_USEC)
+		cycle->until = Min(cycle->until, watched_at + WATCH_USEC);
 	else
 	{
 		rs_sub_watch();
-		watched_at = look->now;
+		watched_at = cycle->now;
 	}
-	read_subs(look->now);
+	read_subs(cycle->now);
 	foreach (cell, owners)
-		look_at_owner(lfirst(cell), look->now, &look->until);
+		check_owner(lfirst(cell), cycle->now, &cycle->until);
 	list_sort(owners, compare_owners);
 
 	/* Heartbeats come first, because a worker may have exited to free a process for one. */
 	foreach (cell, owners)
-		adjust_heartbeat(lfirst(cell), look);
+		adjust_heartbeat(lfirst(cell), cycle);
 	foreach (cell, owners)
 	{
-		adjust_workers(lfirst(cell), look);
-		adjust_heartbeat(lfirst(cell), look);
+		adjust_workers(lfirst(cell), cycle);
+		adjust_heartbeat(lfirst(cell), cycle);
 	}
 
 	for (int i = 0; i < rs_shared->subs; i++)

@@ -206,7 +206,7 @@ read_subscriptions(void)
 		subscription->problem[0] = '\0';
 	}
 
-	rs_supervisor_looks();
+	rs_supervisor_begin_cycle();
 	read_again_at = DT_NOEND;
 	pgstat_report_activity(STATE_RUNNING, "reading ruststream_internal.subscription");
 	SetCurrentStatementStartTimestamp();

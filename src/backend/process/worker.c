@@ -309,14 +309,14 @@ get_engine(int32 subscription)
 		free_engine(oldest);
 	engine = MemoryContextAllocZero(worker_context, sizeof(Engine));
 	rs_engine_init(&engine->engine, &worker_session, subscription, worker_context);
-	engine->engine.looks_again = true;
+	engine->engine.claims_again = true;
 	engines[engine_count++] = engine;
 	return engine;
 }
 
 /* Make the engine of a subscription the current one. */
 static void
-turn_to(const RsSharedSub *sub)
+switch_to(const RsSharedSub *sub)
 {
 	Engine *next = get_engine(sub->subscription);
 
@@ -341,10 +341,10 @@ turn_to(const RsSharedSub *sub)
  * follows when they release it.  So look again after this time, and then less and less
  * often, but at least about once per second.
  */
-#define FIRST_LOOK_AGAIN INT64CONST(10000) /* microseconds */
+#define FIRST_RECHECK_USEC INT64CONST(10000) /* microseconds */
 
 static TimestampTz
-next_look(bool was_blocked)
+next_poll(bool was_blocked)
 {
 	const RsSubscription *subscription = current->engine.subscription;
 	int64 delay = subscription != NULL ? subscription->poll_interval : USECS_PER_SEC;
@@ -352,7 +352,7 @@ next_look(bool was_blocked)
 	if (!was_blocked)
 		current->blocked_claims = 0;
 	else
-		delay = Min(delay, FIRST_LOOK_AGAIN << Min(current->blocked_claims++, 7));
+		delay = Min(delay, FIRST_RECHECK_USEC << Min(current->blocked_claims++, 7));
 	return rs_steady_now() + delay;
 }
 
@@ -361,14 +361,14 @@ next_look(bool was_blocked)
  * latest.
  */
 static void
-release_after_nothing(const RsOutlook *outlook, TimestampTz due)
+release_after_nothing(const RsRemainingRows *remaining, TimestampTz due)
 {
-	TimestampTz look = next_look(outlook->was_blocked);
+	TimestampTz poll_at = next_poll(remaining->was_blocked);
 
-	if (outlook->next_due != 0)
-		due = Min(due, rs_steady_time(outlook->next_due));
+	if (remaining->next_due != 0)
+		due = Min(due, rs_steady_time(remaining->next_due));
 	/* A blocked claim may have left a due row, and a role without a worker does not poll. */
-	rs_sub_release(false, outlook->was_blocked ? Min(due, look) : due, look);
+	rs_sub_release(false, remaining->was_blocked ? Min(due, poll_at) : due, poll_at);
 }
 
 /* Deliver rows of the taken subscription, if any are due, and release it. */
@@ -385,19 +385,19 @@ serve(RsEngine *engine)
 			busy_at = rs_steady_now();
 			may_have_grown = true;
 			pgstat_report_stat(false);
-			if (result.outlook.is_empty)
-				release_after_nothing(&result.outlook, DT_NOEND);
+			if (result.remaining.is_empty)
+				release_after_nothing(&result.remaining, DT_NOEND);
 			else
 				rs_sub_release(true, DT_NOEND, DT_NOEND);
 			break;
 		case RS_PROGRESS_NOTHING:
-			release_after_nothing(&result.outlook, DT_NOEND);
+			release_after_nothing(&result.remaining, DT_NOEND);
 			break;
 		case RS_PROGRESS_SKIPPED:
-			release_after_nothing(&result.outlook, result.outlook.skipped_until);
+			release_after_nothing(&result.remaining, result.remaining.skipped_until);
 			break;
 		case RS_PROGRESS_LIMITED:
-			release_after_nothing(&result.outlook, result.outlook.limited_until);
+			release_after_nothing(&result.remaining, result.remaining.limited_until);
 			break;
 		case RS_PROGRESS_QUIET:
 			/*
@@ -432,7 +432,7 @@ needed_setting(const ErrorData *error)
  * may be an old setting of its role.
  */
 static void
-end_failed_turn(void)
+end_failed_slice(void)
 {
 	MemoryContext save = MemoryContextSwitchTo(TopMemoryContext);
 	ErrorData *error = CopyErrorData();
@@ -468,7 +468,7 @@ wait_until(TimestampTz until)
 	TimestampTz began = rs_steady_now();
 	long timeout = TimestampDifferenceMilliseconds(began, until);
 
-	pg_atomic_write_u64(&rs_my_slot->looks_at, (uint64) until);
+	pg_atomic_write_u64(&rs_my_slot->next_check_at, (uint64) until);
 	pg_memory_barrier();
 	if (timeout > 0 && !rs_wake_pending())
 	{
@@ -568,18 +568,18 @@ work(void)
 			continue;
 		}
 
-		turn_to(sub);
-		rs_deadlock_begin_turn();
+		switch_to(sub);
+		rs_deadlock_lower_timeout();
 		PG_TRY();
 		{
 			serve(&current->engine);
 		}
 		PG_CATCH();
 		{
-			end_failed_turn();
+			end_failed_slice();
 		}
 		PG_END_TRY();
-		rs_deadlock_end_turn();
+		rs_deadlock_restore_timeout();
 	}
 }
 

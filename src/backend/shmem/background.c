@@ -23,9 +23,9 @@
 #define LONG_WAIT USECS_PER_SEC
 
 static TimestampTz
-turn_of(RsSharedSub *sub)
+next_slice_of(RsSharedSub *sub)
 {
-	return (TimestampTz) pg_atomic_read_u64(&sub->turn_at);
+	return (TimestampTz) pg_atomic_read_u64(&sub->next_slice_at);
 }
 
 /* Return true if a subscription would use a permit now. */
@@ -64,7 +64,7 @@ rs_background_read(Oid owner, TimestampTz now)
 			background.taken_at =
 				Max(background.taken_at, (TimestampTz) pg_atomic_read_u64(&sub->taken_at));
 		if (wants_permit(sub, now) &&
-			(background.next == NULL || turn_of(sub) < turn_of(background.next)))
+			(background.next == NULL || next_slice_of(sub) < next_slice_of(background.next)))
 			background.next = sub;
 	}
 	workers = rs_share_of_workers(has_leases ? 1 : 0);
@@ -88,7 +88,7 @@ rs_background_allows(Oid database, Oid owner, TimestampTz now)
 	 * the permit to another database whose turn is overdue.
 	 */
 	return background.next == NULL || background.next->database == database ||
-		   now - turn_of(background.next) < LONG_WAIT;
+		   now - next_slice_of(background.next) < LONG_WAIT;
 }
 
 bool

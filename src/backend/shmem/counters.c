@@ -95,9 +95,9 @@ get_counters(int32 subscription)
 	counters->failing.version = InvalidTransactionId;
 	counters->failing.in_minute = 0;
 	SpinLockRelease(&counters->failing.mutex);
-	SpinLockAcquire(&counters->turn.mutex);
-	counters->turn.key_type = InvalidOid;
-	SpinLockRelease(&counters->turn.mutex);
+	SpinLockAcquire(&counters->round.mutex);
+	counters->round.key_type = InvalidOid;
+	SpinLockRelease(&counters->round.mutex);
 	counters->role = GetSessionUserId();
 	counters->subscription = subscription;
 	counters->database = MyDatabaseId;
@@ -181,10 +181,10 @@ rs_stats_failing(void)
 	return has_counters() ? &my_counters->failing : NULL;
 }
 
-RsSharedTurn *
-rs_stats_turn(void)
+RsSharedRound *
+rs_stats_round(void)
 {
-	return has_counters() ? &my_counters->turn : NULL;
+	return has_counters() ? &my_counters->round : NULL;
 }
 
 RsViewStats *

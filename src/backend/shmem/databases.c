@@ -192,7 +192,7 @@ rs_supervisor_absent(void)
 }
 
 void
-rs_supervisor_looks(void)
+rs_supervisor_begin_cycle(void)
 {
 	RsDatabase *database;
 

@@ -52,7 +52,7 @@ rs_heartbeat_allocate(Oid database, Oid owner, uint64 *cookie)
 		rs_entry_take(&heartbeat->entry, database, owner);
 		*cookie = heartbeat->entry.cookie;
 		pg_atomic_write_u32(&heartbeat->busy, 0);
-		pg_atomic_write_u64(&heartbeat->looks_at, (uint64) DT_NOEND);
+		pg_atomic_write_u64(&heartbeat->next_check_at, (uint64) DT_NOEND);
 		found = heartbeat;
 		break;
 	}
@@ -159,7 +159,7 @@ static void
 call_heartbeat(Oid owner, TimestampTz due, TimestampTz serve_by)
 {
 	RsHeartbeat *heartbeat;
-	TimestampTz looks_at;
+	TimestampTz next_check_at;
 	Latch *latch;
 
 	/* Read the heartbeat's state only after the lease is in shared memory. */
@@ -169,16 +169,16 @@ call_heartbeat(Oid owner, TimestampTz due, TimestampTz serve_by)
 		return;
 	(void) pg_atomic_fetch_add_u32(&heartbeat->leases_taken, 1);
 
-	looks_at = (TimestampTz) pg_atomic_read_u64(&heartbeat->looks_at);
+	next_check_at = (TimestampTz) pg_atomic_read_u64(&heartbeat->next_check_at);
 	latch = heartbeat->entry.latch;
-	if (due < looks_at && latch != NULL)
+	if (due < next_check_at && latch != NULL)
 		SetLatch(latch);
 
 	/*
 	 * Cancel the running extension if it could delay the new lease's extension too long.  The
 	 * heartbeat repeats the cancelled extension later.
 	 */
-	if (serve_by < looks_at && pg_atomic_read_u32(&heartbeat->busy) != 0)
+	if (serve_by < next_check_at && pg_atomic_read_u32(&heartbeat->busy) != 0)
 	{
 		LWLockAcquire(rs_shared->lock, LW_SHARED);
 		if (heartbeat->entry.owner == owner && heartbeat->entry.database == MyDatabaseId)

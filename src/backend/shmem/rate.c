@@ -31,7 +31,7 @@
 #define MAX_SAVED INT64CONST(10000) /* microseconds */
 
 /* The shortest wait for a claim that may still release its slots. */
-#define FIRST_LOOK_AGAIN INT64CONST(1000) /* microseconds */
+#define FIRST_RECHECK_USEC INT64CONST(1000) /* microseconds */
 
 /* The entry in which this process has reserved slots, or NULL. */
 static RsRate *reserved = NULL;
@@ -79,7 +79,7 @@ reserve(const RsSubscription *subscription, int slots)
 	/* No wake-up follows if the other claim releases its slots.  So look less and less often. */
 	if (free_at > now && rate->claimant != 0)
 		return Min((TimestampTz) ceil(free_at),
-				   now + Max(now - rate->reserved_at, FIRST_LOOK_AGAIN));
+				   now + Max(now - rate->reserved_at, FIRST_RECHECK_USEC));
 	if (free_at > now)
 		return (TimestampTz) ceil(free_at);
 	if (slots == 0)

@@ -195,7 +195,7 @@ shmem_startup(void)
 			rs_histogram_init(&counters->running);
 			SpinLockInit(&counters->failing.mutex);
 			SpinLockInit(&counters->view.mutex);
-			SpinLockInit(&counters->turn.mutex);
+			SpinLockInit(&counters->round.mutex);
 		}
 		for (int i = 0; i < rs_shared->slots; i++)
 		{
@@ -203,7 +203,7 @@ shmem_startup(void)
 
 			pg_atomic_init_u32(&slot->run, 0);
 			pg_atomic_init_u32(&slot->idle, 0);
-			pg_atomic_init_u64(&slot->looks_at, 0);
+			pg_atomic_init_u64(&slot->next_check_at, 0);
 			pg_atomic_init_u64(&slot->busy_since, 0);
 			pg_atomic_init_u64(&slot->used_at, 0);
 			pg_atomic_init_u32(&slot->entry.stop, 0);
@@ -232,7 +232,7 @@ shmem_startup(void)
 			pg_atomic_init_u64(&sub->cooldown_until, 0);
 			pg_atomic_init_u64(&sub->due_at, 0);
 			pg_atomic_init_u64(&sub->poll_at, 0);
-			pg_atomic_init_u64(&sub->turn_at, 0);
+			pg_atomic_init_u64(&sub->next_slice_at, 0);
 			pg_atomic_init_u64(&sub->drains_until, 0);
 		}
 		for (int i = 0; i < RS_MAX_HEARTBEATS; i++)
@@ -242,7 +242,7 @@ shmem_startup(void)
 			pg_atomic_init_u32(&heartbeat->entry.stop, 0);
 			pg_atomic_init_u32(&heartbeat->leases_taken, 0);
 			pg_atomic_init_u32(&heartbeat->busy, 0);
-			pg_atomic_init_u64(&heartbeat->looks_at, 0);
+			pg_atomic_init_u64(&heartbeat->next_check_at, 0);
 		}
 		for (int i = 0; i < RS_MAX_AUTONOMOUS; i++)
 			pg_atomic_init_u32(&rs_shared->autonomous[i].stop, 0);

@@ -17,7 +17,7 @@
  *	- a transaction that has recorded a failure commits (wake_pruner in wake.c)
  *	- a delivery is cancelled, or has to stop the heartbeat from extending its lease
  *	- the subscription has a rate_limit (rate.c)
- *	- RsShared.ends is not empty, so each delivery must look for its row there (ends.c)
+ *	- RsShared.crashes is not empty, so each delivery must look for its row there (crashes.c)
  *
  * Take RsShared.lock after any heavyweight lock, and take no other LWLock while you hold it.
  *
@@ -32,7 +32,7 @@
 #include "backend/shmem/rate.h"
 #include "backend/shmem/returns.h"
 #include "backend/shmem/shmem.h"
-#include "backend/shmem/turn.h"
+#include "backend/shmem/round_robin.h"
 
 #include "storage/condition_variable.h"
 #include "storage/spin.h"
@@ -189,13 +189,13 @@ typedef struct RsSlot
 	 */
 	pg_atomic_uint32 run;
 
-	pg_atomic_uint32 idle;       /* 1: set the latch of this worker when a row arrives */
-	pg_atomic_uint64 looks_at;   /* when the idle worker looks at its subscriptions again */
-	pg_atomic_uint64 busy_since; /* the worker's start, or the end of its last break */
+	pg_atomic_uint32 idle;          /* 1: set the latch of this worker when a row arrives */
+	pg_atomic_uint64 next_check_at; /* when the idle worker looks at its subscriptions again */
+	pg_atomic_uint64 busy_since;    /* the worker's start, or the end of its last break */
 
 	/*
 	 * The pids of other processes that run a part of the delivery; 0: free.  Each process sets and
-	 * clears its own pid.  See ends.c.
+	 * clears its own pid.  See crashes.c.
 	 */
 	pg_atomic_uint32 helper[RS_MAX_HELPERS];
 
@@ -254,7 +254,7 @@ typedef struct RsSharedSub
 	pg_atomic_uint64 cooldown_until; /* do not serve it before this time */
 	pg_atomic_uint64 due_at;         /* the time at which the next known row is due */
 	pg_atomic_uint64 poll_at;        /* the time at which to poll for rows that woke no worker */
-	pg_atomic_uint64 turn_at;        /* the waiting one with the lowest value is served next */
+	pg_atomic_uint64 next_slice_at;  /* the waiting one with the lowest value is served next */
 	pg_atomic_uint64 taken_at;       /* when a worker last took it; only if is_background */
 	pg_atomic_uint64 drains_until;   /* until then, a session is about to drain its leases */
 } RsSharedSub;
@@ -284,9 +284,9 @@ typedef struct RsHeartbeat
 	 */
 	RsEntry entry;
 
-	pg_atomic_uint32 leases_taken; /* counts the leases that were taken */
-	pg_atomic_uint32 busy;         /* 1: it is extending a lease, at most until looks_at */
-	pg_atomic_uint64 looks_at;     /* the time at which it reads the leases again */
+	pg_atomic_uint32 leases_taken;  /* counts the leases that were taken */
+	pg_atomic_uint32 busy;          /* 1: it is extending a lease, at most until next_check_at */
+	pg_atomic_uint64 next_check_at; /* the time at which it reads the leases again */
 } RsHeartbeat;
 
 #define RS_NO_SLOT (-1)
@@ -342,9 +342,9 @@ typedef struct RsCounters
 	RsHistogram waiting; /* from the time at which a task was due until its handler began */
 	RsHistogram running; /* the durations of handler calls */
 
-	RsFailing failing; /* has its own lock */
-	RsSharedTurn turn; /* has its own lock */
-	RsViewStats view;  /* has its own lock */
+	RsFailing failing;   /* has its own lock */
+	RsSharedRound round; /* has its own lock */
+	RsViewStats view;    /* has its own lock */
 } RsCounters;
 
 /* A delivery whose process has crashed the server. */
@@ -359,15 +359,15 @@ typedef struct RsCrashed
 } RsCrashed;
 
 /*
- * The number of consecutive deliveries of a row that have ended their process.  See ends.c.  The
- * latest entry comes first in RsShared.ends.
+ * The number of consecutive deliveries of a row that have ended their process.  See crashes.c.  The
+ * latest entry comes first in RsShared.crashes.
  *
  * If a batch ends its process, the responsible row is unknown.  So all batches of a subscription
  * share one entry, whose "count" is the number of rows that must still be delivered one at a time.
  */
-#define RS_MAX_ENDS 256
+#define RS_MAX_CRASH_COUNTS 256
 
-typedef struct RsEnds
+typedef struct RsCrashCount
 {
 	Oid database; /* InvalidOid: this entry and all later ones are free */
 	int32 subscription;
@@ -375,7 +375,7 @@ typedef struct RsEnds
 	int rows;  /* the batch size; greater than 1 only in the shared entry for batches */
 	int count; /* how often the row's deliveries ended their process; for batches, see above */
 	uint64 id_hash;
-} RsEnds;
+} RsCrashCount;
 
 /* The last crash.  The postmaster keeps it while shared memory is created again. */
 typedef struct RsCrash
@@ -412,7 +412,7 @@ typedef struct RsShared
 	TimestampTz quiet_until; /* after a crash, start no supervisor before this time */
 
 	/* Guarded by lock. */
-	RsEnds ends[RS_MAX_ENDS];
+	RsCrashCount crashes[RS_MAX_CRASH_COUNTS];
 	bool crash_logged;
 	uint64 last_cookie;
 	Latch *launcher; /* NULL: no launcher is running */
@@ -544,11 +544,12 @@ extern bool rs_supervisor_attach(Oid dboid, uint64 cookie);
 extern void rs_supervisor_absent(void);
 
 /*
- * A supervisor calls rs_supervisor_looks before it reads the subscriptions.  rs_supervisor_wanted
- * returns true if the supervisor has since been asked to read them again.  The supervisor must
- * check this before it sleeps, because a lock wait may have reset its latch and lost the wake-up.
+ * A supervisor calls rs_supervisor_begin_cycle before it reads the subscriptions.
+ * rs_supervisor_wanted returns true if the supervisor has since been asked to read them again.  The
+ * supervisor must check this before it sleeps, because a lock wait may have reset its latch and
+ * lost the wake-up.
  */
-extern void rs_supervisor_looks(void);
+extern void rs_supervisor_begin_cycle(void);
 extern bool rs_supervisor_wanted(void);
 
 /*
@@ -643,10 +644,10 @@ extern bool rs_slot_is_draining(Oid database, Oid owner);
 /* Return true for the slot of a worker, and false for that of a session that drains. */
 extern bool rs_slot_is_worker(const RsSlot *slot);
 
-/* ------------------------------------------------------------------ ends.c */
+/* ------------------------------------------------------------------ crashes.c */
 
 /* Called by _PG_init after rs_shared_init. */
-extern void rs_ends_init(void);
+extern void rs_crashes_init(void);
 
 /* ----------------------------------------------------------------- lease.c */
 
@@ -719,7 +720,7 @@ rs_sub_poll_delay(void)
  * worker should look now.  If "polls" is false, a poll counts only when it is overdue.
  */
 static inline TimestampTz
-rs_sub_looks_at(RsSharedSub *sub, bool polls)
+rs_sub_next_check(RsSharedSub *sub, bool polls)
 {
 	TimestampTz at = (TimestampTz) pg_atomic_read_u64(&sub->due_at);
 	TimestampTz poll_at = (TimestampTz) pg_atomic_read_u64(&sub->poll_at);
@@ -735,7 +736,7 @@ rs_sub_looks_at(RsSharedSub *sub, bool polls)
 static inline bool
 rs_sub_is_due(RsSharedSub *sub, TimestampTz now)
 {
-	return rs_sub_has_permit(sub) && rs_sub_looks_at(sub, false) <= now;
+	return rs_sub_has_permit(sub) && rs_sub_next_check(sub, false) <= now;
 }
 
 /* Return true if the subscription that this worker has taken is reported as broken. */
@@ -774,10 +775,10 @@ extern RsSharedSub *rs_sub_take(TimestampTz now, TimestampTz *until);
 extern bool rs_sub_is_poll(void);
 
 /*
- * Release the taken subscription.  If look_again is true, more rows may be due now.  Otherwise,
+ * Release the taken subscription.  If check_again is true, more rows may be due now.  Otherwise,
  * workers look again at due_at or poll_at, whichever is earlier.
  */
-extern void rs_sub_release(bool look_again, TimestampTz due_at, TimestampTz poll_at);
+extern void rs_sub_release(bool check_again, TimestampTz due_at, TimestampTz poll_at);
 
 /*
  * Release the taken subscription after an error.  Workers skip it for a delay that grows with each

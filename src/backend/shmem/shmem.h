@@ -92,32 +92,33 @@ extern uint32 rs_wait_event_idle(void);
 extern uint32 rs_wait_event_skip(void);
 extern uint32 rs_wait_event_autonomous(void);
 
-/* ------------------------------------------------------------------- ends.c */
+/* ------------------------------------------------------------------- crashes.c */
 
 /*
- * rs_ends_by_delivery records that the current delivery is making this process exit.
- * rs_ends_in_a_row returns how many consecutive deliveries of the current row have ended their
+ * rs_crashes_blame_delivery records that the current delivery is making this process exit.
+ * rs_crashes_of_row returns how many consecutive deliveries of the current row have ended their
  * process.  It returns 0 for a batch, because any row of the batch could be the cause.
  */
-extern void rs_ends_by_delivery(void);
-extern int rs_ends_in_a_row(void);
+extern void rs_crashes_blame_delivery(void);
+extern int rs_crashes_of_row(void);
 
 /* Reset a row's count of process exits.  Call this when the process has survived a delivery. */
-extern void rs_ends_forget(int32 subscription, const char *id);
+extern void rs_crashes_reset(int32 subscription, const char *id);
 
 /*
- * Register the current process as a helper of process "pid", until rs_ends_stop_helping.  If
+ * Register the current process as a helper of process "pid", until rs_crashes_unregister_helper. If
  * process "pid" is delivering a row, a crash of the helper counts for that row.
  */
-extern void rs_ends_help(int pid);
-extern void rs_ends_stop_helping(void);
+extern void rs_crashes_register_helper(int pid);
+extern void rs_crashes_unregister_helper(void);
 
 /*
- * rs_ends_of_batch returns true while rows must be delivered one at a time because a process died
- * during a batch.  rs_ends_forget_all resets all of a subscription's counts of process exits.
+ * rs_batch_has_crashed returns true while rows must be delivered one at a time because a process
+ * died during a batch.  rs_crashes_reset_all resets all of a subscription's counts of process
+ * exits.
  */
-extern bool rs_ends_of_batch(int32 subscription);
-extern void rs_ends_forget_all(int32 subscription);
+extern bool rs_batch_has_crashed(int32 subscription);
+extern void rs_crashes_reset_all(int32 subscription);
 
 /* ------------------------------------------------------------------- wake.c */
 

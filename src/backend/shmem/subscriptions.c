@@ -50,7 +50,7 @@ static int others_waiting = 0;
 static TimestampTz next_at;
 
 /* When the next turn is computed, a delivery's duration is capped at this value. */
-#define LONGEST_TURN USECS_PER_SEC
+#define LONGEST_SLICE USECS_PER_SEC
 
 /*
  * A claim that finds a row sees only the first due rows, and not the rows that come due later.  So
@@ -70,7 +70,7 @@ static TimestampTz next_at;
  * During the cooldown of a derived table, a look for each commit would cost more than the runs.
  * But a commit may have requested a refresh, so a worker still looks this often if there are any.
  */
-#define COOLDOWN_LOOK INT64CONST(100000) /* microseconds */
+#define COOLDOWN_CHECK_USEC INT64CONST(100000) /* microseconds */
 
 /* ----------------------------------------------------- waiting subscriptions */
 
@@ -89,13 +89,13 @@ typedef enum BackgroundPermit
 } BackgroundPermit;
 
 /*
- * Return the time of rs_sub_looks_at, or a later one if the subscription must wait for a background
- * permit.
+ * Return the time of rs_sub_next_check, or a later one if the subscription must wait for a
+ * background permit.
  */
 static TimestampTz
-may_look_at(RsSharedSub *sub, bool polls, TimestampTz now, BackgroundPermit *permit)
+next_permitted_check(RsSharedSub *sub, bool polls, TimestampTz now, BackgroundPermit *permit)
 {
-	TimestampTz at = rs_sub_looks_at(sub, polls);
+	TimestampTz at = rs_sub_next_check(sub, polls);
 
 	if (at > now || !sub->is_background || !rs_sub_has_permit(sub))
 		return at;
@@ -117,7 +117,7 @@ rs_sub_is_waiting(Oid database, Oid owner, bool polls, TimestampTz now, Timestam
 
 		if (!is_of(sub, database, owner) || !rs_sub_has_permit(sub))
 			continue;
-		at = may_look_at(sub, polls, now, &permit);
+		at = next_permitted_check(sub, polls, now, &permit);
 		if (at <= now)
 			return true;
 		*until = Min(*until, at);
@@ -135,7 +135,7 @@ rs_sub_expects_rows(Oid database, Oid owner, TimestampTz now)
 		RsSharedSub *sub = &rs_shared->sub[i];
 
 		if (!is_of(sub, database, owner) || !rs_sub_has_permit(sub) ||
-			may_look_at(sub, false, now, &permit) > now)
+			next_permitted_check(sub, false, now, &permit) > now)
 			continue;
 		if (pg_atomic_read_u32(&sub->announced) != 0 || pg_atomic_read_u32(&sub->taken) == 0)
 			return true;
@@ -161,7 +161,7 @@ rs_sub_permits_taken(Oid database, Oid owner)
 void
 rs_wake_idle(bool idle)
 {
-	pg_atomic_write_u64(&rs_my_slot->looks_at, (uint64) DT_NOEND);
+	pg_atomic_write_u64(&rs_my_slot->next_check_at, (uint64) DT_NOEND);
 	pg_atomic_write_u32(&rs_my_slot->idle, idle ? 1 : 0);
 	/* Make the flag visible to other processes before the caller reads the subscriptions. */
 	pg_memory_barrier();
@@ -261,7 +261,8 @@ is_watched(Oid owner, TimestampTz at)
 		RsSlot *slot = &rs_shared->slot[i];
 
 		if (pg_atomic_read_u32(&slot->idle) != 0 && slot->entry.database == MyDatabaseId &&
-			slot->entry.owner == owner && (TimestampTz) pg_atomic_read_u64(&slot->looks_at) <= at)
+			slot->entry.owner == owner &&
+			(TimestampTz) pg_atomic_read_u64(&slot->next_check_at) <= at)
 			return true;
 	}
 	return at == DT_NOEND;
@@ -595,7 +596,7 @@ choose_sub(TimestampTz now, TimestampTz *until)
 
 		if (!is_of(sub, MyDatabaseId, owner))
 			continue;
-		at = may_look_at(sub, true, now, &permit);
+		at = next_permitted_check(sub, true, now, &permit);
 		if (at > now)
 		{
 			*until = Min(*until, at);
@@ -605,7 +606,7 @@ choose_sub(TimestampTz now, TimestampTz *until)
 			continue;
 		others_waiting++;
 		if (chosen == NULL ||
-			pg_atomic_read_u64(&sub->turn_at) < pg_atomic_read_u64(&chosen->turn_at))
+			pg_atomic_read_u64(&sub->next_slice_at) < pg_atomic_read_u64(&chosen->next_slice_at))
 			chosen = sub;
 	}
 	return chosen;
@@ -675,36 +676,36 @@ rs_sub_claimed(bool may_be_more)
 
 /* End this worker's turn, and free its permit. */
 static void
-release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
+release(bool check_again, TimestampTz due_at, TimestampTz poll_at)
 {
 	RsSharedSub *sub = my_sub;
 	TimestampTz now = rs_steady_now();
-	int64 spent = Min(now - taken_at, LONGEST_TURN);
+	int64 spent = Min(now - taken_at, LONGEST_SLICE);
 
 	my_sub = NULL;
-	if (look_again)
+	if (check_again)
 		pg_atomic_write_u32(&sub->announced, 1);
-	if (look_again || !is_poll)
+	if (check_again || !is_poll)
 		pg_atomic_write_u64(&rs_my_slot->used_at, (uint64) now);
 	lower(&sub->due_at, due_at);
 	lower(&sub->poll_at, poll_at);
-	pg_atomic_write_u64(&sub->turn_at, (uint64) (now + spent * others_waiting));
+	pg_atomic_write_u64(&sub->next_slice_at, (uint64) (now + spent * others_waiting));
 	(void) pg_atomic_fetch_sub_u32(&sub->taken, 1);
 	if (sub->is_background)
 		pass_background_permit(now);
 }
 
 void
-rs_sub_release(bool look_again, TimestampTz due_at, TimestampTz poll_at)
+rs_sub_release(bool check_again, TimestampTz due_at, TimestampTz poll_at)
 {
 	pg_atomic_write_u32(&my_sub->failures, 0);
-	release(look_again, due_at, poll_at);
+	release(check_again, due_at, poll_at);
 }
 
 void
 rs_sub_cool_down(TimestampTz until)
 {
-	TimestampTz latest = rs_steady_now() + COOLDOWN_LOOK;
+	TimestampTz latest = rs_steady_now() + COOLDOWN_CHECK_USEC;
 
 	/* A session in ruststream.work has taken no subscription. */
 	if (my_sub != NULL)

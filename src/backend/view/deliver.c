@@ -55,11 +55,11 @@ watch(const RsRun *run, const char *first_key, int64 keys, void (*write)(void *)
 	rs_signals_watch_exit();
 	rs_stats_delivery_begin(&shown, keys);
 	if (keys > 1)
-		was_fatal = rs_ends_of_batch(subscription->id);
+		was_fatal = rs_batch_has_crashed(subscription->id);
 	else
-		was_fatal = rs_ends_in_a_row() > 0;
+		was_fatal = rs_crashes_of_row() > 0;
 	if (keys == 1 || run->compiled->is_consistent)
-		rs_ends_forget(subscription->id, first_key);
+		rs_crashes_reset(subscription->id, first_key);
 	if (was_fatal)
 		ereport(ERROR, errcode(ERRCODE_CRASH_SHUTDOWN),
 				errmsg("the function has ended its process"),
@@ -134,7 +134,7 @@ rs_run(RsClaim *claim)
 	bool needs_tuning;
 
 	/* A run limits its waits for locks instead, to fractions of the usual deadlock_timeout. */
-	rs_deadlock_end_turn();
+	rs_deadlock_restore_timeout();
 	if (engine->is_drain && engine->compiled->is_pending)
 		return reconcile_for_drain(engine);
 	result = rs_run_once(engine->compiled, &host);
@@ -142,16 +142,16 @@ rs_run(RsClaim *claim)
 	rs_engine_commit(engine, false);
 	/* Only now are the consumed entries gone for good, so that searches may skip them. */
 	engine->compiled->horizon = result.horizon;
-	claim->outlook.next_due = result.next_due;
+	claim->remaining.next_due = result.next_due;
 	if (!result.has_run)
 	{
 		if (result.cools_down)
 			rs_sub_cool_down(rs_steady_time(result.next_due));
-		claim->outlook.was_blocked = result.was_blocked;
+		claim->remaining.was_blocked = result.was_blocked;
 		return RS_PROGRESS_NOTHING;
 	}
 	/* A switch to deltas asks for a refresh. */
-	claim->outlook.is_empty = result.is_last && !needs_tuning;
+	claim->remaining.is_empty = result.is_last && !needs_tuning;
 	count_run(engine, &result);
 	claim->done = Min(result.keys + result.failures, INT_MAX);
 	if (needs_tuning)
@@ -174,7 +174,7 @@ rs_recover_run(RsClaim *claim)
 		engine->session->begin(RS_ISOLATION_READ_COMMITTED);
 		rs_count_wait(engine->subscription_id);
 		engine->session->commit();
-		claim->outlook.was_blocked = true;
+		claim->remaining.was_blocked = true;
 		return (RsDelivered){.progress = RS_PROGRESS_NOTHING};
 	}
 	if (!rs_is_transient(claim->error))

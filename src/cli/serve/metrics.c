@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * metrics.c
- *	  The figures of an overview in OpenMetrics format.
+ *	  The metrics of an overview in OpenMetrics format.
  *
  * https://github.com/prometheus/OpenMetrics defines the format.  The samples of a metric must be
  * adjacent, so the outer loop is over metrics and the inner loop over subscriptions.

@@ -146,18 +146,18 @@ const MEANINGS = {ready: 'Tasks that are due', waiting: 'Tasks that are delayed,
 	busy: 'The share of the last minute that its runs took', lag: 'The age of the oldest change that is not applied yet',
 	'last periodic refresh': 'When the passing of time was last applied'};
 
-const figure = (label, value, mark) =>
-	h('div', {class: 'figure' + (mark ? ' ' + mark : '') + (/^[0–]$/.test(value) ? ' none' : ''), title: MEANINGS[label] ?? null},
+const metric = (label, value, mark) =>
+	h('div', {class: 'metric' + (mark ? ' ' + mark : '') + (/^[0–]$/.test(value) ? ' none' : ''), title: MEANINGS[label] ?? null},
 		h('span', {}, label), h('b', {}, value));
 
-const figures = row => [
-	figure('per second', rate(row.rate)),
-	figure('ready', count(row, 'ready')),
-	figure('waiting', count(row, 'waiting')),
-	figure('running', number(row.running)),
-	figure('failed', number(row.failed)),
-	figure('dead', count(row, 'dead'), row.dead > 0 && 'bad'),
-	figure('oldest', row.oldest === null ? '–' : duration(row.oldest))];
+const metrics = row => [
+	metric('per second', rate(row.rate)),
+	metric('ready', count(row, 'ready')),
+	metric('waiting', count(row, 'waiting')),
+	metric('running', number(row.running)),
+	metric('failed', number(row.failed)),
+	metric('dead', count(row, 'dead'), row.dead > 0 && 'bad'),
+	metric('oldest', row.oldest === null ? '–' : duration(row.oldest))];
 
 const button = (label, action, name, id) => overview.allows_actions &&
 	h('button', {'data-action': action, 'data-name': name, 'data-id': id === undefined ? null : id}, label);
@@ -244,13 +244,13 @@ const peak = (view, key) => Math.max(...view[key + '_by_minute']);
 const byLoad = (a, b) => viewOf(b).busy - viewOf(a).busy || viewOf(b).total_time - viewOf(a).total_time;
 const viewExplanation = row => row.state === 'standby' ? 'the primary keeps it fresh' : row.explanation;
 
-const viewFigures = view => [
-	figure('busy', percent(view.busy)),
-	figure('lag', elapsed(view.lag)),
-	figure('runs', compact(view.runs)),
-	figure('full refreshes', number(view.full_refreshes)),
-	figure('changes', compact(view.changes)),
-	figure('rows written', compact(view.rows_written))];
+const viewMetrics = view => [
+	metric('busy', percent(view.busy)),
+	metric('lag', elapsed(view.lag)),
+	metric('runs', compact(view.runs)),
+	metric('full refreshes', number(view.full_refreshes)),
+	metric('changes', compact(view.changes)),
+	metric('rows written', compact(view.rows_written))];
 
 /* Say why a view does not run, or else how fresh it is kept. */
 function viewSubject(row, view) {
@@ -269,7 +269,7 @@ function viewRow(row, top) {
 	return h('a', {class: 'row view ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
 		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, viewSubject(row, view))),
 		barChart(`Busy time in the last hour: at most ${percent(peak(view, 'busy'))}`, top, ['busy', view.busy_by_minute]),
-		viewFigures(view), progressPart(row));
+		viewMetrics(view), progressPart(row));
 }
 
 const candidateRow = name => h('a', {class: 'row candidate idle', href: '#/' + encodeURIComponent(name), 'data-key': 'candidate ' + name},
@@ -308,9 +308,9 @@ function viewPage(row, more, error) {
 		pageHeader(row),
 		row.state !== 'running' && viewExplanation(row) && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, viewExplanation(row)),
 		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the settings and failures: ${error}`),
-		h('div', {class: 'figures'}, viewFigures(view), figure('total time', elapsed(view.total_time)),
-			row.waiting > 0 && figure('failing keys', count(row, 'waiting'), 'bad'),
-			row.last_periodic_refresh_at && figure('last periodic refresh', when(row.last_periodic_refresh_at))),
+		h('div', {class: 'metrics'}, viewMetrics(view), metric('total time', elapsed(view.total_time)),
+			row.waiting > 0 && metric('failing keys', count(row, 'waiting'), 'bad'),
+			row.last_periodic_refresh_at && metric('last periodic refresh', when(row.last_periodic_refresh_at))),
 		progressPart(row),
 		h('div', {class: 'columns even', 'data-key': 'charts'}, viewChart(view, 'busy', 'Busy time', percent), viewChart(view, 'lag', 'Lag', elapsed)),
 		h('div', {class: 'columns', 'data-key': 'columns'},
@@ -354,7 +354,7 @@ const subject = row => row.next_time ? ['next run ', when(row.next_time)] : hasK
 function subscriptionRow(row) {
 	return h('a', {class: 'row ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
 		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time && row.healthy ? subject(row) : row.explanation ?? subject(row))),
-		chart(row), ...figures(row), progressPart(row));
+		chart(row), ...metrics(row), progressPart(row));
 }
 
 /* Say in one line whether something needs attention. */
@@ -537,7 +537,7 @@ function subscriptionPage(name) {
 		pageHeader(row),
 		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
 		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the tasks and failures: ${error}`),
-		h('div', {class: 'figures'}, figures(row)),
+		h('div', {class: 'metrics'}, metrics(row)),
 		progressPart(row),
 		hourPart(row),
 		more && h('div', {class: 'columns', 'data-key': 'columns'},

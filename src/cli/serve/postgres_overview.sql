@@ -5,7 +5,7 @@ SELECT jsonb_build_object(
 	'derived', (SELECT coalesce(jsonb_agg(d ORDER BY d.target, d.source), '[]')
 		FROM (SELECT o.subscription, coalesce(o.source::text, 'the clock') AS source, o.target::text
 			FROM ruststream.sources AS o WHERE o.target IS NOT NULL) AS d),
-	-- A mere reader of a target sees no definition, and a dropped materialized view has no figures.
+	-- A mere reader of a target sees no definition, and a dropped materialized view has no metrics.
 	'views', (
 		SELECT coalesce(jsonb_agg(coalesce(to_jsonb(v), '{}') || coalesce(to_jsonb(t), '{}') || jsonb_build_object(
 			'lag', extract(epoch FROM v.lag),

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * serve.c
- *	  ruststream serve: a page that shows and operates subscriptions, and their figures for
+ *	  ruststream serve: a page that shows and operates subscriptions, and their metrics for
  *	  monitoring.
  *
  * Each connection has a thread, so a silent database delays only the requests that need it.  These

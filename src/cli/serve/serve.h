@@ -7,7 +7,7 @@
  *	source.c			the interface to a database of any engine
  *	answer.c			helpers that read a source's answers
  *	history.c			each subscription's deliveries, lag and load in the last hour
- *	metrics.c			the figures in OpenMetrics format
+ *	metrics.c			the metrics in OpenMetrics format
  *	postgres.c			answers from PostgreSQL
  *	tables.c			answers from SQLite, MySQL and MariaDB
  *	tables_*.c			their queries, their locks, and why their tasks wait
@@ -27,7 +27,7 @@
 /* Requests to a database, with their arguments: ASK_ reads, DO_ writes. */
 typedef enum question
 {
-	ASK_OVERVIEW,     /* the figures of all subscriptions */
+	ASK_OVERVIEW,     /* the metrics of all subscriptions */
 	ASK_SUBSCRIPTION, /* name (of a subscription): its settings, running tasks and failures */
 	ASK_DEAD_LETTERS, /* name */
 	ASK_TASKS,        /* name, choice (JSON, see postgres_tasks.sql); only PostgreSQL */

@@ -115,7 +115,7 @@ decide_to_release(rs_row *row, rs_outcome outcome)
 
 	uncapped.max_attempts = 0;
 	row->settlement =
-		rs_settle(&plan->table, &uncapped, RS_CAUSE_ANSWER, outcome, false, row->attempt);
+		rs_settle(&plan->table, &uncapped, RS_ATTEMPT_ANSWERED, outcome, false, row->attempt);
 }
 
 /* Set the row's error.  If the handler had already failed, append its message. */
@@ -143,13 +143,13 @@ leave_unchanged(rs_claim *claim, rs_row *row)
  * again.  If even that fails, leave the row unchanged.
  */
 static void
-settle_by_policy(rs_claim *claim, rs_row *row, rs_cause cause)
+settle_by_policy(rs_claim *claim, rs_row *row, rs_attempt_status status)
 {
 	const rs_plan *plan = &claim->worker->plan;
 	settle_result result;
 
 	row->settlement =
-		rs_settle(&plan->table, &plan->policy, cause, RS_OUTCOME_ACK, false, row->attempt);
+		rs_settle(&plan->table, &plan->policy, status, RS_OUTCOME_ACK, false, row->attempt);
 	result = settle_separately(claim, row, true);
 	if (result == FAILED)
 	{
@@ -213,7 +213,7 @@ fail_lost_row(rs_claim *claim, rs_row *row)
 	claim->worker->counts[RS_COUNT_LEASE_LOST]++;
 	/* If the keys can be locked again, apply the policy, so that max_attempts takes effect. */
 	if (rs_lock_again(row))
-		settle_by_policy(claim, row, RS_CAUSE_SETTLE_ERROR);
+		settle_by_policy(claim, row, RS_ATTEMPT_SETTLE_ERROR);
 	else
 		leave_unchanged(claim, row);
 }
@@ -246,7 +246,7 @@ repeat_settlements(rs_claim *claim, rs_failure kind)
 		if (result == FAILED)
 		{
 			add_error(row, &worker->handle->error);
-			settle_by_policy(claim, row, RS_CAUSE_SETTLE_ERROR);
+			settle_by_policy(claim, row, RS_ATTEMPT_SETTLE_ERROR);
 		}
 		else if (result == SETTLED || may_be_done)
 			rs_conclude(row, result == SETTLED);
@@ -296,7 +296,8 @@ try_again(rs_claim *claim)
 static rs_progress
 fail_rows(rs_claim *claim, const rs_error *error)
 {
-	rs_cause cause = claim->stage == RS_STAGE_HANDLER ? RS_CAUSE_ERROR : RS_CAUSE_SETTLE_ERROR;
+	rs_attempt_status status =
+		claim->stage == RS_STAGE_HANDLER ? RS_ATTEMPT_ERROR : RS_ATTEMPT_SETTLE_ERROR;
 
 	if (claim->is_batch)
 		rs_report_batch(claim, error);
@@ -307,7 +308,7 @@ fail_rows(rs_claim *claim, const rs_error *error)
 		if (!row->is_refused)
 			add_error(row, error);
 		row->is_told = claim->is_batch && !row->is_refused;
-		settle_by_policy(claim, row, row->is_refused ? RS_CAUSE_DECODE_ERROR : cause);
+		settle_by_policy(claim, row, row->is_refused ? RS_ATTEMPT_DECODE_ERROR : status);
 	}
 	return RS_PROGRESS_DELIVERED;
 }
@@ -326,7 +327,7 @@ fail_settlement(rs_claim *claim, const rs_error *error)
 	else
 	{
 		add_error(claim->settling, error);
-		settle_by_policy(claim, claim->settling, RS_CAUSE_SETTLE_ERROR);
+		settle_by_policy(claim, claim->settling, RS_ATTEMPT_SETTLE_ERROR);
 	}
 }
 

@@ -24,13 +24,14 @@ rs_decide(rs_row *row)
 {
 	const rs_plan *plan = &row->worker->plan;
 	const rs_answer *answer = &row->answer;
-	rs_cause failure = answer->undecodable ? RS_CAUSE_DECODE_ERROR : RS_CAUSE_ERROR;
+	rs_attempt_status failure = answer->undecodable ? RS_ATTEMPT_DECODE_ERROR : RS_ATTEMPT_ERROR;
 	rs_policy policy = plan->policy;
 
 	if (row->is_released)
 		policy.max_attempts = 0;
-	row->settlement = rs_settle(&plan->table, &policy, row->has_error ? failure : RS_CAUSE_ANSWER,
-								answer->outcome, answer->has_delay, row->attempt);
+	row->settlement =
+		rs_settle(&plan->table, &policy, row->has_error ? failure : RS_ATTEMPT_ANSWERED,
+				  answer->outcome, answer->has_delay, row->attempt);
 	if (row->settlement.lacks_dead_letter)
 		rs_fail_row(row, "55000", "Subscribe again with the setting dead_letter.",
 					"subscription \"%s\" has no dead-letter destination%s%s", row->worker->name,

@@ -35,7 +35,7 @@ BEGIN
 	FOREACH name IN ARRAY
 		-- The views, why and the command line read these.  They return only what their caller may see.
 		'{advice, call, citus_kind, counters, depth, is_here, left, no_workers, percentiles, policy_remedy, tasks,
-			state_for_reader, view_figures, workers}'::text[]
+			state_for_reader, view_metrics, workers}'::text[]
 
 		-- The statements of claims, settlements and redrive run as the owner of the subscription.
 		|| '{change_headers, header, is_waiting}'

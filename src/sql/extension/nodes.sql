@@ -353,10 +353,10 @@ BEGIN
 END $$;
 
 -- Reset a subscription's counts of process deaths on this server.
-CREATE FUNCTION ruststream_internal.forget_deaths(subscription_id integer)
+CREATE FUNCTION ruststream_internal.reset_crashes(subscription_id integer)
 RETURNS void
 LANGUAGE c STRICT
-AS 'MODULE_PATHNAME', 'rs_sql_forget_deaths';
+AS 'MODULE_PATHNAME', 'rs_sql_reset_crashes';
 
 -- Row trigger on each shard of node_definition: apply a change in the transaction that makes it.
 CREATE FUNCTION ruststream_internal.definition_changed()
@@ -379,7 +379,7 @@ BEGIN
 	IF NEW.resumes > OLD.resumes THEN
 		UPDATE ruststream_internal.subscription AS s SET quarantined = NULL
 		WHERE s.name = NEW.name AND NOT ruststream_internal.is_local_queue(s.queue);
-		PERFORM ruststream_internal.forget_deaths(s.id)
+		PERFORM ruststream_internal.reset_crashes(s.id)
 		FROM ruststream_internal.subscription AS s WHERE s.name = NEW.name;
 	END IF;
 	-- If the whole cluster is a copy, the command that starts a subscription on the coordinator starts it here too.

@@ -95,7 +95,7 @@ END $$;
 
 -- Refuse queues and isolation levels with which a claim would not be safe.
 CREATE OR REPLACE FUNCTION ruststream_internal.check_claim(
-	s ruststream_internal.subscription, queue ruststream_internal.queue, only_looks boolean)
+	s ruststream_internal.subscription, queue ruststream_internal.queue, only_peeks boolean)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -112,7 +112,7 @@ BEGIN
 			MESSAGE = format('rows of queue %s can only be claimed at read committed',
 				ruststream_internal.label(queue.relation)),
 			HINT = 'Begin the transaction with BEGIN ISOLATION LEVEL READ COMMITTED.';
-	ELSIF form = 'row_lock' AND NOT only_looks
+	ELSIF form = 'row_lock' AND NOT only_peeks
 		AND array_position(levels, queue.isolation)
 			> coalesce(array_position(levels, current_setting('transaction_isolation')), 1)
 	THEN
@@ -167,9 +167,9 @@ BEGIN
 		set_config('ruststream_session.claimed_' || s.id, claimed::text, true);
 END $$;
 
--- Implement claim.  With only_looks, the caller only checks for due rows, and commits immediately afterwards.
+-- Implement claim.  With only_peeks, the caller only checks for due rows, and commits immediately afterwards.
 CREATE OR REPLACE FUNCTION ruststream_internal.claim_for_caller(
-	path text, subscription text, max_rows integer, only_looks boolean)
+	path text, subscription text, max_rows integer, only_peeks boolean)
 RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -181,7 +181,7 @@ DECLARE
 	state ruststream_internal.state := ruststream_internal.session_state(s, path);
 BEGIN
 	PERFORM ruststream_internal.require('max_rows', max_rows, 0),
-		ruststream_internal.check_claim(s, queue, only_looks), ruststream_internal.refuse_copied(s);
+		ruststream_internal.check_claim(s, queue, only_peeks), ruststream_internal.refuse_copied(s);
 	IF current_setting('ruststream_session.attempt', true) <> '' THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.claim cannot be called by a handler',
 			HINT = 'Let the handler publish a task instead, which a worker then delivers.';
@@ -208,7 +208,7 @@ BEGIN
 	END IF;
 	RETURN QUERY EXECUTE format('SELECT * FROM ruststream_internal.show_%s($1, $2)', s.id)
 		USING state.deliveries, state.path;
-	IF only_looks THEN
+	IF only_peeks THEN
 		PERFORM ruststream_internal.note_worker(s);
 		RETURN;
 	ELSIF queue.locked_until_column IS NOT NULL THEN
@@ -223,7 +223,7 @@ BEGIN
 				'cutoffs', (state.deliveries[cardinality(state.deliveries)]).cutoffs));
 	END IF;
 	IF s.fair THEN
-		PERFORM ruststream_internal.pass_turns(s, queue, state.deliveries);
+		PERFORM ruststream_internal.advance_round(s, queue, state.deliveries);
 	END IF;
 	-- This lock shows ruststream.why that the session is a worker.
 	PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0)),
@@ -247,7 +247,7 @@ BEGIN
 	d.attempt := greatest(d.attempt - 1, 1);
 	d.lease := ruststream_internal.lease_of(lease);
 	-- Its claim has passed the turn already.  Doing so again would set the pass back, and lose its cutoffs.
-	d.is_out_of_turn := true;
+	d.is_out_of_order := true;
 	RETURN d;
 END $$;
 
@@ -287,11 +287,11 @@ BEGIN
 		d := ruststream_internal.leased(state, s, id, lease);
 	END IF;
 	IF outcome.action LIKE 'failed%' THEN
-		d.cause := 'error';
+		d.status := 'error';
 		d.error := ROW(coalesce(substring(split_part(outcome.action, E'\n', 1), '^failed (.{5})$'), 'P0001'),
 			outcome.reason, substring(outcome.action, E'\n(.*)'), NULL, NULL);
 	ELSE
-		d.cause := 'answer';
+		d.status := 'answer';
 		d.answer := ruststream_internal.check_answer('outside the server', outcome);
 	END IF;
 
@@ -399,7 +399,7 @@ BEGIN
 			pg_catalog.current_setting('search_path'), subscription, 1, true));
 		COMMIT;
 		EXIT WHEN is_due OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
-		PERFORM pg_catalog.pg_sleep_until(ruststream_internal.look_within_limit(
-			subscription, began, LEAST(until, ruststream_internal.next_look(began, '1 s'))));
+		PERFORM pg_catalog.pg_sleep_until(ruststream_internal.poll_within_limit(
+			subscription, began, LEAST(until, ruststream_internal.next_poll(began, '1 s'))));
 	END LOOP;
 END $$;

@@ -132,7 +132,7 @@ DECLARE
 BEGIN
 	cursor.round := cursor.round - 1;
 	IF d.ordering_group IS NOT NULL THEN
-		IF d.is_out_of_turn IS NOT TRUE THEN
+		IF d.is_out_of_order IS NOT TRUE THEN
 			cursor.ordering_group := d.ordering_group;
 			cursor.cutoffs := d.cutoffs;
 		END IF;
@@ -267,7 +267,7 @@ DECLARE
 	running pg_catalog.text[] := '{}';
 	horizon pg_catalog.timestamptz;
 	avoided bigint[];
-	turn pg_catalog.text[];
+	round pg_catalog.text[];
 	began pg_catalog.timestamptz;
 	d ruststream_internal.delivery;
 BEGIN
@@ -295,9 +295,9 @@ BEGIN
 		cursor.round_began := now;
 	END IF;
 	IF s.fair THEN
-		turn := ruststream_internal.last_turn(s, queue);
-		cursor.ordering_group := turn[1];
-		cursor.cutoffs := turn[2:];
+		round := ruststream_internal.round_position(s, queue);
+		cursor.ordering_group := round[1];
+		cursor.cutoffs := round[2:];
 	END IF;
 	IF (cursor.bypass).until <= now THEN
 		cursor.bypass := NULL;
@@ -324,7 +324,7 @@ BEGIN
 				USING ARRAY(SELECT r FROM unnest(cursor.recent) AS r WHERE r <> ALL (running)), held_ids,
 					cursor.returns, horizon, coalesce(s.quarantined, '{}'), busy, state.path, max_rows;
 			FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) LOOP
-				state.deliveries[i].is_out_of_turn := true;
+				state.deliveries[i].is_out_of_order := true;
 			END LOOP;
 			cursor.recent := CASE WHEN state.deliveries IS NOT NULL THEN cursor.recent END;
 			CONTINUE WHEN state.deliveries IS NULL;

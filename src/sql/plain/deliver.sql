@@ -93,7 +93,7 @@ BEGIN
 		RETURN state;
 	END IF;
 	FOR i IN 1 .. cardinality(state.deliveries) LOOP
-		state.deliveries[i].cause := 'release';
+		state.deliveries[i].status := 'release';
 	END LOOP;
 	state.step := 'settle';
 	RETURN state;
@@ -144,7 +144,7 @@ BEGIN
 		failed[1] := ruststream_internal.fail_settlement(failed[1], error);
 	END IF;
 	IF s.fair AND state.step = 'claim' THEN
-		PERFORM ruststream_internal.pass_turns(s, ruststream_internal.queue_of(s.queue), failed);
+		PERFORM ruststream_internal.advance_round(s, ruststream_internal.queue_of(s.queue), failed);
 	END IF;
 	state.deliveries := failed;
 	state.step := 'settle';
@@ -184,7 +184,7 @@ BEGIN
 			state.is_idle := state.deliveries IS NULL;
 			-- The memo that was written last counts, so after a slow handler it would set the round back.
 			IF s.fair THEN
-				PERFORM ruststream_internal.pass_turns(s, queue, state.deliveries);
+				PERFORM ruststream_internal.advance_round(s, queue, state.deliveries);
 			END IF;
 		END IF;
 		FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) BY coalesce(s.batch_size, 1) LOOP
@@ -199,10 +199,10 @@ BEGIN
 			-- In a batch, the first rows may not have reached the handler.
 			IF s.batch_size IS NOT NULL THEN
 				error := (SELECT c.error FROM unnest(call) AS c WHERE (c.error).code IS NOT NULL
-					ORDER BY c.cause = 'error' DESC LIMIT 1);
+					ORDER BY c.status = 'error' DESC LIMIT 1);
 			END IF;
 			-- An earlier handler has changed this row, so the next claim must read it again.
-			EXIT WHEN locks_rows AND d.cause = 'lost' AND s.batch_size IS NULL;
+			EXIT WHEN locks_rows AND d.status = 'lost' AND s.batch_size IS NULL;
 			IF error.code IS NOT NULL THEN
 				IF ruststream_internal.is_transient(error) OR ruststream_internal.is_cancel(error) THEN
 					RAISE SQLSTATE 'RS000';
@@ -216,7 +216,7 @@ BEGIN
 					EXIT;
 				END IF;
 			END IF;
-			IF NOT locks_rows AND NOT (is_transactional AND d.cause = 'answer' AND (d.answer).action = 'ack') THEN
+			IF NOT locks_rows AND NOT (is_transactional AND d.status = 'answer' AND (d.answer).action = 'ack') THEN
 				IF state.traces AND is_transactional THEN
 					PERFORM ruststream_internal.trace_step('ROLLBACK');
 				END IF;
@@ -224,13 +224,13 @@ BEGIN
 				state.step := 'settle';
 				RETURN state;
 			END IF;
-			IF state.traces AND (d.cause <> 'answer' OR is_transactional AND (d.answer).action <> 'ack') THEN
+			IF state.traces AND (d.status <> 'answer' OR is_transactional AND (d.answer).action <> 'ack') THEN
 				PERFORM ruststream_internal.trace_step('ROLLBACK TO SAVEPOINT ruststream_claim');
 			END IF;
 
 			stage := 'settlement';
 			FOREACH d IN ARRAY call LOOP
-				CONTINUE WHEN d.cause = 'lost';
+				CONTINUE WHEN d.status = 'lost';
 				IF d.outcome IS NULL THEN
 					d := ruststream_internal.settle(state, s, queue, d);
 				END IF;
@@ -291,7 +291,7 @@ BEGIN
 		state := ruststream_internal.report(state, s, d);
 	END LOOP;
 	IF locks_rows AND s.fair AND cardinality(done) < cardinality(state.deliveries) THEN
-		PERFORM ruststream_internal.pass_turns(s, queue, done);
+		PERFORM ruststream_internal.advance_round(s, queue, done);
 	END IF;
 	IF locks_rows AND NOT state.is_idle THEN
 		state.row_limit := CASE
@@ -359,7 +359,7 @@ BEGIN
 		PERFORM ruststream_internal.stamp(state, s, queue, state.deliveries),
 			ruststream_internal.operate(state, s, 'check', NULL);
 		IF s.fair THEN
-			PERFORM ruststream_internal.pass_turns(s, queue, state.deliveries);
+			PERFORM ruststream_internal.advance_round(s, queue, state.deliveries);
 		END IF;
 		state.step := 'handle';
 		IF s.rate_limit IS NOT NULL THEN
@@ -421,12 +421,12 @@ DECLARE
 BEGIN
 	FOREACH d IN ARRAY state.deliveries[:count] LOOP
 		-- The row was gone before the handler could start.
-		IF d.cause = 'lost' THEN
+		IF d.status = 'lost' THEN
 			CONTINUE WHEN d.lease IS NULL;
 			d := ruststream_internal.lose(s, d);
 		END IF;
 		d := ruststream_internal.settle_apart(state, s, queue, d, may_quarantine => true);
-		IF d.cause <> 'release' THEN
+		IF d.status <> 'release' THEN
 			state := ruststream_internal.report(state, s, d);
 		END IF;
 	END LOOP;

@@ -24,21 +24,21 @@ END $$;
 
 -- Return the key that had the last turn, followed by the cutoffs.  The key is NULL for the rows without a key, or if
 -- its column has another type now.
-CREATE OR REPLACE FUNCTION ruststream_internal.last_turn(
+CREATE OR REPLACE FUNCTION ruststream_internal.round_position(
 	s ruststream_internal.subscription, queue ruststream_internal.queue)
 RETURNS text[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	turn pg_catalog.text[] := ruststream_internal.recall(s.id, 'turn');
+	round pg_catalog.text[] := ruststream_internal.recall(s.id, 'round');
 BEGIN
-	RETURN CASE WHEN turn[1]::oid = ruststream_internal.column_type(queue.relation, queue.partition_key_column)
-		THEN turn[2:] END;
+	RETURN CASE WHEN round[1]::oid = ruststream_internal.column_type(queue.relation, queue.partition_key_column)
+		THEN round[2:] END;
 END $$;
 
 -- Move the position behind the keys of these deliveries, which are in the order of their claim.
-CREATE OR REPLACE FUNCTION ruststream_internal.pass_turns(
+CREATE OR REPLACE FUNCTION ruststream_internal.advance_round(
 	s ruststream_internal.subscription, queue ruststream_internal.queue, deliveries ruststream_internal.delivery[])
 RETURNS void
 LANGUAGE plpgsql
@@ -46,17 +46,17 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	last integer := cardinality(deliveries);
-	turn pg_catalog.text[];
+	round pg_catalog.text[];
 BEGIN
-	WHILE (deliveries[last]).is_out_of_turn LOOP
+	WHILE (deliveries[last]).is_out_of_order LOOP
 		last := last - 1;
 	END LOOP;
 	IF (deliveries[last]).id IS NULL THEN
 		RETURN;
 	END IF;
-	turn := ARRAY[ruststream_internal.column_type(queue.relation, queue.partition_key_column)::oid::text,
+	round := ARRAY[ruststream_internal.column_type(queue.relation, queue.partition_key_column)::oid::text,
 		(deliveries[last]).ordering_group] || (deliveries[last]).cutoffs;
-	PERFORM ruststream_internal.remember(s.id, 'turn', turn::text);
+	PERFORM ruststream_internal.remember(s.id, 'round', round::text);
 EXCEPTION
 	WHEN serialization_failure THEN
 		NULL; -- another session has just moved the position
@@ -84,8 +84,8 @@ WITH step (template) AS (SELECT $template$
 				FROM {table} AS q WHERE {own_rows} AND q.{ordering_group} %s
 				ORDER BY q.{ordering_group}, {order} OFFSET 0) AS q
 			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 20]]) {free} {not_skipped} LIMIT 1;$template$),
-loose (template) AS (SELECT $template$
-				SELECT * FROM ruststream_internal.loose_{subscription}(%s, skipped_ids || taken_ids, returns,
+keyless (template) AS (SELECT $template$
+				SELECT * FROM ruststream_internal.keyless_{subscription}(%s, skipped_ids || taken_ids, returns,
 					round_horizon, quarantined_ids, start, NULL, NULL, false, false, busy, path)$template$)
 SELECT $template$
 DECLARE
@@ -132,7 +132,7 @@ BEGIN
 				concat(ordering_group), skipped_ids, returns, horizon, quarantined_ids, busy, path);
 		END IF;
 		IF candidate.id IS NOT NULL THEN
-			{note_turn}
+			{note_cutoffs}
 			running := array_remove(array_append(running, candidate.ordering_group), NULL);
 			RETURN NEXT candidate;
 			taken := taken + 1;
@@ -144,10 +144,10 @@ BEGIN
 	IF taken < max_rows AND cardinality(taken_ids) > 0 THEN
 		FOR candidate IN $template$ || format(l.template, 'max_rows - taken') || $template$
 		LOOP
-			candidate.is_out_of_turn := true;
+			candidate.is_out_of_order := true;
 			RETURN NEXT candidate;
 		END LOOP;
 	END IF;
 END$template$
-FROM step AS s, loose AS l;
+FROM step AS s, keyless AS l;
 $$;

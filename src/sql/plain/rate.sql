@@ -57,7 +57,7 @@ BEGIN
 END $$;
 
 -- Return the time of the next look of ruststream.wait, if the limit makes it earlier than "until".
-CREATE OR REPLACE FUNCTION ruststream_internal.look_within_limit(
+CREATE OR REPLACE FUNCTION ruststream_internal.poll_within_limit(
 	subscription text, began timestamptz, until timestamptz)
 RETURNS timestamptz
 LANGUAGE plpgsql

@@ -125,7 +125,7 @@ AS $$
 DECLARE
 	has_dead_letter boolean := s.dead_letter_group IS NOT NULL OR s.dead_letter_table IS NOT NULL;
 BEGIN
-	d.outcome := coalesce(CASE d.cause
+	d.outcome := coalesce(CASE d.status
 		WHEN 'answer' THEN (d.answer).action
 		WHEN 'error' THEN s.on_error
 		WHEN 'decode_error' THEN coalesce(s.on_decode_error, CASE WHEN has_dead_letter THEN 'dead_letter' END)
@@ -138,7 +138,7 @@ BEGIN
 			'The handler''s reason: ' || (d.answer).reason,
 			format('Set a destination with ruststream.alter_subscription(%L, dead_letter => ..).', s.name), NULL);
 	END IF;
-	IF d.outcome IN ('retry', 'retry_after') AND d.attempt >= s.max_attempts AND d.cause <> 'release' THEN
+	IF d.outcome IN ('retry', 'retry_after') AND d.attempt >= s.max_attempts AND d.status <> 'release' THEN
 		d.outcome := 'dead_letter';
 	ELSIF d.outcome = 'retry_after' AND queue.retry_after_column IS NULL THEN
 		d.outcome := 'retry';
@@ -169,7 +169,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	seconds numeric := coalesce(
-		CASE WHEN d.cause = 'answer' AND (d.answer).action = 'retry_after'
+		CASE WHEN d.status = 'answer' AND (d.answer).action = 'retry_after'
 			THEN ruststream_internal.seconds((d.answer).delay) END,
 		(1 - random() / 4)::numeric * ruststream_internal.backoff(s, attempt));
 BEGIN
@@ -245,7 +245,7 @@ AS $$
 BEGIN
 	error.detail := concat_ws(' ', nullif(error.detail, ''), 'The delivery had failed before: ' || (d.error).message);
 	d.error := error;
-	d.cause := 'settle_error';
+	d.status := 'settle_error';
 	RETURN d;
 END $$;
 
@@ -433,13 +433,13 @@ AS $$
 DECLARE
 	error ruststream_internal.error;
 	transients integer := 0;
-	is_last_try boolean := d.cause = 'release';
+	is_last_try boolean := d.status = 'release';
 BEGIN
 	WHILE d.outcome IS DISTINCT FROM 'lost' LOOP
 		d.outcome := 'unsettled';
 		BEGIN
 			-- A rollback has unlocked the row.
-			EXIT WHEN (d.cause = 'settle_error' OR d.version IS NOT NULL)
+			EXIT WHEN (d.status = 'settle_error' OR d.version IS NOT NULL)
 				AND ruststream_internal.operate(state, s, 'reclaim', d) = 0;
 			d := ruststream_internal.settle(state, s, queue, d);
 			IF d.outcome <> 'lost' THEN
@@ -462,7 +462,7 @@ BEGIN
 		transients := transients + 1;
 		CONTINUE WHEN ruststream_internal.is_transient(error) AND transients < 10;
 		EXIT WHEN is_last_try;
-		IF d.cause <> 'settle_error' THEN
+		IF d.status <> 'settle_error' THEN
 			d := ruststream_internal.fail_settlement(d, error);
 			CONTINUE;
 		ELSIF may_quarantine AND d.attempt >= s.max_attempts THEN
@@ -472,7 +472,7 @@ BEGIN
 		s.max_attempts := NULL;
 		is_last_try := true;
 	END LOOP;
-	IF d.cause <> 'release' THEN
+	IF d.status <> 'release' THEN
 		PERFORM ruststream_internal.record(s, d);
 	END IF;
 	RETURN d;
@@ -552,10 +552,10 @@ BEGIN
 	IF d.outcome = 'ack' THEN
 		state.acked := coalesce(state.acked, 0) + 1;
 	ELSE
-		state.events := state.events || ARRAY['deliveries', d.outcome, nullif(d.cause, 'lost'),
+		state.events := state.events || ARRAY['deliveries', d.outcome, nullif(d.status, 'lost'),
 			CASE WHEN (d.error).code IS NOT NULL THEN 'failed' END];
 	END IF;
-	IF d.outcome = 'retry' AND (d.answer).action = 'retry_after' AND d.cause = 'answer' THEN
+	IF d.outcome = 'retry' AND (d.answer).action = 'retry_after' AND d.status = 'answer' THEN
 		state := ruststream_internal.warn(state, s, '01000',
 			format('row %s is retried immediately: queue %s has no retry_after column', d.id, s.queue),
 			'Attach the queue with retry_after_column to delay its rows.');

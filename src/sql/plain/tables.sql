@@ -21,10 +21,10 @@ CREATE TYPE ruststream_internal.delivery AS (
 	version tid, -- row lock form: the TID of the claimed row version
 	lease timestamptz, -- lease form
 	keys bigint[], -- advisory lock form: its key, and the group lock of its partition key
-	cause text, -- 'answer', 'error', 'decode_error', 'settle_error', 'release' (no failure) or 'lost'
+	status text, -- 'answer', 'error', 'decode_error', 'settle_error', 'release' (no failure) or 'lost'
 	answer ruststream.outcome,
 	error ruststream_internal.error,
-	is_out_of_turn boolean, -- its ordering group was not the next one
+	is_out_of_order boolean, -- its ordering group was not the next one
 	cutoffs text[], -- of the pass over the ordering groups, after its turn: see fair.sql
 	outcome text -- how it was settled; 'lost', 'quarantined' or 'unsettled' if it was not
 );
@@ -120,7 +120,7 @@ CREATE TYPE ruststream_internal.task AS (
  *	problem		the error of its last claim in ruststream.work
  *	cursor		the cursor that a CALL of ruststream.work has left for the next one, without its returns
  *	returns		the list of returns of that cursor, and the fields that belong to it
- *	turn		with fair, the type of the partition keys, the key that had the last turn, and the cutoffs
+ *	round		with fair, the type of the partition keys, the key that had the last turn, and the cutoffs
  *	failing		the time until which status says that rows keep failing
  *	logged		the number of warnings in the current minute, and the end of that minute
  *	rate		the slots of its last claim, for rate_limit

@@ -1,11 +1,11 @@
 /*
  * The templates of the functions that each subscription N has.  generate.sql explains their syntax, and fills them in.
  *
- *	look_N		returns false if no row can be due; much cheaper than a claim
+ *	poll_N		returns false if no row can be due; much cheaper than a claim
  *	watch_N		locks the table, and returns a text that changes with the subscription, its tables or its handler
  *	claim_N		returns the next rows, locked
  *	scan_N		partition keys: returns the first due rows, whatever their keys are
- *	loose_N		partition keys: returns the next rows without a key, locked
+ *	keyless_N		partition keys: returns the next rows without a key, locked
  *	jump_N		passes the FIFO groups or partition keys whose rows all wait
  *	head_N		locks the next row of one FIFO group or partition key
  *	next_N		workers_per_key above 1: returns the next rows of one partition key that are not running, locked
@@ -289,7 +289,7 @@ BEGIN
 				candidate.ordering_group, skipped_ids, returns, horizon, quarantined_ids, busy, path);
 		END IF;
 		CONTINUE WHEN candidate.id IS NULL;
-		candidate.is_out_of_turn := true;
+		candidate.is_out_of_order := true;
 		RETURN NEXT candidate;
 		taken := taken + 1;
 		EXIT WHEN taken = max_rows;
@@ -312,7 +312,7 @@ BEGIN
 			-- The rows without a key have their turn after the last key.
 			IF NOT has_wrapped THEN
 				FOR candidate IN
-					SELECT * FROM ruststream_internal.loose_{subscription}(max_rows - taken, skipped::text[], returns,
+					SELECT * FROM ruststream_internal.keyless_{subscription}(max_rows - taken, skipped::text[], returns,
 						horizon, quarantined_ids, NULL, NULL, NULL, false, false, busy, path)
 				LOOP
 					RETURN NEXT candidate;
@@ -334,7 +334,7 @@ BEGIN
 		IF candidate.id IS NULL THEN
 			misses := misses + 1;
 		ELSE
-			{note_turn}
+			{note_cutoffs}
 			tried := array_append(tried, candidate.ordering_group);
 			RETURN NEXT candidate;
 			taken := taken + 1;
@@ -486,7 +486,7 @@ BEGIN
 	FOR i IN 1 .. cardinality(deliveries) LOOP
 		d := deliveries[i];
 		task := ruststream_internal.read_{subscription}(task, d, path);
-		d.cause := 'lost';
+		d.status := 'lost';
 		IF task.{id} IS NOT NULL THEN
 			BEGIN
 				{refuse_duplicate}
@@ -507,7 +507,7 @@ BEGIN
 			EXCEPTION
 				WHEN OTHERS OR assert_failure THEN
 					{take_error}
-					d.cause := 'decode_error';
+					d.status := 'decode_error';
 					d.error := error;
 			END;
 		END IF;
@@ -561,12 +561,12 @@ BEGIN
 	END;
 	FOR i IN 1 .. cardinality(called) LOOP
 		d := deliveries[ called[i] ];
-		d.cause := CASE WHEN error.code IS NULL THEN 'answer' ELSE 'error' END;
+		d.status := CASE WHEN error.code IS NULL THEN 'answer' ELSE 'error' END;
 		d.answer := answers[i];
 		d.error := error;
 		[[simple_ack:
 		-- The common ack needs none of the decisions in settle.sql, unless the handler has changed its row.
-		IF ends AND d.cause = 'answer' AND (d.answer).action = 'ack' THEN
+		IF ends AND d.status = 'answer' AND (d.answer).action = 'ack' THEN
 			d.outcome := CASE WHEN ruststream_internal.operate_{subscription}('end', d, NULL, NULL, NULL, path) = 1
 				THEN 'ack' END;
 		END IF;]]
@@ -628,7 +628,7 @@ DECLARE
 		END IF;'],
 		['is_new', format(is_after_cutoff, 'cutoffs[1]::timestamptz', 'cutoffs[2]::int8')],
 		['is_late', format(is_after_cutoff, 'cutoffs[3]::timestamptz', 'cutoffs[4]::int8')],
-		['note_turn', 'IF has_wrapped OR first IS NULL THEN
+		['note_cutoffs', 'IF has_wrapped OR first IS NULL THEN
 				cutoffs := NULL;
 			ELSIF cutoffs[1] IS NOT NULL AND is_new IS NOT TRUE THEN
 				cutoffs := cutoffs[:2];
@@ -680,7 +680,7 @@ DECLARE
 	piece pg_catalog.text[];
 BEGIN
 	FOR name, needs, signature, body IN VALUES
-		('look', 'id', '(path text) RETURNS boolean' || planned, $template$
+		('poll', 'id', '(path text) RETURNS boolean' || planned, $template$
 BEGIN
 	{use_path}
 	-- The first row is the first one that is due, unless there are priorities or several groups.
@@ -706,7 +706,7 @@ END$template$),
 			ruststream_internal.fair_template(), ruststream_internal.ordering_group_template(),
 			ruststream_internal.scan_template())),
 		-- This is the scan of a queue without ordering groups, within the range of the key's index that has no key.
-		('loose', 'partition_key', claiming, replace(replace(replace(ruststream_internal.scan_template(),
+		('keyless', 'partition_key', claiming, replace(replace(replace(ruststream_internal.scan_template(),
 			'[[!ordering_group:', '[[ordering_group:'), '{own_rows}', '{own_rows} AND q.{ordering_group} IS NULL'),
 			'{order}', 'q.{ordering_group}, {order}')),
 		('scan', 'partition_key', claiming, ruststream_internal.scan_template()),

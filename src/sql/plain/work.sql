@@ -78,7 +78,7 @@ BEGIN
 END $$;
 
 -- Store the counts of a turn.  For work, also store the cursor, and a problem that status should show.
-CREATE OR REPLACE FUNCTION ruststream_internal.end_turn(state ruststream_internal.state)
+CREATE OR REPLACE FUNCTION ruststream_internal.end_slice(state ruststream_internal.state)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -165,7 +165,7 @@ BEGIN
 		END IF;
 	END LOOP;
 	CALL ruststream_internal.end_transaction(state.is_undone, 'read committed');
-	state := ruststream_internal.end_turn(state);
+	state := ruststream_internal.end_slice(state);
 	COMMIT;
 	IF pg_catalog.current_setting('search_path') OPERATOR(pg_catalog.<>) state.session_path THEN
 		PERFORM pg_catalog.set_config('search_path', state.session_path, false);
@@ -300,7 +300,7 @@ END $$;
  * Return the subscriptions for which work should claim now, and the shortest poll_interval of all.  Leave out those
  * whose table is locked.  A subscription that has failed before comes last, so that it cannot use up each CALL.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.look(path text, named integer, schedules boolean,
+CREATE OR REPLACE FUNCTION ruststream_internal.poll(path text, named integer, schedules boolean,
 	OUT due integer[], OUT poll_interval interval)
 RETURNS record
 LANGUAGE plpgsql
@@ -336,7 +336,7 @@ BEGIN
 				PERFORM ruststream_internal.check_caller(ARRAY[s.queue]);
 			END IF;
 			IF s.is_current THEN
-				EXECUTE 'SELECT ruststream_internal.look_' || s.id || '($1)' INTO is_due USING s.path;
+				EXECUTE 'SELECT ruststream_internal.poll_' || s.id || '($1)' INTO is_due USING s.path;
 			END IF;
 		EXCEPTION
 			WHEN lock_not_available THEN
@@ -352,10 +352,10 @@ BEGIN
 END $$;
 
 /*
- * Return the time of the next look after an empty one that began at "began".  Looks take at most a fortieth of the
+ * Return the time of the next poll after an empty one that began at "began".  Polls take at most a fortieth of the
  * time, unless poll_interval demands more.  pg_sleep holds a snapshot, so it never lasts more than a second.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.next_look(began timestamptz, poll_interval interval)
+CREATE OR REPLACE FUNCTION ruststream_internal.next_poll(began timestamptz, poll_interval interval)
 RETURNS timestamptz
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -375,7 +375,7 @@ DECLARE
 	ids integer[] := '{}';
 	states ruststream_internal.state[];
 	state ruststream_internal.state;
-	look pg_catalog.record;
+	poll pg_catalog.record;
 	began pg_catalog.timestamptz;
 	named integer;
 	id integer;
@@ -390,14 +390,14 @@ BEGIN
 	END IF;
 	LOOP
 		CALL ruststream_internal.end_transaction(false, 'read committed');
-		-- Wait for an upgrade here, because a look waits for no lock.  The next CALL then runs the new code.
+		-- Wait for an upgrade here, because a poll waits for no lock.  The next CALL then runs the new code.
 		LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
 		began := pg_catalog.clock_timestamp();
-		look := ruststream_internal.look(path, named, schedules);
+		poll := ruststream_internal.poll(path, named, schedules);
 		is_idle := true;
 		wakes_at := until;
-		FOREACH id IN ARRAY look.due LOOP
+		FOREACH id IN ARRAY poll.due LOOP
 			IF id OPERATOR(pg_catalog.<>) ALL (ids) THEN
 				ids := pg_catalog.array_append(ids, id);
 				states := pg_catalog.array_append(states, ruststream_internal.new_state(id, true, path));
@@ -413,7 +413,7 @@ BEGIN
 		COMMIT;
 		IF is_idle THEN
 			PERFORM pg_catalog.pg_sleep_until(
-				LEAST(wakes_at, ruststream_internal.next_look(began, look.poll_interval)));
+				LEAST(wakes_at, ruststream_internal.next_poll(began, poll.poll_interval)));
 		END IF;
 		EXIT WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 	END LOOP;

@@ -8,7 +8,7 @@
  * A view that lists all subscriptions is read once, as a MATERIALIZED query, and functions declare few ROWS.  Otherwise
  * the estimated cost would start JIT compilation, which takes much longer than the query.
  *
- * On the coordinator of Citus, "x" has the figures or rows of the other nodes (ask_nodes.sql).  Elsewhere it is empty.
+ * On the coordinator of Citus, "x" has the metrics or rows of the other nodes (ask_nodes.sql).  Elsewhere it is empty.
  */
 
 -- One row per function of the Python package that has tasks.  The attempt of a running task is counted already.

@@ -43,7 +43,7 @@ END $$;
 
 /*
  * For the supervisor: replace the large backlogs of those subscriptions by one request to refresh each.  The request
- * gets their oldest cause and time, for wait_for and the lag.  Skip a subscription on which another session works.
+ * gets their oldest origin_xid and time, for wait_for and the lag.  Skip a subscription on which another session works.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.collapse_backlogs()
 RETURNS void
@@ -58,9 +58,9 @@ BEGIN
 		BEGIN
 			PERFORM ruststream_internal.stop_runs(id);
 			WITH gone AS (
-				DELETE FROM ruststream_internal.change AS c WHERE c.subscription_id = id RETURNING c.cause, c.at)
-			INSERT INTO ruststream_internal.change (subscription_id, kind, vals, cause, at)
-			SELECT id, 'refresh', '{backlog}', min(g.cause), min(g.at) FROM gone AS g HAVING count(*) > 0;
+				DELETE FROM ruststream_internal.change AS c WHERE c.subscription_id = id RETURNING c.origin_xid, c.at)
+			INSERT INTO ruststream_internal.change (subscription_id, kind, vals, origin_xid, at)
+			SELECT id, 'refresh', '{backlog}', min(g.origin_xid), min(g.at) FROM gone AS g HAVING count(*) > 0;
 		EXCEPTION
 			WHEN lock_not_available THEN
 				NULL;

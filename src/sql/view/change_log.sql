@@ -60,7 +60,7 @@ $$;
  * Ask for all keys.  If "lost" is not NULL, keys may also have vanished for that reason.  That does not matter to a
  * derived table, whose target has them.  "reason" is a word for stat_view (see change_tables.sql).
  *
- * The refresh may replace waiting work, so it gets the oldest cause.
+ * The refresh may replace waiting work, so it gets the oldest origin_xid.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.request_refresh(subscription_id integer, lost text,
 	reason text DEFAULT NULL)
@@ -74,10 +74,10 @@ BEGIN
 		WHERE lost IS NOT NULL
 			AND NOT EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1)
 			AND NOT EXISTS (SELECT FROM ruststream_internal.loss AS l WHERE l.subscription_id = $1 AND l.reason = lost);
-	INSERT INTO ruststream_internal.change (subscription_id, kind, vals, cause)
+	INSERT INTO ruststream_internal.change (subscription_id, kind, vals, origin_xid)
 		VALUES ($1, 'refresh', nullif(ARRAY[$3], '{NULL}'), least(pg_current_xact_id(),
-			(SELECT min(c.cause) FROM ruststream_internal.change AS c WHERE c.subscription_id = $1),
-			(SELECT min(w.cause) FROM ruststream_internal.waiting AS w WHERE w.subscription_id = $1)));
+			(SELECT min(c.origin_xid) FROM ruststream_internal.change AS c WHERE c.subscription_id = $1),
+			(SELECT min(w.origin_xid) FROM ruststream_internal.waiting AS w WHERE w.subscription_id = $1)));
 	PERFORM ruststream_internal.wake_runs($1);
 END $$;
 
@@ -129,7 +129,7 @@ RETURNS void
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-UPDATE ruststream_internal.change AS c SET writer = DEFAULT, cause = DEFAULT WHERE c.subscription_id = $1;
+UPDATE ruststream_internal.change AS c SET writer = DEFAULT, origin_xid = DEFAULT WHERE c.subscription_id = $1;
 
 WITH gone AS (DELETE FROM ruststream_internal.waiting AS w WHERE w.subscription_id = $1 RETURNING w.*)
 INSERT INTO ruststream_internal.change (subscription_id, kind, source_id, part, rows, vals, at)
@@ -137,9 +137,9 @@ SELECT $1, CASE WHEN g.source_id IS NULL THEN 'keys' WHEN g.vals IS NULL THEN 't
 	g.part, num_nonnulls(g.vals), CASE WHEN g.vals IS NOT NULL THEN ARRAY[g.vals] END, g.since
 FROM gone AS g;
 
-WITH gone AS (DELETE FROM ruststream_internal.progress AS p WHERE p.subscription_id = $1 RETURNING p.refresh_cause)
+WITH gone AS (DELETE FROM ruststream_internal.progress AS p WHERE p.subscription_id = $1 RETURNING p.refresh_origin_xid)
 INSERT INTO ruststream_internal.change (subscription_id, kind)
-SELECT $1, 'refresh' FROM gone AS g WHERE g.refresh_cause IS NOT NULL;
+SELECT $1, 'refresh' FROM gone AS g WHERE g.refresh_origin_xid IS NOT NULL;
 $$;
 
 -- Delete the rows of a subscription in schedule, derived and source.

@@ -27,7 +27,7 @@ SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
 	(SELECT nullif(p.periodic_at, '2000-01-01 UTC') FROM ruststream_internal.derived AS d
 		WHERE d.subscription_id = v.id AND d.is_periodic) AS last_periodic_refresh_at,
 	greatest(p.live_cooldown, CASE
-		WHEN p.refresh_cause IS NOT NULL AND p.refresh_cools_down OR p.added > p.handled AND NOT p.added_by_request
+		WHEN p.refresh_origin_xid IS NOT NULL AND p.refresh_cools_down OR p.added > p.handled AND NOT p.added_by_request
 		THEN p.bulk_cooldown END) AS cooldown_until
 FROM ruststream_internal.visible_subscription AS v
 	LEFT JOIN ruststream_internal.progress AS p ON p.subscription_id = v.id
@@ -159,10 +159,10 @@ BEGIN
 			WHERE o.subscription_id = $1 AND o.lane = l ORDER BY o.due LIMIT 10000) AS k) AS w;
 	ready := log.rows + keys.due + CASE WHEN keys.bulk = 10000 THEN greatest(p.added - p.handled - 10000, 0) ELSE 0 END;
 	waiting := keys.later;
-	capped := log.is_capped OR log.has_whole OR keys.is_capped OR p.refresh_cause IS NOT NULL;
-	oldest := now - least(log.since, keys.since, CASE WHEN p.refresh_cause IS NOT NULL THEN p.refresh_since END);
+	capped := log.is_capped OR log.has_whole OR keys.is_capped OR p.refresh_origin_xid IS NOT NULL;
+	oldest := now - least(log.since, keys.since, CASE WHEN p.refresh_origin_xid IS NOT NULL THEN p.refresh_since END);
 	oldest := CASE WHEN oldest < '0' THEN '0' ELSE oldest END; -- the clock may have gone back
-	IF p.refresh_cause IS NOT NULL THEN
+	IF p.refresh_origin_xid IS NOT NULL THEN
 		ready := ready + greatest(p.refresh_total - p.refresh_rows, 1);
 		progress := least(coalesce(p.refresh_rows::float8 / nullif(p.refresh_total, 0), 0), 0.99);
 		spent := now - p.refresh_since;
@@ -200,7 +200,7 @@ WITH work (lane, taker, due, failures, rows, vals) AS (
 		WHERE o.subscription_id = $1 AND o.lane = l ORDER BY o.due LIMIT 100001) AS w
 	UNION ALL
 	SELECT 'refresh', NULL, NULL, 0, 1, NULL FROM ruststream_internal.progress AS p
-	WHERE p.subscription_id = $1 AND p.refresh_cause IS NOT NULL)
+	WHERE p.subscription_id = $1 AND p.refresh_origin_xid IS NOT NULL)
 SELECT CASE WHEN w.taker IN (SELECT k.transactionid FROM pg_locks AS k) THEN 'running' ELSE w.lane END,
 	w.due, w.failures, w.ahead, CASE WHEN w.ahead < 100000 THEN w.vals END
 FROM (SELECT *, sum(rows) OVER (PARTITION BY lane ORDER BY due ROWS UNBOUNDED PRECEDING) - rows AS ahead

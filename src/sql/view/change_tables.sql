@@ -104,7 +104,7 @@ CREATE TABLE ruststream_internal.change (
 	is_bulk boolean NOT NULL DEFAULT true, -- it is not among a transaction's first changes, so it skips min_interval
 	writer xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- must be the transaction that has written this row
 	kind text COLLATE "C" NOT NULL,
-	cause xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- the oldest transaction that led to it, for wait_for
+	origin_xid xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- the oldest transaction that led to it, for wait_for
 	at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
 	source_id integer,
 	part regclass,
@@ -131,7 +131,7 @@ CREATE TABLE ruststream_internal.waiting (
 	lane text COLLATE "C" NOT NULL,
 	due timestamptz NOT NULL, -- the order; only a row that has failed or backed off waits for this time
 	hash integer NOT NULL, -- equal keys have equal hashes, but only in one database
-	cause xid8 NOT NULL,
+	origin_xid xid8 NOT NULL,
 	failures integer NOT NULL DEFAULT 0,
 	waits integer NOT NULL DEFAULT 0, -- how often in a row its run has backed off
 	source_id integer,
@@ -161,8 +161,8 @@ CREATE TABLE ruststream_internal.progress (
 	added bigint NOT NULL DEFAULT 0, -- the keys that have joined the bulk lane since it was last empty
 	handled bigint NOT NULL DEFAULT 0, -- those that have left it
 	added_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
-	refresh_cause xid8, -- NULL: no refresh is wanted
-	next_cause xid8, -- that of a refresh that begins when this one has ended
+	refresh_origin_xid xid8, -- NULL: no refresh is wanted
+	next_origin_xid xid8, -- that of a refresh that begins when this one has ended
 	refresh_cools_down boolean NOT NULL DEFAULT false, -- only changes and periodic refreshes have asked for it
 	next_cools_down boolean NOT NULL DEFAULT false,
 	refresh_keys bigint NOT NULL DEFAULT 0, -- the keys of large changes that it has replaced, for its allowance

@@ -239,7 +239,7 @@ BEGIN
 	IF is_stale OR (old.key, old.run_key, old.run_types, old.consistent) <> (key, run_key, run_types, consistent) THEN
 		PERFORM ruststream_internal.request_refresh($1, NULL, 'fill');
 	END IF;
-	-- The waiting keys have other columns.  The refresh has got their oldest cause.
+	-- The waiting keys have other columns.  The refresh has got their oldest origin_xid.
 	IF (old.run_key, old.run_types) <> (run_key, run_types) THEN
 		DELETE FROM ruststream_internal.waiting AS w WHERE w.subscription_id = $1;
 		DELETE FROM ruststream_internal.change AS c WHERE c.subscription_id = $1 AND c.kind = 'keys';

@@ -54,7 +54,7 @@ BEGIN
 END $$;
 
 -- Store a new look at a source.  Let the partitions that it has lost since "old" lose their TRUNCATE trigger.
-CREATE OR REPLACE FUNCTION ruststream_internal.store_look(old ruststream_internal.source,
+CREATE OR REPLACE FUNCTION ruststream_internal.store_inspected_source(old ruststream_internal.source,
 	new ruststream_internal.source)
 RETURNS void
 LANGUAGE plpgsql
@@ -86,7 +86,7 @@ RETURNS boolean
 LANGUAGE plpgsql
 AS $$
 DECLARE
-	new ruststream_internal.source := ruststream_internal.look_at(u.name, u.owner, old);
+	new ruststream_internal.source := ruststream_internal.inspect_source(u.name, u.owner, old);
 	difference pg_catalog.record;
 	hidden pg_catalog.oid[];
 BEGIN
@@ -94,7 +94,7 @@ BEGIN
 		AND NOT ruststream_internal.is_pending(new)
 	THEN
 		PERFORM ruststream_internal.follow_partitions(u, new);
-		new := ruststream_internal.look_at(u.name, u.owner, old);
+		new := ruststream_internal.inspect_source(u.name, u.owner, old);
 	END IF;
 	IF old IS NOT DISTINCT FROM new THEN
 		RETURN new.fingerprint ? 'gap';
@@ -119,9 +119,9 @@ BEGIN
 	IF old.id IS NULL THEN
 		RETURN false;
 	END IF;
-	new := ruststream_internal.look_at(u.name, u.owner, old);
+	new := ruststream_internal.inspect_source(u.name, u.owner, old);
 	IF old IS DISTINCT FROM new THEN
-		PERFORM ruststream_internal.store_look(old, new);
+		PERFORM ruststream_internal.store_inspected_source(old, new);
 	END IF;
 	IF new.fingerprint ? 'gap' THEN
 		RETURN true;
@@ -329,7 +329,7 @@ BEGIN
 		s.watched_numbers := NULL;
 		s.fingerprint := jsonb_build_object('names', coalesce(s.fingerprint -> 'names', '{}'));
 		s := ruststream_internal.with_fingerprint(new.name, new.owner, ruststream_internal.rebind(s));
-		PERFORM ruststream_internal.store_source(ruststream_internal.look_at(new.name, new.owner, s));
+		PERFORM ruststream_internal.store_source(ruststream_internal.inspect_source(new.name, new.owner, s));
 	END LOOP;
 	RETURN NULL;
 END $$;

@@ -94,7 +94,7 @@ BEGIN
 	SELECT o.* INTO s FROM ruststream_internal.source AS o WHERE o.id = s.id FOR NO KEY UPDATE;
 	IF FOUND THEN
 		-- The refresh has not begun, so no earlier difference matters.  This also makes the workers compile again.
-		PERFORM ruststream_internal.store_source(ruststream_internal.look_at(u.name, u.owner, s));
+		PERFORM ruststream_internal.store_source(ruststream_internal.inspect_source(u.name, u.owner, s));
 		PERFORM ruststream_internal.wake_runs(u.id);
 	END IF;
 END $$;

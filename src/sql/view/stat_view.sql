@@ -1,13 +1,13 @@
 /*
- * The measured figures of derived tables.
+ * The measured metrics of derived tables.
  */
 
--- Return the figures of this database's subscriptions, from shared memory.
-CREATE OR REPLACE FUNCTION ruststream_internal.view_figures()
+-- Return the metrics of this database's subscriptions, from shared memory.
+CREATE OR REPLACE FUNCTION ruststream_internal.view_metrics()
 RETURNS TABLE (subscription_id integer, runs bigint, full_refreshes bigint, reason text, changes bigint,
 	rows_written bigint, total_time interval, busy double precision)
 LANGUAGE c VOLATILE ROWS 10
-AS 'MODULE_PATHNAME', 'rs_sql_view_figures';
+AS 'MODULE_PATHNAME', 'rs_sql_view_metrics';
 
 /*
  * The state of each target whose subscription the user sees.  The lag is 0 if no change waits.  It is NULL if the log
@@ -59,7 +59,7 @@ SELECT d.target, s.state, s.lag,
 	s.progress, s.time_left, s.last_periodic_refresh_at
 FROM seen AS s
 	JOIN ruststream_internal.derived AS d ON d.target = s.target
-	LEFT JOIN ruststream_internal.view_figures() AS f ON f.subscription_id = d.subscription_id
+	LEFT JOIN ruststream_internal.view_metrics() AS f ON f.subscription_id = d.subscription_id
 UNION ALL
 SELECT d.target, r.state, r.lag, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL
 FROM ruststream_internal.derived AS d

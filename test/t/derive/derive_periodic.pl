@@ -157,7 +157,7 @@ ask(q{CREATE OR REPLACE VIEW gross AS SELECT id, price + (0 * random())::int AS 
 ask(q{SELECT ruststream.derive('offer', 'gross', refresh_interval => '1 ms')});
 ask(q{CALL ruststream.wait_for('offer')});
 cool_down_long();
-wait_until($node, 'SELECT refresh_cools_down AND refresh_cause IS NOT NULL FROM ' . progress_of('offer'));
+wait_until($node, 'SELECT refresh_cools_down AND refresh_origin_xid IS NOT NULL FROM ' . progress_of('offer'));
 ask(q{CALL ruststream.wait_for('offer')});
 is(ask(q{SELECT bulk_cooldown > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a periodic refresh');
 

@@ -115,7 +115,7 @@ ask('COMMIT');
 sub differences
 {
 	wait_until_empty($node, '(SELECT FROM ruststream_internal.change UNION ALL SELECT FROM ruststream_internal.waiting
-		UNION ALL SELECT FROM ruststream_internal.progress WHERE refresh_cause IS NOT NULL) AS work');
+		UNION ALL SELECT FROM ruststream_internal.progress WHERE refresh_origin_xid IS NOT NULL) AS work');
 	return ask(join ' UNION ALL ', map { "TABLE ${_}_wrong" } @views);
 }
 

@@ -144,7 +144,7 @@ ask('INSERT INTO head VALUES (1)');
 ok(waits_at_gate('NULL'), 'wait_for waits for a run in progress');
 is(ask(keys_done('third')), 1, 'without a name, it also waits for the changes that runs cause');
 
-# The run for a later change does the awaited work, so "ahead" causes a change of "behind" with a newer cause.
+# The run for a later change does the awaited work, so "ahead" causes a change of "behind" with a newer origin_xid.
 follow('behind', 0, 'PERFORM pg_sleep(0.2)');
 follow('ahead', 1, 'INSERT INTO behind SELECT unnest(ids) ON CONFLICT DO NOTHING', 'workers => 0', 'backfill => false');
 ask("SELECT ruststream.refresh('ahead')");

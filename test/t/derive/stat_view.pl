@@ -1,4 +1,4 @@
-# ruststream.stat_view: the figures of runs, the reasons of full refreshes, and who sees what.
+# ruststream.stat_view: the metrics of runs, the reasons of full refreshes, and who sees what.
 use strict;
 use warnings;
 
@@ -12,7 +12,7 @@ my $node = new_node('stat_view', conf => "client_min_messages = error\nruststrea
 my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }
-sub figures { return ask("SELECT $_[1] FROM ruststream.stat_view WHERE target = '$_[0]'::regclass"); }
+sub metrics { return ask("SELECT $_[1] FROM ruststream.stat_view WHERE target = '$_[0]'::regclass"); }
 
 # Return the number of full refreshes that a statement causes, and their reason.
 sub refreshes_after
@@ -20,7 +20,7 @@ sub refreshes_after
 	my ($target, $statement) = @_;
 
 	ask($_) for 'SELECT ruststream.reset_stats()', $statement, "CALL ruststream.drain('$target')";
-	return figures($target, 'full_refreshes, last_full_refresh_reason');
+	return metrics($target, 'full_refreshes, last_full_refresh_reason');
 }
 
 ask(<<'SQL');
@@ -33,25 +33,25 @@ CREATE ROLE monitor IN ROLE pg_monitor;
 SQL
 is(refreshes_after('total', q{SELECT ruststream.derive('total', deltas => false)}), '1|fill after a new definition', 'a fill');
 is(refreshes_after('copy', q{SELECT ruststream.derive('copy', 'wanted')}), '1|fill after a new definition', 'a fill in ranges');
-is(figures('copy', 'rows_written, lag'), '300|00:00:00', '.. writes each row, and leaves no lag');
+is(metrics('copy', 'rows_written, lag'), '300|00:00:00', '.. writes each row, and leaves no lag');
 
 my $counts = q{runs, full_refreshes, last_full_refresh_reason, changes, rows_written, total_time > '0', busy > 0};
 ask('SELECT ruststream.reset_stats()');
-is(figures('copy', $counts), '0|0||0|0|f|f', 'reset_stats resets all figures');
+is(metrics('copy', $counts), '0|0||0|0|f|f', 'reset_stats resets all metrics');
 ask('INSERT INTO item VALUES (303, 1), (306, 1)');
 ask($_) for q{CALL ruststream.drain('copy')}, q{SELECT ruststream.run_pending('total')};
-is(figures('copy', $counts), '1|0||2|2|t|t', 'a run of a table');
-is(figures('total', $counts), '1|0||2|1|t|t', 'a run of a materialized view, by run_pending');
+is(metrics('copy', $counts), '1|0||2|2|t|t', 'a run of a table');
+is(metrics('total', $counts), '1|0||2|1|t|t', 'a run of a materialized view, by run_pending');
 
 # ------------------------------------------------------------------ privileges
 
 ask(q{INSERT INTO item VALUES (307, 1); SELECT ruststream.pause('copy'); GRANT SELECT ON copy TO reader; SET ROLE reader});
 is(ask(q{SELECT jsonb_strip_nulls(to_jsonb(v)) - 'lag', lag > '0' FROM ruststream.stat_view AS v}),
 	'{"state": "paused", "target": "copy"}|t', 'a reader sees only the state and the lag, and only of its target');
-is(ask(q{SELECT count(*), ruststream_internal.state_for_reader('total') FROM ruststream_internal.view_figures()}),
+is(ask(q{SELECT count(*), ruststream_internal.state_for_reader('total') FROM ruststream_internal.view_metrics()}),
 	'0|', '.. and the internal functions tell it no more');
 ask('SET ROLE monitor');
-is(figures('copy', 'state, runs'), 'paused|1', 'pg_monitor sees the figures');
+is(metrics('copy', 'state, runs'), 'paused|1', 'pg_monitor sees the metrics');
 ask(q{RESET ROLE; SELECT ruststream.resume('copy')});
 
 # --------------------------------------------------------------------- reasons
@@ -87,6 +87,6 @@ CREATE TRIGGER look AFTER INSERT ON copy EXECUTE FUNCTION look();
 SELECT ruststream.reset_stats('copy');
 SQL
 like(($node->psql('postgres', q{SELECT ruststream.run_pending('copy')}))[2], qr/\(0,t,t\)/, 'the time of a run shows before it ends');
-is(figures('copy', $counts), '1|0||0|0|t|t', 'a run that fails counts with its time');
+is(metrics('copy', $counts), '1|0||0|0|t|t', 'a run that fails counts with its time');
 
 done_testing();

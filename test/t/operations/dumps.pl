@@ -217,7 +217,7 @@ shell($superuser, 'pg_restore --clean --single-transaction --dbname=shop shop.du
 is(sql('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'the restored subscriptions are copies');
 my $resumer = sql('app', 'shop', 'SELECT pg_current_xact_id() FROM ruststream.resume()');
 is(stored('shop'), $original, 'they have the same definitions');
-is(sql($superuser, 'shop', 'SELECT DISTINCT writer, cause FROM ruststream_internal.change'), "$resumer|$resumer",
+is(sql($superuser, 'shop', 'SELECT DISTINCT writer, origin_xid FROM ruststream_internal.change'), "$resumer|$resumer",
 	'restored entries have no former transaction ids');
 is(handled('app', 'shop', 'INSERT INTO "My shop".item VALUES (2, 600)'), '1 2 7|Asia/Tokyo|workers_off',
 	'the restored changes are handled, and new ones are recorded with the right column');

@@ -164,7 +164,7 @@ is(sql($superuser, 'merged', "SELECT kind FROM ruststream_internal.change WHERE 
 
 # Some keys wait, and an entry names a partition that the dump lacks.
 sql($superuser, 'cloned', <<"SQL");
-INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, cause, vals)
+INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, origin_xid, vals)
 SELECT $id, 'bulk', now(), n % 2, '9', ARRAY[n::text, NULL] FROM generate_series(2, 5) AS n;
 INSERT INTO ruststream_internal.change (subscription_id, kind, part) VALUES ($id, 'table', 'dead');
 SQL

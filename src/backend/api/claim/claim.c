@@ -286,12 +286,12 @@ may_have_rows(RsClaim *claim)
 	if (!queue->id_may_repeat || queue->is_distributed || rs_skipped_until(engine) != 0)
 		return true;
 	rs_leaves_begin_search(engine);
-	return rs_leaves_choose(engine, &claim->outlook);
+	return rs_leaves_choose(engine, &claim->remaining);
 }
 
 /* Claim up to "limit" rows.  If the caller only looks, the rows do not count for rate_limit. */
 static RsClaim
-claim_rows(RsEngine *engine, int limit, bool only_looks)
+claim_rows(RsEngine *engine, int limit, bool only_peeks)
 {
 	const RsSubscription *subscription = engine->subscription;
 	int before = list_length(rs_claimed_deliveries(engine, RS_CLAIMED_RETRIED));
@@ -307,8 +307,8 @@ claim_rows(RsEngine *engine, int limit, bool only_looks)
 	rs_claim_allocate(&claim, limit);
 	rs_skip_dead_pages(subscription->queue.relid);
 	rs_mark_claiming(subscription->queue.relid);
-	claim.outlook.limited_until = rs_rate_reserve(subscription, only_looks ? 0 : limit);
-	if (claim.outlook.limited_until != 0)
+	claim.remaining.limited_until = rs_rate_reserve(subscription, only_peeks ? 0 : limit);
+	if (claim.remaining.limited_until != 0)
 		return claim;
 	claim.count = find_unclaimed(&claim);
 	for (int i = 0; i < claim.count; i++)
@@ -372,7 +372,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	check_declared_level(&engine->subscription->queue);
 	claim = claim_rows(engine, PG_GETARG_INT32(1), false);
 	refuse_duplicates(&claim);
-	rs_pass_turns(&claim, claim.count);
+	rs_advance_round(&claim, claim.count);
 	for (int i = 0; i < claim.count; i++)
 	{
 		const RsDelivery *delivery = &claim.deliveries[i];
@@ -586,7 +586,7 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 	PushActiveSnapshot(GetTransactionSnapshot());
 	engine = begin(name, false, &call);
 	claim = claim_rows(engine, 1, true);
-	next = rs_next_look(engine, &claim.outlook);
+	next = rs_next_poll(engine, &claim.remaining);
 	*until = Min(*until, Min(next, now + MAX_SLEEP));
 	end(&call);
 	PopActiveSnapshot();
@@ -611,20 +611,21 @@ rs_claim_prune_failures(void)
 }
 
 TimestampTz
-rs_next_look(RsEngine *engine, const RsOutlook *outlook)
+rs_next_poll(RsEngine *engine, const RsRemainingRows *remaining)
 {
 	TimestampTz next = rs_steady_now() + engine->subscription->poll_interval;
 	TimestampTz skipped_until =
-		outlook->skipped_until != 0 ? outlook->skipped_until : rs_next_skipped(engine);
+		remaining->skipped_until != 0 ? remaining->skipped_until : rs_next_skipped(engine);
 
-	if (outlook->limited_until != 0)
-		return Min(next, outlook->limited_until);
+	if (remaining->limited_until != 0)
+		return Min(next, remaining->limited_until);
 	/*
 	 * The claim that had the key's group lock may have left a free permit, and no wake-up follows.
 	 */
-	if (outlook->was_blocked && engine->subscription->workers_per_key > 1 && rs_has_leases(engine))
+	if (remaining->was_blocked && engine->subscription->workers_per_key > 1 &&
+		rs_has_leases(engine))
 		next = Min(next, rs_steady_now() + AFTER_COLLISION);
-	if (outlook->next_due != 0)
-		next = Min(next, rs_steady_time(outlook->next_due));
+	if (remaining->next_due != 0)
+		next = Min(next, rs_steady_time(remaining->next_due));
 	return skipped_until != 0 ? Min(next, skipped_until) : next;
 }

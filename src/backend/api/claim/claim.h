@@ -92,7 +92,7 @@ extern bool rs_claim_is_due(const char *name, TimestampTz *until);
 extern void rs_claim_prune_failures(void);
 
 /* Return the time at which an engine that has found no row should claim again. */
-extern TimestampTz rs_next_look(RsEngine *engine, const RsOutlook *outlook);
+extern TimestampTz rs_next_poll(RsEngine *engine, const RsRemainingRows *remaining);
 
 /* ------------------------------------------------------------------ wait.c */
 

@@ -31,13 +31,13 @@ read_answer(RsDelivery *delivery, Datum outcome)
 
 	delivery->error = NULL;
 	delivery->answer = (RsAnswer){.outcome = RS_OUTCOME_ACK};
-	delivery->cause = RS_CAUSE_ANSWER;
+	delivery->status = RS_ATTEMPT_ANSWERED;
 	if (strncmp(word, failed, strlen(failed)) != 0)
 	{
 		delivery->answer = rs_read_outcome("outside the server", outcome);
 		return;
 	}
-	delivery->cause = RS_CAUSE_ERROR;
+	delivery->status = RS_ATTEMPT_ERROR;
 	delivery->error = palloc0(sizeof(ErrorData));
 	delivery->error->sqlerrcode = ERRCODE_RAISE_EXCEPTION;
 	if (line_break != NULL)
@@ -106,7 +106,7 @@ write_failure(RsDelivery *delivery)
 	if (!delivery->is_unsettled)
 		return is_kept;
 	policy.max_attempts = 0;
-	delivery->settlement = rs_settle(table, &policy, RS_CAUSE_SETTLE_ERROR, RS_OUTCOME_ACK, false,
+	delivery->settlement = rs_settle(table, &policy, RS_ATTEMPT_SETTLE_ERROR, RS_OUTCOME_ACK, false,
 									 delivery->row.attempt);
 	return try_settlement(delivery);
 }

@@ -344,18 +344,18 @@ wait_for_backoff(Drain *drain, TimestampTz until)
  * the limit, return the result of that claim instead.
  */
 static RsDelivered
-deliver_or_look(RsEngine *engine, int64 max_rows)
+deliver_or_peek(RsEngine *engine, int64 max_rows)
 {
 	RsDelivered result = rs_deliver(engine, max_rows);
-	RsDelivered look;
+	RsDelivered peek;
 
 	if (result.progress != RS_PROGRESS_LIMITED ||
-		result.outlook.limited_until - rs_steady_now() <= SHORT_WAIT)
+		result.remaining.limited_until - rs_steady_now() <= SHORT_WAIT)
 		return result;
-	engine->only_looks = true;
-	look = rs_deliver(engine, 1);
-	engine->only_looks = false;
-	return look.progress == RS_PROGRESS_TRANSIENT ? result : look;
+	engine->only_peeks = true;
+	peek = rs_deliver(engine, 1);
+	engine->only_peeks = false;
+	return peek.progress == RS_PROGRESS_TRANSIENT ? result : peek;
 }
 
 /* Wait for rate_limit, but at most for poll_interval, because the subscription may be changed. */
@@ -409,7 +409,7 @@ deliver_all(void *arg)
 		RsDelivered result;
 
 		CHECK_FOR_INTERRUPTS();
-		result = deliver_or_look(engine, limit < 0 ? PG_INT64_MAX : limit - delivered);
+		result = deliver_or_peek(engine, limit < 0 ? PG_INT64_MAX : limit - delivered);
 		switch (result.progress)
 		{
 			case RS_PROGRESS_DELIVERED:
@@ -428,13 +428,13 @@ deliver_all(void *arg)
 				break;
 			case RS_PROGRESS_SKIPPED:
 				/* A pause of all claims, as after a full disk, is not the backoff of a row. */
-				if (result.outlook.skipped_until <= engine->claims.skipped.all_until)
-					wait_until(result.outlook.skipped_until);
+				if (result.remaining.skipped_until <= engine->claims.skipped.all_until)
+					wait_until(result.remaining.skipped_until);
 				else
-					continues = wait_for_backoff(drain, result.outlook.skipped_until);
+					continues = wait_for_backoff(drain, result.remaining.skipped_until);
 				break;
 			case RS_PROGRESS_LIMITED:
-				wait_for_limit(engine, result.outlook.limited_until);
+				wait_for_limit(engine, result.remaining.limited_until);
 				break;
 			case RS_PROGRESS_NOTHING:
 				continues = false;

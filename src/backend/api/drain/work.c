@@ -25,7 +25,7 @@
 PG_FUNCTION_INFO_V1(rs_sql_work);
 
 /* A busy subscription keeps the session for this long, before the next one has its turn. */
-#define TURN (USECS_PER_SEC / 10)
+#define TIME_SLICE (USECS_PER_SEC / 10)
 
 /* Skip a subscription for this long if it cannot deliver. */
 #define BROKEN_COOLDOWN (10 * USECS_PER_SEC)
@@ -36,7 +36,7 @@ typedef struct Work
 	bool serves_schedules;
 	bool serves_others;
 	TimestampTz deadline;
-	TimestampTz next_look; /* when a row may be due, unless a transaction publishes earlier */
+	TimestampTz next_poll; /* when a row may be due, unless a transaction publishes earlier */
 	List *engines;         /* in PortalContext */
 } Work;
 
@@ -95,7 +95,7 @@ update_engines(Work *work)
 		RsEngine *engine = palloc(sizeof(RsEngine));
 
 		rs_engine_init(engine, &rs_drain_session, lfirst_int(cell), PortalContext);
-		engine->looks_again = true;
+		engine->claims_again = true;
 		work->engines = lappend(work->engines, engine);
 	}
 	SPI_commit();
@@ -103,9 +103,9 @@ update_engines(Work *work)
 
 /* Deliver until no row is due, or until the turn ends.  Return the time of the next turn. */
 static TimestampTz
-take_turn(RsEngine *engine)
+run_slice(RsEngine *engine)
 {
-	TimestampTz end = rs_steady_now() + TURN;
+	TimestampTz end = rs_steady_now() + TIME_SLICE;
 	RsDelivered result;
 	bool is_busy;
 
@@ -129,19 +129,20 @@ take_turn(RsEngine *engine)
 	rs_drain_prune_failures(engine);
 	if (result.progress == RS_PROGRESS_QUIET)
 		rs_engine_forget_subscription(engine);
-	return is_busy || result.progress == RS_PROGRESS_QUIET ? end
-														   : rs_next_look(engine, &result.outlook);
+	return is_busy || result.progress == RS_PROGRESS_QUIET
+			   ? end
+			   : rs_next_poll(engine, &result.remaining);
 }
 
 /* Take a turn.  If the subscription cannot deliver, report a warning, so that others continue. */
 static void
-try_turn(Work *work, RsEngine *engine)
+try_slice(Work *work, RsEngine *engine)
 {
 	PG_TRY();
 	{
-		TimestampTz next = take_turn(engine);
+		TimestampTz next = run_slice(engine);
 
-		work->next_look = Min(work->next_look, next);
+		work->next_poll = Min(work->next_poll, next);
 	}
 	PG_CATCH();
 	{
@@ -169,7 +170,7 @@ serve(void *arg)
 	do
 	{
 		/* New and resumed subscriptions do not end the wait, so look for them once per second. */
-		work->next_look = Min(work->deadline, rs_steady_now() + USECS_PER_SEC);
+		work->next_poll = Min(work->deadline, rs_steady_now() + USECS_PER_SEC);
 		rs_wait_for_publisher_begin();
 		update_engines(work);
 		foreach (cell, work->engines)
@@ -177,11 +178,11 @@ serve(void *arg)
 			RsEngine *engine = lfirst(cell);
 
 			if (engine->claims.skipped.all_until <= rs_steady_now())
-				try_turn(work, engine);
+				try_slice(work, engine);
 		}
 		rs_stats_state(RS_WORKER_IDLE);
-		if (work->next_look > rs_steady_now())
-			rs_wait_for_publisher(work->next_look);
+		if (work->next_poll > rs_steady_now())
+			rs_wait_for_publisher(work->next_poll);
 	} while (rs_steady_now() < work->deadline);
 	rs_wait_for_publisher_end();
 }

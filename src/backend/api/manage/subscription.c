@@ -44,7 +44,7 @@ PG_FUNCTION_INFO_V1(rs_sql_alter_subscription);
 PG_FUNCTION_INFO_V1(rs_sql_unsubscribe);
 PG_FUNCTION_INFO_V1(rs_sql_pause);
 PG_FUNCTION_INFO_V1(rs_sql_resume);
-PG_FUNCTION_INFO_V1(rs_sql_forget_deaths);
+PG_FUNCTION_INFO_V1(rs_sql_reset_crashes);
 
 /* ------------------------------------------------------------------- settings */
 
@@ -425,7 +425,7 @@ static void
 bring_back(RsRow *row)
 {
 	rs_row_set_null(row, RS_SUBSCRIPTION_QUARANTINED);
-	rs_ends_forget_all(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
+	rs_crashes_reset_all(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
 }
 
 /*
@@ -798,8 +798,8 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 }
 
 Datum
-rs_sql_forget_deaths(PG_FUNCTION_ARGS)
+rs_sql_reset_crashes(PG_FUNCTION_ARGS)
 {
-	rs_ends_forget_all(PG_GETARG_INT32(0));
+	rs_crashes_reset_all(PG_GETARG_INT32(0));
 	PG_RETURN_VOID();
 }

@@ -12,7 +12,7 @@
  */
 #include "postgres.h"
 
-#include "backend/api/observe/look.h"
+#include "backend/api/observe/inspect.h"
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/own_statement.h"
@@ -71,7 +71,7 @@ query_text(const RsSubscription *subscription, Oid relid)
 
 /* Called as the owner of the subscription. */
 static void
-look(RsSubscription *subscription, void *arg)
+inspect(RsSubscription *subscription, void *arg)
 {
 	const ReturnSetInfo *result = arg;
 	const char *group = subscription->dead_letter_group;
@@ -111,7 +111,7 @@ rs_sql_dead_letters(PG_FUNCTION_ARGS)
 				errmsg("permission denied for subscription \"%s\"", name),
 				errhint("Use a role that is a member of the subscription's owner."));
 	InitMaterializedSRF(fcinfo, 0);
-	error = rs_look(rs_subscription_row_by_id(id), look, fcinfo->resultinfo, &locked);
+	error = rs_inspect(rs_subscription_row_by_id(id), inspect, fcinfo->resultinfo, &locked);
 	if (error != NULL)
 		ReThrowError(error);
 	if (OidIsValid(locked))

@@ -14,7 +14,7 @@
 
 #include "backend/view_methods.h"
 #include "backend/api/observe/holder.h"
-#include "backend/api/observe/look.h"
+#include "backend/api/observe/inspect.h"
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
@@ -56,11 +56,11 @@ PG_FUNCTION_INFO_V1(rs_sql_tasks);
 
 /*
  * The time is limited, because deleted rows stay in the index until a vacuum, and rows may have to
- * be read from disk.  All subscriptions of a query share LOOK_USEC.  Each gets at least
- * LOOK_USEC_LEAST, even if a slow queue before it has used up the rest.
+ * be read from disk.  All subscriptions of a query share COUNT_USEC.  Each gets at least
+ * MIN_COUNT_USEC, even if a slow queue before it has used up the rest.
  */
-#define LOOK_USEC 25000
-#define LOOK_USEC_LEAST 2000
+#define COUNT_USEC 25000
+#define MIN_COUNT_USEC 2000
 
 /* Check the time each time this many blocks of a dead-letter table were read. */
 #define DEPTH_BLOCKS 16
@@ -262,7 +262,7 @@ read_end(Rows rows, IndexScanDesc scan, ItemPointerData last, Depth depth)
 {
 	rows.count = rows.steps = 0;
 	rows.partial = false;
-	depth.until = GetCurrentTimestamp() + LOOK_USEC;
+	depth.until = GetCurrentTimestamp() + COUNT_USEC;
 	(void) read_scan(&rows, scan, BackwardScanDirection, last, &depth);
 }
 
@@ -439,10 +439,10 @@ count_log(RsSubscription *subscription, void *arg)
 
 /* Count the rows of a subscription.  An error becomes the subscription's problem in the view. */
 static void
-look(const RsRow *row, Depth *depth)
+inspect(const RsRow *row, Depth *depth)
 {
 	bool has_runs = rs_subscription_has_runs(row);
-	ErrorData *error = rs_look(row, has_runs ? count_log : count_queue, depth, &depth->locked);
+	ErrorData *error = rs_inspect(row, has_runs ? count_log : count_queue, depth, &depth->locked);
 
 	/* For a queue, ruststream.why gives the remedy. */
 	if (error != NULL && !OidIsValid(depth->locked))
@@ -460,7 +460,7 @@ time_left(FmgrInfo *function)
 	if (function->fn_extra == NULL)
 	{
 		function->fn_extra = MemoryContextAlloc(function->fn_mcxt, sizeof(int64));
-		*(int64 *) function->fn_extra = LOOK_USEC;
+		*(int64 *) function->fn_extra = COUNT_USEC;
 	}
 	return function->fn_extra;
 }
@@ -501,9 +501,9 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 
 	if (seen != RS_SEES_NOTHING)
 	{
-		depth.until = depth.now + Max(*left, LOOK_USEC_LEAST);
+		depth.until = depth.now + Max(*left, MIN_COUNT_USEC);
 		if (!rs_subscription_is_copied(row))
-			look(row, &depth);
+			inspect(row, &depth);
 		*left -= Min(*left, GetCurrentTimestamp() - depth.now);
 	}
 
@@ -569,10 +569,10 @@ rs_sql_tasks(PG_FUNCTION_ARGS)
 	Depth depth = {.now = GetCurrentTimestamp(), .tasks = (ReturnSetInfo *) fcinfo->resultinfo};
 
 	InitMaterializedSRF(fcinfo, 0);
-	depth.until = depth.now + LOOK_USEC;
+	depth.until = depth.now + COUNT_USEC;
 	if (row != NULL && DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) == table &&
 		rs_subscription_visibility(PG_GETARG_INT32(0)) != RS_SEES_NOTHING &&
 		!rs_subscription_is_copied(row))
-		look(row, &depth);
+		inspect(row, &depth);
 	return (Datum) 0;
 }

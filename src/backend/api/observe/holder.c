@@ -12,7 +12,7 @@
 #include "postgres.h"
 
 #include "backend/api/observe/holder.h"
-#include "backend/api/observe/look.h"
+#include "backend/api/observe/inspect.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
 

@@ -4,8 +4,8 @@
  *	  The directory api/observe/: the functions behind the views, ruststream.why and dead_letters.
  *
  * These functions change no queue.  They read a queue as the owner of a subscription, and do not
- * wait for its locks (look.h).  activity.c reads shared memory, depth.c counts tasks, task.h reads
- * one task, and holder.h finds the session whose lock keeps rows from being claimed.
+ * wait for its locks (inspect.h).  activity.c reads shared memory, depth.c counts tasks, task.h
+ *reads one task, and holder.h finds the session whose lock keeps rows from being claimed.
  *
  *-------------------------------------------------------------------------
  */
@@ -24,7 +24,7 @@
 typedef enum RsVisibility
 {
 	RS_SEES_NOTHING,
-	RS_SEES_FIGURES,
+	RS_SEES_METRICS,
 	RS_SEES_ALL
 } RsVisibility;
 

@@ -60,7 +60,7 @@ visibility(const RsRow *row)
 		return RS_SEES_ALL;
 	if (has_privs_of_role(viewer, ROLE_PG_MONITOR) ||
 		rs_owns_table(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE))))
-		return RS_SEES_FIGURES;
+		return RS_SEES_METRICS;
 	return RS_SEES_NOTHING;
 }
 

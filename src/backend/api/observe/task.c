@@ -11,7 +11,7 @@
 #include "postgres.h"
 
 #include "backend/api/observe/holder.h"
-#include "backend/api/observe/look.h"
+#include "backend/api/observe/inspect.h"
 #include "backend/api/observe/task.h"
 #include "backend/catalog/citus.h"
 #include "backend/compat.h"

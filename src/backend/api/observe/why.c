@@ -9,9 +9,9 @@
  *
  * The task is read directly through an index, because a query would run the code that users have
  * attached to the table.  Only the checks of policies and of the order in a group need queries.
- * These queries run as the subscription's owner, like a claim, and only for its members (look.h).
- * Queries about other sessions run as the caller, so the server's views apply their usual
- * visibility rules.
+ * These queries run as the subscription's owner, like a claim, and only for its members
+ *(inspect.h). Queries about other sessions run as the caller, so the server's views apply their
+ *usual visibility rules.
  *
  *-------------------------------------------------------------------------
  */
@@ -45,7 +45,7 @@ table_of_task(const RsQueue *queue, const RsTask *task)
 
 /* Called as the owner of the subscription. */
 static void
-look(RsSubscription *subscription, void *arg)
+inspect(RsSubscription *subscription, void *arg)
 {
 	RsWhy *why = arg;
 	RsTask *task = &why->task;
@@ -95,7 +95,7 @@ choose_subscription(RsWhy *why, const RsRow *row)
 	why->may_plan = rs_may_plan_for_caller(row);
 	if (!rs_subscription_is_copied(row))
 	{
-		why->problem = rs_look(row, look, why, &why->locked);
+		why->problem = rs_inspect(row, inspect, why, &why->locked);
 		why->problem_remedy = rs_remedy();
 	}
 	if (why->plans != NULL)

@@ -8,7 +8,7 @@
 #ifndef RUSTSTREAM_WHY_H
 #define RUSTSTREAM_WHY_H
 
-#include "backend/api/observe/look.h"
+#include "backend/api/observe/inspect.h"
 #include "backend/api/observe/task.h"
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"

@@ -191,7 +191,7 @@ rs_why_is_hidden(RsWhy *why)
 	if (!why->may_plan || !rs_has_policies_for(why->relid, why->subscription->owner))
 		return false;
 	/* Ignore errors, because a policy that fails does not show that the task is hidden. */
-	(void) rs_look(why->row, check_update_policies, why, &why->locked);
+	(void) rs_inspect(why->row, check_update_policies, why, &why->locked);
 	if (why->is_visible)
 		return false;
 	owner = GetUserNameFromId(why->subscription->owner, false);

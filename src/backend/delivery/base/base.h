@@ -16,7 +16,7 @@
 
 #include "backend/delivery/base/engine.h"
 #include "backend/delivery/base/handler.h"
-#include "backend/shmem/turn.h"
+#include "backend/shmem/round_robin.h"
 
 /* The stage that a delivery has reached.  It decides what an error means. */
 typedef enum RsStage
@@ -45,8 +45,8 @@ typedef struct RsClaim
 	bool has_skipped;       /* the search has left out skipped rows */
 	int heads_left;  /* the heads of partition keys that the advisory lock form may still try */
 	RsRound *rounds; /* with "fair": the round before this claim, and after each of its turns */
-	int turns;       /* .. and the number of first rows that are a turn each */
-	RsOutlook outlook;
+	int served_keys; /* .. and the number of first rows that are a turn each */
+	RsRemainingRows remaining;
 
 	/* The loop of deliver.c advances these. */
 	bool is_batch;       /* the handler takes all rows in one call */
@@ -175,8 +175,8 @@ extern Datum rs_fetch(int row, int column, Oid type, bool *isnull);
 extern Datum rs_fetch_required(int row, int column, Oid type);
 
 /*
- * Read the due time, published_at and xmin from a row of RS_OP_TURNS, RS_OP_ORDERING_GROUPS or the
- * like.
+ * Read the due time, published_at and xmin from a row of RS_OP_NEXT_KEYS, RS_OP_ORDERING_GROUPS or
+ * the like.
  */
 extern void rs_read_arrival(int row, RsClaimedRow *head);
 

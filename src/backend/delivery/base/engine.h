@@ -108,9 +108,9 @@ typedef struct RsSkipList
 	RsSkipped *lower_bound; /* skip all rows up to this one as well; may be NULL */
 	int lower_bound_claims; /* if that was handed over: the claims for which it remains */
 	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
-	TimestampTz walk_until; /* the walk of ordering_group.c does not begin again until then */
-	TimestampTz all_until;  /* claim no row at all until then, after errors such as a full disk */
-	bool has_overflow;      /* this round has had a row that backoff.c could not store */
+	TimestampTz group_scan_after; /* the walk of ordering_group.c does not begin again until then */
+	TimestampTz all_until; /* claim no row at all until then, after errors such as a full disk */
+	bool has_overflow;     /* this round has had a row that backoff.c could not store */
 	RsSkipRound round;
 	RsYield yield;
 } RsSkipList;
@@ -150,13 +150,13 @@ typedef struct RsCursor
 } RsCursor;
 
 /* The FIFO groups or partition keys that the next claims try. */
-typedef struct RsTurns
+typedef struct RsRoundRobin
 {
 	struct RsOrderingGroupList *list; /* in the subscription's memory; NULL before the first use */
 	bool repeats;   /* the last claim was rolled back, so try the same ordering group again */
 	bool is_short;  /* with "fair": all keys have fitted into the last claim */
 	int skip_scans; /* with "fair": the chunks until a plain scan is tried */
-} RsTurns;
+} RsRoundRobin;
 
 typedef struct RsLeafState RsLeafState;
 
@@ -166,10 +166,10 @@ typedef struct RsLeaves
 	List *states;         /* of RsLeafState, in the engine's memory */
 	RsLeafState *current; /* the leaf whose rows are in RsClaimState.skipped; may be NULL */
 	int position;         /* in "states": the leaf that has its turn, or is looked at next */
-	bool has_turn;        /* that leaf is the current one, and the next claim reads it */
+	bool has_slice;       /* that leaf is the current one, and the next claim reads it */
 	int unseen;           /* the number of leaves that this search has not finished with */
 	TimestampTz search_began;
-	TimestampTz turn_ends;
+	TimestampTz slice_ends_at;
 } RsLeaves;
 
 /*
@@ -222,7 +222,7 @@ typedef struct RsClaimState
 	 * drops their list.  With "fair", it saves a statement that recent claims have not needed,
 	 * until a claim finds more keys or a count runs out (fair.c).
 	 */
-	RsTurns turns;
+	RsRoundRobin round_robin;
 
 	/*
 	 * In the advisory lock form, saves reading the backlog of a held key (passed.c).  Each full
@@ -261,16 +261,16 @@ typedef struct RsEngine
 	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */
 
 	/* These are shared with the caller of rs_deliver. */
-	Oid queue;                  /* a worker sets the table to lock before the first load */
-	bool looks_again;           /* the caller delivers again at RsOutlook.next_due, unlike drain */
-	bool is_polling;            /* it expects no row: only poll_interval has passed */
-	bool only_looks;            /* ignore rate_limit, and roll back a claim that finds a row */
+	Oid queue;         /* a worker sets the table to lock before the first load */
+	bool claims_again; /* the caller delivers again at RsRemainingRows.next_due, unlike drain */
+	bool is_polling;   /* it expects no row: only poll_interval has passed */
+	bool only_peeks;   /* ignore rate_limit, and roll back a claim that finds a row */
 	bool has_recorded_failures; /* the caller prunes the failure history, and clears this */
 	rs_delay_cycle delays;      /* of a drain without max_attempts */
 } RsEngine;
 
 /* What a claim's search has learned about the rows that it did not take. */
-typedef struct RsOutlook
+typedef struct RsRemainingRows
 {
 	TimestampTz next_due;      /* when a row is known to come due; 0: not known */
 	TimestampTz skipped_until; /* when a skipped row may be claimed, by rs_steady_now; 0: none */
@@ -278,14 +278,14 @@ typedef struct RsOutlook
 	bool was_blocked; /* another session held a group lock or a table's lock; no wake-up follows */
 	bool may_be_more; /* another worker may find a row now */
 	bool is_empty;    /* a run has left no work that its snapshot shows */
-} RsOutlook;
+} RsRemainingRows;
 
 /* The result of rs_deliver. */
 typedef struct RsDelivered
 {
 	RsProgress progress;
 	int count; /* the number of deliveries that have ended, with any outcome */
-	RsOutlook outlook;
+	RsRemainingRows remaining;
 } RsDelivered;
 
 #endif /* RUSTSTREAM_ENGINE_H */

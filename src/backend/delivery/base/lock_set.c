@@ -13,7 +13,8 @@
  * the same name, and their numbers, counted from 0, are the seeds of the hash.
  *
  * Releasing a group lock wakes no worker, because the session that held it goes on to claim the
- * next row.  A worker that could not get a group lock tries again soon (RsOutlook.was_blocked).
+ * next row.  A worker that could not get a group lock tries again soon
+ *(RsRemainingRows.was_blocked).
  *
  *-------------------------------------------------------------------------
  */

@@ -112,7 +112,7 @@ count_exit(int code, Datum arg)
 {
 	if (rs_my_slot != NULL && rs_my_slot->delivering && !terminated_by_other &&
 		!ClientConnectionLost && PostmasterIsAlive())
-		rs_ends_by_delivery();
+		rs_crashes_blame_delivery();
 }
 
 void

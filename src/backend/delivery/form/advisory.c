@@ -126,7 +126,7 @@ take_of_other_key(RsClaim *claim, int heads, TimestampTz began)
 	begin(claim->engine);
 	if (rs_take_ordering_group_candidate(claim, take_head) && claim->heads_left > 0)
 		return 1;
-	rs_look_ahead(claim, began);
+	rs_find_next_due(claim, began);
 	return take_candidates(claim, 1, NULL, 0);
 }
 
@@ -150,14 +150,14 @@ take_free_rows(RsClaim *claim, int limit, int tries, TimestampTz began)
 		begin(engine);
 		count = rs_find_free(claim, i < tries - 1, sought, candidates);
 		if (count == 0)
-			rs_look_ahead(claim, began);
+			rs_find_next_due(claim, began);
 		taken = take_candidates(claim, limit, candidates, count);
 		if (taken > 0)
 			rs_note_free_row(engine, &claim->deliveries->row);
 		if (taken > 0 || count == 0)
 			return taken;
 	}
-	claim->outlook.was_blocked = true;
+	claim->remaining.was_blocked = true;
 	return -1;
 }
 
@@ -208,7 +208,7 @@ claim_rows(RsClaim *claim)
 	if (count == 0 || taken > 0)
 		return taken;
 	/* The end of a lock wakes nobody, and a schedule is polled only once a minute. */
-	claim->outlook.was_blocked |= queue->schedule != 0;
+	claim->remaining.was_blocked |= queue->schedule != 0;
 	if (has_keys)
 		return take_beside_busy_keys(claim, candidates->row.has_ordering_group, most, began);
 	taken = take_free_rows(claim, most, RS_MAX_CANDIDATES, began);

@@ -39,7 +39,7 @@ rs_find_rows(RsClaim *claim, int limit)
 					: rs_find_first(claim, false, deliveries, limit);
 
 	/* Another worker may take the next row of the same key. */
-	claim->outlook.may_be_more |= engine->subscription->workers_per_key > 1;
+	claim->remaining.may_be_more |= engine->subscription->workers_per_key > 1;
 	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
 	/*
 	 * Sort the rows, because RETURNING has no defined order, and ordering groups are tried in turn.
@@ -100,7 +100,7 @@ static bool
 settle(RsClaim *claim, RsDelivery *delivery)
 {
 	/* An ack has no failure to record, and no savepoint to roll back to. */
-	if (delivery->cause == RS_CAUSE_ANSWER && delivery->answer.outcome == RS_OUTCOME_ACK &&
+	if (delivery->status == RS_ATTEMPT_ANSWERED && delivery->answer.outcome == RS_OUTCOME_ACK &&
 		!delivery->is_given_up && rs_ack_in_place(delivery))
 		return true;
 	/*

@@ -28,7 +28,7 @@ rs_claim_limit(const RsEngine *engine)
 				: subscription->max_commit_wait == 0 ? 1
 													 : subscription->deliveries_per_commit;
 
-	if (engine->claims.limit.single_rows > 0 || rs_ends_of_batch(subscription->id))
+	if (engine->claims.limit.single_rows > 0 || rs_batch_has_crashed(subscription->id))
 		return 1;
 	if (engine->claims.limit.estimate > 0)
 		limit = Min(limit, engine->claims.limit.estimate);
@@ -161,15 +161,15 @@ use_cursor(RsEngine *engine, RsValues *values)
 /* -------------------------------------------------------------- the first rows */
 
 void
-rs_note_due(RsOutlook *outlook, TimestampTz due)
+rs_note_due(RsRemainingRows *remaining, TimestampTz due)
 {
 	if (due != 0 && !TIMESTAMP_NOT_FINITE(due) &&
-		(outlook->next_due == 0 || due < outlook->next_due))
-		outlook->next_due = due;
+		(remaining->next_due == 0 || due < remaining->next_due))
+		remaining->next_due = due;
 }
 
 void
-rs_look_ahead(RsClaim *claim, TimestampTz since)
+rs_find_next_due(RsClaim *claim, TimestampTz since)
 {
 	RsEngine *engine = claim->engine;
 	RsValues values;
@@ -179,7 +179,8 @@ rs_look_ahead(RsClaim *claim, TimestampTz since)
 	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(since));
 	/* A table without delays has no such statement.  rs_fetch returns 0 for NULL. */
 	if (rs_query(engine->plans, RS_OP_NEXT_DUE, &values) == 1)
-		rs_note_due(&claim->outlook, DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull)));
+		rs_note_due(&claim->remaining,
+					DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull)));
 	SPI_freetuptable(SPI_tuptable);
 }
 
@@ -207,6 +208,6 @@ rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit
 		now + Min((now - DatumGetTimestampTz(values.value[RS_PARAM_NOW])) * RS_CURSOR_LIFE,
 				  (TimestampTz) RS_CURSOR_MAX_LIFE);
 	if (found == 0)
-		rs_look_ahead(claim, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
+		rs_find_next_due(claim, DatumGetTimestampTz(values.value[RS_PARAM_NOW]));
 	return found;
 }

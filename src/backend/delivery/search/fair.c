@@ -5,8 +5,9 @@
  *
  * The keys form a ring, in the order of their index.  The rows without a key are one more member,
  * after the last key.  All sessions share one position in that ring: the key that had the last
- * turn (shmem/turn.c).  A claim reads the next keys by a skip scan, and ordering_group.c takes one
- * row of each.  So its cost does not depend on the number of due rows.  A busy key loses its turn.
+ * turn (shmem/round_robin.c).  A claim reads the next keys by a skip scan, and ordering_group.c
+ *takes one row of each.  So its cost does not depend on the number of due rows.  A busy key loses
+ *its turn.
  *
  * The position moves at the claim, so that the next claim need not pass the keys of this one.  It
  * moves back if claimed rows are released without a delivery.  No lock spans a claim, so claims
@@ -31,14 +32,14 @@
 #include "postgres.h"
 
 #include "backend/delivery/search/search.h"
-#include "backend/shmem/turn.h"
+#include "backend/shmem/round_robin.h"
 
 #include "access/xact.h"
 #include "miscadmin.h"
 #include "utils/typcache.h"
 
 /* The smallest chunk of the walk, which reads some waiting keys before it jumps. */
-#define MIN_WALK 8
+#define MIN_GROUP_SCAN 8
 
 /* After a plain scan has found too few keys, this many chunks use only the skip scan. */
 #define SKIP_SCANS 16
@@ -53,9 +54,9 @@ typedef struct Ring
 	Oid collation;
 	int limit;
 	int found;
-	int in_round; /* how many of these rows belong to that round, and not to the next */
-	int seen;     /* the number of candidates so far */
-	bool walks;   /* the skip scan has given up */
+	int in_round;         /* how many of these rows belong to that round, and not to the next */
+	int seen;             /* the number of candidates so far */
+	bool uses_group_scan; /* the skip scan has given up */
 } Ring;
 
 /* Candidates for consecutive members of the ring. */
@@ -89,11 +90,11 @@ compare_keys(const Ring *ring, NullableDatum left, NullableDatum right)
 
 /* Compare two rows by the turns of their keys, counted from the claim's position. */
 static int
-compare_turns(const void *a, const void *b, void *arg)
+compare_in_round(const void *a, const void *b, void *arg)
 {
 	const Ring *ring = arg;
-	int laps = (int) (compare_keys(ring, key_of(a), ring->round.last_turn) <= 0) -
-			   (int) (compare_keys(ring, key_of(b), ring->round.last_turn) <= 0);
+	int laps = (int) (compare_keys(ring, key_of(a), ring->round.last_key) <= 0) -
+			   (int) (compare_keys(ring, key_of(b), ring->round.last_key) <= 0);
 
 	return laps != 0 ? laps : compare_keys(ring, key_of(a), key_of(b));
 }
@@ -107,7 +108,7 @@ compare_rows(const void *a, const void *b, void *arg)
 
 /* Give each candidate's key its turn. */
 static void
-take_turns(Ring *ring, const RsDelivery *rows, int count)
+serve_keys(Ring *ring, const RsDelivery *rows, int count)
 {
 	RsClaim *claim = ring->claim;
 	int keys = 0;
@@ -136,14 +137,14 @@ is_waiting(const RsDelivery *candidate, const RsValues *values)
 static bool
 read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
 {
-	static const rs_operation operations[3] = {[2] = RS_OP_TURNS_NEAR};
+	static const rs_operation operations[3] = {[2] = RS_OP_NEXT_KEYS_NEAR};
 
-	if (engine->claims.turns.skip_scans > 0)
-		engine->claims.turns.skip_scans--;
+	if (engine->claims.round_robin.skip_scans > 0)
+		engine->claims.round_robin.skip_scans--;
 	else if (rs_find(engine, operations, true, values, rows) == size)
 		return true;
 	else
-		engine->claims.turns.skip_scans = SKIP_SCANS;
+		engine->claims.round_robin.skip_scans = SKIP_SCANS;
 	return false;
 }
 
@@ -151,7 +152,8 @@ read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
 static Chunk
 scan_chunk(Ring *ring, NullableDatum after, int size)
 {
-	static const rs_operation operations[2][3] = {{[2] = RS_OP_TURNS_BEHIND}, {[2] = RS_OP_TURNS}};
+	static const rs_operation operations[2][3] = {{[2] = RS_OP_NEXT_KEYS_BEHIND},
+												  {[2] = RS_OP_NEXT_KEYS}};
 	RsEngine *engine = ring->claim->engine;
 	Chunk chunk = {.rows = palloc0(sizeof(RsDelivery) * size), .last = after};
 	RsValues values;
@@ -164,14 +166,14 @@ scan_chunk(Ring *ring, NullableDatum after, int size)
 		count = rs_find(engine, operations[after.isnull], true, &values, chunk.rows);
 	while (chunk.count < count && !is_waiting(&chunk.rows[chunk.count], &values))
 		chunk.last = key_of(&chunk.rows[chunk.count++]);
-	ring->walks = chunk.count < count;
-	chunk.is_end = !ring->walks && (count < size || chunk.last.isnull);
+	ring->uses_group_scan = chunk.count < count;
+	chunk.is_end = !ring->uses_group_scan && (count < size || chunk.last.isnull);
 	return chunk;
 }
 
 /* Do the same with the statement of the walk, which need not search beyond "last". */
 static Chunk
-walk_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int size)
+group_scan_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int size)
 {
 	static const rs_operation operations[2][3] = {{[2] = RS_OP_ORDERING_GROUPS_BEHIND},
 												  {[2] = RS_OP_ORDERING_GROUPS}};
@@ -190,7 +192,7 @@ walk_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int size)
 	chunk.last = chunk.is_end ? no_key : key_of(&chunk.rows[count - 1]);
 	for (int i = 0; i < count; i++)
 	{
-		chunk.rows[i].row.is_of_walk = true;
+		chunk.rows[i].row.is_from_group_scan = true;
 		if (!is_waiting(&chunk.rows[i], &values))
 			chunk.rows[chunk.count++] = chunk.rows[i];
 	}
@@ -207,18 +209,18 @@ take_all(Ring *ring)
 	RsDelivery *deliveries = ring->claim->deliveries;
 	Chunk chunk = scan_chunk(ring, no_key, ring->limit + 1);
 
-	if (ring->walks)
-		chunk = walk_chunk(ring, no_key, no_key, ring->limit + MIN_WALK);
+	if (ring->uses_group_scan)
+		chunk = group_scan_chunk(ring, no_key, no_key, ring->limit + MIN_GROUP_SCAN);
 	/* The walk only assumes its last member, which therefore needs no room. */
-	if (!chunk.is_end || chunk.count - (int) ring->walks > ring->limit)
+	if (!chunk.is_end || chunk.count - (int) ring->uses_group_scan > ring->limit)
 		return false;
-	qsort_arg(chunk.rows, chunk.count, sizeof(RsDelivery), compare_turns, ring);
-	take_turns(ring, chunk.rows, chunk.count);
-	qsort_arg(deliveries, ring->found, sizeof(RsDelivery), compare_turns, ring);
+	qsort_arg(chunk.rows, chunk.count, sizeof(RsDelivery), compare_in_round, ring);
+	serve_keys(ring, chunk.rows, chunk.count);
+	qsort_arg(deliveries, ring->found, sizeof(RsDelivery), compare_in_round, ring);
 	while (ring->in_round < ring->found &&
-		   compare_keys(ring, key_of(&deliveries[ring->in_round]), ring->round.last_turn) > 0)
+		   compare_keys(ring, key_of(&deliveries[ring->in_round]), ring->round.last_key) > 0)
 		ring->in_round++;
-	ring->claim->outlook.may_be_more = chunk.count > 1;
+	ring->claim->remaining.may_be_more = chunk.count > 1;
 	return true;
 }
 
@@ -251,17 +253,17 @@ take_range(Ring *ring, NullableDatum after, NullableDatum last)
 {
 	int size = ring->limit + 1; /* one more shows whether another worker would find a row */
 
-	ring->walks = false;
+	ring->uses_group_scan = false;
 	while (ring->found < ring->limit)
 	{
 		int before = ring->found;
 		Chunk chunk;
 
 		CHECK_FOR_INTERRUPTS();
-		if (ring->walks)
+		if (ring->uses_group_scan)
 		{
-			size = Max(size, MIN_WALK);
-			chunk = walk_chunk(ring, after, last, size);
+			size = Max(size, MIN_GROUP_SCAN);
+			chunk = group_scan_chunk(ring, after, last, size);
 		}
 		else
 			chunk = scan_chunk(ring, after, size);
@@ -271,7 +273,7 @@ take_range(Ring *ring, NullableDatum after, NullableDatum last)
 		if (ring->is_ending)
 			remove_late_rows(ring, &chunk);
 		ring->seen += chunk.count;
-		take_turns(ring, chunk.rows, chunk.count);
+		serve_keys(ring, chunk.rows, chunk.count);
 		/* Deliver in the order of the turns, because an early commit releases the last rows. */
 		qsort_arg(ring->claim->deliveries + before, ring->found - before, sizeof(RsDelivery),
 				  compare_rows, ring);
@@ -290,14 +292,14 @@ static void
 go_round(Ring *ring)
 {
 	RsClaim *claim = ring->claim;
-	NullableDatum position = ring->round.last_turn;
+	NullableDatum position = ring->round.last_key;
 	bool is_complete;
-	int assumed; /* members that walk_chunk has added */
+	int assumed; /* members that group_scan_chunk has added */
 
-	claim->engine->claims.turns.is_short = false;
+	claim->engine->claims.round_robin.is_short = false;
 	ring->wrap_until = position;
 	is_complete = take_range(ring, position, no_key);
-	assumed = ring->walks ? 1 : 0;
+	assumed = ring->uses_group_scan ? 1 : 0;
 	ring->in_round = position.isnull ? 0 : ring->found;
 	ring->is_ending = false;
 	if (!is_complete)
@@ -305,13 +307,13 @@ go_round(Ring *ring)
 	if (!position.isnull)
 	{
 		/* Rows that have left the list of skipped rows early must not run again yet (skip.c). */
-		if (claim->engine->claims.skipped.walk_until > rs_steady_now())
+		if (claim->engine->claims.skipped.group_scan_after > rs_steady_now())
 			return;
 		if (!take_range(ring, no_key, ring->wrap_until))
 			return;
 	}
-	claim->outlook.may_be_more = ring->seen > 1;
-	claim->engine->claims.turns.is_short = ring->seen - assumed <= ring->limit;
+	claim->remaining.may_be_more = ring->seen > 1;
+	claim->engine->claims.round_robin.is_short = ring->seen - assumed <= ring->limit;
 }
 
 /* After all turns, fill the claim with rows without a key.  It has this one already. */
@@ -334,7 +336,7 @@ fill_up(Ring *ring, RsDelivery *row)
 	PG_END_TRY();
 }
 
-/* Compute the round after each turn of the claim, for rs_pass_turns. */
+/* Compute the round after each turn of the claim, for rs_advance_round. */
 static void
 list_rounds(const Ring *ring)
 {
@@ -356,10 +358,10 @@ list_rounds(const Ring *ring)
 			round.end.is_set = false;
 		else if (!round.end.is_set)
 			round.end = rs_take_cutoff();
-		round.last_turn = key_of(&claim->deliveries[i]);
+		round.last_key = key_of(&claim->deliveries[i]);
 		claim->rounds[i + 1] = round;
 	}
-	claim->turns = ring->found;
+	claim->served_keys = ring->found;
 }
 
 int
@@ -376,16 +378,16 @@ rs_claim_fair(RsClaim *claim, int limit)
 			TupleDescAttr(queue->tupdesc, queue->attnum[RS_ROLE_PARTITION_KEY] - 1)->attcollation,
 		.limit = IsolationUsesXactSnapshot() ? 1 : limit};
 
-	ring.round = rs_turn_get(engine->subscription, engine->claim_context);
+	ring.round = rs_round_get(engine->subscription, engine->claim_context);
 	ring.is_ending = ring.round.end.is_set;
 	/* Going round needs two statements, because it wraps. */
-	if (!engine->claims.turns.is_short || ring.is_ending ||
-		engine->claims.skipped.walk_until > rs_steady_now() || !take_all(&ring))
+	if (!engine->claims.round_robin.is_short || ring.is_ending ||
+		engine->claims.skipped.group_scan_after > rs_steady_now() || !take_all(&ring))
 		go_round(&ring);
 	if (ring.found == 0)
-		rs_look_ahead(claim, began);
+		rs_find_next_due(claim, began);
 	list_rounds(&ring);
-	for (int i = 0; i < claim->turns && ring.found < ring.limit; i++)
+	for (int i = 0; i < claim->served_keys && ring.found < ring.limit; i++)
 	{
 		if (!claim->deliveries[i].row.has_ordering_group)
 			fill_up(&ring, &claim->deliveries[i]);
@@ -394,9 +396,9 @@ rs_claim_fair(RsClaim *claim, int limit)
 }
 
 void
-rs_pass_turns(const RsClaim *claim, int count)
+rs_advance_round(const RsClaim *claim, int count)
 {
-	count = Min(count, claim->turns);
-	if (claim->turns > 0 && claim->engine->subscription != NULL)
-		rs_turn_set(claim->engine->subscription, &claim->rounds[count]);
+	count = Min(count, claim->served_keys);
+	if (claim->served_keys > 0 && claim->engine->subscription != NULL)
+		rs_round_set(claim->engine->subscription, &claim->rounds[count]);
 }

@@ -94,7 +94,7 @@ next_priority(IndexProbe *probe, TimestampTz *due)
 }
 
 static bool
-has_due_row(IndexProbe *probe, bool every_group, RsOutlook *outlook)
+has_due_row(IndexProbe *probe, bool every_group, RsRemainingRows *remaining)
 {
 	TimestampTz now = GetCurrentTimestamp();
 	TimestampTz due = DT_NOEND;
@@ -103,7 +103,7 @@ has_due_row(IndexProbe *probe, bool every_group, RsOutlook *outlook)
 	{
 		if (due <= now || every_group)
 			return true;
-		rs_note_due(outlook, due);
+		rs_note_due(remaining, due);
 		CHECK_FOR_INTERRUPTS();
 	}
 	return false;
@@ -111,7 +111,7 @@ has_due_row(IndexProbe *probe, bool every_group, RsOutlook *outlook)
 
 bool
 rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation table,
-			   Oid claim_index, RsOutlook *outlook)
+			   Oid claim_index, RsRemainingRows *remaining)
 {
 	/* dead_pages.c helps only our own statements. */
 	static const RsOwnStatement own = {.text = ""};
@@ -126,7 +126,7 @@ rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation
 	rs_own_statement = &own;
 	PG_TRY();
 	{
-		found = has_due_row(&probe, subscription->every_group, outlook);
+		found = has_due_row(&probe, subscription->every_group, remaining);
 	}
 	PG_FINALLY();
 	{

@@ -25,9 +25,9 @@
 #include "utils/resowner.h"
 
 /* A turn lasts this many times as long as the search before it, but within these limits. */
-#define TURN_FACTOR 10
-#define SHORTEST_TURN INT64CONST(2000) /* microseconds */
-#define LONGEST_TURN INT64CONST(50000)
+#define SLICE_FACTOR 10
+#define SHORTEST_SLICE INT64CONST(2000) /* microseconds */
+#define LONGEST_SLICE INT64CONST(50000)
 
 /* What an engine keeps for a leaf. */
 struct RsLeafState
@@ -139,7 +139,7 @@ rs_leaves_forget(RsEngine *engine)
 		state->plans = NULL;
 		state->queue = NULL;
 	}
-	engine->claims.leaves.has_turn = false;
+	engine->claims.leaves.has_slice = false;
 }
 
 /*
@@ -167,7 +167,7 @@ open_leaf(RsEngine *engine, RsLeafState *state)
 
 /* Return true if a claim may find rows in a leaf.  Keep no lock, because there are many leaves. */
 static bool
-may_have_rows(RsEngine *engine, RsLeafState *state, RsOutlook *outlook)
+may_have_rows(RsEngine *engine, RsLeafState *state, RsRemainingRows *remaining)
 {
 	ResourceOwner outer = CurrentResourceOwner;
 	ResourceOwner owner = ResourceOwnerCreate(outer, "ruststream leaf");
@@ -183,7 +183,7 @@ may_have_rows(RsEngine *engine, RsLeafState *state, RsOutlook *outlook)
 	if (relation != NULL)
 	{
 		result = rs_probe_index(engine->subscription, state->queue, relation, state->claim_index,
-								outlook);
+								remaining);
 		table_close(relation, NoLock);
 	}
 	CurrentResourceOwner = outer;
@@ -227,9 +227,9 @@ use_leaf(RsEngine *engine, RsLeafState *state)
 /* -------------------------------------------------------------------- turns */
 
 static void
-end_turn(RsLeaves *leaves)
+end_slice(RsLeaves *leaves)
 {
-	leaves->has_turn = false;
+	leaves->has_slice = false;
 	leaves->position++;
 }
 
@@ -239,12 +239,12 @@ end_turn(RsLeaves *leaves)
  * lasts.
  */
 static bool
-turn_is_over(const RsEngine *engine, TimestampTz now)
+slice_is_over(const RsEngine *engine, TimestampTz now)
 {
 	bool needs_cursor = engine->claims.skipped.rows != NIL && engine->claims.cursor.is_set &&
 						GetCurrentTimestamp() < engine->claims.cursor.until;
 
-	return now >= engine->claims.leaves.turn_ends + (needs_cursor ? RS_CURSOR_MAX_LIFE : 0);
+	return now >= engine->claims.leaves.slice_ends_at + (needs_cursor ? RS_CURSOR_MAX_LIFE : 0);
 }
 
 void
@@ -256,41 +256,41 @@ rs_leaves_begin_search(RsEngine *engine)
 	if (leaves->unseen == 0)
 		return;
 	leaves->search_began = rs_steady_now();
-	if (leaves->has_turn && turn_is_over(engine, leaves->search_began))
-		end_turn(leaves);
+	if (leaves->has_slice && slice_is_over(engine, leaves->search_began))
+		end_slice(leaves);
 }
 
 bool
-rs_leaves_choose(RsEngine *engine, RsOutlook *outlook)
+rs_leaves_choose(RsEngine *engine, RsRemainingRows *remaining)
 {
 	RsLeaves *leaves = &engine->claims.leaves;
 
-	for (; leaves->unseen > 0; leaves->unseen--, end_turn(leaves))
+	for (; leaves->unseen > 0; leaves->unseen--, end_slice(leaves))
 	{
 		RsLeafState *state;
 
 		CHECK_FOR_INTERRUPTS();
 		leaves->position %= list_length(leaves->states);
 		state = list_nth(leaves->states, leaves->position);
-		if (!leaves->has_turn && !may_have_rows(engine, state, outlook))
+		if (!leaves->has_slice && !may_have_rows(engine, state, remaining))
 			continue;
 		/* No leaf gets a turn, and a claim that finds nothing ends the search. */
 		if (engine->subscription->claims_whole)
 			return true;
 		if (!lock_leaf(engine, &state->leaf))
-			outlook->was_blocked = true;
+			remaining->was_blocked = true;
 		else if (rs_engine_is_outdated(engine) || use_leaf(engine, state))
 			break;
 	}
-	if (leaves->unseen > 0 && !leaves->has_turn)
+	if (leaves->unseen > 0 && !leaves->has_slice)
 	{
 		TimestampTz now = rs_steady_now();
-		int64 turn = (now - leaves->search_began) * TURN_FACTOR;
+		int64 slice = (now - leaves->search_began) * SLICE_FACTOR;
 
-		leaves->turn_ends = now + Min(Max(turn, SHORTEST_TURN), LONGEST_TURN);
-		leaves->has_turn = true;
+		leaves->slice_ends_at = now + Min(Max(slice, SHORTEST_SLICE), LONGEST_SLICE);
+		leaves->has_slice = true;
 	}
-	return leaves->has_turn;
+	return leaves->has_slice;
 }
 
 bool
@@ -298,9 +298,9 @@ rs_leaves_pass(RsEngine *engine)
 {
 	RsLeaves *leaves = &engine->claims.leaves;
 
-	if (!leaves->has_turn)
+	if (!leaves->has_slice)
 		return false;
-	end_turn(leaves);
+	end_slice(leaves);
 	return --leaves->unseen > 0;
 }
 

@@ -63,7 +63,7 @@
 #define CHUNK_SIZE 32
 
 /* If a chunk has no due row, the walk pauses for this many turns. */
-#define COOLDOWN_TURNS 8
+#define PAUSE_TRIES 8
 
 /* A claim that has a row ends the walk after this many chunks without a due row. */
 #define MAX_IN_VAIN 8
@@ -92,10 +92,10 @@ typedef struct RsOrderingGroupList
 	/* NULL: the rows without a partition key, in no ordering group */
 	NullableDatum names[MAX_KNOWN];
 	int count;
-	int next;     /* the index of the ordering group that is tried next */
-	int tried;    /* the number of ordering groups before "next" that the last claim tried */
-	int turns;    /* the number of turns until the walk continues */
-	int cooldown; /* for this many claims, one row is enough to end the walk */
+	int next;       /* the index of the ordering group that is tried next */
+	int tried;      /* the number of ordering groups before "next" that the last claim tried */
+	int tries_left; /* the number of turns until the walk continues */
+	int cooldown;   /* for this many claims, one row is enough to end the walk */
 
 	bool has_cursor; /* false if the walk starts at the first ordering group, else after "cursor" */
 	NullableDatum cursor;
@@ -107,14 +107,14 @@ static RsOrderingGroupList *
 list_of(RsEngine *engine)
 {
 	const RsQueue *queue = &engine->subscription->queue;
-	RsOrderingGroupList *list = engine->claims.turns.list;
+	RsOrderingGroupList *list = engine->claims.round_robin.list;
 
 	if (list != NULL)
 		return list;
 	list = MemoryContextAllocZero(engine->subscription->context, sizeof(RsOrderingGroupList));
 	list->type = queue->type[rs_ordering_group_role(&queue->table)];
 	get_typlenbyval(list->type, &list->length, &list->byval);
-	return engine->claims.turns.list = list;
+	return engine->claims.round_robin.list = list;
 }
 
 static Datum
@@ -141,7 +141,7 @@ free_name(const RsOrderingGroupList *list, NullableDatum name)
 static bool
 add_ordering_group(RsEngine *engine, int behind, NullableDatum name)
 {
-	RsOrderingGroupList *list = engine->claims.turns.list;
+	RsOrderingGroupList *list = engine->claims.round_robin.list;
 	int position = (list->next + behind) % MAX_KNOWN;
 
 	for (int i = 0; i < list->count; i++)
@@ -198,7 +198,7 @@ try_group_lock(RsEngine *engine, Datum name, RsLockSet *group_lock)
  * due or for a lease to end.  Return true if a row of the ordering group is leased.
  */
 static bool
-note_waits(RsEngine *engine, const RsValues *values, RsOutlook *outlook)
+note_waits(RsEngine *engine, const RsValues *values, RsRemainingRows *remaining)
 {
 	TimestampTz due = 0;
 	TimestampTz leased = 0;
@@ -212,14 +212,14 @@ note_waits(RsEngine *engine, const RsValues *values, RsOutlook *outlook)
 	}
 	SPI_freetuptable(SPI_tuptable);
 	if (Max(due, leased) > DatumGetTimestampTz(values->value[RS_PARAM_NOW]))
-		rs_note_due(outlook, Max(due, leased));
+		rs_note_due(remaining, Max(due, leased));
 	return leased != 0;
 }
 
 bool
 rs_ordering_group_is_lost(RsEngine *engine, const RsDelivery *delivery, const RsValues *values)
 {
-	RsOutlook unused = {0};
+	RsRemainingRows unused = {0};
 	RsLockSet group_lock;
 
 	if (!delivery->row.has_ordering_group || delivery->lease.token == 0 || may_overlap(engine) ||
@@ -256,7 +256,7 @@ typedef struct Search
 	RsDelivery *deliveries;
 	int limit;
 	int found;
-	bool has_loose;      /* the search has taken rows that belong to no ordering group */
+	bool has_keyless;    /* the search has taken rows that belong to no ordering group */
 	bool in_cooldown;    /* see RsOrderingGroupList.cooldown */
 	bool has_many_stops; /* see SHORT_LOOK_AHEAD */
 } Search;
@@ -311,7 +311,7 @@ try_ordering_group(Search *search, NullableDatum name)
 	 * rows.
 	 */
 	static const rs_operation operations[3][3] = {
-		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_LOOSE_CANDIDATE},
+		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_KEYLESS_CANDIDATE},
 		{RS_OP_CLAIM_ORDERING_GROUP_ROW, RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD,
 		 RS_OP_ORDERING_GROUP_CANDIDATE},
 		{RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD}};
@@ -323,13 +323,13 @@ try_ordering_group(Search *search, NullableDatum name)
 	RsValues values;
 	int found;
 
-	if (name.isnull ? search->has_loose : is_running(search, name.value))
+	if (name.isnull ? search->has_keyless : is_running(search, name.value))
 		return true;
 	/* Take the snapshot after acquiring the group lock. */
 	rs_engine_renew(engine);
 	if (!name.isnull && !try_group_lock(engine, name.value, &group_lock))
 	{
-		search->claim->outlook.was_blocked = true;
+		search->claim->remaining.was_blocked = true;
 		return true;
 	}
 
@@ -343,7 +343,7 @@ try_ordering_group(Search *search, NullableDatum name)
 	if (!name.isnull && !may_overlap(engine) && !revoke_leases(engine, &values))
 	{
 		rs_lock_set_release(&group_lock, false);
-		search->claim->outlook.was_blocked = true;
+		search->claim->remaining.was_blocked = true;
 		return true;
 	}
 	found = rs_find(engine, operations[extent], search->take != NULL, &values, deliveries);
@@ -354,15 +354,15 @@ try_ordering_group(Search *search, NullableDatum name)
 		rs_lock_set_release(&group_lock, false);
 	if (found > 0 && search->take != NULL && !search->take(search->claim, deliveries))
 	{
-		search->claim->outlook.was_blocked = true;
+		search->claim->remaining.was_blocked = true;
 		return true;
 	}
 	search->found += found;
-	search->has_loose |= name.isnull && found > 0;
+	search->has_keyless |= name.isnull && found > 0;
 	if (found > 0 && !name.isnull && search->take == NULL)
 		set_ordering_group(engine, deliveries, name.value);
 	else if (found == 0 && !name.isnull)
-		(void) note_waits(engine, &values, &search->claim->outlook);
+		(void) note_waits(engine, &values, &search->claim->remaining);
 	return found > 0;
 }
 
@@ -372,13 +372,13 @@ try_ordering_group(Search *search, NullableDatum name)
 static void
 try_list(Search *search, int count)
 {
-	RsOrderingGroupList *list = search->claim->engine->claims.turns.list;
+	RsOrderingGroupList *list = search->claim->engine->claims.round_robin.list;
 
 	for (int left = count; left > 0 && search->found < search->limit; left--)
 	{
 		NullableDatum *name = &list->names[list->next %= list->count];
 
-		list->turns--;
+		list->tries_left--;
 		if (try_ordering_group(search, *name))
 		{
 			list->next++;
@@ -409,13 +409,13 @@ is_of_dead_letters(const RsSubscription *subscription, Datum group)
  * rows for the claim.
  */
 static int
-walk_on(Search *search, bool may_scan, int *added)
+scan_next_chunk(Search *search, bool may_scan, int *added)
 {
 	static const rs_operation operations[2][2] = {
 		{RS_OP_GROUPS, RS_OP_GROUPS_BEHIND}, {RS_OP_ORDERING_GROUPS, RS_OP_ORDERING_GROUPS_BEHIND}};
 	RsClaim *claim = search->claim;
 	RsEngine *engine = claim->engine;
-	RsOrderingGroupList *list = engine->claims.turns.list;
+	RsOrderingGroupList *list = engine->claims.round_robin.list;
 	const rs_table *table = &engine->subscription->queue.table;
 	int due = 0;
 	int waiting = 0;
@@ -441,7 +441,7 @@ walk_on(Search *search, bool may_scan, int *added)
 		TimestampTz until = DatumGetTimestampTz(values.value[RS_PARAM_NOW]) + SHORT_LOOK_AHEAD;
 
 		rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(until));
-		rs_note_due(&claim->outlook, until);
+		rs_note_due(&claim->remaining, until);
 	}
 
 	found = (int) rs_query(engine->plans, operations[jumps][is_behind], &values);
@@ -457,7 +457,7 @@ walk_on(Search *search, bool may_scan, int *added)
 		if (head.due > DatumGetTimestampTz(values.value[RS_PARAM_NOW]))
 		{
 			waiting++;
-			rs_note_due(&claim->outlook, head.due);
+			rs_note_due(&claim->remaining, head.due);
 		}
 		else if (!is_of_dead_letters(engine->subscription, name.value) &&
 				 !rs_is_after_cutoff(&head, &list->cutoff))
@@ -475,14 +475,14 @@ walk_on(Search *search, bool may_scan, int *added)
 	}
 	SPI_freetuptable(SPI_tuptable);
 	search->has_many_stops |= table->fifo && jumps && waiting > CHUNK_SIZE / 2;
-	list->turns = due > 0 ? due : COOLDOWN_TURNS;
+	list->tries_left = due > 0 ? due : PAUSE_TRIES;
 	return due;
 }
 
 NullableDatum
-rs_walk_position(const RsEngine *engine, RsIdType *type)
+rs_group_scan_position(const RsEngine *engine, RsIdType *type)
 {
-	const RsOrderingGroupList *list = engine->claims.turns.list;
+	const RsOrderingGroupList *list = engine->claims.round_robin.list;
 
 	if (list == NULL || (list->count == 0 && !list->has_cursor))
 		return (NullableDatum){.isnull = true};
@@ -492,7 +492,7 @@ rs_walk_position(const RsEngine *engine, RsIdType *type)
 }
 
 void
-rs_continue_walk(RsEngine *engine, Oid type, NullableDatum name)
+rs_continue_group_scan(RsEngine *engine, Oid type, NullableDatum name)
 {
 	RsOrderingGroupList *list;
 
@@ -523,17 +523,17 @@ search_ordering_groups(Search *search)
 	RsOrderingGroupList *list = list_of(engine);
 	int before = search->found;
 	/* The walk has passed the first ordering group, or must not return to it yet (skip.c). */
-	bool has_begun = engine->claims.skipped.walk_until > rs_steady_now();
+	bool has_begun = engine->claims.skipped.group_scan_after > rs_steady_now();
 	bool has_tried_all;
 	int in_vain = 0;
 
-	if (engine->claims.turns.repeats && list->count > 0)
+	if (engine->claims.round_robin.repeats && list->count > 0)
 	{
 		list->next = (list->next + list->count - Min(list->tried, list->count)) % list->count;
-		list->turns += list->tried;
+		list->tries_left += list->tried;
 	}
 	list->tried = 0;
-	has_tried_all = list->turns > 0 || has_begun;
+	has_tried_all = list->tries_left > 0 || has_begun;
 	if (has_tried_all)
 		try_list(search, list->count);
 	while (wants_more(search, in_vain) && (list->has_cursor || !has_begun))
@@ -548,13 +548,13 @@ search_ordering_groups(Search *search)
 			list->cutoff.is_set = false;
 		else if (!list->cutoff.is_set)
 			list->cutoff = rs_take_cutoff();
-		due = walk_on(search, has_tried_all || list->count == 0, &added);
+		due = scan_next_chunk(search, has_tried_all || list->count == 0, &added);
 		in_vain += search->found > 0 && due == 0;
 		try_list(search, has_tried_all ? added : list->count);
 		has_tried_all = true;
 	}
 	for (int i = before; i < search->found; i++)
-		search->deliveries[i].row.is_of_walk = true;
+		search->deliveries[i].row.is_from_group_scan = true;
 	/* A caller who asks for a number of rows gets them, unless the walk has become expensive. */
 	if (search->found > 0 && search->found < search->limit && !search->in_cooldown &&
 		(!search->claim->is_requested || in_vain == MAX_IN_VAIN))
@@ -564,7 +564,7 @@ search_ordering_groups(Search *search)
 bool
 rs_take_ordering_group_candidate(RsClaim *claim, RsTakeCandidate take)
 {
-	RsDelivery candidate = {.row.is_of_walk = true};
+	RsDelivery candidate = {.row.is_from_group_scan = true};
 	Search search = {.claim = claim, .take = take, .deliveries = &candidate, .limit = 1};
 
 	search_ordering_groups(&search);
@@ -599,8 +599,9 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 		const RsDelivery *candidate = candidates[i];
 
 		if (!candidate->row.has_ordering_group)
-			room -= !search->has_loose;
-		else if (!candidate->row.is_of_walk && !is_running(search, candidate->row.ordering_group) &&
+			room -= !search->has_keyless;
+		else if (!candidate->row.is_from_group_scan &&
+				 !is_running(search, candidate->row.ordering_group) &&
 				 rs_lock_set_try(&candidate->lock.set, false))
 		{
 			ids[group_locks] = candidate->row.id;
@@ -642,7 +643,7 @@ static void
 try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 {
 	const RsClaim *claim = search->claim;
-	bool has_tried_loose = false;
+	bool has_tried_keyless = false;
 	/* The candidates of "fair" are nearly always heads, so take_heads is cheaper even for one. */
 	bool tries_heads = claim->engine->subscription->fair ? !IsolationUsesXactSnapshot()
 														 : count > 1 && search->limit > 1;
@@ -656,12 +657,12 @@ try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 		const RsClaimedRow *row = &candidates[i]->row;
 		int before = search->found;
 
-		if (row->has_ordering_group || !has_tried_loose)
+		if (row->has_ordering_group || !has_tried_keyless)
 			(void) try_ordering_group(search, (NullableDatum){.value = row->ordering_group,
 															  .isnull = !row->has_ordering_group});
 		if (search->found > before)
 			search->deliveries[before].row.xmin = row->xmin;
-		has_tried_loose |= !row->has_ordering_group;
+		has_tried_keyless |= !row->has_ordering_group;
 	}
 }
 
@@ -676,7 +677,7 @@ rs_claim_candidates(RsClaim *claim, const RsDelivery *rows, int count, int found
 		candidates[i] = &rows[i];
 	try_candidates(&search, candidates, count);
 	for (int i = found; i < search.found; i++)
-		claim->deliveries[i].row.is_of_walk = claim->deliveries[i].row.has_ordering_group;
+		claim->deliveries[i].row.is_from_group_scan = claim->deliveries[i].row.has_ordering_group;
 	return search.found;
 }
 
@@ -696,7 +697,7 @@ try_first_rows(Search *search, int sought)
 			candidates[count++] = &rows[i];
 	}
 	/* Another worker can take a row of another key. */
-	claim->outlook.may_be_more = count > 1;
+	claim->remaining.may_be_more = count > 1;
 
 	try_candidates(search, candidates, count);
 	return due;
@@ -726,7 +727,7 @@ search_keys(Search *search)
 	if (count == 0 || search->found > 0)
 		return;
 	/* All keys with due rows are busy, so find out when a row of another key comes due. */
-	rs_look_ahead(claim, began);
+	rs_find_next_due(claim, began);
 }
 
 int
@@ -740,18 +741,18 @@ rs_claim_ordering_groups(RsClaim *claim, int limit)
 					 .limit = IsolationUsesXactSnapshot() ? 1 : limit,
 					 .in_cooldown = list_of(engine)->cooldown > 0};
 
-	engine->claims.turns.list->cooldown -= search.in_cooldown;
+	engine->claims.round_robin.list->cooldown -= search.in_cooldown;
 	if (rs_table_ordering(&subscription->queue.table) == RS_ORDERING_PARTITION_KEY)
 		search_keys(&search);
 	else if (subscription->every_group)
 	{
 		search_ordering_groups(&search);
-		claim->outlook.may_be_more =
-			engine->claims.turns.list->count > engine->claims.turns.list->tried;
+		claim->remaining.may_be_more =
+			engine->claims.round_robin.list->count > engine->claims.round_robin.list->tried;
 	}
 	else
 	{
-		claim->outlook.may_be_more = false;
+		claim->remaining.may_be_more = false;
 		(void) try_ordering_group(
 			&search, (NullableDatum){.value = CStringGetTextDatum(subscription->group_name)});
 	}

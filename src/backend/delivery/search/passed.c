@@ -173,14 +173,14 @@ in_cooldown(RsClaim *claim, const Passed *passed)
 {
 	TimestampTz now = rs_steady_now();
 
-	if (!claim->engine->looks_again || !passed->was_in_vain)
+	if (!claim->engine->claims_again || !passed->was_in_vain)
 		return false;
 	if (claim->engine->is_polling &&
 		now - passed->ended < Min(passed->duration * POLL_PAUSE_FACTOR, LONGEST_PAUSE) &&
 		are_still_held(passed->held))
 		return true;
 	if (now < passed->until)
-		rs_note_due(&claim->outlook, GetCurrentTimestamp() + (passed->until - now));
+		rs_note_due(&claim->remaining, GetCurrentTimestamp() + (passed->until - now));
 	return now < passed->until;
 }
 

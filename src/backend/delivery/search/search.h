@@ -46,10 +46,12 @@ extern RsPosition rs_position_of(const RsClaimedRow *row);
 extern void rs_search_behind(RsValues *values, RsPosition position);
 #define RS_CURSOR_MAX_LIFE 250000 /* microseconds */
 
-/* Find the first due rows.  If none is due, this calls rs_look_ahead to get the next due time. */
+/* Find the first due rows.  If none is due, this calls rs_find_next_due to get the next due time.
+ */
 extern int rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit);
-extern void rs_look_ahead(RsClaim *claim, TimestampTz since); /* calls rs_note_due */
-extern void rs_note_due(RsOutlook *outlook, TimestampTz due); /* may make next_due earlier */
+extern void rs_find_next_due(RsClaim *claim, TimestampTz since); /* calls rs_note_due */
+extern void rs_note_due(RsRemainingRows *remaining,
+						TimestampTz due); /* may make next_due earlier */
 
 /* ------------------------------------------------------------------ skip.c */
 
@@ -138,7 +140,7 @@ extern RsSkipList *rs_leaves_skipped(RsEngine *engine, int number, Oid *relid);
  * claim finds nothing, call rs_leaves_pass, which returns true if there are other leaves to try.
  */
 extern void rs_leaves_begin_search(RsEngine *engine);
-extern bool rs_leaves_choose(RsEngine *engine, RsOutlook *outlook);
+extern bool rs_leaves_choose(RsEngine *engine, RsRemainingRows *remaining);
 extern bool rs_leaves_pass(RsEngine *engine);
 
 /* Lock the claim's leaf, if any, in a later transaction.  Return false if it is moving or gone. */
@@ -154,7 +156,7 @@ extern void rs_leaves_check_location(RsEngine *engine);
  * caller has opened the table, and locked its indexes.
  */
 extern bool rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation table,
-						   Oid claim_index, RsOutlook *outlook);
+						   Oid claim_index, RsRemainingRows *remaining);
 
 /* ------------------------------------------------------------ dead_pages.c */
 
@@ -180,11 +182,11 @@ extern int rs_claim_candidates(RsClaim *claim, const RsDelivery *rows, int count
 
 /*
  * Return the ordering group that had the last turn (NULL: the rows without a key), and set *type
- * only if there is one.  rs_continue_walk lets the walk begin after it, if the ordering groups have
- * that type.
+ * only if there is one.  rs_continue_group_scan lets the walk begin after it, if the ordering
+ * groups have that type.
  */
-extern NullableDatum rs_walk_position(const RsEngine *engine, RsIdType *type);
-extern void rs_continue_walk(RsEngine *engine, Oid type, NullableDatum ordering_group);
+extern NullableDatum rs_group_scan_position(const RsEngine *engine, RsIdType *type);
+extern void rs_continue_group_scan(RsEngine *engine, Oid type, NullableDatum ordering_group);
 
 /*
  * Pass the first row of each partition key whose group lock is free to "take", until that returns
@@ -219,6 +221,6 @@ extern bool rs_is_after_cutoff(const RsClaimedRow *row, const RsCutoff *cutoff);
 extern int rs_claim_fair(RsClaim *claim, int limit);
 
 /* With "fair", record that only the claim's first "count" rows have used their turns. */
-extern void rs_pass_turns(const RsClaim *claim, int count);
+extern void rs_advance_round(const RsClaim *claim, int count);
 
 #endif /* RUSTSTREAM_DELIVERY_SEARCH_H */

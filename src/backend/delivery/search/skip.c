@@ -144,7 +144,8 @@ rs_skip_row(RsEngine *engine, const RsDelivery *delivery, TimestampTz until)
 	RsSkipped *row = rs_skipped_create(engine, rs_position_of(&delivery->row), until);
 	MemoryContext save = MemoryContextSwitchTo(engine->context);
 
-	row->waits_for_round = !delivery->row.is_of_walk && !engine->subscription->queue.table.fifo;
+	row->waits_for_round =
+		!delivery->row.is_from_group_scan && !engine->subscription->queue.table.fifo;
 	engine->claims.skipped.rows = lappend(engine->claims.skipped.rows, row);
 	MemoryContextSwitchTo(save);
 	if (engine->claims.skipped.lower_bound_claims > 0)
@@ -200,7 +201,7 @@ rs_skipped_until(RsEngine *engine)
 {
 	const RsSkipList *skipped = &engine->claims.skipped;
 	TimestampTz now = rs_steady_now();
-	TimestampTz first = skipped->walk_until > now ? skipped->walk_until : DT_NOEND;
+	TimestampTz first = skipped->group_scan_after > now ? skipped->group_scan_after : DT_NOEND;
 	ListCell *cell;
 
 	if (skipped->all_until > now)
@@ -247,7 +248,7 @@ shorten(RsEngine *engine)
 	}
 	skipped->rows = list_delete_ptr(skipped->rows, first);
 	if (!first->waits_for_round)
-		skipped->walk_until = first->until;
+		skipped->group_scan_after = first->until;
 	else
 	{
 		RsSkipped *old = skipped->lower_bound;

@@ -11,8 +11,8 @@
  * called.  A row is also quarantined if it has reached max_attempts but cannot become a dead
  * letter, for example because a foreign key refers to it.
  *
- * ends.c counts the process deaths.  The column ruststream_internal.subscription.quarantined stores
- * the ids of the rows that are quarantined.
+ * crashes.c counts the process deaths.  The column ruststream_internal.subscription.quarantined
+ *stores the ids of the rows that are quarantined.
  *
  *-------------------------------------------------------------------------
  */
@@ -36,7 +36,7 @@ bool
 rs_give_up(RsDelivery *delivery)
 {
 	const rs_policy *policy = &delivery->engine->subscription->policy;
-	int ends = rs_ends_in_a_row();
+	int ends = rs_crashes_of_row();
 	bool has_cap = policy->max_attempts > 0;
 	int limit = has_cap ? policy->max_attempts : DEFAULT_LIMIT;
 

@@ -37,7 +37,7 @@ rs_decide(RsDelivery *delivery)
 	if (delivery->is_quarantined)
 		policy.max_attempts = 0;
 	delivery->settlement =
-		rs_settle(&subscription->queue.table, &policy, delivery->cause, delivery->answer.outcome,
+		rs_settle(&subscription->queue.table, &policy, delivery->status, delivery->answer.outcome,
 				  delivery->answer.has_delay, delivery->row.attempt);
 	if (delivery->settlement.lacks_dead_letter)
 		delivery->error = rs_make_error(
@@ -467,14 +467,14 @@ rs_conclude(RsDelivery *delivery)
 	engine->claims.transient.claims = 0;
 	(void) rs_count_transient(engine, delivery->row.id_text, false);
 	/* Do this also for a row that was given up, because it may be redriven or resumed. */
-	rs_ends_forget(engine->subscription->id, delivery->row.id_text);
+	rs_crashes_reset(engine->subscription->id, delivery->row.id_text);
 
 	rs_stats_count(RS_COUNT_DELIVERIES);
 	if (rs_was_two_phase())
 		rs_stats_count(RS_COUNT_TWO_PHASE);
 	if (!delivery->is_unsettled)
 		rs_stats_count(counter[outcome]);
-	if (delivery->cause == RS_CAUSE_DECODE_ERROR)
+	if (delivery->status == RS_ATTEMPT_DECODE_ERROR)
 		rs_stats_count(RS_COUNT_DECODE_FAILED);
 	RESUME_CANCEL_INTERRUPTS();
 }

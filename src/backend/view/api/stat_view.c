@@ -20,10 +20,10 @@
 #include "utils/timestamp.h"
 #include "utils/tuplestore.h"
 
-PG_FUNCTION_INFO_V1(rs_sql_view_figures);
+PG_FUNCTION_INFO_V1(rs_sql_view_metrics);
 PG_FUNCTION_INFO_V1(rs_sql_state_for_reader);
 
-#define FIGURES_COLUMNS 8
+#define METRICS_COLUMNS 8
 
 /* Monitoring roles read these texts, so they never quote an error. */
 static const char *const reason_words[] = {
@@ -41,45 +41,45 @@ static const char *const reason_words[] = {
 };
 
 static void
-put_figures(ReturnSetInfo *result, int32 subscription, const RsViewFigures *figures, double busy)
+put_metrics(ReturnSetInfo *result, int32 subscription, const RsViewMetrics *metrics, double busy)
 {
-	const RsViewWork *work = &figures->work;
-	Interval total_time = {.time = figures->total_time};
-	Datum values[FIGURES_COLUMNS] = {
+	const RsViewWork *work = &metrics->work;
+	Interval total_time = {.time = metrics->total_time};
+	Datum values[METRICS_COLUMNS] = {
 		Int32GetDatum(subscription),         Int64GetDatum(work->runs),
 		Int64GetDatum(work->full_refreshes), CStringGetTextDatum(reason_words[work->reason]),
 		Int64GetDatum(work->changes),        Int64GetDatum(work->rows_written),
 		IntervalPGetDatum(&total_time),      Float8GetDatum(busy)};
-	bool nulls[FIGURES_COLUMNS] = {[3] = work->reason == RS_REFRESH_NONE};
+	bool nulls[METRICS_COLUMNS] = {[3] = work->reason == RS_REFRESH_NONE};
 
 	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
 }
 
-/* ruststream_internal.view_figures(): the subscriptions of this database that the caller may see */
+/* ruststream_internal.view_metrics(): the subscriptions of this database that the caller may see */
 Datum
-rs_sql_view_figures(PG_FUNCTION_ARGS)
+rs_sql_view_metrics(PG_FUNCTION_ARGS)
 {
 	ReturnSetInfo *result = (ReturnSetInfo *) fcinfo->resultinfo;
 
 	InitMaterializedSRF(fcinfo, 0);
-	if (result->setDesc->natts != FIGURES_COLUMNS)
-		elog(ERROR, "ruststream_internal.view_figures does not fit this library");
+	if (result->setDesc->natts != METRICS_COLUMNS)
+		elog(ERROR, "ruststream_internal.view_metrics does not fit this library");
 
 	for (int i = 0; i < RS_MAX_COUNTERS && rs_shared != NULL; i++)
 	{
 		RsCounters *counters = &rs_shared->counters[i];
 		int32 subscription = counters->subscription;
-		RsViewFigures figures;
+		RsViewMetrics metrics;
 		double busy;
 
 		if (counters->database != MyDatabaseId ||
 			rs_subscription_visibility(subscription) == RS_SEES_NOTHING)
 			continue;
-		busy = rs_view_stats_read(&counters->view, &figures);
+		busy = rs_view_stats_read(&counters->view, &metrics);
 		/* No lock is held, so the entry may have gone to another subscription in the meantime. */
 		pg_read_barrier();
 		if (counters->database == MyDatabaseId && counters->subscription == subscription)
-			put_figures(result, subscription, &figures, busy);
+			put_metrics(result, subscription, &metrics, busy);
 	}
 	PG_RETURN_NULL();
 }

@@ -121,7 +121,7 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 		name = rs_call_as_extension("first_awaited", 2, awaited);
 		if (name.isnull)
 		{
-			/* A run may have passed awaited work down a chain, under a newer cause. */
+			/* A run may have passed awaited work down a chain, under a newer origin_xid. */
 			if (links <= 0)
 				break;
 			links--;

@@ -102,10 +102,11 @@ make_entry(const Changed *changed, const RowBuffer *buffer)
 	RsLogEntry *entry = palloc0(sizeof(RsLogEntry));
 
 	entry->subscription = origin->subscription;
-	entry->cause = GetTopFullTransactionId();
+	entry->origin_xid = GetTopFullTransactionId();
 	/* wait_for also waits for the changes that a run causes. */
-	if (rs_writing_run != NULL && FullTransactionIdPrecedes(rs_writing_run->cause, entry->cause))
-		entry->cause = rs_writing_run->cause;
+	if (rs_writing_run != NULL &&
+		FullTransactionIdPrecedes(rs_writing_run->origin_xid, entry->origin_xid))
+		entry->origin_xid = rs_writing_run->origin_xid;
 	if (origin->is_lapsed)
 	{
 		entry->kind = RS_ENTRY_REFRESH;

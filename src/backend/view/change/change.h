@@ -110,7 +110,7 @@ extern void rs_flush_changes(void);
 typedef struct RsWriter
 {
 	int32 subscription;
-	FullTransactionId cause;
+	FullTransactionId origin_xid;
 	int width; /* of its key.  Its function may define the subscription again, with another one */
 
 	/* Return true if it writes the key in a row for rs_buffer_add.  May be NULL. */

@@ -210,7 +210,7 @@ rs_log_keys(int32 subscription, RsRows *keys)
 		RsLogEntry entry = {.subscription = subscription,
 							.kind = RS_ENTRY_KEYS,
 							.is_bulk = true,
-							.cause = GetTopFullTransactionId()};
+							.origin_xid = GetTopFullTransactionId()};
 
 		for (; key != NULL && entry.rows < ENTRY_KEYS; key = rs_rows_next(keys), entry.rows++)
 			accumArrayResultArr(texts, row_of_entry(key), false, TEXTARRAYOID, context);

@@ -41,7 +41,7 @@ read_log(RsRun *run, Keys *keys)
 	/* Without entries, no transaction has caused the work that may follow. */
 	if (keys->consumed.entries == 0)
 	{
-		keys->consumed.cause = RS_PERIODIC_CAUSE;
+		keys->consumed.origin_xid = RS_PERIODIC_XID;
 		keys->consumed.oldest = GetCurrentTimestamp();
 	}
 	/* Writes read the partial aggregates, so these must be brought up to date first. */
@@ -196,14 +196,14 @@ write_whole(RsRun *run, void *arg)
 
 	/* After an error, do not try this again until a refresh has measured it. */
 	run->compiled->pace.page_time = 0;
-	rs_write_all(run, consumed->cause);
+	rs_write_all(run, consumed->origin_xid);
 	rs_note_reason(run, RS_REFRESH_MANY_KEYS);
 }
 
 static bool
 fall_back(RsRun *run, const Keys *keys)
 {
-	ErrorData *error = rs_fall_back(run, keys->consumed.cause, run->mapping_error);
+	ErrorData *error = rs_fall_back(run, keys->consumed.origin_xid, run->mapping_error);
 
 	if (error != NULL && !rs_may_split(run))
 		ReThrowError(error);
@@ -212,7 +212,7 @@ fall_back(RsRun *run, const Keys *keys)
 
 /* Write any number of keys in the run's snapshot, and raise the error of any of them. */
 static void
-write_in_pieces(RsRun *run, RsRows *keys, FullTransactionId cause)
+write_in_pieces(RsRun *run, RsRows *keys, FullTransactionId origin_xid)
 {
 	TupleTableSlot *key = rs_rows_first(keys);
 
@@ -224,7 +224,7 @@ write_in_pieces(RsRun *run, RsRows *keys, FullTransactionId cause)
 		for (; key != NULL && piece->count < RS_LIMITED(run->compiled->methods->largest_batch);
 			 key = rs_rows_next(keys))
 			rs_rows_add(key, piece);
-		error = rs_write_keys(run, piece, cause);
+		error = rs_write_keys(run, piece, origin_xid);
 		if (error != NULL)
 			ReThrowError(error);
 		rs_rows_free(piece);
@@ -237,8 +237,8 @@ write_in_batches(RsRun *run, const Keys *keys)
 {
 	const RsConsumed *consumed = &keys->consumed;
 
-	rs_write_or_add(run, keys->live, consumed->cause, consumed->oldest);
-	rs_waiting_add_keys(run, keys->bulk, RS_LANE_BULK, consumed->cause, consumed->oldest);
+	rs_write_or_add(run, keys->live, consumed->origin_xid, consumed->oldest);
+	rs_waiting_add_keys(run, keys->bulk, RS_LANE_BULK, consumed->origin_xid, consumed->oldest);
 }
 
 /* Ask for a refresh.  The keys of small changes do not wait for it. */
@@ -248,19 +248,20 @@ refresh_in_ranges(RsRun *run, const Keys *keys)
 	const RsConsumed *consumed = &keys->consumed;
 
 	if (consumed->wants_all)
-		rs_refresh_request(run, consumed->cause, !run->is_requested);
+		rs_refresh_request(run, consumed->origin_xid, !run->is_requested);
 	/* Without a target, a refresh cannot find the keys that have vanished, so it replaces none. */
 	if (!OidIsValid(run->compiled->target))
 	{
 		write_in_batches(run, keys);
 		return;
 	}
-	rs_write_or_add(run, keys->live, consumed->cause, consumed->oldest);
+	rs_write_or_add(run, keys->live, consumed->origin_xid, consumed->oldest);
 	if (keys->bulk->count == 0)
 		return;
 	rs_note_reason(run, RS_REFRESH_MANY_KEYS);
-	/* The refresh replaces the new bulk keys and the waiting ones, so it inherits their cause. */
-	rs_refresh_request(run, rs_older_cause(consumed->cause, rs_waiting_clear(run, true)),
+	/* The refresh replaces the new bulk keys and the waiting ones, so it inherits their origin_xid.
+	 */
+	rs_refresh_request(run, rs_older_xid(consumed->origin_xid, rs_waiting_clear(run, true)),
 					   !run->is_requested && !run->progress.added_by_request);
 	/* It also gets their allowance. */
 	if (run->progress.refresh.position == NULL)
@@ -285,9 +286,9 @@ carry_out(RsRun *run, Keys *keys, rs_strategy strategy)
 		case RS_STRATEGY_KEYS:
 			Assert(keys->bulk->count == 0);
 			if (rs_may_split(run))
-				rs_write_or_add(run, keys->live, keys->consumed.cause, keys->consumed.oldest);
+				rs_write_or_add(run, keys->live, keys->consumed.origin_xid, keys->consumed.oldest);
 			else
-				write_in_pieces(run, keys->live, keys->consumed.cause);
+				write_in_pieces(run, keys->live, keys->consumed.origin_xid);
 			break;
 		case RS_STRATEGY_BATCHES:
 			Assert(rs_may_split(run));
@@ -299,7 +300,7 @@ carry_out(RsRun *run, Keys *keys, rs_strategy strategy)
 			break;
 	}
 	if (keys->clock_wants_all)
-		rs_refresh_request(run, RS_PERIODIC_CAUSE, true);
+		rs_refresh_request(run, RS_PERIODIC_XID, true);
 	return true;
 }
 
@@ -398,7 +399,8 @@ rs_consume_log(RsRun *run)
 	 * This run has got its locks, so reset the count of rs_count_wait.  But a refresh and a run
 	 * with "consistent" keep their own retry state in the same fields, until they succeed.
 	 */
-	if (!run->compiled->is_consistent && !FullTransactionIdIsValid(run->progress.refresh.cause))
+	if (!run->compiled->is_consistent &&
+		!FullTransactionIdIsValid(run->progress.refresh.origin_xid))
 		rs_end_postponement(run);
 	if (must_wait(run))
 		return false;
@@ -409,7 +411,8 @@ rs_consume_log(RsRun *run)
 	{
 		consume_and_write(run, &keys);
 		/* Only a refresh in ranges can still be the work that has failed. */
-		if (run->compiled->is_consistent || !FullTransactionIdIsValid(run->progress.refresh.cause))
+		if (run->compiled->is_consistent ||
+			!FullTransactionIdIsValid(run->progress.refresh.origin_xid))
 			rs_end_postponement(run);
 	}
 	if (run->has_consumed)

@@ -30,7 +30,7 @@ typedef struct RsLogEntry
 	int32 subscription;
 	RsEntryKind kind;
 	bool is_bulk;
-	FullTransactionId cause;
+	FullTransactionId origin_xid;
 	TimestampTz at; /* rs_log_append sets it */
 	int32 source;   /* for rows and a table */
 	Oid part;       /* for a table: a partition, or InvalidOid */

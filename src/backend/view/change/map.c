@@ -110,7 +110,7 @@ read_entry(const RsLogEntry *entry, void *arg)
 
 	run->changed_rows += entry->rows;
 	run->is_requested |= rs_is_request(entry);
-	consumed->cause = rs_older_cause(consumed->cause, entry->cause);
+	consumed->origin_xid = rs_older_xid(consumed->origin_xid, entry->origin_xid);
 	consumed->oldest = Min(consumed->oldest, entry->at);
 	consumed->has_gap |= entry->kind != RS_ENTRY_ROWS || source == NULL;
 	if (entry->kind == RS_ENTRY_REFRESH)
@@ -430,8 +430,8 @@ rs_try_map_changes(RsRun *run, const RsChanges *changes, const RsConsumed *consu
 	ErrorData *error = try_map(run, &mapping);
 
 	if (error != NULL)
-		isolate(run, changes, (RsTries){.cause = consumed->cause, .since = consumed->oldest},
-				error);
+		isolate(run, changes,
+				(RsTries){.origin_xid = consumed->origin_xid, .since = consumed->oldest}, error);
 	if (mapping.keys == NULL)
 		return NULL;
 	return rs_distinct_keys(run, list_make1(mapping.keys));
@@ -448,7 +448,8 @@ rs_try_map_table(RsRun *run, const RsSource *source, RsRange range, RsRows *keys
 	add_entry(changes, 0, false, InvalidOid);
 	error = try_map(run, &mapping);
 	if (error != NULL)
-		isolate(run, changes, (RsTries){.cause = refresh->cause, .since = refresh->since}, error);
+		isolate(run, changes, (RsTries){.origin_xid = refresh->origin_xid, .since = refresh->since},
+				error);
 	if (mapping.keys == NULL)
 		return;
 	rs_each_stored_row (key, mapping.keys)

@@ -98,8 +98,8 @@ enum
 	ADDED,
 	HANDLED,
 	ADDED_SINCE,
-	REFRESH_CAUSE,
-	NEXT_CAUSE,
+	REFRESH_ORIGIN_XID,
+	NEXT_ORIGIN_XID,
 	REFRESH_COOLS_DOWN,
 	NEXT_COOLS_DOWN,
 	REFRESH_KEYS,
@@ -135,7 +135,7 @@ static const Oid types[NATTS] = {
 static const RsStoreLayout layout = {"progress", NATTS, types};
 
 FullTransactionId
-rs_older_cause(FullTransactionId left, FullTransactionId right)
+rs_older_xid(FullTransactionId left, FullTransactionId right)
 {
 	if (!FullTransactionIdIsValid(left))
 		return right;
@@ -149,7 +149,7 @@ rs_refresh_end(RsRun *run)
 {
 	RsRunProgress *progress = &run->progress;
 
-	progress->refresh = (RsRefresh){.cause = progress->refresh.next_cause,
+	progress->refresh = (RsRefresh){.origin_xid = progress->refresh.next_origin_xid,
 									.cools_down = progress->refresh.next_cools_down,
 									.keys = progress->refresh.next_keys,
 									.since = GetCurrentTimestamp()};
@@ -158,7 +158,7 @@ rs_refresh_end(RsRun *run)
 }
 
 static FullTransactionId
-cause_in(const TupleTableSlot *row, int column)
+xid_in(const TupleTableSlot *row, int column)
 {
 	if (row->tts_isnull[column])
 		return InvalidFullTransactionId;
@@ -191,8 +191,8 @@ progress_of(const TupleTableSlot *row)
 		.added = DatumGetInt64(values[ADDED]),
 		.handled = DatumGetInt64(values[HANDLED]),
 		.added_since = DatumGetTimestampTz(values[ADDED_SINCE]),
-		.refresh.cause = cause_in(row, REFRESH_CAUSE),
-		.refresh.next_cause = cause_in(row, NEXT_CAUSE),
+		.refresh.origin_xid = xid_in(row, REFRESH_ORIGIN_XID),
+		.refresh.next_origin_xid = xid_in(row, NEXT_ORIGIN_XID),
 		.refresh.cools_down = DatumGetBool(values[REFRESH_COOLS_DOWN]),
 		.refresh.next_cools_down = DatumGetBool(values[NEXT_COOLS_DOWN]),
 		.refresh.keys = DatumGetInt64(values[REFRESH_KEYS]),
@@ -267,8 +267,8 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[ADDED] = Int64GetDatum(progress->added),
 		[HANDLED] = Int64GetDatum(progress->handled),
 		[ADDED_SINCE] = TimestampTzGetDatum(progress->added_since),
-		[REFRESH_CAUSE] = FullTransactionIdGetDatum(progress->refresh.cause),
-		[NEXT_CAUSE] = FullTransactionIdGetDatum(progress->refresh.next_cause),
+		[REFRESH_ORIGIN_XID] = FullTransactionIdGetDatum(progress->refresh.origin_xid),
+		[NEXT_ORIGIN_XID] = FullTransactionIdGetDatum(progress->refresh.next_origin_xid),
 		[REFRESH_COOLS_DOWN] = BoolGetDatum(progress->refresh.cools_down),
 		[NEXT_COOLS_DOWN] = BoolGetDatum(progress->refresh.next_cools_down),
 		[REFRESH_KEYS] = Int64GetDatum(progress->refresh.keys),
@@ -290,12 +290,13 @@ rs_progress_write(int32 subscription, RsRunProgress *progress)
 		[SLOW_RUNS] = Int64GetDatum(progress->fallback.slow_runs),
 		[FALLBACK_AT] = TimestampTzGetDatum(progress->fallback.not_before),
 	};
-	bool nulls[NATTS] = {[CLOCK] = progress->clock == 0,
-						 [PARTIAL_BOUNDS] = progress->partial_bounds == 0,
-						 [PARTIAL_ERROR] = progress->partial_error == NULL,
-						 [REFRESH_CAUSE] = !FullTransactionIdIsValid(progress->refresh.cause),
-						 [NEXT_CAUSE] = !FullTransactionIdIsValid(progress->refresh.next_cause),
-						 [REFRESH_POSITION] = position == NULL};
+	bool nulls[NATTS] = {
+		[CLOCK] = progress->clock == 0,
+		[PARTIAL_BOUNDS] = progress->partial_bounds == 0,
+		[PARTIAL_ERROR] = progress->partial_error == NULL,
+		[REFRESH_ORIGIN_XID] = !FullTransactionIdIsValid(progress->refresh.origin_xid),
+		[NEXT_ORIGIN_XID] = !FullTransactionIdIsValid(progress->refresh.next_origin_xid),
+		[REFRESH_POSITION] = position == NULL};
 	RsRunProgress present;
 	RsStore *store;
 

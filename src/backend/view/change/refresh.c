@@ -24,10 +24,10 @@
 #define FIRST_RANGE_ROWS 100
 
 void
-rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down)
+rs_refresh_request(RsRun *run, FullTransactionId origin_xid, bool may_cool_down)
 {
 	RsRunProgress *progress = &run->progress;
-	FullTransactionId *wanted = &progress->refresh.cause;
+	FullTransactionId *wanted = &progress->refresh.origin_xid;
 	bool *cools_down = &progress->refresh.cools_down;
 
 	if (run->has_written_all)
@@ -35,7 +35,7 @@ rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down)
 	/* The finished ranges may have missed this change, so it needs another refresh. */
 	if (progress->refresh.position != NULL)
 	{
-		wanted = &progress->refresh.next_cause;
+		wanted = &progress->refresh.next_origin_xid;
 		cools_down = &progress->refresh.next_cools_down;
 	}
 	/* A refresh waits for a cooldown only if all its requests allow that. */
@@ -43,9 +43,9 @@ rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down)
 		*cools_down &= may_cool_down;
 	else
 		*cools_down = may_cool_down;
-	if (!FullTransactionIdIsValid(progress->refresh.cause))
+	if (!FullTransactionIdIsValid(progress->refresh.origin_xid))
 		progress->refresh.since = GetCurrentTimestamp();
-	*wanted = rs_older_cause(*wanted, cause);
+	*wanted = rs_older_xid(*wanted, origin_xid);
 	/* The change may have removed the reason of a failure. */
 	progress->retry_at = Min(progress->retry_at, GetCurrentTimestamp());
 	progress->is_changed = true;
@@ -211,9 +211,9 @@ write_by_keys(RsRun *run, Step *step)
 		return error;
 	keys = rs_distinct_keys(run, list_make1(step->keys));
 	if (keys->count <= rs_short_run_keys(run))
-		rs_write_or_add(run, keys, refresh->cause, refresh->since);
+		rs_write_or_add(run, keys, refresh->origin_xid, refresh->since);
 	else
-		rs_waiting_add_keys(run, keys, RS_LANE_BULK, refresh->cause, refresh->since);
+		rs_waiting_add_keys(run, keys, RS_LANE_BULK, refresh->origin_xid, refresh->since);
 	return NULL;
 }
 
@@ -262,7 +262,7 @@ rs_refresh_is_due(RsRun *run)
 {
 	const RsRefresh *refresh = &run->progress.refresh;
 
-	if (!FullTransactionIdIsValid(refresh->cause) || !rs_is_due(run, run->progress.retry_at))
+	if (!FullTransactionIdIsValid(refresh->origin_xid) || !rs_is_due(run, run->progress.retry_at))
 		return false;
 	/* A cooldown delays only the first range, and one that has failed. */
 	if (refresh->cools_down && (refresh->position == NULL || run->progress.failures > 0))
@@ -295,7 +295,7 @@ rs_refresh_range(RsRun *run)
 	error = rs_attempt(run, choose_range, &step);
 	if (error == NULL && writes_range)
 	{
-		error = rs_write_range(run, step.range, run->progress.refresh.cause);
+		error = rs_write_range(run, step.range, run->progress.refresh.origin_xid);
 		/* If a range fails, its keys show which of them is the cause. */
 		if (error != NULL && !compiled->has_unstable_keys)
 			error = write_by_keys(run, &step);

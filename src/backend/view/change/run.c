@@ -50,7 +50,7 @@ try_range(RsRun *run)
 		rs_catch_up(run);
 	run->is_bulk = true;
 	/* Consuming the log may have written all keys. */
-	if (FullTransactionIdIsValid(run->progress.refresh.cause))
+	if (FullTransactionIdIsValid(run->progress.refresh.origin_xid))
 		rs_refresh_range(run);
 	/* The whole view has ended the refresh before its last range. */
 	if (run->has_written_all && !run->is_requested)
@@ -194,7 +194,7 @@ rs_count_wait(int32 subscription)
 	rs_scope_end(&scope);
 }
 
-/* Do the next work, and add it to the figures of a derived table. */
+/* Do the next work, and add it to the metrics of a derived table. */
 static void
 do_measured_work(RsRun *run)
 {
@@ -242,7 +242,7 @@ lock_and_work(RsRun *run)
 	rs_note_clock(run);
 	save_progress(run);
 	run->result.is_last = run->has_consumed && !run->progress.has_waiting &&
-						  !FullTransactionIdIsValid(run->progress.refresh.cause) &&
+						  !FullTransactionIdIsValid(run->progress.refresh.origin_xid) &&
 						  run->progress.retry_at == 0;
 }
 

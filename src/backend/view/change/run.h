@@ -29,11 +29,11 @@
  * A subscription has one run at a time.  A run takes its snapshot after it has got RS_LOCK_RUN, and
  * keeps that lock until it commits.
  *
- * Causes
+ * The origin of work
  *
- * All work carries a "cause": the oldest transaction whose change has led to it.  wait_for returns
- * when no work with a cause before its own start remains.  So if one piece of work replaces others,
- * it must inherit their oldest cause.
+ * All work carries an "origin_xid": the oldest transaction whose change has led to it.  wait_for
+ *returns when no work with an origin_xid before its own start remains.  So if one piece of work
+ *replaces others, it must inherit their oldest origin_xid.
  *
  *-------------------------------------------------------------------------
  */
@@ -121,8 +121,8 @@ typedef struct RsPace
  */
 typedef struct RsRefresh
 {
-	FullTransactionId cause; /* invalid: no refresh is wanted */
-	FullTransactionId next_cause;
+	FullTransactionId origin_xid; /* invalid: no refresh is wanted */
+	FullTransactionId next_origin_xid;
 	bool cools_down;
 	bool next_cools_down;
 	int64 keys;
@@ -180,8 +180,8 @@ extern void rs_progress_write(int32 subscription, RsRunProgress *progress);
 /* End the refresh in run->progress, and begin the following one. */
 extern void rs_refresh_end(RsRun *run);
 
-/* Return the older of two causes, of which either may be invalid. */
-extern FullTransactionId rs_older_cause(FullTransactionId left, FullTransactionId right);
+/* Return the older of two XIDs, of which either may be invalid. */
+extern FullTransactionId rs_older_xid(FullTransactionId left, FullTransactionId right);
 
 /* --------------------------------------------------------------- compile.c */
 
@@ -438,7 +438,7 @@ extern void rs_refresh_range(RsRun *run);
 extern void rs_catch_up(RsRun *run);
 
 /* Ask for a refresh.  If one has begun, the new one follows it. */
-extern void rs_refresh_request(RsRun *run, FullTransactionId cause, bool may_cool_down);
+extern void rs_refresh_request(RsRun *run, FullTransactionId origin_xid, bool may_cool_down);
 
 /* -------------------------------------------------------------- cooldown.c */
 
@@ -459,10 +459,10 @@ extern void rs_cooldown_after_refresh(RsRun *run);
 /* -------------------------------------------------------------- periodic.c */
 
 /*
- * The cause of a periodic refresh's work.  It is newer than all transactions, so wait_for ignores
- * it.
+ * The origin_xid of a periodic refresh's work.  It is newer than all transactions, so wait_for
+ * ignores it.
  */
-#define RS_PERIODIC_CAUSE FullTransactionIdFromU64(PG_INT64_MAX)
+#define RS_PERIODIC_XID FullTransactionIdFromU64(PG_INT64_MAX)
 
 extern bool rs_periodic_is_due(RsRun *run);
 
@@ -489,7 +489,7 @@ extern bool rs_is_conflict(const ErrorData *error);
 /* The history of keys or rows that are tried together. */
 typedef struct RsTries
 {
-	FullTransactionId cause;
+	FullTransactionId origin_xid;
 	TimestampTz since; /* the time of their oldest change, for ruststream.status */
 	int failures;
 	int waits; /* how often their runs have backed off */
@@ -560,7 +560,7 @@ typedef struct RsWaitingKey
 } RsWaitingKey;
 
 /* Add keys to a lane of the set.  "since" is the time of their change. */
-extern void rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId cause,
+extern void rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId origin_xid,
 								TimestampTz since);
 
 /* Return an RsWaitingKey for each of these keys.  They are not in the set yet. */
@@ -576,13 +576,13 @@ extern void rs_waiting_put_back(RsRun *run, List *items, const ErrorData *error)
 extern List *rs_waiting_pick(RsRun *run, RsLane lane, int limit);
 
 /*
- * Prepare a write of keys that are not from the set: remove them from it, and lower the cause and
- * the time in *tries to theirs.  Return the keys to write.  A key that has failed stays in the set,
- * and is due now.
+ * Prepare a write of keys that are not from the set: remove them from it, and lower the origin_xid
+ * and the time in *tries to theirs.  Return the keys to write.  A key that has failed stays in the
+ * set, and is due now.
  */
 extern RsRows *rs_waiting_absorb(RsRun *run, RsRows *keys, RsTries *tries);
 
-/* Remove the bulk lane, or all lanes.  Return the oldest cause. */
+/* Remove the bulk lane, or all lanes.  Return the oldest origin_xid. */
 extern FullTransactionId rs_waiting_clear(RsRun *run, bool only_bulk);
 
 /* Let the keys that have failed be due now. */
@@ -613,7 +613,7 @@ typedef struct RsConsumed
 	int64 entries;
 	bool wants_all; /* an entry asks for a refresh, or changes a source that is not traced */
 	bool has_gap;   /* the entries' rows may not be all that has changed */
-	FullTransactionId cause;
+	FullTransactionId origin_xid;
 	TimestampTz oldest;
 } RsConsumed;
 
@@ -654,11 +654,11 @@ extern RsRows *rs_changed_rows(RsRun *run, const RsSource *source, bool has_old)
 extern double rs_batch_time(const RsRun *run);
 
 /* Write keys or a range in a subtransaction, and fall back if needed.  Return NULL or the error. */
-extern ErrorData *rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause);
-extern ErrorData *rs_write_range(RsRun *run, RsRange range, FullTransactionId cause);
+extern ErrorData *rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId origin_xid);
+extern ErrorData *rs_write_range(RsRun *run, RsRange range, FullTransactionId origin_xid);
 
 /* Write all keys, and drop the waiting keys and a refresh.  Raises the error of the write. */
-extern void rs_write_all(RsRun *run, FullTransactionId cause);
+extern void rs_write_all(RsRun *run, FullTransactionId origin_xid);
 
 /* Return the input from which rs_choose_strategy judges the result of a shortcut. */
 extern rs_run_measurements rs_measure_shortcut(const RsRun *run, rs_shortcut_result shortcut);
@@ -667,14 +667,15 @@ extern rs_run_measurements rs_measure_shortcut(const RsRun *run, rs_shortcut_res
 extern bool rs_falls_back_after(const RsRun *run, rs_shortcut_result shortcut);
 
 /* Try the fallback.  Return NULL, or else its error.  "reason" is for the log, and may be NULL. */
-extern ErrorData *rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason);
+extern ErrorData *rs_fall_back(RsRun *run, FullTransactionId origin_xid, const ErrorData *reason);
 
 /* Return the number of keys that a run may write itself, and the microseconds for one key. */
 extern int64 rs_short_run_keys(const RsRun *run);
 extern double rs_time_per_key(const RsRun *run);
 
 /* Write keys that a mapping has found, or add them to the set if that is not possible now. */
-extern void rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz since);
+extern void rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId origin_xid,
+							TimestampTz since);
 
 /* Write items of rs_waiting_pick. */
 extern void rs_write_batch(RsRun *run, List *items);

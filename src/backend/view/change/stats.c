@@ -15,12 +15,12 @@
 
 #define PERIOD (USECS_PER_MINUTE / RS_BUSY_PERIODS)
 
-static RsViewFigures *
+static RsViewMetrics *
 metrics_of(RsViewStats *stats)
 {
-	StaticAssertDecl(sizeof(RsViewFigures) <= sizeof(stats->data), "RsViewStats is too small");
+	StaticAssertDecl(sizeof(RsViewMetrics) <= sizeof(stats->data), "RsViewStats is too small");
 
-	return (RsViewFigures *) stats->data;
+	return (RsViewMetrics *) stats->data;
 }
 
 /* Return the beginning of the oldest period that still counts. */
@@ -32,21 +32,21 @@ window_start(TimestampTz now)
 
 /* Add the time of the run in progress.  A long run is divided among its periods. */
 static void
-add_running_time(RsViewFigures *figures, TimestampTz now)
+add_running_time(RsViewMetrics *metrics, TimestampTz now)
 {
-	TimestampTz from = Max(figures->running_since, window_start(now));
+	TimestampTz from = Max(metrics->running_since, window_start(now));
 
-	figures->total_time += Max(now - figures->running_since, 0);
+	metrics->total_time += Max(now - metrics->running_since, 0);
 	while (from < now)
 	{
 		int64 period = from / PERIOD;
 		TimestampTz until = Min((period + 1) * PERIOD, now);
 		int i = period % RS_BUSY_PERIODS;
 
-		if (figures->busy[i].period != period)
-			figures->busy[i].time = 0;
-		figures->busy[i].period = period;
-		figures->busy[i].time += until - from;
+		if (metrics->busy[i].period != period)
+			metrics->busy[i].time = 0;
+		metrics->busy[i].period = period;
+		metrics->busy[i].time += until - from;
 		from = until;
 	}
 }
@@ -68,24 +68,24 @@ void
 rs_view_stats_end(RsViewStats *stats, const RsViewWork *work)
 {
 	TimestampTz now = rs_steady_now();
-	RsViewFigures *figures;
+	RsViewMetrics *metrics;
 
 	if (stats == NULL)
 		return;
-	figures = metrics_of(stats);
+	metrics = metrics_of(stats);
 	SpinLockAcquire(&stats->mutex);
 	/* The entry may have gone to another subscription since the run began. */
-	if (figures->running_pid == MyProcPid)
+	if (metrics->running_pid == MyProcPid)
 	{
-		figures->running_pid = 0;
+		metrics->running_pid = 0;
 		if (work->runs > 0)
-			add_running_time(figures, now);
-		figures->work.runs += work->runs;
-		figures->work.full_refreshes += work->full_refreshes;
-		figures->work.changes += work->changes;
-		figures->work.rows_written += work->rows_written;
+			add_running_time(metrics, now);
+		metrics->work.runs += work->runs;
+		metrics->work.full_refreshes += work->full_refreshes;
+		metrics->work.changes += work->changes;
+		metrics->work.rows_written += work->rows_written;
 		if (work->reason != RS_REFRESH_NONE)
-			figures->work.reason = work->reason;
+			metrics->work.reason = work->reason;
 	}
 	SpinLockRelease(&stats->mutex);
 }
@@ -93,7 +93,7 @@ rs_view_stats_end(RsViewStats *stats, const RsViewWork *work)
 void
 rs_view_stats_clear(RsViewStats *stats)
 {
-	RsViewFigures empty = {.running_since = rs_steady_now()};
+	RsViewMetrics empty = {.running_since = rs_steady_now()};
 
 	SpinLockAcquire(&stats->mutex);
 	empty.running_pid = metrics_of(stats)->running_pid;
@@ -102,21 +102,21 @@ rs_view_stats_clear(RsViewStats *stats)
 }
 
 double
-rs_view_stats_read(RsViewStats *stats, RsViewFigures *figures)
+rs_view_stats_read(RsViewStats *stats, RsViewMetrics *metrics)
 {
 	TimestampTz now = rs_steady_now();
 	int64 busy = 0;
 
 	SpinLockAcquire(&stats->mutex);
-	*figures = *metrics_of(stats);
+	*metrics = *metrics_of(stats);
 	SpinLockRelease(&stats->mutex);
 	/* A process that was terminated during a run has left its pid. */
-	if (BackendPidGetProc(figures->running_pid) != NULL)
-		add_running_time(figures, now);
+	if (BackendPidGetProc(metrics->running_pid) != NULL)
+		add_running_time(metrics, now);
 	for (int i = 0; i < RS_BUSY_PERIODS; i++)
 	{
-		if (figures->busy[i].period * PERIOD >= window_start(now))
-			busy += figures->busy[i].time;
+		if (metrics->busy[i].period * PERIOD >= window_start(now))
+			busy += metrics->busy[i].time;
 	}
 	return Min((double) busy / (now - window_start(now)), 1);
 }

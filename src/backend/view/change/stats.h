@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * stats.h
- *	  The measured figures of a derived table, for ruststream.stat_view.
+ *	  The measured metrics of a derived table, for ruststream.stat_view.
  *
  * They are a part of the subscription's counters, so a run writes no row for them.  Like the
  * server's own statistics, they include the work of transactions that are rolled back later.
@@ -43,7 +43,7 @@ typedef struct RsViewWork
 #define RS_BUSY_PERIODS 12
 
 /* Times are in microseconds, on the clock of rs_steady_now. */
-typedef struct RsViewFigures
+typedef struct RsViewMetrics
 {
 	RsViewWork work;
 	int64 total_time;
@@ -54,7 +54,7 @@ typedef struct RsViewFigures
 	} busy[RS_BUSY_PERIODS];
 	int running_pid; /* the process of the run in progress, or 0 */
 	TimestampTz running_since;
-} RsViewFigures;
+} RsViewMetrics;
 
 /*
  * Begin and end the measurement of a run, while holding its RS_LOCK_RUN.  If work->runs is 0, the
@@ -63,13 +63,13 @@ typedef struct RsViewFigures
 extern void rs_view_stats_begin(RsViewStats *stats);
 extern void rs_view_stats_end(RsViewStats *stats, const RsViewWork *work);
 
-/* Set the figures to zero.  A run in progress counts from now on. */
+/* Set the metrics to zero.  A run in progress counts from now on. */
 extern void rs_view_stats_clear(RsViewStats *stats);
 
 /*
- * Copy the figures, including the time of a run in progress.  Return the share of the last minute
+ * Copy the metrics, including the time of a run in progress.  Return the share of the last minute
  * that runs have taken, from 0 to 1.
  */
-extern double rs_view_stats_read(RsViewStats *stats, RsViewFigures *figures);
+extern double rs_view_stats_read(RsViewStats *stats, RsViewMetrics *metrics);
 
 #endif /* RUSTSTREAM_VIEW_STATS_H */

@@ -40,7 +40,7 @@ enum
 	LANE,
 	DUE,
 	HASH,
-	CAUSE,
+	ORIGIN_XID,
 	FAILURES,
 	WAITS,
 	SOURCE_ID,
@@ -113,7 +113,7 @@ item_of(const TupleTableSlot *row)
 		.lane = RS_LANE_FAILED,
 		.due = DatumGetTimestampTz(values[DUE]),
 		.hash = DatumGetInt32(values[HASH]),
-		.tries.cause = DatumGetFullTransactionId(values[CAUSE]),
+		.tries.origin_xid = DatumGetFullTransactionId(values[ORIGIN_XID]),
 		.tries.since = DatumGetTimestampTz(values[SINCE]),
 		.tries.failures = DatumGetInt32(values[FAILURES]),
 		.tries.waits = DatumGetInt32(values[WAITS]),
@@ -139,7 +139,7 @@ insert(Set *set, const RsWaitingKey *item)
 		[LANE] = CStringGetTextDatum(lane_words[item->lane]),
 		[DUE] = TimestampTzGetDatum(item->due),
 		[HASH] = Int32GetDatum(item->hash),
-		[CAUSE] = FullTransactionIdGetDatum(item->tries.cause),
+		[ORIGIN_XID] = FullTransactionIdGetDatum(item->tries.origin_xid),
 		[FAILURES] = Int32GetDatum(item->tries.failures),
 		[WAITS] = Int32GetDatum(item->tries.waits),
 		[SOURCE_ID] = Int32GetDatum(item->source),
@@ -208,17 +208,18 @@ find_duplicate(Set *set, const RsWaitingKey *item, RsWaitingKey *duplicate)
 static bool
 is_same_tries(const RsTries *left, const RsTries *right)
 {
-	return FullTransactionIdEquals(left->cause, right->cause) && left->since == right->since &&
-		   left->failures == right->failures && left->waits == right->waits;
+	return FullTransactionIdEquals(left->origin_xid, right->origin_xid) &&
+		   left->since == right->since && left->failures == right->failures &&
+		   left->waits == right->waits;
 }
 
 /*
  * Let a key's row, which find_duplicate has just found, also stand for a new item.
  *
- * The row gets the older cause, the older "since" and the higher counts.  It keeps its lane and its
- * position, so that a key that changes often does not starve.  There are three exceptions.  An item
- * that comes back after an error brings its own lane and time.  A small change moves a key from the
- * bulk lane to the live lane.  And any change makes a failed key due.
+ * The row gets the older origin_xid, the older "since" and the higher counts.  It keeps its lane
+ * and its position, so that a key that changes often does not starve.  There are three exceptions.
+ * An item that comes back after an error brings its own lane and time.  A small change moves a key
+ * from the bulk lane to the live lane.  And any change makes a failed key due.
  */
 static void
 merge(Set *set, const RsWaitingKey *duplicate, RsWaitingKey item)
@@ -226,7 +227,7 @@ merge(Set *set, const RsWaitingKey *duplicate, RsWaitingKey item)
 	bool is_retry = item.lane == RS_LANE_SPLIT || item.lane == RS_LANE_FAILED;
 	bool is_faster = item.lane == RS_LANE_LIVE && duplicate->lane == RS_LANE_BULK;
 
-	item.tries.cause = rs_older_cause(item.tries.cause, duplicate->tries.cause);
+	item.tries.origin_xid = rs_older_xid(item.tries.origin_xid, duplicate->tries.origin_xid);
 	item.tries.since = Min(item.tries.since, duplicate->tries.since);
 	item.tries.failures = Max(item.tries.failures, duplicate->tries.failures);
 	item.tries.waits = Max(item.tries.waits, duplicate->tries.waits);
@@ -311,10 +312,10 @@ add_key(Set *set, const RsWaitingKey *item, TupleTableSlot *key, void *was_empty
 }
 
 void
-rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId cause,
+rs_waiting_add_keys(RsRun *run, RsRows *keys, RsLane lane, FullTransactionId origin_xid,
 					TimestampTz since)
 {
-	RsWaitingKey model = {.lane = lane, .due = since, .tries = {cause, since}};
+	RsWaitingKey model = {.lane = lane, .due = since, .tries = {origin_xid, since}};
 	bool was_empty = !run->progress.has_waiting;
 
 	if (keys->count == 0 || run->has_written_all)
@@ -467,7 +468,8 @@ absorb_key(Set *set, const RsWaitingKey *item, TupleTableSlot *key, void *arg)
 	}
 	if (has_duplicate)
 	{
-		absorption->tries->cause = rs_older_cause(absorption->tries->cause, duplicate.tries.cause);
+		absorption->tries->origin_xid =
+			rs_older_xid(absorption->tries->origin_xid, duplicate.tries.origin_xid);
 		absorption->tries->since = Min(absorption->tries->since, duplicate.tries.since);
 		remove_row(set, set->duplicates, &duplicate);
 	}
@@ -489,11 +491,11 @@ rs_waiting_absorb(RsRun *run, RsRows *keys, RsTries *tries)
 FullTransactionId
 rs_waiting_clear(RsRun *run, bool only_bulk)
 {
-	FullTransactionId cause = InvalidFullTransactionId;
+	FullTransactionId origin_xid = InvalidFullTransactionId;
 	Set set;
 
 	if (!run->progress.has_waiting)
-		return cause;
+		return origin_xid;
 	open_set(&set, run);
 	for (RsLane lane = 0; lane < lengthof(lane_words); lane++)
 	{
@@ -508,12 +510,12 @@ rs_waiting_clear(RsRun *run, bool only_bulk)
 
 			if (is_in_use(&set.lane_snapshot))
 				continue;
-			cause = rs_older_cause(cause, item.tries.cause);
+			origin_xid = rs_older_xid(origin_xid, item.tries.origin_xid);
 			remove_row(&set, set.lane, &item);
 		}
 	}
 	close_set(&set);
-	return cause;
+	return origin_xid;
 }
 
 void

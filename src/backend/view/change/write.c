@@ -200,14 +200,14 @@ write_watched(RsRun *run, void *arg)
 
 /*
  * Write in a subtransaction, and return NULL or the error.  Meanwhile, rs_writing_run tells the
- * triggers of sources which cause their entries inherit, and which keys they need not record.
+ * triggers of sources which origin_xid their entries inherit, and which keys they need not record.
  */
 static ErrorData *
-try_write(Write *write, FullTransactionId cause)
+try_write(Write *write, FullTransactionId origin_xid)
 {
 	RsRun *run = write->run;
 	RsWriter writer = {.subscription = run->compiled->subscription->id,
-					   .cause = cause,
+					   .origin_xid = origin_xid,
 					   .width = run->compiled->key->columns->natts,
 					   .arg = write};
 	ErrorData *volatile error = NULL;
@@ -234,23 +234,24 @@ try_write(Write *write, FullTransactionId cause)
 /* ----------------------------------------------------------------- fallback */
 
 void
-rs_write_all(RsRun *run, FullTransactionId cause)
+rs_write_all(RsRun *run, FullTransactionId origin_xid)
 {
 	RsRefresh *refresh = &run->progress.refresh;
 	TimestampTz began = rs_steady_now();
 	ErrorData *error;
 
 	Assert(run->compiled->methods->write_range != NULL);
-	cause = rs_older_cause(cause, rs_older_cause(refresh->cause, refresh->next_cause));
-	cause = rs_older_cause(cause, rs_waiting_clear(run, false));
-	error = rs_write_range(run, (RsRange){0}, cause);
+	origin_xid =
+		rs_older_xid(origin_xid, rs_older_xid(refresh->origin_xid, refresh->next_origin_xid));
+	origin_xid = rs_older_xid(origin_xid, rs_waiting_clear(run, false));
+	error = rs_write_range(run, (RsRange){0}, origin_xid);
 	if (error != NULL)
 		ReThrowError(error);
 	rs_note_time_of_all(run, rs_steady_now() - began);
 	rs_end_postponement(run);
 	/* Clear this first, or rs_refresh_end would begin the following refresh. */
-	refresh->next_cause = InvalidFullTransactionId;
-	if (FullTransactionIdIsValid(refresh->cause))
+	refresh->next_origin_xid = InvalidFullTransactionId;
+	if (FullTransactionIdIsValid(refresh->origin_xid))
 		rs_refresh_end(run);
 	run->has_written_all = true;
 	run->work.full_refreshes++;
@@ -276,12 +277,12 @@ rs_falls_back_after(const RsRun *run, rs_shortcut_result shortcut)
 }
 
 static void
-write_real_view(RsRun *run, void *cause)
+write_real_view(RsRun *run, void *origin_xid)
 {
 	/* The comparison must see the rows that this run has written already. */
 	rs_scope_advance(&run->scope);
 	if (!RS_DEFECT("empty_fallback"))
-		rs_write_all(run, *(FullTransactionId *) cause);
+		rs_write_all(run, *(FullTransactionId *) origin_xid);
 }
 
 /* Report only the first fallback since compiling, because each run of a view may need one. */
@@ -298,7 +299,7 @@ report_fallback(RsRun *run, int level, const ErrorData *reason)
 }
 
 ErrorData *
-rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason)
+rs_fall_back(RsRun *run, FullTransactionId origin_xid, const ErrorData *reason)
 {
 	RsFallback *fallback = &run->progress.fallback;
 	rs_shortcut_result shortcut = run->shortcut;
@@ -310,7 +311,7 @@ rs_fall_back(RsRun *run, FullTransactionId cause, const ErrorData *reason)
 	/* If DDL has caused the error, the shortcut is not to blame. */
 	rs_require_current(run);
 	run->has_tried_fallback = run->progress.is_changed = true;
-	error = rs_attempt(run, write_real_view, &cause);
+	error = rs_attempt(run, write_real_view, &origin_xid);
 	if (error != NULL)
 	{
 		/* The rollback has restored the waiting keys. */
@@ -349,7 +350,7 @@ may_have_split_swap(const Write *write, const ErrorData *error)
 /* Fall back after the error of a write, if that can help.  Return NULL, or else the write's error.
  */
 static ErrorData *
-recover(Write *write, FullTransactionId cause, ErrorData *error)
+recover(Write *write, FullTransactionId origin_xid, ErrorData *error)
 {
 	RsRun *run = write->run;
 	rs_shortcut_result shortcut = run->shortcut;
@@ -358,18 +359,18 @@ recover(Write *write, FullTransactionId cause, ErrorData *error)
 		shortcut = RS_SHORTCUT_FAILED;
 	if (!rs_falls_back_after(run, shortcut))
 		return error;
-	if (rs_fall_back(run, cause, error) == NULL)
+	if (rs_fall_back(run, origin_xid, error) == NULL)
 		return NULL;
 	/* No key must fail because of our limit, which no longer applies now. */
 	if (shortcut == RS_SHORTCUT_SLOW)
-		return try_write(write, cause);
+		return try_write(write, origin_xid);
 	return error;
 }
 
 /* ---------------------------------------------------------- keys and ranges */
 
 ErrorData *
-rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
+rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId origin_xid)
 {
 	Write write = {.run = run, .keys = keys, .count = keys->count};
 	TimestampTz began = rs_steady_now();
@@ -377,7 +378,7 @@ rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
 
 	if (keys->count == 0 || run->has_written_all)
 		return NULL;
-	error = try_write(&write, cause);
+	error = try_write(&write, origin_xid);
 	if (error == NULL)
 	{
 		adapt_pace(run, keys->count, rs_steady_now() - began);
@@ -388,36 +389,36 @@ rs_write_keys(RsRun *run, RsRows *keys, FullTransactionId cause)
 	/* After the timeout or the limit, the true duration is unknown. */
 	if (error->sqlerrcode == ERRCODE_QUERY_CANCELED || run->shortcut == RS_SHORTCUT_SLOW)
 		run->compiled->pace.batch_keys = Max(keys->count / 4, 1);
-	return recover(&write, cause, error);
+	return recover(&write, origin_xid, error);
 }
 
 ErrorData *
-rs_write_range(RsRun *run, RsRange range, FullTransactionId cause)
+rs_write_range(RsRun *run, RsRange range, FullTransactionId origin_xid)
 {
 	Write write = {.run = run, .range = range};
-	ErrorData *error = try_write(&write, cause);
+	ErrorData *error = try_write(&write, origin_xid);
 
 	if (error == NULL)
 		return NULL;
-	return recover(&write, cause, error);
+	return recover(&write, origin_xid, error);
 }
 
 void
-rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz since)
+rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId origin_xid, TimestampTz since)
 {
 	bool is_few = keys->count <= Max(rs_short_run_keys(run), RS_LIVE_KEYS);
-	RsTries tries = {.cause = cause, .since = since};
+	RsTries tries = {.origin_xid = origin_xid, .since = since};
 	ErrorData *error;
 
 	if (keys->count == 0)
 		return;
 	if (keys->count > rs_short_run_keys(run))
 	{
-		rs_waiting_add_keys(run, keys, is_few ? RS_LANE_LIVE : RS_LANE_BULK, cause, since);
+		rs_waiting_add_keys(run, keys, is_few ? RS_LANE_LIVE : RS_LANE_BULK, origin_xid, since);
 		return;
 	}
 	keys = rs_waiting_absorb(run, keys, &tries);
-	error = rs_write_keys(run, keys, tries.cause);
+	error = rs_write_keys(run, keys, tries.origin_xid);
 	if (error != NULL)
 		rs_waiting_put_back(run, rs_waiting_of_keys(keys, tries), error);
 }
@@ -425,7 +426,7 @@ rs_write_or_add(RsRun *run, RsRows *keys, FullTransactionId cause, TimestampTz s
 void
 rs_write_batch(RsRun *run, List *items)
 {
-	FullTransactionId cause = InvalidFullTransactionId;
+	FullTransactionId origin_xid = InvalidFullTransactionId;
 	TimestampTz since = DT_NOEND;
 	ErrorData *error;
 	RsRows *keys;
@@ -435,7 +436,7 @@ rs_write_batch(RsRun *run, List *items)
 	{
 		const RsWaitingKey *item = lfirst(cell);
 
-		cause = rs_older_cause(cause, item->tries.cause);
+		origin_xid = rs_older_xid(origin_xid, item->tries.origin_xid);
 		since = Min(since, item->tries.since);
 	}
 	keys = rs_try_map_waiting(run, items);
@@ -444,10 +445,10 @@ rs_write_batch(RsRun *run, List *items)
 	/* Rows of a source are done once they are mapped.  Their keys are new work, of any size. */
 	if (((RsWaitingKey *) linitial(items))->source != 0)
 	{
-		rs_write_or_add(run, keys, cause, since);
+		rs_write_or_add(run, keys, origin_xid, since);
 		return;
 	}
-	error = rs_write_keys(run, keys, cause);
+	error = rs_write_keys(run, keys, origin_xid);
 	if (error != NULL)
 		rs_waiting_put_back(run, items, error);
 }

@@ -89,13 +89,13 @@ find_waiting(Verification *verification)
 	const char *reason = NULL;
 	const RsRefresh *refresh = &run->progress.refresh;
 	const ErrorData *error;
-	FullTransactionId cause;
+	FullTransactionId origin_xid;
 
 	rs_progress_read(compiled->subscription->id, run->scope.snapshot, &run->progress);
-	cause = rs_older_cause(refresh->cause, refresh->next_cause);
-	verification->awaits_periodic_refresh = FullTransactionIdEquals(cause, RS_PERIODIC_CAUSE);
+	origin_xid = rs_older_xid(refresh->origin_xid, refresh->next_origin_xid);
+	verification->awaits_periodic_refresh = FullTransactionIdEquals(origin_xid, RS_PERIODIC_XID);
 	if (rs_read_changes(run, false).wants_all ||
-		(FullTransactionIdIsValid(cause) && !verification->awaits_periodic_refresh))
+		(FullTransactionIdIsValid(origin_xid) && !verification->awaits_periodic_refresh))
 		reason = "Rows differ, and a refresh of all keys waits.";
 	else if ((error = rs_attempt(run, map_log, keys)) != NULL)
 		reason = psprintf("Rows differ, and the keys of the waiting changes cannot be found: %s.",

@@ -291,7 +291,7 @@ static bool
 may_read_view(RsRun *run, const RsConsumed *consumed)
 {
 	return consumed->entries > 0 || run->progress.has_waiting ||
-		   FullTransactionIdIsValid(run->progress.refresh.cause) || rs_periodic_is_due(run);
+		   FullTransactionIdIsValid(run->progress.refresh.origin_xid) || rs_periodic_is_due(run);
 }
 
 /* The terms can be far larger than the join itself, for example if the same rows change often. */

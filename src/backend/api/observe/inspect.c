@@ -1,13 +1,13 @@
 /*-------------------------------------------------------------------------
  *
- * look.c
+ * inspect.c
  *	  Look at a queue as the owner of a subscription, without waiting for locks.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
-#include "backend/api/observe/look.h"
+#include "backend/api/observe/inspect.h"
 #include "backend/catalog/citus.h"
 
 #include "access/genam.h"
@@ -79,34 +79,35 @@ rs_try(void (*function)(void *arg), void *arg)
 	return error;
 }
 
-typedef struct Look
+typedef struct Inspection
 {
 	const RsRow *row;
 	void (*function)(RsSubscription *subscription, void *arg);
 	void *arg;
 	Oid *locked;
-} Look;
+} Inspection;
 
 static void
-look_as_owner(void *arg)
+inspect_as_owner(void *arg)
 {
-	const Look *look = arg;
+	const Inspection *inspection = arg;
 	RsIdentity viewer;
 
-	rs_become_confined(rs_subscription_owner(look->row), &viewer);
+	rs_become_confined(rs_subscription_owner(inspection->row), &viewer);
 	rs_ignore_search_path();
-	lock_without_waiting(look->row, RS_SUBSCRIPTION_QUEUE, look->locked);
-	lock_without_waiting(look->row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE, look->locked);
-	if (!OidIsValid(*look->locked))
-		look->function(rs_subscription_build(look->row, CurrentMemoryContext), look->arg);
+	lock_without_waiting(inspection->row, RS_SUBSCRIPTION_QUEUE, inspection->locked);
+	lock_without_waiting(inspection->row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE, inspection->locked);
+	if (!OidIsValid(*inspection->locked))
+		inspection->function(rs_subscription_build(inspection->row, CurrentMemoryContext),
+							 inspection->arg);
 	rs_become_again(&viewer);
 }
 
 ErrorData *
-rs_look(const RsRow *row, void (*look)(RsSubscription *subscription, void *arg), void *arg,
-		Oid *locked)
+rs_inspect(const RsRow *row, void (*inspect)(RsSubscription *subscription, void *arg), void *arg,
+		   Oid *locked)
 {
-	return rs_try(look_as_owner, &(Look){row, look, arg, locked});
+	return rs_try(inspect_as_owner, &(Inspection){row, inspect, arg, locked});
 }
 
 /* Change a setting if possible, unless it belongs to the caller's connection or transaction. */

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * ends.c
+ * crashes.c
  *	  Count the consecutive deliveries of a row that have ended their process.
  *
  * The handler can end the process, for example by a crash, and so can a trigger that runs in the
@@ -16,9 +16,9 @@
  * them crashes, the process that delivers is only told to quit.  So these helpers store their pids
  * in that process's slot, and remove them when they have finished or are told to quit.
  *
- * The counts are in the list RsShared.ends, with the most recently counted delivery first.  If the
- * list is full, or the role has used up its share, the oldest entry of the list or of the role is
- * dropped.
+ * The counts are in the list RsShared.crashes, with the most recently counted delivery first.  If
+ *the list is full, or the role has used up its share, the oldest entry of the list or of the role
+ *is dropped.
  *
  *-------------------------------------------------------------------------
  */
@@ -39,75 +39,76 @@
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
-#define ENDS_FILE PGSTAT_STAT_PERMANENT_DIRECTORY "/ruststream.ends"
+#define CRASHES_FILE PGSTAT_STAT_PERMANENT_DIRECTORY "/ruststream.crashes"
 
 static shmem_startup_hook_type previous_shmem_startup = NULL;
 
 static bool
-is_of(const RsEnds *ends, const RsEnds *other)
+is_of(const RsCrashCount *crashes, const RsCrashCount *other)
 {
-	return ends->database == other->database && ends->subscription == other->subscription &&
-		   (ends->rows > 1) == (other->rows > 1) &&
-		   (ends->rows > 1 || ends->id_hash == other->id_hash);
+	return crashes->database == other->database && crashes->subscription == other->subscription &&
+		   (crashes->rows > 1) == (other->rows > 1) &&
+		   (crashes->rows > 1 || crashes->id_hash == other->id_hash);
 }
 
 /* Return the position of an entry in the list, or of the first free entry if it is not there. */
 static int
-find(const RsEnds *list, const RsEnds *wanted)
+find(const RsCrashCount *list, const RsCrashCount *wanted)
 {
 	int number = 0;
 
-	while (number < RS_MAX_ENDS && OidIsValid(list[number].database) &&
+	while (number < RS_MAX_CRASH_COUNTS && OidIsValid(list[number].database) &&
 		   !is_of(&list[number], wanted))
 		number++;
 	return number;
 }
 
 static void
-drop(RsEnds *list, int number)
+drop(RsCrashCount *list, int number)
 {
-	memmove(&list[number], &list[number + 1], sizeof(RsEnds) * (RS_MAX_ENDS - 1 - number));
-	list[RS_MAX_ENDS - 1] = (RsEnds){0};
+	memmove(&list[number], &list[number + 1],
+			sizeof(RsCrashCount) * (RS_MAX_CRASH_COUNTS - 1 - number));
+	list[RS_MAX_CRASH_COUNTS - 1] = (RsCrashCount){0};
 }
 
 /* Return true if the list is empty.  It nearly always is, so this does not take the lock. */
 static bool
 is_empty(void)
 {
-	return rs_shared == NULL || !OidIsValid(rs_shared->ends[0].database);
+	return rs_shared == NULL || !OidIsValid(rs_shared->crashes[0].database);
 }
 
 /* Return the position that a new entry of this owner replaces. */
 static int
-replaced_by(const RsEnds *list, Oid owner)
+replaced_by(const RsCrashCount *list, Oid owner)
 {
 	int count = 0;
 
-	for (int i = 0; i < RS_MAX_ENDS; i++)
+	for (int i = 0; i < RS_MAX_CRASH_COUNTS; i++)
 	{
-		if (list[i].owner == owner && ++count == rs_share_of(RS_MAX_ENDS))
+		if (list[i].owner == owner && ++count == rs_share_of(RS_MAX_CRASH_COUNTS))
 			return i;
 	}
-	return RS_MAX_ENDS - 1;
+	return RS_MAX_CRASH_COUNTS - 1;
 }
 
 /* Count the delivery in a slot.  The caller holds the lock, or is the only process left. */
 static void
-add(RsEnds *list, const RsSlot *slot)
+add(RsCrashCount *list, const RsSlot *slot)
 {
-	RsEnds entry = {.database = slot->entry.database,
-					.subscription = slot->subscription,
-					.owner = slot->entry.owner,
-					.rows = slot->rows,
-					.id_hash = slot->id_hash};
+	RsCrashCount entry = {.database = slot->entry.database,
+						  .subscription = slot->subscription,
+						  .owner = slot->entry.owner,
+						  .rows = slot->rows,
+						  .id_hash = slot->id_hash};
 	int number = find(list, &entry);
 
-	if (number < RS_MAX_ENDS && OidIsValid(list[number].database))
+	if (number < RS_MAX_CRASH_COUNTS && OidIsValid(list[number].database))
 		entry.count = list[number].count;
 	else
 		number = replaced_by(list, entry.owner);
 	entry.count += Max(entry.rows, 1);
-	memmove(&list[1], &list[0], sizeof(RsEnds) * number);
+	memmove(&list[1], &list[0], sizeof(RsCrashCount) * number);
 	list[0] = entry;
 }
 
@@ -132,33 +133,34 @@ save(int code, Datum arg)
 		RsSlot *slot = &rs_shared->slot[i];
 
 		if (rs_slot_has_crashed(slot))
-			add(rs_shared->ends, slot);
+			add(rs_shared->crashes, slot);
 	}
 	if (is_empty())
 		return;
 
-	file = AllocateFile(ENDS_FILE, PG_BINARY_W);
-	written =
-		file != NULL && fwrite(rs_shared->ends, sizeof(RsEnds), RS_MAX_ENDS, file) == RS_MAX_ENDS;
+	file = AllocateFile(CRASHES_FILE, PG_BINARY_W);
+	written = file != NULL && fwrite(rs_shared->crashes, sizeof(RsCrashCount), RS_MAX_CRASH_COUNTS,
+									 file) == RS_MAX_CRASH_COUNTS;
 	if (file != NULL && FreeFile(file) != 0)
 		written = false;
 	if (!written)
 		ereport(LOG, errcode_for_file_access(),
-				errmsg("could not write file \"%s\": %m", ENDS_FILE));
+				errmsg("could not write file \"%s\": %m", CRASHES_FILE));
 }
 
 static void
 load(void)
 {
-	FILE *file = AllocateFile(ENDS_FILE, PG_BINARY_R);
+	FILE *file = AllocateFile(CRASHES_FILE, PG_BINARY_R);
 
 	if (file == NULL)
 		return;
 	/* Ignore an incomplete file. */
-	if (fread(rs_shared->ends, sizeof(RsEnds), RS_MAX_ENDS, file) != RS_MAX_ENDS)
-		memset(rs_shared->ends, 0, sizeof(rs_shared->ends));
+	if (fread(rs_shared->crashes, sizeof(RsCrashCount), RS_MAX_CRASH_COUNTS, file) !=
+		RS_MAX_CRASH_COUNTS)
+		memset(rs_shared->crashes, 0, sizeof(rs_shared->crashes));
 	FreeFile(file);
-	(void) unlink(ENDS_FILE);
+	(void) unlink(CRASHES_FILE);
 }
 
 static void
@@ -181,7 +183,7 @@ shmem_startup(void)
 static pg_atomic_uint32 *volatile my_entry = NULL;
 
 void
-rs_ends_stop_helping(void)
+rs_crashes_unregister_helper(void)
 {
 	if (my_entry != NULL)
 		pg_atomic_write_u32(my_entry, 0);
@@ -191,13 +193,13 @@ rs_ends_stop_helping(void)
 static void
 stop_helping_at_exit(int code, Datum arg)
 {
-	rs_ends_stop_helping();
+	rs_crashes_unregister_helper();
 }
 
 static void
 told_to_quit(SIGNAL_ARGS)
 {
-	rs_ends_stop_helping();
+	rs_crashes_unregister_helper();
 	SignalHandlerForCrashExit(RS_SIGNAL_VALUES);
 }
 
@@ -220,7 +222,7 @@ is_of_delivery(RsSlot *slot, int pid)
  * process, so the slot cannot be reassigned in the meantime.
  */
 void
-rs_ends_help(int pid)
+rs_crashes_register_helper(int pid)
 {
 	static bool registered = false;
 	int slots = rs_shared != NULL ? rs_shared->slots : 0;
@@ -256,11 +258,11 @@ static void
 xact_callback(XactEvent event, void *arg)
 {
 	if (IsParallelWorker() && event == XACT_EVENT_COMMIT && my_entry == NULL)
-		rs_ends_help(MyProc->lockGroupLeader->pid);
+		rs_crashes_register_helper(MyProc->lockGroupLeader->pid);
 }
 
 void
-rs_ends_init(void)
+rs_crashes_init(void)
 {
 	previous_shmem_startup = shmem_startup_hook;
 	shmem_startup_hook = shmem_startup;
@@ -270,34 +272,34 @@ rs_ends_init(void)
 /* ------------------------------------------------------------- this process */
 
 /* Return the delivery in the slot of this process. */
-static RsEnds
+static RsCrashCount
 my_delivery(void)
 {
-	return (RsEnds){.database = MyDatabaseId,
-					.subscription = rs_my_slot->subscription,
-					.rows = rs_my_slot->rows,
-					.id_hash = rs_my_slot->id_hash};
+	return (RsCrashCount){.database = MyDatabaseId,
+						  .subscription = rs_my_slot->subscription,
+						  .rows = rs_my_slot->rows,
+						  .id_hash = rs_my_slot->id_hash};
 }
 
 static int
-count_of(const RsEnds *ends)
+count_of(const RsCrashCount *crashes)
 {
 	int number;
 	int count = 0;
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	number = find(rs_shared->ends, ends);
-	if (number < RS_MAX_ENDS)
-		count = rs_shared->ends[number].count;
+	number = find(rs_shared->crashes, crashes);
+	if (number < RS_MAX_CRASH_COUNTS)
+		count = rs_shared->crashes[number].count;
 	LWLockRelease(rs_shared->lock);
 	return count;
 }
 
 /* Return the search key for the entry that all batches of a subscription share. */
-static RsEnds
+static RsCrashCount
 batch_of(int32 subscription)
 {
-	return (RsEnds){.database = MyDatabaseId, .subscription = subscription, .rows = 2};
+	return (RsCrashCount){.database = MyDatabaseId, .subscription = subscription, .rows = 2};
 }
 
 /*
@@ -305,23 +307,24 @@ batch_of(int32 subscription)
  * the entry when the count reaches 0.
  */
 static void
-forget(const RsEnds *ends)
+reset(const RsCrashCount *crashes)
 {
 	int number;
 
-	if (count_of(ends) == 0)
+	if (count_of(crashes) == 0)
 		return;
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	number = find(rs_shared->ends, ends);
-	if (number < RS_MAX_ENDS && (ends->rows <= 1 || --rs_shared->ends[number].count == 0))
-		drop(rs_shared->ends, number);
+	number = find(rs_shared->crashes, crashes);
+	if (number < RS_MAX_CRASH_COUNTS &&
+		(crashes->rows <= 1 || --rs_shared->crashes[number].count == 0))
+		drop(rs_shared->crashes, number);
 	LWLockRelease(rs_shared->lock);
 }
 
 int
-rs_ends_in_a_row(void)
+rs_crashes_of_row(void)
 {
-	RsEnds mine;
+	RsCrashCount mine;
 
 	if (is_empty() || rs_my_slot == NULL)
 		return 0;
@@ -331,46 +334,46 @@ rs_ends_in_a_row(void)
 }
 
 void
-rs_ends_forget(int32 subscription, const char *id)
+rs_crashes_reset(int32 subscription, const char *id)
 {
-	RsEnds ends = {.database = MyDatabaseId, .subscription = subscription};
-	RsEnds batch = batch_of(subscription);
+	RsCrashCount crashes = {.database = MyDatabaseId, .subscription = subscription};
+	RsCrashCount batch = batch_of(subscription);
 
 	if (is_empty())
 		return;
-	ends.id_hash = rs_id_hash(id);
-	forget(&ends);
-	forget(&batch);
+	crashes.id_hash = rs_id_hash(id);
+	reset(&crashes);
+	reset(&batch);
 }
 
 void
-rs_ends_by_delivery(void)
+rs_crashes_blame_delivery(void)
 {
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	add(rs_shared->ends, rs_my_slot);
+	add(rs_shared->crashes, rs_my_slot);
 	LWLockRelease(rs_shared->lock);
 }
 
 bool
-rs_ends_of_batch(int32 subscription)
+rs_batch_has_crashed(int32 subscription)
 {
-	RsEnds batch = batch_of(subscription);
+	RsCrashCount batch = batch_of(subscription);
 
 	return !is_empty() && count_of(&batch) > 0;
 }
 
 void
-rs_ends_forget_all(int32 subscription)
+rs_crashes_reset_all(int32 subscription)
 {
 	if (is_empty())
 		return;
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	for (int i = RS_MAX_ENDS - 1; i >= 0; i--)
+	for (int i = RS_MAX_CRASH_COUNTS - 1; i >= 0; i--)
 	{
-		const RsEnds *ends = &rs_shared->ends[i];
+		const RsCrashCount *crashes = &rs_shared->crashes[i];
 
-		if (ends->database == MyDatabaseId && ends->subscription == subscription)
-			drop(rs_shared->ends, i);
+		if (crashes->database == MyDatabaseId && crashes->subscription == subscription)
+			drop(rs_shared->crashes, i);
 	}
 	LWLockRelease(rs_shared->lock);
 }

@@ -1,6 +1,6 @@
 /*-------------------------------------------------------------------------
  *
- * turn.c
+ * round_robin.c
  *	  Share the position of the turns between sessions.  delivery/search/fair.c explains its use.
  *
  * The position is beside the subscription's counters.  Each process also has a copy, which it
@@ -11,7 +11,7 @@
  */
 #include "postgres.h"
 
-#include "backend/shmem/turn.h"
+#include "backend/shmem/round_robin.h"
 
 #include "lib/stringinfo.h"
 #include "utils/datum.h"
@@ -19,7 +19,7 @@
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 
-typedef struct OwnTurn
+typedef struct OwnRound
 {
 	int32 subscription;
 	uint64 version; /* of the shared position that this process saw last */
@@ -27,41 +27,41 @@ typedef struct OwnTurn
 	int16 key_length;
 	bool key_byval;
 	StringInfoData round; /* an RsRound, and then its key; empty if no key had a turn yet */
-} OwnTurn;
+} OwnRound;
 
-static OwnTurn *
-own_turn(const RsSubscription *subscription)
+static OwnRound *
+own_round(const RsSubscription *subscription)
 {
-	static HTAB *turns = NULL;
-	OwnTurn *own;
+	static HTAB *rounds = NULL;
+	OwnRound *own;
 
-	if (turns == NULL)
+	if (rounds == NULL)
 	{
-		HASHCTL control = {.keysize = sizeof(int32), .entrysize = sizeof(OwnTurn)};
+		HASHCTL control = {.keysize = sizeof(int32), .entrysize = sizeof(OwnRound)};
 
-		turns = hash_create("ruststream turns", 16, &control, HASH_ELEM | HASH_BLOBS);
+		rounds = hash_create("ruststream rounds", 16, &control, HASH_ELEM | HASH_BLOBS);
 	}
-	own = hash_search(turns, &subscription->id, HASH_FIND, NULL);
+	own = hash_search(rounds, &subscription->id, HASH_FIND, NULL);
 	if (own == NULL)
 	{
 		MemoryContext save = MemoryContextSwitchTo(TopMemoryContext);
-		OwnTurn empty = {.subscription = subscription->id};
+		OwnRound empty = {.subscription = subscription->id};
 
 		initStringInfo(&empty.round);
-		enlargeStringInfo(&empty.round, RS_TURN_BYTES);
+		enlargeStringInfo(&empty.round, RS_ROUND_BYTES);
 		MemoryContextSwitchTo(save);
-		own = hash_search(turns, &subscription->id, HASH_ENTER, NULL);
+		own = hash_search(rounds, &subscription->id, HASH_ENTER, NULL);
 		*own = empty;
 	}
 	return own;
 }
 
 RsRound
-rs_turn_get(const RsSubscription *subscription, MemoryContext context)
+rs_round_get(const RsSubscription *subscription, MemoryContext context)
 {
-	RsSharedTurn *shared = rs_stats_turn();
-	OwnTurn *own = own_turn(subscription);
-	RsRound round = {.last_turn.isnull = true};
+	RsSharedRound *shared = rs_stats_round();
+	OwnRound *own = own_round(subscription);
+	RsRound round = {.last_key.isnull = true};
 	Oid key_type = subscription->queue.type[RS_ROLE_PARTITION_KEY];
 
 	/* If the column has another type now, begin a new round. */
@@ -89,18 +89,18 @@ rs_turn_get(const RsSubscription *subscription, MemoryContext context)
 
 		/* The key in this copy may point into another process, so replace it. */
 		memcpy(&round, own->round.data, sizeof(RsRound));
-		round.last_turn.value = datumRestore(&bytes, &round.last_turn.isnull);
+		round.last_key.value = datumRestore(&bytes, &round.last_key.isnull);
 		MemoryContextSwitchTo(save);
 	}
 	return round;
 }
 
 void
-rs_turn_set(const RsSubscription *subscription, const RsRound *round)
+rs_round_set(const RsSubscription *subscription, const RsRound *round)
 {
-	RsSharedTurn *shared = rs_stats_turn();
-	OwnTurn *own = own_turn(subscription);
-	NullableDatum key = round->last_turn;
+	RsSharedRound *shared = rs_stats_round();
+	OwnRound *own = own_round(subscription);
+	NullableDatum key = round->last_key;
 	Size size = sizeof(RsRound) +
 				datumEstimateSpace(key.value, key.isnull, own->key_byval, own->key_length);
 	char *bytes;
@@ -111,7 +111,7 @@ rs_turn_set(const RsSubscription *subscription, const RsRound *round)
 	bytes = own->round.data + sizeof(RsRound);
 	datumSerialize(key.value, key.isnull, own->key_byval, own->key_length, &bytes);
 	own->round.len = (int) size;
-	if (shared == NULL || own->round.len > RS_TURN_BYTES)
+	if (shared == NULL || own->round.len > RS_ROUND_BYTES)
 		return;
 	SpinLockAcquire(&shared->mutex);
 	memcpy(shared->round, own->round.data, own->round.len);

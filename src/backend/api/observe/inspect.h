@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
- * look.h
+ * inspect.h
  *	  Look at a queue as the owner of a subscription, without waiting for locks.
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_LOOK_H
-#define RUSTSTREAM_LOOK_H
+#ifndef RUSTSTREAM_INSPECT_H
+#define RUSTSTREAM_INSPECT_H
 
 #include "backend/catalog/catalog.h"
 
@@ -28,12 +28,13 @@ extern Relation rs_open_without_waiting(Oid relid, Oid *locked);
  * owner's tables.  The caller has prepared this session, and could make the owner's code run its
  * own: PL/pgSQL, for example, keeps the types that a function has found in its first call.
  */
-extern ErrorData *rs_look(const RsRow *row, void (*look)(RsSubscription *subscription, void *arg),
-						  void *arg, Oid *locked);
+extern ErrorData *rs_inspect(const RsRow *row,
+							 void (*inspect)(RsSubscription *subscription, void *arg), void *arg,
+							 Oid *locked);
 
 /*
- * Within rs_look, before a query: apply the stored settings of the owner and the subscription, so
- * that a policy gives the same result as in a worker.  This is no protection from the caller.
+ * Within rs_inspect, before a query: apply the stored settings of the owner and the subscription,
+ * so that a policy gives the same result as in a worker.  This is no protection from the caller.
  */
 extern void rs_use_owners_settings(const RsSubscription *subscription);
 
@@ -51,4 +52,4 @@ extern bool rs_ask(const char *sql, int64 number, const char *text, char **answe
  */
 extern ErrorData *rs_try(void (*function)(void *arg), void *arg);
 
-#endif /* RUSTSTREAM_LOOK_H */
+#endif /* RUSTSTREAM_INSPECT_H */

@@ -1,12 +1,12 @@
 /*-------------------------------------------------------------------------
  *
- * turn.h
+ * round_robin.h
  *	  The current round of a subscription with the setting "fair".
  *
  *-------------------------------------------------------------------------
  */
-#ifndef RUSTSTREAM_TURN_H
-#define RUSTSTREAM_TURN_H
+#ifndef RUSTSTREAM_ROUND_ROBIN_H
+#define RUSTSTREAM_ROUND_ROBIN_H
 
 #include "backend/backend.h"
 
@@ -24,30 +24,30 @@ typedef struct RsCutoff
  */
 typedef struct RsRound
 {
-	NullableDatum last_turn; /* NULL: the rows without a key, or no turn at all */
-	RsCutoff start;          /* the rows after it are new */
-	RsCutoff end;            /* the rows after it wait for the next round */
+	NullableDatum last_key; /* NULL: the rows without a key, or no turn at all */
+	RsCutoff start;         /* the rows after it are new */
+	RsCutoff end;           /* the rows after it wait for the next round */
 } RsRound;
 
 /* Room for a round with a key of 1,000 bytes. */
-#define RS_TURN_BYTES 1088
+#define RS_ROUND_BYTES 1088
 
 /* The mutex guards all members. */
-typedef struct RsSharedTurn
+typedef struct RsSharedRound
 {
 	slock_t mutex;
 	uint64 version; /* counts the changes */
 	Oid key_type;   /* InvalidOid: no key had a turn yet */
 	int size;
-	char round[RS_TURN_BYTES]; /* a serialized RsRound */
-} RsSharedTurn;
+	char round[RS_ROUND_BYTES]; /* a serialized RsRound */
+} RsSharedRound;
 
-/* Return a copy of the round.  Call rs_turn_set only after rs_turn_get.  It needs no transaction.
+/* Return a copy of the round.  Call rs_round_set only after rs_round_get.  It needs no transaction.
  */
-extern RsRound rs_turn_get(const RsSubscription *subscription, MemoryContext context);
-extern void rs_turn_set(const RsSubscription *subscription, const RsRound *round);
+extern RsRound rs_round_get(const RsSubscription *subscription, MemoryContext context);
+extern void rs_round_set(const RsSubscription *subscription, const RsRound *round);
 
 /* counters.c: return that of the subscription for which this process counts, or NULL. */
-extern RsSharedTurn *rs_stats_turn(void);
+extern RsSharedRound *rs_stats_round(void);
 
-#endif /* RUSTSTREAM_TURN_H */
+#endif /* RUSTSTREAM_ROUND_ROBIN_H */
