@@ -150,7 +150,7 @@ typedef struct RsSubscription
 	bool coalescing;           /* deliver the due rows of a partition key in one run */
 	int rate_limit;            /* how many deliveries may begin per rate_period; 0: no limit */
 	int64 rate_period;         /* microseconds */
-	bool fair;                 /* partition keys take turns */
+	bool fair;                 /* partition keys are served in round robin */
 	int workers_per_key;       /* how many rows of one partition key may run at the same time */
 	int batch_size;            /* the largest batch; 0: the handler takes one row */
 	int64 poll_interval;       /* microseconds */
@@ -262,7 +262,7 @@ typedef struct RsDelivery
 typedef enum RsProgress
 {
 	RS_PROGRESS_DELIVERED, /* a row has ended, or has returned to the queue */
-	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure or a look: claim again */
+	RS_PROGRESS_TRANSIENT, /* rolled back after a transient failure or a peek: claim again */
 	RS_PROGRESS_NOTHING,   /* nothing is due */
 	RS_PROGRESS_SKIPPED,   /* only skipped rows are due */
 	RS_PROGRESS_LIMITED, /* rate_limit allows no claim now, so it is unknown whether rows are due */

@@ -20,7 +20,7 @@
 static TimeoutId next_check;
 static emit_log_hook_type previous_log_hook;
 
-/* The configured deadlock_timeout during a worker's turn, else 0. */
+/* The configured deadlock_timeout during a worker's time slice, else 0. */
 static volatile sig_atomic_t usual_timeout = 0;
 
 /* Let log_lock_waits report a wait only once, and only after the usual time. */

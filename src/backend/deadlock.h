@@ -11,14 +11,14 @@
 /* Call this once in each worker. */
 extern void rs_deadlock_init(void);
 
-/* Lower deadlock_timeout, and restore it, so that a reload between two turns takes effect. */
+/* Lower deadlock_timeout, and restore it, so that a reload between two time slices takes effect. */
 extern void rs_deadlock_lower_timeout(void);
 extern void rs_deadlock_restore_timeout(void);
 
 /* Return deadlock_timeout as it is configured, in any process. */
 extern int rs_usual_deadlock_timeout(void);
 
-/* Return true if this is a worker's turn, and the timer of a check is running. */
+/* Return true if this is a worker's time slice, and the timer of a check is running. */
 extern bool rs_deadlock_check_is_planned(void);
 
 /* Start the timer of another check if the worker still waits for a lock. */

@@ -289,7 +289,9 @@ rs_engine_begin_claim(RsEngine *engine, RsRemainingRows *remaining, RsProgress *
 			remaining->was_blocked = true;
 			return false;
 		}
-		/* Ask before a leaf gets its turn, because the turn would end during the wait. */
+		/*
+		 * Ask before a leaf gets its time slice, because the time slice would end during the wait.
+		 */
 		remaining->limited_until =
 			engine->only_peeks ? 0 : rs_rate_reserve(engine->subscription, 0);
 		has_table = remaining->limited_until == 0 &&

@@ -5,8 +5,8 @@
  *
  * A worker that exits hands over its position, or workers that take turns would all fail on the
  * same rows.  Its last failed row becomes the lower bound (skip.c) of the next worker, which also
- * continues the walk (ordering_group.c).  This lower bound can hide urgent new rows, so it ends
- * soon after the failures do.  Each leaf has its own lower bounds.
+ * continues the group scan (ordering_group.c).  This lower bound can hide urgent new rows, so it
+ * ends soon after the failures do.  Each leaf has its own lower bounds.
  *
  *-------------------------------------------------------------------------
  */
@@ -27,7 +27,7 @@ typedef struct Handover
 	int lower_bound_claims;
 	int failures;              /* see RsYield */
 	RsPosition lower_bound[2]; /* of the round and of a yield.  A NULL id in "values" means none */
-	Oid ordering_group_type;   /* InvalidOid: the walk begins with the first ordering group */
+	Oid ordering_group_type;   /* InvalidOid: the group scan begins with the first ordering group */
 	/* from datumSerialize: the two ids, and the ordering group */
 	char values[FLEXIBLE_ARRAY_MEMBER];
 } Handover;

@@ -192,7 +192,7 @@ check_registrations(void)
 
 /*
  * Return the database that should get a supervisor now, or InvalidOid.  Lower *until to the time at
- * which to look again.
+ * which to check again.
  */
 static Oid
 choose_database(TimestampTz now, TimestampTz *until)
@@ -356,7 +356,7 @@ serve_databases(RsLauncherCycle *cycle)
 			cycle->waiting = waiting;
 		return false;
 	}
-	/* Look again immediately, because waiting for a lock may have reset our latch. */
+	/* Check again immediately, because waiting for a lock may have reset our latch. */
 	cycle->until = cycle->now;
 	return true;
 }
@@ -446,7 +446,7 @@ make_room(RsLauncherCycle *cycle, bool lacks_supervisor)
 		complain(cycle->now);
 }
 
-/* Start and stop processes.  Return the time at which to look again. */
+/* Start and stop processes.  Return the time at which to check again. */
 static TimestampTz
 run_cycle(void)
 {

@@ -35,11 +35,11 @@ typedef struct RsChild
 	bool was_stopped; /* it may exit without a failure, even if that request was withdrawn */
 } RsChild;
 
-/* What the launcher finds in one look at all databases and roles. */
+/* What the launcher finds in one cycle over all databases and roles. */
 typedef struct RsLauncherCycle
 {
 	TimestampTz now;
-	TimestampTz until;  /* the time at which to look again */
+	TimestampTz until;  /* the time at which to check again */
 	RsWaiting waiting;  /* the first that could not get a process */
 	bool lacks_process; /* all of max_worker_processes are in use */
 	bool has_started;   /* a process was registered */

@@ -483,7 +483,7 @@ is_stuck(const Owner *owner, int64 usec)
 
 	foreach (cell, owner->workers)
 	{
-		/* Read without the change count, because the next look corrects a wrong answer. */
+		/* Read without the change count, because the next cycle corrects a wrong answer. */
 		const RsSlot *slot = (const RsSlot *) ((const RsChild *) lfirst(cell))->entry;
 
 		if (!slot->delivering || now - slot->delivery_since < usec)

@@ -54,7 +54,7 @@ typedef struct RsSupervised
 	Oid owner;
 	Oid queue;
 	TransactionId version; /* xmin of its row, which shows changes */
-	bool is_new;           /* the row has changed since the last look */
+	bool is_new;           /* the row has changed since the last cycle */
 	bool listed;           /* the row exists */
 	int permits;           /* how many workers may serve it in parallel */
 	bool leases;           /* its deliveries hold leases, so the owner needs a heartbeat */
@@ -352,7 +352,7 @@ prune_failures(void)
 	rs_failure_prune();
 	CommitTransactionCommand();
 
-	/* Look again immediately, because waiting for a lock may have reset our latch. */
+	/* Check again immediately, because waiting for a lock may have reset our latch. */
 	return now;
 }
 
@@ -436,7 +436,7 @@ rs_supervisor_main(Datum arg)
 		if ((must_read || views_due_at <= rs_steady_now()) && supervise_views(must_read))
 			continue;
 		until = prune_failures();
-		/* If we left now, the launcher would start another supervisor only for that look. */
+		/* If we left now, the launcher would start another supervisor only for that check. */
 		if (until <= rs_steady_now())
 			continue;
 		until = Min(until, Min(read_again_at, views_due_at));

@@ -4,7 +4,7 @@
  *	  A worker: one process that serves the subscriptions of one role.
  *
  * It is connected as that role, so claims, handlers and settlements run with the
- * role's privileges.  In a loop, the worker takes the subscription whose turn it is
+ * role's privileges.  In a loop, the worker takes the subscription that is next
  * (subscriptions.c) and makes one delivery.  If there is nothing to do, it waits on its latch,
  * outside any transaction, until a publisher wakes it, a row is due, or a poll interval
  * ends.
@@ -334,11 +334,11 @@ switch_to(const RsSharedSub *sub)
 	current = next;
 }
 
-/* --------------------------------------------------------------------- one turn */
+/* --------------------------------------------------------------- one time slice */
 
 /*
  * If another worker holds a group lock, or another session has locked the table, no wake-up
- * follows when they release it.  So look again after this time, and then less and less
+ * follows when they release it.  So check again after this time, and then less and less
  * often, but at least about once per second.
  */
 #define FIRST_RECHECK_USEC INT64CONST(10000) /* microseconds */
@@ -357,7 +357,7 @@ next_poll(bool was_blocked)
 }
 
 /*
- * Release the subscription after a claim that found no row.  Workers look again by "due" at the
+ * Release the subscription after a claim that found no row.  Workers check again by "due" at the
  * latest.
  */
 static void
@@ -425,7 +425,7 @@ needed_setting(const ErrorData *error)
 }
 
 /*
- * Handle an error that ended a turn.
+ * Handle an error that ended a time slice.
  *
  * If the subscription cannot be served, workers skip it for a while, and ruststream.status shows
  * the reason. Other subscriptions continue.  The worker exits and is replaced, because the cause
@@ -529,7 +529,9 @@ check_memory(TimestampTz now)
 	leave_to_successor();
 }
 
-/* Serve all subscriptions in turn, until this worker is told to exit or is no longer needed. */
+/*
+ * Serve all subscriptions in round robin, until this worker is told to exit or is no longer needed.
+ */
 static void
 work(void)
 {

@@ -85,7 +85,7 @@ rs_background_allows(Oid database, Oid owner, TimestampTz now)
 
 	/*
 	 * The worker that has just released the last permit could always take it again first.  So leave
-	 * the permit to another database whose turn is overdue.
+	 * the permit to another database whose time slice is overdue.
 	 */
 	return background.next == NULL || background.next->database == database ||
 		   now - next_slice_of(background.next) < LONG_WAIT;

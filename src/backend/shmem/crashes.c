@@ -17,8 +17,8 @@
  * in that process's slot, and remove them when they have finished or are told to quit.
  *
  * The counts are in the list RsShared.crashes, with the most recently counted delivery first.  If
- *the list is full, or the role has used up its share, the oldest entry of the list or of the role
- *is dropped.
+ * the list is full, or the role has used up its share, the oldest entry of the list or of the role
+ * is dropped.
  *
  *-------------------------------------------------------------------------
  */

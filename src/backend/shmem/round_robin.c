@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * round_robin.c
- *	  Share the position of the turns between sessions.  delivery/search/fair.c explains its use.
+ *	  Share the position of the round robin between sessions.  See delivery/search/fair.c.
  *
  * The position is beside the subscription's counters.  Each process also has a copy, which it
  * follows until another process changes the shared position.  So the turns of one process also go
@@ -26,7 +26,7 @@ typedef struct OwnRound
 	Oid key_type;
 	int16 key_length;
 	bool key_byval;
-	StringInfoData round; /* an RsRound, and then its key; empty if no key had a turn yet */
+	StringInfoData round; /* an RsRound, and then its key; empty if no key was served yet */
 } OwnRound;
 
 static OwnRound *

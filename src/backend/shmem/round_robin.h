@@ -20,11 +20,12 @@ typedef struct RsCutoff
 	TimestampTz time;
 } RsCutoff;
 
-/* How far a round over the partition keys has come.  delivery/search/fair.c explains the cutoffs.
+/*
+ * How far a round over the partition keys has come.  delivery/search/fair.c explains the cutoffs.
  */
 typedef struct RsRound
 {
-	NullableDatum last_key; /* NULL: the rows without a key, or no turn at all */
+	NullableDatum last_key; /* NULL: the rows without a key, or no key was served yet */
 	RsCutoff start;         /* the rows after it are new */
 	RsCutoff end;           /* the rows after it wait for the next round */
 } RsRound;
@@ -37,12 +38,13 @@ typedef struct RsSharedRound
 {
 	slock_t mutex;
 	uint64 version; /* counts the changes */
-	Oid key_type;   /* InvalidOid: no key had a turn yet */
+	Oid key_type;   /* InvalidOid: no key was served yet */
 	int size;
 	char round[RS_ROUND_BYTES]; /* a serialized RsRound */
 } RsSharedRound;
 
-/* Return a copy of the round.  Call rs_round_set only after rs_round_get.  It needs no transaction.
+/*
+ * Return a copy of the round.  Call rs_round_set only after rs_round_get.  It needs no transaction.
  */
 extern RsRound rs_round_get(const RsSubscription *subscription, MemoryContext context);
 extern void rs_round_set(const RsSubscription *subscription, const RsRound *round);

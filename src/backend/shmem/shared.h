@@ -31,8 +31,8 @@
 #include "backend/shmem/lease.h"
 #include "backend/shmem/rate.h"
 #include "backend/shmem/returns.h"
-#include "backend/shmem/shmem.h"
 #include "backend/shmem/round_robin.h"
+#include "backend/shmem/shmem.h"
 
 #include "storage/condition_variable.h"
 #include "storage/spin.h"
@@ -166,7 +166,7 @@ typedef struct RsSlot
 	uint64 connected;
 	uint64 yielded;
 
-	pg_atomic_uint64 used_at; /* the end of the worker's last turn that was not an empty poll */
+	pg_atomic_uint64 used_at; /* the end of its last time slice that was not an empty poll */
 
 	Oid session_user; /* in the slot of a session: the role whose share the slot uses */
 
@@ -491,7 +491,7 @@ typedef struct RsBackground
 {
 	bool is_limited;   /* they must leave a worker for tasks; otherwise ignore the other members */
 	int permits;       /* how many more workers may serve them; negative if too many do */
-	RsSharedSub *next; /* the waiting one whose turn is next, or NULL */
+	RsSharedSub *next; /* the waiting one whose time slice is next, or NULL */
 	TimestampTz taken_at; /* when the latest of their workers began */
 } RsBackground;
 
@@ -644,7 +644,7 @@ extern bool rs_slot_is_draining(Oid database, Oid owner);
 /* Return true for the slot of a worker, and false for that of a session that drains. */
 extern bool rs_slot_is_worker(const RsSlot *slot);
 
-/* ------------------------------------------------------------------ crashes.c */
+/* --------------------------------------------------------------- crashes.c */
 
 /* Called by _PG_init after rs_shared_init. */
 extern void rs_crashes_init(void);
@@ -763,8 +763,8 @@ extern bool rs_sub_expects_rows(Oid database, Oid owner, TimestampTz now);
 extern void rs_sub_watch(void);
 
 /*
- * Take a permit of the subscription that is next in turn, and return its shared state.  If none is
- * due, return NULL and set *until to the time at which to look again.
+ * Take a permit of the subscription that is next in round robin, and return its shared state.  If
+ * none is due, return NULL and set *until to the time at which to check again.
  */
 extern RsSharedSub *rs_sub_take(TimestampTz now, TimestampTz *until);
 
@@ -776,7 +776,7 @@ extern bool rs_sub_is_poll(void);
 
 /*
  * Release the taken subscription.  If check_again is true, more rows may be due now.  Otherwise,
- * workers look again at due_at or poll_at, whichever is earlier.
+ * workers check again at due_at or poll_at, whichever is earlier.
  */
 extern void rs_sub_release(bool check_again, TimestampTz due_at, TimestampTz poll_at);
 

@@ -92,7 +92,7 @@ extern uint32 rs_wait_event_idle(void);
 extern uint32 rs_wait_event_skip(void);
 extern uint32 rs_wait_event_autonomous(void);
 
-/* ------------------------------------------------------------------- crashes.c */
+/* --------------------------------------------------------------- crashes.c */
 
 /*
  * rs_crashes_blame_delivery records that the current delivery is making this process exit.
@@ -102,7 +102,7 @@ extern uint32 rs_wait_event_autonomous(void);
 extern void rs_crashes_blame_delivery(void);
 extern int rs_crashes_of_row(void);
 
-/* Reset a row's count of process exits.  Call this when the process has survived a delivery. */
+/* Reset a row's crash count.  Call this when the process has survived a delivery. */
 extern void rs_crashes_reset(int32 subscription, const char *id);
 
 /*

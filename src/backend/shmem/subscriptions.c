@@ -22,8 +22,8 @@
  * When a worker begins a delivery, it makes sure that an idle worker or the launcher knows the
  * time at which the next subscription is due.
  *
- * Turns are measured in time.  After a delivery, each other waiting subscription may use as much
- * time as that delivery took, before the same subscription has its next turn.
+ * The round robin shares time, not deliveries.  After a delivery, each other waiting subscription
+ * may use as much time as that delivery took, before the same subscription has its next time slice.
  *
  * A background subscription also needs one of its role's background permits (background.c).
  *
@@ -49,7 +49,7 @@ static bool is_poll;
 static int others_waiting = 0;
 static TimestampTz next_at;
 
-/* When the next turn is computed, a delivery's duration is capped at this value. */
+/* When the next time slice is computed, a delivery's duration is capped at this value. */
 #define LONGEST_SLICE USECS_PER_SEC
 
 /*
@@ -67,7 +67,7 @@ static TimestampTz next_at;
 #define PERMIT_RETRY INT64CONST(100000) /* microseconds */
 
 /*
- * During the cooldown of a derived table, a look for each commit would cost more than the runs.
+ * During the cooldown of a derived table, a check for each commit would cost more than the runs.
  * But a commit may have requested a refresh, so a worker still looks this often if there are any.
  */
 #define COOLDOWN_CHECK_USEC INT64CONST(100000) /* microseconds */
@@ -578,7 +578,7 @@ give_up_at_exit(void)
 }
 
 /*
- * Return the subscription whose turn it is, or NULL.  Lower *until to the time at which the next
+ * Return the subscription that is next, or NULL.  Lower *until to the time at which the next
  * subscription is due.
  */
 static RsSharedSub *
@@ -674,7 +674,7 @@ rs_sub_claimed(bool may_be_more)
 	rs_wake_neighbour();
 }
 
-/* End this worker's turn, and free its permit. */
+/* End this worker's time slice, and free its permit. */
 static void
 release(bool check_again, TimestampTz due_at, TimestampTz poll_at)
 {

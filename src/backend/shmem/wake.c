@@ -168,8 +168,8 @@ rs_announce_at_commit(Oid dboid)
 }
 
 /*
- * Without shared memory, and on a standby, no process wakes a waiting session.  So look again after
- * this time.
+ * Without shared memory, and on a standby, no process wakes a waiting session.  So check again
+ * after this time.
  */
 #define RS_MAX_SETTLEMENT_WAIT 100 /* milliseconds */
 

@@ -17,7 +17,7 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_drain';
 
 /*
- * work: deliver in this session for all subscriptions of its role, in turns, until the time is over.
+ * work: deliver in this session for all subscriptions of its role, in round robin, until the time is over.
  * With a name, deliver only for that subscription, even if it has workers => 0.
  * If "schedules" is true, serve only schedules.  If it is false, serve only the other subscriptions.
  * Errors: 25001 inside a transaction block, 25006 read-only, 42501 after SET ROLE, and with a name those of drain.

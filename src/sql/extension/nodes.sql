@@ -352,7 +352,7 @@ BEGIN
 	RETURN is_complete;
 END $$;
 
--- Reset a subscription's counts of process deaths on this server.
+-- Reset a subscription's counts of crashes on this server.
 CREATE FUNCTION ruststream_internal.reset_crashes(subscription_id integer)
 RETURNS void
 LANGUAGE c STRICT

@@ -44,7 +44,7 @@
  *	rate_limit		how many deliveries may begin per rate_period, over all workers;
  *					NULL: no limit
  *	rate_period		the period of rate_limit, from 1 ms to 1 day
- *	fair			let the partition keys that have due rows take turns
+ *	fair			serve the partition keys that have due rows in round robin
  *	workers_per_key	how many rows of one partition key may run at the same time; the same in all
  *					subscriptions of a queue, so alter_subscription changes it for all of them
  *

@@ -13,7 +13,7 @@
  *
  * Retries with a delay can starve only less urgent rows.  If they keep failing, each failure yields one claim.
  *
- * FIFO groups and partition keys take turns.  There may be a million that wait, and a few with due rows.  So a claim
+ * FIFO groups and partition keys are served in round robin.  A million may wait, and a few be due.  So a claim
  * that has visited many in vain tries the recent ones, and leaves the remaining visits to the next claims.
  *
  * Finished rows stay in the index until the next VACUUM, in front of all others.  So after a long streak of acks or
@@ -290,7 +290,7 @@ BEGIN
 	IF cursor.until <= now AND cursor.round <= 0 THEN
 		cursor := ruststream_internal.end_round(cursor, cursor.round_began);
 	ELSIF cursor.until <= now AND cursor.round IS NULL THEN
-		-- FIFO groups take turns anyway, so their rows wait for no round.  Their rounds only shorten the list.
+		-- FIFO groups always use round robin, so their rows wait for no round.  Their rounds only shorten the list.
 		cursor.round := CASE WHEN queue.fifo THEN 10000 ELSE ruststream_internal.operate(state, s, 'due', NULL) END;
 		cursor.round_began := now;
 	END IF;

@@ -579,7 +579,7 @@ EXCEPTION
 			error.detail = PG_EXCEPTION_DETAIL, error.hint = PG_EXCEPTION_HINT, error.context = PG_EXCEPTION_CONTEXT;
 		state.is_undone := true;
 		IF error.code = '55P03' AND state.is_work AND NOT is_open THEN
-			-- The table is locked.  work repeats this step in a later turn.
+			-- The table is locked.  work repeats this step in a later time slice.
 			state.is_idle := true;
 			RETURN state;
 		ELSIF ruststream_internal.is_transient(error) AND state.step IN ('claim', 'take') THEN

@@ -1,12 +1,12 @@
 /*
- * The setting "fair": partition keys take turns.  src/backend/delivery/search/fair.c has the same rules.
+ * The setting "fair": partition keys are served in round robin.  src/backend/delivery/search/fair.c has the same rules.
  *
  * The keys form a ring, in the order of their index.  The rows without a key are one more member, after the last key.
  * The position in that ring is a memo, so it holds for all sessions.  It moves with the commit of a claim.
  *
  * A round must end even if new keys keep arriving ahead of the position.  So it has two cutoffs, which
- * src/backend/delivery/search/cutoff.c explains.  A row after the first one is new.  When a new row gets a turn, the
- * round takes the second one.  Rows after that are late, and wait for the next round, unless an old row gets a turn
+ * src/backend/delivery/search/cutoff.c explains.  A row after the first one is new.  When a new row is served, the
+ * round takes the second one.  Rows after that are late, and wait for the next round, unless an old row is served
  * first.  The array "cutoffs" has the time and the next transaction id of each, as far as they were taken.  Without
  * "fair", a pass over the FIFO groups or partition keys ends in the same way.
  */
@@ -22,7 +22,7 @@ BEGIN
 		< pg_snapshot_xmax(pg_current_snapshot())::text::bigint;
 END $$;
 
--- Return the key that had the last turn, followed by the cutoffs.  The key is NULL for the rows without a key, or if
+-- Return the key that was served last, followed by the cutoffs.  The key is NULL for the rows without a key, or if
 -- its column has another type now.
 CREATE OR REPLACE FUNCTION ruststream_internal.round_position(
 	s ruststream_internal.subscription, queue ruststream_internal.queue)

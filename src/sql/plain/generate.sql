@@ -6,7 +6,7 @@
  *
  * Nothing tells this edition of a changed table or handler.  So it compares a fingerprint of everything that the check
  * and the functions depend on, before it claims or settles a row.  That takes as long as a delivery.  So drain and work
- * do it once per turn, and again whenever watch_N() shows a change.
+ * do it once per time slice, and again whenever watch_N() shows a change.
  */
 
 /*

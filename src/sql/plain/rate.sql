@@ -2,7 +2,7 @@
  * rate_limit.  Each row of a claim uses a slot of rate_period / rate_limit, and the next claim may begin when these
  * slots have passed.  The memo "rate" has the beginning and the number of the last claim's slots.
  *
- * One claim at a time holds an advisory lock, from its last look at the memo until its commit.  Only the lease form
+ * One claim at a time holds an advisory lock, from its last read of the memo until its commit.  Only the lease form
  * commits a claim before the handler runs, so only that form can have a limit.
  */
 
@@ -43,7 +43,7 @@ END $$;
 
 /*
  * Record the slots of a claim that holds the lock.  It may use slots that have just passed unused, because otherwise
- * each late look would lower the rate.
+ * each late poll would lower the rate.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.use_slots(s ruststream_internal.subscription, slots integer)
 RETURNS void
@@ -56,7 +56,7 @@ BEGIN
 			ruststream_internal.slots_end(s), clock_timestamp() - least(s.rate_period / 100, '10 ms'))))::text);
 END $$;
 
--- Return the time of the next look of ruststream.wait, if the limit makes it earlier than "until".
+-- Return the time of the next poll of ruststream.wait, if the limit makes it earlier than "until".
 CREATE OR REPLACE FUNCTION ruststream_internal.poll_within_limit(
 	subscription text, began timestamptz, until timestamptz)
 RETURNS timestamptz

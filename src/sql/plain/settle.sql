@@ -113,7 +113,7 @@ BEGIN
 END $$;
 
 /*
- * Return a delivery with the outcome that follows from its cause.  After a failed settlement, the row is tried again
+ * Return a delivery with the outcome that follows from its status.  After a failed settlement, the row is tried again
  * whatever on_error says, because the error was not the handler's.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.decide(

@@ -242,7 +242,7 @@ EXCEPTION
 		NULL; -- status shows that the table is locked or altered
 END $$;
 
--- Add the counts of a turn or a settlement to a subscription's counters.  After failures, keep only its newest 1,000.
+-- Add the counts of a time slice or a settlement to the counters.  After failures, keep only the newest 1,000.
 CREATE OR REPLACE FUNCTION ruststream_internal.count(subscription_id integer, events text[], acked bigint)
 RETURNS void
 LANGUAGE plpgsql

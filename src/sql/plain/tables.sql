@@ -55,7 +55,7 @@ CREATE TYPE ruststream_internal.cursor AS (
 	streak bigint,
 	claims bigint,
 	failed_retries bigint,
-	ordering_group text, -- the FIFO group or partition key that had the last turn
+	ordering_group text, -- the FIFO group or partition key that was served last
 	cutoffs text[], -- of that pass over the ordering groups
 	recent text[]
 );
@@ -67,14 +67,14 @@ CREATE TYPE ruststream_internal.state AS (
 	traces boolean,
 	session_path text, -- the caller's search path
 	path text, -- the search path of the handler, and of the table's triggers and policies
-	watched text, -- the result of watch_N() at the last check in this turn
+	watched text, -- the result of watch_N() at the last check in this time slice
 	step text, -- the next transaction: see deliver.sql
 	level text, -- its isolation level
 	handler_level text,
 	is_undone boolean, -- the last transaction must be rolled back
 	is_idle boolean, -- the last claim has found nothing
-	has_claimed boolean, -- in this turn
-	has_delivered boolean, -- in the last turn
+	has_claimed boolean, -- in this time slice
+	has_delivered boolean, -- in the last time slice
 	remaining bigint, -- the deliveries until drain ends
 	cycle_id text, -- these four are the core's rs_delay_cycle, for a drain without a limit
 	cycle_times integer,
@@ -120,7 +120,7 @@ CREATE TYPE ruststream_internal.task AS (
  *	problem		the error of its last claim in ruststream.work
  *	cursor		the cursor that a CALL of ruststream.work has left for the next one, without its returns
  *	returns		the list of returns of that cursor, and the fields that belong to it
- *	round		with fair, the type of the partition keys, the key that had the last turn, and the cutoffs
+ *	round		with fair, the type of the partition keys, the key that was served last, and the cutoffs
  *	failing		the time until which status says that rows keep failing
  *	logged		the number of warnings in the current minute, and the end of that minute
  *	rate		the slots of its last claim, for rate_limit

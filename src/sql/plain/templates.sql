@@ -458,7 +458,7 @@ $$;
 
 /*
  * Decode the rows of some deliveries, and call the handler with them below a savepoint.  Return the deliveries with
- * their causes, and with their answers or errors.  Only an ack keeps the writes of a transactional handler.  With
+ * their statuses, and with their answers or errors.  Only an ack keeps the writes of a transactional handler.  With
  * "ends", the function may also write that ack, and then sets the outcome.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.handle_template()

@@ -77,7 +77,7 @@ ELSE
 	 * The steps of each version belong here, oldest first: IF installed < '{0,4}' THEN ALTER TABLE ..; END IF;
 	 *
 	 * A step changes tables and types.  It also drops what CREATE OR REPLACE cannot change, and public routines whose
-	 * names are no longer used.  A running CALL finishes its turn with the old code, so only append columns.
+	 * names are no longer used.  A running CALL finishes its time slice with the old code, so only append columns.
 	 */
 END IF;
 

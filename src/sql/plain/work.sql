@@ -77,7 +77,7 @@ BEGIN
 	RETURN state;
 END $$;
 
--- Store the counts of a turn.  For work, also store the cursor, and a problem that status should show.
+-- Store the counts of a time slice.  For work, also store the cursor, and a problem that status should show.
 CREATE OR REPLACE FUNCTION ruststream_internal.end_slice(state ruststream_internal.state)
 RETURNS ruststream_internal.state
 LANGUAGE plpgsql
@@ -122,7 +122,7 @@ BEGIN
 					cursor.version
 			) AS r) END);
 	END IF;
-	-- The next CALL needs the turn of the ordering groups only if rows are left.
+	-- The next CALL needs the position in the ordering groups only if rows are left.
 	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_news OR cursor.has_new_bypass) THEN
 		state.cursor.has_new_bypass := NULL;
 		PERFORM ruststream_internal.remember(id, 'cursor', CASE
@@ -145,7 +145,7 @@ BEGIN
 	RETURN state;
 END $$;
 
--- Give a subscription a turn: deliver until nothing is due, or until the given time.  Raise the state's error, if any.
+-- Run a time slice: deliver until nothing is due, or until the given time.  Raise the state's error, if any.
 CREATE OR REPLACE PROCEDURE ruststream_internal.run(INOUT state ruststream_internal.state, until pg_catalog.timestamptz)
 LANGUAGE plpgsql
 AS $$
@@ -342,7 +342,7 @@ BEGIN
 			WHEN lock_not_available THEN
 				is_due := false;
 			WHEN OTHERS OR assert_failure THEN
-				-- The subscription's turn finds and reports the cause.  A dropped table needs no report.
+				-- The subscription's time slice finds and reports the cause.  A dropped table needs no report.
 				is_due := EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.queue);
 		END;
 		IF is_due THEN

@@ -79,7 +79,7 @@ CREATE TABLE ruststream_internal.subscription (
 	renamed_handler text,
 	rate_limit integer, -- how many deliveries may begin per rate_period
 	rate_period interval NOT NULL,
-	fair boolean NOT NULL, -- partition keys take turns
+	fair boolean NOT NULL, -- partition keys are served in round robin
 	workers_per_key integer NOT NULL -- how many rows of one partition key may run at the same time
 );
 CREATE INDEX subscription_queue ON ruststream_internal.subscription (queue);

@@ -104,7 +104,7 @@ CREATE TABLE ruststream_internal.change (
 	is_bulk boolean NOT NULL DEFAULT true, -- it is not among a transaction's first changes, so it skips min_interval
 	writer xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- must be the transaction that has written this row
 	kind text COLLATE "C" NOT NULL,
-	origin_xid xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- the oldest transaction that led to it, for wait_for
+	origin_xid xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(), -- the oldest one that led to it, for wait_for
 	at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
 	source_id integer,
 	part regclass,

@@ -97,12 +97,12 @@ BEGIN
 END $$;
 
 /*
- * Return the name of one of these subscriptions that has a loss, or work whose origin_xid is older than "horizon", or NULL.
+ * Return the name of one of these subscriptions that has a loss, or work that originated before "horizon", or NULL.
  *
  * All transactions that had committed when wait_for began are older than its horizon.  The work that a run makes from
  * an entry keeps the origin_xid.  One snapshot covers all subscriptions, because a run may move work to another one.
  *
- * But the run for a later change of a key may do the work of an awaited one, and pass on its own, newer origin_xid.  So when
+ * But the run for a later change of a key may do the work of an awaited one, and pass on a newer origin_xid.  So when
  * nothing is left, wait_for takes a new horizon, once for each further link that a chain of them can have.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.first_awaited(ids integer[], horizon xid8)
@@ -118,8 +118,10 @@ BEGIN
 	RETURN (SELECT s.name FROM ruststream_internal.subscription AS s, LATERAL (
 			SELECT FROM ruststream_internal.progress AS p
 			WHERE p.subscription_id = s.id AND least(p.refresh_origin_xid, p.next_origin_xid) < horizon
-			UNION ALL SELECT FROM ruststream_internal.change AS c WHERE c.subscription_id = s.id AND c.origin_xid < horizon
-			UNION ALL SELECT FROM ruststream_internal.waiting AS w WHERE w.subscription_id = s.id AND w.origin_xid < horizon
+			UNION ALL SELECT FROM ruststream_internal.change AS c
+			WHERE c.subscription_id = s.id AND c.origin_xid < horizon
+			UNION ALL SELECT FROM ruststream_internal.waiting AS w
+			WHERE w.subscription_id = s.id AND w.origin_xid < horizon
 			UNION ALL SELECT FROM ruststream_internal.loss AS l WHERE l.subscription_id = s.id
 			LIMIT 1) AS e
 		WHERE s.id = ANY (ids) LIMIT 1);

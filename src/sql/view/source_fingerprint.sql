@@ -293,7 +293,8 @@ END $$;
 
 -- Return the row that a source should have now.  While we cannot follow it, keep the old fingerprint for a later
 -- comparison.
-CREATE OR REPLACE FUNCTION ruststream_internal.inspect_source(subscription text, owner oid, s ruststream_internal.source)
+CREATE OR REPLACE FUNCTION ruststream_internal.inspect_source(
+	subscription text, owner oid, s ruststream_internal.source)
 RETURNS ruststream_internal.source
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp

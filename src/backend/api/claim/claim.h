@@ -84,7 +84,7 @@ extern bool rs_claimed_settle(RsDelivery *delivery, Datum outcome);
 
 /*
  * Return true if a row is due.  This claims the row, so the caller must roll back.  If no row is
- * due, lower *until to the time at which to look again.
+ * due, lower *until to the time at which to check again.
  */
 extern bool rs_claim_is_due(const char *name, TimestampTz *until);
 

@@ -38,7 +38,7 @@
 /* Ask again after this time, because the supervisor may not have known the subscription yet. */
 #define ASK_AGAIN_MSEC 100
 
-/* A wait for rate_limit of up to this time is not worth a look for due rows. */
+/* A wait for rate_limit of up to this time is not worth a check for due rows. */
 #define SHORT_WAIT (USECS_PER_SEC / 10)
 
 #define ERRCODE_ROWS_LEFT MAKE_SQLSTATE('0', '1', 'R', '0', '1') /* RS_STATE_ROWS_LEFT */

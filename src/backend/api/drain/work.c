@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * work.c
- *	  CALL ruststream.work(..): drain all subscriptions of the caller, in turns.
+ *	  CALL ruststream.work(..): drain all subscriptions of the caller, in round robin.
  *
  * The plain SQL edition has no background workers, so cron jobs or clients call this procedure.
  * The extension has it too, so that these calls still work after a switch to the extension.  It is
@@ -24,7 +24,7 @@
 
 PG_FUNCTION_INFO_V1(rs_sql_work);
 
-/* A busy subscription keeps the session for this long, before the next one has its turn. */
+/* A busy subscription keeps the session for this long, before the next one has its time slice. */
 #define TIME_SLICE (USECS_PER_SEC / 10)
 
 /* Skip a subscription for this long if it cannot deliver. */
@@ -101,7 +101,10 @@ update_engines(Work *work)
 	SPI_commit();
 }
 
-/* Deliver until no row is due, or until the turn ends.  Return the time of the next turn. */
+/*
+ * Deliver until no row is due, or until the time slice ends.  Return the time of the next time
+ * slice.
+ */
 static TimestampTz
 run_slice(RsEngine *engine)
 {
@@ -134,7 +137,9 @@ run_slice(RsEngine *engine)
 			   : rs_next_poll(engine, &result.remaining);
 }
 
-/* Take a turn.  If the subscription cannot deliver, report a warning, so that others continue. */
+/*
+ * Run a time slice.  If the subscription cannot deliver, report a warning, so that others continue.
+ */
 static void
 try_slice(Work *work, RsEngine *engine)
 {
@@ -189,8 +194,9 @@ serve(void *arg)
 
 /*
  * ruststream.work(duration, subscription, schedules): deliver for one or all subscriptions of
- * the caller until the time is over.  Each of them has at least one turn.  Errors: 25001 inside a
- * transaction block, 25006 read-only, 42501 after SET ROLE, and with a name those of drain.
+ * the caller until the time is over.  Each of them has at least one time slice.  Errors: 25001
+ * inside a transaction block, 25006 read-only, 42501 after SET ROLE, and with a name those of
+ * drain.
  */
 Datum
 rs_sql_work(PG_FUNCTION_ARGS)
@@ -198,7 +204,7 @@ rs_sql_work(PG_FUNCTION_ARGS)
 	Work work = {0};
 
 	rs_drain_check_call(fcinfo, "work");
-	/* A turn would only warn, and the caller would stay connected to a demoted server. */
+	/* A time slice would only warn, and the caller would stay connected to a demoted server. */
 	PreventCommandIfReadOnly("ruststream.work()");
 	if (PG_ARGISNULL(0))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),

@@ -418,8 +418,7 @@ check_same_use(const RsRow *existing, RsSubscriptionKind kind, Oid queue)
 }
 
 /*
- * Make the rows that were quarantined available to workers again, and reset their counts of process
- * deaths.
+ * Make the rows that were quarantined available to workers again, and reset their crash counts.
  */
 static void
 bring_back(RsRow *row)
@@ -580,7 +579,8 @@ change_handler(RsRow *row, const char *handler)
 /* The locks of change/progress.c have the same class, but low numbers. */
 #define NAME_LOCK PG_INT16_MAX
 
-/* Lock and return the subscription with this name.  If none exists, lock the name and return NULL.
+/*
+ * Lock and return the subscription with this name.  If none exists, lock the name and return NULL.
  */
 static RsRow *
 reserve_name(const char *name)

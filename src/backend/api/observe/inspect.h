@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * inspect.h
- *	  Look at a queue as the owner of a subscription, without waiting for locks.
+ *	  Inspect a queue as the owner of a subscription, without waiting for locks.
  *
  *-------------------------------------------------------------------------
  */

@@ -5,7 +5,7 @@
  *
  * These functions change no queue.  They read a queue as the owner of a subscription, and do not
  * wait for its locks (inspect.h).  activity.c reads shared memory, depth.c counts tasks, task.h
- *reads one task, and holder.h finds the session whose lock keeps rows from being claimed.
+ * reads one task, and holder.h finds the session whose lock keeps rows from being claimed.
  *
  *-------------------------------------------------------------------------
  */

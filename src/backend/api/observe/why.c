@@ -10,8 +10,8 @@
  * The task is read directly through an index, because a query would run the code that users have
  * attached to the table.  Only the checks of policies and of the order in a group need queries.
  * These queries run as the subscription's owner, like a claim, and only for its members
- *(inspect.h). Queries about other sessions run as the caller, so the server's views apply their
- *usual visibility rules.
+ * (inspect.h).  Queries about other sessions run as the caller, so the server's views apply their
+ * usual visibility rules.
  *
  *-------------------------------------------------------------------------
  */

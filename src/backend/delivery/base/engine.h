@@ -108,7 +108,8 @@ typedef struct RsSkipList
 	RsSkipped *lower_bound; /* skip all rows up to this one as well; may be NULL */
 	int lower_bound_claims; /* if that was handed over: the claims for which it remains */
 	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
-	TimestampTz group_scan_after; /* the walk of ordering_group.c does not begin again until then */
+	TimestampTz
+		group_scan_after;  /* the group scan of ordering_group.c does not begin again until then */
 	TimestampTz all_until; /* claim no row at all until then, after errors such as a full disk */
 	bool has_overflow;     /* this round has had a row that backoff.c could not store */
 	RsSkipRound round;
@@ -160,12 +161,12 @@ typedef struct RsRoundRobin
 
 typedef struct RsLeafState RsLeafState;
 
-/* The turns of a queue's leaves. */
+/* The time slices of a queue's leaves. */
 typedef struct RsLeaves
 {
 	List *states;         /* of RsLeafState, in the engine's memory */
 	RsLeafState *current; /* the leaf whose rows are in RsClaimState.skipped; may be NULL */
-	int position;         /* in "states": the leaf that has its turn, or is looked at next */
+	int position;         /* in "states": the leaf that has its time slice, or is looked at next */
 	bool has_slice;       /* that leaf is the current one, and the next claim reads it */
 	int unseen;           /* the number of leaves that this search has not finished with */
 	TimestampTz search_began;
@@ -207,13 +208,14 @@ typedef struct RsClaimState
 	/*
 	 * Saves reading the index entries of ended rows (claim.c).  Each search uses it up, and an
 	 * ended row sets it again.  It expires within RS_CURSOR_MAX_LIFE.  A reload, another leaf's
-	 * turn and the end of a round of skipped rows also reset it.
+	 * time slice and the end of a round of skipped rows also reset it.
 	 */
 	RsCursor cursor;
 
 	/*
-	 * Saves probing all partitions or shards before each claim (leaves.c).  A turn ends when its
-	 * time is over or its leaf has no due row.  A reload frees the plans, but keeps the position.
+	 * Saves probing all partitions or shards before each claim (leaves.c).  A time slice ends when
+	 * its time is over or its leaf has no due row.  A reload frees the plans, but keeps the
+	 * position.
 	 */
 	RsLeaves leaves;
 

@@ -14,7 +14,7 @@
  *
  * Releasing a group lock wakes no worker, because the session that held it goes on to claim the
  * next row.  A worker that could not get a group lock tries again soon
- *(RsRemainingRows.was_blocked).
+ * (RsRemainingRows.was_blocked).
  *
  *-------------------------------------------------------------------------
  */

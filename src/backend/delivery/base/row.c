@@ -274,7 +274,9 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 	bool isnull;
 	Datum key;
 
-	/* Only a row of the walk can lack an id, and it is claimed by its key.  See is_from_group_scan.
+	/*
+	 * Only a row of the group scan can lack an id, and it is claimed by its key.  See
+	 * is_from_group_scan.
 	 */
 	candidate->row.id = rs_fetch(row, 1, queue->type[RS_ROLE_ID], &isnull);
 	candidate->lock.set.count = 0;

@@ -164,8 +164,8 @@ take_free_rows(RsClaim *claim, int limit, int tries, TimestampTz began)
 /*
  * Take a row of a queue with partition keys, whose first rows are busy.
  *
- * The walk (ordering_group.c) passes a busy partition key in one step, however many rows it has.
- * But it needs several transactions for each head whose lock key is held, and any number of
+ * The group scan (ordering_group.c) passes a busy partition key in one step, however many rows it
+ * has. But it needs several transactions for each head whose lock key is held, and any number of
  * partition keys can share one.  So it soon yields to the search for free rows, and goes on only if
  * that fails.
  */

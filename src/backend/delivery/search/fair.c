@@ -1,13 +1,13 @@
 /*-------------------------------------------------------------------------
  *
  * fair.c
- *	  The setting "fair": partition keys take turns.
+ *	  The setting "fair": partition keys are served in round robin.
  *
  * The keys form a ring, in the order of their index.  The rows without a key are one more member,
- * after the last key.  All sessions share one position in that ring: the key that had the last
- * turn (shmem/round_robin.c).  A claim reads the next keys by a skip scan, and ordering_group.c
- *takes one row of each.  So its cost does not depend on the number of due rows.  A busy key loses
- *its turn.
+ * after the last key.  All sessions share one position in that ring: the key that had the last turn
+ * (shmem/round_robin.c).  A claim reads the next keys by a skip scan, and ordering_group.c takes
+ * one row of each.  So its cost does not depend on the number of due rows.  A busy key loses its
+ * turn.
  *
  * The position moves at the claim, so that the next claim need not pass the keys of this one.  It
  * moves back if claimed rows are released without a delivery.  No lock spans a claim, so claims
@@ -18,13 +18,13 @@
  * turns before it.  So a round has two cutoffs (cutoff.c):
  *
  * - The start tells old rows from new ones.
- * - When a new row gets a turn, the round takes its end, and passes the rows after that cutoff.
- * - When an old row gets a turn, the round has made progress, and drops its end.
+ * - When a new row is served, the round takes its end, and passes the rows after that cutoff.
+ * - When an old row is served, the round has made progress, and drops its end.
  *
  * There are only so many old rows, and each end admits only so many new ones.
  *
  * The skip scan is cheap to start, but it reads the rows that wait, and there may be a million of
- * them.  So it soon gives up, and the claim goes on with the statement of the walk
+ * them.  So it soon gives up, and the claim goes on with the statement of the group scan
  * (ordering_group.c), which jumps to the keys that have due rows.
  *
  *-------------------------------------------------------------------------
@@ -38,7 +38,7 @@
 #include "miscadmin.h"
 #include "utils/typcache.h"
 
-/* The smallest chunk of the walk, which reads some waiting keys before it jumps. */
+/* The smallest chunk of the group scan, which reads some waiting keys before it jumps. */
 #define MIN_GROUP_SCAN 8
 
 /* After a plain scan has found too few keys, this many chunks use only the skip scan. */
@@ -171,7 +171,7 @@ scan_chunk(Ring *ring, NullableDatum after, int size)
 	return chunk;
 }
 
-/* Do the same with the statement of the walk, which need not search beyond "last". */
+/* Do the same with the statement of the group scan, which need not search beyond "last". */
 static Chunk
 group_scan_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int size)
 {
@@ -211,7 +211,7 @@ take_all(Ring *ring)
 
 	if (ring->uses_group_scan)
 		chunk = group_scan_chunk(ring, no_key, no_key, ring->limit + MIN_GROUP_SCAN);
-	/* The walk only assumes its last member, which therefore needs no room. */
+	/* The group scan only assumes its last member, which therefore needs no room. */
 	if (!chunk.is_end || chunk.count - (int) ring->uses_group_scan > ring->limit)
 		return false;
 	qsort_arg(chunk.rows, chunk.count, sizeof(RsDelivery), compare_in_round, ring);

@@ -1,13 +1,13 @@
 /*-------------------------------------------------------------------------
  *
  * leaves.c
- *	  Let the leaves of a queue take turns.  catalog/leaves.c says which queues have leaves.
+ *	  Serve the leaves of a queue in round robin.  catalog/leaves.c says which queues have leaves.
  *
  * A claim reads one leaf, with that leaf's plans and skipped rows.  A wake-up does not name the
  * leaf, so a search goes through them in a circle, and nothing is due only if it has seen them all.
  * Most leaves have no due row most of the time, which an index probe shows (index_probe.c).
  *
- * A leaf keeps its turn while it has due rows, for a time that is proportional to that of the
+ * A leaf keeps its time slice while it has due rows, for a time that is proportional to that of the
  * search.  So one busy leaf among many empty ones is delivered nearly as fast as an ordinary queue.
  *
  *-------------------------------------------------------------------------
@@ -24,7 +24,7 @@
 #include "utils/rel.h"
 #include "utils/resowner.h"
 
-/* A turn lasts this many times as long as the search before it, but within these limits. */
+/* A time slice lasts this many times as long as the search before it, but within these limits. */
 #define SLICE_FACTOR 10
 #define SHORTEST_SLICE INT64CONST(2000) /* microseconds */
 #define LONGEST_SLICE INT64CONST(50000)
@@ -224,7 +224,7 @@ use_leaf(RsEngine *engine, RsLeafState *state)
 	return true;
 }
 
-/* -------------------------------------------------------------------- turns */
+/* -------------------------------------------------------------- time slices */
 
 static void
 end_slice(RsLeaves *leaves)
@@ -234,9 +234,9 @@ end_slice(RsLeaves *leaves)
 }
 
 /*
- * The end of a turn drops the cursor (claim.c).  Without it, a claim must pass all skipped rows,
- * which can take longer than a turn.  So a leaf with such rows keeps its turn while the cursor
- * lasts.
+ * The end of a time slice drops the cursor (claim.c).  Without it, a claim must pass all skipped
+ * rows, which can take longer than a time slice.  So a leaf with such rows keeps its time slice
+ * while the cursor lasts.
  */
 static bool
 slice_is_over(const RsEngine *engine, TimestampTz now)
@@ -274,7 +274,7 @@ rs_leaves_choose(RsEngine *engine, RsRemainingRows *remaining)
 		state = list_nth(leaves->states, leaves->position);
 		if (!leaves->has_slice && !may_have_rows(engine, state, remaining))
 			continue;
-		/* No leaf gets a turn, and a claim that finds nothing ends the search. */
+		/* No leaf gets a time slice, and a claim that finds nothing ends the search. */
 		if (engine->subscription->claims_whole)
 			return true;
 		if (!lock_leaf(engine, &state->leaf))

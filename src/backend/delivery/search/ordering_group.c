@@ -25,18 +25,18 @@
  * to take, and tries them in turn.  An outdated list does no harm, because a claim checks each
  * ordering group again.  An ordering group without a row to take leaves the list.
  *
- * A skip scan of the index, called the walk, fills the list.  One descent leads from an ordering
- * group to the next.  When all ordering groups found so far have had their turn, the walk reads
- * another chunk, whose ordering groups are tried next.  So no ordering group starves.  If no
- * ordering group in the list has a row to take, the walk continues until it finds one, or has seen
- * all ordering groups.  Its statement jumps over long stretches of ordering groups whose rows all
- * wait (core/search_postgresql.c).  A pass that takes several claims has a cutoff, so that new
- * ordering groups cannot keep it from returning to the first ones.
+ * A skip scan of the index, called the group scan, fills the list.  One descent leads from an
+ * ordering group to the next.  When all ordering groups found so far have had their turn, the group
+ * scan reads another chunk, whose ordering groups are tried next.  So no ordering group starves.
+ * If no ordering group in the list has a row to take, the group scan continues until it finds one,
+ * or has seen all ordering groups.  Its statement jumps over long stretches of ordering groups
+ * whose rows all wait (core/search_postgresql.c).  A pass that takes several claims has a cutoff,
+ * so that new ordering groups cannot keep it from returning to the first ones.
  *
- * A claim for several rows also walks on to get all of them.  But the queue may have only a few
- * ordering groups with due rows, and a million that wait.  So a claim that has a row gives up after
- * some chunks in vain.  If it ends short of rows, the next claims do not walk for more than one
- * row.
+ * A claim for several rows also continues the scan to get all of them.  But the queue may have only
+ * a few ordering groups with due rows, and a million that wait.  So a claim that has a row gives up
+ * after some chunks in vain.  If it ends short of rows, the next claims do not scan for more than
+ * one row.
  *
  * With partition keys, a claim tries the first due rows before the list, because they are next in
  * claim order.  The list is used if these rows have too few keys that are not busy.
@@ -59,13 +59,13 @@
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 
-/* How many ordering groups a chunk of the walk has. */
+/* How many ordering groups a chunk of the group scan has. */
 #define CHUNK_SIZE 32
 
-/* If a chunk has no due row, the walk pauses for this many turns. */
+/* If a chunk has no due row, the group scan pauses for this many turns. */
 #define PAUSE_TRIES 8
 
-/* A claim that has a row ends the walk after this many chunks without a due row. */
+/* A claim that has a row ends the group scan after this many chunks without a due row. */
 #define MAX_IN_VAIN 8
 
 /* After a claim has ended short of rows: the cooldown in claims, per chunk in vain. */
@@ -94,12 +94,12 @@ typedef struct RsOrderingGroupList
 	int count;
 	int next;       /* the index of the ordering group that is tried next */
 	int tried;      /* the number of ordering groups before "next" that the last claim tried */
-	int tries_left; /* the number of turns until the walk continues */
-	int cooldown;   /* for this many claims, one row is enough to end the walk */
+	int tries_left; /* the number of turns until the group scan continues */
+	int cooldown;   /* for this many claims, one row is enough to end the group scan */
 
-	bool has_cursor; /* false if the walk starts at the first ordering group, else after "cursor" */
+	bool has_cursor; /* the group scan starts after "cursor", not at the beginning */
 	NullableDatum cursor;
-	bool is_continued; /* another worker has begun this pass of the walk */
+	bool is_continued; /* another worker has begun this pass of the group scan */
 	RsCutoff cutoff;   /* of this pass; not set before a second claim continues it */
 } RsOrderingGroupList;
 
@@ -154,8 +154,8 @@ add_ordering_group(RsEngine *engine, int behind, NullableDatum name)
 			return false;
 	}
 	/*
-	 * If the list is full, replace the ordering group at that position.  The walk will find it
-	 * again.
+	 * If the list is full, replace the ordering group at that position.  The group scan will find
+	 * it again.
 	 */
 	if (list->count == MAX_KNOWN)
 		free_name(list, list->names[position]);
@@ -391,7 +391,7 @@ try_list(Search *search, int count)
 	}
 }
 
-/* -------------------------------------------------------------------- the walk */
+/* -------------------------------------------------------------- the group scan */
 
 /* Return true for the dead-letter group, which a subscription to every group skips. */
 static bool
@@ -515,14 +515,14 @@ wants_more(const Search *search, int in_vain)
 		   (search->found < search->limit && !search->in_cooldown && in_vain < MAX_IN_VAIN);
 }
 
-/* Try the list, and continue the walk while the search wants more rows. */
+/* Try the list, and continue the group scan while the search wants more rows. */
 static void
 search_ordering_groups(Search *search)
 {
 	RsEngine *engine = search->claim->engine;
 	RsOrderingGroupList *list = list_of(engine);
 	int before = search->found;
-	/* The walk has passed the first ordering group, or must not return to it yet (skip.c). */
+	/* The group scan has passed the first ordering group, or must not return to it yet (skip.c). */
 	bool has_begun = engine->claims.skipped.group_scan_after > rs_steady_now();
 	bool has_tried_all;
 	int in_vain = 0;
@@ -555,7 +555,9 @@ search_ordering_groups(Search *search)
 	}
 	for (int i = before; i < search->found; i++)
 		search->deliveries[i].row.is_from_group_scan = true;
-	/* A caller who asks for a number of rows gets them, unless the walk has become expensive. */
+	/*
+	 * A caller who asks for a number of rows gets them, unless the group scan has become expensive.
+	 */
 	if (search->found > 0 && search->found < search->limit && !search->in_cooldown &&
 		(!search->claim->is_requested || in_vain == MAX_IN_VAIN))
 		list->cooldown = COOLDOWN_CLAIMS * Max(in_vain, 1);
@@ -576,7 +578,7 @@ rs_take_ordering_group_candidate(RsClaim *claim, RsTakeCandidate take)
 /*
  * Take the candidates that are the heads of their keys, with one statement for all.  Leave room for
  * the candidates without a key.  try_ordering_group finds the heads that this statement misses.  It
- * also gets the candidates of the walk, because these may be rows that the engine skips.
+ * also gets the candidates of the group scan, because these may be rows that the engine skips.
  */
 static void
 take_heads(Search *search, const RsDelivery *const *candidates, int count)
@@ -713,8 +715,8 @@ search_keys(Search *search)
 	int count = try_first_rows(search, sought);
 
 	/*
-	 * If keys repeat or are busy, look a little further, because the walk ignores claim order.
-	 * This search starts at the beginning, so it also finds the rows in front of a cursor.
+	 * If keys repeat or are busy, look a little further, because the group scan ignores claim
+	 * order. This search starts at the beginning, so it also finds the rows in front of a cursor.
 	 */
 	if ((count == sought || may_miss_rows) && search->found < search->limit && search->limit > 1 &&
 		!search->in_cooldown)

@@ -8,7 +8,7 @@
  *
  * - claim.c takes the first due rows of the claim index.
  * - ordering_group.c takes the first rows of FIFO groups or partition keys.
- * - fair.c lets the partition keys take turns.
+ * - fair.c serves the partition keys in round robin.
  *
  * skip.c and backoff.c hide rows that keep failing, so that these cannot starve the others.
  * dead_pages.c and passed.c avoid reading the same index entries in every claim.
@@ -46,7 +46,8 @@ extern RsPosition rs_position_of(const RsClaimedRow *row);
 extern void rs_search_behind(RsValues *values, RsPosition position);
 #define RS_CURSOR_MAX_LIFE 250000 /* microseconds */
 
-/* Find the first due rows.  If none is due, this calls rs_find_next_due to get the next due time.
+/*
+ * Find the first due rows.  If none is due, this calls rs_find_next_due to get the next due time.
  */
 extern int rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit);
 extern void rs_find_next_due(RsClaim *claim, TimestampTz since); /* calls rs_note_due */
@@ -181,8 +182,8 @@ extern int rs_claim_candidates(RsClaim *claim, const RsDelivery *rows, int count
 							   int limit);
 
 /*
- * Return the ordering group that had the last turn (NULL: the rows without a key), and set *type
- * only if there is one.  rs_continue_group_scan lets the walk begin after it, if the ordering
+ * Return the ordering group that was served last (NULL: the rows without a key), and set *type
+ * only if there is one.  rs_continue_group_scan lets the group scan begin after it, if the ordering
  * groups have that type.
  */
 extern NullableDatum rs_group_scan_position(const RsEngine *engine, RsIdType *type);

@@ -15,10 +15,10 @@
  * claims have tried these rows.  A row that appears below the lower bound later waits for the next
  * round.
  *
- * The walk of ordering_group.c does not follow the claim order, so its rows cannot become the lower
- * bound.  They need no rounds either, because the walk gives each ordering group a turn.  If such a
- * row must leave a full list early, the walk does not begin again before the row's delay has
- * passed.
+ * The group scan of ordering_group.c does not follow the claim order, so its rows cannot become the
+ * lower bound.  They need no rounds either, because the group scan gives each ordering group a
+ * turn.  If such a row must leave a full list early, the group scan does not begin again before the
+ * row's delay has passed.
  *
  * A failed row with a delay goes to the end of its priority, so it can starve only less urgent
  * rows.  A round would make its retry wait for all of them.  Instead, if retries keep failing, each
@@ -231,7 +231,7 @@ rs_keeps_skipping(const RsEngine *engine)
 		   engine->version == engine->subscription->version;
 }
 
-/* Remove the first row in claim order from the list, or else the oldest row of the walk. */
+/* Remove the first row in claim order from the list, or else the oldest row of the group scan. */
 static void
 shorten(RsEngine *engine)
 {

@@ -4,15 +4,15 @@
  *	  Stop delivering rows that keep ending their process, or that cannot become dead letters.
  *
  * The delivery of a row may end its process.  The row is then claimed again, so it could crash the
- * server repeatedly.  After max_attempts consecutive process deaths (three if it is not set), the
+ * server repeatedly.  After max_attempts consecutive crashes (three if it is not set), the
  * row becomes a dead letter without another call of its handler.  If there is no dead-letter
  * destination, or the move also ends the process, the row is quarantined.  It stays in the queue
  * unchanged, so no trigger runs, and the subscription's claims skip it until ruststream.resume is
  * called.  A row is also quarantined if it has reached max_attempts but cannot become a dead
  * letter, for example because a foreign key refers to it.
  *
- * crashes.c counts the process deaths.  The column ruststream_internal.subscription.quarantined
- *stores the ids of the rows that are quarantined.
+ * crashes.c counts the crashes.  The column ruststream_internal.subscription.quarantined stores the
+ * ids of the rows that are quarantined.
  *
  *-------------------------------------------------------------------------
  */
@@ -40,7 +40,7 @@ rs_give_up(RsDelivery *delivery)
 	bool has_cap = policy->max_attempts > 0;
 	int limit = has_cap ? policy->max_attempts : DEFAULT_LIMIT;
 
-	/* With leases and advisory locks, "attempt" counts process deaths as well as failures. */
+	/* With leases and advisory locks, "attempt" counts crashes as well as failures. */
 	if (ends == 0 || (ends < limit && !(has_cap && delivery->row.attempt > policy->max_attempts)))
 		return false;
 	delivery->is_quarantined = !policy->has_dead_letter || ends > limit;

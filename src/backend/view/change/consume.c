@@ -259,7 +259,8 @@ refresh_in_ranges(RsRun *run, const Keys *keys)
 	if (keys->bulk->count == 0)
 		return;
 	rs_note_reason(run, RS_REFRESH_MANY_KEYS);
-	/* The refresh replaces the new bulk keys and the waiting ones, so it inherits their origin_xid.
+	/*
+	 * The refresh replaces the new bulk keys and the waiting ones, so it inherits their origin_xid.
 	 */
 	rs_refresh_request(run, rs_older_xid(consumed->origin_xid, rs_waiting_clear(run, true)),
 					   !run->is_requested && !run->progress.added_by_request);

@@ -32,8 +32,8 @@
  * The origin of work
  *
  * All work carries an "origin_xid": the oldest transaction whose change has led to it.  wait_for
- *returns when no work with an origin_xid before its own start remains.  So if one piece of work
- *replaces others, it must inherit their oldest origin_xid.
+ * returns when no work with an origin_xid before its own start remains.  So if one piece of work
+ * replaces others, it must inherit their oldest origin_xid.
  *
  *-------------------------------------------------------------------------
  */

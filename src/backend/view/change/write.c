@@ -347,7 +347,8 @@ may_have_split_swap(const Write *write, const ErrorData *error)
 		   OidIsValid(write->run->compiled->subscription->in_place);
 }
 
-/* Fall back after the error of a write, if that can help.  Return NULL, or else the write's error.
+/*
+ * Fall back after the error of a write, if that can help.  Return NULL, or else the write's error.
  */
 static ErrorData *
 recover(Write *write, FullTransactionId origin_xid, ErrorData *error)
