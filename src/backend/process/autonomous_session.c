@@ -40,7 +40,7 @@
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/slots.h"
 
 /* The process exits after this time without a call. */
 #define IDLE_MSEC 10000

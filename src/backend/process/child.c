@@ -14,7 +14,7 @@
 #include "utils/memutils.h"
 
 #include "backend/process/launcher.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/slots.h"
 
 bool
 rs_child_adopt(RsChild *child, RsEntry *entry)

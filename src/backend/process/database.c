@@ -44,7 +44,8 @@
 #include "backend/catalog/nodes.h"
 #include "backend/compat.h"
 #include "backend/process/process.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
+#include "backend/shmem/slots.h"
 #include "backend/utility.h"
 
 /* Wait as long as the standard code does.  After that, it reports the remaining sessions. */

@@ -42,7 +42,8 @@
 #include "backend/compat.h"
 #include "backend/process/launcher.h"
 #include "backend/process/process.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
+#include "backend/shmem/slots.h"
 
 /* Wait at most this long for a new supervisor before starting the next one. */
 #define SETTLE_TIMEOUT_MSEC 5000

@@ -29,7 +29,9 @@
 
 #include "backend/compat.h"
 #include "backend/process/launcher.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
+#include "backend/shmem/slots.h"
+#include "backend/shmem/subscriptions.h"
 
 #define GRACE_USEC INT64CONST(10000)
 

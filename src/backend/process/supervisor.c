@@ -43,7 +43,9 @@
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
+#include "backend/shmem/slots.h"
+#include "backend/shmem/subscriptions.h"
 
 /* Check a subscription with a problem again after this time. */
 #define PROBLEM_MSEC 5000

@@ -20,7 +20,8 @@
 #include "backend/deadlock.h"
 #include "backend/delivery/delivery.h"
 #include "backend/process/process.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/slots.h"
+#include "backend/shmem/subscriptions.h"
 
 #include "access/xact.h"
 #include "catalog/namespace.h"

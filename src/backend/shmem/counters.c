@@ -18,7 +18,8 @@
 
 #include "backend/view_methods.h"
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
+#include "backend/shmem/slots.h"
 
 /* The counters of the subscription that this process works for, or NULL. */
 static RsCounters *my_counters = NULL;

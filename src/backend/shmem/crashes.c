@@ -37,7 +37,7 @@
 #include "storage/proc.h"
 
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/slots.h"
 
 #define CRASHES_FILE PGSTAT_STAT_PERMANENT_DIRECTORY "/ruststream.crashes"
 

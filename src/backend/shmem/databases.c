@@ -11,7 +11,7 @@
 #include "storage/ipc.h"
 
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
 
 #define MAX_RESTART_MSEC 30000
 

@@ -20,7 +20,8 @@
 #include "utils/memutils.h"
 
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
+#include "backend/shmem/slots.h"
 
 /* The leases that this process has reserved but does not hold yet.  The last one is used next. */
 static int *reserved = NULL;

@@ -22,7 +22,7 @@
 #include "common/hashfn.h"
 #include "miscadmin.h"
 
-#include "backend/shmem/shared.h"
+#include "backend/shmem/slots.h"
 
 /*
  * A claim may use slots that have passed unused within this time, and within a hundredth of the

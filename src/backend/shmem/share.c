@@ -13,7 +13,7 @@
 
 #include "miscadmin.h"
 
-#include "backend/shmem/shared.h"
+#include "backend/shmem/slots.h"
 
 /* Our launcher and that of logical replication always use a process each. */
 #define LAUNCHERS 2

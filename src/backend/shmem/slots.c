@@ -19,7 +19,8 @@
 #include "storage/ipc.h"
 
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
+#include "backend/shmem/slots.h"
 
 /* After a worker has yielded, the next one does so after this time at the latest. */
 #define ROOM_USEC (2 * USECS_PER_SEC)

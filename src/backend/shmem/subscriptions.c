@@ -35,7 +35,9 @@
 #include "storage/ipc.h"
 
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
+#include "backend/shmem/slots.h"
+#include "backend/shmem/subscriptions.h"
 
 /* The subscription that this worker has taken, and when the worker took it. */
 static RsSharedSub *my_sub = NULL;

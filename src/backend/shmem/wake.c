@@ -23,7 +23,8 @@
 #include "utils/resowner.h"
 
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/databases.h"
+#include "backend/shmem/subscriptions.h"
 
 /* If a transaction publishes to more queues than this, wake the workers of all queues. */
 #define MAX_MARKED 16

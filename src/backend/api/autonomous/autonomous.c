@@ -45,7 +45,7 @@
 #include "backend/text_form.h"
 #include "backend/compat.h"
 #include "backend/deadlock.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/slots.h"
 
 /* Wait on the latch for this time first, and then in a way that the deadlock detector sees. */
 #define VISIBLE_MSEC 50

@@ -17,7 +17,9 @@
 #include "backend/catalog/citus.h"
 #include "backend/compat.h"
 #include "backend/delivery/delivery.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/slots.h"
+#include "backend/shmem/subscriptions.h"
+#include "backend/view/api/member.h"
 
 #include "access/xact.h"
 #include "miscadmin.h"

@@ -13,7 +13,7 @@
 #include "backend/catalog/citus.h"
 #include "backend/compat.h"
 #include "backend/shmem/lease.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/subscriptions.h"
 
 #include "funcapi.h"
 #include "miscadmin.h"

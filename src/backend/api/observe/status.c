@@ -11,7 +11,7 @@
 #include "backend/api/observe/observe.h"
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/subscriptions.h"
 
 #include "access/xlog.h"
 #include "catalog/pg_authid.h"

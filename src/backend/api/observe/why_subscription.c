@@ -10,7 +10,8 @@
 #include "backend/api/observe/why.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
-#include "backend/shmem/shared.h"
+#include "backend/shmem/slots.h"
+#include "backend/shmem/subscriptions.h"
 
 #include "access/table.h"
 #include "access/xlog.h"

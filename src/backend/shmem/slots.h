@@ -1,0 +1,104 @@
+/*-------------------------------------------------------------------------
+ *
+ * slots.h
+ *	  The slots of processes, and each role's share of them.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_SLOTS_H
+#define RUSTSTREAM_SLOTS_H
+
+#include "backend/shmem/shared.h"
+
+/* ----------------------------------------------------------------- slots.c */
+
+/* The caller of the following functions holds RsShared.lock exclusively. */
+
+/* Allocate a free entry, and give it a new cookie. */
+extern void rs_entry_take(RsEntry *entry, Oid database, Oid owner);
+
+/* Attach this process to the entry. */
+extern void rs_entry_attach(RsEntry *entry);
+
+/* Free the entry, and remove its cookie. */
+extern void rs_entry_free(RsEntry *entry);
+
+/*
+ * Stop the workers and heartbeats of a database.  Free the entries of processes that have not
+ * attached yet.  If "signal" is true, terminate the attached processes.  Return the number of
+ * attached processes, not counting the caller.
+ */
+extern int rs_entries_evict(Oid database, bool signal);
+
+/* The functions below take the lock themselves. */
+
+/* Free the entry of this process at its exit, and wake the launcher. */
+extern void rs_entry_leave(RsEntry *entry, uint64 cookie);
+
+/*
+ * Allocate a worker's slot with a new cookie.  Return NULL if none is free, if the owner has used
+ * up its share, or if the database is closing.
+ */
+extern RsSlot *rs_slot_allocate(Oid database, Oid owner, uint64 *cookie);
+
+/*
+ * Return true if a spare worker could yield to the waiting role.  An idle worker is spare if its
+ * role has another one, or has not used it lately.  A busy worker is spare if its role keeps at
+ * least as many workers as the waiting role then has.
+ */
+extern bool rs_slots_have_spare(const RsWaiting *waiting, TimestampTz now);
+
+/*
+ * Record which role waits for a process, if any, and wake an idle worker so that it yields.
+ * has_started says that the launcher has just started a process, so the next worker may yield.
+ */
+extern void rs_slots_missing(const RsWaiting *waiting, bool has_started);
+
+/*
+ * Return true if this worker must exit so that a waiting role gets its slot.
+ *
+ * An idle worker yields, unless its own role is the waiting one.  A busy worker yields only
+ * if it started at least a second ago, and its role has more workers than the waiting role.  If
+ * the waiting role has used up its share, only its own workers in other databases yield.  Unless
+ * the need is urgent, the worker must also be spare (rs_slots_have_spare).
+ *
+ * Only one worker yields at a time.  It sets RsShared.room_until, and no other worker yields
+ * until then.
+ */
+extern bool rs_slot_yields(bool idle, TimestampTz now);
+
+/* Return true if this idle worker may exit.  The last worker of a role may not. */
+extern bool rs_slot_can_be_spared(void);
+
+/* Record that this worker has connected, so that its exit does not count as a failed start. */
+extern void rs_slot_connected(void);
+
+/* When this session begins to drain, take a slot if its share allows.  Release it afterwards. */
+extern void rs_slot_attach_session(void);
+extern void rs_slot_detach_session(void);
+
+/* Return true if a session drains a subscription of this role. */
+extern bool rs_slot_is_draining(Oid database, Oid owner);
+
+/* Return true for the slot of a worker, and false for that of a session that drains. */
+extern bool rs_slot_is_worker(const RsSlot *slot);
+
+/* ----------------------------------------------------------------- share.c */
+
+typedef enum RsKind
+{
+	RS_KIND_WORKER,
+	RS_KIND_HEARTBEAT,
+	RS_KIND_AUTONOMOUS
+} RsKind;
+
+/* Return how many of "total" things one role may have: about three quarters. */
+extern int rs_share_of(int total);
+
+/* Return true if a role may have another process of this kind.  The caller holds RsShared.lock. */
+extern bool rs_share_allows(Oid role, RsKind kind);
+
+/* Return how many workers one role can have beside this many heartbeats, if no other has any. */
+extern int rs_share_of_workers(int heartbeats);
+
+#endif /* RUSTSTREAM_SLOTS_H */

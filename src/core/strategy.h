@@ -1,0 +1,84 @@
+/*-------------------------------------------------------------------------
+ *
+ * strategy.h
+ *	  Decide what a run of derive or on_change does, and how long the next one waits.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_CORE_STRATEGY_H
+#define RUSTSTREAM_CORE_STRATEGY_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+/* --------------------------------------------------------------- strategy.c */
+
+/* How a run of derive or on_change handles the keys that it has found in the log. */
+typedef enum rs_strategy
+{
+	RS_STRATEGY_KEYS,    /* write these keys now */
+	RS_STRATEGY_BATCHES, /* let them wait, so that later runs write a batch each */
+	RS_STRATEGY_WHOLE,   /* compute the whole view now */
+	RS_STRATEGY_RANGES,  /* refresh all keys, one range per later run */
+	RS_STRATEGY_FALLBACK /* compute the whole view now, exactly as the user wrote it */
+} rs_strategy;
+
+/* Why a shortcut, such as a mapping or a lookup, has given no result. */
+typedef enum rs_shortcut_result
+{
+	RS_SHORTCUT_OK,
+	RS_SHORTCUT_INTERRUPTED, /* a lock timeout, another conflict, or a user's cancel */
+	RS_SHORTCUT_FAILED,      /* any other error */
+	RS_SHORTCUT_SLOW,        /* it has exceeded rs_shortcut_limit */
+	RS_SHORTCUT_SKIPPED      /* it was not tried, because it was too slow in the last runs */
+} rs_shortcut_result;
+
+/* The facts from which a run chooses.  Times are in microseconds. */
+typedef struct rs_run_measurements
+{
+	bool has_target; /* it is a run of derive, so all keys can be computed without a list */
+	bool may_split;  /* it may leave work to later runs, unlike "consistent" and run_pending */
+	bool wants_all;  /* a change may affect any key */
+	int64_t timeout; /* of one write; 0: none */
+
+	rs_shortcut_result shortcut;
+	int64_t slow_runs;        /* so many runs in a row have fallen back to save time */
+	bool fallback_has_failed; /* recently */
+
+	int64_t keys;           /* the number of keys that it has found */
+	bool has_large_change;  /* one source alone has led to many of them */
+	int64_t short_run_keys; /* so many keys take no longer than a new change should wait */
+
+	/* These are expensive to measure, and are read only if keys > short_run_keys. */
+	int64_t waiting_keys; /* those that earlier large changes have left */
+	double target_rows;
+	double key_time;   /* to write one key */
+	double whole_time; /* to compute the whole view; 0: not known */
+} rs_run_measurements;
+
+/* Choose the strategy of a run.  Without may_split, it has neither batches nor ranges. */
+extern rs_strategy rs_choose_strategy(const rs_run_measurements *run);
+
+/* Return the microseconds that all shortcuts of a run may take, from those of the whole view. */
+extern int64_t rs_shortcut_limit(double whole_time);
+
+/* ----------------------------------------------------------------- pacing.c */
+
+#define RS_NO_TARGET_LAG (-1)
+
+/* A run of derive that has just ended.  Times are in microseconds. */
+typedef struct rs_run_cost
+{
+	int64_t cost; /* the time for which it has kept a core busy */
+	int64_t duration;
+	int64_t keys;       /* the distinct keys of its changes */
+	int64_t rows;       /* the changed rows */
+	int64_t cooldown;   /* the last result of rs_cooldown_after, minus the time since then */
+	int64_t target_lag; /* or RS_NO_TARGET_LAG */
+	bool collects;      /* the next run gains if it waits for more changes */
+} rs_run_cost;
+
+/* Return how long the next run must wait.  A negative time is saved, and shortens later waits. */
+extern int64_t rs_cooldown_after(const rs_run_cost *run);
+
+#endif /* RUSTSTREAM_CORE_STRATEGY_H */
