@@ -19,7 +19,6 @@
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/slots.h"
 #include "backend/shmem/subscriptions.h"
-#include "backend/view/api/member.h"
 
 #include "access/xact.h"
 #include "miscadmin.h"
