@@ -11,11 +11,13 @@
 #ifndef RUSTSTREAM_CLI_H
 #define RUSTSTREAM_CLI_H
 
+#include <assert.h>
 #include <pthread.h>
 #include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h> /* MIN and MAX */
 
 #include "client/ruststream.h"
 
@@ -68,6 +70,8 @@ typedef struct command
 } command;
 
 /* options.c */
+/* Return argument number n after the URL, counted from 0, or NULL if it is not given. */
+extern const char *optional_word(const request *asked, int n);
 /* Return an option's value, "" for a flag, or NULL if it is not given. */
 extern const char *option_value(const request *asked, const char *name);
 extern bool option_flag(const request *asked, const char *name);
@@ -115,9 +119,10 @@ typedef struct status_output
 	int count;
 } status_output;
 
+/* Return a count as JSON.  A negative count is unknown, and becomes null. */
+extern struct json_t *count_json(int64_t count);
 extern void show_status_row(void *arg, const ruststream_status *row);
 extern void end_status(status_output *output);
-extern int show_status(const request *asked, ruststream *db);
 
 /* commands_postgres.c: run a command that lacks "connects" and "sql".  Return an exit code. */
 extern int run_on_postgres(const request *asked);

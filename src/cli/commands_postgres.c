@@ -37,7 +37,9 @@ text_at(const PGresult *result, int row, const char *column)
 {
 	int number = PQfnumber(result, column);
 
-	return PQgetisnull(result, row, number) ? NULL : PQgetvalue(result, row, number);
+	if (PQgetisnull(result, row, number))
+		return NULL;
+	return PQgetvalue(result, row, number);
 }
 
 /* Return a number, or -1 for a null. */
@@ -46,7 +48,9 @@ count_at(const PGresult *result, int row, const char *column)
 {
 	const char *text = text_at(result, row, column);
 
-	return text != NULL ? atoll(text) : -1;
+	if (text == NULL)
+		return -1;
+	return atoll(text);
 }
 
 static int
@@ -171,9 +175,12 @@ add_argument(call *me, const request *asked, const option_text *option)
 {
 	char *end = strchr(me->sql, '\0');
 	char *number = me->numbers[me->count];
-	const char *value = option->argument != NULL ? option_value(asked, option->name) : "true";
+	const char *value = option_value(asked, option->name);
 
-	if (option->argument != NULL && strcmp(option->argument, "TIME") == 0)
+	assert(me->count < 2 + MAX_OPTIONS);
+	if (option->argument == NULL)
+		value = "true";
+	else if (strcmp(option->argument, "TIME") == 0)
 	{
 		(void) snprintf(number, sizeof(me->numbers[0]), "%lld ms",
 						(long long) option_duration(asked, option->name, 0, 0));
@@ -190,16 +197,21 @@ add_argument(call *me, const request *asked, const option_text *option)
 static void
 prepare(call *me, const request *asked)
 {
-	const char *use =
-		option_flag(asked, "schedule") ? "subscribe --schedule" : asked->command->name;
+	const char *use = asked->command->name;
 	const statement *one = statements;
 
+	if (option_flag(asked, "schedule"))
+		use = "subscribe --schedule";
 	while (strcmp(one->command, use) != 0)
+	{
 		one++;
+		assert(one < statements + sizeof(statements) / sizeof(statements[0]));
+	}
+	assert(strlen(one->sql) < sizeof(me->sql));
 	me->statement = one;
 	(void) snprintf(me->sql, sizeof(me->sql), "%s", one->sql);
 	for (; me->count < one->words; me->count++)
-		me->values[me->count] = me->count < asked->word_count ? asked->words[me->count] : NULL;
+		me->values[me->count] = optional_word(asked, me->count);
 	if (one->options == NULL)
 		return;
 
@@ -260,17 +272,20 @@ check(const request *asked, const PGconn *connection, const PGresult *result)
 	const char *state = error_field(result, PG_DIAG_SQLSTATE);
 	const char *detail = error_field(result, PG_DIAG_MESSAGE_DETAIL);
 	const char *lost = PQerrorMessage(connection);
-	int code = PQstatus(connection) != CONNECTION_OK ? EXIT_NO_DATABASE : exit_code_of(state);
+	const char *primary = error_field(result, PG_DIAG_MESSAGE_PRIMARY);
+	int code = exit_code_of(state);
 	char message[2048];
 
 	if (PQresultStatus(result) == PGRES_TUPLES_OK || PQresultStatus(result) == PGRES_COMMAND_OK)
 		return EXIT_DONE;
+	if (PQstatus(connection) != CONNECTION_OK)
+		code = EXIT_NO_DATABASE;
 	if (state[0] == '\0')
 		(void) snprintf(message, sizeof(message), "%.*s", (int) strcspn(lost, "\n"), lost);
+	else if (detail[0] == '\0')
+		(void) snprintf(message, sizeof(message), "%s", primary);
 	else
-		(void) snprintf(message, sizeof(message), "%s%s%s",
-						error_field(result, PG_DIAG_MESSAGE_PRIMARY), detail[0] != '\0' ? ". " : "",
-						detail);
+		(void) snprintf(message, sizeof(message), "%s. %s", primary, detail);
 	print_error(asked, code, message, error_field(result, PG_DIAG_MESSAGE_HINT), state);
 	return code;
 }
@@ -279,32 +294,40 @@ check(const request *asked, const PGconn *connection, const PGresult *result)
 static int
 install(const request *asked, PGconn *connection, const char *plain, const char *extension)
 {
-	const char *version = extension != NULL ? extension : RUSTSTREAM_VERSION;
-	const char *action = extension != NULL             ? "extension"
-						 : plain == NULL               ? "installed"
-						 : strcmp(plain, version) != 0 ? "upgraded"
-													   : "current";
+	const char *version = RUSTSTREAM_VERSION;
 	char text[256];
+	PGresult *result;
+	int code;
 
 	if (extension != NULL)
+	{
 		(void) snprintf(text, sizeof(text), "the extension %s is installed, so nothing was changed",
-						version);
-	else if (plain != NULL && strcmp(plain, version) == 0)
-		(void) snprintf(text, sizeof(text), "the plain SQL edition %s is already current", version);
+						extension);
+		show_installation(asked, text, "extension", extension);
+		return EXIT_DONE;
+	}
+	if (plain != NULL && strcmp(plain, version) == 0)
+	{
+		show_installation(asked, "the plain SQL edition " RUSTSTREAM_VERSION " is already current",
+						  "current", version);
+		return EXIT_DONE;
+	}
+
+	/* The server runs the statements of one message in one transaction. */
+	result = PQexec(connection, rs_ruststream_sql);
+	code = check(asked, connection, result);
+	PQclear(result);
+	if (code != EXIT_DONE)
+		return code;
+	if (plain == NULL)
+		show_installation(asked, "installed the plain SQL edition " RUSTSTREAM_VERSION, "installed",
+						  version);
 	else
 	{
-		/* The server runs the statements of one message in one transaction. */
-		PGresult *result = PQexec(connection, rs_ruststream_sql);
-		int code = check(asked, connection, result);
-
-		PQclear(result);
-		if (code != EXIT_DONE)
-			return code;
-		(void) snprintf(text, sizeof(text), "%s the plain SQL edition %s%s%s%s", action,
-						plain != NULL ? "from " : "", plain != NULL ? plain : "",
-						plain != NULL ? " to " : "", version);
+		(void) snprintf(text, sizeof(text), "upgraded the plain SQL edition from %s to %s", plain,
+						version);
+		show_installation(asked, text, "upgraded", version);
 	}
-	show_installation(asked, text, action, version);
 	return EXIT_DONE;
 }
 
@@ -334,7 +357,7 @@ run_on_postgres(const request *asked)
 	bool installs = strcmp(asked->command->name, "install") == 0;
 	call me = {0};
 	PGconn *connection;
-	PGresult *versions;
+	PGresult *versions = NULL;
 	int code;
 
 	check_postgres_url(asked);
@@ -343,7 +366,8 @@ run_on_postgres(const request *asked)
 	else
 		prepare(&me, asked);
 	connection = connect_postgres(asked);
-	versions = PQstatus(connection) == CONNECTION_OK ? PQexec(connection, versions_sql) : NULL;
+	if (PQstatus(connection) == CONNECTION_OK)
+		versions = PQexec(connection, versions_sql);
 	code = check(asked, connection, versions);
 	if (code == EXIT_DONE && installs)
 		code = install(asked, connection, text_at(versions, 0, "schema"),

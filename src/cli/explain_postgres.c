@@ -44,9 +44,13 @@ width_of(const char *text)
 static int
 read_cell(const PGresult *result, int row, int column, char *cell)
 {
-	const char *text = row == HEADING ? PQfname(result, column) : PQgetvalue(result, row, column);
+	const char *text = PQfname(result, column);
 
-	return width_of(printable(text[0] != '\0' ? text : "-", cell, CELL_SIZE));
+	if (row != HEADING)
+		text = PQgetvalue(result, row, column);
+	if (text[0] == '\0')
+		text = "-";
+	return width_of(printable(text, cell, CELL_SIZE));
 }
 
 static bool

@@ -11,6 +11,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <getopt.h>
+#include <jansson.h>
 #include <limits.h>
 #include <unistd.h>
 
@@ -20,7 +21,9 @@
 static int
 finish(const request *asked, const ruststream *db, ruststream_code code)
 {
-	return code == RUSTSTREAM_OK ? EXIT_DONE : show_error(asked, db);
+	if (code != RUSTSTREAM_OK)
+		return show_error(asked, db);
+	return EXIT_DONE;
 }
 
 static int
@@ -85,7 +88,7 @@ run_subscribe(const request *asked, ruststream *db)
 {
 	ruststream_subscription subscription = {
 		.name = asked->words[0],
-		.queue = asked->word_count > 1 ? asked->words[1] : NULL,
+		.queue = optional_word(asked, 1),
 		.handler = option_value(asked, "handler"),
 		.group_name = option_value(asked, "group"),
 		.program = option_program(asked),
@@ -143,7 +146,7 @@ static const option_text subscribe_options[] = {
 static int
 run_redrive(const request *asked, ruststream *db)
 {
-	const char *id = asked->word_count > 1 ? asked->words[1] : NULL;
+	const char *id = optional_word(asked, 1);
 	int64_t moved;
 
 	if (ruststream_redrive(db, asked->words[0], id, &moved) != RUSTSTREAM_OK)
@@ -181,6 +184,21 @@ static const option_text publish_options[] = {
 	{"headers", "JSON", "an object of strings"},
 	{"partition-key", "KEY", "rows with the same key are processed one at a time"},
 	{NULL, NULL, NULL}};
+
+static int
+run_status(const request *asked, ruststream *db)
+{
+	const char *name = optional_word(asked, 0);
+	status_output output = {.asked = asked};
+
+	if (ruststream_each_status(db, name, show_status_row, &output) != RUSTSTREAM_OK)
+	{
+		json_decref(output.rows);
+		return show_error(asked, db);
+	}
+	end_status(&output);
+	return EXIT_DONE;
+}
 
 static const option_text work_options[] = {
 	{"drain", NULL, "exit when no row is due"},
@@ -257,7 +275,7 @@ static const command commands[] = {
 	 "publish sqlite:app.db email '{\"to\": \"ada@example.org\"}' --delay 5m", publish_options,
 	 .run = run_publish},
 	{"status", "[NAME]", 0, 1, "show each subscription: state, depth, counts, last error",
-	 "status sqlite:app.db", no_options, .run = show_status},
+	 "status sqlite:app.db", no_options, .run = run_status},
 	{"why", "TABLE ID", 2, 2, "say why a task waits, and what to do about it",
 	 "why sqlite:app.db email 42", no_options, .run = run_why, .connects = true},
 	{"explain", "[VIEW]", 0, 1, "estimate the cost of deriving a view, or each materialized view",
@@ -299,17 +317,19 @@ print_help(void)
 static void
 print_command_help(const command *one)
 {
-	printf("Usage: ruststream %s URL%s%s [OPTION ..]\n\n%c%s.\n", one->name,
-		   one->words[0] != '\0' ? " " : "", one->words, toupper((unsigned char) one->help[0]),
-		   one->help + 1);
+	printf("Usage: ruststream %s URL", one->name);
+	if (one->words[0] != '\0')
+		printf(" %s", one->words);
+	printf(" [OPTION ..]\n\n%c%s.\n", toupper((unsigned char) one->help[0]), one->help + 1);
 	printf("\nOptions:\n");
 	for (const option_text *option = one->options; option->name != NULL; option++)
 	{
 		char text[64];
 
-		(void) snprintf(text, sizeof(text), "--%s%s%s", option->name,
-						option->argument != NULL ? " " : "",
-						option->argument != NULL ? option->argument : "");
+		if (option->argument == NULL)
+			(void) snprintf(text, sizeof(text), "--%s", option->name);
+		else
+			(void) snprintf(text, sizeof(text), "--%s %s", option->name, option->argument);
 		printf("  %-26s %s\n", text, option->help);
 	}
 	printf("  %-26s %s\n", "--json", "print results and errors as JSON");
@@ -351,10 +371,14 @@ hide_password(char *url)
 {
 	const char *at = strrchr(url, '@');
 	char *slashes = strstr(url, "://");
-	char *colon = slashes != NULL && at != NULL ? strchr(slashes + 3, ':') : NULL;
 
-	for (; colon != NULL && colon + 1 < at; colon++)
-		colon[1] = 'x';
+	if (slashes != NULL && at != NULL)
+	{
+		char *colon = strchr(slashes + strlen("://"), ':');
+
+		if (colon != NULL && colon < at)
+			memset(colon + 1, 'x', (size_t) (at - colon - 1));
+	}
 	/* libpq also accepts it as a parameter. */
 	while ((url = strstr(url, "password=")) != NULL)
 	{
@@ -368,8 +392,10 @@ static const char *
 resolve_url(const request *asked, char *given)
 {
 	static char url[2 * PATH_MAX];
-	const char *text = strcmp(given, "-") == 0 ? getenv("RUSTSTREAM_URL") : given;
+	const char *text = given;
 
+	if (strcmp(given, "-") == 0)
+		text = getenv("RUSTSTREAM_URL");
 	if (given[0] == '@')
 	{
 		FILE *file = fopen(given + 1, "r");
@@ -390,6 +416,8 @@ resolve_url(const request *asked, char *given)
 
 /* The result of getopt_long for --json, which has no short option. */
 #define JSON 999
+/* Its result for the first option of a command.  The other options follow. */
+#define FIRST_OPTION 1000
 
 /* Read the words and options after the command.  Return false if they ask for its help. */
 static bool
@@ -401,10 +429,12 @@ parse(request *asked, int argc, char **argv)
 
 	for (; asked->command->options[count].name != NULL; count++)
 	{
-		known[count].name = asked->command->options[count].name;
-		known[count].has_arg =
-			asked->command->options[count].argument != NULL ? required_argument : no_argument;
-		known[count].val = 1000 + count;
+		const option_text *option = &asked->command->options[count];
+
+		assert(count + 1 < MAX_OPTIONS); /* "known" also needs --json, --help and its end */
+		known[count] = (struct option){option->name, no_argument, NULL, FIRST_OPTION + count};
+		if (option->argument != NULL)
+			known[count].has_arg = required_argument;
 	}
 	known[count++] = (struct option){"json", no_argument, NULL, JSON};
 	known[count] = (struct option){"help", no_argument, NULL, 'h'};
@@ -412,8 +442,8 @@ parse(request *asked, int argc, char **argv)
 	opterr = 0;
 	while ((found = getopt_long(argc, argv, ":h", known, NULL)) != -1)
 	{
-		if (found >= 1000)
-			asked->values[found - 1000] = optarg != NULL ? optarg : "";
+		if (found >= FIRST_OPTION)
+			asked->values[found - FIRST_OPTION] = optarg != NULL ? optarg : "";
 		else if (found == JSON)
 			asked->json = true;
 		else if (found == 'h')
@@ -421,9 +451,10 @@ parse(request *asked, int argc, char **argv)
 		/* If several letters follow one dash, getopt_long has not finished this word. */
 		else if (optopt > ' ' && optopt < JSON && optopt != 'h')
 			complain(asked, "unknown option -%c", optopt);
+		else if (found == ':')
+			complain(asked, "%s needs an argument", argv[optind - 1]);
 		else
-			complain(asked, found == ':' ? "%s needs an argument" : "unknown option %s",
-					 argv[optind - 1]);
+			complain(asked, "unknown option %s", argv[optind - 1]);
 	}
 	if (optind == argc)
 		complain(asked, "%s needs a database's URL", asked->command->name);
@@ -509,10 +540,12 @@ main(int argc, char **argv)
 		printf("ruststream %s (%s)\n", ruststream_version(), RS_ENGINES);
 	else if (is_help && argc == 2)
 		print_help();
+	else if (is_help)
+		print_command_help(find_command(&asked, argv[2]));
 	else
 	{
-		asked.command = find_command(&asked, is_help ? argv[2] : name);
-		if (is_help || !parse(&asked, argc - 1, argv + 1))
+		asked.command = find_command(&asked, name);
+		if (!parse(&asked, argc - 1, argv + 1))
 			print_command_help(asked.command);
 		else
 			result = run(&asked);

@@ -10,6 +10,14 @@
 #include <errno.h>
 
 const char *
+optional_word(const request *asked, int n)
+{
+	if (n >= asked->word_count)
+		return NULL;
+	return asked->words[n];
+}
+
+const char *
 option_value(const request *asked, const char *name)
 {
 	const option_text *options = asked->command->options;
@@ -93,13 +101,19 @@ const char *
 read_payload(const request *asked, size_t *length)
 {
 	static char *text; /* lasts until the program ends */
+	const char *word = optional_word(asked, 1);
 	FILE *copy;
 	char buffer[65536];
 	size_t got;
 
-	*length = asked->word_count > 1 ? strlen(asked->words[1]) : 0;
-	if (asked->word_count < 2 || strcmp(asked->words[1], "-") != 0)
-		return asked->word_count > 1 ? asked->words[1] : NULL;
+	*length = 0;
+	if (word == NULL)
+		return NULL;
+	if (strcmp(word, "-") != 0)
+	{
+		*length = strlen(word);
+		return word;
+	}
 	copy = open_memstream(&text, length);
 	do
 		got = fread(buffer, 1, sizeof(buffer), stdin);

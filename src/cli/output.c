@@ -18,29 +18,41 @@
 int
 exit_code(ruststream_code code)
 {
-	static const int codes[RUSTSTREAM_SYSTEM + 1] = {
-		[RUSTSTREAM_MISUSE] = EXIT_USAGE,
-		[RUSTSTREAM_NOT_FOUND] = EXIT_NOT_FOUND,
-		[RUSTSTREAM_REFUSED] = EXIT_REFUSED,
-		[RUSTSTREAM_UNAVAILABLE] = EXIT_NO_DATABASE,
-		[RUSTSTREAM_NOT_INSTALLED] = EXIT_NO_DATABASE,
-		[RUSTSTREAM_BUSY] = EXIT_STILL_BUSY,
-	};
-
-	return code == RUSTSTREAM_OK ? EXIT_DONE : codes[code] != 0 ? codes[code] : EXIT_FAILED;
+	switch (code)
+	{
+		case RUSTSTREAM_OK:
+			return EXIT_DONE;
+		case RUSTSTREAM_MISUSE:
+			return EXIT_USAGE;
+		case RUSTSTREAM_NOT_FOUND:
+			return EXIT_NOT_FOUND;
+		case RUSTSTREAM_REFUSED:
+			return EXIT_REFUSED;
+		case RUSTSTREAM_UNAVAILABLE:
+		case RUSTSTREAM_NOT_INSTALLED:
+			return EXIT_NO_DATABASE;
+		case RUSTSTREAM_BUSY:
+			return EXIT_STILL_BUSY;
+		default:
+			return EXIT_FAILED;
+	}
 }
 
 /* Return a JSON string for a text, even if it is not valid UTF-8.  NULL gives null. */
 static json_t *
 text_value(const char *text)
 {
-	size_t length = text != NULL ? strlen(text) : 0;
-	json_t *value = text != NULL ? json_stringn(text, length) : json_null();
+	if (text == NULL)
+		return json_null();
+	/* A truncated text may end inside a character, so try it without up to three bytes. */
+	for (size_t cut = 0; cut <= 3 && cut <= strlen(text); cut++)
+	{
+		json_t *value = json_stringn(text, strlen(text) - cut);
 
-	/* A truncated text may end inside a character. */
-	for (int i = 0; i < 3 && value == NULL && length > 0; i++)
-		value = json_stringn(text, --length);
-	return value != NULL ? value : json_string("(not UTF-8)");
+		if (value != NULL)
+			return value;
+	}
+	return json_string("(not UTF-8)");
 }
 
 const char *
@@ -69,7 +81,7 @@ printable(const char *text, char *shown, size_t size)
 static void
 print_json(FILE *to, json_t *value)
 {
-	char *text = value != NULL ? json_dumps(value, JSON_COMPACT | JSON_ENCODE_ANY) : NULL;
+	char *text = json_dumps(value, JSON_COMPACT | JSON_ENCODE_ANY);
 
 	fprintf(to, "%s\n", text != NULL ? text : "null");
 	free(text);
@@ -96,12 +108,12 @@ print_error(const request *asked, int code, const char *message, const char *hin
 int
 show_error(const request *asked, const ruststream *db)
 {
-	int code = exit_code(db != NULL ? ruststream_error(db) : RUSTSTREAM_NO_MEMORY);
+	int code;
 
-	if (db != NULL)
-		print_error(asked, code, ruststream_message(db), ruststream_hint(db), ruststream_state(db));
-	else
-		print_error(asked, code, "out of memory", "", "");
+	if (db == NULL)
+		return fail_with(asked, EXIT_FAILED, "out of memory");
+	code = exit_code(ruststream_error(db));
+	print_error(asked, code, ruststream_message(db), ruststream_hint(db), ruststream_state(db));
 	return code;
 }
 
@@ -123,14 +135,13 @@ complain(const request *asked, const char *format, ...)
 {
 	va_list arguments;
 	char message[1024];
-	char hint[128];
+	char hint[128] = "Try: ruststream help";
 
 	va_start(arguments, format);
 	(void) vsnprintf(message, sizeof(message), format, arguments);
 	va_end(arguments);
-	(void) snprintf(hint, sizeof(hint), "Try: ruststream help%s%s",
-					asked->command != NULL ? " " : "",
-					asked->command != NULL ? asked->command->name : "");
+	if (asked->command != NULL)
+		(void) snprintf(hint, sizeof(hint), "Try: ruststream help %s", asked->command->name);
 	print_error(asked, EXIT_USAGE, message, hint, "");
 	_Exit(EXIT_USAGE);
 }
@@ -184,10 +195,12 @@ show_counts(const request *asked, int64_t delivered, int64_t failed)
 
 /* ----------------------------------------------------------------- status */
 
-static json_t *
-count_value(int64_t count)
+json_t *
+count_json(int64_t count)
 {
-	return count >= 0 ? json_integer((json_int_t) count) : json_null();
+	if (count < 0)
+		return json_null();
+	return json_integer((json_int_t) count);
 }
 
 static void
@@ -201,10 +214,10 @@ add_row(json_t *rows, const ruststream_status *row)
 	json_object_set_new(object, "explanation", text_value(row->explanation));
 	json_object_set_new(object, "workers", json_integer((json_int_t) row->workers));
 	json_object_set_new(object, "workers_wanted", json_integer((json_int_t) row->workers_wanted));
-	json_object_set_new(object, "ready", count_value(row->ready));
-	json_object_set_new(object, "waiting", count_value(row->waiting));
-	json_object_set_new(object, "running", count_value(row->running));
-	json_object_set_new(object, "dead", count_value(row->dead));
+	json_object_set_new(object, "ready", count_json(row->ready));
+	json_object_set_new(object, "waiting", count_json(row->waiting));
+	json_object_set_new(object, "running", count_json(row->running));
+	json_object_set_new(object, "dead", count_json(row->dead));
 	json_object_set_new(object, "capped", json_boolean(row->capped));
 	json_object_set_new(object, "oldest", text_value(row->oldest));
 	json_object_set_new(object, "delivered", json_integer((json_int_t) row->delivered));
@@ -239,8 +252,10 @@ print_row(const ruststream_status *row, bool is_first)
 	print_count(row->waiting);
 	print_count(row->running);
 	print_count(row->dead);
-	printf("%10lld%9lld%s\n", (long long) row->delivered, (long long) row->failed,
-		   row->capped ? "  (counted up to 10,000)" : "");
+	printf("%10lld%9lld", (long long) row->delivered, (long long) row->failed);
+	if (row->capped)
+		printf("  (counted up to 10,000)");
+	putchar('\n');
 	if (row->explanation != NULL)
 		printf("    %s\n", printable(row->explanation, shown, sizeof(shown)));
 	if (row->last_error != NULL)
@@ -265,23 +280,10 @@ show_status_row(void *arg, const ruststream_status *row)
 void
 end_status(status_output *output)
 {
-	if (output->asked->json)
-		print_json(stdout, output->count > 0 ? output->rows : json_array());
+	if (output->asked->json && output->count == 0)
+		printf("[]\n");
+	else if (output->asked->json)
+		print_json(stdout, output->rows);
 	else if (output->count == 0)
 		printf("no subscriptions\n");
-}
-
-int
-show_status(const request *asked, ruststream *db)
-{
-	const char *name = asked->word_count > 0 ? asked->words[0] : NULL;
-	status_output output = {.asked = asked};
-
-	if (ruststream_look(db, name, show_status_row, &output) != RUSTSTREAM_OK)
-	{
-		json_decref(output.rows);
-		return show_error(asked, db);
-	}
-	end_status(&output);
-	return EXIT_DONE;
 }

@@ -20,7 +20,7 @@
 
 #define DEFAULT_GRACE 30000
 /* The time for workers to end after an interrupt.  It covers killing programs, and lock waits. */
-#define LEAVE_SECONDS 30
+#define EXIT_SECONDS 30
 /* A worker's thread reports to the main thread that it has finished. */
 #define SIGNAL_DONE SIGUSR1
 
@@ -67,6 +67,7 @@ work_once(work_thread *me)
 {
 	ruststream *db;
 	ruststream_worker *worker = NULL;
+	ruststream_run how = option_flag(me->asked, "drain") ? RUSTSTREAM_DRAIN : RUSTSTREAM_FOREVER;
 	ruststream_code code;
 
 #ifdef RS_WITH_POSTGRES
@@ -83,8 +84,7 @@ work_once(work_thread *me)
 		code = ruststream_worker_open(db, me->name, NULL, NULL, &worker);
 	set_worker(me, worker);
 	if (code == RUSTSTREAM_OK && stage == STAGE_RUNNING)
-		code = ruststream_worker_run(worker, option_flag(me->asked, "drain") ? RUSTSTREAM_DRAIN
-																			 : RUSTSTREAM_FOREVER);
+		code = ruststream_worker_run(worker, how);
 	if (code != RUSTSTREAM_OK && is_new_problem(me, ruststream_message(db)))
 		(void) show_error(me->asked, db);
 	set_worker(me, NULL);
@@ -142,10 +142,12 @@ add_subscription(void *arg, const char *name, int workers)
 
 	for (int i = 0; i < asked->word_count; i++)
 		is_named |= strcmp(asked->words[i], name) == 0;
+	if (workers == 0 && option_flag(asked, "drain"))
+		workers = 1;
 	if (is_named)
-		add_threads(asked, name, workers > 0 ? workers : 1);
+		add_threads(asked, name, MAX(workers, 1));
 	else if (asked->word_count == 0)
-		add_threads(asked, name, workers == 0 && option_flag(asked, "drain") ? 1 : workers);
+		add_threads(asked, name, workers);
 }
 
 /* Read from our tables which subscriptions need workers.  Return an exit code. */
@@ -186,7 +188,8 @@ choose_from_arguments(const request *asked)
 	int64_t workers = option_number(asked, "workers", 1, 64, 1);
 	int result = EXIT_DONE;
 
-	for (int i = 0; (i == 0 || i < asked->word_count) && result == EXIT_DONE; i++)
+	/* Without names, one set of threads serves all subscriptions. */
+	for (int i = 0; i < MAX(asked->word_count, 1) && result == EXIT_DONE; i++)
 	{
 		add_threads(asked, asked->word_count > 0 ? asked->words[i] : "", workers);
 #ifdef RS_WITH_POSTGRES
@@ -211,6 +214,7 @@ static void
 set_stage(work_stage next)
 {
 	pthread_mutex_lock(&mutex);
+	assert(next > stage);
 	stage = next;
 	for (work_thread *one = threads; one != NULL; one = one->next)
 	{
@@ -298,7 +302,7 @@ supervise_workers(const request *asked, const sigset_t *signals, int64_t grace)
 		return;
 
 	/* Exit from a signal handler, because set_stage can hang if a server does not answer. */
-	(void) alarm(LEAVE_SECONDS);
+	(void) alarm(EXIT_SECONDS);
 	for (int number = 1; number < NSIG; number++)
 	{
 		if (sigismember(signals, number) == 1)
@@ -387,8 +391,11 @@ become_init(void)
 			(void) kill(workers, caught);
 		while ((ended = waitpid(-1, &status, WNOHANG)) > 0)
 		{
-			if (ended == workers)
-				_exit(WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status));
+			if (ended != workers)
+				continue;
+			if (WIFEXITED(status))
+				_exit(WEXITSTATUS(status));
+			_exit(128 + WTERMSIG(status));
 		}
 	}
 }
@@ -403,7 +410,10 @@ run_work(const request *asked, ruststream *db)
 	/* Some service managers start us with SIGCHLD ignored, which loses children's exit status. */
 	(void) signal(SIGCHLD, SIG_DFL);
 	become_init();
-	result = is_postgres(asked) ? choose_from_arguments(asked) : choose_from_tables(asked);
+	if (is_postgres(asked))
+		result = choose_from_arguments(asked);
+	else
+		result = choose_from_tables(asked);
 	if (result != EXIT_DONE)
 		return result;
 	if (threads != NULL)

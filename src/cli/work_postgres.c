@@ -40,6 +40,10 @@
 /* SQLSTATEs. */
 #define READ_ONLY "25006"
 #define UNTRANSLATABLE "22P05"
+#define INVALID_TRANSACTION_STATE "25000"
+#define DEADLOCK "40P01"
+#define UNDEFINED_TABLE "42P01"
+#define QUERY_CANCELED "57014"
 
 #define PARAMETERS(...) ((const char *const[]){__VA_ARGS__, NULL})
 
@@ -141,6 +145,7 @@ static bool
 run(worker *me, const char *sql, const char *const *parameters)
 {
 	int count = 0;
+	bool is_sent;
 	PGresult *next;
 
 	while (parameters != NULL && parameters[count] != NULL)
@@ -149,16 +154,20 @@ run(worker *me, const char *sql, const char *const *parameters)
 		dprintf(STDOUT_FILENO, "%s\n", sql);
 	PQclear(me->result);
 	me->result = NULL;
-	if (count == 0
-			? !PQsendQuery(me->connection, sql)
-			: !PQsendQueryParams(me->connection, sql, count, NULL, parameters, NULL, NULL, 0))
+	if (count == 0)
+		is_sent = PQsendQuery(me->connection, sql);
+	else
+		is_sent = PQsendQueryParams(me->connection, sql, count, NULL, parameters, NULL, NULL, 0);
+	if (!is_sent)
 		return store_error(me);
 	while ((next = await_result(me)) != NULL)
 	{
 		PQclear(me->result);
 		me->result = next;
 	}
-	return PQresultStatus(me->result) != PGRES_FATAL_ERROR || store_error(me);
+	if (PQresultStatus(me->result) != PGRES_FATAL_ERROR)
+		return true;
+	return store_error(me);
 }
 
 /* Return the last result, which the caller must clear. */
@@ -221,10 +230,22 @@ open_session(worker *me)
 	(void) PQsetNoticeReceiver(me->connection, print_notice, me);
 	if (run(me, "SELECT FROM ruststream.subscriptions LIMIT 0", NULL))
 		return true;
-	if (has_state(me, "42P01"))
+	if (has_state(me, UNDEFINED_TABLE))
 		rs_error_set(&me->error, RUSTSTREAM_NOT_INSTALLED, "", NOT_INSTALLED_HINT, NOT_INSTALLED);
 	return false;
 }
+
+/* The columns of the query in load(). */
+enum
+{
+	HANDLER,
+	QUEUE,
+	MAX_ATTEMPTS,
+	ON_DECODE_ERROR,
+	LEASE,
+	RETRY_AFTER_COLUMN,
+	MAX_RETRY_DELAY
+};
 
 static int64_t
 time_setting(const worker *me, int column)
@@ -251,24 +272,24 @@ load(worker *me, const char *name)
 							"Connect as its owner, or create it with ruststream.subscribe.",
 							"there is no subscription \"%s\"", name);
 	/* A view has no handler either, but it has no queue from which to claim. */
-	is_claimed = PQgetisnull(me->result, 0, 0) && !PQgetisnull(me->result, 0, 1);
+	is_claimed = PQgetisnull(me->result, 0, HANDLER) && !PQgetisnull(me->result, 0, QUEUE);
 	if (is_claimed == (me->program == NULL))
 		return rs_error_set(
 			&me->error, RUSTSTREAM_REFUSED, "",
 			"Use --exec or --url for subscriptions with handler => NULL, and for no others.",
 			"subscription \"%s\" %s", name,
 			me->program == NULL ? "has no handler" : "already has a handler");
-	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, 5))
+	if (rs_is_http(me->program) && PQgetisnull(me->result, 0, RETRY_AFTER_COLUMN))
 		return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "",
 							"Attach the queue with a retry_after_column.", RS_HTTP_NEEDS_DELAY);
 	PQclear(me->settings);
 	me->settings = keep_result(me);
 	me->loaded_at = rs_monotonic();
-	me->queue = PQgetvalue(me->settings, 0, 1);
-	me->max_attempts = atoll(PQgetvalue(me->settings, 0, 2));
-	(void) rs_outcome_find(PQgetvalue(me->settings, 0, 3), &me->on_decode_error);
-	me->lease = time_setting(me, 4);
-	me->max_retry_delay = time_setting(me, 6);
+	me->queue = PQgetvalue(me->settings, 0, QUEUE);
+	me->max_attempts = atoll(PQgetvalue(me->settings, 0, MAX_ATTEMPTS));
+	(void) rs_outcome_find(PQgetvalue(me->settings, 0, ON_DECODE_ERROR), &me->on_decode_error);
+	me->lease = time_setting(me, LEASE);
+	me->max_retry_delay = time_setting(me, MAX_RETRY_DELAY);
 	return me->program == NULL || rs_program_check(me->program, &me->error);
 }
 
@@ -321,11 +342,14 @@ drain(worker *me, const char *name)
 static bool
 serve_functions(worker *me, const char *name)
 {
-	const char *call = "CALL ruststream.work('1 s', $1)";
+	const char *call;
 
-	if (name == NULL)
-		call = me->thread->serves_schedules ? "CALL ruststream.work('1 s', schedules => true)"
-											: "CALL ruststream.work('1 s', schedules => false)";
+	if (name != NULL)
+		call = "CALL ruststream.work('1 s', $1)";
+	else if (me->thread->serves_schedules)
+		call = "CALL ruststream.work('1 s', schedules => true)";
+	else
+		call = "CALL ruststream.work('1 s', schedules => false)";
 	while (stage == STAGE_RUNNING)
 	{
 		json_decref(me->problems[1]);
@@ -366,6 +390,12 @@ drain_all(worker *me)
 
 /* ------------------------------------------------------ programs and URLs */
 
+static bool
+is_leased(const task *one)
+{
+	return one->lease[0] != '\0';
+}
+
 /* Begin a transaction, which may stay open as long as a program runs. */
 static bool
 begin(worker *me)
@@ -382,7 +412,7 @@ claim(worker *me)
 {
 	char limit[24];
 
-	(void) snprintf(limit, sizeof(limit), "%d", me->batch_size > 0 ? (int) me->batch_size : 1);
+	(void) snprintf(limit, sizeof(limit), "%d", (int) MAX(me->batch_size, 1));
 	me->count = 0;
 	if (!begin(me) ||
 		!run(me,
@@ -412,10 +442,11 @@ claim(worker *me)
 	}
 	if (me->tasks == NULL || me->arena.is_exhausted)
 		return rs_out_of_memory(&me->error);
-	if (me->count == 0 || me->tasks[0].lease[0] != '\0')
+	if (me->count == 0 || is_leased(&me->tasks[0]))
 		return run(me, "COMMIT", NULL);
-	return !rs_is_http(me->program) ||
-		   rs_error_set(&me->error, RUSTSTREAM_REFUSED, "", "Use a queue with form => 'lease'.",
+	if (!rs_is_http(me->program))
+		return true;
+	return rs_error_set(&me->error, RUSTSTREAM_REFUSED, "", "Use a queue with form => 'lease'.",
 						RS_HTTP_NEEDS_NO_TRANSACTION);
 }
 
@@ -426,20 +457,30 @@ claim(worker *me)
 static bool
 run_for_task(worker *me, const task *one, const char *sql, const char *const *parameters)
 {
-	bool is_leased = one->lease[0] != '\0';
+	const char *commit = "RELEASE task";
+	const char *rollback = "ROLLBACK TO task; RELEASE task";
 	bool is_done;
 	PGresult *result;
 
-	if (is_leased && PQstatus(me->connection) != CONNECTION_OK)
-		PQreset(me->connection);
-	is_done = (is_leased ? begin(me) : run(me, "SAVEPOINT task", NULL)) && run(me, sql, parameters);
+	if (is_leased(one))
+	{
+		commit = "COMMIT";
+		rollback = "ROLLBACK";
+		if (PQstatus(me->connection) != CONNECTION_OK)
+			PQreset(me->connection);
+		is_done = begin(me);
+	}
+	else
+		is_done = run(me, "SAVEPOINT task", NULL);
+	if (is_done)
+		is_done = run(me, sql, parameters);
 	result = keep_result(me);
 	if (is_done)
-		is_done = run(me, is_leased ? "COMMIT" : "RELEASE task", NULL);
-	else if (is_leased && has_state(me, READ_ONLY))
+		is_done = run(me, commit, NULL);
+	else if (is_leased(one) && has_state(me, READ_ONLY))
 		PQreset(me->connection);
 	else if (PQstatus(me->connection) == CONNECTION_OK)
-		(void) run(me, is_leased ? "ROLLBACK" : "ROLLBACK TO task; RELEASE task", NULL);
+		(void) run(me, rollback, NULL);
 	PQclear(me->result);
 	me->result = result;
 	return is_done;
@@ -449,8 +490,9 @@ run_for_task(worker *me, const task *one, const char *sql, const char *const *pa
 static void
 extend_leases(worker *me, int first)
 {
+	assert(first < me->count);
 	/* Extend four times per lease period, so that one or two failures do no harm. */
-	if (me->tasks[first].lease[0] == '\0' || rs_monotonic() - me->extended_at < me->lease / 4)
+	if (!is_leased(&me->tasks[first]) || rs_monotonic() - me->extended_at < me->lease / 4)
 		return;
 	for (task *one = &me->tasks[first]; one < &me->tasks[me->count]; one++)
 	{
@@ -482,14 +524,30 @@ watch_handler(void *arg)
 	return stage == STAGE_INTERRUPTED || is_timed_out(arg);
 }
 
+/* Return the word that ruststream.settle takes for an answer. */
+static const char *
+action_of(const worker *me, const rs_answer *answer)
+{
+	if (answer->undecodable)
+		return rs_outcome_word(me->on_decode_error);
+	if (answer->failed)
+		return "failed";
+	return rs_outcome_word(answer->outcome);
+}
+
+/* Return true if a failed settlement may succeed later.  Only a lease outlives its connection. */
+static bool
+is_transient(const worker *me, const task *one)
+{
+	return has_state(me, DEADLOCK) || (me->error.code == RUSTSTREAM_UNAVAILABLE && is_leased(one));
+}
+
 /* Write a task's answer.  Retry after a lost connection, so the handler need not run again. */
 static bool
 write_answer(worker *me, task *one)
 {
 	rs_answer *answer = &one->answer;
-	const char *action = answer->undecodable ? rs_outcome_word(me->on_decode_error)
-						 : answer->failed    ? "failed"
-											 : rs_outcome_word(answer->outcome);
+	const char *action = action_of(me, answer);
 	char delay[32];
 
 	(void) snprintf(delay, sizeof(delay), "%lld us", (long long) answer->delay);
@@ -507,9 +565,7 @@ write_answer(worker *me, task *one)
 		/* The database's encoding may lack a character of the reason. */
 		if (has_state(me, UNTRANSLATABLE) && rs_make_ascii(answer->reason))
 			continue;
-		if (tries >= SETTLE_TRIES || stage == STAGE_INTERRUPTED ||
-			!(has_state(me, "40P01") ||
-			  (me->error.code == RUSTSTREAM_UNAVAILABLE && one->lease[0] != '\0')))
+		if (tries >= SETTLE_TRIES || stage == STAGE_INTERRUPTED || !is_transient(me, one))
 			return false;
 		if (tries > 1)
 			(void) sleep(1);
@@ -549,7 +605,7 @@ settle(worker *me, task *one)
 		report(me, one, "could not be settled", me->error.message);
 	else if (is_settled && one->answer.failed && rs_may_log(me->log_limit, &notices))
 		report(me, one, "failed", one->answer.reason);
-	return is_settled || (one->lease[0] != '\0' && me->error.code == RUSTSTREAM_DATABASE);
+	return is_settled || (is_leased(one) && me->error.code == RUSTSTREAM_DATABASE);
 }
 
 /*
@@ -561,8 +617,7 @@ static void
 release(worker *me, task *one)
 {
 	one->answer = (rs_answer){.outcome = RS_OUTCOME_RETRY};
-	if (one->lease[0] != '\0' &&
-		(me->max_attempts == 0 || one->delivery.attempt < me->max_attempts))
+	if (is_leased(one) && (me->max_attempts == 0 || one->delivery.attempt < me->max_attempts))
 		(void) write_answer(me, one);
 	report(me, one, "was released", "the worker stops");
 }
@@ -591,12 +646,17 @@ may_be_json(const char *text)
 static bool
 is_refused_json(worker *me, const task *one, const char *value)
 {
-	json_t *string = value[0] == '"' ? json_loads(value, JSON_DECODE_ANY, NULL) : NULL;
-	const char *text = json_string_value(string);
-	bool result = text != NULL && may_be_json(text) &&
-				  run_for_task(me, one, "SELECT $1::pg_catalog.json", PARAMETERS(text)) &&
-				  !run_for_task(me, one, "SELECT $1::pg_catalog.jsonb", PARAMETERS(text));
+	json_t *string;
+	const char *text;
+	bool result = false;
 
+	if (value[0] != '"')
+		return false;
+	string = json_loads(value, JSON_DECODE_ANY, NULL);
+	text = json_string_value(string);
+	if (text != NULL && may_be_json(text) &&
+		run_for_task(me, one, "SELECT $1::pg_catalog.json", PARAMETERS(text)))
+		result = !run_for_task(me, one, "SELECT $1::pg_catalog.jsonb", PARAMETERS(text));
 	json_decref(string);
 	return result;
 }
@@ -676,6 +736,7 @@ deliver(worker *me)
 {
 	bool must_undo = false; /* only the row lock form uses it */
 
+	assert(me->count > 0);
 	if (!call_handler(me))
 		return false;
 	for (int i = 0; i < me->count; i++)
@@ -689,7 +750,11 @@ deliver(worker *me)
 		else if (!settle(me, one))
 			return false;
 	}
-	return me->tasks[0].lease[0] != '\0' || run(me, must_undo ? "ROLLBACK" : "COMMIT", NULL);
+	if (is_leased(&me->tasks[0]))
+		return true;
+	if (must_undo)
+		return run(me, "ROLLBACK", NULL);
+	return run(me, "COMMIT", NULL);
 }
 
 static bool
@@ -700,13 +765,20 @@ serve_program(worker *me, const char *name)
 		return rs_out_of_memory(&me->error);
 	while (stage == STAGE_RUNNING && !rs_delay_cycle_found(&me->delays))
 	{
+		bool is_done;
+
 		rs_log_omitted(me->log_limit, &notices);
-		if ((rs_monotonic() - me->loaded_at > RS_SECOND && !load(me, name)) || !claim(me))
+		if (rs_monotonic() - me->loaded_at > RS_SECOND && !load(me, name))
 			return false;
-		if (me->count == 0 && me->drains)
+		if (!claim(me))
+			return false;
+		if (me->count > 0)
+			is_done = deliver(me);
+		else if (me->drains)
 			break;
-		if (me->count == 0 ? !run(me, "CALL ruststream.wait($1, '1 s')", PARAMETERS(name))
-						   : !deliver(me))
+		else
+			is_done = run(me, "CALL ruststream.wait($1, '1 s')", PARAMETERS(name));
+		if (!is_done)
 			return false;
 		me->thread->problem[0] = '\0';
 	}
@@ -748,26 +820,40 @@ read_options(worker *me, const request *asked)
 		complain(asked, "--batch-size and --timeout need --exec or --url");
 }
 
+/* Deliver for a subscription, or for all if name is NULL, as the options say. */
+static bool
+serve(worker *me, const char *name)
+{
+	if (me->program != NULL)
+	{
+		assert(name != NULL); /* read_options requires it */
+		return serve_program(me, name);
+	}
+	if (!me->drains)
+		return serve_functions(me, name);
+	if (name != NULL)
+		return drain(me, name);
+	return drain_all(me);
+}
+
 int
 work_postgres(work_thread *thread, bool only_checks)
 {
 	worker me = {.thread = thread, .drains = option_flag(thread->asked, "drain")};
-	const char *name = thread->name;
+	const char *name = thread->asked->word_count > 0 ? thread->name : NULL;
 	int result = EXIT_DONE;
-	bool is_named = thread->asked->word_count > 0;
 	bool is_done;
 
 	read_options(&me, thread->asked);
-	is_done = open_session(&me) && (!is_named || load(&me, name));
+	is_done = open_session(&me);
+	if (is_done && name != NULL)
+		is_done = load(&me, name);
 	if (is_done && !only_checks)
-		is_done = me.program != NULL ? serve_program(&me, name)
-				  : !me.drains       ? serve_functions(&me, is_named ? name : NULL)
-				  : is_named         ? drain(&me, name)
-									 : drain_all(&me);
-	if (!is_done && !(stage == STAGE_INTERRUPTED && has_state(&me, "57014")))
+		is_done = serve(&me, name);
+	if (!is_done && !(stage == STAGE_INTERRUPTED && has_state(&me, QUERY_CANCELED)))
 	{
 		/* Replace the server's hint, because this command always claims at READ COMMITTED. */
-		if (me.program != NULL && has_state(&me, "25000"))
+		if (me.program != NULL && has_state(&me, INVALID_TRANSACTION_STATE))
 			strcpy(me.error.hint, "Use leases, or attach the queue without an isolation.");
 		result = exit_code(me.error.code);
 		if (is_new_problem(thread, me.error.message))

@@ -330,8 +330,9 @@ typedef void (*ruststream_status_callback)(void *arg, const ruststream_status *s
  * cannot work has the state "broken".  The callback must not use the handle.
  * RUSTSTREAM_NOT_FOUND: there is no subscription with this name.
  */
-RUSTSTREAM_API ruststream_code ruststream_look(ruststream *handle, const char *name,
-											   ruststream_status_callback callback, void *arg);
+RUSTSTREAM_API ruststream_code ruststream_each_status(ruststream *handle, const char *name,
+													  ruststream_status_callback callback,
+													  void *arg);
 
 /*
  * Receives each subscription's name and number of workers, which is -1 if it has neither a handler

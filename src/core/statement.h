@@ -178,6 +178,10 @@ typedef struct rs_statement
 	size_t length; /* of the whole statement, even if the buffer is too short */
 	int parameter_count;
 	rs_parameter parameters[RS_MAX_PARAMETERS]; /* in the order they are bound */
+
+	/* Only for MySQL. */
+	size_t positions[RS_MAX_PARAMETERS]; /* of each parameter's "?" in the text */
+	bool uses_session_offset; /* it needs a fixed offset from UTC (client/driver/mysql/time.c) */
 } rs_statement;
 
 /*

@@ -66,10 +66,10 @@
 /*
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
  * other rows of its partition key, because the skipped row goes first.  With coalescing, rows that
- * are newer than the skipped row are not excluded.  The driver repeats each marked parameter for
+ * are newer than the skipped row are not excluded.  The driver repeats the parameter :skipped for
  * each skipped row.
  */
-#define SKIPPED " IN (/*skipped*/:skipped)"
+#define SKIPPED " IN (:skipped)"
 #define NOT_SKIPPED                                                                                \
 	ABOVE_LOWER_BOUND WHERE                                                                        \
 		" (ruststream_row.{id}" SKIPPED ") IS NOT TRUE"                                            \

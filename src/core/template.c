@@ -10,6 +10,9 @@
 
 #include <string.h>
 
+/* MySQL: the session's offset from UTC.  See rs_statement.uses_session_offset. */
+#define SESSION_OFFSET "INTERVAL TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), NOW()) SECOND"
+
 /* The state of a rendering. */
 typedef struct rendering
 {
@@ -249,6 +252,7 @@ put_parameter(rendering *out, rs_parameter parameter)
 
 	if (out->dialect == RS_DIALECT_MYSQL)
 	{
+		statement->positions[statement->parameter_count] = statement->length;
 		statement->parameters[statement->parameter_count++] = parameter;
 		put_text(out, "?");
 		return;
@@ -389,10 +393,21 @@ put_time(rendering *out, const char *hole, const char *colon)
 	else if (role < RS_ROLE_COUNT && out->table->is_zoned[role])
 	{
 		put_text(out, "(CAST(");
-		after = " AS DATETIME(6)) + " RS_SESSION_OFFSET ")";
+		after = " AS DATETIME(6)) + " SESSION_OFFSET ")";
+		out->statement.uses_session_offset = true;
 	}
 	(void) put_named_parameter(out, colon + 1);
 	put_text(out, after);
+}
+
+/* Write the placeholder {to_utc}. */
+static void
+put_to_utc(rendering *out)
+{
+	if (!out->table->is_zoned[RS_ROLE_RETRY_AFTER])
+		return;
+	put_text(out, " - " SESSION_OFFSET);
+	out->statement.uses_session_offset = true;
 }
 
 /* Write the text for a placeholder, and return the position after the placeholder. */
@@ -421,7 +436,7 @@ put_hole(rendering *out, const char *hole)
 	else if (strncmp(hole, "due ", strlen("due ")) == 0)
 		put_due(out, hole + strlen("due "), length - strlen("due "));
 	else if (is_word(hole, length, "to_utc"))
-		put_text(out, table->is_zoned[RS_ROLE_RETRY_AFTER] ? " - " RS_SESSION_OFFSET : "");
+		put_to_utc(out);
 	else if (is_word(hole, length, "table"))
 	{
 		if (table->only)

@@ -54,12 +54,6 @@
 #define RS_UNREADABLE_TIME "9e9"
 
 /*
- * MySQL: the session's offset from UTC.  A statement that contains this text needs a time zone
- * whose offset never changes.  The driver provides one (client/driver/mysql/time.c).
- */
-#define RS_SESSION_OFFSET "INTERVAL TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), NOW()) SECOND"
-
-/*
  * Write a template, which is given as pieces that end with NULL, into buffer.  The text is
  * terminated if size > 0.
  */

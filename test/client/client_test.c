@@ -244,7 +244,7 @@ misuses(ruststream_delivery *delivery, void *arg)
 	misused += ruststream_subscribe(db, &subscription) == RUSTSTREAM_MISUSE;
 	misused += ruststream_unsubscribe(db, "s") == RUSTSTREAM_MISUSE;
 	misused += ruststream_pause(db, "s") == RUSTSTREAM_MISUSE;
-	misused += ruststream_look(db, NULL, NULL, NULL) == RUSTSTREAM_MISUSE;
+	misused += ruststream_each_status(db, NULL, NULL, NULL) == RUSTSTREAM_MISUSE;
 	misused += ruststream_each_subscription(db, NULL, NULL) == RUSTSTREAM_MISUSE;
 	misused += ruststream_worker_open(db, "s", misuses, NULL, &another) == RUSTSTREAM_MISUSE;
 	misused += ruststream_worker_step(own, NULL) == RUSTSTREAM_MISUSE;

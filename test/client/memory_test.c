@@ -177,7 +177,7 @@ work(void)
 		ruststream_worker_close(worker);
 		worker = NULL;
 	}
-	well = well && went_well(db, ruststream_look(db, NULL, ignore, NULL));
+	well = well && went_well(db, ruststream_each_status(db, NULL, ignore, NULL));
 	ruststream_close(db);
 	return well;
 }

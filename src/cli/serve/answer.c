@@ -40,6 +40,7 @@ source_error(const char *message, const char *hint)
 {
 	json_t *text = json_string(message);
 
-	return json_pack("{s:o, s:s?}", "error", text != NULL ? text : json_string("(not UTF-8)"),
-					 "hint", hint);
+	if (text == NULL)
+		text = json_string("(not UTF-8)");
+	return json_pack("{s:o, s:s?}", "error", text, "hint", hint);
 }

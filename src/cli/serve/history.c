@@ -97,7 +97,9 @@ static void
 add_sample(growth *counter, time_t minute, json_int_t now)
 {
 	/* A counter that was reset has begun again at 0. */
-	counter->minutes[minute % MINUTES] += now >= counter->last ? now - counter->last : now;
+	if (now < counter->last)
+		counter->last = 0;
+	counter->minutes[minute % MINUTES] += now - counter->last;
 	counter->last = now;
 }
 
@@ -126,9 +128,9 @@ measure_rate(series *one, time_t now)
 
 	if (now - one->rate_since >= RATE_SECONDS || now < one->rate_since || done < one->rate_from)
 	{
-		one->rate = now > one->rate_since && done > one->rate_from
-						? (double) (done - one->rate_from) / (double) (now - one->rate_since)
-						: 0;
+		one->rate = 0;
+		if (now > one->rate_since && done > one->rate_from)
+			one->rate = (double) (done - one->rate_from) / (double) (now - one->rate_since);
 		one->rate_since = now;
 		one->rate_from = done;
 	}

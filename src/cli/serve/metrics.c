@@ -175,7 +175,10 @@ print_sample(FILE *out, const metric *one, const sample *which, const json_t *ro
 
 	if (!json_is_number(value) && !json_is_boolean(value))
 		return;
-	fprintf(out, "%s%s{", one->name, strcmp(one->type, "counter") == 0 ? "_total" : "");
+	fputs(one->name, out);
+	if (strcmp(one->type, "counter") == 0)
+		fputs("_total", out);
+	fputc('{', out);
 	if (strstr(one->name, "ruststream_view_") == one->name)
 		print_label(out, "target", text_of(row, "target"));
 	else
@@ -196,9 +199,10 @@ print_sample(FILE *out, const metric *one, const sample *which, const json_t *ro
 	}
 	if (json_is_real(value))
 		fprintf(out, "} %.6f\n", json_real_value(value));
+	else if (json_is_boolean(value))
+		fprintf(out, "} %d\n", json_is_true(value));
 	else
-		fprintf(out, "} %" PRId64 "\n",
-				json_is_true(value) ? 1 : (int64_t) json_integer_value(value));
+		fprintf(out, "} %" PRId64 "\n", (int64_t) json_integer_value(value));
 }
 
 static void

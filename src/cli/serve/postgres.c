@@ -94,14 +94,17 @@ await_result(postgres *me, int seconds)
 {
 	struct pollfd server = {.fd = PQsocket(me->connection), .events = POLLIN};
 	PGresult *result = NULL;
+	int limit_ms = -1;
 
+	if (me->timeout > 0)
+		limit_ms = (me->timeout + seconds) * 1000;
 	for (;;)
 	{
 		PGresult *next;
 
 		while (PQisBusy(me->connection))
 		{
-			if (poll(&server, 1, me->timeout > 0 ? (me->timeout + seconds) * 1000 : -1) == 0)
+			if (poll(&server, 1, limit_ms) == 0)
 				me->is_silent = shutdown(server.fd, SHUT_RDWR) == 0;
 			if (!PQconsumeInput(me->connection))
 				break;
@@ -123,21 +126,24 @@ has_succeeded(const PGresult *result)
 static bool
 run(postgres *me, const char *sql, int seconds)
 {
-	PGresult *result = PQsendQuery(me->connection, sql) ? await_result(me, seconds) : NULL;
-	bool is_done = has_succeeded(result);
+	PGresult *result;
+	bool is_done;
 
+	if (!PQsendQuery(me->connection, sql))
+		return false;
+	result = await_result(me, seconds);
+	is_done = has_succeeded(result);
 	PQclear(result);
 	return is_done;
 }
 
-/* Build the error answer for a failed statement. */
+/* Build the error answer for a failed statement.  If result is NULL, use the connection's error. */
 static json_t *
 error_of(const postgres *me, const PGresult *result)
 {
-	const char *state = result != NULL ? PQresultErrorField(result, PG_DIAG_SQLSTATE) : NULL;
-	const char *message =
-		result != NULL ? PQresultErrorField(result, PG_DIAG_MESSAGE_PRIMARY) : NULL;
-	const char *hint = result != NULL ? PQresultErrorField(result, PG_DIAG_MESSAGE_HINT) : NULL;
+	const char *state = PQresultErrorField(result, PG_DIAG_SQLSTATE);
+	const char *message = PQresultErrorField(result, PG_DIAG_MESSAGE_PRIMARY);
+	const char *hint = PQresultErrorField(result, PG_DIAG_MESSAGE_HINT);
 	json_t *error;
 
 	if (me->is_silent)
@@ -146,7 +152,9 @@ error_of(const postgres *me, const PGresult *result)
 	if (state != NULL && PQresultErrorField(result, PG_DIAG_STATEMENT_POSITION) != NULL &&
 		(strcmp(state, "3F000") == 0 || strcmp(state, "42P01") == 0 || strcmp(state, "42883") == 0))
 		hint = "Install ruststream 0.3 or later in this database.";
-	error = source_error(message != NULL ? message : PQerrorMessage(me->connection), hint);
+	if (message == NULL)
+		message = PQerrorMessage(me->connection);
+	error = source_error(message, hint);
 	json_object_set_new(error, "not_found",
 						json_boolean(is_equal(state, "42704") || is_equal(state, "42P01")));
 	return error;
@@ -183,12 +191,15 @@ begin(postgres *me, question asked)
 	bool writes = asked >= DO_PAUSE && asked != DO_VERIFY;
 	char sql[192];
 
-	/* A REFRESH locks its view for long, and all other questions would wait behind this one. */
 	(void) snprintf(sql, sizeof(sql),
-					"BEGIN%s; SET LOCAL jit = off; SET LOCAL statement_timeout = '%ds'%s%s",
-					writes ? "" : " READ ONLY", me->seconds,
-					asked == ASK_VIEW ? "; SET LOCAL lock_timeout = '1s'" : "",
-					asked == ASK_WHY ? "" : "; SET LOCAL search_path = pg_catalog, pg_temp");
+					"BEGIN%s; SET LOCAL jit = off; SET LOCAL statement_timeout = '%ds'",
+					writes ? "" : " READ ONLY", me->seconds);
+	/* A REFRESH locks its view for long, and all other questions would wait behind this one. */
+	if (asked == ASK_VIEW)
+		strcat(sql, "; SET LOCAL lock_timeout = '1s'");
+	/* Only why finds a table through the user's search_path. */
+	if (asked != ASK_WHY)
+		strcat(sql, "; SET LOCAL search_path = pg_catalog, pg_temp");
 	if (run(me, sql, 0) && !(writes && is_read_only(me)))
 		return true;
 	PQreset(me->connection);
@@ -221,8 +232,10 @@ execute(postgres *me, const char *sql)
 	/* The table's triggers may need the role's search_path. */
 	if (run(me, "SET LOCAL search_path TO DEFAULT", 0) && PQsendQuery(me->connection, sql))
 		result = await_result(me, me->seconds);
-	answer = has_succeeded(result) ? json_pack("{s:i}", "count", atoi(PQcmdTuples(result)))
-								   : error_of(me, NULL);
+	if (has_succeeded(result))
+		answer = json_pack("{s:i}", "count", atoi(PQcmdTuples(result)));
+	else
+		answer = error_of(me, NULL);
 	PQclear(result);
 	return answer;
 }
@@ -258,7 +271,11 @@ ask(source *base, question asked, const char *name, const char *id)
 	me->seconds = asked == DO_VERIFY ? VERIFY_SECONDS : STATEMENT_SECONDS;
 	if (!begin(me, asked))
 		return error_of(me, NULL);
-	answer = asked == DO_VERIFY ? verify(me, values) : query(me, statements[asked], values);
+	assert(statements[asked] != NULL);
+	if (asked == DO_VERIFY)
+		answer = verify(me, values);
+	else
+		answer = query(me, statements[asked], values);
 	if (text_of(answer, "query") != NULL)
 	{
 		json_t *first = answer;
@@ -294,7 +311,7 @@ connect_timeout(PGconn *connection)
 			result = atoi(one->val);
 	}
 	PQconninfoFree(options);
-	return result < 3600 ? result : 3600;
+	return MIN(result, 3600);
 }
 
 /* Keep the newest notices, because those of verify come after any of the view's functions. */

@@ -5,7 +5,7 @@
  *	  monitoring.
  *
  * Each connection has a thread, so a silent database delays only the requests that need it.  These
- * requests take turns, because there is one connection to the database.  Only verify has a
+ * requests run one at a time, because there is one connection to the database.  Only verify has a
  * connection of its own, because it can take minutes.
  *
  * The data comes from untrusted tasks, and other sites can make a browser send requests to this
@@ -39,20 +39,21 @@
 #include <string.h>
 #include <unistd.h>
 
+#define DEFAULT_ADDRESS "127.0.0.1"
 #define DEFAULT_PORT 7070
 #define SHORTEST_TOKEN 16
 
 /* The longest interval between two samples of the counters, for the chart. */
 #define SAMPLE_SECONDS 15
 
-/* The longest time that a request waits for its turn to ask the database. */
-#define TURN_SECONDS 15
+/* The longest time that a request waits for the connection to the database. */
+#define MAX_WAIT_SECONDS 15
 
 /* How long all open pages share an answer.  This is the interval at which a page asks. */
 #define SHARE_SECONDS 2
 
 /* After a signal, the time for requests to finish. */
-#define LEAVE_SECONDS 1
+#define EXIT_SECONDS 1
 
 /* A connection must send an allowed request before this many newer connections have arrived. */
 #define MAX_STRANGERS 128
@@ -63,7 +64,7 @@ typedef struct server
 	const char *token; /* NULL: none is needed */
 	bool allows_actions;
 
-	pthread_mutex_t turn; /* guards the next three */
+	pthread_mutex_t source_mutex; /* guards the next three */
 	source *source;
 	history *history;
 	json_t *shared; /* recent answers to pages, with their times, by question and arguments */
@@ -94,14 +95,14 @@ static const struct
 
 static volatile sig_atomic_t is_stopped;
 
-/* Stop the server.  If it is still waiting for the database after LEAVE_SECONDS, exit. */
+/* Stop the server.  If it is still waiting for the database after EXIT_SECONDS, exit. */
 static void
 stop(int signal_number)
 {
 	if (signal_number == SIGALRM)
 		_exit(EXIT_DONE);
 	is_stopped = 1;
-	(void) alarm(LEAVE_SECONDS);
+	(void) alarm(EXIT_SECONDS);
 }
 
 /* ------------------------------------------------------------- access control */
@@ -116,10 +117,14 @@ header(struct MHD_Connection *connection, const char *name)
 static bool
 is_this_machine(const char *host)
 {
-	size_t length = host != NULL ? strcspn(host, host[0] == '[' ? "]" : ":") : 0;
+	size_t length;
 
+	if (host == NULL)
+		return false;
+	if (host[0] == '[')
+		return strncmp(host, "[::1]", 5) == 0;
+	length = strcspn(host, ":");
 	return (length == 9 && strncasecmp(host, "localhost", length) == 0) ||
-		   (length == 4 && strncmp(host, "[::1]", 5) == 0) ||
 		   (length > 4 && strncmp(host, "127.", 4) == 0 && strspn(host, "0123456789.") == length);
 }
 
@@ -211,8 +216,9 @@ track_connection(void *arg, struct MHD_Connection *connection, void **state,
 static json_t *
 ask_source(server *me, question asked, const char *name, const char *id)
 {
-	return asked == ASK_OVERVIEW ? source_overview(me->source, me->history)
-								 : me->source->ask(me->source, asked, name, id);
+	if (asked == ASK_OVERVIEW)
+		return source_overview(me->source, me->history);
+	return me->source->ask(me->source, asked, name, id);
 }
 
 static double
@@ -256,7 +262,7 @@ ask_shared(server *me, question asked, const char *name, const char *id)
 }
 
 /*
- * Wait for this thread's turn, and ask the database.  Return its answer, or an error answer.
+ * Wait until the connection is free, and ask the database.  Return its answer, or an error answer.
  *
  * Pages share their answers, so that more tabs cause no more queries.  An action discards these
  * answers, so that its effect is visible immediately.
@@ -264,16 +270,18 @@ ask_shared(server *me, question asked, const char *name, const char *id)
 static json_t *
 ask(server *me, question asked, const char *name, const char *id, bool is_page)
 {
-	const struct timespec until = {.tv_sec = time(NULL) + TURN_SECONDS};
+	const struct timespec until = {.tv_sec = time(NULL) + MAX_WAIT_SECONDS};
 	json_t *answer;
 
-	if (pthread_mutex_timedlock(&me->turn, &until) != 0)
+	if (pthread_mutex_timedlock(&me->source_mutex, &until) != 0)
 		return source_error("the database does not answer", NULL);
 	if (asked >= DO_PAUSE)
 		json_object_clear(me->shared);
-	answer = is_page && asked < DO_PAUSE ? ask_shared(me, asked, name, id)
-										 : ask_source(me, asked, name, id);
-	pthread_mutex_unlock(&me->turn);
+	if (is_page && asked < DO_PAUSE)
+		answer = ask_shared(me, asked, name, id);
+	else
+		answer = ask_source(me, asked, name, id);
+	pthread_mutex_unlock(&me->source_mutex);
 	return answer;
 }
 
@@ -535,9 +543,8 @@ sample_until_stopped(server *me)
 
 /* Start the web server, run it, and stop it. */
 static int
-listen_at(const request *asked, server *me, const struct addrinfo *address)
+listen_at(const request *asked, server *me, const char *host, const struct addrinfo *address)
 {
-	const char *host = option_value(asked, "address");
 	bool is_ipv6 = address->ai_family == AF_INET6;
 	struct MHD_Daemon *web;
 
@@ -550,7 +557,7 @@ listen_at(const request *asked, server *me, const struct addrinfo *address)
 	if (web == NULL)
 		return fail_with(asked, EXIT_FAILED, "cannot listen on this address and port: %s",
 						 strerror(errno));
-	printf(is_ipv6 ? "http://[%s]:%d/\n" : "http://%s:%d/\n", host != NULL ? host : "127.0.0.1",
+	printf(is_ipv6 ? "http://[%s]:%d/\n" : "http://%s:%d/\n", host,
 		   MHD_get_daemon_info(web, MHD_DAEMON_INFO_BIND_PORT)->port);
 	(void) fflush(stdout);
 	sample_until_stopped(me);
@@ -565,18 +572,21 @@ run_serve(const request *asked, ruststream *db)
 	server me = {.request = asked,
 				 .token = getenv("RUSTSTREAM_TOKEN"),
 				 .allows_actions = option_flag(asked, "allow-actions"),
-				 .turn = PTHREAD_MUTEX_INITIALIZER,
+				 .source_mutex = PTHREAD_MUTEX_INITIALIZER,
 				 .verification_mutex = PTHREAD_MUTEX_INITIALIZER,
 				 .strangers_mutex = PTHREAD_MUTEX_INITIALIZER};
-	struct addrinfo *address = find_address(asked, host != NULL ? host : "127.0.0.1", me.token);
+	struct addrinfo *address;
 	int result = EXIT_NO_DATABASE;
 
 	(void) db;
+	if (host == NULL)
+		host = DEFAULT_ADDRESS;
+	address = find_address(asked, host, me.token);
 	me.source = source_open(asked);
 	me.history = history_create();
 	me.shared = json_object();
 	if (me.source != NULL && me.history != NULL && me.shared != NULL)
-		result = listen_at(asked, &me, address);
+		result = listen_at(asked, &me, host, address);
 	if (me.source != NULL)
 		me.source->close(me.source);
 	history_free(me.history);

@@ -28,19 +28,25 @@ source_report(const request *asked, const json_t *answer, int code)
 	const char *error = text_of(answer, "error");
 	const char *hint = text_of(answer, "hint");
 
-	if (error != NULL)
-		(void) fail_with(asked, code, "%s%s%s", error, hint != NULL ? ". " : "",
-						 hint != NULL ? hint : "");
-	return error != NULL;
+	if (error == NULL)
+		return false;
+	if (hint == NULL)
+		(void) fail_with(asked, code, "%s", error);
+	else
+		(void) fail_with(asked, code, "%s. %s", error, hint);
+	return true;
 }
 
 source *
 source_open(const request *asked)
 {
 	source *result = source_connect(asked);
-	json_t *overview = result != NULL ? result->ask(result, ASK_OVERVIEW, NULL, NULL) : NULL;
+	json_t *overview;
 
-	if (result != NULL && source_report(asked, overview, EXIT_NO_DATABASE))
+	if (result == NULL)
+		return NULL;
+	overview = result->ask(result, ASK_OVERVIEW, NULL, NULL);
+	if (source_report(asked, overview, EXIT_NO_DATABASE))
 	{
 		result->close(result);
 		result = NULL;

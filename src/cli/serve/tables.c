@@ -27,12 +27,6 @@ seconds_since(const tables *me, const char *text)
 	return json_real((double) (me->now - time) / RS_SECOND);
 }
 
-static json_t *
-count_json(int64_t count)
-{
-	return count >= 0 ? json_integer(count) : json_null();
-}
-
 /* The texts that come from rows may not be UTF-8.  They then become null. */
 static void
 add_status(void *arg, const ruststream_status *row)
@@ -63,7 +57,7 @@ answer_overview(tables *me)
 	json_t *row;
 	size_t i;
 
-	if (ruststream_look(me->db, NULL, add_status, rows) != RUSTSTREAM_OK)
+	if (ruststream_each_status(me->db, NULL, add_status, rows) != RUSTSTREAM_OK)
 		(void) tables_fail(me);
 	json_array_foreach(rows, i, row)
 	{
@@ -178,9 +172,9 @@ find_running(tables *me, const char *name)
 		if (text_of(row, "id") != NULL && is_equal(text_of(row, "subscription"), name))
 			json_array_append(running, row);
 	}
-	rows = rs_table_form(&plan->table) == RS_FORM_LEASE
-			   ? tables_find(me, plan, "id", leased_template, NULL)
-			   : NULL;
+	if (plan->form != RS_FORM_LEASE)
+		return running;
+	rows = tables_find(me, plan, "id", leased_template, NULL);
 	json_array_foreach(rows, i, row)
 	{
 		if (find_member(running, "id", text_of(row, "id")) == NULL)
@@ -234,14 +228,18 @@ answer_dead_letters(tables *me, const char *name)
 static json_t *
 result_of(tables *me, ruststream_code code)
 {
-	return code == RUSTSTREAM_OK ? json_object() : tables_fail(me);
+	if (code != RUSTSTREAM_OK)
+		return tables_fail(me);
+	return json_object();
 }
 
 /* Return an error if the last statement has found no row. */
 static json_t *
 require_row(const tables *me, const char *message)
 {
-	return me->db->session->found > 0 ? json_object() : source_error(message, NULL);
+	if (me->db->session->found == 0)
+		return source_error(message, NULL);
+	return json_object();
 }
 
 /* Ask a worker to cancel its task.  The worker sees the request at its next report. */
@@ -347,7 +345,9 @@ ask(source *base, question asked, const char *name, const char *id)
 	/* After a failover, an action needs a new connection, which tables_begin then opens. */
 	if (asked >= DO_PAUSE && me->db->session != NULL)
 		(void) rs_require_primary(&me->db->session);
-	return tables_end(me, tables_begin(me) ? answer(me, asked, name, id) : tables_fail(me));
+	if (!tables_begin(me))
+		return tables_end(me, tables_fail(me));
+	return tables_end(me, answer(me, asked, name, id));
 }
 
 static void

@@ -69,13 +69,14 @@ session_holder(tables *me, const char *id, const char *since)
 							   "SELECT user, LEFT(COALESCE(info, 'none'), 200)"
 							   " FROM information_schema.processlist WHERE id = ?",
 							   id, NULL));
+	holder found = {.remedy = rs_print(&me->arena, "KILL %s", id)};
 
-	return (holder){
-		.who = session == NULL
-				   ? rs_print(&me->arena, "Connection %s", id)
-				   : rs_print(&me->arena, "Connection %s (user %s%s, current query: %s)", id,
-							  text_of(session, "user"), since, text_of(session, "query")),
-		.remedy = rs_print(&me->arena, "KILL %s", id)};
+	if (session == NULL)
+		found.who = rs_print(&me->arena, "Connection %s", id);
+	else
+		found.who = rs_print(&me->arena, "Connection %s (user %s%s, current query: %s)", id,
+							 text_of(session, "user"), since, text_of(session, "query"));
+	return found;
 }
 
 static holder
@@ -102,12 +103,13 @@ find_transaction(tables *me)
 holder
 tables_table_holder(tables *me, const rs_plan *plan)
 {
+	static const char probe[] = "SELECT 1 FROM {table} WHERE FALSE FOR UPDATE";
+	const json_t *rows;
+
 	if (is_sqlite(me))
 		return find_writer(me);
-	if (ignore_error(me, tables_find(me, plan, "one",
-									 "SELECT 1 FROM {table} WHERE FALSE FOR UPDATE", NULL)) !=
-			NULL ||
-		me->db->error.kind != RS_TRANSIENT)
+	rows = ignore_error(me, tables_find(me, plan, "one", probe, NULL));
+	if (rows != NULL || me->db->error.kind != RS_TRANSIENT)
 		return no_holder;
 	return (holder){.who = "Another session"};
 }
@@ -122,20 +124,23 @@ tables_row_holder(tables *me, const rs_plan *plan, const char *id)
 	rows = ignore_error(
 		me, tables_find(me, plan, "one",
 						"SELECT 1 FROM {table} WHERE {id} = :id FOR UPDATE SKIP LOCKED", id));
-	return rows != NULL && json_array_size(rows) == 0 ? find_transaction(me) : no_holder;
+	if (rows == NULL || json_array_size(rows) > 0)
+		return no_holder;
+	return find_transaction(me);
 }
 
 holder
 tables_inserter(tables *me, const rs_plan *plan, const char *id)
 {
+	static const char exists[] = "SELECT 1 FROM {table} WHERE {id} = :id";
+
 	if (is_sqlite(me))
 		return no_holder;
 	/* This level applies only to the next statement. */
 	(void) tables_query(me, "", "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED", NULL, NULL);
-	return first_row(tables_find(me, plan, "one", "SELECT 1 FROM {table} WHERE {id} = :id", id)) !=
-				   NULL
-			   ? find_transaction(me)
-			   : no_holder;
+	if (first_row(tables_find(me, plan, "one", exists, id)) == NULL)
+		return no_holder;
+	return find_transaction(me);
 }
 
 holder
@@ -147,7 +152,9 @@ tables_key_holder(tables *me, const char *key)
 		"SELECT CONCAT(IS_USED_LOCK(SHA2(CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', ?), "
 		"256)))"};
 
-	for (int i = 0; i < 2 && !is_sqlite(me) && key != NULL && me->error == NULL; i++)
+	if (is_sqlite(me) || key == NULL || me->error != NULL)
+		return no_holder;
+	for (int i = 0; i < RS_COUNT_OF(queries); i++)
 	{
 		const char *id = text_of(
 			first_row(ignore_error(me, tables_query(me, "id", queries[i], key, NULL))), "id");

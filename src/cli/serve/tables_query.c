@@ -36,7 +36,9 @@ value_json(const rs_value *value)
 			return json_null();
 		default:
 			text = json_stringn(value->text, value->length);
-			return text != NULL ? text : json_sprintf("(%zu bytes)", value->length);
+			if (text == NULL)
+				return json_sprintf("(%zu bytes)", value->length);
+			return text;
 	}
 }
 
@@ -51,6 +53,7 @@ row_json(const char *names, const rs_value *columns)
 		char key[32];
 		int length = (int) strcspn(names, ",");
 
+		assert(length < (int) sizeof(key));
 		(void) snprintf(key, sizeof(key), "%.*s", length, names);
 		json_object_set_new(row, key, value_json(columns++));
 		names += length + (names[length] != '\0');
@@ -70,11 +73,16 @@ tables_begin(tables *me)
 	me->results = json_array();
 	me->error = NULL;
 	/* The connection may have been lost since the last question. */
-	return ((db->session != NULL && rs_check_version(db->session)) ||
-			(rs_connect(db) && rs_check_version(db->session))) &&
-		   db->driver->now(db->session, &me->now) &&
-		   (db->driver->dialect != RS_DIALECT_MYSQL ||
-			rs_query(db->session, NULL, no_wait, NULL, 0));
+	if (db->session == NULL || !rs_check_version(db->session))
+	{
+		if (!rs_connect(db) || !rs_check_version(db->session))
+			return false;
+	}
+	if (!db->driver->now(db->session, &me->now))
+		return false;
+	if (db->driver->dialect == RS_DIALECT_MYSQL)
+		return rs_query(db->session, NULL, no_wait, NULL, 0);
+	return true;
 }
 
 json_t *
@@ -105,19 +113,28 @@ tables_fail(tables *me)
 	return NULL;
 }
 
+/* Keep a value until the end of the question.  Return it, or NULL if memory is exhausted. */
 static json_t *
-execute(tables *me, const char *names, const char *text, const rs_value *values, int count)
+keep(tables *me, json_t *value)
+{
+	if (json_array_append_new(me->results, value) != 0)
+		return NULL;
+	return value;
+}
+
+static json_t *
+execute(tables *me, const char *names, rs_sql sql, const rs_value *values, int count)
 {
 	rs_rows rows = {.arena = &me->arena};
 	json_t *result;
 
 	if (me->error != NULL || !rs_check_memory(me->db->session, &me->arena) ||
-		!rs_query(me->db->session, &rows, text, values, count))
+		!rs_execute_sql(me->db->session, &rows, sql, values, count))
 		return tables_fail(me);
 	result = json_array();
 	for (int i = 0; i < rows.count; i++)
 		json_array_append_new(result, row_json(names, rows.row[i]));
-	return json_array_append_new(me->results, result) == 0 ? result : NULL;
+	return keep(me, result);
 }
 
 json_t *
@@ -125,7 +142,7 @@ tables_query(tables *me, const char *names, const char *text, const char *first,
 {
 	const rs_value values[] = {rs_text(first), rs_text(second)};
 
-	return execute(me, names, text, values, (first != NULL) + (second != NULL));
+	return execute(me, names, (rs_sql){.text = text}, values, (first != NULL) + (second != NULL));
 }
 
 /* Render a template.  Return NULL if memory is exhausted. */
@@ -165,14 +182,16 @@ tables_find(tables *me, const rs_plan *plan, const char *names, const char *temp
 	rs_value bound[RS_MAX_PARAMETERS];
 	rs_statement statement;
 	const char *text = render(me, plan, template, &statement);
+	rs_sql sql = {.text = text, .uses_session_offset = statement.uses_session_offset};
 
 	for (int i = 0; i < statement.parameter_count; i++)
 		bound[i] = rs_text(values[statement.parameters[i]]);
-	return execute(me, names, text, bound, statement.parameter_count);
+	return execute(me, names, sql, bound, statement.parameter_count);
 }
 
+/* Return an empty plan that lasts until the end of the question.  NULL: out of memory. */
 static rs_plan *
-load(tables *me, bool (*read)(rs_session *, rs_plan *, const char *), const char *name)
+new_plan(tables *me)
 {
 	kept_plan *kept = rs_alloc(&me->arena, sizeof(kept_plan));
 
@@ -180,23 +199,31 @@ load(tables *me, bool (*read)(rs_session *, rs_plan *, const char *), const char
 		return NULL;
 	kept->next = me->plans;
 	me->plans = kept;
-	return read(me->db->session, &kept->plan, name) ? &kept->plan : NULL;
+	return &kept->plan;
 }
 
 rs_plan *
 tables_queue(tables *me, const char *name)
 {
-	rs_plan *plan = load(me, rs_load_queue, name);
+	rs_plan *plan = new_plan(me);
 
-	return plan != NULL && rs_bind_queue(me->db->session, plan) ? plan : NULL;
+	if (plan == NULL || !rs_load_queue(me->db->session, plan, name))
+		return NULL;
+	if (!rs_bind_queue(me->db->session, plan))
+		return NULL;
+	return plan;
 }
 
 rs_plan *
 tables_subscription(tables *me, const char *name)
 {
-	rs_plan *plan = load(me, rs_load_subscription, name);
+	rs_plan *plan = new_plan(me);
 
-	return plan != NULL && rs_bind_subscription(me->db->session, plan) ? plan : NULL;
+	if (plan == NULL || !rs_load_subscription(me->db->session, plan, name))
+		return NULL;
+	if (!rs_bind_subscription(me->db->session, plan))
+		return NULL;
+	return plan;
 }
 
 rs_plan
@@ -224,8 +251,8 @@ has_dead_index(tables *me, const rs_plan *plan)
 	rs_rows columns = others;
 	rs_rows indexes = others;
 
-	if (!me->db->driver->look(me->db->session, plan->subscription.dead_letter, &others, &columns,
-							  &indexes))
+	if (!me->db->driver->read_structure(me->db->session, plan->subscription.dead_letter, &others,
+										&columns, &indexes))
 		return false;
 	for (int i = 0; i < indexes.count; i++)
 	{
@@ -245,7 +272,7 @@ read_headers(tables *me, const json_t *row)
 	json_t *headers =
 		json_loads(text_of(row, "headers"), JSON_DECODE_INT_AS_REAL | JSON_ALLOW_NUL, NULL);
 
-	return json_array_append_new(me->results, headers) == 0 ? headers : NULL;
+	return keep(me, headers);
 }
 
 json_t *
@@ -334,10 +361,14 @@ url_without_password(tables *me)
 {
 	const char *url = me->url;
 	const char *colon = strchr(url + strcspn(url, "/"), ':');
-	const char *at = colon != NULL ? strrchr(colon, '@') : NULL;
+	const char *at;
 
-	if (at != NULL && me->db->driver->dialect != RS_DIALECT_SQLITE)
-		url = rs_print(&me->arena, "%.*s%s", (int) (colon - url), url, at);
+	if (colon == NULL || me->db->driver->dialect == RS_DIALECT_SQLITE)
+		return url;
+	at = strrchr(colon, '@');
+	if (at == NULL)
+		return url;
+	url = rs_print(&me->arena, "%.*s%s", (int) (colon - url), url, at);
 	return url != NULL ? url : "";
 }
 
@@ -345,9 +376,11 @@ const char *
 tables_command(tables *me, const char *verb, const char *name, const char *second)
 {
 	bool has_dash = name[0] == '-' || (second != NULL && second[0] == '-');
+	const char *line = rs_print(&me->arena, "ruststream %s %s %s%s", verb,
+								tables_shell_quote(me, url_without_password(me)),
+								has_dash ? "-- " : "", tables_shell_quote(me, name));
 
-	return rs_print(&me->arena, "ruststream %s %s %s%s%s%s", verb,
-					tables_shell_quote(me, url_without_password(me)), has_dash ? "-- " : "",
-					tables_shell_quote(me, name), second != NULL ? " " : "",
-					second != NULL ? tables_shell_quote(me, second) : "");
+	if (line == NULL || second == NULL)
+		return line;
+	return rs_print(&me->arena, "%s %s", line, tables_shell_quote(me, second));
 }

@@ -58,6 +58,7 @@ typedef struct inquiry
 
 static void explain(inquiry *why);
 
+/* Store the answer.  Return true, which a function of causes[] passes on. */
 static bool
 answer(inquiry *why, const char *sentence, const char *remedy)
 {
@@ -139,22 +140,27 @@ make_due(inquiry *why)
 static bool
 is_uncommitted(inquiry *why)
 {
-	const char *who = why->task == NULL ? tables_inserter(why->me, why->plan, why->id).who : NULL;
+	const char *who;
 
-	return who != NULL &&
-		   answer(
-			   why,
-			   PRINT(
-				   "%s has inserted task %s and has not committed. Run the remedy in that session.",
-				   who, why->id),
-			   "COMMIT");
+	if (why->task != NULL)
+		return false;
+	who = tables_inserter(why->me, why->plan, why->id).who;
+	if (who == NULL)
+		return false;
+	return answer(
+		why,
+		PRINT("%s has inserted task %s and has not committed. Run the remedy in that session.", who,
+			  why->id),
+		"COMMIT");
 }
 
 /* Return the prefix followed by the row's JSON member "name", or "" if that member is missing. */
 static const char *
 if_known(inquiry *why, const char *prefix, const json_t *row, const char *name)
 {
-	return text_of(row, name) != NULL ? PRINT("%s%s", prefix, text_of(row, name)) : "";
+	if (text_of(row, name) == NULL)
+		return "";
+	return PRINT("%s%s", prefix, text_of(row, name));
 }
 
 static bool
@@ -208,8 +214,9 @@ is_finished(inquiry *why)
 {
 	const char *time = text_of(why->task, "finished");
 
-	return time != NULL &&
-		   answer(why, PRINT("Task %s finished at %s. The remedy runs it again.", why->id, time),
+	if (time == NULL)
+		return false;
+	return answer(why, PRINT("Task %s finished at %s. The remedy runs it again.", why->id, time),
 				  set_column(why, "{processed_at}", "NULL"));
 }
 
@@ -226,7 +233,9 @@ subscribe(inquiry *why, const char *group)
 		name = PRINT("%s_%d", stem, i);
 	if (group != NULL && name != stem)
 		verb = PRINT("%s --group %s", verb, tables_shell_quote(why->me, group));
-	return name != NULL && verb != NULL ? tables_command(why->me, verb, name, why->queue) : NULL;
+	if (name == NULL || verb == NULL)
+		return NULL;
+	return tables_command(why->me, verb, name, why->queue);
 }
 
 static bool
@@ -234,17 +243,19 @@ has_no_subscription(inquiry *why)
 {
 	const char *group = text_of(why->task, "group");
 	const char *known = text_of(first_row(why->subscriptions), "group");
-	const char *name = group != NULL ? group : why->queue;
+	const char *unread = why->queue;
 
 	if (why->subscription != NULL)
 		return false;
 	if (group == NULL && known != NULL)
 		return answer(why, PRINT("Task %s has no group, so no subscription reads it.", why->id),
 					  set_column(why, "{group}", literal(why, known)));
-	return answer(why,
-				  PRINT("No subscription reads %s%s. Write your program in place of \"./handler\".",
-						group != NULL ? "group " : "", name),
-				  subscribe(why, group));
+	if (group != NULL)
+		unread = PRINT("group %s", group);
+	return answer(
+		why,
+		PRINT("No subscription reads %s. Write your program in place of \"./handler\".", unread),
+		subscribe(why, group));
 }
 
 static bool
@@ -252,10 +263,10 @@ is_running(inquiry *why)
 {
 	const json_t *worker = find_member(why->workers, "id", why->id);
 
-	return worker != NULL &&
-		   answer(why,
-				  PRINT("Task %s is running in worker %s.", why->id, text_of(worker, "worker")),
-				  NULL);
+	if (worker == NULL)
+		return false;
+	return answer(
+		why, PRINT("Task %s is running in worker %s.", why->id, text_of(worker, "worker")), NULL);
 }
 
 /* -------------------------------------------------------- the subscription */
@@ -263,8 +274,10 @@ is_running(inquiry *why)
 static bool
 is_paused(inquiry *why)
 {
-	return json_integer_value(json_object_get(why->subscription, "paused")) != 0 &&
-		   answer(why, PRINT("Subscription %s is paused.", why->name),
+	assert(why->subscription != NULL); /* has_no_subscription comes earlier in causes[] */
+	if (json_integer_value(json_object_get(why->subscription, "paused")) == 0)
+		return false;
+	return answer(why, PRINT("Subscription %s is paused.", why->name),
 				  tables_command(why->me, "resume", why->name, NULL));
 }
 
@@ -272,18 +285,19 @@ static bool
 is_broken(inquiry *why)
 {
 	const json_t *worker = find_member(why->workers, "subscription", why->name);
+	const char *problem = why->problem.message;
 	const char *remedy = NULL;
 
-	if (why->problem.code == RUSTSTREAM_OK)
-		return is_equal(text_of(worker, "state"), "broken") &&
-			   answer(why,
-					  PRINT("Subscription %s cannot deliver: %s.", why->name,
-							text_of(worker, "explanation")),
-					  NULL);
-	for (int index = 0; index < RS_INDEX_COUNT && remedy == NULL; index++)
-		remedy = rs_missing_index(why->me->db->session, why->plan, (rs_index) index);
-	return answer(
-		why, PRINT("Subscription %s cannot deliver: %s.", why->name, why->problem.message), remedy);
+	if (why->problem.code != RUSTSTREAM_OK)
+	{
+		for (rs_index index = 0; index < RS_INDEX_COUNT && remedy == NULL; index++)
+			remedy = rs_missing_index(why->me->db->session, why->plan, index);
+	}
+	else if (is_equal(text_of(worker, "state"), "broken"))
+		problem = text_of(worker, "explanation");
+	else
+		return false;
+	return answer(why, PRINT("Subscription %s cannot deliver: %s.", why->name, problem), remedy);
 }
 
 /*
@@ -295,31 +309,32 @@ drain_command(inquiry *why)
 {
 	const ruststream_subscription *subscription = &why->plan->subscription;
 
-	return subscription->handler != NULL || subscription->program != NULL
-			   ? tables_command(why->me, "work --drain", why->name, NULL)
-			   : NULL;
+	if (subscription->handler == NULL && subscription->program == NULL)
+		return NULL;
+	return tables_command(why->me, "work --drain", why->name, NULL);
 }
 
 static bool
 has_no_workers(inquiry *why)
 {
-	return find_member(why->workers, "subscription", why->name) == NULL &&
-		   answer(
-			   why,
-			   PRINT("Task %s is due, but no worker serves subscription %s.", why->id, why->name),
-			   drain_command(why));
+	if (find_member(why->workers, "subscription", why->name) != NULL)
+		return false;
+	return answer(
+		why, PRINT("Task %s is due, but no worker serves subscription %s.", why->id, why->name),
+		drain_command(why));
 }
 
 /* Return the name (host:pid:number) of the worker that holds SQLite's write lock, or NULL. */
 static const char *
 writing_worker(inquiry *why)
 {
-	return why->table_holder.pid == 0
-			   ? NULL
-			   : text_of(first_row(tables_query(why->me, "worker",
-												"SELECT id FROM ruststream_worker WHERE id LIKE ?",
-												PRINT("%%:%d:%%", why->table_holder.pid), NULL)),
-						 "worker");
+	const json_t *rows;
+
+	if (why->table_holder.pid == 0)
+		return NULL;
+	rows = tables_query(why->me, "worker", "SELECT id FROM ruststream_worker WHERE id LIKE ?",
+						PRINT("%%:%d:%%", why->table_holder.pid), NULL);
+	return text_of(first_row(rows), "worker");
 }
 
 static bool
@@ -358,8 +373,9 @@ has_busy_workers(inquiry *why)
 static bool
 answer_locked(inquiry *why, holder found, const char *what)
 {
-	return found.who != NULL &&
-		   answer(why,
+	if (found.who == NULL)
+		return false;
+	return answer(why,
 				  PRINT("%s has locked %s. It may finish soon, so ask again before you end it.",
 						found.who, what),
 				  found.remedy);
@@ -383,11 +399,13 @@ is_leased(inquiry *why)
 {
 	const char *time = text_of(why->task, "lease");
 
-	return time != NULL && answer(why,
-								  PRINT("A worker has leased task %s until %s. If that worker is "
-										"gone, the remedy ends the lease.",
-										why->id, time),
-								  set_column(why, "{locked_until}", "NULL"));
+	if (time == NULL)
+		return false;
+	return answer(why,
+				  PRINT("A worker has leased task %s until %s. If that worker is "
+						"gone, the remedy ends the lease.",
+						why->id, time),
+				  set_column(why, "{locked_until}", "NULL"));
 }
 
 /*
@@ -400,6 +418,7 @@ is_behind(inquiry *why, const json_t *other, const char *member, const char *wha
 {
 	inquiry first = *why;
 
+	assert(!why->is_first); /* so explain() recurses only once */
 	if (text_of(other, "id") == NULL || is_equal(text_of(other, "id"), why->id))
 		return false;
 	first.is_first = true;
@@ -437,9 +456,11 @@ is_behind_in_group(inquiry *why)
 {
 	static const char head[] = "SELECT CAST({id} AS CHAR) " UNFINISHED CLAIM_ORDER " LIMIT 1";
 
-	return !why->is_first && why->plan->table.fifo &&
-		   (is_behind_running(why, "group", "FIFO group") ||
-			is_behind(why, find_row(why, "id", head), "group", "FIFO group"));
+	if (why->is_first || !why->plan->table.fifo)
+		return false;
+	if (is_behind_running(why, "group", "FIFO group"))
+		return true;
+	return is_behind(why, find_row(why, "id", head), "group", "FIFO group");
 }
 
 static bool
@@ -455,12 +476,16 @@ is_behind_in_key(inquiry *why)
 
 	if (why->is_first || text_of(why->task, "partition_key") == NULL)
 		return false;
-	return is_behind_running(why, "partition_key", "partition key") ||
-		   (why->me->db->driver->dialect == RS_DIALECT_MYSQL &&
-			answer_locked(why,
-						  tables_key_holder(why->me, text_of(find_row(why, "name", lock), "name")),
-						  PRINT("the partition key of task %s", why->id))) ||
-		   is_behind(why, find_row(why, "id", head), "partition_key", "partition key");
+	if (is_behind_running(why, "partition_key", "partition key"))
+		return true;
+	if (why->me->db->driver->dialect == RS_DIALECT_MYSQL)
+	{
+		holder found = tables_key_holder(why->me, text_of(find_row(why, "name", lock), "name"));
+
+		if (answer_locked(why, found, PRINT("the partition key of task %s", why->id)))
+			return true;
+	}
+	return is_behind(why, find_row(why, "id", head), "partition_key", "partition key");
 }
 
 static bool
@@ -468,9 +493,12 @@ is_key_locked(inquiry *why)
 {
 	const char *key = text_of(why->task, "lock_key");
 
-	return key != NULL && ((!why->is_first && is_behind_running(why, "lock_key", "lock key")) ||
-						   answer_locked(why, tables_key_holder(why->me, key),
-										 PRINT("the lock key of task %s", why->id)));
+	if (key == NULL)
+		return false;
+	if (!why->is_first && is_behind_running(why, "lock_key", "lock key"))
+		return true;
+	return answer_locked(why, tables_key_holder(why->me, key),
+						 PRINT("the lock key of task %s", why->id));
 }
 
 /* -------------------------------------------------------------------- time */
@@ -484,8 +512,9 @@ last_failure(inquiry *why)
 							   "AND id = ? ORDER BY number DESC LIMIT 1",
 							   why->name, why->id));
 
-	return row != NULL ? PRINT(" It failed at %s: %s", text_of(row, "at"), text_of(row, "message"))
-					   : NULL;
+	if (row == NULL)
+		return NULL;
+	return PRINT(" It failed at %s: %s", text_of(row, "at"), text_of(row, "message"));
 }
 
 static bool
@@ -499,8 +528,9 @@ has_unreadable_time(inquiry *why)
 		why->plan->table.column[RS_ROLE_RETRY_AFTER] == NULL)
 		return false;
 	time = text_of(find_row(why, "time", template), "time");
-	return time != NULL &&
-		   answer(why,
+	if (time == NULL)
+		return false;
+	return answer(why,
 				  PRINT("Task %s never runs, because its time %s is unreadable. Write a text such "
 						"as 2030-01-31 12:00:00+01:00. The remedy makes it due now.",
 						why->id, time),
@@ -511,26 +541,32 @@ static bool
 is_not_due(inquiry *why)
 {
 	const char *time = text_of(why->task, "due");
-	const char *failure = time != NULL ? last_failure(why) : NULL;
+	const char *failure;
 
-	return time != NULL && answer(why,
-								  PRINT("Task %s is not due until %s.%s", why->id, time,
-										failure != NULL ? failure : ""),
-								  make_due(why));
+	if (time == NULL)
+		return false;
+	failure = last_failure(why);
+	if (failure == NULL)
+		failure = "";
+	return answer(why, PRINT("Task %s is not due until %s.%s", why->id, time, failure),
+				  make_due(why));
 }
 
 static bool
 has_failed(inquiry *why)
 {
-	const char *failure =
-		why->plan->table.column[RS_ROLE_RETRY_AFTER] == NULL ? last_failure(why) : NULL;
+	const char *failure;
 
-	return failure != NULL &&
-		   answer(
-			   why,
-			   PRINT("Its worker tries task %s again after the retry delay of subscription %s.%s",
-					 why->id, why->name, failure),
-			   drain_command(why));
+	if (why->plan->table.column[RS_ROLE_RETRY_AFTER] != NULL)
+		return false;
+	failure = last_failure(why);
+	if (failure == NULL)
+		return false;
+	return answer(
+		why,
+		PRINT("Its worker tries task %s again after the retry delay of subscription %s.%s", why->id,
+			  why->name, failure),
+		drain_command(why));
 }
 
 static bool
@@ -580,7 +616,10 @@ explain(inquiry *why)
 {
 	why->cause = 0;
 	while (!causes[why->cause].applies(why))
+	{
 		why->cause++;
+		assert(why->cause < RS_COUNT_OF(causes)); /* the last cause always applies */
+	}
 }
 
 /* Let the database compare the groups as a claim does, because the collation may ignore case. */
@@ -629,7 +668,9 @@ answer_json(const char *sentence, const char *cause, const char *remedy)
 	json_t *result =
 		json_pack("{s:s, s:s, s:s?}", "explanation", sentence, "cause", cause, "remedy", remedy);
 
-	return result != NULL ? result : source_error("the id is not valid UTF-8", NULL);
+	if (result == NULL)
+		return source_error("the id is not valid UTF-8", NULL);
+	return result;
 }
 
 json_t *

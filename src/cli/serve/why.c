@@ -32,7 +32,9 @@ print_remedy(const char *remedy)
 
 		(void) snprintf(line, sizeof(line), "%.*s", (int) (end - remedy), remedy);
 		print_line(label, line);
-		remedy = *end != '\0' ? end + 1 : NULL;
+		if (*end == '\0')
+			break;
+		remedy = end + 1;
 	}
 }
 
@@ -41,14 +43,15 @@ run_why(const request *asked, ruststream *db)
 {
 	source *from = source_connect(asked);
 	json_t *answer;
-	int failure;
+	int failure = EXIT_FAILED;
 	int result = EXIT_DONE;
 
 	(void) db;
 	if (from == NULL)
 		return EXIT_NO_DATABASE;
 	answer = from->ask(from, ASK_WHY, asked->words[0], asked->words[1]);
-	failure = json_is_true(json_object_get(answer, "not_found")) ? EXIT_NOT_FOUND : EXIT_FAILED;
+	if (json_is_true(json_object_get(answer, "not_found")))
+		failure = EXIT_NOT_FOUND;
 	if (source_report(asked, answer, failure))
 		result = failure;
 	else if (asked->json)

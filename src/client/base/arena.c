@@ -19,6 +19,24 @@ typedef struct rs_block
 	max_align_t data[];
 } rs_block;
 
+/* Add a block with this many elements of data.  Return NULL if memory is exhausted. */
+static rs_block *
+add_block(rs_arena *arena, size_t units)
+{
+	rs_block *block = NULL;
+
+	if (units < SIZE_MAX / 2 / sizeof(max_align_t))
+		block = malloc(sizeof(rs_block) + units * sizeof(max_align_t));
+	if (block == NULL)
+	{
+		arena->is_exhausted = true;
+		return NULL;
+	}
+	*block = (rs_block){.next = arena->blocks, .size = units};
+	arena->blocks = block;
+	return block;
+}
+
 void *
 rs_alloc(rs_arena *arena, size_t size)
 {
@@ -26,25 +44,22 @@ rs_alloc(rs_arena *arena, size_t size)
 	rs_block *block = arena->blocks;
 
 	if (block == NULL || block->size - block->used < units)
-	{
-		size_t room = units > BLOCK_UNITS ? units : BLOCK_UNITS;
-
-		block = size < SIZE_MAX / 2 ? malloc(sizeof(rs_block) + room * sizeof(max_align_t)) : NULL;
-		arena->is_exhausted |= block == NULL;
-		if (block == NULL)
-			return NULL;
-		*block = (rs_block){.next = arena->blocks, .size = room};
-		arena->blocks = block;
-	}
+		block = add_block(arena, MAX(units, BLOCK_UNITS));
+	if (block == NULL)
+		return NULL;
 	block->used += units;
+	assert(block->used <= block->size);
 	return memset(&block->data[block->used - units], 0, size);
 }
 
 char *
 rs_copy_bytes(rs_arena *arena, const char *bytes, size_t length)
 {
-	char *copy = length < SIZE_MAX ? rs_alloc(arena, length + 1) : NULL;
+	char *copy;
 
+	if (length == SIZE_MAX)
+		return NULL;
+	copy = rs_alloc(arena, length + 1);
 	if (copy != NULL && length > 0)
 		memcpy(copy, bytes, length);
 	return copy;
@@ -53,7 +68,9 @@ rs_copy_bytes(rs_arena *arena, const char *bytes, size_t length)
 char *
 rs_copy(rs_arena *arena, const char *text)
 {
-	return text == NULL ? NULL : rs_copy_bytes(arena, text, strlen(text));
+	if (text == NULL)
+		return NULL;
+	return rs_copy_bytes(arena, text, strlen(text));
 }
 
 /* Format like "%lld", but faster, because each delivery needs the text of its id. */
@@ -98,9 +115,10 @@ rs_print(rs_arena *arena, const char *format, ...)
 void *
 rs_grow(rs_arena *arena, void *items, int count, int *room, size_t size)
 {
-	int more = *room == 0 ? 16 : *room * 2;
+	int more = MAX(16, *room * 2);
 	void *larger;
 
+	assert(count <= *room);
 	if (count < *room)
 		return items;
 	larger = rs_alloc(arena, size * (size_t) more);
@@ -164,9 +182,9 @@ rs_value_compare(const rs_value *a, const rs_value *b)
 		return (a->integer > b->integer) - (a->integer < b->integer);
 	if (a->kind == RS_REAL)
 		return (a->real > b->real) - (a->real < b->real);
-	if (a->length != b->length)
-		return a->length > b->length ? 1 : -1;
-	return a->length > 0 ? memcmp(a->text, b->text, a->length) : 0;
+	if (a->length != b->length || a->length == 0)
+		return (a->length > b->length) - (a->length < b->length);
+	return memcmp(a->text, b->text, a->length);
 }
 
 bool
@@ -180,14 +198,18 @@ rs_copy_value(rs_arena *arena, const rs_value *value)
 {
 	rs_value copy = *value;
 
+	if (value->kind == RS_NULL)
+		return copy;
 	if (value->kind == RS_TEXT || value->kind == RS_BYTES)
-		copy.text = rs_copy_bytes(arena, value->text, value->length);
-	else if (value->kind != RS_NULL)
 	{
-		copy.text = value->kind == RS_INTEGER ? copy_integer(arena, value->integer)
-											  : rs_print(arena, "%.17g", value->real);
-		copy.length = copy.text != NULL ? strlen(copy.text) : 0;
+		copy.text = rs_copy_bytes(arena, value->text, value->length);
+		return copy;
 	}
+	if (value->kind == RS_INTEGER)
+		copy.text = copy_integer(arena, value->integer);
+	else
+		copy.text = rs_print(arena, "%.17g", value->real);
+	copy.length = rs_text(copy.text).length;
 	return copy;
 }
 
@@ -195,8 +217,11 @@ rs_copy_value(rs_arena *arena, const rs_value *value)
 const char *
 rs_text_of_id(rs_arena *arena, const rs_value *id)
 {
-	char *text = id->kind == RS_BYTES ? rs_alloc(arena, 2 * id->length + 3) : NULL;
+	char *text;
 
+	if (id->kind != RS_BYTES)
+		return id->text;
+	text = rs_alloc(arena, 2 * id->length + 3);
 	if (text == NULL)
 		return id->text;
 	memcpy(text, "\\x", 2);

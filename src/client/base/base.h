@@ -11,9 +11,11 @@
 #ifndef RUSTSTREAM_BASE_H
 #define RUSTSTREAM_BASE_H
 
+#include <assert.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/param.h> /* MIN and MAX */
 
 #include "core/core.h"
 #include "client/ruststream.h"
@@ -49,6 +51,14 @@ extern bool rs_error_set(rs_error *error, ruststream_code code, const char *stat
 						 const char *format, ...) __attribute__((format(printf, 5, 6)));
 
 #define rs_out_of_memory(error) rs_error_set(error, RUSTSTREAM_NO_MEMORY, "", NULL, "out of memory")
+
+/* The message of an error, followed by its hint if it has one. */
+typedef struct rs_error_line
+{
+	char text[sizeof(rs_error)];
+} rs_error_line;
+
+extern rs_error_line rs_format_error(const rs_error *error);
 
 /* A callback for notices.  It may be NULL. */
 typedef struct rs_listener

@@ -22,9 +22,9 @@ rs_monotonic(void)
 int64_t
 rs_microseconds(int64_t milliseconds)
 {
-	if (milliseconds > RS_MAX_MILLISECONDS)
-		milliseconds = RS_MAX_MILLISECONDS;
-	return milliseconds > 0 ? milliseconds * RS_MILLISECOND : 0;
+	if (milliseconds < 0)
+		return 0;
+	return MIN(milliseconds, RS_MAX_MILLISECONDS) * RS_MILLISECOND;
 }
 
 /* Only jitter uses these numbers, so the clock is sufficient if there is no entropy yet. */

@@ -16,8 +16,10 @@ rs_error_set(rs_error *error, ruststream_code code, const char *state, const cha
 	rs_error made = {.code = code, .kind = RS_FAILED};
 	va_list arguments;
 
-	(void) snprintf(made.state, sizeof(made.state), "%s", state != NULL ? state : "");
-	(void) snprintf(made.hint, sizeof(made.hint), "%s", hint != NULL ? hint : "");
+	if (state != NULL)
+		(void) snprintf(made.state, sizeof(made.state), "%s", state);
+	if (hint != NULL)
+		(void) snprintf(made.hint, sizeof(made.hint), "%s", hint);
 	va_start(arguments, format);
 	(void) vsnprintf(made.message, sizeof(made.message), format, arguments);
 	va_end(arguments);
@@ -26,6 +28,18 @@ rs_error_set(rs_error *error, ruststream_code code, const char *state, const cha
 	rs_make_utf8(made.hint);
 	*error = made;
 	return false;
+}
+
+rs_error_line
+rs_format_error(const rs_error *error)
+{
+	rs_error_line line;
+
+	if (error->hint[0] == '\0')
+		(void) snprintf(line.text, sizeof(line.text), "%s", error->message);
+	else
+		(void) snprintf(line.text, sizeof(line.text), "%s. %s", error->message, error->hint);
+	return line;
 }
 
 void

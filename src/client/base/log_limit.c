@@ -25,6 +25,22 @@ struct rs_log_limit
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
 static rs_log_limit *limits;
 
+/* Add a limit to the list.  The caller holds the mutex.  Return NULL if memory is exhausted. */
+static rs_log_limit *
+add_limit(const char *database, const char *subscription)
+{
+	size_t database_size = strlen(database) + 1;
+	rs_log_limit *limit = calloc(1, sizeof(*limit) + database_size + strlen(subscription) + 1);
+
+	if (limit == NULL)
+		return NULL;
+	strcpy(limit->database, database);
+	limit->subscription = strcpy(limit->database + database_size, subscription);
+	limit->next = limits;
+	limits = limit;
+	return limit;
+}
+
 rs_log_limit *
 rs_log_limit_open(const char *database, const char *subscription)
 {
@@ -37,13 +53,8 @@ rs_log_limit_open(const char *database, const char *subscription)
 			strcmp(limit->subscription, subscription) == 0)
 			break;
 	}
-	if (limit == NULL &&
-		(limit = calloc(1, sizeof(*limit) + strlen(database) + strlen(subscription) + 2)) != NULL)
-	{
-		limit->subscription = strcpy(stpcpy(limit->database, database) + 1, subscription);
-		limit->next = limits;
-		limits = limit;
-	}
+	if (limit == NULL)
+		limit = add_limit(database, subscription);
 	if (limit != NULL)
 		limit->users++;
 	pthread_mutex_unlock(&mutex);
@@ -101,6 +112,7 @@ rs_log_limit_close(rs_log_limit *limit, const rs_listener *listener)
 	if (limit == NULL)
 		return;
 	pthread_mutex_lock(&mutex);
+	assert(limit->users > 0); /* so it is in the list */
 	while (*at != limit)
 		at = &(*at)->next;
 	is_last = --limit->users == 0;

@@ -52,7 +52,9 @@ decode(char *part, const char **problem)
 static char *
 decode_optional(char *part, const char **problem)
 {
-	return part != NULL && *part != '\0' ? decode(part, problem) : NULL;
+	if (part == NULL || *part == '\0')
+		return NULL;
+	return decode(part, problem);
 }
 
 static int
@@ -112,6 +114,18 @@ parse_query(char *rest, rs_url *url, const char **problem)
 	}
 }
 
+/* Return the URL of a server without its password, port and parameters. */
+static char *
+display_server(rs_arena *arena, const char *scheme, const rs_url *url)
+{
+	const char *host = url->host != NULL ? url->host : "";
+	const char *database = url->database != NULL ? url->database : "";
+
+	if (url->user == NULL)
+		return rs_print(arena, "%s://%s/%s", scheme, host, database);
+	return rs_print(arena, "%s://%s@%s/%s", scheme, url->user, host, database);
+}
+
 /* Read a whole URL.  Return the reason why it is invalid, or NULL. */
 static const char *
 parse(char *rest, rs_arena *arena, rs_url *url)
@@ -143,9 +157,7 @@ parse(char *rest, rs_arena *arena, rs_url *url)
 	url->dialect = RS_DIALECT_MYSQL;
 	parse_authority(strsep(&path, "/"), url, &problem);
 	url->database = decode_optional(path, &problem);
-	url->display = rs_print(arena, "%s://%s%s%s/%s", scheme, url->user != NULL ? url->user : "",
-							url->user != NULL ? "@" : "", url->host != NULL ? url->host : "",
-							url->database != NULL ? url->database : "");
+	url->display = display_server(arena, scheme, url);
 	return problem;
 }
 

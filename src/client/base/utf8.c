@@ -11,6 +11,42 @@
 #include "client/base/base.h"
 
 /*
+ * The valid characters of several bytes, by their first two bytes.  The gaps are overlong forms,
+ * surrogates and numbers beyond Unicode.  All further bytes are between 0x80 and 0xBF.
+ */
+typedef struct sequence
+{
+	unsigned char first_min;
+	unsigned char first_max;
+	unsigned char second_min;
+	unsigned char second_max;
+	size_t length;
+} sequence;
+
+static const sequence sequences[] = {
+	{0xC2, 0xDF, 0x80, 0xBF, 2}, /* from U+0080 */
+	{0xE0, 0xE0, 0xA0, 0xBF, 3}, /* from U+0800 */
+	{0xE1, 0xEC, 0x80, 0xBF, 3}, /* from U+1000 */
+	{0xED, 0xED, 0x80, 0x9F, 3}, /* from U+D000 */
+	{0xEE, 0xEF, 0x80, 0xBF, 3}, /* from U+E000 */
+	{0xF0, 0xF0, 0x90, 0xBF, 4}, /* from U+10000 */
+	{0xF1, 0xF3, 0x80, 0xBF, 4}, /* from U+40000 */
+	{0xF4, 0xF4, 0x80, 0x8F, 4}, /* from U+100000 */
+};
+
+/* Return the sequence that begins with this byte, or NULL. */
+static const sequence *
+find_sequence(unsigned char first)
+{
+	for (int i = 0; i < RS_COUNT_OF(sequences); i++)
+	{
+		if (first >= sequences[i].first_min && first <= sequences[i].first_max)
+			return &sequences[i];
+	}
+	return NULL;
+}
+
+/*
  * Return the length of the first character of a text that is not empty, or 0 if its bytes are
  * invalid.  The result exceeds length if the text ends inside the character.
  */
@@ -18,21 +54,22 @@ static size_t
 character_length(const char *text, size_t length)
 {
 	const unsigned char *bytes = (const unsigned char *) text;
-	size_t result = bytes[0] < 0xE0 ? 2 : bytes[0] < 0xF0 ? 3 : 4;
-	/* The second byte shows overlong forms, surrogates and numbers beyond Unicode. */
-	int least = bytes[0] == 0xE0 ? 0xA0 : bytes[0] == 0xF0 ? 0x90 : 0x80;
-	int most = bytes[0] == 0xED ? 0x9F : bytes[0] == 0xF4 ? 0x8F : 0xBF;
+	const sequence *expected;
 
+	assert(length > 0);
 	if (bytes[0] < 0x80)
 		return 1;
-	if (bytes[0] < 0xC2 || bytes[0] > 0xF4 || (length > 1 && (bytes[1] < least || bytes[1] > most)))
+	expected = find_sequence(bytes[0]);
+	if (expected == NULL)
 		return 0;
-	for (size_t i = 2; i < result && i < length; i++)
+	if (length > 1 && (bytes[1] < expected->second_min || bytes[1] > expected->second_max))
+		return 0;
+	for (size_t i = 2; i < expected->length && i < length; i++)
 	{
 		if ((bytes[i] & 0xC0) != 0x80)
 			return 0;
 	}
-	return result;
+	return expected->length;
 }
 
 bool

@@ -75,19 +75,23 @@ default_to_declare(rs_plan *plan, rs_role role)
 		return "0";
 	if (value[0] == '\'' || strcasestr(value, "CURRENT_TIMESTAMP") == value)
 		return value;
-	return rs_print(&plan->arena, is_constant(value) ? "'%s'" : "(%s)", value);
+	if (is_constant(value))
+		return rs_print(&plan->arena, "'%s'", value);
+	return rs_print(&plan->arena, "(%s)", value);
 }
 
 /*
  * Refuse a nullable column of MySQL.  The hint's statements let the application keep writing: the
  * UPDATE is short, and InnoDB adds NOT NULL online if the type stays the same.
+ *
+ * template renders the column's name, and replacement is the SQL for its existing NULLs.
  */
 static bool
-refuse_nullable(rs_session *session, rs_plan *plan, rs_role role)
+refuse_nullable(rs_session *session, rs_plan *plan, rs_role role, const char *template,
+				const char *replacement)
 {
-	bool is_time = role == RS_ROLE_RETRY_AFTER;
 	const char *table = rs_render(RS_DIALECT_MYSQL, plan, "{bare}");
-	const char *name = rs_render(RS_DIALECT_MYSQL, plan, is_time ? "{retry_after}" : "{priority}");
+	const char *name = rs_render(RS_DIALECT_MYSQL, plan, template);
 	const char *type = column_of(plan, role)[RS_COLUMN_FULL_TYPE].text;
 	const char *value = default_to_declare(plan, role);
 
@@ -101,8 +105,7 @@ refuse_nullable(rs_session *session, rs_plan *plan, rs_role role)
 							  "Then run the ALTER TABLE with NOT NULL. "
 							  "An explicit NULL then fails, so if your application writes or needs "
 							  "NULL there, add a new column for the queue instead.",
-							  table, name, type, value, table, name,
-							  is_time ? "'2000-01-01'" : "DEFAULT", name),
+							  table, name, type, value, table, name, replacement, name),
 					 "nullable column \"%s\" cannot be the queue's %s", plan->table.column[role],
 					 rs_role_word(role));
 }
@@ -113,9 +116,9 @@ rs_check_order(rs_session *session, rs_plan *plan)
 	if (session->driver->dialect == RS_DIALECT_SQLITE)
 		return true;
 	if (is_nullable(plan, RS_ROLE_PRIORITY))
-		return refuse_nullable(session, plan, RS_ROLE_PRIORITY);
+		return refuse_nullable(session, plan, RS_ROLE_PRIORITY, "{priority}", "DEFAULT");
 	if (is_nullable(plan, RS_ROLE_RETRY_AFTER))
-		return refuse_nullable(session, plan, RS_ROLE_RETRY_AFTER);
+		return refuse_nullable(session, plan, RS_ROLE_RETRY_AFTER, "{retry_after}", "'2000-01-01'");
 	return true;
 }
 
@@ -124,8 +127,11 @@ static const char *
 flaw_of_time(rs_dialect dialect, const rs_plan *plan)
 {
 	const rs_value *column = column_of(plan, RS_ROLE_RETRY_AFTER);
-	const char *value = column != NULL ? column[RS_COLUMN_DEFAULT].text : NULL;
+	const char *value;
 
+	if (column == NULL)
+		return NULL;
+	value = column[RS_COLUMN_DEFAULT].text;
 	if (is_nullable(plan, RS_ROLE_RETRY_AFTER))
 		return "allows NULL, and retries and delayed tasks wait behind all tasks with NULL";
 	if (value == NULL)

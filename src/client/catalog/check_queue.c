@@ -11,7 +11,7 @@
 
 #include <strings.h>
 
-/* The columns of the indexes from rs_driver.look. */
+/* The columns of the indexes from rs_driver.read_structure. */
 enum
 {
 	INDEX_NAME,
@@ -28,7 +28,7 @@ read_structure(rs_session *session, const char **schema, const char **name, rs_r
 {
 	rs_rows table = {.arena = columns->arena};
 
-	if (!session->driver->look(session, *name, &table, columns, indexes))
+	if (!session->driver->read_structure(session, *name, &table, columns, indexes))
 		return false;
 	*schema = table.row[0][0].text;
 	*name = table.row[0][1].text;
@@ -48,26 +48,49 @@ rs_find_column(const rs_rows *columns, const char *name)
 	return NULL;
 }
 
-/* Check a column's existence and type.  RS_ROLE_COUNT means that it is part of the lock key. */
-static bool
-check_column(rs_session *session, const rs_plan *plan, const char *name, rs_role role)
+/* Return the type of a column that named_by names.  If it is missing, fail and return NULL. */
+static const char *
+require_column(rs_session *session, const rs_plan *plan, const char *name, const char *named_by)
 {
 	const rs_value *column = rs_find_column(&plan->columns, name);
-	rs_dialect dialect = session->driver->dialect;
-	bool of_key = role == RS_ROLE_COUNT;
-	const char *type;
+
+	if (column != NULL)
+		return column[RS_COLUMN_TYPE].text;
+	rs_refuse(session, "Write names exactly as in the table, including upper and lower case.",
+			  "table \"%s\" has no column \"%s\", which %s names", plan->table.name, name,
+			  named_by);
+	return NULL;
+}
+
+static bool
+check_role_column(rs_session *session, const rs_plan *plan, rs_role role)
+{
+	const char *name = plan->table.column[role];
+	const char *type = require_column(session, plan, name, "its description");
 	const char *hint;
 
-	if (column == NULL)
-		return rs_refuse(session,
-						 "Write names exactly as in the table, including upper and lower case.",
-						 "table \"%s\" has no column \"%s\", which %s names", plan->table.name,
-						 name, of_key ? "the lock key" : "its description");
-	type = column[RS_COLUMN_TYPE].text;
-	hint = of_key ? rs_key_refuses_type(dialect, type) : rs_role_refuses_type(dialect, role, type);
-	return hint == NULL || rs_refuse(session, hint, "column \"%s\" of type %s cannot be %s %s",
-									 name, type, of_key ? "part of a" : "the queue's",
-									 of_key ? "lock key" : rs_role_word(role));
+	if (type == NULL)
+		return false;
+	hint = rs_role_refuses_type(session->driver->dialect, role, type);
+	if (hint == NULL)
+		return true;
+	return rs_refuse(session, hint, "column \"%s\" of type %s cannot be the queue's %s", name, type,
+					 rs_role_word(role));
+}
+
+static bool
+check_key_column(rs_session *session, const rs_plan *plan, const char *name)
+{
+	const char *type = require_column(session, plan, name, "the lock key");
+	const char *hint;
+
+	if (type == NULL)
+		return false;
+	hint = rs_key_refuses_type(session->driver->dialect, type);
+	if (hint == NULL)
+		return true;
+	return rs_refuse(session, hint, "column \"%s\" of type %s cannot be part of a lock key", name,
+					 type);
 }
 
 static bool
@@ -79,7 +102,7 @@ check_columns(rs_session *session, rs_plan *plan)
 
 	for (rs_role role = 0; role < RS_ROLE_COUNT; role++)
 	{
-		if (table->column[role] != NULL && !check_column(session, plan, table->column[role], role))
+		if (table->column[role] != NULL && !check_role_column(session, plan, role))
 			return false;
 	}
 	for (int n = 0; table->lock_key != NULL && rs_key_column(table->lock_key, n, &start, &length);
@@ -87,8 +110,7 @@ check_columns(rs_session *session, rs_plan *plan)
 	{
 		const char *name = rs_copy_bytes(&plan->arena, start, length);
 
-		if (!rs_check_memory(session, &plan->arena) ||
-			!check_column(session, plan, name, RS_ROLE_COUNT))
+		if (!rs_check_memory(session, &plan->arena) || !check_key_column(session, plan, name))
 			return false;
 	}
 	return true;
@@ -103,20 +125,19 @@ rs_check_writable(rs_session *session, const rs_plan *plan)
 		const char *name = plan->table.column[role];
 		const rs_value *column = rs_find_column(&plan->columns, name);
 
-		if (column != NULL && rs_role_is_written(role) &&
-			column[RS_COLUMN_IS_GENERATED].integer != 0)
+		if (column == NULL)
+			continue;
+		if (rs_role_is_written(role) && column[RS_COLUMN_IS_GENERATED].integer != 0)
 			return rs_refuse(session, "Name a column that can be written.",
 							 "generated column \"%s\" cannot be the queue's %s", name,
 							 rs_role_word(role));
 		/* Any UPDATE of the row would end its delay or its lease, or mark it as finished. */
-		if (column != NULL && rs_role_is_written(role) &&
-			session->driver->dialect == RS_DIALECT_MYSQL &&
+		if (rs_role_is_written(role) && session->driver->dialect == RS_DIALECT_MYSQL &&
 			column[RS_COLUMN_HAS_ON_UPDATE].integer != 0)
 			return rs_refuse(session, "Declare the column with a DEFAULT and without ON UPDATE.",
 							 "column \"%s\" with ON UPDATE cannot be the queue's %s", name,
 							 rs_role_word(role));
-		if (column != NULL && rs_role_needs_null(role) &&
-			column[RS_COLUMN_IS_NULLABLE].integer == 0)
+		if (rs_role_needs_null(role) && column[RS_COLUMN_IS_NULLABLE].integer == 0)
 			return rs_refuse(session, "Allow NULL in the column.",
 							 "NOT NULL column \"%s\" cannot be the queue's %s", name,
 							 rs_role_word(role));
@@ -172,8 +193,11 @@ index_is_suitable(rs_dialect dialect, rs_plan *plan, rs_index index, rs_value *c
 
 	for (int i = 0; i < count; i++)
 	{
-		if (i < width ? !sorts_by(dialect, plan, parts[i], roles[i])
-					  : !ends_with_id || roles[i] != RS_ROLE_ID)
+		bool is_implied = ends_with_id && roles[i] == RS_ROLE_ID;
+
+		if (i >= width && !is_implied)
+			return false;
+		if (i < width && !sorts_by(dialect, plan, parts[i], roles[i]))
 			return false;
 		if (roles[i] == RS_ROLE_PROCESSED_AT)
 			processed = NULL;
@@ -182,7 +206,7 @@ index_is_suitable(rs_dialect dialect, rs_plan *plan, rs_index index, rs_value *c
 		return true;
 	/* The index must exclude processed rows.  Otherwise they would accumulate at its start. */
 	if (processed == NULL || partial == NULL)
-		return processed == partial;
+		return processed == NULL && partial == NULL;
 	return rs_sqlite_null_condition(partial, tested) && strcasecmp(tested, processed) == 0;
 }
 
@@ -213,8 +237,9 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 		}
 	}
 	plan->table.claim_index = plan->index[RS_INDEX_CLAIM];
-	return is_unique ||
-		   rs_refuse(session,
+	if (is_unique)
+		return true;
+	return rs_refuse(session,
 					 "The id must be the only column of a primary key, or of a unique index "
 					 "without a condition.",
 					 "column \"%s\" of table \"%s\" is not a unique key", id, plan->table.name);
@@ -242,8 +267,10 @@ rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index)
 static bool
 check_problem(rs_session *session, rs_problem problem)
 {
-	return problem.code == RS_OK || rs_refuse(session, rs_problem_hint(problem.code),
-											  rs_problem_text(problem.code), problem.subject);
+	if (problem.code == RS_OK)
+		return true;
+	return rs_refuse(session, rs_problem_hint(problem.code), rs_problem_text(problem.code),
+					 problem.subject);
 }
 
 static rs_table
@@ -277,15 +304,16 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	*table = table_of(&plan->queue);
 	table->coalescing = plan->subscription.coalescing;
 	plan->form = rs_table_form(table);
-	plan->columns = indexes;
+	plan->columns = (rs_rows){.arena = &plan->arena};
 	if (!check_problem(session,
 					   rs_isolation_declare(dialect, plan->queue.isolation, &table->isolation)) ||
 		!check_problem(session, rs_mode_declare(dialect, plan->queue.mode, &table->mode)) ||
 		!check_problem(session, rs_table_check(table)) ||
 		!check_problem(session, rs_table_check_dialect(dialect, table)))
 		return false;
-	if (!read_structure(session, &table->schema, &table->name, &plan->columns, &indexes) ||
-		!check_columns(session, plan) || !check_indexes(session, plan, &indexes) ||
+	if (!read_structure(session, &table->schema, &table->name, &plan->columns, &indexes))
+		return false;
+	if (!check_columns(session, plan) || !check_indexes(session, plan, &indexes) ||
 		!rs_check_memory(session, &plan->arena))
 		return false;
 	for (rs_role role = 0; role < RS_ROLE_COUNT && dialect == RS_DIALECT_MYSQL; role++)
@@ -301,12 +329,13 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	if (column != NULL && dialect == RS_DIALECT_MYSQL)
 		table->attempt_max = column[RS_COLUMN_MAX].integer;
 	column = rs_find_column(&plan->columns, plan->queue.id_column);
+	assert(column != NULL); /* rs_table_check requires an id, and check_columns has found it */
 	plan->reuses_ids = column[RS_COLUMN_REUSES_VALUES].integer != 0;
-	return column[RS_COLUMN_IS_NULLABLE].integer == 0 ||
-		   rs_refuse(session,
-					 "Declare the column NOT NULL, because a row without an id cannot be settled.",
-					 "column \"%s\" of table \"%s\" may be NULL", plan->queue.id_column,
-					 table->name);
+	if (column[RS_COLUMN_IS_NULLABLE].integer == 0)
+		return true;
+	return rs_refuse(
+		session, "Declare the column NOT NULL, because a row without an id cannot be settled.",
+		"column \"%s\" of table \"%s\" may be NULL", plan->queue.id_column, table->name);
 }
 
 /* Describe the dead-letter table.  A column that it lacks stops only the moves, not the worker. */
@@ -343,8 +372,9 @@ rs_bind_dead_table(rs_session *session, rs_plan *plan)
 bool
 rs_check_dead_columns(rs_session *session, const rs_plan *plan)
 {
-	return plan->unmovable == NULL ||
-		   rs_refuse(session, "Give the dead-letter table every column of its queue.",
+	if (plan->unmovable == NULL)
+		return true;
+	return rs_refuse(session, "Give the dead-letter table every column of its queue.",
 					 "dead-letter table \"%s\" has no column \"%s\" to write",
 					 plan->destination.name, plan->unmovable);
 }

@@ -30,9 +30,10 @@ bind_handler(rs_session *session, rs_plan *plan)
 {
 	const ruststream_subscription *from = &plan->subscription;
 
-	plan->policy.transactional = from->transactional != NULL
-									 ? strcmp(from->transactional, "on") == 0
-									 : from->program == NULL;
+	if (from->transactional != NULL)
+		plan->policy.transactional = strcmp(from->transactional, "on") == 0;
+	else
+		plan->policy.transactional = from->program == NULL;
 	if (from->handler != NULL && from->program != NULL)
 		return rs_refuse(session, "Give one of them.",
 						 "a subscription has a handler or a program, not both");
@@ -84,8 +85,9 @@ bind_dead_letter(rs_session *session, rs_plan *plan)
 		return true;
 	if (plan->queue.group_column == NULL)
 		return rs_bind_dead_table(session, plan);
-	return strcmp(from->dead_letter, plan->group) != 0 ||
-		   rs_refuse(session, "Name another group.",
+	if (strcmp(from->dead_letter, plan->group) != 0)
+		return true;
+	return rs_refuse(session, "Name another group.",
 					 "the dead letters of group \"%s\" cannot go into the same group", plan->group);
 }
 
@@ -121,9 +123,20 @@ rs_bind_subscription(rs_session *session, rs_plan *plan)
 	if (strcmp(plan->group, "*") == 0 && plan->queue.group_column != NULL)
 		return rs_refuse(session, "Create a subscription for each group.",
 						 "the client library does not support the group \"*\"");
-	return rs_check_schedule(session, from) && rs_bind_queue(session, plan) &&
-		   rs_check_order(session, plan) && check_indexes(session, plan) &&
-		   bind_handler(session, plan) && bind_dead_letter(session, plan) &&
-		   bind_policy(session, plan) &&
-		   (session->driver->check_plan == NULL || session->driver->check_plan(session, plan));
+	if (!rs_check_schedule(session, from))
+		return false;
+
+	if (!rs_bind_queue(session, plan))
+		return false;
+	if (!rs_check_order(session, plan) || !check_indexes(session, plan))
+		return false;
+
+	if (!bind_handler(session, plan))
+		return false;
+	/* The default policies depend on the dead letter. */
+	if (!bind_dead_letter(session, plan) || !bind_policy(session, plan))
+		return false;
+	if (session->driver->check_plan == NULL)
+		return true;
+	return session->driver->check_plan(session, plan);
 }

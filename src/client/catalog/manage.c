@@ -61,12 +61,16 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 
 		if (missing == NULL)
 			continue;
-		if (creates && !rs_query(handle->session, NULL, missing, NULL, 0))
+		if (!creates)
+		{
+			rs_notice(&handle->notices,
+					  "the index for claims is missing; create it before you subscribe: %s",
+					  missing);
+			continue;
+		}
+		if (!rs_query(handle->session, NULL, missing, NULL, 0))
 			return false;
-		rs_notice(&handle->notices, "%s: %s",
-				  creates ? "created the index for claims"
-						  : "the index for claims is missing; create it before you subscribe",
-				  missing);
+		rs_notice(&handle->notices, "created the index for claims: %s", missing);
 	}
 	return rs_check_memory(handle->session, &plan->arena);
 }
@@ -114,9 +118,10 @@ check_same_job(ruststream *handle, rs_plan *plan)
 
 	if (!rs_query(handle->session, &old, query, RS_VALUES(rs_text(plan->table.name))))
 		return false;
-	return old.count == 0 ||
-		   (check_same_column(handle, plan, RS_ROLE_PROCESSED_AT, old.row[0][0]) &&
-			check_same_column(handle, plan, RS_ROLE_GROUP, old.row[0][1]));
+	if (old.count == 0)
+		return true;
+	return check_same_column(handle, plan, RS_ROLE_PROCESSED_AT, old.row[0][0]) &&
+		   check_same_column(handle, plan, RS_ROLE_GROUP, old.row[0][1]);
 }
 
 /* Say so if this description turns existing rows into tasks. */
@@ -167,13 +172,20 @@ attach(ruststream *handle, rs_plan *plan)
 	if (plan->queue.isolation != NULL && plan->table.isolation != RS_ISOLATION_DEFAULT)
 		plan->queue.isolation = rs_isolation_word(plan->table.isolation);
 	if (!rs_check_writable(session, plan) || !check_finished_rows(session, &plan->queue) ||
-		!rs_check_order(session, plan) || !check_same_job(handle, plan) ||
-		!rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))) ||
-		!check_ids(session, plan, session->found > 0))
+		!rs_check_order(session, plan) || !check_same_job(handle, plan))
 		return false;
-	return rs_warn_about_order(handle, plan) &&
-		   create_or_suggest_indexes(handle, plan, plan->queue.create_index) &&
-		   report_old_rows(handle, plan) && rs_transact(session, RS_TRIES, rs_store_queue, plan);
+	if (!rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))))
+		return false;
+	if (!check_ids(session, plan, session->found > 0))
+		return false;
+
+	if (!rs_warn_about_order(handle, plan))
+		return false;
+	if (!create_or_suggest_indexes(handle, plan, plan->queue.create_index))
+		return false;
+	if (!report_old_rows(handle, plan))
+		return false;
+	return rs_transact(session, RS_TRIES, rs_store_queue, plan);
 }
 
 ruststream_code
@@ -229,8 +241,9 @@ write_subscription(rs_session *session, void *arg)
 						 other.row[0][0].text);
 	if (plan->subscription.schedule == NULL)
 		return rs_store_subscription(session, plan);
-	return rs_store_queue(session, plan) && rs_store_subscription(session, plan) &&
-		   rs_update_schedule(session, plan);
+	if (!rs_store_queue(session, plan) || !rs_store_subscription(session, plan))
+		return false;
+	return rs_update_schedule(session, plan);
 }
 
 /* Warn if another handler reads the same rows, because each row goes to only one of them. */
@@ -242,13 +255,17 @@ warn_about_shared_rows(ruststream *handle, rs_plan *plan)
 		" AND (? = 0 OR COALESCE(group_name, name) = ?) AND COALESCE(handler, program, '') <> ?"
 		" ORDER BY name LIMIT 1";
 	const ruststream_subscription *given = &plan->subscription;
-	const char *handler = given->handler != NULL ? given->handler : given->program;
+	const char *handler = "";
 	rs_rows other = {.arena = &plan->arena};
 
+	if (given->handler != NULL)
+		handler = given->handler;
+	else if (given->program != NULL)
+		handler = given->program;
 	if (!rs_query(handle->session, &other, query,
 				  RS_VALUES(rs_text(given->queue), rs_text(given->name),
 							rs_integer(plan->queue.group_column != NULL), rs_text(plan->group),
-							rs_text(handler != NULL ? handler : ""))))
+							rs_text(handler))))
 		return false;
 	if (other.count > 0)
 		rs_notice(
@@ -274,14 +291,21 @@ subscribe(ruststream *handle, rs_plan *plan)
 		plan->queue = rs_schedule_queue;
 	else if (!rs_load_queue(session, plan, given->queue))
 		return false;
-	if (!rs_complete_subscription(session, plan) ||
-		(given->create_index &&
-		 !(rs_bind_queue(session, plan) && create_or_suggest_indexes(handle, plan, true))))
+	if (!rs_complete_subscription(session, plan))
 		return false;
-	return rs_bind_subscription(session, plan) && rs_check_dead_columns(session, plan) &&
-		   check_ids(session, plan, given->dead_letter != NULL) &&
-		   warn_about_shared_rows(handle, plan) &&
-		   rs_transact(session, RS_TRIES, write_subscription, plan);
+	if (given->create_index)
+	{
+		if (!rs_bind_queue(session, plan) || !create_or_suggest_indexes(handle, plan, true))
+			return false;
+	}
+	if (!rs_bind_subscription(session, plan))
+		return false;
+	if (!rs_check_dead_columns(session, plan) ||
+		!check_ids(session, plan, given->dead_letter != NULL))
+		return false;
+	if (!warn_about_shared_rows(handle, plan))
+		return false;
+	return rs_transact(session, RS_TRIES, write_subscription, plan);
 }
 
 ruststream_code
@@ -300,12 +324,17 @@ change_subscription(rs_session *session, rs_plan *plan, const char *statement)
 	static const char query[] =
 		"SELECT schedule IS NOT NULL FROM ruststream_subscription WHERE name = ?";
 	rs_value name = rs_text(plan->subscription.name);
-	bool exists = rs_query(session, NULL, query, &name, 1) &&
-				  rs_check_found(session, "subscription", name.text);
-	bool has_schedule = session->number != 0;
+	bool has_schedule;
 
-	return exists && rs_query(session, NULL, statement, &name, 1) &&
-		   (!has_schedule || rs_update_schedule(session, plan));
+	if (!rs_query(session, NULL, query, &name, 1) ||
+		!rs_check_found(session, "subscription", name.text))
+		return false;
+	has_schedule = session->number != 0;
+	if (!rs_query(session, NULL, statement, &name, 1))
+		return false;
+	if (has_schedule)
+		return rs_update_schedule(session, plan);
+	return true;
 }
 
 static bool
@@ -313,11 +342,11 @@ delete_subscription(rs_session *session, void *plan)
 {
 	rs_value name = rs_text(((rs_plan *) plan)->subscription.name);
 
-	return change_subscription(session, plan,
-							   "DELETE FROM ruststream_subscription WHERE name = ?") &&
-		   rs_query(session, NULL, "DELETE FROM ruststream_failure WHERE subscription = ?", &name,
-					1) &&
-		   rs_query(session, NULL, "DELETE FROM ruststream_counter WHERE subscription = ?", &name,
+	if (!change_subscription(session, plan, "DELETE FROM ruststream_subscription WHERE name = ?"))
+		return false;
+	if (!rs_query(session, NULL, "DELETE FROM ruststream_failure WHERE subscription = ?", &name, 1))
+		return false;
+	return rs_query(session, NULL, "DELETE FROM ruststream_counter WHERE subscription = ?", &name,
 					1);
 }
 

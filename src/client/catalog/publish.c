@@ -78,9 +78,11 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 
 	if (task->table == NULL)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the task has no table name");
-	if (!rs_load_queue(session, plan, task->table) || !rs_bind_queue(session, plan) ||
-		!choose_columns(session, plan, task) ||
-		(task->headers != NULL && !check_headers(session, task->headers)))
+	if (!rs_load_queue(session, plan, task->table) || !rs_bind_queue(session, plan))
+		return false;
+	if (!choose_columns(session, plan, task))
+		return false;
+	if (task->headers != NULL && !check_headers(session, task->headers))
 		return false;
 	with.value[RS_PARAM_GROUP] = rs_text(task->group_name);
 	with.value[RS_PARAM_PARTITION_KEY] = rs_text(task->partition_key);
@@ -93,10 +95,12 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 					   .length = task->payload_length};
 	/* Reserve the memory for the id, because the call must not fail after the row is inserted. */
 	(void) rs_alloc(id->arena, 1);
-	return rs_check_memory(session, id->arena) &&
-		   (plan->table.column[RS_ROLE_RETRY_AFTER] == NULL ||
-			rs_bind_until(&with, task->delay > 0 ? rs_microseconds(task->delay) : 0)) &&
-		   rs_run(&with, RS_OP_PUBLISH, id);
+	if (!rs_check_memory(session, id->arena))
+		return false;
+	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL &&
+		!rs_bind_until(&with, rs_microseconds(task->delay)))
+		return false;
+	return rs_run(&with, RS_OP_PUBLISH, id);
 }
 
 ruststream_code
@@ -105,12 +109,14 @@ ruststream_publish(ruststream *handle, const ruststream_task *task, char *id, si
 	rs_plan plan = {0};
 	rs_arena arena = {0};
 	rs_rows returned = {.arena = &arena};
+	const char *text = "";
 	bool done =
 		rs_enter(handle, RS_NEEDS_TABLES) && publish(handle->session, &plan, task, &returned);
 
+	if (done && returned.count > 0)
+		text = rs_text_of_id(&arena, returned.row[0]);
 	if (id != NULL)
-		(void) snprintf(id, size, "%s",
-						done && returned.count > 0 ? rs_text_of_id(&arena, returned.row[0]) : "");
+		(void) snprintf(id, size, "%s", text);
 	rs_arena_free(&plan.arena);
 	return rs_leave(handle, &arena, done);
 }

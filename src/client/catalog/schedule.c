@@ -98,7 +98,9 @@ read_pause(const char *pauses, int64_t *start, int64_t *end)
 
 	*start = strtoll(pauses, &rest, 10);
 	*end = strtoll(rest, &rest, 10);
-	return *end != 0 ? rest : NULL;
+	if (*end == 0)
+		return NULL;
+	return rest;
 }
 
 static int64_t
@@ -213,7 +215,8 @@ write_row(rs_session *session, const timetable *of, rs_value schedule, rs_value 
 	for (int i = 0; i <= PAUSED_AT; i++)
 	{
 		texts[i] = session->driver->format_time(of->time[i], false);
-		values[i] = rs_text(of->time[i] != 0 ? texts[i].text : NULL);
+		if (of->time[i] != 0)
+			values[i] = rs_text(texts[i].text);
 	}
 	return rs_put(session, update, insert, values, RS_COUNT_OF(values));
 }
@@ -232,9 +235,10 @@ rs_move_schedule(rs_session *session, rs_plan *plan, rs_arena *arena, rs_schedul
 	const rs_value *row;
 	timetable of = {.pauses = ""};
 
+	if (!rs_execute(session, NULL, lock, &name, 1))
+		return false;
 	/* Read the current settings, because they may have changed during a run. */
-	if (!rs_execute(session, NULL, lock, &name, 1) ||
-		!rs_execute(session, &rows, query, &name, 1) || !rs_bind_now(&with))
+	if (!rs_execute(session, &rows, query, &name, 1) || !rs_bind_now(&with))
 		return false;
 	if (rows.count == 0)
 		return rs_execute(session, NULL, mark, &name, 1) &&
@@ -260,9 +264,11 @@ rs_update_schedule(rs_session *session, void *arg)
 bool
 rs_begin_run(rs_session *session, rs_plan *plan, rs_rows *claimed)
 {
+	assert(plan->subscription.schedule != NULL);
 	claimed->count = 0;
-	return rs_move_schedule(session, plan, claimed->arena, RS_RUN_CLAIMED) &&
-		   rs_execute(session, claimed,
+	if (!rs_move_schedule(session, plan, claimed->arena, RS_RUN_CLAIMED))
+		return false;
+	return rs_execute(session, claimed,
 					  "SELECT id, attempt - 1, NULL, run_at FROM ruststream_schedule WHERE id = ?",
 					  RS_VALUES(rs_text(plan->subscription.name)));
 }

@@ -91,8 +91,13 @@ get(const rs_plan *plan, const setting *one)
 		return rs_text(*(const char *const *) member);
 	if (one->type == FLAG)
 		return rs_integer(*(const bool *) member);
-	number = one->type == TIME ? *(const int64_t *) member : *(const int *) member;
-	return number != 0 ? rs_integer(number) : RS_VALUE_NULL;
+	if (one->type == TIME)
+		number = *(const int64_t *) member;
+	else
+		number = *(const int *) member;
+	if (number == 0)
+		return RS_VALUE_NULL;
+	return rs_integer(number);
 }
 
 /* Check a value, and store it in the setting's member. */
@@ -124,7 +129,9 @@ rs_complete_subscription(rs_session *session, rs_plan *plan)
 	{
 		rs_value given = get(plan, one);
 
-		if (!set(session, plan, one, given.kind != RS_NULL ? given : one->otherwise))
+		if (given.kind == RS_NULL)
+			given = one->otherwise;
+		if (!set(session, plan, one, given))
 			return false;
 	}
 	return true;
@@ -167,7 +174,9 @@ join(const setting *list, const char *format)
 	for (; list->name != NULL; list++)
 	{
 		end += sprintf(end, format, list->name, list->type == TIME ? "_ms" : "");
-		end = stpcpy(end, list[1].name != NULL ? ", " : "");
+		if (list[1].name != NULL)
+			end = stpcpy(end, ", ");
+		assert(end < joined.text + sizeof(joined.text));
 	}
 	return joined;
 }
@@ -199,6 +208,7 @@ store(rs_session *session, rs_plan *plan, const char *table, const setting *list
 
 	for (; list[count].name != NULL; count++)
 		values[count] = get(plan, &list[count]);
+	assert(count < MAX_SETTINGS);
 	values[count++] = rs_text(name);
 	return rs_check_memory(session, &plan->arena) && rs_put(session, update, insert, values, count);
 }
@@ -207,19 +217,23 @@ bool
 rs_load_queue(rs_session *session, rs_plan *plan, const char *name)
 {
 	plan->queue.table = rs_copy(&plan->arena, name);
-	return load(session, plan, "ruststream_queue", of_queue, name) &&
-		   (session->found > 0 ||
-			rs_raise(session, RUSTSTREAM_NOT_FOUND, "", "Attach the table first.",
-					 "table \"%s\" is not attached as a queue", name));
+	if (!load(session, plan, "ruststream_queue", of_queue, name))
+		return false;
+	if (session->found > 0)
+		return true;
+	return rs_raise(session, RUSTSTREAM_NOT_FOUND, "", "Attach the table first.",
+					"table \"%s\" is not attached as a queue", name);
 }
 
 bool
 rs_load_subscription(rs_session *session, rs_plan *plan, const char *name)
 {
 	plan->subscription.name = rs_copy(&plan->arena, name);
-	return load(session, plan, "ruststream_subscription", of_subscription, name) &&
-		   rs_check_found(session, "subscription", name) &&
-		   rs_load_queue(session, plan, plan->subscription.queue);
+	if (!load(session, plan, "ruststream_subscription", of_subscription, name))
+		return false;
+	if (!rs_check_found(session, "subscription", name))
+		return false;
+	return rs_load_queue(session, plan, plan->subscription.queue);
 }
 
 bool

@@ -22,7 +22,8 @@ count_rows(rs_session *session, rs_plan *plan, ruststream_status *status)
 	status->ready = depth.row[0][0].integer;
 	status->waiting = depth.row[0][1].integer;
 	status->oldest = depth.row[0][2].text;
-	status->running = plan->form == RS_FORM_LEASE ? depth.row[0][3].integer : -1;
+	if (plan->form == RS_FORM_LEASE)
+		status->running = depth.row[0][3].integer;
 	status->capped = status->ready + status->waiting + depth.row[0][3].integer >= COUNT_LIMIT;
 	if (plan->subscription.dead_letter == NULL)
 		return true;
@@ -92,8 +93,8 @@ report_status(rs_session *session, const rs_value *row, ruststream_status_callba
 }
 
 ruststream_code
-ruststream_look(ruststream *handle, const char *name, ruststream_status_callback callback,
-				void *arg)
+ruststream_each_status(ruststream *handle, const char *name, ruststream_status_callback callback,
+					   void *arg)
 {
 	static const char query[] =
 		"SELECT subscription, queue, state, workers, workers_wanted, delivered, failed, last_error,"
@@ -102,9 +103,10 @@ ruststream_look(ruststream *handle, const char *name, ruststream_status_callback
 	rs_arena arena = {0};
 	rs_rows rows = {.arena = &arena};
 	bool done = rs_enter(handle, RS_NEEDS_ALL) &&
-				rs_query(handle->session, &rows, query, RS_VALUES(rs_text(name), rs_text(name))) &&
-				(name == NULL || rs_check_found(handle->session, "subscription", name));
+				rs_query(handle->session, &rows, query, RS_VALUES(rs_text(name), rs_text(name)));
 
+	if (done && name != NULL)
+		done = rs_check_found(handle->session, "subscription", name);
 	for (int i = 0; done && i < rows.count; i++)
 		done = report_status(handle->session, rows.row[i], callback, arg);
 	return rs_leave(handle, &arena, done);

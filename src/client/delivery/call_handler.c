@@ -92,7 +92,9 @@ failure_of(const rs_answer *answer)
 {
 	if (answer->reason[0] != '\0')
 		return answer->reason;
-	return answer->undecodable ? "the handler could not decode the payload" : "the handler failed";
+	if (answer->undecodable)
+		return "the handler could not decode the payload";
+	return "the handler failed";
 }
 
 /* ------------------------------------------------------ kinds of handlers */
@@ -103,11 +105,13 @@ static bool
 call_callback(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
-	ruststream_outcome outcome =
-		claim->is_batch
-			? worker->batch_handler(claim->given, (size_t) claim->given_count, worker->handler_arg)
-			: worker->handler(claim->given[0], worker->handler_arg);
+	ruststream_outcome outcome;
 
+	if (claim->is_batch)
+		outcome =
+			worker->batch_handler(claim->given, (size_t) claim->given_count, worker->handler_arg);
+	else
+		outcome = worker->handler(claim->given[0], worker->handler_arg);
 	set_outcome(answer, outcome);
 	/* Like an outcome, undecodable applies to the rows without an answer of their own. */
 	if (!answer->failed || answer->undecodable)
@@ -137,9 +141,11 @@ call_sql(rs_claim *claim, rs_session *session, const char *batch, rs_answer *ans
 		answer->undecodable = false;
 		return false;
 	}
-	return !answer->undecodable ||
-		   rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "%s",
-					answer->reason[0] != '\0' ? answer->reason : "the payload does not decode");
+	if (!answer->undecodable)
+		return true;
+	if (answer->reason[0] != '\0')
+		return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "%s", answer->reason);
+	return rs_raise(session, RUSTSTREAM_DATABASE, "", NULL, "the payload does not decode");
 }
 
 /* Return true if a program or the requests to a URL must end. */
@@ -254,22 +260,25 @@ static bool
 call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
-	/* For a URL, the watch needs no timeout, because each HTTP request has its own. */
-	int64_t timeout = rs_is_http(worker->program) ? 0 : worker->plan.subscription.timeout;
-	/* On SQLite, our transaction would block the watch's writes to ruststream_worker. */
-	bool reports =
-		worker->is_registered && (session->driver->savepoint != NULL || !in_transaction(worker));
+	int64_t timeout = 0;
+	const char *reported_id = NULL;
 	bool done;
 
-	if (!rs_watch_handler(&worker->watch, session, rs_microseconds(timeout),
-						  reports ? claim->given[0]->id : NULL))
+	/* For a URL, the watch needs no timeout, because each HTTP request has its own. */
+	if (!rs_is_http(worker->program))
+		timeout = worker->plan.subscription.timeout;
+	/* On SQLite, our transaction would block the watch's writes to ruststream_worker. */
+	if (worker->is_registered &&
+		(session->driver->dialect != RS_DIALECT_SQLITE || !in_transaction(worker)))
+		reported_id = claim->given[0]->id;
+	if (!rs_watch_handler(&worker->watch, session, rs_microseconds(timeout), reported_id))
 		return rs_raise(session, RUSTSTREAM_SYSTEM, "", NULL,
 						"no thread could be started to watch the handler");
-	worker->has_handled = session->handles = true;
+	worker->has_handled = session->in_handler = true;
 	session->forbids_commit = in_transaction(worker);
 	done = call_handler(claim, session, answer);
-	session->handles = session->forbids_commit = false;
-	(void) rs_watch_handler(&worker->watch, NULL, 0, NULL);
+	session->in_handler = session->forbids_commit = false;
+	rs_unwatch_handler(&worker->watch);
 	if (!in_transaction(worker))
 		done = check_left_open(session, done);
 	RS_FAILPOINT("after_handler");
@@ -328,6 +337,8 @@ rs_handle(rs_claim *claim)
 	rs_answer common = {0};
 	bool done;
 
+	assert(claim->given_count > 0);
+	assert(!session->in_handler);
 	rs_trace(claim->worker, RS_STEP_HANDLER, NULL);
 	for (int i = 0; i < claim->given_count; i++)
 	{
@@ -355,7 +366,7 @@ rs_handle(rs_claim *claim)
 			*rs_error_of(row) = *session->error;
 		else if (row->answer.failed)
 			rs_fail_row(row, "", NULL, "%s", failure_of(&row->answer));
-		row->is_told = !done && claim->is_batch;
+		row->is_reported = !done && claim->is_batch;
 	}
 	return true;
 }

@@ -39,7 +39,9 @@ trace_claim(const ruststream_worker *worker, int count)
 int64_t
 rs_search_cost(const ruststream_worker *worker)
 {
-	return worker->slow_searches == SLOW_SEARCHES ? worker->search_time : 0;
+	if (worker->slow_searches < SLOW_SEARCHES)
+		return 0;
+	return worker->search_time;
 }
 
 /* Search for rows, except those already in found and those that this worker skips. */
@@ -54,8 +56,10 @@ search(ruststream_worker *worker, rs_binding *with, int limit, rs_rows *found)
 	session->table = &worker->plan.table;
 	session->skipped = &worker->skipped;
 	session->passed = *found;
-	with->value[RS_PARAM_LOWER_BOUND] =
-		worker->skipped.yield.kind != RS_NULL ? worker->skipped.yield : worker->skipped.lower_bound;
+	if (worker->skipped.yield.kind != RS_NULL)
+		with->value[RS_PARAM_LOWER_BOUND] = worker->skipped.yield;
+	else
+		with->value[RS_PARAM_LOWER_BOUND] = worker->skipped.lower_bound;
 	done = session->driver->search(with, limit, found);
 	session->table = NULL;
 	session->skipped = NULL;
@@ -77,24 +81,26 @@ rs_binding_of_row(rs_row *row)
 {
 	ruststream_worker *worker = row->worker;
 	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
+	int64_t attempt = row->attempt;
 
 	rs_watch_stop(&worker->watch, row);
 	with.value[RS_PARAM_ID] = row->id;
 	/* Except in the row lock form, the claim has counted the attempt. */
-	with.value[RS_PARAM_ATTEMPT] = rs_integer(
-		worker->plan.form == RS_FORM_ROW_LOCK ? row->attempt
-											  : rs_next_attempt(&worker->plan.table, row->attempt));
+	if (worker->plan.form != RS_FORM_ROW_LOCK)
+		attempt = rs_next_attempt(&worker->plan.table, attempt);
+	with.value[RS_PARAM_ATTEMPT] = rs_integer(attempt);
 	with.value[RS_PARAM_TOKEN] = rs_text(row->token.text);
 	with.value[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text);
 	return with;
 }
 
-/* Create the claim's rows from a result: id, attempt, headers, payload. */
+/* Create the claim's rows from a result with the columns RS_CLAIMED_.. */
 static bool
 create_rows(rs_claim *claim, const rs_rows *found)
 {
 	ruststream_worker *worker = claim->worker;
 
+	assert(claim->count == 0);
 	claim->rows = rs_alloc(&worker->arena, sizeof(rs_row) * (size_t) found->count);
 	claim->given = rs_alloc(&worker->arena, sizeof(void *) * (size_t) found->count);
 	for (int i = 0; i < found->count && claim->rows != NULL; i++)
@@ -103,15 +109,17 @@ create_rows(rs_claim *claim, const rs_rows *found)
 		rs_row *row = &claim->rows[i];
 
 		row->worker = worker;
-		row->id = columns[0];
-		row->attempt = columns[1].kind == RS_INTEGER ? columns[1].integer : 1;
-		row->payload = columns[3];
+		row->id = columns[RS_CLAIMED_ID];
+		row->attempt = 1;
+		if (columns[RS_CLAIMED_ATTEMPT].kind == RS_INTEGER)
+			row->attempt = columns[RS_CLAIMED_ATTEMPT].integer;
+		row->payload = columns[RS_CLAIMED_PAYLOAD];
 		row->delivery = (ruststream_delivery){.handle = worker->handle,
 											  .subscription = worker->name,
 											  .queue = worker->plan.subscription.queue,
 											  .id = rs_text_of_id(&worker->arena, &row->id),
 											  .attempt = row->attempt,
-											  .headers = columns[2].text,
+											  .headers = columns[RS_CLAIMED_HEADERS].text,
 											  .payload = row->payload.text,
 											  .payload_length = row->payload.length};
 	}
@@ -140,17 +148,19 @@ watch_leases(rs_claim *claim, rs_binding *with)
 	rs_value unused[RS_MAX_PARAMETERS];
 	const rs_command *extend = rs_bind(with, RS_OP_EXTEND, 0, unused);
 
-	return extend != NULL && (rs_watch_leases(&claim->worker->watch, claim, extend) ||
-							  rs_raise(with->session, RUSTSTREAM_SYSTEM, "", NULL,
-									   "no thread could be started to extend leases"));
+	if (extend == NULL)
+		return false;
+	if (rs_watch_leases(&claim->worker->watch, claim, extend))
+		return true;
+	return rs_raise(with->session, RUSTSTREAM_SYSTEM, "", NULL,
+					"no thread could be started to extend leases");
 }
 
 /* Return the delay of a row that is parked now, in microseconds. */
 int64_t
 rs_parking_delay(const rs_policy *policy)
 {
-	return RS_PARKING + (policy->retry_delay > policy->max_retry_delay ? policy->retry_delay
-																	   : policy->max_retry_delay);
+	return RS_PARKING + MAX(policy->retry_delay, policy->max_retry_delay);
 }
 
 /*
@@ -222,14 +232,16 @@ claim_directly(rs_claim *claim)
 	ruststream_worker *worker = claim->worker;
 	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
 	rs_rows found = {.arena = &worker->arena};
-	rs_rows others = found;
+	rs_rows others = {.arena = &worker->arena};
 	bool leases = !claim->one_transaction;
 	rs_time_text token = {""};
 	rs_time_text parked;
 
-	if (!rs_begin(worker, leases ? RS_FOR_US : RS_FOR_DELIVERY) ||
-		(leases && !make_token(&with, &token)) ||
-		(worker->plan.table.coalescing && !bind_just_parked(&with, &parked)))
+	if (!rs_begin(worker, leases ? RS_FOR_US : RS_FOR_DELIVERY))
+		return false;
+	if (leases && !make_token(&with, &token))
+		return false;
+	if (worker->plan.table.coalescing && !bind_just_parked(&with, &parked))
 		return false;
 	with.value[RS_PARAM_TOKEN] = rs_text(token.text);
 	if (!search(worker, &with, worker->limit, &found))
@@ -286,6 +298,13 @@ renew_lease(rs_row *row)
 
 /* ---------------------------------------------------------- advisory keys */
 
+/* Trace a step that tries to get a key or a row.  A miss has the suffix "0". */
+static void
+trace_try(const ruststream_worker *worker, rs_step step, bool has_succeeded)
+{
+	rs_trace(worker, step, has_succeeded ? NULL : "0");
+}
+
 /* Return true if the session still holds all keys of the row.  A handler can release them. */
 bool
 rs_holds_keys(const rs_row *row)
@@ -317,7 +336,7 @@ rs_lock_again(const rs_row *row)
 		if (!session->driver->key_is_held(session, row->keys[i]))
 			(void) session->driver->lock_key(session, row->keys[i], &locked);
 	}
-	rs_trace(row->worker, RS_STEP_LOCK, locked ? NULL : "0");
+	trace_try(row->worker, RS_STEP_LOCK, locked);
 	return locked;
 }
 
@@ -343,7 +362,7 @@ rs_unlock_keys(rs_row *row)
 /* A candidate whose keys a claim has asked for. */
 typedef struct candidate
 {
-	const rs_value *columns; /* id, key, partition key */
+	const rs_value *columns; /* RS_CANDIDATE_.. */
 	const char *keys[2];     /* as in rs_row; NULL once they are released */
 	bool is_locked;
 } candidate;
@@ -358,12 +377,13 @@ lock_candidate(ruststream_worker *worker, candidate *tried, int n, const rs_valu
 	rs_session *session = worker->handle->session;
 	const rs_table *table = &worker->plan.table;
 	candidate *one = &tried[n];
+	const char *key = columns[RS_CANDIDATE_KEY].text;
 	bool done;
 
-	*one = (candidate){columns, {columns[1].text != NULL ? columns[1].text : ""}, false};
-	if (columns[2].kind != RS_NULL)
+	*one = (candidate){.columns = columns, .keys = {key != NULL ? key : ""}};
+	if (columns[RS_CANDIDATE_PARTITION_KEY].kind != RS_NULL)
 		one->keys[1] = rs_print(&worker->arena, RS_PARTITION_LOCK, table->schema, table->name,
-								columns[2].text);
+								columns[RS_CANDIDATE_PARTITION_KEY].text);
 	for (const candidate *other = tried; other < one; other++)
 	{
 		for (int i = 0; i < 2 && one->keys[i] != NULL && other->keys[i] != NULL; i++)
@@ -381,7 +401,7 @@ lock_candidate(ruststream_worker *worker, candidate *tried, int n, const rs_valu
 			session->driver->unlock_key(session, one->keys[0]);
 	}
 	if (done)
-		rs_trace(worker, RS_STEP_LOCK, one->is_locked ? NULL : "0");
+		trace_try(worker, RS_STEP_LOCK, one->is_locked);
 	return done;
 }
 
@@ -393,20 +413,26 @@ static bool
 take_candidate(ruststream_worker *worker, rs_binding *with, candidate *one, rs_rows *taken)
 {
 	const rs_driver *driver = with->session->driver;
-	rs_rows head = {.arena = taken->arena};
-	bool asks = one->keys[1] != NULL && driver->find_head != NULL;
+	const rs_value *id = &one->columns[RS_CANDIDATE_ID];
+	bool is_head = true;
 	int before = taken->count;
 
-	with->value[RS_PARAM_ID] = one->columns[0];
+	assert(one->is_locked);
+	with->value[RS_PARAM_ID] = *id;
 	with->value[RS_PARAM_KEY] = rs_text(one->keys[0]);
-	with->value[RS_PARAM_PARTITION_KEY] = one->columns[2];
-	if (asks && !driver->find_head(with, &head))
-		return false;
-	if ((!asks || (head.count > 0 && rs_value_equal(&head.row[0][0], &one->columns[0]))) &&
-		!rs_run(with, RS_OP_TAKE_ROW, taken))
+	with->value[RS_PARAM_PARTITION_KEY] = one->columns[RS_CANDIDATE_PARTITION_KEY];
+	if (one->keys[1] != NULL && driver->find_head != NULL)
+	{
+		rs_rows head = {.arena = taken->arena};
+
+		if (!driver->find_head(with, &head))
+			return false;
+		is_head = head.count > 0 && rs_value_equal(&head.row[0][0], id);
+	}
+	if (is_head && !rs_run(with, RS_OP_TAKE_ROW, taken))
 		return false;
 	one->is_locked = taken->count > before;
-	rs_trace(worker, RS_STEP_TAKE, one->is_locked ? NULL : "0");
+	trace_try(worker, RS_STEP_TAKE, one->is_locked);
 	if (one->is_locked)
 		return rs_run(with, RS_OP_COUNT_ATTEMPT, NULL);
 	unlock(worker, one->keys);
@@ -434,7 +460,10 @@ take_candidates(rs_claim *claim, const rs_rows *found, candidate *tried, int *ne
 	RS_FAILPOINT("after_lock");
 	done = done && rs_begin(worker, RS_FOR_US);
 	for (int i = first; done && i < *next; i++)
-		done = !tried[i].is_locked || take_candidate(worker, &with, &tried[i], &taken);
+	{
+		if (tried[i].is_locked)
+			done = take_candidate(worker, &with, &tried[i], &taken);
+	}
 	done = done && create_rows(claim, &taken);
 	for (int i = first, n = 0; i < *next; i++)
 	{
@@ -469,8 +498,8 @@ keep_candidates(ruststream_worker *worker, rs_rows found, const candidate *tried
 		bool overtakes = false;
 
 		for (int i = 0; i < next; i++)
-			overtakes |=
-				!tried[i].is_locked && rs_value_equal(&tried[i].columns[1], &found.row[n][1]);
+			overtakes |= !tried[i].is_locked && rs_value_equal(&tried[i].columns[RS_CANDIDATE_KEY],
+															   &found.row[n][RS_CANDIDATE_KEY]);
 		if (!overtakes)
 			found.row[worker->candidates.count++] = found.row[n];
 	}
@@ -481,8 +510,9 @@ static bool
 claim_by_keys(rs_claim *claim)
 {
 	ruststream_worker *worker = claim->worker;
-	int limit = worker->limit < MAX_KEYS ? worker->limit : MAX_KEYS;
-	int least = rs_search_cost(worker) > 0 ? MAX_KEYS : LEAST_CANDIDATES;
+	int limit = MIN(worker->limit, MAX_KEYS);
+	bool reads_ahead = rs_search_cost(worker) > 0;
+	int wanted = reads_ahead ? MAX_KEYS : MAX(limit, LEAST_CANDIDATES);
 	rs_rows found = worker->candidates;
 	candidate tried[RS_MAX_PASSED + MAX_KEYS];
 	int next = 0;
@@ -503,8 +533,9 @@ claim_by_keys(rs_claim *claim)
 
 		if (!rs_begin(worker, RS_FOR_US))
 			return false;
-		with.session->reads_ahead = least == MAX_KEYS;
-		if (!search(worker, &with, limit > least ? limit : least, &found) || !rs_commit(worker))
+		with.session->reads_ahead = reads_ahead;
+		assert(found.count + wanted <= RS_COUNT_OF(tried));
+		if (!search(worker, &with, wanted, &found) || !rs_commit(worker))
 			return false;
 		worker->candidates_until = rs_monotonic() + CANDIDATES_LAST * rs_search_cost(worker);
 		if (next == found.count)
@@ -525,8 +556,9 @@ claim_by_keys(rs_claim *claim)
 bool
 rs_claim_rows(rs_claim *claim)
 {
-	return claim->worker->plan.form == RS_FORM_ADVISORY_LOCK ? claim_by_keys(claim)
-															 : claim_directly(claim);
+	if (claim->worker->plan.form == RS_FORM_ADVISORY_LOCK)
+		return claim_by_keys(claim);
+	return claim_directly(claim);
 }
 
 /*
@@ -545,8 +577,14 @@ rs_claim_again(rs_claim *claim)
 		return false;
 	rs_each_row (row, claim)
 	{
-		if (!row->is_over && !(leases ? renew_lease(row) : rs_holds_keys(row)))
+		if (row->is_over)
+			continue;
+		if (leases && !renew_lease(row))
+			return false;
+		if (!leases && !rs_holds_keys(row))
 			return false;
 	}
-	return !leases || watch_leases(claim, &with);
+	if (leases)
+		return watch_leases(claim, &with);
+	return true;
 }

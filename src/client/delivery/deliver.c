@@ -60,6 +60,7 @@ take_step(rs_claim *claim, rs_row *row, rs_step step)
 			RS_FAILPOINT("after_commit");
 			return true;
 		default:
+			assert(step == RS_STEP_UNLOCK);
 			rs_unlock_keys(row);
 			RS_FAILPOINT("after_unlock");
 			return true;
@@ -75,7 +76,9 @@ settle_rows(rs_claim *claim)
 {
 	rs_each_row (row, claim)
 	{
-		if (row->is_over || (claim->is_batch && row->is_refused) == claim->is_handled)
+		bool waits_for_handler = !claim->is_batch || !row->is_refused;
+
+		if (row->is_over || waits_for_handler != claim->is_handled)
 			continue;
 		claim->stage = RS_STAGE_SETTLE;
 		claim->settling = row;
@@ -90,7 +93,10 @@ settle_rows(rs_claim *claim)
 		if (!claim->one_transaction)
 			rs_conclude(row, true);
 	}
-	claim->settling = claim->count == 1 ? claim->rows : NULL;
+	/* A failure of the shared COMMIT can be blamed on a row only if there is no other. */
+	claim->settling = NULL;
+	if (claim->count == 1)
+		claim->settling = claim->rows;
 	return true;
 }
 
@@ -131,11 +137,16 @@ static bool
 deliver(rs_claim *claim)
 {
 	ruststream_worker *worker = claim->worker;
-	int most = claim->is_batch ? worker->plan.subscription.batch_size : 1;
+	int most = MAX(worker->plan.subscription.batch_size, 1);
 
-	if (!claim->is_handled && !(settle_rows(claim) && handle_rows(claim)))
-		return false;
-	claim->is_handled = true;
+	assert(claim->count > 0);
+	if (!claim->is_handled)
+	{
+		/* Settle the undecodable rows of a batch first. */
+		if (!settle_rows(claim) || !handle_rows(claim))
+			return false;
+		claim->is_handled = true;
+	}
 	if (!settle_rows(claim))
 		return false;
 	if (!claim->one_transaction)
@@ -144,8 +155,22 @@ deliver(rs_claim *claim)
 		return false;
 	rs_each_row (row, claim)
 		rs_conclude(row, true);
-	worker->limit = 2 * worker->limit < most ? 2 * worker->limit : most;
+	worker->limit = MIN(2 * worker->limit, most);
 	return true;
+}
+
+/* Deliver the claim's rows, and repeat that as long as rs_recover asks for it. */
+static rs_progress
+deliver_and_recover(rs_claim *claim)
+{
+	while (!deliver(claim))
+	{
+		rs_progress progress = rs_recover(claim);
+
+		if (progress != RS_PROGRESS_AGAIN)
+			return progress;
+	}
+	return RS_PROGRESS_DELIVERED;
 }
 
 /* Return the result of a claim that succeeded but found no row. */
@@ -159,7 +184,9 @@ found_nothing(const rs_claim *claim)
 	worker->miss_count = 0;
 	if (worker->transient_id == NULL)
 		worker->transient_count = 0;
-	return rs_is_skipping(&worker->skipped) ? RS_PROGRESS_SKIPPED : RS_PROGRESS_NOTHING;
+	if (rs_is_skipping(&worker->skipped))
+		return RS_PROGRESS_SKIPPED;
+	return RS_PROGRESS_NOTHING;
 }
 
 /* Claim rows, deliver them and settle them. */
@@ -172,6 +199,7 @@ rs_deliver(ruststream_worker *worker)
 					  .purpose = RS_FOR_DELIVERY};
 	rs_progress progress;
 
+	assert(worker->watch.claim == NULL); /* the watch must not read rows of the old arena */
 	rs_arena_reset(&worker->arena);
 	if (!rs_claim_rows(&claim))
 		progress = rs_recover(&claim);
@@ -181,10 +209,8 @@ rs_deliver(ruststream_worker *worker)
 	{
 		worker->miss_count = 0;
 		rs_decode(&claim);
-		do
-			progress = deliver(&claim) ? RS_PROGRESS_DELIVERED : rs_recover(&claim);
-		while (progress == RS_PROGRESS_AGAIN);
+		progress = deliver_and_recover(&claim);
 	}
-	(void) rs_watch_leases(&worker->watch, NULL, NULL);
+	rs_unwatch_leases(&worker->watch);
 	return progress;
 }

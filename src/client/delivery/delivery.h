@@ -40,7 +40,7 @@ typedef struct rs_row
 	bool is_refused;  /* it did not decode, so the handler does not get it */
 	bool is_released; /* its HTTP request was interrupted: retry it, ignoring max_attempts */
 	bool has_error;
-	bool is_told;      /* the error was already reported for the whole batch */
+	bool is_reported;  /* the error was already reported for the whole batch */
 	bool is_still_due; /* its backoff has not delayed it, for example because of a trigger */
 	bool is_lost;      /* its settlement found that this delivery no longer owns the row */
 	bool is_over;      /* its delivery has ended */
@@ -170,10 +170,13 @@ struct ruststream_worker
 	char problem[256]; /* the reason why the worker is broken, or empty */
 	bool is_failing;   /* it reports that rows keep failing */
 	bool is_registered;
-	int64_t next_flush; /* monotonic, like the next two */
-	int64_t next_look;
-	int64_t next_types; /* when to check the types of the time columns */
-	int64_t next_seen;
+
+	/* The monotonic times at which periodic work is due. */
+	int64_t next_flush;     /* write the counters */
+	int64_t next_reload;    /* load the subscription */
+	int64_t next_types;     /* check the types of the time columns */
+	int64_t next_heartbeat; /* write the worker's state */
+
 	char name[]; /* of the subscription */
 };
 
@@ -240,9 +243,11 @@ extern rs_progress rs_recover(rs_claim *claim);
 extern bool rs_watch_init(rs_watch *watch, const ruststream *handle);
 extern void rs_watch_destroy(rs_watch *watch);
 extern bool rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend);
+extern void rs_unwatch_leases(rs_watch *watch);
 extern void rs_watch_stop(rs_watch *watch, rs_row *row);
 extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout,
 							 const char *task);
+extern void rs_unwatch_handler(rs_watch *watch);
 extern void rs_watch_cancel(rs_watch *watch);
 extern bool rs_watch_is_cancelled(rs_watch *watch);
 

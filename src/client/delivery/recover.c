@@ -79,7 +79,9 @@ settle_once(rs_row *row, bool settles)
 		return FAILED;
 	if (!rs_record_failure(row) || !rs_commit(row->worker))
 		return FAILED;
-	return settles && !row->is_lost ? SETTLED : TAKEN;
+	if (settles && !row->is_lost)
+		return SETTLED;
+	return TAKEN;
 }
 
 /*
@@ -92,10 +94,13 @@ settle_separately(rs_claim *claim, rs_row *row, bool settles)
 	const ruststream *handle = claim->worker->handle;
 	bool is_lost = handle->session == NULL;
 
-	for (int i = 0; i < TRANSIENT_LIMIT && (!is_lost || reconnect(claim, 0)); i++)
+	for (int i = 0; i < TRANSIENT_LIMIT; i++)
 	{
-		settle_result result = settle_once(row, settles);
+		settle_result result;
 
+		if (is_lost && !reconnect(claim, 0))
+			break;
+		result = settle_once(row, settles);
 		if (result != FAILED)
 			return result;
 		(void) undo_on_primary(claim->worker);
@@ -188,9 +193,14 @@ release_rows(rs_claim *claim)
 static void
 fail_lost_row(rs_claim *claim, rs_row *row)
 {
-	const char *because = row->has_error ? "; it had failed before: " : "";
-	const char *before = row->has_error ? row->error.message : "";
+	const char *because = "";
+	const char *before = "";
 
+	if (row->has_error)
+	{
+		because = "; it had failed before: ";
+		before = row->error.message;
+	}
 	rs_trace(claim->worker, RS_STEP_LEASE_LOST, NULL);
 	if (claim->worker->plan.form == RS_FORM_LEASE)
 		rs_fail_row(row, RS_STATE_LEASE_LOST,
@@ -255,6 +265,17 @@ repeat_settlements(rs_claim *claim, rs_failure kind)
 	}
 }
 
+/* Return true if the worker's last transient failure was for the same row, or also for none. */
+static bool
+repeats_last_transient(const rs_claim *claim)
+{
+	const char *last = claim->worker->transient_id;
+
+	if (claim->count == 0)
+		return last == NULL;
+	return last != NULL && strcmp(claim->rows->delivery.id, last) == 0;
+}
+
 /*
  * Count a transient failure.  Return false if it reaches TRANSIENT_LIMIT.  A batch is identified
  * by its first row.  Failures of the claim itself belong to no row.
@@ -263,14 +284,14 @@ static bool
 count_transient(const rs_claim *claim)
 {
 	ruststream_worker *worker = claim->worker;
-	const char *id = claim->count > 0 ? claim->rows->delivery.id : NULL;
-	char *last = worker->transient_id;
 
 	worker->counts[RS_COUNT_TRANSIENT]++;
-	if (id == NULL || last == NULL ? id != last : strcmp(id, last) != 0)
+	if (!repeats_last_transient(claim))
 	{
-		free(last);
-		worker->transient_id = id != NULL ? strdup(id) : NULL;
+		free(worker->transient_id);
+		worker->transient_id = NULL;
+		if (claim->count > 0)
+			worker->transient_id = strdup(claim->rows->delivery.id);
 		worker->transient_count = 0;
 	}
 	worker->transient_count = (worker->transient_count + 1) % TRANSIENT_LIMIT;
@@ -305,12 +326,34 @@ fail_rows(rs_claim *claim, const rs_error *error)
 	{
 		if (row->is_over)
 			continue;
-		if (!row->is_refused)
-			add_error(row, error);
-		row->is_told = claim->is_batch && !row->is_refused;
-		settle_by_policy(claim, row, row->is_refused ? RS_ATTEMPT_DECODE_ERROR : status);
+		if (row->is_refused)
+		{
+			row->is_reported = false;
+			settle_by_policy(claim, row, RS_ATTEMPT_DECODE_ERROR);
+			continue;
+		}
+		add_error(row, error);
+		row->is_reported = claim->is_batch;
+		settle_by_policy(claim, row, status);
 	}
 	return RS_PROGRESS_DELIVERED;
+}
+
+/* Repeat a delivery after a transient failure or a lost connection.  Otherwise fail its rows. */
+static rs_progress
+repeat_or_fail(rs_claim *claim, const rs_error *error)
+{
+	bool has_session = true;
+
+	if (error->kind == RS_LOST)
+		has_session = reconnect(claim, 0);
+	if (has_session && error->kind != RS_FAILED && count_transient(claim))
+		return try_again(claim);
+	claim->worker->handle->error = *error;
+	/* Without a row, the subscription itself has a problem. */
+	if (!has_session || claim->count == 0)
+		return RS_PROGRESS_BROKEN;
+	return fail_rows(claim, error);
 }
 
 /*
@@ -321,7 +364,7 @@ static void
 fail_settlement(rs_claim *claim, const rs_error *error)
 {
 	if (claim->one_transaction)
-		claim->worker->limit = claim->count > 1 ? claim->count / 2 : 1;
+		claim->worker->limit = MAX(claim->count / 2, 1);
 	if (claim->settling == NULL)
 		rs_report_batch(claim, error);
 	else
@@ -337,6 +380,7 @@ release_interrupted(rs_claim *claim)
 {
 	ruststream_worker *worker = claim->worker;
 
+	assert(claim->count > 0);
 	release_rows(claim);
 	if (claim->is_batch)
 		rs_notice(&worker->handle->notices,
@@ -370,18 +414,13 @@ rs_recover(rs_claim *claim)
 	else if (was_settling && error.kind == RS_FAILED)
 		fail_settlement(claim, &error);
 	else
-	{
-		bool has_session = error.kind != RS_LOST || reconnect(claim, 0);
+		return repeat_or_fail(claim, &error);
 
-		if (has_session && error.kind != RS_FAILED && count_transient(claim))
-			return try_again(claim);
-		handle->error = error;
-		/* Without a row, the subscription itself has a problem. */
-		return has_session && claim->count > 0 ? fail_rows(claim, &error) : RS_PROGRESS_BROKEN;
-	}
 	if (handle->session == NULL)
 		return RS_PROGRESS_BROKEN;
 	if (!claim->one_transaction)
 		return RS_PROGRESS_AGAIN;
-	return is_finished || claim->settling != NULL ? RS_PROGRESS_DELIVERED : RS_PROGRESS_TRANSIENT;
+	if (is_finished || claim->settling != NULL)
+		return RS_PROGRESS_DELIVERED;
+	return RS_PROGRESS_TRANSIENT;
 }

@@ -14,8 +14,27 @@ rs_error *
 rs_error_of(rs_row *row)
 {
 	row->has_error = true;
-	row->is_told = false;
+	row->is_reported = false;
 	return &row->error;
+}
+
+/* Return the row's error message, or else its handler's reason, which may be empty. */
+static const char *
+reason_of(const rs_row *row)
+{
+	if (row->has_error)
+		return row->error.message;
+	return row->answer.reason;
+}
+
+static rs_attempt_status
+status_of(const rs_row *row)
+{
+	if (!row->has_error)
+		return RS_ATTEMPT_ANSWERED;
+	if (row->answer.undecodable)
+		return RS_ATTEMPT_DECODE_ERROR;
+	return RS_ATTEMPT_ERROR;
 }
 
 /* Set the row's settlement according to its handler's result. */
@@ -24,14 +43,12 @@ rs_decide(rs_row *row)
 {
 	const rs_plan *plan = &row->worker->plan;
 	const rs_answer *answer = &row->answer;
-	rs_attempt_status failure = answer->undecodable ? RS_ATTEMPT_DECODE_ERROR : RS_ATTEMPT_ERROR;
 	rs_policy policy = plan->policy;
 
 	if (row->is_released)
 		policy.max_attempts = 0;
-	row->settlement =
-		rs_settle(&plan->table, &policy, row->has_error ? failure : RS_ATTEMPT_ANSWERED,
-				  answer->outcome, answer->has_delay, row->attempt);
+	row->settlement = rs_settle(&plan->table, &policy, status_of(row), answer->outcome,
+								answer->has_delay, row->attempt);
 	if (row->settlement.lacks_dead_letter)
 		rs_fail_row(row, "55000", "Subscribe again with the setting dead_letter.",
 					"subscription \"%s\" has no dead-letter destination%s%s", row->worker->name,
@@ -60,7 +77,9 @@ bind_origin(const rs_row *row, rs_binding *with, const char *reason)
 	with->value[RS_PARAM_ORIGIN] = rs_text(rs_copy(&row->worker->arena, text));
 	free(text);
 	json_decref(object);
-	return with->value[RS_PARAM_ORIGIN].kind == RS_TEXT || rs_out_of_memory(with->session->error);
+	if (with->value[RS_PARAM_ORIGIN].kind == RS_TEXT)
+		return true;
+	return rs_out_of_memory(with->session->error);
 }
 
 /* Make a reason easier to store: first ASCII, then half as long.  Return false if it is empty. */
@@ -87,8 +106,7 @@ move_with_origin(const rs_row *row, rs_binding *with, rs_operation operation)
 	rs_session *session = with->session;
 	char reason[sizeof(row->error.message)];
 
-	(void) snprintf(reason, sizeof(reason), "%s",
-					row->has_error ? row->error.message : row->answer.reason);
+	(void) snprintf(reason, sizeof(reason), "%s", reason_of(row));
 	while (!bind_origin(row, with, reason) || !rs_run_one(with, operation, 0, NULL))
 	{
 		if (session->driver->dialect != RS_DIALECT_MYSQL || session->error->kind != RS_FAILED ||
@@ -158,11 +176,13 @@ check_not_undone(const rs_row *row, rs_binding *with)
 	/* A trigger of MySQL can neither skip a DELETE silently nor write to its own table. */
 	if (deletes && with->session->driver->dialect == RS_DIALECT_MYSQL)
 		return true;
-	return rs_run(with, RS_OP_CLAIMABLE, NULL) &&
-		   (with->session->found == 0 ||
-			rs_raise(with->session, RUSTSTREAM_DATABASE, "55000",
-					 "Change the trigger of the queue that keeps the row.",
-					 "the settlement of row %s was undone", row->delivery.id));
+	if (!rs_run(with, RS_OP_CLAIMABLE, NULL))
+		return false;
+	if (with->session->found == 0)
+		return true;
+	return rs_raise(with->session, RUSTSTREAM_DATABASE, "55000",
+					"Change the trigger of the queue that keeps the row.",
+					"the settlement of row %s was undone", row->delivery.id);
 }
 
 /* Return the delay of the row in microseconds. */
@@ -171,37 +191,45 @@ delay_of(const rs_row *row)
 {
 	const rs_policy *policy = &row->worker->plan.policy;
 
+	if (row->settlement.outcome != RS_OUTCOME_RETRY_AFTER)
+		return 0;
 	if (row->settlement.delay_is_given)
 		return row->answer.delay;
 	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
 							rs_backoff_attempt(row), rs_random());
 }
 
+/* Run an operation for each older row of a coalesced run. */
+static bool
+run_for_others(const rs_row *row, rs_binding *with, rs_operation operation)
+{
+	for (int i = 0; i < row->others.count; i++)
+	{
+		with->value[RS_PARAM_ID] = row->others.row[i][0];
+		if (!rs_run(with, operation, NULL))
+			return false;
+	}
+	return true;
+}
+
 /*
- * Finish the older rows of a coalesced run, or park them: give them a due time far ahead, so that
- * later failures need not write them again.  They join the retry of the newest row.
+ * Park the older rows of a coalesced run: give them a due time far ahead, so that later failures
+ * need not write them again.  They join the retry of the newest row.
  */
 static bool
-settle_others(const rs_row *row, rs_binding *with, bool ends, int64_t delay)
+park_others(const rs_row *row, rs_binding *with, int64_t delay)
 {
 	int64_t parking = rs_parking_delay(&with->plan->policy);
 	rs_time_text parked;
 
-	if (row->others.count > 0 && !ends)
-	{
-		if (!rs_bind_until(with, delay > parking ? delay : parking))
-			return false;
-		parked = with->until_text;
-		with->value[RS_PARAM_PARKED] = rs_text(parked.text);
-		(void) rs_bind_until(with, delay > parking - RS_PARKING ? delay : parking - RS_PARKING);
-	}
-	for (int i = 0; i < row->others.count; i++)
-	{
-		with->value[RS_PARAM_ID] = row->others.row[i][0];
-		if (!rs_run(with, ends ? RS_OP_END_OTHERS : RS_OP_DELAY_OTHERS, NULL))
-			return false;
-	}
-	return true;
+	if (row->others.count == 0)
+		return true;
+	if (!rs_bind_until(with, MAX(delay, parking)))
+		return false;
+	parked = with->until_text;
+	with->value[RS_PARAM_PARKED] = rs_text(parked.text);
+	(void) rs_bind_until(with, MAX(delay, parking - RS_PARKING));
+	return run_for_others(row, with, RS_OP_DELAY_OTHERS);
 }
 
 /* Write the settlement in the open transaction.  If it sets is_lost, it fails without an error. */
@@ -212,7 +240,7 @@ rs_write_settlement(rs_row *row)
 	rs_operation operation = row->settlement.operation;
 	rs_binding with = rs_binding_of_row(row);
 	bool ends = outcome != RS_OUTCOME_RETRY && outcome != RS_OUTCOME_RETRY_AFTER;
-	int64_t delay = outcome == RS_OUTCOME_RETRY_AFTER ? delay_of(row) : 0;
+	int64_t delay = delay_of(row);
 	bool is_schedule = with.plan->subscription.schedule != NULL;
 	bool done;
 
@@ -231,7 +259,9 @@ rs_write_settlement(rs_row *row)
 		done = move_with_origin(row, &with, operation);
 	else
 		done = rs_run(&with, operation, NULL);
-	if (!done || (with.session->found == 0 && !check_empty_settlement(row, &with)))
+	if (!done)
+		return false;
+	if (with.session->found == 0 && !check_empty_settlement(row, &with))
 		return false;
 	if (is_schedule)
 		return rs_move_schedule(with.session, with.plan, &row->worker->arena,
@@ -242,29 +272,39 @@ rs_write_settlement(rs_row *row)
 			return false;
 		row->is_still_due = with.session->found > 0;
 	}
-	return (!ends || check_not_undone(row, &with)) && settle_others(row, &with, ends, delay);
+	if (!ends)
+		return park_others(row, &with, delay);
+	if (!check_not_undone(row, &with))
+		return false;
+	return run_for_others(row, &with, RS_OP_END_OTHERS);
 }
 
 /* Record the row's error, or the reason of an outcome other than ack, in the open transaction. */
 bool
 rs_record_failure(const rs_row *row)
 {
-	const rs_error *error = row->has_error ? &row->error : NULL;
+	const char *state = "00000";
+	const char *hint = NULL;
 	rs_binding with;
 
-	if (error == NULL && (row->answer.outcome == RS_OUTCOME_ACK || row->answer.reason[0] == '\0'))
+	if (row->has_error)
+	{
+		state = row->error.state;
+		if (row->error.hint[0] != '\0')
+			hint = row->error.hint;
+	}
+	else if (row->answer.outcome == RS_OUTCOME_ACK || row->answer.reason[0] == '\0')
 		return true;
 	with = rs_binding_of(row->worker->handle->session, &row->worker->plan);
-	return rs_bind_now(&with) &&
-		   rs_execute(
-			   with.session, NULL,
-			   "INSERT INTO ruststream_failure (at, subscription, queue, id, attempt,"
-			   " `sqlstate`, message, hint) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-			   RS_VALUES(with.value[RS_PARAM_NOW], rs_text(row->worker->name),
-						 rs_text(row->delivery.queue), rs_text(row->delivery.id),
-						 rs_integer(row->attempt), rs_text(error != NULL ? error->state : "00000"),
-						 rs_text(error != NULL ? error->message : row->answer.reason),
-						 rs_text(error != NULL && error->hint[0] != '\0' ? error->hint : NULL)));
+	if (!rs_bind_now(&with))
+		return false;
+	return rs_execute(with.session, NULL,
+					  "INSERT INTO ruststream_failure (at, subscription, queue, id, attempt,"
+					  " `sqlstate`, message, hint) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+					  RS_VALUES(with.value[RS_PARAM_NOW], rs_text(row->worker->name),
+								rs_text(row->delivery.queue), rs_text(row->delivery.id),
+								rs_integer(row->attempt), rs_text(state), rs_text(reason_of(row)),
+								rs_text(hint)));
 }
 
 /* -------------------------------------------------------------- reporting */
@@ -279,16 +319,20 @@ may_log(const ruststream_worker *worker)
 void
 rs_report_batch(const rs_claim *claim, const rs_error *error)
 {
-	bool was_given = claim->given_count > 0;
+	const char *first = claim->rows->delivery.id;
+	int count = claim->count;
 
 	if (!may_log(claim->worker))
 		return;
+	if (claim->given_count > 0)
+	{
+		first = claim->given[0]->id;
+		count = claim->given_count;
+	}
 	rs_notice(
 		&claim->worker->handle->notices,
-		"subscription \"%s\": delivery of a batch of %d rows, starting with row %s, failed: %s%s%s",
-		claim->worker->name, was_given ? claim->given_count : claim->count,
-		was_given ? claim->given[0]->id : claim->rows->delivery.id, error->message,
-		error->hint[0] != '\0' ? ". " : "", error->hint);
+		"subscription \"%s\": delivery of a batch of %d rows, starting with row %s, failed: %s",
+		claim->worker->name, count, first, rs_format_error(error).text);
 }
 
 /* End the delivery of a row, with or without a committed settlement: report it and count it. */
@@ -302,7 +346,9 @@ rs_conclude(rs_row *row, bool is_settled)
 	worker->delivered++;
 	rs_skip_after_delivery(row);
 	worker->transient_count = 0;
-	worker->counts[row->settlement.outcome] += is_settled;
+	assert(row->settlement.outcome < RS_OUTCOME_COUNT);
+	if (is_settled)
+		worker->counts[row->settlement.outcome]++;
 	if (is_settled && row->settlement.lacks_retry_after && may_log(worker))
 		rs_notice(&worker->handle->notices,
 				  "row %s is retried immediately: queue \"%s\" has no column for retry_after",
@@ -311,9 +357,8 @@ rs_conclude(rs_row *row, bool is_settled)
 		return;
 	worker->counts[RS_COUNT_FAILED]++;
 	worker->failed++;
-	if (!row->is_told && may_log(worker))
+	if (!row->is_reported && may_log(worker))
 		rs_notice(&worker->handle->notices,
-				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s%s%s",
-				  worker->name, row->delivery.id, (long long) row->attempt, row->error.message,
-				  row->error.hint[0] != '\0' ? ". " : "", row->error.hint);
+				  "subscription \"%s\": delivery of row %s failed (attempt %lld): %s", worker->name,
+				  row->delivery.id, (long long) row->attempt, rs_format_error(&row->error).text);
 }

@@ -128,13 +128,12 @@ rs_is_skipping(const rs_skip_list *skipped)
 int64_t
 rs_skipped_until(const rs_skip_list *skipped)
 {
-	int64_t first = skipped->lower_bound.kind != RS_NULL ? skipped->lower_bound_until : INT64_MAX;
+	int64_t first = INT64_MAX;
 
+	if (skipped->lower_bound.kind != RS_NULL)
+		first = skipped->lower_bound_until;
 	for (int i = 0; i < skipped->listed.count; i++)
-	{
-		if (skipped->listed.row[i].until < first)
-			first = skipped->listed.row[i].until;
-	}
+		first = MIN(first, skipped->listed.row[i].until);
 	return first;
 }
 
@@ -162,7 +161,9 @@ rs_backoff_attempt(const rs_row *row)
 
 	if (row->worker->plan.table.column[RS_ROLE_ATTEMPT] != NULL)
 		return row->attempt;
-	return rs_find_returned(released, &row->id, &at) ? released->row[at].times + 1 : 1;
+	if (rs_find_returned(released, &row->id, &at))
+		return released->row[at].times + 1;
+	return 1;
 }
 
 /* Begin the wait of a row that has come back this many times, and return its end. */
@@ -180,7 +181,7 @@ begin_wait(const rs_row *row, int64_t times)
 		delay = rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
 								 attempt, 0);
 	if (attempt > 0)
-		until += delay > policy->retry_delay ? delay : policy->retry_delay;
+		until += MAX(delay, policy->retry_delay);
 	if (times >= FAILING_TIMES && until + MINUTE > skipped->failing_until)
 		skipped->failing_until = until + MINUTE;
 	return until;
@@ -211,23 +212,26 @@ yield_after_delay(const rs_row *row)
 	if (table->column[RS_ROLE_PRIORITY] == NULL || table->fifo ||
 		(table->column[RS_ROLE_ATTEMPT] != NULL && row->attempt <= 1))
 		return;
-	skipped->failed_retries += skipped->failed_retries < FAILED_RETRIES;
+	if (skipped->failed_retries < FAILED_RETRIES)
+		skipped->failed_retries++;
 	if (skipped->failed_retries == FAILED_RETRIES)
 		replace_id(&skipped->next_yield, copy_id(row->id));
 }
 
 /*
  * Skip a row that keeps being delayed until the drain ends.  Otherwise the drain would never end if
- * a pass over the rows takes longer than their delay.
+ * a pass over the rows takes longer than their delay.  The core's rs_delay_cycle would end the
+ * whole drain instead, although less urgent rows may still be due.
  *
  * With many rows, the list may lack the room to count them all.  But the rows before this one in
- * claim order have had their turns as well, so leave them too, and make room for less urgent rows.
+ * claim order were delivered as well, so skip them too, and make room for less urgent rows.
  */
 static void
-leave_row(const rs_row *row)
+skip_until_drain_ends(const rs_row *row)
 {
 	rs_skip_list *skipped = &row->worker->skipped;
 
+	assert(row->worker->drains); /* only the end of a drain ends a wait until INT64_MAX */
 	if (count_rows(skipped) >= MAX_LISTED / 2)
 	{
 		replace_id(&skipped->lower_bound, copy_id(row->id));
@@ -247,7 +251,8 @@ rs_skip_after_delivery(const rs_row *row)
 	int64_t times =
 		remove_row(&skipped->released, &row->id) + remove_row(&skipped->listed, &row->id);
 
-	skipped->deliveries += rs_is_skipping(skipped);
+	if (rs_is_skipping(skipped))
+		skipped->deliveries++;
 	if (row->settlement.outcome == RS_OUTCOME_RETRY || row->is_still_due)
 		skip_row(row, times + 1);
 	else if (row->settlement.outcome == RS_OUTCOME_RETRY_AFTER)
@@ -258,7 +263,7 @@ rs_skip_after_delivery(const rs_row *row)
 
 		yield_after_delay(row);
 		if (drains && times + 1 >= DRAIN_TIMES)
-			leave_row(row);
+			skip_until_drain_ends(row);
 		else if ((drains || needs_count) && count_rows(skipped) < MAX_LISTED)
 			add_row(&skipped->released,
 					(rs_returned){copy_id(row->id), rs_monotonic() + MINUTE, times + 1});
@@ -273,9 +278,11 @@ remove_if_finished(ruststream_worker *worker, rs_returned_rows *rows, int at)
 {
 	rs_binding with = rs_binding_of(worker->handle->session, &worker->plan);
 
+	assert(at >= 0 && at < rows->count);
 	with.value[RS_PARAM_ID] = rows->row[at].id;
-	return rs_run(&with, RS_OP_UNFINISHED, NULL) && with.session->found == 0 &&
-		   remove_row(rows, &rows->row[at].id) > 0;
+	if (!rs_run(&with, RS_OP_UNFINISHED, NULL) || with.session->found > 0)
+		return false;
+	return remove_row(rows, &rows->row[at].id) > 0;
 }
 
 /*

@@ -18,7 +18,9 @@ rs_trace(const ruststream_worker *worker, rs_step step, const char *suffix)
 		return;
 	if (suffix != NULL)
 		(void) snprintf(text, sizeof(text), "%s %s", rs_step_word(step), suffix);
-	handle->trace(handle->trace_arg, suffix != NULL ? text : rs_step_word(step));
+	else
+		(void) snprintf(text, sizeof(text), "%s", rs_step_word(step));
+	handle->trace(handle->trace_arg, text);
 }
 
 bool

@@ -10,7 +10,7 @@
 #include <poll.h>
 
 /* The interval at which an idle worker asks its driver for commits of other sessions. */
-#define NEWS_MS 20
+#define COMMIT_CHECK_MS 20
 
 /* After a slow search without a result, sleep this many times as long, up to a limit. */
 #define COOLDOWN_FACTOR 10
@@ -22,13 +22,14 @@ rs_wait(ruststream_worker *worker, int64_t time)
 {
 	rs_session *session = worker->handle->session;
 	struct pollfd stop = {.fd = worker->stop_pipe[0], .events = POLLIN};
-	bool asks = worker->is_loaded && session->driver->has_news != NULL;
-	int slice = asks ? NEWS_MS : 60000;
+	bool asks = worker->is_loaded && session->driver->has_new_commits != NULL;
+	int slice = asks ? COMMIT_CHECK_MS : 60000;
 
 	for (int64_t ms = (time + 999) / 1000; ms > 0; ms -= slice)
 	{
-		if ((asks && session->driver->has_news(session)) ||
-			poll(&stop, 1, ms < slice ? (int) ms : slice) != 0)
+		if (asks && session->driver->has_new_commits(session))
+			return;
+		if (poll(&stop, 1, (int) MIN(ms, slice)) != 0)
 			return;
 	}
 }
@@ -40,7 +41,7 @@ rs_cool_down(ruststream_worker *worker)
 	struct pollfd stop = {.fd = worker->stop_pipe[0], .events = POLLIN};
 	int64_t cooldown = COOLDOWN_FACTOR * rs_search_cost(worker);
 
-	cooldown = cooldown < MAX_COOLDOWN ? cooldown : MAX_COOLDOWN;
+	cooldown = MIN(cooldown, MAX_COOLDOWN);
 	if (cooldown > 0)
 		(void) poll(&stop, 1, (int) (cooldown / RS_MILLISECOND));
 	return cooldown;
@@ -50,7 +51,7 @@ rs_cool_down(ruststream_worker *worker)
 void
 rs_back_off(ruststream_worker *worker)
 {
-	int doublings = worker->transient_count < 8 ? worker->transient_count : 8;
+	int doublings = MIN(worker->transient_count, 8);
 	int64_t most = RS_MILLISECOND << doublings;
 
 	rs_wait(worker, (int64_t) (rs_random() % (uint32_t) most));

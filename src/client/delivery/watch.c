@@ -76,15 +76,19 @@ write_token(rs_watch *watch, const rs_row *row)
 											[RS_PARAM_ANNOUNCED] = rs_text(row->announced.text),
 											[RS_PARAM_UNTIL] = rs_text(row->announced.text)};
 	rs_arena arena = {0};
-	const char *text = rs_copy(&arena, watch->extend->text);
+	rs_sql sql = {.text = rs_copy(&arena, watch->extend->text),
+				  .stays_prepared = true,
+				  .uses_session_offset = watch->extend->statement.uses_session_offset};
 	int count = watch->extend->statement.parameter_count;
 	rs_value values[RS_MAX_PARAMETERS];
 	bool done;
 
+	assert(watch->own != NULL); /* read_clock has succeeded */
 	for (int i = 0; i < count; i++)
 		values[i] = rs_copy_value(&arena, &named[watch->extend->statement.parameters[i]]);
 	pthread_mutex_unlock(&watch->mutex);
-	done = rs_check_memory(watch->own, &arena) && rs_execute(watch->own, NULL, text, values, count);
+	done =
+		rs_check_memory(watch->own, &arena) && rs_execute_sql(watch->own, NULL, sql, values, count);
 	if (!done)
 		(void) rs_roll_back(watch->own);
 	rs_arena_free(&arena);
@@ -108,19 +112,47 @@ extend_lease(rs_watch *watch, rs_row *row)
 	/* A lease always moves forward, even if the clock jumps back. */
 	(void) rs_time_parse(row->token.text, strlen(row->token.text), &held);
 	if (done && !is_unclear)
-		row->announced = watch->own->driver->format_time(
-			now + lease > held ? now + lease : held + RS_SECOND, true);
+	{
+		int64_t end = now + lease;
+
+		if (end <= held)
+			end = held + RS_SECOND;
+		row->announced = watch->own->driver->format_time(end, true);
+	}
 	done = done && write_token(watch, row);
 	if (watch->generation != generation || row->next_extension == 0)
 		return;
-	row->next_extension = rs_monotonic() + lease / (done ? 2 : 8);
-	if (done && watch->own->found > 0)
+	if (!done)
+		row->next_extension = rs_monotonic() + lease / 8;
+	else if (watch->own->found > 0)
+	{
 		row->token = row->announced;
-	else if (done)
+		row->next_extension = rs_monotonic() + lease / 2;
+	}
+	else
 		row->next_extension = 0;
 	/* Withdraw the announcement, unless a lost connection leaves the write in doubt. */
 	if (!is_unclear && (done || watch->error.kind != RS_LOST))
 		row->announced = row->token;
+}
+
+/* Write a worker's task, without the mutex.  Return true instead if a user has cancelled it. */
+static bool
+write_task_or_find_cancel(rs_session *session, rs_value worker, rs_value task, int64_t now)
+{
+	static const char update[] =
+		"UPDATE ruststream_worker SET seen_at = ?,"
+		" explanation = CASE WHEN state <> 'broken' THEN explanation END, state = 'running',"
+		" task = ? WHERE id = ? AND NOT (state = 'cancelling' AND task = ?)";
+	static const char cancelled[] =
+		"SELECT 1 FROM ruststream_worker WHERE id = ? AND state = 'cancelling' AND task = ?";
+	rs_time_text seen = session->driver->format_time(now, false);
+
+	if (!rs_query(session, NULL, update, RS_VALUES(rs_text(seen.text), task, worker, task)))
+		return false;
+	if (session->found > 0)
+		return false;
+	return rs_query(session, NULL, cancelled, RS_VALUES(worker, task)) && session->found > 0;
 }
 
 /* Report the running task, and end its handler if a user has asked for that. */
@@ -133,24 +165,11 @@ report_task(rs_watch *watch)
 	rs_value task = rs_text(rs_print(&arena, "%s", watch->task)); /* needed without the mutex */
 	int64_t now = 0;
 	bool has_session = read_clock(watch, &now);
-	rs_time_text seen = watch->handle->driver->format_time(now, false);
-	bool is_revoked;
+	bool is_revoked = false;
 
 	pthread_mutex_unlock(&watch->mutex);
-	is_revoked =
-		has_session &&
-		rs_query(
-			watch->own, NULL,
-			"UPDATE ruststream_worker SET seen_at = ?,"
-			" explanation = CASE WHEN state <> 'broken' THEN explanation END, state = 'running',"
-			" task = ? WHERE id = ? AND NOT (state = 'cancelling' AND task = ?)",
-			RS_VALUES(rs_text(seen.text), task, worker, task)) &&
-		watch->own->found == 0 &&
-		rs_query(
-			watch->own, NULL,
-			"SELECT 1 FROM ruststream_worker WHERE id = ? AND state = 'cancelling' AND task = ?",
-			RS_VALUES(worker, task)) &&
-		watch->own->found > 0;
+	if (has_session)
+		is_revoked = write_task_or_find_cancel(watch->own, worker, task, now);
 	atomic_store(&watch->has_reported, true);
 	rs_arena_free(&arena);
 	pthread_mutex_lock(&watch->mutex);
@@ -178,6 +197,15 @@ next_lease(const rs_watch *watch)
 	return next;
 }
 
+/* Return the time at which the running handler must end, or INT64_MAX. */
+static int64_t
+handler_deadline(const rs_watch *watch)
+{
+	if (watch->session == NULL)
+		return INT64_MAX;
+	return watch->deadline;
+}
+
 static void *
 watch_main(void *arg)
 {
@@ -188,7 +216,7 @@ watch_main(void *arg)
 	{
 		int64_t now = rs_monotonic();
 		rs_row *row = next_lease(watch);
-		int64_t until = watch->session != NULL ? watch->deadline : INT64_MAX;
+		int64_t until = handler_deadline(watch);
 
 		if (now >= until)
 		{
@@ -252,19 +280,31 @@ wake_and_unlock(rs_watch *watch, int64_t time)
 	return done;
 }
 
-/* Start extending the leases of the claim's remaining rows.  Stop if claim is NULL. */
+/* Start extending the leases of the claim's remaining rows. */
 bool
 rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_command *extend)
 {
-	int64_t time = claim != NULL ? rs_monotonic() + claim->worker->plan.lease / 2 : INT64_MAX;
+	int64_t time = rs_monotonic() + claim->worker->plan.lease / 2;
 
+	assert(claim->worker->plan.form == RS_FORM_LEASE);
 	pthread_mutex_lock(&watch->mutex);
 	watch->generation++;
 	watch->claim = claim;
 	watch->extend = extend;
-	for (int i = 0; claim != NULL && i < claim->count; i++)
-		claim->rows[i].next_extension = claim->rows[i].is_over ? 0 : time;
+	rs_each_row (row, claim)
+		row->next_extension = row->is_over ? 0 : time;
 	return wake_and_unlock(watch, time);
+}
+
+/* Stop extending all leases.  The claim's rows may be freed afterwards. */
+void
+rs_unwatch_leases(rs_watch *watch)
+{
+	pthread_mutex_lock(&watch->mutex);
+	watch->generation++;
+	watch->claim = NULL;
+	watch->extend = NULL;
+	pthread_mutex_unlock(&watch->mutex);
 }
 
 /* Stop extending a row's lease.  Its tokens do not change afterwards. */
@@ -276,21 +316,35 @@ rs_watch_stop(rs_watch *watch, rs_row *row)
 	pthread_mutex_unlock(&watch->mutex);
 }
 
-/* Start watching a handler, or stop if session is NULL.  A timeout of 0 means none. */
+/* Start watching a handler.  A timeout of 0 means none.  task is the id to report, or NULL. */
 bool
 rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout, const char *task)
 {
 	pthread_mutex_lock(&watch->mutex);
+	assert(watch->session == NULL);
 	watch->session = session;
-	watch->timed_out &= session == NULL;
-	watch->deadline = watch->cancels ? 0 : timeout > 0 ? rs_monotonic() + timeout : INT64_MAX;
-	watch->is_revoked &= session == NULL;
 	watch->task = task;
-	if (task != NULL)
-		watch->next_report = rs_monotonic() + REPORT_INTERVAL;
-	if (task != NULL && watch->next_report < watch->deadline)
-		return wake_and_unlock(watch, watch->next_report);
-	return wake_and_unlock(watch, session != NULL ? watch->deadline : INT64_MAX);
+	watch->timed_out = watch->is_revoked = false;
+	if (watch->cancels)
+		watch->deadline = 0;
+	else if (timeout > 0)
+		watch->deadline = rs_monotonic() + timeout;
+	else
+		watch->deadline = INT64_MAX;
+	if (task == NULL)
+		return wake_and_unlock(watch, watch->deadline);
+	watch->next_report = rs_monotonic() + REPORT_INTERVAL;
+	return wake_and_unlock(watch, MIN(watch->next_report, watch->deadline));
+}
+
+/* Stop watching the handler.  rs_watch_is_cancelled still says whether it was asked to end. */
+void
+rs_unwatch_handler(rs_watch *watch)
+{
+	pthread_mutex_lock(&watch->mutex);
+	watch->session = NULL;
+	watch->task = NULL;
+	pthread_mutex_unlock(&watch->mutex);
 }
 
 /* Cancel the running handler and all later ones. */
@@ -300,7 +354,7 @@ rs_watch_cancel(rs_watch *watch)
 	pthread_mutex_lock(&watch->mutex);
 	watch->cancels = true;
 	watch->deadline = 0;
-	(void) wake_and_unlock(watch, watch->session != NULL ? 0 : INT64_MAX);
+	(void) wake_and_unlock(watch, handler_deadline(watch));
 }
 
 /* Return true if the last handler was asked to end. */

@@ -11,11 +11,11 @@
 #include <fcntl.h>
 #include <unistd.h>
 
-/* The interval at which a worker checks for changes of its subscription and writes its counters. */
-#define LOOK_INTERVAL RS_SECOND
+/* The intervals of the periodic work that ruststream_worker lists. */
+#define RELOAD_INTERVAL RS_SECOND
 #define TYPES_INTERVAL (5 * RS_SECOND)
 #define FLUSH_INTERVAL RS_SECOND
-#define SEEN_INTERVAL (5 * RS_SECOND)
+#define HEARTBEAT_INTERVAL (5 * RS_SECOND)
 
 #define FAILING                                                                                    \
 	"rows keep failing or being retried, and wait longer each time"                                \
@@ -41,23 +41,26 @@ check_handler(ruststream_worker *worker, const rs_plan *plan)
 						 "the callback takes batches, but subscription \"%s\" uses single rows",
 						 worker->name);
 	if (worker->needs_transaction && !plan->policy.transactional)
-		return rs_refuse(session,
-						 subscription->batch_size > 0
-							 ? "Subscribe without batch_size: batches are not transactional."
-							 : "Subscribe again with transactional \"on\", or do not use the "
-							   "delivery's transaction.",
+	{
+		const char *hint =
+			"Subscribe again with transactional \"on\", or do not use the delivery's transaction.";
+
+		if (subscription->batch_size > 0)
+			hint = "Subscribe without batch_size: batches are not transactional.";
+		return rs_refuse(session, hint,
 						 "the handler of subscription \"%s\" needs the delivery's transaction, but "
 						 "the subscription is not transactional",
 						 worker->name);
+	}
 	if (worker->handler != NULL || worker->batch_handler != NULL)
 		return true;
 	worker->sql = subscription->handler;
 	worker->program = subscription->program;
-	return worker->sql != NULL || worker->program != NULL ||
-		   rs_refuse(
-			   session,
-			   "Subscribe again with a handler or a program, or open its worker with a callback.",
-			   "subscription \"%s\" has no handler", worker->name);
+	if (worker->sql != NULL || worker->program != NULL)
+		return true;
+	return rs_refuse(
+		session, "Subscribe again with a handler or a program, or open its worker with a callback.",
+		"subscription \"%s\" has no handler", worker->name);
 }
 
 /*
@@ -105,8 +108,8 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 	if (!rs_same_settings(plan, &previous))
 		rs_forget_skipped(&worker->skipped);
 	rs_forget_statements(session);
-	worker->limit = plan->subscription.batch_size > 0 ? plan->subscription.batch_size : 1;
-	worker->next_look = worker->candidates_until = worker->slow_searches = 0;
+	worker->limit = MAX(plan->subscription.batch_size, 1);
+	worker->next_reload = worker->candidates_until = worker->slow_searches = 0;
 	worker->next_types = rs_monotonic() + TYPES_INTERVAL;
 	worker->plan = *plan;
 	*plan = previous;
@@ -129,9 +132,9 @@ load(ruststream_worker *worker)
 	worker->is_loaded =
 		rs_load_subscription(handle->session, &plan, worker->name) && switch_plan(worker, &plan);
 	rs_arena_free(&plan.arena);
-	if (!worker->is_loaded || rs_monotonic() < worker->next_look)
+	if (!worker->is_loaded || rs_monotonic() < worker->next_reload)
 		return worker->is_loaded;
-	worker->next_look = rs_monotonic() + LOOK_INTERVAL;
+	worker->next_reload = rs_monotonic() + RELOAD_INTERVAL;
 	return worker->program == NULL || rs_program_check(worker->program, &handle->error);
 }
 
@@ -175,8 +178,11 @@ add_counts(rs_session *session, void *arg)
 		values[i] = rs_integer(worker->counts[i]);
 		has_only_acks &= i == RS_OUTCOME_ACK || worker->counts[i] == 0;
 	}
-	return rs_put(session, update, insert, values, RS_COUNT_OF(values)) &&
-		   (has_only_acks || rs_query(session, NULL, prune, RS_VALUES(name, name)));
+	if (!rs_put(session, update, insert, values, RS_COUNT_OF(values)))
+		return false;
+	if (has_only_acks)
+		return true;
+	return rs_query(session, NULL, prune, RS_VALUES(name, name));
 }
 
 static void
@@ -195,14 +201,19 @@ write_state(rs_session *session, void *arg)
 	ruststream_worker *worker = arg;
 	rs_binding with = rs_binding_of(session, &worker->plan);
 	const rs_value *now = &with.value[RS_PARAM_NOW];
-	bool is_broken = worker->problem[0] != '\0';
-	rs_value state = rs_text(is_broken ? "broken" : "running");
-	rs_value explanation = rs_text(is_broken            ? worker->problem
-								   : worker->is_failing ? FAILING
-														: NULL);
+	rs_value state = rs_text("running");
+	rs_value explanation = RS_VALUE_NULL;
 
-	if (!rs_bind_until(&with, -3600 * RS_SECOND) ||
-		!rs_query(
+	if (worker->problem[0] != '\0')
+	{
+		state = rs_text("broken");
+		explanation = rs_text(worker->problem);
+	}
+	else if (worker->is_failing)
+		explanation = rs_text(FAILING);
+	if (!rs_bind_until(&with, -3600 * RS_SECOND))
+		return false;
+	if (!rs_query(
 			session, NULL,
 			"UPDATE ruststream_worker SET seen_at = ?, state = ?, explanation = ?, task = NULL"
 			" WHERE id = ?",
@@ -210,14 +221,15 @@ write_state(rs_session *session, void *arg)
 		return false;
 	if (session->found > 0)
 		return true;
-	return rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE seen_at < ?",
-					&with.value[RS_PARAM_UNTIL], 1) &&
-		   rs_query(session, NULL,
-					"INSERT INTO ruststream_worker"
-					" (started_at, seen_at, state, explanation, subscription, id)"
-					" VALUES (?, ?, ?, ?, ?, ?)",
-					RS_VALUES(*now, *now, state, explanation, rs_text(worker->name),
-							  rs_text(worker->id)));
+	if (!rs_query(session, NULL, "DELETE FROM ruststream_worker WHERE seen_at < ?",
+				  &with.value[RS_PARAM_UNTIL], 1))
+		return false;
+	return rs_query(
+		session, NULL,
+		"INSERT INTO ruststream_worker"
+		" (started_at, seen_at, state, explanation, subscription, id)"
+		" VALUES (?, ?, ?, ?, ?, ?)",
+		RS_VALUES(*now, *now, state, explanation, rs_text(worker->name), rs_text(worker->id)));
 }
 
 static bool
@@ -241,12 +253,12 @@ report_if_due(ruststream_worker *worker, ruststream_run how)
 		worker->next_flush = now + FLUSH_INTERVAL;
 	}
 	if (atomic_exchange(&worker->watch.has_reported, false) || is_failing != worker->is_failing)
-		worker->next_seen = 0;
+		worker->next_heartbeat = 0;
 	worker->is_failing = is_failing;
-	if (how == RUSTSTREAM_FOREVER && now >= worker->next_seen)
+	if (how == RUSTSTREAM_FOREVER && now >= worker->next_heartbeat)
 	{
 		worker->is_registered |= report(worker, write_state);
-		worker->next_seen = now + SEEN_INTERVAL;
+		worker->next_heartbeat = now + HEARTBEAT_INTERVAL;
 	}
 }
 
@@ -263,10 +275,10 @@ set_state(ruststream_worker *worker, bool is_broken)
 	if (strcmp(problem, worker->problem) == 0)
 		return;
 	if (is_broken)
-		rs_notice(&worker->handle->notices, "subscription \"%s\": %s%s%s", worker->name,
-				  error->message, error->hint[0] != '\0' ? ". " : "", error->hint);
+		rs_notice(&worker->handle->notices, "subscription \"%s\": %s", worker->name,
+				  rs_format_error(error).text);
 	memcpy(worker->problem, problem, sizeof(problem));
-	worker->next_seen = 0;
+	worker->next_heartbeat = 0;
 }
 
 /* ---------------------------------------------------- opening and closing */
@@ -309,7 +321,7 @@ open_worker(ruststream *handle, const char *name, ruststream_handler handler,
 	else if (load(worker))
 	{
 		/* Let the first step reload, because only a step checks for a read-only server. */
-		worker->next_look = 0;
+		worker->next_reload = 0;
 		*result = worker;
 	}
 	if (*result == NULL)
@@ -407,7 +419,7 @@ time_until_due(ruststream_worker *worker)
 		!rs_time_parse(next.row[0][0].text, next.row[0][0].length, &due))
 		return INT64_MAX;
 	/* Wait at least a millisecond, the precision of stored times, to avoid a busy loop. */
-	return due - with.now > RS_MILLISECOND ? due - with.now : RS_MILLISECOND;
+	return MAX(due - with.now, RS_MILLISECOND);
 }
 
 /* Wait after a step that has delivered nothing, at most for the poll interval or a cooldown. */
@@ -415,18 +427,16 @@ static void
 wait_while_idle(ruststream_worker *worker, rs_progress progress)
 {
 	int64_t most = rs_microseconds(worker->plan.subscription.poll_interval);
-	int64_t time = most;
+	int64_t time = 60 * RS_SECOND;
 
 	if (progress != RS_PROGRESS_BROKEN)
 	{
 		int64_t skips = rs_skipped_until(&worker->skipped) - rs_monotonic();
 
 		time = time_until_due(worker);
-		time = skips < time ? skips : time;
+		time = MIN(time, skips);
 	}
-	else if (time > 60 * RS_SECOND)
-		time = 60 * RS_SECOND;
-	rs_wait(worker, (time < most ? time : most) - rs_cool_down(worker));
+	rs_wait(worker, MIN(time, most) - rs_cool_down(worker));
 }
 
 /* ---------------------------------------------------------------- running */
@@ -439,6 +449,7 @@ deliver_yielding(ruststream_worker *worker)
 	bool is_yielded = skipped->next_yield.kind != RS_NULL;
 	rs_progress progress;
 
+	assert(skipped->yield.kind == RS_NULL); /* otherwise its text would leak */
 	skipped->yield = skipped->next_yield;
 	skipped->next_yield = RS_VALUE_NULL;
 	progress = rs_deliver(worker);
@@ -447,12 +458,14 @@ deliver_yielding(ruststream_worker *worker)
 	if (progress != RS_PROGRESS_NOTHING && progress != RS_PROGRESS_SKIPPED)
 		return progress;
 	skipped->failed_retries = 0;
-	return is_yielded ? rs_deliver(worker) : progress;
+	if (is_yielded)
+		return rs_deliver(worker);
+	return progress;
 }
 
 /* Deliver one claim, with pauses for other writers.  The handle's other calls do not pause. */
 static rs_progress
-deliver_in_turn(ruststream_worker *worker)
+deliver_with_pauses(ruststream_worker *worker)
 {
 	rs_progress progress;
 
@@ -463,6 +476,17 @@ deliver_in_turn(ruststream_worker *worker)
 	return progress;
 }
 
+/* Reload the subscription if that is due.  Return false if the worker cannot deliver. */
+static bool
+reload_if_due(ruststream_worker *worker, int64_t now)
+{
+	/* Reload a schedule before each claim, so that no run starts after it was paused. */
+	if (worker->is_loaded && now < worker->next_reload &&
+		worker->plan.subscription.schedule == NULL)
+		return true;
+	return load(worker) && rs_require_primary(&worker->handle->session);
+}
+
 /*
  * Deliver one claim, if the subscription allows it.  Wait after a transient failure.  A drain
  * passes the time for which it may still wait for skipped rows.
@@ -471,15 +495,15 @@ static rs_progress
 step(ruststream_worker *worker, int64_t may_wait)
 {
 	int64_t now = rs_monotonic();
-	/* Reload a schedule before each claim, so that no run starts after it was paused. */
-	bool is_current = now < worker->next_look && worker->plan.subscription.schedule == NULL;
 	rs_progress progress = RS_PROGRESS_BROKEN;
 
-	if ((worker->is_loaded && is_current) ||
-		(load(worker) && rs_require_primary(&worker->handle->session)))
+	if (reload_if_due(worker, now))
 	{
 		rs_end_long_round(worker, now);
-		progress = worker->plan.is_paused ? RS_PROGRESS_NOTHING : deliver_in_turn(worker);
+		if (worker->plan.is_paused)
+			progress = RS_PROGRESS_NOTHING;
+		else
+			progress = deliver_with_pauses(worker);
 	}
 	if (progress == RS_PROGRESS_SKIPPED && worker->drains &&
 		!rs_drain_waits(&worker->skipped, now + may_wait))
@@ -491,7 +515,7 @@ step(ruststream_worker *worker, int64_t may_wait)
 	}
 	if ((progress == RS_PROGRESS_SKIPPED || progress == RS_PROGRESS_NOTHING) &&
 		rs_end_round(worker, now))
-		progress = deliver_in_turn(worker);
+		progress = deliver_with_pauses(worker);
 	if (progress == RS_PROGRESS_TRANSIENT)
 		rs_back_off(worker);
 	worker->is_loaded &= progress != RS_PROGRESS_BROKEN;
@@ -535,11 +559,14 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 	if (worker->drains)
 		rs_forget_skipped(&worker->skipped);
 	report_if_due(worker, how);
-	while (!atomic_load(&worker->stops) &&
-		   (progress = step(worker, may_wait)) != RS_PROGRESS_RELEASED)
+	while (!atomic_load(&worker->stops))
 	{
-		bool is_idle = progress == RS_PROGRESS_NOTHING || progress == RS_PROGRESS_BROKEN;
+		bool is_idle;
 
+		progress = step(worker, may_wait);
+		if (progress == RS_PROGRESS_RELEASED)
+			break;
+		is_idle = progress == RS_PROGRESS_NOTHING || progress == RS_PROGRESS_BROKEN;
 		if (is_idle && how == RUSTSTREAM_DRAIN)
 			break;
 		if (progress != RS_PROGRESS_TRANSIENT)
@@ -552,7 +579,7 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 
 			wait_while_idle(worker, progress);
 			waited = rs_monotonic() - began;
-			may_wait = waited < may_wait ? may_wait - waited : 0;
+			may_wait = MAX(may_wait - waited, 0);
 		}
 	}
 	/* Later calls must deliver the rows that this drain has left. */

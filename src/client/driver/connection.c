@@ -34,7 +34,7 @@ ruststream_drivers(void)
 bool
 rs_in_handler(const ruststream *handle)
 {
-	return handle->session != NULL && handle->session->handles;
+	return handle->session != NULL && handle->session->in_handler;
 }
 
 bool
@@ -156,5 +156,7 @@ ruststream_close(ruststream *handle)
 void *
 ruststream_connection(ruststream *handle)
 {
-	return handle->session != NULL ? handle->session->native : NULL;
+	if (handle->session == NULL)
+		return NULL;
+	return handle->session->native;
 }

@@ -34,6 +34,32 @@ typedef struct rs_rows
 
 #define RS_MAX_COLUMNS 32
 
+/* The columns of a row that a claim has locked or leased. */
+enum
+{
+	RS_CLAIMED_ID,
+	RS_CLAIMED_ATTEMPT, /* before the claim */
+	RS_CLAIMED_HEADERS,
+	RS_CLAIMED_PAYLOAD,
+	RS_CLAIMED_IS_DUE /* only for the head of a FIFO group on MySQL */
+};
+
+/* The columns of a candidate, which is a row that a claim may take after it has locked its key. */
+enum
+{
+	RS_CANDIDATE_ID,
+	RS_CANDIDATE_KEY,
+	RS_CANDIDATE_PARTITION_KEY
+};
+
+/* The text of a statement, and how to execute it. */
+typedef struct rs_sql
+{
+	const char *text;
+	bool stays_prepared;
+	bool uses_session_offset; /* as in rs_statement */
+} rs_sql;
+
 /* A time in the form of the database's parameters and columns. */
 typedef struct rs_time_text
 {
@@ -102,7 +128,7 @@ typedef struct rs_session
 	bool reads_ahead; /* the search finds candidates for the next claims too */
 
 	bool pauses;         /* SQLite: a worker is delivering, and must leave room for other writers */
-	bool handles;        /* a handler is running */
+	bool in_handler;     /* a handler is running */
 	bool forbids_commit; /* the handler runs in our transaction, which it must not end */
 } rs_session;
 
@@ -169,7 +195,7 @@ typedef struct rs_driver
 	 * Execute a statement, and prepare it first if *prepared is NULL.  Pass each row of its result
 	 * to rs_receive_row.  If it has no result, set session->found.
 	 */
-	bool (*execute)(rs_session *session, void **prepared, const char *text, const rs_value *values,
+	bool (*execute)(rs_session *session, void **prepared, rs_sql sql, const rs_value *values,
 					int count, rs_rows *rows);
 	void (*drop)(void *prepared);
 
@@ -182,9 +208,8 @@ typedef struct rs_driver
 
 	/*
 	 * Find up to limit rows in claim order, in the open transaction.  In the advisory lock form
-	 * they are candidates: id, key, partition key.  In the other forms they are locked or leased:
-	 * id, attempt before the claim, headers, payload.  If the plan coalesces, the row is not leased
-	 * yet, and only its id counts.
+	 * they are candidates (RS_CANDIDATE_..).  In the other forms they are locked or leased
+	 * (RS_CLAIMED_..).  If the plan coalesces, the row is not leased yet, and only its id counts.
 	 */
 	bool (*search)(struct rs_binding *with, int limit, rs_rows *rows);
 	/*
@@ -209,8 +234,8 @@ typedef struct rs_driver
 	 *			partial, and on SQLite CREATE INDEX if the column is an ascending expression;
 	 *			ordered by index and position
 	 */
-	bool (*look)(rs_session *session, const char *name, rs_rows *table, rs_rows *columns,
-				 rs_rows *indexes);
+	bool (*read_structure)(rs_session *session, const char *name, rs_rows *table, rs_rows *columns,
+						   rs_rows *indexes);
 	/* Check that this server can serve a subscription.  May be NULL. */
 	bool (*check_plan)(rs_session *session, const struct rs_plan *plan);
 
@@ -232,7 +257,7 @@ typedef struct rs_driver
 	void (*interrupt)(rs_session *session);
 
 	/* Return true if another session has committed since the last call.  May be NULL. */
-	bool (*has_news)(rs_session *session);
+	bool (*has_new_commits)(rs_session *session);
 
 	/*
 	 * scripts[0] creates version 1 of our tables, and scripts[n] upgrades version n.  NULL ends the
@@ -264,7 +289,10 @@ extern bool rs_require_primary(rs_session **session);
 /* Build the arguments "values" and "count" of the following functions. */
 #define RS_VALUES(...) (const rs_value[]){__VA_ARGS__}, RS_COUNT_OF((const rs_value[]){__VA_ARGS__})
 
-/* Execute a statement.  rows may be NULL.  rs_execute keeps the statement prepared. */
+/* Execute a statement.  rows may be NULL. */
+extern bool rs_execute_sql(rs_session *session, rs_rows *rows, rs_sql sql, const rs_value *values,
+						   int count);
+/* The same for a text that does not use the session's offset.  rs_execute keeps it prepared. */
 extern bool rs_query(rs_session *session, rs_rows *rows, const char *text, const rs_value *values,
 					 int count);
 extern bool rs_execute(rs_session *session, rs_rows *rows, const char *text, const rs_value *values,
@@ -319,7 +347,7 @@ typedef struct rs_plan
 	/* The table (check_queue.c). */
 	rs_table table;
 	rs_form form;
-	rs_rows columns;                   /* as rs_driver.look returns them */
+	rs_rows columns;                   /* as rs_driver.read_structure returns them */
 	const char *index[RS_INDEX_COUNT]; /* the names of suitable indexes, or NULL */
 	bool reuses_ids;                   /* SQLite: a new row may get the id of a deleted one */
 	bool payload_is_bytes;             /* its column stores bytes, not text */
@@ -357,6 +385,9 @@ extern const char *rs_render(rs_dialect dialect, rs_plan *plan, const char *temp
 /* Return statement number index, and fill in its parameter values.  Return NULL on failure. */
 extern const rs_command *rs_bind(rs_binding *with, rs_operation operation, int index,
 								 rs_value values[RS_MAX_PARAMETERS]);
+/* Execute such a statement, and keep it prepared.  rows may be NULL. */
+extern bool rs_execute_command(rs_session *session, rs_rows *rows, const rs_command *command,
+							   const rs_value *values);
 /* Execute one statement of an operation, or all of them.  rows may be NULL. */
 extern bool rs_run_one(rs_binding *with, rs_operation operation, int index, rs_rows *rows);
 extern bool rs_run(rs_binding *with, rs_operation operation, rs_rows *rows);

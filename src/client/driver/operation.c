@@ -34,8 +34,8 @@ rs_bind_until(rs_binding *with, int64_t delay)
 {
 	if (!rs_bind_now(with))
 		return false;
-	with->until_text = with->session->driver->format_time(
-		delay > INT64_MAX - with->now ? INT64_MAX : with->now + delay, false);
+	delay = MIN(delay, INT64_MAX - with->now);
+	with->until_text = with->session->driver->format_time(with->now + delay, false);
 	with->value[RS_PARAM_UNTIL] = rs_text(with->until_text.text);
 	return true;
 }
@@ -79,11 +79,15 @@ render(rs_session *session, rs_plan *plan, rs_operation operation, int index)
 const rs_command *
 rs_bind(rs_binding *with, rs_operation operation, int index, rs_value values[RS_MAX_PARAMETERS])
 {
-	rs_command **command = &with->plan->commands[operation][index];
+	rs_command **command;
 
+	assert(index >= 0 && index < RS_MAX_STATEMENTS);
+	command = &with->plan->commands[operation][index];
 	if (*command == NULL)
 		*command = render(with->session, with->plan, operation, index);
-	for (int i = 0; *command != NULL && i < (*command)->statement.parameter_count; i++)
+	if (*command == NULL)
+		return NULL;
+	for (int i = 0; i < (*command)->statement.parameter_count; i++)
 	{
 		rs_parameter parameter = (*command)->statement.parameters[i];
 
@@ -95,13 +99,25 @@ rs_bind(rs_binding *with, rs_operation operation, int index, rs_value values[RS_
 }
 
 bool
+rs_execute_command(rs_session *session, rs_rows *rows, const rs_command *command,
+				   const rs_value *values)
+{
+	rs_sql sql = {.text = command->text,
+				  .stays_prepared = true,
+				  .uses_session_offset = command->statement.uses_session_offset};
+
+	return rs_execute_sql(session, rows, sql, values, command->statement.parameter_count);
+}
+
+bool
 rs_run_one(rs_binding *with, rs_operation operation, int index, rs_rows *rows)
 {
 	rs_value values[RS_MAX_PARAMETERS];
 	const rs_command *command = rs_bind(with, operation, index, values);
 
-	return command != NULL && rs_execute(with->session, rows, command->text, values,
-										 command->statement.parameter_count);
+	if (command == NULL)
+		return false;
+	return rs_execute_command(with->session, rows, command, values);
 }
 
 bool

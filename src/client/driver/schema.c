@@ -21,9 +21,10 @@ needed_version(const rs_session *session)
 static bool
 refuse_version(rs_session *session, int64_t version)
 {
-	const char *hint = version > needed_version(session) ? "Use a newer version of ruststream."
-														 : "Run: ruststream install URL";
+	const char *hint = "Run: ruststream install URL";
 
+	if (version > needed_version(session))
+		hint = "Use a newer version of ruststream.";
 	if (version == 0)
 		return rs_raise(session, RUSTSTREAM_NOT_INSTALLED, "", hint,
 						"this database has no ruststream tables yet");
@@ -36,8 +37,11 @@ refuse_version(rs_session *session, int64_t version)
 bool
 rs_check_version(rs_session *session)
 {
-	return session->driver->find_version(session) &&
-		   (session->number == needed_version(session) || refuse_version(session, session->number));
+	if (!session->driver->find_version(session))
+		return false;
+	if (session->number != needed_version(session))
+		return refuse_version(session, session->number);
+	return true;
 }
 
 bool
@@ -45,8 +49,9 @@ rs_make_tables(rs_session *session, bool (*run)(rs_session *session, const char 
 {
 	for (int version = 0; version < needed_version(session); version++)
 	{
-		if (!session->driver->find_version(session) ||
-			(session->number == version && !run(session, session->driver->scripts[version])))
+		if (!session->driver->find_version(session))
+			return false;
+		if (session->number == version && !run(session, session->driver->scripts[version]))
 			return false;
 	}
 	return rs_check_version(session);

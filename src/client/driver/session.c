@@ -26,11 +26,13 @@ check_parameter(const rs_driver *driver, const char *name, const char *value, rs
 {
 	for (int i = 0; i < RS_COUNT_OF(driver->url_rules) && driver->url_rules[i].name != NULL; i++)
 	{
-		if (strcmp(name, driver->url_rules[i].name) == 0)
-			return matches_rule(&driver->url_rules[i], value) ||
-				   rs_error_set(error, RUSTSTREAM_MISUSE, "", driver->url_hint,
-								"invalid value for the URL's parameter \"%s\": \"%.100s\"", name,
-								value);
+		if (strcmp(name, driver->url_rules[i].name) != 0)
+			continue;
+		if (matches_rule(&driver->url_rules[i], value))
+			return true;
+		return rs_error_set(error, RUSTSTREAM_MISUSE, "", driver->url_hint,
+							"invalid value for the URL's parameter \"%s\": \"%.100s\"", name,
+							value);
 	}
 	return rs_error_set(error, RUSTSTREAM_MISUSE, "", driver->url_hint,
 						"the URL has an unknown parameter \"%s\"", name);
@@ -41,6 +43,7 @@ rs_session_open(const rs_driver *driver, const rs_url *url, bool is_brief, rs_er
 {
 	rs_session *session;
 
+	assert(driver->session_size >= sizeof(rs_session));
 	for (int i = 0; i < url->parameter_count; i++)
 	{
 		if (!check_parameter(driver, url->parameter_names[i], url->parameter_values[i], error))
@@ -111,6 +114,7 @@ find_kept(rs_session *session, const char *text)
 	size_t length = strlen(text);
 	rs_kept *kept;
 
+	assert(length > 0); /* an empty text would match an unused entry */
 	for (kept = session->kept; kept < session->kept + RS_MAX_KEPT; kept++)
 	{
 		if (kept->length == length && memcmp(kept->text, text, length) == 0)
@@ -127,42 +131,54 @@ find_kept(rs_session *session, const char *text)
 }
 
 bool
-rs_query(rs_session *session, rs_rows *rows, const char *text, const rs_value *values, int count)
+rs_execute_sql(rs_session *session, rs_rows *rows, rs_sql sql, const rs_value *values, int count)
 {
 	rs_kept once = {0};
+	rs_kept *kept = NULL;
 	bool done;
 
+	if (sql.stays_prepared)
+		kept = find_kept(session, sql.text);
+	if (kept == NULL)
+		kept = &once;
 	session->found = session->number = 0;
-	done = session->driver->execute(session, &once.prepared, text, values, count, rows);
+	done = session->driver->execute(session, &kept->prepared, sql, values, count, rows);
 	drop_statement(session, &once);
 	return done;
 }
 
 bool
+rs_query(rs_session *session, rs_rows *rows, const char *text, const rs_value *values, int count)
+{
+	return rs_execute_sql(session, rows, (rs_sql){.text = text}, values, count);
+}
+
+bool
 rs_execute(rs_session *session, rs_rows *rows, const char *text, const rs_value *values, int count)
 {
-	rs_kept *kept = find_kept(session, text);
+	rs_sql sql = {.text = text, .stays_prepared = true};
 
-	if (kept == NULL)
-		return rs_query(session, rows, text, values, count);
-	session->found = session->number = 0;
-	return session->driver->execute(session, &kept->prepared, text, values, count, rows);
+	return rs_execute_sql(session, rows, sql, values, count);
 }
 
 bool
 rs_put(rs_session *session, const char *update, const char *insert, const rs_value *values,
 	   int count)
 {
-	return rs_query(session, NULL, update, values, count) &&
-		   (session->found > 0 || rs_query(session, NULL, insert, values, count));
+	if (!rs_query(session, NULL, update, values, count))
+		return false;
+	if (session->found > 0)
+		return true;
+	return rs_query(session, NULL, insert, values, count);
 }
 
 bool
 rs_find_argument(rs_session *session, const char *name, size_t length, rs_argument *argument)
 {
 	*argument = rs_argument_find(name, length);
-	return *argument != RS_ARGUMENT_COUNT ||
-		   rs_refuse(session, "Use :id, :payload, :attempt or :headers.",
+	if (*argument != RS_ARGUMENT_COUNT)
+		return true;
+	return rs_refuse(session, "Use :id, :payload, :attempt or :headers.",
 					 "the handler has an unknown parameter \"%.*s\"", (int) length, name);
 }
 
@@ -176,14 +192,17 @@ rs_fail_as(rs_session *session, rs_failure kind)
 bool
 rs_check_found(rs_session *session, const char *what, const char *name)
 {
-	return session->found > 0 ||
-		   rs_raise(session, RUSTSTREAM_NOT_FOUND, "", NULL, "there is no %s \"%s\"", what, name);
+	if (session->found > 0)
+		return true;
+	return rs_raise(session, RUSTSTREAM_NOT_FOUND, "", NULL, "there is no %s \"%s\"", what, name);
 }
 
 bool
 rs_check_memory(rs_session *session, const rs_arena *arena)
 {
-	return !arena->is_exhausted || rs_out_of_memory(session->error);
+	if (!arena->is_exhausted)
+		return true;
+	return rs_out_of_memory(session->error);
 }
 
 bool
@@ -196,6 +215,7 @@ rs_receive_row(rs_session *session, rs_rows *rows, const rs_value *values, int c
 		session->number = values[0].integer;
 	if (rows == NULL)
 		return true;
+	assert(rows->arena != NULL);
 	all = rs_grow(rows->arena, rows->row, rows->count, &rows->room, sizeof(rs_value *));
 	copy = rs_alloc(rows->arena, sizeof(rs_value) * (size_t) count);
 	for (int i = 0; i < count && copy != NULL; i++)
@@ -242,7 +262,9 @@ rs_skipped(const rs_session *session, int n)
 
 	if (n < 0 || n >= listed + session->passed.count)
 		return NULL;
-	return n < listed ? &session->skipped->listed.row[n].id : &session->passed.row[n - listed][0];
+	if (n < listed)
+		return &session->skipped->listed.row[n].id;
+	return &session->passed.row[n - listed][RS_CANDIDATE_ID];
 }
 
 bool

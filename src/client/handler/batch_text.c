@@ -58,7 +58,7 @@ write_base64(FILE *out, const unsigned char *bytes, size_t length)
 
 	for (size_t i = 0; i < length; i += 3)
 	{
-		(void) EVP_EncodeBlock(digits, bytes + i, length - i < 3 ? (int) (length - i) : 3);
+		(void) EVP_EncodeBlock(digits, bytes + i, (int) MIN(length - i, 3));
 		fputs((char *) digits, out);
 	}
 }
@@ -80,16 +80,21 @@ write_row(FILE *out, const ruststream_delivery *row, bool is_json)
 		write_json(out, row->headers, strlen(row->headers));
 	else
 		fputs("null", out);
-	fputs(is_text ? ",\"payload\":" : ",\"payload_base64\":\"", out);
+	if (!is_text)
+	{
+		fputs(",\"payload_base64\":\"", out);
+		write_base64(out, row->payload, length);
+		fputs("\"}", out);
+		return true;
+	}
+	fputs(",\"payload\":", out);
 	if (row->payload == NULL)
 		fputs("null", out);
-	else if (!is_text)
-		write_base64(out, row->payload, length);
 	else if (is_json)
 		write_json(out, row->payload, length);
 	else if (!write_string(out, row->payload, length))
 		return false;
-	fputs(is_text ? "}" : "\"}", out);
+	fputc('}', out);
 	return true;
 }
 
@@ -103,11 +108,18 @@ rs_rows_as_json(const rs_call *call, bool as_array, size_t *length)
 
 	if (out == NULL)
 		return NULL;
-	fputs(as_array ? "[" : "", out);
+	assert(call->count > 0); /* the last row closes the array */
+	if (as_array)
+		fputc('[', out);
 	for (int i = 0; i < call->count; i++)
 	{
 		failed |= !write_row(out, call->tasks[i], call->has_json);
-		fputc(!as_array ? '\n' : i + 1 < call->count ? ',' : ']', out);
+		if (!as_array)
+			fputc('\n', out);
+		else if (i + 1 < call->count)
+			fputc(',', out);
+		else
+			fputc(']', out);
 	}
 	failed |= ferror(out) != 0;
 	if (fclose(out) == 0 && !failed)
@@ -127,7 +139,9 @@ rs_next_line(char **text)
 
 	if (*line == '\0')
 		return NULL;
-	*text = *end != '\0' ? end + 1 : end;
+	*text = end;
+	if (*end == '\n')
+		++*text;
 	while (end > line && strchr(" \t\r\n", end[-1]) != NULL)
 		end--;
 	*end = '\0';
@@ -170,8 +184,9 @@ rs_read_outcomes(const rs_call *call, char *output, rs_error *error)
 								"the program's output for row %.80s is not an outcome: \"%.80s\"",
 								call->tasks[count]->id, line);
 	}
-	return count == 0 || count == call->count ||
-		   rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
+	if (count == 0 || count == call->count)
+		return true;
+	return rs_error_set(error, RUSTSTREAM_DATABASE, "", hint,
 						"the program printed %d outcomes for %d rows", count, call->count);
 }
 

@@ -65,12 +65,13 @@ rs_http_check(const char *url, bool sends, rs_error *error)
 	if (!is_valid)
 		return rs_error_set(error, RUSTSTREAM_REFUSED, "", "Write it as https://host/path.",
 							"the handler's URL is invalid");
-	return !sends || read_key(key) > 0 ||
-		   rs_error_set(
-			   error, RUSTSTREAM_REFUSED, "",
-			   "Set it to a secret that the receiver knows: a text of less than 512 bytes, "
-			   "or " ENCODED_PREFIX " and a key in base64.",
-			   "requests cannot be signed, because " SECRET " is missing or invalid");
+	if (!sends || read_key(key) > 0)
+		return true;
+	return rs_error_set(
+		error, RUSTSTREAM_REFUSED, "",
+		"Set it to a secret that the receiver knows: a text of less than 512 bytes, "
+		"or " ENCODED_PREFIX " and a key in base64.",
+		"requests cannot be signed, because " SECRET " is missing or invalid");
 }
 
 /* ------------------------------------------------------------ the request */
@@ -79,9 +80,13 @@ rs_http_check(const char *url, bool sends, rs_error *error)
 static void
 add_header(transfer *one, rs_arena *arena, const char *name, const char *value)
 {
-	const char *line = value != NULL ? rs_print(arena, "%s: %s", name, value) : NULL;
-	struct curl_slist *longer = line != NULL ? curl_slist_append(one->headers, line) : NULL;
+	const char *line = NULL;
+	struct curl_slist *longer = NULL;
 
+	if (value != NULL)
+		line = rs_print(arena, "%s: %s", name, value);
+	if (line != NULL)
+		longer = curl_slist_append(one->headers, line);
 	if (longer != NULL)
 		one->headers = longer;
 	else
@@ -92,9 +97,13 @@ add_header(transfer *one, rs_arena *arena, const char *name, const char *value)
 static const char *
 escape(const transfer *one, rs_arena *arena, const char *text)
 {
-	char *escaped = text != NULL ? curl_easy_escape(one->easy, text, 0) : NULL;
-	const char *result = rs_copy(arena, escaped);
+	char *escaped;
+	const char *result;
 
+	if (text == NULL)
+		return NULL;
+	escaped = curl_easy_escape(one->easy, text, 0);
+	result = rs_copy(arena, escaped);
 	curl_free(escaped);
 	return result;
 }
@@ -121,8 +130,10 @@ ascii_json(rs_arena *arena, const char *text)
 	{
 		/* The first byte of a character gives the number of further bytes, with six bits each. */
 		int more = (*at >= 0xC0) + (*at >= 0xE0) + (*at >= 0xF0);
-		unsigned code = more > 0 ? *at & (0x3FU >> more) : *at;
+		unsigned code = *at;
 
+		if (more > 0)
+			code &= 0x3FU >> more;
 		for (; more > 0; more--)
 			code = code << 6 | (*++at & 0x3FU);
 		is_in_string ^= code == '"';
@@ -147,11 +158,12 @@ sign(rs_arena *arena, const char *id, const char *now, const char *body, size_t 
 	unsigned char digest[32];
 	unsigned char encoded[45];
 	int key_length = read_key(key);
-	char *text = arena->is_exhausted || id == NULL || key_length <= 0
-					 ? NULL
-					 : rs_alloc(arena, strlen(id) + strlen(now) + length + sizeof(".."));
+	char *text;
 	size_t start;
 
+	if (arena->is_exhausted || id == NULL || key_length <= 0)
+		return NULL;
+	text = rs_alloc(arena, strlen(id) + strlen(now) + length + sizeof(".."));
 	if (text == NULL)
 		return NULL;
 	start = (size_t) sprintf(text, "%s.%s.", id, now);
@@ -167,15 +179,18 @@ static void
 add_headers(const rs_call *call, transfer *one, const ruststream_delivery *task, const char *body)
 {
 	rs_arena arena = {0};
-	/* All runs of a schedule have one id, so add the scheduled time, which is the payload. */
-	const char *id = escape(
-		one, &arena, call->is_scheduled ? rs_print(&arena, "%s@%s", task->id, body) : task->id);
+	const char *id = task->id;
+	const char *type = "application/octet-stream";
 	const char *now = rs_print(&arena, "%lld", (long long) time(NULL));
 	size_t ignored;
 
-	add_header(one, &arena, "Content-Type",
-			   rs_is_json(body, task->payload_length, &ignored) ? "application/json"
-																: "application/octet-stream");
+	/* All runs of a schedule have one id, so add the scheduled time, which is the payload. */
+	if (call->is_scheduled)
+		id = rs_print(&arena, "%s@%s", id, body);
+	id = escape(one, &arena, id);
+	if (rs_is_json(body, task->payload_length, &ignored))
+		type = "application/json";
+	add_header(one, &arena, "Content-Type", type);
 	add_header(one, &arena, "Idempotency-Key", id);
 	add_header(one, &arena, "Ruststream-Subscription", escape(one, &arena, task->subscription));
 	add_header(one, &arena, "Ruststream-Attempt",
@@ -195,7 +210,7 @@ keep_body(char *bytes, size_t size, size_t count, void *arg)
 	transfer *one = arg;
 	size_t room = sizeof(one->body) - 1 - strlen(one->body);
 
-	strncat(one->body, bytes, size * count < room ? size * count : room);
+	strncat(one->body, bytes, MIN(size * count, room));
 	return size * count;
 }
 
@@ -252,9 +267,10 @@ read_response(const rs_call *call, CURL *easy, CURLcode result)
 	{
 		answer->outcome = RS_OUTCOME_RETRY_AFTER;
 		answer->has_delay = seconds > 0;
-		if (answer->has_delay)
-			answer->delay =
-				seconds <= call->max_delay / RS_SECOND ? seconds * RS_SECOND : call->max_delay;
+		if (seconds > call->max_delay / RS_SECOND)
+			answer->delay = call->max_delay;
+		else if (answer->has_delay)
+			answer->delay = seconds * RS_SECOND;
 	}
 	else if (status == 410)
 		answer->outcome = RS_OUTCOME_DISCARD;

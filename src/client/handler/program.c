@@ -39,6 +39,19 @@
 /* The time that a program has after a SIGTERM. */
 #define TERM_TIME (5 * RS_SECOND)
 
+/* The exit statuses that are listed above. */
+enum
+{
+	EXIT_RETRY = 10,
+	EXIT_RETRY_AFTER,
+	EXIT_DISCARD,
+	EXIT_DEAD_LETTER,
+	EXIT_UNDECODABLE
+};
+
+/* The most environment variables that describe a delivery. */
+#define MAX_VARIABLES 5
+
 /* A status that waitpid never returns. */
 #define STATUS_UNKNOWN (-1)
 
@@ -109,7 +122,9 @@ make_command(rs_arena *arena, const char *program)
 	bool is_single =
 		strpbrk(program, ";|&\n") == NULL && read_first_word(program, word) && is_file(word);
 
-	return is_single ? rs_print(arena, "exec %s", program) : program;
+	if (is_single)
+		return rs_print(arena, "exec %s", program);
+	return program;
 }
 
 /* Create the environment.  The variables of the delivery come first. */
@@ -123,7 +138,7 @@ make_environment(rs_arena *arena, const rs_call *call)
 
 	while (environ[count] != NULL)
 		count++;
-	result = rs_alloc(arena, (count + 6) * sizeof(char *));
+	result = rs_alloc(arena, (MAX_VARIABLES + count + 1) * sizeof(char *));
 	if (result == NULL)
 		return NULL;
 	result[n++] = rs_print(arena, "RUSTSTREAM_SUBSCRIPTION=%s", delivery->subscription);
@@ -137,13 +152,16 @@ make_environment(rs_arena *arena, const rs_call *call)
 		result[n++] = rs_print(arena, "RUSTSTREAM_HEADERS=%s",
 							   delivery->headers != NULL ? delivery->headers : "{}");
 	}
+	assert(n <= MAX_VARIABLES);
 	for (size_t i = 0; i < count; i++)
 	{
 		/* Omit our secrets, which programs do not need. */
 		if (strncmp(environ[i], "RUSTSTREAM_", 11) != 0)
 			result[n++] = environ[i];
 	}
-	return arena->is_exhausted ? NULL : result;
+	if (arena->is_exhausted)
+		return NULL;
+	return result;
 }
 
 /*
@@ -154,10 +172,17 @@ static int
 make_input(const rs_call *call)
 {
 	size_t length = call->tasks[0]->payload_length;
-	char *rows = call->is_batch ? rs_rows_as_json(call, false, &length) : NULL;
-	const char *bytes = call->is_batch ? rows : call->tasks[0]->payload;
-	int file = call->is_batch && rows == NULL ? -1 : memfd_create("ruststream", MFD_CLOEXEC);
+	const char *bytes = call->tasks[0]->payload;
+	char *rows = NULL;
+	int file;
 
+	if (call->is_batch)
+	{
+		bytes = rows = rs_rows_as_json(call, false, &length);
+		if (rows == NULL)
+			return -1;
+	}
+	file = memfd_create("ruststream", MFD_CLOEXEC);
 	for (size_t done = 0; file >= 0 && done < length;)
 	{
 		ssize_t written = pwrite(file, bytes + done, length - done, (off_t) done);
@@ -224,7 +249,9 @@ read_stream(stream *from)
 	for (ssize_t i = 0; i < got; i++)
 	{
 		/* A long reason must not use up the room for the outcomes of other rows. */
-		from->line_length = buffer[i] == '\n' ? 0 : from->line_length + 1;
+		from->line_length++;
+		if (buffer[i] == '\n')
+			from->line_length = 0;
 		if (!from->keeps_end && from->line_length >= MAX_LINE)
 			continue;
 		if (from->length == from->limit)
@@ -238,6 +265,7 @@ read_stream(stream *from)
 		/* A zero byte would hide the rest of the text. */
 		from->text[from->length++] = buffer[i] != '\0' ? buffer[i] : '?';
 	}
+	assert(from->length <= from->limit);
 	from->text[from->length] = '\0';
 }
 
@@ -263,10 +291,16 @@ await(pid_t pid, stream *output, stream *errors, const rs_call *call)
 	int status;
 	pid_t ended = 0;
 
-	/* After a SIGTERM, also wait for the rest of the group, which may outlive the shell. */
-	while ((ended == 0 && (ended = waitpid(pid, &status, WNOHANG)) == 0) ||
-		   (cancelled_at != 0 && !is_killed && kill(-pid, 0) == 0))
+	assert(pid > 0); /* kill(0, ..) would signal our own group */
+	for (;;)
 	{
+		int timeout_ms = RS_CANCEL_INTERVAL_MS;
+
+		if (ended == 0)
+			ended = waitpid(pid, &status, WNOHANG);
+		/* After a SIGTERM, also wait for the rest of the group, which may outlive the shell. */
+		if (ended != 0 && (cancelled_at == 0 || is_killed || kill(-pid, 0) != 0))
+			break;
 		if (call->is_cancelled(call->arg) && cancelled_at == 0)
 		{
 			(void) kill(-pid, SIGTERM);
@@ -275,12 +309,15 @@ await(pid_t pid, stream *output, stream *errors, const rs_call *call)
 		else if (cancelled_at != 0 && rs_monotonic() - cancelled_at > TERM_TIME)
 			is_killed = kill(-pid, SIGKILL) == 0;
 		/* A program that has closed both pipes is usually about to end. */
-		read_streams(output, errors,
-					 output->pipe[0] < 0 && errors->pipe[0] < 0 ? 2 : RS_CANCEL_INTERVAL_MS);
+		if (output->pipe[0] < 0 && errors->pipe[0] < 0)
+			timeout_ms = 2;
+		read_streams(output, errors, timeout_ms);
 	}
 	/* Read only once more, because processes that it has left running may write forever. */
 	read_streams(output, errors, 0);
-	return ended == pid ? status : STATUS_UNKNOWN;
+	if (ended != pid)
+		return STATUS_UNKNOWN;
+	return status;
 }
 
 /* -------------------------------------------------------------- its answer */
@@ -301,28 +338,35 @@ last_line(char *text)
 static bool
 read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error *error)
 {
-	static const rs_outcome outcomes[] = {RS_OUTCOME_RETRY, RS_OUTCOME_RETRY_AFTER,
-										  RS_OUTCOME_DISCARD, RS_OUTCOME_DEAD_LETTER};
-	int code = WIFEXITED(status) ? WEXITSTATUS(status) : -1;
+	static const rs_outcome outcomes[] = {[EXIT_SUCCESS] = RS_OUTCOME_ACK,
+										  [EXIT_RETRY] = RS_OUTCOME_RETRY,
+										  [EXIT_RETRY_AFTER] = RS_OUTCOME_RETRY_AFTER,
+										  [EXIT_DISCARD] = RS_OUTCOME_DISCARD,
+										  [EXIT_DEAD_LETTER] = RS_OUTCOME_DEAD_LETTER};
+	int code = WEXITSTATUS(status);
 	const char *why = last_line(errors);
+	const char *colon = why[0] != '\0' ? ": " : "";
 
 	if (status == STATUS_UNKNOWN)
 		return rs_error_set(error, RUSTSTREAM_SYSTEM, "",
 							"Wait for children by their pids, because waitpid(-1, ..) also "
 							"collects the library's child processes.",
 							"other code in this process has collected the program's exit status");
-	if (code != 0 && (code < 10 || code > 13))
+	if (!WIFEXITED(status))
+		return rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL,
+							"%s%sthe program was ended by signal %d", why, colon, WTERMSIG(status));
+	if (code != EXIT_SUCCESS && (code < EXIT_RETRY || code > EXIT_DEAD_LETTER))
 	{
-		answer->undecodable = code == 14;
-		rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL, "%s%sthe program %s %d", why,
-					 why[0] != '\0' ? ": " : "",
-					 code < 0 ? "was ended by signal" : "ended with status",
-					 code < 0 ? WTERMSIG(status) : code);
-		return false;
+		answer->undecodable = code == EXIT_UNDECODABLE;
+		return rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL,
+							"%s%sthe program ended with status %d", why, colon, code);
 	}
-	answer->outcome = code == 0 ? RS_OUTCOME_ACK : outcomes[code - 10];
+	answer->outcome = outcomes[code];
+	if (code == EXIT_SUCCESS)
+		return true;
 	output += strspn(output, " \t\r\n");
-	if (code == 0 || (output = rs_next_line(&output)) == NULL)
+	output = rs_next_line(&output);
+	if (output == NULL)
 		return true;
 	if (answer->outcome == RS_OUTCOME_RETRY_AFTER)
 		output = rs_program_delay(output, answer);
@@ -358,10 +402,14 @@ rs_program_run(const rs_call *call, rs_error *error)
 	close_file(&errors.pipe[1]);
 
 	if (problem != 0)
-		rs_error_set(error, RUSTSTREAM_SYSTEM, "", NULL, "the program could not be started: %s",
-					 strerror(problem));
-	done = problem == 0 && read_answer(await(pid, &output, &errors, call), output.text, errors.text,
-									   &answer, error);
+		done = rs_error_set(error, RUSTSTREAM_SYSTEM, "", NULL,
+							"the program could not be started: %s", strerror(problem));
+	else
+	{
+		int status = await(pid, &output, &errors, call);
+
+		done = read_answer(status, output.text, errors.text, &answer, error);
+	}
 	close_file(&output.pipe[0]);
 	close_file(&errors.pipe[0]);
 	for (int i = 0; i < call->count; i++)
@@ -371,10 +419,11 @@ rs_program_run(const rs_call *call, rs_error *error)
 	if (done && call->is_batch && answer.outcome == RS_OUTCOME_ACK)
 	{
 		if (output.is_cut)
-			rs_error_set(error, RUSTSTREAM_DATABASE, "",
-						 "Print one outcome for each row, or nothing.",
-						 "the program printed more than the outcomes of %d rows", call->count);
-		done = !output.is_cut && rs_read_outcomes(call, output.text, error);
+			done = rs_error_set(
+				error, RUSTSTREAM_DATABASE, "", "Print one outcome for each row, or nothing.",
+				"the program printed more than the outcomes of %d rows", call->count);
+		else
+			done = rs_read_outcomes(call, output.text, error);
 		for (int i = 0; !done && i < call->count; i++)
 			*call->answers[i] = answer;
 	}

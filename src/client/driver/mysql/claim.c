@@ -23,50 +23,60 @@
 
 #define MAX_CANDIDATES 16
 
-/* The core's templates put this marker before each parameter that stands for the skipped rows. */
-#define SKIPPED "/*skipped*/"
+/* Return the number of a statement's parameters that stand for the list of skipped rows. */
+static int
+count_skip_lists(const rs_statement *statement)
+{
+	int count = 0;
 
-/* Execute a statement, and repeat each marked parameter for each skipped row. */
+	for (int i = 0; i < statement->parameter_count; i++)
+	{
+		if (statement->parameters[i] == RS_PARAM_SKIPPED)
+			count++;
+	}
+	return count;
+}
+
+/* Execute a statement.  MySQL has no arrays, so repeat the "?" of a list for each skipped row. */
 static bool
 run_skipping(rs_session *base, const rs_command *command, const rs_value *values, rs_rows *rows)
 {
 	const rs_statement *statement = &command->statement;
-	const char *from = command->text;
 	int skipped = base->skipped->listed.count + base->passed.count;
-	size_t most = (size_t) statement->parameter_count;
+	int added = count_skip_lists(statement) * (skipped - 1);
+	rs_arena arena = {0};
+	rs_value *all =
+		rs_alloc(&arena, sizeof(rs_value) * (size_t) (statement->parameter_count + added));
+	char *to = rs_alloc(&arena, statement->length + strlen("?,") * (size_t) added + 1);
+	rs_sql sql = {.text = to, .uses_session_offset = statement->uses_session_offset};
+	size_t copied = 0;
 	int count = 0;
-	rs_value *all;
-	char *text;
-	char *to;
 	bool done;
 
-	for (int i = 0; i < statement->parameter_count; i++)
-		most += statement->parameters[i] == RS_PARAM_SKIPPED ? (size_t) skipped : 0;
-	all = malloc((sizeof(rs_value) + strlen("?,")) * most + statement->length + 1);
-	if (all == NULL)
-		return rs_out_of_memory(base->error);
-	to = text = (char *) (all + most);
+	assert(skipped > 0);
+	if (!rs_check_memory(base, &arena))
+	{
+		rs_arena_free(&arena);
+		return false;
+	}
 	for (int i = 0; i < statement->parameter_count; i++)
 	{
-		const char *marker;
-
 		if (statement->parameters[i] != RS_PARAM_SKIPPED)
 		{
 			all[count++] = values[i];
 			continue;
 		}
-		marker = strstr(from, SKIPPED);
-		to = mempcpy(to, from, (size_t) (marker - from));
-		from = marker + strlen(SKIPPED);
+		to = mempcpy(to, command->text + copied, statement->positions[i] - copied);
+		copied = statement->positions[i];
+		assert(command->text[copied] == '?');
+		for (int n = 1; n < skipped; n++)
+			to = stpcpy(to, "?,");
 		for (int n = 0; n < skipped; n++)
-		{
-			to = stpcpy(to, n > 0 ? "?," : "");
 			all[count++] = *rs_skipped(base, n);
-		}
 	}
-	strcpy(to, from);
-	done = rs_query(base, rows, text, all, count);
-	free(all);
+	strcpy(to, command->text + copied);
+	done = rs_execute_sql(base, rows, sql, all, count);
+	rs_arena_free(&arena);
 	return done;
 }
 
@@ -83,14 +93,24 @@ read_range(rs_binding *with, rs_operation operation, int wanted, rs_rows *rows)
 	command = rs_bind(with, operation, 0, values);
 	if (command == NULL)
 		return false;
-	if (rs_skipped(with->session, 0) != NULL && strstr(command->text, SKIPPED) != NULL)
+	if (rs_skipped(with->session, 0) != NULL && count_skip_lists(&command->statement) > 0)
 		return run_skipping(with->session, command, values, rows);
-	return rs_execute(with->session, rows, command->text, values,
-					  command->statement.parameter_count);
+	return rs_execute_command(with->session, rows, command, values);
 }
 
-/* Statements for [0] tables without retry_after, [1] the due rows of one priority. */
-typedef rs_operation ranges[2];
+/* The two statements of a search. */
+typedef struct ranges
+{
+	rs_operation all; /* for a table without retry_after */
+	rs_operation due; /* the due rows of one priority */
+} ranges;
+
+/* The statements of RS_OP_LEVEL. */
+enum
+{
+	FIRST_PRIORITY,
+	NEXT_PRIORITY
+};
 
 static const ranges of_rows = {RS_OP_CLAIM_ROW, RS_OP_CLAIM_COME_DUE};
 static const ranges of_head = {RS_OP_HEAD, RS_OP_HEAD_COME_DUE};
@@ -100,26 +120,27 @@ static const ranges of_candidates = {RS_OP_CANDIDATES, RS_OP_CANDIDATES_COME_DUE
 static bool
 read_ranges(rs_binding *with, const ranges of, int limit, rs_rows *rows)
 {
-	bool has_priority = with->plan->queue.priority_column != NULL;
 	rs_value *priority = &with->value[RS_PARAM_PRIORITY];
 	int wanted = rows->count + limit;
 
 	if (with->plan->queue.retry_after_column == NULL)
-		return read_range(with, of[0], wanted, rows);
-	for (bool is_first = true; rows->count < wanted && (is_first || has_priority); is_first = false)
+		return read_range(with, of.all, wanted, rows);
+	if (with->plan->queue.priority_column == NULL)
+		return read_range(with, of.due, wanted, rows);
+	for (int which = FIRST_PRIORITY; rows->count < wanted; which = NEXT_PRIORITY)
 	{
 		rs_rows level = {.arena = rows->arena};
 
-		if (has_priority && !rs_run_one(with, RS_OP_LEVEL, is_first ? 0 : 1, &level))
+		if (!rs_run_one(with, RS_OP_LEVEL, which, &level))
 			return false;
-		if (has_priority && level.count == 0)
+		if (level.count == 0)
 			break;
-		*priority = has_priority ? level.row[0][0] : RS_VALUE_NULL;
+		*priority = level.row[0][0];
 		/* A migration has allowed NULL.  The worker then checks its table, and names the fix. */
-		if (has_priority && priority->kind == RS_NULL)
+		if (priority->kind == RS_NULL)
 			return rs_refuse(with->session, "Declare the column NOT NULL.",
 							 "a task has no priority");
-		if (!read_range(with, of[1], wanted, rows))
+		if (!read_range(with, of.due, wanted, rows))
 			return false;
 	}
 	return true;
@@ -147,10 +168,11 @@ take_head(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 	rs_session *base = with->session;
 	rs_rows head = {.arena = rows->arena};
 
-	with->value[RS_PARAM_ID] = candidate[0];
-	with->value[RS_PARAM_KEY] = rs_text(candidate[1].text);
+	assert(rs_mysql_of(base)->group_lock != NULL);
+	with->value[RS_PARAM_ID] = candidate[RS_CANDIDATE_ID];
+	with->value[RS_PARAM_KEY] = rs_text(candidate[RS_CANDIDATE_KEY].text);
 	/* With coalescing, all due rows of the key run together, so we need not find the head. */
-	if (candidate[2].kind != RS_NULL && !with->plan->table.coalescing)
+	if (candidate[RS_CANDIDATE_PARTITION_KEY].kind != RS_NULL && !with->plan->table.coalescing)
 	{
 		if (!rs_mysql_find_head(with, &head))
 			return false;
@@ -158,9 +180,10 @@ take_head(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 			return true;
 		with->value[RS_PARAM_ID] = head.row[0][0];
 	}
-	return (!reads_before_begin(with->plan) ||
-			base->driver->begin(base, RS_FOR_DELIVERY, &with->plan->table)) &&
-		   rs_run(with, RS_OP_LOCK_CANDIDATE, rows);
+	if (reads_before_begin(with->plan) &&
+		!base->driver->begin(base, RS_FOR_DELIVERY, &with->plan->table))
+		return false;
+	return rs_run(with, RS_OP_LOCK_CANDIDATE, rows);
 }
 
 /* Lock the candidate's key until the transaction ends, and claim a row with that key. */
@@ -168,11 +191,13 @@ static bool
 try_candidate(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 {
 	rs_session *base = with->session;
-	char *group_lock = strdup(candidate[1].text);
+	char *group_lock = strdup(candidate[RS_CANDIDATE_KEY].text);
 	bool locked = false;
-	bool done = group_lock != NULL ? base->driver->lock_key(base, group_lock, &locked)
-								   : rs_out_of_memory(base->error);
+	bool done;
 
+	if (group_lock == NULL)
+		return rs_out_of_memory(base->error);
+	done = base->driver->lock_key(base, group_lock, &locked);
 	if (!locked)
 	{
 		free(group_lock);
@@ -186,6 +211,18 @@ try_candidate(rs_binding *with, const rs_value *candidate, rs_rows *rows)
 	if (rows->count == 0)
 		rs_mysql_release_group_lock(base);
 	return true;
+}
+
+/* Return true if one of the first count candidates has this key. */
+static bool
+has_key(const rs_rows *candidates, int count, const rs_value *key)
+{
+	for (int i = 0; i < count; i++)
+	{
+		if (rs_value_equal(&candidates->row[i][RS_CANDIDATE_KEY], key))
+			return true;
+	}
+	return false;
 }
 
 /* Try one candidate per key.  If no row can be claimed, search again without these keys. */
@@ -208,14 +245,11 @@ claim_by_partition_key(rs_binding *with, rs_rows *rows)
 		has_more = found.count - tried == MAX_CANDIDATES;
 		for (int n = tried; n < found.count && rows->count == 0; n++)
 		{
-			bool is_new = true;
-
-			for (int i = 0; i < tried; i++)
-				is_new &= !rs_value_equal(&found.row[i][1], &found.row[n][1]);
-			if (is_new && !try_candidate(with, found.row[n], rows))
+			if (has_key(&found, tried, &found.row[n][RS_CANDIDATE_KEY]))
+				continue;
+			if (!try_candidate(with, found.row[n], rows))
 				return false;
-			if (is_new)
-				found.row[tried++] = found.row[n];
+			found.row[tried++] = found.row[n];
 		}
 		found.count = tried;
 		has_more &= tried > base->passed.count && tried < RS_MAX_PASSED;
@@ -230,6 +264,14 @@ claim_by_partition_key(rs_binding *with, rs_rows *rows)
 
 /* How many times a worker tries a claim that collides.  Must be below TRANSIENT_LIMIT. */
 #define MAX_MISSES 8
+
+/* The columns of the second count. */
+enum
+{
+	UNLOCKED_ROWS,
+	LIVE_LEASES,
+	ALL_LEASES
+};
 
 /*
  * Handle a claim that found a row locked, by a delivery or by another claim that is counting.  If
@@ -251,7 +293,8 @@ static bool
 claim_fifo_head(rs_binding *with, rs_rows *rows)
 {
 	rs_session *base = with->session;
-	rs_rows counts = {.arena = rows->arena}; /* unlocked rows, live leases, all leases */
+	rs_rows counts = {.arena = rows->arena};
+	const rs_value *counted;
 	int64_t all;
 
 	/* If the second count is lower, a row is locked.  If it is higher, a row was inserted. */
@@ -268,14 +311,24 @@ claim_fifo_head(rs_binding *with, rs_rows *rows)
 	if (base->number != all)
 		return report_collision(rs_mysql_of(base));
 	rs_mysql_of(base)->fifo_misses = 0;
-	if (counts.row[counts.count - 1][1].integer == 0 && !rs_run(with, RS_OP_CLAIM_ROW, rows))
+	counted = counts.row[counts.count - 1];
+	if (counted[LIVE_LEASES].integer > 0)
+		return true;
+	if (!rs_run(with, RS_OP_CLAIM_ROW, rows))
 		return false;
+	if (rows->count == 0)
+		return true;
 	/* If the head is not due, or if this worker skips it, the rows behind it wait. */
-	if (rows->count > 0 && (rows->row[0][4].integer == 0 || rs_is_skipped(base, &rows->row[0][0])))
+	if (rows->row[0][RS_CLAIMED_IS_DUE].integer == 0 ||
+		rs_is_skipped(base, &rows->row[0][RS_CLAIMED_ID]))
+	{
 		rows->count = 0;
+		return true;
+	}
 	/* The delivery of an expired lease may still run.  It must not go on after ours has begun. */
-	return rows->count == 0 || counts.row[counts.count - 1][2].integer == 0 ||
-		   rs_run(with, RS_OP_REVOKE, NULL);
+	if (counted[ALL_LEASES].integer > 0)
+		return rs_run(with, RS_OP_REVOKE, NULL);
+	return true;
 }
 
 /* ------------------------------------------------------------- all tables */

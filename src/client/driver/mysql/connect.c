@@ -16,10 +16,6 @@
 #include <pthread.h>
 #include <sys/socket.h>
 
-/* The oldest versions with SKIP LOCKED. */
-#define OLDEST_MYSQL 80001
-#define OLDEST_MARIADB 100600
-
 static void
 initialize_library(void)
 {
@@ -79,8 +75,9 @@ connect_session(rs_session *base, bool is_brief)
 		return rs_mysql_fail(base, NULL);
 	prepare_socket((int) mysql_get_socket(db));
 	/* If the server has no TLS, the library silently connects without encryption. */
-	return !wants_tls || mysql_get_ssl_cipher(db) != NULL ||
-		   rs_refuse(base, "Turn on TLS on the server, or remove tls from the URL.",
+	if (!wants_tls || mysql_get_ssl_cipher(db) != NULL)
+		return true;
+	return rs_refuse(base, "Turn on TLS on the server, or remove tls from the URL.",
 					 "the connection is not encrypted, though the URL says tls=%s", tls);
 }
 
@@ -99,9 +96,11 @@ rs_mysql_set_up(rs_session *base)
 	if ((session->database != NULL && mysql_select_db(session->db, session->database) != 0) ||
 		mysql_set_character_set(session->db, "utf8mb4") != 0)
 		return rs_mysql_fail(base, NULL);
-	return rs_mysql_run(base, ours) &&
-		   (session->limits == NULL || rs_mysql_run(base, session->limits)) &&
-		   rs_mysql_run(base, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED, READ WRITE");
+	if (!rs_mysql_run(base, ours))
+		return false;
+	if (session->limits != NULL && !rs_mysql_run(base, session->limits))
+		return false;
+	return rs_mysql_run(base, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED, READ WRITE");
 }
 
 /* Some variable names are arguments, because MariaDB before 11.1 lacks MySQL's names. */
@@ -115,6 +114,22 @@ rs_mysql_set_up(rs_session *base)
 	" @@sql_safe_updates, @@foreign_key_checks, @@" transaction "_isolation, @@" transaction       \
 	"_read_only, @@" timeout ")"
 
+static const rs_mysql_product mysql = {
+	.name = "MySQL",
+	.oldest_version = 80001,
+	.settings = SETTINGS("transaction", "max_execution_time"),
+	.limits = LIMITS("max_execution_time"),
+	.begin_writing = "SET SESSION autocommit = 0, transaction_read_only = 0",
+};
+
+static const rs_mysql_product mariadb = {
+	.name = "MariaDB",
+	.oldest_version = 100600,
+	.settings = SETTINGS("tx", "max_statement_time"),
+	.limits = LIMITS("max_statement_time"),
+	.begin_writing = "SET SESSION autocommit = 0, tx_read_only = 0",
+};
+
 /* Remember the settings of a new session, so that changes by handlers can be found and undone. */
 static bool
 remember_settings(rs_mysql_session *session)
@@ -122,15 +137,12 @@ remember_settings(rs_mysql_session *session)
 	rs_rows rows = {.arena = &session->arena};
 	char query[1024];
 
-	session->settings = session->is_mariadb ? SETTINGS("tx", "max_statement_time")
-											: SETTINGS("transaction", "max_execution_time");
 	(void) snprintf(
 		query, sizeof(query),
 		"SELECT DATABASE(), %s, %s,"
 		" LEFT(@@time_zone, 1) IN ('+', '-')"
 		" OR IF(@@time_zone = 'SYSTEM', @@system_time_zone, @@time_zone) = 'UTC' LIMIT 1",
-		session->settings,
-		session->is_mariadb ? LIMITS("max_statement_time") : LIMITS("max_execution_time"));
+		session->product->settings, session->product->limits);
 	if (!rs_query(&session->base, &rows, query, NULL, 0))
 		return false;
 	session->database = rows.row[0][0].text;
@@ -152,16 +164,18 @@ rs_mysql_open(rs_session *base, bool is_brief)
 		return false;
 	session->thread_id = mysql_thread_id(session->db);
 	session->is_mariadb = mariadb_connection(session->db) != 0;
-	if (mysql_get_server_version(session->db) <
-		(session->is_mariadb ? OLDEST_MARIADB : OLDEST_MYSQL))
+	session->product = session->is_mariadb ? &mariadb : &mysql;
+	if (mysql_get_server_version(session->db) < session->product->oldest_version)
 		return rs_refuse(base, "Use MariaDB 10.6 or later, or MySQL 8.0.1 or later.",
 						 "the server is %s %.60s, which cannot skip locked rows",
-						 session->is_mariadb ? "MariaDB" : "MySQL",
-						 mysql_get_server_info(session->db));
-	return rs_mysql_run(base, "SET SESSION autocommit = 1") && rs_mysql_set_up(base) &&
-		   remember_settings(session) &&
-		   (!is_brief ||
-			rs_mysql_run(base, "SET SESSION innodb_lock_wait_timeout = 1, lock_wait_timeout = 1"));
+						 session->product->name, mysql_get_server_info(session->db));
+	if (!rs_mysql_run(base, "SET SESSION autocommit = 1"))
+		return false;
+	if (!rs_mysql_set_up(base) || !remember_settings(session))
+		return false;
+	if (!is_brief)
+		return true;
+	return rs_mysql_run(base, "SET SESSION innodb_lock_wait_timeout = 1, lock_wait_timeout = 1");
 }
 
 void

@@ -47,15 +47,14 @@ begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 	session->may_be_open = true;
 	if (purpose == RS_FOR_US)
 		return rs_mysql_run_promptly(base, "START TRANSACTION READ WRITE");
+	assert(table != NULL);
 	(void) snprintf(level, sizeof(level), "SET TRANSACTION ISOLATION LEVEL %s",
 					rs_isolation_word(table->isolation));
 	if (table->isolation != RS_ISOLATION_DEFAULT &&
 		table->isolation != RS_ISOLATION_READ_COMMITTED && !rs_mysql_run_promptly(base, level))
 		return false;
 	/* The next statement starts a transaction that can write, even if a handler set READ ONLY. */
-	if (!rs_mysql_run_promptly(base, session->is_mariadb
-										 ? "SET SESSION autocommit = 0, tx_read_only = 0"
-										 : "SET SESSION autocommit = 0, transaction_read_only = 0"))
+	if (!rs_mysql_run_promptly(base, session->product->begin_writing))
 		return false;
 	/* In the row lock form, the savepoint is set later, after the claim. */
 	return rs_table_form(table) == RS_FORM_ROW_LOCK || savepoint(base);
@@ -75,32 +74,41 @@ commit(rs_session *base)
 static const char *
 left_open(rs_session *base)
 {
-	return has_status(base, SERVER_STATUS_IN_TRANS) ? "25000" : NULL;
+	if (has_status(base, SERVER_STATUS_IN_TRANS))
+		return "25000";
+	return NULL;
 }
 
 static bool
 rollback(rs_session *base)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
-	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
-	bool done = session->may_be_open || left_open(base) != NULL
-					? rs_mysql_run(base, ROLLBACK)
-					: rs_mysql_run_promptly(base, ROLLBACK);
+	bool done;
 
-	done =
-		done && (has_status(base, SERVER_STATUS_AUTOCOMMIT) || rs_mysql_run(base, AUTOCOMMIT_ON));
+	/* A rollback with nothing to undo is fast, so a timeout means that the connection is lost. */
+	if (session->may_be_open || left_open(base) != NULL)
+		done = rs_mysql_run(base, ROLLBACK);
+	else
+		done = rs_mysql_run_promptly(base, ROLLBACK);
+	if (done && !has_status(base, SERVER_STATUS_AUTOCOMMIT))
+		done = rs_mysql_run(base, AUTOCOMMIT_ON);
 	session->is_lost |= !done;
 	session->may_be_open = false;
 	rs_mysql_release_group_lock(base);
-	return done || rs_fail_as(base, RS_LOST);
+	if (done)
+		return true;
+	return rs_fail_as(base, RS_LOST);
 }
 
 /* Run a statement that needs the savepoint, which is gone if the transaction has ended. */
 static bool
 use_savepoint(rs_session *base, const char *text)
 {
-	return rs_mysql_run(base, text) || (rs_mysql_of(base)->code == ER_SP_DOES_NOT_EXIST &&
-										rs_mysql_refuse_end(base, "has ended"));
+	if (rs_mysql_run(base, text))
+		return true;
+	if (rs_mysql_of(base)->code == ER_SP_DOES_NOT_EXIST)
+		return rs_mysql_refuse_end(base, "has ended");
+	return false;
 }
 
 static bool
@@ -151,6 +159,7 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 		" LOWER(EXTRA) LIKE '%on update%'"
 		" FROM information_schema.COLUMNS" OF_TABLE " ORDER BY ORDINAL_POSITION";
 	const rs_mysql_session *session = rs_mysql_of(base);
+	const char *of_indexes = OF_INDEXES("IS_VISIBLE = 'YES'");
 	const rs_value *found;
 
 	if (!rs_query(base, table, of_table, RS_VALUES(rs_text(name), rs_text(name), rs_text(name))))
@@ -165,11 +174,11 @@ read_structure(rs_session *base, const char *name, rs_rows *table, rs_rows *colu
 		return rs_refuse(base, "Convert it with ALTER TABLE .. ENGINE = InnoDB.",
 						 "table \"%s\" uses the engine %s, but a queue must use InnoDB", name,
 						 found[3].text);
-	return rs_query(base, columns, of_columns, RS_VALUES(rs_text(found[1].text))) &&
-		   rs_query(base, indexes,
-					session->is_mariadb ? OF_INDEXES("IGNORED = 'NO'")
-										: OF_INDEXES("IS_VISIBLE = 'YES'"),
-					RS_VALUES(rs_text(found[1].text)));
+	if (!rs_query(base, columns, of_columns, RS_VALUES(rs_text(found[1].text))))
+		return false;
+	if (session->is_mariadb)
+		of_indexes = OF_INDEXES("IGNORED = 'NO'");
+	return rs_query(base, indexes, of_indexes, RS_VALUES(rs_text(found[1].text)));
 }
 
 /*
@@ -189,8 +198,9 @@ check_plan(rs_session *base, const rs_plan *plan)
 		return true;
 	if (!rs_query(base, NULL, query, NULL, 0))
 		return false;
-	return base->found == 0 ||
-		   rs_refuse(base,
+	if (base->found == 0)
+		return true;
+	return rs_refuse(base,
 					 "Attach the queue at read committed, or subscribe with transactional off.",
 					 "leases do not support transactions at %s if the server's "
 					 "innodb_snapshot_isolation is on",
@@ -266,7 +276,7 @@ const rs_driver rs_mysql_driver = {
 	.lock_key = rs_mysql_lock_key,
 	.unlock_key = rs_mysql_unlock_key,
 	.key_is_held = rs_mysql_key_is_held,
-	.look = read_structure,
+	.read_structure = read_structure,
 	.check_plan = check_plan,
 	.check_handler = rs_mysql_check_handler,
 	.call_handler = rs_mysql_call_handler,

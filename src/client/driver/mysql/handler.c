@@ -72,15 +72,16 @@ make_call(rs_session *base, rs_arena *arena, const char **handler)
 	for (int i = 0; i < parameters.count && parameters.row[i][0].text != NULL && list != NULL; i++)
 	{
 		const char *name = parameters.row[i][0].text;
-		bool is_answer = rs_is_among(name, "outcome delay reason");
+		const char *prefix = ":";
 
-		if (!is_answer && !rs_is_among(name, "id payload attempt headers"))
+		if (rs_is_among(name, "outcome delay reason"))
+			prefix = "@ruststream_";
+		else if (!rs_is_among(name, "id payload attempt headers"))
 			return rs_refuse(base,
 							 "Use the names id, payload, attempt, headers, outcome, delay and "
 							 "reason, or write the complete CALL.",
 							 "unknown parameter \"%s\" of procedure \"%s\"", name, *handler);
-		list = rs_print(arena, "%s%s%s%s", list, i > 0 ? ", " : "",
-						is_answer ? "@ruststream_" : ":", name);
+		list = rs_print(arena, "%s%s%s%s", list, i > 0 ? ", " : "", prefix, name);
 	}
 	if (list != NULL)
 		*handler = rs_print(arena, "CALL %s(%s)", *handler, list);
@@ -199,7 +200,9 @@ discard_results(rs_session *base, MYSQL_STMT *prepared)
 		}
 		(void) mysql_stmt_free_result(prepared);
 	} while ((code = mysql_stmt_next_result(prepared)) == 0);
-	return code < 0 || rs_mysql_fail(base, prepared);
+	if (code < 0)
+		return true;
+	return rs_mysql_fail(base, prepared);
 }
 
 /* Execute a statement of the handler, and prepare it at its first use. */
@@ -215,8 +218,9 @@ run_statement(rs_session *base, statement *one, const rs_value *arguments)
 		return rs_mysql_run(base, one->text);
 	for (int i = 0; i < one->count; i++)
 		one->values[i] = arguments[one->arguments[i]];
-	return rs_mysql_start(base, one->prepared, one->values, one->count) &&
-		   discard_results(base, one->prepared);
+	if (!rs_mysql_start(base, one->prepared, one->values, one->count))
+		return false;
+	return discard_results(base, one->prepared);
 }
 
 /*
@@ -236,10 +240,12 @@ read_variables(rs_session *base, rs_rows *rows)
 		"SELECT @ruststream_outcome, IF(@ruststream_delay IS NULL OR "
 		"CAST(@ruststream_delay AS CHAR) REGEXP '^ *[0-9.]+(e[+-]?[0-9]+)? *$', "
 		"CAST(@ruststream_delay * 1000000 AS SIGNED), -1), @ruststream_reason, %s LIMIT 1",
-		session->settings);
+		session->product->settings);
 	done = rs_execute(base, rows, query, NULL, 0);
-	if (done ? rs_value_equal(&rows->row[0][3], &session->ours) : base->error->kind != RS_FAILED)
-		return done;
+	if (done && rs_value_equal(&rows->row[0][3], &session->ours))
+		return true;
+	if (!done && base->error->kind != RS_FAILED)
+		return false;
 	session->needs_set_up = true;
 	rows->count = 0;
 	return rs_mysql_set_up(base) && rs_execute(base, rows, query, NULL, 0);
@@ -262,8 +268,9 @@ parse_answer(rs_session *base, const rs_value *variables, rs_answer *answer)
 			"the handler returned \"%.31s\", which is not an outcome", outcome);
 	answer->has_delay = answer->outcome == RS_OUTCOME_RETRY_AFTER && variables[1].kind != RS_NULL;
 	answer->delay = variables[1].integer;
-	return !answer->has_delay || (variables[1].kind == RS_INTEGER && answer->delay >= 0) ||
-		   rs_raise(base, RUSTSTREAM_DATABASE, "22023", "The delay is a number of seconds.",
+	if (!answer->has_delay || (variables[1].kind == RS_INTEGER && answer->delay >= 0))
+		return true;
+	return rs_raise(base, RUSTSTREAM_DATABASE, "22023", "The delay is a number of seconds.",
 					"the handler returned retry_after with an invalid delay");
 }
 
@@ -294,7 +301,9 @@ rs_mysql_call_handler(rs_session *base, const char *handler, const rs_value *arg
 
 	if (session->statements == NULL)
 		session->statements = read_handler(base, &session->handler_arena, handler);
-	done = session->statements != NULL && (!session->has_answer || rs_mysql_run(base, clear));
+	done = session->statements != NULL;
+	if (done && session->has_answer)
+		done = rs_mysql_run(base, clear);
 	session->may_be_open = session->has_answer = true;
 	for (statement *one = session->statements; done && one != NULL; one = one->next)
 		done = run_statement(base, one, arguments);

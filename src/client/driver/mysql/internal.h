@@ -13,19 +13,29 @@
 
 #include "client/driver/driver.h"
 
+/* The differences between the sessions of MySQL and MariaDB. */
+typedef struct rs_mysql_product
+{
+	const char *name;
+	unsigned long oldest_version; /* the first with SKIP LOCKED */
+	const char *settings;      /* an SQL expression that lists the settings our statements need */
+	const char *limits;        /* an SQL expression that yields rs_mysql_session.limits */
+	const char *begin_writing; /* turns off autocommit and READ ONLY */
+} rs_mysql_product;
+
 typedef struct rs_mysql_session
 {
 	rs_session base;
 	MYSQL *db;
 	bool is_mariadb;
+	const rs_mysql_product *product;
 	bool has_fixed_offset; /* its time zone is UTC or an offset */
 	unsigned long thread_id;
 	MYSQL *killer; /* the connection of rs_driver.interrupt, opened when it is first needed */
 
 	rs_arena arena;       /* the following texts */
 	const char *database; /* of the URL, in the server's spelling */
-	const char *settings; /* an SQL expression that lists the settings our statements need */
-	rs_value ours;        /* the value of that expression after rs_mysql_set_up */
+	rs_value ours;        /* the value of product->settings after rs_mysql_set_up */
 	const char *limits;   /* a SET statement that restores the session's limits and time zone */
 
 	unsigned code;     /* the number of the last error */
@@ -73,7 +83,7 @@ extern void rs_mysql_drop(void *prepared);
 extern rs_time_text rs_mysql_format_time(int64_t time, bool is_token);
 extern bool rs_mysql_now(rs_session *base, int64_t *result);
 extern bool rs_mysql_use_utc(rs_session *base);
-extern bool rs_mysql_execute_in_zone(rs_session *base, void **prepared, const char *text,
+extern bool rs_mysql_execute_in_zone(rs_session *base, void **prepared, rs_sql sql,
 									 const rs_value *values, int count, rs_rows *rows);
 
 /* claim.c */

@@ -55,17 +55,35 @@ bool
 rs_mysql_fail(rs_session *base, MYSQL_STMT *prepared)
 {
 	rs_mysql_session *session = rs_mysql_of(base);
-	bool has_own = prepared != NULL && mysql_stmt_errno(prepared) != 0;
-	unsigned code = has_own ? mysql_stmt_errno(prepared) : mysql_errno(session->db);
-	ruststream_code ours = code == CR_OUT_OF_MEMORY ? RUSTSTREAM_NO_MEMORY : RUSTSTREAM_DATABASE;
+	unsigned code = mysql_errno(session->db);
+	const char *state = mysql_sqlstate(session->db);
+	const char *message = mysql_error(session->db);
+	ruststream_code ours = RUSTSTREAM_DATABASE;
+	rs_failure kind;
 
+	if (prepared != NULL && mysql_stmt_errno(prepared) != 0)
+	{
+		code = mysql_stmt_errno(prepared);
+		state = mysql_stmt_sqlstate(prepared);
+		message = mysql_stmt_error(prepared);
+	}
 	session->code = code;
-	session->is_lost |= kind_of(code) == RS_LOST;
-	rs_raise(base, session->is_lost ? RUSTSTREAM_UNAVAILABLE : ours,
-			 has_own ? mysql_stmt_sqlstate(prepared) : mysql_sqlstate(session->db), hint_of(code),
-			 code == ER_SIGNAL_EXCEPTION ? "%.900s" : "%.900s (error %u)",
-			 has_own ? mysql_stmt_error(prepared) : mysql_error(session->db), code);
-	return rs_fail_as(base, session->is_lost ? RS_LOST : kind_of(code));
+	kind = kind_of(code);
+	if (session->is_lost || kind == RS_LOST)
+	{
+		session->is_lost = true;
+		kind = RS_LOST;
+		ours = RUSTSTREAM_UNAVAILABLE;
+	}
+	else if (code == CR_OUT_OF_MEMORY)
+		ours = RUSTSTREAM_NO_MEMORY;
+
+	/* All errors from a user's SIGNAL have the same number, so omit it. */
+	if (code == ER_SIGNAL_EXCEPTION)
+		rs_raise(base, ours, state, hint_of(code), "%.900s", message);
+	else
+		rs_raise(base, ours, state, hint_of(code), "%.900s (error %u)", message, code);
+	return rs_fail_as(base, kind);
 }
 
 /* Report that the handler "has ended" or "would end" the delivery's transaction. */
@@ -82,7 +100,9 @@ rs_mysql_refuse_end(rs_session *base, const char *what)
 bool
 rs_mysql_check_failure(rs_session *base)
 {
-	return kind_of(mysql_errno(base->native)) != RS_TRANSIENT || rs_mysql_fail(base, NULL);
+	if (kind_of(mysql_errno(base->native)) != RS_TRANSIENT)
+		return true;
+	return rs_mysql_fail(base, NULL);
 }
 
 /* Reset the error number before a statement.  If the session is lost, fail with its last error. */
@@ -107,7 +127,9 @@ rs_mysql_run(rs_session *base, const char *text)
 		return false;
 	if (mysql_query(base->native, text) == 0 && mysql_field_count(base->native) > 0)
 		mysql_free_result(mysql_store_result(base->native));
-	return mysql_errno(base->native) == 0 || rs_mysql_fail(base, NULL);
+	if (mysql_errno(base->native) == 0)
+		return true;
+	return rs_mysql_fail(base, NULL);
 }
 
 /*
@@ -191,15 +213,20 @@ rs_mysql_start(rs_session *base, MYSQL_STMT *prepared, const rs_value *values, i
 	for (int i = 0; i < count; i++)
 	{
 		binds[i].buffer_type = types[values[i].kind];
-		binds[i].buffer = values[i].kind == RS_INTEGER ? (void *) &values[i].integer
-						  : values[i].kind == RS_REAL  ? (void *) &values[i].real
-													   : (void *) values[i].text;
+		if (values[i].kind == RS_INTEGER)
+			binds[i].buffer = (void *) &values[i].integer;
+		else if (values[i].kind == RS_REAL)
+			binds[i].buffer = (void *) &values[i].real;
+		else
+			binds[i].buffer = (void *) values[i].text;
 		binds[i].buffer_length = (unsigned long) values[i].length;
 	}
 	done = (count == 0 || mysql_stmt_bind_param(prepared, binds) == 0) &&
 		   mysql_stmt_execute(prepared) == 0;
 	free(binds);
-	return done || rs_mysql_fail(base, prepared);
+	if (done)
+		return true;
+	return rs_mysql_fail(base, prepared);
 }
 
 /* ---------------------------------------------------------------- results */
@@ -219,7 +246,6 @@ bind_column(const MYSQL_FIELD *field, column *into)
 {
 	enum enum_field_types type = field->type;
 	bool is_string = type >= MYSQL_TYPE_TINY_BLOB && type <= MYSQL_TYPE_STRING;
-	bool is_real = type == MYSQL_TYPE_FLOAT || type == MYSQL_TYPE_DOUBLE;
 	MYSQL_BIND bind = {.buffer_type = MYSQL_TYPE_STRING,
 					   .buffer = into->text,
 					   .buffer_length = sizeof(into->text),
@@ -228,13 +254,18 @@ bind_column(const MYSQL_FIELD *field, column *into)
 					   .is_unsigned = (field->flags & UNSIGNED_FLAG) != 0};
 
 	into->value = (rs_value){.kind = RS_TEXT};
-	if (is_real || type == MYSQL_TYPE_TINY || type == MYSQL_TYPE_SHORT ||
-		type == MYSQL_TYPE_INT24 || type == MYSQL_TYPE_LONG || type == MYSQL_TYPE_LONGLONG ||
-		type == MYSQL_TYPE_YEAR)
+	if (type == MYSQL_TYPE_FLOAT || type == MYSQL_TYPE_DOUBLE)
 	{
-		into->value.kind = is_real ? RS_REAL : RS_INTEGER;
-		bind.buffer_type = is_real ? MYSQL_TYPE_DOUBLE : MYSQL_TYPE_LONGLONG;
-		bind.buffer = is_real ? (void *) &into->value.real : (void *) &into->value.integer;
+		into->value.kind = RS_REAL;
+		bind.buffer_type = MYSQL_TYPE_DOUBLE;
+		bind.buffer = &into->value.real;
+	}
+	else if (type == MYSQL_TYPE_TINY || type == MYSQL_TYPE_SHORT || type == MYSQL_TYPE_INT24 ||
+			 type == MYSQL_TYPE_LONG || type == MYSQL_TYPE_LONGLONG || type == MYSQL_TYPE_YEAR)
+	{
+		into->value.kind = RS_INTEGER;
+		bind.buffer_type = MYSQL_TYPE_LONGLONG;
+		bind.buffer = &into->value.integer;
 	}
 	else if (type == MYSQL_TYPE_BIT || (is_string && field->charsetnr == BINARY_CHARACTER_SET))
 		into->value.kind = RS_BYTES;
@@ -246,7 +277,12 @@ static bool
 read_value(rs_session *base, MYSQL_STMT *prepared, int n, MYSQL_BIND bind, column *from,
 		   rs_arena *arena, rs_value *value)
 {
-	*value = from->is_null ? RS_VALUE_NULL : from->value;
+	if (from->is_null)
+	{
+		*value = RS_VALUE_NULL;
+		return true;
+	}
+	*value = from->value;
 	/* Return an unsigned integer above INT64_MAX as text, so that comparisons stay exact. */
 	if (value->integer < 0 && bind.is_unsigned)
 		*value = rs_text(rs_print(arena, "%llu", (unsigned long long) value->integer));
@@ -265,32 +301,48 @@ read_value(rs_session *base, MYSQL_STMT *prepared, int n, MYSQL_BIND bind, colum
 	return rs_check_memory(base, arena);
 }
 
+/* Pass the rows of a stored result to rs_receive_row. */
 static bool
-read_rows(rs_session *base, MYSQL_STMT *prepared, rs_rows *rows)
+fetch_rows(rs_session *base, MYSQL_STMT *prepared, rs_rows *rows)
 {
 	int count = (int) mysql_stmt_field_count(prepared);
 	MYSQL_BIND binds[RS_MAX_COLUMNS];
 	column columns[RS_MAX_COLUMNS];
 	rs_value values[RS_MAX_COLUMNS];
-	bool done = count <= RS_MAX_COLUMNS || rs_refuse(base, NULL, "a result has too many columns");
+	int code;
 
-	/* Read all rows first, because freeing an unbuffered result can hang after an error. */
-	if (mysql_stmt_store_result(prepared) != 0)
-		return rs_mysql_fail(base, prepared);
-	for (int i = 0; done && i < count; i++)
+	if (count > RS_MAX_COLUMNS)
+		return rs_refuse(base, NULL, "a result has too many columns");
+	for (int i = 0; i < count; i++)
 		binds[i] = bind_column(&prepared->fields[i], &columns[i]);
-	if (done && mysql_stmt_bind_result(prepared, binds) != 0)
-		done = rs_mysql_fail(base, prepared);
-	for (int code; done && (code = mysql_stmt_fetch(prepared)) != MYSQL_NO_DATA;)
+	if (mysql_stmt_bind_result(prepared, binds) != 0)
+		return rs_mysql_fail(base, prepared);
+	while ((code = mysql_stmt_fetch(prepared)) != MYSQL_NO_DATA)
 	{
 		rs_arena arena = {0};
+		bool done = true;
 
-		done = code != 1 || rs_mysql_fail(base, prepared);
+		if (code == 1)
+			return rs_mysql_fail(base, prepared);
 		for (int i = 0; done && i < count; i++)
 			done = read_value(base, prepared, i, binds[i], &columns[i], &arena, &values[i]);
 		done = done && rs_receive_row(base, rows, values, count);
 		rs_arena_free(&arena);
+		if (!done)
+			return false;
 	}
+	return true;
+}
+
+static bool
+read_rows(rs_session *base, MYSQL_STMT *prepared, rs_rows *rows)
+{
+	bool done;
+
+	/* Read all rows first, because freeing an unbuffered result can hang after an error. */
+	if (mysql_stmt_store_result(prepared) != 0)
+		return rs_mysql_fail(base, prepared);
+	done = fetch_rows(base, prepared, rows);
 	(void) mysql_stmt_free_result(prepared);
 	return done;
 }
@@ -302,12 +354,14 @@ rs_mysql_execute(rs_session *base, void **prepared, const char *text, const rs_v
 {
 	rs_value id;
 
-	for (int tries = 1;
-		 !rs_mysql_prepare(base, prepared, text) || !rs_mysql_start(base, *prepared, values, count);
-		 tries++)
+	for (int tries = 1;; tries++)
 	{
-		unsigned code = rs_mysql_of(base)->code;
+		unsigned code;
 
+		if (rs_mysql_prepare(base, prepared, text) &&
+			rs_mysql_start(base, *prepared, values, count))
+			break;
+		code = rs_mysql_of(base)->code;
 		if (tries == 2 || (code != ER_NEED_REPREPARE && code != ER_UNKNOWN_STMT_HANDLER))
 			return false;
 		(void) drop_failed(prepared);

@@ -13,7 +13,6 @@
  *-------------------------------------------------------------------------
  */
 #include "client/driver/mysql/internal.h"
-#include "core/template.h"
 
 /* Write "YYYY-MM-DD HH:MM:SS.ffffff".  A token is rounded up, so that no lease gets shorter. */
 rs_time_text
@@ -23,7 +22,9 @@ rs_mysql_format_time(int64_t time, bool is_token)
 	int64_t fraction = (time % RS_SECOND + RS_SECOND) % RS_SECOND;
 	rs_time_text result;
 
-	rs_time_format(is_token ? time + RS_SECOND - 1 : time, result.text);
+	if (is_token)
+		time += RS_SECOND - 1;
+	rs_time_format(time, result.text);
 	result.text[strlen("YYYY-MM-DD")] = ' ';
 	result.text[length] = '\0';
 	if (!is_token)
@@ -69,19 +70,19 @@ rs_mysql_use_utc(rs_session *base)
 
 /* Execute a statement, with a fixed offset from UTC if it needs one. */
 bool
-rs_mysql_execute_in_zone(rs_session *base, void **prepared, const char *text,
-						 const rs_value *values, int count, rs_rows *rows)
+rs_mysql_execute_in_zone(rs_session *base, void **prepared, rs_sql sql, const rs_value *values,
+						 int count, rs_rows *rows)
 {
 	static const char fix_offset[] = "SET @ruststream_zone = @@time_zone,"
 									 " time_zone = CONCAT(IF(NOW() < UTC_TIMESTAMP(), '', '+'),"
 									 " TIME_FORMAT(TIMEDIFF(NOW(), UTC_TIMESTAMP()), '%H:%i'))";
 	bool done;
 
-	if (rs_mysql_of(base)->has_fixed_offset || strstr(text, RS_SESSION_OFFSET) == NULL)
-		return rs_mysql_execute(base, prepared, text, values, count, rows);
+	if (rs_mysql_of(base)->has_fixed_offset || !sql.uses_session_offset)
+		return rs_mysql_execute(base, prepared, sql.text, values, count, rows);
 	if (!rs_mysql_run(base, fix_offset))
 		return false;
-	done = rs_mysql_execute(base, prepared, text, values, count, rows);
+	done = rs_mysql_execute(base, prepared, sql.text, values, count, rows);
 	if (rs_mysql_run(base, "SET time_zone = @ruststream_zone"))
 		return done;
 	rs_mysql_of(base)->needs_set_up = true;

@@ -66,8 +66,10 @@ take_lock_file(rs_sqlite_session *session, const char *path)
 	int file;
 
 	(void) snprintf(name, sizeof(name), "%s-ruststream", path);
-	file = other != NULL ? fcntl(other->lock_file, F_DUPFD_CLOEXEC, 0)
-						 : open(name, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
+	if (other != NULL)
+		file = fcntl(other->lock_file, F_DUPFD_CLOEXEC, 0);
+	else
+		file = open(name, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
 	if (file >= 0 && flock(file, LOCK_EX | LOCK_NB) == 0)
 	{
 		if (other == NULL && ftruncate(file, 0) == 0)
@@ -126,7 +128,10 @@ rs_sqlite_close_keys(rs_session *base)
 		rs_sqlite_unlock_key(base, session->keys->text);
 	pthread_mutex_lock(&mutex);
 	while (*at != session)
+	{
+		assert(*at != NULL); /* a session with has_keys is in the list */
 		at = &(*at)->next_with_keys;
+	}
 	*at = session->next_with_keys;
 	(void) close(session->lock_file);
 	pthread_mutex_unlock(&mutex);
@@ -178,7 +183,7 @@ rs_sqlite_key_is_held(rs_session *base, const char *key)
 /* ---------------------------------------- functions of statement_sqlite.c */
 
 static void
-is_held(sqlite3_context *context, int count, sqlite3_value **values)
+is_skipped(sqlite3_context *context, int count, sqlite3_value **values)
 {
 	rs_value id = rs_sqlite_value(values[0]);
 
@@ -187,7 +192,7 @@ is_held(sqlite3_context *context, int count, sqlite3_value **values)
 }
 
 static void
-held_id(sqlite3_context *context, int count, sqlite3_value **values)
+skipped_id(sqlite3_context *context, int count, sqlite3_value **values)
 {
 	const rs_value *id = rs_skipped(sqlite3_user_data(context), sqlite3_value_int(values[0]));
 
@@ -247,8 +252,8 @@ register_function(rs_session *base, const char *name,
 bool
 rs_sqlite_register_claims(rs_session *base)
 {
-	return register_function(base, "ruststream_is_skipped", is_held) &&
-		   register_function(base, "ruststream_skipped_id", held_id) &&
+	return register_function(base, "ruststream_is_skipped", is_skipped) &&
+		   register_function(base, "ruststream_skipped_id", skipped_id) &&
 		   register_function(base, "ruststream_key_is_held", key_is_held) &&
 		   register_function(base, "ruststream_partition_is_held", partition_is_held);
 }

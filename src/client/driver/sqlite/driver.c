@@ -23,7 +23,9 @@
 static bool
 run_script(rs_session *base, const char *text)
 {
-	return sqlite3_exec(base->native, text, NULL, NULL, NULL) == SQLITE_OK || rs_sqlite_fail(base);
+	if (sqlite3_exec(base->native, text, NULL, NULL, NULL) == SQLITE_OK)
+		return true;
+	return rs_sqlite_fail(base);
 }
 
 /* ------------------------------------------------------------ connections */
@@ -36,7 +38,7 @@ authorize(void *arg, int action, const char *first, const char *second, const ch
 	static const char *const settings[] = {"busy_timeout", "foreign_keys", "journal_mode",
 										   "locking_mode", "query_only",   "synchronous"};
 	rs_sqlite_session *session = arg;
-	bool sets = action == SQLITE_PRAGMA && session->base.handles && second != NULL;
+	bool sets = action == SQLITE_PRAGMA && session->base.in_handler && second != NULL;
 
 	(void) database;
 	(void) trigger;
@@ -48,12 +50,21 @@ authorize(void *arg, int action, const char *first, const char *second, const ch
 	return SQLITE_OK;
 }
 
+/* Return the flags of sqlite3_open_v2 for the URL's parameter "mode". */
+static int
+flags_of_mode(const char *mode)
+{
+	if (strcmp(mode, "ro") == 0)
+		return SQLITE_OPEN_READONLY;
+	if (strcmp(mode, "rwc") == 0)
+		return SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE;
+	return SQLITE_OPEN_READWRITE;
+}
+
 static bool
 open_session(rs_session *base, bool is_brief)
 {
-	const char *mode = rs_url_parameter(base->url, "mode", "rw");
-	int flags = (strchr(mode, 'w') != NULL ? SQLITE_OPEN_READWRITE : SQLITE_OPEN_READONLY) |
-				(strchr(mode, 'c') != NULL ? SQLITE_OPEN_CREATE : 0);
+	int flags = flags_of_mode(rs_url_parameter(base->url, "mode", "rw"));
 	int64_t limit = atoi(rs_url_parameter(base->url, "busy_timeout", "10000")) * RS_MILLISECOND;
 	int foreign_keys = strcmp(rs_url_parameter(base->url, "foreign_keys", "on"), "on") == 0;
 	sqlite3 *db = NULL;
@@ -66,7 +77,9 @@ open_session(rs_session *base, bool is_brief)
 		return rs_raise(base, RUSTSTREAM_MISUSE, "", "Name a file.",
 						"a database in memory cannot contain queues, because it belongs to a "
 						"single connection");
-	rs_sqlite_of(base)->busy_limit = is_brief && limit > RS_SECOND ? RS_SECOND : limit;
+	if (is_brief)
+		limit = MIN(limit, RS_SECOND);
+	rs_sqlite_of(base)->busy_limit = limit;
 	/* One thread at a time uses a connection.  sqlite3_interrupt may be called from any thread. */
 	code = sqlite3_open_v2(base->url->database, &db, flags | SQLITE_OPEN_NOMUTEX, NULL);
 	base->native = db;
@@ -108,7 +121,7 @@ check_file(rs_session *base)
 
 /* Return true if another connection has committed.  data_version ignores our own commits. */
 static bool
-has_news(rs_session *base)
+has_new_commits(rs_session *base)
 {
 	int64_t before = rs_sqlite_of(base)->data_version;
 
@@ -130,6 +143,7 @@ begin(rs_session *base, rs_purpose purpose, const rs_table *table)
 {
 	const char *text = "BEGIN";
 
+	assert(purpose == RS_FOR_US || table != NULL);
 	/* Check the file only a few times per second, because a check costs 5% of a delivery's time. */
 	if (purpose == RS_FOR_US && rs_monotonic() >= rs_sqlite_of(base)->next_file_check &&
 		!check_file(base))
@@ -150,7 +164,9 @@ commit(rs_session *base)
 static const char *
 left_open(rs_session *base)
 {
-	return sqlite3_get_autocommit(base->native) == 0 ? "SQLITE_ERROR" : NULL;
+	if (sqlite3_get_autocommit(base->native) == 0)
+		return "SQLITE_ERROR";
+	return NULL;
 }
 
 static bool
@@ -159,7 +175,9 @@ rollback(rs_session *base)
 	/* Some errors have already rolled the transaction back. */
 	if (left_open(base) != NULL)
 		(void) rs_execute(base, NULL, "ROLLBACK", NULL, 0);
-	return left_open(base) == NULL || rs_fail_as(base, RS_LOST);
+	if (left_open(base) == NULL)
+		return true;
+	return rs_fail_as(base, RS_LOST);
 }
 
 static bool
@@ -230,9 +248,11 @@ find_version(rs_session *base)
 	static const char exists[] =
 		"SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'ruststream_version'";
 
-	return check_file(base) && rs_query(base, NULL, exists, NULL, 0) &&
-		   (base->found == 0 ||
-			rs_query(base, NULL, "SELECT max(version) FROM ruststream_version", NULL, 0));
+	if (!check_file(base) || !rs_query(base, NULL, exists, NULL, 0))
+		return false;
+	if (base->found == 0)
+		return true;
+	return rs_query(base, NULL, "SELECT max(version) FROM ruststream_version", NULL, 0);
 }
 
 static bool
@@ -247,14 +267,15 @@ install(ruststream *handle, bool with_wal)
 {
 	rs_session *base = handle->session;
 
-	if ((with_wal && !run_script(base, "PRAGMA journal_mode = wal")) ||
-		!rs_query(base, NULL, "SELECT journal_mode = 'wal' FROM pragma_journal_mode", NULL, 0))
+	if (with_wal && !run_script(base, "PRAGMA journal_mode = wal"))
 		return false;
-	if (base->number == 0)
-		rs_notice(&handle->notices,
-				  with_wal ? "write-ahead logging could not be turned on for this database"
-						   : "write-ahead logging is off, so readers and writers wait for "
-							 "each other; install --wal turns it on");
+	if (!rs_query(base, NULL, "SELECT journal_mode = 'wal' FROM pragma_journal_mode", NULL, 0))
+		return false;
+	if (base->number == 0 && with_wal)
+		rs_notice(&handle->notices, "write-ahead logging could not be turned on for this database");
+	else if (base->number == 0)
+		rs_notice(&handle->notices, "write-ahead logging is off, so readers and writers wait for "
+									"each other; install --wal turns it on");
 	return rs_transact(base, 1, make_tables, NULL);
 }
 
@@ -279,7 +300,7 @@ const rs_driver rs_sqlite_driver = {
 	.lock_key = rs_sqlite_lock_key,
 	.unlock_key = rs_sqlite_unlock_key,
 	.key_is_held = rs_sqlite_key_is_held,
-	.look = read_structure,
+	.read_structure = read_structure,
 	.check_handler = rs_sqlite_check_handler,
 	.call_handler = rs_sqlite_call_handler,
 	.forget_handler = rs_sqlite_forget_handler,
@@ -287,7 +308,7 @@ const rs_driver rs_sqlite_driver = {
 	.check_writes = rs_sqlite_check_writes,
 	.left_open = left_open,
 	.interrupt = interrupt,
-	.has_news = has_news,
+	.has_new_commits = has_new_commits,
 	.scripts = (const char *const[]){rs_schema_sql, NULL},
 	.install = install,
 	.find_version = find_version,

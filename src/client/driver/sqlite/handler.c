@@ -17,7 +17,20 @@
 static const char *
 word_of(rs_outcome outcome)
 {
-	return outcome == RS_OUTCOME_COUNT ? "undecodable" : rs_outcome_word(outcome);
+	if (outcome == RS_OUTCOME_COUNT)
+		return "undecodable";
+	return rs_outcome_word(outcome);
+}
+
+/* Return the most arguments that the SQL function of an outcome takes. */
+static int
+max_arguments(rs_outcome outcome)
+{
+	if (outcome == RS_OUTCOME_ACK)
+		return 0;
+	if (outcome == RS_OUTCOME_RETRY_AFTER)
+		return 2;
+	return 1;
 }
 
 /* Return false if the value is neither NULL nor a number of seconds. */
@@ -29,7 +42,8 @@ parse_delay(sqlite3_value *value, rs_answer *answer)
 
 	answer->has_delay =
 		(type == SQLITE_INTEGER || type == SQLITE_FLOAT) && seconds >= 0 && seconds < 3.2e9;
-	answer->delay = answer->has_delay ? (int64_t) (seconds * (double) RS_SECOND) : 0;
+	if (answer->has_delay)
+		answer->delay = (int64_t) (seconds * (double) RS_SECOND);
 	return answer->has_delay || type == SQLITE_NULL;
 }
 
@@ -37,17 +51,22 @@ static void
 set_outcome(sqlite3_context *context, int count, sqlite3_value **values)
 {
 	const rs_sqlite_outcome *call = sqlite3_user_data(context);
-	bool undecodable = call->outcome == RS_OUTCOME_COUNT;
-	rs_answer given = {.outcome = undecodable ? RS_OUTCOME_RETRY : call->outcome,
-					   .undecodable = undecodable};
-	int delays = call->outcome == RS_OUTCOME_RETRY_AFTER && count > 0;
-	const char *reason = count > delays ? (const char *) sqlite3_value_text(values[delays]) : NULL;
+	rs_answer given = {.outcome = call->outcome};
+	sqlite3_value *delay = NULL;
+	const char *reason = NULL;
+	int next = 0;
 
+	if (call->outcome == RS_OUTCOME_COUNT)
+		given = (rs_answer){.outcome = RS_OUTCOME_RETRY, .undecodable = true};
+	if (call->outcome == RS_OUTCOME_RETRY_AFTER && count > 0)
+		delay = values[next++];
+	if (next < count)
+		reason = (const char *) sqlite3_value_text(values[next]);
 	if (reason != NULL)
 		(void) snprintf(given.reason, sizeof(given.reason), "%s", reason);
 	if (call->session->answer == NULL)
 		sqlite3_result_error(context, "outcomes can only be returned inside a handler", -1);
-	else if (delays > 0 && !parse_delay(values[0], &given))
+	else if (delay != NULL && !parse_delay(delay, &given))
 		sqlite3_result_error(context, "ruststream_retry_after takes a number of seconds", -1);
 	else
 	{
@@ -62,12 +81,11 @@ rs_sqlite_register_outcomes(rs_session *base)
 	for (rs_outcome outcome = 0; outcome <= RS_OUTCOME_COUNT; outcome++)
 	{
 		rs_sqlite_outcome *call = &rs_sqlite_of(base)->outcomes[outcome];
-		int most = outcome == RS_OUTCOME_ACK ? 0 : outcome == RS_OUTCOME_RETRY_AFTER ? 2 : 1;
 		char name[32];
 
 		*call = (rs_sqlite_outcome){rs_sqlite_of(base), outcome};
 		(void) snprintf(name, sizeof(name), "ruststream_%s", word_of(outcome));
-		for (int count = 0; count <= most; count++)
+		for (int count = 0; count <= max_arguments(outcome); count++)
 		{
 			if (sqlite3_create_function(base->native, name, count, SQLITE_UTF8, call, set_outcome,
 										NULL, NULL) != SQLITE_OK)
@@ -100,7 +118,8 @@ bind_arguments(rs_session *base, sqlite3_stmt *statement, const rs_value *argume
 		const char *name = sqlite3_bind_parameter_name(statement, n);
 		rs_argument argument;
 
-		name = name != NULL ? name : "?";
+		if (name == NULL)
+			name = "?";
 		if (!rs_find_argument(base, name, strlen(name), &argument) ||
 			!rs_sqlite_bind(base, statement, n, &arguments[argument]))
 			return false;
@@ -157,7 +176,8 @@ run_statement(rs_session *base, sqlite3_stmt *statement, const rs_value *argumen
 
 	while (done && code == SQLITE_ROW)
 		code = sqlite3_step(statement);
-	done = done && (code == SQLITE_DONE || rs_sqlite_fail(base));
+	if (done && code != SQLITE_DONE)
+		done = rs_sqlite_fail(base);
 	(void) sqlite3_reset(statement);
 	(void) sqlite3_clear_bindings(statement);
 	return done;
@@ -172,10 +192,14 @@ rs_sqlite_call_handler(rs_session *base, const char *handler, const rs_value *ar
 	bool done = true;
 
 	session->answer = answer;
-	for (int n = 0;
-		 done && (n < session->statement_count || handler[session->prepared_length] != '\0'); n++)
+	for (int n = 0; done; n++)
 	{
-		done = n < session->statement_count || prepare_next(session, handler);
+		if (n == session->statement_count)
+		{
+			if (handler[session->prepared_length] == '\0')
+				break;
+			done = prepare_next(session, handler);
+		}
 		if (done && session->statements[n] != NULL)
 			done = run_statement(base, session->statements[n], arguments);
 	}
@@ -194,6 +218,8 @@ rs_sqlite_check_writes(rs_session *base)
 						"A handler must not end its delivery's transaction.",
 						"the handler has ended its delivery's transaction");
 	(void) sqlite3_db_status(base->native, SQLITE_DBSTATUS_DEFERRED_FKS, &unresolved, &unused, 0);
-	return unresolved == 0 || rs_raise(base, RUSTSTREAM_DATABASE, "SQLITE_CONSTRAINT", NULL,
-									   "FOREIGN KEY constraint failed");
+	if (unresolved == 0)
+		return true;
+	return rs_raise(base, RUSTSTREAM_DATABASE, "SQLITE_CONSTRAINT", NULL,
+					"FOREIGN KEY constraint failed");
 }

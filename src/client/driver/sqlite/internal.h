@@ -49,8 +49,8 @@ typedef struct rs_sqlite_session
 
 /* statement.c */
 extern bool rs_sqlite_check_failure(rs_session *base);
-extern bool rs_sqlite_execute(rs_session *base, void **prepared, const char *text,
-							  const rs_value *values, int count, rs_rows *rows);
+extern bool rs_sqlite_execute(rs_session *base, void **prepared, rs_sql sql, const rs_value *values,
+							  int count, rs_rows *rows);
 extern void rs_sqlite_drop(void *prepared);
 extern bool rs_sqlite_fail(rs_session *base);
 extern bool rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value *value);

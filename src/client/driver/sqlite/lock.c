@@ -24,28 +24,28 @@
 #define SHORTEST_PAUSE (27 * RS_MILLISECOND)
 #define LONGEST_PAUSE (105 * RS_MILLISECOND)
 
-/* The workers' turn at the lock.  The mutex guards all changes. */
+/* The mutex guards all changes of the next two. */
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
-static _Atomic int64_t turn_start; /* monotonic; in the future during a pause */
-static int64_t busy_time;          /* for which workers have held or awaited the lock since then */
+static _Atomic int64_t pause_end; /* monotonic; in the future during a pause */
+static int64_t busy_time;         /* for which workers have held or awaited the lock since then */
 
 /* Return a time, or the end of the shortest pause of its period if that is later. */
 static int64_t
 after_shortest_pause(int64_t time)
 {
-	int64_t phase = time % PERIOD;
+	int64_t period_start = time - time % PERIOD;
 
-	return phase < SHORTEST_PAUSE ? time - phase + SHORTEST_PAUSE : time;
+	return MAX(time, period_start + SHORTEST_PAUSE);
 }
 
 /* Sleep until no pause is running.  Return the time. */
 static int64_t
-await_turn(void)
+await_end_of_pause(void)
 {
 	int64_t now;
 
-	while ((now = rs_monotonic()) < turn_start)
-		(void) usleep((useconds_t) (turn_start - now));
+	while ((now = rs_monotonic()) < pause_end)
+		(void) usleep((useconds_t) (pause_end - now));
 	return now;
 }
 
@@ -54,23 +54,24 @@ static void
 note_release(int64_t since)
 {
 	int64_t now;
-	int64_t turn;
+	int64_t since_pause;
 
 	pthread_mutex_lock(&mutex);
 	now = rs_monotonic();
-	turn = now - turn_start;
+	since_pause = now - pause_end;
 	busy_time += now - since;
 	/* A handler that was already running has used a part of the pause, so make up for it. */
-	if (turn < 0)
-		turn_start += now - since < SHORTEST_PAUSE ? now - since : SHORTEST_PAUSE;
-	else if (now / PERIOD != turn_start / PERIOD)
+	if (since_pause < 0)
+		pause_end += MIN(now - since, SHORTEST_PAUSE);
+	else if (now / PERIOD != pause_end / PERIOD)
 	{
-		int64_t pause = turn * 45 / 100;
+		int64_t pause = MIN(MAX(since_pause * 45 / 100, SHORTEST_PAUSE), LONGEST_PAUSE);
 
-		pause = pause < SHORTEST_PAUSE ? SHORTEST_PAUSE : pause;
-		pause = pause > LONGEST_PAUSE ? LONGEST_PAUSE : pause;
-		/* Workers that were busy for less than a quarter of their turn have left enough room. */
-		turn_start = busy_time < turn / 4 ? now : after_shortest_pause(now + pause);
+		/* Workers that were busy for less than a quarter of the time have left enough room. */
+		if (busy_time < since_pause / 4)
+			pause_end = now;
+		else
+			pause_end = after_shortest_pause(now + pause);
 		busy_time = 0;
 	}
 	pthread_mutex_unlock(&mutex);
@@ -94,9 +95,10 @@ on_statement(unsigned int event, void *arg, void *statement, void *unused)
 	session->writes_since = 0;
 	if (event == SQLITE_TRACE_STMT)
 	{
-		int64_t now = session->base.handles ? rs_monotonic() : await_turn();
+		int64_t now = session->base.in_handler ? rs_monotonic() : await_end_of_pause();
 
-		session->writes_since = sqlite3_stmt_readonly(statement) ? 0 : now;
+		if (!sqlite3_stmt_readonly(statement))
+			session->writes_since = now;
 	}
 	return 0;
 }
@@ -110,16 +112,18 @@ on_busy(void *arg, int times)
 {
 	rs_sqlite_session *session = arg;
 	int64_t now = rs_monotonic();
-	int64_t most = RS_MILLISECOND << (times < 5 ? times : 5);
+	int64_t most = RS_MILLISECOND << MIN(times, 5);
 	int64_t next = now + 100 + rs_random() % (uint32_t) most;
 
 	if (times == 0)
 		session->busy_until = now + session->busy_limit;
 	if (now >= session->busy_until)
 		return 0;
-	(void) usleep((useconds_t) ((session->base.pauses ? after_shortest_pause(next) : next) - now));
 	if (session->base.pauses)
-		(void) await_turn();
+		next = after_shortest_pause(next);
+	(void) usleep((useconds_t) (next - now));
+	if (session->base.pauses)
+		(void) await_end_of_pause();
 	return 1;
 }
 

@@ -28,6 +28,7 @@ rs_sqlite_fail(rs_session *base)
 		NAMED(AUTH),  NAMED(NOMEM),   NAMED(TOOBIG),     NAMED(MISMATCH), NAMED(SCHEMA)};
 	int code = sqlite3_errcode(base->native) & 0xFF;
 	const char *name = names[code] != NULL ? names[code] : "SQLITE_ERROR";
+	const char *message = sqlite3_errmsg(base->native);
 
 	if (code == SQLITE_AUTH && rs_sqlite_of(base)->denied_setting)
 		return rs_raise(base, RUSTSTREAM_DATABASE, name,
@@ -39,22 +40,26 @@ rs_sqlite_fail(rs_session *base)
 			base, RUSTSTREAM_DATABASE, name,
 			"A handler must not end its delivery's transaction. Return an outcome instead.",
 			"a handler must not begin or end a transaction");
+	if (code == SQLITE_NOMEM)
+		return rs_raise(base, RUSTSTREAM_NO_MEMORY, name, NULL, "%s", message);
+	if (code == SQLITE_CANTOPEN)
+		return rs_raise(base, RUSTSTREAM_DATABASE, name,
+						"The file must exist, unless the URL says ?mode=rwc.", "%s", message);
 	if (!is_busy(base))
-		return rs_raise(
-			base, code == SQLITE_NOMEM ? RUSTSTREAM_NO_MEMORY : RUSTSTREAM_DATABASE, name,
-			code == SQLITE_CANTOPEN ? "The file must exist, unless the URL says ?mode=rwc." : NULL,
-			"%s", sqlite3_errmsg(base->native));
+		return rs_raise(base, RUSTSTREAM_DATABASE, name, NULL, "%s", message);
 	rs_raise(base, RUSTSTREAM_BUSY, name,
 			 "Another transaction holds the write lock of the database. A delivery holds it from "
 			 "its first write to its end.",
-			 "the database stayed locked: %s", sqlite3_errmsg(base->native));
+			 "the database stayed locked: %s", message);
 	return rs_fail_as(base, RS_TRANSIENT);
 }
 
 bool
 rs_sqlite_check_failure(rs_session *base)
 {
-	return !is_busy(base) || rs_sqlite_fail(base);
+	if (!is_busy(base))
+		return true;
+	return rs_sqlite_fail(base);
 }
 
 /* ------------------------------------------------------------- statements */
@@ -74,7 +79,9 @@ rs_sqlite_bind(rs_session *base, sqlite3_stmt *statement, int n, const rs_value 
 								   SQLITE_UTF8);
 	else if (value->kind == RS_BYTES)
 		code = sqlite3_bind_blob64(statement, n, value->text, value->length, SQLITE_STATIC);
-	return code == SQLITE_OK || rs_sqlite_fail(base);
+	if (code == SQLITE_OK)
+		return true;
+	return rs_sqlite_fail(base);
 }
 
 /* Convert an argument or a column.  With SQLITE_OPEN_NOMUTEX, reading it needs no SQLite mutex. */
@@ -82,7 +89,7 @@ rs_value
 rs_sqlite_value(sqlite3_value *value)
 {
 	int type = sqlite3_value_type(value);
-	rs_value result = {.kind = type == SQLITE_TEXT ? RS_TEXT : RS_BYTES};
+	rs_value result;
 
 	if (type == SQLITE_NULL)
 		return RS_VALUE_NULL;
@@ -90,8 +97,12 @@ rs_sqlite_value(sqlite3_value *value)
 		return rs_integer(sqlite3_value_int64(value));
 	if (type == SQLITE_FLOAT)
 		return (rs_value){.kind = RS_REAL, .real = sqlite3_value_double(value)};
-	result.text = type == SQLITE_TEXT ? sqlite3_value_text(value) : sqlite3_value_blob(value);
-	result.length = result.text != NULL ? (size_t) sqlite3_value_bytes(value) : 0;
+	if (type == SQLITE_TEXT)
+		result = (rs_value){.kind = RS_TEXT, .text = (const char *) sqlite3_value_text(value)};
+	else
+		result = (rs_value){.kind = RS_BYTES, .text = sqlite3_value_blob(value)};
+	if (result.text != NULL)
+		result.length = (size_t) sqlite3_value_bytes(value);
 	return result;
 }
 
@@ -112,18 +123,21 @@ step_through(rs_session *base, sqlite3_stmt *statement, rs_rows *rows)
 	}
 	if (sqlite3_column_count(statement) == 0)
 		base->found = sqlite3_changes(base->native);
-	return code == SQLITE_DONE || rs_sqlite_fail(base);
+	if (code == SQLITE_DONE)
+		return true;
+	return rs_sqlite_fail(base);
 }
 
 bool
-rs_sqlite_execute(rs_session *base, void **prepared, const char *text, const rs_value *values,
-				  int count, rs_rows *rows)
+rs_sqlite_execute(rs_session *base, void **prepared, rs_sql sql, const rs_value *values, int count,
+				  rs_rows *rows)
 {
 	sqlite3_stmt *statement = *prepared;
 	bool done = true;
 
-	if (statement == NULL && sqlite3_prepare_v3(base->native, text, -1, SQLITE_PREPARE_PERSISTENT,
-												&statement, NULL) != SQLITE_OK)
+	if (statement == NULL &&
+		sqlite3_prepare_v3(base->native, sql.text, -1, SQLITE_PREPARE_PERSISTENT, &statement,
+						   NULL) != SQLITE_OK)
 		return rs_sqlite_fail(base);
 	*prepared = statement;
 	for (int i = 0; i < count && done; i++)
