@@ -181,12 +181,12 @@ SET DateStyle = German;
 SELECT ruststream.derive('"Visits, daily"', 'days', '{label, day}', workers => 0);
 RESET TimeZone;
 SET DateStyle = ISO, MDY;
-CALL ruststream.drain('Visits, daily');
+CALL ruststream.drain('"Visits, daily"');
 INSERT INTO visit VALUES ('2026-02-01 20:00+00');
-CALL ruststream.drain('Visits, daily');
+CALL ruststream.drain('"Visits, daily"');
 TABLE "Visits, daily";
 RESET DateStyle;
-SELECT ruststream.unsubscribe('Visits, daily');
+SELECT ruststream.unsubscribe('"Visits, daily"');
 
 -- The text of a key is not that of a user's cast.
 CREATE TYPE grade AS ENUM ('a');

@@ -96,7 +96,7 @@ ALTER MATERIALIZED VIEW total RENAME sum TO id;
 ALTER MATERIALIZED VIEW total RENAME TO renamed;
 SELECT substring(d FROM 'ruststream.derive.*?workers') FROM ruststream.definitions() AS d WHERE d LIKE '%rs_matview.renamed%';
 UPDATE sale SET amount = 7 WHERE id = 4;
-CALL ruststream.drain('total');
+CALL ruststream.drain('renamed');
 SELECT number, id FROM renamed ORDER BY 1;
 ALTER MATERIALIZED VIEW renamed RENAME TO total;
 
@@ -121,14 +121,12 @@ DROP MATERIALIZED VIEW total;
 TABLE state;
 TABLE triggers;
 SELECT outcome();
-SELECT d ~ '^-- ' FROM ruststream.definitions() AS d WHERE d LIKE '%rs_matview.total%';
+SELECT count(*) FROM ruststream.definitions() AS d WHERE d LIKE '%rs_matview.total%';
 SET client_min_messages = error;
-CREATE TABLE other ();
-DROP TABLE other;
 CREATE MATERIALIZED VIEW total AS SELECT shop, count(*) FROM sale GROUP BY shop;
 TABLE state;
 INSERT INTO sale VALUES (6, 2, 1);
-SELECT ruststream.derive('total', key => '{shop}');
+SELECT ruststream.derive('total', key => '{shop}', workers => 0);
 SELECT outcome();
 TABLE state;
 
@@ -138,52 +136,39 @@ CREATE INDEX ON total_new (shop, max);
 ALTER MATERIALIZED VIEW total RENAME TO total_old;
 ALTER MATERIALIZED VIEW total_new RENAME TO total;
 TABLE state;
-BEGIN;
-SELECT ruststream.derive('total_old');
-TABLE state;
-ROLLBACK;
+SELECT outcome();
 SET client_min_messages = notice;
-SELECT ruststream.derive('total', key => '{shop}');
-BEGIN;
-SELECT ruststream.derive('total_old', workers => 0);
-ROLLBACK;
+SELECT ruststream.derive('total', key => '{shop}', workers => 0);
+TABLE state;
 DROP MATERIALIZED VIEW total_old;
 SET client_min_messages = error;
 UPDATE sale SET amount = 3 WHERE id = 6;
 SELECT outcome();
 TABLE state;
 
--- One drops it before the call.
+-- One drops it before the call, all in one transaction.
+BEGIN;
 CREATE MATERIALIZED VIEW total_new AS SELECT shop, min(amount) FROM sale GROUP BY shop;
 ALTER MATERIALIZED VIEW total RENAME TO total_old;
 ALTER MATERIALIZED VIEW total_new RENAME TO total;
 DROP MATERIALIZED VIEW total_old;
-SELECT ruststream.derive('total', key => '{shop}');
+SELECT ruststream.derive('total', key => '{shop}', workers => 0);
+COMMIT;
 UPDATE sale SET amount = 4 WHERE id = 6;
 SELECT outcome();
 TABLE state;
+TABLE triggers;
 
--- A dropped view has no sources, and no periodic refreshes.
+-- A table can take its place.
 BEGIN;
 DROP MATERIALIZED VIEW total;
-CREATE MATERIALIZED VIEW total AS SELECT id, current_date FROM sale;
-SELECT ruststream.derive('total');
-DROP MATERIALIZED VIEW total;
-SELECT count(*) FROM ruststream.sources WHERE subscription = 'total';
-ROLLBACK;
-
--- A table can be the successor.
-BEGIN;
-DROP MATERIALIZED VIEW total;
-SELECT ruststream.derive('total', 'query', '{id}');
+SELECT ruststream.derive('total', 'query', '{id}', workers => 0);
 SELECT outcome();
 TABLE state;
 ROLLBACK;
 
--- The view goes with its source, and unsubscribe ends the subscription.
+-- The view and its subscription go with a column of the source.
 ALTER TABLE sale DROP amount CASCADE;
-TABLE state;
-SELECT ruststream.unsubscribe('total');
 TABLE state;
 TABLE triggers;
 

@@ -35,7 +35,7 @@ FROM rs_read.item AS i JOIN rs_read.part AS p ON i.n OPERATOR(rs_read.===) p.n;
 INSERT INTO rs_read.item VALUES ('first', 1), ('second', 2);
 INSERT INTO rs_read.part VALUES (1, 10);
 SELECT ruststream.derive('rs_written.copy', 'rs_read.items', '{id, label}', workers => 0);
-SELECT ruststream.run_pending('copy');
+SELECT ruststream.run_pending('rs_written.copy');
 CREATE VIEW copied AS SELECT string_agg(c::text, ' ' ORDER BY id) FROM rs_written.copy AS c;
 
 SET ROLE regress_rs_landlord;
@@ -82,10 +82,10 @@ FROM unnest('{rs_read, rs_written}'::text[]) AS swapped;
 ALTER SCHEMA rs_written RENAME TO rs_former;
 ALTER SCHEMA rs_spare RENAME TO rs_written;
 UPDATE rs_read.part SET amount = 12;
-CALL ruststream.drain('copy');
+CALL ruststream.drain('rs_former.copy');
 TABLE copied;
 
-SELECT ruststream.unsubscribe('copy');
+SELECT ruststream.unsubscribe('rs_former.copy');
 DROP OWNED BY regress_rs_landlord CASCADE;
 DROP SCHEMA rs_names CASCADE;
 DROP ROLE regress_rs_landlord;

@@ -163,6 +163,6 @@ SELECT ruststream.run_pending('show');
 
 \c - :superuser
 SET client_min_messages = error;
-SELECT ruststream.unsubscribe('listing');
+SELECT ruststream.unsubscribe('rs_owner.listing');
 DROP SCHEMA rs_owner, rs_member CASCADE;
 DROP ROLE regress_rs_member, regress_rs_tenant;

@@ -21,19 +21,19 @@ SELECT jsonb_object_keys(settings) COLLATE "C" FROM ruststream_internal.subscrip
 \c
 SET client_min_messages = error;
 INSERT INTO rs_settings.shop VALUES (1, 'west'), (2, 'east');
-CALL ruststream.drain('local_shop');
+CALL ruststream.drain('rs_settings.local_shop');
 TABLE rs_settings.local_shop;
 SELECT count(*) FROM ruststream.verify('rs_settings.local_shop');
 
 -- Its definition has the settings, and leaves none behind.
 DO $$ BEGIN EXECUTE (SELECT d FROM ruststream.definitions() AS d WHERE d ~ 'local_shop'); END $$;
-SELECT current_setting('app.region'), current_setting('work_mem') = '17MB', ruststream.run_pending('local_shop');
+SELECT current_setting('app.region'), current_setting('work_mem') = '17MB', ruststream.run_pending('rs_settings.local_shop');
 
 -- Another work_mem causes no refresh, but another custom value does.
 SET search_path = rs_settings;
 SET app.region = 'west';
-SELECT ruststream.derive('local_shop', refresh_interval => '1 h'), ruststream.run_pending('local_shop');
+SELECT ruststream.derive('local_shop', refresh_interval => '1 h'), ruststream.run_pending('rs_settings.local_shop');
 SET app.region = 'east';
-SELECT ruststream.derive('local_shop', refresh_interval => '1 h'), ruststream.run_pending('local_shop') > 0;
+SELECT ruststream.derive('local_shop', refresh_interval => '1 h'), ruststream.run_pending('rs_settings.local_shop') > 0;
 SELECT id FROM local_shop;
 DROP SCHEMA rs_settings CASCADE;

@@ -7,9 +7,9 @@ CREATE EXTENSION IF NOT EXISTS ruststream;
 CREATE SCHEMA rs_north CREATE TABLE person (team int);
 CREATE SCHEMA rs_south CREATE TABLE person (team int);
 \set query 'SELECT team, count(*) FROM person GROUP BY team'
-\set list 'SELECT s.name, d.target, s.paused FROM ruststream_internal.subscription AS s'
-\set list :list ' LEFT JOIN ruststream_internal.derived AS d ON d.subscription_id = s.id'
-\set list :list ' WHERE s.name ~ ''sizes'' ORDER BY s.id'
+\set list 'SELECT s.subscription, s.state, o.retry_delay FROM ruststream.status AS s'
+\set list :list ' JOIN ruststream.subscriptions AS o ON o.name = s.subscription'
+\set list :list ' WHERE o.name ~* ''sizes'' ORDER BY o.name COLLATE "C"'
 SET search_path = rs_north;
 CREATE MATERIALIZED VIEW sizes AS :query;
 SELECT ruststream.derive('sizes', workers => 0), ruststream.run_pending('sizes');
@@ -44,62 +44,80 @@ CALL ruststream.drain('rs_north.sizes');
 \set VERBOSITY terse
 SELECT ruststream.resume('rs_north.sizes');
 
--- The name of a dropped view still means its subscription.
-DROP MATERIALIZED VIEW sizes;
+-- Each name that status shows can be passed back, under any path.  This returns the names that pause another row.
+CREATE FUNCTION pg_temp.misdirected() RETURNS SETOF text LANGUAGE plpgsql AS $$
+DECLARE
+	name text;
+	before text[] := ARRAY(SELECT subscription FROM ruststream.status WHERE state = 'paused');
+BEGIN
+	FOR name IN SELECT subscription FROM ruststream.status WHERE subscription ~* 'sizes|^#' LOOP
+		PERFORM ruststream.pause(name);
+		RETURN QUERY SELECT name WHERE ARRAY[name] <> ARRAY(
+			SELECT subscription FROM ruststream.status WHERE state = 'paused' AND subscription <> ALL (before));
+		PERFORM ruststream.resume(name);
+	END LOOP;
+END $$;
+CREATE MATERIALIZED VIEW "Sizes.of teams" AS :query;
+SELECT ruststream.derive('"Sizes.of teams"', workers => 0);
+:list;
+SELECT pg_temp.misdirected();
+SET search_path = '';
+:list;
+SELECT pg_temp.misdirected();
+SET search_path = rs_south;
+
+-- A dropped view takes its subscription with it.  Its name does not then mean the view of another tenant.
+DROP MATERIALIZED VIEW sizes, "Sizes.of teams";
 SELECT ruststream.unsubscribe('sizes');
 :list;
 
--- A role attracts no call by a target in another role's schema, or by the name of a subscription.
+-- A role neither attracts nor blocks a stranger's calls by the name of a subscription or of a target.
+CREATE ROLE regress_rs_tenant;
 CREATE ROLE regress_rs_rival;
-GRANT ALL ON SCHEMA rs_south TO regress_rs_rival;
+GRANT ALL ON SCHEMA rs_south TO regress_rs_tenant, regress_rs_rival;
+CREATE FUNCTION ignore(int) RETURNS void LANGUAGE sql AS '';
 SET ROLE regress_rs_rival;
 CREATE TABLE bait (id int PRIMARY KEY);
-CREATE MATERIALIZED VIEW sizes AS TABLE bait;
-SELECT ruststream.derive('sizes', workers => 0), ruststream.pause('sizes');
-CREATE FUNCTION ignore(int) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.on_change('bait', 'ignore', name => 'rs_north.sizes', workers => 0);
+SELECT ruststream.on_change('bait', 'ignore', name => 'rs_south.sizes', workers => 0);
+SELECT ruststream.on_change('bait', 'ignore', name => '#1', workers => 0);
+SET ROLE regress_rs_tenant;
+CREATE TABLE own (id int PRIMARY KEY);
+CREATE MATERIALIZED VIEW sizes AS TABLE own;
+SELECT ruststream.derive('sizes', workers => 0), ruststream.on_change('own', 'ignore', name => 'see_sizes', workers => 0);
+SET ROLE regress_rs_rival;
+CREATE MATERIALIZED VIEW see_sizes AS TABLE bait;
+SELECT ruststream.derive('see_sizes', workers => 0);
+:list;
+SELECT pg_temp.misdirected();
+SET ROLE regress_rs_tenant;
+SELECT ruststream.alter_subscription('rs_south.sizes', retry_delay => '4 s');
+:list;
+SELECT pg_temp.misdirected();
+
+-- A member of both roles has to choose.  If both names of a target are taken, status shows its id.
 RESET ROLE;
-SELECT ruststream.pause('sizes');
-SELECT ruststream.pause('rs_north.sizes');
-SET search_path = pg_catalog;
-SELECT ruststream.pause('rs_north.sizes');
+SELECT ruststream.pause('rs_south.sizes');
+SELECT ruststream.pause('see_sizes');
+SET search_path = '';
+SELECT ruststream.pause(subscription) FROM ruststream.status WHERE subscription ~ '^#';
 SET search_path = rs_south;
 :list;
 
--- Nor does the name that its view once had block another role's derive.
-CREATE ROLE regress_rs_heir;
-GRANT ALL ON SCHEMA rs_south TO regress_rs_heir;
-GRANT SELECT, TRIGGER ON person TO regress_rs_heir;
-DROP MATERIALIZED VIEW sizes;
-SET ROLE regress_rs_heir;
-CREATE MATERIALIZED VIEW sizes AS :query;
-SELECT ruststream.derive('sizes', workers => 0), ruststream.run_pending('sizes');
-SET ROLE regress_rs_rival;
-SELECT ruststream.unsubscribe('rs_south.sizes');
-RESET ROLE;
+-- resume() passes ids, so it starts all of them in a copy.
+UPDATE ruststream_internal.subscription SET database = 0, paused = false WHERE name ~ 'sizes';
+SELECT ruststream.resume();
 :list;
 
--- Another role's view with a former name is no successor: it breaks nothing, and attracts no call.
+-- A view with the former name of another one takes nothing from it.
 ALTER MATERIALIZED VIEW sizes RENAME TO sizes_kept;
 SET ROLE regress_rs_rival;
 CREATE MATERIALIZED VIEW sizes AS TABLE bait;
-RESET ROLE;
-INSERT INTO person VALUES (2);
-SELECT ruststream.run_pending('sizes_kept');
-SELECT ruststream.pause('rs_south."sizes"');
 SELECT ruststream.derive('sizes', workers => 0);
+RESET ROLE;
 :list;
-
--- Dropping a schema leaves no subscription, even if the view was dropped earlier.
 DROP SCHEMA rs_south CASCADE;
-DROP ROLE regress_rs_rival, regress_rs_heir;
+DROP ROLE regress_rs_rival, regress_rs_tenant;
 SET search_path = rs_north;
-CREATE SCHEMA rs_south;
-CREATE MATERIALIZED VIEW rs_south.sizes AS :query;
-SELECT ruststream.derive('rs_south.sizes', workers => 0);
-DROP MATERIALIZED VIEW rs_south.sizes;
-DROP SCHEMA rs_south;
-:list;
 
 -- A renamed tenant keeps its subscription when a new one takes its former name.
 ALTER SCHEMA rs_north RENAME TO rs_west;
@@ -107,39 +125,42 @@ CREATE SCHEMA rs_north CREATE TABLE person (team int);
 CREATE MATERIALIZED VIEW sizes AS :query;
 SELECT ruststream.derive('sizes', workers => 0);
 :list;
-DROP SCHEMA rs_north CASCADE;
-ALTER SCHEMA rs_west RENAME TO rs_north;
+DROP SCHEMA rs_west CASCADE;
 
--- Swap: derive, drop, rename.
+-- Each swap ends with one subscription, which has the options of its own call.  First derive, drop, rename.
 CREATE MATERIALIZED VIEW sizes_next AS :query;
-SELECT ruststream.derive('sizes_next', workers => 0);
+SELECT ruststream.derive('sizes_next', workers => 0, retry_delay => '5 s');
 DROP MATERIALIZED VIEW sizes;
 ALTER MATERIALIZED VIEW sizes_next RENAME TO sizes;
 :list;
 
--- Swap with the same provisional name: derive, rename both, drop.
+-- With the same provisional name: derive, rename both, drop.
 CREATE MATERIALIZED VIEW sizes_next AS :query;
-SELECT ruststream.derive('sizes_next', workers => 0);
-:list;
+SELECT ruststream.derive('sizes_next', workers => 0, retry_delay => '6 s');
+SELECT pg_temp.misdirected();
 ALTER TABLE sizes RENAME TO sizes_old;
 ALTER TABLE sizes_next RENAME TO sizes;
 DROP MATERIALIZED VIEW sizes_old;
 :list;
 
--- Swap: drop, rename, derive.
+-- Drop, rename, derive.  The new view inherits neither an option nor a pause.
+SELECT ruststream.pause('sizes');
 CREATE MATERIALIZED VIEW sizes_next AS :query;
 DROP MATERIALIZED VIEW sizes;
 ALTER MATERIALIZED VIEW sizes_next RENAME TO sizes;
-SELECT ruststream.derive('sizes');
+SELECT ruststream.derive('sizes', workers => 0);
+:list;
 INSERT INTO person VALUES (7);
 CALL ruststream.drain('sizes');
 CALL ruststream.wait_for('sizes');
 TABLE sizes;
 
--- The owner's subscription of another kind keeps its only name.
+-- The owner's subscription of another kind keeps its only name, so status shows the target's schema.
 CREATE FUNCTION ignore(int) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.on_change('person', 'ignore', '{team}', name => 'sizes', workers => 0), ruststream.pause('sizes');
+SELECT ruststream.on_change('person', 'ignore', '{team}', name => 'all_sizes', workers => 0);
+ALTER MATERIALIZED VIEW sizes RENAME TO all_sizes;
 :list;
+SELECT pg_temp.misdirected();
 DROP SCHEMA rs_north CASCADE;
 :list;
 

@@ -147,7 +147,7 @@ SELECT ruststream.refresh('open_shop');
 -- derive becomes the view's owner, who gets the subscription and a new target, even without CREATE on its schema.
 SELECT ruststream.derive('open_shop', 'open_shops', '{id}');
 SELECT ruststream.derive('public.rs_traced_theirs', 'open_shops', '{id}', workers => 0);
-SELECT owner, tableowner FROM ruststream.stat_subscription JOIN pg_tables ON tablename = subscription WHERE subscription = 'rs_traced_theirs';
+SELECT owner, tableowner FROM ruststream.stat_subscription JOIN pg_tables ON subscription = 'public.' || tablename WHERE tablename = 'rs_traced_theirs';
 DROP TABLE public.rs_traced_theirs;
 -- That role must be able to connect, and must own the tables.
 \set VERBOSITY default
@@ -222,7 +222,7 @@ SELECT count(*), nextval('planned') < 20 FROM taken;
 \c - :superuser
 ALTER ROLE regress_rs_deriver SUPERUSER;
 \c - regress_rs_deriver
-CALL ruststream.drain('their_path');
+CALL ruststream.drain('rs_traced.their_path');
 SELECT DISTINCT path_of FROM rs_traced.their_path;
 
 \c - :superuser

@@ -3,4 +3,4 @@ name: ruststream
 config-version: 2
 require-dbt-version: ">=1.10.0"
 
-on-run-end: "{{ ruststream.warn_of_broken_subscriptions() }}"
+on-run-end: "{{ ruststream.warn_of_dropped_models(results) }}{{ ruststream.warn_of_broken_subscriptions() }}"

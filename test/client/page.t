@@ -221,7 +221,7 @@ if (has_extension())
 	app(q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')});
 	ok($browser->wait_for("/first: .*up to date, .*second: .*up to date/.test($graph)"), '.. until the changes are handled');
 	$browser->click('.graph a');
-	ok($browser->wait_for(q{document.querySelector('h1')?.innerText === 'first' && /owner/.test(document.querySelector('dl')?.innerText)}), '.. and a target leads to its page');
+	ok($browser->wait_for(q{document.querySelector('h1')?.innerText === 'app.first' && /owner/.test(document.querySelector('dl')?.innerText)}), '.. and a target leads to its page');
 	unlike($browser->value(q{document.querySelector('dl').innerText}), qr/queue|handler|backoff|poll_interval/, '.. which has no settings of queues');
 
 	app('INSERT INTO first SELECT generate_series(2, 23)');
@@ -239,9 +239,9 @@ if (has_extension())
 	app(q{CREATE MATERIALIZED VIEW recent AS SELECT id FROM "<b>sale" WHERE now() > '2020-01-01'},
 		q{SELECT ruststream.derive('recent', workers => 0)}, q{CALL ruststream.drain('recent')});
 	$browser->go("$place#");
-	shows('.row[href="#recent"]', qr/last periodic refresh (just now|\d+ \w+ ago)/, 'the overview shows the last periodic refresh');
+	shows('.row[href="#app.recent"]', qr/last periodic refresh (just now|\d+ \w+ ago)/, 'the overview shows the last periodic refresh');
 	ok($browser->wait_for("/the clock: source/.test($graph)"), '.. and the clock as a source');
-	$browser->click('.row[href="#recent"]');
+	$browser->click('.row[href="#app.recent"]');
 	shows('.metrics', qr/last periodic refresh\s+(just now|\d+ \w+ ago)/, '.. and so does the page of the subscription');
 	$browser->click(button('verify'));
 	shows('[data-key=Verify]', qr/No key differs/, '.. which can verify a materialized view');
@@ -252,8 +252,8 @@ if (has_extension())
 	$browser->go("$place#");
 	shows('.candidate', qr/^app.sites\s+not derived yet/, 'the overview lists the materialized views that are not derived');
 	unlike($browser->value(q{document.querySelector('[data-key=views]').outerHTML}), $queue_words, '.. and has no word of queues for views');
-	is($browser->value(q{(overview.views.forEach(view => view.busy = {second: 0.5, first: 0.1}[view.subscription] ?? 0), show(),
-		[...document.querySelectorAll('.view .name b')].map(one => one.innerText).join())}), 'second,first,recent', '.. and sorts them by load');
+	is($browser->value(q{(overview.views.forEach(view => view.busy = {'app.second': 0.5, 'app.first': 0.1}[view.subscription] ?? 0), show(),
+		[...document.querySelectorAll('.view .name b')].map(one => one.innerText).join())}), 'app.second,app.first,app.recent', '.. and sorts them by load');
 	$browser->click('.candidate');
 	shows('main', qr/app.visit\s+(scan|full).*CREATE INDEX.*derive\('app.sites'\)/s, 'the page of such a view says what derive would do');
 	app(q{SELECT ruststream.derive('sites', workers => 0)}, q{CALL ruststream.drain('sites')});

@@ -245,12 +245,12 @@ else
 
 if (has_extension())
 {
-	my $verify = sub { return (ask('POST', "${place}api/verify?name=copy", %page))[1] };
-	my $newest = sub { return (ask('GET', "${place}api/subscription?name=copy"))[1]{verification} };
+	my $verify = sub { return (ask('POST', "${place}api/verify?name=app.copy", %page))[1] };
+	my $newest = sub { return (ask('GET', "${place}api/subscription?name=app.copy"))[1]{verification} };
 	my $waiting = sub { return app(q{SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'}) };
 	my $start = sub {
 		my $socket = IO::Socket::INET->new(PeerAddr => $place =~ m{//([^/]+)}, Timeout => 30);
-		print $socket "POST /api/verify?name=copy HTTP/1.1\r\nHost: localhost\r\nX-Ruststream: page\r\n\r\n";
+		print $socket "POST /api/verify?name=app.copy HTTP/1.1\r\nHost: localhost\r\nX-Ruststream: page\r\n\r\n";
 		eventually { $waiting->() };
 	};
 	my $locker = server->session('postgres');
@@ -262,6 +262,7 @@ if (has_extension())
 	my %of_view = (ask('GET', "${place}metrics"))[1] =~ /^ruststream_view_(\w+)\{target="app.copy"\} (\S+)$/mg;
 	is("@of_view{qw(full_refreshes_total changes_total rows_written_total)}", '1 0 30', 'the metrics have the counts of a view');
 	cmp_ok($of_view{$_}, '>', 0, ".. and its $_") for qw(lag_seconds busy_ratio runs_total time_seconds_total);
+	is((ask('GET', "${place}api/why?name=app.copy&id=30"))[1]{cause}, 'no_workers', 'why takes the name that the page shows');
 	my $found = $verify->();
 	is_deeply([ $found->{count}, scalar @{ $found->{differences} }, $found->{differences}[0] ], [ 25, 20, { key => 1, difference => 'differs in size' } ],
 		'verify counts all differences, and returns the first ones');
@@ -271,7 +272,7 @@ if (has_extension())
 	$locker->do('BEGIN; LOCK app.copy');
 	$start->();
 	is(status('GET', "${place}metrics"), 200, 'the metrics are served during a long verify');
-	is_deeply($newest->(), { subscription => 'copy' }, '.. and so is the page, which shows that it runs');
+	is_deeply($newest->(), { subscription => 'app.copy' }, '.. and so is the page, which shows that it runs');
 	is($verify->()->{error}, 'another verify is running', '.. but a second one is refused');
 	$locker->do('ROLLBACK');
 	becomes(sub { $newest->()->{answer}{count} }, 25, 'the result is kept, although the browser has left');

@@ -8,10 +8,10 @@ from django.db import models
 from django.db.migrations import AlterField, Migration, RemoveField, RunSQL
 from django.db.migrations.loader import MigrationLoader
 from django.test import TransactionTestCase
-from django_cases import migrate, prune, query
+from django_cases import definition_of, migrate, prune, query
 from shop.models import Order, Product
 
-from ruststream.django import Derive, Rederive, rederive, run_pending
+from ruststream.django import Derive, Rederive, Underive, rederive, run_pending
 
 [SALES] = import_module("shop.migrations.0002_sales").Migration.operations
 WIDEN = AlterField("order", "quantity", models.BigIntegerField(default=1))
@@ -28,7 +28,9 @@ FROM pg_class AS c WHERE relnamespace = 'public'::regnamespace
 
 def snapshot():
     settings = "SELECT current_setting('TimeZone'), current_setting('search_path')"
-    return query(CATALOG), query("SELECT ruststream.definitions()"), query(settings)
+    states = query("SELECT subscription, state FROM ruststream.status ORDER BY 1")
+    calls = query("SELECT ruststream.definitions() ORDER BY 1")
+    return query(CATALOG), calls, states, query(settings)
 
 
 def type_of(table, column):
@@ -66,6 +68,25 @@ class Rederiving(TransactionTestCase):
         migrate("shop", "0002")
         self.assertEqual(migrate("--verbosity=0"), "")
 
+    def test_a_replaced_materialized_view_has_one_subscription(self):
+        create = "CREATE MATERIALIZED VIEW most AS SELECT max({}) FROM shop_order"
+        drop = "DROP MATERIALIZED VIEW most"
+        self.add_migration(
+            RunSQL(create.format("id"), drop),
+            Derive("most", consistent=True),
+            RunSQL(drop, RunSQL.noop),
+            Underive("most"),
+            RunSQL(create.format("quantity"), RunSQL.noop),
+            Derive("most", target_lag="3 s"),
+        )
+        self.assertRegex(migrate(), "WARNING: .*public.most was deleted")
+        status = "SELECT subscription, state FROM ruststream.status"
+        self.assertEqual(
+            query(f"{status} WHERE subscription ~ 'most'"), [("most", "no_workers")]
+        )
+        self.assertIn("target_lag => '00:00:03'", definition_of("public.most"))
+        self.assertNotIn("consistent", definition_of("public.most"))
+
     def test_the_error_names_the_remedy(self):
         self.add_migration(WIDEN)
         with self.assertRaisesRegex(CommandError, r"(?s)shop_sales_view.*Rederive\("):
@@ -73,10 +94,7 @@ class Rederiving(TransactionTestCase):
 
     def test_tables_and_views_are_kept(self):
         self.addCleanup(
-            query,
-            """DROP VIEW inner_view CASCADE; DROP MATERIALIZED VIEW "Big";
-            SELECT ruststream.unsubscribe('Big');
-            SELECT ruststream.unsubscribe('top')""",
+            query, 'DROP VIEW inner_view CASCADE; DROP MATERIALIZED VIEW "Big"'
         )
         query(
             """
@@ -97,6 +115,7 @@ class Rederiving(TransactionTestCase):
             SET TimeZone = 'Asia/Tokyo';
             SELECT ruststream.derive('"Big"', deltas => true, workers => 0);
             SELECT ruststream.derive('top', workers => 0, target_lag => '1 ms');
+            SELECT ruststream.alter_subscription('top', poll_interval => '7 s');
             SET TimeZone = 'UTC';
             ALTER DEFAULT PRIVILEGES GRANT UPDATE ON TABLES TO PUBLIC
             """

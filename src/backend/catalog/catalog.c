@@ -531,10 +531,24 @@ rs_call_as_extension(const char *name, int count, const NullableDatum *arguments
 	return result;
 }
 
+bool
+rs_is_address(const char *name)
+{
+	return name[0] == '#' && name[1] != '\0' && strspn(name + 1, "0123456789") == strlen(name + 1);
+}
+
 NullableDatum
 rs_resolve_name(NullableDatum name)
 {
-	return rs_views->resolve_name(name);
+	const char *given = name.isnull ? "" : TextDatumGetCString(name.value);
+	const RsRow *row;
+
+	if (!rs_is_address(given))
+		return rs_views->resolve_name(name);
+	row = rs_subscription_row_by_id(pg_strtoint32(given + 1));
+	if (row != NULL)
+		name.value = rs_row_get(row, RS_SUBSCRIPTION_NAME);
+	return name;
 }
 
 char *

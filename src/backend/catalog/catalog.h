@@ -161,6 +161,9 @@ extern void rs_catalog_init(void);
 /* Return the id of a subscription.  If there is none, raise 42704 unless missing_ok is true. */
 extern int32 rs_subscription_id(const char *name, bool missing_ok);
 
+/* Return true if a name is "#" and a number, which stands for the subscription with that id. */
+extern bool rs_is_address(const char *name);
+
 /*
  * Return the own name of the subscription that a user's argument means, which may name a target.
  * NULL and an unknown name stay as they are.

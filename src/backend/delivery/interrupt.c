@@ -195,9 +195,13 @@ word_error(const RsSubscription *subscription, ErrorData *error)
 	{
 		error->message = psprintf("the handler was cancelled after its timeout of %s",
 								  rs_interval_text(subscription->timeout));
-		error->hint =
-			psprintf("Raise the timeout with ruststream.alter_subscription(%s, timeout => ..).",
-					 quote_literal_cstr(subscription->name));
+		/* The stored name of a view's subscription does not address it. */
+		if (subscription->kind == RS_FOR_VIEW)
+			error->hint = pstrdup("Raise the timeout in the call of ruststream.derive.");
+		else
+			error->hint =
+				psprintf("Raise the timeout with ruststream.alter_subscription(%s, timeout => ..).",
+						 quote_literal_cstr(subscription->name));
 	}
 	else
 	{

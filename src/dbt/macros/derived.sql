@@ -63,7 +63,6 @@
 {# Wait until a derived view has all committed changes.  Fail if its subscription is paused or broken. #}
 {% macro wait_for(view) %}
 	{% set timeout = var('ruststream_timeout', '10 min') %}
-	{# The subscription's own name could mean another relation in the search path. #}
 	{% set name = view.include(database=false) %}
 	{% call statement('wait') %}
 		CALL ruststream.wait_for({{ ruststream.quoted(name) }}, {{ ruststream.quoted(timeout) }})

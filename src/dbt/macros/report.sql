@@ -27,7 +27,31 @@
 	{% endfor %}
 {% endmacro %}
 
-{# Warn of the role's broken subscriptions, because CASCADE can drop a derived model that the run has not selected. #}
+{# Return true if a node is built on one of the nodes with these ids. #}
+{% macro is_built_on(node, ids) %}
+	{% for id in node.depends_on.nodes if id in graph.nodes %}
+		{% if id in ids or ruststream.is_built_on(graph.nodes[id], ids) %}
+			{{ return(true) }}
+		{% endif %}
+	{% endfor %}
+	{{ return(false) }}
+{% endmacro %}
+
+{# Warn of missing derived models above those that were built, because CASCADE also drops models that are not selected. #}
+{% macro warn_of_dropped_models(results) %}
+	{% if execute %}
+		{% set built = results | selectattr('status', 'eq', 'success') | rejectattr('message', 'eq', 'KEPT')
+			| map(attribute='node.unique_id') | list %}
+		{% for node in graph.nodes.values() | sort(attribute='name') if node.config.materialized == 'derived' %}
+			{% set view = api.Relation.create(schema=node.schema, identifier=node.alias) %}
+			{% if ruststream.is_built_on(node, built) and not ruststream.find_relation(view) %}
+				{% do exceptions.warn('The derived model ' ~ node.name ~ ' does not exist. Select it too.') %}
+			{% endif %}
+		{% endfor %}
+	{% endif %}
+{% endmacro %}
+
+{# Warn of the role's broken subscriptions. #}
 {% macro warn_of_broken_subscriptions() %}
 	{% if execute and ruststream.find_relation(api.Relation.create(schema='ruststream', identifier='status')) %}
 		{% set query %}

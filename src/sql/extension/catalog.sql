@@ -28,7 +28,7 @@ ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER changed;
  * When a table is dropped, delete its queue and subscriptions, or its row as a source or a derived table.
  *
  * This function runs at the end of every DROP in the database.  So it must not
- * fail, and does nothing unless such a table or a schema was dropped.  It is written in PL/pgSQL,
+ * fail, and does nothing unless such a table was dropped.  It is written in PL/pgSQL,
  * so that DROP also works if our library is missing or broken.
  *
  * Tables directly manipulated: ruststream_internal.queue, subscription, failure_history.
@@ -44,10 +44,9 @@ DECLARE
 						   WHERE o.object_type IN ('table', 'view', 'materialized view')
 							 AND o.classid = 'pg_class'::regclass
 							 AND NOT o.is_temporary);
-	has_schema boolean := EXISTS (SELECT FROM pg_event_trigger_dropped_objects() AS o WHERE o.object_type = 'schema');
 	deleted pg_catalog.text;
 BEGIN
-	IF dropped = '{}' AND NOT has_schema OR to_regclass('ruststream_internal.queue') IS NULL THEN
+	IF dropped = '{}' OR to_regclass('ruststream_internal.queue') IS NULL THEN
 		RETURN;
 	END IF;
 	IF EXISTS (SELECT FROM ruststream_internal.queue AS q
@@ -67,9 +66,9 @@ BEGIN
 	IF to_regclass('ruststream_internal.derived') IS NOT NULL THEN
 		IF EXISTS (SELECT FROM ruststream_internal.source AS s WHERE s.relation = ANY (dropped))
 			OR EXISTS (SELECT FROM ruststream_internal.derived AS d
-				WHERE d.target = ANY (dropped) OR d.view = ANY (dropped) OR d.target IS NULL AND has_schema)
+				WHERE d.target = ANY (dropped) OR d.view = ANY (dropped) OR d.target IS NULL)
 		THEN
-			PERFORM ruststream_internal.forget_matviews();
+			PERFORM ruststream_internal.forget_targets();
 			PERFORM ruststream_internal.forget_sources();
 		END IF;
 	END IF;

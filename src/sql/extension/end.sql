@@ -9,7 +9,8 @@ GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat
 	ruststream.stat_function, ruststream.stat_view, ruststream.stat_worker, ruststream.running_delivery,
 	ruststream.failure, ruststream.subscriptions, ruststream.schedules, ruststream.sources,
 	ruststream_internal.visible_subscription, ruststream_internal.definition, ruststream_internal.orphan,
-	ruststream_internal.retry_state, ruststream_internal.full_status, ruststream_internal.visible_target TO PUBLIC;
+	ruststream_internal.retry_state, ruststream_internal.full_status, ruststream_internal.visible_target,
+	ruststream_internal.target_name TO PUBLIC;
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.
 GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.subscription_id,
 	ruststream.schedule, ruststream_internal.source, ruststream_internal.derived, ruststream_internal.change,
@@ -52,7 +53,7 @@ BEGIN
 		|| '{add_source, check_access, check_table, failure_id, flush_changes, follower, function_of,
 			has_tables, may_follow, missing_index, on_change, record_change, redefine, refuse_citus, refuse_derived,
 			refuse_orphans, refuse_wait, remove_source, setting_names, subscribe_to_changes, tree, unsubscribe,
-			resolve_name, unambiguous_name, unsubscribe_from, upstream, watched}'
+			resolve_name, target_names, unambiguous_name, unsubscribe_from, upstream, watched}'
 	LOOP
 		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);
 	END LOOP;

@@ -40,7 +40,7 @@ SELECT pg_extension_config_dump('ruststream_internal.dumped', $filter$
 					WHERE r.oid = u.handler_owner AND c.system_identifier = u.system_identifier))],
 			'schedule', ARRAY(SELECT r FROM ruststream.schedule AS r WHERE r.name = u.name),
 			'derived', ARRAY(SELECT to_jsonb(d) || CASE WHEN d.target = d.view
-				THEN jsonb_build_object('target', NULL, 'view', NULL, 'names', d.names || d.target::text) ELSE '{}' END
+				THEN jsonb_build_object('target', NULL, 'view', NULL, 'dumped_name', d.target::text) ELSE '{}' END
 				WHERE d.subscription_id IS NOT NULL),
 			'source', ARRAY(SELECT s FROM ruststream_internal.source AS s JOIN pg_class AS c ON c.oid = s.relation
 				WHERE s.subscription_id = u.id AND (c.relkind <> 'm' OR NOT s.is_traced) ORDER BY s.id))

@@ -94,12 +94,30 @@ RETURNS text
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
 
+-- Return the view target_name.  A function keeps its plan, and costs nothing unless a subscription has a target.
+CREATE OR REPLACE FUNCTION ruststream_internal.target_names()
+RETURNS TABLE (subscription_id integer, relation regclass, in_path text, elsewhere text)
+LANGUAGE plpgsql STABLE ROWS 1
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $$
+BEGIN
+	RETURN QUERY TABLE ruststream_internal.target_name;
+END $$;
+
 /*
  * Members of a subscription's owner and of pg_monitor see the subscription.  Only
  * members of its owner see the texts of errors and the ids of rows.
+ *
+ * The caller can pass "name" back under its present search path, and "address" under any.  "label" is the stored name.
  */
 CREATE OR REPLACE VIEW ruststream_internal.visible_subscription WITH (security_barrier) AS
-SELECT s.id, s.name, s.kind, s.queue, CASE WHEN c.is_claimed THEN 0 ELSE s.workers END AS workers,
+SELECT s.id,
+	coalesce((
+		SELECT CASE WHEN pg_catalog.pg_table_is_visible(t.relation) THEN t.in_path ELSE t.elsewhere END
+		FROM ruststream_internal.target_names() AS t WHERE s.kind = 'view' AND t.subscription_id = s.id),
+		s.name) AS name,
+	s.kind, s.queue, CASE WHEN c.is_claimed THEN 0 ELSE s.workers END AS workers,
 	s.paused, NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) AS copied,
 	pg_catalog.pg_get_userbyid(s.owner) AS owner,
 	coalesce(s.group_name, s.name) AS group_name,
@@ -108,7 +126,9 @@ SELECT s.id, s.name, s.kind, s.queue, CASE WHEN c.is_claimed THEN 0 ELSE s.worke
 	coalesce(cardinality(s.quarantined), 0) AS quarantined,
 	c.is_claimed,
 	m.is_member AND pg_catalog.pg_get_userbyid(s.owner) = current_user AS is_own,
-	s.handler_oid, s.is_reassigned
+	s.handler_oid, s.is_reassigned, s.name AS label, '#' || s.id AS address,
+	(SELECT t.relation FROM ruststream_internal.target_names() AS t
+		WHERE s.kind = 'view' AND t.subscription_id = s.id) AS target
 FROM ruststream_internal.subscription AS s
 	CROSS JOIN LATERAL (SELECT pg_catalog.pg_has_role(s.owner, 'USAGE') AS is_member) AS m
 	CROSS JOIN LATERAL (SELECT s.kind = 'queue' AND s.handler = '' AS is_claimed) AS c

@@ -634,6 +634,9 @@ BEGIN
 	IF s.name = '' OR octet_length(s.name) > 63 THEN
 		RAISE USING ERRCODE = CASE s.name WHEN '' THEN 'invalid_name' ELSE 'name_too_long' END,
 			MESSAGE = 'the name of a subscription must have 1 to 63 bytes';
+	ELSIF s.name ~ '^#[0-9]+$' THEN
+		RAISE reserved_name USING MESSAGE = format('subscription name "%s" is reserved', s.name),
+			HINT = 'Choose a name that is not "#" and a number.';
 	ELSIF (ruststream_internal.subscription_of(s.name)).id IS NOT NULL THEN
 		existing := ruststream_internal.subscription_locked(s.name);
 		IF NOT existing.paused THEN

@@ -105,13 +105,13 @@ AS $$
 DECLARE
 	s pg_catalog.record;
 BEGIN
-	FOR s IN SELECT v.name, v.paused FROM ruststream_internal.visible_subscription AS v
+	FOR s IN SELECT v.name, v.address, v.paused FROM ruststream_internal.visible_subscription AS v
 		WHERE v.copied AND v.is_member AND NOT v.is_reassigned ORDER BY v.id
 	LOOP
 		BEGIN
-			PERFORM ruststream.resume(s.name);
+			PERFORM ruststream.resume(s.address);
 			IF s.paused THEN
-				PERFORM ruststream.pause(s.name);
+				PERFORM ruststream.pause(s.address);
 			END IF;
 		EXCEPTION
 			WHEN OTHERS THEN

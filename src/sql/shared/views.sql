@@ -173,7 +173,10 @@ FROM ruststream_internal.visible_subscription AS s
 UNION ALL
 -- The triggers of on_change that record for no subscription.  If a subscription has the name, add the table to keep it
 -- unique.
-SELECT o.subscription || CASE WHEN o.subscription_id IS NULL THEN '' ELSE ' on ' || o.relation END,
+SELECT concat(o.subscription, CASE
+		WHEN o.subscription_id IS NOT NULL
+			OR o.subscription IN (SELECT v.name FROM ruststream_internal.visible_subscription AS v)
+		THEN ' on ' || o.relation END),
 	'change', NULL, min(pg_get_userbyid(o.owner))::name, 'broken',
 	format('the changes of %s are not recorded, because only the trigger exists. Call ruststream.derive or '
 		'ruststream.on_change again, or drop the trigger. '

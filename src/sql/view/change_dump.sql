@@ -32,16 +32,12 @@ SELECT s.id AS subscription_id,
 		E'\nSELECT pg_catalog.set_config(name, NULL, false) '
 		'FROM pg_catalog.unnest(' || quote_literal(ARRAY(SELECT jsonb_object_keys(x.settings)))
 		|| '::pg_catalog.text[]) AS name;' END AS reset_settings,
-	EXISTS (
-		SELECT FROM ruststream_internal.derived AS d
-		WHERE d.subscription_id = s.id AND NOT EXISTS (SELECT FROM pg_class AS o WHERE o.oid = d.view)
-			-- A restored materialized view has only its name.
-			AND (d.target IS NOT NULL OR d.columns = '{}')) AS lacks_view,
+	CASE WHEN t.dumped_name IS NOT NULL THEN s.id NOT IN (SELECT o.subscription_id FROM ruststream_internal.target AS o)
+		ELSE t.target IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS o WHERE o.oid = t.view) END AS lacks_view,
 	ruststream_internal.upstream(s.id) AS upstream
 FROM ruststream_internal.subscription AS s JOIN handler AS h ON h.subscription_id = s.id
-	-- In another database, the subscription of a target may get another name.
 	LEFT JOIN ruststream_internal.derived AS t ON t.subscription_id = s.id
-	CROSS JOIN LATERAL (SELECT coalesce(t.target::text, t.names[cardinality(t.names)], s.name)) AS n (name)
+	CROSS JOIN LATERAL (SELECT coalesce(t.target::text, t.dumped_name, s.name)) AS n (name)
 	-- The triggers of a renamed target have a name that retire_orphans cannot guess.
 	CROSS JOIN LATERAL (
 		SELECT s.settings || CASE WHEN s.name = n.name OR quote_ident(s.name) = split_part(n.name, '.', 2) THEN '{}'

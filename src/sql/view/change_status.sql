@@ -103,8 +103,8 @@ RETURNS text
 LANGUAGE plpgsql STABLE
 AS $$
 BEGIN
-	RETURN (SELECT format('it depends on derived %s %s, which is %s. See the state of subscription "%s".',
-			CASE WHEN d.target = d.view THEN 'materialized view' ELSE 'table' END, d.target, t.state, s.name)
+	RETURN (SELECT format('it depends on derived %s %s, which is %s. See its state in ruststream.status.',
+			CASE WHEN d.target = d.view THEN 'materialized view' ELSE 'table' END, d.target, t.state)
 		FROM unnest(ruststream_internal.upstream($1)) AS u (id)
 			JOIN ruststream_internal.subscription AS s ON s.id = u.id
 			JOIN ruststream_internal.derived AS d ON d.subscription_id = u.id,
@@ -309,13 +309,14 @@ BEGIN
 			HINT = 'For a key, write ruststream.why(subscription => ''name'', key => ''1'').';
 	END IF;
 	id := ruststream_internal.follower(subscription);
+	subscription := ruststream_internal.unambiguous_name(subscription);
 	SELECT t.state, t.explanation INTO status FROM ruststream.status AS t WHERE t.subscription = $3;
 	IF status.state IN ('copied', 'paused', 'locked', 'broken') THEN
 		cause := CASE status.state WHEN 'locked' THEN 'table_locked' ELSE status.state END;
 		explanation := format('Subscription %s is %s.',
 			subscription, concat_ws(': ', status.state, rtrim(status.explanation, '.')));
 		remedy := CASE WHEN cause IN ('copied', 'paused')
-			THEN format('SELECT ruststream.resume(%L)', ruststream_internal.unambiguous_name(subscription)) END;
+			THEN format('SELECT ruststream.resume(%L)', subscription) END;
 		RETURN;
 	END IF;
 	answer := ruststream_internal.explain_key(ruststream_internal.subscription_here(id), key);
@@ -325,7 +326,7 @@ BEGIN
 		answer := ARRAY[CASE status.state WHEN 'no_slot' THEN 'no_slot' ELSE 'no_workers' END,
 			format('%s Subscription %s has no workers (%s).', answer[2], subscription, status.explanation),
 			CASE WHEN status.state <> 'standby'
-				THEN format('CALL ruststream.drain(%L)', ruststream_internal.unambiguous_name(subscription)) END];
+				THEN format('CALL ruststream.drain(%L)', subscription) END];
 	END IF;
 	SELECT answer[1], answer[2], answer[3] INTO cause, explanation, remedy;
 END $$;

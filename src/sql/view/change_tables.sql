@@ -58,7 +58,7 @@ CREATE TABLE ruststream_internal.source (
 -- A table that a subscription keeps equal to a view.
 CREATE TABLE ruststream_internal.derived (
 	subscription_id integer PRIMARY KEY,
-	target regclass UNIQUE, -- NULL: it was a materialized view (see extension/matview.sql)
+	target regclass UNIQUE, -- NULL: a restored materialized view that waits for resume (see matview.sql)
 	view regclass, -- the target, if that is a materialized view; NULL: it was dropped
 	key name[] NOT NULL,
 	reset name[] NOT NULL,
@@ -73,7 +73,7 @@ CREATE TABLE ruststream_internal.derived (
 	is_periodic boolean NOT NULL, -- it has periodic refreshes
 	run_types regtype[] NOT NULL,
 	fingerprint bigint, -- what we saw in the catalog when we last looked
-	names text[] -- those of a materialized view: at the last call of derive, and when it was dropped or dumped
+	dumped_name text -- the qualified name of the target while that is NULL
 );
 
 -- A table whose triggers or writers have yet to follow a change in "source".  See src/backend/view/change/reconcile.c.

@@ -39,7 +39,7 @@ BEGIN
 		ids := ARRAY[ruststream_internal.follower(subscription)];
 		ids := ids || ruststream_internal.upstream(ids[1]);
 	END IF;
-	FOR s IN SELECT v.id, v.name, v.copied FROM ruststream_internal.visible_subscription AS v
+	FOR s IN SELECT v.id, v.label AS name, v.copied FROM ruststream_internal.visible_subscription AS v
 		WHERE v.kind IN ('change', 'view') AND v.is_member AND ($1 IS NULL OR v.id = ANY (ids))
 			-- A role needs no privilege to subscribe without a table.  That must not fail a superuser's call.
 			AND ($1 IS NOT NULL OR v.is_own OR ruststream_internal.has_tables(v.id))
@@ -135,9 +135,11 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	id integer := ruststream_internal.follower(subscription);
+	shown pg_catalog.text := (
+		SELECT v.name FROM ruststream_internal.visible_subscription AS v WHERE v.label = subscription);
 	s pg_catalog.record;
 BEGIN
-	SELECT t.state, t.explanation INTO s FROM ruststream.status AS t WHERE t.subscription = $1;
+	SELECT t.state, t.explanation INTO s FROM ruststream.status AS t WHERE t.subscription = shown;
 	-- A worker's report may be about a cause that has just been fixed, so it counts only at the timeout.
 	IF s.state = 'paused'
 		OR s.state = 'broken' AND (timeout IS NOT NULL OR (ruststream_internal.depth(id)).problem IS NOT NULL)

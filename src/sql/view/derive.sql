@@ -5,49 +5,6 @@
  */
 
 /*
- * Return the name of a derived table's subscription.  A new target takes over that of a materialized view that had its
- * name.  Otherwise a new subscription gets the table's name, with its schema if it is taken.  Any role can take both
- * names, so a number is the last resort.
- *
- * A view that has left the schema together with a source was not replaced: it belongs to a renamed tenant.  Nor
- * was one whose subscription the caller may not take, or any role could reserve a name by dropping a view.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.name_for(target regclass, caller oid)
-RETURNS text
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	name pg_catalog.text := coalesce(
-		(SELECT s.name FROM ruststream_internal.derived AS d
-			JOIN ruststream_internal.subscription AS s ON s.id = d.subscription_id
-		WHERE d.target = $1 OR $1::text = ANY (d.names) AND NOT EXISTS (
-			SELECT FROM ruststream_internal.source AS o JOIN pg_class AS t ON t.oid = o.relation
-				JOIN pg_class AS former ON former.oid = d.target AND former.relnamespace = t.relnamespace
-				JOIN pg_class AS c ON c.oid = $1 AND c.relnamespace <> former.relnamespace
-			WHERE o.subscription_id = s.id)
-			AND ruststream_internal.can_succeed(d, $1)
-			AND (NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) AND d.columns <> '{}'
-				OR pg_has_role(caller, s.owner, 'USAGE'))
-		ORDER BY d.target IS DISTINCT FROM $1, d.target IS NOT NULL, s.id LIMIT 1),
-		(SELECT n.name FROM pg_class AS c,
-			unnest(ARRAY[c.relname::text COLLATE "default", $1::text]) WITH ORDINALITY AS n (name, preference)
-		WHERE c.oid = $1 AND octet_length(n.name) <= 63
-			AND NOT EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.name = n.name)
-		ORDER BY n.preference LIMIT 1));
-BEGIN
-	FOR number IN 2..2147483647 LOOP
-		EXIT WHEN name IS NOT NULL;
-		-- The number comes first, because the cast cuts a long name.
-		name := format('%s_%s', number, (SELECT c.relname FROM pg_class AS c WHERE c.oid = $1))::name;
-		IF name IN (SELECT s.name FROM ruststream_internal.subscription AS s) THEN
-			name := NULL;
-		END IF;
-	END LOOP;
-	RETURN name;
-END $$;
-
-/*
  * Give a subscription to another role, for a call of derive that then defines its sources and settings again.
  *
  * Delete all that the former owner has chosen or computed, apart from the target's rows.  Its search path must not
@@ -73,8 +30,8 @@ BEGIN
 END $$;
 
 /*
- * Let the sources lose the triggers that a restore has left under another name that name_for can give to this target.
- * That name depends on the order of the calls, so a repeated call need not get the name that the original had.
+ * Let the sources lose the triggers that a restore has left under another label that this target could have got.
+ * The label depends on the order of the calls, so a repeated call need not get the label that the original had.
  *
  * If the original was renamed, definitions() passes the name in a setting.  Any role can set that, but it could as well
  * give that name to its view.
@@ -218,7 +175,7 @@ DECLARE
 	old ruststream_internal.derived := (SELECT o FROM ruststream_internal.derived AS o WHERE o.subscription_id = $1);
 	new ruststream_internal.derived
 		:= ROW($1, target, view, key, reset, columns, numbers, run_key, consistent, refresh_interval, deltas,
-			has_deltas, old.target_lag, is_periodic, run_types, old.fingerprint, old.names);
+			has_deltas, old.target_lag, is_periodic, run_types, old.fingerprint, old.dumped_name);
 BEGIN
 	IF old IS DISTINCT FROM new THEN
 		INSERT INTO ruststream_internal.derived (subscription_id, target, view, key, reset, columns, numbers, run_key,
@@ -251,7 +208,7 @@ END $$;
 
 /*
  * derive: keep a materialized view fresh in place, or keep a table equal to a view.  Workers fill the target after the
- * commit.  Returns the target.  Its subscription has the target's name.
+ * commit.  Returns the target.  Its subscription has the target's name, and is deleted when the target is dropped.
  *
  *	target		a materialized view, which gets an index unless it has one on the key.  With a view, it is
  *				the name of a table, which is created unless it exists.  A table may have extra columns

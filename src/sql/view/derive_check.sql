@@ -110,7 +110,11 @@ DECLARE
 	d ruststream_internal.derived := (SELECT o FROM ruststream_internal.derived AS o WHERE o.subscription_id = u.id);
 	other pg_catalog.regclass;
 BEGIN
-	PERFORM ruststream_internal.check_matview(u.name, d);
+	IF NOT (SELECT c.relispopulated FROM pg_class AS c WHERE c.oid = d.target) THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('materialized view %s has not been populated', d.target),
+			HINT = format('Run REFRESH MATERIALIZED VIEW %s.', d.target);
+	END IF;
 	PERFORM ruststream_internal.check_view(u.id);
 	IF u.id = ANY (ruststream_internal.upstream(u.id)) THEN
 		RAISE invalid_recursion USING

@@ -43,7 +43,7 @@ BEGIN
 	END IF;
 	EXECUTE format('LOCK TABLE %s IN ACCESS SHARE MODE', source);
 	PERFORM ruststream_internal.refuse_derived(t.target)
-		FROM ruststream_internal.visible_target AS t WHERE t.subscription = own_name;
+		FROM ruststream_internal.visible_subscription AS t WHERE t.label = own_name;
 	PERFORM set_config('search_path', path, true);
 	id := ruststream_internal.subscribe_to_changes(own_name, handler, workers, min_interval, timeout, retry_delay,
 		max_retry_delay);
@@ -97,30 +97,32 @@ SELECT ruststream_internal.on_change(pg_catalog.current_setting('search_path'), 
 	key_query, name, backfill, workers, min_interval, timeout, retry_delay, max_retry_delay);
 $$;
 
--- Do the work of unsubscribe, given the subscription's own name.
+-- Do the work of unsubscribe, given the subscription's stored name or its address.
 CREATE OR REPLACE FUNCTION ruststream_internal.unsubscribe_from(name text, source regclass)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	id integer := (SELECT v.id FROM ruststream_internal.visible_subscription AS v
-		WHERE v.name = $1 AND v.kind IN ('change', 'view') AND v.is_member);
+	u pg_catalog.record;
 	relations pg_catalog.regclass[];
 BEGIN
-	IF source IS NOT NULL AND ruststream_internal.follower(name) = id THEN
-		relations := ARRAY(SELECT s.source FROM ruststream.sources AS s WHERE s.subscription = name);
+	SELECT v.* INTO u FROM ruststream_internal.visible_subscription AS v
+	WHERE $1 IN (v.label, v.address) AND v.is_member;
+	name := coalesce(u.label, name);
+	IF source IS NOT NULL AND ruststream_internal.follower(name) = u.id THEN
+		relations := ARRAY(SELECT s.source FROM ruststream.sources AS s WHERE s.subscription = u.name);
 		IF source <> ALL (relations) THEN
 			RAISE undefined_object USING MESSAGE = format('subscription "%s" does not follow table %s', name, source),
 				HINT = 'Look up its tables in the view ruststream.sources.';
 		END IF;
-		PERFORM ruststream_internal.refuse_derived(s.target) FROM ruststream.sources AS s WHERE s.subscription = name;
+		PERFORM ruststream_internal.refuse_derived(u.target);
 	END IF;
-	IF id IS NOT NULL THEN
+	IF u.kind IN ('change', 'view') THEN
 		PERFORM ruststream_internal.flush_changes();
 	END IF;
 	IF cardinality(relations) > 1 THEN
-		PERFORM ruststream_internal.remove_source(id, source);
+		PERFORM ruststream_internal.remove_source(u.id, source);
 	ELSE
 		PERFORM ruststream_internal.unsubscribe(name);
 	END IF;

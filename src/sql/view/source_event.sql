@@ -54,20 +54,6 @@ BEGIN
 	RETURN false;
 END $$;
 
--- Look whether a target among these relations has taken the name of another one.
-CREATE OR REPLACE FUNCTION ruststream_internal.follow_renames(tables oid[])
-RETURNS void
-LANGUAGE plpgsql
-AS $$
-BEGIN
-	PERFORM ruststream_internal.follow_swap(d.target) FROM ruststream_internal.derived AS d
-	WHERE d.target = ANY (tables);
-EXCEPTION
-	WHEN lock_not_available OR serialization_failure THEN
-		-- The former subscription stays broken, and its hint asks for a call of derive.
-		PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM, 'could not follow a renamed target');
-END $$;
-
 /*
  * When DDL concerns a source, compare the source with the catalog in the same transaction.  Before ALTER TABLE, note
  * new files, so that an earlier TRUNCATE or VACUUM FULL is not taken for a rewrite by this command.
@@ -118,9 +104,6 @@ BEGIN
 				is_doubtful := true;
 		END;
 	END LOOP;
-	IF TG_EVENT = 'ddl_command_end' AND TG_TAG IN ('ALTER TABLE', 'ALTER MATERIALIZED VIEW') THEN
-		PERFORM ruststream_internal.follow_renames(tables);
-	END IF;
 	IF is_doubtful AND tables <> '{}' OR TG_TAG ~ '^ALTER (TYPE|DOMAIN|COLLATION|OPERATOR|TEXT)'
 		OR EXISTS (SELECT FROM pg_class AS c JOIN pg_type AS t ON t.oid = c.reltype -- a row type that is in use
 			JOIN pg_depend AS d

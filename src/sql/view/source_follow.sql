@@ -208,51 +208,47 @@ BEGIN
 	END IF;
 END $$;
 
--- Delete a subscription, because the object with this description was dropped.
-CREATE OR REPLACE FUNCTION ruststream_internal.forget_subscription(id integer, object text)
-RETURNS void
+-- Delete a subscription.  Return false if another session has done so.
+CREATE OR REPLACE FUNCTION ruststream_internal.forget_subscription(id integer)
+RETURNS boolean
 LANGUAGE plpgsql
 AS $$
-DECLARE
-	name pg_catalog.text;
 BEGIN
 	DELETE FROM ruststream_internal.failure_history AS f WHERE f.subscription_id = $1;
-	DELETE FROM ruststream_internal.subscription AS u WHERE u.id = $1 RETURNING u.name INTO name;
-	IF FOUND THEN
-		RAISE NOTICE 'subscription "%" was deleted with %', name, object;
-	END IF;
+	DELETE FROM ruststream_internal.subscription AS u WHERE u.id = $1;
+	RETURN FOUND;
 END $$;
 
 /*
- * If a target has taken the name of another derived materialized view of its owner, make it that view's successor.  It
- * keeps its own subscription, so it needs no new triggers and no fill.  The other one ends when its view is dropped.
+ * Delete the subscriptions whose targets were dropped.  This warns, because a migration that creates a materialized
+ * view again would otherwise leave it stale in silence.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.follow_swap(target regclass)
+CREATE OR REPLACE FUNCTION ruststream_internal.forget_targets()
 RETURNS void
-LANGUAGE plpgsql STRICT
+LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	name pg_catalog.text := target::text;
-	former ruststream_internal.derived;
+	gone pg_catalog.record;
 BEGIN
-	FOR former IN SELECT o.* FROM ruststream_internal.derived AS o, ruststream_internal.derived AS d
-		WHERE d.target = $1 AND o.subscription_id <> d.subscription_id AND name = ANY (o.names)
-			AND (ruststream_internal.subscription_here(o.subscription_id)).owner
-				= (ruststream_internal.subscription_here(d.subscription_id)).owner
-		ORDER BY o.subscription_id
+	FOR gone IN SELECT d.subscription_id, o.object_type, o.object_identity
+		FROM pg_event_trigger_dropped_objects() AS o
+			JOIN ruststream_internal.derived AS d ON d.target = o.objid OR d.dumped_name = o.object_identity
+		WHERE o.object_type IN ('table', 'materialized view') ORDER BY d.subscription_id
 	LOOP
-		-- The next migration may use the provisional name again, and must not take this subscription with it.
-		UPDATE ruststream_internal.derived AS d SET names = ARRAY[name] WHERE d.target = $1 AND d.names <> ARRAY[name];
-		IF former.target IS NULL THEN
-			PERFORM ruststream_internal.forget_subscription(former.subscription_id, 'the former ' || name);
+		IF ruststream_internal.forget_subscription(gone.subscription_id) THEN
+			RAISE WARNING 'the subscription of % % was deleted with it', gone.object_type, gone.object_identity
+				USING HINT = 'If you create it again, repeat the call of ruststream.derive with all its arguments.';
 		END IF;
 	END LOOP;
+	-- An earlier DROP has missed a subscription if that was newer than its snapshot.
+	PERFORM ruststream_internal.forget_subscription(d.subscription_id) FROM ruststream_internal.derived AS d
+	WHERE d.target IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = d.target);
 END $$;
 
 /*
- * Delete the sources whose tables were dropped, and the subscriptions of on_change that have no other.  Also delete the
- * subscription of a dropped derived table, and note a dropped view.
+ * Delete the sources whose tables were dropped, and the subscriptions of on_change that have no other.  Also note the
+ * dropped view of a derived table.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.forget_sources()
 RETURNS void
@@ -262,22 +258,16 @@ AS $$
 DECLARE
 	gone pg_catalog.record;
 BEGIN
-	FOR gone IN SELECT u.id, u.name, d.view, t.oid IS NULL AS is_target
-		FROM ruststream_internal.derived AS d JOIN ruststream_internal.subscription AS u ON u.id = d.subscription_id
-			LEFT JOIN pg_class AS t ON t.oid = d.target LEFT JOIN pg_class AS v ON v.oid = d.view
-		WHERE t.oid IS NULL AND d.target IS NOT NULL OR v.oid IS NULL AND d.view IS NOT NULL ORDER BY u.id
+	FOR gone IN SELECT d.subscription_id, d.view FROM ruststream_internal.derived AS d
+		WHERE d.view IS NOT NULL AND NOT EXISTS (SELECT FROM pg_class AS v WHERE v.oid = d.view) ORDER BY 1
 	LOOP
-		IF gone.is_target THEN
-			PERFORM ruststream_internal.forget_subscription(gone.id, 'its derived table');
-		ELSE
-			-- A concurrent call of derive may have stored a new view.
-			UPDATE ruststream_internal.derived AS d SET view = NULL
-			WHERE d.subscription_id = gone.id AND d.view = gone.view;
-		END IF;
+		-- A concurrent call of derive may have stored a new view.
+		UPDATE ruststream_internal.derived AS d SET view = NULL
+		WHERE d.subscription_id = gone.subscription_id AND d.view = gone.view;
 	END LOOP;
-	FOR gone IN SELECT u.id, array_agg(s.id) AS sources
+	FOR gone IN SELECT u.id, u.name, array_agg(s.id) AS sources
 		FROM ruststream_internal.source AS s JOIN ruststream_internal.subscription AS u ON u.id = s.subscription_id
-		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.relation) GROUP BY u.id ORDER BY u.id
+		WHERE NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = s.relation) GROUP BY u.id, u.name ORDER BY u.id
 	LOOP
 		DELETE FROM ruststream_internal.source AS s WHERE s.id = ANY (gone.sources);
 		CONTINUE WHEN NOT FOUND;
@@ -285,8 +275,8 @@ BEGIN
 			OR EXISTS (SELECT FROM ruststream_internal.derived AS d WHERE d.subscription_id = gone.id)
 		THEN
 			PERFORM ruststream_internal.request_refresh(gone.id, 'a table that it followed was dropped');
-		ELSE
-			PERFORM ruststream_internal.forget_subscription(gone.id, 'its last source');
+		ELSIF ruststream_internal.forget_subscription(gone.id) THEN
+			RAISE NOTICE 'subscription "%" was deleted with its last source', gone.name;
 		END IF;
 	END LOOP;
 END $$;

@@ -14,9 +14,8 @@ AS 'MODULE_PATHNAME', 'rs_sql_view_metrics';
  * could not be read, or if changes may be missing from an empty log.
  */
 CREATE OR REPLACE VIEW ruststream_internal.target_state WITH (security_barrier) AS
-SELECT (SELECT d.target FROM ruststream_internal.subscription AS u
-			JOIN ruststream_internal.derived AS d ON d.subscription_id = u.id
-		WHERE u.name = s.subscription) AS target,
+WITH named AS MATERIALIZED (SELECT v.name, v.target FROM ruststream_internal.visible_subscription AS v)
+SELECT (SELECT n.target FROM named AS n WHERE n.name = s.subscription) AS target,
 	s.subscription, s.state,
 	coalesce(s.oldest, CASE WHEN s.ready = 0 AND s.state <> 'broken' THEN interval '0' END) AS lag,
 	s.progress, s.time_left, s.last_periodic_refresh_at
@@ -32,9 +31,7 @@ SET jit = off
 AS $$
 DECLARE
 	wanted CONSTANT pg_catalog.text := (
-		SELECT u.name FROM ruststream_internal.derived AS d
-			JOIN ruststream_internal.subscription AS u ON u.id = d.subscription_id
-		WHERE d.target = $1);
+		SELECT v.name FROM ruststream_internal.visible_subscription AS v WHERE v.target = $1);
 BEGIN
 	SELECT t.state, t.lag INTO state, lag FROM ruststream_internal.target_state AS t WHERE t.subscription = wanted;
 END $$;

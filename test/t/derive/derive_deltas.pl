@@ -53,7 +53,7 @@ sub new_warnings
 	my $text = slurp_file($node->logfile, $log_offset);
 
 	$log_offset += length $text;
-	return $text =~ /WARNING: +(.*)/g;
+	return grep { !/was deleted with it$/ } $text =~ /WARNING: +(.*)/g;
 }
 
 # --------------------------------------------------------------------- the targets

@@ -72,7 +72,8 @@ sub follows
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	sql("INSERT INTO sale (sold_at, amount) VALUES ('2020-03-01 12:00', 1); CALL ruststream.wait_for('by_year', '2 min')");
 	is(sql('SELECT amount FROM report'), sql("SELECT sum(amount) * $factor FROM sale"), $what);
-	is(sql('SELECT subscription, owner FROM ruststream.stat_subscription ORDER BY 1'), "by_day|dbt\nby_year|dbt", '.. with one subscription per model');
+	is(sql('SELECT subscription, owner, state FROM ruststream_internal.full_status ORDER BY 1'),
+		"by_day|dbt|running\nby_year|dbt|running", '.. with one healthy subscription per model');
 	return;
 }
 
@@ -174,9 +175,11 @@ dbt('run --warn-error --full-refresh');
 isnt(files()->[0], $files->[0], '--full-refresh rebuilds');
 follows(6, 'and derives again');
 is(indexes() . ', ' . readers(), 'CREATE hash (amount), bob', 'with indexes and grants');
+like(sql('SET ROLE dbt; SELECT ruststream.definitions()'),
+	qr/by_day.*consistent => '?t.*by_year.*target_lag => '00:00:00'.*retry_delay => '00:00:03'/s, 'and with its options');
 
 write_file('models/stg_sale.sql', $staging);
-like(dbt('run --select stg_sale'), qr/"by_day" is broken.*"by_year" is broken/s, 'dbt warns if it leaves derived models dropped');
+like(dbt('run --select stg_sale'), qr/by_day does not exist.*by_year does not exist/s, 'dbt warns if it leaves derived models dropped');
 dbt('run --warn-error');
 follows(3, 'the next run restores them');
 

@@ -343,7 +343,7 @@ shell($superuser, "pg_dump --format=custom --file=stored.dump stored\nPGTZ=UTC p
 is(sql('app', 'stored_jobs', 'SET client_min_messages = error; SELECT ruststream.definitions()'), $definitions, 'they have their definitions');
 sql('app', 'stored_jobs', 'SELECT ruststream.resume()');
 is(sql('app', 'stored_jobs', $followed), '2|2|1', 'after resume, they follow their sources, in their own time zone');
-is(sql('app', 'stored_jobs', q{SELECT subscription FROM ruststream.status WHERE state = 'broken'}), 'dropped', 'a dropped one stays broken');
+is(sql('app', 'stored_jobs', q{SELECT subscription FROM ruststream.status ORDER BY 1}), "above\ntotal", 'a dropped one has no subscription');
 like(($node->psql('stored_schema', "CALL ruststream.wait_for('above')"))[2], qr/HINT: .*schema-only restore.*definitions/,
 	'after a restore of the schema, wait_for has the remedy for a view that reads only materialized views');
 sql('app', 'stored_schema', $definitions);

@@ -105,7 +105,7 @@ foreach my $copy (qw(cloned restored))
 sql('leaver', 'cloned', 'DROP MATERIALIZED VIEW total');
 create_database('dropped', 'cloned');
 sql('stranger', 'dropped', q{CREATE TABLE own (id int); CREATE MATERIALIZED VIEW total AS SELECT count(*) FROM own; SELECT ruststream.derive('total')});
-is(names('dropped', q{owner = 'leaver'}), 'see tick total', 'the name of a dropped view gives no subscription');
+is(names('dropped', q{owner = 'leaver'}), 'see tick', 'a dropped view leaves no subscription');
 
 # --------------------------------------------------------------- REASSIGN OWNED
 
@@ -118,7 +118,7 @@ is(sql($superuser, 'restored', 'SELECT ruststream.run_pending()'), 0, 'their wai
 sql($superuser, 'restored', q{SELECT ruststream.resume('tick')});
 is(names('restored', 'paused OR is_reassigned'), 'see total', 'resume accepts one of them');
 sql($superuser, 'dropped', qq{CREATE ROLE deputy LOGIN IN ROLE "$superuser"; REASSIGN OWNED BY leaver TO deputy; SELECT ruststream.resume()});
-is(sql($superuser, 'dropped', $reasons), 'see tick total', "so are copies for a superuser's member, also after resume()");
+is(sql($superuser, 'dropped', $reasons), 'see tick', "so are copies for a superuser's member, also after resume()");
 
 # Planning calls an immutable function.  Its lock outlasts a rollback.
 sql('tenant', 'restored', <<'SQL');

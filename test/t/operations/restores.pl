@@ -120,6 +120,13 @@ is_repaired('app', 'one_tenant', 'a');
 shell('pg_dump --exclude-table=a.report shop | psql -Xq -v ON_ERROR_STOP=1 no_target', 'no_target');
 is_repaired('app', 'no_target');
 
+# Until resume, a subscription knows its materialized view only by name.
+create_database('no_view', 'app', 'blank');
+shell('pg_dump --exclude-table=b.total shop | psql -Xq -v ON_ERROR_STOP=1 no_view', 'no_view');
+like(eval { sql('app', 'no_view', q{SELECT ruststream.resume('b.total')}) } // $@, qr/view b.total was not restored/, 'resume needs the view');
+is(sql('app', 'no_view', q{SELECT ruststream.unsubscribe('b.total'); DROP MATERIALIZED VIEW a.total CASCADE}, 'SELECT subscription FROM ruststream.status'),
+	'a.report', 'unsubscribe and DROP work before resume');
+
 # This database has the subscriptions already, with higher ids than the dump's sequence.
 sql('app', 'migrated', $calls{a}, $calls{b}, q{SELECT ruststream.unsubscribe('b.total')}, $calls{b});
 shell('pg_restore --data-only --single-transaction --dbname=migrated dump', 'migrated');

@@ -40,4 +40,10 @@ typedef struct RsRunOptions
 extern int32 rs_subscribe_without_queue(const char *name, RsSubscriptionKind kind,
 										const char *handler, const RsRunOptions *options);
 
+/*
+ * subscription.c: if a name is valid and free, keep other transactions from taking it, and return
+ * true.  This never waits.
+ */
+extern bool rs_try_to_reserve_name(const char *name);
+
 #endif /* RUSTSTREAM_MANAGE_H */

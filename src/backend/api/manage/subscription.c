@@ -34,6 +34,7 @@
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/guc_tables.h"
+#include "utils/inval.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
 #include "utils/syscache.h"
@@ -268,17 +269,18 @@ own_subscription(const char *name)
 	return row;
 }
 
+/* Lock and return the subscription with this stored name.  Errors: 42704, 42501. */
 static RsRow *
-existing_subscription(FunctionCallInfo fcinfo)
+existing_subscription(NullableDatum stored_name)
 {
 	char *name;
 	RsRow *row;
 
-	if (PG_ARGISNULL(0))
+	if (stored_name.isnull)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "name"));
 	rs_refuse_reentry();
-	name = TextDatumGetCString(rs_resolve_name(fcinfo->args[0]).value);
+	name = TextDatumGetCString(stored_name.value);
 	row = own_subscription(name);
 	if (row == NULL)
 		(void) rs_subscription_id(name, false); /* raises the error */
@@ -291,6 +293,10 @@ check_name(const char *name)
 	if (name[0] == '\0')
 		ereport(ERROR, errcode(ERRCODE_INVALID_NAME),
 				errmsg("the name of a subscription must not be empty"));
+	if (rs_is_address(name))
+		ereport(ERROR, errcode(ERRCODE_RESERVED_NAME),
+				errmsg("subscription name \"%s\" is reserved", name),
+				errhint("Choose a name that is not \"#\" and a number."));
 	if (strlen(name) >= NAMEDATALEN)
 		ereport(ERROR, errcode(ERRCODE_NAME_TOO_LONG),
 				errmsg("the name of a subscription must not exceed %d bytes", NAMEDATALEN - 1),
@@ -579,6 +585,29 @@ change_handler(RsRow *row, const char *handler)
 /* The locks of change/progress.c have the same class, but low numbers. */
 #define NAME_LOCK PG_INT16_MAX
 
+/* Lock an unused name until the end of the transaction.  Return false if that would need a wait. */
+static bool
+lock_name(const char *name, bool may_wait)
+{
+	LOCKTAG tag;
+
+	SET_LOCKTAG_OBJECT(tag, MyDatabaseId, rs_objects(false)->subscription,
+					   hash_bytes((const unsigned char *) name, (int) strlen(name)), NAME_LOCK);
+	if (LockAcquire(&tag, ExclusiveLock, false, !may_wait) == LOCKACQUIRE_NOT_AVAIL)
+		return false;
+	AcceptInvalidationMessages();
+	return true;
+}
+
+bool
+rs_try_to_reserve_name(const char *name)
+{
+	if (strlen(name) >= NAMEDATALEN || rs_is_address(name) || rs_subscription_row(name) != NULL)
+		return false;
+	/* Another transaction may have committed it just before the lock. */
+	return lock_name(name, false) && rs_subscription_row(name) == NULL;
+}
+
 /*
  * Lock and return the subscription with this name.  If none exists, lock the name and return NULL.
  */
@@ -589,9 +618,7 @@ reserve_name(const char *name)
 
 	if (row != NULL)
 		return row;
-	LockDatabaseObject(rs_objects(false)->subscription,
-					   hash_bytes((const unsigned char *) name, (int) strlen(name)), NAME_LOCK,
-					   ExclusiveLock);
+	(void) lock_name(name, true);
 	/* Another transaction may have created it during the wait. */
 	return own_subscription(name);
 }
@@ -701,7 +728,7 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 	const int first_setting = 2;
 	const int min_interval = first_setting + (int) lengthof(settings);
 	const int reset = min_interval + 1;
-	RsRow *row = existing_subscription(fcinfo);
+	RsRow *row = existing_subscription(rs_resolve_name(fcinfo->args[0]));
 
 	if (!PG_ARGISNULL(handler))
 		change_handler(row, text_to_cstring(PG_GETARG_TEXT_PP(handler)));
@@ -722,7 +749,8 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 Datum
 rs_sql_unsubscribe(PG_FUNCTION_ARGS)
 {
-	RsRow *row = existing_subscription(fcinfo);
+	/* ruststream.unsubscribe has resolved the name. */
+	RsRow *row = existing_subscription(fcinfo->args[0]);
 	Oid type = INT4OID;
 	Datum id = rs_row_get(row, RS_SUBSCRIPTION_ID);
 
@@ -740,7 +768,7 @@ rs_sql_unsubscribe(PG_FUNCTION_ARGS)
 Datum
 rs_sql_pause(PG_FUNCTION_ARGS)
 {
-	RsRow *row = existing_subscription(fcinfo);
+	RsRow *row = existing_subscription(rs_resolve_name(fcinfo->args[0]));
 
 	note_pause(row, true);
 	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(true));
@@ -754,7 +782,7 @@ rs_sql_pause(PG_FUNCTION_ARGS)
 Datum
 rs_sql_resume(PG_FUNCTION_ARGS)
 {
-	RsRow *row = existing_subscription(fcinfo);
+	RsRow *row = existing_subscription(rs_resolve_name(fcinfo->args[0]));
 	Oid owner = rs_subscription_owner(row);
 
 	if (!role_exists(owner))

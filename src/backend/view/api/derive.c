@@ -17,6 +17,8 @@
 #include "catalog/pg_type_d.h"
 #include "commands/tablecmds.h"
 #include "funcapi.h"
+#include "parser/scansup.h"
+#include "storage/lmgr.h"
 #include "tcop/utility.h"
 #include "utils/array.h"
 #include "utils/builtins.h"
@@ -97,22 +99,57 @@ check_source_owner(const RsView *view, Oid owner, Oid table)
 						rs_relation_label(view->oid), rs_role_label(table_owner)));
 }
 
-/* Return the name that the subscription of a target has or will get. */
-static NullableDatum
-name_for(Oid target)
-{
-	return rs_call_as_extension(
-		"name_for", 2,
-		(NullableDatum[]){{ObjectIdGetDatum(target)}, {ObjectIdGetDatum(GetUserId())}});
-}
-
-/* Return the id of the subscription that a call for a target continues, or 0. */
+/* Return the id of a target's subscription, or 0. */
 static int32
 find_subscription(Oid target)
 {
+	const RsRow *row;
+	NullableDatum restored;
+
 	if (!OidIsValid(target))
 		return 0;
-	return rs_subscription_id(TextDatumGetCString(name_for(target).value), true);
+	/* Unlike SQL, this also finds a row that is newer than the snapshot. */
+	row = rs_derived_row_of_target(target);
+	if (row != NULL)
+		return DatumGetInt32(rs_row_get(row, RS_DERIVED_SUBSCRIPTION_ID));
+	restored = rs_call_as_extension("subscription_of_target", 1,
+									&(NullableDatum){ObjectIdGetDatum(target)});
+	return restored.isnull ? 0 : DatumGetInt32(restored.value);
+}
+
+/*
+ * Reserve a label for a new subscription: the target's name, with its schema if that is taken.  Any
+ * role can take both, so a number is the last resort.  retire_orphans knows these forms.
+ */
+static char *
+choose_label(Oid target)
+{
+	char *name = get_rel_name(target);
+	char *label = quote_qualified_identifier(get_namespace_name(get_rel_namespace(target)), name);
+
+	if (rs_try_to_reserve_name(name))
+		return name;
+	for (int number = 2; !rs_try_to_reserve_name(label); number++)
+	{
+		/* The number comes first, because a long label is cut. */
+		label = psprintf("%d_%s", number, name);
+		truncate_identifier(label, (int) strlen(label), false);
+	}
+	return label;
+}
+
+/* Return the label that the subscription of a target has or will get. */
+static char *
+label_of(Oid target)
+{
+	const RsRow *row;
+
+	/* Only concurrent calls for the same target wait for this lock. */
+	LockDatabaseObject(RelationRelationId, target, 0, ExclusiveLock);
+	row = rs_subscription_row_by_id(find_subscription(target));
+	if (row == NULL)
+		return choose_label(target);
+	return TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
 }
 
 /* Return the owner of a subscription.  It may not exist, as after a restore on another server. */
@@ -140,27 +177,6 @@ keeps_subscription(Oid present, Oid view_owner, Oid target)
 }
 
 /*
- * Raise 42501 unless the caller may take a subscription from its owner.  The owner of its target
- * may.  But a relation that has only taken the name of another role's target gives no such right,
- * except in a restored dump, where a materialized view has nothing but its name.
- */
-static void
-check_may_take(int32 id, Oid target)
-{
-	const RsDefinition *stored = rs_definition_read(id);
-	const RsRow *row = rs_subscription_row_by_id(id);
-	bool is_its_target;
-
-	rs_require_same(stored != NULL && row != NULL, "of the subscription");
-	if (OidIsValid(stored->target))
-		is_its_target = stored->target == target;
-	else
-		is_its_target = rs_subscription_is_copied(row);
-	if (!is_its_target || !rs_class_ownercheck(target, GetUserId()))
-		rs_check_member(id);
-}
-
-/*
  * Return the role that runs the view, which is usually the view's present owner.  A caller that is
  * no member of that role cannot become it.  Such a caller has chosen another role's view, and owns
  * the subscription itself.
@@ -180,7 +196,9 @@ choose_owner(int32 existing, const RsView *view, Oid target)
 			rs_check_member(existing);
 			return present;
 		}
-		check_may_take(existing, target);
+		/* The owner of a target may take its subscription. */
+		if (!rs_class_ownercheck(target, GetUserId()))
+			rs_check_member(existing);
 	}
 	if (!has_privs_of_role(GetUserId(), owner))
 		return GetUserId();
@@ -226,22 +244,21 @@ hand_over_table(Oid table, Oid owner, bool is_created)
 
 /* Create or alter the subscription, with the settings of the call.  Return its id. */
 static int32
-subscribe(const NullableDatum *arguments, NullableDatum name, const RsDefinition *wanted)
+subscribe(const NullableDatum *arguments, const char *label, const RsDefinition *wanted)
 {
 	RsRunOptions options = {.workers = arguments[WORKERS],
 							.min_interval = {.isnull = true},
 							.timeout = arguments[TIMEOUT],
 							.retry_delay = arguments[RETRY_DELAY],
 							.max_retry_delay = arguments[MAX_RETRY_DELAY]};
-	const RsDefinition *old =
-		rs_definition_read(rs_subscription_id(TextDatumGetCString(name.value), true));
+	const RsDefinition *old = rs_definition_read(rs_subscription_id(label, true));
 
 	/* A new timeout would conflict with the old value of consistent. */
 	if (old != NULL && old->is_consistent && !wanted->is_consistent)
 		(void) rs_catalog_execute(
 			"UPDATE ruststream_internal.derived SET consistent = false WHERE subscription_id = $1",
 			1, (Oid[]){INT4OID}, (Datum[]){Int32GetDatum(old->subscription)}, NULL);
-	return rs_subscribe_without_queue(TextDatumGetCString(name.value), RS_FOR_VIEW, NULL, &options);
+	return rs_subscribe_without_queue(label, RS_FOR_VIEW, NULL, &options);
 }
 
 /*
@@ -318,13 +335,6 @@ define(RsDefinition *wanted, const RsView *view, NullableDatum path, const char 
 		(void) rs_call_for(id, "retire_orphans");
 	/* The caller may have locked a table for which an earlier call still waits. */
 	rs_reconcile_at_commit(id);
-	(void) rs_call_for(id, "store_name");
-	if (old != NULL && OidIsValid(old->target) && old->target != wanted->target)
-		ereport(NOTICE,
-				errmsg("materialized view %s is no longer derived", rs_relation_label(old->target)),
-				errdetail("Its subscription has passed to %s, which has taken its name.",
-						  rs_relation_label(wanted->target)),
-				errhint("Call ruststream.derive for it if you still need it."));
 	(void) rs_call_for(id, "check_sources");
 	(void) rs_call_for(id, "check_readers");
 	(void) rs_load_as_member(id);
@@ -442,7 +452,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	{
 		/* This runs no code of the view, and needs the caller's privileges on the schema. */
 		wanted.target = rs_target_create(target, view, wanted.key, &is_created);
-		/* The table may continue a subscription, or a concurrent call may have created both. */
+		/* A concurrent call may have created the table and its subscription. */
 		existing = find_subscription(wanted.target);
 		owner = choose_owner(existing, view, wanted.target);
 	}
@@ -459,7 +469,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	rs_enter_as_owner(owner);
 	rs_protect_view(wanted.view, wanted.target);
 	rs_begin_code(RS_CODE_OURS);
-	wanted.subscription = subscribe(fcinfo->args, name_for(wanted.target), &wanted);
+	wanted.subscription = subscribe(fcinfo->args, label_of(wanted.target), &wanted);
 	rs_end_code();
 	define(&wanted, view, path, key_origin);
 	(void) rs_call_as_extension(

@@ -452,9 +452,6 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	if (view != NULL)
 		watch_view(view);
 	(void) rs_call_as_extension("follow", 2, (NullableDatum[]){id, {BoolGetDatum(true)}});
-	/* Only this check knows the name of a dropped materialized view. */
-	if (stored != NULL && !OidIsValid(stored->target))
-		(void) rs_call_as_extension("check_sources", 1, &id);
 	if (stored != NULL)
 		derived = define(subscription->id, NULL, NULL);
 	(void) rs_call_as_extension("check_sources", 1, &id);

@@ -54,15 +54,9 @@ def stop_workers_for_tests() -> None:
     if _test_databases.isdisjoint([name, re.sub(r"_\d+$", "", name or "")]):
         return
     with connection.cursor() as cursor:
-        # Under the search path, a subscription's own name may mean another target.
         cursor.execute(
-            "SELECT ruststream.alter_subscription(coalesce("
-            "(pg_identify_object('pg_class'::regclass, target, 0)).identity, name"
-            "), workers => 0) FROM ruststream.subscriptions"
-            " LEFT JOIN (SELECT DISTINCT subscription, target FROM ruststream.sources)"
-            " AS o ON subscription = name"
-            " WHERE (handler IS NOT NULL OR kind = 'view')"
-            " AND workers > 0 AND owner = current_user"
+            "SELECT ruststream.alter_subscription(address, workers => 0)"
+            " FROM ruststream_internal.visible_subscription WHERE workers > 0 AND is_own"
             " AND EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream')"
         )
         # The workers may have handled any part of the changes of data migrations.  If a

@@ -1,4 +1,7 @@
-"""Let migrate print the notices of derive, which Django would discard."""
+"""Let migrate print warnings and the notices of derive, which Django would discard.
+
+Only a warning says that a migration has dropped a derived materialized view.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -20,11 +23,12 @@ def _migrate(stdout: TextIO, method: Callable[..., Any], *arguments: Any) -> Any
 
 
 def _execute(stdout: TextIO, execute: Callable[..., Any], sql: Any, *rest: Any) -> Any:
-    if "ruststream.derive" not in str(sql).lower():
-        return execute(sql, *rest)
+    is_derive = "ruststream.derive" in str(sql).lower()
     lines: list[str] = []
 
     def collect(notice: Any) -> None:
+        if not is_derive and notice.severity_nonlocalized != "WARNING":
+            return
         parts = {
             notice.severity: notice.message_primary,
             "DETAIL": notice.message_detail,

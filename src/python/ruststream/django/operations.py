@@ -68,7 +68,11 @@ class Derive(Operation):
             self.derive(editor, self.old_query)
         elif editor.connection.alias == DEFAULT_DB_ALIAS:
             table, view = map(editor.quote_name, [self.table, f"{self.table}_view"])
-            editor.execute("SELECT ruststream.unsubscribe(%s)", [table])
+            # A CASCADE may have dropped a materialized view, and so its subscription.
+            editor.execute(
+                "SELECT ruststream.unsubscribe(%s) WHERE to_regclass(%s) IS NOT NULL",
+                [table, table],
+            )
             if self.query is not None:
                 editor.execute(f"DROP TABLE {table}; DROP VIEW IF EXISTS {view}", None)
 
