@@ -16,6 +16,7 @@
 #ifndef RUSTSTREAM_CORE_H
 #define RUSTSTREAM_CORE_H
 
+#include "pool.h"      /* which worker starts or stops */
 #include "scan.h"      /* the tokens of SQL */
 #include "schedule.h"  /* times and schedules */
 #include "settle.h"    /* the end of a delivery, and the backoff */

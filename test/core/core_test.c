@@ -1313,6 +1313,177 @@ test_pacing(void)
 		printf("%s -> %lld\n", cases[i].name, (long long) rs_cooldown_after(&cases[i].run));
 }
 
+/* ------------------------------------------------------------------- pool */
+
+#define MS(count) (INT64_C(1000) * (count))
+#define NOW MS(100000)
+#define AGO(count) (NOW - MS(count))
+
+/* Parts of a demand. */
+#define WAITS .waits_since = AGO(10)
+#define REFUSED WAITS, .was_refused = true
+#define REFUSED_WORK REFUSED, .has_due_work = true
+
+/* Part of a request.  The worker of each case has role 0 and database 0. */
+#define OTHER_ROLE .since = NOW, .owner = 1
+
+static void
+print_pool_choice(const char *name, rs_pool_facts facts)
+{
+	static const char *const words[] = {
+		[RS_POOL_NO_CHANGE] = "no change",
+		[RS_POOL_START] = "start",
+		[RS_POOL_COOL_DOWN] = "cool down",
+		[RS_POOL_REQUEST_SPARE] = "request a spare",
+		[RS_POOL_REQUEST_URGENTLY] = "request urgently",
+		[RS_POOL_YIELD] = "yield",
+		[RS_POOL_STOP] = "stop",
+	};
+	rs_pool_choice choice;
+
+	facts.now = NOW;
+	choice = rs_choose_pool_action(&facts);
+	printf("%s -> %s", name, words[choice.action]);
+	if (choice.ask_again_at != RS_NEVER)
+		printf(", ask again in %lld ms", (long long) ((choice.ask_again_at - NOW) / MS(1)));
+	if (choice.lacks_slot)
+		printf(", lacks a slot");
+	if (facts.is_running && rs_yield_rank(&facts) != RS_NEVER)
+		printf(", rank %lld", (long long) (rs_yield_rank(&facts) / MS(1)));
+	printf("\n");
+}
+
+static void
+test_pool_starts(void)
+{
+	static const struct
+	{
+		const char *name;
+		int workers;
+		rs_pool_demand demand;
+	} cases[] = {
+		/* clang-format off */
+		{"the first worker", 0, {.waits_since = RS_NEVER}},
+		{"in the cooldown", 0, {.waits_since = RS_NEVER, .cooldown_until = NOW + 1}},
+		{"after the cooldown", 0, {.waits_since = RS_NEVER, .cooldown_until = NOW}},
+		{"a due row in the cooldown", 0, {.waits_since = NOW, .cooldown_until = NOW + 1}},
+		{"after a failed start", 0, {WAITS, .start_after = NOW + MS(500)}},
+		{"a free worker", 1, {.waits_since = RS_NEVER}},
+		{"a short wait", 1, {.waits_since = AGO(9)}},
+		{"a longer wait", 1, {WAITS}},
+		{"a longer wait after a failed start", 1, {WAITS, .start_after = NOW + MS(500)}},
+		{"a slot that was just yielded", 1, {WAITS, .any_yielded_at = AGO(999)}},
+		{"the same for a first worker", 0, {WAITS, .any_yielded_at = AGO(999)}},
+		{"a slot that was yielded earlier", 1, {WAITS, .any_yielded_at = AGO(1000)}},
+		{"no slot, no work", 0, {.waits_since = RS_NEVER, .was_refused = true}},
+		{"no slot for a first worker", 0, {REFUSED, .yielded_at = AGO(1000)}},
+		{"the same just after its own yield", 0, {REFUSED, .yielded_at = AGO(999)}},
+		{"no slot for a poll", 1, {REFUSED, .longest_busy = MS(1000)}},
+		{"no slot, briefly busy", 1, {REFUSED_WORK, .longest_busy = MS(999)}},
+		{"no slot, a backlog", 1, {REFUSED_WORK, .longest_busy = MS(1000)}},
+		{"no slot, a fast delivery", 1,
+		 {REFUSED_WORK, .expects_rows = true, .shortest_delivery = MS(99)}},
+		{"no slot, a slow delivery", 1,
+		 {REFUSED_WORK, .expects_rows = true, .shortest_delivery = MS(100)}},
+		{"the same without new rows", 1, {REFUSED_WORK, .shortest_delivery = MS(100)}},
+		{"no slot, stuck", 1, {REFUSED_WORK, .expects_rows = true, .shortest_delivery = MS(1000)}},
+		{"no slot for a poll, stuck", 1, {REFUSED, .shortest_delivery = MS(1000)}},
+		/* clang-format on */
+	};
+
+	print_pool_choice("no subscriptions", (rs_pool_facts){.demand.waits_since = RS_NEVER});
+	for (size_t i = 0; i < COUNT_OF(cases); i++)
+	{
+		rs_pool_facts facts = {.workers = cases[i].workers, .demand = cases[i].demand};
+
+		facts.demand.has_subscriptions = true;
+		print_pool_choice(cases[i].name, facts);
+	}
+}
+
+static void
+test_pool_stops(void)
+{
+	static const struct
+	{
+		const char *name;
+		int workers;
+		rs_pool_worker worker;
+		rs_slot_request request;
+	} cases[] = {
+		/* clang-format off */
+		{"idle", 2, {.is_idle = true, .another_stays = true}, {0}},
+		{"idle for long", 2, {.is_idle = true, .has_timed_out = true, .another_stays = true}, {0}},
+		{"the last that stays", 2, {.is_idle = true, .has_timed_out = true}, {0}},
+		{"idle and unused", 1, {.is_idle = true, .used_at = AGO(2000)}, {OTHER_ROLE}},
+		{"idle but in use", 1, {.is_idle = true, .used_at = AGO(1999)}, {OTHER_ROLE}},
+		{"in use, an urgent request", 1,
+		 {.is_idle = true, .used_at = NOW}, {OTHER_ROLE, .is_urgent = true}},
+		{"in use, one of two", 2, {.is_idle = true, .used_at = NOW}, {OTHER_ROLE}},
+		{"its own role's request", 1, {.is_idle = true}, {.since = NOW}},
+		{"another role at its share", 1,
+		 {.is_idle = true}, {OTHER_ROLE, .is_urgent = true, .is_at_share = true}},
+		{"its role at its share in another database", 1,
+		 {.is_idle = true}, {.since = NOW, .database = 1, .is_at_share = true}},
+		{"busy and new", 3, {.age = MS(999)}, {OTHER_ROLE, .is_urgent = true}},
+		{"busy, two workers ahead", 3, {.age = MS(1000)}, {OTHER_ROLE, .workers = 1}},
+		{"busy, one worker ahead", 2, {.age = MS(1000)}, {OTHER_ROLE, .workers = 1}},
+		{"one ahead, an urgent request", 2,
+		 {.age = MS(1000)}, {OTHER_ROLE, .is_urgent = true, .workers = 1}},
+		{"none ahead, an urgent request", 1,
+		 {.age = MS(1000)}, {OTHER_ROLE, .is_urgent = true, .workers = 1}},
+		/* clang-format on */
+	};
+	rs_pool_facts facts = {.is_running = true};
+
+	for (size_t i = 0; i < COUNT_OF(cases); i++)
+	{
+		facts.workers = cases[i].workers;
+		facts.worker = cases[i].worker;
+		facts.request = cases[i].request;
+		print_pool_choice(cases[i].name, facts);
+	}
+	facts.worker = (rs_pool_worker){.is_idle = true};
+	facts.request = (rs_slot_request){OTHER_ROLE, .is_urgent = true};
+	facts.next_yield_at = NOW + 1;
+	print_pool_choice("another worker is yielding", facts);
+}
+
+static void
+test_pool_requests(void)
+{
+	static const struct
+	{
+		const char *name;
+		rs_slot_request one;
+		rs_slot_request other;
+	} cases[] = {
+		/* clang-format off */
+		{"urgent, with more workers", {.is_urgent = true, .workers = 2}, {.workers = 1}},
+		{"the same at its share",
+		 {.is_urgent = true, .workers = 2, .is_at_share = true}, {.workers = 1}},
+		{"fewer workers", {.workers = 1}, {.workers = 2}},
+		{"equal, but at its share", {.workers = 1, .is_at_share = true}, {.workers = 1}},
+		{"equal", {.workers = 1}, {.workers = 1}},
+		/* clang-format on */
+	};
+
+	for (size_t i = 0; i < COUNT_OF(cases); i++)
+		printf("%s -> precedes %d, follows %d\n", cases[i].name,
+			   rs_request_precedes(&cases[i].one, &cases[i].other),
+			   rs_request_precedes(&cases[i].other, &cases[i].one));
+}
+
+static void
+test_pool(void)
+{
+	test_pool_starts();
+	printf("\n");
+	test_pool_stops();
+	printf("\n");
+	test_pool_requests();
+}
+
 /* ------------------------------------------------------------------- main */
 
 int
@@ -1331,6 +1502,7 @@ main(int argc, char **argv)
 		{"backoff", test_backoff},
 		{"strategy", test_strategy},
 		{"pacing", test_pacing},
+		{"pool", test_pool},
 		{"buffer", test_buffer},
 		{"time", test_time},
 		{"schedule", test_schedule},

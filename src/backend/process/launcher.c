@@ -347,14 +347,14 @@ serve_databases(RsLauncherCycle *cycle)
 	else
 	{
 		TimestampTz urgent_at = last_start + RS_ROTATION_USEC;
-		RsWaiting waiting = {
+		rs_slot_request request = {
 			.database = dboid, .is_urgent = urgent_at <= cycle->now, .since = cycle->now};
 
 		cycle->lacks_process = true;
-		if (!waiting.is_urgent)
+		if (!request.is_urgent)
 			cycle->until = Min(cycle->until, urgent_at);
-		if (waiting.is_urgent || rs_slots_have_spare(&waiting, cycle->now))
-			cycle->waiting = waiting;
+		if (request.is_urgent || rs_slots_have_spare(&request, cycle->now))
+			cycle->request = request;
 		return false;
 	}
 	/* Check again immediately, because waiting for a lock may have reset our latch. */
@@ -410,7 +410,7 @@ dismiss_helper(Oid role)
 static void
 make_room(RsLauncherCycle *cycle, bool lacks_supervisor)
 {
-	const RsWaiting *waiting = &cycle->waiting;
+	const rs_slot_request *request = &cycle->request;
 	bool caller_waits;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
@@ -432,18 +432,18 @@ make_room(RsLauncherCycle *cycle, bool lacks_supervisor)
 	if (cycle->lacks_process)
 		dismiss_helper(RS_ANY_ROLE);
 	else
-		dismiss_helper(waiting->is_at_share ? waiting->owner : InvalidOid);
+		dismiss_helper(request->is_at_share ? request->owner : InvalidOid);
 
 	/* Only idle workers yield to an autonomous session. */
-	if (caller_waits && (!waiting->is_urgent || waiting->is_at_share))
-		cycle->waiting =
-			(RsWaiting){.workers = PG_INT32_MAX, .is_urgent = true, .since = cycle->now};
-	rs_slots_missing(waiting, cycle->has_started);
-	if (waiting->since == 0)
+	if (caller_waits && (!request->is_urgent || request->is_at_share))
+		cycle->request =
+			(rs_slot_request){.workers = PG_INT32_MAX, .is_urgent = true, .since = cycle->now};
+	rs_slots_set_request(request, cycle->has_started);
+	if (request->since == 0)
 		return;
 	cycle->until = Min(cycle->until, TimestampTzPlusMilliseconds(cycle->now, RETRY_MSEC));
 	/* Do not complain if the role has workers and only waits for a further one. */
-	if (waiting->workers == 0 && cycle->now - waiting->since > USECS_PER_SEC)
+	if (request->workers == 0 && cycle->now - request->since > USECS_PER_SEC)
 		complain(cycle->now);
 }
 
@@ -467,7 +467,7 @@ run_cycle(void)
 	if (has_new_supervisor)
 		workers_go_first = true;
 	else if (workers_go_first &&
-			 (cycle.has_started || !cycle.lacks_process || !cycle.waiting.is_urgent))
+			 (cycle.has_started || !cycle.lacks_process || !cycle.request.is_urgent))
 	{
 		workers_go_first = false;
 		cycle.until = cycle.now;

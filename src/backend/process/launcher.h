@@ -15,12 +15,6 @@
 
 #include "backend/shmem/shared.h"
 
-/*
- * For this long after a role's worker has yielded, or a database's supervisor has started, the next
- * one is not urgent.  This bounds the rate at which they replace other workers.
- */
-#define RS_ROTATION_USEC USECS_PER_SEC
-
 /* A worker or heartbeat that this launcher has registered, or has found in shared memory. */
 typedef struct RsChild
 {
@@ -39,10 +33,10 @@ typedef struct RsChild
 typedef struct RsLauncherCycle
 {
 	TimestampTz now;
-	TimestampTz until;  /* the time at which to check again */
-	RsWaiting waiting;  /* the first that could not get a process */
-	bool lacks_process; /* all of max_worker_processes are in use */
-	bool has_started;   /* a process was registered */
+	TimestampTz until;       /* the time at which to check again */
+	rs_slot_request request; /* the first that could not get a process */
+	bool lacks_process;      /* all of max_worker_processes are in use */
+	bool has_started;        /* a process was registered */
 } RsLauncherCycle;
 
 /* ----------------------------------------------------------------- child.c */

@@ -4,20 +4,10 @@
  *	  In the launcher: start and stop workers for the roles that own subscriptions, and a heartbeat
  *	  for those with leases.  A role counts separately in each database, except for its share.
  *
- * Normally each role has at least one worker.  If all workers of a role have been busy
- * for GRACE_USEC and there may be more to do, the launcher starts another one.  Idle workers exit
- * automatically.
+ * This file collects the facts about each role, and core/pool.c decides whether it gets a worker.
  *
- * If there are not enough slots, or a role has used up its share, workers exit so that a waiting
- * role gets a slot (rs_slot_yields).  A role can lose its last worker this way.  It gets a new
- * one when a row is due, or after a cooldown, because some rows may not have been
- * announced.  Meanwhile the role has no heartbeat either, unless a session drains, because
- * the heartbeats of idle roles could otherwise take all processes.
- *
- * A new worker must connect and load its subscriptions, which costs more than many deliveries.  So
- * no worker exits for a role whose own workers are only briefly busy, or that would only poll
- * (may_evict).  And a role that loses a worker which it uses would evict the next one.  So only a
- * spare worker exits, unless the need is urgent (is_starved).
+ * A role without a worker has no heartbeat either, unless a session drains, because the heartbeats
+ * of idle roles could otherwise take all processes.
  *
  *-------------------------------------------------------------------------
  */
@@ -33,22 +23,10 @@
 #include "backend/shmem/slots.h"
 #include "backend/shmem/subscriptions.h"
 
-#define GRACE_USEC INT64CONST(10000)
+StaticAssertDecl(RS_NEVER == DT_NOEND, "times are passed to the core unchanged");
 
 /* The shortest interval between two checks for roles whose workers are all busy. */
 #define WATCH_USEC INT64CONST(10000)
-
-/*
- * If each worker of a role has been in one delivery for this long, its other subscriptions lack a
- * slot.
- */
-#define STUCK_USEC USECS_PER_SEC
-
-/* A delivery of this length takes longer than the replacement of a worker. */
-#define SLOW_USEC INT64CONST(100000)
-
-/* A worker that is busy for this long has a backlog, and not only the work of one commit. */
-#define BACKLOG_USEC USECS_PER_SEC
 
 /* The number of consecutive failed starts of one kind of process, and the time of the next try. */
 typedef struct Starts
@@ -159,7 +137,7 @@ rs_owners_adopt(void)
 
 /* Note that a process has ended.  Return true if it had failed to start. */
 static bool
-note_end(Starts *starts, const RsChild *child, bool started, TimestampTz now)
+note_exit(Starts *starts, const RsChild *child, bool started, TimestampTz now)
 {
 	if (started || child->was_stopped)
 	{
@@ -179,7 +157,7 @@ static void
 note_yield(Owner *owner, TimestampTz now)
 {
 	/* This needs no lock, because only the launcher writes it. */
-	const Owner *waiting = find_owner(rs_shared->waiting.database, rs_shared->waiting.owner);
+	const Owner *requester = find_owner(rs_shared->request.database, rs_shared->request.owner);
 
 	owner->cooldown_until = now + rs_sub_poll_delay();
 	owner->yielded_at = any_yielded_at = now;
@@ -188,8 +166,8 @@ note_yield(Owner *owner, TimestampTz now)
 	 * If a worker and its heartbeat exit for another heartbeat, one process stays free.  A new
 	 * worker could take it at once, but its own heartbeat would then evict the next role.
 	 */
-	if (owner->has_leases && waiting != NULL && waiting->needs_heartbeat &&
-		waiting->heartbeat.entry == NULL)
+	if (owner->has_leases && requester != NULL && requester->needs_heartbeat &&
+		requester->heartbeat.entry == NULL)
 		owner->starts.next = now + RS_ROTATION_USEC;
 }
 
@@ -217,7 +195,7 @@ reap_workers(Owner *owner, TimestampTz now)
 				owner->starts = (Starts){0};
 			continue;
 		}
-		failed |= note_end(&owner->starts, worker, connected, now);
+		failed |= note_exit(&owner->starts, worker, connected, now);
 		owner->cooldown_until = 0;
 		if (slot->yielded == worker->cookie)
 			note_yield(owner, now);
@@ -236,8 +214,8 @@ reap(Owner *owner, TimestampTz now)
 
 	if (owner->heartbeat.entry != NULL && rs_child_is_gone(&owner->heartbeat))
 	{
-		failed |= note_end(&owner->heartbeats, &owner->heartbeat,
-						   now - owner->heartbeat.started_at >= USECS_PER_SEC, now);
+		failed |= note_exit(&owner->heartbeats, &owner->heartbeat,
+							now - owner->heartbeat.started_at >= USECS_PER_SEC, now);
 		rs_child_forget(&owner->heartbeat);
 	}
 	/* Let the supervisor check the owner again, because a privilege may have been revoked. */
@@ -375,46 +353,29 @@ start_worker(Owner *owner, RsLauncherCycle *cycle)
 	return true;
 }
 
-/*
- * Return true if one waiting role comes before another.  An urgent need comes first, and then the
- * role with the fewest workers.  Fewer workers can yield to a role that has used up its share, so
- * its urgency does not count, and it comes last among equals.
- */
-static bool
-comes_before(const RsWaiting *one, const RsWaiting *other)
-{
-	const RsWaiting *urgent = one->is_urgent ? one : other;
-
-	if (one->is_urgent != other->is_urgent && !urgent->is_at_share)
-		return one->is_urgent;
-	if (one->workers != other->workers)
-		return one->workers < other->workers;
-	return other->is_at_share && !one->is_at_share;
-}
-
 /* Note that a role has got no process, so that a worker yields to it. */
 static void
-note_waiting(const Owner *owner, RsKind kind, TimestampTz since, bool is_urgent,
+request_slot(const Owner *owner, RsKind kind, TimestampTz since, bool is_urgent,
 			 RsLauncherCycle *cycle)
 {
-	RsWaiting waiting = {.database = owner->database,
-						 .owner = owner->role,
-						 .workers = list_length(owner->workers),
-						 .is_urgent = is_urgent,
-						 .since = since};
+	rs_slot_request request = {.database = owner->database,
+							   .owner = owner->role,
+							   .workers = list_length(owner->workers),
+							   .is_urgent = is_urgent,
+							   .since = since};
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
-	waiting.is_at_share = !rs_share_allows(owner->role, kind);
+	request.is_at_share = !rs_share_allows(owner->role, kind);
 	LWLockRelease(rs_shared->lock);
 	if (!is_urgent)
 	{
 		/* Our latch is not set when a worker becomes spare, or the need becomes urgent. */
-		cycle->until = Min(cycle->until, cycle->now + SLOW_USEC);
-		if (!rs_slots_have_spare(&waiting, cycle->now))
+		cycle->until = Min(cycle->until, cycle->now + RS_REPLACEMENT_USEC);
+		if (!rs_slots_have_spare(&request, cycle->now))
 			return;
 	}
-	if (cycle->waiting.since == 0 || comes_before(&waiting, &cycle->waiting))
-		cycle->waiting = waiting;
+	if (cycle->request.since == 0 || rs_request_precedes(&request, &cycle->request))
+		cycle->request = request;
 }
 
 /*
@@ -455,101 +416,81 @@ compare_owners(const ListCell *a, const ListCell *b)
 	return (one->waits_since > other->waits_since) - (one->waits_since < other->waits_since);
 }
 
-/*
- * Return true if this role should get a worker now.  If it needs one later, lower *until to that
- * time.
- */
-static bool
-needs_worker(const Owner *owner, TimestampTz now, TimestampTz *until)
+/* Measure how busy the workers of a waiting role are, and what it waits for. */
+static void
+measure_load(const Owner *owner, TimestampTz now, rs_pool_demand *demand)
 {
-	bool waits = owner->waits_since != DT_NOEND;
-	TimestampTz from = owner->starts.next;
-
-	if (owner->workers != NIL ? !waits
-							  : !owner->needs_workers || (!waits && owner->cooldown_until > now))
-		return false;
-	if (owner->workers != NIL)
-		from = Max(from, owner->waits_since + GRACE_USEC);
-	if (from <= now)
-		return true;
-	*until = Min(*until, from);
-	return false;
-}
-
-/* Return true if each worker of the role has been in one delivery for this long, or it has none. */
-static bool
-is_stuck(const Owner *owner, int64 usec)
-{
-	TimestampTz now = GetCurrentTimestamp();
-	ListCell *cell;
-
-	foreach (cell, owner->workers)
-	{
-		/* Read without the change count, because the next cycle corrects a wrong answer. */
-		const RsSlot *slot = (const RsSlot *) ((const RsChild *) lfirst(cell))->entry;
-
-		if (!slot->delivering || now - slot->delivery_since < usec)
-			return false;
-	}
-	return true;
-}
-
-/* Return true if another worker should exit, so that this waiting role gets its slot. */
-static bool
-may_evict(const Owner *owner, TimestampTz now)
-{
+	TimestampTz wall_clock = GetCurrentTimestamp();
 	TimestampTz ignored = DT_NOEND;
 	ListCell *cell;
 
-	if (owner->workers == NIL)
-		return true;
-	if (!rs_sub_is_waiting(owner->database, owner->role, /* polls */ false, now, &ignored))
-		return false;
-
-	/* waits_since does not show a backlog, because it begins again between short deliveries. */
+	demand->has_due_work =
+		rs_sub_is_waiting(owner->database, owner->role, /* polls */ false, now, &ignored);
+	demand->expects_rows = rs_sub_expects_rows(owner->database, owner->role, now);
+	demand->shortest_delivery = RS_NEVER;
 	foreach (cell, owner->workers)
 	{
+		/* Read without the change count, because the next cycle corrects a wrong answer. */
 		RsSlot *slot = (RsSlot *) ((RsChild *) lfirst(cell))->entry;
+		int64 busy = now - (TimestampTz) pg_atomic_read_u64(&slot->busy_since);
+		int64 delivery = slot->delivering ? wall_clock - slot->delivery_since : 0;
 
-		if (now - (TimestampTz) pg_atomic_read_u64(&slot->busy_since) >= BACKLOG_USEC)
-			return true;
+		demand->longest_busy = Max(demand->longest_busy, busy);
+		demand->shortest_delivery = Min(demand->shortest_delivery, delivery);
 	}
-	return is_stuck(owner, SLOW_USEC) && rs_sub_expects_rows(owner->database, owner->role, now);
 }
 
-/* Return true if this waiting role may even take the slot of a worker that another role uses. */
-static bool
-is_starved(const Owner *owner, TimestampTz now)
+/* Collect the facts about the next worker of a role. */
+static rs_pool_facts
+facts_of(const Owner *owner, TimestampTz now)
 {
-	return owner->lacks_slot && now - owner->yielded_at >= RS_ROTATION_USEC;
+	rs_pool_facts facts = {
+		.now = now,
+		.workers = list_length(owner->workers),
+		.demand.has_subscriptions = owner->needs_workers,
+		.demand.waits_since = owner->waits_since,
+		.demand.start_after = owner->starts.next,
+		.demand.cooldown_until = owner->cooldown_until,
+		.demand.yielded_at = owner->yielded_at,
+		.demand.any_yielded_at = any_yielded_at,
+	};
+
+	if (owner->workers != NIL && owner->waits_since != DT_NOEND)
+		measure_load(owner, now, &facts.demand);
+	return facts;
 }
 
-/* Start a worker for a role, if it needs one. */
+/* Start a worker for a role that needs one, or request a slot for it. */
 static void
 adjust_workers(Owner *owner, RsLauncherCycle *cycle)
 {
-	owner->lacks_slot = false;
-	if (!needs_worker(owner, cycle->now, &cycle->until))
-		return;
-	/* A slot that is free just after a worker has yielded will probably be wanted back. */
-	if (cycle->now - any_yielded_at < RS_ROTATION_USEC && !may_evict(owner, cycle->now))
-		cycle->until = Min(cycle->until, cycle->now + SLOW_USEC);
-	else if (start_worker(owner, cycle))
-		owner->waits_since = DT_NOEND;
-	else if (owner->waits_since == DT_NOEND)
+	rs_pool_facts facts = facts_of(owner, cycle->now);
+	rs_pool_choice choice = rs_choose_pool_action(&facts);
+
+	if (choice.action == RS_POOL_START && !start_worker(owner, cycle))
 	{
-		/* The role needs no worker until a row is due. */
-		owner->cooldown_until = cycle->now + rs_sub_poll_delay();
-		cycle->until = Min(cycle->until, owner->cooldown_until);
+		facts.demand.was_refused = true;
+		choice = rs_choose_pool_action(&facts);
 	}
-	else
+	owner->lacks_slot = choice.lacks_slot;
+	cycle->until = Min(cycle->until, choice.ask_again_at);
+	switch (choice.action)
 	{
-		owner->lacks_slot = is_stuck(owner, STUCK_USEC);
-		if (may_evict(owner, cycle->now))
-			note_waiting(owner, RS_KIND_WORKER, owner->waits_since, is_starved(owner, cycle->now),
-						 cycle);
-		else
-			cycle->until = Min(cycle->until, cycle->now + SLOW_USEC);
+		case RS_POOL_START:
+			owner->waits_since = DT_NOEND;
+			break;
+		case RS_POOL_COOL_DOWN:
+			owner->cooldown_until = cycle->now + rs_sub_poll_delay();
+			cycle->until = Min(cycle->until, owner->cooldown_until);
+			break;
+		case RS_POOL_REQUEST_SPARE:
+		case RS_POOL_REQUEST_URGENTLY:
+			request_slot(owner, RS_KIND_WORKER, owner->waits_since,
+						 choice.action == RS_POOL_REQUEST_URGENTLY, cycle);
+			break;
+		default:
+			Assert(choice.action == RS_POOL_NO_CHANGE);
+			break;
 	}
 }
 
@@ -588,26 +529,33 @@ adjust_heartbeat(Owner *owner, RsLauncherCycle *cycle)
 	else if (!start_heartbeat(owner, cycle))
 	{
 		/* At first, a supervisor or the heartbeat of an evicted role may be about to exit. */
-		bool is_urgent = cycle->now - owner->needs_heartbeat_since >= SLOW_USEC;
+		bool is_urgent = cycle->now - owner->needs_heartbeat_since >= RS_REPLACEMENT_USEC;
 
-		note_waiting(owner, RS_KIND_HEARTBEAT, cycle->now, is_urgent, cycle);
+		request_slot(owner, RS_KIND_HEARTBEAT, cycle->now, is_urgent, cycle);
 	}
 }
 
 static RsHindrance
 hindrance_of(const RsSharedSub *sub)
 {
-	const Owner *owner =
-		sub->permits > 0 || sub->leases ? find_owner(sub->database, sub->owner) : NULL;
+	const Owner *owner;
 
+	if (sub->permits == 0 && !sub->leases)
+		return RS_HINDRANCE_NONE;
+	owner = find_owner(sub->database, sub->owner);
 	if (owner == NULL)
 		return RS_HINDRANCE_NONE;
 	if (sub->leases && owner->needs_heartbeat && owner->heartbeat.entry == NULL)
-		return owner->heartbeats.failures > 0 ? RS_HINDRANCE_HEARTBEAT_FAILS
-											  : RS_HINDRANCE_NO_HEARTBEAT;
+	{
+		if (owner->heartbeats.failures > 0)
+			return RS_HINDRANCE_HEARTBEAT_FAILS;
+		return RS_HINDRANCE_NO_HEARTBEAT;
+	}
 	if (owner->starts.failures > 0)
 		return RS_HINDRANCE_WORKER_FAILS;
-	return owner->lacks_slot && sub->permits > 0 ? RS_HINDRANCE_NO_SLOT : RS_HINDRANCE_NONE;
+	if (owner->lacks_slot && sub->permits > 0)
+		return RS_HINDRANCE_NO_SLOT;
+	return RS_HINDRANCE_NONE;
 }
 
 void

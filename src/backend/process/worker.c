@@ -549,7 +549,9 @@ work(void)
 		rs_process_interrupts();
 		now = rs_steady_now();
 		leaves_at = TimestampTzPlusMilliseconds(busy_at, rs_idle_timeout);
-		if (rs_slot_stop_requested() || rs_slot_yields(false, now) || now >= replaced_at)
+		if (rs_slot_stop_requested() ||
+			rs_slot_must_exit(/* is_idle */ false, /* has_timed_out */ false, now) ||
+			now >= replaced_at)
 			leave_to_successor();
 		check_memory(now);
 
@@ -563,9 +565,13 @@ work(void)
 			rs_wake_idle(true);
 			if (!rs_sub_is_waiting(MyDatabaseId, GetSessionUserId(), true, now, &until))
 			{
-				if (rs_slot_yields(true, now) || (now >= leaves_at && rs_slot_can_be_spared()))
+				bool has_timed_out = now >= leaves_at;
+
+				if (rs_slot_must_exit(/* is_idle */ true, has_timed_out, now))
 					proc_exit(0);
-				wait_until(Min(until, now < leaves_at ? Min(leaves_at, replaced_at) : replaced_at));
+				if (!has_timed_out)
+					until = Min(until, leaves_at);
+				wait_until(Min(until, replaced_at));
 			}
 			rs_wake_idle(false);
 			continue;

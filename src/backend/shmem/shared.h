@@ -58,20 +58,6 @@
 #define RS_RATE_BUCKET_USEC INT64CONST(10000000)
 
 /*
- * A role that needs a worker or a heartbeat in a database, but cannot get one.  If "owner" is
- * invalid, a supervisor or an autonomous session waits.
- */
-typedef struct RsWaiting
-{
-	Oid database;
-	Oid owner;
-	int workers;       /* the number of its workers in that database */
-	bool is_at_share;  /* it has used up its share, so only its own processes can yield */
-	bool is_urgent;    /* if not, only a spare worker yields */
-	TimestampTz since; /* 0: nothing is waiting */
-} RsWaiting;
-
-/*
  * A database that has a supervisor or may need one.  RsShared.lock guards everything except
  * "failures".
  *
@@ -420,8 +406,8 @@ typedef struct RsShared
 	Latch *launcher; /* NULL: no launcher is running */
 	bool databases_full_logged;
 	bool subscriptions_full_logged;
-	RsWaiting waiting;      /* the next role to get a slot; workers read this without the lock */
-	TimestampTz room_until; /* a worker has yielded, so no other one does until this time */
+	rs_slot_request request;        /* the next to get a slot; workers read this without the lock */
+	TimestampTz next_yield_at;      /* a worker has yielded, so no other one does until this time */
 	TimestampTz caller_waits_until; /* until then, a caller of autonomous waits for a process */
 	bool lacks_supervisor;          /* the launcher has found no process for a supervisor */
 	RsDatabase database[RS_MAX_DATABASES];

@@ -23,10 +23,7 @@
 #include "backend/shmem/slots.h"
 
 /* After a worker has yielded, the next one does so after this time at the latest. */
-#define ROOM_USEC (2 * USECS_PER_SEC)
-
-/* A role that has used its last worker within this time would probably soon want it back. */
-#define IN_USE_USEC (2 * USECS_PER_SEC)
+#define YIELD_USEC (2 * USECS_PER_SEC)
 
 RsSlot *rs_my_slot = NULL;
 
@@ -167,124 +164,126 @@ is_of(const RsSlot *slot, Oid database, Oid owner)
 		   slot->entry.owner == owner;
 }
 
-/* Return true if the exit of this slot's worker would help the waiting role. */
-static bool
-is_in_the_way(const RsSlot *slot, const RsWaiting *waiting)
+/* Collect the facts about a running worker.  Without the lock, they can be inconsistent. */
+static rs_pool_facts
+facts_of(RsSlot *slot, const rs_slot_request *request, TimestampTz now)
 {
-	return waiting->since != 0 && !is_of(slot, waiting->database, waiting->owner) &&
-		   (!waiting->is_at_share || slot->entry.owner == waiting->owner);
-}
+	rs_pool_facts facts = {
+		.now = now,
+		.is_running = true,
+		.worker.database = slot->entry.database,
+		.worker.owner = slot->entry.owner,
+		.worker.age = now - slot->entry.attached_at,
+		.worker.used_at = (TimestampTz) pg_atomic_read_u64(&slot->used_at),
+		.worker.is_idle = pg_atomic_read_u32(&slot->idle) != 0,
+		.request = *request,
+		.next_yield_at = rs_shared->next_yield_at,
+	};
 
-/* Count the workers of this slot's role in its database, including its own. */
-static int
-count_workmates(const RsSlot *slot)
-{
-	int count = 0;
+	Assert(rs_slot_is_worker(slot) && slot->entry.cookie != 0);
 
 	for (int i = 0; i < rs_shared->worker_slots; i++)
-		count += is_of(&rs_shared->slot[i], slot->entry.database, slot->entry.owner);
-	return count;
-}
+	{
+		RsSlot *other = &rs_shared->slot[i];
 
-/* Return the time at which a role last needed this idle worker, or 0 if it has another one. */
-static TimestampTz
-needed_at(RsSlot *slot)
-{
-	return count_workmates(slot) > 1 ? 0 : (TimestampTz) pg_atomic_read_u64(&slot->used_at);
-}
-
-static bool
-is_spare(RsSlot *slot, bool idle, const RsWaiting *waiting, TimestampTz now)
-{
-	if (idle)
-		return needed_at(slot) <= now - IN_USE_USEC;
-	return count_workmates(slot) - 1 > waiting->workers;
+		if (!is_of(other, slot->entry.database, slot->entry.owner))
+			continue;
+		facts.workers++;
+		if (other != slot && pg_atomic_read_u32(&other->entry.stop) == 0)
+			facts.worker.another_stays = true;
+	}
+	return facts;
 }
 
 bool
-rs_slots_have_spare(const RsWaiting *waiting, TimestampTz now)
+rs_slots_have_spare(const rs_slot_request *request, TimestampTz now)
 {
 	bool found = false;
+
+	Assert(!request->is_urgent);
 
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	for (int i = 0; i < rs_shared->worker_slots && !found; i++)
 	{
-		RsSlot *slot = &rs_shared->slot[i];
+		rs_pool_facts facts;
 
-		found = is_in_the_way(slot, waiting) &&
-				is_spare(slot, pg_atomic_read_u32(&slot->idle) != 0, waiting, now);
+		if (rs_shared->slot[i].entry.cookie == 0)
+			continue;
+		facts = facts_of(&rs_shared->slot[i], request, now);
+		/* Ignore the two obstacles that end soon in any case. */
+		facts.worker.age = RS_NEVER;
+		facts.next_yield_at = 0;
+		found = rs_choose_pool_action(&facts).action == RS_POOL_YIELD;
 	}
 	LWLockRelease(rs_shared->lock);
 	return found;
 }
 
 void
-rs_slots_missing(const RsWaiting *waiting, bool has_started)
+rs_slots_set_request(const rs_slot_request *request, bool has_started)
 {
+	TimestampTz now = rs_steady_now();
 	RsSlot *least_needed = NULL;
+	int64 lowest_rank = RS_NEVER;
 
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	rs_shared->waiting = *waiting;
-	if (has_started || waiting->since == 0)
-		rs_shared->room_until = 0;
-	for (int i = 0; i < rs_shared->worker_slots; i++)
+	rs_shared->request = *request;
+	if (has_started || request->since == 0)
+		rs_shared->next_yield_at = 0;
+	for (int i = 0; i < rs_shared->worker_slots && request->since != 0; i++)
 	{
 		RsSlot *slot = &rs_shared->slot[i];
+		rs_pool_facts facts;
 
-		if (pg_atomic_read_u32(&slot->idle) == 0 || !is_in_the_way(slot, waiting))
+		if (slot->entry.cookie == 0)
 			continue;
-		if (least_needed == NULL || needed_at(slot) < needed_at(least_needed))
+		facts = facts_of(slot, request, now);
+		if (rs_yield_rank(&facts) < lowest_rank)
+		{
+			lowest_rank = rs_yield_rank(&facts);
 			least_needed = slot;
+		}
 	}
 	if (least_needed != NULL)
 		SetLatch(least_needed->entry.latch);
 	LWLockRelease(rs_shared->lock);
 }
 
-bool
-rs_slot_yields(bool idle, TimestampTz now)
+static rs_pool_action
+choose_own_action(bool is_idle, bool has_timed_out, TimestampTz now)
 {
-	const RsWaiting *waiting = &rs_shared->waiting;
-	bool gives = false;
+	rs_pool_facts facts = facts_of(rs_my_slot, &rs_shared->request, now);
 
-	if (!is_in_the_way(rs_my_slot, waiting))
-		return false;
-	if (!idle && (now - rs_my_slot->entry.attached_at < USECS_PER_SEC ||
-				  count_workmates(rs_my_slot) <= waiting->workers))
-		return false;
-	if (!waiting->is_urgent && !is_spare(rs_my_slot, idle, waiting, now))
-		return false;
-
-	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	/* Only one worker yields at a time. */
-	if (is_in_the_way(rs_my_slot, waiting) && rs_shared->room_until <= now)
-	{
-		rs_shared->room_until = now + ROOM_USEC;
-		rs_my_slot->yielded = my_slot_cookie;
-		gives = true;
-	}
-	LWLockRelease(rs_shared->lock);
-	return gives;
+	facts.worker.is_idle = is_idle;
+	facts.worker.has_timed_out = has_timed_out;
+	return rs_choose_pool_action(&facts).action;
 }
 
 bool
-rs_slot_can_be_spared(void)
+rs_slot_must_exit(bool is_idle, bool has_timed_out, TimestampTz now)
 {
-	bool others = false;
+	rs_pool_action action;
 
+	Assert(is_idle || !has_timed_out);
+
+	/* This runs before each delivery, so avoid the scan of the slots, and then the lock. */
+	if (rs_shared->request.since == 0 && !has_timed_out)
+		return false;
+	if (choose_own_action(is_idle, has_timed_out, now) == RS_POOL_NO_CHANGE)
+		return false;
+
+	/* Decide again and record it under the lock, so that two workers never exit for one reason. */
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-	for (int i = 0; i < rs_shared->worker_slots && !others; i++)
+	action = choose_own_action(is_idle, has_timed_out, now);
+	if (action == RS_POOL_YIELD)
 	{
-		RsSlot *slot = &rs_shared->slot[i];
-
-		others = slot != rs_my_slot && is_of(slot, MyDatabaseId, rs_my_slot->entry.owner) &&
-				 pg_atomic_read_u32(&slot->entry.stop) == 0;
+		rs_shared->next_yield_at = now + YIELD_USEC;
+		rs_my_slot->yielded = my_slot_cookie;
 	}
-	/* Mark this worker as leaving, so that the others do not leave, too. */
-	if (others)
+	else if (action == RS_POOL_STOP)
 		pg_atomic_write_u32(&rs_my_slot->entry.stop, 1);
 	LWLockRelease(rs_shared->lock);
-	return others;
+	return action != RS_POOL_NO_CHANGE;
 }
 
 void

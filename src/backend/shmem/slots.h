@@ -41,34 +41,20 @@ extern void rs_entry_leave(RsEntry *entry, uint64 cookie);
  */
 extern RsSlot *rs_slot_allocate(Oid database, Oid owner, uint64 *cookie);
 
-/*
- * Return true if a spare worker could yield to the waiting role.  An idle worker is spare if its
- * role has another one, or has not used it lately.  A busy worker is spare if its role keeps at
- * least as many workers as the waiting role then has.
- */
-extern bool rs_slots_have_spare(const RsWaiting *waiting, TimestampTz now);
+/* Return true if a spare worker could yield to a request that is not urgent. */
+extern bool rs_slots_have_spare(const rs_slot_request *request, TimestampTz now);
 
 /*
  * Record which role waits for a process, if any, and wake an idle worker so that it yields.
  * has_started says that the launcher has just started a process, so the next worker may yield.
  */
-extern void rs_slots_missing(const RsWaiting *waiting, bool has_started);
+extern void rs_slots_set_request(const rs_slot_request *request, bool has_started);
 
 /*
- * Return true if this worker must exit so that a waiting role gets its slot.
- *
- * An idle worker yields, unless its own role is the waiting one.  A busy worker yields only
- * if it started at least a second ago, and its role has more workers than the waiting role.  If
- * the waiting role has used up its share, only its own workers in other databases yield.  Unless
- * the need is urgent, the worker must also be spare (rs_slots_have_spare).
- *
- * Only one worker yields at a time.  It sets RsShared.room_until, and no other worker yields
- * until then.
+ * Return true if this worker must exit, because it yields or is no longer needed (core/pool.h).
+ * has_timed_out says that it has been idle for ruststream.idle_timeout.
  */
-extern bool rs_slot_yields(bool idle, TimestampTz now);
-
-/* Return true if this idle worker may exit.  The last worker of a role may not. */
-extern bool rs_slot_can_be_spared(void);
+extern bool rs_slot_must_exit(bool is_idle, bool has_timed_out, TimestampTz now);
 
 /* Record that this worker has connected, so that its exit does not count as a failed start. */
 extern void rs_slot_connected(void);
