@@ -4,7 +4,7 @@
 #
 # RUSTSTREAM_CFLAGS contains additional compiler flags, for example -Werror, or
 # -DRUSTSTREAM_FAILPOINTS for a build with the failure points that tests use.
-EXTENSION = ruststream
+EXTENSION = ruststream ruststream_derive
 MODULE_big = ruststream
 PGFILEDESC = "ruststream - makes any table a transactional task queue, and keeps derived data fresh"
 
@@ -13,7 +13,7 @@ top := $(patsubst %/,%,$(dir $(firstword $(MAKEFILE_LIST))))
 # Return the files of the source tree that match some patterns, relative to its top.
 files = $(sort $(patsubst $(top)/%,%,$(wildcard $(addprefix $(top)/,$(1)))))
 
-# Only the control file contains the version.
+# Both extensions have the same version, because they share the library.
 EXTVERSION := $(shell sed -n "s/^default_version *= *'\(.*\)'.*/\1/p" $(top)/ruststream.control)
 
 # An SQL script is the concatenation of the files in src/sql/NAME.list.  Each can use the objects of earlier ones.
@@ -21,12 +21,13 @@ SQL = $(top)/src/sql
 listed = $(SQL)/$(1).list $(addprefix $(SQL)/,$(shell cat $(SQL)/$(1).list))
 
 EXTENSION_SCRIPT = ruststream--$(EXTVERSION).sql
+DERIVE_SCRIPT = ruststream_derive--$(EXTVERSION).sql
 FROM_PLAIN_SCRIPT = ruststream--plain--$(EXTVERSION).sql
 PLAIN_SCRIPT = ruststream.sql
-DATA_built = $(EXTENSION_SCRIPT) $(FROM_PLAIN_SCRIPT)
+DATA_built = $(EXTENSION_SCRIPT) $(DERIVE_SCRIPT) $(FROM_PLAIN_SCRIPT)
 EXTRA_CLEAN = $(PLAIN_SCRIPT) $(OBJS:.o=.d) test/precompiled/postgres.h.gch
 # The scripts that are installed as they are, such as the upgrades ruststream--OLD--NEW.sql.
-DATA = $(call files,src/sql/extension/ruststream--*.sql)
+DATA = $(call files,src/sql/extension/ruststream--*.sql src/sql/view/ruststream_derive--*.sql)
 
 BACKEND_DIRECTORIES = src/backend src/backend/* src/backend/*/* src/backend/*/*/*
 CORE_SOURCES := $(call files,src/core/*.c)
@@ -40,6 +41,11 @@ RUSTSTREAM_WARNINGS = -Wall -Wextra -Wno-unused-parameter -Wno-missing-field-ini
 
 REGRESS = $(patsubst sql/%.sql,%,$(call files,sql/*.sql))
 ISOLATION = $(patsubst test/isolation/specs/%.spec,%,$(call files,test/isolation/specs/*.spec))
+# The files of a suite share a database.  So those that keep ruststream_derive run last, and the others without it.
+of_views = $(basename $(notdir $(shell grep -rls 'CREATE EXTENSION IF NOT EXISTS ruststream_derive' $(top)/$(1))))
+views_last = $(strip $(filter-out $(call of_views,$(1)),$(2)) $(filter $(call of_views,$(1)),$(2)))
+override REGRESS := $(call views_last,sql,$(REGRESS))
+override ISOLATION := $(call views_last,test/isolation/specs,$(ISOLATION))
 ISOLATION_OPTS = --inputdir=$(top)/test/isolation --load-extension=ruststream
 ENCODING = UTF8
 NO_LOCALE = yes
@@ -96,11 +102,12 @@ plain: $(PLAIN_SCRIPT)
 
 $(PLAIN_SCRIPT) print-plain: $(call listed,plain)
 $(EXTENSION_SCRIPT): $(call listed,extension)
+$(DERIVE_SCRIPT): $(call listed,derive)
 # The move from the plain edition keeps the schemas and the tables.
 $(FROM_PLAIN_SCRIPT): $(SQL)/extension/from_plain_begin.sql \
 	$(filter-out %/extension/begin.sql %/shared/schema.sql %/shared/tables.sql,$(call listed,extension)) \
 	$(SQL)/extension/from_plain_end.sql
-concatenate = sed 's/@VERSION@/$(EXTVERSION)/' $(filter %.sql,$^)
+concatenate = sed 's/@VERSION@/$(EXTVERSION)/; s/@EXTENSION@/$(firstword $(subst --, ,$@))/' $(filter %.sql,$^)
 $(PLAIN_SCRIPT) $(DATA_built):
 	$(concatenate) >$@.new
 	mv $@.new $@

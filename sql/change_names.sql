@@ -3,7 +3,7 @@
 \pset format unaligned
 \pset tuples_only on
 SET client_min_messages = warning;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE ROLE regress_rs_landlord;
 CREATE SCHEMA rs_names;
 CREATE SCHEMA rs_function AUTHORIZATION regress_rs_landlord;

@@ -1,7 +1,7 @@
 -- A hostile role must not make on_change run its code as a superuser, or reveal the keys of others.
 \set VERBOSITY terse
 SET client_min_messages = warning;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE ROLE regress_rs_hostile;
 -- The checks must hold even for a role that may call the functions that only C starts.
 GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA ruststream_internal TO regress_rs_hostile;

@@ -1,7 +1,7 @@
 -- What status and why say about a subscription of on_change, and the functions for tasks that refuse it.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_change_status;
 SET search_path = rs_change_status;
 

@@ -1,7 +1,7 @@
 -- derive: its arguments, its refusals, and its runs.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_derive;
 SET search_path = rs_derive;
 \pset format unaligned

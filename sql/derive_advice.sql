@@ -3,7 +3,7 @@
 \pset format unaligned
 \pset tuples_only on
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 DROP ROLE IF EXISTS advice_owner;
 CREATE ROLE advice_owner LOGIN;
 CREATE SCHEMA rs_advice AUTHORIZATION advice_owner;

@@ -1,7 +1,7 @@
 -- A key that is a bucket of time reads a range of an ordinary index, and loses no row.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 SELECT current_user AS superuser \gset
 CREATE ROLE regress_rs_cashier;
 CREATE ROLE regress_rs_bucketer LOGIN NOINHERIT IN ROLE regress_rs_cashier;

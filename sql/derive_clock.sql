@@ -4,7 +4,7 @@
 \pset format unaligned
 \pset tuples_only on
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 DROP ROLE IF EXISTS clock_owner;
 CREATE ROLE clock_owner LOGIN;
 CREATE SCHEMA rs_clock AUTHORIZATION clock_owner;

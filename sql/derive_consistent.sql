@@ -3,7 +3,7 @@
 \pset tuples_only on
 \pset format unaligned
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_consistent CREATE TABLE posting (book int PRIMARY KEY, debit int, credit int);
 SET search_path = rs_consistent;
 CREATE MATERIALIZED VIEW debits AS SELECT book, debit FROM posting;

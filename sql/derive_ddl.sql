@@ -1,7 +1,7 @@
 -- A derived table during migrations.  After each, it is equal to its view, or its state says why not.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_derive_ddl;
 SET search_path = rs_derive_ddl;
 \pset format unaligned

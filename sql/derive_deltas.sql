@@ -3,7 +3,7 @@
 \pset format unaligned
 \pset tuples_only on
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 DROP ROLE IF EXISTS deltas_owner;
 CREATE ROLE deltas_owner LOGIN;
 CREATE SCHEMA rs_deltas AUTHORIZATION deltas_owner;

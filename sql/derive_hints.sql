@@ -3,7 +3,7 @@
 \pset format unaligned
 \pset tuples_only on
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE ROLE regress_rs_hinted LOGIN;
 CREATE SCHEMA rs_hints AUTHORIZATION regress_rs_hinted;
 SELECT current_user AS me \gset

@@ -1,7 +1,7 @@
 -- Keys with NULL, and the key without columns.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 SELECT current_user AS superuser \gset
 CREATE ROLE regress_rs_nuller LOGIN;
 CREATE SCHEMA rs_nulls AUTHORIZATION regress_rs_nuller;

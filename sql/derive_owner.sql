@@ -3,7 +3,7 @@
 \pset tuples_only on
 \pset format unaligned
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE ROLE regress_rs_tenant LOGIN;
 CREATE ROLE regress_rs_member LOGIN IN ROLE regress_rs_tenant;
 CREATE SCHEMA rs_owner AUTHORIZATION regress_rs_tenant;

@@ -3,7 +3,7 @@
 \pset tuples_only on
 \pset format unaligned
 SET client_min_messages = warning;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE ROLE regress_rs_tenant;
 CREATE SCHEMA rs_keys AUTHORIZATION regress_rs_tenant;
 SET search_path = rs_keys;

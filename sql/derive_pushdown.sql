@@ -3,7 +3,7 @@
 \pset format unaligned
 \pset tuples_only on
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE ROLE regress_rs_pusher LOGIN;
 CREATE SCHEMA rs_pushdown AUTHORIZATION regress_rs_pusher;
 SELECT current_user AS me \gset

@@ -1,7 +1,7 @@
 -- A derived table as a queue: resets, and the settings that would make it wrong.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_slow;
 SET search_path = rs_slow;
 

@@ -1,7 +1,7 @@
 -- The runs of derive: waiting keys, refreshes, and consistent.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_derive_runs;
 SET search_path = rs_derive_runs;
 \pset format unaligned

@@ -3,7 +3,7 @@
 \pset tuples_only on
 \pset format unaligned
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_settings CREATE TABLE shop (id int PRIMARY KEY, region text);
 SET search_path = rs_settings;
 SET app.region = 'west';

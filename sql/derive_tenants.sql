@@ -3,7 +3,7 @@
 \pset tuples_only on
 \pset format unaligned
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_north CREATE TABLE person (team int);
 CREATE SCHEMA rs_south CREATE TABLE person (team int);
 \set query 'SELECT team, count(*) FROM person GROUP BY team'

@@ -1,7 +1,7 @@
 -- What derive traces: parts of a key, all keys, tracing again, and other roles.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 SELECT current_user AS superuser \gset
 CREATE ROLE regress_rs_deriver LOGIN;
 CREATE ROLE regress_rs_onlooker LOGIN;

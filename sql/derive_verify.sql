@@ -1,7 +1,7 @@
 -- verify: what it reports, what it skips, and when it refuses.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_verify;
 SET search_path = rs_verify;
 SET TimeZone = 'Asia/Tokyo';

@@ -9,12 +9,13 @@ RESET client_min_messages;
 --
 -- Objects
 --
+CREATE EXTENSION ruststream_derive;
 -- All objects are in our two schemas, which contain nothing else.
 SELECT classid::regclass AS kind, count(*) > 0 AS some,
     count(*) FILTER (WHERE identity !~ '^ruststream([._]|$)') AS elsewhere
 FROM pg_depend, pg_identify_object(classid, objid, 0)
 WHERE refclassid = 'pg_extension'::regclass AND deptype = 'e'
-    AND refobjid = (SELECT oid FROM pg_extension WHERE extname = 'ruststream')
+    AND refobjid IN (SELECT oid FROM pg_extension WHERE extname ~ '^ruststream')
 GROUP BY 1 ORDER BY classid::regclass::text;
 
 -- Relations that every role may use.  test/t/documentation/interface.pl checks the functions.
@@ -39,8 +40,9 @@ SELECT relname FROM pg_class
 WHERE relnamespace = 'ruststream'::regnamespace AND relkind IN ('r', 'v')
     AND obj_description(oid, 'pg_class') IS NULL;
 
--- A dump contains the table that carries our rows, and the sequence of their ids.
-SELECT unnest(extconfig)::regclass FROM pg_extension WHERE extname = 'ruststream' ORDER BY 1;
+-- A dump contains the tables that carry our rows, and the sequence of their ids.
+SELECT unnest(extconfig)::regclass FROM pg_extension WHERE extname ~ '^ruststream' ORDER BY 1;
+DROP EXTENSION ruststream_derive;
 
 --
 -- The search path of the caller does not matter

@@ -1,6 +1,6 @@
 -- Objects that take the name of a checked object, or that a caller puts in front of it, are never used.
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE ROLE regress_ruststream_app LOGIN;
 CREATE SCHEMA rs_tools;
 GRANT ALL ON SCHEMA rs_tools TO PUBLIC;

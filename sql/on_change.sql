@@ -2,7 +2,7 @@
 -- the privacy of the log.  runs.sql tests failures, and test/t/derive/on_change.pl tests workers.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 DROP ROLE IF EXISTS change_owner, change_writer;
 CREATE ROLE change_owner LOGIN;
 CREATE ROLE change_writer LOGIN;

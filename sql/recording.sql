@@ -1,7 +1,7 @@
 -- What the triggers of on_change record: in subtransactions, of which types, and before rows vanish.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_recording;
 SET search_path = rs_recording;
 

@@ -1,7 +1,7 @@
 -- The runs of on_change: their size, their order, failing keys, and a function's own changes.
 \set VERBOSITY terse
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_runs;
 SET search_path = rs_runs;
 

@@ -345,6 +345,7 @@ SELECT ruststream.detach_queue('constrained');
 --
 -- ALTER DEFAULT PRIVILEGES does not matter
 --
+CREATE EXTENSION ruststream_derive;
 CREATE VIEW granted AS
 SELECT o.object, coalesce(r.rolname, 'PUBLIC') AS grantee, g.privilege_type, g.is_grantable
 FROM (
@@ -376,7 +377,7 @@ ALTER DEFAULT PRIVILEGES GRANT ALL ON FUNCTIONS TO sec_owner;
 ALTER DEFAULT PRIVILEGES REVOKE ALL ON FUNCTIONS FROM PUBLIC;
 ALTER DEFAULT PRIVILEGES GRANT ALL ON TYPES TO sec_owner;
 ALTER DEFAULT PRIVILEGES REVOKE ALL ON TYPES FROM PUBLIC;
-CREATE EXTENSION ruststream;
+CREATE EXTENSION ruststream_derive CASCADE;
 RESET client_min_messages;
 SELECT 'more' AS what, * FROM (TABLE granted EXCEPT TABLE granted_before) AS m
 UNION ALL
@@ -402,3 +403,4 @@ INSERT INTO rs_deputy.jobs (payload) VALUES ('1'), ('2');
 SET LOCAL ROLE regress_rs_deputy;
 SELECT ruststream.settle('deputy', id) FROM ruststream.claim('deputy', 2);
 ROLLBACK;
+DROP EXTENSION ruststream_derive;

@@ -4,7 +4,7 @@
 \pset format unaligned
 \pset tuples_only on
 SET client_min_messages = error;
-CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 DROP ROLE IF EXISTS sources_owner;
 CREATE ROLE sources_owner LOGIN;
 CREATE SCHEMA rs_sources AUTHORIZATION sources_owner;

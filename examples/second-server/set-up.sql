@@ -6,7 +6,7 @@ CREATE PUBLICATION sources FOR TABLE store, sale;
 
 \connect :second
 \ir tables.sql
-CREATE EXTENSION ruststream;
+CREATE EXTENSION ruststream_derive CASCADE;
 CREATE VIEW store_sum AS
     SELECT store.id, store.name, sum(sale.amount) AS amount
     FROM store LEFT JOIN sale ON sale.store = store.id GROUP BY store.id;

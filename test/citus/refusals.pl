@@ -7,6 +7,7 @@ use RuststreamTest;
 use Test::More;
 
 my ($coordinator, @nodes) = new_cluster();
+$coordinator->safe_psql('postgres', 'CREATE EXTENSION ruststream_derive');
 my $edition;
 
 sub run { return sql($coordinator, @_); }

@@ -25,7 +25,7 @@ $server->sql('postgres', 'CREATE ROLE app LOGIN', 'CREATE SCHEMA app AUTHORIZATI
 	'ALTER ROLE app SET client_min_messages = warning');
 if (has_extension())
 {
-	$server->sql('postgres', 'CREATE EXTENSION ruststream');
+	$server->sql('postgres', 'CREATE EXTENSION ruststream_derive CASCADE');
 }
 else
 {

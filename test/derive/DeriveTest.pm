@@ -15,7 +15,7 @@ our $expects_division_by_zero;
 # Start a server without workers, and return it.
 sub start_server
 {
-	my $node = new_node($_[0], conf => "log_statement = none\njit = off\nautovacuum_naptime = 5s\nruststream.workers = off");
+	my $node = new_node($_[0], views => 1, conf => "log_statement = none\njit = off\nautovacuum_naptime = 5s\nruststream.workers = off");
 
 	$node->safe_psql('postgres', <<'SQL');
 CREATE ROLE app LOGIN;

@@ -28,7 +28,7 @@ def edition(request):
         admin.execute(f"CREATE DATABASE {name} OWNER app")
     if request.param == "extension":
         with psycopg.connect(dbname=name) as admin:
-            admin.execute("CREATE EXTENSION ruststream")
+            admin.execute("CREATE EXTENSION ruststream_derive CASCADE")
     ruststream.apply(f"dbname={name} user=app")
     return request.param
 

@@ -160,7 +160,7 @@ def test_a_reason_that_the_database_lacks_keeps_its_outcome(db, edition):
         )
     if edition == "extension":
         with psycopg.connect(dbname=name) as admin:
-            admin.execute("CREATE EXTENSION ruststream")
+            admin.execute("CREATE EXTENSION ruststream_derive CASCADE")
     url = f"dbname={name} user=app"
     ruststream.apply(url)
     for encoding, first in ("latin1", "\xe9"), ("utf8", r"\xe9"):

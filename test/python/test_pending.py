@@ -176,7 +176,7 @@ def test_sql_ascii(db, edition):
         )
     if edition == "extension":
         with psycopg.connect(dbname="ascii_extension") as admin:
-            admin.execute("CREATE EXTENSION ruststream")
+            admin.execute("CREATE EXTENSION ruststream_derive CASCADE")
     url = f"dbname=ascii_{edition} user=app client_encoding="
     with pytest.raises(ValueError, match="client_encoding=utf8"):
         ruststream.apply(url + "sql_ascii")

@@ -214,6 +214,7 @@ ruststream.crash_restart_delay = 0
 		self.sql('CREATE EXTENSION ruststream', role='postgres')
 
 	def follow_tables(self):
+		self.sql('CREATE EXTENSION ruststream_derive', role='postgres')
 		self.sql("SELECT ruststream.on_change('article', 'count_articles', key => '{category_id}')")
 		for target, key, arguments in self.derived.values():
 			view = 'NULL' if target in self.in_place else f"'{target}_view'"

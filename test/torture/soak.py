@@ -93,7 +93,7 @@ class Database:
 		self.is_derived = False
 		self.operator = threading.Lock()  # even without us, pg_dump fails if a table is dropped under it
 		ask('postgres', None, f'CREATE DATABASE {name} OWNER migration')
-		ask(name, None, 'CREATE EXTENSION ruststream')
+		ask(name, None, 'CREATE EXTENSION ruststream_derive CASCADE')
 		ask(name, 'migration', Path(__file__).with_suffix('.sql').read_text())
 		for _ in range(PERIODS):
 			self.rotate()

@@ -433,7 +433,7 @@ changes_function_owner(Node *command)
 /*
  * Store the new owners of handlers.
  *
- * The event trigger ruststream_follow_handlers does the same, even if this library is not
+ * The event trigger ruststream_follow_ddl does the same, even if this library is not
  * preloaded. But it does not see subscriptions that were committed after the transaction's
  * snapshot.
  */

@@ -6,16 +6,12 @@ GRANT USAGE ON SCHEMA ruststream, ruststream_internal TO PUBLIC;
 GRANT USAGE ON TYPE ruststream.form TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA ruststream TO PUBLIC;
 GRANT SELECT ON ruststream.status, ruststream.stat_subscription, ruststream.stat_queue,
-	ruststream.stat_function, ruststream.stat_view, ruststream.stat_worker, ruststream.running_delivery,
-	ruststream.failure, ruststream.subscriptions, ruststream.schedules, ruststream.sources,
-	ruststream_internal.visible_subscription, ruststream_internal.definition, ruststream_internal.orphan,
-	ruststream_internal.retry_state, ruststream_internal.full_status, ruststream_internal.visible_target,
-	ruststream_internal.target_name TO PUBLIC;
+	ruststream.stat_function, ruststream.stat_worker, ruststream.running_delivery,
+	ruststream.failure, ruststream.subscriptions, ruststream.schedules,
+	ruststream_internal.visible_subscription, ruststream_internal.definition, ruststream_internal.full_status TO PUBLIC;
 -- pg_dump reads these.  They contain no secret that would let a role act as another role.
 GRANT SELECT ON ruststream_internal.queue, ruststream_internal.subscription, ruststream_internal.subscription_id,
-	ruststream.schedule, ruststream_internal.source, ruststream_internal.derived, ruststream_internal.change,
-	ruststream_internal.waiting, ruststream_internal.progress, ruststream_internal.loss, ruststream_internal.pending,
-	ruststream_internal.dumped TO pg_database_owner;
+	ruststream.schedule, ruststream_internal.dumped TO pg_database_owner;
 
 DO $$
 BEGIN
@@ -35,25 +31,21 @@ DECLARE
 BEGIN
 	FOREACH name IN ARRAY
 		-- The views, why and the command line read these.  They return only what their caller may see.
-		'{advice, call, citus_kind, counters, depth, is_here, left, no_workers, percentiles, policy_remedy, tasks,
-			state_for_reader, view_metrics, workers}'::text[]
+		'{call, citus_kind, counters, depth, is_here, left, no_workers, percentiles, policy_remedy, tasks,
+			has_views, target_names, view_rows, workers}'::text[]
 
 		-- The statements of claims, settlements and redrive run as the owner of the subscription.
 		|| '{change_headers, header, is_waiting}'
 
-		-- The checks of a queue's columns run as the caller.  These read only the system catalogs.
-		|| '{lacks_default, order_columns}'
+		-- The checks of a table and its columns run as the caller.  These read only the system catalogs.
+		|| '{lacks_default, order_columns, refuse_citus, tree}'
 
 		-- The views and some functions ask the nodes of Citus, which answer with the privileges of the same role.
 		|| '{adds_up_nodes, answer, ask, call_on_nodes, counters_of_nodes, digests, has_shards, is_asked, nodes_of,
 			rows_of_nodes, status_of_nodes, urgency}'
 
-		-- These parts of on_change, derive, unsubscribe, wait_for and their views run as the caller.  A role also needs
-		-- record_change to create a trigger or a partition.
-		|| '{add_source, check_access, check_table, failure_id, flush_changes, follower, function_of,
-			has_tables, may_follow, missing_index, on_change, record_change, redefine, refuse_citus, refuse_derived,
-			refuse_orphans, refuse_wait, remove_source, setting_names, subscribe_to_changes, tree, unsubscribe,
-			resolve_name, target_names, unambiguous_name, unsubscribe_from, upstream, watched}'
+		-- ruststream.unsubscribe runs as the caller.
+		|| '{unsubscribe}'
 	LOOP
 		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);
 	END LOOP;

@@ -23,6 +23,11 @@ BEGIN
 	DROP FUNCTION ruststream_internal.guard() CASCADE;
 	DROP TRIGGER settle ON ruststream.schedule;
 
+	-- Drop the placeholders for the objects of ruststream_derive.
+	DROP VIEW ruststream.sources, ruststream.stat_view, ruststream_internal.visible_target;
+	DROP FUNCTION ruststream.derive, ruststream.explain, ruststream.on_change, ruststream.refresh,
+		ruststream.run_pending, ruststream.verify;
+
 	-- Drop the internal routines, except those that our views call.
 	EXECUTE (
 		SELECT 'DROP ROUTINE ' || string_agg(p.oid::regprocedure::text, ', ')

@@ -189,31 +189,6 @@ BEGIN
 	END LOOP;
 END $$;
 
-/*
- * Follow the commands that can rename a table, a handler or the type of its argument.  For roles, see
- * process/database.c.  A DROP can change the name too, because the successor of a renamed handler has the name from
- * subscribe.
- */
-CREATE FUNCTION ruststream_internal.follow_names()
-RETURNS event_trigger
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL
-		AND to_regclass('ruststream_internal.sent_definition') IS NOT NULL
-	THEN
-		PERFORM ruststream_internal.send_names();
-	END IF;
-END $$;
-
-CREATE EVENT TRIGGER ruststream_follow_names ON ddl_command_end
-	WHEN TAG IN ('ALTER TABLE', 'ALTER SCHEMA', 'ALTER TYPE', 'ALTER DOMAIN',
-		'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE',
-		'DROP FUNCTION', 'DROP PROCEDURE', 'DROP ROUTINE', 'DROP SCHEMA', 'DROP OWNED')
-	EXECUTE FUNCTION ruststream_internal.follow_names();
-ALTER EVENT TRIGGER ruststream_follow_names ENABLE ALWAYS;
-
 /* ---------------------------------------------------------------- the nodes */
 
 /*

@@ -26,7 +26,7 @@ BEGIN
 			JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid) AND d.deptype = 'e'
 			JOIN pg_class AS c ON (c.tableoid, c.oid) = (d.classid, d.objid)
 			JOIN pg_attribute AS a ON a.attrelid = c.oid, aclexplode(c.relacl || a.attacl) AS g
-		WHERE e.extname = 'ruststream' AND c.relkind = 'r' AND g.grantee <> c.relowner
+		WHERE e.extname IN ('ruststream', 'ruststream_derive') AND c.relkind = 'r' AND g.grantee <> c.relowner
 			AND g.privilege_type IN ('INSERT', 'UPDATE', 'DELETE', 'TRUNCATE', 'REFERENCES', 'TRIGGER')
 		GROUP BY g.grantee ORDER BY g.grantee
 	LOOP
@@ -35,39 +35,6 @@ BEGIN
 		RAISE WARNING 'privileges to write % were not granted to %', unsafe.tables, unsafe.role
 			USING ERRCODE = '01007',
 				DETAIL = 'Such privileges would let a role run code as other roles. No call of ruststream needs them.';
-	END LOOP;
-END $$;
-
--- ALTER DEFAULT PRIVILEGES may have granted some while the objects were created.  So revoke all but the owner's.
-DO $$
-DECLARE
-	schemas pg_catalog.oid[] := ARRAY['ruststream', 'ruststream_internal']::regnamespace[];
-	command pg_catalog.text;
-BEGIN
-	FOR command IN
-		SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', o.object,
-			CASE WHEN g.grantee = 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(g.grantee)) END)
-		FROM (
-			SELECT 'SCHEMA ' || nspname, nspowner, nspacl
-			FROM pg_namespace WHERE oid = ANY (schemas)
-			UNION ALL
-			SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || oid::regclass,
-				relowner, relacl || attacl
-			FROM pg_class JOIN pg_attribute ON attrelid = oid WHERE relnamespace = ANY (schemas)
-			UNION ALL
-			SELECT 'ROUTINE ' || oid::regprocedure, proowner,
-				coalesce(proacl, acldefault('f', proowner))
-			FROM pg_proc WHERE pronamespace = ANY (schemas)
-			UNION ALL
-			SELECT 'TYPE ' || oid::regtype, typowner,
-				CASE typnamespace WHEN schemas[2] THEN coalesce(typacl, acldefault('T', typowner)) ELSE typacl END
-			FROM pg_type WHERE typnamespace = ANY (schemas) AND typelem = 0
-				-- Skip the row types of relations.  They get no default privileges, and pg_dump warns if they have any.
-				AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = typrelid AND c.relkind <> 'c')
-		) AS o (object, owner, acl), aclexplode(o.acl) AS g
-		WHERE g.grantee <> o.owner
-	LOOP
-		EXECUTE command;
 	END LOOP;
 END $$;
 

@@ -94,17 +94,6 @@ RETURNS text
 LANGUAGE c STABLE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_no_workers';
 
--- Return the view target_name.  A function keeps its plan, and costs nothing unless a subscription has a target.
-CREATE OR REPLACE FUNCTION ruststream_internal.target_names()
-RETURNS TABLE (subscription_id integer, relation regclass, in_path text, elsewhere text)
-LANGUAGE plpgsql STABLE ROWS 1
-SET search_path = pg_catalog, pg_temp
-SET jit = off
-AS $$
-BEGIN
-	RETURN QUERY TABLE ruststream_internal.target_name;
-END $$;
-
 /*
  * Members of a subscription's owner and of pg_monitor see the subscription.  Only
  * members of its owner see the texts of errors and the ids of rows.

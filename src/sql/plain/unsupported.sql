@@ -123,7 +123,6 @@ BEGIN
 		'Compare the tables with a query, or install the extension on a server that can load it.');
 END $$;
 
--- The move to the extension replaces these views in place, so their columns need the same types and collations.
 CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
 SELECT NULL::text AS subscription, NULL::regclass AS source, NULL::name[] AS columns, NULL::name[] AS key,
 	NULL::text AS key_query, NULL::text COLLATE "C" AS missing_index, NULL::text AS note, NULL::regclass AS target,
@@ -137,22 +136,23 @@ SELECT NULL::regclass AS target, NULL::text AS state, NULL::interval AS lag, NUL
 	NULL::interval AS time_left, NULL::timestamptz AS last_periodic_refresh_at
 WHERE false;
 
-CREATE OR REPLACE VIEW ruststream_internal.retry_state AS
-SELECT NULL::integer AS subscription_id, NULL::boolean AS is_stopped, NULL::integer AS failures, NULL::integer AS waits,
-	NULL::text AS failure, NULL::boolean AS is_in_backoff, NULL::timestamptz AS last_periodic_refresh_at,
-	NULL::timestamptz AS cooldown_until
-WHERE false;
-
 CREATE OR REPLACE VIEW ruststream_internal.visible_target AS
 SELECT NULL::text AS subscription, NULL::regclass AS target, NULL::regclass AS view, NULL::name[] AS key,
 	NULL::interval AS target_lag, NULL::interval AS refresh_interval
 WHERE false;
 
-CREATE OR REPLACE VIEW ruststream_internal.orphan AS
+-- The move to the extension replaces these views by those of extension/bridge.sql, so they need the same columns.
+CREATE OR REPLACE VIEW ruststream_internal.view_retry_state AS
+SELECT NULL::integer AS subscription_id, NULL::boolean AS is_stopped, NULL::integer AS failures, NULL::integer AS waits,
+	NULL::text AS failure, NULL::boolean AS is_in_backoff, NULL::timestamptz AS last_periodic_refresh_at,
+	NULL::timestamptz AS cooldown_until
+WHERE false;
+
+CREATE OR REPLACE VIEW ruststream_internal.view_orphan AS
 SELECT NULL::text AS subscription, NULL::integer AS subscription_id, NULL::regclass AS relation, NULL::oid AS owner
 WHERE false;
 
-CREATE OR REPLACE VIEW ruststream_internal.change_definition AS
+CREATE OR REPLACE VIEW ruststream_internal.view_definition AS
 SELECT NULL::integer AS subscription_id, NULL::text AS set_settings, NULL::text AS calls,
 	NULL::text AS reset_settings, NULL::boolean AS lacks_view, NULL::integer[] AS upstream
 WHERE false;

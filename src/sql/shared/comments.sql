@@ -25,13 +25,6 @@ COMMENT ON FUNCTION ruststream.subscribe IS 'register a function as the handler 
 COMMENT ON FUNCTION ruststream.alter_subscription
 	IS 'change settings of a subscription; NULL keeps a setting, '
 		'and reset lists the settings that return to their defaults';
-COMMENT ON FUNCTION ruststream.on_change
-	IS 'after each change of a table, call a function with the keys that the change affects';
-COMMENT ON FUNCTION ruststream.derive IS 'keep a materialized view fresh, or a table equal to a view';
-COMMENT ON FUNCTION ruststream.explain
-	IS 'return what derive would do for each source of a view, and the estimated cost; changes nothing';
-COMMENT ON FUNCTION ruststream.verify
-	IS 'return the keys whose rows differ between a target of derive and its query; with repair, refresh them';
 COMMENT ON FUNCTION ruststream.unsubscribe
 	IS 'delete a subscription and its failure history, or stop following one of its sources';
 COMMENT ON FUNCTION ruststream.pause IS 'stop the deliveries of a subscription until it is resumed';
@@ -51,9 +44,6 @@ COMMENT ON FUNCTION ruststream.publish(text, jsonb, text, integer, interval, jso
 COMMENT ON PROCEDURE ruststream.drain IS 'deliver in this session until no row is due';
 COMMENT ON PROCEDURE ruststream.work IS
 	'deliver for one or all subscriptions of this role until the duration has passed';
-COMMENT ON FUNCTION ruststream.refresh IS 'have a subscription of on_change handle all keys again, or those of a query';
-COMMENT ON FUNCTION ruststream.run_pending
-	IS 'handle the waiting changes in the caller''s transaction, for tests; returns the number of keys';
 COMMENT ON PROCEDURE ruststream.wait_for
 	IS 'wait until a subscription of on_change has handled all changes that were committed before the call';
 COMMENT ON FUNCTION ruststream.claim IS 'claim rows for a worker in any language';
@@ -67,4 +57,3 @@ COMMENT ON FUNCTION ruststream.reset_stats IS 'reset the counters of one subscri
 COMMENT ON FUNCTION ruststream.redrive IS 'move dead letters back to their queues; returns their number';
 COMMENT ON FUNCTION ruststream.purge
 	IS 'delete rows that were processed longer ago than the given interval; returns their number';
-COMMENT ON VIEW ruststream.stat_view IS 'one row per target of derive: its state, its lag, and the cost of its runs';

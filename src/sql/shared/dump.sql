@@ -10,7 +10,7 @@
  */
 CREATE OR REPLACE VIEW ruststream_internal.definition WITH (security_barrier) AS
 WITH handler AS MATERIALIZED (SELECT * FROM ruststream_internal.own_handler),
-follower AS MATERIALIZED (SELECT * FROM ruststream_internal.change_definition)
+follower AS MATERIALIZED (SELECT * FROM ruststream_internal.view_definition)
 SELECT 0 AS subscription_id, 'SELECT ' || ruststream_internal.call('attach_queue', json_build_object(
 	'queue', q.relation, 'id_column', q.id_column, 'group_column', q.group_column, 'fifo', q.fifo,
 	'priority_column', q.priority_column, 'partition_key_column', q.partition_key_column,

@@ -1,5 +1,5 @@
 /*
- * The guard of our tables.  This file must follow all files that create one.
+ * The guard of our tables.  guard_tables.sql attaches it.
  *
  * Our tables decide which code runs as which role.  Privileges cannot protect them, because members of
  * pg_write_all_data may write any table.  view/derive/delta/access.c guards the partial aggregates, which cannot
@@ -21,23 +21,4 @@ BEGIN
 			HINT = 'Use the functions of ruststream.';
 	END IF;
 	RETURN NULL;
-END $$;
-
-DO $$
-DECLARE
-	relation pg_catalog.regclass;
-BEGIN
-	-- In the plain edition, the schema ruststream can also have tables of a role with that name.
-	FOR relation IN SELECT c.oid FROM pg_class AS c
-		WHERE c.relnamespace = 'ruststream_internal'::regnamespace AND c.relkind = 'r'
-			OR c.oid = 'ruststream.schedule'::regclass
-	LOOP
-		-- An AFTER trigger would be too late, because the statement can call our functions, which see its rows.
-		EXECUTE format('CREATE OR REPLACE TRIGGER guard BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON %s '
-			'FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.guard()', relation);
-		-- Logical replication fires only row triggers.  It runs no user's code between a write and its AFTER triggers.
-		EXECUTE format('CREATE OR REPLACE TRIGGER guard_replica AFTER INSERT OR UPDATE OR DELETE ON %s '
-			'FOR EACH ROW EXECUTE FUNCTION ruststream_internal.guard()', relation);
-		EXECUTE format('ALTER TABLE %s ENABLE ALWAYS TRIGGER guard, ENABLE REPLICA TRIGGER guard_replica', relation);
-	END LOOP;
 END $$;

@@ -10,7 +10,7 @@
  *
  * The tables have no foreign keys, because pg_restore loads them in any order.  So readers must expect a row whose
  * parent is missing.  A function that adds a row locks its parent until the commit.  A function that deletes a queue
- * deletes the subscriptions afterwards, and the trigger delete_parts deletes the rows of a subscription.
+ * deletes the subscriptions afterwards, and triggers delete the other rows of a subscription.
  *
  * src/backend/catalog/catalog.h numbers the columns of the first two tables, so
  * keep their order.

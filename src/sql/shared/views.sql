@@ -1,6 +1,6 @@
 /*
  * The views.  Each edition defines the view visible_subscription, and the functions that they call, in its status.sql.
- * The plain edition has no change log, so its views retry_state and orphan are empty.
+ * view_retry_state and view_orphan are empty without ruststream_derive (extension/bridge.sql).
  *
  * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN
  * ANALYZE counts the matches, so the reader could guess hidden values character by character.  OFFSET 0 prevents that.
@@ -41,7 +41,7 @@ WITH failing_function AS MATERIALIZED (
 retry_state AS MATERIALIZED (
 	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_in_backoff, o.last_periodic_refresh_at,
 		o.cooldown_until
-	FROM ruststream_internal.retry_state AS o)
+	FROM ruststream_internal.view_retry_state AS o)
 SELECT s.name AS subscription, s.kind, s.queue, s.owner,
 	u.answer[1] AS state,
 	nullif(concat_ws('; ', coalesce((
@@ -183,7 +183,7 @@ SELECT concat(o.subscription, CASE
 		'In the original database, ruststream.definitions() returns the calls.',
 		string_agg(DISTINCT o.relation::text, ', ')),
 	0, 0, NULL, NULL, 0, NULL, NULL, NULL, NULL, 0, 0, NULL, NULL, NULL, NULL, NULL
-FROM ruststream_internal.orphan AS o
+FROM ruststream_internal.view_orphan AS o
 GROUP BY 1;
 
 -- The columns that say whether all is well.  They fit in 120 characters if the explanation has at most 30.
@@ -369,5 +369,3 @@ COMMENT ON VIEW ruststream.running_delivery IS 'rows whose handlers are running'
 COMMENT ON VIEW ruststream.failure IS 'the newest failures of each subscription';
 COMMENT ON VIEW ruststream.subscriptions IS 'one row per subscription: its settings';
 COMMENT ON VIEW ruststream.schedules IS 'one row per schedule: its next time, and how the last run ended';
-COMMENT ON VIEW ruststream.sources
-	IS 'one row per table that a subscription follows, and one for the clock: how keys are found, and the cost';

@@ -109,16 +109,3 @@ CREATE OR REPLACE FUNCTION ruststream.run_pending(subscription text DEFAULT NULL
 RETURNS bigint
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_run_pending';
-
-/*
- * wait_for: return when all changes that were committed before the call have been handled.
- *
- *	subscription	a subscription of on_change or derive, including the derived tables that it reads; NULL: all those
- *					of whose owner the caller is a member, including the changes that their runs cause
- *
- * Errors: 25001 inside a transaction block, 42704 no such subscription, 42809 it does not follow tables, 55000 it is
- * paused or broken, only its triggers exist, or the timeout has passed.
- */
-CREATE OR REPLACE PROCEDURE ruststream.wait_for(subscription text DEFAULT NULL, timeout interval DEFAULT '10 s')
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'rs_sql_wait_for';

@@ -42,4 +42,5 @@ FROM ruststream_internal.subscription AS s JOIN handler AS h ON h.subscription_i
 	CROSS JOIN LATERAL (
 		SELECT s.settings || CASE WHEN s.name = n.name OR quote_ident(s.name) = split_part(n.name, '.', 2) THEN '{}'
 			ELSE jsonb_build_object('ruststream_session.former_name', s.name) END) AS x (settings)
-WHERE s.kind IN ('change', 'view');
+WHERE s.kind IN ('change', 'view')
+OFFSET 0; -- see shared/views.sql

@@ -142,19 +142,14 @@ INSERT INTO ruststream_internal.change (subscription_id, kind)
 SELECT $1, 'refresh' FROM gone AS g WHERE g.refresh_origin_xid IS NOT NULL;
 $$;
 
--- Delete the rows of a subscription in schedule, derived and source.
+-- Delete the rows of a subscription in derived and source.
 CREATE OR REPLACE FUNCTION ruststream_internal.delete_parts()
 RETURNS trigger
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	-- Each definition updates the subscription.  So a snapshot that shows its newest version also shows these rows.
-	PERFORM FROM ruststream_internal.subscription AS s WHERE s.id = old.id FOR UPDATE;
-	IF NOT FOUND THEN
-		RAISE serialization_failure USING MESSAGE = 'could not serialize access due to concurrent update';
-	END IF;
-	DELETE FROM ruststream.schedule AS r WHERE r.name = old.name;
+	PERFORM ruststream_internal.lock_for_delete(old.id);
 	-- A worker that follows a changed view locks this row while it adds sources, so wait for it first.
 	DELETE FROM ruststream_internal.derived AS d WHERE d.subscription_id = old.id;
 	DELETE FROM ruststream_internal.source AS s WHERE s.subscription_id = old.id;
@@ -162,7 +157,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE TRIGGER delete_parts BEFORE DELETE ON ruststream_internal.subscription FOR EACH ROW
-	WHEN (old.kind <> 'queue')
+	WHEN (old.kind IN ('change', 'view'))
 	EXECUTE FUNCTION ruststream_internal.delete_parts();
 ALTER TABLE ruststream_internal.subscription ENABLE ALWAYS TRIGGER delete_parts;
 

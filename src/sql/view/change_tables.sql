@@ -4,38 +4,6 @@
  * The C code numbers their columns, so keep their order.
  */
 
-/*
- * Move our sequences past the ids that are in use.  Logical replication copies no sequence, and a data-only restore can
- * set one back.  Unlike setval, nextval cannot undo the call of a concurrent session.
- */
-CREATE OR REPLACE FUNCTION ruststream_internal.advance_sequences()
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	ids pg_catalog.regclass := 'ruststream_internal.subscription_id';
-	failures pg_catalog.regclass := pg_get_serial_sequence('ruststream_internal.failure_history', 'id');
-BEGIN
-	PERFORM nextval(ids) FROM generate_series(coalesce(pg_sequence_last_value(ids), 0) + 1, greatest(
-		(SELECT max(u.id) FROM ruststream_internal.subscription AS u),
-		(SELECT max(s.id) FROM ruststream_internal.source AS s),
-		(SELECT max(p.id) FROM ruststream_internal.pending AS p)));
-	PERFORM nextval(failures) FROM generate_series(coalesce(pg_sequence_last_value(failures), 0) + 1,
-		(SELECT max(f.id) FROM ruststream_internal.failure_history AS f));
-END $$;
-
--- Return an unused id for a subscription, a source or a pending row.
-CREATE OR REPLACE FUNCTION ruststream_internal.next_id()
-RETURNS integer
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	PERFORM ruststream_internal.advance_sequences();
-	RETURN nextval('ruststream_internal.subscription_id');
-END $$;
-
 -- A table that a subscription follows.
 CREATE TABLE ruststream_internal.source (
 	-- A definition that records other columns gets a new id.
@@ -193,6 +161,14 @@ CREATE TABLE ruststream_internal.loss (
 	reason text NOT NULL
 );
 ALTER TABLE ruststream_internal.loss REPLICA IDENTITY FULL;
+
+-- Sessions cache the rows of these tables.
+CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.source
+	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
+ALTER TABLE ruststream_internal.source ENABLE ALWAYS TRIGGER changed;
+CREATE TRIGGER changed BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON ruststream_internal.derived
+	FOR EACH STATEMENT EXECUTE FUNCTION ruststream_internal.changed();
+ALTER TABLE ruststream_internal.derived ENABLE ALWAYS TRIGGER changed;
 
 -- Statistics would keep values of the sources long after a run has deleted their rows.  No plan needs them.
 ALTER TABLE ruststream_internal.change ALTER vals SET STATISTICS 0;

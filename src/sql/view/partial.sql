@@ -55,7 +55,7 @@ BEGIN
 	LOOP
 		EXECUTE format('REVOKE ALL ON %s FROM %s', partial, grantee);
 	END LOOP;
-	EXECUTE format('ALTER EXTENSION ruststream ADD MATERIALIZED VIEW %s', partial);
+	EXECUTE format('ALTER EXTENSION ruststream_derive ADD MATERIALIZED VIEW %s', partial);
 END $$;
 
 -- Give a partial aggregate statistics, unless a vacuum is working on it.
@@ -90,7 +90,7 @@ SET lock_timeout = 0 -- restores the caller's value at the end
 AS $$
 BEGIN
 	PERFORM set_config('lock_timeout', patience, true);
-	EXECUTE format('ALTER EXTENSION ruststream DROP MATERIALIZED VIEW %s', partial);
+	EXECUTE format('ALTER EXTENSION ruststream_derive DROP MATERIALIZED VIEW %s', partial);
 	EXECUTE format('DROP MATERIALIZED VIEW %s CASCADE', partial);
 EXCEPTION
 	WHEN OTHERS THEN

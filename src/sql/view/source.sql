@@ -1,5 +1,5 @@
 /*
- * on_change and unsubscribe.  These functions run as their caller.
+ * on_change, and its part of unsubscribe.  These functions run as their caller.
  */
 
 -- Create or alter the subscription for a call of on_change, and return its id.  The search path finds the handler.
@@ -127,20 +127,3 @@ BEGIN
 		PERFORM ruststream_internal.unsubscribe(name);
 	END IF;
 END $$;
-
-/*
- * unsubscribe: delete a subscription, its failure history, and the triggers and waiting changes of on_change.  The rows
- * of a queue remain.  The triggers are dropped at the commit, or later if their table is in use.
- *
- *	source	only stop following this table.  The last source takes the subscription with it
- *
- * Only members of the owner may call it.  Errors: 42704 no such subscription or source, 42809 it does not follow
- * tables, 42501.
- */
-CREATE OR REPLACE FUNCTION ruststream.unsubscribe(name text, source regclass DEFAULT NULL)
-RETURNS void
-LANGUAGE sql
-AS $$
-SELECT ruststream_internal.unsubscribe_from(
-	ruststream_internal.resolve_name(name, pg_catalog.current_schemas(false), CURRENT_USER), source);
-$$;

@@ -1,5 +1,5 @@
 /*
- * The event triggers that notice DDL for sources and views.  catalog.sql has the one for dropped tables.
+ * The event triggers that notice DDL for sources and views.
  */
 
 -- Return the relations that the command of the running event trigger may change.
@@ -178,3 +178,29 @@ END $$;
 CREATE EVENT TRIGGER ruststream_follow_views ON ddl_command_end
 	WHEN TAG IN ('CREATE VIEW', 'ALTER VIEW', 'ALTER MATERIALIZED VIEW')
 	EXECUTE FUNCTION ruststream_internal.follow_views();
+
+-- When a source, a target or its view is dropped, delete our rows for it.
+CREATE OR REPLACE FUNCTION ruststream_internal.forget_followed()
+RETURNS event_trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	dropped pg_catalog.oid[] := ARRAY(SELECT o.objid FROM pg_event_trigger_dropped_objects() AS o
+		WHERE o.object_type IN ('table', 'view', 'materialized view') AND NOT o.is_temporary);
+BEGIN
+	IF dropped = '{}' THEN
+		RETURN;
+	ELSIF EXISTS (SELECT FROM ruststream_internal.source AS s WHERE s.relation = ANY (dropped))
+		OR EXISTS (SELECT FROM ruststream_internal.derived AS d
+			WHERE d.target = ANY (dropped) OR d.view = ANY (dropped) OR d.target IS NULL)
+	THEN
+		PERFORM ruststream_internal.forget_targets();
+		PERFORM ruststream_internal.forget_sources();
+	END IF;
+END $$;
+
+-- Event triggers fire in the order of their names.  ruststream_forget_dropped needs these rows to refuse a command of
+-- Citus, and ruststream_forget_partitions must not see them.
+CREATE EVENT TRIGGER ruststream_forget_followed ON sql_drop EXECUTE FUNCTION ruststream_internal.forget_followed();
+ALTER EVENT TRIGGER ruststream_forget_followed ENABLE ALWAYS;

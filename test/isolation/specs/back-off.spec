@@ -4,6 +4,7 @@
 setup
 {
 	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE tag (id int PRIMARY KEY, uses bigint, note text);
 	INSERT INTO tag VALUES (1), (2);
 	CREATE TABLE tagging (tag int PRIMARY KEY);

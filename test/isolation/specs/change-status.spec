@@ -4,6 +4,7 @@
 setup
 {
 	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE watched (id int PRIMARY KEY);
 	CREATE FUNCTION follow(id int) RETURNS void LANGUAGE sql AS '';
 	SELECT FROM ruststream.on_change('watched', 'follow', workers => 0, backfill => false);

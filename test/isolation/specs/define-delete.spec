@@ -4,6 +4,7 @@
 setup
 {
 	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE jobs (id integer PRIMARY KEY, payload text);
 	CREATE TABLE a (id integer PRIMARY KEY);
 	CREATE TABLE b (id integer PRIMARY KEY);

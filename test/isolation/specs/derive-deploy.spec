@@ -3,6 +3,7 @@
 setup
 {
 	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE item (id int PRIMARY KEY, price int) PARTITION BY RANGE (id);
 	CREATE TABLE item_all PARTITION OF item DEFAULT;
 	CREATE TABLE tag (id int PRIMARY KEY);

@@ -4,6 +4,7 @@
 setup
 {
 	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE item (id int PRIMARY KEY, value text);
 	INSERT INTO item VALUES (1, 'old');
 	CREATE MATERIALIZED VIEW stored AS TABLE item;

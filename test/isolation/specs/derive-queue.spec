@@ -3,6 +3,7 @@
 setup
 {
 	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE doc (id int PRIMARY KEY, body text);
 	INSERT INTO doc VALUES (1, 'old');
 	CREATE VIEW texts AS TABLE doc;

@@ -2,6 +2,8 @@
 
 setup
 {
+	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE SCHEMA north CREATE TABLE item (id int PRIMARY KEY);
 	CREATE SCHEMA south CREATE TABLE item (id int PRIMARY KEY);
 	CREATE MATERIALIZED VIEW north.total AS SELECT count(*) FROM north.item;

@@ -4,6 +4,7 @@
 setup
 {
 	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE film (id int PRIMARY KEY, title text);
 	CREATE TABLE review (film_id int PRIMARY KEY, verdict text);
 	CREATE TABLE document (id int PRIMARY KEY, words text);

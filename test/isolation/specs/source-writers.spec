@@ -6,6 +6,7 @@
 setup
 {
 	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE actor (id int PRIMARY KEY, name text);
 	CREATE TABLE film_actor (film int PRIMARY KEY, actor int);
 	CREATE TABLE document (film int PRIMARY KEY, name text);

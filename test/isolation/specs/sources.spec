@@ -3,6 +3,8 @@
 
 setup
 {
+	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE looked_at (id int PRIMARY KEY, title text, price int);
 	INSERT INTO looked_at VALUES (1), (2);
 	CREATE FUNCTION looker(int) RETURNS void LANGUAGE sql AS '';

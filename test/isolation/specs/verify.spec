@@ -3,6 +3,7 @@
 setup
 {
 	SET client_min_messages = error;
+	CREATE EXTENSION IF NOT EXISTS ruststream_derive;
 	CREATE TABLE item (id int PRIMARY KEY, title text);
 	INSERT INTO item VALUES (1, 'a'), (2, 'b');
 	-- Pause the comparison after it has taken its snapshot, and before it reads the log.

@@ -9,7 +9,7 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $library = build_handlers();
-my $node = new_node('fatal_key', conf => "restart_after_crash = on\nruststream.crash_restart_delay = 10ms\n");
+my $node = new_node('fatal_key', views => 1, conf => "restart_after_crash = on\nruststream.crash_restart_delay = 10ms\n");
 
 for my $how ('FATAL', long_run() ? 'abort' : ())
 {

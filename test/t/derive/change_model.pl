@@ -401,7 +401,7 @@ sub cycle
 sub install
 {
 	$node->safe_psql('postgres', "CREATE DATABASE $database OWNER app");
-	$node->safe_psql($database, 'CREATE EXTENSION ruststream');
+	$node->safe_psql($database, 'CREATE EXTENSION ruststream_derive CASCADE');
 	$node->safe_psql($database, join(";\n", 'CREATE SCHEMA app; GRANT ALL ON SCHEMA app TO colleague',
 		slurp_file("$FindBin::RealBin/change_model.sql"), map { named($_) } $documents, $deployment, derivation()), extra_params => [ -U => 'app' ]);
 	open_sessions();

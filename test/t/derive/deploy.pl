@@ -9,7 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('deploy', conf => "max_prepared_transactions = 2\nclient_min_messages = error\nautovacuum = off");
+my $node = new_node('deploy', views => 1, conf => "max_prepared_transactions = 2\nclient_min_messages = error\nautovacuum = off");
 my ($session, $application) = map { $node->open_session('postgres') } 1, 2;
 my $triggers = q{SELECT count(*) FROM pg_trigger WHERE tgrelid = 'item'::regclass};
 my $status = q{SELECT concat_ws(': ', state, explanation) FROM ruststream.status WHERE subscription = 'stored'};
@@ -56,7 +56,7 @@ wait_for($node, $triggers, 'the supervisor drops them afterwards', 0);
 is(ask('SELECT count(*) FROM ruststream_internal.change'), 0, 'the entry of the late writer is gone');
 
 is($node->psql('restored', q{SELECT ruststream.derive('stored');
-	BEGIN; SELECT ruststream.unsubscribe('stored'); DROP EXTENSION ruststream; COMMIT}),
+	BEGIN; SELECT ruststream.unsubscribe('stored'); DROP EXTENSION ruststream_derive; COMMIT}),
 	0, 'DROP EXTENSION needs no CASCADE after unsubscribe');
 
 is(($node->psql('postgres', q{SET client_min_messages = warning; CREATE TABLE brief (id int PRIMARY KEY);

@@ -26,7 +26,7 @@ sub fresh_rows
 	return rows_of($app, $_[0]);
 }
 
-ask($root, 'CREATE EXTENSION ruststream');
+ask($root, 'CREATE EXTENSION ruststream_derive CASCADE');
 ask($app, <<'SQL');
 CREATE TABLE item (gone int, id int PRIMARY KEY, kind int);
 ALTER TABLE item DROP gone;

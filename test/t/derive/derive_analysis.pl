@@ -15,7 +15,7 @@ $node->start;
 
 sub answer { return $node->safe_psql('postgres', join ';', 'SET client_min_messages = error', @_); }
 
-answer('CREATE EXTENSION ruststream');
+answer('CREATE EXTENSION ruststream_derive CASCADE');
 
 # ------------------------------------------------------------------------ bounds
 

@@ -16,7 +16,7 @@ my $seed = $ENV{MODEL_SEED} || 1 + int rand 1e9;
 note "MODEL_SEED=$seed";
 
 # At this cost per row, small tables are enough.
-my $node = new_node('derive_choice', conf => <<"CONF");
+my $node = new_node('derive_choice', views => 1, conf => <<"CONF");
 cpu_tuple_cost = 2
 autovacuum = off
 jit = off

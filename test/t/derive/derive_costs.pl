@@ -10,7 +10,7 @@ use PostgreSQL::Test::Utils;
 use RuststreamTest;
 use Test::More;
 
-my $node = new_node('derive_costs', conf => <<'CONF');
+my $node = new_node('derive_costs', views => 1, conf => <<'CONF');
 autovacuum = off
 jit = off
 max_parallel_workers_per_gather = 0

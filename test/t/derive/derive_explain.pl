@@ -17,7 +17,7 @@ $node->start;
 sub admin { return $node->safe_psql('postgres', join ';', 'SET client_min_messages = error', @_); }
 sub answer { return admin('SET ROLE shop', @_); }
 
-admin('CREATE EXTENSION ruststream', 'CREATE ROLE shop LOGIN', 'CREATE ROLE stranger', 'GRANT CREATE ON SCHEMA public TO shop');
+admin('CREATE EXTENSION ruststream_derive CASCADE', 'CREATE ROLE shop LOGIN', 'CREATE ROLE stranger', 'GRANT CREATE ON SCHEMA public TO shop');
 answer(<<'SQL');
 CREATE DOMAIN tag AS varchar(9) COLLATE "C";
 CREATE TABLE store (store int PRIMARY KEY, name text, code varchar(9), tag tag);

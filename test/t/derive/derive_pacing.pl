@@ -8,7 +8,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('derive_pacing', conf => 'client_min_messages = error');
+my $node = new_node('derive_pacing', views => 1, conf => 'client_min_messages = error');
 my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }

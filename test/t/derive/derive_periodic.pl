@@ -8,7 +8,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('derive_periodic', conf => "client_min_messages = error\nruststream.max_workers = 4");
+my $node = new_node('derive_periodic', views => 1, conf => "client_min_messages = error\nruststream.max_workers = 4");
 my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }

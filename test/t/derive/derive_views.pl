@@ -16,7 +16,7 @@ my $seed = $ENV{MODEL_SEED} || 1 + int rand 1e9;
 srand $seed;
 note "MODEL_SEED=$seed";
 
-my $node = new_node('derive_views', conf => <<'CONF');
+my $node = new_node('derive_views', views => 1, conf => <<'CONF');
 ruststream.max_workers = 3
 deadlock_timeout = 20ms
 log_statement = none

@@ -9,7 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('log_bounds', conf => "client_min_messages = error\nsynchronous_commit = off\nautovacuum = off");
+my $node = new_node('log_bounds', views => 1, conf => "client_min_messages = error\nsynchronous_commit = off\nautovacuum = off");
 my ($session, $blocker) = map { $node->open_session('postgres') } 1, 2;
 my $wait = "CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeout_default s')";
 my $query = 'SELECT id % 3 AS class, sum(reading) AS total FROM gauge WHERE id NOT IN (TABLE muted) GROUP BY 1';

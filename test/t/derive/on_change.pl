@@ -10,7 +10,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('on_change', conf => "ruststream.max_workers = 4\nwork_mem = 256kB\nlog_statement = none\nlog_lock_waits = on\nclient_min_messages = warning");
+my $node = new_node('on_change', views => 1, conf => "ruststream.max_workers = 4\nwork_mem = 256kB\nlog_statement = none\nlog_lock_waits = on\nclient_min_messages = warning");
 my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
 my $session = $node->open_session('postgres');
 

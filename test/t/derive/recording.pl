@@ -8,7 +8,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('recording', conf => <<'CONF');
+my $node = new_node('recording', views => 1, conf => <<'CONF');
 max_prepared_transactions = 1
 wal_level = logical
 max_wal_senders = 4
@@ -173,7 +173,7 @@ if (long_run())
 	sql('CREATE DATABASE leaving');
 	is($node->safe_psql('leaving', <<'SQL'), '1', 'a writer may drop the extension before it commits');
 SET client_min_messages = warning;
-CREATE EXTENSION ruststream;
+CREATE EXTENSION ruststream_derive CASCADE;
 CREATE TABLE item (id int PRIMARY KEY);
 CREATE FUNCTION see(id int) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.on_change('item', 'see', workers => 0, backfill => false) \gset

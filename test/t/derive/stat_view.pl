@@ -8,7 +8,7 @@ use RuststreamTest;
 use Test::More;
 
 # Without workers, only this test starts runs, so the counts are exact.
-my $node = new_node('stat_view', conf => "client_min_messages = error\nruststream.workers = off");
+my $node = new_node('stat_view', views => 1, conf => "client_min_messages = error\nruststream.workers = off");
 my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }

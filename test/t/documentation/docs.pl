@@ -65,11 +65,13 @@ $node->safe_psql('template1', 'CREATE EXTENSION ruststream');
 # Create a database with the edition that a page is about, and connect as the role.
 sub installation
 {
-	my ($name, $database) = @_;
+	my ($name, $database, $sql) = @_;
 	my $create = "CREATE DATABASE $database OWNER app STRATEGY file_copy";
 
-	return "$create;\n\\connect $database app\n" if $name ne 'plain-sql.md' && $name ne 'follow-by-trigger.sql';
-	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ plain_script() ]}\n";
+	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ plain_script() ]}\n"
+	  if $name eq 'plain-sql.md' || $name eq 'follow-by-trigger.sql';
+	$create .= ";\n\\connect $database\nCREATE EXTENSION ruststream_derive" if $sql =~ /ruststream[._](?:derive|on_change)/;
+	return "$create;\n\\connect $database app\n";
 }
 
 # An expected output starts with psql's header and the line below it.
@@ -112,7 +114,7 @@ foreach my $file (@files)
 	$sql =~ s/^(CREATE EXTENSION ruststream VERSION 'plain'.*\n)/\\connect - $superuser\n$1\\connect - app\n/m;
 	my ($script, @expected) = mark_outputs($sql);
 	my ($status, $output, $error) = $node->psql('postgres',
-		installation($name, $database) . $script . "\\connect postgres $superuser\nDROP DATABASE $database;\n",
+		installation($name, $database, $sql) . $script . "\\connect postgres $superuser\nDROP DATABASE $database;\n",
 		extra_params => [ map { "--pset=$_" } qw(format=aligned tuples_only=off footer=off) ]);
 	my @seen = $output =~ m{^<output>\n(.*?)^</output>$}msg;
 
@@ -122,7 +124,7 @@ foreach my $file (@files)
 
 # Many readers paste the README as the superuser, into a database of their application.
 my ($status, undef, $error) = $node->psql('postgres', join '',
-	"CREATE DATABASE pasted OWNER app TEMPLATE template0;\n\\connect pasted\nCREATE EXTENSION ruststream;\n",
+	"CREATE DATABASE pasted OWNER app TEMPLATE template0;\n\\connect pasted\nCREATE EXTENSION ruststream_derive CASCADE;\n",
 	slurp_file(source_dir() . '/README.md') =~ /^```sql\n(.*?)^```$/msg);
 is($status, 0, "a superuser can paste the README into an ordinary role's database") or diag($error);
 

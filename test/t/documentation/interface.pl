@@ -13,7 +13,7 @@ use Test::More;
 
 my $source = source_dir();
 my $node = new_node('interface', preload => 0, extension => 0, conf => 'log_statement = none');
-my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file(plain_script()));
+my %install = (extension => 'CREATE EXTENSION ruststream_derive CASCADE', plain => slurp_file(plain_script()));
 
 # Return the names of the first list that the second one lacks.
 sub only_in
@@ -90,7 +90,7 @@ while (defined(my $name = shift @called))
 }
 my @granted = column(q{SELECT proname FROM pg_proc
 	WHERE pronamespace = 'ruststream_internal'::regnamespace AND has_function_privilege('public', oid, 'EXECUTE')});
-is(only_in([ keys %is_needed ], \@granted), '', 'src/sql/extension/end.sql grants each function that a caller reaches');
+is(only_in([ keys %is_needed ], \@granted), '', 'an end.sql grants each function that a caller reaches');
 is(only_in(\@granted, [ keys %is_needed ]), '', 'it grants no other');
 is(join(' ', column(q{SELECT proname FROM pg_proc
 	WHERE pronamespace = 'ruststream'::regnamespace AND NOT has_function_privilege('public', oid, 'EXECUTE')})), '', 'it grants the whole interface');

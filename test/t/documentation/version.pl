@@ -25,8 +25,12 @@ $three .= '.0' while ($three =~ tr/.//) < 2;
 
 my $meta = decode_json(content('META.json'));
 is($meta->{version}, $three, 'META.json has the version of the distribution');
-is($meta->{provides}{ruststream}{version}, $three, 'META.json has the version of the extension');
-ok(-f "$top/$meta->{provides}{ruststream}{file}", 'META.json names a file that exists');
+for my $extension (qw(ruststream ruststream_derive))
+{
+	is($meta->{provides}{$extension}{version}, $three, "META.json has the version of $extension");
+	ok(-f "$top/$meta->{provides}{$extension}{file}", "META.json names a file of $extension that exists");
+}
+like(content('ruststream_derive.control'), qr/^default_version = '\Q$version\E'$/m, 'both extensions have the same version');
 is((content('CHANGELOG.md') =~ /^## ([0-9.]+)/m)[0], $version, 'CHANGELOG.md begins with this version');
 is((content('debian/changelog') =~ /^ruststream \(([0-9.]+)\)/)[0], $version, 'debian/changelog begins with this version');
 

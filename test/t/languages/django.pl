@@ -17,7 +17,7 @@ my $directory = source_dir() . '/examples/django';
 
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN CREATEDB');
 $node->safe_psql('postgres', "CREATE DATABASE $_ OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'") foreach qw(extension plain);
-$node->safe_psql('extension', 'CREATE EXTENSION ruststream');
+$node->safe_psql('extension', 'CREATE EXTENSION ruststream_derive CASCADE');
 
 # Start Python in the project's directory.  Return the process and a reference to its output.
 sub start

@@ -63,7 +63,7 @@ sub sell
 make_path("$project/db/migrate", "$project/fixtures");
 append_to_file("$project/fixtures/sale.yml", "first: {id: 1, sold_at: '2020-03-01 09:00', amount: 20}\n");
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE app_production OWNER app; CREATE DATABASE app_development');
-$node->safe_psql('app_production', 'CREATE EXTENSION ruststream');
+$node->safe_psql('app_production', 'CREATE EXTENSION ruststream_derive CASCADE');
 
 add_migration(1, 'def change = create_table(:sale) { |t| t.datetime :sold_at, null: false, index: true; t.decimal :amount }');
 add_migration(2, $migration);

@@ -19,13 +19,14 @@ my @session_commands = (
 	'SET CONSTRAINTS ALL IMMEDIATE', 'DISCARD PLANS', 'DISCARD TEMP', 'DEALLOCATE ALL', 'CLOSE ALL',
 	'SELECT pg_advisory_unlock_all()', map { "SELECT public.on_cursors('$_')" } 'CLOSE', 'MOVE ALL', 'FETCH FIRST');
 
-# Start a server with the edition 'extension' or 'plain', the role tenant, act() and its trigger function spring().  The
-# actions expect a table and a subscription that are named target, in the schema shop.  The last command runs first.
+# Start a server with the edition 'extension', 'views' (both extensions) or 'plain', the role tenant, act() and its
+# trigger function spring().  The actions expect a table and a subscription that are named target, in the schema shop.
+# The last command runs first.
 sub hostile_node
 {
 	my ($edition, @commands) = @_;
 	my $is_plain = $edition eq 'plain';
-	my $node = new_node($edition, extension => !$is_plain, preload => !$is_plain,
+	my $node = new_node($edition, extension => !$is_plain, preload => !$is_plain, views => $edition eq 'views',
 		conf => "log_statement = none\nlog_line_prefix = '%e '\nlog_min_messages = warning");
 
 	$node->safe_psql('postgres', 'CREATE ROLE tenant LOGIN; GRANT CREATE ON DATABASE postgres TO tenant');

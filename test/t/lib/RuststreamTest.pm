@@ -58,9 +58,9 @@ sub build_handlers
 }
 
 # Start a server.  Options: with preload => 0, the library is not in shared_preload_libraries.  With
-# extension => 0, the extension is not created in the database postgres.  conf contains lines for
-# postgresql.conf.  With start => 0, the server is not started.  init contains arguments for
-# PostgreSQL::Test::Cluster::init.
+# extension => 0, the extension is not created in the database postgres.  With views => 1, that
+# database also gets ruststream_derive.  conf contains lines for postgresql.conf.  With start => 0,
+# the server is not started.  init contains arguments for PostgreSQL::Test::Cluster::init.
 sub new_node
 {
 	my ($name, %option) = @_;
@@ -81,6 +81,7 @@ CONF
 	$node->start;
 	$node->safe_psql('postgres', 'CREATE EXTENSION IF NOT EXISTS ruststream')
 	  if $option{extension} // 1;
+	$node->safe_psql('postgres', 'CREATE EXTENSION ruststream_derive') if $option{views};
 	return $node;
 }
 

@@ -47,7 +47,7 @@ sub create_database
 	my ($name, $owner) = @_;
 
 	sql($superuser, 'postgres', "CREATE DATABASE $name OWNER $owner STRATEGY file_copy");
-	sql($superuser, $name, 'CREATE EXTENSION ruststream');
+	sql($superuser, $name, 'CREATE EXTENSION ruststream_derive CASCADE');
 	return;
 }
 
@@ -272,7 +272,7 @@ foreach my $edition (qw(extension plain))
 	my $result = $edition eq 'plain' ? 'item' : '(TABLE seen INTERSECT TABLE item_copy) AS r';
 
 	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach $name, map { "${name}_$_" } qw(jobs backward data);
-	$edition eq 'plain' ? sql('app', $name, slurp_file(plain_script())) : sql($superuser, $name, 'CREATE EXTENSION ruststream');
+	$edition eq 'plain' ? sql('app', $name, slurp_file(plain_script())) : sql($superuser, $name, 'CREATE EXTENSION ruststream_derive CASCADE');
 	sql('app', $name, <<'SQL');
 CREATE TABLE item (id int PRIMARY KEY);
 CREATE TABLE seen (id int);
@@ -321,7 +321,7 @@ SQL
 
 # The query of "total" relies on a primary key, so a restore creates it after all rows.  It is a target and a source.
 sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach qw(stored stored_jobs stored_schema);
-sql($superuser, 'stored', 'CREATE EXTENSION ruststream');
+sql($superuser, 'stored', 'CREATE EXTENSION ruststream_derive CASCADE');
 sql('app', 'stored', <<'SQL');
 SET TimeZone = 'Asia/Tokyo';
 CREATE TABLE item (id int PRIMARY KEY, at timestamptz DEFAULT '2026-01-01 23:00 UTC');

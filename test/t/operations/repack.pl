@@ -10,7 +10,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('repack', conf => "wal_level = replica\nmax_wal_senders = 4\nautovacuum = off\nlog_statement = none\nclient_min_messages = error");
+my $node = new_node('repack', views => 1, conf => "wal_level = replica\nmax_wal_senders = 4\nautovacuum = off\nlog_statement = none\nclient_min_messages = error");
 my ($admin, $old, $delivery, $writer) = map { $node->open_session('postgres') } 1 .. 4;
 
 sub ask { return RuststreamNode::rows_of(@_); }

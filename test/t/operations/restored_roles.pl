@@ -43,7 +43,7 @@ sub names
 
 sql($superuser, 'postgres', map { "CREATE ROLE $_ LOGIN" } qw(app friend stranger tenant));
 create_database($_) foreach qw(extension plain);
-sql($superuser, 'extension', 'CREATE EXTENSION ruststream');
+sql($superuser, 'extension', 'CREATE EXTENSION ruststream_derive CASCADE');
 sql('app', 'plain', slurp_file(plain_script()));
 
 # --------------------------------------------------------------------- handlers

@@ -67,7 +67,7 @@ sub is_repaired
 
 sql($superuser, 'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE heir LOGIN');
 create_database('blank', 'app', 'template0');
-sql($superuser, 'blank', 'CREATE EXTENSION ruststream');
+sql($superuser, 'blank', 'CREATE EXTENSION ruststream_derive CASCADE');
 create_database('shop', 'app', 'blank');
 sql('app', 'shop', <<"SQL") foreach qw(a b);
 CREATE SCHEMA $_;

@@ -9,7 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $primary = new_node('primary', init => { allows_streaming => 1 });
+my $primary = new_node('primary', views => 1, init => { allows_streaming => 1 });
 $primary->safe_psql('postgres', <<'SQL');
 CREATE TABLE done (id bigint UNIQUE);
 SELECT ruststream.create_queue('jobs');

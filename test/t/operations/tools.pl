@@ -8,7 +8,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('tools', conf => <<'CONF');
+my $node = new_node('tools', views => 1, conf => <<'CONF');
 shared_preload_libraries = 'ruststream, pg_stat_statements, auto_explain'
 pg_stat_statements.track = all
 client_min_messages = error

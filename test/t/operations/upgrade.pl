@@ -36,7 +36,7 @@ FROM (
 					 FROM pg_policy AS p WHERE p.polrelid = c.oid),
 					CASE WHEN c.relkind = 'v' THEN pg_get_viewdef(c.oid) END,
 					(SELECT concat_ws(' ', 'dumped', e.extcondition[array_position(e.extconfig, c.oid)])
-					 FROM pg_extension AS e WHERE e.extname = 'ruststream' AND c.oid = ANY (e.extconfig)))
+					 FROM pg_extension AS e WHERE e.extname ~ '^ruststream' AND c.oid = ANY (e.extconfig)))
 				FROM pg_class AS c WHERE c.oid = d.objid)
 			WHEN 'pg_type'::regclass THEN (
 				SELECT concat_ws(' ', t.typtype,
@@ -54,7 +54,7 @@ FROM (
 			WHEN 'pg_namespace'::regclass THEN (SELECT nspacl FROM pg_namespace WHERE oid = d.objid)
 		END) AS r) AS rights
 	FROM pg_depend AS d JOIN pg_extension AS e ON e.oid = d.refobjid AND d.refclassid = 'pg_extension'::regclass
-	WHERE d.deptype = 'e' AND e.extname = 'ruststream') AS m
+	WHERE d.deptype = 'e' AND e.extname ~ '^ruststream') AS m
 ORDER BY 1
 SQL
 
@@ -89,7 +89,7 @@ my ($source, $stage) = map { PostgreSQL::Test::Utils::tempdir() } 1 .. 2;
 my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
 my @make = ('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", "DESTDIR=$stage");
 # Copy only the extension, because other suites build in the rest of src meanwhile.
-system_or_bail('env', '-C', source_dir(), qw(cp -a --parents Makefile ruststream.control src/backend src/core src/sql), $source);
+system_or_bail('env', '-C', source_dir(), qw(cp -a --parents Makefile ruststream.control ruststream_derive.control src/backend src/core src/sql), $source);
 system_or_bail(@make, 'install', 'plain');
 my ($version) = slurp_file("$source/ruststream.control") =~ /^default_version = '(.*)'/m;
 my $script = slurp_file("$source/ruststream.sql");
@@ -98,7 +98,7 @@ my $node = new_node('upgrade', extension => 0);
 my $stage_setting = $node->safe_psql('postgres',
 	"SELECT min(name) FROM pg_settings WHERE name IN ('extension_control_path', 'extension_destdir')");
 $node->safe_psql('postgres', "CREATE DATABASE $_") for qw(fresh early next);
-$node->safe_psql('fresh', 'CREATE EXTENSION ruststream');
+$node->safe_psql('fresh', 'CREATE EXTENSION ruststream_derive CASCADE');
 my $fresh = $node->safe_psql('fresh', $members);
 cmp_ok(length $fresh, '>', 10_000, 'the query of the catalog returns something');
 
@@ -170,6 +170,9 @@ like(($node->psql('fresh', $script))[2], qr/ERROR:  this database has the extens
 $node->safe_psql('from_plain', 'ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN; REASSIGN OWNED BY former TO app');
 $node->safe_psql('from_plain', "CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE");
 wait_for($node, 'SELECT count(*) = 2 FROM app.handled', 'workers deliver the tasks that the plain SQL edition has left', 't', 'from_plain');
+is($node->safe_psql('from_plain', q{SELECT num_nonnulls(to_regproc('ruststream.derive'), to_regclass('ruststream.sources'))}),
+	'0', 'the move leaves no placeholders');
+$node->safe_psql('from_plain', 'CREATE EXTENSION ruststream_derive');
 is($node->safe_psql('from_plain', $members), $fresh, 'after replacing the plain SQL edition, the catalog is that of a new installation');
 
 sub from_plain { return $node->safe_psql('from_plain', $_[0], extra_params => [ '-U', 'app' ]) }
@@ -190,7 +193,8 @@ is(from_plain(q{SELECT count(*) FROM ruststream.status WHERE subscription = 'ind
 # Invent version 99, which has one more column in ruststream_internal.queue, and install it.
 sub install_next_version
 {
-	edit("$source/ruststream.control", qr/default_version = \K'.*'/, "'99'");
+	edit("$source/$_.control", qr/default_version = \K'.*'/, "'99'") for qw(ruststream ruststream_derive);
+	append_to_file("$source/src/sql/view/ruststream_derive--$version--99.sql", '');
 	edit("$source/src/backend/catalog/catalog.h", qr/RS_QUEUE_NATTS = /, 'RS_QUEUE_NATTS = 1 + ');
 	append_to_file("$source/src/sql/shared/tables.sql", "ALTER TABLE ruststream_internal.queue ADD COLUMN invented text;\n");
 	append_to_file("$source/src/sql/extension/ruststream--$version--99.sql", <<'SQL');
@@ -228,7 +232,7 @@ SKIP:
 	for my $database (qw(postgres early))
 	{
 		$node->safe_psql($database, <<'SQL');
-CREATE EXTENSION ruststream;
+CREATE EXTENSION ruststream_derive CASCADE;
 CREATE TABLE handled (task jsonb);
 CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE sql AS
 	'INSERT INTO handled VALUES (task); SELECT pg_advisory_xact_lock_shared(1)';
@@ -256,8 +260,11 @@ SQL
 
 	$node->safe_psql('postgres', 'ALTER EXTENSION ruststream UPDATE');
 	wait_for($node, $handled, 'after the update, workers deliver each waiting task once', '1,2,3,4,5');
+	my $derive = q{CREATE MATERIALIZED VIEW IF NOT EXISTS total AS SELECT count(*) FROM handled; SELECT ruststream.derive('total')};
+	like(($node->psql('postgres', $derive))[2], qr/HINT:  Run ALTER EXTENSION ruststream_derive UPDATE/, 'views ask for their own update');
+	is($node->safe_psql('postgres', "ALTER EXTENSION ruststream_derive UPDATE; $derive"), 'total', 'they work after it');
 	is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream.failure'), '0', 'the upgrade causes no failed attempt');
-	$node->safe_psql('next', 'CREATE EXTENSION ruststream');
+	$node->safe_psql('next', 'CREATE EXTENSION ruststream_derive CASCADE');
 	is($node->safe_psql('postgres', $members), $node->safe_psql('next', $members),
 		'after the update, the catalog is that of a new installation');
 }

@@ -107,7 +107,7 @@ sub run_test
 	my ($log_size, $results, $output) = (-s $node->logfile, "$directory/@{[ $node->name ]}-$file");
 
 	$input =~ s/$_// or die "$file lacks the part $_" for @{ $cuts{$file} };
-	$input =~ s/^(?:CREATE EXTENSION.* ruststream|\\set (?:VERBOSITY|SHOW_CONTEXT)|\\pset format).*\n//mg;
+	$input =~ s/^(?:\t?CREATE EXTENSION.* ruststream|\\set (?:VERBOSITY|SHOW_CONTEXT)|\\pset format).*\n//mg;
 	# If a test catches an error and prints it, let it print only the SQLSTATE.
 	$input =~ s/= (?:MESSAGE_TEXT|PG_EXCEPTION_(?:DETAIL|HINT))\b/= RETURNED_SQLSTATE/g;
 	$input = with_owner($input, $owners{$file}) if $owners{$file} && $node->name eq 'plain';

@@ -8,13 +8,13 @@ use List::Util qw(any);
 use RuststreamTest;
 use Test::More;
 
-my $node = new_node('databases', conf => 'max_worker_processes = 8');
+my $node = new_node('databases', views => 1, conf => 'max_worker_processes = 8');
 my @databases = qw(postgres second third);
 
 for my $database (@databases[ 1, 2 ])
 {
 	$node->safe_psql('postgres', "CREATE DATABASE $database");
-	$node->safe_psql($database, 'CREATE EXTENSION IF NOT EXISTS ruststream');
+	$node->safe_psql($database, 'CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE');
 }
 
 # ----------------------------------------------------------------------- evictions

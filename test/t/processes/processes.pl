@@ -326,6 +326,7 @@ foreach my $case (
 }
 
 $plain->safe_psql('postgres', <<'SQL');
+CREATE EXTENSION ruststream_derive;
 CREATE FUNCTION follow(ids bigint[]) RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pg_advisory_xact_lock(1)';
 SELECT ruststream.on_change('done', 'follow', key => '{id}');
 SQL

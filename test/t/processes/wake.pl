@@ -140,6 +140,7 @@ wait_for_empty($node, 'parted', 'an INSERT into a partitioned queue wakes a work
 
 # A run that only updates a derived table wakes the workers of that queue, inside and outside the server.
 $node->safe_psql('postgres', <<'SQL');
+CREATE EXTENSION ruststream_derive;
 CREATE TABLE doc AS SELECT 1 AS id, 'first' AS body;
 CREATE VIEW texts AS TABLE doc;
 CREATE TABLE vec (id int PRIMARY KEY, body text, result text, processed_at timestamptz, locked_until timestamptz);

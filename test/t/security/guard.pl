@@ -17,9 +17,9 @@ client_min_messages = error
 CONF
 my $plain = 'SET ROLE app; ' . slurp_file(plain_script()) . 'RESET ROLE;';
 my %install = (
-	extension => 'CREATE EXTENSION ruststream',
+	extension => 'CREATE EXTENSION ruststream_derive CASCADE',
 	plain => $plain,
-	moved => "$plain CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE");
+	moved => "$plain CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE; CREATE EXTENSION ruststream_derive");
 my $guard = qr/only its owner can write table/;
 
 $node->safe_psql('postgres', <<'SQL');

@@ -31,7 +31,7 @@ my @commands = (
 	q{SELECT ruststream.verify('target', repair => true)},
 	'SELECT count(state) FROM ruststream.status');
 
-my $node = hostile_node('extension', @commands);
+my $node = hostile_node('views', @commands);
 
 # Return the statements for a view with this expression.  The planner calls trap(0), and the executor the other one.
 sub schema

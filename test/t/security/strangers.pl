@@ -9,7 +9,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('strangers', conf => "autovacuum = off\nclient_min_messages = error\nruststream.workers = off\n"
+my $node = new_node('strangers', views => 1, conf => "autovacuum = off\nclient_min_messages = error\nruststream.workers = off\n"
 	  . "lock_timeout = ${PostgreSQL::Test::Utils::timeout_default}s");
 $node->safe_psql('postgres', <<'SQL');
 CREATE ROLE shop LOGIN;

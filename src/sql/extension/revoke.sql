@@ -1,0 +1,38 @@
+/*
+ * Revoke all privileges but the owner's, because ALTER DEFAULT PRIVILEGES may have granted some while the objects were
+ * created.  The scripts of both extensions include this file, and each changes only its own objects.
+ */
+DO $$
+DECLARE
+	command pg_catalog.text;
+BEGIN
+	FOR command IN
+		WITH member (class, id) AS MATERIALIZED (
+			SELECT d.classid, d.objid
+			FROM pg_extension AS e JOIN pg_depend AS d ON (d.refclassid, d.refobjid) = (e.tableoid, e.oid)
+			WHERE e.extname = '@EXTENSION@' AND d.deptype = 'e')
+		SELECT DISTINCT format('REVOKE ALL ON %s FROM %s', o.object,
+			CASE WHEN g.grantee = 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(g.grantee)) END)
+		FROM (
+			SELECT 'SCHEMA ' || nspname, nspowner, nspacl
+			FROM pg_namespace WHERE (tableoid, oid) IN (TABLE member)
+			UNION ALL
+			SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || oid::regclass,
+				relowner, relacl || attacl
+			FROM pg_class AS c JOIN pg_attribute ON attrelid = oid WHERE (c.tableoid, oid) IN (TABLE member)
+			UNION ALL
+			SELECT 'ROUTINE ' || oid::regprocedure, proowner,
+				coalesce(proacl, acldefault('f', proowner))
+			FROM pg_proc WHERE (tableoid, oid) IN (TABLE member)
+			UNION ALL
+			SELECT 'TYPE ' || oid::regtype, typowner, CASE WHEN typnamespace = 'ruststream_internal'::regnamespace
+				THEN coalesce(typacl, acldefault('T', typowner)) ELSE typacl END
+			FROM pg_type WHERE (tableoid, oid) IN (TABLE member) AND typelem = 0
+				-- Skip the row types of relations.  They get no default privileges, and pg_dump warns if they have any.
+				AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = typrelid AND c.relkind <> 'c')
+		) AS o (object, owner, acl), aclexplode(o.acl) AS g
+		WHERE g.grantee <> o.owner
+	LOOP
+		EXECUTE command;
+	END LOOP;
+END $$;

@@ -1,0 +1,34 @@
+/*
+ * Complete the installation, by the rules of extension/end.sql.  Grant nothing on the objects of ruststream, whose
+ * privileges an administrator may have changed.
+ */
+
+GRANT EXECUTE ON FUNCTION ruststream.derive, ruststream.explain, ruststream.on_change, ruststream.refresh,
+	ruststream.run_pending, ruststream.verify TO PUBLIC;
+GRANT SELECT ON ruststream.sources, ruststream.stat_view, ruststream_internal.visible_target TO PUBLIC;
+-- The bridge reads these as the user.  They show only what that user may see.
+GRANT SELECT ON ruststream_internal.change_definition, ruststream_internal.orphan, ruststream_internal.retry_state,
+	ruststream_internal.target_name TO PUBLIC;
+-- pg_dump reads these.  They contain no secret that would let a role act as another role.
+GRANT SELECT ON ruststream_internal.source, ruststream_internal.derived, ruststream_internal.change,
+	ruststream_internal.waiting, ruststream_internal.progress, ruststream_internal.loss, ruststream_internal.pending,
+	ruststream_internal.dumped_view TO pg_database_owner;
+
+DO $$
+DECLARE
+	name pg_catalog.text;
+BEGIN
+	FOREACH name IN ARRAY
+		-- The views and the command line read these.  They return only what their caller may see.
+		'{advice, state_for_reader, view_metrics}'::text[]
+
+		-- These parts of on_change, derive, unsubscribe, wait_for and their views run as the caller.  A role also needs
+		-- record_change to create a trigger or a partition.
+		|| '{add_source, check_access, check_table, failure_id, flush_changes, follower, function_of,
+			has_tables, may_follow, missing_index, on_change, record_change, redefine, refuse_derived,
+			refuse_orphans, refuse_wait, remove_source, setting_names, subscribe_to_changes,
+			resolve_name, unambiguous_name, unsubscribe_from, upstream, watched}'
+	LOOP
+		EXECUTE format('GRANT EXECUTE ON FUNCTION ruststream_internal.%I TO PUBLIC', name);
+	END LOOP;
+END $$;

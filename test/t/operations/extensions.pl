@@ -1,0 +1,130 @@
+# Add and drop ruststream_derive beside running workers, and dump a database with one extension and with both.
+# upgrade.pl has the move from the plain edition.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('extensions', conf => "client_min_messages = warning\nlog_statement = none");
+my $dump = PostgreSQL::Test::Utils::tempdir() . '/dump';
+my $database = 'postgres';
+
+sub admin { return $node->safe_psql($database, $_[0]); }
+sub app { return $node->safe_psql($database, $_[0], extra_params => [qw(-U app)]); }
+sub messages { return ($node->psql($database, "\\set VERBOSITY verbose\nSET client_min_messages = notice;\n$_[0]"))[2]; }
+sub subscriptions { return app(q{SELECT string_agg(kind, ' ' ORDER BY kind) FROM ruststream.subscriptions}); }
+
+sub queue_works
+{
+	app(q{SELECT ruststream.publish('jobs', '1')});
+	return wait_for($node, 'SELECT count(*) FROM jobs', "$_[0]: the queue delivers", '0', $database);
+}
+
+sub views_work
+{
+	queue_works($_[0]);
+	return is(app(<<'SQL'), 't|t', "$_[0]: derive and on_change follow");
+CALL ruststream.wait_for();
+SELECT count(*) = (SELECT sum(tasks) FROM total), max(id) IN (TABLE seen) FROM done;
+SQL
+}
+
+# Restore a dump into the database "copy", and check that it has the same subscriptions and works.
+sub check_restore
+{
+	my ($name, $check, @options) = @_;
+	my $expected = subscriptions();
+
+	system_or_bail('pg_dump', '-Fc', '-f', $dump, $node->connstr('postgres'));
+	$database = 'copy';
+	command_checks_all([ 'pg_restore', @options, '-d', $node->connstr('copy'), $dump ], 0, [], [qr/\A(?!.*not restored)/s], $name);
+	app('SELECT ruststream.resume()');
+	is(subscriptions(), $expected, "$name: the copy has all subscriptions");
+	$check->($name);
+	$database = 'postgres';
+	return;
+}
+
+# -------------------------------------------------------------- the queue alone
+
+admin('CREATE ROLE app LOGIN; CREATE ROLE other_admin SUPERUSER; GRANT CREATE ON SCHEMA public TO app; CREATE DATABASE copy');
+app(<<'SQL');
+CREATE TABLE done (id bigint PRIMARY KEY, kind int NOT NULL DEFAULT 1);
+CREATE TABLE seen (id bigint);
+CREATE MATERIALIZED VIEW total AS SELECT kind, count(*) AS tasks FROM done GROUP BY kind;
+SELECT ruststream.create_queue('jobs');
+CREATE FUNCTION handle(task jobs) RETURNS void LANGUAGE sql AS 'INSERT INTO public.done VALUES (task.id)';
+CREATE FUNCTION see(id bigint) RETURNS void LANGUAGE sql AS 'INSERT INTO public.seen VALUES (id)';
+CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('jobs', 'jobs', 'handle'), ruststream.schedule('yearly', '0 0 1 1 *', 'tick');
+SQL
+queue_works('one extension');
+is(admin('SELECT count(*) FROM pg_event_trigger'), 3, 'the queue needs three event triggers');
+is(messages('CALL ruststream.wait_for()'), '', 'wait_for exists, and has nothing to wait for');
+like(messages(q{SELECT ruststream.unsubscribe('jobs', 'done')}), qr/ERROR:  42809/, 'unsubscribe refuses a source');
+check_restore('a dump of one extension', \&queue_works);
+check_restore('--clean with one extension', \&queue_works, '--clean');
+
+# ------------------------------------------------------------- adding the views
+
+for my $object ('FUNCTION ruststream_internal.follower(name) RETURNS int RETURN 1', 'DOMAIN ruststream.verify AS int')
+{
+	like(messages("BEGIN; GRANT CREATE ON SCHEMA ruststream, ruststream_internal TO app; SET ROLE app; CREATE $object;
+		RESET ROLE; CREATE EXTENSION ruststream_derive"), qr/ERROR:  55000: .* belongs to another role/, "it refuses a user's $object");
+}
+like(messages(q{BEGIN; UPDATE pg_extension SET extversion = '0.2'; CREATE EXTENSION ruststream_derive}),
+	qr/ERROR:  55000: .*HINT:  Run ALTER EXTENSION ruststream UPDATE/s, 'it refuses another version of ruststream');
+
+admin(<<'SQL');
+REVOKE EXECUTE ON FUNCTION ruststream.purge FROM PUBLIC;
+GRANT SELECT ON ruststream_internal.queue TO app;
+ALTER DEFAULT PRIVILEGES FOR ROLE other_admin GRANT ALL ON TABLES TO app;
+ALTER DEFAULT PRIVILEGES FOR ROLE other_admin GRANT ALL ON ROUTINES TO app;
+SQL
+my $catalog = <<'SQL';
+SELECT oid::regclass::text, relacl FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream'
+UNION ALL SELECT oid::regprocedure::text, proacl FROM pg_proc WHERE pronamespace::regnamespace::text ~ '^ruststream'
+UNION ALL SELECT tgname, NULL FROM pg_trigger
+UNION ALL SELECT evtname, NULL FROM pg_event_trigger ORDER BY 1
+SQL
+my $without_views = admin($catalog);
+
+admin('SET ROLE other_admin; CREATE EXTENSION ruststream_derive');
+is(join(' ', admin($catalog) =~ /^(.*)\|.*\b(?:app|other_admin)=/mg), 'ruststream_internal.queue', 'default privileges do not apply');
+like(messages('GRANT TRIGGER ON ruststream_internal.source TO app'), qr/WARNING:  01007/, 'no role gets a privilege to write its tables');
+
+my $define = q{SELECT ruststream.derive('total', deltas => true), ruststream.on_change('done', 'see')};
+app($define);
+views_work('added by another superuser');
+like(admin($catalog), qr/\.partial_\d/, 'the view has a partial aggregate');
+admin('DROP DATABASE copy WITH (FORCE); CREATE DATABASE copy');
+check_restore('a parallel restore of both', \&views_work, '--jobs=2');
+check_restore('--clean with both', \&views_work, '--clean');
+
+# ---------------------------------------------------------------- dropping them
+
+like(messages('DROP EXTENSION ruststream_derive'), qr/ERROR:  2BP01: .*trigger \S+ on table done.*CASCADE/s, 'DROP asks for CASCADE');
+my $writer = $node->open_session('postgres', 'app');
+$writer->do('INSERT INTO done VALUES (-1)');
+app('INSERT INTO jobs (payload) SELECT to_jsonb(n) FROM generate_series(1, 2000) AS n');
+like(messages('DROP EXTENSION ruststream_derive CASCADE'), qr/subscription "see" was deleted with extension ruststream_derive/,
+	'DROP names the subscriptions that it deletes');
+is(subscriptions(), 'queue schedule', 'the other subscriptions remain');
+is(admin($catalog), $without_views, 'objects, triggers and privileges are as before');
+queue_works('dropped');
+is(app('SELECT count(*) FROM ruststream.failure'), 0, 'no task has failed');
+
+admin('CREATE EXTENSION ruststream_derive');
+app($define);
+$writer->do('INSERT INTO done VALUES (-2)');
+views_work('created again, with a writer that knew the former one');
+
+app(q{SELECT ruststream.unsubscribe('total'), ruststream.unsubscribe('see')});
+wait_for($node, 'SELECT count(*) = 0 FROM ruststream_internal.pending', 'unsubscribe drops the triggers');
+is(messages('DROP EXTENSION ruststream_derive'), '', 'DROP then needs no CASCADE');
+
+done_testing();
