@@ -458,7 +458,7 @@ RETURNS text[]
 LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
-SELECT c.status
+SELECT c.cause
 FROM ruststream_internal.read_task($1, $2) AS task
 	LEFT JOIN ruststream_internal.subscription AS s ON s.queue = ($1).relation AND task.is_found AND (
 		queue.group_column IS NULL
@@ -466,7 +466,7 @@ FROM ruststream_internal.read_task($1, $2) AS task
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, false) AS c (cause)
 ORDER BY array_position('{finished,running,copied,paused,broken,hidden,quarantined,locked,leased,group,not_due,'
-	'partition_key,lock_key,failed,rate_limit,ready}', c.status[1]) DESC
+	'partition_key,lock_key,failed,rate_limit,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;
 
