@@ -158,7 +158,7 @@ for my $ddl (
 	'DROP TYPE kind CASCADE', 'DROP SCHEMA public CASCADE', 'DROP OWNED BY app', 'REASSIGN OWNED BY app TO CURRENT_USER')
 {
 	ask_admin('BEGIN');
-	is(eval { ask_admin("$ddl; SELECT count(*) FROM pg_extension WHERE extname = 'ruststream'") } // $@, 1, $ddl);
+	is(eval { ask_admin("$ddl; SELECT count(*) FROM pg_extension WHERE extname = 'ruststream_derive'") } // $@, 1, $ddl);
 	ask_admin('ROLLBACK');
 }
 

@@ -70,7 +70,7 @@ sub installation
 
 	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ plain_script() ]}\n"
 	  if $name eq 'plain-sql.md' || $name eq 'follow-by-trigger.sql';
-	$create .= ";\n\\connect $database\nCREATE EXTENSION ruststream_derive" if $sql =~ /ruststream[._](?:derive|on_change)/;
+	$create .= ";\n\\connect $database\nCREATE EXTENSION ruststream_derive" if $sql =~ /ruststream[._](?:derive|on_change|stat_view)/;
 	return "$create;\n\\connect $database app\n";
 }
 

@@ -126,7 +126,7 @@ my $original = stored('shop');
 
 shell('app', $save, 'the owner of the database dumps it, and saves its definitions');
 is(sql('app', 'shop', "SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
-	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '2|0', 'the owner may read all dumped tables, and none has row-level security');
+	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '3|0', 'the owner may read all dumped tables, and none has row-level security');
 is(sql('app', 'shop', <<'SQL'), '', 'the owner can do nothing else with them');
 SELECT relname FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND CASE relkind
 	WHEN 'r' THEN has_table_privilege(oid, 'DELETE, TRUNCATE, TRIGGER')

@@ -171,7 +171,7 @@ sql('heir', 'given', q{SET search_path = b; SELECT ruststream.derive('b.total', 
 sql($superuser, 'given', 'ALTER TABLE b.item OWNER TO stranger; ALTER TABLE b.total OWNER TO stranger');
 sql('stranger', 'given', "SET search_path = public; $calls{b}");
 is(sql($superuser, 'given', <<'SQL'), 'stranger|true|01:00:00|public|refresh', 'the new owner gets neither the search path nor the log of the former one');
-SELECT DISTINCT owner::regrole, paused::text, timeout, settings ->> 'search_path', kind
+SELECT DISTINCT owner::regrole, paused::text, timeout, settings ->> 'search_path', change.kind
 FROM ruststream_internal.subscription JOIN ruststream_internal.change ON subscription_id = id WHERE name = 'b.total'
 SQL
 

@@ -11,7 +11,7 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('arguments', conf => <<'CONF');
+my $node = new_node('arguments', views => 1, conf => <<'CONF');
 log_statement = none
 log_min_messages = log
 CONF
