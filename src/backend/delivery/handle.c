@@ -255,6 +255,8 @@ rs_handle(RsClaim *claim)
 	const RsSession *session = engine->session;
 	TimestampTz begun = GetCurrentTimestamp();
 
+	Assert(claim->call.count > 0 && !claim->below_savepoint);
+
 	for (int i = 0; i < claim->call.count; i++)
 		rs_stats_waited(claim->call.deliveries[i], begun);
 	engine->form->begin_call(claim);

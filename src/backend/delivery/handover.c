@@ -3,7 +3,7 @@
  * handover.c
  *	  Let a worker continue from the position of the worker that it replaces.
  *
- * A worker that exits hands over its position, or workers that take turns would all fail on the
+ * A worker that exits hands over its position, or successive workers would all fail on the
  * same rows.  Its last failed row becomes the lower bound (skip.c) of the next worker, which also
  * continues the group scan (ordering_group.c).  This lower bound can hide urgent new rows, so it
  * ends soon after the failures do.  Each leaf has its own lower bounds.
@@ -18,7 +18,7 @@
 #include "lib/stringinfo.h"
 #include "utils/datum.h"
 
-/* What a worker leaves to the next one is a series of these.  The last one has no id_type. */
+/* The position in one leaf.  A worker leaves a series of these, and the last one has no id_type. */
 typedef struct Handover
 {
 	Oid id_type;
@@ -32,6 +32,7 @@ typedef struct Handover
 	char values[FLEXIBLE_ARRAY_MEMBER];
 } Handover;
 
+/* Append this many zero bytes, and return their address. */
 static Handover *
 append(StringInfo buffer, Size size)
 {
@@ -86,6 +87,7 @@ hand_over_leaf(const RsEngine *engine, Oid leaf, const RsSkipList *skipped, Stri
 					   &values);
 	datumSerialize(ordering_group.value, ordering_group.isnull, ordering_group_type.byval,
 				   ordering_group_type.length, &values);
+	Assert(values <= (char *) handover + handover->size);
 }
 
 void

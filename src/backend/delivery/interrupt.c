@@ -182,12 +182,12 @@ rs_is_session_cancel(const ErrorData *error)
 
 /* Rewrite the error of a cancelled call, so that it names the cause of the cancel. */
 static void
-word_error(const RsSubscription *subscription, ErrorData *error)
+describe_cancel(const RsSubscription *subscription, ErrorData *error)
 {
-	error->detail =
-		error->message == NULL || is_interrupt(error)
-			? NULL
-			: psprintf("After the cancel, the handler raised this error: %s", error->message);
+	error->detail = NULL;
+	if (error->message != NULL && !is_interrupt(error))
+		error->detail =
+			psprintf("After the cancel, the handler raised this error: %s", error->message);
 	error->sqlerrcode = ERRCODE_QUERY_CANCELED;
 	error->funcname = NULL;
 	error->filename = NULL;
@@ -238,7 +238,7 @@ rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void
 		MemoryContextSwitchTo(context);
 		error = CopyErrorData();
 		FlushErrorState();
-		word_error(subscription, error);
+		describe_cancel(subscription, error);
 		ReThrowError(error);
 	}
 	PG_END_TRY();
@@ -249,7 +249,7 @@ rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void
 	{
 		ErrorData returned = {0};
 
-		word_error(subscription, &returned);
+		describe_cancel(subscription, &returned);
 		ereport(ERROR, errcode(ERRCODE_QUERY_CANCELED), errmsg_internal("%s", returned.message),
 				returned.hint ? errhint("%s", returned.hint) : 0);
 	}

@@ -31,7 +31,7 @@ rethrow_cancel(RsEngine *engine, ErrorData *error)
 /* --------------------------------------------------------- settling one row */
 
 /*
- * Apply its settlement if "settles", and record the failure if "records", in a new transaction.
+ * In a new transaction, settle the row if "settles", and record its failure if "records".
  * Return false if that transaction fails.
  *
  * If another session has locked or changed the row since the rollback, the row stays unsettled.
@@ -121,9 +121,10 @@ settle_after_rollback(RsDelivery *delivery, rs_attempt_status status)
 		bool is_quarantined = delivery->settlement.outcome == RS_OUTCOME_DEAD_LETTER &&
 							  rs_give_up_dead_letter(delivery);
 
-		decide_without_cap(delivery, is_quarantined
-										 ? RS_OUTCOME_RETRY
-										 : rs_on_settle_error(table, &subscription->policy));
+		if (is_quarantined)
+			decide_without_cap(delivery, RS_OUTCOME_RETRY);
+		else
+			decide_without_cap(delivery, rs_on_settle_error(table, &subscription->policy));
 		if (!try_to_settle(delivery, true, true))
 			(void) try_to_settle(delivery, false, true);
 	}
@@ -137,19 +138,21 @@ static ErrorData *
 loss(const RsDelivery *delivery)
 {
 	const char *key = delivery->lock.key;
-	ErrorData *error = rs_make_error(
-		delivery->engine, RS_ERRCODE_LEASE_LOST,
-		key == NULL
-			? "the lease was lost before the delivery was settled"
-			: psprintf("the lock on key \"%s\" was lost before the delivery was settled", key),
-		delivery->engine->subscription->policy.transactional
-			? "Everything the handler wrote in its delivery's transaction is undone."
-			: "The handler's writes are kept.",
-		key == NULL
-			? "Check that the heartbeat runs, and that the handler does not change its row's lease."
-			: "Do not call pg_advisory_unlock_all() in a handler. Release only the locks that it "
-			  "has taken.");
+	const char *message = "the lease was lost before the delivery was settled";
+	const char *detail = "The handler's writes are kept.";
+	const char *hint =
+		"Check that the heartbeat runs, and that the handler does not change its row's lease.";
+	ErrorData *error;
 
+	if (key != NULL)
+	{
+		message = psprintf("the lock on key \"%s\" was lost before the delivery was settled", key);
+		hint = "Do not call pg_advisory_unlock_all() in a handler. Release only the locks that it "
+			   "has taken.";
+	}
+	if (delivery->engine->subscription->policy.transactional)
+		detail = "Everything the handler wrote in its delivery's transaction is undone.";
+	error = rs_make_error(delivery->engine, RS_ERRCODE_LEASE_LOST, message, detail, hint);
 	if (delivery->error != NULL)
 		rs_add_detail(delivery->engine, error,
 					  psprintf("It had failed before: %s", delivery->error->message));
@@ -180,6 +183,8 @@ rs_lose(RsDelivery *delivery)
 void
 rs_recover_row(RsDelivery *delivery)
 {
+	Assert(delivery->error != NULL);
+
 	if (rs_is_callers_cancel(delivery->engine, delivery->error))
 	{
 		rs_release_row(delivery);
@@ -215,7 +220,7 @@ count_transient(RsClaim *claim)
 
 		/* Two rows that share a counter would reset each other's count forever. */
 		if (i == 0 || rs_id_hash(id) % RS_MAX_TRANSIENT != first)
-			result |= rs_count_transient(claim->engine, id, true) >= RS_TRANSIENT_LIMIT;
+			result |= rs_count_transient(claim->engine, id) >= RS_TRANSIENT_LIMIT;
 	}
 	return result;
 }
@@ -318,5 +323,7 @@ rs_recover(RsClaim *claim)
 	if (!is_transient)
 		rs_stats_count(RS_COUNT_SETTLE_FAILED);
 	settle_failed(claim, failed, count, in_handler ? RS_ATTEMPT_ERROR : RS_ATTEMPT_SETTLE_ERROR);
-	return count > 0 ? (RsDelivered){.progress = RS_PROGRESS_DELIVERED, .count = count} : again;
+	if (count == 0)
+		return again;
+	return (RsDelivered){.progress = RS_PROGRESS_DELIVERED, .count = count};
 }

@@ -67,7 +67,7 @@ cancel_call(SIGNAL_ARGS)
 
 /* Clear our pid at exit, so that no other process signals it any more.  See RsAutonomous. */
 static void
-say_goodbye(int code, Datum arg)
+clear_pid_at_exit(int code, Datum arg)
 {
 	SpinLockAcquire(&shared->mutex);
 	shared->pid = 0;
@@ -177,7 +177,10 @@ execute(RsReader *reader, uint64 number)
 	PushActiveSnapshot(GetTransactionSnapshot());
 
 	for (int i = 0; rs_autonomous_settings[i] != NULL; i++)
+	{
+		Assert(i < (int) lengthof(settings));
 		settings[i] = rs_get_text(reader);
+	}
 	sql = rs_get_text(reader);
 	debug_query_string = sql;
 	pgstat_report_activity(STATE_RUNNING, sql);
@@ -357,7 +360,7 @@ attach(dsm_handle handle)
 	if (rs_shared != NULL && !attach_entry())
 		return false;
 	rs_autonomous_depth = shared->depth;
-	before_shmem_exit(say_goodbye, (Datum) 0);
+	before_shmem_exit(clear_pid_at_exit, (Datum) 0);
 	SpinLockAcquire(&shared->mutex);
 	shared->pid = MyProcPid;
 	SpinLockRelease(&shared->mutex);
@@ -413,6 +416,7 @@ rs_autonomous_main(Datum arg)
 		answer_request(&reader, &answer);
 		rs_session_clean();
 		pgstat_report_stat(false);
+		/* An answer begins with the number of its call. */
 		memcpy(&answered, answer.data, sizeof(answered));
 		if (shm_mq_send(answers, answer.len, answer.data, false, true) != SHM_MQ_SUCCESS)
 			proc_exit(0);

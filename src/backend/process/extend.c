@@ -147,7 +147,7 @@ note_committed(const Extension *extension, bool written)
 /*
  * Store the result of an extension that was rolled back.  The row still has the old token.  Return
  * true if the failure should be logged: it is the first one of a lease that is still held, and not
- * a blocked attempt.
+ * a blocked attempt.  "disturbed" means that another process has cancelled the attempt.
  */
 static bool
 note_failed(const Extension *extension, bool blocked, bool disturbed)
@@ -163,9 +163,11 @@ note_failed(const Extension *extension, bool blocked, bool disturbed)
 		lease->announced = lease->token;
 		if (!disturbed)
 		{
-			int64 pause =
-				blocked ? BLOCKED_PAUSE_MSEC : Max(lease->length / 8000, MIN_FAILED_PAUSE_MSEC);
+			int64 length_msec = lease->length / 1000;
+			int64 pause = Max(length_msec / 8, MIN_FAILED_PAUSE_MSEC);
 
+			if (blocked)
+				pause = BLOCKED_PAUSE_MSEC;
 			lease->blocked = true;
 			lease->due = TimestampTzPlusMilliseconds(now, pause);
 			first = !blocked && !lease->reported;

@@ -171,6 +171,7 @@ publish(TimestampTz until, bool busy, uint32 leases_taken)
 	return pg_atomic_read_u32(&me->leases_taken) == leases_taken;
 }
 
+/* Extend the most urgent lease, or wait until one is due. */
 static void
 beat(void)
 {

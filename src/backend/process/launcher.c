@@ -154,6 +154,8 @@ can_connect(Oid dboid)
 static void
 start_failed(RsDatabase *database)
 {
+	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
+
 	database->cookie = 0;
 	database->wanted = true;
 	database->restarts++;
@@ -267,7 +269,10 @@ forget_database(Oid dboid)
 	LWLockRelease(rs_shared->lock);
 }
 
-/* Return false if no process is free, and set *last_start to the start of the previous one. */
+/*
+ * Start a database's supervisor, if it is still wanted.  If no process is free, return false, and
+ * set *last_start to the start of the previous supervisor.
+ */
 static bool
 start_supervisor(Oid dboid, TimestampTz *last_start)
 {
@@ -451,7 +456,7 @@ make_room(RsLauncherCycle *cycle, bool lacks_supervisor)
 static TimestampTz
 run_cycle(void)
 {
-	/* If processes are scarce, supervisors take turns with workers, so that neither starves. */
+	/* If processes are scarce, supervisors alternate with workers, so that neither starves. */
 	static bool workers_go_first = false;
 	RsLauncherCycle cycle = {.now = rs_steady_now(), .until = DT_NOEND};
 	bool lacks_supervisor = false;

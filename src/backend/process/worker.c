@@ -83,7 +83,7 @@ static char our_name[NAMEDATALEN];
 static char activity[NAMEDATALEN * 4];
 
 /* True if the loaded subscription now belongs to another role. */
-static bool is_anothers = false;
+static bool has_other_owner = false;
 
 /* True during a delivery.  A cancel has an effect only then. */
 static volatile sig_atomic_t delivering = false;
@@ -230,8 +230,8 @@ static void
 worker_loaded(const RsSubscription *subscription)
 {
 	/* The supervisor will soon assign the subscription to workers of the new owner. */
-	is_anothers = subscription->owner != GetSessionUserId();
-	if (is_anothers)
+	has_other_owner = subscription->owner != GetSessionUserId();
+	if (has_other_owner)
 		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				errmsg("subscription \"%s\" belongs to another role now", subscription->name));
 	/* PL/pgSQL resolves %TYPE only once per process, so a handler may still have the old type. */
@@ -369,7 +369,9 @@ release_after_nothing(const RsRemainingRows *remaining, TimestampTz due)
 	if (remaining->next_due != 0)
 		due = Min(due, rs_steady_time(remaining->next_due));
 	/* A blocked claim may have left a due row, and a role without a worker does not poll. */
-	rs_sub_release(false, remaining->was_blocked ? Min(due, poll_at) : due, poll_at);
+	if (remaining->was_blocked)
+		due = Min(due, poll_at);
+	rs_sub_release(false, due, poll_at);
 }
 
 /* Deliver rows of the taken subscription, if any are due, and release it. */
@@ -441,12 +443,12 @@ end_failed_slice(void)
 
 	delivering = false;
 	cancel_seen = false;
-	if (!is_anothers)
+	if (!has_other_owner)
 		EmitErrorReport();
 	AbortOutOfAnyTransaction();
 	if (!cancelled)
 	{
-		if (!is_anothers)
+		if (!has_other_owner)
 			rs_sub_broken(current->engine.subscription_id, error->message, needed_setting(error));
 		rs_sub_fail();
 		leave_to_successor();
@@ -468,6 +470,8 @@ wait_until(TimestampTz until)
 {
 	TimestampTz began = rs_steady_now();
 	long timeout = TimestampDifferenceMilliseconds(began, until);
+
+	Assert(!IsTransactionState());
 
 	pg_atomic_write_u64(&rs_my_slot->next_check_at, (uint64) until);
 	pg_memory_barrier();

@@ -287,9 +287,12 @@ rs_stats_detach(void)
 		rs_slot_detach_session();
 }
 
+/* Make the change count odd, so that readers of the slot try again.  See RsSlot.changecount. */
 static void
 begin_change(RsSlot *slot)
 {
+	Assert(slot == rs_my_slot);
+
 	pg_atomic_write_u32(&slot->changecount, pg_atomic_read_u32(&slot->changecount) + 1);
 	pg_write_barrier();
 }

@@ -46,9 +46,12 @@ static shmem_startup_hook_type previous_shmem_startup = NULL;
 static bool
 is_of(const RsCrashCount *crashes, const RsCrashCount *other)
 {
-	return crashes->database == other->database && crashes->subscription == other->subscription &&
-		   (crashes->rows > 1) == (other->rows > 1) &&
-		   (crashes->rows > 1 || crashes->id_hash == other->id_hash);
+	if (crashes->database != other->database || crashes->subscription != other->subscription)
+		return false;
+	/* All batches of a subscription share one entry. */
+	if (crashes->rows > 1 || other->rows > 1)
+		return crashes->rows > 1 && other->rows > 1;
+	return crashes->id_hash == other->id_hash;
 }
 
 /* Return the position of an entry in the list, or of the first free entry if it is not there. */
@@ -66,6 +69,9 @@ find(const RsCrashCount *list, const RsCrashCount *wanted)
 static void
 drop(RsCrashCount *list, int number)
 {
+	Assert(number < RS_MAX_CRASH_COUNTS);
+	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
+
 	memmove(&list[number], &list[number + 1],
 			sizeof(RsCrashCount) * (RS_MAX_CRASH_COUNTS - 1 - number));
 	list[RS_MAX_CRASH_COUNTS - 1] = (RsCrashCount){0};
@@ -191,7 +197,7 @@ rs_crashes_unregister_helper(void)
 }
 
 static void
-stop_helping_at_exit(int code, Datum arg)
+unregister_at_exit(int code, Datum arg)
 {
 	rs_crashes_unregister_helper();
 }
@@ -236,7 +242,7 @@ rs_crashes_register_helper(int pid)
 	if (slot == NULL)
 		return;
 	if (!registered)
-		on_shmem_exit(stop_helping_at_exit, (Datum) 0);
+		on_shmem_exit(unregister_at_exit, (Datum) 0);
 	registered = true;
 	pqsignal(SIGQUIT, told_to_quit);
 	for (int i = 0; i < RS_MAX_HELPERS; i++)
@@ -349,6 +355,8 @@ rs_crashes_reset(int32 subscription, const char *id)
 void
 rs_crashes_blame_delivery(void)
 {
+	Assert(rs_my_slot != NULL);
+
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	add(rs_shared->crashes, rs_my_slot);
 	LWLockRelease(rs_shared->lock);

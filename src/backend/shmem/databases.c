@@ -103,7 +103,8 @@ rs_database_want_by(RsDatabase *database, TimestampTz time)
 {
 	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
 
-	database->next_start = database->wanted ? Min(database->next_start, time) : time;
+	if (!database->wanted || time < database->next_start)
+		database->next_start = time;
 	database->wanted = true;
 	rs_wake_launcher();
 }
@@ -241,9 +242,10 @@ rs_supervisor_leaves(bool idle_for_long, TimestampTz returns_at)
 	{
 		const RsDatabase *database = &rs_shared->database[i];
 
-		if (database->pid != 0)
-			has_finished |=
-				database->pid == MyProcPid ? database->yields : idle_for_long && database->settled;
+		if (database->pid == MyProcPid)
+			has_finished |= database->yields;
+		else if (database->pid != 0 && database->settled)
+			has_finished |= idle_for_long; /* we are not the server's last supervisor */
 	}
 	LWLockRelease(rs_shared->lock);
 	if (has_finished)

@@ -208,6 +208,7 @@ warn_of_long_id(const RsSubscription *subscription)
 static int
 my_slot_number(void)
 {
+	Assert(rs_my_slot != NULL);
 	return (int) (rs_my_slot - rs_shared->slot);
 }
 
@@ -227,7 +228,7 @@ take_lease(RsLease *lease, int slot)
 
 /* Release a batch lease of this slot, unless the slot still holds it. */
 static void
-give_lease_back(int number, int slot)
+release_lease(int number, int slot)
 {
 	RsLease *lease = &rs_shared->lease[number];
 
@@ -243,7 +244,7 @@ void
 rs_lease_unreserve(void)
 {
 	while (reserved_count > 0)
-		give_lease_back(reserved[--reserved_count], my_slot_number());
+		release_lease(reserved[--reserved_count], my_slot_number());
 }
 
 /* Return the role whose share a slot uses. */
@@ -273,7 +274,7 @@ keep_to_share(int slot)
 		excess += holder != RS_NO_SLOT && role_of(holder) == role;
 	}
 	for (; excess > 0 && reserved_count > 0; excess--)
-		give_lease_back(reserved[--reserved_count], slot);
+		release_lease(reserved[--reserved_count], slot);
 }
 
 static void
@@ -322,6 +323,8 @@ rs_lease_reserve(int rows)
 	}
 	if (reserved_count > 0)
 		keep_to_share(slot);
+	/* The slot's own lease has the slot's number. */
+	Assert(reserved_count < reserved_size);
 	reserved[reserved_count++] = slot;
 	return reserved_count;
 }
@@ -389,7 +392,7 @@ stop_lease(int number, TimestampTz *token, TimestampTz *announced)
 {
 	uint64 extender = end_lease(&rs_shared->lease[number], token, announced);
 
-	give_lease_back(number, my_slot_number());
+	release_lease(number, my_slot_number());
 	if (extender != 0)
 	{
 		LWLockAcquire(rs_shared->lock, LW_SHARED);
@@ -431,10 +434,13 @@ rs_lease_token(const RsSlot *slot, int lease_number)
 {
 	int slot_number = (int) (slot - rs_shared->slot);
 	RsLease *lease = &rs_shared->lease[lease_number > 0 ? lease_number - 1 : slot_number];
-	TimestampTz token;
+	TimestampTz token = 0;
+
+	Assert(lease_number <= rs_shared->leases);
 
 	SpinLockAcquire(&lease->mutex);
-	token = lease->held && lease->slot == slot_number ? lease->token : 0;
+	if (lease->held && lease->slot == slot_number)
+		token = lease->token;
 	SpinLockRelease(&lease->mutex);
 	return token;
 }

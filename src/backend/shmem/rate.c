@@ -64,6 +64,7 @@ find_entry(const RsSubscription *subscription, TimestampTz now)
 	return unused;
 }
 
+/* Reserve slots and return 0, or return the time at which to try again. */
 static TimestampTz
 reserve(const RsSubscription *subscription, int slots)
 {
@@ -71,6 +72,9 @@ reserve(const RsSubscription *subscription, int slots)
 	RsRate *rate = find_entry(subscription, now);
 	double slot = (double) subscription->rate_period / subscription->rate_limit;
 	double free_at;
+
+	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
+	Assert(subscription->rate_limit > 0);
 
 	/* Without an entry, wait for one, because the limit must hold. */
 	if (rate == NULL)

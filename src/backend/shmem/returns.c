@@ -5,7 +5,7 @@
  *
  * The table has a fixed size, and knows a row by a hash of its database, subscription and id.  A
  * row has one of the PROBES buckets that follow its hash.  Each delivery looks for its row, and
- * nearly always in vain, so that search takes no lock.  The spinlock guards all other accesses.
+ * rarely finds it, so that search takes no lock.  The spinlock guards all other accesses.
  *
  *-------------------------------------------------------------------------
  */
@@ -67,7 +67,10 @@ rs_returns_start(void)
 	bool found;
 
 	shared = ShmemInitStruct("ruststream returns", rs_returns_shared_size(), &found);
-	if (!found && !pg_strong_random(&initialize(shared, SHARED_BUCKETS)->seed, sizeof(uint64)))
+	if (found)
+		return;
+	(void) initialize(shared, SHARED_BUCKETS);
+	if (!pg_strong_random(&shared->seed, sizeof(uint64)))
 		elog(ERROR, "could not generate a random seed");
 }
 

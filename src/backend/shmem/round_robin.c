@@ -4,7 +4,7 @@
  *	  Share the position of the round robin between sessions.  See delivery/search/fair.c.
  *
  * The position is beside the subscription's counters.  Each process also has a copy, which it
- * follows until another process changes the shared position.  So the turns of one process also go
+ * follows until another process changes the shared position.  So the round of one process also goes
  * on without shared memory, and past a key that is too long for it.
  *
  *-------------------------------------------------------------------------
@@ -104,6 +104,9 @@ rs_round_set(const RsSubscription *subscription, const RsRound *round)
 	Size size = sizeof(RsRound) +
 				datumEstimateSpace(key.value, key.isnull, own->key_byval, own->key_length);
 	char *bytes;
+
+	/* rs_round_get has looked up the key's type. */
+	Assert(OidIsValid(own->key_type));
 
 	resetStringInfo(&own->round);
 	enlargeStringInfo(&own->round, (int) size);

@@ -16,11 +16,11 @@
 #include "backend/shmem/shared.h"
 
 /*
- * Two crashes count as consecutive if the time between them is at most CRASH_ROW_MSEC, or at most
- * CRASH_ROW_DELAYS times ruststream.crash_restart_delay.
+ * Two crashes count as consecutive if the time between them is at most CRASH_SERIES_MSEC, or at
+ * most CRASH_SERIES_DELAYS times ruststream.crash_restart_delay.
  */
-#define CRASH_ROW_MSEC (5 * 60 * 1000)
-#define CRASH_ROW_DELAYS 60
+#define CRASH_SERIES_MSEC (5 * 60 * 1000)
+#define CRASH_SERIES_DELAYS 60
 #define CRASH_MAX_FACTOR 30
 
 bool rs_workers_enabled = true;
@@ -128,12 +128,13 @@ static void
 remember_crash(int code, Datum arg)
 {
 	TimestampTz now = rs_steady_now();
-	int64 row = Max((int64) CRASH_ROW_MSEC, (int64) rs_crash_restart_delay * CRASH_ROW_DELAYS);
+	int64 series_msec =
+		Max((int64) CRASH_SERIES_MSEC, (int64) rs_crash_restart_delay * CRASH_SERIES_DELAYS);
 
 	if (code == 0 || rs_shared == NULL)
 		return;
 
-	if (last_crash.in_a_row > 0 && now - last_crash.at > row * 1000)
+	if (last_crash.in_a_row > 0 && now - last_crash.at > series_msec * 1000)
 		last_crash.in_a_row = 0;
 	if (last_crash.in_a_row < PG_INT32_MAX)
 		last_crash.in_a_row++;

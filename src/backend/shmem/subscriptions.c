@@ -273,8 +273,11 @@ is_watched(Oid owner, TimestampTz at)
 void
 rs_wake_neighbour(void)
 {
-	if (my_sub != NULL && !is_watched(my_sub->owner, others_waiting > 0 ? 0 : next_at) &&
-		!wake_worker(MyDatabaseId, my_sub->owner))
+	TimestampTz needed_at = others_waiting > 0 ? 0 : next_at;
+
+	if (my_sub == NULL || is_watched(my_sub->owner, needed_at))
+		return;
+	if (!wake_worker(MyDatabaseId, my_sub->owner))
 		call_launcher(my_sub);
 }
 
@@ -314,8 +317,10 @@ has_used_share(Oid owner)
 
 /* Return a free entry.  Skip entries in which a worker still serves an earlier subscription. */
 static RsSharedSub *
-free_sub(void)
+find_free_sub(void)
 {
+	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
+
 	for (int i = 0; i < RS_MAX_SHARED_SUBS; i++)
 	{
 		RsSharedSub *sub = &rs_shared->sub[i];
@@ -340,7 +345,7 @@ rs_sub_set(int32 subscription, Oid owner, Oid queue, int permits, bool leases, b
 	LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
 	sub = rs_sub_find(subscription);
 	if (sub == NULL && !has_used_share(owner))
-		sub = free_sub();
+		sub = find_free_sub();
 	if (sub == NULL)
 	{
 		LWLockRelease(rs_shared->lock);
@@ -444,6 +449,8 @@ static dsa_area *
 attach_handovers(void)
 {
 	dsa_area *area;
+
+	Assert(LWLockHeldByMeInMode(rs_shared->lock, LW_EXCLUSIVE));
 
 	if (rs_shared->has_handover_area)
 		return dsa_attach(rs_shared->handover_area);
@@ -590,7 +597,7 @@ choose_sub(TimestampTz now, TimestampTz *until)
 	RsSharedSub *chosen = NULL;
 	BackgroundPermit permit = PERMIT_UNKNOWN;
 
-	others_waiting = -1;
+	others_waiting = -1; /* the loop also counts the chosen one */
 	for (int i = 0; i < rs_shared->subs; i++)
 	{
 		RsSharedSub *sub = &rs_shared->sub[i];
@@ -684,6 +691,8 @@ release(bool check_again, TimestampTz due_at, TimestampTz poll_at)
 	TimestampTz now = rs_steady_now();
 	int64 spent = Min(now - taken_at, LONGEST_SLICE);
 
+	Assert(sub != NULL && pg_atomic_read_u32(&sub->taken) > 0);
+
 	my_sub = NULL;
 	if (check_again)
 		pg_atomic_write_u32(&sub->announced, 1);
@@ -730,13 +739,15 @@ rs_database_obstacle(int32 subscription)
 	const RsDatabase *database;
 	const RsSharedSub *sub;
 	const char *obstacle = NULL;
+	bool is_full;
 
 	if (rs_shared == NULL)
 		return NULL;
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	database = rs_database_find(MyDatabaseId);
 	sub = rs_sub_find(subscription);
-	if (sub == NULL && (database != NULL ? database->lacks_subs : rs_shared->databases_full_logged))
+	is_full = database != NULL ? database->lacks_subs : rs_shared->databases_full_logged;
+	if (sub == NULL && is_full)
 		obstacle = "too_many";
 	else if ((sub == NULL || sub->permits == 0) && rs_shared->lacks_supervisor)
 		obstacle = "no_supervisor";

@@ -238,6 +238,7 @@ is_paused(const char *name)
 /* The most unsettled rows of a subscription in one transaction.  Later claims skip them by id. */
 #define MAX_CLAIMED 999
 
+/* Claim rows that this transaction does not have yet, and return their number. */
 static int
 find_unclaimed(RsClaim *claim)
 {
@@ -264,7 +265,7 @@ find_unclaimed(RsClaim *claim)
 			count = rs_find_rows(claim, claim->capacity);
 		}
 		if (count > 0)
-			rs_skip_after_claim(claim);
+			(void) rs_end_yield(engine);
 	}
 	PG_FINALLY();
 	{
@@ -289,7 +290,7 @@ may_have_rows(RsClaim *claim)
 	return rs_leaves_choose(engine, &claim->remaining);
 }
 
-/* Claim up to "limit" rows.  If the caller only looks, the rows do not count for rate_limit. */
+/* Claim up to "limit" rows.  If the caller only peeks, the rows do not count for rate_limit. */
 static RsClaim
 claim_rows(RsEngine *engine, int limit, bool only_peeks)
 {
@@ -451,14 +452,14 @@ lease_argument(FunctionCallInfo fcinfo, int number)
 static void
 check_lease(const RsEngine *engine, bool is_given)
 {
-	if (is_given == rs_has_leases(engine))
-		return;
-	ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-			is_given ? errmsg("the rows of this queue have no lease")
-					 : errmsg("the row's lease is missing"),
-			is_given
-				? errhint("Leave out the lease. The rows are locked until the transaction ends.")
-				: errhint("Pass the lease that ruststream.claim returned."));
+	if (is_given && !rs_has_leases(engine))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("the rows of this queue have no lease"),
+				errhint("Leave out the lease. The rows are locked until the transaction ends."));
+	if (!is_given && rs_has_leases(engine))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("the row's lease is missing"),
+				errhint("Pass the lease that ruststream.claim returned."));
 }
 
 /* Return true if a settled row will not be delivered again. */
@@ -548,8 +549,9 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	TimestampTz token;
 	TimestampTz until;
 
-	if (!rs_has_leases(engine) || PG_ARGISNULL(2))
-		check_lease(engine, !rs_has_leases(engine));
+	/* Refuse a queue without leases even if the argument is NULL. */
+	check_lease(engine, /* is_given */ true);
+	check_lease(engine, !PG_ARGISNULL(2));
 	token = lease_argument(fcinfo, 2);
 	until = Max(GetCurrentTimestamp() + engine->subscription->lease, token + 1);
 	id = rs_task_id(queue, id_text);
@@ -627,5 +629,7 @@ rs_next_poll(RsEngine *engine, const RsRemainingRows *remaining)
 		next = Min(next, rs_steady_now() + AFTER_COLLISION);
 	if (remaining->next_due != 0)
 		next = Min(next, rs_steady_time(remaining->next_due));
-	return skipped_until != 0 ? Min(next, skipped_until) : next;
+	if (skipped_until != 0)
+		next = Min(next, skipped_until);
+	return next;
 }

@@ -116,6 +116,7 @@ rs_claimed_settle(RsDelivery *delivery, Datum outcome)
 {
 	RsEngine *engine = delivery->engine;
 	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
+	bool is_kept;
 
 	read_answer(delivery, outcome);
 	MemoryContextSwitchTo(save);
@@ -124,8 +125,11 @@ rs_claimed_settle(RsDelivery *delivery, Datum outcome)
 	delivery->is_unsettled = false;
 	rs_fence_commit();
 	rs_decide(delivery);
-	if (!(delivery->settlement.outcome == RS_OUTCOME_ACK ? rs_write_settlement(delivery)
-														 : write_failure(delivery)))
+	if (delivery->settlement.outcome == RS_OUTCOME_ACK)
+		is_kept = rs_write_settlement(delivery);
+	else
+		is_kept = write_failure(delivery);
+	if (!is_kept)
 		return false;
 	rs_record_failure(delivery);
 	/* Wake a worker, because this row or the next row of its group or key may be due now. */

@@ -32,6 +32,9 @@ rs_claimed_add(const RsDelivery *delivery, SubTransactionId settled_by)
 	MemoryContext save = MemoryContextSwitchTo(TopTransactionContext);
 	RsClaimed *entry = palloc0(sizeof(RsClaimed));
 
+	/* rs_claimed_enter has registered the callbacks that reset the list. */
+	Assert(entered_by != InvalidSubTransactionId);
+
 	entry->delivery = *delivery;
 	entry->subscription = pstrdup(delivery->engine->subscription->name);
 	entry->claimant_key =
@@ -102,10 +105,12 @@ rs_claimed_find(const RsEngine *engine, const char *id)
 			return entry;
 		was_settled = true;
 	}
+	if (was_settled)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("row %s is settled already", id));
 	ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-			was_settled ? errmsg("row %s is settled already", id)
-						: errmsg("row %s is not claimed by this transaction", id),
-			was_settled ? 0 : errhint("Claim and settle in one transaction."));
+			errmsg("row %s is not claimed by this transaction", id),
+			errhint("Claim and settle in one transaction."));
 	return NULL;
 }
 
@@ -139,9 +144,13 @@ refuse_unsettled(void)
 static void
 advance_cursor(void)
 {
-	const RsDelivery *delivery = claimed == NIL ? NULL : &((RsClaimed *) llast(claimed))->delivery;
-	const RsSubscription *subscription = delivery == NULL ? NULL : delivery->engine->subscription;
+	const RsDelivery *delivery;
+	const RsSubscription *subscription;
 
+	if (claimed == NIL)
+		return;
+	delivery = &((RsClaimed *) llast(claimed))->delivery;
+	subscription = delivery->engine->subscription;
 	if (subscription != NULL && !rs_has_leases(delivery->engine) &&
 		!rs_wake_is_marked(subscription->queue.relid))
 		rs_set_cursor(delivery->engine, delivery);

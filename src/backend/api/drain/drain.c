@@ -129,6 +129,7 @@ connect_spi(MemoryContext ended)
 	if (ended != NULL)
 		MemoryContextDelete(ended);
 	spi_context = AllocSetContextCreate(PortalContext, "ruststream drain", ALLOCSET_SMALL_SIZES);
+	/* A nonatomic connection creates its memory below PortalContext. */
 	PortalContext = spi_context;
 	SPI_connect_ext(SPI_OPT_NONATOMIC);
 	PortalContext = portal_context;
@@ -155,6 +156,8 @@ drain_begin(rs_isolation isolation)
 static void
 drain_commit(void)
 {
+	Assert(IsSubTransaction());
+
 	ReleaseCurrentSubTransaction();
 	SPI_commit();
 }
@@ -509,6 +512,7 @@ rs_drain_check_call(FunctionCallInfo fcinfo, const char *name)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("ruststream.%s cannot be called by a handler", name),
 				errhint("Let the handler publish a task instead, which a worker then delivers."));
+	/* SPI has no function that tests for a connection, but this harmless call needs one. */
 	is_nested = SPI_unregister_relation("") != SPI_ERROR_UNCONNECTED;
 }
 

@@ -77,8 +77,10 @@ read_locks(void)
 			if (held.count == size)
 			{
 				size = Max(8, size * 2);
-				held.lock = held.lock == NULL ? palloc(sizeof(HeldLock) * size)
-											  : repalloc(held.lock, sizeof(HeldLock) * size);
+				if (held.lock == NULL)
+					held.lock = palloc(sizeof(HeldLock) * size);
+				else
+					held.lock = repalloc(held.lock, sizeof(HeldLock) * size);
 			}
 			held.lock[held.count++] =
 				(HeldLock){.tag = entry->tag.myLock->tag, .modes = entry->holdMask};
@@ -193,6 +195,8 @@ static StateRow *
 take_rows(int count)
 {
 	StateRow *rows = palloc(sizeof(StateRow) * Max(count, 1));
+
+	Assert(SPI_tuptable->tupdesc->natts == STATE_COLUMNS);
 
 	for (int i = 0; i < count; i++)
 	{

@@ -132,9 +132,9 @@ run_slice(RsEngine *engine)
 	rs_drain_prune_failures(engine);
 	if (result.progress == RS_PROGRESS_QUIET)
 		rs_engine_forget_subscription(engine);
-	return is_busy || result.progress == RS_PROGRESS_QUIET
-			   ? end
-			   : rs_next_poll(engine, &result.remaining);
+	if (is_busy || result.progress == RS_PROGRESS_QUIET)
+		return end;
+	return rs_next_poll(engine, &result.remaining);
 }
 
 /*

@@ -188,12 +188,15 @@ extern void rs_read_delivery(RsEngine *engine, const RsValues *values, int row,
 							 RsDelivery *delivery);
 
 /*
- * Search for due rows, store them in "deliveries", and return their number.  If "candidates" is
- * true, only identify the rows, without claiming them.  "operations" must list three versions of
- * the search, in this order: for whole rows, for payloads, and for candidates.
+ * Claim due rows, store them in "deliveries", and return their number.  This executes for_payloads
+ * if the handler takes only the payload, and for_rows otherwise.
  */
-extern int rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates,
-				   const RsValues *values, RsDelivery *deliveries);
+extern int rs_query_claim(RsEngine *engine, rs_operation for_rows, rs_operation for_payloads,
+						  const RsValues *values, RsDelivery *deliveries);
+
+/* Find due rows without claiming them, store their ids and keys, and return their number. */
+extern int rs_query_candidates(RsEngine *engine, rs_operation operation, const RsValues *values,
+							   RsDelivery *candidates);
 
 #define RS_MAX_CANDIDATES 10
 

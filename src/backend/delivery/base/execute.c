@@ -22,9 +22,6 @@
 #include "utils/plancache.h"
 #include "utils/snapmgr.h"
 
-/* The longest operation is a move, which copies the row and then deletes it. */
-#define RS_MAX_STATEMENTS 2
-
 typedef struct RsPlan
 {
 	SPIPlanPtr plan; /* NULL: not prepared yet */
@@ -165,7 +162,7 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 	rs_table table = plans->queue->table;
 	rs_destination destination = {0};
 	Oid types[RS_MAX_PARAMETERS];
-	size_t size;
+	size_t length;
 	char *text;
 	SPIPlanPtr prepared;
 	CachedPlanSource *source;
@@ -178,13 +175,14 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 		destination = *plans->destination;
 		update_names(plans->destination_relid, &destination.schema, &destination.name);
 	}
-	size =
-		rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, &destination, NULL, 0)
-			.length +
-		1;
-	text = palloc(size);
+	/* The first call only measures the text. */
+	plan->statement =
+		rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, &destination, NULL, 0);
+	length = plan->statement.length;
+	text = palloc(length + 1);
 	plan->statement = rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table,
-										  &destination, text, size);
+										  &destination, text, length + 1);
+	Assert(plan->statement.length == length);
 	for (int i = 0; i < plan->statement.parameter_count; i++)
 		types[i] = parameter_type(plans->queue, plan->statement.parameters[i]);
 
@@ -418,6 +416,7 @@ rs_refuse_duplicate_id(RsPlans *plans, Datum id, bool before_own_writes)
 	rs_values_init(&values);
 	rs_value_set(&values, RS_PARAM_ID, id);
 	values.ignores_own_writes = before_own_writes;
+	/* run_all raises the error if the statement finds more than one row. */
 	(void) rs_execute(plans, RS_OP_VISIBLE, &values);
 }
 

@@ -92,7 +92,7 @@ rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery)
 	Oid column_type;
 
 	delivery->decoded.input = delivery->row.input;
-	/* A handler that takes a ruststream.delivery also needs the headers. */
+	/* A handler that takes a ruststream.delivery needs the headers, so check that they decode. */
 	if (handler->takes_delivery && !delivery->row.headers_isnull)
 		(void) headers_as_jsonb(subscription, delivery);
 	if (handler->input != RS_INPUT_PAYLOAD)
@@ -239,8 +239,9 @@ rs_handler_answer(const RsHandler *handler, const RsCall *call, Datum datum, boo
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("the handler %s returned NULL", handler->name),
 				errhint("Return ruststream.ack(), or another outcome."));
-	return handler->answers_each ? read_outcomes(handler, call, datum)
-								 : rs_read_outcome(handler->name, datum);
+	if (handler->answers_each)
+		return read_outcomes(handler, call, datum);
+	return rs_read_outcome(handler->name, datum);
 }
 
 void
@@ -296,6 +297,8 @@ rs_handler_call(const RsSubscription *subscription, const RsCall *call)
 	FmgrInfo flinfo;
 	PgStat_FunctionCallUsage usage;
 	Datum result;
+
+	Assert(call->count > 0 && !handler->is_procedure);
 
 	/* Privileges may have changed since the subscription was loaded. */
 	if (rs_proc_aclcheck(handler->function, GetUserId(), ACL_EXECUTE) != ACLCHECK_OK)

@@ -47,8 +47,9 @@ rs_lock_set_add(RsLockSet *lock_set, const char *name)
 int
 rs_group_lock_count(const RsQueue *queue)
 {
-	return rs_table_form(&queue->table) == RS_FORM_ROW_LOCK ? Max(queue->table.workers_per_key, 1)
-															: 1;
+	if (rs_table_form(&queue->table) != RS_FORM_ROW_LOCK)
+		return 1;
+	return Max(queue->table.workers_per_key, 1);
 }
 
 void

@@ -54,8 +54,13 @@ call_text(const RsHandler *handler)
 	if (handler->takes_delivery)
 		appendStringInfoString(&text, ", $2");
 	if (!handler->returns_void)
-		appendStringInfo(&text, "%sNULL::ruststream.outcome%s", handler->takes_nothing ? "" : ", ",
-						 handler->answers_each ? "[]" : "");
+	{
+		if (!handler->takes_nothing)
+			appendStringInfoString(&text, ", ");
+		appendStringInfoString(&text, "NULL::ruststream.outcome");
+		if (handler->answers_each)
+			appendStringInfoString(&text, "[]");
+	}
 	appendStringInfoChar(&text, ')');
 	return text.data;
 }
@@ -70,6 +75,7 @@ make_portal(const RsHandler *handler, ParamListInfo parameters)
 	const CallStmt *call;
 	Portal portal;
 
+	Assert(parameters->numParams <= (int) lengthof(types));
 	for (int i = 0; i < parameters->numParams; i++)
 		types[i] = parameters->params[i].ptype;
 	PushActiveSnapshot(GetTransactionSnapshot());

@@ -39,9 +39,11 @@ void
 rs_delivery_values(const RsEngine *engine, const RsDelivery *delivery, RsValues *values)
 {
 	const RsSubscription *subscription = engine->subscription;
-	int64 attempt = engine->form->counted_attempts > 0
-						? rs_next_attempt(&subscription->queue.table, delivery->row.attempt)
-						: delivery->row.attempt;
+	int64 attempt = delivery->row.attempt;
+
+	/* The statements compare the stored attempt, which the claim may have counted already. */
+	if (engine->form->counted_attempts > 0)
+		attempt = rs_next_attempt(&subscription->queue.table, attempt);
 
 	set_common_values(subscription, values);
 	if (delivery->row.has_ordering_group)
@@ -134,8 +136,9 @@ rs_copy_column(HeapTuple row, TupleDesc descriptor, int column, Oid type, bool *
 	Form_pg_attribute attribute = TupleDescAttr(descriptor, column - 1);
 	Datum value;
 
-	/* An ALTER TABLE may have changed the column since the subscription was loaded. */
-	/* The column of a role may have a domain. */
+	Assert(column >= 1 && column <= descriptor->natts);
+
+	/* An ALTER TABLE may have changed the type since the load.  A domain over it is fine. */
 	if (attribute->atttypid != type && getBaseType(attribute->atttypid) != type)
 		ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
 				errmsg("column %d of a claim is of type %s, not %s", column,
@@ -234,10 +237,15 @@ rs_read_delivery(RsEngine *engine, const RsValues *values, int row, RsDelivery *
 	if (isnull)
 		delivery->row.due = DT_NOBEGIN;
 	/* Read the last columns in one pass, because rs_fetch walks the tuple for each of them. */
+	Assert(SPI_tuptable->tupdesc->natts <= (int) lengthof(columns));
 	heap_deform_tuple(SPI_tuptable->vals[row], SPI_tuptable->tupdesc, columns, nulls);
 	delivery->row.published_at = DT_NOBEGIN;
-	if (OidIsValid(queue->type[RS_ROLE_PUBLISHED_AT]) && !nulls[column++])
-		delivery->row.published_at = DatumGetTimestampTz(columns[column - 1]);
+	if (OidIsValid(queue->type[RS_ROLE_PUBLISHED_AT]))
+	{
+		if (!nulls[column])
+			delivery->row.published_at = DatumGetTimestampTz(columns[column]);
+		column++;
+	}
 	if (engine->form->locks_rows)
 	{
 		delivery->row.table_oid = DatumGetObjectId(columns[column++]);
@@ -301,23 +309,40 @@ read_candidate(const RsEngine *engine, int row, RsDelivery *candidate)
 			rs_datum_text(candidate->row.ordering_group, queue->type[RS_ROLE_PARTITION_KEY]), 0);
 }
 
+/* Execute a search, and check that its rows fit the caller's array, which has :limit elements. */
+static int
+query_within_limit(RsEngine *engine, rs_operation operation, const RsValues *values)
+{
+	int found = (int) rs_query(engine->plans, operation, values);
+	int64 limit = 1;
+
+	if (!values->isnull[RS_PARAM_LIMIT])
+		limit = DatumGetInt64(values->value[RS_PARAM_LIMIT]);
+	rs_check_ids_differ(engine->table, found, limit);
+	return found;
+}
+
 int
-rs_find(RsEngine *engine, const rs_operation operations[3], bool candidates, const RsValues *values,
-		RsDelivery *deliveries)
+rs_query_claim(RsEngine *engine, rs_operation for_rows, rs_operation for_payloads,
+			   const RsValues *values, RsDelivery *deliveries)
 {
 	bool takes_payload = engine->subscription->handler.input == RS_INPUT_PAYLOAD;
-	int found = (int) rs_query(engine->plans, operations[candidates ? 2 : takes_payload], values);
+	int found = query_within_limit(engine, takes_payload ? for_payloads : for_rows, values);
 
-	rs_check_ids_differ(
-		engine->table, found,
-		values->isnull[RS_PARAM_LIMIT] ? 1 : DatumGetInt64(values->value[RS_PARAM_LIMIT]));
 	for (int i = 0; i < found; i++)
-	{
-		if (candidates)
-			read_candidate(engine, i, &deliveries[i]);
-		else
-			rs_read_delivery(engine, values, i, &deliveries[i]);
-	}
+		rs_read_delivery(engine, values, i, &deliveries[i]);
+	SPI_freetuptable(SPI_tuptable);
+	return found;
+}
+
+int
+rs_query_candidates(RsEngine *engine, rs_operation operation, const RsValues *values,
+					RsDelivery *candidates)
+{
+	int found = query_within_limit(engine, operation, values);
+
+	for (int i = 0; i < found; i++)
+		read_candidate(engine, i, &candidates[i]);
 	SPI_freetuptable(SPI_tuptable);
 	return found;
 }

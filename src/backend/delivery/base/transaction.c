@@ -60,8 +60,10 @@ rs_make_error(const RsEngine *engine, int sqlstate, const char *message, const c
 
 	error->sqlerrcode = sqlstate;
 	error->message = pstrdup(message);
-	error->detail = detail != NULL ? pstrdup(detail) : NULL;
-	error->hint = hint != NULL ? pstrdup(hint) : NULL;
+	if (detail != NULL)
+		error->detail = pstrdup(detail);
+	if (hint != NULL)
+		error->hint = pstrdup(hint);
 	MemoryContextSwitchTo(save);
 	return error;
 }
@@ -69,9 +71,9 @@ rs_make_error(const RsEngine *engine, int sqlstate, const char *message, const c
 void
 rs_add_detail(const RsEngine *engine, ErrorData *error, const char *sentence)
 {
-	error->detail = MemoryContextStrdup(
-		engine->claim_context,
-		error->detail == NULL ? sentence : psprintf("%s %s", error->detail, sentence));
+	if (error->detail != NULL)
+		sentence = psprintf("%s %s", error->detail, sentence);
+	error->detail = MemoryContextStrdup(engine->claim_context, sentence);
 }
 
 void

@@ -36,7 +36,6 @@ begin(RsEngine *engine)
 static int
 take_rows(RsEngine *engine, RsDelivery *deliveries, int count)
 {
-	static const rs_operation take[3] = {RS_OP_TAKE_ROW, RS_OP_TAKE_PAYLOAD};
 	int taken = 0;
 
 	RS_FAILPOINT("after_lock");
@@ -48,12 +47,14 @@ take_rows(RsEngine *engine, RsDelivery *deliveries, int count)
 		bool is_taken;
 
 		rs_delivery_values(engine, &delivery, &values);
-		is_taken = rs_find(engine, take, false, &values, &delivery) > 0;
+		is_taken =
+			rs_query_claim(engine, RS_OP_TAKE_ROW, RS_OP_TAKE_PAYLOAD, &values, &delivery) > 0;
 		rs_trace_step(engine, RS_STEP_TAKE, is_taken ? "" : "0");
 		if (!is_taken)
 			continue;
 		/*
-		 * Counting the attempt would have met a duplicate.  The handler could hide it from the ack.
+		 * Without an attempt column, TAKE updates no row, so it does not notice a duplicate id.
+		 * Check now, because the handler could hide the duplicate from the ack.
 		 */
 		if (engine->subscription->queue.id_may_repeat &&
 			engine->table->table.column[RS_ROLE_ATTEMPT] == NULL)
@@ -80,6 +81,8 @@ take_candidates(RsClaim *claim, int limit, const RsDelivery *candidates, int cou
 	RsDelivery *deliveries = claim->deliveries;
 	int next = 0;
 	int taken = 0;
+
+	Assert(limit > 0 && limit <= claim->capacity);
 
 	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
 	rs_engine_commit(engine, true);
@@ -127,6 +130,7 @@ take_of_other_key(RsClaim *claim, int heads, TimestampTz began)
 	if (rs_take_ordering_group_candidate(claim, take_head) && claim->heads_left > 0)
 		return 1;
 	rs_find_next_due(claim, began);
+	/* Without candidates, this only traces and commits the search. */
 	return take_candidates(claim, 1, NULL, 0);
 }
 
@@ -172,12 +176,18 @@ take_free_rows(RsClaim *claim, int limit, int tries, TimestampTz began)
 static int
 take_beside_busy_keys(RsClaim *claim, bool begins_with_key, int limit, TimestampTz began)
 {
-	int taken = begins_with_key ? take_of_other_key(claim, RS_MAX_CANDIDATES, began) : 0;
-	TimestampTz searched_at = rs_steady_now();
+	TimestampTz searched_at;
+	int taken;
 
-	if (taken > 0 || (begins_with_key && claim->heads_left > 0))
-		return taken;
-	taken = take_free_rows(claim, limit, 2, began);
+	if (begins_with_key)
+	{
+		taken = take_of_other_key(claim, RS_MAX_CANDIDATES, began);
+		/* If tries are left, the group scan has seen all keys. */
+		if (taken > 0 || claim->heads_left > 0)
+			return taken;
+	}
+	searched_at = rs_steady_now();
+	taken = take_free_rows(claim, limit, /* tries */ 2, began);
 	if (taken >= 0)
 		return taken;
 	taken = take_of_other_key(claim, INT_MAX, began);

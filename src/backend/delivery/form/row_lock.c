@@ -33,10 +33,16 @@ rs_find_rows(RsClaim *claim, int limit)
 	RsDelivery *deliveries = claim->deliveries;
 	const RsQueue *queue = &engine->subscription->queue;
 	bool is_fair = engine->subscription->fair;
-	int count = is_fair ? rs_claim_fair(claim, limit)
-				: rs_table_ordering(&queue->table) != RS_ORDERING_NONE
-					? rs_claim_ordering_groups(claim, limit)
-					: rs_find_first(claim, false, deliveries, limit);
+	int count;
+
+	Assert(limit > 0 && limit <= claim->capacity);
+
+	if (is_fair)
+		count = rs_claim_fair(claim, limit);
+	else if (rs_table_ordering(&queue->table) != RS_ORDERING_NONE)
+		count = rs_claim_ordering_groups(claim, limit);
+	else
+		count = rs_find_first(claim, false, deliveries, limit);
 
 	/* Another worker may take the next row of the same key. */
 	claim->remaining.may_be_more |= engine->subscription->workers_per_key > 1;
@@ -116,6 +122,8 @@ settle(RsClaim *claim, RsDelivery *delivery)
 static void
 finish(RsClaim *claim)
 {
+	Assert(!claim->below_savepoint);
+
 	rs_leaves_check_location(claim->engine);
 	rs_adapt_limit(claim);
 	(void) rs_take_step(claim, claim->deliveries, RS_STEP_COMMIT);

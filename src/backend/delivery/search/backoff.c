@@ -48,7 +48,7 @@ returns_of(const RsEngine *engine)
 	return keeps_own_counts(engine) ? engine->claims.backoff.returns : rs_returns_shared();
 }
 
-/* Lock what is known about the subscription's failures.  Reset it after a resume. */
+/* Return the state of the subscription's failures, with its mutex held.  A resume resets it. */
 static RsFailing *
 lock_failing(RsEngine *engine)
 {
@@ -126,7 +126,9 @@ rs_back_off(const RsDelivery *delivery)
 		/* Count rounds, because a long one can outlast several waits. */
 		if (all->until <= now && !delivery->engine->claims.skipped.has_overflow)
 		{
-			all->count = all->until < now - RS_RETURN_LIFE ? 1 : Min(all->count, PG_INT16_MAX) + 1;
+			if (all->until < now - RS_RETURN_LIFE)
+				all->count = 0;
+			all->count = Min(all->count, PG_INT16_MAX) + 1;
 			all->until = end_of_wait(delivery, all->count, now);
 		}
 		delivery->engine->claims.skipped.has_overflow = true;

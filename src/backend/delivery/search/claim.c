@@ -24,12 +24,14 @@ int
 rs_claim_limit(const RsEngine *engine)
 {
 	const RsSubscription *subscription = engine->subscription;
-	int limit = subscription->batch_size > 0         ? subscription->batch_size
-				: subscription->max_commit_wait == 0 ? 1
-													 : subscription->deliveries_per_commit;
+	int limit = subscription->deliveries_per_commit;
 
 	if (engine->claims.limit.single_rows > 0 || rs_batch_has_crashed(subscription->id))
 		return 1;
+	if (subscription->batch_size > 0)
+		limit = subscription->batch_size;
+	else if (subscription->max_commit_wait == 0)
+		limit = 1;
 	if (engine->claims.limit.estimate > 0)
 		limit = Min(limit, engine->claims.limit.estimate);
 	/* A shared commit may release rows, which would waste their slots.  So keep it short. */
@@ -45,6 +47,8 @@ rs_claim_limit(const RsEngine *engine)
 void
 rs_claim_allocate(RsClaim *claim, int capacity)
 {
+	Assert(capacity > 0);
+
 	claim->deliveries =
 		MemoryContextAllocZero(claim->engine->claim_context, sizeof(RsDelivery) * capacity);
 	claim->capacity = capacity;
@@ -63,13 +67,14 @@ rs_adapt_limit(const RsClaim *claim)
 	if (subscription->batch_size > 0)
 	{
 		/* After a failure has made batches smaller, they grow again. */
-		engine->claims.limit.estimate = engine->claims.limit.estimate * 2 < subscription->batch_size
-											? engine->claims.limit.estimate * 2
-											: 0;
+		engine->claims.limit.estimate *= 2;
+		if (engine->claims.limit.estimate >= subscription->batch_size)
+			engine->claims.limit.estimate = 0;
 		return;
 	}
 	if (limit == 1)
 		return;
+	Assert(claim->done > 0);
 	time = (double) (GetCurrentTimestamp() - claim->deliveries[0].claimed_at) / claim->done;
 	if (time * limit > (double) subscription->max_commit_wait)
 		limit = (double) subscription->max_commit_wait / time;
@@ -82,16 +87,24 @@ rs_adapt_limit(const RsClaim *claim)
 /* -------------------------------------------------------- transient failures */
 
 int
-rs_count_transient(RsEngine *engine, const char *id, bool has_failed)
+rs_count_transient(RsEngine *engine, const char *id)
+{
+	uint64 id_hash = rs_id_hash(id);
+	RsTransient *entry = &engine->claims.transient.rows[id_hash % RS_MAX_TRANSIENT];
+
+	if (entry->id_hash != id_hash)
+		*entry = (RsTransient){.id_hash = id_hash};
+	return ++entry->count;
+}
+
+void
+rs_reset_transient(RsEngine *engine, const char *id)
 {
 	uint64 id_hash = rs_id_hash(id);
 	RsTransient *entry = &engine->claims.transient.rows[id_hash % RS_MAX_TRANSIENT];
 
 	if (entry->id_hash == id_hash)
-		entry->count = has_failed ? entry->count + 1 : 0;
-	else if (has_failed)
-		*entry = (RsTransient){.id_hash = id_hash, .count = 1};
-	return entry->count;
+		entry->count = 0;
 }
 
 /*
@@ -187,10 +200,6 @@ rs_find_next_due(RsClaim *claim, TimestampTz since)
 int
 rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit)
 {
-	/* The searches: from the beginning, and after a cursor. */
-	static const rs_operation searches[2][3] = {
-		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_CANDIDATES},
-		{RS_OP_CLAIM_ROW_BEHIND, RS_OP_CLAIM_PAYLOAD_BEHIND, RS_OP_CANDIDATES_BEHIND}};
 	RsEngine *engine = claim->engine;
 	RsValues values;
 	TimestampTz now;
@@ -198,11 +207,20 @@ rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit
 
 	rs_claim_values(engine, limit, &values);
 	if (use_cursor(engine, &values))
-		found = rs_find(engine, searches[1], candidates, &values, deliveries);
+	{
+		if (candidates)
+			found = rs_query_candidates(engine, RS_OP_CANDIDATES_BEHIND, &values, deliveries);
+		else
+			found = rs_query_claim(engine, RS_OP_CLAIM_ROW_BEHIND, RS_OP_CLAIM_PAYLOAD_BEHIND,
+								   &values, deliveries);
+	}
 	if (found > 0)
 		return found;
 
-	found = rs_find(engine, searches[0], candidates, &values, deliveries);
+	if (candidates)
+		found = rs_query_candidates(engine, RS_OP_CANDIDATES, &values, deliveries);
+	else
+		found = rs_query_claim(engine, RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, &values, deliveries);
 	now = GetCurrentTimestamp();
 	engine->claims.cursor.until =
 		now + Min((now - DatumGetTimestampTz(values.value[RS_PARAM_NOW])) * RS_CURSOR_LIFE,

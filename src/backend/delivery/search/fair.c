@@ -88,11 +88,12 @@ compare_keys(const Ring *ring, NullableDatum left, NullableDatum right)
 		FunctionCall2Coll(ring->compare, ring->collation, left.value, right.value));
 }
 
-/* Compare two rows by the turns of their keys, counted from the claim's position. */
+/* Compare two rows by the places of their keys in the ring, counted from the claim's position. */
 static int
 compare_in_round(const void *a, const void *b, void *arg)
 {
 	const Ring *ring = arg;
+	/* A key at or before the position is served only after the ring has wrapped. */
 	int laps = (int) (compare_keys(ring, key_of(a), ring->round.last_key) <= 0) -
 			   (int) (compare_keys(ring, key_of(b), ring->round.last_key) <= 0);
 
@@ -106,7 +107,7 @@ compare_rows(const void *a, const void *b, void *arg)
 	return compare_keys(arg, key_of(a), key_of(b));
 }
 
-/* Give each candidate's key its turn. */
+/* Claim one row for each candidate.  At most one candidate stands for the rows without a key. */
 static void
 serve_keys(Ring *ring, const RsDelivery *rows, int count)
 {
@@ -137,11 +138,9 @@ is_waiting(const RsDelivery *candidate, const RsValues *values)
 static bool
 read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
 {
-	static const rs_operation operations[3] = {[2] = RS_OP_NEXT_KEYS_NEAR};
-
 	if (engine->claims.round_robin.skip_scans > 0)
 		engine->claims.round_robin.skip_scans--;
-	else if (rs_find(engine, operations, true, values, rows) == size)
+	else if (rs_query_candidates(engine, RS_OP_NEXT_KEYS_NEAR, values, rows) == size)
 		return true;
 	else
 		engine->claims.round_robin.skip_scans = SKIP_SCANS;
@@ -152,8 +151,7 @@ read_near(RsEngine *engine, const RsValues *values, RsDelivery *rows, int size)
 static Chunk
 scan_chunk(Ring *ring, NullableDatum after, int size)
 {
-	static const rs_operation operations[2][3] = {{[2] = RS_OP_NEXT_KEYS_BEHIND},
-												  {[2] = RS_OP_NEXT_KEYS}};
+	rs_operation operation = after.isnull ? RS_OP_NEXT_KEYS : RS_OP_NEXT_KEYS_BEHIND;
 	RsEngine *engine = ring->claim->engine;
 	Chunk chunk = {.rows = palloc0(sizeof(RsDelivery) * size), .last = after};
 	RsValues values;
@@ -163,7 +161,7 @@ scan_chunk(Ring *ring, NullableDatum after, int size)
 	if (!after.isnull)
 		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
 	if (after.isnull || ring->limit == 1 || !read_near(engine, &values, chunk.rows, size))
-		count = rs_find(engine, operations[after.isnull], true, &values, chunk.rows);
+		count = rs_query_candidates(engine, operation, &values, chunk.rows);
 	while (chunk.count < count && !is_waiting(&chunk.rows[chunk.count], &values))
 		chunk.last = key_of(&chunk.rows[chunk.count++]);
 	ring->uses_group_scan = chunk.count < count;
@@ -175,8 +173,7 @@ scan_chunk(Ring *ring, NullableDatum after, int size)
 static Chunk
 group_scan_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int size)
 {
-	static const rs_operation operations[2][3] = {{[2] = RS_OP_ORDERING_GROUPS_BEHIND},
-												  {[2] = RS_OP_ORDERING_GROUPS}};
+	rs_operation operation = after.isnull ? RS_OP_ORDERING_GROUPS : RS_OP_ORDERING_GROUPS_BEHIND;
 	RsEngine *engine = ring->claim->engine;
 	Chunk chunk = {.rows = palloc0(sizeof(RsDelivery) * size)};
 	RsValues values;
@@ -187,7 +184,7 @@ group_scan_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int 
 		rs_value_set(&values, RS_PARAM_PARTITION_KEY, after.value);
 	if (!last.isnull)
 		rs_value_set(&values, RS_PARAM_LAST_KEY, last.value);
-	count = rs_find(engine, operations[after.isnull], true, &values, chunk.rows);
+	count = rs_query_candidates(engine, operation, &values, chunk.rows);
 	chunk.is_end = count < size;
 	chunk.last = chunk.is_end ? no_key : key_of(&chunk.rows[count - 1]);
 	for (int i = 0; i < count; i++)
@@ -202,7 +199,7 @@ group_scan_chunk(const Ring *ring, NullableDatum after, NullableDatum last, int 
 	return chunk;
 }
 
-/* If the whole ring fits into the claim, give each key its turn and return true. */
+/* If the whole ring fits into the claim, serve each key and return true. */
 static bool
 take_all(Ring *ring)
 {
@@ -245,7 +242,7 @@ remove_late_rows(Ring *ring, Chunk *chunk)
 }
 
 /*
- * Give a turn to the members that follow "after", up to and including "last".  Return false if the
+ * Serve the members that follow "after", up to and including "last".  Return false if the
  * claim was full before it had seen all of them.
  */
 static bool
@@ -274,7 +271,7 @@ take_range(Ring *ring, NullableDatum after, NullableDatum last)
 			remove_late_rows(ring, &chunk);
 		ring->seen += chunk.count;
 		serve_keys(ring, chunk.rows, chunk.count);
-		/* Deliver in the order of the turns, because an early commit releases the last rows. */
+		/* Deliver in the order of the ring, because an early commit releases the last rows. */
 		qsort_arg(ring->claim->deliveries + before, ring->found - before, sizeof(RsDelivery),
 				  compare_rows, ring);
 		pfree(chunk.rows);
@@ -316,7 +313,7 @@ go_round(Ring *ring)
 	claim->engine->claims.round_robin.is_short = ring->seen - assumed <= ring->limit;
 }
 
-/* After all turns, fill the claim with rows without a key.  It has this one already. */
+/* Fill the rest of the claim with rows without a key.  "row" is the one that it has already. */
 static void
 fill_up(Ring *ring, RsDelivery *row)
 {
@@ -336,7 +333,7 @@ fill_up(Ring *ring, RsDelivery *row)
 	PG_END_TRY();
 }
 
-/* Compute the round after each turn of the claim, for rs_advance_round. */
+/* Compute the round after each row of the claim, for rs_advance_round. */
 static void
 list_rounds(const Ring *ring)
 {
@@ -377,6 +374,8 @@ rs_claim_fair(RsClaim *claim, int limit)
 		.collation =
 			TupleDescAttr(queue->tupdesc, queue->attnum[RS_ROLE_PARTITION_KEY] - 1)->attcollation,
 		.limit = IsolationUsesXactSnapshot() ? 1 : limit};
+
+	Assert(rs_table_ordering(&queue->table) == RS_ORDERING_PARTITION_KEY);
 
 	ring.round = rs_round_get(engine->subscription, engine->claim_context);
 	ring.is_ending = ring.round.end.is_set;

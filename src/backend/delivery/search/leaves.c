@@ -163,7 +163,7 @@ open_leaf(RsEngine *engine, RsLeafState *state)
 	return relation;
 }
 
-/* ------------------------------------------------------------------ looking */
+/* ------------------------------------------------------------------ probing */
 
 /* Return true if a claim may find rows in a leaf.  Keep no lock, because there are many leaves. */
 static bool
@@ -270,6 +270,7 @@ rs_leaves_choose(RsEngine *engine, RsRemainingRows *remaining)
 		RsLeafState *state;
 
 		CHECK_FOR_INTERRUPTS();
+		Assert(leaves->states != NIL);
 		leaves->position %= list_length(leaves->states);
 		state = list_nth(leaves->states, leaves->position);
 		if (!leaves->has_slice && !may_have_rows(engine, state, remaining))

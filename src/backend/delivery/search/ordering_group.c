@@ -35,7 +35,7 @@
  *
  * A claim for several rows also continues the scan to get all of them.  But the queue may have only
  * a few ordering groups with due rows, and a million that wait.  So a claim that has a row gives up
- * after some chunks in vain.  If it ends short of rows, the next claims do not scan for more than
+ * after some empty chunks.  If it ends short of rows, the next claims do not scan for more than
  * one row.
  *
  * With partition keys, a claim tries the first due rows before the list, because they are next in
@@ -62,13 +62,13 @@
 /* How many ordering groups a chunk of the group scan has. */
 #define CHUNK_SIZE 32
 
-/* If a chunk has no due row, the group scan pauses for this many turns. */
+/* If a chunk has no due row, the group scan pauses for this many tries of the list. */
 #define PAUSE_TRIES 8
 
 /* A claim that has a row ends the group scan after this many chunks without a due row. */
-#define MAX_IN_VAIN 8
+#define MAX_EMPTY_CHUNKS 8
 
-/* After a claim has ended short of rows: the cooldown in claims, per chunk in vain. */
+/* After a claim has ended short of rows: the cooldown in claims, per empty chunk. */
 #define COOLDOWN_CLAIMS 64
 
 /*
@@ -76,7 +76,7 @@
  * times fall as names rise, that is every group.  So after a chunk that consists mostly of such
  * stops, the search looks only this far ahead, and the worker searches again at that time.
  */
-#define SHORT_LOOK_AHEAD USECS_PER_SEC
+#define SHORT_HORIZON USECS_PER_SEC
 
 /*
  * The list has room for all ordering groups of a claim, because the next claim may return to them.
@@ -94,7 +94,7 @@ typedef struct RsOrderingGroupList
 	int count;
 	int next;       /* the index of the ordering group that is tried next */
 	int tried;      /* the number of ordering groups before "next" that the last claim tried */
-	int tries_left; /* the number of turns until the group scan continues */
+	int tries_left; /* the number of tries until the group scan continues */
 	int cooldown;   /* for this many claims, one row is enough to end the group scan */
 
 	bool has_cursor; /* the group scan starts after "cursor", not at the beginning */
@@ -134,6 +134,14 @@ free_name(const RsOrderingGroupList *list, NullableDatum name)
 		pfree(DatumGetPointer(name.value));
 }
 
+static bool
+is_same_name(const RsOrderingGroupList *list, NullableDatum one, NullableDatum other)
+{
+	if (one.isnull || other.isnull)
+		return one.isnull == other.isnull;
+	return datumIsEqual(one.value, other.value, list->byval, list->length);
+}
+
 /*
  * Insert an ordering group at position list->next + behind.  Return false if it is already in the
  * list.
@@ -146,17 +154,14 @@ add_ordering_group(RsEngine *engine, int behind, NullableDatum name)
 
 	for (int i = 0; i < list->count; i++)
 	{
-		NullableDatum known = list->names[i];
-
-		if (known.isnull || name.isnull
-				? known.isnull == name.isnull
-				: datumIsEqual(known.value, name.value, list->byval, list->length))
+		if (is_same_name(list, list->names[i], name))
 			return false;
 	}
 	/*
 	 * If the list is full, replace the ordering group at that position.  The group scan will find
 	 * it again.
 	 */
+	Assert(position <= list->count);
 	if (list->count == MAX_KNOWN)
 		free_name(list, list->names[position]);
 	else
@@ -258,7 +263,7 @@ typedef struct Search
 	int found;
 	bool has_keyless;    /* the search has taken rows that belong to no ordering group */
 	bool in_cooldown;    /* see RsOrderingGroupList.cooldown */
-	bool has_many_stops; /* see SHORT_LOOK_AHEAD */
+	bool has_many_stops; /* see SHORT_HORIZON */
 } Search;
 
 static bool
@@ -297,73 +302,126 @@ set_ordering_group(RsEngine *engine, RsDelivery *delivery, Datum name)
 	delivery->row.ordering_group = copy_name(list_of(engine), engine->claim_context, name);
 }
 
-/*
- * Take the first row of an ordering group, or the first rows that belong to no ordering group.
- * Return false if no such row can be taken, but true if the ordering group is busy.  The group lock
- * of a claimed row stays locked.  The group lock of a candidate is released, because the session
- * locks it again before it takes the row.
- */
+/* Note that another session holds a lock that the search needs.  Return true, for "busy". */
 static bool
-try_ordering_group(Search *search, NullableDatum name)
+note_busy(Search *search)
 {
-	/*
-	 * The searches for rows without an ordering group, for the first row of one, and for all its
-	 * rows.
-	 */
-	static const rs_operation operations[3][3] = {
-		{RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, RS_OP_KEYLESS_CANDIDATE},
-		{RS_OP_CLAIM_ORDERING_GROUP_ROW, RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD,
-		 RS_OP_ORDERING_GROUP_CANDIDATE},
-		{RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD}};
+	search->claim->remaining.was_blocked = true;
+	return true;
+}
+
+/* Take the first rows that belong to no ordering group.  The result is that of try_head. */
+static bool
+try_keyless_rows(Search *search)
+{
 	RsEngine *engine = search->claim->engine;
-	const RsSubscription *subscription = engine->subscription;
-	int extent = name.isnull ? 0 : subscription->coalescing ? 2 : 1;
 	RsDelivery *deliveries = search->deliveries + search->found;
-	RsLockSet group_lock = {0};
 	RsValues values;
 	int found;
 
-	if (name.isnull ? search->has_keyless : is_running(search, name.value))
+	if (search->has_keyless)
+		return true;
+	rs_engine_renew(engine);
+	rs_claim_values(engine, search->limit - search->found, &values);
+	if (search->take != NULL)
+		found = rs_query_candidates(engine, RS_OP_KEYLESS_CANDIDATE, &values, deliveries);
+	else
+		found = rs_query_claim(engine, RS_OP_CLAIM_ROW, RS_OP_CLAIM_PAYLOAD, &values, deliveries);
+	if (found == 0)
+		return false;
+	if (search->take != NULL && !search->take(search->claim, deliveries))
+		return note_busy(search);
+	search->found += found;
+	search->has_keyless = true;
+	return true;
+}
+
+/*
+ * Claim the head or the run of an ordering group, or find its candidate.  Return true on success.
+ */
+static bool
+query_head(const Search *search, const RsValues *values, RsDelivery *head)
+{
+	RsEngine *engine = search->claim->engine;
+
+	if (search->take != NULL)
+	{
+		/* The advisory lock form refuses both settings. */
+		Assert(!engine->subscription->coalescing && !may_overlap(engine));
+		return rs_query_candidates(engine, RS_OP_ORDERING_GROUP_CANDIDATE, values, head) > 0;
+	}
+	if (engine->subscription->coalescing)
+		return rs_query_claim(engine, RS_OP_CLAIM_RUN_ROW, RS_OP_CLAIM_RUN_PAYLOAD, values, head) >
+			   0;
+	return rs_query_claim(engine, RS_OP_CLAIM_ORDERING_GROUP_ROW,
+						  RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, values, head) > 0;
+}
+
+/*
+ * Take the first row of an ordering group.  Return false if it has no row to take, but true if it
+ * is busy.  The group lock of a claimed row stays locked.
+ */
+static bool
+try_head(Search *search, Datum name)
+{
+	RsEngine *engine = search->claim->engine;
+	const RsSubscription *subscription = engine->subscription;
+	RsDelivery *head = &search->deliveries[search->found];
+	RsLockSet group_lock = {0};
+	RsValues values;
+	bool is_found;
+
+	if (is_running(search, name))
 		return true;
 	/* Take the snapshot after acquiring the group lock. */
 	rs_engine_renew(engine);
-	if (!name.isnull && !try_group_lock(engine, name.value, &group_lock))
+	if (!try_group_lock(engine, name, &group_lock))
+		return note_busy(search);
+
+	rs_claim_values(engine, 1, &values);
+	rs_value_set(&values, rs_ordering_group_parameter(&subscription->queue.table), name);
+	/* With "fair", keys are not tried in claim order, which a lower bound relies on. */
+	if (subscription->fair)
+		values.isnull[RS_PARAM_LOWER_BOUND] = true;
+	if (!may_overlap(engine) && !revoke_leases(engine, &values))
 	{
-		search->claim->remaining.was_blocked = true;
-		return true;
+		rs_lock_set_release(&group_lock, false);
+		return note_busy(search);
 	}
 
-	rs_claim_values(engine, name.isnull ? search->limit - search->found : 1, &values);
-	if (!name.isnull)
-		rs_value_set(&values, rs_ordering_group_parameter(&subscription->queue.table), name.value);
-	/*
-	 * With "fair", only rows without a key are tried in claim order, which a lower bound relies on.
-	 */
-	values.isnull[RS_PARAM_LOWER_BOUND] |= subscription->fair && !name.isnull;
-	if (!name.isnull && !may_overlap(engine) && !revoke_leases(engine, &values))
+	is_found = query_head(search, &values, head);
+	/* Expired leases may have all permits of the key. */
+	if (!is_found && may_overlap(engine) && rs_execute(engine->plans, RS_OP_REVOKE, &values) > 0)
+		is_found = query_head(search, &values, head);
+	if (!is_found)
 	{
 		rs_lock_set_release(&group_lock, false);
-		search->claim->remaining.was_blocked = true;
-		return true;
-	}
-	found = rs_find(engine, operations[extent], search->take != NULL, &values, deliveries);
-	if (found == 0 && !name.isnull && may_overlap(engine) &&
-		rs_execute(engine->plans, RS_OP_REVOKE, &values) > 0)
-		found = rs_find(engine, operations[extent], false, &values, deliveries);
-	if (found == 0 || search->take != NULL)
-		rs_lock_set_release(&group_lock, false);
-	if (found > 0 && search->take != NULL && !search->take(search->claim, deliveries))
-	{
-		search->claim->remaining.was_blocked = true;
-		return true;
-	}
-	search->found += found;
-	search->has_keyless |= name.isnull && found > 0;
-	if (found > 0 && !name.isnull && search->take == NULL)
-		set_ordering_group(engine, deliveries, name.value);
-	else if (found == 0 && !name.isnull)
 		(void) note_waits(engine, &values, &search->claim->remaining);
-	return found > 0;
+		return false;
+	}
+
+	if (search->take == NULL)
+		set_ordering_group(engine, head, name);
+	else
+	{
+		/* The session takes the group lock again, together with the candidate's key. */
+		rs_lock_set_release(&group_lock, false);
+		if (!search->take(search->claim, head))
+			return note_busy(search);
+	}
+	search->found++;
+	return true;
+}
+
+/* Try an ordering group, or with NULL the rows without one.  The result is that of try_head. */
+static bool
+try_ordering_group(Search *search, NullableDatum name)
+{
+	Assert(search->found < search->limit);
+
+	if (name.isnull)
+		return try_keyless_rows(search);
+	return try_head(search, name.value);
 }
 
 /* -------------------------------------------------------------------- the list */
@@ -376,8 +434,11 @@ try_list(Search *search, int count)
 
 	for (int left = count; left > 0 && search->found < search->limit; left--)
 	{
-		NullableDatum *name = &list->names[list->next %= list->count];
+		NullableDatum *name;
 
+		Assert(list->count > 0);
+		list->next %= list->count;
+		name = &list->names[list->next];
 		list->tries_left--;
 		if (try_ordering_group(search, *name))
 		{
@@ -424,7 +485,7 @@ scan_next_chunk(Search *search, bool may_scan, int *added)
 	bool is_behind = list->has_cursor && !list->cursor.isnull;
 	int found;
 
-	/* The ordering group below a lower bound that was handed over are next, so it ends. */
+	/* A new pass must see the first ordering groups, which the last worker's lower bound hides. */
 	if (list->is_continued && !list->has_cursor)
 	{
 		list->is_continued = false;
@@ -438,7 +499,7 @@ scan_next_chunk(Search *search, bool may_scan, int *added)
 		*added = due = add_ordering_group(engine, 0, (NullableDatum){.isnull = true});
 	if (search->has_many_stops)
 	{
-		TimestampTz until = DatumGetTimestampTz(values.value[RS_PARAM_NOW]) + SHORT_LOOK_AHEAD;
+		TimestampTz until = DatumGetTimestampTz(values.value[RS_PARAM_NOW]) + SHORT_HORIZON;
 
 		rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(until));
 		rs_note_due(&claim->remaining, until);
@@ -487,8 +548,9 @@ rs_group_scan_position(const RsEngine *engine, RsIdType *type)
 	if (list == NULL || (list->count == 0 && !list->has_cursor))
 		return (NullableDatum){.isnull = true};
 	*type = (RsIdType){.oid = list->type, .length = list->length, .byval = list->byval};
-	return list->count > 0 ? list->names[(list->next + list->count - 1) % list->count]
-						   : list->cursor;
+	if (list->count == 0)
+		return list->cursor;
+	return list->names[(list->next + list->count - 1) % list->count];
 }
 
 void
@@ -509,10 +571,10 @@ rs_continue_group_scan(RsEngine *engine, Oid type, NullableDatum name)
 
 /* Return true if the search should read another chunk, after some without a due row. */
 static bool
-wants_more(const Search *search, int in_vain)
+wants_more(const Search *search, int empty_chunks)
 {
-	return search->found == 0 ||
-		   (search->found < search->limit && !search->in_cooldown && in_vain < MAX_IN_VAIN);
+	return search->found == 0 || (search->found < search->limit && !search->in_cooldown &&
+								  empty_chunks < MAX_EMPTY_CHUNKS);
 }
 
 /* Try the list, and continue the group scan while the search wants more rows. */
@@ -525,7 +587,7 @@ search_ordering_groups(Search *search)
 	/* The group scan has passed the first ordering group, or must not return to it yet (skip.c). */
 	bool has_begun = engine->claims.skipped.group_scan_after > rs_steady_now();
 	bool has_tried_all;
-	int in_vain = 0;
+	int empty_chunks = 0;
 
 	if (engine->claims.round_robin.repeats && list->count > 0)
 	{
@@ -536,7 +598,7 @@ search_ordering_groups(Search *search)
 	has_tried_all = list->tries_left > 0 || has_begun;
 	if (has_tried_all)
 		try_list(search, list->count);
-	while (wants_more(search, in_vain) && (list->has_cursor || !has_begun))
+	while (wants_more(search, empty_chunks) && (list->has_cursor || !has_begun))
 	{
 		int added;
 		int due;
@@ -549,7 +611,7 @@ search_ordering_groups(Search *search)
 		else if (!list->cutoff.is_set)
 			list->cutoff = rs_take_cutoff();
 		due = scan_next_chunk(search, has_tried_all || list->count == 0, &added);
-		in_vain += search->found > 0 && due == 0;
+		empty_chunks += search->found > 0 && due == 0;
 		try_list(search, has_tried_all ? added : list->count);
 		has_tried_all = true;
 	}
@@ -559,8 +621,8 @@ search_ordering_groups(Search *search)
 	 * A caller who asks for a number of rows gets them, unless the group scan has become expensive.
 	 */
 	if (search->found > 0 && search->found < search->limit && !search->in_cooldown &&
-		(!search->claim->is_requested || in_vain == MAX_IN_VAIN))
-		list->cooldown = COOLDOWN_CLAIMS * Max(in_vain, 1);
+		(!search->claim->is_requested || empty_chunks == MAX_EMPTY_CHUNKS))
+		list->cooldown = COOLDOWN_CLAIMS * Max(empty_chunks, 1);
 }
 
 bool
@@ -583,7 +645,6 @@ rs_take_ordering_group_candidate(RsClaim *claim, RsTakeCandidate take)
 static void
 take_heads(Search *search, const RsDelivery *const *candidates, int count)
 {
-	static const rs_operation operations[3] = {RS_OP_CLAIM_HEADS_ROW, RS_OP_CLAIM_HEADS_PAYLOAD};
 	RsEngine *engine = search->claim->engine;
 	const RsQueue *queue = &engine->subscription->queue;
 	RsDelivery *deliveries = search->deliveries + search->found;
@@ -618,7 +679,8 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 	rs_value_set(&values, RS_PARAM_IDS, rs_array(queue->type[RS_ROLE_ID], ids, group_locks));
 	rs_value_set(&values, RS_PARAM_PARTITION_KEYS,
 				 rs_array(queue->type[RS_ROLE_PARTITION_KEY], keys, group_locks));
-	found = rs_find(engine, operations, false, &values, deliveries);
+	found = rs_query_claim(engine, RS_OP_CLAIM_HEADS_ROW, RS_OP_CLAIM_HEADS_PAYLOAD, &values,
+						   deliveries);
 	search->found += found;
 
 	/* Give each row its key, and release the group locks of the other keys. */
@@ -646,9 +708,11 @@ try_candidates(Search *search, const RsDelivery *const *candidates, int count)
 {
 	const RsClaim *claim = search->claim;
 	bool has_tried_keyless = false;
+	bool tries_heads = count > 1 && search->limit > 1;
+
 	/* The candidates of "fair" are nearly always heads, so take_heads is cheaper even for one. */
-	bool tries_heads = claim->engine->subscription->fair ? !IsolationUsesXactSnapshot()
-														 : count > 1 && search->limit > 1;
+	if (claim->engine->subscription->fair)
+		tries_heads = !IsolationUsesXactSnapshot();
 
 	/* A run has more rows than its head, and a claim with leases must first revoke expired ones. */
 	if (tries_heads && !claim->engine->subscription->coalescing &&
@@ -743,7 +807,8 @@ rs_claim_ordering_groups(RsClaim *claim, int limit)
 					 .limit = IsolationUsesXactSnapshot() ? 1 : limit,
 					 .in_cooldown = list_of(engine)->cooldown > 0};
 
-	engine->claims.round_robin.list->cooldown -= search.in_cooldown;
+	if (search.in_cooldown)
+		list_of(engine)->cooldown--;
 	if (rs_table_ordering(&subscription->queue.table) == RS_ORDERING_PARTITION_KEY)
 		search_keys(&search);
 	else if (subscription->every_group)

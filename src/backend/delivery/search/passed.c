@@ -47,7 +47,7 @@ typedef struct Passed
 	TimestampTz ended;
 	int64 duration;
 	TimestampTz until; /* when the next full search is due; 0: now */
-	bool was_in_vain;
+	bool found_nothing;
 	Locks held; /* by other sessions, if the search was expensive */
 
 	/* The row behind which the engine searches. */
@@ -127,15 +127,15 @@ are_still_held(Locks before)
 static int
 find_behind(RsEngine *engine, Passed *passed, int limit, RsDelivery *candidates)
 {
-	static const rs_operation search[3] = {[2] = RS_OP_FREE_CANDIDATES_BEHIND};
 	TimestampTz began = rs_steady_now();
 	RsValues values;
 	bool may_overtake = false;
 	int count;
 
 	rs_claim_values(engine, limit, &values);
+	Assert(passed->has_row);
 	rs_search_behind(&values, passed->position);
-	count = rs_find(engine, search, true, &values, candidates);
+	count = rs_query_candidates(engine, RS_OP_FREE_CANDIDATES_BEHIND, &values, candidates);
 	/* The row is useless if most of the backlog is behind it. */
 	passed->has_row = rs_steady_now() - began < passed->duration / 2;
 	for (int i = 0; i < count; i++)
@@ -147,7 +147,7 @@ find_behind(RsEngine *engine, Passed *passed, int limit, RsDelivery *candidates)
 }
 
 void
-rs_note_full_search(RsEngine *engine, TimestampTz began, bool was_in_vain)
+rs_note_full_search(RsEngine *engine, TimestampTz began, bool found_nothing)
 {
 	Passed *passed = passed_of(engine);
 	TimestampTz now = rs_steady_now();
@@ -155,8 +155,8 @@ rs_note_full_search(RsEngine *engine, TimestampTz began, bool was_in_vain)
 
 	passed->ended = now;
 	passed->duration = now - began;
-	passed->was_in_vain = was_in_vain && passed->duration >= EXPENSIVE;
-	passed->has_row &= was_in_vain;
+	passed->found_nothing = found_nothing && passed->duration >= EXPENSIVE;
+	passed->has_row &= found_nothing;
 	passed->until = 0;
 	if (passed->duration < EXPENSIVE)
 		return;
@@ -173,7 +173,7 @@ in_cooldown(RsClaim *claim, const Passed *passed)
 {
 	TimestampTz now = rs_steady_now();
 
-	if (!claim->engine->claims_again || !passed->was_in_vain)
+	if (!claim->engine->claims_again || !passed->found_nothing)
 		return false;
 	if (claim->engine->is_polling &&
 		now - passed->ended < Min(passed->duration * POLL_PAUSE_FACTOR, LONGEST_PAUSE) &&
@@ -187,7 +187,6 @@ in_cooldown(RsClaim *claim, const Passed *passed)
 int
 rs_find_free(RsClaim *claim, bool may_shorten, int limit, RsDelivery *candidates)
 {
-	static const rs_operation search[3] = {[2] = RS_OP_FREE_CANDIDATES};
 	RsEngine *engine = claim->engine;
 	Passed *passed = passed_of(engine);
 	TimestampTz began;
@@ -200,7 +199,7 @@ rs_find_free(RsClaim *claim, bool may_shorten, int limit, RsDelivery *candidates
 		return count;
 	began = rs_steady_now();
 	rs_claim_values(engine, limit, &values);
-	count = rs_find(engine, search, true, &values, candidates);
+	count = rs_query_candidates(engine, RS_OP_FREE_CANDIDATES, &values, candidates);
 	rs_note_full_search(engine, began, count == 0);
 	return count;
 }

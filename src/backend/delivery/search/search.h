@@ -35,8 +35,9 @@ extern void rs_adapt_limit(const RsClaim *claim);
 /* Limits the subtransaction ids of a shared commit, because PostgreSQL caches only 64. */
 #define RS_MAX_SUBTRANSACTIONS 60
 
-/* Increment or reset the number of a row's consecutive transient failures, and return it. */
-extern int rs_count_transient(RsEngine *engine, const char *id, bool has_failed);
+/* Count a row's transient failure, and return the number of its consecutive ones. */
+extern int rs_count_transient(RsEngine *engine, const char *id);
+extern void rs_reset_transient(RsEngine *engine, const char *id);
 
 /* Set the cursor, so that the next claim starts its search after this ended row. */
 extern void rs_set_cursor(RsEngine *engine, const RsDelivery *delivery);
@@ -47,12 +48,16 @@ extern void rs_search_behind(RsValues *values, RsPosition position);
 #define RS_CURSOR_MAX_LIFE 250000 /* microseconds */
 
 /*
- * Find the first due rows.  If none is due, this calls rs_find_next_due to get the next due time.
+ * Claim the first due rows, or only find them if "candidates" is true.  Return their number.  If
+ * none is due, call rs_find_next_due.
  */
 extern int rs_find_first(RsClaim *claim, bool candidates, RsDelivery *deliveries, int limit);
-extern void rs_find_next_due(RsClaim *claim, TimestampTz since); /* calls rs_note_due */
-extern void rs_note_due(RsRemainingRows *remaining,
-						TimestampTz due); /* may make next_due earlier */
+
+/* Find the first due time after "since", and note it in claim->remaining. */
+extern void rs_find_next_due(RsClaim *claim, TimestampTz since);
+
+/* Lower remaining->next_due to this time, unless the time is 0 or infinite. */
+extern void rs_note_due(RsRemainingRows *remaining, TimestampTz due);
 
 /* ------------------------------------------------------------------ skip.c */
 
@@ -75,9 +80,14 @@ extern TimestampTz rs_next_skipped(RsEngine *engine);
 /* Return true if the skipped rows outlast the load that is under way.  A resume releases them. */
 extern bool rs_keeps_skipping(const RsEngine *engine);
 
-/* Call these in a claim's transaction: before its search, and after it has found rows. */
+/* Update the skipped rows.  Call this in a claim's transaction, before its search. */
 extern void rs_skip_before_claim(RsEngine *engine);
-extern void rs_skip_after_claim(const RsClaim *claim);
+
+/*
+ * Let the next claims see the urgent rows again, after rs_yield_after_delay has hidden them.  Call
+ * this after a search that has found rows.  Return true if they were hidden.
+ */
+extern bool rs_end_yield(RsEngine *engine);
 
 /* Stop skipping the rows whose delay was over at this time.  Return true if there were any. */
 extern bool rs_end_round(RsEngine *engine, TimestampTz time);
@@ -103,7 +113,7 @@ extern int rs_find_free(RsClaim *claim, bool may_shorten, int limit, RsDelivery 
 extern void rs_note_free_row(RsEngine *engine, const RsClaimedRow *row);
 
 /* Record a search that has passed over all rows of held keys, and has just ended. */
-extern void rs_note_full_search(RsEngine *engine, TimestampTz began, bool was_in_vain);
+extern void rs_note_full_search(RsEngine *engine, TimestampTz began, bool found_nothing);
 
 /* --------------------------------------------------------------- backoff.c */
 
@@ -136,7 +146,7 @@ extern RsSkipList *rs_leaves_skipped(RsEngine *engine, int number, Oid *relid);
 
 /*
  * Search the leaves for a due row.  In each claim's transaction, rs_leaves_choose locks the leaf
- * whose turn it is and sets the engine's table and plans, or returns false if no leaf is left.
+ * that is next and sets the engine's table and plans, or returns false if no leaf is left.
  * Then check rs_engine_is_outdated, because the leaf may have left the queue or this node.  If the
  * claim finds nothing, call rs_leaves_pass, which returns true if there are other leaves to try.
  */
@@ -218,10 +228,10 @@ extern bool rs_is_after_cutoff(const RsClaimedRow *row, const RsCutoff *cutoff);
 
 /* ------------------------------------------------------------------ fair.c */
 
-/* Claim one row of each of the next partition keys, in the order of their turns. */
+/* Claim one row of each of the next partition keys, in round robin. */
 extern int rs_claim_fair(RsClaim *claim, int limit);
 
-/* With "fair", record that only the claim's first "count" rows have used their turns. */
+/* With "fair", move the round's position past the claim's first "count" rows. */
 extern void rs_advance_round(const RsClaim *claim, int count);
 
 #endif /* RUSTSTREAM_DELIVERY_SEARCH_H */

@@ -58,6 +58,8 @@
 int
 rs_compare_positions(const RsQueue *queue, RsPosition left, RsPosition right)
 {
+	Assert(IsTransactionState());
+
 	if (left.priority != right.priority)
 		return left.priority < right.priority ? -1 : 1;
 	if (left.due != right.due)
@@ -113,14 +115,14 @@ rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery)
 	if (yield->failures < FAILED_RETRIES ||
 		(!yield->was_used && rs_steady_now() < yield->cooldown_until))
 		return;
+	/* This bound is after all rows of the failed row's priority. */
 	position.due = DT_NOEND;
 	rs_skipped_free(engine, &yield->lower_bound);
 	yield->lower_bound = rs_skipped_create(engine, position, rs_steady_now());
 }
 
-/* Call this after a claim's search.  Return true if the claim was yielded. */
-static bool
-end_yield(RsEngine *engine)
+bool
+rs_end_yield(RsEngine *engine)
 {
 	RsYield *yield = &engine->claims.skipped.yield;
 
@@ -182,7 +184,7 @@ rs_end_round(RsEngine *engine, TimestampTz time)
 
 	skipped->yield.failures = 0;
 	/* A yielded claim has not looked at all rows. */
-	if (end_yield(engine) && time != DT_NOEND)
+	if (rs_end_yield(engine) && time != DT_NOEND)
 		return true;
 	has_released = release(engine, time, true);
 	if (skipped->lower_bound != NULL && skipped->lower_bound->until <= time)
@@ -221,7 +223,9 @@ rs_next_skipped(RsEngine *engine)
 
 	if (engine->claims.backoff.until == DT_NOEND)
 		return listed;
-	return listed != 0 ? Min(listed, engine->claims.backoff.until) : engine->claims.backoff.until;
+	if (listed == 0)
+		return engine->claims.backoff.until;
+	return Min(listed, engine->claims.backoff.until);
 }
 
 bool
@@ -321,12 +325,6 @@ rs_skip_before_claim(RsEngine *engine)
 	while (list_length(engine->claims.skipped.rows) > MAX_LISTED)
 		shorten(engine);
 	advance_round(engine, until);
-}
-
-void
-rs_skip_after_claim(const RsClaim *claim)
-{
-	(void) end_yield(claim->engine);
 }
 
 void

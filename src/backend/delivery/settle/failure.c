@@ -43,24 +43,23 @@ static const char insert_text[] = "INSERT INTO ruststream_internal.failure_histo
  * subscription, and not once per failure.  The statement waits for no other transaction, and skips
  * the rows that another one is deleting.
  */
+/* clang-format off */
 static const char prune_text[] =
 	"WITH c AS MATERIALIZED (SELECT d.subscription_id, "
-	"              (SELECT h.id FROM ruststream_internal.failure_history AS h "
-	"               WHERE h.subscription_id OPERATOR(pg_catalog.=) d.subscription_id "
-	"               ORDER BY h.id DESC OFFSET " CppAsString2(
-		RS_FAILURES_KEPT) " LIMIT 1) AS cut, "
-						  "              EXISTS (SELECT 1 FROM ruststream_internal.subscription AS "
-						  "s "
-						  "                      WHERE s.id OPERATOR(pg_catalog.=) "
-						  "d.subscription_id) AS known "
-						  "       FROM (SELECT DISTINCT g.subscription_id FROM "
-						  "ruststream_internal.failure_history AS g) AS d) "
-						  "DELETE FROM ruststream_internal.failure_history AS f "
-						  "WHERE f.id OPERATOR(pg_catalog.=) ANY (ARRAY("
-						  "SELECT o.id FROM c JOIN ruststream_internal.failure_history AS o "
-						  "ON o.subscription_id OPERATOR(pg_catalog.=) c.subscription_id "
-						  "WHERE o.id OPERATOR(pg_catalog.<=) c.cut OR NOT c.known "
-						  "FOR UPDATE OF o SKIP LOCKED))";
+	"    (SELECT h.id FROM ruststream_internal.failure_history AS h "
+	"     WHERE h.subscription_id OPERATOR(pg_catalog.=) d.subscription_id "
+	"     ORDER BY h.id DESC OFFSET " CppAsString2(RS_FAILURES_KEPT) " LIMIT 1) AS cut, "
+	"    EXISTS (SELECT 1 FROM ruststream_internal.subscription AS s "
+	"            WHERE s.id OPERATOR(pg_catalog.=) d.subscription_id) AS known "
+	"  FROM (SELECT DISTINCT g.subscription_id "
+	"        FROM ruststream_internal.failure_history AS g) AS d) "
+	"DELETE FROM ruststream_internal.failure_history AS f "
+	"WHERE f.id OPERATOR(pg_catalog.=) ANY (ARRAY("
+	"  SELECT o.id FROM c JOIN ruststream_internal.failure_history AS o "
+	"    ON o.subscription_id OPERATOR(pg_catalog.=) c.subscription_id "
+	"  WHERE o.id OPERATOR(pg_catalog.<=) c.cut OR NOT c.known "
+	"  FOR UPDATE OF o SKIP LOCKED))";
+/* clang-format on */
 
 /* Return a text for the history, truncated at the end of a character. */
 static Datum
@@ -71,11 +70,14 @@ clipped_text(const char *text)
 	return PointerGetDatum(cstring_to_text_with_len(text, length));
 }
 
+/* Do the same for a text that may be NULL, and then set SPI's flag for NULL. */
 static Datum
 optional_text(const char *text, char *null)
 {
-	*null = text == NULL ? 'n' : ' ';
-	return text == NULL ? (Datum) 0 : clipped_text(text);
+	if (text != NULL)
+		return clipped_text(text);
+	*null = 'n';
+	return (Datum) 0;
 }
 
 void

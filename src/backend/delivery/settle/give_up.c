@@ -36,14 +36,16 @@ bool
 rs_give_up(RsDelivery *delivery)
 {
 	const rs_policy *policy = &delivery->engine->subscription->policy;
-	int ends = rs_crashes_of_row();
+	int crashes = rs_crashes_of_row();
 	bool has_cap = policy->max_attempts > 0;
 	int limit = has_cap ? policy->max_attempts : DEFAULT_LIMIT;
-
 	/* With leases and advisory locks, "attempt" counts crashes as well as failures. */
-	if (ends == 0 || (ends < limit && !(has_cap && delivery->row.attempt > policy->max_attempts)))
+	bool is_over_cap = has_cap && delivery->row.attempt > policy->max_attempts;
+
+	if (crashes == 0 || (crashes < limit && !is_over_cap))
 		return false;
-	delivery->is_quarantined = !policy->has_dead_letter || ends > limit;
+	/* A crash beyond the limit means that the move to the dead letters has crashed, too. */
+	delivery->is_quarantined = !policy->has_dead_letter || crashes > limit;
 	delivery->answer =
 		(RsAnswer){.outcome = delivery->is_quarantined ? RS_OUTCOME_RETRY : RS_OUTCOME_DEAD_LETTER};
 	delivery->is_given_up = true;
@@ -51,7 +53,7 @@ rs_give_up(RsDelivery *delivery)
 }
 
 static void
-say_quarantined(const RsDelivery *delivery, ErrorData *error)
+describe_quarantine(const RsDelivery *delivery, ErrorData *error)
 {
 	const RsEngine *engine = delivery->engine;
 	const char *detail = error->detail;
@@ -72,13 +74,13 @@ rs_give_up_error(const RsDelivery *delivery)
 									 "The server's log says how the processes ended.", NULL);
 
 	if (delivery->is_quarantined)
-		say_quarantined(delivery, error);
+		describe_quarantine(delivery, error);
 	return error;
 }
 
 /* Return true if the error is due to the state of the server, or to another session. */
 static bool
-may_pass(const ErrorData *error)
+may_be_temporary(const ErrorData *error)
 {
 	switch (ERRCODE_TO_CATEGORY(error->sqlerrcode))
 	{
@@ -96,14 +98,14 @@ rs_give_up_dead_letter(RsDelivery *delivery)
 {
 	ErrorData *error;
 
-	if (may_pass(delivery->error) ||
+	if (may_be_temporary(delivery->error) ||
 		delivery->engine->subscription->quarantined_count >= MAX_QUARANTINED)
 		return false;
 	delivery->is_quarantined = true;
 	/* The rows of a batch may share an error. */
 	error = MemoryContextAlloc(delivery->engine->claim_context, sizeof(ErrorData));
 	*error = *delivery->error;
-	say_quarantined(delivery, error);
+	describe_quarantine(delivery, error);
 	delivery->error = error;
 	return true;
 }

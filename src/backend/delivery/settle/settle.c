@@ -40,14 +40,18 @@ rs_decide(RsDelivery *delivery)
 		rs_settle(&subscription->queue.table, &policy, delivery->status, delivery->answer.outcome,
 				  delivery->answer.has_delay, delivery->row.attempt);
 	if (delivery->settlement.lacks_dead_letter)
+	{
+		const char *detail = NULL;
+
+		if (delivery->answer.reason != NULL)
+			detail = psprintf("The handler's reason: %s", delivery->answer.reason);
 		delivery->error = rs_make_error(
 			delivery->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
 			psprintf("subscription \"%s\" has no dead-letter destination", subscription->name),
-			delivery->answer.reason != NULL
-				? psprintf("The handler's reason: %s", delivery->answer.reason)
-				: NULL,
+			detail,
 			psprintf("Set a destination with ruststream.alter_subscription(%s, dead_letter => ..).",
 					 quote_literal_cstr(subscription->name)));
+	}
 	if (delivery->is_given_up)
 		delivery->error = rs_give_up_error(delivery);
 }
@@ -84,13 +88,17 @@ check_not_detached(const RsDelivery *delivery)
 	const RsEngine *engine = delivery->engine;
 	Oid queue = engine->subscription->queue.relid;
 	Oid partition = delivery->row.table_oid;
+	bool may_have_left;
 
 	if (engine->handler_apart || get_rel_relkind(queue) != RELKIND_PARTITIONED_TABLE ||
 		engine->subscription->queue.is_distributed)
 		return;
-	if (engine->form->locks_rows ? get_rel_name(partition) != NULL &&
-									   !list_member_oid(get_partition_ancestors(partition), queue)
-								 : rs_engine_is_outdated(engine))
+	if (engine->form->locks_rows)
+		may_have_left = get_rel_name(partition) != NULL &&
+						!list_member_oid(get_partition_ancestors(partition), queue);
+	else
+		may_have_left = rs_engine_is_outdated(engine);
+	if (may_have_left)
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
 				errmsg("the partitions of the queue changed during the delivery of row %s",
 					   delivery->row.id_text));
@@ -144,6 +152,8 @@ rs_write_settlement(RsDelivery *delivery)
 	TimestampTz due = DT_NOEND; /* when the row is due again */
 	RsValues values;
 	int64 changed;
+
+	Assert(IsTransactionState());
 
 	rs_trace_step(engine, RS_STEP_SETTLE, rs_outcome_word(outcome));
 	rs_stop_lease(delivery);
@@ -201,12 +211,12 @@ rs_write_settlement(RsDelivery *delivery)
 		check_not_detached(delivery);
 	}
 	/* The other rows of a run end with the newest one, or wait for its retry. */
-	if (delivery->row.has_others)
+	if (delivery->row.has_others && due == DT_NOEND)
+		(void) rs_execute(engine->plans, RS_OP_END_OTHERS, &values);
+	else if (delivery->row.has_others)
 	{
-		if (due != DT_NOEND)
-			rs_parking_values(&engine->subscription->policy, due, &values);
-		(void) rs_execute(engine->plans, due != DT_NOEND ? RS_OP_DELAY_OTHERS : RS_OP_END_OTHERS,
-						  &values);
+		rs_parking_values(&engine->subscription->policy, due, &values);
+		(void) rs_execute(engine->plans, RS_OP_DELAY_OTHERS, &values);
 	}
 	if (engine->subscription->queue.may_undo && due > now)
 		check_not_undone(delivery, &values);
@@ -307,6 +317,8 @@ rs_take_step(RsClaim *claim, RsDelivery *delivery, rs_step step)
 bool
 rs_take_steps(RsClaim *claim, RsDelivery *delivery, rs_step end)
 {
+	Assert(delivery->settlement.steps != NULL);
+
 	for (const rs_step *step = delivery->settlement.steps; *step != end && *step != RS_STEP_END;
 		 step++)
 	{
@@ -371,6 +383,19 @@ sendable(const char *text)
 	return ascii;
 }
 
+/* Add the message to the report of a failed delivery or batch.  Call this inside ereport. */
+static int
+errmsg_failure(const RsDelivery *first, int count, const char *id, const char *message)
+{
+	const char *name = first->engine->subscription->name;
+
+	if (count > 1)
+		return errmsg("subscription \"%s\": delivery of %d rows (first row %s) failed: %s", name,
+					  count, id, message);
+	return errmsg("subscription \"%s\": delivery of row %s failed (attempt " INT64_FORMAT "): %s",
+				  name, id, first->row.attempt, message);
+}
+
 /* Report the error of "count" deliveries, of which this is the first. */
 static void
 report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
@@ -391,13 +416,7 @@ report_failure(const RsDelivery *delivery, int count, const ErrorData *error)
 	 */
 	HOLD_CANCEL_INTERRUPTS();
 	level = rs_failure_level(engine, engine->session->trace_level == NOTICE ? WARNING : LOG);
-	ereport(level, errcode(error->sqlerrcode),
-			count > 1
-				? errmsg("subscription \"%s\": delivery of %d rows (first row %s) failed: %s",
-						 engine->subscription->name, count, id, message)
-				: errmsg("subscription \"%s\": delivery of row %s failed (attempt " INT64_FORMAT
-						 "): %s",
-						 engine->subscription->name, id, delivery->row.attempt, message),
+	ereport(level, errcode(error->sqlerrcode), errmsg_failure(delivery, count, id, message),
 			detail ? errdetail_internal("%s", detail) : 0, hint ? errhint("%s", hint) : 0,
 			errhidestmt(true), errhidecontext(true));
 	RESUME_CANCEL_INTERRUPTS();
@@ -465,7 +484,7 @@ rs_conclude(RsDelivery *delivery)
 		rs_stats_count(RS_COUNT_FAILED);
 	}
 	engine->claims.transient.claims = 0;
-	(void) rs_count_transient(engine, delivery->row.id_text, false);
+	rs_reset_transient(engine, delivery->row.id_text);
 	/* Do this also for a row that was given up, because it may be redriven or resumed. */
 	rs_crashes_reset(engine->subscription->id, delivery->row.id_text);
 

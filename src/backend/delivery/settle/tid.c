@@ -74,6 +74,8 @@ rs_ack_in_place(const RsDelivery *delivery)
 	Relation relation;
 	bool deletes;
 
+	Assert(engine->form->locks_rows && ItemPointerIsValid(&tid));
+
 	/* A partition that is no leaf needs a statement, because the queue can have triggers, too. */
 	if (queue->table.column[RS_ROLE_PROCESSED_AT] != NULL || delivery->row.has_others ||
 		delivery->row.table_oid != queue->relid || rs_engine_is_outdated(engine))
