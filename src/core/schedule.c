@@ -374,8 +374,11 @@ matches_day(const rs_schedule *schedule, int64_t day)
 	/* 1970-01-01 was a Thursday. */
 	bool fits_week = has_bit(schedule->weekdays, ((day + 4) % 7 + 7) % 7);
 
-	return has_bit(schedule->months, date.month) &&
-		   (schedule->either_day ? fits_month || fits_week : fits_month && fits_week);
+	if (!has_bit(schedule->months, date.month))
+		return false;
+	if (schedule->either_day)
+		return fits_month || fits_week;
+	return fits_month && fits_week;
 }
 
 static bool

@@ -121,8 +121,9 @@ wanted_outcome(const rs_table *table, const rs_policy *policy, rs_attempt_status
 static rs_outcome
 error_outcome_without_dead_letter(const rs_table *table, const rs_policy *policy)
 {
-	return policy->on_error == RS_OUTCOME_DEAD_LETTER ? rs_default_on_error(table)
-													  : policy->on_error;
+	if (policy->on_error == RS_OUTCOME_DEAD_LETTER)
+		return rs_default_on_error(table);
+	return policy->on_error;
 }
 
 static bool

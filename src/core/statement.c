@@ -15,6 +15,18 @@ static const rs_catalogue *const catalogues[RS_DIALECT_COUNT] = {
 	[RS_DIALECT_MYSQL] = &rs_mysql_catalogue,
 };
 
+/* Return true if an operation applies to the table's form. */
+static bool
+fits_form(const rs_catalogue_entry *entry, const rs_table *table)
+{
+	if ((entry->forms & RS_IN_FORM(rs_table_form(table))) != 0 ||
+		(entry->any_form & RS_WITH_ORDERING(rs_table_ordering(table))) != 0)
+		return true;
+	if (entry->of_runs)
+		return table->coalescing;
+	return entry->forms == 0;
+}
+
 int
 rs_statement_count(rs_dialect dialect, rs_operation operation, const rs_table *table)
 {
@@ -24,8 +36,7 @@ rs_statement_count(rs_dialect dialect, rs_operation operation, const rs_table *t
 
 	if (table->column[RS_ROLE_ID] == NULL || table->column[entry->needs] == NULL)
 		return 0;
-	if ((entry->of_runs ? !table->coalescing : entry->forms != 0) &&
-		(entry->forms & RS_IN_FORM(rs_table_form(table))) == 0 && (entry->any_form & ordering) == 0)
+	if (!fits_form(entry, table))
 		return 0;
 	if (entry->ordering != 0 && (entry->ordering & ordering) == 0)
 		return 0;
@@ -37,8 +48,9 @@ rs_statement_count(rs_dialect dialect, rs_operation operation, const rs_table *t
 rs_parameter
 rs_ordering_group_parameter(const rs_table *table)
 {
-	return rs_table_ordering(table) == RS_ORDERING_FIFO_GROUP ? RS_PARAM_GROUP
-															  : RS_PARAM_PARTITION_KEY;
+	if (rs_table_ordering(table) == RS_ORDERING_FIFO_GROUP)
+		return RS_PARAM_GROUP;
+	return RS_PARAM_PARTITION_KEY;
 }
 
 /* Return true if the table has columns that publish fills. */
@@ -134,9 +146,10 @@ rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_index index)
 
 	if (catalogues[dialect]->indexes[index] == NULL)
 		return false;
+	if (index == RS_INDEX_ORDERING_GROUP && dialect == RS_DIALECT_POSTGRESQL)
+		return ordering == RS_ORDERING_PARTITION_KEY;
 	if (index == RS_INDEX_ORDERING_GROUP)
-		return dialect == RS_DIALECT_POSTGRESQL ? ordering == RS_ORDERING_PARTITION_KEY
-												: table->coalescing;
+		return table->coalescing;
 	/* MySQL counts the leases of a FIFO group while it locks the group's rows. */
 	if (index == RS_INDEX_LEASE && dialect == RS_DIALECT_MYSQL &&
 		ordering == RS_ORDERING_FIFO_GROUP)

@@ -32,8 +32,9 @@ rs_table_ordering(const rs_table *table)
 rs_role
 rs_ordering_group_role(const rs_table *table)
 {
-	return rs_table_ordering(table) == RS_ORDERING_FIFO_GROUP ? RS_ROLE_GROUP
-															  : RS_ROLE_PARTITION_KEY;
+	if (rs_table_ordering(table) == RS_ORDERING_FIFO_GROUP)
+		return RS_ROLE_GROUP;
+	return RS_ROLE_PARTITION_KEY;
 }
 
 /* Return the first column that has two roles, or NULL. */

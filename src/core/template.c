@@ -267,15 +267,16 @@ put_parameter(rendering *out, rs_parameter parameter)
 
 /* Write a placeholder {first|next}.  bar points to its "|". */
 static void
-put_separator(rendering *out, const char *hole, const char *bar, size_t length)
+put_separator(rendering *out, const char *placeholder, const char *bar, size_t length)
 {
-	bool again = length == out->separator_length && memcmp(hole, out->separator, length) == 0;
+	bool again =
+		length == out->separator_length && memcmp(placeholder, out->separator, length) == 0;
 
 	if (again)
-		put(out, bar + 1, (size_t) (hole + length - (bar + 1)));
+		put(out, bar + 1, (size_t) (placeholder + length - (bar + 1)));
 	else
-		put(out, hole, (size_t) (bar - hole));
-	out->separator = hole;
+		put(out, placeholder, (size_t) (bar - placeholder));
+	out->separator = placeholder;
 	out->separator_length = length;
 }
 
@@ -363,7 +364,10 @@ put_due(rendering *out, const char *alias, size_t length)
 		"CASE WHEN @ IS NULL THEN 0 WHEN substr(@, 5, 1) = '-'"
 		" THEN ifnull(julianday(@), " RS_UNREADABLE_TIME ") ELSE " RS_UNREADABLE_TIME " END";
 
-	for (const char *at = out->dialect == RS_DIALECT_SQLITE ? julian_day : "@"; *at != '\0'; at++)
+	const char *pattern = out->dialect == RS_DIALECT_SQLITE ? julian_day : "@";
+
+	/* Each "@" stands for the column. */
+	for (const char *at = pattern; *at != '\0'; at++)
 	{
 		if (*at != '@')
 		{
@@ -371,18 +375,19 @@ put_due(rendering *out, const char *alias, size_t length)
 			continue;
 		}
 		put(out, alias, length);
-		put_text(out, length > 0 ? "." : "");
+		if (length > 0)
+			put_text(out, ".");
 		put_name(out, out->table->column[RS_ROLE_RETRY_AFTER]);
 	}
 }
 
 /* Write a placeholder {role:parameter} or {due:parameter}.  The parameter is a time in UTC. */
 static void
-put_time(rendering *out, const char *hole, const char *colon)
+put_time(rendering *out, const char *placeholder, const char *colon)
 {
-	size_t length = (size_t) (colon - hole);
-	bool is_due = is_word(hole, length, "due");
-	rs_role role = is_due ? RS_ROLE_RETRY_AFTER : role_named(hole, length);
+	size_t length = (size_t) (colon - placeholder);
+	bool is_due = is_word(placeholder, length, "due");
+	rs_role role = is_due ? RS_ROLE_RETRY_AFTER : role_named(placeholder, length);
 	const char *after = "";
 
 	if (is_due && out->dialect == RS_DIALECT_SQLITE)
@@ -412,7 +417,7 @@ put_to_utc(rendering *out)
 
 /* Write the text for a placeholder, and return the position after the placeholder. */
 static const char *
-put_hole(rendering *out, const char *hole)
+put_placeholder(rendering *out, const char *placeholder)
 {
 	static const rs_role claim[] = {RS_ROLE_GROUP, RS_ROLE_PRIORITY, RS_ROLE_RETRY_AFTER,
 									RS_ROLE_ID, RS_ROLE_PROCESSED_AT};
@@ -420,44 +425,44 @@ put_hole(rendering *out, const char *hole)
 											 RS_ROLE_PROCESSED_AT};
 	static const rs_role lease[] = {RS_ROLE_LOCKED_UNTIL};
 	const rs_table *table = out->table;
-	const char *end = strchr(hole, '}');
-	const char *bar = strchr(hole, '|');
-	const char *colon = strchr(hole, ':');
-	size_t length = (size_t) (end - hole);
+	const char *end = strchr(placeholder, '}');
+	const char *bar = strchr(placeholder, '|');
+	const char *colon = strchr(placeholder, ':');
+	size_t length = (size_t) (end - placeholder);
 
 	if (length == 0)
 		out->separator_length = 0;
 	else if (bar != NULL && bar < end)
-		put_separator(out, hole, bar, length);
+		put_separator(out, placeholder, bar, length);
 	else if (colon != NULL && colon < end)
-		put_time(out, hole, colon);
-	else if (is_word(hole, length, "due"))
+		put_time(out, placeholder, colon);
+	else if (is_word(placeholder, length, "due"))
 		put_due(out, "", 0);
-	else if (strncmp(hole, "due ", strlen("due ")) == 0)
-		put_due(out, hole + strlen("due "), length - strlen("due "));
-	else if (is_word(hole, length, "to_utc"))
+	else if (strncmp(placeholder, "due ", strlen("due ")) == 0)
+		put_due(out, placeholder + strlen("due "), length - strlen("due "));
+	else if (is_word(placeholder, length, "to_utc"))
 		put_to_utc(out);
-	else if (is_word(hole, length, "table"))
+	else if (is_word(placeholder, length, "table"))
 	{
 		if (table->only)
 			put_text(out, "ONLY ");
 		put_qualified_name(out, table->schema, table->name);
 	}
-	else if (is_word(hole, length, "into"))
+	else if (is_word(placeholder, length, "into"))
 		put_qualified_name(out, table->schema, table->name);
-	else if (is_word(hole, length, "dest"))
+	else if (is_word(placeholder, length, "dest"))
 		put_qualified_name(out, out->destination->schema, out->destination->name);
-	else if (is_word(hole, length, "columns"))
+	else if (is_word(placeholder, length, "columns"))
 		put_destination_columns(out, false);
-	else if (is_word(hole, length, "moved"))
+	else if (is_word(placeholder, length, "moved"))
 		put_destination_columns(out, true);
-	else if (is_word(hole, length, "key"))
+	else if (is_word(placeholder, length, "key"))
 		put_key(out);
-	else if (is_word(hole, length, "partition"))
+	else if (is_word(placeholder, length, "partition"))
 		put_partition(out);
-	else if (is_word(hole, length, "may_start_run"))
+	else if (is_word(placeholder, length, "may_start_run"))
 		put_template(out, MAY_START_RUN);
-	else if (is_word(hole, length, "index"))
+	else if (is_word(placeholder, length, "index"))
 	{
 		if (table->claim_index == NULL || out->dialect != RS_DIALECT_MYSQL)
 			return end + 1;
@@ -465,20 +470,20 @@ put_hole(rendering *out, const char *hole)
 		put_name(out, table->claim_index);
 		put_text(out, ")");
 	}
-	else if (is_word(hole, length, "last_counted"))
+	else if (is_word(placeholder, length, "last_counted"))
 		put_number(out, rs_next_attempt(table, INT64_MAX) - 1);
-	else if (is_word(hole, length, "other_workers"))
+	else if (is_word(placeholder, length, "other_workers"))
 		put_number(out, table->workers_per_key - 1);
-	else if (is_word(hole, length, "bare"))
+	else if (is_word(placeholder, length, "bare"))
 		put_name(out, table->name);
-	else if (is_word(hole, length, "claim_index"))
+	else if (is_word(placeholder, length, "claim_index"))
 		put_index_name(out, "ruststream_claim_", claim, 5);
-	else if (is_word(hole, length, "ordering_group_index"))
+	else if (is_word(placeholder, length, "ordering_group_index"))
 		put_index_name(out, "ruststream_ordering_", ordering_group, 3);
-	else if (is_word(hole, length, "lease_index"))
+	else if (is_word(placeholder, length, "lease_index"))
 		put_index_name(out, "ruststream_lease_", lease, 1);
 	else
-		put_name(out, column_of(table, hole, length));
+		put_name(out, column_of(table, placeholder, length));
 	return end + 1;
 }
 
@@ -541,7 +546,7 @@ put_template(rendering *out, const char *cursor)
 	while (*cursor != '\0')
 	{
 		if (*cursor == '{')
-			cursor = put_hole(out, cursor + 1);
+			cursor = put_placeholder(out, cursor + 1);
 		else if (*cursor == '[')
 			cursor = enter_condition(out, cursor + 1);
 		else if (*cursor == ']')

@@ -46,10 +46,16 @@ rs_date_of_days(int64_t days)
 	int64_t day_of_year =
 		day_of_cycle - (365 * year_of_cycle + year_of_cycle / 4 - year_of_cycle / 100);
 	int64_t month = (5 * day_of_year + 2) / 153;
-	rs_date result = {.year = cycle * 400 + year_of_cycle + (month >= 10 ? 1 : 0),
-					  .month = month < 10 ? month + 3 : month - 9,
+	rs_date result = {.year = cycle * 400 + year_of_cycle,
+					  .month = month + 3,
 					  .day = day_of_year - (153 * month + 2) / 5 + 1};
 
+	/* January and February belong to the next calendar year. */
+	if (result.month > 12)
+	{
+		result.month -= 12;
+		result.year++;
+	}
 	return result;
 }
 

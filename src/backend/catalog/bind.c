@@ -235,6 +235,8 @@ index_key_compares(Relation index, int i, Relation relation, AttrNumber attnum)
 	Form_pg_attribute attribute = TupleDescAttr(RelationGetDescr(relation), attnum - 1);
 	Oid opclass = GetDefaultOpClass(getBaseType(attribute->atttypid), BTREE_AM_OID);
 
+	Assert(i < index->rd_index->indnkeyatts);
+
 	return index->rd_index->indkey.values[i] == attnum &&
 		   index->rd_indcollation[i] == attribute->attcollation && OidIsValid(opclass) &&
 		   index->rd_opfamily[i] == get_opclass_family(opclass);
@@ -257,7 +259,9 @@ index_serves_id(Relation index, IdIndex which, Relation relation, AttrNumber id)
 		(which != ID_IS_FIRST && !(form->indisunique && form->indimmediate)) ||
 		(which == ID_IS_UNIQUE && form->indnkeyatts > 1))
 		return false;
-	for (int i = 0; i < (which == ID_IS_IN_KEY ? form->indnkeyatts : 1); i++)
+	if (which != ID_IS_IN_KEY)
+		return index_key_compares(index, 0, relation, id);
+	for (int i = 0; i < form->indnkeyatts; i++)
 	{
 		if (index_key_compares(index, i, relation, id))
 			return true;
@@ -292,8 +296,8 @@ index_key_fits(Relation index, int i, Relation relation, rs_role role, const RsQ
 	if (!index_key_compares(index, i, relation, queue->attnum[role]))
 		return false;
 	if (role == RS_ROLE_GROUP && !queue->table.fifo)
-		return true; /* only one group is read, so the order does not matter */
-	return order == 0;
+		return true;   /* only one group is read, so the order does not matter */
+	return order == 0; /* ascending, with NULL last */
 }
 
 static bool
@@ -457,14 +461,13 @@ static void
 raise_problem(rs_problem problem)
 {
 	const char *subject = problem.subject != NULL ? problem.subject : "";
+	int sqlstate = ERRCODE_INVALID_PARAMETER_VALUE;
 
 	if (problem.code == RS_OK)
 		return;
-	ereport(ERROR,
-			errcode(problem.code == RS_PROBLEM_ISOLATION_READ_UNCOMMITTED
-						? ERRCODE_FEATURE_NOT_SUPPORTED
-						: ERRCODE_INVALID_PARAMETER_VALUE),
-			errmsg_internal(rs_problem_text(problem.code), subject),
+	if (problem.code == RS_PROBLEM_ISOLATION_READ_UNCOMMITTED)
+		sqlstate = ERRCODE_FEATURE_NOT_SUPPORTED;
+	ereport(ERROR, errcode(sqlstate), errmsg_internal(rs_problem_text(problem.code), subject),
 			errhint("%s", rs_problem_hint(problem.code)));
 }
 
@@ -645,6 +648,16 @@ may_undo(Relation relation)
 										  has_partition_triggers(RelationGetRelid(relation)));
 }
 
+static int64
+largest_integer(Oid type)
+{
+	if (type == INT2OID)
+		return PG_INT16_MAX;
+	if (type == INT4OID)
+		return PG_INT32_MAX;
+	return PG_INT64_MAX;
+}
+
 void
 rs_queue_bind(const RsRow *row, RsQueue *queue)
 {
@@ -691,9 +704,7 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 	}
 	check_order_columns(relation, queue);
 	queue->table.headers_are_json = queue->type[RS_ROLE_HEADERS] == JSONOID;
-	queue->table.attempt_max = queue->type[RS_ROLE_ATTEMPT] == INT2OID   ? PG_INT16_MAX
-							   : queue->type[RS_ROLE_ATTEMPT] == INT4OID ? PG_INT32_MAX
-																		 : PG_INT64_MAX;
+	queue->table.attempt_max = largest_integer(queue->type[RS_ROLE_ATTEMPT]);
 	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
 		watch_partitions(queue->relid);
 	queue->may_undo = may_undo(relation);

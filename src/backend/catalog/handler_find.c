@@ -192,8 +192,10 @@ examine(HeapTuple tuple, const RsHandlerUse *use, RsHandler *handler)
 	if (inputs > 1 && !is_delivery_type(arguments[1], use->batch))
 		return psprintf("Its argument 2 is of type %s.", format_type_be(arguments[1]));
 	input_type = inputs > 0 ? arguments[0] : queue->type[RS_ROLE_PAYLOAD];
-	problem = use->batch ? examine_batch_input(input_type, queue)
-						 : examine_input(input_type, queue, handler);
+	if (use->batch)
+		problem = examine_batch_input(input_type, queue);
+	else
+		problem = examine_input(input_type, queue, handler);
 	if (problem != NULL)
 		return problem;
 
@@ -219,10 +221,32 @@ examine_oid(Oid function, const RsHandlerUse *use, RsHandler *handler)
 
 	if (!HeapTupleIsValid(tuple))
 		elog(ERROR, "cache lookup failed for function %u", function);
-	problem = use->takes_keys ? examine_keys((Form_pg_proc) GETSTRUCT(tuple), handler)
-							  : examine(tuple, use, handler);
+	if (use->takes_keys)
+		problem = examine_keys((Form_pg_proc) GETSTRUCT(tuple), handler);
+	else
+		problem = examine(tuple, use, handler);
 	ReleaseSysCache(tuple);
 	return problem;
+}
+
+/* Add a hint that describes a fitting handler of a queue.  Call this inside ereport. */
+static int
+errhint_signature(const RsHandlerUse *use, const char *detail)
+{
+	if (use->batch)
+		return errhint("Write a function that takes an array of rows (%s[]), optionally a "
+					   "ruststream.delivery[], and returns ruststream.outcome[], one for each "
+					   "row, or one ruststream.outcome for all, or void.",
+					   format_type_be(use->queue->row_type));
+	if (strcmp(detail, LACKS_BATCH_SIZE) == 0)
+		return errhint("Set batch_size and transactional => false, or write a function that "
+					   "takes one row.");
+	if (is_schedule(use->queue))
+		return errhint("Write a function that takes no argument or the scheduled time "
+					   "(timestamptz), and returns ruststream.outcome or void.");
+	return errhint("Write a function that takes the row (%s) or its payload, optionally a "
+				   "ruststream.delivery, and returns ruststream.outcome or void.",
+				   format_type_be(use->queue->row_type));
 }
 
 static void
@@ -241,21 +265,7 @@ refuse(const RsHandlerUse *use, const char *text, const char *detail)
 			errmsg("function %s cannot be a %s of queue %s", text,
 				   use->batch ? "batch handler" : "handler",
 				   quote_qualified_identifier(queue->table.schema, queue->table.name)),
-			errdetail_internal("%s", detail),
-			use->batch
-				? errhint("Write a function that takes an array of rows (%s[]), optionally a "
-						  "ruststream.delivery[], and returns ruststream.outcome[], one for each "
-						  "row, or one ruststream.outcome for all, or void.",
-						  format_type_be(queue->row_type))
-			: strcmp(detail, LACKS_BATCH_SIZE) == 0
-				? errhint("Set batch_size and transactional => false, or write a function that "
-						  "takes one row.")
-			: is_schedule(queue)
-				? errhint("Write a function that takes no argument or the scheduled time "
-						  "(timestamptz), and returns ruststream.outcome or void.")
-				: errhint("Write a function that takes the row (%s) or its payload, optionally a "
-						  "ruststream.delivery, and returns ruststream.outcome or void.",
-						  format_type_be(queue->row_type)));
+			errdetail_internal("%s", detail), errhint_signature(use, detail));
 }
 
 /*
@@ -308,6 +318,17 @@ refuse_missing(const char *text, const char *hint)
 			errmsg("function \"%s\" does not exist", text), errhint("%s", hint));
 }
 
+/* Return the type of a usual handler's first argument, for a hint. */
+static const char *
+usual_argument(const RsHandlerUse *use)
+{
+	if (use->takes_keys)
+		return "integer[]";
+	if (is_schedule(use->queue))
+		return "timestamptz";
+	return format_type_be(use->queue->row_type);
+}
+
 /* Find the only function with this name that fits.  There may be others that do not. */
 static void
 find_by_name(const char *text, const RsHandlerUse *use, RsHandler *handler)
@@ -325,10 +346,7 @@ find_by_name(const char *text, const RsHandlerUse *use, RsHandler *handler)
 				errmsg("function name \"%s\" is not unique", text),
 				errdetail("More than one function of that name can be a handler of this queue."),
 				errhint("Write its argument types too, for example \"%s(%s%s)\".", text,
-						use->takes_keys           ? "integer[]"
-						: is_schedule(use->queue) ? "timestamptz"
-												  : format_type_be(use->queue->row_type),
-						use->batch ? "[]" : ""));
+						usual_argument(use), use->batch ? "[]" : ""));
 }
 
 static void
@@ -444,6 +462,7 @@ rs_handler_resolve(const char *text, Oid function, Oid function_owner, const RsH
 				   Oid owner, RsHandler *handler)
 {
 	memset(handler, 0, sizeof(*handler));
+	/* Refuse a text that is no name, before a lookup raises a less helpful error. */
 	if (!OidIsValid(function))
 		(void) rs_handler_name(text);
 

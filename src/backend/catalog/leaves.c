@@ -29,8 +29,8 @@
 #include "utils/syscache.h"
 
 /*
- * Return true if a settlement can move a row to another partition of this table, or if turns of its
- * partitions would cancel the priorities.
+ * Return true if a settlement can move a row to another partition of this table, or if a round
+ * robin over its partitions would cancel the priorities.
  */
 static bool
 is_partitioned_by_state(const RsQueue *queue, Oid relid)

@@ -105,12 +105,14 @@ has_named_type(const Node *node)
 static void
 check_expression(Node *node)
 {
+	bool is_implicit_call =
+		IsA(node, FuncExpr) && ((FuncExpr *) node)->funcformat == COERCE_IMPLICIT_CAST;
+
 	if (has_named_type(node))
 		check_object(TypeRelationId, exprType(node));
 	else if (IsA(node, CollateExpr))
 		check_object(CollationRelationId, ((CollateExpr *) node)->collOid);
-	else if (IsA(node, FuncExpr) ? ((FuncExpr *) node)->funcformat != COERCE_IMPLICIT_CAST
-								 : !IsA(node, CoerceViaIO))
+	else if (!is_implicit_call && !IsA(node, CoerceViaIO))
 		(void) check_functions_in_node(node, check_function, NULL);
 }
 
@@ -142,11 +144,10 @@ check_query(ParseState *state, Query *query, RsJumble jumble)
 	const RsOwnStatement *own = rs_own_statement;
 	bool is_own = own != NULL && state->p_sourcetext == own->text;
 
-	if (is_own)
-		(void) check_names((Node *) (query->utilityStmt != NULL
-										 ? UtilityContainsQuery(query->utilityStmt)
-										 : query),
-						   NULL);
+	if (is_own && query->utilityStmt != NULL)
+		(void) check_names((Node *) UtilityContainsQuery(query->utilityStmt), NULL);
+	else if (is_own)
+		(void) check_names((Node *) query, NULL);
 	/* The two tables may have swapped their names. */
 	if (is_own && OidIsValid(own->other))
 		rs_require_same(strcmp(rs_relation_label(own->table), own->label) == 0, own->label);

@@ -5,7 +5,7 @@
  *
  * It collapses large backlogs of the log, whose writers wake it now and then (change/log.c).  It
  * also creates and drops the triggers that a commit has left pending, each as the owner of its
- *table (change/reconcile.c).
+ * table (change/reconcile.c).
  *
  *-------------------------------------------------------------------------
  */

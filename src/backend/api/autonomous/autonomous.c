@@ -273,8 +273,12 @@ register_helper(BackgroundWorker *worker)
 	while (OidIsValid(role = try_to_register(worker)))
 	{
 		if (rs_shared == NULL || rs_steady_now() >= deadline)
-			no_helper(role == RS_ANY_ROLE ? "All worker processes are taken."
-										  : "The role has used up its share of worker processes.");
+		{
+			if (role == RS_ANY_ROLE)
+				no_helper("All worker processes are taken.");
+			else
+				no_helper("The role has used up its share of worker processes.");
+		}
 		ask_for_process(role);
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, RETRY_MSEC,
 						 rs_wait_event_autonomous());
@@ -311,6 +315,7 @@ start_helper(void)
 		before_shmem_exit(leave_helper, (Datum) 0);
 	registered = true;
 
+	Assert(helper.segment == NULL);
 	create_segment();
 	snprintf(worker.bgw_name, BGW_MAXLEN, "ruststream autonomous for process %d", MyProcPid);
 	snprintf(worker.bgw_type, BGW_MAXLEN, "ruststream autonomous");
@@ -468,6 +473,7 @@ await_answer(RsReader *answer)
 
 	for (;;)
 	{
+		int events = WL_LATCH_SET | WL_EXIT_ON_PM_DEATH;
 		shm_mq_result result;
 
 		CHECK_FOR_INTERRUPTS();
@@ -480,8 +486,10 @@ await_answer(RsReader *answer)
 			if (waited)
 				continue;
 		}
-		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_EXIT_ON_PM_DEATH | (waited ? 0 : WL_TIMEOUT),
-						 waited ? -1 : VISIBLE_MSEC, rs_wait_event_autonomous());
+		/* After the call's transaction has ended, the answer follows without a wait for a lock. */
+		if (!waited)
+			events |= WL_TIMEOUT;
+		(void) WaitLatch(MyLatch, events, VISIBLE_MSEC, rs_wait_event_autonomous());
 		ResetLatch(MyLatch);
 	}
 }

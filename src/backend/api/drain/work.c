@@ -40,6 +40,21 @@ typedef struct Work
 	List *engines;         /* in PortalContext */
 } Work;
 
+/* Return true if this call serves one of the caller's subscriptions. */
+static bool
+is_served(const Work *work, const RsRow *row)
+{
+	bool is_schedule = rs_subscription_kind(row) == RS_FOR_SCHEDULE;
+	bool serves_kind = is_schedule ? work->serves_schedules : work->serves_others;
+
+	if (!serves_kind || rs_subscription_is_claimed(row) ||
+		DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) || rs_subscription_is_copied(row))
+		return false;
+	if (work->named != 0)
+		return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)) == work->named;
+	return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 0;
+}
+
 /* Return the ids of the caller's subscriptions that are to be served, in the current context. */
 static List *
 list_subscriptions(const Work *work)
@@ -52,17 +67,9 @@ list_subscriptions(const Work *work)
 	foreach (cell, rows)
 	{
 		const RsRow *row = lfirst(cell);
-		int32 id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
-		bool is_schedule = rs_subscription_kind(row) == RS_FOR_SCHEDULE;
 
-		if (!(is_schedule ? work->serves_schedules : work->serves_others))
-			continue;
-		if ((work->named != 0 ? id == work->named
-							  : DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 0) &&
-			!rs_subscription_is_claimed(row) &&
-			!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) &&
-			!rs_subscription_is_copied(row))
-			ids = lappend_int(ids, id);
+		if (is_served(work, row))
+			ids = lappend_int(ids, DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
 	}
 	return ids;
 }

@@ -137,6 +137,12 @@ refuse_inheritance(Oid relid)
 				errhint("Use a partitioned table, or use each child table separately."));
 }
 
+static NullableDatum
+value_of(const RsRow *row, AttrNumber column)
+{
+	return (NullableDatum){.value = rs_row_get(row, column), .isnull = rs_row_isnull(row, column)};
+}
+
 /* Return true if two rows have the same value in a column.  length is that of the column's type. */
 static bool
 is_same(const RsRow *row, const RsRow *other, AttrNumber column, int length)
@@ -181,12 +187,11 @@ check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 
 	if (old == NULL || subscriptions_of(relid) == NIL)
 		return;
-	for (int i = 0; i < 2 * (int) lengthof(columns); i++)
+	/* After the table, pass the old and the new value of each column. */
+	for (int i = 0; i < (int) lengthof(columns); i++)
 	{
-		const RsRow *row = i % 2 == 0 ? old : new;
-
-		arguments[1 + i] =
-			(NullableDatum){rs_row_get(row, columns[i / 2]), rs_row_isnull(row, columns[i / 2])};
+		arguments[1 + 2 * i] = value_of(old, columns[i]);
+		arguments[2 + 2 * i] = value_of(new, columns[i]);
 	}
 	(void) rs_call_own("check_protection", lengthof(arguments), arguments);
 }
@@ -195,12 +200,13 @@ check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 static void
 spell_isolation(RsRow *row)
 {
+	const char *word;
 	rs_isolation level;
 
-	if (rs_row_isnull(row, RS_QUEUE_ISOLATION) ||
-		rs_isolation_declare(RS_DIALECT_POSTGRESQL,
-							 TextDatumGetCString(rs_row_get(row, RS_QUEUE_ISOLATION)), &level)
-				.code != RS_OK)
+	if (rs_row_isnull(row, RS_QUEUE_ISOLATION))
+		return;
+	word = TextDatumGetCString(rs_row_get(row, RS_QUEUE_ISOLATION));
+	if (rs_isolation_declare(RS_DIALECT_POSTGRESQL, word, &level).code != RS_OK)
 		return;
 	if (level == RS_ISOLATION_DEFAULT)
 		rs_row_set_null(row, RS_QUEUE_ISOLATION);
@@ -213,11 +219,8 @@ static void
 identify_table(Oid relid, RsRow *row)
 {
 	NullableDatum table = {ObjectIdGetDatum(relid)};
-	NullableDatum columns[] = {
-		table,
-		{rs_row_get(row, RS_QUEUE_PROCESSED_AT_COLUMN),
-		 rs_row_isnull(row, RS_QUEUE_PROCESSED_AT_COLUMN)},
-		{rs_row_get(row, RS_QUEUE_GROUP_COLUMN), rs_row_isnull(row, RS_QUEUE_GROUP_COLUMN)}};
+	NullableDatum columns[] = {table, value_of(row, RS_QUEUE_PROCESSED_AT_COLUMN),
+							   value_of(row, RS_QUEUE_GROUP_COLUMN)};
 	NullableDatum names = rs_call_own("schema_and_name", 1, &table);
 
 	rs_require_same(!names.isnull, rs_relation_label(relid));
@@ -234,8 +237,7 @@ store_description(Oid relid, const RsRow *row)
 	if (rs_queue_row(relid) == NULL)
 	{
 		NullableDatum arguments[] = {{ObjectIdGetDatum(relid)},
-									 {rs_row_get(row, RS_QUEUE_PROCESSED_AT_COLUMN),
-									  rs_row_isnull(row, RS_QUEUE_PROCESSED_AT_COLUMN)}};
+									 value_of(row, RS_QUEUE_PROCESSED_AT_COLUMN)};
 
 		rs_catalog_insert(rs_objects(false)->queue, row);
 		(void) rs_call_own("report_old_rows", lengthof(arguments), arguments);
@@ -249,10 +251,8 @@ static void
 warn_of_defaults(const RsQueue *queue, const RsRow *row)
 {
 	NullableDatum table = {ObjectIdGetDatum(queue->relid)};
-	NullableDatum priority = {rs_row_get(row, RS_QUEUE_PRIORITY_COLUMN),
-							  rs_row_isnull(row, RS_QUEUE_PRIORITY_COLUMN)};
-	NullableDatum retry_after = {rs_row_get(row, RS_QUEUE_RETRY_AFTER_COLUMN),
-								 rs_row_isnull(row, RS_QUEUE_RETRY_AFTER_COLUMN)};
+	NullableDatum priority = value_of(row, RS_QUEUE_PRIORITY_COLUMN);
+	NullableDatum retry_after = value_of(row, RS_QUEUE_RETRY_AFTER_COLUMN);
 
 	(void) rs_call_own("warn_of_no_default", 3, (NullableDatum[]){table, priority, retry_after});
 	if (rs_table_ordering(&queue->table) == RS_ORDERING_NONE && !retry_after.isnull)
@@ -329,6 +329,8 @@ rs_sql_attach_queue(PG_FUNCTION_ARGS)
 	RsRow row = {0};
 
 	require_argument(fcinfo, 0, "queue");
+	/* The arguments have the order of the columns of ruststream_internal.queue. */
+	Assert(PG_NARGS() > delete_finished);
 	memset(row.nulls, true, sizeof(row.nulls));
 	for (int i = 0; i < delete_finished; i++)
 	{
@@ -442,17 +444,19 @@ key_definition(const NewQueue *new_queue)
 	Oid type;
 	int32 modifier;
 	Oid collation;
+	const char *collate = "";
 
 	if (!OidIsValid(other))
 		return "PRIMARY KEY (id)";
 	name = quote_identifier(distribution_column(new_queue));
 	get_atttypetypmodcoll(other, get_attnum(other, rs_distribution_column(other)), &type, &modifier,
 						  &collation);
+	if (OidIsValid(collation))
+		collate = psprintf(" COLLATE %s", generate_collation_name(collation));
 	return psprintf(
-		"%s %s%s%s NOT NULL, PRIMARY KEY (id, %s)", name,
+		"%s %s%s NOT NULL, PRIMARY KEY (id, %s)", name,
 		format_type_extended(type, modifier, FORMAT_TYPE_TYPEMOD_GIVEN | FORMAT_TYPE_FORCE_QUALIFY),
-		OidIsValid(collation) ? " COLLATE " : "",
-		OidIsValid(collation) ? generate_collation_name(collation) : "", name);
+		collate, name);
 }
 
 /* Distribute a new table as colocate_with asks, or check an existing one.  Return the table. */
@@ -506,13 +510,11 @@ layout_difference(Oid relid, const NewQueue *new_queue)
 	for (const NewColumn *column = layout.column; column < layout.column + NEW_COLUMNS; column++)
 	{
 		AttrNumber number = get_attnum(relid, column->name);
-		bool is_for_changes =
-			strcmp(column->name, "key") == 0 || strcmp(column->name, "transaction_id") == 0;
 
 		if (column->is_wanted && get_atttype(relid, number) != column->type)
 			return psprintf("no column \"%s\" of type %s", column->name,
 							format_type_be(column->type));
-		if (!column->is_wanted && !is_for_changes && number != InvalidAttrNumber)
+		if (!column->is_wanted && number != InvalidAttrNumber)
 			return psprintf("a column \"%s\" that the arguments do not ask for", column->name);
 	}
 	return NULL;
@@ -660,9 +662,12 @@ rs_sql_create_queue(PG_FUNCTION_ARGS)
 	new_queue.partition_key = PG_GETARG_BOOL(4);
 	new_queue.keep_processed = PG_GETARG_BOOL(5);
 	new_queue.payload_type = PG_GETARG_OID(6);
-	new_queue.lock_key = PG_ARGISNULL(7) ? NULL : PG_GETARG_TEXT_PP(7);
-	new_queue.isolation = PG_ARGISNULL(8) ? NULL : PG_GETARG_TEXT_PP(8);
-	new_queue.colocate_with = PG_ARGISNULL(9) ? InvalidOid : PG_GETARG_OID(9);
+	if (!PG_ARGISNULL(7))
+		new_queue.lock_key = PG_GETARG_TEXT_PP(7);
+	if (!PG_ARGISNULL(8))
+		new_queue.isolation = PG_GETARG_TEXT_PP(8);
+	if (!PG_ARGISNULL(9))
+		new_queue.colocate_with = PG_GETARG_OID(9);
 	check_switches(&new_queue);
 
 	PG_RETURN_OID(

@@ -126,10 +126,13 @@ read_health(RsSharedSub *sub)
 	const RsTrouble *trouble;
 	uint32 hindrance;
 
+	Assert(LWLockHeldByMe(rs_shared->lock));
+
 	if (sub == NULL)
 		return health;
 	trouble = &rs_shared->trouble[sub - rs_shared->sub];
 	hindrance = pg_atomic_read_u32(&sub->hindrance);
+	Assert(hindrance < lengthof(hindrance_words));
 	if (trouble->problem[0] != '\0')
 		strlcpy(health.reason, trouble->problem, RS_REASON_BYTES);
 	else if (hindrance_words[hindrance] != NULL)
@@ -176,8 +179,13 @@ read_failing(int32 subscription, RsFailing *failing)
 	version = failing->version;
 	until = failing->until;
 	SpinLockRelease(&failing->mutex);
-	row = until > now ? rs_subscription_row_by_id(subscription) : NULL;
-	return row != NULL && row->version == version ? GetCurrentTimestamp() + (until - now) : 0;
+	if (until <= now)
+		return 0;
+	/* A change of the subscription, such as a resume, ends that state. */
+	row = rs_subscription_row_by_id(subscription);
+	if (row == NULL || row->version != version)
+		return 0;
+	return GetCurrentTimestamp() + (until - now);
 }
 
 /* Add the row of a subscription.  If it has no counters, add a row only if something hinders it. */
@@ -190,8 +198,11 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	int workers;
 	Health health;
 	RsVisibility seen;
-	TimestampTz served_at;
-	TimestampTz failing_until;
+	int64 counts[RS_COUNTER_COUNT] = {0};
+	double rate = 0;
+	TimestampTz served_at = 0;
+	TimestampTz failing_until = 0;
+	TimestampTz reset_at = 0;
 
 	/* Do not allocate memory while holding the lock, so form the tuple afterwards. */
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
@@ -214,26 +225,33 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	if (health.is_error && seen != RS_SEES_ALL)
 		strlcpy(health.reason, "not shown", RS_REASON_BYTES);
 
+	if (counters != NULL)
+	{
+		for (int i = 0; i < RS_COUNTER_COUNT; i++)
+			counts[i] = (int64) pg_atomic_read_u64(&counters->count[i]);
+		rate = read_rate(counters, GetCurrentTimestamp());
+		served_at = (TimestampTz) pg_atomic_read_u64(&counters->served_at);
+		failing_until = read_failing(subscription, &counters->failing);
+		reset_at = counters->reset_at;
+	}
+
 	values[column++] = Int32GetDatum(subscription);
 	values[column++] = Int32GetDatum(workers);
 	for (int i = 0; i < RS_COUNTER_COUNT; i++)
-		values[column++] =
-			Int64GetDatum(counters != NULL ? (int64) pg_atomic_read_u64(&counters->count[i]) : 0);
-	values[column++] =
-		Float8GetDatum(counters != NULL ? read_rate(counters, GetCurrentTimestamp()) : 0);
+		values[column++] = Int64GetDatum(counts[i]);
+	values[column++] = Float8GetDatum(rate);
 	nulls[column] = (health.reason[0] == '\0');
 	values[column++] = CStringGetTextDatum(health.reason);
 	nulls[column] = (health.setting[0] == '\0');
 	values[column++] = CStringGetTextDatum(health.setting);
 	values[column++] = BoolGetDatum(health.lacks_slot);
-	served_at = counters != NULL ? (TimestampTz) pg_atomic_read_u64(&counters->served_at) : 0;
 	nulls[column] = (served_at == 0);
 	values[column++] = TimestampTzGetDatum(served_at);
-	failing_until = counters != NULL ? read_failing(subscription, &counters->failing) : 0;
 	nulls[column] = (failing_until == 0);
 	values[column++] = TimestampTzGetDatum(failing_until);
 	nulls[column] = (counters == NULL);
-	values[column] = TimestampTzGetDatum(counters != NULL ? counters->reset_at : 0);
+	values[column++] = TimestampTzGetDatum(reset_at);
+	Assert(column == COUNTERS_COLUMNS);
 	tuplestore_putvalues(result->setResult, result->setDesc, values, nulls);
 }
 

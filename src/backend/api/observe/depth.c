@@ -219,6 +219,9 @@ make_key(const Rows *rows, Relation index, ScanKey key)
 {
 	Oid type = index->rd_opcintype[0];
 
+	/* Dead letters are read through an index only if they have a group. */
+	Assert(rows->group != NULL || rows->queue != NULL);
+
 	if (rows->group == NULL && rows->queue->table.column[RS_ROLE_GROUP] == NULL)
 		return 0;
 	if (rows->group == NULL)
@@ -446,9 +449,11 @@ inspect(const RsRow *row, Depth *depth)
 
 	/* For a queue, ruststream.why gives the remedy. */
 	if (error != NULL && !OidIsValid(depth->locked))
-		depth->problem = has_runs && error->hint != NULL
-							 ? psprintf("%s. %s", error->message, error->hint)
-							 : error->message;
+	{
+		depth->problem = error->message;
+		if (has_runs && error->hint != NULL)
+			depth->problem = psprintf("%s. %s", error->message, error->hint);
+	}
 	if (depth->problem != NULL || OidIsValid(depth->locked))
 		depth->live_known = depth->capped = false;
 }

@@ -137,11 +137,12 @@ name_holder(const List *locks, Oid queue, const RsLockSet *lock_set, const char 
 
 		for (int i = 0; i < lock_set->count; i++)
 		{
-			if (memcmp(&lock->locktag, &lock_set->tags[i], sizeof(LOCKTAG)) == 0 &&
-				!rs_is_claiming(locks, lock->pid, queue))
-				return lock->pid == 0
-						   ? psprintf("a prepared transaction holds the advisory lock of %s", what)
-						   : psprintf("process %d holds the advisory lock of %s", lock->pid, what);
+			if (memcmp(&lock->locktag, &lock_set->tags[i], sizeof(LOCKTAG)) != 0 ||
+				rs_is_claiming(locks, lock->pid, queue))
+				continue;
+			if (lock->pid == 0)
+				return psprintf("a prepared transaction holds the advisory lock of %s", what);
+			return psprintf("process %d holds the advisory lock of %s", lock->pid, what);
 		}
 	}
 	return NULL;
@@ -217,8 +218,12 @@ rs_find_holder(RsLock lock, int64 what, RsHolder *holder)
 	/* Clear pg_stat_activity's snapshot, which otherwise lasts until the transaction ends. */
 	pgstat_clear_backend_activity_snapshot();
 	(void) rs_ask(holders[lock], what, NULL, answers);
-	*holder =
-		(RsHolder){answers[0], answers[1], answers[2], answers[3], false, answers[4], answers[5]};
+	*holder = (RsHolder){.pid = answers[0],
+						 .gid = answers[1],
+						 .details = answers[2],
+						 .is_own = answers[3],
+						 .task = answers[4],
+						 .queue = answers[5]};
 	/* A worker also holds locks while it claims and commits, when the views show no delivery. */
 	holder->is_worker = holder->pid != NULL && is_delivering(atoi(holder->pid));
 	/* The views can disagree, because a delivery or a prepared transaction can end at any time. */

@@ -40,11 +40,11 @@ rs_open_without_waiting(Oid relid, Oid *locked)
 static void
 lock_without_waiting(const RsRow *row, AttrNumber column, Oid *locked)
 {
-	Relation relation =
-		rs_row_isnull(row, column)
-			? NULL
-			: rs_open_without_waiting(DatumGetObjectId(rs_row_get(row, column)), locked);
+	Relation relation;
 
+	if (rs_row_isnull(row, column))
+		return;
+	relation = rs_open_without_waiting(DatumGetObjectId(rs_row_get(row, column)), locked);
 	if (relation != NULL)
 		table_close(relation, NoLock);
 }
@@ -197,6 +197,7 @@ rs_ask(const char *sql, int64 number, const char *text, char **answers)
 	{
 		char *value = SPI_getvalue(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, i + 1);
 
+		Assert(answers != NULL && i < RS_MAX_ANSWERS);
 		answers[i] = value == NULL ? NULL : MemoryContextStrdup(context, value);
 	}
 	SPI_finish();

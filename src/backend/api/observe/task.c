@@ -150,11 +150,14 @@ static AttrNumber
 find_column(const Search *search, Oid relid, rs_role role)
 {
 	const char *name = search->queue->table.column[role];
-	AttrNumber attnum = name != NULL ? get_attnum(relid, name) : InvalidAttrNumber;
+	AttrNumber attnum;
 
-	return attnum != InvalidAttrNumber && get_atttype(relid, attnum) == search->queue->type[role]
-			   ? attnum
-			   : InvalidAttrNumber;
+	if (name == NULL)
+		return InvalidAttrNumber;
+	attnum = get_attnum(relid, name);
+	if (attnum == InvalidAttrNumber || get_atttype(relid, attnum) != search->queue->type[role])
+		return InvalidAttrNumber;
+	return attnum;
 }
 
 /* Find the task's id in a table or its partitions, and read its row. */
@@ -217,8 +220,9 @@ read_text(const Search *search, TupleTableSlot *slot, rs_role role)
 {
 	Datum value;
 
-	return read_column(search, slot, role, &value) ? rs_datum_text(value, search->queue->type[role])
-												   : NULL;
+	if (!read_column(search, slot, role, &value))
+		return NULL;
+	return rs_datum_text(value, search->queue->type[role]);
 }
 
 static TimestampTz
@@ -236,8 +240,9 @@ read_time(const Search *search, TupleTableSlot *slot, rs_role role)
 static TransactionId
 running_transaction(TransactionId xid)
 {
-	return TransactionIdIsInProgress(xid) ? SubTransGetTopmostTransaction(xid)
-										  : InvalidTransactionId;
+	if (!TransactionIdIsInProgress(xid))
+		return InvalidTransactionId;
+	return SubTransGetTopmostTransaction(xid);
 }
 
 /*

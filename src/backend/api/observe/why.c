@@ -226,7 +226,7 @@ rs_sql_why(PG_FUNCTION_ARGS)
 		rs_task_find(why.queue, rs_task_id(why.queue, text_to_cstring(PG_GETARG_TEXT_PP(1))),
 					 &why.task, &why.locked);
 		if (why.task.has_duplicate && why.sees_all)
-			rs_check_ids_differ(why.queue, 2, 1);
+			rs_check_ids_differ(why.queue, /* rows */ 2, /* expected */ 1);
 		find_cause(&why);
 	}
 	else

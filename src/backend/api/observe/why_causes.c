@@ -46,13 +46,12 @@ last_failure(const RsWhy *why)
 {
 	char *answers[RS_MAX_ANSWERS];
 
-	return rs_ask(
-			   "SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message) FROM "
-			   "ruststream.failure AS f"
-			   " WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
-			   why->relid, why->task.id_text, answers)
-			   ? answers[0]
-			   : "";
+	if (!rs_ask("SELECT concat(' It failed at ', date_trunc('second', f.at), ': ', f.message)"
+				" FROM ruststream.failure AS f"
+				" WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
+				why->relid, why->task.id_text, answers))
+		return "";
+	return answers[0];
 }
 
 /* Return a statement that sets a column of the task. */
@@ -91,8 +90,9 @@ is_table_locked(RsWhy *why)
 
 	if (rs_find_holder(RS_LOCK_RELATION, relid, &holder))
 		return answer_locked(why, &holder, rs_relation_label(relid));
-	return (why->queue == NULL || OidIsValid(why->locked)) &&
-		   answer(why, "Another session had locked the table. Ask again.", NULL);
+	if (why->queue != NULL && !OidIsValid(why->locked))
+		return false;
+	return answer(why, "Another session had locked the table. Ask again.", NULL);
 }
 
 static bool
@@ -223,8 +223,9 @@ is_gone(RsWhy *why)
 static bool
 is_finished(RsWhy *why)
 {
-	return why->task.processed_at != 0 &&
-		   answer(why,
+	if (why->task.processed_at == 0)
+		return false;
+	return answer(why,
 				  psprintf("Task %s finished at %s. The remedy runs it again.", why->task.id_text,
 						   time_text(why->task.processed_at)),
 				  set_column(why, RS_ROLE_PROCESSED_AT, "NULL"));
@@ -237,18 +238,21 @@ subscribe(const RsWhy *why)
 	const char *group = why->task.group;
 	const char *stem = group != NULL ? group : why->queue->table.name;
 	const char *name = stem;
+	const char *group_argument = "";
 
 	for (int i = 2; rs_subscription_row(name) != NULL; i++)
 		name = psprintf("%s_%d", stem, i);
+	if (group != NULL)
+		group_argument = psprintf(", group_name => %s", quote_literal_cstr(group));
 	return psprintf("SELECT ruststream.subscribe(%s, %s, 'handler'%s)", quote_literal_cstr(name),
-					quote_literal_cstr(why->label),
-					group != NULL ? psprintf(", group_name => %s", quote_literal_cstr(group)) : "");
+					quote_literal_cstr(why->label), group_argument);
 }
 
 static bool
 has_no_subscription(RsWhy *why)
 {
 	const char *group = why->task.group;
+	const char *place = group != NULL ? psprintf("group %s", group) : why->label;
 
 	if (why->row != NULL)
 		return false;
@@ -257,11 +261,10 @@ has_no_subscription(RsWhy *why)
 			why, psprintf("Task %s has no group, so no subscription reads it.", why->task.id_text),
 			set_column(why, RS_ROLE_GROUP,
 					   quote_literal_cstr(rs_subscription_group(linitial(why->rows)))));
-	return answer(why,
-				  psprintf("No subscription reads %s%s. Write your function in place of "
-						   "\"handler\".",
-						   group != NULL ? "group " : "", group != NULL ? group : why->label),
-				  subscribe(why));
+	return answer(
+		why,
+		psprintf("No subscription reads %s. Write your function in place of \"handler\".", place),
+		subscribe(why));
 }
 
 /* Return true if the holder has called ruststream.claim for this queue in its transaction. */
@@ -300,13 +303,13 @@ is_running(RsWhy *why)
 		if (holder.is_worker)
 			pid = atoi(holder.pid);
 	}
-	return pid != 0 &&
-		   answer(
-			   why,
-			   psprintf(
-				   "Process %d has claimed task %s, maybe together with others, and runs it now.",
-				   pid, why->task.id_text),
-			   NULL);
+	if (pid == 0)
+		return false;
+	return answer(
+		why,
+		psprintf("Process %d has claimed task %s, maybe together with others, and runs it now.",
+				 pid, why->task.id_text),
+		NULL);
 }
 
 /* ------------------------------------------------------------- other tasks */
@@ -331,16 +334,19 @@ claimant_text(const RsWhy *why)
 	if (!rs_claimant_find(why->relid, why->task.id_text, why->task.locked_until, &claimant))
 		return "A worker that this server does not know";
 	role = GetUserNameFromId(claimant.role, true);
-	return psprintf("Process %d (role %s, application \"%s\"%s)", claimant.pid,
-					role != NULL ? role : "unknown", NameStr(claimant.application),
+	if (role == NULL)
+		role = "unknown";
+	return psprintf("Process %d (role %s, application \"%s\"%s)", claimant.pid, role,
+					NameStr(claimant.application),
 					BackendPidGetProc(claimant.pid) == NULL ? ", now disconnected" : "");
 }
 
 static bool
 is_leased(RsWhy *why)
 {
-	return why->task.locked_until > GetCurrentTimestamp() &&
-		   answer(why,
+	if (why->task.locked_until <= GetCurrentTimestamp())
+		return false;
+	return answer(why,
 				  psprintf("%s has leased task %s until %s. If that worker is gone, the remedy "
 						   "ends the lease.",
 						   claimant_text(why), why->task.id_text,
@@ -366,6 +372,7 @@ answer_behind(RsWhy *why, Datum id, const char *what)
 static bool
 find_lock_set_holder(const RsLockSet *lock_set, RsHolder *holder)
 {
+	/* Put the lock's bigint together again, which lock_set.c has divided. */
 	uint64 hash =
 		(uint64) lock_set->tags[0].locktag_field2 << 32 | lock_set->tags[0].locktag_field3;
 
@@ -449,8 +456,9 @@ is_key_full(RsWhy *why)
 	if (stranger.pid != NULL || stranger.gid != NULL)
 		return answer_locked(why, &stranger,
 							 psprintf("the partition key of task %s", why->task.id_text));
-	return (why->has_all_leases || rs_table_form(&queue->table) == RS_FORM_ROW_LOCK) &&
-		   answer(why,
+	if (!why->has_all_leases && rs_table_form(&queue->table) != RS_FORM_ROW_LOCK)
+		return false;
+	return answer(why,
 				  psprintf("Task %s waits, because its partition key has as many running tasks as "
 						   "workers_per_key allows (%d). The remedy allows one more.",
 						   why->task.id_text, limit),
@@ -482,20 +490,21 @@ is_key_locked(RsWhy *why)
 static bool
 is_not_due(RsWhy *why)
 {
-	bool is_schedule = why->relid == rs_objects(false)->schedule;
+	const char *note = "";
+	char *remedy;
 
-	return why->task.retry_after > GetCurrentTimestamp() &&
-		   answer(why,
-				  psprintf(
-					  "Task %s is not due until %s.%s%s", why->task.id_text,
-					  time_text(why->task.retry_after),
-					  why->subscription->coalescing
-						  ? " If it waits for a retry, it joins the next run of its partition key."
-						  : "",
-					  last_failure(why)),
-				  is_schedule
-					  ? psprintf("SELECT ruststream.run_now(%s)", quote_literal_cstr(why->name))
-					  : set_column(why, RS_ROLE_RETRY_AFTER, "now()"));
+	if (why->task.retry_after <= GetCurrentTimestamp())
+		return false;
+	if (why->subscription->coalescing)
+		note = " If it waits for a retry, it joins the next run of its partition key.";
+	if (why->relid == rs_objects(false)->schedule)
+		remedy = psprintf("SELECT ruststream.run_now(%s)", quote_literal_cstr(why->name));
+	else
+		remedy = set_column(why, RS_ROLE_RETRY_AFTER, "now()");
+	return answer(why,
+				  psprintf("Task %s is not due until %s.%s%s", why->task.id_text,
+						   time_text(why->task.retry_after), note, last_failure(why)),
+				  remedy);
 }
 
 static bool
@@ -504,8 +513,9 @@ is_backing_off(RsWhy *why)
 	RsReturn row = rs_returns_get(rs_returns_shared(), why->subscription, why->task.id_text);
 	int64 wait = row.until - rs_steady_now();
 
-	return row.is_hidden && wait > 0 &&
-		   answer(why,
+	if (!row.is_hidden || wait <= 0)
+		return false;
+	return answer(why,
 				  psprintf("Task %s has failed or was retried %d times in a row, so it waits "
 						   "until %s.%s",
 						   why->task.id_text, row.count, time_text(GetCurrentTimestamp() + wait),
@@ -520,8 +530,9 @@ has_failed(RsWhy *why)
 	const char *failure =
 		why->queue->table.column[RS_ROLE_RETRY_AFTER] == NULL ? last_failure(why) : "";
 
-	return failure[0] != '\0' &&
-		   answer(why,
+	if (failure[0] == '\0')
+		return false;
+	return answer(why,
 				  psprintf("Its worker tries task %s again after the backoff of "
 						   "subscription %s, when it has tried the other due tasks.%s",
 						   why->task.id_text, why->name, failure),
@@ -542,8 +553,9 @@ is_behind_failed(RsWhy *why)
 		!rs_why_has_busy_workers(why))
 		return false;
 	rs_task_find(why->queue, rs_task_id(why->queue, answers[0]), &failed, &why->locked);
-	return failed.found && failed.processed_at == 0 &&
-		   answer(why,
+	if (!failed.found || failed.processed_at != 0)
+		return false;
+	return answer(why,
 				  psprintf("Task %s waits for its turn. Its queue has no retry_after column, so "
 						   "failing tasks keep their place and are tried once per round. Fix "
 						   "them first. Task %s failed last: %s",
@@ -595,6 +607,9 @@ rs_why_explain(RsWhy *why)
 {
 	why->cause = 0;
 	while (!causes[why->cause].applies(why))
+	{
 		why->cause++;
+		Assert(why->cause < (int) lengthof(causes)); /* the last one always applies */
+	}
 	why->word = causes[why->cause].word;
 }

@@ -35,8 +35,9 @@ resume(const RsWhy *why)
 bool
 rs_why_is_copied(RsWhy *why)
 {
-	return rs_subscription_is_copied(why->row) &&
-		   answer(why,
+	if (!rs_subscription_is_copied(why->row))
+		return false;
+	return answer(why,
 				  psprintf("Subscription %s was made in another database, of which this is a "
 						   "copy.",
 						   why->name),
@@ -46,8 +47,9 @@ rs_why_is_copied(RsWhy *why)
 bool
 rs_why_is_paused(RsWhy *why)
 {
-	return DatumGetBool(rs_row_get(why->row, RS_SUBSCRIPTION_PAUSED)) &&
-		   answer(why, psprintf("Subscription %s is paused.", why->name), resume(why));
+	if (!DatumGetBool(rs_row_get(why->row, RS_SUBSCRIPTION_PAUSED)))
+		return false;
+	return answer(why, psprintf("Subscription %s is paused.", why->name), resume(why));
 }
 
 bool
@@ -80,9 +82,9 @@ owner_remedy(const RsWhy *why, const char *setting)
 		return psprintf("ALTER ROLE %s LOGIN", role);
 	if (refusal == RS_REFUSAL_NO_CONNECT)
 		return psprintf("GRANT CONNECT ON DATABASE %s TO %s", database, role);
-	return setting == NULL
-			   ? NULL
-			   : psprintf("ALTER ROLE %s IN DATABASE %s SET %s", role, database, setting);
+	if (setting == NULL)
+		return NULL;
+	return psprintf("ALTER ROLE %s IN DATABASE %s SET %s", role, database, setting);
 }
 
 bool
@@ -107,10 +109,12 @@ rs_why_is_broken(RsWhy *why)
 	 */
 	if (problem != NULL && why->subscription == NULL)
 		return rs_why_answer_problem(why, psprintf("Subscription %s", why->name));
-	return answer(why,
-				  psprintf("Subscription %s cannot deliver: %s.", why->name,
-						   problem != NULL ? problem->message : answers[0]),
-				  problem != NULL ? NULL : owner_remedy(why, answers[1]));
+	if (problem != NULL)
+		return answer(why,
+					  psprintf("Subscription %s cannot deliver: %s.", why->name, problem->message),
+					  NULL);
+	return answer(why, psprintf("Subscription %s cannot deliver: %s.", why->name, answers[0]),
+				  owner_remedy(why, answers[1]));
 }
 
 static bool
@@ -271,16 +275,18 @@ rs_why_has_no_workers(RsWhy *why)
 					  "The server has no workers. Ask an administrator to add ruststream to "
 					  "shared_preload_libraries, or run the due tasks in a session.",
 					  rs_why_drain_remedy(why));
-	return !rs_workers_enabled &&
-		   answer(why, "The setting ruststream.workers is off.",
+	if (rs_workers_enabled)
+		return false;
+	return answer(why, "The setting ruststream.workers is off.",
 				  "ALTER SYSTEM SET ruststream.workers = on; SELECT pg_reload_conf()");
 }
 
 bool
 rs_why_needs_drain(RsWhy *why)
 {
-	return !is_claimed(why) && why->subscription->workers == 0 &&
-		   answer(why, psprintf("Subscription %s has no workers.", why->name),
+	if (is_claimed(why) || why->subscription->workers != 0)
+		return false;
+	return answer(why, psprintf("Subscription %s has no workers.", why->name),
 				  rs_why_drain_remedy(why));
 }
 
@@ -289,11 +295,11 @@ rs_why_is_unserved(RsWhy *why)
 {
 	char *explanation;
 
-	return is_claimed(why) &&
-		   rs_ask("SELECT t.explanation FROM ruststream.status AS t"
-				  " WHERE t.subscription = $2 AND t.state = 'unserved'",
-				  0, why->name, &explanation) &&
-		   answer(why, psprintf("Subscription %s has no workers (%s).", why->name, explanation),
+	if (!is_claimed(why) || !rs_ask("SELECT t.explanation FROM ruststream.status AS t"
+									" WHERE t.subscription = $2 AND t.state = 'unserved'",
+									0, why->name, &explanation))
+		return false;
+	return answer(why, psprintf("Subscription %s has no workers (%s).", why->name, explanation),
 				  NULL);
 }
 
@@ -311,10 +317,11 @@ rs_why_waits_for_slot(RsWhy *why)
 					 "subscriptions. Delete some, or run its tasks in a session.",
 					 why->name),
 			rs_why_drain_remedy(why));
-	return (obstacle != NULL || rs_ask("SELECT FROM ruststream_internal.counters() AS c"
-									   " WHERE c.subscription_id = $1 AND c.lacks_slot",
-									   why->subscription->id, NULL, NULL)) &&
-		   answer(why,
+	if (obstacle == NULL && !rs_ask("SELECT FROM ruststream_internal.counters() AS c"
+									" WHERE c.subscription_id = $1 AND c.lacks_slot",
+									why->subscription->id, NULL, NULL))
+		return false;
+	return answer(why,
 				  psprintf("All worker processes that the owner may use are busy. Raise "
 						   "max_worker_processes "
 						   "or ruststream.max_workers, or run the tasks of subscription %s in a "
@@ -328,14 +335,15 @@ rs_why_is_limited(RsWhy *why)
 {
 	const RsSubscription *subscription = why->subscription;
 
-	return rs_preloaded() && rs_rate_reserve(subscription, 0) != 0 &&
-		   answer(why,
-				  psprintf("Task %s is due, but subscription %s has reached its rate_limit of %d "
-						   "per %s.",
-						   why->task.id_text, why->name, subscription->rate_limit,
-						   rs_datum_text(rs_row_get(why->row, RS_SUBSCRIPTION_RATE_PERIOD),
-										 INTERVALOID)),
-				  NULL);
+	if (!rs_preloaded() || rs_rate_reserve(subscription, 0) == 0)
+		return false;
+	return answer(
+		why,
+		psprintf("Task %s is due, but subscription %s has reached its rate_limit of %d "
+				 "per %s.",
+				 why->task.id_text, why->name, subscription->rate_limit,
+				 rs_datum_text(rs_row_get(why->row, RS_SUBSCRIPTION_RATE_PERIOD), INTERVALOID)),
+		NULL);
 }
 
 /* Return true if the limits of the server keep the owner from getting another worker. */
@@ -365,9 +373,10 @@ rs_why_has_busy_workers(RsWhy *why)
 								   why->subscription->id, NULL, answers))
 		return false;
 	running = atoi(answers[0]);
+	if (running < workers && (running == 0 || !is_at_share(why)))
+		return false;
 	if (running < workers)
-		return running > 0 && is_at_share(why) &&
-			   answer(why,
+		return answer(why,
 					  psprintf("Subscription %s has %d of its %d workers busy, and its owner may "
 							   "use no more worker processes. Raise max_worker_processes or "
 							   "ruststream.max_workers.",
