@@ -11,6 +11,9 @@
 
 #include "catalogue.h"
 
+/* The formatter takes SQL for C expressions, so these lines are broken by hand. */
+/* clang-format off */
+
 /*
  * Rules for the templates (template.h describes their syntax)
  * -----------------------------------------------------------
@@ -45,9 +48,9 @@
 	" ruststream_row.{locked_until} OPERATOR(pg_catalog.<=) :now)]"
 /* A column of the leased row of an ordering group; NULL: no row is leased. */
 #define OF_ORDERING_GROUP_LEASE(column, which)                                                     \
-	"(SELECT ruststream_row." column " FROM {table} AS ruststream_row{}[fifo:" READ_GROUP          \
-	"][!fifo:" READ_KEY "]" UNPROCESSED WHERE                                                      \
-	" ruststream_row.{locked_until} OPERATOR(pg_catalog.>) :now"                                   \
+	"(SELECT ruststream_row." column                                                               \
+	" FROM {table} AS ruststream_row{}[fifo:" READ_GROUP "][!fifo:" READ_KEY "]" UNPROCESSED       \
+	WHERE " ruststream_row.{locked_until} OPERATOR(pg_catalog.>) :now"                             \
 	" ORDER BY ruststream_row.{locked_until}" which " LIMIT 1)"
 /*
  * The time until which leases block an ordering group; NULL: it has fewer live leases than it may
@@ -92,7 +95,7 @@
 	"[retry_after::lower_bound_due, ]:lower_bound))]"
 #define NOT_LISTED                                                                                 \
 	WHERE " ruststream_row.{id} OPERATOR(pg_catalog.<>) ALL (:skipped)"                            \
-		  " AND NOT ruststream_internal.is_waiting(ruststream_row.{id})"
+	" AND NOT ruststream_internal.is_waiting(ruststream_row.{id})"
 #define NOT_SKIPPED ABOVE_LOWER_BOUND NOT_LISTED
 
 /*
@@ -119,13 +122,13 @@
  */
 #define KEY_IS_FREE                                                                                \
 	WHERE " NOT pg_catalog.hashtextextended({key}, 0) OPERATOR(pg_catalog.=) ANY ("                \
-		  "SELECT (k.classid::pg_catalog.int8 OPERATOR(pg_catalog.<<) 32)"                         \
-		  " OPERATOR(pg_catalog.|) k.objid::pg_catalog.int8 FROM pg_catalog.pg_locks AS k"         \
-		  " WHERE k.locktype OPERATOR(pg_catalog.=) 'advisory' AND k.granted"                      \
-		  " AND k.objsubid OPERATOR(pg_catalog.=) 1"                                               \
-		  " AND k.database OPERATOR(pg_catalog.=) (SELECT d.oid FROM pg_catalog.pg_database AS d"  \
-		  " WHERE d.datname OPERATOR(pg_catalog.=) pg_catalog.current_database())"                 \
-		  " AND (k.pid IS NULL OR k.pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()))"
+	"SELECT (k.classid::pg_catalog.int8 OPERATOR(pg_catalog.<<) 32)"                               \
+	" OPERATOR(pg_catalog.|) k.objid::pg_catalog.int8 FROM pg_catalog.pg_locks AS k"               \
+	" WHERE k.locktype OPERATOR(pg_catalog.=) 'advisory' AND k.granted"                            \
+	" AND k.objsubid OPERATOR(pg_catalog.=) 1"                                                     \
+	" AND k.database OPERATOR(pg_catalog.=) (SELECT d.oid FROM pg_catalog.pg_database AS d"        \
+	" WHERE d.datname OPERATOR(pg_catalog.=) pg_catalog.current_database())"                       \
+	" AND (k.pid IS NULL OR k.pid OPERATOR(pg_catalog.<>) pg_catalog.pg_backend_pid()))"
 
 /* The row is due, whatever its place in an ordering group. */
 #define DUE "[retry_after:" WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<=) :now]"
@@ -211,10 +214,9 @@
 	"SELECT " selected " FROM {table} AS ruststream_row{}" WHERE                                   \
 	" ruststream_row.{id} OPERATOR(pg_catalog.=) ("
 #define ORDERING_GROUP_END                                                                         \
-	")" READ_GROUP "[!fifo:" READ_KEY "]" UNPROCESSED DUE NOT_SKIPPED "[locked_until:" WHERE       \
-	" " ORDERING_GROUP_LEASE                                                                       \
-	" IS NULL[overlap: AND (ruststream_row.{locked_until} IS NOT NULL OR NOT" KEY_IS_FULL          \
-	")]]" LOCK_ROWS
+	")" READ_GROUP "[!fifo:" READ_KEY "]" UNPROCESSED DUE NOT_SKIPPED                              \
+	"[locked_until:" WHERE " " ORDERING_GROUP_LEASE " IS NULL"                                     \
+	"[overlap: AND (ruststream_row.{locked_until} IS NOT NULL OR NOT" KEY_IS_FULL ")]]" LOCK_ROWS
 
 /* The column that names a row's FIFO group or partition key, and the order of its index. */
 #define ORDERING_GROUP "ruststream_row.[fifo:{group}][!fifo:{partition_key}]"
@@ -227,17 +229,19 @@
 
 /* The columns that tell whether a row is due, and whether it is after a cutoff (cutoff.c). */
 #define ARRIVAL                                                                                    \
-	DUE_TIME ", [published_at:ruststream_row.{published_at}][!published_at:NULL]"                  \
-			 "::pg_catalog.timestamptz, ruststream_row.xmin"
+	DUE_TIME ", [published_at:ruststream_row.{published_at}]"                                      \
+	"[!published_at:NULL]::pg_catalog.timestamptz, ruststream_row.xmin"
 
 /* Take a candidate only if it is still due and still has the key that the worker has locked. */
 #define TAKE_FOUND(carried)                                                                        \
-	FOUND "SELECT " CLAIMED(                                                                       \
-		carried) " FROM {table} AS ruststream_row{}" THIS_ROW READ_GROUP UNPROCESSED DUE WHERE     \
-				 " {key} OPERATOR(pg_catalog.=) :key"
+	FOUND "SELECT " CLAIMED(carried)                                                               \
+	" FROM {table} AS ruststream_row{}" THIS_ROW READ_GROUP UNPROCESSED DUE                        \
+	WHERE " {key} OPERATOR(pg_catalog.=) :key"
 #define TAKE_END                                                                                   \
-	LOCK_ROWS ") [attempt:UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT OF_FOUND            \
-			  "][!attempt:SELECT ruststream_found.* FROM ruststream_found]"
+	LOCK_ROWS ") [attempt:UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT OF_FOUND "]"        \
+	"[!attempt:SELECT ruststream_found.* FROM ruststream_found]"
+
+/* clang-format on */
 
 extern const rs_catalogue_variant rs_postgresql_variants[];
 

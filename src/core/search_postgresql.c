@@ -9,6 +9,9 @@
  */
 #include "fragments_postgresql.h"
 
+/* The formatter takes SQL for C expressions, so these lines are broken by hand. */
+/* clang-format off */
+
 /*
  * A claim reads one range of the index for each priority: the rows that are due.  A single scan
  * with a filter would read all waiting rows whenever nothing is due.  With a million scheduled
@@ -30,10 +33,10 @@
 #define OF_NEXT_PRIORITY                                                                           \
 	WHERE " ruststream_row.{priority} OPERATOR(pg_catalog.>) ruststream_level.priority"
 #define AHEAD(ordering_group, first)                                                               \
-	"(" PRIORITIES(                                                                                \
-		"ruststream_row.{priority}, ruststream_row.{retry_after}", ordering_group, first,          \
-		OF_NEXT_PRIORITY) "CASE WHEN ruststream_level.number OPERATOR(pg_catalog.<)"               \
-						  " 100 THEN 1 ELSE 300 END) AS ruststream_ahead (priority, due)"
+	"(" PRIORITIES("ruststream_row.{priority}, ruststream_row.{retry_after}",                      \
+				   ordering_group, first, OF_NEXT_PRIORITY)                                        \
+	"CASE WHEN ruststream_level.number OPERATOR(pg_catalog.<) 100 THEN 1 ELSE 300 END)"            \
+	" AS ruststream_ahead (priority, due)"
 #define FIRST_LEVEL(ordering_group, first)                                                         \
 	PRIORITIES("ruststream_row.{priority}::pg_catalog.int8, 1", ordering_group, first, "") "1"
 #define NEXT_LEVEL(ordering_group, first)                                                          \
@@ -123,9 +126,7 @@ static const char *const count_due_by_level[] = {
 #define NEXT IN_ONE(OF_NEXT, READ_KEY)
 #define NEXT_BY_LEVEL BY_LEVEL(OF_NEXT, READ_KEY, LEVELS(READ_KEY, ""), ONE)
 #define CLAIM_HEAD(carried, ...)                                                                   \
-	{                                                                                              \
-		ORDERING_GROUP_HEAD(CLAIMED(carried) ROW_TID), __VA_ARGS__, ORDERING_GROUP_END, NULL       \
-	}
+	{ORDERING_GROUP_HEAD(CLAIMED(carried) ROW_TID), __VA_ARGS__, ORDERING_GROUP_END, NULL}
 static const char *const claim_key_row[] = CLAIM_HEAD("ruststream_row", NEXT);
 static const char *const claim_key_row_by_level[] = CLAIM_HEAD("ruststream_row", NEXT_BY_LEVEL);
 static const char *const claim_key_payload[] = CLAIM_HEAD("ruststream_row.{payload}", NEXT);
@@ -134,17 +135,13 @@ static const char *const claim_key_payload_by_level[] =
 
 /* The same without the lock, for candidates of the advisory lock form. */
 #define HEAD_CANDIDATE(...)                                                                        \
-	{                                                                                              \
-		ORDERING_GROUP_HEAD(CANDIDATE), __VA_ARGS__, ")" NOT_SKIPPED, NULL                         \
-	}
+	{ORDERING_GROUP_HEAD(CANDIDATE), __VA_ARGS__, ")" NOT_SKIPPED, NULL}
 static const char *const key_candidate[] = HEAD_CANDIDATE(HEAD);
 static const char *const key_candidate_by_level[] = HEAD_CANDIDATE(HEAD_BY_LEVEL);
 
 /* Return the id of the key's leased row, or of its head if no row is leased. */
 #define FIRST_OF_KEY(...)                                                                          \
-	{                                                                                              \
-		ORDERING_GROUP_FIRST, __VA_ARGS__, END_ORDERING_GROUP_FIRST, NULL                          \
-	}
+	{ORDERING_GROUP_FIRST, __VA_ARGS__, END_ORDERING_GROUP_FIRST, NULL}
 static const char *const key_first[] = FIRST_OF_KEY(HEAD);
 static const char *const key_first_by_level[] = FIRST_OF_KEY(HEAD_BY_LEVEL);
 
@@ -157,12 +154,8 @@ static const char *const key_first_by_level[] = FIRST_OF_KEY(HEAD_BY_LEVEL);
  * If the row has lost its key since it was found, it no longer belongs to an ordering group.
  */
 #define TAKE_HEAD(carried, ...)                                                                    \
-	{                                                                                              \
-		TAKE_FOUND(carried)                                                                        \
-		WHERE " (ruststream_row.{partition_key} IS NULL OR"                                        \
-			  " ruststream_row.{id} OPERATOR(pg_catalog.=) (",                                     \
-			__VA_ARGS__, "))" TAKE_END, NULL                                                       \
-	}
+	{TAKE_FOUND(carried) WHERE " (ruststream_row.{partition_key} IS NULL"                          \
+	" OR ruststream_row.{id} OPERATOR(pg_catalog.=) (", __VA_ARGS__, "))" TAKE_END, NULL}
 static const char *const take_key_row[] = TAKE_HEAD("ruststream_row", HEAD);
 static const char *const take_key_row_by_level[] = TAKE_HEAD("ruststream_row", HEAD_BY_LEVEL);
 static const char *const take_key_payload[] = TAKE_HEAD("ruststream_row.{payload}", HEAD);
@@ -211,9 +204,8 @@ static const char *const take_key_payload_by_level[] =
 #define AFTER_GIVEN AFTER("[fifo::group][!fifo::partition_key]")
 #define AFTER_STEP AFTER("ruststream_scan.ordering_group")
 #define FIRST_ROW(which)                                                                           \
-	"(SELECT " ORDERING_GROUP                                                                      \
-	", ruststream_row.{id}, " ARRIVAL OF_ALL_ORDERING_GROUPS which ORDERING_GROUP_ORDER " LIMIT "  \
-	"1)"
+	"(SELECT " ORDERING_GROUP ", ruststream_row.{id}, " ARRIVAL                                    \
+	OF_ALL_ORDERING_GROUPS which ORDERING_GROUP_ORDER " LIMIT 1)"
 #define FIRST_ORDERING_GROUP(rows, order) "(SELECT " ORDERING_GROUP rows order " LIMIT 1)"
 #define BY_ORDERING_GROUP " ORDER BY " ORDERING_GROUP
 
@@ -227,15 +219,14 @@ static const char *const take_key_payload_by_level[] =
 #define OF_FEW (ORDERING_GROUP, "", CLAIM_ORDER, FEW)
 #define FEW_BY_DELAY IN_ONE(OF_FEW, "")
 #define FEW_BY_LEVEL                                                                               \
-	GROUPS_LEVELS OF_EACH_LEVEL IN_ONE(OF_FEW, OF_LEVEL)                                           \
-	END_LEVELS FEW
+	GROUPS_LEVELS OF_EACH_LEVEL IN_ONE(OF_FEW, OF_LEVEL) END_LEVELS FEW
 #define FEW_DELAYED                                                                                \
-	"SELECT " ORDERING_GROUP OF_ALL_ORDERING_GROUPS ANY_ORDERING_GROUP " AND" DELAY                \
-	" OPERATOR(pg_catalog.>) '-infinity' AND" DELAY                                                \
-	" OPERATOR(pg_catalog.<=) :now ORDER BY" DELAY FEW
+	"SELECT " ORDERING_GROUP OF_ALL_ORDERING_GROUPS ANY_ORDERING_GROUP                             \
+	" AND" DELAY " OPERATOR(pg_catalog.>) '-infinity' AND" DELAY " OPERATOR(pg_catalog.<=) :now"   \
+	" ORDER BY" DELAY FEW
 #define LIST(few)                                                                                  \
-	"ruststream_few_come_due AS MATERIALIZED ([delay_index:" FEW_DELAYED "][!delay_index:" few     \
-	"]), "
+	"ruststream_few_come_due AS MATERIALIZED ("                                                    \
+	"[delay_index:" FEW_DELAYED "][!delay_index:" few "]), "
 #define WHEN_FEW_COME_DUE                                                                          \
 	" WHEN (SELECT pg_catalog.count(*) OPERATOR(pg_catalog.<=) 100"                                \
 	" OR pg_catalog.count(DISTINCT " ORDERING_GROUP ") OPERATOR(pg_catalog.<=) 10"                 \
@@ -245,14 +236,14 @@ static const char *const take_key_payload_by_level[] =
 	" THEN " FIRST_ORDERING_GROUP(" FROM " list " AS ruststream_row{}" which, BY_ORDERING_GROUP)
 
 #define NEXT_UNDELAYED(which)                                                                      \
-	FIRST_ORDERING_GROUP(OF_ALL_ORDERING_GROUPS which " AND" DELAY                                 \
-													  " OPERATOR(pg_catalog.=) '-infinity'",       \
-						 BY_ORDERING_GROUP)
+	FIRST_ORDERING_GROUP(                                                                          \
+		OF_ALL_ORDERING_GROUPS which " AND" DELAY " OPERATOR(pg_catalog.=) '-infinity'",           \
+		BY_ORDERING_GROUP)
 #define LATER_UNDELAYED NEXT_UNDELAYED(AFTER("ruststream_ready.ordering_group"))
 #define READY_FROM(first)                                                                          \
 	"[delay_index:ruststream_ready (ordering_group) AS (SELECT " first                             \
-	" UNION ALL SELECT " LATER_UNDELAYED                                                           \
-	" FROM ruststream_ready WHERE ruststream_ready.ordering_group IS NOT NULL), ]"
+	" UNION ALL SELECT " LATER_UNDELAYED " FROM ruststream_ready"                                  \
+	" WHERE ruststream_ready.ordering_group IS NOT NULL), ]"
 
 /*
  * The number of waiting ordering groups and their earliest time, including that of this step.
@@ -266,38 +257,36 @@ static const char *const take_key_payload_by_level[] =
 #define DUE_EARLIER                                                                                \
 	WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.<) LEAST(:until, " EARLIEST ")"
 #define SCAN_COME_DUE(which)                                                                       \
-	FIRST_ORDERING_GROUP(OF_ALL_ORDERING_GROUPS AFTER_STEP which "[fifo:" DUE_EARLIER              \
-																 "][!fifo:" DUE "]",               \
-						 ORDERING_GROUP_ORDER)
+	FIRST_ORDERING_GROUP(                                                                          \
+		OF_ALL_ORDERING_GROUPS AFTER_STEP which "[fifo:" DUE_EARLIER "][!fifo:" DUE "]",           \
+		ORDERING_GROUP_ORDER)
 /* Without the delay index, the bound is a NULL of the ordering group's type. */
 #define BOUND                                                                                      \
 	"(SELECT [delay_index:(SELECT ruststream_ready.ordering_group FROM ruststream_ready"           \
 	" WHERE ruststream_ready.ordering_group OPERATOR(pg_catalog.>) ruststream_scan.ordering_group" \
-	" LIMIT 1)][!delay_index:CASE WHEN false THEN ruststream_scan.ordering_group END] "            \
-	"WHERE " JUMPS " OFFSET 0) AS ruststream_bound (ordering_group)"
+	" LIMIT 1)][!delay_index:CASE WHEN false THEN ruststream_scan.ordering_group END]"             \
+	" WHERE " JUMPS " OFFSET 0) AS ruststream_bound (ordering_group)"
 #define BELOW_BOUND                                                                                \
 	WHERE " (" ORDERING_GROUP " OPERATOR(pg_catalog.<) ruststream_bound.ordering_group)"
 #define LIST_COME_DUE                                                                              \
-	"[!fifo:" WHEN_FEW_COME_DUE THEN_LISTED("ruststream_few_come_due",                             \
-											AFTER_STEP BELOW_BOUND " IS NOT FALSE") "]"
+	"[!fifo:" WHEN_FEW_COME_DUE                                                                    \
+	THEN_LISTED("ruststream_few_come_due", AFTER_STEP BELOW_BOUND " IS NOT FALSE") "]"
 #define JUMP                                                                                       \
 	" UNION ALL SELECT ruststream_first.* FROM " BOUND                                             \
 	" CROSS JOIN LATERAL (SELECT COALESCE(CASE" LIST_COME_DUE,                                     \
-		" WHEN ruststream_bound.ordering_group IS NULL THEN " SCAN_COME_DUE(""),                   \
-		"[delay_index: ELSE " SCAN_COME_DUE(BELOW_BOUND) "]",                                      \
-		" END, ruststream_bound.ordering_group) OFFSET 0) AS ruststream_target (ordering_group)"   \
-		" CROSS JOIN LATERAL ",                                                                    \
-		FIRST_ROW(WHERE " " ORDERING_GROUP                                                         \
-						" OPERATOR(pg_catalog.>=) ruststream_target.ordering_group"),              \
-		" AS ruststream_first"
+	" WHEN ruststream_bound.ordering_group IS NULL THEN " SCAN_COME_DUE(""),                       \
+	"[delay_index: ELSE " SCAN_COME_DUE(BELOW_BOUND) "]",                                          \
+	" END, ruststream_bound.ordering_group) OFFSET 0) AS ruststream_target (ordering_group)"       \
+	" CROSS JOIN LATERAL ",                                                                        \
+	FIRST_ROW(WHERE " " ORDERING_GROUP                                                             \
+			  " OPERATOR(pg_catalog.>=) ruststream_target.ordering_group"),                        \
+	" AS ruststream_first"
 
 #define STEPS(first, condition)                                                                    \
 	"ruststream_scan (ordering_group, id, due, published, xid, waiting, earliest)"                 \
-	" AS (SELECT ruststream_first.*, 0,"                                                           \
-	" NULL::pg_catalog.timestamptz FROM " FIRST_ROW(first),                                        \
-		" AS ruststream_first UNION ALL SELECT ruststream_next.*, " WAITING ", " EARLIEST          \
-		" FROM ruststream_scan CROSS JOIN LATERAL (",                                              \
-		FIRST_ROW(AFTER_STEP condition)
+	" AS (SELECT ruststream_first.*, 0, NULL::pg_catalog.timestamptz FROM " FIRST_ROW(first),      \
+	" AS ruststream_first UNION ALL SELECT ruststream_next.*, " WAITING ", " EARLIEST              \
+	" FROM ruststream_scan CROSS JOIN LATERAL (", FIRST_ROW(AFTER_STEP condition)
 #define END_STEPS                                                                                  \
 	") AS ruststream_next[!fifo: WHERE"                                                            \
 	" (ruststream_scan.ordering_group OPERATOR(pg_catalog.>=) :last_key) IS NOT TRUE])"
@@ -306,25 +295,24 @@ static const char *const take_key_payload_by_level[] =
 #define STEP_ARRIVAL "ruststream_scan.due, ruststream_scan.published, ruststream_scan.xid"
 #define FIRST_ROWS                                                                                 \
 	END_STEPS " SELECT ruststream_scan.id, NULL::pg_catalog.text,"                                 \
-			  " ruststream_scan.ordering_group, " STEP_ARRIVAL " FROM ruststream_scan" LIMIT
+	" ruststream_scan.ordering_group, " STEP_ARRIVAL " FROM ruststream_scan" LIMIT
 #define OF_ORDERING_GROUP                                                                          \
 	WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) ruststream_scan.ordering_group"
 #define OF_DUE_HEAD ("ruststream_row.{id}, " ARRIVAL, NOT_QUARANTINED, CLAIM_ORDER, ONE)
 #define HEADS_BY_LEVEL                                                                             \
-	END_STEPS                                                                                      \
-	" SELECT ruststream_head.id, NULL::pg_catalog.text,"                                           \
+	END_STEPS " SELECT ruststream_head.id, NULL::pg_catalog.text,"                                 \
 	" ruststream_scan.ordering_group, CASE WHEN ruststream_head.id IS NULL THEN 'infinity'"        \
 	" ELSE ruststream_head.due END, ruststream_head.published, ruststream_head.xid"                \
-	" FROM ruststream_scan LEFT JOIN LATERAL ("                                                    \
-	"SELECT ruststream_scan.id, " STEP_ARRIVAL " WHERE NOT " WAITS " UNION ALL (",                 \
-		BY_LEVEL(OF_DUE_HEAD, OF_ORDERING_GROUP, LEVELS(OF_ORDERING_GROUP, ""), ONE),              \
-		") LIMIT 1) AS ruststream_head (id, due, published, xid) ON true" LIMIT
+	" FROM ruststream_scan LEFT JOIN LATERAL (SELECT ruststream_scan.id, " STEP_ARRIVAL            \
+	" WHERE NOT " WAITS " UNION ALL (",                                                            \
+	BY_LEVEL(OF_DUE_HEAD, OF_ORDERING_GROUP, LEVELS(OF_ORDERING_GROUP, ""), ONE),                  \
+	") LIMIT 1) AS ruststream_head (id, due, published, xid) ON true" LIMIT
 
 #define SCAN(first) "WITH RECURSIVE ", STEPS(first, ""), FIRST_ROWS
 #define SCAN_GROUPS(first) "WITH RECURSIVE ", STEPS(first, " AND NOT " JUMPS), JUMP, FIRST_ROWS
 #define SCAN_KEYS(first, few)                                                                      \
 	"WITH RECURSIVE ", LIST(few), READY_FROM(NEXT_UNDELAYED(first)),                               \
-		STEPS(first, " AND NOT " JUMPS), JUMP
+	STEPS(first, " AND NOT " JUMPS), JUMP
 
 static const char *const all_ordering_groups[] = {SCAN(ANY_ORDERING_GROUP), NULL};
 static const char *const ordering_groups_behind[] = {SCAN(AFTER_GIVEN), NULL};
@@ -351,9 +339,9 @@ static const char *const keys_behind_by_level[] = {SCAN_KEYS(AFTER_GIVEN, FEW_BY
  * FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL
  */
 #define NEXT_DUE(which)                                                                            \
-	"(SELECT ruststream_row.{retry_after} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED \
-		which WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now" CLAIM_ORDER        \
-	" LIMIT 1)"
+	"(SELECT ruststream_row.{retry_after}"                                                         \
+	" FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED which                               \
+	WHERE " ruststream_row.{retry_after} OPERATOR(pg_catalog.>) :now" CLAIM_ORDER " LIMIT 1)"
 static const char *const next_due_by_level[] = {
 	"WITH RECURSIVE ruststream_level (priority, due, number) AS ((",
 	PRIORITIES("ruststream_row.{priority}::pg_catalog.int8, NULL::pg_catalog.timestamptz, 1", "",
@@ -368,6 +356,8 @@ static const char *const next_due_by_level[] = {
 	NEXT_DUE(OF_LEVEL),
 	"))::pg_catalog.timestamptz FROM ruststream_level WHERE ruststream_level.priority IS NOT NULL",
 	NULL};
+
+/* clang-format on */
 
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
 #define FIFO RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP)

@@ -48,20 +48,19 @@
  */
 #define POSITION(row)                                                                              \
 	"[priority:" row ".{priority}, ][retry_after:" row ".{retry_after}, ]" row ".{id}"
+/* clang-format off */
 #define BELOW_LOWER_BOUND(row)                                                                     \
-	"(" POSITION(row) ") <= (SELECT " POSITION(                                                    \
-		"ruststream_bound") " FROM {table} AS ruststream_bound WHERE ruststream_bound.{id} = "     \
-							":lower_bound)"
+	"(" POSITION(row) ") <= (SELECT " POSITION("ruststream_bound")                                 \
+	" FROM {table} AS ruststream_bound WHERE ruststream_bound.{id} = :lower_bound)"
 #define ABOVE_LOWER_BOUND                                                                          \
-	WHERE " (:lower_bound IS NULL OR ((" BELOW_LOWER_BOUND(                                        \
-		"ruststream_row") ") IS NOT TRUE"                                                          \
-						  "[partition_key: AND (ruststream_row.{partition_key} IN (SELECT "        \
-						  "ruststream_below.{partition_key}"                                       \
-						  " FROM {table} AS ruststream_below WHERE[group: "                        \
-						  "ruststream_below.{group} = :group AND]"                                 \
-						  "[processed_at: ruststream_below.{processed_at} IS NULL AND]"            \
-						  "[retry_after: ruststream_below.{retry_after} <= {retry_after:now} "     \
-						  "AND] " BELOW_LOWER_BOUND("ruststream_below") ")) IS NOT TRUE]))"
+	WHERE " (:lower_bound IS NULL OR ((" BELOW_LOWER_BOUND("ruststream_row") ") IS NOT TRUE"       \
+	"[partition_key: AND (ruststream_row.{partition_key} IN ("                                     \
+	"SELECT ruststream_below.{partition_key} FROM {table} AS ruststream_below WHERE"               \
+	"[group: ruststream_below.{group} = :group AND]"                                               \
+	"[processed_at: ruststream_below.{processed_at} IS NULL AND]"                                  \
+	"[retry_after: ruststream_below.{retry_after} <= {retry_after:now} AND]"                       \
+	" " BELOW_LOWER_BOUND("ruststream_below") ")) IS NOT TRUE]))"
+/* clang-format on */
 
 /*
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
@@ -142,12 +141,12 @@
  * test for these characters.  MySQL ignores that comment.
  */
 #define FULL_NAME(text) "CONCAT(CONVERT(LOWER(DATABASE()) USING utf8mb4), '.', " text ")"
+/* clang-format off */
 #define LOCK_NAME(text)                                                                            \
-	"CASE WHEN CHAR_LENGTH(" FULL_NAME(                                                            \
-		text) ") BETWEEN 1 AND 64 AND (/*M! TRUE OR */"                                            \
-			  " LENGTH(CONVERT(" FULL_NAME(text) " USING utf16)) = 2 * CHAR_LENGTH(" FULL_NAME(    \
-				  text) "))"                                                                       \
-						" THEN " FULL_NAME(text) " ELSE SHA2(" FULL_NAME(text) ", 256) END"
+	"CASE WHEN CHAR_LENGTH(" FULL_NAME(text) ") BETWEEN 1 AND 64 AND (/*M! TRUE OR */"             \
+	" LENGTH(CONVERT(" FULL_NAME(text) " USING utf16)) = 2 * CHAR_LENGTH(" FULL_NAME(text) "))"    \
+	" THEN " FULL_NAME(text) " ELSE SHA2(" FULL_NAME(text) ", 256) END"
+/* clang-format on */
 #define IS_FREE(text) "IS_FREE_LOCK(" LOCK_NAME(text) ") = 1"
 
 #define KEY "CONVERT({key} USING utf8mb4)"

@@ -97,9 +97,11 @@
 	"SELECT ruststream_row.{id} AS id" OF_RUN DUE " AND (NOT EXISTS (" JUST_PARKED                 \
 	") OR EXISTS (SELECT" OF_RUN DUE RETRIED "))[locked_until: AND " RUN_LEASE                     \
 	" IS NULL]" LOCK_ROWS
+/* clang-format off */
 #define WAITING_OF_RUN                                                                             \
-	"[retry_after: UNION ALL SELECT ruststream_row.{id}" OF_RUN RETRIED DUE_AFTER(                 \
-		":now") " AND EXISTS (SELECT FROM rs_due)]"
+	"[retry_after: UNION ALL SELECT ruststream_row.{id}" OF_RUN RETRIED DUE_AFTER(":now")          \
+	" AND EXISTS (SELECT FROM rs_due)]"
+/* clang-format on */
 #define CLAIM_RUN(carried)                                                                         \
 	"WITH rs_due AS MATERIALIZED (" DUE_OF_RUN "), rs_run AS MATERIALIZED ("                       \
 	"SELECT id FROM rs_due" WAITING_OF_RUN ") SELECT " CLAIMED(carried) ROW_TID                    \
@@ -541,13 +543,16 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 						"[!processed_at:DELETE FROM {table} AS ruststream_row]" OTHERS_OF_RUN("")},
 		 .forms = CLAIMING,
 		 .ordering = KEYS},
-	[RS_OP_DELAY_OTHERS] =
-		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :parked"
-						"[attempt:, {attempt} = [!row_lock::attempt][row_lock:" NEXT_ATTEMPT(
-							":attempt") "]]" OTHERS_OF_RUN(DUE_BY(":until"))},
-		 .needs = RS_ROLE_RETRY_AFTER,
-		 .forms = CLAIMING,
-		 .ordering = KEYS},
+	/* clang-format off */
+	[RS_OP_DELAY_OTHERS] = {
+		.statements = {
+			"UPDATE {table} AS ruststream_row SET {retry_after} = :parked"
+			"[attempt:, {attempt} = [!row_lock::attempt]"
+			"[row_lock:" NEXT_ATTEMPT(":attempt") "]]" OTHERS_OF_RUN(DUE_BY(":until"))},
+		.needs = RS_ROLE_RETRY_AFTER,
+		.forms = CLAIMING,
+		.ordering = KEYS},
+	/* clang-format on */
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row SET "locked_until" = :until

@@ -114,20 +114,19 @@
  */
 #define POSITION(row)                                                                              \
 	"[priority:IFNULL(" row ".{priority}, -9e999), ][retry_after:{due " row "}, ]" row ".{id}"
+/* clang-format off */
 #define BELOW_LOWER_BOUND(row)                                                                     \
-	"(" POSITION(row) ") <= (SELECT " POSITION(                                                    \
-		"ruststream_bound") " FROM {table} AS ruststream_bound WHERE ruststream_bound.{id} = "     \
-							":lower_bound)"
+	"(" POSITION(row) ") <= (SELECT " POSITION("ruststream_bound")                                 \
+	" FROM {table} AS ruststream_bound WHERE ruststream_bound.{id} = :lower_bound)"
 #define ABOVE_LOWER_BOUND                                                                          \
-	WHERE " (:lower_bound IS NULL OR ((" BELOW_LOWER_BOUND(                                        \
-		"ruststream_row") ") IS NOT TRUE"                                                          \
-						  "[partition_key: AND (ruststream_row.{partition_key} IN (SELECT "        \
-						  "ruststream_below.{partition_key}"                                       \
-						  " FROM {table} AS ruststream_below WHERE[group: "                        \
-						  "ruststream_below.{group} = :group AND]"                                 \
-						  "[processed_at: ruststream_below.{processed_at} IS NULL AND]"            \
-						  "[retry_after: {due ruststream_below} <= {due:now} "                     \
-						  "AND] " BELOW_LOWER_BOUND("ruststream_below") ")) IS NOT TRUE]))"
+	WHERE " (:lower_bound IS NULL OR ((" BELOW_LOWER_BOUND("ruststream_row") ") IS NOT TRUE"       \
+	"[partition_key: AND (ruststream_row.{partition_key} IN ("                                     \
+	"SELECT ruststream_below.{partition_key} FROM {table} AS ruststream_below WHERE"               \
+	"[group: ruststream_below.{group} = :group AND]"                                               \
+	"[processed_at: ruststream_below.{processed_at} IS NULL AND]"                                  \
+	"[retry_after: {due ruststream_below} <= {due:now} AND]"                                       \
+	" " BELOW_LOWER_BOUND("ruststream_below") ")) IS NOT TRUE]))"
+/* clang-format on */
 
 /*
  * Exclude the rows that this worker skips for now.  While a skipped row is due, also exclude the
@@ -325,10 +324,13 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_TAKE_ROW] = {.statements = {TAKE
 									   "[partition_key:" TAKE_HEAD FIND_OF_KEY("") ")]" TAKE_END},
 						.forms = KEYED},
-	[RS_OP_TAKE_PAYLOAD] = {.statements = {TAKE "[partition_key:" TAKE_HEAD FIND_OF_KEY(
-								"") ")]" TAKE_END},
-							.needs = RS_ROLE_PAYLOAD,
-							.forms = KEYED},
+	/* clang-format off */
+	[RS_OP_TAKE_PAYLOAD] = {
+		.statements = {
+			TAKE "[partition_key:" TAKE_HEAD FIND_OF_KEY("") ")]" TAKE_END},
+		.needs = RS_ROLE_PAYLOAD,
+		.forms = KEYED},
+	/* clang-format on */
 
 	/*
 	 * SELECT ruststream_row."retry_after" FROM "main"."table" AS ruststream_row
@@ -339,11 +341,14 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * The statement uses the claim order, so the claim's index serves it.  The result is only a
 	 * hint, because workers also poll.
 	 */
-	[RS_OP_NEXT_DUE] =
-		{.statements = {"SELECT " AS_TEXT(
-			 "{due ruststream_row}") " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED WHERE
-									 " {due ruststream_row} > {due:now}" CLAIM_ORDER " LIMIT 1"},
-		 .needs = RS_ROLE_RETRY_AFTER},
+	/* clang-format off */
+	[RS_OP_NEXT_DUE] = {
+		.statements = {
+			"SELECT " AS_TEXT("{due ruststream_row}")
+			" FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED
+			WHERE " {due ruststream_row} > {due:now}" CLAIM_ORDER " LIMIT 1"},
+		.needs = RS_ROLE_RETRY_AFTER},
+	/* clang-format on */
 
 	/*
 	 * SELECT 1 FROM "main"."table" AS ruststream_row
@@ -527,23 +532,22 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * The columns are: ready rows, waiting rows, the time since which the oldest row has been
 	 * ready, and running rows.
 	 */
-	[RS_OP_DEPTH] =
-		{.statements = {"SELECT count(*) FILTER (WHERE NOT ruststream_counted.leased"
-						" AND ruststream_counted.due <= {due:now}),"
-						" count(*) FILTER (WHERE NOT ruststream_counted.leased"
-						" AND ruststream_counted.due > {due:now}),"
-						" " AS_TEXT(
-							"min(nullif(ruststream_counted.due, 0)) FILTER (WHERE"
-							" NOT ruststream_counted.leased AND ruststream_counted.due <= "
-							"{due:now})") ","
-										  " count(*) FILTER (WHERE ruststream_counted.leased)"
-										  " FROM (SELECT [retry_after:{due "
-										  "ruststream_row}][!retry_after:0] AS due,"
-										  " [locked_until:ifnull(ruststream_row.{locked_until} > "
-										  ":now, 0)][!locked_until:0]"
-										  " AS leased FROM {table} AS ruststream_row" READ_GROUP
-											  UNPROCESSED CLAIM_ORDER
-										  " LIMIT :limit) AS ruststream_counted"}},
+	/* clang-format off */
+	[RS_OP_DEPTH] = {
+		.statements = {
+			"SELECT count(*) FILTER (WHERE NOT ruststream_counted.leased"
+			" AND ruststream_counted.due <= {due:now}),"
+			" count(*) FILTER (WHERE NOT ruststream_counted.leased"
+			" AND ruststream_counted.due > {due:now}), "
+			AS_TEXT("min(nullif(ruststream_counted.due, 0))"
+					" FILTER (WHERE NOT ruststream_counted.leased"
+					" AND ruststream_counted.due <= {due:now})")
+			", count(*) FILTER (WHERE ruststream_counted.leased)"
+			" FROM (SELECT [retry_after:{due ruststream_row}][!retry_after:0] AS due, "
+			"[locked_until:ifnull(ruststream_row.{locked_until} > :now, 0)][!locked_until:0]"
+			" AS leased FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED CLAIM_ORDER
+			" LIMIT :limit) AS ruststream_counted"}},
+	/* clang-format on */
 
 	/*
 	 * SELECT count(*) FROM (SELECT 1 FROM "main"."table" AS ruststream_row
