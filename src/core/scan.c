@@ -87,7 +87,7 @@ rs_scan(rs_dialect dialect, const char **cursor)
 	else if (*at == '`' || (!is_mysql && (*at == '"' || *at == '[')))
 	{
 		token.kind = RS_TOKEN_QUOTED;
-		at = skip_quoted(at, false);
+		at = skip_quoted(at, /* has_backslashes */ false);
 	}
 	else if (*at == '\'' || *at == '"')
 		at = skip_quoted(at, is_mysql);

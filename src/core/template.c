@@ -453,9 +453,9 @@ put_placeholder(rendering *out, const char *placeholder)
 	else if (is_word(placeholder, length, "dest"))
 		put_qualified_name(out, out->destination->schema, out->destination->name);
 	else if (is_word(placeholder, length, "columns"))
-		put_destination_columns(out, false);
+		put_destination_columns(out, /* as_values */ false);
 	else if (is_word(placeholder, length, "moved"))
-		put_destination_columns(out, true);
+		put_destination_columns(out, /* as_values */ true);
 	else if (is_word(placeholder, length, "key"))
 		put_key(out);
 	else if (is_word(placeholder, length, "partition"))

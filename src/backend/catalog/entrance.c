@@ -118,7 +118,7 @@ rs_enter_as_owner(Oid owner)
 	push_frame((RsEntrance){.code = RS_CODE_VIEW, .is_restricted = is_restricted});
 	rs_become_confined(owner, &innermost->before);
 	if (is_restricted)
-		set_restriction(true);
+		set_restriction(/* is_on */ true);
 }
 
 void
@@ -165,7 +165,7 @@ rs_begin_code(RsCode code)
 	push_frame(innermost->entrance);
 	innermost->entrance.code = code;
 	if (innermost->entrance.is_restricted)
-		set_restriction(true);
+		set_restriction(/* is_on */ true);
 }
 
 void
@@ -211,7 +211,7 @@ rs_begin_writes(void)
 	rs_require_entrance();
 	rs_begin_code(RS_CODE_HANDLER);
 	if (innermost->entrance.is_restricted)
-		set_restriction(false);
+		set_restriction(/* is_on */ false);
 }
 
 void
@@ -221,7 +221,7 @@ rs_end_writes(void)
 	if (innermost->entrance.is_restricted)
 	{
 		/* Restrict first, so that these triggers cannot defer further ones. */
-		set_restriction(true);
+		set_restriction(/* is_on */ true);
 		fire_and_defer_again();
 	}
 	rs_end_code();

@@ -60,7 +60,7 @@ check_object(Oid catalog, Oid object)
 	ObjectAddress address = {.classId = catalog, .objectId = object};
 
 	if (object >= FirstNormalObjectId)
-		rs_require_same(false, getObjectIdentity(&address, false));
+		rs_require_same(/* is_same */ false, getObjectIdentity(&address, false));
 }
 
 static bool
@@ -134,7 +134,7 @@ check_names(Node *node, void *context)
 	entry = (RangeTblEntry *) node;
 	if (entry->relid >= FirstNormalObjectId && entry->relid != rs_own_statement->table &&
 		entry->relid != rs_own_statement->other)
-		rs_require_same(false, rs_relation_label(entry->relid));
+		rs_require_same(/* is_same */ false, rs_relation_label(entry->relid));
 	return false;
 }
 

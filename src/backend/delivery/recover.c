@@ -56,7 +56,7 @@ try_to_settle(RsDelivery *delivery, bool settles, bool records)
 			rs_execute(engine->plans, RS_OP_RECLAIM, &values) == 1 && rs_write_settlement(delivery);
 		if (records)
 			rs_record_failure(delivery);
-		rs_engine_commit(engine, false);
+		rs_engine_commit(engine, /* is_claim */ false);
 		delivery->is_unsettled = !settles;
 		if (settles)
 			delivery->lease.is_leased = false;
@@ -84,8 +84,9 @@ decide_without_cap(RsDelivery *delivery, rs_outcome outcome)
 	rs_policy policy = delivery->engine->subscription->policy;
 
 	policy.max_attempts = 0;
-	delivery->settlement = rs_settle(&delivery->engine->subscription->queue.table, &policy,
-									 RS_ATTEMPT_ANSWERED, outcome, false, delivery->row.attempt);
+	delivery->settlement =
+		rs_settle(&delivery->engine->subscription->queue.table, &policy, RS_ATTEMPT_ANSWERED,
+				  outcome, /* has_answer_delay */ false, delivery->row.attempt);
 }
 
 void
@@ -94,7 +95,7 @@ rs_release_row(RsDelivery *delivery)
 	if (delivery->lease.is_leased)
 	{
 		decide_without_cap(delivery, RS_OUTCOME_RETRY);
-		(void) try_to_settle(delivery, true, false);
+		(void) try_to_settle(delivery, /* settles */ true, /* records */ false);
 		delivery->lease.is_leased = false;
 	}
 	rs_unlock_key(delivery->engine, delivery);
@@ -114,9 +115,9 @@ settle_after_rollback(RsDelivery *delivery, rs_attempt_status status)
 	const RsSubscription *subscription = delivery->engine->subscription;
 	const rs_table *table = &subscription->queue.table;
 
-	delivery->settlement = rs_settle(table, &subscription->policy, status, RS_OUTCOME_ACK, false,
-									 delivery->row.attempt);
-	if (!try_to_settle(delivery, true, true))
+	delivery->settlement = rs_settle(table, &subscription->policy, status, RS_OUTCOME_ACK,
+									 /* has_answer_delay */ false, delivery->row.attempt);
+	if (!try_to_settle(delivery, /* settles */ true, /* records */ true))
 	{
 		bool is_quarantined = delivery->settlement.outcome == RS_OUTCOME_DEAD_LETTER &&
 							  rs_give_up_dead_letter(delivery);
@@ -125,8 +126,8 @@ settle_after_rollback(RsDelivery *delivery, rs_attempt_status status)
 			decide_without_cap(delivery, RS_OUTCOME_RETRY);
 		else
 			decide_without_cap(delivery, rs_on_settle_error(table, &subscription->policy));
-		if (!try_to_settle(delivery, true, true))
-			(void) try_to_settle(delivery, false, true);
+		if (!try_to_settle(delivery, /* settles */ true, /* records */ true))
+			(void) try_to_settle(delivery, /* settles */ false, /* records */ true);
 	}
 	/* Release the key, and a lease that no settlement has ended. */
 	rs_release_row(delivery);
@@ -175,7 +176,7 @@ rs_lose(RsDelivery *delivery)
 		settle_after_rollback(delivery, RS_ATTEMPT_SETTLE_ERROR);
 		return;
 	}
-	(void) try_to_settle(delivery, false, true);
+	(void) try_to_settle(delivery, /* settles */ false, /* records */ true);
 	rs_unlock_key(delivery->engine, delivery);
 	rs_conclude(delivery);
 }

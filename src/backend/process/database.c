@@ -131,12 +131,12 @@ close_database(Oid dboid, bool forget)
 	closed[i].forget |= forget;
 	LWLockRelease(rs_shared->lock);
 
-	if (evict(dboid, true) == 0)
+	if (evict(dboid, /* signal */ true) == 0)
 		return;
 
 	deadline = TimestampTzPlusMilliseconds(rs_steady_now(), LEAVE_TIMEOUT_MSEC);
 	ConditionVariablePrepareToSleep(&rs_shared->left);
-	while (evict(dboid, false) > 0)
+	while (evict(dboid, /* signal */ false) > 0)
 	{
 		long timeout = TimestampDifferenceMilliseconds(rs_steady_now(), deadline);
 
@@ -191,7 +191,7 @@ static void
 xact_callback(XactEvent event, void *arg)
 {
 	if (event == XACT_EVENT_PREPARE)
-		reopen_databases(false);
+		reopen_databases(/* committed */ false);
 }
 
 /* Return the database if this user may drop, rename or move it, otherwise InvalidOid. */

@@ -192,7 +192,7 @@ beat(void)
 	if (chosen == NULL)
 	{
 		until = next_due();
-		if (publish(until, false, leases_taken))
+		if (publish(until, /* busy */ false, leases_taken))
 			wait_until(until);
 		return;
 	}
@@ -202,7 +202,7 @@ beat(void)
 
 	/* From here on, a cancel applies to this attempt.  No code before it checks for interrupts. */
 	rs_extend_begin();
-	if (publish(until, true, leases_taken))
+	if (publish(until, /* busy */ true, leases_taken))
 		rs_extend(chosen, until, lock_msec);
 	else
 		rs_extend_end();

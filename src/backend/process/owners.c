@@ -233,7 +233,7 @@ stop_workers(Owner *owner)
 		RsChild *worker = lfirst(cell);
 
 		if (!worker->stopping)
-			rs_child_tell(worker, true);
+			rs_child_tell(worker, /* stop */ true);
 	}
 }
 

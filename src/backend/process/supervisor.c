@@ -425,7 +425,7 @@ rs_supervisor_main(Datum arg)
 		{
 			/* Without the extension, workers cannot settle and heartbeats cannot extend leases. */
 			LWLockAcquire(rs_shared->lock, LW_EXCLUSIVE);
-			(void) rs_entries_evict(MyDatabaseId, true);
+			(void) rs_entries_evict(MyDatabaseId, /* signal */ true);
 			LWLockRelease(rs_shared->lock);
 			rs_subscriptions_forget(MyDatabaseId, NULL, 0);
 			rs_supervisor_absent();

@@ -371,7 +371,7 @@ release_after_nothing(const RsRemainingRows *remaining, TimestampTz due)
 	/* A blocked claim may have left a due row, and a role without a worker does not poll. */
 	if (remaining->was_blocked)
 		due = Min(due, poll_at);
-	rs_sub_release(false, due, poll_at);
+	rs_sub_release(/* check_again */ false, due, poll_at);
 }
 
 /* Deliver rows of the taken subscription, if any are due, and release it. */
@@ -391,7 +391,7 @@ serve(RsEngine *engine)
 			if (result.remaining.is_empty)
 				release_after_nothing(&result.remaining, DT_NOEND);
 			else
-				rs_sub_release(true, DT_NOEND, DT_NOEND);
+				rs_sub_release(/* check_again */ true, DT_NOEND, DT_NOEND);
 			break;
 		case RS_PROGRESS_NOTHING:
 			release_after_nothing(&result.remaining, DT_NOEND);
@@ -408,7 +408,7 @@ serve(RsEngine *engine)
 			 * must then load it again, because it checks only enabled subscriptions for changes.
 			 */
 			rs_engine_forget_subscription(engine);
-			rs_sub_release(false, DT_NOEND, DT_NOEND);
+			rs_sub_release(/* check_again */ false, DT_NOEND, DT_NOEND);
 			break;
 	}
 }
@@ -453,7 +453,7 @@ end_failed_slice(void)
 		rs_sub_fail();
 		leave_to_successor();
 	}
-	rs_sub_release(true, DT_NOEND, DT_NOEND);
+	rs_sub_release(/* check_again */ true, DT_NOEND, DT_NOEND);
 	FlushErrorState();
 	FreeErrorData(error);
 	MemoryContextSwitchTo(save);
@@ -567,7 +567,7 @@ work(void)
 			 * take no subscription while marked as idle, because that could swallow a wake-up.
 			 */
 			rs_wake_idle(true);
-			if (!rs_sub_is_waiting(MyDatabaseId, GetSessionUserId(), true, now, &until))
+			if (!rs_sub_is_waiting(MyDatabaseId, GetSessionUserId(), /* polls */ true, now, &until))
 			{
 				bool has_timed_out = now >= leaves_at;
 

@@ -137,7 +137,7 @@ rs_sub_expects_rows(Oid database, Oid owner, TimestampTz now)
 		RsSharedSub *sub = &rs_shared->sub[i];
 
 		if (!is_of(sub, database, owner) || !rs_sub_has_permit(sub) ||
-			next_permitted_check(sub, false, now, &permit) > now)
+			next_permitted_check(sub, /* polls */ false, now, &permit) > now)
 			continue;
 		if (pg_atomic_read_u32(&sub->announced) != 0 || pg_atomic_read_u32(&sub->taken) == 0)
 			return true;
@@ -571,7 +571,7 @@ static void
 give_up_subs(int code, Datum arg)
 {
 	if (my_sub != NULL)
-		rs_sub_release(true, DT_NOEND, DT_NOEND);
+		rs_sub_release(/* check_again */ true, DT_NOEND, DT_NOEND);
 	rs_wake_idle(false);
 	(void) wake_worker(MyDatabaseId, rs_my_slot->entry.owner);
 }
@@ -605,7 +605,7 @@ choose_sub(TimestampTz now, TimestampTz *until)
 
 		if (!is_of(sub, MyDatabaseId, owner))
 			continue;
-		at = next_permitted_check(sub, true, now, &permit);
+		at = next_permitted_check(sub, /* polls */ true, now, &permit);
 		if (at > now)
 		{
 			*until = Min(*until, at);
@@ -640,7 +640,7 @@ rs_sub_take(TimestampTz now, TimestampTz *until)
 		/* The entry may have been reused for another subscription in the meantime. */
 		if (!is_of(sub, MyDatabaseId, owner))
 		{
-			rs_sub_release(true, DT_NOEND, DT_NOEND);
+			rs_sub_release(/* check_again */ true, DT_NOEND, DT_NOEND);
 			continue;
 		}
 		/* Clear the due and poll times.  The claim that follows determines them again. */
@@ -730,7 +730,7 @@ rs_sub_fail(void)
 
 	pg_atomic_write_u64(&my_sub->cooldown_until, (uint64) TimestampTzPlusMilliseconds(
 													 rs_steady_now(), rs_restart_delay(failures)));
-	release(true, DT_NOEND, DT_NOEND);
+	release(/* check_again */ true, DT_NOEND, DT_NOEND);
 }
 
 const char *

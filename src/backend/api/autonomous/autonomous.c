@@ -194,7 +194,7 @@ no_helper(const char *detail)
 {
 	/* The current memory context may be the helper's. */
 	MemoryContextSwitchTo(CurTransactionContext);
-	release_helper(false);
+	release_helper(/* terminate */ false);
 	ereport(ERROR, errcode(ERRCODE_CONFIGURATION_LIMIT_EXCEEDED),
 			errmsg("no process is available for an autonomous session"),
 			errdetail_internal("%s", detail),
@@ -528,7 +528,7 @@ abandon_call(void)
 	 */
 	if (helper.sending || !cancel_helper())
 	{
-		release_helper(true);
+		release_helper(/* terminate */ true);
 		return;
 	}
 
@@ -551,7 +551,7 @@ abandon_call(void)
 	RESUME_CANCEL_INTERRUPTS();
 	helper.busy = false;
 	if (result != SHM_MQ_SUCCESS)
-		release_helper(true);
+		release_helper(/* terminate */ true);
 }
 
 /* Announce a call.  Return false if the helper is about to exit. */
@@ -618,7 +618,7 @@ lost_helper(Progress progress)
 	SpinLockAcquire(&helper.shared->mutex);
 	connected = helper.shared->connected;
 	SpinLockRelease(&helper.shared->mutex);
-	release_helper(true);
+	release_helper(/* terminate */ true);
 	if (progress == PROGRESS_UNKNOWN)
 		ereport(ERROR, errcode(ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN),
 				errmsg("the autonomous session ended before it returned a result"),
@@ -648,7 +648,7 @@ rs_sql_autonomous(PG_FUNCTION_ARGS)
 		progress = call_helper(&request, &answer);
 	if (progress == PROGRESS_NOT_BEGUN)
 	{
-		release_helper(false);
+		release_helper(/* terminate */ false);
 		start_helper();
 		progress = call_helper(&request, &answer);
 	}

@@ -88,7 +88,7 @@ load(RsEngine *engine)
 		return;
 	generation = rs_catalog_generation();
 	/* After an error, keep the known subscription, because it describes the claimed rows. */
-	loaded = rs_subscription_load(engine->subscription_id, false, engine->context);
+	loaded = rs_subscription_load(engine->subscription_id, /* missing_ok */ false, engine->context);
 	if (known != NULL && rs_claimed_count(engine) > 0 &&
 		(!rs_queue_has_same_columns(&known->queue) ||
 		 memcmp(known->queue.attnum, loaded->queue.attnum, sizeof(known->queue.attnum)) != 0))
@@ -187,7 +187,7 @@ typedef struct Call
 static RsEngine *
 begin(const char *name, bool settles, Call *call)
 {
-	int32 id = rs_subscription_id(name, false);
+	int32 id = rs_subscription_id(name, /* missing_ok */ false);
 	RsRow *row = find_subscription(name, id);
 	RsEngine *engine;
 
@@ -228,7 +228,7 @@ end(const Call *call)
 static bool
 is_paused(const char *name)
 {
-	const RsRow *row = find_subscription(name, rs_subscription_id(name, false));
+	const RsRow *row = find_subscription(name, rs_subscription_id(name, /* missing_ok */ false));
 
 	return DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED));
 }
@@ -335,7 +335,8 @@ static void
 refuse_duplicates(const RsClaim *claim)
 {
 	for (int i = 0; i < claim->count && claim->engine->subscription->queue.id_may_repeat; i++)
-		rs_refuse_duplicate_id(claim->engine->plans, claim->deliveries[i].row.id, false);
+		rs_refuse_duplicate_id(claim->engine->plans, claim->deliveries[i].row.id,
+							   /* before_own_writes */ false);
 }
 
 static char *
@@ -369,9 +370,9 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	InitMaterializedSRF(fcinfo, 0);
 	if (is_paused(name))
 		return (Datum) 0;
-	engine = begin(name, false, &call);
+	engine = begin(name, /* settles */ false, &call);
 	check_declared_level(&engine->subscription->queue);
-	claim = claim_rows(engine, PG_GETARG_INT32(1), false);
+	claim = claim_rows(engine, PG_GETARG_INT32(1), /* only_peeks */ false);
 	refuse_duplicates(&claim);
 	rs_advance_round(&claim, claim.count);
 	for (int i = 0; i < claim.count; i++)
@@ -505,7 +506,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	if (PG_ARGISNULL(2))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "outcome"));
-	engine = begin(name, true, &call);
+	engine = begin(name, /* settles */ true, &call);
 	check_lease(engine, !PG_ARGISNULL(3));
 	id = rs_task_id(&engine->subscription->queue, id_text);
 	id_text = rs_datum_text(id, engine->subscription->queue.type[RS_ROLE_ID]);
@@ -543,7 +544,7 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 	char *name = text_argument(fcinfo, 0, "subscription");
 	char *id_text = text_argument(fcinfo, 1, "id");
 	Call call;
-	RsEngine *engine = begin(name, false, &call);
+	RsEngine *engine = begin(name, /* settles */ false, &call);
 	const RsQueue *queue = &engine->subscription->queue;
 	Datum id;
 	TimestampTz token;
@@ -586,8 +587,8 @@ rs_claim_is_due(const char *name, TimestampTz *until)
 		return false;
 	}
 	PushActiveSnapshot(GetTransactionSnapshot());
-	engine = begin(name, false, &call);
-	claim = claim_rows(engine, 1, true);
+	engine = begin(name, /* settles */ false, &call);
+	claim = claim_rows(engine, 1, /* only_peeks */ true);
 	next = rs_next_poll(engine, &claim.remaining);
 	*until = Min(*until, Min(next, now + MAX_SLEEP));
 	end(&call);

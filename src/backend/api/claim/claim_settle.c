@@ -106,8 +106,8 @@ write_failure(RsDelivery *delivery)
 	if (!delivery->is_unsettled)
 		return is_kept;
 	policy.max_attempts = 0;
-	delivery->settlement = rs_settle(table, &policy, RS_ATTEMPT_SETTLE_ERROR, RS_OUTCOME_ACK, false,
-									 delivery->row.attempt);
+	delivery->settlement = rs_settle(table, &policy, RS_ATTEMPT_SETTLE_ERROR, RS_OUTCOME_ACK,
+									 /* has_answer_delay */ false, delivery->row.attempt);
 	return try_settlement(delivery);
 }
 

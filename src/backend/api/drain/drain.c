@@ -522,7 +522,7 @@ rs_drain_check_subscription(int32 id)
 	RsSubscription *subscription;
 
 	PushActiveSnapshot(GetTransactionSnapshot());
-	subscription = rs_subscription_load(id, false, CurrentMemoryContext);
+	subscription = rs_subscription_load(id, /* missing_ok */ false, CurrentMemoryContext);
 	PopActiveSnapshot();
 	check_caller(subscription);
 	check_can_deliver(subscription);
@@ -533,7 +533,7 @@ rs_drain_check_subscription(int32 id)
 int32
 rs_drain_find_subscription(const char *name)
 {
-	int32 id = rs_subscription_id(name, false);
+	int32 id = rs_subscription_id(name, /* missing_ok */ false);
 
 	/*
 	 * Check this before loading the subscription, because only its owner may see errors of the

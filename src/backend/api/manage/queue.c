@@ -634,7 +634,7 @@ find_or_create_table(text *name, const NewQueue *new_queue)
 		relid = create_table(schema, relation->relname, new_queue);
 		rs_require_same(layout_difference(relid, new_queue) == NULL,
 						format_type_be(new_queue->payload_type));
-		return colocate(relid, true, new_queue);
+		return colocate(relid, /* is_new */ true, new_queue);
 	}
 	require_owner(relid);
 	difference = layout_difference(relid, new_queue);
@@ -644,7 +644,7 @@ find_or_create_table(text *name, const NewQueue *new_queue)
 			errmsg("table %s already exists with other columns", rs_relation_label(relid)),
 			errdetail("It has %s.", difference),
 			errhint("Pass the arguments that created the table, or use ruststream.attach_queue."));
-	return colocate(relid, false, new_queue);
+	return colocate(relid, /* is_new */ false, new_queue);
 }
 
 Datum

@@ -448,7 +448,7 @@ rs_sql_reset_stats(PG_FUNCTION_ARGS)
 	if (!PG_ARGISNULL(0))
 	{
 		char *name = TextDatumGetCString(resolved.value);
-		int32 id = rs_subscription_id(name, false);
+		int32 id = rs_subscription_id(name, /* missing_ok */ false);
 
 		if (rs_subscription_visibility(id) != RS_SEES_ALL)
 			ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),

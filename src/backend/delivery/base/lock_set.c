@@ -145,7 +145,7 @@ rs_lock_set_release(const RsLockSet *lock_set, bool for_session)
 bool
 rs_lock_key(const RsEngine *engine, const RsDelivery *delivery)
 {
-	bool locked = rs_lock_set_try(&delivery->lock.set, true);
+	bool locked = rs_lock_set_try(&delivery->lock.set, /* for_session */ true);
 
 	rs_trace_step(engine, RS_STEP_LOCK, locked ? "" : "0");
 	return locked;
@@ -156,7 +156,7 @@ rs_lock_key_again(const RsEngine *engine, const RsDelivery *delivery)
 {
 	if (delivery->lock.set.count == 0)
 		return false;
-	rs_lock_set_release(&delivery->lock.set, true);
+	rs_lock_set_release(&delivery->lock.set, /* for_session */ true);
 	return rs_lock_key(engine, delivery);
 }
 
@@ -166,6 +166,6 @@ rs_unlock_key(const RsEngine *engine, RsDelivery *delivery)
 	if (delivery->lock.set.count == 0)
 		return;
 	rs_trace_step(engine, RS_STEP_UNLOCK, "");
-	rs_lock_set_release(&delivery->lock.set, true);
+	rs_lock_set_release(&delivery->lock.set, /* for_session */ true);
 	delivery->lock.set.count = 0;
 }

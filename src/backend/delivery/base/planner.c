@@ -152,7 +152,8 @@ plan_with_open_tables(const RsOwnStatement *own, PLANNER_PARAMETERS)
 	Relation other = NULL;
 	PlannedStmt *result;
 
-	/* Only the INSERT of a move uses the second table, and other statements must not wait for it.
+	/*
+	 * Only the INSERT of a move uses the second table, and other statements must not wait for it.
 	 */
 	if (OidIsValid(own->other) && parse->commandType == CMD_INSERT)
 		other = relation_open(own->other, AccessShareLock);
@@ -193,7 +194,7 @@ rs_planner(PLANNER_PARAMETERS)
 	{
 		if (!planning_own)
 			return plan(PLANNER_VALUES);
-		return plan_as(false, PLANNER_VALUES);
+		return plan_as(/* own */ false, PLANNER_VALUES);
 	}
 	if (!rs_own_statement->uses_index)
 		return plan_with_open_tables(rs_own_statement, PLANNER_VALUES);

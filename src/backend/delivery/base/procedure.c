@@ -133,7 +133,7 @@ rs_procedure_call(const RsSubscription *subscription, const RsCall *call)
 		Oid type = rs_objects(false)->delivery_type;
 
 		set_parameter(parameters, handler->takes_deliveries ? get_array_type(type) : type,
-					  rs_handler_deliveries(subscription, call), false);
+					  rs_handler_deliveries(subscription, call), /* isnull */ false);
 	}
 
 	portal = make_portal(handler, parameters);

@@ -58,13 +58,13 @@ take_rows(RsEngine *engine, RsDelivery *deliveries, int count)
 		 */
 		if (engine->subscription->queue.id_may_repeat &&
 			engine->table->table.column[RS_ROLE_ATTEMPT] == NULL)
-			rs_refuse_duplicate_id(engine->plans, delivery.row.id, false);
+			rs_refuse_duplicate_id(engine->plans, delivery.row.id, /* before_own_writes */ false);
 		deliveries[i] = deliveries[taken];
 		deliveries[taken++] = delivery;
 	}
 	/* If a row was taken, the delivery loop commits. */
 	if (taken == 0)
-		rs_engine_commit(engine, true);
+		rs_engine_commit(engine, /* is_claim */ true);
 	for (int i = taken; i < count; i++)
 		rs_unlock_key(engine, &deliveries[i]);
 	return taken;
@@ -85,7 +85,7 @@ take_candidates(RsClaim *claim, int limit, const RsDelivery *candidates, int cou
 	Assert(limit > 0 && limit <= claim->capacity);
 
 	rs_trace_step(engine, RS_STEP_CLAIM, psprintf("%d", count));
-	rs_engine_commit(engine, true);
+	rs_engine_commit(engine, /* is_claim */ true);
 	while (taken == 0 && next < count)
 	{
 		int locked = 0;
@@ -192,7 +192,7 @@ take_beside_busy_keys(RsClaim *claim, bool begins_with_key, int limit, Timestamp
 		return taken;
 	taken = take_of_other_key(claim, INT_MAX, began);
 	if (taken == 0)
-		rs_note_full_search(claim->engine, searched_at, true);
+		rs_note_full_search(claim->engine, searched_at, /* found_nothing */ true);
 	return taken;
 }
 
@@ -212,7 +212,7 @@ claim_rows(RsClaim *claim)
 	int sought = Max(most, has_keys && most == 1 ? 4 : RS_MAX_CANDIDATES);
 	RsDelivery *candidates = palloc0(sizeof(RsDelivery) * sought);
 	TimestampTz began = GetCurrentTimestamp();
-	int count = rs_find_first(claim, true, candidates, sought);
+	int count = rs_find_first(claim, /* candidates */ true, candidates, sought);
 	int taken = take_candidates(claim, most, candidates, count);
 
 	if (count == 0 || taken > 0)

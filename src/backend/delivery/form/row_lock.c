@@ -42,7 +42,7 @@ rs_find_rows(RsClaim *claim, int limit)
 	else if (rs_table_ordering(&queue->table) != RS_ORDERING_NONE)
 		count = rs_claim_ordering_groups(claim, limit);
 	else
-		count = rs_find_first(claim, false, deliveries, limit);
+		count = rs_find_first(claim, /* candidates */ false, deliveries, limit);
 
 	/* Another worker may take the next row of the same key. */
 	claim->remaining.may_be_more |= engine->subscription->workers_per_key > 1;
@@ -64,7 +64,7 @@ rs_claim_unlocked(RsClaim *claim, int limit)
 	RS_FAILPOINT("after_begin");
 	count = rs_find_rows(claim, limit);
 	if (count == 0)
-		rs_engine_commit(claim->engine, true);
+		rs_engine_commit(claim->engine, /* is_claim */ true);
 	else
 		RS_FAILPOINT("after_claim");
 	return count;
@@ -115,7 +115,8 @@ settle(RsClaim *claim, RsDelivery *delivery)
 	 */
 	if (claim->engine->subscription->queue.id_may_repeat && !claim->below_savepoint &&
 		(rs_engine_is_outdated(claim->engine) || !rs_is_as_claimed(delivery)))
-		rs_refuse_duplicate_id(claim->engine->plans, delivery->row.id, true);
+		rs_refuse_duplicate_id(claim->engine->plans, delivery->row.id,
+							   /* before_own_writes */ true);
 	return rs_take_steps(claim, delivery, RS_STEP_COMMIT);
 }
 

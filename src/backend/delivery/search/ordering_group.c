@@ -192,7 +192,7 @@ try_group_lock(RsEngine *engine, Datum name, RsLockSet *group_lock)
 	{
 		group_lock->count = 0;
 		rs_lock_set_add_group_lock(group_lock, queue, text, number);
-		if (rs_lock_set_try(group_lock, false))
+		if (rs_lock_set_try(group_lock, /* for_session */ false))
 			return true;
 	}
 	return false;
@@ -385,7 +385,7 @@ try_head(Search *search, Datum name)
 		values.isnull[RS_PARAM_LOWER_BOUND] = true;
 	if (!may_overlap(engine) && !revoke_leases(engine, &values))
 	{
-		rs_lock_set_release(&group_lock, false);
+		rs_lock_set_release(&group_lock, /* for_session */ false);
 		return note_busy(search);
 	}
 
@@ -395,7 +395,7 @@ try_head(Search *search, Datum name)
 		is_found = query_head(search, &values, head);
 	if (!is_found)
 	{
-		rs_lock_set_release(&group_lock, false);
+		rs_lock_set_release(&group_lock, /* for_session */ false);
 		(void) note_waits(engine, &values, &search->claim->remaining);
 		return false;
 	}
@@ -405,7 +405,7 @@ try_head(Search *search, Datum name)
 	else
 	{
 		/* The session takes the group lock again, together with the candidate's key. */
-		rs_lock_set_release(&group_lock, false);
+		rs_lock_set_release(&group_lock, /* for_session */ false);
 		if (!search->take(search->claim, head))
 			return note_busy(search);
 	}
@@ -665,7 +665,7 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 			room -= !search->has_keyless;
 		else if (!candidate->row.is_from_group_scan &&
 				 !is_running(search, candidate->row.ordering_group) &&
-				 rs_lock_set_try(&candidate->lock.set, false))
+				 rs_lock_set_try(&candidate->lock.set, /* for_session */ false))
 		{
 			ids[group_locks] = candidate->row.id;
 			keys[group_locks] = candidate->row.ordering_group;
@@ -698,7 +698,7 @@ take_heads(Search *search, const RsDelivery *const *candidates, int count)
 			deliveries[row].row.xmin = locked[i]->row.xmin;
 		}
 		else
-			rs_lock_set_release(&locked[i]->lock.set, false);
+			rs_lock_set_release(&locked[i]->lock.set, /* for_session */ false);
 	}
 }
 
@@ -754,7 +754,7 @@ try_first_rows(Search *search, int sought)
 	RsClaim *claim = search->claim;
 	RsDelivery *rows = palloc0(sizeof(RsDelivery) * sought);
 	const RsDelivery **candidates = palloc(sizeof(RsDelivery *) * sought);
-	int due = rs_find_first(claim, true, rows, sought);
+	int due = rs_find_first(claim, /* candidates */ true, rows, sought);
 	int count = 0;
 
 	for (int i = 0; i < due; i++)

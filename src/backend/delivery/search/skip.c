@@ -186,7 +186,7 @@ rs_end_round(RsEngine *engine, TimestampTz time)
 	/* A yielded claim has not looked at all rows. */
 	if (rs_end_yield(engine) && time != DT_NOEND)
 		return true;
-	has_released = release(engine, time, true);
+	has_released = release(engine, time, /* ends_round */ true);
 	if (skipped->lower_bound != NULL && skipped->lower_bound->until <= time)
 	{
 		rs_skipped_free(engine, &skipped->lower_bound);
@@ -208,7 +208,7 @@ rs_skipped_until(RsEngine *engine)
 
 	if (skipped->all_until > now)
 		return skipped->all_until;
-	(void) release(engine, now, false);
+	(void) release(engine, now, /* ends_round */ false);
 	if (skipped->lower_bound != NULL)
 		first = Min(first, skipped->lower_bound->until);
 	foreach (cell, skipped->rows)

@@ -301,7 +301,7 @@ rs_take_step(RsClaim *claim, RsDelivery *delivery, rs_step step)
 			if (!rs_lock_set_is_held(&delivery->lock.set))
 				return false;
 			claim->has_inserted |= rs_wake_is_marked(engine->subscription->queue.relid);
-			rs_engine_commit(engine, false);
+			rs_engine_commit(engine, /* is_claim */ false);
 			RS_FAILPOINT("after_commit");
 			return true;
 		case RS_STEP_UNLOCK:
