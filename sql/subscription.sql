@@ -28,13 +28,13 @@ CREATE FUNCTION settings(subscription text) RETURNS text LANGUAGE sql SECURITY D
 SET search_path = pg_catalog, pg_temp AS $$
     SELECT string_agg(s.key || '=' || s.value, ' ' ORDER BY s.key)
     FROM ruststream_internal.subscription AS r,
-        jsonb_each_text(to_jsonb(r) - '{id,name,queue,handler_oid,handler_owner,owner,is_reassigned,database,catalog,system_identifier,search_path}'::text[]
+        jsonb_each_text(to_jsonb(r) - '{id,name,kind,queue,handler_oid,handler_owner,owner,is_reassigned,database,catalog,system_identifier,search_path}'::text[]
             || (SELECT jsonb_build_object('owner_name', v.owner) FROM ruststream_internal.visible_subscription AS v WHERE v.id = r.id)) AS s
     WHERE r.name = subscription AND s.value IS NOT NULL
       AND (s.key, s.value) NOT IN (VALUES ('backoff', 'exponential'), ('lease', '00:00:30'),
           ('deliveries_per_commit', '1'), ('max_commit_wait', '00:00:00.01'),
           ('max_retry_delay', '01:00:00'), ('poll_interval', '00:00:01'),
-          ('retry_delay', '00:00:01'), ('paused', 'false'), ('coalescing', 'false'),
+          ('retry_delay', '00:00:01'), ('paused', 'false'), ('coalescing', 'false'), ('transactional', 'true'),
           ('rate_period', '@ 1 sec'), ('fair', 'false'), ('workers_per_key', '1'))
 $$;
 
@@ -211,6 +211,11 @@ SELECT ruststream.alter_subscription('full', workers => NULL, max_attempts => 7,
     reset => '{group_name,on_error,retry_delay,max_retry_delay,lease}');
 SELECT settings('full');
 SELECT ruststream.alter_subscription('to table', reset => '{dead_letter}', handler => 'handle(jobs)');
+SELECT settings('to table');
+-- Any role can call the internal function, but its object sets only options.
+SELECT count(ruststream_internal.alter_subscription('to table', NULL, options, NULL))
+FROM unnest(ARRAY[NULL, '1', '["dead_letter"]',
+    '{"owner": 10, "paused": true, "handler": "x", "dead_letter_table": "dead_jobs", "lease": "9 s"}']::jsonb[]) AS options;
 SELECT settings('to table');
 SELECT refused($$SELECT ruststream.alter_subscription('full', reset => '{dead_letter}')$$);
 SELECT refused($$SELECT ruststream.alter_subscription('full', reset => '{handler}')$$);

@@ -519,10 +519,7 @@ check_relation(Relation relation)
 	if (relid < FirstNormalObjectId || IsCatalogRelation(relation))
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE), errmsg("%s is a system table", label),
 				errhint("Use a table of your own."));
-	if (RelationGetNamespace(relation) == rs_objects(false)->schema)
-		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
-				errmsg("table %s belongs to the extension", label),
-				errhint("Use a table of your own."));
+	rs_refuse_internal_table(RelationGetRelid(relation));
 }
 
 /*

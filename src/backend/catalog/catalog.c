@@ -239,7 +239,7 @@ compare_keys(const ListCell *left, const ListCell *right)
 	return (a > b) - (a < b);
 }
 
-/* Find rows.  natts is the required number of columns; 0: the table may be of another version. */
+/* Find rows.  natts is the required number of columns; 0: any that an RsRow can hold. */
 static List *
 find_rows(Oid catalog, int natts, AttrNumber column, RegProcedure equal, Datum key)
 {
@@ -250,7 +250,8 @@ find_rows(Oid catalog, int natts, AttrNumber column, RegProcedure equal, Datum k
 	SysScanDesc scan;
 	HeapTuple tuple;
 
-	if (natts > 0 && RelationGetNumberOfAttributes(relation) != natts)
+	if (RelationGetNumberOfAttributes(relation) > RS_MAX_NATTS ||
+		(natts > 0 && RelationGetNumberOfAttributes(relation) != natts))
 		rs_refuse_other_version("ruststream");
 	ScanKeyInit(&scan_key, column, BTEqualStrategyNumber, equal, key);
 	/*
@@ -282,8 +283,7 @@ rs_catalog_find(Oid catalog, AttrNumber column, RegProcedure equal, Datum key)
 	if (checked_generation != generation && !rs_has_library_version("ruststream"))
 		rs_refuse_other_version("ruststream");
 	checked_generation = generation;
-	return find_rows(catalog, is_queue ? RS_QUEUE_NATTS : RS_SUBSCRIPTION_NATTS, column, equal,
-					 key);
+	return find_rows(catalog, is_queue ? RS_QUEUE_NATTS : 0, column, equal, key);
 }
 
 RsRow *
@@ -443,9 +443,9 @@ rs_may_plan_for_caller(const RsRow *row)
 char *
 rs_subscription_group(const RsRow *row)
 {
-	return TextDatumGetCString(rs_row_isnull(row, RS_SUBSCRIPTION_GROUP_NAME)
-								   ? rs_row_get(row, RS_SUBSCRIPTION_NAME)
-								   : rs_row_get(row, RS_SUBSCRIPTION_GROUP_NAME));
+	if (rs_option_is_set(row, "group_name"))
+		return rs_option_text(row, "group_name");
+	return TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
 }
 
 /* ------------------------------------------------------------ writing rows */

@@ -60,39 +60,18 @@ enum
 	RS_SUBSCRIPTION_DATABASE,
 	RS_SUBSCRIPTION_SYSTEM_IDENTIFIER,
 	RS_SUBSCRIPTION_PAUSED,
-	RS_SUBSCRIPTION_GROUP_NAME,
-	RS_SUBSCRIPTION_TRANSACTIONAL,
-	RS_SUBSCRIPTION_WORKERS,
-	RS_SUBSCRIPTION_BATCH_SIZE,
-	RS_SUBSCRIPTION_MAX_ATTEMPTS,
 	RS_SUBSCRIPTION_DEAD_LETTER_GROUP,
 	RS_SUBSCRIPTION_DEAD_LETTER_TABLE,
-	RS_SUBSCRIPTION_ON_ERROR,
-	RS_SUBSCRIPTION_ON_DECODE_ERROR,
-	RS_SUBSCRIPTION_RETRY_DELAY,
-	RS_SUBSCRIPTION_BACKOFF,
-	RS_SUBSCRIPTION_MAX_RETRY_DELAY,
-	RS_SUBSCRIPTION_LEASE,
-	RS_SUBSCRIPTION_TIMEOUT,
-	RS_SUBSCRIPTION_POLL_INTERVAL,
-	RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT,
-	RS_SUBSCRIPTION_MAX_COMMIT_WAIT,
 	RS_SUBSCRIPTION_HANDLER_OWNER,
 	RS_SUBSCRIPTION_SEARCH_PATH,
 	RS_SUBSCRIPTION_QUARANTINED,
-	RS_SUBSCRIPTION_COALESCING,
-	RS_SUBSCRIPTION_MIN_INTERVAL,
 	RS_SUBSCRIPTION_SETTINGS,
 	RS_SUBSCRIPTION_CATALOG,
 	RS_SUBSCRIPTION_RENAMED_HANDLER,
-	RS_SUBSCRIPTION_RATE_LIMIT,
-	RS_SUBSCRIPTION_RATE_PERIOD,
-	RS_SUBSCRIPTION_FAIR,
-	RS_SUBSCRIPTION_WORKERS_PER_KEY,
-	RS_SUBSCRIPTION_NATTS = RS_SUBSCRIPTION_WORKERS_PER_KEY
+	/* The options follow.  option.c finds them by name. */
 };
 
-#define RS_MAX_NATTS RS_SUBSCRIPTION_NATTS
+#define RS_MAX_NATTS 64
 
 /* A row of one of these tables.  values[attnum - 1] belongs to column attnum. */
 typedef struct RsRow
@@ -325,6 +304,25 @@ extern void rs_bind_leaves(RsSubscription *subscription);
 
 /* Describe a locked leaf of a queue as a queue of its own, in the current context. */
 extern RsQueue *rs_leaf_queue(const RsQueue *queue, Relation leaf);
+
+/* ---------------------------------------------------------------- option.c */
+
+/*
+ * Read an option of a subscription.  Intervals are in microseconds.  If the option is not set,
+ * return false, 0 or NULL.
+ */
+extern bool rs_option_is_set(const RsRow *row, const char *name);
+extern bool rs_option_boolean(const RsRow *row, const char *name);
+extern int32 rs_option_integer(const RsRow *row, const char *name);
+extern int64 rs_option_interval(const RsRow *row, const char *name);
+extern char *rs_option_text(const RsRow *row, const char *name);
+
+/* Return the number of the column that stores an option. */
+extern AttrNumber rs_option_column(const char *name);
+
+/* Apply with_options or check_options of shared/options.sql to a row. */
+extern void rs_set_options(RsRow *row, NullableDatum given, NullableDatum reset);
+extern void rs_check_options(RsRow *row);
 
 /* ------------------------------------------------------------------ load.c */
 

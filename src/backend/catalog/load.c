@@ -27,11 +27,6 @@
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 
-#define SECONDS(n) (INT64CONST(n) * USECS_PER_SEC)
-
-/* The largest batch. */
-#define RS_MAX_BATCH 10000
-
 /* ------------------------------------------------------- reading the settings */
 
 static char *
@@ -40,44 +35,16 @@ text_setting(const RsRow *row, AttrNumber column)
 	return rs_row_isnull(row, column) ? NULL : TextDatumGetCString(rs_row_get(row, column));
 }
 
-/* Return an integer setting.  If it is NULL, return the argument "absent". */
-static int32
-integer_setting(const RsRow *row, AttrNumber column, const char *name, int32 min, int32 max,
-				int32 absent)
-{
-	int32 value;
-
-	if (rs_row_isnull(row, column))
-		return absent;
-	value = DatumGetInt32(rs_row_get(row, column));
-	if (value < min || value > max)
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("%s cannot be %d", name, value),
-				errhint("Use a number from %d to %d.", min, max));
-	return value;
-}
-
-static int64
-interval_setting(const RsRow *row, AttrNumber column, const char *name, int64 min, int64 max)
-{
-	if (rs_row_isnull(row, column))
-		return 0;
-	return rs_interval_microseconds(DatumGetIntervalP(rs_row_get(row, column)), name, min, max);
-}
-
 static rs_outcome
-policy_setting(const RsRow *row, AttrNumber column, const char *name, rs_outcome absent,
-			   bool has_dead_letter)
+policy_setting(const RsRow *row, const char *name, rs_outcome absent, bool has_dead_letter)
 {
-	char *word = text_setting(row, column);
+	char *word = rs_option_text(row, name);
 	rs_outcome outcome;
 
 	if (word == NULL)
 		return absent;
-	if (!rs_outcome_find(word, &outcome) || outcome == RS_OUTCOME_ACK)
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("%s cannot be \"%s\"", name, word),
-				errhint("Use \"retry\", \"retry_after\", \"discard\" or \"dead_letter\"."));
+	if (!rs_outcome_find(word, &outcome))
+		elog(ERROR, "unrecognized outcome: \"%s\"", word);
 	if (outcome == RS_OUTCOME_DEAD_LETTER && !has_dead_letter)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("%s is \"dead_letter\", but the subscription has no dead_letter", name),
@@ -121,14 +88,12 @@ bind_dead_letter(const RsRow *row, RsSubscription *subscription)
 static void
 bind_commit(const RsRow *row, RsSubscription *subscription)
 {
-	subscription->deliveries_per_commit = integer_setting(
-		row, RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT, "deliveries_per_commit", 1, 10000, 1);
-	subscription->max_commit_wait =
-		interval_setting(row, RS_SUBSCRIPTION_MAX_COMMIT_WAIT, "max_commit_wait", 0, SECONDS(60));
+	subscription->deliveries_per_commit = rs_option_integer(row, "deliveries_per_commit");
+	subscription->max_commit_wait = rs_option_interval(row, "max_commit_wait");
 	if (subscription->deliveries_per_commit == 1)
 		return;
 
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_BATCH_SIZE))
+	if (rs_option_is_set(row, "batch_size"))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("batch_size and deliveries_per_commit cannot be combined"),
 				errdetail("A batch is one delivery of several rows, with a commit of its own."),
@@ -145,7 +110,7 @@ bind_commit(const RsRow *row, RsSubscription *subscription)
 static int64
 lease_setting(const RsRow *row)
 {
-	int64 lease = interval_setting(row, RS_SUBSCRIPTION_LEASE, "lease", 1, RS_MAX_INTERVAL);
+	int64 lease = rs_option_interval(row, "lease");
 
 	return (lease + USECS_PER_SEC - 1) / USECS_PER_SEC * USECS_PER_SEC;
 }
@@ -216,7 +181,7 @@ static void
 bind_group(const RsRow *row, RsSubscription *subscription)
 {
 	const rs_table *table = &subscription->queue.table;
-	char *group_name = text_setting(row, RS_SUBSCRIPTION_GROUP_NAME);
+	char *group_name = rs_option_text(row, "group_name");
 
 	if (table->column[RS_ROLE_GROUP] == NULL)
 	{
@@ -249,8 +214,8 @@ bind_schedule(const RsRow *row, RsSubscription *subscription)
 
 	if (subscription->kind != RS_FOR_SCHEDULE)
 		return;
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_GROUP_NAME) || dead_letter == NULL ||
-		dead_letter[0] != '\0' || text_setting(row, RS_SUBSCRIPTION_HANDLER)[0] == '\0')
+	if (rs_option_is_set(row, "group_name") || dead_letter == NULL || dead_letter[0] != '\0' ||
+		text_setting(row, RS_SUBSCRIPTION_HANDLER)[0] == '\0')
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("a schedule needs a handler, and has no group_name or dead_letter"),
 				errhint("Create the schedule with ruststream.schedule, and do not change these "
@@ -268,10 +233,9 @@ static void
 bind_batch(const RsRow *row, RsSubscription *subscription)
 {
 	subscription->policy.transactional =
-		rs_row_isnull(row, RS_SUBSCRIPTION_TRANSACTIONAL) ||
-		DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_TRANSACTIONAL));
-	subscription->batch_size =
-		integer_setting(row, RS_SUBSCRIPTION_BATCH_SIZE, "batch_size", 1, RS_MAX_BATCH, 0);
+
+		rs_option_boolean(row, "transactional");
+	subscription->batch_size = rs_option_integer(row, "batch_size");
 	if (subscription->batch_size == 0)
 		return;
 	if (subscription->policy.transactional)
@@ -291,8 +255,7 @@ bind_coalesce(const RsRow *row, RsSubscription *subscription)
 {
 	const rs_table *table = &subscription->queue.table;
 
-	subscription->coalescing = !rs_row_isnull(row, RS_SUBSCRIPTION_COALESCING) &&
-							   DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_COALESCING));
+	subscription->coalescing = rs_option_boolean(row, "coalescing");
 	if (!subscription->coalescing)
 		return;
 	if (subscription->workers_per_key > 1)
@@ -357,13 +320,10 @@ bind_overlap(RsSubscription *subscription)
 static void
 bind_sharing(const RsRow *row, RsSubscription *subscription)
 {
-	subscription->rate_limit =
-		integer_setting(row, RS_SUBSCRIPTION_RATE_LIMIT, "rate_limit", 1, 1000000, 0);
-	subscription->rate_period =
-		interval_setting(row, RS_SUBSCRIPTION_RATE_PERIOD, "rate_period", 1000, USECS_PER_DAY);
-	subscription->fair = DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_FAIR));
-	subscription->workers_per_key =
-		integer_setting(row, RS_SUBSCRIPTION_WORKERS_PER_KEY, "workers_per_key", 1, 1000, 1);
+	subscription->rate_limit = rs_option_integer(row, "rate_limit");
+	subscription->rate_period = rs_option_interval(row, "rate_period");
+	subscription->fair = rs_option_boolean(row, "fair");
+	subscription->workers_per_key = rs_option_integer(row, "workers_per_key");
 	if (subscription->kind != RS_FOR_QUEUE &&
 		(subscription->rate_limit > 0 || subscription->fair || subscription->workers_per_key > 1))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
@@ -385,10 +345,9 @@ bind_policy(const RsRow *row, RsSubscription *subscription)
 {
 	const rs_table *table = &subscription->queue.table;
 	rs_policy *policy = &subscription->policy;
-	char *backoff = text_setting(row, RS_SUBSCRIPTION_BACKOFF);
+	char *backoff = rs_option_text(row, "backoff");
 
-	policy->max_attempts =
-		integer_setting(row, RS_SUBSCRIPTION_MAX_ATTEMPTS, "max_attempts", 1, PG_INT32_MAX, 0);
+	policy->max_attempts = rs_option_integer(row, "max_attempts");
 	if (policy->max_attempts > 0 && !policy->has_dead_letter)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("max_attempts needs a dead_letter"),
@@ -398,20 +357,16 @@ bind_policy(const RsRow *row, RsSubscription *subscription)
 				errmsg("max_attempts needs a queue that counts attempts"),
 				errhint("Attach the queue with attempt_column."));
 
-	policy->on_error = policy_setting(row, RS_SUBSCRIPTION_ON_ERROR, "on_error",
-									  rs_default_on_error(table), policy->has_dead_letter);
+	policy->on_error =
+		policy_setting(row, "on_error", rs_default_on_error(table), policy->has_dead_letter);
 	policy->on_decode_error = policy_setting(
-		row, RS_SUBSCRIPTION_ON_DECODE_ERROR, "on_decode_error",
-		rs_default_on_decode_error(table, policy->has_dead_letter), policy->has_dead_letter);
+		row, "on_decode_error", rs_default_on_decode_error(table, policy->has_dead_letter),
+		policy->has_dead_letter);
 
 	if (!rs_backoff_find(backoff, &policy->backoff))
-		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("backoff cannot be \"%s\"", backoff),
-				errhint("Use \"constant\", \"linear\" or \"exponential\"."));
-	policy->retry_delay =
-		interval_setting(row, RS_SUBSCRIPTION_RETRY_DELAY, "retry_delay", 0, RS_MAX_INTERVAL);
-	policy->max_retry_delay = interval_setting(row, RS_SUBSCRIPTION_MAX_RETRY_DELAY,
-											   "max_retry_delay", 0, RS_MAX_INTERVAL);
+		elog(ERROR, "unrecognized backoff: \"%s\"", backoff);
+	policy->retry_delay = rs_option_interval(row, "retry_delay");
+	policy->max_retry_delay = rs_option_interval(row, "max_retry_delay");
 }
 
 static void
@@ -458,18 +413,15 @@ static void
 bind_runs(const RsRow *row, RsSubscription *subscription)
 {
 	subscription->policy.transactional = true;
-	subscription->policy.retry_delay =
-		interval_setting(row, RS_SUBSCRIPTION_RETRY_DELAY, "retry_delay", 0, RS_MAX_INTERVAL);
-	subscription->policy.max_retry_delay = interval_setting(row, RS_SUBSCRIPTION_MAX_RETRY_DELAY,
-															"max_retry_delay", 0, RS_MAX_INTERVAL);
-	(void) interval_setting(row, RS_SUBSCRIPTION_MIN_INTERVAL, "min_interval", 0, RS_MAX_INTERVAL);
+	subscription->policy.retry_delay = rs_option_interval(row, "retry_delay");
+	subscription->policy.max_retry_delay = rs_option_interval(row, "max_retry_delay");
 	rs_views->load(row, subscription);
 }
 
 static void
 bind_queue(const RsRow *row, RsSubscription *subscription)
 {
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_MIN_INTERVAL))
+	if (rs_option_is_set(row, "min_interval"))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("only a subscription of ruststream.on_change has min_interval"),
 				errhint("Leave out min_interval."));
@@ -500,7 +452,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 	subscription->is_claimed = rs_subscription_is_claimed(row);
 	subscription->paused = DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED));
 	subscription->copied = rs_subscription_is_copied(row);
-	subscription->workers = integer_setting(row, RS_SUBSCRIPTION_WORKERS, "workers", 0, 1000, 1);
+	subscription->workers = rs_option_integer(row, "workers");
 
 	/* The objects that a copied subscription refers to may not exist.  resume checks them. */
 	if (subscription->copied)
@@ -516,10 +468,8 @@ fill(const RsRow *row, RsSubscription *subscription)
 		bind_queue(row, subscription);
 	subscription->lease = lease_setting(row);
 	subscription->search_path = text_setting(row, RS_SUBSCRIPTION_SEARCH_PATH);
-	subscription->timeout =
-		interval_setting(row, RS_SUBSCRIPTION_TIMEOUT, "timeout", 1, RS_MAX_INTERVAL);
-	subscription->poll_interval =
-		interval_setting(row, RS_SUBSCRIPTION_POLL_INTERVAL, "poll_interval", 10000, USECS_PER_DAY);
+	subscription->timeout = rs_option_interval(row, "timeout");
+	subscription->poll_interval = rs_option_interval(row, "poll_interval");
 	if (!subscription->has_runs)
 		check_claim_index(subscription);
 	rs_nodes_check_queue(subscription, handler);
@@ -528,7 +478,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 		return;
 	if (subscription->is_claimed)
 	{
-		if (!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT))
+		if (rs_option_is_set(row, "timeout"))
 			ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 					errmsg("timeout needs a handler"),
 					errdetail("The server cannot cancel a handler that runs outside it."),

@@ -323,7 +323,7 @@ rs_engine_check_enabled(const RsEngine *engine)
 		return;
 	row = rs_subscription_row_by_id(engine->subscription_id);
 	if (row == NULL || is_stopped(engine, DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)),
-								  DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS))))
+								  rs_option_integer(row, "workers")))
 		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
 				errmsg("subscription \"%s\" was stopped or deleted during a claim",
 					   engine->subscription->name));

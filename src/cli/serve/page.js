@@ -320,7 +320,8 @@ function viewPage(row, more, error) {
 				view.target && analysisParts()),
 			h('div', {},
 				section('Last full refresh', h('p', {}, view.last_full_refresh_reason ?? 'none is recorded')),
-				section('Settings', h('dl', {}, Object.entries(settings).filter(([, value]) => (value ?? '') !== '').map(setting))),
+				section('Settings', h('dl', {}, Object.entries(settings).filter(([, value]) => (value ?? '') !== '')
+					.map(one => setting(one, ['target_lag', 'refresh_interval', ...more?.times ?? []])))),
 				more && whyPart(row, name),
 				// This comes last, because a cooldown begins and ends all the time.
 				row.state === 'running' && row.explanation && section('Now', h('p', {}, row.explanation)))));
@@ -472,9 +473,8 @@ const ORDER = ['queue', 'owner', 'handler', 'program', 'group_name', 'transactio
 	'max_attempts', 'dead_letter', 'on_error', 'on_decode_error', 'retry_delay', 'backoff', 'max_retry_delay', 'timeout'];
 const place = ([name]) => (ORDER.indexOf(name) + ORDER.length + 1) % (ORDER.length + 1);
 
-function setting([name, value]) {
-	const times = ['retry_delay', 'max_retry_delay', 'lease', 'timeout', 'poll_interval', 'max_commit_wait', 'min_interval', 'rate_period',
-		'target_lag', 'refresh_interval'];
+/* Show a setting.  times names the settings whose numbers are seconds. */
+function setting([name, value], times = []) {
 	const text = times.includes(name) ? duration(value) : value === true ? 'on' : value === false ? 'off' : String(value);
 	return [h('dt', {}, name), h('dd', {}, /^\S+\(\S*\)$/.test(text) ? text.replaceAll('pg_catalog.', '').replaceAll(',', ', ') : text)];
 }
@@ -549,7 +549,7 @@ function subscriptionPage(name) {
 				!lists && row.dead > 0 && deadLetters(row, more, name),
 				// This list comes last, because its length changes all the time.
 				!lists && more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => runningTask(one, name))))),
-			h('div', {}, timesPart(row), section('Settings', h('dl', {}, settings.map(setting))))));
+			h('div', {}, timesPart(row), section('Settings', h('dl', {}, settings.map(one => setting(one, more.times)))))));
 }
 
 /* ---------------------------------------------------------------- updates */

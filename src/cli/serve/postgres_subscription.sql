@@ -1,20 +1,15 @@
 -- The settings, running tasks and failures of subscription $1, for "ruststream serve".
 SELECT jsonb_build_object(
 	'has_tasks', s.kind = 'queue',
-	'settings', (to_jsonb(s) || jsonb_build_object(
-		'retry_delay', extract(epoch FROM s.retry_delay),
-		'max_retry_delay', extract(epoch FROM s.max_retry_delay),
-		'lease', extract(epoch FROM s.lease),
-		'timeout', extract(epoch FROM s.timeout),
-		'poll_interval', extract(epoch FROM s.poll_interval),
-		'rate_period', extract(epoch FROM s.rate_period),
-		'min_interval', extract(epoch FROM s.min_interval),
-		'max_commit_wait', extract(epoch FROM s.max_commit_wait)))
+	'times', ARRAY(SELECT o.name FROM ruststream_internal.options() AS o WHERE o.type = 'interval'),
+	'settings', (to_jsonb(s) || (
+		SELECT jsonb_object_agg(o.name, extract(epoch FROM (to_jsonb(s) ->> o.name)::interval))
+		FROM ruststream_internal.options() AS o WHERE o.type = 'interval'))
 		-- Remove the settings that have no effect on this subscription.
 		- '{kind, retry_after_column, queue_settings}'::text[]
 		- CASE
-			WHEN s.kind IN ('change', 'view')
-				THEN '{queue, group_name, transactional, batch_size, on_error, on_decode_error, backoff, poll_interval}'
+			WHEN s.kind IN ('change', 'view') THEN ARRAY['queue'] || ARRAY(
+				SELECT o.name FROM ruststream_internal.options() AS o WHERE 'on_change' <> ALL (o.functions))
 			WHEN s.kind = 'schedule' THEN '{queue, group_name, on_decode_error}' ELSE '{}' END::text[]
 		- CASE WHEN s.kind = 'view' THEN '{handler}' ELSE '{}' END::text[]
 		- CASE WHEN s.kind = 'queue' AND s.handler IS NULL

@@ -194,8 +194,10 @@ answer_subscription(tables *me, const char *name)
 
 	if (settings == NULL)
 		return source_error("there is no such subscription", NULL);
-	return json_pack("{s:O, s:O?, s:o, s:o}", "settings", settings, "schedule", schedule,
-					 "failures", group_failures(failures), "running", find_running(me, name));
+	return json_pack("{s:O, s:[s, s, s, s, s], s:O?, s:o, s:o}", "settings", settings, "times",
+					 "retry_delay", "max_retry_delay", "lease", "timeout", "poll_interval",
+					 "schedule", schedule, "failures", group_failures(failures), "running",
+					 find_running(me, name));
 }
 
 static json_t *

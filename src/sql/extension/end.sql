@@ -34,6 +34,12 @@ BEGIN
 		'{call, citus_kind, counters, depth, is_here, left, no_workers, percentiles, policy_remedy, tasks,
 			has_views, target_names, view_rows, workers}'::text[]
 
+		-- These do the work of the public functions with the same names, and check their caller.
+		|| '{alter_subscription, schedule, subscribe}'
+
+		-- definitions() and the console read the declaration of the options.
+		|| '{options}'
+
 		-- The statements of claims, settlements and redrive run as the owner of the subscription.
 		|| '{change_headers, header, is_waiting}'
 

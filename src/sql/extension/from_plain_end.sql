@@ -3,6 +3,9 @@
  * extension.
  */
 
+-- The former owner could write any value into the table, but the library relies on the ranges.
+SELECT ruststream_internal.check_options(s) FROM ruststream_internal.subscription AS s;
+
 -- Store the system identifier, which the plain edition may not have been allowed to read.  Add the triggers that wake
 -- workers.
 UPDATE ruststream_internal.subscription SET system_identifier = c.system_identifier

@@ -12,24 +12,12 @@
  *	handler			as in subscribe; takes no argument, or the scheduled time as timestamptz
  *	time_zone		the time zone of the cron expression
  *	catch_up		true: run all missed times, in order; false: run only the latest one
- *	max_attempts	after this many failed attempts, wait for the next time; NULL: no limit
- *	..				the other settings are those of subscribe
+ *	options			as in subscribe.  After max_attempts failed attempts, wait for the next time
  *
  * Errors: those of subscribe, and 22023 if schedule or time_zone is wrong.
  */
-CREATE OR REPLACE FUNCTION ruststream.schedule(
-	name text,
-	schedule text,
-	handler text,
-	time_zone text DEFAULT 'UTC',
-	catch_up boolean DEFAULT false,
-	transactional boolean DEFAULT NULL,
-	max_attempts integer DEFAULT NULL,
-	on_error text DEFAULT NULL,
-	retry_delay interval DEFAULT '1 s',
-	backoff text DEFAULT 'exponential',
-	max_retry_delay interval DEFAULT '1 h',
-	timeout interval DEFAULT NULL)
+CREATE OR REPLACE FUNCTION ruststream_internal.schedule(
+	name text, schedule text, handler text, time_zone text, catch_up boolean, options jsonb)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_schedule';

@@ -226,6 +226,9 @@ RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	columns pg_catalog.text := (SELECT string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum) FROM pg_attribute AS a
+		WHERE a.attrelid = 'ruststream_internal.subscription'::regclass AND a.attnum > 0 AND NOT a.attisdropped);
 BEGIN
 	SELECT s.id INTO subscription.id FROM ruststream_internal.subscription AS s
 		WHERE s.name = subscription.name FOR NO KEY UPDATE;
@@ -235,20 +238,12 @@ BEGIN
 			PERFORM ruststream_internal.queue_found(subscription.queue);
 		END IF;
 		subscription.id := nextval('ruststream_internal.subscription_id');
-		INSERT INTO ruststream_internal.subscription (id, name, kind, queue, handler, handler_oid, owner, is_reassigned,
-			database, system_identifier, paused, group_name, transactional, workers, batch_size, max_attempts,
-			dead_letter_group, dead_letter_table, on_error, on_decode_error, retry_delay, backoff, max_retry_delay,
-			lease, timeout, poll_interval, deliveries_per_commit, max_commit_wait, handler_owner, search_path,
-			quarantined, coalescing, min_interval, settings, catalog, renamed_handler,
-			rate_limit, rate_period, fair, workers_per_key)
-		SELECT subscription.*
 		-- Raise 40001 instead of 23505 if the transaction's snapshot does not show the other row.
-		ON CONFLICT (name) DO NOTHING RETURNING id INTO STRICT subscription.id;
+		EXECUTE format('INSERT INTO ruststream_internal.subscription (%s) SELECT ($1).* '
+				'ON CONFLICT (name) DO NOTHING RETURNING id', columns)
+			INTO STRICT subscription.id USING subscription;
 	ELSE
-		EXECUTE (SELECT format('UPDATE ruststream_internal.subscription SET (%s) = (SELECT ($1).*) WHERE id = ($1).id',
-				string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum))
-			FROM pg_attribute AS a
-			WHERE a.attrelid = 'ruststream_internal.subscription'::regclass AND a.attnum > 0 AND NOT a.attisdropped)
+		EXECUTE format('UPDATE ruststream_internal.subscription SET (%s) = (SELECT ($1).*) WHERE id = ($1).id', columns)
 			USING subscription;
 		PERFORM ruststream_internal.remember(subscription.id, 'failing', NULL);
 	END IF;

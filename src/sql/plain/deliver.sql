@@ -166,7 +166,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	locks_rows boolean := state.step = 'claim';
-	is_transactional boolean := s.transactional IS NOT false;
+	is_transactional boolean := s.transactional;
 	began pg_catalog.timestamptz := clock_timestamp();
 	version pg_catalog.tid := (SELECT o.ctid FROM ruststream_internal.subscription AS o WHERE o.id = s.id);
 	stage pg_catalog.text := 'claim';
@@ -456,10 +456,10 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	locks_rows boolean := queue.locked_until_column IS NULL AND queue.lock_key IS NULL;
-	level pg_catalog.text := coalesce(CASE WHEN locks_rows OR s.transactional IS NOT false THEN queue.isolation END,
+	level pg_catalog.text := coalesce(CASE WHEN locks_rows OR s.transactional THEN queue.isolation END,
 		current_setting('default_transaction_isolation'));
 BEGIN
-	IF queue.locked_until_column IS NOT NULL AND s.transactional IS NOT false AND level NOT LIKE 'read %' THEN
+	IF queue.locked_until_column IS NOT NULL AND s.transactional AND level NOT LIKE 'read %' THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
 			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';
@@ -557,7 +557,7 @@ BEGIN
 		END IF;
 	END IF;
 
-	IF state.traces AND state.step <> 'take' AND (state.step <> 'handle' OR s.transactional IS NOT false) THEN
+	IF state.traces AND state.step <> 'take' AND (state.step <> 'handle' OR s.transactional) THEN
 		PERFORM ruststream_internal.trace_step('BEGIN');
 	END IF;
 	result := CASE

@@ -250,12 +250,12 @@ BEGIN
 		'strict', handler.proisstrict,
 		'takes_delivery', handler.pronargs > 1,
 		'batch', s.batch_size IS NOT NULL,
-		'simple_ack', s.batch_size IS NULL AND s.transactional IS NOT false AND s.coalescing IS NOT TRUE
+		'simple_ack', s.batch_size IS NULL AND s.transactional AND NOT s.coalescing
 			AND queue.locked_until_column IS NULL AND NOT ruststream_internal.may_undo(s.queue),
 		'null_arguments', (
 			SELECT string_agg('NULL::' || ruststream_internal.type_text(handler.proargtypes[i - 1]), ', ' ORDER BY i)
 			FROM generate_series(1, handler.pronargs) AS i),
-		'transactional', coalesce(s.transactional, true),
+		'transactional', s.transactional,
 		CASE handler.prorettype
 			WHEN 'void'::regtype THEN 'returns_void'
 			WHEN 'ruststream.outcome'::regtype THEN 'returns_one'

@@ -175,8 +175,8 @@ EXCEPTION
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream_internal.schedule(
-	path text, path_is_set boolean, name text, schedule text, handler text, time_zone text, catch_up boolean,
-	settings jsonb)
+	name text, schedule text, handler text, time_zone text, catch_up boolean, options jsonb,
+	path text DEFAULT current_setting('search_path'), path_is_set boolean DEFAULT ruststream_internal.path_is_set())
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -195,7 +195,7 @@ BEGIN
 	VALUES ('ruststream.schedule', 'id', 'name', false, 'due', 'attempt',
 		'processed_at', 'run_at', 'ruststream.schedule {name}', 'read committed')
 	ON CONFLICT DO NOTHING;
-	PERFORM ruststream_internal.subscribe(path, path_is_set, name, 'ruststream.schedule', handler, settings);
+	PERFORM ruststream_internal.subscribe(name, 'ruststream.schedule', handler, options, path, path_is_set);
 	-- ON CONFLICT would also lock an unchanged row, so that no run could start or end.
 	EXECUTE 'MERGE INTO ruststream.schedule AS r USING (SELECT) AS given ON r.id = $1
 		WHEN MATCHED AND (r.schedule, r.time_zone, r.catch_up) <> ($2, $3, $4) THEN
@@ -362,29 +362,6 @@ BEGIN
 	END IF;
 	RETURN new;
 END $$;
-
-CREATE OR REPLACE FUNCTION ruststream.schedule(
-	name text,
-	schedule text,
-	handler text,
-	time_zone text DEFAULT 'UTC',
-	catch_up boolean DEFAULT false,
-	transactional boolean DEFAULT NULL,
-	max_attempts integer DEFAULT NULL,
-	on_error text DEFAULT NULL,
-	retry_delay interval DEFAULT '1 s',
-	backoff text DEFAULT 'exponential',
-	max_retry_delay interval DEFAULT '1 h',
-	timeout interval DEFAULT NULL)
-RETURNS void
-LANGUAGE sql
-AS $$
-SELECT ruststream_internal.schedule(pg_catalog.current_setting('search_path'), ruststream_internal.path_is_set(),
-	name, schedule, handler, time_zone, catch_up, pg_catalog.jsonb_build_object(
-		'transactional', transactional, 'max_attempts', max_attempts, 'dead_letter', '', 'on_error', on_error,
-		'retry_delay', retry_delay, 'backoff', backoff, 'max_retry_delay', max_retry_delay, 'timeout', timeout,
-		'poll_interval', '1 min', 'coalescing', false));
-$$;
 
 CREATE OR REPLACE FUNCTION ruststream.unschedule(name text)
 RETURNS void

@@ -325,7 +325,7 @@ BEGIN
 		ELSE ruststream_internal.operate(state, s, 'delay', d, due) END;
 	IF changed = 0 THEN
 		-- A locked row can be gone only if the handler has ended it, and its writes are kept.
-		IF d.version IS NOT NULL AND d.outcome <> 'ack' AND s.transactional IS NOT false
+		IF d.version IS NOT NULL AND d.outcome <> 'ack' AND s.transactional
 			OR ruststream_internal.operate(state, s, 'unsettled', d) > 0
 		THEN
 			RAISE object_not_in_prerequisite_state USING
@@ -376,7 +376,7 @@ BEGIN
 	d.outcome := 'lost';
 	d.error := ROW('55R01', 'the lease was lost before the delivery was settled',
 		concat(
-			CASE WHEN s.transactional IS NOT false
+			CASE WHEN s.transactional
 				THEN 'Everything the handler wrote in its delivery''s transaction is undone.'
 				ELSE 'The handler''s writes are kept.' END,
 			' It had failed before: ' || (d.error).message),

@@ -1,7 +1,8 @@
 /*
  * Subscriptions: finding the handler, checking the settings, storing the row.
  *
- * Functions pass their settings on as one JSON object.
+ * shared/subscribe.sql passes the options as one JSON object.  The defaults of the arguments path and path_is_set
+ * describe the user's search path, because the server evaluates them before it applies a SET clause.
  */
 
 -- Return the type of a column.  For a domain, return its base type.
@@ -160,54 +161,18 @@ DECLARE
 	group_name pg_catalog.text := coalesce(s.group_name, s.name);
 	problem pg_catalog.text;
 	hint pg_catalog.text;
-	setting pg_catalog.record;
 BEGIN
-	FOR setting IN SELECT * FROM (VALUES
-			('workers', s.workers, 0, 1000),
-			('batch_size', s.batch_size, 1, 10000),
-			('max_attempts', s.max_attempts, 1, 2147483647),
-			('rate_limit', s.rate_limit, 1, 1000000),
-			('workers_per_key', s.workers_per_key, 1, 1000),
-			('deliveries_per_commit', s.deliveries_per_commit, 1, 10000)) AS v (name, value, min, max)
-		WHERE v.value NOT BETWEEN v.min AND v.max
-	LOOP
-		problem := format('%s cannot be %s', setting.name, setting.value);
-		hint := format('Use a number from %s to %s.', setting.min, setting.max);
-	END LOOP;
-	FOR setting IN SELECT * FROM (VALUES
-			('retry_delay', s.retry_delay, interval '0', interval '36500 days'),
-			('max_retry_delay', s.max_retry_delay, '0', '36500 days'),
-			('lease', s.lease, '1 us', '36500 days'),
-			('timeout', s.timeout, '1 us', '36500 days'),
-			('poll_interval', s.poll_interval, '10 ms', '1 day'),
-			('rate_period', s.rate_period, '1 ms', '1 day'),
-			('max_commit_wait', s.max_commit_wait, '0', '60 s')) AS v (name, value, min, max)
-		WHERE v.value NOT BETWEEN v.min AND v.max
-	LOOP
-		problem := format('%s cannot be %s', setting.name, setting.value);
-		hint := format('Use an interval from %s to %s.', setting.min, setting.max);
-	END LOOP;
-	FOR setting IN
-		SELECT * FROM (VALUES ('on_error', s.on_error), ('on_decode_error', s.on_decode_error)) AS v (name, value)
-		WHERE v.value IS NOT NULL
-	LOOP
-		IF setting.value NOT IN ('retry', 'retry_after', 'discard', 'dead_letter') THEN
-			problem := format('%s cannot be "%s"', setting.name, setting.value);
-			hint := 'Use "retry", "retry_after", "discard" or "dead_letter".';
-		ELSIF setting.value = 'dead_letter' AND NOT has_dead_letter THEN
-			problem := format('%s is "dead_letter", but the subscription has no dead_letter', setting.name);
-			hint := 'Set dead_letter to a group or table for such rows.';
-		END IF;
-	END LOOP;
+	PERFORM ruststream_internal.check_options(s);
 	IF s.kind = 'schedule' AND (s.rate_limit IS NOT NULL OR s.fair OR s.workers_per_key > 1) THEN
 		problem := 'only a subscription to a queue has rate_limit, fair and workers_per_key';
 		hint := 'Leave out these settings.';
 	ELSIF s.min_interval IS NOT NULL THEN
 		problem := 'only a subscription of ruststream.on_change has min_interval';
 		hint := 'Leave out min_interval.';
-	ELSIF s.backoff NOT IN ('constant', 'linear', 'exponential') THEN
-		problem := format('backoff cannot be "%s"', s.backoff);
-		hint := 'Use "constant", "linear" or "exponential".';
+	ELSIF 'dead_letter' IN (s.on_error, s.on_decode_error) AND NOT has_dead_letter THEN
+		problem := format('%s is "dead_letter", but the subscription has no dead_letter',
+			CASE s.on_error WHEN 'dead_letter' THEN 'on_error' ELSE 'on_decode_error' END);
+		hint := 'Set dead_letter to a group or table for such rows.';
 	ELSIF s.max_attempts IS NOT NULL AND NOT has_dead_letter THEN
 		problem := 'max_attempts needs a dead_letter';
 		hint := 'Set dead_letter to a group or table for rows that reach the limit.';
@@ -238,7 +203,7 @@ BEGIN
 	ELSIF s.deliveries_per_commit > 1 AND form <> 'row_lock' THEN
 		problem := 'deliveries_per_commit needs a queue of the row lock form';
 		hint := 'Leave out deliveries_per_commit.';
-	ELSIF s.batch_size IS NOT NULL AND coalesce(s.transactional, true) THEN
+	ELSIF s.batch_size IS NOT NULL AND s.transactional THEN
 		problem := 'a batch subscription cannot be transactional';
 		hint := 'Set transactional => false, or leave out batch_size and use deliveries_per_commit.';
 	ELSIF s.fair AND queue.fifo THEN
@@ -516,17 +481,13 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Return the settings that subscribe and alter_subscription take, with their defaults.
-CREATE OR REPLACE FUNCTION ruststream_internal.defaults()
-RETURNS jsonb
-LANGUAGE sql IMMUTABLE
-SET search_path = pg_catalog, pg_temp
+-- Return true if the session itself has set its search path.
+CREATE OR REPLACE FUNCTION ruststream_internal.path_is_set()
+RETURNS boolean
+LANGUAGE sql STABLE
 AS $$
-SELECT '{"group_name": null, "transactional": null, "workers": 1, "batch_size": null,
-	"max_attempts": null, "dead_letter": null, "on_error": null, "on_decode_error": null,
-	"retry_delay": "1 s", "backoff": "exponential", "max_retry_delay": "1 h", "lease": "30 s",
-	"timeout": null, "poll_interval": "1 s", "deliveries_per_commit": 1, "max_commit_wait": "10 ms",
-	"coalescing": null, "rate_limit": null, "rate_period": "1 s", "fair": false, "workers_per_key": 1}'::jsonb;
+SELECT s.source OPERATOR(pg_catalog.=) ANY (ARRAY['session', 'client'])
+FROM pg_catalog.pg_settings AS s WHERE s.name OPERATOR(pg_catalog.=) 'search_path';
 $$;
 
 /*
@@ -534,7 +495,7 @@ $$;
  * path itself expects its handler to run with it.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.apply(
-	s ruststream_internal.subscription, path text, path_is_set boolean, handler text, settings jsonb)
+	s ruststream_internal.subscription, path text, path_is_set boolean, handler text, options jsonb, reset text[])
 RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -542,23 +503,20 @@ AS $$
 DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	level pg_catalog.text := coalesce(queue.isolation, current_setting('default_transaction_isolation'));
+	dead_letter pg_catalog.text := options ->> 'dead_letter';
 BEGIN
-	IF settings ? 'dead_letter' THEN
-		s.dead_letter_group := NULL;
-		s.dead_letter_table := NULL;
-		IF queue.group_column IS NOT NULL THEN
-			s.dead_letter_group := settings ->> 'dead_letter';
-		ELSIF settings ->> 'dead_letter' IS NOT NULL THEN
-			s.dead_letter_table := ruststream_internal.find_table(path, settings ->> 'dead_letter');
-			IF s.dead_letter_table IS NULL THEN
-				RAISE undefined_table USING
-					MESSAGE = format('dead_letter is not a table: "%s" does not exist', settings ->> 'dead_letter'),
-					HINT = format('Create it with CREATE TABLE .. (LIKE %s). '
-						'The queue has no groups, so dead_letter must be a table.', queue.relation);
-			END IF;
+	s := ruststream_internal.with_options(s, options, reset);
+	IF dead_letter IS NOT NULL AND queue.group_column IS NOT NULL THEN
+		s.dead_letter_group := dead_letter;
+	ELSIF dead_letter IS NOT NULL THEN
+		s.dead_letter_table := ruststream_internal.find_table(path, dead_letter);
+		IF s.dead_letter_table IS NULL THEN
+			RAISE undefined_table USING
+				MESSAGE = format('dead_letter is not a table: "%s" does not exist', dead_letter),
+				HINT = format('Create it with CREATE TABLE .. (LIKE %s). '
+					'The queue has no groups, so dead_letter must be a table.', queue.relation);
 		END IF;
 	END IF;
-	s := jsonb_populate_record(s, settings);
 	IF handler IS NOT NULL THEN
 		-- Report a wrong table or setting first, because the handler may not fit for that reason.
 		s.handler := handler;
@@ -579,7 +537,7 @@ BEGIN
 	IF s.dead_letter_table IS NOT NULL THEN
 		PERFORM ruststream_internal.check_dead_letter_columns(s.dead_letter_table, queue);
 	END IF;
-	IF level NOT LIKE 'read %' AND ruststream_internal.form(queue) = 'lease' AND coalesce(s.transactional, true) THEN
+	IF level NOT LIKE 'read %' AND ruststream_internal.form(queue) = 'lease' AND s.transactional THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),
 			HINT = 'Attach the queue with isolation => ''read committed'', or subscribe with transactional => false.';
@@ -590,8 +548,8 @@ BEGIN
 	RETURN s;
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream_internal.subscribe(
-	path text, path_is_set boolean, name text, queue regclass, handler text, settings jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.subscribe(name text, queue regclass, handler text, options jsonb,
+	path text DEFAULT current_setting('search_path'), path_is_set boolean DEFAULT ruststream_internal.path_is_set())
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -618,12 +576,12 @@ BEGIN
 	s.name := name;
 	s.kind := CASE queue WHEN 'ruststream.schedule'::regclass THEN 'schedule' ELSE 'queue' END;
 	s.queue := queue;
-	PERFORM ruststream_internal.begin_anew(s, path, path_is_set, handler, settings);
+	PERFORM ruststream_internal.begin_anew(s, path, path_is_set, handler, options);
 END $$;
 
 -- Store a subscription, given its name and queue.  Replace an existing subscription with that name.
 CREATE OR REPLACE FUNCTION ruststream_internal.begin_anew(
-	s ruststream_internal.subscription, path text, path_is_set boolean, handler text, settings jsonb)
+	s ruststream_internal.subscription, path text, path_is_set boolean, handler text, options jsonb)
 RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -648,8 +606,7 @@ BEGIN
 	-- Without a handler, workers outside the server claim the rows.
 	s.handler := '';
 	s.handler_oid := 0;
-	RETURN ruststream_internal.apply(ruststream_internal.set_origin(s), path, path_is_set, handler,
-		ruststream_internal.defaults() || jsonb_strip_nulls(settings));
+	RETURN ruststream_internal.apply(ruststream_internal.set_origin(s), path, path_is_set, handler, options, NULL);
 END $$;
 
 -- Mark a subscription as made in this database.  Store no owner, because a restore would fail without that role.
@@ -667,24 +624,14 @@ BEGIN
 	RETURN s;
 END $$;
 
--- Return true if the session itself has set its search path.
-CREATE OR REPLACE FUNCTION ruststream_internal.path_is_set()
-RETURNS boolean
-LANGUAGE sql STABLE
-AS $$
-SELECT s.source OPERATOR(pg_catalog.=) ANY (ARRAY['session', 'client'])
-FROM pg_catalog.pg_settings AS s WHERE s.name OPERATOR(pg_catalog.=) 'search_path';
-$$;
-
-CREATE OR REPLACE FUNCTION ruststream_internal.alter(
-	path text, path_is_set boolean, name text, handler text, settings jsonb, reset text[])
+CREATE OR REPLACE FUNCTION ruststream_internal.alter_subscription(name text, handler text, options jsonb, reset text[],
+	path text DEFAULT current_setting('search_path'), path_is_set boolean DEFAULT ruststream_internal.path_is_set())
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_locked(name);
-	word pg_catalog.text;
 BEGIN
 	IF handler IS NULL THEN
 		PERFORM ruststream_internal.refuse_copied(s);
@@ -693,94 +640,8 @@ BEGIN
 		PERFORM ruststream_internal.note_pause(s, s.paused);
 		s := ruststream_internal.set_origin(s);
 	END IF;
-	FOREACH word IN ARRAY coalesce(reset, '{}') LOOP
-		IF word IS NULL OR NOT ruststream_internal.defaults() ? word THEN
-			RAISE invalid_parameter_value USING
-				MESSAGE = format('a subscription has no setting "%s"', word),
-				HINT = 'In "reset", list only optional arguments of ruststream.subscribe.';
-		END IF;
-		settings := jsonb_build_object(word, ruststream_internal.defaults() -> word) || settings;
-	END LOOP;
-	PERFORM ruststream_internal.apply(s, path, path_is_set, handler, settings);
+	PERFORM ruststream_internal.apply(s, path, path_is_set, handler, options, reset);
 END $$;
-
-CREATE OR REPLACE FUNCTION ruststream.subscribe(
-	name text,
-	queue regclass,
-	handler text,
-	group_name text DEFAULT NULL,
-	transactional boolean DEFAULT NULL,
-	workers integer DEFAULT 1,
-	batch_size integer DEFAULT NULL,
-	max_attempts integer DEFAULT NULL,
-	dead_letter text DEFAULT NULL,
-	on_error text DEFAULT NULL,
-	on_decode_error text DEFAULT NULL,
-	retry_delay interval DEFAULT '1 s',
-	backoff text DEFAULT 'exponential',
-	max_retry_delay interval DEFAULT '1 h',
-	lease interval DEFAULT '30 s',
-	timeout interval DEFAULT NULL,
-	poll_interval interval DEFAULT '1 s',
-	deliveries_per_commit integer DEFAULT 1,
-	max_commit_wait interval DEFAULT '10 ms',
-	coalescing boolean DEFAULT false,
-	rate_limit integer DEFAULT NULL,
-	rate_period interval DEFAULT '1 s',
-	fair boolean DEFAULT false,
-	workers_per_key integer DEFAULT 1)
-RETURNS void
-LANGUAGE sql
-AS $$
-SELECT ruststream_internal.subscribe(pg_catalog.current_setting('search_path'), ruststream_internal.path_is_set(),
-	name, queue, handler, pg_catalog.jsonb_build_object(
-		'group_name', group_name, 'transactional', transactional, 'workers', workers, 'batch_size', batch_size,
-		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
-		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
-		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
-		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing,
-		'rate_limit', rate_limit, 'rate_period', rate_period, 'fair', fair, 'workers_per_key', workers_per_key));
-$$;
-
-CREATE OR REPLACE FUNCTION ruststream.alter_subscription(
-	name text,
-	handler text DEFAULT NULL,
-	group_name text DEFAULT NULL,
-	transactional boolean DEFAULT NULL,
-	workers integer DEFAULT NULL,
-	batch_size integer DEFAULT NULL,
-	max_attempts integer DEFAULT NULL,
-	dead_letter text DEFAULT NULL,
-	on_error text DEFAULT NULL,
-	on_decode_error text DEFAULT NULL,
-	retry_delay interval DEFAULT NULL,
-	backoff text DEFAULT NULL,
-	max_retry_delay interval DEFAULT NULL,
-	lease interval DEFAULT NULL,
-	timeout interval DEFAULT NULL,
-	poll_interval interval DEFAULT NULL,
-	deliveries_per_commit integer DEFAULT NULL,
-	max_commit_wait interval DEFAULT NULL,
-	coalescing boolean DEFAULT NULL,
-	rate_limit integer DEFAULT NULL,
-	rate_period interval DEFAULT NULL,
-	fair boolean DEFAULT NULL,
-	workers_per_key integer DEFAULT NULL,
-	min_interval interval DEFAULT NULL,
-	reset text[] DEFAULT NULL)
-RETURNS void
-LANGUAGE sql
-AS $$
-SELECT ruststream_internal.alter(pg_catalog.current_setting('search_path'), ruststream_internal.path_is_set(),
-	name, handler, pg_catalog.jsonb_strip_nulls(pg_catalog.jsonb_build_object(
-		'group_name', group_name, 'transactional', transactional, 'workers', workers, 'batch_size', batch_size,
-		'max_attempts', max_attempts, 'dead_letter', dead_letter, 'on_error', on_error,
-		'on_decode_error', on_decode_error, 'retry_delay', retry_delay, 'backoff', backoff,
-		'max_retry_delay', max_retry_delay, 'lease', lease, 'timeout', timeout, 'poll_interval', poll_interval,
-		'deliveries_per_commit', deliveries_per_commit, 'max_commit_wait', max_commit_wait, 'coalescing', coalescing,
-		'rate_limit', rate_limit, 'rate_period', rate_period, 'fair', fair, 'workers_per_key', workers_per_key,
-		'min_interval', min_interval)), reset);
-$$;
 
 CREATE OR REPLACE FUNCTION ruststream.unsubscribe(name text, source regclass DEFAULT NULL)
 RETURNS void
@@ -829,5 +690,5 @@ BEGIN
 	END IF;
 	s.paused := false;
 	s.quarantined := NULL;
-	PERFORM ruststream_internal.apply(ruststream_internal.set_origin(s), NULL, NULL, NULL, '{}');
+	PERFORM ruststream_internal.apply(ruststream_internal.set_origin(s), NULL, NULL, NULL, NULL, NULL);
 END $$;

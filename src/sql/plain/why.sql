@@ -312,7 +312,7 @@ BEGIN
 			format('A worker or another client has leased task %s until %s. If it is gone, the remedy ends the lease.',
 				task.id, date_trunc('second', task.locked_until)),
 			change || quote_ident(queue.locked_until_column) || ' = NULL' || this_row];
-	ELSIF task.first_id <> task.id AND NOT is_first AND s.coalescing IS NOT TRUE
+	ELSIF task.first_id <> task.id AND NOT is_first AND NOT s.coalescing
 		AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
 	THEN
 		first := ruststream_internal.read_task(queue, task.first_id);

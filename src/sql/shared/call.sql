@@ -2,8 +2,8 @@
  * The parts from which ruststream.definitions builds its statements.
  */
 
--- Return a call of one of our functions.  arguments is an object.  Its null values are left out, except for a handler.
-CREATE OR REPLACE FUNCTION ruststream_internal.call(function text, arguments json)
+-- Return a call of one of our functions.  The objects have its arguments.  Nulls are left out, except a handler.
+CREATE OR REPLACE FUNCTION ruststream_internal.call(function text, VARIADIC objects json[])
 RETURNS text
 LANGUAGE sql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -11,8 +11,8 @@ AS $$
 SELECT format('ruststream.%s(%s)', function, string_agg(a.key || ' => '
 	|| CASE WHEN json_typeof(a.value) IN ('boolean', 'number') THEN a.value::text
 		ELSE quote_nullable(a.value #>> '{}') END,
-	', ' ORDER BY a.n))
-FROM json_each(arguments) WITH ORDINALITY AS a (key, value, n)
+	', ' ORDER BY o.n, a.n))
+FROM unnest(objects) WITH ORDINALITY AS o (arguments, n), json_each(o.arguments) WITH ORDINALITY AS a (key, value, n)
 WHERE json_typeof(a.value) <> 'null' OR a.key = 'handler';
 $$;
 

@@ -32,25 +32,12 @@ SELECT s.id, concat(
 		WHEN r.name IS NOT NULL THEN concat_ws(', ',
 			ruststream_internal.call('schedule', json_build_object(
 				'name', s.name, 'schedule', r.schedule, 'handler', h.handler, 'time_zone', r.time_zone,
-				'catch_up', r.catch_up, 'transactional', s.transactional, 'max_attempts', s.max_attempts,
-				'on_error', s.on_error, 'retry_delay', s.retry_delay,
-				'backoff', s.backoff, 'max_retry_delay', s.max_retry_delay, 'timeout', s.timeout)),
-			CASE WHEN (s.workers, s.poll_interval) <> (1, '1 min') OR s.on_decode_error IS NOT NULL THEN
-				ruststream_internal.call('alter_subscription', json_build_object(
-					'name', s.name, 'workers', s.workers, 'poll_interval', s.poll_interval,
-					'on_decode_error', s.on_decode_error))
+				'catch_up', r.catch_up), a.of_schedule),
+			CASE WHEN a.after_schedule IS NOT NULL THEN
+				ruststream_internal.call('alter_subscription', json_build_object('name', s.name), a.after_schedule)
 			END)
-		ELSE ruststream_internal.call('subscribe', json_build_object(
-			'name', s.name, 'queue', s.queue, 'handler', h.handler,
-			'group_name', s.group_name, 'transactional', coalesce(s.transactional, true), 'workers', s.workers,
-			'batch_size', s.batch_size, 'max_attempts', s.max_attempts,
-			'dead_letter', coalesce(s.dead_letter_group, s.dead_letter_table::text),
-			'on_error', s.on_error, 'on_decode_error', s.on_decode_error,
-			'retry_delay', s.retry_delay, 'backoff', s.backoff, 'max_retry_delay', s.max_retry_delay,
-			'lease', s.lease, 'timeout', s.timeout, 'poll_interval', s.poll_interval,
-			'deliveries_per_commit', s.deliveries_per_commit, 'max_commit_wait', s.max_commit_wait,
-			'coalescing', coalesce(s.coalescing, false), 'rate_limit', s.rate_limit, 'rate_period', s.rate_period,
-			'fair', s.fair, 'workers_per_key', s.workers_per_key))
+		ELSE ruststream_internal.call('subscribe',
+			json_build_object('name', s.name, 'queue', s.queue, 'handler', h.handler), a.of_subscribe)
 	END,
 	CASE WHEN s.paused AND x.subscription_id IS NULL THEN format(', ruststream.pause(%L)', s.name) END, ';',
 	coalesce(x.reset_settings, CASE WHEN s.search_path IS NOT NULL THEN E'\nRESET search_path;' END)),
@@ -59,6 +46,17 @@ SELECT s.id, concat(
 	coalesce(x.upstream, '{}')
 FROM ruststream_internal.subscription AS s
 	JOIN handler AS h ON h.subscription_id = s.id
+	-- The options of each call.  after_schedule has those that only alter_subscription can have changed.
+	CROSS JOIN LATERAL (
+		SELECT json_object_agg(o.name, v.value ORDER BY o.number) FILTER (WHERE 'subscribe' = ANY (o.functions)),
+			json_object_agg(o.name, v.value ORDER BY o.number) FILTER (WHERE 'schedule' = ANY (o.functions)),
+			json_object_agg(o.name, v.value ORDER BY o.number) FILTER (WHERE 'schedule' <> ALL (o.functions)
+				AND v.value #>> '{}' IS DISTINCT FROM
+					CASE o.type WHEN 'interval' THEN initial::interval::text ELSE initial END)
+		FROM jsonb_each(to_jsonb(s)
+				|| jsonb_build_object('dead_letter', coalesce(s.dead_letter_group, s.dead_letter_table::text))) AS v
+			JOIN ruststream_internal.options() AS o ON o.name = v.key,
+			coalesce(o.for_schedules, o.default_value) AS initial) AS a (of_subscribe, of_schedule, after_schedule)
 	LEFT JOIN ruststream.schedule AS r ON r.name = s.name AND r.schedule IS NOT NULL
 	LEFT JOIN follower AS x ON x.subscription_id = s.id
 OFFSET 0;

@@ -301,7 +301,7 @@ BEGIN
 		PERFORM FROM ruststream_internal.queue AS q WHERE q.relation = $2 FOR UPDATE;
 	END IF;
 	SELECT s.name, s.workers_per_key, s.coalescing INTO other FROM ruststream_internal.subscription AS s
-		WHERE s.queue = $2 AND s.name <> $1 AND s.workers_per_key <> $3 ORDER BY s.coalescing IS NOT TRUE, s.id LIMIT 1;
+		WHERE s.queue = $2 AND s.name <> $1 AND s.workers_per_key <> $3 ORDER BY NOT s.coalescing, s.id LIMIT 1;
 	IF NOT FOUND THEN
 		RETURN false;
 	ELSIF other.coalescing THEN

@@ -12,8 +12,7 @@
  * parent is missing.  A function that adds a row locks its parent until the commit.  A function that deletes a queue
  * deletes the subscriptions afterwards, and triggers delete the other rows of a subscription.
  *
- * src/backend/catalog/catalog.h numbers the columns of the first two tables, so
- * keep their order.
+ * src/backend/catalog/catalog.h numbers the columns of the first two tables, except the options, so keep their order.
  */
 
 CREATE TABLE ruststream_internal.queue (
@@ -38,7 +37,6 @@ CREATE TABLE ruststream_internal.queue (
 
 CREATE SEQUENCE ruststream_internal.subscription_id AS integer;
 
--- If the default of a setting depends on the queue, NULL stands for that default.
 CREATE TABLE ruststream_internal.subscription (
 	id integer PRIMARY KEY DEFAULT pg_catalog.nextval('ruststream_internal.subscription_id'),
 	name text NOT NULL UNIQUE,
@@ -51,13 +49,22 @@ CREATE TABLE ruststream_internal.subscription (
 	database oid NOT NULL, -- 0 after a restore by the extension, until it is resumed
 	system_identifier bigint NOT NULL,
 	paused boolean NOT NULL,
+	dead_letter_group text,
+	dead_letter_table regclass,
+	handler_owner oid, -- the role that may create the handler again after it was dropped
+	search_path text, -- of the session that subscribed, if it had set one
+	quarantined text[], -- ids of rows that no worker claims until ruststream.resume
+	settings jsonb, -- on_change: the settings with which its runs work, by name
+	catalog oid NOT NULL, -- the OID of this table, which changes if a dump is restored into the same database
+	-- The handler's new name, by which a copy finds it.  The successor of a dropped handler has the old name.
+	renamed_handler text,
+
+	-- The options, in any order.  options.sql declares them.
 	group_name text,
-	transactional boolean,
+	transactional boolean NOT NULL,
 	workers integer NOT NULL,
 	batch_size integer,
 	max_attempts integer,
-	dead_letter_group text,
-	dead_letter_table regclass,
 	on_error text,
 	on_decode_error text,
 	retry_delay interval NOT NULL,
@@ -68,19 +75,12 @@ CREATE TABLE ruststream_internal.subscription (
 	poll_interval interval NOT NULL,
 	deliveries_per_commit integer NOT NULL,
 	max_commit_wait interval NOT NULL,
-	handler_owner oid, -- the role that may create the handler again after it was dropped
-	search_path text, -- of the session that subscribed, if it had set one
-	quarantined text[], -- ids of rows that no worker claims until ruststream.resume
-	coalescing boolean, -- deliver the due rows of a partition key in one run
-	min_interval interval, -- on_change: the shortest time between two runs for live changes
-	settings jsonb, -- on_change: the settings with which its runs work, by name
-	catalog oid NOT NULL, -- the OID of this table, which changes if a dump is restored into the same database
-	-- The handler's new name, by which a copy finds it.  The successor of a dropped handler has the old name.
-	renamed_handler text,
-	rate_limit integer, -- how many deliveries may begin per rate_period
+	coalescing boolean NOT NULL,
+	rate_limit integer,
 	rate_period interval NOT NULL,
-	fair boolean NOT NULL, -- partition keys are served in round robin
-	workers_per_key integer NOT NULL -- how many rows of one partition key may run at the same time
+	fair boolean NOT NULL,
+	workers_per_key integer NOT NULL,
+	min_interval interval
 );
 CREATE INDEX subscription_queue ON ruststream_internal.subscription (queue);
 

@@ -315,20 +315,20 @@ FROM ruststream_internal.rows_of_nodes('failure') AS x,
 		sqlstate text, message text, detail text, hint text, context text)
 ORDER BY e.at);
 
--- One row per subscription: its settings.
-CREATE OR REPLACE VIEW ruststream.subscriptions WITH (security_barrier) AS
-SELECT s.name, s.kind, s.queue, s.owner, nullif(u.handler, '') AS handler, u.group_name,
-	coalesce(u.transactional, true) AS transactional, u.workers, u.batch_size,
-	u.max_attempts, coalesce(u.dead_letter_group, u.dead_letter_table::regclass::text) AS dead_letter,
-	u.on_error, u.on_decode_error, u.retry_delay, u.backoff, u.max_retry_delay,
-	u.lease, u.timeout, u.poll_interval, u.deliveries_per_commit, u.max_commit_wait,
-	coalesce(u.coalescing, false) AS coalescing, u.rate_limit, u.rate_period, u.fair, u.workers_per_key, u.min_interval,
-	(SELECT q.retry_after_column FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS retry_after_column,
-	(SELECT jsonb_strip_nulls(to_jsonb(q) - 'relation' - 'attached_as' - 'column_numbers')
-		FROM ruststream_internal.queue AS q WHERE q.relation = s.queue) AS queue_settings
-FROM ruststream_internal.visible_subscription AS s
-	JOIN ruststream_internal.subscription AS u ON u.id = s.id
-OFFSET 0;
+-- One row per subscription, with a column for each option.
+DO $generate$
+BEGIN
+	EXECUTE format($$
+		CREATE OR REPLACE VIEW ruststream.subscriptions WITH (security_barrier) AS
+		SELECT s.name, s.kind, s.queue, s.owner, nullif(u.handler, '') AS handler, q.retry_after_column,
+			jsonb_strip_nulls(to_jsonb(q) - 'relation' - 'attached_as' - 'column_numbers') AS queue_settings, %s
+		FROM ruststream_internal.visible_subscription AS s
+			JOIN (SELECT *, coalesce(dead_letter_group, dead_letter_table::text) AS dead_letter
+				FROM ruststream_internal.subscription) AS u ON u.id = s.id
+			LEFT JOIN ruststream_internal.queue AS q ON q.relation = s.queue
+		OFFSET 0 $$,
+		(SELECT string_agg(format('u.%I', o.name), ', ' ORDER BY o.number) FROM ruststream_internal.options() AS o));
+END $generate$;
 
 -- One row per schedule.  The last run may be one that run_now has added.
 CREATE OR REPLACE VIEW ruststream.schedules WITH (security_barrier) AS

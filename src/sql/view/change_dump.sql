@@ -24,9 +24,11 @@ SELECT s.id AS subscription_id,
 			'backfill', o.backfill, 'workers', s.workers, 'min_interval', s.min_interval, 'timeout', s.timeout,
 			'retry_delay', s.retry_delay, 'max_retry_delay', s.max_retry_delay)), E',\n\t' ORDER BY o.id)
 		FROM ruststream_internal.source AS o WHERE o.subscription_id = s.id))
-		|| CASE WHEN (s.backoff, s.poll_interval) = ('exponential', '1 s') THEN ''
+		|| CASE WHEN s.poll_interval = (
+				SELECT o.default_value::interval FROM ruststream_internal.options() AS o WHERE o.name = 'poll_interval')
+			THEN ''
 			ELSE ', ' || ruststream_internal.call('alter_subscription',
-				json_build_object('name', n.name, 'backoff', s.backoff, 'poll_interval', s.poll_interval)) END
+				json_build_object('name', n.name, 'poll_interval', s.poll_interval)) END
 		|| CASE WHEN s.paused THEN format(', ruststream.pause(%L)', n.name) ELSE '' END AS calls,
 	CASE WHEN x.settings IS NOT NULL THEN
 		E'\nSELECT pg_catalog.set_config(name, NULL, false) '

@@ -46,10 +46,42 @@ SQL
 	is(only_in(\@documented, \@objects), '', "$edition: the schema has each object of the reference");
 }
 
+# A row of the table of options has one or two names, and as many defaults.
+my %default_of;
+for my $row (split /\n/, ($reference =~ /^\| setting \| default \| meaning \|\n(.*?)\n\n/ms)[0])
+{
+	my (undef, $names, $defaults) = split /\s*\|\s*/, $row =~ s/`//gr;
+
+	@default_of{ split /, /, $names } = split /, /, $defaults;
+}
+my %declared = map { split /\|/, $_, 2 } split /\n/, $node->safe_psql('extension',
+	q{SELECT name, default_value FROM ruststream_internal.options() WHERE 'subscribe' = ANY (functions)});
+is(join(' ', grep { !defined $default_of{$_} || $declared{$_} ne '' && $declared{$_} ne $default_of{$_} } sort keys %declared),
+	'', 'the reference has each option with its default');
+
 like(($node->psql('plain', "\\set VERBOSITY verbose\n$_"))[2], qr/ERROR:  0A000: .*HINT: .*trigger that publishes to a coalescing queue/s,
 	"plain: the refusal names the recipe: $_")
   for 'CALL ruststream.wait_for()', map { "SELECT ruststream.$_" } q{on_change('pg_class', 'f')}, q{derive('t')}, q{refresh('s')},
   q{run_pending('s')}, q{why(subscription => 's', key => '1')};
+
+# ----------------------------------------------------------------- a new option
+
+# Follow the first two steps of CONTRIBUTING.md.
+my ($declaration, $new_column) = slurp_file("$source/CONTRIBUTING.md") =~ /(\('retry_jitter'.*?\)).*?`(retry_jitter .*?)`/s;
+$node->safe_psql('postgres', 'CREATE DATABASE trial');
+$node->safe_psql('trial', $install{plain} =~ s/(?=\n\) AS o \(name, type, default_value)/, $declaration/r
+	  =~ s/(?=-- The options, in any order)/$new_column, /r);
+my (undef, $shown, $refused) = $node->psql('trial', <<'SQL');
+CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
+SELECT FROM ruststream.subscribe('a', ruststream.create_queue('jobs'), NULL);
+SELECT FROM ruststream.schedule('b', '1 h', 'tick', retry_jitter => '2 s');
+SELECT retry_jitter FROM ruststream.subscriptions ORDER BY name;
+SELECT ruststream.definitions();
+SELECT ruststream.alter_subscription('a', retry_jitter => '2 h');
+SQL
+like($shown, qr/^00:00:00\n00:00:02\n.*retry_jitter => '00:00:00'.*retry_jitter => '00:00:02'\);$/ms,
+	'a new option reaches the functions, the view and the definitions');
+like($refused, qr/retry_jitter is out of range\nHINT:  Use an interval from 0 s to 1 h/, 'its range is checked');
 
 # ------------------------------------------------------------------- the grants
 

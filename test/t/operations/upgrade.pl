@@ -164,6 +164,11 @@ BEGIN;
 CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text RETURN '0.1';
 CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE;
 SQL
+like(($node->psql('from_plain', <<'SQL'))[2], qr/batch_size cannot be -1/, 'the move checks the options');
+BEGIN;
+UPDATE ruststream_internal.subscription SET batch_size = -1;
+CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE;
+SQL
 like(($node->psql('fresh', $script))[2], qr/ERROR:  this database has the extension ruststream/, 'the plain SQL edition does not replace the extension');
 
 # The subscriptions have the owner of the schema, even if that has changed.

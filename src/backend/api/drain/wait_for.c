@@ -45,7 +45,7 @@ rs_may_be_served(const char *name)
 	LOCKTAG tag;
 	int sessions;
 
-	if (row == NULL || DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) == 0)
+	if (row == NULL || rs_option_integer(row, "workers") == 0)
 		return true;
 	tag = serving_lock(rs_subscription_owner(row));
 	(void) GetLockConflicts(&tag, ExclusiveLock, &sessions);

@@ -52,7 +52,7 @@ is_served(const Work *work, const RsRow *row)
 		return false;
 	if (work->named != 0)
 		return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)) == work->named;
-	return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 0;
+	return rs_option_integer(row, "workers") > 0;
 }
 
 /* Return the ids of the caller's subscriptions that are to be served, in the current context. */

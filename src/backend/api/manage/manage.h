@@ -23,6 +23,9 @@
  */
 extern void rs_lock_in_tries(Oid relid, LOCKMODE mode);
 
+/* Do the work of ruststream.subscribe.  handler may be NULL.  options is a JSON object. */
+extern void rs_subscribe(const char *name, Oid queue, const char *handler, NullableDatum options);
+
 /* The options of on_change and derive.  NULL keeps the present value, or the default. */
 typedef struct RsRunOptions
 {

@@ -19,6 +19,7 @@
  */
 #include "postgres.h"
 
+#include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
 #include "backend/shmem/shmem.h"
 
@@ -436,33 +437,6 @@ attach_table(void)
 		0, NULL, NULL, NULL);
 }
 
-/* Subscribe as the caller of ruststream.schedule, with its arguments. */
-static void
-subscribe(FunctionCallInfo fcinfo)
-{
-	static const char text[] =
-		"SELECT ruststream.subscribe($1, 'ruststream.schedule', $2, dead_letter => '', "
-		"poll_interval => '1 min', transactional => $3, max_attempts => $4, on_error => $5, "
-		"retry_delay => $6, backoff => $7, max_retry_delay => $8, timeout => $9)";
-	static Oid types[] = {TEXTOID,     TEXTOID, BOOLOID,     INT4OID,    TEXTOID,
-						  INTERVALOID, TEXTOID, INTERVALOID, INTERVALOID};
-	static const int arguments[lengthof(types)] = {0, 2, 5, 6, 7, 8, 9, 10, 11};
-	Datum values[lengthof(types)];
-	char nulls[lengthof(types)];
-	int rc;
-
-	for (int i = 0; i < (int) lengthof(types); i++)
-	{
-		values[i] = PG_GETARG_DATUM(arguments[i]);
-		nulls[i] = PG_ARGISNULL(arguments[i]) ? 'n' : ' ';
-	}
-	SPI_connect();
-	rc = SPI_execute_with_args(text, lengthof(types), types, values, nulls, false, 0);
-	if (rc != SPI_OK_SELECT)
-		elog(ERROR, "could not subscribe: %s", SPI_result_code_string(rc));
-	SPI_finish();
-}
-
 /*
  * ruststream.schedule: if the schedule exists, its next run keeps its time, unless schedule or
  * time_zone has changed.  Even then, a run that is in progress or already due is kept.
@@ -474,16 +448,17 @@ rs_sql_schedule(PG_FUNCTION_ARGS)
 	Datum values[lengthof(types)];
 	char *schedule = text_argument(fcinfo, 1, "schedule");
 	char *time_zone = text_argument(fcinfo, 3, "time_zone");
+	/* Workers outside the server cannot claim schedules, so each schedule needs a handler. */
+	char *handler = text_argument(fcinfo, 2, "handler");
 	Timetable timetable;
 
-	/* Workers outside the server cannot claim schedules, so each schedule needs a handler. */
-	(void) text_argument(fcinfo, 2, "handler");
 	read_timetable(schedule, time_zone, true, &timetable);
 	if (PG_ARGISNULL(4))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "catch_up"));
 	attach_table();
-	subscribe(fcinfo);
+	rs_subscribe(text_argument(fcinfo, 0, "name"), rs_objects(false)->schedule, handler,
+				 fcinfo->args[5]);
 
 	values[0] = PG_GETARG_DATUM(0);
 	values[1] = PG_GETARG_DATUM(1);

@@ -20,7 +20,6 @@
 #include "backend/shmem/shmem.h"
 
 #include "access/htup_details.h"
-#include "access/table.h"
 #include "access/xlog.h"
 #include "catalog/namespace.h"
 #include "catalog/pg_authid.h"
@@ -30,13 +29,12 @@
 #include "commands/dbcommands.h"
 #include "common/hashfn.h"
 #include "storage/lmgr.h"
-#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/guc_tables.h"
 #include "utils/inval.h"
+#include "utils/jsonb.h"
 #include "utils/lsyscache.h"
-#include "utils/rel.h"
 #include "utils/syscache.h"
 #include "utils/varlena.h"
 
@@ -49,77 +47,7 @@ PG_FUNCTION_INFO_V1(rs_sql_reset_crashes);
 
 /* ------------------------------------------------------------------- settings */
 
-/*
- * The settings, in the order of the arguments of subscribe and alter_subscription.
- * Each has the column that stores it, and its default as text, or NULL.  dead_letter
- * is stored in one of two columns.
- */
-typedef struct Setting
-{
-	const char *name;
-	AttrNumber column;
-	const char *initial;
-} Setting;
-
-#define DEAD_LETTER InvalidAttrNumber
-
-static const Setting settings[] = {
-	{"group_name", RS_SUBSCRIPTION_GROUP_NAME, NULL},
-	{"transactional", RS_SUBSCRIPTION_TRANSACTIONAL, NULL},
-	{"workers", RS_SUBSCRIPTION_WORKERS, "1"},
-	{"batch_size", RS_SUBSCRIPTION_BATCH_SIZE, NULL},
-	{"max_attempts", RS_SUBSCRIPTION_MAX_ATTEMPTS, NULL},
-	{"dead_letter", DEAD_LETTER, NULL},
-	{"on_error", RS_SUBSCRIPTION_ON_ERROR, NULL},
-	{"on_decode_error", RS_SUBSCRIPTION_ON_DECODE_ERROR, NULL},
-	{"retry_delay", RS_SUBSCRIPTION_RETRY_DELAY, "1 s"},
-	{"backoff", RS_SUBSCRIPTION_BACKOFF, "exponential"},
-	{"max_retry_delay", RS_SUBSCRIPTION_MAX_RETRY_DELAY, "1 h"},
-	{"lease", RS_SUBSCRIPTION_LEASE, "30 s"},
-	{"timeout", RS_SUBSCRIPTION_TIMEOUT, NULL},
-	{"poll_interval", RS_SUBSCRIPTION_POLL_INTERVAL, "1 s"},
-	{"deliveries_per_commit", RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT, "1"},
-	{"max_commit_wait", RS_SUBSCRIPTION_MAX_COMMIT_WAIT, "10 ms"},
-	{"coalescing", RS_SUBSCRIPTION_COALESCING, NULL},
-	{"rate_limit", RS_SUBSCRIPTION_RATE_LIMIT, NULL},
-	{"rate_period", RS_SUBSCRIPTION_RATE_PERIOD, "1 s"},
-	{"fair", RS_SUBSCRIPTION_FAIR, "false"},
-	{"workers_per_key", RS_SUBSCRIPTION_WORKERS_PER_KEY, "1"},
-};
-
-static const Setting *
-find_setting(const char *name)
-{
-	for (int i = 0; i < (int) lengthof(settings); i++)
-	{
-		if (strcmp(settings[i].name, name) == 0)
-			return &settings[i];
-	}
-	return NULL;
-}
-
-/* Give a setting its default. */
-static void
-reset_setting(const Setting *setting, TupleDesc descriptor, RsRow *row)
-{
-	Oid input;
-	Oid parameter;
-
-	if (setting->column == DEAD_LETTER)
-	{
-		rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP);
-		rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE);
-		return;
-	}
-	if (setting->initial == NULL)
-	{
-		rs_row_set_null(row, setting->column);
-		return;
-	}
-	getTypeInputInfo(TupleDescAttr(descriptor, setting->column - 1)->atttypid, &input, &parameter);
-	rs_row_set(row, setting->column,
-			   OidInputFunctionCall(input, unconstify(char *, setting->initial), parameter, -1));
-}
+static const NullableDatum none = {.isnull = true};
 
 /*
  * Store the dead-letter destination: a group if the queue has groups, otherwise a
@@ -131,8 +59,6 @@ set_dead_letter(text *dead_letter, RsRow *row)
 	Oid queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
 	RsRow *queue_row = rs_queue_row(queue);
 
-	rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP);
-	rs_row_set_null(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE);
 	/* Without a queue, loading the subscription will raise an error. */
 	if (queue_row == NULL || !rs_row_isnull(queue_row, RS_QUEUE_GROUP_COLUMN))
 		rs_row_set(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP, PointerGetDatum(dead_letter));
@@ -152,21 +78,24 @@ set_dead_letter(text *dead_letter, RsRow *row)
 	}
 }
 
-/*
- * Store the settings that the caller gives.  first is the number of the first setting's argument.
- */
+/* Store the options of a JSON object, and reset those that an array names.  Both may be NULL. */
 static void
-take_settings(FunctionCallInfo fcinfo, int first, RsRow *row)
+set_options(RsRow *row, NullableDatum options, NullableDatum reset)
 {
-	for (int i = 0; i < (int) lengthof(settings); i++)
-	{
-		if (PG_ARGISNULL(first + i))
-			continue;
-		if (settings[i].column == DEAD_LETTER)
-			set_dead_letter(PG_GETARG_TEXT_PP(first + i), row);
-		else
-			rs_row_set(row, settings[i].column, PG_GETARG_DATUM(first + i));
-	}
+	static const char key[] = "dead_letter";
+	Jsonb *object;
+	const JsonbValue *given;
+
+	rs_set_options(row, options, reset);
+	if (options.isnull)
+		return;
+	object = DatumGetJsonbP(options.value);
+	if (!JB_ROOT_IS_OBJECT(object))
+		return;
+	given = getKeyJsonValueFromContainer(&object->root, key, strlen(key), NULL);
+	if (given != NULL && given->type == jbvString)
+		set_dead_letter(cstring_to_text_with_len(given->val.string.val, given->val.string.len),
+						row);
 }
 
 /* -------------------------------------------------------------------- checks */
@@ -357,8 +286,10 @@ remember_search_path(RsRow *row)
 static void
 check(RsRow *row)
 {
-	RsSubscription *subscription = rs_subscription_build(row, CurrentMemoryContext);
+	RsSubscription *subscription;
 
+	rs_check_options(row);
+	subscription = rs_subscription_build(row, CurrentMemoryContext);
 	if (subscription->copied)
 		return;
 	if (subscription->policy.dead_letter_is_table)
@@ -471,7 +402,7 @@ agree_on_workers_per_key(const RsRow *row, bool changes_all)
 {
 	NullableDatum arguments[] = {{rs_row_get(row, RS_SUBSCRIPTION_NAME)},
 								 {rs_row_get(row, RS_SUBSCRIPTION_QUEUE)},
-								 {rs_row_get(row, RS_SUBSCRIPTION_WORKERS_PER_KEY)},
+								 {rs_row_get(row, rs_option_column("workers_per_key"))},
 								 {BoolGetDatum(changes_all)}};
 	ListCell *cell;
 
@@ -489,9 +420,9 @@ agree_on_workers_per_key(const RsRow *row, bool changes_all)
 static void
 warn_of_shared_rows(const RsRow *row)
 {
-	static const AttrNumber columns[] = {RS_SUBSCRIPTION_NAME, RS_SUBSCRIPTION_QUEUE,
-										 RS_SUBSCRIPTION_HANDLER, RS_SUBSCRIPTION_GROUP_NAME,
-										 RS_SUBSCRIPTION_DEAD_LETTER_GROUP};
+	const AttrNumber columns[] = {RS_SUBSCRIPTION_NAME, RS_SUBSCRIPTION_QUEUE,
+								  RS_SUBSCRIPTION_HANDLER, rs_option_column("group_name"),
+								  RS_SUBSCRIPTION_DEAD_LETTER_GROUP};
 	NullableDatum arguments[lengthof(columns)];
 
 	for (int i = 0; i < (int) lengthof(columns); i++)
@@ -499,12 +430,11 @@ warn_of_shared_rows(const RsRow *row)
 	(void) rs_call_as_extension("warn_of_shared_rows", lengthof(arguments), arguments);
 }
 
-/* Make the row of a subscription that the caller owns, with the default settings and no id. */
+/* Make the row of a subscription that the caller owns, still without its options and id. */
 static RsRow *
 new_row(const char *name, RsSubscriptionKind kind, const char *handler)
 {
 	RsRow *row = palloc0(sizeof(RsRow));
-	Relation relation = table_open(rs_objects(false)->subscription, AccessShareLock);
 
 	check_name(name);
 	memset(row->nulls, true, sizeof(row->nulls));
@@ -515,9 +445,6 @@ new_row(const char *name, RsSubscriptionKind kind, const char *handler)
 	rs_row_set(row, RS_SUBSCRIPTION_IS_REASSIGNED, BoolGetDatum(false));
 	set_handler(row, handler);
 	set_origin(row);
-	for (int i = 0; i < (int) lengthof(settings); i++)
-		reset_setting(&settings[i], RelationGetDescr(relation), row);
-	table_close(relation, NoLock);
 	return row;
 }
 
@@ -623,15 +550,35 @@ reserve_name(const char *name)
 	return own_subscription(name);
 }
 
+void
+rs_subscribe(const char *name, Oid queue, const char *handler, NullableDatum options)
+{
+	RsSubscriptionKind kind = queue == rs_objects(false)->schedule ? RS_FOR_SCHEDULE : RS_FOR_QUEUE;
+	NullableDatum arguments[] = {{CStringGetTextDatum(name)}, {ObjectIdGetDatum(queue)}};
+	RsRow *existing;
+	RsRow *row;
+
+	rs_refuse_reentry();
+	(void) rs_call_as_extension("follow_queue_name", lengthof(arguments), arguments);
+	existing = reserve_name(name);
+	if (existing != NULL)
+		check_same_use(existing, kind, queue);
+
+	row = new_row(name, kind, handler);
+	rs_row_set(row, RS_SUBSCRIPTION_QUEUE, ObjectIdGetDatum(queue));
+	set_options(row, options, none);
+	if (existing == NULL)
+		insert(row);
+	else
+		replace(existing, row);
+}
+
+/* ruststream_internal.subscribe(name, queue, handler, options) */
 Datum
 rs_sql_subscribe(PG_FUNCTION_ARGS)
 {
 	static const char *const required[] = {"name", "queue"};
-	const int first_setting = 3;
-	RsRow *existing;
-	RsRow *row;
-	RsSubscriptionKind kind;
-	char *name;
+	const char *handler = PG_ARGISNULL(2) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(2));
 
 	for (int i = 0; i < (int) lengthof(required); i++)
 	{
@@ -639,29 +586,15 @@ rs_sql_subscribe(PG_FUNCTION_ARGS)
 			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 					errmsg("argument \"%s\" must not be null", required[i]));
 	}
-	rs_refuse_reentry();
-	(void) rs_call_as_extension("follow_queue_name", lengthof(required), fcinfo->args);
-	name = text_to_cstring(PG_GETARG_TEXT_PP(0));
-	kind = PG_GETARG_OID(1) == rs_objects(false)->schedule ? RS_FOR_SCHEDULE : RS_FOR_QUEUE;
-	existing = reserve_name(name);
-	if (existing != NULL)
-		check_same_use(existing, kind, PG_GETARG_OID(1));
-
-	row = new_row(name, kind, PG_ARGISNULL(2) ? NULL : text_to_cstring(PG_GETARG_TEXT_PP(2)));
-	rs_row_set(row, RS_SUBSCRIPTION_QUEUE, PG_GETARG_DATUM(1));
-	take_settings(fcinfo, first_setting, row);
-	if (existing == NULL)
-		insert(row);
-	else
-		replace(existing, row);
+	rs_subscribe(text_to_cstring(PG_GETARG_TEXT_PP(0)), PG_GETARG_OID(1), handler, fcinfo->args[3]);
 	PG_RETURN_VOID();
 }
 
 static void
-set_if_given(RsRow *row, AttrNumber column, NullableDatum given)
+set_if_given(RsRow *row, const char *option, NullableDatum given)
 {
 	if (!given.isnull)
-		rs_row_set(row, column, given.value);
+		rs_row_set(row, rs_option_column(option), given.value);
 }
 
 int32
@@ -676,17 +609,20 @@ rs_subscribe_without_queue(const char *name, RsSubscriptionKind kind, const char
 	row = reserve_name(name);
 	is_new = row == NULL;
 	if (is_new)
+	{
 		row = new_row(name, kind, handler);
+		set_options(row, none, none);
+	}
 	else
 	{
 		check_same_use(row, kind, InvalidOid);
 		change_handler(row, handler);
 	}
-	set_if_given(row, RS_SUBSCRIPTION_WORKERS, options->workers);
-	set_if_given(row, RS_SUBSCRIPTION_MIN_INTERVAL, options->min_interval);
-	set_if_given(row, RS_SUBSCRIPTION_TIMEOUT, options->timeout);
-	set_if_given(row, RS_SUBSCRIPTION_RETRY_DELAY, options->retry_delay);
-	set_if_given(row, RS_SUBSCRIPTION_MAX_RETRY_DELAY, options->max_retry_delay);
+	set_if_given(row, "workers", options->workers);
+	set_if_given(row, "min_interval", options->min_interval);
+	set_if_given(row, "timeout", options->timeout);
+	set_if_given(row, "retry_delay", options->retry_delay);
+	set_if_given(row, "max_retry_delay", options->max_retry_delay);
 	if (is_new)
 		insert(row);
 	else
@@ -697,37 +633,12 @@ rs_subscribe_without_queue(const char *name, RsSubscriptionKind kind, const char
 	return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 }
 
-/* Reset the settings that the array names to their defaults. */
-static void
-reset_settings(ArrayType *names, RsRow *row)
-{
-	Relation relation = table_open(rs_objects(false)->subscription, AccessShareLock);
-	Datum *elements;
-	bool *nulls;
-	int count;
-
-	deconstruct_array(names, TEXTOID, -1, false, TYPALIGN_INT, &elements, &nulls, &count);
-	for (int i = 0; i < count; i++)
-	{
-		char *name = nulls[i] ? "NULL" : TextDatumGetCString(elements[i]);
-		const Setting *setting = nulls[i] ? NULL : find_setting(name);
-
-		if (setting == NULL)
-			ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-					errmsg("a subscription has no setting \"%s\"", name),
-					errhint("In \"reset\", list only optional arguments of ruststream.subscribe."));
-		reset_setting(setting, RelationGetDescr(relation), row);
-	}
-	table_close(relation, NoLock);
-}
-
 Datum
 rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 {
 	const int handler = 1;
-	const int first_setting = 2;
-	const int min_interval = first_setting + (int) lengthof(settings);
-	const int reset = min_interval + 1;
+	const int options = 2;
+	const int reset = 3;
 	RsRow *row = existing_subscription(rs_resolve_name(fcinfo->args[0]));
 
 	if (!PG_ARGISNULL(handler))
@@ -735,12 +646,7 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 	else if (rs_subscription_is_copied(row))
 		rs_refuse_copied(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 
-	if (!PG_ARGISNULL(reset))
-		reset_settings(PG_GETARG_ARRAYTYPE_P(reset), row);
-	take_settings(fcinfo, first_setting, row);
-	if (!PG_ARGISNULL(min_interval))
-		rs_row_set(row, RS_SUBSCRIPTION_MIN_INTERVAL, PG_GETARG_DATUM(min_interval));
-
+	set_options(row, fcinfo->args[options], fcinfo->args[reset]);
 	check_with_others(row, true);
 	rs_catalog_update(rs_objects(false)->subscription, row);
 	PG_RETURN_VOID();

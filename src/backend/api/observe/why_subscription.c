@@ -342,7 +342,7 @@ rs_why_is_limited(RsWhy *why)
 		psprintf("Task %s is due, but subscription %s has reached its rate_limit of %d "
 				 "per %s.",
 				 why->task.id_text, why->name, subscription->rate_limit,
-				 rs_datum_text(rs_row_get(why->row, RS_SUBSCRIPTION_RATE_PERIOD), INTERVALOID)),
+				 rs_datum_text(rs_row_get(why->row, rs_option_column("rate_period")), INTERVALOID)),
 		NULL);
 }
 

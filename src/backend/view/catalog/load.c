@@ -17,23 +17,21 @@
 static void
 check_run_settings(const RsRow *row)
 {
-	static const AttrNumber absent[] = {
-		RS_SUBSCRIPTION_GROUP_NAME,        RS_SUBSCRIPTION_TRANSACTIONAL,
-		RS_SUBSCRIPTION_BATCH_SIZE,        RS_SUBSCRIPTION_MAX_ATTEMPTS,
-		RS_SUBSCRIPTION_DEAD_LETTER_GROUP, RS_SUBSCRIPTION_DEAD_LETTER_TABLE,
-		RS_SUBSCRIPTION_ON_ERROR,          RS_SUBSCRIPTION_ON_DECODE_ERROR};
-	bool fits =
-		strcmp(TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_BACKOFF)), "exponential") == 0 &&
-		DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_DELIVERIES_PER_COMMIT)) == 1;
+	static const char *const absent[] = {"group_name", "batch_size", "max_attempts", "on_error",
+										 "on_decode_error"};
+	bool fits = rs_row_isnull(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP) &&
+				rs_option_boolean(row, "transactional") &&
+				strcmp(rs_option_text(row, "backoff"), "exponential") == 0 &&
+				rs_option_integer(row, "deliveries_per_commit") == 1;
 
 	for (int i = 0; i < (int) lengthof(absent); i++)
-		fits &= rs_row_isnull(row, absent[i]);
+		fits &= !rs_option_is_set(row, absent[i]);
 	if (!fits)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("a subscription of ruststream.on_change does not have this setting"),
 				errhint("Set only handler, workers, min_interval, timeout, retry_delay, "
 						"max_retry_delay and poll_interval."));
-	if (DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_WORKERS)) > 1)
+	if (rs_option_integer(row, "workers") > 1)
 		ereport(
 			ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 			errmsg("a subscription of derive or on_change cannot have several workers"),
@@ -66,12 +64,12 @@ rs_bind_sources(const RsRow *row, RsSubscription *subscription)
 		list_make1_oid(get_relname_relid("change", rs_objects(false)->schema));
 	foreach (cell, rs_source_rows(subscription->id))
 		bind_relation(subscription, lfirst(cell), RS_SOURCE_RELATION);
-	if (derived != NULL && !rs_row_isnull(row, RS_SUBSCRIPTION_MIN_INTERVAL))
+	if (derived != NULL && rs_option_is_set(row, "min_interval"))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("only a subscription of ruststream.on_change has min_interval"),
 				errhint("Pass target_lag to ruststream.derive instead."));
 	if (derived != NULL && DatumGetBool(rs_row_get(derived, RS_DERIVED_CONSISTENT)) &&
-		!rs_row_isnull(row, RS_SUBSCRIPTION_TIMEOUT))
+		rs_option_is_set(row, "timeout"))
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("a consistent derived table cannot have a timeout"),
 				errdetail("Its runs are never split."),

@@ -103,10 +103,7 @@ rs_compile_begin(const RsSubscription *subscription, uint64 generation)
 	compiled->generation = generation;
 	if (!rs_row_isnull(row, RS_SUBSCRIPTION_SETTINGS))
 		compiled->settings = rs_settings_of(rs_row_get(row, RS_SUBSCRIPTION_SETTINGS));
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_MIN_INTERVAL))
-		compiled->min_interval = rs_interval_microseconds(
-			DatumGetIntervalP(rs_row_get(row, RS_SUBSCRIPTION_MIN_INTERVAL)), "min_interval", 0,
-			RS_MAX_INTERVAL);
+	compiled->min_interval = rs_option_interval(row, "min_interval");
 	compiled->target_lag = RS_NO_TARGET_LAG;
 	if (derived != NULL && !rs_row_isnull(derived, RS_DERIVED_TARGET_LAG))
 		compiled->target_lag =

@@ -1,0 +1,106 @@
+/*-------------------------------------------------------------------------
+ *
+ * option.c
+ *	  Read and set the options of a subscription by their names.
+ *
+ * src/sql/shared/options.sql has their defaults and allowed values.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+
+#include "access/htup_details.h"
+#include "catalog/pg_type_d.h"
+#include "funcapi.h"
+#include "utils/builtins.h"
+#include "utils/lsyscache.h"
+#include "utils/timestamp.h"
+#include "utils/typcache.h"
+
+AttrNumber
+rs_option_column(const char *name)
+{
+	AttrNumber column = get_attnum(rs_objects(false)->subscription, name);
+
+	if (column <= InvalidAttrNumber || column > RS_MAX_NATTS)
+		elog(ERROR, "a subscription has no option \"%s\"", name);
+	return column;
+}
+
+bool
+rs_option_is_set(const RsRow *row, const char *name)
+{
+	return !rs_row_isnull(row, rs_option_column(name));
+}
+
+/* Return the value of an option, or 0 if it is not set. */
+static Datum
+value_of(const RsRow *row, const char *name, Oid type)
+{
+	AttrNumber column = rs_option_column(name);
+
+	Assert(get_atttype(rs_objects(false)->subscription, column) == type);
+	return rs_row_isnull(row, column) ? (Datum) 0 : rs_row_get(row, column);
+}
+
+bool
+rs_option_boolean(const RsRow *row, const char *name)
+{
+	return DatumGetBool(value_of(row, name, BOOLOID));
+}
+
+int32
+rs_option_integer(const RsRow *row, const char *name)
+{
+	return DatumGetInt32(value_of(row, name, INT4OID));
+}
+
+int64
+rs_option_interval(const RsRow *row, const char *name)
+{
+	if (!rs_option_is_set(row, name))
+		return 0;
+	return rs_interval_microseconds(DatumGetIntervalP(value_of(row, name, INTERVALOID)), name, 0,
+									RS_MAX_INTERVAL);
+}
+
+char *
+rs_option_text(const RsRow *row, const char *name)
+{
+	if (!rs_option_is_set(row, name))
+		return NULL;
+	return TextDatumGetCString(value_of(row, name, TEXTOID));
+}
+
+static TupleDesc
+row_type(void)
+{
+	return lookup_rowtype_tupdesc_copy(get_rel_type_id(rs_objects(false)->subscription), -1);
+}
+
+static NullableDatum
+as_record(RsRow *row)
+{
+	return (NullableDatum){HeapTupleGetDatum(heap_form_tuple(row_type(), row->values, row->nulls))};
+}
+
+void
+rs_set_options(RsRow *row, NullableDatum given, NullableDatum reset)
+{
+	NullableDatum arguments[] = {as_record(row), given, reset};
+	Datum record = rs_call_as_extension("with_options", lengthof(arguments), arguments).value;
+	HeapTupleData tuple = {.t_data = DatumGetHeapTupleHeader(record)};
+
+	tuple.t_len = HeapTupleHeaderGetDatumLength(tuple.t_data);
+	heap_deform_tuple(&tuple, row_type(), row->values, row->nulls);
+}
+
+void
+rs_check_options(RsRow *row)
+{
+	NullableDatum record = as_record(row);
+
+	(void) rs_call_as_extension("check_options", 1, &record);
+}

@@ -1,0 +1,113 @@
+/*
+ * The options of a subscription.  CONTRIBUTING.md says how to add one.
+ */
+
+/*
+ * Declare each option, in the order of the arguments.  The SQL reference describes them.  An option is stored in the
+ * column of ruststream_internal.subscription that has its name, except dead_letter, which has two columns.
+ *
+ *	default_value	NULL: the option is off, or its default depends on the queue
+ *	allowed			the smallest and the largest number or interval, or all words; NULL: any value
+ *	functions		those that take it as an argument, besides alter_subscription
+ *	for_schedules	the value that ruststream.schedule passes in place of an argument
+ *
+ * This is not a view, because an upgrade of the plain edition locks the views while it waits for running calls.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.options()
+RETURNS TABLE (
+	number bigint, name text, type text, default_value text, allowed text[], functions text[], for_schedules text)
+LANGUAGE sql IMMUTABLE ROWS 20
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT row_number() OVER (), o.name, o.type, o.default_value, o.allowed::text[], o.functions::text[],
+	CASE o.name WHEN 'dead_letter' THEN '' WHEN 'poll_interval' THEN '1 min' END
+FROM (VALUES
+	('group_name', 'text', NULL, NULL, '{subscribe}'),
+	('transactional', 'boolean', 'true', NULL, '{subscribe, schedule}'),
+	('workers', 'integer', '1', '{0, 1000}', '{subscribe, on_change}'),
+	('batch_size', 'integer', NULL, '{1, 10000}', '{subscribe}'),
+	('max_attempts', 'integer', NULL, '{1, 2147483647}', '{subscribe, schedule}'),
+	('dead_letter', 'text', NULL, NULL, '{subscribe}'),
+	('on_error', 'text', NULL, '{retry, retry_after, discard, dead_letter}', '{subscribe, schedule}'),
+	('on_decode_error', 'text', NULL, '{retry, retry_after, discard, dead_letter}', '{subscribe}'),
+	('retry_delay', 'interval', '1 s', '{0 us, 36500 d}', '{subscribe, schedule, on_change}'),
+	('backoff', 'text', 'exponential', '{constant, linear, exponential}', '{subscribe, schedule}'),
+	('max_retry_delay', 'interval', '1 h', '{0 us, 36500 d}', '{subscribe, schedule, on_change}'),
+	('lease', 'interval', '30 s', '{1 us, 36500 d}', '{subscribe}'),
+	('timeout', 'interval', NULL, '{1 us, 36500 d}', '{subscribe, schedule, on_change}'),
+	('poll_interval', 'interval', '1 s', '{10 ms, 1 d}', '{subscribe}'),
+	('deliveries_per_commit', 'integer', '1', '{1, 10000}', '{subscribe}'),
+	('max_commit_wait', 'interval', '10 ms', '{0 us, 60 s}', '{subscribe}'),
+	('coalescing', 'boolean', 'false', NULL, '{subscribe}'),
+	('rate_limit', 'integer', NULL, '{1, 1000000}', '{subscribe}'),
+	('rate_period', 'interval', '1 s', '{1 ms, 1 d}', '{subscribe}'),
+	('fair', 'boolean', 'false', NULL, '{subscribe}'),
+	('workers_per_key', 'integer', '1', '{1, 1000}', '{subscribe}'),
+	('min_interval', 'interval', NULL, '{0 us, 36500 d}', '{on_change}')
+) AS o (name, type, default_value, allowed, functions);
+$$;
+
+/*
+ * Return a subscription with the given options, where null means "not given".  Other options get their defaults if
+ * "reset" names them, or if they have no value yet.  The caller must store a given dead_letter, because only it can
+ * find a table by the user's search path.
+ *
+ * Any role can choose "given", so only declared options are read from it.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.with_options(
+	s ruststream_internal.subscription, given jsonb, reset text[])
+RETURNS ruststream_internal.subscription
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	stored pg_catalog.jsonb := to_jsonb(s);
+	word pg_catalog.text;
+BEGIN
+	FOREACH word IN ARRAY coalesce(reset, '{}') LOOP
+		IF NOT EXISTS (SELECT FROM ruststream_internal.options() AS o
+			WHERE o.name = word AND 'subscribe' = ANY (o.functions))
+		THEN
+			RAISE invalid_parameter_value USING
+				MESSAGE = format('a subscription has no setting "%s"', coalesce(word, 'NULL')),
+				HINT = 'In "reset", list only optional arguments of ruststream.subscribe.';
+		END IF;
+	END LOOP;
+	IF given ->> 'dead_letter' IS NOT NULL OR 'dead_letter' = ANY (reset) THEN
+		s.dead_letter_group := NULL;
+		s.dead_letter_table := NULL;
+	END IF;
+	RETURN jsonb_populate_record(s, (
+		SELECT jsonb_object_agg(o.name, coalesce(given ->> o.name, o.default_value))
+		FROM ruststream_internal.options() AS o
+		WHERE given ->> o.name IS NOT NULL OR o.name = ANY (reset) OR stored ->> o.name IS NULL));
+END $$;
+
+-- Raise 22023 if an option has a value that is not allowed.  Each edition checks for conflicts between options itself.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_options(s ruststream_internal.subscription)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	stored pg_catalog.jsonb := to_jsonb(s);
+	o pg_catalog.record;
+BEGIN
+	FOR o IN SELECT d.name, d.type, d.allowed, stored ->> d.name AS value FROM ruststream_internal.options() AS d LOOP
+		IF o.type = 'integer' THEN
+			IF o.value::integer NOT BETWEEN o.allowed[1]::integer AND o.allowed[2]::integer THEN
+				RAISE invalid_parameter_value USING MESSAGE = format('%s cannot be %s', o.name, o.value),
+					HINT = format('Use a number from %s to %s.', VARIADIC o.allowed);
+			END IF;
+		ELSIF o.type = 'interval' THEN
+			IF o.value::interval NOT BETWEEN o.allowed[1]::interval AND o.allowed[2]::interval THEN
+				RAISE invalid_parameter_value USING MESSAGE = format('%s is out of range', o.name),
+					HINT = format('Use an interval from %s to %s.', VARIADIC o.allowed);
+			END IF;
+		ELSIF o.value <> ALL (o.allowed) THEN
+			RAISE invalid_parameter_value USING MESSAGE = format('%s cannot be "%s"', o.name, o.value),
+				HINT = format('Use "%s" or "%s".',
+					array_to_string(trim_array(o.allowed, 1), '", "'), o.allowed[cardinality(o.allowed)]);
+		END IF;
+	END LOOP;
+END $$;

@@ -1,0 +1,44 @@
+/*
+ * Generate the public functions that have one argument per option (options.sql).  Each passes the options as a JSON
+ * object to the internal function with the same name, which each edition defines.  They have no SET clause, because the
+ * caller's search path finds the handler.
+ */
+DO $generate$
+DECLARE
+	command pg_catalog.text;
+BEGIN
+	FOR command IN
+		SELECT format(f.template,
+			string_agg(format('%I %s DEFAULT %L', o.name, o.type, CASE WHEN f.has_defaults THEN o.default_value END),
+				', ' ORDER BY o.number) FILTER (WHERE a.is_argument),
+			string_agg(format('%L, %s', o.name,
+					CASE WHEN a.is_argument THEN quote_ident(o.name) ELSE quote_literal(o.for_schedules) END),
+				', ' ORDER BY o.number))
+		FROM (VALUES
+			('subscribe', true, $$
+				CREATE OR REPLACE FUNCTION ruststream.subscribe(name text, queue regclass, handler text, %s)
+				RETURNS void LANGUAGE sql AS $body$
+				SELECT ruststream_internal.subscribe(name, queue, handler, pg_catalog.jsonb_build_object(%s))
+				$body$ $$),
+			('alter_subscription', false, $$
+				CREATE OR REPLACE FUNCTION ruststream.alter_subscription(name text, handler text DEFAULT NULL, %s,
+					reset text[] DEFAULT NULL)
+				RETURNS void LANGUAGE sql AS $body$
+				SELECT ruststream_internal.alter_subscription(name, handler, pg_catalog.jsonb_build_object(%s), reset)
+				$body$ $$),
+			('schedule', true, $$
+				CREATE OR REPLACE FUNCTION ruststream.schedule(name text, schedule text, handler text,
+					time_zone text DEFAULT 'UTC', catch_up boolean DEFAULT false, %s)
+				RETURNS void LANGUAGE sql AS $body$
+				SELECT ruststream_internal.schedule(name, schedule, handler, time_zone, catch_up,
+					pg_catalog.jsonb_build_object(%s))
+				$body$ $$)
+			) AS f (name, has_defaults, template),
+			ruststream_internal.options() AS o,
+			LATERAL (SELECT f.name = 'alter_subscription' OR f.name = ANY (o.functions)) AS a (is_argument)
+		WHERE a.is_argument OR f.name = 'schedule' AND o.for_schedules IS NOT NULL
+		GROUP BY f.template
+	LOOP
+		EXECUTE command;
+	END LOOP;
+END $generate$;
