@@ -284,8 +284,8 @@ extern PlannedStmt *rs_statement_plan(RsStatement *statement, int64 rows);
 extern void rs_statement_settle(RsStatement *statement);
 
 /*
- * Call a function in a subtransaction, and roll back.  Return false after an error.  Only a cancel
- * or a conflict with another transaction is raised.
+ * Call a function in a subtransaction, and roll back.  Log an error, and return false.  Only a
+ * cancel or a conflict with another transaction is raised.
  */
 extern bool rs_succeeds(void (*work)(void *arg), void *arg);
 

@@ -440,7 +440,7 @@ rs_succeeds(void (*work)(void *arg), void *arg)
 		ReThrowError(error);
 	if (error != NULL)
 		ereport(LOG_SERVER_ONLY, errcode(error->sqlerrcode),
-				errmsg("ruststream could not plan a form of a query: %s", error->message));
+				errmsg("ruststream gave up an estimate or a trial plan: %s", error->message));
 	return error == NULL;
 }
 
