@@ -62,7 +62,7 @@ rs_signals_pass_on(const struct sigaction *action, int signal_number, siginfo_t 
 {
 	if ((action->sa_flags & SA_SIGINFO) != 0)
 		action->sa_sigaction(signal_number, info, context);
-	else
+	else if (action->sa_handler != SIG_IGN && action->sa_handler != SIG_DFL)
 		action->sa_handler(signal_number);
 }
 

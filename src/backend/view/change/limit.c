@@ -19,6 +19,7 @@
 #include <signal.h>
 #include <time.h>
 
+#include "backend/delivery/base/base.h"
 #include "backend/view/change/run.h"
 
 #include "miscadmin.h"
@@ -65,10 +66,7 @@ static void
 note_signal(int signal_number, siginfo_t *info, void *context)
 {
 	was_signalled = true;
-	if ((outer_action.sa_flags & SA_SIGINFO) != 0)
-		outer_action.sa_sigaction(signal_number, info, context);
-	else if (outer_action.sa_handler != SIG_IGN && outer_action.sa_handler != SIG_DFL)
-		outer_action.sa_handler(signal_number);
+	rs_signals_pass_on(&outer_action, signal_number, info, context);
 }
 
 /* Estimate the microseconds of a fallback. */
