@@ -61,6 +61,7 @@ nav:
       - Why does a task wait?: docs/operations/why.md
       - The web page and metrics: docs/operations/serve.md
       - Privileges: docs/operations/privileges.md
+      - What ruststream does to the server: docs/operations/footprint.md
       - Differences between the editions: docs/editions/editions.md
       - Recipes: examples/README.md
       - Security: SECURITY.md

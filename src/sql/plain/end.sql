@@ -18,7 +18,7 @@ FOR command IN
 		UNION ALL
 		SELECT t.oid, 'TYPE ' || t.oid::regtype, t.typowner, coalesce(t.typacl, acldefault('T', t.typowner))
 		FROM pg_type AS t WHERE t.typnamespace = ANY (schemas) AND t.typelem = 0
-			-- Skip the row types of relations, as extension/privileges.sql does.
+			-- Skip the row types of relations, as extension/revoke.sql does.
 			AND NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = t.typrelid AND c.relkind <> 'c')
 	) AS o (id, object, owner, acl) CROSS JOIN aclexplode(o.acl) AS g
 	WHERE g.grantee <> o.owner AND o.id <> ALL (old_objects)

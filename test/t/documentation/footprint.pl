@@ -39,6 +39,44 @@ sub matches
 	return uniq map { my $file = $_; map { "$file: $_" } $files{$file} =~ /$pattern/g } sort keys %files;
 }
 
+# --------------------------------------------------------------------- the page
+
+my $page = content("$top/docs/operations/footprint.md");
+my ($registrations) = $page =~ /(.*)^## Private structures/ms;
+my @listed;
+
+while ($registrations =~ /^\| (`.*?) \| (.*?) \|/gm)
+{
+	my ($names, $files) = ($1, $2);
+
+	for my $file ($files =~ /`(\S+\.c)`/g)
+	{
+		push @listed, map { "$file: $_" } $names =~ /`(\w+)`/g;
+	}
+}
+
+my @installed = (
+	# Our own variables that keep the replaced hooks have these prefixes.
+	matches(qr/(?<![\w>.])(?!previous_|next_|has_)(\w+_hook)\s*=(?!=)/, %c),
+	matches(qr/\b(\w*Register\w*(?:Callback|Timeout|Worker|Methods)|(?:on|before)_(?:shmem|proc)_exit)\(/, %c),
+	matches(qr/\t(rs_utility_wrap)\(/, %c),
+	matches(qr/(?:\b(?:pqsignal|signal|sigaction)\(|\{)(SIG[A-Z0-9]+)\b/, %c));
+s/rs_relation_hook/get_relation_info_hook/ for @installed;    # see compat.h
+
+sub lacking
+{
+	my ($wanted, $present) = @_;
+	my %is_present = map { $_ => 1 } @$present;
+	return join "\n", grep { !$is_present{$_} } @$wanted;
+}
+
+is(lacking(\@installed, \@listed), '', 'the page lists each hook, callback and signal handler');
+is(lacking(\@listed, \@installed), '', 'and no other one');
+is_deeply(
+	[ sort $page =~ /^\| `(ruststream_\w+)`/gm ],
+	[ sort map { /CREATE\s+EVENT\s+TRIGGER\s+(\w+)/gi } values %sql ],
+	'it lists the event triggers');
+is(join(' ', grep { !-e "$top/src/backend/$_" } $page =~ m{`([\w./]+(?:\.c|\.sql|/))`}g), '', 'its files exist');
 is_deeply([ matches(qr/\b(ProcessUtility_hook) =/, %c) ], ['utility.c: ProcessUtility_hook'], 'one file has a ProcessUtility_hook');
 
 # -------------------------------------------------------------- system catalogs
@@ -63,6 +101,8 @@ for (@sql{ grep { !m{^plain/} } keys %sql })
 
 # An event trigger can fire the triggers of our tables, so begin with both kinds.
 my @unread = grep { $body{$_} =~ /^RETURNS (?:event_)?trigger/m } keys %body;
+# follow_views calls the C code that defines a derived table.
+push @unread, map { /\brs_call_\w+\(\s*"(\w+)"/g } @c{ grep { m{^view/derive/} } keys %c };
 my %reached;
 while (my $name = shift @unread)
 {
