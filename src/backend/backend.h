@@ -277,24 +277,18 @@ typedef enum RsProgress
  * it reaches that point; 'name:n:stop' stops it there (SIGSTOP).
  *
  * RS_DEFECT is true if ruststream.defect has this name.  A model test plants a defect to show that
- * it would find one.  RS_LIMITED lowers a number of keys to ruststream.key_limit, so that small
- * tables take the paths of large ones.
+ * it would find one.
  */
 #ifdef RUSTSTREAM_FAILPOINTS
 extern void rs_failpoint_init(void);
 extern void rs_failpoint_reached(const char *name);
-extern void rs_set_test_clock(void);
 extern char *rs_defect;
-extern int rs_key_limit;
 #define RS_FAILPOINT(name) rs_failpoint_reached(name)
 #define RS_DEFECT(name) (strcmp(rs_defect, name) == 0)
-#define RS_LIMITED(keys) Min(keys, rs_key_limit)
 #else
 #define rs_failpoint_init() ((void) 0)
-#define rs_set_test_clock() ((void) 0)
 #define RS_FAILPOINT(name) ((void) 0)
 #define RS_DEFECT(name) false
-#define RS_LIMITED(keys) (keys)
 #endif
 
 #endif /* RUSTSTREAM_BACKEND_H */

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * failpoint.c
- *	  Named points at which a test can kill or stop a process, and the other settings for tests.
+ *	  Named points at which a test can kill or stop a process, and planted defects.
  *
  * They exist only in builds with RUSTSTREAM_FAILPOINTS, not in releases.
  *
@@ -16,13 +16,8 @@
 #include <signal.h>
 #include <unistd.h>
 
-#include "access/parallel.h"
-#include "access/xact.h"
-#include "executor/executor.h"
 #include "miscadmin.h"
-#include "utils/builtins.h"
 #include "utils/guc.h"
-#include "utils/timestamp.h"
 
 /*
  * The setting ruststream.failpoint:
@@ -34,11 +29,7 @@
 static char *failpoint;
 static int reached;
 
-static char *test_clock;
-static ExecutorStart_hook_type previous_hook;
-
 char *rs_defect;
-int rs_key_limit = INT_MAX;
 
 /* Start counting again if the setting changes, but not after a reload with the same value. */
 static void
@@ -48,37 +39,9 @@ assign_failpoint(const char *value, void *extra)
 		reached = 0;
 }
 
-/* Let now() and its relatives return the time in ruststream.clock, unless that is empty. */
-void
-rs_set_test_clock(void)
-{
-	int worker_number = ParallelWorkerNumber;
-	TimestampTz now;
-
-	if (test_clock[0] == '\0')
-		return;
-	now = DatumGetTimestampTz(DirectFunctionCall3(timestamptz_in, CStringGetDatum(test_clock),
-												  ObjectIdGetDatum(InvalidOid), Int32GetDatum(-1)));
-	/* Only this function can set the time, and it asserts that a parallel worker calls it. */
-	ParallelWorkerNumber = 0;
-	SetParallelStartTimestamps(now, now);
-	ParallelWorkerNumber = worker_number;
-}
-
-static void
-start_executor(QueryDesc *query, int flags)
-{
-	rs_set_test_clock();
-	(previous_hook != NULL ? previous_hook : standard_ExecutorStart)(query, flags);
-}
-
 void
 rs_failpoint_init(void)
 {
-	previous_hook = ExecutorStart_hook;
-	ExecutorStart_hook = start_executor;
-	DefineCustomStringVariable("ruststream.clock", "Sets the time of now() (test builds only).",
-							   NULL, &test_clock, "", PGC_USERSET, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("ruststream.failpoint",
 							   "Kills a process at a named point (test builds only).",
 							   "\"name:n\" sends SIGKILL to the process at its n-th visit; "
@@ -87,9 +50,6 @@ rs_failpoint_init(void)
 							   &failpoint, "", PGC_SIGHUP, 0, NULL, assign_failpoint, NULL);
 	DefineCustomStringVariable("ruststream.defect", "Plants a named defect (test builds only).",
 							   NULL, &rs_defect, "", PGC_USERSET, 0, NULL, NULL, NULL);
-	DefineCustomIntVariable("ruststream.key_limit",
-							"Limits the keys that a run writes at once (test builds only).", NULL,
-							&rs_key_limit, INT_MAX, 1, INT_MAX, PGC_USERSET, 0, NULL, NULL, NULL);
 }
 
 void

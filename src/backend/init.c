@@ -17,7 +17,6 @@
 #include "miscadmin.h"
 #include "utils/guc.h"
 
-#include "backend/catalog/entrance.h"
 #include "backend/view/view.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/own_statement.h"
@@ -89,16 +88,15 @@ _PG_init(void)
 {
 	define_settings();
 	rs_failpoint_init();
-	MarkGUCPrefixReserved("ruststream");
 
 	rs_dead_pages_init();
 	rs_catalog_init();
 	rs_statement_init();
 	rs_confine_init();
-	rs_entrance_init();
 	rs_planner_init();
 	rs_wake_init();
 	rs_view_init();
+	MarkGUCPrefixReserved("ruststream");
 
 	/* During pg_upgrade, none of our processes may run. */
 	if (!process_shared_preload_libraries_in_progress || IsBinaryUpgrade)

@@ -72,6 +72,9 @@ typedef struct RsViewMethods
 	/* Raise an error if the deliveries of this subscription to a queue would damage a target. */
 	void (*check_queue)(const RsSubscription *subscription);
 
+	/* Raise 55000 inside a function of a view, which may not use or change subscriptions. */
+	void (*refuse_reentry)(void);
+
 	/*
 	 * Do a step of the supervisor's work, in transactions of its own.  is_woken is false if only
 	 * the time has come.  Return the milliseconds until the next step, or -1 if none is needed.

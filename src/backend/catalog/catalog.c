@@ -16,7 +16,6 @@
 
 #include "backend/view_methods.h"
 #include "backend/catalog/catalog.h"
-#include "backend/catalog/entrance.h"
 #include "backend/compat.h"
 
 #include "access/genam.h"
@@ -477,8 +476,12 @@ rs_catalog_execute(const char *sql, int nargs, Oid *types, Datum *values, const 
 	return processed;
 }
 
+/*
+ * Find an internal function of an extension.  Check the number of arguments in all builds, because
+ * another version of the function would otherwise read beyond them.
+ */
 static Oid
-own_function(const char *name)
+find_function(const char *extension, const char *name, int count)
 {
 	CatCList *list = SearchSysCacheList1(PROCNAMEARGSNSP, CStringGetDatum(name));
 	Oid function = InvalidOid;
@@ -488,23 +491,23 @@ own_function(const char *name)
 		Form_pg_proc proc = (Form_pg_proc) GETSTRUCT(&list->members[i]->tuple);
 
 		if (proc->pronamespace == rs_objects(false)->schema &&
-			proc->proowner == rs_objects(false)->owner)
+			proc->proowner == rs_objects(false)->owner && proc->pronargs == count)
 			function = proc->oid;
 	}
 	ReleaseSysCacheList(list);
 	if (!OidIsValid(function))
-		rs_refuse_other_version("ruststream");
+		rs_refuse_other_version(extension);
 	return function;
 }
 
 NullableDatum
-rs_call_own(const char *name, int count, const NullableDatum *arguments)
+rs_call_member(const char *extension, const char *name, int count, const NullableDatum *arguments)
 {
 	FunctionCallInfo call = palloc(SizeForFunctionCallInfo(count));
 	FmgrInfo *function = palloc(sizeof(FmgrInfo));
 	Datum result;
 
-	fmgr_info(own_function(name), function);
+	fmgr_info(find_function(extension, name, count), function);
 	InitFunctionCallInfoData(*call, function, count, DEFAULT_COLLATION_OID, NULL, NULL);
 	for (int i = 0; i < count; i++)
 		call->args[i] = arguments[i];
@@ -515,7 +518,8 @@ rs_call_own(const char *name, int count, const NullableDatum *arguments)
 }
 
 NullableDatum
-rs_call_as_extension(const char *name, int count, const NullableDatum *arguments)
+rs_call_member_as_owner(const char *extension, const char *name, int count,
+						const NullableDatum *arguments)
 {
 	RsIdentity caller;
 	NullableDatum result;
@@ -523,12 +527,22 @@ rs_call_as_extension(const char *name, int count, const NullableDatum *arguments
 	rs_become(rs_objects(false)->owner, &caller);
 	rs_ignore_search_path();
 	CommandCounterIncrement();
-	rs_begin_code(RS_CODE_OURS);
-	result = rs_call_own(name, count, arguments);
-	rs_end_code();
+	result = rs_call_member(extension, name, count, arguments);
 	CommandCounterIncrement();
 	rs_become_again(&caller);
 	return result;
+}
+
+NullableDatum
+rs_call_own(const char *name, int count, const NullableDatum *arguments)
+{
+	return rs_call_member("ruststream", name, count, arguments);
+}
+
+NullableDatum
+rs_call_as_extension(const char *name, int count, const NullableDatum *arguments)
+{
+	return rs_call_member_as_owner("ruststream", name, count, arguments);
 }
 
 bool

@@ -228,12 +228,21 @@ extern void rs_catalog_update(Oid catalog, const RsRow *row);
 extern uint64 rs_catalog_execute(const char *sql, int nargs, Oid *types, Datum *values,
 								 const char *nulls);
 
-/* Call one of our SQL functions, whose name must be unique, as the current user. */
+/*
+ * Call an internal SQL function of the extension ruststream as the current user.  Pass all its
+ * arguments, and its name as a literal, so that test/sql-names can check both.
+ */
 extern NullableDatum rs_call_own(const char *name, int count, const NullableDatum *arguments);
 
 /* Do the same as the owner of our tables.  The function must run no code of a user. */
 extern NullableDatum rs_call_as_extension(const char *name, int count,
 										  const NullableDatum *arguments);
+
+/* The same two calls for either extension.  Error: 55000 if our owner has no such function. */
+extern NullableDatum rs_call_member(const char *extension, const char *name, int count,
+									const NullableDatum *arguments);
+extern NullableDatum rs_call_member_as_owner(const char *extension, const char *name, int count,
+											 const NullableDatum *arguments);
 
 /* From now on, changes of this relation also change rs_catalog_generation. */
 extern void rs_watch_relation(Oid relid);

@@ -7,6 +7,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view/catalog/testing.h"
 #include "backend/view/api/member.h"
 #include "backend/view/change/change.h"
 #include "backend/view/view.h"
@@ -40,7 +41,7 @@ count_log(const RsSubscription *subscription, Oid *locked)
 		*locked = rs_try_lock_table(subscription->in_place, RowExclusiveLock);
 	if (OidIsValid(*locked))
 		return (Datum) 0;
-	return datumCopy(rs_call_as_extension("log_depth", 1, &id).value, false, -1);
+	return datumCopy(rs_view_call_as_extension("log_depth", 1, &id).value, false, -1);
 }
 
 static Datum
@@ -52,7 +53,7 @@ why_key(FunctionCallInfo fcinfo)
 	if (!name.isnull)
 		rs_check_member(rs_follower(TextDatumGetCString(name.value)));
 	rs_require_views();
-	return rs_call_as_extension("why_key", 4, arguments).value;
+	return rs_view_call_as_extension("why_key", 4, arguments).value;
 }
 
 static NullableDatum
@@ -65,7 +66,7 @@ resolve_name(NullableDatum name)
 		return name;
 	schemas = DirectFunctionCall1(current_schemas, BoolGetDatum(false));
 	caller = DirectFunctionCall1(namein, CStringGetDatum(GetUserNameFromId(GetUserId(), false)));
-	return rs_call_own("resolve_name", 3, (NullableDatum[]){name, {schemas}, {caller}});
+	return rs_view_call("resolve_name", 3, (NullableDatum[]){name, {schemas}, {caller}});
 }
 
 static const char *
@@ -75,7 +76,7 @@ unambiguous_name(const char *name)
 
 	if (!rs_hold_views())
 		return name;
-	return TextDatumGetCString(rs_call_own("unambiguous_name", 1, &own).value);
+	return TextDatumGetCString(rs_view_call("unambiguous_name", 1, &own).value);
 }
 
 static const RsViewMethods methods = {
@@ -92,6 +93,7 @@ static const RsViewMethods methods = {
 	.unambiguous_name = unambiguous_name,
 	.is_target = rs_is_derived,
 	.check_queue = rs_check_target_queue,
+	.refuse_reentry = rs_refuse_reentry,
 	.supervise = rs_supervise_views,
 	.reset_stats = rs_view_stats_clear,
 };
@@ -100,6 +102,8 @@ void
 rs_view_init(void)
 {
 	rs_views = &methods;
+	rs_view_testing_init();
+	rs_entrance_init();
 	rs_ddl_guard_init();
 	rs_query_init();
 	rs_partial_init();

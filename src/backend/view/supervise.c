@@ -44,7 +44,7 @@ collapse_backlogs(void)
 	if (rs_hold_views() && rs_has_derived_rows())
 	{
 		allow_timeouts();
-		(void) rs_call_as_extension("collapse_backlogs", 0, NULL);
+		(void) rs_view_call_as_extension("collapse_backlogs", 0, NULL);
 		ignore_timeouts();
 	}
 	CommitTransactionCommand();

@@ -66,6 +66,20 @@ queue_works('one extension');
 is(admin('SELECT count(*) FROM pg_event_trigger'), 3, 'the queue needs three event triggers');
 is(messages('CALL ruststream.wait_for()'), '', 'wait_for exists, and has nothing to wait for');
 like(messages(q{SELECT ruststream.unsubscribe('jobs', 'done')}), qr/ERROR:  42809/, 'unsubscribe refuses a source');
+like(messages(q{CALL ruststream.wait_for('unknown')}), qr/ERROR:  42704/, 'wait_for refuses an unknown name');
+like(messages(q{SELECT ruststream.why(key => '1')}), qr/ERROR:  55000: .*HINT:  Run CREATE EXTENSION ruststream_derive/s,
+	'why names the missing extension');
+is(admin(<<'SQL'), "1\nt", 'the hooks and methods ignore relations that only look like those of the views');
+BEGIN;
+CREATE TABLE ruststream_internal.derived AS SELECT 1 AS subscription_id, 'jobs'::regclass AS target;
+CREATE MATERIALIZED VIEW ruststream_internal.partial_1 AS SELECT 1 WITH NO DATA;
+REFRESH MATERIALIZED VIEW ruststream_internal.partial_1;
+GRANT SELECT ON ruststream_internal.partial_1 TO app;
+SET ROLE app;
+TABLE ruststream_internal.partial_1;
+SELECT ruststream.alter_subscription('jobs', transactional => false) IS NOT NULL;
+ROLLBACK;
+SQL
 check_restore('a dump of one extension', \&queue_works);
 check_restore('--clean with one extension', \&queue_works, '--clean');
 
@@ -105,6 +119,22 @@ admin('DROP DATABASE copy WITH (FORCE); CREATE DATABASE copy');
 check_restore('a parallel restore of both', \&views_work, '--jobs=2');
 check_restore('--clean with both', \&views_work, '--clean');
 
+# ------------------------------------------------------ another version of them
+
+my $outdated = q{BEGIN; UPDATE pg_extension SET extversion = '0.2' WHERE extname = 'ruststream_derive'; SET ROLE app;};
+my $asks_for_update = qr/ERROR:  55000: .*HINT:  Run ALTER EXTENSION ruststream_derive UPDATE/s;
+for my $call (qw{derive('total') explain('total') refresh('see') resume('see') run_pending()})
+{
+	like(messages("$outdated SELECT ruststream.$call"), $asks_for_update, "$call refuses another version");
+}
+is(messages("$outdated SELECT ruststream.resume('jobs'); INSERT INTO done VALUES (0); SELECT ruststream_internal.flush_changes()"),
+	'', 'queues and the writers of sources accept it');
+my $function = 'FUNCTION ruststream_internal.end_backoffs';
+like(messages("BEGIN; ALTER $function OWNER TO app; SELECT ruststream.resume('see')"),
+	$asks_for_update, 'the library calls no function of another role');
+like(messages("BEGIN; ALTER $function RENAME TO former; CREATE $function(int, int) RETURNS int RETURN 1; SELECT ruststream.resume('see')"),
+	$asks_for_update, 'the library calls no function with another number of arguments');
+
 # ---------------------------------------------------------------- dropping them
 
 like(messages('DROP EXTENSION ruststream_derive'), qr/ERROR:  2BP01: .*trigger \S+ on table done.*CASCADE/s, 'DROP asks for CASCADE');
@@ -126,5 +156,13 @@ views_work('created again, with a writer that knew the former one');
 app(q{SELECT ruststream.unsubscribe('total'), ruststream.unsubscribe('see')});
 wait_for($node, 'SELECT count(*) = 0 FROM ruststream_internal.pending', 'unsubscribe drops the triggers');
 is(messages('DROP EXTENSION ruststream_derive'), '', 'DROP then needs no CASCADE');
+
+admin('CREATE EXTENSION ruststream_derive');
+my $dropper = $node->open_session('postgres');
+$dropper->do('BEGIN; DROP EXTENSION ruststream_derive');
+$writer->do(q{SELECT ruststream.pause('jobs')}, { pg_async => DBD::Pg::PG_ASYNC() });
+wait_for($node, "SELECT cardinality(pg_blocking_pids($writer->{pg_pid})) > 0", 'a call of the queue waits for DROP');
+$dropper->do('COMMIT');
+is($writer->pg_result, 1, 'it then goes on without the views');
 
 done_testing();

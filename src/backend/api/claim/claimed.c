@@ -12,8 +12,8 @@
  */
 #include "postgres.h"
 
+#include "backend/view_methods.h"
 #include "backend/api/claim/claim.h"
-#include "backend/catalog/entrance.h"
 #include "backend/shmem/claimants.h"
 #include "backend/shmem/shmem.h"
 
@@ -255,7 +255,7 @@ rs_claimed_enter(void)
 	 * change/reconcile.c creates triggers during a commit, which calls the functions in a table's
 	 * PARTITION BY clause.  A claim by one of them would come too late for refuse_unsettled.
 	 */
-	rs_refuse_reentry();
+	rs_views->refuse_reentry();
 	if (entered_by != InvalidSubTransactionId)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("rows cannot be claimed or settled during another claim or settlement"),

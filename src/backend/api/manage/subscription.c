@@ -13,7 +13,6 @@
 
 #include "backend/api/manage/manage.h"
 #include "backend/catalog/catalog.h"
-#include "backend/catalog/entrance.h"
 #include "backend/catalog/nodes.h"
 #include "backend/view_methods.h"
 #include "backend/compat.h"
@@ -208,7 +207,7 @@ existing_subscription(NullableDatum stored_name)
 	if (stored_name.isnull)
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "name"));
-	rs_refuse_reentry();
+	rs_views->refuse_reentry();
 	name = TextDatumGetCString(stored_name.value);
 	row = own_subscription(name);
 	if (row == NULL)
@@ -558,7 +557,7 @@ rs_subscribe(const char *name, Oid queue, const char *handler, NullableDatum opt
 	RsRow *existing;
 	RsRow *row;
 
-	rs_refuse_reentry();
+	rs_views->refuse_reentry();
 	(void) rs_call_as_extension("follow_queue_name", lengthof(arguments), arguments);
 	existing = reserve_name(name);
 	if (existing != NULL)
@@ -605,7 +604,7 @@ rs_subscribe_without_queue(const char *name, RsSubscriptionKind kind, const char
 	bool is_new;
 
 	Assert(kind == (handler != NULL ? RS_FOR_CHANGE : RS_FOR_VIEW));
-	rs_refuse_reentry();
+	rs_views->refuse_reentry();
 	row = reserve_name(name);
 	is_new = row == NULL;
 	if (is_new)

@@ -307,6 +307,7 @@ rs_sql_explain(PG_FUNCTION_ARGS)
 	const Analysis *analysis;
 	ListCell *cell;
 
+	rs_require_views();
 	InitMaterializedSRF(fcinfo, 0);
 	if (PG_ARGISNULL(0) || rs_is_partial(PG_GETARG_OID(0)))
 		return (Datum) 0;

@@ -50,12 +50,12 @@ rs_lock_relations(const RsSubscription *subscription)
 NullableDatum
 rs_call_for(int32 id, const char *function)
 {
-	return rs_call_as_extension(function, 1, &(NullableDatum){Int32GetDatum(id)});
+	return rs_view_call_as_extension(function, 1, &(NullableDatum){Int32GetDatum(id)});
 }
 
 void
 rs_follow(int32 id, bool may_lock)
 {
-	(void) rs_call_as_extension("follow", 2,
-								(NullableDatum[]){{Int32GetDatum(id)}, {BoolGetDatum(may_lock)}});
+	(void) rs_view_call_as_extension(
+		"follow", 2, (NullableDatum[]){{Int32GetDatum(id)}, {BoolGetDatum(may_lock)}});
 }

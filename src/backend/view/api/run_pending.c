@@ -115,7 +115,7 @@ rs_sql_run_pending(PG_FUNCTION_ARGS)
 
 	check_session();
 	name = rs_resolve_name(fcinfo->args[0]);
-	(void) rs_call_own("refuse_orphans", 1, &name);
+	(void) rs_view_call("refuse_orphans", 1, &name);
 	ids = find_own(name.isnull ? NULL : TextDatumGetCString(name.value));
 	compiled = palloc0(sizeof(RsCompiled *) * list_length(ids));
 	rs_flush_changes();

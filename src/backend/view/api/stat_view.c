@@ -9,7 +9,7 @@
 
 #include "backend/view/change/stats.h"
 #include "backend/api/observe/observe.h"
-#include "backend/catalog/catalog.h"
+#include "backend/view/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
 
@@ -97,7 +97,7 @@ rs_sql_state_for_reader(PG_FUNCTION_ARGS)
 	if (pg_class_aclcheck_ext(PG_GETARG_OID(0), GetUserId(), ACL_SELECT, &is_missing) !=
 		ACLCHECK_OK)
 		PG_RETURN_NULL();
-	answer = rs_call_as_extension("state_of_target", 1, fcinfo->args);
+	answer = rs_view_call_as_extension("state_of_target", 1, fcinfo->args);
 	fcinfo->isnull = answer.isnull;
 	return answer.value;
 }

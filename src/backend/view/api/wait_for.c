@@ -102,12 +102,12 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 
 	SPI_connect_ext(SPI_OPT_NONATOMIC);
 	restart_transaction();
-	awaited[0] = rs_call_own("awaited", 1, (NullableDatum[]){rs_resolve_name(subscription)});
+	awaited[0] = rs_view_call("awaited", 1, (NullableDatum[]){rs_resolve_name(subscription)});
 	MemoryContextSwitchTo(lasting);
 	awaited[0].value = datumCopy(awaited[0].value, false, -1);
 	links = DatumGetInt32(DirectFunctionCall1(array_cardinality, awaited[0].value)) - 1;
-	(void) rs_call_as_extension("check_awaited", 2,
-								(NullableDatum[]){awaited[0], {ObjectIdGetDatum(GetUserId())}});
+	(void) rs_view_call_as_extension(
+		"check_awaited", 2, (NullableDatum[]){awaited[0], {ObjectIdGetDatum(GetUserId())}});
 	/* Read the horizon after the check, which may have asked for a refresh. */
 	restart_transaction();
 	awaited[1].value = FullTransactionIdGetDatum(ReadNextFullTransactionId());
@@ -118,7 +118,7 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 
 		/* Prepare before looking, so that no commit in between is missed. */
 		rs_wait_for_settlement_begin();
-		name = rs_call_as_extension("first_awaited", 2, awaited);
+		name = rs_view_call_as_extension("first_awaited", 2, awaited);
 		if (name.isnull)
 		{
 			/* A run may have passed awaited work down a chain, under a newer origin_xid. */
@@ -134,8 +134,8 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 			refuse_without_workers(TextDatumGetCString(name.value));
 		if (is_late || rs_steady_now() >= explain_at)
 		{
-			(void) rs_call_own("explain_wait", 2,
-							   (NullableDatum[]){name, {IntervalPGetDatum(timeout), !is_late}});
+			(void) rs_view_call("explain_wait", 2,
+								(NullableDatum[]){name, {IntervalPGetDatum(timeout), !is_late}});
 			explain_at = rs_steady_now() + EXPLAIN_USEC;
 		}
 		await(&current, rs_subscription_id(TextDatumGetCString(name.value), true));

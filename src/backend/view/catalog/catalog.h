@@ -65,6 +65,11 @@ extern bool rs_hold_views(void);
 /* Raise 55000 unless this database has the extension, in the version of the library. */
 extern void rs_require_views(void);
 
+/* Like rs_call_own and rs_call_as_extension, for the functions of src/sql/view. */
+extern NullableDatum rs_view_call(const char *name, int count, const NullableDatum *arguments);
+extern NullableDatum rs_view_call_as_extension(const char *name, int count,
+											   const NullableDatum *arguments);
+
 /* ----------------------------------------------------------------- tables.c */
 
 /*

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * extension.c
- *	  Find out whether this database has the extension ruststream_derive.
+ *	  Find the extension ruststream_derive, and call its SQL functions.
  *
  * Nothing is cached, so each process notices its creation and its drop.
  *
@@ -10,23 +10,23 @@
 #include "postgres.h"
 
 #include "backend/view/catalog/catalog.h"
+#include "backend/view/catalog/entrance.h"
 
-#include "catalog/dependency.h"
-#include "catalog/pg_class.h"
+#include "catalog/namespace.h"
 #include "catalog/pg_extension.h"
 #include "commands/extension.h"
 #include "storage/lmgr.h"
 #include "utils/lsyscache.h"
 
-/* Return the extension that has the views' tables, or InvalidOid. */
+/* Return the extension, or InvalidOid.  It may lack its tables while it is created or dropped. */
 static Oid
 find_extension(void)
 {
-	const RsObjects *objects = rs_objects(true);
+	Oid schema = get_namespace_oid(RS_INTERNAL_SCHEMA, true);
 
-	if (objects == NULL)
+	if (!OidIsValid(get_relname_relid("derived", schema)))
 		return InvalidOid;
-	return getExtensionOfObject(RelationRelationId, get_relname_relid("derived", objects->schema));
+	return get_extension_oid(RS_VIEW_EXTENSION, true);
 }
 
 bool
@@ -47,15 +47,38 @@ rs_hold_views(void)
 	return find_extension() == extension;
 }
 
-void
-rs_require_views(void)
+static void
+require_any_version(void)
 {
-	const char *name = get_extension_name(find_extension());
-
-	if (name == NULL)
+	if (!rs_has_views())
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("extension \"%s\" is not installed in this database", RS_VIEW_EXTENSION),
 				errhint("Run CREATE EXTENSION %s.", RS_VIEW_EXTENSION));
-	if (!rs_has_library_version(name))
-		rs_refuse_other_version(name);
+}
+
+void
+rs_require_views(void)
+{
+	require_any_version();
+	if (!rs_has_library_version(RS_VIEW_EXTENSION))
+		rs_refuse_other_version(RS_VIEW_EXTENSION);
+}
+
+NullableDatum
+rs_view_call(const char *name, int count, const NullableDatum *arguments)
+{
+	require_any_version();
+	return rs_call_member(RS_VIEW_EXTENSION, name, count, arguments);
+}
+
+NullableDatum
+rs_view_call_as_extension(const char *name, int count, const NullableDatum *arguments)
+{
+	NullableDatum result;
+
+	require_any_version();
+	rs_begin_code(RS_CODE_OURS);
+	result = rs_call_member_as_owner(RS_VIEW_EXTENSION, name, count, arguments);
+	rs_end_code();
+	return result;
 }

@@ -98,5 +98,5 @@ rs_check_target_queue(const RsSubscription *subscription)
 
 	if ((rs_is_derived(subscription->queue.relid) || rs_is_derived(dead_letter_table)) &&
 		rs_hold_views())
-		(void) rs_call_as_extension("check_target_queue", lengthof(arguments), arguments);
+		(void) rs_view_call_as_extension("check_target_queue", lengthof(arguments), arguments);
 }

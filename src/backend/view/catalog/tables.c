@@ -20,66 +20,69 @@
 #include "utils/inval.h"
 #include "utils/lsyscache.h"
 
+/* Without the extension, a table of this name could be another role's, with any columns. */
+static List *
+find_rows(const char *table, AttrNumber column, RegProcedure equal, Datum key)
+{
+	if (!rs_has_views())
+		return NIL;
+	return rs_catalog_find_by_name(table, column, equal, key);
+}
+
 RsRow *
 rs_subscription_row_for_writer(const char *name)
 {
-	return rs_only_row(rs_catalog_find_by_name("subscription", RS_SUBSCRIPTION_NAME, F_TEXTEQ,
-											   CStringGetTextDatum(name)));
+	return rs_only_row(
+		find_rows("subscription", RS_SUBSCRIPTION_NAME, F_TEXTEQ, CStringGetTextDatum(name)));
 }
 
 RsRow *
 rs_subscription_row_for_writer_by_id(int32 id)
 {
-	return rs_only_row(
-		rs_catalog_find_by_name("subscription", RS_SUBSCRIPTION_ID, F_INT4EQ, Int32GetDatum(id)));
+	return rs_only_row(find_rows("subscription", RS_SUBSCRIPTION_ID, F_INT4EQ, Int32GetDatum(id)));
 }
 
 List *
 rs_source_rows(int32 subscription_id)
 {
-	return rs_catalog_find_by_name("source", RS_SOURCE_SUBSCRIPTION_ID, F_INT4EQ,
-								   Int32GetDatum(subscription_id));
+	return find_rows("source", RS_SOURCE_SUBSCRIPTION_ID, F_INT4EQ, Int32GetDatum(subscription_id));
 }
 
 List *
 rs_source_rows_of_table(Oid relid)
 {
-	return rs_catalog_find_by_name("source", RS_SOURCE_RELATION, F_OIDEQ, ObjectIdGetDatum(relid));
+	return find_rows("source", RS_SOURCE_RELATION, F_OIDEQ, ObjectIdGetDatum(relid));
 }
 
 List *
 rs_pending_rows_of_table(Oid relid)
 {
-	return rs_catalog_find_by_name("pending", RS_PENDING_RELATION, F_OIDEQ,
-								   ObjectIdGetDatum(relid));
+	return find_rows("pending", RS_PENDING_RELATION, F_OIDEQ, ObjectIdGetDatum(relid));
 }
 
 bool
 rs_has_pending_rows(void)
 {
-	return rs_catalog_find_by_name("pending", RS_PENDING_RELATION, F_OIDNE,
-								   ObjectIdGetDatum(InvalidOid)) != NIL;
+	return find_rows("pending", RS_PENDING_RELATION, F_OIDNE, ObjectIdGetDatum(InvalidOid)) != NIL;
 }
 
 bool
 rs_has_derived_rows(void)
 {
-	return rs_catalog_find_by_name("derived", RS_DERIVED_SUBSCRIPTION_ID, F_INT4NE,
-								   Int32GetDatum(0)) != NIL;
+	return find_rows("derived", RS_DERIVED_SUBSCRIPTION_ID, F_INT4NE, Int32GetDatum(0)) != NIL;
 }
 
 RsRow *
 rs_derived_row(int32 subscription_id)
 {
-	return rs_only_row(rs_catalog_find_by_name("derived", RS_DERIVED_SUBSCRIPTION_ID, F_INT4EQ,
-											   Int32GetDatum(subscription_id)));
+	return rs_only_row(
+		find_rows("derived", RS_DERIVED_SUBSCRIPTION_ID, F_INT4EQ, Int32GetDatum(subscription_id)));
 }
 
 RsRow *
 rs_derived_row_of_target(Oid relid)
 {
-	return rs_only_row(
-		rs_catalog_find_by_name("derived", RS_DERIVED_TARGET, F_OIDEQ, ObjectIdGetDatum(relid)));
+	return rs_only_row(find_rows("derived", RS_DERIVED_TARGET, F_OIDEQ, ObjectIdGetDatum(relid)));
 }
 
 /* Return true if a table, one of its partitions or one of its ancestors is a derived table. */
@@ -93,8 +96,7 @@ rs_is_derived(Oid relid)
 	if (!OidIsValid(relid))
 		return false;
 	tables = list_concat(find_all_inheritors(relid, NoLock, NULL), get_partition_ancestors(relid));
-	all_derived = rs_catalog_find_by_name("derived", RS_DERIVED_TARGET, F_OIDNE,
-										  ObjectIdGetDatum(InvalidOid));
+	all_derived = find_rows("derived", RS_DERIVED_TARGET, F_OIDNE, ObjectIdGetDatum(InvalidOid));
 	foreach (cell, all_derived)
 	{
 		if (list_member_oid(tables, DatumGetObjectId(rs_row_get(lfirst(cell), RS_DERIVED_TARGET))))

@@ -11,6 +11,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view/catalog/testing.h"
 #include "backend/view/change/run.h"
 
 #include "utils/timestamp.h"

@@ -17,6 +17,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view/catalog/testing.h"
 #include "backend/view/change/run.h"
 
 #include "catalog/pg_type_d.h"

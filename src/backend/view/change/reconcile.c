@@ -34,7 +34,7 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/entrance.h"
+#include "backend/view/catalog/entrance.h"
 #include "backend/view/change/change.h"
 #include "backend/shmem/shmem.h"
 #include "backend/utility.h"
@@ -91,7 +91,7 @@ end_transaction(XactEvent event, void *arg)
 	if (is_wanted && event == XACT_EVENT_PRE_COMMIT && !IsolationUsesXactSnapshot() &&
 		!XactReadOnly && rs_has_views())
 	{
-		(void) rs_call_as_extension("reconcile_free_tables", 1, &subscription);
+		(void) rs_view_call_as_extension("reconcile_free_tables", 1, &subscription);
 		/*
 		 * Creating a trigger has called the functions in its table's PARTITION BY clause.  The
 		 * server closed the cursors before that, so any new one would outlast its snapshot.
@@ -187,7 +187,8 @@ rs_reconcile_step(void)
 	next_access_hook = object_access_hook;
 	object_access_hook = refuse_slow_calls;
 	is_in_step = true;
-	result = rs_call_as_extension("reconcile_next", 1, &(NullableDatum){Int32GetDatum(previous)});
+	result =
+		rs_view_call_as_extension("reconcile_next", 1, &(NullableDatum){Int32GetDatum(previous)});
 	is_in_step = false;
 	object_access_hook = next_access_hook;
 	if (!result.isnull)
@@ -196,7 +197,7 @@ rs_reconcile_step(void)
 		return 0;
 	}
 	previous = 0;
-	result = rs_call_as_extension("reconcile_delay", 0, NULL);
+	result = rs_view_call_as_extension("reconcile_delay", 0, NULL);
 	return result.isnull ? -1 : DatumGetInt32(result.value);
 }
 
@@ -210,15 +211,15 @@ drops_extension(const Node *command)
 
 	return IsA(command, DropStmt) && drop->removeType == OBJECT_EXTENSION &&
 		   drop->behavior == DROP_RESTRICT &&
-		   list_member(drop->objects, makeString(pstrdup("ruststream"))) && !XactReadOnly &&
-		   rs_objects(true) != NULL && has_privs_of_role(GetUserId(), rs_objects(false)->owner);
+		   list_member(drop->objects, makeString(pstrdup(RS_VIEW_EXTENSION))) && !XactReadOnly &&
+		   rs_has_views() && has_privs_of_role(GetUserId(), rs_objects(false)->owner);
 }
 
 static void
 before_command(Node *command, ProcessUtilityContext context, RsUtilityCall *call)
 {
 	if (drops_extension(command) && rs_has_pending_rows())
-		(void) rs_call_as_extension("drop_pending_triggers", 0, NULL);
+		(void) rs_view_call_as_extension("drop_pending_triggers", 0, NULL);
 	rs_utility_continue(call);
 }
 

@@ -14,6 +14,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view/catalog/testing.h"
 #include "backend/view/change/run.h"
 
 #include "nodes/makefuncs.h"

@@ -157,12 +157,12 @@ is_being_dropped(Oid relid)
 static List *
 sources_above(Oid relid)
 {
-	const RsObjects *objects = rs_objects(true);
 	List *tables;
 	List *sources = NIL;
 	ListCell *cell;
 
-	if (objects == NULL || is_being_dropped(objects->subscription))
+	if (!rs_has_views() ||
+		is_being_dropped(get_relname_relid("derived", rs_objects(false)->schema)))
 		return NIL;
 	tables = rs_table_and_ancestors(relid);
 	foreach (cell, tables)

@@ -40,8 +40,9 @@
 #ifndef RUSTSTREAM_RUN_H
 #define RUSTSTREAM_RUN_H
 
+#include "backend/view/catalog/testing.h"
 #include "backend/view/catalog/catalog.h"
-#include "backend/catalog/entrance.h"
+#include "backend/view/catalog/entrance.h"
 #include "backend/view/change/log.h"
 #include "backend/text_form.h"
 #include "backend/view/query/query.h"

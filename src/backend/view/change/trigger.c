@@ -13,7 +13,7 @@
  */
 #include "postgres.h"
 
-#include "backend/catalog/entrance.h"
+#include "backend/view/catalog/entrance.h"
 #include "backend/view/change/change.h"
 
 #include "access/relation.h"

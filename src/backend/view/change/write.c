@@ -15,6 +15,7 @@
  */
 #include "postgres.h"
 
+#include "backend/view/catalog/testing.h"
 #include "backend/view/change/change.h"
 #include "backend/view/change/run.h"
 

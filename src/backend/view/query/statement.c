@@ -19,7 +19,7 @@
 #include "postgres.h"
 
 #include "backend/backend.h"
-#include "backend/catalog/entrance.h"
+#include "backend/view/catalog/entrance.h"
 #include "backend/compat.h"
 #include "backend/view/query/query.h"
 

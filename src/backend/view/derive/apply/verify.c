@@ -244,10 +244,11 @@ rs_verify(RsCompiled *compiled, bool repairs, ReturnSetInfo *result)
 	 * differs yet.  A refresh fills them again.
 	 */
 	if (repairs && compiled->has_partials)
-		(void) rs_call_as_extension("request_refresh", 3,
-									(NullableDatum[]){{Int32GetDatum(compiled->subscription->id)},
-													  {0, true},
-													  {CStringGetTextDatum("request")}});
+		(void) rs_view_call_as_extension(
+			"request_refresh", 3,
+			(NullableDatum[]){{Int32GetDatum(compiled->subscription->id)},
+							  {0, true},
+							  {CStringGetTextDatum("request")}});
 	else if (repairs)
 		rs_log_keys(compiled->subscription->id, verification.repairs);
 	rs_scope_end(scope);

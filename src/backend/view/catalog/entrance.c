@@ -10,7 +10,7 @@
 #include "postgres.h"
 
 #include "backend/catalog/catalog.h"
-#include "backend/catalog/entrance.h"
+#include "backend/view/catalog/entrance.h"
 
 #include "access/xact.h"
 #include "commands/trigger.h"

@@ -1,0 +1,60 @@
+/*-------------------------------------------------------------------------
+ *
+ * testing.c
+ *	  The settings for the tests of the views.  Releases do not contain them.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/view/catalog/testing.h"
+
+#include "access/parallel.h"
+#include "access/xact.h"
+#include "executor/executor.h"
+#include "utils/builtins.h"
+
+#ifdef RUSTSTREAM_FAILPOINTS
+
+static char *test_clock;
+static ExecutorStart_hook_type previous_hook;
+
+int rs_key_limit = INT_MAX;
+
+/* Let now() and its relatives return the time in ruststream.clock, unless that is empty. */
+void
+rs_set_test_clock(void)
+{
+	int worker_number = ParallelWorkerNumber;
+	TimestampTz now;
+
+	if (test_clock[0] == '\0')
+		return;
+	now = DatumGetTimestampTz(DirectFunctionCall3(timestamptz_in, CStringGetDatum(test_clock),
+												  ObjectIdGetDatum(InvalidOid), Int32GetDatum(-1)));
+	/* Only this function can set the time, and it asserts that a parallel worker calls it. */
+	ParallelWorkerNumber = 0;
+	SetParallelStartTimestamps(now, now);
+	ParallelWorkerNumber = worker_number;
+}
+
+static void
+start_executor(QueryDesc *query, int flags)
+{
+	rs_set_test_clock();
+	(previous_hook != NULL ? previous_hook : standard_ExecutorStart)(query, flags);
+}
+
+void
+rs_view_testing_init(void)
+{
+	previous_hook = ExecutorStart_hook;
+	ExecutorStart_hook = start_executor;
+	DefineCustomStringVariable("ruststream.clock", "Sets the time of now() (test builds only).",
+							   NULL, &test_clock, "", PGC_USERSET, 0, NULL, NULL, NULL);
+	DefineCustomIntVariable("ruststream.key_limit",
+							"Limits the keys that a run writes at once (test builds only).", NULL,
+							&rs_key_limit, INT_MAX, 1, INT_MAX, PGC_USERSET, 0, NULL, NULL, NULL);
+}
+
+#endif /* RUSTSTREAM_FAILPOINTS */

@@ -1,0 +1,27 @@
+/*-------------------------------------------------------------------------
+ *
+ * testing.h
+ *	  The settings for the tests of the views.
+ *
+ * RS_LIMITED lowers a number of keys to ruststream.key_limit, so that small tables take the paths
+ * of large ones.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_TESTING_H
+#define RUSTSTREAM_TESTING_H
+
+#include "backend/backend.h"
+
+#ifdef RUSTSTREAM_FAILPOINTS
+extern void rs_view_testing_init(void);
+extern void rs_set_test_clock(void);
+extern int rs_key_limit;
+#define RS_LIMITED(keys) Min(keys, rs_key_limit)
+#else
+#define rs_view_testing_init() ((void) 0)
+#define rs_set_test_clock() ((void) 0)
+#define RS_LIMITED(keys) (keys)
+#endif
+
+#endif /* RUSTSTREAM_TESTING_H */
