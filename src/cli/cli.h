@@ -128,6 +128,15 @@ extern void end_status(status_output *output);
 extern int run_on_postgres(const request *asked);
 #define NOT_INSTALLED "ruststream 0.3 or later is not installed in this database"
 #define NOT_INSTALLED_HINT "Run CREATE EXTENSION ruststream, or ruststream install."
+#define NO_VIEWS "the extension ruststream_derive is not installed in this database"
+#define NO_VIEWS_HINT "Run CREATE EXTENSION ruststream_derive CASCADE."
+
+/* SQL for the name under which our views list subscription $1.  A target has several spellings. */
+#define LISTED_NAME                                                                                \
+	"(SELECT v.name FROM ruststream_internal.visible_subscription AS v,"                           \
+	" pg_catalog.pg_identify_object('pg_catalog.pg_class'::pg_catalog.regclass, v.target, 0) AS o" \
+	" WHERE $1 OPERATOR(pg_catalog.=) ANY (ARRAY[v.name, v.address, o.identity])"                  \
+	" ORDER BY v.target NULLS FIRST LIMIT 1)"
 
 /* explain_postgres.c: print the result of explain_postgres.sql.  Return an exit code. */
 struct pg_result;

@@ -137,7 +137,8 @@ static const statement statements[] = {
 	 "SELECT *, capped::integer AS is_capped, " ISO_TIME("last_error_at") " AS failed_at, "
 	 ISO_TIME("(pg_catalog.now() OPERATOR(pg_catalog.-) oldest)") " AS due_since"
 	 " FROM ruststream_internal.full_status"
-	 " WHERE $1::pg_catalog.text IS NULL OR subscription OPERATOR(pg_catalog.=) $1"
+	 " WHERE $1::pg_catalog.text IS NULL"
+	 " OR subscription OPERATOR(pg_catalog.=) coalesce(" LISTED_NAME ", $1)"
 	 " ORDER BY subscription",
 	 NULL, show_subscriptions},
 };
@@ -344,6 +345,28 @@ execute(const request *asked, PGconn *connection, const call *me)
 	return code;
 }
 
+/* Name the extension that the command needs, if it is missing.  Return an exit code. */
+static int
+check_installed(const request *asked, const PGresult *versions)
+{
+	bool has_schema = text_at(versions, 0, "schema") != NULL;
+	bool is_plain = has_schema && text_at(versions, 0, "extension") == NULL;
+	bool needs_views = strcmp(asked->command->name, "explain") == 0;
+
+	/* The plain SQL edition gives its own error, because CREATE EXTENSION alone would fail. */
+	if (needs_views && !is_plain && text_at(versions, 0, "derive") == NULL)
+	{
+		print_error(asked, EXIT_NO_DATABASE, NO_VIEWS, NO_VIEWS_HINT, "");
+		return EXIT_NO_DATABASE;
+	}
+	if (!has_schema)
+	{
+		print_error(asked, EXIT_NO_DATABASE, NOT_INSTALLED, NOT_INSTALLED_HINT, "");
+		return EXIT_NO_DATABASE;
+	}
+	return EXIT_DONE;
+}
+
 int
 run_on_postgres(const request *asked)
 {
@@ -353,7 +376,8 @@ run_on_postgres(const request *asked)
 		" SELECT (SELECT split_part(p.prosrc, '''', 2) FROM pg_proc AS p"
 		"  JOIN pg_namespace AS n ON n.oid = p.pronamespace"
 		"  WHERE n.nspname = 'ruststream' AND p.proname = 'version' AND p.pronargs = 0) AS schema,"
-		" (SELECT extversion FROM pg_extension WHERE extname = 'ruststream') AS extension";
+		" (SELECT extversion FROM pg_extension WHERE extname = 'ruststream') AS extension,"
+		" (SELECT extversion FROM pg_extension WHERE extname = 'ruststream_derive') AS derive";
 	bool installs = strcmp(asked->command->name, "install") == 0;
 	call me = {0};
 	PGconn *connection;
@@ -369,16 +393,13 @@ run_on_postgres(const request *asked)
 	if (PQstatus(connection) == CONNECTION_OK)
 		versions = PQexec(connection, versions_sql);
 	code = check(asked, connection, versions);
+	if (code == EXIT_DONE && !installs)
+		code = check_installed(asked, versions);
 	if (code == EXIT_DONE && installs)
 		code = install(asked, connection, text_at(versions, 0, "schema"),
 					   text_at(versions, 0, "extension"));
-	else if (code == EXIT_DONE && text_at(versions, 0, "schema") != NULL)
-		code = execute(asked, connection, &me);
 	else if (code == EXIT_DONE)
-	{
-		code = EXIT_NO_DATABASE;
-		print_error(asked, code, NOT_INSTALLED, NOT_INSTALLED_HINT, "");
-	}
+		code = execute(asked, connection, &me);
 	PQclear(versions);
 	PQfinish(connection);
 	return code;

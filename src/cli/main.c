@@ -217,7 +217,8 @@ static int
 refuse_explain(const request *asked, ruststream *db)
 {
 	(void) db;
-	return fail_with(asked, EXIT_REFUSED, "explain needs PostgreSQL with the extension");
+	return fail_with(asked, EXIT_REFUSED,
+					 "explain needs PostgreSQL with the extension ruststream_derive");
 }
 
 #ifndef RS_WITH_HTTP

@@ -25,18 +25,6 @@
 /* The most tries to settle a task, a second apart.  If all fail, the task is delivered again. */
 #define SETTLE_TRIES 30
 
-/* The qualified name of the target in row "o" of ruststream.sources. */
-#define TARGET_NAME                                                                                \
-	"(pg_catalog.pg_identify_object('pg_catalog.pg_class'::pg_catalog.regclass,"                   \
-	" o.target, 0)).identity"
-
-/* The own name of subscription $1, which may also be the name of a target. */
-#define OWN_NAME                                                                                   \
-	"coalesce((SELECT n.name FROM ruststream.subscriptions AS n"                                   \
-	" WHERE n.name OPERATOR(pg_catalog.=) $1),"                                                    \
-	" (SELECT o.subscription FROM ruststream.sources AS o WHERE $1 OPERATOR(pg_catalog.=)"         \
-	" ANY (ARRAY[o.target::pg_catalog.text, " TARGET_NAME "]) LIMIT 1))"
-
 /* SQLSTATEs. */
 #define READ_ONLY "25006"
 #define UNTRANSLATABLE "22P05"
@@ -264,7 +252,7 @@ load(worker *me, const char *name)
 			 " CASE WHEN dead_letter IS NULL THEN 'retry_after' ELSE 'dead_letter' END),"
 			 " extract(epoch FROM lease), retry_after_column,"
 			 " extract(epoch FROM max_retry_delay)"
-			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) " OWN_NAME,
+			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) " LISTED_NAME,
 			 PARAMETERS(name)))
 		return false;
 	if (PQntuples(me->result) == 0)
@@ -313,7 +301,7 @@ drain(worker *me, const char *name)
 				 "SELECT pg_catalog.sum(deliveries OPERATOR(pg_catalog.-) retried"
 				 " OPERATOR(pg_catalog.-) delayed)"
 				 " FROM ruststream.stat_subscription"
-				 " WHERE subscription OPERATOR(pg_catalog.=) " OWN_NAME,
+				 " WHERE subscription OPERATOR(pg_catalog.=) " LISTED_NAME,
 				 PARAMETERS(name)))
 			return false;
 		/*
@@ -371,9 +359,7 @@ drain_all(worker *me)
 	/* In the plain SQL edition, the owner's members deliver too, and drain refuses other roles. */
 	if (!run(me,
 			 "SET LOCAL jit = off;" /* compiling these views can take seconds */
-			 " SELECT coalesce(" TARGET_NAME ", s.name) FROM ruststream.subscriptions AS s"
-			 " LEFT JOIN (SELECT DISTINCT subscription, target FROM ruststream.sources) AS o"
-			 " ON o.subscription OPERATOR(pg_catalog.=) s.name"
+			 " SELECT s.name FROM ruststream.subscriptions AS s"
 			 " JOIN ruststream.status AS t ON t.subscription OPERATOR(pg_catalog.=) s.name"
 			 " WHERE (s.handler IS NOT NULL OR s.queue IS NULL)"
 			 " AND (s.owner OPERATOR(pg_catalog.=) CURRENT_USER"

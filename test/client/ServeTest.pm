@@ -10,7 +10,7 @@ use PostgresServer;
 use Test::More;
 use Time::HiRes qw(sleep time);
 
-our @EXPORT = qw(has_extension server app serve stop becomes);
+our @EXPORT = qw(has_extension add_views server app serve stop becomes);
 
 my $server = PostgresServer->new(preload => has_extension()) or plan skip_all => 'there is no PostgreSQL server';
 my %running; # the pids of running programs
@@ -25,7 +25,7 @@ $server->sql('postgres', 'CREATE ROLE app LOGIN', 'CREATE SCHEMA app AUTHORIZATI
 	'ALTER ROLE app SET client_min_messages = warning');
 if (has_extension())
 {
-	$server->sql('postgres', 'CREATE EXTENSION ruststream_derive CASCADE');
+	$server->sql('postgres', 'CREATE EXTENSION ruststream');
 }
 else
 {
@@ -35,6 +35,9 @@ else
 
 sub has_extension { return defined $ENV{TEMP_CONFIG}; }
 sub server { return $server; }
+
+# Tests begin without this extension, to show that queues do not need it.
+sub add_views { return $server->sql('postgres', 'CREATE EXTENSION ruststream_derive'); }
 
 # Execute statements as the role app, which owns its schema, and return their output.
 sub app { return join "\n", $server->sql('dbname=postgres user=app', @_); }

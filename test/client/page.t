@@ -185,6 +185,7 @@ app('DROP TABLE ruststream_tasks.task');
 
 if (has_extension())
 {
+	add_views();
 	app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
 		q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
 		q{CALL ruststream.drain('items', 1)});
@@ -280,9 +281,21 @@ if (has_extension())
 
 	server->sql('postgres', 'CREATE ROLE watcher LOGIN IN ROLE pg_monitor');
 	my ($watcher, $watched) = serve({}, 'watcher');
-	$browser->go("$watched#sites");
+	$browser->go("$watched#app.sites");
 	shows('main', qr/runs\s+[1-9].*app.visit.*owner.*GROUP BY.*key\s+site\b/s, 'a monitoring role sees a view, even without access to its schema');
 	stop($watcher);
+
+	$browser->go("$place#app.sites");
+	shows('[data-key=Query]', qr/GROUP BY/, 'the owner returns to the view');
+	$browser->click(button('pause'));
+	shows('header .state', qr/paused/, '.. pauses it');
+	$browser->click(button('resume'));
+	shows('header .state', qr/no.workers/, '.. and resumes it');
+	server->sql('postgres', 'SET client_min_messages = error', 'DROP EXTENSION ruststream_derive CASCADE');
+	shows('main', qr/There is no subscription "app.sites"/, 'its page notices that ruststream_derive was dropped');
+	$browser->go("$place#");
+	shows('.row[href="#outside"]', qr/outside/, '.. and the overview still has the queues');
+	ok(!$browser->value(q{document.querySelector('[data-key=views], .graph, .live.off')}), '.. without views or errors');
 }
 else
 {

@@ -11,6 +11,7 @@ use Test::More;
 
 my ($version) = must('--version') =~ /^ruststream (\S+)/;
 my $TIME = qr/\A\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z\z/;
+my $NO_VIEWS = qr/ruststream_derive is not installed.*\nhint: Run CREATE EXTENSION ruststream_derive CASCADE/;
 my ($database, $url);
 
 sub use_database { ($database) = @_; $url = server()->url($database) =~ s/postgres@/app@/r; return; }
@@ -33,6 +34,8 @@ server()->sql('postgres', 'CREATE DATABASE fresh OWNER app', 'CREATE ROLE strang
 use_database('fresh');
 sql('CREATE SCHEMA app');
 gives(5, qr/not installed.*\nhint: .*ruststream install/, 'status');
+gives(5, qr/not installed.*CREATE EXTENSION ruststream,/, qw(why jobs 1));
+gives(5, $NO_VIEWS, 'explain');
 gives(2, qr/does not take --wal/, 'install', '--wal');
 like((run('install', $url =~ s/app@/stranger@/r))[2], qr/permission denied/, 'install needs the privilege to create a schema');
 is((run('status', server()->url('none')))[0], 5, 'a failed connection has its exit code');
@@ -104,6 +107,8 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 if (has_extension())
 {
 	use_database('postgres');
+	gives(5, $NO_VIEWS, 'explain');
+	add_views();
 	gives(0, qr/\Ano materialized views\n\z/, 'explain');
 	gives(0, qr/\A\[\]\n\z/, 'explain', '--json');
 	sql('CREATE TABLE sale (id int PRIMARY KEY, shop int NOT NULL)', 'INSERT INTO sale SELECT n, n % 500 FROM generate_series(1, 5000) AS n', 'ANALYZE sale',
@@ -124,10 +129,20 @@ if (has_extension())
 	gives(0, qr/\Aview .*\nsales +id +sale +keys +\S+\n\z/, qw(explain sales));
 	is_deeply([ @{ decode_json(must('explain', $url, 'sales', '--json'))->[0] }{qw(view key_columns method)} ], [ 'sales', ['id'], 'keys' ], '.. or prints JSON');
 	gives(3, qr/"none" does not exist/, qw(explain none));
+
+	sql(q{SELECT ruststream.derive('copy', 'sales', '{id}', workers => 0)});
+	for my $name (qw(copy app.copy))
+	{
+		gives(0, qr/\A\z/, 'pause', $name);
+		gives(0, qr/^copy +paused/m, 'status', $name);
+		gives(0, qr/\A\z/, 'resume', $name);
+		gives(0, qr/\A\z/, 'work', $name, '--drain');
+	}
+	is(sql('SELECT count(*) FROM copy'), 5000, 'commands take a target with or without its schema');
 }
 use_database('fresh');
 sql('CREATE MATERIALIZED VIEW one AS SELECT 1');
-gives(4, qr/extension/, 'explain');
+gives(4, qr/plain SQL edition.*ruststream_derive/s, 'explain');
 like((run('explain', ClientTest::url() . '?mode=rwc'))[2], qr/needs PostgreSQL/, 'SQLite has no explain');
 
 # -------------------------------------------------------------------- upgrade

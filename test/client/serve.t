@@ -96,9 +96,10 @@ app(q{SELECT ruststream.subscribe(E'two\nlines', ruststream.create_queue('lines'
 like((run('why', server->url =~ s/postgres\@/app\@/r, 'lines', 1))[1], qr/^remedy: SELECT ruststream\.resume\('two\nlines'\)$/m, '.. and keeps the line breaks of a remedy');
 app(q{SELECT ruststream.unsubscribe(E'two\nlines')});
 is((run('why', server->url, 'none', 9))[0], 3, '.. and ends with status 3 if there is no such queue');
-unlike((run('why', server->url, 'ruststream_none', 9))[2], qr/Install/, '.. and does not take that queue for an object of ours');
+unlike((run('why', server->url, 'ruststream_none', 9))[2], qr/install/i, '.. and does not take that queue for an object of ours');
 if (has_extension())
 {
+	add_views();
 	app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
 		q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
 		q{CALL ruststream.drain('items', 1)});
@@ -293,6 +294,27 @@ if (has_extension())
 	$define->('');
 	is_deeply([ $periodic_refresh->() ], [], '.. and none after the view has given up the clock');
 	stop($child);
+
+	# The target's name now belongs to another subscription.
+	($child, $place) = serve({}, 'app', '--allow-actions');
+	app(q{SELECT ruststream.subscribe('app.copy', 'jobs', 'handle', workers => 0)});
+	my $name = (ask('GET', "${place}api/overview"))[1]{views}[0]{subscription} =~ s/#/%23/r;
+	is(status('POST', "${place}api/pause?name=$name", %page), 200, 'a view can be paused by the name in the overview');
+	is(app(q{SELECT subscription FROM ruststream.status WHERE state = 'paused' AND subscription ~ 'copy'}), 'copy', '.. and its namesake is not');
+	is(status('POST', "${place}api/$_?name=$name", %page), 200, ".. and $_ takes that name too") for qw(resume verify refresh);
+
+	my $dropper = server->session('postgres');
+	my $scraper = IO::Socket::INET->new(PeerAddr => $place =~ m{//([^/]+)}, Timeout => 30);
+	$dropper->do('BEGIN; SET client_min_messages = error; DROP EXTENSION ruststream_derive CASCADE');
+	print $scraper "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
+	eventually { $waiting->() };
+	$dropper->do('COMMIT');
+	$dropper->close;
+	like(scalar readline($scraper), qr{^HTTP/1.1 200}, 'the metrics are served while ruststream_derive is dropped');
+	unlike((ask('GET', "${place}metrics"))[1], qr/^ruststream_view_/m, '.. and then have no views');
+	like((ask($_->[0], "${place}api/$_->[1]?name=app.copy", %page))[1]{hint}, qr/CREATE EXTENSION ruststream_derive/, ".. and $_->[1] names that extension")
+	  for [ GET => 'view' ], [ POST => 'verify' ], [ POST => 'refresh' ];
+	stop($child);
 	app('DROP TABLE copy', 'DROP TABLE part CASCADE');
 }
 
@@ -354,6 +376,6 @@ is(stop($child), 0, '.. and SIGTERM ends the program');
 kill 'CONT', splice @silent;
 
 ($result, undef, $error) = run('serve', server->url('template1'), '--port', '0');
-ok($result == 5 && $error =~ /Install ruststream/, 'a database without ruststream is reported at startup');
+ok($result == 5 && $error =~ /CREATE EXTENSION ruststream,/, 'a database without ruststream is reported at startup');
 
 done_testing();

@@ -21,6 +21,7 @@
 #include "cli/serve/postgres_tasks.sql.h"
 #include "cli/serve/postgres_verify.sql.h"
 #include "cli/serve/postgres_view.sql.h"
+#include "cli/serve/postgres_views.sql.h"
 #include "cli/serve/postgres_why.sql.h"
 
 #include <libpq-fe.h>
@@ -148,10 +149,6 @@ error_of(const postgres *me, const PGresult *result)
 
 	if (me->is_silent)
 		return source_error("the database does not answer", NULL);
-	/* If the error points into our statement, the missing object is one of ours. */
-	if (state != NULL && PQresultErrorField(result, PG_DIAG_STATEMENT_POSITION) != NULL &&
-		(strcmp(state, "3F000") == 0 || strcmp(state, "42P01") == 0 || strcmp(state, "42883") == 0))
-		hint = "Install ruststream 0.3 or later in this database.";
 	if (message == NULL)
 		message = PQerrorMessage(me->connection);
 	error = source_error(message, hint);
@@ -261,21 +258,71 @@ verify(postgres *me, const char *const values[])
 	return answer;
 }
 
+/* Return the overview of a database that has views. */
 static json_t *
-ask(source *base, question asked, const char *name, const char *id)
+overview_with_views(postgres *me, const char *const values[])
 {
-	postgres *me = (postgres *) base;
-	const char *const values[] = {name, id, purposes[asked]};
+	json_t *views = query(me, rs_postgres_views_sql, values);
+	json_t *overview;
+
+	if (text_of(views, "error") != NULL)
+		return views;
+	overview = query(me, statements[ASK_OVERVIEW], values);
+	if (text_of(overview, "error") == NULL)
+		json_object_update(overview, views);
+	json_decref(views);
+	return overview;
+}
+
+static json_t *
+not_installed(const char *message, const char *hint)
+{
+	json_t *error = source_error(message, hint);
+
+	json_object_set_new(error, "not_installed", json_true());
+	return error;
+}
+
+/*
+ * Run the statement of a question, or name the extension that it lacks.  Check that each time,
+ * because extensions can be created and dropped while this program runs.
+ */
+static json_t *
+query_if_installed(postgres *me, question asked, const char *const values[])
+{
+	static const char sql[] =
+		"SELECT pg_catalog.jsonb_build_object("
+		"'queues', pg_catalog.to_regclass('ruststream.subscriptions') IS NOT NULL,"
+		" 'views', pg_catalog.to_regclass('ruststream.sources') IS NOT NULL)";
+	json_t *installed = query(me, sql, values);
+	bool has_queues = json_is_true(json_object_get(installed, "queues"));
+	bool has_views = json_is_true(json_object_get(installed, "views"));
+
+	if (text_of(installed, "error") != NULL)
+		return installed;
+	json_decref(installed);
+	if (!has_views && (asked == ASK_VIEW || asked == DO_REFRESH || asked == DO_VERIFY))
+		return not_installed(NO_VIEWS, NO_VIEWS_HINT);
+	if (!has_queues)
+		return not_installed(NOT_INSTALLED, NOT_INSTALLED_HINT);
+
+	if (asked == ASK_OVERVIEW && has_views)
+		return overview_with_views(me, values);
+	if (asked == DO_VERIFY)
+		return verify(me, values);
+	assert(statements[asked] != NULL);
+	return query(me, statements[asked], values);
+}
+
+static json_t *
+ask_in_transaction(postgres *me, question asked, const char *const values[])
+{
 	json_t *answer;
 
 	me->seconds = asked == DO_VERIFY ? VERIFY_SECONDS : STATEMENT_SECONDS;
 	if (!begin(me, asked))
 		return error_of(me, NULL);
-	assert(statements[asked] != NULL);
-	if (asked == DO_VERIFY)
-		answer = verify(me, values);
-	else
-		answer = query(me, statements[asked], values);
+	answer = query_if_installed(me, asked, values);
 	if (text_of(answer, "query") != NULL)
 	{
 		json_t *first = answer;
@@ -294,6 +341,22 @@ ask(source *base, question asked, const char *name, const char *id)
 	{
 		json_decref(answer);
 		answer = error_of(me, NULL);
+	}
+	return answer;
+}
+
+static json_t *
+ask(source *base, question asked, const char *name, const char *id)
+{
+	postgres *me = (postgres *) base;
+	const char *const values[] = {name, id, purposes[asked]};
+	json_t *answer = ask_in_transaction(me, asked, values);
+
+	/* The overview may have waited for the locks of DROP EXTENSION, and then missed its views. */
+	if (asked == ASK_OVERVIEW && json_is_true(json_object_get(answer, "not_found")))
+	{
+		json_decref(answer);
+		answer = ask_in_transaction(me, asked, values);
 	}
 	return answer;
 }

@@ -48,7 +48,8 @@ typedef enum question
 
 /*
  * A connection to a database of any engine.  ask returns a new reference to a JSON object.  After
- * a failure, that object has the members "error" (a string) and "hint" (a string or null).
+ * a failure, that object has the members "error" (a string) and "hint" (a string or null).  If
+ * its member "not_found" or "not_installed" is true, that selects the exit code of why.
  */
 typedef struct source
 {

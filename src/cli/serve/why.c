@@ -52,6 +52,8 @@ run_why(const request *asked, ruststream *db)
 	answer = from->ask(from, ASK_WHY, asked->words[0], asked->words[1]);
 	if (json_is_true(json_object_get(answer, "not_found")))
 		failure = EXIT_NOT_FOUND;
+	else if (json_is_true(json_object_get(answer, "not_installed")))
+		failure = EXIT_NO_DATABASE;
 	if (source_report(asked, answer, failure))
 		result = failure;
 	else if (asked->json)

@@ -36,7 +36,8 @@ RETURNS void
 LANGUAGE sql
 AS $$
 SELECT ruststream_internal.need_extension(function, 'Write a trigger that publishes to a coalescing queue '
-	'(see "Following tables" in docs/editions/plain-sql.md), or install the extension on a server that can load it.');
+	'(see "Following tables" in docs/editions/plain-sql.md), or install ruststream_derive '
+	'on a server that can load it.');
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.on_change(
@@ -111,7 +112,7 @@ RETURNS TABLE (source regclass, key_columns name[], method text, relative_cost r
 LANGUAGE plpgsql ROWS 3
 AS $$
 BEGIN
-	PERFORM ruststream_internal.need_extension('explain', 'Install the extension on a server that can load it.');
+	PERFORM ruststream_internal.need_extension('explain', 'Install ruststream_derive on a server that can load it.');
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.verify(target regclass, repair boolean DEFAULT false)
@@ -120,7 +121,7 @@ LANGUAGE plpgsql
 AS $$
 BEGIN
 	PERFORM ruststream_internal.need_extension('verify',
-		'Compare the tables with a query, or install the extension on a server that can load it.');
+		'Compare the tables with a query, or install ruststream_derive on a server that can load it.');
 END $$;
 
 CREATE OR REPLACE VIEW ruststream.sources WITH (security_barrier) AS
