@@ -170,7 +170,7 @@ SET enable_sort = off
 AS $$
 DECLARE
 	newest_rows CONSTANT integer := 20;
-	-- All memos share one sequence.  With a prime, memos that take turns still meet its multiples.
+	-- All memos share one sequence.  With a prime, memos that alternate still meet its multiples.
 	calls_per_sweep CONSTANT integer := 101;
 	newest bigint := (SELECT m.number FROM ruststream_internal.memo AS m
 		WHERE m.subscription_id = $1 AND m.kind = $2 ORDER BY m.number DESC LIMIT 1);

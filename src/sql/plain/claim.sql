@@ -157,11 +157,11 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF (state.cursor).has_news THEN
+	IF (state.cursor).has_changed THEN
 		PERFORM set_config('ruststream_session.returns_' || s.id, coalesce((state.cursor).returns, '{}')::text, false);
 	END IF;
 	state.cursor.returns := NULL;
-	state.cursor.has_news := NULL;
+	state.cursor.has_changed := NULL;
 	PERFORM set_config('ruststream_session.cursor_' || s.id,
 			jsonb_strip_nulls(ruststream_internal.utc_json(state.cursor))::text, false),
 		set_config('ruststream_session.claimed_' || s.id, claimed::text, true);
@@ -201,7 +201,7 @@ BEGIN
 					THEN c.value -> 'ordering_group' END))
 		FROM jsonb_each(claimed) AS c WHERE c.value <> 'null'));
 	IF state.deliveries IS NULL THEN
-		IF (state.cursor).has_news THEN
+		IF (state.cursor).has_changed THEN
 			PERFORM ruststream_internal.store_session(s, state, claimed);
 		END IF;
 		RETURN;
@@ -217,7 +217,7 @@ BEGIN
 		IF s.rate_limit IS NOT NULL THEN
 			PERFORM ruststream_internal.use_slots(s, cardinality(state.deliveries));
 		END IF;
-		-- Another session may settle these rows, so the next claim gives the next ordering group its turn in any case.
+		-- Another session may settle these rows, so the next claim begins with the next ordering group in any case.
 		state.cursor := jsonb_populate_record(state.cursor,
 			jsonb_build_object('ordering_group', (state.deliveries[cardinality(state.deliveries)]).ordering_group,
 				'cutoffs', (state.deliveries[cardinality(state.deliveries)]).cutoffs));
@@ -246,7 +246,7 @@ BEGIN
 	d.id := id;
 	d.attempt := greatest(d.attempt - 1, 1);
 	d.lease := ruststream_internal.lease_of(lease);
-	-- Its claim has passed the turn already.  Doing so again would set the pass back, and lose its cutoffs.
+	-- Its claim has advanced the round already.  Doing so again would set the round back, and lose its cutoffs.
 	d.is_out_of_order := true;
 	RETURN d;
 END $$;
@@ -297,8 +297,11 @@ BEGIN
 
 	-- If an ack cannot be written, raise the error.  For other outcomes, catch it and retry the row later,
 	-- because after an error the worker would only claim the same row again.
-	d := CASE WHEN outcome.action = 'ack' THEN ruststream_internal.settle(state, s, queue, d)
-		ELSE ruststream_internal.settle_apart(state, s, queue, d, may_quarantine => false) END;
+	IF outcome.action = 'ack' THEN
+		d := ruststream_internal.settle(state, s, queue, d);
+	ELSE
+		d := ruststream_internal.settle_apart(state, s, queue, d, may_quarantine => false);
+	END IF;
 	IF d.outcome = 'lost' THEN
 		RAISE SQLSTATE '55R01' USING
 			MESSAGE = format('the lease of row %s is lost', id),
@@ -359,7 +362,7 @@ BEGIN
 	PERFORM ruststream_internal.refuse_read_only('claim');
 	RETURN QUERY SELECT *
 		FROM ruststream_internal.claim_for_caller(
-			pg_catalog.current_setting('search_path'), subscription, max_rows, false);
+			pg_catalog.current_setting('search_path'), subscription, max_rows, only_peeks => false);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.settle(
@@ -393,10 +396,10 @@ BEGIN
 	CALL ruststream_internal.refuse_block('wait');
 	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
 	LOOP
-		CALL ruststream_internal.end_transaction(false, 'read committed');
+		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
 		began := pg_catalog.clock_timestamp();
 		is_due := EXISTS (SELECT FROM ruststream_internal.claim_for_caller(
-			pg_catalog.current_setting('search_path'), subscription, 1, true));
+			pg_catalog.current_setting('search_path'), subscription, 1, only_peeks => true));
 		COMMIT;
 		EXIT WHEN is_due OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
 		PERFORM pg_catalog.pg_sleep_until(ruststream_internal.poll_within_limit(

@@ -14,7 +14,7 @@
  * Retries with a delay can starve only less urgent rows.  If they keep failing, each failure yields one claim.
  *
  * FIFO groups and partition keys are served in round robin.  A million may wait, and a few be due.  So a claim
- * that has visited many in vain tries the recent ones, and leaves the remaining visits to the next claims.
+ * that has visited many idle ones tries the recent ones, and leaves the remaining visits to the next claims.
  *
  * Finished rows stay in the index until the next VACUUM, in front of all others.  So after a long streak of acks or
  * returns, nine of ten claims begin after last_row, which is the last of these rows.
@@ -78,12 +78,15 @@ DECLARE
 BEGIN
 	IF is_full AND (cursor.lower_bound).id IS NULL THEN
 		cursor.lower_bound_returns := coalesce(cursor.lower_bound_returns, 0) + 1;
-		-- Partition keys may have run out of turn so far.  Begin at the first, so that each of them gets its turn.
-		cursor.ordering_group := CASE WHEN (ruststream_internal.queue_of(s.queue)).fifo THEN cursor.ordering_group END;
+		-- Partition keys may have run out of order so far.  Begin at the first, so that each of them is served.
+		IF (ruststream_internal.queue_of(s.queue)).fifo IS NOT TRUE THEN
+			cursor.ordering_group := NULL;
+		END IF;
 	END IF;
 	IF is_full OR (cursor.lower_bound).id IS NOT NULL THEN
 		count := greatest(count, cursor.lower_bound_returns);
 	END IF;
+	-- Without an error, the outcome was retry, whose first return has no backoff.
 	steps := count - ((d.error).code IS NULL)::integer;
 	IF is_drain AND count >= 5 THEN
 		until := 'infinity';
@@ -113,7 +116,7 @@ BEGIN
 	cursor.returns := coalesce(cursor.returns, '{}') || jsonb_build_object(id, entry);
 	cursor.until := least(cursor.until, (entry ->> -1)::timestamptz);
 	cursor.version := coalesce(cursor.version, ruststream_internal.row_version(s));
-	cursor.has_news := true;
+	cursor.has_changed := true;
 	RETURN cursor;
 END $$;
 
@@ -136,11 +139,14 @@ BEGIN
 			cursor.ordering_group := d.ordering_group;
 			cursor.cutoffs := d.cutoffs;
 		END IF;
+		-- Move the ordering group to the end of the recent ones, and keep at most 20.
 		cursor.recent := (array_remove(cursor.recent, d.ordering_group) || d.ordering_group)
 			[CASE WHEN cardinality(cursor.recent) >= 20 THEN 2 ELSE 1 END:];
 		-- A lower bound leaves each ordering group one turn per round, so rounds must not slow down while an ordering
 		-- group succeeds.
-		cursor.lower_bound_returns := CASE WHEN d.outcome <> 'ack' THEN cursor.lower_bound_returns END;
+		IF (d.outcome <> 'ack') IS NOT TRUE THEN
+			cursor.lower_bound_returns := NULL;
+		END IF;
 	END IF;
 	cursor.streak := CASE WHEN d.outcome IN ('ack', 'retry') AND d.ordering_group IS NULL
 		THEN coalesce(cursor.streak, 0) + 1 END;
@@ -151,6 +157,7 @@ BEGIN
 		AND (d.attempt > 1 OR (ruststream_internal.queue_of(s.queue)).attempt_column IS NULL)
 	THEN
 		cursor.failed_retries := coalesce(cursor.failed_retries, 0) + 1;
+		-- After ten such retries, the next claim begins behind all rows of this priority.
 		place.due := 'infinity';
 		cursor.last_row := CASE WHEN cursor.failed_retries >= 10 THEN place END;
 	END IF;
@@ -167,7 +174,7 @@ BEGIN
 	END IF;
 	IF cursor.returns ? d.id THEN
 		cursor.returns := nullif(cursor.returns - d.id, '{}');
-		cursor.has_news := true;
+		cursor.has_changed := true;
 	END IF;
 	RETURN cursor;
 END $$;
@@ -191,13 +198,15 @@ BEGIN
 	IF cardinality(missed) > 100 THEN
 		cursor.returns := cursor.returns - missed[101:];
 	END IF;
-	cursor.lower_bound := CASE WHEN (cursor.lower_bound).until > at THEN cursor.lower_bound END;
+	IF ((cursor.lower_bound).until > at) IS NOT TRUE THEN
+		cursor.lower_bound := NULL;
+	END IF;
 	cursor.until := least(cursor.until, (cursor.lower_bound).until);
 	cursor.horizon := at;
 	cursor.round := NULL;
 	cursor.last_row := NULL;
 	cursor.bypass := NULL;
-	cursor.has_news := true;
+	cursor.has_changed := true;
 	RETURN cursor;
 END $$;
 
@@ -280,10 +289,11 @@ BEGIN
 	IF queue.fifo OR queue.partition_key_column IS NOT NULL OR queue.lock_key IS NOT NULL THEN
 		max_rows := least(max_rows, 100);
 	END IF;
+	-- A change of the subscription ends all waits.  Keep only the position in the round robin.
 	IF cursor.version IS NOT NULL THEN
 		IF cursor.version <> ruststream_internal.row_version(s) THEN
 			cursor := jsonb_populate_record(NULL::ruststream_internal.cursor,
-				jsonb_build_object('ordering_group', cursor.ordering_group, 'has_news', true));
+				jsonb_build_object('ordering_group', cursor.ordering_group, 'has_changed', true));
 		END IF;
 	END IF;
 	cursor.claims := coalesce(cursor.claims, 0) + 1;
@@ -306,7 +316,8 @@ BEGIN
 		began := clock_timestamp();
 		avoided := busy || CASE WHEN (cursor.bypass).id IS NOT NULL THEN cursor.bypassed_keys END;
 		horizon := CASE WHEN queue.fifo THEN now ELSE coalesce(cursor.horizon, '-infinity') END;
-		-- Visiting all ordering groups again would reach the rows that the lower bound hides.
+		-- The arguments are those of "claiming" in templates.sql.  With a lower bound, may_wrap is false, because a
+		-- second visit of the ordering groups would reach the rows that the bound hides.
 		EXECUTE format('SELECT array_agg(d)
 				FROM ruststream_internal.claim_%s($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13) AS d', s.id)
 			INTO state.deliveries
@@ -314,6 +325,7 @@ BEGIN
 				coalesce(cursor.last_row, cursor.bypass, cursor.lower_bound), cursor.ordering_group, running,
 				(cursor.lower_bound).id IS NULL,
 				cursor.recent IS NOT NULL, avoided, state.path, cursor.cutoffs;
+		-- A row without an id says where the claim has paused its visits.  Try the recent ordering groups meanwhile.
 		IF state.deliveries IS NOT NULL AND (state.deliveries[1]).id IS NULL THEN
 			cursor.ordering_group := (state.deliveries[1]).ordering_group;
 			cursor.cutoffs := (state.deliveries[1]).cutoffs;
@@ -326,10 +338,13 @@ BEGIN
 			FOR i IN 1 .. coalesce(cardinality(state.deliveries), 0) LOOP
 				state.deliveries[i].is_out_of_order := true;
 			END LOOP;
-			cursor.recent := CASE WHEN state.deliveries IS NOT NULL THEN cursor.recent END;
-			CONTINUE WHEN state.deliveries IS NULL;
+			IF state.deliveries IS NULL THEN
+				cursor.recent := NULL;
+				CONTINUE;
+			END IF;
 		END IF;
 		EXIT WHEN state.deliveries IS NOT NULL;
+		-- No row was found.  Remove one restriction that may have hidden rows, and search again.
 		IF (cursor.last_row).id IS NOT NULL THEN
 			cursor.last_row := NULL;
 		ELSIF cursor.until <= now THEN
@@ -342,8 +357,9 @@ BEGIN
 		ELSE
 			cursor.failed_retries := NULL;
 			cursor.streak := NULL;
-			cursor.lower_bound_returns :=
-				CASE WHEN (cursor.lower_bound).id IS NOT NULL THEN cursor.lower_bound_returns END;
+			IF (cursor.lower_bound).id IS NULL THEN
+				cursor.lower_bound_returns := NULL;
+			END IF;
 			IF cursor.until IS NOT NULL THEN
 				PERFORM ruststream_internal.note_worker(s);
 			END IF;

@@ -10,7 +10,8 @@
  *	unlock	release the keys
  *
  * PL/pgSQL cannot catch an error across a COMMIT.  So a step catches its own errors, and undoes its writes by rolling
- * back to a savepoint.  The variables keep their values then.
+ * back to a savepoint.  The variables keep their values then.  We raise the SQLSTATE RS000 only to cause such a
+ * rollback, and always catch it.
  */
 
 -- Report a step of a delivery.  Tests replace this function to stop a delivery there.
@@ -323,7 +324,7 @@ BEGIN
 	IF s.rate_limit IS NOT NULL THEN
 		state.limited_until := ruststream_internal.limited_until(s, locks => true);
 		IF state.limited_until IS NOT NULL THEN
-			-- A drain ends if no row is due.  Without a stamp, this claim only looks.
+			-- A drain ends if no row is due.  Without a stamp, this claim only peeks.
 			IF NOT state.is_work AND state.limited_until > clock_timestamp() + interval '100 ms' THEN
 				IF (ruststream_internal.claim(state, s, queue, 1)).deliveries IS NULL THEN
 					state.limited_until := NULL;
@@ -587,7 +588,8 @@ EXCEPTION
 		ELSIF ruststream_internal.is_transient(error) AND state.step IN ('claim', 'take') THEN
 			state.has_claimed := true;
 			state.events := state.events || 'transient'::text;
-			state.transients := coalesce(state.transients, '{}')
+			-- The empty id counts the failures of claims.  Pause after every tenth.
+		state.transients := coalesce(state.transients, '{}')
 				|| jsonb_build_object('', (coalesce((state.transients ->> '')::integer, 0) + 1) % 10);
 			IF state.transients ->> '' = '0' THEN
 				PERFORM pg_sleep(0.1);

@@ -86,7 +86,8 @@ WITH step (template) AS (SELECT $template$
 			WHERE (true {due} [[retry_after: OR q.ruststream_number >= 20]]) {free} {not_skipped} LIMIT 1;$template$),
 keyless (template) AS (SELECT $template$
 				SELECT * FROM ruststream_internal.keyless_{subscription}(%s, skipped_ids || taken_ids, returns,
-					round_horizon, quarantined_ids, start, NULL, NULL, false, false, busy, path)$template$)
+					round_horizon, quarantined_ids, start, NULL, NULL,
+					may_wrap => false, may_pause => false, busy => busy, path => path)$template$)
 SELECT $template$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();

@@ -29,6 +29,7 @@ DECLARE
 	piece pg_catalog.text;
 	name pg_catalog.text;
 BEGIN
+	-- Split before each "[[" and "]]".
 	FOREACH piece IN ARRAY string_to_array(replace(replace(template, '[[', E'\1[['), ']]', E'\1]]'), E'\1') LOOP
 		IF starts_with(piece, '[[') THEN
 			name := split_part(substr(piece, 3), ':', 1);
@@ -49,6 +50,7 @@ BEGIN
 	kept := regexp_replace(kept, E' (=|<>|<=|>=|<|>|\\+|-|\\|\\|) ', E' OPERATOR(pg_catalog.\\1) ', 'g');
 	kept := regexp_replace(kept, E'(?<=[ (\t])[a-z_]+\\(', E'pg_catalog.\\&', 'g');
 	kept := regexp_replace(kept, '::(text|int8|jsonb?|regclass|timestamptz|tid)', E'::pg_catalog.\\1', 'g');
+	-- Split at the braces.  Every second piece is then the name of a part.
 	RETURN (SELECT string_agg(CASE WHEN t.n % 2 = 1 THEN t.piece ELSE parts ->> t.piece END, '' ORDER BY t.n)
 		FROM unnest(string_to_array(replace(kept, '}', '{'), '{')) WITH ORDINALITY AS t (piece, n));
 END $$;
@@ -434,7 +436,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF NOT ruststream_internal.open(s, queue, true) THEN
+	IF NOT ruststream_internal.open(s, queue, waits => true) THEN
 		s := ruststream_internal.generate(s.name);
 		PERFORM ruststream_internal.check_caller('{}', s.handler_oid);
 	END IF;

@@ -72,7 +72,7 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF ruststream_internal.lock_keys(s, d, false) THEN
+	IF ruststream_internal.lock_keys(s, d, waits => false) THEN
 		-- This statement has a new snapshot, so it sees the reservation of the key's last holder.
 		IF NOT d.keys && ruststream_internal.reserved_keys()
 			AND ruststream_internal.operate(state, s, 'take', d) = 1
@@ -111,7 +111,7 @@ DECLARE
 	kept ruststream_internal.delivery[];
 BEGIN
 	FOREACH d IN ARRAY state.deliveries LOOP
-		CONTINUE WHEN NOT ruststream_internal.lock_keys(s, d, true);
+		CONTINUE WHEN NOT ruststream_internal.lock_keys(s, d, waits => true);
 		IF state.reserved_until <= clock_timestamp() THEN
 			CONTINUE WHEN d.keys && ruststream_internal.reserved_keys()
 				OR ruststream_internal.operate(state, s, 'unchanged', d) = 0;

@@ -38,7 +38,7 @@ BEGIN
 	ELSIF NOT pg_try_advisory_xact_lock(hashtextextended('ruststream.rate:' || s.id, 0)) THEN
 		RETURN clock_timestamp() + interval '5 ms';
 	END IF;
-	RETURN ruststream_internal.limited_until(s, false);
+	RETURN ruststream_internal.limited_until(s, locks => false);
 END $$;
 
 /*

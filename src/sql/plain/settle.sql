@@ -67,6 +67,7 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
+	-- IS NULL would also be true for an outcome whose fields are all NULL.
 	IF num_nulls(answer) = 1 THEN
 		RAISE null_value_not_allowed USING
 			MESSAGE = format('the handler %s returned NULL', handler),
@@ -102,7 +103,7 @@ BEGIN
 			HINT = 'Return one outcome for each row, in the order of the rows, '
 				'or declare it to return one ruststream.outcome for all.';
 	END IF;
-	answers := answers[:];
+	answers := answers[:]; -- a slice is numbered from 1
 	IF array_position(answers, NULL) IS NOT NULL THEN
 		RAISE null_value_not_allowed USING
 			MESSAGE = format('the handler %s returned NULL for row %s', handler, ids[array_position(answers, NULL)]),
@@ -313,16 +314,24 @@ BEGIN
 		RETURN ruststream_internal.lose(s, d);
 	END IF;
 
-	due := CASE d.outcome
-		WHEN 'retry' THEN now
-		WHEN 'retry_after' THEN ruststream_internal.due_again(s, d, CASE WHEN queue.attempt_column IS NULL
-			THEN ruststream_internal.next_return((state.cursor).returns, d.id) ELSE d.attempt END) END;
-	changed := CASE
-		WHEN d.outcome = 'dead_letter' THEN ruststream_internal.move(state, s, queue, d)
-		WHEN due IS NULL THEN ruststream_internal.operate(state, s, 'end', d)
-		-- The newest row of a run may still have a delay.
-		WHEN d.outcome = 'retry' AND d.others IS NULL THEN ruststream_internal.operate(state, s, 'retry', d)
-		ELSE ruststream_internal.operate(state, s, 'delay', d, due) END;
+	IF d.outcome = 'retry' THEN
+		due := now;
+	ELSIF d.outcome = 'retry_after' AND queue.attempt_column IS NULL THEN
+		due := ruststream_internal.due_again(s, d, ruststream_internal.next_return((state.cursor).returns, d.id));
+	ELSIF d.outcome = 'retry_after' THEN
+		due := ruststream_internal.due_again(s, d, d.attempt);
+	END IF;
+
+	IF d.outcome = 'dead_letter' THEN
+		changed := ruststream_internal.move(state, s, queue, d);
+	ELSIF due IS NULL THEN
+		changed := ruststream_internal.operate(state, s, 'end', d);
+	ELSIF d.outcome = 'retry' AND d.others IS NULL THEN
+		changed := ruststream_internal.operate(state, s, 'retry', d);
+	ELSE
+		-- This also retries a run, because its newest row may still have a delay.
+		changed := ruststream_internal.operate(state, s, 'delay', d, due);
+	END IF;
 	IF changed = 0 THEN
 		-- A locked row can be gone only if the handler has ended it, and its writes are kept.
 		IF d.version IS NOT NULL AND d.outcome <> 'ack' AND s.transactional

@@ -233,7 +233,7 @@ BEGIN
 			WHERE jsonb_typeof(t.task) = 'string'
 			$query$, format('SELECT q.id, q.payload -> ''task'' AS task, q.attempt, q.retry_after, q.locked_until '
 				|| 'FROM %s AS q WHERE q.group_name = g.name', ruststream_internal.only(s.queue)),
-			ruststream_internal.claim_order(queue), ruststream_internal.claim_order(queue, true))
+			ruststream_internal.claim_order(queue), ruststream_internal.claim_order(queue, is_reversed => true))
 		USING coalesce(s.group_name, s.name), s.dead_letter_group;
 	END IF;
 	RAISE SQLSTATE 'RS000'; -- release the locks

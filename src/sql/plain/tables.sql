@@ -25,7 +25,7 @@ CREATE TYPE ruststream_internal.delivery AS (
 	answer ruststream.outcome,
 	error ruststream_internal.error,
 	is_out_of_order boolean, -- its ordering group was not the next one
-	cutoffs text[], -- of the pass over the ordering groups, after its turn: see fair.sql
+	cutoffs text[], -- of the pass over the ordering groups, after this row: see fair.sql
 	outcome text -- how it was settled; 'lost', 'quarantined' or 'unsettled' if it was not
 );
 
@@ -45,26 +45,26 @@ CREATE TYPE ruststream_internal.cursor AS (
 	horizon timestamptz,
 	until timestamptz, -- the first time of a return or the lower bound that is after the horizon
 	version text, -- of the subscription's row, at the first return
-	has_news boolean, -- the fields above have changed since the cursor was stored
-	round bigint,
+	has_changed boolean, -- the fields above have changed since the cursor was stored
+	round bigint, -- the deliveries until the current round ends; NULL: there is none
 	round_began timestamptz,
 	last_row ruststream_internal.position,
 	bypass ruststream_internal.position,
 	bypassed_keys bigint[],
 	has_new_bypass boolean, -- since the cursor was stored
-	streak bigint,
-	claims bigint,
-	failed_retries bigint,
+	streak bigint, -- the consecutive acks and returns of rows without an ordering group
+	claims bigint, -- counts the claims, because every tenth ignores last_row
+	failed_retries bigint, -- the retries that were delayed again since a claim last found nothing
 	ordering_group text, -- the FIFO group or partition key that was served last
 	cutoffs text[], -- of that pass over the ordering groups
-	recent text[]
+	recent text[] -- the ordering groups that were served last
 );
 
 -- What a CALL of drain or work remembers about a subscription between its transactions.
 CREATE TYPE ruststream_internal.state AS (
 	subscription_id integer,
-	is_work boolean,
-	traces boolean,
+	is_work boolean, -- false in drain, and NULL in claim and settle
+	traces boolean, -- the setting ruststream.trace
 	session_path text, -- the caller's search path
 	path text, -- the search path of the handler, and of the table's triggers and policies
 	watched text, -- the result of watch_N() at the last check in this time slice
@@ -90,7 +90,7 @@ CREATE TYPE ruststream_internal.state AS (
 	events text[],
 	warnings integer, -- the failures that a drain has reported
 	error ruststream_internal.error, -- the reason why the subscription cannot deliver, or a cancel
-	broken_at timestamptz,
+	broken_at timestamptz, -- when work last met such an error
 	limited_until timestamptz -- rate_limit has kept the last claim from beginning, and may allow one at this time
 );
 

@@ -232,10 +232,10 @@ $$;
 
 /*
  * Claim from FIFO groups or partition keys.  With keys, first try the keys of the first due rows.  If these are busy,
- * or the queue has FIFO groups, give each ordering group a turn, beginning after last_ordering_group.  The group locks
+ * or the queue has FIFO groups, visit each ordering group, beginning after last_ordering_group.  The group locks
  * do not keep this transaction from the ordering groups that it has claimed already, so "running" lists these.
  *
- * Without may_wrap, there is a lower bound, so no ordering group may have a second turn.  That includes a key whose
+ * Without may_wrap, there is a lower bound, so no ordering group may be served twice.  That includes a key whose
  * first row is hidden by the lower bound, but whose second row is not.
  *
  * With may_pause, stop after many ordering groups without a due row, and return the last of them in a row without an
@@ -269,7 +269,8 @@ BEGIN
 	[[!fifo:
 	FOR candidate IN
 		SELECT * FROM ruststream_internal.scan_{subscription}(
-			max_rows + 9, skipped_ids, returns, horizon, quarantined_ids, start, NULL, NULL, false, false, busy, path)
+			max_rows + 9, skipped_ids, returns, horizon, quarantined_ids, start, NULL, NULL,
+			may_wrap => false, may_pause => false, busy => busy, path => path)
 	LOOP
 		candidates := candidates + 1;
 		CONTINUE WHEN candidate.ordering_group = ANY (tried);
@@ -309,11 +310,12 @@ BEGIN
 		END IF;
 		IF ordering_group IS NULL THEN
 			[[!fifo:
-			-- The rows without a key have their turn after the last key.
+			-- The rows without a key are served after the last key.
 			IF NOT has_wrapped THEN
 				FOR candidate IN
 					SELECT * FROM ruststream_internal.keyless_{subscription}(max_rows - taken, skipped::text[], returns,
-						horizon, quarantined_ids, NULL, NULL, NULL, false, false, busy, path)
+						horizon, quarantined_ids, NULL, NULL, NULL,
+						may_wrap => false, may_pause => false, busy => busy, path => path)
 				LOOP
 					RETURN NEXT candidate;
 					taken := taken + 1;

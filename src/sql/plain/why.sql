@@ -316,7 +316,7 @@ BEGIN
 		AND (queue.fifo OR task.retry_after > clock_timestamp() IS NOT TRUE)
 	THEN
 		first := ruststream_internal.read_task(queue, task.first_id);
-		cause := ruststream_internal.cause(queue, first, CASE WHEN first.is_found THEN s END, true);
+		cause := ruststream_internal.cause(queue, first, CASE WHEN first.is_found THEN s END, is_first => true);
 		RETURN ARRAY[ordering_group_word,
 			format('Task %s waits for task %s, which has the same %s. %s',
 				task.id, task.first_id, ordering_group_words, cause[2]),
@@ -464,7 +464,7 @@ FROM ruststream_internal.read_task($1, $2) AS task
 		queue.group_column IS NULL
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
-	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, false) AS c (cause)
+	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, is_first => false) AS c (cause)
 ORDER BY array_position('{finished,running,copied,paused,broken,hidden,quarantined,locked,leased,group,not_due,'
 	'partition_key,lock_key,failed,rate_limit,ready}', c.cause[1]) DESC
 LIMIT 1;

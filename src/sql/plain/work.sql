@@ -113,8 +113,8 @@ BEGIN
 		PERFORM ruststream_internal.remember(id, 'problem', NULL);
 	END IF;
 	-- The list of returns can be large, so write it only if it has changed.
-	IF state.is_work AND cursor.has_news THEN
-		state.cursor.has_news := NULL;
+	IF state.is_work AND cursor.has_changed THEN
+		state.cursor.has_changed := NULL;
 		PERFORM ruststream_internal.remember(id, 'returns', CASE
 			WHEN cursor.returns IS NOT NULL OR cursor.until IS NOT NULL
 			THEN (SELECT ruststream_internal.utc_json(r)::text FROM (
@@ -123,7 +123,9 @@ BEGIN
 			) AS r) END);
 	END IF;
 	-- The next CALL needs the position in the ordering groups only if rows are left.
-	IF state.is_work AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_news OR cursor.has_new_bypass) THEN
+	IF state.is_work
+		AND (state.events IS NOT NULL OR state.acked > 0 OR cursor.has_changed OR cursor.has_new_bypass)
+	THEN
 		state.cursor.has_new_bypass := NULL;
 		PERFORM ruststream_internal.remember(id, 'cursor', CASE
 			WHEN cursor.until IS NOT NULL OR cursor.failed_retries > 0 OR (cursor.bypass).id IS NOT NULL
@@ -150,7 +152,7 @@ CREATE OR REPLACE PROCEDURE ruststream_internal.run(INOUT state ruststream_inter
 LANGUAGE plpgsql
 AS $$
 BEGIN
-	CALL ruststream_internal.end_transaction(false, state.level);
+	CALL ruststream_internal.end_transaction(undo => false, level => state.level);
 	LOOP
 		state := ruststream_internal.step(state);
 		EXIT WHEN state.is_idle OR state.step OPERATOR(pg_catalog.=) 'claim'
@@ -217,7 +219,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
-	state ruststream_internal.state := ruststream_internal.new_state(s.id, false, path);
+	state ruststream_internal.state := ruststream_internal.new_state(s.id, is_work => false, path => path);
 BEGIN
 	PERFORM ruststream_internal.require('max_deliveries', coalesce(max_deliveries, 0), 0),
 		ruststream_internal.require_handler(s);
@@ -389,7 +391,7 @@ BEGIN
 		named := (ruststream_internal.begin_drain(subscription, NULL, path)).subscription_id;
 	END IF;
 	LOOP
-		CALL ruststream_internal.end_transaction(false, 'read committed');
+		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
 		-- Wait for an upgrade here, because a poll waits for no lock.  The next CALL then runs the new code.
 		LOCK ruststream_internal.subscription, ruststream_internal.memo IN ACCESS SHARE MODE;
 		EXIT WHEN version OPERATOR(pg_catalog.<>) ruststream.version();
@@ -400,7 +402,8 @@ BEGIN
 		FOREACH id IN ARRAY poll.due LOOP
 			IF id OPERATOR(pg_catalog.<>) ALL (ids) THEN
 				ids := pg_catalog.array_append(ids, id);
-				states := pg_catalog.array_append(states, ruststream_internal.new_state(id, true, path));
+				states := pg_catalog.array_append(
+					states, ruststream_internal.new_state(id, is_work => true, path => path));
 			END IF;
 			state := states[pg_catalog.array_position(ids, id)];
 			CONTINUE WHEN (state.broken_at OPERATOR(pg_catalog.+) '1 s') OPERATOR(pg_catalog.>) began;
