@@ -201,10 +201,10 @@ typedef struct RsClaimedRow
 	int64 priority;           /* 0 if the queue has no such column */
 	TimestampTz due;          /* its retry_after; DT_NOBEGIN if the queue has no such column */
 	TimestampTz published_at; /* DT_NOBEGIN: unknown */
-	TransactionId xmin;       /* of the candidate for its ordering group's turn; see cutoff.c */
+	TransactionId xmin;       /* of its ordering group's candidate; see cutoff.c */
 	Oid table_oid;            /* row lock form: the row's location at the time of the claim */
 	ItemPointerData tid;
-	/* its ordering group had its turn, so it may not have been next in claim order */
+	/* the round robin has chosen its ordering group, so it may not have been next in claim order */
 	bool is_from_group_scan;
 	bool has_ordering_group;
 	Datum ordering_group; /* the row's FIFO group or partition key */

@@ -126,10 +126,14 @@ rs_subscription_check_level(const RsSubscription *subscription)
 {
 	rs_isolation declared = subscription->queue.table.isolation;
 	bool is_default = declared == RS_ISOLATION_DEFAULT;
-	int level = is_default                                 ? DefaultXactIsoLevel
-				: declared == RS_ISOLATION_SERIALIZABLE    ? XACT_SERIALIZABLE
-				: declared == RS_ISOLATION_REPEATABLE_READ ? XACT_REPEATABLE_READ
-														   : XACT_READ_COMMITTED;
+	int level = XACT_READ_COMMITTED;
+
+	if (is_default)
+		level = DefaultXactIsoLevel;
+	else if (declared == RS_ISOLATION_SERIALIZABLE)
+		level = XACT_SERIALIZABLE;
+	else if (declared == RS_ISOLATION_REPEATABLE_READ)
+		level = XACT_REPEATABLE_READ;
 
 	if (subscription->copied || !subscription->policy.transactional ||
 		rs_table_form(&subscription->queue.table) != RS_FORM_LEASE || level < XACT_REPEATABLE_READ)

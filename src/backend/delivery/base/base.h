@@ -44,8 +44,8 @@ typedef struct RsClaim
 	int count;              /* the number of claimed rows */
 	bool has_skipped;       /* the search has left out skipped rows */
 	int heads_left;  /* the heads of partition keys that the advisory lock form may still try */
-	RsRound *rounds; /* with "fair": the round before this claim, and after each of its turns */
-	int served_keys; /* .. and the number of first rows that are a turn each */
+	RsRound *rounds; /* with "fair": the round before this claim, and after each served key */
+	int served_keys; /* .. and their number; each has one of the first rows */
 	RsRemainingRows remaining;
 
 	/* The loop of deliver.c advances these. */

@@ -4,7 +4,7 @@
  *	  The setting "fair": partition keys are served in round robin.
  *
  * The keys form a ring, in the order of their index.  The rows without a key are one more member,
- * after the last key.  All sessions share one position in that ring: the key that had the last turn
+ * after the last key.  All sessions share one position in that ring: the key that was served last
  * (shmem/round_robin.c).  A claim reads the next keys by a skip scan, and ordering_group.c takes
  * one row of each.  So its cost does not depend on the number of due rows.  A busy key loses its
  * turn.

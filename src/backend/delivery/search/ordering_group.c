@@ -26,7 +26,7 @@
  * ordering group again.  An ordering group without a row to take leaves the list.
  *
  * A skip scan of the index, called the group scan, fills the list.  One descent leads from an
- * ordering group to the next.  When all ordering groups found so far have had their turn, the group
+ * ordering group to the next.  When all ordering groups found so far have been tried, the group
  * scan reads another chunk, whose ordering groups are tried next.  So no ordering group starves.
  * If no ordering group in the list has a row to take, the group scan continues until it finds one,
  * or has seen all ordering groups.  Its statement jumps over long stretches of ordering groups

@@ -31,8 +31,8 @@ typedef enum Work
 } Work;
 
 /* New changes wait for at most one run of other work, and no work starves. */
-static const Work turns[] = {CONSUME, LIVE, SPLIT,  CONSUME, LIVE, BULK,
-							 CONSUME, LIVE, FAILED, CONSUME, LIVE, RANGE};
+static const Work round_robin[] = {CONSUME, LIVE, SPLIT,  CONSUME, LIVE, BULK,
+								   CONSUME, LIVE, FAILED, CONSUME, LIVE, RANGE};
 
 bool rs_is_running = false;
 
@@ -108,14 +108,14 @@ do_next_work(RsRun *run)
 	RsCompiled *compiled = run->compiled;
 	bool was_tried[RANGE + 1] = {false};
 
-	for (int i = 0; i < (int) lengthof(turns); i++)
+	for (int i = 0; i < (int) lengthof(round_robin); i++)
 	{
-		int turn = (compiled->turn + i) % lengthof(turns);
+		int turn = (compiled->turn + i) % lengthof(round_robin);
 
-		if (was_tried[turns[turn]])
+		if (was_tried[round_robin[turn]])
 			continue;
-		was_tried[turns[turn]] = true;
-		if (try_work(run, turns[turn]))
+		was_tried[round_robin[turn]] = true;
+		if (try_work(run, round_robin[turn]))
 		{
 			compiled->turn = turn + 1;
 			return true;

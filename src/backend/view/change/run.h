@@ -294,7 +294,7 @@ typedef struct RsCompiled
 
 	/* These carry knowledge from one run to the next, but only within this process. */
 	FullTransactionId horizon; /* older transactions have left no entry in the log */
-	int turn;                  /* the next position in "turns" of run.c */
+	int turn;                  /* the next position in round_robin of run.c */
 	bool had_periodic_refresh;
 	TimestampTz live_cooldown; /* that of the progress, even if it was not stored */
 	RsPace pace;
