@@ -439,14 +439,6 @@ rs_may_plan_for_caller(const RsRow *row)
 		   !DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_IS_REASSIGNED));
 }
 
-char *
-rs_subscription_group(const RsRow *row)
-{
-	if (rs_option_is_set(row, "group_name"))
-		return rs_option_text(row, "group_name");
-	return TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
-}
-
 /* ------------------------------------------------------------ writing rows */
 
 uint64

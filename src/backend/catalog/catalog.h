@@ -215,9 +215,6 @@ extern const char *rs_subscription_owner_name(const RsRow *row);
  */
 extern bool rs_may_plan_for_caller(const RsRow *row);
 
-/* Return the group that a subscription reads if its queue has groups.  "*" means every group. */
-extern char *rs_subscription_group(const RsRow *row);
-
 /*
  * Insert a row, or update the row with the same key.  rs_catalog_execute runs any statement and
  * returns the number of processed rows.  Its search_path is pg_catalog.  All three run as the owner
@@ -325,6 +322,9 @@ extern bool rs_option_boolean(const RsRow *row, const char *name);
 extern int32 rs_option_integer(const RsRow *row, const char *name);
 extern int64 rs_option_interval(const RsRow *row, const char *name);
 extern char *rs_option_text(const RsRow *row, const char *name);
+
+/* Return the group that a subscription reads if its queue has groups.  "*" means every group. */
+extern char *rs_subscription_group(const RsRow *row);
 
 /* Return the number of the column that stores an option. */
 extern AttrNumber rs_option_column(const char *name);

@@ -104,3 +104,11 @@ rs_check_options(RsRow *row)
 
 	(void) rs_call_as_extension("check_options", 1, &record);
 }
+
+char *
+rs_subscription_group(const RsRow *row)
+{
+	if (rs_option_is_set(row, "group_name"))
+		return rs_option_text(row, "group_name");
+	return TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
+}
