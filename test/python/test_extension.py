@@ -20,15 +20,16 @@ def empty():
         admin.execute("DROP ROLE needy")
 
 
-def has_extension(url):
+def has_extension(url, name="ruststream"):
     with psycopg.connect(url) as connection:
-        query = "SELECT FROM pg_extension WHERE extname = 'ruststream'"
-        return connection.execute(query).rowcount == 1
+        query = "SELECT FROM pg_extension WHERE extname = %s"
+        return connection.execute(query, [name]).rowcount == 1
 
 
 def test_a_superuser_creates_it(empty):
     ruststream.apply(empty, extension=True)
     assert has_extension(empty)
+    assert not has_extension(empty, "ruststream_derive")
 
 
 def test_another_role_gets_the_command(empty):
@@ -41,6 +42,41 @@ def test_another_role_gets_the_command(empty):
     subprocess.run(command, shell=True, check=True)
     ruststream.apply(url, extension=True)
     assert has_extension(empty)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_queues", [False, True], ids=["from_sql", "from_queues"])
+def test_the_second_extension_is_named(empty, has_queues):
+    url = f"{empty} user=needy"
+    if has_queues:
+        with psycopg.connect(empty) as admin:
+            admin.execute("CREATE EXTENSION ruststream")
+    ruststream.apply(url)
+    apply = ["-m", "ruststream", "apply", "json", "--derive", "--database", url]
+    result = subprocess.run([sys.executable, *apply], stderr=subprocess.PIPE, text=True)
+    reason, command = result.stderr.splitlines()
+    assert "needs the extension ruststream_derive" in reason
+    subprocess.run(command, shell=True, check=True)
+    ruststream.apply(url, extension="ruststream_derive")
+    assert has_extension(empty, "ruststream_derive")
+
+
+@pytest.mark.long
+def test_alembic_needs_only_the_queues(empty):
+    from sqlalchemy import MetaData, NullPool, Table, create_engine
+
+    from ruststream.alembic import filters
+
+    ruststream.apply(empty, extension=True)
+    engine = create_engine(
+        "postgresql+psycopg://",
+        creator=lambda: psycopg.connect(empty),
+        poolclass=NullPool,
+    )
+    with engine.connect() as connection:
+        connection.exec_driver_sql("SELECT ruststream.create_queue('jobs')")
+        include = filters(connection)["include_object"]
+        assert not include(Table("jobs", MetaData()), "jobs", "table", True, None)
 
 
 def test_a_member_of_the_owner_does_not_take_the_queues(db, url, edition):

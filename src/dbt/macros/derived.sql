@@ -8,6 +8,7 @@
 	{% set view = this.incorporate(type='materialized_view') %}
 	{% set options = (config.get('meta') or {}).get('derive', {}) %}
 
+	{% do ruststream.require_extension() %}
 	{% do ruststream.warn_of_rebuilt_parents(model) %}
 	{{ run_hooks(pre_hooks, inside_transaction=false) }}
 	{{ run_hooks(pre_hooks, inside_transaction=true) }}
@@ -43,6 +44,14 @@
 	{{ run_hooks(post_hooks, inside_transaction=false) }}
 	{{ return({'relations': [view]}) }}
 {% endmaterialization %}
+
+{# Fail before a model is built if the database cannot derive it. #}
+{% macro require_extension() %}
+	{% if not run_query("SELECT 1 FROM pg_catalog.pg_extension WHERE extname = 'ruststream_derive'") %}
+		{% do exceptions.raise_compiler_error('The materialization "derived" needs the extension ruststream_derive. '
+			~ 'Run CREATE EXTENSION ruststream_derive CASCADE as a superuser.') %}
+	{% endif %}
+{% endmacro %}
 
 {# Call derive with a dictionary of named arguments.  A list stands for an array of column names. #}
 {% macro call_derive(view, options) %}

@@ -29,6 +29,12 @@ def main() -> None:
         help="let apply create the extension instead of the plain SQL edition",
     )
     parser.add_argument(
+        "--derive",
+        action="store_const",
+        const="ruststream_derive",
+        help="let apply also create the extension ruststream_derive",
+    )
+    parser.add_argument(
         "--concurrency", type=int, default=1, help="the number of tasks at a time"
     )
     parser.add_argument(
@@ -44,7 +50,7 @@ def main() -> None:
         database = pkgutil.resolve_name(options.engine)
     if options.command == "apply":
         try:
-            apply(database, extension=options.extension)
+            apply(database, extension=options.derive or options.extension)
         except MissingExtension as error:
             raise SystemExit(error) from None
     else:

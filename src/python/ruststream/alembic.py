@@ -10,7 +10,8 @@ _SCHEMAS = {"ruststream", "ruststream_internal", SCHEMA}
 # Only a subscription shows the roles of a queue's columns.  Without one, keep all columns.
 _OBJECTS = """
 WITH target AS (
-    SELECT DISTINCT target::oid AS relation FROM ruststream.sources
+    SELECT target::oid AS relation FROM ruststream_internal.visible_subscription
+    WHERE target IS NOT NULL
 ), dead AS (
     SELECT queue, CASE WHEN queue_settings ->> 'group_column' IS NULL
         THEN to_regclass(dead_letter)::oid END AS relation

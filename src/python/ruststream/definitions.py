@@ -138,7 +138,7 @@ def _set_workers_per_key(connection: Any) -> None:
 def apply(
     database: Any = "",
     *,
-    extension: bool = False,
+    extension: bool | str = False,
     with_steps: bool = True,
     template: str | None = None,
 ) -> None:
@@ -150,7 +150,8 @@ def apply(
     InsufficientPrivilege if another role owns the queues and their table.
 
     With extension, create the extension instead of the plain SQL edition, or raise
-    MissingExtension.  If the database is a temporary copy, pass its template.
+    MissingExtension.  The value "ruststream_derive" also asks for that extension.  If
+    the database is a temporary copy, pass its template.
     """
     if isinstance(database, str):
         with psycopg.connect(database, autocommit=True) as connection:
@@ -164,7 +165,8 @@ def apply(
     with adapter.connection() as connection, adapter.transaction(connection):
         execute(connection, "SELECT pg_advisory_xact_lock(hashtext(%s))", [TABLE])
         if extension:
-            create_extension(connection, template)
+            name = extension if isinstance(extension, str) else "ruststream"
+            create_extension(connection, name, template)
         install(connection)
         if execute(connection, "SELECT to_regnamespace(%s)", [SCHEMA]) == [(None,)]:
             execute(

@@ -1,4 +1,4 @@
-"""Create the extension for an application that needs it, or say who can."""
+"""Create an extension for an application that needs it, or say who can."""
 
 import shlex
 from typing import Any
@@ -7,49 +7,61 @@ from psycopg import errors
 
 from .adapters import execute
 
-_CREATE = "CREATE EXTENSION IF NOT EXISTS ruststream"
+QUEUES = "ruststream"
+VIEWS = "ruststream_derive"
+
+#: Ask whether run_pending and sources exist.  The plain SQL edition has empty ones.
+HAS_VIEWS = "SELECT to_regclass('ruststream.sources') IS NOT NULL"
+
+_CREATE = {
+    QUEUES: f"CREATE EXTENSION IF NOT EXISTS {QUEUES}",
+    VIEWS: f"CREATE EXTENSION IF NOT EXISTS {VIEWS} CASCADE",
+}
 _MOVE = "CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE"
 
 
 class MissingExtension(Exception):
-    """The application needs the extension, and apply cannot create it."""
+    """The application needs an extension, and apply cannot create it."""
 
 
-def create(connection: Any, template: str | None = None) -> None:
-    """Create the extension, unless the database has it.  Raise MissingExtension.
+def create(connection: Any, name: str, template: str | None = None) -> None:
+    """Create QUEUES or VIEWS, unless the database has it.  Raise MissingExtension.
 
     If the database is a temporary copy of a template, the error has a command for that
     template, because a change of the copy would be lost.
     """
-    [(exists, has_plain)] = execute(
+    if name not in _CREATE:
+        raise ValueError(f"extension must be {QUEUES} or {VIEWS}, not {name}")
+    [(present, has_schema)] = execute(
         connection,
-        "SELECT EXISTS (SELECT FROM pg_extension WHERE extname = 'ruststream'),"
+        "SELECT ARRAY(SELECT extname::text FROM pg_extension),"
         " to_regprocedure('ruststream.version()') IS NOT NULL",
     )
-    if exists:
+    if name in present:
         return
     try:
         # Try it, because some hosted servers let other roles than superusers do this.
         with connection.transaction():
-            execute(connection, _CREATE)
+            execute(connection, _CREATE[name])
     except (errors.FeatureNotSupported, errors.UndefinedFile) as error:
         raise MissingExtension(
-            "The application needs the extension ruststream, but the server lacks it"
+            f"The application needs the extension {name}, but the server lacks it"
             f" ({error.diag.message_primary}). Install it as docs/installing.md says."
         ) from None
     except (errors.InsufficientPrivilege, errors.DuplicateSchema) as error:
-        if has_plain:
+        if has_schema and QUEUES not in present:
             # Workers must stop for the move, and the superuser must trust the owner.
             reason = "the database has the plain SQL edition. Stop its workers, and run"
-            raise _refusal(connection, template, reason, _MOVE) from None
+            move = _MOVE if name == QUEUES else f"{_MOVE}; {_CREATE[name]}"
+            raise _refusal(connection, name, template, reason, move) from None
         if isinstance(error, errors.DuplicateSchema):
             raise
         reason = f'role "{connection.info.user}" may not create it. Run'
-        raise _refusal(connection, template, reason, _CREATE) from None
+        raise _refusal(connection, name, template, reason, _CREATE[name]) from None
 
 
 def _refusal(
-    connection: Any, template: str | None, reason: str, statement: str
+    connection: Any, name: str, template: str | None, reason: str, statement: str
 ) -> MissingExtension:
     """Return the error, whose last line is a command for a shell."""
     [(superuser,)] = execute(
@@ -69,6 +81,6 @@ def _refusal(
     else:
         reason = f"{reason} this as a superuser"
     return MissingExtension(
-        f"The application needs the extension ruststream, but {reason}:\n"
+        f"The application needs the extension {name}, but {reason}:\n"
         f'  {first}psql {server} -d {database} -c "{statement}"'
     )

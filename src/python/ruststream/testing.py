@@ -13,6 +13,7 @@ from . import deliveries
 from .adapters import Adapter, AsyncGiven, adapt
 from .definitions import MAX_ATTEMPTS
 from .deliveries import Discard, Runner, Subscription
+from .extension import HAS_VIEWS
 from .tasks import Delivery
 
 
@@ -89,9 +90,12 @@ def _run(
     failures: Counter[tuple[str, str]] = Counter()
     errors: list[BaseException] = []
     succeeded = 0
+    [(has_views,)] = _query(adapter, HAS_VIEWS)
     is_busy = True
     while is_busy:
-        is_busy = _query(adapter, "SELECT ruststream.run_pending()") != [(0,)]
+        is_busy = False
+        if has_views:
+            is_busy = _query(adapter, "SELECT ruststream.run_pending()") != [(0,)]
         for subscription in subscriptions:
             while recorder.step(subscription, lambda: None):
                 is_busy = True

@@ -120,6 +120,9 @@ models:
 YAML
 dbt('deps');
 
+like(dbt('run', 1), qr/needs the extension ruststream_derive/, 'a run names the missing extension');
+sql('CREATE EXTENSION ruststream_derive');
+
 like(dbt('run --warn-error'), qr/by_day: a change of sale .*CREATE INDEX/, 'the first run names a missing index');
 follows(1, 'it derives a chain above a staging view');
 is(indexes(), 'CREATE UNIQUE btree (amount, year)', 'it creates indexes');

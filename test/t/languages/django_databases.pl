@@ -71,7 +71,9 @@ succeeds('test --parallel', start({}, @test, '--parallel=2'));
 succeeds('pytest-django', start({}, qw(-m pytest --tb=short -p no:cacheprovider shop/tests.py django_quiet_cases.py)));
 is($node->safe_psql('postgres', $test_databases), '0', 'the test databases were dropped');
 
-follow_advice('migrate', qr/ -d extension /, start({ PGDATABASE => 'extension' }, qw(manage.py migrate)));
+# These migrations have no Derive, but on_change needs the second extension too.
+$node->safe_psql('extension', 'CREATE EXTENSION ruststream');
+follow_advice('migrate', qr/ruststream_derive, but.* -d extension /s, start({ PGDATABASE => 'extension' }, qw(manage.py migrate shop zero)));
 
 # Let two calls of migrate wait for the lock of apply, and then release them together.  Return the calls.
 sub start_twice
@@ -135,12 +137,15 @@ adapt_to_plain($project);
 test_pooler('plain');
 
 # Without a Derive, only the setting asks for the extension.
-my $has_extension = q{SELECT count(*) FROM pg_extension WHERE extname = 'ruststream'};
+my $has_extension = q{SELECT count(*) FROM pg_extension WHERE extname ~ '^ruststream'};
 is($node->safe_psql('plain', $has_extension), '0', 'a project that does not need the extension gets the plain edition');
 follow_advice('migrate on the plain edition', qr/has the plain SQL edition/, start({ PGDATABASE => 'plain', NEEDS => 1 }, qw(manage.py migrate)));
 succeeds('migrate after the move', start({ PGDATABASE => 'plain', NEEDS => 1 }, qw(manage.py migrate)));
+$node->safe_psql('template1', 'DROP EXTENSION ruststream_derive');
+succeeds('a project with only tasks is tested without ruststream_derive', start({ NEEDS => 1 }, qw(manage.py test --noinput --exclude-tag=extension shop)));
+succeeds('.. and flushed', start({ PGDATABASE => 'plain' }, qw(manage.py flush --noinput)));
 
 migrate_twice('a superuser', { PGDATABASE => 'super', PGUSER => $node->safe_psql('postgres', 'SELECT user'), NEEDS => 1 }, qw(shop zero));
-is($node->safe_psql('super', $has_extension), '1', 'migrate creates the extension if the role may');
+is($node->safe_psql('super', $has_extension), '1', 'migrate creates only the needed extension if the role may');
 
 done_testing();

@@ -75,7 +75,7 @@ def flush() -> None:
     """Delete all tasks, including those for the rows that flush has just deleted."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT ruststream.resume()")
-        cursor.execute("SELECT ruststream.run_pending()")
+        databases.handle_changes()
         cursor.execute(f"DELETE FROM {definitions.TABLE}")
         cursor.execute(f"DELETE FROM {definitions.RESULTS}")
 

@@ -10,12 +10,32 @@ from django.core.management.base import CommandError
 from django.db import DatabaseError, connection, transaction
 
 from .. import definitions
-from ..extension import MissingExtension
+from ..extension import HAS_VIEWS, QUEUES, VIEWS, MissingExtension
 from .adapter import Django
 from .operations import Derive
+from .views import query
 
 # The databases that the test runner has created or kept in this process.
 _test_databases: set[str] = set()
+
+
+def _needed_extension(plan: Any) -> bool | str:
+    """Return the argument "extension" of apply."""
+    for migration, _ in plan:
+        if any(isinstance(operation, Derive) for operation in migration.operations):
+            return VIEWS
+    wanted: bool | str = getattr(settings, "RUSTSTREAM_EXTENSION", False)
+    # The plain SQL edition refuses on_change with a hint that needs no extension.
+    if any(step.startswith("on_change ") for step in definitions.steps):
+        if wanted or (QUEUES,) in query("SELECT extname FROM pg_extension"):
+            return VIEWS
+    return wanted
+
+
+def handle_changes() -> None:
+    """Do the waiting runs of on_change and derive, if the database can have any."""
+    if query(HAS_VIEWS) == [(True,)]:
+        query("SELECT ruststream.run_pending()")
 
 
 def install(plan: Any) -> None:
@@ -28,14 +48,10 @@ def install(plan: Any) -> None:
             if not frame.f_locals["keepdb"]:
                 test = connection.settings_dict["TEST"]
                 template = test.get("TEMPLATE") or "template1"
-    needs_extension = getattr(settings, "RUSTSTREAM_EXTENSION", False) or any(
-        isinstance(operation, Derive)
-        for migration, _ in plan
-        for operation in migration.operations
-    )
+    extension = _needed_extension(plan)
     try:
         definitions.apply(
-            Django(), extension=needs_extension, with_steps=False, template=template
+            Django(), extension=extension, with_steps=False, template=template
         )
     except MissingExtension as error:
         if template:
@@ -62,4 +78,4 @@ def stop_workers_for_tests() -> None:
         # The workers may have handled any part of the changes of data migrations.  If a
         # function fails, a test's own call of run_pending reports that.
         with suppress(DatabaseError), transaction.atomic():
-            cursor.execute("SELECT ruststream.run_pending()")
+            handle_changes()

@@ -1,6 +1,6 @@
 """Functions that follow a model.  A SQL handler publishes a task for each changed row.
 
-They need the extension.  On the plain SQL edition, migrate fails with SQLSTATE 0A000.
+They need ruststream_derive.  On the plain SQL edition, migrate fails with 0A000.
 """
 
 from collections.abc import Callable, Sequence

@@ -13,7 +13,7 @@ class Derive(Operation):
 
     The query becomes the view TABLE_view.  With old_query, the table already exists, and
     stays in both directions.  The other arguments are those of ruststream.derive.  This
-    needs the extension: on the plain SQL edition, the migration fails with SQLSTATE 0A000.
+    needs the extension ruststream_derive, which migrate creates or asks for.
     """
 
     # If derive fails, the view must not stay, even in a migration that is not atomic.

@@ -78,8 +78,8 @@ def _without_derived_relations(state: ProjectState) -> ProjectState:
     not managed.  It also adds a foreign key, which would make deletes in a source fail.
     """
     [(derived,)] = query(
-        "SELECT array_agg(oid) FROM pg_class"
-        " WHERE relkind IN ('v', 'm') OR oid IN (SELECT target FROM ruststream.sources)"
+        "SELECT array_agg(oid) FROM pg_class WHERE relkind IN ('v', 'm')"
+        " OR oid IN (SELECT target FROM ruststream_internal.visible_subscription)"
     )
     models = {key: model.clone() for key, model in state.models.items()}
     for key, model in models.items():

@@ -75,7 +75,7 @@ UNION ALL SELECT format('GRANT %%s %%s ON %%s TO %%s %%s', privilege_type, colum
 # The targets of a view, each with its statement of ruststream.definitions().
 DERIVED = """
 SELECT s.target::text, d
-FROM (SELECT DISTINCT target FROM ruststream.sources) AS s, unnest(%(calls)s::text[]) AS d
+FROM ruststream_internal.visible_subscription AS s, unnest(%(calls)s::text[]) AS d
 WHERE strpos(d, format('ruststream.derive(target => %%L,', s.target)
     || CASE WHEN s.target = %(name)s::regclass THEN ''
         ELSE format(' view => %%L,', %(name)s::text) END) > 0
