@@ -202,7 +202,7 @@ class Tasks(TestCase):
             ruststream.apply(Django(), with_steps=False)
         rows = query(
             "SELECT name, fair, rate_limit, workers_per_key FROM ruststream.subscriptions"
-            " WHERE handler IS NULL ORDER BY name"
+            " WHERE kind = 'queue' ORDER BY name"
         )
         self.assertEqual(rows, [("default", True, 5, 3), ("mail", True, 1, 3)])
         for key in "aaab":

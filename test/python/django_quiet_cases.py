@@ -13,7 +13,7 @@ class Quiet(TransactionTestCase):
         with connection.cursor() as cursor:
             cursor.execute(
                 "SELECT DISTINCT workers FROM ruststream.subscriptions"
-                " WHERE handler IS NOT NULL"
+                " WHERE handler IS NOT NULL OR kind = 'view'"
             )
             self.assertEqual(cursor.fetchall(), [(0,)])
 
