@@ -140,6 +140,18 @@ like(messages("BEGIN; ALTER $function RENAME TO former; CREATE $function(int, in
 like(messages('DROP EXTENSION ruststream_derive'), qr/ERROR:  2BP01: .*trigger \S+ on table done.*CASCADE/s, 'DROP asks for CASCADE');
 my $writer = $node->open_session('postgres', 'app');
 $writer->do('INSERT INTO done VALUES (-1)');
+for my $extension (qw(ruststream ruststream_derive))
+{
+	my $drop = $node->background_psql('postgres');
+
+	# The writer has yet to lock the log.
+	$writer->do('BEGIN; LOCK done IN ROW EXCLUSIVE MODE');
+	$drop->query_until(qr/sent/, "\\echo sent\nBEGIN; DROP EXTENSION $extension CASCADE; ROLLBACK;\n");
+	wait_for($node, q{SELECT count(*) > 0 FROM pg_locks WHERE relation = 'done'::regclass AND NOT granted AND mode ~ 'AccessEx'},
+		"the DROP of $extension waits for a writer");
+	ok(eval { $writer->do('UPDATE done SET kind = kind + 1; COMMIT'); $drop->query_safe('SELECT 1') }, 'they do not deadlock');
+	$drop->quit;
+}
 app('INSERT INTO jobs (payload) SELECT to_jsonb(n) FROM generate_series(1, 2000) AS n');
 like(messages('DROP EXTENSION ruststream_derive CASCADE'), qr/subscription "see" was deleted with extension ruststream_derive/,
 	'DROP names the subscriptions that it deletes');

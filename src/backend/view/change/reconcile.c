@@ -46,8 +46,13 @@
 #include "access/transam.h"
 #include "access/xact.h"
 #include "catalog/objectaccess.h"
+#include "catalog/pg_extension.h"
+#include "catalog/pg_inherits.h"
+#include "commands/extension.h"
 #include "miscadmin.h"
+#include "storage/lmgr.h"
 #include "utils/acl.h"
+#include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
 #include "utils/portal.h"
 
@@ -203,23 +208,64 @@ rs_reconcile_step(void)
 
 /* ----------------------------------------------------------- DROP EXTENSION */
 
-/* Return true if a command drops our extension without CASCADE, and has the privilege for that. */
+/* Return true if a command drops the views' extension, and has the privilege for that. */
 static bool
 drops_extension(const Node *command)
 {
 	const DropStmt *drop = (const DropStmt *) command;
 
-	return IsA(command, DropStmt) && drop->removeType == OBJECT_EXTENSION &&
-		   drop->behavior == DROP_RESTRICT &&
-		   list_member(drop->objects, makeString(pstrdup(RS_VIEW_EXTENSION))) && !XactReadOnly &&
-		   rs_has_views() && has_privs_of_role(GetUserId(), rs_objects(false)->owner);
+	if (!IsA(command, DropStmt) || drop->removeType != OBJECT_EXTENSION || XactReadOnly ||
+		!rs_has_views() || !has_privs_of_role(GetUserId(), rs_objects(false)->owner))
+		return false;
+	return list_member(drop->objects, makeString(pstrdup(RS_VIEW_EXTENSION))) ||
+		   (drop->behavior == DROP_CASCADE &&
+			list_member(drop->objects, makeString(pstrdup("ruststream"))));
+}
+
+/* Lock the tables that a column of one of our tables names, with their partitions. */
+static void
+lock_listed_tables(const char *list, AttrNumber column)
+{
+	ListCell *cell;
+
+	foreach (cell, rs_catalog_find_by_name(list, column, F_OIDNE, ObjectIdGetDatum(InvalidOid)))
+	{
+		Oid table = DatumGetObjectId(rs_row_get(lfirst(cell), column));
+
+		/* A materialized view has no triggers. */
+		if (get_rel_relkind(table) == RELKIND_MATVIEW)
+			continue;
+		LockRelationOid(table, AccessExclusiveLock);
+		if (get_rel_relkind(table) == RELKIND_PARTITIONED_TABLE)
+			(void) find_all_inheritors(table, AccessExclusiveLock, NULL);
+	}
+}
+
+/*
+ * Take the locks of DROP EXTENSION CASCADE in the order in which other sessions take them.  The
+ * server would lock the log first, and the tables that have our triggers last.  It would then
+ * deadlock with each writer of a source, and with readers of ruststream.status.
+ */
+static void
+lock_for_drop(void)
+{
+	lock_listed_tables("source", RS_SOURCE_RELATION);
+	lock_listed_tables("pending", RS_PENDING_RELATION);
+	LockDatabaseObject(ExtensionRelationId, get_extension_oid(RS_VIEW_EXTENSION, true), 0,
+					   AccessExclusiveLock);
+	LockRelationOid(rs_objects(false)->subscription, AccessExclusiveLock);
 }
 
 static void
 before_command(Node *command, ProcessUtilityContext context, RsUtilityCall *call)
 {
-	if (drops_extension(command) && rs_has_pending_rows())
-		(void) rs_view_call_as_extension("drop_pending_triggers", 0, NULL);
+	if (drops_extension(command))
+	{
+		if (castNode(DropStmt, command)->behavior == DROP_CASCADE)
+			lock_for_drop();
+		else if (rs_has_pending_rows())
+			(void) rs_view_call_as_extension("drop_pending_triggers", 0, NULL);
+	}
 	rs_utility_continue(call);
 }
 
