@@ -631,7 +631,7 @@ may_undo(Relation relation)
 	const TriggerDesc *triggers = relation->trigdesc;
 
 	/* The ack of a schedule leaves its row in the table, and the next run may be due. */
-	if (RelationGetRelid(relation) == rs_objects(false)->schedule)
+	if (RelationGetRelid(relation) == rs_objects()->schedule)
 		return false;
 	for (int i = 0; triggers != NULL && i < triggers->numtriggers; i++)
 	{
@@ -742,7 +742,7 @@ rs_queue_row_of(Oid relid)
 void
 rs_refuse_internal_table(Oid relid)
 {
-	if (get_rel_namespace(relid) == rs_objects(false)->schema)
+	if (get_rel_namespace(relid) == rs_objects()->schema)
 		ereport(ERROR, errcode(ERRCODE_WRONG_OBJECT_TYPE),
 				errmsg("table %s belongs to the extension", rs_relation_label(relid)),
 				errhint("Use a table of your own."));

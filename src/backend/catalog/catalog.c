@@ -141,7 +141,7 @@ find_objects(RsObjects *objects)
 }
 
 const RsObjects *
-rs_objects(bool missing_ok)
+rs_objects_if_installed(void)
 {
 	static RsObjects objects;
 	static uint64 objects_generation = 0;
@@ -152,19 +152,25 @@ rs_objects(bool missing_ok)
 		return &objects;
 
 	if (!find_objects(&found))
-	{
-		if (missing_ok)
-			return NULL;
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("extension \"ruststream\" is not installed in this database"),
-				errhint("Run CREATE EXTENSION ruststream."));
-	}
+		return NULL;
 	rs_watch_relation(found.queue);
 	rs_watch_relation(found.subscription);
 	objects = found;
 	/* If something has changed during the search, the next call searches again. */
 	objects_generation = before;
 	return &objects;
+}
+
+const RsObjects *
+rs_objects(void)
+{
+	const RsObjects *objects = rs_objects_if_installed();
+
+	if (objects == NULL)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("extension \"ruststream\" is not installed in this database"),
+				errhint("Run CREATE EXTENSION ruststream."));
+	return objects;
 }
 
 /* ------------------------------------------------------------ reading rows */
@@ -277,7 +283,7 @@ List *
 rs_catalog_find(Oid catalog, AttrNumber column, RegProcedure equal, Datum key)
 {
 	static uint64 checked_generation = 0;
-	bool is_queue = catalog == rs_objects(false)->queue;
+	bool is_queue = catalog == rs_objects()->queue;
 
 	if (checked_generation != generation && !rs_has_library_version("ruststream"))
 		rs_refuse_other_version("ruststream");
@@ -294,15 +300,15 @@ rs_only_row(List *rows)
 RsRow *
 rs_queue_row(Oid relid)
 {
-	return rs_only_row(rs_catalog_find(rs_objects(false)->queue, RS_QUEUE_RELATION, F_OIDEQ,
-									   ObjectIdGetDatum(relid)));
+	return rs_only_row(
+		rs_catalog_find(rs_objects()->queue, RS_QUEUE_RELATION, F_OIDEQ, ObjectIdGetDatum(relid)));
 }
 
 RsRow *
 rs_subscription_row(const char *name)
 {
-	return rs_only_row(rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_NAME,
-									   F_TEXTEQ, CStringGetTextDatum(name)));
+	return rs_only_row(rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_NAME, F_TEXTEQ,
+									   CStringGetTextDatum(name)));
 }
 
 /* Return the table of subscriptions, or InvalidOid.  The extension may have another version. */
@@ -332,8 +338,8 @@ rs_catalog_find_by_name(const char *table, AttrNumber column, RegProcedure equal
 RsRow *
 rs_subscription_row_by_id(int32 id)
 {
-	return rs_only_row(rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_ID,
-									   F_INT4EQ, Int32GetDatum(id)));
+	return rs_only_row(rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_ID, F_INT4EQ,
+									   Int32GetDatum(id)));
 }
 
 int32
@@ -449,7 +455,7 @@ rs_catalog_execute(const char *sql, int nargs, Oid *types, Datum *values, const 
 	uint64 processed;
 	int rc;
 
-	rs_become(rs_objects(false)->owner, &caller);
+	rs_become(rs_objects()->owner, &caller);
 	rs_ignore_search_path();
 
 	SPI_connect();
@@ -482,8 +488,8 @@ find_function(const char *extension, const char *name, int count)
 	{
 		Form_pg_proc proc = (Form_pg_proc) GETSTRUCT(&list->members[i]->tuple);
 
-		if (proc->pronamespace == rs_objects(false)->schema &&
-			proc->proowner == rs_objects(false)->owner && proc->pronargs == count)
+		if (proc->pronamespace == rs_objects()->schema && proc->proowner == rs_objects()->owner &&
+			proc->pronargs == count)
 			function = proc->oid;
 	}
 	ReleaseSysCacheList(list);
@@ -516,7 +522,7 @@ rs_call_member_as_owner(const char *extension, const char *name, int count,
 	RsIdentity caller;
 	NullableDatum result;
 
-	rs_become(rs_objects(false)->owner, &caller);
+	rs_become(rs_objects()->owner, &caller);
 	rs_ignore_search_path();
 	CommandCounterIncrement();
 	result = rs_call_member(extension, name, count, arguments);
@@ -577,6 +583,8 @@ write_row(Oid catalog, const RsRow *row, bool update)
 	Datum values[RS_MAX_NATTS];
 	char nulls[RS_MAX_NATTS];
 
+	Assert(descriptor->natts <= RS_MAX_NATTS);
+
 	initStringInfo(&columns);
 	initStringInfo(&parameters);
 	for (int i = 0; i < descriptor->natts; i++)
@@ -604,13 +612,13 @@ write_row(Oid catalog, const RsRow *row, bool update)
 void
 rs_catalog_insert(Oid catalog, const RsRow *row)
 {
-	write_row(catalog, row, false);
+	write_row(catalog, row, /* update */ false);
 }
 
 void
 rs_catalog_update(Oid catalog, const RsRow *row)
 {
-	write_row(catalog, row, true);
+	write_row(catalog, row, /* update */ true);
 }
 
 /* ------------------------------------------------------------------ tables */

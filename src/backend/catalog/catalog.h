@@ -123,9 +123,10 @@ typedef struct RsObjects
 
 /*
  * Return our objects in this database.  Needs a transaction.  If the extension is not installed,
- * raise 55000, or return NULL if missing_ok is true.
+ * the first function raises 55000, and the second returns NULL.
  */
-extern const RsObjects *rs_objects(bool missing_ok);
+extern const RsObjects *rs_objects(void);
+extern const RsObjects *rs_objects_if_installed(void);
 
 /*
  * Return a number that changes when an object that a loaded subscription depends on may have
@@ -352,7 +353,8 @@ extern RsSubscription *rs_subscription_load(int32 id, bool missing_ok, MemoryCon
  */
 extern void rs_subscription_check_level(const RsSubscription *subscription);
 
-/* Raise 0A000 if no session could use ruststream.claim with this subscription's queue and settings.
+/*
+ * Raise 0A000 if no session could use ruststream.claim with this subscription's queue and settings.
  */
 extern void rs_subscription_check_claimable(const RsSubscription *subscription);
 

@@ -119,7 +119,7 @@ fence(void)
 		return;
 	if (citus->use_two_phases != NULL)
 		citus->use_two_phases();
-	else if (!is_safe_already(citus) && rs_objects(true) != NULL)
+	else if (!is_safe_already(citus) && rs_objects_if_installed() != NULL)
 		(void) rs_call_own("citus_fence", 0, NULL);
 }
 

@@ -52,7 +52,7 @@ payload_fits(Oid column_type, Oid input_type)
 static bool
 is_outcome_type(Oid type, bool batch)
 {
-	Oid outcome_type = rs_objects(false)->outcome_type;
+	Oid outcome_type = rs_objects()->outcome_type;
 
 	return type == outcome_type || (batch && type == get_array_type(outcome_type));
 }
@@ -61,7 +61,7 @@ is_outcome_type(Oid type, bool batch)
 static bool
 is_delivery_type(Oid type, bool batch)
 {
-	Oid delivery_type = rs_objects(false)->delivery_type;
+	Oid delivery_type = rs_objects()->delivery_type;
 
 	return type == delivery_type || (batch && type == get_array_type(delivery_type));
 }
@@ -70,7 +70,7 @@ is_delivery_type(Oid type, bool batch)
 static bool
 is_schedule(const RsQueue *queue)
 {
-	return queue->relid == rs_objects(false)->schedule;
+	return queue->relid == rs_objects()->schedule;
 }
 
 /* Return the problem with the first argument as a sentence, or NULL if it fits. */
@@ -159,7 +159,7 @@ examine(HeapTuple tuple, const RsHandlerUse *use, RsHandler *handler)
 {
 	Form_pg_proc proc = (Form_pg_proc) GETSTRUCT(tuple);
 	const RsQueue *queue = use->queue;
-	const RsObjects *objects = rs_objects(false);
+	const RsObjects *objects = rs_objects();
 	bool is_procedure = proc->prokind == PROKIND_PROCEDURE;
 	Oid returned = is_procedure ? procedure_result(tuple) : proc->prorettype;
 	int inputs = proc->pronargs;

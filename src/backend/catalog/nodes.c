@@ -18,8 +18,8 @@
 static bool
 has_definitions(void)
 {
-	return rs_has_citus() && rs_objects(true) != NULL &&
-		   OidIsValid(get_relname_relid("node_definition", rs_objects(false)->schema));
+	return rs_has_citus() && rs_objects_if_installed() != NULL &&
+		   OidIsValid(get_relname_relid("node_definition", rs_objects()->schema));
 }
 
 static bool

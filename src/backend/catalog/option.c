@@ -22,7 +22,7 @@
 AttrNumber
 rs_option_column(const char *name)
 {
-	AttrNumber column = get_attnum(rs_objects(false)->subscription, name);
+	AttrNumber column = get_attnum(rs_objects()->subscription, name);
 
 	if (column <= InvalidAttrNumber || column > RS_MAX_NATTS)
 		elog(ERROR, "a subscription has no option \"%s\"", name);
@@ -41,7 +41,7 @@ value_of(const RsRow *row, const char *name, Oid type)
 {
 	AttrNumber column = rs_option_column(name);
 
-	Assert(get_atttype(rs_objects(false)->subscription, column) == type);
+	Assert(get_atttype(rs_objects()->subscription, column) == type);
 	return rs_row_isnull(row, column) ? (Datum) 0 : rs_row_get(row, column);
 }
 
@@ -77,7 +77,7 @@ rs_option_text(const RsRow *row, const char *name)
 static TupleDesc
 row_type(void)
 {
-	return lookup_rowtype_tupdesc_copy(get_rel_type_id(rs_objects(false)->subscription), -1);
+	return lookup_rowtype_tupdesc_copy(get_rel_type_id(rs_objects()->subscription), -1);
 }
 
 static NullableDatum

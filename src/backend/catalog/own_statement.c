@@ -69,7 +69,7 @@ check_function(Oid function, void *context)
 	Oid schema = get_func_namespace(function);
 
 	/* Only superusers can put a function into these schemas. */
-	if (schema != PG_CATALOG_NAMESPACE && schema != rs_objects(false)->schema)
+	if (schema != PG_CATALOG_NAMESPACE && schema != rs_objects()->schema)
 		check_object(ProcedureRelationId, function);
 	return false;
 }

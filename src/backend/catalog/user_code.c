@@ -26,7 +26,7 @@ trigger_may_defer(const Trigger *trigger)
 		return false;
 	/* Our own triggers write no table of a user. */
 	schema = get_func_namespace(trigger->tgfoid);
-	return schema != rs_objects(false)->schema && schema != get_namespace_oid("ruststream", false);
+	return schema != rs_objects()->schema && schema != get_namespace_oid("ruststream", false);
 }
 
 bool

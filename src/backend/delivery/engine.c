@@ -223,7 +223,8 @@ load_subscription(RsEngine *engine)
 	/* Read this before the load, so that a change during the load is noticed. */
 	engine->generation = rs_catalog_generation();
 	PushActiveSnapshot(GetTransactionSnapshot());
-	subscription = rs_subscription_load(engine->subscription_id, true, engine->context);
+	subscription =
+		rs_subscription_load(engine->subscription_id, /* missing_ok */ true, engine->context);
 	if (subscription != NULL && !lock_relations(engine, subscription))
 	{
 		MemoryContextDelete(subscription->context);

@@ -344,7 +344,7 @@ has_extension(void)
 	database = rs_database_find(MyDatabaseId);
 	served = (database != NULL && database->cookie != 0);
 	LWLockRelease(rs_shared->lock);
-	return served || rs_objects(true) != NULL;
+	return served || rs_objects_if_installed() != NULL;
 }
 
 /* Return the database that a command opens for connections, or InvalidOid. */
@@ -397,7 +397,7 @@ reassign_subscriptions(const List *owners, Oid new_owner)
 					  ObjectIdGetDatum(InvalidOid), Int64GetDatum((int64) GetSystemIdentifier())};
 	ListCell *cell;
 
-	if (rs_objects(true) == NULL)
+	if (rs_objects_if_installed() == NULL)
 		return;
 	foreach (cell, owners)
 	{
@@ -440,7 +440,7 @@ changes_function_owner(Node *command)
 static void
 follow_handlers(void)
 {
-	if (rs_objects(true) != NULL)
+	if (rs_objects_if_installed() != NULL)
 		(void) rs_catalog_execute("UPDATE ruststream_internal.subscription AS s SET handler_owner "
 								  "= p.proowner FROM pg_proc AS p "
 								  "WHERE s.handler_oid = p.oid AND s.handler_owner <> p.proowner",

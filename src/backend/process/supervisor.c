@@ -213,7 +213,7 @@ read_subscriptions(void)
 	pgstat_report_activity(STATE_RUNNING, "reading ruststream_internal.subscription");
 	SetCurrentStatementStartTimestamp();
 	StartTransactionCommand();
-	present = (rs_objects(true) != NULL);
+	present = (rs_objects_if_installed() != NULL);
 	if (present)
 	{
 		follow_coordinator();

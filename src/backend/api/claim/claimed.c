@@ -206,7 +206,7 @@ end_transaction(XactEvent event, void *arg)
 			break;
 		case XACT_EVENT_COMMIT:
 			conclude();
-			end_all(false);
+			end_all(/* is_rolled_back */ false);
 			break;
 		case XACT_EVENT_ABORT:
 		case XACT_EVENT_PREPARE:
@@ -240,7 +240,7 @@ end_subtransaction(SubXactEvent event, SubTransactionId ended, SubTransactionId 
 			entry->claimed_by = parent;
 		else
 		{
-			hide(entry, true);
+			hide(entry, /* is_rolled_back */ true);
 			claimed = foreach_delete_current(claimed, cell);
 		}
 	}

@@ -59,7 +59,7 @@ is_served(const Work *work, const RsRow *row)
 static List *
 list_subscriptions(const Work *work)
 {
-	List *rows = rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_OWNER, F_OIDEQ,
+	List *rows = rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_OWNER, F_OIDEQ,
 								 ObjectIdGetDatum(GetUserId()));
 	List *ids = NIL;
 	ListCell *cell;

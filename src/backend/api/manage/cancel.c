@@ -25,7 +25,7 @@ PG_FUNCTION_INFO_V1(rs_sql_cancel);
 static List *
 subscriptions_to_cancel(Oid queue)
 {
-	List *rows = rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
+	List *rows = rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
 								 ObjectIdGetDatum(queue));
 	List *result = NIL;
 	ListCell *cell;

@@ -163,7 +163,7 @@ is_attached_as(Oid relid, const RsRow *row)
 		return false;
 	for (AttrNumber column = 1; column <= RS_QUEUE_NATTS; column++)
 	{
-		if (!is_same(old, row, column, get_typlen(get_atttype(rs_objects(false)->queue, column))))
+		if (!is_same(old, row, column, get_typlen(get_atttype(rs_objects()->queue, column))))
 			return false;
 	}
 	return has_wake_trigger(relid);
@@ -172,7 +172,7 @@ is_attached_as(Oid relid, const RsRow *row)
 static List *
 subscriptions_of(Oid relid)
 {
-	return rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
+	return rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
 						   ObjectIdGetDatum(relid));
 }
 
@@ -239,11 +239,11 @@ store_description(Oid relid, const RsRow *row)
 		NullableDatum arguments[] = {{ObjectIdGetDatum(relid)},
 									 value_of(row, RS_QUEUE_PROCESSED_AT_COLUMN)};
 
-		rs_catalog_insert(rs_objects(false)->queue, row);
+		rs_catalog_insert(rs_objects()->queue, row);
 		(void) rs_call_own("report_old_rows", lengthof(arguments), arguments);
 	}
 	else
-		rs_catalog_update(rs_objects(false)->queue, row);
+		rs_catalog_update(rs_objects()->queue, row);
 }
 
 /* Warn if the priority or the time has no default, or one that starves retries. */

@@ -87,7 +87,7 @@ may_redrive(const RsRow *row)
 static List *
 subscriptions_of(Redrive *redrive)
 {
-	Oid catalog = rs_objects(false)->subscription;
+	Oid catalog = rs_objects()->subscription;
 	Oid table = table_named(redrive->source);
 	List *by_group = rs_catalog_find(catalog, RS_SUBSCRIPTION_DEAD_LETTER_GROUP, F_TEXTEQ,
 									 CStringGetTextDatum(redrive->source));

@@ -204,7 +204,7 @@ rs_sql_next_time(PG_FUNCTION_ARGS)
 	Timetable timetable;
 
 	read_timetable(text_to_cstring(PG_GETARG_TEXT_PP(0)), text_to_cstring(PG_GETARG_TEXT_PP(1)),
-				   true, &timetable);
+				   /* is_new */ true, &timetable);
 	PG_RETURN_TIMESTAMPTZ(next_time(&timetable, PG_GETARG_TIMESTAMPTZ(2)));
 }
 
@@ -220,7 +220,7 @@ static void
 load_timetable(const RsRow *row, Timetable *timetable)
 {
 	read_timetable(TextDatumGetCString(rs_row_get(row, SCHEDULE)),
-				   TextDatumGetCString(rs_row_get(row, TIME_ZONE)), false, timetable);
+				   TextDatumGetCString(rs_row_get(row, TIME_ZONE)), /* is_new */ false, timetable);
 	timetable->pauses = DatumGetMultirangeTypeP(rs_row_get(row, PAUSES));
 }
 
@@ -418,15 +418,16 @@ text_argument(FunctionCallInfo fcinfo, int argument, const char *name)
 static void
 wake_schedule(Datum name)
 {
-	rs_wake_subscription_at_commit(rs_objects(false)->schedule,
-								   rs_subscription_id(TextDatumGetCString(name), false));
+	rs_wake_subscription_at_commit(
+		rs_objects()->schedule,
+		rs_subscription_id(TextDatumGetCString(name), /* missing_ok */ false));
 }
 
 /* Attach the table as a queue when the first schedule is created. */
 static void
 attach_table(void)
 {
-	if (rs_queue_row(rs_objects(false)->schedule) != NULL)
+	if (rs_queue_row(rs_objects()->schedule) != NULL)
 		return;
 	(void) rs_catalog_execute(
 		"INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, "
@@ -452,12 +453,12 @@ rs_sql_schedule(PG_FUNCTION_ARGS)
 	char *handler = text_argument(fcinfo, 2, "handler");
 	Timetable timetable;
 
-	read_timetable(schedule, time_zone, true, &timetable);
+	read_timetable(schedule, time_zone, /* is_new */ true, &timetable);
 	if (PG_ARGISNULL(4))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "catch_up"));
 	attach_table();
-	rs_subscribe(text_argument(fcinfo, 0, "name"), rs_objects(false)->schedule, handler,
+	rs_subscribe(text_argument(fcinfo, 0, "name"), rs_objects()->schedule, handler,
 				 fcinfo->args[5]);
 
 	values[0] = PG_GETARG_DATUM(0);

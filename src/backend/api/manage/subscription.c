@@ -211,7 +211,7 @@ existing_subscription(NullableDatum stored_name)
 	name = TextDatumGetCString(stored_name.value);
 	row = own_subscription(name);
 	if (row == NULL)
-		(void) rs_subscription_id(name, false); /* raises the error */
+		(void) rs_subscription_id(name, /* missing_ok */ false); /* raises the error */
 	return row;
 }
 
@@ -236,7 +236,7 @@ static void
 set_origin(RsRow *row)
 {
 	rs_row_set(row, RS_SUBSCRIPTION_DATABASE, ObjectIdGetDatum(MyDatabaseId));
-	rs_row_set(row, RS_SUBSCRIPTION_CATALOG, ObjectIdGetDatum(rs_objects(false)->subscription));
+	rs_row_set(row, RS_SUBSCRIPTION_CATALOG, ObjectIdGetDatum(rs_objects()->subscription));
 	rs_row_set(row, RS_SUBSCRIPTION_SYSTEM_IDENTIFIER,
 			   Int64GetDatum((int64) GetSystemIdentifier()));
 }
@@ -409,7 +409,7 @@ agree_on_workers_per_key(const RsRow *row, bool changes_all)
 			rs_call_as_extension("agree_on_workers_per_key", lengthof(arguments), arguments).value))
 		return;
 	/* The caller must have been allowed to change each of them. */
-	foreach (cell, rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
+	foreach (cell, rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
 								   rs_row_get(row, RS_SUBSCRIPTION_QUEUE)))
 		(void) own_subscription(
 			TextDatumGetCString(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_NAME)));
@@ -464,10 +464,10 @@ insert(RsRow *row)
 {
 	rs_row_set(row, RS_SUBSCRIPTION_ID, rs_call_as_extension("next_id", 0, NULL).value);
 	bring_back(row);
-	check_with_others(row, false);
+	check_with_others(row, /* changes_all */ false);
 	if (!rs_subscription_has_runs(row))
 		lock_queue(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
-	rs_catalog_insert(rs_objects(false)->subscription, row);
+	rs_catalog_insert(rs_objects()->subscription, row);
 }
 
 /* Check a new row, and store it in place of an existing one. */
@@ -483,13 +483,13 @@ replace(const RsRow *existing, RsRow *row)
 		if (!rs_row_isnull(existing, kept[i]))
 			rs_row_set(row, kept[i], rs_row_get(existing, kept[i]));
 	}
-	check_with_others(row, false);
+	check_with_others(row, /* changes_all */ false);
 	/* The call starts a copied subscription. */
 	if (rs_subscription_is_copied(existing))
 		(void) rs_call_as_extension("advance_sequences", 0, NULL);
 	if (!DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)))
-		note_pause(existing, false);
-	rs_catalog_update(rs_objects(false)->subscription, row);
+		note_pause(existing, /* pauses */ false);
+	rs_catalog_update(rs_objects()->subscription, row);
 }
 
 /*
@@ -517,7 +517,7 @@ lock_name(const char *name, bool may_wait)
 {
 	LOCKTAG tag;
 
-	SET_LOCKTAG_OBJECT(tag, MyDatabaseId, rs_objects(false)->subscription,
+	SET_LOCKTAG_OBJECT(tag, MyDatabaseId, rs_objects()->subscription,
 					   hash_bytes((const unsigned char *) name, (int) strlen(name)), NAME_LOCK);
 	if (LockAcquire(&tag, ExclusiveLock, false, !may_wait) == LOCKACQUIRE_NOT_AVAIL)
 		return false;
@@ -531,7 +531,7 @@ rs_try_to_reserve_name(const char *name)
 	if (strlen(name) >= NAMEDATALEN || rs_is_address(name) || rs_subscription_row(name) != NULL)
 		return false;
 	/* Another transaction may have committed it just before the lock. */
-	return lock_name(name, false) && rs_subscription_row(name) == NULL;
+	return lock_name(name, /* may_wait */ false) && rs_subscription_row(name) == NULL;
 }
 
 /*
@@ -544,7 +544,7 @@ reserve_name(const char *name)
 
 	if (row != NULL)
 		return row;
-	(void) lock_name(name, true);
+	(void) lock_name(name, /* may_wait */ true);
 	/* Another transaction may have created it during the wait. */
 	return own_subscription(name);
 }
@@ -552,7 +552,7 @@ reserve_name(const char *name)
 void
 rs_subscribe(const char *name, Oid queue, const char *handler, NullableDatum options)
 {
-	RsSubscriptionKind kind = queue == rs_objects(false)->schedule ? RS_FOR_SCHEDULE : RS_FOR_QUEUE;
+	RsSubscriptionKind kind = queue == rs_objects()->schedule ? RS_FOR_SCHEDULE : RS_FOR_QUEUE;
 	NullableDatum arguments[] = {{CStringGetTextDatum(name)}, {ObjectIdGetDatum(queue)}};
 	RsRow *existing;
 	RsRow *row;
@@ -627,7 +627,7 @@ rs_subscribe_without_queue(const char *name, RsSubscriptionKind kind, const char
 	else
 	{
 		check(row);
-		rs_catalog_update(rs_objects(false)->subscription, row);
+		rs_catalog_update(rs_objects()->subscription, row);
 	}
 	return DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 }
@@ -646,8 +646,8 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 		rs_refuse_copied(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 
 	set_options(row, fcinfo->args[options], fcinfo->args[reset]);
-	check_with_others(row, true);
-	rs_catalog_update(rs_objects(false)->subscription, row);
+	check_with_others(row, /* changes_all */ true);
+	rs_catalog_update(rs_objects()->subscription, row);
 	PG_RETURN_VOID();
 }
 
@@ -675,9 +675,9 @@ rs_sql_pause(PG_FUNCTION_ARGS)
 {
 	RsRow *row = existing_subscription(rs_resolve_name(fcinfo->args[0]));
 
-	note_pause(row, true);
+	note_pause(row, /* pauses */ true);
 	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(true));
-	rs_catalog_update(rs_objects(false)->subscription, row);
+	rs_catalog_update(rs_objects()->subscription, row);
 	PG_RETURN_VOID();
 }
 
@@ -697,7 +697,7 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 				errhint("Repeat the call of ruststream.derive. For other subscriptions, "
 						"unsubscribe, and define them again as the role that should own them."));
 
-	note_pause(row, false);
+	note_pause(row, /* pauses */ false);
 	if (rs_subscription_is_copied(row))
 		(void) rs_call_as_extension("advance_sequences", 0, NULL);
 
@@ -720,7 +720,7 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(false));
 	bring_back(row);
 	check(row);
-	rs_catalog_update(rs_objects(false)->subscription, row);
+	rs_catalog_update(rs_objects()->subscription, row);
 	rs_nodes_resume(row);
 	if (rs_subscription_has_runs(row))
 		rs_views->resume(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));

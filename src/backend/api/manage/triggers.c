@@ -39,8 +39,8 @@ rs_sql_changed(PG_FUNCTION_ARGS)
 	CacheInvalidateRelcache(relation);
 	rs_wake_supervisor_at_commit();
 	/* If the transaction is prepared, rs_wake_prepared_at_commit knows it only by this lock. */
-	if (rs_objects(true) != NULL)
-		LockRelationOid(rs_objects(false)->subscription, RowExclusiveLock);
+	if (rs_objects_if_installed() != NULL)
+		LockRelationOid(rs_objects()->subscription, RowExclusiveLock);
 	PG_RETURN_POINTER(NULL);
 }
 

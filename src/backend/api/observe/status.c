@@ -28,7 +28,7 @@ Datum
 rs_sql_is_here(PG_FUNCTION_ARGS)
 {
 	PG_RETURN_BOOL(PG_GETARG_OID(0) == MyDatabaseId &&
-				   PG_GETARG_OID(1) == rs_objects(false)->subscription &&
+				   PG_GETARG_OID(1) == rs_objects()->subscription &&
 				   (uint64) PG_GETARG_INT64(2) == GetSystemIdentifier());
 }
 

@@ -109,7 +109,7 @@ choose_subscription(RsWhy *why, const RsRow *row)
 static List *
 known_subscriptions(const RsWhy *why)
 {
-	List *rows = rs_catalog_find(rs_objects(false)->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
+	List *rows = rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
 								 ObjectIdGetDatum(why->relid));
 	List *result = NIL;
 	ListCell *cell;
@@ -167,7 +167,7 @@ find_cause(RsWhy *why)
 	if (why->cause >= 0)
 		return;
 	/* Answer for another role's schedule as if it did not exist. */
-	if (why->relid == rs_objects(false)->schedule && !why->sees_all)
+	if (why->relid == rs_objects()->schedule && !why->sees_all)
 		why->task = (RsTask){.id = task.task.id, .id_text = task.task.id_text};
 	rs_why_explain(why);
 }

@@ -479,7 +479,7 @@ is_key_locked(RsWhy *why)
 {
 	RsLockSet lock_set = {0};
 
-	if (why->is_first || why->task.lock_key == NULL || why->relid == rs_objects(false)->schedule)
+	if (why->is_first || why->task.lock_key == NULL || why->relid == rs_objects()->schedule)
 		return false;
 	rs_lock_set_add(&lock_set, why->task.lock_key);
 	return is_name_locked(why, &lock_set, "lock key");
@@ -497,7 +497,7 @@ is_not_due(RsWhy *why)
 		return false;
 	if (why->subscription->coalescing)
 		note = " If it waits for a retry, it joins the next run of its partition key.";
-	if (why->relid == rs_objects(false)->schedule)
+	if (why->relid == rs_objects()->schedule)
 		remedy = psprintf("SELECT ruststream.run_now(%s)", quote_literal_cstr(why->name));
 	else
 		remedy = set_column(why, RS_ROLE_RETRY_AFTER, "now()");

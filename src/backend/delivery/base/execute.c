@@ -315,7 +315,7 @@ run_as_extension_owner(RsPlans *plans, rs_operation operation, int index, const 
 {
 	RsIdentity caller;
 
-	rs_become(rs_objects(false)->owner, &caller);
+	rs_become(rs_objects()->owner, &caller);
 	rs_ignore_search_path();
 	run(plans, operation, index, values, NULL);
 	rs_become_again(&caller);

@@ -125,7 +125,7 @@ rs_handler_decode(const RsSubscription *subscription, RsDelivery *delivery)
 static Datum
 delivery_value(const RsSubscription *subscription, const RsDelivery *delivery)
 {
-	Oid type = rs_objects(false)->delivery_type;
+	Oid type = rs_objects()->delivery_type;
 	TupleDesc descriptor = lookup_rowtype_tupdesc(type, -1);
 	Datum values[7] = {0};
 	bool nulls[7] = {false};
@@ -284,7 +284,7 @@ rs_handler_deliveries(const RsSubscription *subscription, const RsCall *call)
 	values = palloc(sizeof(Datum) * call->count);
 	for (int i = 0; i < call->count; i++)
 		values[i] = delivery_value(subscription, call->deliveries[i]);
-	return rs_array(rs_objects(false)->delivery_type, values, call->count);
+	return rs_array(rs_objects()->delivery_type, values, call->count);
 }
 
 RsAnswer

@@ -130,7 +130,7 @@ rs_procedure_call(const RsSubscription *subscription, const RsCall *call)
 	}
 	if (handler->takes_delivery)
 	{
-		Oid type = rs_objects(false)->delivery_type;
+		Oid type = rs_objects()->delivery_type;
 
 		set_parameter(parameters, handler->takes_deliveries ? get_array_type(type) : type,
 					  rs_handler_deliveries(subscription, call), /* isnull */ false);

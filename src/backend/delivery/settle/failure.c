@@ -109,7 +109,7 @@ rs_failure_record(const RsSubscription *subscription, const RsDelivery *delivery
 	values[9] = optional_text(error->hint, &nulls[9]);
 	values[10] = optional_text(error->context, &nulls[10]);
 
-	rs_become(rs_objects(false)->owner, &before);
+	rs_become(rs_objects()->owner, &before);
 	PushActiveSnapshot(GetTransactionSnapshot());
 	if (insert_plan == NULL)
 	{
@@ -138,7 +138,7 @@ rs_failure_prune(void)
 
 	SPI_connect();
 	PushActiveSnapshot(GetTransactionSnapshot());
-	rs_become(rs_objects(false)->owner, &before);
+	rs_become(rs_objects()->owner, &before);
 	rc = SPI_execute(prune_text, false, 0);
 	if (rc != SPI_OK_DELETE)
 		elog(ERROR, "could not prune the history of failures: %s", SPI_result_code_string(rc));

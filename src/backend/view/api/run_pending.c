@@ -46,7 +46,7 @@ check_session(void)
 static List *
 find_own(const char *name)
 {
-	const RsObjects *objects = rs_objects(false);
+	const RsObjects *objects = rs_objects();
 	int32 named = 0;
 	List *chain = NIL;
 	List *ids = NIL;

@@ -60,8 +60,7 @@ rs_bind_sources(const RsRow *row, RsSubscription *subscription)
 
 	rs_require_views();
 	check_run_settings(row);
-	subscription->relations =
-		list_make1_oid(get_relname_relid("change", rs_objects(false)->schema));
+	subscription->relations = list_make1_oid(get_relname_relid("change", rs_objects()->schema));
 	foreach (cell, rs_source_rows(subscription->id))
 		bind_relation(subscription, lfirst(cell), RS_SOURCE_RELATION);
 	if (derived != NULL && rs_option_is_set(row, "min_interval"))

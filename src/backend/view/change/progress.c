@@ -28,7 +28,7 @@ tag_of(int32 subscription, RsRunLock lock)
 {
 	LOCKTAG tag;
 
-	SET_LOCKTAG_OBJECT(tag, MyDatabaseId, rs_objects(false)->subscription, subscription, lock);
+	SET_LOCKTAG_OBJECT(tag, MyDatabaseId, rs_objects()->subscription, subscription, lock);
 	return tag;
 }
 

@@ -215,7 +215,7 @@ drops_extension(const Node *command)
 	const DropStmt *drop = (const DropStmt *) command;
 
 	if (!IsA(command, DropStmt) || drop->removeType != OBJECT_EXTENSION || XactReadOnly ||
-		!rs_has_views() || !has_privs_of_role(GetUserId(), rs_objects(false)->owner))
+		!rs_has_views() || !has_privs_of_role(GetUserId(), rs_objects()->owner))
 		return false;
 	return list_member(drop->objects, makeString(pstrdup(RS_VIEW_EXTENSION))) ||
 		   (drop->behavior == DROP_CASCADE &&
@@ -253,7 +253,7 @@ lock_for_drop(void)
 	lock_listed_tables("pending", RS_PENDING_RELATION);
 	LockDatabaseObject(ExtensionRelationId, get_extension_oid(RS_VIEW_EXTENSION, true), 0,
 					   AccessExclusiveLock);
-	LockRelationOid(rs_objects(false)->subscription, AccessExclusiveLock);
+	LockRelationOid(rs_objects()->subscription, AccessExclusiveLock);
 }
 
 static void

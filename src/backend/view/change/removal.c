@@ -161,8 +161,7 @@ sources_above(Oid relid)
 	List *sources = NIL;
 	ListCell *cell;
 
-	if (!rs_has_views() ||
-		is_being_dropped(get_relname_relid("derived", rs_objects(false)->schema)))
+	if (!rs_has_views() || is_being_dropped(get_relname_relid("derived", rs_objects()->schema)))
 		return NIL;
 	tables = rs_table_and_ancestors(relid);
 	foreach (cell, tables)
@@ -207,7 +206,8 @@ release_partition(const List *sources, Oid relid)
 		Oid types[] = {INT4OID, OIDOID};
 		Datum values[] = {rs_row_get(lfirst(cell), RS_SOURCE_ID), ObjectIdGetDatum(relid)};
 
-		/* Do not wait for an open migration of a view.  A partition left listed causes a refresh.
+		/*
+		 * Do not wait for an open migration of a view.  A partition left listed causes a refresh.
 		 */
 		const char *wait =
 			DatumGetBool(rs_row_get(lfirst(cell), RS_SOURCE_IS_TRACED)) ? "SKIP LOCKED" : "";
