@@ -102,6 +102,10 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	gives(3, qr/subscription "t"/, $_, 't') for qw(status pause resume redrive unsubscribe);
 }
 
+server()->sql('postgres', 'CREATE ROLE monitor LOGIN');
+sql(ClientTest::documented('editions/plain-sql.md', qr/A monitoring role needs these:\s+```sql(.*?)```/s));
+is((run('status', $url =~ s/app@/monitor@/r))[0], 0, 'the documented grants of the plain SQL edition suffice for status');
+
 # -------------------------------------------------------------------- explain
 
 if (has_extension())
