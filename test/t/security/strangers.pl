@@ -115,13 +115,13 @@ unlike($messages, qr/lock timeout/, 'the guest does not see it');
 sub forge { return "CREATE TRIGGER $_[1] AFTER INSERT ON $_[0] FOR EACH ROW EXECUTE FUNCTION ruststream_internal.record_change('$_[1]')"; }
 
 ask($guest, 'CREATE TABLE lasting (id int)', forge('own', 'totals'), forge('own', 'unknown'), forge('lasting', 'totals'));
-is(outcome($root, "CALL ruststream.wait_for($_)"), '', "forged triggers do not fail a superuser's wait_for($_)") for q{'totals'}, '';
+is(outcome($root, "CALL ruststream.wait_for($_)"), '', "forged triggers do not fail a superuser's wait_for($_)") for q{'shop.totals'}, '';
 
 sub squat { return "SELECT ruststream_internal.subscribe_to_changes('$_[0]', 'pg_temp.ignore', 0, NULL, NULL, NULL, NULL)"; }
 
 ask($guest, q{CREATE FUNCTION pg_temp.ignore(int) RETURNS void LANGUAGE sql AS ''}, map { squat($_) } qw(copy shop.copy 2_copy));
 is(outcome($root, 'CALL ruststream.wait_for()'), '', 'nor do subscriptions without a table');
-is(outcome($shop, q{SELECT ruststream.derive('copy', 'sums', workers => 0)}, q{SELECT subscription FROM ruststream.sources WHERE target = 'copy'::regclass}),
+is(outcome($shop, q{SELECT ruststream.derive('copy', 'sums', workers => 0)}, q{SELECT label FROM ruststream_internal.visible_subscription WHERE target = 'copy'::regclass}),
 	'3_copy', 'derive finds a name that is not taken');
 ask($shop, 'DROP TABLE IF EXISTS copy');
 
@@ -149,7 +149,7 @@ is(totals_with('sum(amount), max(amount)'), 'secret 1|6|6|1', 'it can be replace
 is(outcome($root, "SELECT sum(c3) FROM ${partial}_v2"), '10', 'runs use the new ones');
 ask($guest, "PREPARE pin AS TABLE ${partial}_v2");
 is(outcome($_->[0], "BEGIN; $_->[1]") . ask($_->[0], 'ROLLBACK'), '', "the guest's locks and triggers do not stop $_->[1]")
-  for [ $root, q{SELECT FROM ruststream.unsubscribe('totals')} ], [ $shop, 'DROP TABLE totals' ];
+  for [ $root, q{SELECT FROM ruststream.unsubscribe('shop.totals')} ], [ $shop, 'DROP TABLE totals' ];
 ask($guest, 'COMMIT');
 is(outcome($shop, q{SELECT ruststream.unsubscribe('totals')}, $partials), '', 'a later call drops those that were locked');
 
