@@ -53,7 +53,7 @@ sub new_warnings
 	my $text = slurp_file($node->logfile, $log_offset);
 
 	$log_offset += length $text;
-	return grep { !/was deleted with it$/ } $text =~ /WARNING: +(.*)/g;
+	return $text =~ /WARNING: +(.*)/g;
 }
 
 # --------------------------------------------------------------------- the targets
@@ -337,7 +337,7 @@ for ([ 'public.heavy', 'app' ], [ 'app.vote', 'other' ])
 	eval { run('INSERT INTO vote VALUES (1, 5)', "CALL ruststream.drain('target_heavy')") };
 	like(join('', $@, ask('SELECT f::text FROM ruststream.failure f')), qr/permission denied/, "a merged view still needs the privilege of $role on $relation");
 	ask_admin("GRANT SELECT ON $relation TO $role");
-	run('DROP TABLE target_heavy');
+	run("SELECT ruststream.unsubscribe('target_heavy')", 'DROP TABLE target_heavy');
 }
 
 # ---------------------------------------------------------------------- the defects
