@@ -143,8 +143,10 @@ $(OBJS): %.o: %.c ruststream.control
 CLANG ?= clang
 CLANG_FORMAT ?= clang-format
 CPPCHECK ?= cppcheck
+PERLTIDY ?= perltidy
 FORMATTED = $(CORE_SOURCES) $(BACKEND_SOURCES) $(CLIENT_SOURCES) $(call files,src/core/*.h $(BACKEND_DIRECTORIES:=/*.h) \
 	src/client/ruststream.h $(addsuffix *.h,$(dir $(CLIENT_SOURCES))) test/core/*.[ch] test/client/*.[ch] test/fuzz/*.[ch])
+PERL_FILES = $(sort $(shell find test -name '*.p[lm]' -o -name '*.t'; grep -rl '^.!.*perl' test))
 
 .PHONY: version format format-check cppcheck clang-check walls
 
@@ -153,9 +155,11 @@ version:
 
 format:
 	$(CLANG_FORMAT) -i $(FORMATTED)
+	$(PERLTIDY) --converge --backup-and-modify-in-place --backup-file-extension=/ $(PERL_FILES)
 
 format-check:
 	$(CLANG_FORMAT) --dry-run -Werror $(FORMATTED)
+	printf '%s\n' $(PERL_FILES) | xargs -n 1 $(PERLTIDY) --assert-tidy --standard-error-output --standard-output >/dev/null
 
 # See test/precompiled/postgres.h.
 test/precompiled/postgres.h.gch: test/precompiled/postgres.h
