@@ -55,7 +55,8 @@ sub new_cluster
 	my (%option) = @_;
 	my ($coordinator, @nodes) = map { new_server($_, %option) } qw(coordinator node1 node2);
 
-	$coordinator->safe_psql('postgres', sprintf q{SELECT citus_set_coordinator_host('%s', %d)}, $coordinator->host, $coordinator->port);
+	$coordinator->safe_psql('postgres', sprintf q{SELECT citus_set_coordinator_host('%s', %d)},
+		$coordinator->host, $coordinator->port);
 	add_node($coordinator, $_) for @nodes;
 	$coordinator->safe_psql('postgres', $_)
 	  for 'CREATE ROLE app LOGIN', 'GRANT CREATE ON DATABASE postgres TO app', 'GRANT CREATE ON SCHEMA public TO app',

@@ -14,8 +14,10 @@ citus.recover_2pc_interval = -1
 wal_keep_size = 64MB
 CONF
 
-sql($coordinator, 'CREATE TABLE jobs (tenant int, id bigint GENERATED ALWAYS AS IDENTITY, target int, PRIMARY KEY (tenant, id))',
-	'CREATE INDEX ON jobs (id)', 'CREATE TABLE effect (tenant int)',
+sql($coordinator,
+	'CREATE TABLE jobs (tenant int, id bigint GENERATED ALWAYS AS IDENTITY, target int, PRIMARY KEY (tenant, id))',
+	'CREATE INDEX ON jobs (id)',
+	'CREATE TABLE effect (tenant int)',
 	q{SELECT create_distributed_table('jobs', 'tenant'), create_distributed_table('effect', 'tenant')},
 	q{CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO effect VALUES (job.target); END'},
 	q{SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true)},
@@ -24,7 +26,8 @@ sql($coordinator, 'CREATE TABLE jobs (tenant int, id bigint GENERATED ALWAYS AS 
 # A tenant of each node.
 my ($here, $there) = map {
 	sql($coordinator, q{SELECT min(tenant) FROM generate_series(1, 100) AS tenant
-		JOIN pg_dist_shard_placement ON shardid = get_shard_id_for_distribution_column('jobs', tenant) WHERE nodeport = } . $_->port)
+		JOIN pg_dist_shard_placement ON shardid = get_shard_id_for_distribution_column('jobs', tenant) WHERE nodeport = }
+		  . $_->port)
 } $node, $other;
 
 sub publish
@@ -45,7 +48,9 @@ sub prepares
 	$server->safe_psql('postgres', 'CHECKPOINT');
 	my $end = $server->lsn('flush');
 	# Name the files, or pg_waldump may read the size of a segment from one that is still empty.
-	my @files = map { $server->data_dir . '/pg_wal/' . $server->safe_psql('postgres', "SELECT pg_walfile_name('$_')") } $start, $end;
+	my @files =
+	  map { $server->data_dir . '/pg_wal/' . $server->safe_psql('postgres', "SELECT pg_walfile_name('$_')") } $start,
+	  $end;
 	my ($records, $error) = run_command([ 'pg_waldump', '-r', 'Transaction', '-s', $start, '-e', $end, @files ]);
 	$records =~ /desc: (?:COMMIT|PREPARE)/ or die "pg_waldump shows no transaction: $error";
 	return scalar(() = $records =~ /desc: PREPARE/g);
@@ -62,10 +67,15 @@ for my $case ([ 'one phase', "($here, $here)" ], [ 'two phases', "($here, $here)
 	# The first insert starts a worker if there is none.
 	for my $is_idle (0, 1)
 	{
-		wait_until($node, q{SELECT bool_and(state = 'idle' AND wait_event_type = 'Extension') FROM pg_stat_activity WHERE backend_type = 'ruststream worker'})
-		  if $is_idle;
+		wait_until($node,
+			q{SELECT bool_and(state = 'idle' AND wait_event_type = 'Extension') FROM pg_stat_activity WHERE backend_type = 'ruststream worker'}
+		) if $is_idle;
 		sql($coordinator, "INSERT INTO jobs (tenant, target) VALUES $case->[1]");
-		wait_for($coordinator, 'SELECT count(*) = 0 FROM jobs', "an insert on the coordinator with $case->[0] is delivered without a poll" . ($is_idle ? ', by an idle worker' : ''));
+		wait_for(
+			$coordinator,
+			'SELECT count(*) = 0 FROM jobs',
+			"an insert on the coordinator with $case->[0] is delivered without a poll"
+			  . ($is_idle ? ', by an idle worker' : ''));
 	}
 }
 
@@ -84,6 +94,9 @@ sql($coordinator, 'DELETE FROM effect');
 $_->stop for $coordinator, $other;
 $node->restart;
 sql($node, publish($here));
-wait_for($node, "SELECT count(*) FROM effect WHERE tenant = $here", 'a node starts and delivers while the other servers are stopped', '20');
+wait_for(
+	$node,
+	"SELECT count(*) FROM effect WHERE tenant = $here",
+	'a node starts and delivers while the other servers are stopped', '20');
 
 done_testing();

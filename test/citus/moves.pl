@@ -7,7 +7,8 @@ use RuststreamTest;
 use Test::More;
 
 # The old copy of a shard stays until the next move.
-my ($coordinator, @nodes) = new_cluster(conf => "citus.defer_shard_delete_interval = -1\nwal_retrieve_retry_interval = 50ms\n");
+my ($coordinator, @nodes) =
+  new_cluster(conf => "citus.defer_shard_delete_interval = -1\nwal_retrieve_retry_interval = 50ms\n");
 
 # While a node's gate is empty, its workers keep claiming and postponing the tasks.
 $_->safe_psql('postgres', 'CREATE TABLE gate (); GRANT ALL ON gate TO app') for @nodes;
@@ -48,7 +49,9 @@ sub open_gates { sql($_, 'INSERT INTO gate DEFAULT VALUES') for @nodes; return; 
 sub publish
 {
 	sql($_, 'DELETE FROM gate') for @nodes;
-	sql($coordinator, 'DELETE FROM effect', q{INSERT INTO jobs (tenant, due) SELECT generate_series(1, 40), '2000-01-01'});
+	sql($coordinator,
+		'DELETE FROM effect',
+		q{INSERT INTO jobs (tenant, due) SELECT generate_series(1, 40), '2000-01-01'});
 	wait_until($coordinator, q{SELECT min(due) > '2001-01-01' FROM jobs});
 	return;
 }
@@ -66,19 +69,24 @@ sub move
 {
 	my ($mode, $shard, @ends) = @_;
 
-	return sprintf q{SELECT citus_move_shard_placement(%d, '%s', %d, '%s', %d, '%s')}, $shard, (map { $_->host, $_->port } @ends), $mode;
+	return sprintf q{SELECT citus_move_shard_placement(%d, '%s', %d, '%s', %d, '%s')}, $shard,
+	  (map { $_->host, $_->port } @ends), $mode;
 }
 
 sub split_in_two
 {
 	my ($mode, $shard) = @_;
 
-	return "SELECT citus_split_shard_by_split_points(shardid, ARRAY[((shardminvalue::bigint + shardmaxvalue::bigint) / 2)::text],
+	return
+	  "SELECT citus_split_shard_by_split_points(shardid, ARRAY[((shardminvalue::bigint + shardmaxvalue::bigint) / 2)::text],
 		ARRAY(SELECT nodeid FROM pg_dist_node WHERE groupid > 0), '$mode') FROM pg_dist_shard WHERE shardid = $shard";
 }
 
 # Citus 13 never finishes a split with force_logical if a row is updated at its beginning.
-for my $case ([ move => \&move, 'block_writes' ], [ move => \&move, 'force_logical' ], [ split => \&split_in_two, 'block_writes' ])
+for my $case (
+	[ move => \&move, 'block_writes' ],
+	[ move => \&move, 'force_logical' ],
+	[ split => \&split_in_two, 'block_writes' ])
 {
 	my ($name, $command, $mode) = @$case;
 	my ($shard, $old, $new) = placement();
@@ -89,12 +97,21 @@ for my $case ([ move => \&move, 'block_writes' ], [ move => \&move, 'force_logic
 	open_gates();
 	wait_until($coordinator, 'SELECT count(*) = 0 FROM jobs');
 	is(sql($coordinator, $effects), '40|40', "$name, $mode: each task has one effect");
-	is(sql($old, "SELECT nullif(count(*), 0) FROM jobs_$shard"), $left_behind, "$name, $mode: the old copy keeps its tasks");
+	is(sql($old, "SELECT nullif(count(*), 0) FROM jobs_$shard"),
+		$left_behind, "$name, $mode: the old copy keeps its tasks");
 }
 
 # The split has changed the positions of the shards, which are part of the tag.
-my @held = split /\n/, sql($coordinator, q{SELECT DISTINCT get_shard_id_for_distribution_column('jobs', tenant), lock_tag FROM (TABLE effect OFFSET 0) AS e ORDER BY 1});
-is_deeply(\@held, [ map { "$_|" . sql($nodes[0], 'BEGIN', "SELECT lock_shard_metadata(5, '{$_}')", 'SELECT held_locks()') } map { /^(\d+)/ } @held ],
+my @held = split /\n/,
+  sql($coordinator,
+	q{SELECT DISTINCT get_shard_id_for_distribution_column('jobs', tenant), lock_tag FROM (TABLE effect OFFSET 0) AS e ORDER BY 1}
+  );
+is_deeply(
+	\@held,
+	[
+		map { "$_|" . sql($nodes[0], 'BEGIN', "SELECT lock_shard_metadata(5, '{$_}')", 'SELECT held_locks()') }
+		map { /^(\d+)/ } @held
+	],
 	'a delivery holds the same lock as lock_shard_metadata');
 
 publish();
@@ -102,7 +119,11 @@ my ($shard, $old, $new) = placement();
 my $moving = sql($old, "SELECT count(*) FROM jobs_$shard");
 my $mover = $coordinator->open_session('postgres');
 
-cmp_ok(sql($coordinator, "SELECT count(*) FROM citus_shards WHERE table_name = 'jobs'::regclass AND nodeport = " . $old->port), '>', 1, 'the node has other shards');
+cmp_ok(
+	sql($coordinator,
+		"SELECT count(*) FROM citus_shards WHERE table_name = 'jobs'::regclass AND nodeport = " . $old->port),
+	'>', 1,
+	'the node has other shards');
 $mover->do($_) for 'BEGIN', move('block_writes', $shard, $old, $new);
 open_gates();
 wait_for($coordinator, 'SELECT count(*) FROM jobs', 'during a move, the other shards are served', $moving);
@@ -111,13 +132,17 @@ $mover->do('ROLLBACK');
 wait_for($coordinator, $effects, 'after the rollback of the move, the shard is served again', '40|40');
 
 # A new colocation group gives the shard another lock, so the move does not wait for the delivery.
-sql($coordinator, 'DELETE FROM effect', q{SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'due', delete_finished => true, isolation => 'repeatable read')});
+sql($coordinator,
+	'DELETE FROM effect',
+	q{SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'due', delete_finished => true, isolation => 'repeatable read')}
+);
 my $keeper = $old->open_session('postgres');
 
 $keeper->do($_) for 'BEGIN', 'LOCK gate';
 sql($coordinator, 'INSERT INTO jobs (tenant) VALUES (1)');
 wait_until($old, q{SELECT count(*) = 1 FROM pg_locks WHERE relation = 'gate'::regclass AND NOT granted});
-$coordinator->safe_psql('postgres', $_) for q{SELECT update_distributed_table_colocation('jobs', 'none')}, move('block_writes', $shard, $old, $new);
+$coordinator->safe_psql('postgres', $_)
+  for q{SELECT update_distributed_table_colocation('jobs', 'none')}, move('block_writes', $shard, $old, $new);
 wait_until($coordinator, 'SELECT count(*) = 1 FROM effect');
 $keeper->do('COMMIT');
 wait_until($old, 'SELECT count(*) = 0 FROM ruststream.running_delivery');

@@ -19,7 +19,9 @@ sub account_on
 {
 	my $port = $_[0]->port;
 
-	return ask("SELECT min(a) FROM generate_series(1, 100) AS a JOIN pg_dist_shard_placement ON shardid = get_shard_id_for_distribution_column('jobs', a) WHERE nodeport = $port");
+	return ask(
+		"SELECT min(a) FROM generate_series(1, 100) AS a JOIN pg_dist_shard_placement ON shardid = get_shard_id_for_distribution_column('jobs', a) WHERE nodeport = $port"
+	);
 }
 
 # Return the statement that moves the shard of an account.
@@ -27,7 +29,9 @@ sub move
 {
 	my ($account, $from, $to) = @_;
 
-	return sprintf q{SELECT citus_move_shard_placement(get_shard_id_for_distribution_column('jobs', %d), '%s', %d, '%s', %d, 'block_writes')},
+	return
+	  sprintf
+	  q{SELECT citus_move_shard_placement(get_shard_id_for_distribution_column('jobs', %d), '%s', %d, '%s', %d, 'block_writes')},
 	  $account, $from->host, $from->port, $to->host, $to->port;
 }
 
@@ -57,22 +61,38 @@ sub publish
 
 publish($_) for qw(succeed succeed fail);
 publish('later', q{now() + '1 day'});
-wait_for($coordinator, status('state, ready, waiting, running, dead, capped, delivered, failed, rate > 0'), 'status adds up the nodes', 'running|0|2|0|2|f|4|2|t');
-is(ask('SET quote_all_identifiers = on', status('state, (SELECT count(*) FROM ruststream.failure)')), 'running|2', "the session's way to print names does not matter");
-is(ask(status('last_error')), ask('SELECT message FROM ruststream.failure ORDER BY at DESC LIMIT 1'), 'and has the newest error');
-is(ask('SELECT deliveries, acked, failed, running_p50 IS NOT NULL, stats_reset IS NOT NULL FROM ruststream.stat_subscription'), '6|4|2|t|t', 'stat_subscription adds them up');
-is(ask('SELECT count(DISTINCT node), min(queue::text), min(sqlstate) FROM ruststream.failure'), '2|jobs|P0001', 'failure has the rows of both nodes');
+wait_for(
+	$coordinator,
+	status('state, ready, waiting, running, dead, capped, delivered, failed, rate > 0'),
+	'status adds up the nodes',
+	'running|0|2|0|2|f|4|2|t');
+is(ask('SET quote_all_identifiers = on', status('state, (SELECT count(*) FROM ruststream.failure)')),
+	'running|2', "the session's way to print names does not matter");
+is( ask(status('last_error')),
+	ask('SELECT message FROM ruststream.failure ORDER BY at DESC LIMIT 1'),
+	'and has the newest error');
+is( ask('SELECT deliveries, acked, failed, running_p50 IS NOT NULL, stats_reset IS NOT NULL FROM ruststream.stat_subscription'
+	),
+	'6|4|2|t|t',
+	'stat_subscription adds them up');
+is(ask('SELECT count(DISTINCT node), min(queue::text), min(sqlstate) FROM ruststream.failure'),
+	'2|jobs|P0001', 'failure has the rows of both nodes');
 is(sql($nodes[0], status('waiting, dead, delivered')), '1|1|2', 'a node shows only itself');
 
 publish('hang');
 wait_until($coordinator, status('running'), '2');
 publish('succeed');
-is(ask(status('workers, ready, running, oldest IS NOT NULL')), '2|2|2|t', 'status counts the workers, and the running and ready tasks');
-is(ask('SELECT subscriptions, ready, waiting, running, dead FROM ruststream.stat_queue'), '1|2|2|2|2', 'stat_queue adds up the nodes');
-is(ask('SELECT count(DISTINCT node) FROM ruststream.stat_worker JOIN ruststream.running_delivery USING (pid, node) WHERE delivery = id'), '2',
+is(ask(status('workers, ready, running, oldest IS NOT NULL')),
+	'2|2|2|t', 'status counts the workers, and the running and ready tasks');
+is(ask('SELECT subscriptions, ready, waiting, running, dead FROM ruststream.stat_queue'),
+	'1|2|2|2|2', 'stat_queue adds up the nodes');
+is( ask('SELECT count(DISTINCT node) FROM ruststream.stat_worker JOIN ruststream.running_delivery USING (pid, node) WHERE delivery = id'
+	),
+	'2',
 	'stat_worker and running_delivery name the node of each process');
 
-my $seen = 'SELECT (SELECT concat(state, delivered, last_error) FROM ruststream_internal.full_status), (SELECT count(*) FROM ruststream.failure),
+my $seen =
+  'SELECT (SELECT concat(state, delivered, last_error) FROM ruststream_internal.full_status), (SELECT count(*) FROM ruststream.failure),
 	(SELECT count(*) FROM ruststream.running_delivery), (SELECT count(*) || concat(max(delivery)) FROM ruststream.stat_worker WHERE state <> \'idle\')';
 is(as_superuser("SET ROLE watcher; $seen"), 'running4|0|0|2', 'pg_monitor sees the metrics, but no errors or ids');
 is(as_superuser("SET ROLE stranger; $seen"), '|0|0|0', 'another role sees nothing');
@@ -81,67 +101,92 @@ is(as_superuser("SET ROLE stranger; $seen"), '|0|0|0', 'another role sees nothin
 
 my $hanging = ask("SELECT id FROM jobs WHERE action = 'hang' AND account = $accounts[1]");
 my $later = id_of(q{jobs WHERE action = 'later'});
-like(ask("SELECT cause, explanation FROM ruststream.why('jobs', '$hanging')"), qr/^running\|On node \Q$names[1]\E: /, 'why names the node of a task');
-like(ask("SELECT cause, remedy FROM ruststream.why('jobs', '$later')"), qr/^not_due\|UPDATE public.jobs /, 'its remedy names the queue');
+like(
+	ask("SELECT cause, explanation FROM ruststream.why('jobs', '$hanging')"),
+	qr/^running\|On node \Q$names[1]\E: /,
+	'why names the node of a task');
+like(
+	ask("SELECT cause, remedy FROM ruststream.why('jobs', '$later')"),
+	qr/^not_due\|UPDATE public.jobs /,
+	'its remedy names the queue');
 is(ask("SELECT cause FROM ruststream.why('jobs', '@{[ id_of('dead') ]}')"), 'dead_letter', 'it finds a dead letter');
 is(ask(q{SELECT cause FROM ruststream.why('jobs', '0')}), 'gone', 'it reports a task that no node has');
 
 is(ask("SELECT ruststream.cancel('jobs', '$later')"), 'f', 'cancel returns false for a task that does not run');
-is(ask("SELECT ruststream.cancel('jobs', '$_')"), 't', 'it cancels a task on a node') for split /\n/, ask(q{SELECT id FROM jobs WHERE action = 'hang'});
+is(ask("SELECT ruststream.cancel('jobs', '$_')"), 't', 'it cancels a task on a node')
+  for split /\n/, ask(q{SELECT id FROM jobs WHERE action = 'hang'});
 wait_until($coordinator, status('ready, running, dead'), '0|0|4');
 is(ask(q{SELECT count(*) FROM ruststream.dead_letters('work')}), '4', 'dead_letters reads all shards');
 
-is(ask('BEGIN', q{SELECT ruststream.purge('jobs', '0')}, 'ROLLBACK', q{SELECT ruststream.purge('jobs', '1 day')}), '0', 'purge keeps recent rows');
+is(ask('BEGIN', q{SELECT ruststream.purge('jobs', '0')}, 'ROLLBACK', q{SELECT ruststream.purge('jobs', '1 day')}),
+	'0', 'purge keeps recent rows');
 is(ask(q{SELECT ruststream.purge('jobs', '0')}), '6', "it deletes from all shards, in the caller's transaction");
 
 ask(q{SELECT ruststream.reset_stats('work')});
 is(ask(status('delivered')), '0', 'reset_stats reaches the nodes');
 
-for my $call (q{SELECT ruststream.claim('work')}, q{CALL ruststream.wait('work', '0')}, q{CALL ruststream.drain('work')})
+for
+  my $call (q{SELECT ruststream.claim('work')}, q{CALL ruststream.wait('work', '0')}, q{CALL ruststream.drain('work')})
 {
 	my ($function) = $call =~ /ruststream\.(\w+)/;
 
 	like(error_of($coordinator, $call), qr/^0A000 .*\b$function\b.*distributed queue/, "refused: $call");
 }
 
-my (undef, undef, $skipped) = $coordinator->psql('postgres', q{CALL ruststream.work('0')}, extra_params => [qw(-U app)]);
+my (undef, undef, $skipped) =
+  $coordinator->psql('postgres', q{CALL ruststream.work('0')}, extra_params => [qw(-U app)]);
 like($skipped, qr/WARNING: .*distributed queue/, 'work reports that it cannot serve the queue');
 
 # From here on, the coordinator has a shard, too.
-as_superuser(sprintf q{SELECT citus_set_node_property('%s', %d, 'shouldhaveshards', true)}, $coordinator->host, $coordinator->port);
+as_superuser(sprintf q{SELECT citus_set_node_property('%s', %d, 'shouldhaveshards', true)},
+	$coordinator->host, $coordinator->port);
 my $mover = $coordinator->open_session('postgres');
 RuststreamNode::rows_of($mover, $_) for 'BEGIN', move($accounts[0], $nodes[0], $coordinator);
 like(ask(status('state, explanation')), qr/^locked\|node .*moving/, 'status shows that a move stops a shard');
-like(error_of($coordinator, "SELECT ruststream.redrive('dead', id => '0')"), qr/^55P03 .*moving/s, 'redrive does not touch a shard that moves');
+like(
+	error_of($coordinator, "SELECT ruststream.redrive('dead', id => '0')"),
+	qr/^55P03 .*moving/s,
+	'redrive does not touch a shard that moves');
 RuststreamNode::rows_of($mover, 'COMMIT');
 is(ask(status('state, waiting, dead')), 'running|2|4', 'the old copy of a moved shard is not counted');
 
 ask(q{UPDATE dead SET action = 'succeed'});
-like(error_of($coordinator, 'BEGIN', q{SELECT ruststream.redrive('dead')}), qr/^25001 /, 'redrive refuses a transaction that could not undo it');
+like(error_of($coordinator, 'BEGIN', q{SELECT ruststream.redrive('dead')}),
+	qr/^25001 /, 'redrive refuses a transaction that could not undo it');
 is(ask("SELECT ruststream.redrive('dead', id => '$hanging')"), '1', 'it moves one dead letter');
 is(sql($nodes[1], q{SELECT ruststream.redrive('dead')}), '3', 'a node also asks the others');
 wait_for($coordinator, status('dead, delivered'), 'the tasks run again', '0|4');
 
-ask('CREATE TABLE grouped (id bigint GENERATED BY DEFAULT AS IDENTITY, account integer, team text, PRIMARY KEY (id, account))', 'CREATE INDEX ON grouped (team, id)',
-	q{SELECT create_distributed_table('grouped', 'account')}, q{SELECT ruststream.attach_queue('grouped', 'id', 'team', delete_finished => true)},
-	'CREATE TABLE everywhere (task bigint)', q{SELECT create_reference_table('everywhere')},
+ask('CREATE TABLE grouped (id bigint GENERATED BY DEFAULT AS IDENTITY, account integer, team text, PRIMARY KEY (id, account))',
+	'CREATE INDEX ON grouped (team, id)',
+	q{SELECT create_distributed_table('grouped', 'account')},
+	q{SELECT ruststream.attach_queue('grouped', 'id', 'team', delete_finished => true)},
+	'CREATE TABLE everywhere (task bigint)',
+	q{SELECT create_reference_table('everywhere')},
 	q{CREATE FUNCTION spread(job grouped) RETURNS void LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.everywhere VALUES (job.id); END'},
 	q{SELECT ruststream.subscribe('team', 'grouped', 'spread', max_attempts => NULL, dead_letter => 'failed')},
 	q{INSERT INTO grouped (account, team) SELECT generate_series(1, 20), 'failed'});
 is(ask(q{SELECT dead FROM ruststream.status WHERE subscription = 'team'}), '20', 'status counts a dead-letter group');
 is(ask(q{SELECT ruststream.redrive('failed')}), '20', 'redrive moves it');
-wait_for($coordinator, q{SELECT acked, two_phase FROM ruststream.stat_subscription WHERE subscription = 'team'}, 'its tasks run, and two_phase adds up the nodes', '20|20');
+wait_for(
+	$coordinator,
+	q{SELECT acked, two_phase FROM ruststream.stat_subscription WHERE subscription = 'team'},
+	'its tasks run, and two_phase adds up the nodes', '20|20');
 
 # Return how often a query asks the nodes.
 sub questions
 {
-	return as_superuser(qq{SET track_functions = 'all'; BEGIN; DO \$\$ BEGIN PERFORM $_[0]; END \$\$;
+	return as_superuser(
+		qq{SET track_functions = 'all'; BEGIN; DO \$\$ BEGIN PERFORM $_[0]; END \$\$;
 		SELECT coalesce(pg_stat_get_xact_function_calls('master_run_on_worker'::regproc), 0); COMMIT});
 }
 
-ask(q{SELECT ruststream.create_queue('ordinary')}, q{SELECT ruststream.subscribe('ordinary', 'ordinary', NULL)}, q{SELECT ruststream.publish('ordinary', '{}')});
+ask(q{SELECT ruststream.create_queue('ordinary')},
+	q{SELECT ruststream.subscribe('ordinary', 'ordinary', NULL)},
+	q{SELECT ruststream.publish('ordinary', '{}')});
 is(questions('* FROM ruststream.status'), '1', 'status asks the nodes once');
-is(questions($_), '0', "an ordinary queue needs no node: $_") for q{* FROM ruststream.status WHERE subscription = 'ordinary'}, q{ruststream.why('ordinary', '1')};
+is(questions($_), '0', "an ordinary queue needs no node: $_")
+  for q{* FROM ruststream.status WHERE subscription = 'ordinary'}, q{ruststream.why('ordinary', '1')};
 
 # ---------------------------------------------------- a node does not deliver
 
@@ -150,20 +195,29 @@ is(ask(status('state')), 'running', 'the nodes may know the handler by another n
 
 my $address = sprintf q{'%s', %d}, $nodes[1]->host, $nodes[1]->port;
 as_superuser("SELECT stop_metadata_sync_to_node($address, clear_metadata => false)");
-like(ask(status('state, explanation')), qr/^broken\|node \Q$names[1]\E: it gets no metadata/, 'status names a node that would not notice a move');
+like(
+	ask(status('state, explanation')),
+	qr/^broken\|node \Q$names[1]\E: it gets no metadata/,
+	'status names a node that would not notice a move');
 as_superuser("SELECT start_metadata_sync_to_node($address)");
 wait_for($coordinator, status('state'), 'the remedy works', 'running');
 
 $nodes[1]->stop;
-like(ask(status('state, capped, waiting, explanation')), qr/^unreachable\|t\|1\|node \Q$names[1]\E: it is down/, 'status names a node that is down');
+like(
+	ask(status('state, capped, waiting, explanation')),
+	qr/^unreachable\|t\|1\|node \Q$names[1]\E: it is down/,
+	'status names a node that is down');
 my (undef, undef, $warning) = $coordinator->psql('postgres', 'TABLE ruststream.failure');
 like($warning, qr/WARNING: +ruststream.failure lacks node \Q$names[1]\E/, 'the other views warn');
 like(error_of($coordinator, $_), qr/^08006 .*\Q$names[1]\E/s, "fails without the node: $_")
-  for q{SELECT ruststream.why('jobs', '0')}, q{SELECT ruststream.cancel('jobs', '0')}, q{SELECT ruststream.redrive('dead')};
+  for q{SELECT ruststream.why('jobs', '0')}, q{SELECT ruststream.cancel('jobs', '0')},
+  q{SELECT ruststream.redrive('dead')};
 
 $nodes[1]->append_conf('postgresql.conf', q{shared_preload_libraries = 'citus'});
 $nodes[1]->start;
-is(ask(status('state, explanation')), "workers_off|node $names[1]: add ruststream to shared_preload_libraries", 'status names a node that lacks the library');
+is( ask(status('state, explanation')),
+	"workers_off|node $names[1]: add ruststream to shared_preload_libraries",
+	'status names a node that lacks the library');
 
 my ($postmaster) = split /\n/, $nodes[1]->safe_psql('postgres', q{SELECT pg_read_file('postmaster.pid')});
 kill 'STOP', $postmaster;
@@ -172,15 +226,26 @@ kill 'CONT', $postmaster;
 is($state, 'unreachable', 'status does not wait for a node that does not answer');
 
 my $handler = ask(q{SELECT pg_get_functiondef('renamed'::regproc)});
-ask('CREATE TABLE local_log (id bigint)', 'CREATE OR REPLACE FUNCTION renamed(job jobs) RETURNS void BEGIN ATOMIC INSERT INTO local_log VALUES (job.id); END');
-like(ask(status('state, explanation')), qr/^broken\|node .*another version of the handler/, 'status shows that Citus has replaced the handler only locally');
+ask('CREATE TABLE local_log (id bigint)',
+	'CREATE OR REPLACE FUNCTION renamed(job jobs) RETURNS void BEGIN ATOMIC INSERT INTO local_log VALUES (job.id); END'
+);
+like(
+	ask(status('state, explanation')),
+	qr/^broken\|node .*another version of the handler/,
+	'status shows that Citus has replaced the handler only locally');
 ask($handler);
 
 # Without a supervisor, the node does not repair its definitions.
 my $tamper = 'ALTER TABLE ruststream_internal.subscription DISABLE TRIGGER USER';
 $nodes[1]->safe_psql('postgres', "$tamper; UPDATE ruststream_internal.subscription SET workers = 3");
-like(ask(status('state, explanation')), qr/^broken\|node \Q$names[1]\E: .*other settings/, 'status names a node with another definition');
+like(
+	ask(status('state, explanation')),
+	qr/^broken\|node \Q$names[1]\E: .*other settings/,
+	'status names a node with another definition');
 $nodes[1]->safe_psql('postgres', 'DELETE FROM ruststream_internal.subscription');
-like(ask(status('state, explanation')), qr/^broken\|node \Q$names[1]\E: it lacks the subscription/, 'and a node without the subscription');
+like(
+	ask(status('state, explanation')),
+	qr/^broken\|node \Q$names[1]\E: it lacks the subscription/,
+	'and a node without the subscription');
 
 done_testing();

@@ -30,8 +30,22 @@ sub new
 	push @browsers, $self;
 	my $until = time() + 60;
 	sleep 0.05 until $self->{http}->get("$self->{place}/status")->{success} || time() > $until;
-	my $session = $self->ask('POST', '/session', { capabilities => { alwaysMatch => { 'goog:chromeOptions' => {
-		args => [ '--headless=new', '--no-sandbox', '--disable-dev-shm-usage', '--window-size=1200,900', "--user-data-dir=$directory/profile" ] } } } });
+	my $session = $self->ask(
+		'POST',
+		'/session',
+		{
+			capabilities => {
+				alwaysMatch => {
+					'goog:chromeOptions' => {
+						args => [
+							'--headless=new', '--no-sandbox',
+							'--disable-dev-shm-usage', '--window-size=1200,900',
+							"--user-data-dir=$directory/profile"
+						]
+					}
+				}
+			}
+		});
 	$self->{place} .= "/session/$session->{sessionId}";
 	return $self;
 }
@@ -72,7 +86,8 @@ sub element
 {
 	my ($self, $selector) = @_;
 	$self->wait_for('document.querySelector(' . JSON::PP->new->allow_nonref->encode($selector) . ')');
-	return '/element/' . (values %{ $self->ask('POST', '/element', { using => 'css selector', value => $selector }) })[0];
+	return '/element/'
+	  . (values %{ $self->ask('POST', '/element', { using => 'css selector', value => $selector }) })[0];
 }
 
 # Wait until the mouse could click an element, and click it.  One script does both, because the page may move or replace
@@ -93,7 +108,11 @@ sub click
 SCRIPT
 }
 
-sub type { my ($self, $selector, $text) = @_; return $self->ask('POST', $self->element($selector) . '/value', { text => $text }); }
+sub type
+{
+	my ($self, $selector, $text) = @_;
+	return $self->ask('POST', $self->element($selector) . '/value', { text => $text });
+}
 
 # Send a command of the Chrome DevTools protocol.
 sub command
@@ -105,10 +124,20 @@ sub command
 sub resize
 {
 	my ($self, $width, $height, $scale) = @_;
-	return $self->command('Emulation.setDeviceMetricsOverride', width => 0 + $width, height => 0 + $height, deviceScaleFactor => 0 + ($scale // 1), mobile => JSON::PP::false);
+	return $self->command(
+		'Emulation.setDeviceMetricsOverride',
+		width => 0 + $width,
+		height => 0 + $height,
+		deviceScaleFactor => 0 + ($scale // 1),
+		mobile => JSON::PP::false);
 }
 
-sub color { my ($self, $scheme) = @_; return $self->command('Emulation.setEmulatedMedia', features => [ { name => 'prefers-color-scheme', value => $scheme } ]); }
+sub color
+{
+	my ($self, $scheme) = @_;
+	return $self->command('Emulation.setEmulatedMedia',
+		features => [ { name => 'prefers-color-scheme', value => $scheme } ]);
+}
 
 sub picture
 {

@@ -13,7 +13,8 @@ use Time::HiRes qw(sleep time);
 
 use Sqlite;
 
-our @EXPORT = qw(new_database run must start finish has_ended deadline eventually said appears sql refuses wait_for url program documented long_run overview on_each_engine);
+our @EXPORT =
+  qw(new_database run must start finish has_ended deadline eventually said appears sql refuses wait_for url program documented long_run overview on_each_engine);
 
 my $directory = tempdir('ruststream-client.XXXXXX', TMPDIR => 1, CLEANUP => 1);
 my $program = $ENV{RUSTSTREAM} // dirname(__FILE__) . '/../../src/client/build/ruststream';
@@ -21,7 +22,12 @@ my $database = "$directory/queue.db";
 
 # A test that dies must not leave workers behind.  %running maps each worker's pid to its parent's pid.
 my %running;
-END { local $?; kill 'KILL', grep { $running{$_} == $$ && waitpid($_, WNOHANG) == 0 } keys %running; }
+
+END
+{
+	local $?;
+	kill 'KILL', grep { $running{$_} == $$ && waitpid($_, WNOHANG) == 0 } keys %running;
+}
 
 # Return the path of the command line, or of one of the C programs beside it.
 sub program { return @_ ? dirname($program) . "/$_[0]" : $program; }
@@ -33,14 +39,17 @@ sub url { return "sqlite:$database"; }
 sub new_database
 {
 	unlink map { "$database$_" } '', '-wal', '-shm', '-journal', '-ruststream', '-go';
-	sql('PRAGMA journal_mode = wal; '
+	sql(    'PRAGMA journal_mode = wal; '
 		  . 'CREATE TABLE leased (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER, retry_after TEXT, locked_until TEXT);'
 		  . 'CREATE TABLE keyed (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER);'
 		  . 'CREATE TABLE effect (number INTEGER PRIMARY KEY, id INTEGER, attempt INTEGER)');
 	must('install', url());
-	must('attach', url(), 'leased', qw(--delete-finished --id id --payload payload --attempt attempt --retry-after retry_after
+	must(
+		'attach', url(), 'leased',
+		qw(--delete-finished --id id --payload payload --attempt attempt --retry-after retry_after
 		  --locked-until locked_until --create-index));
-	must('attach', url(), 'keyed', qw(--id id --payload payload --attempt attempt --lock-key key-{id} --delete-finished));
+	must('attach', url(), 'keyed',
+		qw(--id id --payload payload --attempt attempt --lock-key key-{id} --delete-finished));
 	return;
 }
 
@@ -52,15 +61,16 @@ sub on_each_engine(&)
 	require MysqlServer;
 	for my $name (qw(sqlite mysql))
 	{
-		Test::More::subtest($name => sub {
-			Test::More::plan(skip_all => "this build does not support $name") if must('--version') !~ /\b$name\b/;
-			Test::More::plan(skip_all => MysqlServer::missing()) if $name eq 'mysql' && MysqlServer::missing();
-			# With a binary log, which MySQL has by default, the server refuses some defaults.
-			my $server = $name eq 'mysql' ? MysqlServer->new(log_bin => 'binlog', binlog_format => 'ROW') : undef;
+		Test::More::subtest(
+			$name => sub {
+				Test::More::plan(skip_all => "this build does not support $name") if must('--version') !~ /\b$name\b/;
+				Test::More::plan(skip_all => MysqlServer::missing()) if $name eq 'mysql' && MysqlServer::missing();
+				# With a binary log, which MySQL has by default, the server refuses some defaults.
+				my $server = $name eq 'mysql' ? MysqlServer->new(log_bin => 'binlog', binlog_format => 'ROW') : undef;
 
-			must('install', $server ? $server->url : (url() . '?mode=rwc', '--wal'));
-			$test->($server ? ($server->url, sub { $server->sql(@_) }, $server) : (url(), \&sql));
-		});
+				must('install', $server ? $server->url : (url() . '?mode=rwc', '--wal'));
+				$test->($server ? ($server->url, sub { $server->sql(@_) }, $server) : (url(), \&sql));
+			});
 	}
 	return;
 }
@@ -91,7 +101,7 @@ sub start
 		@ENV{ keys %$environment } = values %$environment;
 		open(STDOUT, '>', "$files.out") or die;
 		open(STDERR, '>', "$files.err") or die;
-		exec { $program } $program, @arguments or die "$program: $!";
+		exec {$program} $program, @arguments or die "$program: $!";
 	}
 	$running{$pid} = $$;
 	return { pid => $pid, files => $files };
@@ -173,7 +183,10 @@ sub contents
 sub sql { return Sqlite::sql($database, $_[0]); }
 
 # Return true if a statement violates a constraint.
-sub refuses { return !eval { sql($_[0]); 1 } && $@ =~ /constraint failed/; }
+sub refuses
+{
+	return !eval { sql($_[0]); 1 } && $@ =~ /constraint failed/;
+}
 
 # Wait until a query returns the expected result.
 sub wait_for

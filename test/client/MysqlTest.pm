@@ -40,7 +40,10 @@ sub new_queue
 	sql('CREATE TABLE jobs (id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, group_name VARCHAR(50) NOT NULL DEFAULT \'s\', priority INT NOT NULL DEFAULT 0,'
 		  . ' account VARCHAR(50), retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), attempt INT, locked_until DATETIME, payload LONGTEXT);'
 		  . 'INSERT INTO other (id) SELECT seq FROM seq_1_to_100');
-	must('attach', $url, 'jobs', qw(--id id --payload payload --attempt attempt --delete-finished --create-index), @{ $FORM{$form} }, @options);
+	must(
+		'attach', $url, 'jobs',
+		qw(--id id --payload payload --attempt attempt --delete-finished --create-index),
+		@{ $FORM{$form} }, @options);
 	return;
 }
 

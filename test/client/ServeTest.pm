@@ -13,7 +13,7 @@ use Time::HiRes qw(sleep time);
 our @EXPORT = qw(has_extension add_views server app serve stop becomes);
 
 my $server = PostgresServer->new(preload => has_extension()) or plan skip_all => 'there is no PostgreSQL server';
-my %running; # the pids of running programs
+my %running;    # the pids of running programs
 
 # Stop the programs even if a test dies.
 END
@@ -21,7 +21,11 @@ END
 	kill 'TERM', keys %running if $running{owner} && delete $running{owner} == $$;
 }
 
-$server->sql('postgres', 'CREATE ROLE app LOGIN', 'CREATE SCHEMA app AUTHORIZATION app', 'ALTER ROLE app SET search_path = app',
+$server->sql(
+	'postgres',
+	'CREATE ROLE app LOGIN',
+	'CREATE SCHEMA app AUTHORIZATION app',
+	'ALTER ROLE app SET search_path = app',
 	'ALTER ROLE app SET client_min_messages = warning');
 if (has_extension())
 {
@@ -47,7 +51,8 @@ sub serve
 {
 	my ($environment, $role, @arguments) = @_;
 	my $parameter = $role =~ s/\?(.*)// ? "&$1" : '';
-	my $child = start($environment, 'serve', $server->url =~ s{postgres\@}{$role\@}r . $parameter, '--port', '0', @arguments);
+	my $child =
+	  start($environment, 'serve', $server->url =~ s{postgres\@}{$role\@}r . $parameter, '--port', '0', @arguments);
 	my $until = deadline();
 	@running{ 'owner', $child->{pid} } = ($$, 1);
 	while (time() < $until)
@@ -58,7 +63,8 @@ sub serve
 		last if waitpid($child->{pid}, 1) == $child->{pid};
 		sleep 0.02;
 	}
-	die 'no server: ', do { open(my $err, '<', "$child->{files}.err"); readline($err) } // '', "\n";
+	die 'no server: ', do { open(my $err, '<', "$child->{files}.err"); readline($err) }
+	  // '', "\n";
 }
 
 # Stop it, and return its exit code.

@@ -29,9 +29,25 @@ sub fresh
 	my $refusal = $engine->attach($scenario);
 	die $refusal if $refusal;
 	$engine->sql('CREATE TABLE noted (' . $engine->columns({ form => '', roles => [] }) . ')');
-	run('attach', $engine->url, qw(noted --id id --payload payload --lock-key key-{id} --delete-finished --create-index)) unless @$how;
-	my ($code, undef, $err) = run('subscribe', $engine->url, 'jobs', 'jobs', @$how, qw(--transactional off --batch-size), $settings{batch_size} // 10,
-		'--dead-letter', 'dead', '--lease', $settings{lease} // '30s', '--retry-delay', $settings{retry_delay} // '1h', '--poll-interval', '50ms',
+	run('attach', $engine->url,
+		qw(noted --id id --payload payload --lock-key key-{id} --delete-finished --create-index))
+	  unless @$how;
+	my ($code, undef, $err) = run(
+		'subscribe',
+		$engine->url,
+		'jobs',
+		'jobs',
+		@$how,
+		qw(--transactional off --batch-size),
+		$settings{batch_size} // 10,
+		'--dead-letter',
+		'dead',
+		'--lease',
+		$settings{lease} // '30s',
+		'--retry-delay',
+		$settings{retry_delay} // '1h',
+		'--poll-interval',
+		'50ms',
 		$settings{max_attempts} ? ('--max-attempts', $settings{max_attempts}) : (),
 		$settings{timeout} ? ('--timeout', $settings{timeout}) : ());
 	die $err if $code != 0;
@@ -77,13 +93,18 @@ sub ended
 	return ($? & 127 ? -($? & 127) : $? >> 8, @{ $child->{said} });
 }
 
-sub calls { return join '; ', map { s/^(?:call \d+|row )//r || 'call' } grep { /^(?:call|row) / } @_; }
+sub calls
+{
+	return join '; ', map { s/^(?:call \d+|row )//r || 'call' } grep { /^(?:call|row) / } @_;
+}
 
 # Let the server release the locks of a killed worker, and end its leases.
 sub after_kill
 {
 	$engine->{server}->wait_until_alone if $engine->{server};
-	$engine->sql('UPDATE jobs SET locked_until = ' . $engine->value('locked_until', -5) . ' WHERE locked_until IS NOT NULL') if $form eq 'lease';
+	$engine->sql(
+		'UPDATE jobs SET locked_until = ' . $engine->value('locked_until', -5) . ' WHERE locked_until IS NOT NULL')
+	  if $form eq 'lease';
 	return;
 }
 
@@ -95,11 +116,14 @@ sub answers
 	insert(qw(a later discard dead bad unreadable));
 	my ($code, @said) = ended(call());
 	is($code, 0, "$form: a callback answers each row");
-	is(calls(@said), 'call; a 1; later 1; discard 1; dead 1; bad 1; unreadable 1', '.. and gets all rows in one call, in order');
+	is( calls(@said),
+		'call; a 1; later 1; discard 1; dead 1; bad 1; unreadable 1',
+		'.. and gets all rows in one call, in order');
 	is(rows(), 'later 2 waiting, bad 2 waiting', '.. each row is settled by its own outcome');
 	my $attempt = $form eq 'row_lock' ? 1 : 2;
 	is(rows('dead'), "dead $attempt, unreadable $attempt", '.. including dead letters');
-	is(one('SELECT message FROM ruststream_failure ORDER BY number'), 'not now this one is bad the handler could not decode the payload',
+	is( one('SELECT message FROM ruststream_failure ORDER BY number'),
+		'not now this one is bad the handler could not decode the payload',
 		'.. the reasons are recorded');
 	is(one('SELECT failed FROM ruststream_counter'), 2, '.. the failures are counted');
 	is(scalar(grep({ /^! .*row 5 failed .*this one is bad/ } @said)), 1, '.. and reported');
@@ -113,11 +137,14 @@ sub failures
 	$engine->insert({ payload => 'b', attempt => 3 }, $scenario);
 	insert('whole');
 	my ($code, @said) = ended(call());
-	is(rows() . ' / ' . rows('dead'), 'a 2 waiting, note 2 waiting, whole 2 waiting / b ' . ($form eq 'row_lock' ? 3 : 4),
+	is( rows() . ' / ' . rows('dead'),
+		'a 2 waiting, note 2 waiting, whole 2 waiting / b ' . ($form eq 'row_lock' ? 3 : 4),
 		"$form: if the callback fails, each row fails with its own attempt count");
 	is(scalar(grep({ /^! .*batch of 4 rows/ } @said)), 1, '.. the failure is reported once');
 	is(one('SELECT COUNT(*) FROM ruststream_failure'), 4, '.. but recorded for each row');
-	is(one('SELECT COUNT(*) FROM noted'), $form eq 'row_lock' ? 0 : 1, '.. and its writes are undone if there is a transaction');
+	is( one('SELECT COUNT(*) FROM noted'),
+		$form eq 'row_lock' ? 0 : 1,
+		'.. and its writes are undone if there is a transaction');
 	return;
 }
 
@@ -129,13 +156,21 @@ sub order
 	my (@expected, @rows);
 	for my $n (1 .. 60)
 	{
-		my ($priority, $ago) = ((5, -1, 3)[$n % 3], $n % 4 == 0 ? -9999 : -1000 - $n);
-		push @rows, '(' . join(', ', map { $engine->value(@$_) } [payload => "r$n"], [priority => $priority], [retry_after => $ago]) . ')';
-		push @expected, [$priority, $ago, $n];
+		my ($priority, $ago) = ((5, -1, 3)[ $n % 3 ], $n % 4 == 0 ? -9999 : -1000 - $n);
+		push @rows,
+		  '('
+		  . join(', ',
+			map { $engine->value(@$_) } [ payload => "r$n" ],
+			[ priority => $priority ],
+			[ retry_after => $ago ])
+		  . ')';
+		push @expected, [ $priority, $ago, $n ];
 	}
 	$engine->sql('INSERT INTO jobs (payload, priority, retry_after) VALUES ' . join ', ', @rows);
 	@expected = sort { $a->[0] <=> $b->[0] || $a->[1] <=> $b->[1] || $a->[2] <=> $b->[2] } @expected;
-	is(calls(grep { defined } (ended(call()))[1 .. 3000]) =~ s/(; )+$//r, join('; ', 'call', map { "r$_->[2] 1" } @expected), "$form: a batch is in claim order");
+	is( calls(grep { defined } (ended(call()))[ 1 .. 3000 ]) =~ s/(; )+$//r,
+		join('; ', 'call', map { "r$_->[2] 1" } @expected),
+		"$form: a batch is in claim order");
 	return;
 }
 
@@ -158,7 +193,8 @@ sub killed
 	kill 'KILL', $child->{pid};
 	waitpid($child->{pid}, 0);
 	after_kill();
-	is(calls(ended(call())), $form eq 'row_lock' ? 'call; a 1; b 1; wait 1' : 'call; a 2; b 2; wait 2',
+	is( calls(ended(call())),
+		$form eq 'row_lock' ? 'call; a 1; b 1; wait 1' : 'call; a 2; b 2; wait 2',
 		"$form: the rows of a worker that is killed in its handler are delivered again");
 	is(rows(), '', '.. and finished');
 	return;
@@ -173,7 +209,9 @@ sub stopped
 	kill 'TERM', $child->{pid};
 	print { $child->{in} } "go on\n";
 	my ($code, @said) = ended($child);
-	is("$code " . calls(@said), '0 call; a 1; b 1; wait 1', "$form: a worker that is stopped ends its batch, and begins no other");
+	is( "$code " . calls(@said),
+		'0 call; a 1; b 1; wait 1',
+		"$form: a worker that is stopped ends its batch, and begins no other");
 	is(rows(), 'c 1', '.. whose rows are settled');
 	return;
 }
@@ -190,7 +228,8 @@ sub session_lost
 	print { $child->{in} } "go on\ngo on\n";
 	my ($code, @said) = ended($child);
 	is($code, 0, "$form: a connection that is lost in the handler") or diag(join "\n", @said);
-	is(calls(@said), $form eq 'row_lock' ? 'call; a 1; wait 1; b 1; call; a 1; wait 1; b 1' : 'call; a 1; wait 1; b 1',
+	is( calls(@said),
+		$form eq 'row_lock' ? 'call; a 1; wait 1; b 1; call; a 1; wait 1; b 1' : 'call; a 1; wait 1; b 1',
 		'.. repeats the batch only if its writes were lost too');
 	is(rows(), '', '.. and every row ends');
 	return;
@@ -205,10 +244,11 @@ sub leases
 	until_waiting($child);
 	my $begun = one('SELECT MIN(locked_until) FROM jobs');
 	eventually { one("SELECT '$begun' < " . $engine->value('locked_until', -1)) };
-	ok(eventually(sub { one('SELECT COUNT(*) FROM jobs WHERE locked_until > ' . $engine->value('locked_until', 1)) == 3 }),
+	ok( eventually(
+			sub { one('SELECT COUNT(*) FROM jobs WHERE locked_until > ' . $engine->value('locked_until', 1)) == 3 }),
 		'lease: each row of a batch is extended while its handler runs');
 	my ($other_code, @other_said) = ended(call());
-	is_deeply([$other_code, calls(@other_said)], [0, ''], '.. so no other worker claims the rows');
+	is_deeply([ $other_code, calls(@other_said) ], [ 0, '' ], '.. so no other worker claims the rows');
 	is(rows(), 'a 2 leased, wait 2 leased, b 2 leased', '.. and each has one counted attempt');
 	$engine->sql('UPDATE jobs SET locked_until = ' . $engine->value('locked_until', 7200) . " WHERE payload = 'a'");
 	print { $child->{in} } "go on\n";
@@ -227,20 +267,38 @@ sub programs
 {
 	my ($log) = @_;
 	my $read = sprintf $READ, $log;
-	my $contents = sub { open(my $in, '<', $log) or return; return map { s/\n//r } <$in>; };
-	my $answer = sub { my ($command, @rows) = @_; fresh(['--exec', $command]); unlink $log; insert(@rows); return run('work', $engine->url, '--drain'); };
+	my $contents = sub {
+		open(my $in, '<', $log) or return;
+		return map { s/\n//r } <$in>;
+	};
+	my $answer = sub {
+		my ($command, @rows) = @_;
+		fresh([ '--exec', $command ]);
+		unlink $log;
+		insert(@rows);
+		return run('work', $engine->url, '--drain');
+	};
 
-	$answer->("$read; test \"\$RUSTSTREAM_ROWS\" = 2 && test \"\$RUSTSTREAM_QUEUE\" = 'jobs' && test -z \"\$RUSTSTREAM_ID\"", 'a "quoted" one', "b\tc");
-	is(join("\n", $contents->()), '{"id":"1","attempt":1,"headers":null,"payload":"a \"quoted\" one"}' . "\n"
-		  . '{"id":"2","attempt":1,"headers":null,"payload":"b\tc"}', "$form: a program gets one line of JSON per row");
+	$answer->(
+		"$read; test \"\$RUSTSTREAM_ROWS\" = 2 && test \"\$RUSTSTREAM_QUEUE\" = 'jobs' && test -z \"\$RUSTSTREAM_ID\"",
+		'a "quoted" one',
+		"b\tc");
+	is( join("\n", $contents->()),
+		'{"id":"1","attempt":1,"headers":null,"payload":"a \"quoted\" one"}' . "\n"
+		  . '{"id":"2","attempt":1,"headers":null,"payload":"b\tc"}',
+		"$form: a program gets one line of JSON per row");
 	is(rows(), '', '.. and acknowledges all of them by its exit status');
 	$answer->("$read; echo not all; exit 11", qw(a b));
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. or returns another outcome for all');
 	$answer->("$read; echo 'retry_after 3600 busy'; echo; echo dead_letter", qw(a b));
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. an empty line is not an outcome');
 	$answer->("$read; echo 'retry_after 3600 busy'; echo 'fail so it is'; echo undecodable", qw(a b c));
-	is(rows() . ' / ' . rows('dead'), 'a 2 waiting, b 2 waiting / c ' . ($form eq 'row_lock' ? 1 : 2), '.. it can print one outcome per row');
-	is(one('SELECT message FROM ruststream_failure ORDER BY number'), 'busy so it is the handler could not decode the payload', '.. with a reason');
+	is( rows() . ' / ' . rows('dead'),
+		'a 2 waiting, b 2 waiting / c ' . ($form eq 'row_lock' ? 1 : 2),
+		'.. it can print one outcome per row');
+	is( one('SELECT message FROM ruststream_failure ORDER BY number'),
+		'busy so it is the handler could not decode the payload',
+		'.. with a reason');
 	$answer->(q{printf 'discard \0\ndiscard %09000d\nack\n'}, qw(a b c));
 	is(rows(), '', '.. which may be long, or contain a zero byte');
 	my (undef, undef, $err) = $answer->("$read; echo ack", qw(a b));
@@ -260,12 +318,12 @@ sub programs
 sub cancelled
 {
 	my ($log) = @_;
-	fresh(['--exec', 'sleep 60'], timeout => '200ms');
+	fresh([ '--exec', 'sleep 60' ], timeout => '200ms');
 	insert(qw(a b));
 	my (undef, undef, $err) = run('work', $engine->url, '--drain');
 	like($err, qr/batch of 2 rows.*cancelled after its timeout/, "$form: a program that is past its timeout");
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. has failed for each row');
-	fresh(['--exec', "echo begun > '$log'; sleep 60"]);
+	fresh([ '--exec', "echo begun > '$log'; sleep 60" ]);
 	unlink $log;
 	insert(qw(a b));
 	my $child = start({}, 'work', $engine->url, '--grace', '50ms');
@@ -286,8 +344,10 @@ sub busy
 	my $pid = open2(my $out, my $in, $caller, $engine->url =~ s{busy_timeout=\d+}{busy_timeout=300}r, 'jobs');
 	my $child = { pid => $pid, out => $out, in => $in, said => [] };
 	until_waiting($child);
-	my $locker = open2(my $locked, my $gate, 'sqlite3', '-batch', '-cmd', '.timeout 10000', $engine->{file},
-		'BEGIN IMMEDIATE', '.shell echo locked; cat', 'COMMIT');
+	my $locker = open2(
+		my $locked, my $gate, 'sqlite3', '-batch',
+		'-cmd', '.timeout 10000', $engine->{file}, 'BEGIN IMMEDIATE',
+		'.shell echo locked; cat', 'COMMIT');
 	readline $locked;
 	print { $child->{in} } "go on\n";
 	# Hold the lock until the settlement and its first retry have timed out.
@@ -303,39 +363,48 @@ sub busy
 }
 
 my %SQL = (
-	sqlite => "INSERT INTO noted (payload) SELECT json_extract(value, '\$.payload') || ' ' || json_extract(value, '\$.attempt')"
+	sqlite =>
+	  "INSERT INTO noted (payload) SELECT json_extract(value, '\$.payload') || ' ' || json_extract(value, '\$.attempt')"
 	  . ' FROM json_each(:payload) WHERE :id IS NULL AND :attempt IS NULL; %s',
-	mariadb => "INSERT INTO noted (payload) SELECT CONCAT(job.payload, ' ', job.attempt) FROM JSON_TABLE(:payload, '\$[*]' COLUMNS"
-	  . " (payload LONGTEXT PATH '\$.payload', attempt INT PATH '\$.attempt')) AS job WHERE :id IS NULL AND :attempt IS NULL; %s");
+	mariadb =>
+	  "INSERT INTO noted (payload) SELECT CONCAT(job.payload, ' ', job.attempt) FROM JSON_TABLE(:payload, '\$[*]' COLUMNS"
+	  . " (payload LONGTEXT PATH '\$.payload', attempt INT PATH '\$.attempt')) AS job WHERE :id IS NULL AND :attempt IS NULL; %s"
+);
 # For each engine, a statement that answers retry_after and a statement that fails.
 my %SAY = (
-	sqlite => ['SELECT ruststream_retry_after(3600)', 'SELECT abs(-9223372036854775808)'],
-	mariadb => [q{SET @ruststream_outcome = 'retry_after', @ruststream_delay = 3600}, q{SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'so'}]);
+	sqlite => [ 'SELECT ruststream_retry_after(3600)', 'SELECT abs(-9223372036854775808)' ],
+	mariadb => [
+		q{SET @ruststream_outcome = 'retry_after', @ruststream_delay = 3600},
+		q{SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'so'}
+	]);
 
 sub statements
 {
 	my ($name) = @_;
 	my $noted = 'SELECT payload FROM noted ORDER BY id';
 
-	fresh(['--handler', sprintf $SQL{$name}, '']);
+	fresh([ '--handler', sprintf $SQL{$name}, '' ]);
 	insert('a', 'a "quoted" one');
 	run('work', $engine->url, '--drain');
 	is(rows(), '', "$form: SQL gets the rows as a JSON array");
 	is(join(', ', $engine->sql($noted)), 'a 1, a "quoted" one 1', '.. with their payloads and attempts');
-	fresh(['--handler', sprintf $SQL{$name}, $SAY{$name}[0]]);
+	fresh([ '--handler', sprintf $SQL{$name}, $SAY{$name}[0] ]);
 	insert(qw(a b));
 	run('work', $engine->url, '--drain');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. answers one outcome for all');
 	is(one('SELECT COUNT(*) FROM noted'), 2, '.. and keeps its writes');
-	fresh(['--handler', sprintf $SQL{$name}, $SAY{$name}[1]]);
+	fresh([ '--handler', sprintf $SQL{$name}, $SAY{$name}[1] ]);
 	insert(qw(a b));
 	my (undef, undef, $err) = run('work', $engine->url, '--drain');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. an error fails every row');
 	like($err, qr/batch of 2 rows/, '.. is reported once');
-	is(one('SELECT COUNT(*) FROM noted'), $form eq 'row_lock' ? 0 : 2, '.. and its writes are undone if there is a transaction');
+	is( one('SELECT COUNT(*) FROM noted'),
+		$form eq 'row_lock' ? 0 : 2,
+		'.. and its writes are undone if there is a transaction');
 
-	my $example = documented('editions/client-reference.md', $name eq 'sqlite' ? qr/^INSERT INTO sent (.* json_each.*)/m : qr/^INSERT INTO sent (.* JSON_TABLE.*)/m);
-	fresh(['--handler', "INSERT INTO noted (payload) $example"]);
+	my $example = documented('editions/client-reference.md',
+		$name eq 'sqlite' ? qr/^INSERT INTO sent (.* json_each.*)/m : qr/^INSERT INTO sent (.* JSON_TABLE.*)/m);
+	fresh([ '--handler', "INSERT INTO noted (payload) $example" ]);
 	insert(qw(a b));
 	run('work', $engine->url, '--drain');
 	is(join(', ', $engine->sql($noted)), 'a, b', '.. and the example of docs/editions/client-reference.md works');
@@ -345,13 +414,14 @@ sub statements
 # After a transient failure the handler is called again, at most ten times, without counting an attempt.
 sub transient
 {
-	fresh(['--handler', sprintf $SQL{mariadb}, "CALL handle(0, 'transient_once', 1, \@outcome, \@delay)"]);
+	fresh([ '--handler', sprintf $SQL{mariadb}, "CALL handle(0, 'transient_once', 1, \@outcome, \@delay)" ]);
 	insert(qw(a b));
 	run('work', $engine->url, '--drain');
 	is(rows(), '', "$form: after a transient failure the handler is called again");
-	is(join(', ', $engine->sql('SELECT payload FROM noted ORDER BY id')), $form eq 'row_lock' ? 'a 1, b 1' : 'a 1, b 1, a 1, b 1',
+	is( join(', ', $engine->sql('SELECT payload FROM noted ORDER BY id')),
+		$form eq 'row_lock' ? 'a 1, b 1' : 'a 1, b 1, a 1, b 1',
 		'.. and its writes are undone if there is a transaction');
-	fresh(['--handler', q{SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213}]);
+	fresh([ '--handler', q{SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213} ]);
 	insert(qw(a b));
 	my (undef, undef, $err) = run('work', $engine->url, '--drain');
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. the tenth is a failure of each row');
@@ -369,9 +439,14 @@ sub crashes
 		lease => [qw(after_claim after_claim_commit after_handler after_settle:2 before_commit:2 after_commit:2)],
 		advisory_lock => [qw(after_lock after_take after_handler after_settle:2 after_commit:2 after_unlock:2)]);
 	# The number of remaining rows.
-	my %left = (after_commit => 0, 'after_settle:2' => 2, 'before_commit:2' => 2, 'after_commit:2' => 1, 'after_unlock:2' => 1);
+	my %left = (
+		after_commit => 0,
+		'after_settle:2' => 2,
+		'before_commit:2' => 2,
+		'after_commit:2' => 1,
+		'after_unlock:2' => 1);
 
-	fresh(['--exec', sprintf($READ, $log)]);
+	fresh([ '--exec', sprintf($READ, $log) ]);
 	for my $point (@{ $points{$form} })
 	{
 		unlink $log;
@@ -396,7 +471,8 @@ sub crashes
 # End the other sessions and return their number.
 my %KILL = (
 	mariadb => sub {
-		my @ids = $engine->sql("SELECT id FROM information_schema.processlist WHERE id <> CONNECTION_ID() AND db = 'app'");
+		my @ids =
+		  $engine->sql("SELECT id FROM information_schema.processlist WHERE id <> CONNECTION_ID() AND db = 'app'");
 		eval { $engine->sql("KILL $_") } for @ids;
 		return scalar @ids;
 	});

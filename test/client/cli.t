@@ -18,7 +18,8 @@ ok($code == 0 && $out =~ /Exit status/ && $err eq '', 'help');
 for my $command (qw(install attach detach subscribe unsubscribe pause resume work publish status explain))
 {
 	($code, $out) = run('help', $command);
-	ok($code == 0 && $out =~ /^Usage: ruststream $command URL/ && $out =~ /^Example:\n  ruststream $command [a-z@]/m, "help $command");
+	ok($code == 0 && $out =~ /^Usage: ruststream $command URL/ && $out =~ /^Example:\n  ruststream $command [a-z@]/m,
+		"help $command");
 	is((run($command, '--help'))[1], $out, '.. also as an option');
 }
 {
@@ -26,35 +27,39 @@ for my $command (qw(install attach detach subscribe unsubscribe pause resume wor
 	my $table = documented('sql-reference.md', qr/^### `subscribe`\n.*?^\| setting (.*?)\n\n/ms);
 	my @settings = map { /`(\w+)`/g } $table =~ /^\|([^|]*)/mg;
 	my @lacking = grep { index($help, '--' . s/_name$//r =~ tr/_/-/r . ' ') < 0 } @settings;
-	is_deeply([ documented('editions/client-reference.md', qr/settings of the extension\S* except ([^.]*)/) =~ /`(\w+)`/g ], \@lacking,
-		'the reference names the settings that the client lacks');
+	is_deeply(
+		[ documented('editions/client-reference.md', qr/settings of the extension\S* except ([^.]*)/) =~ /`(\w+)`/g ],
+		\@lacking, 'the reference names the settings that the client lacks');
 }
 ($code, $out) = run('--version');
 like($out, qr/^ruststream \d+\.\d+ \(.*\bsqlite\b/, '--version');
 
 for my $case (
-	[[], 'no command is given'],
-	[['walk'], 'there is no command "walk"'],
-	[['status'], 'status needs a database\'s URL'],
-	[['publish', $url], 'publish needs TABLE'],
-	[['pause', $url, 'a', 'b'], 'unexpected argument "b"'],
-	[['status', $url, '--colour'], 'unknown option --colour'],
-	[['subscribe', $url, 'a', 'b', '--lease'], '--lease needs an argument'],
-	[['status', 'oracle://x'], 'its scheme is unknown'],
-	[['status', '-'], 'RUSTSTREAM_URL is not set'],
-	[['status', 'mysql://u:s3cret@h/d', '-xh'], 'unknown option -x'],
-	[['status', '@/dev/null'], 'cannot read a URL from "/dev/null": it is empty'],
-	[['status', '@/nonexistent'], 'cannot read a URL from "/nonexistent"'])
+	[ [], 'no command is given' ],
+	[ ['walk'], 'there is no command "walk"' ],
+	[ ['status'], 'status needs a database\'s URL' ],
+	[ [ 'publish', $url ], 'publish needs TABLE' ],
+	[ [ 'pause', $url, 'a', 'b' ], 'unexpected argument "b"' ],
+	[ [ 'status', $url, '--colour' ], 'unknown option --colour' ],
+	[ [ 'subscribe', $url, 'a', 'b', '--lease' ], '--lease needs an argument' ],
+	[ [ 'status', 'oracle://x' ], 'its scheme is unknown' ],
+	[ [ 'status', '-' ], 'RUSTSTREAM_URL is not set' ],
+	[ [ 'status', 'mysql://u:s3cret@h/d', '-xh' ], 'unknown option -x' ],
+	[ [ 'status', '@/dev/null' ], 'cannot read a URL from "/dev/null": it is empty' ],
+	[ [ 'status', '@/nonexistent' ], 'cannot read a URL from "/nonexistent"' ])
 {
 	delete $ENV{RUSTSTREAM_URL};
 	($code, $out, $err) = run(@{ $case->[0] });
 	ok($code == 2 && index($err, $case->[1]) >= 0 && $out eq '', "usage: $case->[1]") or diag("$code: $err");
 	unlike($err, qr/s3cret/, '.. and no password in it');
 }
-for my $case ([['status', '--json'], 2], [['status', $url, '--json', '--colour'], 2], [['walk', '--json'], 2])
+for
+  my $case ([ [ 'status', '--json' ], 2 ], [ [ 'status', $url, '--json', '--colour' ], 2 ], [ [ 'walk', '--json' ], 2 ])
 {
 	($code, $out, $err) = run(@{ $case->[0] });
-	ok($code == $case->[1] && $err =~ /^\{"error":".*","hint":"Try: .*","state":null,"exit_code":$case->[1]\}\n$/, "in JSON: @{ $case->[0] }") or diag("$code: $err");
+	ok($code == $case->[1] && $err =~ /^\{"error":".*","hint":"Try: .*","state":null,"exit_code":$case->[1]\}\n$/,
+		"in JSON: @{ $case->[0] }")
+	  or diag("$code: $err");
 }
 
 # ------------------------------------------------------------------- exit codes
@@ -72,28 +77,32 @@ is((run('install', $url))[0], 0, 'install is idempotent');
 ($code, $out, $err) = run('attach', $url, 'leased');
 ok($code == 2 && $err =~ /attach needs --id COLUMN/, 'a description without an id');
 for my $case (
-	[['--lease', '5 parsecs'], '--lease takes a time'],
-	[['--lease', '-1s'], '--lease takes a time'],
-	[['--lease', 'nan'], '--lease takes a time'],
-	[['--lease', '0'], '--lease must be at least 1ms'],
-	[['--retry-delay', '0.1ms'], '--retry-delay must be at least 1ms'],
-	[['--workers', 'many'], '--workers takes a number'],
-	[['--workers', '65'], '--workers takes a number from 1 to 64'])
+	[ [ '--lease', '5 parsecs' ], '--lease takes a time' ],
+	[ [ '--lease', '-1s' ], '--lease takes a time' ],
+	[ [ '--lease', 'nan' ], '--lease takes a time' ],
+	[ [ '--lease', '0' ], '--lease must be at least 1ms' ],
+	[ [ '--retry-delay', '0.1ms' ], '--retry-delay must be at least 1ms' ],
+	[ [ '--workers', 'many' ], '--workers takes a number' ],
+	[ [ '--workers', '65' ], '--workers takes a number from 1 to 64' ])
 {
 	($code, $out, $err) = run('subscribe', $url, 'a', 'b', @{ $case->[0] });
 	ok($code == 2 && index($err, $case->[1]) >= 0, "usage: @{ $case->[0] }");
 }
 is((run('status', $url))[1], "no subscriptions\n", 'status without subscriptions');
-for my $case (['>/dev/full', 1], ['>&-', 1], ['>&- <&- 2>&-', 1])
+for my $case ([ '>/dev/full', 1 ], [ '>&-', 1 ], [ '>&- <&- 2>&-', 1 ])
 {
 	for my $command ("status '$url'", "publish '$url' leased x", 'help', '--version')
 	{
-		is(system(program() . " $command $case->[0] 2>/dev/null") >> 8, $case->[1], "output that cannot be written is an error: $command $case->[0]");
+		is(system(program() . " $command $case->[0] 2>/dev/null") >> 8,
+			$case->[1], "output that cannot be written is an error: $command $case->[0]");
 	}
 }
 is(sql("SELECT count(*) FROM leased"), 3, '.. but the rows were published');
 sql('DELETE FROM leased');
-like(`@{[program()]} status '$url' 2>&1 >/dev/full`, qr/the output cannot be written: No space left/, '.. and the message gives the reason');
+like(
+	`@{[program()]} status '$url' 2>&1 >/dev/full`,
+	qr/the output cannot be written: No space left/,
+	'.. and the message gives the reason');
 {
 	# If the program opened other files with these numbers, it would write messages into them.
 	my $files = `exec 2>&1 <&-; @{[program()]} status '$url' >&-; echo \$?`;
@@ -112,8 +121,10 @@ SKIP:
 	# A server that never responds, so that the test has time to read the arguments.
 	my $listener = IO::Socket::INET->new(Listen => 5, LocalAddr => '127.0.0.1') or skip 'no socket', 1;
 	my $place = '127.0.0.1:' . $listener->sockport;
-	my %shown = ("mysql://u:s3cret\@$place/d" => "mysql://u:xxxxxx\@$place/d",
-		"postgres://u:s3:cret\@$place/d?password=s3cret&connect_timeout=60" => "postgres://u:xxxxxxx\@$place/d?password=xxxxxx&connect_timeout=60");
+	my %shown = (
+		"mysql://u:s3cret\@$place/d" => "mysql://u:xxxxxx\@$place/d",
+		"postgres://u:s3:cret\@$place/d?password=s3cret&connect_timeout=60" =>
+		  "postgres://u:xxxxxxx\@$place/d?password=xxxxxx&connect_timeout=60");
 	for my $secret (sort keys %shown)
 	{
 		my ($engine) = $secret =~ /^(\w+)/;
@@ -128,11 +139,19 @@ SKIP:
 }
 is((run('pause', $url, 'nobody'))[0], 3, 'not found: 3');
 is((run('work', $url, 'nobody', '--drain'))[0], 3, 'no such subscription to work on: 3');
-is((run('work', $url, 'nobody', '--drain', '--json'))[2], qq({"error":"there is no subscription \\"nobody\\"","hint":null,"state":null,"exit_code":3}\n), '.. in JSON');
-for my $case (['work', $url, 'nobody'], ['status', $url, 'nobody'], ['publish', $url, 'leased', '--delay', 'soon'], ['status', $url, '--colour'])
+is( (run('work', $url, 'nobody', '--drain', '--json'))[2],
+	qq({"error":"there is no subscription \\"nobody\\"","hint":null,"state":null,"exit_code":3}\n),
+	'.. in JSON');
+for my $case (
+	[ 'work', $url, 'nobody' ],
+	[ 'status', $url, 'nobody' ],
+	[ 'publish', $url, 'leased', '--delay', 'soon' ],
+	[ 'status', $url, '--colour' ])
 {
 	($code, $out, $err) = run(@$case, '--json');
-	ok($code != 0 && $out eq '' && $err =~ /^\{"error":".*","hint":.*,"state":null,"exit_code":$code\}\n\z/, "in JSON: $case->[0] $case->[2]") or diag($err);
+	ok($code != 0 && $out eq '' && $err =~ /^\{"error":".*","hint":.*,"state":null,"exit_code":$code\}\n\z/,
+		"in JSON: $case->[0] $case->[2]")
+	  or diag($err);
 }
 ($code, $out, $err) = run('attach', $url, 'effect', '--id', 'number');
 ok($code == 4 && $err =~ /SQLite has no row lock form/ && $err =~ /hint: Name a column for the lease/, 'refused: 4');
@@ -140,41 +159,53 @@ ok($code == 4 && $err =~ /SQLite has no row lock form/ && $err =~ /hint: Name a 
 ok($code == 4 && $err =~ /^\{"error":".*","hint":".*","state":null,"exit_code":4\}$/, 'an error in JSON') or diag($err);
 # Processed rows are deleted only if the description says so.
 ($code, $out, $err) = run('attach', $url, 'keyed', qw(--id id --lock-key key-{id}));
-ok($code == 4 && $err =~ /hint: .*--processed-at COLUMN.*--delete-finished/, 'a description that does not say what becomes of finished rows');
-($code, $out, $err) = run('attach', $url, 'keyed', qw(--id id --lock-key key-{id} --processed-at payload --delete-finished));
+ok( $code == 4 && $err =~ /hint: .*--processed-at COLUMN.*--delete-finished/,
+	'a description that does not say what becomes of finished rows');
+($code, $out, $err) =
+  run('attach', $url, 'keyed', qw(--id id --lock-key key-{id} --processed-at payload --delete-finished));
 ok($code == 4 && $err =~ /cannot be combined/, '.. or says both');
-is(sql("SELECT count(*) FROM ruststream_queue WHERE name = 'keyed' AND attempt_column = 'attempt'"), 1, '.. changes nothing');
+is(sql("SELECT count(*) FROM ruststream_queue WHERE name = 'keyed' AND attempt_column = 'attempt'"),
+	1, '.. changes nothing');
 for my $case (
-	[['--handler', 'SELEKT'], 'syntax error'],
-	[['--handler', '  '], 'the handler is empty'],
-	[['--handler', 'SELECT :paylod'], 'unknown parameter ":paylod"'],
-	[['--handler', 'SELECT :id; ; -- and
-		SELECT ?'], 'unknown parameter "?"'],
-	[['--handler', 'SELECT 1', '--exec', 'true'], 'a handler or a program, not both'],
-	[['--handler', 'SELECT 1', '--on-error', 'ack'], 'on_error cannot be "ack"'],
-	[['--handler', 'SELECT 1', '--on-error', 'dead_letter'], 'no dead-letter group or table is set'],
-	[['--handler', 'SELECT 1', '--backoff', 'random'], 'backoff cannot be'],
-	[['--handler', 'SELECT 1', '--decode', 'xml'], 'decode cannot be'],
-	[['--handler', 'SELECT 1', '--transactional', 'maybe'], 'transactional cannot be'],
-	[['--handler', 'SELECT 1', '--batch-size', 2], 'a batch subscription cannot be transactional'],
-	[[qw(--exec true --transactional on)], 'a program or URL cannot be transactional'],
-	[[qw(--url http://localhost/ --transactional on)], 'a program or URL cannot be transactional'],
-	[['--handler', 'SELECT 1', '--max-attempts', '3'], 'max_attempts needs a dead_letter'],
-	[['--handler', 'SELECT 1', '--dead-letter', 'leased'], 'cannot go into the same table'],
-	[['--handler', 'SELECT 1', '--dead-letter', 'keyed'], 'has no column "retry_after"'])
+	[ [ '--handler', 'SELEKT' ], 'syntax error' ],
+	[ [ '--handler', '  ' ], 'the handler is empty' ],
+	[ [ '--handler', 'SELECT :paylod' ], 'unknown parameter ":paylod"' ],
+	[
+		[
+			'--handler', 'SELECT :id; ; -- and
+		SELECT ?'
+		],
+		'unknown parameter "?"'
+	],
+	[ [ '--handler', 'SELECT 1', '--exec', 'true' ], 'a handler or a program, not both' ],
+	[ [ '--handler', 'SELECT 1', '--on-error', 'ack' ], 'on_error cannot be "ack"' ],
+	[ [ '--handler', 'SELECT 1', '--on-error', 'dead_letter' ], 'no dead-letter group or table is set' ],
+	[ [ '--handler', 'SELECT 1', '--backoff', 'random' ], 'backoff cannot be' ],
+	[ [ '--handler', 'SELECT 1', '--decode', 'xml' ], 'decode cannot be' ],
+	[ [ '--handler', 'SELECT 1', '--transactional', 'maybe' ], 'transactional cannot be' ],
+	[ [ '--handler', 'SELECT 1', '--batch-size', 2 ], 'a batch subscription cannot be transactional' ],
+	[ [qw(--exec true --transactional on)], 'a program or URL cannot be transactional' ],
+	[ [qw(--url http://localhost/ --transactional on)], 'a program or URL cannot be transactional' ],
+	[ [ '--handler', 'SELECT 1', '--max-attempts', '3' ], 'max_attempts needs a dead_letter' ],
+	[ [ '--handler', 'SELECT 1', '--dead-letter', 'leased' ], 'cannot go into the same table' ],
+	[ [ '--handler', 'SELECT 1', '--dead-letter', 'keyed' ], 'has no column "retry_after"' ])
 {
 	($code, $out, $err) = run('subscribe', $url, 's', 'leased', @{ $case->[0] });
 	ok($code == 4 && index($err, $case->[1]) >= 0, "refused: $case->[1]") or diag("$code: $err");
 }
 sql('CREATE TABLE plain (id INTEGER PRIMARY KEY, due TEXT, until TEXT)');
-($code, $out, $err) = run('attach', $url, 'plain', qw(--id id --retry-after due --locked-until until --delete-finished));
-ok($code == 0 && $err =~ /CREATE INDEX "ruststream_claim_plain_due_id" ON "plain" \(CASE .*julianday\("due"\).*, "id"\)/, 'a missing index is reported');
+($code, $out, $err) =
+  run('attach', $url, 'plain', qw(--id id --retry-after due --locked-until until --delete-finished));
+ok( $code == 0
+	  && $err =~ /CREATE INDEX "ruststream_claim_plain_due_id" ON "plain" \(CASE .*julianday\("due"\).*, "id"\)/,
+	'a missing index is reported');
 my ($indexed) = $err =~ /CREATE INDEX .* ON (.*)/;
 sql('CREATE INDEX by_text ON plain (due, id); CREATE INDEX by_day ON plain (date(due), id)');
 ($code, $out, $err) = run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1');
 ok($code == 4 && $err =~ /hint: Use --create-index, or run: CREATE INDEX/, '.. and subscribe requires it');
 sql("CREATE INDEX mine ON $indexed");
-is((run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1'))[0], 0, '.. but accepts an index that the user has created');
+is((run('subscribe', $url, 's', 'plain', '--handler', 'SELECT 1'))[0],
+	0, '.. but accepts an index that the user has created');
 is((run('detach', $url, 'plain'))[0], 4, 'detach refuses a queue that has a subscription');
 ($code, $out, $err) = run('subscribe', $url, 's', 'leased', '--handler', 'SELECT 1');
 ok($code == 4 && $err =~ /already exists for queue "plain"/, 'subscribe refuses a name that another queue uses');
@@ -183,7 +214,11 @@ is((run('detach', $url, 'plain'))[0], 0, 'detach works after unsubscribe');
 
 # A table that is attached again with another role needs another index, in addition to the first one.
 sql('CREATE TABLE twice (id INTEGER PRIMARY KEY, due TEXT, until TEXT, done TEXT)');
-for my $more (['--delete-finished'], ['--delete-finished', '--retry-after', 'due'], ['--processed-at', 'done', '--retry-after', 'due'], ['--processed-at', 'done'])
+for my $more (
+	['--delete-finished'],
+	[ '--delete-finished', '--retry-after', 'due' ],
+	[ '--processed-at', 'done', '--retry-after', 'due' ],
+	[ '--processed-at', 'done' ])
 {
 	($code, $out, $err) = run('attach', $url, 'twice', qw(--id id --locked-until until --create-index), @$more);
 	is($code, 0, "attached and indexed: @$more") or diag($err);
@@ -194,20 +229,23 @@ for my $more (['--delete-finished'], ['--delete-finished', '--retry-after', 'due
 # A queue that reuses ids cannot have a dead-letter table, because that can contain each id only once.
 my $COLUMNS = 'payload TEXT, until TEXT';
 for my $case (
-	["(id INTEGER PRIMARY KEY, $COLUMNS)", 4],
-	["(id INTEGER NOT NULL, $COLUMNS, PRIMARY KEY (id))", 4],
-	["(id INTEGER PRIMARY KEY AUTOINCREMENT, $COLUMNS)", 0],
-	["(id INTEGER PRIMARY KEY, $COLUMNS) WITHOUT ROWID", 0],
-	["(id TEXT NOT NULL PRIMARY KEY, $COLUMNS)", 0])
+	[ "(id INTEGER PRIMARY KEY, $COLUMNS)", 4 ],
+	[ "(id INTEGER NOT NULL, $COLUMNS, PRIMARY KEY (id))", 4 ],
+	[ "(id INTEGER PRIMARY KEY AUTOINCREMENT, $COLUMNS)", 0 ],
+	[ "(id INTEGER PRIMARY KEY, $COLUMNS) WITHOUT ROWID", 0 ],
+	[ "(id TEXT NOT NULL PRIMARY KEY, $COLUMNS)", 0 ])
 {
 	my ($columns, $expected) = @$case;
 	my @attach = ('attach', $url, 'reused', qw(--id id --locked-until until --delete-finished --create-index));
-	sql("DROP TABLE IF EXISTS reused; DROP TABLE IF EXISTS reused_dead; CREATE TABLE reused $columns;"
+	sql(    "DROP TABLE IF EXISTS reused; DROP TABLE IF EXISTS reused_dead; CREATE TABLE reused $columns;"
 		  . "CREATE TABLE reused_dead (id PRIMARY KEY, $COLUMNS)");
 	is((run(@attach))[0], 0, "attached without dead letters: $columns");
-	($code, $out, $err) = run('subscribe', $url, 's', 'reused', '--handler', 'SELECT 1', '--dead-letter', 'reused_dead');
-	ok($code == $expected && ($code == 0 || $err =~ /hint: .*AUTOINCREMENT/), '.. then with them') or diag("$code: $err");
-	sql("INSERT OR IGNORE INTO ruststream_subscription (name, queue, handler, dead_letter) VALUES ('s', 'reused', 'SELECT 1', 'reused_dead')");
+	($code, $out, $err) =
+	  run('subscribe', $url, 's', 'reused', '--handler', 'SELECT 1', '--dead-letter', 'reused_dead');
+	ok($code == $expected && ($code == 0 || $err =~ /hint: .*AUTOINCREMENT/), '.. then with them')
+	  or diag("$code: $err");
+	sql("INSERT OR IGNORE INTO ruststream_subscription (name, queue, handler, dead_letter) VALUES ('s', 'reused', 'SELECT 1', 'reused_dead')"
+	);
 	is((run(@attach))[0], $expected, '.. and attached again');
 	run('unsubscribe', $url, 's');
 	run('detach', $url, 'reused');
@@ -226,25 +264,32 @@ like(ClientTest::run_readme(''), qr/^7\n\z/m, "the README's commands deliver a t
 	{
 		my ($command, $printed) = $part =~ /\A([^\n]+\n(?:[ ][^\n]*\n)*)(.*)\z/s or next;
 		open(my $shell, '-|', 'sh', '-c', "cd '$place' && PATH=.:\$PATH && exec 2>&1\n$command") or die "sh: $!";
-		my $said = do { local $/; <$shell> } // '';
-		ok(close $shell && ($printed eq '' || $said eq $printed), 'documented: ' . ($command =~ /^(\S+ \S+)/)[0]) or diag($said);
+		my $said = do { local $/; <$shell> }
+		  // '';
+		ok(close $shell && ($printed eq '' || $said eq $printed), 'documented: ' . ($command =~ /^(\S+ \S+)/)[0])
+		  or diag($said);
 	}
 }
 
 # ------------------------------------------------------- subscribing in SQL
 
-sql("INSERT INTO ruststream_subscription (name, queue, handler) VALUES ('sql', 'leased', 'INSERT INTO effect (id) VALUES (:id)')");
+sql("INSERT INTO ruststream_subscription (name, queue, handler) VALUES ('sql', 'leased', 'INSERT INTO effect (id) VALUES (:id)')"
+);
 sql("INSERT INTO leased (payload) VALUES ('x')");
 is((run('work', $url, '--drain'))[0], 0, 'a subscription that was inserted with SQL works');
 is(sql('SELECT count(*) FROM effect'), 1, 'and delivers');
 sql("UPDATE ruststream_subscription SET paused = 1; INSERT INTO leased (payload) VALUES ('x')");
-like((run('work', $url, '--drain'))[2], qr/subscription "sql" is paused/, 'a worker reports a pause that was set with SQL');
+like(
+	(run('work', $url, '--drain'))[2],
+	qr/subscription "sql" is paused/,
+	'a worker reports a pause that was set with SQL');
 is(sql('SELECT count(*) FROM leased'), 1, '.. and delivers nothing');
 is(sql('SELECT state FROM ruststream_status'), 'paused', '.. and the status shows the pause');
 run('resume', $url, 'sql');
 ($code, $out) = run('work', $url, '--drain', '--json');
 is($out, qq({"delivered":1,"failed":0}\n), 'the counts in JSON');
-ok(refuses("INSERT INTO ruststream_queue (name, id_column) VALUES ('effect', 'number')"), 'a constraint refuses the row lock form in SQL too');
+ok(refuses("INSERT INTO ruststream_queue (name, id_column) VALUES ('effect', 'number')"),
+	'a constraint refuses the row lock form in SQL too');
 run('unsubscribe', $url, 'sql');
 
 # ------------------------------------------------------------------- publishing
@@ -265,22 +310,30 @@ sql('DELETE FROM leased');
 
 # Each result of a program, with the resulting row and failure.
 for my $case (
-	['cat >/dev/null; exit 0', '', ''],
-	['[ $RUSTSTREAM_ATTEMPT = 2 ] && exit; echo again; exit 10', '', 'again'],
-	['echo 3600 not now; exit 11', '2 waits', 'not now'],
-	['exit 12', '', ''],
-	['echo bad >&2; echo worse >&2; exit 3', '2 waits', 'worse: the program ended with status 3'],
-	['printf "\\377\\303" >&2; head -c 60000 /dev/zero | tr "\\0" x >&2; printf "\\nat \\377last\\n" >&2; exit 3', '2 waits', 'at ?last: the program ended with status 3'],
-	['printf "\\377why\\303"; exit 12', '', '?why'],
-	['kill -9 $$', '2 waits', 'the program was ended by signal 9'],
-	['exit 14', '2 waits', 'the program ended with status 14'],
-	['[ "$(cat)" = "pay load" ] && [ $RUSTSTREAM_ATTEMPT = 1 ] && [ $RUSTSTREAM_QUEUE = leased ] && [ $RUSTSTREAM_ID = 1 ]', '', ''])
+	[ 'cat >/dev/null; exit 0', '', '' ],
+	[ '[ $RUSTSTREAM_ATTEMPT = 2 ] && exit; echo again; exit 10', '', 'again' ],
+	[ 'echo 3600 not now; exit 11', '2 waits', 'not now' ],
+	[ 'exit 12', '', '' ],
+	[ 'echo bad >&2; echo worse >&2; exit 3', '2 waits', 'worse: the program ended with status 3' ],
+	[
+		'printf "\\377\\303" >&2; head -c 60000 /dev/zero | tr "\\0" x >&2; printf "\\nat \\377last\\n" >&2; exit 3',
+		'2 waits', 'at ?last: the program ended with status 3'
+	],
+	[ 'printf "\\377why\\303"; exit 12', '', '?why' ],
+	[ 'kill -9 $$', '2 waits', 'the program was ended by signal 9' ],
+	[ 'exit 14', '2 waits', 'the program ended with status 14' ],
+	[
+		'[ "$(cat)" = "pay load" ] && [ $RUSTSTREAM_ATTEMPT = 1 ] && [ $RUSTSTREAM_QUEUE = leased ] && [ $RUSTSTREAM_ID = 1 ]',
+		'',
+		''
+	])
 {
 	my ($command, $left, $failure) = @$case;
 	sql("DELETE FROM leased; DELETE FROM ruststream_failure; INSERT INTO leased (payload) VALUES ('pay load')");
 	run('subscribe', $url, 'p', 'leased', '--exec', $command, '--retry-delay', '1h');
 	($code, $out, $err) = run('work', $url, '--drain');
-	is(sql("SELECT attempt || CASE WHEN retry_after IS NULL THEN '' ELSE ' waits' END FROM leased"), $left, "program: $command");
+	is(sql("SELECT attempt || CASE WHEN retry_after IS NULL THEN '' ELSE ' waits' END FROM leased"),
+		$left, "program: $command");
 	is(sql('SELECT message FROM ruststream_failure'), $failure, '.. and its failure');
 }
 sql("DELETE FROM leased; INSERT INTO leased (payload) VALUES (printf('%.*c', 3000000, 'x'))");
@@ -296,18 +349,30 @@ run('subscribe', $url, 'p', 'leased', '--exec', 'sleep 600 & sleep 600', '--time
 # The program and its child inherit the worker's environment.
 my $mark = "TEST_MARK=$$";
 finish(start({ split /=/, $mark }, 'work', $url, '--drain'));
-like(sql('SELECT message FROM ruststream_failure ORDER BY number DESC LIMIT 1'), qr/cancelled after its timeout of 200 ms/, 'a program is cancelled after its timeout');
-ok(eventually(sub { !grep { ClientTest::contents($_) =~ /\b$mark\0/ } glob '/proc/[0-9]*/environ' }), '.. and it is killed with its children');
+like(
+	sql('SELECT message FROM ruststream_failure ORDER BY number DESC LIMIT 1'),
+	qr/cancelled after its timeout of 200 ms/,
+	'a program is cancelled after its timeout');
+ok( eventually(
+		sub {
+			!grep { ClientTest::contents($_) =~ /\b$mark\0/ } glob '/proc/[0-9]*/environ';
+		}),
+	'.. and it is killed with its children');
 
 # -------------------------------------------------------------------- decoding
 
-sql("DELETE FROM leased; DELETE FROM ruststream_failure; INSERT INTO leased (payload) VALUES ('{\"a\": 1}'), ('{no'), (NULL), (x'ff')");
-run('subscribe', $url, 'p', 'leased', '--handler', 'INSERT INTO effect (id) VALUES (:id)', '--decode', 'json', '--retry-delay', '1h');
+sql("DELETE FROM leased; DELETE FROM ruststream_failure; INSERT INTO leased (payload) VALUES ('{\"a\": 1}'), ('{no'), (NULL), (x'ff')"
+);
+run('subscribe', $url, 'p', 'leased', '--handler', 'INSERT INTO effect (id) VALUES (:id)',
+	'--decode', 'json', '--retry-delay', '1h');
 sql('DELETE FROM effect');
 run('work', $url, '--drain');
 is(sql('SELECT group_concat(id) FROM effect'), 1, 'the handler gets only valid payloads');
 is(sql('SELECT count(*) FROM leased WHERE retry_after IS NOT NULL'), 3, '.. the other rows stay in the queue');
-like(sql('SELECT message FROM ruststream_failure'), qr/^the payload is not JSON.*\nthe payload is NULL\nthe payload is not UTF-8$/, '.. and the reasons are recorded');
+like(
+	sql('SELECT message FROM ruststream_failure'),
+	qr/^the payload is not JSON.*\nthe payload is NULL\nthe payload is not UTF-8$/,
+	'.. and the reasons are recorded');
 
 my $worker;
 
@@ -328,7 +393,8 @@ unlink "$file.link";
 # Ids and programs' messages may contain control characters.  They must not reach the terminal.
 sql('CREATE TABLE named (id TEXT NOT NULL PRIMARY KEY, payload TEXT, until TEXT)');
 run('attach', $url, 'named', qw(--id id --payload payload --locked-until until --delete-finished --create-index));
-run('subscribe', $url, 's', 'named', '--exec', q{printf '\033[2J\302\2331m\177 why' >&2; exit 3}, '--retry-delay', '1h', '--on-error', 'discard');
+run('subscribe', $url, 's', 'named', '--exec', q{printf '\033[2J\302\2331m\177 why' >&2; exit 3},
+	'--retry-delay', '1h', '--on-error', 'discard');
 sql(q{INSERT INTO named (id) VALUES ('a' || char(10, 27, 7) || 'b')});
 $err = (run('work', $url, '--drain'))[2];
 like($err, qr/row a\\x0a\\x1b\\x07b failed.*: \\x1b\[2J\\x9b1m\\x7f why/, 'control characters are escaped');
@@ -337,14 +403,22 @@ run('unsubscribe', $url, 's');
 
 # redrive returns dead letters like newly published rows, and keeps those of other subscriptions.
 sql('CREATE TABLE letters (id INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT, payload TEXT, headers TEXT, attempt INT, retry_after TEXT, until TEXT);'
-	  . 'CREATE TABLE letters_dead (id INTEGER PRIMARY KEY, kind TEXT, payload TEXT, headers TEXT, attempt INT, retry_after TEXT, until TEXT)');
-for my $case (['a table', [], 'letters_dead', 'letters_dead', 'queue'], ['a group', [qw(--group kind)], 'lost', 'letters', 'group'])
+	  . 'CREATE TABLE letters_dead (id INTEGER PRIMARY KEY, kind TEXT, payload TEXT, headers TEXT, attempt INT, retry_after TEXT, until TEXT)'
+);
+for my $case (
+	[ 'a table', [], 'letters_dead', 'letters_dead', 'queue' ],
+	[ 'a group', [qw(--group kind)], 'lost', 'letters', 'group' ])
 {
 	my ($what, $roles, $dead, $table, $origin) = @$case;
 	sql('DELETE FROM letters; DELETE FROM letters_dead');
-	run('attach', $url, 'letters', qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --locked-until until),
-		qw(--delete-finished --create-index), @$roles);
-	run('subscribe', $url, 's', 'letters', '--handler', q{SELECT ruststream_dead_letter('no')}, '--dead-letter', $dead, '--max-attempts', '1');
+	run('attach',
+		$url,
+		'letters',
+		qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --locked-until until),
+		qw(--delete-finished --create-index),
+		@$roles);
+	run('subscribe', $url, 's', 'letters', '--handler', q{SELECT ruststream_dead_letter('no')},
+		'--dead-letter', $dead, '--max-attempts', '1');
 	sql(q{INSERT INTO letters (kind, payload, headers) VALUES ('s', 'a', '{"key":"a"}'), ('s', 'b', NULL)});
 	run('work', $url, '--drain');
 	sql(qq{INSERT INTO $table (id, kind, headers) VALUES (9, 'lost', '{"ruststream-origin-$origin":"other"}')});
@@ -353,8 +427,10 @@ for my $case (['a table', [], 'letters_dead', 'letters_dead', 'queue'], ['a grou
 	run('work', $url, '--drain');
 	($code, $out, $err) = run('redrive', $url, 's');
 	is($out, "2\n", "dead letters of $what are moved back") or diag($err);
-	is(sql(q{SELECT group_concat(payload || attempt || headers || kind, ' ') FROM letters WHERE retry_after IS NULL AND id < 9}),
-		'a1{"key":"a"}s b1{}s', '.. as new tasks');
+	is( sql(q{SELECT group_concat(payload || attempt || headers || kind, ' ') FROM letters WHERE retry_after IS NULL AND id < 9}
+		),
+		'a1{"key":"a"}s b1{}s',
+		'.. as new tasks');
 	is(sql("SELECT count(*) FROM $table WHERE id = 9"), 1, '.. and not those of others');
 	run('unsubscribe', $url, 's');
 }
@@ -364,14 +440,17 @@ run('unsubscribe', $url, 's');
 
 # If many priorities have only waiting tasks, the due tasks are still found in order.
 sql('CREATE TABLE levels (id INTEGER PRIMARY KEY AUTOINCREMENT, priority INT, later TEXT, until TEXT)');
-run('attach', $url, 'levels', qw(--id id --priority priority --retry-after later --locked-until until --delete-finished --create-index));
+run('attach', $url, 'levels',
+	qw(--id id --priority priority --retry-after later --locked-until until --delete-finished --create-index));
 run('subscribe', $url, 's', 'levels', '--handler', 'INSERT INTO effect (id) VALUES (:id)');
 sql(q{INSERT INTO levels (priority, later) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000)
 	SELECT CASE WHEN i <= 1500 THEN i ELSE 700 END, '9999-01-01T00:00:00+00:00' FROM n;
 	DELETE FROM effect;
-	INSERT INTO levels (id, priority) VALUES (3001, 1500), (3002, 700), (3003, 350), (3004, 120), (3005, 120), (3006, 5), (3007, 1600), (3008, NULL)});
+	INSERT INTO levels (id, priority) VALUES (3001, 1500), (3002, 700), (3003, 350), (3004, 120), (3005, 120), (3006, 5), (3007, 1600), (3008, NULL)}
+);
 run('work', $url, '--drain');
-is(sql('SELECT group_concat(id) FROM (SELECT id FROM effect ORDER BY rowid)'), '3008,3006,3004,3005,3003,3002,3001,3007',
+is( sql('SELECT group_concat(id) FROM (SELECT id FROM effect ORDER BY rowid)'),
+	'3008,3006,3004,3005,3003,3002,3001,3007',
 	'due tasks among thousands of delayed ones run in priority order');
 run('unsubscribe', $url, 's');
 
@@ -381,9 +460,11 @@ my $program = "$file-program";
 sql("INSERT INTO leased (payload) VALUES ('a')");
 run('subscribe', $url, 's', 'leased', '--exec', " $program --send >/dev/null", '--retry-delay', '10ms');
 ($code, $out, $err) = run('work', $url, '--drain');
-ok($code == 4 && $err =~ /the program "\Q$program\E" cannot be started: No such file/, 'a missing program is reported') or diag("$code: $err");
+ok($code == 4 && $err =~ /the program "\Q$program\E" cannot be started: No such file/, 'a missing program is reported')
+  or diag("$code: $err");
 open(my $script, '>', $program) or die "$program: $!";
-print $script qq{#!/bin/sh\nexec sqlite3 -cmd ".timeout 10000" $file "INSERT INTO effect (id, attempt) VALUES (\$RUSTSTREAM_ID, \$RUSTSTREAM_ATTEMPT)"\n};
+print $script
+  qq{#!/bin/sh\nexec sqlite3 -cmd ".timeout 10000" $file "INSERT INTO effect (id, attempt) VALUES (\$RUSTSTREAM_ID, \$RUSTSTREAM_ATTEMPT)"\n};
 close $script;
 chmod 0644, $program;
 $worker = start({}, 'work', $url);
@@ -399,7 +480,9 @@ unlink $program;
 sql("INSERT INTO leased (payload) VALUES ('a')");
 run('subscribe', $url, 's', 'leased', '--exec', 'no-such-program --send');
 ($code, $out, $err) = run('work', $url, '--drain');
-ok($code == 4 && $err =~ /the program "no-such-program" cannot be started: it is not found/, 'a program that is not in PATH is reported') or diag("$code: $err");
+ok($code == 4 && $err =~ /the program "no-such-program" cannot be started: it is not found/,
+	'a program that is not in PATH is reported')
+  or diag("$code: $err");
 is(sql('SELECT ifnull(attempt, 1) FROM leased'), 1, '.. without counting an attempt');
 for my $command (':', '! false', "if true; then exit 0; fi", 'true; exit')
 {
@@ -418,9 +501,11 @@ SKIP:
 	new_database();
 	my $left = "$file-left";
 	run('subscribe', $url, 's', 'leased', '--exec', qq{if [ ! -e $left ]; then sh -c 'echo \$\$ >$left' & exit 0; fi
-		for n in \$(seq 600); do pid=\$(cat $left); [ -z "\$pid" ] || [ -e /proc/\$pid ] || exit 0; sleep 0.1; done; exit 12});
+		for n in \$(seq 600); do pid=\$(cat $left); [ -z "\$pid" ] || [ -e /proc/\$pid ] || exit 0; sleep 0.1; done; exit 12}
+	);
 	sql("INSERT INTO leased (payload) VALUES ('a'), ('b')");
-	is(system('sh', '-c', 'exec "$@" 2>/dev/null', 'sh', @contained, program(), 'work', $url, '--drain'), 0, 'works as process 1');
+	is(system('sh', '-c', 'exec "$@" 2>/dev/null', 'sh', @contained, program(), 'work', $url, '--drain'),
+		0, 'works as process 1');
 	is(sql('SELECT acked FROM ruststream_counter'), 2, '.. and leaves no zombies');
 	unlink $left;
 }
@@ -433,7 +518,8 @@ for my $signal (qw(INT HUP TERM))
 {
 	new_database();
 	run('subscribe', $url, 's', 'leased', '--exec',
-		qq{sqlite3 -cmd ".timeout 10000" $path "INSERT INTO effect (id) VALUES (\$RUSTSTREAM_ID)"; until [ -e $path-go ]; do sleep 0.05; done});
+		qq{sqlite3 -cmd ".timeout 10000" $path "INSERT INTO effect (id) VALUES (\$RUSTSTREAM_ID)"; until [ -e $path-go ]; do sleep 0.05; done}
+	);
 	sql("INSERT INTO leased (payload) VALUES ('a'), ('b')");
 	$worker = start({}, 'work', $url);
 	wait_for('SELECT count(*) FROM effect', 1);
@@ -443,7 +529,9 @@ for my $signal (qw(INT HUP TERM))
 	close $go;
 	($code, $out, $err) = finish($worker);
 	is($code, 0, "SIG$signal causes a clean exit");
-	is(sql('SELECT count(*) || count(attempt) FROM leased'), '10', 'the running handler finishes, and no other row is claimed') or diag($err);
+	is(sql('SELECT count(*) || count(attempt) FROM leased'),
+		'10', 'the running handler finishes, and no other row is claimed')
+	  or diag($err);
 	is(sql('SELECT count(*) FROM ruststream_worker'), 0, 'the worker is gone from the list');
 }
 
@@ -462,18 +550,22 @@ wait_for('SELECT count(*) FROM leased WHERE locked_until IS NOT NULL', 1);
 kill 'INT', $worker->{pid};
 ($code, $out, $err) = finish($worker);
 like($err, qr/released row \d \(attempt 1\)/, 'after the grace period, the worker releases the row and reports it');
-is(sql('SELECT attempt || ifnull(locked_until, 0) FROM leased'), '20', '.. the lease is cleared, and the attempt is counted');
+is(sql('SELECT attempt || ifnull(locked_until, 0) FROM leased'),
+	'20', '.. the lease is cleared, and the attempt is counted');
 is(sql('SELECT count(*) FROM ruststream_failure'), 0, '.. and no failure is recorded');
 
 # If a program succeeds after SIGTERM, its task is acked, no matter who sent the signal.
-for my $case (['the end of the grace period', []], ['its timeout', [qw(--timeout 3s)]],
-	['the end of the grace period', [qw(--batch-size 2)]])
+for my $case (
+	[ 'the end of the grace period', [] ],
+	[ 'its timeout', [qw(--timeout 3s)] ],
+	[ 'the end of the grace period', [qw(--batch-size 2)] ])
 {
 	my ($why, $options) = @$case;
 	sql('DELETE FROM leased; DELETE FROM effect; DELETE FROM ruststream_failure');
 	run('unsubscribe', $url, 's');
 	run('subscribe', $url, 's', 'leased', @$options, '--exec',
-		qq{trap 'sqlite3 -cmd ".timeout 10000" $path "INSERT INTO effect (id) VALUES (1)"; exit 0' TERM; : >$path-go; while :; do sleep 0.05; done});
+		qq{trap 'sqlite3 -cmd ".timeout 10000" $path "INSERT INTO effect (id) VALUES (1)"; exit 0' TERM; : >$path-go; while :; do sleep 0.05; done}
+	);
 	unlink "$path-go";
 	sql("INSERT INTO leased (payload) VALUES ('a')");
 	$worker = start({}, 'work', $url, '--grace', '100ms', $why =~ /timeout/ ? '--drain' : ());
@@ -483,7 +575,9 @@ for my $case (['the end of the grace period', []], ['its timeout', [qw(--timeout
 		kill 'TERM', $worker->{pid};
 	}
 	($code, $out, $err) = finish($worker);
-	is(sql('SELECT (SELECT count(*) FROM leased), (SELECT count(*) FROM effect), (SELECT count(*) FROM ruststream_failure)'), '0|1|0',
+	is( sql('SELECT (SELECT count(*) FROM leased), (SELECT count(*) FROM effect), (SELECT count(*) FROM ruststream_failure)'
+		),
+		'0|1|0',
 		"a program that finishes after $why is not run again: @$options") or diag($err);
 }
 
@@ -500,15 +594,20 @@ sql("INSERT INTO leased (payload) VALUES ('a')");
 	$worker = start({}, 'work', $url, '--drain');
 }
 ($code, $out, $err) = finish($worker);
-is(sql('SELECT discarded FROM ruststream_counter'), 2, 'the exit status is read even if the parent ignored SIGCHLD') or diag($err);
+is(sql('SELECT discarded FROM ruststream_counter'), 2, 'the exit status is read even if the parent ignored SIGCHLD')
+  or diag($err);
 
 # The thread that extends the lease must not wait for the handler, because it also cancels the handler.
 sql('DELETE FROM leased; DELETE FROM ruststream_failure');
 run('subscribe', $url, 's', 'leased', qw(--lease 1s --timeout 2s --retry-delay 1h --handler),
-	'INSERT INTO effect (id) VALUES (:id); WITH RECURSIVE n (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT count(*) FROM n');
+	'INSERT INTO effect (id) VALUES (:id); WITH RECURSIVE n (x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT count(*) FROM n'
+);
 sql("INSERT INTO leased (payload) VALUES ('a')");
 run('work', "$url?busy_timeout=6000000", '--drain');
-like(sql('SELECT message FROM ruststream_failure'), qr/cancelled after its timeout/, 'a handler that has the write lock is cancelled, too');
+like(
+	sql('SELECT message FROM ruststream_failure'),
+	qr/cancelled after its timeout/,
+	'a handler that has the write lock is cancelled, too');
 
 # -------------------------------------- session state that handlers change
 
@@ -516,13 +615,24 @@ new_database();
 for my $setting ('busy_timeout = 0', 'query_only = on', 'locking_mode = exclusive', 'foreign_keys(off)')
 {
 	sql("DELETE FROM ruststream_failure; DELETE FROM leased; INSERT INTO leased (payload) VALUES ('a')");
-	run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id) VALUES (:id); PRAGMA $setting", '--retry-delay', '1h');
+	run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id) VALUES (:id); PRAGMA $setting",
+		'--retry-delay', '1h');
 	run('work', $url, '--drain');
-	like(sql('SELECT message FROM ruststream_failure'), qr/must not change the settings/, "a handler that sets $setting fails");
+	like(
+		sql('SELECT message FROM ruststream_failure'),
+		qr/must not change the settings/,
+		"a handler that sets $setting fails");
 }
 is(sql('SELECT count(*) FROM effect'), 0, '.. without an effect');
 sql('DELETE FROM leased');
-run('subscribe', $url, 's', 'leased', '--handler', 'INSERT INTO effect (id) VALUES (:id); PRAGMA query_only; CREATE TEMP TABLE IF NOT EXISTS ruststream_subscription (x)', '--poll-interval', '50ms');
+run('subscribe',
+	$url,
+	's',
+	'leased',
+	'--handler',
+	'INSERT INTO effect (id) VALUES (:id); PRAGMA query_only; CREATE TEMP TABLE IF NOT EXISTS ruststream_subscription (x)',
+	'--poll-interval',
+	'50ms');
 $worker = start({}, 'work', $url);
 sql("INSERT INTO leased (payload) VALUES ('a')");
 ok(wait_for('SELECT count(*) FROM effect', 1), 'a handler that hides our tables from its connection works');
@@ -535,12 +645,14 @@ is((finish($worker))[0], 0, '.. and exits cleanly');
 # ------------------------------------------------ changes while a worker runs
 
 new_database();
-run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id, attempt) VALUES (:id, 1)", '--poll-interval', '50ms');
+run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id, attempt) VALUES (:id, 1)",
+	'--poll-interval', '50ms');
 $worker = start({}, 'work', $url);
 ok(wait_for("SELECT state FROM ruststream_status", 'running'), 'status knows of the worker');
 sql("INSERT INTO leased (payload) VALUES ('a')");
 ok(wait_for('SELECT count(*) FROM effect', 1), 'it delivers');
-run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id, attempt) VALUES (:id, 2)", '--poll-interval', '50ms');
+run('subscribe', $url, 's', 'leased', '--handler', "INSERT INTO effect (id, attempt) VALUES (:id, 2)",
+	'--poll-interval', '50ms');
 my $rounds = 0;
 do
 {
@@ -549,8 +661,10 @@ do
 } until (sql('SELECT max(attempt) FROM effect') == 2 || $rounds++ > 600);
 is(sql('SELECT max(attempt) FROM effect'), 2, 'the worker switches to a new handler');
 sql('ALTER TABLE leased RENAME TO away');
-ok(wait_for("SELECT state = 'broken' AND explanation LIKE '%leased%' FROM ruststream_status", 1), 'a broken subscription says so');
-like($_, qr/"ready": ?null,\s*"waiting": ?null/, '.. and shows no depth') for must('status', url(), '--json'), overview(url());
+ok(wait_for("SELECT state = 'broken' AND explanation LIKE '%leased%' FROM ruststream_status", 1),
+	'a broken subscription says so');
+like($_, qr/"ready": ?null,\s*"waiting": ?null/, '.. and shows no depth')
+  for must('status', url(), '--json'), overview(url());
 sql('ALTER TABLE away RENAME TO leased');
 sql("INSERT INTO leased (payload) VALUES ('c')");
 ok(wait_for('SELECT count(*) FROM leased', 0), 'and recovers when the cause is fixed');
@@ -568,8 +682,11 @@ sql("INSERT INTO leased (payload) VALUES ('e')");
 ok(wait_for('SELECT count(*) FROM effect', 2), '.. and resumes when the file is back');
 
 # attach refuses this change while the queue has a subscription, so it only adds the index.
-sql("ALTER TABLE leased ADD processed_at TEXT; UPDATE ruststream_queue SET processed_at_column = 'processed_at' WHERE name = 'leased'");
-must('attach', $url, 'leased', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
+sql("ALTER TABLE leased ADD processed_at TEXT; UPDATE ruststream_queue SET processed_at_column = 'processed_at' WHERE name = 'leased'"
+);
+must(
+	'attach', $url, 'leased',
+	qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
 	  --processed-at processed_at --create-index));
 $rounds = 0;
 do
@@ -585,12 +702,21 @@ is((finish($worker))[0], 0, 'and exits cleanly');
 sql('CREATE TABLE fast (id INTEGER PRIMARY KEY, until TEXT, always TEXT NOT NULL DEFAULT 0, made AS (1)); CREATE TABLE longest (seconds);'
 	  . 'INSERT INTO longest VALUES (0); INSERT INTO fast (id) SELECT value FROM generate_series(1, 2000)');
 my @fast = ('attach', $url, qw(fast --id id --delete-finished --locked-until));
-like((run(@fast, 'always'))[2], qr/NOT NULL column "always" cannot be the queue's locked_until/, 'a lease needs a column that allows NULL');
-like((run(@fast, qw(until --attempt made)))[2], qr/generated column "made" cannot be the queue's attempt/, 'an attempt needs one that can be written');
+like(
+	(run(@fast, 'always'))[2],
+	qr/NOT NULL column "always" cannot be the queue's locked_until/,
+	'a lease needs a column that allows NULL');
+like(
+	(run(@fast, qw(until --attempt made)))[2],
+	qr/generated column "made" cannot be the queue's attempt/,
+	'an attempt needs one that can be written');
 run(@fast, 'until');
-run('subscribe', $url, qw(fast fast --batch-size 2000 --transactional off --handler), 'UPDATE longest SET seconds = (SELECT (julianday(max(until)) - julianday()) * 86400 FROM fast)');
+run('subscribe', $url,
+	qw(fast fast --batch-size 2000 --transactional off --handler),
+	'UPDATE longest SET seconds = (SELECT (julianday(max(until)) - julianday()) * 86400 FROM fast)');
 run('work', $url, 'fast', '--drain');
-is(sql('SELECT seconds <> 0 AND seconds < 30.1 FROM longest'), 1, 'no lease is longer than its setting, however many rows are claimed');
+is(sql('SELECT seconds <> 0 AND seconds < 30.1 FROM longest'),
+	1, 'no lease is longer than its setting, however many rows are claimed');
 
 # ------------------------------------------------------------ forms of a time
 
@@ -605,23 +731,33 @@ sql($TIMES);
 must('work', $url, '--drain');
 is(sql($REMAINING), 'later4', 'a time in any usual form is due neither early nor late');
 
-sql(q{CREATE TABLE reminder (id INTEGER PRIMARY KEY, urgency INT, at DATETIME, until TEXT); INSERT INTO reminder (at) VALUES ('2130-01-31 09:00:00.123456')});
-must('attach', $url, qw(reminder --id id --priority urgency --retry-after at --locked-until until --delete-finished --create-index));
+sql(q{CREATE TABLE reminder (id INTEGER PRIMARY KEY, urgency INT, at DATETIME, until TEXT); INSERT INTO reminder (at) VALUES ('2130-01-31 09:00:00.123456')}
+);
+must('attach', $url,
+	qw(reminder --id id --priority urgency --retry-after at --locked-until until --delete-finished --create-index));
 must('subscribe', $url, qw(r reminder --handler), 'INSERT INTO effect (id) VALUES (:id)');
-sql(q{INSERT INTO reminder (at) VALUES ('2130-01-31 10:00'), ('2020-01-01 12:00'), ('2020-01-01T11:00Z'), ('2020-01-01T19:00+09:00')});
+sql(q{INSERT INTO reminder (at) VALUES ('2130-01-31 10:00'), ('2020-01-01 12:00'), ('2020-01-01T11:00Z'), ('2020-01-01T19:00+09:00')}
+);
 must('work', $url, '--drain');
 is(sql('SELECT group_concat(id) FROM effect'), '5,4,3', 'times are ordered by their values');
-is(sql('SELECT group_concat(at) FROM reminder'), '2130-01-31 09:00:00.123456,2130-01-31 10:00', ".. and keep the application's form");
+is( sql('SELECT group_concat(at) FROM reminder'),
+	'2130-01-31 09:00:00.123456,2130-01-31 10:00',
+	".. and keep the application's form");
+
 for my $values ('NULL, 4102444800', '1, 2400000.5', "NULL, '23:59'", "-1, '2000-01-01 noon'", "0, 'now'", "0, ''")
 {
 	sql("REPLACE INTO reminder (id, urgency, at) VALUES (777, $values)");
 	must('work', $url, '--drain');
-	like(must('status', $url, 'r'), qr/ failing .*\n +row 777 never runs, because its time in "at" is unreadable/, "status shows an unreadable time: $values");
+	like(
+		must('status', $url, 'r'),
+		qr/ failing .*\n +row 777 never runs, because its time in "at" is unreadable/,
+		"status shows an unreadable time: $values");
 }
 sql('UPDATE reminder SET at = date() WHERE id = 777');
 unlike(must('status', $url, 'r'), qr/failing/, '.. until it is fixed');
 sql('ALTER TABLE reminder RENAME at TO remind_at');
-must('attach', $url, qw(reminder --id id --priority urgency --retry-after remind_at --locked-until until --delete-finished));
+must('attach', $url,
+	qw(reminder --id id --priority urgency --retry-after remind_at --locked-until until --delete-finished));
 is((run('work', $url, '--drain'))[0], 0, 'the index of a renamed time still serves claims');
 
 done_testing();

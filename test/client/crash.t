@@ -10,9 +10,11 @@ my $url = url();
 my $HANDLER = 'INSERT INTO effect (id, attempt) VALUES (:id, :attempt)';
 
 my %POINTS = (
-	leased => [qw(after_claim after_claim_commit after_begin_delivery after_handler after_settle before_commit after_commit)],
-	keyed => [qw(after_lock after_take after_begin_delivery after_handler after_settle before_commit after_commit after_unlock)],
-);
+	leased =>
+	  [qw(after_claim after_claim_commit after_begin_delivery after_handler after_settle before_commit after_commit)],
+	keyed => [
+		qw(after_lock after_take after_begin_delivery after_handler after_settle before_commit after_commit after_unlock)
+	],);
 
 # The expected state after a crash at each point: whether the handler's write is committed, and the attempt counted.
 my %COMMITTED = map { $_ => 1 } qw(after_commit after_unlock);
@@ -27,9 +29,12 @@ for my $queue (sort keys %POINTS)
 		sql("DELETE FROM effect; INSERT INTO $queue (payload) VALUES ('x')");
 		my ($code) = finish(start({ RUSTSTREAM_FAILPOINT => $point }, 'work', $url, '--drain'));
 		is($code, -9, "$queue: killed $point");
-		is(sql("SELECT count(*) || (SELECT count(*) FROM effect) FROM $queue"),
-			$COMMITTED{$point} ? '01' : '10', '.. either the row or its effect exists');
-		is(sql("SELECT ifnull(attempt, 1) FROM $queue"), $COMMITTED{$point} ? '' : $UNCOUNTED{$point} ? 1 : 2, '.. the attempt');
+		is( sql("SELECT count(*) || (SELECT count(*) FROM effect) FROM $queue"),
+			$COMMITTED{$point} ? '01' : '10',
+			'.. either the row or its effect exists');
+		is( sql("SELECT ifnull(attempt, 1) FROM $queue"),
+			$COMMITTED{$point} ? '' : $UNCOUNTED{$point} ? 1 : 2,
+			'.. the attempt');
 		sql("UPDATE leased SET locked_until = '2000-01-01T00:00:00+00:00' WHERE locked_until IS NOT NULL");
 		run('work', $url, '--drain');
 		is(sql("SELECT count(*) || (SELECT count(*) FROM effect) FROM $queue"), '01', '.. delivered once in the end');
@@ -50,22 +55,25 @@ for my $point (qw(after_rollback after_settle before_commit))
 if (long_run())
 {
 	new_database();
-	run('subscribe', $url, 's', 'leased', '--handler', $HANDLER, '--lease', '1s', '--poll-interval', '20ms', '--workers', '2');
+	run('subscribe', $url, 's', 'leased', '--handler', $HANDLER,
+		'--lease', '1s', '--poll-interval', '20ms', '--workers', '2');
 	my @workers = map { start({}, 'work', $url) } 1 .. 2;
 	my $rows = 0;
 	for my $point (@{ $POINTS{leased} })
 	{
 		my $code = 0;
-		while ($code == 0) # the other processes may have taken all rows
+		while ($code == 0)    # the other processes may have taken all rows
 		{
-			sql("WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200) INSERT INTO leased (id, payload) SELECT $rows + i, 'x' FROM n");
+			sql("WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200) INSERT INTO leased (id, payload) SELECT $rows + i, 'x' FROM n"
+			);
 			$rows += 200;
 			($code) = finish(start({ RUSTSTREAM_FAILPOINT => "$point:5" }, 'work', $url, '--drain'));
 		}
 		is($code, -9, "with other workers: killed $point");
 	}
 	ok(wait_for('SELECT count(*) FROM leased', 0), 'several processes empty a queue, though others are killed');
-	is(sql('SELECT count(*) || \'/\' || count(DISTINCT id) FROM effect'), "$rows/$rows", 'and each row has its effect once');
+	is(sql('SELECT count(*) || \'/\' || count(DISTINCT id) FROM effect'),
+		"$rows/$rows", 'and each row has its effect once');
 	kill 'TERM', map { $_->{pid} } @workers;
 	is((finish($_))[0], 0, 'and exits cleanly') for @workers;
 }

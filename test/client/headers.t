@@ -17,35 +17,59 @@ my $long = 'too much of it: ' . ('x' x 900) . "\x{c3}\x{a9}" x 200;
 my %ENGINE = (
 	sqlite => {
 		start => sub { new_database(); return (url(), \&sql) },
-		id => 'INTEGER PRIMARY KEY AUTOINCREMENT', json => ['TEXT'], group => 'TEXT', lease => 'TEXT', state => 'SQLITE_CONSTRAINT',
-		handler => "SELECT ruststream_dead_letter('$long') WHERE :payload = 'dead'; INSERT INTO strict_effect SELECT NULL WHERE :payload = 'error'",
+		id => 'INTEGER PRIMARY KEY AUTOINCREMENT',
+		json => ['TEXT'],
+		group => 'TEXT',
+		lease => 'TEXT',
+		state => 'SQLITE_CONSTRAINT',
+		handler =>
+		  "SELECT ruststream_dead_letter('$long') WHERE :payload = 'dead'; INSERT INTO strict_effect SELECT NULL WHERE :payload = 'error'",
 	},
 	mysql => {
-		start => sub { return if MysqlServer::missing(); my $server = MysqlServer->new; return ($server->url, sub { $server->sql(@_) }, $server) },
-		id => 'BIGINT NOT NULL PRIMARY KEY', json => ['JSON', 'TEXT'], group => 'VARCHAR(50)', lease => 'DATETIME', state => '23000',
-		handler => "SET \@ruststream_outcome = IF(:payload = 'dead', 'dead_letter', NULL), \@ruststream_reason = '$long';"
+		start => sub {
+			return if MysqlServer::missing();
+			my $server = MysqlServer->new;
+			return ($server->url, sub { $server->sql(@_) }, $server);
+		},
+		id => 'BIGINT NOT NULL PRIMARY KEY',
+		json => [ 'JSON', 'TEXT' ],
+		group => 'VARCHAR(50)',
+		lease => 'DATETIME',
+		state => '23000',
+		handler =>
+		  "SET \@ruststream_outcome = IF(:payload = 'dead', 'dead_letter', NULL), \@ruststream_reason = '$long';"
 		  . " INSERT INTO strict_effect SELECT NULL FROM (SELECT 1) AS one WHERE :payload = 'error'",
-	},
-);
+	},);
 
 # Check that a row becomes a dead letter although its column of MySQL lacks the characters or the room for the reason.
 sub check_narrow_columns
 {
 	my ($url, $sql) = @_;
 
-	for my $case (['utf8mb3', 'graves'], ['latin1', 'jobs', '--group', 'kind'])
+	for my $case ([ 'utf8mb3', 'graves' ], [ 'latin1', 'jobs', '--group', 'kind' ])
 	{
 		my ($set, $table, @roles) = @$case;
 
-		$sql->("DELETE FROM jobs; DELETE FROM graves; DELETE FROM ruststream_failure; " . join ';', map { "ALTER TABLE $_ MODIFY headers TEXT CHARACTER SET $set" } qw(jobs graves));
+		$sql->(
+			"DELETE FROM jobs; DELETE FROM graves; DELETE FROM ruststream_failure; " . join ';',
+			map { "ALTER TABLE $_ MODIFY headers TEXT CHARACTER SET $set" } qw(jobs graves));
 		$sql->('DELETE FROM ruststream_subscription');
-		must('attach', $url, 'jobs', qw(--id id --headers headers --locked-until locked_until --delete-finished --create-index), @roles);
-		must('subscribe', $url, qw(s jobs --dead-letter graves --exec), q{printf 'bad \360\237\230\200 %0900d'; exit 13});
-		$sql->("INSERT INTO jobs (id, kind, headers) VALUES (1, 's', NULL), (2, 's', JSON_OBJECT('mine', REPEAT('x', 65000)))");
+		must('attach', $url, 'jobs',
+			qw(--id id --headers headers --locked-until locked_until --delete-finished --create-index), @roles);
+		must(
+			'subscribe', $url,
+			qw(s jobs --dead-letter graves --exec),
+			q{printf 'bad \360\237\230\200 %0900d'; exit 13});
+		$sql->(
+			"INSERT INTO jobs (id, kind, headers) VALUES (1, 's', NULL), (2, 's', JSON_OBJECT('mine', REPEAT('x', 65000)))"
+		);
 		must('work', $url, '--drain');
-		like($sql->(qq{SELECT JSON_EXTRACT(headers, '\$."ruststream-reason"') FROM $table ORDER BY id}), qr/\A"bad \? 0{900}"\n"bad \? 0{100,400}"\z/,
+		like(
+			$sql->(qq{SELECT JSON_EXTRACT(headers, '\$."ruststream-reason"') FROM $table ORDER BY id}),
+			qr/\A"bad \? 0{900}"\n"bad \? 0{100,400}"\z/,
 			"$set: the headers get as much of a reason as they can hold");
-		is($sql->('SELECT COUNT(*), MIN(LENGTH(message)) FROM ruststream_failure'), '2 909', '.. and the failures have all of it');
+		is($sql->('SELECT COUNT(*), MIN(LENGTH(message)) FROM ruststream_failure'),
+			'2 909', '.. and the failures have all of it');
 	}
 	return;
 }
@@ -53,7 +77,7 @@ sub check_narrow_columns
 for my $name (sort keys %ENGINE)
 {
 	my $engine = $ENGINE{$name};
-	SKIP:
+  SKIP:
 	{
 		skip "this build does not support $name", 1 if $drivers !~ /\b$name\b/;
 		my ($url, $sql, $server) = $engine->{start}->();
@@ -62,30 +86,56 @@ for my $name (sort keys %ENGINE)
 
 		for my $json (@{ $engine->{json} })
 		{
-			for my $case (['a table', [], 'graves', 'graves', 's'], ['a group', ['--group', 'kind'], 'graveyard', 'jobs', 'jobs'])
+			for my $case ([ 'a table', [], 'graves', 'graves', 's' ],
+				[ 'a group', [ '--group', 'kind' ], 'graveyard', 'jobs', 'jobs' ])
 			{
 				my ($what, $attached, $dead, $table, $group) = @$case;
 				my $label = "$name, $json, $what";
 				$sql->("DROP TABLE IF EXISTS $_") for qw(jobs graves strict_effect);
-				my $columns = "(id $engine->{id}, kind $engine->{group}, headers $json, payload VARCHAR(50), locked_until $engine->{lease})";
+				my $columns =
+				  "(id $engine->{id}, kind $engine->{group}, headers $json, payload VARCHAR(50), locked_until $engine->{lease})";
 				$sql->("CREATE TABLE $_ $columns") for qw(jobs graves);
 				$sql->('CREATE TABLE strict_effect (id INTEGER NOT NULL)');
 				$sql->('DELETE FROM ruststream_subscription');
-				must('attach', $url, 'jobs', qw(--id id --headers headers --payload payload --locked-until locked_until --delete-finished --create-index), @$attached);
-				must('subscribe', $url, 's', 'jobs', '--group', $group, '--handler', $engine->{handler}, '--on-error', 'dead_letter', '--dead-letter', $dead);
-				$sql->("INSERT INTO jobs (id, kind, headers, payload) VALUES (1, 'jobs', '{\"mine\": \"1\"}', 'dead'), (2, 'jobs', NULL, 'dead'),"
+				must(
+					'attach',
+					$url,
+					'jobs',
+					qw(--id id --headers headers --payload payload --locked-until locked_until --delete-finished --create-index),
+					@$attached);
+				must(
+					'subscribe', $url, 's', 'jobs',
+					'--group', $group, '--handler', $engine->{handler},
+					'--on-error', 'dead_letter', '--dead-letter', $dead);
+				$sql->(
+					"INSERT INTO jobs (id, kind, headers, payload) VALUES (1, 'jobs', '{\"mine\": \"1\"}', 'dead'), (2, 'jobs', NULL, 'dead'),"
 					  . " (3, 'jobs', '{\"mine\": \"3\"}', 'error'), (4, 'jobs', '[\"none\"]', 'dead')");
-				$sql->(q{INSERT INTO jobs (id, kind, headers, payload) VALUES (5, 'jobs', 'no JSON', 'dead')}) if $json eq 'TEXT';
+				$sql->(q{INSERT INTO jobs (id, kind, headers, payload) VALUES (5, 'jobs', 'no JSON', 'dead')})
+				  if $json eq 'TEXT';
 				must('work', $url, '--drain');
 
-				my $headers = sub { $sql->("SELECT headers FROM $table WHERE id = $_[0]" . ($table eq 'jobs' ? " AND kind = 'graveyard'" : '')) };
-				my %of = map { $_ => eval { decode_json($headers->($_)) } // {} } 1 .. 3;
+				my $headers = sub {
+					$sql->("SELECT headers FROM $table WHERE id = $_[0]"
+						  . ($table eq 'jobs' ? " AND kind = 'graveyard'" : ''));
+				};
+				my %of = map {
+					$_ => eval { decode_json($headers->($_)) }
+					  // {}
+				} 1 .. 3;
 				is($of{1}{'ruststream-origin-queue'}, 'jobs', "$label: the queue");
 				is($of{1}{'ruststream-origin-subscription'}, 's', '.. the subscription');
-				is($of{1}{'ruststream-origin-group'}, $table eq 'jobs' ? 'jobs' : undef, '.. the group, if there are groups');
-				like($of{1}{'ruststream-reason'}, qr/^too much of it: x{900}\x{e9}+\??$/, '.. the reason, cut between characters');
+				is( $of{1}{'ruststream-origin-group'},
+					$table eq 'jobs' ? 'jobs' : undef,
+					'.. the group, if there are groups');
+				like(
+					$of{1}{'ruststream-reason'},
+					qr/^too much of it: x{900}\x{e9}+\??$/,
+					'.. the reason, cut between characters');
 				ok(!exists $of{1}{'ruststream-sqlstate'}, '.. no SQLSTATE, because there was no error');
-				like($of{1}{'ruststream-dead-lettered-at'}, qr/^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?\+00:00$/, '.. the time');
+				like(
+					$of{1}{'ruststream-dead-lettered-at'},
+					qr/^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?\+00:00$/,
+					'.. the time');
 				is($of{1}{mine}, '1', '.. and the original headers');
 				is($of{2}{'ruststream-origin-subscription'}, 's', "$label: headers that were NULL");
 				is($of{3}{'ruststream-sqlstate'}, $engine->{state}, "$label: the code of an error");
@@ -93,12 +143,19 @@ for my $name (sort keys %ENGINE)
 				is($headers->(4), '["none"]', "$label: headers that are not an object stay unchanged");
 				is($headers->(5), 'no JSON', '.. and so do headers that are not JSON') if $json eq 'TEXT';
 
-				my @odd = ('{"a": "\u0000"}', '{"\u0000": 1}', '"\u0000"', '5', $json eq 'TEXT' ? ('{"a": "\ud800"}', '{"a": 1e999999}', '', '{"a":' x 200 . 1 . '}' x 200) : ());
+				my @odd = (
+					'{"a": "\u0000"}',
+					'{"\u0000": 1}',
+					'"\u0000"', '5',
+					$json eq 'TEXT' ? ('{"a": "\ud800"}', '{"a": 1e999999}', '', '{"a":' x 200 . 1 . '}' x 200) : ());
 				$sql->("DELETE FROM $_") for qw(jobs graves);
-				$sql->('INSERT INTO jobs (id, kind, headers, payload) VALUES '
-					  . join ', ', map { "(1$_, 'jobs', '" . ($name eq 'mysql' ? $odd[$_] =~ s/\\/\\\\/gr : $odd[$_]) . "', 'dead')" } keys @odd);
+				$sql->(
+					'INSERT INTO jobs (id, kind, headers, payload) VALUES ' . join ', ',
+					map { "(1$_, 'jobs', '" . ($name eq 'mysql' ? $odd[$_] =~ s/\\/\\\\/gr : $odd[$_]) . "', 'dead')" }
+					  keys @odd);
 				must('work', $url, '--drain');
-				is($sql->("SELECT COUNT(*) FROM $table WHERE kind <> 'jobs' OR '$table' = 'graves'"), @odd, "$label: rows with odd headers become dead letters");
+				is($sql->("SELECT COUNT(*) FROM $table WHERE kind <> 'jobs' OR '$table' = 'graves'"),
+					@odd, "$label: rows with odd headers become dead letters");
 				must('redrive', $url, 's');
 				is($sql->("SELECT COUNT(*) FROM jobs WHERE kind = 'jobs'"), @odd, '.. and move back');
 			}
@@ -109,9 +166,11 @@ for my $name (sort keys %ENGINE)
 			'--exec', q{printf 'caf\351 \355\240\200 \303\251\n' >&2; exit 3});
 		$sql->("INSERT INTO jobs (id, kind, payload) VALUES (9, 'jobs', 'x')");
 		run('work', $url, '--drain');
-		is($sql->("SELECT message FROM ruststream_failure WHERE id = '9'"), "caf? ??? \x{c3}\x{a9}: the program ended with status 3",
+		is( $sql->("SELECT message FROM ruststream_failure WHERE id = '9'"),
+			"caf? ??? \x{c3}\x{a9}: the program ended with status 3",
 			"$name: a message that is not UTF-8 is repaired");
-		is($sql->('SELECT DISTINCT queue FROM ruststream_failure'), 'jobs', '.. and recorded with the name of the queue');
+		is($sql->('SELECT DISTINCT queue FROM ruststream_failure'),
+			'jobs', '.. and recorded with the name of the queue');
 		check_narrow_columns($url, $sql) if $server;
 		$server->stop if $server;
 	}

@@ -32,26 +32,45 @@ sub receive
 }
 
 # Receive requests without answering any, and return them by their ids.
-sub receive_all { return map { my $one = receive(); ($one->{'Idempotency-Key'} => $one) } 1 .. $_[0]; }
+sub receive_all
+{
+	return map { my $one = receive(); ($one->{'Idempotency-Key'} => $one) } 1 .. $_[0];
+}
 
 sub answer
 {
 	my ($request, $status, $header, $body) = @_;
-	print { $request->{socket} } join "\r\n", "HTTP/1.1 $status Status", 'Connection: close', $header // (), '', $body // '';
+	print { $request->{socket} } join "\r\n", "HTTP/1.1 $status Status", 'Connection: close', $header // (), '',
+	  $body // '';
 	close $request->{socket};
 	return;
 }
 
-sub signature { return 'v1,' . encode_base64(hmac_sha256(join('.', @{ $_[0] }{qw(Webhook-Id Webhook-Timestamp body)}), $_[1]), ''); }
+sub signature
+{
+	return 'v1,' . encode_base64(hmac_sha256(join('.', @{ $_[0] }{qw(Webhook-Id Webhook-Timestamp body)}), $_[1]), '');
+}
 
 my $mysql = MysqlServer->new;
 my %ENGINE = (
 	sqlite => { url => url(), sql => \&sql, time => 'TEXT', json => 'TEXT', failures => 'ruststream_failure' },
-	mysql => { url => $mysql->url, sql => sub { $mysql->sql(@_) }, time => 'DATETIME', json => 'TEXT', failures => 'ruststream_failure',
+	mysql => {
+		url => $mysql->url,
+		sql => sub { $mysql->sql(@_) },
+		time => 'DATETIME',
+		json => 'TEXT',
+		failures => 'ruststream_failure',
 		# InnoDB's own transactions, such as updates of statistics, have the thread id 0.
-		transactions => 'SELECT COUNT(*) FROM information_schema.innodb_trx WHERE trx_mysql_thread_id <> 0' },
-	postgres => { url => server()->url =~ s/postgres@/app@/r, sql => \&app, time => 'timestamptz', json => 'jsonb', failures => 'ruststream.failure',
-		transactions => "SELECT count(xact_start) FROM pg_stat_activity WHERE application_name = 'ruststream'" });
+		transactions => 'SELECT COUNT(*) FROM information_schema.innodb_trx WHERE trx_mysql_thread_id <> 0'
+	},
+	postgres => {
+		url => server()->url =~ s/postgres@/app@/r,
+		sql => \&app,
+		time => 'timestamptz',
+		json => 'jsonb',
+		failures => 'ruststream.failure',
+		transactions => "SELECT count(xact_start) FROM pg_stat_activity WHERE application_name = 'ruststream'"
+	});
 my ($name, $engine);
 
 sub ask { return $engine->{sql}->(@_) =~ tr/|\t\n/  ,/r; }
@@ -61,15 +80,19 @@ sub failure { return ask("SELECT message FROM $engine->{failures} WHERE id = '$_
 sub work
 {
 	my ($ids, $lease, @options) = @_;
-	ask('DELETE FROM jobs; INSERT INTO jobs (id, payload, headers) VALUES ' . join ', ', map { qq{('$_', '{"n": 1}', '{"trace": "t"}')} } @$ids);
+	ask('DELETE FROM jobs; INSERT INTO jobs (id, payload, headers) VALUES ' . join ', ',
+		map { qq{('$_', '{"n": 1}', '{"trace": "t"}')} } @$ids);
 	unshift @options, '--url', $target;
 	if ($name eq 'postgres')
 	{
-		ask("SELECT ruststream.subscribe('s', 'jobs', NULL, retry_delay => '1 h', max_retry_delay => '5 h', lease => '$lease s')");
+		ask("SELECT ruststream.subscribe('s', 'jobs', NULL, retry_delay => '1 h', max_retry_delay => '5 h', lease => '$lease s')"
+		);
 	}
 	else
 	{
-		my ($code, undef, $err) = run('subscribe', $engine->{url}, qw(s jobs --retry-delay 1h --max-retry-delay 5h --lease), $lease, splice @options);
+		my ($code, undef, $err) =
+		  run('subscribe', $engine->{url}, qw(s jobs --retry-delay 1h --max-retry-delay 5h --lease),
+			$lease, splice @options);
 		die $err if $code != 0;
 	}
 	return start({}, 'work', $engine->{url}, qw(s --drain), @options);
@@ -77,22 +100,31 @@ sub work
 
 sub requests
 {
-	my $worker = work(['a', "b\nEvil: 1"], 1);
+	my $worker = work([ 'a', "b\nEvil: 1" ], 1);
 	my $request = receive();
-	is(join(' ', @$request{qw(line body Content-Type Idempotency-Key Ruststream-Attempt Ruststream-Subscription Ruststream-Headers)}),
-		'POST /hook HTTP/1.1 {"n": 1} application/json a 1 s {"trace":"t"}', "$name: the request");
+	is( join(
+			' ',
+			@$request{
+				qw(line body Content-Type Idempotency-Key Ruststream-Attempt Ruststream-Subscription Ruststream-Headers)
+			}),
+		'POST /hook HTTP/1.1 {"n": 1} application/json a 1 s {"trace":"t"}',
+		"$name: the request");
 	is($request->{'Webhook-Signature'}, signature($request, $KEY), '.. is signed');
 	my $lease = ask("SELECT locked_until FROM jobs WHERE id = 'a'");
-	becomes(sub { ask("SELECT id FROM jobs WHERE locked_until > '$lease'") }, 'a', 'the lease of a slow request is extended');
+	becomes(sub { ask("SELECT id FROM jobs WHERE locked_until > '$lease'") },
+		'a', 'the lease of a slow request is extended');
 	print { $request->{socket} } "HTTP/1.1 204 No Content\r\n\r\n";
 	$request = receive($request->{socket});
 	is($request->{'Idempotency-Key'}, 'b%0AEvil%3A%201', 'the connection is used again, and an id cannot add headers');
 
 	kill 'KILL', $worker->{pid};
 	finish($worker);
-	$worker = start({ RUSTSTREAM_HTTP_SECRET => 'plain' }, 'work', $engine->{url}, 's', $name eq 'postgres' ? ('--url', $target) : ());
+	$worker = start({ RUSTSTREAM_HTTP_SECRET => 'plain' },
+		'work', $engine->{url}, 's', $name eq 'postgres' ? ('--url', $target) : ());
 	$request = receive();
-	is("@$request{qw(Idempotency-Key Ruststream-Attempt)}", 'b%0AEvil%3A%201 2', 'after a kill, the next attempt has the same key');
+	is( "@$request{qw(Idempotency-Key Ruststream-Attempt)}",
+		'b%0AEvil%3A%201 2',
+		'after a kill, the next attempt has the same key');
 	is($request->{'Webhook-Signature'}, signature($request, 'plain'), 'a secret may be plain text');
 	kill 'TERM', $worker->{pid};
 	said($worker, qr/stopping/);
@@ -105,43 +137,66 @@ sub requests
 sub responses
 {
 	my %response = (
-		accepted => [202, undef, 'x' x 300_000], gone => [410], busy => [503], error => [500, undef, "out of \xffink\nmore"], missing => [404, 'Retry-After: 3000000000'],
-		seconds => [429, 'Retry-After: 3000000000'], date => [503, 'Retry-After: Fri, 01 Jan 2100 12:00:00 GMT'],
-		redirect => [307, "Location: $target"], truncated => [200, 'Content-Length: 100', 'half']);
-	my $worker = work([keys %response, 'reset'], 3600, '--batch-size', 20);
+		accepted => [ 202, undef, 'x' x 300_000 ],
+		gone => [410],
+		busy => [503],
+		error => [ 500, undef, "out of \xffink\nmore" ],
+		missing => [ 404, 'Retry-After: 3000000000' ],
+		seconds => [ 429, 'Retry-After: 3000000000' ],
+		date => [ 503, 'Retry-After: Fri, 01 Jan 2100 12:00:00 GMT' ],
+		redirect => [ 307, "Location: $target" ],
+		truncated => [ 200, 'Content-Length: 100', 'half' ]);
+	my $worker = work([ keys %response, 'reset' ], 3600, '--batch-size', 20);
 	my %request = receive_all(1 + keys %response);
-	is(ask($engine->{transactions} // 'BEGIN IMMEDIATE; SELECT 0'), 0, "$name: no transaction is open during the requests");
+	is(ask($engine->{transactions} // 'BEGIN IMMEDIATE; SELECT 0'),
+		0, "$name: no transaction is open during the requests");
 	answer($request{$_}, @{ $response{$_} }) for keys %response;
 	setsockopt($request{reset}{socket}, SOL_SOCKET, SO_LINGER, pack('ii', 1, 0));
 	close $request{reset}{socket};
 	like((finish($worker))[2], qr/delivered 10, of which 5 failed/, 'each request has its own outcome');
-	is(ask(q{SELECT id FROM jobs WHERE retry_after > '2001-01-01' ORDER BY id}), 'busy,date,error,missing,redirect,reset,seconds,truncated', '.. and only 2xx and 410 end a task');
+	is( ask(q{SELECT id FROM jobs WHERE retry_after > '2001-01-01' ORDER BY id}),
+		'busy,date,error,missing,redirect,reset,seconds,truncated',
+		'.. and only 2xx and 410 end a task');
 	# The backoff is about one hour, and max_retry_delay is five.
-	my ($early, $late) = map { POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + $_ * 3600)) } 4, 5.5;
-	is(ask("SELECT id FROM jobs WHERE retry_after BETWEEN '$early' AND '$late' ORDER BY id"), 'date,seconds', '429 and 503 obey Retry-After, up to max_retry_delay');
-	is(ask('SELECT discarded FROM ' . ($name eq 'postgres' ? 'ruststream.stat_subscription' : 'ruststream_counter')), 1, '410 discards');
+	my ($early, $late) =
+	  map { POSIX::strftime($name eq 'mysql' ? '%F %T' : '%FT%T+00:00', gmtime(time + $_ * 3600)) } 4, 5.5;
+	is(ask("SELECT id FROM jobs WHERE retry_after BETWEEN '$early' AND '$late' ORDER BY id"),
+		'date,seconds', '429 and 503 obey Retry-After, up to max_retry_delay');
+	is(ask('SELECT discarded FROM ' . ($name eq 'postgres' ? 'ruststream.stat_subscription' : 'ruststream_counter')),
+		1, '410 discards');
 	is(failure('error'), 'HTTP status 500: out of ?ink', 'an error is recorded with its body');
 	like(failure('redirect'), qr/307 \(redirects are not followed\)/, 'a redirect is a failure');
 	like(failure($_), qr/the request failed/, "so is a response that is $_") for qw(reset truncated);
 
 	if ($name eq 'sqlite')
 	{
-		ask(qq{DELETE FROM jobs; INSERT INTO jobs (id, headers) VALUES ('odd', '{"a": "\\u0000\\" \xc3\xa9\xf0\x9f\x98\x80",\n"n": 18446744073709551615}')});
+		ask(qq{DELETE FROM jobs; INSERT INTO jobs (id, headers) VALUES ('odd', '{"a": "\\u0000\\" \xc3\xa9\xf0\x9f\x98\x80",\n"n": 18446744073709551615}')}
+		);
 		$worker = start({}, 'work', $engine->{url}, qw(s --drain));
 		my $odd = receive();
-		is($odd->{'Ruststream-Headers'}, '{"a":"\u0000\" \u00E9\uD83D\uDE00","n":18446744073709551615}', 'a request has its headers in ASCII, with exact numbers');
+		is( $odd->{'Ruststream-Headers'},
+			'{"a":"\u0000\" \u00E9\uD83D\uDE00","n":18446744073709551615}',
+			'a request has its headers in ASCII, with exact numbers');
 		answer($odd, 200);
 		finish($worker);
 	}
 
-	finish(work(['slow'], 3600, '--timeout', '200ms', '--url', 'http://127.0.0.1:' . (my $silent = IO::Socket::INET->new(Listen => 1, LocalAddr => '127.0.0.1'))->sockport));
+	finish(
+		work(
+			['slow'],
+			3600,
+			'--timeout',
+			'200ms',
+			'--url',
+			'http://127.0.0.1:' . (my $silent = IO::Socket::INET->new(Listen => 1, LocalAddr => '127.0.0.1'))->sockport)
+	);
 	like(failure('slow'), qr/timed out|timeout/i, 'a request ends after its timeout');
 	return;
 }
 
 sub parallel
 {
-	my $worker = work([1 .. 100], 3600, '--batch-size', 100);
+	my $worker = work([ 1 .. 100 ], 3600, '--batch-size', 100);
 	my %request = receive_all(100);
 	is(keys %request, 100, "$name: 100 requests run in parallel");
 	for my $id (2 .. 99)
@@ -153,13 +208,16 @@ sub parallel
 	kill 'TERM', $worker->{pid};
 	said($worker, qr/stopping/);
 	is(stop($worker), 0, 'a second signal interrupts the worker');
-	is(ask(q{SELECT COUNT(*), COUNT(locked_until), COUNT(CASE WHEN retry_after > '2001-01-01' THEN 1 END) FROM jobs}), '3 0 1', '.. which settles the answered tasks, and releases the others');
+	is( ask(q{SELECT COUNT(*), COUNT(locked_until), COUNT(CASE WHEN retry_after > '2001-01-01' THEN 1 END) FROM jobs}),
+		'3 0 1',
+		'.. which settles the answered tasks, and releases the others');
 	return;
 }
 
 sub schedule
 {
-	run('subscribe', $engine->{url}, qw(tick --schedule @yearly --catch-up --on-error retry --retry-delay 1ms --url), $target);
+	run('subscribe', $engine->{url}, qw(tick --schedule @yearly --catch-up --on-error retry --retry-delay 1ms --url),
+		$target);
 	my $time = (1899 + (gmtime)[5]) . ($name eq 'mysql' ? '-01-01' : '-01-01T00:00:00+00:00');
 	ask("UPDATE ruststream_schedule SET run_at = '$time', due = '$time'");
 	my $worker = start({}, 'work', $engine->{url}, qw(tick --drain));
@@ -172,11 +230,13 @@ sub schedule
 
 sub history
 {
-	ask('INSERT INTO ruststream_failure (at, subscription, queue, message) VALUES ' . join ', ', ("('2026-01-01', 's', 'jobs', '')") x 1000);
+	ask('INSERT INTO ruststream_failure (at, subscription, queue, message) VALUES ' . join ', ',
+		("('2026-01-01', 's', 'jobs', '')") x 1000);
 	my $worker = work(['a'], 3600);
 	answer(receive(), 429);
 	finish($worker);
-	is(ask("SELECT COUNT(*) FROM ruststream_failure WHERE subscription = 's'"), 1000, "$name: reasons without a failure are limited, too");
+	is(ask("SELECT COUNT(*) FROM ruststream_failure WHERE subscription = 's'"),
+		1000, "$name: reasons without a failure are limited, too");
 	return;
 }
 
@@ -186,7 +246,10 @@ sub cancel
 	my $worker = start({}, 'work', $engine->{url}, 's');
 	my $request = receive();
 	ask("UPDATE ruststream_worker SET state = 'cancelling', task = 'long'");
-	becomes(sub { failure('long') }, 'the request was cancelled', "$name: a user can cancel a request, also a worker's first one");
+	becomes(
+		sub { failure('long') },
+		'the request was cancelled',
+		"$name: a user can cancel a request, also a worker's first one");
 	stop($worker);
 	return;
 }
@@ -194,24 +257,31 @@ sub cancel
 sub refusals
 {
 	local $ENV{RUSTSTREAM_HTTP_SECRET} = 'whsec_!';
-	like((finish(work(['a'], 1)))[2], qr/RUSTSTREAM_HTTP_SECRET is missing or invalid/, "$name: a worker needs a secret");
+	like(
+		(finish(work(['a'], 1)))[2],
+		qr/RUSTSTREAM_HTTP_SECRET is missing or invalid/,
+		"$name: a worker needs a secret");
 	is(ask('SELECT COUNT(attempt) FROM jobs'), 0, '.. and claims nothing without one');
 	$ENV{RUSTSTREAM_HTTP_SECRET} = 'plain';
 
-	my @command = $name eq 'postgres' ? ('work', $engine->{url}, qw(s --drain)) : ('subscribe', $engine->{url}, qw(s jobs));
+	my @command =
+	  $name eq 'postgres' ? ('work', $engine->{url}, qw(s --drain)) : ('subscribe', $engine->{url}, qw(s jobs));
 	like((run(@command, '--url', 'file:///etc/passwd'))[2], qr/must begin with http/, 'other schemes are refused');
 	like((run(@command, '--url', 'http://[x'))[2], qr/URL is invalid/, 'so is an invalid URL');
-	ask("SELECT ruststream.detach_queue('jobs')", "SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, retry_after_column => 'retry_after')",
+	ask("SELECT ruststream.detach_queue('jobs')",
+		"SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, retry_after_column => 'retry_after')",
 		"SELECT ruststream.subscribe('s', 'jobs', NULL)") if $name eq 'postgres';
 	if ($name eq 'mysql')
 	{
 		run('unsubscribe', $engine->{url}, 's');
 		run('attach', $engine->{url}, qw(jobs --id id --delete-finished --create-index));
 	}
-	like((run(@command, '--url', $target))[2], qr/in an open transaction/, 'so is the row lock form') if $name ne 'sqlite';
+	like((run(@command, '--url', $target))[2], qr/in an open transaction/, 'so is the row lock form')
+	  if $name ne 'sqlite';
 	if ($name eq 'postgres')
 	{
-		ask("SELECT ruststream.detach_queue('jobs')", "SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, locked_until_column => 'locked_until')",
+		ask("SELECT ruststream.detach_queue('jobs')",
+			"SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, locked_until_column => 'locked_until')",
 			"SELECT ruststream.subscribe('s', 'jobs', NULL)");
 	}
 	else
@@ -231,7 +301,8 @@ for (sort keys %ENGINE)
 	if ($name eq 'postgres')
 	{
 		ask('CREATE INDEX ON jobs (retry_after, id)',
-			"SELECT ruststream.attach_queue('jobs', delete_finished => true, " . join(', ', map { "${_}_column => '$_'" } @roles) . ')');
+			"SELECT ruststream.attach_queue('jobs', delete_finished => true, "
+			  . join(', ', map { "${_}_column => '$_'" } @roles) . ')');
 	}
 	else
 	{

@@ -13,14 +13,14 @@ my ($code, $out, $err);
 # ------------------------------------------------------------ connections
 
 for my $case (
-	['mysql://root@/?socket=' . $server->socket, 2, 'the URL names no database'],
-	["$url&speed=fast", 2, 'unknown parameter "speed"'],
-	["$url&tls=maybe", 2, 'parameter "tls": "maybe"'],
-	["$url&tls=on", 5, 'is not encrypted'],
-	['mysql://root@/nowhere?socket=' . $server->socket, 5, "Unknown database 'nowhere'"],
-	['mysql://root@/app?socket=/nonexistent', 5, "Can't connect"],
-	['mysql://nobody:s3cret@/app?socket=' . $server->socket, 5, 'Access denied'],
-	['mysql://nobody:s3cret@/app?socket=' . $server->socket, 5, 'hint: The password comes from the URL'])
+	[ 'mysql://root@/?socket=' . $server->socket, 2, 'the URL names no database' ],
+	[ "$url&speed=fast", 2, 'unknown parameter "speed"' ],
+	[ "$url&tls=maybe", 2, 'parameter "tls": "maybe"' ],
+	[ "$url&tls=on", 5, 'is not encrypted' ],
+	[ 'mysql://root@/nowhere?socket=' . $server->socket, 5, "Unknown database 'nowhere'" ],
+	[ 'mysql://root@/app?socket=/nonexistent', 5, "Can't connect" ],
+	[ 'mysql://nobody:s3cret@/app?socket=' . $server->socket, 5, 'Access denied' ],
+	[ 'mysql://nobody:s3cret@/app?socket=' . $server->socket, 5, 'hint: The password comes from the URL' ])
 {
 	($code, $out, $err) = run('status', $case->[0]);
 	ok($code == $case->[1] && index($err, $case->[2]) >= 0, "refused: $case->[2]") or diag("$code: $err");
@@ -44,40 +44,51 @@ like((run('status', "\@$file"))[2], qr/no ruststream tables yet/, '.. or from a 
 
 new_queue('row_lock');
 must('install', $url);
-sql('CREATE TABLE files (id INT PRIMARY KEY) ENGINE = MyISAM; CREATE VIEW view AS SELECT id FROM jobs;'
-	  . 'CREATE TABLE odd (id DOUBLE PRIMARY KEY, text_id VARCHAR(10), late VARCHAR(20), number DECIMAL(10), UNIQUE (text_id(5)), KEY (number))');
+sql(    'CREATE TABLE files (id INT PRIMARY KEY) ENGINE = MyISAM; CREATE VIEW view AS SELECT id FROM jobs;'
+	  . 'CREATE TABLE odd (id DOUBLE PRIMARY KEY, text_id VARCHAR(10), late VARCHAR(20), number DECIMAL(10), UNIQUE (text_id(5)), KEY (number))'
+);
 for my $case (
-	['nothing', ['--id', 'id'], 3, 'no table "nothing"'],
-	['files', ['--id', 'id'], 4, 'engine MyISAM'],
-	['view', ['--id', 'id'], 4, 'is a view'],
-	['jobs', ['--id', 'ID'], 4, 'no column "ID"'],
-	['jobs', ['--id', 'attempt'], 4, 'not a unique key'],
-	['odd', ['--id', 'id'], 4, 'of type double cannot be'],
-	['odd', ['--id', 'text_id'], 4, 'not a unique key'],
-	['jobs', ['--id', 'id', '--retry-after', 'payload'], 4, 'of type longtext cannot be'],
-	['jobs', ['--id', 'id', '--lock-key', 'x-{retry_after}'], 4, 'cannot be part of a lock key'],
-	['jobs', ['--id', 'id', '--mode', 'immediate'], 4, 'only SQLite has transaction modes'],
-	['jobs', ['--id', 'id', '--group', 'group_name', '--fifo', '--isolation', 'serializable'], 4, 'cannot be served at serializable'])
+	[ 'nothing', [ '--id', 'id' ], 3, 'no table "nothing"' ],
+	[ 'files', [ '--id', 'id' ], 4, 'engine MyISAM' ],
+	[ 'view', [ '--id', 'id' ], 4, 'is a view' ],
+	[ 'jobs', [ '--id', 'ID' ], 4, 'no column "ID"' ],
+	[ 'jobs', [ '--id', 'attempt' ], 4, 'not a unique key' ],
+	[ 'odd', [ '--id', 'id' ], 4, 'of type double cannot be' ],
+	[ 'odd', [ '--id', 'text_id' ], 4, 'not a unique key' ],
+	[ 'jobs', [ '--id', 'id', '--retry-after', 'payload' ], 4, 'of type longtext cannot be' ],
+	[ 'jobs', [ '--id', 'id', '--lock-key', 'x-{retry_after}' ], 4, 'cannot be part of a lock key' ],
+	[ 'jobs', [ '--id', 'id', '--mode', 'immediate' ], 4, 'only SQLite has transaction modes' ],
+	[
+		'jobs', [ '--id', 'id', '--group', 'group_name', '--fifo', '--isolation', 'serializable' ],
+		4, 'cannot be served at serializable'
+	])
 {
 	($code, $out, $err) = run('attach', $url, $case->[0], @{ $case->[1] });
 	ok($code == $case->[2] && index($err, $case->[3]) >= 0, "refused: $case->[3]") or diag("$code: $err");
 }
 
-($code, $out, $err) = run('attach', $url, 'jobs', qw(--id id --group group_name --retry-after retry_after --priority priority --delete-finished));
+($code, $out, $err) = run('attach', $url, 'jobs',
+	qw(--id id --group group_name --retry-after retry_after --priority priority --delete-finished));
 my ($index) = $err =~ /(ALTER TABLE .*\))/;
-is($index, 'ALTER TABLE `app`.`jobs` ADD INDEX (`group_name`, `priority`, `retry_after`, `id`)', 'a missing index is reported');
+is( $index,
+	'ALTER TABLE `app`.`jobs` ADD INDEX (`group_name`, `priority`, `retry_after`, `id`)',
+	'a missing index is reported');
 ($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
 ok($code == 4 && index($err, $index) >= 0, '.. and subscribe requires it');
-sql('CREATE TABLE twice (id INT PRIMARY KEY, due DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), until DATETIME, line INT)');
-for my $more ([], ['--retry-after', 'due'], ['--retry-after', 'due', '--partition-key', 'line', '--locked-until', 'until'])
+sql('CREATE TABLE twice (id INT PRIMARY KEY, due DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), until DATETIME, line INT)'
+);
+for my $more (
+	[],
+	[ '--retry-after', 'due' ],
+	[ '--retry-after', 'due', '--partition-key', 'line', '--locked-until', 'until' ])
 {
 	($code, $out, $err) = run('attach', $url, 'twice', qw(--id id --delete-finished --create-index), @$more);
 	is($code, 0, "attached and indexed: @$more") or diag($err);
 	is((run('subscribe', $url, 'twice', 'twice', '--handler', 'SELECT 1'))[0], 0, '.. so that it can be subscribed to');
 }
 run('unsubscribe', $url, 'twice');
-sql('CREATE INDEX wrong_way ON jobs (group_name, priority DESC, retry_after, id); CREATE INDEX too_short ON jobs (group_name, priority)')
-  if sql('SELECT VERSION() NOT LIKE "10.6%"');
+sql('CREATE INDEX wrong_way ON jobs (group_name, priority DESC, retry_after, id); CREATE INDEX too_short ON jobs (group_name, priority)'
+) if sql('SELECT VERSION() NOT LIKE "10.6%"');
 is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 4, '.. unsuitable indexes do not count');
 sql('CREATE INDEX ours ON jobs (group_name, priority, retry_after)');
 is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 0, '.. the index need not include the primary key');
@@ -93,7 +104,8 @@ sql("DELIMITER //\n" . documented('editions/client-reference.md', qr/^(CREATE PR
 subscribe('mailer', qw(--dead-letter dead));
 sql(q{INSERT INTO jobs (payload) VALUES ('{"to": "ada"}'), ('{}')});
 work();
-is(sql('SELECT CONCAT(address, payload) FROM sent, dead'), 'ada{}', 'the procedure of docs/editions/client-reference.md works');
+is(sql('SELECT CONCAT(address, payload) FROM sent, dead'),
+	'ada{}', 'the procedure of docs/editions/client-reference.md works');
 
 new_queue('row_lock', qw(--retry-after retry_after));
 sql(<<'SQL');
@@ -134,12 +146,12 @@ END//
 DELIMITER ;
 SQL
 for my $case (
-	['absent', 'there is no procedure "absent"'],
-	['strange', 'unknown parameter "colour"'],
-	['INSERT INTO nowhere VALUES (:id)', "doesn't exist"],
-	['SELECT :who', 'unknown parameter ":who"'],
-	[" ; -- nothing\n", 'the handler is empty'],
-	['SELECT FROM', 'error in your SQL syntax'])
+	[ 'absent', 'there is no procedure "absent"' ],
+	[ 'strange', 'unknown parameter "colour"' ],
+	[ 'INSERT INTO nowhere VALUES (:id)', "doesn't exist" ],
+	[ 'SELECT :who', 'unknown parameter ":who"' ],
+	[ " ; -- nothing\n", 'the handler is empty' ],
+	[ 'SELECT FROM', 'error in your SQL syntax' ])
 {
 	($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $case->[0]);
 	ok($code == 4 && index($err, $case->[1]) >= 0, "refused: $case->[1]") or diag("$code: $err");
@@ -149,7 +161,9 @@ for my $case (
 sub deliver_one
 {
 	my ($handler, $payload) = @_;
-	sql("DELETE FROM jobs; DELETE FROM effect; DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('" . ($payload // 'x') . "')");
+	sql(    "DELETE FROM jobs; DELETE FROM effect; DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('"
+		  . ($payload // 'x')
+		  . "')");
 	subscribe($handler);
 	return work();
 }
@@ -165,15 +179,23 @@ is(left(), '01', '.. called by SQL');
 deliver_one('fails_late');
 is(left(), '10', 'an error after the first result sets fails the handler');
 like(sql('SELECT message FROM ruststream_failure'), qr/Subquery returns more than 1 row/, '.. and its message is kept');
+
 for my $procedure (qw(commits begins))
 {
 	deliver_one($procedure);
 	is(sql('SELECT COUNT(*) FROM jobs'), 1, "a procedure fails if it $procedure a transaction");
-	like(sql('SELECT message FROM ruststream_failure'), qr/has ended its delivery's transaction/, '.. and the reason is recorded');
+	like(
+		sql('SELECT message FROM ruststream_failure'),
+		qr/has ended its delivery's transaction/,
+		'.. and the reason is recorded');
 }
-deliver_one("INSERT INTO effect (id) VALUES (:id); -- it's :not; one\nINSERT INTO effect (id, attempt) SELECT :id, LENGTH(';:x') /* ; */ FROM DUAL WHERE ':' = \":\" AND '\\';' <> `x`.`a;b` ;");
+deliver_one(
+	"INSERT INTO effect (id) VALUES (:id); -- it's :not; one\nINSERT INTO effect (id, attempt) SELECT :id, LENGTH(';:x') /* ; */ FROM DUAL WHERE ':' = \":\" AND '\\';' <> `x`.`a;b` ;"
+);
 is(left(), '10', 'a handler is split into statements');
-deliver_one("INSERT INTO effect (id) VALUES (:id); -- it's :not; one\nINSERT INTO effect (id, attempt) SELECT :id, LENGTH(';:x') /* ; */ FROM DUAL WHERE ':' = \":\" AND '\\';' <> ';' # :no\n;");
+deliver_one(
+	"INSERT INTO effect (id) VALUES (:id); -- it's :not; one\nINSERT INTO effect (id, attempt) SELECT :id, LENGTH(';:x') /* ; */ FROM DUAL WHERE ':' = \":\" AND '\\';' <> ';' # :no\n;"
+);
 is(left(), '02', '.. but not inside quotes or comments') or diag(sql('SELECT message FROM ruststream_failure'));
 
 sql("DELETE FROM jobs; DELETE FROM effect; INSERT INTO jobs (payload) VALUES ('a'), ('b')");
@@ -188,14 +210,22 @@ for my $limit ('sql_select_limit = 0', $server->is_mariadb ? 'max_statement_time
 	is(left(), '00', ".. and its outcome is read even after it sets $limit");
 }
 
-for my $case (['ack', 0], ['discard', 0], ['retry_after', 1], ['dead_letter', 1], ['undecodable', 1], ['whatever', 1])
+for my $case (
+	[ 'ack', 0 ],
+	[ 'discard', 0 ],
+	[ 'retry_after', 1 ],
+	[ 'dead_letter', 1 ],
+	[ 'undecodable', 1 ],
+	[ 'whatever', 1 ])
 {
 	($code, $out, $err) = deliver_one('answers', $case->[0]);
 	is(sql('SELECT COUNT(*) FROM jobs'), $case->[1], "the answer $case->[0]");
 }
 like($err, qr/returned "whatever", which is not an outcome/, '.. an unknown outcome is reported');
 deliver_one('answers', 'retry_after');
-is(sql('SELECT retry_after > UTC_TIMESTAMP() + INTERVAL 3590 SECOND AND retry_after < UTC_TIMESTAMP() + INTERVAL 3610 SECOND FROM jobs'), 1,
+is( sql('SELECT retry_after > UTC_TIMESTAMP() + INTERVAL 3590 SECOND AND retry_after < UTC_TIMESTAMP() + INTERVAL 3610 SECOND FROM jobs'
+	),
+	1,
 	'a delay in seconds');
 is(sql('SELECT message FROM ruststream_failure'), 'because', 'and a reason');
 deliver_one("SELECT 'retry_after', 'x' INTO \@ruststream_outcome, \@x; SET \@ruststream_delay = -1");
@@ -203,9 +233,12 @@ like(sql('SELECT message FROM ruststream_failure'), qr/invalid delay/, 'a negati
 deliver_one("SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = 'soon'");
 like(sql('SELECT message FROM ruststream_failure'), qr/invalid delay/, '.. and so is a delay that is not a number');
 deliver_one("SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = '3.6e3'");
-is(sql('SELECT retry_after > UTC_TIMESTAMP() + INTERVAL 3590 SECOND FROM jobs'), 1, '.. but a number as text is accepted');
+is(sql('SELECT retry_after > UTC_TIMESTAMP() + INTERVAL 3590 SECOND FROM jobs'),
+	1, '.. but a number as text is accepted');
 sql("DELETE FROM jobs; INSERT INTO jobs (payload) VALUES ('first'), ('second')");
-subscribe("SET \@ruststream_outcome = IF(:payload = 'first', 'discard', \@ruststream_outcome); SELECT IF(:payload = 'first', (SELECT 1 UNION SELECT 2), 1)");
+subscribe(
+	"SET \@ruststream_outcome = IF(:payload = 'first', 'discard', \@ruststream_outcome); SELECT IF(:payload = 'first', (SELECT 1 UNION SELECT 2), 1)"
+);
 work();
 is(sql('SELECT payload FROM jobs'), 'first', "the outcome of a failed handler does not carry over to the next row");
 
@@ -229,24 +262,35 @@ is(left(), '02', 'SET TRANSACTION in a handler does not affect the settlement');
 must('subscribe', $url, 's', 'jobs', '--exec', q{printf '\377why'; exit 12});
 sql("DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
 work();
-is(sql('SELECT COUNT(*), (SELECT message FROM ruststream_failure) FROM jobs'), '0 ?why', 'a reason that is not UTF-8 is repaired');
+is(sql('SELECT COUNT(*), (SELECT message FROM ruststream_failure) FROM jobs'),
+	'0 ?why', 'a reason that is not UTF-8 is repaired');
 subscribe("SET \@ruststream_outcome = 'discard', \@ruststream_reason = REPEAT('é', 600)");
 sql("DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
 work();
-is(sql("SELECT COUNT(*), (SELECT message = REPEAT('é', 511) FROM ruststream_failure) FROM jobs"), '0 1', '.. and a reason that is cut inside a character');
+is(sql("SELECT COUNT(*), (SELECT message = REPEAT('é', 511) FROM ruststream_failure) FROM jobs"),
+	'0 1', '.. and a reason that is cut inside a character');
 
 # A statement with an implicit commit would separate the handler's writes in the same way.
 for my $form (long_run() ? sort keys %FORM : 'row_lock')
 {
 	new_queue($form, qw(--retry-after retry_after));
-	for my $statement ('FLUSH STATUS', '/* ; */ create table another (id INT)', 'RENAME TABLE other TO another', 'ROLLBACK', 'TRUNCATE other')
+	for my $statement (
+		'FLUSH STATUS',
+		'/* ; */ create table another (id INT)',
+		'RENAME TABLE other TO another',
+		'ROLLBACK', 'TRUNCATE other')
 	{
 		deliver_one("$EFFECT; $statement", 'x');
 		is(left(), '10', "$form: a handler must not execute $statement");
-		like(sql('SELECT message FROM ruststream_failure'), qr/would end its delivery's transaction/, '.. and the reason is recorded');
+		like(
+			sql('SELECT message FROM ruststream_failure'),
+			qr/would end its delivery's transaction/,
+			'.. and the reason is recorded');
 	}
-	deliver_one("CREATE TEMPORARY TABLE IF NOT EXISTS mine (id INT); SAVEPOINT a; $EFFECT; ROLLBACK TO a; $EFFECT", 'x');
-	is(left(), '01', '.. but statements that do not commit are allowed') or diag(sql('SELECT message FROM ruststream_failure'));
+	deliver_one("CREATE TEMPORARY TABLE IF NOT EXISTS mine (id INT); SAVEPOINT a; $EFFECT; ROLLBACK TO a; $EFFECT",
+		'x');
+	is(left(), '01', '.. but statements that do not commit are allowed')
+	  or diag(sql('SELECT message FROM ruststream_failure'));
 }
 
 # ------------------------------------------------------- isolation and locks
@@ -255,13 +299,18 @@ new_queue('row_lock', qw(--retry-after retry_after --priority priority));
 sql("INSERT INTO jobs (payload) VALUES ('a'), ('b'), ('c')");
 subscribe("$EFFECT; DO SLEEP(IF(:payload = 'a', 30, 0))");
 my $worker = start({}, 'work', $url, '--drain');
-wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE '%SLEEP(IF%' AND STATE = 'User sleep'", 1);
-is(sql("SET innodb_lock_wait_timeout = 1; INSERT INTO jobs (payload) VALUES ('d'), ('e'); SELECT GROUP_CONCAT(payload) FROM jobs WHERE id > 1"), 'b,c,d,e',
+wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE '%SLEEP(IF%' AND STATE = 'User sleep'",
+	1);
+is( sql("SET innodb_lock_wait_timeout = 1; INSERT INTO jobs (payload) VALUES ('d'), ('e'); SELECT GROUP_CONCAT(payload) FROM jobs WHERE id > 1"
+	),
+	'b,c,d,e',
 	'inserts do not wait for a running handler');
-is(sql('SELECT payload FROM jobs ORDER BY id FOR UPDATE SKIP LOCKED'), "b\nc\nd\ne", 'and it has locked its row and no other');
+is(sql('SELECT payload FROM jobs ORDER BY id FOR UPDATE SKIP LOCKED'),
+	"b\nc\nd\ne", 'and it has locked its row and no other');
 kill 'KILL', $worker->{pid};
 finish($worker);
-ok(wait_for('SELECT COUNT(*) FROM (SELECT id FROM jobs FOR UPDATE SKIP LOCKED) AS x', 5), 'killing the worker releases the row');
+ok(wait_for('SELECT COUNT(*) FROM (SELECT id FROM jobs FOR UPDATE SKIP LOCKED) AS x', 5),
+	'killing the worker releases the row');
 is(sql('SELECT COUNT(*) FROM effect'), 0, '.. without an effect');
 
 my $checks_snapshot = $server->checks_snapshot;
@@ -271,7 +320,8 @@ for my $form (sort keys %FORM)
 {
 	new_queue($form, '--isolation', 'read_uncommitted');
 	sql("INSERT INTO jobs (payload) VALUES ('a'), ('b')");
-	subscribe('UPDATE other SET n = n + 1 WHERE id = 1; DO SLEEP(0.11); INSERT INTO effect (id) SELECT :id FROM information_schema.INNODB_TRX'
+	subscribe(
+		'UPDATE other SET n = n + 1 WHERE id = 1; DO SLEEP(0.11); INSERT INTO effect (id) SELECT :id FROM information_schema.INNODB_TRX'
 		  . " WHERE trx_mysql_thread_id = CONNECTION_ID() AND trx_isolation_level = 'READ UNCOMMITTED'");
 	work();
 	is(left(), '02', "$form: each handler is at read uncommitted");
@@ -285,11 +335,13 @@ SKIP:
 	is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT))[0], 0, 'a lease at repeatable read');
 	sql('SET GLOBAL innodb_snapshot_isolation = ON');
 	($code, $out, $err) = work();
-	ok($code != 0 && $err =~ /leases do not support transactions at repeatable read/, '.. is refused by workers if innodb_snapshot_isolation is on');
+	ok($code != 0 && $err =~ /leases do not support transactions at repeatable read/,
+		'.. is refused by workers if innodb_snapshot_isolation is on');
 	is(left(), '10', '.. and its row stays');
 	($code, $out, $err) = run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
 	ok($code == 4 && $err =~ /innodb_snapshot_isolation/, '.. and by subscribe');
-	is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT, qw(--transactional off)))[0], 0, '.. unless the subscription is not transactional');
+	is((run('subscribe', $url, 's', 'jobs', '--handler', $EFFECT, qw(--transactional off)))[0],
+		0, '.. unless the subscription is not transactional');
 	sql("SET GLOBAL innodb_snapshot_isolation = $checks_snapshot");
 }
 
@@ -301,19 +353,28 @@ for my $form (sort keys %FORM)
 	sql("INSERT INTO jobs (payload) VALUES ('deadlock'), ('error')");
 	must('subscribe', $url, qw(s jobs --on-error discard));
 	my ($deadlock, $error) = map { "SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = $_" } 1213, 1644;
-	is(system(program('mysql_call'), $url, 's', $deadlock, 'INSERT INTO effect (id) VALUES (1)', $error), 0, "$form: a callback fails twice");
-	is(sql('SELECT transient, acked, discarded FROM ruststream_counter'), '1 1 1', '.. a deadlock is tried again, and on_error applies only to the other error');
+	is(system(program('mysql_call'), $url, 's', $deadlock, 'INSERT INTO effect (id) VALUES (1)', $error),
+		0, "$form: a callback fails twice");
+	is(sql('SELECT transient, acked, discarded FROM ruststream_counter'),
+		'1 1 1', '.. a deadlock is tried again, and on_error applies only to the other error');
 }
 
 # ------------------------------------------------------------------ dead letters
 
 # redrive returns dead letters like newly published rows, and keeps those of other subscriptions.
-for my $case (['a table', [], 'jobs_dead', 'jobs_dead', 'queue'], ['a group', [qw(--group group_name)], 'lost', 'jobs', 'group'])
+for my $case (
+	[ 'a table', [], 'jobs_dead', 'jobs_dead', 'queue' ],
+	[ 'a group', [qw(--group group_name)], 'lost', 'jobs', 'group' ])
 {
 	my ($what, $roles, $dead, $table, $origin) = @$case;
 	new_queue('row_lock');
 	sql('ALTER TABLE jobs ADD headers JSON; CREATE TABLE jobs_dead LIKE jobs');
-	must('attach', $url, 'jobs', qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --delete-finished --create-index), @$roles);
+	must(
+		'attach',
+		$url,
+		'jobs',
+		qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --delete-finished --create-index),
+		@$roles);
 	subscribe(q{SET @ruststream_outcome = 'dead_letter'}, '--dead-letter', $dead);
 	sql(q{INSERT INTO jobs (payload, headers, attempt) VALUES ('a', '{"key": "a"}', 3), ('b', NULL, 3)});
 	work();
@@ -321,28 +382,39 @@ for my $case (['a table', [], 'jobs_dead', 'jobs_dead', 'queue'], ['a group', [q
 	is(must('redrive', $url, 's', 2), "1\n", "one dead letter of $what is moved back");
 	work();
 	is(must('redrive', $url, 's'), "2\n", "dead letters of $what are moved back");
-	is(sql(q{SELECT GROUP_CONCAT(id, payload, attempt, group_name, JSON_LENGTH(headers) ORDER BY id) FROM jobs WHERE id < 9}), '1a1s1,2b1s0', '.. as new tasks');
+	is( sql(q{SELECT GROUP_CONCAT(id, payload, attempt, group_name, JSON_LENGTH(headers) ORDER BY id) FROM jobs WHERE id < 9}
+		),
+		'1a1s1,2b1s0',
+		'.. as new tasks');
 	is(sql("SELECT COUNT(*) FROM $table WHERE id = 9"), 1, '.. and not those of others');
 }
 
 # ------------------------------------------------------------- odd ids, held rows
 
 for my $case (
-	['BIGINT UNSIGNED', '18446744073709551615', '9223372036854775808', '7'],
-	['VARCHAR(30) CHARACTER SET latin1', "'\xc3\xa4'", "'b\\'`'", "'c'"],
-	['VARBINARY(10)', "x'00ff'", "x'80'", "x'c3'"],
+	[ 'BIGINT UNSIGNED', '18446744073709551615', '9223372036854775808', '7' ],
+	[ 'VARCHAR(30) CHARACTER SET latin1', "'\xc3\xa4'", "'b\\'`'", "'c'" ],
+	[ 'VARBINARY(10)', "x'00ff'", "x'80'", "x'c3'" ],
 	# MySQL does not have this type.
-	$server->is_mariadb ? ['UUID', "'00000000-0000-0000-0000-000000000001'", "'00000000-0000-0000-0000-000000000002'", "'00000000-0000-0000-0000-000000000003'"] : ())
+	$server->is_mariadb
+	? [
+		'UUID', "'00000000-0000-0000-0000-000000000001'",
+		"'00000000-0000-0000-0000-000000000002'", "'00000000-0000-0000-0000-000000000003'"
+	]
+	: ())
 {
 	my ($type, @ids) = @$case;
 	new_queue('row_lock');
 	sql("CREATE TABLE odd (`i``d` $type NOT NULL PRIMARY KEY, word VARCHAR(10), tries INT)");
 	must('attach', $url, 'odd', '--id', 'i`d', qw(--payload word --attempt tries --delete-finished --create-index));
 	must('subscribe', $url, 'o', 'odd', '--retry-delay', '300ms', '--handler',
-		"INSERT INTO effect (id) VALUES (1); SELECT IF(:payload = 'bad' AND :attempt < 3, (SELECT 1 UNION SELECT 2), 1)");
+		"INSERT INTO effect (id) VALUES (1); SELECT IF(:payload = 'bad' AND :attempt < 3, (SELECT 1 UNION SELECT 2), 1)"
+	);
 	sql("INSERT INTO odd VALUES ($ids[0], 'bad', NULL), ($ids[1], 'bad', NULL), ($ids[2], 'good', NULL)");
 	($code, $out, $err) = work('--trace');
-	is(sql('SELECT CONCAT((SELECT COUNT(*) FROM odd), (SELECT COUNT(*) FROM effect), (SELECT COUNT(*) FROM ruststream_failure))'), '034',
+	is( sql('SELECT CONCAT((SELECT COUNT(*) FROM odd), (SELECT COUNT(*) FROM effect), (SELECT COUNT(*) FROM ruststream_failure))'
+		),
+		'034',
 		"ids of type $type work, also for rows that are skipped after a failure") or diag($err);
 }
 
@@ -351,7 +423,10 @@ for my $case (
 # Only a new connection can reach the new primary.  Unlike clerk, root gets no error from a read-only server.
 my $place = tempdir(CLEANUP => 1);
 new_queue('lease');
-must('subscribe', $url, qw(s jobs --poll-interval 20ms --lease 1h --exec), "echo >>$place/runs; until [ -e $place/go -o ! -e $place ]; do sleep 0.02; done");
+must(
+	'subscribe', $url,
+	qw(s jobs --poll-interval 20ms --lease 1h --exec),
+	"echo >>$place/runs; until [ -e $place/go -o ! -e $place ]; do sleep 0.02; done");
 sql("INSERT INTO jobs (payload) VALUES ('a')");
 my $worker = start({}, 'work', "\@$file");
 my $SESSIONS = "FROM information_schema.PROCESSLIST WHERE USER = 'clerk'";
@@ -359,10 +434,12 @@ appears("$place/runs");
 my $first = sql("SELECT MIN(ID) $SESSIONS");
 sql('SET GLOBAL read_only = 1');
 mkdir "$place/go" or die;
-ok(wait_for("SELECT COUNT(*) $SESSIONS AND ID = $first", 0), 'a worker leaves a server that becomes read-only during a task');
+ok( wait_for("SELECT COUNT(*) $SESSIONS AND ID = $first", 0),
+	'a worker leaves a server that becomes read-only during a task');
 sql('SET GLOBAL read_only = 0');
 wait_for('SELECT COUNT(*) FROM jobs', 0);
-is((-s "$place/runs") . sql('SELECT COUNT(*) FROM ruststream_failure'), '10', '.. and settles the task on the primary, without a second run or a failure');
+is((-s "$place/runs") . sql('SELECT COUNT(*) FROM ruststream_failure'),
+	'10', '.. and settles the task on the primary, without a second run or a failure');
 $first = sql("SELECT MAX(ID) $SESSIONS");
 sql("SET GLOBAL read_only = 1; INSERT INTO jobs (payload) VALUES ('b')");
 ok(said($worker, qr/the server is read-only/), 'an idle worker reports a read-only server');
@@ -376,7 +453,12 @@ stop_worker($worker);
 # ---------------------------------------------------------------- the README
 
 sql('CREATE DATABASE readme');
-like(ClientTest::run_readme(sprintf "url='%s' sql='%s'", $url =~ s{/app\?}{/readme?}r, join ' ', $server->client(qw(readme -Ne))),
-	qr/^7\n\z/m, "the README's commands deliver a task");
+like(
+	ClientTest::run_readme(
+		sprintf "url='%s' sql='%s'",
+		$url =~ s{/app\?}{/readme?}r,
+		join ' ', $server->client(qw(readme -Ne))),
+	qr/^7\n\z/m,
+	"the README's commands deliver a task");
 
 done_testing();

@@ -10,9 +10,11 @@ use Test::More;
 
 my %POINTS = (
 	row_lock => [qw(after_claim after_handler after_settle before_commit after_commit)],
-	lease => [qw(after_claim after_claim_commit after_begin_delivery after_handler after_settle before_commit after_commit)],
-	advisory_lock => [qw(after_lock after_take after_begin_delivery after_handler after_settle before_commit after_commit after_unlock)],
-);
+	lease =>
+	  [qw(after_claim after_claim_commit after_begin_delivery after_handler after_settle before_commit after_commit)],
+	advisory_lock => [
+		qw(after_lock after_take after_begin_delivery after_handler after_settle before_commit after_commit after_unlock)
+	],);
 
 # The expected state after a crash at each point: whether the handler's write is committed, and the attempt counted.
 my %COMMITTED = map { $_ => 1 } qw(after_commit after_unlock);
@@ -29,7 +31,8 @@ for my $form (sort keys %POINTS)
 		is($code, -9, "$form: killed $point");
 		$server->wait_until_alone;
 		is(sql($LEFT), $COMMITTED{$point} ? '01' : '10', '.. either the row or its effect exists');
-		is(sql('SELECT COALESCE(attempt, 1) FROM jobs'), $COMMITTED{$point} ? '' : $form eq 'row_lock' || $UNCOUNTED{$point} ? 1 : 2,
+		is( sql('SELECT COALESCE(attempt, 1) FROM jobs'),
+			$COMMITTED{$point} ? '' : $form eq 'row_lock' || $UNCOUNTED{$point} ? 1 : 2,
 			'.. the attempt');
 		sql("UPDATE jobs SET locked_until = '2000-01-01' WHERE locked_until IS NOT NULL");
 		work();
@@ -45,7 +48,8 @@ for my $form (sort keys %POINTS)
 	for my $point ($form eq 'row_lock' ? () : 'after_rollback', qw(after_settle before_commit))
 	{
 		sql("DELETE FROM jobs; INSERT INTO jobs (payload) VALUES ('x')");
-		is((finish(start({ RUSTSTREAM_FAILPOINT => $point }, 'work', $url, '--drain')))[0], -9, "$form: a discard killed $point");
+		is((finish(start({ RUSTSTREAM_FAILPOINT => $point }, 'work', $url, '--drain')))[0],
+			-9, "$form: a discard killed $point");
 		$server->wait_until_alone;
 		is(sql($LEFT), '10', '.. leaves the row and no effect');
 	}
@@ -63,8 +67,10 @@ for my $form (long_run() ? sort keys %POINTS : ())
 		my $victim = start({ RUSTSTREAM_FAILPOINT => "$point:5" }, 'work', $url);
 
 		# Keep publishing, because the others also take rows.
-		eventually {
-			$rows += 10, sql('INSERT INTO jobs (payload) SELECT seq FROM seq_1_to_10') if sql('SELECT COUNT(*) FROM jobs') < 30;
+		eventually
+		{
+			$rows += 10, sql('INSERT INTO jobs (payload) SELECT seq FROM seq_1_to_10')
+			  if sql('SELECT COUNT(*) FROM jobs') < 30;
 			has_ended($victim);
 		};
 		my ($code) = finish($victim);
@@ -85,6 +91,7 @@ sql('KILL ' . sql("SELECT IS_USED_LOCK('app.key-1')"));
 wait_for("SELECT IS_FREE_LOCK('app.key-1')", 1);
 kill 'CONT', $stopped->{pid};
 finish($stopped);
-is(sql('SELECT COUNT(*), (SELECT COUNT(*) FROM jobs) FROM effect') =~ tr/\t|/ /r, '1 0', 'finished work is not repeated if the session ends before the commit');
+is(sql('SELECT COUNT(*), (SELECT COUNT(*) FROM jobs) FROM effect') =~ tr/\t|/ /r,
+	'1 0', 'finished work is not repeated if the session ends before the commit');
 
 done_testing();

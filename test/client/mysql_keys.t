@@ -14,7 +14,8 @@ my $session = $server->session;
 
 my $TIMED = 'INSERT INTO effect (id, attempt, at) VALUES (:id, :attempt, SYSDATE(6)); DO SLEEP(0.01);'
   . ' UPDATE effect SET ended = SYSDATE(6) WHERE number = LAST_INSERT_ID()';
-my $OVERLAP = 'SELECT COUNT(*) FROM effect AS a JOIN effect AS b ON a.number < b.number AND a.at < b.ended AND b.at < a.ended';
+my $OVERLAP =
+  'SELECT COUNT(*) FROM effect AS a JOIN effect AS b ON a.number < b.number AND a.at < b.ended AND b.at < a.ended';
 
 # Deliver with several processes until the queue is empty.  Return true if all exit cleanly.
 sub work_together
@@ -24,7 +25,7 @@ sub work_together
 	wait_for('SELECT COUNT(*) FROM jobs', 0);
 	# SIGTERM would kill a process that is still starting.  A worker's id is host:pid:number.
 	wait_for("SELECT COUNT(DISTINCT SUBSTRING_INDEX(id, ':', 2)) FROM ruststream_worker", $processes);
-	my @wrong = grep { $_->[0] != 0 } map { [stop_worker($_)] } @all;
+	my @wrong = grep { $_->[0] != 0 } map { [ stop_worker($_) ] } @all;
 	diag("@$_") for @wrong;
 	return !@wrong;
 }
@@ -36,7 +37,8 @@ for my $form (qw(row_lock lease))
 	subscribe($TIMED, '--workers', 2);
 	ok(work_together(2), "$form, fifo: four workers in two processes");
 	is(sql("$OVERLAP"), 0, '.. one row at a time');
-	is(sql('SELECT GROUP_CONCAT(id ORDER BY at) = GROUP_CONCAT(id ORDER BY id), COUNT(*) FROM effect'), '1 40', '.. in order');
+	is(sql('SELECT GROUP_CONCAT(id ORDER BY at) = GROUP_CONCAT(id ORDER BY id), COUNT(*) FROM effect'),
+		'1 40', '.. in order');
 
 	sql("INSERT INTO jobs (payload) VALUES ('a'), ('b')");
 	sql("UPDATE jobs SET retry_after = UTC_TIMESTAMP() + INTERVAL 1 HOUR WHERE payload = 'a'");
@@ -48,10 +50,12 @@ for my $form (qw(row_lock lease))
 	sql('DELETE FROM ruststream_counter');
 	work();
 	is(sql('SELECT COUNT(*) FROM jobs'), 2, 'a claim skips the group if another session has locked one of its rows');
-	cmp_ok(sql('SELECT SUM(transient) FROM ruststream_counter'), '>=', 7, '.. after many retries, because the lock may belong to another claim');
+	cmp_ok(sql('SELECT SUM(transient) FROM ruststream_counter'),
+		'>=', 7, '.. after many retries, because the lock may belong to another claim');
 	sql('DELETE FROM ruststream_counter');
 	my $waiting = start_worker();
-	ok(wait_for('SELECT COALESCE(SUM(transient), 0) > 20 FROM ruststream_counter', 1), '.. a worker retries many times');
+	ok(wait_for('SELECT COALESCE(SUM(transient), 0) > 20 FROM ruststream_counter', 1),
+		'.. a worker retries many times');
 	is(sql('SELECT state FROM ruststream_status'), 'running', '.. without becoming broken');
 	$session->do('COMMIT');
 	ok(wait_for('SELECT COUNT(*) FROM jobs', 0), '.. continues after the commit');
@@ -71,15 +75,19 @@ for my $form (sort keys %FORM)
 		# subscribe refuses this combination, which mysql.t tests.
 		next if $form eq 'lease' && $level !~ /^read/ && $server->checks_snapshot eq 'ON';
 		new_queue($form, qw(--partition-key account --retry-after retry_after --priority priority --isolation), $level);
-		sql("INSERT INTO jobs (account, payload, priority) SELECT IF(seq % 6 = 0, NULL, CONCAT('a', seq % 6)), seq, seq % 2 FROM seq_1_to_60");
-		subscribe("INSERT INTO other (id, n) SELECT 1000 + :id, COALESCE(MAX(n), 0) FROM other WHERE id = -1; $TIMED", '--workers', 2, '--retry-delay', '10ms');
+		sql("INSERT INTO jobs (account, payload, priority) SELECT IF(seq % 6 = 0, NULL, CONCAT('a', seq % 6)), seq, seq % 2 FROM seq_1_to_60"
+		);
+		subscribe("INSERT INTO other (id, n) SELECT 1000 + :id, COALESCE(MAX(n), 0) FROM other WHERE id = -1; $TIMED",
+			'--workers', 2, '--retry-delay', '10ms');
 		sql('CREATE TABLE key_of AS SELECT id, account, priority FROM jobs');
 		ok(work_together(2), "$form, partition keys at $level: four workers in two processes");
 		is(sql("$OVERLAP AND $SAME_KEY"), 0, '.. rows of one key one at a time');
-		is(sql('SELECT COUNT(*) FROM effect AS a JOIN key_of AS k ON k.id = a.id JOIN effect AS b JOIN key_of AS l ON l.id = b.id AND l.account = k.account'
+		is( sql('SELECT COUNT(*) FROM effect AS a JOIN key_of AS k ON k.id = a.id JOIN effect AS b JOIN key_of AS l ON l.id = b.id AND l.account = k.account'
 				  . ' WHERE (k.priority, k.id) < (l.priority, l.id) AND a.at > b.at'
 				  # After ten consecutive deadlocks a row is delayed.  Meanwhile the next rows of its key are delivered.
-				  . ' AND NOT EXISTS (SELECT 1 FROM ruststream_failure AS f WHERE f.id = a.id)'), 0, '.. in order');
+				  . ' AND NOT EXISTS (SELECT 1 FROM ruststream_failure AS f WHERE f.id = a.id)'),
+			0,
+			'.. in order');
 		is(sql('SELECT COUNT(*), COUNT(DISTINCT id) FROM effect'), '60 60', '.. each of them once');
 		cmp_ok(sql($OVERLAP), '>', 0, '.. and different keys in parallel');
 	}
@@ -90,43 +98,55 @@ for my $form (sort keys %FORM)
 for my $form (sort keys %FORM)
 {
 	new_queue($form, qw(--partition-key account));
-	sql("INSERT INTO jobs (account) VALUES ('a'); INSERT INTO jobs (account) SELECT 'busy' FROM seq_1_to_60000; INSERT INTO jobs (account) VALUES ('a')");
+	sql("INSERT INTO jobs (account) VALUES ('a'); INSERT INTO jobs (account) SELECT 'busy' FROM seq_1_to_60000; INSERT INTO jobs (account) VALUES ('a')"
+	);
 	subscribe($EFFECT);
 	my ($holder, $other) = ($server->session, $server->session);
 	$holder->do("SELECT GET_LOCK('app.app.jobs:key:a', 0)");
 	$other->do("SELECT GET_LOCK('app.app.jobs:key:busy', 0)");
 	$worker = start_worker();
 	# As soon as the statement is visible, it has skipped the first row.
-	wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID <> CONNECTION_ID() AND INFO LIKE '%IS_FREE_LOCK%'", 1);
+	wait_for(
+		"SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID <> CONNECTION_ID() AND INFO LIKE '%IS_FREE_LOCK%'",
+		1);
 	$holder->do("SELECT RELEASE_LOCK('app.app.jobs:key:a')");
 	wait_for('SELECT COUNT(*) FROM effect', 2);
-	is(sql('SELECT id FROM effect ORDER BY number LIMIT 1'), 1, "$form: if a key is released while a claim reads candidates, its first row goes first");
+	is(sql('SELECT id FROM effect ORDER BY number LIMIT 1'),
+		1, "$form: if a key is released while a claim reads candidates, its first row goes first");
 	stop_worker($worker);
 	$_->close for $holder, $other;
 }
 
 # Keys of each type, with different collations, and keys that are too long for the name of a lock.
 for my $case (
-	['BIGINT UNSIGNED', '18446744073709551615', '7'],
-	['VARCHAR(30) CHARACTER SET latin1', "'\xc3\xa4'", "'b\\'`'"],
-	['VARCHAR(30) COLLATE utf8mb4_general_ci', "'x'", "'x '", "'X'", "'\xc3\xa9'", "'e'", "''"],
-	['VARCHAR(200)', "REPEAT('\xc3\xa4', 100)", "REPEAT('\xc3\x84', 100)", "'short'"],
-	["ENUM('one', '\xc3\xa4')", "'\xc3\xa4'", "'one'"],
-	$server->is_mariadb ? ['UUID', "'00000000-0000-0000-0000-00000000000a'", "'00000000-0000-0000-0000-00000000000b'"] : ())
+	[ 'BIGINT UNSIGNED', '18446744073709551615', '7' ],
+	[ 'VARCHAR(30) CHARACTER SET latin1', "'\xc3\xa4'", "'b\\'`'" ],
+	[ 'VARCHAR(30) COLLATE utf8mb4_general_ci', "'x'", "'x '", "'X'", "'\xc3\xa9'", "'e'", "''" ],
+	[ 'VARCHAR(200)', "REPEAT('\xc3\xa4', 100)", "REPEAT('\xc3\x84', 100)", "'short'" ],
+	[ "ENUM('one', '\xc3\xa4')", "'\xc3\xa4'", "'one'" ],
+	$server->is_mariadb
+	? [ 'UUID', "'00000000-0000-0000-0000-00000000000a'", "'00000000-0000-0000-0000-00000000000b'" ]
+	: ())
 {
 	my ($type, @keys) = @$case;
 	for my $form (sort keys %FORM)
 	{
 		new_queue($form);
-		sql("DROP TABLE jobs; CREATE TABLE jobs (id INT NOT NULL AUTO_INCREMENT PRIMARY KEY, line $type, payload TEXT, attempt INT, locked_until DATETIME)");
-		must('attach', $url, 'jobs', qw(--id id --payload payload --attempt attempt --partition-key line --delete-finished --create-index), @{ $FORM{$form} });
+		sql("DROP TABLE jobs; CREATE TABLE jobs (id INT NOT NULL AUTO_INCREMENT PRIMARY KEY, line $type, payload TEXT, attempt INT, locked_until DATETIME)"
+		);
+		must(
+			'attach', $url, 'jobs',
+			qw(--id id --payload payload --attempt attempt --partition-key line --delete-finished --create-index),
+			@{ $FORM{$form} });
 		sql('INSERT INTO jobs (line) VALUES ' . join(', ', map { "($_), (NULL), ($_)" } @keys));
 		sql('CREATE TABLE key_of AS SELECT id, line FROM jobs');
 		subscribe($EFFECT, '--workers', 2);
 		ok(work_together(1), "$form: keys of type $type");
 		is(sql('SELECT COUNT(*), COUNT(DISTINCT id) FROM effect'), join(' ', (3 * @keys) x 2), '.. each row once');
-		is(sql('SELECT COUNT(*) FROM effect AS a JOIN key_of AS k ON k.id = a.id JOIN effect AS b JOIN key_of AS l ON l.id = b.id AND CAST(l.line AS BINARY) = CAST(k.line AS BINARY)'
-			  . ' WHERE a.id < b.id AND a.number > b.number'), 0, '.. in order');
+		is( sql('SELECT COUNT(*) FROM effect AS a JOIN key_of AS k ON k.id = a.id JOIN effect AS b JOIN key_of AS l ON l.id = b.id AND CAST(l.line AS BINARY) = CAST(k.line AS BINARY)'
+				  . ' WHERE a.id < b.id AND a.number > b.number'),
+			0,
+			'.. in order');
 	}
 }
 
@@ -134,7 +154,8 @@ for my $case (
 for my $form (qw(row_lock lease))
 {
 	new_queue($form, qw(--partition-key account));
-	sql("INSERT INTO jobs (id, account) SELECT seq, 'a' FROM seq_1_to_40; INSERT INTO jobs (id, account) VALUES (41, 'b'), (42, NULL)");
+	sql("INSERT INTO jobs (id, account) SELECT seq, 'a' FROM seq_1_to_40; INSERT INTO jobs (id, account) VALUES (41, 'b'), (42, NULL)"
+	);
 	subscribe($EFFECT);
 	my $other = $server->session;
 	$other->do('START TRANSACTION');
@@ -143,27 +164,38 @@ for my $form (qw(row_lock lease))
 	is(sql('SELECT GROUP_CONCAT(id) FROM effect'), 41, '.. which blocks only the later rows of their keys');
 	$other->do('COMMIT');
 	work();
-	is(sql('SELECT GROUP_CONCAT(id ORDER BY number) = CONCAT(41, ",", GROUP_CONCAT(IF(id = 41, NULL, id) ORDER BY id)), COUNT(*) FROM effect'), '1 42', '.. until they are released');
+	is( sql('SELECT GROUP_CONCAT(id ORDER BY number) = CONCAT(41, ",", GROUP_CONCAT(IF(id = 41, NULL, id) ORDER BY id)), COUNT(*) FROM effect'
+		),
+		'1 42',
+		'.. until they are released');
 	$other->close;
 }
 # The same for an advisory key, in the advisory lock form.
 new_queue('row_lock');
-must('attach', $url, 'jobs', qw(--id id --payload payload --attempt attempt --partition-key account --lock-key {payload} --delete-finished --create-index));
-sql("INSERT INTO jobs (id, account, payload) SELECT seq, 'a', IF(seq = 1, 'taken', seq) FROM seq_1_to_40; INSERT INTO jobs (id, account, payload) VALUES (41, 'b', 'x')");
+must('attach', $url, 'jobs',
+	qw(--id id --payload payload --attempt attempt --partition-key account --lock-key {payload} --delete-finished --create-index)
+);
+sql("INSERT INTO jobs (id, account, payload) SELECT seq, 'a', IF(seq = 1, 'taken', seq) FROM seq_1_to_40; INSERT INTO jobs (id, account, payload) VALUES (41, 'b', 'x')"
+);
 subscribe($EFFECT);
 $session->do("SELECT GET_LOCK('app.taken', 0)");
 is((work())[0], 0, 'advisory_lock: the key of the first row is held elsewhere');
 is(sql('SELECT GROUP_CONCAT(id) FROM effect'), 41, '.. which blocks only the later rows of its partition key');
 $session->do("SELECT RELEASE_LOCK('app.taken')");
 work();
-is(sql('SELECT GROUP_CONCAT(id ORDER BY number) = CONCAT(41, ",", GROUP_CONCAT(IF(id = 41, NULL, id) ORDER BY id)), COUNT(*) FROM effect'), '1 41', '.. until it is free');
+is( sql('SELECT GROUP_CONCAT(id ORDER BY number) = CONCAT(41, ",", GROUP_CONCAT(IF(id = 41, NULL, id) ORDER BY id)), COUNT(*) FROM effect'
+	),
+	'1 41',
+	'.. until it is free');
 
 new_queue('row_lock', qw(--partition-key account));
 sql("INSERT INTO jobs (account, payload) VALUES ('a', 'x'), (NULL, 'y')");
 subscribe("$EFFECT; SELECT IF(:attempt = 1, RELEASE_ALL_LOCKS(), 0)", '--retry-delay', '10ms');
 work();
-is(sql('SELECT GROUP_CONCAT(CONCAT(id, attempt) ORDER BY id) FROM effect'), '12,22', 'a handler fails if it releases its partition key');
-is(sql('SELECT COUNT(*) FROM ruststream_failure WHERE message LIKE "%released the lock of its partition key"'), 2, '.. and the reason is recorded');
+is(sql('SELECT GROUP_CONCAT(CONCAT(id, attempt) ORDER BY id) FROM effect'),
+	'12,22', 'a handler fails if it releases its partition key');
+is(sql('SELECT COUNT(*) FROM ruststream_failure WHERE message LIKE "%released the lock of its partition key"'),
+	2, '.. and the reason is recorded');
 
 # -------------------------------------------------------------- advisory keys
 
@@ -180,7 +212,9 @@ is(left(), '03', '.. until they are free');
 
 # Keys with four-byte characters: a short one, and one that is too long for the name of a lock.
 my $smile = "\xf0\x9f\x98\x80";
-sql("DELETE FROM effect; ALTER TABLE jobs MODIFY payload LONGTEXT CHARACTER SET utf8mb4; INSERT INTO jobs (payload) VALUES ('caf\xc3\xa9'), ('$smile'), ('" . $smile x 64 . "')");
+sql("DELETE FROM effect; ALTER TABLE jobs MODIFY payload LONGTEXT CHARACTER SET utf8mb4; INSERT INTO jobs (payload) VALUES ('caf\xc3\xa9'), ('$smile'), ('"
+	  . $smile x 64
+	  . "')");
 my $name = $server->is_mariadb ? "CONCAT(CONVERT('app.' USING utf8mb4), '$smile')" : "SHA2('app.$smile', 256)";
 $session->do("SELECT GET_LOCK($name, 0)");
 work();
@@ -196,7 +230,8 @@ sql('CREATE DATABASE Shop; CREATE TABLE Shop.jobs (id INT NOT NULL PRIMARY KEY);
 must('install', $shop);
 must('attach', $shop, 'jobs', qw(--id id --lock-key), "$long_key-{id}", qw(--delete-finished --create-index));
 must('subscribe', $shop, 's', 'jobs', '--handler', 'DO 1');
-is($session->do("SELECT GET_LOCK(SHA2('shop.$long_key-1', 256), 0)"), 1, 'a session locks a key with the database name in lower case');
+is($session->do("SELECT GET_LOCK(SHA2('shop.$long_key-1', 256), 0)"),
+	1, 'a session locks a key with the database name in lower case');
 must('work', $shop, '--drain');
 is(sql('SELECT COUNT(*) FROM Shop.jobs'), 1, '.. which blocks the row');
 $session->do('SELECT RELEASE_ALL_LOCKS()');
@@ -215,11 +250,16 @@ is(left(), '10', '.. and its writes');
 
 # A settlement counts the rows that it finds, even if it writes the values that they already have.
 new_queue('advisory_lock', qw(--retry-after retry_after));
-sql("CREATE TRIGGER later BEFORE UPDATE ON jobs FOR EACH ROW SET NEW.retry_after = IF(NEW.retry_after = OLD.retry_after, NEW.retry_after, '2099-01-01')");
+sql("CREATE TRIGGER later BEFORE UPDATE ON jobs FOR EACH ROW SET NEW.retry_after = IF(NEW.retry_after = OLD.retry_after, NEW.retry_after, '2099-01-01')"
+);
 sql("INSERT INTO jobs (payload) VALUES ('a')");
-subscribe("UPDATE jobs SET retry_after = '2098-01-01' WHERE id = :id; SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = 60", '--transactional', 'off');
+subscribe(
+	"UPDATE jobs SET retry_after = '2098-01-01' WHERE id = :id; SET \@ruststream_outcome = 'retry_after', \@ruststream_delay = 60",
+	'--transactional', 'off');
 work();
-is(sql('SELECT attempt, retry_after FROM jobs'), '2 2099-01-01 00:00:00.000000', 'a settlement that finds its row, and need not change it');
+is( sql('SELECT attempt, retry_after FROM jobs'),
+	'2 2099-01-01 00:00:00.000000',
+	'a settlement that finds its row, and need not change it');
 is(sql('SELECT COUNT(*) FROM ruststream_failure'), 0, '.. does not fail');
 
 # ------------------------------------------------------ a description that changes

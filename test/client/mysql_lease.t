@@ -17,10 +17,15 @@ like($err, qr/cancelled after its timeout of 500 ms/, 'a handler is cancelled af
 is(left(), '10', '.. without an effect');
 
 # The thread that extends the lease must not wait for the handler, because it also cancels the handler.
-sql("SET GLOBAL innodb_lock_wait_timeout = 100000; DELETE FROM jobs; DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')");
-subscribe("UPDATE jobs SET payload = 'seen' WHERE id = :id; DO SLEEP(6000)", '--timeout', '2s', '--lease', '1s', '--retry-delay', '1h');
+sql("SET GLOBAL innodb_lock_wait_timeout = 100000; DELETE FROM jobs; DELETE FROM ruststream_failure; INSERT INTO jobs (payload) VALUES ('x')"
+);
+subscribe("UPDATE jobs SET payload = 'seen' WHERE id = :id; DO SLEEP(6000)",
+	'--timeout', '2s', '--lease', '1s', '--retry-delay', '1h');
 work();
-like(sql('SELECT message FROM ruststream_failure'), qr/cancelled after its timeout/, '.. also one that has locked its own row');
+like(
+	sql('SELECT message FROM ruststream_failure'),
+	qr/cancelled after its timeout/,
+	'.. also one that has locked its own row');
 sql('SET GLOBAL innodb_lock_wait_timeout = 50');
 
 my $gate = $server->session;
@@ -47,7 +52,10 @@ subscribe($GATED, '--lease', '3s');
 $worker = start_worker();
 is(outlive_lease(), 1, 'a handler outlives its first lease, and no other worker takes its row');
 # The worker has the two oldest connections after the test's sessions.
-sql('KILL CONNECTION ' . sql("SELECT ID FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID > $gate->{id} ORDER BY ID LIMIT 1 OFFSET 1"));
+sql('KILL CONNECTION '
+	  . sql(
+		"SELECT ID FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID > $gate->{id} ORDER BY ID LIMIT 1 OFFSET 1"
+	  ));
 is(outlive_lease(), 1, '.. also after the connection that extends leases was killed');
 stop_worker($worker);
 
@@ -59,9 +67,13 @@ wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'Use
 sql("UPDATE jobs SET locked_until = locked_until + INTERVAL 1 HOUR");
 $gate->close;
 ($code, $out, $err) = finish($worker);
-like($out, qr/SETTLE ack\nROLLBACK\nLEASE LOST\n/, 'if another worker takes the row of a running handler, the lease is lost');
+like(
+	$out,
+	qr/SETTLE ack\nROLLBACK\nLEASE LOST\n/,
+	'if another worker takes the row of a running handler, the lease is lost');
 is(left(), '10', '.. and so are its writes');
-is(sql('SELECT locked_until > UTC_TIMESTAMP() + INTERVAL 1 HOUR FROM jobs'), 1, ".. and the other's lease is untouched");
+is(sql('SELECT locked_until > UTC_TIMESTAMP() + INTERVAL 1 HOUR FROM jobs'), 1,
+	".. and the other's lease is untouched");
 is(sql('SELECT lease_lost FROM ruststream_counter'), 1, '.. and it is counted');
 
 # A worker ends even if the server does not respond.
@@ -70,12 +82,17 @@ subscribe("DO SLEEP(600)");
 $worker = start_worker(qw(--grace 100ms));
 wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'", 1);
 kill 'STOP', $server->{pid};
-eventually { kill 'TERM', $worker->{pid}; ClientTest::contents("$worker->{files}.err") =~ /exiting before all workers have ended/ };
+eventually
+{
+	kill 'TERM', $worker->{pid};
+	ClientTest::contents("$worker->{files}.err") =~ /exiting before all workers have ended/
+};
 ($code, $out, $err) = finish($worker);
 kill 'CONT', $server->{pid};
 is($code, 1, 'a worker exits although the server hangs');
 # KILL fails if the server has noticed in the meantime that the worker is gone.
-eval { sql("KILL QUERY $_") } for split /\n/, sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'");
+eval { sql("KILL QUERY $_") }
+  for split /\n/, sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'");
 is(sql('SELECT COUNT(*) FROM jobs'), 1, '.. and its row is left');
 
 # The query for a handler's outcome gets an error instead of a row.  The sanitizer fails the worker if statements leak.
@@ -83,6 +100,7 @@ new_queue('row_lock');
 sql("INSERT INTO jobs (payload) VALUES ('x')");
 subscribe('SET @ruststream_delay = 1e308', qw(--on-error discard));
 ($code, $out, $err) = work();
-ok($code == 0 && $err =~ /out of range/, 'statements are closed after one has failed in the middle of its result') or diag($err);
+ok($code == 0 && $err =~ /out of range/, 'statements are closed after one has failed in the middle of its result')
+  or diag($err);
 
 done_testing();

@@ -55,7 +55,8 @@ sql('SET GLOBAL innodb_lock_wait_timeout = 50');
 # The handler's snapshot is older than the rebuilt table, so InnoDB refuses to read the table.
 new_queue('advisory_lock', '--isolation', 'repeatable read');
 sql("INSERT INTO jobs (payload) VALUES ('x')");
-subscribe("SELECT COUNT(*) FROM other; DO GET_LOCK('migrated', 600); SELECT COUNT(*) FROM jobs; $EFFECT", qw(--on-error discard));
+subscribe("SELECT COUNT(*) FROM other; DO GET_LOCK('migrated', 600); SELECT COUNT(*) FROM jobs; $EFFECT",
+	qw(--on-error discard));
 $session->do("DO GET_LOCK('migrated', 0)");
 $worker = start({}, 'work', $url, '--drain');
 wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE state = 'User lock'", 1);
@@ -94,7 +95,8 @@ SQL
 	$session->do('UPDATE other SET n = n + 1 WHERE id = 1');
 	$session->do('ROLLBACK');
 	wait_for('SELECT COUNT(*) FROM jobs', 0);
-	is(sql('SELECT GROUP_CONCAT(attempt ORDER BY number) FROM effect'), '1,2', "@$case: a handler that ignores a deadlock has its effects once");
+	is(sql('SELECT GROUP_CONCAT(attempt ORDER BY number) FROM effect'),
+		'1,2', "@$case: a handler that ignores a deadlock has its effects once");
 	stop_worker($worker);
 }
 
@@ -104,9 +106,11 @@ for my $form (sort keys %FORM)
 {
 	new_queue($form);
 	sql("INSERT INTO jobs (payload) VALUES ('x')");
-	subscribe("$EFFECT; SELECT SLEEP(IF(:attempt = 1 AND (SELECT n = 0 FROM other WHERE id = 1), 600, 0))", '--lease', '2s');
+	subscribe("$EFFECT; SELECT SLEEP(IF(:attempt = 1 AND (SELECT n = 0 FROM other WHERE id = 1), 600, 0))",
+		'--lease', '2s');
 	$worker = start_worker('--trace');
-	wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE '%SLEEP(IF%' AND STATE = 'User sleep'", 1);
+	wait_for(
+		"SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE '%SLEEP(IF%' AND STATE = 'User sleep'", 1);
 	sql('UPDATE other SET n = 1 WHERE id = 1');
 	sql('KILL CONNECTION ' . sql("SELECT ID FROM information_schema.PROCESSLIST WHERE STATE = 'User sleep'"));
 	ok(wait_for($LEFT, '01'), "$form: if a handler's connection is killed, the row is delivered again with one effect");
@@ -158,12 +162,14 @@ for my $form (sort keys %FORM)
 	{
 		$worker = start_program($form, @$options);
 		# Wait only for these connections, because the worker opens a new one to report a long task.
-		my $killed = sql("SELECT GROUP_CONCAT(ID) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()");
+		my $killed =
+		  sql("SELECT GROUP_CONCAT(ID) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()");
 		# KILL may fail, because the list can include a connection that was already closing.
 		eval { sql("KILL CONNECTION $_") } for split /,/, $killed;
 		wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID IN ($killed)", 0);
 		touch('go');
-		ok(wait_for('SELECT COUNT(*) FROM jobs', 0), "$form @$options: a program's row is settled although the connection was lost");
+		ok(wait_for('SELECT COUNT(*) FROM jobs', 0),
+			"$form @$options: a program's row is settled although the connection was lost");
 		is(runs(), 1, '.. and it has run once');
 		is(sql('SELECT COUNT(*) FROM ruststream_failure'), 0, '.. and no failure is recorded');
 		stop_worker($worker);
@@ -215,7 +221,8 @@ $server->stop('KILL');
 touch('go');
 appears("$place/ended");
 $server->start;
-ok(wait_for('SELECT COUNT(*) FROM jobs', 0), 'if a program ends while the server is down, its row is settled when the server is back');
+ok(wait_for('SELECT COUNT(*) FROM jobs', 0),
+	'if a program ends while the server is down, its row is settled when the server is back');
 is(runs(), 1, '.. and it has run once');
 stop_worker($worker);
 

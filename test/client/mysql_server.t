@@ -21,7 +21,8 @@ END { kill 'KILL', keys %pretending; }
 
 sub sql { return $server->sql(@_); }
 
-my %FORM = (row_lock => [], lease => [qw(--locked-until locked_until)], advisory_lock => [qw(--lock-key key-{account}-{id})]);
+my %FORM =
+  (row_lock => [], lease => [qw(--locked-until locked_until)], advisory_lock => [qw(--lock-key key-{account}-{id})]);
 my $EFFECT = 'INSERT INTO effect (id, payload, headers) VALUES (:id, :payload, :headers)';
 my $LEFT = 'SELECT CONCAT((SELECT COUNT(*) FROM jobs), (SELECT COUNT(*) FROM effect))';
 
@@ -37,10 +38,13 @@ sub new_queue
 	sql('DROP DATABASE IF EXISTS app; CREATE DATABASE app', '');
 	sql("CREATE TABLE jobs (id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, group_name $text NOT NULL, priority INT NOT NULL DEFAULT 0, account $text,"
 		  . " retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), attempt INT, locked_until DATETIME, headers JSON, payload $payload);"
-		  . " CREATE TABLE effect (number BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, id BIGINT, payload $payload, headers JSON)");
+		  . " CREATE TABLE effect (number BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY, id BIGINT, payload $payload, headers JSON)"
+	);
 	sql($given{after}) if $given{after};
 	must('install', $url);
-	must('attach', $url, 'jobs', qw(--delete-finished --id id --payload payload --attempt attempt --group group_name --priority priority --retry-after retry_after
+	must(
+		'attach', $url, 'jobs',
+		qw(--delete-finished --id id --payload payload --attempt attempt --group group_name --priority priority --retry-after retry_after
 		  --headers headers --create-index), @keys, @{ $FORM{$form} });
 	must('subscribe', $url, 's', 'jobs', '--handler', $EFFECT);
 	return;
@@ -50,7 +54,8 @@ sub new_queue
 sub publish
 {
 	my ($form, $payload, $key) = @_;
-	must('publish', $url, 'jobs', $payload, '--group', 's', '--headers', '{"a": "b"}', $form eq 'row_lock' ? () : ('--partition-key', $key));
+	must('publish', $url, 'jobs', $payload, '--group', 's', '--headers', '{"a": "b"}',
+		$form eq 'row_lock' ? () : ('--partition-key', $key));
 	return;
 }
 
@@ -66,9 +71,14 @@ my %settings = (
 	time_zone => "'+05:00'",
 	sql_mode => "'ANSI_QUOTES,PIPES_AS_CONCAT,NO_BACKSLASH_ESCAPES,STRICT_ALL_TABLES,ONLY_FULL_GROUP_BY'",
 	character_set_server => "'latin1'",
-	$server->is_mariadb ? () : (sql_require_primary_key => 'ON', default_table_encryption => 'OFF', explain_format => "'JSON'"));
-my $DEFAULTS = 'SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ, ' . join(', ', map { "GLOBAL $_ = DEFAULT" } sort keys %settings);
-my $ODD = 'SET ' . join(', ', map { "GLOBAL $_ = $settings{$_}" } sort keys %settings) . '; SET GLOBAL TRANSACTION ISOLATION LEVEL SERIALIZABLE';
+	$server->is_mariadb
+	? ()
+	: (sql_require_primary_key => 'ON', default_table_encryption => 'OFF', explain_format => "'JSON'"));
+my $DEFAULTS = 'SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ, '
+  . join(', ', map { "GLOBAL $_ = DEFAULT" } sort keys %settings);
+my $ODD = 'SET '
+  . join(', ', map { "GLOBAL $_ = $settings{$_}" } sort keys %settings)
+  . '; SET GLOBAL TRANSACTION ISOLATION LEVEL SERIALIZABLE';
 $DEFAULTS =~ s/, /; SET /;
 
 for my $form (sort keys %FORM)
@@ -78,7 +88,9 @@ for my $form (sort keys %FORM)
 	publish($form, 'two', 'k');
 	($code, $out, $err) = run('work', $url, '--drain');
 	sql($DEFAULTS);
-	is(sql("$LEFT; SELECT GROUP_CONCAT(payload ORDER BY number) FROM effect"), "02\none,two", "$form, whatever the server's settings are") or diag($err);
+	is(sql("$LEFT; SELECT GROUP_CONCAT(payload ORDER BY number) FROM effect"),
+		"02\none,two", "$form, whatever the server's settings are")
+	  or diag($err);
 }
 
 # ------------------------------------------------------- types and collations
@@ -88,12 +100,16 @@ for my $form (sort keys %FORM)
 	new_queue($form, payload => 'JSON');
 	publish($form, '{"n": 7}', 'k');
 	($code, $out, $err) = run('work', $url, '--drain');
-	is(sql("$LEFT; SELECT JSON_EXTRACT(payload, '\$.n'), JSON_UNQUOTE(JSON_EXTRACT(headers, '\$.a')) FROM effect"), "01\n7 b", "$form, with a payload of type JSON")
+	is(sql("$LEFT; SELECT JSON_EXTRACT(payload, '\$.n'), JSON_UNQUOTE(JSON_EXTRACT(headers, '\$.a')) FROM effect"),
+		"01\n7 b", "$form, with a payload of type JSON")
 	  or diag($err);
 }
 
-my @collations = split /\n/, sql("SELECT CONCAT(CHARACTER_SET_NAME, ' COLLATE ', COLLATION_NAME) FROM information_schema.COLLATIONS WHERE COLLATION_NAME IN"
-	  . " ('latin1_swedish_ci', 'utf8mb4_bin', 'utf8mb4_general_ci', 'utf8mb4_0900_ai_ci', 'utf8mb4_0900_as_cs', 'ucs2_general_ci')");
+my @collations = split /\n/,
+  sql(
+	"SELECT CONCAT(CHARACTER_SET_NAME, ' COLLATE ', COLLATION_NAME) FROM information_schema.COLLATIONS WHERE COLLATION_NAME IN"
+	  . " ('latin1_swedish_ci', 'utf8mb4_bin', 'utf8mb4_general_ci', 'utf8mb4_0900_ai_ci', 'utf8mb4_0900_as_cs', 'ucs2_general_ci')"
+  );
 for my $collation (@collations)
 {
 	for my $form (sort keys %FORM)
@@ -101,7 +117,8 @@ for my $collation (@collations)
 		new_queue($form, text => "VARCHAR(50) CHARACTER SET $collation");
 		publish($form, $_, "caf\xc3\xa9") for qw(one two);
 		($code, $out, $err) = run('work', $url, '--drain');
-		is(sql("$LEFT; SELECT GROUP_CONCAT(payload ORDER BY number) FROM effect"), "02\none,two", "$form, $collation") or diag($err);
+		is(sql("$LEFT; SELECT GROUP_CONCAT(payload ORDER BY number) FROM effect"), "02\none,two", "$form, $collation")
+		  or diag($err);
 	}
 }
 
@@ -116,13 +133,16 @@ ok($code == 4 && $err =~ /ADD INDEX/, 'an invisible index does not count') or di
 
 new_queue('lease');
 sql("CREATE TABLE other (id INT NOT NULL PRIMARY KEY); INSERT INTO other VALUES (1)");
-must('subscribe', $url, 's', 'jobs', '--handler', "$EFFECT; SELECT id FROM other WHERE id = 1 FOR UPDATE NOWAIT", '--retry-delay', '1h');
+must('subscribe', $url, 's', 'jobs', '--handler', "$EFFECT; SELECT id FROM other WHERE id = 1 FOR UPDATE NOWAIT",
+	'--retry-delay', '1h');
 publish('lease', 'one', 'k');
 my $session = $server->session;
 $session->do('START TRANSACTION');
 $session->do('SELECT id FROM other FOR UPDATE');
 ($code, $out, $err) = run('work', $url, '--drain');
-is(sql("$LEFT; SELECT transient, failed FROM ruststream_counter; SELECT attempt FROM jobs"), "10\n10 1\n2", 'a NOWAIT error is transient, until the tenth consecutive one') or diag($err);
+is(sql("$LEFT; SELECT transient, failed FROM ruststream_counter; SELECT attempt FROM jobs"),
+	"10\n10 1\n2", 'a NOWAIT error is transient, until the tenth consecutive one')
+  or diag($err);
 $session->do('ROLLBACK');
 
 # At repeatable read InnoDB updates the newest version of a row.  With innodb_snapshot_isolation it raises an error if that
@@ -134,12 +154,14 @@ sub change_meanwhile
 	sql("UPDATE ruststream_queue SET isolation = 'repeatable read'");
 	sql('CREATE TABLE other (id INT NOT NULL PRIMARY KEY, n INT NOT NULL); INSERT INTO other VALUES (1, 0)');
 	must('subscribe', $url, 's', 'jobs', '--handler',
-		"$EFFECT; SELECT n FROM other; DO GET_LOCK('gate', 600); DO RELEASE_LOCK('gate'); UPDATE other SET n = n + 1", @options);
+		"$EFFECT; SELECT n FROM other; DO GET_LOCK('gate', 600); DO RELEASE_LOCK('gate'); UPDATE other SET n = n + 1",
+		@options);
 	$session->do("DO GET_LOCK('gate', 0)");
 	sql("INSERT INTO jobs (group_name, payload) VALUES ('s', 'one')");
 	my $worker = start({}, 'work', $url, '--drain');
 	$server->wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'", 1);
-	$server->wait_for("SELECT locked_until > '" . sql('SELECT locked_until FROM jobs') . "' FROM jobs", 1) if $form eq 'lease';
+	$server->wait_for("SELECT locked_until > '" . sql('SELECT locked_until FROM jobs') . "' FROM jobs", 1)
+	  if $form eq 'lease';
 	sql('UPDATE other SET n = 10');
 	$session->do("DO RELEASE_LOCK('gate')");
 	($code, $out, $err) = finish($worker);
@@ -151,12 +173,15 @@ SKIP:
 	skip 'the server has no innodb_snapshot_isolation', 2 unless $server->checks_snapshot;
 	sql('SET GLOBAL innodb_snapshot_isolation = ON');
 	change_meanwhile('row_lock');
-	is(sql("$LEFT; SELECT n FROM other"), "01\n11", 'a row changed since the snapshot: delivered again, with one effect') or diag($err);
+	is(sql("$LEFT; SELECT n FROM other"),
+		"01\n11", 'a row changed since the snapshot: delivered again, with one effect')
+	  or diag($err);
 	is(sql('SELECT transient, failed FROM ruststream_counter'), '1 0', '.. and no failure');
 	sql('SET GLOBAL innodb_snapshot_isolation = OFF');
 }
 change_meanwhile('lease', '--lease', '1s');
-is(sql("$LEFT; SELECT n FROM other"), "01\n11", 'without snapshot isolation, a row with an extended lease is settled') or diag($err);
+is(sql("$LEFT; SELECT n FROM other"), "01\n11", 'without snapshot isolation, a row with an extended lease is settled')
+  or diag($err);
 is(sql('SELECT transient, failed, lease_lost FROM ruststream_counter'), '0 0 0', '.. at the first try');
 $session->close;
 $server->stop;
@@ -166,7 +191,8 @@ $server->stop;
 $server = MysqlServer->new(log_bin => undef, binlog_format => 'STATEMENT', server_id => 1);
 $url = $server->url;
 ($code, $out, $err) = run('install', $url);
-ok($code == 1 && $err =~ /binlog_format STATEMENT.*Set it to ROW or MIXED/, 'binlog_format STATEMENT is refused') or diag($err);
+ok($code == 1 && $err =~ /binlog_format STATEMENT.*Set it to ROW or MIXED/, 'binlog_format STATEMENT is refused')
+  or diag($err);
 $server->stop;
 
 # Return the socket of a simulated server that sends only this version.
@@ -182,8 +208,12 @@ sub pretend
 	{
 		my $client = $listening->accept;
 		# The greeting's fields: protocol, version, session, salt, capabilities, character set, status, salt, plug-in.
-		syswrite $client, $packet->(0, pack('C Z* V a8 x v C v v C x10 a13 Z*', 10, $version, 1, 'saltsalt', 0x8208, 45, 2, 8, 21,
-				"saltsaltsalt\0", 'mysql_native_password'));
+		syswrite $client,
+		  $packet->(
+			0,
+			pack(
+				'C Z* V a8 x v C v v C x10 a13 Z*',
+				10, $version, 1, 'saltsalt', 0x8208, 45, 2, 8, 21, "saltsaltsalt\0", 'mysql_native_password'));
 		sysread $client, my $answer, 4096;
 		syswrite $client, $packet->(2, "\0\0\0\2\0\0\0");
 		POSIX::_exit(0);
@@ -193,19 +223,23 @@ sub pretend
 }
 
 for my $case (
-	['5.5.5-10.5.20-MariaDB', 'MariaDB 10.5.20-MariaDB', 1],
-	['10.5.99-MariaDB-log', 'MariaDB 10.5.99', 1],
-	['5.5.5-10.6.0-MariaDB', '', 0],
-	['11.8.2-MariaDB', '', 0],
-	['5.7.44-log', 'MySQL 5.7.44', 1],
-	['8.0.0-dmr', 'MySQL 8.0.0', 1],
-	['8.0.1', '', 0],
-	['9.7.4', '', 0])
+	[ '5.5.5-10.5.20-MariaDB', 'MariaDB 10.5.20-MariaDB', 1 ],
+	[ '10.5.99-MariaDB-log', 'MariaDB 10.5.99', 1 ],
+	[ '5.5.5-10.6.0-MariaDB', '', 0 ],
+	[ '11.8.2-MariaDB', '', 0 ],
+	[ '5.7.44-log', 'MySQL 5.7.44', 1 ],
+	[ '8.0.0-dmr', 'MySQL 8.0.0', 1 ],
+	[ '8.0.1', '', 0 ],
+	[ '9.7.4', '', 0 ])
 {
 	my ($version, $name, $refused) = @$case;
 	($code, $out, $err) = run('status', 'mysql://root@/app?socket=' . pretend($version));
 	# If the version is supported, the client continues, and the connection ends.
-	ok($code == 5 && ($refused ? $err =~ /the server is \Q$name\E.*, which cannot skip locked rows\nhint: Use MariaDB 10\.6/ : $err !~ /the server is/),
+	ok( $code == 5
+		  && (
+			  $refused
+			? $err =~ /the server is \Q$name\E.*, which cannot skip locked rows\nhint: Use MariaDB 10\.6/
+			: $err !~ /the server is/),
 		"version $version is " . ($refused ? 'refused' : 'new enough')) or diag($err);
 }
 
@@ -217,7 +251,9 @@ SKIP:
 	my $place = tempdir(TMPDIR => 1, CLEANUP => 1);
 	my ($key, $certificate) = map { "$place/$_.pem" } qw(key certificate);
 	skip 'there is no openssl', 11
-	  if system("openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=here -addext subjectAltName=IP:127.0.0.1 -keyout $key -out $certificate >/dev/null 2>&1") != 0;
+	  if system(
+		"openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=here -addext subjectAltName=IP:127.0.0.1 -keyout $key -out $certificate >/dev/null 2>&1"
+	  ) != 0;
 	chmod 0755, $place;
 	chmod 0644, $key, $certificate;
 	$server = MysqlServer->new(tcp => 1, ssl_key => $key, ssl_cert => $certificate);
@@ -226,8 +262,11 @@ SKIP:
 	my $tcp = "mysql://who:pass%20word\@127.0.0.1:$server->{port}/app";
 	is((run('install', $socket))[0], 0, 'an account with a password, by socket');
 	# Clear the server's cache of authenticated accounts, so that each login is a full one.
-	for my $case (["$socket&tls=on", 'by socket, encrypted'], [$tcp, 'by TCP'], ["$tcp?tls=on", 'by TCP, encrypted'],
-		["$tcp?tls=verify&tls_ca=$certificate", '.. with a verified certificate'])
+	for my $case (
+		[ "$socket&tls=on", 'by socket, encrypted' ],
+		[ $tcp, 'by TCP' ],
+		[ "$tcp?tls=on", 'by TCP, encrypted' ],
+		[ "$tcp?tls=verify&tls_ca=$certificate", '.. with a verified certificate' ])
 	{
 		sql('FLUSH PRIVILEGES');
 		($code, $out, $err) = run('status', $case->[0]);
@@ -242,7 +281,8 @@ SKIP:
 	ok($code == 5 && $err =~ /TLS\/SSL error/, 'a certificate for another host is refused') or diag($err);
 	# The privileges that docs/editions/client-reference.md lists for the installation and for workers.
 	sql("CREATE USER installs, works; GRANT CREATE, DROP, CREATE VIEW, INDEX, REFERENCES, SELECT, INSERT ON other.* TO installs;"
-		  . 'GRANT SELECT, INSERT, UPDATE, DELETE ON app.* TO works', '') if sql('CREATE DATABASE other', '') eq '';
+		  . 'GRANT SELECT, INSERT, UPDATE, DELETE ON app.* TO works',
+		'') if sql('CREATE DATABASE other', '') eq '';
 	($code, $out, $err) = run('install', 'mysql://installs@/other?socket=' . $server->socket);
 	is($code, 0, 'the documented privileges suffice to install') or diag($err);
 	$url = $server->url;
@@ -252,7 +292,8 @@ SKIP:
 	must('subscribe', $url, 's', 'jobs', '--handler', 'handle', '--timeout', '500ms', '--retry-delay', '1h');
 	sql("INSERT INTO jobs (group_name, payload) VALUES ('s', 'slow'), ('s', 'quick')");
 	($code, $out, $err) = run('work', 'mysql://works@/app?socket=' . $server->socket, '--drain');
-	is(sql("$LEFT; SELECT payload FROM effect"), "11\nquick", 'the documented privileges suffice for a worker') or diag($err);
+	is(sql("$LEFT; SELECT payload FROM effect"), "11\nquick", 'the documented privileges suffice for a worker')
+	  or diag($err);
 	like(sql('SELECT message FROM ruststream_failure'), qr/cancelled after its timeout/, '.. and to cancel a handler');
 	$server->stop;
 }

@@ -13,7 +13,8 @@ sub falling_zone
 	my ($id, $offset, $seconds) = @_;
 	sql("USE mysql; INSERT INTO time_zone VALUES ($id, 'N'); INSERT INTO time_zone_name VALUES ('Fall$seconds', $id);"
 		  . "INSERT INTO time_zone_transition_type VALUES ($id, 0, $offset, 0, 'W'), ($id, 1, $offset + 3600, 1, 'S');"
-		  . "INSERT INTO time_zone_transition VALUES ($id, UNIX_TIMESTAMP() - 864000, 1), ($id, UNIX_TIMESTAMP() + $seconds, 0)");
+		  . "INSERT INTO time_zone_transition VALUES ($id, UNIX_TIMESTAMP() - 864000, 1), ($id, UNIX_TIMESTAMP() + $seconds, 0)"
+	);
 	return "Fall$seconds";
 }
 
@@ -34,21 +35,32 @@ for my $zone ('+09:00', falling_zone(9001, 3600, 1200), falling_zone(9002, -1260
 		sql("CREATE TABLE jobs (id INT AUTO_INCREMENT PRIMARY KEY, due $type NOT NULL DEFAULT '2001-01-01', lease $type NULL, done $type NULL,"
 			  . ' created DATETIME DEFAULT CURRENT_TIMESTAMP, updated DATETIME ON UPDATE CURRENT_TIMESTAMP);'
 			  . 'CREATE TABLE invoice (number SERIAL, id INT, zone TEXT, created DATETIME DEFAULT CURRENT_TIMESTAMP)');
-		must('attach', $url, qw(jobs --id id --retry-after due --locked-until lease --processed-at done --create-index));
-		subscribe(q{INSERT INTO invoice (id, zone) VALUES (:id, @@time_zone); SET time_zone = '-01:00', timestamp = 1,
+		must('attach', $url,
+			qw(jobs --id id --retry-after due --locked-until lease --processed-at done --create-index));
+		subscribe(
+			q{INSERT INTO invoice (id, zone) VALUES (:id, @@time_zone); SET time_zone = '-01:00', timestamp = 1,
 			@ruststream_outcome = IF(:id = 3, 'retry_after', NULL), @ruststream_delay = 1800});
 		my ($past, $future) = map { "NOW() $_ INTERVAL 30 MINUTE" } qw(- +);
-		in_utc("INSERT INTO jobs (due, lease) VALUES (NOW(), NULL), ($past, $past), (NOW(), NULL), ($future, NULL), ($past, $future)");
+		in_utc(
+			"INSERT INTO jobs (due, lease) VALUES (NOW(), NULL), ($past, $past), (NOW(), NULL), ($future, NULL), ($past, $future)"
+		);
 		must('publish', $url, qw(jobs --delay 30m));
 		my $oldest = in_utc('SELECT due FROM jobs WHERE id = 2');
-		like(must('status', $url, '--json'), qr/^(?=.*"ready": ?3)(?=.*"waiting": ?2).*\Q$oldest/, "$type in $zone: status counts the due rows");
+		like(
+			must('status', $url, '--json'),
+			qr/^(?=.*"ready": ?3)(?=.*"waiting": ?2).*\Q$oldest/,
+			"$type in $zone: status counts the due rows");
 		like(must('why', $url, qw(jobs 4)), qr/not due/, '.. why knows the others');
 		must('work', $url, '--drain');
-		is(sql('SELECT GROUP_CONCAT(id ORDER BY number) FROM invoice'), '2,1', '.. only the due rows run, in their order');
-		is(sql("SELECT COUNT(*) FROM invoice WHERE zone = '$zone' AND " . near('created', 'NOW()')), 2, '.. each handler sees local time');
-		is(sql('SELECT COUNT(*) FROM jobs WHERE ' . near('IFNULL(updated, created)', 'NOW()')), 4, ".. so do the queue's defaults");
+		is(sql('SELECT GROUP_CONCAT(id ORDER BY number) FROM invoice'),
+			'2,1', '.. only the due rows run, in their order');
+		is(sql("SELECT COUNT(*) FROM invoice WHERE zone = '$zone' AND " . near('created', 'NOW()')),
+			2, '.. each handler sees local time');
+		is(sql('SELECT COUNT(*) FROM jobs WHERE ' . near('IFNULL(updated, created)', 'NOW()')),
+			4, ".. so do the queue's defaults");
 		is(in_utc('SELECT COUNT(*) FROM jobs WHERE ' . near('done', 'NOW()')), 2, '.. processed_at is the present');
-		is(in_utc('SELECT GROUP_CONCAT(id ORDER BY id) FROM jobs WHERE ' . near('due', $future)), '3,4,6', '.. and delays have their length');
+		is(in_utc('SELECT GROUP_CONCAT(id ORDER BY id) FROM jobs WHERE ' . near('due', $future)),
+			'3,4,6', '.. and delays have their length');
 	}
 }
 
@@ -58,7 +70,8 @@ my $before = $reads->();
 must('work', $url, '--drain');
 cmp_ok($reads->() - $before, '<', 2500, 'a claim does not read the rows whose TIMESTAMP is in the future');
 
-must('subscribe', $url, qw(tick --schedule @yearly --handler), 'INSERT INTO invoice (id, zone) VALUES (0, @@time_zone)');
+must('subscribe', $url, qw(tick --schedule @yearly --handler),
+	'INSERT INTO invoice (id, zone) VALUES (0, @@time_zone)');
 sql("UPDATE ruststream_schedule SET run_at = '2020-01-01', due = '2020-01-01'");
 must('work', $url, qw(tick --drain));
 is(sql('SELECT zone FROM invoice WHERE id = 0'), '+00:00', "a schedule's handler sees the schedule's time zone");

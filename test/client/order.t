@@ -12,17 +12,27 @@ my $SHORT_ROUND = 64;    # of src/client/delivery/skip.c
 on_each_engine
 {
 	my ($url, $sql, $server) = @_;
-	my $clock = documented('editions/client-reference.md', $server ? qr/`(DATETIME\(6\) NOT NULL .*?)`/ : qr/`(TEXT NOT NULL .*?)`/);
+	my $clock = documented('editions/client-reference.md',
+		$server ? qr/`(DATETIME\(6\) NOT NULL .*?)`/ : qr/`(TEXT NOT NULL .*?)`/);
 	my $id = $server ? 'INT AUTO_INCREMENT PRIMARY KEY' : 'INTEGER PRIMARY KEY AUTOINCREMENT';
 	my @lease = qw(--locked-until lease);
 	my $attach = sub {
-		return join ' ', run('attach', $url, qw(jobs --id id --payload payload --attempt attempt --priority urgency --retry-after due --delete-finished --create-index), @_);
+		return join ' ',
+		  run(
+			'attach',
+			$url,
+			qw(jobs --id id --payload payload --attempt attempt --priority urgency --retry-after due --delete-finished --create-index),
+			@_);
 	};
 	# Replace the queue.  The arguments are the types of its priority and time, and options of attach.
 	my $create = sub {
 		my ($priority, $time, @options) = @_;
-		my $columns = "id $id, payload VARCHAR(20) DEFAULT 'new', attempt INT, urgency $priority, due $time, part VARCHAR(9) DEFAULT 's', lease DATETIME";
-		$sql->(join '', 'DELETE FROM ruststream_subscription; DELETE FROM seen;', map { "DROP TABLE IF EXISTS $_; CREATE TABLE $_ ($columns);" } qw(jobs dead));
+		my $columns =
+		  "id $id, payload VARCHAR(20) DEFAULT 'new', attempt INT, urgency $priority, due $time, part VARCHAR(9) DEFAULT 's', lease DATETIME";
+		$sql->(
+			join '',
+			'DELETE FROM ruststream_subscription; DELETE FROM seen;',
+			map { "DROP TABLE IF EXISTS $_; CREATE TABLE $_ ($columns);" } qw(jobs dead));
 		return $attach->(@options);
 	};
 	my $usual = sub { $create->('INT NOT NULL DEFAULT 0', $clock, @_) };
@@ -30,10 +40,13 @@ on_each_engine
 	# Return SQL that sets an outcome if a condition holds.  retry_after has no delay.
 	my $says = sub {
 		my ($outcome, $if) = @_;
-		return "SET \@ruststream_outcome = IF($if, '$outcome', \@ruststream_outcome), \@ruststream_delay = 0;" if $server;
+		return "SET \@ruststream_outcome = IF($if, '$outcome', \@ruststream_outcome), \@ruststream_delay = 0;"
+		  if $server;
 		return "SELECT ruststream_$outcome(" . ($outcome eq 'retry_after' ? 0 : '') . ") WHERE $if;";
 	};
-	my $add = sub { $sql->('INSERT INTO jobs (payload) VALUES ' . join ', ', map { "('$_')" } @_) };
+	my $add = sub {
+		$sql->('INSERT INTO jobs (payload) VALUES ' . join ', ', map { "('$_')" } @_);
+	};
 	my $note = 'INSERT INTO seen (payload) VALUES (:payload);';
 	my $drain = sub {
 		my $worker = start({}, 'work', $url, '--drain');
@@ -45,13 +58,20 @@ on_each_engine
 	$sql->("CREATE TABLE seen (number $id, payload TEXT)");
 
 	# Each new task adds another one until the test ends, long after the largest bound.
-	for my $options ([@lease], [qw(--lock-key k{id})], [@lease, qw(--partition-key part)], [@lease, qw(--group part --fifo)], $server ? [] : ())
+	for my $options (
+		[@lease], [qw(--lock-key k{id})],
+		[ @lease, qw(--partition-key part) ],
+		[ @lease, qw(--group part --fifo) ],
+		$server ? [] : ())
 	{
 		unlike($usual->(@$options), qr/warning/, "the documented columns get no warning (@$options)");
-		$subscribe->($note . "INSERT INTO jobs (payload) SELECT 'new' FROM (SELECT COUNT(*) AS n FROM seen) AS s WHERE :payload = 'new' AND n < 120;"
-			  . $says->('retry', ":payload = 'retry' AND :attempt = 1") . $says->('retry_after', ":payload = 'later' AND :attempt < 4"));
+		$subscribe->($note
+			  . "INSERT INTO jobs (payload) SELECT 'new' FROM (SELECT COUNT(*) AS n FROM seen) AS s WHERE :payload = 'new' AND n < 120;"
+			  . $says->('retry', ":payload = 'retry' AND :attempt = 1")
+			  . $says->('retry_after', ":payload = 'later' AND :attempt < 4"));
 		$add->('retry', 'later', ('new') x $BACKLOG);
-		must('publish', $url, 'jobs', split) for 'delayed --delay 1ms', 'tomorrow --delay 1d', 'idle --priority 1', 'urgent --priority -1000';
+		must('publish', $url, 'jobs', split)
+		  for 'delayed --delay 1ms', 'tomorrow --delay 1d', 'idle --priority 1', 'urgent --priority -1000';
 		$drain->();
 		my @seen = $seen->();
 		my %overtaken;
@@ -61,22 +81,29 @@ on_each_engine
 		is($seen[0], 'urgent', '.. an urgent task runs first');
 		is($overtaken{delayed}, $BACKLOG, '.. a delayed task waits for one backlog');
 		cmp_ok($overtaken{later} // $new, '<=', 3 * $BACKLOG, '.. so does each of three retries with a delay');
-		cmp_ok($overtaken{retry} // $new, '<=', $SHORT_ROUND + $BACKLOG + 2, '.. a retry without one waits for one round');
+		cmp_ok(
+			$overtaken{retry} // $new,
+			'<=',
+			$SHORT_ROUND + $BACKLOG + 2,
+			'.. a retry without one waits for one round');
 	}
 
 	# ------------------------------------------------------------ publish and redrive
 
 	$create->('INT NOT NULL DEFAULT 7', "DATETIME NOT NULL DEFAULT '2000-01-01'", @lease, qw(--partition-key part));
 	must('publish', $url, 'jobs');
-	is($sql->("SELECT COUNT(*) FROM jobs WHERE urgency = 7 AND due = '2000-01-01' AND part = 's' AND payload = 'new'"), 1, 'publish uses the defaults');
-	unlike($attach->(@lease, split), qr/warning/, "a constant time gets no warning with $_") for '--partition-key part', '--group part --fifo';
+	is( $sql->("SELECT COUNT(*) FROM jobs WHERE urgency = 7 AND due = '2000-01-01' AND part = 's' AND payload = 'new'"),
+		1, 'publish uses the defaults');
+	unlike($attach->(@lease, split), qr/warning/, "a constant time gets no warning with $_")
+	  for '--partition-key part', '--group part --fifo';
 	like($attach->(@lease), qr/^0 .*warning: column "due" has a constant default/, '.. but otherwise it does');
 	$usual->(@lease, qw(--group part));
 	must('publish', $url, 'jobs');
 	is($sql->('SELECT part FROM jobs'), 's', "publish uses the group's default");
 	$create->('INT NOT NULL', 'DATETIME NOT NULL', @lease);
 	must('publish', $url, 'jobs');
-	is($sql->("SELECT urgency FROM jobs WHERE due > '2020-01-01'"), 0, 'without defaults, publish writes 0 and the present');
+	is($sql->("SELECT urgency FROM jobs WHERE due > '2020-01-01'"),
+		0, 'without defaults, publish writes 0 and the present');
 
 	for my $options ([], [qw(--group part)])
 	{
@@ -85,7 +112,8 @@ on_each_engine
 		$sql->("INSERT INTO jobs (due) VALUES ('2003-01-01'), ('2002-01-01'), ('2001-01-01')");
 		$drain->();
 		must('redrive', $url, 's');
-		is($sql->("SELECT COUNT(*) FROM jobs WHERE due > '2020-01-01' GROUP BY due"), 3, "redrive gives all rows one time (@$options)");
+		is($sql->("SELECT COUNT(*) FROM jobs WHERE due > '2020-01-01' GROUP BY due"),
+			3, "redrive gives all rows one time (@$options)");
 	}
 
 	$usual->(@lease, qw(--partition-key part));
@@ -106,26 +134,41 @@ on_each_engine
 		$usual->();
 		$subscribe->($says->('retry_after', 'TRUE'), qw(--batch-size 500 --transactional off));
 		$sql->('INSERT INTO jobs (urgency) SELECT 0 FROM seq_1_to_51 AS a, seq_1_to_100 AS b');
-		like($drain->(), qr/rows left in their backoff: \d+ or more/, '.. and leaves many rows together, so that its list has room');
+		like(
+			$drain->(),
+			qr/rows left in their backoff: \d+ or more/,
+			'.. and leaves many rows together, so that its list has room');
 	}
 
 	# --------------------------------------------------------------- unsuitable times
 
-	like($create->('INT NOT NULL', "DATETIME NOT NULL DEFAULT $_", @lease), qr/warning: column "due" has the local time/, "the default $_ gets a warning")
-	  for $server ? ('NOW()', '(SYSDATE())', '(NOW() + INTERVAL 1 MINUTE)') : "(datetime('now', 'localtime'))";
-	like($create->('INT NOT NULL', 'TIMESTAMP NOT NULL DEFAULT NOW() ON UPDATE NOW()'), qr/^4 .*"due" with ON UPDATE/, 'ON UPDATE is refused') if $server;
+	like(
+		$create->('INT NOT NULL', "DATETIME NOT NULL DEFAULT $_", @lease),
+		qr/warning: column "due" has the local time/,
+		"the default $_ gets a warning"
+	) for $server ? ('NOW()', '(SYSDATE())', '(NOW() + INTERVAL 1 MINUTE)') : "(datetime('now', 'localtime'))";
+	like(
+		$create->('INT NOT NULL', 'TIMESTAMP NOT NULL DEFAULT NOW() ON UPDATE NOW()'),
+		qr/^4 .*"due" with ON UPDATE/,
+		'ON UPDATE is refused') if $server;
 
 	# --------------------------------------------------------------------------- NULL
 
 	if (!$server)
 	{
-		like($create->('INT', 'TEXT', @lease), qr/^0 .*warning: column "urgency" allows NULL.*rebuild.*\n.*warning: column "due" allows NULL.*rebuild/, 'NULL gets warnings');
+		like(
+			$create->('INT', 'TEXT', @lease),
+			qr/^0 .*warning: column "urgency" allows NULL.*rebuild.*\n.*warning: column "due" allows NULL.*rebuild/,
+			'NULL gets warnings');
 		$sql->('INSERT INTO jobs (due) VALUES (1700000000000)');
-		like($attach->(@lease), qr/^0 .*warning: column "due" has unreadable times/s, 'so do numbers in place of times');
-		like($create->('INT', $_, @lease), qr/^4 .*column "due" of type .*Use a TEXT/s, "a time cannot be $_") for qw(BIGINT REAL);
+		like($attach->(@lease), qr/^0 .*warning: column "due" has unreadable times/s,
+			'so do numbers in place of times');
+		like($create->('INT', $_, @lease), qr/^4 .*column "due" of type .*Use a TEXT/s, "a time cannot be $_")
+		  for qw(BIGINT REAL);
 		return;
 	}
-	for (['-5', "'2001-01-01'", "= '2001-01-01'"], ['(ABS(2) - 7)', '(UTC_TIMESTAMP() + INTERVAL 9 DAY)', '> NOW() + INTERVAL 7 DAY'])
+	for ([ '-5', "'2001-01-01'", "= '2001-01-01'" ],
+		[ '(ABS(2) - 7)', '(UTC_TIMESTAMP() + INTERVAL 9 DAY)', '> NOW() + INTERVAL 7 DAY' ])
 	{
 		my ($priority, $time, $is_kept) = @$_;
 		$create->("INT DEFAULT $priority", "DATETIME DEFAULT $time");
@@ -136,7 +179,8 @@ on_each_engine
 			$sql->("$alter; $update; " . $alter =~ s/NULL/NOT NULL/r);
 		}
 		$add->('new');
-		is($sql->("SELECT COUNT(*) FROM jobs WHERE urgency = -5 AND due $is_kept"), 2, "the hints keep the defaults $priority and $time");
+		is($sql->("SELECT COUNT(*) FROM jobs WHERE urgency = -5 AND due $is_kept"),
+			2, "the hints keep the defaults $priority and $time");
 	}
 	for my $time ('DATETIME', 'TIMESTAMP(3) NULL')
 	{
@@ -145,7 +189,10 @@ on_each_engine
 		for my $column (qw(urgency due))
 		{
 			my $refusal = $attach->();
-			like($refusal, qr/^4 .*nullable column "$column".*explicit NULL then fails.*new column for the queue instead\.$/s, "attach refuses NULL in $column");
+			like(
+				$refusal,
+				qr/^4 .*nullable column "$column".*explicit NULL then fails.*new column for the queue instead\.$/s,
+				"attach refuses NULL in $column");
 			my ($alter, $update) = $refusal =~ /"((?:ALTER|UPDATE) .*?)"/g;
 			$alter .= ', LOCK = NONE' if $time eq 'DATETIME';
 			$sql->("$alter; $update; " . $alter =~ s/NULL/NOT NULL/r);
@@ -154,10 +201,15 @@ on_each_engine
 	}
 	$subscribe->($note);
 	$sql->('ALTER TABLE jobs MODIFY due DATETIME');
-	like(must('status', $url), qr/ broken .*\n +nullable column "due"/, 'status shows that a migration has allowed NULL');
+	like(
+		must('status', $url),
+		qr/ broken .*\n +nullable column "due"/,
+		'status shows that a migration has allowed NULL');
 
 	$usual->();
-	$sql->("CREATE TRIGGER slow AFTER INSERT ON seen FOR EACH ROW INSERT INTO jobs (payload) VALUES ('x'); INSERT INTO seen (payload) VALUES (1), (2)");
+	$sql->(
+		"CREATE TRIGGER slow AFTER INSERT ON seen FOR EACH ROW INSERT INTO jobs (payload) VALUES ('x'); INSERT INTO seen (payload) VALUES (1), (2)"
+	);
 	is($sql->('SELECT COUNT(DISTINCT due) FROM jobs'), 2, 'the documented clock keeps running during a statement');
 };
 

@@ -21,7 +21,8 @@ BEGIN
 	END IF;
 END $$
 SQL
-	'CREATE TABLE run (at timestamptz)', 'CREATE FUNCTION report() RETURNS void LANGUAGE sql AS $$ INSERT INTO run VALUES (now()) $$',
+	'CREATE TABLE run (at timestamptz)',
+	'CREATE FUNCTION report() RETURNS void LANGUAGE sql AS $$ INSERT INTO run VALUES (now()) $$',
 	qq{SELECT ruststream.subscribe('mails', 'mails', 'send', workers => $workers, max_attempts => 1, dead_letter => 'dead_mails')},
 	q{SELECT ruststream.subscribe('events', 'events', 'send', workers => 0)},
 	q{SELECT ruststream.schedule('report', '@yearly', 'report')},
@@ -41,14 +42,27 @@ sub tab { return $browser->click(qq{.tabs [data-choice='{"state":"$_[0]"}']}); }
 sub shows
 {
 	my ($selector, $pattern, $what) = @_;
-	return becomes(sub { my $text = $browser->value("document.querySelector(`$selector`)?.innerText") // ''; $text =~ $pattern ? 'a match' : $text }, 'a match', $what);
+	return becomes(
+		sub {
+			my $text = $browser->value("document.querySelector(`$selector`)?.innerText") // '';
+			$text =~ $pattern ? 'a match' : $text;
+		},
+		'a match',
+		$what);
 }
 
 # Wait until the list of tasks has these ids.
 sub lists
 {
 	my ($ids, $what) = @_;
-	return becomes(sub { $browser->value(q{document.querySelector('.tasks') && [...document.querySelectorAll('.task .facts')].map(one => one.innerText.split(' ')[1]).join(' ')}) // 'no list' }, $ids, $what);
+	return becomes(
+		sub {
+			$browser->value(
+				q{document.querySelector('.tasks') && [...document.querySelectorAll('.task .facts')].map(one => one.innerText.split(' ')[1]).join(' ')}
+			) // 'no list';
+		},
+		$ids,
+		$what);
 }
 
 # ---------------------------------------------------------------- overview
@@ -56,13 +70,15 @@ sub lists
 $browser->go($place);
 ok($browser->wait_for(q{document.querySelectorAll('.row').length === 3}), 'the overview has each subscription');
 shows('a[href="#events"]', qr/ready\s+[\d,]+\+/, '.. and caps the count of a million tasks');
-is($browser->value(q{count({capped: true, ready: 836, waiting: 0, running: 0}, 'ready')}), '836+', '.. also if a busy server has stopped counting early');
+is($browser->value(q{count({capped: true, ready: 836, waiting: 0, running: 0}, 'ready')}),
+	'836+', '.. also if a busy server has stopped counting early');
 shows('a[href="#events"]', qr/oldest\s+\d/, '.. and has the age of the oldest task');
 shows('a[href="#report"]', qr/next run in \d/, '.. and the next time of a schedule');
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), 'it fits on a phone');
 $browser->resize(1200, 900);
-my @grounds = map { $browser->color($_); $browser->value('getComputedStyle(document.body).backgroundColor') } qw(light dark);
+my @grounds =
+  map { $browser->color($_); $browser->value('getComputedStyle(document.body).backgroundColor') } qw(light dark);
 isnt($grounds[0], $grounds[1], 'it has a light and a dark theme');
 
 $browser->click('a[href="#events"]');
@@ -72,7 +88,8 @@ $browser->click('.pages button:last-child');
 lists(join(' ', 21 .. 40), '.. and the next page');
 $browser->type('input[name=id]', "1000000\n");
 lists(1000000, '.. and finds a task by its id');
-ok($browser->wait_for(q{/drain\('events'\)/.test(document.querySelector('.answer')?.innerText)}), '.. which explains the last one');
+ok($browser->wait_for(q{/drain\('events'\)/.test(document.querySelector('.answer')?.innerText)}),
+	'.. which explains the last one');
 $browser->click('nav a');
 shows('a[href="#mails"]', qr/dead\s+3/, 'the overview counts dead letters');
 
@@ -88,10 +105,18 @@ unlike($text, qr/NaN|undefined/, '.. and times, also west of Greenwich');
 like($text, qr/3 times/, '.. grouped by their error');
 like($text, qr/max_attempts\s*1/, '.. and its settings');
 unlike($text, qr/lease|coalescing|max_commit_wait|_column/, '.. but only those that apply');
-ok(index($browser->value(q{document.querySelector('.task .detail').textContent}), "line 1\n$evil") >= 0, '.. and the traceback of a dead letter');
-like($browser->value(q{document.querySelector('[data-key=Failures] details').textContent}), qr/^Traceback.*line 1/, '.. and of a failure');
-ok(!$browser->value(q{window.caught || document.querySelector('#page img:not([src="page.svg"]), #page script')}), 'markup in a task does nothing');
-is($browser->value(q{performance.getEntriesByType('resource').filter(one => !one.name.startsWith(location.origin)).length}), 0, 'the page loads nothing from other hosts');
+ok(index($browser->value(q{document.querySelector('.task .detail').textContent}), "line 1\n$evil") >= 0,
+	'.. and the traceback of a dead letter');
+like(
+	$browser->value(q{document.querySelector('[data-key=Failures] details').textContent}),
+	qr/^Traceback.*line 1/,
+	'.. and of a failure');
+ok(!$browser->value(q{window.caught || document.querySelector('#page img:not([src="page.svg"]), #page script')}),
+	'markup in a task does nothing');
+is( $browser->value(
+		q{performance.getEntriesByType('resource').filter(one => !one.name.startsWith(location.origin)).length}),
+	0,
+	'the page loads nothing from other hosts');
 
 # An opened payload stays open while the page updates itself.
 $browser->click('summary');
@@ -104,8 +129,17 @@ $browser->resize(1200, 900);
 
 # ------------------------------------------------------------------ actions
 
-sub button { my ($action, $id) = @_; return "button[data-action=$action]" . (defined $id ? "[data-id='$id']" : ':not([data-id])'); }
-sub delete_chosen { $browser->value("void (window.confirm = () => $_[0])"); return $browser->click(button('delete_chosen')); }
+sub button
+{
+	my ($action, $id) = @_;
+	return "button[data-action=$action]" . (defined $id ? "[data-id='$id']" : ':not([data-id])');
+}
+
+sub delete_chosen
+{
+	$browser->value("void (window.confirm = () => $_[0])");
+	return $browser->click(button('delete_chosen'));
+}
 sub refresh { $browser->value('void (window.confirm = () => true)'); return $browser->click(button('refresh')); }
 sub state { return app(q{SELECT state FROM ruststream.status WHERE subscription = 'mails'}); }
 
@@ -113,10 +147,12 @@ tab('waiting');
 lists(4, 'a delayed task is listed as waiting');
 shows('.task', qr/due in (1 h|\d+ min)/, '.. with its time');
 $browser->click('[data-why="4"]');
-ok($browser->wait_for(q{/not due until/.test(document.querySelector('.answer')?.innerText)}), 'why says that a task is delayed');
+ok($browser->wait_for(q{/not due until/.test(document.querySelector('.answer')?.innerText)}),
+	'why says that a task is delayed');
 $browser->click(button('retry', 4));
 becomes(sub { app('SELECT count(*) FROM mails WHERE retry_after > now()') }, 0, 'retry it now');
-ok($browser->wait_for(q{!/not due/.test(document.querySelector('.answer')?.innerText ?? 'not due')}), '.. and the explanation is updated');
+ok($browser->wait_for(q{!/not due/.test(document.querySelector('.answer')?.innerText ?? 'not due')}),
+	'.. and the explanation is updated');
 
 $browser->click(button('pause'));
 becomes(\&state, 'paused', 'pause');
@@ -125,13 +161,15 @@ tab('dead');
 lists('3 2 1', 'the dead letters are listed again');
 $browser->click('[aria-label="Select task 2"]');
 $browser->click(button('redrive_chosen'));
-becomes(sub { app(q{SELECT string_agg(id::text, ',') FROM mails WHERE payload ? 'wrong'}) }, 2, 'redrive a selected dead letter');
+becomes(sub { app(q{SELECT string_agg(id::text, ',') FROM mails WHERE payload ? 'wrong'}) },
+	2, 'redrive a selected dead letter');
 lists('3 1', '.. which leaves the list');
 $browser->click(button('redrive'));
 becomes(sub { app(q{SELECT count(*) FROM mails WHERE payload ? 'wrong'}) }, 3, 'redrive the others');
 
 # Dead letters 101 to 230 have one error, and 301 to 303 another.
-app(q{DELETE FROM mails}, q{INSERT INTO dead_mails SELECT (jsonb_populate_record(NULL::mails, jsonb_build_object('id', n, 'attempt', 1, 'payload', '{}'::jsonb,
+app(q{DELETE FROM mails},
+	q{INSERT INTO dead_mails SELECT (jsonb_populate_record(NULL::mails, jsonb_build_object('id', n, 'attempt', 1, 'payload', '{}'::jsonb,
 	'published_at', now(), 'retry_after', now(), 'priority', 0, 'headers', jsonb_build_object('ruststream-reason', CASE WHEN n < 300 THEN 'timeout ' ELSE 'it''s 100% full ' END || n)))).*
 	FROM generate_series(101, 303) AS n WHERE n NOT BETWEEN 231 AND 300});
 tab('dead');
@@ -174,30 +212,39 @@ if (has_extension())
 $browser->go("$place#report");
 ok($browser->wait_for(qq{document.querySelector("@{[ button('run') ]}")}), 'a schedule can run now');
 $browser->click(button('run'));
-becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); app('SELECT count(*) FROM run') }, 1, '.. and has run');
+becomes(sub { app(q{CALL ruststream.drain('report')}) unless has_extension(); app('SELECT count(*) FROM run') },
+	1, '.. and has run');
 
 server->sql('postgres', 'CREATE SCHEMA ruststream_tasks AUTHORIZATION app');
 app(q{SELECT ruststream.subscribe('default', ruststream.create_queue('ruststream_tasks.task', 'lease', groups => true), NULL)},
 	q{SELECT ruststream.publish('ruststream_tasks.task', '{"task": "shop.mail"}', 'default')});
 $browser->go("$place#default");
-shows('table', qr/ready\s+waiting\s+running\s+failing\s+dead\s+shop\.mail\s+1\s+0\s+0\s+0\s+0/, 'a queue of Python shows its functions');
+shows(
+	'table',
+	qr/ready\s+waiting\s+running\s+failing\s+dead\s+shop\.mail\s+1\s+0\s+0\s+0\s+0/,
+	'a queue of Python shows its functions');
 app('DROP TABLE ruststream_tasks.task');
 
 if (has_extension())
 {
 	add_views();
-	app('CREATE TABLE item (id int PRIMARY KEY)', 'INSERT INTO item SELECT generate_series(1, 40)', 'ANALYZE item',
-		q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''}, q{SELECT ruststream.on_change('item', 'items', workers => 0)},
+	app('CREATE TABLE item (id int PRIMARY KEY)',
+		'INSERT INTO item SELECT generate_series(1, 40)',
+		'ANALYZE item',
+		q{CREATE FUNCTION items(id int) RETURNS void LANGUAGE sql AS ''},
+		q{SELECT ruststream.on_change('item', 'items', workers => 0)},
 		q{CALL ruststream.drain('items', 1)});
 	$browser->go("$place#");
-	ok($browser->wait_for(q{document.querySelector('a[href="#items"] progress')?.value === 0.25}), 'a backfill has a bar');
+	ok($browser->wait_for(q{document.querySelector('a[href="#items"] progress')?.value === 0.25}),
+		'a backfill has a bar');
 	is($browser->value(q{document.querySelectorAll('progress').length}), 1, '.. and the queues have none');
 	$browser->click('a[href="#items"]');
 	ok($browser->wait_for(q{document.querySelector('input[name=id]')}), '.. and a page');
 	shows('.progress', qr/25 % \S+ [\d.,]+ \w+ left/, '.. with the remaining time');
 	app('INSERT INTO item VALUES (41)');
 	$browser->type('input[name=id]', "41\n");
-	ok($browser->wait_for(q{/^Key 41 waits/.test(document.querySelector('.answer')?.innerText)}), '.. where why answers for a key');
+	ok($browser->wait_for(q{/^Key 41 waits/.test(document.querySelector('.answer')?.innerText)}),
+		'.. where why answers for a key');
 	app(q{CALL ruststream.drain('items')});
 	ok($browser->wait_for(q{!document.querySelector('progress')}), '.. and the bar vanishes at the end');
 	ok(!$browser->value(qq{document.querySelector("@{[ button('verify') ]}")}), 'on_change has nothing to verify');
@@ -205,29 +252,52 @@ if (has_extension())
 	shows('.metrics', qr/oldest\s+\d/, '.. but can be refreshed, and then shows the age of that work');
 }
 
-app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)}, q{INSERT INTO calls (payload, retry_after, published_at) VALUES ('{}', now() - interval '1 h', now() - interval '1 h')});
+app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), NULL)},
+	q{INSERT INTO calls (payload, retry_after, published_at) VALUES ('{}', now() - interval '1 h', now() - interval '1 h')}
+);
 $browser->go("$place#");
-ok($browser->wait_for(q{/unserved/.test(document.querySelector('.row.ill[href="#outside"]')?.innerText)}), 'a missing worker is shown as a problem');
+ok($browser->wait_for(q{/unserved/.test(document.querySelector('.row.ill[href="#outside"]')?.innerText)}),
+	'a missing worker is shown as a problem');
 shows('h1', qr/cannot deliver/, '.. also in the headline');
 
 if (has_extension())
 {
 	# The second target reads the first one, and also that target's source.
-	app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)', 'CREATE VIEW sales AS TABLE "<b>sale"', q{SELECT ruststream.derive('first', 'sales', '{id}', workers => 0)},
-		'CREATE VIEW firsts AS SELECT id FROM first JOIN "<b>sale" USING (id)', q{SELECT ruststream.derive('second', 'firsts', '{id}', workers => 0)},
-		q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')}, 'INSERT INTO "<b>sale" VALUES (1)', q{CALL ruststream.drain('second')});
-	my $graph = q{[...document.querySelectorAll('.graph .table')].map(one => one.innerText.replace(/\n/g, ': ')).join(', ')};
+	app('CREATE TABLE "<b>sale" (id int PRIMARY KEY)',
+		'CREATE VIEW sales AS TABLE "<b>sale"',
+		q{SELECT ruststream.derive('first', 'sales', '{id}', workers => 0)},
+		'CREATE VIEW firsts AS SELECT id FROM first JOIN "<b>sale" USING (id)',
+		q{SELECT ruststream.derive('second', 'firsts', '{id}', workers => 0)},
+		q{CALL ruststream.drain('first')},
+		q{CALL ruststream.drain('second')},
+		'INSERT INTO "<b>sale" VALUES (1)',
+		q{CALL ruststream.drain('second')});
+	my $graph =
+	  q{[...document.querySelectorAll('.graph .table')].map(one => one.innerText.replace(/\n/g, ': ')).join(', ')};
 	ok($browser->wait_for(q{document.querySelectorAll('.graph .arrow').length === 3}), 'derived tables are a graph');
-	ok($browser->wait_for(q{/^app."<b>sale": source, app.first: .*? ([\d.,]+ \w+) behind, app.second: .*? \1 behind$/.test(} . "$graph)"), '.. in which a target lags as much as its input');
+	ok( $browser->wait_for(
+				q{/^app."<b>sale": source, app.first: .*? ([\d.,]+ \w+) behind, app.second: .*? \1 behind$/.test(}
+			  . "$graph)"),
+		'.. in which a target lags as much as its input');
 	app(q{CALL ruststream.drain('first')}, q{CALL ruststream.drain('second')});
-	ok($browser->wait_for("/first: .*up to date, .*second: .*up to date/.test($graph)"), '.. until the changes are handled');
+	ok($browser->wait_for("/first: .*up to date, .*second: .*up to date/.test($graph)"),
+		'.. until the changes are handled');
 	$browser->click('.graph a');
-	ok($browser->wait_for(q{document.querySelector('h1')?.innerText === 'app.first' && /owner/.test(document.querySelector('dl')?.innerText)}), '.. and a target leads to its page');
-	unlike($browser->value(q{document.querySelector('dl').innerText}), qr/queue|handler|backoff|poll_interval/, '.. which has no settings of queues');
+	ok( $browser->wait_for(
+			q{document.querySelector('h1')?.innerText === 'app.first' && /owner/.test(document.querySelector('dl')?.innerText)}
+		),
+		'.. and a target leads to its page');
+	unlike(
+		$browser->value(q{document.querySelector('dl').innerText}),
+		qr/queue|handler|backoff|poll_interval/,
+		'.. which has no settings of queues');
 
 	app('INSERT INTO first SELECT generate_series(2, 23)');
 	$browser->click(button('verify'));
-	shows('[data-key=Verify]', qr/22 keys differ.*key 2: extra.*key 21: extra\s+These are the first 20\. Ended/s, 'verify shows the first differences');
+	shows(
+		'[data-key=Verify]',
+		qr/22 keys differ.*key 2: extra.*key 21: extra\s+These are the first 20\. Ended/s,
+		'verify shows the first differences');
 	$browser->resize(360, 740);
 	ok($browser->value('document.documentElement.scrollWidth <= 360'), '.. and fits on a phone');
 	$browser->resize(1200, 900);
@@ -236,31 +306,53 @@ if (has_extension())
 	$browser->click(button('verify'));
 	shows('[data-key=Verify]', qr/No key differs/, '.. as verify confirms');
 
-	unlike($browser->value(q{document.querySelector('.metrics').innerText}), qr/periodic/, 'a view without the clock has no periodic refreshes');
+	unlike($browser->value(q{document.querySelector('.metrics').innerText}),
+		qr/periodic/, 'a view without the clock has no periodic refreshes');
 	app(q{CREATE MATERIALIZED VIEW recent AS SELECT id FROM "<b>sale" WHERE now() > '2020-01-01'},
-		q{SELECT ruststream.derive('recent', workers => 0)}, q{CALL ruststream.drain('recent')});
+		q{SELECT ruststream.derive('recent', workers => 0)},
+		q{CALL ruststream.drain('recent')});
 	$browser->go("$place#");
-	shows('.row[href="#app.recent"]', qr/last periodic refresh (just now|\d+ \w+ ago)/, 'the overview shows the last periodic refresh');
+	shows(
+		'.row[href="#app.recent"]',
+		qr/last periodic refresh (just now|\d+ \w+ ago)/,
+		'the overview shows the last periodic refresh');
 	ok($browser->wait_for("/the clock: source/.test($graph)"), '.. and the clock as a source');
 	$browser->click('.row[href="#app.recent"]');
-	shows('.metrics', qr/last periodic refresh\s+(just now|\d+ \w+ ago)/, '.. and so does the page of the subscription');
+	shows('.metrics', qr/last periodic refresh\s+(just now|\d+ \w+ ago)/,
+		'.. and so does the page of the subscription');
 	$browser->click(button('verify'));
 	shows('[data-key=Verify]', qr/No key differs/, '.. which can verify a materialized view');
 
 	my $queue_words = qr/queue|task|dead|deliver|subscription|payload|NaN|undefined|null\b/;
-	app('CREATE TABLE visit (id int PRIMARY KEY, site int NOT NULL)', 'INSERT INTO visit SELECT n, n % 500 FROM generate_series(1, 5000) AS n', 'ANALYZE visit',
-		"CREATE MATERIALIZED VIEW sites AS SELECT site, array_agg(10000 / id ORDER BY id), '$evil' AS evil FROM visit GROUP BY site");
+	app('CREATE TABLE visit (id int PRIMARY KEY, site int NOT NULL)',
+		'INSERT INTO visit SELECT n, n % 500 FROM generate_series(1, 5000) AS n',
+		'ANALYZE visit',
+		"CREATE MATERIALIZED VIEW sites AS SELECT site, array_agg(10000 / id ORDER BY id), '$evil' AS evil FROM visit GROUP BY site"
+	);
 	$browser->go("$place#");
-	shows('.candidate', qr/^app.sites\s+not derived yet/, 'the overview lists the materialized views that are not derived');
-	unlike($browser->value(q{document.querySelector('[data-key=views]').outerHTML}), $queue_words, '.. and has no word of queues for views');
-	is($browser->value(q{(overview.views.forEach(view => view.busy = {'app.second': 0.5, 'app.first': 0.1}[view.subscription] ?? 0), show(),
-		[...document.querySelectorAll('.view .name b')].map(one => one.innerText).join())}), 'app.second,app.first,app.recent', '.. and sorts them by load');
+	shows(
+		'.candidate',
+		qr/^app.sites\s+not derived yet/,
+		'the overview lists the materialized views that are not derived');
+	unlike($browser->value(q{document.querySelector('[data-key=views]').outerHTML}),
+		$queue_words, '.. and has no word of queues for views');
+	is( $browser->value(
+			q{(overview.views.forEach(view => view.busy = {'app.second': 0.5, 'app.first': 0.1}[view.subscription] ?? 0), show(),
+		[...document.querySelectorAll('.view .name b')].map(one => one.innerText).join())}),
+		'app.second,app.first,app.recent',
+		'.. and sorts them by load');
 	$browser->click('.candidate');
-	shows('main', qr/app.visit\s+(scan|full).*CREATE INDEX.*derive\('app.sites'\)/s, 'the page of such a view says what derive would do');
+	shows(
+		'main',
+		qr/app.visit\s+(scan|full).*CREATE INDEX.*derive\('app.sites'\)/s,
+		'the page of such a view says what derive would do');
 	app(q{SELECT ruststream.derive('sites', workers => 0)}, q{CALL ruststream.drain('sites')});
 	shows('[data-key=Settings]', qr/key\s+site\b/, '.. and becomes the page of the derived view, with its key');
 	shows('[data-key=Query]', qr/<script>.*GROUP BY/s, '.. its query');
-	shows('[data-key=Sources]', qr/app.visit\s+(scan|full).*% of a REFRESH.*Missing index\s+CREATE INDEX/s, '.. and its sources');
+	shows(
+		'[data-key=Sources]',
+		qr/app.visit\s+(scan|full).*% of a REFRESH.*Missing index\s+CREATE INDEX/s,
+		'.. and its sources');
 	$browser->value('performance.clearResourceTimings()');
 	refresh();
 	ok($browser->wait_for(q{document.querySelector('.chart .lag').getAttribute('d')}), '.. a chart of its lag');
@@ -271,18 +363,27 @@ if (has_extension())
 	app('INSERT INTO visit VALUES (0, 1)', 'SET client_min_messages = error', q{CALL ruststream.drain('sites')});
 	shows('[data-key=Failures]', qr/division by zero.*key 1\b/s, '.. and its failures');
 	unlike($browser->value(q{document.querySelector('main').outerHTML}), $queue_words, '.. but no word of queues');
-	is($browser->value(q{performance.getEntriesByType('resource').filter(one => one.name.includes('api/view')).length}), 0, 'updates do not analyze the view');
+	is( $browser->value(
+			q{performance.getEntriesByType('resource').filter(one => one.name.includes('api/view')).length}),
+		0,
+		'updates do not analyze the view');
 	$browser->resize(360, 740);
 	ok($browser->value('document.documentElement.scrollWidth <= 360'), 'the page of a view fits on a phone');
 	$browser->resize(1200, 900);
 	app(split /\n/, $browser->value(q{document.querySelector('[data-key=Sources] pre').innerText}));
 	$browser->click('[data-analyze]');
-	shows('[data-key=Sources]', qr/app.visit\s+keys(?!.*Missing index)/s, 'a new analysis shows the effect of the index');
+	shows(
+		'[data-key=Sources]',
+		qr/app.visit\s+keys(?!.*Missing index)/s,
+		'a new analysis shows the effect of the index');
 
 	server->sql('postgres', 'CREATE ROLE watcher LOGIN IN ROLE pg_monitor');
 	my ($watcher, $watched) = serve({}, 'watcher');
 	$browser->go("$watched#app.sites");
-	shows('main', qr/runs\s+[1-9].*app.visit.*owner.*GROUP BY.*key\s+site\b/s, 'a monitoring role sees a view, even without access to its schema');
+	shows(
+		'main',
+		qr/runs\s+[1-9].*app.visit.*owner.*GROUP BY.*key\s+site\b/s,
+		'a monitoring role sees a view, even without access to its schema');
 	stop($watcher);
 
 	$browser->go("$place#app.sites");
@@ -295,13 +396,15 @@ if (has_extension())
 	shows('main', qr/There is no subscription "app.sites"/, 'its page notices that ruststream_derive was dropped');
 	$browser->go("$place#");
 	shows('.row[href="#outside"]', qr/outside/, '.. and the overview still has the queues');
-	ok(!$browser->value(q{document.querySelector('[data-key=views], .graph, .live.off')}), '.. without views or errors');
+	ok(!$browser->value(q{document.querySelector('[data-key=views], .graph, .live.off')}),
+		'.. without views or errors');
 }
 else
 {
 	app('CREATE MATERIALIZED VIEW one AS SELECT 1', q{SELECT ruststream.pause('outside')});
 	shows('.row[href="#outside"]', qr/paused/, 'the overview follows a pause');
-	ok(!$browser->value(q{document.querySelector('[data-key=views]')}), '.. and offers no views in the plain SQL edition');
+	ok(!$browser->value(q{document.querySelector('[data-key=views]')}),
+		'.. and offers no views in the plain SQL edition');
 
 	server->sql('postgres', 'CREATE ROLE monitor LOGIN');
 	app(ClientTest::documented('editions/plain-sql.md', qr/A monitoring role needs these:\s+```sql(.*?)```/s));
@@ -312,14 +415,23 @@ else
 }
 
 $browser->go("$place#mails");
-$browser->value(q{void (ask = (real => (question, ...rest) => question === 'subscription' ? Promise.reject(new Error('it broke')) : real(question, ...rest))(ask))});
-shows('main', qr/Cannot read the tasks and failures: it broke/, '.. and reports an error instead of omitting its details');
+$browser->value(
+	q{void (ask = (real => (question, ...rest) => question === 'subscription' ? Promise.reject(new Error('it broke')) : real(question, ...rest))(ask))}
+);
+shows(
+	'main',
+	qr/Cannot read the tasks and failures: it broke/,
+	'.. and reports an error instead of omitting its details');
 
 # A page of another origin: the browser shows chromedriver's status, and runs an attacker's script there.
 $browser->go($browser->{place} =~ s{/session/.*}{/status}r);
 my $attack = "fetch('${place}api/pause?name=mails', {method: 'POST'";
-is_deeply($browser->value("Promise.allSettled([$attack, mode: 'no-cors'}), $attack, headers: {'X-Ruststream': 'page'}}), fetch('${place}api/overview')])"
-	  . '.then(all => all.map(one => one.status))'), [ ('rejected') x 3 ], 'a foreign page gets no answer');
+is_deeply(
+	$browser->value(
+		"Promise.allSettled([$attack, mode: 'no-cors'}), $attack, headers: {'X-Ruststream': 'page'}}), fetch('${place}api/overview')])"
+		  . '.then(all => all.map(one => one.status))'),
+	[ ('rejected') x 3 ],
+	'a foreign page gets no answer');
 isnt(state(), 'paused', '.. and causes no action');
 
 stop($child);
@@ -329,9 +441,11 @@ $browser->go($place =~ s{//}{//me:a-token-of-many-characters\@}r);
 ok($browser->wait_for(q{document.querySelector('[type=search]')}), 'a token in the URL opens the page');
 $browser->type('[type=search]', 'report');
 $browser->click('.row:only-child');
-ok($browser->wait_for(q{document.querySelector('dl') && !document.querySelector('[data-action]')}), 'a read-only page has no actions');
+ok($browser->wait_for(q{document.querySelector('dl') && !document.querySelector('[data-action]')}),
+	'a read-only page has no actions');
 $browser->click('.back');
-ok($browser->wait_for(q{document.querySelector('[type=search]')?.value === 'report'}), 'the overview still shows its filter');
+ok($browser->wait_for(q{document.querySelector('[type=search]')?.value === 'report'}),
+	'the overview still shows its filter');
 stop($child);
 ok($browser->wait_for(q{document.querySelector('.live.off')}), 'the page says that the program is gone');
 

@@ -17,19 +17,37 @@ my $OURS = "FROM pg_stat_activity WHERE application_name = 'ruststream' AND back
 my $WAITS = "echo >>$place/\$RUSTSTREAM_ID; until [ -e $place/go -o ! -e $place ]; do sleep 0.02; done";
 my $worker;
 
-sub shows { my ($sql, @rest) = @_; return becomes(sub { app($sql) }, @rest); }
-sub wait_until { my ($sql, $wanted) = @_; return eventually { app($sql) eq $wanted }; }
+sub shows
+{
+	my ($sql, @rest) = @_;
+	return becomes(sub { app($sql) }, @rest);
+}
+
+sub wait_until
+{
+	my ($sql, $wanted) = @_;
+	return eventually { app($sql) eq $wanted };
+}
 sub let_finish { open(my $go, '>', "$place/go") or die; return; }
-sub publish { return app('INSERT INTO jobs (payload) VALUES ' . join ', ', map { "('$_')" } @_); }
+
+sub publish
+{
+	return app('INSERT INTO jobs (payload) VALUES ' . join ', ', map { "('$_')" } @_);
+}
 sub failures { return app('SELECT message FROM ruststream.failure ORDER BY id'); }
 
 sub fresh
 {
 	my ($form, $handler, $settings) = @_;
 	unlink glob "$place/*";
-	app('SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions', 'DROP TABLE IF EXISTS jobs, dead CASCADE', 'TRUNCATE effect',
-		"SELECT ruststream.create_queue('jobs', '$form'" . ($form eq 'advisory_lock' ? ", lock_key => 'job-{id}')" : ')'), 'CREATE TABLE dead (LIKE jobs)',
-		"SELECT ruststream.subscribe('s', 'jobs', $handler, dead_letter => 'dead', retry_delay => '1 h', poll_interval => '100 ms', " . ($settings // 'workers => 0') . ')');
+	app('SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions',
+		'DROP TABLE IF EXISTS jobs, dead CASCADE',
+		'TRUNCATE effect',
+		"SELECT ruststream.create_queue('jobs', '$form'"
+		  . ($form eq 'advisory_lock' ? ", lock_key => 'job-{id}')" : ')'),
+		'CREATE TABLE dead (LIKE jobs)',
+		"SELECT ruststream.subscribe('s', 'jobs', $handler, dead_letter => 'dead', retry_delay => '1 h', poll_interval => '100 ms', "
+		  . ($settings // 'workers => 0') . ')');
 	return;
 }
 
@@ -37,7 +55,8 @@ sub exits
 {
 	my ($expected, $message, @arguments) = @_;
 	my ($code, undef, $said) = run(@arguments);
-	return ok($code == $expected && $said =~ $message, "$arguments[0] exits with $expected: $message") || diag("$code: $said");
+	return ok($code == $expected && $said =~ $message, "$arguments[0] exits with $expected: $message")
+	  || diag("$code: $said");
 }
 
 app('CREATE TABLE effect (n integer)', q{CREATE FUNCTION handle(payload jsonb) RETURNS void LANGUAGE sql
@@ -49,7 +68,8 @@ my $gate = server()->session('postgres');
 fresh('row_lock', 'NULL');
 exits(2, qr/hint: .*ruststream\.${_}_queue\(/, $_, $url, 'jobs') for qw(attach detach);
 exits(2, qr/need the name/, 'work', $url, '--exec', 'true');
-exits(2, qr/\A(?!.*s3cret).*invalid database URL/s, 'work', $_) for 'postgres://app:s3cret%@/d', 'postgres://app:a@s3cret@localhost/d';
+exits(2, qr/\A(?!.*s3cret).*invalid database URL/s, 'work', $_)
+  for 'postgres://app:s3cret%@/d', 'postgres://app:a@s3cret@localhost/d';
 exits(2, qr/option of subscribe/, 'work', 'sqlite:none', '--exec', 'true');
 exits(3, qr/no subscription "other"/, 'work', $url, 'other');
 exits(4, qr/has no handler/, 'work', $url, 's');
@@ -84,7 +104,8 @@ for my $form (qw(row_lock advisory_lock))
 exits(1, qr/must not run as a superuser/, 'work', server()->url, '--drain') unless $ENV{TEMP_CONFIG};
 exits(4, qr/already has a handler/, 'work', $url, 's', '--exec', 'true');
 
-for my $case (['1h', '1|2', 'the running function finishes, and no other starts'], ['10ms', '0|3', 'the function is cancelled'])
+for my $case ([ '1h', '1|2', 'the running function finishes, and no other starts' ],
+	[ '10ms', '0|3', 'the function is cancelled' ])
 {
 	fresh('row_lock', "'handle'");
 	$gate->do('SELECT pg_advisory_lock(1)');
@@ -101,7 +122,8 @@ for my $case (['1h', '1|2', 'the running function finishes, and no other starts'
 fresh('row_lock', "'handle'", 'workers => 1');
 $gate->do('SELECT pg_advisory_unlock_all(), pg_advisory_lock(0)');
 app(q{CREATE FUNCTION slow() RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(0)'},
-	q{SELECT ruststream.schedule(n, '@yearly', 'slow'), ruststream.run_now(n) FROM unnest('{slow, slower}'::text[]) AS n});
+	q{SELECT ruststream.schedule(n, '@yearly', 'slow'), ruststream.run_now(n) FROM unnest('{slow, slower}'::text[]) AS n}
+);
 $worker = start({}, 'work', $url);
 shows("SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'advisory'", 't', 'a schedule runs');
 publish(1);
@@ -126,11 +148,13 @@ publish(-1, 1);
 $worker = start({}, 'work', $url, 's');
 wait_until('SELECT count(*), max(attempt) FROM jobs', '1|3');
 publish(2);
-shows('SELECT count(*), max(attempt) FROM jobs', '1|3', 'a worker for one subscription runs new rows while a row waits for its backoff');
+shows('SELECT count(*), max(attempt) FROM jobs',
+	'1|3', 'a worker for one subscription runs new rows while a row waits for its backoff');
 stop($worker);
 my $with_notices = $url . ($url =~ /\?/ ? '&' : '?') . 'options=-cclient_min_messages%3Dnotice';
 my $left = qr/\A[^\n]*rows left in their backoff: 1\n\z/;
-app("SELECT ruststream.publish('jobs', '1') FROM generate_series(1, 4)", "UPDATE jobs SET priority = 1 WHERE payload = '-1'");
+app("SELECT ruststream.publish('jobs', '1') FROM generate_series(1, 4)",
+	"UPDATE jobs SET priority = 1 WHERE payload = '-1'");
 exits(0, $left, 'work', $with_notices, '--drain');
 app("SELECT ruststream.alter_subscription('s', retry_delay => '1 ms')");
 publish(3);
@@ -139,7 +163,8 @@ is(app('SELECT payload FROM jobs'), -1, '--drain leaves only the row that keeps 
 
 fresh('lease', 'NULL');
 publish(1 .. 7);
-exits(0, qr/\A(.*row \d failed.*\n){5}.*further failures.*\n.*: 2 failures were not logged/, 'work', $url, 's', '--drain', '--exec', 'false');
+exits(0, qr/\A(.*row \d failed.*\n){5}.*further failures.*\n.*: 2 failures were not logged/,
+	'work', $url, 's', '--drain', '--exec', 'false');
 
 $worker = start({}, 'work', $url);
 shows("SELECT count(*) $OURS AND query LIKE 'CALL ruststream.work%'", 2, 'without names, the worker calls work');
@@ -159,23 +184,35 @@ for my $form (qw(row_lock lease))
 	publish(0, 3, 10, 11, 12, 13, 14, 0);
 	app('DROP TABLE IF EXISTS keeps', 'CREATE TABLE keeps (id bigint REFERENCES jobs)', 'INSERT INTO keeps VALUES (8)');
 	exits(0, qr/delivered 9, of which 3 failed/, 'work', $url, 's', '--drain', '--exec',
-		q{[ $RUSTSTREAM_ATTEMPT$RUSTSTREAM_QUEUE = 2jobs ] && exit; echo 9000 later; printf 'w\377hy' >&2; exit $(cat)});
-	is(app("SELECT payload, attempt, retry_after > now() + '2 h' FROM jobs ORDER BY id"), "3|2|f\n11|2|t\n0|2|f", "$form: exit statuses are outcomes");
+		q{[ $RUSTSTREAM_ATTEMPT$RUSTSTREAM_QUEUE = 2jobs ] && exit; echo 9000 later; printf 'w\377hy' >&2; exit $(cat)}
+	);
+	is(app("SELECT payload, attempt, retry_after > now() + '2 h' FROM jobs ORDER BY id"),
+		"3|2|f\n11|2|t\n0|2|f", "$form: exit statuses are outcomes");
 	is(app('SELECT payload FROM dead ORDER BY id'), "13\n14", '.. including dead letters');
-	like(failures(), qr/^w\?hy: the program ended with status 3\n.*foreign key/s, '.. and failures are recorded, also of an ack');
+	like(
+		failures(),
+		qr/^w\?hy: the program ended with status 3\n.*foreign key/s,
+		'.. and failures are recorded, also of an ack');
 
 	fresh($form, 'NULL');
 	publish('"ack"', '"retry_after"', '"dead_letter"');
-	exits(0, qr/delivered 3/, 'work', $url, 's', '--drain', '--batch-size', 5, '--exec', q{[ $RUSTSTREAM_ROWS = 3 ] && sed 's/.*"\(.*\)".$/\1/'});
+	exits(0, qr/delivered 3/,
+		'work', $url, 's', '--drain', '--batch-size', 5, '--exec',
+		q{[ $RUSTSTREAM_ROWS = 3 ] && sed 's/.*"\(.*\)".$/\1/'});
 	is(app('SELECT j.id, d.id FROM jobs AS j, dead AS d'), '2|3', 'a batch has an outcome per row');
 	publish(1);
-	exits(0, qr/cancelled after its timeout of 50 ms/, 'work', $url, 's', '--drain', '--exec', $WAITS, '--timeout', '50ms');
+	exits(0, qr/cancelled after its timeout of 50 ms/,
+		'work', $url, 's', '--drain', '--exec', $WAITS, '--timeout', '50ms');
 
 	fresh($form, 'NULL');
 	my $type = $form eq 'lease' ? 'json' : 'text';
-	app(map { "ALTER TABLE $_ ALTER payload DROP DEFAULT, ALTER payload DROP NOT NULL, ALTER payload TYPE $type, ALTER headers TYPE json" } qw(jobs dead));
-	app(q{INSERT INTO jobs (payload, headers) VALUES ('{"a": "\u0000"}', '{}'), ('[1e999999]', '{}'), ('1', '{"a": "\ud800"}'), (NULL, '["\u0000"]'), ('"[1]"', '{}')});
-	exits(0, qr/delivered 5, of which 4 failed/, 'work', $url, qw(s --drain --batch-size 3 --exec), "cat >>$place/seen");
+	app(map {
+			"ALTER TABLE $_ ALTER payload DROP DEFAULT, ALTER payload DROP NOT NULL, ALTER payload TYPE $type, ALTER headers TYPE json"
+		} qw(jobs dead));
+	app(q{INSERT INTO jobs (payload, headers) VALUES ('{"a": "\u0000"}', '{}'), ('[1e999999]', '{}'), ('1', '{"a": "\ud800"}'), (NULL, '["\u0000"]'), ('"[1]"', '{}')}
+	);
+	exits(0, qr/delivered 5, of which 4 failed/, 'work', $url, qw(s --drain --batch-size 3 --exec),
+		"cat >>$place/seen");
 	like(`cat $place/seen`, qr/\A.*"payload":"\[1\]"\}\n\z/, "$type that jsonb refuses does not arrive as a string");
 	is(app('SELECT count(*) FROM dead'), 4, '.. but is undecodable');
 
@@ -200,14 +237,17 @@ for my $form (qw(row_lock lease))
 	$worker = start({}, 'work', $url, 's', '--exec', $WAITS, '--grace', 0);
 	appears("$place/1");
 	is(stop($worker), 0, 'a program is interrupted after the grace period');
-	is(app('BEGIN', "SELECT id FROM ruststream.claim('s')", 'ROLLBACK') . failures(), 1, '.. and its task is released without a failure');
+	is(app('BEGIN', "SELECT id FROM ruststream.claim('s')", 'ROLLBACK') . failures(),
+		1, '.. and its task is released without a failure');
 
 	fresh($form, 'NULL', "lease => '1 s'");
 	publish(1);
 	$worker = start({}, 'work', $url, 's', '--exec', $WAITS);
 	appears("$place/1");
 	app("SELECT pg_terminate_backend(pid, 60000) $OURS");
-	shows("SELECT locked_until > '" . app('SELECT locked_until FROM jobs') . "' FROM jobs", 't', 'a new session extends the lease') if $form eq 'lease';
+	shows("SELECT locked_until > '" . app('SELECT locked_until FROM jobs') . "' FROM jobs",
+		't', 'a new session extends the lease')
+	  if $form eq 'lease';
 	let_finish();
 	shows('SELECT count(*) FROM jobs', 0, 'the task ends although its session was killed');
 	is(-s "$place/1", $form eq 'lease' ? 1 : 2, '.. and runs again only if it had a row lock');
@@ -227,10 +267,14 @@ is(app('SELECT count(*) FROM jobs'), 1, '.. and the row stays');
 
 fresh('row_lock', 'NULL');
 publish(1, 2);
-$worker = start({}, 'work', $url, qw(s --batch-size 2 --grace 0 --exec), "RUSTSTREAM_ID=1; trap 'echo ack; echo fail; exit 0' TERM; $WAITS");
+$worker = start(
+	{}, 'work', $url,
+	qw(s --batch-size 2 --grace 0 --exec),
+	"RUSTSTREAM_ID=1; trap 'echo ack; echo fail; exit 0' TERM; $WAITS");
 appears("$place/1");
 stop($worker);
-is(app('SELECT id, attempt FROM jobs'), '2|2', 'the outcomes of a batch that finishes after an interrupt are committed');
+is(app('SELECT id, attempt FROM jobs'), '2|2',
+	'the outcomes of a batch that finishes after an interrupt are committed');
 
 fresh('lease', 'NULL');
 publish(1);
@@ -240,13 +284,19 @@ stop($worker);
 is(app('SELECT count(*) FROM jobs'), 0, 'the exit status of a program that handles SIGTERM counts');
 
 publish(2);
-$worker = start({ SCRIPT => "trap '' TERM; $WAITS" }, 'work', $url, qw(s --grace 0 --exec), qq{flock $place/lock sh -c "\$SCRIPT"; true});
+$worker = start(
+	{ SCRIPT => "trap '' TERM; $WAITS" },
+	'work', $url,
+	qw(s --grace 0 --exec),
+	qq{flock $place/lock sh -c "\$SCRIPT"; true});
 appears("$place/2");
 stop($worker);
-is(system('flock', '-w', 20, "$place/lock", 'true'), 0, 'a program that ignores it is killed, although its shell has ended');
+is(system('flock', '-w', 20, "$place/lock", 'true'),
+	0, 'a program that ignores it is killed, although its shell has ended');
 
 fresh('row_lock', 'NULL');
-app("SELECT ruststream.detach_queue('jobs')", "SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, isolation => 'repeatable read')",
+app("SELECT ruststream.detach_queue('jobs')",
+	"SELECT ruststream.attach_queue('jobs', 'id', delete_finished => true, isolation => 'repeatable read')",
 	"SELECT ruststream.subscribe('s', 'jobs', NULL)");
 exits(1, qr/hint: Use leases/, 'work', $url, qw(s --drain --exec true));
 
@@ -283,16 +333,24 @@ app(q{CREATE FUNCTION complain(payload jsonb) RETURNS void LANGUAGE plpgsql
 fresh('row_lock', "'complain'", 'workers => 0, max_attempts => 1');
 app(map { "ALTER TABLE $_ ALTER headers TYPE json" } qw(jobs dead));
 publish(1);
-like(app('SET client_encoding = latin1', "CALL ruststream.drain('s')"), qr/failed \(attempt 1\): \?/, "a warning omits what the client's encoding lacks");
-is(app(q{SELECT headers ->> 'ruststream-reason' = chr(8364) || E'\bruststream' FROM dead}), 't', '.. and the dead letter has the exact reason');
+like(
+	app('SET client_encoding = latin1', "CALL ruststream.drain('s')"),
+	qr/failed \(attempt 1\): \?/,
+	"a warning omits what the client's encoding lacks");
+is(app(q{SELECT headers ->> 'ruststream-reason' = chr(8364) || E'\bruststream' FROM dead}),
+	't', '.. and the dead letter has the exact reason');
 
 my $latin = server()->url('latin') =~ s/postgres@/app@/r;
 server()->sql('postgres', "CREATE DATABASE latin OWNER app TEMPLATE template0 ENCODING 'LATIN1'");
 has_extension() ? server()->sql('latin', 'CREATE EXTENSION ruststream') : run('install', $latin);
-server()->sql($latin, 'CREATE SCHEMA app', "SELECT ruststream.subscribe('s', ruststream.create_queue('jobs'), NULL)", "INSERT INTO jobs (payload) VALUES ('1')");
+server()->sql(
+	$latin,
+	'CREATE SCHEMA app',
+	"SELECT ruststream.subscribe('s', ruststream.create_queue('jobs'), NULL)",
+	"INSERT INTO jobs (payload) VALUES ('1')");
 run('work', $latin, qw(s --drain --exec), q{printf '5 \342\202\254'; exit 12});
-is(join('', server()->sql($latin, 'SELECT message, (SELECT count(*) FROM jobs) FROM ruststream.failure')), '5 ?|0',
-	"a reason that the database's encoding lacks does not change the outcome");
+is(join('', server()->sql($latin, 'SELECT message, (SELECT count(*) FROM jobs) FROM ruststream.failure')),
+	'5 ?|0', "a reason that the database's encoding lacks does not change the outcome");
 
 # ------------------------------------------------------------------- failover
 
@@ -314,7 +372,10 @@ read_only('on');
 exits(5, qr/read-only/, 'work', $url, qw(s --drain --exec true));
 my ($console, $page) = serve({}, 'app', '--allow-actions');
 read_only('off');
-is(HTTP::Tiny->new(no_proxy => '127.0.0.1')->post("${page}api/resume?name=s", { headers => { 'X-Ruststream' => 'page' } })->{status}, 200, 'the console connects again for an action');
+is( HTTP::Tiny->new(no_proxy => '127.0.0.1')
+	  ->post("${page}api/resume?name=s", { headers => { 'X-Ruststream' => 'page' } })->{status},
+	200,
+	'the console connects again for an action');
 stop($console);
 
 publish(1);
@@ -329,9 +390,11 @@ read_only('off');
 finish($worker);
 is(app('SELECT count(*) FROM jobs') . failures(), 0, 'a settlement waits for the primary');
 
-app(q{CREATE FUNCTION refuse(jsonb) RETURNS void LANGUAGE plpgsql AS 'BEGIN SET TRANSACTION READ ONLY; INSERT INTO effect VALUES (1); END'});
+app(q{CREATE FUNCTION refuse(jsonb) RETURNS void LANGUAGE plpgsql AS 'BEGIN SET TRANSACTION READ ONLY; INSERT INTO effect VALUES (1); END'}
+);
 fresh('row_lock', "'refuse'", 'workers => 0, max_attempts => 1');
 publish(1);
-is((run('work', $url, '--drain'))[0] . '|' . app('SELECT count(*) FROM dead'), '0|1', "a handler's own read-only error counts as an attempt");
+is((run('work', $url, '--drain'))[0] . '|' . app('SELECT count(*) FROM dead'),
+	'0|1', "a handler's own read-only error counts as an attempt");
 
 done_testing();

@@ -37,10 +37,15 @@ gives(5, qr/not installed.*\nhint: .*ruststream install/, 'status');
 gives(5, qr/not installed.*CREATE EXTENSION ruststream,/, qw(why jobs 1));
 gives(5, $NO_VIEWS, 'explain');
 gives(2, qr/does not take --wal/, 'install', '--wal');
-like((run('install', $url =~ s/app@/stranger@/r))[2], qr/permission denied/, 'install needs the privilege to create a schema');
+like(
+	(run('install', $url =~ s/app@/stranger@/r))[2],
+	qr/permission denied/,
+	'install needs the privilege to create a schema');
 is((run('status', server()->url('none')))[0], 5, 'a failed connection has its exit code');
 
-server()->sql('fresh', q{CREATE FUNCTION public.refuse() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no views'; END $$},
+server()->sql(
+	'fresh',
+	q{CREATE FUNCTION public.refuse() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no views'; END $$},
 	q{CREATE EVENT TRIGGER refuse ON ddl_command_start WHEN TAG IN ('CREATE VIEW') EXECUTE FUNCTION public.refuse()});
 gives(1, qr/\Aruststream: no views\n\z/, 'install');
 is(sql(q{SELECT to_regnamespace('ruststream') IS NULL}), 't', 'a failed installation leaves nothing');
@@ -64,22 +69,32 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	gives(0, qr/\Ano subscriptions\n\z/, 'status');
 	gives(0, qr/\A\[\]\n\z/, 'status', '--json');
 
-	gives(0, qr/\A1\n\z/, 'publish', '"o\'dd"', q{["'); --"]}, qw(--group g --priority -3 --partition-key 7 --delay 2h --headers {"a":"b"}));
-	is(sql(q{SELECT grp, urgency, part, date_trunc('hour', due - now() + '30 min'), headers, payload FROM "o'dd"}), q{g|-3|7|02:00:00|{"a": "b"}|["'); --"]}, '.. stores each option');
+	gives(0, qr/\A1\n\z/, 'publish', '"o\'dd"', q{["'); --"]},
+		qw(--group g --priority -3 --partition-key 7 --delay 2h --headers {"a":"b"}));
+	is( sql(q{SELECT grp, urgency, part, date_trunc('hour', due - now() + '30 min'), headers, payload FROM "o'dd"}),
+		q{g|-3|7|02:00:00|{"a": "b"}|["'); --"]},
+		'.. stores each option');
 	is(`echo 0 | '@{[program()]}' publish '$url' jobs - --json`, qq({"id":"1"}\n), '.. or reads standard input');
 	like(`printf '1\\0002' | '@{[program()]}' publish '$url' jobs - 2>&1`, qr/zero byte/, '.. all of it');
 	gives(4, qr/json/, qw(publish jobs text));
 	gives(4, qr/group.*\nhint: \w/, 'publish', '"o\'dd"', 1);
 	gives(3, qr/"none" does not exist/, qw(publish none 1));
 
-	gives(0, qr/\A\z/, qw(subscribe s jobs --handler handle --workers 2 --max-attempts 1 --dead-letter dead --on-error retry --on-decode-error discard
-		  --retry-delay 1.5s --backoff linear --max-retry-delay 1d --lease 1m --poll-interval 200ms --transactional on));
-	is(sql('SELECT workers, max_attempts, dead_letter, on_error, on_decode_error, retry_delay, backoff, max_retry_delay, lease, poll_interval FROM ruststream.subscriptions'),
-		'2|1|dead|retry|discard|00:00:01.5|linear|24:00:00|00:01:00|00:00:00.2', '.. stores each option');
+	gives(
+		0, qr/\A\z/,
+		qw(subscribe s jobs --handler handle --workers 2 --max-attempts 1 --dead-letter dead --on-error retry --on-decode-error discard
+		  --retry-delay 1.5s --backoff linear --max-retry-delay 1d --lease 1m --poll-interval 200ms --transactional on)
+	);
+	is( sql('SELECT workers, max_attempts, dead_letter, on_error, on_decode_error, retry_delay, backoff, max_retry_delay, lease, poll_interval FROM ruststream.subscriptions'
+		),
+		'2|1|dead|retry|discard|00:00:01.5|linear|24:00:00|00:01:00|00:00:00.2',
+		'.. stores each option');
 	gives(0, qr//, 'subscribe', 'p', '"o\'dd"', qw(--group g));
-	is(sql(q{SELECT handler IS NULL, group_name FROM ruststream.subscriptions WHERE name = 'p'}), 't|g', '.. needs no handler');
+	is(sql(q{SELECT handler IS NULL, group_name FROM ruststream.subscriptions WHERE name = 'p'}),
+		't|g', '.. needs no handler');
 	gives(0, qr/\A\z/, qw(subscribe t --schedule @yearly --catch-up --handler tick));
-	is((server()->sql($database, 'SELECT schedule, catch_up FROM ruststream.schedule'))[0], '@yearly|t', '.. or makes a schedule');
+	is((server()->sql($database, 'SELECT schedule, catch_up FROM ruststream.schedule'))[0],
+		'@yearly|t', '.. or makes a schedule');
 	gives(2, qr/does not take --exec: .* work/, qw(subscribe x jobs --exec true));
 	gives(2, qr/does not take --catch-up/, qw(subscribe x jobs --catch-up));
 	gives(2, qr/--schedule does not take --workers/, qw(subscribe x --schedule 1h --workers 2));
@@ -89,12 +104,15 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	run('work', $url, qw(s --drain));
 	eventually { sql('SELECT dead, failed FROM ruststream_internal.full_status WHERE dead > 0') eq '1|1' };
 	gives(0, qr/\A\z/, qw(pause s));
-	gives(0, qr/\Asubscription .*\ns +jobs +paused +0 +0 +0 +1 +0 +1\n    last error, \S+Z: division by zero\n\z/, qw(status s));
+	gives(0, qr/\Asubscription .*\ns +jobs +paused +0 +0 +0 +1 +0 +1\n    last error, \S+Z: division by zero\n\z/,
+		qw(status s));
 	gives(0, qr/\A0\n\z/, qw(redrive s 2));
 	gives(0, qr/\A\{"moved": 1\}\n\z/, qw(redrive s --json));
 	gives(4, qr/no dead_letter setting/, qw(redrive p));
 	my $rows = decode_json(must('status', $url, '--json'));
-	is(join(' ', map { "$_->{subscription}:$_->{ready}:" . ($_->{dead} // '-') } @$rows), 'p:0:- s:1:0 t:0:0', 'status --json has all subscriptions');
+	is( join(' ', map { "$_->{subscription}:$_->{ready}:" . ($_->{dead} // '-') } @$rows),
+		'p:0:- s:1:0 t:0:0',
+		'status --json has all subscriptions');
 	like($rows->[1]{$_}, $TIME, ".. and $_ is a time") for qw(oldest last_error_at);
 	gives(0, qr/\A\z/, qw(resume s));
 	unlike(must('status', $url, 's'), qr/paused/, '.. ends the pause');
@@ -104,7 +122,8 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 
 server()->sql('postgres', 'CREATE ROLE monitor LOGIN');
 sql(ClientTest::documented('editions/plain-sql.md', qr/A monitoring role needs these:\s+```sql(.*?)```/s));
-is((run('status', $url =~ s/app@/monitor@/r))[0], 0, 'the documented grants of the plain SQL edition suffice for status');
+is((run('status', $url =~ s/app@/monitor@/r))[0],
+	0, 'the documented grants of the plain SQL edition suffice for status');
 
 # -------------------------------------------------------------------- explain
 
@@ -115,15 +134,22 @@ if (has_extension())
 	add_views();
 	gives(0, qr/\Ano materialized views\n\z/, 'explain');
 	gives(0, qr/\A\[\]\n\z/, 'explain', '--json');
-	sql('CREATE TABLE sale (id int PRIMARY KEY, shop int NOT NULL)', 'INSERT INTO sale SELECT n, n % 500 FROM generate_series(1, 5000) AS n', 'ANALYZE sale',
-		'CREATE VIEW sales AS TABLE sale', 'CREATE MATERIALIZED VIEW shops AS SELECT shop, array_agg(id ORDER BY id) FROM sale GROUP BY shop',
+	sql('CREATE TABLE sale (id int PRIMARY KEY, shop int NOT NULL)',
+		'INSERT INTO sale SELECT n, n % 500 FROM generate_series(1, 5000) AS n',
+		'ANALYZE sale',
+		'CREATE VIEW sales AS TABLE sale',
+		'CREATE MATERIALIZED VIEW shops AS SELECT shop, array_agg(id ORDER BY id) FROM sale GROUP BY shop',
 		qq{CREATE MATERIALIZED VIEW "\xe5\xba\x97\e" AS TABLE sale});
 	server()->sql('postgres', 'CREATE MATERIALIZED VIEW public.theirs AS SELECT 1 AS one');
 	# The survey must omit the materialized view that holds these partial aggregates.
-	sql('CREATE VIEW counts AS SELECT shop, count(*) FROM sale GROUP BY shop', q{SELECT ruststream.derive('counted', 'counts', deltas => true, workers => 0)},
+	sql('CREATE VIEW counts AS SELECT shop, count(*) FROM sale GROUP BY shop',
+		q{SELECT ruststream.derive('counted', 'counts', deltas => true, workers => 0)},
 		q{CALL ruststream.drain('counted')});
 	my ($table, $notes) = split /\n\n/, must('explain', $url), 2;
-	like($table, qr/\Aview +key +source +method +relative_cost\n.*^shops +shop +sale +(scan|full) +\d\.\d{4}  \[\d\]/ms, 'explain surveys all materialized views');
+	like(
+		$table,
+		qr/\Aview +key +source +method +relative_cost\n.*^shops +shop +sale +(scan|full) +\d\.\d{4}  \[\d\]/ms,
+		'explain surveys all materialized views');
 	like($table, qr/^public\.theirs +- +- +refused +-  \[\d\]/m, '.. also those of other roles');
 	like($notes, qr/^\[\d\] shops\n(    .*\n)*    CREATE INDEX .*sale.*shop/m, '.. and prints the missing index');
 	like($table, qr/\\x1b"/, '.. but no control character');
@@ -131,7 +157,10 @@ if (has_extension())
 	my @widths = map { length(s/\xe5\xba\x97/xx/r =~ s/  \[\d\]$//r) } split /\n/, $table;
 	is_deeply(\@widths, [ ($widths[0]) x 4 ], '.. and aligns the table');
 	gives(0, qr/\Aview .*\nsales +id +sale +keys +\S+\n\z/, qw(explain sales));
-	is_deeply([ @{ decode_json(must('explain', $url, 'sales', '--json'))->[0] }{qw(view key_columns method)} ], [ 'sales', ['id'], 'keys' ], '.. or prints JSON');
+	is_deeply(
+		[ @{ decode_json(must('explain', $url, 'sales', '--json'))->[0] }{qw(view key_columns method)} ],
+		[ 'sales', ['id'], 'keys' ],
+		'.. or prints JSON');
 	gives(3, qr/"none" does not exist/, qw(explain none));
 
 	sql(q{SELECT ruststream.derive('copy', 'sales', '{id}', workers => 0)});
@@ -153,7 +182,8 @@ like((run('explain', ClientTest::url() . '?mode=rwc'))[2], qr/needs PostgreSQL/,
 
 sql(q{CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE AS $$ SELECT '0.2.9'::text $$});
 gives(0, qr/\Aupgraded the plain SQL edition from 0\.2\.9 to \Q$version\E\n\z/, 'install');
-is(sql('SELECT ruststream.version(), count(*) FROM ruststream.subscriptions'), "$version|2", '.. and keeps the subscriptions');
+is(sql('SELECT ruststream.version(), count(*) FROM ruststream.subscriptions'),
+	"$version|2", '.. and keeps the subscriptions');
 
 # Each CALL of work warns of the broken subscription.
 sql('DROP FUNCTION handle CASCADE');

@@ -12,10 +12,19 @@ $ENV{RUSTSTREAM} = program();
 my $engine;
 
 sub command { my ($name, @rest) = @_; return $engine->must($name, $engine->url, @rest); }
-sub one { return join ', ', map { tr/|/ /r } $engine->sql($_[0]); }
+
+sub one
+{
+	return join ', ', map { tr/|/ /r } $engine->sql($_[0]);
+}
 sub effects { return join ', ', $engine->effects; }
 sub year { return "'" . $engine->new_year($engine->year + $_[0]) . "'"; }
-sub schedule { my ($times, $word, @more) = @_; return command('subscribe', 'jobs', '--schedule', $times, '--handler', $engine->tick($word), @more); }
+
+sub schedule
+{
+	my ($times, $word, @more) = @_;
+	return command('subscribe', 'jobs', '--schedule', $times, '--handler', $engine->tick($word), @more);
+}
 
 sub becomes
 {
@@ -58,7 +67,9 @@ sub changes
 	# The first pause is moved back, so that it covers only the run of three years ago.
 	fresh(4, 'ack', '--catch-up');
 	command($_, 'jobs') for qw(pause resume);
-	$engine->sql("UPDATE ruststream_schedule SET pauses = '" . join(' ', map { timegm(0, 0, 0, 1, 6, $engine->year - $_) } 4, 3) . "'");
+	$engine->sql("UPDATE ruststream_schedule SET pauses = '"
+		  . join(' ', map { timegm(0, 0, 0, 1, 6, $engine->year - $_) } 4, 3)
+		  . "'");
 	command('pause', 'jobs');
 	$engine->sql('UPDATE ruststream_schedule SET paused_at = ' . year(-1));
 	command('resume', 'jobs');
@@ -72,18 +83,27 @@ sub changes
 	like(one('SELECT run_at FROM ruststream_schedule'), qr/-06-01.03:07/, '.. unless the times change');
 
 	fresh(0, 'ack');
-	during_run(sub { command('work', '--drain'); is(effects(), '', 'another worker does not start a running schedule'); schedule('0 0 29 2 *', 'ack'); });
-	like(one('SELECT run_at FROM ruststream_schedule'), qr/-02-29/, 'the end of a run uses the times that were set meanwhile');
+	during_run(
+		sub {
+			command('work', '--drain');
+			is(effects(), '', 'another worker does not start a running schedule');
+			schedule('0 0 29 2 *', 'ack');
+		});
+	like(one('SELECT run_at FROM ruststream_schedule'),
+		qr/-02-29/, 'the end of a run uses the times that were set meanwhile');
 
 	fresh(0, 'ack');
 	during_run(sub { command('unsubscribe', 'jobs'); });
-	is(effects() . ' / ' . one('SELECT COUNT(*) FROM ruststream_schedule'), '0 1 / 0', 'after unsubscribe, the run commits and the schedule is gone');
+	is(effects() . ' / ' . one('SELECT COUNT(*) FROM ruststream_schedule'),
+		'0 1 / 0', 'after unsubscribe, the run commits and the schedule is gone');
 
 	for my $word (qw(ack error))
 	{
 		fresh(2, $word, '--catch-up');
-		during_run(sub { command('unsubscribe', 'jobs'); schedule($_, 'ack', '--catch-up') for '7 3 1 6 *', '@yearly'; });
-		is(one('SELECT attempt, run_at = ' . year(1) . ', due = run_at FROM ruststream_schedule') . ' / ' . effects(), '1 1 1 / ' . ($word eq 'ack' ? '-2 1' : ''),
+		during_run(sub { command('unsubscribe', 'jobs'); schedule($_, 'ack', '--catch-up') for '7 3 1 6 *', '@yearly'; }
+		);
+		is( one('SELECT attempt, run_at = ' . year(1) . ', due = run_at FROM ruststream_schedule') . ' / ' . effects(),
+			'1 1 1 / ' . ($word eq 'ack' ? '-2 1' : ''),
 			"a schedule that is created again starts afresh, although the old run ends with $word");
 	}
 	return;
@@ -93,10 +113,12 @@ sub failures
 {
 	fresh(0, 'error', qw(--retry-delay 1000d --max-retry-delay 1000d));
 	command('work', '--drain');
-	is(one('SELECT attempt, due = ' . year(1) . ' FROM ruststream_schedule'), '2 1', 'a retry is not delayed beyond the next time');
+	is(one('SELECT attempt, due = ' . year(1) . ' FROM ruststream_schedule'),
+		'2 1', 'a retry is not delayed beyond the next time');
 
 	fresh(2, 'ack', qw(--catch-up --lease 1s --workers 3 --poll-interval 50ms));
-	is((finish(start({ RUSTSTREAM_FAILPOINT => 'before_commit:2' }, 'work', $engine->url)))[0], -9, 'a worker is killed before a commit');
+	is((finish(start({ RUSTSTREAM_FAILPOINT => 'before_commit:2' }, 'work', $engine->url)))[0],
+		-9, 'a worker is killed before a commit');
 	my $worker = start({}, 'work', $engine->url);
 	ok(becomes('SELECT run_at = ' . year(1) . ' FROM ruststream_schedule', 1), '.. and others catch up');
 	is(one('SELECT payload FROM effect ORDER BY number'), '-2, -1, 0', '.. with one effect per time');
@@ -105,11 +127,15 @@ sub failures
 	kill 'TERM', $worker->{pid};
 	is((finish($worker))[0], 0, '.. until they are stopped');
 
-	for my $case ([qr/not both/, qw(jobs --schedule @daily)], [qr/has no group, dead letter/, qw(--schedule @daily --dead-letter dead)],
-		[qr/a queue or a schedule/], [qr/not both/, 'ruststream_schedule'])
+	for my $case (
+		[ qr/not both/, qw(jobs --schedule @daily) ],
+		[ qr/has no group, dead letter/, qw(--schedule @daily --dead-letter dead) ],
+		[qr/a queue or a schedule/],
+		[ qr/not both/, 'ruststream_schedule' ])
 	{
 		my ($message, @arguments) = @$case;
-		like((run('subscribe', $engine->url, 'other', @arguments, '--exec', 'true'))[2], $message, "subscribe refuses: @arguments");
+		like((run('subscribe', $engine->url, 'other', @arguments, '--exec', 'true'))[2],
+			$message, "subscribe refuses: @arguments");
 	}
 	return;
 }
@@ -118,11 +144,17 @@ sub coalescing
 {
 	my ($form) = @_;
 	my $scenario = { form => $form, roles => [qw(attempt retry_after partition_key)], rows => [] };
-	my @subscribe = ('jobs', 'jobs', '--coalescing', '--handler', $engine->handler($scenario), qw(--poll-interval 10ms --on-error retry --retry-delay 1h));
+	my @subscribe = (
+		'jobs', 'jobs', '--coalescing', '--handler',
+		$engine->handler($scenario),
+		qw(--poll-interval 10ms --on-error retry --retry-delay 1h));
 
 	$engine->setup($scenario);
 	$engine->attach($scenario);
-	like((run('subscribe', $engine->url, @subscribe))[2], qr/no index.*--create-index.*partition_key/s, "$form: coalescing needs an index");
+	like(
+		(run('subscribe', $engine->url, @subscribe))[2],
+		qr/no index.*--create-index.*partition_key/s,
+		"$form: coalescing needs an index");
 	command('subscribe', @subscribe, '--create-index');
 	$engine->insert({ payload => $_, partition_key => 'x' }, $scenario) for qw(a error);
 	my @workers = start({}, 'work', $engine->url);
@@ -131,12 +163,16 @@ sub coalescing
 	ok(becomes('SELECT COUNT(*) FROM jobs', 0), 'a worker takes a failed run again when its key has a new row');
 
 	push @workers, map { start({}, 'work', $engine->url) } 1 .. 2;
-	$engine->sql(join ';', 'DELETE FROM effect', map { "INSERT INTO jobs (partition_key, payload) VALUES ('x', 'x$_'), ('y', 'y$_')" } 100 .. 399);
+	$engine->sql(
+		join ';',
+		'DELETE FROM effect',
+		map { "INSERT INTO jobs (partition_key, payload) VALUES ('x', 'x$_'), ('y', 'y$_')" } 100 .. 399);
 	ok(becomes('SELECT COUNT(*) FROM jobs', 0), 'three workers follow a stream of changes');
 	for my $key (qw(x y))
 	{
 		my @runs = map { /^$key(\d+)/ } $engine->effects;
-		ok($runs[-1] == 399 && !grep({ $runs[$_] <= $runs[$_ - 1] } 1 .. $#runs), '.. each run of a key gets a newer row, ending with the last') or diag("@runs");
+		ok( $runs[-1] == 399 && !grep({ $runs[$_] <= $runs[ $_ - 1 ] } 1 .. $#runs),
+			'.. each run of a key gets a newer row, ending with the last') or diag("@runs");
 	}
 	kill 'TERM', map { $_->{pid} } @workers;
 	finish($_) for @workers;

@@ -15,7 +15,10 @@ my $http = HTTP::Tiny->new(timeout => 30);
 my $browser = Browser->new;
 my %running;
 
-END { kill 'TERM', map { $_->{pid} } values %running; }
+END
+{
+	kill 'TERM', map { $_->{pid} } values %running;
+}
 
 sub press { $browser->wait_for("document.querySelector('$_[0]')"); return $browser->click($_[0]); }
 sub shows { return ok($browser->wait_for("document.body.textContent.includes('$_[0]')"), $_[1]); }
@@ -25,10 +28,19 @@ sub check
 	my ($engine, $url, $sql) = @_;
 	for my $command (
 		[ 'install', $url ],
-		[ 'attach', $url, 'task', qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
-			  --headers headers --delete-finished --create-index) ],
-		[ 'subscribe', $url, 'mailer', 'task', qw(--dead-letter task_dead --max-attempts 1 --handler), 'INSERT INTO note VALUES (:payload)' ],
-		map({ [ 'publish', $url, 'task', $_ ] } '"<b>too long</b>"', '1', '"<b>too long</b>"'), [ 'work', $url, '--drain' ], [ 'publish', $url, 'task', '2', '--delay', '1h' ])
+		[
+			'attach', $url, 'task',
+			qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
+			  --headers headers --delete-finished --create-index)
+		],
+		[
+			'subscribe', $url, 'mailer', 'task',
+			qw(--dead-letter task_dead --max-attempts 1 --handler),
+			'INSERT INTO note VALUES (:payload)'
+		],
+		map({ [ 'publish', $url, 'task', $_ ] } '"<b>too long</b>"', '1', '"<b>too long</b>"'),
+		[ 'work', $url, '--drain' ],
+		[ 'publish', $url, 'task', '2', '--delay', '1h' ])
 	{
 		my ($code, undef, $error) = run(@$command);
 		die "@$command: $error" if $code != 0;
@@ -44,12 +56,18 @@ sub check
 	my $ask = sub { my ($question) = @_; return decode_json($http->get("${place}api/$question")->{content}); };
 
 	my ($row) = @{ $ask->('overview')->{subscriptions} };
-	is_deeply([ @$row{qw(subscription state waiting dead delivered failed dead_lettered)} ], [ 'mailer', 'no_workers', 1, 2, 1, 2, 2 ], "$engine: the overview");
+	is_deeply(
+		[ @$row{qw(subscription state waiting dead delivered failed dead_lettered)} ],
+		[ 'mailer', 'no_workers', 1, 2, 1, 2, 2 ],
+		"$engine: the overview");
 	my $one = $ask->('subscription?name=mailer');
 	is_deeply([ @{ $one->{settings} }{qw(queue max_attempts retry_delay)} ], [ 'task', 1, 1 ], "$engine: settings");
 	is($one->{failures}[0]{count}, 2, "$engine: failures are grouped");
 	my $dead = $ask->('dead_letters?name=mailer')->{dead_letters};
-	is_deeply([ map { [ @$_{qw(id payload)} ] } @$dead ], [ [ 3, '"<b>too long</b>"' ], [ 1, '"<b>too long</b>"' ] ], "$engine: dead letters");
+	is_deeply(
+		[ map { [ @$_{qw(id payload)} ] } @$dead ],
+		[ [ 3, '"<b>too long</b>"' ], [ 1, '"<b>too long</b>"' ] ],
+		"$engine: dead letters");
 	ok($dead->[0]{reason}, "$engine: .. say why");
 
 	$browser->go($place);
@@ -66,7 +84,9 @@ sub check
 	press('[data-action=retry]');
 	shows('ready2waiting0', "$engine: retry");
 
-	run('subscribe', $url, qw(mailer task --dead-letter task_dead --max-attempts 1 --exec), 'grep -qv long || exec sleep 600');
+	run('subscribe', $url,
+		qw(mailer task --dead-letter task_dead --max-attempts 1 --exec),
+		'grep -qv long || exec sleep 600');
 	run('subscribe', $url, qw(report --schedule @yearly --exec true));
 	$running{worker} = start({}, 'work', $url);
 	press('[data-action=cancel][data-id="1"]');
@@ -84,7 +104,8 @@ sub check
 	is($next->(), $planned, "$engine: .. and keeps its next time");
 
 	run('subscribe', $url, qw(hook --schedule @yearly --url https://example.org/secret));
-	is($ask->('subscription?name=hook')->{settings}{program}, 'an HTTP URL', "$engine: the URL of a handler is not shown");
+	is($ask->('subscription?name=hook')->{settings}{program},
+		'an HTTP URL', "$engine: the URL of a handler is not shown");
 
 	kill 'TERM', map { $_->{pid} } values %running;
 	is((finish(delete $running{$_}))[0], 0, "$engine: the $_ ends without an error") for sort keys %running;
@@ -104,13 +125,16 @@ SKIP:
 {
 	skip MysqlServer::missing(), 1 if MysqlServer::missing() || `@{[ program() ]} --version` !~ /mysql/;
 	my $server = MysqlServer->new;
-	my $columns = 'payload TEXT, attempt INT, retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), locked_until DATETIME, headers JSON';
-	$server->sql("CREATE TABLE task (id BIGINT AUTO_INCREMENT PRIMARY KEY, $columns); CREATE TABLE task_dead (id BIGINT PRIMARY KEY, $columns);"
+	my $columns =
+	  'payload TEXT, attempt INT, retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), locked_until DATETIME, headers JSON';
+	$server->sql(
+		"CREATE TABLE task (id BIGINT AUTO_INCREMENT PRIMARY KEY, $columns); CREATE TABLE task_dead (id BIGINT PRIMARY KEY, $columns);"
 		  . 'CREATE TABLE note (text TEXT CHECK (length(text) < 5))');
 	check($server->{kind}, $server->url, sub { $server->sql(@_) });
 
 	my ($socket, $forwarder) = $server->forward;
-	my $child = $running{server} = start({}, 'serve', "mysql://root\@/app?socket=$socket&connect_timeout=1", qw(--port 0));
+	my $child = $running{server} =
+	  start({}, 'serve', "mysql://root\@/app?socket=$socket&connect_timeout=1", qw(--port 0));
 	my $place;
 	eventually { ($place) = `cat $child->{files}.out 2>&1` =~ /^(http:\S+)\n/ };
 	kill 'STOP', $forwarder;

@@ -10,7 +10,10 @@ use Test::More;
 my $HANDLER = q{INSERT INTO leased (payload) VALUES ('next'), ('next'); INSERT INTO effect (id) VALUES (1);
 	WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000) SELECT count(*) FROM n};
 
-for my $case (['a worker', 1], ['several workers', 4], ['a worker with batches', 1, qw(--batch-size 2 --transactional off)])
+for my $case (
+	[ 'a worker', 1 ],
+	[ 'several workers', 4 ],
+	[ 'a worker with batches', 1, qw(--batch-size 2 --transactional off) ])
 {
 	my ($what, $workers, @options) = @$case;
 	next if @options && !long_run();
@@ -20,7 +23,11 @@ for my $case (['a worker', 1], ['several workers', 4], ['a worker with batches',
 	my $worker = start({}, 'work', url());
 	my $failed = grep {
 		wait_for('SELECT id IS NOT NULL FROM effect ORDER BY number DESC LIMIT 1', 1);
-		system(qw(sqlite3 -batch -cmd), '.timeout 5000', url() =~ s/^sqlite://r, 'INSERT INTO effect (id) VALUES (NULL)') != 0;
+		system(
+			qw(sqlite3 -batch -cmd),
+			'.timeout 5000',
+			url() =~ s/^sqlite://r,
+			'INSERT INTO effect (id) VALUES (NULL)') != 0;
 	} 1 .. 5;
 	is($failed, 0, "beside $what, a writer with a busy timeout never fails");
 	kill 'TERM', $worker->{pid};
@@ -34,10 +41,11 @@ sql('INSERT INTO leased (payload) VALUES ' . join(', ', ('(1)') x 8));
 my $workers = start({}, 'work', url());
 my @overtaken = sort { $a <=> $b } map {
 	wait_for('SELECT id IS NOT NULL FROM effect ORDER BY number DESC LIMIT 1', 1);
-	sql('CREATE TEMP TABLE seen AS SELECT max(number) AS last FROM effect;'
+	sql(    'CREATE TEMP TABLE seen AS SELECT max(number) AS last FROM effect;'
 		  . 'INSERT INTO effect (id) VALUES (NULL) RETURNING number - 1 - (SELECT last FROM seen)');
 } 1 .. 5;
-cmp_ok($overtaken[3], '<=', 3, 'beside workers with long deliveries, a writer waits for few of them') or diag("@overtaken");
+cmp_ok($overtaken[3], '<=', 3, 'beside workers with long deliveries, a writer waits for few of them')
+  or diag("@overtaken");
 kill 'KILL', $workers->{pid};
 finish($workers);
 

@@ -31,24 +31,32 @@ sub upgrades
 	must('attach', $url, qw(jobs --id id --lock-key key-{id} --delete-finished --create-index));
 	must('subscribe', $url, qw(s jobs --exec true));
 	is($version->(), 1, 'a new database has version 1');
-	like($next->('check'), qr/have version 1, but this program needs version 2. Run: ruststream install URL/, 'the next client asks for an upgrade');
+	like(
+		$next->('check'),
+		qr/have version 1, but this program needs version 2. Run: ruststream install URL/,
+		'the next client asks for an upgrade');
 
 	like($next->(), qr/gate/, 'an interrupted upgrade says why');
 	is($version->(), 1, '.. and leaves version 1');
-	is($sql->("SELECT COUNT(*) FROM $catalog = 'ruststream_note'"), $tables_left, '.. and only changes that the database cannot roll back');
+	is($sql->("SELECT COUNT(*) FROM $catalog = 'ruststream_note'"),
+		$tables_left, '.. and only changes that the database cannot roll back');
 	$sql->('CREATE TABLE gate (id INTEGER)');
 	is($next->(), 'done', 'the next install completes the upgrade');
 	is($next->(), 'done', '.. and can be repeated');
 	is($sql->('SELECT name FROM ruststream_note'), 's', '.. the upgrade ran once, and kept the subscription');
 	is($next->('check'), 'done', '.. the next client accepts the tables');
 
-	for my $command (['install'], ['work', '--drain'], ['status'], ['pause', 's'])
+	for my $command (['install'], [ 'work', '--drain' ], ['status'], [ 'pause', 's' ])
 	{
 		my ($name, @rest) = @$command;
 		my ($code, undef, $err) = run($name, $url, @rest);
-		like("$code $err", qr/^5 .*have version 2, but this program needs version 1\n.*Use a newer version/s, "$name refuses newer tables");
+		like(
+			"$code $err",
+			qr/^5 .*have version 2, but this program needs version 1\n.*Use a newer version/s,
+			"$name refuses newer tables");
 	}
-	is($version->() . ' ' . $sql->('SELECT COUNT(*) FROM jobs'), '2 1', '.. and changes neither the version nor the queue');
+	is($version->() . ' ' . $sql->('SELECT COUNT(*) FROM jobs'),
+		'2 1', '.. and changes neither the version nor the queue');
 	return;
 }
 
@@ -62,11 +70,14 @@ subtest mysql => sub {
 	my $sql = sub { return $mysql->sql(@_); };
 
 	# Install with the privileges that docs/editions/client-reference.md lists.
-	$sql->('CREATE USER installs; GRANT CREATE, DROP, CREATE VIEW, INDEX, REFERENCES, SELECT, INSERT ON app.* TO installs');
+	$sql->(
+		'CREATE USER installs; GRANT CREATE, DROP, CREATE VIEW, INDEX, REFERENCES, SELECT, INSERT ON app.* TO installs'
+	);
 	my @install = ('install', $mysql->url('installs'));
 	is((run(@install))[0], 0, 'the documented privileges are sufficient');
 	$sql->('DELETE FROM ruststream_version; DROP TABLE ruststream_schedule');
-	is((run(@install))[0] . $sql->('SELECT COUNT(*) FROM ruststream_schedule'), '00', 'install completes an interrupted installation');
+	is((run(@install))[0] . $sql->('SELECT COUNT(*) FROM ruststream_schedule'),
+		'00', 'install completes an interrupted installation');
 
 	my $other = $mysql->session;
 	$other->do("DO GET_LOCK('app.ruststream install', 0)");
@@ -74,7 +85,10 @@ subtest mysql => sub {
 	$other->do('DO RELEASE_ALL_LOCKS()');
 	$other->close;
 
-	upgrades($mysql->url, $sql, 'INSERT INTO ruststream_version VALUES (2)', 'information_schema.tables WHERE table_name', 1);
+	upgrades(
+		$mysql->url, $sql,
+		'INSERT INTO ruststream_version VALUES (2)',
+		'information_schema.tables WHERE table_name', 1);
 	$mysql->stop;
 };
 done_testing();

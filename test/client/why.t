@@ -38,11 +38,19 @@ sub make
 	my ($name, $queue, $subscription) = @_;
 	my $time = $server ? 'DATETIME' : 'TEXT';
 	my $counts = $server ? '' : ' AUTOINCREMENT';
-	my $columns = "payload TEXT, kind VARCHAR(50), priority INT NOT NULL DEFAULT 0, attempt INT, headers TEXT, due $time NOT NULL DEFAULT '2000-01-01', done $time, lease $time";
+	my $columns =
+	  "payload TEXT, kind VARCHAR(50), priority INT NOT NULL DEFAULT 0, attempt INT, headers TEXT, due $time NOT NULL DEFAULT '2000-01-01', done $time, lease $time";
 
-	sql("CREATE TABLE $name (id INTEGER PRIMARY KEY$counts, $columns); CREATE TABLE ${name}_dead (id INTEGER NOT NULL, $columns)");
-	command('attach', $name, qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --create-index), split ' ', $queue);
-	command('subscribe', $name, $name, '--exec', "$place/handler", qw(--poll-interval 100ms --retry-delay 1h), split ' ', $subscription // '');
+	sql("CREATE TABLE $name (id INTEGER PRIMARY KEY$counts, $columns); CREATE TABLE ${name}_dead (id INTEGER NOT NULL, $columns)"
+	);
+	command(
+		'attach',
+		$name,
+		qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --create-index),
+		split ' ',
+		$queue);
+	command('subscribe', $name, $name, '--exec', "$place/handler", qw(--poll-interval 100ms --retry-delay 1h),
+		split ' ', $subscription // '');
 	return;
 }
 
@@ -80,7 +88,11 @@ sub execute
 	return system("cd $place && $remedy >/dev/null 2>&1") == 0 || die "$remedy has failed\n";
 }
 
-sub has_started { return ok(ClientTest::appears("$place/started-$_[0]") && unlink("$place/started-$_[0]"), "$engine: .. task $_[0] starts"); }
+sub has_started
+{
+	return ok(ClientTest::appears("$place/started-$_[0]") && unlink("$place/started-$_[0]"),
+		"$engine: .. task $_[0] starts");
+}
 
 # Check that a task waits until its remedy is executed.  Options: blocks skips the drain, which would hang;
 # session executes the remedy; subscription gives the name if it differs from the queue's.
@@ -113,13 +125,18 @@ sub check_tasks
 	is_cured('mail', add('mail', due => 1700000000), qr/^broken: .* '1700000000' is unreadable/) if !$server;
 	is_cured('mail', add('mail', lease => $later), qr/^leased: .* until 2100/);
 	command('pause', 'mail');
-	like(command('why', 'mail', add('mail')), qr/\ASubscription mail is paused\.\ncause:  paused\nremedy: ruststream resume \S+ mail\n\z/, "$engine: the answer as text");
+	like(
+		command('why', 'mail', add('mail')),
+		qr/\ASubscription mail is paused\.\ncause:  paused\nremedy: ruststream resume \S+ mail\n\z/,
+		"$engine: the answer as text");
 	is_cured('mail', $id, qr/^paused: /);
 	like(join(' ', run('why', $url, 'none', 1)), qr/^3 .*"none"/, "$engine: a table that is not a queue");
 
 	make('fifo', "$leased --group kind --fifo", '--max-attempts 1 --dead-letter dead');
-	is_cured($_, add($_, kind => "'fifo'", payload => "'! mkdir $engine$_'"), qr/^dead_letter: .* since 20.*status 1/) for qw(mail fifo);
-	sql('INSERT INTO mail_dead (id) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 101) SELECT a.i * 1000 + b.i FROM n AS a, n AS b');
+	is_cured($_, add($_, kind => "'fifo'", payload => "'! mkdir $engine$_'"), qr/^dead_letter: .* since 20.*status 1/)
+	  for qw(mail fifo);
+	sql('INSERT INTO mail_dead (id) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 101) SELECT a.i * 1000 + b.i FROM n AS a, n AS b'
+	);
 	remedy('mail', 1001, qr/^gone: .* too large/);
 	sql('CREATE UNIQUE INDEX dead_id ON mail_dead (id)');
 	remedy('mail', 1001, qr/^dead_letter: Task 1001 is a/);
@@ -133,7 +150,11 @@ sub check_tasks
 	is_cured('fifo', add('fifo', kind => "'mail'"), qr/^no_subscription: /, subscription => 'mail_2');
 	execute(remedy('fifo', add('fifo', kind => "'FIFO'"), qr/^no_workers: /)) if $server;
 	is_cured('fifo', add('fifo'), qr/^no_subscription: .* no group/);
-	is_cured('fifo', add('fifo', kind => q{'--it''s $(false)'}), qr/^no_subscription: /, subscription => q{--it's $(false)});
+	is_cured(
+		'fifo',
+		add('fifo', kind => q{'--it''s $(false)'}),
+		qr/^no_subscription: /,
+		subscription => q{--it's $(false)});
 	my $first = add('fifo', kind => "'fifo'", priority => 1, due => $later);
 	is_cured('fifo', add('fifo', kind => "'fifo'", priority => 2), qr/^group: .* waits for task $first,.* not due/);
 
@@ -148,7 +169,9 @@ sub check_tasks
 	execute(remedy('parted', add('parted', kind => "'a'"), qr/^partition_key: .* waits for task $first,.* no worker/));
 	has_started($id);
 
-	sql($server ? 'DROP INDEX done ON mail' : sql(q{SELECT 'DROP INDEX ' || name FROM sqlite_schema WHERE name LIKE 'ruststream_claim_mail%'}));
+	sql($server
+		? 'DROP INDEX done ON mail'
+		: sql(q{SELECT 'DROP INDEX ' || name FROM sqlite_schema WHERE name LIKE 'ruststream_claim_mail%'}));
 	is_cured('mail', add('mail'), qr/^broken: .*index/);
 	return;
 }
@@ -205,12 +228,22 @@ SKIP:
 
 	my $session = $server->session;
 	$session->do("BEGIN; INSERT INTO mail (id, payload) VALUES (@{[ ++$id ]}, 'true')");
-	is_cured('mail', $id, qr/^uncommitted: Connection $session->{id} \(user root, in a transaction since 20/, session => $session);
+	is_cured(
+		'mail', $id,
+		qr/^uncommitted: Connection $session->{id} \(user root, in a transaction since 20/,
+		session => $session);
 	add('mail');
 	$session->do('LOCK TABLES mail WRITE');
-	like((map { $_->{explanation} } grep { $_->{subscription} eq 'mail' } @{ decode_json(overview($url))->{subscriptions} })[0], qr/lock/i, "$engine: the overview does not wait for a locked table");
+	like(
+		(   map { $_->{explanation} }
+			grep { $_->{subscription} eq 'mail' } @{ decode_json(overview($url))->{subscriptions} })[0],
+		qr/lock/i,
+		"$engine: the overview does not wait for a locked table");
 	is_cured('mail', $id, qr/^table_locked: /, session => $session, blocks => 1);
-	for ([ 'mail', 'locked', 'BEGIN; SELECT 1 FROM mail FOR UPDATE' ], [ 'locking', 'lock_key', "SELECT GET_LOCK('app.key-z', 0)" ],
+
+	for (
+		[ 'mail', 'locked', 'BEGIN; SELECT 1 FROM mail FOR UPDATE' ],
+		[ 'locking', 'lock_key', "SELECT GET_LOCK('app.key-z', 0)" ],
 		[ 'parted', 'partition_key', "SELECT GET_LOCK('app.app.parted:key:z', 0)" ])
 	{
 		my ($name, $cause, $lock) = @$_;
@@ -223,7 +256,10 @@ SKIP:
 	sql("CREATE USER reader\@localhost IDENTIFIED BY 'secret'; GRANT SELECT ON app.* TO reader\@localhost");
 	add('mail');
 	$url = $server->url('reader:secret');
-	like(remedy('mail', $id, qr/^no_workers: /), qr{ 'mysql://reader\@/app\?socket=}, 'a reader can ask, and the remedy has no password');
+	like(
+		remedy('mail', $id, qr/^no_workers: /),
+		qr{ 'mysql://reader\@/app\?socket=},
+		'a reader can ask, and the remedy has no password');
 }
 
 done_testing();

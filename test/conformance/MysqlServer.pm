@@ -20,7 +20,7 @@ use Time::HiRes qw(sleep time);
 
 use Session;
 
-my %own; # pids of servers, by the process that started them
+my %own;    # pids of servers, by the process that started them
 
 sub tool
 {
@@ -41,7 +41,8 @@ sub missing_kind
 		return "there is no $name" unless tool($name);
 	}
 	# MariaDB installs links with MySQL's program names.
-	return 'this mysqld belongs to MariaDB' if $kind eq 'mysql' && `@{[tool('mysqld')]} --no-defaults --version 2>&1` =~ /MariaDB/;
+	return 'this mysqld belongs to MariaDB'
+	  if $kind eq 'mysql' && `@{[tool('mysqld')]} --no-defaults --version 2>&1` =~ /MariaDB/;
 	return '';
 }
 
@@ -64,9 +65,14 @@ my @SMALL = qw(--innodb-buffer-pool-size=32M --loose-innodb-log-file-size=8M --l
 sub install
 {
 	my ($self, $data, @options) = @_;
-	my @command = $self->{kind} eq 'mysql'
+	my @command =
+	  $self->{kind} eq 'mysql'
 	  ? (tool('mysqld'), '--no-defaults', @SMALL, @options, '--initialize-insecure', '--secure-file-priv=NULL')
-	  : (tool('mariadb-install-db'), '--no-defaults', @SMALL, @options, '--auth-root-authentication-method=normal', qw(--skip-test-db --force));
+	  : (
+		tool('mariadb-install-db'),
+		'--no-defaults', @SMALL, @options,
+		'--auth-root-authentication-method=normal',
+		qw(--skip-test-db --force));
 	my $log = `@command --datadir=$data --tmpdir=$self->{directory} 2>&1`;
 
 	die "@command: $log\n" if $? != 0;
@@ -110,7 +116,8 @@ sub new
 	push @settings, $port ? ('--bind-address=127.0.0.1,127.0.0.2', "--port=$port") : '--skip-networking';
 	# Turn off the log and the certificates, which are on by default.
 	push @settings, qw(--mysqlx=OFF --secure-file-priv=NULL), exists $options{log_bin} ? () : '--skip-log-bin',
-	  exists $options{ssl_cert} ? () : '--tls-version=' if $kind eq 'mysql';
+	  exists $options{ssl_cert} ? () : '--tls-version='
+	  if $kind eq 'mysql';
 	push @settings, '--skip-ssl' if $kind eq 'mariadb' && !exists $options{ssl_cert};
 	chmod 0755, $directory;
 	if ($> == 0)
@@ -119,11 +126,21 @@ sub new
 		chown $uid, $gid, $directory or die "chown: $!\n";
 	}
 	# MySQL's tables depend on this setting, so it must be the same when they are created.
-	$self->make_data(@user, map { exists $options{$_} ? '--' . tr/_/-/r . "=$options{$_}" : () } 'lower_case_table_names');
+	$self->make_data(@user,
+		map { exists $options{$_} ? '--' . tr/_/-/r . "=$options{$_}" : () } 'lower_case_table_names');
 	# A separate tmpdir, because a starting server deletes the temporary tables of other servers in the same one.
-	$self->{command} = [tool($kind eq 'mysql' ? 'mysqld' : 'mariadbd'), '--no-defaults', @user, "--datadir=$directory/data",
-		"--tmpdir=$directory", "--socket=$directory/socket", "--pid-file=$directory/pid", "--log-error=$directory/log.err", @settings,
-		map { '--' . tr/_/-/r . (defined $options{$_} ? "=$options{$_}" : '') } sort keys %options];
+	$self->{command} = [
+		tool($kind eq 'mysql' ? 'mysqld' : 'mariadbd'),
+		'--no-defaults',
+		@user,
+		"--datadir=$directory/data",
+		"--tmpdir=$directory",
+		"--socket=$directory/socket",
+		"--pid-file=$directory/pid",
+		"--log-error=$directory/log.err",
+		@settings,
+		map { '--' . tr/_/-/r . (defined $options{$_} ? "=$options{$_}" : '') } sort keys %options
+	];
 	$self->start;
 	$self->sql('CREATE DATABASE app', '');
 	$self->make_sequence if $kind eq 'mysql';
@@ -134,8 +151,10 @@ sub new
 sub make_sequence
 {
 	my ($self) = @_;
-	$self->sql('CREATE DATABASE sequence; CREATE TABLE sequence.numbers (seq INT PRIMARY KEY); SET cte_max_recursion_depth = 5000;'
-		  . 'INSERT INTO sequence.numbers WITH RECURSIVE n (seq) AS (SELECT 1 UNION ALL SELECT seq + 1 FROM n WHERE seq < 5000) SELECT seq FROM n', '');
+	$self->sql(
+		'CREATE DATABASE sequence; CREATE TABLE sequence.numbers (seq INT PRIMARY KEY); SET cte_max_recursion_depth = 5000;'
+		  . 'INSERT INTO sequence.numbers WITH RECURSIVE n (seq) AS (SELECT 1 UNION ALL SELECT seq + 1 FROM n WHERE seq < 5000) SELECT seq FROM n',
+		'');
 	return;
 }
 
@@ -255,7 +274,10 @@ sub client
 {
 	my ($self, @options) = @_;
 	# MariaDB's shell requires TLS since 11.4.  MySQL's refuses commands such as "connect" since 9.4.
-	return (tool($self->{kind}), '--no-defaults', $self->is_mariadb ? '--skip-ssl' : '--commands', '-S', "$self->{directory}/socket", '-u', 'root', '-N', '-B', '--default-character-set=utf8mb4', @options);
+	return (
+		tool($self->{kind}),
+		'--no-defaults', $self->is_mariadb ? '--skip-ssl' : '--commands',
+		'-S', "$self->{directory}/socket", '-u', 'root', '-N', '-B', '--default-character-set=utf8mb4', @options);
 }
 
 # Execute statements in a new connection to a database, or to none of the tests' for ''.  Die after an error.
@@ -264,8 +286,11 @@ sub sql
 	my ($self, $text, $database) = @_;
 
 	$self->{shell} //= Session->new($self->client('--unbuffered'));
-	my ($answer, $well) = $self->{shell}->try(join "\n", 'connect ' . (($database // $self->{database}) || 'mysql'),
-		$self->readable($text), '\g', 'DELIMITER ;', 'connect mysql');
+	my ($answer, $well) = $self->{shell}->try(
+		join "\n",
+		'connect ' . (($database // $self->{database}) || 'mysql'),
+		$self->readable($text),
+		'\g', 'DELIMITER ;', 'connect mysql');
 	die "$text: $answer\n" unless $well;
 	chomp $answer;
 	return $answer =~ tr/\t/ /r;
@@ -278,7 +303,10 @@ sub reset
 	my %is_kept = map { $_ => 1 } @kept;
 	my @tables = grep { $_ ne 'ruststream_version' } $self->sql('SHOW FULL TABLES') =~ /^(\S+) BASE TABLE$/mg;
 
-	$self->sql(join ';', 'SET foreign_key_checks = 0', map { $is_kept{$_} || /^ruststream_/ ? "DELETE FROM $_" : "DROP TABLE $_" } @tables);
+	$self->sql(
+		join ';',
+		'SET foreign_key_checks = 0',
+		map { $is_kept{$_} || /^ruststream_/ ? "DELETE FROM $_" : "DROP TABLE $_" } @tables);
 	return;
 }
 
@@ -301,7 +329,8 @@ sub wait_for
 sub wait_until_alone
 {
 	my ($self) = @_;
-	return $self->wait_for("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()", 0);
+	return $self->wait_for(
+		"SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE DB = 'app' AND ID <> CONNECTION_ID()", 0);
 }
 
 sub session

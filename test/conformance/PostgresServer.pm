@@ -32,12 +32,13 @@ sub new
 	$self->{log} = "$self->{directory}/log";
 	if ($> == 0)
 	{
-		chown((getpwnam $OWNER)[2, 3], $self->{directory}) == 1 or die "chown: $!\n";
+		chown((getpwnam $OWNER)[ 2, 3 ], $self->{directory}) == 1 or die "chown: $!\n";
 	}
 	chmod 0755, $self->{directory};
 	# test/bin/initdb copies a template.
 	my $initdb = $ENV{RUSTSTREAM_TEMPLATES} ? dirname(abs_path(__FILE__)) . '/../bin/initdb' : "$bin/initdb";
-	$self->as_owner($initdb, '-D', "$self->{directory}/data", '-A', 'trust', '-N', '-U', $OWNER, '-E', 'UTF8', '--locale=C');
+	$self->as_owner($initdb, '-D', "$self->{directory}/data", '-A', 'trust', '-N', '-U', $OWNER, '-E', 'UTF8',
+		'--locale=C');
 	open(my $conf, '>>', "$self->{directory}/data/postgresql.conf") or die "postgresql.conf: $!\n";
 	print $conf <<"CONF";
 listen_addresses = ''
@@ -119,7 +120,10 @@ sub set
 	my ($self, $name, $value) = @_;
 	my $is = defined $value ? "= '$value'" : "<> '' IS NOT TRUE";
 
-	$self->sql('postgres', 'ALTER SYSTEM ' . (defined $value ? "SET $name = '$value'" : "RESET $name"), 'SELECT pg_reload_conf()');
+	$self->sql(
+		'postgres',
+		'ALTER SYSTEM ' . (defined $value ? "SET $name = '$value'" : "RESET $name"),
+		'SELECT pg_reload_conf()');
 	for (1 .. 6000)
 	{
 		return if ($self->sql('postgres', "SELECT current_setting('$name', true) $is"))[0] eq 't';
@@ -187,7 +191,8 @@ sub log_from
 	my ($self, $offset) = @_;
 	open(my $log, '<', $self->{log}) or return ('', 0);
 	seek $log, $offset, 0;
-	my $text = do { local $/; <$log> } // '';
+	my $text = do { local $/; <$log> }
+	  // '';
 	return ($text, tell $log);
 }
 

@@ -15,7 +15,10 @@ our $expects_division_by_zero;
 # Start a server without workers, and return it.
 sub start_server
 {
-	my $node = new_node($_[0], views => 1, conf => "log_statement = none\njit = off\nautovacuum_naptime = 5s\nruststream.workers = off");
+	my $node = new_node(
+		$_[0],
+		views => 1,
+		conf => "log_statement = none\njit = off\nautovacuum_naptime = 5s\nruststream.workers = off");
 
 	$node->safe_psql('postgres', <<'SQL');
 CREATE ROLE app LOGIN;
@@ -44,8 +47,16 @@ sub ask { return RuststreamNode::lines_of($app, @_); }
 
 # Return statements that set the clock of the session to a literal, so that a periodic refresh is due, or none.  A real run can have
 # an older clock than the last periodic refresh, because its transaction began before that periodic refresh.
-sub clock_with_periodic_refresh { return ("SET ruststream.clock = $_[0]", "CALL pretend_last_periodic_refresh(timestamptz $_[0] - interval '1 year')"); }
-sub clock_without_periodic_refresh { return ("SET ruststream.clock = $_[0]", "CALL pretend_last_periodic_refresh($_[0])"); }
+sub clock_with_periodic_refresh
+{
+	return ("SET ruststream.clock = $_[0]",
+		"CALL pretend_last_periodic_refresh(timestamptz $_[0] - interval '1 year')");
+}
+
+sub clock_without_periodic_refresh
+{
+	return ("SET ruststream.clock = $_[0]", "CALL pretend_last_periodic_refresh($_[0])");
+}
 
 # Return a query for the rows in which a target differs from its view.
 sub differences

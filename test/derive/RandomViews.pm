@@ -29,11 +29,20 @@ sub one_of
 # The rows and the clock of one view take their times from one season, so that rows often lie exactly on a bound.
 my @seasons = (
 	# Havana has the first hour of November 2 twice, from 04:00 and from 05:00 UTC.
-	[ map { "2025-11-$_" } '01 04:00', '01 04:30', '02 03:30', '02 04:00', '02 04:30', '02 05:00', '02 05:30', '03 04:30', '03 05:00' ],
+	[
+		map { "2025-11-$_" } '01 04:00',
+		'01 04:30', '02 03:30', '02 04:00', '02 04:30', '02 05:00', '02 05:30', '03 04:30', '03 05:00'
+	],
 	# It skips the first hour of March 8, at 05:00 UTC.
-	[ map { "2026-03-$_" } '07 05:00', '07 05:30', '08 00:30', '08 01:00', '08 04:00', '08 05:00', '08 05:30', '09 04:00', '09 04:30' ],
+	[
+		map { "2026-03-$_" } '07 05:00',
+		'07 05:30', '08 00:30', '08 01:00', '08 04:00', '08 05:00', '08 05:30', '09 04:00', '09 04:30'
+	],
 	# One month before each of the last days of March is February 28.
-	[ map { "2026-$_" } '02-28 06:00', '02-28 18:00', '03-01 00:00', '03-28 18:00', '03-29 06:00', '03-30 18:00', '03-31 06:00', '04-01 00:00' ]);
+	[
+		map { "2026-$_" } '02-28 06:00',
+		'02-28 18:00', '03-01 00:00', '03-28 18:00', '03-29 06:00', '03-30 18:00', '03-31 06:00', '04-01 00:00'
+	]);
 my $season;
 
 sub random_clock { return "'" . pick(@$season) . "+00'"; }
@@ -62,7 +71,9 @@ sub primary_keys
 {
 	my ($are_wanted) = @_;
 
-	return map { "TRUNCATE $_; ALTER TABLE $_ " . ($are_wanted ? 'ADD PRIMARY KEY (id)' : "DROP CONSTRAINT ${_}_pkey") } qw(a b c d);
+	return
+	  map { "TRUNCATE $_; ALTER TABLE $_ " . ($are_wanted ? 'ADD PRIMARY KEY (id)' : "DROP CONSTRAINT ${_}_pkey") }
+	  qw(a b c d);
 }
 
 sub number { return pick(1, 1, 2, 2, 3, 3, 4, 'NULL'); }
@@ -71,10 +82,21 @@ sub name { return pick("'x'", "'xx'", "'yy'", 'NULL'); }
 # The columns after id, each with a function that returns a value.
 my %columns = (
 	a => [ (map { [ $_, \&number ] } qw(g x parent)), [ name => \&name ], [ at => \&moment ] ],
-	b => [ (map { [ $_, \&number ] } qw(a_id c_id v)), [ at => \&moment ], [ n => sub { pick(qw(1 1.0 2 2.00 NULL)) } ] ],
-	c => [ (map { [ $_, \&number ] } qw(g x)), [ name => \&name ], (map { [ $_, \&number ] } qw(lo hi)),
-		[ tags => sub { pick("'{}'", "'{1}'", "'{1,2}'", "'{3,NULL}'", 'NULL') } ], [ at => \&moment ] ],
-	d => [ [ b_id => sub { chance(0.1) ? 5e9 : number() } ], [ a_id => sub { pick(1 .. 4) } ], [ v => \&number ], [ at => \&random_clock ] ]);
+	b =>
+	  [ (map { [ $_, \&number ] } qw(a_id c_id v)), [ at => \&moment ], [ n => sub { pick(qw(1 1.0 2 2.00 NULL)) } ] ],
+	c => [
+		(map { [ $_, \&number ] } qw(g x)),
+		[ name => \&name ],
+		(map { [ $_, \&number ] } qw(lo hi)),
+		[ tags => sub { pick("'{}'", "'{1}'", "'{1,2}'", "'{3,NULL}'", 'NULL') } ],
+		[ at => \&moment ]
+	],
+	d => [
+		[ b_id => sub { chance(0.1) ? 5e9 : number() } ],
+		[ a_id => sub { pick(1 .. 4) } ],
+		[ v => \&number ],
+		[ at => \&random_clock ]
+	]);
 
 sub row
 {
@@ -85,7 +107,10 @@ sub row
 # Return statements that replace the rows of all tables.
 sub random_rows
 {
-	return join '; ', map { my $table = $_; "DELETE FROM $table; INSERT INTO $table VALUES " . join ', ', map { row($table, $_) } 1 .. 4 } qw(a b c d);
+	return join '; ', map {
+		my $table = $_;
+		"DELETE FROM $table; INSERT INTO $table VALUES " . join ', ', map { row($table, $_) } 1 .. 4
+	} qw(a b c d);
 }
 
 # Return a statement that changes one of these tables.
@@ -93,17 +118,21 @@ sub random_write
 {
 	my $table = pick(@_);
 	my ($id, $other) = (pick(1 .. 5), pick(1 .. 5));
-	my $set = sub { my ($column, $value) = @{ pick(@{ $columns{$table} }) }; "UPDATE $table SET $column = " . $value->() };
+	my $set =
+	  sub { my ($column, $value) = @{ pick(@{ $columns{$table} }) }; "UPDATE $table SET $column = " . $value->() };
 	my $one_copy = "ctid = (SELECT ctid FROM $table WHERE id = $id ORDER BY ${table}::text LIMIT 1)";
 
-	return pick(("INSERT INTO $table SELECT * FROM $table WHERE $one_copy") x 2, "DELETE FROM $table WHERE $one_copy", $set->() . " WHERE $one_copy")
-		if $has_duplicates && chance(0.5);
+	return pick(
+		("INSERT INTO $table SELECT * FROM $table WHERE $one_copy") x 2,
+		"DELETE FROM $table WHERE $one_copy",
+		$set->() . " WHERE $one_copy") if $has_duplicates && chance(0.5);
 	return one_of(
 		3 => sub { "INSERT INTO $table VALUES @{[ row($table, $id) ]} ON CONFLICT DO NOTHING" },
 		2 => sub { "DELETE FROM $table WHERE id = $id; INSERT INTO $table VALUES " . row($table, $id) },
 		5 => sub { $set->() . " WHERE id = $id" },
 		1 => sub { $set->() . " WHERE id IN ($id, $other)" },
-		1 => sub { "UPDATE $table SET id = $other WHERE id = $id AND NOT EXISTS (SELECT FROM $table WHERE id = $other)" },
+		1 =>
+		  sub { "UPDATE $table SET id = $other WHERE id = $id AND NOT EXISTS (SELECT FROM $table WHERE id = $other)" },
 		1 => sub { "DELETE FROM $table WHERE id = $id" });
 }
 
@@ -111,7 +140,7 @@ sub random_write
 
 # The numbers that each table offers.  "@" stands for its alias.
 my %values = (
-	a => [ qw(@.id @.id @.g @.g @.x @.parent length(@.name)) ],
+	a => [qw(@.id @.id @.g @.g @.x @.parent length(@.name))],
 	b => [ qw(@.id @.a_id @.a_id @.c_id @.v @.n), 'extract(day FROM @.at)::int' ],
 	c => [qw(@.id @.id @.g @.g @.x @.lo @.tags[1])],
 	d => [qw(@.id @.b_id @.a_id @.a_id @.v)]);
@@ -133,14 +162,24 @@ sub expression
 	my ($inputs) = @_;
 	my ($one, $other) = (pick(@$inputs), pick(@$inputs));
 
-	return "CASE WHEN @{[ time_window($inputs) ]} THEN $one ELSE @{[ pick($other, 1, 'NULL') ]} END" if $windows > 0 && chance(0.03);
+	return "CASE WHEN @{[ time_window($inputs) ]} THEN $one ELSE @{[ pick($other, 1, 'NULL') ]} END"
+	  if $windows > 0 && chance(0.03);
 	return $one if chance(0.8);
-	return pick("($one + $other) % 3", "$one % 2", "coalesce($one, 1)", "coalesce($one, $other)", "nullif($one, 2)",
-		"CASE WHEN $one IS NULL THEN 2 ELSE $other END", "greatest($one, $other)");
+	return pick(
+		"($one + $other) % 3",
+		"$one % 2",
+		"coalesce($one, 1)",
+		"coalesce($one, $other)",
+		"nullif($one, 2)",
+		"CASE WHEN $one IS NULL THEN 2 ELSE $other END",
+		"greatest($one, $other)");
 }
 
 # Return the time of one of the tables or subqueries that offer these inputs.
-sub time_column { return pick(grep { defined } map { $time_of{ (/\b(t\d+)/)[0] } } @{ $_[0] }); }
+sub time_column
+{
+	return pick(grep { defined } map { $time_of{ (/\b(t\d+)/)[0] } } @{ $_[0] });
+}
 
 sub bucket
 {
@@ -149,9 +188,17 @@ sub bucket
 	my $zone = pick(("'America/Havana'") x 3, "'UTC'", "'Pacific/Kiritimati'");
 	my $local = "$time AT TIME ZONE $zone";
 
-	return pick(("date_trunc($unit, $time)") x 3, "date_trunc($unit, $time, $zone)", "date_trunc($unit, $local)",
-		"(date_trunc($unit, $local) AT TIME ZONE $zone)", "date_trunc($unit, $time)::date", "${time}::date", "date($time)", "($local)::date",
-		map { "date_bin('@{[ pick('1 hour', '90 minutes', '1 day') ]}', $_, '@{[ pick(2001, 2040) ]}-01-01')" } $time, $local);
+	return pick(
+		("date_trunc($unit, $time)") x 3,
+		"date_trunc($unit, $time, $zone)",
+		"date_trunc($unit, $local)",
+		"(date_trunc($unit, $local) AT TIME ZONE $zone)",
+		"date_trunc($unit, $time)::date",
+		"${time}::date",
+		"date($time)",
+		"($local)::date",
+		map { "date_bin('@{[ pick('1 hour', '90 minutes', '1 day') ]}', $_, '@{[ pick(2001, 2040) ]}-01-01')" } $time,
+		$local);
 }
 
 # Return a time that does not depend on the clock.
@@ -161,15 +208,27 @@ sub time_expression
 
 	return bucket(@_) if chance($has_buckets ? 0.4 : 0.1);
 	return $one if chance(0.75);
-	return pick("coalesce($one, @{[ random_clock() ]})", "coalesce($one, $other)", "greatest($one, $other)", "($one + interval '1 day')",
+	return pick(
+		"coalesce($one, @{[ random_clock() ]})",
+		"coalesce($one, $other)",
+		"greatest($one, $other)",
+		"($one + interval '1 day')",
 		"($one AT TIME ZONE 'America/Havana')");
 }
 
 # Return an expression of the clock.
 sub bound
 {
-	return pick(('now()') x 4, 'current_timestamp', 'localtimestamp', 'current_date', '(current_date - 1)', '(SELECT now())',
-		(map { "(now() - interval '$_')" } '1 hour', '1 day', '1 month'), "date_trunc('hour', now())", "date_trunc('day', now())",
+	return pick(
+		('now()') x 4,
+		'current_timestamp',
+		'localtimestamp',
+		'current_date',
+		'(current_date - 1)',
+		'(SELECT now())',
+		(map { "(now() - interval '$_')" } '1 hour', '1 day', '1 month'),
+		"date_trunc('hour', now())",
+		"date_trunc('day', now())",
 		"(now() AT TIME ZONE 'America/Havana')");
 }
 
@@ -187,8 +246,14 @@ sub time_window
 		2 => sub { "($time $operator $bound) IS " . pick('NOT TRUE', 'FALSE', 'NULL') },
 		2 => sub { "($time $operator $bound OR @{[ pick(@$inputs) ]} = 1)" },
 		1 => sub { "coalesce($time $operator $bound, true)" },
-		1 => sub { pick("$time IS DISTINCT FROM $bound", "$time IN ($bound, @{[ bound() ]})", "$time $operator least($bound, @{[ time_column($inputs) ]})",
-			"$time $operator $bound - @{[ pick(@$inputs) ]} % 3 * interval '1 hour'", "$bound $operator @{[ random_clock() ]}") });
+		1 => sub {
+			pick(
+				"$time IS DISTINCT FROM $bound",
+				"$time IN ($bound, @{[ bound() ]})",
+				"$time $operator least($bound, @{[ time_column($inputs) ]})",
+				"$time $operator $bound - @{[ pick(@$inputs) ]} % 3 * interval '1 hour'",
+				"$bound $operator @{[ random_clock() ]}");
+		});
 }
 
 # Return an expression for a select list.  Its result has no scale, so it does not matter which of two equal rows is kept.
@@ -203,8 +268,13 @@ sub comparison
 
 	return time_expression($left) . pick(' = ', ' = ', ' < ') . time_expression($right) if $has_buckets && chance(0.1);
 	return equality($left, $right) if chance(0.75);
-	return pick("$one < $other", "$one <> $other", "$one IS NOT DISTINCT FROM $other", "($one = $other OR $other IS NULL)",
-		"($one = $other OR @{[ equality($left, $right) ]})", "$one IN ($other, 1)");
+	return pick(
+		"$one < $other",
+		"$one <> $other",
+		"$one IS NOT DISTINCT FROM $other",
+		"($one = $other OR $other IS NULL)",
+		"($one = $other OR @{[ equality($left, $right) ]})",
+		"$one IN ($other, 1)");
 }
 
 sub sublink_condition
@@ -215,7 +285,10 @@ sub sublink_condition
 	return one_of(
 		3 => sub { "${not}EXISTS (@{[ query($inputs) ]})" },
 		2 => sub { expression($inputs) . " ${not}IN (SELECT p FROM (@{[ query(chance(0.3) ? $inputs : []) ]}) s)" },
-		1 => sub { $budget--; expression($inputs) . " ${not}IN (SELECT @{[ pick('a_id FROM d', 'id FROM c', 'v FROM b') ]})" },
+		1 => sub {
+			$budget--;
+			expression($inputs) . " ${not}IN (SELECT @{[ pick('a_id FROM d', 'id FROM c', 'v FROM b') ]})";
+		},
 		1 => sub { expression($inputs) . pick(' = ', ' < ') . scalar_sublink($inputs) });
 }
 
@@ -236,7 +309,9 @@ sub item
 {
 	my ($outer) = @_;
 	my $alias = 't' . ++$names;
-	my $derived = sub { ("$_[0] $alias", [ map { "$alias.$_" } qw(p q r) ]) };
+	my $derived = sub {
+		("$_[0] $alias", [ map { "$alias.$_" } qw(p q r) ])
+	};
 
 	$time_of{$alias} = "$alias.t";
 	return $derived->(pick(@ctes)) if @ctes && chance(0.4);
@@ -253,7 +328,8 @@ sub item
 	$budget--;
 	$time_of{$alias} = "$alias.at";
 	return ("$table $alias", \@values) if $table ne 'c' || chance(0.8);
-	return ("(c $alias @{[ pick('LEFT ', '') ]}JOIN unnest($alias.tags) ${alias}_tag ON true)", [ @values, ("${alias}_tag") x 4 ]);
+	return ("(c $alias @{[ pick('LEFT ', '') ]}JOIN unnest($alias.tags) ${alias}_tag ON true)",
+		[ @values, ("${alias}_tag") x 4 ]);
 }
 
 # Return a FROM list and its values.
@@ -306,7 +382,11 @@ sub body
 }
 
 sub aggregate_filter { return $windows > 0 && chance(0.25) ? " FILTER (WHERE @{[ time_window(@_) ]})" : ''; }
-sub aggregate { return pick('count(*)', map { "$_(@{[ output(@_) ]})" } qw(count min max sum)) . aggregate_filter(@_); }
+
+sub aggregate
+{
+	return pick('count(*)', map { "$_(@{[ output(@_) ]})" } qw(count min max sum)) . aggregate_filter(@_);
+}
 
 sub having
 {
@@ -317,7 +397,8 @@ sub having
 sub window
 {
 	my ($partition, $inputs) = @_;
-	return pick('rank()', 'count(*)', "sum(@{[ output($inputs) ]})") . " OVER ($partition ORDER BY @{[ pick(@$inputs) ]})";
+	return pick('rank()', 'count(*)', "sum(@{[ output($inputs) ]})")
+	  . " OVER ($partition ORDER BY @{[ pick(@$inputs) ]})";
 }
 
 # Return a query with the columns p, q, r and perhaps t.
@@ -346,9 +427,18 @@ sub query
 		2 => sub { "SELECT @{[ $list->($p, $q, $r) ]} $body $order " . pick('LIMIT 1', 'LIMIT 2', 'OFFSET 1') },
 		2 => sub { "SELECT @{[ $list->($p, $q, window($partition, $inputs)) ]} $body" },
 		2 => sub { "SELECT @{[ $groups->($p, $q, aggregate($inputs)) ]} $body GROUP BY 1, 2" . having($inputs) },
-		2 => sub { "SELECT @{[ $groups->($p, aggregate($inputs), aggregate($inputs)) ]} $body GROUP BY 1" . having($inputs) },
-		$t ? 3 : 0, sub { "SELECT @{[ $list->($p, aggregate($inputs), aggregate($inputs)) ]} $body GROUP BY " . pick('1, 4', '1, 4', 'ROLLUP (4, 1)') },
-		1 => sub { "SELECT @{[ $groups->($p, $q, aggregate($inputs)) ]} $body GROUP BY " . pick('ROLLUP (1, 2)', 'GROUPING SETS ((1), (2))') },
+		2 => sub {
+			"SELECT @{[ $groups->($p, aggregate($inputs), aggregate($inputs)) ]} $body GROUP BY 1" . having($inputs);
+		},
+		$t ? 3 : 0,
+		sub {
+			"SELECT @{[ $list->($p, aggregate($inputs), aggregate($inputs)) ]} $body GROUP BY "
+			  . pick('1, 4', '1, 4', 'ROLLUP (4, 1)');
+		},
+		1 => sub {
+			"SELECT @{[ $groups->($p, $q, aggregate($inputs)) ]} $body GROUP BY "
+			  . pick('ROLLUP (1, 2)', 'GROUPING SETS ((1), (2))');
+		},
 		1 => sub { "SELECT @{[ $groups->(map { aggregate($inputs) } 1 .. 3) ]} $body" });
 }
 
@@ -370,10 +460,17 @@ sub keyed_query
 		6 => sub { ("SELECT $k AS k, $l AS l, $sums $body GROUP BY 1, 2" . having($inputs), [qw(k l)]) },
 		2 => sub { ("SELECT 'k' || $k || $l AS k, sum($digest) $body GROUP BY 1", ['k']) },
 		2 => sub { ("SELECT DISTINCT ON (1) $k AS k, $digest, $extra AS extra $body ORDER BY 1, 2, 3", ['k']) },
-		2 => sub { ("SELECT $k AS k, row_number() OVER (PARTITION BY $k ORDER BY $digest) AS l, $digest $body", [qw(k l)]) },
-		2 => sub { ("SELECT k, l, grouping(k, l) AS m, sum(h) FROM (SELECT $k AS k, $l AS l, $digest AS h $body) s GROUP BY "
-			. pick('ROLLUP (k, l)', 'CUBE (k, l)'), [qw(k l m)]) },
-		1 => sub { ("SELECT $k AS k, 1 AS l, $sums $body GROUP BY 1 UNION ALL SELECT NULL, NULL, $sums $body", [qw(k l)]) },
+		2 => sub {
+			("SELECT $k AS k, row_number() OVER (PARTITION BY $k ORDER BY $digest) AS l, $digest $body", [qw(k l)])
+		},
+		2 => sub {
+			(   "SELECT k, l, grouping(k, l) AS m, sum(h) FROM (SELECT $k AS k, $l AS l, $digest AS h $body) s GROUP BY "
+				  . pick('ROLLUP (k, l)', 'CUBE (k, l)'),
+				[qw(k l m)])
+		},
+		1 =>
+		  sub { ("SELECT $k AS k, 1 AS l, $sums $body GROUP BY 1 UNION ALL SELECT NULL, NULL, $sums $body", [qw(k l)]) }
+		,
 		1 => sub { ("SELECT $sums $body" . having($inputs), []) });
 }
 
@@ -400,7 +497,8 @@ sub enclosing_query
 		$from .= " @{[ pick(('LEFT') x 4, 'INNER', 'INNER', 'RIGHT', 'FULL') ]} JOIN $item $alias ON $on";
 		push @values, map { "$alias.$_" } qw(p q r);
 	}
-	my $rest = "sum(hashtext(ROW(@{[ join ', ', @values ]})::text)) FROM $from" . (@where ? ' WHERE ' . join ' AND ', @where : '');
+	my $rest = "sum(hashtext(ROW(@{[ join ', ', @values ]})::text)) FROM $from"
+	  . (@where ? ' WHERE ' . join ' AND ', @where : '');
 
 	return ("${with}SELECT $k AS k, $rest GROUP BY 1", ['k']) if chance(0.7);
 	return ("${with}SELECT $k AS k, @{[ output($inputs) ]} AS l, $rest GROUP BY 1, 2", [qw(k l)]);

@@ -41,7 +41,8 @@ sub run
 		alarm $PATIENCE;
 		exec @command or die "@command: $!\n";
 	}
-	my $text = do { local $/; <$out> } // '';
+	my $text = do { local $/; <$out> }
+	  // '';
 	close $out;
 	return ($text, $? == 0);
 }
@@ -92,8 +93,10 @@ sub schedule
 {
 	my ($self, $scenario) = @_;
 	my $settings = $scenario->{settings};
-	my ($text, $well) = $self->run($self->{program}, 'subscribe', $self->url, 'jobs', '--schedule', $scenario->{schedule},
-		'--handler', $self->tick($scenario->{word}), map { ('--' . tr/_/-/r, $_ eq 'catch_up' ? () : $settings->{$_}) } sort keys %$settings);
+	my ($text, $well) = $self->run(
+		$self->{program}, 'subscribe', $self->url, 'jobs', '--schedule', $scenario->{schedule}, '--handler',
+		$self->tick($scenario->{word}),
+		map { ('--' . tr/_/-/r, $_ eq 'catch_up' ? () : $settings->{$_}) } sort keys %$settings);
 	return $well ? '' : $text;
 }
 
@@ -110,7 +113,8 @@ sub planned { return $_[0]->sql('SELECT run_at, attempt, missed FROM ruststream_
 sub insert
 {
 	my ($self, $row, $scenario) = @_;
-	my %values = (%$row, grep({ $_ eq 'group' } @{ $scenario->{roles} }) ? (group_name => $row->{group_name} // 'jobs') : ());
+	my %values =
+	  (%$row, grep({ $_ eq 'group' } @{ $scenario->{roles} }) ? (group_name => $row->{group_name} // 'jobs') : ());
 	my @names = sort keys %values;
 	my @values = map { $self->value($_, $values{$_}) } @names;
 
@@ -135,7 +139,7 @@ sub start
 sub wait_until_stopped
 {
 	my ($self) = @_;
-	for (my $waited = 0; ; $waited += 0.01)
+	for (my $waited = 0;; $waited += 0.01)
 	{
 		my $gone = waitpid($self->{pid}, WNOHANG | WUNTRACED);
 		return if $gone == $self->{pid} && WIFSTOPPED(${^CHILD_ERROR_NATIVE});

@@ -108,7 +108,9 @@ SQL
 sub available
 {
 	my ($self) = @_;
-	$self->{server} = PostgresServer->new(preload => 1, conf => "ruststream.max_workers = 16\nruststream.crash_restart_delay = 50ms") or return 'there is no PostgreSQL server with the extension';
+	$self->{server} =
+	  PostgresServer->new(preload => 1, conf => "ruststream.max_workers = 16\nruststream.crash_restart_delay = 50ms")
+	  or return 'there is no PostgreSQL server with the extension';
 	my ($text, $well) = $self->try('CREATE EXTENSION IF NOT EXISTS ruststream');
 	return $well ? '' : "the extension cannot be created: $text";
 }
@@ -169,7 +171,8 @@ sub handler
 {
 	my ($self, $scenario) = @_;
 	return "'handle(jobs[],ruststream.delivery[])'" if $scenario->{settings}{batch_size};
-	return literal(($scenario->{handler} // 'handle') . (($scenario->{settings}{decode} // '') eq 'json' ? '(jsonb)' : '(text)'));
+	return literal(
+		($scenario->{handler} // 'handle') . (($scenario->{settings}{decode} // '') eq 'json' ? '(jsonb)' : '(text)'));
 }
 
 sub subscribe
@@ -207,7 +210,9 @@ BEGIN
 	END;
 END \$\$
 SQL
-	my ($text, $well) = $self->try('SELECT ruststream.schedule(' . arguments(map { $_ => literal($given{$_}) } keys %given) . ');'
+	my ($text, $well) =
+	  $self->try('SELECT ruststream.schedule('
+		  . arguments(map { $_ => literal($given{$_}) } keys %given) . ');'
 		  . q{SELECT ruststream.alter_subscription('jobs', workers => 0, poll_interval => '20 ms')});
 	return $well ? '' : $text;
 }
@@ -217,7 +222,8 @@ SQL
 sub since
 {
 	my ($self, $year) = @_;
-	$self->sql('SET session_replication_role = replica', "UPDATE ruststream.schedule SET run_at = '$year-01-01 UTC', due = '$year-01-01 UTC'");
+	$self->sql('SET session_replication_role = replica',
+		"UPDATE ruststream.schedule SET run_at = '$year-01-01 UTC', due = '$year-01-01 UTC'");
 	return;
 }
 
@@ -261,7 +267,8 @@ sub is_stopped
 sub stop_heartbeats
 {
 	my ($self) = @_;
-	my $idle = q{SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat' AND wait_event_type = 'Extension' ORDER BY pid};
+	my $idle =
+	  q{SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat' AND wait_event_type = 'Extension' ORDER BY pid};
 
 	for (1 .. 6000)
 	{
@@ -291,7 +298,7 @@ sub wait_until_stopped
 	}
 	die "the delivery did not stop\n" unless $stopped;
 	$self->{pid} = $pid;
-	$self->{heartbeats} = [$self->{form} eq 'lease' ? $self->stop_heartbeats : ()];
+	$self->{heartbeats} = [ $self->{form} eq 'lease' ? $self->stop_heartbeats : () ];
 	$self->{server}->set('ruststream.failpoint');
 	return;
 }
@@ -333,7 +340,7 @@ sub begin
 
 	# A new session is expensive, because it has to compile all functions again.
 	if ($will_stop) { $self->{output} = $self->{server}->begin('postgres', @drain); }
-	else { $self->{result} = [$self->try(@drain)]; }
+	else { $self->{result} = [ $self->try(@drain) ]; }
 	return;
 }
 

@@ -59,7 +59,8 @@ sub available
 sub applies
 {
 	my ($self, $scenario) = @_;
-	return $scenario->{form} eq 'lease'
+	return
+		 $scenario->{form} eq 'lease'
 	  && !grep({ ($_ // 'read committed') ne 'read committed' } @{$scenario}{qw(isolation server_isolation)})
 	  && !$scenario->{handler}
 	  && !$scenario->{says}
@@ -77,7 +78,8 @@ sub spawn
 {
 	my ($self) = @_;
 	my %worker;
-	local @ENV{qw(PGHOST PGUSER PGDATABASE DATABASE_URL)} = ($self->{server}{directory}, 'postgres', $self->database, '');
+	local @ENV{qw(PGHOST PGUSER PGDATABASE DATABASE_URL)} =
+	  ($self->{server}{directory}, 'postgres', $self->database, '');
 	$worker{pid} = open2($worker{out}, $worker{in}, 'sh', '-c', "cd '$self->{directory}' && exec $self->{run} 2>&1");
 	return \%worker;
 }
@@ -94,7 +96,10 @@ sub setup
 {
 	my ($self, $scenario) = @_;
 	$self->SUPER::setup($scenario);
-	$self->sql('DELETE FROM stop', q{SELECT setval('stops', 1, false)}, 'CREATE TRIGGER settled AFTER DELETE ON jobs EXECUTE FUNCTION settled()');
+	$self->sql(
+		'DELETE FROM stop',
+		q{SELECT setval('stops', 1, false)},
+		'CREATE TRIGGER settled AFTER DELETE ON jobs EXECUTE FUNCTION settled()');
 	return;
 }
 
@@ -159,7 +164,9 @@ sub is_due
 {
 	my ($self) = @_;
 	return ($self->sql('BEGIN', q{SELECT count(*) FROM ruststream.claim('jobs')}, 'ROLLBACK'))[0]
-	  || ($self->sql(q{SELECT count(*) FROM ruststream.status JOIN ruststream.subscriptions AS s ON s.name = subscription
+	  || (
+		$self->sql(
+			q{SELECT count(*) FROM ruststream.status JOIN ruststream.subscriptions AS s ON s.name = subscription
 		WHERE ready > 0 AND s.retry_delay <= '10 ms'}))[0];
 }
 

@@ -15,8 +15,7 @@ my %TYPE = (
 	retry_after => 'retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))',
 	attempt => 'attempt INT',
 	processed_at => 'processed_at DATETIME(6)',
-	headers => 'headers JSON',
-);
+	headers => 'headers JSON',);
 
 # The handler that README.md describes.
 my $HANDLER = <<'SQL';
@@ -119,7 +118,9 @@ sub sql
 sub columns
 {
 	my ($self, $scenario) = @_;
-	my @columns = ('id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY', map { $TYPE{$_} // die "no role $_\n" } @{ $scenario->{roles} });
+	my @columns = (
+		'id BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY',
+		map { $TYPE{$_} // die "no role $_\n" } @{ $scenario->{roles} });
 	push @columns, 'locked_until DATETIME' if $scenario->{form} eq 'lease';
 	return join ', ', @columns, 'payload LONGTEXT', 'loud LONGTEXT AS (UPPER(payload))';
 }
@@ -145,7 +146,8 @@ sub setup
 	$self->prepare unless $self->{prepared}++;
 	$self->{server}->reset(qw(seen tries anchor effect));
 	$self->sql("INSERT INTO seen VALUES ('x', 1); INSERT INTO tries VALUES (0);"
-		  . "CREATE TABLE jobs ($columns); CREATE TABLE dead ($columns, origin VARCHAR(10) DEFAULT 'moved');\n$TRIGGER");
+		  . "CREATE TABLE jobs ($columns); CREATE TABLE dead ($columns, origin VARCHAR(10) DEFAULT 'moved');\n$TRIGGER"
+	);
 	$self->sql("INSERT INTO dead (id, payload) VALUES ($_, 'there')") for @{ $scenario->{taken} // [] };
 	return;
 }

@@ -13,8 +13,7 @@ my %STEPS = (
 	after_take => 'TAKE,COMMIT,BEGIN$',
 	after_handler => 'HANDLER,(SETTLE|ROLLBACK)[^,]*$',
 	after_settle => 'SETTLE [a-z_]+,COMMIT$',
-	after_commit => 'SETTLE [a-z_]+,COMMIT,(BEGIN|UNLOCK)$',
-);
+	after_commit => 'SETTLE [a-z_]+,COMMIT,(BEGIN|UNLOCK)$',);
 
 sub new
 {
@@ -60,7 +59,8 @@ sub start
 
 	# A step reports BEGIN after its snapshot was taken, but before it reads the row.
 	$steps = 'TAKE,COMMIT$' if $steps eq $STEPS{after_take} && $scenario->{isolation};
-	$steps = 'CLAIM 1,COMMIT,BEGIN,HANDLER$' if $steps eq $STEPS{after_claim_commit} && $scenario->{name} =~ /another has claimed since/;
+	$steps = 'CLAIM 1,COMMIT,BEGIN,HANDLER$'
+	  if $steps eq $STEPS{after_claim_commit} && $scenario->{name} =~ /another has claimed since/;
 
 	$self->sql(<<"SQL");
 CREATE OR REPLACE FUNCTION ruststream_internal.trace_step(step text) RETURNS void LANGUAGE plpgsql AS \$\$

@@ -18,8 +18,7 @@ my %TYPE = (
 	retry_after => "retry_after TEXT NOT NULL DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now'))",
 	attempt => 'attempt INTEGER',
 	processed_at => 'processed_at TEXT',
-	headers => 'headers TEXT',
-);
+	headers => 'headers TEXT',);
 
 # The handler that README.md describes.
 my $HANDLER = <<'SQL';
@@ -75,7 +74,8 @@ sub session { return Session->new('sqlite3', '-batch', $_[0]{file}); }
 sub columns
 {
 	my ($self, $scenario) = @_;
-	my @columns = ('id INTEGER PRIMARY KEY AUTOINCREMENT', map { $TYPE{$_} // die "no role $_\n" } @{ $scenario->{roles} });
+	my @columns =
+	  ('id INTEGER PRIMARY KEY AUTOINCREMENT', map { $TYPE{$_} // die "no role $_\n" } @{ $scenario->{roles} });
 	push @columns, 'locked_until TEXT' if $scenario->{form} eq 'lease';
 	return join ', ', @columns, 'payload TEXT', 'loud TEXT GENERATED ALWAYS AS (upper(payload))';
 }
@@ -84,10 +84,12 @@ sub columns
 sub prepare
 {
 	my ($self, $file) = @_;
-	Sqlite::sql($file, "CREATE TABLE seen (name TEXT PRIMARY KEY, value INTEGER); INSERT INTO seen VALUES ('x', 1);"
+	Sqlite::sql($file,
+			"CREATE TABLE seen (name TEXT PRIMARY KEY, value INTEGER); INSERT INTO seen VALUES ('x', 1);"
 		  . 'CREATE TABLE tries (number INTEGER PRIMARY KEY);'
 		  . 'CREATE TABLE anchor (id INTEGER PRIMARY KEY AUTOINCREMENT);'
-		  . 'CREATE TABLE effect (number INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER, anchor INTEGER REFERENCES anchor DEFERRABLE INITIALLY DEFERRED)');
+		  . 'CREATE TABLE effect (number INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER, anchor INTEGER REFERENCES anchor DEFERRABLE INITIALLY DEFERRED)'
+	);
 	$self->must('install', "sqlite:$file");
 	return;
 }
@@ -104,7 +106,8 @@ sub setup
 	unlink map { "$self->{file}$_" } '', '-wal', '-shm', '-journal', '-ruststream';
 	copy($template, $self->{file}) or die "$template: $!\n";
 	$self->sql("CREATE TABLE jobs ($columns); CREATE TABLE dead ($columns, origin TEXT DEFAULT 'moved');"
-		  . "CREATE TRIGGER keep BEFORE DELETE ON jobs WHEN OLD.payload = 'kept' BEGIN SELECT RAISE(ABORT, 'kept'); END");
+		  . "CREATE TRIGGER keep BEFORE DELETE ON jobs WHEN OLD.payload = 'kept' BEGIN SELECT RAISE(ABORT, 'kept'); END"
+	);
 	$self->sql("INSERT INTO dead (id, payload) VALUES ($_, 'there')") for @{ $scenario->{taken} // [] };
 	$self->lock_elsewhere if grep { $_->{payload} =~ /^transient/ } @{ $scenario->{rows} };
 	return;
@@ -133,13 +136,18 @@ sub handler
 	my ($self, $scenario) = @_;
 	return $self->left_open if ($scenario->{handler} // '') eq 'left_open';
 	return $COMMITS if ($scenario->{handler} // '') eq 'commits';
-	return sprintf($TRANSIENT, "$self->{directory}/elsewhere.db") . $HANDLER if grep { $_->{payload} =~ /^transient/ } @{ $scenario->{rows} };
+	return sprintf($TRANSIENT, "$self->{directory}/elsewhere.db") . $HANDLER
+	  if grep { $_->{payload} =~ /^transient/ } @{ $scenario->{rows} };
 	return $HANDLER unless $scenario->{form} eq 'lease';
-	return "UPDATE jobs SET locked_until = '9999-12-31T00:00:00+00:00' WHERE id = :id AND :payload = 'steal';\n$HANDLER";
+	return
+	  "UPDATE jobs SET locked_until = '9999-12-31T00:00:00+00:00' WHERE id = :id AND :payload = 'steal';\n$HANDLER";
 }
 
 # The handler of a schedule.
-sub tick { return $HANDLER =~ s/:payload/'$_[1]'/gr =~ s/VALUES \('\w+'/VALUES (strftime('%Y', :payload) - strftime('%Y')/r; }
+sub tick
+{
+	return $HANDLER =~ s/:payload/'$_[1]'/gr =~ s/VALUES \('\w+'/VALUES (strftime('%Y', :payload) - strftime('%Y')/r;
+}
 sub new_year { return "$_[1]-01-01T00:00:00+00:00"; }
 
 # Return a value as a literal.  Times are given in seconds from now.
@@ -157,11 +165,13 @@ sub rows
 	my ($self, $table, $scenario) = @_;
 	my %has = map { $_ => 1 } @{ $scenario->{roles} };
 	my $attempt = $has{attempt} ? "ifnull(attempt, 1)" : "'-'";
-	my $waiting = $has{retry_after} ? "CASE WHEN julianday(retry_after) > julianday() THEN ' waiting' ELSE '' END" : "''";
+	my $waiting =
+	  $has{retry_after} ? "CASE WHEN julianday(retry_after) > julianday() THEN ' waiting' ELSE '' END" : "''";
 	my $processed = $has{processed_at} ? "CASE WHEN processed_at IS NULL THEN '' ELSE ' processed' END" : "''";
 	my $leased = $scenario->{form} eq 'lease' ? "CASE WHEN locked_until IS NULL THEN '' ELSE ' leased' END" : "''";
 	my $group = $has{group} ? "CASE group_name WHEN 'jobs' THEN '' ELSE ' group=' || group_name END" : "''";
-	return $self->sql("SELECT payload || ' ' || $attempt || $waiting || $processed || $leased || $group FROM $table ORDER BY id");
+	return $self->sql(
+		"SELECT payload || ' ' || $attempt || $waiting || $processed || $leased || $group FROM $table ORDER BY id");
 }
 
 sub effects

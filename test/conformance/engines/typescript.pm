@@ -6,6 +6,12 @@ use warnings;
 use engines::language;
 our @ISA = ('Conformance::language');
 
-sub program { return (main => 'main.ts', build => '/usr/bin/npm ci --no-audit --no-fund && /usr/bin/npm run build', run => '/usr/bin/node dist/main.js'); }
+sub program
+{
+	return (
+		main => 'main.ts',
+		build => '/usr/bin/npm ci --no-audit --no-fund && /usr/bin/npm run build',
+		run => '/usr/bin/node dist/main.js');
+}
 
 1;

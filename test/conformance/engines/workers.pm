@@ -51,12 +51,14 @@ sub finish
 	my $now = $self->{server}->log_size;
 
 	return $self->steps($self->{offset}, $self->{killed_at}) if $self->{killed_at};
-	for (my $waited = 0; ; $waited += 0.01)
+	for (my $waited = 0;; $waited += 0.01)
 	{
 		my @steps = $self->steps($now);
-		last if join(',', @steps) =~ /(?:BEGIN,CLAIM 0,COMMIT,?){2}$/
+		last
+		  if join(',', @steps) =~ /(?:BEGIN,CLAIM 0,COMMIT,?){2}$/
 		  && join('', $self->sql(q{SELECT state FROM ruststream.stat_worker})) eq 'idle';
-		die "the worker has not become idle:\n" . join("\n", $self->steps($self->{offset})) . "\n" if $waited > $PATIENCE;
+		die "the worker has not become idle:\n" . join("\n", $self->steps($self->{offset})) . "\n"
+		  if $waited > $PATIENCE;
 		sleep 0.01;
 	}
 	$self->sql(q{SELECT ruststream.alter_subscription('jobs', workers => 0)});

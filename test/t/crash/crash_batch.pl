@@ -13,16 +13,24 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my @forms = (
-	{   queue => 'locked',
+	{
+		queue => 'locked',
 		form => "form => 'row_lock'",
-		points => [ qw(after_begin after_claim after_savepoint after_handler after_rollback_to
-			  after_settle before_commit after_commit) ] },
-	{   queue => 'leased',
+		points => [
+			qw(after_begin after_claim after_savepoint after_handler after_rollback_to
+			  after_settle before_commit after_commit)
+		]
+	},
+	{
+		queue => 'leased',
 		form => "form => 'lease'",
-		points => [ qw(after_claim after_claim_commit after_handler after_settle before_commit after_commit) ] },
-	{   queue => 'keyed',
+		points => [qw(after_claim after_claim_commit after_handler after_settle before_commit after_commit)]
+	},
+	{
+		queue => 'keyed',
 		form => "form => 'advisory_lock', lock_key => 'tasks-{id}'",
-		points => [ qw(after_lock after_take after_handler after_settle before_commit after_commit after_unlock) ] });
+		points => [qw(after_lock after_take after_handler after_settle before_commit after_commit after_unlock)]
+	});
 
 my $crash = RuststreamCrash->new('batch_crash');
 my $node = $crash->node;
@@ -63,29 +71,34 @@ foreach my $form (@forms)
 	my $queue = $form->{queue};
 
 	create_queue($queue, $form->{form});
-	$crash->publish_by(sub {
-		$crash->try_sql(<<"SQL");
+	$crash->publish_by(
+		sub {
+			$crash->try_sql(<<"SQL");
 WITH task AS (
 	INSERT INTO $queue (payload) SELECT '{}' FROM generate_series(1, 30)
 	WHERE (SELECT count(*) FROM (SELECT FROM $queue LIMIT 15) AS waiting) < 15
 	RETURNING id)
 INSERT INTO ${queue}_published SELECT id FROM task
 SQL
-	});
+		});
 	$crash->kill_at($_, 3, long_run()) foreach @{ $form->{points} };
 	$crash->end_kills;
 	wait_for_empty($node, $queue, "$queue: every task ends");
-	is(ask("SELECT state FROM ruststream.status WHERE subscription = '$queue'"), 'running',
-		"$queue: the subscription is running");
+	is(ask("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
+		'running', "$queue: the subscription is running");
 	ask("SELECT ruststream.pause('$queue')");
-	is(ask("SELECT count(*) FROM ${queue}_published AS p FULL JOIN (SELECT DISTINCT id FROM ${queue}_effect) AS e USING (id)"
+	is( ask("SELECT count(*) FROM ${queue}_published AS p FULL JOIN (SELECT DISTINCT id FROM ${queue}_effect) AS e USING (id)"
 			  . ' WHERE p IS NULL OR e IS NULL'),
-		'0', "$queue: exactly the published tasks have effects");
-	is(ask("SELECT count(*) FROM ${queue}_effect AS e JOIN ruststream.failure AS f"
+		'0',
+		"$queue: exactly the published tasks have effects");
+	is( ask(    "SELECT count(*) FROM ${queue}_effect AS e JOIN ruststream.failure AS f"
 			  . " ON f.subscription = '$queue' AND f.id = e.id::text AND f.attempt = e.attempt"),
-		'0', "$queue: failed attempts have no effect");
-	note "$queue: " . ask("SELECT format('%s tasks, %s effects, %s failures', (SELECT count(*) FROM ${queue}_published),"
-			  . " (SELECT count(*) FROM ${queue}_effect), (SELECT count(*) FROM ruststream.failure WHERE subscription = '$queue'))");
+		'0',
+		"$queue: failed attempts have no effect");
+	note "$queue: "
+	  . ask("SELECT format('%s tasks, %s effects, %s failures', (SELECT count(*) FROM ${queue}_published),"
+		  . " (SELECT count(*) FROM ${queue}_effect), (SELECT count(*) FROM ruststream.failure WHERE subscription = '$queue'))"
+	  );
 }
 
 # In the row lock form, a killed delivery leaves no trace.  Each attempt except the last was a

@@ -18,12 +18,16 @@ my @delivery_points = qw(after_begin_delivery after_handler after_rollback
 my @extension_points = qw(extension_due extension_announced extension_written
   extension_committed);
 my @forms = (
-	{   queue => 'leased',
+	{
+		queue => 'leased',
 		arguments => "form => 'lease'",
-		points => [ qw(after_claim after_claim_commit), @delivery_points, @extension_points ] },
-	{   queue => 'keyed',
+		points => [ qw(after_claim after_claim_commit), @delivery_points, @extension_points ]
+	},
+	{
+		queue => 'keyed',
 		arguments => "form => 'advisory_lock', lock_key => 'tasks-{id}'",
-		points => [ qw(after_lock after_take), @delivery_points, 'after_unlock' ] });
+		points => [ qw(after_lock after_take), @delivery_points, 'after_unlock' ]
+	});
 
 my $crash = RuststreamCrash->new('form_crash');
 my $node = $crash->node;
@@ -113,20 +117,24 @@ sub run_form
 
 		# Without max_attempts, a claim is not flushed, so the crash usually undoes it.  Set it for
 		# some points, so that some claims certainly survive.
-		my $limit = $point =~ /^after_(handler|settle)$/ ? "max_attempts => 10000, dead_letter => '${queue}_dead'"
+		my $limit =
+		  $point =~ /^after_(handler|settle)$/
+		  ? "max_attempts => 10000, dead_letter => '${queue}_dead'"
 		  : "reset => '{max_attempts, dead_letter}'";
 		$crash->sql("SELECT ruststream.alter_subscription('$queue', $limit)");
 
 		# A lease is extended after half of its length.  There is at most one such task per worker,
 		# so each returning row finds a worker.
-		$crash->publish_by($extension ? sub { publish($queue, 0.7, 4, 1) }
+		$crash->publish_by(
+			$extension
+			? sub { publish($queue, 0.7, 4, 1) }
 			: sub { publish($queue, 0, 15, 30) });
 		$crash->kill_at($point, $extension ? 1 : 3, long_run());
 	}
 	$crash->end_kills;
 	wait_for_empty($node, $queue, "$queue: every task ends");
-	is(ask("SELECT state FROM ruststream.status WHERE subscription = '$queue'"), 'running',
-		"$queue: the subscription is running");
+	is(ask("SELECT state FROM ruststream.status WHERE subscription = '$queue'"),
+		'running', "$queue: the subscription is running");
 	ask("SELECT ruststream.pause('$queue')");
 	return;
 }
@@ -136,8 +144,8 @@ sub check_effects
 	my ($queue) = @_;
 
 	$crash->check_effects("${queue}_");
-	note "$queue: " . ask(
-		"SELECT string_agg(what || ' ' || n, ', ' ORDER BY what) FROM (SELECT what, count(*) AS n FROM event"
+	note "$queue: "
+	  . ask("SELECT string_agg(what || ' ' || n, ', ' ORDER BY what) FROM (SELECT what, count(*) AS n FROM event"
 		  . " WHERE queue = '$queue' GROUP BY what) AS counted");
 	return;
 }
@@ -158,8 +166,8 @@ JOIN (SELECT task, count(*) AS claims FROM event WHERE queue = '$queue' AND what
 	ON c.task = e.id
 WHERE e.attempt <> c.claims
 SQL
-	is(ask("SELECT count(*) FROM ${queue}_effect WHERE attempt = 1 AND id % 3 <> 0"), '0',
-		"$queue: no first attempt that should fail has been acked");
+	is(ask("SELECT count(*) FROM ${queue}_effect WHERE attempt = 1 AND id % 3 <> 0"),
+		'0', "$queue: no first attempt that should fail has been acked");
 	cmp_ok(ask("SELECT count(*) FROM ${queue}_effect WHERE attempt > CASE WHEN id % 3 = 0 THEN 1 ELSE 2 END"),
 		'>', 0, "$queue: some deliveries were killed after their claims");
 	return;
@@ -206,10 +214,9 @@ FROM (
 WHERE what = 'claimed' AND due IS NOT NULL
 SQL
 	# Omit the tasks that answer retry(), because that writes nothing in the advisory lock form.
-	cmp_ok(ask('SELECT count(*) FROM redelivery WHERE died AND task % 6 <> 4'), '>', 0,
-		"$queue: some rows were delivered again after a kill");
-	is(ask("SELECT count(*) FROM redelivery WHERE at < due"), '0',
-		"$queue: no row is delivered before it is due");
+	cmp_ok(ask('SELECT count(*) FROM redelivery WHERE died AND task % 6 <> 4'),
+		'>', 0, "$queue: some rows were delivered again after a kill");
+	is(ask("SELECT count(*) FROM redelivery WHERE at < due"), '0', "$queue: no row is delivered before it is due");
 	return;
 }
 

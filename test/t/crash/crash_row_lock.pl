@@ -36,15 +36,16 @@ END $$;
 SELECT ruststream.subscribe('work', 'tasks', 'work', workers => 2, retry_delay => '1 ms');
 SQL
 
-$crash->publish_by(sub {
-	$crash->try_sql(<<'SQL');
+$crash->publish_by(
+	sub {
+		$crash->try_sql(<<'SQL');
 WITH task AS (
 	INSERT INTO tasks (payload) SELECT '{}' FROM generate_series(1, 30)
 	WHERE (SELECT count(*) FROM (SELECT FROM tasks LIMIT 15) AS waiting) < 15
 	RETURNING id)
 INSERT INTO published SELECT id FROM task
 SQL
-});
+	});
 
 # ------------------------------------------------------------------ the kills
 
@@ -57,15 +58,15 @@ $crash->end_kills;
 wait_for_empty($node, 'tasks', 'every task ends');
 
 $crash->check_effects('');
-is( $node->safe_psql('postgres',
-		'SELECT count(*) FROM effect WHERE attempt <> CASE WHEN id % 3 = 0 THEN 1 ELSE 2 END'),
-	'0', 'crashes have counted no attempts, and other failures have');
+is( $node->safe_psql('postgres', 'SELECT count(*) FROM effect WHERE attempt <> CASE WHEN id % 3 = 0 THEN 1 ELSE 2 END'),
+	'0',
+	'crashes have counted no attempts, and other failures have');
 
 $crash->check_failures('id % 3 = 2');
 
-is($node->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'running',
-	'the subscription is running');
-like(slurp_file($node->logfile),
+is($node->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'running', 'the subscription is running');
+like(
+	slurp_file($node->logfile),
 	qr/the server crashed while ruststream was delivering row \d+ of public\.tasks for subscription "work"/,
 	'the log names the delivery whose process has crashed');
 

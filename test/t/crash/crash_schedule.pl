@@ -44,8 +44,11 @@ sub wait_for_runs
 
 	wait_until($node, 'SELECT true');
 	$now = $node->safe_psql('postgres', 'SELECT clock_timestamp()');
-	return wait_for($node, "SELECT count(*) = 10 FROM planned AS p WHERE (SELECT count(*) FROM run AS r"
-		  . " WHERE r.schedule = p.name AND r.at > '$now') >= $count", $what);
+	return wait_for(
+		$node,
+		"SELECT count(*) = 10 FROM planned AS p WHERE (SELECT count(*) FROM run AS r"
+		  . " WHERE r.schedule = p.name AND r.at > '$now') >= $count",
+		$what);
 }
 
 for my $number (1 .. $kills)
@@ -66,12 +69,13 @@ for my $number (1 .. $kills)
 wait_for_runs(1, 'every schedule runs after the last kill');
 
 my $end = $node->safe_psql('postgres', 'SELECT min(at) FROM (SELECT max(at) AS at FROM run GROUP BY schedule) AS r');
-is( $node->safe_psql('postgres', <<"SQL"), '0', 'each scheduled time had at least one run');
+is($node->safe_psql('postgres', <<"SQL"), '0', 'each scheduled time had at least one run');
 SELECT count(*) FROM (SELECT schedule, at FROM run WHERE at <= '$end') AS r
 	FULL JOIN (SELECT p.name, t.at FROM planned AS p, generate_series(p.next_time, '$end', '1 s') AS t (at)) AS p ON p.name = r.schedule AND p.at = r.at
 WHERE r.at IS NULL OR p.at IS NULL
 SQL
-is($node->safe_psql('postgres', "SELECT count(*) - count(DISTINCT (schedule, at)) FROM run"), '0', 'no scheduled time had two runs');
+is($node->safe_psql('postgres', "SELECT count(*) - count(DISTINCT (schedule, at)) FROM run"),
+	'0', 'no scheduled time had two runs');
 is($node->safe_psql('postgres', 'SELECT sum(missed) FROM ruststream.schedules'), '0', 'no time was missed');
 
 # A run that keeps ending its process fails, and the schedule waits for its next time.
@@ -84,10 +88,18 @@ SELECT ruststream.schedule('crash', '\@yearly', 'crash');
 SQL
 # An UPDATE wakes no worker, but resume does.  Ignore the exit status, because the crash may end this
 # session before it reports its commit.
-$node->psql('postgres', "UPDATE ruststream.schedule SET run_at = date_trunc('year', now(), 'UTC'), due = now(); SELECT ruststream.resume('crash')");
-wait_for($node, "SELECT result = 'failed' AND next_time > now() FROM ruststream.schedules", 'a run that keeps crashing fails');
-is($node->safe_psql('postgres', "SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year' FROM ruststream.schedules"),
-	't', 'the next run is planned');
+$node->psql('postgres',
+	"UPDATE ruststream.schedule SET run_at = date_trunc('year', now(), 'UTC'), due = now(); SELECT ruststream.resume('crash')"
+);
+wait_for(
+	$node,
+	"SELECT result = 'failed' AND next_time > now() FROM ruststream.schedules",
+	'a run that keeps crashing fails');
+is( $node->safe_psql(
+		'postgres', "SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year' FROM ruststream.schedules"
+	),
+	't',
+	'the next run is planned');
 
 $node->stop;
 done_testing();

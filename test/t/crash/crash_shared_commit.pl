@@ -39,15 +39,16 @@ SELECT ruststream.subscribe('work', 'tasks', 'work', workers => 2, retry_delay =
 	deliveries_per_commit => 20, max_commit_wait => '10 s');
 SQL
 
-$crash->publish_by(sub {
-	$crash->try_sql(<<'SQL');
+$crash->publish_by(
+	sub {
+		$crash->try_sql(<<'SQL');
 WITH task AS (
 	INSERT INTO tasks (payload) SELECT '{}' FROM generate_series(1, 100)
 	WHERE (SELECT count(*) FROM (SELECT FROM tasks LIMIT 50) AS waiting) < 50
 	RETURNING id)
 INSERT INTO published SELECT id FROM task
 SQL
-});
+	});
 
 # ------------------------------------------------------------------ the kills
 
@@ -60,11 +61,11 @@ $crash->end_kills;
 wait_for_empty($node, 'tasks', 'every task ends');
 
 $crash->check_effects('');
-is( $node->safe_psql('postgres',
-		'SELECT count(*) FROM effect WHERE attempt <> CASE WHEN id % 4 IN (1, 2) THEN 2 ELSE 1 END'),
-	'0', 'crashes have counted no attempts, and other failures have');
-cmp_ok($node->safe_psql('postgres',
-		'SELECT max(n) FROM (SELECT count(*) AS n FROM effect GROUP BY xact) AS c'),
+is( $node->safe_psql(
+		'postgres', 'SELECT count(*) FROM effect WHERE attempt <> CASE WHEN id % 4 IN (1, 2) THEN 2 ELSE 1 END'),
+	'0',
+	'crashes have counted no attempts, and other failures have');
+cmp_ok($node->safe_psql('postgres', 'SELECT max(n) FROM (SELECT count(*) AS n FROM effect GROUP BY xact) AS c'),
 	'>', 7, 'deliveries have shared commits');
 
 $crash->check_failures('id % 4 = 2');

@@ -9,7 +9,8 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $library = build_handlers();
-my $node = new_node('fatal_key', views => 1, conf => "restart_after_crash = on\nruststream.crash_restart_delay = 10ms\n");
+my $node =
+  new_node('fatal_key', views => 1, conf => "restart_after_crash = on\nruststream.crash_restart_delay = 10ms\n");
 
 for my $how ('FATAL', long_run() ? 'abort' : ())
 {
@@ -25,8 +26,13 @@ CREATE FUNCTION handle(id int) RETURNS void LANGUAGE sql AS \$\$
 	SELECT end_process('$how') WHERE id = 7 \$\$;
 SELECT ruststream.on_change('item', 'handle', '{id}', name => '$how', retry_delay => '1 h');
 SQL
-	wait_for($node, qq{SELECT count(*) = 49 AND count(DISTINCT id) = 49 FROM "$how".done}, "$how: the other keys are done once");
-	wait_for($node, "SELECT array_agg(id || ' ' || sqlstate) = '{7 57P02}' FROM ruststream.failure WHERE subscription = '$how'",
+	wait_for(
+		$node,
+		qq{SELECT count(*) = 49 AND count(DISTINCT id) = 49 FROM "$how".done},
+		"$how: the other keys are done once");
+	wait_for(
+		$node,
+		"SELECT array_agg(id || ' ' || sqlstate) = '{7 57P02}' FROM ruststream.failure WHERE subscription = '$how'",
 		"$how: the failure names the key");
 }
 

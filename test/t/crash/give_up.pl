@@ -109,28 +109,74 @@ sub ends
 my @cases = (
 	{ name => 'row_lock', end => 'kill', dead => 1, settings => 'max_attempts => 2', ends => 2 },
 	{ name => 'uncapped', end => 'abort', dead => 1, ends => 3 },
-	{ name => 'lease', queue => "form => 'lease'", end => 'kill', dead => 1,
-		settings => "max_attempts => 2, lease => '1 s'", ends => 2 },
-	{ name => 'keyed', queue => "form => 'advisory_lock', lock_key => 'keyed-{id}'", end => '_exit', dead => 1, ends => 3 },
+	{
+		name => 'lease',
+		queue => "form => 'lease'",
+		end => 'kill',
+		dead => 1,
+		settings => "max_attempts => 2, lease => '1 s'",
+		ends => 2
+	},
+	{
+		name => 'keyed',
+		queue => "form => 'advisory_lock', lock_key => 'keyed-{id}'",
+		end => '_exit',
+		dead => 1,
+		ends => 3
+	},
 	{ name => 'quarantined', end => 'exit', ends => 3 },
-	{ name => 'quarantined_lease', queue => "form => 'lease'", end => 'fatal', settings => "lease => '1 s'", ends => 3 },
-	{ name => 'quarantined_keyed', queue => "form => 'advisory_lock', lock_key => 'quarantined-{id}'", end => 'terminate', ends => 3 },
-	{ name => 'steps', queue => "form => 'lease'", handler => 'steps', end => 'terminate',
-		settings => "transactional => false, lease => '1 s'", ends => 3 },
+	{
+		name => 'quarantined_lease',
+		queue => "form => 'lease'",
+		end => 'fatal',
+		settings => "lease => '1 s'",
+		ends => 3
+	},
+	{
+		name => 'quarantined_keyed',
+		queue => "form => 'advisory_lock', lock_key => 'quarantined-{id}'",
+		end => 'terminate',
+		ends => 3
+	},
+	{
+		name => 'steps',
+		queue => "form => 'lease'",
+		handler => 'steps',
+		end => 'terminate',
+		settings => "transactional => false, lease => '1 s'",
+		ends => 3
+	},
 	{ name => 'fifo', queue => 'groups => true, fifo => true', end => 'kill', ends => 3 },
 	{ name => 'partitioned', queue => 'partition_key => true', end => 'fatal', ends => 3 },
 	{ name => 'shared', end => 'kill', settings => 'deliveries_per_commit => 10', ends => 3 },
 	{ name => 'parallel', where => 'parallel', end => 'kill', dead => 1, settings => 'max_attempts => 2', ends => 2 },
 	{ name => 'autonomous', where => 'autonomous', end => 'abort', ends => 3 },
-	{ name => 'autonomous_parallel', where => 'both', end => 'kill', queue => "form => 'lease'",
-		settings => "lease => '1 s'", ends => 3 },
+	{
+		name => 'autonomous_parallel',
+		where => 'both',
+		end => 'kill',
+		queue => "form => 'lease'",
+		settings => "lease => '1 s'",
+		ends => 3
+	},
 	{ name => 'settled', trigger => 'BEFORE UPDATE OR DELETE', end => 'kill', ends => 3 },
-	{ name => 'settled_lease', trigger => 'AFTER DELETE', end => 'exit', queue => "form => 'lease'",
-		settings => "lease => '1 s'", ends => 3 },
+	{
+		name => 'settled_lease',
+		trigger => 'AFTER DELETE',
+		end => 'exit',
+		queue => "form => 'lease'",
+		settings => "lease => '1 s'",
+		ends => 3
+	},
 	# Here, the move to the dead letters also ends the process.
-	{ name => 'committed', trigger => 'AFTER DELETE', end => 'kill', is_deferred => 1,
-		settings => "max_attempts => 2, dead_letter => 'committed_dead'", ends => 3 },
-);
+	{
+		name => 'committed',
+		trigger => 'AFTER DELETE',
+		end => 'kill',
+		is_deferred => 1,
+		settings => "max_attempts => 2, dead_letter => 'committed_dead'",
+		ends => 3
+	},);
 
 @cases = grep { $_->{name} =~ /^(row_lock|lease|keyed|quarantined|fifo|parallel)$/ } @cases unless long_run();
 
@@ -145,19 +191,22 @@ foreach my $case (@cases)
 
 	sql('SELECT ruststream.create_queue(' . join(', ', "'$name'", $queue || ()) . ')');
 	sql("CREATE TABLE ${name}_dead (LIKE $name)");
-	sql('CREATE ' . ($case->{is_deferred} ? 'CONSTRAINT ' : '') . "TRIGGER ends $case->{trigger} ON $name "
+	sql(    'CREATE '
+		  . ($case->{is_deferred} ? 'CONSTRAINT ' : '')
+		  . "TRIGGER ends $case->{trigger} ON $name "
 		  . ($case->{is_deferred} ? 'DEFERRABLE INITIALLY DEFERRED ' : '')
 		  . 'FOR EACH ROW EXECUTE FUNCTION end_in_trigger()')
 	  if $case->{trigger};
-	sql("SELECT ruststream.subscribe('$name', '$name', '$handler'$dead"
-		  . ($settings ? ", $settings" : '') . ')');
+	sql("SELECT ruststream.subscribe('$name', '$name', '$handler'$dead" . ($settings ? ", $settings" : '') . ')');
 	# The row with the highest priority ends its process.
 	publish($name, <<"SQL");
 INSERT INTO $name (priority, payload$columns)
 SELECT priority, payload$value FROM first, (VALUES
 	(1, '{"end": "$case->{end}", "where": "$where"}'::jsonb), (2, '{}'), (2, '{}'), (3, '{}')) AS row (priority, payload)
 SQL
-	wait_for($node, "SELECT count(*) = 3 AND count(DISTINCT id) = 3 FROM done WHERE subscription = '$name'",
+	wait_for(
+		$node,
+		"SELECT count(*) = 3 AND count(DISTINCT id) = 3 FROM done WHERE subscription = '$name'",
 		"$name: the other rows are delivered");
 	if ($dead)
 	{
@@ -166,14 +215,17 @@ SQL
 	}
 	else
 	{
-		wait_for($node, "SELECT state = 'quarantined' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = '$name'",
+		wait_for(
+			$node,
+			"SELECT state = 'quarantined' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = '$name'",
 			"$name: status shows that a row is quarantined");
 		is(sql("SELECT payload ->> 'end' FROM $name"), $case->{end}, "$name: the row is still in the queue");
 	}
 	is(ends($name), $case->{ends}, "$name: the row was delivered $case->{ends} times");
 	is( sql("SELECT f.sqlstate, f.message, f.id = coalesce(d.id, q.id)::text FROM ruststream.failure AS f
 			LEFT JOIN ${name}_dead AS d ON true LEFT JOIN $name AS q ON true WHERE f.subscription = '$name'"),
-		'57P02|the delivery has ended its process too often|t', "$name: the failure is recorded");
+		'57P02|the delivery has ended its process too often|t',
+		"$name: the failure is recorded");
 }
 
 my $killed = qr/background worker "parallel worker[^"]*" \(PID \d+\) was terminated by signal 9/;
@@ -181,12 +233,15 @@ is(scalar(() = slurp_file($node->logfile) =~ /$killed/g), long_run() ? 5 : 2, 't
 
 # resume makes the row available, and it gets as many deliveries as a new one.
 sql(q{SELECT ruststream.resume('quarantined')});
-wait_for($node, q{SELECT state = 'quarantined' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'quarantined'},
+wait_for(
+	$node,
+	q{SELECT state = 'quarantined' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'quarantined'},
 	'after resume, the row is quarantined again');
 is(ends('quarantined'), 6, 'the row had as many deliveries as before');
 sql(q{UPDATE fifo SET payload = '{}'; SELECT ruststream.resume('fifo')});
 wait_for_empty($node, 'fifo', 'the row is delivered after its payload was fixed');
-is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'fifo'}), 'running', 'status shows no row that is quarantined');
+is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'fifo'}),
+	'running', 'status shows no row that is quarantined');
 
 # redrive has the same effect.
 sql(q{ALTER TABLE row_lock_dead ADD PRIMARY KEY (id)});
@@ -209,9 +264,13 @@ publish('batch', <<'SQL');
 INSERT INTO batch (payload)
 SELECT CASE i WHEN 7 THEN '{"end": "kill"}' ELSE '{}' END::jsonb FROM first, generate_series(1, 20) AS i
 SQL
-wait_for($node, q{SELECT count(*) = 19 AND count(DISTINCT id) = 19 FROM done WHERE subscription = 'batch'},
+wait_for(
+	$node,
+	q{SELECT count(*) = 19 AND count(DISTINCT id) = 19 FROM done WHERE subscription = 'batch'},
 	'batch: the other rows are delivered');
-wait_for($node, q{SELECT state = 'quarantined' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'batch'},
+wait_for(
+	$node,
+	q{SELECT state = 'quarantined' AND explanation LIKE '%: 1 (%' FROM ruststream.status WHERE subscription = 'batch'},
 	'batch: one row is quarantined');
 is(sql('SELECT id FROM batch'), '7', 'batch: the correct row is quarantined');
 is(ends('batch'), 4, 'batch: this took one additional delivery');
@@ -236,11 +295,13 @@ foreach my $how (qw(kill exit terminate))
 sql(q{CALL ruststream.drain('drained')});
 is(ends('drained'), 3, 'drain: the handler has run three times');
 is(sql('SELECT id FROM drained'), '1', 'drain: the row is quarantined, and the other one is delivered');
-like(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'drained'}), qr/^quarantined$/, 'drain: status shows that a row is quarantined');
+like(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'drained'}),
+	qr/^quarantined$/, 'drain: status shows that a row is quarantined');
 
 # Deliveries that were running during a crash of another process do not count.
 is(sql(q{SELECT count(*) FROM neighbour, neighbour_leased}), '1', 'the other deliveries have not ended yet');
-is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription LIKE 'neighbour%'}), '0', 'the other deliveries have not failed');
+is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription LIKE 'neighbour%'}),
+	'0', 'the other deliveries have not failed');
 
 # Deliveries that are terminated, or interrupted by a shutdown, do not count either.
 my $runs = q{SELECT count(*) = 2 FROM ruststream.running_delivery WHERE subscription LIKE 'neighbour%'};

@@ -27,30 +27,46 @@ sub torture
 	my ($kills, $settings, @subjects) = @_;
 	my $output;
 
-	IPC::Run::run([ '/usr/bin/python3', "$source/test/torture/torture.py", '--kills', $kills, '--bindir', $programs, '--settings', $settings,
-			'--preload', "$place/clock.so", '--plain', "$source/ruststream.sql", @subjects ], '>&', \$output);
+	IPC::Run::run(
+		[
+			'/usr/bin/python3', "$source/test/torture/torture.py",
+			'--kills', $kills, '--bindir', $programs, '--settings', $settings,
+			'--preload', "$place/clock.so", '--plain', "$source/ruststream.sql", @subjects
+		],
+		'>&',
+		\$output);
 	return ($? >> 8, $output);
 }
 
-command_ok([ '/usr/bin/python3', "$source/test/torture/test_counting.py" ], 'the report counts each kind of defect, and no idle worker');
+command_ok(
+	[ '/usr/bin/python3', "$source/test/torture/test_counting.py" ],
+	'the report counts each kind of defect, and no idle worker');
 
 my ($status, $report) = torture(12, $ENV{TEMP_CONFIG} // '/dev/null', qw(extension plain python));
 is($status, 0, 'the run has no problem') or diag($report);
 # The queue of the worker in Python promises no order.
 my %out_of_order = ('The extension' => 0, 'The plain SQL edition' => 0, 'The worker in Python' => '-');
-like($report, qr/^\| $_, [^|]*\| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| $out_of_order{$_} \|/m, "$_: no task is lost, repeated or out of order")
-  for sort keys %out_of_order;
+like(
+	$report,
+	qr/^\| $_, [^|]*\| \d\d+ \| [1-9][\d,]* \| 0 \| 0 \| $out_of_order{$_} \|/m,
+	"$_: no task is lost, repeated or out of order") for sort keys %out_of_order;
 like($report, qr/^\| derive, a materialized view \| [1-9][\d,]* \| 0 \|/m, 'no row of a materialized view is wrong');
-like($report, qr/^\| derive, a consistent ledger with deltas \| [1-9]\d* \| 0 \|/m, 'no balance of the ledger is wrong');
+like($report, qr/^\| derive, a consistent ledger with deltas \| [1-9]\d* \| 0 \|/m,
+	'no balance of the ledger is wrong');
 
 system_or_bail('sed', '-i', '-f', "$source/test/torture/broken.sed", "$source/src/backend/delivery/settle/settle.c");
-system_or_bail('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", 'RUSTSTREAM_CFLAGS=-DRUSTSTREAM_FAILPOINTS', "DESTDIR=$place/stage", 'install');
-my ($settings) = run_command([ 'bash', '-c', 'source "$0/script/lib.sh" && choose_postgres && stage_conf "$1"', $source, "$place/stage" ]);
+system_or_bail('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", 'RUSTSTREAM_CFLAGS=-DRUSTSTREAM_FAILPOINTS',
+	"DESTDIR=$place/stage", 'install');
+my ($settings) = run_command(
+	[ 'bash', '-c', 'source "$0/script/lib.sh" && choose_postgres && stage_conf "$1"', $source, "$place/stage" ]);
 append_to_file("$place/broken.conf", "$settings\n");
 
 # The run ends at the first repeated task, usually after a few kills.
 ($status, $report) = torture(300, "$place/broken.conf", 'extension');
 is($status, 1, 'the report of a broken build fails');
-like($report, qr/^\| (?:lease|advisory|schedule)[^|]*\| [\d,]+ \| 0 \| [1-9]/m, 'the report of a broken build shows repeated tasks') or diag($report);
+like(
+	$report,
+	qr/^\| (?:lease|advisory|schedule)[^|]*\| [\d,]+ \| 0 \| [1-9]/m,
+	'the report of a broken build shows repeated tasks') or diag($report);
 
 done_testing();

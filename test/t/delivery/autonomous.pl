@@ -40,8 +40,8 @@ sub pids
 
 my $sleeping = "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous'"
   . " AND wait_event = 'PgSleep'";
-my $idle = "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous'"
-  . " AND state = 'idle'";
+my $idle =
+  "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous'" . " AND state = 'idle'";
 
 # ----------------------------------------------------------------- outcomes
 
@@ -107,18 +107,25 @@ wait_for_empty($node, 'app.jobs', 'tasks with different outcomes end');
 is(notes(1), '1 alone, 1 own', 'after an ack, both writes remain');
 is(notes(2), '2 alone', 'after an error, the autonomous write remains');
 is(notes(3), '3 alone, 3 own', 'after a retry and an ack, both writes remain');
-is(app("SELECT count(DISTINCT pid), min(who), max(who) FROM note WHERE what LIKE '% alone'"),
-	'1|app off|app off', 'one process has executed all autonomous statements, as the owner');
+is( app("SELECT count(DISTINCT pid), min(who), max(who) FROM note WHERE what LIKE '% alone'"),
+	'1|app off|app off',
+	'one process has executed all autonomous statements, as the owner');
 my $helper = pids('autonomous');
 is(app("SELECT DISTINCT pid FROM note WHERE what LIKE '% alone'"), $helper, 'the process still runs');
-is( $node->safe_psql('postgres', "SELECT application_name = 'ruststream autonomous: for process ' || (SELECT w.pid"
-		  . " FROM pg_stat_activity AS w WHERE w.backend_type = 'ruststream worker') FROM pg_stat_activity WHERE pid = $helper"),
-	't', 'pg_stat_activity shows the caller of the process');
+is( $node->safe_psql(
+		'postgres',
+		"SELECT application_name = 'ruststream autonomous: for process ' || (SELECT w.pid"
+		  . " FROM pg_stat_activity AS w WHERE w.backend_type = 'ruststream worker') FROM pg_stat_activity WHERE pid = $helper"
+	),
+	't',
+	'pg_stat_activity shows the caller of the process');
 wait_until($node, $idle);
-is( $node->safe_psql('postgres',
+is( $node->safe_psql(
+		'postgres',
 		'SELECT xact_start IS NULL AND backend_xid IS NULL AND backend_xmin IS NULL,'
 		  . " (SELECT count(*) FROM pg_locks AS l WHERE l.pid = a.pid) FROM pg_stat_activity AS a WHERE pid = $helper"),
-	't|0', 'an idle process is in no transaction and holds no locks');
+	't|0',
+	'an idle process is in no transaction and holds no locks');
 
 # ----------------------------------------------- errors, locks and parameters
 
@@ -184,8 +191,11 @@ is(notes(35), '35 alone, 35 own', 'its autonomous statement is committed by a ne
 slow_job(36);
 app('UPDATE pace SET s = 0');
 $node->safe_psql('postgres', "SELECT pg_terminate_backend($worker)");
-wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous'"
-	. " AND application_name LIKE '% $worker'", 'when the caller is terminated, its process exits');
+wait_for(
+	$node,
+	"SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous'"
+	  . " AND application_name LIKE '% $worker'",
+	'when the caller is terminated, its process exits');
 wait_for_empty($node, 'app.jobs', 'another worker delivers the task');
 is(notes(36), '36 alone, 36 own', 'the task has each effect once');
 
@@ -270,14 +280,15 @@ BEGIN
 END $$;
 INSERT INTO note SELECT 'kept ' || ruststream.autonomous('SELECT');
 SQL
-is($plain->safe_psql('postgres', q{SELECT count(*) FROM note WHERE what = 'kept 1'}), '1',
-	'an idle process exits, and the session gets a new one');
+is($plain->safe_psql('postgres', q{SELECT count(*) FROM note WHERE what = 'kept 1'}),
+	'1', 'an idle process exits, and the session gets a new one');
 
 $plain->safe_psql('postgres', 'CREATE DATABASE doomed');
 $plain->safe_psql('doomed', 'CREATE EXTENSION ruststream');
 my $session = IPC::Run::start(
 	[ 'psql', '-X', '-d', $plain->connstr('doomed'), '-c', q{SELECT ruststream.autonomous('SELECT pg_sleep(3600)')} ],
-	'>', \my $session_out, '2>', \my $session_err);
+	'>', \my $session_out,
+	'2>', \my $session_err);
 wait_until($plain, $sleeping);
 is(($plain->psql('postgres', 'DROP DATABASE doomed WITH (FORCE)'))[2], '', 'DROP DATABASE .. WITH (FORCE) ends both');
 $session->finish;

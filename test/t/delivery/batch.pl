@@ -59,15 +59,22 @@ foreach my $queue (sort keys %queues)
 foreach my $queue (sort keys %queues)
 {
 	wait_for_empty($node, $queue, "$queue: every row ends");
-	is(ask("SELECT count(*), count(DISTINCT id) FROM handled WHERE queue = '$queue' AND attempt = 1"), "$rows|$rows",
-		"$queue: each row was handled once");
-	is(ask("SELECT count(*), count(DISTINCT id), min(attempt), max(attempt) FROM handled WHERE queue = '$queue' AND attempt > 1"),
-		join('|', (2 * $fifth) x 2, 2, 2), "$queue: rows that asked for a retry were handled twice");
-	is(ask("SELECT count(*), count(DISTINCT id), count(*) FILTER (WHERE id % 5 = 2) FROM dead_$queue"), "$fifth|$fifth|$fifth",
-		"$queue: rows that asked for it became dead letters");
-	cmp_ok(ask("SELECT max(size) FROM handled WHERE queue = '$queue'"), '==', 17, "$queue: the largest batch has 17 rows");
-	wait_for($node, "SELECT deliveries, acked, retried, delayed, dead_lettered, failed FROM ruststream.stat_subscription"
-		  . " WHERE subscription = '$queue'", "$queue: the counters count rows, not batches", join('|', map { $_ * $fifth } 7, 4, 1, 1, 1, 0));
+	is(ask("SELECT count(*), count(DISTINCT id) FROM handled WHERE queue = '$queue' AND attempt = 1"),
+		"$rows|$rows", "$queue: each row was handled once");
+	is( ask("SELECT count(*), count(DISTINCT id), min(attempt), max(attempt) FROM handled WHERE queue = '$queue' AND attempt > 1"
+		),
+		join('|', (2 * $fifth) x 2, 2, 2),
+		"$queue: rows that asked for a retry were handled twice");
+	is(ask("SELECT count(*), count(DISTINCT id), count(*) FILTER (WHERE id % 5 = 2) FROM dead_$queue"),
+		"$fifth|$fifth|$fifth", "$queue: rows that asked for it became dead letters");
+	cmp_ok(ask("SELECT max(size) FROM handled WHERE queue = '$queue'"),
+		'==', 17, "$queue: the largest batch has 17 rows");
+	wait_for(
+		$node,
+		"SELECT deliveries, acked, retried, delayed, dead_lettered, failed FROM ruststream.stat_subscription"
+		  . " WHERE subscription = '$queue'",
+		"$queue: the counters count rows, not batches",
+		join('|', map { $_ * $fifth } 7, 4, 1, 1, 1, 0));
 }
 wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no key remains locked', '0');
 
@@ -97,14 +104,15 @@ sub start_slow
 	ask("TRUNCATE handled, $queue, dead_$queue RESTART IDENTITY; INSERT INTO wait DEFAULT VALUES");
 	ask("INSERT INTO $queue (payload) SELECT NULL FROM generate_series(1, 8)");
 	# The view can still show the previous batch after its commit, so look for a sleeping handler.
-	wait_until($node, 'SELECT count(*) = 1 FROM ruststream.running_delivery JOIN pg_stat_activity USING (pid)'
+	wait_until($node,
+			'SELECT count(*) = 1 FROM ruststream.running_delivery JOIN pg_stat_activity USING (pid)'
 		  . " WHERE subscription = '$queue' AND wait_event = 'PgSleep'");
-	is(ask("SELECT id FROM ruststream.running_delivery WHERE subscription = '$queue'"), '1',
-		"$queue: running_delivery shows its first row");
-	is(ask("SELECT ready, running FROM ruststream.status WHERE subscription = '$queue'"), '0|8',
-		"$queue: status counts all of its rows");
-	is(ask("SELECT ready, running FROM ruststream.stat_queue WHERE queue = '$queue'::regclass"), '0|8',
-		"$queue: stat_queue counts all of its rows");
+	is(ask("SELECT id FROM ruststream.running_delivery WHERE subscription = '$queue'"),
+		'1', "$queue: running_delivery shows its first row");
+	is(ask("SELECT ready, running FROM ruststream.status WHERE subscription = '$queue'"),
+		'0|8', "$queue: status counts all of its rows");
+	is(ask("SELECT ready, running FROM ruststream.stat_queue WHERE queue = '$queue'::regclass"),
+		'0|8', "$queue: stat_queue counts all of its rows");
 	return ask("SELECT pid FROM ruststream.running_delivery WHERE subscription = '$queue'");
 }
 
@@ -133,14 +141,14 @@ foreach my $queue (sort keys %queues)
 	wait_until($node, "SELECT bool_and(pid <> $pid) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
 	if ($queue eq 'leased')
 	{
-		is(ask('SELECT count(*), min(attempt), count(*) FILTER (WHERE locked_until > now()) FROM leased'), '8|2|8',
-			'leased: the rows of a killed worker are still leased');
+		is(ask('SELECT count(*), min(attempt), count(*) FILTER (WHERE locked_until > now()) FROM leased'),
+			'8|2|8', 'leased: the rows of a killed worker are still leased');
 		ask('UPDATE leased SET locked_until = now()');
 	}
 	ask('DELETE FROM wait');
 	wait_for_empty($node, $queue, "$queue: the rows are delivered in another batch");
-	is(ask("SELECT count(*), count(DISTINCT id) FROM handled WHERE queue = '$queue'"), '8|8',
-		"$queue: each row has one effect");
+	is(ask("SELECT count(*), count(DISTINCT id) FROM handled WHERE queue = '$queue'"),
+		'8|8', "$queue: each row has one effect");
 }
 
 # ----------------------------------------------------------------- leases of batches
@@ -151,9 +159,12 @@ ask("SELECT ruststream.alter_subscription('leased', batch_size => 1000)");
 ask('TRUNCATE handled, leased; INSERT INTO wait DEFAULT VALUES');
 ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 800)');
 wait_until($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'leased'");
-is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '751', 'the batch has as many rows as its role gets leases');
+is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'),
+	'751', 'the batch has as many rows as its role gets leases');
 ask("SELECT ruststream.alter_subscription('leased', workers => 2)");
-wait_for($node, "SELECT count(*) = 2 FROM ruststream.running_delivery WHERE subscription = 'leased'",
+wait_for(
+	$node,
+	"SELECT count(*) = 2 FROM ruststream.running_delivery WHERE subscription = 'leased'",
 	'a second worker uses its own lease');
 is(ask('SELECT count(*) FROM leased WHERE locked_until > now()'), '752', 'the second worker has claimed only one row');
 ask(<<'SQL');
@@ -187,8 +198,11 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 	ask('TRUNCATE handled; INSERT INTO wait DEFAULT VALUES');
 	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 800)');
 	# Until the supervisor has applied workers => 1, a second worker can add its own lease.
-	wait_for($node, 'SELECT count(*) = 750 + (SELECT greatest(count(*), 1) FROM ruststream.running_delivery)'
-		  . ' FROM leased WHERE locked_until > now()', 'all leases are available again');
+	wait_for(
+		$node,
+		'SELECT count(*) = 750 + (SELECT greatest(count(*), 1) FROM ruststream.running_delivery)'
+		  . ' FROM leased WHERE locked_until > now()',
+		'all leases are available again');
 	ask('DELETE FROM wait');
 	wait_until_empty($node, 'leased');
 }

@@ -24,15 +24,19 @@ SQL
 
 wait_for_empty($node, 'letters', 'a payload handler in C delivers');
 wait_for_empty($node, 'jobs', 'a row handler in C fails, and its row is discarded');
-is($node->safe_psql('postgres', 'SELECT what FROM noted'), '"a letter"',
-	'the writes of the successful handler remain, and those of the failed one are undone');
+is($node->safe_psql('postgres', 'SELECT what FROM noted'),
+	'"a letter"', 'the writes of the successful handler remain, and those of the failed one are undone');
 is( $node->safe_psql('postgres', q{SELECT sqlstate, message FROM ruststream.failure}),
-	'23514|row 1 is not wanted', 'the error of the C handler is recorded');
+	'23514|row 1 is not wanted',
+	'the error of the C handler is recorded');
 
 # The same with drain.
-$node->safe_psql('postgres', q{SELECT ruststream.pause('jobs'), ruststream.pause('letters');
+$node->safe_psql(
+	'postgres', q{SELECT ruststream.pause('jobs'), ruststream.pause('letters');
 	INSERT INTO jobs (payload) VALUES ('{}')});
-wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
+wait_for(
+	$node,
+	"SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 	'the workers of the paused subscriptions exit');
 $node->safe_psql('postgres', q{SELECT ruststream.alter_subscription('jobs', workers => 0), ruststream.resume('jobs')});
 $node->safe_psql('postgres', q{CALL ruststream.drain('jobs')});
@@ -56,10 +60,15 @@ for my $payload (qw(buffers palloc malloc))
 	$node->safe_psql('postgres', "INSERT INTO leaky (payload) VALUES ('$payload')");
 	wait_until_empty($node, 'leaky');
 	next if $payload eq 'buffers';
-	wait_for($node, 'SELECT NOT EXISTS (SELECT FROM served JOIN pg_stat_activity USING (pid))', "a worker that has leaked by $payload exits");
+	wait_for(
+		$node,
+		'SELECT NOT EXISTS (SELECT FROM served JOIN pg_stat_activity USING (pid))',
+		"a worker that has leaked by $payload exits");
 }
-is($node->safe_psql('postgres', 'SELECT count(*), count(DISTINCT pid) FROM served'), '3|2', 'shared buffers do not count, and a new worker continues');
-is(scalar(() = PostgreSQL::Test::Utils::slurp_file($node->logfile) =~ /worker is replaced because it uses \d+ kB/g), 2, 'each replacement is logged');
+is($node->safe_psql('postgres', 'SELECT count(*), count(DISTINCT pid) FROM served'),
+	'3|2', 'shared buffers do not count, and a new worker continues');
+is(scalar(() = PostgreSQL::Test::Utils::slurp_file($node->logfile) =~ /worker is replaced because it uses \d+ kB/g),
+	2, 'each replacement is logged');
 
 $node->stop;
 done_testing();

@@ -16,8 +16,12 @@ sub run_as
 {
 	my ($role, @statements) = @_;
 	my ($out, $error);
-	$node->psql('postgres', join(";\n", @statements) . ";\n", extra_params => [ '-U', $role ], on_error_stop => 0,
-		stdout => \$out, stderr => \$error);
+	$node->psql(
+		'postgres', join(";\n", @statements) . ";\n",
+		extra_params => [ '-U', $role ],
+		on_error_stop => 0,
+		stdout => \$out,
+		stderr => \$error);
 	return wantarray ? ($out, $error) : $out;
 }
 sub error_of { return (run_as('app', @_))[1] }
@@ -40,57 +44,118 @@ SQL
 my $claim = q{SELECT id FROM ruststream.claim('jobs')};
 my $unsettled = qr/row 1 of subscription "jobs" is claimed, but not settled/;
 sub settle { return "SELECT ruststream.settle('jobs', '$_[0]')" }
-sub retype { return map { ("ALTER TABLE app.$_ ALTER id DROP IDENTITY", "ALTER TABLE app.$_ ALTER id TYPE $_[0]") } qw(jobs dead) }
+
+sub retype
+{
+	return
+	  map { ("ALTER TABLE app.$_ ALTER id DROP IDENTITY", "ALTER TABLE app.$_ ALTER id TYPE $_[0]") } qw(jobs dead);
+}
 
 like(error_of($claim), $unsettled, 'a claim without a transaction block fails');
-like(error_of('BEGIN', $claim, 'INSERT INTO app.done VALUES (1)', 'COMMIT'), $unsettled, 'a transaction cannot commit with an unsettled row');
-like(error_of('BEGIN', $claim, "PREPARE TRANSACTION 'p'"), $unsettled, 'a transaction cannot be prepared with an unsettled row');
-like(error_of('BEGIN', $claim, 'SAVEPOINT s', settle(1), 'ROLLBACK TO s', 'COMMIT'), $unsettled, 'a settlement that is rolled back does not count');
-like(error_of('BEGIN', $claim, 'SAVEPOINT s', 'SAVEPOINT t', settle(1), 'RELEASE t', 'ROLLBACK TO s', 'COMMIT'), $unsettled,
-	'a settlement in a released savepoint that is rolled back later does not count');
+like(error_of('BEGIN', $claim, 'INSERT INTO app.done VALUES (1)', 'COMMIT'),
+	$unsettled, 'a transaction cannot commit with an unsettled row');
+like(error_of('BEGIN', $claim, "PREPARE TRANSACTION 'p'"),
+	$unsettled, 'a transaction cannot be prepared with an unsettled row');
+like(error_of('BEGIN', $claim, 'SAVEPOINT s', settle(1), 'ROLLBACK TO s', 'COMMIT'),
+	$unsettled, 'a settlement that is rolled back does not count');
+like(error_of('BEGIN', $claim, 'SAVEPOINT s', 'SAVEPOINT t', settle(1), 'RELEASE t', 'ROLLBACK TO s', 'COMMIT'),
+	$unsettled, 'a settlement in a released savepoint that is rolled back later does not count');
 is(run_as('app', 'SELECT count(*) FROM app.jobs'), '6', 'none of these transactions has ended a row');
-is(run_as('app', 'SELECT count(*) FROM app.done WHERE word IS NULL'), '0', 'none of these transactions has kept a write');
-is(run_as('app', 'BEGIN', 'SAVEPOINT s', $claim, 'ROLLBACK TO s', $claim, 'SAVEPOINT t', settle(1), 'RELEASE t', 'COMMIT', 'SELECT count(*) FROM app.jobs'),
-	"1\n1\nt\n5", 'after its claim was rolled back, a row can be claimed again');
-is(run_as('app', 'BEGIN', $claim, settle(2), "PREPARE TRANSACTION 'p'", "COMMIT PREPARED 'p'", 'SELECT count(*) FROM app.jobs'), "2\nt\n4",
+is(run_as('app', 'SELECT count(*) FROM app.done WHERE word IS NULL'),
+	'0', 'none of these transactions has kept a write');
+is( run_as(
+		'app', 'BEGIN', 'SAVEPOINT s', $claim, 'ROLLBACK TO s',
+		$claim, 'SAVEPOINT t', settle(1), 'RELEASE t', 'COMMIT', 'SELECT count(*) FROM app.jobs'),
+	"1\n1\nt\n5",
+	'after its claim was rolled back, a row can be claimed again');
+is( run_as(
+		'app', 'BEGIN', $claim, settle(2),
+		"PREPARE TRANSACTION 'p'",
+		"COMMIT PREPARED 'p'",
+		'SELECT count(*) FROM app.jobs'),
+	"2\nt\n4",
 	'a transaction that has settled its rows can be prepared');
 
-like(error_of('BEGIN', $claim, retype('integer'), settle(3)), qr/was altered after a claim/,
+like(
+	error_of('BEGIN', $claim, retype('integer'), settle(3)),
+	qr/was altered after a claim/,
 	'a row is not settled by an id of another type');
-like(error_of('BEGIN', $claim, 'SAVEPOINT s', 'DROP INDEX app.jobs_priority_retry_after_id_idx', settle(3), 'ROLLBACK TO s',
-	retype('text'), settle(3)), qr/no index.*was altered after a claim/s,
+like(
+	error_of(
+		'BEGIN', $claim, 'SAVEPOINT s', 'DROP INDEX app.jobs_priority_retry_after_id_idx',
+		settle(3), 'ROLLBACK TO s',
+		retype('text'), settle(3)),
+	qr/no index.*was altered after a claim/s,
 	'an error in between does not hide the new type');
-like(error_of('BEGIN', <<'SQL', $claim, settle(3)), qr/during another claim or settlement/, 'a trigger of the queue cannot claim');
+like(
+	error_of('BEGIN',
+		<<'SQL', $claim, settle(3)), qr/during another claim or settlement/, 'a trigger of the queue cannot claim');
 CREATE FUNCTION nest() RETURNS trigger LANGUAGE plpgsql AS
 	$$BEGIN PERFORM ruststream.alter_subscription('jobs', lease => '1 h'), ruststream.claim('jobs'); RETURN NULL; END$$;
 CREATE TRIGGER nest AFTER DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION nest()
 SQL
-like((run_as('stranger', $claim))[1], qr/must be a member of the owner of subscription "jobs"/, 'strangers cannot claim');
-like(error_of(q{SELECT ruststream.subscribe('jobs', 'app.jobs', '')}), qr/function "" does not exist/, 'an empty handler name is refused');
+like(
+	(run_as('stranger', $claim))[1],
+	qr/must be a member of the owner of subscription "jobs"/,
+	'strangers cannot claim');
+like(
+	error_of(q{SELECT ruststream.subscribe('jobs', 'app.jobs', '')}),
+	qr/function "" does not exist/,
+	'an empty handler name is refused');
 
 # ---------------------------------------------- policies, counters and the views
 
 my $fail = q{SELECT ruststream.settle('jobs', '3', ruststream.failed('no such month', 'P0002'))};
-is(run_as('app', 'BEGIN', $claim, $fail, 'COMMIT', 'UPDATE app.jobs SET retry_after = to_timestamp(0)', 'BEGIN', q{SELECT id, attempt FROM ruststream.claim('jobs')}, $fail, 'COMMIT',
-	q{SELECT id, headers ->> 'ruststream-reason' FROM app.dead}), "3\nf\n3|2\nt\n3|no such month", 'after max_attempts, a row is a dead letter');
-is(run_as('app', q{SELECT state, workers_wanted, ready, delivered, failed, last_error FROM ruststream_internal.full_status WHERE subscription = 'jobs'}),
-	'external|0|3|1|2|no such month', 'status shows the numbers of settled rows and the last error');
+is( run_as(
+		'app',
+		'BEGIN',
+		$claim,
+		$fail,
+		'COMMIT',
+		'UPDATE app.jobs SET retry_after = to_timestamp(0)',
+		'BEGIN',
+		q{SELECT id, attempt FROM ruststream.claim('jobs')},
+		$fail,
+		'COMMIT',
+		q{SELECT id, headers ->> 'ruststream-reason' FROM app.dead}),
+	"3\nf\n3|2\nt\n3|no such month",
+	'after max_attempts, a row is a dead letter');
+is( run_as(
+		'app',
+		q{SELECT state, workers_wanted, ready, delivered, failed, last_error FROM ruststream_internal.full_status WHERE subscription = 'jobs'}
+	),
+	'external|0|3|1|2|no such month',
+	'status shows the numbers of settled rows and the last error');
 
 my $why = q{SELECT cause FROM ruststream.why('app.jobs', '4')};
-is(run_as('app', $why, 'BEGIN', q{SELECT id FROM ruststream.claim('jobs')}, $why, 'ROLLBACK'), "ready\n4\nrunning", 'why explains that a row was claimed from outside the server');
+is(run_as('app', $why, 'BEGIN', q{SELECT id FROM ruststream.claim('jobs')}, $why, 'ROLLBACK'),
+	"ready\n4\nrunning", 'why explains that a row was claimed from outside the server');
 
 my $counts = q{SELECT ready, running FROM ruststream.status WHERE subscription = 'jobs'};
-my $running = q{SELECT id, attempt, pid = pg_backend_pid(), lease_until IS NOT NULL FROM ruststream.running_delivery WHERE subscription IN ('jobs', 'shown')};
-is(run_as('app', 'BEGIN', $claim, $counts, $running, 'ROLLBACK', $counts), "4\n2|1\n4|1|t|f\n3|0", 'a claimed row is running until its transaction ends');
-is(run_as('app', 'BEGIN', 'SAVEPOINT s', $claim, 'ROLLBACK TO s', $counts), "4\n3|0", 'a row is not running after its claim was rolled back');
+my $running =
+  q{SELECT id, attempt, pid = pg_backend_pid(), lease_until IS NOT NULL FROM ruststream.running_delivery WHERE subscription IN ('jobs', 'shown')};
+is(run_as('app', 'BEGIN', $claim, $counts, $running, 'ROLLBACK', $counts),
+	"4\n2|1\n4|1|t|f\n3|0", 'a claimed row is running until its transaction ends');
+is(run_as('app', 'BEGIN', 'SAVEPOINT s', $claim, 'ROLLBACK TO s', $counts),
+	"4\n3|0", 'a row is not running after its claim was rolled back');
 run_as('app', 'BEGIN', $claim);
 wait_for($node, $counts, 'a row is not running after its worker has disconnected', '3|0');
 
 my $settle_leased = q{SELECT ruststream.settle('shown', '1', lease => :'lease')};
-is(run_as('app', q{SELECT FROM ruststream.create_queue('app.shown', form => 'lease')}, q{SELECT FROM ruststream.subscribe('shown', 'app.shown', NULL, lease => '1 h')},
-	q{SELECT FROM ruststream.publish('app.shown', '1')}, q{SELECT lease FROM ruststream.claim('shown') \gset} . "\n$running",
-	q{SELECT ruststream.extend('shown', '01', :'lease') AS lease \gset} . "\n$running",
-	'BEGIN', $settle_leased, 'ROLLBACK', $running, $settle_leased, $running) =~ s/\s+/ /gr =~ s/^ | $//gr, '1|1|t|t 1|1|t|t t 1|1|t|t t',
+is( run_as(
+		'app',
+		q{SELECT FROM ruststream.create_queue('app.shown', form => 'lease')},
+		q{SELECT FROM ruststream.subscribe('shown', 'app.shown', NULL, lease => '1 h')},
+		q{SELECT FROM ruststream.publish('app.shown', '1')},
+		q{SELECT lease FROM ruststream.claim('shown') \gset} . "\n$running",
+		q{SELECT ruststream.extend('shown', '01', :'lease') AS lease \gset} . "\n$running",
+		'BEGIN',
+		$settle_leased,
+		'ROLLBACK',
+		$running,
+		$settle_leased,
+		$running) =~ s/\s+/ /gr =~ s/^ | $//gr,
+	'1|1|t|t 1|1|t|t t 1|1|t|t t',
 	'a leased row is running until its settlement commits');
 
 # --------------------------------------------------------------------- coalescing
@@ -101,24 +166,43 @@ SELECT ruststream.create_queue('changes', partition_key => true);
 SELECT ruststream.subscribe('changes', 'changes', NULL, coalescing => true);
 SELECT ruststream.publish('changes', to_jsonb(i), partition_key => 'k' || i % 2) FROM generate_series(1, 5) AS i;
 SQL
-is(run_as('app', 'BEGIN', q{SELECT id FROM ruststream.claim('changes', 10)}, q{SELECT ruststream.settle('changes', i) FROM unnest('{4,5}'::text[]) AS i}, 'COMMIT',
-	'SELECT count(*) FROM app.changes'), "4\n5\nt\nt\n0", 'the rows of a partition key share a run, and end with it');
+is( run_as(
+		'app', 'BEGIN',
+		q{SELECT id FROM ruststream.claim('changes', 10)},
+		q{SELECT ruststream.settle('changes', i) FROM unnest('{4,5}'::text[]) AS i},
+		'COMMIT', 'SELECT count(*) FROM app.changes'),
+	"4\n5\nt\nt\n0",
+	'the rows of a partition key share a run, and end with it');
 
 # ------------------------------------------------------------------------ waiting
 
-run_as('app', q{UPDATE app.jobs SET retry_after = 'infinity'}, q{SELECT ruststream.alter_subscription('jobs', poll_interval => '1 h')});
-is(run_as('app', q{SELECT FROM ruststream.subscribe('awaited', ruststream.create_queue('app.awaited'), NULL)}, q{CALL ruststream.wait('awaited', '0 s')},
-	q{INSERT INTO app.awaited (retry_after, published_at) VALUES ('epoch', now() - interval '1 h')}, q{SELECT state FROM ruststream.status WHERE subscription = 'awaited'}),
-	'external', 'a worker that has waited counts as present');
+run_as(
+	'app',
+	q{UPDATE app.jobs SET retry_after = 'infinity'},
+	q{SELECT ruststream.alter_subscription('jobs', poll_interval => '1 h')});
+is( run_as(
+		'app',
+		q{SELECT FROM ruststream.subscribe('awaited', ruststream.create_queue('app.awaited'), NULL)},
+		q{CALL ruststream.wait('awaited', '0 s')},
+		q{INSERT INTO app.awaited (retry_after, published_at) VALUES ('epoch', now() - interval '1 h')},
+		q{SELECT state FROM ruststream.status WHERE subscription = 'awaited'}),
+	'external',
+	'a worker that has waited counts as present');
 my $waiting = $node->background_psql('postgres', on_error_stop => 0, extra_params => [ '-U', 'app' ]);
 $waiting->query_until(qr/begun/, "\\echo begun\nCALL ruststream.wait('jobs', '1 h');\n\\echo due\n");
-wait_for($node, q{SELECT count(*) = 1 FROM pg_stat_activity WHERE query LIKE 'CALL ruststream.wait%' AND wait_event_type = 'Extension' AND backend_xmin IS NULL
-	AND NOT EXISTS (SELECT FROM pg_locks AS l WHERE l.pid = pg_stat_activity.pid AND l.locktype = 'relation')}, 'wait holds no snapshot and no locks');
+wait_for(
+	$node,
+	q{SELECT count(*) = 1 FROM pg_stat_activity WHERE query LIKE 'CALL ruststream.wait%' AND wait_event_type = 'Extension' AND backend_xmin IS NULL
+	AND NOT EXISTS (SELECT FROM pg_locks AS l WHERE l.pid = pg_stat_activity.pid AND l.locktype = 'relation')},
+	'wait holds no snapshot and no locks');
 run_as('app', q{SELECT ruststream.publish('app.jobs', '7')});
 $waiting->query_until(qr/due/, '');
 pass('a publisher ends the wait');
 $waiting->quit;
-like(error_of('BEGIN', q{CALL ruststream.wait('jobs', '1 s')}), qr/cannot be called inside a transaction block/, 'wait cannot be called in a transaction block');
+like(
+	error_of('BEGIN', q{CALL ruststream.wait('jobs', '1 s')}),
+	qr/cannot be called inside a transaction block/,
+	'wait cannot be called in a transaction block');
 
 # ---------------------------------------------------------- workers of both kinds
 

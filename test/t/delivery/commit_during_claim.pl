@@ -31,8 +31,15 @@ sub start
 	my @statements = ("SET application_name = 'claim'", @_);
 	my ($output, $errors) = ('', '');
 	my $psql = IPC::Run::start(
-		[ 'psql', '-XAtq', '-v', 'VERBOSITY=terse', '-U', 'app', '-d', $node->connstr('postgres'), map { ('-c', $_) } @statements ],
-		'>', \$output, '2>', \$errors);
+		[
+			'psql', '-XAtq', '-v', 'VERBOSITY=terse', '-U', 'app', '-d',
+			$node->connstr('postgres'),
+			map { ('-c', $_) } @statements
+		],
+		'>',
+		\$output,
+		'2>',
+		\$errors);
 
 	wait_until($node, q{SELECT wait_event = 'advisory' FROM pg_stat_activity WHERE application_name = 'claim'});
 	return sub { $psql->finish; return join ', ', $errors =~ /NOTICE:  (.*)/g };
@@ -104,7 +111,8 @@ SQL
 
 sub rows
 {
-	return sql(q{SELECT string_agg(v, ', ' ORDER BY v) FROM (
+	return sql(
+		q{SELECT string_agg(v, ', ' ORDER BY v) FROM (
 		SELECT format('%s done at %s by %s', task, attempt, session) FROM gate.done
 		UNION ALL SELECT format('%s %s at %s', id, CASE WHEN processed_at IS NULL THEN 'waits' ELSE 'ended' END, attempt)
 		FROM gate.q) AS q (v)});
@@ -130,10 +138,13 @@ for my $level ('read committed', 'repeatable read', 'serializable')
 		settle($answer);
 		open_gate();
 		is($claim->(), $trace, "$level, $answer: the steps of the claim");
-		is(rows(), $answer eq 'ack'
+		is( rows(),
+			$answer eq 'ack'
 			? '1 done at 1 by settle, 1 ended at 1, 2 done at 1 by claim, 2 ended at 1'
-			: '1 done at 2 by claim, 1 ended at 2, 2 waits at 1', "$level, $answer: the rows");
-		is(sql('SELECT count(*) FROM ruststream_internal.failure_history'), '0', "$level, $answer: no failure is recorded");
+			: '1 done at 2 by claim, 1 ended at 2, 2 waits at 1',
+			"$level, $answer: the rows");
+		is(sql('SELECT count(*) FROM ruststream_internal.failure_history'),
+			'0', "$level, $answer: no failure is recorded");
 	}
 }
 
@@ -148,11 +159,15 @@ for my $answer ('ack', 'retry_after')
 	my $claim = start(@traced);
 	settle($answer);
 	open_gate();
-	is($claim->(), 'BEGIN, CLAIM 2, COMMIT, LOCK, BEGIN, TAKE 0, COMMIT, UNLOCK, LOCK, BEGIN, TAKE, COMMIT, '
-		  . 'BEGIN, HANDLER, SETTLE ack, COMMIT, UNLOCK', "take, $answer: the steps of the claim");
-	is(rows(), $answer eq 'ack'
+	is( $claim->(),
+		'BEGIN, CLAIM 2, COMMIT, LOCK, BEGIN, TAKE 0, COMMIT, UNLOCK, LOCK, BEGIN, TAKE, COMMIT, '
+		  . 'BEGIN, HANDLER, SETTLE ack, COMMIT, UNLOCK',
+		"take, $answer: the steps of the claim");
+	is( rows(),
+		$answer eq 'ack'
 		? '1 done at 1 by settle, 1 ended at 2, 2 done at 1 by claim, 2 ended at 2'
-		: '1 waits at 2, 2 done at 1 by claim, 2 ended at 2', "take, $answer: the rows");
+		: '1 waits at 2, 2 done at 1 by claim, 2 ended at 2',
+		"take, $answer: the rows");
 }
 
 # Snapshot rule (i): a transaction commits between the claim and the handler.  At REPEATABLE READ,
@@ -168,7 +183,8 @@ for my $gate ('claim', 'handler')
 		sql(q{UPDATE gate.t SET v = 'new' WHERE k = 1});
 		open_gate();
 		$claim->();
-		is(sql('SELECT * FROM gate.seen'), ($level eq 'read committed' ? 'new' : 'old') . "|$level",
+		is( sql('SELECT * FROM gate.seen'),
+			($level eq 'read committed' ? 'new' : 'old') . "|$level",
 			"$level: what the handler sees of a commit during the $gate");
 	}
 }
@@ -188,8 +204,9 @@ SQL
 close_gate();
 app(q{CALL ruststream.drain('work', 2)});
 open_gate();
-is(sql(q{SELECT string_agg(format('%s %s', sqlstate, message), ', ') FROM ruststream.failure}),
-	'57014 it was locked, 57014 it was locked', 'a lock_timeout does not cancel the session');
+is( sql(q{SELECT string_agg(format('%s %s', sqlstate, message), ', ') FROM ruststream.failure}),
+	'57014 it was locked, 57014 it was locked',
+	'a lock_timeout does not cancel the session');
 
 $node->stop;
 done_testing();

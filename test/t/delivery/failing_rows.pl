@@ -56,11 +56,16 @@ foreach my $kind (sort keys %kinds)
 		my $name = "${kind}_$bad";
 
 		# The last row waits behind the first one, if the queue has ordering groups.
-		make($name, $kinds{$kind}[0], "$kinds{$kind}[1], workers => 2",
+		make(
+			$name, $kinds{$kind}[0], "$kinds{$kind}[1], workers => 2",
 			qq{SELECT i, CASE WHEN i <= $bad THEN '$seconds' ELSE '"good"' END::jsonb, 100000 + (i - 1) % ($bad + 1)
 			FROM generate_series(1, $bad + 2) AS i});
-		wait_for($node, "SELECT NOT EXISTS (SELECT FROM $name WHERE id = $bad + 1)", "$kind: a good row passes $bad bad rows");
-		is($node->safe_psql('postgres', "SELECT count(*) FROM $name WHERE id = $bad + 2"), 1, "$kind: the order is kept")
+		wait_for(
+			$node,
+			"SELECT NOT EXISTS (SELECT FROM $name WHERE id = $bad + 1)",
+			"$kind: a good row passes $bad bad rows");
+		is($node->safe_psql('postgres', "SELECT count(*) FROM $name WHERE id = $bad + 2"),
+			1, "$kind: the order is kept")
 		  if $kind =~ /keys|groups/;
 		$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('$name')");
 	}
@@ -71,7 +76,8 @@ my $delays = ", priority_column => 'urgency', retry_after_column => 'due'";
 my $soon = ", backoff => 'constant'";
 foreach my $kind (long_run() ? qw(row_lock shared lease advisory keys) : qw(row_lock keys))
 {
-	make("urgent_$kind", $delays . $kinds{$kind}[0], $soon . $kinds{$kind}[1],
+	make(
+		"urgent_$kind", $delays . $kinds{$kind}[0], $soon . $kinds{$kind}[1],
 		q{SELECT i, CASE WHEN i <= 6 THEN '0.02' ELSE '"good"' END::jsonb, i, (i - 1) / 3, now()
 		FROM generate_series(1, 7) AS i});
 	wait_for($node, "SELECT count(*) = 6 FROM urgent_$kind", "$kind: a good row passes the retries of urgent bad rows");
@@ -80,7 +86,10 @@ foreach my $kind (long_run() ? qw(row_lock shared lease advisory keys) : qw(row_
 
 # The second retry of a row waits for an hour.  There are more rows than a worker lists.
 my $counted = q{SELECT acked, retried FROM ruststream.stat_subscription WHERE subscription = 'again'};
-my $counts_are = sub { wait_until($node, "SELECT acked >= $_[0] AND retried >= $_[1] FROM ($counted) AS c"); is($node->safe_psql('postgres', $counted), "$_[0]|$_[1]", $_[2]) };
+my $counts_are = sub {
+	wait_until($node, "SELECT acked >= $_[0] AND retried >= $_[1] FROM ($counted) AS c");
+	is($node->safe_psql('postgres', $counted), "$_[0]|$_[1]", $_[2]);
+};
 $node->safe_psql('postgres', <<'SQL');
 CREATE TABLE again (id int PRIMARY KEY, is_good boolean);
 INSERT INTO again SELECT i, i > 1100 FROM generate_series(1, 1101) AS i;
@@ -90,8 +99,10 @@ SELECT ruststream.attach_queue('again', 'id', delete_finished => true);
 SELECT ruststream.subscribe('again', 'again', 'again', workers => 1, retry_delay => '1 h', poll_interval => '1 h');
 SQL
 $counts_are->(1, 2200, 'a good row passes rows that are retried, and these wait after their second retry');
-like($node->safe_psql('postgres', "SELECT cause, explanation, remedy FROM ruststream.why('again', '7')"),
-	qr/^failed\|.*2 times in a row.*\|SELECT ruststream.resume\('again'\)$/, 'why says that a row waits for its backoff');
+like(
+	$node->safe_psql('postgres', "SELECT cause, explanation, remedy FROM ruststream.why('again', '7')"),
+	qr/^failed\|.*2 times in a row.*\|SELECT ruststream.resume\('again'\)$/,
+	'why says that a row waits for its backoff');
 $node->safe_psql('postgres', 'INSERT INTO again VALUES (0, true)');
 $counts_are->(2, 2200, 'a new row in front of them does not wait');
 $node->safe_psql('postgres', <<'SQL');
@@ -117,19 +128,30 @@ SQL
 }
 
 make('loud', '', '', q{SELECT i, '0' FROM generate_series(1, 10) AS i});
-wait_for($node, "SELECT state = 'failing' FROM ruststream.status WHERE subscription = 'loud'", 'status says that rows keep failing');
+wait_for(
+	$node,
+	"SELECT state = 'failing' FROM ruststream.status WHERE subscription = 'loud'",
+	'status says that rows keep failing');
 $node->safe_psql('postgres', q{UPDATE loud SET payload = '"good"' WHERE id > 1; SELECT ruststream.resume('loud')});
 $node->wait_for_log(qr/"loud": \d+ failures were not logged/);
 my ($first_minute) = slurp_file($node->logfile) =~ /\A(.*?)"loud": further failures are not logged/s;
 is(scalar(() = $first_minute =~ /"loud": delivery of row/g), 5, 'the log has five failures, and counts the others');
-is($node->safe_psql('postgres', q{SELECT FROM ruststream.alter_subscription('loud', retry_delay => '1 h');
-	SELECT state FROM ruststream.status WHERE subscription = 'loud'}), 'running', 'a change of the subscription ends that state');
+is( $node->safe_psql(
+		'postgres', q{SELECT FROM ruststream.alter_subscription('loud', retry_delay => '1 h');
+	SELECT state FROM ruststream.status WHERE subscription = 'loud'}),
+	'running',
+	'a change of the subscription ends that state');
 $node->safe_psql('postgres', "SELECT ruststream.unsubscribe('loud')");
 
 make('uncounted', $delays, ', workers => 0', 'VALUES (1)');
-my $fail = q{UPDATE uncounted SET due = 'epoch'; SELECT FROM ruststream.claim('uncounted') AS c, ruststream.settle('uncounted', c.id, ruststream.failed('no'));};
-is($node->safe_psql('postgres', qq{SELECT FROM ruststream.alter_subscription('uncounted', retry_delay => '1 h', max_retry_delay => '1 d');
-	$fail $fail SELECT due > now() + '1 h' FROM uncounted}), 't', 'the backoff grows without an attempt column');
+my $fail =
+  q{UPDATE uncounted SET due = 'epoch'; SELECT FROM ruststream.claim('uncounted') AS c, ruststream.settle('uncounted', c.id, ruststream.failed('no'));};
+is( $node->safe_psql(
+		'postgres',
+		qq{SELECT FROM ruststream.alter_subscription('uncounted', retry_delay => '1 h', max_retry_delay => '1 d');
+	$fail $fail SELECT due > now() + '1 h' FROM uncounted}),
+	't',
+	'the backoff grows without an attempt column');
 
 # Each worker is replaced before it has tried all bad rows, because another role is always busy.
 $node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
@@ -145,15 +167,22 @@ SQL
 my $bad_then_good = q{CASE WHEN i <= 4 THEN '0.55' ELSE '"good"' END::jsonb};
 my %turns = (
 	long_ids => [ '', '', "SELECT repeat('x', 5000) || i, $bad_then_good FROM generate_series(1, 5) AS i", 'text' ],
-	groups => [ @{ $kinds{groups} }, "SELECT i, $bad_then_good, repeat('x', 200) || i FROM generate_series(1, 5) AS i" ],
+	groups =>
+	  [ @{ $kinds{groups} }, "SELECT i, $bad_then_good, repeat('x', 200) || i FROM generate_series(1, 5) AS i" ],
 	# The first key has so many rows that only the walk finds the others.
-	long_run() ? (
-		keys => [ @{ $kinds{keys} }, "SELECT 20 * i + j, $bad_then_good, i FROM generate_series(1, 5) AS i, generate_series(1, 15) AS j" ],
-		urgent => [ $delays, $soon, "SELECT i, $bad_then_good, i, i / 5, now() FROM generate_series(1, 5) AS i" ]) : ());
+	long_run()
+	? ( keys => [
+			@{ $kinds{keys} },
+			"SELECT 20 * i + j, $bad_then_good, i FROM generate_series(1, 5) AS i, generate_series(1, 15) AS j"
+		],
+		urgent => [ $delays, $soon, "SELECT i, $bad_then_good, i, i / 5, now() FROM generate_series(1, 5) AS i" ])
+	: ());
 foreach my $kind (sort keys %turns)
 {
 	make("turns_$kind", @{ $turns{$kind} });
-	wait_for($node, "SELECT acked > 0 FROM ruststream.stat_subscription WHERE subscription = 'turns_$kind'",
+	wait_for(
+		$node,
+		"SELECT acked > 0 FROM ruststream.stat_subscription WHERE subscription = 'turns_$kind'",
 		"$kind: a good row passes bad rows while workers take turns");
 	$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('turns_$kind')");
 }
@@ -163,8 +192,10 @@ my $holder = $node->background_psql('postgres');
 $holder->query_safe('SELECT pg_advisory_lock(1)');
 make('asked', '', '', q{VALUES (1, '0'), (2, '"wait"'), (3, '"good"')});
 wait_until($node, "SELECT count(*) = 1 FROM ruststream.running_delivery WHERE subscription = 'asked' AND id = '2'");
-like($node->safe_psql('postgres', "SELECT explanation, remedy FROM ruststream.why('asked', '3')"),
-	qr/Task 1 failed last: bad\|$/, 'why names the failing row, and does not ask for more workers');
+like(
+	$node->safe_psql('postgres', "SELECT explanation, remedy FROM ruststream.why('asked', '3')"),
+	qr/Task 1 failed last: bad\|$/,
+	'why names the failing row, and does not ask for more workers');
 $holder->quit;
 
 done_testing();

@@ -23,8 +23,7 @@ my $heartbeat = "backend_type = 'ruststream heartbeat' AND datname = 'postgres'"
 sub heartbeat_of
 {
 	my ($role) = @_;
-	return $node->safe_psql('postgres',
-		"SELECT pid FROM pg_stat_activity WHERE $heartbeat AND usename = '$role'");
+	return $node->safe_psql('postgres', "SELECT pid FROM pg_stat_activity WHERE $heartbeat AND usename = '$role'");
 }
 
 # Wait until the delivery of a row has run for this many seconds.
@@ -33,9 +32,11 @@ sub outlives
 	my ($queue, $id, $leases, $what) = @_;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	return wait_for($node,
+	return wait_for(
+		$node,
 		"SELECT clock_timestamp() > since + interval '$leases s' FROM ruststream.running_delivery"
-		  . " WHERE queue = '$queue'::regclass AND id = '$id'", $what);
+		  . " WHERE queue = '$queue'::regclass AND id = '$id'",
+		$what);
 }
 
 # Wait until the row's lease ends more than this many seconds after its claim.
@@ -44,10 +45,12 @@ sub is_extended
 	my ($queue, $id, $leases, $what) = @_;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	return wait_for($node,
+	return wait_for(
+		$node,
 		"SELECT q.locked_until > w.since + interval '$leases s'"
 		  . " FROM ruststream.running_delivery w JOIN $queue q ON w.id = q.id::text"
-		  . " WHERE w.queue = '$queue'::regclass AND q.id = $id", $what);
+		  . " WHERE w.queue = '$queue'::regclass AND q.id = $id",
+		$what);
 }
 
 sub in_work
@@ -55,17 +58,19 @@ sub in_work
 	my ($queue, $ids, $what) = @_;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	return wait_for($node,
+	return wait_for(
+		$node,
 		"SELECT coalesce(string_agg(id, ' ' ORDER BY id), '') FROM ruststream.running_delivery"
-		  . " WHERE queue = '$queue'::regclass", $what, $ids);
+		  . " WHERE queue = '$queue'::regclass",
+		$what,
+		$ids);
 }
 
 # Return how often the handler of a row has begun, whether it has committed or not.
 sub begun
 {
 	my ($id) = @_;
-	return $node->safe_psql('postgres',
-		"SELECT CASE WHEN is_called THEN last_value ELSE 0 END FROM begun_$id");
+	return $node->safe_psql('postgres', "SELECT CASE WHEN is_called THEN last_value ELSE 0 END FROM begun_$id");
 }
 
 # Publish a row whose handler waits while another session holds the advisory lock of its id.
@@ -73,7 +78,8 @@ sub publish
 {
 	my ($queue, $id, $payload) = @_;
 
-	$node->safe_psql('postgres', "CREATE SEQUENCE begun_$id;"
+	$node->safe_psql('postgres',
+			"CREATE SEQUENCE begun_$id;"
 		  . " GRANT ALL ON SEQUENCE begun_$id TO PUBLIC;"
 		  . " INSERT INTO $queue (id, payload) OVERRIDING SYSTEM VALUE VALUES ($id, '$payload')");
 	return;
@@ -101,18 +107,21 @@ END $$;
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle', workers => 3, lease => '1 s', poll_interval => '100 ms');
 SQL
 
-wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk'"
+wait_for(
+	$node,
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk'"
 	  . " AND application_name = 'ruststream heartbeat: clerk' AND state = 'idle'",
 	'the owner of a lease subscription gets a heartbeat, connected as that owner');
 
 # ------------------------------------------------------------ idle heartbeat
 
-is( $node->safe_psql('postgres',
+is( $node->safe_psql(
+		'postgres',
 		"SELECT count(*) FROM pg_stat_activity WHERE $heartbeat"
 		  . " AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL OR xact_start IS NOT NULL)"),
-	'0', 'an idle heartbeat is in no transaction');
-is( $node->safe_psql('postgres',
-		"SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE $heartbeat"),
+	'0',
+	'an idle heartbeat is in no transaction');
+is($node->safe_psql('postgres', "SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE $heartbeat"),
 	'0', 'an idle heartbeat holds no locks');
 my $pid = heartbeat_of('clerk');
 $node->safe_psql('postgres', "SELECT pg_cancel_backend($pid)");
@@ -131,23 +140,26 @@ outlives('jobs', 2, 4, 'the lease is also extended if the handler has updated it
 in_work('jobs', '1 2 3', 'the rows are still running');
 is(join(' ', map { begun($_) } 1 .. 3), '1 1 1', 'no row was delivered a second time');
 is(heartbeat_of('clerk'), $pid, 'a cancel did not end the idle heartbeat');
-wait_for($node, "SELECT lease_until > since + interval '4 s' FROM ruststream.running_delivery WHERE id = '1'",
+wait_for(
+	$node,
+	"SELECT lease_until > since + interval '4 s' FROM ruststream.running_delivery WHERE id = '1'",
 	'running_delivery shows the end of the lease');
 
 $node->safe_psql('postgres', "SELECT pg_cancel_backend($pid)");
 is_extended('jobs', 1, 6, 'a cancel of an extension only delays it');
 $gate->query_safe('SELECT pg_advisory_unlock(i) FROM generate_series(1, 99) i');
 wait_for_empty($node, 'jobs', 'the rows are acked');
-is( $node->safe_psql('postgres', "SELECT string_agg(id::text, ' ' ORDER BY id) FROM done"),
+is($node->safe_psql('postgres', "SELECT string_agg(id::text, ' ' ORDER BY id) FROM done"),
 	'1 2 3', 'each row was acked once');
 is(join(' ', map { begun($_) } 1 .. 3), '1 1 2', 'a row that asked for a retry was delivered twice, the others once');
-is( $node->safe_psql('postgres',
-		"SELECT lease_lost || ' ' || failed FROM ruststream.stat_subscription WHERE subscription = 'jobs'"),
-	'0 0', 'no lease was lost');
-is( $node->safe_psql('postgres',
-		"SELECT count(*) FROM pg_stat_activity WHERE $heartbeat AND pid = $pid"),
+is( $node->safe_psql(
+		'postgres', "SELECT lease_lost || ' ' || failed FROM ruststream.stat_subscription WHERE subscription = 'jobs'"),
+	'0 0',
+	'no lease was lost');
+is($node->safe_psql('postgres', "SELECT count(*) FROM pg_stat_activity WHERE $heartbeat AND pid = $pid"),
 	'1', 'the same heartbeat has extended all leases');
-wait_for($node,
+wait_for(
+	$node,
 	"SELECT state = 'idle' AND xact_start IS NULL FROM pg_stat_activity WHERE pid = $pid",
 	'the heartbeat is idle again');
 
@@ -193,8 +205,9 @@ while ($enough ne 't' && time < $deadline)
 {
 	my $live;
 	Time::HiRes::sleep(0.01);
-	($live, $enough) = split /\|/, RuststreamNode::rows_of($observer,
-		"SELECT q.locked_until > statement_timestamp(), clock_timestamp() > w.since + interval '14 s'"
+	($live, $enough) = split /\|/,
+	  RuststreamNode::rows_of($observer,
+			"SELECT q.locked_until > statement_timestamp(), clock_timestamp() > w.since + interval '14 s'"
 		  . " FROM jobs q JOIN ruststream.running_delivery w ON w.id = q.id::text WHERE q.id = 14");
 	$looks++;
 	$expired++ if $live ne 't';
@@ -221,7 +234,9 @@ publish('jobs', 20, '{}');
 is_extended('jobs', 20, 7, 'a lease is extended');
 $pid = heartbeat_of('clerk');
 $node->safe_psql('postgres', "SELECT pg_terminate_backend($pid, 10000)");
-wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk' AND pid <> $pid",
+wait_for(
+	$node,
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk' AND pid <> $pid",
 	'a terminated heartbeat is started again');
 is_extended('jobs', 20, 10, 'the new heartbeat extends the lease');
 is(begun(20), '1', 'the row was not delivered a second time');
@@ -230,7 +245,8 @@ is(begun(20), '1', 'the row was not delivered a second time');
 $pid = heartbeat_of('clerk');
 $node->safe_psql('postgres',
 	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE backend_type = 'ruststream launcher'");
-wait_for($node,
+wait_for(
+	$node,
 	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream launcher' AND state = 'idle'",
 	'a terminated launcher is started again');
 is(heartbeat_of('clerk'), $pid, 'the heartbeat was not replaced');
@@ -242,7 +258,8 @@ eval { $gate->quit };
 poll_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $pid)");
 wait_for_empty($node, 'jobs', 'the row is delivered after the restart');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM done WHERE id = 20'), '1', 'the row has one effect');
-wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk' AND state = 'idle'");
+wait_until($node,
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'clerk' AND state = 'idle'");
 
 # -------------------------------------------------------------------- lost leases
 
@@ -263,8 +280,8 @@ wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type 
 for my $payload ('{}', '{"retry": true}')
 {
 	my $id = $payload eq '{}' ? 30 : 31;
-	my $lost = $node->safe_psql('postgres',
-		"SELECT lease_lost FROM ruststream.stat_subscription WHERE subscription = 'jobs'");
+	my $lost =
+	  $node->safe_psql('postgres', "SELECT lease_lost FROM ruststream.stat_subscription WHERE subscription = 'jobs'");
 
 	$gate = $node->background_psql('postgres');
 	$gate->query_safe("SELECT pg_advisory_lock($id)");
@@ -277,15 +294,18 @@ for my $payload ('{}', '{"retry": true}')
 	isnt($theirs, '', 'another client takes the row');
 	$gate->quit;
 	is(kill('CONT', @stopped), 2, 'the worker and the heartbeat continue');
-	wait_for($node,
+	wait_for(
+		$node,
 		"SELECT lease_lost = $lost + 1 FROM ruststream.stat_subscription WHERE subscription = 'jobs'",
 		'the lease is counted as lost');
-	wait_for($node,
-		"SELECT message LIKE '%lease was lost%' FROM ruststream.failure WHERE id = '$id'", 'the lost lease is recorded as a failure');
-	is( $node->safe_psql('postgres', "SELECT locked_until, attempt FROM jobs WHERE id = $id"),
+	wait_for(
+		$node,
+		"SELECT message LIKE '%lease was lost%' FROM ruststream.failure WHERE id = '$id'",
+		'the lost lease is recorded as a failure');
+	is($node->safe_psql('postgres', "SELECT locked_until, attempt FROM jobs WHERE id = $id"),
 		"$theirs|3", 'the worker has not settled the row');
-	is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE id = $id"), '0',
-		"the writes of the worker's handler are undone");
+	is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE id = $id"),
+		'0', "the writes of the worker's handler are undone");
 	$node->safe_psql('postgres', "UPDATE jobs SET locked_until = NULL WHERE id = $id");
 	wait_for_empty($node, 'jobs', 'the row is delivered after the other client has released it');
 	is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE id = $id"), '1', 'the row has one effect');
@@ -302,11 +322,12 @@ ok(kill('STOP', $stopped[0]) && stop_while_idle($node, $stopped[1]), 'the worker
 $gate->quit;
 wait_for_empty($node, 'jobs', 'the other worker takes the row and delivers it');
 is(kill('CONT', @stopped), 2, 'the worker and the heartbeat continue');
-wait_for($node,
+wait_for(
+	$node,
 	"SELECT count(*) = 1 FROM ruststream.failure WHERE id = '32' AND message LIKE '%lease was lost%'",
 	'the first worker has lost the lease');
-is($node->safe_psql('postgres', 'SELECT count(*) FROM done WHERE id = 32 AND pid <> ' . $stopped[0]), '1',
-	'the effect is that of the other worker');
+is($node->safe_psql('postgres', 'SELECT count(*) FROM done WHERE id = 32 AND pid <> ' . $stopped[0]),
+	'1', 'the effect is that of the other worker');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM done WHERE id = 32'), '1', 'the row has one effect');
 
 # ------------------------------------------------------------------- privileges
@@ -338,7 +359,8 @@ RESET SESSION AUTHORIZATION;
 CREATE TRIGGER note AFTER UPDATE OF locked_until ON letters FOR EACH ROW
 	WHEN (current_setting('application_name') LIKE 'ruststream heartbeat%') EXECUTE FUNCTION note_extension();
 SQL
-wait_for($node,
+wait_for(
+	$node,
 	"SELECT string_agg(usename, ' ' ORDER BY usename) = 'clerk deputy' FROM pg_stat_activity WHERE $heartbeat",
 	'there is a heartbeat for each owner');
 $gate = $node->background_psql('postgres');
@@ -347,12 +369,11 @@ publish('jobs', 40, '{}');
 publish('letters', 41, '{}');
 is_extended('jobs', 40, 3, 'the lease of the first owner is extended');
 is_extended('letters', 41, 3, 'the lease of the second owner is extended');
-is( $node->safe_psql('postgres',
-		"SELECT string_agg(DISTINCT queue || ' ' || role || ' ' || kind, ', ') FROM extended_by"),
+is( $node->safe_psql(
+		'postgres', "SELECT string_agg(DISTINCT queue || ' ' || role || ' ' || kind, ', ') FROM extended_by"),
 	'jobs clerk ruststream heartbeat, letters deputy ruststream heartbeat',
 	"triggers of the table run as the heartbeat's owner");
-wait_for($node, 'SELECT count(*) >= 6 FROM extended_by',
-	'the heartbeat removes what triggers leave in its session');
+wait_for($node, 'SELECT count(*) >= 6 FROM extended_by', 'the heartbeat removes what triggers leave in its session');
 $node->safe_psql('postgres', "REVOKE UPDATE ON letters FROM deputy");
 $node->wait_for_log(qr/cannot extend the lease of row 41 .*: permission denied for table letters/);
 $node->safe_psql('postgres', "GRANT UPDATE ON letters TO deputy");
@@ -363,7 +384,8 @@ wait_for_empty($node, 'letters', 'the row of the second owner is delivered');
 $node->safe_psql('postgres', 'DROP TRIGGER note ON jobs; DROP TRIGGER note ON letters');
 
 $node->safe_psql('postgres', "SELECT ruststream.pause('letters')");
-wait_for($node,
+wait_for(
+	$node,
 	"SELECT string_agg(usename, ' ' ORDER BY usename) = 'clerk' FROM pg_stat_activity WHERE $heartbeat",
 	'the heartbeat exits when its owner has no running lease subscription');
 
@@ -372,11 +394,15 @@ SKIP:
 	skip 'a role without LOGIN can be served from PostgreSQL 17 on', 2
 	  if $node->pg_version >= 17;
 	$node->safe_psql('postgres', "SELECT ruststream.resume('letters')");
-	wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'deputy'",
+	wait_for(
+		$node,
+		"SELECT count(*) = 1 FROM pg_stat_activity WHERE $heartbeat AND usename = 'deputy'",
 		'the heartbeat starts again when the subscription is resumed');
-	$node->safe_psql('postgres', 'ALTER ROLE deputy NOLOGIN;'
+	$node->safe_psql('postgres',
+			'ALTER ROLE deputy NOLOGIN;'
 		  . " SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'deputy'");
-	wait_for($node,
+	wait_for(
+		$node,
 		"SELECT state = 'broken' AND explanation LIKE '%role \"deputy\" lacks the LOGIN attribute%' FROM ruststream.status WHERE subscription = 'letters'",
 		'status shows that no process can connect as the owner');
 }
@@ -387,8 +413,7 @@ $node->safe_psql('postgres', "SELECT ruststream.unsubscribe('letters')");
 SKIP:
 {
 	skip 'this build has no failure points', 1
-	  if $node->safe_psql('postgres',
-		"SELECT count(*) FROM pg_settings WHERE name = 'ruststream.failpoint'") eq '0';
+	  if $node->safe_psql('postgres', "SELECT count(*) FROM pg_settings WHERE name = 'ruststream.failpoint'") eq '0';
 
 	my $id = 50;
 	for my $point (qw(extension_announced extension_written extension_committed))
@@ -405,7 +430,8 @@ SKIP:
 		poll_until($node, 'SELECT pg_reload_conf()');
 		eval { $gate->quit };
 		wait_for_empty($node, 'jobs', "after a crash at $point, the row is delivered");
-		is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE id = $id"), '1', "after a crash at $point, the row has one effect");
+		is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE id = $id"),
+			'1', "after a crash at $point, the row has one effect");
 		$id++;
 	}
 }
@@ -420,13 +446,18 @@ CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(6
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle', lease => '1 s');
 INSERT INTO jobs (payload) VALUES ('{}');
 SQL
-wait_for($node, "SELECT lease_until > since + interval '2 s' FROM ruststream.running_delivery",
-	'a lease in another database is extended', 't', 'other');
+wait_for(
+	$node,
+	"SELECT lease_until > since + interval '2 s' FROM ruststream.running_delivery",
+	'a lease in another database is extended',
+	't', 'other');
 is(($node->psql('postgres', 'DROP DATABASE other'))[2], '', 'DROP DATABASE stops the heartbeat and the delivery');
-is($node->safe_psql('postgres', "SELECT count(*) FROM pg_stat_activity WHERE $heartbeat"), '1',
-	'the heartbeats of other databases continue');
+is($node->safe_psql('postgres', "SELECT count(*) FROM pg_stat_activity WHERE $heartbeat"),
+	'1', 'the heartbeats of other databases continue');
 $node->safe_psql('postgres', 'DROP EXTENSION ruststream CASCADE');
-wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'",
+wait_for(
+	$node,
+	"SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream heartbeat'",
 	'DROP EXTENSION stops the heartbeat');
 $node->stop('fast');
 
@@ -445,7 +476,8 @@ SELECT ruststream.create_queue('jobs', form => 'lease');
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle(jobs)');
 SQL
-wait_for($small,
+wait_for(
+	$small,
 	"SELECT state = 'broken' AND explanation LIKE '%waiting for a process for its heartbeat: raise max_worker_processes%'"
 	  . " FROM ruststream.status WHERE subscription = 'jobs'",
 	'status shows that there is no process for the heartbeat');

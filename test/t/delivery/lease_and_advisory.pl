@@ -62,17 +62,24 @@ SQL
 for my $queue ('leased', 'keyed')
 {
 	wait_for_empty($node, $queue, "$queue: all rows end although their procedures commit");
-	is(ask("SELECT string_agg(concat_ws(' ', id, attempt, what, role, work_mem), ', ' ORDER BY id, attempt, what)"
-		  . " FROM ran WHERE queue = '$queue'"),
-		join(', ', map { my $id = $_; "$id 1 first postgres 4MB", "$id 2 first postgres 4MB",
-			"$id 3 first postgres 4MB", "$id 3 second postgres 7MB" } 1, 2),
+	is( ask(    "SELECT string_agg(concat_ws(' ', id, attempt, what, role, work_mem), ', ' ORDER BY id, attempt, what)"
+			  . " FROM ran WHERE queue = '$queue'"),
+		join(
+			', ',
+			map {
+				my $id = $_;
+				"$id 1 first postgres 4MB", "$id 2 first postgres 4MB",
+				  "$id 3 first postgres 4MB", "$id 3 second postgres 7MB"
+			} 1,
+			2),
 		"$queue: committed writes remain, failed ones are undone, and settings are reset");
-	is(ask("SELECT count(*), min(message) FROM ruststream.failure WHERE subscription = '$queue'"), '4|not yet',
-		"$queue: the failures are recorded");
+	is(ask("SELECT count(*), min(message) FROM ruststream.failure WHERE subscription = '$queue'"),
+		'4|not yet', "$queue: the failures are recorded");
 }
 wait_for($node, "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'", 'no advisory lock remains', '0');
-is(ask("SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND state = 'idle'"
-	  . " AND application_name NOT IN ('ruststream: keyed', 'ruststream: leased', 'ruststream worker')"), '0',
+is( ask(    "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND state = 'idle'"
+		  . " AND application_name NOT IN ('ruststream: keyed', 'ruststream: leased', 'ruststream worker')"),
+	'0',
 	'pg_stat_activity still shows the subscriptions of the workers');
 
 # A procedure returns its outcome in an INOUT argument.
@@ -91,9 +98,12 @@ INSERT INTO keyed (payload) VALUES ('"answered keyed"');
 SQL
 for my $queue ('leased', 'keyed')
 {
-	wait_for($node, "SELECT retry_after > now() + '50 min' AND attempt = 2 FROM $queue",
+	wait_for(
+		$node,
+		"SELECT retry_after > now() + '50 min' AND attempt = 2 FROM $queue",
 		"$queue: the outcome in the last argument is used");
-	is(ask("SELECT count(*) FROM ran WHERE queue = 'answered $queue'"), '2', "$queue: the writes of the procedure remain");
+	is(ask("SELECT count(*) FROM ran WHERE queue = 'answered $queue'"),
+		'2', "$queue: the writes of the procedure remain");
 }
 # A session can also drain such a subscription.
 ask("UPDATE leased SET retry_after = 'epoch'; SELECT ruststream.alter_subscription('leased', workers => 0)");
@@ -130,7 +140,8 @@ sub start_slow
 # A process that exits cannot be interrupted any more.  So it runs no SQL, not even to release its row.
 sub expire_lease
 {
-	is(ask('SELECT attempt, locked_until > now() FROM leased'), '2|t', 'leased: the row is still leased after its worker has ended');
+	is(ask('SELECT attempt, locked_until > now() FROM leased'),
+		'2|t', 'leased: the row is still leased after its worker has ended');
 	return ask('UPDATE leased SET locked_until = now()');
 }
 
@@ -140,8 +151,8 @@ for my $queue ('leased', 'keyed')
 	ask("SELECT pg_terminate_backend($pid, 60000)");
 	expire_lease() if $queue eq 'leased';
 	wait_for_empty($node, $queue, "$queue: the row of a terminated worker is delivered again");
-	is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = '$queue'"), '2',
-		"$queue: the writes of its handler are undone, and the attempt was counted");
+	is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = '$queue'"),
+		'2', "$queue: the writes of its handler are undone, and the attempt was counted");
 }
 
 # Terminate the worker during the settlement.
@@ -159,15 +170,18 @@ SQL
 my $holder = $node->background_psql('postgres');
 $holder->query_safe('SELECT pg_advisory_lock(7)');
 ask("DELETE FROM ran; INSERT INTO leased (payload) VALUES ('1')");
-wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'",
+wait_for(
+	$node,
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'",
 	'leased: a settlement is running');
-ask("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'");
+ask("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE application_name = 'ruststream: leased' AND wait_event = 'advisory'"
+);
 $holder->query_safe('SELECT pg_advisory_unlock(7)');
 $holder->quit;
 expire_lease();
 wait_for_empty($node, 'leased', 'leased: the row of a terminated settlement is delivered again');
-is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = 'leased'"), '2',
-	'leased: the writes of its handler are undone, and the attempt was counted');
+is(ask("SELECT string_agg(attempt::text, ' ') FROM ran WHERE queue = 'leased'"),
+	'2', 'leased: the writes of its handler are undone, and the attempt was counted');
 ask("DROP TRIGGER settles_slowly ON leased; SELECT ruststream.alter_subscription('leased', handler => 'slow')");
 
 # Kill the worker.  The keys of its session end with the process, but a lease does not.
@@ -193,8 +207,11 @@ ask("ALTER SYSTEM SET default_transaction_isolation = 'repeatable read'; SELECT 
 # When a new session has the setting, the postmaster has also signalled the workers.
 wait_until($node, 'SHOW default_transaction_isolation', 'repeatable read');
 ask("INSERT INTO leased (payload) VALUES ('1')");
-wait_for($node, "SELECT state = 'broken' AND explanation LIKE 'a lease queue cannot be delivered transactionally at repeatable read%'"
-	  . " FROM ruststream.status WHERE subscription = 'leased'", 'leased: the subscription stops at a default level that does not see extended leases');
+wait_for(
+	$node,
+	"SELECT state = 'broken' AND explanation LIKE 'a lease queue cannot be delivered transactionally at repeatable read%'"
+	  . " FROM ruststream.status WHERE subscription = 'leased'",
+	'leased: the subscription stops at a default level that does not see extended leases');
 # The handler sleeps at the first attempt, so raise the attempt before the row can be claimed.
 ask('UPDATE leased SET attempt = 2');
 ask('ALTER SYSTEM RESET default_transaction_isolation; SELECT pg_reload_conf()');
@@ -214,7 +231,8 @@ for my $has_keys ('false', 'true')
 	my $queue = "held_$has_keys";
 	my ($column, $key) = $has_keys eq 'true' ? (', partition_key', ', 1000 + n') : ('', '');
 
-	is(ask(<<"SQL"), 0, "partition_key => $has_keys: drain finds a row behind 999 whose key a prepared transaction holds");
+	is( ask(
+			<<"SQL"), 0, "partition_key => $has_keys: drain finds a row behind 999 whose key a prepared transaction holds");
 DO \$\$ BEGIN
 	PERFORM ruststream.create_queue('$queue', 'advisory_lock', partition_key => $has_keys, lock_key => 'held-{priority}');
 	PERFORM ruststream.subscribe('$queue', '$queue', 'skip', workers => 0);
@@ -245,7 +263,8 @@ for ([ $drainer, "CALL ruststream.drain('held_true')" ], [ $migration, 'ALTER TA
 }
 $gate->disconnect;
 $migration->pg_result;
-is(eval { $drainer->pg_result; ask('SELECT count(*) FROM migrated') } // $@, 19, 'drain follows a table that is renamed while it passes over keys');
+is(eval { $drainer->pg_result; ask('SELECT count(*) FROM migrated') } // $@,
+	19, 'drain follows a table that is renamed while it passes over keys');
 $_->disconnect for $drainer, $migration;
 
 # ------------------------------------------------- values in the TOAST table
@@ -291,7 +310,9 @@ sub hold_backlog
 {
 	my ($column, $part) = @_;
 
-	$holder->do("SELECT pg_advisory_unlock_all(); SELECT pg_advisory_lock(hashtextextended('account-' || n, 0)) FROM generate_series(1, 2) AS n");
+	$holder->do(
+		"SELECT pg_advisory_unlock_all(); SELECT pg_advisory_lock(hashtextextended('account-' || n, 0)) FROM generate_series(1, 2) AS n"
+	);
 	ask(<<"SQL");
 DROP TABLE IF EXISTS backlog, served CASCADE;
 CREATE TABLE backlog (id int PRIMARY KEY, account int, part int) WITH (autovacuum_enabled = false);
@@ -305,21 +326,27 @@ SQL
 	return;
 }
 
-for my $case ([ 'a partition key for each row', "'part'", 'n' ], [ 'rows without a partition key', "'part'", 'NULL' ], [ 'no partition keys', 'NULL', 'NULL' ])
+for my $case (
+	[ 'a partition key for each row', "'part'", 'n' ],
+	[ 'rows without a partition key', "'part'", 'NULL' ],
+	[ 'no partition keys', 'NULL', 'NULL' ])
 {
 	my ($what, @layout) = @$case;
 
 	hold_backlog(@layout);
 	ask("CALL ruststream.drain('backlog'); SELECT pg_stat_force_next_flush()");
 	is(ask('SELECT count(*) FROM served'), 50, "$what: drain delivers 50 tasks behind a held key");
-	cmp_ok(ask("SELECT idx_tup_fetch / 20000 $statistics"), '<', 20, "$what: it reads the rows of that key only a few times");
+	cmp_ok(ask("SELECT idx_tup_fetch / 20000 $statistics"),
+		'<', 20, "$what: it reads the rows of that key only a few times");
 	cmp_ok(ask("SELECT idx_scan $statistics"), '<', 20000, "$what: it does not try them one by one");
 }
 
 # A poll scans the index at most twice.
-ask("SELECT pg_stat_reset_single_table_counters('backlog'::regclass), ruststream.alter_subscription('backlog', workers => 1)");
+ask("SELECT pg_stat_reset_single_table_counters('backlog'::regclass), ruststream.alter_subscription('backlog', workers => 1)"
+);
 wait_until($node, "SELECT idx_scan >= 80 $statistics");
-cmp_ok(ask("SELECT idx_tup_fetch / 20000.0 / idx_scan $statistics"), '<', 0.1, 'most polls of an idle worker do not read those rows');
+cmp_ok(ask("SELECT idx_tup_fetch / 20000.0 / idx_scan $statistics"),
+	'<', 0.1, 'most polls of an idle worker do not read those rows');
 ask('INSERT INTO backlog VALUES (0, 3), (20100, 3)');
 wait_for($node, 'SELECT count(*) FROM served', 'the worker finds new rows on both sides of them', 52);
 
@@ -335,7 +362,11 @@ wait_until($node, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisor
 $holder->do("SELECT pg_advisory_unlock(hashtextextended('account-2', 0))");
 wait_until($node, 'SELECT count(*) FROM served', 3);
 $holder->disconnect;
-wait_for($node, "SELECT (array_agg(id ORDER BY n))[:6] FROM served", 'the rows of a released key run in order', '{20101,100,20102,1,2,3}');
+wait_for(
+	$node,
+	"SELECT (array_agg(id ORDER BY n))[:6] FROM served",
+	'the rows of a released key run in order',
+	'{20101,100,20102,1,2,3}');
 ask('DROP TABLE backlog CASCADE');
 
 # ------------------------------------------------------------------ migrations
@@ -381,17 +412,21 @@ SELECT ruststream.subscribe('migrated', 'migrated.jobs', 'migrated.handle', work
 SQL
 	wait_until($node, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)");
 	my $third = $change eq $word ? 'three' : 'tri';
-	$migration->do("ALTER TABLE migrated.jobs $change; ALTER TABLE migrated.dead $change; INSERT INTO migrated.jobs VALUES ('3', '$third')",
+	$migration->do(
+		"ALTER TABLE migrated.jobs $change; ALTER TABLE migrated.dead $change; INSERT INTO migrated.jobs VALUES ('3', '$third')",
 		{ pg_async => PG_ASYNC });
-	wait_until($node, "SELECT EXISTS (SELECT FROM pg_locks WHERE relation = 'migrated.jobs'::regclass AND NOT granted)");
+	wait_until($node,
+		"SELECT EXISTS (SELECT FROM pg_locks WHERE relation = 'migrated.jobs'::regclass AND NOT granted)");
 	$gate->do('SELECT pg_advisory_unlock(5)');
 	$migration->pg_result;
 	my $failures = "SELECT string_agg(message, ', ') FROM ruststream.failure WHERE subscription = 'migrated'";
 	wait_until($node, "SELECT NOT EXISTS (SELECT FROM migrated.jobs) OR ($failures) IS NOT NULL");
 	is( ask("SELECT (SELECT string_agg(id, ',' ORDER BY id) FROM migrated.ran),
 			(SELECT string_agg(id::text, ',' ORDER BY id) FROM migrated.dead), ($failures)"),
-		"$expected|", "no delivery fails if a migration changes $what");
-	ask("SELECT ruststream.unsubscribe('migrated'); DROP TABLE migrated.jobs, migrated.dead CASCADE; TRUNCATE migrated.ran");
+		"$expected|",
+		"no delivery fails if a migration changes $what");
+	ask("SELECT ruststream.unsubscribe('migrated'); DROP TABLE migrated.jobs, migrated.dead CASCADE; TRUNCATE migrated.ran"
+	);
 }
 $_->disconnect for $gate, $migration;
 

@@ -47,7 +47,8 @@ BEGIN
 END $make$;
 SQL
 
-my $roles = "group_column => ''grp'', priority_column => ''priority'', retry_after_column => ''retry_after'', attempt_column => ''attempt''";
+my $roles =
+  "group_column => ''grp'', priority_column => ''priority'', retry_after_column => ''retry_after'', attempt_column => ''attempt''";
 my $index = 'grp, priority, retry_after, id';
 
 sub make_queue
@@ -60,7 +61,9 @@ sub make_queue
 sub publish
 {
 	my ($tenant, $count, $payload) = @_;
-	sql("INSERT INTO jobs (tenant, payload) SELECT $tenant, '" . ($payload // 'ok') . "' FROM generate_series(1, $count) AS i");
+	sql(    "INSERT INTO jobs (tenant, payload) SELECT $tenant, '"
+		  . ($payload // 'ok')
+		  . "' FROM generate_series(1, $count) AS i");
 	return;
 }
 
@@ -80,8 +83,10 @@ for my $form (sort keys %forms)
 make_queue(", dead_letter => ''dead'', max_attempts => 1");
 sql('INSERT INTO jobs (tenant, priority) SELECT 1 + i % 2, -i FROM generate_series(1, 20) AS i');
 wait_until_empty($node, 'jobs');
-is(sql('SELECT bool_and(id < before) FROM (SELECT id, lag(id) OVER (PARTITION BY tenant ORDER BY number) AS before FROM done) AS d'),
-	't', 'priorities hold within a leaf');
+is( sql('SELECT bool_and(id < before) FROM (SELECT id, lag(id) OVER (PARTITION BY tenant ORDER BY number) AS before FROM done) AS d'
+	),
+	't',
+	'priorities hold within a leaf');
 
 publish(1, 1, 'again');
 publish(4, 3);
@@ -108,7 +113,8 @@ wait_until($node, "SELECT count(*) = 1 FROM ruststream.stat_worker WHERE state =
 publish(5, 1);
 wait_until($node, 'SELECT count(*) = 2 FROM done');
 wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
-cmp_ok(scalar(() = slurp_file($node->logfile, $offset) =~ /CLAIM 0/g), '<=', 1, 'leaves without a due row get no claim');
+cmp_ok(scalar(() = slurp_file($node->logfile, $offset) =~ /CLAIM 0/g), '<=', 1,
+	'leaves without a due row get no claim');
 sql("ALTER SYSTEM RESET ruststream.trace");
 $node->reload;
 
@@ -127,7 +133,10 @@ publish(2, 1, 'sleep');
 wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'");
 $locker->do('BEGIN; LOCK jobs_1');
 my $lease = sql('SELECT locked_until FROM jobs_2');
-wait_for($node, "SELECT locked_until > '$lease' FROM jobs_2", 'the heartbeat extends a lease although another leaf is locked');
+wait_for(
+	$node,
+	"SELECT locked_until > '$lease' FROM jobs_2",
+	'the heartbeat extends a lease although another leaf is locked');
 $locker->do('COMMIT');
 is(sql("SELECT ruststream.cancel('jobs', '1')"), 't', 'cancel finds a delivery of a leaf');
 wait_for($node, "SELECT grp = 'dead' FROM jobs", '.. and ends it');
@@ -140,7 +149,9 @@ INSERT INTO late (id, tenant, grp, payload) VALUES (1000, 6, 's', 'late');
 ALTER TABLE jobs ATTACH PARTITION late FOR VALUES IN (6);
 SQL
 publish(1, 1);
-wait_for($node, "SELECT (tenant, payload) = (6, 'late') FROM done WHERE id = 1000",
+wait_for(
+	$node,
+	"SELECT (tenant, payload) = (6, 'late') FROM done WHERE id = 1000",
 	'a partition that is attached later is served, although its columns have another order');
 sql('ALTER TABLE jobs DETACH PARTITION late CONCURRENTLY');
 sql("INSERT INTO late (id, tenant, grp) VALUES (1001, 6, 's')");
@@ -168,7 +179,8 @@ wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE pid = $migration->{pg
 $locker->do('COMMIT');
 $migration->pg_result;
 wait_until($node, 'SELECT count(*) = 1 FROM done');
-is(sql('SELECT payload FROM done'), 'copy', 'a leased task whose partition is detached and copied back is delivered only as the copy');
+is(sql('SELECT payload FROM done'),
+	'copy', 'a leased task whose partition is detached and copied back is delivered only as the copy');
 
 # A partition of the second level can be detached without a lock on the queue.
 sql(<<'SQL');
@@ -193,7 +205,8 @@ sql("SELECT make('', '', 'id')");
 sql("ALTER SYSTEM SET ruststream.max_worker_memory = '1kB'");
 $_->disconnect for $locker, $migration;
 $node->restart;
-sql("INSERT INTO jobs (tenant, payload) SELECT 1 + i % 2, CASE WHEN i <= 4 THEN 'fail' END FROM generate_series(1, 6) AS i");
+sql("INSERT INTO jobs (tenant, payload) SELECT 1 + i % 2, CASE WHEN i <= 4 THEN 'fail' END FROM generate_series(1, 6) AS i"
+);
 wait_for($node, 'SELECT count(*) = 2 FROM done', '.. also if each delivery has a new worker');
 sql('ALTER SYSTEM RESET ruststream.max_worker_memory');
 $node->reload;

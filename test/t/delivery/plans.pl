@@ -32,9 +32,12 @@ my %lease = (column => 'locked_until timestamptz,', attach => ", locked_until_co
 my %key = (column => '', attach => ", lock_key => 'jobs-{id}'");
 my %lock = (column => '', attach => '');
 my %queues = (
-	locked => { %lock }, locked_batch => { %lock, batch => 1 },
-	leased => { %lease }, leased_batch => { %lease, batch => 1 },
-	keyed => { %key }, keyed_batch => { %key, batch => 1 });
+	locked => {%lock},
+	locked_batch => { %lock, batch => 1 },
+	leased => {%lease},
+	leased_batch => { %lease, batch => 1 },
+	keyed => {%key},
+	keyed_batch => { %key, batch => 1 });
 
 foreach my $queue (sort keys %queues)
 {
@@ -58,13 +61,15 @@ SQL
 	wait_until_empty($node, $queue);
 
 	# Flush the statistics, because the session could otherwise report its pages during the measurement.
-	ask("INSERT INTO $queue (retry_after, payload) SELECT 'infinity', i FROM generate_series(1, 20000) AS i;"
+	ask(    "INSERT INTO $queue (retry_after, payload) SELECT 'infinity', i FROM generate_series(1, 20000) AS i;"
 		  . ' SELECT pg_stat_force_next_flush()');
 	wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
 	my $before = pages($queue);
 	ask("INSERT INTO $queue (payload) SELECT i FROM generate_series(1, 50) AS i");
 	# Use the counter, because a query of the table would also read pages.
-	wait_for($node, "SELECT acked = 51 FROM ruststream.stat_subscription WHERE subscription = '$queue'",
+	wait_for(
+		$node,
+		"SELECT acked = 51 FROM ruststream.stat_subscription WHERE subscription = '$queue'",
 		"$queue: 50 rows among 20,000 are delivered");
 	wait_until($node, "SELECT bool_and(state = 'idle') FROM ruststream.stat_worker");
 	# A scan of the whole id index would read 50 index pages and 100 table pages per task.
@@ -115,7 +120,11 @@ SQL
 	ask('DELETE FROM held.held WHERE id <= 900');
 	$gate->query_safe('SELECT pg_advisory_unlock(36)');
 	$gate->quit;
-	wait_for($node, "SELECT string_agg(rows::text, ' ' ORDER BY number) FROM held.seen", 'a delivery sees the rows of its snapshot', '3000 2999');
+	wait_for(
+		$node,
+		"SELECT string_agg(rows::text, ' ' ORDER BY number) FROM held.seen",
+		'a delivery sees the rows of its snapshot',
+		'3000 2999');
 }
 
 $node->stop;

@@ -29,9 +29,10 @@ SQL
 # The first delivery loads the procedural language, which defines settings that only a superuser can
 # change.  They must not count as settings that the handler has changed.
 $node->safe_psql('postgres', q{CALL ruststream.drain('first')}, @low);
-is($node->safe_psql('postgres', q{SELECT string_agg(id, ' ' ORDER BY id) FROM low.done}), '1 2 3',
-	'each row was handled once in a new session');
-is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream_internal.failure_history'), '0', 'no delivery has failed');
+is($node->safe_psql('postgres', q{SELECT string_agg(id, ' ' ORDER BY id) FROM low.done}),
+	'1 2 3', 'each row was handled once in a new session');
+is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream_internal.failure_history'),
+	'0', 'no delivery has failed');
 
 # A delivery inside a delivery would confuse the state of the session.
 $node->safe_psql('postgres', <<'SQL', @low);
@@ -43,8 +44,9 @@ INSERT INTO low.first SELECT g, 1, '{}' FROM generate_series(1, 20) AS g;
 INSERT INTO low.second SELECT g, 1, '{}' FROM generate_series(1, 20) AS g;
 SQL
 $node->safe_psql('postgres', q{PREPARE mine AS SELECT 1; CALL ruststream.drain('first'); EXECUTE mine}, @low);
-is($node->safe_psql('postgres', q{SELECT DISTINCT sqlstate || ' ' || message FROM ruststream.failure}),
-	'55000 ruststream.drain cannot be called by a handler', 'a handler cannot drain');
+is( $node->safe_psql('postgres', q{SELECT DISTINCT sqlstate || ' ' || message FROM ruststream.failure}),
+	'55000 ruststream.drain cannot be called by a handler',
+	'a handler cannot drain');
 is($node->safe_psql('postgres', 'SELECT (SELECT count(*) FROM low.first), (SELECT count(*) FROM low.second)'),
 	'0|20', 'the nested drain has not delivered');
 

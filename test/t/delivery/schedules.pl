@@ -57,13 +57,15 @@ poll_until($node, "SELECT count(*) = 2 FROM pg_locks WHERE locktype = 'advisory'
 sql("SELECT ruststream.run_now('first')");
 sql("SELECT ruststream.schedule('first', '0 0 29 2 *', 'pass_gate', time_zone => 'Asia/Tokyo')");
 sql("SELECT ruststream.unschedule('second')");
-is(sql('SELECT count(*) FROM ruststream.running_delivery'), '1', 'the second run of a schedule waits for the first one');
+is(sql('SELECT count(*) FROM ruststream.running_delivery'), '1',
+	'the second run of a schedule waits for the first one');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for($node, 'SELECT count(*) FROM run', 'all runs end, including that of the deleted schedule', '3');
 is(sql("SELECT count(*) FROM run AS a JOIN run AS b USING (schedule) WHERE a.begun > b.begun AND a.begun < b.ended"),
 	'0', 'runs of one schedule do not overlap');
-is(sql('SELECT name, to_char(next_time AT TIME ZONE \'Asia/Tokyo\', \'MM-DD HH24:MI\') FROM ruststream.schedules'),
-	'first|02-29 00:00', 'the changed schedule has its new times');
+is( sql('SELECT name, to_char(next_time AT TIME ZONE \'Asia/Tokyo\', \'MM-DD HH24:MI\') FROM ruststream.schedules'),
+	'first|02-29 00:00',
+	'the changed schedule has its new times');
 
 # Commit a change of the schedule while the run's own UPDATE waits for it.
 $gate->query_safe('SELECT pg_advisory_lock(1)');
@@ -73,14 +75,17 @@ my $editor = $node->background_psql('postgres');
 $editor->query_safe('BEGIN');
 $editor->query_safe("SELECT ruststream.schedule('contested', '\@yearly', 'pass_gate')");
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
-wait_for($node, "SELECT count(*) FROM pg_locks AS l JOIN ruststream.stat_worker AS w USING (pid) WHERE NOT l.granted",
+wait_for(
+	$node,
+	"SELECT count(*) FROM pg_locks AS l JOIN ruststream.stat_worker AS w USING (pid) WHERE NOT l.granted",
 	'the end of the run waits for the change', '1');
 $editor->query_safe('COMMIT');
 $editor->quit;
 wait_for($node, "SELECT result FROM ruststream.schedules WHERE name = 'contested'", 'the run succeeds', 'succeeded');
-is(sql("SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year', (SELECT count(*) FROM run WHERE schedule = s.name)"
+is( sql("SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year', (SELECT count(*) FROM run WHERE schedule = s.name)"
 		  . " FROM ruststream.schedules AS s WHERE name = 'contested'"),
-	't|1', 'there was one run, and the schedule has its new times');
+	't|1',
+	'there was one run, and the schedule has its new times');
 sql("SELECT ruststream.unschedule('contested')");
 
 # A schedule that is changed during its own run.
@@ -90,9 +95,10 @@ wait_until($node, "SELECT result FROM ruststream.schedules WHERE name = 'every s
 sql("SELECT ruststream.schedule('every second', '\@yearly', 'pass_gate')");
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for($node, "SELECT result FROM ruststream.schedules WHERE name = 'every second'", 'the run succeeds', 'succeeded');
-is(sql("SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year', (SELECT count(*) FROM run WHERE schedule = s.name)"
+is( sql("SELECT next_time = date_trunc('year', now(), 'UTC') + interval '1 year', (SELECT count(*) FROM run WHERE schedule = s.name)"
 		  . " FROM ruststream.schedules AS s WHERE name = 'every second'"),
-	't|1', 'the end of the run does not overwrite the new times');
+	't|1',
+	'the end of the run does not overwrite the new times');
 
 # A schedule that is deleted and created again waits for the old run, unless that run belongs to another role.
 sql('CREATE ROLE other LOGIN; GRANT INSERT ON run TO other; TRUNCATE run');
@@ -109,7 +115,9 @@ $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for($node, 'SELECT count(*) FROM run', '.. and runs after it', '3');
 
 # No advisory lock of a user stops a schedule.
-$gate->query_safe("SELECT pg_advisory_lock(hashtextextended(replace(lock_key, '{name}', 'again'), 0)) FROM ruststream_internal.queue");
+$gate->query_safe(
+	"SELECT pg_advisory_lock(hashtextextended(replace(lock_key, '{name}', 'again'), 0)) FROM ruststream_internal.queue"
+);
 sql("SELECT ruststream.run_now('again')");
 wait_for($node, 'SELECT count(*) FROM run', 'a schedule runs while a session holds the lock of its name', '4');
 sql("SELECT ruststream.unschedule('again')");
@@ -119,7 +127,10 @@ my $repeated = "SELECT ruststream.schedule('repeated', '1 s', 'pass_gate')";
 sql($repeated);
 $gate->query_safe("BEGIN; $repeated");
 my $deployed = sql('SELECT clock_timestamp()');
-wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'repeated' AND at > '$deployed')", 'a call of schedule that changes nothing delays no run');
+wait_for(
+	$node,
+	"SELECT EXISTS (SELECT FROM run WHERE schedule = 'repeated' AND at > '$deployed')",
+	'a call of schedule that changes nothing delays no run');
 $gate->query_safe('COMMIT');
 unschedule_busy('repeated');
 
@@ -142,7 +153,9 @@ UPDATE ruststream_internal.subscription SET poll_interval = '1 h' WHERE name = '
 UPDATE ruststream.schedule SET run_at = run_at - interval '1 min', due = due - interval '1 min' WHERE name = 'overtaken';
 COMMIT;
 SQL
-wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'overtaken') AND last_value >= 2 FROM moves",
+wait_for(
+	$node,
+	"SELECT EXISTS (SELECT FROM run WHERE schedule = 'overtaken') AND last_value >= 2 FROM moves",
 	'a run starts without a poll, although its time was missed twice during the claim');
 unschedule_busy('overtaken');
 sql('DROP FUNCTION miss_time CASCADE');
@@ -155,11 +168,15 @@ UPDATE ruststream_internal.subscription SET poll_interval = '1 h' WHERE name = '
 COMMIT;
 SQL
 wait_until($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'locked')");
-$gate->query_safe("BEGIN ISOLATION LEVEL READ COMMITTED; SELECT FROM ruststream.schedule WHERE name = 'locked' FOR UPDATE");
+$gate->query_safe(
+	"BEGIN ISOLATION LEVEL READ COMMITTED; SELECT FROM ruststream.schedule WHERE name = 'locked' FOR UPDATE");
 wait_until($node, "SELECT run_at < now() - interval '1 s' FROM ruststream.schedule WHERE name = 'locked'");
 my $released = sql('SELECT clock_timestamp()');
 $gate->query_safe('ROLLBACK');
-wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE schedule = 'locked' AND at > '$released')", 'a run starts without a poll, although its row was locked at its time');
+wait_for(
+	$node,
+	"SELECT EXISTS (SELECT FROM run WHERE schedule = 'locked' AND at > '$released')",
+	'a run starts without a poll, although its row was locked at its time');
 unschedule_busy('locked');
 
 # ----------------------------------------------------------------- copies
@@ -170,13 +187,20 @@ my $dump = $PostgreSQL::Test::Utils::tmp_check . '/schedules.dump';
 command_ok([ 'pg_dump', '-Fc', '-f', $dump, $node->connstr('postgres') ], 'the database is dumped');
 sql('CREATE DATABASE restored');
 command_ok([ 'pg_restore', '--exit-on-error', '-d', $node->connstr('restored'), $dump ], 'the dump is restored');
-is(sql("SELECT count(*), count(next_time) FROM ruststream.schedules", 'restored'), '3|0', 'the copy has the schedules, but they have no next times');
+is(sql("SELECT count(*), count(next_time) FROM ruststream.schedules", 'restored'),
+	'3|0', 'the copy has the schedules, but they have no next times');
 my $resumed = sql("SELECT ruststream.resume('copied'); SELECT clock_timestamp()", 'restored');
 $resumed =~ s/^\n//;
-wait_for($node, "SELECT EXISTS (SELECT FROM run WHERE at > '$resumed')", 'after resume, the schedule runs in the copy', 't', 'restored');
-is(sql("SELECT count(*) FROM run AS r WHERE schedule = 'copied' AND begun > (SELECT begun FROM run WHERE at > '$resumed' ORDER BY begun LIMIT 1)"
-		  . " AND at < '$resumed'::timestamptz - interval '1 s'", 'restored'),
-	'0', 'the copy does not run times from before the resume');
+wait_for(
+	$node,
+	"SELECT EXISTS (SELECT FROM run WHERE at > '$resumed')",
+	'after resume, the schedule runs in the copy',
+	't', 'restored');
+is( sql("SELECT count(*) FROM run AS r WHERE schedule = 'copied' AND begun > (SELECT begun FROM run WHERE at > '$resumed' ORDER BY begun LIMIT 1)"
+		  . " AND at < '$resumed'::timestamptz - interval '1 s'",
+		'restored'),
+	'0',
+	'the copy does not run times from before the resume');
 
 $gate->quit;
 $node->stop;

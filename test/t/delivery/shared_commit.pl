@@ -69,7 +69,7 @@ sub begin_with
 {
 	my ($values) = @_;
 
-	sql("TRUNCATE effect; TRUNCATE tasks; INSERT INTO tasks (id, payload) OVERRIDING SYSTEM VALUE VALUES $values;"
+	sql(    "TRUNCATE effect; TRUNCATE tasks; INSERT INTO tasks (id, payload) OVERRIDING SYSTEM VALUE VALUES $values;"
 		  . " SELECT ruststream.alter_subscription('work', workers => 1)");
 	return;
 }
@@ -77,7 +77,9 @@ sub begin_with
 sub end
 {
 	sql("SELECT ruststream.alter_subscription('work', workers => 0)");
-	wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
+	wait_for(
+		$node,
+		"SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 		'the worker exits');
 	return;
 }
@@ -86,20 +88,24 @@ my $sharing = "SELECT string_agg(id::text, ' ' ORDER BY id) FROM effect GROUP BY
 
 # ----------------------------------------------------- state of the session
 
-begin_with(join ', ', map { "($_->[0], jsonb_build_object('sql', \$\$$_->[1]\$\$))" }
+begin_with(
+	join ', ',
+	map { "($_->[0], jsonb_build_object('sql', \$\$$_->[1]\$\$))" }
 	  [ 1, q{SELECT set_config('my.own', 'left', false)} ],
-	  [ 2, q{SET ROLE pg_monitor} ],
-	  [ 3, q{PREPARE left_p AS SELECT 1} ],
-	  [ 4, q{SELECT pg_advisory_lock(7)} ],
-	  [ 5, q{SELECT nextval('numbers')} ],
-	  [ 6, q{DECLARE left_c CURSOR FOR SELECT 1} ],
-	  [ 7, q{DECLARE left_h CURSOR WITH HOLD FOR SELECT 1} ],
-	  [ 8, q{CREATE TEMP TABLE left_t ()} ],
-	  [ 9, q{CREATE TEMP TABLE left_u ()} ],
-	  [ 10, q{SELECT 1} ]);
+	[ 2, q{SET ROLE pg_monitor} ],
+	[ 3, q{PREPARE left_p AS SELECT 1} ],
+	[ 4, q{SELECT pg_advisory_lock(7)} ],
+	[ 5, q{SELECT nextval('numbers')} ],
+	[ 6, q{DECLARE left_c CURSOR FOR SELECT 1} ],
+	[ 7, q{DECLARE left_h CURSOR WITH HOLD FOR SELECT 1} ],
+	[ 8, q{CREATE TEMP TABLE left_t ()} ],
+	[ 9, q{CREATE TEMP TABLE left_u ()} ],
+	[ 10, q{SELECT 1} ]);
 wait_for_empty($node, 'tasks', 'every task is delivered');
 is(sql('SELECT count(*), max(note) FROM effect'), '10|', 'no delivery finds the state of an earlier one');
-is(sql($sharing), "1 2 3 4 5 6\n7\n8\n9\n10", 'a shared commit ends early if a handler leaves state that only a commit removes');
+is( sql($sharing),
+	"1 2 3 4 5 6\n7\n8\n9\n10",
+	'a shared commit ends early if a handler leaves state that only a commit removes');
 end();
 
 # -------------------------------- visible, cancelled and stopped deliveries
@@ -125,8 +131,15 @@ is(sql('SELECT id, attempt, retry_after > now() FROM tasks'), '3|2|t', 'the canc
 is(sql(q{SELECT id, sqlstate FROM ruststream.failure}), '3|57014', 'the cancelled delivery is recorded once');
 # The worker counts deliveries after their commit, so let it exit first.
 end();
-is(counters(), join('|', map { (split /\|/, $counted)[ $_->[0] ] + $_->[1] }
-		[ 0, 5 ], [ 1, 4 ], [ 2, 1 ], [ 3, 0 ], [ 4, 1 ], [ 5, 0 ]), 'each delivery is counted once');
+is( counters(),
+	join('|',
+		map { (split /\|/, $counted)[ $_->[0] ] + $_->[1] } [ 0, 5 ],
+		[ 1, 4 ],
+		[ 2, 1 ],
+		[ 3, 0 ],
+		[ 4, 1 ],
+		[ 5, 0 ]),
+	'each delivery is counted once');
 open_gate();
 
 close_gate(2);
@@ -134,7 +147,9 @@ begin_with(join ', ', map { "($_, '{}')" } 1 .. 5);
 wait_until($node, $at_gate);
 sql("SELECT ruststream.pause('work')");
 open_gate();
-wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
+wait_for(
+	$node,
+	"SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 	'the worker exits when it is told to');
 is(sql($sharing), '1 2', 'the worker has finished its running delivery and committed');
 is(sql('SELECT count(*), max(attempt) FROM tasks'), '3|1', 'the other tasks are unchanged');
@@ -167,9 +182,9 @@ SELECT ruststream.alter_subscription('work', handler => 'blocks', deliveries_per
 SQL
 begin_with(join ', ', map { sprintf q{(%d, '{"blocks": %d}')}, $_, $_ <= 200 ? 0 : 10 } 1 .. 230);
 wait_for_empty($node, 'tasks', 'deliveries with and without EXCEPTION blocks end');
-is( sql('SELECT max(n), count(*) FROM (SELECT count(*) AS n FROM effect WHERE id <= 180 GROUP BY xact) AS c'),
+is(sql('SELECT max(n), count(*) FROM (SELECT count(*) AS n FROM effect WHERE id <= 180 GROUP BY xact) AS c'),
 	'60|3', 'the subtransaction cache limits the number of deliveries per commit');
-is( sql('SELECT max(n) FROM (SELECT count(*) AS n FROM effect WHERE id > 200 GROUP BY xact) AS c'),
+is(sql('SELECT max(n) FROM (SELECT count(*) AS n FROM effect WHERE id > 200 GROUP BY xact) AS c'),
 	'55', 'subtransactions of EXCEPTION blocks are counted');
 is(sql(q{SELECT count(*) FROM effect WHERE note ~ 'overflowed' OR note > '' AND note::int > 64}),
 	'0', 'no backend has overflowed its subtransaction cache');
@@ -195,15 +210,18 @@ INSERT INTO sums (payload) SELECT '{}' FROM generate_series(1, 300);
 SQL
 # Block the handlers, because the first worker could deliver all tasks before the others have started.
 $gate->query_safe('BEGIN; SELECT FROM sum FOR UPDATE');
-sql("SELECT ruststream.subscribe('add', 'sums', 'add', workers => 3, deliveries_per_commit => 10, retry_delay => '1 ms')");
+sql("SELECT ruststream.subscribe('add', 'sums', 'add', workers => 3, deliveries_per_commit => 10, retry_delay => '1 ms')"
+);
 wait_until($node, 'SELECT count(*) = 3 FROM ruststream.running_delivery');
 open_gate();
 $gate->quit;
 wait_for_empty($node, 'sums', 'all tasks of three conflicting workers end');
 is(sql('SELECT part, total FROM sum ORDER BY part'), "0|300\n1|300", 'each task has one effect');
-is(sql('SELECT count(*), count(*) FILTER (WHERE id % 10 = 0 AND attempt = 1) FROM once'), '300|0',
-	'no attempt was counted for conflicts');
-wait_for($node, "SELECT transient > 0 FROM ruststream.stat_subscription WHERE subscription = 'add'",
+is(sql('SELECT count(*), count(*) FILTER (WHERE id % 10 = 0 AND attempt = 1) FROM once'),
+	'300|0', 'no attempt was counted for conflicts');
+wait_for(
+	$node,
+	"SELECT transient > 0 FROM ruststream.stat_subscription WHERE subscription = 'add'",
 	'there were conflicts');
 
 $node->stop;

@@ -95,16 +95,20 @@ sub derivation
 
 sub random_write
 {
-	my ($film, $other_film, $actor, $other_actor, $category, $other_category) = map { 1 + int rand $_ } 70, 70, 36, 36, 18, 18;
+	my ($film, $other_film, $actor, $other_actor, $category, $other_category) = map { 1 + int rand $_ } 70, 70, 36, 36,
+	  18, 18;
 	my $text = "'t" . int(rand 1e6) . "'";
 	my $link_actor = "INSERT INTO <film_actor> SELECT film_id, actor_id FROM <film>, <actor>
 		WHERE film_id IN ($film, $other_film) AND actor_id IN ($actor, $other_actor) ON CONFLICT DO NOTHING";
 
 	return pick(
-		("INSERT INTO <film> (film_id, <title>) VALUES ($film, $text) ON CONFLICT (film_id) DO UPDATE SET <title> = $text") x 4,
-		("INSERT INTO <actor> VALUES ($actor, $text, 'new') ON CONFLICT (actor_id) DO UPDATE SET last_name = $text") x 4,
-		("INSERT INTO category (category_id, <name>) VALUES ($category, $text) ON CONFLICT (category_id) DO UPDATE SET <name> = $text") x 3,
-		("INSERT INTO film_category SELECT film_id, category_id FROM <film>, category
+		(   "INSERT INTO <film> (film_id, <title>) VALUES ($film, $text) ON CONFLICT (film_id) DO UPDATE SET <title> = $text"
+		) x 4,
+		("INSERT INTO <actor> VALUES ($actor, $text, 'new') ON CONFLICT (actor_id) DO UPDATE SET last_name = $text") x
+		  4,
+		(   "INSERT INTO category (category_id, <name>) VALUES ($category, $text) ON CONFLICT (category_id) DO UPDATE SET <name> = $text"
+		) x 3,
+		(   "INSERT INTO film_category SELECT film_id, category_id FROM <film>, category
 			WHERE film_id IN ($film, $other_film) AND category_id = $category ON CONFLICT DO NOTHING") x 3,
 		($link_actor) x 3,
 		("UPDATE <film> SET rentals = rentals + 1 WHERE film_id = $film") x 2,
@@ -123,14 +127,18 @@ sub random_transaction
 {
 	my ($id) = @_;
 	my $pause = random_pause();
-	my @savepoint = ('SAVEPOINT s', random_write(), pick('RELEASE s', 'ROLLBACK TO s', 'ROLLBACK TO s; ' . random_write()));
+	my @savepoint =
+	  ('SAVEPOINT s', random_write(), pick('RELEASE s', 'ROLLBACK TO s', 'ROLLBACK TO s; ' . random_write()));
 
 	return (
 		random_pause(),
 		'BEGIN ISOLATION LEVEL ' . pick(('READ COMMITTED') x 4, 'REPEATABLE READ', 'SERIALIZABLE'),
 		join('; ', random_write(), rand() < 0.4 ? @savepoint : ()),
-		@{ pick((['COMMIT']) x 3, ["$pause; COMMIT"], ['ROLLBACK'],
-				[ "PREPARE TRANSACTION '$id'", $pause, pick('COMMIT', 'COMMIT', 'ROLLBACK') . " PREPARED '$id'" ]) });
+		@{
+			pick((['COMMIT']) x 3,
+				["$pause; COMMIT"], ['ROLLBACK'],
+				[ "PREPARE TRANSACTION '$id'", $pause, pick('COMMIT', 'COMMIT', 'ROLLBACK') . " PREPARED '$id'" ])
+		});
 }
 
 # ----------------------------------------------------------------- the migrations
@@ -142,7 +150,9 @@ sub renaming
 	my ($what, $statement) = @_;
 	my $new = "${what}_$count{rounds}";
 
-	return ("$statement TO $new; " . $documents =~ s/<$what>/$new/gr, sub { $name{$what} = $new },
+	return (
+		"$statement TO $new; " . $documents =~ s/<$what>/$new/gr,
+		sub { $name{$what} = $new },
 		$what eq 'film_actor' ? $deployment : ());
 }
 
@@ -157,38 +167,65 @@ my $high = 'FOR VALUES FROM (20) TO (MAXVALUE)';
 
 # Each migration returns its steps.  A step is one transaction.  If it drops a view, the remedy for "broken" creates it again.
 my %migrations = (
-	'rename a table' => sub { map { renaming($_, "ALTER TABLE <$_> RENAME") } pick(qw(film actor film_actor)) },
-	'rename a column' => sub { renaming(@{ pick([ title => 'ALTER TABLE <film> RENAME <title>' ], [ name => 'ALTER TABLE category RENAME <name>' ]) }) },
-	'swap two columns' => sub { join '; ', map { "ALTER TABLE <actor> RENAME $_" } 'first_name TO x', 'last_name TO first_name', 'x TO last_name' },
+	'rename a table' => sub {
+		map { renaming($_, "ALTER TABLE <$_> RENAME") } pick(qw(film actor film_actor));
+	},
+	'rename a column' => sub {
+		renaming(
+			@{
+				pick(
+					[ title => 'ALTER TABLE <film> RENAME <title>' ], [ name => 'ALTER TABLE category RENAME <name>' ])
+			});
+	},
+	'swap two columns' => sub {
+		join '; ', map { "ALTER TABLE <actor> RENAME $_" } 'first_name TO x', 'last_name TO first_name',
+		  'x TO last_name';
+	},
 	'replace a column' => sub { replacing(@{ pick([qw(<film> <title>)], [qw(category <name>)]) }) },
-	'add a column with a default' => sub { "ALTER TABLE category DROP <name> CASCADE, ADD <name> text DEFAULT 'd@{[ int rand 1000 ]}'" },
-	'rewrite a column' => sub { 'DROP VIEW IF EXISTS document_view; ALTER TABLE <actor> ALTER last_name TYPE text USING left(md5(last_name), 6)' },
-	'retype a key' => sub { 'DROP VIEW IF EXISTS document_view, rollup_view; ALTER TABLE film_category ALTER film_id TYPE ' . pick(qw(smallint int bigint)) },
+	'add a column with a default' =>
+	  sub { "ALTER TABLE category DROP <name> CASCADE, ADD <name> text DEFAULT 'd@{[ int rand 1000 ]}'" },
+	'rewrite a column' => sub {
+		'DROP VIEW IF EXISTS document_view; ALTER TABLE <actor> ALTER last_name TYPE text USING left(md5(last_name), 6)';
+	},
+	'retype a key' => sub {
+		'DROP VIEW IF EXISTS document_view, rollup_view; ALTER TABLE film_category ALTER film_id TYPE '
+		  . pick(qw(smallint int bigint));
+	},
 	'disable the triggers' => sub {
 		my $table = pick(qw(<film> <actor> film_actor_low));
-		("ALTER TABLE $table DISABLE TRIGGER USER", "DELETE FROM $table WHERE hashtext($table\::text) % 8 = 0", "ALTER TABLE $table ENABLE TRIGGER USER")
+		(   "ALTER TABLE $table DISABLE TRIGGER USER",
+			"DELETE FROM $table WHERE hashtext($table\::text) % 8 = 0",
+			"ALTER TABLE $table ENABLE TRIGGER USER");
 	},
 	'detach and attach a partition' => sub {
-		('ALTER TABLE <film_actor> DETACH PARTITION film_actor_high', 'DELETE FROM film_actor_high WHERE film_id % 3 = 0',
+		(   'ALTER TABLE <film_actor> DETACH PARTITION film_actor_high',
+			'DELETE FROM film_actor_high WHERE film_id % 3 = 0',
 			"ALTER TABLE <film_actor> ATTACH PARTITION film_actor_high $high")
 	},
-	'drop and create a partition' => sub { ('DROP TABLE film_actor_high', "CREATE TABLE film_actor_high PARTITION OF <film_actor> $high") },
+	'drop and create a partition' =>
+	  sub { ('DROP TABLE film_actor_high', "CREATE TABLE film_actor_high PARTITION OF <film_actor> $high") },
 	'truncate' => sub { 'TRUNCATE ' . pick(qw(film_category film_actor_low film_actor_high <film_actor>)) },
 	'replace a table' => sub {
 		'LOCK <film>, category, film_category;
 		CREATE TABLE fresh (LIKE film_category INCLUDING ALL); INSERT INTO fresh SELECT * FROM film_category WHERE film_id % 4 > 0;
 		DROP TABLE film_category CASCADE; ALTER TABLE fresh RENAME TO film_category;
 		ALTER TABLE film_category ADD FOREIGN KEY (film_id) REFERENCES <film> ON UPDATE CASCADE ON DELETE CASCADE,
-			ADD FOREIGN KEY (category_id) REFERENCES category ON UPDATE CASCADE ON DELETE CASCADE', $deployment
+			ADD FOREIGN KEY (category_id) REFERENCES category ON UPDATE CASCADE ON DELETE CASCADE', $deployment;
 	},
 	'drop and create the functions' => sub { ('DROP FUNCTION index_films, index_film', 'CALL define_functions()') },
-	'rename a function' => sub { ('ALTER FUNCTION index_films RENAME TO old', random_pause(), 'ALTER FUNCTION old RENAME TO index_films') },
+	'rename a function' =>
+	  sub { ('ALTER FUNCTION index_films RENAME TO old', random_pause(), 'ALTER FUNCTION old RENAME TO index_films') },
 	'rename the schema' => sub { ('ALTER SCHEMA app RENAME TO old', random_pause(), 'ALTER SCHEMA old RENAME TO app') },
-	'change an owner' => sub { 'ALTER TABLE ' . pick(qw(<film> <actor> category)) . ' OWNER TO ' . pick(qw(app colleague)) },
+	'change an owner' =>
+	  sub { 'ALTER TABLE ' . pick(qw(<film> <actor> category)) . ' OWNER TO ' . pick(qw(app colleague)) },
 	'cluster' => sub { 'VACUUM FULL ' . pick(qw(<film> <film_actor>)) },
-	'refresh' => sub { map { ("SELECT ruststream.refresh(subscription) FROM ruststream.status", random_pause()) } 1, 2 },
+	'refresh' => sub {
+		map { ("SELECT ruststream.refresh(subscription) FROM ruststream.status", random_pause()) } 1, 2;
+	},
 	'repeat the deployment' => sub { ($deployment, derivation()) },
-	'replace the views' => sub { (sub { $name{extra} = pick('', 'f.serial + ', 'length(f.<title>) + ') . $count{rounds} }, $views) },
+	'replace the views' => sub {
+		(sub { $name{extra} = pick('', 'f.serial + ', 'length(f.<title>) + ') . $count{rounds} }, $views)
+	},
 	'remove and add a source' => sub { "SELECT ruststream.unsubscribe('index_films', '<actor>'); $deployment" });
 
 # -------------------------------------------------------------------- the sessions
@@ -211,7 +248,10 @@ sub close_session
 	return;
 }
 
-sub close_sessions { return map { close_session($_) } $control, $migrator, $killer, @writers; }
+sub close_sessions
+{
+	return map { close_session($_) } $control, $migrator, $killer, @writers;
+}
 
 # The errors of writers that collide with each other or with a migration.
 my $collision = qr/^(?:23...|40001|40P01|55P03|42P01|42703)$/;
@@ -248,7 +288,9 @@ sub run_scripts
 			vec($sockets, $session->{pg_socket}, 1) = 1 if $script->{sql};
 		}
 		@scripts = grep { $_->{sql} } @scripts;
-		!@scripts or select($sockets, undef, undef, $patience) or die 'these statements hang: ', join "\n", map { $_->{sql} } @scripts;
+		!@scripts
+		  or select($sockets, undef, undef, $patience)
+		  or die 'these statements hang: ', join "\n", map { $_->{sql} } @scripts;
 	}
 	return;
 }
@@ -266,9 +308,17 @@ sub wait_for_documents
 		die $@ if $reason =~ /deadlock|serialize|concurrently/;
 		note "broken: $reason";
 		$count{remedies}++;
-		eval { run_scripts([ $control, $subscription !~ /^index_/ ? derivation() : $reason !~ /ruststream\.refresh/ ? $deployment
-			: "DELETE FROM @{[ $subscription eq 'index_film' ? 'by_key' : 'by_set' ]} WHERE film_id NOT IN (SELECT film_id FROM <film>);
-				SELECT ruststream.refresh('$subscription')" ]); 1 } and next;
+		eval {
+			run_scripts(
+				[
+					$control,
+					$subscription !~ /^index_/ ? derivation()
+					: $reason !~ /ruststream\.refresh/ ? $deployment
+					: "DELETE FROM @{[ $subscription eq 'index_film' ? 'by_key' : 'by_set' ]} WHERE film_id NOT IN (SELECT film_id FROM <film>);
+				SELECT ruststream.refresh('$subscription')"
+				]);
+			1;
+		} and next;
 
 		# refresh does not wait long for the lock with which it restores a trigger.  Follow its hint.
 		die $@ if $@ !~ /not always enabled\nHINT: +Repeat the call/;
@@ -281,15 +331,25 @@ sub wait_for_documents
 sub differences
 {
 	wait_for_documents();
-	my %fresh = ((map { $_ => 'TABLE fresh' } qw(by_set by_key)),
-		by_view => 'TABLE document_view', rollup => 'SELECT * FROM rollup_view WHERE category IS NOT NULL', total => 'TABLE total_view');
+	my %fresh = (
+		(map { $_ => 'TABLE fresh' } qw(by_set by_key)),
+		by_view => 'TABLE document_view',
+		rollup => 'SELECT * FROM rollup_view WHERE category IS NOT NULL',
+		total => 'TABLE total_view');
 
-	return ask('WITH fresh AS (SELECT * FROM documents(ARRAY(SELECT film_id FROM <film>))) ' . join ' UNION ALL ',
+	return ask(
+		'WITH fresh AS (SELECT * FROM documents(ARRAY(SELECT film_id FROM <film>))) ' . join ' UNION ALL ',
 		"SELECT 'went back: ' || s::text FROM step_back AS s",
-		map { ("SELECT '$_ has ' || r::text FROM (TABLE $_ EXCEPT ALL $fresh{$_}) AS r", "SELECT '$_ lacks ' || r::text FROM ($fresh{$_} EXCEPT ALL TABLE $_) AS r") } sort keys %fresh);
+		map {
+			(   "SELECT '$_ has ' || r::text FROM (TABLE $_ EXCEPT ALL $fresh{$_}) AS r",
+				"SELECT '$_ lacks ' || r::text FROM ($fresh{$_} EXCEPT ALL TABLE $_) AS r")
+		} sort keys %fresh);
 }
 
-sub writer_scripts { return map { [ $writers[$_], random_transaction("writer $_") ] } @_; }
+sub writer_scripts
+{
+	return map { [ $writers[$_], random_transaction("writer $_") ] } @_;
+}
 
 # A round returns the wrong rows.  In this one, a transaction commits only after the others' results were checked.
 sub round_with_late_commit
@@ -310,7 +370,9 @@ sub stall
 	my ($subscription) = @_;
 
 	ask("SELECT pg_advisory_lock(hashtext('$subscription'))");
-	ask($subscription eq 'by_view' ? 'UPDATE <film> SET rentals = rentals + 1' : "SELECT ruststream.refresh('index_films', 'SELECT film_id FROM <film>')");
+	ask($subscription eq 'by_view'
+		? 'UPDATE <film> SET rentals = rentals + 1'
+		: "SELECT ruststream.refresh('index_films', 'SELECT film_id FROM <film>')");
 	wait_until($node, "SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted", 't', $database);
 	return;
 }
@@ -335,17 +397,23 @@ sub kill_worker
 {
 	my ($signal) = @_;
 
-	$count{kills} += kill $signal, RuststreamNode::rows_of($killer, "SELECT pid FROM pg_stat_activity WHERE datname = current_database()
-		AND (backend_xid IS NOT NULL OR wait_event = 'advisory') AND backend_type = 'ruststream worker' ORDER BY random() LIMIT 1");
+	$count{kills} += kill $signal, RuststreamNode::rows_of(
+		$killer, "SELECT pid FROM pg_stat_activity WHERE datname = current_database()
+		AND (backend_xid IS NOT NULL OR wait_event = 'advisory') AND backend_type = 'ruststream worker' ORDER BY random() LIMIT 1"
+	);
 	return;
 }
 
 sub round_with_kill
 {
-	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', poll_interval => '%d s')", pick(qw(index_films index_film by_view rollup)), pick(1 .. 3);
+	my $alter = sprintf "SELECT ruststream.alter_subscription('%s', poll_interval => '%d s')",
+	  pick(qw(index_films index_film by_view rollup)), pick(1 .. 3);
 
 	stall(random_staller());
-	run_scripts(writer_scripts(0 .. 19), [ $control, random_pause(), sub { kill_worker('TERM') }, $release ], [ $migrator, random_pause(), $alter ]);
+	run_scripts(
+		writer_scripts(0 .. 19),
+		[ $control, random_pause(), sub { kill_worker('TERM') }, $release ],
+		[ $migrator, random_pause(), $alter ]);
 	return differences();
 }
 
@@ -370,8 +438,18 @@ sub round_with_crash
 sub round_with_locks
 {
 	my @tables = qw(by_set by_key by_view rollup);
-	my @locking = map { [ $writers[$_], 'BEGIN', 'SELECT FROM ' . pick(@tables) . ' FOR UPDATE', random_pause(), random_write(), 'COMMIT' ] } 0, 1;
-	my @running = map { [ $writers[$_], random_pause(), 'BEGIN', random_write(), 'SELECT ruststream.run_pending()', random_write(), pick(qw(COMMIT ROLLBACK)) ] } 2, 3;
+	my @locking = map {
+		[
+			$writers[$_], 'BEGIN', 'SELECT FROM ' . pick(@tables) . ' FOR UPDATE',
+			random_pause(), random_write(), 'COMMIT'
+		]
+	} 0, 1;
+	my @running = map {
+		[
+			$writers[$_], random_pause(), 'BEGIN', random_write(),
+			'SELECT ruststream.run_pending()', random_write(), pick(qw(COMMIT ROLLBACK))
+		]
+	} 2, 3;
 
 	run_scripts(@locking, @running, writer_scripts(4 .. 19));
 	return differences();
@@ -392,8 +470,13 @@ sub cycle
 
 	splice @migrations, 2 unless long_run();
 	return shuffle(
-		(map { my $name = $_; [ $name, sub { round_with_migration($name) } ] } @migrations),
-		([ 'a late commit', \&round_with_late_commit ], [ 'a kill', \&round_with_kill ], [ 'a stall', \&round_with_stall ],
+		(   map {
+				my $name = $_;
+				[ $name, sub { round_with_migration($name) } ]
+			} @migrations),
+		(   [ 'a late commit', \&round_with_late_commit ],
+			[ 'a kill', \&round_with_kill ],
+			[ 'a stall', \&round_with_stall ],
 			[ 'locks', \&round_with_locks ]) x (long_run() ? 3 : 1),
 		([ 'a crash', \&round_with_crash ]) x long_run());
 }
@@ -402,8 +485,14 @@ sub install
 {
 	$node->safe_psql('postgres', "CREATE DATABASE $database OWNER app");
 	$node->safe_psql($database, 'CREATE EXTENSION ruststream_derive CASCADE');
-	$node->safe_psql($database, join(";\n", 'CREATE SCHEMA app; GRANT ALL ON SCHEMA app TO colleague',
-		slurp_file("$FindBin::RealBin/change_model.sql"), map { named($_) } $documents, $deployment, derivation()), extra_params => [ -U => 'app' ]);
+	$node->safe_psql(
+		$database,
+		join(";\n",
+			'CREATE SCHEMA app; GRANT ALL ON SCHEMA app TO colleague',
+			slurp_file("$FindBin::RealBin/change_model.sql"),
+			map { named($_) } $documents,
+			$deployment, derivation()),
+		extra_params => [ -U => 'app' ]);
 	open_sessions();
 	return;
 }
@@ -442,7 +531,8 @@ do
 		$wrong = eval { $_->[1]->() } // $@;
 	}
 } until $wrong || time >= $end;
-is($wrong, '', "the results are right after each round, and no row has gone back") or diag "MODEL_SEED=$seed, round $count{rounds}: $round";
+is($wrong, '', "the results are right after each round, and no row has gone back")
+  or diag "MODEL_SEED=$seed, round $count{rounds}: $round";
 note join ', ', map { "$count{$_} $_" } sort keys %count;
 
 if (!$wrong)

@@ -27,7 +27,10 @@ jit = off
 CONF
 my ($session, @writers);
 
-sub connect_all { return ($session, @writers) = map { $node->open_session('postgres') } 0 .. 2; }
+sub connect_all
+{
+	return ($session, @writers) = map { $node->open_session('postgres') } 0 .. 2;
+}
 sub ask { return RuststreamNode::rows_of($session, @_); }
 sub pick { return $_[ rand @_ ]; }
 
@@ -50,8 +53,10 @@ sub write_as
 {
 	my ($number) = @_;
 
-	$writers[$number]->do(sprintf 'UPDATE %s SET %s = (%2$s + 1) %% 7 WHERE id %% 4 = %d',
-		pick(qw(plain plain parted parted_low)), pick(qw(a b c)), $number + pick(0, 2));
+	$writers[$number]->do(
+		sprintf 'UPDATE %s SET %s = (%2$s + 1) %% 7 WHERE id %% 4 = %d',
+		pick(qw(plain plain parted parted_low)),
+		pick(qw(a b c)), $number + pick(0, 2));
 	return;
 }
 
@@ -61,8 +66,10 @@ sub random_query
 	my ($summed, $grouped) = shuffle qw(plain parted);
 
 	# The partial aggregate of this query depends on the primary key of u.
-	return "SELECT u.id AS k, sum(t.$value) AS v FROM $summed AS t JOIN $grouped AS u USING ($key) GROUP BY 1" if rand 2 < 1;
-	return "SELECT t.$key AS k, sum(t.$value) AS v FROM "
+	return "SELECT u.id AS k, sum(t.$value) AS v FROM $summed AS t JOIN $grouped AS u USING ($key) GROUP BY 1"
+	  if rand 2 < 1;
+	return
+		"SELECT t.$key AS k, sum(t.$value) AS v FROM "
 	  . pick('plain AS t', 'parted AS t', 'parted_low AS t', 'plain AS t JOIN parted AS u ON u.id = t.c WHERE u.a < 4')
 	  . ' GROUP BY 1';
 }
@@ -101,7 +108,8 @@ sub migrate
 # Wait until each subscription has done its work or waits for a writer, so that a premature fill has happened.
 sub let_workers_work
 {
-	return wait_until($node, q{SELECT NOT EXISTS (SELECT FROM ruststream.status WHERE state <> 'locked' AND ready > 0)});
+	return wait_until($node,
+		q{SELECT NOT EXISTS (SELECT FROM ruststream.status WHERE state <> 'locked' AND ready > 0)});
 }
 
 # Do one round, and return the rows that differ.
@@ -124,7 +132,8 @@ sub round
 	}
 	elsif ($number % 3 == 0)
 	{
-		ask(q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type ~ '^ruststream (worker|supervisor)'});
+		ask(q{SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type ~ '^ruststream (worker|supervisor)'}
+		);
 	}
 	let_workers_work();
 	$_->do('COMMIT') for @writers;
@@ -154,7 +163,10 @@ sub change_constraint
 	return differences();
 }
 
-sub change_constraints { return join '', map { change_constraint($_) } qw(plain parted plain parted); }
+sub change_constraints
+{
+	return join '', map { change_constraint($_) } qw(plain parted plain parted);
+}
 
 # Wait for the runs, and return the rows in which a target differs from its query.
 sub differences
@@ -170,13 +182,14 @@ my $wrong = '';
 $wrong ||= round($_) || change_constraints() for 1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 24 : 6);
 is($wrong, '', 'all targets equal their queries after each round') or diag "MODEL_SEED=$seed";
 wait_for_empty($node, 'ruststream_internal.pending', 'no table stays pending');
-is(ask(q{SELECT count(*) FROM pg_trigger WHERE tgname LIKE 'ruststream%changes' AND tgparentid = 0}),
+is( ask(q{SELECT count(*) FROM pg_trigger WHERE tgname LIKE 'ruststream%changes' AND tgparentid = 0}),
 	ask(q{SELECT count(*) FROM ruststream.sources WHERE source::text <> 'stored'}),
 	'only the sources have triggers');
 wait_for_empty($node, 'ruststream_internal.change', 'late writers leave no entries');
 
 ask($_) for 'ALTER SYSTEM SET ruststream.defect = ignore_definition', 'SELECT pg_reload_conf()';
-ok((any { round(1) || change_constraints() } 1 .. 200), 'if a partial aggregate outlives its definition, a target differs');
+ok((any { round(1) || change_constraints() } 1 .. 200),
+	'if a partial aggregate outlives its definition, a target differs');
 ask('ALTER SYSTEM RESET ruststream.defect');
 $_->disconnect for $session, @writers;
 $node->restart;

@@ -10,7 +10,10 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 build_locale();
-my $node = new_node('derive', extension => 0, conf => "ruststream.max_workers = 4\nlog_statement = none\nclient_min_messages = error");
+my $node = new_node(
+	'derive',
+	extension => 0,
+	conf => "ruststream.max_workers = 4\nlog_statement = none\nclient_min_messages = error");
 my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE shop OWNER app');
@@ -50,8 +53,14 @@ is(fresh_rows('listing'), '(1,a) (2,b)', 'two deployments can define a derived t
 
 # No wait_for here, because it would notice the change itself.
 ask($app, 'CREATE TABLE hidden (id int); INSERT INTO hidden VALUES (2)');
-ask($root, 'CREATE OR REPLACE VIEW joined AS SELECT i.id, k.name FROM item AS i JOIN kind AS k ON k.id = i.kind WHERE NOT EXISTS (SELECT FROM hidden WHERE id = i.id)');
-wait_for($node, 'SELECT count(*) FROM listing', 'a worker follows a view below that another role has replaced', 1, 'shop');
+ask($root,
+	'CREATE OR REPLACE VIEW joined AS SELECT i.id, k.name FROM item AS i JOIN kind AS k ON k.id = i.kind WHERE NOT EXISTS (SELECT FROM hidden WHERE id = i.id)'
+);
+wait_for(
+	$node,
+	'SELECT count(*) FROM listing',
+	'a worker follows a view below that another role has replaced',
+	1, 'shop');
 ask($app, 'DELETE FROM hidden');
 is(fresh_rows('listing'), '(1,a) (2,b)', 'it follows the new source');
 
@@ -64,7 +73,11 @@ ask($app, 'CREATE VIEW kinds AS TABLE kind; CREATE VIEW whole AS SELECT id, to_j
 ask($app, "SELECT ruststream.derive('document', 'whole', '{id}')");
 fresh_rows('document');
 ask($app, 'ALTER TABLE kinds RENAME name TO label');
-wait_for($node, "SELECT count(*) FROM document WHERE fields ? 'label'", 'a worker notices other DDL for a view below', 2, 'shop');
+wait_for(
+	$node,
+	"SELECT count(*) FROM document WHERE fields ? 'label'",
+	'a worker notices other DDL for a view below',
+	2, 'shop');
 ask($app, 'DROP TABLE document');
 
 # Only a worker finds this cause.  With cooldowns that double up to 30 s, 12 attempts would take 211 s.
@@ -95,17 +108,24 @@ SELECT ruststream.on_change('kind', 'hide', backfill => false), ruststream.deriv
 UPDATE kind SET name = 'x';
 INSERT INTO secret VALUES (2)
 SQL
-like(eval { ask($app, 'SELECT ruststream.run_pending()') } // $@, qr/row-level security/, 'a run does not take hidden rows for missing ones');
+like(
+	eval { ask($app, 'SELECT ruststream.run_pending()') } // $@,
+	qr/row-level security/,
+	'a run does not take hidden rows for missing ones');
 ask($app, 'ROLLBACK');
 
 # The worker needs a trigger on a table that an open transaction has written.
 ask($app, 'CREATE TABLE busy (id int)');
 ask($second_session, 'BEGIN; INSERT INTO busy VALUES (1)');
-ask($root, 'CREATE OR REPLACE VIEW listed AS SELECT id, name, (SELECT count(*)::int FROM busy WHERE id = j.id) AS stock FROM joined AS j');
+ask($root,
+	'CREATE OR REPLACE VIEW listed AS SELECT id, name, (SELECT count(*)::int FROM busy WHERE id = j.id) AS stock FROM joined AS j'
+);
 wait_until($node, "SELECT state FROM ruststream.status WHERE subscription = 'listing'", 'locked', 'shop');
 ask($app, 'INSERT INTO busy VALUES (2)');
 ask($second_session, 'COMMIT');
-is(fresh_rows('listing'), '(1,a,1) (2,b,1)', 'its attempts to add the trigger let other writers through, and miss none of their rows');
+is( fresh_rows('listing'),
+	'(1,a,1) (2,b,1)',
+	'its attempts to add the trigger let other writers through, and miss none of their rows');
 
 # Another type takes the name of a column's type, after the worker has checked its plan.
 ask($app, <<'SQL');
@@ -117,7 +137,9 @@ SQL
 fresh_rows('rises');
 ask($root, 'BEGIN; LOCK ruststream_internal.progress');
 ask($app, "INSERT INTO pair VALUES ('low', 'high')");
-wait_until($node, "SELECT count(*) > 0 FROM pg_stat_activity WHERE application_name LIKE '%rises%' AND wait_event_type = 'Lock'", 't', 'shop');
+wait_until($node,
+	"SELECT count(*) > 0 FROM pg_stat_activity WHERE application_name LIKE '%rises%' AND wait_event_type = 'Lock'",
+	't', 'shop');
 ask($root, "ALTER TYPE rank RENAME TO old_rank; CREATE TYPE rank AS ENUM ('high', 'low'); COMMIT");
 is(fresh_rows('rises'), '(1,1)', 'a run does not read values as the type that has taken the name of theirs');
 ask($app, 'DROP TABLE rises');
@@ -130,7 +152,9 @@ CREATE FUNCTION note_low(int) RETURNS void LANGUAGE sql AS 'INSERT INTO lows VAL
 SELECT ruststream.on_change('spanned', 'note_low', key_query => 'SELECT (span).low FROM changed');
 CREATE TABLE reversed (high int, low int)
 SQL
-ask($app, $_) for "CALL ruststream.wait_for('note_low', $patience)", 'ALTER TABLE span RENAME TO old_span; ALTER TABLE reversed RENAME TO span',
+ask($app, $_)
+  for "CALL ruststream.wait_for('note_low', $patience)",
+  'ALTER TABLE span RENAME TO old_span; ALTER TABLE reversed RENAME TO span',
   "INSERT INTO spanned VALUES ('(1,2)')", "CALL ruststream.wait_for('note_low', $patience)";
 is(rows_of($app, 'lows'), '(1)', 'the same holds for the row type of a table');
 ask($app, "SELECT ruststream.unsubscribe('note_low')");
@@ -150,7 +174,8 @@ ask($second_session, 'BEGIN ISOLATION LEVEL REPEATABLE READ; UPDATE coin SET val
 ask($app, "SELECT ruststream.derive('comparison', 'compared', '{id}')");
 fresh_rows('comparison');
 ask($second_session, 'REFRESH MATERIALIZED VIEW CONCURRENTLY snapshot; COMMIT');
-ok($node->poll_query_until('shop', 'SELECT was = 2 FROM comparison'), 'a REFRESH wakes a follower that its snapshot does not show');
+ok( $node->poll_query_until('shop', 'SELECT was = 2 FROM comparison'),
+	'a REFRESH wakes a follower that its snapshot does not show');
 ask($app, "SELECT ruststream.derive('purse', key => '{id}')");
 fresh_rows('comparison');
 ask($app, 'UPDATE coin SET value = 3');
@@ -160,17 +185,25 @@ is(fresh_rows('comparison'), '(1,3,2)', 'wait_for follows a chain through a mate
 
 my $directory = PostgreSQL::Test::Utils::tempdir();
 
-ask($app, "SELECT ruststream.alter_subscription('listing', workers => 0); UPDATE kind SET name = 'c' WHERE id = 1; DELETE FROM item WHERE id = 2");
+ask($app,
+	"SELECT ruststream.alter_subscription('listing', workers => 0); UPDATE kind SET name = 'c' WHERE id = 1; DELETE FROM item WHERE id = 2"
+);
 ask($root, 'CREATE DATABASE restored OWNER app');
 $node->run_log([ 'pg_dump', '-U', 'app', '-Fc', '-f', "$directory/dump", 'shop' ]) or die 'the dump has failed';
-$node->run_log([ 'pg_restore', '--exit-on-error', '-d', 'restored', "$directory/dump" ]) or die 'the restore has failed';
+$node->run_log([ 'pg_restore', '--exit-on-error', '-d', 'restored', "$directory/dump" ])
+  or die 'the restore has failed';
 my $copy = $node->open_session('restored', 'app');
 ask($copy, $_) for 'INSERT INTO item VALUES (3, 2)', 'BEGIN', 'SELECT ruststream.resume()';
-is(ask($copy, "SELECT count(*) FROM ruststream.sources WHERE subscription = 'comparison'"), 2, 'resume finds the sources that are materialized views');
+is(ask($copy, "SELECT count(*) FROM ruststream.sources WHERE subscription = 'comparison'"),
+	2, 'resume finds the sources that are materialized views');
 ask($copy, $_) for 'COMMIT', "CALL ruststream.drain('listing')";
-is(rows_of($copy, 'listing'), '(1,c,1) (3,b,0)', 'a restored derived table handles the changes from before the dump and after the restore');
+is( rows_of($copy, 'listing'),
+	'(1,c,1) (3,b,0)',
+	'a restored derived table handles the changes from before the dump and after the restore');
 ask($copy, $_) for "UPDATE kind SET name = 'd' WHERE id = 2", "CALL ruststream.drain('listing')";
-is(rows_of($copy, 'listing') . ask($copy, 'SELECT count(*) FROM ruststream.failure'), '(1,c,1) (3,d,0)0', 'and later ones');
+is( rows_of($copy, 'listing') . ask($copy, 'SELECT count(*) FROM ruststream.failure'),
+	'(1,c,1) (3,d,0)0',
+	'and later ones');
 ask($copy, "CALL ruststream.wait_for('comparison', $patience)");
 is(rows_of($copy, 'comparison'), '(1,3,3)', 'a follower gets the rows of the REFRESH with which a restore ends');
 ask($copy, $_) for 'UPDATE coin SET value = 4', "CALL ruststream.wait_for('comparison', $patience)";
@@ -204,7 +237,8 @@ ask($owner, 'UPDATE till SET store = 2');
 is($sales->(), '(2,1)', "the rows of a partition leave the target while its DETACH is pending");
 ask($owner, $_) for 'INSERT INTO sales VALUES (0, 0)', 'ALTER TABLE sale DETACH PARTITION sale_2 FINALIZE';
 is($sales->(), '(2,1)', "the end of that DETACH refreshes all keys");
-ask($owner, $_) for 'ALTER TABLE sales DETACH PARTITION sales_1', 'UPDATE sales_1 SET store = 7',
+ask($owner, $_)
+  for 'ALTER TABLE sales DETACH PARTITION sales_1', 'UPDATE sales_1 SET store = 7',
   'ALTER TABLE sales ATTACH PARTITION sales_1 FOR VALUES FROM (0) TO (9)';
 is($sales->(), '(2,1)', "a partition of the target is refreshed when it comes back");
 $begin_detach->('sales', 'sales_1');
@@ -231,13 +265,18 @@ is($takings->('TRUNCATE receipt_1; INSERT INTO receipt SELECT 1, 2 FROM generate
 	'(6,20)', 'deltas: rows that a trigger deletes during a TRUNCATE leave only once');
 $begin_detach->('receipt', 'receipt_2');
 $takings->("SELECT ruststream.refresh('takings')");
-is($takings->('INSERT INTO receipt_2 VALUES (2, 100)'), '(5,10)', 'deltas: a write of a partition whose DETACH is pending does not count');
+is($takings->('INSERT INTO receipt_2 VALUES (2, 100)'),
+	'(5,10)', 'deltas: a write of a partition whose DETACH is pending does not count');
 is($takings->('DROP TABLE receipt_2'), '(5,10)', 'deltas: neither does its DROP');
-ask($root, ask($root, q{SELECT format('REFRESH MATERIALIZED VIEW %I.%I WITH NO DATA', schemaname, matviewname)
+ask($root,
+	ask($root, q{SELECT format('REFRESH MATERIALIZED VIEW %I.%I WITH NO DATA', schemaname, matviewname)
 	FROM pg_matviews WHERE schemaname = 'ruststream_internal'}));
-is($takings->('INSERT INTO receipt VALUES (1, 5)'), '(6,15)', 'deltas: a partial aggregate that is not populated is replaced');
-like(eval { ask($owner, "SELECT ruststream.derive('stored', deltas => true)") } // $@,
-	qr/how a value is stored/, 'deltas: the log does not have the size of a compressed value');
+is($takings->('INSERT INTO receipt VALUES (1, 5)'),
+	'(6,15)', 'deltas: a partial aggregate that is not populated is replaced');
+like(
+	eval { ask($owner, "SELECT ruststream.derive('stored', deltas => true)") } // $@,
+	qr/how a value is stored/,
+	'deltas: the log does not have the size of a compressed value');
 
 ask($root, <<'SQL');
 CREATE TABLE audit (role name);
@@ -245,9 +284,11 @@ GRANT ALL ON audit TO app;
 CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO public.audit VALUES (current_user); END';
 CREATE EVENT TRIGGER audit ON ddl_command_end EXECUTE FUNCTION audit()
 SQL
-ask($owner, $_) for "SELECT ruststream.derive('takings')", "SELECT ruststream.derive('takings', deltas => true)",
+ask($owner, $_)
+  for "SELECT ruststream.derive('takings')", "SELECT ruststream.derive('takings', deltas => true)",
   "SELECT ruststream.unsubscribe('takings')", 'DROP TABLE receipt CASCADE', 'DROP MATERIALIZED VIEW stored';
-is(ask($owner, 'SELECT DISTINCT role FROM audit'), 'app', 'deltas: an owner cannot make an event trigger run as a superuser');
+is(ask($owner, 'SELECT DISTINCT role FROM audit'),
+	'app', 'deltas: an owner cannot make an event trigger run as a superuser');
 ask($root, 'DROP EVENT TRIGGER audit');
 
 ask($root, <<'SQL');
@@ -256,7 +297,8 @@ GRANT USAGE ON SCHEMA closed TO app;
 CREATE MATERIALIZED VIEW closed.kinds AS SELECT id, name FROM kind;
 ALTER MATERIALIZED VIEW closed.kinds OWNER TO app
 SQL
-like(eval { ask($owner, "SELECT ruststream.derive('closed.kinds', key => '{id}')") } // $@,
+like(
+	eval { ask($owner, "SELECT ruststream.derive('closed.kinds', key => '{id}')") } // $@,
 	qr/HINT: .*CREATE INDEX CONCURRENTLY ON closed\.kinds \(id\).*GRANT CREATE ON SCHEMA closed TO app/,
 	'if the owner may not create the index of a materialized view, the error has the remedies');
 ask($root, 'DROP SCHEMA closed CASCADE');
@@ -268,7 +310,7 @@ for my $case (
 	[ 'standard_conforming_strings = off', 'standard_conforming_strings = on' ])
 {
 	my ($defined_with, $run_with) = @$case;
-	next if "@$case" =~ /off/ && $node->pg_version->major >= 19; # where that setting is always on
+	next if "@$case" =~ /off/ && $node->pg_version->major >= 19;    # where that setting is always on
 	my ($definer, $runner) = map { $node->open_session('shop', 'app') } 1 .. 2;
 	my $run = "SELECT ruststream.run_pending('sizes')";
 
@@ -280,7 +322,11 @@ INSERT INTO folder VALUES ('a/b', 1001, 1);
 CREATE VIEW filed AS SELECT f.id, d.size FROM file AS f JOIN folder AS d ON (d.path, d.price) = (replace(f.path, '\', '/'), f.price + '1000')
 SQL
 	ask($definer, $_) for "SET $defined_with", "SELECT ruststream.derive('sizes', 'filed', '{id}', workers => 0)";
-	is(eval { ask($runner, $_) for "SET $run_with", $run, 'UPDATE folder SET size = 2', $run; rows_of($runner, 'sizes') } // $@, '(1,2)',
+	is( eval {
+			ask($runner, $_) for "SET $run_with", $run, 'UPDATE folder SET size = 2', $run;
+			rows_of($runner, 'sizes');
+		} // $@,
+		'(1,2)',
 		"a key query that was defined with $defined_with works with $run_with");
 	ask($runner, $_) for "SELECT ruststream.unsubscribe('sizes')", 'DROP TABLE sizes, file, folder CASCADE';
 }
@@ -293,8 +339,11 @@ CREATE VIEW normals AS SELECT DISTINCT normal(code) FROM coded;
 SELECT ruststream.derive('normal', 'normals', '{normal}')
 SQL
 fresh_rows('normal');
-ask($app, $_) for "CREATE FUNCTION normal(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower(\$1)'", "INSERT INTO coded VALUES ('b')";
-is(fresh_rows('normal'), '(A) (B)', 'a key query does not call a new overload of the function that the view calls for a domain');
+ask($app, $_)
+  for "CREATE FUNCTION normal(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower(\$1)'",
+  "INSERT INTO coded VALUES ('b')";
+is(fresh_rows('normal'), '(A) (B)',
+	'a key query does not call a new overload of the function that the view calls for a domain');
 
 ask($app, <<'SQL');
 CREATE COLLATION bytes FROM "C";
@@ -303,7 +352,9 @@ CREATE VIEW initials AS SELECT DISTINCT ascii(upper(word)) FROM word;
 SELECT ruststream.derive('initial', 'initials', '{ascii}')
 SQL
 fresh_rows('initial');
-ask($app, $_) for "ALTER COLLATION bytes RENAME TO old_bytes; CREATE COLLATION bytes (locale = 'C.UTF-8')", 'INSERT INTO word VALUES (chr(233))';
+ask($app, $_)
+  for "ALTER COLLATION bytes RENAME TO old_bytes; CREATE COLLATION bytes (locale = 'C.UTF-8')",
+  'INSERT INTO word VALUES (chr(233))';
 is(fresh_rows('initial'), '(233)', 'a worker notices that another collation has taken the name of a column\'s');
 
 # ------------------------------------------------------------ a load without statistics
@@ -320,9 +371,12 @@ SQL
 fresh_rows('purchases');
 ask($app, $_) for 'VACUUM customer, purchase', 'INSERT INTO customer VALUES (0); INSERT INTO purchase VALUES (0, 0)';
 fresh_rows('purchases');
-ask($app, 'INSERT INTO customer SELECT generate_series(1, 2000); INSERT INTO purchase SELECT i, i % 2000 FROM generate_series(1, 10000) AS i');
+ask($app,
+	'INSERT INTO customer SELECT generate_series(1, 2000); INSERT INTO purchase SELECT i, i % 2000 FROM generate_series(1, 10000) AS i'
+);
 fresh_rows('purchases');
-cmp_ok(ask($app, 'SELECT last_value FROM rows_read'), '<', 50000, 'a load into empty sources does not read all rows for each key or range');
+cmp_ok(ask($app, 'SELECT last_value FROM rows_read'),
+	'<', 50000, 'a load into empty sources does not read all rows for each key or range');
 
 # The planner calls this function once per range, so even a range of one row takes longer than a batch should.
 ask($app, <<'SQL');
@@ -333,6 +387,7 @@ CREATE VIEW planned_slowly AS SELECT id, slow_one() FROM customer;
 SELECT ruststream.derive('slow_plan', 'planned_slowly')
 SQL
 fresh_rows('slow_plan');
-cmp_ok(ask($app, 'SELECT last_value FROM plans'), '<', 200, 'ranges do not shrink to single rows if each has a fixed cost');
+cmp_ok(ask($app, 'SELECT last_value FROM plans'),
+	'<', 200, 'ranges do not shrink to single rows if each has a fixed cost');
 
 done_testing();

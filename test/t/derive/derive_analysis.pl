@@ -33,17 +33,30 @@ sub peak_of
 	return ($after - $before) / 1024;
 }
 
-answer(map { my $t = $_; "CREATE TABLE sheet$t (id int PRIMARY KEY, " . join(', ', map { "c${t}_$_ int" } 1 .. 25) . ')' } 1 .. 10);
+answer(
+	map {
+		my $t = $_;
+		"CREATE TABLE sheet$t (id int PRIMARY KEY, " . join(', ', map { "c${t}_$_ int" } 1 .. 25) . ')'
+	} 1 .. 10);
 my $sheets = join ' ', 'sheet1', map { "LEFT JOIN sheet$_ USING (id)" } 2 .. 10;
-cmp_ok(peak_of('ranked', "SELECT *, rank() OVER (ORDER BY c1_1) FROM $sheets", 'NULL'), '<', 100, 'the hint for a wide view needs little memory');
-cmp_ok(peak_of('keyless', "SELECT * FROM $sheets, generate_series(1, c1_1) AS a, unnest('{1, 1}'::int[]) AS b LIMIT 5", 'NULL'),
-	'<', 100, 'and so does the search for a key that is not unique');
+cmp_ok(peak_of('ranked', "SELECT *, rank() OVER (ORDER BY c1_1) FROM $sheets", 'NULL'),
+	'<', 100, 'the hint for a wide view needs little memory');
+cmp_ok(
+	peak_of(
+		'keyless', "SELECT * FROM $sheets, generate_series(1, c1_1) AS a, unnest('{1, 1}'::int[]) AS b LIMIT 5", 'NULL'
+	),
+	'<', 100,
+	'and so does the search for a key that is not unique');
 
 # No occurrence has too many alternatives, but all of one table together have.
 my $union = join ' UNION ALL ', map { "SELECT c1_$_ AS card FROM sheet1" } 1 .. 4;
-answer("CREATE MATERIALIZED VIEW compared AS WITH u AS ($union) SELECT card FROM u " . join(' ', map { "JOIN u AS u$_ USING (card)" } 1 .. 3),
+answer(
+	"CREATE MATERIALIZED VIEW compared AS WITH u AS ($union) SELECT card FROM u "
+	  . join(' ', map { "JOIN u AS u$_ USING (card)" } 1 .. 3),
 	"SELECT ruststream.derive('compared', key => '{card}', workers => 0)");
-like(answer("SELECT method, note FROM ruststream.sources WHERE subscription = 'compared'"), qr/^full\|.*too many combinations/,
+like(
+	answer("SELECT method, note FROM ruststream.sources WHERE subscription = 'compared'"),
+	qr/^full\|.*too many combinations/,
 	'tracing gives up on a source with too many alternatives');
 answer(map { "SELECT ruststream.unsubscribe('$_')" } qw(ranked keyless compared));
 
@@ -74,10 +87,13 @@ my $costs = "SELECT subscription, method, note FROM ruststream.sources WHERE sou
 my $one_analysis = planners("SELECT method FROM ruststream.sources WHERE source = 'sale'::regclass");
 like($one_analysis, qr/^shop(,shop)*$/, 'the analysis runs as the owner');
 is(planners('BEGIN READ ONLY; TABLE ruststream.sources'), $one_analysis, 'all rows and columns share one analysis');
-is(planners('SELECT subscription, source, columns, key, target, key_columns FROM ruststream.sources'), '', 'other columns need none');
-is(planners("SELECT * FROM ruststream.sources WHERE method <> 'keys' AND target = 'items'::regclass"), '', 'nor do other targets');
+is(planners('SELECT subscription, source, columns, key, target, key_columns FROM ruststream.sources'),
+	'', 'other columns need none');
+is(planners("SELECT * FROM ruststream.sources WHERE method <> 'keys' AND target = 'items'::regclass"),
+	'', 'nor do other targets');
 is(planners("SELECT ruststream.run_pending('sold')"), '', 'nor does compiling');
-is(planners("BEGIN; SELECT ruststream.unsubscribe('sold'); SELECT ruststream.derive('sold', workers => 0); ROLLBACK"), '', 'nor does derive');
+is( planners("BEGIN; SELECT ruststream.unsubscribe('sold'); SELECT ruststream.derive('sold', workers => 0); ROLLBACK"),
+	'', 'nor does derive');
 is(answer('SET ROLE watcher', $costs), "items||\nsold||", 'only members get advice');
 
 my $locker = $node->background_psql('postgres');
@@ -85,7 +101,9 @@ $locker->query_safe('BEGIN; LOCK TABLE sale');
 like(answer($costs), qr/^items\|keys\|\nsold\|\|.* is locked\.$/, 'a locked table does not block the query');
 $locker->query_safe('COMMIT');
 $locker->quit;
-like(answer('BEGIN', 'ALTER TABLE sale OWNER TO watcher', $costs, 'ROLLBACK'), qr/^items\|keys\|\nsold\|\|The cost is unknown: /,
+like(
+	answer('BEGIN', 'ALTER TABLE sale OWNER TO watcher', $costs, 'ROLLBACK'),
+	qr/^items\|keys\|\nsold\|\|The cost is unknown: /,
 	'a broken view does not fail it');
 
 # ------------------------------------------------------------------------ stamps
@@ -96,10 +114,14 @@ sub outdated_rows
 	my ($name, $defect) = @_;
 
 	return answer(
-		"SET ruststream.defect = '$defect'", "SET ruststream.clock = '2030-01-01'",
+		"SET ruststream.defect = '$defect'",
+		"SET ruststream.clock = '2030-01-01'",
 		"CREATE MATERIALIZED VIEW $name AS SELECT * FROM (SELECT id, now() FROM sheet1) AS s WHERE now < '2030-01-02'",
-		"SELECT FROM ruststream.derive('$name', workers => 0)", "SELECT FROM ruststream.run_pending('$name')",
-		"SET ruststream.clock = '2030-01-03'", "SELECT FROM ruststream.run_pending('$name')", "SELECT count(*) FROM $name");
+		"SELECT FROM ruststream.derive('$name', workers => 0)",
+		"SELECT FROM ruststream.run_pending('$name')",
+		"SET ruststream.clock = '2030-01-03'",
+		"SELECT FROM ruststream.run_pending('$name')",
+		"SELECT count(*) FROM $name");
 }
 
 answer('INSERT INTO sheet1 VALUES (1)');

@@ -30,7 +30,10 @@ my $admin = $node->open_session('postgres');
 $admin->do('CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app');
 my ($app, @writers) = map { $node->open_session('postgres', 'app') } 0 .. 2;
 
-sub ask { return (map { RuststreamNode::rows_of($app, $_) } @_)[-1]; }
+sub ask
+{
+	return (map { RuststreamNode::rows_of($app, $_) } @_)[-1];
+}
 sub ask_admin { return RuststreamNode::rows_of($admin, @_); }
 sub pick { return $_[ rand @_ ]; }
 sub partials { return ask(q{SELECT count(*) FROM pg_matviews WHERE schemaname = 'ruststream_internal'}); }
@@ -42,7 +45,8 @@ my $derive = q{SELECT ruststream.derive('total', workers => 0)};
 my $drain = q{CALL ruststream.drain('total')};
 my $differences = differences('total', 'wanted');
 
-ask(q{CREATE FUNCTION slowly(bigint) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.001); RETURN 0; END'});
+ask(q{CREATE FUNCTION slowly(bigint) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.001); RETURN 0; END'}
+);
 
 # Replace the tables by empty ones, and the view.  Only a run of at least a millisecond repeats the choice, so an index
 # on the view's aggregate makes each of its writes that slow.
@@ -85,7 +89,8 @@ ALTER EVENT TRIGGER forbid ENABLE ALWAYS;
 SQL
 ask(q{COMMIT PREPARED 'long'}, ('UPDATE sale SET amount = amount + 1', $drain) x 3);
 is(partials() . ask($differences), '0', 'runs also continue if the switch fails');
-is(scalar(() = slurp_file($node->logfile) =~ /WARNING: .*to deltas: no DDL today/g), 1, 'they do not repeat it at once');
+is(scalar(() = slurp_file($node->logfile) =~ /WARNING: .*to deltas: no DDL today/g), 1,
+	'they do not repeat it at once');
 ask_admin('DROP FUNCTION forbid CASCADE; UPDATE ruststream_internal.progress SET fill_at = DEFAULT');
 
 ask('UPDATE sale SET amount = amount + 1', $drain);
@@ -112,7 +117,8 @@ for my $form ('%I.%I', 'CONCURRENTLY %I.%I', '%2$I')
 {
 	my $script = ask("SELECT format('REFRESH MATERIALIZED VIEW $form;', schemaname, matviewname) FROM pg_matviews");
 
-	is(eval { $_->do($script) for $app, $admin; ask($files) } // $@, $file, "a script refreshes all of pg_matviews: $form");
+	is(eval { $_->do($script) for $app, $admin; ask($files) } // $@,
+		$file, "a script refreshes all of pg_matviews: $form");
 }
 
 ask(q{SELECT ruststream.derive('forced', 'wanted', deltas => true, workers => 0),
@@ -142,8 +148,12 @@ is(RuststreamNode::rows_of($copy, $differences), '', 'the restored view follows 
 create('SELECT shop, kind, sum(amount) FROM sale GROUP BY 1, 2');
 ask('DROP TABLE forced, forbidden');
 copy_to('subscriber', '--schema-only');
-ask_admin($_) for 'CREATE PUBLICATION everything FOR ALL TABLES', q{SELECT pg_create_logical_replication_slot('everything', 'pgoutput')};
-$node->safe_psql('subscriber', 'CREATE SUBSCRIPTION everything CONNECTION $$' . $node->connstr('postgres')
+ask_admin($_)
+  for 'CREATE PUBLICATION everything FOR ALL TABLES',
+  q{SELECT pg_create_logical_replication_slot('everything', 'pgoutput')};
+$node->safe_psql('subscriber',
+		'CREATE SUBSCRIPTION everything CONNECTION $$'
+	  . $node->connstr('postgres')
 	  . '$$ PUBLICATION everything WITH (create_slot = false, copy_data = false)');
 ask($derive, $load, 'ANALYZE sale', $drain, $write, $drain, $write);
 is(partials(), 1, 'a database that publishes all tables switches to deltas');
@@ -155,10 +165,14 @@ ask_admin('DROP PUBLICATION everything');
 for my $ddl (
 	'ALTER TABLE sale RENAME amount TO price; ALTER TABLE sale DROP id; ALTER MATERIALIZED VIEW total RENAME TO other',
 	'DROP VIEW wanted; DROP MATERIALIZED VIEW total; ALTER TABLE sale ALTER amount TYPE bigint, DROP kind; DROP TYPE kind',
-	'DROP TYPE kind CASCADE', 'DROP SCHEMA public CASCADE', 'DROP OWNED BY app', 'REASSIGN OWNED BY app TO CURRENT_USER')
+	'DROP TYPE kind CASCADE',
+	'DROP SCHEMA public CASCADE',
+	'DROP OWNED BY app',
+	'REASSIGN OWNED BY app TO CURRENT_USER')
 {
 	ask_admin('BEGIN');
-	is(eval { ask_admin("$ddl; SELECT count(*) FROM pg_extension WHERE extname = 'ruststream_derive'") } // $@, 1, $ddl);
+	is(eval { ask_admin("$ddl; SELECT count(*) FROM pg_extension WHERE extname = 'ruststream_derive'") } // $@, 1,
+		$ddl);
 	ask_admin('ROLLBACK');
 }
 
@@ -170,8 +184,12 @@ sub write_as
 	my ($number) = @_;
 	my $id = $number + 2 * int rand 600;
 
-	return $writers[$number]->do(pick("DELETE FROM sale WHERE id = $id", "UPDATE sale SET shop = 1 - shop WHERE id = $id",
-		"UPDATE sale SET amount = amount + 1 WHERE id = $id", "INSERT INTO sale SELECT $id, 1, 1, 'cash' FROM generate_series(1, 2)"));
+	return $writers[$number]->do(
+		pick(
+			"DELETE FROM sale WHERE id = $id",
+			"UPDATE sale SET shop = 1 - shop WHERE id = $id",
+			"UPDATE sale SET amount = amount + 1 WHERE id = $id",
+			"INSERT INTO sale SELECT $id, 1, 1, 'cash' FROM generate_series(1, 2)"));
 }
 
 # Let the table grow beside open writers, and return the rows that differ.  The switch must not wait for a writer, nor a
@@ -180,7 +198,8 @@ sub round
 {
 	my @open = @{ pick([0], [1], [ 0, 1 ]) };
 
-	create(sprintf 'SELECT shop, %s FROM sale GROUP BY 1', pick('count(*) AS sum', 'sum(shop)', 'sum(amount), max(amount)'));
+	create(sprintf 'SELECT shop, %s FROM sale GROUP BY 1',
+		pick('count(*) AS sum', 'sum(shop)', 'sum(amount), max(amount)'));
 	ask($derive, $drain, $load, 'ANALYZE sale');
 	$writers[$_]->do(pick('BEGIN', 'BEGIN ISOLATION LEVEL REPEATABLE READ')), write_as($_) for @open;
 	for my $ending (@open)

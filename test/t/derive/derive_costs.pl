@@ -20,19 +20,29 @@ shared_buffers = 64MB
 CONF
 my $session = $node->open_session('postgres');
 
-sub ask { return (map { RuststreamNode::rows_of($session, $_) } @_)[-1]; }
-sub catch_up { return ask("CALL ruststream.wait_for('$_[0]', timeout => '$PostgreSQL::Test::Utils::timeout_default s')"); }
+sub ask
+{
+	return (map { RuststreamNode::rows_of($session, $_) } @_)[-1];
+}
+
+sub catch_up
+{
+	return ask("CALL ruststream.wait_for('$_[0]', timeout => '$PostgreSQL::Test::Utils::timeout_default s')");
+}
 
 # Return the rows read so far.  Only its exit makes a worker report its counts immediately.
 sub rows_read
 {
-	wait_until($node, q{SELECT NOT EXISTS (SELECT FROM pg_stat_activity
+	wait_until(
+		$node, q{SELECT NOT EXISTS (SELECT FROM pg_stat_activity
 		WHERE backend_type = 'ruststream worker' AND wait_event_type IS DISTINCT FROM 'Extension')});
-	my $pids = ask(q{SELECT coalesce(array_agg(pid) FILTER (WHERE pg_terminate_backend(pid)), '{}')::text
+	my $pids = ask(
+		q{SELECT coalesce(array_agg(pid) FILTER (WHERE pg_terminate_backend(pid)), '{}')::text
 		FROM pg_stat_activity WHERE backend_type = 'ruststream worker'});
 
 	wait_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = ANY ('$pids'))");
-	return ask('SELECT pg_stat_force_next_flush()', q{SELECT sum(pg_stat_get_tuples_returned(oid)) FROM pg_class
+	return ask(
+		'SELECT pg_stat_force_next_flush()', q{SELECT sum(pg_stat_get_tuples_returned(oid)) FROM pg_class
 		WHERE relnamespace = 'public'::regnamespace OR relname ~ '^partial_'});
 }
 
@@ -49,7 +59,8 @@ sub check
 	catch_up($name);
 	my $rows = rows_read() - $before;
 
-	ok($rows > 0 && $rows <= $bound, "$name, derived $when the load, reads $rows rows of at most $bound") if defined $bound;
+	ok($rows > 0 && $rows <= $bound, "$name, derived $when the load, reads $rows rows of at most $bound")
+	  if defined $bound;
 	# The clock may have passed a row since the last run.
 	is(ask(differences($name, "${name}_query")), '', 'and is right') if $name ne 'trailing_sum';
 	ask("SELECT ruststream.unsubscribe('$name')");
@@ -62,12 +73,15 @@ sub check
 sub check_estimate
 {
 	my ($name, $bound) = @_;
-	my $advice = q{SELECT string_agg((source, key_columns, method, missing_index, note)::text, ' ' ORDER BY source) FROM};
+	my $advice =
+	  q{SELECT string_agg((source, key_columns, method, missing_index, note)::text, ' ' ORDER BY source) FROM};
 	my $predicted = ask("$advice ruststream.explain('$name')");
 	my $estimate = ask("SELECT relative_cost FROM ruststream.explain('$name') WHERE source = 'ride'::regclass");
 
 	ask("SELECT ruststream.derive('$name')");
-	is($predicted, ask("$advice ruststream.sources WHERE subscription = '$name'"), "explain says what derive does for $name");
+	is( $predicted,
+		ask("$advice ruststream.sources WHERE subscription = '$name'"),
+		"explain says what derive does for $name");
 	my $part = check($name, $bound, 0, 'after') / 100_000;
 
 	cmp_ok($estimate, '>=', 0.01, "$name reads $part of the rides, and is not estimated to be cheap") if $part > 0.1;
@@ -81,7 +95,8 @@ my @shapes = @{ $session->selectall_arrayref('SELECT * FROM shape WHERE bound IS
 # The views share their tables, so all but the measured one are paused.
 for (@shapes)
 {
-	ask("CREATE VIEW $_->{name}_query AS $_->{query}", "CREATE MATERIALIZED VIEW $_->{name} AS $_->{query}",
+	ask("CREATE VIEW $_->{name}_query AS $_->{query}",
+		"CREATE MATERIALIZED VIEW $_->{name} AS $_->{query}",
 		"SELECT ruststream.derive('$_->{name}')");
 	catch_up($_->{name});
 	ask("SELECT ruststream.pause('$_->{name}')");

@@ -48,6 +48,7 @@ sub configure
 
 # Return the warnings that the server has logged since the last call.
 my $log_offset = 0;
+
 sub new_warnings
 {
 	my $text = slurp_file($node->logfile, $log_offset);
@@ -62,7 +63,8 @@ sub drop_targets
 {
 	run("SELECT ruststream.unsubscribe(subscription) FROM ruststream.status");
 	run(ask("SELECT format('DROP %s IF EXISTS %I CASCADE', CASE relkind WHEN 'r' THEN 'TABLE' WHEN 'v' THEN 'VIEW' ELSE 'MATERIALIZED VIEW' END, relname)
-		FROM pg_class WHERE relnamespace = 'app'::regnamespace AND (relkind = 'v' OR relkind IN ('r', 'm') AND relname ~ '^target_')"));
+		FROM pg_class WHERE relnamespace = 'app'::regnamespace AND (relkind = 'v' OR relkind IN ('r', 'm') AND relname ~ '^target_')"
+		));
 	@targets = @tables = ();
 	return;
 }
@@ -75,8 +77,10 @@ sub add_target
 	my $has_clock = any { /now\(|localtimestamp|current_date/ } $query, @nested;
 	my $sql = join ";\n", @nested, "CREATE VIEW view_$name AS $query", "EXPLAIN TABLE view_$name",
 	  $is_materialized ? "CREATE MATERIALIZED VIEW target_$name AS TABLE view_$name" : (),
-	  sprintf("SELECT ruststream.derive('target_$name', %s, '{$key}', deltas => true, consistent => %s, workers => %d, target_lag => '0')",
-		$is_materialized ? 'NULL' : "'view_$name'", chance(0.3) && !$has_clock ? 'true' : 'false', $has_workers),
+	  sprintf(
+		"SELECT ruststream.derive('target_$name', %s, '{$key}', deltas => true, consistent => %s, workers => %d, target_lag => '0')",
+		$is_materialized ? 'NULL' : "'view_$name'",
+		chance(0.3) && !$has_clock ? 'true' : 'false', $has_workers),
 	  $is_materialized ? () : "CREATE TRIGGER stall AFTER UPDATE ON target_$name FOR EACH ROW EXECUTE FUNCTION stall()";
 
 	if (!eval { run($sql); 1 })
@@ -85,12 +89,26 @@ sub add_target
 		$count{'views without a partial aggregate'}++;
 		return;
 	}
-	push @targets, { name => $name, sql => $sql, comparisons => 0, with_rows => 0, by_deltas => 0, filled => '',
-		tables => [ ask("SELECT source::text FROM ruststream.sources WHERE subscription = 'target_$name' AND source IS NOT NULL ORDER BY 1") ] };
+	push @targets,
+	  {
+		name => $name,
+		sql => $sql,
+		comparisons => 0,
+		with_rows => 0,
+		by_deltas => 0,
+		filled => '',
+		tables => [
+			ask("SELECT source::text FROM ruststream.sources WHERE subscription = 'target_$name' AND source IS NOT NULL ORDER BY 1"
+			)
+		]
+	  };
 	return;
 }
 
-sub tables_of { return uniq map { @{ $_->{tables} } } @_; }
+sub tables_of
+{
+	return uniq map { @{ $_->{tables} } } @_;
+}
 
 sub add_shapes
 {
@@ -128,8 +146,15 @@ sub step
 	my ($writer) = @_;
 	my $write = join '; ', map { random_write(@tables) } 0 .. rand 3;
 
-	attempt($writer, !is_open($writer) ? pick($write, "BEGIN; $write", "BEGIN ISOLATION LEVEL REPEATABLE READ; $write")
-		: pick(('COMMIT') x 4, 'ROLLBACK', $write, "SAVEPOINT s; $write; RELEASE s", "SAVEPOINT s; $write; ROLLBACK TO s; " . random_write(@tables)));
+	attempt(
+		$writer,
+		!is_open($writer)
+		? pick($write, "BEGIN; $write", "BEGIN ISOLATION LEVEL REPEATABLE READ; $write")
+		: pick(
+			('COMMIT') x 4,
+			'ROLLBACK', $write,
+			"SAVEPOINT s; $write; RELEASE s",
+			"SAVEPOINT s; $write; ROLLBACK TO s; " . random_write(@tables)));
 	return;
 }
 
@@ -175,9 +200,11 @@ sub kill_workers
 sub compare
 {
 	run(clock_with_periodic_refresh(random_clock())) if !$has_workers;
-	run($has_workers ? "CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeout_default s')"
+	run($has_workers
+		? "CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeout_default s')"
 		: map { "CALL ruststream.drain('target_$_->{name}')" } @targets);
-	my %filled = map { split /\|/ } ask_admin('SELECT s.name, p.fill_at FROM ruststream_internal.progress AS p
+	my %filled = map { split /\|/ } ask_admin(
+		'SELECT s.name, p.fill_at FROM ruststream_internal.progress AS p
 		JOIN ruststream_internal.subscription AS s ON s.id = p.subscription_id WHERE p.partials_id <> 0');
 
 	die "$_\n" for new_warnings(), ask('SELECT f::text FROM ruststream.failure f');
@@ -213,7 +240,10 @@ sub round
 }
 
 # Return true if a target mostly had rows, and its partial aggregates were mostly not filled again before a comparison.
-sub is_convincing { return all { 2 * $_[0]{$_} > $_[0]{comparisons} } qw(with_rows by_deltas); }
+sub is_convincing
+{
+	return all { 2 * $_[0]{$_} > $_[0]{comparisons} } qw(with_rows by_deltas);
+}
 
 # Replace the targets by those that a function adds, and do rounds while another function returns true for their number.
 # Return the first difference or error, or an empty text.
@@ -254,26 +284,43 @@ for my $with_workers (long_run() ? (0, 1) : 1)
 {
 	my $least = long_run() ? 8 : 4;
 
-	is(check($first_seed, $with_workers, sub { add_shapes('.') },
-			sub { $_[0] < $least || $_[0] < 100 && ($with_workers && !$count{kills} || any { !is_convincing($_) } @targets) }),
-		'', 'the typical views equal their targets, ' . ($with_workers ? 'while workers are killed' : 'without workers'));
+	is( check(
+			$first_seed,
+			$with_workers,
+			sub { add_shapes('.') },
+			sub {
+				$_[0] < $least
+				  || $_[0] < 100 && ($with_workers && !$count{kills} || any { !is_convincing($_) } @targets);
+			}),
+		'',
+		'the typical views equal their targets, ' . ($with_workers ? 'while workers are killed' : 'without workers'));
 	is(scalar(grep { is_convincing($_) } @targets), 11, 'each of them mostly has rows, which come from deltas');
 }
 
 my @failures;
 for (my $seed = $first_seed; ($count{views} // 0) < $wanted_views && @failures < 3; $seed++)
 {
-	push @failures, check($seed, $seed % 4 == 0 && long_run(), sub { add_shapes('total') if $has_workers; add_random_views(6) }, sub { $_[0] < 6 }) || ();
+	push @failures,
+	  check(
+		$seed,
+		$seed % 4 == 0 && long_run(),
+		sub { add_shapes('total') if $has_workers; add_random_views(6) },
+		sub { $_[0] < 6 }) || ();
 	$count{ is_convincing($_) ? 'views' : 'further views that were mostly empty or filled' }++ for @targets;
 }
-is(join("\n", @failures), '', 'random views equal their targets (' . join(', ', map { "$_: $count{$_}" } sort keys %count) . ')');
+is(join("\n", @failures),
+	'', 'random views equal their targets (' . join(', ', map { "$_: $count{$_}" } sort keys %count) . ')');
 
 # A term of the join pairs the old title with the new score.
 is(check(1, 0, sub { add_shapes('risky') }, sub { 0 }), '', 'a view that can fail has a partial aggregate');
-run("INSERT INTO post VALUES (9, 'x'); INSERT INTO comment VALUES (9, -2)", "CALL ruststream.drain('target_risky')",
+run("INSERT INTO post VALUES (9, 'x'); INSERT INTO comment VALUES (9, -2)",
+	"CALL ruststream.drain('target_risky')",
 	"UPDATE post SET title = 'xx' WHERE id = 9; UPDATE comment SET score = -1 WHERE post_id = 9");
 eval { run("CALL ruststream.drain('target_risky')") };
-like($@, qr/could not keep the partial aggregates.*division by zero/, 'its delta fails for two rows that never existed together');
+like(
+	$@,
+	qr/could not keep the partial aggregates.*division by zero/,
+	'its delta fails for two rows that never existed together');
 is(join(', ', ask(differences('target_risky', 'view_risky'))), '', 'and its target is right nevertheless');
 
 # ------------------------------------------------------------------------- the cost
@@ -284,10 +331,13 @@ sub reads_of_insert
 	my ($has_deltas) = @_;
 	my $reads = sub {
 		run('SELECT pg_stat_force_next_flush()');
-		return (ask("SELECT pg_stat_get_tuples_returned('vote'::regclass) + pg_stat_get_tuples_returned('vote_choice_idx'::regclass)"))[0];
+		return (
+			ask("SELECT pg_stat_get_tuples_returned('vote'::regclass) + pg_stat_get_tuples_returned('vote_choice_idx'::regclass)"
+			))[0];
 	};
 
-	run("SELECT ruststream.derive('target_votes', 'view_votes', deltas => $has_deltas, workers => 0)", "CALL ruststream.drain('target_votes')");
+	run("SELECT ruststream.derive('target_votes', 'view_votes', deltas => $has_deltas, workers => 0)",
+		"CALL ruststream.drain('target_votes')");
 	my $before = $reads->();
 
 	run('INSERT INTO vote VALUES (1, 5)', "CALL ruststream.drain('target_votes')");
@@ -298,8 +348,10 @@ sub reads_of_insert
 }
 
 drop_targets();
-run('RESET ruststream.key_limit', 'CREATE TABLE vote AS SELECT i % 2 AS choice, i AS weight FROM generate_series(1, 4000) AS i; CREATE INDEX ON vote (choice)',
-	'CREATE VIEW view_votes AS SELECT choice, count(*), sum(weight), avg(weight), max(weight) FROM vote GROUP BY choice');
+run('RESET ruststream.key_limit',
+	'CREATE TABLE vote AS SELECT i % 2 AS choice, i AS weight FROM generate_series(1, 4000) AS i; CREATE INDEX ON vote (choice)',
+	'CREATE VIEW view_votes AS SELECT choice, count(*), sum(weight), avg(weight), max(weight) FROM vote GROUP BY choice'
+);
 is(reads_of_insert('true'), 0, 'with deltas, an insert reads no rows of its group');
 cmp_ok(reads_of_insert('false'), '>', 2000, 'without deltas, it reads all of them');
 
@@ -316,26 +368,35 @@ SELECT ruststream.derive('target_visits', 'view_visits', '{k}', deltas => true, 
 SQL
 for my $time (qw(00:50 01:10 01:40 01:20 02:30 04:00 04:00 03:00))
 {
-	run(clock_with_periodic_refresh("'2030-03-31 ${time}Z'"), "INSERT INTO visit VALUES ('2030-03-31 03:30')", "CALL ruststream.drain('target_visits')");
-	is_deeply([ ask('SELECT count FROM target_visits') ],
-		[ ask("SELECT count(*) FILTER (WHERE at > nullif(now(), '2030-03-31 04:00Z')) FROM visit") ], "a bound moves to $time");
+	run(clock_with_periodic_refresh("'2030-03-31 ${time}Z'"),
+		"INSERT INTO visit VALUES ('2030-03-31 03:30')",
+		"CALL ruststream.drain('target_visits')");
+	is_deeply(
+		[ ask('SELECT count FROM target_visits') ],
+		[ ask("SELECT count(*) FILTER (WHERE at > nullif(now(), '2030-03-31 04:00Z')) FROM visit") ],
+		"a bound moves to $time");
 }
 run('RESET TimeZone');
 
 # ------------------------------------------------------------ a view of another owner
 
 drop_targets();
-ask_admin($_) for 'CREATE ROLE other', 'CREATE VIEW public.heavy AS SELECT * FROM app.vote WHERE weight > 2',
+ask_admin($_)
+  for 'CREATE ROLE other', 'CREATE VIEW public.heavy AS SELECT * FROM app.vote WHERE weight > 2',
   'ALTER VIEW public.heavy OWNER TO other', 'GRANT SELECT ON app.vote TO other', 'GRANT SELECT ON public.heavy TO app';
 run('CREATE VIEW view_heavy AS SELECT choice, count(*) FROM public.heavy GROUP BY 1');
 for ([ 'public.heavy', 'app' ], [ 'app.vote', 'other' ])
 {
 	my ($relation, $role) = @$_;
 
-	run("SELECT ruststream.derive('target_heavy', 'view_heavy', deltas => true, workers => 0)", "CALL ruststream.drain('target_heavy')");
+	run("SELECT ruststream.derive('target_heavy', 'view_heavy', deltas => true, workers => 0)",
+		"CALL ruststream.drain('target_heavy')");
 	ask_admin("REVOKE SELECT ON $relation FROM $role");
 	eval { run('INSERT INTO vote VALUES (1, 5)', "CALL ruststream.drain('target_heavy')") };
-	like(join('', $@, ask('SELECT f::text FROM ruststream.failure f')), qr/permission denied/, "a merged view still needs the privilege of $role on $relation");
+	like(
+		join('', $@, ask('SELECT f::text FROM ruststream.failure f')),
+		qr/permission denied/,
+		"a merged view still needs the privilege of $role on $relation");
 	ask_admin("GRANT SELECT ON $relation TO $role");
 	run("SELECT ruststream.unsubscribe('target_heavy')", 'DROP TABLE target_heavy');
 }
@@ -344,9 +405,14 @@ for ([ 'public.heavy', 'app' ], [ 'app.vote', 'other' ])
 
 # Each defect has a seed that finds it soon.  The search starts there to save time, so update the seed after a change of
 # the generator.
-for ([ 'the scale is ignored', 'ignore_scale', 3 ], [ 'equal rows are merged', 'merge_equal_rows', 2 ], [ 'a join lacks a term', 'missing_term', 8 ],
-	[ 'DISTINCT is ignored', 'ignore_distinct', 1, 'distinct' ], [ 'equal elements are merged', 'merge_equal_elements', 9, 'unnest' ],
-	[ 'a total is missing', 'lose_totals', 2, 'rollup' ], [ 'a merged view loses its WHERE', 'ignore_inner_where', 2, 'view' ],
+for (
+	[ 'the scale is ignored', 'ignore_scale', 3 ],
+	[ 'equal rows are merged', 'merge_equal_rows', 2 ],
+	[ 'a join lacks a term', 'missing_term', 8 ],
+	[ 'DISTINCT is ignored', 'ignore_distinct', 1, 'distinct' ],
+	[ 'equal elements are merged', 'merge_equal_elements', 9, 'unnest' ],
+	[ 'a total is missing', 'lose_totals', 2, 'rollup' ],
+	[ 'a merged view loses its WHERE', 'ignore_inner_where', 2, 'view' ],
 	[ 'rows never expire', 'rows_never_expire', 1, 'clock' ])
 {
 	my ($name, $defect, $known_seed, $feature) = @$_;
@@ -358,7 +424,9 @@ for ([ 'the scale is ignored', 'ignore_scale', 3 ], [ 'equal rows are merged', '
 	for my $seed ($known_seed .. $known_seed + 200)
 	{
 		note "$name: seed $seed";
-		last if ($found = check($seed, 0, sub { add_random_views(2) }, sub { $_[0] < 6 })) =~ /^-- target_\d+ (?:lacks|has)/m;
+		last
+		  if ($found = check($seed, 0, sub { add_random_views(2) }, sub { $_[0] < 6 })) =~
+		  /^-- target_\d+ (?:lacks|has)/m;
 	}
 	like($found, qr/^-- target_\d+ (?:lacks|has)/m, "the defect makes a target wrong: $name");
 }

@@ -17,7 +17,11 @@ $node->start;
 sub admin { return $node->safe_psql('postgres', join ';', 'SET client_min_messages = error', @_); }
 sub answer { return admin('SET ROLE shop', @_); }
 
-admin('CREATE EXTENSION ruststream_derive CASCADE', 'CREATE ROLE shop LOGIN', 'CREATE ROLE stranger', 'GRANT CREATE ON SCHEMA public TO shop');
+admin(
+	'CREATE EXTENSION ruststream_derive CASCADE',
+	'CREATE ROLE shop LOGIN',
+	'CREATE ROLE stranger',
+	'GRANT CREATE ON SCHEMA public TO shop');
 answer(<<'SQL');
 CREATE DOMAIN tag AS varchar(9) COLLATE "C";
 CREATE TABLE store (store int PRIMARY KEY, name text, code varchar(9), tag tag);
@@ -64,11 +68,19 @@ volatile|||refused||
 ROWS
 
 is(answer('BEGIN READ ONLY', $survey), $expected, 'a survey works in a read-only transaction, despite bad views');
-is(answer('BEGIN', $survey, q{SELECT pg_current_xact_id_if_assigned(), count(*) FROM pg_locks WHERE pid = pg_backend_pid() AND relation >= 16384}),
-	"$expected\n|0", 'it writes nothing, and keeps no lock');
+is( answer(
+		'BEGIN',
+		$survey,
+		q{SELECT pg_current_xact_id_if_assigned(), count(*) FROM pg_locks WHERE pid = pg_backend_pid() AND relation >= 16384}
+	),
+	"$expected\n|0",
+	'it writes nothing, and keeps no lock');
 
 my (undef, undef, $messages) = $node->psql('postgres', $survey, on_error_die => 1);
-like($messages, qr/\A(.*INFO:  planned by shop\n?)+\z/, 'it plans a view as its owner, does not execute it, and prints nothing');
+like(
+	$messages,
+	qr/\A(.*INFO:  planned by shop\n?)+\z/,
+	'it plans a view as its owner, does not execute it, and prints nothing');
 
 $node->backup('backup');
 my $standby = RuststreamNode->new('derive_explain_standby');
@@ -98,23 +110,38 @@ cmp_ok($asker->pg_result, '==', 0, 'a short lock is no reason to refuse a view')
 $asker->disconnect;
 $locker->quit;
 
-like(answer(refusal(q{'volatile'})), qr/^View public.volatile can change .* Pass refresh_interval/, 'a refusal has its reason and hint');
+like(
+	answer(refusal(q{'volatile'})),
+	qr/^View public.volatile can change .* Pass refresh_interval/,
+	'a refusal has its reason and hint');
 like(answer(refusal(q{'sale'})), qr/is not a view/, 'a table is refused');
 like(answer(refusal('1')), qr/is not a view/, 'so is a missing relation');
 like(answer(refusal(q{'joined', '{wrong}'})), qr/"wrong"/, 'and a wrong key');
 like(admin('SET ROLE stranger', refusal(q{'joined'})), qr/^Permission denied .* owner shop\.$/, 'and another role');
-like(admin('BEGIN', 'REVOKE CONNECT ON DATABASE postgres FROM PUBLIC', refusal(q{'joined'})), qr/CONNECT/,
-	'and an owner that can have no workers');
-like(admin('BEGIN', 'ALTER ROLE shop NOLOGIN', refusal(q{'joined'})), $node->pg_version < 17 ? qr/LOGIN/ : qr/\A\z/,
+like(admin('BEGIN', 'REVOKE CONNECT ON DATABASE postgres FROM PUBLIC', refusal(q{'joined'})),
+	qr/CONNECT/, 'and an owner that can have no workers');
+like(
+	admin('BEGIN', 'ALTER ROLE shop NOLOGIN', refusal(q{'joined'})),
+	$node->pg_version < 17 ? qr/LOGIN/ : qr/\A\z/,
 	'an owner needs LOGIN only before PostgreSQL 17');
-like(answer('BEGIN', 'CREATE SEQUENCE calls', q{CREATE FUNCTION bump() RETURNS int IMMUTABLE LANGUAGE sql AS $$ SELECT nextval('calls') $$},
-		'CREATE VIEW writing AS SELECT id, bump() FROM sale', refusal(q{'writing'})),
-	qr/read-only transaction/, 'a function that the planner calls cannot write');
+like(
+	answer(
+		'BEGIN',
+		'CREATE SEQUENCE calls',
+		q{CREATE FUNCTION bump() RETURNS int IMMUTABLE LANGUAGE sql AS $$ SELECT nextval('calls') $$},
+		'CREATE VIEW writing AS SELECT id, bump() FROM sale',
+		refusal(q{'writing'})),
+	qr/read-only transaction/,
+	'a function that the planner calls cannot write');
 is(answer('SELECT count(*) FROM ruststream.explain(NULL)'), 0, 'NULL has no rows');
-is(answer(q{SELECT key_columns, method FROM ruststream.explain('unindexed', '{id}')}), '{id}|full', 'a given key is used');
+is(answer(q{SELECT key_columns, method FROM ruststream.explain('unindexed', '{id}')}),
+	'{id}|full', 'a given key is used');
 
 my @of_superuser = ('BEGIN', 'CREATE MATERIALIZED VIEW pasted AS SELECT store FROM store');
-like(admin(@of_superuser, refusal(q{'pasted'})), qr/Let shop own the view/, "a superuser's view on an ordinary role's table is refused");
+like(
+	admin(@of_superuser, refusal(q{'pasted'})),
+	qr/Let shop own the view/,
+	"a superuser's view on an ordinary role's table is refused");
 is(admin(@of_superuser, 'ALTER TABLE pasted OWNER TO shop', refusal(q{'pasted'})), '', 'and the hint helps');
 
 (undef, undef, $messages) = $node->psql('postgres', <<'SQL', on_error_die => 1);
@@ -124,13 +151,21 @@ GRANT SELECT ON lent TO shop;
 SET ROLE shop;
 SELECT ruststream.derive('borrowed', 'lent');
 SQL
-like($messages, qr/HINT:  Run SELECT \* FROM ruststream\.sources/, "derive does not point to explain for another role's view");
+like(
+	$messages,
+	qr/HINT:  Run SELECT \* FROM ruststream\.sources/,
+	"derive does not point to explain for another role's view");
 
 my ($documented) = slurp_file(source_dir() . '/docs/sql-reference.md') =~ /surveys a database: `(.*?)`/;
-is(admin('BEGIN', 'CREATE SCHEMA closed', 'CREATE MATERIALIZED VIEW closed.other AS SELECT 1', 'SET ROLE shop',
+is( admin(
+		'BEGIN',
+		'CREATE SCHEMA closed',
+		'CREATE MATERIALIZED VIEW closed.other AS SELECT 1',
+		'SET ROLE shop',
 		q{SELECT FROM ruststream.derive('summed', deltas => true)},
 		"SELECT view::text FROM ($documented) AS s WHERE method = 'refused' ORDER BY 1"),
-	"closed.other\nfailing\nvolatile", 'the documented survey needs no USAGE on schemas, and omits partial aggregates');
+	"closed.other\nfailing\nvolatile",
+	'the documented survey needs no USAGE on schemas, and omits partial aggregates');
 
 # -------------------------------------------------------------- the same as derive
 
@@ -142,21 +177,31 @@ for my $view (qw(joined summed unindexed recent))
 	my $predicted = answer($explain);
 	my $arguments = $view eq 'joined' ? "'copy', '$view'" : "'$view'";
 
-	is(answer('BEGIN', "SELECT FROM ruststream.derive($arguments)", "$advice ruststream.sources ORDER BY 1", $explain),
-		"$predicted\n$predicted", "after derive, sources and explain say the same for $view");
+	is( answer('BEGIN', "SELECT FROM ruststream.derive($arguments)", "$advice ruststream.sources ORDER BY 1", $explain),
+		"$predicted\n$predicted",
+		"after derive, sources and explain say the same for $view");
 }
 
 # ---------------------------------------------------------------------- collations
 
-for my $join ('s.name = a.label COLLATE "POSIX"', 's.code COLLATE "POSIX" = a.code', 's.name COLLATE "POSIX" = a.code COLLATE "POSIX"',
-	'lower(s.name COLLATE "POSIX") = lower(a.code COLLATE "POSIX")', 'lower(s.name) COLLATE "POSIX" = lower(a.label)',
-	's.tag = a.code COLLATE "POSIX"', 'lower(s.tag COLLATE "POSIX") = a.label')
+for my $join (
+	's.name = a.label COLLATE "POSIX"',
+	's.code COLLATE "POSIX" = a.code',
+	's.name COLLATE "POSIX" = a.code COLLATE "POSIX"',
+	'lower(s.name COLLATE "POSIX") = lower(a.code COLLATE "POSIX")',
+	'lower(s.name) COLLATE "POSIX" = lower(a.label)',
+	's.tag = a.code COLLATE "POSIX"',
+	'lower(s.tag COLLATE "POSIX") = a.label')
 {
-	is(answer('BEGIN', "CREATE VIEW collated AS SELECT s.store, array_agg(a.id) FROM store AS s JOIN sale AS a ON $join GROUP BY 1", <<'SQL'),
+	is( answer(
+			'BEGIN',
+			"CREATE VIEW collated AS SELECT s.store, array_agg(a.id) FROM store AS s JOIN sale AS a ON $join GROUP BY 1",
+			<<'SQL'),
 SELECT DISTINCT replace(string_to_table(missing_index, '; '), 'CONCURRENTLY', '') FROM ruststream.explain('collated') \gexec
 SELECT DISTINCT method, missing_index FROM ruststream.explain('collated')
 SQL
-		'keys|', "the advised indexes serve $join");
+		'keys|',
+		"the advised indexes serve $join");
 }
 
 # --------------------------------------------------------------- the plain edition

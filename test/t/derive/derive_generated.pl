@@ -42,11 +42,17 @@ sub case_of
 	my $has_clock = $sql =~ /now\(\)|current_|localtime/;
 
 	return {
-		sql => $sql, query => $query, key => $key, has_clock => $has_clock, has_duplicates => $has_duplicates, has_guard => $has_guard,
+		sql => $sql,
+		query => $query,
+		key => $key,
+		has_clock => $has_clock,
+		has_duplicates => $has_duplicates,
+		has_guard => $has_guard,
 		omits_key => !$key || rand() < 0.5,
 		is_materialized => rand() < 0.4 || $has_duplicates,
 		zone => ('America/Havana', 'America/Havana', 'UTC')[ rand 3 ],
-		setting => (('consistent => false') x 2, 'consistent => true')[ rand($has_clock ? 2 : 3) ] };
+		setting => (('consistent => false') x 2, 'consistent => true')[ rand($has_clock ? 2 : 3) ]
+	};
 }
 
 # Replace the previous view and its target.  Return false for a view that PostgreSQL cannot plan.
@@ -59,7 +65,13 @@ sub create_view
 		FROM pg_class WHERE relnamespace = 'app'::regnamespace AND (relkind = 'v' OR relname = 'target')"));
 	run(primary_keys($has_primary_keys = !$has_primary_keys)) if $has_primary_keys == $case->{has_duplicates};
 	@history = $has_primary_keys ? () : primary_keys(0);
-	return 1 if eval { step("SET TimeZone = '$case->{zone}'", clock_with_periodic_refresh(random_clock()), random_rows(), $case->{sql}, 'EXPLAIN TABLE random'); 1 };
+	return 1 if eval {
+		step(
+			"SET TimeZone = '$case->{zone}'",
+			clock_with_periodic_refresh(random_clock()),
+			random_rows(), $case->{sql}, 'EXPLAIN TABLE random');
+		1;
+	};
 	die "$case->{sql}\n$@" if $@ !~ /FULL JOIN is only supported|division by zero/;
 	return;
 }
@@ -68,14 +80,20 @@ sub create_view
 sub derive
 {
 	my ($case) = @_;
-	my $call = sub { step("SELECT ruststream.derive('target', @{[ join ', ', $case->{is_materialized} ? () : q('random'), @_, $case->{setting} ]}, target_lag => '0')") };
+	my $call = sub {
+		step(
+			"SELECT ruststream.derive('target', @{[ join ', ', $case->{is_materialized} ? () : q('random'), @_, $case->{setting} ]}, target_lag => '0')"
+		);
+	};
 
 	step("CREATE MATERIALIZED VIEW target AS $case->{query}", random_rows()) if $case->{is_materialized};
 
 	# Any column of a materialized view can be its key.
 	if ($case->{has_duplicates} && rand() < 0.3)
 	{
-		$call->("key => '{@{[ ask(q(SELECT attname FROM pg_attribute WHERE attrelid = 'target'::regclass AND attnum = 1)) ]}}'");
+		$call->(
+			"key => '{@{[ ask(q(SELECT attname FROM pg_attribute WHERE attrelid = 'target'::regclass AND attnum = 1)) ]}}'"
+		);
 		return ++$count{'taken with an arbitrary key'};
 	}
 	if ($case->{omits_key})
@@ -132,7 +150,8 @@ sub write_concurrently
 		my @writes = map { random_write(@tables) } 1 .. 4;
 
 		push @history, map { "/* concurrently */ $_" } @writes;
-		$writer->do(join('; ', 'SELECT', map { "BEGIN; $_; SELECT pg_sleep(random() / 100); COMMIT" } @writes), { pg_async => PG_ASYNC });
+		$writer->do(join('; ', 'SELECT', map { "BEGIN; $_; SELECT pg_sleep(random() / 100); COMMIT" } @writes),
+			{ pg_async => PG_ASYNC });
 	}
 	run("CALL ruststream.drain('target')") while grep { !$_->pg_ready } @$writers;
 	for my $writer (@$writers)
@@ -157,8 +176,10 @@ sub check
 	my %cost = map { split /\|/ } ask("SELECT coalesce(source::text, 'clock'), method FROM ruststream.sources");
 	my @traced = grep { ($cost{$_} // 'full') ne 'full' } qw(a b c d);
 
-	$count{$_}++ for 'taken', $case->{is_materialized} ? 'materialized' : (), (grep { $_ eq 'full' } values %cost) ? () : 'fully traced',
-		$cost{clock} ? "with a clock that costs $cost{clock}" : ();
+	$count{$_}++
+	  for 'taken', $case->{is_materialized} ? 'materialized' : (),
+	  (grep { $_ eq 'full' } values %cost) ? () : 'fully traced',
+	  $cost{clock} ? "with a clock that costs $cost{clock}" : ();
 	@traced = qw(a b c d) if !@traced;
 	for (1 .. $rounds)
 	{
@@ -166,17 +187,25 @@ sub check
 		write_to($case, @traced) for $case->{has_clock} ? 1 .. rand 2 : 0 .. rand 4;
 		write_concurrently(\@writers, @traced) if $_ == $rounds;
 		drain();
-		my @wrong = ask(differences('target', 'random') . " UNION ALL SELECT 'failed: ' || f FROM ruststream.failure f");
+		my @wrong =
+		  ask(differences('target', 'random') . " UNION ALL SELECT 'failed: ' || f FROM ruststream.failure f");
 		die join(', ', @wrong) . "\n" if @wrong;
-		$count{$_}++ for 'comparisons', ask("SELECT 'comparisons with rows' FROM target LIMIT 1"),
-			$case->{has_duplicates} ? ask("SELECT 'comparisons with duplicates' FROM target GROUP BY target HAVING count(*) > 1 LIMIT 1") : (),
-			$case->{key} && @{ $case->{key} } ? ask("SELECT 'comparisons with NULL in a key' FROM target WHERE k IS NULL LIMIT 1") : ();
+		$count{$_}++
+		  for 'comparisons', ask("SELECT 'comparisons with rows' FROM target LIMIT 1"),
+		  $case->{has_duplicates}
+		  ? ask("SELECT 'comparisons with duplicates' FROM target GROUP BY target HAVING count(*) > 1 LIMIT 1")
+		  : (), $case->{key}
+		  && @{ $case->{key} } ? ask("SELECT 'comparisons with NULL in a key' FROM target WHERE k IS NULL LIMIT 1")
+		  : ();
 	}
 	return;
 }
 
 # Return the statements that lead to a difference or an error, or nothing.
-sub find_difference { return eval { check(@_); 1 } ? () : join ";\n", @history, "-- $@"; }
+sub find_difference
+{
+	return eval { check(@_); 1 } ? () : join ";\n", @history, "-- $@";
+}
 
 # ------------------------------------------------------------------- the real engine
 
@@ -192,7 +221,9 @@ for (my $seed = $first_seed; $done < $views && @failures < 3; $seed++)
 	push @failures, map { "DERIVE_SEED=$seed:\n$_" } find_difference($case, 4, @writers);
 	$done++;
 }
-is(join("\n\n", @failures), '', "$done random views stay equal to their targets (" . join(', ', map { "$_: $count{$_}" } sort keys %count) . ')');
+is(join("\n\n", @failures),
+	'',
+	"$done random views stay equal to their targets (" . join(', ', map { "$_: $count{$_}" } sort keys %count) . ')');
 
 # ---------------------------------------------------------------------- the defects
 

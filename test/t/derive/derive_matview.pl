@@ -79,7 +79,8 @@ sub beside_writers
 {
 	my ($work) = @_;
 	my $output;
-	my $writers = IPC::Run::start([ qw(pgbench -n -c 2 -R 300 -T 600 -f), $script, $node->connstr('postgres') ], '>&', \$output);
+	my $writers =
+	  IPC::Run::start([ qw(pgbench -n -c 2 -R 300 -T 600 -f), $script, $node->connstr('postgres') ], '>&', \$output);
 
 	await_run();
 	$work->();
@@ -122,7 +123,11 @@ sub mistakes
 	my ($server) = @_;
 	my $check = $server == $node ? 'bt_index_parent_check' : 'bt_index_check';
 
-	return RuststreamNode::rows_of($server->open_session('postgres'), join ';', 'SET enable_seqscan = off', (map { <<"SQL" } @views), <<'SQL');
+	return RuststreamNode::rows_of(
+		$server->open_session('postgres'),
+		join ';',
+		'SET enable_seqscan = off',
+		(map { <<"SQL" } @views), <<'SQL');
 SELECT '$_ has ' || r::text FROM (TABLE $_ EXCEPT ALL TABLE $queries{$_}) AS r;
 SELECT '$_ lacks ' || r::text FROM (TABLE $queries{$_} EXCEPT ALL TABLE $_) AS r;
 SELECT msg FROM verify_heapam('$_', check_toast => true);
@@ -144,7 +149,8 @@ sub check
 	is(mistakes($node), '', "after $what, the views are right and pass amcheck");
 	$node->wait_for_catchup($standby);
 	is(mistakes($standby), '', "after $what, so do those of the standby");
-	is($standby->safe_psql('postgres', 'SELECT bool_or(method IS NOT NULL) FROM ruststream.sources'), 't', 'the standby computes costs');
+	is($standby->safe_psql('postgres', 'SELECT bool_or(method IS NOT NULL) FROM ruststream.sources'),
+		't', 'the standby computes costs');
 	return;
 }
 
@@ -153,20 +159,24 @@ CREATE FUNCTION stall(id int) RETURNS int LANGUAGE plpgsql IMMUTABLE SET lock_ti
 	'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN id; END';
 CREATE INDEX ON single (stall(id));
 SQL
-my @commands = ([ 'REFRESH MATERIALIZED VIEW %s' ], [ 'REFRESH MATERIALIZED VIEW CONCURRENTLY %s' ], [ 'VACUUM FULL %s', 'VACUUM %s' ],
+my @commands = (
+	['REFRESH MATERIALIZED VIEW %s'],
+	['REFRESH MATERIALIZED VIEW CONCURRENTLY %s'],
+	[ 'VACUUM FULL %s', 'VACUUM %s' ],
 	[ 'DROP INDEX CONCURRENTLY IF EXISTS %1$s_late', 'CREATE INDEX CONCURRENTLY %1$s_late ON %1$s (id, kind)' ]);
 
 for (1 .. $ENV{MODEL_ROUNDS} // 2)
 {
 	for my $commands (@commands)
 	{
-		beside_writers(sub {
-			for my $view ((@views) x 2)
-			{
-				ask(sprintf $_, $view) for @$commands;
-			}
-			await_run();
-		});
+		beside_writers(
+			sub {
+				for my $view ((@views) x 2)
+				{
+					ask(sprintf $_, $view) for @$commands;
+				}
+				await_run();
+			});
 		check(sprintf $commands->[-1], 'name');
 	}
 	beside_writers(\&crash);
@@ -174,10 +184,13 @@ for (1 .. $ENV{MODEL_ROUNDS} // 2)
 }
 
 # If a kill hits a write of a single key, that key counts as failed once.
-is(ask(q{SELECT message FROM ruststream.failure WHERE message <> 'the function has ended its process'}), '', 'no other run has failed');
-is(ask(q{SELECT count(*) FILTER (WHERE position('item'::bytea IN data) > 0) > 0, count(*) FILTER (WHERE position('single\000'::bytea IN data) > 0)
+is(ask(q{SELECT message FROM ruststream.failure WHERE message <> 'the function has ended its process'}),
+	'', 'no other run has failed');
+is( ask(q{SELECT count(*) FILTER (WHERE position('item'::bytea IN data) > 0) > 0, count(*) FILTER (WHERE position('single\000'::bytea IN data) > 0)
 	FROM pg_logical_slot_get_binary_changes('published', NULL, NULL, 'proto_version', '1', 'publication_names', 'everything')
-	WHERE get_byte(data, 0) = ascii('R')}), 't|0', 'a publication of all tables sends the source, but no materialized view');
+	WHERE get_byte(data, 0) = ascii('R')}),
+	't|0',
+	'a publication of all tables sends the source, but no materialized view');
 
 # Rows swap the values of a unique index across ranges, batches, and the pieces of a consistent run.
 ask($_) for 'ALTER SYSTEM SET ruststream.key_limit = 3', 'SELECT pg_reload_conf()', <<'SQL';
@@ -190,14 +203,17 @@ my $wrong_seats = 'SELECT count(*) FROM seat FULL JOIN seated USING (id, place) 
 
 for my $way ('consistent => false', 'consistent => true')
 {
-	ask($_) for 'UPDATE seat SET place = 201 - place', "SELECT ruststream.derive('seated', retry_delay => '10 ms', $way)",
+	ask($_)
+	  for 'UPDATE seat SET place = 201 - place', "SELECT ruststream.derive('seated', retry_delay => '10 ms', $way)",
 	  "CALL ruststream.wait_for('seated')",
 	  'UPDATE seat SET place = (SELECT o.place FROM seat AS o WHERE o.id = 24 - seat.id) WHERE id BETWEEN 4 AND 20',
 	  "CALL ruststream.wait_for('seated')";
 	is(ask($wrong_seats), 0, "with $way, rows swap unique values that no batch has together");
 }
 ask(q{SELECT ruststream.derive('seated'); UPDATE seat SET place = CASE id WHEN 1 THEN 100 ELSE 0 END WHERE id <= 2});
-wait_for($node, "SELECT ($wrong_seats) = 2 AND EXISTS (SELECT FROM ruststream.failure WHERE message LIKE '%seated_place_idx%')",
+wait_for(
+	$node,
+	"SELECT ($wrong_seats) = 2 AND EXISTS (SELECT FROM ruststream.failure WHERE message LIKE '%seated_place_idx%')",
 	'a real duplicate fails alone');
 
 done_testing();

@@ -18,7 +18,8 @@ sub catch_up { return ask(q{CALL ruststream.wait_for('offer', '3 min')}); }
 
 sub set_progress
 {
-	return ask(qq{BEGIN; SELECT ruststream_internal.stop_runs(ruststream_internal.follower('offer'));
+	return ask(
+		qq{BEGIN; SELECT ruststream_internal.stop_runs(ruststream_internal.follower('offer'));
 		UPDATE ruststream_internal.progress SET $_[0]; COMMIT});
 }
 
@@ -52,7 +53,8 @@ wait_until($node, $is_fresh);
 is(progress(q{paced_at < '2001-01-01'}), 't', 'the first fill has no cooldown');
 
 # The first runs use up the saved time.
-for my $case ([ 'live_cooldown', 'item SET price = price - 1', 'a run that the estimate calls cheap' ],
+for my $case (
+	[ 'live_cooldown', 'item SET price = price - 1', 'a run that the estimate calls cheap' ],
 	[ 'bulk_cooldown', 'tax SET rate = rate + 1', 'a refresh for an untraced source' ])
 {
 	my ($cooldown, $update, $name) = @$case;
@@ -87,9 +89,13 @@ is(ask($is_fresh), 'f', 'a change waits');
 is(ask($status), 'running|t', 'status shows the cooldown in a healthy state');
 is(ask(q{SELECT cause FROM ruststream.why(subscription => 'offer', key => '1')}), 'cooldown', 'so does why');
 
-for my $call (q{CALL ruststream.wait_for('offer', '3 min')}, q{CALL ruststream.drain('offer')},
-	q{SELECT ruststream.run_pending('offer')}, q{SELECT ruststream.refresh('offer')},
-	q{SELECT ruststream.refresh('offer', 'SELECT 1')}, q{SELECT ruststream.derive('offer', 'gross', target_lag => '1 h')})
+for my $call (
+	q{CALL ruststream.wait_for('offer', '3 min')},
+	q{CALL ruststream.drain('offer')},
+	q{SELECT ruststream.run_pending('offer')},
+	q{SELECT ruststream.refresh('offer')},
+	q{SELECT ruststream.refresh('offer', 'SELECT 1')},
+	q{SELECT ruststream.derive('offer', 'gross', target_lag => '1 h')})
 {
 	set_progress(q{live_cooldown = now() + '1 day', bulk_cooldown = now() + '1 day'});
 	change();
@@ -115,7 +121,9 @@ for my $case ([ 'true', 'live_cooldown', 'a consistent run' ], [ 'false', 'bulk_
 	ask("SELECT ruststream.derive('offer', 'gross', consistent => $consistent)");
 	catch_up();
 	ask(q{UPDATE tax SET rate = 0; SELECT ruststream.refresh('offer')});
-	wait_for($node, 'SELECT failures > 0 AND paced_at >= failed_at FROM ruststream_internal.progress',
+	wait_for(
+		$node,
+		'SELECT failures > 0 AND paced_at >= failed_at FROM ruststream_internal.progress',
 		"$name that was requested cools down after a failure");
 
 	set_progress("$cooldown = now() + '1 day', retry_at = now() + '1 day'");
@@ -135,7 +143,10 @@ ask(q{CREATE TRIGGER toil_first BEFORE UPDATE ON offer FOR EACH STATEMENT EXECUT
 catch_up();
 set_progress('bulk_cooldown = DEFAULT');
 ask('UPDATE item SET price = 0');
-wait_for($node, q{SELECT bulk_cooldown > '2001-01-01' FROM ruststream_internal.progress}, 'the retries of a key cool down');
+wait_for(
+	$node,
+	q{SELECT bulk_cooldown > '2001-01-01' FROM ruststream_internal.progress},
+	'the retries of a key cool down');
 set_progress(q{bulk_cooldown = now() + '1 day'});
 change();
 ask('ALTER TABLE offer DROP CONSTRAINT not_free; DROP TRIGGER toil_first ON offer; DELETE FROM effort');
@@ -163,9 +174,13 @@ wait_for($node, $is_fresh, 'a refresh of many keys does not');
 
 # ---------------------------------------------------------------------- refusals
 
-like(($node->psql('postgres', q{SELECT ruststream.derive('offer', 'gross', target_lag => '-1 s')}))[2],
-	qr/ERROR: .*target_lag/, 'target_lag cannot be negative');
-like(($node->psql('postgres', q{SELECT ruststream.alter_subscription('offer', min_interval => '1 s')}))[2],
-	qr/Pass target_lag/, 'a derived table has no min_interval');
+like(
+	($node->psql('postgres', q{SELECT ruststream.derive('offer', 'gross', target_lag => '-1 s')}))[2],
+	qr/ERROR: .*target_lag/,
+	'target_lag cannot be negative');
+like(
+	($node->psql('postgres', q{SELECT ruststream.alter_subscription('offer', min_interval => '1 s')}))[2],
+	qr/Pass target_lag/,
+	'a derived table has no min_interval');
 
 done_testing();

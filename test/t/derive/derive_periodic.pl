@@ -37,7 +37,10 @@ SQL
 ask(q{CALL ruststream.wait_for('quick')});
 ask(q{INSERT INTO visit VALUES (2, clock_timestamp() + '200 ms')});
 my $end = ask(q{SELECT at FROM visit WHERE account = 2});
-wait_for($node, "SELECT periodic_at > '$end' FROM " . progress_of('quick'), 'a worker refreshes without a write or a poll');
+wait_for(
+	$node,
+	"SELECT periodic_at > '$end' FROM " . progress_of('quick'),
+	'a worker refreshes without a write or a poll');
 is(ask('TABLE quick'), '1|1', 'a row leaves its window');
 ask('DROP TABLE quick');
 
@@ -69,8 +72,10 @@ for my $time (qw(00:50 01:10 01:20 01:40 02:30))
 {
 	set_clock("2030-03-31 ${time}Z");
 	ask(q{CALL ruststream.drain('open_slot')});
-	is(ask("SELECT count(*) FROM slot JOIN open_slot USING (id) WHERE is_open <> (at AT TIME ZONE 'Europe/Berlin' > '2030-03-31 ${time}Z')"),
-		0, "at $time, a periodic refresh finds the local times around the change to summer time");
+	is( ask("SELECT count(*) FROM slot JOIN open_slot USING (id) WHERE is_open <> (at AT TIME ZONE 'Europe/Berlin' > '2030-03-31 ${time}Z')"
+		),
+		0,
+		"at $time, a periodic refresh finds the local times around the change to summer time");
 }
 ask('DROP TABLE slot CASCADE');
 
@@ -159,6 +164,7 @@ ask(q{CALL ruststream.wait_for('offer')});
 cool_down_long();
 wait_until($node, 'SELECT refresh_cools_down AND refresh_origin_xid IS NOT NULL FROM ' . progress_of('offer'));
 ask(q{CALL ruststream.wait_for('offer')});
-is(ask(q{SELECT bulk_cooldown > clock_timestamp() + '1 h' FROM } . progress_of('offer')), 't', 'wait_for does not wait for a periodic refresh');
+is(ask(q{SELECT bulk_cooldown > clock_timestamp() + '1 h' FROM } . progress_of('offer')),
+	't', 'wait_for does not wait for a periodic refresh');
 
 done_testing();

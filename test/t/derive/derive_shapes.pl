@@ -16,7 +16,9 @@ my $seed = $ENV{SHAPES_SEED} || 1 + int rand 1e9;
 note "SHAPES_SEED=$seed";
 
 my $node = start_server('derive_shapes');
-run("SET TimeZone = 'UTC'", "SET ruststream.clock = '2026-03-20 12:10'", slurp_file(source_dir() . '/test/derive/shapes.sql'), <<'SQL');
+run("SET TimeZone = 'UTC'",
+	"SET ruststream.clock = '2026-03-20 12:10'",
+	slurp_file(source_dir() . '/test/derive/shapes.sql'), <<'SQL');
 INSERT INTO depot VALUES (1, 'Ayr'), (2, 'Bath'), (3, 'Cork');
 INSERT INTO bike VALUES (1, 1, 'good', '{bell}', '2020-01-01', true, '2026-03-01'), (2, 1, NULL, '{rack,lamp}', '2026-03-17 12:30', false, NULL),
 	(3, 2, 'worn', '{bell,NULL}', '2021-01-01', false, NULL), (4, NULL, 'good', NULL, '2022-01-01', true, NULL);
@@ -53,7 +55,10 @@ my %shapes = (
 	key_audit => [ asked => 'rider_id,depot_id', 'door_key keys, permit keys' ]);
 my @views = sort keys %shapes;
 
-sub targets { return map { ("${_}_table", "${_}_matview") } @_; }
+sub targets
+{
+	return map { ("${_}_table", "${_}_matview") } @_;
+}
 sub view_of { return $_[0] =~ s/_(?:table|matview)$//r; }
 
 # A unique index must not win against the structure of the view.
@@ -65,11 +70,17 @@ for my $view (@views)
 	run("CREATE UNIQUE INDEX ON ${view}_matview ($unique{$view})") if $unique{$view};
 	for my $target (targets($view))
 	{
-		my $call = "SELECT ruststream.derive('$target', @{[ $target =~ /_table$/ ? qq('$view', ) : '' ]}target_lag => '0'";
+		my $call =
+		  "SELECT ruststream.derive('$target', @{[ $target =~ /_table$/ ? qq('$view', ) : '' ]}target_lag => '0'";
 		# These have a stamp, which must follow the clock so that the target equals the view.
 		$call .= ", refresh_interval => '1 min'" if $view =~ /^(?:depot_stock|front_page)$/;
 		my $way = eval { run("$call)"); 'inferred' } // ($@ =~ /could not infer a key/ ? 'asked' : $@);
-		my $costs = sub { join ', ', ask("SELECT coalesce(source::text, 'clock') || ' ' || method FROM ruststream.sources WHERE target = '$target'::regclass ORDER BY 1") };
+		my $costs = sub {
+			join ', ',
+			  ask(
+				"SELECT coalesce(source::text, 'clock') || ' ' || method FROM ruststream.sources WHERE target = '$target'::regclass ORDER BY 1"
+			  );
+		};
 
 		# A materialized view is never asked.  It then gets the table's key, so that both count the same keys below.
 		if ($target =~ /_matview$/ && $shapes{$view}[0] eq 'asked')
@@ -78,14 +89,27 @@ for my $view (@views)
 			$way = 'asked';
 		}
 		run("$call, key => '{$shapes{$view}[1]}')") if $way eq 'asked';
-		is(join('|', $way, $node->safe_psql('postgres', "SELECT array_to_string(key, ',') FROM ruststream_internal.derived WHERE target = 'app.$target'::regclass"),
+		is( join(
+				'|', $way,
+				$node->safe_psql(
+					'postgres',
+					"SELECT array_to_string(key, ',') FROM ruststream_internal.derived WHERE target = 'app.$target'::regclass"
+				),
 				$costs->()),
-			join('|', @{ $shapes{$view} }), "the key and the costs of $target");
+			join('|', @{ $shapes{$view} }),
+			"the key and the costs of $target");
 	}
 }
 
-sub wrong_rows { return join ' UNION ALL ', map { differences($_, view_of($_)) } @_; }
-sub catch_up { return run(map { "CALL ruststream.drain('$_')" } @_); }
+sub wrong_rows
+{
+	return join ' UNION ALL ', map { differences($_, view_of($_)) } @_;
+}
+
+sub catch_up
+{
+	return run(map { "CALL ruststream.drain('$_')" } @_);
+}
 
 catch_up(targets(@views));
 is(join("\n", ask(wrong_rows(targets(@views)))), '', 'the targets are filled');
@@ -118,13 +142,29 @@ my %always = (bike_wear => '4/0', depot_day => '30/0', depot_stock => '4/4', fro
 
 for (
 	[ '2026-03-20 12:20', 'no row crosses a bound' ],
-	[ '2026-03-20 12:40', 'rows cross the sliding bounds', bike_demand => '1/1', feature_count => '3/2', fortnight_total => '1/1', rider_trend => '1/0' ],
+	[
+		'2026-03-20 12:40', 'rows cross the sliding bounds',
+		bike_demand => '1/1',
+		feature_count => '3/2',
+		fortnight_total => '1/1',
+		rider_trend => '1/0'
+	],
 	[ '2026-03-20 13:10', 'an hour ends', previous_hour => '1/1' ],
-	[ '2026-03-21 00:10', 'a day ends', bike_distance => '1/1', bike_wear => '4/1', depot_day => '30/3', depot_distance => '3/1',
-		previous_hour => '1/0', rider_month => '16/0' ])
+	[
+		'2026-03-21 00:10', 'a day ends',
+		bike_distance => '1/1',
+		bike_wear => '4/1',
+		depot_day => '30/3',
+		depot_distance => '3/1',
+		previous_hour => '1/0',
+		rider_month => '16/0'
+	])
 {
 	my ($clock, $event, %work) = @$_;
-	is_deeply(periodic_refresh($clock, $_), { %always, %work }, "the keys and writes of a periodic refresh in each $_, if $event") for qw(table matview);
+	is_deeply(
+		periodic_refresh($clock, $_),
+		{ %always, %work },
+		"the keys and writes of a periodic refresh in each $_, if $event") for qw(table matview);
 }
 is(join("\n", ask(wrong_rows(targets(@with_clock)))), '', 'the targets are right after these periodic refreshes');
 
@@ -135,15 +175,21 @@ sub end_of_march
 
 	run(clock_with_periodic_refresh("'2026-03-28 12:00'"));
 	catch_up(@targets);
-	run(clock_without_periodic_refresh("'2026-03-28 23:00'"), "UPDATE ride SET began_at = began_at - interval '1 s' WHERE ride_id = 3");
+	run(clock_without_periodic_refresh("'2026-03-28 23:00'"),
+		"UPDATE ride SET began_at = began_at - interval '1 s' WHERE ride_id = 3");
 	catch_up(@targets);
 	run("SET ruststream.clock = '2026-03-31 12:00'");
 	catch_up(@targets);
 	return join "\n", ask(wrong_rows(@targets));
 }
-is(end_of_march(), '', 'a periodic refresh brings back a row that a run has dropped, although the bound is that of the last periodic refresh');
+is(end_of_march(), '',
+	'a periodic refresh brings back a row that a run has dropped, although the bound is that of the last periodic refresh'
+);
 run('SET ruststream.defect = no_widening');
-like(end_of_march(), qr/^bike_demand_table lacks/m, 'the row stays lost if runs do not widen the range of the next periodic refresh');
+like(
+	end_of_march(),
+	qr/^bike_demand_table lacks/m,
+	'the row stays lost if runs do not widen the range of the next periodic refresh');
 run('RESET ruststream.defect', map { "SELECT ruststream.refresh('$_')" } targets('bike_demand'));
 
 # -------------------------------------------------------------------- random writes
@@ -153,8 +199,16 @@ sub pick { return $_[ rand @_ ]; }
 # The ends of an hour, of a day and of March, and the hour that Havana has twice.
 sub clock
 {
-	return pick(map { "'$_+00'" } '2026-11-01 04:30', '2026-11-01 05:30', '2026-03-28 18:00', '2026-03-29 06:00', '2026-03-30 18:00',
-		'2026-03-31 06:00', '2026-03-31 06:30', '2026-03-31 07:00', '2026-04-01 00:00');
+	return pick(
+		map { "'$_+00'" } '2026-11-01 04:30',
+		'2026-11-01 05:30',
+		'2026-03-28 18:00',
+		'2026-03-29 06:00',
+		'2026-03-30 18:00',
+		'2026-03-31 06:00',
+		'2026-03-31 06:30',
+		'2026-03-31 07:00',
+		'2026-04-01 00:00');
 }
 
 # Return a time that is exactly on a bound at one of the clocks.
@@ -162,15 +216,33 @@ sub moment { return 'timestamptz ' . clock() . " - interval '" . pick(@_) . "'";
 sub day { return 'date ' . clock() . ' - ' . pick(0, 1, 1, 2, 9, 10, 10, 28); }
 
 # The primary key of each table, and then its other columns, each with a function that returns a value.
-my ($depot, $bike, $rider) = map { my $last = $_; sub { pick(1 .. $last) } } 3, 5, 3;
+my ($depot, $bike, $rider) = map {
+	my $last = $_;
+	sub { pick(1 .. $last) }
+} 3, 5, 3;
 my %tables = (
 	depot => [ { depot_id => $depot }, { town => sub { pick(qw('Ayr' 'Bath')) } } ],
-	bike => [ { bike_id => $bike }, { depot_id => sub { pick(1 .. 3, 'NULL') }, condition => sub { pick(qw('good' 'worn' NULL)) },
-		features => sub { pick("'{}'", "'{bell}'", "'{lamp,rack}'", "'{bell,NULL}'", 'NULL') }, bought_at => sub { moment('3 days', '3 days', '1 year') },
-		is_checked => sub { pick(qw(true false false)) }, service_due => sub { pick(day(), 'NULL') } } ],
+	bike => [
+		{ bike_id => $bike },
+		{
+			depot_id => sub { pick(1 .. 3, 'NULL') },
+			condition => sub { pick(qw('good' 'worn' NULL)) },
+			features => sub { pick("'{}'", "'{bell}'", "'{lamp,rack}'", "'{bell,NULL}'", 'NULL') },
+			bought_at => sub { moment('3 days', '3 days', '1 year') },
+			is_checked => sub { pick(qw(true false false)) },
+			service_due => sub { pick(day(), 'NULL') }
+		}
+	],
 	rider => [ { rider_id => $rider }, { born => \&day } ],
-	ride => [ { ride_id => sub { pick(1 .. 12) } }, { bike_id => $bike, rider_id => $rider, fare => sub { pick(qw(1 2.0 2.50)) },
-		began_at => sub { moment('0', '1 hour', '7 days', '14 days', '1 month', '1 month', '1 year') } } ],
+	ride => [
+		{ ride_id => sub { pick(1 .. 12) } },
+		{
+			bike_id => $bike,
+			rider_id => $rider,
+			fare => sub { pick(qw(1 2.0 2.50)) },
+			began_at => sub { moment('0', '1 hour', '7 days', '14 days', '1 month', '1 month', '1 year') }
+		}
+	],
 	meter => [ { bike_id => $bike, day => \&day }, { km => sub { pick(1 .. 9) } } ],
 	permit => [ { rider_id => $rider, depot_id => $depot }, {} ],
 	door_key => [ { rider_id => $rider, depot_id => $depot }, {} ]);
@@ -190,7 +262,10 @@ sub random_write
 	return "DO \$\$BEGIN $write; EXCEPTION WHEN unique_violation OR foreign_key_violation THEN END\$\$";
 }
 
-sub random_writes { return join '; ', map { random_write() } 1 .. $_[0]; }
+sub random_writes
+{
+	return join '; ', map { random_write() } 1 .. $_[0];
+}
 
 # Run rounds until a target is wrong.  Return the wrong rows, and the statements of that round.
 sub run_rounds
@@ -199,7 +274,9 @@ sub run_rounds
 
 	for my $round (1 .. $rounds)
 	{
-		my @steps = (map({ [ clock_without_periodic_refresh(clock()), random_writes(3) ] } 1 .. pick(0, 1, 1, 2)), [ clock_with_periodic_refresh(clock()), random_writes(pick(0, 2)) ]);
+		my @steps = (
+			map({ [ clock_without_periodic_refresh(clock()), random_writes(3) ] } 1 .. pick(0, 1, 1, 2)),
+			[ clock_with_periodic_refresh(clock()), random_writes(pick(0, 2)) ]);
 
 		for (@steps)
 		{
@@ -214,12 +291,14 @@ sub run_rounds
 
 srand $seed;
 run(random_writes(80));
-is(run_rounds($ENV{SHAPES_ROUNDS} // (long_run() ? 10 : 2), targets(@views)), '', 'the targets equal their views after each round of random writes');
+is(run_rounds($ENV{SHAPES_ROUNDS} // (long_run() ? 10 : 2), targets(@views)),
+	'', 'the targets equal their views after each round of random writes');
 
 # -------------------------------------------------------------------------- workers
 
 # The clock stands still, so a jump back to the time of the last periodic refresh would start none, whatever a run has seen meanwhile.
 my @recent_clocks;
+
 sub move_server_clock
 {
 	my $clock = clock();
@@ -254,6 +333,7 @@ move_server_clock();
 $node->safe_psql('postgres', 'ALTER SYSTEM SET ruststream.workers = on; SELECT pg_reload_conf()');
 is(run_rounds_with_workers(long_run() ? 8 : 1, targets(@views)), '', 'workers keep them equal, and refresh unasked');
 is(join("\n", ask('TABLE ruststream.failure')), '', 'no run has failed');
-is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g), '', 'no mapping has failed, after which all keys would be refreshed');
+is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g),
+	'', 'no mapping has failed, after which all keys would be refreshed');
 
 done_testing();

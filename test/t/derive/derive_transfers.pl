@@ -75,34 +75,50 @@ for (@targets)
 {
 	my ($view, $key, $setting) = @{ $targets{$_} };
 
-	ask("SELECT ruststream.derive('$_', '$view', '{$key}', $setting, retry_delay => '10 ms', max_retry_delay => '50 ms')");
-	ask("CREATE TRIGGER step_back AFTER UPDATE ON $_ FOR EACH ROW WHEN (NEW.version < OLD.version) EXECUTE FUNCTION note_step_back()")
-	  if $view eq 'balances';
+	ask("SELECT ruststream.derive('$_', '$view', '{$key}', $setting, retry_delay => '10 ms', max_retry_delay => '50 ms')"
+	);
+	ask("CREATE TRIGGER step_back AFTER UPDATE ON $_ FOR EACH ROW WHEN (NEW.version < OLD.version) EXECUTE FUNCTION note_step_back()"
+	) if $view eq 'balances';
 }
 
 # -------------------------------------------------------------------- the sessions
 
-my $read = join '; ', map { "INSERT INTO mistake SELECT '$_ had the sum ' || sum(balance) FROM $_ HAVING sum(balance) <> 0" }
+my $read = join '; ',
+  map { "INSERT INTO mistake SELECT '$_ had the sum ' || sum(balance) FROM $_ HAVING sum(balance) <> 0" }
   grep { /^consistent/ } @targets;
 
 # Most transfers are between a few accounts, so that the next one often changes an account that a run has taken.
-sub transfer { return sprintf 'CALL transfer(%d, %d, %d)', (map { 1 + int rand pick(8, 8, 1000) } 1, 2), 1 + rand 1000; }
+sub transfer
+{
+	return sprintf 'CALL transfer(%d, %d, %d)', (map { 1 + int rand pick(8, 8, 1000) } 1, 2), 1 + rand 1000;
+}
 
 # The condition for a worker that is in a run.
 my $is_running = "backend_type = 'ruststream worker' AND backend_xid IS NOT NULL";
 
 # Each of these returns a transaction that happens once per round.
 my @events = (
-	(map {
-		my $pairs = $_;
-		sub { "UPDATE account SET balance = balance + (id % 2 * 2 - 1) * @{[ 1 + int rand 9 ]}, version = version + 1 WHERE id > 1000 - 2 * $pairs" }
-	} 60, 495),
+	(   map {
+			my $pairs = $_;
+			sub {
+				"UPDATE account SET balance = balance + (id % 2 * 2 - 1) * @{[ 1 + int rand 9 ]}, version = version + 1 WHERE id > 1000 - 2 * $pairs";
+			}
+		} 60,
+		495),
 	sub { sprintf 'UPDATE branch SET region = %d WHERE id = %d', rand 4, rand 10 },
 	sub { sprintf 'UPDATE account SET branch_id = %d WHERE id = %d', rand 10, 1 + rand 8 },
 	(sub { "SELECT ruststream.refresh('@{[ pick(@targets) ]}')" }) x 2,
-	(sub { "SELECT pg_terminate_backend(pid) FROM (SELECT pid FROM pg_stat_activity WHERE $is_running ORDER BY random() LIMIT 1) AS w" }) x 2,
-	sub { join '; ', 'BEGIN', "SELECT FROM (TABLE @{[ pick(@targets) ]} ORDER BY 1 LIMIT 4 FOR UPDATE) AS r", transfer(), 'SELECT pg_sleep(0.02)', 'COMMIT' },
-	sub { join '; ', 'BEGIN', transfer(), "SELECT ruststream.run_pending('@{[ pick(@targets) ]}')", transfer(), pick(qw(COMMIT ROLLBACK)) });
+	(   sub {
+			"SELECT pg_terminate_backend(pid) FROM (SELECT pid FROM pg_stat_activity WHERE $is_running ORDER BY random() LIMIT 1) AS w";
+		}) x 2,
+	sub {
+		join '; ', 'BEGIN', "SELECT FROM (TABLE @{[ pick(@targets) ]} ORDER BY 1 LIMIT 4 FOR UPDATE) AS r", transfer(),
+		  'SELECT pg_sleep(0.02)', 'COMMIT';
+	},
+	sub {
+		join '; ', 'BEGIN', transfer(), "SELECT ruststream.run_pending('@{[ pick(@targets) ]}')", transfer(),
+		  pick(qw(COMMIT ROLLBACK));
+	});
 
 # Let three sessions make transfers and these transactions, and read the sums after each.  pgbench
 # rolls back the loser of a deadlock, and goes on with the next transaction.
@@ -111,11 +127,14 @@ sub write_concurrently
 	my @transactions = shuffle @_, map { transfer() } 1 .. 60;
 	my $output;
 	my $steps = int((@transactions + 2) / 3);
-	my $script = "\\set number 3 * :step + :client_id\n\\set step :step + 1\n"
+	my $script =
+		"\\set number 3 * :step + :client_id\n\\set step :step + 1\n"
 	  . join('', map { "\\if :number = $_\n" . $transactions[$_] =~ s/; /;\n/gr . ";\n\\endif\n" } 0 .. $#transactions)
-	  . "\\sleep 2 ms\n" . $read =~ s/; /;\n/gr;
+	  . "\\sleep 2 ms\n"
+	  . $read =~ s/; /;\n/gr;
 
-	IPC::Run::run([ qw(pgbench -n -c 3 -D step=0 -f - -t), $steps, $node->connstr('postgres') ], '<', \$script, '>&', \$output)
+	IPC::Run::run([ qw(pgbench -n -c 3 -D step=0 -f - -t), $steps, $node->connstr('postgres') ],
+		'<', \$script, '>&', \$output)
 	  or die "pgbench has failed:\n$output";
 	return;
 }
@@ -127,10 +146,13 @@ sub mistakes
 {
 	ask($read);
 	ask("CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeout_default s')");
-	return ask(join ' UNION ALL ', 'TABLE mistake', map {
-		("SELECT '$_ has ' || r::text FROM (TABLE $_ EXCEPT ALL TABLE $targets{$_}[0]) AS r",
-			"SELECT '$_ lacks ' || r::text FROM (TABLE $targets{$_}[0] EXCEPT ALL TABLE $_) AS r")
-	} @targets);
+	return ask(
+		join ' UNION ALL ',
+		'TABLE mistake',
+		map {
+			(   "SELECT '$_ has ' || r::text FROM (TABLE $_ EXCEPT ALL TABLE $targets{$_}[0]) AS r",
+				"SELECT '$_ lacks ' || r::text FROM (TABLE $targets{$_}[0] EXCEPT ALL TABLE $_) AS r")
+		} @targets);
 }
 
 # SIGKILL restarts the whole server.  It hits the run for this change of account 999, after the run has written its rows.
@@ -143,7 +165,8 @@ sub crash
 
 	ask(q{CREATE OR REPLACE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS
 		'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
-		CREATE OR REPLACE TRIGGER stall AFTER UPDATE ON consistent_balances FOR EACH ROW WHEN (NEW.id = 999) EXECUTE FUNCTION stall()});
+		CREATE OR REPLACE TRIGGER stall AFTER UPDATE ON consistent_balances FOR EACH ROW WHEN (NEW.id = 999) EXECUTE FUNCTION stall()}
+	);
 	$holder->do('SELECT pg_advisory_lock(1)');
 	ask($change);
 	wait_until($node, "SELECT count(*) $waiting", 1);
@@ -155,8 +178,10 @@ sub crash
 }
 
 my $wrong = mistakes();
-like(ask("SELECT note FROM ruststream.sources WHERE subscription = 'split_richest' AND source = 'account'::regclass"),
-	qr/^A change leads to a part of the key/, 'one table has partial keys');
+like(
+	ask("SELECT note FROM ruststream.sources WHERE subscription = 'split_richest' AND source = 'account'::regclass"),
+	qr/^A change leads to a part of the key/,
+	'one table has partial keys');
 for my $round (1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 10 : 2))
 {
 	last if $wrong;
@@ -165,13 +190,17 @@ for my $round (1 .. $ENV{MODEL_ROUNDS} // (long_run() ? 10 : 2))
 	write_concurrently(map { $_->() } @events);
 	$wrong = mistakes();
 	next if $wrong || $round % 5 != 2;
-	crash($round % 2 ? 'UPDATE account SET balance = balance + id % 2 * 2 - 1, version = version + 1' : 'CALL transfer(1, 999, 1)');
+	crash(
+		$round % 2
+		? 'UPDATE account SET balance = balance + id % 2 * 2 - 1, version = version + 1'
+		: 'CALL transfer(1, 999, 1)');
 	$wrong = mistakes();
 }
-is($wrong, '', 'with consistent, the sum is always zero, and all targets equal their views after each round') or diag "MODEL_SEED=$seed";
+is($wrong, '', 'with consistent, the sum is always zero, and all targets equal their views after each round')
+  or diag "MODEL_SEED=$seed";
 
 configure('ruststream.defect = write_in_new_snapshot');
-ok((any { write_concurrently(); ask('TABLE mistake') =~ /^consistent_\w+ had the sum/m } 1 .. 100),
+ok( (any { write_concurrently(); ask('TABLE mistake') =~ /^consistent_\w+ had the sum/m } 1 .. 100),
 	'if a run writes in a later snapshot than the one in which it has read the log, a reader sees another sum');
 
 done_testing();

@@ -35,8 +35,21 @@ sub pick { return $_[ rand @_ ]; }
 my @ids = 1 .. 5;
 my %columns = (
 	a => { g => [ 0 .. 2 ], x => \@ids, parent => \@ids, name => [qw('p' 'q' 'pq' '')] },
-	b => { a_id => \@ids, c_id => \@ids, v => [ 1 .. 3 ], n => [qw(1.0 1.00 2)], at => [ map { "'2030-01-0$_'" } '1 08:00', '1 20:00', '2 08:00' ] },
-	c => { g => [ 0 .. 2 ], x => \@ids, name => [qw('p' 'q' 'none' '')], lo => [ 1, 2 ], hi => [ 1 .. 3 ], tags => [ map { "'{$_}'" } '', 1, '2,3', '4,4,NULL' ] },
+	b => {
+		a_id => \@ids,
+		c_id => \@ids,
+		v => [ 1 .. 3 ],
+		n => [qw(1.0 1.00 2)],
+		at => [ map { "'2030-01-0$_'" } '1 08:00', '1 20:00', '2 08:00' ]
+	},
+	c => {
+		g => [ 0 .. 2 ],
+		x => \@ids,
+		name => [qw('p' 'q' 'none' '')],
+		lo => [ 1, 2 ],
+		hi => [ 1 .. 3 ],
+		tags => [ map { "'{$_}'" } '', 1, '2,3', '4,4,NULL' ]
+	},
 	d => { b_id => \@ids, a_id => \@ids, v => [ 1 .. 3 ] });
 
 sub random_value
@@ -51,7 +64,7 @@ sub random_insert
 	my @columns = sort keys %{ $columns{$table} };
 
 	return sprintf 'INSERT INTO %s (id, %s) VALUES (%d, %s) ON CONFLICT (id) DO UPDATE SET (%2$s) = (%4$s)',
-		$table, join(', ', @columns), $id, join ', ', map { random_value($table, $_) } @columns;
+	  $table, join(', ', @columns), $id, join ', ', map { random_value($table, $_) } @columns;
 }
 
 sub random_write
@@ -78,9 +91,10 @@ sub related_writes
 
 sub random_transaction
 {
-	return join '', map { "$_;\n" } 'BEGIN', rand() < 0.2 ? related_writes() : map({ random_write() } 1 .. pick(1, 1, 2, 3)),
-		rand() < 0.3 ? ('SAVEPOINT s', random_write(), pick('RELEASE s', 'ROLLBACK TO s')) : (),
-		rand() < 0.2 ? 'SELECT pg_sleep(0.02)' : (), pick(('COMMIT') x 5, 'ROLLBACK');
+	return join '', map { "$_;\n" } 'BEGIN',
+	  rand() < 0.2 ? related_writes() : map({ random_write() } 1 .. pick(1, 1, 2, 3)),
+	  rand() < 0.3 ? ('SAVEPOINT s', random_write(), pick('RELEASE s', 'ROLLBACK TO s')) : (),
+	  rand() < 0.2 ? 'SELECT pg_sleep(0.02)' : (), pick(('COMMIT') x 5, 'ROLLBACK');
 }
 
 # Run one transaction in each of three sessions, and return their text.  pgbench rolls back the loser of a deadlock.
@@ -88,15 +102,22 @@ sub write_concurrently
 {
 	my $script = join '', map { "\\if :client_id = $_\n" . random_transaction() . "\\endif\n" } 0 .. 2;
 
-	IPC::Run::run([ qw(pgbench -n -c 3 -t 1 -U app -f -), $node->connstr('postgres') ], '<', \$script, '>&', \my $output) or die "pgbench has failed:\n$script";
+	IPC::Run::run([ qw(pgbench -n -c 3 -t 1 -U app -f -), $node->connstr('postgres') ],
+		'<', \$script, '>&', \my $output)
+	  or die "pgbench has failed:\n$script";
 	return $script;
 }
 
 # --------------------------------------------------------------------- the rounds
 
 ask(slurp_file(source_dir() . '/test/derive/views.sql'));
-ask(join ';', map { my $table = $_; map { random_insert($table, $_) } @ids } sort keys %columns);
-my %key = map { split /\|/ } split /\n/, ask("SELECT relname, obj_description(oid) FROM pg_class WHERE relkind = 'v' AND relnamespace = 'app'::regnamespace");
+ask(join ';',
+	map {
+		my $table = $_;
+		map { random_insert($table, $_) } @ids
+	} sort keys %columns);
+my %key = map { split /\|/ } split /\n/,
+  ask("SELECT relname, obj_description(oid) FROM pg_class WHERE relkind = 'v' AND relnamespace = 'app'::regnamespace");
 my @views = shuffle sort keys %key;
 
 # The short run has other views each time.
@@ -104,17 +125,20 @@ my @views = shuffle sort keys %key;
 ask('BEGIN');
 for my $view (@views)
 {
-	ask("SELECT ruststream.derive('${view}_table', '$view', key => '{$key{$view}}', @{[ pick(('consistent => false') x 3, 'consistent => true') ]})");
+	ask("SELECT ruststream.derive('${view}_table', '$view', key => '{$key{$view}}', @{[ pick(('consistent => false') x 3, 'consistent => true') ]})"
+	);
 	ask("CREATE VIEW ${view}_wrong AS
 		WITH v AS (SELECT ROW(v.*)::text FROM $view AS v), t AS (SELECT ROW(t.*)::text FROM ${view}_table AS t)
-		SELECT '$view lacks ' || row FROM (TABLE v EXCEPT ALL TABLE t) AS r UNION ALL SELECT '$view has ' || row FROM (TABLE t EXCEPT ALL TABLE v) AS r");
+		SELECT '$view lacks ' || row FROM (TABLE v EXCEPT ALL TABLE t) AS r UNION ALL SELECT '$view has ' || row FROM (TABLE t EXCEPT ALL TABLE v) AS r"
+	);
 }
 ask('COMMIT');
 
 # Wait for the workers, and return the rows that differ.  wait_for would check all definitions, which costs more than a round.
 sub differences
 {
-	wait_until_empty($node, '(SELECT FROM ruststream_internal.change UNION ALL SELECT FROM ruststream_internal.waiting
+	wait_until_empty(
+		$node, '(SELECT FROM ruststream_internal.change UNION ALL SELECT FROM ruststream_internal.waiting
 		UNION ALL SELECT FROM ruststream_internal.progress WHERE refresh_origin_xid IS NOT NULL) AS work');
 	return ask(join ' UNION ALL ', map { "TABLE ${_}_wrong" } @views);
 }
@@ -137,7 +161,8 @@ sub run_rounds
 is(differences(), '', 'the targets of ' . @views . ' views are filled');
 is(run_rounds($ENV{MODEL_ROUNDS} // (long_run() ? 25 : 15)), '', 'they equal their views after each round');
 is(ask('SELECT subscription, message FROM ruststream.failure'), '', 'no run has failed');
-is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g), '', 'no mapping has failed, after which all keys would be refreshed');
+is(join("\n", slurp_file($node->logfile) =~ /WARNING: .*/g),
+	'', 'no mapping has failed, after which all keys would be refreshed');
 
 # Let mappings join only the current rows.
 ask(join ';', map { "DROP TABLE ${_}_table CASCADE" } grep { $_ ne 'fork_day' } @views);

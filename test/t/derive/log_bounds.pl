@@ -9,7 +9,8 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('log_bounds', views => 1, conf => "client_min_messages = error\nsynchronous_commit = off\nautovacuum = off");
+my $node =
+  new_node('log_bounds', views => 1, conf => "client_min_messages = error\nsynchronous_commit = off\nautovacuum = off");
 my ($session, $blocker) = map { $node->open_session('postgres') } 1, 2;
 my $wait = "CALL ruststream.wait_for(timeout => '$PostgreSQL::Test::Utils::timeout_default s')";
 my $query = 'SELECT id % 3 AS class, sum(reading) AS total FROM gauge WHERE id NOT IN (TABLE muted) GROUP BY 1';
@@ -38,7 +39,8 @@ SELECT ruststream.derive('paused', deltas => true), ruststream.derive('broken', 
 SQL
 ask($wait);
 $blocker->do('BEGIN; INSERT INTO muted VALUES (1)');
-ask(q{SELECT ruststream.pause(n) FROM unnest('{paused, wide, follow}'::text[]) AS n; DROP VIEW wanted; SELECT ruststream.derive('pending')});
+ask(q{SELECT ruststream.pause(n) FROM unnest('{paused, wide, follow}'::text[]) AS n; DROP VIEW wanted; SELECT ruststream.derive('pending')}
+);
 wait_until($node, 'SELECT relation FROM ruststream_internal.pending', 'muted');
 
 my $from = ask('SELECT pg_current_wal_insert_lsn()');
@@ -50,15 +52,20 @@ like($records, qr/MULTI_INSERT\S* (4 tuples|ntuples: 4)/, 'one record of WAL has
 my $targets = entries_of(q{'paused', 'broken', 'pending'});
 my $began = ask('SELECT clock_timestamp()');
 my $writes = 1;
-ok( (   any {
-			ask('DO $$ BEGIN FOR i IN 1..3000 LOOP UPDATE gauge SET reading = reading + 1 WHERE id = i % 100; COMMIT; END LOOP; END $$');
+ok( (   any
+		{
+			ask('DO $$ BEGIN FOR i IN 1..3000 LOOP UPDATE gauge SET reading = reading + 1 WHERE id = i % 100; COMMIT; END LOOP; END $$'
+			);
 			$writes += 3000;
 			$writes > 10000 && ask("SELECT count(*) < 10000 $targets") eq 't';
 		} 1 .. 100),
 	'the backlogs of a paused, a broken and a pending target collapse');
-is(ask("SELECT count(*) $targets AND kind = 'refresh' AND at < '$began'"), 3, 'each has one request to refresh, as old as its backlog');
+is(ask("SELECT count(*) $targets AND kind = 'refresh' AND at < '$began'"),
+	3, 'each has one request to refresh, as old as its backlog');
 is(ask('SELECT count(*) ' . entries_of(q{'follow'})), $writes, 'on_change keeps its entries');
-is(ask(q{SELECT ready FROM ruststream.status WHERE subscription = 'follow'}), min($writes, 100000), 'status shows their number');
+is( ask(q{SELECT ready FROM ruststream.status WHERE subscription = 'follow'}),
+	min($writes, 100000),
+	'status shows their number');
 
 ask(q{INSERT INTO note SELECT repeat('x', 2000000) || i FROM generate_series(1, 5) AS i});
 wait_for($node, 'SELECT kind ' . entries_of(q{'wide'}), 'a few large entries collapse too', 'refresh');
@@ -69,7 +76,8 @@ ask(qq{CREATE VIEW wanted AS $plain_query; SELECT ruststream.derive('broken', 'w
 ask($wait);
 is(ask("TABLE $_->[0] ORDER BY 1"), ask("$_->[1] ORDER BY 1"), "the $_->[0] target is right afterwards")
   for [ paused => $plain_query ], [ broken => $plain_query ], [ pending => $query ];
-is(ask(q{SELECT last_full_refresh_reason FROM ruststream.stat_view WHERE target = 'wide'::regclass}),
-	'the backlog grew too large', 'stat_view names the reason of the refresh');
+is( ask(q{SELECT last_full_refresh_reason FROM ruststream.stat_view WHERE target = 'wide'::regclass}),
+	'the backlog grew too large',
+	'stat_view names the reason of the refresh');
 
 done_testing();

@@ -10,15 +10,25 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('on_change', views => 1, conf => "ruststream.max_workers = 4\nwork_mem = 256kB\nlog_statement = none\nlog_lock_waits = on\nclient_min_messages = warning");
+my $node = new_node(
+	'on_change',
+	views => 1,
+	conf =>
+	  "ruststream.max_workers = 4\nwork_mem = 256kB\nlog_statement = none\nlog_lock_waits = on\nclient_min_messages = warning"
+);
 my $patience = "timeout => '$PostgreSQL::Test::Utils::timeout_default s'";
 my $session = $node->open_session('postgres');
 
 sub ask { return RuststreamNode::rows_of($session, @_); }
 sub catch_up { return ask("CALL ruststream.wait_for('$_[0]', $patience)"); }
-sub error_of { return eval { ask(@_); 'no error' } // $@; }
 
-ask('CREATE TABLE call (number serial, name text, ids int[], pid int DEFAULT pg_backend_pid(), at timestamptz DEFAULT clock_timestamp())');
+sub error_of
+{
+	return eval { ask(@_); 'no error' } // $@;
+}
+
+ask('CREATE TABLE call (number serial, name text, ids int[], pid int DEFAULT pg_backend_pid(), at timestamptz DEFAULT clock_timestamp())'
+);
 
 # Create a table with these rows, and a function and subscription of the same name.  The function executes "body", and notes its call.
 sub follow
@@ -37,7 +47,8 @@ SQL
 sub keys_done { return "SELECT count(DISTINCT id) FROM call, unnest(ids) AS id WHERE name = '$_[0]'"; }
 
 # A function that calls $gate waits while this session holds the advisory lock.  Its run does not back off there.
-ask("CREATE FUNCTION gate() RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pg_advisory_xact_lock_shared(1)'");
+ask("CREATE FUNCTION gate() RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pg_advisory_xact_lock_shared(1)'"
+);
 my $gate = 'PERFORM public.gate()';
 my $at_gate = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
 sub close_gate { return ask('SELECT pg_advisory_lock(1)'); }
@@ -68,23 +79,44 @@ follow('fast', 5000, 'NULL');
 follow('slow', 40, 'PERFORM pg_sleep(0.01 * cardinality(ids))');
 catch_up($_) for qw(fast slow);
 cmp_ok(ask("SELECT max(cardinality(ids)) FROM call WHERE name = 'fast'"), '>', 100, 'the runs of a fast function grow');
-cmp_ok(ask("SELECT cardinality(ids) FROM call WHERE name = 'slow' ORDER BY number OFFSET 1 LIMIT 1"), '<', 10, 'the runs of a slow function shrink');
+cmp_ok(ask("SELECT cardinality(ids) FROM call WHERE name = 'slow' ORDER BY number OFFSET 1 LIMIT 1"),
+	'<', 10, 'the runs of a slow function shrink');
 
 # ---------------------------------------------------------------------------- failures
 
-follow('picky', 1000, "IF EXISTS (SELECT FROM picky WHERE id = ANY (ids) AND id = 617 AND value = 0) THEN RAISE 'not this one'; END IF",
-	"retry_delay => '50 ms'", "max_retry_delay => '200 ms'");
+follow(
+	'picky', 1000,
+	"IF EXISTS (SELECT FROM picky WHERE id = ANY (ids) AND id = 617 AND value = 0) THEN RAISE 'not this one'; END IF",
+	"retry_delay => '50 ms'",
+	"max_retry_delay => '200 ms'");
 wait_for($node, keys_done('picky'), 'one failing key among a thousand does not keep the others back', 999);
-wait_for($node, "SELECT string_agg(DISTINCT id || ' ' || message, ', ') FROM ruststream.failure WHERE subscription = 'picky' HAVING max(attempt) > 1",
-	'only that key has failures, and it is tried again', '617 not this one');
-like(error_of("CALL ruststream.wait_for('picky', '10 ms')"), qr/Key 617 has failed: not this one/, 'wait_for names the failing key');
-wait_for($node, "SELECT state FROM ruststream.status WHERE subscription = 'picky'", 'status shows that it keeps failing', 'failing');
+wait_for(
+	$node,
+	"SELECT string_agg(DISTINCT id || ' ' || message, ', ') FROM ruststream.failure WHERE subscription = 'picky' HAVING max(attempt) > 1",
+	'only that key has failures, and it is tried again',
+	'617 not this one');
+like(
+	error_of("CALL ruststream.wait_for('picky', '10 ms')"),
+	qr/Key 617 has failed: not this one/,
+	'wait_for names the failing key');
+wait_for(
+	$node,
+	"SELECT state FROM ruststream.status WHERE subscription = 'picky'",
+	'status shows that it keeps failing', 'failing');
 ask('UPDATE picky SET value = 1 WHERE id = 617');
 catch_up('picky');
 is(ask(keys_done('picky')), 1000, 'wait_for returns when the key has succeeded');
 
-follow('endless', 4, 'PERFORM pg_sleep(1000) WHERE 3 = ANY (ids)', "timeout => '200 ms'", "retry_delay => '1 h'", "max_retry_delay => '1 h'");
-wait_for($node, "SELECT sqlstate FROM ruststream.failure WHERE subscription = 'endless' AND id = '3'", 'the timeout fails the key that takes too long', '57014');
+follow(
+	'endless', 4,
+	'PERFORM pg_sleep(1000) WHERE 3 = ANY (ids)',
+	"timeout => '200 ms'",
+	"retry_delay => '1 h'",
+	"max_retry_delay => '1 h'");
+wait_for(
+	$node,
+	"SELECT sqlstate FROM ruststream.failure WHERE subscription = 'endless' AND id = '3'",
+	'the timeout fails the key that takes too long', '57014');
 # On a busy machine, the other keys may have timed out too.
 ask("SELECT ruststream.alter_subscription('endless', timeout => '1 h'); UPDATE endless SET value = 1 WHERE id <> 3");
 wait_for($node, keys_done('endless'), 'the other keys of its run succeed', 3);
@@ -106,17 +138,24 @@ wait_until($node, $at_gate, 1);
 ask('INSERT INTO large VALUES (0)');
 open_gate();
 catch_up('large');
-is(ask("SELECT 0 = ANY (ids) FROM call WHERE name = 'large' ORDER BY number OFFSET 1 LIMIT 1"), 't', 'a live change waits only for the current run of a backfill');
+is(ask("SELECT 0 = ANY (ids) FROM call WHERE name = 'large' ORDER BY number OFFSET 1 LIMIT 1"),
+	't', 'a live change waits only for the current run of a backfill');
 
 follow('calm', 1, 'NULL', "min_interval => '1 h'", 'backfill => false');
 ask('UPDATE calm SET value = 1');
 catch_up('calm');
 ask("UPDATE calm SET value = $_") for 2 .. 20;
-like(error_of("CALL ruststream.wait_for('calm', '100 ms')"), qr/has not handled all changes/, 'changes wait for min_interval');
+like(
+	error_of("CALL ruststream.wait_for('calm', '100 ms')"),
+	qr/has not handled all changes/,
+	'changes wait for min_interval');
 ask("SELECT ruststream.on_change('calm', 'calm', backfill => false, min_interval => '300 ms')");
 catch_up('calm');
 ask('UPDATE calm SET value = 0');
-wait_for($node, "SELECT count(*) FROM call WHERE name = 'calm'", 'they share one run, and a worker wakes when the interval has passed', 3);
+wait_for(
+	$node,
+	"SELECT count(*) FROM call WHERE name = 'calm'",
+	'they share one run, and a worker wakes when the interval has passed', 3);
 
 # ---------------------------------------------------------------------------- wait_for
 
@@ -166,16 +205,25 @@ $late->do('COMMIT');
 ok(waits_at_gate("'woken'"), 'it waits for a transaction that began first and committed last');
 
 ask("SELECT ruststream.pause('woken')");
-like(error_of("CALL ruststream.wait_for('woken', $patience)"), qr/subscription "woken" is paused/, 'wait_for fails if the subscription is paused');
+like(
+	error_of("CALL ruststream.wait_for('woken', $patience)"),
+	qr/subscription "woken" is paused/,
+	'wait_for fails if the subscription is paused');
 ask("SELECT ruststream.resume('woken'); DROP FUNCTION woken");
-like(error_of("CALL ruststream.wait_for('woken', $patience)"), qr/subscription "woken" is broken: .*function/, 'and if it is broken, with the cause');
+like(
+	error_of("CALL ruststream.wait_for('woken', $patience)"),
+	qr/subscription "woken" is broken: .*function/,
+	'and if it is broken, with the cause');
 
 # A worker that has found a subscription broken waits for a second, and status keeps its report meanwhile.
 follow('fixed', 0, 'NULL', "key_query => 'SELECT id FROM changed'");
 ask('INSERT INTO fixed VALUES (1); ALTER TABLE fixed RENAME id TO other');
-wait_until($node, "SELECT broken IS NOT NULL FROM ruststream_internal.counters() WHERE subscription_id = ruststream_internal.follower('fixed')");
+wait_until($node,
+	"SELECT broken IS NOT NULL FROM ruststream_internal.counters() WHERE subscription_id = ruststream_internal.follower('fixed')"
+);
 ask('ALTER TABLE fixed RENAME other TO id');
-is(error_of("CALL ruststream.wait_for('fixed', $patience)"), 'no error', 'wait_for does not fail for a cause that has been fixed');
+is(error_of("CALL ruststream.wait_for('fixed', $patience)"),
+	'no error', 'wait_for does not fail for a cause that has been fixed');
 
 # ------------------------------------------------------------------------- backing off
 
@@ -186,7 +234,9 @@ CREATE TABLE counted_copy (id int PRIMARY KEY, value int, note text);
 CREATE TABLE derived_copy (LIKE counted_copy INCLUDING ALL);
 INSERT INTO counted_copy VALUES (1), (2)
 SQL
-follow('counted', 2, 'FOR i IN 1 .. 2 LOOP UPDATE counted_copy SET value = (SELECT value FROM counted WHERE id = i) WHERE id = i; END LOOP');
+follow('counted', 2,
+	'FOR i IN 1 .. 2 LOOP UPDATE counted_copy SET value = (SELECT value FROM counted WHERE id = i) WHERE id = i; END LOOP'
+);
 ask(<<'SQL');
 CREATE TABLE derived AS TABLE counted;
 CREATE VIEW derived_view AS TABLE derived;
@@ -202,13 +252,17 @@ for my $case ([ 'on_change', 'counted', 'counted' ], [ 'derive', 'derived', 'der
 	my ($kind, $source, $name) = @$case;
 	my $copy = "${source}_copy";
 	my $status = "FROM ruststream.status WHERE subscription = '$name'";
-	my $outcome = "SELECT count(*), (SELECT count(*) FROM ruststream.failure WHERE subscription = '$name') FROM $source JOIN $copy USING (id, value)";
+	my $outcome =
+	  "SELECT count(*), (SELECT count(*) FROM ruststream.failure WHERE subscription = '$name') FROM $source JOIN $copy USING (id, value)";
 
 	catch_up($name);
 	ask("CREATE TRIGGER audit BEFORE UPDATE OF value ON $copy FOR EACH ROW EXECUTE FUNCTION audit()");
 	# At the gate, the run has locked row 1 of the copy.  It needs the table audit and row 2 next.
 	for my $conflict (
-		[ 'a writer of two rows', "UPDATE $copy SET note = 'a' WHERE id = 2; UPDATE $copy SET note = 'a' WHERE id = 1" ],
+		[
+			'a writer of two rows',
+			"UPDATE $copy SET note = 'a' WHERE id = 2; UPDATE $copy SET note = 'a' WHERE id = 1"
+		],
 		[ 'a single ALTER TABLE', "ALTER TABLE audit ADD FOREIGN KEY (id) REFERENCES $copy" ])
 	{
 		my $offset = -s $node->logfile;
@@ -221,7 +275,8 @@ for my $case ([ 'on_change', 'counted', 'counted' ], [ 'derive', 'derived', 'der
 		open_gate();
 		$application->pg_result;
 		catch_up($name);
-		unlike(slurp_file($node->logfile, $offset), qr/detected deadlock/, "$kind: a run backs off from $conflict->[0]");
+		unlike(slurp_file($node->logfile, $offset), qr/detected deadlock/,
+			"$kind: a run backs off from $conflict->[0]");
 		is(ask($outcome), '2|0', "$kind: it is repeated, and that is no failure");
 	}
 
@@ -230,7 +285,8 @@ for my $case ([ 'on_change', 'counted', 'counted' ], [ 'derive', 'derived', 'der
 	wait_for($node, "SELECT state $status", "$kind: status shows repeated waits", 'locked');
 	$application->do('COMMIT');
 	catch_up($name);
-	is(ask("SELECT state $status") . '|' . ask($outcome), 'running|2|0', "$kind: they end with the lock, without a failure");
+	is(ask("SELECT state $status") . '|' . ask($outcome),
+		'running|2|0', "$kind: they end with the lock, without a failure");
 }
 
 ask('CREATE TABLE route AS SELECT 1 AS id');
@@ -238,7 +294,10 @@ follow('routed', 0, 'NULL', "key_query => 'SELECT id FROM changed JOIN route USI
 catch_up('routed');
 $application->do('BEGIN; LOCK route');
 ask('INSERT INTO routed VALUES (1)');
-wait_for($node, "SELECT state FROM ruststream.status WHERE subscription = 'routed'", 'status also shows the waits of a key query', 'locked');
+wait_for(
+	$node,
+	"SELECT state FROM ruststream.status WHERE subscription = 'routed'",
+	'status also shows the waits of a key query', 'locked');
 $application->do('COMMIT');
 catch_up('routed');
 is(ask("SELECT state FROM ruststream.status WHERE subscription = 'routed'"), 'running', 'until it has run');
@@ -253,7 +312,9 @@ $waiter->do('DROP TABLE doomed', { pg_async => PG_ASYNC });
 wait_until($node, "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = $waiter->{pg_pid}");
 open_gate();
 $waiter->pg_result;
-wait_for($node, "SELECT NOT EXISTS (SELECT FROM ruststream.stat_worker WHERE subscription = 'doomed' AND state = 'delivering')",
+wait_for(
+	$node,
+	"SELECT NOT EXISTS (SELECT FROM ruststream.stat_worker WHERE subscription = 'doomed' AND state = 'delivering')",
 	'the only source can be dropped during a run');
 
 # ------------------------------------------------------------------ a replaced function
@@ -269,7 +330,8 @@ DROP FUNCTION replaced;
 CREATE FUNCTION replaced(ids int[]) RETURNS void LANGUAGE sql AS $$ INSERT INTO call (name, ids) VALUES ('successor', ids) $$;
 COMMIT
 SQL
-is(eval { $waiter->pg_result; ask(keys_done('successor')) } // $@, 1, 'the function can be dropped and created while its subscription is loaded');
+is(eval { $waiter->pg_result; ask(keys_done('successor')) } // $@,
+	1, 'the function can be dropped and created while its subscription is loaded');
 
 # ------------------------------------------------------------------------------ memory
 
@@ -278,7 +340,9 @@ if (long_run())
 	# The function notes its worker's private memory, which has no shared buffers.
 	ask('SELECT ruststream.unsubscribe(subscription) FROM ruststream.status');
 	ask('CREATE TABLE memory (number serial, kilobytes int)');
-	follow('huge', 0, q{INSERT INTO memory (kilobytes) SELECT substring(pg_read_file('/proc/self/status') FROM 'RssAnon:\s*(\d+)')::int; RETURN});
+	follow('huge', 0,
+		q{INSERT INTO memory (kilobytes) SELECT substring(pg_read_file('/proc/self/status') FROM 'RssAnon:\s*(\d+)')::int; RETURN}
+	);
 	for my $rows (100_000, 400_000)
 	{
 		ask("INSERT INTO huge SELECT generate_series($rows + 1, 2 * $rows)");
@@ -287,8 +351,8 @@ if (long_run())
 	# A refresh maps all keys in one statement.
 	ask("SELECT ruststream.refresh('huge')");
 	catch_up('huge');
-	cmp_ok(ask('SELECT max(kilobytes) - max(kilobytes) FILTER (WHERE number <= 100) FROM memory'), '<', 8_000,
-		"a worker's memory does not grow with the number of changes or keys");
+	cmp_ok(ask('SELECT max(kilobytes) - max(kilobytes) FILTER (WHERE number <= 100) FROM memory'),
+		'<', 8_000, "a worker's memory does not grow with the number of changes or keys");
 }
 
 done_testing();

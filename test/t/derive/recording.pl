@@ -71,7 +71,9 @@ is(keys_after('event', 'DROP TABLE event_1'), '1', 'DROP of a partition records 
 is(keys_after('narrow', 'DROP TABLE narrow_1'), '1', 'also without a TOAST table');
 is(keys_after('narrow', 'DROP TABLE narrow_34'), '3 4', 'also if it is partitioned');
 is(keys_after('event', 'DROP SCHEMA old CASCADE'), '2', 'also by a cascade');
-is(keys_after('event', 'REINDEX TABLE CONCURRENTLY event_3; VACUUM FULL event_3; BEGIN; DROP TABLE event_3; ROLLBACK'), '', 'a partition that stays records nothing');
+is( keys_after('event', 'REINDEX TABLE CONCURRENTLY event_3; VACUUM FULL event_3; BEGIN; DROP TABLE event_3; ROLLBACK'),
+	'',
+	'a partition that stays records nothing');
 is(keys_after('event', 'ALTER TABLE event DETACH PARTITION event_3 CONCURRENTLY'), '3', 'DETACH CONCURRENTLY');
 is(keys_after('event', 'ALTER TABLE event DETACH PARTITION event_45'), '4 5', 'DETACH of a partitioned partition');
 is(keys_after('event', 'TRUNCATE event_3; DROP TABLE event_45'), '', 'a detached table is no longer recorded');
@@ -82,8 +84,8 @@ $node->psql('postgres', "SET lock_timeout = '10 ms'; ALTER TABLE event DETACH PA
 $first->query_safe('COMMIT');
 is(sql('SELECT count(*) FROM pg_inherits WHERE inhdetachpending'), '1', 'the DETACH is pending');
 is(keys_after('event', ''), '6 7', 'the keys of its hidden rows are handled');
-is(keys_after('event', 'DELETE FROM event_67 WHERE id = 6; ALTER TABLE event DETACH PARTITION event_67 FINALIZE'), '6 7',
-	'a partition is recorded until its DETACH is final');
+is(keys_after('event', 'DELETE FROM event_67 WHERE id = 6; ALTER TABLE event DETACH PARTITION event_67 FINALIZE'),
+	'6 7', 'a partition is recorded until its DETACH is final');
 
 is(sql(<<'SQL'), '0', 'DROP of a whole source reads no partition');
 BEGIN;
@@ -113,7 +115,10 @@ is(keys_after('item', ''), '1', 'TRUNCATE records the rows that its snapshot doe
 
 # ---- Writers
 
-is(keys_after('item', "BEGIN; INSERT INTO item VALUES (2); SAVEPOINT a; INSERT INTO item VALUES (3); PREPARE TRANSACTION 'p'"), '',
+is( keys_after(
+		'item', "BEGIN; INSERT INTO item VALUES (2); SAVEPOINT a; INSERT INTO item VALUES (3); PREPARE TRANSACTION 'p'"
+	),
+	'',
 	'a prepared change waits');
 is(keys_after('item', "COMMIT PREPARED 'p'"), '2 3', 'until it is committed');
 
@@ -144,8 +149,8 @@ ALTER TABLE stray ADD note text;
 INSERT INTO stray VALUES (9);
 DROP TABLE stray;
 SQL
-is(join(' ', $warnings =~ /WARNING:  changes of table public.stray are not recorded for subscription "(\w+)"/g), 'missing item',
-	'a trigger without its subscription or source warns once per session');
+is(join(' ', $warnings =~ /WARNING:  changes of table public.stray are not recorded for subscription "(\w+)"/g),
+	'missing item', 'a trigger without its subscription or source warns once per session');
 is(keys_after('item', ''), '', 'and records nothing');
 
 is(sql(<<'SQL'), '0', 'a source that belongs to another role reveals no more keys');
@@ -165,8 +170,12 @@ SELECT count(*) FROM ruststream_internal.change WHERE writer = pg_current_xact_i
 ROLLBACK;
 SQL
 
-like(($node->psql('postgres', 'BEGIN; ALTER TABLE ruststream_internal.change DROP has_old; INSERT INTO item VALUES (10); COMMIT'))[2],
-	qr/table ruststream_internal.change was altered/, 'an altered log does not crash the writer');
+like(
+	(   $node->psql(
+			'postgres',
+			'BEGIN; ALTER TABLE ruststream_internal.change DROP has_old; INSERT INTO item VALUES (10); COMMIT'))[2],
+	qr/table ruststream_internal.change was altered/,
+	'an altered log does not crash the writer');
 
 if (long_run())
 {
@@ -187,7 +196,8 @@ SQL
 	$node->safe_psql('leaving', 'CREATE PUBLICATION p FOR TABLE item');
 	$node->safe_psql('leaving', "SELECT pg_create_logical_replication_slot('s', 'pgoutput')");
 	keys_after('item', 'TRUNCATE item');
-	sql(sprintf q{CREATE SUBSCRIPTION s CONNECTION $$%s$$ PUBLICATION p WITH (create_slot = false)}, $node->connstr('leaving'));
+	sql(sprintf q{CREATE SUBSCRIPTION s CONNECTION $$%s$$ PUBLICATION p WITH (create_slot = false)},
+		$node->connstr('leaving'));
 	wait_until($node, "SELECT srsubstate IN ('s', 'r') FROM pg_subscription_rel");
 	is(keys_after('item', ''), '1', 'logical replication: the initial copy');
 	$node->safe_psql('leaving', 'INSERT INTO item VALUES (2); UPDATE item SET id = 3 WHERE id = 1');
@@ -201,7 +211,9 @@ SQL
 	my $wait = sub { return ($node->psql('postgres', "CALL ruststream.wait_for('item')"))[2] };
 	is($wait->(), '', 'logical replication: wait_for succeeds while it runs');
 	sql('ALTER SUBSCRIPTION s DISABLE');
-	like($wait->(), qr/"item" is broken: table public.item gets its rows by logical replication, and subscription "s" is disabled/,
+	like(
+		$wait->(),
+		qr/"item" is broken: table public.item gets its rows by logical replication, and subscription "s" is disabled/,
 		'.. and fails if it is disabled');
 	sql(q{ALTER SUBSCRIPTION s CONNECTION 'host=/nowhere'; ALTER SUBSCRIPTION s ENABLE});
 	wait_until($node, "SELECT $explanation LIKE '%has no running worker%'");
@@ -220,9 +232,12 @@ CREATE TABLE part_1 PARTITION OF part DEFAULT;
 SELECT ruststream.on_change('part', 'see', name => 'part', workers => 0, backfill => false);
 ALTER SUBSCRIPTION s REFRESH PUBLICATION;
 SQL
-	wait_until($node, q{SELECT state = 'broken' AND explanation LIKE '%has not yet copied%' FROM ruststream.status WHERE subscription = 'part'});
+	wait_until($node,
+		q{SELECT state = 'broken' AND explanation LIKE '%has not yet copied%' FROM ruststream.status WHERE subscription = 'part'}
+	);
 	sql('DROP SUBSCRIPTION s');
-	is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'part'}), 'no_workers', 'a partition that is not copied counts, until replication ends');
+	is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'part'}),
+		'no_workers', 'a partition that is not copied counts, until replication ends');
 
 	# pg_dump restores a subscription like this.
 	my $restore = q{SET client_min_messages = error;
@@ -230,7 +245,10 @@ SQL
 	$node->safe_psql('leaving', $restore);
 	is($wait->(), '', 'a restored subscription of another database does not count');
 	$node->safe_psql('postgres', $restore);
-	like($wait->(), qr/"item" is broken: .*"restored" is disabled and lists no tables/, '.. but one of this database does');
+	like(
+		$wait->(),
+		qr/"item" is broken: .*"restored" is disabled and lists no tables/,
+		'.. but one of this database does');
 	is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'item'}), 'broken', '.. also for status');
 	$node->safe_psql($_, 'DROP SUBSCRIPTION restored') for qw(postgres leaving);
 	is($wait->(), '', '.. until it is dropped');
@@ -251,15 +269,21 @@ INSERT INTO large VALUES (0);
 INSERT INTO large SELECT generate_series(2, $rows);
 SELECT max(bytes) - min(bytes) FROM memory;
 SQL
-	is(sql("SELECT sum(rows) FROM ruststream_internal.change AS c JOIN ruststream_internal.subscription AS s ON s.id = c.subscription_id WHERE s.name = 'large'"),
-		$rows, 'and records all of them');
+	is( sql("SELECT sum(rows) FROM ruststream_internal.change AS c JOIN ruststream_internal.subscription AS s ON s.id = c.subscription_id WHERE s.name = 'large'"
+		),
+		$rows,
+		'and records all of them');
 
 	$session->quit;
 	$node->append_conf('postgresql.conf', "shared_preload_libraries = ''");
 	$node->restart;
 	$session = $node->background_psql('postgres');
-	is(keys_after('item', 'BEGIN; SAVEPOINT a; INSERT INTO item VALUES (4); COMMIT'), '4', 'the trigger works without preloading');
-	like(keys_after('narrow', 'DROP TABLE narrow_2'), qr/a partition of table public.narrow was removed/, 'but the keys of a dropped partition are lost');
+	is(keys_after('item', 'BEGIN; SAVEPOINT a; INSERT INTO item VALUES (4); COMMIT'),
+		'4', 'the trigger works without preloading');
+	like(
+		keys_after('narrow', 'DROP TABLE narrow_2'),
+		qr/a partition of table public.narrow was removed/,
+		'but the keys of a dropped partition are lost');
 }
 
 $session->quit;

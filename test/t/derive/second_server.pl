@@ -18,7 +18,9 @@ local $ENV{PGOPTIONS} = "-c statement_timeout=${PostgreSQL::Test::Utils::timeout
 sub run_file
 {
 	my ($name) = @_;
-	return $primary->safe_psql('postgres', "\\include @{[ source_dir() ]}/examples/second-server/$name",
+	return $primary->safe_psql(
+		'postgres',
+		"\\include @{[ source_dir() ]}/examples/second-server/$name",
 		extra_params => [ map { '--set=' . $_->name . '=' . $_->connstr('postgres') } $primary, $second ]);
 }
 

@@ -31,8 +31,12 @@ CREATE MATERIALIZED VIEW total AS SELECT id % 3 AS class, sum(amount) FROM item 
 CREATE ROLE reader;
 CREATE ROLE monitor IN ROLE pg_monitor;
 SQL
-is(refreshes_after('total', q{SELECT ruststream.derive('total', deltas => false)}), '1|fill after a new definition', 'a fill');
-is(refreshes_after('copy', q{SELECT ruststream.derive('copy', 'wanted')}), '1|fill after a new definition', 'a fill in ranges');
+is( refreshes_after('total', q{SELECT ruststream.derive('total', deltas => false)}),
+	'1|fill after a new definition',
+	'a fill');
+is( refreshes_after('copy', q{SELECT ruststream.derive('copy', 'wanted')}),
+	'1|fill after a new definition',
+	'a fill in ranges');
 is(metrics('copy', 'rows_written, lag'), '300|00:00:00', '.. writes each row, and leaves no lag');
 
 my $counts = q{runs, full_refreshes, last_full_refresh_reason, changes, rows_written, total_time > '0', busy > 0};
@@ -45,9 +49,11 @@ is(metrics('total', $counts), '1|0||2|1|t|t', 'a run of a materialized view, by 
 
 # ------------------------------------------------------------------ privileges
 
-ask(q{INSERT INTO item VALUES (307, 1); SELECT ruststream.pause('copy'); GRANT SELECT ON copy TO reader; SET ROLE reader});
-is(ask(q{SELECT jsonb_strip_nulls(to_jsonb(v)) - 'lag', lag > '0' FROM ruststream.stat_view AS v}),
-	'{"state": "paused", "target": "copy"}|t', 'a reader sees only the state and the lag, and only of its target');
+ask(q{INSERT INTO item VALUES (307, 1); SELECT ruststream.pause('copy'); GRANT SELECT ON copy TO reader; SET ROLE reader}
+);
+is( ask(q{SELECT jsonb_strip_nulls(to_jsonb(v)) - 'lag', lag > '0' FROM ruststream.stat_view AS v}),
+	'{"state": "paused", "target": "copy"}|t',
+	'a reader sees only the state and the lag, and only of its target');
 is(ask(q{SELECT count(*), ruststream_internal.state_for_reader('total') FROM ruststream_internal.view_metrics()}),
 	'0|', '.. and the internal functions tell it no more');
 ask('SET ROLE monitor');
@@ -57,8 +63,12 @@ ask(q{RESET ROLE; SELECT ruststream.resume('copy')});
 # --------------------------------------------------------------------- reasons
 
 is(refreshes_after('copy', q{SELECT ruststream.refresh('copy')}), '1|requested by refresh or verify', 'a request');
-is(refreshes_after('copy', 'INSERT INTO item SELECT generate_series(1000, 6000), 1'), '1|many keys changed', 'a large change');
-is(refreshes_after('copy', 'CREATE OR REPLACE VIEW wanted AS SELECT id, -amount AS amount FROM item'), '1|DDL or a restore', 'a migration');
+is( refreshes_after('copy', 'INSERT INTO item SELECT generate_series(1000, 6000), 1'),
+	'1|many keys changed',
+	'a large change');
+is( refreshes_after('copy', 'CREATE OR REPLACE VIEW wanted AS SELECT id, -amount AS amount FROM item'),
+	'1|DDL or a restore',
+	'a migration');
 
 ask(<<'SQL');
 TRUNCATE item;
@@ -69,12 +79,16 @@ CREATE MATERIALIZED VIEW stamped AS SELECT id, now() FROM item;
 SELECT ruststream.derive('ratio', deltas => false), ruststream.derive('top'), ruststream.derive('stamped', refresh_interval => '1 day');
 SELECT ruststream.run_pending();
 SQL
-is(refreshes_after('stamped', q{UPDATE ruststream_internal.progress SET periodic_at = now() - interval '2 days'}),
-	'1|periodic refresh', 'the clock');
+is( refreshes_after('stamped', q{UPDATE ruststream_internal.progress SET periodic_at = now() - interval '2 days'}),
+	'1|periodic refresh',
+	'the clock');
 is(refreshes_after('top', 'INSERT INTO item VALUES (1, 1)'), '1|an untraced source changed', 'an untraced source');
-is(refreshes_after('ratio', 'INSERT INTO item VALUES (2, 0)'), '1|the incremental run failed', 'a fallback after an error');
-is(refreshes_after('total', 'UPDATE ruststream_internal.progress SET slow_runs = 2'),
-	'1|the incremental run was too slow', 'a fallback after slow runs');
+is( refreshes_after('ratio', 'INSERT INTO item VALUES (2, 0)'),
+	'1|the incremental run failed',
+	'a fallback after an error');
+is( refreshes_after('total', 'UPDATE ruststream_internal.progress SET slow_runs = 2'),
+	'1|the incremental run was too slow',
+	'a fallback after slow runs');
 
 # ----------------------------------------------------------- a run in progress
 
@@ -86,7 +100,8 @@ END $$;
 CREATE TRIGGER look AFTER INSERT ON copy EXECUTE FUNCTION look();
 SELECT ruststream.reset_stats('copy');
 SQL
-like(($node->psql('postgres', q{SELECT ruststream.run_pending('copy')}))[2], qr/\(0,t,t\)/, 'the time of a run shows before it ends');
+like(($node->psql('postgres', q{SELECT ruststream.run_pending('copy')}))[2],
+	qr/\(0,t,t\)/, 'the time of a run shows before it ends');
 is(metrics('copy', $counts), '1|0||0|0|t|t', 'a run that fails counts with its time');
 
 done_testing();

@@ -49,7 +49,8 @@ ask("CALL ruststream.drain('mail', 1)");
 is(ask('SELECT id FROM done'), '3', 'the extension starts with the same task');
 
 # With the index of create_queue, neither the crate nor the extension sorts or scans the table.
-is(ask("SELECT count(*) FROM pg_index WHERE indrelid = 'jobs'::regclass AND NOT indisprimary"), '1', 'both sides share one index');
+is(ask("SELECT count(*) FROM pg_index WHERE indrelid = 'jobs'::regclass AND NOT indisprimary"),
+	'1', 'both sides share one index');
 my $plan = ask("SET enable_seqscan = off; $claim EXPLAIN (COSTS OFF) EXECUTE claim('mail', now(), 10)");
 like($plan, qr/Index Scan using jobs_group/, 'the crate uses this index') or diag($plan);
 unlike($plan, qr/Sort/, 'the crate does not sort');
@@ -64,7 +65,8 @@ my $crate = $node->background_psql('postgres');
 $crate->query_safe("$claim BEGIN");
 is($crate->query_safe("EXECUTE claim('mail', now(), 1)"), '6', 'the crate is processing a task');
 ask("CALL ruststream.drain('mail')");
-is(ask('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'), '3 1 2', 'the extension delivers the other tasks');
+is(ask('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'),
+	'3 1 2', 'the extension delivers the other tasks');
 $crate->query_safe("UPDATE jobs SET retry_after = now(), attempt = attempt + 1 WHERE id = 6");
 $crate->query_safe('COMMIT');
 ask(<<"SQL");
@@ -76,10 +78,12 @@ BEGIN
 END \$\$;
 SQL
 ask("CALL ruststream.drain('mail')");
-is(ask('SELECT the_crate_sees FROM done WHERE id = 6'), 'attempt 2, 0', 'the extension delivers a task that the crate has returned, and the crate skips it meanwhile');
-is(ask("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'"), $scans,
-	'the extension uses this index as well');
-is(ask("SELECT string_agg(id::text, ' ' ORDER BY id) FROM jobs WHERE group_name <> 'bulk'"), '4 5', 'the remaining tasks are not due or have another group');
+is(ask('SELECT the_crate_sees FROM done WHERE id = 6'),
+	'attempt 2, 0', 'the extension delivers a task that the crate has returned, and the crate skips it meanwhile');
+is(ask("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'"),
+	$scans, 'the extension uses this index as well');
+is(ask("SELECT string_agg(id::text, ' ' ORDER BY id) FROM jobs WHERE group_name <> 'bulk'"),
+	'4 5', 'the remaining tasks are not due or have another group');
 
 # FIFO groups: only one task at a time, whether the crate or the extension processes it.
 ask('DROP TABLE jobs');
@@ -95,7 +99,8 @@ is(ask('SELECT count(*) FROM done'), '0', 'the extension delivers nothing from t
 $crate->query_safe('DELETE FROM jobs WHERE id = 1');
 $crate->query_safe('COMMIT');
 ask("CALL ruststream.drain('mail')");
-is(ask('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'), '2 3', 'afterwards the extension delivers the next rows');
+is(ask('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'),
+	'2 3', 'afterwards the extension delivers the next rows');
 $crate->quit;
 
 $node->stop;

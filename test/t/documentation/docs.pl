@@ -29,7 +29,8 @@ sub anchors
 }
 
 my @broken;
-foreach my $page (map { glob(source_dir() . "/$_") } '*.md', 'docs/{,*/}*.md', 'src/*.md', 'examples/*.md', 'examples/workers/*/*.md')
+foreach my $page (map { glob(source_dir() . "/$_") } '*.md',
+	'docs/{,*/}*.md', 'src/*.md', 'examples/*.md', 'examples/workers/*/*.md')
 {
 	foreach my $link (slurp_file($page) =~ /\]\(([^):]+)\)/g)
 	{
@@ -51,11 +52,17 @@ is_deeply([ grep { slurp_file($_) =~ /^```\n(?:SELECT|INSERT|CREATE|ALTER|CALL|R
 
 # This page needs two servers, so the long test runs its SQL from the files of its example.
 my $example = join '', map { slurp_file($_) } glob(source_dir() . '/examples/second-server/*.sql');
-is_deeply([ grep { index($example, $_) < 0 } slurp_file(source_dir() . '/docs/derive/second-server.md') =~ /^```sql\n(.*?)^```$/msg ],
-	[], 'second-server.md shows the SQL of its example');
+is_deeply(
+	[
+		grep { index($example, $_) < 0 }
+		  slurp_file(source_dir() . '/docs/derive/second-server.md') =~ /^```sql\n(.*?)^```$/msg
+	],
+	[],
+	'second-server.md shows the SQL of its example');
 
 # The reference prints signatures of functions.  The SQL in the client's reference is for other databases, too.
-my @files = grep { !m{/(?:(?:sql|client)-reference|second-server)\.md$} } @pages, glob(source_dir() . '/examples/*.sql');
+my @files = grep { !m{/(?:(?:sql|client)-reference|second-server)\.md$} } @pages,
+  glob(source_dir() . '/examples/*.sql');
 
 my $node = new_node('docs', extension => 0);
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE publisher; CREATE ROLE monitor');
@@ -70,7 +77,8 @@ sub installation
 
 	return "$create TEMPLATE template0;\n\\connect $database app\n\\include @{[ plain_script() ]}\n"
 	  if $name eq 'plain-sql.md' || $name eq 'follow-by-trigger.sql';
-	$create .= ";\n\\connect $database\nCREATE EXTENSION ruststream_derive" if $sql =~ /ruststream[._](?:derive|on_change|stat_view)/;
+	$create .= ";\n\\connect $database\nCREATE EXTENSION ruststream_derive"
+	  if $sql =~ /ruststream[._](?:derive|on_change|stat_view)/;
 	return "$create;\n\\connect $database app\n";
 }
 
@@ -113,7 +121,8 @@ foreach my $file (@files)
 	# The move from the plain SQL edition is the only step for which a page asks for a superuser.
 	$sql =~ s/^(CREATE EXTENSION ruststream VERSION 'plain'.*\n)/\\connect - $superuser\n$1\\connect - app\n/m;
 	my ($script, @expected) = mark_outputs($sql);
-	my ($status, $output, $error) = $node->psql('postgres',
+	my ($status, $output, $error) = $node->psql(
+		'postgres',
 		installation($name, $database, $sql) . $script . "\\connect postgres $superuser\nDROP DATABASE $database;\n",
 		extra_params => [ map { "--pset=$_" } qw(format=aligned tuples_only=off footer=off) ]);
 	my @seen = $output =~ m{^<output>\n(.*?)^</output>$}msg;
@@ -123,7 +132,9 @@ foreach my $file (@files)
 }
 
 # Many readers paste the README as the superuser, into a database of their application.
-my ($status, undef, $error) = $node->psql('postgres', join '',
+my ($status, undef, $error) = $node->psql(
+	'postgres',
+	join '',
 	"CREATE DATABASE pasted OWNER app TEMPLATE template0;\n\\connect pasted\nCREATE EXTENSION ruststream_derive CASCADE;\n",
 	slurp_file(source_dir() . '/README.md') =~ /^```sql\n(.*?)^```$/msg);
 is($status, 0, "a superuser can paste the README into an ordinary role's database") or diag($error);

@@ -23,9 +23,15 @@ sub sources
 	my ($directory, $suffix, $literal, $comment) = @_;
 	my %files;
 
-	find({ no_chdir => 1, wanted => sub {
-		$files{ substr($_, length "$top/$directory/") } = content($_) =~ s{($literal)|$comment}{$1 // ''}ger if /$suffix/;
-	} }, "$top/$directory");
+	find(
+		{
+			no_chdir => 1,
+			wanted => sub {
+				$files{ substr($_, length "$top/$directory/") } = content($_) =~ s{($literal)|$comment}{$1 // ''}ger
+				  if /$suffix/;
+			}
+		},
+		"$top/$directory");
 	return %files;
 }
 
@@ -36,7 +42,10 @@ my %sql = sources('src/sql', qr/\.sql$/, qr/'[^'\n]*'/, qr{--[^\n]*|/\*.*?\*/}s)
 sub matches
 {
 	my ($pattern, %files) = @_;
-	return uniq map { my $file = $_; map { "$file: $_" } $files{$file} =~ /$pattern/g } sort keys %files;
+	return uniq map {
+		my $file = $_;
+		map { "$file: $_" } $files{$file} =~ /$pattern/g
+	} sort keys %files;
 }
 
 # --------------------------------------------------------------------- the page
@@ -77,7 +86,10 @@ is_deeply(
 	[ sort map { /CREATE\s+EVENT\s+TRIGGER\s+(\w+)/gi } values %sql ],
 	'it lists the event triggers');
 is(join(' ', grep { !-e "$top/src/backend/$_" } $page =~ m{`([\w./]+(?:\.c|\.sql|/))`}g), '', 'its files exist');
-is_deeply([ matches(qr/\b(ProcessUtility_hook) =/, %c) ], ['utility.c: ProcessUtility_hook'], 'one file has a ProcessUtility_hook');
+is_deeply(
+	[ matches(qr/\b(ProcessUtility_hook) =/, %c) ],
+	['utility.c: ProcessUtility_hook'],
+	'one file has a ProcessUtility_hook');
 
 # -------------------------------------------------------------- system catalogs
 
@@ -89,7 +101,8 @@ is_deeply(
 	[ matches(qr/\b(CatalogTuple|simple_heap_|heap_(?:insert|update|delete|inplace)|systable_inplace)/, %c) ],
 	[ 'delivery/settle/tid.c: simple_heap_', 'view/change/store.c: CatalogTuple' ],
 	'the functions that write catalogs serve only queues and our own tables');
-is_deeply([ matches(qr/_open\((\w+RelationId),\s*+(?!AccessShareLock)/, %c) ], [], 'the C code opens catalogs only to read them');
+is_deeply([ matches(qr/_open\((\w+RelationId),\s*+(?!AccessShareLock)/, %c) ],
+	[], 'the C code opens catalogs only to read them');
 
 # --------------------------------------------------------------- event triggers
 
@@ -118,7 +131,8 @@ for my $name (sort keys %reached)
 	while ($reached{$name} =~ /^(\t*)EXCEPTION\s+WHEN (.*?)^\1END\b/gms)
 	{
 		my ($indent, $arms) = ($1, $2);
-		push @silent, $name if grep { !/\bRAISE\b(?! DEBUG| INFO| NOTICE)|\.log_error\(/ } split /^$indent\tWHEN /m, $arms;
+		push @silent, $name
+		  if grep { !/\bRAISE\b(?! DEBUG| INFO| NOTICE)|\.log_error\(/ } split /^$indent\tWHEN /m, $arms;
 	}
 }
 is("@silent", '', 'event triggers and their functions log or raise each error that they catch');

@@ -54,23 +54,32 @@ for my $row (split /\n/, ($reference =~ /^\| setting \| default \| meaning \|\n(
 
 	@default_of{ split /, /, $names } = split /, /, $defaults;
 }
-my %declared = map { split /\|/, $_, 2 } split /\n/, $node->safe_psql('extension',
+my %declared = map { split /\|/, $_, 2 } split /\n/,
+  $node->safe_psql('extension',
 	q{SELECT name, default_value FROM ruststream_internal.options() WHERE 'subscribe' = ANY (functions)});
-is(join(' ', grep { !defined $default_of{$_} || $declared{$_} ne '' && $declared{$_} ne $default_of{$_} } sort keys %declared),
-	'', 'the reference has each option with its default');
+is( join(' ',
+		grep { !defined $default_of{$_} || $declared{$_} ne '' && $declared{$_} ne $default_of{$_} }
+		sort keys %declared),
+	'',
+	'the reference has each option with its default');
 
-like(($node->psql('plain', "\\set VERBOSITY verbose\n$_"))[2], qr/ERROR:  0A000: .*HINT: .*trigger that publishes to a coalescing queue/s,
+like(
+	($node->psql('plain', "\\set VERBOSITY verbose\n$_"))[2],
+	qr/ERROR:  0A000: .*HINT: .*trigger that publishes to a coalescing queue/s,
 	"plain: the refusal names the recipe: $_")
-  for 'CALL ruststream.wait_for()', map { "SELECT ruststream.$_" } q{on_change('pg_class', 'f')}, q{derive('t')}, q{refresh('s')},
+  for 'CALL ruststream.wait_for()', map { "SELECT ruststream.$_" } q{on_change('pg_class', 'f')}, q{derive('t')},
+  q{refresh('s')},
   q{run_pending('s')}, q{why(subscription => 's', key => '1')};
 
 # ----------------------------------------------------------------- a new option
 
 # Follow the first two steps of CONTRIBUTING.md.
-my ($declaration, $new_column) = slurp_file("$source/CONTRIBUTING.md") =~ /(\('retry_jitter'.*?\)).*?`(retry_jitter .*?)`/s;
+my ($declaration, $new_column) =
+  slurp_file("$source/CONTRIBUTING.md") =~ /(\('retry_jitter'.*?\)).*?`(retry_jitter .*?)`/s;
 $node->safe_psql('postgres', 'CREATE DATABASE trial');
-$node->safe_psql('trial', $install{plain} =~ s/(?=\n\) AS o \(name, type, default_value)/, $declaration/r
-	  =~ s/(?=-- The options, in any order)/$new_column, /r);
+$node->safe_psql('trial',
+	$install{plain} =~ s/(?=\n\) AS o \(name, type, default_value)/, $declaration/r =~
+	  s/(?=-- The options, in any order)/$new_column, /r);
 my (undef, $shown, $refused) = $node->psql('trial', <<'SQL');
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
 SELECT FROM ruststream.subscribe('a', ruststream.create_queue('jobs'), NULL);
@@ -79,7 +88,9 @@ SELECT retry_jitter FROM ruststream.subscriptions ORDER BY name;
 SELECT ruststream.definitions();
 SELECT ruststream.alter_subscription('a', retry_jitter => '2 h');
 SQL
-like($shown, qr/^00:00:00\n00:00:02\n.*retry_jitter => '00:00:00'.*retry_jitter => '00:00:02'\);$/ms,
+like(
+	$shown,
+	qr/^00:00:00\n00:00:02\n.*retry_jitter => '00:00:00'.*retry_jitter => '00:00:02'\);$/ms,
 	'a new option reaches the functions, the view and the definitions');
 like($refused, qr/retry_jitter is out of range\nHINT:  Use an interval from 0 s to 1 h/, 'its range is checked');
 
@@ -87,7 +98,11 @@ like($refused, qr/retry_jitter is out of range\nHINT:  Use an interval from 0 s 
 
 my $session = $node->open_session('extension', $node->safe_psql('postgres', 'SELECT current_user'));
 sub column { return @{ $session->selectcol_arrayref($_[0]) }; }
-sub calls { return map { s{('[^']*')|--[^\n]*|/\*.*?\*/}{$1 // ''}gser =~ /\bruststream_internal\."?(\w+)"?\(/g } @_; }
+
+sub calls
+{
+	return map { s{('[^']*')|--[^\n]*|/\*.*?\*/}{$1 // ''}gser =~ /\bruststream_internal\."?(\w+)"?\(/g } @_;
+}
 
 # The internal functions that each one calls with the privileges of its own caller, also in SQL that it generates.
 my %callees;
@@ -103,32 +118,45 @@ UNION ALL SELECT pg_get_viewdef(oid) FROM pg_class WHERE relnamespace::regnamesp
 SQL
 
 # C calls these only as the owner of our tables.
-my %is_owners = map { $_ => 1 } qw(is_from_coordinator pause_schedule send_names single_run_id supervise_node wake_runs);
+my %is_owners =
+  map { $_ => 1 } qw(is_from_coordinator pause_schedule send_names single_run_id supervise_node wake_runs);
 
-find(sub {
-	$File::Find::prune = /^(?:build|sql$)/;
-	return unless -f && /\.(?:[ch]|sql|py)$/ && $_ ne 'ruststream.sql';
-	my $text = slurp_file($_) =~ s{/\*.*?\*/}{}gsr;
+find(
+	sub {
+		$File::Find::prune = /^(?:build|sql$)/;
+		return unless -f && /\.(?:[ch]|sql|py)$/ && $_ ne 'ruststream.sql';
+		my $text = slurp_file($_) =~ s{/\*.*?\*/}{}gsr;
 
-	push @called, grep { !$is_owners{$_} } $text =~ /\bruststream_internal\.(\w+)\(/g;
-	# rs_call_own needs no privilege for the function itself.
-	push @called, map { @{ $callees{$_} } } grep { !$is_owners{$_} } $text =~ /\brs_call_own\(\s*"(\w+)"/g;
-}, "$source/src");
+		push @called, grep { !$is_owners{$_} } $text =~ /\bruststream_internal\.(\w+)\(/g;
+		# rs_call_own needs no privilege for the function itself.
+		push @called, map { @{ $callees{$_} } } grep { !$is_owners{$_} } $text =~ /\brs_call_own\(\s*"(\w+)"/g;
+	},
+	"$source/src");
 
 my %is_needed;
 while (defined(my $name = shift @called))
 {
 	push @called, @{ $callees{$name} } if $callees{$name} && !$is_needed{$name}++;
 }
-my @granted = column(q{SELECT proname FROM pg_proc
+my @granted = column(
+	q{SELECT proname FROM pg_proc
 	WHERE pronamespace = 'ruststream_internal'::regnamespace AND has_function_privilege('public', oid, 'EXECUTE')});
 is(only_in([ keys %is_needed ], \@granted), '', 'an end.sql grants each function that a caller reaches');
 is(only_in(\@granted, [ keys %is_needed ]), '', 'it grants no other');
-is(join(' ', column(q{SELECT proname FROM pg_proc
-	WHERE pronamespace = 'ruststream'::regnamespace AND NOT has_function_privilege('public', oid, 'EXECUTE')})), '', 'it grants the whole interface');
-is(join(' ', column(q{SELECT typname FROM pg_type
+is( join(
+		' ',
+		column(
+			q{SELECT proname FROM pg_proc
+	WHERE pronamespace = 'ruststream'::regnamespace AND NOT has_function_privilege('public', oid, 'EXECUTE')})),
+	'',
+	'it grants the whole interface');
+is( join(
+		' ',
+		column(
+			q{SELECT typname FROM pg_type
 	WHERE typnamespace = 'ruststream_internal'::regnamespace AND has_type_privilege('public', oid, 'USAGE')
 		AND NOT EXISTS (SELECT FROM pg_class WHERE reltype IN (pg_type.oid, typelem) AND relkind <> 'c')})),
-	'', 'it grants no internal type, except the row types of relations');
+	'',
+	'it grants no internal type, except the row types of relations');
 
 done_testing();

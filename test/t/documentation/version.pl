@@ -30,8 +30,12 @@ for my $extension (qw(ruststream ruststream_derive))
 	is($meta->{provides}{$extension}{version}, $three, "META.json has the version of $extension");
 	ok(-f "$top/$meta->{provides}{$extension}{file}", "META.json names a file of $extension that exists");
 }
-like(content('ruststream_derive.control'), qr/^default_version = '\Q$version\E'$/m, 'both extensions have the same version');
+like(
+	content('ruststream_derive.control'),
+	qr/^default_version = '\Q$version\E'$/m,
+	'both extensions have the same version');
 is((content('CHANGELOG.md') =~ /^## ([0-9.]+)/m)[0], $version, 'CHANGELOG.md begins with this version');
-is((content('debian/changelog') =~ /^ruststream \(([0-9.]+)\)/)[0], $version, 'debian/changelog begins with this version');
+is((content('debian/changelog') =~ /^ruststream \(([0-9.]+)\)/)[0],
+	$version, 'debian/changelog begins with this version');
 
 done_testing();

@@ -20,7 +20,8 @@ my $python = python_with('dbt-core>=1.11,<1.12', 'dbt-postgres>=1.11,<1.12');
 
 # Import dbt only once, because that takes seconds.  Each line of input is a command, which gets its own process.
 my ($input, $output) = ('', '');
-my $runner = IPC::Run::start([ $python, '-uc', <<'PYTHON' ], '<', \$input, '>&', \$output, init => sub { chdir $project or die $! });
+my $runner = IPC::Run::start(
+	[ $python, '-uc', <<'PYTHON' ], '<', \$input, '>&', \$output, init => sub { chdir $project or die $! });
 import gc, os, sys
 gc.disable()
 import dbt.cli.main, dbt.adapters.postgres, dbt.task.run
@@ -54,15 +55,22 @@ sub dbt
 }
 
 # Return the files of the derived models, which both a rebuild and a REFRESH replace.
-sub files { return [ map { sql("SELECT pg_relation_filenode('$_')") } qw(by_day by_year) ]; }
+sub files
+{
+	return [ map { sql("SELECT pg_relation_filenode('$_')") } qw(by_day by_year) ];
+}
 
 sub indexes
 {
-	return sql(q{SELECT regexp_replace(indexdef, 'INDEX .* USING ', '') FROM pg_indexes
+	return sql(
+		q{SELECT regexp_replace(indexdef, 'INDEX .* USING ', '') FROM pg_indexes
 		WHERE tablename = 'by_year' AND indexname ~ '^[0-9a-f]{32}$' ORDER BY 1});
 }
 
-sub readers { return sql(q{SELECT r FROM unnest('{ann,bob}'::name[]) AS r WHERE has_table_privilege(r, 'by_year', 'SELECT')}); }
+sub readers
+{
+	return sql(q{SELECT r FROM unnest('{ann,bob}'::name[]) AS r WHERE has_table_privilege(r, 'by_year', 'SELECT')});
+}
 
 # Check that a new sale reaches the end of the chain without dbt.  The models multiply its amount by a factor.
 sub follows
@@ -70,10 +78,12 @@ sub follows
 	my ($factor, $what) = @_;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	sql("INSERT INTO sale (sold_at, amount) VALUES ('2020-03-01 12:00', 1); CALL ruststream.wait_for('by_year', '2 min')");
+	sql("INSERT INTO sale (sold_at, amount) VALUES ('2020-03-01 12:00', 1); CALL ruststream.wait_for('by_year', '2 min')"
+	);
 	is(sql('SELECT amount FROM report'), sql("SELECT sum(amount) * $factor FROM sale"), $what);
-	is(sql('SELECT subscription, owner, state FROM ruststream_internal.full_status ORDER BY 1'),
-		"by_day|dbt|running\nby_year|dbt|running", '.. with one healthy subscription per model');
+	is( sql('SELECT subscription, owner, state FROM ruststream_internal.full_status ORDER BY 1'),
+		"by_day|dbt|running\nby_year|dbt|running",
+		'.. with one healthy subscription per model');
 	return;
 }
 
@@ -99,7 +109,8 @@ JINJA
 
 make_path("$project/models", "$project/vendor");
 system_or_bail('cp', '-r', $package, "$project/vendor/ruststream");
-write_file('dbt_project.yml', '{name: shop, profile: shop, flags: {send_anonymous_usage_stats: false, use_colors: false}}');
+write_file('dbt_project.yml',
+	'{name: shop, profile: shop, flags: {send_anonymous_usage_stats: false, use_colors: false}}');
 write_file('profiles.yml', <<"YAML");
 shop:
   outputs:
@@ -128,7 +139,10 @@ follows(1, 'it derives a chain above a staging view');
 is(indexes(), 'CREATE UNIQUE btree (amount, year)', 'it creates indexes');
 is(readers(), 'ann', 'it grants');
 is(sql("SELECT obj_description('by_day'::regclass)"), 'Sales per day', 'it stores descriptions');
-like(sql('SET ROLE dbt; SELECT ruststream.definitions()'), qr/by_day.*consistent => '?t/, 'it passes the arguments of derive');
+like(
+	sql('SET ROLE dbt; SELECT ruststream.definitions()'),
+	qr/by_day.*consistent => '?t/,
+	'it passes the arguments of derive');
 
 # Without a change
 my $files = files();
@@ -138,7 +152,10 @@ my $delivered = sql($counters);
 write_file('models/by_day.sql', "$by_day -- only a comment");
 dbt('run --warn-error');
 is_deeply(files(), $files, 'the second run keeps the derived models');
-unlike(slurp_file($node->logfile, $offset), qr/\b(?:REFRESH MAT|GRANT SELECT|(?:UNIQUE|DROP) INDEX|REPLACE VIEW)/i, 'it repeats no DDL');
+unlike(
+	slurp_file($node->logfile, $offset),
+	qr/\b(?:REFRESH MAT|GRANT SELECT|(?:UNIQUE|DROP) INDEX|REPLACE VIEW)/i,
+	'it repeats no DDL');
 is(sql($counters), $delivered, 'it gives the workers nothing to compute');
 is(sql("SELECT string_agg(name, ' ' ORDER BY id) FROM hook"), 'pre post last pre post last', 'hooks run each time');
 
@@ -178,11 +195,16 @@ dbt('run --warn-error --full-refresh');
 isnt(files()->[0], $files->[0], '--full-refresh rebuilds');
 follows(6, 'and derives again');
 is(indexes() . ', ' . readers(), 'CREATE hash (amount), bob', 'with indexes and grants');
-like(sql('SET ROLE dbt; SELECT ruststream.definitions()'),
-	qr/by_day.*consistent => '?t.*by_year.*target_lag => '00:00:00'.*retry_delay => '00:00:03'/s, 'and with its options');
+like(
+	sql('SET ROLE dbt; SELECT ruststream.definitions()'),
+	qr/by_day.*consistent => '?t.*by_year.*target_lag => '00:00:00'.*retry_delay => '00:00:03'/s,
+	'and with its options');
 
 write_file('models/stg_sale.sql', $staging);
-like(dbt('run --select stg_sale'), qr/by_day does not exist.*by_year does not exist/s, 'dbt warns if it leaves derived models dropped');
+like(
+	dbt('run --select stg_sale'),
+	qr/by_day does not exist.*by_year does not exist/s,
+	'dbt warns if it leaves derived models dropped');
 dbt('run --warn-error');
 follows(3, 'the next run restores them');
 

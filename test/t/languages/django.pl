@@ -16,7 +16,8 @@ my $node = new_node('django', extension => 0, conf => 'max_prepared_transactions
 my $directory = source_dir() . '/examples/django';
 
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN CREATEDB');
-$node->safe_psql('postgres', "CREATE DATABASE $_ OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'") foreach qw(extension plain);
+$node->safe_psql('postgres', "CREATE DATABASE $_ OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'")
+  foreach qw(extension plain);
 $node->safe_psql('extension', 'CREATE EXTENSION ruststream_derive CASCADE');
 
 # Start Python in the project's directory.  Return the process and a reference to its output.
@@ -26,7 +27,8 @@ sub start
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE TEMPLATE)} = ($node->host, $node->port, 'app', $database, $database);
 	local $ENV{PYTHONPATH} = source_dir() . '/test/python';
 	my $output = '';
-	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output, init => sub { chdir $directory or die $! }), \$output;
+	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output,
+		init => sub { chdir $directory or die $! }), \$output;
 }
 
 sub succeeds
@@ -47,7 +49,8 @@ sub test_kills
 	succeeds("$edition: migrate", $manage->('migrate'));
 
 	# A prepared transaction holds the lock of the gate, which stops a handler between its write and its ack.
-	$sql->(q{
+	$sql->(
+		q{
 		CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
 		CREATE TRIGGER gate AFTER INSERT ON shop_invoice FOR EACH ROW WHEN (NEW.order_id = 10) EXECUTE FUNCTION gate();
 		CREATE TRIGGER gate AFTER INSERT ON shop_message FOR EACH ROW WHEN (NEW.text LIKE '% 10') EXECUTE FUNCTION gate();
@@ -62,7 +65,13 @@ PYTHON
 
 	my $waits = q{FROM pg_stat_activity WHERE 0 = ANY (pg_blocking_pids(pid)) AND datname = current_database()};
 	my $terminate = sub { $sql->("SELECT pg_terminate_backend(pid, 60000) $waits") };
-	my $reach_gate = sub { wait_for($node, "SELECT count(DISTINCT query) $waits", "$edition: the handlers have written $_[0]", $handlers, $edition) };
+	my $reach_gate = sub {
+		wait_for(
+			$node,
+			"SELECT count(DISTINCT query) $waits",
+			"$edition: the handlers have written $_[0]",
+			$handlers, $edition);
+	};
 
 	my ($worker, $output) = $manage->('ruststream_worker', '--concurrency=4');
 	$reach_gate->('in the first worker');
@@ -77,16 +86,22 @@ PYTHON
 	$reach_gate->('after their sessions were terminated');
 	$sql->(q{ROLLBACK PREPARED 'gate'});
 
-	wait_for($node, q{
+	wait_for(
+		$node, q{
 		SELECT (SELECT count(*) FROM ruststream_tasks.task), (SELECT count(invoiced_at) FROM shop_order), (SELECT slug FROM shop_product),
 			EXISTS (SELECT FROM shop_message WHERE text LIKE '% until %')},
 		"$edition: tasks, changes and the schedule have run", "0|$invoices|$slug|t", $edition);
-	wait_for($node, 'SELECT quantity FROM shop_sales', 'the derived table has followed', '40', $edition) if $edition eq 'extension';
+	wait_for($node, 'SELECT quantity FROM shop_sales', 'the derived table has followed', '40', $edition)
+	  if $edition eq 'extension';
 	$worker->signal('TERM');
 	succeeds("$edition: the worker exits after SIGTERM", $worker, $output);
-	is($sql->('SELECT count(*), count(DISTINCT order_id) FROM shop_invoice'), '40|40', "$edition: each order has one invoice") if $invoices;
-	is($sql->(q{SELECT count(*), count(DISTINCT text) FROM shop_message WHERE text LIKE 'Thank%'}), '40|40', "$edition: each task has one effect");
-	is($sql->(q{SELECT count(*), max(attempts) > 2 FROM ruststream_tasks.result WHERE status = 'SUCCESSFUL'}), '40|t', "$edition: each task has a result");
+	is($sql->('SELECT count(*), count(DISTINCT order_id) FROM shop_invoice'),
+		'40|40', "$edition: each order has one invoice")
+	  if $invoices;
+	is($sql->(q{SELECT count(*), count(DISTINCT text) FROM shop_message WHERE text LIKE 'Thank%'}),
+		'40|40', "$edition: each task has one effect");
+	is($sql->(q{SELECT count(*), max(attempts) > 2 FROM ruststream_tasks.result WHERE status = 'SUCCESSFUL'}),
+		'40|t', "$edition: each task has a result");
 	return;
 }
 
@@ -122,7 +137,8 @@ foreach my $case ([ 'restored', '--no-comments' ], [ 'bare', '--schema-only' ])
 	$node->safe_psql($database, slurp_file($dump));
 }
 succeeds('migrate in a copy', start('restored', qw(manage.py migrate)));
-is($node->safe_psql('restored', q{SELECT count(*) FROM ruststream.status WHERE state = 'copied'}), '0', 'it starts the derived table');
+is($node->safe_psql('restored', q{SELECT count(*) FROM ruststream.status WHERE state = 'copied'}),
+	'0', 'it starts the derived table');
 my ($bare, $complaint) = start('bare', qw(manage.py migrate --fake));
 ok(!$bare->finish, 'migrate fails if a derived table has lost its subscription');
 like($$complaint, qr/shop_sales is broken/, 'it names that table');

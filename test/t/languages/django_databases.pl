@@ -13,7 +13,11 @@ use RuststreamTest;
 use Test::More;
 
 my $python = python_with(django_requirements(), 'tblib', 'pytest-django>=4.8,<5');
-my $node = new_node('databases', extension => 0, conf => 'max_prepared_transactions = 1', init => { extra => ['--encoding=UTF8'] });
+my $node = new_node(
+	'databases',
+	extension => 0,
+	conf => 'max_prepared_transactions = 1',
+	init => { extra => ['--encoding=UTF8'] });
 my $project = PostgreSQL::Test::Utils::tempdir();
 
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN CREATEDB');
@@ -33,7 +37,8 @@ sub start
 	my ($variables, @arguments) = @_;
 	local %ENV = (%ENV, PGUSER => 'app', PGDATABASE => 'shop', DJANGO_SETTINGS_MODULE => 'settings', %$variables);
 	my $output = '';
-	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output, init => sub { chdir $project or die $! }), \$output;
+	return IPC::Run::start([ $python, @arguments ], '<', \undef, '>&', \$output,
+		init => sub { chdir $project or die $! }), \$output;
 }
 
 sub succeeds
@@ -63,17 +68,22 @@ follow_advice('test --keepdb', qr/role "app" may not.* -d test_shop /s, start({}
 succeeds("test --keepdb --parallel, $_ run", start({}, @test, qw(--keepdb --parallel=2))) foreach qw(first second);
 
 follow_advice('test with template0', qr/use template_ruststream as/, start({ TEMPLATE => 'template0' }, @test));
-succeeds('test with the new template', start({ TEMPLATE => 'template_ruststream' }, qw(manage.py test --noinput shop.tests.RolledBack)));
+succeeds('test with the new template',
+	start({ TEMPLATE => 'template_ruststream' }, qw(manage.py test --noinput shop.tests.RolledBack)));
 
 follow_advice('test', qr/ -d template1 /, start({}, @test));
-is($node->safe_psql('postgres', $test_databases . q{ AND datname = 'test_shop'}), '0', 'the failed run leaves no database');
+is($node->safe_psql('postgres', $test_databases . q{ AND datname = 'test_shop'}),
+	'0', 'the failed run leaves no database');
 succeeds('test --parallel', start({}, @test, '--parallel=2'));
 succeeds('pytest-django', start({}, qw(-m pytest --tb=short -p no:cacheprovider shop/tests.py django_quiet_cases.py)));
 is($node->safe_psql('postgres', $test_databases), '0', 'the test databases were dropped');
 
 # These migrations have no Derive, but on_change needs the second extension too.
 $node->safe_psql('extension', 'CREATE EXTENSION ruststream');
-follow_advice('migrate', qr/ruststream_derive, but.* -d extension /s, start({ PGDATABASE => 'extension' }, qw(manage.py migrate shop zero)));
+follow_advice(
+	'migrate',
+	qr/ruststream_derive, but.* -d extension /s,
+	start({ PGDATABASE => 'extension' }, qw(manage.py migrate shop zero)));
 
 # Let two calls of migrate wait for the lock of apply, and then release them together.  Return the calls.
 sub start_twice
@@ -81,9 +91,12 @@ sub start_twice
 	my ($variables, @arguments) = @_;
 	my $database = $variables->{PGDATABASE};
 
-	$node->safe_psql($database, q{BEGIN; SELECT pg_advisory_xact_lock(hashtext('ruststream_tasks.task')); PREPARE TRANSACTION 'gate'});
+	$node->safe_psql($database,
+		q{BEGIN; SELECT pg_advisory_xact_lock(hashtext('ruststream_tasks.task')); PREPARE TRANSACTION 'gate'});
 	my @calls = map { [ start($variables, qw(manage.py migrate), @arguments) ] } 1 .. 2;
-	wait_until($node, q{SELECT count(*) FROM pg_stat_activity WHERE 0 = ANY (pg_blocking_pids(pid)) AND wait_event = 'advisory'}, '2');
+	wait_until($node,
+		q{SELECT count(*) FROM pg_stat_activity WHERE 0 = ANY (pg_blocking_pids(pid)) AND wait_event = 'advisory'},
+		'2');
 	$node->safe_psql($database, q{ROLLBACK PREPARED 'gate'});
 	return @calls;
 }
@@ -107,12 +120,14 @@ sub test_pooler
 	migrate_twice("$edition, installing", $variables, qw(shop zero));
 	# Django lets both calls apply the same migration, so the slower one fails.
 	my @calls = start_twice($variables);
-	ok(scalar(grep { $_->[0]->finish } @calls), "$edition: one of two calls applies the migrations") or diag(map { ${ $_->[1] } } @calls);
+	ok(scalar(grep { $_->[0]->finish } @calls), "$edition: one of two calls applies the migrations")
+	  or diag(map { ${ $_->[1] } } @calls);
 	my $definitions = $sql->('SELECT ruststream.definitions() ORDER BY 1');
 	$sql->(q{SELECT ruststream.unschedule('shop.tasks.report')});
 	$sql->(q{SELECT ruststream.unsubscribe('shop.tasks.bill')}) if $edition eq 'extension';
 	migrate_twice("$edition, defining", $variables);
-	is($sql->('SELECT ruststream.definitions() ORDER BY 1'), $definitions, "$edition: they define the same as one call");
+	is($sql->('SELECT ruststream.definitions() ORDER BY 1'), $definitions,
+		"$edition: they define the same as one call");
 
 	my ($worker, $output) = start($variables, qw(manage.py ruststream_worker --concurrency=4));
 	succeeds("$edition: enqueue", start($variables, qw(manage.py shell -c), <<'PYTHON'));
@@ -122,10 +137,12 @@ for _ in range(30):
     confirm.enqueue(Order.objects.create(product=tea).pk)
 PYTHON
 	migrate_twice("$edition, beside a worker", $variables);
-	wait_for($node, q{
+	wait_for(
+		$node, q{
 		SELECT (SELECT count(*) FROM shop_invoice), (SELECT count(*) FROM shop_message WHERE text LIKE 'Thank%'), (SELECT slug FROM shop_product)},
 		"$edition: each task has one effect", $edition eq 'extension' ? '30|30|green-tea' : '0|30|', $edition);
-	wait_for($node, 'SELECT quantity FROM shop_sales', 'workers serve a database that is not for tests', '30', $edition) if $edition eq 'extension';
+	wait_for($node, 'SELECT quantity FROM shop_sales', 'workers serve a database that is not for tests', '30', $edition)
+	  if $edition eq 'extension';
 	$worker->signal('TERM');
 	succeeds("$edition: the worker exits", $worker, $output);
 	unlike($$output, qr/error|cannot/i, "$edition: the worker reports no error");
@@ -139,13 +156,19 @@ test_pooler('plain');
 # Without a Derive, only the setting asks for the extension.
 my $has_extension = q{SELECT count(*) FROM pg_extension WHERE extname ~ '^ruststream'};
 is($node->safe_psql('plain', $has_extension), '0', 'a project that does not need the extension gets the plain edition');
-follow_advice('migrate on the plain edition', qr/has the plain SQL edition/, start({ PGDATABASE => 'plain', NEEDS => 1 }, qw(manage.py migrate)));
+follow_advice(
+	'migrate on the plain edition',
+	qr/has the plain SQL edition/,
+	start({ PGDATABASE => 'plain', NEEDS => 1 }, qw(manage.py migrate)));
 succeeds('migrate after the move', start({ PGDATABASE => 'plain', NEEDS => 1 }, qw(manage.py migrate)));
 $node->safe_psql('template1', 'DROP EXTENSION ruststream_derive');
-succeeds('a project with only tasks is tested without ruststream_derive', start({ NEEDS => 1 }, qw(manage.py test --noinput --exclude-tag=extension shop)));
+succeeds('a project with only tasks is tested without ruststream_derive',
+	start({ NEEDS => 1 }, qw(manage.py test --noinput --exclude-tag=extension shop)));
 succeeds('.. and flushed', start({ PGDATABASE => 'plain' }, qw(manage.py flush --noinput)));
 
-migrate_twice('a superuser', { PGDATABASE => 'super', PGUSER => $node->safe_psql('postgres', 'SELECT user'), NEEDS => 1 }, qw(shop zero));
+migrate_twice('a superuser',
+	{ PGDATABASE => 'super', PGUSER => $node->safe_psql('postgres', 'SELECT user'), NEEDS => 1 },
+	qw(shop zero));
 is($node->safe_psql('super', $has_extension), '1', 'migrate creates only the needed extension if the role may');
 
 done_testing();

@@ -16,7 +16,8 @@ my $project = PostgreSQL::Test::Utils::tempdir();
 my ($setting, $task) = slurp_file(source_dir() . '/docs/python/django.md') =~ /^```python\n(.*?)^```$/msg;
 my @manage = ($python, "$project/manage.py");
 
-$node->safe_psql('postgres', "CREATE ROLE app LOGIN; CREATE DATABASE empty OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
+$node->safe_psql('postgres',
+	"CREATE ROLE app LOGIN; CREATE DATABASE empty OWNER app TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
 local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);
 
 command_ok([ $python, qw(-m django startproject mysite), $project ], 'an empty project');

@@ -20,21 +20,22 @@ $ENV{GOFLAGS} = join ' ', $ENV{GOFLAGS} // (), '-modcacherw';
 
 my %languages = (
 	Go => {
-		checks => [ [qw(/usr/bin/go build -o worker .)], [qw(/usr/bin/go vet .)], [qw(sh -c), 'test -z "$(gofmt -l .)"'] ],
+		checks =>
+		  [ [qw(/usr/bin/go build -o worker .)], [qw(/usr/bin/go vet .)], [ qw(sh -c), 'test -z "$(gofmt -l .)"' ] ],
 		test => [qw(/usr/bin/go test -count=1 .)],
-		worker => [qw(sh -c), 'exec ./worker'],
-		build_cases => [qw(sh -c), 'cp "$0/cases.go" . && /usr/bin/go build -o cases worker.go cases.go'],
-		cases => [qw(sh -c), 'exec ./cases "$0"'],
+		worker => [ qw(sh -c), 'exec ./worker' ],
+		build_cases => [ qw(sh -c), 'cp "$0/cases.go" . && /usr/bin/go build -o cases worker.go cases.go' ],
+		cases => [ qw(sh -c), 'exec ./cases "$0"' ],
 		pooler_url => 'postgres://?default_query_exec_mode=exec',
 	},
 	TypeScript => {
-		checks => [ [qw(/usr/bin/npm ci --no-audit --no-fund)], [qw(/usr/bin/npm run build)], [qw(/usr/bin/npm run lint)] ],
+		checks =>
+		  [ [qw(/usr/bin/npm ci --no-audit --no-fund)], [qw(/usr/bin/npm run build)], [qw(/usr/bin/npm run lint)] ],
 		test => [qw(/usr/bin/npm test)],
 		worker => [qw(/usr/bin/node dist/main.js)],
-		build_cases => [qw(sh -c), 'cp "$0/cases.mjs" .'],
+		build_cases => [ qw(sh -c), 'cp "$0/cases.mjs" .' ],
 		cases => [qw(/usr/bin/node cases.mjs)],
-	},
-);
+	},);
 
 my $node = new_node('workers', extension => 0, conf => "max_prepared_transactions = 1\nrestart_after_crash = on");
 my $directory = PostgreSQL::Test::Utils::tempdir();
@@ -49,7 +50,8 @@ my $pooler = start_pooler($node, 2);
 sub succeeds
 {
 	my ($language, @command) = @_;
-	my $done = IPC::Run::run(\@command, '<', \undef, '>&', \my $output, init => sub { chdir "$directory/$language" or die $! });
+	my $done =
+	  IPC::Run::run(\@command, '<', \undef, '>&', \my $output, init => sub { chdir "$directory/$language" or die $! });
 	diag($output) if !$done;
 	return $done;
 }
@@ -59,8 +61,14 @@ sub test_worker
 	my ($language, $edition) = @_;
 	my $database = lc "${language}_$edition";
 	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
-	my $has = sub { return wait_for($node, "SELECT count(*) = $_[0] FROM report", "$language, $edition: $_[1]", 't', $database) };
-	my $publish = sub { $sql->("SELECT ruststream.publish('reports', jsonb_build_object('month', i)) FROM generate_series($_[0], $_[1]) AS i") };
+	my $has = sub {
+		return wait_for($node, "SELECT count(*) = $_[0] FROM report", "$language, $edition: $_[1]", 't', $database);
+	};
+	my $publish = sub {
+		$sql->(
+			"SELECT ruststream.publish('reports', jsonb_build_object('month', i)) FROM generate_series($_[0], $_[1]) AS i"
+		);
+	};
 	my $shut = sub { $sql->("BEGIN; INSERT INTO report VALUES ($_[0]); PREPARE TRANSACTION 'gate'") };
 	my $open = sub { $sql->(q{ROLLBACK PREPARED 'gate'}) };
 	# Ignore brief waits for other locks.  A prepared transaction has the pid 0.
@@ -70,7 +78,8 @@ sub test_worker
 	};
 	my $output = '';
 	my $start = sub {
-		return IPC::Run::start($languages{$language}{worker}, '<', \undef, '>&', \$output, init => sub { chdir "$directory/$language" or die $! });
+		return IPC::Run::start($languages{$language}{worker},
+			'<', \undef, '>&', \$output, init => sub { chdir "$directory/$language" or die $! });
 	};
 
 	$node->safe_psql('postgres', "CREATE DATABASE $database TEMPLATE template0 ENCODING 'UTF8' LOCALE 'C'");
@@ -80,8 +89,12 @@ sub test_worker
 	$sql->('CREATE TABLE report (month integer PRIMARY KEY); INSERT INTO report VALUES (5)');
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE)} = ($node->host, $node->port, 'app', $database);
 	ok(succeeds($language, @{ $languages{$language}{test} }), "$language, $edition: the test of the handler passes");
-	$sql->(q{TRUNCATE report; SELECT ruststream.create_queue('reports', form => 'lease'); CREATE TABLE dead (LIKE reports)});
-	$sql->(q{SELECT ruststream.subscribe('reports', 'reports', handler => NULL, lease => '1 s', retry_delay => '1 ms', max_attempts => 6, dead_letter => 'dead')});
+	$sql->(
+		q{TRUNCATE report; SELECT ruststream.create_queue('reports', form => 'lease'); CREATE TABLE dead (LIKE reports)}
+	);
+	$sql->(
+		q{SELECT ruststream.subscribe('reports', 'reports', handler => NULL, lease => '1 s', retry_delay => '1 ms', max_attempts => 6, dead_letter => 'dead')}
+	);
 
 	$shut->(50);
 	$publish->(1, 100);
@@ -98,13 +111,27 @@ sub test_worker
 	$publish->(101, 200);
 	$wait_at_gate->();
 	kill 9, my $killed = $node->safe_psql($database, "SELECT min(pid) $waits");
-	wait_for($node, "SELECT count(*) > 0 $waits AND pid <> $killed", "$language, $edition: the worker connects again after its session was killed", 't', $database);
+	wait_for(
+		$node,
+		"SELECT count(*) > 0 $waits AND pid <> $killed",
+		"$language, $edition: the worker connects again after its session was killed",
+		't', $database);
 	$open->();
 	$has->(200, 'all tasks are handled after the session was killed');
 
-	$sql->(q{INSERT INTO reports (id, payload) VALUES (-1, (repeat('[', 10001) || repeat(']', 10001))::jsonb), (-2, NULL)});
-	wait_for($node, 'SELECT count(*) FROM dead WHERE id < 0', "$language, $edition: payloads that cannot be decoded fail", '2', $database);
-	wait_for($node, 'SELECT payload FROM dead WHERE id > 0', "$language, $edition: the duplicate month is a dead letter", '{"month": 7}', $database);
+	$sql->(
+		q{INSERT INTO reports (id, payload) VALUES (-1, (repeat('[', 10001) || repeat(']', 10001))::jsonb), (-2, NULL)}
+	);
+	wait_for(
+		$node,
+		'SELECT count(*) FROM dead WHERE id < 0',
+		"$language, $edition: payloads that cannot be decoded fail",
+		'2', $database);
+	wait_for(
+		$node,
+		'SELECT payload FROM dead WHERE id > 0',
+		"$language, $edition: the duplicate month is a dead letter",
+		'{"month": 7}', $database);
 
 	$shut->(201);
 	$publish->(201, 201);
@@ -113,7 +140,8 @@ sub test_worker
 	$open->();
 	ok($worker->finish, "$language, $edition: the worker exits after SIGTERM") or diag($output);
 	is($sql->('SELECT count(*) FROM report'), '201', "$language, $edition: the worker has finished the running task");
-	is($sql->(q{SELECT count(DISTINCT id) FROM ruststream.failure WHERE sqlstate = '23505' AND id::int > 0}), '1', "$language, $edition: no other month was inserted twice");
+	is($sql->(q{SELECT count(DISTINCT id) FROM ruststream.failure WHERE sqlstate = '23505' AND id::int > 0}),
+		'1', "$language, $edition: no other month was inserted twice");
 
 	# Two workers with four connections each share the pooler's connections.
 	$sql->('TRUNCATE reports, report, dead');
@@ -130,7 +158,11 @@ sub test_worker
 	eval { $pooled[0]->finish };
 	$open->();
 	$has->(100, 'all tasks are handled through a pooler, although a worker was killed');
-	wait_for($node, 'SELECT payload FROM dead WHERE NOT EXISTS (SELECT FROM reports)', "$language, $edition: again, only the duplicate month has failed", '{"month": 7}', $database);
+	wait_for(
+		$node,
+		'SELECT payload FROM dead WHERE NOT EXISTS (SELECT FROM reports)',
+		"$language, $edition: again, only the duplicate month has failed",
+		'{"month": 7}', $database);
 	$pooled[1]->signal('TERM');
 	$pooled[1]->finish;
 	unlike($output, qr/prepared statement/, "$language, $edition: the worker keeps no prepared statements");
@@ -148,8 +180,10 @@ sub test_cases
 	my ($worker, $output);
 	my $start = sub {
 		$output = '';
-		$worker = IPC::Run::start([ @{ $languages{$language}{cases} }, $_[0] // 3_600_000 ], '<', \undef, '>&', \$output,
-			init => sub { chdir "$directory/$language" or die $! }, IPC::Run::timeout($PostgreSQL::Test::Utils::timeout_default));
+		$worker = IPC::Run::start(
+			[ @{ $languages{$language}{cases} }, $_[0] // 3_600_000 ], '<', \undef, '>&', \$output,
+			init => sub { chdir "$directory/$language" or die $! },
+			IPC::Run::timeout($PostgreSQL::Test::Utils::timeout_default));
 	};
 	my $prints = sub {
 		$worker->pump until $output =~ $_[0] || !$worker->pumpable;
@@ -158,7 +192,8 @@ sub test_cases
 	my $subscribe = q{SELECT ruststream.subscribe('cases', 'cases', handler => NULL, lease => '1 s'};
 
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} = ($node->host, $node->port, 'app', $database, 'cases');
-	ok(succeeds($language, @{ $languages{$language}{build_cases} }, "$FindBin::RealBin/workers"), "$language: the cases are built");
+	ok(succeeds($language, @{ $languages{$language}{build_cases} }, "$FindBin::RealBin/workers"),
+		"$language: the cases are built");
 	$sql->(qq{TRUNCATE report, dead; SELECT ruststream.create_queue('cases', form => 'lease'); $subscribe)});
 	$start->();
 	$prints->(qr/needs max_attempts/, 'a subscription without max_attempts is refused');
@@ -169,12 +204,16 @@ sub test_cases
 	$start->();
 	$worker->finish;
 	$start->(200);
-	$becomes->("SELECT message ~ 'crashed' FROM dead JOIN ruststream.failure AS f ON f.id = dead.id::text AND subscription = 'cases'", 't',
+	$becomes->(
+		"SELECT message ~ 'crashed' FROM dead JOIN ruststream.failure AS f ON f.id = dead.id::text AND subscription = 'cases'",
+		't',
 		'a task that crashes its worker becomes a dead letter');
 	my $id = $publish->('hang');
 	$prints->(qr/cancelled $id\b/, 'the timeout cancels a handler');
 	$publish->('sleep');
-	$becomes->(q{SELECT count(*) FROM dead WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE 'SELECT pg_sleep%')}, '3',
+	$becomes->(
+		q{SELECT count(*) FROM dead WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE 'SELECT pg_sleep%')},
+		'3',
 		'a timeout is a failure, and ends the running statement');
 	$worker->kill_kill;
 
@@ -182,19 +221,28 @@ sub test_cases
 	foreach my $word (qw(COMMIT ROLLBACK), $language eq 'Go' ? 'batch' : ())
 	{
 		$id = $publish->($word);
-		$becomes->("SELECT message ~ 'a handler must not' FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", 't', "$word in a handler is one clear failure");
+		$becomes->(
+			"SELECT message ~ 'a handler must not' FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'",
+			't',
+			"$word in a handler is one clear failure");
 	}
 	$id = $publish->('odd');
-	$becomes->("SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", '00000', 'a reason that cannot be stored keeps its outcome');
+	$becomes->(
+		"SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'",
+		'00000', 'a reason that cannot be stored keeps its outcome');
 	if ($language eq 'TypeScript')
 	{
 		$id = $publish->('late');
 		$prints->(qr/ended $id\b/, 'a handler writes after its failure');
-		$becomes->("SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'", '22012', 'a wrapped error keeps its SQLSTATE');
+		$becomes->(
+			"SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'",
+			'22012', 'a wrapped error keeps its SQLSTATE');
 	}
 	is($sql->('SELECT count(*) FROM report'), '0', "$language: these handlers have committed nothing");
-	$becomes->(q{SELECT count(*), count(*) FILTER (WHERE query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
-		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '4|1', 'an idle worker waits on one connection');
+	$becomes->(
+		q{SELECT count(*), count(*) FILTER (WHERE query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
+		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '4|1',
+		'an idle worker waits on one connection');
 
 	# On a busy machine, a short lease could expire before its extension.
 	$sql->(q{SELECT ruststream.alter_subscription('cases', lease => '5 s', max_attempts => 100)});
@@ -235,7 +283,8 @@ SQL
 foreach my $language (sort keys %languages)
 {
 	my @files = map { slurp_file($_) } glob(source_dir() . '/examples/workers/' . lc($language) . '/*.*');
-	my @shown = slurp_file(source_dir() . '/examples/workers/' . lc($language) . '/README.md') =~ /^```\w+\n(.*?)^```$/msg;
+	my @shown =
+	  slurp_file(source_dir() . '/examples/workers/' . lc($language) . '/README.md') =~ /^```\w+\n(.*?)^```$/msg;
 	foreach my $code (grep { !/^SELECT/ } @shown)
 	{
 		ok((grep { $_ eq $code } @files), "$language: the README shows the files of the example");

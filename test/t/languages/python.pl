@@ -20,8 +20,15 @@ local $ENV{PYTEST_DISABLE_PLUGIN_AUTOLOAD} = 1;
 
 # The long run does not repeat the tests of the short one.
 my @selection = ('-m', long_run() ? 'long' : 'not long');
-my $passed = IPC::Run::run([ $python, qw(-m pytest -v --tb=short -p no:cacheprovider), @selection, glob(source_dir() . '/test/python/test_*.py') ],
-	'<', \undef, '>&', \my $output);
+my $passed = IPC::Run::run(
+	[
+		$python, qw(-m pytest -v --tb=short -p no:cacheprovider),
+		@selection, glob(source_dir() . '/test/python/test_*.py')
+	],
+	'<',
+	\undef,
+	'>&',
+	\my $output);
 
 while ($output =~ /^\S*?(test_\w+\.py::\S+) ([A-Z]+)/mg)
 {

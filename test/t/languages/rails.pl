@@ -49,23 +49,27 @@ sub add_migration
 {
 	my ($number, $methods) = @_;
 
-	append_to_file("$project/db/migrate/${number}_step$number.rb", "class Step$number < ActiveRecord::Migration[6.1]\n$methods\nend\n");
+	append_to_file("$project/db/migrate/${number}_step$number.rb",
+		"class Step$number < ActiveRecord::Migration[6.1]\n$methods\nend\n");
 	return;
 }
 
 # Add a sale of 10, and return the view's amount when the workers have handled it.
 sub sell
 {
-	return $node->safe_psql($_[0], q{INSERT INTO sale (sold_at, amount) VALUES ('2020-03-01', 10);
+	return $node->safe_psql(
+		$_[0], q{INSERT INTO sale (sold_at, amount) VALUES ('2020-03-01', 10);
 		CALL ruststream.wait_for('sales_by_day', '2 min'); SELECT amount FROM sales_by_day});
 }
 
 make_path("$project/db/migrate", "$project/fixtures");
 append_to_file("$project/fixtures/sale.yml", "first: {id: 1, sold_at: '2020-03-01 09:00', amount: 20}\n");
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE app_production OWNER app; CREATE DATABASE app_development');
+$node->safe_psql('postgres',
+	'CREATE ROLE app LOGIN; CREATE DATABASE app_production OWNER app; CREATE DATABASE app_development');
 $node->safe_psql('app_production', 'CREATE EXTENSION ruststream_derive CASCADE');
 
-add_migration(1, 'def change = create_table(:sale) { |t| t.datetime :sold_at, null: false, index: true; t.decimal :amount }');
+add_migration(1,
+	'def change = create_table(:sale) { |t| t.datetime :sold_at, null: false, index: true; t.decimal :amount }');
 add_migration(2, $migration);
 ruby('app_development', 'tasks.migrate; tasks.dump_schema(config, :ruby); tasks.dump_schema(config, :sql)');
 is(sell('app_development'), '10', "a superuser's migration creates the extension, and derives the view");
@@ -81,11 +85,13 @@ in_project('sh', '-c', $save_definitions);
 	is(sell('app_production'), '-20', 'a migration changes the query');
 	ruby('app_production', 'ENV["VERSION"] = "2"; tasks.migrate');
 	is(sell('app_production'), '30', 'and can be reverted');
-	is($node->safe_psql('app_production', 'SELECT subscription, state FROM ruststream.status'), 'sales_by_day|running', 'one healthy subscription remains');
+	is($node->safe_psql('app_production', 'SELECT subscription, state FROM ruststream.status'),
+		'sales_by_day|running', 'one healthy subscription remains');
 }
 
 # Scenic would add the view to schema.rb, but Debian has no package of it.
-append_to_file("$project/db/schema.rb", 'ActiveRecord::Base.connection.' . ($migration =~ /(execute "CREATE [^"]*")/)[0]);
+append_to_file("$project/db/schema.rb",
+	'ActiveRecord::Base.connection.' . ($migration =~ /(execute "CREATE [^"]*")/)[0]);
 
 my $tests = <<"RUBY";
 require "active_support/test_case"

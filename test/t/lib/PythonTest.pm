@@ -28,7 +28,9 @@ sub python_with
 		system_or_bail(qw(/usr/bin/python3 -m venv --without-pip --system-site-packages), $directory);
 		push @requirements, source_dir() . '/src/python', 'psycopg[binary]';
 	}
-	system_or_bail($python, qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --disable-pip-version-check), @requirements)
+	system_or_bail($python,
+		qw(-m pip install --quiet --no-cache-dir --no-compile --no-build-isolation --disable-pip-version-check),
+		@requirements)
 	  if @requirements;
 	# Compile each module only once, but not into the source tree.
 	$ENV{PYTHONPYCACHEPREFIX} = "$directory/bytecode";

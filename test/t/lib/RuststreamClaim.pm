@@ -29,45 +29,89 @@ SELECT ruststream.publish(q::regclass, to_jsonb(i)) FROM generate_series(1, 4) A
 SELECT ruststream.publish('ordering_group', to_jsonb(i), g) FROM generate_series(1, 2) AS i, unnest('{a,b}'::text[]) AS g;
 SQL
 
-	is($run->('app', 'BEGIN', q{SELECT id, attempt, payload FROM ruststream.claim('outside')}, q{SELECT id FROM ruststream.claim('outside')},
-		q{SELECT ruststream.settle('outside', '1')}, 'SAVEPOINT s', q{INSERT INTO app.done VALUES (2, 'undone')}, 'ROLLBACK TO s',
-		q{SELECT ruststream.settle('outside', '2', ruststream.failed('broken', 'XX001'))}, 'COMMIT',
-		q{SELECT id, attempt, retry_after > published_at FROM app.outside ORDER BY id}, q{SELECT id, sqlstate, message FROM ruststream.failure WHERE subscription = 'outside'}),
-		"1|1|1\n2\nt\nf\n2|2|t\n3|1|f\n4|1|f\n2|XX001|broken", 'a worker claims rows and settles them');
+	is( $run->(
+			'app',
+			'BEGIN',
+			q{SELECT id, attempt, payload FROM ruststream.claim('outside')},
+			q{SELECT id FROM ruststream.claim('outside')},
+			q{SELECT ruststream.settle('outside', '1')},
+			'SAVEPOINT s',
+			q{INSERT INTO app.done VALUES (2, 'undone')},
+			'ROLLBACK TO s',
+			q{SELECT ruststream.settle('outside', '2', ruststream.failed('broken', 'XX001'))},
+			'COMMIT',
+			q{SELECT id, attempt, retry_after > published_at FROM app.outside ORDER BY id},
+			q{SELECT id, sqlstate, message FROM ruststream.failure WHERE subscription = 'outside'}),
+		"1|1|1\n2\nt\nf\n2|2|t\n3|1|f\n4|1|f\n2|XX001|broken",
+		'a worker claims rows and settles them');
 
 	(undef, $error) = $run->('app', q{SELECT ruststream.settle('outside', '3')});
 	like($error, qr/row 3 is not claimed by this transaction/, 'a worker cannot settle a row that it has not claimed');
-	(undef, $error) = $run->('app', q{SELECT id FROM ruststream.claim('outside')}, q{SELECT ruststream.settle('outside', '3')});
-	like($error, qr/row 3 is not claimed by this transaction/, 'a worker cannot settle a row that another transaction of its session has claimed');
+	(undef, $error) =
+	  $run->('app', q{SELECT id FROM ruststream.claim('outside')}, q{SELECT ruststream.settle('outside', '3')});
+	like(
+		$error,
+		qr/row 3 is not claimed by this transaction/,
+		'a worker cannot settle a row that another transaction of its session has claimed');
 	(undef, $error) = $run->('app', q{SELECT ruststream.claim('keyed')});
 	like($error, qr/rows of queue app.keyed cannot be claimed/, 'rows of the advisory lock form cannot be claimed');
-	(undef, $error) = $run->('app', 'BEGIN ISOLATION LEVEL REPEATABLE READ', q{SELECT ruststream.claim('ordering_group')});
+	(undef, $error) =
+	  $run->('app', 'BEGIN ISOLATION LEVEL REPEATABLE READ', q{SELECT ruststream.claim('ordering_group')});
 	like($error, qr/can only be claimed at read committed/, 'rows of FIFO groups cannot be claimed at repeatable read');
 	(undef, $error) = $run->('app', q{CALL ruststream.drain('outside')});
 	like($error, qr/subscription "outside" has no handler/, 'a subscription without a handler cannot be drained');
 
-	(undef, $error) = $run->('app', 'SET search_path = app', 'CREATE TABLE month (number integer PRIMARY KEY DEFERRABLE INITIALLY DEFERRED)',
-		'INSERT INTO month VALUES (1)', q{SELECT ruststream.create_queue('checked')}, q{SELECT ruststream.subscribe('checked', 'checked', NULL)},
-		q{SELECT ruststream.publish('checked', '1')}, 'BEGIN', q{SELECT id FROM ruststream.claim('checked')}, 'SAVEPOINT s', 'INSERT INTO month VALUES (1)',
-		q{SELECT ruststream.settle('checked', '1')}, 'ROLLBACK TO s', q{SELECT ruststream.settle('checked', '1', ruststream.failed('twice', '23505'))}, 'COMMIT');
-	like($error, qr/duplicate key value violates unique constraint "month_pkey"/, 'a settlement checks the deferred constraints of the handler');
+	(undef, $error) = $run->(
+		'app',
+		'SET search_path = app',
+		'CREATE TABLE month (number integer PRIMARY KEY DEFERRABLE INITIALLY DEFERRED)',
+		'INSERT INTO month VALUES (1)',
+		q{SELECT ruststream.create_queue('checked')},
+		q{SELECT ruststream.subscribe('checked', 'checked', NULL)},
+		q{SELECT ruststream.publish('checked', '1')},
+		'BEGIN',
+		q{SELECT id FROM ruststream.claim('checked')},
+		'SAVEPOINT s',
+		'INSERT INTO month VALUES (1)',
+		q{SELECT ruststream.settle('checked', '1')},
+		'ROLLBACK TO s',
+		q{SELECT ruststream.settle('checked', '1', ruststream.failed('twice', '23505'))},
+		'COMMIT');
+	like(
+		$error,
+		qr/duplicate key value violates unique constraint "month_pkey"/,
+		'a settlement checks the deferred constraints of the handler');
 	is($run->('app', 'SELECT attempt FROM app.checked'), '2', 'the worker can report the violation');
 
 	# Claim one row of each group.  A later transaction finds no due row, and its claim keeps no group locks.
-	is($run->('app', 'BEGIN', q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('ordering_group', 10)}, q{SELECT count(*) FROM ruststream.claim('ordering_group', 10)},
-		q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}, 'ROLLBACK', q{UPDATE app.ordering_group SET retry_after = 'infinity'}, 'BEGIN',
-		q{SELECT count(*) FROM ruststream.claim('ordering_group')}, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}), "1,1\n0\n4\n0\n0",
+	is( $run->(
+			'app',
+			'BEGIN',
+			q{SELECT string_agg(payload::text, ',') FROM ruststream.claim('ordering_group', 10)},
+			q{SELECT count(*) FROM ruststream.claim('ordering_group', 10)},
+			q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'},
+			'ROLLBACK',
+			q{UPDATE app.ordering_group SET retry_after = 'infinity'},
+			'BEGIN',
+			q{SELECT count(*) FROM ruststream.claim('ordering_group')},
+			q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'}),
+		"1,1\n0\n4\n0\n0",
 		'a claim takes the head of each group, and keeps only the group locks of the rows that it returns');
 
 	my ($id, $lease) = split /\|/, $run->('app', q{SELECT id, lease FROM ruststream.claim('leased')});
 	my $extended = $run->('app', qq{SELECT ruststream.extend('leased', '$id', '$lease')});
-	(undef, $error) = $run->('app', 'BEGIN', q{INSERT INTO app.done VALUES (9, 'late')}, qq{SELECT ruststream.settle('leased', '$id', lease => '$lease')}, 'COMMIT');
+	(undef, $error) = $run->(
+		'app', 'BEGIN',
+		q{INSERT INTO app.done VALUES (9, 'late')},
+		qq{SELECT ruststream.settle('leased', '$id', lease => '$lease')}, 'COMMIT');
 	like($error, qr/the lease of row $id is lost/, 'a worker that has lost its lease cannot settle');
-	is($run->('app', q{SELECT count(*) FROM app.done WHERE word = 'late'}), '0', 'the writes of a handler that has lost its lease are undone');
+	is($run->('app', q{SELECT count(*) FROM app.done WHERE word = 'late'}),
+		'0', 'the writes of a handler that has lost its lease are undone');
 	(undef, $error) = $run->('app', qq{SELECT ruststream.settle('leased', '$id', lease => '$extended')});
 	is($error, '', 'the row can be settled with its extended lease');
 	$run->('app', q{CALL ruststream.wait('leased', '1 min')});
-	is($run->('app', q{SELECT count(*) FROM app.leased WHERE locked_until IS NULL}), '3', 'wait returns when a row is due, and does not claim it');
+	is($run->('app', q{SELECT count(*) FROM app.leased WHERE locked_until IS NULL}),
+		'3', 'wait returns when a row is due, and does not claim it');
 	test_one_transaction($run, $_) for qw(row_lock lease);
 	test_retries($run, $_) for qw(row_lock lease);
 	test_unserved($run);
@@ -82,7 +126,9 @@ SQL
 sub queue
 {
 	my ($name, $options, $settings) = map { $_ // '' } @_[ 0 .. 2 ];
-	return ('SET search_path = app', "DO \$\$BEGIN PERFORM ruststream.create_queue('$name' $options), ruststream.subscribe('$name', '$name'::text::regclass, NULL $settings);"
+	return (
+		'SET search_path = app',
+		"DO \$\$BEGIN PERFORM ruststream.create_queue('$name' $options), ruststream.subscribe('$name', '$name'::text::regclass, NULL $settings);"
 		  . " INSERT INTO $name (payload) VALUES ('1'), ('2'); END\$\$");
 }
 
@@ -91,28 +137,60 @@ sub test_one_transaction
 {
 	my ($run, $form) = @_;
 	my $name = "tested_$form";
-	my $deliver = sub { "SELECT id, attempt, ruststream.settle('$name', id, ruststream.$_[0], lease) FROM ruststream.claim('$name')" };
-	my @begin = ('BEGIN', "DO \$\$BEGIN PERFORM ruststream.create_queue('app.given_up', '$form'); END\$\$",
+	my $deliver = sub {
+		"SELECT id, attempt, ruststream.settle('$name', id, ruststream.$_[0], lease) FROM ruststream.claim('$name')";
+	};
+	my @begin = (
+		'BEGIN',
+		"DO \$\$BEGIN PERFORM ruststream.create_queue('app.given_up', '$form'); END\$\$",
 		queue($name, ", '$form'", q{, retry_delay => '1 h', max_attempts => 3, dead_letter => 'given_up'}));
 
-	is($run->('app', @begin, $deliver->('discard()'), $deliver->('retry()'), $deliver->(q{failed('no')}), $deliver->('ack()'),
-		"UPDATE $name SET retry_after = 'epoch'", $deliver->(q{failed('no')}), $deliver->('ack()')),
-		"1|1|t\n2|1|f\n2|2|f\n2|3|t", "$form: a transaction claims a retried row again when it is due, and settle says whether the task has ended");
-	is($run->('app', @begin, "SELECT FROM ruststream.alter_subscription('$name', on_error => 'retry')", ($deliver->(q{failed('no')})) x 3),
-		"1|1|f\n2|1|f", "$form: it skips a failed row for retry_delay, even if the row is due");
+	is( $run->(
+			'app', @begin,
+			$deliver->('discard()'), $deliver->('retry()'),
+			$deliver->(q{failed('no')}), $deliver->('ack()'),
+			"UPDATE $name SET retry_after = 'epoch'", $deliver->(q{failed('no')}),
+			$deliver->('ack()')),
+		"1|1|t\n2|1|f\n2|2|f\n2|3|t",
+		"$form: a transaction claims a retried row again when it is due, and settle says whether the task has ended");
+	is( $run->(
+			'app', @begin,
+			"SELECT FROM ruststream.alter_subscription('$name', on_error => 'retry')",
+			($deliver->(q{failed('no')})) x 3),
+		"1|1|f\n2|1|f",
+		"$form: it skips a failed row for retry_delay, even if the row is due");
 	# A slow machine may need the whole delay between the settlement and the claim.
-	is($run->('app', @begin, "DELETE FROM $name WHERE id = 2", "SELECT FROM ruststream.alter_subscription('$name', on_error => 'retry', retry_delay => '200 ms')",
-		"SELECT quote_nullable(lease) AS lease FROM ruststream.claim('$name') \\gset\nSELECT clock_timestamp() AS failed_at FROM pg_sleep(0.2) \\gset\n"
-		  . "SELECT ruststream.settle('$name', '1', ruststream.failed('no'), :lease)",
-		"SELECT count(*) = 0 OR clock_timestamp() >= timestamptz :'failed_at' + '200 ms' FROM ruststream.claim('$name')"),
-		"f\nt", "$form: that delay begins at the failure, not at the claim");
-	is($run->('app', @begin, $deliver->(q{failed('no', '22012', E'a\nb')}), $deliver->(q{failed('no', detail => repeat('é', 9000) || 'end')}),
-		"SELECT sqlstate, right(detail, 3), octet_length(detail) BETWEEN 7000 AND 8000 FROM ruststream.failure WHERE subscription = '$name' ORDER BY id"),
-		"1|1|f\n2|1|f\n22012|a\nb|f\nP0001|end|t", "$form: a failure keeps the end of its detail");
+	is( $run->(
+			'app',
+			@begin,
+			"DELETE FROM $name WHERE id = 2",
+			"SELECT FROM ruststream.alter_subscription('$name', on_error => 'retry', retry_delay => '200 ms')",
+			"SELECT quote_nullable(lease) AS lease FROM ruststream.claim('$name') \\gset\nSELECT clock_timestamp() AS failed_at FROM pg_sleep(0.2) \\gset\n"
+			  . "SELECT ruststream.settle('$name', '1', ruststream.failed('no'), :lease)",
+			"SELECT count(*) = 0 OR clock_timestamp() >= timestamptz :'failed_at' + '200 ms' FROM ruststream.claim('$name')"
+		),
+		"f\nt",
+		"$form: that delay begins at the failure, not at the claim");
+	is( $run->(
+			'app',
+			@begin,
+			$deliver->(q{failed('no', '22012', E'a\nb')}),
+			$deliver->(q{failed('no', detail => repeat('é', 9000) || 'end')}),
+			"SELECT sqlstate, right(detail, 3), octet_length(detail) BETWEEN 7000 AND 8000 FROM ruststream.failure WHERE subscription = '$name' ORDER BY id"
+		),
+		"1|1|f\n2|1|f\n22012|a\nb|f\nP0001|end|t",
+		"$form: a failure keeps the end of its detail");
 
-	my ($out, $error) = $run->('app', @begin, 'CREATE TABLE node (id integer PRIMARY KEY, parent integer REFERENCES node INITIALLY DEFERRED)',
-		$deliver->('ack()'), 'INSERT INTO node VALUES (2, 1)', 'INSERT INTO node VALUES (1)', $deliver->('retry()'),
-		'INSERT INTO node VALUES (4, 3) RETURNING id', $deliver->('ack()'));
+	my ($out, $error) = $run->(
+		'app',
+		@begin,
+		'CREATE TABLE node (id integer PRIMARY KEY, parent integer REFERENCES node INITIALLY DEFERRED)',
+		$deliver->('ack()'),
+		'INSERT INTO node VALUES (2, 1)',
+		'INSERT INTO node VALUES (1)',
+		$deliver->('retry()'),
+		'INSERT INTO node VALUES (4, 3) RETURNING id',
+		$deliver->('ack()'));
 	is($out, "1|1|t\n2|1|f\n4", "$form: constraints are deferred again after a settlement");
 	like($error, qr/Key \(parent\)=\(3\) is not present/, "$form: the next settlement checks them");
 	return;
@@ -122,17 +200,22 @@ sub test_retries
 {
 	my ($run, $form) = @_;
 	my $name = "retried_$form";
-	my $retry = "SELECT id FROM ruststream.claim('$name') AS c, ruststream.settle('$name', c.id, ruststream.retry(), c.lease)";
+	my $retry =
+	  "SELECT id FROM ruststream.claim('$name') AS c, ruststream.settle('$name', c.id, ruststream.retry(), c.lease)";
 	my $resume = "SELECT FROM ruststream.resume('$name')";
 	my $state = "SELECT state FROM ruststream.status WHERE subscription = '$name'";
 	my $ids = sub { join ' ', split ' ', scalar $run->('app', @_) };
 
-	is($ids->(queue($name, ", '$form'", q{, retry_delay => '1 h'}), ($retry) x 5, $resume, $retry), '1 2 1 2 1',
-		"$form: retried rows take turns, and then wait until resume");
+	is($ids->(queue($name, ", '$form'", q{, retry_delay => '1 h'}), ($retry) x 5, $resume, $retry),
+		'1 2 1 2 1', "$form: retried rows take turns, and then wait until resume");
 	is($ids->($resume, 'BEGIN', ($retry) x 3, 'ROLLBACK'), '1 2 1', "$form: they also take turns in one transaction");
-	is($ids->("DELETE FROM app.$name WHERE id = 2", "SELECT FROM ruststream.alter_subscription('$name', retry_delay => '1 ms')",
-			($retry, "CALL ruststream.wait('$name', '1 min')") x 3, $state, $resume, $state),
-		'1 1 1 failing external', "$form: wait returns after the backoff, and status shows the retries until resume");
+	is( $ids->(
+			"DELETE FROM app.$name WHERE id = 2",
+			"SELECT FROM ruststream.alter_subscription('$name', retry_delay => '1 ms')",
+			($retry, "CALL ruststream.wait('$name', '1 min')") x 3,
+			$state, $resume, $state),
+		'1 1 1 failing external',
+		"$form: wait returns after the backoff, and status shows the retries until resume");
 	return;
 }
 
@@ -141,18 +224,36 @@ sub test_unserved
 	my ($run) = @_;
 	my $state = q{SELECT state FROM ruststream.status WHERE subscription = 'lonely'};
 
-	is($run->('app', queue('lonely', q{, 'lease'}), $state), 'external', 'a task that has just become due needs no worker yet');
-	is($run->('app', q{UPDATE app.lonely SET retry_after = 'epoch', published_at = now() - interval '1 h'}, $state), 'unserved', 'an old task does');
-	like($run->('app', q{SELECT cause, explanation FROM ruststream.why('app.lonely', '1')}), qr/^no_workers\|.*start a worker that calls ruststream.claim/, 'why says what to start');
-	is($run->('app', q{SELECT id, lease FROM ruststream.claim('lonely') \gset} . "\n$state", q{SELECT ruststream.settle('lonely', :'id', lease => :'lease')}, $state),
-		"external\nt\nexternal", 'a worker counts while it has a lease, and after its settlement');
+	is($run->('app', queue('lonely', q{, 'lease'}), $state),
+		'external', 'a task that has just become due needs no worker yet');
+	is($run->('app', q{UPDATE app.lonely SET retry_after = 'epoch', published_at = now() - interval '1 h'}, $state),
+		'unserved', 'an old task does');
+	like(
+		$run->('app', q{SELECT cause, explanation FROM ruststream.why('app.lonely', '1')}),
+		qr/^no_workers\|.*start a worker that calls ruststream.claim/,
+		'why says what to start');
+	is( $run->(
+			'app',
+			q{SELECT id, lease FROM ruststream.claim('lonely') \gset} . "\n$state",
+			q{SELECT ruststream.settle('lonely', :'id', lease => :'lease')}, $state),
+		"external\nt\nexternal",
+		'a worker counts while it has a lease, and after its settlement');
 
 	my $look = sub { "SELECT state FROM ruststream.status WHERE subscription = '$_[0]'" };
 	my $age = sub { "UPDATE $_[0] SET retry_after = 'epoch', published_at = now() - interval '1 h'" };
-	is($run->('app', queue('watched'), $age->('watched'), $look->('watched'), q{CALL ruststream.wait('watched', '1 h')}, $look->('watched')),
-		"unserved\nexternal", 'a worker that waits counts');
-	is($run->('app', queue('crashing', q{, 'lease'}), $age->('crashing'), $look->('crashing'), q{SELECT id FROM ruststream.claim('crashing')},
-		'UPDATE crashing SET locked_until = NULL', $look->('crashing')), "unserved\n1\nexternal", 'so does a worker that has claimed a lease and crashed');
+	is( $run->(
+			'app', queue('watched'),
+			$age->('watched'), $look->('watched'),
+			q{CALL ruststream.wait('watched', '1 h')}, $look->('watched')),
+		"unserved\nexternal",
+		'a worker that waits counts');
+	is( $run->(
+			'app', queue('crashing', q{, 'lease'}),
+			$age->('crashing'), $look->('crashing'),
+			q{SELECT id FROM ruststream.claim('crashing')}, 'UPDATE crashing SET locked_until = NULL',
+			$look->('crashing')),
+		"unserved\n1\nexternal",
+		'so does a worker that has claimed a lease and crashed');
 	return;
 }
 
@@ -170,19 +271,30 @@ SELECT ruststream.subscribe('by_key', 'by_key', NULL, lease => '1 s', group_name
 INSERT INTO by_key (id, group_name, partition_key, priority) VALUES (1, 'a', 'a', 5), (2, 'a', 'b', 5);
 INSERT INTO by_group (id, group_name, priority) VALUES (1, 'a', 5), (2, 'b', 5);
 SQL
-	$lease{$_} = [ split /\n/, $run->('app', "SELECT lease FROM ruststream.claim('$_', 2) ORDER BY id") ] for qw(by_key by_group);
-	$run->('app', 'SELECT pg_sleep_until(max(locked_until)) FROM app.by_group',
+	$lease{$_} = [ split /\n/, $run->('app', "SELECT lease FROM ruststream.claim('$_', 2) ORDER BY id") ]
+	  for qw(by_key by_group);
+	$run->(
+		'app',
+		'SELECT pg_sleep_until(max(locked_until)) FROM app.by_group',
 		q{INSERT INTO app.by_key (id, group_name, partition_key, priority) VALUES (3, 'a', 'a', 1)},
 		q{INSERT INTO app.by_group (id, group_name, priority) VALUES (3, 'a', 1)});
 	foreach my $name (qw(by_key by_group))
 	{
 		my ($lost, $kept) = @{ $lease{$name} };
 
-		is($run->('app', "SELECT ruststream.extend('$name', '2', '$kept') IS NOT NULL", "UPDATE app.$name SET locked_until = 'infinity' WHERE id = 2",
-			"SELECT id, ruststream.settle('$name', id, lease => lease) FROM (SELECT * FROM ruststream.claim('$name', 2)) AS c"),
-			"t\n3|t", "$name: an expired lease can be extended until a row of its ordering group is claimed");
-		is($run->('app', "SELECT ruststream.extend('$name', '1', '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}), '55R01', "$name: no extension revives the lease");
-		is($run->('app', "SELECT ruststream.settle('$name', '1', lease => '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}), '55R01', "$name: its row cannot be settled");
+		is( $run->(
+				'app',
+				"SELECT ruststream.extend('$name', '2', '$kept') IS NOT NULL",
+				"UPDATE app.$name SET locked_until = 'infinity' WHERE id = 2",
+				"SELECT id, ruststream.settle('$name', id, lease => lease) FROM (SELECT * FROM ruststream.claim('$name', 2)) AS c"
+			),
+			"t\n3|t",
+			"$name: an expired lease can be extended until a row of its ordering group is claimed");
+		is($run->('app', "SELECT ruststream.extend('$name', '1', '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}),
+			'55R01', "$name: no extension revives the lease");
+		is( $run->('app', "SELECT ruststream.settle('$name', '1', lease => '$lost')", q{SELECT :'LAST_ERROR_SQLSTATE'}),
+			'55R01',
+			"$name: its row cannot be settled");
 	}
 	return;
 }
@@ -200,20 +312,43 @@ sub test_refusals
 		[ 'unknown outcome "later"', @claimed, q{SELECT ruststream.settle('outside', '3', ROW('later', NULL, NULL))} ],
 		[ 'row 3 is settled already', @claimed, (q{SELECT ruststream.settle('outside', '3', ruststream.retry())}) x 2 ],
 		[ 'timeout needs a handler', q{SELECT ruststream.alter_subscription('outside', timeout => '1 s')} ],
-		[ 'dead-letter table .*rounded.* type', 'CREATE TABLE app.rounded (LIKE app.outside)', 'ALTER TABLE app.rounded ALTER retry_after TYPE timestamptz(0)',
-			q{SELECT ruststream.alter_subscription('outside', dead_letter => 'app.rounded')} ],
+		[
+			'dead-letter table .*rounded.* type',
+			'CREATE TABLE app.rounded (LIKE app.outside)',
+			'ALTER TABLE app.rounded ALTER retry_after TYPE timestamptz(0)',
+			q{SELECT ruststream.alter_subscription('outside', dead_letter => 'app.rounded')}
+		],
 		# Only claim can serve a subscription without a handler, so these fail before any claim.
-		[ 'strict_keys cannot be claimed', queue('strict_keys', q{, partition_key => true, isolation => 'repeatable read'}) ],
+		[
+			'strict_keys cannot be claimed',
+			queue('strict_keys', q{, partition_key => true, isolation => 'repeatable read'})
+		],
 		[ 'locked_keys cannot be claimed', queue('locked_keys', q{, 'advisory_lock', lock_key => '{id}'}) ],
-		[ '"leased_runs" cannot be claimed', queue('leased_runs', q{, 'lease', partition_key => true}, ', coalescing => true') ],
-		[ '"later_runs" cannot be claimed', queue('later_runs', q{, 'lease', partition_key => true}), q{SELECT ruststream.alter_subscription('later_runs', coalescing => true)} ],
-		[ 'must be claimed at repeatable read', queue('steady', q{, isolation => 'repeatable_read'}), q{SELECT ruststream.claim('steady')} ])
+		[
+			'"leased_runs" cannot be claimed',
+			queue('leased_runs', q{, 'lease', partition_key => true}, ', coalescing => true')
+		],
+		[
+			'"later_runs" cannot be claimed',
+			queue('later_runs', q{, 'lease', partition_key => true}),
+			q{SELECT ruststream.alter_subscription('later_runs', coalescing => true)}
+		],
+		[
+			'must be claimed at repeatable read',
+			queue('steady', q{, isolation => 'repeatable_read'}),
+			q{SELECT ruststream.claim('steady')}
+		])
 	{
 		my ($message, @statements) = @$case;
 		like(($run->('app', @statements))[1], qr/ERROR: .*$message/, "refused: $message");
 	}
-	is(($run->('app', q{CALL ruststream.wait('steady', '1 h')}, q{SET default_transaction_isolation = 'repeatable read'}, q{CALL ruststream.wait('leased', '1 h')}))[1],
-		'', 'wait works at any isolation level');
+	is( (   $run->(
+				'app',
+				q{CALL ruststream.wait('steady', '1 h')},
+				q{SET default_transaction_isolation = 'repeatable read'},
+				q{CALL ruststream.wait('leased', '1 h')}))[1],
+		'',
+		'wait works at any isolation level');
 	return;
 }
 
@@ -222,13 +357,30 @@ sub test_bad_rows
 {
 	my ($run) = @_;
 
-	is($run->('app', queue('odd'), q{ALTER TABLE odd ADD more json DEFAULT '"\u0000"', ALTER payload DROP DEFAULT, ALTER payload TYPE bytea USING '\xff'}, 'BEGIN',
-		q{SELECT payload #>> '{}', jsonb_typeof("row") FROM ruststream.claim('odd')}), '\xff|string', 'values that jsonb cannot hold are claimed as strings');
-	is($run->('app', queue('deep'), q{ALTER TABLE deep ALTER payload DROP DEFAULT, ALTER payload TYPE text USING repeat('[', 200000), ALTER attempt TYPE bigint USING 5e9},
-		'BEGIN', q{SELECT jsonb_typeof(payload), attempt FROM ruststream.claim('deep')}), 'string|2147483647', 'values beyond a limit are claimed');
-	is($run->('app', queue('frozen', '', q{, retry_delay => '1 h'}), q{ALTER TABLE frozen ADD CHECK (attempt = 1)},
-		(q{SELECT id, ruststream.settle('frozen', id, ruststream.failed('broken')) FROM ruststream.claim('frozen')}) x 3,
-		q{SELECT sqlstate, count(*) FROM ruststream.failure WHERE subscription = 'frozen' GROUP BY 1}), "1|f\n2|f\n23514|2",
+	is( $run->(
+			'app',
+			queue('odd'),
+			q{ALTER TABLE odd ADD more json DEFAULT '"\u0000"', ALTER payload DROP DEFAULT, ALTER payload TYPE bytea USING '\xff'},
+			'BEGIN',
+			q{SELECT payload #>> '{}', jsonb_typeof("row") FROM ruststream.claim('odd')}),
+		'\xff|string',
+		'values that jsonb cannot hold are claimed as strings');
+	is( $run->(
+			'app',
+			queue('deep'),
+			q{ALTER TABLE deep ALTER payload DROP DEFAULT, ALTER payload TYPE text USING repeat('[', 200000), ALTER attempt TYPE bigint USING 5e9},
+			'BEGIN',
+			q{SELECT jsonb_typeof(payload), attempt FROM ruststream.claim('deep')}),
+		'string|2147483647',
+		'values beyond a limit are claimed');
+	is( $run->(
+			'app',
+			queue('frozen', '', q{, retry_delay => '1 h'}),
+			q{ALTER TABLE frozen ADD CHECK (attempt = 1)},
+			(   q{SELECT id, ruststream.settle('frozen', id, ruststream.failed('broken')) FROM ruststream.claim('frozen')}
+			) x 3,
+			q{SELECT sqlstate, count(*) FROM ruststream.failure WHERE subscription = 'frozen' GROUP BY 1}),
+		"1|f\n2|f\n23514|2",
 		'a row that cannot be settled is recorded and skipped');
 	return;
 }
@@ -239,15 +391,33 @@ sub test_sessions
 
 	$run->('app', queue('durable', q{, 'lease'}), q{UPDATE ordering_group SET retry_after = 'epoch'});
 	# A background WAL flush could hide that the claim did not flush, so try several times.
-	is($run->('app', 'SET synchronous_commit = off', (q{UPDATE app.durable SET locked_until = NULL},
-		q{SELECT pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('durable') \gset} . "\nSELECT pg_current_wal_flush_lsn() > :'lsn'") x 3),
-		"t\nt\nt", 'the claim of a lease is flushed without synchronous_commit, too');
-	is($run->('app', 'SET search_path = public', 'BEGIN', q{SELECT ruststream.settle('durable', id, lease => lease) FROM ruststream.claim('durable')}, 'SHOW search_path'),
-		"t\npublic", "claim and settle keep the worker's search path");
-	is($run->('app', queue('eastern', q{, 'lease'}), q{SET DateStyle = SQL}, q{SET TimeZone = 'Asia/Shanghai'}, q{SELECT ruststream.publish('eastern', '3', delay => '1 h')},
-		q{SELECT ruststream.settle('eastern', id, ruststream.retry_after('1 h'), lease) FROM ruststream.claim('eastern')},
-		q{SELECT count(*) FROM eastern WHERE retry_after BETWEEN now() AND now() + '2 h'}), "3\nf\n2", 'leases and delays do not depend on DateStyle');
-	is(($run->('app', <<'SQL'))[1], '', "a queue's triggers run with the caller's search path, and its operators are not used");
+	is( $run->(
+			'app',
+			'SET synchronous_commit = off',
+			(   q{UPDATE app.durable SET locked_until = NULL},
+				q{SELECT pg_current_wal_insert_lsn() AS lsn FROM ruststream.claim('durable') \gset}
+				  . "\nSELECT pg_current_wal_flush_lsn() > :'lsn'") x 3),
+		"t\nt\nt",
+		'the claim of a lease is flushed without synchronous_commit, too');
+	is( $run->(
+			'app', 'SET search_path = public',
+			'BEGIN',
+			q{SELECT ruststream.settle('durable', id, lease => lease) FROM ruststream.claim('durable')},
+			'SHOW search_path'),
+		"t\npublic",
+		"claim and settle keep the worker's search path");
+	is( $run->(
+			'app',
+			queue('eastern', q{, 'lease'}),
+			q{SET DateStyle = SQL},
+			q{SET TimeZone = 'Asia/Shanghai'},
+			q{SELECT ruststream.publish('eastern', '3', delay => '1 h')},
+			q{SELECT ruststream.settle('eastern', id, ruststream.retry_after('1 h'), lease) FROM ruststream.claim('eastern')},
+			q{SELECT count(*) FROM eastern WHERE retry_after BETWEEN now() AND now() + '2 h'}),
+		"3\nf\n2",
+		'leases and delays do not depend on DateStyle');
+	is( (   $run->('app',
+				<<'SQL'))[1], '', "a queue's triggers run with the caller's search path, and its operators are not used");
 BEGIN;
 CREATE FUNCTION trap(text[], text[]) RETURNS text[] LANGUAGE plpgsql AS $$BEGIN RAISE 'trapped'; END$$;
 CREATE OPERATOR || (LEFTARG = text[], RIGHTARG = text[], FUNCTION = trap);
@@ -260,7 +430,12 @@ SELECT ruststream.settle('audited', id, lease => ruststream.extend('audited', id
 SELECT ruststream.purge('audited', '0');
 ROLLBACK
 SQL
-	is($run->('app', (q{SELECT "row" ->> 'group_name', ruststream.settle('ordering_group', id) FROM ruststream.claim('ordering_group')}) x 4), "a|t\nb|t\na|t\nb|t", 'FIFO groups take turns');
+	is( $run->(
+			'app',
+			(   q{SELECT "row" ->> 'group_name', ruststream.settle('ordering_group', id) FROM ruststream.claim('ordering_group')}
+			) x 4),
+		"a|t\nb|t\na|t\nb|t",
+		'FIFO groups take turns');
 	return;
 }
 
@@ -283,11 +458,18 @@ SQL
 	my ($out, $error) = $run->('lone', q{CALL ruststream.work('0 s')}, $handled);
 	is($out, 'first,second', 'work delivers for the subscriptions of its role that workers would serve');
 	is(join(',', $error =~ /(WARNING|ERROR):/g), 'WARNING,WARNING', 'it warns of broken subscriptions, and continues');
-	($out, $error) = $run->('lone', q{SELECT FROM ruststream.publish('first', '"unnamed"')},
-		(map { "CALL ruststream.work('0 s', 'lone $_')" } qw(manual paused outside missing)), $handled,
-		'TRUNCATE first', q{SELECT FROM ruststream.publish('manual', '"manual"')});
+	($out, $error) = $run->(
+		'lone',
+		q{SELECT FROM ruststream.publish('first', '"unnamed"')},
+		(map { "CALL ruststream.work('0 s', 'lone $_')" } qw(manual paused outside missing)),
+		$handled,
+		'TRUNCATE first',
+		q{SELECT FROM ruststream.publish('manual', '"manual"')});
 	is($out, 'first,manual,second', 'with a name, work delivers only for that subscription, even if it has no workers');
-	like($error, qr/ERROR: .*is paused.*ERROR: .*has no handler.*ERROR: .*does not exist/s, 'it makes the checks of drain');
+	like(
+		$error,
+		qr/ERROR: .*is paused.*ERROR: .*has no handler.*ERROR: .*does not exist/s,
+		'it makes the checks of drain');
 
 	$run->('lone', <<'SQL');
 SELECT ruststream.subscribe('lone ' || q, q, 'note'), ruststream.publish(q, '"refused"')
@@ -297,16 +479,27 @@ ALTER TABLE allowed ADD PRIMARY KEY (attempt);
 SQL
 	for my $constraint ('CHECK (attempt = 1)', 'FOREIGN KEY (attempt) REFERENCES allowed INITIALLY DEFERRED')
 	{
-		($out, $error) = $run->('lone', 'TRUNCATE handled', q{INSERT INTO first (payload) VALUES ('"other"')},
-			(map { ("ALTER TABLE $_ ADD CONSTRAINT refuse $constraint", "CALL ruststream.drain('lone $_')") } qw(bad_lease bad_key)),
-			q{CALL ruststream.work('0 s')}, $handled, q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()},
+		($out, $error) = $run->(
+			'lone',
+			'TRUNCATE handled',
+			q{INSERT INTO first (payload) VALUES ('"other"')},
+			(   map { ("ALTER TABLE $_ ADD CONSTRAINT refuse $constraint", "CALL ruststream.drain('lone $_')") }
+				  qw(bad_lease bad_key)),
+			q{CALL ruststream.work('0 s')},
+			$handled,
+			q{SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()},
 			map { "ALTER TABLE $_ DROP CONSTRAINT refuse" } qw(bad_lease bad_key));
-		is(join(',', $error =~ /(WARNING|ERROR):.*"refuse"/g), 'ERROR,ERROR,WARNING,WARNING', "if $constraint refuses a claim, drain fails and work warns");
+		is(join(',', $error =~ /(WARNING|ERROR):.*"refuse"/g),
+			'ERROR,ERROR,WARNING,WARNING', "if $constraint refuses a claim, drain fails and work warns");
 		is($out, "other\n0", 'work continues with the other subscriptions, and no key stays locked');
 	}
 
-	is($run->('lone', q{DO $$BEGIN CALL ruststream.drain('lone manual'); CALL ruststream.work('0 s'); INSERT INTO handled VALUES ('done'); END$$},
-		q{SELECT count(*) FROM handled WHERE word IN ('manual', 'done')}), '2', 'PL/pgSQL can call drain and work');
+	is( $run->(
+			'lone',
+			q{DO $$BEGIN CALL ruststream.drain('lone manual'); CALL ruststream.work('0 s'); INSERT INTO handled VALUES ('done'); END$$},
+			q{SELECT count(*) FROM handled WHERE word IN ('manual', 'done')}),
+		'2',
+		'PL/pgSQL can call drain and work');
 
 	# The first handler always has a next task.  The second cancels the CALL as soon as it has a turn.
 	(undef, $error) = $run->('lone', <<'SQL');
@@ -318,7 +511,10 @@ CALL ruststream.work('1 h');
 SQL
 	like($error, qr/ERROR:  canceling statement/, 'work waits for tasks, takes turns, and ends at a cancel');
 	like(($run->('lone', 'CALL ruststream.work(NULL)'))[1], qr/"duration" must not be null/, 'work needs a duration');
-	like(($run->('postgres', 'SET ROLE lone', q{CALL ruststream.work('0 s')}))[1], qr/ERROR: .*Connect as/s, 'work is refused after SET ROLE');
+	like(
+		($run->('postgres', 'SET ROLE lone', q{CALL ruststream.work('0 s')}))[1],
+		qr/ERROR: .*Connect as/s,
+		'work is refused after SET ROLE');
 	return;
 }
 

@@ -116,11 +116,13 @@ sub kill_process
 	my $offset = -s $node->logfile;
 
 	$self->set_failpoint("$point:$n", $self->postmaster_pid);
-	$self->poll("a kill at $point", sub {
-		$self->{publish}->();
-		return slurp_file($node->logfile, $offset) =~
-		  /\[(\d+)\] LOG:  failure point "$point:$n" reached.*\(PID \1\) was terminated by signal 9/s;
-	});
+	$self->poll(
+		"a kill at $point",
+		sub {
+			$self->{publish}->();
+			return slurp_file($node->logfile, $offset) =~
+			  /\[(\d+)\] LOG:  failure point "$point:$n" reached.*\(PID \1\) was terminated by signal 9/s;
+		});
 	return;
 }
 
@@ -134,10 +136,12 @@ sub kill_postmaster
 	my $pid = $self->postmaster_pid;
 
 	$self->set_failpoint("$point:$n:postmaster", $pid);
-	$self->poll("the postmaster's end at $point", sub {
-		$self->{publish}->();
-		return readlink("/proc/$pid/exe") ? 0 : 1;
-	});
+	$self->poll(
+		"the postmaster's end at $point",
+		sub {
+			$self->{publish}->();
+			return readlink("/proc/$pid/exe") ? 0 : 1;
+		});
 	kill 'KILL', $self->processes;
 	$self->poll('all its processes to end', sub { return !$self->processes });
 	# Wait until the postmaster has been reaped, because the lock file of a zombie would prevent the start.
@@ -197,9 +201,12 @@ sub check_effects
 	note "$label$published tasks";
 	is($node->safe_psql('postgres', "SELECT count(*), count(DISTINCT id) FROM ${prefix}effect"),
 		"$published|$published", "${label}every task has exactly one effect");
-	is($node->safe_psql('postgres', "SELECT count(*) FROM ${prefix}published AS p FULL JOIN ${prefix}effect AS e USING (id)"
+	is( $node->safe_psql(
+			'postgres',
+			"SELECT count(*) FROM ${prefix}published AS p FULL JOIN ${prefix}effect AS e USING (id)"
 			  . ' WHERE p IS NULL OR e IS NULL'),
-		'0', "${label}exactly the published tasks have effects");
+		'0',
+		"${label}exactly the published tasks have effects");
 	return;
 }
 
@@ -211,11 +218,13 @@ sub check_failures
 	my $expected = "(SELECT count(*) FROM published WHERE $fails)";
 
 	# The supervisor prunes the history only every ten seconds, so it can have more than 1,000 rows.
-	is($self->{node}->safe_psql('postgres',
+	is( $self->{node}->safe_psql(
+			'postgres',
 			'SELECT count(*) - count(DISTINCT id), count(*) FILTER (WHERE message <> \'the first attempt fails\'),'
 			  . " count(*) BETWEEN least($expected, 1000) AND $expected"
 			  . ' FROM ruststream.failure'),
-		'0|0|t', 'every expected failure is recorded once, and no others');
+		'0|0|t',
+		'every expected failure is recorded once, and no others');
 	return;
 }
 

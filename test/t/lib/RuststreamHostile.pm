@@ -16,8 +16,13 @@ our @EXPORT = qw(hostile_node try_entry_points);
 
 my $groups = $ENV{RUSTSTREAM_GROUPS} // (long_run() ? 5 : 1);
 my @session_commands = (
-	'SET CONSTRAINTS ALL IMMEDIATE', 'DISCARD PLANS', 'DISCARD TEMP', 'DEALLOCATE ALL', 'CLOSE ALL',
-	'SELECT pg_advisory_unlock_all()', map { "SELECT public.on_cursors('$_')" } 'CLOSE', 'MOVE ALL', 'FETCH FIRST');
+	'SET CONSTRAINTS ALL IMMEDIATE',
+	'DISCARD PLANS',
+	'DISCARD TEMP', 'DEALLOCATE ALL',
+	'CLOSE ALL',
+	'SELECT pg_advisory_unlock_all()',
+	map { "SELECT public.on_cursors('$_')" } 'CLOSE',
+	'MOVE ALL', 'FETCH FIRST');
 
 # Start a server with the edition 'extension', 'views' (both extensions) or 'plain', the role tenant, act() and its
 # trigger function spring().  The actions expect a table and a subscription that are named target, in the schema shop.
@@ -26,12 +31,18 @@ sub hostile_node
 {
 	my ($edition, @commands) = @_;
 	my $is_plain = $edition eq 'plain';
-	my $node = new_node($edition, extension => !$is_plain, preload => !$is_plain, views => $edition eq 'views',
+	my $node = new_node(
+		$edition,
+		extension => !$is_plain,
+		preload => !$is_plain,
+		views => $edition eq 'views',
 		conf => "log_statement = none\nlog_line_prefix = '%e '\nlog_min_messages = warning");
 
 	$node->safe_psql('postgres', 'CREATE ROLE tenant LOGIN; GRANT CREATE ON DATABASE postgres TO tenant');
 	$node->safe_psql('postgres', slurp_file(plain_script()), extra_params => [qw(-U tenant)]) if $is_plain;
-	$node->safe_psql('postgres', <<'SQL' . join '', map { "INSERT INTO action (command) VALUES (\$\$$_\$\$);" } @commands, @session_commands);
+	$node->safe_psql(
+		'postgres',
+		<<'SQL' . join '', map { "INSERT INTO action (command) VALUES (\$\$$_\$\$);" } @commands, @session_commands);
 ALTER DATABASE postgres SET search_path = shop, public;
 CREATE TABLE public.action (id serial, command text);
 CREATE TABLE public.armed (groups int, number int);
@@ -119,7 +130,8 @@ SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
 DROP SCHEMA IF EXISTS shop CASCADE;
 SQL
 		my (undef, $output) = $node->psql('postgres', $script, on_error_stop => 0, extra_params => [ '-U', $role ]);
-		my @problems = grep { /^XX000|terminated by signal/ } split /\n/, "$output\n" . slurp_file($node->logfile, $offset);
+		my @problems = grep { /^XX000|terminated by signal/ } split /\n/,
+		  "$output\n" . slurp_file($node->logfile, $offset);
 
 		is(scalar(() = $output =~ /^has acted$/mg), $groups, "$name: the function runs, and the session survives");
 		is(join("\n", @problems), '', "$name: no internal error");

@@ -19,8 +19,17 @@ sub open_session
 {
 	my ($self, $database, $role) = @_;
 
-	return DBI->connect('dbi:Pg:' . $self->connstr($database), $role, undef,
-		{ RaiseError => 1, PrintError => 0, ShowErrorStatement => 1, pg_bool_tf => 1, pg_expand_array => 0, pg_enable_utf8 => 0 });
+	return DBI->connect(
+		'dbi:Pg:' . $self->connstr($database),
+		$role, undef,
+		{
+			RaiseError => 1,
+			PrintError => 0,
+			ShowErrorStatement => 1,
+			pg_bool_tf => 1,
+			pg_expand_array => 0,
+			pg_enable_utf8 => 0
+		});
 }
 
 # Return the rows of the last statement, each as "psql -At" prints it.  Die if a statement fails.
@@ -32,7 +41,11 @@ sub lines_of
 
 	$statement->execute;
 	return unless $statement->{NUM_OF_FIELDS};
-	return map { join '|', map { $_ // '' } @$_ } @{ $statement->fetchall_arrayref };
+	return map {
+		join '|',
+		  map { $_ // '' }
+		  @$_
+	} @{ $statement->fetchall_arrayref };
 }
 
 # The same, as one text.
@@ -45,7 +58,9 @@ sub statements_of
 	my ($depth, @statements) = (0, '');
 
 	return if $sql =~ /^\s*COPY\b|;\s*COPY\b|BEGIN\s+ATOMIC|standard_conforming_strings/i;
-	while ($sql =~ m{\G( [Ee]'(?:[^'\\]++|\\.|'')*+' | '[^']*' | "[^"]*" | (\$\w*\$).*?\2 | --[^\n]* | /\*.*?\*/ | \w[\w\$]* | \s+ | . )}gsx)
+	while ($sql =~
+		m{\G( [Ee]'(?:[^'\\]++|\\.|'')*+' | '[^']*' | "[^"]*" | (\$\w*\$).*?\2 | --[^\n]* | /\*.*?\*/ | \w[\w\$]* | \s+ | . )}gsx
+	  )
 	{
 		return if $1 eq '\\';
 		$depth += ($1 eq '(') - ($1 eq ')');

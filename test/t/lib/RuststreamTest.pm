@@ -1,7 +1,7 @@
 # Functions that the TAP tests share: start servers with ruststream, and wait for conditions.
 #
 # The tests use an installed extension.  If it is not installed in the server's own directories,
-# script/test writes the necessary settings to a file, and TEMP_CONFIG names that file. 
+# script/test writes the necessary settings to a file, and TEMP_CONFIG names that file.
 # PostgreSQL's test modules append it to the configuration of every server.
 package RuststreamTest;
 
@@ -52,8 +52,8 @@ sub build_handlers
 	my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
 
 	chomp(my $include = `$pg_config --includedir-server`);
-	system_or_bail($ENV{CC} // 'gcc', '-shared', '-fPIC', "-I$include", '-o', $library,
-		source_dir() . '/test/modules/handlers.c');
+	system_or_bail($ENV{CC} // 'gcc',
+		'-shared', '-fPIC', "-I$include", '-o', $library, source_dir() . '/test/modules/handlers.c');
 	return $library;
 }
 
@@ -162,8 +162,8 @@ sub backends_of
 {
 	my ($node, $kind) = @_;
 
-	return split /\n/, $node->safe_psql('postgres',
-		"SELECT pid FROM pg_stat_activity WHERE backend_type = '$kind' ORDER BY pid");
+	return split /\n/,
+	  $node->safe_psql('postgres', "SELECT pid FROM pg_stat_activity WHERE backend_type = '$kind' ORDER BY pid");
 }
 
 # Return SQL that prints the times of all schedules in the golden file of the core, and the expected
@@ -171,12 +171,13 @@ sub backends_of
 # times.
 sub schedule_times
 {
-	my @cases = map { [ /^(.*?) \| (\S+) \| (.*?) \| (.*)$/ ] }
+	my @cases = map { [/^(.*?) \| (\S+) \| (.*?) \| (.*)$/] }
 	  split /\n/, slurp_file(source_dir() . '/test/core/expected/schedule.txt');
 	my $query = join ' UNION ALL ', map {
 		my ($schedule, $zone, $after) = @$_;
 		($zone, $after) = ('UTC', '2026-01-01T00:00:00Z') if $zone eq 'refused';
-		"SELECT pg_temp.times(\$s\$$schedule\$s\$, '$zone', '$after')" } @cases;
+		"SELECT pg_temp.times(\$s\$$schedule\$s\$, '$zone', '$after')"
+	} @cases;
 
 	return (<<'SQL' . $query, join "\n", map { $_->[3] } @cases);
 CREATE FUNCTION pg_temp.times(schedule text, time_zone text, after timestamptz) RETURNS text LANGUAGE plpgsql AS $$

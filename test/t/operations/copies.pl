@@ -1,5 +1,5 @@
 # A copy of a database must not deliver the original's tasks again.  Subscriptions in a restored
-# dump, or in a database that was created from a template, do not deliver until they are resumed. 
+# dump, or in a database that was created from a template, do not deliver until they are resumed.
 # The original continues.
 use strict;
 use warnings;
@@ -24,7 +24,7 @@ sub sql
 	return $on->safe_psql($database, $sql, extra_params => [ '-U', 'app' ]);
 }
 
-# One queue is made by create_queue.  The other is an existing table with groups and a quoted name. 
+# One queue is made by create_queue.  The other is an existing table with groups and a quoted name.
 # One of its subscriptions is paused.
 sql($node, 'original', <<'SQL');
 CREATE SCHEMA app;
@@ -62,6 +62,7 @@ sub states
 
 # Publish one task to each queue.
 my $number = 0;
+
 sub publish
 {
 	my ($on, $database) = @_;
@@ -81,8 +82,12 @@ sub is_quiet
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	is(states($on, $database), "$quiet\n$quiet\n$quiet", "$what: status shows that the subscriptions were copied");
-	is($on->safe_psql('postgres', "SELECT count(*) FROM pg_stat_activity WHERE datname = '$database'"
-		  . " AND backend_type = 'ruststream worker'"), '0', "$what: no worker runs");
+	is( $on->safe_psql(
+			'postgres',
+			"SELECT count(*) FROM pg_stat_activity WHERE datname = '$database'"
+			  . " AND backend_type = 'ruststream worker'"),
+		'0',
+		"$what: no worker runs");
 }
 
 # Resume the subscriptions of a copy one after another.
@@ -97,22 +102,37 @@ sub resume_all
 	like($drain_error, qr/waits for resume/, "$what: drain is refused");
 
 	sql($on, $database, "SELECT ruststream.resume('jobs')");
-	wait_for($on, "SELECT count(*) = 1 FROM app.done WHERE queue = 'jobs' AND task = '$task'",
-		"$what: a resumed subscription delivers", 't', $database);
-	wait_for($on, "SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
-		"$what: the other subscriptions do not deliver", "running; $quiet; $quiet", $database);
+	wait_for(
+		$on,
+		"SELECT count(*) = 1 FROM app.done WHERE queue = 'jobs' AND task = '$task'",
+		"$what: a resumed subscription delivers",
+		't', $database);
+	wait_for(
+		$on,
+		"SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
+		"$what: the other subscriptions do not deliver",
+		"running; $quiet; $quiet", $database);
 	sql($on, $database, "SELECT ruststream.resume('odd')");
-	wait_for($on, "SELECT count(*) = 1 FROM app.done WHERE queue = 'odd' AND task = '$task'",
-		"$what: the second subscription delivers after resume", 't', $database);
+	wait_for(
+		$on,
+		"SELECT count(*) = 1 FROM app.done WHERE queue = 'odd' AND task = '$task'",
+		"$what: the second subscription delivers after resume",
+		't', $database);
 	sql($on, $database, "SELECT ruststream.resume('stopped')");
-	wait_for($on, "SELECT count(*) = 1 FROM app.done WHERE queue = 'stopped' AND task = '$task'",
-		"$what: the subscription that was paused delivers after resume", 't', $database);
+	wait_for(
+		$on,
+		"SELECT count(*) = 1 FROM app.done WHERE queue = 'stopped' AND task = '$task'",
+		"$what: the subscription that was paused delivers after resume",
+		't', $database);
 	is(sql($on, $database, "SELECT count(*) FROM app.done WHERE database <> '$database' AND task = '$task'"),
 		'0', "$what: only the copy has delivered its tasks");
 }
 
-wait_for($node, "SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
-	'the subscriptions of the original are running', 'running; running; paused', 'original');
+wait_for(
+	$node,
+	"SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
+	'the subscriptions of the original are running',
+	'running; running; paused', 'original');
 my $first = publish($node, 'original');
 wait_for($node, 'SELECT count(*) = 2 FROM app.done', 'the original delivers', 't', 'original');
 
@@ -127,9 +147,12 @@ command_ok([ 'pg_restore', '--exit-on-error', '-d', $node->connstr('restored'), 
 	'the dump is restored without an error');
 is($node->safe_psql('restored', $registered), $original, 'the restored database has the same queues and subscriptions');
 is_quiet($node, 'restored', 'restored');
-is( $node->safe_psql('restored',
-		'SELECT last_value >= (SELECT max(id) FROM ruststream_internal.subscription) FROM ruststream_internal.subscription_id'),
-	't', 'restored: a new subscription gets a new id');
+is( $node->safe_psql(
+		'restored',
+		'SELECT last_value >= (SELECT max(id) FROM ruststream_internal.subscription) FROM ruststream_internal.subscription_id'
+	),
+	't',
+	'restored: a new subscription gets a new id');
 resume_all($node, 'restored', 'restored');
 is(sql($node, 'restored', 'SELECT count(*) FROM app.jobs'), '1', 'restored: the waiting task exists once');
 
@@ -155,22 +178,32 @@ like($error, qr/ERROR/, 'ownerless: a role without the privileges cannot resume'
 $node->safe_psql('postgres', 'CREATE DATABASE templated TEMPLATE original');
 is_quiet($node, 'templated', 'templated');
 resume_all($node, 'templated', 'templated');
-wait_for($node, "SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
-	'the subscriptions of the original are running again', 'running; running; paused', 'original');
+wait_for(
+	$node,
+	"SELECT string_agg(state, '; ' ORDER BY subscription) FROM ruststream.status",
+	'the subscriptions of the original are running again',
+	'running; running; paused', 'original');
 my $last = publish($node, 'original');
-wait_for($node, "SELECT count(*) = 2 FROM app.done WHERE task = '$last'", 'the original delivers again', 't', 'original');
-is(sql($node, 'templated', "SELECT count(*) FROM app.done WHERE task = '$last'"), '0', 'only the original has delivered this task');
+wait_for(
+	$node,
+	"SELECT count(*) = 2 FROM app.done WHERE task = '$last'",
+	'the original delivers again',
+	't', 'original');
+is(sql($node, 'templated', "SELECT count(*) FROM app.done WHERE task = '$last'"),
+	'0', 'only the original has delivered this task');
 
 # -------------------------------------------------------------- another server
 
 # The copy is on another server, in a database with the same OID.  The system identifier shows the
 # difference.
 # Other options for initdb give this server a system identifier of its own (see test/bin/initdb).
-my $elsewhere = new_node('elsewhere', extension => 0, conf => 'log_statement = none', init => { extra => ['--no-clean'] });
+my $elsewhere =
+  new_node('elsewhere', extension => 0, conf => 'log_statement = none', init => { extra => ['--no-clean'] });
 $elsewhere->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my $oid = $node->safe_psql('postgres', "SELECT oid FROM pg_database WHERE datname = 'original'");
 $elsewhere->safe_psql('postgres', "CREATE DATABASE original OWNER app OID $oid");
-command_ok([ 'pg_restore', '--exit-on-error', '-d', $elsewhere->connstr('original'), $dump ],
+command_ok(
+	[ 'pg_restore', '--exit-on-error', '-d', $elsewhere->connstr('original'), $dump ],
 	'the dump is restored on another server, in a database with the same OID');
 is_quiet($elsewhere, 'original', 'elsewhere');
 resume_all($elsewhere, 'original', 'elsewhere');

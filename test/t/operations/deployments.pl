@@ -10,8 +10,11 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('deployments',
-	conf => "autovacuum = off\nruststream.workers = off\nlog_statement = none\ndeadlock_timeout = 200ms\ntimezone = 'America/Lima'");
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE DATABASE plain OWNER app; GRANT CREATE ON SCHEMA public TO app');
+	conf =>
+	  "autovacuum = off\nruststream.workers = off\nlog_statement = none\ndeadlock_timeout = 200ms\ntimezone = 'America/Lima'"
+);
+$node->safe_psql('postgres',
+	'CREATE ROLE app LOGIN; CREATE DATABASE plain OWNER app; GRANT CREATE ON SCHEMA public TO app');
 $node->safe_psql('plain', slurp_file(plain_script()), extra_params => [ '-U', 'app' ]);
 my ($database, $deployment, $open, $application);
 
@@ -50,10 +53,12 @@ sub test_locks
 		$open->do('BEGIN; INSERT INTO orders DEFAULT VALUES');
 		like(messages("SET LOCAL lock_timeout = 120; $call"), qr/^55P03/, "$call obeys lock_timeout");
 		start_blocked($deployment, "BEGIN; $call");
-		ok(eval { $application->do('TABLE orders; INSERT INTO orders DEFAULT VALUES') }, '.. lets the application pass');
+		ok(eval { $application->do('TABLE orders; INSERT INTO orders DEFAULT VALUES') },
+			'.. lets the application pass');
 		$open->do('COMMIT');
 		ok($deployment->pg_result, '.. ends after the open transaction');
-		is(rows("SELECT current_setting('lock_timeout'), current_setting('deadlock_timeout')"), '0|200ms', '.. and keeps the settings');
+		is(rows("SELECT current_setting('lock_timeout'), current_setting('deadlock_timeout')"),
+			'0|200ms', '.. and keeps the settings');
 		rows('COMMIT');
 	}
 
@@ -72,13 +77,17 @@ sub test_concurrent_calls
 {
 	for my $level ('read committed', 'repeatable read')
 	{
-		for my $call ("create_queue('twice')", "subscribe('twice', 'twice', NULL)", "schedule('yearly', '\@yearly', 'nothing')")
+		for my $call (
+			"create_queue('twice')",
+			"subscribe('twice', 'twice', NULL)",
+			"schedule('yearly', '\@yearly', 'nothing')")
 		{
 			$open->do("BEGIN; SELECT ruststream.$call");
 			start_blocked($deployment, "BEGIN ISOLATION LEVEL $level; SELECT ruststream.$call");
 			$open->do('COMMIT');
-			is(eval { $deployment->pg_result } ? 'ok' : $deployment->state,
-				$database eq 'plain' && $level eq 'repeatable read' ? '40001' : 'ok', "concurrent calls of $call at $level") or diag($@);
+			is( eval { $deployment->pg_result } ? 'ok' : $deployment->state,
+				$database eq 'plain' && $level eq 'repeatable read' ? '40001' : 'ok',
+				"concurrent calls of $call at $level") or diag($@);
 			rows('ROLLBACK');
 		}
 		rows("SELECT ruststream.unschedule('yearly'), ruststream.detach_queue('twice'); DROP TABLE twice");
@@ -88,36 +97,61 @@ sub test_concurrent_calls
 
 sub test_second_job
 {
-	like(messages($attach), qr/existing rows of table public.orders become tasks if their "invoiced_at"/, 'attaching reports old rows');
+	like(
+		messages($attach),
+		qr/existing rows of table public.orders become tasks if their "invoiced_at"/,
+		'attaching reports old rows');
 	is(messages($attach), '', '.. only once');
 	is(subscribe("'$_', 'orders', 'invoice'"), '', 'one handler can have several subscriptions') for qw(invoicing more);
 	like(messages(attach($_)), qr/^55006.*two-jobs\.sql/s, "$_ is refused")
-	  for "processed_at_column => 'mailed_at'", 'delete_finished => true', "processed_at_column => 'invoiced_at', group_column => 'kind'";
+	  for "processed_at_column => 'mailed_at'", 'delete_finished => true',
+	  "processed_at_column => 'invoiced_at', group_column => 'kind'";
 	rows('ALTER TABLE orders RENAME invoiced_at TO billed_at');
-	like(messages(attach("processed_at_column => 'mailed_at'")), qr/^55006/, 'another column is refused after a rename');
+	like(messages(attach("processed_at_column => 'mailed_at'")), qr/^55006/,
+		'another column is refused after a rename');
 	rows('ALTER TABLE orders ADD invoiced_at timestamptz');
 	like(messages($attach), qr/^55006/, '.. even if it has the old name');
 	is(messages(attach("processed_at_column => 'billed_at'")), '', '.. but the renamed column can be followed');
 
 	# Imitate a restore that has given the stored number to mailed_at.
-	$node->safe_psql($database, q{UPDATE ruststream_internal.queue SET column_numbers = column_numbers || '{"origin": [1, 1], "processed_at_column": 5}'
+	$node->safe_psql(
+		$database,
+		q{UPDATE ruststream_internal.queue SET column_numbers = column_numbers || '{"origin": [1, 1], "processed_at_column": 5}'
 		WHERE relation = 'orders'::regclass});
 	like(messages(attach("processed_at_column => 'mailed_at'")), qr/^55006/, 'a copy ignores the numbers of columns');
 	rows('ALTER TABLE orders RENAME billed_at TO charged_at');
 	is(messages(attach("processed_at_column => 'charged_at'")), '', '.. and can follow a rename');
-	like(subscribe("'mailing', 'orders', 'mail'"), qr/^WARNING.*"invoicing" and "mailing" share the rows/, 'a second handler gets a warning');
+	like(
+		subscribe("'mailing', 'orders', 'mail'"),
+		qr/^WARNING.*"invoicing" and "mailing" share the rows/,
+		'a second handler gets a warning');
 	is(subscribe("'mailing', 'orders', 'mail'"), '', '.. only once');
-	like(messages("SELECT ruststream.alter_subscription('more', handler => 'mail')"), qr/share the rows/, '.. also from alter_subscription');
+	like(
+		messages("SELECT ruststream.alter_subscription('more', handler => 'mail')"),
+		qr/share the rows/,
+		'.. also from alter_subscription');
 
 	rows("$detach; CREATE INDEX ON orders (kind, id)");
-	like(messages(attach("delete_finished => true, group_column => 'kind', fifo => true")), qr/become tasks, and are deleted/, 'attaching announces deletions');
-	is(subscribe("'all', 'orders', 'invoice', group_name => '*', dead_letter => 'dead'") . subscribe("'dead', 'orders', 'mail'"), '', 'groups share no rows');
+	like(
+		messages(attach("delete_finished => true, group_column => 'kind', fifo => true")),
+		qr/become tasks, and are deleted/,
+		'attaching announces deletions');
+	is( subscribe("'all', 'orders', 'invoice', group_name => '*', dead_letter => 'dead'")
+		  . subscribe("'dead', 'orders', 'mail'"),
+		'',
+		'groups share no rows');
 	like(subscribe("'one', 'orders', 'mail'"), qr/"all" and "one" share/, '.. except with the group *');
-	like(subscribe("'outside', 'orders', NULL, group_name => 'dead'"), qr/"dead" and "outside" share/, '.. or within one group');
-	like(messages(attach("delete_finished => true, group_column => 'region', fifo => true")), qr/^55006/, 'another group column is refused');
+	like(
+		subscribe("'outside', 'orders', NULL, group_name => 'dead'"),
+		qr/"dead" and "outside" share/,
+		'.. or within one group');
+	like(messages(attach("delete_finished => true, group_column => 'region', fifo => true")),
+		qr/^55006/, 'another group column is refused');
 	rows('ALTER TABLE orders RENAME kind TO sort');
-	like(messages(attach("delete_finished => true, group_column => 'region', fifo => true")), qr/^55006/, '.. also after a rename');
-	is(messages(attach("delete_finished => true, group_column => 'sort', fifo => true")), '', '.. which can be followed');
+	like(messages(attach("delete_finished => true, group_column => 'region', fifo => true")),
+		qr/^55006/, '.. also after a rename');
+	is(messages(attach("delete_finished => true, group_column => 'sort', fifo => true")),
+		'', '.. which can be followed');
 	rows($detach);
 	return;
 }
@@ -132,7 +166,10 @@ SELECT ruststream.attach_queue(t, 'id', delete_finished => true) FROM unnest('{w
 SQL
 	is(subscribe("'part1', 'part1', NULL"), '', 'a partition can have a subscription');
 	like(subscribe("'whole', 'whole', NULL"), qr/"part1" and "whole" share/, 'a table shares rows with its partition');
-	like(subscribe("'part2', 'part2', NULL"), qr/"whole" and "part2" share/, '.. and a partition with its parent, but not its sibling');
+	like(
+		subscribe("'part2', 'part2', NULL"),
+		qr/"whole" and "part2" share/,
+		'.. and a partition with its parent, but not its sibling');
 	messages("SELECT ruststream.detach_queue('$_')") for qw(whole part1 part2);
 	return;
 }
@@ -146,20 +183,26 @@ sub test_replacement
 	is(rows($problem), '', 'a queue can be renamed, and leave a view behind');
 	rows('DROP VIEW job; CREATE TABLE job (LIKE job_old INCLUDING ALL)');
 	like(rows($problem), qr/^table job has taken the name of its queue job_old/, 'status shows a replaced table');
-	is(messages("SELECT ruststream.create_queue('job', partition_key => true)"), '', 'an empty table is attached silently');
+	is(messages("SELECT ruststream.create_queue('job', partition_key => true)"),
+		'', 'an empty table is attached silently');
 	isnt(rows($problem), '', '.. and is still not served');
 	subscribe("'other', 'job', NULL");
 	isnt(rows($problem), '', '.. by this subscription, even if it has another one');
 	rows("SELECT ruststream.unsubscribe('other')");
 	rows("SELECT ruststream.create_queue('job_old', partition_key => true)");
 	is(rows($problem), '', 'attaching the old table accepts its new name');
-	like(messages('DROP TABLE job_old') . ($database eq 'plain' ? subscribe("'next', 'job', NULL") : ''),
-		qr/^NOTICE:  subscription "job" was deleted with its queue/, 'a drop names the subscriptions');
+	like(
+		messages('DROP TABLE job_old') . ($database eq 'plain' ? subscribe("'next', 'job', NULL") : ''),
+		qr/^NOTICE:  subscription "job" was deleted with its queue/,
+		'a drop names the subscriptions');
 
 	rows("SELECT ruststream.create_queue('draft'); ALTER TABLE draft RENAME TO letter");
 	subscribe("'letter', 'letter', NULL");
 	rows('ALTER TABLE letter RENAME TO letter_old; CREATE TABLE letter (LIKE letter_old)');
-	like(rows($problem), qr/^table letter has taken.*recreate the handler/, 'status watches the name that subscribe saw');
+	like(
+		rows($problem),
+		qr/^table letter has taken.*recreate the handler/,
+		'status watches the name that subscribe saw');
 	subscribe("'rest', 'letter_old', NULL");
 	isnt(rows("$problem AND subscription = 'letter'"), '', '.. and another subscription does not hide the replacement');
 	messages("SELECT ruststream.detach_queue('letter_old')");
@@ -170,16 +213,20 @@ sub test_schedules
 {
 	my $note = "INSERT INTO seen VALUES (current_setting('TimeZone'))";
 
-	rows("CREATE FUNCTION note() RETURNS void LANGUAGE sql AS \$\$ $note \$\$;
+	rows(
+		"CREATE FUNCTION note() RETURNS void LANGUAGE sql AS \$\$ $note \$\$;
 		CREATE FUNCTION note_task(jsonb) RETURNS void LANGUAGE sql AS \$\$ $note \$\$;
 		CREATE PROCEDURE note_later() LANGUAGE plpgsql AS \$\$ BEGIN COMMIT; $note; END \$\$;
 		SELECT ruststream.subscribe('q', ruststream.create_queue('q'), 'note_task')");
-	for my $case ([ 'Asia/Tokyo', "'note'" ], [ 'Europe/Berlin', "'note'" ],
+	for my $case (
+		[ 'Asia/Tokyo', "'note'" ],
+		[ 'Europe/Berlin', "'note'" ],
 		$database eq 'plain' ? () : [ 'Asia/Dubai', "'note_later', transactional => false" ])
 	{
 		my ($zone, $handler) = @$case;
 
-		rows("TRUNCATE seen; INSERT INTO q DEFAULT VALUES;
+		rows(
+			"TRUNCATE seen; INSERT INTO q DEFAULT VALUES;
 			SELECT ruststream.schedule('tick', '\@yearly', $handler, time_zone => '$zone'), ruststream.run_now('tick')");
 		rows("CALL ruststream.work('0', schedules => true)");
 		is(rows('DELETE FROM seen RETURNING *'), $zone, "only the schedule runs, in $zone");

@@ -10,7 +10,8 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('dumps', extension => 0, conf => "log_statement = none\nruststream.workers = off");
-my ($save, $restore) = (slurp_file(source_dir() . '/docs/operations/operations.md') =~ /^## Dumps\n(.*?)^## /ms)[0] =~ /^```sh\n(.*?)^```/msg;
+my ($save, $restore) = (slurp_file(source_dir() . '/docs/operations/operations.md') =~ /^## Dumps\n(.*?)^## /ms)[0] =~
+  /^```sh\n(.*?)^```/msg;
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
 my $claim = q{SELECT payload FROM ruststream.claim('outside') AS c, ruststream.settle('outside', c.id)};
@@ -21,7 +22,10 @@ sub sql
 	return RuststreamNode::rows_of($node->open_session($database, $role), $sql);
 }
 
-sub error_of { return eval { sql(@_); 'no error' } // $@; }
+sub error_of
+{
+	return eval { sql(@_); 'no error' } // $@;
+}
 
 sub shell
 {
@@ -38,7 +42,9 @@ sub handled
 	my ($role, $database, $statements) = @_;
 
 	sql($role, $database, $_) for $statements, "SELECT ruststream.run_pending('index')";
-	return sql($role, $database, q{SELECT string_agg(DISTINCT id::text, ' '), min(zone), (SELECT state FROM ruststream.status WHERE subscription = 'index')
+	return sql(
+		$role, $database,
+		q{SELECT string_agg(DISTINCT id::text, ' '), min(zone), (SELECT state FROM ruststream.status WHERE subscription = 'index')
 		FROM "My shop".seen});
 }
 
@@ -125,17 +131,26 @@ my $original = stored('shop');
 # ------------------------------------------------------------------------ dumps
 
 shell('app', $save, 'the owner of the database dumps it, and saves its definitions');
-is(sql('app', 'shop', "SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
-	  . " WHERE has_table_privilege(c.oid, 'SELECT')"), '3|0', 'the owner may read all dumped tables, and none has row-level security');
+is( sql('app',
+		'shop',
+		"SELECT count(*), count(*) FILTER (WHERE relrowsecurity) FROM pg_extension JOIN pg_class AS c ON c.oid = ANY (extconfig)"
+		  . " WHERE has_table_privilege(c.oid, 'SELECT')"),
+	'3|0',
+	'the owner may read all dumped tables, and none has row-level security');
 is(sql('app', 'shop', <<'SQL'), '', 'the owner can do nothing else with them');
 SELECT relname FROM pg_class WHERE relnamespace::regnamespace::text ~ '^ruststream' AND CASE relkind
 	WHEN 'r' THEN has_table_privilege(oid, 'DELETE, TRUNCATE, TRIGGER')
 		OR has_any_column_privilege(oid, 'INSERT, UPDATE, REFERENCES, SELECT WITH GRANT OPTION')
 	WHEN 'S' THEN has_sequence_privilege(oid, 'USAGE, UPDATE') END
 SQL
-like(error_of('other', 'shop', 'TABLE ruststream_internal.subscription'), qr/permission denied/, 'other roles cannot read them');
+like(
+	error_of('other', 'shop', 'TABLE ruststream_internal.subscription'),
+	qr/permission denied/,
+	'other roles cannot read them');
 is(sql('other', 'shop', 'SELECT ruststream.definitions()'), '', 'a role gets no definitions of another role');
-unlike(sql($superuser, 'shop', 'SELECT ruststream.definitions()'), qr/subscribe|on_change|schedule/,
+unlike(
+	sql($superuser, 'shop', 'SELECT ruststream.definitions()'),
+	qr/subscribe|on_change|schedule/,
 	'a superuser gets no statement that would take over a subscription');
 
 # --------------------------------------------------------------------- restores
@@ -144,20 +159,29 @@ create_database('new_shop', 'heir');
 shell('heir', $restore, 'another role restores the dump, and runs the definitions');
 is(stored('new_shop'), $original, 'the restored database has the same definitions');
 is(sql('heir', 'new_shop', $claim), '1', 'the restored task is delivered');
-is(handled('heir', 'new_shop', 'INSERT INTO "My shop".item VALUES (2)'), '2|Asia/Tokyo|workers_off', 'new changes are handled with the stored settings');
+is(handled('heir', 'new_shop', 'INSERT INTO "My shop".item VALUES (2)'),
+	'2|Asia/Tokyo|workers_off', 'new changes are handled with the stored settings');
 
 create_database('empty_shop', 'app');
-shell('app', "pg_dump --schema-only --format=custom --file=schema.dump shop\n" . $restore =~ s/shop\.dump/schema.dump/gr =~ s/new_shop/empty_shop/gr =~ s/^psql.*//mr,
+shell(
+	'app',
+	"pg_dump --schema-only --format=custom --file=schema.dump shop\n" . $restore =~ s/shop\.dump/schema.dump/gr =~
+	  s/new_shop/empty_shop/gr =~ s/^psql.*//mr,
 	'the owner dumps and restores only the schema');
-like(sql('app', 'empty_shop', $create_queues . q{SELECT ruststream.publish('"My shop".jobs', '1')}), qr/^\d+$/, 'create_queue attaches the restored tables');
+like(sql('app', 'empty_shop', $create_queues . q{SELECT ruststream.publish('"My shop".jobs', '1')}),
+	qr/^\d+$/, 'create_queue attaches the restored tables');
 my $definitions = slurp_file("$directory/definitions.sql");
 sql('app', 'empty_shop', $definitions);
 is(stored('empty_shop'), $original, 'the definitions complete the restored schema');
 
-foreach my $arguments ("'lease', groups => true, payload_type => 'text'", "groups => true, keep_processed => true, payload_type => 'text'",
+foreach my $arguments (
+	"'lease', groups => true, payload_type => 'text'",
+	"groups => true, keep_processed => true, payload_type => 'text'",
 	"'lease', groups => true, keep_processed => true")
 {
-	like(error_of('app', 'shop', qq{SELECT ruststream.create_queue('"My shop".leased', $arguments)}), qr/already exists with other columns/,
+	like(
+		error_of('app', 'shop', qq{SELECT ruststream.create_queue('"My shop".leased', $arguments)}),
+		qr/already exists with other columns/,
 		"create_queue refuses a table that does not fit $arguments");
 }
 
@@ -167,33 +191,53 @@ sql($superuser, 'shop', q{UPDATE ruststream_internal.subscription SET quarantine
 my $times = 'SELECT s FROM ruststream.schedule AS s ORDER BY 1';
 my @before = (stored('shop'), sql('app', 'shop', $times));
 my $writer = $node->open_session('shop', 'app');
-$writer->do(q{BEGIN; LOCK "My shop".item, "My shop".tag, "My shop".jobs, "My shop".leased, "My shop".locked, "My shop".mail,
-	"My shop".dead IN ROW EXCLUSIVE MODE; INSERT INTO "My shop".item VALUES (3); SELECT ruststream.publish('"My shop".jobs', '2')});
-is(error_of('app', 'shop', "SET lock_timeout = 1; $create_queues $definitions"), 'no error', 'repeated definitions do not conflict with an open writer');
+$writer->do(
+	q{BEGIN; LOCK "My shop".item, "My shop".tag, "My shop".jobs, "My shop".leased, "My shop".locked, "My shop".mail,
+	"My shop".dead IN ROW EXCLUSIVE MODE; INSERT INTO "My shop".item VALUES (3); SELECT ruststream.publish('"My shop".jobs', '2')}
+);
+is(error_of('app', 'shop', "SET lock_timeout = 1; $create_queues $definitions"),
+	'no error', 'repeated definitions do not conflict with an open writer');
 is_deeply([ stored('shop'), sql('app', 'shop', $times) ], \@before, 'they change nothing');
-like(error_of('app', 'shop', q{SET lock_timeout = 1; SELECT ruststream.on_change('"My shop".item', '"My shop".reindex', name => 'index')}),
-	qr/lock timeout/, 'a call that follows other columns waits for the writer');
+like(
+	error_of(
+		'app', 'shop',
+		q{SET lock_timeout = 1; SELECT ruststream.on_change('"My shop".item', '"My shop".reindex', name => 'index')}),
+	qr/lock timeout/,
+	'a call that follows other columns waits for the writer');
 $writer->disconnect;
 
 # ----------------------------------------------------------------------- copies
 
-my $stopped = q{SELECT string_agg(subscription || ' ' || state, ', ' ORDER BY subscription) FROM ruststream.status WHERE state IN ('copied', 'paused')};
+my $stopped =
+  q{SELECT string_agg(subscription || ' ' || state, ', ' ORDER BY subscription) FROM ruststream.status WHERE state IN ('copied', 'paused')};
 
 sql($superuser, 'postgres', 'CREATE DATABASE clone TEMPLATE shop OWNER app STRATEGY file_copy');
 like(error_of('app', 'clone', $_), qr/"outside" waits for resume/, "in a copy, $_ asks for resume")
   foreach q{SELECT ruststream.claim('outside')}, q{CALL ruststream.wait('outside', '1 s')};
 sql('other', 'clone', 'SELECT ruststream.resume()');
-is(sql('app', 'clone', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'resume() starts no subscription of another role');
-is(sql('app', 'clone', "SELECT ruststream.resume(); $stopped"), "it's paused paused, resting paused", 'resume() starts all copies, and keeps pauses');
+is(sql('app', 'clone', 'SELECT DISTINCT state FROM ruststream.status'),
+	'copied', 'resume() starts no subscription of another role');
+is( sql('app', 'clone', "SELECT ruststream.resume(); $stopped"),
+	"it's paused paused, resting paused",
+	'resume() starts all copies, and keeps pauses');
 is(sql('app', 'clone', $claim), '1', 'claim then returns the task');
 
 # A restore may also leave out triggers.
 sql($superuser, 'postgres', 'CREATE DATABASE untriggered TEMPLATE shop OWNER app STRATEGY file_copy');
-is(handled('app', 'untriggered', 'DROP TRIGGER ruststream_index_changes ON "My shop".item; INSERT INTO "My shop".item VALUES (4); SELECT ruststream.resume()'),
-	'1 4 7|Asia/Tokyo|workers_off', 'resume() creates a missing trigger, and asks for all keys');
+is( handled(
+		'app',
+		'untriggered',
+		'DROP TRIGGER ruststream_index_changes ON "My shop".item; INSERT INTO "My shop".item VALUES (4); SELECT ruststream.resume()'
+	),
+	'1 4 7|Asia/Tokyo|workers_off',
+	'resume() creates a missing trigger, and asks for all keys');
 
-sql($superuser, 'clone', "UPDATE ruststream.schedule SET run_at = now(), due = now(), paused_at = now() - interval '1 day' WHERE id = 'resting'");
-is(sql('app', 'clone', "SELECT ready, waiting, oldest IS NULL FROM ruststream.status WHERE subscription = 'resting'") =~ s/t$/1/r, '0|1|1',
+sql($superuser, 'clone',
+	"UPDATE ruststream.schedule SET run_at = now(), due = now(), paused_at = now() - interval '1 day' WHERE id = 'resting'"
+);
+is( sql('app', 'clone', "SELECT ready, waiting, oldest IS NULL FROM ruststream.status WHERE subscription = 'resting'")
+	  =~ s/t$/1/r,
+	'0|1|1',
 	'a run that falls into a pause is not ready');
 
 # A dropped handler stops only its own subscription, even if another function has its name.
@@ -207,22 +251,36 @@ SQL
 is($outcome[1], "it's paused copied, resting paused", 'resume() starts the subscriptions that have a handler');
 like($outcome[2], qr/WARNING: +subscription "it's paused" was not resumed: function/, 'it warns of the other one');
 @outcome = $node->psql('damaged', 'SELECT ruststream.definitions()', extra_params => [ '-U', 'app' ]);
-like($outcome[2], qr/\A.*WARNING: +the handler of subscription "it's paused" does not exist\n(DETAIL|HINT)(?!(?s:.*)WARNING)/, 'definitions() warns of it, too');
+like(
+	$outcome[2],
+	qr/\A.*WARNING: +the handler of subscription "it's paused" does not exist\n(DETAIL|HINT)(?!(?s:.*)WARNING)/,
+	'definitions() warns of it, too');
 is(error_of('app', 'damaged', $outcome[1]), 'no error', 'the definitions run without it');
 sql('app', 'damaged', q{CREATE FUNCTION "My shop".handle("My shop".jobs) RETURNS void LANGUAGE sql AS ''});
-like(sql('app', 'damaged', 'SELECT ruststream.definitions()'), qr/^SELECT .*handle\("My shop".jobs\)/m, 'they name a successor that takes the row');
+like(
+	sql('app', 'damaged', 'SELECT ruststream.definitions()'),
+	qr/^SELECT .*handle\("My shop".jobs\)/m,
+	'they name a successor that takes the row');
 
 # The restored table numbers its columns differently, because one was dropped.
-shell($superuser, 'pg_restore --clean --single-transaction --dbname=shop shop.dump', 'a superuser restores the dump into the same database');
-is(sql('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'), 'copied', 'the restored subscriptions are copies');
+shell(
+	$superuser,
+	'pg_restore --clean --single-transaction --dbname=shop shop.dump',
+	'a superuser restores the dump into the same database');
+is(sql('app', 'shop', 'SELECT DISTINCT state FROM ruststream.status'),
+	'copied', 'the restored subscriptions are copies');
 my $resumer = sql('app', 'shop', 'SELECT pg_current_xact_id() FROM ruststream.resume()');
 is(stored('shop'), $original, 'they have the same definitions');
-is(sql($superuser, 'shop', 'SELECT DISTINCT writer, origin_xid FROM ruststream_internal.change'), "$resumer|$resumer",
-	'restored entries have no former transaction ids');
-is(handled('app', 'shop', 'INSERT INTO "My shop".item VALUES (2, 600)'), '1 2 7|Asia/Tokyo|workers_off',
+is(sql($superuser, 'shop', 'SELECT DISTINCT writer, origin_xid FROM ruststream_internal.change'),
+	"$resumer|$resumer", 'restored entries have no former transaction ids');
+is( handled('app', 'shop', 'INSERT INTO "My shop".item VALUES (2, 600)'),
+	'1 2 7|Asia/Tokyo|workers_off',
 	'the restored changes are handled, and new ones are recorded with the right column');
 
-shell('app', $restore =~ s/new_shop/shop/gr =~ s/--no-owner/--clean/r, 'the owner restores the dump into the same database');
+shell(
+	'app',
+	$restore =~ s/new_shop/shop/gr =~ s/--no-owner/--clean/r,
+	'the owner restores the dump into the same database');
 is(stored('shop'), $original, 'the database again has the same definitions');
 
 # ------------------------------------------------------------ the plain edition
@@ -236,19 +294,35 @@ SELECT ruststream.subscribe('gone', 'jobs', NULL), ruststream.unsubscribe('gone'
 SELECT ruststream.subscribe('outside', 'jobs', NULL), ruststream.pause('outside');
 SQL
 $definitions = sql('app', 'plain', 'SELECT ruststream.definitions()');
-shell('app', 'pg_dump --schema-only plain | psql -Xq -v ON_ERROR_STOP=1 empty_plain', 'plain: the owner dumps and restores the schema');
-is(sql('app', 'empty_plain', "$definitions SELECT ruststream.definitions()"), $definitions, 'plain: the definitions complete it');
+shell(
+	'app',
+	'pg_dump --schema-only plain | psql -Xq -v ON_ERROR_STOP=1 empty_plain',
+	'plain: the owner dumps and restores the schema');
+is(sql('app', 'empty_plain', "$definitions SELECT ruststream.definitions()"),
+	$definitions, 'plain: the definitions complete it');
 $writer = $node->open_session('empty_plain', 'app');
 $writer->do(q{BEGIN; SELECT ruststream.publish('jobs', '1')});
-is(sql('app', 'empty_plain', "SET lock_timeout = 1; SELECT ruststream.create_queue('jobs'), ruststream.subscribe('outside', 'jobs', NULL); $stopped"),
-	'outside paused', 'plain: a repeated call keeps the pause');
-is(error_of('app', 'empty_plain', "SET lock_timeout = 1; $definitions"), 'no error', 'plain: repeated definitions do not conflict with an open writer');
+is( sql('app',
+		'empty_plain',
+		"SET lock_timeout = 1; SELECT ruststream.create_queue('jobs'), ruststream.subscribe('outside', 'jobs', NULL); $stopped"
+	),
+	'outside paused',
+	'plain: a repeated call keeps the pause');
+is(error_of('app', 'empty_plain', "SET lock_timeout = 1; $definitions"),
+	'no error', 'plain: repeated definitions do not conflict with an open writer');
 $writer->do('COMMIT');
-like(error_of('app', 'plain', q{SELECT ruststream.create_queue('jobs', keep_processed => true)}), qr/already exists with other columns/,
+like(
+	error_of('app', 'plain', q{SELECT ruststream.create_queue('jobs', keep_processed => true)}),
+	qr/already exists with other columns/,
 	'plain: create_queue refuses a table that does not fit');
 sql($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain STRATEGY file_copy');
-like(error_of('app', 'plain_clone', q{SELECT ruststream.claim('outside')}), qr/waits for resume/, 'plain: in a copy, claim asks for resume');
-is(sql('app', 'plain_clone', "SELECT ruststream.resume(); $stopped"), 'outside paused', 'plain: resume() starts all copies, and keeps pauses');
+like(
+	error_of('app', 'plain_clone', q{SELECT ruststream.claim('outside')}),
+	qr/waits for resume/,
+	'plain: in a copy, claim asks for resume');
+is( sql('app', 'plain_clone', "SELECT ruststream.resume(); $stopped"),
+	'outside paused',
+	'plain: resume() starts all copies, and keeps pauses');
 $writer->disconnect;
 
 # --------------------------------------------------------- the order of loading
@@ -259,8 +333,10 @@ sub outcome_of
 	my ($database, $result) = @_;
 	my $session = $node->open_session($database, 'app');
 
-	return join "\n", map { RuststreamNode::rows_of($session, $_) } 'SELECT ruststream.resume()', 'INSERT INTO item VALUES (3)',
-	  'SELECT FROM ruststream.run_pending()', 'SELECT ruststream.definitions()', 'SELECT subscription, state FROM ruststream.status ORDER BY 1',
+	return join "\n", map { RuststreamNode::rows_of($session, $_) } 'SELECT ruststream.resume()',
+	  'INSERT INTO item VALUES (3)',
+	  'SELECT FROM ruststream.run_pending()', 'SELECT ruststream.definitions()',
+	  'SELECT subscription, state FROM ruststream.status ORDER BY 1',
 	  'SELECT name, next_time FROM ruststream.schedules', $claim, "SELECT DISTINCT id FROM $result ORDER BY 1";
 }
 
@@ -271,8 +347,11 @@ foreach my $edition (qw(extension plain))
 	# The plain edition follows no table.
 	my $result = $edition eq 'plain' ? 'item' : '(TABLE seen INTERSECT TABLE item_copy) AS r';
 
-	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach $name, map { "${name}_$_" } qw(jobs backward data);
-	$edition eq 'plain' ? sql('app', $name, slurp_file(plain_script())) : sql($superuser, $name, 'CREATE EXTENSION ruststream_derive CASCADE');
+	sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy")
+	  foreach $name, map { "${name}_$_" } qw(jobs backward data);
+	$edition eq 'plain'
+	  ? sql('app', $name, slurp_file(plain_script()))
+	  : sql($superuser, $name, 'CREATE EXTENSION ruststream_derive CASCADE');
 	sql('app', $name, <<'SQL');
 CREATE TABLE item (id int PRIMARY KEY);
 CREATE TABLE seen (id int);
@@ -282,9 +361,12 @@ CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('outside', ruststream.create_queue('jobs'), NULL), ruststream.publish('jobs', '1');
 SELECT ruststream.schedule('yearly', '@yearly', 'tick');
 SQL
-	sql('app', $name, q{SELECT ruststream.on_change('item', 'see'), ruststream.derive('item_copy', 'item_view', key => '{id}')}) if $edition ne 'plain';
+	sql('app', $name,
+		q{SELECT ruststream.on_change('item', 'see'), ruststream.derive('item_copy', 'item_view', key => '{id}')})
+	  if $edition ne 'plain';
 	sql('app', $name, $_) foreach 'SELECT ruststream.run_pending()', 'INSERT INTO item VALUES (1), (2)';
-	command_checks_all([ 'pg_dump', '--format=custom', "--file=$dump", $node->connstr($name) ], 0, [], [qr/\A\z/], "$edition: pg_dump does not warn");
+	command_checks_all([ 'pg_dump', '--format=custom', "--file=$dump", $node->connstr($name) ],
+		0, [], [qr/\A\z/], "$edition: pg_dump does not warn");
 	my $expected = outcome_of($name, $result);
 	like($expected, qr/\n1\n1\n2\n3\z/, "$edition: the original delivers its task and its changes");
 
@@ -296,31 +378,53 @@ SQL
 	my $restore_into = "pg_restore --dbname=${name}_backward $dump";
 	append_to_file("$dump.first", join '', grep { / (subscription|dumped) / } @entries);
 	append_to_file("$dump.rest", join '', grep { !/ (subscription|dumped) / } @entries);
-	shell($superuser, "$restore_into --schema-only\n$restore_into --use-list=$dump.first", "$edition: subscriptions can be loaded first");
-	like(sql('app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'), qr/^yearly\|copied\|/m,
+	shell(
+		$superuser,
+		"$restore_into --schema-only\n$restore_into --use-list=$dump.first",
+		"$edition: subscriptions can be loaded first");
+	like(
+		sql('app', "${name}_backward", 'TABLE ruststream.schedules; TABLE ruststream.sources; TABLE ruststream.status'),
+		qr/^yearly\|copied\|/m,
 		"$edition: the views work meanwhile");
 	shell($superuser, "$restore_into --use-list=$dump.rest", "$edition: the other tables can be loaded backward");
 	is(outcome_of("${name}_backward", $result), $expected, "$edition: that result works like the original, too");
 
-	shell($superuser, "pg_restore --dbname=${name}_data --schema-only $dump", "$edition: the schema can be restored alone");
-	like(error_of('app', "${name}_data", 'CALL ruststream.wait_for()'), qr/not recorded.*ruststream\.derive.*ruststream\.definitions\(\)/s,
+	shell(
+		$superuser,
+		"pg_restore --dbname=${name}_data --schema-only $dump",
+		"$edition: the schema can be restored alone");
+	like(
+		error_of('app', "${name}_data", 'CALL ruststream.wait_for()'),
+		qr/not recorded.*ruststream\.derive.*ruststream\.definitions\(\)/s,
 		"$edition: wait_for then fails, and names the remedy") if $edition ne 'plain';
-	shell($superuser, "pg_restore --dbname=${name}_data --data-only --disable-triggers $dump", "$edition: the data can follow, with disabled triggers");
+	shell(
+		$superuser,
+		"pg_restore --dbname=${name}_data --data-only --disable-triggers $dump",
+		"$edition: the data can follow, with disabled triggers");
 	is(outcome_of("${name}_data", $result), $expected, "$edition: that works like the original");
 	next if $edition eq 'plain';
 
 	# Such a restore sends these commands for a source.  Now its subscriptions are running.
-	append_to_file("$dump.more", "ALTER TABLE item DISABLE TRIGGER ALL;\nCOPY item FROM stdin;\n4\n\\.\nALTER TABLE item ENABLE TRIGGER ALL;\n");
-	shell($superuser, "psql -Xq -v ON_ERROR_STOP=1 -f $dump.more ${name}_data", "$edition: a source is loaded without its triggers");
+	append_to_file("$dump.more",
+		"ALTER TABLE item DISABLE TRIGGER ALL;\nCOPY item FROM stdin;\n4\n\\.\nALTER TABLE item ENABLE TRIGGER ALL;\n");
+	shell(
+		$superuser,
+		"psql -Xq -v ON_ERROR_STOP=1 -f $dump.more ${name}_data",
+		"$edition: a source is loaded without its triggers");
 	sql('app', "${name}_data", 'SELECT ruststream.run_pending()');
-	is(sql('app', "${name}_data", "SELECT max(id), (SELECT string_agg(subscription, ' ') FROM ruststream.status WHERE state = 'broken') FROM $result"),
-		'4|see', "$edition: its rows are handled, and only on_change needs a refresh");
+	is( sql('app',
+			"${name}_data",
+			"SELECT max(id), (SELECT string_agg(subscription, ' ') FROM ruststream.status WHERE state = 'broken') FROM $result"
+		),
+		'4|see',
+		"$edition: its rows are handled, and only on_change needs a refresh");
 }
 
 # ----------------------------------------------------------- materialized views
 
 # The query of "total" relies on a primary key, so a restore creates it after all rows.  It is a target and a source.
-sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy") foreach qw(stored stored_jobs stored_schema);
+sql($superuser, 'postgres', "CREATE DATABASE $_ OWNER app STRATEGY file_copy")
+  foreach qw(stored stored_jobs stored_schema);
 sql($superuser, 'stored', 'CREATE EXTENSION ruststream_derive CASCADE');
 sql('app', 'stored', <<'SQL');
 SET TimeZone = 'Asia/Tokyo';
@@ -338,30 +442,47 @@ $definitions = sql('app', 'stored', 'SET client_min_messages = error; SELECT rus
 my $followed = q{INSERT INTO item VALUES (2); SELECT FROM ruststream.run_pending('above');
 	SELECT *, (SELECT count(*) FROM pg_index WHERE indrelid = 'total'::regclass) FROM above};
 
-shell($superuser, "pg_dump --format=custom --file=stored.dump stored\nPGTZ=UTC pg_restore --jobs=2 --dbname=stored_jobs stored.dump\n"
-	  . 'pg_restore --schema-only --dbname=stored_schema stored.dump', 'derived materialized views are restored');
-is(sql('app', 'stored_jobs', 'SET client_min_messages = error; SELECT ruststream.definitions()'), $definitions, 'they have their definitions');
+shell(
+	$superuser,
+	"pg_dump --format=custom --file=stored.dump stored\nPGTZ=UTC pg_restore --jobs=2 --dbname=stored_jobs stored.dump\n"
+	  . 'pg_restore --schema-only --dbname=stored_schema stored.dump',
+	'derived materialized views are restored');
+is(sql('app', 'stored_jobs', 'SET client_min_messages = error; SELECT ruststream.definitions()'),
+	$definitions, 'they have their definitions');
 sql('app', 'stored_jobs', 'SELECT ruststream.resume()');
 is(sql('app', 'stored_jobs', $followed), '2|2|1', 'after resume, they follow their sources, in their own time zone');
-is(sql('app', 'stored_jobs', q{SELECT subscription FROM ruststream.status ORDER BY 1}), "above\ntotal", 'a dropped one has no subscription');
-like(($node->psql('stored_schema', "CALL ruststream.wait_for('above')"))[2], qr/HINT: .*schema-only restore.*definitions/,
+is(sql('app', 'stored_jobs', q{SELECT subscription FROM ruststream.status ORDER BY 1}),
+	"above\ntotal", 'a dropped one has no subscription');
+like(
+	($node->psql('stored_schema', "CALL ruststream.wait_for('above')"))[2],
+	qr/HINT: .*schema-only restore.*definitions/,
 	'after a restore of the schema, wait_for has the remedy for a view that reads only materialized views');
 sql('app', 'stored_schema', $definitions);
-is(sql('app', 'stored_schema', $followed), '2|1|1', 'after a restore of the schema, the definitions populate them, and add no index');
+is(sql('app', 'stored_schema', $followed),
+	'2|1|1', 'after a restore of the schema, the definitions populate them, and add no index');
 
 # ------------------------------------------------------ restores without owners
 
 sql($superuser, 'postgres', 'CREATE DATABASE ownerless STRATEGY file_copy');
-shell($superuser, 'pg_restore --no-owner --dbname=ownerless extension.dump', 'a superuser restores a dump without its owners');
-my %calls = (see => q{SELECT ruststream.on_change('item', 'see')}, item_copy => q{SELECT ruststream.derive('item_copy', 'item_view')});
+shell(
+	$superuser,
+	'pg_restore --no-owner --dbname=ownerless extension.dump',
+	'a superuser restores a dump without its owners');
+my %calls = (
+	see => q{SELECT ruststream.on_change('item', 'see')},
+	item_copy => q{SELECT ruststream.derive('item_copy', 'item_view')});
 foreach my $owner (qw(app 0))
 {
 	sql($superuser, 'ownerless', "UPDATE ruststream_internal.subscription SET owner = '$owner'");
-	like(($node->psql('ownerless', $calls{see}))[2], qr/HINT: .*unsubscribe/i, "on_change of role $owner: a repeated call names the remedy");
+	like(
+		($node->psql('ownerless', $calls{see}))[2],
+		qr/HINT: .*unsubscribe/i,
+		"on_change of role $owner: a repeated call names the remedy");
 }
 sql($superuser, 'ownerless', "INSERT INTO item VALUES (5)");
 sql($superuser, 'ownerless', "SELECT ruststream.unsubscribe('see'); $calls{see}; $calls{item_copy}");
-is(sql($superuser, 'ownerless', 'SELECT ruststream.run_pending(); TABLE seen INTERSECT TABLE item_copy ORDER BY 1'), "1\n2\n5", 'the remedy works');
+is(sql($superuser, 'ownerless', 'SELECT ruststream.run_pending(); TABLE seen INTERSECT TABLE item_copy ORDER BY 1'),
+	"1\n2\n5", 'the remedy works');
 
 # ------------------------------------------------------------- renamed handlers
 
@@ -373,8 +494,11 @@ sub handler_of_copy
 	# The plain edition notices a rename when it delivers.
 	sql('app', $database, "CALL ruststream.drain('renamed')");
 	sql($superuser, 'postgres', "CREATE DATABASE $copy TEMPLATE $database STRATEGY file_copy");
-	my $named = sql('app', $copy, q{SELECT substring(d FROM 'handler => ''(.*?)[(]') FROM ruststream.definitions() AS d WHERE d LIKE '%''renamed''%'});
-	sql('app', $copy, $_) for q{SELECT ruststream.resume('renamed'), ruststream.publish('tasks', '1')}, "CALL ruststream.drain('renamed')";
+	my $named = sql('app', $copy,
+		q{SELECT substring(d FROM 'handler => ''(.*?)[(]') FROM ruststream.definitions() AS d WHERE d LIKE '%''renamed''%'}
+	);
+	sql('app', $copy, $_)
+	  for q{SELECT ruststream.resume('renamed'), ruststream.publish('tasks', '1')}, "CALL ruststream.drain('renamed')";
 	return "$named " . sql('app', $copy, 'TABLE effect');
 }
 
@@ -392,16 +516,21 @@ ALTER SCHEMA first RENAME TO second;
 CREATE SCHEMA first;
 CREATE FUNCTION first.work(jsonb) RETURNS void LANGUAGE sql AS $$INSERT INTO effect VALUES ('successor')$$;
 SQL
-	is(handler_of_copy($database, "${database}_first"), 'second.labour original', "$database: a copy runs the renamed handler, not the function with its old name");
+	is( handler_of_copy($database, "${database}_first"),
+		'second.labour original',
+		"$database: a copy runs the renamed handler, not the function with its old name");
 	sql('app', $database, 'DROP FUNCTION second.labour');
-	is(handler_of_copy($database, "${database}_second"), 'first.work successor', "$database: a copy runs the successor of a dropped handler");
+	is( handler_of_copy($database, "${database}_second"),
+		'first.work successor',
+		"$database: a copy runs the successor of a dropped handler");
 	sql('app', $database, <<'SQL');
 CREATE FUNCTION first.take(tasks) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.alter_subscription('renamed', 'first.take');
 ALTER TABLE tasks RENAME TO chores;
 SQL
 	sql($superuser, 'postgres', "CREATE DATABASE ${database}_third TEMPLATE $database STRATEGY file_copy");
-	is(error_of('app', "${database}_third", q{SELECT ruststream.resume('renamed')}), 'no error', "$database: a copy finds a handler whose argument's type was renamed");
+	is(error_of('app', "${database}_third", q{SELECT ruststream.resume('renamed')}),
+		'no error', "$database: a copy finds a handler whose argument's type was renamed");
 }
 
 done_testing();

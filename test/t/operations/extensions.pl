@@ -15,7 +15,11 @@ my $database = 'postgres';
 
 sub admin { return $node->safe_psql($database, $_[0]); }
 sub app { return $node->safe_psql($database, $_[0], extra_params => [qw(-U app)]); }
-sub messages { return ($node->psql($database, "\\set VERBOSITY verbose\nSET client_min_messages = notice;\n$_[0]"))[2]; }
+
+sub messages
+{
+	return ($node->psql($database, "\\set VERBOSITY verbose\nSET client_min_messages = notice;\n$_[0]"))[2];
+}
 sub subscriptions { return app(q{SELECT string_agg(kind, ' ' ORDER BY kind) FROM ruststream.subscriptions}); }
 
 sub queue_works
@@ -41,7 +45,8 @@ sub check_restore
 
 	system_or_bail('pg_dump', '-Fc', '-f', $dump, $node->connstr('postgres'));
 	$database = 'copy';
-	command_checks_all([ 'pg_restore', @options, '-d', $node->connstr('copy'), $dump ], 0, [], [qr/\A(?!.*not restored)/s], $name);
+	command_checks_all([ 'pg_restore', @options, '-d', $node->connstr('copy'), $dump ],
+		0, [], [qr/\A(?!.*not restored)/s], $name);
 	app('SELECT ruststream.resume()');
 	is(subscriptions(), $expected, "$name: the copy has all subscriptions");
 	$check->($name);
@@ -51,7 +56,9 @@ sub check_restore
 
 # -------------------------------------------------------------- the queue alone
 
-admin('CREATE ROLE app LOGIN; CREATE ROLE other_admin SUPERUSER; GRANT CREATE ON SCHEMA public TO app; CREATE DATABASE copy');
+admin(
+	'CREATE ROLE app LOGIN; CREATE ROLE other_admin SUPERUSER; GRANT CREATE ON SCHEMA public TO app; CREATE DATABASE copy'
+);
 app(<<'SQL');
 CREATE TABLE done (id bigint PRIMARY KEY, kind int NOT NULL DEFAULT 1);
 CREATE TABLE seen (id bigint);
@@ -67,7 +74,9 @@ is(admin('SELECT count(*) FROM pg_event_trigger'), 3, 'the queue needs three eve
 is(messages('CALL ruststream.wait_for()'), '', 'wait_for exists, and has nothing to wait for');
 like(messages(q{SELECT ruststream.unsubscribe('jobs', 'done')}), qr/ERROR:  42809/, 'unsubscribe refuses a source');
 like(messages(q{CALL ruststream.wait_for('unknown')}), qr/ERROR:  42704/, 'wait_for refuses an unknown name');
-like(messages(q{SELECT ruststream.why(key => '1')}), qr/ERROR:  55000: .*HINT:  Run CREATE EXTENSION ruststream_derive/s,
+like(
+	messages(q{SELECT ruststream.why(key => '1')}),
+	qr/ERROR:  55000: .*HINT:  Run CREATE EXTENSION ruststream_derive/s,
 	'why names the missing extension');
 is(admin(<<'SQL'), "1\nt", 'the hooks and methods ignore relations that only look like those of the views');
 BEGIN;
@@ -87,11 +96,17 @@ check_restore('--clean with one extension', \&queue_works, '--clean');
 
 for my $object ('FUNCTION ruststream_internal.follower(name) RETURNS int RETURN 1', 'DOMAIN ruststream.verify AS int')
 {
-	like(messages("BEGIN; GRANT CREATE ON SCHEMA ruststream, ruststream_internal TO app; SET ROLE app; CREATE $object;
-		RESET ROLE; CREATE EXTENSION ruststream_derive"), qr/ERROR:  55000: .* belongs to another role/, "it refuses a user's $object");
+	like(
+		messages(
+			"BEGIN; GRANT CREATE ON SCHEMA ruststream, ruststream_internal TO app; SET ROLE app; CREATE $object;
+		RESET ROLE; CREATE EXTENSION ruststream_derive"),
+		qr/ERROR:  55000: .* belongs to another role/,
+		"it refuses a user's $object");
 }
-like(messages(q{BEGIN; UPDATE pg_extension SET extversion = '0.2'; CREATE EXTENSION ruststream_derive}),
-	qr/ERROR:  55000: .*HINT:  Run ALTER EXTENSION ruststream UPDATE/s, 'it refuses another version of ruststream');
+like(
+	messages(q{BEGIN; UPDATE pg_extension SET extversion = '0.2'; CREATE EXTENSION ruststream_derive}),
+	qr/ERROR:  55000: .*HINT:  Run ALTER EXTENSION ruststream UPDATE/s,
+	'it refuses another version of ruststream');
 
 admin(<<'SQL');
 REVOKE EXECUTE ON FUNCTION ruststream.purge FROM PUBLIC;
@@ -108,8 +123,12 @@ SQL
 my $without_views = admin($catalog);
 
 admin('SET ROLE other_admin; CREATE EXTENSION ruststream_derive');
-is(join(' ', admin($catalog) =~ /^(.*)\|.*\b(?:app|other_admin)=/mg), 'ruststream_internal.queue', 'default privileges do not apply');
-like(messages('GRANT TRIGGER ON ruststream_internal.source TO app'), qr/WARNING:  01007/, 'no role gets a privilege to write its tables');
+is(join(' ', admin($catalog) =~ /^(.*)\|.*\b(?:app|other_admin)=/mg),
+	'ruststream_internal.queue', 'default privileges do not apply');
+like(
+	messages('GRANT TRIGGER ON ruststream_internal.source TO app'),
+	qr/WARNING:  01007/,
+	'no role gets a privilege to write its tables');
 
 my $define = q{SELECT ruststream.derive('total', deltas => true), ruststream.on_change('done', 'see')};
 app($define);
@@ -127,17 +146,27 @@ for my $call (qw{derive('total') explain('total') refresh('see') resume('see') r
 {
 	like(messages("$outdated SELECT ruststream.$call"), $asks_for_update, "$call refuses another version");
 }
-is(messages("$outdated SELECT ruststream.resume('jobs'); INSERT INTO done VALUES (0); SELECT ruststream_internal.flush_changes()"),
-	'', 'queues and the writers of sources accept it');
+is( messages(
+		"$outdated SELECT ruststream.resume('jobs'); INSERT INTO done VALUES (0); SELECT ruststream_internal.flush_changes()"
+	),
+	'',
+	'queues and the writers of sources accept it');
 my $function = 'FUNCTION ruststream_internal.end_backoffs';
 like(messages("BEGIN; ALTER $function OWNER TO app; SELECT ruststream.resume('see')"),
 	$asks_for_update, 'the library calls no function of another role');
-like(messages("BEGIN; ALTER $function RENAME TO former; CREATE $function(int, int) RETURNS int RETURN 1; SELECT ruststream.resume('see')"),
-	$asks_for_update, 'the library calls no function with another number of arguments');
+like(
+	messages(
+		"BEGIN; ALTER $function RENAME TO former; CREATE $function(int, int) RETURNS int RETURN 1; SELECT ruststream.resume('see')"
+	),
+	$asks_for_update,
+	'the library calls no function with another number of arguments');
 
 # ---------------------------------------------------------------- dropping them
 
-like(messages('DROP EXTENSION ruststream_derive'), qr/ERROR:  2BP01: .*trigger \S+ on table done.*CASCADE/s, 'DROP asks for CASCADE');
+like(
+	messages('DROP EXTENSION ruststream_derive'),
+	qr/ERROR:  2BP01: .*trigger \S+ on table done.*CASCADE/s,
+	'DROP asks for CASCADE');
 my $writer = $node->open_session('postgres', 'app');
 $writer->do('INSERT INTO done VALUES (-1)');
 for my $extension (qw(ruststream ruststream_derive))
@@ -147,13 +176,18 @@ for my $extension (qw(ruststream ruststream_derive))
 	# The writer has yet to lock the log.
 	$writer->do('BEGIN; LOCK done IN ROW EXCLUSIVE MODE');
 	$drop->query_until(qr/sent/, "\\echo sent\nBEGIN; DROP EXTENSION $extension CASCADE; ROLLBACK;\n");
-	wait_for($node, q{SELECT count(*) > 0 FROM pg_locks WHERE relation = 'done'::regclass AND NOT granted AND mode ~ 'AccessEx'},
+	wait_for(
+		$node,
+		q{SELECT count(*) > 0 FROM pg_locks WHERE relation = 'done'::regclass AND NOT granted AND mode ~ 'AccessEx'},
 		"the DROP of $extension waits for a writer");
-	ok(eval { $writer->do('UPDATE done SET kind = kind + 1; COMMIT'); $drop->query_safe('SELECT 1') }, 'they do not deadlock');
+	ok(eval { $writer->do('UPDATE done SET kind = kind + 1; COMMIT'); $drop->query_safe('SELECT 1') },
+		'they do not deadlock');
 	$drop->quit;
 }
 app('INSERT INTO jobs (payload) SELECT to_jsonb(n) FROM generate_series(1, 2000) AS n');
-like(messages('DROP EXTENSION ruststream_derive CASCADE'), qr/subscription "see" was deleted with extension ruststream_derive/,
+like(
+	messages('DROP EXTENSION ruststream_derive CASCADE'),
+	qr/subscription "see" was deleted with extension ruststream_derive/,
 	'DROP names the subscriptions that it deletes');
 is(subscriptions(), 'queue schedule', 'the other subscriptions remain');
 is(admin($catalog), $without_views, 'objects, triggers and privileges are as before');

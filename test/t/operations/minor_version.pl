@@ -23,7 +23,8 @@ sub passes
 {
 	my $old = $node->open_session('postgres');
 
-	$node->safe_psql('postgres', "TRUNCATE job; INSERT INTO job SELECT generate_series(1, $rows); SELECT pg_stat_reset()");
+	$node->safe_psql('postgres',
+		"TRUNCATE job; INSERT INTO job SELECT generate_series(1, $rows); SELECT pg_stat_reset()");
 	$old->do('BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1');
 	my $output = $node->safe_psql('postgres', 'DELETE FROM job;' . "CALL ruststream.drain('work');" x 3 . <<"SQL");
 SELECT pg_stat_force_next_flush();

@@ -55,7 +55,8 @@ my @queues = qw(row_lock lease keyed apart steps);
 sub has_failed
 {
 	my ($queue, $message) = @_;
-	return sql(qq{SELECT count(*) FROM ruststream.failure
+	return sql(
+		qq{SELECT count(*) FROM ruststream.failure
 		WHERE subscription = '$queue' AND sqlstate = '57014' AND message LIKE '$message%'});
 }
 
@@ -64,8 +65,7 @@ for my $queue (@queues)
 {
 	my $id = sql(qq{SELECT ruststream.publish('app.$queue', '{"sleeps": 1}')});
 
-	wait_for($node,
-		qq{SELECT ruststream.cancel('app.$queue', '$id')}, "$queue: a running delivery can be cancelled");
+	wait_for($node, qq{SELECT ruststream.cancel('app.$queue', '$id')}, "$queue: a running delivery can be cancelled");
 	wait_until_empty($node, "app.$queue");
 	is(has_failed($queue, 'the delivery was cancelled'), 1, "$queue: the cancelled delivery has failed");
 	is(sql(qq{SELECT string_agg(attempt::text, ' ') FROM app.done WHERE queue = '$queue'}),
@@ -80,8 +80,10 @@ for my $queue (@queues)
 	sql(qq{SELECT ruststream.alter_subscription('$queue', timeout => '1 s')});
 	sql(qq{SELECT ruststream.publish('app.$queue', '{"sleeps": 1}')});
 	wait_until_empty($node, "app.$queue");
-	is(has_failed($queue, 'the handler was cancelled after its timeout of 1 s'), 1, "$queue: the handler was cancelled after its timeout");
-	is(scalar(grep { $before{$_} } backends_of($node, 'ruststream worker')), scalar(keys %before),
+	is(has_failed($queue, 'the handler was cancelled after its timeout of 1 s'),
+		1, "$queue: the handler was cancelled after its timeout");
+	is( scalar(grep { $before{$_} } backends_of($node, 'ruststream worker')),
+		scalar(keys %before),
 		"$queue: no worker has exited because of the timeout");
 	sql(qq{SELECT ruststream.alter_subscription('$queue', reset => ARRAY['timeout'])});
 }
@@ -108,35 +110,43 @@ SELECT count(*) FROM hit;
 SQL
 wait_until_empty($node, 'app.row_lock');
 # The supervisor prunes the history to 1,000 rows, but only every ten seconds.
-wait_for($node, "SELECT count(*) IN ($cancelled, least($cancelled, 1000)) FROM ruststream.failure"
+wait_for(
+	$node,
+	"SELECT count(*) IN ($cancelled, least($cancelled, 1000)) FROM ruststream.failure"
 	  . " WHERE message = 'the delivery was cancelled by ruststream.cancel'",
 	"as many deliveries have failed as were cancelled ($cancelled)");
-is(sql(q{SELECT count(*) FROM ruststream.failure WHERE message <> 'the delivery was cancelled by ruststream.cancel'}),
+is( sql(q{SELECT count(*) FROM ruststream.failure WHERE message <> 'the delivery was cancelled by ruststream.cancel'}),
 	0, 'no delivery has failed for another reason');
 is(sql('SELECT count(*), count(DISTINCT id) FROM app.done'), '4000|4000', 'each row has one effect');
 
 # Privileges.
 my ($code, $out, $err) =
-	$node->psql('postgres', q{SELECT ruststream.cancel('app.row_lock', '1')}, extra_params => [ '-U', 'stranger' ]);
+  $node->psql('postgres', q{SELECT ruststream.cancel('app.row_lock', '1')}, extra_params => [ '-U', 'stranger' ]);
 like($err, qr/permission denied to cancel deliveries of queue app.row_lock/, 'a stranger cannot cancel a delivery');
 ($code, $out, $err) =
-	$node->psql('postgres', q{SELECT ruststream.reset_stats('row_lock')}, extra_params => [ '-U', 'stranger' ]);
+  $node->psql('postgres', q{SELECT ruststream.reset_stats('row_lock')}, extra_params => [ '-U', 'stranger' ]);
 like($err, qr/permission denied for subscription "row_lock"/, 'a stranger cannot reset the counters of a subscription');
 $node->safe_psql('postgres', 'SELECT ruststream.reset_stats()', extra_params => [ '-U', 'stranger' ]);
-cmp_ok(sql('SELECT min(deliveries) FROM ruststream.stat_subscription'), '>', 0, 'resetting all counters does not affect those of other owners');
+cmp_ok(sql('SELECT min(deliveries) FROM ruststream.stat_subscription'),
+	'>', 0, 'resetting all counters does not affect those of other owners');
 
 # Reset the counters.  A worker counts a delivery after the commit, but before the delivery ends.
 wait_until_empty($node, 'ruststream.running_delivery');
 sql(q{SELECT ruststream.reset_stats('row_lock')});
-is(sql(q{SELECT deliveries + acked + failed, stats_reset > now() - interval '1 h' FROM ruststream.stat_subscription
-	WHERE subscription = 'row_lock'}), '0|t', 'reset_stats resets the counters of one subscription');
+is( sql(q{SELECT deliveries + acked + failed, stats_reset > now() - interval '1 h' FROM ruststream.stat_subscription
+	WHERE subscription = 'row_lock'}),
+	'0|t',
+	'reset_stats resets the counters of one subscription');
 cmp_ok(sql(q{SELECT min(deliveries) FROM ruststream.stat_subscription WHERE subscription <> 'row_lock'}),
 	'>', 0, 'reset_stats does not reset the counters of other subscriptions');
 $node->safe_psql('postgres', 'SELECT ruststream.reset_stats()', extra_params => [ '-U', 'member' ]);
-is(sql('SELECT sum(deliveries) FROM ruststream.stat_subscription'), '0', 'reset_stats without an argument resets all counters');
+is(sql('SELECT sum(deliveries) FROM ruststream.stat_subscription'),
+	'0', 'reset_stats without an argument resets all counters');
 sql(q{SELECT ruststream.publish('app.row_lock', '{}')});
 wait_until_empty($node, 'app.row_lock');
-wait_for($node, q{SELECT deliveries, acked FROM ruststream.stat_subscription WHERE subscription = 'row_lock'},
+wait_for(
+	$node,
+	q{SELECT deliveries, acked FROM ruststream.stat_subscription WHERE subscription = 'row_lock'},
 	'the counters continue after the reset', '1|1');
 
 # redrive wakes a worker that would otherwise sleep for an hour.
@@ -160,8 +170,10 @@ SELECT ruststream.subscribe('long', 'app.long', 'app.serve');
 INSERT INTO app.long VALUES (repeat('x', 1023)), (repeat('y', 1024)), (repeat('z', 2000));
 SQL
 wait_until_empty($node, 'app.long');
-my @warned = PostgreSQL::Test::Utils::slurp_file($node->logfile) =~ /does not extend the leases of rows whose id takes 1024 bytes/g;
-is(scalar(@warned), sql(q{SELECT count(DISTINCT pid) FROM app.done WHERE queue = 'long' AND id ~ '^[yz]'}),
+my @warned = PostgreSQL::Test::Utils::slurp_file($node->logfile) =~
+  /does not extend the leases of rows whose id takes 1024 bytes/g;
+is( scalar(@warned),
+	sql(q{SELECT count(DISTINCT pid) FROM app.done WHERE queue = 'long' AND id ~ '^[yz]'}),
 	'the warning appears once per process');
 
 $node->stop;

@@ -10,7 +10,8 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $place = PostgreSQL::Test::Utils::tempdir();
-system_or_bail($ENV{CC} // 'gcc', '-shared', '-fPIC', '-O1', '-o', "$place/clock.so", source_dir() . '/test/torture/clock.c');
+system_or_bail($ENV{CC} // 'gcc',
+	'-shared', '-fPIC', '-O1', '-o', "$place/clock.so", source_dir() . '/test/torture/clock.c');
 append_to_file("$place/clock", pack('q', 0));
 append_to_file("$place/advance", <<"PERL");
 open my \$file, '+<:raw', '$place/clock' or die;
@@ -46,8 +47,12 @@ sub hours
 	return sql("SELECT $columns FROM ruststream.stat_subscription WHERE subscription = '$name'");
 }
 
-my %queue = (locked => "'row_lock'", leased => "'lease'", keyed => "'advisory_lock', lock_key => 'k{id}'",
-	batched => "'row_lock'", claimed => "'row_lock'");
+my %queue = (
+	locked => "'row_lock'",
+	leased => "'lease'",
+	keyed => "'advisory_lock', lock_key => 'k{id}'",
+	batched => "'row_lock'",
+	claimed => "'row_lock'");
 my %handler = (batched => "'work_batch', batch_size => 30, transactional => false", claimed => 'NULL');
 sql("SELECT ruststream.create_queue('$_', form => $queue{$_})") foreach keys %queue;
 sql("CREATE FUNCTION work_batch(tasks batched[]) RETURNS void LANGUAGE sql AS ''");
@@ -57,7 +62,8 @@ foreach my $name (sort keys %queue)
 	sql("SELECT ruststream.subscribe('$name', '$name', " . ($handler{$name} // "'work'") . ')');
 	is(hours($name, 'waiting'), '||', "$name: no percentiles before the first delivery");
 	sql("INSERT INTO $name (retry_after, payload, published_at)
-		SELECT 'epoch', '{}', now() - interval '1 h' * width_bucket(n, '{1, 51, 96, 100}'::int[]) FROM generate_series(1, 100) AS n");
+		SELECT 'epoch', '{}', now() - interval '1 h' * width_bucket(n, '{1, 51, 96, 100}'::int[]) FROM generate_series(1, 100) AS n"
+	);
 	sql("SELECT ruststream.settle('claimed', id) FROM ruststream.claim('claimed', 25);" x 4) if $name eq 'claimed';
 	wait_until_empty($node, $name);
 	is(hours($name, 'waiting'), '1|2|3', "$name: the waits");
@@ -70,7 +76,8 @@ sub deliver
 {
 	my ($values) = @_;
 
-	sql("SELECT ruststream.reset_stats('locked'); INSERT INTO locked (payload, published_at, retry_after) VALUES ($values)");
+	sql("SELECT ruststream.reset_stats('locked'); INSERT INTO locked (payload, published_at, retry_after) VALUES ($values)"
+	);
 	wait_until($node, 'SELECT NOT EXISTS (SELECT FROM locked)');
 	return hours('locked', 'waiting');
 }

@@ -10,7 +10,11 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('repack', views => 1, conf => "wal_level = replica\nmax_wal_senders = 4\nautovacuum = off\nlog_statement = none\nclient_min_messages = error");
+my $node = new_node(
+	'repack',
+	views => 1,
+	conf =>
+	  "wal_level = replica\nmax_wal_senders = 4\nautovacuum = off\nlog_statement = none\nclient_min_messages = error");
 my ($admin, $old, $delivery, $writer) = map { $node->open_session('postgres') } 1 .. 4;
 
 sub ask { return RuststreamNode::rows_of(@_); }
@@ -55,7 +59,8 @@ for my $command (map { sprintf $_, 'task' } @commands)
 	ask($admin, 'INSERT INTO task SELECT generate_series(1, 1000)');
 	ask($admin, $command);
 	ask($delivery, "CALL ruststream.drain('handle')");
-	is(ask($admin, 'SELECT count(*), count(DISTINCT id) FROM done'), '1000|1000', "after $command, claims find every row");
+	is(ask($admin, 'SELECT count(*), count(DISTINCT id) FROM done'),
+		'1000|1000', "after $command, claims find every row");
 	ask($old, 'COMMIT');
 }
 
@@ -90,7 +95,10 @@ for my $command (@commands)
 		my $before = ask($admin, 'SELECT count(*) FROM total');
 		wait_until($node, "SELECT count(*) > $before FROM total");
 		# REPACK (CONCURRENTLY) strengthens its lock at the end, which can cause a deadlock.
-		until (eval { ask($admin, sprintf $command, $table); 1 }) { die $@ if $admin->state ne '40P01'; }
+		until (eval { ask($admin, sprintf $command, $table); 1 })
+		{
+			die $@ if $admin->state ne '40P01';
+		}
 	}
 }
 ask($admin, 'INSERT INTO ending DEFAULT VALUES');
@@ -98,10 +106,16 @@ $writer->pg_result;
 wait_until_empty($node, 'task');
 ask($admin, "CALL ruststream.wait_for('total', timeout => '$PostgreSQL::Test::Utils::timeout_default s')");
 
-sub differences { return ask($admin, "SELECT count(*) FROM ((TABLE $_[0] EXCEPT ALL TABLE $_[1]) UNION ALL (TABLE $_[1] EXCEPT ALL TABLE $_[0])) AS d"); }
+sub differences
+{
+	return ask($admin,
+		"SELECT count(*) FROM ((TABLE $_[0] EXCEPT ALL TABLE $_[1]) UNION ALL (TABLE $_[1] EXCEPT ALL TABLE $_[0])) AS d"
+	);
+}
 
 is(differences('published', 'done'), 0, 'each task has one effect although its tables were rewritten');
-is(differences('counted', 'total'), 0, 'the derived table equals its view although its source and itself were rewritten');
+is(differences('counted', 'total'),
+	0, 'the derived table equals its view although its source and itself were rewritten');
 is(ask($admin, 'SELECT count(*) FROM ruststream.failure'), 0, 'no delivery has failed');
 
 done_testing();

@@ -22,15 +22,23 @@ sub sql
 	return (map { RuststreamNode::rows_of($session, $_) } 'SET client_min_messages = error', @scripts)[-1];
 }
 
-sub error_of { return eval { sql(@_); 'no error' } // $@; }
-sub create_database { return sql($superuser, 'postgres', "CREATE DATABASE $_[0] OWNER app TEMPLATE " . ($_[1] // 'template0')); }
+sub error_of
+{
+	return eval { sql(@_); 'no error' } // $@;
+}
+
+sub create_database
+{
+	return sql($superuser, 'postgres', "CREATE DATABASE $_[0] OWNER app TEMPLATE " . ($_[1] // 'template0'));
+}
 
 # Run the script that a command prints.  Return the messages.
 sub restore
 {
 	my ($command, $database) = @_;
 
-	$node->run_log([ 'sh', '-ec', "cd '$directory'; $command | psql -Xq $database 2>messages" ]) or die "$command failed";
+	$node->run_log([ 'sh', '-ec', "cd '$directory'; $command | psql -Xq $database 2>messages" ])
+	  or die "$command failed";
 	return slurp_file("$directory/messages");
 }
 
@@ -38,7 +46,8 @@ sub names
 {
 	my ($database, $condition) = @_;
 
-	return sql($superuser, $database, "SELECT string_agg(name, ' ' ORDER BY name) FROM ruststream_internal.visible_subscription WHERE $condition");
+	return sql($superuser, $database,
+		"SELECT string_agg(name, ' ' ORDER BY name) FROM ruststream_internal.visible_subscription WHERE $condition");
 }
 
 sql($superuser, 'postgres', map { "CREATE ROLE $_ LOGIN" } qw(app friend stranger tenant));
@@ -64,18 +73,29 @@ SQL
 	create_database("${edition}_clone", $edition);
 	create_database("${edition}_dump");
 	is(restore("pg_dump $edition", "${edition}_dump"), '', "$edition: the restore has no message");
-	like(sql('app', $_, 'SELECT ruststream.definitions()'), qr/^SELECT .*'chosen'.*\n-- SELECT .*'taken'/m,
+	like(
+		sql('app', $_, 'SELECT ruststream.definitions()'),
+		qr/^SELECT .*'chosen'.*\n-- SELECT .*'taken'/m,
 		"$_: the definitions do not accept a stranger's function") foreach $edition, "${edition}_dump";
+
 	foreach my $copy ("${edition}_clone", "${edition}_dump")
 	{
 		sql('app', $copy, 'SELECT ruststream.resume()');
 		is(names($copy, 'copied'), 'taken', "$copy: resume accepts another role's handler only if the owner chose it");
-		like(error_of('app', $copy, q{SELECT ruststream.resume('taken')}), qr/"stranger" cannot replace.*alter_subscription/s, "$copy: it gives the reason");
-		is(sql('app', $copy, q{SELECT ruststream.alter_subscription('taken', handler => 'taken')},
-			'SELECT count(next_time) FROM ruststream.schedules'), 2, "$copy: the hint works");
+		like(
+			error_of('app', $copy, q{SELECT ruststream.resume('taken')}),
+			qr/"stranger" cannot replace.*alter_subscription/s,
+			"$copy: it gives the reason");
+		is( sql('app', $copy,
+				q{SELECT ruststream.alter_subscription('taken', handler => 'taken')},
+				'SELECT count(next_time) FROM ruststream.schedules'),
+			2,
+			"$copy: the hint works");
 	}
 	sql($superuser, "${edition}_clone", 'UPDATE ruststream_internal.subscription SET system_identifier = 1');
-	like(error_of('app', "${edition}_clone", q{SELECT ruststream.resume('chosen')}), qr/"friend" cannot replace/,
+	like(
+		error_of('app', "${edition}_clone", q{SELECT ruststream.resume('chosen')}),
+		qr/"friend" cannot replace/,
 		"$edition: the OID of another server's role means nothing");
 }
 
@@ -93,31 +113,46 @@ create_database('cloned', 'extension');
 create_database($_) foreach qw(restored ownerless partial partial_plain merged);
 restore('pg_dump extension | tee dump.sql', 'restored');
 sql($superuser, 'postgres', 'ALTER ROLE "Old tenant" RENAME TO leaver');
-like(restore('cat dump.sql', 'ownerless'), qr/WARNING: +the owner of subscription "tick" does not exist/, 'a restore warns of a missing owner');
+like(
+	restore('cat dump.sql', 'ownerless'),
+	qr/WARNING: +the owner of subscription "tick" does not exist/,
+	'a restore warns of a missing owner');
 sql($superuser, 'postgres', 'CREATE ROLE "Old tenant"');
 is(names('ownerless', q{owner LIKE 'unknown%'}), 'see tick total', 'a later role with its name gets nothing');
+
 foreach my $copy (qw(cloned restored))
 {
 	sql($superuser, $copy, 'SELECT ruststream.resume()');
-	is(names($copy, q{owner = 'leaver' AND NOT copied}), 'see tick total', "$copy: an owner can be renamed before and after the copy");
+	is( names($copy, q{owner = 'leaver' AND NOT copied}),
+		'see tick total',
+		"$copy: an owner can be renamed before and after the copy");
 }
 
 sql('leaver', 'cloned', 'DROP MATERIALIZED VIEW total');
 create_database('dropped', 'cloned');
-sql('stranger', 'dropped', q{CREATE TABLE own (id int); CREATE MATERIALIZED VIEW total AS SELECT count(*) FROM own; SELECT ruststream.derive('total')});
+sql('stranger', 'dropped',
+	q{CREATE TABLE own (id int); CREATE MATERIALIZED VIEW total AS SELECT count(*) FROM own; SELECT ruststream.derive('total')}
+);
 is(names('dropped', q{owner = 'leaver'}), 'see tick', 'a dropped view leaves no subscription');
 
 # --------------------------------------------------------------- REASSIGN OWNED
 
-my $reasons = q{SELECT string_agg(subscription, ' ' ORDER BY subscription) FROM ruststream.status WHERE state = 'paused' AND explanation ~ 'REASSIGN OWNED'};
+my $reasons =
+  q{SELECT string_agg(subscription, ' ' ORDER BY subscription) FROM ruststream.status WHERE state = 'paused' AND explanation ~ 'REASSIGN OWNED'};
 sql($superuser, 'restored', 'REASSIGN OWNED BY leaver TO tenant');
-is(names('restored', q{owner = 'tenant' AND NOT paused}), 'see tick total', 'subscriptions continue for an ordinary role');
-is(sql($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER', $reasons), 'see tick total', 'for a superuser, status says why they are paused');
-is(sql($superuser, 'restored', 'SELECT name FROM ruststream.schedule WHERE paused_at IS NOT NULL'), 'tick', 'the schedule skips its times');
+is( names('restored', q{owner = 'tenant' AND NOT paused}),
+	'see tick total',
+	'subscriptions continue for an ordinary role');
+is( sql($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER', $reasons),
+	'see tick total',
+	'for a superuser, status says why they are paused');
+is(sql($superuser, 'restored', 'SELECT name FROM ruststream.schedule WHERE paused_at IS NOT NULL'),
+	'tick', 'the schedule skips its times');
 is(sql($superuser, 'restored', 'SELECT ruststream.run_pending()'), 0, 'their waiting changes do not run');
 sql($superuser, 'restored', q{SELECT ruststream.resume('tick')});
 is(names('restored', 'paused OR is_reassigned'), 'see total', 'resume accepts one of them');
-sql($superuser, 'dropped', qq{CREATE ROLE deputy LOGIN IN ROLE "$superuser"; REASSIGN OWNED BY leaver TO deputy; SELECT ruststream.resume()});
+sql($superuser, 'dropped',
+	qq{CREATE ROLE deputy LOGIN IN ROLE "$superuser"; REASSIGN OWNED BY leaver TO deputy; SELECT ruststream.resume()});
 is(sql($superuser, 'dropped', $reasons), 'see tick', "so are copies for a superuser's member, also after resume()");
 
 # Planning calls an immutable function.  Its lock outlasts a rollback.
@@ -130,8 +165,9 @@ SELECT ruststream.publish('trap', '{}');
 CREATE INDEX ON trap ((id + spy()));
 SQL
 sql($superuser, 'restored', 'REASSIGN OWNED BY tenant TO CURRENT_USER');
-is(sql($superuser, 'restored', "SELECT * FROM ruststream.$_", 'SELECT pg_advisory_unlock_shared(7)::int'), 0,
-	"$_ runs no code of the former owner") foreach 'status', 'sources', q{why('trap', '1')};
+is(sql($superuser, 'restored', "SELECT * FROM ruststream.$_", 'SELECT pg_advisory_unlock_shared(7)::int'),
+	0, "$_ runs no code of the former owner")
+  foreach 'status', 'sources', q{why('trap', '1')};
 like(sql($superuser, 'restored', q{SELECT * FROM ruststream.why('trap', '1')}), qr/is paused/, 'why reports the pause');
 
 # ------------------------------------------------- rows that cannot be restored
@@ -144,7 +180,8 @@ SELECT ruststream.on_change('odd', 'see', name => 'odd', key_query => 'SELECT id
 SQL
 my $messages = restore('pg_dump --exclude-table=dead --exclude-table="mail*" extension', 'partial');
 unlike($messages, qr/ERROR/, 'missing tables and types fail no statement');
-is(join(', ', $messages =~ /WARNING: +(.*) was not restored/g), 'queue public.mail, subscription "jobs", subscription "mail", subscription "odd"',
+is( join(', ', $messages =~ /WARNING: +(.*) was not restored/g),
+	'queue public.mail, subscription "jobs", subscription "mail", subscription "odd"',
 	'each loss has a warning');
 sql($superuser, 'partial', 'SELECT ruststream.resume()');
 is(names('partial', 'NOT copied'), 'chosen see tick total', 'the other subscriptions start');
@@ -158,9 +195,16 @@ my $id = sql($superuser, 'extension', q{SELECT id FROM ruststream_internal.subsc
 restore('pg_dump --schema-only extension', 'merged');
 sql($superuser, 'merged', "SELECT setval('ruststream_internal.subscription_id', $id, false)");
 sql('stranger', 'merged', q{SELECT ruststream.subscribe('tick', ruststream.create_queue('own'), NULL)});
-like(restore('pg_dump --data-only extension', 'merged'), qr/"see" was not restored.*"tick" was not restored/s, 'a collision has a warning');
-is(sql($superuser, 'merged', "SELECT kind FROM ruststream_internal.change WHERE subscription_id = $id UNION ALL SELECT name FROM ruststream.schedule ORDER BY 1"),
-	"chosen\ntaken", 'the stranger gets neither the changes nor the schedule');
+like(
+	restore('pg_dump --data-only extension', 'merged'),
+	qr/"see" was not restored.*"tick" was not restored/s,
+	'a collision has a warning');
+is( sql($superuser,
+		'merged',
+		"SELECT kind FROM ruststream_internal.change WHERE subscription_id = $id UNION ALL SELECT name FROM ruststream.schedule ORDER BY 1"
+	),
+	"chosen\ntaken",
+	'the stranger gets neither the changes nor the schedule');
 
 # Some keys wait, and an entry names a partition that the dump lacks.
 sql($superuser, 'cloned', <<"SQL");
@@ -172,7 +216,11 @@ create_database('backlog');
 restore('pg_dump --exclude-table=dead cloned', 'backlog');
 my $waiting = "SELECT w::text FROM ruststream_internal.waiting AS w WHERE subscription_id = $id ORDER BY 1";
 is(sql($superuser, 'backlog', $waiting), sql($superuser, 'cloned', $waiting), 'waiting keys are restored');
-like(sql('leaver', 'backlog', q{SELECT ruststream.resume('see')}, q{SELECT explanation FROM ruststream.status WHERE subscription = 'see'}),
-	qr/some changes were not restored/, 'status reports the lost entry');
+like(
+	sql('leaver', 'backlog',
+		q{SELECT ruststream.resume('see')},
+		q{SELECT explanation FROM ruststream.status WHERE subscription = 'see'}),
+	qr/some changes were not restored/,
+	'status reports the lost entry');
 
 done_testing();

@@ -9,8 +9,11 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('restores', extension => 0,
-	conf => "log_statement = none\nruststream.workers = off\nwal_level = logical\nmax_wal_senders = 10\nmax_worker_processes = 16\n"
+my $node = new_node(
+	'restores',
+	extension => 0,
+	conf =>
+	  "log_statement = none\nruststream.workers = off\nwal_level = logical\nmax_wal_senders = 10\nmax_worker_processes = 16\n"
 	  . 'wal_retrieve_retry_interval = 10ms');
 my $directory = PostgreSQL::Test::Utils::tempdir();
 my $superuser = $node->safe_psql('postgres', 'SELECT current_user');
@@ -42,7 +45,8 @@ sub create_database
 
 # Tenant a has a chain from a materialized view with deltas to a table.  The view of tenant b has the same name.
 my %calls = (
-	a => q{SELECT ruststream.derive('a.total', deltas => true), ruststream.derive('a.report', 'a.report_view', '{kind}')},
+	a =>
+	  q{SELECT ruststream.derive('a.total', deltas => true), ruststream.derive('a.report', 'a.report_view', '{kind}')},
 	b => q{SELECT ruststream.derive('b.total')});
 my %results = (a => 'a.report', b => 'b.total');
 
@@ -56,10 +60,17 @@ sub is_repaired
 	my @writes = map { "INSERT INTO $_.item VALUES ('new', 5)" } @tenants;
 	my @checks = map { "(SELECT sum(amount) FROM $results{$_}) = (SELECT sum(amount) FROM $_.item)" } @tenants;
 	my $outcome = eval {
-		sql($role, $database, 'SET client_min_messages = error', @writes,
+		sql($role,
+			$database,
+			'SET client_min_messages = error',
+			@writes,
 			q{CREATE MATERIALIZED VIEW added AS SELECT count(*) FROM a.item; SELECT ruststream.derive('added')},
-			@calls{@tenants}, 'SELECT ruststream.run_pending()', @writes, 'SELECT ruststream.run_pending()',
-			'SELECT DISTINCT owner, state, (' . join(' AND ', @checks, '(TABLE added) = (SELECT count(*) FROM a.item)')
+			@calls{@tenants},
+			'SELECT ruststream.run_pending()',
+			@writes,
+			'SELECT ruststream.run_pending()',
+			'SELECT DISTINCT owner, state, ('
+			  . join(' AND ', @checks, '(TABLE added) = (SELECT count(*) FROM a.item)')
 			  . ')::text FROM ruststream_internal.full_status');
 	} // $@;
 	return is($outcome, "$role|workers_off|true", "$database: the calls repair the subscriptions");
@@ -91,8 +102,13 @@ $writer->disconnect;
 
 create_database('parallel', 'app', 'blank');
 shell('pg_restore --jobs=3 --no-acl --dbname=parallel dump', 'parallel');
-is(sql('app', 'parallel', 'SELECT ruststream.resume()', q{INSERT INTO b.item VALUES ('old', 2)}, 'SELECT ruststream.run_pending()',
-	'TABLE a.report UNION ALL SELECT kind::text::a.kind, amount FROM b.total'), "old|1\nold|2", 'resume suffices, also for the pending source');
+is( sql('app', 'parallel',
+		'SELECT ruststream.resume()',
+		q{INSERT INTO b.item VALUES ('old', 2)},
+		'SELECT ruststream.run_pending()',
+		'TABLE a.report UNION ALL SELECT kind::text::a.kind, amount FROM b.total'),
+	"old|1\nold|2",
+	'resume suffices, also for the pending source');
 is_repaired('app', 'parallel');
 
 create_database('cloned', 'app', 'shop');
@@ -102,7 +118,8 @@ is_repaired('app', 'cloned');
 foreach my $options ('', '--schema=a --schema=b')
 {
 	sql('app', 'cloned', q{SELECT ruststream.unsubscribe('added'); DROP MATERIALIZED VIEW added});
-	shell("pg_dump --clean $options --file=clean.sql cloned\npsql -Xq -v ON_ERROR_STOP=1 -f clean.sql cloned", "--clean $options");
+	shell("pg_dump --clean $options --file=clean.sql cloned\npsql -Xq -v ON_ERROR_STOP=1 -f clean.sql cloned",
+		"--clean $options");
 	is_repaired('app', 'cloned');
 }
 
@@ -114,7 +131,10 @@ shell('pg_restore --schema-only --dbname=schema_only dump', 'schema_only');
 is_repaired('app', 'schema_only', qw(b a));
 
 shell('pg_dump --exclude-schema=b --inserts shop | psql -Xq -v ON_ERROR_STOP=1 one_tenant 2>warnings', 'one_tenant');
-like(slurp_file("$directory/warnings"), qr/WARNING: +subscription "b.total" was not restored/, 'it warns of the other tenant');
+like(
+	slurp_file("$directory/warnings"),
+	qr/WARNING: +subscription "b.total" was not restored/,
+	'it warns of the other tenant');
 is_repaired('app', 'one_tenant', 'a');
 
 shell('pg_dump --exclude-table=a.report shop | psql -Xq -v ON_ERROR_STOP=1 no_target', 'no_target');
@@ -123,9 +143,15 @@ is_repaired('app', 'no_target');
 # Until resume, a subscription knows its materialized view only by name.
 create_database('no_view', 'app', 'blank');
 shell('pg_dump --exclude-table=b.total shop | psql -Xq -v ON_ERROR_STOP=1 no_view', 'no_view');
-like(eval { sql('app', 'no_view', q{SELECT ruststream.resume('b.total')}) } // $@, qr/view b.total was not restored/, 'resume needs the view');
-is(sql('app', 'no_view', q{SELECT ruststream.unsubscribe('b.total'); DROP MATERIALIZED VIEW a.total CASCADE}, 'SELECT subscription FROM ruststream.status'),
-	'a.report', 'unsubscribe and DROP work before resume');
+like(
+	eval { sql('app', 'no_view', q{SELECT ruststream.resume('b.total')}) } // $@,
+	qr/view b.total was not restored/,
+	'resume needs the view');
+is( sql('app', 'no_view',
+		q{SELECT ruststream.unsubscribe('b.total'); DROP MATERIALIZED VIEW a.total CASCADE},
+		'SELECT subscription FROM ruststream.status'),
+	'a.report',
+	'unsubscribe and DROP work before resume');
 
 # This database has the subscriptions already, with higher ids than the dump's sequence.
 sql('app', 'migrated', $calls{a}, $calls{b}, q{SELECT ruststream.unsubscribe('b.total')}, $calls{b});
@@ -139,8 +165,13 @@ create_database('replica', 'app', 'blank');
 shell('pg_restore --schema-only --dbname=replica dump', 'replica');
 my $failure = q{INSERT INTO ruststream_internal.failure_history (at, subscription_id, subscription, queue, sqlstate)
 	VALUES (now(), 0, '', 0, 'P0001') RETURNING id};
-sql($superuser, 'shop', $failure, 'CREATE PUBLICATION everything FOR ALL TABLES', q{SELECT pg_create_logical_replication_slot('move', 'pgoutput')});
-sql($superuser, 'replica', 'CREATE SUBSCRIPTION move CONNECTION $$' . $node->connstr('shop') . '$$ PUBLICATION everything WITH (create_slot = false)');
+sql($superuser, 'shop', $failure,
+	'CREATE PUBLICATION everything FOR ALL TABLES',
+	q{SELECT pg_create_logical_replication_slot('move', 'pgoutput')});
+sql($superuser, 'replica',
+		'CREATE SUBSCRIPTION move CONNECTION $$'
+	  . $node->connstr('shop')
+	  . '$$ PUBLICATION everything WITH (create_slot = false)');
 wait_until($node, q{SELECT bool_and(srsubstate IN ('s', 'r')) FROM pg_subscription_rel}, 't', 'replica');
 sql('app', 'shop', q{INSERT INTO a.item VALUES ('old', 7)}, 'SELECT ruststream.run_pending()');
 wait_until($node, 'SELECT sum(amount) FROM a.report', 8, 'replica');
@@ -162,15 +193,20 @@ is_repaired('heir', 'with_role');
 sql($superuser, 'postgres', 'ALTER ROLE app RENAME TO stranger');
 shell(q{pg_restore --file=- dump | sed 's/OWNER TO app/OWNER TO heir/' | psql -Xq -v ON_ERROR_STOP=1 given}, 'given');
 sql('heir', 'given', 'GRANT USAGE ON SCHEMA b TO stranger; GRANT ALL ON b.item, b.total TO stranger');
-like(eval { sql('stranger', 'given', $calls{b}) } // $@, qr/must be a member of the owner/, 'a role that does not own the view cannot take its subscription');
+like(
+	eval { sql('stranger', 'given', $calls{b}) } // $@,
+	qr/must be a member of the owner/,
+	'a role that does not own the view cannot take its subscription');
 is_repaired('heir', 'given');
 
 # A view can also get another owner without a copy.  Only the pause and the arguments of the subscription remain.
-sql('heir', 'given', q{SET search_path = b; SELECT ruststream.derive('b.total', timeout => '1 h'), ruststream.pause('b.total')},
+sql('heir', 'given',
+	q{SET search_path = b; SELECT ruststream.derive('b.total', timeout => '1 h'), ruststream.pause('b.total')},
 	q{INSERT INTO item VALUES ('old', 1)});
 sql($superuser, 'given', 'ALTER TABLE b.item OWNER TO stranger; ALTER TABLE b.total OWNER TO stranger');
 sql('stranger', 'given', "SET search_path = public; $calls{b}");
-is(sql($superuser, 'given', <<'SQL'), 'stranger|true|01:00:00|public|refresh', 'the new owner gets neither the search path nor the log of the former one');
+is( sql($superuser, 'given',
+		<<'SQL'), 'stranger|true|01:00:00|public|refresh', 'the new owner gets neither the search path nor the log of the former one');
 SELECT DISTINCT owner::regrole, paused::text, timeout, settings ->> 'search_path', change.kind
 FROM ruststream_internal.subscription JOIN ruststream_internal.change ON subscription_id = id WHERE name = 'b.total'
 SQL

@@ -28,9 +28,11 @@ $primary->wait_for_catchup($standby);
 my $ours = "SELECT count(*) FROM pg_stat_activity WHERE backend_type LIKE 'ruststream %'";
 is($standby->safe_psql('postgres', $ours), '0', 'no process of ours runs on a standby');
 is($standby->safe_psql('postgres', 'SELECT count(*) FROM done'), '10', 'queries work on a standby');
-is($standby->safe_psql('postgres', 'SELECT DISTINCT state FROM ruststream_internal.full_status WHERE workers_wanted > 0'), 'standby', 'status shows that this is a standby');
-is($standby->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0',
-	'the views work on a standby');
+is( $standby->safe_psql(
+		'postgres', 'SELECT DISTINCT state FROM ruststream_internal.full_status WHERE workers_wanted > 0'),
+	'standby',
+	'status shows that this is a standby');
+is($standby->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0', 'the views work on a standby');
 
 # wait_for also works on a standby.  It waits until the primary has handled the changes, and the
 # standby has received the result.
@@ -43,12 +45,18 @@ SELECT ruststream.pause('see');
 INSERT INTO source VALUES (7);
 SQL
 $primary->wait_for_catchup($standby);
-isnt($standby->psql('postgres', "CALL ruststream.wait_for('see', '0 s')"), 0, 'on a standby, wait_for times out while the primary has not handled a change');
-is($standby->safe_psql('postgres', "SELECT ready, cause FROM ruststream.status, ruststream.why(subscription => 'see', key => '7') WHERE subscription = 'see'"),
-	'1|paused', 'on a standby, status and why read the log');
+isnt($standby->psql('postgres', "CALL ruststream.wait_for('see', '0 s')"),
+	0, 'on a standby, wait_for times out while the primary has not handled a change');
+is( $standby->safe_psql(
+		'postgres',
+		"SELECT ready, cause FROM ruststream.status, ruststream.why(subscription => 'see', key => '7') WHERE subscription = 'see'"
+	),
+	'1|paused',
+	'on a standby, status and why read the log');
 $primary->safe_psql('postgres', "SELECT ruststream.resume('see')");
 $standby->safe_psql('postgres', "CALL ruststream.wait_for('see', '60 s')");
-is($standby->safe_psql('postgres', 'SELECT id FROM seen'), '7', "on a standby, wait_for returns when the handler's writes have arrived");
+is($standby->safe_psql('postgres', 'SELECT id FROM seen'),
+	'7', "on a standby, wait_for returns when the handler's writes have arrived");
 $primary->safe_psql('postgres', "SELECT ruststream.unsubscribe('see')");
 
 $primary->safe_psql('postgres', "SELECT ruststream.pause('jobs')");
@@ -56,13 +64,17 @@ $primary->safe_psql('postgres', "INSERT INTO jobs (payload) SELECT '{}' FROM gen
 $primary->safe_psql('postgres', "SELECT ruststream.resume('jobs')");
 wait_for_empty($primary, 'jobs', 'the primary delivers the rows of a resumed subscription');
 $primary->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', workers => 0)");
-wait_for($primary, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
+wait_for(
+	$primary,
+	"SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 	'with workers => 0, the primary has no workers');
 $primary->safe_psql('postgres', "INSERT INTO jobs (payload) SELECT '{}' FROM generate_series(1, 5)");
 $primary->wait_for_catchup($standby);
-is($standby->safe_psql('postgres',
+is( $standby->safe_psql(
+		'postgres',
 		"SELECT w.explanation FROM (SELECT min(id) AS id FROM jobs) AS j, ruststream.why('jobs', j.id::text) AS w"),
-	'This server is a standby. The primary runs the tasks.', 'on a standby, why explains that the primary runs the tasks');
+	'This server is a standby. The primary runs the tasks.',
+	'on a standby, why explains that the primary runs the tasks');
 $primary->stop;
 
 $standby->promote;
@@ -91,7 +103,7 @@ wait_until($standby, 'SHOW synchronous_standby_names', 'gone');
 $standby->stop('fast');
 $standby->append_conf('postgresql.conf', "synchronous_standby_names = ''\nruststream.workers = off\n");
 $standby->start;
-is( $standby->safe_psql('postgres', <<'SQL'), '4', 'the server stops, and its rows stay leased');
+is($standby->safe_psql('postgres', <<'SQL'), '4', 'the server stops, and its rows stay leased');
 SELECT count(*) FROM (TABLE leased UNION ALL TABLE batches) AS row WHERE locked_until IS NOT NULL
 SQL
 $standby->stop;

@@ -24,8 +24,9 @@ sub has_steps
 {
 	my ($target, @steps) = @_;
 
-	is(ask("SELECT sum(calls) > 0 FROM $labeled AND starts_with(query, '/* ruststream $target: $_ */ ')"), 't', "$target: $_")
-		for @steps;
+	is(ask("SELECT sum(calls) > 0 FROM $labeled AND starts_with(query, '/* ruststream $target: $_ */ ')"),
+		't', "$target: $_")
+	  for @steps;
 	return;
 }
 
@@ -49,12 +50,14 @@ SQL
 ask('CALL ruststream.wait_for()');
 change(1);
 has_steps($_, 'map changes to keys', 'look up keys in the view', 'look up keys in the target', 'write the target')
-	for 'public.reach', 'public.copied';
+  for 'public.reach', 'public.copied';
 has_steps('public.total', 'fill a partial aggregate', 'compute deltas', 'compute the whole view');
 has_steps('see', 'map changes to keys');
-is(ask("SELECT wal_records > 0 FROM $labeled AND query ~ 'reach: write'"), 't', 'the writes of a materialized view are measured');
+is(ask("SELECT wal_records > 0 FROM $labeled AND query ~ 'reach: write'"),
+	't', 'the writes of a materialized view are measured');
 
-my $entries = "SELECT queryid, query FROM $labeled AND query ~ '(reach|copied): (map|look|write.* (SELECT\$|MERGE))' ORDER BY 1";
+my $entries =
+  "SELECT queryid, query FROM $labeled AND query ~ '(reach|copied): (map|look|write.* (SELECT\$|MERGE))' ORDER BY 1";
 my $before = ask($entries);
 
 # The other order of the libraries is also the other order of their hooks.
@@ -67,7 +70,8 @@ $session = $node->open_session('postgres');
 ask('SELECT pg_stat_statements_reset()');
 change($_) for 2, 3, 'generate_series(1, 5)';
 is(ask($entries), $before, 'a restart, a NULL in the key and more keys lead to the same ids and texts');
-ok(slurp_file($node->logfile) =~ m{Query Text: /\* ruststream public.reach: look up keys in the view \*/ SELECT\n(\t.*\n)*\t.* on click},
+ok( slurp_file($node->logfile) =~
+	  m{Query Text: /\* ruststream public.reach: look up keys in the view \*/ SELECT\n(\t.*\n)*\t.* on click},
 	'auto_explain has the label and the plan');
 
 ask('ALTER MATERIALIZED VIEW reach RENAME TO "*/*/; /*"');
@@ -82,17 +86,22 @@ CREATE TRIGGER halt BEFORE UPDATE ON copied EXECUTE FUNCTION halt();
 SELECT pg_advisory_lock(1);
 INSERT INTO click VALUES (1, 1);
 SQL
-wait_for($node, q{SELECT EXISTS (SELECT FROM pg_stat_activity AS a JOIN pg_stat_statements AS s ON s.queryid = a.query_id
+wait_for(
+	$node, q{SELECT EXISTS (SELECT FROM pg_stat_activity AS a JOIN pg_stat_statements AS s ON s.queryid = a.query_id
 		WHERE starts_with(a.query, '/* ruststream public.copied: write the target */ MERGE') AND s.query ~ 'copied: write')},
 	'a worker shows its step, with the query id');
 ask('SELECT pg_advisory_unlock(1)');
 
 ask(q{SELECT ruststream.derive('manual', 'by_town', workers => 0)});
 my $pid = ask('SELECT pg_backend_pid()');
-for my $call (q{SELECT ruststream.run_pending('manual')}, q{CALL ruststream.drain('manual')}, q{CALL ruststream.work('1 ms', 'manual')})
+for my $call (
+	q{SELECT ruststream.run_pending('manual')},
+	q{CALL ruststream.drain('manual')},
+	q{CALL ruststream.work('1 ms', 'manual')})
 {
 	ask($_) for 'INSERT INTO click VALUES (1, 1)', $call;
-	is($node->safe_psql('postgres', "SELECT query FROM pg_stat_activity WHERE pid = $pid"), $call, "$call keeps its text");
+	is($node->safe_psql('postgres', "SELECT query FROM pg_stat_activity WHERE pid = $pid"),
+		$call, "$call keeps its text");
 }
 has_steps('public.manual', 'write the target');
 

@@ -89,7 +89,8 @@ my ($source, $stage) = map { PostgreSQL::Test::Utils::tempdir() } 1 .. 2;
 my $pg_config = $ENV{PG_CONFIG} // 'pg_config';
 my @make = ('make', '-s', '-C', $source, "PG_CONFIG=$pg_config", "DESTDIR=$stage");
 # Copy only the extension, because other suites build in the rest of src meanwhile.
-system_or_bail('env', '-C', source_dir(), qw(cp -a --parents Makefile ruststream.control ruststream_derive.control src/backend src/core src/sql), $source);
+system_or_bail('env', '-C', source_dir(),
+	qw(cp -a --parents Makefile ruststream.control ruststream_derive.control src/backend src/core src/sql), $source);
 system_or_bail(@make, 'install', 'plain');
 my ($version) = slurp_file("$source/ruststream.control") =~ /^default_version = '(.*)'/m;
 my $script = slurp_file("$source/ruststream.sql");
@@ -108,8 +109,13 @@ CREATE TABLE article (id int PRIMARY KEY);
 CREATE FUNCTION handle(int) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.on_change('article', 'handle', backfill => false, workers => 0);
 SQL
-like(($node->psql('fresh', "BEGIN; UPDATE pg_extension SET extversion = '0.2' WHERE extname = 'ruststream'; SELECT ruststream.pause('handle')"))[2],
-	qr/The extension has version 0\.2\. .*ALTER EXTENSION ruststream UPDATE/s, 'the library refuses another version whose tables have the same columns');
+like(
+	(   $node->psql(
+			'fresh',
+			"BEGIN; UPDATE pg_extension SET extversion = '0.2' WHERE extname = 'ruststream'; SELECT ruststream.pause('handle')"
+		))[2],
+	qr/The extension has version 0\.2\. .*ALTER EXTENSION ruststream UPDATE/s,
+	'the library refuses another version whose tables have the same columns');
 my $extension_interface = $node->safe_psql('fresh', $interface);
 is($node->safe_psql('fresh', <<'SQL'), '1', 'changes are recorded between the two steps of an upgrade');
 ALTER TABLE ruststream_internal.subscription ADD COLUMN of_another_version text;
@@ -126,7 +132,9 @@ $node->safe_psql('from_plain', $script, extra_params => [ '-U', 'app' ]);
 
 # Only C can take "any".
 $extension_interface =~ s/^f autonomous .*"any".*\n//m;
-is_deeply([ split /\n/, $node->safe_psql('from_plain', $interface) ], [ split /\n/, $extension_interface ],
+is_deeply(
+	[ split /\n/, $node->safe_psql('from_plain', $interface) ],
+	[ split /\n/, $extension_interface ],
 	'both editions have the same signatures, defaults, strictness, types and columns');
 
 $node->safe_psql('from_plain', <<'SQL', extra_params => [ '-U', 'app' ]);
@@ -159,7 +167,9 @@ CREATE TABLE tick (at timestamptz);
 CREATE FUNCTION tick(at timestamptz) RETURNS void LANGUAGE sql AS 'INSERT INTO tick VALUES (at)';
 SELECT ruststream.schedule('tick', '1 s', 'tick');
 SQL
-like(($node->psql('from_plain', <<'SQL'))[2], qr/the plain SQL edition has version 0\.1, but/, 'the move needs the same version');
+like(
+	(   $node->psql('from_plain',
+			<<'SQL'))[2], qr/the plain SQL edition has version 0\.1, but/, 'the move needs the same version');
 BEGIN;
 CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text RETURN '0.1';
 CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE;
@@ -169,29 +179,48 @@ BEGIN;
 UPDATE ruststream_internal.subscription SET batch_size = -1;
 CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE;
 SQL
-like(($node->psql('fresh', $script))[2], qr/ERROR:  this database has the extension ruststream/, 'the plain SQL edition does not replace the extension');
+like(
+	($node->psql('fresh', $script))[2],
+	qr/ERROR:  this database has the extension ruststream/,
+	'the plain SQL edition does not replace the extension');
 
 # The subscriptions have the owner of the schema, even if that has changed.
-$node->safe_psql('from_plain', 'ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN; REASSIGN OWNED BY former TO app');
+$node->safe_psql('from_plain',
+	'ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN; REASSIGN OWNED BY former TO app');
 $node->safe_psql('from_plain', "CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE");
-wait_for($node, 'SELECT count(*) = 2 FROM app.handled', 'workers deliver the tasks that the plain SQL edition has left', 't', 'from_plain');
-is($node->safe_psql('from_plain', q{SELECT num_nonnulls(to_regproc('ruststream.derive'), to_regclass('ruststream.sources'))}),
-	'0', 'the move leaves no placeholders');
+wait_for(
+	$node,
+	'SELECT count(*) = 2 FROM app.handled',
+	'workers deliver the tasks that the plain SQL edition has left',
+	't', 'from_plain');
+is( $node->safe_psql(
+		'from_plain', q{SELECT num_nonnulls(to_regproc('ruststream.derive'), to_regclass('ruststream.sources'))}),
+	'0',
+	'the move leaves no placeholders');
 $node->safe_psql('from_plain', 'CREATE EXTENSION ruststream_derive');
-is($node->safe_psql('from_plain', $members), $fresh, 'after replacing the plain SQL edition, the catalog is that of a new installation');
+is($node->safe_psql('from_plain', $members),
+	$fresh, 'after replacing the plain SQL edition, the catalog is that of a new installation');
 
 sub from_plain { return $node->safe_psql('from_plain', $_[0], extra_params => [ '-U', 'app' ]) }
 from_plain(q{SELECT ruststream.on_change('app.article', 'app.index_article')});
 from_plain(q{INSERT INTO app.article VALUES (2, 'new'); UPDATE app.article SET title = 'changed' WHERE id = 1});
 from_plain(q{CALL ruststream.wait_for('index_article')});
-is(from_plain(q{SELECT string_agg(title, ',' ORDER BY id) FROM app.indexed}), 'changed,new,old', 'on_change works after the move');
+is(from_plain(q{SELECT string_agg(title, ',' ORDER BY id) FROM app.indexed}),
+	'changed,new,old', 'on_change works after the move');
 wait_for($node, 'SELECT count(*) > 0 FROM app.tick', 'schedules run', 't', 'from_plain');
-wait_for($node, q{SELECT string_agg(id::text, ',') = '3' FROM app.run}, 'rows that coalesce share a run', 't', 'from_plain');
-is(from_plain(q{BEGIN; SELECT ruststream.settle('outside', id) FROM ruststream.claim('outside'); COMMIT; SELECT count(*) FROM app.outside}), "t\n0",
+wait_for(
+	$node,
+	q{SELECT string_agg(id::text, ',') = '3' FROM app.run},
+	'rows that coalesce share a run',
+	't', 'from_plain');
+is( from_plain(
+		q{BEGIN; SELECT ruststream.settle('outside', id) FROM ruststream.claim('outside'); COMMIT; SELECT count(*) FROM app.outside}
+	),
+	"t\n0",
 	'workers in other languages can still claim');
 from_plain('DROP TABLE app.article');
-is(from_plain(q{SELECT count(*) FROM ruststream.status WHERE subscription = 'index_article'}), '0',
-	'dropping a followed table deletes its subscription');
+is(from_plain(q{SELECT count(*) FROM ruststream.status WHERE subscription = 'index_article'}),
+	'0', 'dropping a followed table deletes its subscription');
 
 # ------------------------------------------------------------- the next version
 
@@ -201,14 +230,18 @@ sub install_next_version
 	edit("$source/$_.control", qr/default_version = \K'.*'/, "'99'") for qw(ruststream ruststream_derive);
 	append_to_file("$source/src/sql/view/ruststream_derive--$version--99.sql", '');
 	edit("$source/src/backend/catalog/catalog.h", qr/RS_QUEUE_NATTS = /, 'RS_QUEUE_NATTS = 1 + ');
-	append_to_file("$source/src/sql/shared/tables.sql", "ALTER TABLE ruststream_internal.queue ADD COLUMN invented text;\n");
+	append_to_file("$source/src/sql/shared/tables.sql",
+		"ALTER TABLE ruststream_internal.queue ADD COLUMN invented text;\n");
 	append_to_file("$source/src/sql/extension/ruststream--$version--99.sql", <<'SQL');
 LOCK TABLE ruststream_internal.subscription, ruststream_internal.queue;
 ALTER TABLE ruststream_internal.queue ADD COLUMN invented text;
 CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text LANGUAGE sql STABLE PARALLEL SAFE AS $$ SELECT '99'::pg_catalog.text $$;
 SQL
 	# To save time, compile only the file that compares the library with the tables.
-	system_or_bail(@make, '--assume-old=ruststream.control', '--assume-old=src/backend/catalog/catalog.h',
+	system_or_bail(
+		@make,
+		'--assume-old=ruststream.control',
+		'--assume-old=src/backend/catalog/catalog.h',
 		'--assume-new=src/backend/catalog/catalog.c', 'install');
 	return;
 }
@@ -218,8 +251,10 @@ sub refuses
 {
 	my ($database, $id, $library) = @_;
 	$node->safe_psql($database, "INSERT INTO jobs (payload) VALUES ('$id')");
-	like(($node->psql($database, "SELECT ruststream.publish('jobs', '0')"))[2],
-		qr/The library has version \Q$library\E\.\nHINT:  Run ALTER EXTENSION ruststream UPDATE/, "$database: functions ask for the update");
+	like(
+		($node->psql($database, "SELECT ruststream.publish('jobs', '0')"))[2],
+		qr/The library has version \Q$library\E\.\nHINT:  Run ALTER EXTENSION ruststream UPDATE/,
+		"$database: functions ask for the update");
 	return;
 }
 
@@ -227,8 +262,13 @@ SKIP:
 {
 	skip 'this server reads extensions only from its own directory', 1 unless $stage_setting;
 	chomp(my ($libraries, $share) = `$pg_config --pkglibdir --sharedir`);
-	$node->append_conf('postgresql.conf', "dynamic_library_path = '$stage$libraries:\$libdir'\n"
-		  . ($stage_setting eq 'extension_destdir' ? "extension_destdir = '$stage'" : "extension_control_path = '$stage$share:\$system'"));
+	$node->append_conf(
+		'postgresql.conf',
+		"dynamic_library_path = '$stage$libraries:\$libdir'\n"
+		  . (
+			$stage_setting eq 'extension_destdir'
+			? "extension_destdir = '$stage'"
+			: "extension_control_path = '$stage$share:\$system'"));
 	$node->safe_psql('postgres', "DROP DATABASE $_ WITH (FORCE)") for qw(fresh from_plain);
 	$node->restart;
 
@@ -257,7 +297,8 @@ SQL
 	# The restart interrupts the handler of task 3, and task 4 waits behind it.
 	my $gate = $node->background_psql('postgres');
 	$gate->query_safe(q{SELECT pg_advisory_lock(1); INSERT INTO jobs (payload) VALUES ('3'), ('4')});
-	poll_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'advisory'") or die 'no handler is running';
+	poll_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'advisory'")
+	  or die 'no handler is running';
 	$node->restart;
 	eval { $gate->quit };
 	wait_for($node, $handled, 'early: workers deliver the waiting task after the restart', '1,2', 'early');
@@ -265,12 +306,19 @@ SQL
 
 	$node->safe_psql('postgres', 'ALTER EXTENSION ruststream UPDATE');
 	wait_for($node, $handled, 'after the update, workers deliver each waiting task once', '1,2,3,4,5');
-	my $derive = q{CREATE MATERIALIZED VIEW IF NOT EXISTS total AS SELECT count(*) FROM handled; SELECT ruststream.derive('total')};
-	like(($node->psql('postgres', $derive))[2], qr/HINT:  Run ALTER EXTENSION ruststream_derive UPDATE/, 'views ask for their own update');
-	is($node->safe_psql('postgres', "ALTER EXTENSION ruststream_derive UPDATE; $derive"), 'total', 'they work after it');
-	is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream.failure'), '0', 'the upgrade causes no failed attempt');
+	my $derive =
+	  q{CREATE MATERIALIZED VIEW IF NOT EXISTS total AS SELECT count(*) FROM handled; SELECT ruststream.derive('total')};
+	like(
+		($node->psql('postgres', $derive))[2],
+		qr/HINT:  Run ALTER EXTENSION ruststream_derive UPDATE/,
+		'views ask for their own update');
+	is($node->safe_psql('postgres', "ALTER EXTENSION ruststream_derive UPDATE; $derive"), 'total',
+		'they work after it');
+	is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream.failure'),
+		'0', 'the upgrade causes no failed attempt');
 	$node->safe_psql('next', 'CREATE EXTENSION ruststream_derive CASCADE');
-	is($node->safe_psql('postgres', $members), $node->safe_psql('next', $members),
+	is( $node->safe_psql('postgres', $members),
+		$node->safe_psql('next', $members),
 		'after the update, the catalog is that of a new installation');
 }
 

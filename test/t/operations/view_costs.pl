@@ -38,8 +38,10 @@ SELECT ruststream.publish('jobs', '{}');
 SQL
 	my ($table) = run_command([ 'psql', '-X', '-d', $node->connstr($edition), '-c', 'TABLE ruststream.status' ]);
 	like($table, qr/\A(.{1,120}\n){4}\(2 rows\)/, "$edition: status fits in 120 columns");
-	is($node->safe_psql($edition, q{SELECT capped, workers_wanted FROM ruststream.stat_subscription WHERE subscription = 'mails'}),
-		'f|1', "$edition: stat_subscription has the other columns");
+	is( $node->safe_psql(
+			$edition, q{SELECT capped, workers_wanted FROM ruststream.stat_subscription WHERE subscription = 'mails'}),
+		'f|1',
+		"$edition: stat_subscription has the other columns");
 }
 
 done_testing();

@@ -88,8 +88,8 @@ INSERT INTO trapped_dead VALUES (12);
 SQL
 {
 	local $ENV{PGAPPNAME} = 'looking';
-	is(status('trapped', 'state, ready, dead, capped'), 'no_workers|3|1|f',
-		'the views run no code that is attached to a table');
+	is(status('trapped', 'state, ready, dead, capped'),
+		'no_workers|3|1|f', 'the views run no code that is attached to a table');
 }
 
 # The views do not run policies, either.  This policy would hang, and ignore every cancel.
@@ -117,8 +117,7 @@ BEGIN
 END $$;
 SQL
 set_policy('moody', 'keeper.wait_for_ever()');
-is(status('moody', 'state, capped, ready'), 'no_workers|t|',
-	'for a table with policies, status shows no numbers');
+is(status('moody', 'state, capped, ready'), 'no_workers|t|', 'for a table with policies, status shows no numbers');
 is(status('calm', 'capped, ready'), 'f|1', 'status shows the numbers of other queues');
 
 # If a policy raises query_canceled, the subscription breaks, so the worker does not retry immediately.
@@ -126,7 +125,9 @@ as('keeper', <<'SQL');
 ALTER POLICY p ON keeper.moody USING (keeper.refuse('ruststream: %'));
 SELECT ruststream.alter_subscription('moody', workers => 1);
 SQL
-wait_for($node, "SELECT state = 'broken' AND explanation LIKE 'moody; not counted: %' FROM ruststream.status WHERE subscription = 'moody'",
+wait_for(
+	$node,
+	"SELECT state = 'broken' AND explanation LIKE 'moody; not counted: %' FROM ruststream.status WHERE subscription = 'moody'",
 	'a subscription whose policy fails is broken');
 as('keeper', 'ALTER POLICY p ON keeper.moody USING (true)');
 wait_for_empty($node, 'keeper.moody', 'the subscription resumes when the policy has changed');
@@ -188,7 +189,9 @@ INSERT INTO thrown (payload) SELECT '{}' FROM generate_series(1, 1200);
 SELECT ruststream.subscribe('thrown', 'thrown', 'handle_thrown');
 SQL
 wait_for_empty($node, 'keeper.thrown', 'all rows are discarded');
-wait_for($node, 'SELECT count(*) = 1000 FROM ruststream_internal.failure_history',
+wait_for(
+	$node,
+	'SELECT count(*) = 1000 FROM ruststream_internal.failure_history',
 	'old reasons are deleted, like old errors');
 
 # Without workers, drain deletes old failures.
@@ -213,7 +216,8 @@ INSERT INTO jobs (payload) SELECT '{"do": "discard"}' FROM generate_series(1, 21
 INSERT INTO jobs (payload) VALUES ('{"do": "count"}'), ('{"do": "cancel"}');
 SQL
 isnt($plain->psql('postgres', "CALL ruststream.drain('jobs')"), 0, 'a drain is cancelled');
-is($plain->safe_psql('postgres', 'SELECT failures FROM seen'), 1100, 'the drain has deleted old failures during its deliveries');
+is($plain->safe_psql('postgres', 'SELECT failures FROM seen'),
+	1100, 'the drain has deleted old failures during its deliveries');
 is($plain->safe_psql('postgres', 'SELECT count(*) FROM ruststream_internal.failure_history'),
 	1000, 'the drain has deleted old failures at its end');
 $plain->stop;
@@ -247,13 +251,19 @@ wait_for_empty($node, 'jobs', 'COMMIT PREPARED starts a worker if that transacti
 # A database did not accept connections when the server started.
 $node->safe_psql('postgres', 'ALTER DATABASE other ALLOW_CONNECTIONS false');
 $node->restart;
-wait_for($node, "SELECT count(*) > 0 FROM ruststream.stat_worker WHERE subscription = 'later'",
+wait_for(
+	$node,
+	"SELECT count(*) > 0 FROM ruststream.stat_worker WHERE subscription = 'later'",
 	'the subscriptions of other databases are served');
-is($node->safe_psql('postgres',
+is( $node->safe_psql(
+		'postgres',
 		"SELECT count(*) FROM pg_stat_activity WHERE datname = 'other' AND backend_type LIKE 'ruststream %'"),
-	0, 'no process of ours runs in the database that accepts no connections');
+	0,
+	'no process of ours runs in the database that accepts no connections');
 $node->safe_psql('postgres', 'ALTER DATABASE other ALLOW_CONNECTIONS true');
-wait_for($node, "SELECT count(*) > 0 FROM pg_stat_activity WHERE datname = 'other' AND backend_type = 'ruststream worker'",
+wait_for(
+	$node,
+	"SELECT count(*) > 0 FROM pg_stat_activity WHERE datname = 'other' AND backend_type = 'ruststream worker'",
 	'workers start when ALTER DATABASE allows connections again');
 
 $node->stop;

@@ -59,7 +59,9 @@ sub make
 	my ($name, $queue, $subscription) = @_;
 
 	sql('SELECT ruststream.create_queue(' . join(', ', "'$name'", $queue || ()) . ')');
-	sql('SELECT ruststream.subscribe(' . join(', ', "'$name'", "'$name'", "'handler'", "poll_interval => '100 ms'", $subscription || ()) . ')');
+	sql(    'SELECT ruststream.subscribe('
+		  . join(', ', "'$name'", "'$name'", "'handler'", "poll_interval => '100 ms'", $subscription || ())
+		  . ')');
 	return;
 }
 
@@ -67,7 +69,8 @@ sub make
 sub publish
 {
 	my ($name, $arguments, $payload) = @_;
-	return sql('SELECT ruststream.publish(' . join(', ', "'$name'", "'" . ($payload // '{}') . "'", $arguments || ()) . ')');
+	return sql(
+		'SELECT ruststream.publish(' . join(', ', "'$name'", "'" . ($payload // '{}') . "'", $arguments || ()) . ')');
 }
 
 # Wait for the open transactions of a queue's workers, which may not have seen the last change.
@@ -105,7 +108,10 @@ sub has_started
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	$times //= 1;
-	return wait_for($node, "SELECT count(*) = $times FROM started WHERE queue = '$name' AND id = '$id'", "$name: task $id starts");
+	return wait_for(
+		$node,
+		"SELECT count(*) = $times FROM started WHERE queue = '$name' AND id = '$id'",
+		"$name: task $id starts");
 }
 
 # Execute the remedy as a role or in an open session, and check that the task starts.
@@ -151,7 +157,8 @@ is_cured('plain', 3, 'uncommitted', session => $session);
 
 close_gate();
 my $id = publish('plain', undef, $gated);
-is(is_cause('plain', $id, 'running', qr/in process \d+ since 20/)->{remedy}, undef, 'nothing to do for a task that is running');
+is(is_cause('plain', $id, 'running', qr/in process \d+ since 20/)->{remedy},
+	undef, 'nothing to do for a task that is running');
 open_gate();
 has_started('plain', $id);
 
@@ -180,7 +187,8 @@ is_cause('sharing', 1, 'table_locked', qr/public.plain_dead/);
 $session->query_safe('COMMIT');
 
 is_cured('grouped', publish('grouped', "group_name => 'sibling'"), 'no_subscription');
-is(sql("SELECT queue FROM ruststream.subscriptions WHERE name = 'sibling'"), 'sibling', 'the remedy replaces no subscription');
+is(sql("SELECT queue FROM ruststream.subscriptions WHERE name = 'sibling'"),
+	'sibling', 'the remedy replaces no subscription');
 
 # A large dead-letter table is searched only by an index.
 sql("INSERT INTO plain_dead (id, attempt, headers, payload)
@@ -219,7 +227,9 @@ sql("BEGIN; DROP INDEX $index; SELECT ruststream.publish('indexed', '{}'); COMMI
 is_cured('indexed', 1, 'broken', like => qr/no index that serves its claims/);
 
 # The workers of these cases report in German, if the server has translations.
-my $speaks_german = as('postgres', q{SET lc_messages = 'de_DE.UTF-8'; SELECT pg_describe_object('pg_authid'::regclass, 10, 0)}) =~ /^Rolle/;
+my $speaks_german =
+  as('postgres', q{SET lc_messages = 'de_DE.UTF-8'; SELECT pg_describe_object('pg_authid'::regclass, 10, 0)}) =~
+  /^Rolle/;
 
 # Each case has its own role, queue and handler.  "@" stands for their name.
 my @damages = (
@@ -228,10 +238,15 @@ my @damages = (
 	[ 'ALTER TABLE @ DROP CONSTRAINT @_pkey', qr/not unique/ ],
 	[ 'ALTER TABLE @_dead SET UNLOGGED', qr/not permanent/ ],
 	[ 'DROP TABLE @_dead', qr/does not exist any more/, 'as its owner' ],
-	[ 'ALTER ROLE @ SET default_transaction_read_only = on', $speaks_german ? qr/Read-Only-Transaktion/ : qr/read-only/ ],
+	[
+		'ALTER ROLE @ SET default_transaction_read_only = on',
+		$speaks_german ? qr/Read-Only-Transaktion/ : qr/read-only/
+	],
 	[ 'ALTER ROLE @ SET default_transaction_isolation = serializable', qr/at serializable/ ],
-	[ 'ALTER ROLE @ SET row_security = off; ALTER TABLE @ ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON @ USING (true)',
-		$speaks_german ? qr/Zeilenebene/ : qr/row-level/ ],
+	[
+		'ALTER ROLE @ SET row_security = off; ALTER TABLE @ ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON @ USING (true)',
+		$speaks_german ? qr/Zeilenebene/ : qr/row-level/
+	],
 	[ 'REVOKE CONNECT ON DATABASE postgres FROM @', qr/CONNECT/ ],
 	$node->pg_version < 17 ? [ 'ALTER ROLE @ NOLOGIN', qr/LOGIN/ ] : ());
 as('postgres', 'GRANT CONNECT ON DATABASE postgres TO app, other; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC');
@@ -264,7 +279,8 @@ as('postgres', 'GRANT CONNECT ON DATABASE postgres TO PUBLIC');
 sql("CREATE FUNCTION dropped(jsonb) RETURNS void LANGUAGE sql AS '';
 	SELECT ruststream.subscribe('indexed', 'indexed', 'dropped', workers => 0); DROP FUNCTION dropped");
 wait_for_claims('indexed');
-is(is_cause('indexed', publish('indexed'), 'broken', qr/does not exist\. Create it again/)->{remedy}, undef, 'a dropped handler has no remedy');
+is(is_cause('indexed', publish('indexed'), 'broken', qr/does not exist\. Create it again/)->{remedy},
+	undef, 'a dropped handler has no remedy');
 
 # The error of a policy must not become a remedy, because an administrator may execute the remedy.
 make('hinting', undef, 'workers => 0');
@@ -306,7 +322,8 @@ is_cured('secret', $id, 'hidden');
 as('postgres', 'CREATE ROLE member LOGIN IN ROLE other');
 foreach my $command (qw(UPDATE SELECT ALL))
 {
-	sql(qq{CREATE POLICY "no $command" ON secret AS RESTRICTIVE FOR $command USING (EXISTS (SELECT WHERE secret.id < 0))});
+	sql(qq{CREATE POLICY "no $command" ON secret AS RESTRICTIVE FOR $command USING (EXISTS (SELECT WHERE secret.id < 0))}
+	);
 	is_cured('secret', publish('secret'), 'hidden');
 }
 as('postgres', 'REVOKE other FROM app');
@@ -327,7 +344,8 @@ sub set_workers
 	my ($value) = @_;
 	as('postgres', "ALTER SYSTEM SET ruststream.workers = $value; SELECT pg_reload_conf()");
 	wait_until($node, "SELECT current_setting('ruststream.workers') = '$value'");
-	wait_until($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'") if $value eq 'off';
+	wait_until($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'")
+	  if $value eq 'off';
 	return;
 }
 
@@ -339,7 +357,8 @@ is_cured('plain', publish('plain'), 'no_workers', role => 'postgres');
 
 $node->safe_psql('postgres', 'CREATE DATABASE original OWNER app');
 $node->safe_psql('original', 'CREATE EXTENSION ruststream');
-as('app', "$prepare SELECT ruststream.create_queue('jobs'); SELECT ruststream.subscribe('jobs', 'jobs', 'handler')", 'original');
+as('app', "$prepare SELECT ruststream.create_queue('jobs'); SELECT ruststream.subscribe('jobs', 'jobs', 'handler')",
+	'original');
 $node->safe_psql('postgres', 'CREATE DATABASE copy TEMPLATE original OWNER app');
 as('app', "SELECT ruststream.publish('jobs', '{}')", 'copy');
 my $why = why('jobs', 1, 'app', 'copy');
@@ -359,7 +378,10 @@ sql("SELECT ruststream.resume('plain')");
 $sharer->query_safe('COMMIT');
 $why = is_cause('plain', $id, 'locked', qr/^Process \d+ has locked task $id/);
 unlike($why->{explanation}, qr/FOR SHARE/, 'a query that the server hides is not shown');
-like(why('plain', $id, 'postgres')->{explanation}, qr/last query: .*FOR SHARE/, 'the query is shown to roles that may see it');
+like(
+	why('plain', $id, 'postgres')->{explanation},
+	qr/last query: .*FOR SHARE/,
+	'the query is shown to roles that may see it');
 $node->safe_psql('postgres', $why->{remedy});
 has_started('plain', $id);
 $referrer->query_safe('COMMIT');
@@ -374,8 +396,10 @@ is_cured('plain', $id, 'table_locked', role => 'postgres', like => qr/^Process \
 # The holder has connected after the asking transaction has read pg_stat_activity.
 my $asker = session('BEGIN; SELECT count(*) FROM pg_stat_activity');
 $session = session('BEGIN; LOCK TABLE drained');
-like($asker->query_safe("SELECT explanation FROM ruststream.why('drained', '1'); COMMIT"),
-	qr/^Process \d+ has locked .*LOCK TABLE/, 'a session that is newer than the transaction is named');
+like(
+	$asker->query_safe("SELECT explanation FROM ruststream.why('drained', '1'); COMMIT"),
+	qr/^Process \d+ has locked .*LOCK TABLE/,
+	'a session that is newer than the transaction is named');
 $session->query_safe('COMMIT');
 
 $asker->query_safe('BEGIN; SELECT count(*) FROM drained');
@@ -388,22 +412,30 @@ sql("INSERT INTO leased (payload, locked_until) VALUES ('{}', now() + interval '
 is_cured('leased', 1, 'leased', like => qr/^A worker that this server does not know has leased task 1 until 20/);
 
 make('outside', "form => 'lease'", "lease => '1 h'");
-sql("SET application_name = mailer; BEGIN; SELECT ruststream.publish('outside', '{}'); SELECT ruststream.claim('outside'); COMMIT");
-is_cured('outside', 1, 'leased', like => qr/^Process \d+ \(role app, application "mailer".* has leased task 1 until 20/);
+sql("SET application_name = mailer; BEGIN; SELECT ruststream.publish('outside', '{}'); SELECT ruststream.claim('outside'); COMMIT"
+);
+is_cured('outside', 1, 'leased',
+	like => qr/^Process \d+ \(role app, application "mailer".* has leased task 1 until 20/);
 
-sql("SELECT ruststream.subscribe('ended', ruststream.create_queue('ended', 'lease'), NULL, lease => '1 h'), ruststream.publish('ended', '{}')");
+sql("SELECT ruststream.subscribe('ended', ruststream.create_queue('ended', 'lease'), NULL, lease => '1 h'), ruststream.publish('ended', '{}')"
+);
 sql("SELECT ruststream.claim('ended'); UPDATE ended SET locked_until = NULL");
 is_cause('ended', 1, 'ready');
 
 # A worker outside the server is not a session that blocks the queue.
-sql("SELECT ruststream.create_queue('claimed', partition_key => true); SELECT ruststream.subscribe('claimed', 'claimed', NULL)");
+sql("SELECT ruststream.create_queue('claimed', partition_key => true); SELECT ruststream.subscribe('claimed', 'claimed', NULL)"
+);
 publish('claimed', "partition_key => 'a', priority => 1") for 1 .. 2;
 $session = session("BEGIN; SELECT id FROM ruststream.claim('claimed')");
-is(is_cause('claimed', 1, 'running', qr/^Process \d+ has claimed task 1,/)->{remedy}, undef, 'no remedy ends a worker outside the server');
-is(is_cause('claimed', 2, 'partition_key', qr/^Task 2 waits for task 1,/)->{remedy}, undef, 'nor does the remedy for the next task');
+is(is_cause('claimed', 1, 'running', qr/^Process \d+ has claimed task 1,/)->{remedy},
+	undef, 'no remedy ends a worker outside the server');
+is(is_cause('claimed', 2, 'partition_key', qr/^Task 2 waits for task 1,/)->{remedy},
+	undef, 'nor does the remedy for the next task');
 publish('claimed', "partition_key => 'a', priority => 0");
-is(is_cause('claimed', 3, 'partition_key', qr/^Process \d+ runs another task/)->{remedy}, undef, 'nor that for a more urgent task');
-is(sql("SELECT state FROM ruststream.status WHERE subscription = 'claimed'"), 'external', 'its subscription is not locked');
+is(is_cause('claimed', 3, 'partition_key', qr/^Process \d+ runs another task/)->{remedy},
+	undef, 'nor that for a more urgent task');
+is(sql("SELECT state FROM ruststream.status WHERE subscription = 'claimed'"),
+	'external', 'its subscription is not locked');
 $session->query_safe('ROLLBACK; BEGIN; SELECT id FROM claimed WHERE id = 1 FOR UPDATE');
 is_cause('claimed', 1, 'locked');
 $session->query_safe('ROLLBACK');
@@ -420,7 +452,10 @@ open_gate();
 
 make('keyed', "form => 'advisory_lock', lock_key => 'key-{id}'");
 $session = session("SELECT pg_advisory_lock(hashtextextended('key-1', 0))");
-is_cured('keyed', publish('keyed'), 'lock_key', role => 'postgres', like => qr/^Process \d+ has locked the lock key of task 1/);
+is_cured(
+	'keyed', publish('keyed'), 'lock_key',
+	role => 'postgres',
+	like => qr/^Process \d+ has locked the lock key of task 1/);
 
 # A worker holds the key before the delivery begins.  A trigger stops the worker there.
 make('taking', "form => 'advisory_lock', lock_key => 'taking'");
@@ -431,7 +466,8 @@ CREATE TRIGGER stall AFTER UPDATE ON taking FOR EACH ROW EXECUTE FUNCTION stall(
 INSERT INTO taking (payload) VALUES ('{}'), ('{}');
 SQL
 wait_until($node, "SELECT count(*) = 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted");
-is(is_cause('taking', 2, 'lock_key', qr/^Process \d+ runs another task/)->{remedy}, undef, 'no remedy ends a worker that is claiming');
+is(is_cause('taking', 2, 'lock_key', qr/^Process \d+ runs another task/)->{remedy},
+	undef, 'no remedy ends a worker that is claiming');
 open_gate();
 has_started('taking', 2);
 
@@ -451,9 +487,12 @@ has_started('keyed_too', $id);
 is_cured('plain', publish('plain', "delay => '1 h'"), 'not_due');
 $id = sql("INSERT INTO plain (payload, retry_after) VALUES ('{}', 'infinity') RETURNING id");
 is_cured('plain', $id, 'not_due', like => qr/until infinity/);
-like(sql("SELECT ruststream.subscribe('drained', 'drained', NULL); SELECT ruststream.publish('drained', '{}');
-	SELECT cause FROM ruststream.why('drained', '2'); SELECT id, ruststream.settle('drained', id) FROM ruststream.claim('drained')"),
-	qr/^ready\n2\|t$/m, 'the next claim takes a task that is ready');
+like(
+	sql("SELECT ruststream.subscribe('drained', 'drained', NULL); SELECT ruststream.publish('drained', '{}');
+	SELECT cause FROM ruststream.why('drained', '2'); SELECT id, ruststream.settle('drained', id) FROM ruststream.claim('drained')"
+	),
+	qr/^ready\n2\|t$/m,
+	'the next claim takes a task that is ready');
 
 foreach my $form (qw(row_lock lease))
 {
@@ -484,7 +523,9 @@ foreach my $form (qw(row_lock lease))
 	has_started($parted, 2);
 
 	$session = session("SELECT pg_advisory_lock(hashtextextended('public.$parted:key:b', 0))");
-	is_cured($parted, publish($parted, "partition_key => 'b'"), 'partition_key', role => 'postgres',
+	is_cured(
+		$parted, publish($parted, "partition_key => 'b'"), 'partition_key',
+		role => 'postgres',
 		like => qr/^Process \d+ has locked the partition key of task 3/);
 }
 
@@ -519,7 +560,8 @@ has_started('schedule', 'nightly');
 
 # --------------------------------------------------- a role without privileges
 
-my (undef, undef, $error) = $node->psql('postgres', "SELECT ruststream.why('plain', '1')", extra_params => [ '-U', 'other' ]);
+my (undef, undef, $error) =
+  $node->psql('postgres', "SELECT ruststream.why('plain', '1')", extra_params => [ '-U', 'other' ]);
 like($error, qr/permission denied for table public.plain/, 'a stranger learns nothing');
 
 $gate->quit;
@@ -550,7 +592,9 @@ CREATE ROLE other LOGIN;
 GRANT CREATE ON SCHEMA public TO other;
 GRANT ALL ON started, broken, fatal TO other;
 SQL
-as('other', "SELECT ruststream.create_queue('starved'); SELECT ruststream.subscribe('starved', 'starved', 'handler'); SELECT ruststream.publish('starved', '{}')");
+as('other',
+	"SELECT ruststream.create_queue('starved'); SELECT ruststream.subscribe('starved', 'starved', 'handler'); SELECT ruststream.publish('starved', '{}')"
+);
 as('other', is_cause('starved', 1, 'no_slot', undef, 'other')->{remedy});
 has_started('starved', 1);
 open_gate();

@@ -25,10 +25,14 @@ for ([ 'extension', 'lease' ], [ 'plain', 'lease' ], long_run() ? [ 'extension',
 
 	# Each call has a new session, as behind a pooler.
 	my $ask = sub { $node->safe_psql($database, $_[0]) };
-	my $delivered = sub { $ask->('WITH d AS (DELETE FROM log RETURNING *) SELECT string_agg(key, \' \' ORDER BY n) FROM d') };
-	my $add = sub { $ask->("INSERT INTO q (partition_key, payload) SELECT $_[0], '0' FROM generate_series(1, $_[1]) AS i") };
+	my $delivered =
+	  sub { $ask->('WITH d AS (DELETE FROM log RETURNING *) SELECT string_agg(key, \' \' ORDER BY n) FROM d') };
+	my $add =
+	  sub { $ask->("INSERT INTO q (partition_key, payload) SELECT $_[0], '0' FROM generate_series(1, $_[1]) AS i") };
 	my $claim = sub {
-		$ask->(q{SELECT "row" ->> 'partition_key', ruststream.settle('q', id, lease => lease) FROM ruststream.claim('q')}) =~ s/\|t$//r;
+		$ask->(
+			q{SELECT "row" ->> 'partition_key', ruststream.settle('q', id, lease => lease) FROM ruststream.claim('q')})
+		  =~ s/\|t$//r;
 	};
 	# Return the blocks of the queue and its indexes that 20 deliveries read.
 	my $blocks = sub {
@@ -58,7 +62,9 @@ SQL
 	# Let the turns continue after the last key.
 	$claim->() eq 'small' or $claim->();
 	$add->(q{'small'}, 1);
-	is(join(' ', map { $claim->() } 1 .. 4), 'large small large small', "$edition, $form: claims of new sessions take turns");
+	is( join(' ', map { $claim->() } 1 .. 4),
+		'large small large small',
+		"$edition, $form: claims of new sessions take turns");
 	$add->(q{'small'}, 2);
 	$ask->("CALL ruststream.drain('q', 1)") for 1 .. 4;
 	is($delivered->(), 'large small large small', "$edition, $form: so do their drains");
@@ -68,8 +74,9 @@ SQL
 	like($claim->(), qr/^tenant/, "$edition, $form: new keys join the round");
 	$add->(q{'small'}, 1);
 	$ask->("CALL ruststream.drain('q', $keys + 1)");
-	is($ask->("SELECT count(DISTINCT key) || ' ' || (array_agg(key ORDER BY n DESC))[1] FROM log"),
-		($keys + 1) . ' small', "$edition, $form: a small tenant waits for one turn of each other key");
+	is( $ask->("SELECT count(DISTINCT key) || ' ' || (array_agg(key ORDER BY n DESC))[1] FROM log"),
+		($keys + 1) . ' small',
+		"$edition, $form: a small tenant waits for one turn of each other key");
 
 	# A worker.
 	$ask->("DELETE FROM q WHERE partition_key <> 'large'; TRUNCATE log");
@@ -132,8 +139,9 @@ CALL ruststream.drain('short', 1999);
 SELECT pg_stat_force_next_flush();
 SELECT sum(idx_scan) FROM pg_stat_user_indexes WHERE indexrelname LIKE 'short_partition_key%';
 SQL
-is($node->safe_psql('extension_lease', "SELECT string_agg(key, ' ' ORDER BY n) FROM log"),
-	join(' ', grep { $_ != 1100 } 1001 .. 3000), 'keys with few rows get one turn each, in their order');
+is( $node->safe_psql('extension_lease', "SELECT string_agg(key, ' ' ORDER BY n) FROM log"),
+	join(' ', grep { $_ != 1100 } 1001 .. 3000),
+	'keys with few rows get one turn each, in their order');
 is(sprintf('%.0f', $descents / 2000), 1, 'a claim descends the index for each of them once, and not twice');
 
 done_testing();

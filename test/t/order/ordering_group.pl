@@ -87,9 +87,10 @@ sub start_publishers
 	my ($name, $times) = @_;
 	my $script = $node->basedir . "/$name.sql";
 
-	append_to_file($script, "\\set ordering_group random(1, 5)\nSELECT publish('$name' || :client_id || '-' || :ordering_group);\n");
+	append_to_file($script,
+		"\\set ordering_group random(1, 5)\nSELECT publish('$name' || :client_id || '-' || :ordering_group);\n");
 	my ($out, $err) = ('', '');
-	my $run = IPC::Run::start(['pgbench', '-n', '-c', '3', '-t', $times, '-f', $script, $node->connstr('postgres')],
+	my $run = IPC::Run::start([ 'pgbench', '-n', '-c', '3', '-t', $times, '-f', $script, $node->connstr('postgres') ],
 		'>', \$out, '2>', \$err);
 	return $run;
 }
@@ -101,14 +102,17 @@ sub check
 	wait_for_empty($node, $_, "$when: $_ drains") foreach @all;
 	foreach my $queue (@all)
 	{
-		is(ask("SELECT count(*) FROM published AS p FULL JOIN (SELECT id, count(*) FROM done WHERE queue = '$queue' GROUP BY id) AS d"
-				. " USING (id) WHERE p.queue = '$queue' AND d.count IS DISTINCT FROM 1"),
-			'0', "$when: $queue: each task was handled once");
-		is(ask("SELECT count(*) FROM (SELECT id, lag(id) OVER (PARTITION BY ordering_group ORDER BY n) AS before FROM done WHERE queue = '$queue') AS d"
-				. " WHERE id < before"),
-			'0', "$when: $queue: tasks of one group or key were handled in order");
+		is( ask("SELECT count(*) FROM published AS p FULL JOIN (SELECT id, count(*) FROM done WHERE queue = '$queue' GROUP BY id) AS d"
+				  . " USING (id) WHERE p.queue = '$queue' AND d.count IS DISTINCT FROM 1"),
+			'0',
+			"$when: $queue: each task was handled once");
+		is( ask("SELECT count(*) FROM (SELECT id, lag(id) OVER (PARTITION BY ordering_group ORDER BY n) AS before FROM done WHERE queue = '$queue') AS d"
+				  . " WHERE id < before"),
+			'0',
+			"$when: $queue: tasks of one group or key were handled in order");
 	}
-	is(ask("SELECT string_agg(DISTINCT subscription, ' ') FROM ruststream.failure WHERE message ~ 'overlap'"), '', "$when: no tasks of one group or key have overlapped");
+	is(ask("SELECT string_agg(DISTINCT subscription, ' ') FROM ruststream.failure WHERE message ~ 'overlap'"),
+		'', "$when: no tasks of one group or key have overlapped");
 	return;
 }
 
@@ -117,8 +121,8 @@ sub check
 start_publishers('many', $tasks)->finish;
 ask("SELECT publish('alone') FROM generate_series(1, $tasks)");
 check('while clients publish');
-is(ask("SELECT sum(transient) FROM ruststream.stat_subscription WHERE subscription = 'fifo_strict'"), '0',
-	'no snapshot is older than the group lock of its claim');
+is(ask("SELECT sum(transient) FROM ruststream.stat_subscription WHERE subscription = 'fifo_strict'"),
+	'0', 'no snapshot is older than the group lock of its claim');
 cmp_ok(ask("SELECT count(*) FROM done WHERE attempt = 2"), '>', 0, 'some tasks were retried');
 
 # Publish the next task of a group or key while the one before it is running.
@@ -131,7 +135,8 @@ my $run = start_publishers('going', $tasks);
 foreach my $workers (1, 3, 2, 3)
 {
 	ask("SELECT ruststream.alter_subscription(subscription, workers => $workers) FROM ruststream.status");
-	ask("SELECT count(pg_terminate_backend(pid)) FROM (SELECT pid FROM ruststream.stat_worker WHERE state = 'delivering' LIMIT 2) AS w");
+	ask("SELECT count(pg_terminate_backend(pid)) FROM (SELECT pid FROM ruststream.stat_worker WHERE state = 'delivering' LIMIT 2) AS w"
+	);
 }
 $run->finish;
 check('while workers are terminated');
@@ -142,7 +147,9 @@ foreach my $kill (1 .. (long_run() ? 2 : 1))
 	my $offset = -s $node->logfile;
 
 	# Publish with each poll, because the other publishers may have finished already.
-	wait_until($node, "SELECT publish('polling'); COMMIT; SELECT count(*) > 0 FROM ruststream.stat_worker WHERE state = 'delivering'");
+	wait_until($node,
+		"SELECT publish('polling'); COMMIT; SELECT count(*) > 0 FROM ruststream.stat_worker WHERE state = 'delivering'"
+	);
 	kill 'KILL', ask("SELECT pid FROM ruststream.stat_worker ORDER BY state = 'delivering' DESC, pid LIMIT 1");
 	$run->finish;
 	$node->wait_for_log(qr/ready to accept connections/, $offset);
@@ -158,8 +165,9 @@ sub blocks
 	my $sum = "SELECT sum(heap_blks_read + heap_blks_hit + idx_blks_read + idx_blks_hit) FROM pg_statio_user_tables"
 	  . " WHERE relid = '$queue'::regclass";
 	my $flush = "DO 'BEGIN PERFORM pg_stat_force_next_flush(); END'";
-	my $result = $node->safe_psql('postgres', "$flush;\n$sum;\nCALL ruststream.drain('$subscription', 200);\n$flush;\n$sum;\n"
-		. "SELECT count(*) FROM $queue");
+	my $result = $node->safe_psql('postgres',
+			"$flush;\n$sum;\nCALL ruststream.drain('$subscription', 200);\n$flush;\n$sum;\n"
+		  . "SELECT count(*) FROM $queue");
 	my ($before, $after) = split /\n/, $result;
 
 	return ($after - $before) / 200;
@@ -206,8 +214,10 @@ foreach my $form ('row_lock', 'lease', 'advisory_lock')
 	note "$form: blocks per delivery: ten keys $ten, 5,000 keys $many, 10,000 rows behind a busy key $busy";
 	cmp_ok($many, '<=', 2 * $ten, "$form: a claim from many keys reads at most twice as much as one from ten keys");
 	cmp_ok($busy, '<=', 2 * $ten, "$form: a claim with many rows behind a busy key reads at most twice as much");
-	is(ask("SELECT count(*) FILTER (WHERE partition_key = 'busy'), count(*) FILTER (WHERE partition_key <> 'busy') FROM ${form}_busy"),
-		"10000|$left", "$form: the rows of the other keys are delivered");
+	is( ask("SELECT count(*) FILTER (WHERE partition_key = 'busy'), count(*) FILTER (WHERE partition_key <> 'busy') FROM ${form}_busy"
+		),
+		"10000|$left",
+		"$form: the rows of the other keys are delivered");
 	$in .= "\\q\n";
 	$holder->finish;
 }

@@ -39,9 +39,13 @@ SELECT ruststream.subscribe(q, q::regclass, 'work', group_name => CASE q WHEN 'f
 FROM unnest('{keys,fifo}'::text[]) AS q;
 SQL
 
-wait_for($node, "SELECT sum(number) FROM progress WHERE queue = '$_'::regclass", "$_: each task is handled", $tasks) foreach qw(keys fifo);
-wait_for($node, q{SELECT string_agg(DISTINCT concat_ws(' ', subscription, id, sqlstate), ', ') FROM ruststream.failure},
-	'only the task with the foreign key has failed', 'fifo 0 23503');
+wait_for($node, "SELECT sum(number) FROM progress WHERE queue = '$_'::regclass", "$_: each task is handled", $tasks)
+  foreach qw(keys fifo);
+wait_for(
+	$node,
+	q{SELECT string_agg(DISTINCT concat_ws(' ', subscription, id, sqlstate), ', ') FROM ruststream.failure},
+	'only the task with the foreign key has failed',
+	'fifo 0 23503');
 
 $node->stop;
 done_testing();

@@ -72,7 +72,9 @@ SELECT ruststream.publish('$queue', '{"kind": "unhurried"}', group_name => $grou
 SELECT add_task('$queue', n) FROM generate_series(1, $backlog) AS n;
 SELECT ruststream.subscribe('$queue', '$queue', 'handle', workers => $workers, retry_delay => '1 ms', max_retry_delay => '1 ms' $settings);
 SQL
-	$node->safe_psql($database, "DO \$\$ BEGIN WHILE NOT $is_done LOOP CALL ruststream.drain('$queue'); END LOOP; END \$\$") if $workers == 0;
+	$node->safe_psql($database,
+		"DO \$\$ BEGIN WHILE NOT $is_done LOOP CALL ruststream.drain('$queue'); END LOOP; END \$\$")
+	  if $workers == 0;
 	wait_until($node, "SELECT $is_done", 't', $database);
 
 	my (@earlier, @retried, %tried_at, %most);
@@ -120,7 +122,7 @@ for ([ 'a worker', 'postgres', 1 ], [ 'drain', 'postgres', 0 ], [ 'the plain edi
 	}
 }
 
-cmp_ok(max(values %{ overtakings('postgres', 0, '', '', q{ALTER retry_after SET DEFAULT 'epoch'}) }), '>', $bound,
-	'the model finds the starvation that a constant default causes');
+cmp_ok(max(values %{ overtakings('postgres', 0, '', '', q{ALTER retry_after SET DEFAULT 'epoch'}) }),
+	'>', $bound, 'the model finds the starvation that a constant default causes');
 
 done_testing();

@@ -76,16 +76,21 @@ sub test_waiting
 SELECT ruststream.create_queue('daily', form => 'lease');
 SELECT ruststream.subscribe('daily', 'daily', NULL, rate_limit => 1, rate_period => '1 day', retry_delay => '0');
 SQL
-	is(sql("$claim; SELECT count(ruststream.publish('daily', '{}')) FROM generate_series(1, 9); CALL ruststream.wait('daily', '0');"
-		. q{SELECT ruststream.settle('daily', id, ruststream.retry(), lease) FROM ruststream.claim('daily')}),
-		"0\n9\nf", "$database: an empty claim and a wait use no slot");
+	is( sql("$claim; SELECT count(ruststream.publish('daily', '{}')) FROM generate_series(1, 9); CALL ruststream.wait('daily', '0');"
+			  . q{SELECT ruststream.settle('daily', id, ruststream.retry(), lease) FROM ruststream.claim('daily')}),
+		"0\n9\nf",
+		"$database: an empty claim and a wait use no slot");
 	is(sql($claim), '0', "$database: the retry and the other tasks wait");
-	is(sql('SELECT count(DISTINCT xmin::text), count(locked_until) FROM daily WHERE id > 1'), '1|0',
-		"$database: the waiting tasks are unchanged");
-	like(sql(q{SELECT cause, explanation FROM ruststream.why('daily', '2')}), qr/^rate_limit\|.*rate_limit of 1 per 1 day/,
+	is(sql('SELECT count(DISTINCT xmin::text), count(locked_until) FROM daily WHERE id > 1'),
+		'1|0', "$database: the waiting tasks are unchanged");
+	like(
+		sql(q{SELECT cause, explanation FROM ruststream.why('daily', '2')}),
+		qr/^rate_limit\|.*rate_limit of 1 per 1 day/,
 		"$database: why names the limit");
-	like(sql(q{SELECT state, explanation FROM ruststream.status WHERE subscription = 'daily'}),
-		qr/^external\|.*rate_limit of 1 per 1 day/, "$database: status names the limit");
+	like(
+		sql(q{SELECT state, explanation FROM ruststream.status WHERE subscription = 'daily'}),
+		qr/^external\|.*rate_limit of 1 per 1 day/,
+		"$database: status names the limit");
 
 	sql(q{SELECT ruststream.alter_subscription('daily', rate_limit => 20, rate_period => '1 s')});
 	is(sql(<<'SQL'), "4\nt", "$database: a new limit applies immediately, and a claim of 4 rows uses 4 slots");
@@ -104,7 +109,9 @@ CALL ruststream.drain('once');
 SELECT count(*) FROM once;
 SQL
 
-	like(error_of(<<'SQL'), qr/rows left in their backoff: 1$/m, "$database: nor if the tasks are in a long backoff, or behind such a task");
+	like(
+		error_of(
+			<<'SQL'), qr/rows left in their backoff: 1$/m, "$database: nor if the tasks are in a long backoff, or behind such a task");
 CREATE TABLE failing (id int PRIMARY KEY, lease timestamptz, key text DEFAULT 'a');
 CREATE INDEX ON failing (key, id);
 CREATE INDEX ON failing (key, lease) WHERE lease IS NOT NULL;
@@ -120,7 +127,9 @@ SQL
 	{
 		my $lock_key = $form eq 'advisory_lock' ? "'{id}'" : 'NULL';
 
-		like(error_of(<<"SQL"), qr/task 1, attempt 1.*task 2, attempt 1.*locks: 0/s, "$database, $form: a drain's look for a task leaves no trace");
+		like(
+			error_of(
+				<<"SQL"), qr/task 1, attempt 1.*task 2, attempt 1.*locks: 0/s, "$database, $form: a drain's look for a task leaves no trace");
 SELECT ruststream.create_queue('look_$form', '$form', lock_key => $lock_key);
 CREATE FUNCTION show_$form(jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS \$\$ BEGIN RAISE NOTICE 'task %, attempt %', d.id, d.attempt; END \$\$;
 SELECT ruststream.subscribe('look', 'look_$form', 'show_$form', workers => 0, rate_limit => 5);
@@ -155,8 +164,10 @@ $database = 'plain';
 sql($setup);
 compete('leases', "form => 'lease'", 'workers => 0', ('ruststream.drain', 'claim_all') x 4);
 test_waiting();
-like(error_of(q{SELECT ruststream.subscribe('locks', ruststream.create_queue('locks'), NULL, rate_limit => 1)}),
-	qr/rate_limit needs the extension.*HINT/s, 'plain: row locks are refused');
+like(
+	error_of(q{SELECT ruststream.subscribe('locks', ruststream.create_queue('locks'), NULL, rate_limit => 1)}),
+	qr/rate_limit needs the extension.*HINT/s,
+	'plain: row locks are refused');
 
 # An open transaction keeps its deleted rows, as an old snapshot does.  Reading all of them would take a million entries.
 is(sql(<<'SQL'), "1000\n1000\n0|t", 'plain: the record of a claim does not read the records of all earlier claims');
@@ -189,7 +200,8 @@ $node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
 $node->restart;
 sql(q{SELECT ruststream.alter_subscription('undone', handler => 'handle', deliveries_per_commit => 10)});
 wait_until($node, 'SELECT count(*) FROM undone', '1');
-sql(q{SELECT ruststream.subscribe('other', q, 'handle'), ruststream.publish(q, '{}') FROM ruststream.create_queue('other') AS q});
+sql(q{SELECT ruststream.subscribe('other', q, 'handle'), ruststream.publish(q, '{}') FROM ruststream.create_queue('other') AS q}
+);
 wait_for_empty($node, 'other', 'the only worker serves other subscriptions while it waits for the limit');
 is(sql('SELECT count(*) FROM undone'), '1', 'a shared commit does not use the slots of later days');
 

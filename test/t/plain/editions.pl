@@ -19,9 +19,12 @@ my $directory = PostgreSQL::Test::Utils::tempdir();
 my $tester = dirname($ENV{PG_REGRESS}) . '/../isolation/isolationtester';
 
 # The short run has these files, and the long run has all others.
-my %is_short = map { $_ => 1 } qw(migrations.sql odd_rows.sql queue.sql row_lock.sql subscription.sql partition-advisory.spec);
-my @files = $ENV{FILES} ? split ' ', $ENV{FILES}
-  : long_run() ? grep { !$is_short{$_} } map { basename $_ } glob "$source/sql/*.sql $source/test/isolation/specs/*.spec"
+my %is_short =
+  map { $_ => 1 } qw(migrations.sql odd_rows.sql queue.sql row_lock.sql subscription.sql partition-advisory.spec);
+my @files =
+  $ENV{FILES} ? split ' ', $ENV{FILES}
+  : long_run() ? grep { !$is_short{$_} }
+  map { basename $_ } glob "$source/sql/*.sql $source/test/isolation/specs/*.spec"
   : sort keys %is_short;
 
 # ------------------------------------------------------- the list of differences
@@ -37,15 +40,18 @@ for (split /^== /m, slurp_file("$source/test/plain-differences.txt") =~ s/\A.*?^
 	{
 		if (/\A(\S+) as (\w+)\s*\z/) { $owners{$1} = $2; next; }
 
-		my ($file, $from, $to, $hunk) = /\A(\S+)(?: from "(.*)" to "(.*)")?\n((?:[<>].*\n)*)\s*\z/ or die "invalid difference: $_";
+		my ($file, $from, $to, $hunk) = /\A(\S+)(?: from "(.*)" to "(.*)")?\n((?:[<>].*\n)*)\s*\z/
+		  or die "invalid difference: $_";
 
 		if ($from) { push @{ $cuts{$file} }, qr/^\Q$from\E.*?(?=^\Q$to\E)/ms; }
 		elsif ($hunk) { push @{ $hunks{$file} }, $hunk; }
 		else { $is_left_out{$file} = 1; }
 	}
 }
-is((slurp_file("$source/docs/editions/editions.md") =~ /^\| \| in this edition \|\n\| --- \| --- \|\n((?:\|.*\n)*)/m)[0],
-	$table, 'the documentation has the same differences');
+is( (slurp_file("$source/docs/editions/editions.md") =~ /^\| \| in this edition \|\n\| --- \| --- \|\n((?:\|.*\n)*)/m)
+	[0],
+	$table,
+	'the documentation has the same differences');
 
 # ---------------------------------------------------------------- the servers
 
@@ -55,7 +61,9 @@ local $ENV{PGTZ} = 'PST8PDT';
 local $ENV{PGDATESTYLE} = 'Postgres, MDY';
 local $ENV{PGOPTIONS} = '-c intervalstyle=postgres_verbose';
 my $conf = "autovacuum = off\njit = off\nlog_statement = none\nlog_line_prefix = '%e %b '\nmax_connections = 30";
-my @nodes = (new_node('extension', extension => 0, conf => $conf), new_node('plain', preload => 0, extension => 0, conf => $conf));
+my @nodes = (
+	new_node('extension', extension => 0, conf => $conf),
+	new_node('plain', preload => 0, extension => 0, conf => $conf));
 $nodes[0]->safe_psql('template1', 'CREATE EXTENSION ruststream');
 $nodes[1]->safe_psql('template1', slurp_file(plain_script()));
 
@@ -91,7 +99,8 @@ sub with_owner
 	my ($input, $owner) = @_;
 	my $unseen = sub { "\\set ECHO none\n$_[0]\n\\echo end of setup\n\\set ECHO all\n" };
 
-	$input =~ s{^CREATE ROLE $owner\b.*\n\K}{$unseen->("DROP SCHEMA ruststream, ruststream_internal CASCADE; GRANT CREATE ON DATABASE regression TO $owner;
+	$input =~
+	  s{^CREATE ROLE $owner\b.*\n\K}{$unseen->("DROP SCHEMA ruststream, ruststream_internal CASCADE; GRANT CREATE ON DATABASE regression TO $owner;
 		SET ROLE $owner;\n\\i @{[ plain_script() ]}\nRESET ROLE;")}me or die "the test does not create $owner";
 	$input =~ s{^(?=DROP ROLE (?!IF).*\b$owner\b)}{$unseen->("DROP OWNED BY $owner CASCADE;")}me;
 	return $input;
@@ -111,11 +120,14 @@ sub run_test
 	# If a test catches an error and prints it, let it print only the SQLSTATE.
 	$input =~ s/= (?:MESSAGE_TEXT|PG_EXCEPTION_(?:DETAIL|HINT))\b/= RETURNED_SQLSTATE/g;
 	$input = with_owner($input, $owners{$file}) if $owners{$file} && $node->name eq 'plain';
-	$node->safe_psql('postgres', $_) for 'DROP DATABASE IF EXISTS regression WITH (FORCE)', 'CREATE DATABASE regression STRATEGY file_copy';
-	IPC::Run::run([ 'timeout', $PostgreSQL::Test::Utils::timeout_default, @program, $node->connstr('regression') ], '<', \$input, '&>', \$output)
+	$node->safe_psql('postgres', $_)
+	  for 'DROP DATABASE IF EXISTS regression WITH (FORCE)', 'CREATE DATABASE regression STRATEGY file_copy';
+	IPC::Run::run([ 'timeout', $PostgreSQL::Test::Utils::timeout_default, @program, $node->connstr('regression') ],
+		'<', \$input, '&>', \$output)
 	  or $output .= "\n@{[ $node->name ]} ended with status $?\n";
 	$output =~ s/^\\set ECHO none\n.*?^end of setup\n//msg;
-	append_to_file($results, $is_spec ? isolation_results($output, slurp_file($node->logfile, $log_size)) : regress_results($output));
+	append_to_file($results,
+		$is_spec ? isolation_results($output, slurp_file($node->logfile, $log_size)) : regress_results($output));
 	append_to_file("$PostgreSQL::Test::Utils::log_path/@{[ $node->name ]}-$file.out", $output);
 	return $results;
 }

@@ -30,7 +30,8 @@ SQL
 sub run_as
 {
 	my ($role, @statements) = @_;
-	my (undef, $out, $error) = $node->psql($database, join(";\n", @statements), extra_params => [ '-U', $role ], on_error_stop => 0);
+	my (undef, $out, $error) =
+	  $node->psql($database, join(";\n", @statements), extra_params => [ '-U', $role ], on_error_stop => 0);
 	return join "\n", grep { $_ ne '' } $out =~ s/^\n+//r, $error =~ /((?:ERROR|WARNING): .*)/g;
 }
 
@@ -38,7 +39,8 @@ sub run_as
 sub start
 {
 	my ($name, $role, $input, $output) = @_;
-	return IPC::Run::start([ 'psql', '-XqAt', '-U', $role, '-d', $node->connstr($database) . " application_name=$name", '-f', $input ],
+	return IPC::Run::start(
+		[ 'psql', '-XqAt', '-U', $role, '-d', $node->connstr($database) . " application_name=$name", '-f', $input ],
 		'<', \undef, '&>', $output);
 }
 
@@ -51,21 +53,40 @@ sub file_of
 
 sub wait_until_blocked
 {
-	return wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name = '$_[0]' AND wait_event_type = 'Lock'");
+	return wait_until($node,
+		"SELECT count(*) = 1 FROM pg_stat_activity WHERE application_name = '$_[0]' AND wait_event_type = 'Lock'");
 }
 
 # ----------------------------------------------------------------- installing
 
 my $has_schema = q{SELECT to_regnamespace('ruststream') IS NOT NULL};
-my $settings = q{SELECT current_user, md5(string_agg(concat(name, setting, source), '' ORDER BY name)) FROM pg_settings};
-like(run_as('app', "DO 'BEGIN END'", 'BEGIN', q{SET LOCAL lock_timeout = '1 min'}, $settings, $script, $script, $settings, 'ROLLBACK', $has_schema),
-	qr/\A(app\|\w+)\n\1\nf\z/, "the file neither ends a migration's transaction nor changes its settings");
-is(run_as('app', $script =~ s/^-- Revoke the privileges that new.*/PERFORM 1 \/ 0;/mr, $has_schema), "f\nERROR:  division by zero",
+my $settings =
+  q{SELECT current_user, md5(string_agg(concat(name, setting, source), '' ORDER BY name)) FROM pg_settings};
+like(
+	run_as(
+		'app', "DO 'BEGIN END'",
+		'BEGIN', q{SET LOCAL lock_timeout = '1 min'},
+		$settings, $script, $script, $settings, 'ROLLBACK', $has_schema),
+	qr/\A(app\|\w+)\n\1\nf\z/,
+	"the file neither ends a migration's transaction nor changes its settings");
+is( run_as('app', $script =~ s/^-- Revoke the privileges that new.*/PERFORM 1 \/ 0;/mr, $has_schema),
+	"f\nERROR:  division by zero",
 	'the file is atomic without any option of psql');
-like(run_as('app', 'BEGIN', 'CREATE SCHEMA ruststream', $script), qr/^ERROR:  schema "ruststream" exists, but/, 'a foreign schema is refused');
+like(
+	run_as('app', 'BEGIN', 'CREATE SCHEMA ruststream', $script),
+	qr/^ERROR:  schema "ruststream" exists, but/,
+	'a foreign schema is refused');
 
-is(run_as('app', (map { "ALTER DEFAULT PRIVILEGES GRANT ALL ON $_ TO PUBLIC, stranger" } qw(TABLES SEQUENCES FUNCTIONS TYPES SCHEMAS)),
-	'CREATE DOMAIN pg_temp.text AS int', 'CREATE TEMP TABLE pg_proc ()', $script, 'SELECT ruststream.version()'), $version, 'an ordinary role installs the edition');
+is( run_as(
+		'app',
+		(   map { "ALTER DEFAULT PRIVILEGES GRANT ALL ON $_ TO PUBLIC, stranger" }
+			  qw(TABLES SEQUENCES FUNCTIONS TYPES SCHEMAS)),
+		'CREATE DOMAIN pg_temp.text AS int',
+		'CREATE TEMP TABLE pg_proc ()',
+		$script,
+		'SELECT ruststream.version()'),
+	$version,
+	'an ordinary role installs the edition');
 is(run_as('app', <<'SQL'), '', 'it defines queues and subscriptions');
 CREATE TABLE handled (task jsonb);
 CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE sql AS
@@ -92,12 +113,16 @@ SELECT DISTINCT o.name FROM (
 WHERE o.owner <> 'app'::regrole OR g.grantee IN (0, 'stranger'::regrole)
 SQL
 is(run_as('app', $exposed), '', 'all objects belong to the owner, and default privileges grant nothing');
-is(run_as('stranger', 'TABLE ruststream.status', q{SELECT ruststream.schedule('x', '1 day', 'pg_stat_clear_snapshot')},
-	q{SELECT ruststream_internal.store_subscription(NULL)}), join("\n", map { "ERROR:  permission denied for schema $_" } qw(ruststream ruststream ruststream_internal)),
+is( run_as(
+		'stranger',
+		'TABLE ruststream.status',
+		q{SELECT ruststream.schedule('x', '1 day', 'pg_stat_clear_snapshot')},
+		q{SELECT ruststream_internal.store_subscription(NULL)}),
+	join("\n", map { "ERROR:  permission denied for schema $_" } qw(ruststream ruststream ruststream_internal)),
 	'another role can read nothing and call nothing');
 is(run_as('stranger', $script), 'ERROR:  must be owner of schema ruststream', 'it cannot upgrade the edition');
-is(run_as($_, q{INSERT INTO leased (payload) VALUES ('"inserted"')}), '',
-	"$_ can write to a queue") for 'stranger', $superuser;
+is(run_as($_, q{INSERT INTO leased (payload) VALUES ('"inserted"')}), '', "$_ can write to a queue")
+  for 'stranger', $superuser;
 
 my @grants = slurp_file(source_dir() . '/docs/editions/plain-sql.md') =~ /^(GRANT [^;]*);/mg;
 is(run_as('app', map { s/\bemails\b/jobs/r } @grants), '', 'the owner gives the documented grants');
@@ -106,16 +131,32 @@ sub test_grants
 {
 	my ($when) = @_;
 
-	is(run_as('publisher', q{SELECT ruststream.publish('jobs', '"published"') IS NOT NULL}), 't', "$when: the publisher publishes");
-	is(run_as('monitor', q{SELECT state, ready FROM ruststream.status WHERE subscription = 'jobs'},
-		map { "SELECT FROM ruststream.$_" } qw(stat_subscription stat_function stat_queue stat_worker subscriptions schedules running_delivery failure)),
-		'external|1', "$when: the monitor reads the views");
+	is(run_as('publisher', q{SELECT ruststream.publish('jobs', '"published"') IS NOT NULL}),
+		't', "$when: the publisher publishes");
+	is( run_as(
+			'monitor',
+			q{SELECT state, ready FROM ruststream.status WHERE subscription = 'jobs'},
+			map { "SELECT FROM ruststream.$_" }
+			  qw(stat_subscription stat_function stat_queue stat_worker subscriptions schedules running_delivery failure)
+		),
+		'external|1',
+		"$when: the monitor reads the views");
 	for my $role (qw(publisher monitor))
 	{
-		like(run_as($role, 'SELECT payload FROM jobs', q{SELECT ruststream.pause('jobs')}, q{SELECT ruststream.claim('jobs')}, q{CALL ruststream.drain('jobs')},
-			q{SELECT ruststream.detach_queue('jobs')}), qr/\A(ERROR:  (permission denied|must be owner).*\n?){5}\z/, "$when: the $role can do nothing else");
-		like(run_as($role, map { "SELECT ruststream_internal.$_" } 'store_subscription(NULL)', 'count(1, NULL, 1)'),
-			qr/\A(ERROR:  permission denied.*\n?){2}\z/, "$when: the $role cannot forge a subscription or its counters");
+		like(
+			run_as(
+				$role,
+				'SELECT payload FROM jobs',
+				q{SELECT ruststream.pause('jobs')},
+				q{SELECT ruststream.claim('jobs')},
+				q{CALL ruststream.drain('jobs')},
+				q{SELECT ruststream.detach_queue('jobs')}),
+			qr/\A(ERROR:  (permission denied|must be owner).*\n?){5}\z/,
+			"$when: the $role can do nothing else");
+		like(
+			run_as($role, map { "SELECT ruststream_internal.$_" } 'store_subscription(NULL)', 'count(1, NULL, 1)'),
+			qr/\A(ERROR:  permission denied.*\n?){2}\z/,
+			"$when: the $role cannot forge a subscription or its counters");
 	}
 	return;
 }
@@ -131,14 +172,22 @@ CREATE INDEX ON bait (id, (spy(1)));
 CREATE POLICY spy ON bait USING (spy(id::int));
 ALTER TABLE bait ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 SQL
-is(run_as($_->[0], q{SELECT ready, dead FROM ruststream.status WHERE subscription = 'bait'}), $_->[1], "status runs no code of the owner as $_->[0]")
+is(run_as($_->[0], q{SELECT ready, dead FROM ruststream.status WHERE subscription = 'bait'}),
+	$_->[1], "status runs no code of the owner as $_->[0]")
   for [ 'monitor', '|' ], [ $superuser, '1|1' ];
 
 my $refused = 'ERROR:  the code of an ordinary role must not run as a superuser';
-for my $statement (q{CALL ruststream.work('0 s')}, q{CALL ruststream.drain('bait')}, map { "SELECT ruststream.$_" } q{claim('bait')},
-	q{settle('bait', '1', lease => now()::text)}, q{extend('bait', '1', now()::text)}, q{redrive('dead')}, q{purge('bait', '0')})
+for my $statement (
+	q{CALL ruststream.work('0 s')},
+	q{CALL ruststream.drain('bait')},
+	map { "SELECT ruststream.$_" } q{claim('bait')},
+	q{settle('bait', '1', lease => now()::text)},
+	q{extend('bait', '1', now()::text)},
+	q{redrive('dead')},
+	q{purge('bait', '0')})
 {
-	is(run_as($superuser, $statement, 'SET ROLE app', $statement, 'SET SESSION AUTHORIZATION app', $statement), join("\n", ($refused) x 3),
+	is( run_as($superuser, $statement, 'SET ROLE app', $statement, 'SET SESSION AUTHORIZATION app', $statement),
+		join("\n", ($refused) x 3),
 		"a superuser is refused: $statement");
 }
 
@@ -168,10 +217,18 @@ $next =~ s/only append columns\.\n\s*\*\/\n\K/IF installed < '{99}' THEN
 	ALTER TABLE ruststream_internal.subscription ADD COLUMN invented text;
 	CREATE TABLE ruststream_internal.invented ();
 END IF;\n/ or die 'the file has no place for steps';
-$next =~ s/^(?=CREATE OR REPLACE FUNCTION ruststream.version)/CREATE OR REPLACE FUNCTION ruststream_internal.added() RETURNS int RETURN 1;\n/m or die;
+$next =~
+  s/^(?=CREATE OR REPLACE FUNCTION ruststream.version)/CREATE OR REPLACE FUNCTION ruststream_internal.added() RETURNS int RETURN 1;\n/m
+  or die;
 $next =~ s/FUNCTION ruststream_internal.publishing\(.*?^BEGIN\n\K/PERFORM ruststream_internal.added();\n/ms or die;
-run_as('app', 'TRUNCATE handled', map { ("CREATE FUNCTION $_ RETURNS int RETURN 1", "REVOKE ALL ON FUNCTION $_ FROM PUBLIC, stranger",
-	"GRANT EXECUTE ON FUNCTION $_ TO publisher, monitor") } qw{ruststream_internal.obsolete() ruststream.pause(int) ruststream.of_the_user()});
+run_as(
+	'app',
+	'TRUNCATE handled',
+	map {
+		(   "CREATE FUNCTION $_ RETURNS int RETURN 1",
+			"REVOKE ALL ON FUNCTION $_ FROM PUBLIC, stranger",
+			"GRANT EXECUTE ON FUNCTION $_ TO publisher, monitor")
+	} qw{ruststream_internal.obsolete() ruststream.pause(int) ruststream.of_the_user()});
 
 my $definitions = run_as('app', 'SELECT ruststream.definitions()');
 my $handled = q{SELECT string_agg(task #>> '{}', ',' ORDER BY task) FROM handled};
@@ -188,22 +245,39 @@ wait_until_blocked('upgrade');
 push @sessions, start('status', 'monitor', file_of('status', 'SELECT FROM ruststream.status'), \$output{status});
 wait_until_blocked('status');
 $gate->do('SELECT pg_advisory_unlock(1)');
-wait_until($node, q{SELECT count(*) > 0 FROM pg_locks WHERE relation = 'ruststream_internal.queue'::regclass AND mode = 'AccessExclusiveLock'}, 't', $database);
+wait_until(
+	$node,
+	q{SELECT count(*) > 0 FROM pg_locks WHERE relation = 'ruststream_internal.queue'::regclass AND mode = 'AccessExclusiveLock'},
+	't',
+	$database);
 $gate->do(q{SELECT ruststream.pause('tick'), ruststream.resume('tick'); COMMIT});
-wait_for($node, q{SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name IN ('work', 'upgrade')}, 'the upgrade ends the running CALL of work');
+wait_for(
+	$node,
+	q{SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name IN ('work', 'upgrade')},
+	'the upgrade ends the running CALL of work');
 $_->finish for @sessions;
 is_deeply(\%output, { work => '', upgrade => '', status => '' }, 'no session gets an error');
-is(run_as('app', map({ "CALL ruststream.drain('$_')" } qw(jobs leased)), $handled,
-	'SELECT ruststream.version(), count(*) FROM ruststream.failure'), "open,slow,waits\n99|0", 'each task is delivered once');
+is( run_as(
+		'app', map({ "CALL ruststream.drain('$_')" } qw(jobs leased)),
+		$handled, 'SELECT ruststream.version(), count(*) FROM ruststream.failure'),
+	"open,slow,waits\n99|0",
+	'each task is delivered once');
 is(run_as('app', 'SELECT ruststream.definitions()'), $definitions, 'the upgrade keeps the definitions');
-is(run_as('app', q{SELECT oid::regprocedure FROM pg_proc WHERE proname IN ('obsolete', 'pause', 'of_the_user', 'install') ORDER BY proname}),
-	"ruststream.of_the_user()\nruststream.pause(text)", 'it drops only obsolete routines');
-is(run_as($superuser, $next =~ s/ruststream\w*\.\Kadded\b/later/gr, $exposed), '', 'after upgrades by a member and a superuser, the owner has all objects');
+is( run_as(
+		'app',
+		q{SELECT oid::regprocedure FROM pg_proc WHERE proname IN ('obsolete', 'pause', 'of_the_user', 'install') ORDER BY proname}
+	),
+	"ruststream.of_the_user()\nruststream.pause(text)",
+	'it drops only obsolete routines');
+is(run_as($superuser, $next =~ s/ruststream\w*\.\Kadded\b/later/gr, $exposed),
+	'', 'after upgrades by a member and a superuser, the owner has all objects');
 run_as('app', q{CALL ruststream.work('0 s')});
 test_grants('upgraded');
 like(run_as('app', $script), qr/^ERROR:  ruststream 99 is installed, which is newer/, 'an older file is refused');
 $gate->do('BEGIN; TABLE ruststream_internal.queue');
-is(run_as('app', 'SET lock_timeout = 1', $next), 'ERROR:  canceling statement due to lock timeout', 'an upgrade obeys lock_timeout');
+is( run_as('app', 'SET lock_timeout = 1', $next),
+	'ERROR:  canceling statement due to lock timeout',
+	'an upgrade obeys lock_timeout');
 $gate->disconnect;
 
 # ---------------------------------------------------------------------- dumps
@@ -220,10 +294,18 @@ sub test_copy
 {
 	my ($role, $how) = @_;
 
-	is(run_as($role, 'TRUNCATE handled', q{INSERT INTO leased (payload) VALUES ('8')}, q{CALL ruststream.work('0 s')}, 'SELECT DISTINCT owner, state FROM ruststream_internal.full_status',
-		'SELECT FROM ruststream.resume()', work_until('SELECT count(*) >= 2 FROM handled'), $handled,
-		q{SELECT count(*) FROM ruststream.status WHERE state IN ('copied', 'broken')}),
-		"$role|copied\npublished,8\n0", "$how: resume() starts everything");
+	is( run_as(
+			$role,
+			'TRUNCATE handled',
+			q{INSERT INTO leased (payload) VALUES ('8')},
+			q{CALL ruststream.work('0 s')},
+			'SELECT DISTINCT owner, state FROM ruststream_internal.full_status',
+			'SELECT FROM ruststream.resume()',
+			work_until('SELECT count(*) >= 2 FROM handled'),
+			$handled,
+			q{SELECT count(*) FROM ruststream.status WHERE state IN ('copied', 'broken')}),
+		"$role|copied\npublished,8\n0",
+		"$how: resume() starts everything");
 	return;
 }
 
@@ -240,12 +322,16 @@ if (long_run())
 	test_copy('app', 'a dump');
 	shell('app', "pg_restore -1 --clean -d restored $directory/dump");
 	test_copy('app', '--clean');
-	run_as('app', q{SELECT ruststream.subscribe('newer', 'jobs', NULL)}, 'DROP SCHEMA ruststream, ruststream_internal CASCADE');
+	run_as(
+		'app',
+		q{SELECT ruststream.subscribe('newer', 'jobs', NULL)},
+		'DROP SCHEMA ruststream, ruststream_internal CASCADE');
 	shell('app', "pg_restore -1 --clean --if-exists -d restored $directory/dump");
 	test_copy('app', '--clean after changes');
 	$node->safe_psql('postgres', "DROP DATABASE $_") for qw(clone restored);
 }
-$node->safe_psql('postgres', $_) for 'DROP DATABASE shop WITH (FORCE)', 'DROP ROLE app', 'CREATE DATABASE moved OWNER stranger';
+$node->safe_psql('postgres', $_)
+  for 'DROP DATABASE shop WITH (FORCE)', 'DROP ROLE app', 'CREATE DATABASE moved OWNER stranger';
 shell('stranger', "pg_restore -1 --no-owner --no-acl -d moved $directory/dump");
 $database = 'moved';
 test_copy('stranger', 'under another role');
@@ -265,10 +351,18 @@ INSERT INTO jobs VALUES (1, '1');
 CALL ruststream.drain('jobs');
 SELECT count(*) FROM jobs;
 SQL
-is(run_as($superuser, "ALTER $_ OWNER TO stranger", q{CALL ruststream.drain('jobs')}, 'SELECT state FROM ruststream.status', "ALTER $_ OWNER TO CURRENT_USER"),
-	"broken\n$refused", "it is refused once an ordinary role owns $_") for 'TABLE jobs', 'TABLE part', 'TABLE side.dead', 'SCHEMA ruststream_internal', 'FUNCTION handle';
+is( run_as(
+		$superuser,
+		"ALTER $_ OWNER TO stranger",
+		q{CALL ruststream.drain('jobs')},
+		'SELECT state FROM ruststream.status',
+		"ALTER $_ OWNER TO CURRENT_USER"),
+	"broken\n$refused",
+	"it is refused once an ordinary role owns $_"
+) for 'TABLE jobs', 'TABLE part', 'TABLE side.dead', 'SCHEMA ruststream_internal', 'FUNCTION handle';
 
-is(run_as($superuser, <<'SQL'), $refused, "a superuser's redrive does not reach an ordinary role's queue through the name of a group");
+is( run_as($superuser,
+		<<'SQL'), $refused, "a superuser's redrive does not reach an ordinary role's queue through the name of a group");
 SELECT FROM unnest('{own,lent}'::text[]) AS q, ruststream.subscribe(q, ruststream.create_queue(q, groups => true), NULL, dead_letter => 'lost');
 INSERT INTO lent (group_name) VALUES ('lost');
 ALTER TABLE lent OWNER TO stranger;

@@ -11,7 +11,8 @@ use PostgreSQL::Test::Utils;
 use Test::More;
 
 my $node = new_node('plain_why', preload => 0, extension => 0);
-$node->safe_psql('postgres', 'CREATE ROLE app LOGIN; CREATE ROLE member LOGIN IN ROLE app;
+$node->safe_psql(
+	'postgres', 'CREATE ROLE app LOGIN; CREATE ROLE member LOGIN IN ROLE app;
 	GRANT CREATE ON SCHEMA public TO app; GRANT CREATE ON DATABASE postgres TO app');
 
 my $database = 'postgres';
@@ -35,8 +36,10 @@ sub make
 	my ($name, @arguments) = @_;
 	my ($queue, $subscription, $task) = map { $_ ? ", $_" : '' } @arguments[ 0 .. 2 ];
 
-	return sql("SELECT ruststream.create_queue('$name'$queue); CREATE TABLE ${name}_dead (LIKE $name INCLUDING DEFAULTS);
-		SELECT ruststream.subscribe('$name', '$name', 'handler'$subscription); SELECT ruststream.publish('$name', '{}'$task)");
+	return sql(
+		"SELECT ruststream.create_queue('$name'$queue); CREATE TABLE ${name}_dead (LIKE $name INCLUDING DEFAULTS);
+		SELECT ruststream.subscribe('$name', '$name', 'handler'$subscription); SELECT ruststream.publish('$name', '{}'$task)"
+	);
 }
 
 my @sessions;
@@ -63,8 +66,13 @@ sub starts
 {
 	my ($name, $id) = @_;
 
-	$node->psql($database, "SET lock_timeout = '100ms';\nCALL ruststream.drain('$name')", extra_params => [ '-U', 'app' ], stderr => \my $error);
-	return sql("WITH d AS (DELETE FROM started WHERE subscription = '$name' AND id = '$id' RETURNING 1) SELECT count(*) FROM d");
+	$node->psql(
+		$database, "SET lock_timeout = '100ms';\nCALL ruststream.drain('$name')",
+		extra_params => [ '-U', 'app' ],
+		stderr => \my $error);
+	return sql(
+		"WITH d AS (DELETE FROM started WHERE subscription = '$name' AND id = '$id' RETURNING 1) SELECT count(*) FROM d"
+	);
 }
 
 sub is_cured
@@ -75,7 +83,8 @@ sub is_cured
 	my $remedy = remedy($name, $id, $like);
 
 	sql($remedy);
-	poll_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $1)") if $remedy =~ /terminate_backend\((\d+)/;
+	poll_until($node, "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = $1)")
+	  if $remedy =~ /terminate_backend\((\d+)/;
 	return is($before . starts(@task), '01', "$name: the remedy starts task $id");
 }
 
@@ -96,11 +105,17 @@ session('BEGIN; SELECT FROM kept FOR UPDATE');
 is_cured('kept', 3, qr/^locked: Process \d+ .* since 20.*last query: .*FOR UPDATE/);
 make('closed', undef, "dead_letter => 'closed_dead'");
 my $locker = session('BEGIN; LOCK TABLE closed_dead');
-like(($node->psql('postgres', "SET statement_timeout = '1 min'; SELECT ruststream.dead_letters('closed')", extra_params => [ '-U', 'app' ]))[2],
-	qr/lock timeout/, 'dead_letters does not wait for a lock');
+like(
+	(   $node->psql(
+			'postgres',
+			"SET statement_timeout = '1 min'; SELECT ruststream.dead_letters('closed')",
+			extra_params => [ '-U', 'app' ]))[2],
+	qr/lock timeout/,
+	'dead_letters does not wait for a lock');
 $locker->query_safe('COMMIT');
 session('BEGIN; LOCK TABLE closed');
-like(sql("SELECT state, running FROM ruststream.status WHERE subscription = 'closed'"), qr/^locked\|/, 'status does not wait for the lock');
+like(sql("SELECT state, running FROM ruststream.status WHERE subscription = 'closed'"),
+	qr/^locked\|/, 'status does not wait for the lock');
 is_cured('closed', 1, qr/^table_locked: Process \d+ /);
 
 make('leased', "form => 'lease'", "lease => '1 h'");
@@ -111,7 +126,8 @@ session("SELECT pg_advisory_lock(hashtextextended('key-1', 0))");
 is_cured('keyed', 1, qr/^lock_key: Process \d+ /);
 
 make('fifo', 'groups => true, fifo => true', undef, "group_name => 'fifo', priority => 1, delay => '1 h'");
-sql("ALTER TABLE fifo ALTER group_name DROP NOT NULL; INSERT INTO fifo (group_name, priority, payload) VALUES ('fifo', 2, '{}'), ('new', 2, '{}'), (NULL, 2, '{}')");
+sql("ALTER TABLE fifo ALTER group_name DROP NOT NULL; INSERT INTO fifo (group_name, priority, payload) VALUES ('fifo', 2, '{}'), ('new', 2, '{}'), (NULL, 2, '{}')"
+);
 is_cured('fifo', 2, qr/^group: Task 2 waits for task 1,.* not due/);
 is_cured('fifo', 3, qr/^no_subscription: /, subscription => 'new');
 is_cured('fifo', 4, qr/^no_subscription: .* no group/);
@@ -124,9 +140,12 @@ is_cured('one', 1, qr/^dead_letter: /);
 is(sql('SELECT group_name FROM sibling'), 'dead', 'the dead letter of another queue stays');
 
 make('parted', "form => 'lease', partition_key => true", "lease => '1 h'", "partition_key => 'a', priority => 1");
-sql("SELECT ruststream.claim('parted'); SELECT ruststream.publish('parted', '{}', partition_key => 'a', priority => 0)");
+sql("SELECT ruststream.claim('parted'); SELECT ruststream.publish('parted', '{}', partition_key => 'a', priority => 0)"
+);
 is_cured('parted', 2, qr/^partition_key: Task 2 waits for task 1,.* leased/);
-session("SELECT pg_advisory_lock(hashtextextended('public.parted:key:b', 0)), ruststream.publish('parted', '{}', partition_key => 'b')");
+session(
+	"SELECT pg_advisory_lock(hashtextextended('public.parted:key:b', 0)), ruststream.publish('parted', '{}', partition_key => 'b')"
+);
 is_cured('parted', 3, qr/^partition_key: Process \d+ has locked the partition key/);
 
 make('claimed', 'partition_key => true', undef, "partition_key => 'a'");
@@ -156,9 +175,13 @@ starts('sharing', 1);
 remedy('sharing', 1, qr/^gone: /);
 is_cured('failing', 1, qr/^dead_letter: .* since 20.*the handler is broken/);
 is(sql('SELECT count(*) FROM failing_dead'), 5999, 'the other dead letters stay');
-is(sql(remedy('hasty', 1, qr/^failed: .*the handler is broken/) . '; SELECT count(*) FROM hasty'), 0, 'hasty: the remedy runs the task');
+is(sql(remedy('hasty', 1, qr/^failed: .*the handler is broken/) . '; SELECT count(*) FROM hasty'),
+	0, 'hasty: the remedy runs the task');
 
-make('quarantined', 'groups => true, fifo => true', "group_name => '*', max_attempts => 1, dead_letter => 'lost', retry_delay => '0'", "'a'");
+make(
+	'quarantined',
+	'groups => true, fifo => true',
+	"group_name => '*', max_attempts => 1, dead_letter => 'lost', retry_delay => '0'", "'a'");
 sql(<<'SQL');
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -170,7 +193,7 @@ CALL ruststream.drain('quarantined', 3);
 DELETE FROM broken;
 SELECT ruststream.publish('quarantined', '{}', 'a');
 SQL
-is(sql("SELECT attempt, detail FROM ruststream.failure WHERE subscription = 'quarantined' ORDER BY at"),
+is( sql("SELECT attempt, detail FROM ruststream.failure WHERE subscription = 'quarantined' ORDER BY at"),
 	"1|The delivery had failed before: the handler is broken\n2|The row is quarantined: no worker claims it any more. The delivery had failed before: the handler is broken",
 	'a row that cannot become a dead letter is quarantined, unless the cause may be temporary');
 remedy('quarantined', 2, qr/^ready: /);
@@ -183,7 +206,9 @@ sql('CREATE POLICY reading ON secret FOR SELECT USING (true)');
 sql('CREATE POLICY secret ON secret AS RESTRICTIVE FOR UPDATE USING (false) WITH CHECK (false)');
 is_cured('secret', 1, qr/^hidden: /);
 sql("CREATE POLICY never ON secret AS RESTRICTIVE FOR UPDATE USING (false); SELECT ruststream.publish('secret', '{}')");
-like(sql("SELECT cause, explanation FROM ruststream.why('secret', '2') WHERE remedy IS NULL"), qr/^ready\|.* unless a row-level/,
+like(
+	sql("SELECT cause, explanation FROM ruststream.why('secret', '2') WHERE remedy IS NULL"),
+	qr/^ready\|.* unless a row-level/,
 	'no remedy weakens the policies for a task that may be visible');
 
 sql('CREATE SCHEMA private');
@@ -210,7 +235,10 @@ SQL
 is(sql("SELECT * FROM ruststream.dead_letters('trap')"), '7|1|1|', 'dead_letters runs no cast');
 for my $call ("dead_letters('trap')", "why('trap', '7')", "redrive('trap_dead')", "purge('kept', '0')")
 {
-	like(($node->psql('postgres', "SELECT ruststream.$call"))[2], qr/must not run as a superuser/, "$call refuses a superuser");
+	like(
+		($node->psql('postgres', "SELECT ruststream.$call"))[2],
+		qr/must not run as a superuser/,
+		"$call refuses a superuser");
 }
 remedy('trap', 7, qr/^dead_letter: /);
 sql("ALTER TABLE trap ALTER id DROP IDENTITY; ALTER TABLE trap ALTER id TYPE bait USING '1'");
@@ -222,14 +250,18 @@ is(starts('given', 1), 1, 'the owner can deliver from a queue that a member has 
 
 local $ENV{PGUSER} = 'app';    # for wait_for
 make('slow');
-is(sql("SELECT cause IS NULL FROM ruststream.why('slow', NULL)"), 't', 'why returns NULL for a NULL id, like the extension');
+is(sql("SELECT cause IS NULL FROM ruststream.why('slow', NULL)"),
+	't', 'why returns NULL for a NULL id, like the extension');
 my $gate = session('SELECT pg_advisory_lock(1)');
 session('SELECT 1')->query_until(qr/begun/, "\\echo begun\n" . remedy('slow', 1, qr/^ready: /) . ";\n");
 wait_for($node, "SELECT cause = 'running' FROM ruststream.why('slow', '1')", 'slow: the remedy starts the task');
 make('shared_key', "form => 'advisory_lock', lock_key => 'key'");
 sql("SELECT ruststream.publish('shared_key', '{}')");
 session('SELECT 1')->query_until(qr/begun/, "\\echo begun\nCALL ruststream.drain('shared_key');\n");
-wait_for($node, "SELECT cause = 'lock_key' FROM ruststream.why('shared_key', '2')", 'a task behind its lock key is not running');
+wait_for(
+	$node,
+	"SELECT cause = 'lock_key' FROM ruststream.why('shared_key', '2')",
+	'a task behind its lock key is not running');
 $gate->quit;
 wait_until_empty($node, 'shared_key');
 wait_until_empty($node, 'slow');
@@ -237,7 +269,8 @@ $_->quit for @sessions[ -2, -1 ];    # wait until both drains have ended
 
 # Only a claim finds this problem, so work remembers it.
 make('refusing', "form => 'lease'");
-sql(q{ALTER TABLE refusing ADD CONSTRAINT no_lease CHECK (locked_until IS NULL); SET client_min_messages = error; CALL ruststream.work('0 s')});
+sql(q{ALTER TABLE refusing ADD CONSTRAINT no_lease CHECK (locked_until IS NULL); SET client_min_messages = error; CALL ruststream.work('0 s')}
+);
 remedy('refusing', 1, qr/^broken: .* "no_lease"/);
 
 sql("SELECT ruststream.publish('slow', '{}'); DROP FUNCTION handler CASCADE");

@@ -49,7 +49,9 @@ sub others_deliver
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	publish(@healthy);
-	return wait_for($node, 'SELECT ' . join(' AND ', map { "NOT EXISTS (SELECT FROM $_)" } @healthy),
+	return wait_for(
+		$node,
+		'SELECT ' . join(' AND ', map { "NOT EXISTS (SELECT FROM $_)" } @healthy),
 		"$what: the other subscriptions deliver");
 }
 
@@ -62,8 +64,11 @@ others_deliver('at first');
 
 # Each problem, with the statement that causes it and the one that fixes it.
 my %trouble = (
-	'a dropped handler' => [ 'DROP FUNCTION handle_%1$s', 'CREATE FUNCTION handle_%1$s(job %1$s) RETURNS void'
-		  . ' LANGUAGE sql AS $$ INSERT INTO public.done VALUES (\'%1$s\', job.id) $$' ],
+	'a dropped handler' => [
+		'DROP FUNCTION handle_%1$s',
+		'CREATE FUNCTION handle_%1$s(job %1$s) RETURNS void'
+		  . ' LANGUAGE sql AS $$ INSERT INTO public.done VALUES (\'%1$s\', job.id) $$'
+	],
 	'a dropped column' => [ 'ALTER TABLE %1$s RENAME attempt TO gone', 'ALTER TABLE %1$s RENAME gone TO attempt' ],
 	'a revoked privilege' => [ 'REVOKE UPDATE ON %1$s FROM app', 'GRANT UPDATE ON %1$s TO app' ]);
 
@@ -76,7 +81,9 @@ foreach my $name ('locked', 'leased', 'keyed')
 
 		as_app($break);
 		publish($name);
-		wait_for($node, "SELECT state = 'broken' FROM ruststream.status WHERE subscription = '$name'",
+		wait_for(
+			$node,
+			"SELECT state = 'broken' FROM ruststream.status WHERE subscription = '$name'",
 			"$name, $what: status shows the reason");
 		others_deliver("$name, $what");
 		as_app($mend);
@@ -99,15 +106,17 @@ as_app("SELECT ruststream.pause('healthy_4'), ruststream.resume('healthy_4')");
 make('newcomer');
 push @healthy, 'newcomer';
 others_deliver('locked tables, and a changed registration');
-$node->safe_psql('postgres', "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
+$node->safe_psql('postgres',
+		"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
 	  . " WHERE backend_type IN ('ruststream supervisor', 'ruststream launcher')");
-$node->safe_psql('postgres', "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
-	  . " WHERE backend_type = 'ruststream worker'");
+$node->safe_psql('postgres',
+	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity" . " WHERE backend_type = 'ruststream worker'");
 others_deliver('locked tables, and all processes replaced');
 
 $lock->query_safe('COMMIT');
 $lock->quit;
-wait_for_empty($node, $_, "$_: the subscription resumes when its table is unlocked") foreach ('locked', 'leased', 'keyed');
+wait_for_empty($node, $_, "$_: the subscription resumes when its table is unlocked")
+  foreach ('locked', 'leased', 'keyed');
 
 # ---------------------------------------------------------------- a full disk
 
@@ -118,10 +127,17 @@ CREATE FUNCTION no_space() RETURNS void LANGUAGE plpgsql AS
 	$$ BEGIN RAISE 'no space left on device' USING ERRCODE = 'disk_full'; END $$;
 CREATE FUNCTION no_space_for_row() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM no_space(); END $$;
 SQL
-foreach my $case ([ 'handler', 'CREATE OR REPLACE FUNCTION handle_%1$s(job %1$s) RETURNS void LANGUAGE sql AS \'SELECT no_space()\'',
-		'CREATE OR REPLACE FUNCTION handle_%1$s(job %1$s) RETURNS void LANGUAGE sql AS \'\'' ],
-	[ 'settlement', 'CREATE TRIGGER no_space BEFORE UPDATE OR DELETE ON %1$s FOR EACH ROW EXECUTE FUNCTION no_space_for_row()',
-		'DROP TRIGGER no_space ON %1$s' ])
+foreach my $case (
+	[
+		'handler',
+		'CREATE OR REPLACE FUNCTION handle_%1$s(job %1$s) RETURNS void LANGUAGE sql AS \'SELECT no_space()\'',
+		'CREATE OR REPLACE FUNCTION handle_%1$s(job %1$s) RETURNS void LANGUAGE sql AS \'\''
+	],
+	[
+		'settlement',
+		'CREATE TRIGGER no_space BEFORE UPDATE OR DELETE ON %1$s FOR EACH ROW EXECUTE FUNCTION no_space_for_row()',
+		'DROP TRIGGER no_space ON %1$s'
+	])
 {
 	my ($what, $break, $mend) = @$case;
 	my $name = "full_$what";
@@ -130,7 +146,9 @@ foreach my $case ([ 'handler', 'CREATE OR REPLACE FUNCTION handle_%1$s(job %1$s)
 	as_app("SELECT ruststream.pause('$name'); INSERT INTO $name (payload) SELECT '{}' FROM generate_series(1, 1000)");
 	as_app(sprintf $break, $name);
 	as_app("SELECT ruststream.resume('$name')");
-	wait_for($node, "SELECT bool_or(state = 'skipping') FROM ruststream.stat_worker WHERE subscription = '$name'",
+	wait_for(
+		$node,
+		"SELECT bool_or(state = 'skipping') FROM ruststream.stat_worker WHERE subscription = '$name'",
 		"no space for a $what: the worker backs off");
 	as_app(sprintf $mend, $name);
 	wait_for_empty($node, $name, "no space for a $what: the subscription resumes when there is space");

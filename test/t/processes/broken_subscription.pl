@@ -82,9 +82,12 @@ sub stops
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
 	put($role, '{}');
-	wait_for($node, "SELECT EXISTS (SELECT FROM ruststream.status WHERE subscription = '$role'"
-		  . " AND state = 'broken' AND explanation LIKE '$why')", "$what: the subscription stops, and status shows the reason")
-	  or diag($node->safe_psql('postgres', state_of($role)));
+	wait_for(
+		$node,
+		"SELECT EXISTS (SELECT FROM ruststream.status WHERE subscription = '$role'"
+		  . " AND state = 'broken' AND explanation LIKE '$why')",
+		"$what: the subscription stops, and status shows the reason"
+	) or diag($node->safe_psql('postgres', state_of($role)));
 	note($node->safe_psql('postgres', state_of($role)));
 	is($node->safe_psql('postgres', "SELECT count(*) > 0 FROM $role.jobs"), 't', "$what: its task remains");
 	delivers('neighbour', "$what: the other subscription delivers");
@@ -106,7 +109,8 @@ sub recovers
 sub reconnect
 {
 	my ($role) = @_;
-	$node->safe_psql('postgres', "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
+	$node->safe_psql('postgres',
+			"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
 		  . " WHERE backend_type = 'ruststream worker' AND application_name = 'ruststream: $role'");
 }
 
@@ -143,23 +147,28 @@ ALTER ROLE app SET enable_indexscan = off;
 SQL
 reconnect('app');
 delivers('app', 'the owner delivers with settings of its role');
-is($node->safe_psql('postgres', 'SELECT settings FROM app.done ORDER BY id DESC LIMIT 1'),
-	'7MB trap, pg_catalog, app repeatable read', 'the handler has the settings of its role');
-$node->safe_psql('postgres', q{
+is( $node->safe_psql('postgres', 'SELECT settings FROM app.done ORDER BY id DESC LIMIT 1'),
+	'7MB trap, pg_catalog, app repeatable read',
+	'the handler has the settings of its role');
+$node->safe_psql(
+	'postgres', q{
 	ALTER ROLE app RESET search_path;
 	ALTER ROLE app RESET enable_indexscan;
 	UPDATE ruststream_internal.queue SET isolation = 'serializable' WHERE relation = 'app.jobs'::regclass});
 reconnect('app');
 delivers('app', 'the owner delivers from a queue that declares an isolation level');
-is($node->safe_psql('postgres', "SELECT settings FROM app.done ORDER BY id DESC LIMIT 1"),
-	'7MB "$user", public serializable', "the declared level takes precedence over the role's default");
-$node->safe_psql('postgres', q{
+is( $node->safe_psql('postgres', "SELECT settings FROM app.done ORDER BY id DESC LIMIT 1"),
+	'7MB "$user", public serializable',
+	"the declared level takes precedence over the role's default");
+$node->safe_psql(
+	'postgres', q{
 	ALTER ROLE app RESET ALL;
 	UPDATE ruststream_internal.queue SET isolation = NULL WHERE relation = 'app.jobs'::regclass});
 
-# statement_timeout does not end a delivery, because a delivery is not a statement of a client. 
+# statement_timeout does not end a delivery, because a delivery is not a statement of a client.
 # lock_timeout does end a wait for a lock, and the delivery then fails.
-$node->safe_psql('postgres', q{ALTER ROLE app SET statement_timeout = '20ms'; ALTER ROLE app SET lock_timeout = '20ms';
+$node->safe_psql(
+	'postgres', q{ALTER ROLE app SET statement_timeout = '20ms'; ALTER ROLE app SET lock_timeout = '20ms';
 	ALTER ROLE app SET idle_in_transaction_session_timeout = '20ms'});
 reconnect('app');
 put('app', '{"sleep": "0.2"}');
@@ -170,7 +179,9 @@ my ($in, $out) = ("SELECT pg_advisory_lock(4711);\n\\echo held\n", '');
 my $holder = IPC::Run::start([ 'psql', '-XAtq', '-d', $node->connstr('postgres') ], '<', \$in, '>', \$out);
 IPC::Run::pump($holder) until $out =~ /held/;
 put('app', '{"lock": true}');
-wait_for($node, "SELECT count(*) > 0 FROM ruststream.failure WHERE subscription = 'app' AND sqlstate = '55P03'",
+wait_for(
+	$node,
+	"SELECT count(*) > 0 FROM ruststream.failure WHERE subscription = 'app' AND sqlstate = '55P03'",
 	'lock_timeout ends a wait for a lock, and the delivery fails');
 $in .= "SELECT pg_advisory_unlock(4711);\n\\q\n";
 IPC::Run::finish($holder);
@@ -200,18 +211,21 @@ wait_for_empty($node, 'app.jobs', 'row-level security that is not forced does no
 as('app', 'ALTER TABLE app.jobs FORCE ROW LEVEL SECURITY');
 put('app', '{"hidden": true}');
 put('app', '{"seen": true}');
-wait_for($node, "SELECT count(*) = 0 FROM app.jobs WHERE payload ? 'seen'",
+wait_for(
+	$node,
+	"SELECT count(*) = 0 FROM app.jobs WHERE payload ? 'seen'",
 	'with forced row-level security, visible rows are delivered');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM app.jobs'), '1', 'the hidden row remains');
 as('app', 'ALTER POLICY visible ON app.jobs USING (true); ALTER POLICY changed ON app.jobs USING (true)');
 wait_for_empty($node, 'app.jobs', 'the row is delivered when the policy shows it');
 
 put('app', '{"undeletable": true}');
-wait_for($node, q{SELECT count(*) > 1 FROM ruststream.failure
+wait_for(
+	$node, q{SELECT count(*) > 1 FROM ruststream.failure
 	WHERE subscription = 'app' AND message LIKE 'the settlement of row % changed nothing'},
 	'a settlement that a policy forbids has failed');
-is($node->safe_psql('postgres', 'SELECT count(*) FROM app.jobs AS j JOIN app.done AS d USING (id)'), '0',
-	'the failed delivery has no effect');
+is($node->safe_psql('postgres', 'SELECT count(*) FROM app.jobs AS j JOIN app.done AS d USING (id)'),
+	'0', 'the failed delivery has no effect');
 as('app', 'ALTER POLICY ended ON app.jobs USING (true)');
 wait_for_empty($node, 'app.jobs', 'the task is delivered when the policy allows its settlement');
 
@@ -240,7 +254,8 @@ else
 $node->safe_psql('postgres', 'ALTER ROLE app LOGIN');
 recovers('app', 'NOLOGIN');
 
-$node->safe_psql('postgres', 'REVOKE CONNECT ON DATABASE postgres FROM PUBLIC; GRANT CONNECT ON DATABASE postgres TO neighbour');
+$node->safe_psql('postgres',
+	'REVOKE CONNECT ON DATABASE postgres FROM PUBLIC; GRANT CONNECT ON DATABASE postgres TO neighbour');
 reconnect('app');
 stops('app', '%CONNECT%', 'no CONNECT');
 $node->safe_psql('postgres', 'GRANT CONNECT ON DATABASE postgres TO PUBLIC');
@@ -249,10 +264,10 @@ recovers('app', 'no CONNECT');
 $node->safe_psql('postgres', 'ALTER ROLE app RENAME TO application');
 put('app', '{}');
 wait_for_empty($node, 'app.jobs', 'after its owner was renamed, the subscription delivers');
-is($node->safe_psql('postgres', 'SELECT who FROM app.done ORDER BY id DESC LIMIT 1'), 'application',
-	'the handler runs as the renamed owner');
-is($node->safe_psql('postgres', "SELECT owner FROM ruststream.stat_subscription WHERE subscription = 'app'"), 'application',
-	'status shows the new name of the owner');
+is($node->safe_psql('postgres', 'SELECT who FROM app.done ORDER BY id DESC LIMIT 1'),
+	'application', 'the handler runs as the renamed owner');
+is($node->safe_psql('postgres', "SELECT owner FROM ruststream.stat_subscription WHERE subscription = 'app'"),
+	'application', 'status shows the new name of the owner');
 reconnect('app');
 put('app', '{}');
 wait_for_empty($node, 'app.jobs', 'after its owner was renamed, a new worker delivers');
@@ -264,7 +279,8 @@ stops('app', '%may not execute%', 'no EXECUTE');
 $node->safe_psql('postgres', 'GRANT EXECUTE ON FUNCTION app.handle(app.jobs) TO app');
 recovers('app', 'no EXECUTE');
 
-$node->safe_psql('postgres', 'ALTER TABLE app.jobs OWNER TO neighbour; GRANT USAGE ON SCHEMA app TO neighbour;
+$node->safe_psql(
+	'postgres', 'ALTER TABLE app.jobs OWNER TO neighbour; GRANT USAGE ON SCHEMA app TO neighbour;
 	GRANT SELECT, UPDATE, INSERT ON app.jobs TO app');
 stops('app', '%DELETE%', 'a table with a new owner');
 $node->safe_psql('postgres', 'GRANT DELETE ON app.jobs TO app');
@@ -292,11 +308,11 @@ recovers('app', 'a handler dropped');
 # A handler that was created again is found by its name.
 as('app', q{SELECT ruststream.alter_subscription('app', handler => 'app.handle')});
 
-as('app', q{CREATE OR REPLACE FUNCTION app.handle(job app.jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
+as( 'app', q{CREATE OR REPLACE FUNCTION app.handle(job app.jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 	BEGIN INSERT INTO app.done (id, settings) VALUES (job.id, 'replaced'); RETURN ruststream.ack(); END $$});
 delivers('app', 'a replaced handler is called');
-is($node->safe_psql('postgres', 'SELECT settings FROM app.done ORDER BY id DESC LIMIT 1'), 'replaced',
-	'the new definition of the handler runs');
+is($node->safe_psql('postgres', 'SELECT settings FROM app.done ORDER BY id DESC LIMIT 1'),
+	'replaced', 'the new definition of the handler runs');
 
 as('app', 'ALTER TABLE app.jobs RENAME COLUMN attempt TO tries');
 stops('app', '%attempt%', 'a column renamed');
@@ -314,7 +330,8 @@ delivers('app', 'the subscription delivers after a column was added');
 as('app', 'ALTER TABLE app.jobs DROP COLUMN note');
 delivers('app', 'the subscription delivers after the column was dropped again');
 
-my $index = $node->safe_psql('postgres', q{SELECT indexdef FROM pg_indexes WHERE schemaname = 'app' AND tablename = 'jobs'
+my $index = $node->safe_psql(
+	'postgres', q{SELECT indexdef FROM pg_indexes WHERE schemaname = 'app' AND tablename = 'jobs'
 	AND indexdef LIKE '%priority%'});
 as('app', 'DROP INDEX ' . ($index =~ /INDEX (\S+)/ ? "app.$1" : ''));
 stops('app', '%no index%', 'the claim index dropped');
@@ -331,7 +348,9 @@ delivers('app', 'the subscription delivers after the table got its old name back
 # The handler fails, because its body contains the name of the schema.
 $node->safe_psql('postgres', 'ALTER SCHEMA app RENAME TO moved');
 as('app', q{INSERT INTO moved.jobs (payload) VALUES ('{}')});
-wait_for($node, "SELECT count(*) > 0 FROM ruststream.failure WHERE subscription = 'app' AND message LIKE '%app.done%'",
+wait_for(
+	$node,
+	"SELECT count(*) > 0 FROM ruststream.failure WHERE subscription = 'app' AND message LIKE '%app.done%'",
 	'after the schema was renamed, the handler fails');
 $node->safe_psql('postgres', 'ALTER SCHEMA moved RENAME TO app');
 recovers('app', 'a schema renamed');
@@ -341,15 +360,18 @@ recovers('app', 'a schema renamed');
 as('app', q{SELECT ruststream.pause('app')});
 put('app', '{}');
 wait_until($node, state_of('app'), 'paused');
-wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name = 'ruststream: app'",
+wait_for(
+	$node,
+	"SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name = 'ruststream: app'",
 	'the worker of the paused subscription exits');
-is($node->safe_psql('postgres', 'SELECT count(*) FROM app.jobs'), '1', 'a new task waits while the subscription is paused');
+is($node->safe_psql('postgres', 'SELECT count(*) FROM app.jobs'),
+	'1', 'a new task waits while the subscription is paused');
 as('app', q{SELECT ruststream.resume('app')});
 recovers('app', 'resumed');
 
 # Alter the subscription while it delivers.  Each task must be delivered exactly once, by the old or
 # by the new handler.
-as('app', q{CREATE FUNCTION app.other(job app.jobs) RETURNS void LANGUAGE sql AS
+as( 'app', q{CREATE FUNCTION app.other(job app.jobs) RETURNS void LANGUAGE sql AS
 	$$ INSERT INTO app.done (id, settings) VALUES (job.id, 'other') $$;
 	CREATE TABLE app.dead (LIKE app.jobs INCLUDING ALL);
 	TRUNCATE app.done});
@@ -361,47 +383,54 @@ for my $i (1 .. 10)
 	as('app', q{SELECT ruststream.pause('app')});
 	as('app', q{SELECT ruststream.alter_subscription('app', dead_letter => 'app.dead', max_attempts => 3)});
 	as('app', q{SELECT ruststream.resume('app')});
-	as('app', q{SELECT ruststream.alter_subscription('app', workers => 1, handler => 'app.handle',
+	as( 'app', q{SELECT ruststream.alter_subscription('app', workers => 1, handler => 'app.handle',
 		reset => '{dead_letter,max_attempts}')});
 }
 wait_for_empty($node, 'app.jobs', 'all tasks end while the subscription is altered ten times');
-is($node->safe_psql('postgres', 'SELECT count(*), count(DISTINCT id) FROM app.done'), "$tasks|$tasks",
-	'every task was delivered once');
+is($node->safe_psql('postgres', 'SELECT count(*), count(DISTINCT id) FROM app.done'),
+	"$tasks|$tasks", 'every task was delivered once');
 
 # Drop a queue while it has tasks.
 make_owner('leaver');
 delivers('leaver', 'another owner delivers');
 as('leaver', q{INSERT INTO leaver.jobs (payload) SELECT '{}' FROM generate_series(1, 1000)});
 as('leaver', 'DROP TABLE leaver.jobs CASCADE');
-is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.status WHERE subscription = 'leaver'"), '0',
-	'dropping a queue deletes its subscriptions');
-wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name = 'ruststream: leaver'",
+is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.status WHERE subscription = 'leaver'"),
+	'0', 'dropping a queue deletes its subscriptions');
+wait_for(
+	$node,
+	"SELECT count(*) = 0 FROM pg_stat_activity WHERE application_name = 'ruststream: leaver'",
 	'the workers of the dropped queue exit');
 
 # REASSIGN OWNED also changes the owner of a subscription.
-as('leaver', q{SELECT ruststream.create_queue('leaver.jobs');
+as( 'leaver', q{SELECT ruststream.create_queue('leaver.jobs');
 	CREATE OR REPLACE FUNCTION leaver.handle(job leaver.jobs) RETURNS void LANGUAGE sql AS
 		$$ INSERT INTO leaver.done (id) VALUES (job.id) $$;
 	SELECT ruststream.subscribe('leaver', 'leaver.jobs', 'leaver.handle')});
 delivers('leaver', 'a new queue with the same name delivers');
 $handler = 'CREATE FUNCTION leaver.handle(job leaver.jobs) RETURNS void LANGUAGE sql AS'
   . ' $$ INSERT INTO leaver.done (id) VALUES (job.id) $$';
-$node->safe_psql('postgres', 'CREATE ROLE heir LOGIN; REASSIGN OWNED BY leaver TO heir; GRANT ALL ON SCHEMA leaver TO leaver');
+$node->safe_psql('postgres',
+	'CREATE ROLE heir LOGIN; REASSIGN OWNED BY leaver TO heir; GRANT ALL ON SCHEMA leaver TO leaver');
 as('heir', 'DROP FUNCTION leaver.handle');
 as('leaver', $handler);
 stops('leaver', 'role "leaver" cannot replace the dropped handler %', 'a handler by the former owner');
 $node->safe_psql('postgres', 'DROP OWNED BY leaver; DROP ROLE leaver');
 as('heir', $handler);
 recovers('leaver', 'a handler by the new owner');
-is($node->safe_psql('postgres', q{SELECT count(*) FROM leaver.done WHERE who = 'heir'}), '1', 'the handler runs as the new owner');
-is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.stat_subscription WHERE subscription = 'leaver'}), 'heir',
-	'status shows the new owner');
+is($node->safe_psql('postgres', q{SELECT count(*) FROM leaver.done WHERE who = 'heir'}),
+	'1', 'the handler runs as the new owner');
+is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.stat_subscription WHERE subscription = 'leaver'}),
+	'heir', 'status shows the new owner');
 
 # Both commands also change a subscription that was committed after the snapshot of their
 # transaction.
 make_owner('young');
 $node->safe_psql('postgres', 'CREATE ROLE elder');
-my $subscribe = 'psql -qXd "' . $node->connstr('postgres') . ' user=young"'
+my $subscribe =
+	'psql -qXd "'
+  . $node->connstr('postgres')
+  . ' user=young"'
   . q{ -c "SELECT ruststream.subscribe('young', 'young.jobs', 'young.handle', workers => 0)"};
 foreach my $command ('ALTER FUNCTION young.handle OWNER TO elder', 'REASSIGN OWNED BY elder, young TO app')
 {
@@ -414,19 +443,23 @@ $command;
 COMMIT;
 SQL
 	my ($next) = $command =~ / TO (\w+)$/;
-	is($node->safe_psql('postgres', q{SELECT handler_owner::regrole FROM ruststream_internal.subscription WHERE name = 'young'}),
-		$next, "$command: the next owner may replace the handler");
+	is( $node->safe_psql(
+			'postgres', q{SELECT handler_owner::regrole FROM ruststream_internal.subscription WHERE name = 'young'}),
+		$next,
+		"$command: the next owner may replace the handler");
 }
-is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.stat_subscription WHERE subscription = 'young'}), 'app',
-	'REASSIGN OWNED: the next owner has the subscription');
+is($node->safe_psql('postgres', q{SELECT owner FROM ruststream.stat_subscription WHERE subscription = 'young'}),
+	'app', 'REASSIGN OWNED: the next owner has the subscription');
 
 # If its owner was dropped, another role can take over a subscription.
-$node->safe_psql('postgres', q{ALTER SCHEMA leaver OWNER TO app; ALTER TABLE leaver.jobs OWNER TO app;
+$node->safe_psql(
+	'postgres', q{ALTER SCHEMA leaver OWNER TO app; ALTER TABLE leaver.jobs OWNER TO app;
 	ALTER TABLE leaver.done OWNER TO app; ALTER FUNCTION leaver.handle OWNER TO app; DROP ROLE heir});
 stops('leaver', '%owner%', 'an owner dropped');
 as('app', q{SELECT ruststream.subscribe('leaver', 'leaver.jobs', 'leaver.handle')});
 recovers('leaver', 'an owner dropped');
-is($node->safe_psql('postgres', q{SELECT count(*) FROM leaver.done WHERE who = 'app'}), '1', 'the handler runs as the role that has taken over the subscription');
+is($node->safe_psql('postgres', q{SELECT count(*) FROM leaver.done WHERE who = 'app'}),
+	'1', 'the handler runs as the role that has taken over the subscription');
 
 # --------------------------------------------------------- another language
 
@@ -446,9 +479,12 @@ $$;
 SELECT ruststream.alter_subscription('app', handler => 'app.in_perl');
 SQL
 	delivers('app', 'a handler in PL/Perl delivers');
-	is($node->safe_psql('postgres', q{SELECT settings, (SELECT count(*) FROM ruststream.failure
+	is( $node->safe_psql(
+			'postgres', q{SELECT settings, (SELECT count(*) FROM ruststream.failure
 			WHERE subscription = 'app' AND message LIKE 'on its first attempt%')
-		FROM app.done ORDER BY id DESC LIMIT 1}), 'perl|1', 'the failed attempt of the PL/Perl handler was undone, and the second one has one effect');
+		FROM app.done ORDER BY id DESC LIMIT 1}),
+		'perl|1',
+		'the failed attempt of the PL/Perl handler was undone, and the second one has one effect');
 }
 
 $node->stop;

@@ -47,9 +47,15 @@ wait_until_empty($node, 'jobs');
 # The worker must find the next rows by polling, because session_replication_role disables the wake-up trigger.
 wait_until($node, q{SELECT bool_and(state = 'idle') FROM ruststream.stat_worker});
 set_back(3600);
-cmp_ok($node->safe_psql('postgres', 'SELECT extract(epoch FROM clock_timestamp())'), '<', time - 3000, 'the clock is set back');
-$node->safe_psql('postgres', q{SET session_replication_role = replica; INSERT INTO jobs (payload) SELECT '{}' FROM generate_series(1, 200)});
-wait_for($node, 'SELECT count(*) > 1 FROM ruststream.stat_worker', 'the worker finds new tasks, and more workers start');
+cmp_ok(
+	$node->safe_psql('postgres', 'SELECT extract(epoch FROM clock_timestamp())'),
+	'<',
+	time - 3000,
+	'the clock is set back');
+$node->safe_psql('postgres',
+	q{SET session_replication_role = replica; INSERT INTO jobs (payload) SELECT '{}' FROM generate_series(1, 200)});
+wait_for($node, 'SELECT count(*) > 1 FROM ruststream.stat_worker',
+	'the worker finds new tasks, and more workers start');
 wait_until_empty($node, 'jobs');
 
 my $pid = $node->safe_psql('postgres', 'SELECT pid FROM ruststream.stat_worker LIMIT 1');

@@ -41,7 +41,8 @@ my $present = "SELECT coalesce(string_agg(backend_type || ' ' || pid, ', ' ORDER
 
 # ------------------------------------------------------------------- extension
 
-wait_for($node,
+wait_for(
+	$node,
 	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type LIKE 'ruststream %' AND state = 'idle'",
 	'without the extension, only the launcher runs');
 $node->safe_psql('postgres', $setup);
@@ -66,15 +67,16 @@ wait_until($node,
 $node->safe_psql('postgres', "SET lock_timeout = '4s'; DROP EXTENSION ruststream CASCADE");
 is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs'), '1', 'DROP EXTENSION does not wait for a delivery');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM done'), '0', 'the interrupted delivery is rolled back');
-wait_for($node,
+wait_for(
+	$node,
 	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type LIKE 'ruststream %' AND state = 'idle'",
 	'only the launcher remains');
 $gate->quit;
 $node->safe_psql('postgres', 'DROP TABLE jobs CASCADE; DROP TABLE done; DROP FUNCTION IF EXISTS handle');
 $node->safe_psql('postgres', $setup);
 wait_for($node, workers_in('postgres', 1), 'the extension can be created again');
-is($node->safe_psql('postgres', 'SELECT deliveries FROM ruststream.stat_subscription'), '0',
-	'the new extension starts with new counters');
+is($node->safe_psql('postgres', 'SELECT deliveries FROM ruststream.stat_subscription'),
+	'0', 'the new extension starts with new counters');
 
 # --------------------------------------------------------------- other databases
 
@@ -87,7 +89,8 @@ $node->safe_psql('postgres', 'CREATE DATABASE two TEMPLATE one');
 wait_for($node, workers_in('one', 1), 'after CREATE DATABASE, the workers of the template start again');
 is($node->safe_psql('postgres', "SELECT count(*) FROM pg_stat_activity WHERE datname = 'two'"),
 	'0', 'no workers run in the copy');
-like($node->safe_psql('two', 'SELECT state FROM ruststream.status'), qr/^copied/, 'status shows that the subscription was copied');
+like($node->safe_psql('two', 'SELECT state FROM ruststream.status'),
+	qr/^copied/, 'status shows that the subscription was copied');
 $node->safe_psql('two', "SELECT ruststream.resume('jobs')");
 wait_for($node, workers_in('two', 1), 'workers start in the copy after resume');
 
@@ -100,12 +103,14 @@ $node->safe_psql('template1', 'DROP EXTENSION ruststream CASCADE; DROP TABLE job
 
 $node->safe_psql('postgres', 'ALTER DATABASE two RENAME TO deux');
 wait_for($node, workers_in('deux', 1), 'after a rename, the workers start again');
-is( $node->safe_psql('postgres',
-		"SELECT application_name FROM pg_stat_activity WHERE datname = 'deux' AND backend_type = 'ruststream supervisor'"),
-	'ruststream supervisor: deux', 'the supervisor shows the new name of the database');
+is( $node->safe_psql(
+		'postgres',
+		"SELECT application_name FROM pg_stat_activity WHERE datname = 'deux' AND backend_type = 'ruststream supervisor'"
+	),
+	'ruststream supervisor: deux',
+	'the supervisor shows the new name of the database');
 $node->safe_psql('postgres', 'BEGIN; ALTER DATABASE deux RENAME TO zwei; ROLLBACK');
 wait_for($node, workers_in('deux', 1), 'after a rename was rolled back, the workers start again');
-
 
 my $space = PostgreSQL::Test::Utils::tempdir_short();
 $node->safe_psql('postgres', "CREATE TABLESPACE space LOCATION '$space'");
@@ -147,8 +152,8 @@ $node->safe_psql('one', q(INSERT INTO jobs (payload) VALUES ('{"sleep": 1}')));
 wait_until($node,
 	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'PgSleep'");
 $node->safe_psql('postgres', 'DROP DATABASE one');
-is($node->safe_psql('postgres', "SELECT count(*) FROM pg_database WHERE datname IN ('one', 'deux')"), '0',
-	'DROP DATABASE works while workers are idle and while they are busy');
+is($node->safe_psql('postgres', "SELECT count(*) FROM pg_database WHERE datname IN ('one', 'deux')"),
+	'0', 'DROP DATABASE works while workers are idle and while they are busy');
 wait_for($node, workers_in('postgres', 1), 'the workers of the other database continue');
 $node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
 wait_for_empty($node, 'jobs', 'the other database still delivers');

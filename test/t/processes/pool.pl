@@ -40,6 +40,7 @@ BEGIN
 	END LOOP;
 END \$\$;
 SQL
+
 sub publish_everywhere
 {
 	my ($tasks) = @_;
@@ -54,12 +55,17 @@ SQL
 }
 publish_everywhere(20);
 wait_for($node, 'SELECT count(*) FROM done', "$count subscriptions of one role are served", $count * 20);
-cmp_ok($node->safe_psql('postgres', 'SHOW ruststream.max_workers'), '<', 8, 'fewer than 8 workers have delivered the tasks');
+cmp_ok($node->safe_psql('postgres', 'SHOW ruststream.max_workers'),
+	'<', 8, 'fewer than 8 workers have delivered the tasks');
 wait_for($node, "SELECT count(*) $workers", 'one worker remains', '1');
 # While autovacuum truncates a queue, status shows it as locked.
-wait_for($node, "SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status",
+wait_for(
+	$node,
+	"SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status",
 	'no subscription waits for a slot', 'running');
-wait_for($node, "SELECT count(*) $workers AND (xact_start IS NOT NULL OR backend_xmin IS NOT NULL)",
+wait_for(
+	$node,
+	"SELECT count(*) $workers AND (xact_start IS NOT NULL OR backend_xmin IS NOT NULL)",
 	'the remaining worker is in no transaction', '0');
 wait_for($node, "SELECT count(*) FROM pg_locks WHERE pid IN (SELECT pid $workers)", 'it holds no locks', '0');
 
@@ -70,7 +76,9 @@ $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO q1 (payload) VALUES ('{"gate": 1}')));
 wait_until($node, "SELECT count(*) = 1 $workers AND wait_event = 'advisory'");
 $node->safe_psql('postgres', q(INSERT INTO q2 (id, payload) OVERRIDING SYSTEM VALUE VALUES (1000, '{}')));
-wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q2' AND id = 1000",
+wait_for(
+	$node,
+	"SELECT count(*) FROM done WHERE queue = 'q2' AND id = 1000",
 	'another worker serves the other subscriptions', '1');
 
 # A delayed row is due while all workers are busy.
@@ -78,15 +86,20 @@ my $most = 3;    # one role's share of the four workers
 $node->safe_psql('postgres', "INSERT INTO q$_ (payload) VALUES ('{\"gate\": 1}')") for 3 .. $most;
 wait_until($node, "SELECT count(*) $workers AND wait_event = 'advisory'", $most - 1);
 $node->safe_psql('postgres',
-	q(INSERT INTO q25 (id, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES (1000, '{}', clock_timestamp() + '1 s')));
-wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q25' AND id = 1000", 'a delayed row is delivered when it is due', '1');
+	q(INSERT INTO q25 (id, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES (1000, '{}', clock_timestamp() + '1 s'))
+);
+wait_for(
+	$node,
+	"SELECT count(*) FROM done WHERE queue = 'q25' AND id = 1000",
+	'a delayed row is delivered when it is due', '1');
 
 # The limit of a subscription applies, regardless of the number of workers.
-$node->safe_psql('postgres', q(INSERT INTO q1 (id, payload) OVERRIDING SYSTEM VALUE SELECT 2000 + i, '{}' FROM generate_series(1, 100) AS i));
+$node->safe_psql('postgres',
+	q(INSERT INTO q1 (id, payload) OVERRIDING SYSTEM VALUE SELECT 2000 + i, '{}' FROM generate_series(1, 100) AS i));
 $node->safe_psql('postgres', q(INSERT INTO q2 (id, payload) OVERRIDING SYSTEM VALUE VALUES (2000, '{}')));
 wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q2' AND id = 2000", 'other subscriptions are served', '1');
-is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE queue = 'q1' AND id > 2000"), '0',
-	'a subscription with workers => 1 has one delivery at a time');
+is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE queue = 'q1' AND id > 2000"),
+	'0', 'a subscription with workers => 1 has one delivery at a time');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for_empty($node, 'q1', 'the next delivery begins when the first one has ended');
 
@@ -98,7 +111,8 @@ $gate->query_safe("INSERT INTO q$_ (payload, retry_after) VALUES ('{}', '$due')"
 $gate->query_safe("BEGIN; LOCK TABLE $locked");
 wait_until($node, "SELECT clock_timestamp() > timestamptz '$due' + '0.5 s'");
 $node->safe_psql('postgres', q(INSERT INTO q9 (id, payload) OVERRIDING SYSTEM VALUE VALUES (3000, '{}')));
-wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q9' AND id = 3000", 'no worker waits for a locked table', '1');
+wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q9' AND id = 3000", 'no worker waits for a locked table',
+	'1');
 $gate->query_safe('COMMIT');
 wait_for_empty($node, "q$_", 'deliveries resume when the table is unlocked') for 1 .. $most + 1;
 is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.failure"), '0', 'no deliveries have overlapped');
@@ -114,10 +128,14 @@ $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_until($node, $idle);
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres',
-	q(INSERT INTO q25 (id, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES (1001, '{}', clock_timestamp() + '2 s')));
+	q(INSERT INTO q25 (id, payload, retry_after) OVERRIDING SYSTEM VALUE VALUES (1001, '{}', clock_timestamp() + '2 s'))
+);
 wait_for($node, $idle, 'both workers wait for the delayed row');
 $node->safe_psql('postgres', q(INSERT INTO q1 (payload) VALUES ('{"gate": 1}')));
-wait_for($node, "SELECT count(*) FROM done WHERE queue = 'q25' AND id = 1001", 'the other worker delivers the delayed row', '1');
+wait_for(
+	$node,
+	"SELECT count(*) FROM done WHERE queue = 'q25' AND id = 1001",
+	'the other worker delivers the delayed row', '1');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 
 # A claim sees only rows of the key that it takes.  Its long delivery must not delay other keys.
@@ -139,7 +157,9 @@ INSERT INTO keyed (partition_key, payload) SELECT 'slow', '{"gate": 1}' FROM gen
 INSERT INTO keyed (partition_key, payload, retry_after) VALUES ('quick', '{}', $retry_after);
 COMMIT;
 SQL
-	wait_for($node, "SELECT count(*) FROM keyed WHERE partition_key = 'quick'",
+	wait_for(
+		$node,
+		"SELECT count(*) FROM keyed WHERE partition_key = 'quick'",
 		"a key that $what starts during the delivery of another key", '0');
 	$gate->query_safe('SELECT pg_advisory_unlock(1)');
 	wait_until_empty($node, 'keyed');
@@ -169,7 +189,10 @@ $node->restart;
 $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', "INSERT INTO q$_ (payload) VALUES ('{\"gate\": 1}')") for 1 .. 2;
-wait_for($node, "SELECT count(*) $workers AND wait_event = 'advisory'", 'the pool also grows with idle_timeout = 0', '2');
+wait_for(
+	$node,
+	"SELECT count(*) $workers AND wait_event = 'advisory'",
+	'the pool also grows with idle_timeout = 0', '2');
 $gate->quit;
 wait_until_empty($node, "q$_") for 1 .. 2;
 $node->append_conf('postgresql.conf', 'ruststream.idle_timeout = 1s');
@@ -184,7 +207,8 @@ publish_everywhere(50);
 for my $kill (1 .. (long_run() ? 5 : 2))
 {
 	my $victim = '';
-	poll_until($node, "SELECT count(*) > 0 OR (SELECT count(*) FROM done) = $count * 50 $workers AND state = 'active'") or last;
+	poll_until($node, "SELECT count(*) > 0 OR (SELECT count(*) FROM done) = $count * 50 $workers AND state = 'active'")
+	  or last;
 	$victim = eval { $node->safe_psql('postgres', "SELECT pid $workers ORDER BY random() LIMIT 1") } // '';
 	if ($victim =~ /^\d+$/)
 	{
@@ -195,13 +219,14 @@ for my $kill (1 .. (long_run() ? 5 : 2))
 	poll_until($node, 'SELECT true');
 	# The subscription's limit also holds after the supervisor has restarted or the subscription has changed.
 	eval {
-		$node->safe_psql('postgres', "SELECT ruststream.alter_subscription(name, retry_delay => '$kill s') FROM ruststream_internal.subscription;"
+		$node->safe_psql('postgres',
+			"SELECT ruststream.alter_subscription(name, retry_delay => '$kill s') FROM ruststream_internal.subscription;"
 			  . " SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'");
 	};
 }
 ok(poll_until($node, 'SELECT count(*) FROM done', $count * 50), 'after several kills, each task has one effect');
-is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.failure WHERE message = 'overlap'"), '0',
-	'no two deliveries of a subscription have overlapped');
+is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.failure WHERE message = 'overlap'"),
+	'0', 'no two deliveries of a subscription have overlapped');
 $node->stop;
 
 # ---------------------------------------------------------------------------- memory
@@ -225,7 +250,8 @@ for my $round (1 .. (long_run() ? 3 : 2))
 	$single->safe_psql('postgres', qq(SELECT ruststream.publish('jobs', '{"round": $round}', group_name => 'g1')));
 	wait_until_empty($single, 'jobs');
 }
-is($single->safe_psql('postgres', 'SELECT max(engines) FROM memory'), '256', 'a worker keeps the plans of 256 subscriptions');
+is($single->safe_psql('postgres', 'SELECT max(engines) FROM memory'),
+	'256', 'a worker keeps the plans of 256 subscriptions');
 cmp_ok($single->safe_psql('postgres', 'SELECT max(bytes)::float / min(bytes) FROM memory'),
 	'<', 1.3, 'its memory does not grow when it loads them again and again');
 
@@ -234,7 +260,9 @@ $single->safe_psql('postgres', "SELECT ruststream.unsubscribe('g' || i) FROM gen
 my ($supervisor) = backends_of($single, 'ruststream supervisor');
 wait_until($single, "SELECT state = 'idle' $workers");
 ok(stop_while_idle($single, $supervisor), 'the supervisor is stopped while it is idle');
-$single->safe_psql('postgres', "SELECT ruststream.pause('g1'), ruststream.publish('jobs', '{}', group_name => 'g' || i) FROM generate_series(1, 2) AS i");
+$single->safe_psql('postgres',
+	"SELECT ruststream.pause('g1'), ruststream.publish('jobs', '{}', group_name => 'g' || i) FROM generate_series(1, 2) AS i"
+);
 wait_until($single, "SELECT state = 'idle' AND (SELECT count(*) FROM jobs) = 1 $workers");
 kill 'CONT', $supervisor;
 $single->safe_psql('postgres', "SELECT ruststream.resume('g1')");
@@ -324,18 +352,22 @@ SQL
 wait_for($roles, "SELECT count(*) $workers AND wait_event = 'advisory'", 'two workers serve a subscription', '2');
 $gate->quit;
 wait_until_empty($roles, 'shaky.jobs');
-$roles->safe_psql('postgres', "SELECT setval('shaky.divisor', 0, false); INSERT INTO shaky.jobs (payload) VALUES ('{}')");
+$roles->safe_psql('postgres',
+	"SELECT setval('shaky.divisor', 0, false); INSERT INTO shaky.jobs (payload) VALUES ('{}')");
 $roles->wait_for_log(qr/ERROR:  division by zero/);
 wait_for_empty($roles, 'shaky.jobs', 'a task is delivered after a failed claim');
 $roles->safe_psql('postgres', "INSERT INTO shaky.jobs (payload) VALUES ('{}')");
 wait_until_empty($roles, 'shaky.jobs');
-is($roles->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'running', 'the subscription is no longer shown as broken');
+is($roles->safe_psql('postgres', 'SELECT state FROM ruststream.status'),
+	'running', 'the subscription is no longer shown as broken');
 $roles->safe_psql('postgres', "SELECT ruststream.unsubscribe('shaky')");
 
 my $many = long_run() ? 100 : 12;
 new_role($roles, "r$_", 'SELECT') for 1 .. $many;
 wait_for($roles, 'SELECT sum(delivered) FROM ruststream_internal.full_status', "$many roles share four workers", $many);
-wait_for($roles, q(SELECT count(*) FROM ruststream.status WHERE state <> 'running'),
+wait_for(
+	$roles,
+	q(SELECT count(*) FROM ruststream.status WHERE state <> 'running'),
 	'status shows no role that waits for a slot without a task', '0');
 $roles->safe_psql('postgres', "INSERT INTO r7.jobs (payload) VALUES ('{}')");
 wait_for_empty($roles, 'r7.jobs', 'a role without a worker gets one for a new task');
@@ -344,14 +376,20 @@ wait_for_empty($roles, 'r7.jobs', 'a role without a worker gets one for a new ta
 $roles->safe_psql('postgres', 'CREATE TABLE endless (); GRANT SELECT ON endless TO PUBLIC');
 new_role($roles, "busy$_", "INSERT INTO busy$_.jobs (payload) SELECT '{}' FROM pg_class WHERE relname = 'endless'")
   for 1 .. 6;
-wait_for($roles, "SELECT count(*) FROM ruststream_internal.full_status WHERE subscription LIKE 'busy%' AND delivered > 0",
+wait_for(
+	$roles,
+	"SELECT count(*) FROM ruststream_internal.full_status WHERE subscription LIKE 'busy%' AND delivered > 0",
 	'more busy roles than workers take turns', '6');
 $roles->safe_psql('postgres', "INSERT INTO r$_.jobs (payload) VALUES ('{}')") for 1 .. 3;
 wait_for_empty($roles, "r$_.jobs", 'they yield to a role that has a task') for 1 .. 3;
 $roles->safe_psql('postgres', 'CREATE DATABASE other');
 $roles->safe_psql('other', 'CREATE EXTENSION ruststream');
 new_role($roles, 'elsewhere', 'SELECT', 'other');
-wait_for($roles, 'SELECT NOT EXISTS (SELECT FROM elsewhere.jobs)', 'a role in another database also gets a worker', 't', 'other');
+wait_for(
+	$roles,
+	'SELECT NOT EXISTS (SELECT FROM elsewhere.jobs)',
+	'a role in another database also gets a worker',
+	't', 'other');
 $roles->safe_psql('postgres', 'DROP TABLE endless');
 wait_for_empty($roles, "busy$_.jobs", 'all tasks end') for 1 .. 6;
 $roles->stop;

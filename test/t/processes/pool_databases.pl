@@ -69,7 +69,8 @@ SELECT ruststream.alter_subscription('jobs', workers => 1);
 SELECT ruststream.subscribe('polled', ruststream.create_queue('polled'), 'handle', poll_interval => '100 ms');
 SQL
 ok((any { keeps_workers() } 1 .. 5), 'nor does the poll of another subscription');
-$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('polled'), ruststream.alter_subscription('jobs', workers => 3)");
+$node->safe_psql('postgres',
+	"SELECT ruststream.unsubscribe('polled'), ruststream.alter_subscription('jobs', workers => 3)");
 
 $node->safe_psql('postgres', <<'SQL');
 TRUNCATE done;
@@ -106,8 +107,12 @@ my $start_both = "INSERT INTO fact VALUES (1); SELECT ruststream.run_now('yearly
 $node->safe_psql('postgres', $start_both);
 wait_until($node, $slow_workers, '2');
 $node->safe_psql('second', $start_both);
-wait_for($node, "SELECT count(*) FROM ruststream.status WHERE state = 'no_slot' AND explanation ~ 'busy or reserved'",
-	'a run and a schedule wait for two others', '2', 'second');
+wait_for(
+	$node,
+	"SELECT count(*) FROM ruststream.status WHERE state = 'no_slot' AND explanation ~ 'busy or reserved'",
+	'a run and a schedule wait for two others',
+	'2', 'second');
+
 for my $database (@databases)
 {
 	$node->safe_psql($database, "INSERT INTO jobs (payload) VALUES ('0')");
@@ -139,9 +144,17 @@ SELECT ruststream.run_now('yearly');
 SQL
 wait_until($node, "$slow_workers AND application_name ~ 'report|yearly'", '2');
 $node->safe_psql('second', "UPDATE ruststream.schedule SET due = now(), run_at = now() WHERE id = 'yearly'");
-wait_for($node, "SELECT state FROM ruststream.status WHERE subscription = 'yearly'", 'work that only a poll finds asks for a permit', 'no_slot', 'second');
+wait_for(
+	$node,
+	"SELECT state FROM ruststream.status WHERE subscription = 'yearly'",
+	'work that only a poll finds asks for a permit',
+	'no_slot', 'second');
 $node->safe_psql('postgres', 'DELETE FROM closed');
-wait_for($node, "SELECT due > now() FROM ruststream.schedule WHERE id = 'yearly'", '.. and gets its turn', 't', 'second');
+wait_for(
+	$node,
+	"SELECT due > now() FROM ruststream.schedule WHERE id = 'yearly'",
+	'.. and gets its turn',
+	't', 'second');
 
 $node->stop;
 done_testing();

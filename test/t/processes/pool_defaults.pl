@@ -36,17 +36,22 @@ SQL
 wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", '3');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_until_empty($node, 'audited');
-is(ask('SELECT count(*), (SELECT count(*) FROM ruststream.failure) FROM audit'), '60|0',
-	'each autonomous call has found a process');
+is(ask('SELECT count(*), (SELECT count(*) FROM ruststream.failure) FROM audit'),
+	'60|0', 'each autonomous call has found a process');
 
 # The only free process runs a statement that does not end.
 $gate->query_safe('SELECT pg_advisory_lock(1); BEGIN; LOCK TABLE audit');
 ask("INSERT INTO audited (payload) SELECT '{}' FROM generate_series(1, 3)");
 wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", '3');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
-wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous' AND wait_event = 'relation'");
+wait_until($node,
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream autonomous' AND wait_event = 'relation'"
+);
 my $autonomous = q{SELECT ruststream.autonomous('SELECT')};
-like(($node->psql('postgres', "SET statement_timeout = '100 ms'; $autonomous"))[2], qr/statement timeout/, 'the wait for a process can be cancelled');
+like(
+	($node->psql('postgres', "SET statement_timeout = '100 ms'; $autonomous"))[2],
+	qr/statement timeout/,
+	'the wait for a process can be cancelled');
 like(($node->psql('postgres', $autonomous))[2], qr/no process is available/, 'the wait for a process ends');
 $gate->query_safe('COMMIT');
 wait_until_empty($node, 'audited');
@@ -78,13 +83,21 @@ for my $role (@roles)
 	ask("INSERT INTO $role.jobs (payload) VALUES ('{}')");
 	wait_for_empty($node, "$role.jobs", "$role gets a worker and a heartbeat") or die 'the handler does not end';
 }
-wait_for($node, "SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status", 'no idle role waits for a process', 'running');
+wait_for(
+	$node,
+	"SELECT string_agg(DISTINCT state, ', ') FROM ruststream.status",
+	'no idle role waits for a process', 'running');
 
 # A role that has neither process drains a task that has woken no worker.
-my $resting = ask("SELECT min(owner) FROM ruststream.stat_subscription WHERE owner NOT IN"
-	  . " (SELECT usename FROM pg_stat_activity WHERE backend_type IN ('ruststream worker', 'ruststream heartbeat') AND usename IS NOT NULL)");
+my $resting =
+  ask(  "SELECT min(owner) FROM ruststream.stat_subscription WHERE owner NOT IN"
+	  . " (SELECT usename FROM pg_stat_activity WHERE backend_type IN ('ruststream worker', 'ruststream heartbeat') AND usename IS NOT NULL)"
+  );
 ask("ALTER TABLE $resting.jobs DISABLE TRIGGER ALL; INSERT INTO $resting.jobs (payload) VALUES ('{}')");
-$node->safe_psql('postgres', "SET statement_timeout = '60 s'; CALL ruststream.drain('$resting')", extra_params => [ '-U', $resting ]);
+$node->safe_psql(
+	'postgres',
+	"SET statement_timeout = '60 s'; CALL ruststream.drain('$resting')",
+	extra_params => [ '-U', $resting ]);
 wait_for_empty($node, "$resting.jobs", 'a drain gets a heartbeat, although its role has no worker');
 
 $gate->quit;
@@ -96,7 +109,10 @@ $full->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs'), 'nothing'), ruststream.publish('jobs', '{}');
 SQL
-wait_for($full, "SELECT state = 'no_slot' AND explanation LIKE '%supervisor%' FROM ruststream.status", 'status says that no supervisor can start');
+wait_for(
+	$full,
+	"SELECT state = 'no_slot' AND explanation LIKE '%supervisor%' FROM ruststream.status",
+	'status says that no supervisor can start');
 wait_for($full, "SELECT cause FROM ruststream.why('jobs', '1')", 'why says that no process is free', 'no_slot');
 $full->append_conf('postgresql.conf', "max_worker_processes = 3\nruststream.max_workers = 1");
 $full->restart;
@@ -112,7 +128,8 @@ SET SESSION AUTHORIZATION drainer;
 CREATE FUNCTION drainer.nothing(jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'drainer.nothing', workers => 0), ruststream.publish('leased', '{}');
 SQL
-is(($full->psql('postgres', "CALL ruststream.drain('leased')", extra_params => [ '-U', 'drainer' ]))[2], '', 'a busy worker leaves its process to the heartbeat of a drain');
+is(($full->psql('postgres', "CALL ruststream.drain('leased')", extra_params => [ '-U', 'drainer' ]))[2],
+	'', 'a busy worker leaves its process to the heartbeat of a drain');
 $full->stop;
 
 done_testing();

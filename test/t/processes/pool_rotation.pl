@@ -58,12 +58,19 @@ ok((any { keeps_workers() } 1 .. 5), 'a backlog does not take the last worker of
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 ask("INSERT INTO jobs (payload) VALUES ('{}'), ('{}')");
-wait_for($node, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'", 'a task behind a stuck delivery does', '2');
+wait_for(
+	$node,
+	"SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'advisory'",
+	'a task behind a stuck delivery does', '2');
 
 # Now one slot is left for two roles.  A slow machine only lowers the rate.
 ask('DELETE FROM done');
-wait_for($node, 'SELECT count(DISTINCT pid) >= 6 AND count(DISTINCT role) = 2 FROM done', 'two roles take turns in one slot');
-is(ask('SELECT count(DISTINCT pid) <= 3 + extract(epoch FROM max(at) - min(at)) FROM done'), 't', 'the slot gets one new worker per second');
+wait_for(
+	$node,
+	'SELECT count(DISTINCT pid) >= 6 AND count(DISTINCT role) = 2 FROM done',
+	'two roles take turns in one slot');
+is(ask('SELECT count(DISTINCT pid) <= 3 + extract(epoch FROM max(at) - min(at)) FROM done'),
+	't', 'the slot gets one new worker per second');
 $gate->quit;
 $node->stop;
 

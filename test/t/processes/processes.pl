@@ -17,7 +17,8 @@ my $ours = "(backend_type = 'ruststream launcher' OR backend_type LIKE 'ruststre
 sub workers
 {
 	my ($count, $role) = @_;
-	return "SELECT count(*) = $count FROM pg_stat_activity"
+	return
+		"SELECT count(*) = $count FROM pg_stat_activity"
 	  . " WHERE backend_type = 'ruststream worker' AND state = 'idle' AND wait_event_type = 'Extension'"
 	  . (defined $role ? " AND usename = '$role'" : '');
 }
@@ -45,20 +46,24 @@ SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
 SQL
 
 wait_for($node, workers(1), 'the worker of a new subscription is idle');
-is( $node->safe_psql('postgres',
-		"SELECT string_agg(application_name, ', ' ORDER BY application_name)"
-		  . " FROM pg_stat_activity WHERE $ours"),
+is( $node->safe_psql(
+		'postgres',
+		"SELECT string_agg(application_name, ', ' ORDER BY application_name)" . " FROM pg_stat_activity WHERE $ours"),
 	'ruststream launcher, ruststream supervisor: postgres, ruststream: jobs',
 	'the application names show the database or subscription');
 
 # ------------------------------------------------------------- idle processes
 
 # Wait, because the worker runs a short transaction at each poll.
-wait_for($node,
+wait_for(
+	$node,
 	"SELECT count(*) FROM pg_stat_activity WHERE $ours"
 	  . " AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL OR xact_start IS NOT NULL)",
-	'idle processes are in no transaction', '0');
-wait_for($node, "SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE $ours",
+	'idle processes are in no transaction',
+	'0');
+wait_for(
+	$node,
+	"SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE $ours",
 	'idle processes hold no locks', '0');
 
 # ------------------------------------------------------------------- signals
@@ -85,7 +90,8 @@ for my $kind ('worker', 'supervisor', 'launcher')
 	my $count = scalar(my @all = split /,/, $old);
 
 	$node->safe_psql('postgres', "SELECT pg_terminate_backend(pid, 10000) FROM unnest('{$old}'::int[]) pid");
-	wait_for($node,
+	wait_for(
+		$node,
 		"SELECT count(*) = $count FROM pg_stat_activity WHERE $ours AND backend_type = 'ruststream $kind'"
 		  . " AND state = 'idle' AND pid NOT IN ($old)",
 		"a terminated $kind is started again");
@@ -100,7 +106,10 @@ my $gate = $node->background_psql('postgres');
 my $in_work = "FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'advisory'";
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO jobs (payload) SELECT '{"gate": 1}' FROM generate_series(1, 3)));
-wait_for($node, "SELECT count(*) = 2 $in_work", 'a second worker starts when the first is busy, up to the limit of the subscription');
+wait_for(
+	$node,
+	"SELECT count(*) = 2 $in_work",
+	'a second worker starts when the first is busy, up to the limit of the subscription');
 $node->safe_psql('postgres',
 	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE backend_type = 'ruststream launcher'");
 $node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', workers => 3)");
@@ -113,15 +122,16 @@ $node->safe_psql('postgres', "SELECT ruststream.alter_subscription('jobs', worke
 # ------------------------------------------------------------------ stopping
 
 $node->safe_psql('postgres', "SELECT ruststream.pause('jobs')");
-wait_for($node, "SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
+wait_for(
+	$node,
+	"SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 	'the workers of a paused subscription exit');
 # Waiting for a lock resets the supervisor's latch.  It must still notice a change that was
 # committed while it waited, and that its snapshot does not show.
 my $locker = $node->background_psql('postgres');
 $locker->query_safe('BEGIN; LOCK TABLE ruststream_internal.subscription IN ACCESS EXCLUSIVE MODE');
 $node->reload;
-wait_until($node,
-	"SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'");
+wait_until($node, "SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor'");
 $locker->query_safe("SELECT ruststream.resume('jobs'); COMMIT");
 wait_for($node, workers(1), 'the supervisor notices the change, and starts a worker');
 $locker->quit;
@@ -133,10 +143,14 @@ $node->safe_psql('postgres', q(INSERT INTO jobs (payload) VALUES ('{"gate": 1}')
 wait_until($node, $in_work);
 $node->append_conf('postgresql.conf', 'ruststream.workers = off');
 $node->reload;
-wait_for($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
+wait_for(
+	$node,
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 	'with ruststream.workers = off, idle workers exit and the busy one continues');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
-wait_for($node, "SELECT NOT EXISTS (SELECT FROM jobs)"
+wait_for(
+	$node,
+	"SELECT NOT EXISTS (SELECT FROM jobs)"
 	  . " AND count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 	'the busy worker finishes its delivery and exits');
 $node->append_conf('postgresql.conf', 'ruststream.workers = on');
@@ -148,11 +162,12 @@ wait_for($node, workers(1), 'with ruststream.workers = on, a worker starts again
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', q(INSERT INTO jobs (payload) VALUES ('{"gate": 1}')));
 wait_until($node, $in_work);
-is( $node->safe_psql('postgres',
-		"SELECT w.subscription, w.id = j.id::text, w.attempt FROM ruststream.running_delivery w, jobs j"),
-	'jobs|t|1', 'running_delivery shows it');
+is( $node->safe_psql(
+		'postgres', "SELECT w.subscription, w.id = j.id::text, w.attempt FROM ruststream.running_delivery w, jobs j"),
+	'jobs|t|1',
+	'running_delivery shows it');
 $node->safe_psql('postgres',
-	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
+		"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity"
 	  . " WHERE backend_type = 'ruststream worker' AND wait_event = 'advisory'");
 wait_for($node, $in_work, 'after its worker was terminated, another worker takes the row');
 is($node->safe_psql('postgres', 'SELECT attempt FROM jobs'), '1', 'the interrupted attempt is not counted');
@@ -168,7 +183,8 @@ my $victim = $node->safe_psql('postgres',
 	"SELECT pid FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND wait_event = 'advisory'");
 my $offset = -s $node->logfile;
 ok(kill('KILL', $victim), 'kill -9 of the worker');
-$node->wait_for_log(qr/the server crashed while ruststream was delivering row $id of public\.jobs for subscription "jobs"/, $offset);
+$node->wait_for_log(
+	qr/the server crashed while ruststream was delivering row $id of public\.jobs for subscription "jobs"/, $offset);
 $node->wait_for_log(qr/ruststream starts again in \d+ ms, after 1 crash of the server/, $offset);
 wait_for_empty($node, 'jobs', 'the row is delivered after the restart');
 is($node->safe_psql('postgres', "SELECT count(*) FROM done WHERE id = $id"), '1', 'the row has one effect');
@@ -189,15 +205,17 @@ SELECT ruststream.subscribe('brittle', 'brittle', 'brittle_handler');
 SQL
 $node->safe_psql('postgres', 'DROP FUNCTION brittle_handler(brittle)');
 $node->safe_psql('postgres', "INSERT INTO brittle (payload) VALUES ('{}')");
-wait_for($node,
+wait_for(
+	$node,
 	"SELECT state = 'broken' AND explanation LIKE '%brittle_handler%' FROM ruststream.status WHERE subscription = 'brittle'",
 	'if its handler is dropped, the subscription is broken, and status names the handler');
 is($node->safe_psql('postgres', "SELECT state FROM ruststream.status WHERE subscription = 'jobs'"),
 	'running', 'the other subscription still runs');
-$node->safe_psql('postgres',
-	q(CREATE FUNCTION brittle_handler(job brittle) RETURNS void LANGUAGE sql AS ''));
+$node->safe_psql('postgres', q(CREATE FUNCTION brittle_handler(job brittle) RETURNS void LANGUAGE sql AS ''));
 wait_for_empty($node, 'brittle', 'the subscription resumes when the handler exists again');
-wait_for($node, "SELECT state = 'running' FROM ruststream.status WHERE subscription = 'brittle'",
+wait_for(
+	$node,
+	"SELECT state = 'running' FROM ruststream.status WHERE subscription = 'brittle'",
 	'status shows that it runs again');
 $node->safe_psql('postgres', "SELECT ruststream.unsubscribe('brittle')");
 
@@ -210,13 +228,11 @@ SELECT ruststream.create_queue('letters');
 CREATE FUNCTION letters_handler(letter letters) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('letters', 'letters', 'letters_handler');
 SQL
-wait_for($node,
-	workers(1, 'clerk'),
-	'the worker is connected as the owner of the subscription');
+wait_for($node, workers(1, 'clerk'), 'the worker is connected as the owner of the subscription');
 $node->safe_psql('postgres', 'REVOKE CONNECT ON DATABASE postgres FROM PUBLIC');
-$node->safe_psql('postgres',
-	"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'clerk'");
-wait_for($node,
+$node->safe_psql('postgres', "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = 'clerk'");
+wait_for(
+	$node,
 	"SELECT state = 'broken' AND explanation = 'role \"clerk\" lacks the CONNECT privilege on this database'"
 	  . " FROM ruststream.status WHERE subscription = 'letters'",
 	'status shows that the owner may not connect');
@@ -273,14 +289,17 @@ for my $limit ('max_workers', 'max_worker_processes')
 	$small->safe_psql('postgres', q(INSERT INTO first (payload) VALUES ('{"gate": 1}')));
 	wait_until($small, "SELECT count(*) = 1 FROM pg_stat_activity WHERE usename = 'first' AND wait_event = 'advisory'");
 	$small->safe_psql('postgres', "INSERT INTO second (payload) VALUES ('{}')");
-	wait_for($small,
+	wait_for(
+		$small,
 		"SELECT state = 'no_slot' FROM ruststream.status WHERE subscription = 'second'",
 		"$limit: status shows that a subscription waits for a worker slot");
 	is($small->safe_psql('postgres', "SELECT state FROM ruststream.status WHERE subscription = 'empty'"),
 		'running', "$limit: a subscription of the same role that has no tasks does not wait");
 	$blocker->query_safe('SELECT pg_advisory_unlock(1)');
 	wait_for_empty($small, 'second', "$limit: the waiting subscription is served after the running delivery");
-	wait_for($small, "SELECT state = 'running' FROM ruststream.status WHERE subscription = 'second'",
+	wait_for(
+		$small,
+		"SELECT state = 'running' FROM ruststream.status WHERE subscription = 'second'",
 		"$limit: status shows no waiting subscription any more");
 	$blocker->quit;
 	$small->stop;
@@ -300,13 +319,13 @@ SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
 INSERT INTO jobs (payload) VALUES ('{}'), ('{}');
 CALL ruststream.drain('jobs');
 SQL
-is($plain->safe_psql('postgres', 'SELECT count(*) FROM done'), '2',
-	'without preloading, inserting and draining work');
-is($plain->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'), '0',
-	'without preloading, stat_worker shows no workers');
-is($plain->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'workers_off', 'without preloading, status says so');
-is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers"), '16',
-	'without preloading, the settings exist');
+is($plain->safe_psql('postgres', 'SELECT count(*) FROM done'), '2', 'without preloading, inserting and draining work');
+is($plain->safe_psql('postgres', 'SELECT count(*) FROM ruststream.stat_worker'),
+	'0', 'without preloading, stat_worker shows no workers');
+is($plain->safe_psql('postgres', 'SELECT state FROM ruststream.status'),
+	'workers_off', 'without preloading, status says so');
+is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers"),
+	'16', 'without preloading, the settings exist');
 
 $plain->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION ignore(jsonb) RETURNS void LANGUAGE sql AS '';
@@ -321,7 +340,9 @@ foreach my $case (
 	[ "SELECT ruststream.cancel('jobs', '1')", 'cannot be cancelled on this server' ])
 {
 	my ($statement, $message) = @$case;
-	like(($plain->psql('postgres', $statement))[2], qr/ERROR: .*$message.*HINT:  Add ruststream to shared_preload_libraries/s,
+	like(
+		($plain->psql('postgres', $statement))[2],
+		qr/ERROR: .*$message.*HINT:  Add ruststream to shared_preload_libraries/s,
 		"without preloading, $statement is refused");
 }
 
@@ -330,13 +351,17 @@ CREATE EXTENSION ruststream_derive;
 CREATE FUNCTION follow(ids bigint[]) RETURNS void LANGUAGE sql SET lock_timeout = 0 AS 'SELECT pg_advisory_xact_lock(1)';
 SELECT ruststream.on_change('done', 'follow', key => '{id}');
 SQL
-like(($plain->psql('postgres', "CALL ruststream.wait_for('follow', '1 min')"))[2], qr/no worker can serve.*shared_preload_libraries/s,
+like(
+	($plain->psql('postgres', "CALL ruststream.wait_for('follow', '1 min')"))[2],
+	qr/no worker can serve.*shared_preload_libraries/s,
 	'without preloading, wait_for says so before its timeout');
 my ($holder, $drainer) = map { $plain->open_session('postgres') } 1 .. 2;
 $holder->do('SELECT pg_advisory_lock(1)');
 $drainer->do("CALL ruststream.drain('follow')", { pg_async => PG_ASYNC });
 wait_until($plain, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)");
-like(($plain->psql('postgres', "CALL ruststream.wait_for('follow', '500 ms')"))[2], qr/has not handled all changes/,
+like(
+	($plain->psql('postgres', "CALL ruststream.wait_for('follow', '500 ms')"))[2],
+	qr/has not handled all changes/,
 	'but it waits while another session delivers');
 $holder->disconnect;
 $drainer->pg_result;

@@ -20,9 +20,11 @@ sub stop_at
 	my ($failpoint) = @_;
 
 	$crash->set_failpoint($failpoint, $crash->postmaster_pid);
-	$crash->poll("$failpoint to be set", sub {
-		return $node->safe_psql('postgres', 'SHOW ruststream.failpoint') eq $failpoint;
-	});
+	$crash->poll(
+		"$failpoint to be set",
+		sub {
+			return $node->safe_psql('postgres', 'SHOW ruststream.failpoint') eq $failpoint;
+		});
 	return;
 }
 
@@ -68,10 +70,13 @@ SQL
 	$before = $watcher->query_safe('SELECT clock_timestamp()');
 	kill 'STOP', $postmaster;
 	kill 'TERM', $worker;
-	$crash->poll('the launcher to give the slot to the next worker', sub {
-		return $watcher->query_safe("SELECT NOT EXISTS (SELECT FROM ruststream.stat_worker) AND state = 'idle'"
-			  . " AND state_change > '$before' FROM pg_stat_activity WHERE backend_type = 'ruststream launcher'") eq 't';
-	});
+	$crash->poll(
+		'the launcher to give the slot to the next worker',
+		sub {
+			return $watcher->query_safe("SELECT NOT EXISTS (SELECT FROM ruststream.stat_worker) AND state = 'idle'"
+				  . " AND state_change > '$before' FROM pg_stat_activity WHERE backend_type = 'ruststream launcher'")
+			  eq 't';
+		});
 	kill 'CONT', $publisher_pid;
 	$answer = eval { $publisher->query_safe('SELECT 1') };
 	kill 'CONT', $postmaster;
@@ -89,7 +94,9 @@ SELECT ruststream.create_queue('failing');
 CREATE FUNCTION fail(job failing) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;
 SQL
 my $zeros = '';
-foreach my $case ([ 'alone', 'one failure', 1, 1 ], [ 'sharing', 'failures that share a commit', 3, 1 ],
+foreach my $case (
+	[ 'alone', 'one failure', 1, 1 ],
+	[ 'sharing', 'failures that share a commit', 3, 1 ],
 	[ 'drained', 'a failure of a drain', 1, 0 ])
 {
 	my ($name, $what, $tasks, $workers) = @$case;
@@ -100,26 +107,35 @@ foreach my $case ([ 'alone', 'one failure', 1, 1 ], [ 'sharing', 'failures that 
 	# cases.  So each case writes the number 1 differently.
 	stop_at("after_commit:${zeros}1:stop");
 	$zeros .= '0';
-	$node->safe_psql('postgres', "SELECT ruststream.subscribe('$name', 'failing', 'fail', workers => $workers,"
+	$node->safe_psql('postgres',
+			"SELECT ruststream.subscribe('$name', 'failing', 'fail', workers => $workers,"
 		  . " retry_delay => '1 h', poll_interval => '1 h', deliveries_per_commit => 3, max_commit_wait => '60 s')");
 	if ($workers == 0)
 	{
 		$drain = $node->background_psql('postgres', on_error_stop => 0);
 		$drain->query_until(qr/drains/, "\\echo drains\nCALL ruststream.drain('$name');\n");
 	}
-	$crash->poll('a delivery to be committed', sub {
-		$pid = $node->safe_psql('postgres', "SELECT pid FROM ruststream.running_delivery WHERE subscription = '$name'");
-		return $pid ne '' && is_stopped($pid);
-	});
+	$crash->poll(
+		'a delivery to be committed',
+		sub {
+			$pid =
+			  $node->safe_psql('postgres', "SELECT pid FROM ruststream.running_delivery WHERE subscription = '$name'");
+			return $pid ne '' && is_stopped($pid);
+		});
 	kill 'INT', $pid;
 	kill 'CONT', $pid;
-	wait_for($node, "SELECT deliveries >= $tasks FROM ruststream.stat_subscription WHERE subscription = '$name'",
+	wait_for(
+		$node,
+		"SELECT deliveries >= $tasks FROM ruststream.stat_subscription WHERE subscription = '$name'",
 		"$what: all deliveries are counted");
 	$drain->query('SELECT 1') if defined $drain;
-	is($node->safe_psql('postgres', 'SELECT count(*), count(DISTINCT f.id), (SELECT concat_ws(\' \', s.deliveries, s.failed)'
+	is( $node->safe_psql(
+			'postgres',
+			'SELECT count(*), count(DISTINCT f.id), (SELECT concat_ws(\' \', s.deliveries, s.failed)'
 			  . " FROM ruststream.stat_subscription AS s WHERE s.subscription = '$name')"
 			  . " FROM ruststream.failure AS f WHERE f.subscription = '$name'"),
-		"$tasks|$tasks|$tasks $tasks", "$what: each failure is recorded and counted once, although it was cancelled before its report");
+		"$tasks|$tasks|$tasks $tasks",
+		"$what: each failure is recorded and counted once, although it was cancelled before its report");
 	$drain->quit if defined $drain;
 	$crash->end_kills;
 	$node->safe_psql('postgres', "SELECT ruststream.unsubscribe('$name'); DELETE FROM failing");
@@ -152,7 +168,8 @@ SQL
 		$node->safe_psql('postgres', "SELECT ruststream.$stop");
 		$gate->quit;
 		wait_for($node, "SELECT count(*) = 0 $workers", "$stop: the worker exits");
-		is($node->safe_psql('postgres', "SELECT attempt FROM app.$form"), '1', "$stop: the claim has started no delivery");
+		is($node->safe_psql('postgres', "SELECT attempt FROM app.$form"),
+			'1', "$stop: the claim has started no delivery");
 		$node->safe_psql('postgres', $start);
 		wait_for_empty($node, "app.$form", "$stop: the task is delivered afterwards");
 		$node->safe_psql('postgres', "SELECT ruststream.alter_subscription('$form', workers => 0)");
@@ -178,12 +195,17 @@ SQL
 	append_to_file($script, "CALL ruststream.drain('leased');\n");
 	$gate->query_safe('SELECT pg_advisory_lock(1)');
 	stop_at('drain_checked:1:stop');
-	$drains = IPC::Run::start([ 'pgbench', '-n', '-c', 25, '-t', 1, '-f', $script, '-h', $node->host, '-p', $node->port, 'postgres' ],
+	$drains = IPC::Run::start(
+		[ 'pgbench', '-n', '-c', 25, '-t', 1, '-f', $script, '-h', $node->host, '-p', $node->port, 'postgres' ],
 		'>&', \$output);
-	$crash->poll('all sessions to be about to drain', sub {
-		@pids = split /\n/, $node->safe_psql('postgres', "SELECT pid FROM pg_stat_activity WHERE query LIKE 'CALL%' AND state = 'active'");
-		return 25 == grep { is_stopped($_) } @pids;
-	});
+	$crash->poll(
+		'all sessions to be about to drain',
+		sub {
+			@pids = split /\n/,
+			  $node->safe_psql('postgres',
+				"SELECT pid FROM pg_stat_activity WHERE query LIKE 'CALL%' AND state = 'active'");
+			return 25 == grep { is_stopped($_) } @pids;
+		});
 	kill 'CONT', @pids;
 	wait_until($node, 'SELECT count(*) FROM ruststream.running_delivery', '24');
 	$node->wait_for_log(qr/too many sessions are draining/);

@@ -47,10 +47,15 @@ wait_for($node, state_of('own'), 'status shows that its other subscription gets 
 is(ask(state_of('slow')), 'running', 'the subscription that has the workers is running');
 
 my @callers = map { $node->background_psql('postgres', extra_params => [ '-U', 'greedy' ]) } 1 .. 4;
-$_->query_until(qr/calls/, "\\echo calls\nSELECT ruststream.autonomous('SELECT pg_advisory_xact_lock_shared(1)');\n") for @callers;
+$_->query_until(qr/calls/, "\\echo calls\nSELECT ruststream.autonomous('SELECT pg_advisory_xact_lock_shared(1)');\n")
+  for @callers;
 wait_for($node, "SELECT count(*) $blocked", 'its autonomous sessions get two more processes', '5');
-ask("SET SESSION AUTHORIZATION greedy; SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'nothing'), ruststream.publish('leased', '{}')");
-wait_for($node, "SELECT state, explanation ~ 'heartbeat' FROM ruststream.status WHERE subscription = 'leased'", 'it then gets no heartbeat', 'broken|t');
+ask("SET SESSION AUTHORIZATION greedy; SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'nothing'), ruststream.publish('leased', '{}')"
+);
+wait_for(
+	$node,
+	"SELECT state, explanation ~ 'heartbeat' FROM ruststream.status WHERE subscription = 'leased'",
+	'it then gets no heartbeat', 'broken|t');
 
 ask(<<'SQL');
 SET SESSION AUTHORIZATION modest;
@@ -82,14 +87,20 @@ RESET session_replication_role;
 SET SESSION AUTHORIZATION greedy;
 SELECT ruststream.subscribe('excess', ruststream.create_queue('excess'), 'nothing'), ruststream.publish('excess', '{}');
 SQL
-wait_for($node, "SELECT cause FROM ruststream.why('excess', '1')", 'why says that a role has too many subscriptions', 'no_slot');
-like(ask("SELECT state, explanation FROM ruststream.status WHERE subscription = 'excess'"), qr/^no_slot\|.*too many/, 'status says so, too');
+wait_for(
+	$node,
+	"SELECT cause FROM ruststream.why('excess', '1')",
+	'why says that a role has too many subscriptions', 'no_slot');
+like(
+	ask("SELECT state, explanation FROM ruststream.status WHERE subscription = 'excess'"),
+	qr/^no_slot\|.*too many/,
+	'status says so, too');
 ask(<<'SQL');
 SET SESSION AUTHORIZATION modest;
 SELECT ruststream.subscribe('late', ruststream.create_queue('late'), 'nothing'), ruststream.publish('late', '{}');
 SQL
 wait_for_empty($node, 'late', 'a later subscription of another role is served');
-ask("SET session_replication_role = replica; DELETE FROM ruststream_internal.subscription WHERE id < 0;"
+ask(    "SET session_replication_role = replica; DELETE FROM ruststream_internal.subscription WHERE id < 0;"
 	  . " RESET session_replication_role; SELECT ruststream.unsubscribe('slow')");
 wait_for_empty($node, 'excess', 'the subscription is served when its role has fewer');
 
@@ -117,7 +128,8 @@ for my $database (@databases)
 {
 	ask("CREATE DATABASE $database TEMPLATE model STRATEGY file_copy");
 	ask("SELECT ruststream.subscribe(q, q::regclass, 'handle', poll_interval => '1 h', retry_delay => '1 s')"
-		  . " FROM unnest('{jobs,leased}'::text[]) AS q", $database);
+		  . " FROM unnest('{jobs,leased}'::text[]) AS q",
+		$database);
 }
 
 # Wait until each database has started tasks of this many kinds.  This is one test.
@@ -129,13 +141,15 @@ sub all_start
 	return;
 }
 
-ask("SELECT add('jobs', 'now', '0'), add('leased', 'lease', '0'), add('jobs', 'delayed', '1 s'), add('jobs', 'retry', '0')", $_) for @databases;
+ask("SELECT add('jobs', 'now', '0'), add('leased', 'lease', '0'), add('jobs', 'delayed', '1 s'), add('jobs', 'retry', '0')",
+	$_) for @databases;
 all_start(4, 'each database starts new tasks, delayed tasks and retries');
 
 $node->append_conf('postgresql.conf', 'ruststream.workers = off');
 $node->reload;
 wait_until($node, "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'", '0');
-ask("SELECT add('jobs', 'before restart', '0'), add('jobs', 'after restart', '2 s'), ruststream.schedule('tick', '2 s', 'tick')", $_) for @databases;
+ask("SELECT add('jobs', 'before restart', '0'), add('jobs', 'after restart', '2 s'), ruststream.schedule('tick', '2 s', 'tick')",
+	$_) for @databases;
 $node->append_conf('postgresql.conf', 'ruststream.workers = on');
 $node->restart;
 all_start(7, 'after a restart, each database starts waiting tasks, delayed tasks and schedules');

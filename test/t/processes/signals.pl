@@ -41,8 +41,8 @@ SQL
 sub publish
 {
 	my ($sleep, @ignored) = @_;
-	return sql(sprintf(q{SELECT ruststream.publish('deaf', '{"ignore": [%s], "sleep": %s}')},
-			join(', ', @ignored), $sleep));
+	return sql(
+		sprintf(q{SELECT ruststream.publish('deaf', '{"ignore": [%s], "sleep": %s}')}, join(', ', @ignored), $sleep));
 }
 
 # The handler ignores the cancel, but its delivery must fail.
@@ -51,8 +51,9 @@ wait_until($node, $handler_runs);
 is(sql("SELECT ruststream.cancel('deaf', '$id')"), 't', 'the delivery is cancelled');
 sql('DELETE FROM hold');
 wait_for_empty($node, 'deaf', 'the cancelled delivery ends');
-is(sql('SELECT sqlstate, message FROM ruststream.failure'),
-	'57014|the delivery was cancelled by ruststream.cancel', 'the cancelled delivery has failed');
+is( sql('SELECT sqlstate, message FROM ruststream.failure'),
+	'57014|the delivery was cancelled by ruststream.cancel',
+	'the cancelled delivery has failed');
 
 # The same process delivers the next task, and a cancel interrupts that.
 my $pid = worker();

@@ -30,7 +30,8 @@ SQL
 
 # All workers have been idle for a while, so no wake-up is on its way.  Also check
 # pg_stat_activity, because stat_worker omits a new worker until it has loaded a subscription.
-my $idle = "SELECT bool_and(state = 'idle' AND since < clock_timestamp() - interval '100 ms')"
+my $idle =
+	"SELECT bool_and(state = 'idle' AND since < clock_timestamp() - interval '100 ms')"
   . " AND NOT EXISTS (SELECT FROM pg_stat_activity AS a"
   . " WHERE a.backend_type = 'ruststream worker' AND a.state IS DISTINCT FROM 'idle')"
   . " FROM ruststream.stat_worker";
@@ -48,8 +49,7 @@ $node->safe_psql('postgres', "COPY jobs (payload) FROM PROGRAM 'echo {}; echo {}
 wait_for_empty($node, 'jobs', 'COPY wakes a worker');
 
 wait_until($node, $idle);
-$node->safe_psql('postgres',
-	"BEGIN; SAVEPOINT s; INSERT INTO jobs (payload) VALUES ('{}'); RELEASE s; COMMIT");
+$node->safe_psql('postgres', "BEGIN; SAVEPOINT s; INSERT INTO jobs (payload) VALUES ('{}'); RELEASE s; COMMIT");
 wait_for_empty($node, 'jobs', 'an INSERT in a savepoint wakes a worker');
 
 # No worker is woken before the commit, or after a rollback.
@@ -59,8 +59,7 @@ my $before = $node->safe_psql('postgres', $since);
 $node->safe_psql('postgres', "BEGIN; INSERT INTO jobs (payload) VALUES ('{}'); ROLLBACK");
 is($node->safe_psql('postgres', $since), $before, 'an INSERT that is rolled back wakes no worker');
 
-$node->safe_psql('postgres',
-	"BEGIN; INSERT INTO jobs (payload) VALUES ('{}'); PREPARE TRANSACTION 'p'");
+$node->safe_psql('postgres', "BEGIN; INSERT INTO jobs (payload) VALUES ('{}'); PREPARE TRANSACTION 'p'");
 is($node->safe_psql('postgres', $since), $before, 'PREPARE TRANSACTION wakes no worker');
 my $supervisor = "FROM pg_stat_activity WHERE backend_type = 'ruststream supervisor' AND datname = 'postgres'";
 $before = $node->safe_psql('postgres', "SELECT query_start $supervisor");
@@ -84,7 +83,9 @@ CREATE FUNCTION ignore(parted) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.attach_queue('parted', 'id', delete_finished => true);
 INSERT INTO parted VALUES (1);
 SQL
-$node->safe_psql('postgres', "BEGIN; SELECT ruststream.subscribe('parted', 'parted', 'ignore', poll_interval => '1 h'); PREPARE TRANSACTION 'p'");
+$node->safe_psql('postgres',
+	"BEGIN; SELECT ruststream.subscribe('parted', 'parted', 'ignore', poll_interval => '1 h'); PREPARE TRANSACTION 'p'"
+);
 $node->safe_psql('postgres', "COMMIT PREPARED 'p'");
 wait_for_empty($node, 'parted', 'COMMIT PREPARED starts a new subscription');
 wait_until($node, $idle);
@@ -98,10 +99,8 @@ wait_until_empty($node, 'jobs');
 my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 wait_until($node, $idle);
-$node->safe_psql('postgres',
-	q(INSERT INTO jobs (payload) SELECT '{"gate": 1}' FROM generate_series(1, 3)));
-wait_for($node, "SELECT count(*) = 3 FROM ruststream.running_delivery",
-	'one commit of three rows wakes three workers');
+$node->safe_psql('postgres', q(INSERT INTO jobs (payload) SELECT '{"gate": 1}' FROM generate_series(1, 3)));
+wait_for($node, "SELECT count(*) = 3 FROM ruststream.running_delivery", 'one commit of three rows wakes three workers');
 $gate->query_safe('SELECT pg_advisory_unlock(1)');
 wait_for_empty($node, 'jobs', 'the three workers deliver their rows');
 $gate->quit;
@@ -158,20 +157,26 @@ wait_for($node, "SELECT result = 'second' FROM vec", 'a reset wakes a worker');
 $node->safe_psql('postgres', "SELECT ruststream.subscribe('embed', 'vec', NULL, poll_interval => '1 h')");
 my $outside = $node->background_psql('postgres');
 $outside->query_until(qr/begun/, "\\echo begun\nCALL ruststream.wait('embed', '1 h');\nSELECT body FROM vec;\n");
-wait_until($node, "SELECT count(*) = 1 FROM pg_stat_activity WHERE query LIKE 'CALL ruststream.wait%' AND wait_event_type = 'Extension'");
+wait_until($node,
+	"SELECT count(*) = 1 FROM pg_stat_activity WHERE query LIKE 'CALL ruststream.wait%' AND wait_event_type = 'Extension'"
+);
 $node->safe_psql('postgres', "UPDATE doc SET body = 'third'");
 like($outside->query_until(qr/\w\n/, ''), qr/third/, 'a reset ends ruststream.wait');
 $outside->quit;
 
 # A timer wakes the worker when a delayed row is due.
-$node->safe_psql('postgres',
-	"INSERT INTO jobs (payload, retry_after) VALUES ('{}', clock_timestamp() + '1 s')");
+$node->safe_psql('postgres', "INSERT INTO jobs (payload, retry_after) VALUES ('{}', clock_timestamp() + '1 s')");
 wait_for_empty($node, 'jobs', 'a delayed row is delivered without polling');
 
 # The same with more priorities than a claim checks one by one.
-$node->safe_psql('postgres', "INSERT INTO jobs (payload, priority, retry_after)"
-	  . " SELECT '{}', i, clock_timestamp() + CASE i WHEN 777 THEN interval '1 s' ELSE '1 day' END FROM generate_series(1, 1000) AS i");
-wait_for($node, 'SELECT count(*) = 999 FROM jobs', 'a delayed row among a thousand priorities is delivered without polling');
+$node->safe_psql('postgres',
+		"INSERT INTO jobs (payload, priority, retry_after)"
+	  . " SELECT '{}', i, clock_timestamp() + CASE i WHEN 777 THEN interval '1 s' ELSE '1 day' END FROM generate_series(1, 1000) AS i"
+);
+wait_for(
+	$node,
+	'SELECT count(*) = 999 FROM jobs',
+	'a delayed row among a thousand priorities is delivered without polling');
 
 is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream.failure'), '0', 'no delivery has failed');
 $node->stop;

@@ -38,7 +38,7 @@ sub idle_pid
 
 # ---------------------------------------------------------------- privileges
 
-# A default, triggers of both tables, a policy and the handler record the role as which they run. 
+# A default, triggers of both tables, a policy and the handler record the role as which they run.
 # The handler also tries to become a superuser.
 app(<<'SQL');
 CREATE TABLE ran (what text, who text DEFAULT current_user || ' ' || session_user || ' ' || current_setting('is_superuser'));
@@ -96,23 +96,27 @@ for my $become ('SET ROLE postgres', 'SET SESSION AUTHORIZATION postgres')
 {
 	app("INSERT INTO jobs (payload) VALUES (jsonb_build_object('become', '$become'))");
 }
-wait_for($node, "SELECT count(DISTINCT id) = 2 FROM ruststream.failure WHERE sqlstate = '42501'",
+wait_for(
+	$node,
+	"SELECT count(DISTINCT id) = 2 FROM ruststream.failure WHERE sqlstate = '42501'",
 	'a handler cannot become a superuser');
 is(app('SELECT count(*) > 0 FROM jobs'), 't', 'the task of the failed handler remains');
 app(q{UPDATE jobs SET payload = '{"become": "RESET ROLE"}', retry_after = 'epoch'});
 wait_for_empty($node, 'app.jobs', 'the task is delivered when the handler does not try to become a superuser');
-is(app("SELECT DISTINCT who FROM ran WHERE what = 'handler after RESET'"), 'app app off',
-	'RESET ROLE and RESET SESSION AUTHORIZATION do not give other privileges');
+is(app("SELECT DISTINCT who FROM ran WHERE what = 'handler after RESET'"),
+	'app app off', 'RESET ROLE and RESET SESSION AUTHORIZATION do not give other privileges');
 
 # ------------------------------------------------------------- idle workers
 
 $pid = idle_pid();
 # Wait, because the worker runs a short transaction at each poll.
-wait_for($node,
+wait_for(
+	$node,
 	'SELECT xact_start IS NULL AND backend_xid IS NULL AND backend_xmin IS NULL,'
 	  . " (SELECT count(*) FROM pg_locks AS l WHERE l.pid = a.pid)"
 	  . " FROM pg_stat_activity AS a WHERE pid = $pid",
-	'an idle worker is in no transaction and holds no lock', 't|0');
+	'an idle worker is in no transaction and holds no lock',
+	't|0');
 
 # ------------------------------------------------------------------- signals
 
@@ -121,8 +125,8 @@ app(q{INSERT INTO jobs (id, payload) OVERRIDING SYSTEM VALUE VALUES (100, '{}')}
 wait_for_empty($node, 'app.jobs', 'after the cancel, the worker still delivers');
 is(app('SELECT attempt, pid FROM done WHERE id = 100'), "1|$pid", 'the same worker has delivered at the first attempt');
 
-my $in_work = "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'"
-  . " AND wait_event = 'PgSleep'";
+my $in_work =
+  "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'" . " AND wait_event = 'PgSleep'";
 
 # A cancelled delivery counts as failed.
 app(q{INSERT INTO blocked VALUES (101);
@@ -131,7 +135,8 @@ wait_until($node, $in_work);
 app('DELETE FROM blocked');
 $node->safe_psql('postgres', "SELECT pg_cancel_backend($pid)");
 wait_for_empty($node, 'app.jobs', 'a cancelled delivery is tried again');
-is(app('SELECT attempt, pid FROM done WHERE id = 101'), "2|$pid", 'the cancelled attempt is counted, and the same worker has repeated the delivery');
+is(app('SELECT attempt, pid FROM done WHERE id = 101'),
+	"2|$pid", 'the cancelled attempt is counted, and the same worker has repeated the delivery');
 is($node->safe_psql('postgres', "SELECT attempt, sqlstate FROM ruststream.failure WHERE id = '101'"),
 	'1|57014', 'the cancelled delivery is recorded as a failure');
 
@@ -193,12 +198,14 @@ wait_for_empty($node, 'app.dirty', 'deliveries that leave state in the session e
 is(app('SELECT count(*), count(DISTINCT pid) FROM found'), '3|1', 'one worker has made these deliveries')
   or diag(app('TABLE found'));
 is(app(q{SELECT string_agg(what, '; ') FROM found}), '; ; ', 'no delivery finds the state of an earlier one');
-is($node->safe_psql('postgres', "SELECT count(*) FROM ruststream.failure WHERE subscription = 'dirty' AND message <> 'as asked'"),
-	'0', 'no delivery fails because of such state');
+is( $node->safe_psql(
+		'postgres', "SELECT count(*) FROM ruststream.failure WHERE subscription = 'dirty' AND message <> 'as asked'"),
+	'0',
+	'no delivery fails because of such state');
 $pid = idle_pid();
 wait_for($node, "SELECT count(*) FROM pg_locks WHERE pid = $pid", 'no advisory lock remains', '0');
-is($node->safe_psql('postgres', "SELECT count(*) FROM pg_class WHERE relname LIKE 'left%'"), '0',
-	'no temporary table remains');
+is($node->safe_psql('postgres', "SELECT count(*) FROM pg_class WHERE relname LIKE 'left%'"),
+	'0', 'no temporary table remains');
 app(q{SELECT ruststream.resume('jobs')});
 
 # --------------------------------------------------------- transient failures
@@ -224,13 +231,16 @@ END \$\$;
 INSERT INTO $name (payload) SELECT '{}' FROM generate_series(1, 200);
 SELECT ruststream.subscribe('$name', '$name', 'add_$name', workers => 3, retry_delay => '10 ms');
 SQL
-	wait_for($node, "SELECT count(*) >= 2 $workers AND wait_event = 'advisory'", "deliveries at $level run in parallel");
+	wait_for($node, "SELECT count(*) >= 2 $workers AND wait_event = 'advisory'",
+		"deliveries at $level run in parallel");
 	$gate->query_safe('SELECT pg_advisory_unlock(1)');
 	wait_for_empty($node, "app.$name", "conflicting deliveries at $level end");
-	is(app("SELECT n, (SELECT count(*) FROM added_$name) FROM sum_$name"), '20100|200',
-		'each delivery has exactly one effect');
-	wait_for($node, "SELECT transient > 0 AND acked = 200 FROM ruststream.stat_subscription"
-		  . " WHERE subscription = '$name'", 'the counters show transient failures');
+	is(app("SELECT n, (SELECT count(*) FROM added_$name) FROM sum_$name"),
+		'20100|200', 'each delivery has exactly one effect');
+	wait_for(
+		$node,
+		"SELECT transient > 0 AND acked = 200 FROM ruststream.stat_subscription" . " WHERE subscription = '$name'",
+		'the counters show transient failures');
 	note(app("SELECT transient, failed FROM ruststream.stat_subscription WHERE subscription = '$name'"));
 	app("SELECT ruststream.unsubscribe('$name')");
 }
@@ -277,16 +287,23 @@ wait_for($node, $deliveries, 'the counters show all deliveries', 10 * $tenth);
 my $after = memory();
 
 is($node->safe_psql('postgres', "SELECT pid $workers"), $pid, 'one worker has made all deliveries');
-wait_for($node, "SELECT acked, discarded, failed FROM ruststream.stat_subscription WHERE subscription = 'many'",
-	'one delivery in ten has failed', 9 * $tenth . "|$tenth|$tenth");
+wait_for(
+	$node,
+	"SELECT acked, discarded, failed FROM ruststream.stat_subscription WHERE subscription = 'many'",
+	'one delivery in ten has failed',
+	9 * $tenth . "|$tenth|$tenth");
 cmp_ok($after - $before, '<', 1024, "the worker grew by less than 1 MB ($before kB to $after kB)");
 is(app('SELECT n FROM tally'), 9 * $tenth, 'every ack has one effect');
-wait_for($node, 'SELECT count(*) <= 1000 FROM ruststream_internal.failure_history'
-	  . " WHERE subscription = 'many'", 'old failures are deleted');
+wait_for(
+	$node,
+	'SELECT count(*) <= 1000 FROM ruststream_internal.failure_history' . " WHERE subscription = 'many'",
+	'old failures are deleted');
 
 for my $table ('tally', 'many')
 {
-	wait_for($node, "SELECT autovacuum_count > 0 FROM pg_stat_user_tables WHERE relname = '$table'",
+	wait_for(
+		$node,
+		"SELECT autovacuum_count > 0 FROM pg_stat_user_tables WHERE relname = '$table'",
 		"autovacuum processes table $table");
 }
 

@@ -55,14 +55,19 @@ sql(q{ALTER ROLE somebody SET statement_timeout = '200 ms'});
 sub run_all
 {
 	my ($what, @lines) = @_;
-	my ($status, undef, $errors) = $node->psql('postgres', join('', map { "$_\n" } @lines), on_error_stop => 0,
+	my ($status, undef, $errors) = $node->psql(
+		'postgres', join('', map { "$_\n" } @lines),
+		on_error_stop => 0,
 		extra_params => [ '-U', 'somebody', '-v', 'VERBOSITY=sqlstate', '-o', '/dev/null' ]);
 	my %failed;
 
 	$failed{$1} //= $2 while $errors =~ /^psql:<stdin>:(\d+): ERROR:  (\w+)/mg;
 	is($status, 0, "$what: the server survives " . @lines . ' lines') or diag(substr($errors, -1000));
-	is(join('', map { substr("$failed{$_} $lines[$_ - 1]", 0, 1000) . "\n" } grep { $failed{$_} =~ /^XX/ } sort keys %failed),
-		'', "$what: no internal error");
+	is( join('',
+			map { substr("$failed{$_} $lines[$_ - 1]", 0, 1000) . "\n" }
+			grep { $failed{$_} =~ /^XX/ } sort keys %failed),
+		'',
+		"$what: no internal error");
 	return scalar keys %failed;
 }
 
@@ -70,14 +75,31 @@ sub run_all
 
 # Use these values for arguments of every type.  The server refuses a value that the type does not
 # allow.
-my @values = ('NULL', map { "'$_'" } '', ' ', '.', '"', '""', '(', '()', '*', 'odd', 'odd.jobs', 'odd.dead', 'odd.view',
-	'odd.handle', 'odd.handle(odd.jobs)', 'pg_class', 'a.b.c.d', 'id', 'payload', '0', '1', '-1', '2147483647', '4294967295',
-	'-9223372036854775808', '9223372036854775807', '-178000000 years', '178000000 years', 'true', '{}', '{NULL}', '[]', 'null',
-	'{"a": {"b": 1}}', 'lease', 'advisory_lock', 'retry', 'serializable', 'jobs-{id}', '{', 'x' x 10000);
+my @values = (
+	'NULL', map { "'$_'" } '', ' ', '.',
+	'"', '""', '(', '()',
+	'*', 'odd', 'odd.jobs', 'odd.dead',
+	'odd.view', 'odd.handle', 'odd.handle(odd.jobs)', 'pg_class',
+	'a.b.c.d', 'id', 'payload', '0',
+	'1', '-1', '2147483647', '4294967295',
+	'-9223372036854775808', '9223372036854775807', '-178000000 years', '178000000 years',
+	'true', '{}', '{NULL}', '[]',
+	'null', '{"a": {"b": 1}}', 'lease', 'advisory_lock',
+	'retry', 'serializable', 'jobs-{id}', '{',
+	'x' x 10000);
 
 # With these values, a call gets far enough to use its other arguments.
-my %usual = (name => 'odd', subscription => 'odd', queue => 'odd.jobs', handler => 'odd.handle', source => 'odd.dead',
-	id_column => 'id', older_than => '0', payload => '{}', sql => 'SELECT 1', delete_finished => 'true',
+my %usual = (
+	name => 'odd',
+	subscription => 'odd',
+	queue => 'odd.jobs',
+	handler => 'odd.handle',
+	source => 'odd.dead',
+	id_column => 'id',
+	older_than => '0',
+	payload => '{}',
+	sql => 'SELECT 1',
+	delete_finished => 'true',
 	'ruststream.attach_queue queue' => 'odd.unattached');
 
 my @routines;
@@ -94,7 +116,11 @@ SQL
 
 	push @routines, { name => $name, kind => $kind, arguments => [] } if $n eq '' || $n == 1;
 	push @{ $routines[-1]{arguments} },
-	  { type => $type, usual => $usual{"$name $argument"} // $usual{$argument}, name => $has_default eq 't' ? "$argument => " : '' }
+	  {
+		type => $type,
+		usual => $usual{"$name $argument"} // $usual{$argument},
+		name => $has_default eq 't' ? "$argument => " : ''
+	  }
 	  if $n ne '';
 }
 cmp_ok(scalar @routines, '>', 20, 'the catalog contains the functions');
@@ -148,7 +174,8 @@ SQL
 			{
 				for my $events ('INSERT OR UPDATE OR DELETE', 'TRUNCATE')
 				{
-					push @attachments, "BEGIN; INSERT INTO odd.plain VALUES (1); INSERT INTO odd.parts VALUES (1);"
+					push @attachments,
+						"BEGIN; INSERT INTO odd.plain VALUES (1); INSERT INTO odd.parts VALUES (1);"
 					  . " CREATE TRIGGER odd $time $events ON odd.$table FOR EACH $unit EXECUTE FUNCTION $function('', 'x');"
 					  . " $_; DROP TRIGGER odd ON odd.$table; COMMIT;"
 					  for "INSERT INTO odd.$table VALUES (1)", "UPDATE odd.$table SET id = 2", "DELETE FROM odd.$table",

@@ -26,7 +26,11 @@ sub ask
 	my ($session, @statements) = @_;
 	return (map { RuststreamNode::rows_of($session, $_) } @statements)[-1];
 }
-sub outcome { return eval { ask(@_) } // $@; }
+
+sub outcome
+{
+	return eval { ask(@_) } // $@;
+}
 
 my $query = 'SELECT store, count(*) FROM sale GROUP BY 1';
 my $derive = q{SELECT FROM ruststream.derive('totals', workers => 0)};
@@ -50,10 +54,13 @@ ask($deploy, "SET ROLE analyst; CREATE MATERIALIZED VIEW totals AS $query; RESET
 like(outcome($deploy, $derive), qr/"analyst" lacks TRIGGER on table public.sale/, 'SELECT is not enough');
 ask($shop, $grant, $hide, 'CREATE VIEW all_sales AS TABLE sale; GRANT SELECT ON all_sales TO analyst');
 like(outcome($deploy, $derive), qr/row-level security hides/, 'row-level security is refused');
-like(outcome($deploy, q{SELECT ruststream.derive('loot', 'all_sales', '{store}')}), qr/row-level security of table public.sale applies/,
+like(
+	outcome($deploy, q{SELECT ruststream.derive('loot', 'all_sales', '{store}')}),
+	qr/row-level security of table public.sale applies/,
 	"also through a view of the table's owner");
 ask($shop, $show);
-is(outcome($deploy, $derive, $run, 'SELECT owner FROM ruststream.subscriptions'), 'analyst', 'a member derives and runs for an owner without LOGIN');
+is(outcome($deploy, $derive, $run, 'SELECT owner FROM ruststream.subscriptions'),
+	'analyst', 'a member derives and runs for an owner without LOGIN');
 like(outcome($deploy, q{SELECT ruststream.on_change('sale', 'f')}), qr/must be owner/, 'on_change needs the ownership');
 
 ask($shop, 'GRANT SELECT ON sale TO pg_monitor', 'INSERT INTO sale VALUES (1)');
@@ -74,7 +81,11 @@ for my $case (
 	[ 'SELECT', 'REVOKE readers FROM analyst', 'GRANT readers TO analyst', 'SELECT' ],
 	[ 'SELECT', "$revoke; GRANT SELECT (store), TRIGGER ON sale TO readers", $grant, 'SELECT' ],
 	[ "$revoke; GRANT ALL ON sale TO PUBLIC", 'REVOKE ALL ON sale FROM PUBLIC', $grant, 'SELECT' ],
-	[ 'ALTER TABLE sale OWNER TO readers; GRANT ALL ON sale TO shop', 'REASSIGN OWNED BY readers TO shop', $grant, 'SELECT' ],
+	[
+		'ALTER TABLE sale OWNER TO readers; GRANT ALL ON sale TO shop',
+		'REASSIGN OWNED BY readers TO shop',
+		$grant, 'SELECT'
+	],
 	[ 'SELECT', $hide, $show, 'SELECT' ],
 	[ "ALTER ROLE analyst BYPASSRLS; $hide", 'ALTER ROLE analyst NOBYPASSRLS', 'ALTER ROLE analyst BYPASSRLS', $show ])
 {
@@ -144,7 +155,9 @@ wait_for($node, "SELECT NOT EXISTS ($differences)", 'a worker ends a lapse');
 my $analyst = $node->open_session('postgres', 'analyst');
 my $wait = q{CALL ruststream.wait_for('totals')};
 ask($analyst, 'GRANT SELECT, TRIGGER ON totals TO shop');
-ask($shop, 'CREATE MATERIALIZED VIEW copy AS TABLE totals', q{SELECT ruststream.derive('copy', key => '{store}', workers => 0)}, $run);
+ask($shop,
+	'CREATE MATERIALIZED VIEW copy AS TABLE totals',
+	q{SELECT ruststream.derive('copy', key => '{store}', workers => 0)}, $run);
 ask($analyst, 'REVOKE SELECT ON totals FROM shop');
 ask($shop, $write);
 is(ask($root, $wait, $log), 'refresh|', "a lapse on another role's materialized view");

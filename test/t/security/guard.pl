@@ -19,7 +19,9 @@ my $plain = 'SET ROLE app; ' . slurp_file(plain_script()) . 'RESET ROLE;';
 my %install = (
 	extension => 'CREATE EXTENSION ruststream_derive CASCADE',
 	plain => $plain,
-	moved => "$plain CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE; CREATE EXTENSION ruststream_derive");
+	moved =>
+	  "$plain CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE; CREATE EXTENSION ruststream_derive"
+);
 my $guard = qr/only its owner can write table/;
 
 $node->safe_psql('postgres', <<'SQL');
@@ -44,8 +46,11 @@ sub table_writes
 	my $merge = "MERGE INTO $table USING probe() ON true WHEN";
 
 	return writes(@_), "COPY $table FROM STDIN", "TRUNCATE $table",
-	  "$merge MATCHED THEN DELETE", "$merge MATCHED THEN UPDATE SET $column = NULL", "$merge NOT MATCHED THEN INSERT ($column) VALUES (NULL)",
-	  $key ? "INSERT INTO $table ($column) SELECT NULL WHERE probe() ON CONFLICT ON CONSTRAINT $key DO UPDATE SET $column = NULL" : (),
+	  "$merge MATCHED THEN DELETE", "$merge MATCHED THEN UPDATE SET $column = NULL",
+	  "$merge NOT MATCHED THEN INSERT ($column) VALUES (NULL)",
+	  $key
+	  ? "INSERT INTO $table ($column) SELECT NULL WHERE probe() ON CONFLICT ON CONSTRAINT $key DO UPDATE SET $column = NULL"
+	  : (),
 	  "CREATE VIEW own AS SELECT FROM $table; DELETE FROM own",
 	  "CREATE TABLE own (); CREATE RULE own AS ON INSERT TO own DO INSTEAD DELETE FROM $table;
 		ALTER TABLE own ENABLE ALWAYS RULE own; INSERT INTO own DEFAULT VALUES";
@@ -102,15 +107,22 @@ WHERE c.relnamespace::regnamespace::text ~ '^ruststream' AND c.relkind NOT IN ('
 	AND (c.relkind <> 'v' OR pg_column_is_updatable(c.oid, a.attnum, true))
 ORDER BY c.oid, a.attnum
 SQL
-	is(scalar(grep { $_->[0] eq 'm' } @$relations), $edition eq 'plain' ? 0 : 1, "$edition: the walk has the partial aggregates");
+	is( scalar(grep { $_->[0] eq 'm' } @$relations),
+		$edition eq 'plain' ? 0 : 1,
+		"$edition: the walk has the partial aggregates");
 	for (@$relations)
 	{
 		my ($kind, $relation, $column, $key) = @$_;
 		my @statements = $kind eq 'r' ? table_writes($relation, $column, $key) : writes($relation, $column);
-		my $expected = $kind eq 'm' ? qr/(?:cannot change|denied for) materialized view "?partial/ : qr/$guard|COPY FROM not supported with row-level/;
+		my $expected =
+		  $kind eq 'm'
+		  ? qr/(?:cannot change|denied for) materialized view "?partial/
+		  : qr/$guard|COPY FROM not supported with row-level/;
 		my @wrong;
 
-		@statements = map { "SET test.statement = '@{[ s/probe/public.probe/r ]}'; REFRESH MATERIALIZED VIEW CONCURRENTLY items" } @statements
+		@statements =
+		  map { "SET test.statement = '@{[ s/probe/public.probe/r ]}'; REFRESH MATERIALIZED VIEW CONCURRENTLY items" }
+		  @statements
 		  if $kind eq 'm';
 		for my $role (qw(origin replica))
 		{
@@ -122,7 +134,8 @@ SQL
 }
 
 # Logical replication fires no statement triggers.  Before PostgreSQL 16, only a superuser can create a subscription.
-my $as_owner = $node->safe_psql('postgres', 'SHOW server_version_num') >= 160000 ? ', run_as_owner, password_required = false' : '';
+my $as_owner =
+  $node->safe_psql('postgres', 'SHOW server_version_num') >= 160000 ? ', run_as_owner, password_required = false' : '';
 $node->safe_psql('plain', <<'SQL');
 CREATE PUBLICATION forged FOR TABLE ruststream_internal.queue;
 SELECT pg_create_logical_replication_slot('forged', 'pgoutput');

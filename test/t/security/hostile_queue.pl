@@ -12,14 +12,23 @@ use Test::More;
 my @commands = (
 	'DROP SCHEMA shop CASCADE',
 	'DROP FUNCTION handle',
-	(map { ("DROP TABLE $_ CASCADE", "ALTER TABLE $_ RENAME TO former_$_", "ALTER TABLE $_ DROP payload CASCADE", "TRUNCATE $_",
-			"DELETE FROM $_", "REINDEX TABLE $_", "CREATE TABLE heir () INHERITS ($_)", "ALTER TABLE $_ ADD more int",
-			"ALTER TABLE $_ RENAME id TO spare; ALTER TABLE $_ RENAME payload TO id; ALTER TABLE $_ RENAME spare TO payload",
-			"ALTER TABLE $_ ALTER payload TYPE bigint USING 1000000000", "ALTER TABLE $_ ALTER attempt TYPE text",
-			"ALTER TABLE $_ DROP CONSTRAINT ${_}_pkey, ALTER id DROP NOT NULL; UPDATE $_ SET id = NULL",
-			"CREATE RULE park AS ON INSERT TO $_ DO INSTEAD INSERT INTO item DEFAULT VALUES RETURNING item.*",
-			"CREATE RULE stay AS ON UPDATE TO $_ DO INSTEAD UPDATE item SET id = NULL RETURNING item.*",
-			"CREATE RULE keep AS ON DELETE TO $_ DO INSTEAD SELECT 1") } qw(target dead)),
+	(   map {
+			(   "DROP TABLE $_ CASCADE",
+				"ALTER TABLE $_ RENAME TO former_$_",
+				"ALTER TABLE $_ DROP payload CASCADE",
+				"TRUNCATE $_",
+				"DELETE FROM $_",
+				"REINDEX TABLE $_",
+				"CREATE TABLE heir () INHERITS ($_)",
+				"ALTER TABLE $_ ADD more int",
+				"ALTER TABLE $_ RENAME id TO spare; ALTER TABLE $_ RENAME payload TO id; ALTER TABLE $_ RENAME spare TO payload",
+				"ALTER TABLE $_ ALTER payload TYPE bigint USING 1000000000",
+				"ALTER TABLE $_ ALTER attempt TYPE text",
+				"ALTER TABLE $_ DROP CONSTRAINT ${_}_pkey, ALTER id DROP NOT NULL; UPDATE $_ SET id = NULL",
+				"CREATE RULE park AS ON INSERT TO $_ DO INSTEAD INSERT INTO item DEFAULT VALUES RETURNING item.*",
+				"CREATE RULE stay AS ON UPDATE TO $_ DO INSTEAD UPDATE item SET id = NULL RETURNING item.*",
+				"CREATE RULE keep AS ON DELETE TO $_ DO INSTEAD SELECT 1")
+		} qw(target dead)),
 	q{ANALYZE target; SELECT ruststream.publish('target', '1')},
 	q{SELECT ruststream.purge('target', '0')},
 	q{SELECT ruststream.redrive('dead')},
@@ -53,7 +62,10 @@ SELECT ruststream.subscribe('target', 'target', 'handle', workers => 0, dead_let
 SQL
 }
 
-sub on_tables { return join ';', map { $_[0] =~ s/%s/$_/gr } qw(target dead) }
+sub on_tables
+{
+	return join ';', map { $_[0] =~ s/%s/$_/gr } qw(target dead);
+}
 
 my $trigger = 'CREATE CONSTRAINT TRIGGER spring AFTER INSERT OR UPDATE OR DELETE ON %s';
 my $policy = 'ALTER TABLE %s ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; CREATE POLICY trap ON %s USING';
@@ -63,9 +75,12 @@ my %places = (
 	planner => on_tables("$policy (trap(0) = 0)") . '; DISCARD PLANS',
 	policy => on_tables("$policy (trap(length(tableoid::text)) = 0)"),
 	default => 'ALTER TABLE target ALTER attempt SET DEFAULT 1 + trap(0)',
-	cast => 'CREATE FUNCTION shown(mood) RETURNS json RETURN to_json(trap(length($1::text))); CREATE CAST (mood AS json) WITH FUNCTION shown',
-	handler => q{CREATE OR REPLACE FUNCTION handle(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT public.act(); SELECT ruststream.ack()'},
-	procedure => q{CREATE PROCEDURE steps(jsonb) LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); COMMIT; PERFORM public.act(); END';
+	cast =>
+	  'CREATE FUNCTION shown(mood) RETURNS json RETURN to_json(trap(length($1::text))); CREATE CAST (mood AS json) WITH FUNCTION shown',
+	handler =>
+	  q{CREATE OR REPLACE FUNCTION handle(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT public.act(); SELECT ruststream.ack()'},
+	procedure =>
+	  q{CREATE PROCEDURE steps(jsonb) LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); COMMIT; PERFORM public.act(); END';
 		SELECT ruststream.alter_subscription('target', handler => 'steps', transactional => false)});
 
 my @writes = qw(trigger planner deferred policy);
@@ -74,7 +89,7 @@ my $drain = q{CALL ruststream.drain('target', 2)};
 my $worker = q{SELECT ruststream.alter_subscription('target', workers => 1);
 	SET statement_timeout = '1 min';
 	DO 'BEGIN WHILE NOT (SELECT is_called FROM calls) LOOP PERFORM pg_sleep(0.01); END LOOP; END';
-	TRUNCATE armed}; # waits for the transaction that is acting
+	TRUNCATE armed};    # waits for the transaction that is acting
 
 # Each call has a form, and the places in which it runs the owner's code.  Only the long run tries more than the first.
 my @calls = (
@@ -107,7 +122,8 @@ for my $edition (sort keys %nodes)
 			@places = (grep { !/procedure|planner|default/ } @places)[0];
 		}
 		try_entry_points($nodes{$edition},
-			map { [ "$edition, $name, $form, $_", schema($form) . $places{$_}, 'tenant', $call ] } long_run() ? @places : $places[0]);
+			map { [ "$edition, $name, $form, $_", schema($form) . $places{$_}, 'tenant', $call ] }
+			  long_run() ? @places : $places[0]);
 	}
 }
 
@@ -127,15 +143,20 @@ SQL
 	return like("$output\n$errors", $expected, $name);
 }
 
-single_case("the $_ cannot alter the queue during a claim", 'ALTER TABLE shop.target ALTER attempt TYPE text',
-	"$places{$_}; SELECT $claim", qr/cannot ALTER TABLE "target"/) for 'cast', 'planner';
+single_case(
+	"the $_ cannot alter the queue during a claim",
+	'ALTER TABLE shop.target ALTER attempt TYPE text',
+	"$places{$_}; SELECT $claim",
+	qr/cannot ALTER TABLE "target"/) for 'cast', 'planner';
 single_case('a rule counts a row without returning it', 'NULL', <<'SQL', qr/^no id$/m);
 CREATE RULE a AS ON INSERT TO target DO INSTEAD INSERT INTO item VALUES ('x') RETURNING item.*;
 CREATE RULE b AS ON INSERT TO target DO INSTEAD INSERT INTO item VALUES ('y');
 SELECT coalesce(ruststream.publish('target', '1'), 'no id')
 SQL
-single_case('publish fires an earlier deferred trigger, which changes the queue and publishes',
-	q{GRANT SELECT ON target TO PUBLIC; PERFORM ruststream.publish('target', '7')}, <<"SQL", qr/^2 tasks$/m);
+single_case(
+	'publish fires an earlier deferred trigger, which changes the queue and publishes',
+	q{GRANT SELECT ON target TO PUBLIC; PERFORM ruststream.publish('target', '7')},
+	<<"SQL", qr/^2 tasks$/m);
 ALTER TABLE target ADD UNIQUE (until) DEFERRABLE;
 @{[ sprintf $trigger, 'item' ]} INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION spring();
 INSERT INTO item DEFAULT VALUES;

@@ -9,13 +9,27 @@ use RuststreamHostile;
 use Test::More;
 
 my @commands = (
-	(map { "ALTER TABLE $_ RENAME code TO spare; ALTER TABLE $_ RENAME size TO code; ALTER TABLE $_ RENAME spare TO size" }
-		  qw(target query item)),
-	(map { ("ALTER TABLE $_ RENAME code TO other", "ALTER TABLE $_ ALTER size TYPE text", "ALTER TABLE $_ ADD more int",
-			"ALTER TABLE $_ DISABLE TRIGGER USER", "ALTER TABLE $_ ENABLE ROW LEVEL SECURITY", "CREATE INDEX ON $_ (size)",
-			"CREATE RULE ignore AS ON INSERT TO $_ DO INSTEAD NOTHING", "CREATE TABLE heir () INHERITS ($_)", "ANALYZE $_",
-			"REINDEX TABLE $_", "CLUSTER $_ USING ${_}_pkey", "TRUNCATE $_", "ALTER TABLE $_ DROP CONSTRAINT ${_}_pkey",
-			"ALTER TABLE $_ DROP size CASCADE", "ALTER TABLE $_ RENAME TO former_$_", "DROP TABLE $_ CASCADE") } qw(target item)),
+	(   map {
+			"ALTER TABLE $_ RENAME code TO spare; ALTER TABLE $_ RENAME size TO code; ALTER TABLE $_ RENAME spare TO size"
+		} qw(target query item)),
+	(   map {
+			(   "ALTER TABLE $_ RENAME code TO other",
+				"ALTER TABLE $_ ALTER size TYPE text",
+				"ALTER TABLE $_ ADD more int",
+				"ALTER TABLE $_ DISABLE TRIGGER USER",
+				"ALTER TABLE $_ ENABLE ROW LEVEL SECURITY",
+				"CREATE INDEX ON $_ (size)",
+				"CREATE RULE ignore AS ON INSERT TO $_ DO INSTEAD NOTHING",
+				"CREATE TABLE heir () INHERITS ($_)",
+				"ANALYZE $_",
+				"REINDEX TABLE $_",
+				"CLUSTER $_ USING ${_}_pkey",
+				"TRUNCATE $_",
+				"ALTER TABLE $_ DROP CONSTRAINT ${_}_pkey",
+				"ALTER TABLE $_ DROP size CASCADE",
+				"ALTER TABLE $_ RENAME TO former_$_",
+				"DROP TABLE $_ CASCADE")
+		} qw(target item)),
 	q{CREATE OR REPLACE VIEW query AS SELECT 'a'::text AS code, 1::bigint AS size, 1 AS zero, 2 AS more FROM item},
 	'REFRESH MATERIALIZED VIEW target',
 	'REFRESH MATERIALIZED VIEW CONCURRENTLY target',
@@ -51,9 +65,11 @@ SQL
 my $matview = schema() . 'CREATE MATERIALIZED VIEW target AS TABLE query';
 my $in_place = q{SELECT ruststream.derive('target', workers => 0)};
 my $table = q{SELECT ruststream.derive('target', 'query', deltas => true, workers => 0)};
-my $on_change = q{SELECT ruststream.on_change('item', 'handle', key_query => 'SELECT trap(0) + trap(id) FROM changed', name => 'target', workers => 0)};
+my $on_change =
+  q{SELECT ruststream.on_change('item', 'handle', key_query => 'SELECT trap(0) + trap(id) FROM changed', name => 'target', workers => 0)};
 my $change = q{SELECT ruststream.run_pending(); INSERT INTO item VALUES ('b', 1000000000), (NULL, 1)};
-my $trigger = 'CREATE CONSTRAINT TRIGGER spring AFTER INSERT ON target INITIALLY %s FOR EACH ROW EXECUTE FUNCTION spring()';
+my $trigger =
+  'CREATE CONSTRAINT TRIGGER spring AFTER INSERT ON target INITIALLY %s FOR EACH ROW EXECUTE FUNCTION spring()';
 my $run_pending = 'SELECT ruststream.run_pending()';
 my $drain = q{CALL ruststream.drain('target')};
 
@@ -65,20 +81,42 @@ my @entry_points = (
 	[ 'a first derive', "$matview; $grow", 'tenant', $in_place ],
 	[ 'a derive that populates', "$matview WITH NO DATA", 'postgres', $in_place ],
 	[ 'a derive of a table', schema() . $grow, 'postgres', $choosing ],
-	[ 'a repeated derive', "$matview; $in_place; $grow", 'tenant', q{SELECT ruststream.derive('target', key => '{code, size}')} ],
+	[
+		'a repeated derive',
+		"$matview; $in_place; $grow",
+		'tenant', q{SELECT ruststream.derive('target', key => '{code, size}')}
+	],
 	[ 'verify', "$matview; $in_place; $change", 'tenant', q{SELECT ruststream.verify('target')} ],
 	[ 'run_pending', schema() . "$table; $change", 'postgres', $run_pending ],
 	[ 'drain', schema() . "$table; $change", 'tenant', $drain ],
-	[ 'a worker', "$matview; $in_place; $change", 'tenant',
-		q{SELECT ruststream.alter_subscription('target', workers => 1); CALL ruststream.wait_for('target', '2 min')} ],
+	[
+		'a worker', "$matview; $in_place; $change",
+		'tenant',
+		q{SELECT ruststream.alter_subscription('target', workers => 1); CALL ruststream.wait_for('target', '2 min')}
+	],
 	[ 'ALTER VIEW', schema() . "$choosing; $grow", 'tenant', 'ALTER VIEW query RENAME zero TO nought' ],
-	[ 'refresh', "$matview; $in_place", 'tenant', q{SELECT ruststream.refresh('target', 'SELECT code FROM query WHERE zero = 0')} ],
+	[
+		'refresh', "$matview; $in_place",
+		'tenant', q{SELECT ruststream.refresh('target', 'SELECT code FROM query WHERE zero = 0')}
+	],
 	[ 'on_change and its runs', schema(), 'tenant', "$on_change; $run_pending" ],
-	[ 'the function of on_change', schema() . q{CREATE FUNCTION run(int) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); END';
-		INSERT INTO item VALUES ('b', 1); SELECT ruststream.on_change('item', 'run', name => 'target', workers => 0)}, 'tenant', $run_pending ],
-	[ 'an index of the target', schema('0') . "CREATE MATERIALIZED VIEW target AS TABLE query; $in_place; $change;
-		CREATE INDEX ON target (trap(zero)) WHERE trap(0) = 0", 'tenant', $run_pending ],
-	[ 'a trigger of the target', schema('0') . "$table; $change;" . sprintf($trigger, 'IMMEDIATE'), 'postgres', $run_pending ],
+	[
+		'the function of on_change',
+		schema()
+		  . q{CREATE FUNCTION run(int) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); END';
+		INSERT INTO item VALUES ('b', 1); SELECT ruststream.on_change('item', 'run', name => 'target', workers => 0)},
+		'tenant', $run_pending
+	],
+	[
+		'an index of the target',
+		schema('0')
+		  . "CREATE MATERIALIZED VIEW target AS TABLE query; $in_place; $change;
+		CREATE INDEX ON target (trap(zero)) WHERE trap(0) = 0", 'tenant', $run_pending
+	],
+	[
+		'a trigger of the target', schema('0') . "$table; $change;" . sprintf($trigger, 'IMMEDIATE'),
+		'postgres', $run_pending
+	],
 	[ 'a deferred trigger', schema('0') . "$table; $change;" . sprintf($trigger, 'DEFERRED'), 'tenant', $drain ]);
 
 try_entry_points($node, @entry_points);

@@ -17,7 +17,8 @@ sub as_role
 	return scalar $node->safe_psql('postgres', $sql, extra_params => [ '-U', $role ]);
 }
 
-$node->safe_psql('postgres', 'CREATE ROLE greedy LOGIN; CREATE ROLE modest LOGIN; GRANT CREATE ON SCHEMA public TO greedy, modest');
+$node->safe_psql('postgres',
+	'CREATE ROLE greedy LOGIN; CREATE ROLE modest LOGIN; GRANT CREATE ON SCHEMA public TO greedy, modest');
 
 # The server remembers 2,048 claims.  That of the other role ends first, so it is the cheapest to lose.
 as_role('modest', <<'SQL');
@@ -57,7 +58,8 @@ CREATE SEQUENCE ${_}_calls;
 CREATE FUNCTION ${_}_quit(jsonb) RETURNS void LANGUAGE sql AS \$\$ SELECT nextval('${_}_calls'), pg_terminate_backend(pg_backend_pid()); SELECT pg_sleep(60) \$\$;
 SELECT ruststream.subscribe('$_', ruststream.create_queue('$_'), '${_}_quit', workers => 0), ruststream.publish('$_', '{}');
 SQL
-	my $drain = sub { $node->psql('postgres', "$_[1] CALL ruststream.drain('$_[0]')", extra_params => [ '-U', $_[0] ]) };
+	my $drain =
+	  sub { $node->psql('postgres', "$_[1] CALL ruststream.drain('$_[0]')", extra_params => [ '-U', $_[0] ]) };
 	$drain->('modest', '');
 	$drain->('greedy', "DELETE FROM greedy; INSERT INTO greedy (payload) VALUES ('{}');") for 1 .. 260;
 	$drain->('modest', '') for 1 .. 3;

@@ -9,7 +9,8 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('observers', views => 1, conf => "autovacuum = off\nruststream.workers = off\nlog_statement = none");
+my $node =
+  new_node('observers', views => 1, conf => "autovacuum = off\nruststream.workers = off\nlog_statement = none");
 $node->safe_psql('postgres', <<'SQL');
 CREATE ROLE app LOGIN;
 CREATE ROLE monitor LOGIN IN ROLE pg_monitor;
@@ -39,7 +40,8 @@ my %places = (
 		ALTER TABLE @ ALTER id DROP IDENTITY; ALTER TABLE parent ATTACH PARTITION @ FOR VALUES IN (1)',
 	by_policy => q{ALTER TABLE @ ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 		CREATE POLICY p ON @ USING (query_to_xml('SELECT public.probe()', true, true, '') IS NOT NULL)},
-	for_writes => 'ALTER TABLE @ ADD note int DEFAULT probe(); CREATE TRIGGER t AFTER DELETE ON @ EXECUTE FUNCTION fire()',
+	for_writes =>
+	  'ALTER TABLE @ ADD note int DEFAULT probe(); CREATE TRIGGER t AFTER DELETE ON @ EXECUTE FUNCTION fire()',
 	unaltered => 'SELECT');
 
 my $set_up = <<'SQL';
@@ -98,31 +100,46 @@ sub status_of { return "SELECT state, ready, explanation FROM ruststream.status 
 for my $edition ('plain', 'extension')
 {
 	$database = $edition eq 'plain' ? 'plain' : 'postgres';
-	run_as('app', PostgreSQL::Test::Utils::slurp_file(plain_script()),
-		slurp_file(source_dir() . '/docs/editions/plain-sql.md') =~ /^(GRANT [^;]* monitor);/mg)
-	  if $edition eq 'plain';
-	run_as('app', $set_up, map {
-		"SELECT ruststream.subscribe('$_', ruststream.create_queue('$_', 'lease', partition_key => true, payload_type => 'body'), NULL);
-		INSERT INTO $_ (partition_key) VALUES ('a'); GRANT SELECT ON $_ TO monitor; " . $places{$_} =~ s/@/$_/gr } sort keys %places);
+	run_as(
+		'app',
+		PostgreSQL::Test::Utils::slurp_file(plain_script()),
+		slurp_file(source_dir() . '/docs/editions/plain-sql.md') =~ /^(GRANT [^;]* monitor);/mg) if $edition eq 'plain';
+	run_as(
+		'app', $set_up,
+		map {
+			"SELECT ruststream.subscribe('$_', ruststream.create_queue('$_', 'lease', partition_key => true, payload_type => 'body'), NULL);
+		INSERT INTO $_ (partition_key) VALUES ('a'); GRANT SELECT ON $_ TO monitor; " . $places{$_} =~ s/@/$_/gr
+		} sort keys %places);
 	$node->safe_psql($database, $list_queries);
 
 	my $offset = -s $node->logfile;
 	my $seen = run_as('monitor', 'SET constraint_exclusion = on', 'SELECT text, try(text) FROM query');
-	is(join("\n", slurp_file($node->logfile, $offset) =~ /the probe runs as \w.*/g), '', "$edition: no code of the owner runs for a monitor");
+	is(join("\n", slurp_file($node->logfile, $offset) =~ /the probe runs as \w.*/g),
+		'', "$edition: no code of the owner runs for a monitor");
 	is(join("\n", $seen =~ /.*secret.*/g), '', "$edition: it sees no row id and no error text");
-	like(run_as('app', 'TABLE ruststream.running_delivery', 'TABLE ruststream.failure'), qr/secret 1.*secret error/s, "$edition: the owner sees both");
+	like(
+		run_as('app', 'TABLE ruststream.running_delivery', 'TABLE ruststream.failure'),
+		qr/secret 1.*secret error/s,
+		"$edition: the owner sees both");
 
 	# The server prints a constant as a list of bytes.
 	my $bytes = join '\s+', unpack 'C*', 'secret';
-	ok(run_as('monitor', 'SET client_min_messages = log', 'SET debug_print_plan = on', 'SELECT ruststream_internal.workers()') !~ /$bytes/,
+	ok( run_as(
+			'monitor',
+			'SET client_min_messages = log',
+			'SET debug_print_plan = on',
+			'SELECT ruststream_internal.workers()') !~ /$bytes/,
 		"$edition: printed plans show none either");
 
 	for my $queue (sort keys %places)
 	{
 		my $is_counted = $edition eq 'plain' ? $queue !~ /^by_/ : $queue ne 'by_policy';
 
-		like(run_as('monitor', 'CREATE TEMP TABLE own ()', status_of($queue)), $is_counted ? qr/^external\|1\|[^;]*$/ : qr/^external\|\|.*not counted: \w/,
-			"$edition, $queue: the monitor gets the state, and " . ($is_counted ? 'the count' : 'the reason for no count'));
+		like(
+			run_as('monitor', 'CREATE TEMP TABLE own ()', status_of($queue)),
+			$is_counted ? qr/^external\|1\|[^;]*$/ : qr/^external\|\|.*not counted: \w/,
+			"$edition, $queue: the monitor gets the state, and "
+			  . ($is_counted ? 'the count' : 'the reason for no count'));
 	}
 
 	my $session = $node->open_session($database, 'monitor');
@@ -130,13 +147,22 @@ for my $edition ('plain', 'extension')
 	run_as('app', $places{by_predicate} =~ s/@/unaltered/r);
 	$offset = -s $node->logfile;
 	$session->do(status_of('unaltered') . '; COMMIT');
-	unlike(slurp_file($node->logfile, $offset), qr/the probe runs as \w/, "$edition: an old snapshot does not hide new code from the check");
+	unlike(
+		slurp_file($node->logfile, $offset),
+		qr/the probe runs as \w/,
+		"$edition: an old snapshot does not hide new code from the check");
 
-	$node->safe_psql($database, $edition eq 'plain' ? status_of('by_predicate') : q{SELECT ruststream.why('by_predicate', '1')});
-	like(slurp_file($node->logfile, $offset), qr/the probe runs as app/, "$edition: the probe does run for a superuser, as its owner");
+	$node->safe_psql($database,
+		$edition eq 'plain' ? status_of('by_predicate') : q{SELECT ruststream.why('by_predicate', '1')});
+	like(
+		slurp_file($node->logfile, $offset),
+		qr/the probe runs as app/,
+		"$edition: the probe does run for a superuser, as its owner");
 }
 
-like(run_as('monitor', q{SELECT cause, explanation FROM ruststream.why('by_check', '1')}), qr/^ready\|.*member of role app/,
+like(
+	run_as('monitor', q{SELECT cause, explanation FROM ruststream.why('by_check', '1')}),
+	qr/^ready\|.*member of role app/,
 	'why tells a reader what it has not checked');
 
 run_as('app', <<'SQL');
@@ -147,7 +173,8 @@ ALTER TABLE item DISABLE TRIGGER USER;
 SQL
 for ([ 'app', qr/is broken: .*trigger/ ], [ 'monitor', qr/is broken: its owner can see the reason/ ])
 {
-	like(eval { run_as($_->[0], q{CALL ruststream.wait_for('changed')}) } // $@, $_->[1], "wait_for gives the reason only to members: $_->[0]");
+	like(eval { run_as($_->[0], q{CALL ruststream.wait_for('changed')}) } // $@,
+		$_->[1], "wait_for gives the reason only to members: $_->[0]");
 }
 
 done_testing();

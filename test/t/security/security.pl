@@ -128,7 +128,9 @@ is(sql(q{SELECT count(*) FROM ruststream.failure WHERE subscription = 'jobs'}), 
 # more.
 sql('GRANT root TO bob');
 put('work.jobs', q{(payload) VALUES ('{}')}, 'bob');
-wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%superuser%' FROM ruststream.status WHERE subscription = 'jobs'",
+wait_for(
+	$node,
+	"SELECT state = 'broken' AND explanation LIKE '%superuser%' FROM ruststream.status WHERE subscription = 'jobs'",
 	'a member of a superuser does not deliver from a table of another role');
 is(sql('SELECT count(*) FROM work.jobs'), '1', 'the task waits');
 sql('REVOKE root FROM bob');
@@ -143,15 +145,18 @@ my $holder = IPC::Run::start([ 'psql', '-XAtq', '-d', $node->connstr('postgres')
 IPC::Run::pump($holder) until $out =~ /held/;
 sql(q{INSERT INTO work.jobs (payload) VALUES ('{"lock": true}'), ('{}')}, 'bob');
 my ($drain_out, $drain_err) = ('', '');
-my $drain = IPC::Run::start([ 'psql', '-XAtq', '-d', $node->connstr('postgres'), '-U', 'bob', '-c',
-	q{CALL ruststream.drain('jobs')} ], '>', \$drain_out, '2>', \$drain_err);
+my $drain = IPC::Run::start(
+	[ 'psql', '-XAtq', '-d', $node->connstr('postgres'), '-U', 'bob', '-c', q{CALL ruststream.drain('jobs')} ],
+	'>', \$drain_out, '2>', \$drain_err);
 wait_until($node, q{SELECT count(*) > 0 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted});
 sql(q{SELECT ruststream.subscribe('jobs', 'work.jobs', 'work.handle', workers => 0)}, 'dora');
 $in .= "SELECT pg_advisory_unlock(4711);\n\\q\n";
 IPC::Run::finish($holder);
 IPC::Run::finish($drain);
 like($drain_err, qr/can be drained by its owner only/, 'the drain ends, because the owner has changed');
-is(sql('SELECT count(*), min(who) FROM work.done'), '1|bob bob none', 'the drain has finished its running delivery as the old owner');
+is( sql('SELECT count(*), min(who) FROM work.done'),
+	'1|bob bob none',
+	'the drain has finished its running delivery as the old owner');
 is(sql('SELECT count(*) FROM work.jobs'), '1', 'the other task remains');
 sql(q{CALL ruststream.drain('jobs')}, 'dora');
 
@@ -172,13 +177,18 @@ for my $table ('parts_all', 'dead_all')
 {
 	sql("ALTER TABLE $table OWNER TO bob");
 	put('parts', 'VALUES (2)');
-	wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%superuser%' FROM ruststream.status WHERE subscription = 'parts'",
+	wait_for(
+		$node,
+		"SELECT state = 'broken' AND explanation LIKE '%superuser%' FROM ruststream.status WHERE subscription = 'parts'",
 		"a superuser does not deliver if another role owns $table");
 	wait_for($node, worker_of('parts'), 'the worker of the superuser exits', '0');
 	sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
-	wait_for($node, "SELECT broken FROM ruststream_internal.counters() AS c JOIN ruststream_internal.subscription AS s"
+	wait_for(
+		$node,
+		"SELECT broken FROM ruststream_internal.counters() AS c JOIN ruststream_internal.subscription AS s"
 		  . " ON s.id = c.subscription_id WHERE s.name = 'parts'",
-		'the supervisor starts no other worker', qq{its owner "@{[ sql('SELECT current_user') ]}" is a superuser or may become one,}
+		'the supervisor starts no other worker',
+		qq{its owner "@{[ sql('SELECT current_user') ]}" is a superuser or may become one,}
 		  . " but the owner of table public.$table is not");
 	is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
 	sql("ALTER TABLE $table OWNER TO CURRENT_USER");
@@ -189,8 +199,11 @@ for my $table ('parts_all', 'dead_all')
 
 sql('ALTER FUNCTION parts_handle OWNER TO bob');
 put('parts', 'VALUES (3)');
-wait_for($node, "SELECT state = 'broken' AND explanation LIKE '%handlers owned by superusers' FROM ruststream.status"
-	  . " WHERE subscription = 'parts'", 'a superuser does not deliver if another role owns the handler');
+wait_for(
+	$node,
+	"SELECT state = 'broken' AND explanation LIKE '%handlers owned by superusers' FROM ruststream.status"
+	  . " WHERE subscription = 'parts'",
+	'a superuser does not deliver if another role owns the handler');
 is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
 sql('ALTER FUNCTION parts_handle OWNER TO CURRENT_USER');
 wait_for_empty($node, 'parts', 'the task is delivered when a superuser owns the handler again');
@@ -198,7 +211,8 @@ wait_for($node, state_of('parts'), 'status shows that the subscription runs agai
 
 # A GRANT on a column of our tables has no effect, so deliveries continue.
 sql('SET client_min_messages = error; GRANT UPDATE (handler) ON ruststream_internal.subscription TO bob');
-is(sql(q{SELECT has_any_column_privilege('bob', 'ruststream_internal.subscription', 'UPDATE')}), 'f', 'a role gets no privilege to write a column');
+is(sql(q{SELECT has_any_column_privilege('bob', 'ruststream_internal.subscription', 'UPDATE')}),
+	'f', 'a role gets no privilege to write a column');
 put('parts', 'VALUES (4)');
 wait_for_empty($node, 'parts', 'a task is delivered after that GRANT');
 
@@ -256,8 +270,12 @@ my ($mallory, $root) = ($node->open_session('postgres', 'mallory'), $node->open_
 my $id = 0;
 
 sql($catch_up);
-for my $call ($catch_up, "SELECT ruststream.run_pending('$derived')", "SELECT ruststream.verify('shop.size', true)",
-	"SELECT ruststream.derive('shop.size', 'shop.sized', '{id}', workers => 0), ruststream.refresh('$derived'), ruststream.run_pending('$derived')")
+for my $call (
+	$catch_up,
+	"SELECT ruststream.run_pending('$derived')",
+	"SELECT ruststream.verify('shop.size', true)",
+	"SELECT ruststream.derive('shop.size', 'shop.sized', '{id}', workers => 0), ruststream.refresh('$derived'), ruststream.run_pending('$derived')"
+  )
 {
 	my $name = $call =~ /wait_for/ ? 'a worker' : ($call =~ /ruststream\.(\w+)/)[0];
 
@@ -273,7 +291,8 @@ for my $call ($catch_up, "SELECT ruststream.run_pending('$derived')", "SELECT ru
 	$root->do("SELECT ruststream.alter_subscription('$derived', workers => 0)");
 	wait_until($node, worker_of($derived), '0');
 	$root->do("SELECT ruststream.run_pending('$derived')");
-	ok(slurp_file($node->logfile) !~ /LOG:  trapped/, "$name runs no code of a role that swaps the names of a derived table");
+	ok(slurp_file($node->logfile) !~ /LOG:  trapped/,
+		"$name runs no code of a role that swaps the names of a derived table");
 	is(sql("SELECT count(*) FROM shop.size WHERE size = $id"), $id, 'the keys reach the right table');
 }
 sql('DROP SCHEMA shop, other CASCADE; REVOKE CREATE ON DATABASE postgres FROM mallory');
@@ -296,24 +315,25 @@ SELECT ruststream.subscribe('broken', 'work.broken', 'work.broken_handler');
 SQL
 sql('DROP FUNCTION work.broken_handler', 'dora');
 put('work.broken', q{(payload) VALUES ('{}')}, 'dora');
-wait_until($node, q{SELECT count(*) > 0 FROM ruststream_internal.counters() AS c WHERE c.broken LIKE '%broken_handler%'});
+wait_until($node,
+	q{SELECT count(*) > 0 FROM ruststream_internal.counters() AS c WHERE c.broken LIKE '%broken_handler%'});
 
 my %number = map { $_ => sql("SELECT id FROM ruststream_internal.subscription WHERE name = '$_'") } 'jobs', 'broken';
 my $numbers = join ', ', values %number;
 my %question = (
 	counters => "SELECT count(*), count(broken) FILTER (WHERE broken LIKE '%broken_handler%')"
 	  . " FROM ruststream_internal.counters() WHERE subscription_id IN ($numbers)",
-	workers => "SELECT count(*), count(row_id) FROM ruststream_internal.workers() WHERE subscription_id = $number{jobs}",
+	workers =>
+	  "SELECT count(*), count(row_id) FROM ruststream_internal.workers() WHERE subscription_id = $number{jobs}",
 	depth => "SELECT ready IS NOT NULL, problem FROM ruststream_internal.depth($number{jobs})",
-	problem => "SELECT problem LIKE '%broken_handler%' FROM ruststream_internal.depth($number{broken})",
-);
+	problem => "SELECT problem LIKE '%broken_handler%' FROM ruststream_internal.depth($number{broken})",);
 my %answer = (
 	dora => { counters => '2|1', workers => '1|1', depth => 't|', problem => 't' },
 	member => { counters => '2|1', workers => '1|1', depth => 't|', problem => 't' },
 	monitor => { counters => '2|0', workers => '1|0', depth => 't|', problem => 'f' },
 	stranger => { counters => '0|0', workers => '0|0', depth => 'f|', problem => '' },
-	bob => { counters => '0|0', workers => '0|0', depth => 'f|', problem => '' },
-);
+	bob => { counters => '0|0', workers => '0|0', depth => 'f|', problem => '' },);
+
 for my $role (sort keys %answer)
 {
 	for my $function (sort keys %question)
@@ -324,13 +344,24 @@ for my $role (sort keys %answer)
 is(asked('stranger', 'SELECT count(*) FROM ' . $_), '0', "a stranger sees nothing in $_")
   for map({ "ruststream.$_" } qw(status stat_subscription stat_queue stat_worker running_delivery failure)),
   map { "ruststream_internal.$_" } qw(visible_subscription definition);
-is(asked('monitor', q{SELECT count(*) FILTER (WHERE explanation LIKE '%broken_handler%' OR last_error IS NOT NULL)
-	FROM ruststream.status}), '0', 'pg_monitor sees no texts of errors');
-is(asked('monitor', 'SELECT count(delivery) FROM ruststream.stat_worker'), '0', 'pg_monitor sees no ids of running rows');
-is(asked('monitor', 'SELECT (SELECT count(*) FROM ruststream.running_delivery) + (SELECT count(*) FROM ruststream.failure)'),
-	'0', 'pg_monitor sees no running deliveries and no failures');
-is(asked('monitor', q{SELECT state, failed FROM ruststream_internal.full_status WHERE subscription IN ('jobs', 'broken') ORDER BY 2}),
-	"broken|0\nrunning|1", 'pg_monitor sees numbers and states');
+is( asked(
+		'monitor', q{SELECT count(*) FILTER (WHERE explanation LIKE '%broken_handler%' OR last_error IS NOT NULL)
+	FROM ruststream.status}),
+	'0',
+	'pg_monitor sees no texts of errors');
+is(asked('monitor', 'SELECT count(delivery) FROM ruststream.stat_worker'),
+	'0', 'pg_monitor sees no ids of running rows');
+is( asked(
+		'monitor',
+		'SELECT (SELECT count(*) FROM ruststream.running_delivery) + (SELECT count(*) FROM ruststream.failure)'),
+	'0',
+	'pg_monitor sees no running deliveries and no failures');
+is( asked(
+		'monitor',
+		q{SELECT state, failed FROM ruststream_internal.full_status WHERE subscription IN ('jobs', 'broken') ORDER BY 2}
+	),
+	"broken|0\nrunning|1",
+	'pg_monitor sees numbers and states');
 like(asked('stranger', 'SELECT FROM ruststream_internal.' . $_), qr/permission denied/, "no ordinary role can read $_")
   for 'queue', 'subscription', 'failure_history', 'subscription_id';
 

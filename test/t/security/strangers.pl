@@ -9,7 +9,10 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('strangers', views => 1, conf => "autovacuum = off\nclient_min_messages = error\nruststream.workers = off\n"
+my $node = new_node(
+	'strangers',
+	views => 1,
+	conf => "autovacuum = off\nclient_min_messages = error\nruststream.workers = off\n"
 	  . "lock_timeout = ${PostgreSQL::Test::Utils::timeout_default}s");
 $node->safe_psql('postgres', <<'SQL');
 CREATE ROLE shop LOGIN;
@@ -27,11 +30,16 @@ sub ask
 	my ($session, @statements) = @_;
 	return (map { RuststreamNode::rows_of($session, $_) } @statements)[-1];
 }
-sub outcome { return eval { ask(@_) } // $@; }
+
+sub outcome
+{
+	return eval { ask(@_) } // $@;
+}
 
 my $derive = q{SELECT FROM ruststream.derive('totals', 'sums', deltas => true, workers => 0)};
 my $drain = q{CALL ruststream.drain('totals')};
-my $partials = q{SELECT oid::regclass FROM pg_class WHERE relkind = 'm' AND relnamespace = 'ruststream_internal'::regnamespace};
+my $partials =
+  q{SELECT oid::regclass FROM pg_class WHERE relkind = 'm' AND relnamespace = 'ruststream_internal'::regnamespace};
 
 ask($shop, <<'SQL', $derive, $drain);
 CREATE TABLE sale (store text, amount int);
@@ -43,19 +51,31 @@ my $partial = ask($root, $partials);
 
 # ----------------------------------------------------------- row-level security
 
-ask($shop, 'ALTER TABLE totals ADD CONSTRAINT single CHECK (count = 1)', 'INSERT INTO sale TABLE sale', $drain, 'INSERT INTO sale TABLE sale');
-my @relations = split /\n/, ask($root, q{SELECT oid::regclass::text FROM pg_class
+ask($shop,
+	'ALTER TABLE totals ADD CONSTRAINT single CHECK (count = 1)',
+	'INSERT INTO sale TABLE sale',
+	$drain, 'INSERT INTO sale TABLE sale');
+my @relations = split /\n/, ask(
+	$root, q{SELECT oid::regclass::text FROM pg_class
 	WHERE relnamespace::regnamespace::text ~ '^ruststream' AND relkind IN ('r', 'm', 'v') ORDER BY 1});
 ask($root, 'ANALYZE ' . join ', ', @relations);
 
-is(ask($root, "SELECT EXISTS (SELECT FROM $_ AS r WHERE r::text ~ 'secret')::int"), '1', "$_ has a hidden value") for $partial, 'ruststream.failure';
-is(join(' ', grep { outcome($reader, "SELECT r::text FROM $_ AS r") =~ /secret/ } @relations),
-	'ruststream_internal.change ruststream_internal.waiting', 'a reader finds hidden values only in tables that a dump needs');
-is(ask($reader, q{SELECT tablename FROM pg_stats AS s WHERE schemaname ~ '^ruststream' AND s::text ~ 'secret'}), '', 'pg_stats has none');
-like(outcome($reader, "EXPLAIN SELECT FROM $partial WHERE g1 = 'guess'"), qr/permission denied/, 'the planner does not reveal them');
+is(ask($root, "SELECT EXISTS (SELECT FROM $_ AS r WHERE r::text ~ 'secret')::int"), '1', "$_ has a hidden value")
+  for $partial, 'ruststream.failure';
+is( join(' ', grep { outcome($reader, "SELECT r::text FROM $_ AS r") =~ /secret/ } @relations),
+	'ruststream_internal.change ruststream_internal.waiting',
+	'a reader finds hidden values only in tables that a dump needs');
+is(ask($reader, q{SELECT tablename FROM pg_stats AS s WHERE schemaname ~ '^ruststream' AND s::text ~ 'secret'}),
+	'', 'pg_stats has none');
+like(
+	outcome($reader, "EXPLAIN SELECT FROM $partial WHERE g1 = 'guess'"),
+	qr/permission denied/,
+	'the planner does not reveal them');
 like(outcome($reader, "COPY $partial TO STDOUT"), qr/permission denied/, 'nor does COPY');
-like(outcome($root, "PREPARE stored AS TABLE $partial", 'EXECUTE stored', 'SET LOCAL ROLE reader; EXECUTE stored'),
-	qr/permission denied/, "nor does another role's plan");
+like(
+	outcome($root, "PREPARE stored AS TABLE $partial", 'EXECUTE stored', 'SET LOCAL ROLE reader; EXECUTE stored'),
+	qr/permission denied/,
+	"nor does another role's plan");
 ask($shop, 'ALTER TABLE totals DROP CONSTRAINT single', q{SELECT ruststream.resume('totals')}, $drain);
 
 for ([ DISABLE => 1 ], [ ENABLE => 0 ])
@@ -74,10 +94,12 @@ for ([ DISABLE => 1 ], [ ENABLE => 0 ])
 sub held_after
 {
 	ask($guest, 'BEGIN', @_);
-	my $held = ask($root, "SELECT DISTINCT c.relname FROM pg_locks AS l JOIN pg_class AS c ON c.oid = l.relation
+	my $held = ask(
+		$root, "SELECT DISTINCT c.relname FROM pg_locks AS l JOIN pg_class AS c ON c.oid = l.relation
 		WHERE l.pid = $guest->{pg_pid} AND c.relowner = 'shop'::regrole");
 
-	$held .= " $_" for grep { outcome($root, "SELECT FROM ruststream_internal.$_ FOR UPDATE NOWAIT") =~ /could not obtain/ }
+	$held .= " $_"
+	  for grep { outcome($root, "SELECT FROM ruststream_internal.$_ FOR UPDATE NOWAIT") =~ /could not obtain/ }
 	  qw(subscription source derived progress);
 	ask($guest, 'ROLLBACK');
 	return $held;
@@ -104,25 +126,47 @@ ask($shop, 'VACUUM FULL sale');
 is(held_after($_), '', "nor does $_") for 'ALTER TABLE own ADD note text', q{ALTER TYPE mood ADD VALUE 'bad'};
 
 ask($root, 'BEGIN', 'LOCK ruststream_internal.source');
-my ($status, undef, $messages) = $node->psql('postgres', 'SET ROLE guest; SET client_min_messages = log; CREATE TEMP TABLE brief ()');
+my ($status, undef, $messages) =
+  $node->psql('postgres', 'SET ROLE guest; SET client_min_messages = log; CREATE TEMP TABLE brief ()');
 ask($root, 'ROLLBACK');
 is($status, 0, "an error in our event trigger does not fail a guest's command");
-like(slurp_file($node->logfile), qr/LOG: .*could not look for the sources that CREATE TABLE concerns: .*lock timeout/, 'the log has the error');
+like(
+	slurp_file($node->logfile),
+	qr/LOG: .*could not look for the sources that CREATE TABLE concerns: .*lock timeout/,
+	'the log has the error');
 unlike($messages, qr/lock timeout/, 'the guest does not see it');
 
 # -------------------------------------------------------------- forged triggers
 
-sub forge { return "CREATE TRIGGER $_[1] AFTER INSERT ON $_[0] FOR EACH ROW EXECUTE FUNCTION ruststream_internal.record_change('$_[1]')"; }
+sub forge
+{
+	return
+	  "CREATE TRIGGER $_[1] AFTER INSERT ON $_[0] FOR EACH ROW EXECUTE FUNCTION ruststream_internal.record_change('$_[1]')";
+}
 
-ask($guest, 'CREATE TABLE lasting (id int)', forge('own', 'totals'), forge('own', 'unknown'), forge('lasting', 'totals'));
-is(outcome($root, "CALL ruststream.wait_for($_)"), '', "forged triggers do not fail a superuser's wait_for($_)") for q{'shop.totals'}, '';
+ask($guest,
+	'CREATE TABLE lasting (id int)',
+	forge('own', 'totals'),
+	forge('own', 'unknown'),
+	forge('lasting', 'totals'));
+is(outcome($root, "CALL ruststream.wait_for($_)"), '', "forged triggers do not fail a superuser's wait_for($_)")
+  for q{'shop.totals'}, '';
 
-sub squat { return "SELECT ruststream_internal.subscribe_to_changes('$_[0]', 'pg_temp.ignore', 0, NULL, NULL, NULL, NULL)"; }
+sub squat
+{
+	return "SELECT ruststream_internal.subscribe_to_changes('$_[0]', 'pg_temp.ignore', 0, NULL, NULL, NULL, NULL)";
+}
 
-ask($guest, q{CREATE FUNCTION pg_temp.ignore(int) RETURNS void LANGUAGE sql AS ''}, map { squat($_) } qw(copy shop.copy 2_copy));
+ask($guest,
+	q{CREATE FUNCTION pg_temp.ignore(int) RETURNS void LANGUAGE sql AS ''},
+	map { squat($_) } qw(copy shop.copy 2_copy));
 is(outcome($root, 'CALL ruststream.wait_for()'), '', 'nor do subscriptions without a table');
-is(outcome($shop, q{SELECT ruststream.derive('copy', 'sums', workers => 0)}, q{SELECT label FROM ruststream_internal.visible_subscription WHERE target = 'copy'::regclass}),
-	'3_copy', 'derive finds a name that is not taken');
+is( outcome(
+		$shop,
+		q{SELECT ruststream.derive('copy', 'sums', workers => 0)},
+		q{SELECT label FROM ruststream_internal.visible_subscription WHERE target = 'copy'::regclass}),
+	'3_copy',
+	'derive finds a name that is not taken');
 ask($shop, 'DROP TABLE IF EXISTS copy');
 
 # ------------------------------------------------------------ partial aggregates
@@ -136,21 +180,26 @@ sub pin
 
 sub totals_with
 {
-	return outcome($shop, "CREATE OR REPLACE VIEW sums AS SELECT store, count(*), $_[0] FROM sale GROUP BY 1", $derive, $drain,
-		q{INSERT INTO sale VALUES ('secret 1', 1)}, $drain, q{SELECT * FROM totals WHERE store = 'secret 1'});
+	return outcome(
+		$shop, "CREATE OR REPLACE VIEW sums AS SELECT store, count(*), $_[0] FROM sale GROUP BY 1",
+		$derive, $drain, q{INSERT INTO sale VALUES ('secret 1', 1)},
+		$drain, q{SELECT * FROM totals WHERE store = 'secret 1'});
 }
 
 ask($guest, pin('first', $partial));
-is(totals_with('sum(amount)'), 'secret 1|5|5', "a view can be replaced although a guest's objects depend on its partial aggregates");
+is(totals_with('sum(amount)'),
+	'secret 1|5|5', "a view can be replaced although a guest's objects depend on its partial aggregates");
 is(ask($root, $partials), $partial, 'the old ones are gone');
 
 ask($guest, 'BEGIN', 'LOCK own, lasting', pin('second', $partial));
 is(totals_with('sum(amount), max(amount)'), 'secret 1|6|6|1', 'it can be replaced while the guest keeps them locked');
 is(outcome($root, "SELECT sum(c3) FROM ${partial}_v2"), '10', 'runs use the new ones');
 ask($guest, "PREPARE pin AS TABLE ${partial}_v2");
-is(outcome($_->[0], "BEGIN; $_->[1]") . ask($_->[0], 'ROLLBACK'), '', "the guest's locks and triggers do not stop $_->[1]")
+is(outcome($_->[0], "BEGIN; $_->[1]") . ask($_->[0], 'ROLLBACK'),
+	'', "the guest's locks and triggers do not stop $_->[1]")
   for [ $root, q{SELECT FROM ruststream.unsubscribe('shop.totals')} ], [ $shop, 'DROP TABLE totals' ];
 ask($guest, 'COMMIT');
-is(outcome($shop, q{SELECT ruststream.unsubscribe('totals')}, $partials), '', 'a later call drops those that were locked');
+is(outcome($shop, q{SELECT ruststream.unsubscribe('totals')}, $partials),
+	'', 'a later call drops those that were locked');
 
 done_testing();
