@@ -37,7 +37,7 @@
 	{{ return(false) }}
 {% endmacro %}
 
-{# Warn of missing derived models above those that were built, because CASCADE also drops models that are not selected. #}
+{# Warn of missing derived models above those that were built, because CASCADE also drops unselected models. #}
 {% macro warn_of_dropped_models(results) %}
 	{% if execute %}
 		{% set built = results | selectattr('status', 'eq', 'success') | rejectattr('message', 'eq', 'KEPT')

@@ -316,7 +316,7 @@ SELECT pg_stat_force_next_flush() \gset
 SELECT rtrim(funcname, '0123456789') FROM pg_stat_user_functions WHERE funcname ~ '^(poll_[0-9]+|fingerprint|generate|fill|run)$'
 SQL
 	'an idle work only looks at a queue');
-is( run_as('app', q{SELECT ruststream_internal.next_look(now() - interval '10 ms', '1 h') > now() + interval '400 ms'}),
+is( run_as('app', q{SELECT ruststream_internal.next_poll(now() - interval '10 ms', '1 h') > now() + interval '400 ms'}),
 	't',
 	'it waits forty times as long as its looks took');
 
