@@ -7,11 +7,13 @@ RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	shown pg_catalog.text := ruststream_internal.unambiguous_name(subscription);
 BEGIN
 	RAISE object_not_in_prerequisite_state USING
-		MESSAGE = format('subscription "%s" is %s', subscription, concat_ws(': ', state, reason)),
+		MESSAGE = format('subscription "%s" is %s', shown, concat_ws(': ', state, reason)),
 		HINT = CASE state WHEN 'broken' THEN 'Fix that cause. ruststream.status shows when it is gone.'
-			ELSE format('Run SELECT ruststream.resume(%L).', ruststream_internal.unambiguous_name(subscription)) END;
+			ELSE format('Run SELECT ruststream.resume(%L).', shown) END;
 END $$;
 
 -- Return true if a subscription has a source or a target.  Any role may ask for that.
@@ -147,7 +149,8 @@ BEGIN
 		PERFORM ruststream_internal.refuse_wait(subscription, s.state, s.explanation);
 	ELSIF timeout IS NOT NULL THEN
 		RAISE object_not_in_prerequisite_state USING
-			MESSAGE = format('subscription "%s" has not handled all changes within %s', subscription, timeout),
+			MESSAGE = format('subscription "%s" has not handled all changes within %s',
+				ruststream_internal.unambiguous_name(subscription), timeout),
 			DETAIL = concat('Its state is ', coalesce('"' || s.state || '"', 'not shown to this role'),
 				': ' || s.explanation, '.',
 				(SELECT ' ' || b.failure FROM ruststream_internal.retry_state AS b WHERE b.subscription_id = id)),

@@ -303,7 +303,7 @@ sub wait_for_documents
 	for my $attempt (1 .. 10)
 	{
 		return if eval { ask("CALL ruststream.wait_for(timeout => '$patience s')"); 1 };
-		my ($subscription, $reason) = $@ =~ /subscription "(\w+)" is broken: (.*)/ or die $@;
+		my ($subscription, $reason) = $@ =~ /subscription "([^"]+)" is broken: (.*)/ or die $@;
 
 		die $@ if $reason =~ /deadlock|serialize|concurrently/;
 		note "broken: $reason";

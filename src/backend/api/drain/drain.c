@@ -19,6 +19,7 @@
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/slots.h"
 #include "backend/shmem/subscriptions.h"
+#include "backend/view_methods.h"
 
 #include "access/xact.h"
 #include "miscadmin.h"
@@ -469,10 +470,11 @@ check_caller(const RsSubscription *subscription)
 	if (subscription->copied)
 		rs_refuse_copied(subscription->name);
 	if (subscription->paused)
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("subscription \"%s\" is paused", subscription->name),
-				errhint("Run SELECT ruststream.resume(%s) first.",
-						rs_subscription_literal(subscription->name)));
+		ereport(
+			ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+			errmsg("subscription \"%s\" is paused", rs_views->unambiguous_name(subscription->name)),
+			errhint("Run SELECT ruststream.resume(%s) first.",
+					rs_subscription_literal(subscription->name)));
 }
 
 /* True if the running CALL comes from a function or procedure. */
