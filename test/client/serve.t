@@ -414,6 +414,20 @@ if (has_extension())
 	cmp_ok($of_view{$_}, '>', 0, ".. and its $_") for qw(lag_seconds busy_ratio runs_total time_seconds_total);
 	is((ask('GET', "${place}api/why?name=app.copy&id=30"))[1]{cause},
 		'no_workers', 'why takes the name that the page shows');
+	like(
+		(run('why', server->url =~ s/postgres\@/app\@/r, 'copy', 30))[1],
+		qr/^cause: +no_workers/m,
+		'.. and the name that status shows');
+
+	app('CREATE TABLE todo (id int PRIMARY KEY, size int, done_at timestamptz)',
+		'CREATE INDEX ON todo (id) WHERE done_at IS NULL',
+		q{SELECT ruststream.derive('todo', 'parts', '{id}', workers => 0)},
+		q{SELECT ruststream.attach_queue('todo', 'id', processed_at_column => 'done_at')},
+		q{SELECT ruststream.subscribe('doer', 'todo', NULL)},
+		q{CALL ruststream.drain('todo')});
+	is((ask('GET', "${place}api/why?name=app.todo&id=99"))[1]{cause}, 'gone', 'why finds the queue of a target');
+	app(q{SELECT ruststream.unsubscribe('todo')}, 'DROP TABLE todo');
+
 	my $found = $verify->();
 	is_deeply(
 		[ $found->{count}, scalar @{ $found->{differences} }, $found->{differences}[0] ],

@@ -653,7 +653,7 @@ async function loop() {
 
 async function explain(name, id) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
-	const answer = row && await ask('why', {name: hasKeys(row) ? name : row.queue, id}).catch(error => ({error: error.message}));
+	const answer = row && await ask('why', {name: hasKeys(row) ? row.address ?? name : row.queue, id}).catch(error => ({error: error.message}));
 	if (why?.name === name && why.id === id)
 		why = {...answer, name, id};
 }

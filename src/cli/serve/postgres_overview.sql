@@ -6,6 +6,7 @@ SELECT jsonb_build_object(
 		FROM ruststream.stat_function AS f),
 	'subscriptions', coalesce(
 		jsonb_agg(coalesce(to_jsonb(c), '{}') || to_jsonb(s) || jsonb_build_object(
+			'address', v.address,
 			'oldest', extract(epoch FROM s.oldest),
 			'last_periodic_refresh', extract(epoch FROM s.last_periodic_refresh_at),
 			'next_time', r.next_time,
@@ -25,4 +26,5 @@ FROM ruststream_internal.full_status AS s
 			settle_failed, transient, lease_lost, two_phase, stats_reset,
 			waiting_p50, waiting_p95, waiting_p99, running_p50, running_p95, running_p99
 		FROM ruststream.stat_subscription) AS c ON c.subscription = s.subscription
+	LEFT JOIN ruststream_internal.visible_subscription AS v ON v.name = s.subscription
 	LEFT JOIN ruststream.schedules AS r ON r.name = s.subscription
