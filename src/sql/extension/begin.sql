@@ -5,6 +5,16 @@
 -- complain if the script is sourced in psql rather than run by CREATE EXTENSION
 \echo Use "CREATE EXTENSION ruststream" to load this file. \quit
 
+DO $$
+BEGIN
+	IF to_regclass('ruststream_internal.memo') IS NOT NULL THEN
+		RAISE duplicate_schema USING
+			MESSAGE = 'this database has the plain SQL edition of ruststream',
+			HINT = 'If you trust its owner, stop its workers, and run '
+				'CREATE EXTENSION ruststream VERSION ''plain''; ALTER EXTENSION ruststream UPDATE.';
+	END IF;
+END $$;
+
 -- Rails' schema.rb creates our schemas first.  Replace empty ones, so that nothing remains of their owner and grants.
 DO $$
 BEGIN

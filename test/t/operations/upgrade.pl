@@ -183,6 +183,10 @@ like(
 	($node->psql('fresh', $script))[2],
 	qr/ERROR:  this database has the extension ruststream/,
 	'the plain SQL edition does not replace the extension');
+like(
+	($node->psql('from_plain', 'CREATE EXTENSION ruststream_derive CASCADE'))[2],
+	qr/has the plain SQL edition.*HINT: .*VERSION 'plain'/s,
+	'CREATE EXTENSION names the move');
 
 # The subscriptions have the owner of the schema, even if that has changed.
 $node->safe_psql('from_plain',
