@@ -26,7 +26,7 @@ SELECT jsonb_build_object(
 	'running', (
 		SELECT coalesce(jsonb_agg(to_jsonb(d) || jsonb_build_object(
 			-- The plain SQL edition cannot cancel, and no edition can cancel a worker outside the server.
-			'can_cancel', s.handler IS NOT NULL AND s.queue IS NOT NULL
+			'can_cancel', (s.handler IS NOT NULL OR s.kind = 'view')
 				AND EXISTS (SELECT FROM pg_proc AS p
 					WHERE p.oid = 'ruststream.cancel'::regproc AND p.probin IS NOT NULL),
 			'seconds', extract(epoch FROM clock_timestamp() - d.since)) ORDER BY d.since), '[]')

@@ -9,10 +9,12 @@
  * false if no handler is running for that row.  Only members of the subscription's
  * owner may call it.  Errors: 42704 not a queue, 42501, 55000 ruststream is not in
  * shared_preload_libraries.
+ *
+ * For a run of derive or on_change, queue is NULL, as in running_delivery.
  */
 CREATE OR REPLACE FUNCTION ruststream.cancel(queue regclass, id text)
 RETURNS boolean
-LANGUAGE c STRICT
+LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_cancel';
 
 /*

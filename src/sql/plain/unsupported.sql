@@ -24,7 +24,7 @@ END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.cancel(queue regclass, id text)
 RETURNS boolean
-LANGUAGE plpgsql STRICT
+LANGUAGE plpgsql
 AS $$
 BEGIN
 	PERFORM ruststream_internal.need_extension('cancel', 'Install the extension on a server that can load it.');

@@ -138,6 +138,18 @@ admin('DROP DATABASE copy WITH (FORCE); CREATE DATABASE copy');
 check_restore('a parallel restore of both', \&views_work, '--jobs=2');
 check_restore('--clean with both', \&views_work, '--clean');
 
+app(<<'SQL');
+CREATE FUNCTION hang(id bigint) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(600)';
+SELECT ruststream.on_change('done', 'hang', retry_delay => '1 h', key_query => 'SELECT 1::bigint FROM changed');
+SQL
+wait_for($node, q{SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'}, 'a run hangs');
+app(q{CREATE OR REPLACE FUNCTION hang(id bigint) RETURNS void LANGUAGE sql AS ''});
+is(admin(q{SET ROLE pg_monitor; SELECT ruststream.cancel(NULL, '1')}), 'f', 'another role cannot cancel it');
+is(app(q{SELECT ruststream.cancel(queue, id) FROM ruststream.running_delivery WHERE subscription = 'hang'}),
+	't', 'its owner can, although it has no queue');
+wait_for($node, q{SELECT count(*) > 0 FROM ruststream.failure WHERE subscription = 'hang'}, 'the run fails');
+app(q{SELECT ruststream.unsubscribe('hang')});
+
 # ------------------------------------------------------ another version of them
 
 my $outdated = q{BEGIN; UPDATE pg_extension SET extversion = '0.2' WHERE extname = 'ruststream_derive'; SET ROLE app;};

@@ -45,6 +45,25 @@ subscriptions_to_cancel(Oid queue)
 	return result;
 }
 
+/* Return the subscriptions without a queue whose runs the current user may cancel. */
+static List *
+subscriptions_with_runs(void)
+{
+	List *result = NIL;
+	ListCell *cell;
+
+	foreach (cell, rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_ID, F_INT4NE,
+								   Int32GetDatum(0)))
+	{
+		const RsRow *row = lfirst(cell);
+
+		if (rs_subscription_has_runs(row) &&
+			has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
+			result = lappend_int(result, DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
+	}
+	return result;
+}
+
 /* Cancel the delivery of this slot's process if it delivers the given row. */
 static bool
 cancel_in_slot(RsSlot *slot, List *subscriptions, Oid queue, uint64 id_hash, const char *id)
@@ -83,14 +102,23 @@ cancel_on_nodes(Oid queue, const char *id)
 Datum
 rs_sql_cancel(PG_FUNCTION_ARGS)
 {
-	Oid queue = PG_GETARG_OID(0);
-	char *id = text_to_cstring(PG_GETARG_TEXT_PP(1));
-	uint64 id_hash = rs_id_hash(id);
+	Oid queue = PG_ARGISNULL(0) ? InvalidOid : PG_GETARG_OID(0);
+	char *id;
+	uint64 id_hash;
 	List *subscriptions;
 	bool cancelled = false;
 
-	(void) rs_queue_row_of(queue);
-	subscriptions = subscriptions_to_cancel(queue);
+	if (PG_ARGISNULL(1))
+		PG_RETURN_NULL();
+	id = text_to_cstring(PG_GETARG_TEXT_PP(1));
+	id_hash = rs_id_hash(id);
+	if (PG_ARGISNULL(0))
+		subscriptions = subscriptions_with_runs();
+	else
+	{
+		(void) rs_queue_row_of(queue);
+		subscriptions = subscriptions_to_cancel(queue);
+	}
 	if (rs_shared == NULL)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("deliveries cannot be cancelled on this server"),
@@ -102,5 +130,5 @@ rs_sql_cancel(PG_FUNCTION_ARGS)
 	for (int i = 0; i < rs_shared->slots; i++)
 		cancelled |= cancel_in_slot(&rs_shared->slot[i], subscriptions, queue, id_hash, id);
 	LWLockRelease(rs_shared->lock);
-	PG_RETURN_BOOL(cancelled || cancel_on_nodes(queue, id));
+	PG_RETURN_BOOL(cancelled || (OidIsValid(queue) && cancel_on_nodes(queue, id)));
 }
