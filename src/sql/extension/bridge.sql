@@ -75,12 +75,16 @@ CREATE OR REPLACE FUNCTION ruststream.unsubscribe(name text, source regclass DEF
 RETURNS void
 LANGUAGE plpgsql -- without SET, because the caller's search path finds a target
 AS $$
+DECLARE
+	-- This query also takes the lock of rs_hold_views, so ruststream_derive cannot be dropped after the test below.
+	addressed pg_catalog.text := (
+		SELECT v.label FROM ruststream_internal.visible_subscription AS v WHERE v.address OPERATOR(pg_catalog.=) $1);
 BEGIN
 	IF ruststream_internal.has_views() THEN
 		PERFORM ruststream_internal.unsubscribe_from(
 			ruststream_internal.resolve_name(name, pg_catalog.current_schemas(false), CURRENT_USER), source);
 	ELSIF source IS NULL THEN
-		PERFORM ruststream_internal.unsubscribe(name);
+		PERFORM ruststream_internal.unsubscribe(coalesce(addressed, name));
 	ELSE
 		RAISE wrong_object_type USING
 			MESSAGE = pg_catalog.format('subscription "%s" does not follow the changes of a table', name),

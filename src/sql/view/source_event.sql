@@ -114,8 +114,13 @@ BEGIN
 	END IF;
 EXCEPTION
 	WHEN OTHERS THEN
-		PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
-			format('could not look for the sources that %s concerns', TG_TAG));
+		IF ruststream_internal.has_views() THEN
+			PERFORM ruststream_internal.log_error(SQLSTATE, SQLERRM,
+				format('could not look for the sources that %s concerns', TG_TAG));
+		ELSE
+			-- log_error is gone too.
+			RAISE LOG 'ruststream_derive was dropped during %', TG_TAG USING ERRCODE = SQLSTATE;
+		END IF;
 END $$;
 
 CREATE EVENT TRIGGER ruststream_follow_sources_before ON ddl_command_start WHEN TAG IN ('ALTER TABLE')

@@ -215,12 +215,23 @@ app(q{SELECT ruststream.unsubscribe('total'), ruststream.unsubscribe('see')});
 wait_for($node, 'SELECT count(*) = 0 FROM ruststream_internal.pending', 'unsubscribe drops the triggers');
 is(messages('DROP EXTENSION ruststream_derive'), '', 'DROP then needs no CASCADE');
 
-admin('CREATE EXTENSION ruststream_derive');
 my $dropper = $node->open_session('postgres');
-$dropper->do('BEGIN; DROP EXTENSION ruststream_derive');
-$writer->do(q{SELECT ruststream.pause('jobs')}, { pg_async => DBD::Pg::PG_ASYNC() });
-wait_for($node, "SELECT cardinality(pg_blocking_pids($writer->{pg_pid})) > 0", 'a call of the queue waits for DROP');
-$dropper->do('COMMIT');
-is($writer->pg_result, 1, 'it then goes on without the views');
+my $address = app(q{SELECT address FROM ruststream_internal.visible_subscription WHERE name = 'yearly'});
+for my $call (q{pause('jobs')}, "unsubscribe('$address')")
+{
+	admin('CREATE EXTENSION ruststream_derive');
+	$dropper->do('BEGIN; DROP EXTENSION ruststream_derive');
+	$writer->do("SELECT ruststream.$call", { pg_async => DBD::Pg::PG_ASYNC() });
+	wait_for($node, "SELECT cardinality(pg_blocking_pids($writer->{pg_pid})) > 0", "$call waits for DROP");
+	$dropper->do('COMMIT');
+	is($writer->pg_result, 1, 'it then goes on without the views');
+}
+
+admin('CREATE EXTENSION ruststream_derive');
+$writer->do('BEGIN; SELECT FROM ruststream.status');
+$dropper->do('DROP EXTENSION ruststream_derive', { pg_async => DBD::Pg::PG_ASYNC() });
+wait_for($node, "SELECT cardinality(pg_blocking_pids($dropper->{pg_pid})) > 0", 'DROP waits for a reader of status');
+ok(eval { $writer->do(q{SELECT ruststream.resume('jobs'); COMMIT}); $dropper->pg_result },
+	'its next call does not deadlock');
 
 done_testing();

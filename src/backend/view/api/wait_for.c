@@ -102,6 +102,7 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 
 	SPI_connect_ext(SPI_OPT_NONATOMIC);
 	restart_transaction();
+	(void) rs_hold_views(); /* the next call reports if they were dropped */
 	awaited[0] = rs_view_call("awaited", 1, (NullableDatum[]){rs_resolve_name(subscription)});
 	MemoryContextSwitchTo(lasting);
 	awaited[0].value = datumCopy(awaited[0].value, false, -1);
@@ -116,6 +117,7 @@ rs_wait_for_runs(NullableDatum subscription, Interval *timeout)
 		NullableDatum name;
 		bool is_late;
 
+		(void) rs_hold_views();
 		/* Prepare before looking, so that no commit in between is missed. */
 		rs_wait_for_settlement_begin();
 		name = rs_view_call_as_extension("first_awaited", 2, awaited);

@@ -13,7 +13,6 @@
 #include "backend/view/catalog/entrance.h"
 
 #include "catalog/namespace.h"
-#include "catalog/pg_extension.h"
 #include "commands/extension.h"
 #include "storage/lmgr.h"
 #include "utils/lsyscache.h"
@@ -42,8 +41,8 @@ rs_hold_views(void)
 
 	if (!OidIsValid(extension))
 		return false;
-	/* DROP EXTENSION takes this lock before those of the members, so we cannot deadlock on them. */
-	LockDatabaseObject(ExtensionRelationId, extension, 0, AccessShareLock);
+	/* DROP EXTENSION takes this lock before those of the members, in change/reconcile.c. */
+	LockRelationOid(rs_objects()->subscription, AccessShareLock);
 	return find_extension() == extension;
 }
 

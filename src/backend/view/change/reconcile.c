@@ -46,9 +46,7 @@
 #include "access/transam.h"
 #include "access/xact.h"
 #include "catalog/objectaccess.h"
-#include "catalog/pg_extension.h"
 #include "catalog/pg_inherits.h"
-#include "commands/extension.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
 #include "utils/acl.h"
@@ -242,17 +240,20 @@ lock_listed_tables(const char *list, AttrNumber column)
 }
 
 /*
- * Take the locks of DROP EXTENSION CASCADE in the order in which other sessions take them.  The
- * server would lock the log first, and the tables that have our triggers last.  It would then
- * deadlock with each writer of a source, and with readers of ruststream.status.
+ * Take the locks of DROP EXTENSION in the order in which other sessions take them: the sources, the
+ * table of subscriptions, and then the members.  The server would lock the members first.  It would
+ * then deadlock with each writer of a source, and with the calls of the queue.
  */
 static void
-lock_for_drop(void)
+prepare_drop(DropBehavior behavior)
 {
-	lock_listed_tables("source", RS_SOURCE_RELATION);
-	lock_listed_tables("pending", RS_PENDING_RELATION);
-	LockDatabaseObject(ExtensionRelationId, get_extension_oid(RS_VIEW_EXTENSION, true), 0,
-					   AccessExclusiveLock);
+	if (behavior == DROP_CASCADE)
+	{
+		lock_listed_tables("source", RS_SOURCE_RELATION);
+		lock_listed_tables("pending", RS_PENDING_RELATION);
+	}
+	else if (rs_has_pending_rows())
+		(void) rs_view_call_as_extension("drop_pending_triggers", 0, NULL);
 	LockRelationOid(rs_objects()->subscription, AccessExclusiveLock);
 }
 
@@ -260,12 +261,7 @@ static void
 before_command(Node *command, ProcessUtilityContext context, RsUtilityCall *call)
 {
 	if (drops_extension(command))
-	{
-		if (castNode(DropStmt, command)->behavior == DROP_CASCADE)
-			lock_for_drop();
-		else if (rs_has_pending_rows())
-			(void) rs_view_call_as_extension("drop_pending_triggers", 0, NULL);
-	}
+		prepare_drop(castNode(DropStmt, command)->behavior);
 	rs_utility_continue(call);
 }
 
