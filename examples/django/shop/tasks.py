@@ -15,7 +15,7 @@ def confirm(order_id):
     Message.objects.create(text=f"Thank you for order {order.pk}")
 
 
-# on_change and each need the extension.  On the plain SQL edition, delete both.
+# on_change and each need ruststream_derive.  On the plain SQL edition, delete both.
 @ruststream.django.on_change(Product, fields=["title"])
 def set_slug(product_id):
     for product in Product.objects.filter(pk=product_id):

@@ -5,7 +5,7 @@ from ruststream.django import Derive
 class Migration(migrations.Migration):
     dependencies = [("shop", "0001_initial")]
 
-    # This needs the extension.  On the plain SQL edition, delete this migration.
+    # This needs ruststream_derive.  On the plain SQL edition, delete this migration.
     operations = [
         Derive(
             "shop_sales",

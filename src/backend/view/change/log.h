@@ -3,7 +3,7 @@
  * log.h
  *	  The log, ruststream_internal.change.
  *
- * src/sql/extension/change_tables.sql explains its columns.
+ * src/sql/view/change_tables.sql explains its columns.
  *
  *-------------------------------------------------------------------------
  */

@@ -279,7 +279,7 @@ tables_of(const Query *level, const Bitmapset *indexes)
 }
 
 /*
- * A partial aggregate is retired by renaming its indexes (sql/extension/partial.sql), so look for
+ * A partial aggregate is retired by renaming its indexes (sql/view/partial.sql), so look for
  * the name of its first index.
  */
 Oid
