@@ -428,7 +428,7 @@ must(
 	qw(s jobs --poll-interval 20ms --lease 1h --exec),
 	"echo >>$place/runs; until [ -e $place/go -o ! -e $place ]; do sleep 0.02; done");
 sql("INSERT INTO jobs (payload) VALUES ('a')");
-my $worker = start({}, 'work', "\@$file");
+$worker = start({}, 'work', "\@$file");
 my $SESSIONS = "FROM information_schema.PROCESSLIST WHERE USER = 'clerk'";
 appears("$place/runs");
 my $first = sql("SELECT MIN(ID) $SESSIONS");
