@@ -236,9 +236,7 @@ bind_schedule(const RsRow *row, RsSubscription *subscription)
 static void
 bind_batch(const RsRow *row, RsSubscription *subscription)
 {
-	subscription->policy.transactional =
-
-		rs_option_boolean(row, "transactional");
+	subscription->policy.transactional = rs_option_boolean(row, "transactional");
 	subscription->batch_size = rs_option_integer(row, "batch_size");
 	if (subscription->batch_size == 0)
 		return;
@@ -441,11 +439,41 @@ bind_queue(const RsRow *row, RsSubscription *subscription)
 	rs_bind_leaves(subscription);
 }
 
+/* Find and check the handler.  A view has none, nor has a subscription whose workers call claim. */
+static void
+bind_handler(const RsRow *row, RsSubscription *subscription, char *handler)
+{
+	RsHandlerUse use;
+
+	subscription->handler.name = handler;
+	if (subscription->kind == RS_FOR_VIEW)
+		return;
+	if (subscription->is_claimed)
+	{
+		if (rs_option_is_set(row, "timeout"))
+			ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+					errmsg("timeout needs a handler"),
+					errdetail("The server cannot cancel a handler that runs outside it."),
+					errhint("Leave out timeout, and set it in the worker, as with "
+							"ruststream work --timeout."));
+		rs_subscription_check_claimable(subscription);
+		subscription->workers = 0;
+		return;
+	}
+	use = (RsHandlerUse){.queue = &subscription->queue,
+						 .transactional = subscription->policy.transactional,
+						 .batch = subscription->batch_size > 0,
+						 .takes_keys = subscription->has_runs};
+	rs_handler_resolve(handler, DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID)),
+					   DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OWNER)), &use,
+					   subscription->owner, &subscription->handler);
+	rs_check_superuser_handler(subscription);
+}
+
 static void
 fill(const RsRow *row, RsSubscription *subscription)
 {
 	char *handler = text_setting(row, RS_SUBSCRIPTION_HANDLER);
-	RsHandlerUse use;
 
 	subscription->id = DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID));
 	subscription->name = text_setting(row, RS_SUBSCRIPTION_NAME);
@@ -477,29 +505,7 @@ fill(const RsRow *row, RsSubscription *subscription)
 	if (!subscription->has_runs)
 		check_claim_index(subscription);
 	rs_nodes_check_queue(subscription, handler);
-	subscription->handler.name = handler;
-	if (subscription->kind == RS_FOR_VIEW)
-		return;
-	if (subscription->is_claimed)
-	{
-		if (rs_option_is_set(row, "timeout"))
-			ereport(ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-					errmsg("timeout needs a handler"),
-					errdetail("The server cannot cancel a handler that runs outside it."),
-					errhint("Leave out timeout, and set it in the worker, as with "
-							"ruststream work --timeout."));
-		rs_subscription_check_claimable(subscription);
-		subscription->workers = 0;
-		return;
-	}
-	use = (RsHandlerUse){.queue = &subscription->queue,
-						 .transactional = subscription->policy.transactional,
-						 .batch = subscription->batch_size > 0,
-						 .takes_keys = subscription->has_runs};
-	rs_handler_resolve(handler, DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OID)),
-					   DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_HANDLER_OWNER)), &use,
-					   subscription->owner, &subscription->handler);
-	rs_check_superuser_handler(subscription);
+	bind_handler(row, subscription, handler);
 }
 
 RsSubscription *

@@ -69,7 +69,7 @@ typedef struct RsSupervised
 static List *subscriptions = NIL;
 
 /* True if shared memory may include subscriptions that do not exist any more. */
-static bool must_forget = true;
+static bool may_have_deleted = true;
 
 static TimestampTz read_again_at = 0;
 static TimestampTz views_due_at = 0;
@@ -140,40 +140,66 @@ get_subscription(int32 id)
 	return subscription;
 }
 
-/* Read one row of ruststream_internal.subscription. */
-static void
-take_row(HeapTuple tuple, TupleDesc desc)
+/* own_settings has fixed the search path. */
+static const char subscriptions_query[] =
+	"SELECT s.id, s.xmin AS version, s.queue, s.owner, s.database, s.system_identifier, s.paused,"
+	" s.workers, s.dead_letter_table, s.kind <> 'queue' AS is_background,"
+	" s.kind = 'queue' AND s.handler = '' AS is_served_outside,"
+	" q.locked_until_column IS NOT NULL AS has_leases"
+	" FROM ruststream_internal.subscription AS s"
+	" LEFT JOIN ruststream_internal.queue AS q ON q.relation = s.queue"
+	" WHERE q.relation IS NOT NULL OR s.queue IS NULL ORDER BY s.id";
+
+/* Return a column of a row of that query, or 0 if it is NULL. */
+static Datum
+column(HeapTuple row, TupleDesc desc, const char *name)
 {
+	int number = SPI_fnumber(desc, name);
 	bool isnull;
-	RsSupervised *subscription =
-		get_subscription(DatumGetInt32(SPI_getbinval(tuple, desc, 1, &isnull)));
-	Oid database = DatumGetObjectId(SPI_getbinval(tuple, desc, 4, &isnull));
-	uint64 identifier = (uint64) DatumGetInt64(SPI_getbinval(tuple, desc, 5, &isnull));
-	bool paused = DatumGetBool(SPI_getbinval(tuple, desc, 6, &isnull));
-	/*
-	 * A subscription that was made in another database does not deliver until it is resumed.  One
-	 * without a handler is served by workers outside the server, so treat it like a paused one.
-	 */
-	bool quiet = paused || database != MyDatabaseId || identifier != GetSystemIdentifier();
-	int workers = DatumGetInt32(SPI_getbinval(tuple, desc, 7, &isnull));
-	TransactionId version = DatumGetTransactionId(SPI_getbinval(tuple, desc, 8, &isnull));
-	Oid dead_letter_table = DatumGetObjectId(SPI_getbinval(tuple, desc, 10, &isnull));
+
+	Assert(number > 0);
+	return SPI_getbinval(row, desc, number, &isnull);
+}
+
+/* Return true if processes of this server may deliver for a subscription. */
+static bool
+is_active(HeapTuple row, TupleDesc desc)
+{
+	if (DatumGetBool(column(row, desc, "paused")) ||
+		DatumGetBool(column(row, desc, "is_served_outside")))
+		return false;
+	/* A subscription that was made in another database does not deliver until it is resumed. */
+	return DatumGetObjectId(column(row, desc, "database")) == MyDatabaseId &&
+		   DatumGetUInt64(column(row, desc, "system_identifier")) == GetSystemIdentifier();
+}
+
+/* Update the list of subscriptions from one row of that query. */
+static void
+take_row(HeapTuple row, TupleDesc desc)
+{
+	RsSupervised *subscription = get_subscription(DatumGetInt32(column(row, desc, "id")));
+	TransactionId version = DatumGetTransactionId(column(row, desc, "version"));
+
+	/* read_subscriptions has reset these. */
+	Assert(subscription->permits == 0 && !subscription->leases);
 
 	subscription->listed = true;
-	subscription->queue = DatumGetObjectId(SPI_getbinval(tuple, desc, 2, &isnull));
-	subscription->owner = DatumGetObjectId(SPI_getbinval(tuple, desc, 3, &isnull));
-	subscription->is_background = DatumGetBool(SPI_getbinval(tuple, desc, 11, &isnull));
+	subscription->queue = DatumGetObjectId(column(row, desc, "queue"));
+	subscription->owner = DatumGetObjectId(column(row, desc, "owner"));
+	subscription->is_background = DatumGetBool(column(row, desc, "is_background"));
 	/* After a change, the failures of an earlier version do not count. */
 	subscription->is_new = subscription->version != version;
 	subscription->version = version;
-	subscription->permits = rs_workers_enabled && !quiet ? workers : 0;
+	if (!is_active(row, desc))
+		return;
 
+	if (rs_workers_enabled)
+		subscription->permits = DatumGetInt32(column(row, desc, "workers"));
 	/* Sessions that drain also hold leases, so the heartbeat is needed even without workers. */
-	subscription->leases = DatumGetBool(SPI_getbinval(tuple, desc, 9, &isnull)) && !quiet;
+	subscription->leases = DatumGetBool(column(row, desc, "has_leases"));
 
-	subscription->problem[0] = '\0';
 	if (subscription->permits > 0 || subscription->leases)
-		check_owner(subscription, dead_letter_table);
+		check_owner(subscription, DatumGetObjectId(column(row, desc, "dead_letter_table")));
 	if (subscription->problem[0] != '\0')
 	{
 		subscription->permits = 0;
@@ -219,17 +245,7 @@ read_subscriptions(void)
 		follow_coordinator();
 		SPI_connect();
 		PushActiveSnapshot(GetTransactionSnapshot());
-		if (SPI_execute("SELECT s.id, s.queue::pg_catalog.oid, s.owner, s.database, "
-						"s.system_identifier, s.paused OR s.handler OPERATOR(pg_catalog.=) '' "
-						"AND s.kind OPERATOR(pg_catalog.=) 'queue', "
-						"s.workers, s.xmin, "
-						"q.locked_until_column IS NOT NULL, s.dead_letter_table::pg_catalog.oid, "
-						"s.kind OPERATOR(pg_catalog.<>) 'queue' "
-						"FROM ruststream_internal.subscription AS s "
-						"LEFT JOIN ruststream_internal.queue AS q "
-						"ON q.relation OPERATOR(pg_catalog.=) s.queue "
-						"WHERE q.relation IS NOT NULL OR s.queue IS NULL ORDER BY s.id",
-						true, 0) != SPI_OK_SELECT)
+		if (SPI_execute(subscriptions_query, /* read_only */ true, 0) != SPI_OK_SELECT)
 			elog(ERROR, "could not read the subscriptions");
 		for (uint64 i = 0; i < SPI_processed; i++)
 			take_row(SPI_tuptable->vals[i], SPI_tuptable->tupdesc);
@@ -242,7 +258,7 @@ read_subscriptions(void)
 
 /* Free the shared memory of subscriptions that do not exist any more. */
 static void
-forget_the_others(void)
+free_deleted_subscriptions(void)
 {
 	int32 *keep = palloc(sizeof(int32) * Max(list_length(subscriptions), 1));
 	int nkeep = 0;
@@ -258,7 +274,7 @@ forget_the_others(void)
 static void
 share_subscriptions(void)
 {
-	bool lacks_subs = false;
+	bool lacks_memory = false;
 	bool has_problems = false;
 	ListCell *cell;
 
@@ -270,17 +286,17 @@ share_subscriptions(void)
 			continue;
 		pfree(subscription);
 		subscriptions = foreach_delete_current(subscriptions, cell);
-		must_forget = true;
+		may_have_deleted = true;
 	}
-	if (must_forget)
-		forget_the_others();
-	must_forget = false;
+	if (may_have_deleted)
+		free_deleted_subscriptions();
+	may_have_deleted = false;
 
 	foreach (cell, subscriptions)
 	{
 		const RsSupervised *subscription = lfirst(cell);
 
-		lacks_subs |=
+		lacks_memory |=
 			!rs_sub_set(subscription->id, subscription->owner, subscription->queue,
 						subscription->permits, subscription->leases, subscription->is_background,
 						subscription->problem, subscription->is_new);
@@ -290,10 +306,10 @@ share_subscriptions(void)
 	 * Our latch is not set when a problem is fixed or shared memory has room again, so check again
 	 * later.
 	 */
-	if (has_problems || lacks_subs)
+	if (has_problems || lacks_memory)
 		read_again_at =
 			Min(read_again_at, TimestampTzPlusMilliseconds(rs_steady_now(), PROBLEM_MSEC));
-	rs_supervisor_settled(subscriptions != NIL, lacks_subs);
+	rs_supervisor_settled(subscriptions != NIL, lacks_memory);
 
 	/*
 	 * A session that is about to drain can ask for a heartbeat only after its RsSharedSub exists.

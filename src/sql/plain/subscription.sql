@@ -142,7 +142,7 @@ BEGIN
 		RAISE ambiguous_function USING
 			MESSAGE = format('function name "%s" is not unique', handler),
 			HINT = format('Write its argument types too, for example "%s(%s)".',
-				handler, coalesce(queue.relation::text, 'integer[]'));
+				handler, queue.relation);
 	END IF;
 	RETURN fitting[1]::regprocedure;
 END $$;
@@ -576,11 +576,11 @@ BEGIN
 	s.name := name;
 	s.kind := CASE queue WHEN 'ruststream.schedule'::regclass THEN 'schedule' ELSE 'queue' END;
 	s.queue := queue;
-	PERFORM ruststream_internal.begin_anew(s, path, path_is_set, handler, options);
+	PERFORM ruststream_internal.replace_subscription(s, path, path_is_set, handler, options);
 END $$;
 
 -- Store a subscription, given its name and queue.  Replace an existing subscription with that name.
-CREATE OR REPLACE FUNCTION ruststream_internal.begin_anew(
+CREATE OR REPLACE FUNCTION ruststream_internal.replace_subscription(
 	s ruststream_internal.subscription, path text, path_is_set boolean, handler text, options jsonb)
 RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
@@ -682,7 +682,8 @@ BEGIN
 		-- The stored OIDs may belong to other objects, and the types in the signature may have been renamed.  No
 		-- function has the OID 1.
 		IF s.handler <> '' THEN
-			SELECT coalesce(s.renamed_handler, s.handler), 1 INTO s.handler, s.handler_oid;
+			s.handler := coalesce(s.renamed_handler, s.handler);
+			s.handler_oid := 1;
 			IF s.system_identifier = 0 OR s.system_identifier <> ruststream_internal.system_identifier() THEN
 				s.handler_owner := NULL;
 			END IF;
@@ -690,5 +691,6 @@ BEGIN
 	END IF;
 	s.paused := false;
 	s.quarantined := NULL;
-	PERFORM ruststream_internal.apply(ruststream_internal.set_origin(s), NULL, NULL, NULL, NULL, NULL);
+	PERFORM ruststream_internal.apply(ruststream_internal.set_origin(s),
+		path => NULL, path_is_set => NULL, handler => NULL, options => NULL, reset => NULL);
 END $$;

@@ -180,7 +180,7 @@ may_change(const RsRow *row)
  * may not change it.
  */
 static RsRow *
-own_subscription(const char *name)
+lock_subscription(const char *name)
 {
 	Oid type = TEXTOID;
 	Datum value = CStringGetTextDatum(name);
@@ -209,7 +209,7 @@ existing_subscription(NullableDatum stored_name)
 				errmsg("argument \"%s\" must not be null", "name"));
 	rs_views->refuse_reentry();
 	name = TextDatumGetCString(stored_name.value);
-	row = own_subscription(name);
+	row = lock_subscription(name);
 	if (row == NULL)
 		(void) rs_subscription_id(name, /* missing_ok */ false); /* raises the error */
 	return row;
@@ -357,7 +357,7 @@ check_same_use(const RsRow *existing, RsSubscriptionKind kind, Oid queue)
  * Make the rows that were quarantined available to workers again, and reset their crash counts.
  */
 static void
-bring_back(RsRow *row)
+end_quarantines(RsRow *row)
 {
 	rs_row_set_null(row, RS_SUBSCRIPTION_QUARANTINED);
 	rs_crashes_reset_all(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
@@ -411,7 +411,7 @@ agree_on_workers_per_key(const RsRow *row, bool changes_all)
 	/* The caller must have been allowed to change each of them. */
 	foreach (cell, rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
 								   rs_row_get(row, RS_SUBSCRIPTION_QUEUE)))
-		(void) own_subscription(
+		(void) lock_subscription(
 			TextDatumGetCString(rs_row_get(lfirst(cell), RS_SUBSCRIPTION_NAME)));
 }
 
@@ -463,7 +463,7 @@ static void
 insert(RsRow *row)
 {
 	rs_row_set(row, RS_SUBSCRIPTION_ID, rs_call_as_extension("next_id", 0, NULL).value);
-	bring_back(row);
+	end_quarantines(row);
 	check_with_others(row, /* changes_all */ false);
 	if (!rs_subscription_has_runs(row))
 		lock_queue(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
@@ -540,13 +540,13 @@ rs_try_to_reserve_name(const char *name)
 static RsRow *
 reserve_name(const char *name)
 {
-	RsRow *row = own_subscription(name);
+	RsRow *row = lock_subscription(name);
 
 	if (row != NULL)
 		return row;
 	(void) lock_name(name, /* may_wait */ true);
 	/* Another transaction may have created it during the wait. */
-	return own_subscription(name);
+	return lock_subscription(name);
 }
 
 void
@@ -684,6 +684,20 @@ rs_sql_pause(PG_FUNCTION_ARGS)
 /* No function has this OID. */
 #define UNUSED_FUNCTION_OID 1
 
+/*
+ * In a copy of the database, the OID of the handler is not valid.  Make the next load find and
+ * check it like the successor of a dropped one, because another role may have taken its name.
+ */
+static void
+reset_copied_handler(RsRow *row)
+{
+	rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(UNUSED_FUNCTION_OID));
+	if (DatumGetUInt64(rs_row_get(row, RS_SUBSCRIPTION_SYSTEM_IDENTIFIER)) != GetSystemIdentifier())
+		rs_row_set_null(row, RS_SUBSCRIPTION_HANDLER_OWNER);
+	if (!rs_row_isnull(row, RS_SUBSCRIPTION_RENAMED_HANDLER))
+		rs_row_set(row, RS_SUBSCRIPTION_HANDLER, rs_row_get(row, RS_SUBSCRIPTION_RENAMED_HANDLER));
+}
+
 Datum
 rs_sql_resume(PG_FUNCTION_ARGS)
 {
@@ -699,26 +713,14 @@ rs_sql_resume(PG_FUNCTION_ARGS)
 
 	note_pause(row, /* pauses */ false);
 	if (rs_subscription_is_copied(row))
-		(void) rs_call_as_extension("advance_sequences", 0, NULL);
-
-	/*
-	 * In a copy of the database, the OID of the handler is not valid.  Find and check it like
-	 * the successor of a dropped one, because another role may have taken its name.
-	 */
-	if (rs_subscription_is_copied(row))
 	{
-		rs_row_set(row, RS_SUBSCRIPTION_HANDLER_OID, ObjectIdGetDatum(UNUSED_FUNCTION_OID));
-		if ((uint64) DatumGetInt64(rs_row_get(row, RS_SUBSCRIPTION_SYSTEM_IDENTIFIER)) !=
-			GetSystemIdentifier())
-			rs_row_set_null(row, RS_SUBSCRIPTION_HANDLER_OWNER);
-		if (!rs_row_isnull(row, RS_SUBSCRIPTION_RENAMED_HANDLER))
-			rs_row_set(row, RS_SUBSCRIPTION_HANDLER,
-					   rs_row_get(row, RS_SUBSCRIPTION_RENAMED_HANDLER));
+		(void) rs_call_as_extension("advance_sequences", 0, NULL);
+		reset_copied_handler(row);
 	}
 	set_origin(row);
 	rs_row_set(row, RS_SUBSCRIPTION_IS_REASSIGNED, BoolGetDatum(false));
 	rs_row_set(row, RS_SUBSCRIPTION_PAUSED, BoolGetDatum(false));
-	bring_back(row);
+	end_quarantines(row);
 	check(row);
 	rs_catalog_update(rs_objects()->subscription, row);
 	rs_nodes_resume(row);
