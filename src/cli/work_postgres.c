@@ -181,7 +181,7 @@ print_notice(void *arg, const PGresult *notice)
 
 	if (me != NULL && state != NULL && strcmp(state, RS_STATE_ROWS_LEFT) == 0)
 		me->has_left_rows = true;
-	if (me != NULL && strstr(message, "\" cannot deliver: ") != NULL)
+	if (me != NULL && state != NULL && strcmp(state, RS_STATE_CANNOT_DELIVER) == 0)
 	{
 		(void) json_object_set_new_nocheck(me->problems[0], message, json_true());
 		if (json_object_get(me->problems[1], message) != NULL)

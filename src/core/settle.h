@@ -78,6 +78,9 @@ extern rs_settlement rs_settle(const rs_table *table, const rs_policy *policy,
 /* The SQLSTATE of the notice with which ruststream.drain reports that it has left such rows. */
 #define RS_STATE_ROWS_LEFT "01R01"
 
+/* The SQLSTATE of the warning with which the plain edition's work reports a broken subscription. */
+#define RS_STATE_CANNOT_DELIVER "01R02"
+
 /*
  * Detects that a drain only repeats rows that ask for delays.  As in Brent's cycle detection, it
  * watches one delayed row.  If that does not return, it watches another one for twice as long, so

@@ -93,7 +93,7 @@ BEGIN
 		IF state.broken_at IS NULL THEN
 			s := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = state.subscription_id);
 			IF s.id IS NOT NULL THEN
-				state := ruststream_internal.warn(state, s, '01000',
+				state := ruststream_internal.warn(state, s, '01R02',
 					format('subscription "%s" cannot deliver: %s', s.name, problem));
 			END IF;
 		END IF;
