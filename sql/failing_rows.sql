@@ -121,9 +121,10 @@ CALL ruststream.drain('stuck', 2);
 SELECT effects('stuck'), failures('stuck');
 
 -- the attempt stops at the largest value of its column
+CREATE DOMAIN small AS int2;
 CREATE VIEW limits AS
 	SELECT form || '_' || type AS q, form, type, most FROM unnest('{row_lock,lease,advisory}'::text[]) AS form,
-		(VALUES ('int2', 32767), ('int4', 2147483647), ('int8', 9223372036854775807)) AS t (type, most);
+		(VALUES ('small', 32767), ('int2', 32767), ('int4', 2147483647), ('int8', 9223372036854775807)) AS t (type, most);
 \set ECHO none
 SELECT format('CALL make(%L, %L, attempt => %L)', q, form, type),
 	format($$INSERT INTO %I (id, payload, attempt) VALUES (1, 'true', %2$s), (2, 'false', %2$s)$$, q, most),

@@ -701,7 +701,8 @@ rs_queue_bind(const RsRow *row, RsQueue *queue)
 	}
 	check_order_columns(relation, queue);
 	queue->table.headers_are_json = queue->type[RS_ROLE_HEADERS] == JSONOID;
-	queue->table.attempt_max = largest_integer(queue->type[RS_ROLE_ATTEMPT]);
+	if (queue->table.column[RS_ROLE_ATTEMPT] != NULL)
+		queue->table.attempt_max = largest_integer(getBaseType(queue->type[RS_ROLE_ATTEMPT]));
 	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
 		watch_partitions(queue->relid);
 	queue->may_undo = may_undo(relation);
