@@ -134,6 +134,10 @@ DROP MATERIALIZED VIEW sizes;
 ALTER MATERIALIZED VIEW sizes_next RENAME TO sizes;
 :list;
 
+-- The provisional name stays taken, and the error says by which target.  An id that is too large is unknown.
+SELECT ruststream.subscribe('sizes_next', ruststream.create_queue('jobs'), handler => NULL);
+SELECT ruststream.pause('#99999999999999999999');
+
 -- With the same provisional name: derive, rename both, drop.
 CREATE MATERIALIZED VIEW sizes_next AS :query;
 SELECT ruststream.derive('sizes_next', workers => 0, retry_delay => '6 s');

@@ -553,11 +553,14 @@ NullableDatum
 rs_resolve_name(NullableDatum name)
 {
 	const char *given = name.isnull ? "" : TextDatumGetCString(name.value);
-	const RsRow *row;
+	const RsRow *row = NULL;
+	long long id;
 
 	if (!rs_is_address(given))
 		return rs_views->resolve_name(name);
-	row = rs_subscription_row_by_id(pg_strtoint32(given + 1));
+	id = strtoll(given + 1, NULL, 10);
+	if (id <= PG_INT32_MAX)
+		row = rs_subscription_row_by_id((int32) id);
 	if (row != NULL)
 		name.value = rs_row_get(row, RS_SUBSCRIPTION_NAME);
 	return name;

@@ -340,15 +340,17 @@ static void
 check_same_use(const RsRow *existing, RsSubscriptionKind kind, Oid queue)
 {
 	Oid other = DatumGetObjectId(rs_row_get(existing, RS_SUBSCRIPTION_QUEUE));
+	const char *name = TextDatumGetCString(rs_row_get(existing, RS_SUBSCRIPTION_NAME));
 	const char *use = "the changes of a table";
 
 	if (rs_subscription_kind(existing) == kind && other == queue)
 		return;
 	if (OidIsValid(other))
 		use = psprintf("queue %s", rs_relation_label(other));
+	else if (rs_subscription_kind(existing) == RS_FOR_VIEW)
+		use = psprintf("target %s", rs_views->unambiguous_name(name));
 	ereport(ERROR, errcode(ERRCODE_DUPLICATE_OBJECT),
-			errmsg("subscription \"%s\" already exists for %s",
-				   TextDatumGetCString(rs_row_get(existing, RS_SUBSCRIPTION_NAME)), use),
+			errmsg("subscription \"%s\" already exists for %s", name, use),
 			errhint("Choose another name, or delete that subscription first with "
 					"ruststream.unsubscribe."));
 }
