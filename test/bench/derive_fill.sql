@@ -5,7 +5,7 @@
 CREATE MATERIALIZED VIEW refreshed AS TABLE query_3;
 SELECT unnest(ARRAY(SELECT measure('refresh', round, 'wall', 'REFRESH MATERIALIZED VIEW refreshed'))
 	|| ARRAY(SELECT measure('fill', round, 'wall', $$SELECT ruststream.derive('answer', 'query_3')$$, :'wait'))
-	|| ARRAY[$$CALL check_equal('answer', 'query_3')$$, 'DROP TABLE answer'])
+	|| ARRAY[$$CALL check_equal('answer', 'query_3')$$, $$SELECT ruststream.unsubscribe('answer')$$, 'DROP TABLE answer'])
 FROM generate_series(1, :rounds) AS round \gexec
 
 \o
