@@ -11,7 +11,9 @@
  */
 #include "core.h"
 
-/* In microseconds.  A row gets little, or many changes of one large group would pay for its scan.
+/*
+ * In microseconds.  A row's allowance is small, because many changes of one large group would
+ * otherwise cover the cost of that group's scan.
  */
 #define ALLOWANCE_PER_RUN 500
 #define ALLOWANCE_PER_KEY 500
@@ -53,6 +55,6 @@ rs_cooldown_after(const rs_run_cost *run)
 		return cooldown;
 	if (run->collects)
 		cooldown = greatest(cooldown, run->target_lag / 2 - run->duration);
-	/* A change that has just missed this run waits for it, for the cooldown, and for its own. */
+	/* A change that has just missed this run waits for this run, the cooldown and the next run. */
 	return least(cooldown, greatest(run->target_lag - 2 * run->duration, 0));
 }

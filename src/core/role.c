@@ -18,11 +18,13 @@ typedef struct type_rule
 
 #define PG_INTEGERS "int2 int4 int8"
 #define PG_KEYS PG_INTEGERS " uuid text varchar bool"
-#define PG_TIME "timestamptz", "Use a column of type timestamp with time zone."
+#define PG_TIME .types = "timestamptz", .hint = "Use a column of type timestamp with time zone."
 
 #define MYSQL_INTEGERS "tinyint smallint mediumint int bigint"
 #define MYSQL_KEYS MYSQL_INTEGERS " char varchar tinytext text mediumtext longtext uuid enum"
-#define MYSQL_TIME "datetime timestamp", "Use a TIMESTAMP column, or a DATETIME with times in UTC."
+#define MYSQL_TIME                                                                                 \
+	.types = "datetime timestamp",                                                                 \
+	.hint = "Use a TIMESTAMP column, or a DATETIME with times in UTC."
 
 static const type_rule postgresql_rules[RS_ROLE_COUNT] = {
 	[RS_ROLE_ID] = {PG_INTEGERS " uuid text varchar",
@@ -99,7 +101,6 @@ rs_key_refuses_type(rs_dialect dialect, const char *type)
 bool
 rs_type_stores_bytes(rs_dialect dialect, const char *type)
 {
-
 	return strstr(type, "blob") != NULL ||
 		   (dialect == RS_DIALECT_MYSQL && rs_is_among(type, "binary varbinary"));
 }

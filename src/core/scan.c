@@ -30,6 +30,17 @@ is_name(char character)
 		   (unsigned char) character >= 0x80;
 }
 
+static bool
+begins_line_comment(bool is_mysql, const char *at)
+{
+	if (at[0] == '#')
+		return is_mysql;
+	if (at[0] != '-' || at[1] != '-')
+		return false;
+	/* In MySQL, 1--1 is a subtraction. */
+	return !is_mysql || at[2] == '\0' || is_space(at[2]);
+}
+
 /* Return the position after spaces and comments. */
 static const char *
 skip_space(bool is_mysql, const char *at)
@@ -44,9 +55,7 @@ skip_space(bool is_mysql, const char *at)
 
 			at = end != NULL ? end + 2 : at + strlen(at);
 		}
-		/* In MySQL, 1--1 is a subtraction. */
-		else if ((is_mysql && at[0] == '#') ||
-				 (at[0] == '-' && at[1] == '-' && (!is_mysql || at[2] == '\0' || is_space(at[2]))))
+		else if (begins_line_comment(is_mysql, at))
 			at += strcspn(at, "\n");
 		else
 			return at;
@@ -90,7 +99,7 @@ rs_scan(rs_dialect dialect, const char **cursor)
 		at = skip_quoted(at, /* has_backslashes */ false);
 	}
 	else if (*at == '\'' || *at == '"')
-		at = skip_quoted(at, is_mysql);
+		at = skip_quoted(at, /* has_backslashes */ is_mysql);
 	else if (is_name(*at) || (*at == ':' && is_name(at[1])))
 	{
 		token.kind = *at == ':' ? RS_TOKEN_ARGUMENT : RS_TOKEN_WORD;
@@ -108,14 +117,17 @@ bool
 rs_token_name(rs_token token, char name[RS_NAME_SIZE])
 {
 	bool is_quoted = token.kind == RS_TOKEN_QUOTED;
+	size_t quote_length = is_quoted ? 1 : 0;
 	size_t length = 0;
 
 	if ((!is_quoted && token.kind != RS_TOKEN_WORD) || token.length >= RS_NAME_SIZE)
 		return false;
-	for (size_t i = is_quoted; i + is_quoted < token.length; i++)
+	for (size_t i = quote_length; i + quote_length < token.length; i++)
 	{
 		name[length++] = token.start[i];
-		i += is_quoted && token.start[i] == closing_quote(token.start[0]);
+		/* A doubled quote stands for one. */
+		if (is_quoted && token.start[i] == closing_quote(token.start[0]))
+			i++;
 	}
 	name[length] = '\0';
 	return true;

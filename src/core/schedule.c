@@ -49,8 +49,19 @@ typedef struct field
 	const char *problem;
 } field;
 
-#define FIELDS 5
-#define DAYS 2 /* the number of the field for days of the month */
+/* The fields of a cron expression, in their order. */
+enum
+{
+	MINUTES,
+	HOURS,
+	DAYS,
+	MONTHS,
+	WEEKDAYS,
+	FIELDS
+};
+
+/* The day that stands for the last one of any month. */
+#define LAST_DAY 0
 
 static const field fields[FIELDS] = {
 	{0, 59, NULL, "A minute is a number from 0 to 59."},
@@ -167,7 +178,7 @@ read_item(word item, const field *of, uint64_t *bits, rs_schedule_problem *probl
 
 	if (of == &fields[DAYS] && (is_word(item, "l") || is_word(item, "$")))
 	{
-		*bits |= 1;
+		*bits |= UINT64_C(1) << LAST_DAY;
 		return true;
 	}
 	if (!is_word(range, "*"))
@@ -181,7 +192,7 @@ read_item(word item, const field *of, uint64_t *bits, rs_schedule_problem *probl
 		if (!read_value(to, of, &last))
 			return refuse(problem, to, of->problem);
 		/* Sunday may end a range as well as begin it. */
-		if (of->last == 7 && last == 0 && first > 0)
+		if (of == &fields[WEEKDAYS] && last == 0 && first > 0)
 			last = 7;
 		if (last < first)
 			return refuse(problem, range, "A range begins with its smaller value.");
@@ -213,7 +224,12 @@ read_field(word given, const field *of, uint64_t *bits, rs_schedule_problem *pro
 		word item = {.text = text, .length = comma ? (size_t) (comma - text) : rest};
 
 		if (!read_item(item, of, bits, problem))
-			return problem->length > 0 ? false : refuse(problem, given, of->problem);
+		{
+			/* A message cannot show an empty part, so blame the whole field. */
+			if (problem->length == 0)
+				return refuse(problem, given, of->problem);
+			return false;
+		}
 		if (comma == NULL)
 			return true;
 		text = comma + 1;
@@ -238,18 +254,34 @@ find_nickname(word given)
 	return NULL;
 }
 
-static bool
-parse_interval(const char *text, rs_schedule *schedule, rs_schedule_problem *problem)
+/* Return the length of an interval's unit, or 0 if the word is not a unit. */
+static int64_t
+seconds_of_unit(word given)
 {
 	static const struct
 	{
-		const char *names[4];
+		const char *names[5]; /* NULL ends the list */
 		int64_t seconds;
 	} units[] = {
-		{{"s", "sec", "second", "seconds"}, 1},     {{"min", "mins", "minute", "minutes"}, MINUTE},
-		{{"h", "hr", "hour", "hours"}, HOUR},       {{"d", "day", "days", "days"}, DAY},
-		{{"w", "week", "weeks", "weeks"}, 7 * DAY},
+		{{"s", "sec", "second", "seconds"}, 1}, {{"min", "mins", "minute", "minutes"}, MINUTE},
+		{{"h", "hr", "hour", "hours"}, HOUR},   {{"d", "day", "days"}, DAY},
+		{{"w", "week", "weeks"}, 7 * DAY},
 	};
+
+	for (size_t i = 0; i < sizeof(units) / sizeof(units[0]); i++)
+	{
+		for (const char *const *name = units[i].names; *name != NULL; name++)
+		{
+			if (is_word(given, *name))
+				return units[i].seconds;
+		}
+	}
+	return 0;
+}
+
+static bool
+parse_interval(const char *text, rs_schedule *schedule, rs_schedule_problem *problem)
+{
 	word whole = {.text = text, .length = strlen(text)};
 
 	while (text[strspn(text, " \t\n")] != '\0')
@@ -257,7 +289,7 @@ parse_interval(const char *text, rs_schedule *schedule, rs_schedule_problem *pro
 		word digits;
 		word unit;
 		int64_t number;
-		int64_t seconds = 0;
+		int64_t seconds;
 
 		text += strspn(text, " \t\n");
 		digits = (word){.text = text, .length = strspn(text, "0123456789")};
@@ -267,11 +299,7 @@ parse_interval(const char *text, rs_schedule *schedule, rs_schedule_problem *pro
 		if (!read_number(digits, &number))
 			return refuse(problem, digits, interval_problem);
 		unit = take_word(&text, " \t\n0123456789");
-		for (size_t i = 0; i < sizeof(units) / sizeof(units[0]) * 4; i++)
-		{
-			if (is_word(unit, units[i / 4].names[i % 4]))
-				seconds = units[i / 4].seconds;
-		}
+		seconds = seconds_of_unit(unit);
 		if (seconds == 0)
 			return refuse(problem, unit.length > 0 ? unit : digits,
 						  "The units of an interval are s, min, h, day and week.");
@@ -337,13 +365,14 @@ rs_schedule_parse(const char *text, rs_schedule *schedule, rs_schedule_problem *
 			return false;
 	}
 
-	schedule->minutes = bits[0];
-	schedule->hours = (uint32_t) bits[1];
+	schedule->minutes = bits[MINUTES];
+	schedule->hours = (uint32_t) bits[HOURS];
 	schedule->days = (uint32_t) bits[DAYS];
-	schedule->months = (uint32_t) bits[3];
-	schedule->weekdays = (uint32_t) (bits[4] | bits[4] >> 7);
+	schedule->months = (uint32_t) bits[MONTHS];
+	/* Both 0 and 7 mean Sunday. */
+	schedule->weekdays = (uint32_t) (bits[WEEKDAYS] | bits[WEEKDAYS] >> 7);
 	/* As in Vixie cron, only the first character counts, even if a step follows the star. */
-	schedule->either_day = !is_star[DAYS] && !is_star[4];
+	schedule->either_day = !is_star[DAYS] && !is_star[WEEKDAYS];
 	if (!find_match(schedule, 0, &ignored))
 		return refuse(problem, whole, "No month has such a day.");
 	return true;
@@ -370,7 +399,8 @@ matches_day(const rs_schedule *schedule, int64_t day)
 {
 	rs_date date = rs_date_of_days(day);
 	bool is_last = date.day == rs_days_in_month(date.year, date.month);
-	bool fits_month = has_bit(schedule->days, date.day) || (is_last && has_bit(schedule->days, 0));
+	bool fits_month =
+		has_bit(schedule->days, date.day) || (is_last && has_bit(schedule->days, LAST_DAY));
 	/* 1970-01-01 was a Thursday. */
 	bool fits_week = has_bit(schedule->weekdays, ((day + 4) % 7 + 7) % 7);
 

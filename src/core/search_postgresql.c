@@ -16,7 +16,7 @@
  * A claim reads one range of the index for each priority: the rows that are due.  A single scan
  * with a filter would read all waiting rows whenever nothing is due.  With a million scheduled
  * tasks, each poll would take a second.  A claim stops at its limit.  If nothing is due, it costs
- * two descents of the index for each priority.
+ * two descents of the index for each priority.  In the names below, a "level" is a priority.
  */
 #define OF_LEVEL WHERE " ruststream_row.{priority} OPERATOR(pg_catalog.=) ruststream_level.priority"
 
@@ -359,45 +359,46 @@ static const char *const next_due_by_level[] = {
 
 /* clang-format on */
 
+#define ANY 0
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
 #define FIFO RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP)
-#define OTHERS RS_WITH_ORDERING(RS_ORDERING_NONE)
+#define UNORDERED RS_WITH_ORDERING(RS_ORDERING_NONE)
 #define PLAIN RS_SEARCHED(RS_SEARCH_PLAIN)
 #define DELAYED RS_SEARCHED(RS_SEARCH_BY_DELAY)
 #define LEVELLED RS_SEARCHED(RS_SEARCH_BY_LEVEL)
 
 const rs_catalogue_variant rs_postgresql_variants[] = {
-	{RS_OP_CLAIM_ROW, OTHERS, LEVELLED, claim_row_by_level},
+	{RS_OP_CLAIM_ROW, UNORDERED, LEVELLED, claim_row_by_level},
 	{RS_OP_CLAIM_ROW, KEYS, LEVELLED, claim_keyless_row_by_level},
-	{RS_OP_CLAIM_PAYLOAD, OTHERS, LEVELLED, claim_payload_by_level},
+	{RS_OP_CLAIM_PAYLOAD, UNORDERED, LEVELLED, claim_payload_by_level},
 	{RS_OP_CLAIM_PAYLOAD, KEYS, LEVELLED, claim_keyless_payload_by_level},
-	{RS_OP_CANDIDATES, 0, LEVELLED, candidates_by_level},
-	{RS_OP_FREE_CANDIDATES, 0, LEVELLED, free_candidates_by_level},
+	{RS_OP_CANDIDATES, ANY, LEVELLED, candidates_by_level},
+	{RS_OP_FREE_CANDIDATES, ANY, LEVELLED, free_candidates_by_level},
 	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, PLAIN | DELAYED, claim_key_row},
 	{RS_OP_CLAIM_ORDERING_GROUP_ROW, KEYS, LEVELLED, claim_key_row_by_level},
 	{RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, KEYS, PLAIN | DELAYED, claim_key_payload},
 	{RS_OP_CLAIM_ORDERING_GROUP_PAYLOAD, KEYS, LEVELLED, claim_key_payload_by_level},
 	{RS_OP_ORDERING_GROUP_FIRST, KEYS, PLAIN | DELAYED, key_first},
 	{RS_OP_ORDERING_GROUP_FIRST, KEYS, LEVELLED, key_first_by_level},
-	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, PLAIN | DELAYED, key_candidate},
-	{RS_OP_ORDERING_GROUP_CANDIDATE, 0, LEVELLED, key_candidate_by_level},
-	{RS_OP_KEYLESS_CANDIDATE, 0, LEVELLED, keyless_by_level},
+	{RS_OP_ORDERING_GROUP_CANDIDATE, ANY, PLAIN | DELAYED, key_candidate},
+	{RS_OP_ORDERING_GROUP_CANDIDATE, ANY, LEVELLED, key_candidate_by_level},
+	{RS_OP_KEYLESS_CANDIDATE, ANY, LEVELLED, keyless_by_level},
 	{RS_OP_TAKE_ROW, KEYS, PLAIN | DELAYED, take_key_row},
 	{RS_OP_TAKE_ROW, KEYS, LEVELLED, take_key_row_by_level},
 	{RS_OP_TAKE_PAYLOAD, KEYS, PLAIN | DELAYED, take_key_payload},
 	{RS_OP_TAKE_PAYLOAD, KEYS, LEVELLED, take_key_payload_by_level},
-	{RS_OP_ORDERING_GROUPS, 0, PLAIN, all_ordering_groups},
+	{RS_OP_ORDERING_GROUPS, ANY, PLAIN, all_ordering_groups},
 	{RS_OP_ORDERING_GROUPS, FIFO, DELAYED | LEVELLED, groups_by_delay},
 	{RS_OP_ORDERING_GROUPS, KEYS, DELAYED, keys_by_delay},
 	{RS_OP_ORDERING_GROUPS, KEYS, LEVELLED, keys_by_level},
-	{RS_OP_ORDERING_GROUPS_BEHIND, 0, PLAIN, ordering_groups_behind},
+	{RS_OP_ORDERING_GROUPS_BEHIND, ANY, PLAIN, ordering_groups_behind},
 	{RS_OP_ORDERING_GROUPS_BEHIND, FIFO, DELAYED | LEVELLED, groups_behind_by_delay},
 	{RS_OP_ORDERING_GROUPS_BEHIND, KEYS, DELAYED, keys_behind_by_delay},
 	{RS_OP_ORDERING_GROUPS_BEHIND, KEYS, LEVELLED, keys_behind_by_level},
-	{RS_OP_GROUPS, 0, 0, all_ordering_groups},
-	{RS_OP_GROUPS_BEHIND, 0, 0, ordering_groups_behind},
-	{RS_OP_COUNT_DUE, 0, PLAIN | DELAYED, count_due},
-	{RS_OP_COUNT_DUE, 0, LEVELLED, count_due_by_level},
-	{RS_OP_NEXT_DUE, 0, LEVELLED, next_due_by_level},
+	{RS_OP_GROUPS, ANY, ANY, all_ordering_groups},
+	{RS_OP_GROUPS_BEHIND, ANY, ANY, ordering_groups_behind},
+	{RS_OP_COUNT_DUE, ANY, PLAIN | DELAYED, count_due},
+	{RS_OP_COUNT_DUE, ANY, LEVELLED, count_due_by_level},
+	{RS_OP_NEXT_DUE, ANY, LEVELLED, next_due_by_level},
 	{.pieces = NULL},
 };

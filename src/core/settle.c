@@ -27,42 +27,43 @@ typedef struct form_steps
 	}
 
 /* The handler's writes and the end of the row are one commit. */
-static const rs_step keeping[] = {RS_STEP_SETTLE, RS_STEP_COMMIT, RS_STEP_END};
-static const rs_step keeping_unlock[] = {RS_STEP_SETTLE, RS_STEP_COMMIT, RS_STEP_UNLOCK,
-										 RS_STEP_END};
+static const rs_step keep_writes[] = {RS_STEP_SETTLE, RS_STEP_COMMIT, RS_STEP_END};
+static const rs_step keep_and_unlock[] = {RS_STEP_SETTLE, RS_STEP_COMMIT, RS_STEP_UNLOCK,
+										  RS_STEP_END};
 
 /*
  * The handler's writes are undone, but the row's lock remains, because it was taken before the
  * savepoint.  So no other session can claim the row before it is settled.
  */
-static const rs_step dropping_to_savepoint[] = {RS_STEP_ROLLBACK_TO, RS_STEP_SETTLE, RS_STEP_COMMIT,
-												RS_STEP_END};
+static const rs_step undo_to_savepoint[] = {RS_STEP_ROLLBACK_TO, RS_STEP_SETTLE, RS_STEP_COMMIT,
+											RS_STEP_END};
 
 /* The handler's writes are undone with its transaction. */
-static const rs_step dropping[] = {RS_STEP_ROLLBACK, RS_STEP_BEGIN, RS_STEP_SETTLE, RS_STEP_COMMIT,
-								   RS_STEP_END};
-static const rs_step dropping_unlock[] = {RS_STEP_ROLLBACK, RS_STEP_BEGIN,  RS_STEP_SETTLE,
+static const rs_step undo_writes[] = {RS_STEP_ROLLBACK, RS_STEP_BEGIN, RS_STEP_SETTLE,
+									  RS_STEP_COMMIT, RS_STEP_END};
+static const rs_step undo_and_unlock[] = {RS_STEP_ROLLBACK, RS_STEP_BEGIN,  RS_STEP_SETTLE,
 										  RS_STEP_COMMIT,   RS_STEP_UNLOCK, RS_STEP_END};
 
 /* The handler has ended its own transaction. */
-static const rs_step apart[] = {RS_STEP_BEGIN, RS_STEP_SETTLE, RS_STEP_COMMIT, RS_STEP_END};
-static const rs_step apart_unlock[] = {RS_STEP_BEGIN, RS_STEP_SETTLE, RS_STEP_COMMIT,
-									   RS_STEP_UNLOCK, RS_STEP_END};
+static const rs_step settle_only[] = {RS_STEP_BEGIN, RS_STEP_SETTLE, RS_STEP_COMMIT, RS_STEP_END};
+static const rs_step settle_and_unlock[] = {RS_STEP_BEGIN, RS_STEP_SETTLE, RS_STEP_COMMIT,
+											RS_STEP_UNLOCK, RS_STEP_END};
 
 /* The decision table: form x transactional x outcome -> steps. */
 static const form_steps steps_of_form[RS_FORM_COUNT][2] = {
-	[RS_FORM_ROW_LOCK] = {[false] = {.endings = ENDINGS(keeping, keeping),
-									 .after_error = dropping_to_savepoint,
-									 .after_failed_ack = dropping},
-						  [true] = {.endings = ENDINGS(keeping, dropping_to_savepoint),
-									.after_failed_ack = dropping}},
-	[RS_FORM_LEASE] = {[false] = {.endings = ENDINGS(apart, apart), .after_failed_ack = dropping},
-					   [true] = {.endings = ENDINGS(keeping, dropping),
-								 .after_failed_ack = dropping}},
-	[RS_FORM_ADVISORY_LOCK] = {[false] = {.endings = ENDINGS(apart_unlock, apart_unlock),
-										  .after_failed_ack = dropping_unlock},
-							   [true] = {.endings = ENDINGS(keeping_unlock, dropping_unlock),
-										 .after_failed_ack = dropping_unlock}},
+	[RS_FORM_ROW_LOCK] = {[false] = {.endings = ENDINGS(keep_writes, keep_writes),
+									 .after_error = undo_to_savepoint,
+									 .after_failed_ack = undo_writes},
+						  [true] = {.endings = ENDINGS(keep_writes, undo_to_savepoint),
+									.after_failed_ack = undo_writes}},
+	[RS_FORM_LEASE] = {[false] = {.endings = ENDINGS(settle_only, settle_only),
+								  .after_failed_ack = undo_writes},
+					   [true] = {.endings = ENDINGS(keep_writes, undo_writes),
+								 .after_failed_ack = undo_writes}},
+	[RS_FORM_ADVISORY_LOCK] = {[false] = {.endings = ENDINGS(settle_and_unlock, settle_and_unlock),
+										  .after_failed_ack = undo_and_unlock},
+							   [true] = {.endings = ENDINGS(keep_and_unlock, undo_and_unlock),
+										 .after_failed_ack = undo_and_unlock}},
 };
 
 /* The operation for each outcome.  For dead letters, it is the one that moves to a group. */
@@ -127,7 +128,7 @@ error_outcome_without_dead_letter(const rs_table *table, const rs_policy *policy
 }
 
 static bool
-is_at_cap(const rs_policy *policy, int64_t attempt)
+is_last_attempt(const rs_policy *policy, int64_t attempt)
 {
 	return policy->has_dead_letter && policy->max_attempts > 0 && attempt >= policy->max_attempts;
 }
@@ -167,7 +168,7 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_attempt_status stat
 	}
 
 	/* Check max_attempts before the retry_after column, because a dead letter needs no delay. */
-	if (tries_again(result.outcome) && is_at_cap(policy, attempt))
+	if (tries_again(result.outcome) && is_last_attempt(policy, attempt))
 	{
 		result.outcome = RS_OUTCOME_DEAD_LETTER;
 		result.capped = true;

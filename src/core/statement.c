@@ -108,14 +108,15 @@ rs_statement_render(rs_dialect dialect, rs_operation operation, int index, const
 	const rs_catalogue *from = catalogues[dialect];
 	const char *const *variant;
 	const char *pieces[MAX_PIECES] = {NULL};
-	bool stamps =
+	bool writes_lease =
 		from->before_lease != NULL && is_claim(operation) && rs_table_form(table) == RS_FORM_LEASE;
 	int count = 0;
 
+	/* A statement that does not exist has an empty text. */
 	if (index < 0 || index >= rs_statement_count(dialect, operation, table))
 		return rs_template_render(dialect, table, destination, pieces, buffer, size);
 
-	if (stamps)
+	if (writes_lease)
 		pieces[count++] = from->before_lease;
 	else if (operation == RS_OP_CANDIDATES && from->before_candidate != NULL)
 		pieces[count++] = from->before_candidate;
@@ -125,7 +126,7 @@ rs_statement_render(rs_dialect dialect, rs_operation operation, int index, const
 	else
 		for (; *variant != NULL; variant++)
 			pieces[count++] = *variant;
-	if (stamps)
+	if (writes_lease)
 		pieces[count++] = from->after_lease;
 	return rs_template_render(dialect, table, destination, pieces, buffer, size);
 }
@@ -136,7 +137,7 @@ rs_index_render(rs_dialect dialect, const rs_table *table, rs_index index, char 
 {
 	const char *pieces[] = {catalogues[dialect]->indexes[index], NULL};
 
-	return rs_template_render(dialect, table, NULL, pieces, buffer, size);
+	return rs_template_render(dialect, table, /* destination */ NULL, pieces, buffer, size);
 }
 
 bool
@@ -159,38 +160,48 @@ rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_index index)
 	return true;
 }
 
+/* Return true if an index includes the column with this role, provided that the table has one. */
+static bool
+index_has_role(rs_dialect dialect, const rs_table *table, rs_index index, rs_role role)
+{
+	bool is_postgresql = dialect == RS_DIALECT_POSTGRESQL;
+
+	if (index == RS_INDEX_LEASE)
+	{
+		if (is_postgresql && role == RS_ROLE_GROUP)
+			return table->fifo;
+		return role == RS_ROLE_LOCKED_UNTIL || (is_postgresql && role == RS_ROLE_PARTITION_KEY);
+	}
+	switch (role)
+	{
+		case RS_ROLE_GROUP:
+			return true;
+		case RS_ROLE_PROCESSED_AT:
+			/* MySQL has no partial indexes. */
+			return dialect == RS_DIALECT_MYSQL;
+		case RS_ROLE_PARTITION_KEY:
+			return index == RS_INDEX_ORDERING_GROUP;
+		case RS_ROLE_PRIORITY:
+		case RS_ROLE_RETRY_AFTER:
+		case RS_ROLE_ID:
+			/* SQLite and MySQL use the ordering group index only to list a coalesced run. */
+			return index == RS_INDEX_CLAIM || is_postgresql;
+		default:
+			return false;
+	}
+}
+
 int
 rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index index, rs_role *roles)
 {
 	static const rs_role order[] = {
 		RS_ROLE_GROUP,       RS_ROLE_PROCESSED_AT, RS_ROLE_PARTITION_KEY, RS_ROLE_PRIORITY,
 		RS_ROLE_RETRY_AFTER, RS_ROLE_ID,           RS_ROLE_LOCKED_UNTIL};
-	static const unsigned has[RS_INDEX_COUNT] = {
-		[RS_INDEX_CLAIM] = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PRIORITY |
-						   1u << RS_ROLE_RETRY_AFTER | 1u << RS_ROLE_ID,
-		[RS_INDEX_ORDERING_GROUP] = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PARTITION_KEY |
-									1u << RS_ROLE_PRIORITY | 1u << RS_ROLE_RETRY_AFTER |
-									1u << RS_ROLE_ID,
-		[RS_INDEX_LEASE] = 1u << RS_ROLE_PARTITION_KEY | 1u << RS_ROLE_LOCKED_UNTIL,
-	};
-	unsigned wanted = has[index];
 	int count = 0;
 
-	/*
-	 * In SQLite and MySQL, the ordering group index is used only to list the rows of a coalesced
-	 * run.
-	 */
-	if (index == RS_INDEX_ORDERING_GROUP && dialect != RS_DIALECT_POSTGRESQL)
-		wanted = 1u << RS_ROLE_GROUP | 1u << RS_ROLE_PARTITION_KEY;
-	if (index == RS_INDEX_LEASE && dialect != RS_DIALECT_POSTGRESQL)
-		wanted = 1u << RS_ROLE_LOCKED_UNTIL;
-	else if (dialect == RS_DIALECT_MYSQL)
-		wanted |= 1u << RS_ROLE_PROCESSED_AT;
-	else if (index == RS_INDEX_LEASE && table->fifo)
-		wanted |= 1u << RS_ROLE_GROUP;
 	for (size_t i = 0; i < sizeof(order) / sizeof(order[0]); i++)
 	{
-		if (table->column[order[i]] != NULL && (wanted & 1u << order[i]) != 0)
+		if (table->column[order[i]] != NULL && index_has_role(dialect, table, index, order[i]))
 			roles[count++] = order[i];
 	}
 	return count;

@@ -164,7 +164,7 @@
 	" FROM {table} AS ruststream_leased WHERE ruststream_leased.{locked_until} > "                 \
 	"{locked_until:now}"                                                                           \
 	" AND ruststream_leased.{partition_key} IS NOT NULL))]]"
-#define KEY_NOT_IN_WORK                                                                            \
+#define KEY_NOT_RUNNING                                                                            \
 	KEY_UNLEASED "[advisory_lock:" WHERE " " IS_FREE(KEY) "]"                                      \
 														  "[partition_key:" WHERE                  \
 														  " " IS_FREE(PARTITION) "]"
@@ -193,7 +193,7 @@
 #define CANDIDATES(range, order)                                                                   \
 	"SELECT ruststream_row.{id}, [advisory_lock:{key}][!advisory_lock:{partition}],"               \
 	" [partition_key:CONCAT(ruststream_row.{partition_key})][!partition_key:NULL]" ROWS READ_GROUP \
-		UNPROCESSED range UNLEASED NOT_SKIPPED KEY_NOT_IN_WORK                                     \
+		UNPROCESSED range UNLEASED NOT_SKIPPED KEY_NOT_RUNNING                                     \
 	"[coalescing: AND {may_start_run}]" order " LIMIT :limit"
 
 /*
@@ -423,8 +423,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * the lease form.  The row lock form skips the row if another worker has locked it meanwhile:
 	 *
 	 * SELECT 1 FROM `db`.`table` AS ruststream_row
-	 * WHERE `id` = :id AND ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS
-	 * NULL AND GREATEST(IFNULL(`attempt`, 1), 1) = :attempt FOR UPDATE SKIP LOCKED
+	 * WHERE `id` = :id AND ruststream_row.`group` = :group
+	 *     AND ruststream_row.`processed_at` IS NULL
+	 *     AND GREATEST(IFNULL(`attempt`, 1), 1) = :attempt FOR UPDATE SKIP LOCKED
 	 *
 	 * The advisory lock form uses the same statement without SKIP LOCKED.  Comparing the token or
 	 * the attempt ensures that one failure is never settled twice.
@@ -607,13 +608,14 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 									  "[payload:{) VALUES (|, }:payload])"}},
 
 	/*
-	 * SELECT COUNT(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due <= :now THEN
-	 * 1 END), COUNT(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due > :now THEN
-	 * 1 END), MIN(CASE WHEN ruststream_counted.leased = 0 AND ruststream_counted.due <= :now THEN
-	 * ruststream_counted.due END), COUNT(CASE WHEN ruststream_counted.leased = 1 THEN 1 END) FROM
-	 * (SELECT ruststream_row.`retry_after` AS due, COALESCE(ruststream_row.`locked_until` > :now,
-	 * 0) AS leased FROM .. WHERE ruststream_row.`group` = :group AND ruststream_row.`processed_at`
-	 * IS NULL ORDER BY .. LIMIT :limit) AS ruststream_counted
+	 * SELECT COUNT(CASE WHEN leased = 0 AND due <= :now THEN 1 END),
+	 *     COUNT(CASE WHEN leased = 0 AND due > :now THEN 1 END),
+	 *     MIN(CASE WHEN leased = 0 AND due <= :now THEN due END),
+	 *     COUNT(CASE WHEN leased = 1 THEN 1 END)
+	 * FROM (SELECT ruststream_row.`retry_after` AS due,
+	 *         COALESCE(ruststream_row.`locked_until` > :now, 0) AS leased
+	 *     FROM .. WHERE ruststream_row.`group` = :group AND ruststream_row.`processed_at` IS NULL
+	 *     ORDER BY .. LIMIT :limit) AS ruststream_counted
 	 *
 	 * The columns are: ready rows, waiting rows, the time since which the oldest row has been
 	 * ready, and running rows.

@@ -339,8 +339,10 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 									.ordering = FIFO | KEYS},
 
 	/*
-	 * SELECT .. as a candidate ..  WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the head
-	 * ..)
+	 * SELECT .. as a candidate ..
+	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) (.. the head ..)
+	 *
+	 * search_postgresql.c has the first of these two statements.
 	 */
 	[RS_OP_ORDERING_GROUP_CANDIDATE] = {.statements = {""}, .forms = KEYED, .ordering = KEYS},
 	[RS_OP_KEYLESS_CANDIDATE] = {.statements = {FIND(OF_KEYLESS_CANDIDATES, DUE)},

@@ -100,7 +100,7 @@
  * Skip rows whose lock key or partition key is being processed.  A separate index finds the few
  * leased rows (RS_INDEX_LEASE).  The unary + prevents SQLite from using another index.
  */
-#define KEY_NOT_IN_WORK                                                                            \
+#define KEY_NOT_RUNNING                                                                            \
 	"[partition_key:[locked_until:" WHERE " (ruststream_row.{partition_key} IS NULL"               \
 	" OR ruststream_row.{partition_key} NOT IN (SELECT +ruststream_leased.{partition_key}"         \
 	" FROM {table} AS ruststream_leased WHERE ruststream_leased.{locked_until} > :now"             \
@@ -152,7 +152,7 @@
 /* Find the first claimable row in an index range. */
 #define FIND(range)                                                                                \
 	"(SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" READ_GROUP UNPROCESSED range    \
-		UNLEASED KEY_NOT_IN_WORK NOT_SKIPPED "[coalescing: AND {may_start_run}]" CLAIM_ORDER       \
+		UNLEASED KEY_NOT_RUNNING NOT_SKIPPED "[coalescing: AND {may_start_run}]" CLAIM_ORDER       \
 	" LIMIT 1)"
 
 /* Find the first row of :partition_key in an index range, even if that key is locked. */
@@ -239,9 +239,8 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * For tables with retry_after, see sqlite_find_by_delay.  With partition_key, the subquery
 	 * adds
 	 *
-	 *         AND (ruststream_row."partition_key" IS NULL OR ruststream_row."partition_key" NOT IN
-	 * ( SELECT +ruststream_leased."partition_key" FROM "main"."table" AS ruststream_leased WHERE
-	 * ruststream_leased."locked_until" > :now AND +ruststream_leased."partition_key" IS NOT NULL))
+	 *         AND (ruststream_row."partition_key" IS NULL
+	 *             OR ruststream_row."partition_key" NOT IN (.. those of the leased rows ..))
 	 *         AND (ruststream_row."partition_key" IS NULL
 	 *             OR ruststream_row."partition_key" NOT IN (.. those of the skipped rows ..))
 	 *
@@ -280,7 +279,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MORE_CANDIDATES] =
 		{.statements = {"SELECT " CANDIDATE " FROM {table} AS ruststream_row" READ_GROUP UNPROCESSED
 						"[retry_after:" WHERE
-						" {due ruststream_row} <= {due:now}]" KEY_NOT_IN_WORK NOT_SKIPPED
+						" {due ruststream_row} <= {due:now}]" KEY_NOT_RUNNING NOT_SKIPPED
 							CLAIM_ORDER " LIMIT :limit"},
 		 .forms = KEYED},
 
@@ -561,7 +560,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 								.needs = RS_ROLE_GROUP},
 
 	/*
-	 * Return the id of a row whose retry_after is no time.  Such rows are the last of their
+	 * Return the id of a row whose retry_after is unreadable.  Such rows are the last of their
 	 * priority in the index.  The list of priorities ends with NULL, which is a priority too.
 	 */
 	[RS_OP_UNREADABLE] =
@@ -661,17 +660,18 @@ static const char sqlite_ordering_group_index[] =
 	"CREATE INDEX {ordering_group_index} ON {bare} ([group:{group}, ]{partition_key})"
 	"[processed_at: WHERE {processed_at} IS NULL]";
 
+#define ANY 0
 #define DELAYED RS_SEARCHED(RS_SEARCH_BY_DELAY)
 #define LEVELLED RS_SEARCHED(RS_SEARCH_BY_LEVEL)
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
 
 static const rs_catalogue_variant sqlite_variants[] = {
-	{RS_OP_CLAIM_ROW, 0, DELAYED, sqlite_find_by_delay},
-	{RS_OP_CLAIM_ROW, 0, LEVELLED, sqlite_find_by_level},
-	{RS_OP_CLAIM_PAYLOAD, 0, DELAYED, sqlite_find_by_delay},
-	{RS_OP_CLAIM_PAYLOAD, 0, LEVELLED, sqlite_find_by_level},
-	{RS_OP_CANDIDATES, 0, DELAYED, sqlite_find_by_delay},
-	{RS_OP_CANDIDATES, 0, LEVELLED, sqlite_find_by_level},
+	{RS_OP_CLAIM_ROW, ANY, DELAYED, sqlite_find_by_delay},
+	{RS_OP_CLAIM_ROW, ANY, LEVELLED, sqlite_find_by_level},
+	{RS_OP_CLAIM_PAYLOAD, ANY, DELAYED, sqlite_find_by_delay},
+	{RS_OP_CLAIM_PAYLOAD, ANY, LEVELLED, sqlite_find_by_level},
+	{RS_OP_CANDIDATES, ANY, DELAYED, sqlite_find_by_delay},
+	{RS_OP_CANDIDATES, ANY, LEVELLED, sqlite_find_by_level},
 	{RS_OP_TAKE_ROW, KEYS, DELAYED, sqlite_take_by_delay},
 	{RS_OP_TAKE_ROW, KEYS, LEVELLED, sqlite_take_by_level},
 	{RS_OP_TAKE_PAYLOAD, KEYS, DELAYED, sqlite_take_by_delay},

@@ -13,6 +13,8 @@
 /* MySQL: the session's offset from UTC.  See rs_statement.uses_session_offset. */
 #define SESSION_OFFSET "INTERVAL TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), NOW()) SECOND"
 
+#define LENGTH_OF(array) ((int) (sizeof(array) / sizeof((array)[0])))
+
 /* The state of a rendering. */
 typedef struct rendering
 {
@@ -415,6 +417,17 @@ put_to_utc(rendering *out)
 	out->statement.uses_session_offset = true;
 }
 
+/* Write the placeholder {index}. */
+static void
+put_force_index(rendering *out)
+{
+	if (out->table->claim_index == NULL || out->dialect != RS_DIALECT_MYSQL)
+		return;
+	put_text(out, " FORCE INDEX (");
+	put_name(out, out->table->claim_index);
+	put_text(out, ")");
+}
+
 /* Write the text for a placeholder, and return the position after the placeholder. */
 static const char *
 put_placeholder(rendering *out, const char *placeholder)
@@ -463,13 +476,7 @@ put_placeholder(rendering *out, const char *placeholder)
 	else if (is_word(placeholder, length, "may_start_run"))
 		put_template(out, MAY_START_RUN);
 	else if (is_word(placeholder, length, "index"))
-	{
-		if (table->claim_index == NULL || out->dialect != RS_DIALECT_MYSQL)
-			return end + 1;
-		put_text(out, " FORCE INDEX (");
-		put_name(out, table->claim_index);
-		put_text(out, ")");
-	}
+		put_force_index(out);
 	else if (is_word(placeholder, length, "last_counted"))
 		put_number(out, rs_next_attempt(table, INT64_MAX) - 1);
 	else if (is_word(placeholder, length, "other_workers"))
@@ -477,11 +484,11 @@ put_placeholder(rendering *out, const char *placeholder)
 	else if (is_word(placeholder, length, "bare"))
 		put_name(out, table->name);
 	else if (is_word(placeholder, length, "claim_index"))
-		put_index_name(out, "ruststream_claim_", claim, 5);
+		put_index_name(out, "ruststream_claim_", claim, LENGTH_OF(claim));
 	else if (is_word(placeholder, length, "ordering_group_index"))
-		put_index_name(out, "ruststream_ordering_", ordering_group, 3);
+		put_index_name(out, "ruststream_ordering_", ordering_group, LENGTH_OF(ordering_group));
 	else if (is_word(placeholder, length, "lease_index"))
-		put_index_name(out, "ruststream_lease_", lease, 1);
+		put_index_name(out, "ruststream_lease_", lease, LENGTH_OF(lease));
 	else
 		put_name(out, column_of(table, placeholder, length));
 	return end + 1;
@@ -515,9 +522,11 @@ holds(const rs_table *table, const char *name, size_t length)
 		return table->coalescing;
 	if (is_word(name, length, "overlap"))
 		return table->workers_per_key > 1;
+	if (is_word(name, length, "json"))
+		return table->headers_are_json;
+	if (is_word(name, length, "delay_index"))
+		return table->has_delay_index;
 	return column_of(table, name, length) != NULL ||
-		   (is_word(name, length, "json") && table->headers_are_json) ||
-		   (is_word(name, length, "delay_index") && table->has_delay_index) ||
 		   is_word(name, length, rs_form_word(rs_table_form(table)));
 }
 
@@ -535,7 +544,10 @@ enter_condition(const rendering *out, const char *condition)
 	while (depth > 0)
 	{
 		cursor++;
-		depth += (*cursor == '[') - (*cursor == ']');
+		if (*cursor == '[')
+			depth++;
+		else if (*cursor == ']')
+			depth--;
 	}
 	return cursor + 1;
 }
