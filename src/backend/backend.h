@@ -79,7 +79,7 @@ typedef struct RsQueue
 	int32 schedule; /* ruststream.schedule: the subscription that it was loaded for; otherwise 0 */
 	bool may_undo;  /* a trigger or a rule may undo a settlement */
 	bool is_distributed; /* it is a shell of Citus, and has no rows itself */
-	bool id_may_repeat;  /* only its default keeps ids apart, because the key has more columns */
+	bool id_may_repeat;  /* the unique key has other columns too, so two ids can be equal */
 } RsQueue;
 
 /* A partition or a shard from which engines claim directly (catalog/leaves.c). */
@@ -251,7 +251,7 @@ typedef struct RsDelivery
 	rs_attempt_status status; /* whether the handler answered, or where the error was raised */
 	bool is_given_up;         /* the handler was not called: see give_up.c */
 
-	/* What follows for the row (delivery/settle/settle.c, recover.c). */
+	/* How the row is settled (delivery/settle/settle.c, recover.c). */
 	rs_settlement settlement;
 	bool is_quarantined; /* it stays in the queue as it is, and is not claimed again */
 	bool is_unsettled;   /* no settlement has succeeded */

@@ -145,8 +145,8 @@ extern int32 rs_subscription_id(const char *name, bool missing_ok);
 extern bool rs_is_address(const char *name);
 
 /*
- * Return the own name of the subscription that a user's argument means, which may name a target.
- * NULL and an unknown name stay as they are.
+ * Return the name of the subscription that a user's argument means.  The argument may also name the
+ * subscription's target.  NULL and an unknown name stay as they are.
  */
 extern NullableDatum rs_resolve_name(NullableDatum name);
 
@@ -168,8 +168,10 @@ extern List *rs_catalog_find_by_name(const char *table, AttrNumber column, RegPr
 /* Return the first of these rows, or NULL. */
 extern RsRow *rs_only_row(List *rows);
 
-/* Return true if one of our extensions has the library's version.  The other raises 55000. */
+/* Return true if this extension of ours has the library's version. */
 extern bool rs_has_library_version(const char *extension);
+
+/* Raise the error 55000 for an extension that has another version. */
 extern void rs_refuse_other_version(const char *extension);
 
 /*

@@ -99,6 +99,7 @@ rs_refuse_distributed(const RsQueue *queue, const char *functions)
 			errhint("Set workers to 1 or more, and read or change the rows with ordinary SQL."));
 }
 
+/* Make a leaf from a row of the query in rs_local_shards: name, position, colocation id. */
 static RsLeaf *
 read_shard(Oid shell, HeapTuple tuple, TupleDesc columns)
 {
@@ -141,7 +142,8 @@ rs_local_shards(Oid shell)
 	SPI_connect();
 	/* The transaction's snapshot may show a shard that has moved. */
 	if (SPI_execute_snapshot(SPI_prepare(query, 1, &type), &value, NULL, GetLatestSnapshot(),
-							 InvalidSnapshot, false, false, 0) != SPI_OK_SELECT)
+							 InvalidSnapshot, /* read_only */ false, /* fire_triggers */ false,
+							 /* tcount */ 0) != SPI_OK_SELECT)
 		elog(ERROR, "could not list the shards of %s", rs_relation_label(shell));
 	MemoryContextSwitchTo(context);
 	for (uint64 i = 0; i < SPI_processed; i++)
@@ -156,8 +158,8 @@ rs_bind_shards(const RsSubscription *subscription)
 {
 	Oid queue = subscription->queue.relid;
 	Oid dead_letter_table = subscription->dead_letter_table;
-	NullableDatum tables[] = {{ObjectIdGetDatum(queue), false},
-							  {ObjectIdGetDatum(dead_letter_table), false}};
+	NullableDatum tables[] = {{.value = ObjectIdGetDatum(queue)},
+							  {.value = ObjectIdGetDatum(dead_letter_table)}};
 	List *shards = rs_local_shards(queue);
 	ListCell *shard;
 	ListCell *beside;
@@ -171,8 +173,10 @@ rs_bind_shards(const RsSubscription *subscription)
 	 * the pairs are wrong, but the queue has then been invalidated, so no claim uses them.
 	 */
 	dead_letter_shards = rs_local_shards(dead_letter_table);
-	forboth(shard, shards, beside, dead_letter_shards)((RsLeaf *) lfirst(shard))
-		->dead_letter_table = ((RsLeaf *) lfirst(beside))->relid;
+	forboth(shard, shards, beside, dead_letter_shards)
+	{
+		((RsLeaf *) lfirst(shard))->dead_letter_table = ((RsLeaf *) lfirst(beside))->relid;
+	}
 	return shards;
 }
 
@@ -181,7 +185,7 @@ rs_lock_shards(const RsSubscription *subscription)
 {
 	List *shards;
 	List *again;
-	bool is_locked = true;
+	bool is_moving = false;
 	ListCell *cell;
 	ListCell *other;
 
@@ -195,15 +199,21 @@ rs_lock_shards(const RsSubscription *subscription)
 			errhint("Set default_transaction_isolation to read committed for your role."));
 	shards = rs_bind_shards(subscription);
 	foreach (cell, shards)
-		is_locked &= LockAcquire(&((RsLeaf *) lfirst(cell))->move_lock, ShareLock, false, true) !=
-					 LOCKACQUIRE_NOT_AVAIL;
+	{
+		const RsLeaf *shard = lfirst(cell);
+
+		if (LockAcquire(&shard->move_lock, ShareLock, /* sessionLock */ false,
+						/* dontWait */ true) == LOCKACQUIRE_NOT_AVAIL)
+			is_moving = true;
+	}
 	/* A move may have ended before we got its lock. */
 	again = rs_bind_shards(subscription);
 	forboth(cell, shards, other, again)
 	{
-		is_locked &= memcmp(lfirst(cell), lfirst(other), sizeof(RsLeaf)) == 0;
+		if (memcmp(lfirst(cell), lfirst(other), sizeof(RsLeaf)) != 0)
+			is_moving = true;
 	}
-	if (!is_locked || list_length(shards) != list_length(again))
+	if (is_moving || list_length(shards) != list_length(again))
 		ereport(ERROR, errcode(ERRCODE_LOCK_NOT_AVAILABLE),
 				errmsg("Citus is moving or splitting a shard of queue %s",
 					   rs_relation_label(subscription->queue.relid)),

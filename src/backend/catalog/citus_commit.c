@@ -59,7 +59,8 @@ find_citus(void)
 		citus.use_two_phases =
 			(void (*)(void)) dlsym(RTLD_DEFAULT, "Use2PCForCoordinatedTransaction");
 #ifdef RUSTSTREAM_FAILPOINTS
-		if (GetConfigOption("ruststream_test.hides_symbols", true, false) != NULL)
+		if (GetConfigOption("ruststream_test.hides_symbols", /* missing_ok */ true,
+							/* restrict_privileged */ false) != NULL)
 			citus.use_two_phases = NULL;
 #endif
 		has_searched = true;
@@ -81,8 +82,20 @@ void
 rs_commit_user_transaction(void)
 {
 	if (find_citus() != NULL)
-		(void) EndTransactionBlock(false);
+		(void) EndTransactionBlock(/* chain */ false);
 	CommitTransactionCommand();
+}
+
+/* Return true if Citus has given this transaction a distributed id. */
+static bool
+is_distributed_transaction(void)
+{
+	List *name = SystemFuncName("get_current_transaction_id");
+	Oid function = LookupFuncName(name, 0, NULL, /* missing_ok */ false);
+	HeapTupleHeader id = DatumGetHeapTupleHeader(OidFunctionCall0(function));
+	bool isnull;
+
+	return DatumGetInt64(GetAttributeByName(id, "transaction_number", &isnull)) != 0;
 }
 
 /*
@@ -95,14 +108,9 @@ rs_commit_user_transaction(void)
 static bool
 is_safe_already(const Citus *citus)
 {
-	Oid function;
-	bool isnull;
-
 	if (MyBackendType != B_BG_WORKER || citus->uses_two_phases == NULL)
 		return false;
-	function = LookupFuncName(SystemFuncName("get_current_transaction_id"), 0, NULL, false);
-	return DatumGetInt64(GetAttributeByName(DatumGetHeapTupleHeader(OidFunctionCall0(function)),
-											"transaction_number", &isnull)) == 0 ||
+	return !is_distributed_transaction() ||
 		   DatumGetBool(DirectFunctionCall1(citus->uses_two_phases, (Datum) 0));
 }
 
@@ -123,6 +131,7 @@ fence(void)
 		(void) rs_call_own("citus_fence", 0, NULL);
 }
 
+/* Return true if Citus has recorded a prepared transaction during this fenced commit. */
 static bool
 has_prepared(void)
 {

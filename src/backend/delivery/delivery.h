@@ -7,7 +7,7 @@
  * that loop, and each uses only later ones: form/, settle/, search/ and base/.  api/ also uses
  * these steps, for workers outside the server.
  *
- * Three nouns describe the work in hand.  A claim (RsClaim) takes rows of the queue.  A delivery
+ * Three nouns describe the current work.  A claim (RsClaim) takes rows of the queue.  A delivery
  * (RsDelivery) is one attempt to handle one of these rows.  A call (RsCall) passes one delivery, or
  * a batch of them, to the handler.  src/README.md defines form, run and engine.
  *
@@ -72,8 +72,10 @@ extern void rs_engine_check_enabled(const RsEngine *engine);
 
 /* -------------------------------------------------------------- handover.c */
 
-/* Leave the position to the next worker, and, in a transaction, continue from an earlier one's. */
+/* Store the position of the engine's search for the subscription's next worker. */
 extern void rs_hand_over(RsEngine *engine);
+
+/* Continue from the position that an earlier worker has stored.  Needs a transaction. */
 extern void rs_take_over(RsEngine *engine);
 
 /* ---------------------------------------------------------------- handle.c */

@@ -99,7 +99,7 @@ rs_child_is_gone(RsChild *child)
 }
 
 void
-rs_child_tell(RsChild *child, bool stop)
+rs_child_set_stop(RsChild *child, bool stop)
 {
 	RsEntry *entry = child->entry;
 

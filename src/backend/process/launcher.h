@@ -56,7 +56,7 @@ extern bool rs_child_register(RsChild *child, RsEntry *entry, uint64 cookie, Oid
 /* Return true if the process has exited or could not be started. */
 extern bool rs_child_is_gone(RsChild *child);
 /* Tell the process to exit after its running delivery, or, if stop is false, that it may stay. */
-extern void rs_child_tell(RsChild *child, bool stop);
+extern void rs_child_set_stop(RsChild *child, bool stop);
 /* Clear the struct after the process has gone. */
 extern void rs_child_forget(RsChild *child);
 

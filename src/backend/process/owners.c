@@ -233,7 +233,7 @@ stop_workers(Owner *owner)
 		RsChild *worker = lfirst(cell);
 
 		if (!worker->stopping)
-			rs_child_tell(worker, /* stop */ true);
+			rs_child_set_stop(worker, /* stop */ true);
 	}
 }
 
@@ -521,7 +521,7 @@ adjust_heartbeat(Owner *owner, RsLauncherCycle *cycle)
 	owner->needs_heartbeat = owner->has_leases && is_served(owner, cycle->now, &cycle->until);
 	/* Ask it to exit, or withdraw that request.  It exits when no delivery holds a lease. */
 	if (owner->heartbeat.entry != NULL && owner->heartbeat.stopping == owner->needs_heartbeat)
-		rs_child_tell(&owner->heartbeat, !owner->needs_heartbeat);
+		rs_child_set_stop(&owner->heartbeat, !owner->needs_heartbeat);
 	if (!owner->needs_heartbeat || owner->heartbeat.entry != NULL)
 		return;
 	if (owner->heartbeats.next > cycle->now)

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * claimants.h
- *	  Remember the rows that workers outside the server have claimed, for the views and why.
+ *	  Remember the rows that workers outside the server have claimed, for status and why.
  *
  *-------------------------------------------------------------------------
  */

@@ -27,7 +27,7 @@ extern void rs_database_want(RsDatabase *database);
 /* Free the entry if it is not needed any more. */
 extern void rs_database_release(RsDatabase *database);
 
-/* Let a supervisor look at the database by the given time, without waking a running one. */
+/* Let a supervisor check the database by the given time, without waking a running one. */
 extern void rs_database_want_by(RsDatabase *database, TimestampTz time);
 
 /* The functions below take the lock themselves. */

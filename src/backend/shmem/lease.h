@@ -52,9 +52,9 @@ extern void rs_lease_start(const RsSubscription *subscription, Oid table, RsDeli
 /*
  * Stop extending the lease, and cancel a running extension without waiting for it.
  *
- * Afterwards, delivery->token and delivery->announced are the tokens that the row may have.  They
- * are equal if no extension was running.  Does nothing if rs_lease_start has not given the lease
- * to the heartbeat, or if the lease is already stopped.
+ * Afterwards, "token" and "announced" of delivery->lease are the tokens that the row may have.
+ * They are equal if no extension was running.  Does nothing if rs_lease_start has not given the
+ * lease to the heartbeat, or if the lease is already stopped.
  */
 extern void rs_lease_stop(RsDelivery *delivery);
 

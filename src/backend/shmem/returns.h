@@ -12,7 +12,7 @@
 
 #include "storage/spin.h"
 
-/* How often in a row a row has come back.  All times of this file are those of rs_steady_now. */
+/* A row's consecutive returns to its queue.  All times here are those of rs_steady_now. */
 typedef struct RsReturn
 {
 	TimestampTz until; /* the end of its wait */
@@ -60,7 +60,7 @@ extern void rs_returns_delete(RsReturns *table, const RsSubscription *subscripti
 /* Return the number of waiting rows in a session's own table, which may be NULL. */
 extern int rs_returns_waiting(const RsReturns *table, const RsSubscription *subscription);
 
-/* counters.c: return that of the subscription for which this process counts, or NULL. */
+/* counters.c: return the RsFailing of the subscription for which this process counts, or NULL. */
 extern RsFailing *rs_stats_failing(void);
 
 #endif /* RUSTSTREAM_RETURNS_H */

@@ -49,7 +49,7 @@ typedef struct RsSharedRound
 extern RsRound rs_round_get(const RsSubscription *subscription, MemoryContext context);
 extern void rs_round_set(const RsSubscription *subscription, const RsRound *round);
 
-/* counters.c: return that of the subscription for which this process counts, or NULL. */
+/* counters.c: return the round of the subscription for which this process counts, or NULL. */
 extern RsSharedRound *rs_stats_round(void);
 
 #endif /* RUSTSTREAM_ROUND_ROBIN_H */

@@ -178,7 +178,7 @@ typedef struct RsSlot
 	pg_atomic_uint32 run;
 
 	pg_atomic_uint32 idle;          /* 1: set the latch of this worker when a row arrives */
-	pg_atomic_uint64 next_check_at; /* when the idle worker looks at its subscriptions again */
+	pg_atomic_uint64 next_check_at; /* when the idle worker checks its subscriptions again */
 	pg_atomic_uint64 busy_since;    /* the worker's start, or the end of its last break */
 
 	/*
@@ -347,10 +347,10 @@ typedef struct RsCrashed
 } RsCrashed;
 
 /*
- * The number of consecutive deliveries of a row that have ended their process.  See crashes.c.  The
- * latest entry comes first in RsShared.crashes.
+ * The number of consecutive deliveries of a row that have crashed their process.  See crashes.c.
+ * The latest entry comes first in RsShared.crashes.
  *
- * If a batch ends its process, the responsible row is unknown.  So all batches of a subscription
+ * If a batch crashes its process, the responsible row is unknown.  So all batches of a subscription
  * share one entry, whose "count" is the number of rows that must still be delivered one at a time.
  */
 #define RS_MAX_CRASH_COUNTS 256
@@ -361,7 +361,7 @@ typedef struct RsCrashCount
 	int32 subscription;
 	Oid owner;
 	int rows;  /* the batch size; greater than 1 only in the shared entry for batches */
-	int count; /* how often the row's deliveries ended their process; for batches, see above */
+	int count; /* the row's consecutive crashes; for batches, see above */
 	uint64 id_hash;
 } RsCrashCount;
 

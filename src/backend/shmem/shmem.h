@@ -4,9 +4,9 @@
  *	  The directory shmem/: what our processes tell each other through shared memory.
  *
  * This header has the functions that deliveries and publishers call: they count, wake workers, and
- * remember which rows have ended their process.  lease.h has those for leases, rate.h those for
+ * remember which rows have crashed their process.  lease.h has those for leases, rate.h those for
  * rate limits, and claimants.h those for workers outside the server.  shared.h has the layout and
- * its locks, for the processes and the views.  Without shared_preload_libraries, there is no shared
+ * its locks, for process/ and api/observe/.  Without shared_preload_libraries, there is no shared
  * memory.
  *
  *-------------------------------------------------------------------------
@@ -18,7 +18,7 @@
 
 /* --------------------------------------------------------------- counters.c */
 
-/* The part of a subscription's counters that only the views understand.  It begins as zeros. */
+/* The part of a subscription's counters that only view/ understands.  It begins as zeros. */
 typedef struct RsViewStats
 {
 	slock_t mutex;
@@ -76,6 +76,8 @@ extern void rs_stats_count_for(int32 subscription);
 
 /* Do the same, and record that a worker outside the server serves the subscription now. */
 extern void rs_stats_served(int32 subscription);
+
+/* Show this process's state and its running delivery in its slot. */
 extern void rs_stats_state(RsWorkerState state);
 extern void rs_stats_delivery_begin(const RsDelivery *first, int count);
 extern void rs_stats_delivery_end(void);
@@ -96,7 +98,7 @@ extern uint32 rs_wait_event_autonomous(void);
 
 /*
  * rs_crashes_blame_delivery records that the current delivery is making this process exit.
- * rs_crashes_of_row returns how many consecutive deliveries of the current row have ended their
+ * rs_crashes_of_row returns how many consecutive deliveries of the current row have crashed their
  * process.  It returns 0 for a batch, because any row of the batch could be the cause.
  */
 extern void rs_crashes_blame_delivery(void);
@@ -114,8 +116,7 @@ extern void rs_crashes_unregister_helper(void);
 
 /*
  * rs_batch_has_crashed returns true while rows must be delivered one at a time because a process
- * died during a batch.  rs_crashes_reset_all resets all of a subscription's counts of process
- * exits.
+ * crashed during a batch.  rs_crashes_reset_all resets all crash counts of a subscription.
  */
 extern bool rs_batch_has_crashed(int32 subscription);
 extern void rs_crashes_reset_all(int32 subscription);
@@ -157,11 +158,11 @@ extern void rs_sub_broken(int32 subscription_id, const char *reason, const char 
  */
 extern void rs_sub_shorten_cooldown(int32 subscription_id);
 
-/* Let no worker look at the taken subscription before this time, or else for a short while. */
+/* Keep workers from the taken subscription until this time, but at most COOLDOWN_CHECK_USEC. */
 extern void rs_sub_cool_down(TimestampTz until);
 
 /*
- * Store bytes for the subscription's next worker (delivery/search/skip.c), in place of any earlier
+ * Store bytes for the subscription's next worker (delivery/handover.c), in place of any earlier
  * ones. rs_sub_take_handover removes them, and returns a palloc'd copy, or NULL if there are none.
  */
 extern void rs_sub_leave_handover(int32 subscription_id, const void *bytes, Size size);
@@ -175,7 +176,7 @@ extern void rs_wake_neighbour(void);
 
 /*
  * Ask another worker to look for more rows, and call rs_wake_neighbour.  Call this when a claim has
- * found rows.  If may_be_more is false, that worker looks only if this delivery takes long.
+ * found rows.  If may_be_more is false, that worker searches only if this delivery takes long.
  */
 extern void rs_sub_claimed(bool may_be_more);
 

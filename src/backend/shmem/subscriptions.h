@@ -44,8 +44,8 @@ rs_sub_poll_delay(void)
 }
 
 /*
- * Return the time at which a worker should look at a subscription.  If that time has passed, the
- * worker should look now.  If "polls" is false, a poll counts only when it is overdue.
+ * Return the time at which a worker should check a subscription.  If that time has passed, the
+ * worker should check now.  If "polls" is false, a poll counts only when it is overdue.
  */
 static inline TimestampTz
 rs_sub_next_check(RsSharedSub *sub, bool polls)
@@ -64,7 +64,7 @@ rs_sub_next_check(RsSharedSub *sub, bool polls)
 static inline bool
 rs_sub_is_due(RsSharedSub *sub, TimestampTz now)
 {
-	return rs_sub_has_permit(sub) && rs_sub_next_check(sub, false) <= now;
+	return rs_sub_has_permit(sub) && rs_sub_next_check(sub, /* polls */ false) <= now;
 }
 
 /* Return true if the subscription that this worker has taken is reported as broken. */
@@ -86,7 +86,7 @@ extern bool rs_sub_expects_rows(Oid database, Oid owner, TimestampTz now);
 
 /*
  * Clear RsSharedSub.called, so that workers and publishers can wake the launcher again.  The
- * launcher calls this before it looks at the subscriptions.
+ * launcher calls this before it checks the subscriptions.
  */
 extern void rs_sub_watch(void);
 
@@ -156,7 +156,7 @@ extern RsBackground rs_background_read(Oid owner, TimestampTz now);
 extern bool rs_background_allows(Oid database, Oid owner, TimestampTz now);
 
 /*
- * Return true if this is a background subscription that waits, because long ones have all permits.
+ * Return true if this is a background subscription that waits, because long runs use all permits.
  */
 extern bool rs_background_is_stuck(RsSharedSub *sub);
 

@@ -581,7 +581,7 @@ rs_drain_run(void (*loop)(void *arg), void *arg, List *const *engines)
 	rs_set_serving(false);
 	rs_lease_forget();
 	rs_stats_detach();
-	rs_signals_give_back();
+	rs_signals_release();
 	MemoryContextSwitchTo(PortalContext);
 	foreach (cell, *engines)
 		rs_engine_free(lfirst(cell));

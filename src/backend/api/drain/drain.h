@@ -48,8 +48,8 @@ extern void rs_drain_remember_settings(void);
 extern void rs_drain_restore_settings(void);
 
 /*
- * wait_for.c.  Show or stop showing to wait_for that this session delivers for the role that has
- * connected.
+ * wait_for.c: record whether this session delivers for the role that has logged in, so that
+ * ruststream.wait_for in other sessions can see that.
  */
 extern void rs_set_serving(bool is_serving);
 

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * observe.h
- *	  The directory api/observe/: the functions behind the views, ruststream.why and dead_letters.
+ *	  The directory api/observe/: the functions behind the status views, why and dead_letters.
  *
  * These functions change no queue.  They read a queue as the owner of a subscription, and do not
  * wait for its locks (inspect.h).  activity.c reads shared memory, depth.c counts tasks, task.h

@@ -255,7 +255,7 @@ extern void rs_stop_lease(RsDelivery *delivery);
 
 /* Install our signal handlers before the first delivery; restore the session's after the last. */
 extern void rs_signals_take(void);
-extern void rs_signals_give_back(void);
+extern void rs_signals_release(void);
 
 /* In a signal handler, call the one that it has replaced.  PostgreSQL 19 asks for the sender. */
 extern void rs_signals_pass_on(const struct sigaction *action, int signal_number, siginfo_t *info,

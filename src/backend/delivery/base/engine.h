@@ -108,8 +108,7 @@ typedef struct RsSkipList
 	RsSkipped *lower_bound; /* skip all rows up to this one as well; may be NULL */
 	int lower_bound_claims; /* if that was handed over: the claims for which it remains */
 	List *claimed;          /* of RsDelivery: the rows that ruststream.claim has already returned */
-	TimestampTz
-		group_scan_after;  /* the group scan of ordering_group.c does not begin again until then */
+	TimestampTz group_scan_after; /* ordering_group.c begins no new group scan until then */
 	TimestampTz all_until; /* claim no row at all until then, after errors such as a full disk */
 	bool has_overflow;     /* this round has had a row that backoff.c could not store */
 	RsSkipRound round;
@@ -120,9 +119,9 @@ typedef struct RsSkipList
 typedef struct RsBackoff
 {
 	TimestampTz claim_began;
-	TimestampTz until;  /* the first wait of the rows that the claim has passed; DT_NOEND: none */
-	RsReturns *returns; /* instead of shared memory; may be NULL */
-	RsFailing failing;  /* instead of shared memory */
+	TimestampTz until;  /* when the first row that the claim skipped is due; DT_NOEND: none */
+	RsReturns *returns; /* a private table, if the shared one is not used; may be NULL */
+	RsFailing failing;  /* private too, if the shared one is not used */
 } RsBackoff;
 
 /* The number of rows whose consecutive transient failures an engine can count. */
@@ -166,7 +165,7 @@ typedef struct RsLeaves
 {
 	List *states;         /* of RsLeafState, in the engine's memory */
 	RsLeafState *current; /* the leaf whose rows are in RsClaimState.skipped; may be NULL */
-	int position;         /* in "states": the leaf that has its time slice, or is looked at next */
+	int position;         /* in "states": the leaf that has its time slice, or is probed next */
 	bool has_slice;       /* that leaf is the current one, and the next claim reads it */
 	int unseen;           /* the number of leaves that this search has not finished with */
 	TimestampTz search_began;
@@ -187,7 +186,7 @@ typedef struct RsClaimState
 	RsLimit limit;
 
 	/*
-	 * Keeps rows that are due again at once from starving those behind them (skip.c).  A row leaves
+	 * Keeps rows that are due again immediately from starving later ones (skip.c).  A row leaves
 	 * when its delay and the round have ended.  All leave when the subscription is changed or
 	 * resumed.  Each leaf has its own list, and this is the current leaf's.
 	 */
@@ -254,8 +253,8 @@ typedef struct RsEngine
 	rs_isolation claim_isolation;
 	bool handler_apart; /* the handler commits its writes separately from the settlement */
 	RsIdType id_type;
-	bool has_new_columns; /* this process has seen the queue or its dead-letter table with others */
-	TransactionId version;       /* of the subscription, to notice a resume */
+	bool has_new_columns;  /* this process has seen a change of columns in one of the tables */
+	TransactionId version; /* of the subscription, to notice a resume */
 	struct RsCompiled *compiled; /* instead of plans and form, if the subscription has runs */
 
 	RsClaimState claims;

@@ -146,7 +146,7 @@ rs_signals_take(void)
 }
 
 void
-rs_signals_give_back(void)
+rs_signals_release(void)
 {
 	rs_signals_restore();
 	for (int i = 0; i < (int) lengthof(signals); i++)

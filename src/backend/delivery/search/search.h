@@ -29,7 +29,7 @@ extern int rs_claim_limit(const RsEngine *engine);
 /* Allocate the deliveries of a claim, in the claim's memory. */
 extern void rs_claim_allocate(RsClaim *claim, int capacity);
 
-/* Adapt that limit to the time and the subtransactions that this claim's deliveries have used. */
+/* Adapt rs_claim_limit to the time and the subtransactions that this claim has used. */
 extern void rs_adapt_limit(const RsClaim *claim);
 
 /* Limits the subtransaction ids of a shared commit, because PostgreSQL caches only 64. */
@@ -41,11 +41,11 @@ extern void rs_reset_transient(RsEngine *engine, const char *id);
 
 /* Set the cursor, so that the next claim starts its search after this ended row. */
 extern void rs_set_cursor(RsEngine *engine, const RsDelivery *delivery);
+#define RS_CURSOR_MAX_LIFE 250000 /* microseconds */
 
 /* Return a row's position, or set the parameters of a search behind a position. */
 extern RsPosition rs_position_of(const RsClaimedRow *row);
 extern void rs_search_behind(RsValues *values, RsPosition position);
-#define RS_CURSOR_MAX_LIFE 250000 /* microseconds */
 
 /*
  * Claim the first due rows, or only find them if "candidates" is true.  Return their number.  If
@@ -112,12 +112,12 @@ extern void rs_end_handed_lower_bound(RsEngine *engine);
 extern int rs_find_free(RsClaim *claim, bool may_shorten, int limit, RsDelivery *candidates);
 extern void rs_note_free_row(RsEngine *engine, const RsClaimedRow *row);
 
-/* Record a search that has passed over all rows of held keys, and has just ended. */
+/* Record a search that has skipped all rows of held keys, and has just ended. */
 extern void rs_note_full_search(RsEngine *engine, TimestampTz began, bool found_nothing);
 
 /* --------------------------------------------------------------- backoff.c */
 
-/* Return how often in a row the row will have come back, if this delivery does not end it. */
+/* Return the row's number of consecutive returns, assuming that this delivery is one more. */
 extern int rs_count_of_returns(const RsDelivery *delivery);
 
 /*

@@ -24,7 +24,7 @@ extern bool rs_ack_in_place(const RsDelivery *delivery);
 
 /* --------------------------------------------------------------- give_up.c */
 
-/* Return true, and set its answer, if the row's deliveries have ended their process too often. */
+/* Return true, and set its answer, if the row's deliveries have crashed their process too often. */
 extern bool rs_give_up(RsDelivery *delivery);
 
 /* Return the error to record for a row for which rs_give_up returned true. */
