@@ -70,7 +70,7 @@ DECLARE
 	old_objects pg_catalog.oid[] := '{}';
 	old_routines pg_catalog.tid[]; -- a routine gets a new TID in pg_proc when it is replaced
 	executors pg_catalog.text; -- the roles that may execute all routines
-	patience pg_catalog.text := current_setting('lock_timeout');
+	callers_timeout pg_catalog.text := current_setting('lock_timeout');
 	awaited pg_catalog.regclass := to_regclass('ruststream_internal.subscription');
 	views_first boolean := false;
 	locking pg_catalog.record;

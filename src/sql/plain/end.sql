@@ -37,6 +37,6 @@ END $install$;
 	IF owner IS NOT NULL THEN
 		EXECUTE pg_catalog.format('ALTER FUNCTION ruststream_internal.install(boolean) OWNER TO %s', owner);
 	END IF;
-	PERFORM ruststream_internal.install(owner IS NULL);
+	PERFORM ruststream_internal.install(is_new => owner IS NULL);
 	DROP FUNCTION ruststream_internal.install(boolean);
 END $file$;

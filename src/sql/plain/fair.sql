@@ -5,10 +5,10 @@
  * The position in that ring is a memo, so it holds for all sessions.  It moves with the commit of a claim.
  *
  * A round must end even if new keys keep arriving ahead of the position.  So it has two cutoffs, which
- * src/backend/delivery/search/cutoff.c explains.  A row after the first one is new.  When a new row is served, the
- * round takes the second one.  Rows after that are late, and wait for the next round, unless an old row is served
- * first.  The array "cutoffs" has the time and the next transaction id of each, as far as they were taken.  Without
- * "fair", a pass over the FIFO groups or partition keys ends in the same way.
+ * src/backend/delivery/search/cutoff.c explains.  A row that arrives after the first cutoff is "new".  The round takes
+ * the second cutoff when it serves a new row.  A row that arrives after that is "late", and waits for the next round,
+ * unless an old row is served first.  The array "cutoffs" has the time and the next transaction id of each cutoff that
+ * was taken.  Without "fair", a pass over the FIFO groups or partition keys ends in the same way.
  */
 
 -- Return true if a row's xmin is between a full transaction id and the end of the snapshot.  xmin has only 32 bits.

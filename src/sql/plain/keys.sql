@@ -37,8 +37,8 @@ BEGIN
 END $$;
 
 /*
- * Lock a delivery's keys for this transaction.  Return false if another session holds one, after up to a second if
- * "waits".
+ * Lock a delivery's keys for this transaction.  Return false if another session holds one.  If "waits" is true, first
+ * wait for up to a second.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.lock_keys(
 	s ruststream_internal.subscription, d ruststream_internal.delivery, waits boolean)
@@ -80,7 +80,7 @@ BEGIN
 			RETURN true;
 		END IF;
 	END IF;
-	RAISE SQLSTATE 'RS000';
+	RAISE SQLSTATE 'RS000'; -- release the locks
 EXCEPTION
 	WHEN SQLSTATE 'RS000' THEN
 		RETURN false;

@@ -44,7 +44,8 @@ BEGIN
 						'text'::regtype))));
 END $$;
 
--- Return true if a valid index of all rows has the id as its only column, in a unique key, or as its first column.
+-- Describe the valid indexes that cover all rows.  is_unique: the id alone is a unique key.  is_in_key: the id is a
+-- part of a unique key.  is_first: an index begins with the id.
 CREATE OR REPLACE FUNCTION ruststream_internal.id_indexes(
 	queue ruststream_internal.queue, OUT is_unique boolean, OUT is_in_key boolean, OUT is_first boolean)
 RETURNS record
@@ -390,7 +391,8 @@ BEGIN
 			MESSAGE = format('id column %I of table %s may be null', name, queue.relation),
 			HINT = format('Run ALTER TABLE %s ALTER COLUMN %I SET NOT NULL.', queue.relation, name);
 	ELSIF role = 'id' THEN
-		PERFORM ruststream_internal.check_id(queue, a.atthasdef OR a.attidentity <> '' OR base = 'uuid'::regtype);
+		PERFORM ruststream_internal.check_id(queue,
+			is_generated => a.atthasdef OR a.attidentity <> '' OR base = 'uuid'::regtype);
 	ELSIF (role = 'partition_key' OR role = 'group' AND queue.fifo)
 		AND EXISTS (SELECT FROM pg_collation AS c WHERE c.oid = a.attcollation AND NOT c.collisdeterministic)
 	THEN
@@ -496,6 +498,26 @@ BEGIN
 	RETURN format('pg_catalog.concat(%s)', array_to_string(pieces, ', '));
 END $$;
 
+-- Return the qualified name that CREATE TABLE would use under this search path.  "names" is a result of parse_name.
+CREATE OR REPLACE FUNCTION ruststream_internal.new_table_label(path text, names name[])
+RETURNS text
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF cardinality(names) = 1 THEN
+		PERFORM set_config('search_path', path, true);
+		names := ARRAY[pg_catalog.current_schema(), names[1]];
+		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+		IF names[1] IS NULL THEN
+			RAISE invalid_schema_name USING
+				MESSAGE = 'no schema has been selected to create in',
+				HINT = 'Write schema.table.';
+		END IF;
+	END IF;
+	RETURN format('%I.%I', names[1], names[2]);
+END $$;
+
 -- Implement create_queue.  This gets the caller's search path as an argument.
 CREATE OR REPLACE FUNCTION ruststream_internal.create_queue(
 	path text, name text, form ruststream.form, groups boolean, fifo boolean, partition_key boolean,
@@ -530,17 +552,7 @@ BEGIN
 			MESSAGE = 'the advisory_lock form needs a lock_key, and only that form has one',
 			HINT = 'Write form => ''advisory_lock'', lock_key => ''jobs-{id}'', or leave out both.';
 	END IF;
-	IF cardinality(names) = 1 THEN
-		PERFORM set_config('search_path', path, true);
-		names := ARRAY[pg_catalog.current_schema(), names[1]];
-		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
-		IF names[1] IS NULL THEN
-			RAISE invalid_schema_name USING
-				MESSAGE = 'no schema has been selected to create in',
-				HINT = 'Write schema.table.';
-		END IF;
-	END IF;
-	label := format('%I.%I', names[1], names[2]);
+	label := ruststream_internal.new_table_label(path, names);
 
 	-- Wait for other transactions that create this queue.  Only a table's lock refreshes the cache of to_regclass.
 	IF (ruststream_internal.queue_of(to_regclass(label))).relation IS NULL THEN
@@ -594,7 +606,8 @@ BEGIN
 	RETURN ruststream_internal.attach_new(queue);
 END $$;
 
--- Attach a table that has the standard columns, and create its missing indexes.  A member gives its table to the owner.
+-- Attach a table that has the standard columns, and create its missing indexes.  If a member of the edition's owner
+-- has created the table, give it to that owner.
 CREATE OR REPLACE FUNCTION ruststream_internal.attach_new(queue ruststream_internal.queue)
 RETURNS regclass
 LANGUAGE plpgsql
@@ -718,7 +731,7 @@ BEGIN
 	PERFORM ruststream_internal.attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
 		partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
 		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'),
-		published_at_column, NULL, NULL));
+		published_at_column, /* attached_as */ NULL, /* column_numbers */ NULL));
 END $$;
 
 /*
@@ -731,8 +744,8 @@ LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	patience pg_catalog.text := current_setting('lock_timeout');
-	deadline pg_catalog.timestamptz := clock_timestamp() + nullif(patience::interval, '0');
+	callers_timeout pg_catalog.text := current_setting('lock_timeout');
+	deadline pg_catalog.timestamptz := clock_timestamp() + nullif(callers_timeout::interval, '0');
 	period interval := current_setting('deadlock_timeout')::interval / 2;
 BEGIN
 	WHILE EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue) LOOP
@@ -742,7 +755,7 @@ BEGIN
 			PERFORM set_config('lock_timeout',
 				greatest(ceil(1000 * extract(epoch FROM least(period, deadline - clock_timestamp()))), 1)::text, true);
 			EXECUTE format('LOCK ONLY %s IN SHARE MODE', queue);
-			PERFORM set_config('lock_timeout', patience, true);
+			PERFORM set_config('lock_timeout', callers_timeout, true);
 			RETURN;
 		EXCEPTION
 			WHEN lock_not_available THEN

@@ -11,15 +11,17 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	is_days CONSTANT boolean := last = 31;
+	is_weekdays CONSTANT boolean := last = 7;
 	result integer[] := '{}';
 	item pg_catalog.text;
-	part pg_catalog.text[];
+	part pg_catalog.text[]; -- of the item: its first value, its last value, and its step
 	step pg_catalog.text;
 	bounds integer[];
 	wrong pg_catalog.text;
 BEGIN
 	FOREACH item IN ARRAY string_to_array(lower(field), ',') LOOP
-		IF item IN ('l', '$') AND last = 31 THEN
+		IF item IN ('l', '$') AND is_days THEN
 			result := array_remove(result, 0) || 0;
 			CONTINUE;
 		END IF;
@@ -35,7 +37,7 @@ BEGIN
 			IF (bounds[1] BETWEEN first AND last AND bounds[2] BETWEEN first AND last) IS NOT TRUE THEN
 				wrong := problem;
 			-- Sunday may end a range as well as begin it.
-			ELSIF last = 7 AND bounds[2] = 0 AND bounds[1] > 0 THEN
+			ELSIF is_weekdays AND bounds[2] = 0 AND bounds[1] > 0 THEN
 				bounds[2] := 7;
 			ELSIF bounds[2] < bounds[1] THEN
 				wrong := 'A range begins with its smaller value.';
@@ -52,9 +54,9 @@ BEGIN
 				DETAIL = wrong;
 		END IF;
 		-- Skip repeated values, because the caller combines each hour with each minute.
-		result := result || ARRAY(SELECT CASE last WHEN 7 THEN v % 7 ELSE v END
+		result := result || ARRAY(SELECT CASE WHEN is_weekdays THEN v % 7 ELSE v END
 			FROM generate_series(bounds[1], bounds[2], step::integer) AS v
-			WHERE CASE last WHEN 7 THEN v % 7 ELSE v END <> ALL (result));
+			WHERE CASE WHEN is_weekdays THEN v % 7 ELSE v END <> ALL (result));
 	END LOOP;
 	RETURN result;
 END $$;
@@ -66,7 +68,7 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	part pg_catalog.text[] := ARRAY['', '', schedule];
+	part pg_catalog.text[] := ARRAY['', '', schedule]; -- a number, its unit, and the remaining text
 	unit bigint;
 	result bigint := 0;
 	problem pg_catalog.text;
@@ -130,7 +132,7 @@ BEGIN
 		skipped := 0;
 		-- An interval can miss millions of times, so compute their number up to the next pause.
 		IF row_of.schedule ~* E'^\\s*[0-9]+\\s*[a-z]' THEN
-			length := ruststream_internal.read_interval(row_of.schedule, NULL);
+			length := ruststream_internal.read_interval(row_of.schedule, general_problem => NULL);
 			skipped := div(extract(epoch FROM least(now, min(lower(p)))) - extract(epoch FROM following), length)
 				FROM unnest(row_of.pauses) AS p WHERE lower(p) >= following;
 			following := following + make_interval(secs => skipped * length);
@@ -235,6 +237,35 @@ BEGIN
 		VALUES (ruststream_internal.single_run_id($1, now), $1, false, now, now);
 END $$;
 
+-- Return a day's first time after the given one that has these hours and minutes in the current time zone, or NULL.
+CREATE OR REPLACE FUNCTION ruststream_internal.next_time_of_day(
+	day date, hours integer[], minutes integer[], after timestamptz)
+RETURNS timestamptz
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	longest_shift CONSTANT interval := '3 h'; -- for daylight saving time, in any zone
+	result pg_catalog.timestamptz;
+BEGIN
+	-- An expression that includes every hour means an interval, so test the local time of each real minute.
+	IF hours @> ARRAY(SELECT generate_series(0, 23)) THEN
+		result := greatest(date_trunc('minute', after) + interval '1 min', day::timestamptz - longest_shift);
+		WHILE result < (day + 1)::timestamptz + longest_shift LOOP
+			IF result::date = day AND extract(minute FROM result) = ANY (minutes) THEN
+				RETURN result;
+			END IF;
+			result := result + interval '1 min';
+		END LOOP;
+		RETURN NULL;
+	END IF;
+	-- Other expressions mean times of the day, so convert each local time to exactly one real time.
+	RETURN (SELECT min(t.at)
+		FROM unnest(hours) AS h, unnest(minutes) AS m, LATERAL (
+			SELECT (day + make_interval(hours => h, mins => m))::timestamptz AS at) AS t
+		WHERE t.at > after);
+END $$;
+
 -- Return the first time of a schedule that is later than the given one.
 CREATE OR REPLACE FUNCTION ruststream_internal.next_time(schedule text, time_zone text, after timestamptz)
 RETURNS timestamptz
@@ -293,24 +324,9 @@ BEGIN
 		IF extract(month FROM day) = ANY (months)
 			AND (fits_month AND fits_week OR either_day AND (fits_month OR fits_week))
 		THEN
-			IF hours @> ARRAY(SELECT generate_series(0, 23)) THEN
-				-- An expression that includes every hour means an interval, so test the local time of each real minute.
-				result := greatest(date_trunc('minute', after) + interval '1 min', day::timestamptz - interval '3 h');
-				WHILE result < (day + 1)::timestamptz + interval '3 h' LOOP
-					IF result::date = day AND extract(minute FROM result) = ANY (minutes) THEN
-						RETURN result;
-					END IF;
-					result := result + interval '1 min';
-				END LOOP;
-			ELSE
-				-- Other expressions mean times of the day, so convert each local time to exactly one real time.
-				SELECT min(t.at) INTO result
-					FROM unnest(hours) AS h, unnest(minutes) AS m, LATERAL (
-						SELECT (day + make_interval(hours => h, mins => m))::timestamptz AS at) AS t
-					WHERE t.at > after;
-				IF result IS NOT NULL THEN
-					RETURN result;
-				END IF;
+			result := ruststream_internal.next_time_of_day(day, hours, minutes, after);
+			IF result IS NOT NULL THEN
+				RETURN result;
 			END IF;
 		END IF;
 		day := day + 1;
@@ -320,6 +336,7 @@ BEGIN
 		DETAIL = 'No month has such a day.';
 END $$;
 
+-- The trigger of ruststream.schedule: turn the claim or the settlement of a run into the schedule's next state.
 CREATE OR REPLACE FUNCTION ruststream_internal.settle_schedule()
 RETURNS trigger
 LANGUAGE plpgsql

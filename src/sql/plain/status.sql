@@ -1,5 +1,5 @@
 /*
- * The functions that the views call.
+ * The functions that the status views (shared/views.sql) call.
  *
  * Four of them are SECURITY DEFINER, because a role that monitors the queues should not need to read their rows.  Each
  * role with EXECUTE can call them directly.  So unless their caller is a member of the owner, they return no row id and
@@ -192,7 +192,7 @@ BEGIN
 		oldest := greatest(now - since, CASE WHEN since IS NOT NULL THEN interval '0' END);
 		capped := ready + waiting >= 10000 OR coalesce(dead >= 10000, false);
 	END IF;
-	RAISE SQLSTATE 'RS000';
+	RAISE SQLSTATE 'RS000'; -- release the locks
 EXCEPTION
 	WHEN SQLSTATE 'RS000' THEN
 		NULL;
@@ -255,7 +255,7 @@ BEGIN
 	SELECT $1, jsonb_object_agg(a.name, a.count), now
 	FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name
 		UNION ALL SELECT 'ack', coalesce(acked, 0)) AS a;
-	-- At higher levels, the reads would make the transactions of workers fail.  They leave the cleanup to the next one.
+	-- At serializable, the reads below can make the transactions of workers fail.  So clean up only rarely there.
 	IF current_setting('transaction_isolation') = 'serializable' AND random() > 0.01 THEN
 		RETURN;
 	END IF;
@@ -265,7 +265,7 @@ BEGIN
 				SELECT h.id FROM ruststream_internal.failure_history AS h
 				WHERE h.subscription_id = $1 ORDER BY h.id DESC OFFSET 999 LIMIT 1)
 			FOR UPDATE SKIP LOCKED));
-		-- Keep the new row apart, because its time shows that a worker exists.
+		-- Occasionally merge the rows.  Keep the new row separate, because its time shows that a worker exists.
 		IF random() < 0.02 THEN
 			WITH found AS (
 				DELETE FROM ruststream_internal.counter AS c WHERE c.ctid = ANY (ARRAY(
@@ -319,10 +319,11 @@ LANGUAGE sql SECURITY DEFINER ROWS 10
 SET search_path = pg_catalog, pg_temp
 SET debug_print_plan = off
 AS $$
-SELECT subscription_id, 0, n.ack + n.deliveries, n.ack, n.retry + n.quarantined, n.retry_after, n.discard,
-	n.dead_letter, n.failed, n.decode_error, n.settle_error, n.transient, n.lost, NULL::bigint, NULL::double precision,
-	ruststream_internal.shown_error(p.problem), NULL::text, false, c.latest,
-	ruststream_internal.recall(subscription_id, 'failing')::timestamptz, c.since
+SELECT subscription_id, 0 AS workers, n.ack + n.deliveries AS deliveries, n.ack, n.retry + n.quarantined AS retried,
+	n.retry_after, n.discard, n.dead_letter, n.failed, n.decode_error, n.settle_error, n.transient, n.lost,
+	NULL::bigint AS two_phase, NULL::double precision AS rate, ruststream_internal.shown_error(p.problem) AS broken,
+	NULL::text AS needed_setting, false AS lacks_slot, c.latest AS served_at,
+	ruststream_internal.recall(subscription_id, 'failing')::timestamptz AS failing_until, c.since AS stats_reset
 FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
 		min(o.since) AS since, max(o.since) AS latest
 	  FROM ruststream_internal.counter AS o GROUP BY o.subscription_id) AS c
@@ -348,6 +349,7 @@ INSERT INTO ruststream_internal.counter (subscription_id, counts, since)
 	SELECT s.id, '{}', clock_timestamp() FROM ruststream_internal.subscription AS s WHERE s.name = coalesce($1, s.name);
 $$;
 
+-- Return the reason why the server runs no workers for a subscription.  This edition never has any.
 CREATE OR REPLACE FUNCTION ruststream_internal.no_workers(subscription_id integer)
 RETURNS text
 LANGUAGE sql STABLE

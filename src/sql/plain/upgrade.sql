@@ -32,7 +32,8 @@ ELSE
 				FROM pg_class AS c WHERE c.relnamespace = ANY (schemas) AND c.relkind IN ('r', 'v')
 				ORDER BY waits DESC, is_view DESC, c.oid DESC
 			LOOP
-				PERFORM set_config('lock_timeout', CASE WHEN locking.waits THEN patience ELSE '50 ms' END, true);
+				PERFORM set_config('lock_timeout',
+					CASE WHEN locking.waits THEN callers_timeout ELSE '50 ms' END, true);
 				-- LOCK on a view would also lock the catalogs that it reads.
 				EXECUTE format(CASE WHEN locking.is_view THEN 'ALTER VIEW %s RESET (check_option)' ELSE 'LOCK %s' END,
 					locking.name);
@@ -49,7 +50,7 @@ ELSE
 				END IF;
 		END;
 	END LOOP;
-	PERFORM set_config('lock_timeout', patience, true);
+	PERFORM set_config('lock_timeout', callers_timeout, true);
 
 	-- Each subscription is checked again before its next delivery, and its functions are generated again.
 	DELETE FROM ruststream_internal.memo WHERE kind = 'checked';

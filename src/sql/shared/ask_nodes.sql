@@ -69,7 +69,7 @@ LANGUAGE plpgsql STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	patience CONSTANT pg_catalog.text := current_setting('citus.node_connection_timeout');
+	callers_timeout CONSTANT pg_catalog.text := current_setting('citus.node_connection_timeout');
 BEGIN
 	-- Only a superuser could put this into a SET clause, if Citus is not loaded.
 	PERFORM set_config('citus.node_connection_timeout', '2s', true);
@@ -91,7 +91,7 @@ BEGIN
 					'message', r.result,
 					'hint', 'Check that ruststream is installed on the node.')
 			END) AS a (answer);
-	PERFORM set_config('citus.node_connection_timeout', patience, true);
+	PERFORM set_config('citus.node_connection_timeout', callers_timeout, true);
 END $$;
 
 -- Return true if the views of this server include the other nodes.

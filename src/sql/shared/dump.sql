@@ -75,7 +75,7 @@ AS $$
 DECLARE
 	d pg_catalog.record;
 BEGIN
-	-- Move a follower behind its targets, because derive cannot read a materialized view that has no data yet.
+	-- Put a subscription after the targets that it reads, because derive cannot read an unpopulated materialized view.
 	FOR d IN SELECT i.statement, i.missing
 		FROM ruststream_internal.definition AS i
 		ORDER BY (SELECT max(n) FROM unnest(i.upstream || i.subscription_id) AS n), cardinality(i.upstream),

@@ -14,7 +14,7 @@ COMMENT ON SCHEMA ruststream_internal IS 'the state and the helpers of ruststrea
 -- The way in which workers claim the rows of a queue.
 CREATE TYPE ruststream.form AS ENUM ('row_lock', 'lease', 'advisory_lock');
 
--- The result of a handler.  The functions below create it.
+-- The result of a handler.  The functions of outcomes.sql create it.
 CREATE TYPE ruststream.outcome AS (
 	action text,
 	delay interval,

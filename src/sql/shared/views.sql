@@ -1,5 +1,5 @@
 /*
- * The views.  Each edition defines the view visible_subscription, and the functions that they call, in its status.sql.
+ * The status views.  Each edition's status.sql defines visible_subscription, and the functions that these views call.
  * view_retry_state and view_orphan are empty without ruststream_derive (extension/bridge.sql).
  *
  * A security barrier still lets the planner apply a reader's simple conditions to the rows of all roles.  EXPLAIN
@@ -177,12 +177,14 @@ SELECT concat(o.subscription, CASE
 		WHEN o.subscription_id IS NOT NULL
 			OR o.subscription IN (SELECT v.name FROM ruststream_internal.visible_subscription AS v)
 		THEN ' on ' || o.relation END),
-	'change', NULL, min(pg_get_userbyid(o.owner))::name, 'broken',
+	'change' AS kind, NULL AS queue, min(pg_get_userbyid(o.owner))::name AS owner, 'broken' AS state,
 	format('the changes of %s are not recorded, because only the trigger exists. Call ruststream.derive or '
 		'ruststream.on_change again, or drop the trigger. '
 		'In the original database, ruststream.definitions() returns the calls.',
 		string_agg(DISTINCT o.relation::text, ', ')),
-	0, 0, NULL, NULL, 0, NULL, NULL, NULL, NULL, 0, 0, NULL, NULL, NULL, NULL, NULL
+	0 AS workers, 0 AS workers_wanted, NULL AS ready, NULL AS waiting, 0 AS running, NULL AS dead, NULL AS capped,
+	NULL AS oldest, NULL AS rate, 0 AS delivered, 0 AS failed, NULL AS last_error, NULL AS last_error_at,
+	NULL AS progress, NULL AS time_left, NULL AS last_periodic_refresh_at
 FROM ruststream_internal.view_orphan AS o
 GROUP BY 1;
 
@@ -294,7 +296,7 @@ FROM ruststream_internal.workers() AS w
 	JOIN ruststream_internal.visible_subscription AS s ON s.id = w.subscription_id
 WHERE s.is_member AND w.delivery_since IS NOT NULL
 UNION ALL
-SELECT e.subscription, x.queue, e.id, e.attempt, e.pid, e.since, NULL, x.node
+SELECT e.subscription, x.queue, e.id, e.attempt, e.pid, e.since, NULL AS lease_until, x.node
 FROM ruststream_internal.rows_of_nodes('running_delivery') AS x,
 	jsonb_to_record(x.entry) AS e (subscription text, id text, attempt bigint, pid integer, since timestamptz);
 
