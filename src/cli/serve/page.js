@@ -86,13 +86,20 @@ function duration(seconds) {
 /* Add the time zone to a time without one.  MySQL's times are in UTC. */
 const zoned = text => /(Z|[+-]\d\d(:\d\d)?)$/.test(text) ? text : text.replace(' ', 'T') + 'Z';
 
+function relativeTime(secondsAgo) {
+	if (Math.abs(secondsAgo) < 5)
+		return 'just now';
+	const distance = duration(Math.abs(secondsAgo)).replace(/[.,]\d\b/, '');
+	return secondsAgo > 0 ? `${distance} ago` : `in ${distance}`;
+}
+
 /* Show a time relative to now.  A time such as "infinity" stays as it is. */
 function when(text) {
 	const time = zoned(text);
 	const seconds = (Date.now() - Date.parse(time)) / 1000;
-	const distance = duration(Math.abs(seconds)).replace(/[.,]\d\b/, '');
-	return Number.isNaN(seconds) ? text : h('time', {datetime: time, title: new Date(time).toLocaleString()},
-		Math.abs(seconds) < 5 ? 'just now' : seconds > 0 ? `${distance} ago` : `in ${distance}`);
+	if (Number.isNaN(seconds))
+		return text;
+	return h('time', {datetime: time, title: new Date(time).toLocaleString()}, relativeTime(seconds));
 }
 
 /* Format a count, with "+" if there may be more.  Counting also has a time limit, so it can stop at any number. */
@@ -100,13 +107,31 @@ const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 ? '+'
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
 const compact = value => value >= 1e7 ? value.toLocaleString(undefined, {notation: 'compact'}) : number(value);
-const percent = share => share === null ? '–' : share === 0 ? '0' : share < 0.0001 ? '< 0.01 %' : `${number(Number((100 * share).toPrecision(2)))} %`;
-const elapsed = seconds => seconds === null ? '–' : seconds === 0 ? '0' : duration(seconds);
 const errorText = answer => answer.error + (answer.hint ? `. ${answer.hint}` : '');
 const plain = name => name.replace(/^public\./, '');
 const hasKeys = row => row.kind === 'change' || row.kind === 'view';
 const viewOf = row => overview.views?.find(view => view.subscription === row.subscription);
-const kind = row => !row.healthy ? 'ill' : ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
+
+function percent(share) {
+	if (share === null)
+		return '–';
+	if (share === 0)
+		return '0';
+	return share < 0.0001 ? '< 0.01 %' : `${number(Number((100 * share).toPrecision(2)))} %`;
+}
+
+function elapsed(seconds) {
+	if (seconds === null)
+		return '–';
+	return seconds === 0 ? '0' : duration(seconds);
+}
+
+/* Return the CSS class for a subscription's state. */
+function health(row) {
+	if (!row.healthy)
+		return 'ill';
+	return ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
+}
 
 /* ----------------------------------------------------------------- parts */
 
@@ -193,8 +218,9 @@ function derivedTables() {
 }
 
 function lagText({row, lag, isCurrent}) {
-	const parts = [kind(row) !== 'well' && row.state, row.waiting > 0 && some(row.waiting, 'key fails', 'keys fail'),
-		isCurrent ? 'up to date' : lag > 0 ? `${duration(lag)} behind` : 'behind'];
+	const behind = lag > 0 ? `${duration(lag)} behind` : 'behind';
+	const parts = [health(row) !== 'well' && row.state, row.waiting > 0 && some(row.waiting, 'key fails', 'keys fail'),
+		isCurrent ? 'up to date' : behind];
 	return parts.filter(Boolean).join(' · ');
 }
 
@@ -217,18 +243,27 @@ function graphPart() {
 		});
 	});
 	const box = one => h('foreignObject', {x: one.column * STEP_X, y: one.y, width: WIDTH, height: HEIGHT},
-		h(one.row ? 'a' : 'div', {class: 'table ' + (one.row ? 'target ' + kind(one.row) : 'source'), href: one.row ? '#' + encodeURIComponent(one.row.subscription) : null,
+		h(one.row ? 'a' : 'div', {class: 'table ' + (one.row ? 'target ' + health(one.row) : 'source'), href: one.row ? '#' + encodeURIComponent(one.row.subscription) : null,
 			title: one.name + (one.row ? ', from ' + one.inputs.map(input => input.name).join(', ') : '')},
 			h('b', {}, plain(one.name)), h('span', {}, one.row ? lagText(one) : 'source')));
 	return section('Dependencies', h('div', {class: 'graph'},
 		h('svg', {width: (used.length - 1) * STEP_X + WIDTH, height: Math.max(...used) - STEP_Y + HEIGHT}, arrows, tables.map(box))));
 }
 
+function verdict(answer) {
+	if (!answer)
+		return 'Comparing the table with its view …';
+	if (answer.error)
+		return errorText(answer);
+	if (answer.count === 0)
+		return 'No key differs from the view.';
+	return `${some(answer.count, 'key differs', 'keys differ')} from the view.`;
+}
+
 /* Show the newest verify, which has no answer while it runs. */
 function verificationPart({answer, ended}) {
-	const verdict = () => answer.count === 0 ? 'No key differs from the view.' : `${some(answer.count, 'key differs', 'keys differ')} from the view.`;
 	return section('Verify',
-		h('p', {role: 'status'}, !answer ? 'Comparing the table with its view …' : answer.error ? errorText(answer) : verdict()),
+		h('p', {role: 'status'}, verdict(answer)),
 		answer?.notices?.map(text => h('p', {}, text)),
 		answer?.count > 0 && h('ul', {}, answer.differences.map(one => h('li', {}, h('p', {class: 'message'}, `key ${one.key ?? 'NULL'}: ${one.difference}`)))),
 		answer && h('p', {class: 'facts'}, answer.count > answer.differences?.length && `These are the first ${answer.differences.length}. `,
@@ -266,7 +301,7 @@ function viewSubject(row, view) {
 /* Show a view in the overview.  All charts end at the same busy share "top", so that they can be compared. */
 function viewRow(row, top) {
 	const view = viewOf(row);
-	return h('a', {class: 'row view ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
+	return h('a', {class: 'row view ' + health(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
 		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, viewSubject(row, view))),
 		barChart(`Busy time in the last hour: at most ${percent(peak(view, 'busy'))}`, top, ['busy', view.busy_by_minute]),
 		viewMetrics(view), progressPart(row));
@@ -280,9 +315,15 @@ const viewChart = (view, key, title, format) => h('figure', {},
 	barChart(`${title} in the last hour`, peak(view, key), [key, view[key + '_by_minute']]),
 	timeAxis(format(peak(view, key))));
 
+function sourceName({source, method}) {
+	if (source !== null)
+		return plain(source);
+	return method === 'refused' ? 'the view' : 'the clock';
+}
+
 const sourceItem = one => h('li', {},
 	h('p', {class: 'bar'},
-		h('b', {}, one.source !== null ? plain(one.source) : one.method === 'refused' ? 'the view' : 'the clock'),
+		h('b', {}, sourceName(one)),
 		one.method && h('span', {class: 'state ' + one.method}, one.method)),
 	one.relative_cost !== null && h('p', {class: 'facts'},
 		`${one.source === null ? 'A periodic refresh' : 'A changed row'} costs an estimated ${percent(one.relative_cost)} of a REFRESH.`),
@@ -291,9 +332,10 @@ const sourceItem = one => h('li', {},
 
 function analysisParts() {
 	const {sources, definition, error} = analysis ?? {};
+	const statusText = error ? `Cannot analyze the view: ${error}` : 'Analyzing the view …';
 	return [
 		section('Sources',
-			sources ? h('ul', {}, sources.map(sourceItem)) : h('p', {role: 'status'}, error ? `Cannot analyze the view: ${error}` : 'Analyzing the view …'),
+			sources ? h('ul', {}, sources.map(sourceItem)) : h('p', {role: 'status'}, statusText),
 			sources?.some(one => one.method === null && one.note === null) && h('p', {class: 'answer facts'}, 'Only the owner of the view can see methods and costs.'),
 			(sources || error) && h('button', {'data-analyze': true}, 'Analyze again')),
 		definition && section('Query', h('pre', {}, definition))];
@@ -306,7 +348,7 @@ function viewPage(row, more, error) {
 		target_lag: view.target_lag, refresh_interval: view.refresh_interval, min_interval: min_interval || null, timeout};
 	return h('main', {'data-key': name},
 		pageHeader(row),
-		row.state !== 'running' && viewExplanation(row) && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, viewExplanation(row)),
+		row.state !== 'running' && viewExplanation(row) && h('p', {class: 'notice ' + health(row), 'data-key': 'state'}, viewExplanation(row)),
 		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the settings and failures: ${error}`),
 		h('div', {class: 'metrics'}, viewMetrics(view), metric('total time', elapsed(view.total_time)),
 			row.waiting > 0 && metric('failing keys', count(row, 'waiting'), 'bad'),
@@ -343,17 +385,21 @@ const backLink = () => h('a', {class: 'back', href: '#', 'aria-label': 'Overview
 
 function pageHeader(row) {
 	const name = row.subscription;
-	return h('header', {}, backLink(), h('h1', {}, name), h('span', {class: 'state ' + kind(row)}, row.state),
+	return h('header', {}, backLink(), h('h1', {}, name), h('span', {class: 'state ' + health(row)}, row.state),
 		h('div', {class: 'actions'}, viewOf(row) && button('Verify', 'verify', name), hasKeys(row) && button('Refresh', 'refresh', name),
 			row.state === 'failing' && button('Resume', 'resume', name),
 			['paused', 'copied', 'quarantined'].includes(row.state) ? button('Resume', 'resume', name) : button('Pause', 'pause', name)));
 }
 
 /* Say what a subscription serves. */
-const subject = row => row.next_time ? ['next run ', when(row.next_time)] : hasKeys(row) ? 'on_change' : plain(row.queue);
+function subject(row) {
+	if (row.next_time)
+		return ['next run ', when(row.next_time)];
+	return hasKeys(row) ? 'on_change' : plain(row.queue);
+}
 
 function subscriptionRow(row) {
-	return h('a', {class: 'row ' + kind(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
+	return h('a', {class: 'row ' + health(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
 		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time && row.healthy ? subject(row) : row.explanation ?? subject(row))),
 		chart(row), ...metrics(row), progressPart(row));
 }
@@ -364,8 +410,8 @@ function headline(views, others) {
 		[others.filter(row => !row.healthy), 'subscription', 'subscriptions', 'cannot deliver'],
 		[views.filter(row => !row.healthy), 'view needs', 'views need', 'attention'],
 		[others.filter(row => row.dead > 0), 'subscription has', 'subscriptions have', 'dead letters'],
-		[others.filter(row => kind(row) === 'idle'), 'subscription is', 'subscriptions are', 'not running'],
-		[views.filter(row => kind(row) === 'idle'), 'view is', 'views are', 'not kept fresh']];
+		[others.filter(row => health(row) === 'idle'), 'subscription is', 'subscriptions are', 'not running'],
+		[views.filter(row => health(row) === 'idle'), 'view is', 'views are', 'not kept fresh']];
 	for (const [rows, one, many, problem] of problems)
 		if (rows.length > 0)
 			return `${some(rows.length, one, many)} ${problem}`;
@@ -471,11 +517,17 @@ function deadLetters(row, more, name) {
 /* The display order of settings, most important first.  Unlisted settings follow. */
 const ORDER = ['queue', 'owner', 'handler', 'program', 'group_name', 'transactional', 'workers', 'batch_size',
 	'max_attempts', 'dead_letter', 'on_error', 'on_decode_error', 'retry_delay', 'backoff', 'max_retry_delay', 'timeout'];
-const place = ([name]) => (ORDER.indexOf(name) + ORDER.length + 1) % (ORDER.length + 1);
+const place = ([name]) => ORDER.includes(name) ? ORDER.indexOf(name) : ORDER.length;
+
+function settingText(value) {
+	if (typeof value === 'boolean')
+		return value ? 'on' : 'off';
+	return String(value);
+}
 
 /* Show a setting.  times names the settings whose numbers are seconds. */
 function setting([name, value], times = []) {
-	const text = times.includes(name) ? duration(value) : value === true ? 'on' : value === false ? 'off' : String(value);
+	const text = times.includes(name) ? duration(value) : settingText(value);
 	return [h('dt', {}, name), h('dd', {}, /^\S+\(\S*\)$/.test(text) ? text.replaceAll('pg_catalog.', '').replaceAll(',', ', ') : text)];
 }
 
@@ -535,7 +587,7 @@ function subscriptionPage(name) {
 		.sort((a, b) => place(a) - place(b));
 	return h('main', {'data-key': name},
 		pageHeader(row),
-		row.explanation !== null && h('p', {class: 'notice ' + kind(row), 'data-key': 'state'}, row.explanation),
+		row.explanation !== null && h('p', {class: 'notice ' + health(row), 'data-key': 'state'}, row.explanation),
 		error && h('p', {class: 'notice ill', 'data-key': 'error'}, `Cannot read the tasks and failures: ${error}`),
 		h('div', {class: 'metrics'}, metrics(row)),
 		progressPart(row),
@@ -566,6 +618,12 @@ function chosen() {
 	}
 }
 
+function chosenPage(name) {
+	if (isCandidate())
+		return candidatePage(name);
+	return name ? subscriptionPage(name) : overviewPage();
+}
+
 function show() {
 	const name = chosen();
 	document.title = (name ? name + ' · ' : '') + 'ruststream';
@@ -574,7 +632,7 @@ function show() {
 			overview && h('span', {}, `${overview.database} · ${overview.server}`),
 			h('span', {class: offline ? 'live off' : 'live', role: 'status'}, offline ? 'not connected' : 'live')),
 		trouble && h('p', {class: 'notice ill', role: 'alert', 'data-key': 'trouble'}, trouble),
-		overview && (isCandidate() ? candidatePage(name) : name ? subscriptionPage(name) : overviewPage()));
+		overview && chosenPage(name));
 	morph(document.getElementById('page'), page);
 }
 
