@@ -589,7 +589,7 @@ EXCEPTION
 			state.has_claimed := true;
 			state.events := state.events || 'transient'::text;
 			-- The empty id counts the failures of claims.  Pause after every tenth.
-		state.transients := coalesce(state.transients, '{}')
+			state.transients := coalesce(state.transients, '{}')
 				|| jsonb_build_object('', (coalesce((state.transients ->> '')::integer, 0) + 1) % 10);
 			IF state.transients ->> '' = '0' THEN
 				PERFORM pg_sleep(0.1);
