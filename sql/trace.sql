@@ -7,7 +7,8 @@ CREATE EXTENSION IF NOT EXISTS ruststream_derive CASCADE;
 CREATE SCHEMA rs_trace;
 SET search_path = rs_trace;
 \set ECHO none
-\i test/derive/views.sql
+\getenv source PG_ABS_SRCDIR
+\i :source/test/derive/views.sql
 \set ECHO all
 
 -- Derive a view whose comment is its key, and return the notes on its sources.  Then make each change, and return the

@@ -60,7 +60,7 @@ ok( (   any
 			$writes > 10000 && ask("SELECT count(*) < 10000 $targets") eq 't';
 		} 1 .. 100),
 	'the backlogs of a paused, a broken and a pending target collapse');
-is(ask("SELECT count(*) $targets AND kind = 'refresh' AND at < '$began'"),
+is(ask("SELECT count(*) $targets AND c.kind = 'refresh' AND at < '$began'"),
 	3, 'each has one request to refresh, as old as its backlog');
 is(ask('SELECT count(*) ' . entries_of(q{'follow'})), $writes, 'on_change keeps its entries');
 is( ask(q{SELECT ready FROM ruststream.status WHERE subscription = 'follow'}),
@@ -68,7 +68,7 @@ is( ask(q{SELECT ready FROM ruststream.status WHERE subscription = 'follow'}),
 	'status shows their number');
 
 ask(q{INSERT INTO note SELECT repeat('x', 2000000) || i FROM generate_series(1, 5) AS i});
-wait_for($node, 'SELECT kind ' . entries_of(q{'wide'}), 'a few large entries collapse too', 'refresh');
+wait_for($node, 'SELECT c.kind ' . entries_of(q{'wide'}), 'a few large entries collapse too', 'refresh');
 
 $blocker->do('COMMIT');
 ask(qq{CREATE VIEW wanted AS $plain_query; SELECT ruststream.derive('broken', 'wanted');

@@ -197,7 +197,7 @@ sql($superuser, 'merged', "SELECT setval('ruststream_internal.subscription_id', 
 sql('stranger', 'merged', q{SELECT ruststream.subscribe('tick', ruststream.create_queue('own'), NULL)});
 like(
 	restore('pg_dump --data-only extension', 'merged'),
-	qr/"see" was not restored.*"tick" was not restored/s,
+	qr/"tick" was not restored.*"see" was not restored/s,
 	'a collision has a warning');
 is( sql($superuser,
 		'merged',
