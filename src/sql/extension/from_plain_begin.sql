@@ -8,6 +8,9 @@
 
 \echo Use "ALTER EXTENSION ruststream UPDATE" to load this file. \quit
 
+-- The first step has started a supervisor, which reads the tables in this order.  Another order could deadlock.
+LOCK TABLE ruststream_internal.subscription, ruststream_internal.queue;
+
 DO $$
 DECLARE
 	internal pg_catalog.oid := 'ruststream_internal'::regnamespace;

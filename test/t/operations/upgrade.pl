@@ -191,7 +191,18 @@ like(
 # The subscriptions have the owner of the schema, even if that has changed.
 $node->safe_psql('from_plain',
 	'ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN; REASSIGN OWNED BY former TO app');
-$node->safe_psql('from_plain', "CREATE EXTENSION ruststream VERSION 'plain'; ALTER EXTENSION ruststream UPDATE");
+
+# The reader stands for a supervisor that has read the first of its two tables.
+my ($mover, $reader) = map { $node->open_session('from_plain') } 1 .. 2;
+$mover->do("CREATE EXTENSION ruststream VERSION 'plain'");
+$reader->do('BEGIN; TABLE ruststream_internal.subscription');
+$mover->do('ALTER EXTENSION ruststream UPDATE', { pg_async => DBD::Pg::PG_ASYNC() });
+wait_until($node, "SELECT $reader->{pg_pid} = ANY (pg_blocking_pids($mover->{pg_pid}))");
+ok(eval { $reader->do('LOCK ruststream_internal.queue IN ACCESS SHARE MODE NOWAIT') },
+	'the move cannot deadlock with the supervisor');
+$reader->disconnect;
+$mover->pg_result;
+$mover->disconnect;
 wait_for(
 	$node,
 	'SELECT count(*) = 2 FROM app.handled',
