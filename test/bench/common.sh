@@ -47,8 +47,9 @@ start_earlier_server() {
 create_database() {
 	sql -c "CREATE DATABASE $1 OWNER bench"
 	sql -d "$1" -c 'GRANT EXECUTE ON FUNCTION pg_read_file(text), pg_read_file(text, bigint, bigint, boolean) TO bench'
-	# An earlier commit may have only one extension.
-	sql -d "$1" <<<"SELECT DISTINCT 'CREATE EXTENSION ' || name FROM pg_available_extensions WHERE name ~ '^ruststream' ORDER BY 1 \gexec"
+	sql -d "$1" -c 'CREATE EXTENSION ruststream'
+	# An earlier commit may have derive in the first extension.
+	sql -d "$1" <<<"SELECT 'CREATE EXTENSION ruststream_derive' WHERE to_regproc('ruststream.derive') IS NULL \gexec"
 }
 
 # run_file DATABASE FILE [ARGUMENT..]: run a file of test/bench with the variables that measure.sql needs.
