@@ -43,9 +43,9 @@ BEGIN
 	RETURN least(coalesce(s.batch_size, least(s.deliveries_per_commit, 60)), state.row_limit, state.remaining);
 END $$;
 
--- Call the handler for some deliveries, and return them with their results.
+-- Call the handler for some deliveries, and return them with their results.  With "ends", they may be acked already.
 CREATE OR REPLACE FUNCTION ruststream_internal.handle(
-	state ruststream_internal.state, subscription_id integer, deliveries ruststream_internal.delivery[])
+	state ruststream_internal.state, subscription_id integer, deliveries ruststream_internal.delivery[], ends boolean)
 RETURNS ruststream_internal.delivery[]
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -53,8 +53,8 @@ AS $$
 DECLARE
 	cursor pg_catalog.text;
 BEGIN
-	EXECUTE format('SELECT ruststream_internal.handle_%s($1, $2, $3)', subscription_id)
-		INTO deliveries USING deliveries, state.traces, state.path;
+	EXECUTE format('SELECT ruststream_internal.handle_%s($1, $2, $3, $4)', subscription_id)
+		INTO deliveries USING deliveries, ends, state.traces, state.path;
 	-- A handler's SET would outlast the SET clauses of our functions.
 	cursor := pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	-- The COMMIT would run the query of a cursor WITH HOLD, and nothing could catch its error.
@@ -173,7 +173,6 @@ DECLARE
 	stage pg_catalog.text := 'claim';
 	call ruststream_internal.delivery[];
 	d ruststream_internal.delivery;
-	is_simple boolean;
 	done ruststream_internal.delivery[] := '{}';
 	error ruststream_internal.error;
 BEGIN
@@ -195,7 +194,7 @@ BEGIN
 			IF state.traces AND locks_rows THEN
 				PERFORM ruststream_internal.trace_step('SAVEPOINT ruststream_claim');
 			END IF;
-			call := ruststream_internal.handle(state, s.id, call);
+			call := ruststream_internal.handle(state, s.id, call, ends => state.traces IS NOT true);
 			d := call[1];
 			error := d.error;
 			-- In a batch, the first rows may not have reached the handler.
@@ -233,12 +232,6 @@ BEGIN
 			stage := 'settlement';
 			FOREACH d IN ARRAY call LOOP
 				CONTINUE WHEN d.status = 'lost';
-				-- The common ack takes one statement, unless the handler has changed its row.
-				is_simple := d.outcome = 'ack' AND state.traces IS NOT true;
-				d.outcome := NULL;
-				IF is_simple THEN
-					d.outcome := CASE WHEN ruststream_internal.operate(state, s, 'end', d) = 1 THEN 'ack' END;
-				END IF;
 				IF d.outcome IS NULL THEN
 					d := ruststream_internal.settle(state, s, queue, d);
 				END IF;
@@ -269,7 +262,13 @@ BEGIN
 					error.context = PG_EXCEPTION_CONTEXT;
 			END IF;
 			IF stage = 'handler' AND SQLSTATE NOT IN ('RS000', '57014') THEN
-				RAISE; -- our own code around the handler has failed, and no row is at fault
+				-- Unless the ack has failed, it was our own code around the handler, and no row is at fault.
+				-- Only the context tells them apart.  A separate call for the ack would slow down each task.
+				IF error.context !~ ('ruststream_internal[.]operate_' || s.id) THEN
+					RAISE;
+				END IF;
+				stage := 'settlement';
+				d := call[1];
 			END IF;
 			IF state.traces THEN
 				PERFORM ruststream_internal.trace_step('ROLLBACK');

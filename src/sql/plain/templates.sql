@@ -460,8 +460,8 @@ $$;
 
 /*
  * Decode the rows of some deliveries, and call the handler with them below a savepoint.  Return the deliveries with
- * their statuses, and with their answers or errors.  Only an ack keeps the writes of a transactional handler.  The
- * outcome is set if the operation "end" is all that this ack needs.
+ * their statuses, and with their answers or errors.  Only an ack keeps the writes of a transactional handler.  With
+ * "ends", the function may also write that ack, and then sets the outcome.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.handle_template()
 RETURNS text
@@ -568,8 +568,9 @@ BEGIN
 		d.error := error;
 		[[simple_ack:
 		-- The common ack needs none of the decisions in settle.sql, unless the handler has changed its row.
-		IF d.status = 'answer' AND (d.answer).action = 'ack' THEN
-			d.outcome := 'ack';
+		IF ends AND d.status = 'answer' AND (d.answer).action = 'ack' THEN
+			d.outcome := CASE WHEN ruststream_internal.operate_{subscription}('end', d, NULL, NULL, NULL, path) = 1
+				THEN 'ack' END;
 		END IF;]]
 		deliveries[ called[i] ] := d;
 	END LOOP;
@@ -766,7 +767,7 @@ BEGIN
 			FROM {table} AS q WHERE {is_named} AND q.{id} = d.id::{id_type};
 	END LOOP;
 END$template$),
-		('handle', 'handler', '(deliveries ruststream_internal.delivery[], traces boolean, path text)
+		('handle', 'handler', '(deliveries ruststream_internal.delivery[], ends boolean, traces boolean, path text)
 			RETURNS ruststream_internal.delivery[] SET search_path = pg_catalog, pg_temp',
 			ruststream_internal.handle_template())
 	LOOP
