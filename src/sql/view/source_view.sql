@@ -18,7 +18,8 @@ WITH part AS (
 	SELECT k.n, quote_ident(k.name) AS name, CASE
 		-- An entry has room for 600 characters of four bytes, or for four numbers of the largest precision.
 		WHEN a.attlen > 0 OR b.type = 'numeric'::regtype AND b.typmod > 0 AND cardinality(key) <= 4
-			OR b.type IN ('varchar'::regtype, 'bpchar'::regtype) AND b.typmod BETWEEN 0 AND 600 / cardinality(key)
+			OR b.type IN ('varchar'::regtype, 'bpchar'::regtype)
+				AND b.typmod BETWEEN 0 AND 600 / nullif(cardinality(key), 0)
 			THEN 'btree'
 		WHEN b.type IN ('text'::regtype, 'varchar'::regtype)
 			AND (SELECT l.collisdeterministic FROM pg_collation AS l WHERE l.oid = a.attcollation) THEN 'spgist'
