@@ -16,6 +16,7 @@
 #ifndef RUSTSTREAM_CORE_H
 #define RUSTSTREAM_CORE_H
 
+#include "health.h"    /* whether a subscription is failing */
 #include "pool.h"      /* which worker starts or stops */
 #include "scan.h"      /* the tokens of SQL */
 #include "schedule.h"  /* times and schedules */

@@ -1280,6 +1280,61 @@ test_strategy(void)
 	printf("limits: %d, %d\n", (int) rs_shortcut_limit(0), (int) rs_shortcut_limit(1000000));
 }
 
+/* ----------------------------------------------------------------- health */
+
+/* Print each change of the state.  A phase repeats its pattern of failures (F) and completions. */
+static void
+test_health(void)
+{
+	static const struct
+	{
+		const char *name;
+		struct
+		{
+			const char *pattern;
+			int deliveries;
+			int64_t milliseconds; /* before each delivery */
+		} phases[3];
+	} cases[] = {
+		{"two failures", {{"F", 2, 1}}},
+		{"three failures", {{"F", 3, 1000}}},
+		{"three failures within a minute", {{"F", 3, 25000}}},
+		{"three failures that span a minute", {{"F", 3, 30000}}},
+		{"a nightly task", {{"FF.FFF.", 7, 86400000}}},
+		{"a fifth fails", {{"....F", 3600, 1000}}},
+		{"half fail", {{"...FFF", 3600, 1000}}},
+		{"a burst in a busy queue", {{".", 6000, 100}, {"F", 100, 100}, {".", 100, 100}}},
+		{"an outage from 600 s to 1200 s", {{".", 6000, 100}, {"F", 6000, 100}, {".", 6000, 100}}},
+		{"a slow outage after a busy time", {{".", 10000, 1}, {"F", 5, 20000}}},
+		{"a partial recovery", {{"F", 60, 1000}, {"....F", 3600, 1000}}},
+		{"the clock goes back", {{".", 1, 900000}, {"F", 3, -100000}}},
+	};
+
+	for (size_t i = 0; i < COUNT_OF(cases); i++)
+	{
+		rs_health health = {0};
+		int64_t now = 0;
+
+		printf("%s: healthy", cases[i].name);
+		for (size_t p = 0; p < COUNT_OF(cases[i].phases); p++)
+		{
+			const char *pattern = cases[i].phases[p].pattern;
+
+			for (int n = 0; n < cases[i].phases[p].deliveries; n++)
+			{
+				bool was_failing = health.is_failing;
+
+				now += cases[i].phases[p].milliseconds * 1000;
+				health = rs_health_after(health, pattern[(size_t) n % strlen(pattern)] == 'F', now);
+				if (health.is_failing != was_failing)
+					printf(", %s at %lld s", was_failing ? "healthy" : "failing",
+						   (long long) (now / 1000000));
+			}
+		}
+		printf("\n");
+	}
+}
+
 /* ----------------------------------------------------------------- pacing */
 
 static void
@@ -1502,6 +1557,7 @@ main(int argc, char **argv)
 		{"backoff", test_backoff},
 		{"strategy", test_strategy},
 		{"pacing", test_pacing},
+		{"health", test_health},
 		{"pool", test_pool},
 		{"buffer", test_buffer},
 		{"time", test_time},

@@ -1,0 +1,33 @@
+/*-------------------------------------------------------------------------
+ *
+ * health.h
+ *	  Decide whether a subscription is failing.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_CORE_HEALTH_H
+#define RUSTSTREAM_CORE_HEALTH_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+/* The recent deliveries of a subscription.  It is all zeros at first, and after a resume. */
+typedef struct rs_health
+{
+	double failures; /* both counts halve each minute */
+	double completions;
+	int64_t counted_at;
+	int streak;           /* the failures since the last completion, counted up to three */
+	int64_t streak_since; /* the time of the first of them */
+	bool is_failing;
+} rs_health;
+
+/*
+ * Return the health after one more delivery.  "now" is in microseconds, on any clock.
+ *
+ * Errors, retry() and dead tasks are failures.  ack() and discard() are completions.  Do not count
+ * snoozes, cancels, transient failures, or a delay that the handler has asked for.
+ */
+extern rs_health rs_health_after(rs_health health, bool has_failed, int64_t now);
+
+#endif /* RUSTSTREAM_CORE_HEALTH_H */
