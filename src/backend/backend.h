@@ -74,6 +74,8 @@ typedef struct RsQueue
 	rs_table table;                   /* the description for the core */
 	AttrNumber attnum[RS_ROLE_COUNT]; /* 0: no column has the role */
 	Oid type[RS_ROLE_COUNT];          /* the column's type, or InvalidOid */
+	bool has_retention;               /* if not, ended rows are never pruned */
+	Interval retention;               /* not negative */
 	Oid row_type;
 	TupleDesc tupdesc; /* the table's columns when the queue was loaded */
 	int32 schedule; /* ruststream.schedule: the subscription that it was loaded for; otherwise 0 */

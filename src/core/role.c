@@ -39,6 +39,8 @@ static const type_rule postgresql_rules[RS_ROLE_COUNT] = {
 	[RS_ROLE_LOCKED_UNTIL] = {PG_TIME},
 	[RS_ROLE_HEADERS] = {"jsonb json", "Use a column of type jsonb or json."},
 	[RS_ROLE_PUBLISHED_AT] = {PG_TIME},
+	[RS_ROLE_OUTCOME] = {"text varchar", "Use a column of type text or varchar."},
+	[RS_ROLE_UNIQUE_KEY] = {"text varchar", "Use a column of type text or varchar."},
 };
 
 static const type_rule mysql_rules[RS_ROLE_COUNT] = {
@@ -52,6 +54,8 @@ static const type_rule mysql_rules[RS_ROLE_COUNT] = {
 	[RS_ROLE_LOCKED_UNTIL] = {MYSQL_TIME},
 	[RS_ROLE_HEADERS] = {"json text mediumtext longtext",
 						 "Use a column of type JSON, TEXT, MEDIUMTEXT or LONGTEXT."},
+	[RS_ROLE_OUTCOME] = {"char varchar tinytext text", "Use a column of type VARCHAR or TEXT."},
+	[RS_ROLE_UNIQUE_KEY] = {"varchar varbinary", "Use a column of type VARCHAR or VARBINARY."},
 };
 
 static const type_rule lock_key_rules[RS_DIALECT_COUNT] = {
@@ -108,7 +112,9 @@ rs_type_stores_bytes(rs_dialect dialect, const char *type)
 bool
 rs_role_needs_null(rs_role role)
 {
-	return role == RS_ROLE_PROCESSED_AT || role == RS_ROLE_LOCKED_UNTIL;
+	/* redrive clears the outcome, and cancel clears the unique key. */
+	return role == RS_ROLE_PROCESSED_AT || role == RS_ROLE_LOCKED_UNTIL ||
+		   role == RS_ROLE_OUTCOME || role == RS_ROLE_UNIQUE_KEY;
 }
 
 bool

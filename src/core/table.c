@@ -65,6 +65,8 @@ rs_table_check(const rs_table *table)
 		return (rs_problem){.code = RS_PROBLEM_COLUMN_TWICE, .subject = twice};
 	if (table->column[RS_ROLE_LOCKED_UNTIL] != NULL && table->lock_key != NULL)
 		return (rs_problem){.code = RS_PROBLEM_TWO_FORMS};
+	if (table->column[RS_ROLE_OUTCOME] != NULL && table->column[RS_ROLE_PROCESSED_AT] == NULL)
+		return (rs_problem){.code = RS_PROBLEM_OUTCOME_WITHOUT_PROCESSED_AT};
 	if (table->fifo && table->column[RS_ROLE_GROUP] == NULL)
 		return (rs_problem){.code = RS_PROBLEM_FIFO_WITHOUT_GROUP};
 	if (table->fifo && table->lock_key != NULL)

@@ -24,6 +24,8 @@
 	  "Use a different column for each role.")                                                     \
 	X(RS_PROBLEM_TWO_FORMS, "a queue cannot have both a lease column and a lock key",              \
 	  "Omit locked_until_column for the advisory lock form, or lock_key for the lease form.")      \
+	X(RS_PROBLEM_OUTCOME_WITHOUT_PROCESSED_AT, "an outcome column needs a processed_at column",    \
+	  "Name the column that holds the time at which a task has ended, or omit the outcome.")       \
 	X(RS_PROBLEM_FIFO_WITHOUT_GROUP, "fifo needs a group column",                                  \
 	  "Name the column that holds each row's group, or omit fifo.")                                \
 	X(RS_PROBLEM_FIFO_ADVISORY, "fifo cannot be combined with the advisory lock form",             \
@@ -90,6 +92,7 @@ typedef struct rs_table
 	const char *name;
 	const char *column[RS_ROLE_COUNT]; /* NULL: no column plays the role */
 	bool fifo;                         /* process one row of a group at a time */
+	bool deletes_ended;                /* the retention is 0: each end but "dead" deletes its row */
 	bool headers_are_json;             /* the headers column has type json, not jsonb */
 	bool only;                         /* a plain table, read without its inheritance children */
 	bool has_delay_index;              /* PostgreSQL: see search_postgresql.c */

@@ -24,7 +24,9 @@
 	X(RS_ROLE_LOCKED_UNTIL, "locked_until")                                                        \
 	X(RS_ROLE_HEADERS, "headers")                                                                  \
 	X(RS_ROLE_PAYLOAD, "payload")                                                                  \
-	X(RS_ROLE_PUBLISHED_AT, "published_at")
+	X(RS_ROLE_PUBLISHED_AT, "published_at")                                                        \
+	X(RS_ROLE_OUTCOME, "outcome")                                                                  \
+	X(RS_ROLE_UNIQUE_KEY, "unique_key")
 
 /* The form: how rows are claimed.  rs_table_form derives it from a table's description. */
 #define RS_FORMS(X)                                                                                \

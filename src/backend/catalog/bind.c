@@ -32,8 +32,10 @@
 #include "nodes/primnodes.h"
 #include "utils/builtins.h"
 #include "utils/lsyscache.h"
+#include "utils/timestamp.h"
 #include "utils/rel.h"
 #include "utils/syscache.h"
+#include "utils/timestamp.h"
 
 /* ------------------------------------------------------- the columns of roles */
 
@@ -53,6 +55,8 @@ static const AttrNumber role_attribute[RS_ROLE_COUNT] = {
 	[RS_ROLE_HEADERS] = RS_QUEUE_HEADERS_COLUMN,
 	[RS_ROLE_PAYLOAD] = RS_QUEUE_PAYLOAD_COLUMN,
 	[RS_ROLE_PUBLISHED_AT] = RS_QUEUE_PUBLISHED_AT_COLUMN,
+	[RS_ROLE_OUTCOME] = RS_QUEUE_OUTCOME_COLUMN,
+	[RS_ROLE_UNIQUE_KEY] = RS_QUEUE_UNIQUE_KEY_COLUMN,
 };
 
 /* Return the name of a built-in type, or "" for any other type, whatever it is called. */
@@ -485,6 +489,19 @@ optional_text(const RsRow *row, AttrNumber column)
 	return rs_row_isnull(row, column) ? NULL : TextDatumGetCString(rs_row_get(row, column));
 }
 
+static void
+describe_retention(const RsRow *row, RsQueue *queue)
+{
+	Interval zero = {0};
+
+	if (rs_row_isnull(row, RS_QUEUE_RETENTION))
+		return;
+	queue->has_retention = true;
+	queue->retention = *DatumGetIntervalP(rs_row_get(row, RS_QUEUE_RETENTION));
+	queue->table.deletes_ended = DatumGetBool(DirectFunctionCall2(
+		interval_eq, IntervalPGetDatum(&queue->retention), IntervalPGetDatum(&zero)));
+}
+
 /*
  * Fill in the description from its row in ruststream_internal.queue, without reading the queue's
  * table.
@@ -498,6 +515,7 @@ describe(const RsRow *row, RsQueue *queue)
 		queue->table.column[role] = optional_name(row, role_attribute[role]);
 	queue->table.fifo = DatumGetBool(rs_row_get(row, RS_QUEUE_FIFO));
 	queue->table.lock_key = optional_text(row, RS_QUEUE_LOCK_KEY);
+	describe_retention(row, queue);
 	raise_problem(rs_table_check(&queue->table));
 	raise_problem(rs_isolation_declare(
 		RS_DIALECT_POSTGRESQL, optional_text(row, RS_QUEUE_ISOLATION), &queue->table.isolation));

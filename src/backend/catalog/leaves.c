@@ -37,7 +37,7 @@ is_partitioned_by_state(const RsQueue *queue, Oid relid)
 {
 	static const rs_role state[] = {RS_ROLE_GROUP,        RS_ROLE_RETRY_AFTER,  RS_ROLE_ATTEMPT,
 									RS_ROLE_PROCESSED_AT, RS_ROLE_LOCKED_UNTIL, RS_ROLE_HEADERS,
-									RS_ROLE_PRIORITY};
+									RS_ROLE_PRIORITY,     RS_ROLE_OUTCOME};
 	HeapTuple tuple = SearchSysCache1(PARTRELID, ObjectIdGetDatum(relid));
 	Form_pg_partitioned_table key;
 	bool result = false;

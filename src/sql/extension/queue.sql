@@ -11,16 +11,18 @@
  *	fifo			deliver the rows of a group one at a time, in order; needs groups
  *	partition_key	add the column partition_key: deliver the rows with one key one at
  *					a time, in order; not with fifo
- *	keep_processed	add the column processed_at, and keep finished rows
  *	payload_type	the type of the column payload
  *	lock_key		for the advisory_lock form: the template of the key, such as
  *					'account-{id}'
  *	isolation		the isolation level of its deliveries; NULL: the server's default
  *	colocate_with	a distributed table of Citus: add a column like its distribution
  *					column, and distribute the queue beside it; extension only
+ *	retention		how long ended tasks are kept; '0': not at all; NULL: forever.  Dead
+ *					tasks never expire.  Repeating the call never shortens it
+ *	unique_key		add the column unique_key: publish adds only one task per key
  *
- * The table always has the columns id, priority, retry_after, attempt,
- * published_at, headers and payload, and the indexes that claims need.  Runs
+ * The table always has the columns id, priority, retry_after, attempt, processed_at,
+ * outcome, published_at, headers and payload, and the indexes that it needs.  Runs
  * with the caller's privileges, so the caller owns the table.
  *
  * If the table exists and has the columns that the arguments ask for, the call attaches it.
@@ -32,11 +34,12 @@ CREATE OR REPLACE FUNCTION ruststream.create_queue(
 	groups boolean DEFAULT false,
 	fifo boolean DEFAULT false,
 	partition_key boolean DEFAULT false,
-	keep_processed boolean DEFAULT false,
 	payload_type regtype DEFAULT 'jsonb',
 	lock_key text DEFAULT NULL,
 	isolation text DEFAULT NULL,
-	colocate_with regclass DEFAULT NULL)
+	colocate_with regclass DEFAULT NULL,
+	retention interval DEFAULT '1 day',
+	unique_key boolean DEFAULT false)
 RETURNS regclass
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
@@ -56,6 +59,9 @@ AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
  *				default; status shows the age of the oldest task
  *	delete_finished	delete finished rows; required without processed_at_column,
  *				which keeps them
+ *	outcome_column	how a task has ended; needs processed_at_column
+ *	unique_key_column	the unique_key of publish; needs a unique index
+ *	retention	delete rows that ended so long ago, except dead ones; NULL: never
  *
  * Errors: 42501 not the owner, 42809 not a table, 42703 no such column, 42804
  * unsuitable type, 22023 an invalid combination of arguments, 55000 the id is not
@@ -78,7 +84,10 @@ CREATE OR REPLACE FUNCTION ruststream.attach_queue(
 	lock_key text DEFAULT NULL,
 	isolation text DEFAULT NULL,
 	published_at_column name DEFAULT NULL,
-	delete_finished boolean DEFAULT false)
+	delete_finished boolean DEFAULT false,
+	outcome_column name DEFAULT NULL,
+	unique_key_column name DEFAULT NULL,
+	retention interval DEFAULT NULL)
 RETURNS void
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_attach_queue';

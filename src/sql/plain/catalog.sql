@@ -198,7 +198,8 @@ BEGIN
 	IF NOT FOUND THEN
 		INSERT INTO ruststream_internal.queue (relation, id_column, group_column, fifo, priority_column,
 			partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
-			headers_column, payload_column, lock_key, isolation, published_at_column, attached_as, column_numbers)
+			headers_column, payload_column, lock_key, isolation, published_at_column, outcome_column, unique_key_column,
+			retention, attached_as, column_numbers)
 		SELECT ($1).*
 		-- The table is locked, so only a row that the snapshot does not show can conflict.  That raises 40001.
 		ON CONFLICT DO NOTHING;
@@ -214,7 +215,8 @@ BEGIN
 	UPDATE ruststream_internal.queue AS q
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column,
 			attempt_column, processed_at_column, locked_until_column, headers_column, payload_column, lock_key,
-			isolation, published_at_column, attached_as, column_numbers) = ROW(($1).*)
+			isolation, published_at_column, outcome_column, unique_key_column,
+			retention, attached_as, column_numbers) = ROW(($1).*)
 		WHERE q.relation = existing.relation;
 	PERFORM ruststream_internal.remember(s.id, 'checked', NULL) FROM ruststream_internal.subscription AS s
 		WHERE s.queue = existing.relation;

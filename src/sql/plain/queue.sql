@@ -247,7 +247,9 @@ VALUES
 	('locked_until', '{timestamptz}'),
 	('published_at', '{timestamptz}'),
 	('headers', '{jsonb,json}'),
-	('payload', NULL);
+	('payload', NULL),
+	('outcome', '{text,varchar}'),
+	('unique_key', '{text,varchar}');
 $$;
 
 -- Refuse a description that contradicts itself.
@@ -267,6 +269,9 @@ DECLARE
 		WHEN queue.locked_until_column IS NOT NULL AND queue.lock_key IS NOT NULL
 			THEN ARRAY['a queue cannot have both a lease column and a lock key',
 				'Leave out locked_until_column or lock_key.']
+		WHEN queue.outcome_column IS NOT NULL AND queue.processed_at_column IS NULL
+			THEN ARRAY['an outcome column needs a processed_at column',
+				'Name the column that holds the time at which a task has ended, or omit the outcome.']
 		WHEN queue.fifo AND queue.group_column IS NULL
 			THEN ARRAY['fifo needs a group column', 'Name it in group_column.']
 		WHEN queue.fifo AND queue.lock_key IS NOT NULL
@@ -372,13 +377,13 @@ BEGIN
 			MESSAGE = refusal || 'it is of type ' || format_type(a.atttypid, a.atttypmod),
 			DETAIL = 'It rounds stored times, and a lease is recognized by its exact time.',
 			HINT = 'Use a column of type timestamp with time zone, without a precision.';
-	ELSIF role IN ('group', 'retry_after', 'attempt', 'processed_at', 'locked_until')
+	ELSIF role IN ('group', 'retry_after', 'attempt', 'processed_at', 'locked_until', 'outcome', 'unique_key')
 		AND (a.attgenerated <> '' OR a.attidentity = 'a')
 	THEN
 		RAISE generated_always USING
 			MESSAGE = refusal || 'it is a generated column',
 			HINT = 'Use a column that can be written.';
-	ELSIF role IN ('processed_at', 'locked_until') AND a.attnotnull THEN
+	ELSIF role IN ('processed_at', 'locked_until', 'outcome', 'unique_key') AND a.attnotnull THEN
 		RAISE not_null_violation USING
 			MESSAGE = refusal || 'it is NOT NULL',
 			HINT = format('Run ALTER TABLE %s ALTER COLUMN %I DROP NOT NULL.', queue.relation, name);
@@ -521,7 +526,7 @@ END $$;
 -- Implement create_queue.  This gets the caller's search path as an argument.
 CREATE OR REPLACE FUNCTION ruststream_internal.create_queue(
 	path text, name text, form ruststream.form, groups boolean, fifo boolean, partition_key boolean,
-	keep_processed boolean, payload_type regtype, lock_key text, isolation text, colocate_with regclass)
+	payload_type regtype, lock_key text, isolation text, colocate_with regclass, retention interval, unique_key boolean)
 RETURNS regclass
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -531,9 +536,9 @@ DECLARE
 	label pg_catalog.text;
 	queue ruststream_internal.queue;
 BEGIN
-	IF num_nulls(name, form, groups, fifo, partition_key, keep_processed, payload_type) > 0 THEN
+	IF num_nulls(name, form, groups, fifo, partition_key, payload_type, unique_key) > 0 THEN
 		RAISE null_value_not_allowed USING
-			MESSAGE = 'only the arguments lock_key, isolation and colocate_with may be null';
+			MESSAGE = 'only the arguments lock_key, isolation, colocate_with and retention may be null';
 	ELSIF colocate_with IS NOT NULL THEN
 		RAISE feature_not_supported USING
 			MESSAGE = 'colocate_with needs the extension',
@@ -573,7 +578,8 @@ BEGIN
 			-- This precedes published_at, or the delay index would take each row for delayed.
 			|| ', retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt integer NOT NULL DEFAULT 1'
 			|| CASE WHEN form = 'lease' THEN ', locked_until timestamptz' ELSE '' END
-			|| CASE WHEN keep_processed THEN ', processed_at timestamptz' ELSE '' END
+			|| ', processed_at timestamptz, outcome text'
+			|| CASE WHEN unique_key THEN ', unique_key text' ELSE '' END
 			|| ', published_at timestamptz DEFAULT clock_timestamp(), headers jsonb NOT NULL DEFAULT ''{}'''
 			|| format(', payload %s)', payload_type);
 	END IF;
@@ -582,7 +588,8 @@ BEGIN
 		SELECT FROM (VALUES
 				('id', true, 'int8'::regtype), ('group_name', groups, 'text'), ('partition_key', partition_key, 'text'),
 				('priority', true, 'int4'), ('retry_after', true, 'timestamptz'), ('attempt', true, 'int4'),
-				('locked_until', form = 'lease', 'timestamptz'), ('processed_at', keep_processed, 'timestamptz'),
+				('locked_until', form = 'lease', 'timestamptz'), ('processed_at', true, 'timestamptz'),
+				('outcome', true, 'text'), ('unique_key', unique_key, 'text'),
 				('published_at', true, 'timestamptz'), ('headers', true, 'jsonb'), ('payload', true, payload_type))
 				AS c (name, is_wanted, type)
 			LEFT JOIN pg_attribute AS a ON a.attrelid = to_regclass(label) AND a.attname = c.name
@@ -598,7 +605,10 @@ BEGIN
 	queue.payload_column := 'payload';
 	queue.group_column := CASE WHEN groups THEN 'group_name' END;
 	queue.partition_key_column := CASE WHEN partition_key THEN 'partition_key' END;
-	queue.processed_at_column := CASE WHEN keep_processed THEN 'processed_at' END;
+	queue.processed_at_column := 'processed_at';
+	queue.outcome_column := 'outcome';
+	queue.unique_key_column := CASE WHEN unique_key THEN 'unique_key' END;
+	queue.retention := retention;
 	queue.locked_until_column := CASE WHEN form = 'lease' THEN 'locked_until' END;
 	queue.fifo := fifo;
 	queue.lock_key := lock_key;
@@ -684,16 +694,17 @@ CREATE OR REPLACE FUNCTION ruststream.create_queue(
 	groups boolean DEFAULT false,
 	fifo boolean DEFAULT false,
 	partition_key boolean DEFAULT false,
-	keep_processed boolean DEFAULT false,
 	payload_type regtype DEFAULT 'jsonb',
 	lock_key text DEFAULT NULL,
 	isolation text DEFAULT NULL,
-	colocate_with regclass DEFAULT NULL)
+	colocate_with regclass DEFAULT NULL,
+	retention interval DEFAULT '1 day',
+	unique_key boolean DEFAULT false)
 RETURNS regclass
 LANGUAGE sql
 AS $$
 SELECT ruststream_internal.create_queue(pg_catalog.current_setting('search_path'),
-	name, form, groups, fifo, partition_key, keep_processed, payload_type, lock_key, isolation, colocate_with);
+	name, form, groups, fifo, partition_key, payload_type, lock_key, isolation, colocate_with, retention, unique_key);
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.attach_queue(
@@ -712,7 +723,10 @@ CREATE OR REPLACE FUNCTION ruststream.attach_queue(
 	lock_key text DEFAULT NULL,
 	isolation text DEFAULT NULL,
 	published_at_column name DEFAULT NULL,
-	delete_finished boolean DEFAULT false)
+	delete_finished boolean DEFAULT false,
+	outcome_column name DEFAULT NULL,
+	unique_key_column name DEFAULT NULL,
+	retention interval DEFAULT NULL)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -731,7 +745,8 @@ BEGIN
 	PERFORM ruststream_internal.attach(ROW(queue, id_column, group_column, coalesce(fifo, false), priority_column,
 		partition_key_column, retry_after_column, attempt_column, processed_at_column, locked_until_column,
 		headers_column, payload_column, lock_key, nullif(translate(lower(isolation), '_', ' '), 'default'),
-		published_at_column, /* attached_as */ NULL, /* column_numbers */ NULL));
+		published_at_column, outcome_column, unique_key_column, retention,
+		/* attached_as */ NULL, /* column_numbers */ NULL));
 END $$;
 
 /*

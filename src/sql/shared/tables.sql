@@ -31,6 +31,9 @@ CREATE TABLE ruststream_internal.queue (
 	lock_key text,
 	isolation text,
 	published_at_column name,
+	outcome_column name,
+	unique_key_column name,
+	retention interval, -- of ended rows, except dead ones; NULL keeps them
 	attached_as name[], -- its schema and name at the last attach or subscribe; only for status to notice a replacement
 	column_numbers jsonb -- see the function column_numbers
 );

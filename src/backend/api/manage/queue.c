@@ -325,17 +325,19 @@ check_finished_rows(bool keeps, bool deletes)
 Datum
 rs_sql_attach_queue(PG_FUNCTION_ARGS)
 {
-	const int delete_finished = RS_QUEUE_ATTACHED_AS - 1; /* it follows the columns' arguments */
+	const int delete_finished = RS_QUEUE_OUTCOME_COLUMN - 1; /* this argument is not stored */
 	RsRow row = {0};
 
 	require_argument(fcinfo, 0, "queue");
-	/* The arguments have the order of the columns of ruststream_internal.queue. */
-	Assert(PG_NARGS() > delete_finished);
+	/* The other arguments have the order of the columns of ruststream_internal.queue. */
+	Assert(PG_NARGS() == RS_QUEUE_ATTACHED_AS);
 	memset(row.nulls, true, sizeof(row.nulls));
-	for (int i = 0; i < delete_finished; i++)
+	for (int i = 0; i < RS_QUEUE_ATTACHED_AS - 1; i++)
 	{
-		row.values[i] = PG_GETARG_DATUM(i);
-		row.nulls[i] = PG_ARGISNULL(i);
+		int argument = i < delete_finished ? i : i + 1;
+
+		row.values[i] = PG_GETARG_DATUM(argument);
+		row.nulls[i] = PG_ARGISNULL(argument);
 	}
 	if (rs_row_isnull(&row, RS_QUEUE_FIFO))
 		rs_row_set(&row, RS_QUEUE_FIFO, BoolGetDatum(false));
@@ -355,7 +357,8 @@ typedef struct NewQueue
 	bool groups;
 	bool fifo;
 	bool partition_key;
-	bool keep_processed;
+	bool unique_key;
+	NullableDatum retention;
 	Oid payload_type;
 	text *lock_key;    /* or NULL */
 	text *isolation;   /* or NULL */
@@ -391,7 +394,7 @@ typedef struct NewColumn
 	const char *options; /* the rest of its definition */
 } NewColumn;
 
-#define NEW_COLUMNS 11
+#define NEW_COLUMNS 13
 
 typedef struct Layout
 {
@@ -410,7 +413,10 @@ layout_of(const NewQueue *new_queue)
 		{true, "retry_after", TIMESTAMPTZOID, "NOT NULL DEFAULT pg_catalog.clock_timestamp()"},
 		{true, "attempt", INT4OID, "NOT NULL DEFAULT 1"},
 		{new_queue->form == RS_FORM_LEASE, "locked_until", TIMESTAMPTZOID, ""},
-		{new_queue->keep_processed, "processed_at", TIMESTAMPTZOID, ""},
+		{true, "processed_at", TIMESTAMPTZOID, ""},
+		/* No CHECK ties this to processed_at, because the crate and applications set only that. */
+		{true, "outcome", TEXTOID, ""},
+		{new_queue->unique_key, "unique_key", TEXTOID, ""},
 		{true, "published_at", TIMESTAMPTZOID, "DEFAULT pg_catalog.clock_timestamp()"},
 		{true, "headers", JSONBOID, "NOT NULL DEFAULT '{}'"},
 		{true, "payload", new_queue->payload_type, ""},
@@ -500,7 +506,7 @@ create_table(Oid schema, const char *name, const NewQueue *new_queue)
  * Return how a table differs from the one that create_table would make, or NULL if it fits.
  *
  * A table may have extra columns, but none that another argument of create_queue would add.  For
- * example, a queue that ignored its column processed_at would deliver its finished rows again.
+ * example, a queue that ignored its column locked_until would deliver its leased rows again.
  */
 static char *
 layout_difference(Oid relid, const NewQueue *new_queue)
@@ -540,12 +546,16 @@ describe_new_queue(Oid relid, const NewQueue *new_queue, RsRow *row)
 	set_column(row, RS_QUEUE_HEADERS_COLUMN, "headers");
 	set_column(row, RS_QUEUE_PRIORITY_COLUMN, "priority");
 	set_column(row, RS_QUEUE_PAYLOAD_COLUMN, "payload");
+	set_column(row, RS_QUEUE_PROCESSED_AT_COLUMN, "processed_at");
+	set_column(row, RS_QUEUE_OUTCOME_COLUMN, "outcome");
 	if (new_queue->groups)
 		set_column(row, RS_QUEUE_GROUP_COLUMN, "group_name");
 	if (new_queue->partition_key)
 		set_column(row, RS_QUEUE_PARTITION_KEY_COLUMN, "partition_key");
-	if (new_queue->keep_processed)
-		set_column(row, RS_QUEUE_PROCESSED_AT_COLUMN, "processed_at");
+	if (new_queue->unique_key)
+		set_column(row, RS_QUEUE_UNIQUE_KEY_COLUMN, "unique_key");
+	if (!new_queue->retention.isnull)
+		rs_row_set(row, RS_QUEUE_RETENTION, new_queue->retention.value);
 	if (new_queue->form == RS_FORM_LEASE)
 		set_column(row, RS_QUEUE_LOCKED_UNTIL_COLUMN, "locked_until");
 	if (new_queue->lock_key != NULL)
@@ -650,8 +660,8 @@ find_or_create_table(text *name, const NewQueue *new_queue)
 Datum
 rs_sql_create_queue(PG_FUNCTION_ARGS)
 {
-	static const char *const names[] = {"name",          "form",           "groups",      "fifo",
-										"partition_key", "keep_processed", "payload_type"};
+	static const char *const names[] = {"name", "form",          "groups",
+										"fifo", "partition_key", "payload_type"};
 	NewQueue new_queue = {0};
 
 	for (int i = 0; i < (int) lengthof(names); i++)
@@ -660,14 +670,16 @@ rs_sql_create_queue(PG_FUNCTION_ARGS)
 	new_queue.groups = PG_GETARG_BOOL(2);
 	new_queue.fifo = PG_GETARG_BOOL(3);
 	new_queue.partition_key = PG_GETARG_BOOL(4);
-	new_queue.keep_processed = PG_GETARG_BOOL(5);
-	new_queue.payload_type = PG_GETARG_OID(6);
+	new_queue.payload_type = PG_GETARG_OID(5);
+	if (!PG_ARGISNULL(6))
+		new_queue.lock_key = PG_GETARG_TEXT_PP(6);
 	if (!PG_ARGISNULL(7))
-		new_queue.lock_key = PG_GETARG_TEXT_PP(7);
+		new_queue.isolation = PG_GETARG_TEXT_PP(7);
 	if (!PG_ARGISNULL(8))
-		new_queue.isolation = PG_GETARG_TEXT_PP(8);
-	if (!PG_ARGISNULL(9))
-		new_queue.colocate_with = PG_GETARG_OID(9);
+		new_queue.colocate_with = PG_GETARG_OID(8);
+	new_queue.retention = fcinfo->args[9];
+	require_argument(fcinfo, 10, "unique_key");
+	new_queue.unique_key = PG_GETARG_BOOL(10);
 	check_switches(&new_queue);
 
 	PG_RETURN_OID(
