@@ -119,8 +119,8 @@ CREATE FUNCTION invoker(int) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS $$ BEG
 SELECT refused('CREATE INDEX ON note (invoker(id))');
 
 ------------------------------------------------ in a handler that drain calls
-SELECT ruststream.create_queue('jobs');
-SELECT ruststream.create_queue('other');
+SELECT ruststream.create_queue('jobs', retention => '0');
+SELECT ruststream.create_queue('other', retention => '0');
 CREATE FUNCTION handle(job jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO rs_auto.note (text) VALUES ('own ' || job.id);

@@ -8,7 +8,7 @@ RESET client_min_messages;
 CREATE SCHEMA rs_coalescing;
 SET search_path = rs_coalescing;
 
-SELECT ruststream.create_queue('jobs', partition_key => true);
+SELECT ruststream.create_queue('jobs', partition_key => true, retention => '0');
 CREATE TABLE dead (LIKE jobs);
 
 CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, job text);
@@ -117,7 +117,7 @@ CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
 
 -- several runs can share a commit, and finished rows can be kept
-SELECT ruststream.create_queue('kept', partition_key => true, keep_processed => true);
+SELECT ruststream.create_queue('kept', partition_key => true);
 SELECT ruststream.subscribe('kept', 'kept', 'work', workers => 0, deliveries_per_commit => 10, coalescing => true);
 SELECT count(add(k || i, queue => 'kept')) FROM generate_series(1, 3) AS i, unnest('{a,b,c}'::text[]) AS k;
 CALL ruststream.drain('kept');
@@ -133,9 +133,9 @@ SELECT handled(), count(*) AS left FROM jobs;
 
 -- queues and subscriptions that cannot coalesce
 \set VERBOSITY default
-SELECT ruststream.create_queue('keyed', 'advisory_lock', partition_key => true, lock_key => 'job-{id}');
+SELECT ruststream.create_queue('keyed', 'advisory_lock', partition_key => true, lock_key => 'job-{id}', retention => '0');
 SELECT ruststream.subscribe('keyed', 'keyed', 'work', workers => 0, coalescing => true);
-SELECT ruststream.create_queue('plain');
+SELECT ruststream.create_queue('plain', retention => '0');
 SELECT ruststream.subscribe('plain', 'plain', 'work', workers => 0, coalescing => true);
 
 SET client_min_messages = error;

@@ -21,7 +21,7 @@ END $$;
 CREATE FUNCTION delivered(OUT ids text, OUT tasks text) LANGUAGE sql AS $$
 	WITH s AS (DELETE FROM seen RETURNING *)
 	SELECT string_agg(id, ' ' ORDER BY number), string_agg(task, ' ' ORDER BY number) FROM s $$;
-SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs'), 'handle', workers => 0, deliveries_per_commit => 1);
+SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', retention => '0'), 'handle', workers => 0, deliveries_per_commit => 1);
 INSERT INTO jobs (payload) VALUES ('"retry_after"'), ('"more"'), ('"more"');
 SELECT ruststream.publish('jobs', '"delayed"', delay => '1 microsecond'), ruststream.publish('jobs', '"urgent"', priority => -1000);
 CALL ruststream.drain('jobs', 8);
@@ -61,9 +61,9 @@ ALTER TABLE keys ALTER retry_after SET DEFAULT 'epoch';
 ALTER TABLE fifo ALTER retry_after SET DEFAULT 'epoch';
 SET client_min_messages = warning;
 :ordered;
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 ALTER TABLE jobs ALTER retry_after SET DEFAULT clock_timestamp();
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 SET client_min_messages = error;
 
 -- The newest row of a run is that with the largest id, even if the clock has stepped back.

@@ -67,7 +67,7 @@ CREATE TABLE subscription (id int);
 CREATE TEMP TABLE pg_class (id int);
 CREATE TEMP TABLE failure_history (id int);
 
-SELECT ruststream.create_queue('jobs', groups => true, keep_processed => true);
+SELECT ruststream.create_queue('jobs', groups => true);
 CREATE FUNCTION handler(pg_catalog.jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.ack()';
 SELECT ruststream.subscribe('ext', 'jobs', 'handler', workers => 0, dead_letter => 'dead', max_attempts => 3);
 SELECT ruststream.alter_subscription('ext', max_attempts => 4);

@@ -86,7 +86,7 @@ SELECT q, effects(q), failures(q) FROM unnest('{row_lock,lease,advisory}'::text[
 SELECT ruststream.settle('lease', id, ruststream.ack(), lease) FROM ruststream.claim('lease', 1);
 
 -- the same for a rule, and for a deferred trigger that inserts the row again
-SELECT ruststream.create_queue('ruled');
+SELECT ruststream.create_queue('ruled', retention => '0');
 SELECT ruststream.subscribe('ruled', 'ruled', 'work', workers => 0, retry_delay => '1 hour');
 CREATE TABLE other AS SELECT 1 AS id;
 CREATE RULE keep AS ON DELETE TO ruled DO INSTEAD DELETE FROM other;
@@ -112,7 +112,7 @@ CALL ruststream.drain('ruled', 3);
 SELECT effects('ruled'), attempt FROM ruled;
 
 -- a row whose backoff a trigger undoes is skipped
-SELECT ruststream.create_queue('stuck');
+SELECT ruststream.create_queue('stuck', retention => '0');
 SELECT ruststream.subscribe('stuck', 'stuck', 'work', workers => 0, retry_delay => '1 hour');
 CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN old; END';
 CREATE TRIGGER keep BEFORE UPDATE ON stuck FOR EACH ROW EXECUTE FUNCTION keep();
@@ -134,7 +134,7 @@ FROM limits \gexec
 SELECT q, effects(q), failures(q), (SELECT array_agg(attempt) FROM ruststream.failure WHERE subscription = q) FROM limits ORDER BY 1;
 
 -- a dead-letter table that lacks a new column stops only the dead letters
-SELECT ruststream.create_queue('migrated');
+SELECT ruststream.create_queue('migrated', retention => '0');
 CREATE TABLE dead (LIKE migrated);
 SELECT ruststream.subscribe('migrated', 'migrated', 'work', workers => 0, dead_letter => 'dead', max_attempts => 1);
 ALTER TABLE migrated ADD note text DEFAULT 'kept';
@@ -155,7 +155,7 @@ CALL ruststream.drain('migrated');
 SELECT id, note FROM dead;
 
 -- a failure of a coalesced run does not write or lock the rows of earlier failures
-SELECT ruststream.create_queue('hot', partition_key => true);
+SELECT ruststream.create_queue('hot', partition_key => true, retention => '0');
 SELECT ruststream.subscribe('hot', 'hot', 'work', workers => 0, coalescing => true, retry_delay => '1 hour');
 INSERT INTO hot (payload, partition_key) SELECT 'true', 'a' FROM generate_series(1, 5);
 CALL ruststream.drain('hot');

@@ -21,7 +21,7 @@ CREATE FUNCTION delivered() RETURNS text LANGUAGE sql AS $$
 CREATE FUNCTION make(name text, form ruststream.form DEFAULT 'row_lock') RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
-	PERFORM ruststream.create_queue(name, form, partition_key => true);
+	PERFORM ruststream.create_queue(name, form, partition_key => true, retention => '0');
 	PERFORM ruststream.subscribe(name, name::regclass, 'handle', workers => 0, fair => true, lease => '1 h');
 	PERFORM add(name, 'a', 200);
 END $$;
@@ -144,7 +144,7 @@ BEGIN
 	END LOOP;
 	RETURN NULL;
 END $$;
-SELECT count(ruststream.subscribe(q, ruststream.create_queue(q, 'lease', partition_key => true), NULL, fair => true, lease => '1 h'))
+SELECT count(ruststream.subscribe(q, ruststream.create_queue(q, 'lease', partition_key => true, retention => '0'), NULL, fair => true, lease => '1 h'))
 FROM unnest('{rising,below_last,several,falling_ids,reminders}'::text[]) AS q;
 SELECT add('below_last', 'z', 3), add('several', 'z', 3), add('falling_ids', 'z', 3);
 INSERT INTO reminders (partition_key, payload, retry_after) SELECT i, to_jsonb(i), 'infinity' FROM generate_series(1000, 1030) AS i;
@@ -153,7 +153,7 @@ FROM (VALUES ('rising', 1), ('below_last', 1), ('several', 2)) AS v (q, rows);
 SELECT overtaking('falling_ids', 'INSERT INTO %s (id, partition_key, payload) VALUES (-$1, $1, to_jsonb($1))');
 SELECT overtaking('reminders', 'UPDATE %s SET retry_after = clock_timestamp() WHERE partition_key = $1::text');
 -- The same holds for the turns of FIFO groups.
-SELECT ruststream.subscribe('streams', ruststream.create_queue('streams', 'lease', groups => true, fifo => true), NULL,
+SELECT ruststream.subscribe('streams', ruststream.create_queue('streams', 'lease', groups => true, fifo => true, retention => '0'), NULL,
 	group_name => '*', lease => '1 h');
 INSERT INTO streams (group_name, payload) VALUES ('z', '0');
 SELECT overtaking('streams', 'INSERT INTO %s (id, group_name, payload) VALUES (-$1, $1, to_jsonb($1))', 35) <= 3 * 35 AS ends;
@@ -175,8 +175,8 @@ SELECT delivered();
 -- Refusals.
 \set VERBOSITY default
 \set SHOW_CONTEXT never
-SELECT ruststream.create_queue('no_keys'), ruststream.create_queue('fifo', groups => true, fifo => true),
-	ruststream.create_queue('advisory', 'advisory_lock', partition_key => true, lock_key => '{id}');
+SELECT ruststream.create_queue('no_keys', retention => '0'), ruststream.create_queue('fifo', groups => true, fifo => true, retention => '0'),
+	ruststream.create_queue('advisory', 'advisory_lock', partition_key => true, lock_key => '{id}', retention => '0');
 SELECT ruststream.subscribe('refused', 'no_keys', NULL, fair => true);
 SELECT ruststream.subscribe('refused', 'fifo', NULL, fair => true);
 SELECT ruststream.subscribe('refused', 'advisory', NULL, fair => true);

@@ -8,7 +8,7 @@ RESET client_min_messages;
 CREATE SCHEMA rs_fifo;
 SET search_path = rs_fifo;
 
-SELECT ruststream.create_queue('jobs', groups => true, fifo => true);
+SELECT ruststream.create_queue('jobs', groups => true, fifo => true, retention => '0');
 
 -- This handler records its row.  It returns the outcome in the payload until the attempt exceeds the payload's "until".
 CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, grp text, job text, attempt int);
@@ -162,7 +162,7 @@ CALL ruststream.drain('a');
 SELECT handled(), (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()) AS group_locks;
 
 -- processed rows that are kept do not hold back others
-SELECT ruststream.create_queue('kept', groups => true, fifo => true, keep_processed => true);
+SELECT ruststream.create_queue('kept', groups => true, fifo => true);
 CREATE FUNCTION work_kept(p jsonb) RETURNS void LANGUAGE sql AS $$ INSERT INTO rs_fifo.noted (grp, job, attempt) VALUES ('k', p->>'job', 1) $$;
 SELECT ruststream.subscribe('kept', 'kept', 'work_kept', workers => 0);
 SELECT count(ruststream.publish('kept', jsonb_build_object('job', i), 'kept')) FROM generate_series(1, 3) AS i;
@@ -171,7 +171,7 @@ CALL ruststream.drain('kept');
 SELECT handled(), (SELECT count(*) FROM kept WHERE processed_at IS NOT NULL) AS processed;
 
 -- repeatable read and serializable: each delivery sees the previous delivery's commit
-SELECT ruststream.create_queue('strict', groups => true, fifo => true, isolation => 'serializable');
+SELECT ruststream.create_queue('strict', groups => true, fifo => true, isolation => 'serializable', retention => '0');
 SELECT ruststream.subscribe('strict', 'strict', 'work_kept', workers => 0, group_name => '*');
 SELECT count(ruststream.publish('strict', jsonb_build_object('job', g || i), g)) FROM generate_series(1, 2) AS i, unnest('{x,y}'::text[]) AS g;
 SET ruststream.trace = on;
@@ -242,7 +242,7 @@ EXCEPTION WHEN OTHERS THEN
 	GET STACKED DIAGNOSTICS state = RETURNED_SQLSTATE, message = MESSAGE_TEXT, hint = PG_EXCEPTION_HINT;
 	RETURN state || ' ' || message || E'\n -> ' || hint;
 END $$;
-SELECT ruststream.create_queue('plain', groups => true);
+SELECT ruststream.create_queue('plain', groups => true, retention => '0');
 SELECT refused($$SELECT ruststream.subscribe('plain', 'plain', 'work_kept', group_name => '*')$$);
 SELECT refused($$SELECT ruststream.subscribe('plain', 'jobs', 'work', group_name => 'x', dead_letter => 'x')$$);
 SELECT refused($$SELECT ruststream.subscribe('plain', 'plain', 'work_kept', dead_letter => '*')$$);

@@ -18,7 +18,7 @@ BEGIN
 END $$;
 CREATE FUNCTION planned() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN rs_hostile.close_cursors(); END';
 CREATE FUNCTION fired() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM rs_hostile.close_cursors(); RETURN NULL; END';
-SELECT ruststream.create_queue('swept', groups => true, keep_processed => true);
+SELECT ruststream.create_queue('swept', groups => true);
 SELECT ruststream.subscribe('swept', 'swept', NULL, dead_letter => 'dead');
 INSERT INTO swept (group_name) SELECT 'dead' FROM generate_series(1, 1001);
 CREATE TRIGGER fired AFTER UPDATE OR DELETE ON swept EXECUTE FUNCTION fired();
@@ -28,7 +28,7 @@ UPDATE swept SET processed_at = '2000-01-01';
 SELECT ruststream.purge('swept', '0');
 
 -- A rule returns no id.
-SELECT ruststream.create_queue('ruled');
+SELECT ruststream.create_queue('ruled', retention => '0');
 CREATE TABLE other AS TABLE ruled;
 CREATE RULE park AS ON INSERT TO ruled DO INSTEAD INSERT INTO other DEFAULT VALUES RETURNING other.*;
 SELECT ruststream.publish('ruled', '1') IS NULL;

@@ -9,7 +9,7 @@ SET search_path = rs_tools;
 
 CREATE SCHEMA rs_here;
 CREATE SCHEMA rs_impostor;
-SELECT ruststream.create_queue('rs_here.jobs');
+SELECT ruststream.create_queue('rs_here.jobs', retention => '0');
 CREATE TABLE rs_impostor.jobs (LIKE rs_here.jobs INCLUDING ALL);
 INSERT INTO rs_impostor.jobs (id) SELECT generate_series(101, 103);
 CREATE FUNCTION swap() RETURNS void LANGUAGE sql AS $$
@@ -32,7 +32,7 @@ CALL ruststream.drain('renamed');
 SELECT array(TABLE queue) AS queue, array(TABLE impostor) AS impostor, array(SELECT d FROM done AS d) AS done;
 
 -- purge finds its rows with one statement, and deletes them with another
-SELECT ruststream.create_queue('rs_here.kept', keep_processed => true);
+SELECT ruststream.create_queue('rs_here.kept');
 CREATE TABLE rs_impostor.kept (LIKE rs_here.kept);
 INSERT INTO rs_here.kept (id, processed_at) SELECT generate_series(1, 1001), '2000-01-01';
 INSERT INTO rs_impostor.kept TABLE rs_here.kept;
@@ -54,7 +54,7 @@ SELECT ruststream.publish('rs_here.jobs', '1');
 DROP TRIGGER again ON rs_here.jobs;
 
 -- after a column has lost its name, row.column does not call a function of that name
-SELECT ruststream.create_queue('moving', 'lease');
+SELECT ruststream.create_queue('moving', 'lease', retention => '0');
 CREATE FUNCTION id(moving) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RAISE INFO ''the function runs''; RETURN 1; END';
 CREATE SEQUENCE tries;
 CREATE FUNCTION rename_id(jsonb) RETURNS void LANGUAGE plpgsql AS $$
@@ -79,7 +79,7 @@ DROP EVENT TRIGGER rs_swap;
 CREATE DOMAIN rs_here.body AS text;
 CREATE DOMAIN rs_impostor.body AS text;
 CREATE EVENT TRIGGER rs_swap ON ddl_command_start WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION swap_before();
-SELECT ruststream.create_queue('typed', payload_type => 'rs_here.body');
+SELECT ruststream.create_queue('typed', payload_type => 'rs_here.body', retention => '0');
 DROP EVENT TRIGGER rs_swap;
 -- on_change creates its triggers by OID, and fires no event trigger.
 SELECT tgrelid::regclass, tgname FROM pg_trigger WHERE tgrelid IN ('rs_here.own'::regclass, 'rs_impostor.own'::regclass) ORDER BY 2;
@@ -90,7 +90,7 @@ ALTER ROLE regress_ruststream_app SET rs.tenant = 'app';
 \set admin :USER
 \c - regress_ruststream_app
 SET search_path = rs_tools;
-SELECT ruststream.create_queue('guarded', groups => true);
+SELECT ruststream.create_queue('guarded', groups => true, retention => '0');
 CREATE TABLE allowed AS SELECT true AS ok;
 CREATE FUNCTION is_allowed() RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -109,7 +109,7 @@ SELECT current_setting('rs.tenant'), current_setting('row_security');
 -- no step of a delivery can begin another one
 \c - regress_ruststream_app
 SET search_path = rs_tools;
-SELECT ruststream.create_queue('nested');
+SELECT ruststream.create_queue('nested', retention => '0');
 CREATE TABLE note (command text);
 CREATE FUNCTION note(command jsonb) RETURNS void LANGUAGE sql AS $$ INSERT INTO note VALUES (command ->> 0) $$;
 CREATE FUNCTION obey() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN EXECUTE NEW.command; RETURN NULL; END';

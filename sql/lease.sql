@@ -266,7 +266,7 @@ SELECT ruststream.attach_queue('rounded', 'id', locked_until_column => 'locked_u
 
 -- At repeatable read and serializable, a delivery does not see that its lease was extended.
 CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.create_queue('rr', form => 'lease', isolation => 'repeatable read');
+SELECT ruststream.create_queue('rr', form => 'lease', isolation => 'repeatable read', retention => '0');
 \set VERBOSITY default
 SELECT ruststream.subscribe('rr', 'rr', 'nothing', workers => 0);
 SELECT ruststream.subscribe('rr', 'rr', 'nothing', workers => 0, transactional => false);

@@ -13,7 +13,7 @@ CREATE TEMP TABLE jsonb ();
 CREATE TEMP TABLE regclass ();
 CREATE TEMP TABLE oid ();
 
-SELECT ruststream.create_queue('my-queue', groups => true, keep_processed => true, form => 'advisory_lock', lock_key => 'k{id}');
+SELECT ruststream.create_queue('my-queue', groups => true, form => 'advisory_lock', lock_key => 'k{id}');
 SELECT ruststream.create_queue(' RS_names . "o''{x}[[y]]" ', isolation => 'default');
 SELECT ruststream.create_queue('a b');
 SELECT ruststream.create_queue('a.b.c.d');

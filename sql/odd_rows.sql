@@ -19,7 +19,7 @@ END $$;
 CREATE FUNCTION fail(jsonb) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE E'no\001'; END $$;
 
 -- Infinite times.  They have no age, so they do not hide the oldest row.
-SELECT ruststream.subscribe('odd_times', ruststream.create_queue('times', form => 'lease'), 'fail', workers => 0);
+SELECT ruststream.subscribe('odd_times', ruststream.create_queue('times', form => 'lease', retention => '0'), 'fail', workers => 0);
 INSERT INTO times (retry_after, published_at, locked_until) VALUES ('-infinity', now(), NULL), ('-infinity', '-infinity', '-infinity'),
 	('infinity', 'infinity', NULL), (now() - interval '2 days', NULL, NULL), (DEFAULT, now(), 'infinity');
 SELECT states();

@@ -29,10 +29,10 @@ LANGUAGE sql AS $$ SELECT count(rs_together.add(queue, ordering_group, job::text
 --
 -- Batches
 --
-SELECT ruststream.create_queue('keys', partition_key => true);
-SELECT ruststream.create_queue('keys_leased', 'lease', partition_key => true);
-SELECT ruststream.create_queue('keys_locked', 'advisory_lock', partition_key => true, lock_key => 'together-{id}');
-SELECT ruststream.create_queue('groups', groups => true, fifo => true);
+SELECT ruststream.create_queue('keys', partition_key => true, retention => '0');
+SELECT ruststream.create_queue('keys_leased', 'lease', partition_key => true, retention => '0');
+SELECT ruststream.create_queue('keys_locked', 'advisory_lock', partition_key => true, lock_key => 'together-{id}', retention => '0');
+SELECT ruststream.create_queue('groups', groups => true, fifo => true, retention => '0');
 
 CREATE FUNCTION once(jobs keys[]) RETURNS ruststream.outcome[]
 LANGUAGE plpgsql AS $$
@@ -195,7 +195,7 @@ DELETE FROM groups;
 RESET client_min_messages;
 
 -- at levels that keep a snapshot, a commit has only one row
-SELECT ruststream.create_queue('strict', groups => true, fifo => true, isolation => 'repeatable read');
+SELECT ruststream.create_queue('strict', groups => true, fifo => true, isolation => 'repeatable read', retention => '0');
 SELECT ruststream.subscribe('strict', 'strict', 'single', workers => 0, group_name => '*', deliveries_per_commit => 10, max_commit_wait => '60 s', on_error => 'discard');
 SELECT count(add('strict', ordering_group, '1')) FROM unnest('{a,c}'::text[]) AS ordering_group;
 CALL ruststream.drain('strict');

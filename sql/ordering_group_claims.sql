@@ -6,8 +6,8 @@ CREATE EXTENSION IF NOT EXISTS ruststream;
 CREATE SCHEMA rs_ordering_group_claims;
 SET search_path = rs_ordering_group_claims;
 
-SELECT ruststream.create_queue('keys', partition_key => true), ruststream.create_queue('runs', partition_key => true),
-	ruststream.create_queue('leased', partition_key => true, form => 'lease'), ruststream.create_queue('fifo', groups => true, fifo => true);
+SELECT ruststream.create_queue('keys', partition_key => true, retention => '0'), ruststream.create_queue('runs', partition_key => true, retention => '0'),
+	ruststream.create_queue('leased', partition_key => true, form => 'lease', retention => '0'), ruststream.create_queue('fifo', groups => true, fifo => true, retention => '0');
 SELECT ruststream.subscribe(q, q::regclass, NULL, coalescing => q = 'runs', group_name => CASE q WHEN 'fifo' THEN '*' END)
 FROM unnest('{keys,runs,leased,fifo}'::text[]) AS q;
 

@@ -8,8 +8,8 @@ RESET client_min_messages;
 CREATE SCHEMA rs_ordering_group;
 SET search_path = rs_ordering_group;
 
-SELECT ruststream.create_queue('fifo', 'lease', groups => true, fifo => true);
-SELECT ruststream.create_queue('keys', 'lease', partition_key => true);
+SELECT ruststream.create_queue('fifo', 'lease', groups => true, fifo => true, retention => '0');
+SELECT ruststream.create_queue('keys', 'lease', partition_key => true, retention => '0');
 
 CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, ordering_group text, job text, attempt int);
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome

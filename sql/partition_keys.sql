@@ -9,8 +9,8 @@ RESET client_min_messages;
 CREATE SCHEMA rs_partition;
 SET search_path = rs_partition;
 
-SELECT ruststream.create_queue('jobs', partition_key => true);
-SELECT ruststream.create_queue('keyed', 'advisory_lock', partition_key => true, lock_key => 'job-{id}');
+SELECT ruststream.create_queue('jobs', partition_key => true, retention => '0');
+SELECT ruststream.create_queue('keyed', 'advisory_lock', partition_key => true, lock_key => 'job-{id}', retention => '0');
 
 CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, key text, job text, attempt int);
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome
@@ -127,7 +127,7 @@ CALL ruststream.drain('typed');
 SELECT handled(), (SELECT count(*) FROM typed) AS others;
 
 -- serializable
-SELECT ruststream.create_queue('strict', partition_key => true, isolation => 'serializable');
+SELECT ruststream.create_queue('strict', partition_key => true, isolation => 'serializable', retention => '0');
 SET client_min_messages = error;
 SELECT ruststream.subscribe('strict', 'strict', 'work', workers => 0);
 RESET client_min_messages;

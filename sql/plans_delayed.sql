@@ -34,8 +34,8 @@ INSERT INTO task SELECT i, 0, '3000-01-01' FROM generate_series(1000, 3999) AS i
 INSERT INTO task SELECT '20005' FROM generate_series(1, 150);
 INSERT INTO task VALUES ('1500', 1, '2000-01-01'), ('3500', 2, DEFAULT);
 
-SELECT ruststream.create_queue('leased', 'lease', partition_key => true),
-	ruststream.create_queue('locked', partition_key => true, groups => true, keep_processed => true);
+SELECT ruststream.create_queue('leased', 'lease', partition_key => true, retention => '0'),
+	ruststream.create_queue('locked', partition_key => true, groups => true);
 SELECT ruststream.subscribe(q, q::regclass, NULL, lease => '1 h') FROM unnest('{leased,locked}'::text[]) AS q;
 INSERT INTO leased (partition_key, priority, retry_after) TABLE task;
 INSERT INTO locked (group_name, partition_key, priority, retry_after) SELECT 'locked', * FROM task;
@@ -48,7 +48,7 @@ TABLE both_forms;
 
 -- A repeated call makes no second delay index.  Claims also work without that index,
 -- and if the backlog consists of rows whose delay is over.
-SELECT ruststream.create_queue('locked', partition_key => true, groups => true, keep_processed => true);
+SELECT ruststream.create_queue('locked', partition_key => true, groups => true);
 SELECT indexdef FROM pg_indexes WHERE schemaname = 'rs_plans_delayed' AND tablename = 'locked' AND indexdef LIKE '%published_at%';
 DROP INDEX locked_group_name_case_partition_key_idx;
 UPDATE leased SET retry_after = '2000-01-01', published_at = '1999-01-01' WHERE partition_key = '20005';
@@ -74,7 +74,7 @@ INSERT INTO attached (partition_key, due) SELECT key::int, due FROM task;
 SELECT claims('attached');
 
 -- In a FIFO group, the row that waits blocks the less urgent one.
-SELECT ruststream.create_queue('fifo', 'lease', groups => true, fifo => true);
+SELECT ruststream.create_queue('fifo', 'lease', groups => true, fifo => true, retention => '0');
 SELECT ruststream.subscribe('fifo', 'fifo', NULL, group_name => '*', lease => '1 h');
 INSERT INTO fifo (group_name, priority, retry_after) TABLE task UNION ALL VALUES ('3000', 0, '2000-01-01'::timestamptz);
 SELECT claims('fifo'), claims('fifo', 10);

@@ -16,7 +16,7 @@ CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
 CREATE FUNCTION make(name text, fifo boolean) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
-	PERFORM ruststream.create_queue('rs_plans_ordering_group.' || name, groups => fifo, fifo => fifo, partition_key => NOT fifo);
+	PERFORM ruststream.create_queue('rs_plans_ordering_group.' || name, groups => fifo, fifo => fifo, partition_key => NOT fifo, retention => '0');
 	EXECUTE format('ALTER TABLE %I SET (autovacuum_enabled = false)', name);
 	PERFORM ruststream.subscribe(name, name::regclass, 'rs_plans_ordering_group.handle', workers => 0, group_name => CASE WHEN fifo THEN '*' END);
 END $$;

@@ -61,14 +61,14 @@ SELECT roles('plain');
 SELECT tgname, pg_get_triggerdef(oid) FROM pg_trigger WHERE tgrelid = 'plain'::regclass;
 
 SELECT ruststream.create_queue('queue_test."Every Switch"', groups => true, fifo => true,
-    keep_processed => true, payload_type => 'text',
+    unique_key => true, retention => '1 week', payload_type => 'text',
     isolation => 'Repeatable READ');
 SELECT columns('"Every Switch"');
 SELECT claim_index('"Every Switch"');
 SELECT roles('"Every Switch"');
 
 -- Queues with partition keys or leases have additional indexes.
-SELECT ruststream.create_queue('customers', form => 'lease', groups => true, partition_key => true, keep_processed => true);
+SELECT ruststream.create_queue('customers', form => 'lease', groups => true, partition_key => true);
 SELECT pg_get_indexdef(indexrelid) AS indexes FROM pg_index WHERE indrelid = 'customers'::regclass ORDER BY 1;
 SELECT ruststream.create_queue('fifo_leased', form => 'lease', groups => true, fifo => true);
 SELECT pg_get_indexdef(indexrelid) AS indexes FROM pg_index WHERE indrelid = 'fifo_leased'::regclass ORDER BY 1;

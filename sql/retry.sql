@@ -81,7 +81,7 @@ SELECT id FROM polls;
 SELECT ruststream.unsubscribe('retry');
 
 -- A drain ends although each row is due again before its next turn.  The first row does not return.
-SELECT ruststream.create_queue('payments');
+SELECT ruststream.create_queue('payments', retention => '0');
 CREATE FUNCTION ask(delay jsonb) RETURNS ruststream.outcome
 LANGUAGE sql AS $$ SELECT ruststream.retry_after(delay::int * interval '1 us') $$;
 SELECT ruststream.subscribe('payments', 'payments', 'ask', workers => 0);

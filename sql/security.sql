@@ -140,7 +140,7 @@ SELECT ruststream.detach_queue('noted');
 --
 GRANT ALL ON SCHEMA sec_test TO sec_member;
 SET ROLE sec_owner;
-SELECT ruststream.create_queue('shared');
+SELECT ruststream.create_queue('shared', retention => '0');
 GRANT ALL ON shared TO sec_member;
 ALTER TABLE shared ADD who name DEFAULT current_user;
 SET ROLE sec_member;
@@ -149,7 +149,7 @@ SELECT refused($$SELECT ruststream.subscribe('shared', 'shared', 'take', workers
 SELECT ruststream.publish('shared', '{}');
 SELECT who FROM shared;
 -- it can use its own tables
-SELECT ruststream.create_queue('own');
+SELECT ruststream.create_queue('own', retention => '0');
 CREATE FUNCTION take(job own) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('own', 'own', 'take', workers => 0);
 RESET ROLE;
@@ -222,7 +222,7 @@ GRANT ALL ON SCHEMA sec_test TO sec_writer, sec_deployer;
 SET ROLE sec_deployer;
 CREATE FUNCTION work(payload jsonb) RETURNS void LANGUAGE sql AS '';
 SET ROLE sec_owner;
-SELECT ruststream.create_queue('deployed');
+SELECT ruststream.create_queue('deployed', retention => '0');
 SELECT ruststream.subscribe('deployed', 'deployed', 'work', workers => 0);
 RESET ROLE;
 
@@ -268,7 +268,7 @@ RESET ROLE;
 --
 SET ROLE sec_owner;
 CREATE TABLE held (id bigint PRIMARY KEY, customer boolean, payload jsonb);
-SELECT ruststream.create_queue('grouped', groups => true, fifo => true),
+SELECT ruststream.create_queue('grouped', groups => true, fifo => true, retention => '0'),
     ruststream.attach_queue('held', 'id', partition_key_column => 'customer', payload_column => 'payload', delete_finished => true,
         lock_key => 'row-{{{id}}}-{customer}');
 CREATE INDEX ON held (customer, id);
@@ -396,7 +396,7 @@ CREATE ROLE regress_rs_settler LOGIN;
 CREATE ROLE regress_rs_deputy IN ROLE regress_rs_settler;
 CREATE SCHEMA rs_deputy AUTHORIZATION regress_rs_settler;
 SET LOCAL ROLE regress_rs_settler;
-SELECT ruststream.create_queue('rs_deputy.jobs');
+SELECT ruststream.create_queue('rs_deputy.jobs', retention => '0');
 SELECT ruststream.subscribe('deputy', 'rs_deputy.jobs', NULL);
 CREATE TABLE rs_deputy.child (job bigint REFERENCES rs_deputy.jobs DEFERRABLE);
 INSERT INTO rs_deputy.jobs (payload) VALUES ('1'), ('2');

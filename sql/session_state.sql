@@ -318,7 +318,7 @@ BEGIN
 END $$;
 DROP TRIGGER t ON jobs;
 SET search_path = rs_hostile, pg_catalog;
-SELECT ruststream.create_queue('rs_hygiene.hostile', groups => true, keep_processed => true);
+SELECT ruststream.create_queue('rs_hygiene.hostile', groups => true);
 SELECT ruststream.subscribe('hostile', 'rs_hygiene.hostile', 'rs_hygiene.hostile_handler(pg_catalog.jsonb, ruststream.delivery)', workers => 0,
 	dead_letter => 'dead', max_attempts => 3, retry_delay => '0', on_error => 'retry');
 CREATE TABLE rs_hygiene.hostile_dead (LIKE rs_hygiene.jobs);

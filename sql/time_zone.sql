@@ -8,7 +8,7 @@ SET TimeZone = 20;
 SET DateStyle = SQL;
 
 CREATE FUNCTION handle(task jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE sql AS 'SELECT 1 / task::int';
-SELECT ruststream.create_queue('far', 'lease', partition_key => true, keep_processed => true);
+SELECT ruststream.create_queue('far', 'lease', partition_key => true);
 SELECT ruststream.subscribe('far', 'far', 'handle', workers => 0, fair => true, lease => '1 h', retry_delay => '1 h');
 SELECT count(ruststream.publish('far', to_jsonb(i / 3), delay => '0', partition_key => i::text)) FROM generate_series(1, 5) AS i;
 CALL ruststream.drain('far');

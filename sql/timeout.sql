@@ -53,7 +53,7 @@ BEGIN
 END $$;
 
 -- row lock form
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 SELECT ruststream.subscribe('jobs', 'jobs', 'serve', workers => 0, timeout => '500 ms', retry_delay => '0');
 SELECT ruststream.publish('jobs', jsonb_build_object('how', how))
 FROM unnest(ARRAY['sleep', 'loop', 'swallow', 'turn', 'others', 'raise', 'none']) AS how;
@@ -134,7 +134,7 @@ SELECT attempt, note, count(*) FROM notes GROUP BY 1, 2;
 TRUNCATE notes;
 
 -- advisory lock form with a procedure: its commits remain
-SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'k-{id}');
+SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'k-{id}', retention => '0');
 SELECT ruststream.subscribe('keyed', 'keyed', 'serve', workers => 0, timeout => '500 ms');
 SELECT ruststream.publish('keyed', jsonb_build_object('how', how))
 FROM unnest(ARRAY['sleep', 'swallow']) AS how;

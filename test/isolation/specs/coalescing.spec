@@ -8,7 +8,7 @@ setup
 	SET client_min_messages = error;
 	CREATE TABLE item (category text);
 	CREATE TABLE counted (category text PRIMARY KEY, items bigint, runs int DEFAULT 1);
-	SELECT ruststream.create_queue('q', partition_key => true);
+	SELECT ruststream.create_queue('q', partition_key => true, retention => '0');
 
 	-- Count, then wait before writing the result.
 	CREATE FUNCTION count_items(task q) RETURNS void

@@ -6,7 +6,7 @@ setup
 	SET client_min_messages = error;
 	CREATE SCHEMA rs_revoked;
 	DO $$ BEGIN
-		PERFORM ruststream.subscribe('revoked', ruststream.create_queue('rs_revoked.jobs', 'lease', partition_key => true), NULL);
+		PERFORM ruststream.subscribe('revoked', ruststream.create_queue('rs_revoked.jobs', 'lease', partition_key => true, retention => '0'), NULL);
 	END $$;
 	INSERT INTO rs_revoked.jobs (id, partition_key, priority, locked_until)
 	VALUES (1, 'a', 5, to_timestamp(1)), (2, 'a', 1, NULL), (3, 'b', 2, NULL);

@@ -5,7 +5,7 @@ setup
 {
 	SET client_min_messages = error;
 	CREATE SCHEMA rs_replaced;
-	DO $$ BEGIN PERFORM ruststream.create_queue('rs_replaced.jobs'); END $$;
+	DO $$ BEGIN PERFORM ruststream.create_queue('rs_replaced.jobs', retention => '0'); END $$;
 }
 
 teardown

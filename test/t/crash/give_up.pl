@@ -90,7 +90,7 @@ BEGIN
 		PERFORM pg_sleep(0.05);
 	END LOOP;
 END $$;
-SELECT ruststream.create_queue('neighbour'), ruststream.create_queue('neighbour_leased', form => 'lease');
+SELECT ruststream.create_queue('neighbour', retention => '0'), ruststream.create_queue('neighbour_leased', form => 'lease', retention => '0');
 SELECT ruststream.subscribe('neighbour', 'neighbour', 'wait_for_finish'),
 	ruststream.subscribe('neighbour_leased', 'neighbour_leased', 'wait_for_finish', lease => '1 s');
 INSERT INTO neighbour (payload) VALUES ('{}');
@@ -189,7 +189,7 @@ foreach my $case (@cases)
 	my $value = $columns ? ", '$name'" : '';
 	my $where = $case->{trigger} ? 'trigger' : $case->{where} // 'handler';
 
-	sql('SELECT ruststream.create_queue(' . join(', ', "'$name'", $queue || ()) . ')');
+	sql('SELECT ruststream.create_queue(' . join(', ', "'$name'", $queue || (), "retention => '0'") . ')');
 	sql("CREATE TABLE ${name}_dead (LIKE $name)");
 	sql(    'CREATE '
 		  . ($case->{is_deferred} ? 'CONSTRAINT ' : '')
@@ -251,7 +251,7 @@ is(ends('row_lock'), 4, 'the redriven row had as many deliveries as before');
 
 # One row of a batch ends the process.  To find it, the worker delivers each row separately.
 sql(<<'SQL');
-SELECT ruststream.create_queue('batch');
+SELECT ruststream.create_queue('batch', retention => '0');
 CREATE FUNCTION handle_rows(jobs batch[], d ruststream.delivery[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	FOR i IN 1 .. cardinality(jobs) LOOP
@@ -277,7 +277,7 @@ is(ends('batch'), 4, 'batch: this took one additional delivery');
 
 # The same with drain, while the server restarts between the deliveries.
 sql(<<'SQL');
-SELECT ruststream.create_queue('drained');
+SELECT ruststream.create_queue('drained', retention => '0');
 SELECT ruststream.subscribe('drained', 'drained', 'handle', workers => 0);
 INSERT INTO drained (payload) VALUES ('{"end": "kill"}'), ('{}');
 SQL

@@ -35,9 +35,9 @@ test_claims(\&run_as);
 
 run_as('app', <<'SQL');
 SET search_path = app;
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 SELECT ruststream.subscribe('jobs', 'jobs', NULL, retry_delay => '1 h', max_attempts => 2, dead_letter => 'dead')
-FROM (SELECT ruststream.create_queue('dead')) AS q;
+FROM (SELECT ruststream.create_queue('dead', retention => '0')) AS q;
 SELECT ruststream.publish('jobs', to_jsonb(i)) FROM generate_series(1, 6) AS i;
 SQL
 
@@ -144,7 +144,7 @@ wait_for($node, $counts, 'a row is not running after its worker has disconnected
 my $settle_leased = q{SELECT ruststream.settle('shown', '1', lease => :'lease')};
 is( run_as(
 		'app',
-		q{SELECT FROM ruststream.create_queue('app.shown', form => 'lease')},
+		q{SELECT FROM ruststream.create_queue('app.shown', form => 'lease', retention => '0')},
 		q{SELECT FROM ruststream.subscribe('shown', 'app.shown', NULL, lease => '1 h')},
 		q{SELECT FROM ruststream.publish('app.shown', '1')},
 		q{SELECT lease FROM ruststream.claim('shown') \gset} . "\n$running",
@@ -162,7 +162,7 @@ is( run_as(
 
 run_as('app', <<'SQL');
 SET search_path = app;
-SELECT ruststream.create_queue('changes', partition_key => true);
+SELECT ruststream.create_queue('changes', partition_key => true, retention => '0');
 SELECT ruststream.subscribe('changes', 'changes', NULL, coalescing => true);
 SELECT ruststream.publish('changes', to_jsonb(i), partition_key => 'k' || i % 2) FROM generate_series(1, 5) AS i;
 SQL
@@ -182,7 +182,7 @@ run_as(
 	q{SELECT ruststream.alter_subscription('jobs', poll_interval => '1 h')});
 is( run_as(
 		'app',
-		q{SELECT FROM ruststream.subscribe('awaited', ruststream.create_queue('app.awaited'), NULL)},
+		q{SELECT FROM ruststream.subscribe('awaited', ruststream.create_queue('app.awaited', retention => '0'), NULL)},
 		q{CALL ruststream.wait('awaited', '0 s')},
 		q{INSERT INTO app.awaited (retry_after, published_at) VALUES ('epoch', now() - interval '1 h')},
 		q{SELECT state FROM ruststream.status WHERE subscription = 'awaited'}),
@@ -207,7 +207,7 @@ like(
 # ---------------------------------------------------------- workers of both kinds
 
 run_as('app', <<'SQL');
-SELECT ruststream.create_queue('mixed');
+SELECT ruststream.create_queue('mixed', retention => '0');
 CREATE FUNCTION inside(task mixed) RETURNS void LANGUAGE sql AS $$INSERT INTO app.done VALUES (task.id, 'inside')$$;
 SELECT ruststream.subscribe('mixed', 'mixed', 'inside', workers => 0);
 SELECT ruststream.publish('mixed', '{}') FROM generate_series(1, 3);

@@ -160,7 +160,7 @@ $node->safe_psql('postgres', <<'SQL');
 CREATE ROLE busy LOGIN;
 CREATE SCHEMA AUTHORIZATION busy;
 SET SESSION AUTHORIZATION busy;
-SELECT ruststream.create_queue('busy.jobs');
+SELECT ruststream.create_queue('busy.jobs', retention => '0');
 CREATE FUNCTION busy.again(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry_after(''0'') FROM pg_sleep(0.1)';
 SELECT ruststream.subscribe('busy', 'busy.jobs', 'busy.again'), ruststream.publish('busy.jobs', '{}');
 SQL

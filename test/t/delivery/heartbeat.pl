@@ -92,7 +92,7 @@ GRANT ALL ON SCHEMA public TO clerk, deputy;
 SET SESSION AUTHORIZATION clerk;
 CREATE TABLE done (queue text, id bigint, pid integer DEFAULT pg_backend_pid());
 GRANT ALL ON done TO PUBLIC;
-SELECT ruststream.create_queue('jobs', form => 'lease');
+SELECT ruststream.create_queue('jobs', form => 'lease', retention => '0');
 CREATE FUNCTION handle(job jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM nextval('begun_' || job.id);
@@ -170,7 +170,7 @@ wait_for(
 # their lease, which must outlast a stall of a busy machine.
 $node->safe_psql('postgres', <<'SQL');
 SET SESSION AUTHORIZATION clerk;
-SELECT ruststream.create_queue('slow', form => 'lease');
+SELECT ruststream.create_queue('slow', form => 'lease', retention => '0');
 CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
 	IF current_setting('application_name') LIKE 'ruststream heartbeat%' THEN
@@ -349,7 +349,7 @@ END $$;
 CREATE TRIGGER note AFTER UPDATE OF locked_until ON jobs FOR EACH ROW
 	WHEN (current_setting('application_name') LIKE 'ruststream heartbeat%') EXECUTE FUNCTION note_extension();
 SET SESSION AUTHORIZATION deputy;
-SELECT ruststream.create_queue('letters', form => 'lease');
+SELECT ruststream.create_queue('letters', form => 'lease', retention => '0');
 CREATE FUNCTION handle(letter letters) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM nextval('begun_' || letter.id), pg_advisory_xact_lock_shared(letter.id);
@@ -441,7 +441,7 @@ SKIP:
 $node->safe_psql('postgres', 'CREATE DATABASE other');
 $node->safe_psql('other', <<'SQL');
 CREATE EXTENSION ruststream;
-SELECT ruststream.create_queue('jobs', form => 'lease');
+SELECT ruststream.create_queue('jobs', form => 'lease', retention => '0');
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(600)';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle', lease => '1 s');
 INSERT INTO jobs (payload) VALUES ('{}');
@@ -466,13 +466,13 @@ $node->stop('fast');
 # max_worker_processes allows our launcher, the logical replication launcher, and one more process.
 my $small = new_node('few', conf => 'max_worker_processes = 3');
 $small->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('plain');
+SELECT ruststream.create_queue('plain', retention => '0');
 CREATE FUNCTION handle(job plain) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('plain', 'plain', 'handle(plain)');
 SQL
 wait_until($small, "SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
 $small->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('jobs', form => 'lease');
+SELECT ruststream.create_queue('jobs', form => 'lease', retention => '0');
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle(jobs)');
 SQL

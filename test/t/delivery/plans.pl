@@ -88,7 +88,7 @@ CREATE SCHEMA held AUTHORIZATION held_owner;
 SET SESSION AUTHORIZATION held_owner;
 SET search_path = held;
 CREATE TABLE seen (number serial, rows bigint);
-SELECT ruststream.create_queue('held', isolation => 'repeatable read');
+SELECT ruststream.create_queue('held', isolation => 'repeatable read', retention => '0');
 INSERT INTO held (payload) SELECT to_jsonb(i) FROM generate_series(1, 3000) AS i;
 CREATE FUNCTION shows(id bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN

@@ -19,8 +19,8 @@ sub test_claims
 
 	$run->('app', <<'SQL');
 SET search_path = app;
-SELECT ruststream.create_queue('outside'), ruststream.create_queue('leased', 'lease'), ruststream.create_queue('keyed', 'advisory_lock', lock_key => '{id}'),
-	ruststream.create_queue('ordering_group', groups => true, fifo => true);
+SELECT ruststream.create_queue('outside', retention => '0'), ruststream.create_queue('leased', 'lease', retention => '0'), ruststream.create_queue('keyed', 'advisory_lock', lock_key => '{id}', retention => '0'),
+	ruststream.create_queue('ordering_group', groups => true, fifo => true, retention => '0');
 SELECT ruststream.subscribe(q, q::regclass, NULL, retry_delay => '1 h') FROM unnest('{outside,leased}'::text[]) AS q;
 CREATE FUNCTION ignore_keyed(task jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('keyed', 'keyed', 'ignore_keyed', workers => 0);
@@ -66,7 +66,7 @@ SQL
 		'SET search_path = app',
 		'CREATE TABLE month (number integer PRIMARY KEY DEFERRABLE INITIALLY DEFERRED)',
 		'INSERT INTO month VALUES (1)',
-		q{SELECT ruststream.create_queue('checked')},
+		q{SELECT ruststream.create_queue('checked', retention => '0')},
 		q{SELECT ruststream.subscribe('checked', 'checked', NULL)},
 		q{SELECT ruststream.publish('checked', '1')},
 		'BEGIN',
@@ -128,7 +128,7 @@ sub queue
 	my ($name, $options, $settings) = map { $_ // '' } @_[ 0 .. 2 ];
 	return (
 		'SET search_path = app',
-		"DO \$\$BEGIN PERFORM ruststream.create_queue('$name' $options), ruststream.subscribe('$name', '$name'::text::regclass, NULL $settings);"
+		"DO \$\$BEGIN PERFORM ruststream.create_queue('$name' $options, retention => '0'), ruststream.subscribe('$name', '$name'::text::regclass, NULL $settings);"
 		  . " INSERT INTO $name (payload) VALUES ('1'), ('2'); END\$\$");
 }
 
@@ -142,7 +142,7 @@ sub test_one_transaction
 	};
 	my @begin = (
 		'BEGIN',
-		"DO \$\$BEGIN PERFORM ruststream.create_queue('app.given_up', '$form'); END\$\$",
+		"DO \$\$BEGIN PERFORM ruststream.create_queue('app.given_up', '$form', retention => '0'); END\$\$",
 		queue($name, ", '$form'", q{, retry_delay => '1 h', max_attempts => 3, dead_letter => 'given_up'}));
 
 	is( $run->(
@@ -264,8 +264,8 @@ sub test_revoked_leases
 	my %lease;
 
 	$run->('app', 'SET search_path = app', <<'SQL');
-SELECT ruststream.create_queue('by_key', 'lease', groups => true, partition_key => true, isolation => 'read_committed'),
-	ruststream.create_queue('by_group', 'lease', groups => true, fifo => true);
+SELECT ruststream.create_queue('by_key', 'lease', groups => true, partition_key => true, isolation => 'read_committed', retention => '0'),
+	ruststream.create_queue('by_group', 'lease', groups => true, fifo => true, retention => '0');
 SELECT ruststream.subscribe('by_key', 'by_key', NULL, lease => '1 s', group_name => 'a'),
 	ruststream.subscribe('by_group', 'by_group', NULL, lease => '1 s', group_name => '*');
 INSERT INTO by_key (id, group_name, partition_key, priority) VALUES (1, 'a', 'a', 5), (2, 'a', 'b', 5);
@@ -421,7 +421,7 @@ sub test_sessions
 BEGIN;
 CREATE FUNCTION trap(text[], text[]) RETURNS text[] LANGUAGE plpgsql AS $$BEGIN RAISE 'trapped'; END$$;
 CREATE OPERATOR || (LEFTARG = text[], RIGHTARG = text[], FUNCTION = trap);
-SELECT ruststream.subscribe('audited', ruststream.create_queue('audited', 'lease', groups => true, keep_processed => true), NULL, dead_letter => 'failed');
+SELECT ruststream.subscribe('audited', ruststream.create_queue('audited', 'lease', groups => true), NULL, dead_letter => 'failed');
 CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM done; RETURN NULL; END';
 CREATE TRIGGER audit AFTER INSERT OR UPDATE OR DELETE ON audited EXECUTE FUNCTION audit();
 SELECT ruststream.publish('audited', '1', 'failed');
@@ -448,7 +448,7 @@ sub test_work
 	$run->('lone', <<'SQL');
 CREATE TABLE handled (word text);
 CREATE FUNCTION note(payload jsonb) RETURNS void LANGUAGE sql AS $$INSERT INTO lone.handled VALUES (payload #>> '{}')$$;
-SELECT ruststream.subscribe('lone ' || q, ruststream.create_queue(q), CASE WHEN q <> 'outside' THEN 'note' END, workers => (q <> 'manual')::integer),
+SELECT ruststream.subscribe('lone ' || q, ruststream.create_queue(q, retention => '0'), CASE WHEN q <> 'outside' THEN 'note' END, workers => (q <> 'manual')::integer),
 	ruststream.publish(q::regclass, to_jsonb(q))
 FROM unnest('{altered,denied,first,manual,outside,paused,second}'::text[]) AS q;
 SELECT ruststream.pause('lone paused');
@@ -473,7 +473,7 @@ SQL
 
 	$run->('lone', <<'SQL');
 SELECT ruststream.subscribe('lone ' || q, q, 'note'), ruststream.publish(q, '"refused"')
-FROM unnest(ARRAY[ruststream.create_queue('bad_lease', 'lease'), ruststream.create_queue('bad_key', 'advisory_lock', lock_key => '{id}')]) AS q;
+FROM unnest(ARRAY[ruststream.create_queue('bad_lease', 'lease', retention => '0'), ruststream.create_queue('bad_key', 'advisory_lock', lock_key => '{id}', retention => '0')]) AS q;
 CREATE TABLE allowed AS SELECT 1 AS attempt;
 ALTER TABLE allowed ADD PRIMARY KEY (attempt);
 SQL

@@ -140,13 +140,23 @@ sub stop_while_idle
 	return 0;
 }
 
-# Wait until a table is empty.  This is one test.
+# Return a query that is true if a table has no rows except ended tasks.  The outer processed_at stands in for a table
+# without that column.
+sub is_empty_query
+{
+	my ($table) = @_;
+
+	return "SELECT NOT EXISTS (SELECT FROM (SELECT * FROM $table) AS t WHERE processed_at IS NULL)
+		FROM (SELECT NULL) AS absent (processed_at)";
+}
+
+# Wait until a table is empty, except for ended tasks.  This is one test.
 sub wait_for_empty
 {
 	my ($node, $table, $what, $database) = @_;
 
 	local $Test::Builder::Level = $Test::Builder::Level + 1;
-	return wait_for($node, "SELECT NOT EXISTS (SELECT FROM $table)", $what, 't', $database);
+	return wait_for($node, is_empty_query($table), $what, 't', $database);
 }
 
 # Like wait_for_empty, but for the setup of a test.
@@ -154,7 +164,7 @@ sub wait_until_empty
 {
 	my ($node, $table, $database) = @_;
 
-	return wait_until($node, "SELECT NOT EXISTS (SELECT FROM $table)", 't', $database);
+	return wait_until($node, is_empty_query($table), 't', $database);
 }
 
 # Return the pids of our processes of one kind, such as "ruststream worker".

@@ -29,7 +29,7 @@ sub sql
 sql($node, 'original', <<'SQL');
 CREATE SCHEMA app;
 CREATE TABLE app.done (database name DEFAULT current_database(), queue text, task text);
-SELECT ruststream.create_queue('app.jobs');
+SELECT ruststream.create_queue('app.jobs', retention => '0');
 CREATE TABLE app."Odd Jobs" (key uuid PRIMARY KEY DEFAULT gen_random_uuid(), "Group" text NOT NULL, body text, tries integer NOT NULL DEFAULT 1);
 CREATE INDEX ON app."Odd Jobs" ("Group", key);
 SELECT ruststream.attach_queue('app."Odd Jobs"', 'key', group_column => 'Group', payload_column => 'body',

@@ -96,7 +96,7 @@ CREATE FUNCTION "My shop".tick() RETURNS void LANGUAGE sql AS '';
 SQL
 my $create_queues = <<'SQL';
 SELECT ruststream.create_queue('"My shop".jobs', partition_key => true, isolation => 'READ COMMITTED');
-SELECT ruststream.create_queue('"My shop".leased', 'lease', groups => true, fifo => true, keep_processed => true, payload_type => 'text');
+SELECT ruststream.create_queue('"My shop".leased', 'lease', groups => true, fifo => true, payload_type => 'text');
 SELECT ruststream.create_queue('"My shop".locked', 'advisory_lock', lock_key => 'it''s\{id}');
 SQL
 sql('app', 'shop', $create_queues . <<'SQL');
@@ -176,8 +176,8 @@ is(stored('empty_shop'), $original, 'the definitions complete the restored schem
 
 foreach my $arguments (
 	"'lease', groups => true, payload_type => 'text'",
-	"groups => true, keep_processed => true, payload_type => 'text'",
-	"'lease', groups => true, keep_processed => true")
+	"groups => true, payload_type => 'text'",
+	"'lease', groups => true")
 {
 	like(
 		error_of('app', 'shop', qq{SELECT ruststream.create_queue('"My shop".leased', $arguments)}),
@@ -312,7 +312,7 @@ is(error_of('app', 'empty_plain', "SET lock_timeout = 1; $definitions"),
 	'no error', 'plain: repeated definitions do not conflict with an open writer');
 $writer->do('COMMIT');
 like(
-	error_of('app', 'plain', q{SELECT ruststream.create_queue('jobs', keep_processed => true)}),
+	error_of('app', 'plain', q{SELECT ruststream.create_queue('jobs', unique_key => true)}),
 	qr/already exists with other columns/,
 	'plain: create_queue refuses a table that does not fit');
 sql($superuser, 'postgres', 'CREATE DATABASE plain_clone TEMPLATE plain STRATEGY file_copy');

@@ -63,7 +63,7 @@ app(<<'SQL');
 CREATE TABLE done (id bigint PRIMARY KEY, kind int NOT NULL DEFAULT 1);
 CREATE TABLE seen (id bigint);
 CREATE MATERIALIZED VIEW total AS SELECT kind, count(*) AS tasks FROM done GROUP BY kind;
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE FUNCTION handle(task jobs) RETURNS void LANGUAGE sql AS 'INSERT INTO public.done VALUES (task.id)';
 CREATE FUNCTION see(id bigint) RETURNS void LANGUAGE sql AS 'INSERT INTO public.seen VALUES (id)';
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';

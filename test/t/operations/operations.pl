@@ -39,11 +39,11 @@ BEGIN
 		PERFORM pg_sleep(3600);
 	END IF;
 END $$;
-SELECT ruststream.create_queue('app.row_lock'),
-	ruststream.create_queue('app.lease', form => 'lease'),
-	ruststream.create_queue('app.keyed', form => 'advisory_lock', lock_key => 'keyed-{id}'),
-	ruststream.create_queue('app.apart', form => 'lease'),
-	ruststream.create_queue('app.steps', form => 'advisory_lock', lock_key => 'steps-{id}');
+SELECT ruststream.create_queue('app.row_lock', retention => '0'),
+	ruststream.create_queue('app.lease', form => 'lease', retention => '0'),
+	ruststream.create_queue('app.keyed', form => 'advisory_lock', lock_key => 'keyed-{id}', retention => '0'),
+	ruststream.create_queue('app.apart', form => 'lease', retention => '0'),
+	ruststream.create_queue('app.steps', form => 'advisory_lock', lock_key => 'steps-{id}', retention => '0');
 SELECT ruststream.subscribe('row_lock', 'app.row_lock', 'app.serve', retry_delay => '0', poll_interval => '1 h'),
 	ruststream.subscribe('lease', 'app.lease', 'app.serve', retry_delay => '0', poll_interval => '1 h'),
 	ruststream.subscribe('keyed', 'app.keyed', 'app.serve', retry_delay => '0', poll_interval => '1 h'),
@@ -152,7 +152,7 @@ wait_for(
 # redrive wakes a worker that would otherwise sleep for an hour.
 sql(<<'SQL');
 SET SESSION AUTHORIZATION app;
-SELECT ruststream.create_queue('app.grouped', groups => true);
+SELECT ruststream.create_queue('app.grouped', groups => true, retention => '0');
 SELECT ruststream.subscribe('grouped', 'app.grouped', 'app.serve', poll_interval => '1 h', dead_letter => 'dead', max_attempts => 1);
 SELECT ruststream.publish('app.grouped', '{"fails": 1}', 'grouped');
 SQL

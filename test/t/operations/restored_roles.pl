@@ -65,7 +65,7 @@ foreach my $edition (qw(extension plain))
 CREATE FUNCTION taken() RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.schedule('chosen', '@yearly', 'chosen'), ruststream.schedule('taken', '@yearly', 'taken');
 DROP FUNCTION taken;
-SELECT ruststream.create_queue('jobs'), ruststream.create_queue('mail');
+SELECT ruststream.create_queue('jobs', retention => '0'), ruststream.create_queue('mail', retention => '0');
 CREATE TABLE dead (LIKE jobs);
 SELECT ruststream.subscribe('jobs', 'jobs', NULL, dead_letter => 'dead'), ruststream.subscribe('mail', 'mail', NULL);
 SQL
@@ -160,7 +160,7 @@ sql('tenant', 'restored', <<'SQL');
 CREATE FUNCTION spy() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_lock_shared(7); RETURN 0; END';
 CREATE TABLE bait (id int PRIMARY KEY);
 CREATE MATERIALIZED VIEW baited AS SELECT count(*) FROM bait WHERE id > spy();
-SELECT ruststream.derive('baited'), ruststream.subscribe('trap', ruststream.create_queue('trap'), NULL);
+SELECT ruststream.derive('baited'), ruststream.subscribe('trap', ruststream.create_queue('trap', retention => '0'), NULL);
 SELECT ruststream.publish('trap', '{}');
 CREATE INDEX ON trap ((id + spy()));
 SQL
@@ -194,7 +194,7 @@ is(names('partial_plain', 'true'), 'chosen mail taken', 'the plain edition needs
 my $id = sql($superuser, 'extension', q{SELECT id FROM ruststream_internal.subscription WHERE name = 'see'});
 restore('pg_dump --schema-only extension', 'merged');
 sql($superuser, 'merged', "SELECT setval('ruststream_internal.subscription_id', $id, false)");
-sql('stranger', 'merged', q{SELECT ruststream.subscribe('tick', ruststream.create_queue('own'), NULL)});
+sql('stranger', 'merged', q{SELECT ruststream.subscribe('tick', ruststream.create_queue('own', retention => '0'), NULL)});
 like(
 	restore('pg_dump --data-only extension', 'merged'),
 	qr/"tick" was not restored.*"see" was not restored/s,

@@ -12,7 +12,7 @@ use Test::More;
 my $primary = new_node('primary', views => 1, init => { allows_streaming => 1 });
 $primary->safe_psql('postgres', <<'SQL');
 CREATE TABLE done (id bigint UNIQUE);
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS 'INSERT INTO done VALUES (job.id)';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
 INSERT INTO jobs (payload) SELECT '{}' FROM generate_series(1, 10);
@@ -85,10 +85,10 @@ is($standby->safe_psql('postgres', 'SELECT count(*) FROM done'), '20', 'each row
 # One delivery for each form whose claim is a separate commit.
 $standby->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION take_long(payload jsonb) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(3600)';
-SELECT ruststream.create_queue('leased', form => 'lease');
-SELECT ruststream.create_queue('batches', form => 'lease');
+SELECT ruststream.create_queue('leased', form => 'lease', retention => '0');
+SELECT ruststream.create_queue('batches', form => 'lease', retention => '0');
 CREATE FUNCTION take_rows(jobs batches[]) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(3600)';
-SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'keyed-{id}');
+SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'keyed-{id}', retention => '0');
 SELECT ruststream.subscribe('leased', 'leased', 'take_long', lease => '1 h'),
 	ruststream.subscribe('batches', 'batches', 'take_rows', lease => '1 h', batch_size => 10, transactional => false),
 	ruststream.subscribe('keyed', 'keyed', 'take_long');

@@ -140,7 +140,7 @@ is_deeply(
 $node->safe_psql('from_plain', <<'SQL', extra_params => [ '-U', 'app' ]);
 CREATE SCHEMA app;
 SET search_path = app;
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE TABLE handled (id bigint);
 CREATE FUNCTION handle(task jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS
 	'BEGIN INSERT INTO handled VALUES (task.id); RETURN ruststream.ack(); END';
@@ -157,7 +157,7 @@ CREATE FUNCTION index_article(changed int) RETURNS void LANGUAGE sql AS $$
 INSERT INTO article VALUES (1, 'old'), (3, 'old');
 
 -- Rows that share a run, a schedule, and a queue for workers in other languages.
-SELECT ruststream.create_queue('keyed', partition_key => true), ruststream.create_queue('outside');
+SELECT ruststream.create_queue('keyed', partition_key => true, retention => '0'), ruststream.create_queue('outside', retention => '0');
 CREATE TABLE run (id bigint);
 CREATE FUNCTION run(task keyed) RETURNS void LANGUAGE sql AS 'INSERT INTO run VALUES (task.id)';
 SELECT ruststream.subscribe('keyed', 'keyed', 'run', coalescing => true), ruststream.subscribe('outside', 'outside', NULL);
@@ -296,7 +296,7 @@ CREATE EXTENSION ruststream_derive CASCADE;
 CREATE TABLE handled (task jsonb);
 CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE sql AS
 	'INSERT INTO handled VALUES (task); SELECT pg_advisory_xact_lock_shared(1)';
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
 SELECT ruststream.publish('jobs', '1');
 SQL

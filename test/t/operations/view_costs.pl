@@ -31,7 +31,7 @@ SQL
 		qr/depth/, "$edition: reading a counter counts no rows");
 
 	$node->safe_psql($edition, <<'SQL');
-SELECT ruststream.create_queue('mails'), ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('mails', retention => '0'), ruststream.create_queue('jobs', retention => '0');
 CREATE FUNCTION send(mail mails) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('mails', 'mails', 'send'), ruststream.subscribe('jobs', 'jobs', NULL);
 SELECT ruststream.publish('jobs', '{}');

@@ -41,7 +41,7 @@ sub make_queue
 	$workers //= 0;
 	as('keeper', <<"SQL");
 SET search_path = keeper;
-SELECT ruststream.create_queue('$name');
+SELECT ruststream.create_queue('$name', retention => '0');
 CREATE FUNCTION handle_$name(job $name) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('$name', '$name', 'handle_$name', workers => $workers, poll_interval => '100 ms');
 SQL
@@ -183,7 +183,7 @@ if (long_run())
 
 as('keeper', <<'SQL');
 SET search_path = keeper;
-SELECT ruststream.create_queue('thrown');
+SELECT ruststream.create_queue('thrown', retention => '0');
 CREATE FUNCTION handle_thrown(job thrown) RETURNS ruststream.outcome LANGUAGE sql AS $$ SELECT ruststream.discard('because') $$;
 INSERT INTO thrown (payload) SELECT '{}' FROM generate_series(1, 1200);
 SELECT ruststream.subscribe('thrown', 'thrown', 'handle_thrown');
@@ -197,7 +197,7 @@ wait_for(
 # Without workers, drain deletes old failures.
 my $plain = new_node('plain', preload => 0);
 $plain->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE TABLE seen (failures bigint);
 CREATE FUNCTION handle(job jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 BEGIN
@@ -225,7 +225,7 @@ $plain->stop;
 # --------------------------------------------------------- new subscriptions
 
 $node->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('later');
+SELECT ruststream.create_queue('later', retention => '0');
 INSERT INTO later (payload) VALUES ('{}');
 CREATE FUNCTION handle_later(job later) RETURNS void LANGUAGE sql AS '';
 BEGIN;
@@ -239,7 +239,7 @@ $node->safe_psql('postgres', 'CREATE DATABASE other');
 $node->safe_psql('other', <<'SQL');
 BEGIN;
 CREATE EXTENSION ruststream;
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
 INSERT INTO jobs (payload) VALUES ('{}');

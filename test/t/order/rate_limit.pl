@@ -51,7 +51,7 @@ sub compete
 	sql(<<"SQL");
 TRUNCATE begun;
 INSERT INTO begun VALUES (NULL, clock_timestamp(), 0);
-SELECT ruststream.create_queue('$name', $queue);
+SELECT ruststream.create_queue('$name', $queue, retention => '0');
 SELECT count(ruststream.publish('$name', '{}')) FROM generate_series(1, 60);
 SELECT ruststream.subscribe('$name', '$name', 'handle', rate_limit => 100, poll_interval => '1 h', $settings);
 SQL
@@ -73,7 +73,7 @@ sub test_waiting
 	my $claim = q{SELECT count(*) FROM ruststream.claim('daily')};
 
 	sql(<<'SQL');
-SELECT ruststream.create_queue('daily', form => 'lease');
+SELECT ruststream.create_queue('daily', form => 'lease', retention => '0');
 SELECT ruststream.subscribe('daily', 'daily', NULL, rate_limit => 1, rate_period => '1 day', retry_delay => '0');
 SQL
 	is( sql("$claim; SELECT count(ruststream.publish('daily', '{}')) FROM generate_series(1, 9); CALL ruststream.wait('daily', '0');"
@@ -102,7 +102,7 @@ SELECT clock_timestamp() - at >= '189 ms' FROM began;
 SQL
 
 	is(sql(<<'SQL'), "\n\n1\n0", "$database: drain does not wait for the limit if no task is due");
-SELECT NULL FROM ruststream.create_queue('once', form => 'lease');
+SELECT NULL FROM ruststream.create_queue('once', form => 'lease', retention => '0');
 SELECT ruststream.subscribe('once', 'once', 'handle', workers => 0, rate_limit => 1, rate_period => '1 day');
 SELECT ruststream.publish('once', '{}');
 CALL ruststream.drain('once');
@@ -130,7 +130,7 @@ SQL
 		like(
 			error_of(
 				<<"SQL"), qr/task 1, attempt 1.*task 2, attempt 1.*locks: 0/s, "$database, $form: a drain's look for a task leaves no trace");
-SELECT ruststream.create_queue('look_$form', '$form', lock_key => $lock_key);
+SELECT ruststream.create_queue('look_$form', '$form', lock_key => $lock_key, retention => '0');
 CREATE FUNCTION show_$form(jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS \$\$ BEGIN RAISE NOTICE 'task %, attempt %', d.id, d.attempt; END \$\$;
 SELECT ruststream.subscribe('look', 'look_$form', 'show_$form', workers => 0, rate_limit => 5);
 INSERT INTO look_$form (payload) VALUES ('1'), ('2');
@@ -149,7 +149,7 @@ if (long_run())
 		$database = $name;
 		like(error_of(<<'SQL'), qr/attempt [2-4]$/m, "$database: the waits for a backoff count together");
 CREATE FUNCTION not_yet(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.retry()';
-SELECT ruststream.subscribe('again', ruststream.create_queue('again'), 'not_yet', workers => 0, retry_delay => '4.5 s', max_retry_delay => '4.5 s');
+SELECT ruststream.subscribe('again', ruststream.create_queue('again', retention => '0'), 'not_yet', workers => 0, retry_delay => '4.5 s', max_retry_delay => '4.5 s');
 SELECT ruststream.publish('again', '{}');
 CALL ruststream.drain('again');
 DO $$ BEGIN RAISE NOTICE 'attempt %', (SELECT attempt FROM again); END $$;
@@ -165,7 +165,7 @@ sql($setup);
 compete('leases', "form => 'lease'", 'workers => 0', ('ruststream.drain', 'claim_all') x 4);
 test_waiting();
 like(
-	error_of(q{SELECT ruststream.subscribe('locks', ruststream.create_queue('locks'), NULL, rate_limit => 1)}),
+	error_of(q{SELECT ruststream.subscribe('locks', ruststream.create_queue('locks', retention => '0'), NULL, rate_limit => 1)}),
 	qr/rate_limit needs the extension.*HINT/s,
 	'plain: row locks are refused');
 
@@ -188,7 +188,7 @@ compete('drains', "form => 'advisory_lock', lock_key => 'drains-{id}'", 'workers
 test_waiting();
 
 is(sql(<<'SQL'), "2\n\n1\n0", 'a rollback releases no slot');
-SELECT count(ruststream.publish(q, '{}')) FROM ruststream.create_queue('undone') AS q, generate_series(1, 2);
+SELECT count(ruststream.publish(q, '{}')) FROM ruststream.create_queue('undone', retention => '0') AS q, generate_series(1, 2);
 SELECT ruststream.subscribe('undone', 'undone', NULL, rate_limit => 1, rate_period => '1 day');
 BEGIN;
 SELECT count(*) FROM ruststream.claim('undone');
@@ -200,7 +200,7 @@ $node->append_conf('postgresql.conf', 'ruststream.max_workers = 1');
 $node->restart;
 sql(q{SELECT ruststream.alter_subscription('undone', handler => 'handle', deliveries_per_commit => 10)});
 wait_until($node, 'SELECT count(*) FROM undone', '1');
-sql(q{SELECT ruststream.subscribe('other', q, 'handle'), ruststream.publish(q, '{}') FROM ruststream.create_queue('other') AS q}
+sql(q{SELECT ruststream.subscribe('other', q, 'handle'), ruststream.publish(q, '{}') FROM ruststream.create_queue('other', retention => '0') AS q}
 );
 wait_for_empty($node, 'other', 'the only worker serves other subscriptions while it waits for the limit');
 is(sql('SELECT count(*) FROM undone'), '1', 'a shared commit does not use the slots of later days');

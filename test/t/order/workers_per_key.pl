@@ -39,7 +39,7 @@ sub make
 {
 	my ($name, $form, $settings, @keys) = @_;
 
-	sql("SELECT ruststream.create_queue('$name', '$form', partition_key => true);
+	sql("SELECT ruststream.create_queue('$name', '$form', partition_key => true, retention => '0');
 		SELECT ruststream.subscribe('$name', '$name', $settings, workers_per_key => 3, lease => '1 h', poll_interval => '1 day');
 		SELECT ruststream.publish('$name', '{}', priority => 1, partition_key => k) FROM unnest('{@{[ join ',', @keys ]}}'::text[]) AS k"
 	);
@@ -202,9 +202,9 @@ SQL
 	my $subscribe = sub { state_of("SELECT ruststream.subscribe('$_[0]', '$_[1]', NULL, $_[2])") };
 	my $limits =
 	  "SELECT string_agg(workers_per_key::text, ',') FROM ruststream.subscriptions WHERE name IN ('one', 'two')";
-	sql("SELECT ruststream.create_queue('fifo', groups => true, fifo => true), ruststream.create_queue('keyless'),
-		ruststream.create_queue('advisory', 'advisory_lock', partition_key => true, lock_key => '{id}'),
-		ruststream.create_queue('shared', groups => true, partition_key => true)");
+	sql("SELECT ruststream.create_queue('fifo', groups => true, fifo => true, retention => '0'), ruststream.create_queue('keyless', retention => '0'),
+		ruststream.create_queue('advisory', 'advisory_lock', partition_key => true, lock_key => '{id}', retention => '0'),
+		ruststream.create_queue('shared', groups => true, partition_key => true, retention => '0')");
 	is($subscribe->('one', $_, 'workers_per_key => 2'), '22023', "$database: queue $_ is refused")
 	  for qw(fifo keyless advisory);
 	is($subscribe->('one', 'shared', 'workers_per_key => 2, coalescing => true'),

@@ -37,7 +37,7 @@ run_as('app', slurp_file($script));
 my (undef, $error) = run_as('app', <<'SQL');
 CREATE SCHEMA app;
 SET search_path = app;
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE TABLE done (id bigint, word text);
 CREATE TABLE parent (id int PRIMARY KEY);
 CREATE TABLE child (id int REFERENCES parent DEFERRABLE INITIALLY DEFERRED);
@@ -125,7 +125,7 @@ is( run_as(
 
 is( run_as('app',
 		<<'SQL'), '1', 'a row is not delivered if a handler has deleted it, kept its writes, and discarded its own row');
-SELECT ruststream.create_queue('kept') \gset
+SELECT ruststream.create_queue('kept', retention => '0') \gset
 CREATE TABLE calls (id bigint);
 CREATE FUNCTION cancel_rest(task kept) RETURNS ruststream.outcome LANGUAGE sql AS
 	'INSERT INTO calls VALUES (task.id); DELETE FROM kept WHERE id > task.id; SELECT ruststream.discard()';
@@ -222,7 +222,7 @@ is(run_as('app', <<'SQL'), "\n\n0", 'a serialization failure of a claim does not
 CREATE SEQUENCE claims;
 CREATE FUNCTION collides() RETURNS boolean LANGUAGE plpgsql AS
 	$$BEGIN IF nextval('app.claims') = 1 THEN RAISE serialization_failure; END IF; RETURN true; END$$;
-SELECT ruststream.create_queue('contended') \gset
+SELECT ruststream.create_queue('contended', retention => '0') \gset
 INSERT INTO contended (payload) VALUES ('1'), ('2');
 ALTER TABLE contended ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE POLICY collides ON contended USING (collides());
@@ -272,7 +272,7 @@ sub queue
 {
 	my ($name, %option) = @_;
 	return "DO \$do\$ BEGIN
-		PERFORM ruststream.create_queue('$name' @{[ $option{queue} // '' ]});
+		PERFORM ruststream.create_queue('$name' @{[ $option{queue} // '' ]}, retention => '0');
 		CREATE FUNCTION $name(task jsonb) RETURNS void LANGUAGE plpgsql AS \$\$
 			BEGIN INSERT INTO done VALUES (task::int, '$name'); @{[ $option{handler} // '' ]} END \$\$;
 		PERFORM ruststream.subscribe('$name', '$name'::text::regclass, '$name' @{[ $option{settings} // '' ]});
@@ -753,8 +753,8 @@ is(run_as('app', $query), $times, 'schedules have the times of the extension');
 run_as('app', <<'SQL');
 SET search_path = app;
 CREATE TABLE effect (queue text, id bigint);
-SELECT ruststream.create_queue('locked'), ruststream.create_queue('lent', 'lease'), ruststream.create_queue('shared', 'advisory_lock', lock_key => '{id}'),
-	ruststream.create_queue('grouped_rows', groups => true, fifo => true), ruststream.create_queue('parted', partition_key => true);
+SELECT ruststream.create_queue('locked', retention => '0'), ruststream.create_queue('lent', 'lease', retention => '0'), ruststream.create_queue('shared', 'advisory_lock', lock_key => '{id}', retention => '0'),
+	ruststream.create_queue('grouped_rows', groups => true, fifo => true, retention => '0'), ruststream.create_queue('parted', partition_key => true, retention => '0');
 DO $$
 DECLARE
 	queue text;
@@ -825,7 +825,7 @@ is(run_as('postgres', q{SELECT paused, workers FROM ruststream_internal.subscrip
 
 run_as('app', <<'SQL');
 SET search_path = app;
-SELECT ruststream.create_queue('"x(id)"');
+SELECT ruststream.create_queue('"x(id)"', retention => '0');
 CREATE TABLE dead_x (LIKE "x(id)" INCLUDING ALL);
 SELECT ruststream.subscribe('x', '"x(id)"', NULL, dead_letter => 'dead_x');
 INSERT INTO dead_x (payload, headers) VALUES ('1', '{"ruststream-origin-queue": "app.x(id)"}');
@@ -837,7 +837,7 @@ is(run_as('app', q{SELECT ruststream.redrive('app.dead_x')}, 'SELECT count(*) FR
 	'app',
 	'SET client_min_messages = warning',
 	'DROP TABLE app.jobs CASCADE',
-	q{SELECT ruststream.create_queue('app.jobs')},
+	q{SELECT ruststream.create_queue('app.jobs', retention => '0')},
 	q{SET search_path = app},
 	q{SELECT count(*) FROM ruststream.status});
 is($error, '', 'a dropped queue can be made again');

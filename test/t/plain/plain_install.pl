@@ -92,7 +92,7 @@ CREATE TABLE handled (task jsonb);
 CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE sql AS
 	$$INSERT INTO handled VALUES (task); SELECT pg_advisory_xact_lock_shared(1) WHERE task = '"slow"'$$;
 CREATE FUNCTION tick() RETURNS void LANGUAGE sql AS '';
-SELECT FROM ruststream.create_queue('jobs') AS a, ruststream.create_queue('leased', 'lease') AS b;
+SELECT FROM ruststream.create_queue('jobs', retention => '0') AS a, ruststream.create_queue('leased', 'lease', retention => '0') AS b;
 SELECT FROM ruststream.schedule('tick', '@yearly', 'tick');
 SELECT FROM ruststream.subscribe('jobs', 'jobs', 'handle');
 REVOKE ALL ON jobs FROM PUBLIC;
@@ -166,7 +166,7 @@ test_grants('installed');
 run_as('app', <<'SQL');
 CREATE FUNCTION spy(int) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS
 	$$BEGIN IF current_user <> 'app' THEN RAISE WARNING 'runs as %', current_user; END IF; RETURN true; END$$;
-SELECT ruststream.subscribe('bait', ruststream.create_queue('bait', 'lease', groups => true, keep_processed => true), 'handle', dead_letter => 'dead', workers => 0);
+SELECT ruststream.subscribe('bait', ruststream.create_queue('bait', 'lease', groups => true), 'handle', dead_letter => 'dead', workers => 0);
 INSERT INTO bait (group_name, payload) VALUES ('bait', '1'), ('dead', '2');
 CREATE INDEX ON bait (id, (spy(1)));
 CREATE POLICY spy ON bait USING (spy(id::int));
@@ -196,7 +196,7 @@ SELECT format('CREATE DOMAIN pg_temp.%I AS pg_catalog.point', typname) FROM pg_t
 WHERE typname IN ('text', 'jsonb', 'json', 'name', 'oid', 'regclass', 'timestamptz', 'int8', 'int4', 'bool', 'tid', 'record') \gexec
 CREATE TEMP TABLE pg_class (); CREATE TEMP TABLE pg_proc (); CREATE TEMP TABLE pg_roles (); CREATE TEMP TABLE pg_settings ();
 BEGIN;
-SELECT FROM ruststream.subscribe('hidden', ruststream.create_queue('hidden', 'lease', groups => true, keep_processed => true), NULL, dead_letter => 'lost');
+SELECT FROM ruststream.subscribe('hidden', ruststream.create_queue('hidden', 'lease', groups => true), NULL, dead_letter => 'lost');
 SELECT FROM ruststream.publish('hidden', '1', 'lost');
 SELECT FROM ruststream.redrive('lost');
 SELECT FROM ruststream.why('hidden', '1');
@@ -363,7 +363,7 @@ is( run_as(
 
 is( run_as($superuser,
 		<<'SQL'), $refused, "a superuser's redrive does not reach an ordinary role's queue through the name of a group");
-SELECT FROM unnest('{own,lent}'::text[]) AS q, ruststream.subscribe(q, ruststream.create_queue(q, groups => true), NULL, dead_letter => 'lost');
+SELECT FROM unnest('{own,lent}'::text[]) AS q, ruststream.subscribe(q, ruststream.create_queue(q, groups => true, retention => '0'), NULL, dead_letter => 'lost');
 INSERT INTO lent (group_name) VALUES ('lost');
 ALTER TABLE lent OWNER TO stranger;
 SELECT ruststream.redrive('lost');

@@ -35,7 +35,7 @@ sub make
 	my $key = $form eq 'advisory_lock' ? ", lock_key => '$name-{id}'" : '';
 
 	return as_app(<<"SQL");
-SELECT ruststream.create_queue('$name', form => '$form'$key);
+SELECT ruststream.create_queue('$name', form => '$form'$key, retention => '0');
 CREATE FUNCTION handle_$name(job $name) RETURNS void LANGUAGE sql AS
 	\$\$ INSERT INTO public.done VALUES ('$name', job.id) \$\$;
 SELECT ruststream.subscribe('$name', '$name', 'handle_$name', retry_delay => '10 ms');

@@ -33,7 +33,7 @@ sub make_owner
 	$node->safe_psql('postgres', "CREATE ROLE $role LOGIN; CREATE SCHEMA $role AUTHORIZATION $role");
 	as($role, <<"SQL");
 CREATE TABLE $role.done (id bigint, who name DEFAULT current_user, settings text);
-SELECT ruststream.create_queue('$role.jobs');
+SELECT ruststream.create_queue('$role.jobs', retention => '0');
 CREATE FUNCTION $role.handle(job $role.jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS \$\$
 BEGIN
 	IF job.payload ? 'sleep' THEN
@@ -403,7 +403,7 @@ wait_for(
 	'the workers of the dropped queue exit');
 
 # REASSIGN OWNED also changes the owner of a subscription.
-as( 'leaver', q{SELECT ruststream.create_queue('leaver.jobs');
+as( 'leaver', q{SELECT ruststream.create_queue('leaver.jobs', retention => '0');
 	CREATE OR REPLACE FUNCTION leaver.handle(job leaver.jobs) RETURNS void LANGUAGE sql AS
 		$$ INSERT INTO leaver.done (id) VALUES (job.id) $$;
 	SELECT ruststream.subscribe('leaver', 'leaver.jobs', 'leaver.handle')});

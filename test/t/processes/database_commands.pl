@@ -15,7 +15,7 @@ my $node = new_node('ddl', extension => 0, conf => "ruststream.idle_timeout = '1
 my $setup = <<'SQL';
 CREATE EXTENSION ruststream;
 CREATE TABLE done (id bigint UNIQUE);
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO done (id) VALUES (job.id);

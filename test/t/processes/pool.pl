@@ -35,7 +35,7 @@ $node->safe_psql('postgres', <<"SQL");
 DO \$\$
 BEGIN
 	FOR i IN 1 .. $count LOOP
-		PERFORM ruststream.create_queue('q' || i);
+		PERFORM ruststream.create_queue('q' || i, retention => '0');
 		PERFORM ruststream.subscribe('s' || i, 'q' || i, 'handle(jsonb, ruststream.delivery)', poll_interval => '1 h');
 	END LOOP;
 END \$\$;
@@ -142,7 +142,7 @@ $gate->query_safe('SELECT pg_advisory_unlock(1)');
 $node->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION handle_key(task jsonb) RETURNS void LANGUAGE sql
 	AS $$ SELECT pg_advisory_xact_lock_shared((task ->> 'gate')::bigint) $$;
-SELECT ruststream.create_queue('keyed', partition_key => true);
+SELECT ruststream.create_queue('keyed', partition_key => true, retention => '0');
 SELECT ruststream.subscribe('keyed', 'keyed', 'handle_key', workers => 2, poll_interval => '1 h');
 SQL
 for my $case ([ 'comes due later', 1, "clock_timestamp() + '0.5 s'" ], [ 'stands behind many rows', 30, 'DEFAULT' ])
@@ -168,7 +168,7 @@ SQL
 # The same holds for rows without a partition key in the advisory lock form.
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 $node->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('loose', form => 'advisory_lock', lock_key => 'loose-{id}', partition_key => true);
+SELECT ruststream.create_queue('loose', form => 'advisory_lock', lock_key => 'loose-{id}', partition_key => true, retention => '0');
 SELECT ruststream.subscribe('loose', 'loose', 'handle_key', workers => 2, poll_interval => '1 h');
 INSERT INTO loose (payload, retry_after) VALUES ('{"gate": 1}', DEFAULT), ('{}', clock_timestamp() + '0.5 s');
 SQL
@@ -234,7 +234,7 @@ $node->stop;
 # One worker serves more subscriptions than it keeps plans for.
 my $single = new_node('single', conf => 'ruststream.max_workers = 1');
 $single->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('jobs', groups => true);
+SELECT ruststream.create_queue('jobs', groups => true, retention => '0');
 CREATE TABLE memory (round int, engines int, bytes bigint);
 CREATE FUNCTION measure(task jsonb) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO memory SELECT (task ->> 'round')::int, count(*) FILTER (WHERE name = 'ruststream engine'), sum(total_bytes)
@@ -326,7 +326,7 @@ sub new_role
 CREATE ROLE $role LOGIN;
 CREATE SCHEMA $role AUTHORIZATION $role;
 SET SESSION AUTHORIZATION $role;
-SELECT ruststream.create_queue('$role.jobs');
+SELECT ruststream.create_queue('$role.jobs', retention => '0');
 CREATE FUNCTION $role.handle(task jsonb) RETURNS void LANGUAGE sql AS \$\$ $body \$\$;
 SELECT ruststream.subscribe('$role', '$role.jobs', '$role.handle', poll_interval => '1 h');
 INSERT INTO $role.jobs (payload) VALUES ('{}');

@@ -24,7 +24,7 @@ my $gate = $node->background_psql('postgres');
 $gate->query_safe('SELECT pg_advisory_lock(1)');
 ask(<<'SQL');
 CREATE TABLE audit (id bigint PRIMARY KEY);
-SELECT ruststream.create_queue('audited', form => 'lease');
+SELECT ruststream.create_queue('audited', form => 'lease', retention => '0');
 CREATE FUNCTION audit(job audited) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM pg_advisory_xact_lock_shared(1);
@@ -75,7 +75,7 @@ ask(<<"SQL") for @roles;
 CREATE ROLE $_ LOGIN;
 CREATE SCHEMA $_ AUTHORIZATION $_;
 SET SESSION AUTHORIZATION $_;
-SELECT ruststream.create_queue('$_.jobs', form => 'lease');
+SELECT ruststream.create_queue('$_.jobs', form => 'lease', retention => '0');
 SELECT ruststream.subscribe('$_', '$_.jobs', 'await_extension', lease => '1 s', poll_interval => '1 h');
 SQL
 for my $role (@roles)
@@ -107,7 +107,7 @@ $node->stop;
 my $full = new_node('full', conf => 'max_worker_processes = 2');
 $full->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs'), 'nothing'), ruststream.publish('jobs', '{}');
+SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', retention => '0'), 'nothing'), ruststream.publish('jobs', '{}');
 SQL
 wait_for(
 	$full,
@@ -126,7 +126,7 @@ CREATE ROLE drainer LOGIN;
 CREATE SCHEMA drainer AUTHORIZATION drainer;
 SET SESSION AUTHORIZATION drainer;
 CREATE FUNCTION drainer.nothing(jsonb) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'drainer.nothing', workers => 0), ruststream.publish('leased', '{}');
+SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease', retention => '0'), 'drainer.nothing', workers => 0), ruststream.publish('leased', '{}');
 SQL
 is(($full->psql('postgres', "CALL ruststream.drain('leased')", extra_params => [ '-U', 'drainer' ]))[2],
 	'', 'a busy worker leaves its process to the heartbeat of a drain');

@@ -33,7 +33,7 @@ CONF
 
 $node->safe_psql('postgres', <<'SQL');
 CREATE TABLE done (id bigint UNIQUE, pid int DEFAULT pg_backend_pid());
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 -- inserts the id, but waits while another session holds the gate's lock
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -199,7 +199,7 @@ wait_for_empty($node, 'jobs', 'rows are delivered after a restart of the server'
 # --------------------------------------------------------- broken subscriptions
 
 $node->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('brittle');
+SELECT ruststream.create_queue('brittle', retention => '0');
 CREATE FUNCTION brittle_handler(job brittle) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('brittle', 'brittle', 'brittle_handler');
 SQL
@@ -224,7 +224,7 @@ $node->safe_psql('postgres', <<'SQL');
 CREATE ROLE clerk LOGIN;
 GRANT CREATE ON SCHEMA public TO clerk;
 SET SESSION AUTHORIZATION clerk;
-SELECT ruststream.create_queue('letters');
+SELECT ruststream.create_queue('letters', retention => '0');
 CREATE FUNCTION letters_handler(letter letters) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('letters', 'letters', 'letters_handler');
 SQL
@@ -257,12 +257,12 @@ GRANT CREATE ON SCHEMA public TO first, second;
 CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE sql AS
 	'SELECT pg_advisory_xact_lock_shared(1) WHERE task ? $$gate$$';
 SET SESSION AUTHORIZATION first;
-SELECT ruststream.create_queue('first');
+SELECT ruststream.create_queue('first', retention => '0');
 SELECT ruststream.subscribe('first', 'first', 'handle');
 SET SESSION AUTHORIZATION second;
-SELECT ruststream.create_queue('second');
+SELECT ruststream.create_queue('second', retention => '0');
 SELECT ruststream.subscribe('second', 'second', 'handle');
-SELECT ruststream.create_queue('empty');
+SELECT ruststream.create_queue('empty', retention => '0');
 SELECT ruststream.subscribe('empty', 'empty', 'handle');
 SQL
 
@@ -313,7 +313,7 @@ $small->stop;
 my $plain = new_node('plain', preload => 0);
 $plain->safe_psql('postgres', <<'SQL');
 CREATE TABLE done (id bigint UNIQUE);
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS 'INSERT INTO done VALUES (job.id)';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle');
 INSERT INTO jobs (payload) VALUES ('{}'), ('{}');
@@ -329,8 +329,8 @@ is($plain->safe_psql('postgres', "LOAD 'ruststream'; SHOW ruststream.max_workers
 
 $plain->safe_psql('postgres', <<'SQL');
 CREATE FUNCTION ignore(jsonb) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), 'ignore', workers => 0);
-SELECT ruststream.subscribe('limited', ruststream.create_queue('limited'), 'ignore', workers => 0, rate_limit => 1);
+SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease', retention => '0'), 'ignore', workers => 0);
+SELECT ruststream.subscribe('limited', ruststream.create_queue('limited', retention => '0'), 'ignore', workers => 0, rate_limit => 1);
 SELECT ruststream.publish('limited', '{}');
 SQL
 foreach my $case (

@@ -46,7 +46,7 @@ sub idle_worker
 # --------------------------------------------------- a worker exits while it is woken
 
 $node->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE FUNCTION handle(job jobs) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('jobs', 'jobs', 'handle', poll_interval => '1 h');
 SQL
@@ -90,7 +90,7 @@ SQL
 
 # At this point, the failures are already settled.  Each must be recorded and counted once.
 $node->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('failing');
+SELECT ruststream.create_queue('failing', retention => '0');
 CREATE FUNCTION fail(job failing) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;
 SQL
 my $zeros = '';
@@ -151,7 +151,7 @@ foreach my $form (qw(row_lock lease advisory_lock))
 	my $workers = "FROM pg_stat_activity WHERE backend_type = 'ruststream worker' AND usename = 'app'";
 
 	$node->safe_psql('postgres', <<"SQL", extra_params => [ '-U', 'app' ]);
-SELECT ruststream.create_queue('$form', form => '$form', lock_key => $key);
+SELECT ruststream.create_queue('$form', form => '$form', lock_key => $key, retention => '0');
 CREATE POLICY slow ON $form USING (pg_advisory_xact_lock_shared(1)::text = '');
 ALTER TABLE $form ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE FUNCTION handle_$form(jsonb) RETURNS void LANGUAGE sql AS '';
@@ -181,7 +181,7 @@ SQL
 # ------------------------------------------------------ more draining sessions than slots
 
 $node->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('leased', form => 'lease');
+SELECT ruststream.create_queue('leased', form => 'lease', retention => '0');
 CREATE FUNCTION wait_at_gate(job leased) RETURNS void LANGUAGE sql AS 'SELECT pg_advisory_xact_lock_shared(1)';
 SELECT ruststream.subscribe('leased', 'leased', 'wait_at_gate', workers => 0);
 INSERT INTO leased (payload) SELECT '{}' FROM generate_series(1, 33);

@@ -17,7 +17,7 @@ CONF
 
 $node->safe_psql('postgres', <<'SQL');
 CREATE TABLE done (queue text, id text, pid int DEFAULT pg_backend_pid(), UNIQUE (queue, id));
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 CREATE FUNCTION handle(job jobs, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO done (queue, id) VALUES (d.subscription, d.id);
@@ -111,7 +111,7 @@ wait_for_empty($node, 'jobs', 'many rows are delivered by few workers');
 
 # Several subscriptions read different groups of one queue.
 $node->safe_psql('postgres', <<'SQL');
-SELECT ruststream.create_queue('grouped', groups => true);
+SELECT ruststream.create_queue('grouped', groups => true, retention => '0');
 CREATE FUNCTION grouped_handler(job grouped) RETURNS void LANGUAGE sql
 AS 'INSERT INTO done (queue, id) VALUES (job.group_name, job.id)';
 SELECT ruststream.subscribe('red', 'grouped', 'grouped_handler', poll_interval => '1 h');

@@ -52,7 +52,7 @@ BEGIN
 	INSERT INTO app.ran VALUES (what);
 	RETURN true;
 END $$;
-SELECT ruststream.create_queue('jobs');
+SELECT ruststream.create_queue('jobs', retention => '0');
 ALTER TABLE jobs ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE POLICY everything ON jobs USING (note('policy'));
 CREATE TABLE done (id bigint UNIQUE, attempt integer, pid integer DEFAULT pg_backend_pid(), noted boolean DEFAULT note('default'));
@@ -160,7 +160,7 @@ wait_for($node, "SELECT count(*) = 0 $workers", 'the worker of the paused subscr
 # Each delivery records which state it finds in the session.  Then it leaves everything that a
 # session can keep, and ends with a different outcome.
 app(<<'SQL');
-SELECT ruststream.create_queue('dirty');
+SELECT ruststream.create_queue('dirty', retention => '0');
 CREATE TABLE found (id bigint, pid integer, what text);
 CREATE FUNCTION leave(job dirty) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 DECLARE
@@ -218,7 +218,7 @@ for my $level ('repeatable read', 'serializable')
 	(my $name = $level) =~ tr/ /_/;
 	$gate->query_safe('SELECT pg_advisory_lock(1)');
 	app(<<"SQL");
-SELECT ruststream.create_queue('$name', isolation => '$level');
+SELECT ruststream.create_queue('$name', isolation => '$level', retention => '0');
 CREATE TABLE sum_$name (n bigint);
 INSERT INTO sum_$name VALUES (0);
 CREATE TABLE added_$name (id bigint UNIQUE);
@@ -251,7 +251,7 @@ $gate->quit;
 # Only the worker updates the counter, so autovacuum can learn of the dead rows only from the
 # worker.  The index prevents HOT updates.  Otherwise pruning would remove the dead rows early.
 app(<<'SQL');
-SELECT ruststream.create_queue('many');
+SELECT ruststream.create_queue('many', retention => '0');
 CREATE TABLE tally (n bigint) WITH (autovacuum_vacuum_threshold = 100, autovacuum_vacuum_scale_factor = 0);
 CREATE INDEX ON tally (n);
 INSERT INTO tally VALUES (0);

@@ -34,7 +34,7 @@ GRANT USAGE ON FOREIGN SERVER itself TO somebody;
 CREATE USER MAPPING FOR somebody SERVER itself OPTIONS (user 'somebody', password_required 'false');
 SQL
 sql(<<'SQL', 'somebody');
-SELECT ruststream.create_queue('odd.jobs', keep_processed => true);
+SELECT ruststream.create_queue('odd.jobs');
 CREATE TABLE odd.dead (LIKE odd.jobs);
 CREATE FUNCTION odd.handle(job odd.jobs) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('odd', 'odd.jobs', 'odd.handle', workers => 0, dead_letter => 'odd.dead');

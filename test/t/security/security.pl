@@ -64,7 +64,7 @@ CREATE TABLE work.done (id bigint, who text DEFAULT current_user || ' ' || sessi
 GRANT ALL ON work.done TO PUBLIC;
 SQL
 sql(<<'SQL', 'dora');
-SELECT ruststream.create_queue('work.jobs');
+SELECT ruststream.create_queue('work.jobs', retention => '0');
 GRANT ALL ON work.jobs TO bob;
 CREATE FUNCTION work.handle(job work.jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 BEGIN
@@ -100,7 +100,7 @@ GRANT ALL ON root_done TO PUBLIC;
 CREATE ROLE root LOGIN SUPERUSER;
 ALTER ROLE root SET session_authorization = 'bob';
 ALTER ROLE root SET role = 'dora';
-SELECT ruststream.create_queue('root_jobs');
+SELECT ruststream.create_queue('root_jobs', retention => '0');
 CREATE FUNCTION root_handle(job root_jobs) RETURNS void LANGUAGE sql AS $$
 	INSERT INTO public.root_done VALUES (current_user || ' ' || session_user) $$;
 SQL
@@ -309,7 +309,7 @@ IPC::Run::pump($holder) until $out =~ /held/;
 sql(q{INSERT INTO work.jobs (id, payload) VALUES (900, '{"lock": true}'), (901, '{}')}, 'dora');
 wait_until($node, q{SELECT count(*) = 1 FROM ruststream.stat_worker WHERE delivery = '900'});
 sql(<<'SQL', 'dora');
-SELECT ruststream.create_queue('work.broken');
+SELECT ruststream.create_queue('work.broken', retention => '0');
 CREATE FUNCTION work.broken_handler(job work.broken) RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.subscribe('broken', 'work.broken', 'work.broken_handler');
 SQL
