@@ -18,6 +18,7 @@
 
 #include "health.h"    /* whether a subscription is failing */
 #include "pool.h"      /* which worker starts or stops */
+#include "prune.h"     /* when expired rows are deleted */
 #include "scan.h"      /* the tokens of SQL */
 #include "schedule.h"  /* times and schedules */
 #include "settle.h"    /* the end of a delivery, and the backoff */

@@ -1,0 +1,78 @@
+/*-------------------------------------------------------------------------
+ *
+ * prune.c
+ *	  Decide when the sessions that deliver delete the rows whose retention is over.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "prune.h"
+
+#define SECOND INT64_C(1000000)
+#define MINUTE (60 * SECOND)
+
+/*
+ * A pause is this many times as long as the overhead of its pass.  That bounds the cost of many
+ * partitions, of a missing index, and of rows that always fail.
+ */
+#define OVERHEAD_FACTOR 20
+#define LONGEST_PAUSE (60 * MINUTE)
+
+static int64_t
+clamp(int64_t value, int64_t lowest, int64_t highest)
+{
+	if (value < lowest)
+		return lowest;
+	return value > highest ? highest : value;
+}
+
+int64_t
+rs_prune_until(int64_t began, int64_t now)
+{
+	return now + clamp(now - began, 0, SECOND);
+}
+
+/* Return the time between two passes.  While rows keep expiring, frequent passes are short ones. */
+static int64_t
+pause_after(const rs_pruning *pruning, int64_t retention)
+{
+	int64_t shortest = clamp(retention, SECOND, MINUTE);
+
+	if (pruning->has_deleted && !pruning->has_failed)
+		shortest = SECOND;
+	return clamp(pruning->overhead * OVERHEAD_FACTOR, shortest, LONGEST_PAUSE);
+}
+
+bool
+rs_prune_advance(rs_pruning *pruning, const rs_prune_step *step, int tables, int64_t retention)
+{
+	if (pruning->due_at != 0)
+		*pruning = (rs_pruning){.quiet_until = pruning->quiet_until};
+	pruning->has_deleted |= step->deleted > 0;
+	pruning->has_failed |= step->has_failed;
+	if (step->deleted < RS_PRUNE_ROWS)
+		pruning->overhead += step->ended - step->began;
+
+	if (step->found >= RS_PRUNE_ROWS)
+	{
+		/* Further rows may have the same time.  Skip them only if we cannot get past these. */
+		bool is_stuck =
+			pruning->has_position && step->last <= pruning->position && step->deleted == 0;
+
+		pruning->position = is_stuck ? pruning->position + 1 : step->last;
+		pruning->has_position = true;
+	}
+	else
+	{
+		pruning->has_position = false;
+		if (++pruning->table >= tables)
+		{
+			pruning->table = 0;
+			pruning->due_at = step->ended + pause_after(pruning, retention);
+		}
+	}
+
+	if (!step->has_failed || step->ended < pruning->quiet_until)
+		return false;
+	pruning->quiet_until = step->ended + MINUTE;
+	return true;
+}

@@ -1,0 +1,61 @@
+/*-------------------------------------------------------------------------
+ *
+ * prune.h
+ *	  Decide when the sessions that deliver delete the rows whose retention is over.
+ *
+ * A "pass" goes once through the expired rows of each table of a queue, oldest first, and passes
+ * those that cannot be deleted.  It consists of "steps" of at most RS_PRUNE_ROWS rows.  After a
+ * delivery or an empty claim, a session does this:
+ *
+ *		until = rs_prune_until(the start of that delivery, now);
+ *		while (pruning.due_at <= now)
+ *			take a step, call rs_prune_advance, and stop if now >= until;
+ *
+ * Deleting a row takes less time than delivering it, so this keeps up with any steady load,
+ * however many rows one delivery ends.  Times are microseconds.  sql/plain/prune.sql has the same
+ * rules.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_CORE_PRUNE_H
+#define RUSTSTREAM_CORE_PRUNE_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#define RS_PRUNE_ROWS 1000
+
+/* The progress of pruning.  With all members zero, a pass is due. */
+typedef struct rs_pruning
+{
+	int64_t due_at;      /* the time of the next step; 0 during a pass */
+	int64_t quiet_until; /* no failure is reported before this time */
+	int table;           /* the number of the partition or shard for the next step */
+	bool has_position;   /* that step reads only the rows with processed_at >= position */
+	int64_t position;
+
+	/* These describe the current pass, or else the last one. */
+	bool has_deleted;
+	bool has_failed;
+	int64_t overhead; /* the duration of the steps that have deleted less than RS_PRUNE_ROWS */
+} rs_pruning;
+
+/* The result of a step. */
+typedef struct rs_prune_step
+{
+	int found; /* fewer than RS_PRUNE_ROWS: the pass is finished with this table */
+	int deleted;
+	int64_t last; /* the processed_at of the last row that was found */
+	bool has_failed;
+	int64_t began;
+	int64_t ended;
+} rs_prune_step;
+
+/* Return the time after which no further step begins, after a delivery that began at "began". */
+extern int64_t rs_prune_until(int64_t began, int64_t now);
+
+/* Record a step on one of "tables" tables.  Return true if the caller must report its failure. */
+extern bool rs_prune_advance(rs_pruning *pruning, const rs_prune_step *step, int tables,
+							 int64_t retention);
+
+#endif /* RUSTSTREAM_CORE_PRUNE_H */
