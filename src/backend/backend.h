@@ -293,4 +293,8 @@ extern char *rs_defect;
 #define RS_DEFECT(name) false
 #endif
 
+/* The hint for a subscription that needs a dead-letter destination. */
+#define RS_DEAD_LETTER_HINT                                                                        \
+	"Attach the queue with processed_at_column and outcome_column, or set dead_letter to a group."
+
 #endif /* RUSTSTREAM_BACKEND_H */

@@ -37,7 +37,7 @@
  * The lock of a claim, which the examples show as FOR UPDATE.  If ended rows stay, the weaker lock
  * excludes other claims as well, but does not block the check of a foreign key.
  */
-#define LOCK_ROWS " FOR[processed_at: NO KEY] UPDATE SKIP LOCKED"
+#define LOCK_ROWS " FOR[keeps_ended: NO KEY] UPDATE SKIP LOCKED"
 #define READ_KEY WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.=) :partition_key"
 #define KEYS_BEHIND WHERE " ruststream_row.{partition_key} OPERATOR(pg_catalog.>) :partition_key"
 #define THIS_ROW WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) :id"

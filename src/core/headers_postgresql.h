@@ -25,6 +25,18 @@
 	" ruststream_row.{group}::pg_catalog.text) OPERATOR(pg_catalog.||) ]:origin::pg_catalog.jsonb"
 #define ORIGIN_NAME "'ruststream-origin-[group:group][!group:queue]'"
 
+/*
+ * The headers of a row that ends in place.  Here, :origin is NULL if there is no reason.  An
+ * application may have reopened the row, so remove the reason of its earlier end.
+ */
+#define REASON_NAMES "pg_catalog.string_to_array('ruststream-reason ruststream-sqlstate', ' ')"
+#define HEADERS_WITH_REASON                                                                        \
+	"[json:ruststream_internal.change_headers(" HEADERS ", " REASON_NAMES                          \
+	", :origin::pg_catalog.json)]"                                                                 \
+	"[!json:CASE WHEN " HEADERS " IS NULL THEN :origin::pg_catalog.jsonb WHEN " IS_OBJECT          \
+	" THEN " HEADERS " OPERATOR(pg_catalog.-) " REASON_NAMES " OPERATOR(pg_catalog.||)"            \
+	" COALESCE(:origin::pg_catalog.jsonb, pg_catalog.jsonb_build_object()) ELSE " HEADERS " END]"
+
 /* The headers of a row that becomes a dead letter. */
 #define HEADERS_WITH_ORIGIN                                                                        \
 	"[json:ruststream_internal.change_headers(" HEADERS ", NULL, (" ORIGIN ")::pg_catalog.json)]"  \

@@ -23,7 +23,7 @@ typedef struct form_steps
 	{                                                                                              \
 		[RS_OUTCOME_ACK] = (ack), [RS_OUTCOME_RETRY] = (other),                                    \
 		[RS_OUTCOME_RETRY_AFTER] = (other), [RS_OUTCOME_DISCARD] = (other),                        \
-		[RS_OUTCOME_DEAD_LETTER] = (other),                                                        \
+		[RS_OUTCOME_DEAD_LETTER] = (other), [RS_OUTCOME_SNOOZE] = (other),                         \
 	}
 
 /* The handler's writes and the end of the row are one commit. */
@@ -73,7 +73,34 @@ static const rs_operation operations[RS_OUTCOME_COUNT] = {
 	[RS_OUTCOME_RETRY_AFTER] = RS_OP_RETRY_AFTER,
 	[RS_OUTCOME_DISCARD] = RS_OP_ACK,
 	[RS_OUTCOME_DEAD_LETTER] = RS_OP_MOVE_GROUP,
+	[RS_OUTCOME_SNOOZE] = RS_OP_SNOOZE,
 };
+
+bool
+rs_outcome_delays(rs_outcome outcome)
+{
+	return outcome == RS_OUTCOME_RETRY_AFTER || outcome == RS_OUTCOME_SNOOZE;
+}
+
+bool
+rs_outcome_ends(rs_outcome outcome)
+{
+	return outcome != RS_OUTCOME_RETRY && !rs_outcome_delays(outcome);
+}
+
+const char *
+rs_end_word(rs_outcome outcome)
+{
+	if (outcome == RS_OUTCOME_DEAD_LETTER)
+		return "dead";
+	return rs_end_word_of_others(outcome);
+}
+
+const char *
+rs_end_word_of_others(rs_outcome outcome)
+{
+	return outcome == RS_OUTCOME_ACK ? "completed" : "discarded";
+}
 
 rs_outcome
 rs_default_on_error(const rs_table *table)
@@ -93,6 +120,7 @@ rs_on_settle_error(const rs_table *table, const rs_policy *policy)
 	return policy->on_error == RS_OUTCOME_RETRY ? RS_OUTCOME_RETRY : rs_default_on_error(table);
 }
 
+/* Return true if an outcome uses up an attempt and asks for another one. */
 static bool
 tries_again(rs_outcome outcome)
 {
@@ -134,11 +162,16 @@ is_last_attempt(const rs_policy *policy, int64_t attempt)
 }
 
 static rs_operation
-operation_of(rs_form form, rs_outcome outcome, const rs_policy *policy)
+operation_of(const rs_table *table, rs_outcome outcome, const rs_policy *policy)
 {
 	if (outcome == RS_OUTCOME_DEAD_LETTER && policy->dead_letter_is_table)
 		return RS_OP_MOVE_TABLE;
-	if (outcome == RS_OUTCOME_RETRY && form == RS_FORM_LEASE)
+	if (outcome == RS_OUTCOME_DEAD_LETTER && policy->dead_letter_in_place)
+		return RS_OP_END;
+	if (outcome == RS_OUTCOME_DISCARD && table->column[RS_ROLE_OUTCOME] != NULL &&
+		rs_table_keeps_ended(table))
+		return RS_OP_END;
+	if (outcome == RS_OUTCOME_RETRY && rs_table_form(table) == RS_FORM_LEASE)
 		return RS_OP_RELEASE;
 	return operations[outcome];
 }
@@ -167,6 +200,10 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_attempt_status stat
 		result.lacks_dead_letter = is_answer;
 	}
 
+	/* A snooze that cannot delay its row counts as an attempt, or it could repeat forever. */
+	if (result.outcome == RS_OUTCOME_SNOOZE && table->column[RS_ROLE_RETRY_AFTER] == NULL)
+		result.outcome = RS_OUTCOME_RETRY_AFTER;
+
 	/* Check max_attempts before the retry_after column, because a dead letter needs no delay. */
 	if (tries_again(result.outcome) && is_last_attempt(policy, attempt))
 	{
@@ -177,16 +214,16 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_attempt_status stat
 	if (result.outcome == RS_OUTCOME_RETRY_AFTER && table->column[RS_ROLE_RETRY_AFTER] == NULL)
 	{
 		result.outcome = RS_OUTCOME_RETRY;
-		result.lacks_retry_after = is_answer && answer == RS_OUTCOME_RETRY_AFTER;
+		result.lacks_retry_after = is_answer && rs_outcome_delays(answer);
 	}
 
 	/* If dead_letter has become retry_after, the handler's delay does not apply. */
-	result.delay_is_given = result.outcome == RS_OUTCOME_RETRY_AFTER && is_answer &&
-							answer == RS_OUTCOME_RETRY_AFTER && has_answer_delay;
+	result.delay_is_given = rs_outcome_delays(result.outcome) && is_answer &&
+							rs_outcome_delays(answer) && has_answer_delay;
 	/* In the other forms, the claim has counted the attempt. */
 	result.counts_attempt = form == RS_FORM_ROW_LOCK && tries_again(result.outcome) &&
 							table->column[RS_ROLE_ATTEMPT] != NULL;
-	result.operation = operation_of(form, result.outcome, policy);
+	result.operation = operation_of(table, result.outcome, policy);
 	result.steps = steps_of(&steps_of_form[form][policy->transactional], status, result.outcome);
 	return result;
 }
@@ -199,9 +236,9 @@ rs_delay_cycle_count(rs_delay_cycle *cycle, const char *id, rs_outcome outcome)
 {
 	uint64_t hash = 0;
 
-	if (!tries_again(outcome))
+	if (rs_outcome_ends(outcome))
 		*cycle = (rs_delay_cycle){0};
-	if (outcome != RS_OUTCOME_RETRY_AFTER || rs_delay_cycle_found(cycle))
+	if (!rs_outcome_delays(outcome) || rs_delay_cycle_found(cycle))
 		return;
 	for (; *id != '\0'; id++)
 		hash = hash * 1000003 + (unsigned char) *id;

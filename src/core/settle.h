@@ -26,9 +26,10 @@ typedef struct rs_policy
 	rs_outcome on_error;        /* never RS_OUTCOME_ACK */
 	rs_outcome on_decode_error; /* never RS_OUTCOME_ACK */
 	bool transactional;         /* false: the handler's writes are kept, whatever it returns */
-	bool has_dead_letter;
-	bool dead_letter_is_table; /* false: dead letters move to a group */
-	int max_attempts;          /* 0: no cap */
+	bool has_dead_letter;       /* there is a dead-letter group, or an outcome column */
+	bool dead_letter_in_place;  /* there is no such group, so a dead letter ends in its row */
+	bool dead_letter_is_table;  /* false: dead letters move to a group */
+	int max_attempts;           /* 0: no cap */
 	rs_backoff backoff;
 	int64_t retry_delay;     /* microseconds, the backoff's unit */
 	int64_t max_retry_delay; /* microseconds, the backoff's cap */
@@ -68,6 +69,17 @@ typedef struct rs_settlement
 extern rs_settlement rs_settle(const rs_table *table, const rs_policy *policy,
 							   rs_attempt_status status, rs_outcome answer, bool has_answer_delay,
 							   int64_t attempt);
+
+/* Test whether an outcome delays the task, and whether it ends the task for its subscription. */
+extern bool rs_outcome_delays(rs_outcome outcome);
+extern bool rs_outcome_ends(rs_outcome outcome);
+
+/*
+ * Return the value of the outcome column after an outcome that ends a task: for its row, or for the
+ * older rows of its run.  Only the newest row of a run can be dead, so that a redrive runs it once.
+ */
+extern const char *rs_end_word(rs_outcome outcome);
+extern const char *rs_end_word_of_others(rs_outcome outcome);
 
 /* The SQLSTATE of a delivery that no longer owns its row.  The backend has it as an ERRCODE. */
 #define RS_STATE_LEASE_LOST "55R01"

@@ -68,6 +68,10 @@
 	X(RS_OP_VISIBLE, "visible")       /* test whether the current user sees a row */               \
 	X(RS_OP_READ_ROW, "read_row")     /* lock a row by id, and return it like a claim */           \
 	X(RS_OP_ACK, "ack")               /* end the row: delete it, or mark it as processed */        \
+	X(RS_OP_ACK_MANY, "ack_many")     /* .. the locked rows :ids, in a table that keeps them */    \
+	X(RS_OP_END, "end")               /* end the row and keep it, with :outcome and its reason */  \
+	X(RS_OP_SNOOZE, "snooze")         /* delay the row without counting the attempt */             \
+	X(RS_OP_SNOOZE_OTHERS, "snooze_others") /* .. the older rows of its run */                     \
 	X(RS_OP_RETRY, "retry")                                                                        \
 	X(RS_OP_RELEASE, "release") /* lease form: retry a row by clearing its lease */                \
 	X(RS_OP_RETRY_AFTER, "retry_after")                                                            \
@@ -133,12 +137,13 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_QUARANTINED, "quarantined") /* the ids of rows that were quarantined, or NULL */    \
 	X(RS_PARAM_ATTEMPT, "attempt")         /* the current attempt of the row, bigint */            \
 	X(RS_PARAM_LIMIT, "limit")             /* how many rows at most, bigint */                     \
+	X(RS_PARAM_OUTCOME, "outcome")         /* a value of the outcome column, text */               \
 	X(RS_PARAM_ANNOUNCED, "announced")     /* new token of a lease being extended */               \
 	X(RS_PARAM_KEY, "key")                 /* the advisory key, text */                            \
 	X(RS_PARAM_PRIORITY, "priority")       /* bigint */                                            \
 	X(RS_PARAM_PARTITION_KEY, "partition_key")   /* text */                                        \
 	X(RS_PARAM_LAST_KEY, "last_key")             /* a list of keys may end here, or NULL */        \
-	X(RS_PARAM_ORIGIN, "origin")                 /* headers of a dead letter, an object as text */ \
+	X(RS_PARAM_ORIGIN, "origin")                 /* headers that an end adds, JSON as text */      \
 	X(RS_PARAM_ORIGIN_HEADERS, "origin_headers") /* the names of all such headers, text[] */       \
 	X(RS_PARAM_IDS, "ids")                       /* an array of the id's type */                   \
 	X(RS_PARAM_GROUPS, "groups")                 /* the group for each id in :ids, text[] */       \

@@ -117,6 +117,13 @@
 	WHERE " ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY(SELECT ruststream_row.{id}"      \
 		  " FROM {table} AS ruststream_row{}" OF_THESE UNPROCESSED UNLEASED which LOCK_ROWS "))"
 
+#define SET_ENDED(outcome)                                                                         \
+	"UPDATE {table} AS ruststream_row SET {processed_at} = :now[outcome:, {outcome} = " outcome    \
+	"]"                                                                                            \
+	"[locked_until:, " END_LEASE "]"
+#define END_OR_DELETE(outcome)                                                                     \
+	"[keeps_ended:" SET_ENDED(outcome) "][!keeps_ended:DELETE FROM {table} AS ruststream_row]"
+
 #define FIFO RS_WITH_ORDERING(RS_ORDERING_FIFO_GROUP)
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
 #define NO_ORDERING_GROUPS RS_WITH_ORDERING(RS_ORDERING_NONE)
@@ -453,20 +460,55 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_VISIBLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW}},
 
 	/*
-	 * UPDATE "schema"."table" AS ruststream_row SET "processed_at" = :now
+	 * UPDATE "schema"."table" AS ruststream_row SET "processed_at" = :now, "outcome" = 'completed'
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
 	 *     AND ruststream_row."processed_at" IS NULL
 	 *
-	 * or, without processed_at,
+	 * or, if ended rows are not kept,
 	 *
 	 * DELETE FROM "schema"."table" AS ruststream_row
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
 	 */
-	[RS_OP_ACK] =
-		{.statements = {"[processed_at:UPDATE {table} AS ruststream_row SET {processed_at} = :now"
-						"[locked_until:, " END_LEASE "]]"
-						"[!processed_at:DELETE FROM {table} AS ruststream_row]" THIS_ROW UNPROCESSED
-							OWNS_LEASE}},
+	[RS_OP_ACK] = {.statements = {END_OR_DELETE("'completed'") THIS_ROW UNPROCESSED OWNS_LEASE}},
+
+	/* The same UPDATE, WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (:ids) */
+	[RS_OP_ACK_MANY] = {.statements = {SET_ENDED("'completed'") OF_THESE},
+						.needs = RS_ROLE_PROCESSED_AT,
+						.forms = RS_IN_FORM(RS_FORM_ROW_LOCK)},
+
+	/*
+	 * UPDATE "schema"."table" AS ruststream_row
+	 * SET "processed_at" = :now, "outcome" = :outcome, "headers" = .. with :origin ..
+	 * WHERE .. as for an ack ..
+	 */
+	[RS_OP_END] = {.statements = {SET_ENDED(
+					   ":outcome") "[headers:, {headers} = " HEADERS_WITH_REASON
+								   "]" THIS_ROW UNPROCESSED OWNS_LEASE},
+				   .needs = RS_ROLE_OUTCOME},
+
+	/*
+	 * UPDATE "schema"."table" AS ruststream_row SET "retry_after" = :until
+	 * WHERE .. as for an ack ..
+	 *
+	 * With leases and advisory locks, it also subtracts the attempt that the claim has counted.
+	 */
+	[RS_OP_SNOOZE] =
+		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
+						"[!row_lock:[attempt:, {attempt} = GREATEST(ruststream_row.{attempt}, 2)"
+						" OPERATOR(pg_catalog.-) 1]][locked_until:, " END_LEASE
+						"]" THIS_ROW UNPROCESSED OWNS_LEASE},
+		 .needs = RS_ROLE_RETRY_AFTER},
+
+	/*
+	 * The other rows of a run get the same time.  They cannot be parked as after a failure, because
+	 * the next run would not take a waiting row that is at its first attempt.
+	 */
+	[RS_OP_SNOOZE_OTHERS] =
+		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until" OTHERS_OF_RUN(
+			 "")},
+		 .needs = RS_ROLE_RETRY_AFTER,
+		 .forms = CLAIMING,
+		 .ordering = KEYS},
 
 	/*
 	 * UPDATE "schema"."table" AS ruststream_row
@@ -540,11 +582,9 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 *     WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (:ids)
 	 *     FOR UPDATE SKIP LOCKED))
 	 */
-	[RS_OP_END_OTHERS] =
-		{.statements = {"[processed_at:UPDATE {table} AS ruststream_row SET {processed_at} = :now]"
-						"[!processed_at:DELETE FROM {table} AS ruststream_row]" OTHERS_OF_RUN("")},
-		 .forms = CLAIMING,
-		 .ordering = KEYS},
+	[RS_OP_END_OTHERS] = {.statements = {END_OR_DELETE(":outcome") OTHERS_OF_RUN("")},
+						  .forms = CLAIMING,
+						  .ordering = KEYS},
 	/* clang-format off */
 	[RS_OP_DELAY_OTHERS] = {
 		.statements = {

@@ -9,6 +9,12 @@
 
 #include <string.h>
 
+bool
+rs_table_keeps_ended(const rs_table *table)
+{
+	return table->column[RS_ROLE_PROCESSED_AT] != NULL && !table->deletes_ended;
+}
+
 rs_form
 rs_table_form(const rs_table *table)
 {

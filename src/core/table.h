@@ -111,6 +111,9 @@ typedef struct rs_table
 /* Return an attempt after it was counted.  The count stops at the column's largest value. */
 extern int64_t rs_next_attempt(const rs_table *table, int64_t attempt);
 
+/* Return true if a row stays in the table after an ack. */
+extern bool rs_table_keeps_ended(const rs_table *table);
+
 /* Return a description's form.  Its lease column and its lock key determine the form. */
 extern rs_form rs_table_form(const rs_table *table);
 

@@ -520,6 +520,8 @@ holds(const rs_table *table, const char *name, size_t length)
 		return table->fifo;
 	if (is_word(name, length, "coalescing"))
 		return table->coalescing;
+	if (is_word(name, length, "keeps_ended"))
+		return rs_table_keeps_ended(table);
 	if (is_word(name, length, "overlap"))
 		return table->workers_per_key > 1;
 	if (is_word(name, length, "json"))

@@ -38,6 +38,7 @@
  *	[json:text]			text, if the headers are json
  *	[delay_index:text]	text, if the table has the delay index
  *	[coalescing:text]		text, if the table coalesces
+ *	[keeps_ended:text]	text, if a row stays in the table after an ack
  *	[overlap:text]		text, if workers_per_key is above 1
  *	[fifo:text]			text, if the table is fifo
  *

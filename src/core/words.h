@@ -40,7 +40,8 @@
 	X(RS_OUTCOME_RETRY, "retry")                                                                   \
 	X(RS_OUTCOME_RETRY_AFTER, "retry_after")                                                       \
 	X(RS_OUTCOME_DISCARD, "discard")                                                               \
-	X(RS_OUTCOME_DEAD_LETTER, "dead_letter")
+	X(RS_OUTCOME_DEAD_LETTER, "dead_letter")                                                       \
+	X(RS_OUTCOME_SNOOZE, "snooze")
 
 #define RS_ISOLATIONS(X)                                                                           \
 	X(RS_ISOLATION_DEFAULT, "default")                                                             \

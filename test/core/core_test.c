@@ -277,6 +277,7 @@ test_settle(void)
 	rs_policy policy;
 	rs_table lease = full;
 	rs_table keyed = full;
+	rs_table history = full;
 
 	policy = default_policy(&plain, false, 0);
 	print_settlements("id only, default policies", &plain, &policy, 1);
@@ -318,6 +319,14 @@ test_settle(void)
 	policy.on_error = RS_OUTCOME_DEAD_LETTER;
 	policy.on_decode_error = RS_OUTCOME_DEAD_LETTER;
 	print_settlements("no dead letter, policies that want one", &full, &policy, 1);
+
+	history.column[RS_ROLE_PROCESSED_AT] = "processed_at";
+	history.column[RS_ROLE_OUTCOME] = "outcome";
+	policy = default_policy(&history, true, 3);
+	policy.dead_letter_in_place = true;
+	print_settlements("outcome column, at the cap", &history, &policy, 3);
+	history.deletes_ended = true;
+	print_settlements("outcome column, no retention, at the cap", &history, &policy, 3);
 
 	lease.column[RS_ROLE_LOCKED_UNTIL] = "locked_until";
 	keyed.lock_key = "jobs-{id}";

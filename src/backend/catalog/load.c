@@ -47,8 +47,8 @@ policy_setting(const RsRow *row, const char *name, rs_outcome absent, bool has_d
 		elog(ERROR, "unrecognized outcome: \"%s\"", word);
 	if (outcome == RS_OUTCOME_DEAD_LETTER && !has_dead_letter)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("%s is \"dead_letter\", but the subscription has no dead_letter", name),
-				errhint("Set dead_letter to a group or table for such rows."));
+				errmsg("%s is \"dead_letter\", but there is no dead-letter destination", name),
+				errhint(RS_DEAD_LETTER_HINT));
 	return outcome;
 }
 
@@ -65,8 +65,10 @@ bind_dead_letter(const RsRow *row, RsSubscription *subscription)
 			DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE));
 
 	policy->dead_letter_is_table = OidIsValid(subscription->dead_letter_table);
-	policy->has_dead_letter =
-		policy->dead_letter_is_table || subscription->dead_letter_group != NULL;
+	policy->dead_letter_in_place = subscription->dead_letter_group == NULL &&
+								   subscription->queue.table.column[RS_ROLE_OUTCOME] != NULL;
+	policy->has_dead_letter = policy->dead_letter_is_table || policy->dead_letter_in_place ||
+							  subscription->dead_letter_group != NULL;
 
 	if (subscription->dead_letter_group != NULL &&
 		strcmp(subscription->dead_letter_group, "*") == 0)
@@ -352,8 +354,8 @@ bind_policy(const RsRow *row, RsSubscription *subscription)
 	policy->max_attempts = rs_option_integer(row, "max_attempts");
 	if (policy->max_attempts > 0 && !policy->has_dead_letter)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
-				errmsg("max_attempts needs a dead_letter"),
-				errhint("Set dead_letter to a group or table for rows that reach the limit."));
+				errmsg("max_attempts needs a dead-letter destination"),
+				errhint(RS_DEAD_LETTER_HINT));
 	if (policy->max_attempts > 0 && table->column[RS_ROLE_ATTEMPT] == NULL)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("max_attempts needs a queue that counts attempts"),

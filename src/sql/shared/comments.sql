@@ -7,6 +7,7 @@ COMMENT ON FUNCTION ruststream.ack IS 'outcome: commit the handler''s writes tog
 COMMENT ON FUNCTION ruststream.retry IS 'outcome: undo the handler''s writes and deliver again immediately';
 COMMENT ON FUNCTION ruststream.retry_after
 	IS 'outcome: undo the handler''s writes and deliver again after the delay (NULL: the subscription''s backoff)';
+COMMENT ON FUNCTION ruststream.snooze IS 'outcome: undo the handler''s writes and delay the task, without an attempt';
 COMMENT ON FUNCTION ruststream.discard IS 'outcome: undo the handler''s writes and end the task';
 COMMENT ON FUNCTION ruststream.dead_letter
 	IS 'outcome: undo the handler''s writes and move the task to the dead-letter destination';

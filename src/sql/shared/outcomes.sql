@@ -5,8 +5,9 @@
  *	retry		undo the handler's writes, and deliver the task again immediately
  *	retry_after	undo them, and deliver again after the delay; NULL: after the
  *				subscription's backoff; zero or negative: immediately
+ *	snooze		like retry_after, but the delivery is no attempt and no failure
  *	discard		undo them, and end the task without another delivery
- *	dead_letter	undo them, and move the task to the dead-letter destination
+ *	dead_letter	undo them, and end the task as dead, or move it to the dead-letter group
  */
 
 CREATE OR REPLACE FUNCTION ruststream.ack()
@@ -23,6 +24,11 @@ CREATE OR REPLACE FUNCTION ruststream.retry_after(delay interval, reason text DE
 RETURNS ruststream.outcome
 LANGUAGE sql IMMUTABLE PARALLEL SAFE
 AS $$ SELECT ROW('retry_after', delay, reason)::ruststream.outcome $$;
+
+CREATE OR REPLACE FUNCTION ruststream.snooze(delay interval)
+RETURNS ruststream.outcome
+LANGUAGE sql IMMUTABLE PARALLEL SAFE
+AS $$ SELECT ROW('snooze', delay, NULL)::ruststream.outcome $$;
 
 CREATE OR REPLACE FUNCTION ruststream.discard(reason text DEFAULT NULL)
 RETURNS ruststream.outcome

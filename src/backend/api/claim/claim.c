@@ -467,8 +467,7 @@ check_lease(const RsEngine *engine, bool is_given)
 static bool
 has_ended(const RsDelivery *delivery)
 {
-	return !delivery->is_unsettled && delivery->settlement.outcome != RS_OUTCOME_RETRY &&
-		   delivery->settlement.outcome != RS_OUTCOME_RETRY_AFTER;
+	return !delivery->is_unsettled && rs_outcome_ends(delivery->settlement.outcome);
 }
 
 /*

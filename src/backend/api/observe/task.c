@@ -289,7 +289,7 @@ read_task(Search *search, TupleTableSlot *slot)
 		HeapTupleHeader row = ExecFetchSlotHeapTuple(slot, false, NULL)->t_data;
 
 		task->writer = running_transaction(HeapTupleHeaderGetXmin(row));
-		task->locker = find_locker(row, table->column[RS_ROLE_PROCESSED_AT] != NULL);
+		task->locker = find_locker(row, rs_table_keeps_ended(table));
 	}
 	task->found = true;
 	task->table = slot->tts_tableOid;

@@ -110,6 +110,7 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 		case RS_PARAM_GROUP:
 		case RS_PARAM_DEAD_GROUP:
 		case RS_PARAM_KEY:
+		case RS_PARAM_OUTCOME:
 		case RS_PARAM_ORIGIN:
 			return TEXTOID;
 		case RS_PARAM_ORIGIN_HEADERS:

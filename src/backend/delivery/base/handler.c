@@ -177,8 +177,8 @@ rs_read_outcome(const char *answerer, Datum outcome)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("the handler %s returned an unknown outcome \"%s\"", answerer,
 					   word ? word : "NULL"),
-				errhint("Make outcomes with ruststream.ack(), retry(), retry_after(), discard() "
-						"or dead_letter()."));
+				errhint("Make outcomes with ruststream.ack(), retry(), retry_after(), snooze(), "
+						"discard() or dead_letter()."));
 
 	value = GetAttributeByNum(header, 2, &isnull);
 	if (!isnull)

@@ -11,6 +11,8 @@
  *	ruststream-sqlstate				the error's code; absent if the handler returned an outcome
  *	ruststream-dead-lettered-at		when, as ISO 8601 in UTC
  *
+ * A task that is discarded or dead in its own row gets only the reason and the SQLSTATE.
+ *
  * The statement of the move adds the group, which it reads from the row
  * (core/headers_postgresql.h).  RS_OP_FIND_DEAD also contains the first two names.
  *
@@ -51,11 +53,37 @@ clipped(const char *reason)
 	return pnstrdup(reason, rs_clipped_length(reason, REASON_BYTES));
 }
 
-Datum
-rs_origin(const RsSubscription *subscription, const RsDelivery *delivery, TimestampTz now)
+/* Add the delivery's error, or else the reason that its handler gave, if there is one. */
+static void
+add_reason(StringInfo object, const RsDelivery *delivery)
 {
 	const ErrorData *error = delivery->error;
 	const char *reason = error != NULL ? error->message : delivery->answer.reason;
+
+	if (reason != NULL)
+		add(object, "ruststream-reason", clipped(reason));
+	if (error != NULL && error->sqlerrcode != 0)
+		add(object, "ruststream-sqlstate", unpack_sql_state(error->sqlerrcode));
+}
+
+void
+rs_end_values(const RsDelivery *delivery, RsValues *values)
+{
+	StringInfoData object;
+
+	rs_value_set(values, RS_PARAM_OUTCOME,
+				 CStringGetTextDatum(rs_end_word(delivery->settlement.outcome)));
+	initStringInfo(&object);
+	add_reason(&object, delivery);
+	if (object.len == 0)
+		return;
+	appendStringInfoChar(&object, '}');
+	rs_value_set(values, RS_PARAM_ORIGIN, CStringGetTextDatum(object.data));
+}
+
+Datum
+rs_origin(const RsSubscription *subscription, const RsDelivery *delivery, TimestampTz now)
+{
 	char at[MAXDATELEN + 1];
 	int utc = 0;
 	StringInfoData object;
@@ -65,10 +93,7 @@ rs_origin(const RsSubscription *subscription, const RsDelivery *delivery, Timest
 		quote_qualified_identifier(subscription->queue.table.schema,
 								   subscription->queue.table.name));
 	add(&object, "ruststream-origin-subscription", subscription->name);
-	if (reason != NULL)
-		add(&object, "ruststream-reason", clipped(reason));
-	if (error != NULL && error->sqlerrcode != 0)
-		add(&object, "ruststream-sqlstate", unpack_sql_state(error->sqlerrcode));
+	add_reason(&object, delivery);
 	add(&object, "ruststream-dead-lettered-at",
 		JsonEncodeDateTime(at, TimestampTzGetDatum(now), TIMESTAMPTZOID, &utc));
 	appendStringInfoChar(&object, '}');

@@ -48,9 +48,7 @@ rs_decide(RsDelivery *delivery)
 		delivery->error = rs_make_error(
 			delivery->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
 			psprintf("subscription \"%s\" has no dead-letter destination", subscription->name),
-			detail,
-			psprintf("Set a destination with ruststream.alter_subscription(%s, dead_letter => ..).",
-					 quote_literal_cstr(subscription->name)));
+			detail, RS_DEAD_LETTER_HINT);
 	}
 	if (delivery->is_given_up)
 		delivery->error = rs_give_up_error(delivery);
@@ -115,7 +113,7 @@ check_not_undone(const RsDelivery *delivery, RsValues *values)
 
 	rs_fire_deferred_constraints();
 	/* A trigger may delay an ended row to repeat it later.  A short backoff may be over by now. */
-	if (delivery->settlement.outcome != RS_OUTCOME_RETRY_AFTER)
+	if (!rs_outcome_delays(delivery->settlement.outcome))
 		now = Max(GetCurrentTimestamp(), delivery->row.due);
 	rs_value_set(values, RS_PARAM_NOW, TimestampTzGetDatum(now));
 	if (rs_execute(delivery->engine->plans, RS_OP_CLAIMABLE, values) > 0)
@@ -139,6 +137,27 @@ delay_of(const RsDelivery *delivery)
 	return rs_backoff_delay(policy->backoff, policy->retry_delay, policy->max_retry_delay,
 							has_attempt ? delivery->row.attempt : rs_count_of_returns(delivery),
 							pg_prng_uint32(&pg_global_prng_state));
+}
+
+/* Let the other rows of a run end with the newest one, or wait for it until "due". */
+static void
+settle_others(const RsDelivery *delivery, TimestampTz due, RsValues *values)
+{
+	const RsEngine *engine = delivery->engine;
+	rs_outcome outcome = delivery->settlement.outcome;
+
+	if (rs_outcome_ends(outcome))
+	{
+		rs_value_set(values, RS_PARAM_OUTCOME, CStringGetTextDatum(rs_end_word_of_others(outcome)));
+		(void) rs_execute(engine->plans, RS_OP_END_OTHERS, values);
+	}
+	else if (outcome == RS_OUTCOME_SNOOZE)
+		(void) rs_execute(engine->plans, RS_OP_SNOOZE_OTHERS, values);
+	else
+	{
+		rs_parking_values(&engine->subscription->policy, due, values);
+		(void) rs_execute(engine->plans, RS_OP_DELAY_OTHERS, values);
+	}
 }
 
 bool
@@ -166,7 +185,7 @@ rs_write_settlement(RsDelivery *delivery)
 	if (rs_ordering_group_is_lost(engine, delivery, &values))
 		return false;
 	now = DatumGetTimestampTz(values.value[RS_PARAM_NOW]);
-	if (outcome == RS_OUTCOME_RETRY_AFTER)
+	if (rs_outcome_delays(outcome))
 	{
 		/* Limit the delay, so that the time stays within the range of timestamptz. */
 		due = now + Min(delay_of(delivery), END_TIMESTAMP - 1 - now);
@@ -179,7 +198,9 @@ rs_write_settlement(RsDelivery *delivery)
 			operation = RS_OP_RETRY_AFTER;
 	}
 	rs_value_set(&values, RS_PARAM_UNTIL, TimestampTzGetDatum(due));
-	if (outcome == RS_OUTCOME_DEAD_LETTER)
+	if (operation == RS_OP_END)
+		rs_end_values(delivery, &values);
+	else if (outcome == RS_OUTCOME_DEAD_LETTER)
 		rs_value_set(&values, RS_PARAM_ORIGIN, rs_origin(engine->subscription, delivery, now));
 
 	generation = rs_catalog_generation();
@@ -210,14 +231,8 @@ rs_write_settlement(RsDelivery *delivery)
 			return false;
 		check_not_detached(delivery);
 	}
-	/* The other rows of a run end with the newest one, or wait for its retry. */
-	if (delivery->row.has_others && due == DT_NOEND)
-		(void) rs_execute(engine->plans, RS_OP_END_OTHERS, &values);
-	else if (delivery->row.has_others)
-	{
-		rs_parking_values(&engine->subscription->policy, due, &values);
-		(void) rs_execute(engine->plans, RS_OP_DELAY_OTHERS, &values);
-	}
+	if (delivery->row.has_others)
+		settle_others(delivery, due, &values);
 	if (engine->subscription->queue.may_undo && due > now)
 		check_not_undone(delivery, &values);
 	RS_FAILPOINT("after_settle");
@@ -232,7 +247,8 @@ rs_record_failure(const RsDelivery *delivery)
 
 	if (failure == NULL)
 	{
-		if (delivery->answer.reason == NULL || delivery->answer.outcome == RS_OUTCOME_ACK)
+		if (delivery->answer.reason == NULL || delivery->answer.outcome == RS_OUTCOME_ACK ||
+			delivery->answer.outcome == RS_OUTCOME_SNOOZE)
 			return;
 		answered.message = delivery->answer.reason;
 		answered.context = psprintf("answered %s", rs_outcome_word(delivery->answer.outcome));
@@ -458,6 +474,7 @@ rs_conclude(RsDelivery *delivery)
 		[RS_OUTCOME_RETRY_AFTER] = RS_COUNT_DELAYED,
 		[RS_OUTCOME_DISCARD] = RS_COUNT_DISCARDED,
 		[RS_OUTCOME_DEAD_LETTER] = RS_COUNT_DEAD_LETTERED,
+		[RS_OUTCOME_SNOOZE] = RS_COUNT_DELAYED,
 	};
 	RsEngine *engine = delivery->engine;
 	rs_outcome outcome = delivery->settlement.outcome;
@@ -472,10 +489,11 @@ rs_conclude(RsDelivery *delivery)
 	else
 		rs_end_backoff(delivery);
 	engine->claims.skipped.round.remaining--;
-	if (outcome == RS_OUTCOME_RETRY_AFTER && !delivery->is_unsettled)
+	if (rs_outcome_delays(outcome) && !delivery->is_unsettled)
 		rs_yield_after_delay(engine, delivery);
+	/* max_attempts ends a cycle of retries, but not one of snoozes. */
 	if (engine->is_drain && !delivery->is_unsettled &&
-		engine->subscription->policy.max_attempts == 0)
+		(engine->subscription->policy.max_attempts == 0 || outcome != RS_OUTCOME_RETRY_AFTER))
 		rs_delay_cycle_count(&engine->delays, delivery->row.id_text, outcome);
 	if (delivery->error != NULL)
 	{

@@ -41,6 +41,9 @@ extern void rs_quarantine(const RsDelivery *delivery);
 
 /* ---------------------------------------------------------------- origin.c */
 
+/* Set the outcome and the reason for RS_OP_END. */
+extern void rs_end_values(const RsDelivery *delivery, RsValues *values);
+
 /* Return the origin headers of a dead letter as JSON text, or their names as a text[]. */
 extern Datum rs_origin(const RsSubscription *subscription, const RsDelivery *delivery,
 					   TimestampTz now);
@@ -66,7 +69,7 @@ extern bool rs_write_settlement(RsDelivery *delivery);
 
 /*
  * Write the row's error to the failure history.  If there is no error, but the handler gave a
- * reason for an outcome other than ack, write that reason.
+ * reason for an outcome other than ack or snooze, write that reason.
  */
 extern void rs_record_failure(const RsDelivery *delivery);
 

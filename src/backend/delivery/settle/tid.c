@@ -77,7 +77,7 @@ rs_ack_in_place(const RsDelivery *delivery)
 	Assert(engine->form->locks_rows && ItemPointerIsValid(&tid));
 
 	/* A partition that is no leaf needs a statement, because the queue can have triggers, too. */
-	if (queue->table.column[RS_ROLE_PROCESSED_AT] != NULL || delivery->row.has_others ||
+	if (rs_table_keeps_ended(&queue->table) || delivery->row.has_others ||
 		delivery->row.table_oid != queue->relid || rs_engine_is_outdated(engine))
 		return false;
 
