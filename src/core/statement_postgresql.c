@@ -515,7 +515,8 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * SET "attempt" = .. the next attempt ..
 	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
 	 */
-	[RS_OP_RETRY] = {.statements = {"UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT THIS_ROW},
+	[RS_OP_RETRY] = {.statements = {"UPDATE {table} AS ruststream_row SET " COUNT_ATTEMPT THIS_ROW
+										UNPROCESSED},
 					 .needs = RS_ROLE_ATTEMPT,
 					 .forms = RS_IN_FORM(RS_FORM_ROW_LOCK)},
 
@@ -538,7 +539,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_RETRY_AFTER] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
 						"[row_lock:[attempt:, " COUNT_ATTEMPT "]][locked_until:, " END_LEASE
-						"]" THIS_ROW OWNS_LEASE},
+						"]" THIS_ROW UNPROCESSED OWNS_LEASE},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -549,7 +550,7 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MOVE_GROUP] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {group} = :dead_group"
 						"[headers:, {headers} = " HEADERS_WITH_ORIGIN "]"
-						"[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
+						"[locked_until:, " END_LEASE "]" THIS_ROW UNPROCESSED OWNS_LEASE},
 		 .needs = RS_ROLE_GROUP},
 
 	/*

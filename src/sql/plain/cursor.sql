@@ -153,7 +153,7 @@ BEGIN
 	cursor.last_row := CASE WHEN cursor.streak >= 100 AND cursor.claims % 10 <> 0 THEN place END;
 	IF d.outcome = 'retry' OR has_failed AND d.outcome = 'unsettled' THEN
 		RETURN ruststream_internal.skip(cursor, s, d, is_drain);
-	ELSIF d.outcome = 'retry_after'
+	ELSIF d.outcome = 'snooze' OR d.outcome = 'retry_after'
 		AND (d.attempt > 1 OR (ruststream_internal.queue_of(s.queue)).attempt_column IS NULL)
 	THEN
 		cursor.failed_retries := coalesce(cursor.failed_retries, 0) + 1;

@@ -187,6 +187,7 @@ BEGIN
 		'last_counted', CASE ruststream_internal.column_type(queue.relation, queue.attempt_column)
 			WHEN 'int2'::regtype THEN 32766 WHEN 'int4'::regtype THEN 2147483646 ELSE 9223372036854775806 END,
 		'delay_index', ruststream_internal.has_delay_index(queue),
+		'keeps_ended', queue.processed_at_column IS NOT NULL AND queue.retention IS DISTINCT FROM '0',
 		'fifo', queue.fifo,
 		'ordering_group', quote_ident(ordering_group),
 		'ordering_group_type', ruststream_internal.type_name(queue, ordering_group),

@@ -357,8 +357,8 @@ BEGIN
 			new.due := new.run_at;
 			new.attempt := 1;
 		END IF;
-	ELSIF new.attempt <> old.attempt THEN
-		-- A worker takes the run.
+	ELSIF new.attempt > old.attempt THEN
+		-- A worker takes the run.  A snooze lowers the attempt again.
 		new.started_at := now;
 		IF NOT is_single THEN
 			new := ruststream_internal.newest_run(new, now);

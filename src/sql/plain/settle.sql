@@ -72,11 +72,11 @@ BEGIN
 		RAISE null_value_not_allowed USING
 			MESSAGE = format('the handler %s returned NULL', handler),
 			HINT = 'Return ruststream.ack(), or another outcome.';
-	ELSIF answer.action IN ('ack', 'retry', 'retry_after', 'discard', 'dead_letter') IS NOT TRUE THEN
+	ELSIF answer.action IN ('ack', 'retry', 'retry_after', 'snooze', 'discard', 'dead_letter') IS NOT TRUE THEN
 		RAISE invalid_parameter_value USING
 			MESSAGE = format('the handler %s returned an unknown outcome "%s"',
 				handler, coalesce(answer.action, 'NULL')),
-			HINT = 'Make outcomes with ruststream.ack(), retry(), retry_after(), discard() or dead_letter().';
+			HINT = 'Make outcomes with ruststream.ack(), retry(), retry_after(), snooze(), discard() or dead_letter().';
 	ELSIF abs(ruststream_internal.seconds(answer.delay)) > 9223372036854 THEN
 		RAISE datetime_field_overflow USING MESSAGE = 'the delay that the handler returned is out of range';
 	END IF;
@@ -124,7 +124,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	has_dead_letter boolean := s.dead_letter_group IS NOT NULL OR s.dead_letter_table IS NOT NULL;
+	has_dead_letter boolean := s.dead_letter_group IS NOT NULL OR queue.outcome_column IS NOT NULL;
 BEGIN
 	d.outcome := coalesce(CASE d.status
 		WHEN 'answer' THEN (d.answer).action
@@ -137,7 +137,9 @@ BEGIN
 		d.outcome := coalesce(s.on_error, 'retry_after');
 		d.error := ROW('55000', format('subscription "%s" has no dead-letter destination', s.name),
 			'The handler''s reason: ' || (d.answer).reason,
-			format('Set a destination with ruststream.alter_subscription(%L, dead_letter => ..).', s.name), NULL);
+			'Attach the queue with processed_at_column and outcome_column, or set dead_letter to a group.', NULL);
+	ELSIF d.outcome = 'snooze' AND queue.retry_after_column IS NULL THEN
+		d.outcome := 'retry';
 	END IF;
 	IF d.outcome IN ('retry', 'retry_after') AND d.attempt >= s.max_attempts AND d.status <> 'release' THEN
 		d.outcome := 'dead_letter';
@@ -170,7 +172,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	seconds numeric := coalesce(
-		CASE WHEN d.status = 'answer' AND (d.answer).action = 'retry_after'
+		CASE WHEN d.status = 'answer' AND (d.answer).action IN ('retry_after', 'snooze')
 			THEN ruststream_internal.seconds((d.answer).delay) END,
 		(1 - random() / 4)::numeric * ruststream_internal.backoff(s, attempt));
 BEGIN
@@ -191,7 +193,7 @@ DECLARE
 	error ruststream_internal.error := d.error;
 BEGIN
 	IF error.code IS NULL THEN
-		IF (d.answer).reason IS NULL OR (d.answer).action = 'ack' THEN
+		IF (d.answer).reason IS NULL OR (d.answer).action IN ('ack', 'snooze') THEN
 			RETURN;
 		END IF;
 		error := ROW('00000', (d.answer).reason, NULL, NULL, 'answered ' || (d.answer).action);
@@ -268,25 +270,16 @@ BEGIN
 		ELSE false END;
 END $$;
 
--- Move a row to the dead-letter destination, and return the number of moved rows.
-CREATE OR REPLACE FUNCTION ruststream_internal.move(
-	state ruststream_internal.state, s ruststream_internal.subscription, queue ruststream_internal.queue,
-	d ruststream_internal.delivery)
-RETURNS bigint
-LANGUAGE plpgsql
+-- Return the headers that say why a task has ended, or NULL if there is no reason.
+CREATE OR REPLACE FUNCTION ruststream_internal.reason_headers(d ruststream_internal.delivery)
+RETURNS jsonb
+LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF s.dead_letter_table IS NOT NULL THEN
-		EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE%s',
-			s.dead_letter_table, CASE WHEN state.is_work THEN ' NOWAIT' END);
-		PERFORM ruststream_internal.check_dead_letter_columns(s.dead_letter_table, queue);
-	END IF;
-	RETURN ruststream_internal.operate(state, s, 'move', d, origin => jsonb_strip_nulls(jsonb_build_object(
-		'ruststream-origin-queue', s.queue, 'ruststream-origin-subscription', s.name,
+	RETURN nullif(jsonb_strip_nulls(jsonb_build_object(
 		'ruststream-reason', ruststream_internal.clip(coalesce((d.error).message, (d.answer).reason), 1024),
-		'ruststream-sqlstate', (d.error).code,
-		'ruststream-dead-lettered-at', ruststream_internal.utc_json(clock_timestamp()))));
+		'ruststream-sqlstate', (d.error).code)), '{}');
 END $$;
 
 /*
@@ -318,12 +311,22 @@ BEGIN
 		due := now;
 	ELSIF d.outcome = 'retry_after' AND queue.attempt_column IS NULL THEN
 		due := ruststream_internal.due_again(s, d, ruststream_internal.next_return((state.cursor).returns, d.id));
-	ELSIF d.outcome = 'retry_after' THEN
+	ELSIF d.outcome IN ('retry_after', 'snooze') THEN
 		due := ruststream_internal.due_again(s, d, d.attempt);
 	END IF;
 
-	IF d.outcome = 'dead_letter' THEN
-		changed := ruststream_internal.move(state, s, queue, d);
+	IF d.outcome = 'dead_letter' AND s.dead_letter_group IS NOT NULL THEN
+		changed := ruststream_internal.operate(state, s, 'move', d, origin => jsonb_build_object(
+				'ruststream-origin-queue', s.queue, 'ruststream-origin-subscription', s.name,
+				'ruststream-dead-lettered-at', ruststream_internal.utc_json(now))
+			|| coalesce(ruststream_internal.reason_headers(d), '{}'));
+	ELSIF d.outcome = 'dead_letter'
+		OR d.outcome = 'discard' AND queue.outcome_column IS NOT NULL AND queue.retention IS DISTINCT FROM '0'
+	THEN
+		changed := ruststream_internal.operate(
+			state, s, 'end_with_reason', d, origin => ruststream_internal.reason_headers(d));
+	ELSIF d.outcome = 'snooze' THEN
+		changed := ruststream_internal.operate(state, s, 'snooze', d, due);
 	ELSIF due IS NULL THEN
 		changed := ruststream_internal.operate(state, s, 'end', d);
 	ELSIF d.outcome = 'retry' AND d.others IS NULL THEN
@@ -353,8 +356,10 @@ BEGIN
 		END IF;
 	END IF;
 	IF d.others IS NOT NULL THEN
-		PERFORM ruststream_internal.operate(state, s,
-			CASE WHEN due IS NULL THEN 'end_others' ELSE 'park_others' END, d, due);
+		PERFORM ruststream_internal.operate(state, s, CASE
+			WHEN due IS NULL THEN 'end_others'
+			WHEN d.outcome = 'snooze' THEN 'snooze_others'
+			ELSE 'park_others' END, d, due);
 	END IF;
 
 	IF ruststream_internal.may_undo(s.queue) OR d.outcome = 'dead_letter' AND s.dead_letter_table IS NOT NULL THEN
@@ -564,12 +569,12 @@ BEGIN
 		state.events := state.events || ARRAY['deliveries', d.outcome, nullif(d.status, 'lost'),
 			CASE WHEN (d.error).code IS NOT NULL THEN 'failed' END];
 	END IF;
-	IF d.outcome = 'retry' AND (d.answer).action = 'retry_after' AND d.status = 'answer' THEN
+	IF d.outcome = 'retry' AND (d.answer).action IN ('retry_after', 'snooze') AND d.status = 'answer' THEN
 		state := ruststream_internal.warn(state, s, '01000',
 			format('row %s is retried immediately: queue %s has no retry_after column', d.id, s.queue),
 			'Attach the queue with retry_after_column to delay its rows.');
 	END IF;
-	IF d.outcome = 'retry_after' OR state.cycle_id IS NOT NULL THEN
+	IF d.outcome IN ('retry_after', 'snooze') OR state.cycle_id IS NOT NULL THEN
 		state := ruststream_internal.count_delay(state, s, d);
 	END IF;
 	state.remaining := state.remaining - 1;
@@ -587,13 +592,16 @@ LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	IF state.is_work IS NOT false OR state.remaining IS NOT NULL OR s.max_attempts IS NOT NULL THEN
+	-- max_attempts ends a cycle of retries, but not one of snoozes.
+	IF state.is_work IS NOT false OR state.remaining IS NOT NULL
+		OR s.max_attempts IS NOT NULL AND d.outcome = 'retry_after'
+	THEN
 		RETURN state;
 	ELSIF d.outcome IN ('ack', 'discard', 'dead_letter') THEN
 		state.cycle_id := NULL;
 		state.cycle_times := NULL;
 		state.cycle_span := NULL;
-	ELSIF d.outcome <> 'retry_after' OR state.cycle_times >= 5 THEN
+	ELSIF d.outcome NOT IN ('retry_after', 'snooze') OR state.cycle_times >= 5 THEN
 		RETURN state;
 	ELSIF d.id = state.cycle_id THEN
 		state.cycle_times := state.cycle_times + 1;

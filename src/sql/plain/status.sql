@@ -320,7 +320,8 @@ SET search_path = pg_catalog, pg_temp
 SET debug_print_plan = off
 AS $$
 SELECT subscription_id, 0 AS workers, n.ack + n.deliveries AS deliveries, n.ack, n.retry + n.quarantined AS retried,
-	n.retry_after, n.discard, n.dead_letter, n.failed, n.decode_error, n.settle_error, n.transient, n.lost,
+	n.retry_after + n.snooze AS delayed,
+	n.discard, n.dead_letter, n.failed, n.decode_error, n.settle_error, n.transient, n.lost,
 	NULL::bigint AS two_phase, NULL::double precision AS rate, ruststream_internal.shown_error(p.problem) AS broken,
 	NULL::text AS needed_setting, false AS lacks_slot, c.latest AS served_at,
 	ruststream_internal.recall(subscription_id, 'failing')::timestamptz AS failing_until, c.since AS stats_reset
@@ -330,10 +331,11 @@ FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS 
 	FULL JOIN (
 		SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m
 		WHERE m IS NOT NULL) AS p (subscription_id, problem) USING (subscription_id)
-	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "quarantined": 0, "retry_after": 0,
+	CROSS JOIN jsonb_to_record('{"ack": 0, "deliveries": 0, "retry": 0, "quarantined": 0, "retry_after": 0, "snooze": 0,
 			"discard": 0, "dead_letter": 0, "failed": 0, "decode_error": 0, "settle_error": 0, "transient": 0,
 			"lost": 0}' || coalesce(c.counts, '{}'))
-		AS n (ack bigint, deliveries bigint, retry bigint, quarantined bigint, retry_after bigint, discard bigint,
+		AS n (ack bigint, deliveries bigint, retry bigint, quarantined bigint, retry_after bigint,
+			snooze bigint, discard bigint,
 			dead_letter bigint, failed bigint, decode_error bigint, settle_error bigint, transient bigint, lost bigint);
 $$;
 

@@ -157,7 +157,7 @@ AS $$
 DECLARE
 	label pg_catalog.text := ruststream_internal.label(queue.relation);
 	form ruststream.form := ruststream_internal.form(queue);
-	has_dead_letter boolean := s.dead_letter_group IS NOT NULL OR s.dead_letter_table IS NOT NULL;
+	has_dead_letter boolean := s.dead_letter_group IS NOT NULL OR queue.outcome_column IS NOT NULL;
 	group_name pg_catalog.text := coalesce(s.group_name, s.name);
 	problem pg_catalog.text;
 	hint pg_catalog.text;
@@ -170,12 +170,12 @@ BEGIN
 		problem := 'only a subscription of ruststream.on_change has min_interval';
 		hint := 'Leave out min_interval.';
 	ELSIF 'dead_letter' IN (s.on_error, s.on_decode_error) AND NOT has_dead_letter THEN
-		problem := format('%s is "dead_letter", but the subscription has no dead_letter',
+		problem := format('%s is "dead_letter", but there is no dead-letter destination',
 			CASE s.on_error WHEN 'dead_letter' THEN 'on_error' ELSE 'on_decode_error' END);
-		hint := 'Set dead_letter to a group or table for such rows.';
+		hint := 'Attach the queue with processed_at_column and outcome_column, or set dead_letter to a group.';
 	ELSIF s.max_attempts IS NOT NULL AND NOT has_dead_letter THEN
-		problem := 'max_attempts needs a dead_letter';
-		hint := 'Set dead_letter to a group or table for rows that reach the limit.';
+		problem := 'max_attempts needs a dead-letter destination';
+		hint := 'Attach the queue with processed_at_column and outcome_column, or set dead_letter to a group.';
 	ELSIF s.max_attempts IS NOT NULL AND queue.attempt_column IS NULL THEN
 		problem := 'max_attempts needs a queue that counts attempts';
 		hint := 'Attach the queue with attempt_column.';

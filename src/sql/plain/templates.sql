@@ -360,7 +360,7 @@ $$;
 
 /*
  * Execute the statement of an operation on the row of the delivery "d", and return the number of rows.  "until" is the
- * time at which a retried row is due, and "origin" has the headers that a dead letter gets.
+ * time at which a retried row is due, and "origin" has the headers that a dead or discarded task gets.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.operate_template()
 RETURNS text
@@ -377,7 +377,8 @@ DECLARE
 	row_count bigint;
 BEGIN
 	-- The number of changed rows would not show a duplicate, because these statements may skip rows.
-	[[id_may_repeat: IF operation = ANY (ARRAY[ 'end_others', 'park_others' [[!attempt: , 'take']] ]) THEN
+	[[id_may_repeat:
+	IF operation = ANY (ARRAY[ 'end_others', 'park_others', 'snooze_others' [[!attempt: , 'take']] ]) THEN
 		{use_path}
 		others := CASE WHEN operation = 'take' THEN ARRAY[ id ] ELSE others END;
 		PERFORM ruststream_internal.refuse_duplicates({queue}) FROM {table} AS q
@@ -388,7 +389,7 @@ BEGIN
 	END CASE;
 	GET DIAGNOSTICS row_count=ROW_COUNT;
 	[[id_may_repeat: IF row_count > 1
-		AND operation <> ALL (ARRAY[ 'revoke', 'overtaken', 'due', 'end_others', 'park_others' ])
+		AND operation <> ALL (ARRAY[ 'revoke', 'overtaken', 'due', 'end_others', 'park_others', 'snooze_others' ])
 	THEN
 		PERFORM ruststream_internal.refuse_duplicates({queue});
 	END IF;]]
@@ -431,6 +432,17 @@ FROM (VALUES
 	('visible', $template$PERFORM FROM {table} AS q WHERE {is_named} AND q.{id} = id;$template$),
 	('check', 'SET CONSTRAINTS ALL IMMEDIATE;'),
 	('end', $template${end} WHERE {this_row};$template$),
+	-- An application may have reopened the row, so remove the reason of its earlier end.
+	('end_with_reason', $template$[[outcome: {set_ended},
+			{outcome}=CASE WHEN d.outcome = 'discard' THEN 'discarded' ELSE 'dead' END
+			[[headers: , {headers}=ruststream_internal.change_headers(q.{headers}::json,
+				ARRAY[ 'ruststream-reason', 'ruststream-sqlstate' ], origin::json)::{headers_type}]]
+			WHERE {this_row};]]$template$),
+	('snooze', $template$[[retry_after: UPDATE {table} AS q SET {retry_after}=until [[lease: , {locked_until}=NULL]]
+			[[!row_lock: [[attempt: , {attempt}=GREATEST(q.{attempt}, 2) - 1]] ]] WHERE {this_row};]]$template$),
+	-- Do not park these rows, because the next run would not take a waiting row that is at its first attempt.
+	('snooze_others', $template$[[coalescing: UPDATE {table} AS q SET {retry_after}=until
+			WHERE {is_named} AND q.{id} = ANY (ARRAY({others} {lock_rows}));]]$template$),
 	-- In the other forms, the claim has counted the attempt.
 	('retry', $template$[[lease: UPDATE {table} AS q SET {locked_until}=NULL WHERE {this_row};]]
 		[[row_lock: [[attempt: UPDATE {table} AS q SET {count_attempt} WHERE {this_row};]] [[!attempt: PERFORM;]] ]]
@@ -669,10 +681,12 @@ DECLARE
 			[[lease: AND q.{locked_until} = d.lease]] [[advisory_lock: {unprocessed}]]
 			[[is_schedule:
 				AND EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = {subscription})]]'],
-		['lock_rows', 'FOR [[processed_at: NO KEY]] UPDATE SKIP LOCKED'], -- see LOCK_ROWS in the core
+		['lock_rows', 'FOR [[keeps_ended: NO KEY]] UPDATE SKIP LOCKED'], -- see LOCK_ROWS in the core
 		['unprocessed', '[[processed_at: AND q.{processed_at} IS NULL]]'],
-		['end', '[[processed_at: UPDATE {table} AS q SET {processed_at}=now [[lease: , {locked_until}=NULL]] ]]
-			[[!processed_at: DELETE FROM {table} AS q]]'],
+		-- The common ack has no outcome yet.  The older rows of a dead run are discarded.
+		['end', $template$[[!keeps_ended: DELETE FROM {table} AS q]] [[keeps_ended: {set_ended}
+			[[outcome: , {outcome}=CASE WHEN d.outcome <> 'ack' THEN 'discarded' ELSE 'completed' END]] ]]$template$],
+		['set_ended', 'UPDATE {table} AS q SET {processed_at}=now [[lease: , {locked_until}=NULL]]'],
 		['count_attempt', '{attempt}=LEAST({counted}, {last_counted}) + 1'],
 		['next_attempt', '(LEAST(d.attempt, {last_counted}) + 1)'],
 		['counted', 'GREATEST(q.{attempt}, 1)'],

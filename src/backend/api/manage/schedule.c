@@ -389,7 +389,7 @@ rs_sql_settle_schedule(PG_FUNCTION_ARGS)
 		rs_row_set(&new, NAME, rs_row_get(&old, NAME));
 		end_run(&new, now);
 	}
-	else if (rs_row_get(&old, ATTEMPT) != rs_row_get(&new, ATTEMPT))
+	else if (DatumGetInt32(rs_row_get(&new, ATTEMPT)) > DatumGetInt32(rs_row_get(&old, ATTEMPT)))
 	{
 		if (!begin_run(&new, now))
 			return PointerGetDatum(NULL);

@@ -107,7 +107,9 @@ rs_yield_after_delay(RsEngine *engine, const RsDelivery *delivery)
 	const RsQueue *queue = &engine->subscription->queue;
 	RsYield *yield = &engine->claims.skipped.yield;
 	RsPosition position = rs_position_of(&delivery->row);
-	bool is_first_attempt = queue->attnum[RS_ROLE_ATTEMPT] != 0 && delivery->row.attempt <= 1;
+	/* A row can snooze any number of times at its first attempt. */
+	bool is_first_attempt = queue->attnum[RS_ROLE_ATTEMPT] != 0 && delivery->row.attempt <= 1 &&
+							delivery->settlement.outcome != RS_OUTCOME_SNOOZE;
 
 	if (queue->attnum[RS_ROLE_PRIORITY] == 0 || queue->table.fifo || is_first_attempt)
 		return;
