@@ -255,6 +255,7 @@ typedef struct RsDelivery
 
 	/* How the row is settled (delivery/settle/settle.c, recover.c). */
 	rs_settlement settlement;
+	bool is_acked;       /* rs_ack_batch has written its ack */
 	bool is_quarantined; /* it stays in the queue as it is, and is not claimed again */
 	bool is_unsettled;   /* no settlement has succeeded */
 	bool is_reported;    /* do not report the error for this row (a batch reports it once) */

@@ -19,8 +19,15 @@
 /* Row lock form: return true if the transaction has not changed the row since it claimed it. */
 extern bool rs_is_as_claimed(const RsDelivery *delivery);
 
-/* Ack a locked row without a statement.  Return false, and do nothing, if it needs a statement. */
+/*
+ * Ack a locked row without a statement of its own.  Return false, and do nothing,
+ * if it needs one.
+ */
 extern bool rs_ack_in_place(const RsDelivery *delivery);
+
+/* If the table keeps ended rows, try to write the acks of a batch of locked rows in one statement.
+ */
+extern void rs_ack_batch(const RsClaim *claim);
 
 /* --------------------------------------------------------------- give_up.c */
 

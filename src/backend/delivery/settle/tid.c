@@ -5,7 +5,8 @@
  *
  * A DELETE statement costs about as much as a small handler, because it starts the executor and
  * searches an index.  In the row lock form, the claim has already found and locked the row.  So an
- * ack deletes the row directly, if the statement would do nothing else.
+ * ack deletes the row directly, if the statement would do nothing else.  If the table keeps ended
+ * rows, an ack needs an UPDATE, but the rows of a batch can share it.
  *
  * Only a rewrite of the table can give the TID to another row.  The claim's lock keeps other
  * sessions from that, but a handler can TRUNCATE its queue.  So a TID is valid only in the
@@ -15,6 +16,7 @@
  */
 #include "postgres.h"
 
+#include "backend/catalog/catalog.h"
 #include "backend/delivery/settle/settle.h"
 
 #include "access/heapam.h"
@@ -65,6 +67,46 @@ has_plain_delete(Relation relation)
 		   pg_class_aclcheck(RelationGetRelid(relation), GetUserId(), ACL_DELETE) == ACLCHECK_OK;
 }
 
+/*
+ * If the statement fails, the responsible row is unknown, so recover.c halves the batch until it
+ * has one row.  A user's trigger needs checks after each row, so such a table gets no shared
+ * statement.
+ */
+void
+rs_ack_batch(const RsClaim *claim)
+{
+	const RsEngine *engine = claim->engine;
+	const RsQueue *queue = &engine->subscription->queue;
+	Datum *ids;
+	int count = 0;
+	RsValues values;
+
+	Assert(claim->is_batch && engine->form->locks_rows);
+
+	if (claim->count == 1 || claim->below_savepoint || !rs_table_keeps_ended(&queue->table) ||
+		queue->may_undo || queue->id_may_repeat || rs_engine_is_outdated(engine))
+		return;
+	ids = palloc(sizeof(Datum) * claim->count);
+	for (int i = 0; i < claim->count; i++)
+	{
+		RsDelivery *delivery = &claim->deliveries[i];
+
+		delivery->is_acked = delivery->status == RS_ATTEMPT_ANSWERED &&
+							 delivery->answer.outcome == RS_OUTCOME_ACK &&
+							 !delivery->row.has_others && rs_is_as_claimed(delivery);
+		if (delivery->is_acked)
+			ids[count++] = delivery->row.id;
+	}
+	rs_values_init(&values);
+	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(GetCurrentTimestamp()));
+	rs_value_set(&values, RS_PARAM_IDS, rs_array(queue->type[RS_ROLE_ID], ids, count));
+	if (rs_execute(engine->plans, RS_OP_ACK_MANY, &values) == count)
+		return;
+	/* A policy has kept a row.  The ordinary settlements find it, and accept the ended rows. */
+	for (int i = 0; i < claim->count; i++)
+		claim->deliveries[i].is_acked = false;
+}
+
 bool
 rs_ack_in_place(const RsDelivery *delivery)
 {
@@ -76,6 +118,12 @@ rs_ack_in_place(const RsDelivery *delivery)
 
 	Assert(engine->form->locks_rows && ItemPointerIsValid(&tid));
 
+	if (delivery->is_acked)
+	{
+		rs_trace_step(engine, RS_STEP_SETTLE, rs_outcome_word(RS_OUTCOME_ACK));
+		RS_FAILPOINT("after_settle");
+		return true;
+	}
 	/* A partition that is no leaf needs a statement, because the queue can have triggers, too. */
 	if (rs_table_keeps_ended(&queue->table) || delivery->row.has_others ||
 		delivery->row.table_oid != queue->relid || rs_engine_is_outdated(engine))
