@@ -88,8 +88,7 @@ typedef struct RsQueue
 typedef struct RsLeaf
 {
 	Oid relid;
-	LOCKTAG move_lock;     /* for a shard: the lock that keeps it on this node (catalog/citus.c) */
-	Oid dead_letter_table; /* the subscription's, or the shard of that table beside this shard */
+	LOCKTAG move_lock; /* for a shard: the lock that keeps it on this node (catalog/citus.c) */
 } RsLeaf;
 
 /* The first argument of a handler. */
@@ -141,11 +140,9 @@ typedef struct RsSubscription
 	RsQueue queue;
 	RsHandler handler;
 	rs_policy policy;
-	int64 lease;                /* lease form: the length of a lease, in microseconds */
-	int64 timeout;              /* how long a handler may run, in microseconds; 0: no limit */
-	Oid dead_letter_table;      /* InvalidOid: there is no dead-letter table */
-	char *dead_letter_group;    /* NULL: there is no dead-letter group */
-	rs_destination destination; /* the dead-letter table, if there is one */
+	int64 lease;             /* lease form: the length of a lease, in microseconds */
+	int64 timeout;           /* how long a handler may run, in microseconds; 0: no limit */
+	char *dead_letter_group; /* NULL: there is no dead-letter group */
 	bool paused;
 	bool copied; /* it was copied from another database, and does not deliver until resumed */
 	int workers;

@@ -2,7 +2,7 @@
  *
  * headers_postgresql.h
  *	  Expressions for the headers of dead letters.  They record where a dead
- *	  letter came from, and remove this again when it moves back.
+ *	  letter came from.
  *
  * Headers are an object of strings.  If a user has stored any other value, the statement must
  * neither fail nor change it.  A json column needs the functions of sql/shared/headers.sql, because
@@ -23,7 +23,6 @@
 #define ORIGIN                                                                                     \
 	"[group:pg_catalog.jsonb_build_object('ruststream-origin-group',"                              \
 	" ruststream_row.{group}::pg_catalog.text) OPERATOR(pg_catalog.||) ]:origin::pg_catalog.jsonb"
-#define ORIGIN_NAME "'ruststream-origin-[group:group][!group:queue]'"
 
 /*
  * The headers of a row that ends in place.  Here, :origin is NULL if there is no reason.  An
@@ -42,18 +41,5 @@
 	"[json:ruststream_internal.change_headers(" HEADERS ", NULL, (" ORIGIN ")::pg_catalog.json)]"  \
 	"[!json:CASE WHEN " IS_OBJECT " THEN COALESCE(" HEADERS ", pg_catalog.jsonb_build_object())"   \
 	" OPERATOR(pg_catalog.||) " ORIGIN " ELSE " HEADERS " END]"
-
-/* The group that a dead letter came from, or its queue if the table has no groups. */
-#define ORIGIN_IN_HEADERS                                                                          \
-	"[json:ruststream_internal.header(" HEADERS ", " ORIGIN_NAME ")]"                              \
-	"[!json:" HEADERS " OPERATOR(pg_catalog.->>) " ORIGIN_NAME "]"
-
-/*
- * The headers of a dead letter that moves back. :origin_headers names the headers that are removed.
- */
-#define HEADERS_WITHOUT_ORIGIN                                                                     \
-	"[json:ruststream_internal.change_headers(" HEADERS ", :origin_headers, NULL)]"                \
-	"[!json:CASE WHEN " HEADERS " IS NULL THEN NULL WHEN " IS_OBJECT " THEN " HEADERS              \
-	" OPERATOR(pg_catalog.-) :origin_headers ELSE " HEADERS " END]"
 
 #endif /* RUSTSTREAM_HEADERS_POSTGRESQL_H */

@@ -85,10 +85,7 @@
 	X(RS_OP_EXPIRED, "expired")                                                                    \
 	X(RS_OP_REVOKE, "revoke") /* .. and clear them */                                              \
 	X(RS_OP_PUBLISH, "publish")                                                                    \
-	X(RS_OP_FIND_DEAD, "find_dead")             /* dead letters: id, origin, ctid, tableoid */     \
-	X(RS_OP_FIND_DEAD_ROW, "find_dead_row")     /* the same for one id */                          \
-	X(RS_OP_REDRIVE_GROUP, "redrive_group")     /* move dead letters back to their groups */       \
-	X(RS_OP_REDRIVE_TABLE, "redrive_table")     /* .. from the dead-letter table */                \
+	X(RS_OP_KEY_IS_FREE, "key_is_free")         /* a condition for redrive */                      \
 	X(RS_OP_GIVE_BACK_GROUP, "give_back_group") /* client: redrive a group's dead letters */       \
 	X(RS_OP_GIVE_BACK_TABLE, "give_back_table") /* .. from the dead-letter table */                \
 	X(RS_OP_FIND_PROCESSED, "find_processed")   /* ids of rows that have been processed */         \
@@ -144,14 +141,10 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_PARTITION_KEY, "partition_key")   /* text */                                        \
 	X(RS_PARAM_LAST_KEY, "last_key")             /* a list of keys may end here, or NULL */        \
 	X(RS_PARAM_ORIGIN, "origin")                 /* headers that an end adds, JSON as text */      \
-	X(RS_PARAM_ORIGIN_HEADERS, "origin_headers") /* the names of all such headers, text[] */       \
 	X(RS_PARAM_IDS, "ids")                       /* an array of the id's type */                   \
-	X(RS_PARAM_GROUPS, "groups")                 /* the group for each id in :ids, text[] */       \
 	X(RS_PARAM_PARTITION_KEYS, "partition_keys") /* the key for each id in :ids, an array */       \
-	X(RS_PARAM_TIDS, "tids")       /* rows of a dead-letter table: their ctids, tid[] */           \
-	X(RS_PARAM_TABLES, "tables")   /* .. and their partitions, oid[] */                            \
-	X(RS_PARAM_HEADERS, "headers") /* in the column's own type */                                  \
-	X(RS_PARAM_PAYLOAD, "payload") /* in the column's own type */
+	X(RS_PARAM_HEADERS, "headers")               /* in the column's own type */                    \
+	X(RS_PARAM_PAYLOAD, "payload")               /* in the column's own type */
 
 typedef enum rs_parameter
 {

@@ -128,17 +128,6 @@
 #define KEYS RS_WITH_ORDERING(RS_ORDERING_PARTITION_KEY)
 #define NO_ORDERING_GROUPS RS_WITH_ORDERING(RS_ORDERING_NONE)
 
-/* The subquery that computes the new headers of a moved row.  {moved} reads its column. */
-#define MADE(headers)                                                                              \
-	"[headers: CROSS JOIN LATERAL (SELECT " headers ") AS ruststream_headers (ruststream_made)]"
-
-#define FIND_DEAD(which)                                                                           \
-	"SELECT ruststream_row.{id}, [headers:" ORIGIN_IN_HEADERS "][!headers:NULL::pg_catalog.text]"  \
-	", ruststream_row.ctid, ruststream_row.tableoid FROM {table} AS ruststream_row"                \
-	"[group:" WHERE                                                                                \
-	" ruststream_row.{group} OPERATOR(pg_catalog.=) :dead_group]" which UNPROCESSED UNLEASED       \
-	"[advisory_lock:" KEY_IS_FREE "]" CLAIM_ORDER " FOR UPDATE SKIP LOCKED"
-
 static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	/*
 	 * Without retry_after:
@@ -554,26 +543,6 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		 .needs = RS_ROLE_GROUP},
 
 	/*
-	 * INSERT INTO "schema"."dest" ("id", "headers", "payload") OVERRIDING SYSTEM VALUE
-	 * SELECT "id", ruststream_headers.ruststream_made, "payload"
-	 * FROM "schema"."table" AS ruststream_row
-	 *     CROSS JOIN LATERAL (SELECT .. headers with :origin ..)
-	 *         AS ruststream_headers (ruststream_made)
-	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
-	 *
-	 * DELETE FROM "schema"."table" AS ruststream_row
-	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) :id
-	 *
-	 * OVERRIDING keeps the id if the destination's id is an identity column.  In the lease form the
-	 * column of the lease is written as NULL.
-	 */
-	[RS_OP_MOVE_TABLE] =
-		{.statements = {"INSERT INTO {dest} ({columns}) OVERRIDING SYSTEM VALUE"
-						" SELECT {moved} FROM {table} AS ruststream_row" MADE(HEADERS_WITH_ORIGIN)
-							THIS_ROW OWNS_LEASE,
-						"DELETE FROM {table} AS ruststream_row" THIS_ROW OWNS_LEASE}},
-
-	/*
 	 * The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for the other rows of a run.  They get the
 	 * attempt of the newest row.  In the lease form they are not leased, because the newest
 	 * row's lease protects the whole key.  A row that is parked until after :until stays unchanged.
@@ -656,72 +625,10 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 						"[headers:{) VALUES (|, }:headers][payload:{) VALUES (|, }:payload]"
 						") RETURNING ruststream_row.{id}::pg_catalog.text"}},
 
-	/*
-	 * SELECT ruststream_row."id",
-	 *     ruststream_row."headers" OPERATOR(pg_catalog.->>) 'ruststream-origin-group',
-	 *     ruststream_row.ctid, ruststream_row.tableoid
-	 * FROM "schema"."table" AS ruststream_row
-	 * WHERE ruststream_row."group" OPERATOR(pg_catalog.=) :dead_group
-	 *     AND ruststream_row."processed_at" IS NULL
-	 * ORDER BY ruststream_row."priority", ruststream_row."retry_after", ruststream_row."id"
-	 * FOR UPDATE SKIP LOCKED
-	 *
-	 * For a table without groups, the header is 'ruststream-origin-queue'. Running rows are
-	 * skipped: in the lease form by their lease, and in the advisory lock form by their key.  A
-	 * cursor executes this statement.
-	 */
-	[RS_OP_FIND_DEAD] = {.statements = {FIND_DEAD("")}},
-
-	/* The same, AND ruststream_row."id" OPERATOR(pg_catalog.=) :id. */
-	[RS_OP_FIND_DEAD_ROW] = {.statements = {FIND_DEAD(THIS_ROW)}},
-
-	/*
-	 * UPDATE "schema"."table" AS ruststream_row
-	 * SET "group" = ruststream_found.origin, "attempt" = 1, "retry_after" = :now,
-	 *     "published_at" = DEFAULT, "headers" = .. without :origin_headers ..
-	 * FROM ROWS FROM (pg_catalog.unnest(:ids), pg_catalog.unnest(:groups))
-	 *     AS ruststream_found (id, origin)
-	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ruststream_found.id
-	 */
-	[RS_OP_REDRIVE_GROUP] =
-		{.statements = {"UPDATE {table} AS ruststream_row SET {group} = ruststream_found.origin"
-						"[attempt:, {attempt} = 1][retry_after:, {retry_after} = :now]"
-						"[published_at:, {published_at} = DEFAULT]"
-						"[locked_until:, " END_LEASE "]"
-						"[headers:, {headers} = " HEADERS_WITHOUT_ORIGIN "]"
-						" FROM ROWS FROM (pg_catalog.unnest(:ids), pg_catalog.unnest(:groups))"
-						" AS ruststream_found (id, origin)" WHERE
-						" ruststream_row.{id} OPERATOR(pg_catalog.=) ruststream_found.id"},
-		 .needs = RS_ROLE_GROUP},
-
-	/*
-	 * WITH ruststream_row AS (
-	 *     DELETE FROM "schema"."dest" AS ruststream_row
-	 *     USING ROWS FROM (pg_catalog.unnest(:tids), pg_catalog.unnest(:tables))
-	 *         AS ruststream_found (tid, relation)
-	 *     WHERE ruststream_row.ctid OPERATOR(pg_catalog.=) ruststream_found.tid
-	 *         AND ruststream_row.tableoid OPERATOR(pg_catalog.=) ruststream_found.relation
-	 *     RETURNING ruststream_row.*)
-	 * INSERT INTO "schema"."table" ("id", "headers", "payload", "attempt", "retry_after")
-	 *     OVERRIDING SYSTEM VALUE
-	 * SELECT "id", ruststream_headers.ruststream_made, "payload", 1, :now FROM ruststream_row
-	 *     CROSS JOIN LATERAL (SELECT .. headers without :origin_headers ..)
-	 *     AS ruststream_headers (ruststream_made)
-	 *
-	 * Rows are identified by their location, because two queues may have the same ids.  The rows
-	 * are locked, so their location does not change.
-	 */
-	[RS_OP_REDRIVE_TABLE] =
-		{.statements = {"WITH ruststream_row AS (DELETE FROM {dest} AS ruststream_row"
-						" USING ROWS FROM (pg_catalog.unnest(:tids), pg_catalog.unnest(:tables))"
-						" AS ruststream_found (tid, relation) WHERE"
-						" ruststream_row.ctid OPERATOR(pg_catalog.=) ruststream_found.tid AND"
-						" ruststream_row.tableoid OPERATOR(pg_catalog.=) ruststream_found.relation"
-						" RETURNING ruststream_row.*) INSERT INTO {into} "
-						"({columns}[attempt:, {attempt}][retry_after:, {retry_after}])"
-						" OVERRIDING SYSTEM VALUE"
-						" SELECT {moved}[attempt:, 1][retry_after:, :now] FROM ruststream_row" MADE(
-							HEADERS_WITHOUT_ORIGIN)}},
+	/* This is no statement, but a condition on row "q" for those of sql/shared/redrive.sql. */
+	[RS_OP_KEY_IS_FREE] =
+		{.statements = {"EXISTS (SELECT FROM (SELECT q.*) AS ruststream_row" KEY_IS_FREE ")"},
+		 .forms = RS_IN_FORM(RS_FORM_ADVISORY_LOCK)},
 
 	/*
 	 * SELECT ruststream_row."id" FROM "schema"."table" AS ruststream_row

@@ -64,7 +64,6 @@ enum
 	RS_SUBSCRIPTION_SYSTEM_IDENTIFIER,
 	RS_SUBSCRIPTION_PAUSED,
 	RS_SUBSCRIPTION_DEAD_LETTER_GROUP,
-	RS_SUBSCRIPTION_DEAD_LETTER_TABLE,
 	RS_SUBSCRIPTION_HANDLER_OWNER,
 	RS_SUBSCRIPTION_SEARCH_PATH,
 	RS_SUBSCRIPTION_QUARANTINED,
@@ -394,23 +393,6 @@ extern void rs_handler_resolve(const char *text, Oid function, Oid function_owne
  * if the text is not a function's name.
  */
 extern char *rs_handler_name(const char *text);
-
-/* ----------------------------------------------------------- dead_letter.c */
-
-/*
- * Describe dead_letter_table in subscription->destination.  Raise an error if it cannot store dead
- * letters.
- */
-extern void rs_bind_dead_letter_table(RsSubscription *subscription);
-
-/*
- * Raise an error if the columns of dead_letter_table do not fit those of the queue.  A load does
- * not check this, because a migration of the queue must not stop the rows that need no move.
- */
-extern void rs_check_dead_letter_columns(const RsSubscription *subscription);
-
-/* Lock a subscription's dead-letter table, if any, for a load.  Return false instead of waiting. */
-extern bool rs_try_lock_dead_letter_table(int32 subscription_id);
 
 /* ---------------------------------------------------------------- rights.c */
 

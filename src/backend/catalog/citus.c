@@ -77,17 +77,6 @@ rs_check_citus_queue(const RsQueue *queue)
 }
 
 void
-rs_refuse_citus_dead_letters(Oid table)
-{
-	NullableDatum arguments[] = {
-		{.value = ObjectIdGetDatum(table)},
-		{.value = CStringGetTextDatum("the dead-letter table of this queue")}};
-
-	if (rs_has_citus())
-		(void) rs_call_own("refuse_citus", lengthof(arguments), arguments);
-}
-
-void
 rs_refuse_distributed(const RsQueue *queue, const char *functions)
 {
 	if (queue->is_distributed)
@@ -154,33 +143,6 @@ rs_local_shards(Oid shell)
 }
 
 List *
-rs_bind_shards(const RsSubscription *subscription)
-{
-	Oid queue = subscription->queue.relid;
-	Oid dead_letter_table = subscription->dead_letter_table;
-	NullableDatum tables[] = {{.value = ObjectIdGetDatum(queue)},
-							  {.value = ObjectIdGetDatum(dead_letter_table)}};
-	List *shards = rs_local_shards(queue);
-	ListCell *shard;
-	ListCell *beside;
-	List *dead_letter_shards;
-
-	if (!OidIsValid(dead_letter_table))
-		return shards;
-	(void) rs_call_own("check_colocated", lengthof(tables), tables);
-	/*
-	 * Colocated shards move together, and under one lock.  If some move between the two queries,
-	 * the pairs are wrong, but the queue has then been invalidated, so no claim uses them.
-	 */
-	dead_letter_shards = rs_local_shards(dead_letter_table);
-	forboth(shard, shards, beside, dead_letter_shards)
-	{
-		((RsLeaf *) lfirst(shard))->dead_letter_table = ((RsLeaf *) lfirst(beside))->relid;
-	}
-	return shards;
-}
-
-List *
 rs_lock_shards(const RsSubscription *subscription)
 {
 	List *shards;
@@ -197,7 +159,7 @@ rs_lock_shards(const RsSubscription *subscription)
 				rs_relation_label(subscription->queue.relid)),
 			errdetail("An older snapshot may show a shard that has moved to another node."),
 			errhint("Set default_transaction_isolation to read committed for your role."));
-	shards = rs_bind_shards(subscription);
+	shards = rs_local_shards(subscription->queue.relid);
 	foreach (cell, shards)
 	{
 		const RsLeaf *shard = lfirst(cell);
@@ -207,7 +169,7 @@ rs_lock_shards(const RsSubscription *subscription)
 			is_moving = true;
 	}
 	/* A move may have ended before we got its lock. */
-	again = rs_bind_shards(subscription);
+	again = rs_local_shards(subscription->queue.relid);
 	forboth(cell, shards, other, again)
 	{
 		if (memcmp(lfirst(cell), lfirst(other), sizeof(RsLeaf)) != 0)

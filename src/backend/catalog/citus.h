@@ -22,9 +22,6 @@ extern bool rs_has_citus(void);
  */
 extern bool rs_check_citus_queue(const RsQueue *queue);
 
-/* Raise 0A000 if the dead-letter table of an ordinary queue is a table of Citus. */
-extern void rs_refuse_citus_dead_letters(Oid table);
-
 /* Raise 0A000 for a distributed queue, because these functions would see only the empty shell. */
 extern void rs_refuse_distributed(const RsQueue *queue, const char *functions);
 
@@ -33,12 +30,6 @@ extern void rs_refuse_distributed(const RsQueue *queue, const char *functions);
  * taken after rs_watch_relation for the shell, because a shard's move invalidates the shell.
  */
 extern List *rs_local_shards(Oid shell);
-
-/*
- * Return the leaves of a subscription to a distributed queue.  Raise 0A000 if its dead-letter table
- * does not have a shard beside each of them.
- */
-extern List *rs_bind_shards(const RsSubscription *subscription);
 
 /*
  * The same, and keep the shards on this node until the transaction ends.  Raise 55P03 during a

@@ -107,7 +107,6 @@ bind_partitions(RsSubscription *subscription)
 		RsLeaf *leaf = palloc0(sizeof(RsLeaf));
 
 		leaf->relid = lfirst_oid(cell);
-		leaf->dead_letter_table = subscription->dead_letter_table;
 		subscription->claims_whole |= !is_plain(leaf->relid, subscription->owner) ||
 									  is_partitioned_by_state(queue, leaf->relid);
 		if (get_rel_relkind(leaf->relid) != RELKIND_PARTITIONED_TABLE)
@@ -122,7 +121,7 @@ rs_bind_leaves(RsSubscription *subscription)
 
 	subscription->has_leaves = queue->is_distributed || queue->id_may_repeat;
 	if (queue->is_distributed)
-		subscription->leaves = rs_bind_shards(subscription);
+		subscription->leaves = rs_local_shards(subscription->queue.relid);
 	else if (queue->id_may_repeat)
 		bind_partitions(subscription);
 }

@@ -60,15 +60,10 @@ bind_dead_letter(const RsRow *row, RsSubscription *subscription)
 	rs_policy *policy = &subscription->policy;
 
 	subscription->dead_letter_group = text_setting(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP);
-	if (!rs_row_isnull(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE))
-		subscription->dead_letter_table =
-			DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE));
-
-	policy->dead_letter_is_table = OidIsValid(subscription->dead_letter_table);
 	policy->dead_letter_in_place = subscription->dead_letter_group == NULL &&
 								   subscription->queue.table.column[RS_ROLE_OUTCOME] != NULL;
-	policy->has_dead_letter = policy->dead_letter_is_table || policy->dead_letter_in_place ||
-							  subscription->dead_letter_group != NULL;
+	policy->has_dead_letter =
+		policy->dead_letter_in_place || subscription->dead_letter_group != NULL;
 
 	if (subscription->dead_letter_group != NULL &&
 		strcmp(subscription->dead_letter_group, "*") == 0)
@@ -81,8 +76,13 @@ bind_dead_letter(const RsRow *row, RsSubscription *subscription)
 				errmsg("dead_letter is the group that the subscription reads, \"%s\"",
 					   subscription->group_name),
 				errhint("Name another group."));
-	if (policy->dead_letter_is_table)
-		rs_bind_dead_letter_table(subscription);
+	if (subscription->dead_letter_group != NULL &&
+		subscription->queue.table.column[RS_ROLE_GROUP] == NULL)
+		ereport(
+			ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+			errmsg("dead_letter is a group, but queue %s has no groups",
+				   rs_relation_label(subscription->queue.relid)),
+			errhint("Leave out dead_letter. A queue with outcome_column keeps its dead tasks."));
 }
 
 /* --------------------------------------------------------------------- settings */

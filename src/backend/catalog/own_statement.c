@@ -132,8 +132,7 @@ check_names(Node *node, void *context)
 		return expression_tree_walker(node, check_names, context);
 	}
 	entry = (RangeTblEntry *) node;
-	if (entry->relid >= FirstNormalObjectId && entry->relid != rs_own_statement->table &&
-		entry->relid != rs_own_statement->other)
+	if (entry->relid >= FirstNormalObjectId && entry->relid != rs_own_statement->table)
 		rs_require_same(/* is_same */ false, rs_relation_label(entry->relid));
 	return false;
 }
@@ -148,9 +147,6 @@ check_query(ParseState *state, Query *query, RsJumble jumble)
 		(void) check_names((Node *) UtilityContainsQuery(query->utilityStmt), NULL);
 	else if (is_own)
 		(void) check_names((Node *) query, NULL);
-	/* The two tables may have swapped their names. */
-	if (is_own && OidIsValid(own->other))
-		rs_require_same(strcmp(rs_relation_label(own->table), own->label) == 0, own->label);
 	if (is_own && own->condition != NULL)
 	{
 		AddQual(query, own->condition);
@@ -190,6 +186,12 @@ void
 rs_select(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
 {
 	execute(statement, nargs, types, values, SPI_OK_SELECT);
+}
+
+void
+rs_update(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
+{
+	execute(statement, nargs, types, values, SPI_OK_UPDATE);
 }
 
 void

@@ -15,11 +15,9 @@ typedef struct RsOwnStatement
 {
 	const char *text; /* the hooks recognize the statement by this address */
 	Oid table;
-	Oid other;         /* a second table, or InvalidOid */
-	const char *label; /* with a second table: the name of the first one in the text */
-	Node *condition;   /* an expression on the table that is added to WHERE, or NULL */
-	bool uses_index;   /* planner.c plans it with our settings */
-	const char *id;    /* with uses_index: the name of the id column */
+	Node *condition; /* an expression on the table that is added to WHERE, or NULL */
+	bool uses_index; /* planner.c plans it with our settings */
+	const char *id;  /* with uses_index: the name of the id column */
 } RsOwnStatement;
 
 /* The statement that is being prepared or executed, or NULL.  Restore it after an error, too. */
@@ -34,7 +32,8 @@ extern void rs_statement_init(void);
  */
 extern void rs_select(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values);
 
-/* The same for a DELETE. */
+/* The same for an UPDATE or a DELETE. */
+extern void rs_update(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values);
 extern void rs_delete(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values);
 
 /*

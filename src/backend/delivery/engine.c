@@ -182,11 +182,7 @@ rs_engine_take_subscription(RsEngine *engine, RsSubscription *subscription)
 	engine->id_type.oid = id_type;
 	engine->table = queue;
 	engine->queue_plans = engine->plans = rs_plans_create(queue, engine->context);
-	rs_plans_set_destination(engine->plans, subscription->dead_letter_table,
-							 &subscription->destination);
 	engine->has_new_columns = follow_columns(queue->relid);
-	if (OidIsValid(subscription->dead_letter_table))
-		engine->has_new_columns |= follow_columns(subscription->dead_letter_table);
 }
 
 /*
@@ -214,8 +210,7 @@ load_subscription(RsEngine *engine)
 	 */
 	rs_wake_neighbour();
 	engine->session->begin(RS_ISOLATION_READ_COMMITTED);
-	if (!lock_queue(engine) ||
-		(engine->session->is_process && !rs_try_lock_dead_letter_table(engine->subscription_id)))
+	if (!lock_queue(engine))
 	{
 		engine->session->commit();
 		return false;

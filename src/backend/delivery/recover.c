@@ -106,7 +106,7 @@ rs_release_row(RsDelivery *delivery)
  *
  * Apply the subscription's policy.  If that fails, count the attempt and make the
  * row available again, or quarantine it if it cannot become a dead letter, for
- * example because the dead-letter table already has the id.  If that fails too,
+ * example because a constraint of the table refuses that.  If that fails too,
  * leave the row unchanged.
  */
 static void

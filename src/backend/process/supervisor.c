@@ -77,18 +77,15 @@ static TimestampTz last_prune = 0;
 
 /* ------------------------------------------------------- reading subscriptions */
 
-/*
- * Check that a superuser's subscription reads a table of a superuser.  Otherwise, triggers and
- * policies of another role would run as a superuser.  If the check fails, set the problem and
- * return false.
- */
-static bool
-check_superuser(RsSupervised *subscription, Oid relid, const char *owner)
+/* Set the problem of a superuser's subscription if an ordinary role owns a part of its queue. */
+static void
+check_superuser(RsSupervised *subscription, const char *owner)
 {
-	Oid table = OidIsValid(relid) ? rs_not_of_superuser(relid) : InvalidOid;
+	Oid queue = subscription->queue;
+	Oid table = OidIsValid(queue) ? rs_not_of_superuser(queue) : InvalidOid;
 
 	if (!OidIsValid(table))
-		return true;
+		return;
 	if (table == subscription->queue)
 		snprintf(
 			subscription->problem, RS_REASON_BYTES,
@@ -99,7 +96,6 @@ check_superuser(RsSupervised *subscription, Oid relid, const char *owner)
 			subscription->problem, RS_REASON_BYTES,
 			"its owner \"%s\" is a superuser or may become one, but the owner of table %s is not",
 			owner, rs_relation_label(table));
-	return false;
 }
 
 /*
@@ -107,16 +103,12 @@ check_superuser(RsSupervised *subscription, Oid relid, const char *owner)
  * the subscription's problem.  The worker finds all other problems.
  */
 static void
-check_owner(RsSupervised *subscription, Oid dead_letter_table)
+check_owner(RsSupervised *subscription)
 {
-	const char *name;
-
 	if (rs_owner_refusal(subscription->owner, subscription->problem, RS_REASON_BYTES) ||
 		!rs_may_be_superuser(subscription->owner))
 		return;
-	name = GetUserNameFromId(subscription->owner, false);
-	if (check_superuser(subscription, subscription->queue, name))
-		(void) check_superuser(subscription, dead_letter_table, name);
+	check_superuser(subscription, GetUserNameFromId(subscription->owner, false));
 }
 
 static RsSupervised *
@@ -143,7 +135,7 @@ get_subscription(int32 id)
 /* own_settings has fixed the search path. */
 static const char subscriptions_query[] =
 	"SELECT s.id, s.xmin AS version, s.queue, s.owner, s.database, s.system_identifier, s.paused,"
-	" s.workers, s.dead_letter_table, s.kind <> 'queue' AS is_background,"
+	" s.workers, s.kind <> 'queue' AS is_background,"
 	" s.kind = 'queue' AND s.handler = '' AS is_served_outside,"
 	" q.locked_until_column IS NOT NULL AS has_leases"
 	" FROM ruststream_internal.subscription AS s"
@@ -199,7 +191,7 @@ take_row(HeapTuple row, TupleDesc desc)
 	subscription->leases = DatumGetBool(column(row, desc, "has_leases"));
 
 	if (subscription->permits > 0 || subscription->leases)
-		check_owner(subscription, DatumGetObjectId(column(row, desc, "dead_letter_table")));
+		check_owner(subscription);
 	if (subscription->problem[0] != '\0')
 	{
 		subscription->permits = 0;

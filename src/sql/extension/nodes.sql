@@ -70,8 +70,7 @@ SELECT s.name, to_jsonb(s) - '{id, queue, handler_oid, renamed_handler, quaranti
 		'handler',
 			coalesce((SELECT p.oid::regprocedure::text FROM pg_proc AS p WHERE p.oid = s.handler_oid), s.handler),
 		'handler_owner', (SELECT r.rolname FROM pg_roles AS r WHERE r.oid = s.handler_owner),
-		'owner', pg_get_userbyid(s.owner),
-		'dead_letter_table', ruststream_internal.table_for_nodes(s.dead_letter_table))
+		'owner', pg_get_userbyid(s.owner))
 FROM ruststream_internal.subscription AS s, pg_database AS d, pg_control_system() AS c
 WHERE s.queue = shell AND d.datname = current_database()
 	AND (s.database, s.catalog, s.system_identifier) = (d.oid, s.tableoid, c.system_identifier);
@@ -182,8 +181,8 @@ BEGIN
 		-- Ignore new shard ids, so that the DDL of other tables never has to write.
 		CONTINUE WHEN NOT EXISTS (SELECT FROM ruststream_internal.definitions_for_nodes(sent.queue) AS w
 			WHERE w.name = sent.name
-				AND w.definition #- '{relation, shard}' #- '{dead_letter_table, shard}'
-					<> sent.definition #- '{relation, shard}' #- '{dead_letter_table, shard}');
+				AND w.definition #- '{relation, shard}'
+					<> sent.definition #- '{relation, shard}');
 		UPDATE ruststream_internal.queue SET fifo = fifo WHERE relation = sent.queue AND sent.name = '';
 		UPDATE ruststream_internal.subscription SET paused = paused WHERE name = sent.name;
 	END LOOP;
@@ -267,7 +266,6 @@ DECLARE
 	is_complete boolean := true;
 	queues pg_catalog.regclass[] := '{}';
 	names pg_catalog.text[] := '{}';
-	dead_letter pg_catalog.regclass;
 	wanted pg_catalog.jsonb;
 	d pg_catalog.record;
 BEGIN
@@ -294,13 +292,11 @@ BEGIN
 						HINT = 'Unsubscribe one of them.';
 			ELSE
 				names := names || d.name;
-				dead_letter := CASE WHEN d.definition -> 'dead_letter_table' <> 'null' THEN
-					coalesce(ruststream_internal.table_on_node(d.definition -> 'dead_letter_table'), missing) END;
 				wanted := d.definition - '{database, catalog, system_identifier}'::text[] || jsonb_build_object(
-					'queue', d.shell, 'dead_letter_table', dead_letter, 'handler_oid', missing,
+					'queue', d.shell, 'handler_oid', missing,
 					'owner', coalesce(to_regrole(quote_ident(d.definition ->> 'owner'))::oid, missing)::regrole,
 					'handler_owner', coalesce(to_regrole(quote_ident(d.definition ->> 'handler_owner'))::oid, missing));
-				is_complete := is_complete AND dead_letter IS DISTINCT FROM missing
+				is_complete := is_complete
 					AND missing::text NOT IN (wanted ->> 'owner', wanted ->> 'handler_owner');
 				IF NOT EXISTS (SELECT FROM ruststream_internal.subscription AS s
 					WHERE s.name = d.name AND to_jsonb(s) @> wanted)

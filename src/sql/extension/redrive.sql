@@ -1,10 +1,10 @@
 /*
- * Show dead letters, and move them back to their queues.
+ * Show dead letters, and make them due again.
  */
 
 /*
  * dead_letters: return a subscription's 100 newest dead letters.  If there are over 10,000,
- * it chooses among the first 10,000 that it finds.  The dead letters' headers say why and when
+ * it chooses among the first 10,000 that it finds.  The dead letters' headers say why
  * they failed.  Only members of the subscription's owner may call it, and it reads the rows as
  * that owner.  Errors: 42704 no such subscription, 42501, 55P03 the table is locked, and any
  * error of a broken subscription.
@@ -20,27 +20,25 @@ LANGUAGE c VOLATILE STRICT
 AS 'MODULE_PATHNAME', 'rs_sql_dead_letters';
 
 /*
- * redrive: move dead letters back to their queues, in the caller's transaction.
- * Their attempts start again at 1, and the headers that describe their origin are
- * removed.  Rows that are being processed or are locked remain.
+ * redrive: make dead tasks due again, in the caller's transaction, and return their number.
+ * That covers rows that have ended as dead, and the rows of the queue's dead-letter groups.
+ * They start at attempt 1 and in the order of their ids, without the headers of their failure.
+ * The call waits for locked rows, and skips rows that run under a lease or an advisory lock.
  *
- *	source			a dead-letter group or a dead-letter table
- *	subscription	the subscription that gets rows whose headers do not describe
- *					their origin; NULL: the only one whose dead_letter is source
- *	id				move only the dead letter with this id; NULL: all
+ *	id			only the task with this id, in its own type or as text; NULL: all
+ *	group_name	only the tasks that return to this group.  It also gets the rows of its
+ *				dead-letter group whose headers name no origin
  *
- * Returns the number of moved rows.  Only members of the owner of the queue or of
- * the subscription may call it.  It runs with the privileges of the queue's owner
- * if the caller is a member of that role, otherwise with the caller's.
+ * The caller needs SELECT and UPDATE on the queue.  The call runs with the privileges of the
+ * queue's owner if the caller is a member of that role, otherwise with the caller's.
  *
- * Errors: 42704 source is not a dead_letter, or there is no such subscription, 42P08
- * source is both a group and a table, 42501, 55000 a row has no destination, 23505 a
- * row's id exists in the queue again, 22P02 id is not of the queue's type.
+ * Errors: 42704 not a queue, 42809 the table of schedules, 42501, 55000 a row has no known
+ * origin, 22023 the queue has no groups, 22P02 id is not of the queue's type.
  */
 CREATE OR REPLACE FUNCTION ruststream.redrive(
-	source text,
-	subscription text DEFAULT NULL,
-	id text DEFAULT NULL)
+	queue regclass,
+	id anycompatible DEFAULT NULL::text,
+	group_name text DEFAULT NULL)
 RETURNS bigint
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_redrive';

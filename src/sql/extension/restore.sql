@@ -38,7 +38,7 @@ SELECT pg_extension_config_dump('ruststream_internal.subscription_id', '');
  * Return a dumped subscription with the roles of this server.  Look them up now, as the restore does for the owners of
  * tables, so that a role gains nothing by taking a name later.
  *
- * The OID of a handler or of a dropped table could mean another object here.  Replace it by 1, which no object has.
+ * The OID of a handler could mean another object here.  Replace it by 1, which no object has.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.localize(subscription jsonb)
 RETURNS jsonb
@@ -50,8 +50,7 @@ SELECT $1 || jsonb_build_object(
 	'system_identifier', (pg_control_system()).system_identifier,
 	'owner', coalesce(to_regrole(quote_ident($1 ->> 'owner'))::oid, 0),
 	'handler_owner', to_regrole(quote_ident($1 ->> 'handler_owner'))::oid,
-	'handler_oid', CASE $1 ->> 'handler' WHEN '' THEN 0 ELSE 1 END,
-	'dead_letter_table', regexp_replace($1 ->> 'dead_letter_table', '^[0-9]+$', '1'));
+	'handler_oid', CASE $1 ->> 'handler' WHEN '' THEN 0 ELSE 1 END);
 $$;
 
 /*

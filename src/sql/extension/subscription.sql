@@ -20,7 +20,7 @@
  * In intervals, a month counts as 30 days.  Errors: 42704 no such queue, 42883
  * no such function, 42P13 the function does not fit, 42501 the owner lacks a
  * privilege, 22023 a setting is invalid or conflicts with another one, 55000 no
- * index serves the claims, 42P01 no such dead-letter table, 42710 the name belongs
+ * index serves the claims, 42710 the name belongs
  * to a subscription to another queue, 0A000 a lease queue cannot be delivered
  * transactionally above read committed.
  */

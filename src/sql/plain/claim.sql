@@ -279,7 +279,7 @@ BEGIN
 			HINT = 'Settle each row once, in the transaction that has claimed it.';
 	END IF;
 	IF lease IS NULL THEN
-		PERFORM ruststream_internal.check_caller(ARRAY[s.queue, s.dead_letter_table]);
+		PERFORM ruststream_internal.check_caller(ARRAY[s.queue]);
 		d := jsonb_populate_record(d, claimed -> id);
 		d.version := NULL;
 	ELSE

@@ -201,17 +201,7 @@ BEGIN
 		'workers_per_key', s.workers_per_key,
 		'retry_seconds', ruststream_internal.seconds(s.retry_delay),
 		'longest_retry_seconds', ruststream_internal.seconds(greatest(s.retry_delay, s.max_retry_delay)),
-		'dead_letter_group', quote_literal(s.dead_letter_group),
-		'dead_letter_table', s.dead_letter_table,
-		'dead_letter_is_named', ruststream_internal.is_named(s.dead_letter_table))
-	|| (SELECT jsonb_build_object(
-			'moved_columns', string_agg(quote_ident(a.attname), ', ' ORDER BY a.attnum),
-			'moved_values', string_agg(CASE a.attname
-				WHEN queue.headers_column THEN 'h.value'
-				WHEN queue.locked_until_column THEN 'NULL'
-				ELSE 'q.' || quote_ident(a.attname) END, ', ' ORDER BY a.attnum))
-		FROM pg_attribute AS a
-		WHERE a.attrelid = queue.relation AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '');
+		'dead_letter_group', quote_literal(s.dead_letter_group));
 END $$;
 
 -- Return the parts of the templates that describe the handler.  "input" is its first argument, made from the row
@@ -266,8 +256,8 @@ BEGIN
 END $$;
 
 /*
- * Create a PL/pgSQL function for the owner, unless it already has this body.  Do not validate the body, because a
- * statement that is never needed may name a missing column of the dead-letter table.
+ * Create a PL/pgSQL function for the owner, unless it already has this body.  Do not validate the body, because most
+ * of its statements are never needed.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.define(name text, signature text, body text)
 RETURNS void
@@ -317,13 +307,12 @@ BEGIN
 	-- Outside a query, the expression looks up the output functions of the fields only once per transaction.
 	settings := concat(ruststream.version(), s, queue, s.queue::oid, owner);
 	IF to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL THEN
-		settings := concat(settings,
-			ARRAY[ruststream_internal.citus_kind(s.queue), ruststream_internal.citus_kind(s.dead_letter_table)]);
+		settings := concat(settings, ruststream_internal.citus_kind(s.queue));
 	END IF;
 	RETURN hashtextextended(concat(settings,
 		ARRAY(SELECT (c.relkind, c.relpersistence, c.relhastriggers, c.relhasrules,
 				has_schema_privilege(owner, c.relnamespace, 'USAGE'),
-				has_table_privilege(owner, c.oid, 'SELECT'), has_table_privilege(owner, c.oid, 'INSERT'),
+				has_table_privilege(owner, c.oid, 'SELECT'),
 				has_table_privilege(owner, c.oid, 'UPDATE'), has_table_privilege(owner, c.oid, 'DELETE'),
 				-- Only the collations and types of users can be renamed.
 				ARRAY(SELECT (a.xmin, a.ctid, CASE WHEN a.attcollation >= 16384 THEN a.attcollation::regcollation END,
@@ -331,7 +320,7 @@ BEGIN
 					FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0),
 				ARRAY(SELECT (i.indexrelid, i.indisvalid) FROM pg_index AS i
 					WHERE i.indrelid = c.oid ORDER BY i.indexrelid))
-			FROM pg_class AS c WHERE c.oid IN (s.queue::oid, s.dead_letter_table::oid)),
+			FROM pg_class AS c WHERE c.oid = s.queue::oid),
 		(SELECT (p.xmin, p.ctid, p.oid::regprocedure, has_function_privilege(owner, p.oid, 'EXECUTE'),
 				has_schema_privilege(owner, p.pronamespace, 'USAGE'), ruststream_internal.rival(p.oid))
 			FROM pg_proc AS p WHERE p.oid = s.handler_oid)) COLLATE "C", 0);
@@ -410,7 +399,7 @@ BEGIN
 	IF label IS DISTINCT FROM ruststream_internal.only(s.queue) THEN
 		RETURN ruststream_internal.open(s, queue, waits);
 	END IF;
-	PERFORM ruststream_internal.check_caller(ARRAY[s.queue, s.dead_letter_table], s.handler_oid);
+	PERFORM ruststream_internal.check_caller(ARRAY[s.queue], s.handler_oid);
 	fingerprint := ruststream_internal.fingerprint(s, queue);
 	-- If a column has got another type, this session's plans of handlers and triggers would fail on the row's field.
 	IF current_setting(setting, true) NOT IN ('', fingerprint) THEN

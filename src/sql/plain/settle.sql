@@ -362,7 +362,7 @@ BEGIN
 			ELSE 'park_others' END, d, due);
 	END IF;
 
-	IF ruststream_internal.may_undo(s.queue) OR d.outcome = 'dead_letter' AND s.dead_letter_table IS NOT NULL THEN
+	IF ruststream_internal.may_undo(s.queue) THEN
 		PERFORM ruststream_internal.operate(state, s, 'check', d);
 		IF coalesce(due > now + interval '1 ms', true)
 			AND ruststream_internal.operate(state, s, 'claimable', d,

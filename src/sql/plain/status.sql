@@ -13,7 +13,7 @@ SELECT s.id, s.name, s.kind, s.queue, CASE s.handler WHEN '' THEN 0 ELSE s.worke
 	NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) AS copied,
 	pg_get_userbyid(n.nspowner) AS owner,
 	coalesce(s.group_name, s.name) AS group_name,
-	coalesce(s.dead_letter_group, s.dead_letter_table::oid::text) AS dead_letter,
+	s.dead_letter_group AS dead_letter,
 	pg_has_role(n.nspowner, 'USAGE') AS is_member,
 	coalesce(cardinality(s.quarantined), 0) AS quarantined,
 	s.handler = '' AS is_claimed,
@@ -35,7 +35,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	PERFORM ruststream_internal.check_superuser(
-		ruststream_internal.owner(), ARRAY[s.queue, s.dead_letter_table], s.handler_oid);
+		ruststream_internal.owner(), ARRAY[s.queue], s.handler_oid);
 	IF ruststream_internal.recall(s.id, 'checked') IS DISTINCT FROM ruststream_internal.fingerprint(s, queue) THEN
 		s.handler_oid := ruststream_internal.handler_of(s);
 		PERFORM ruststream_internal.check_deliverable(s, queue);
@@ -123,12 +123,10 @@ BEGIN
 		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, GREATEST(%2$s, %4$s) AS since
 			FROM %5$s AS q WHERE %6$s ORDER BY %7$s LIMIT 10000) AS c',
 		coalesce('(SELECT pg_catalog.count(*) FROM (SELECT FROM '
-			|| coalesce(ruststream_internal.only(s.dead_letter_table),
-				label || ' AS q WHERE q.' || quote_ident(queue.group_column)
+			|| label || ' AS q WHERE q.' || quote_ident(queue.group_column)
 					|| ' OPERATOR(pg_catalog.=) ' || quote_literal(s.dead_letter_group)
-					|| coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', ''))
-			|| CASE WHEN s.dead_letter_table IS NULL OR has_table_privilege(s.dead_letter_table, 'SELECT')
-				THEN ' LIMIT 10000) AS d)' END,
+					|| coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', '')
+			|| ' LIMIT 10000) AS d)',
 			'NULL::bigint'),
 		due,
 		CASE WHEN s.queue = 'ruststream.schedule'::regclass
@@ -181,10 +179,6 @@ BEGIN
 	EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream_internal.only(s.queue));
 	uncounted := ruststream_internal.read_refusal(s.queue);
 	IF uncounted IS NULL THEN
-		uncounted := ruststream_internal.read_refusal(s.dead_letter_table);
-		IF uncounted IS NOT NULL THEN
-			s.dead_letter_table := NULL;
-		END IF;
 		query := ruststream_internal.counting(s, queue);
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
 		EXECUTE query INTO ready, waiting, since, dead USING now;

@@ -186,7 +186,7 @@ BEGIN
 		hint := 'Create the schedule with ruststream.schedule, and do not change these settings.';
 	ELSIF s.dead_letter_group IS NOT NULL AND queue.group_column IS NULL THEN
 		problem := format('dead_letter is a group, but queue %s has no groups', label);
-		hint := 'Set dead_letter to a table, or attach the queue with group_column.';
+		hint := 'Leave out dead_letter. A queue with outcome_column keeps its dead tasks.';
 	ELSIF s.group_name IS NOT NULL AND queue.group_column IS NULL THEN
 		problem := format('queue %s has no groups', label);
 		hint := 'Leave out group_name, or attach the queue with group_column.';
@@ -319,53 +319,6 @@ BEGIN
 	RETURN coalesce(successor.oid, s.handler_oid);
 END $$;
 
--- Refuse a dead-letter table that could lose the rows of the queue.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_dead_letter_table(
-	s ruststream_internal.subscription, queue ruststream_internal.queue)
-RETURNS void
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	dead pg_catalog.record;
-BEGIN
-	PERFORM ruststream_internal.refuse_citus(s.dead_letter_table, 'the dead-letter table of this queue');
-	SELECT c.relkind, c.relpersistence INTO dead FROM pg_class AS c WHERE c.oid = s.dead_letter_table;
-	IF NOT FOUND THEN
-		RAISE undefined_table USING
-			MESSAGE = format('the dead-letter table of subscription "%s" does not exist any more', s.name),
-			HINT = (
-				SELECT format(
-					'Run CREATE TABLE %s (LIKE %s); SELECT ruststream.alter_subscription(%L, dead_letter => %1$L).',
-					format('%s.%I', c.relnamespace::regnamespace,
-						left(c.relname, 50) || '_dead' || coalesce(nullif(n, 0)::text, '')),
-					s.queue, s.name)
-				FROM pg_class AS c, generate_series(0, 99) AS n
-				WHERE c.oid = s.queue AND NOT EXISTS (SELECT FROM pg_class AS o
-					WHERE o.relnamespace = c.relnamespace
-						AND o.relname = left(c.relname, 50) || '_dead' || coalesce(nullif(n, 0)::text, ''))
-				ORDER BY n LIMIT 1);
-	ELSIF s.dead_letter_table = s.queue THEN
-		RAISE invalid_parameter_value USING
-			MESSAGE = 'a queue cannot be its own dead-letter table', HINT = 'Name another table with the same columns.';
-	ELSIF dead.relkind NOT IN ('r', 'p') THEN
-		RAISE wrong_object_type USING
-			MESSAGE = format('%s is not a table', s.dead_letter_table), HINT = 'Use an ordinary or partitioned table.';
-	ELSIF dead.relpersistence NOT IN ('p', (SELECT c.relpersistence FROM pg_class AS c WHERE c.oid = s.queue)) THEN
-		RAISE wrong_object_type USING
-			MESSAGE = format('dead-letter table %s is not permanent', s.dead_letter_table),
-			HINT = CASE dead.relpersistence WHEN 'u' THEN format('Run ALTER TABLE %s SET LOGGED.', s.dead_letter_table)
-				ELSE 'Use a permanent table, so that no dead letter is lost.' END;
-	ELSIF EXISTS (SELECT FROM pg_attribute AS a
-		WHERE a.attrelid = s.queue AND a.attname = queue.id_column AND a.attgenerated <> '')
-	THEN
-		RAISE generated_always USING
-			MESSAGE = format('id column "%s" is a generated column', queue.id_column),
-			DETAIL = 'A dead-letter table cannot store the value of a generated column.',
-			HINT = 'Subscribe without dead_letter.';
-	END IF;
-END $$;
-
 /*
  * Raise an error if a subscription cannot deliver, whatever its rows are.  Its state is then "broken".  This reads only
  * the catalog, and fingerprint() must cover everything on which the result depends.
@@ -382,13 +335,10 @@ DECLARE
 	missing pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.check_queue(queue);
-	PERFORM ruststream_internal.check_superuser(owner, ARRAY[s.queue, s.dead_letter_table], s.handler_oid);
+	PERFORM ruststream_internal.check_superuser(owner, ARRAY[s.queue], s.handler_oid);
 	PERFORM ruststream_internal.check_subscription(s, queue);
 	IF s.handler = '' THEN
 		PERFORM ruststream_internal.check_claimable(s, queue);
-	END IF;
-	IF s.dead_letter_table IS NOT NULL THEN
-		PERFORM ruststream_internal.check_dead_letter_table(s, queue);
 	END IF;
 	FOR missing IN SELECT * FROM ruststream_internal.missing_indexes(queue) LOOP
 		RAISE object_not_in_prerequisite_state USING
@@ -413,13 +363,12 @@ BEGIN
 	FOR missing IN
 		SELECT format('role "%s" lacks the privilege to %s on table %s', owner, v.privilege, v.relation) AS problem,
 			format('%s ON %s', v.privilege, v.relation) AS privilege
-		FROM (VALUES (s.queue, 'SELECT'), (s.queue, 'UPDATE'), (s.queue, 'DELETE'), (s.dead_letter_table, 'INSERT'))
-			AS v (relation, privilege)
+		FROM (VALUES (s.queue, 'SELECT'), (s.queue, 'UPDATE'), (s.queue, 'DELETE')) AS v (relation, privilege)
 		WHERE NOT has_table_privilege(owner, v.relation, v.privilege)
 		UNION ALL
 		SELECT format('role "%s" may not use schema "%s"', owner, n.nspname), format('USAGE ON SCHEMA %I', n.nspname)
 		FROM pg_namespace AS n WHERE NOT has_schema_privilege(owner, n.oid, 'USAGE') AND n.oid IN (
-			SELECT c.relnamespace FROM pg_class AS c WHERE c.oid IN (s.queue, s.dead_letter_table)
+			SELECT c.relnamespace FROM pg_class AS c WHERE c.oid = s.queue
 			UNION ALL SELECT p.pronamespace FROM pg_proc AS p WHERE p.oid = s.handler_oid)
 		UNION ALL
 		SELECT format('role "%s" may not execute function %s', owner, s.handler),
@@ -429,55 +378,6 @@ BEGIN
 		RAISE insufficient_privilege USING
 			MESSAGE = missing.problem,
 			HINT = format('Run GRANT %s TO %I.', missing.privilege, owner);
-	END LOOP;
-END $$;
-
--- Check that the dead-letter table can store a row of the queue.  A move copies the columns that are not generated, by
--- name.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_dead_letter_columns(
-	dead_letter_table regclass, queue ruststream_internal.queue)
-RETURNS void
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	c pg_catalog.record;
-	change pg_catalog.text := format('Run ALTER TABLE %s', dead_letter_table);
-BEGIN
-	FOR c IN
-		SELECT coalesce(a.attname, b.attname) AS name,
-			a.attnum IS NOT NULL AS is_moved, b.attnum IS NULL AS is_missing, b.attgenerated,
-			a.atttypid, format_type(a.atttypid, a.atttypmod) AS type, format_type(b.atttypid, b.atttypmod) AS dead_type,
-			b.atttypid = a.atttypid AND b.atttypmod IN (-1, a.atttypmod) AS fits,
-			b.attnotnull AND NOT b.atthasdef AND b.attidentity = ''
-				AND (SELECT t.typdefault IS NULL FROM pg_type AS t WHERE t.oid = b.atttypid) AS needs_value
-		FROM (SELECT * FROM pg_attribute
-				WHERE attrelid = queue.relation AND attnum > 0 AND NOT attisdropped AND attgenerated = '') AS a
-			FULL JOIN (SELECT * FROM pg_attribute
-				WHERE attrelid = dead_letter_table AND attnum > 0 AND NOT attisdropped) AS b ON b.attname = a.attname
-		ORDER BY a.attnum, b.attnum
-	LOOP
-		IF c.is_missing THEN
-			RAISE undefined_column USING
-				MESSAGE = format('dead-letter table %s has no column "%s"', dead_letter_table, c.name),
-				HINT = format('%s ADD COLUMN %I %s.', change, c.name, c.type);
-		ELSIF c.is_moved AND c.attgenerated <> '' THEN
-			RAISE generated_always USING
-				MESSAGE = format('column "%s" of dead-letter table %s is a generated column',
-					c.name, dead_letter_table),
-				HINT = format('%s ALTER COLUMN %I DROP EXPRESSION.', change, c.name);
-		ELSIF c.is_moved AND NOT c.fits THEN
-			RAISE datatype_mismatch USING
-				MESSAGE = format('column "%s" of dead-letter table %s is of type %s, but the queue''s is of type %s',
-					c.name, dead_letter_table, c.dead_type, c.type),
-				HINT = format('%s ALTER COLUMN %I TYPE %s USING %2$I::%4$s.',
-					change, c.name, c.type, format_type(c.atttypid, -1));
-		ELSIF NOT c.is_moved AND c.needs_value THEN
-			RAISE not_null_violation USING
-				MESSAGE = format('column "%s" of dead-letter table %s is NOT NULL and has no default',
-					c.name, dead_letter_table),
-				HINT = format('%s ALTER COLUMN %I DROP NOT NULL.', change, c.name);
-		END IF;
 	END LOOP;
 END $$;
 
@@ -503,20 +403,8 @@ AS $$
 DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	level pg_catalog.text := coalesce(queue.isolation, current_setting('default_transaction_isolation'));
-	dead_letter pg_catalog.text := options ->> 'dead_letter';
 BEGIN
 	s := ruststream_internal.with_options(s, options, reset);
-	IF dead_letter IS NOT NULL AND queue.group_column IS NOT NULL THEN
-		s.dead_letter_group := dead_letter;
-	ELSIF dead_letter IS NOT NULL THEN
-		s.dead_letter_table := ruststream_internal.find_table(path, dead_letter);
-		IF s.dead_letter_table IS NULL THEN
-			RAISE undefined_table USING
-				MESSAGE = format('dead_letter is not a table: "%s" does not exist', dead_letter),
-				HINT = format('Create it with CREATE TABLE .. (LIKE %s). '
-					'The queue has no groups, so dead_letter must be a table.', queue.relation);
-		END IF;
-	END IF;
 	IF handler IS NOT NULL THEN
 		-- Report a wrong table or setting first, because the handler may not fit for that reason.
 		s.handler := handler;
@@ -534,9 +422,6 @@ BEGIN
 	s := ruststream_internal.generate(s.name);
 
 	-- The remaining checks do not make a subscription broken.
-	IF s.dead_letter_table IS NOT NULL THEN
-		PERFORM ruststream_internal.check_dead_letter_columns(s.dead_letter_table, queue);
-	END IF;
 	IF level NOT LIKE 'read %' AND ruststream_internal.form(queue) = 'lease' AND s.transactional THEN
 		RAISE feature_not_supported USING
 			MESSAGE = format('a lease queue cannot be delivered transactionally at %s', level),

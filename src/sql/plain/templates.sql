@@ -450,11 +450,7 @@ FROM (VALUES
 	('delay', $template$[[retry_after: UPDATE {table} AS q SET {retry_after}=until [[lease: , {locked_until}=NULL]]
 			[[row_lock: [[attempt: , {count_attempt}]] ]] WHERE {this_row};]]$template$),
 	('move', $template$[[dead_letter_group: UPDATE {table} AS q SET {group}={dead_letter_group}
-			[[headers: , {headers}={dead_headers}]] [[lease: , {locked_until}=NULL]] WHERE {this_row};]]
-		[[dead_letter_table:
-			WITH q AS (DELETE FROM {table} AS q WHERE {this_row} AND {dead_letter_is_named} RETURNING q.*)
-			INSERT INTO {dead_letter_table} ({moved_columns}) OVERRIDING SYSTEM VALUE
-			SELECT {moved_values} FROM q [[headers: , LATERAL (SELECT {dead_headers}) AS h (value)]];]]$template$),
+			[[headers: , {headers}={dead_headers}]] [[lease: , {locked_until}=NULL]] WHERE {this_row};]]$template$),
 	('end_others', $template$[[coalescing: {end}
 			WHERE {is_named} AND q.{id} = ANY (ARRAY({others} {lock_rows}));]]$template$),
 	-- The older rows of a failed run wait until its newest row has ended, so later failures need not write them again.
@@ -715,8 +711,7 @@ BEGIN
 	RETURN (SELECT concat(ruststream_internal.planned_at(), s.xmin, s.ctid, q.xmin, q.ctid)
 		FROM ruststream_internal.subscription AS s, ruststream_internal.queue AS q
 		WHERE s.id = {subscription} AND q.relation = s.queue
-			AND (true OR {is_named} [[dead_letter_table: OR {dead_letter_is_named}]]
-				OR {handler}({null_arguments}) IS NULL));
+			AND (true OR {is_named} OR {handler}({null_arguments}) IS NULL));
 END$template$),
 		('claim', 'id', claiming, format('[[fair: %s ]] [[!fair: [[ordering_group: %s ]] [[!ordering_group: %s ]] ]]',
 			ruststream_internal.fair_template(), ruststream_internal.ordering_group_template(),

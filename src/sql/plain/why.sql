@@ -415,32 +415,6 @@ BEGIN
 			source := task.group_name;
 			place := format('group "%s"', source);
 			headers := task.headers;
-		ELSIF NOT task.is_found AND has_table_privilege(s.dead_letter_table, 'SELECT')
-			-- Require the same id type in both tables, because parsing the id as a user-defined type could run any
-			-- code.
-			AND ruststream_internal.column_type(s.dead_letter_table, queue.id_column)
-				= ruststream_internal.column_type(queue.relation, queue.id_column)
-		THEN
-			IF pg_relation_size(s.dead_letter_table) > 8 * 1024 * 1024 AND NOT EXISTS (
-				SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
-				WHERE i.indrelid = s.dead_letter_table AND i.indisvalid AND i.indpred IS NULL
-					AND a.attname = queue.id_column)
-			THEN
-				unread := s.dead_letter_table;
-				CONTINUE;
-			END IF;
-			-- Queues can share a dead-letter table, so skip rows whose origin header names another existing table.
-			-- If the named table does not exist, accept the row, because this queue may have been renamed.
-			EXECUTE format($query$SELECT %L, %s
-				FROM %5$s AS q, ruststream_internal.header(%2$s::json, 'ruststream-origin-queue') AS o (origin)
-				WHERE %6$s AND q.%3$I = %4$L AND (o.origin <> $1
-					AND o.origin IN (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))
-				) IS NOT TRUE$query$,
-				ruststream_internal.label(s.dead_letter_table),
-				ruststream_internal.as_text(s.dead_letter_table, queue.headers_column), queue.id_column, task.id,
-				ruststream_internal.only(s.dead_letter_table), ruststream_internal.is_named(s.dead_letter_table))
-				INTO source, headers USING queue.relation::text;
-			place := 'table ' || source;
 		END IF;
 		CONTINUE WHEN source IS NULL;
 		SELECT coalesce(min(o.name), s.name) INTO subscription FROM ruststream_internal.subscription AS o
@@ -512,8 +486,7 @@ BEGIN
 	IF holder.pid IS NOT NULL THEN
 		answer := ruststream_internal.locked('table_locked', holder.pid, holder.label);
 	ELSE
-		PERFORM ruststream_internal.check_caller(
-			queue || ARRAY(SELECT s.dead_letter_table FROM ruststream_internal.subscription AS s WHERE s.queue = $1));
+		PERFORM ruststream_internal.check_caller(ARRAY[queue]);
 		answer := ruststream_internal.explain(found_queue, id);
 	END IF;
 	cause := answer[1];

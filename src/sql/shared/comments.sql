@@ -55,6 +55,6 @@ COMMENT ON FUNCTION ruststream.cancel IS 'cancel the delivery of a row while its
 COMMENT ON FUNCTION ruststream.why IS 'say why a task or a key waits, and what to do about it';
 COMMENT ON FUNCTION ruststream.dead_letters IS 'show the newest dead letters of a subscription';
 COMMENT ON FUNCTION ruststream.reset_stats IS 'reset the counters of one subscription, or of all that you own';
-COMMENT ON FUNCTION ruststream.redrive IS 'move dead letters back to their queues; returns their number';
+COMMENT ON FUNCTION ruststream.redrive IS 'make dead tasks due again; returns their number';
 COMMENT ON FUNCTION ruststream.purge
 	IS 'delete rows that were processed longer ago than the given interval; returns their number';

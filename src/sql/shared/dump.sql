@@ -55,7 +55,7 @@ FROM ruststream_internal.subscription AS s
 				AND v.value #>> '{}' IS DISTINCT FROM
 					CASE o.type WHEN 'interval' THEN initial::interval::text ELSE initial END)
 		FROM jsonb_each(to_jsonb(s)
-				|| jsonb_build_object('dead_letter', coalesce(s.dead_letter_group, s.dead_letter_table::text))) AS v
+				|| jsonb_build_object('dead_letter', s.dead_letter_group)) AS v
 			JOIN ruststream_internal.options() AS o ON o.name = v.key,
 			coalesce(o.for_schedules, o.default_value) AS initial) AS a (of_subscribe, of_schedule, after_schedule)
 	LEFT JOIN ruststream.schedule AS r ON r.name = s.name AND r.schedule IS NOT NULL

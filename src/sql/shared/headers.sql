@@ -4,12 +4,14 @@
  * The type json accepts escapes that have no text, such as \u0000 or half of a surrogate pair.  Its
  * operators fail if such an escape is anywhere in the value.  So these functions replace each \u by
  * another escape, and put it back afterwards.
+ *
+ * Citus allows only immutable functions of a column in an UPDATE.
  */
 
 -- Return a header as text, or NULL if it is missing or has no text.
 CREATE OR REPLACE FUNCTION ruststream_internal.header(headers json, name text)
 RETURNS text
-LANGUAGE plpgsql STABLE STRICT
+LANGUAGE plpgsql IMMUTABLE STRICT
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
@@ -26,7 +28,7 @@ END $$;
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.change_headers(headers json, removed text[], added json)
 RETURNS json
-LANGUAGE plpgsql STABLE
+LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN

@@ -4,7 +4,7 @@
 
 /*
  * Declare each option, in the order of the arguments.  The SQL reference describes them.  An option is stored in the
- * column of ruststream_internal.subscription that has its name, except dead_letter, which has two columns.
+ * column of ruststream_internal.subscription that has its name, except dead_letter, which is in dead_letter_group.
  *
  *	default_value	NULL: the option is off, or its default depends on the queue
  *	allowed			the smallest and the largest number or interval, or all words; NULL: any value
@@ -49,8 +49,7 @@ $$;
 
 /*
  * Return a subscription with the given options, where null means "not given".  Other options get their defaults if
- * "reset" names them, or if they have no value yet.  The caller must store a given dead_letter, because only it can
- * find a table by the user's search path.
+ * "reset" names them, or if they have no value yet.
  *
  * Any role can choose "given", so only declared options are read from it.
  */
@@ -74,8 +73,7 @@ BEGIN
 		END IF;
 	END LOOP;
 	IF given ->> 'dead_letter' IS NOT NULL OR 'dead_letter' = ANY (reset) THEN
-		s.dead_letter_group := NULL;
-		s.dead_letter_table := NULL;
+		s.dead_letter_group := given ->> 'dead_letter';
 	END IF;
 	RETURN jsonb_populate_record(s, (
 		SELECT jsonb_object_agg(o.name, coalesce(given ->> o.name, o.default_value))

@@ -267,17 +267,6 @@ BEGIN
 		CASE WHEN 'processed_at' = ANY (present) THEN ' AND processed_at IS NULL' END);
 END $$;
 
--- Return the table that a user's text names in the user's search path, or NULL.
-CREATE OR REPLACE FUNCTION ruststream_internal.find_table(path text, name text)
-RETURNS regclass
-LANGUAGE plpgsql STABLE
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	PERFORM set_config('search_path', path, true);
-	RETURN pg_catalog.to_regclass(name);
-END $$;
-
 /*
  * Keep workers_per_key the same in all subscriptions of a queue.  Call this before the subscription "name" is stored
  * with that setting.  If others differ, raise 22023, or with changes_all change them and return true.

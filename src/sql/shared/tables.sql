@@ -53,7 +53,6 @@ CREATE TABLE ruststream_internal.subscription (
 	system_identifier bigint NOT NULL,
 	paused boolean NOT NULL,
 	dead_letter_group text,
-	dead_letter_table regclass,
 	handler_owner oid, -- the role that may create the handler again after it was dropped
 	search_path text, -- of the session that subscribed, if it had set one
 	quarantined text[], -- ids of rows that no worker claims until ruststream.resume

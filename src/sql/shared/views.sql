@@ -325,7 +325,7 @@ BEGIN
 		SELECT s.name, s.kind, s.queue, s.owner, nullif(u.handler, '') AS handler, q.retry_after_column,
 			jsonb_strip_nulls(to_jsonb(q) - 'relation' - 'attached_as' - 'column_numbers') AS queue_settings, %s
 		FROM ruststream_internal.visible_subscription AS s
-			JOIN (SELECT *, coalesce(dead_letter_group, dead_letter_table::text) AS dead_letter
+			JOIN (SELECT *, dead_letter_group AS dead_letter
 				FROM ruststream_internal.subscription) AS u ON u.id = s.id
 			LEFT JOIN ruststream_internal.queue AS q ON q.relation = s.queue
 		OFFSET 0 $$,

@@ -186,11 +186,9 @@ BEGIN
 			is_periodic, run_types) = ($2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14);
 	END IF;
 	IF (old.columns, old.reset) IS DISTINCT FROM (columns, reset) THEN
-		PERFORM ruststream_internal.check_target_queue(u.queue, u.transactional, u.dead_letter_table,
-			u.dead_letter_group IS NOT NULL)
+		PERFORM ruststream_internal.check_target_queue(u.queue, u.transactional, u.dead_letter_group IS NOT NULL)
 		FROM ruststream_internal.subscription AS u
-		WHERE $2 IN (SELECT o.target
-			FROM unnest(ARRAY[u.queue, u.dead_letter_table]) AS t, ruststream_internal.derived_with(t) AS o);
+		WHERE $2 IN (SELECT o.target FROM ruststream_internal.derived_with(u.queue) AS o);
 	END IF;
 	PERFORM ruststream_internal.follow_fingerprint($1);
 	IF is_stale OR (old.key, old.run_key, old.run_types, old.consistent) <> (key, run_key, run_types, consistent) THEN

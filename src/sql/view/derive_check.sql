@@ -139,7 +139,7 @@ END $$;
  * delivery cannot settle, and its writes are rolled back.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.check_target_queue(queue regclass, transactional boolean,
-	dead_letter_table regclass, moves_group boolean)
+	moves_group boolean)
 RETURNS void
 LANGUAGE plpgsql STABLE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
@@ -148,7 +148,7 @@ DECLARE
 	bad pg_catalog.record;
 BEGIN
 	FOR bad IN SELECT d.target, k.reason, k.hint
-		FROM unnest(ARRAY[queue, dead_letter_table]) AS t, ruststream_internal.derived_with(t) AS d,
+		FROM ruststream_internal.derived_with(queue) AS d,
 			ruststream_internal.queue AS q,
 			LATERAL (SELECT min(c::text)
 				FROM unnest(ARRAY[q.processed_at_column, q.locked_until_column, q.attempt_column, q.retry_after_column,
@@ -156,21 +156,18 @@ BEGIN
 				WHERE c = ANY (d.columns)) AS w (written),
 			LATERAL (SELECT q.processed_at_column = ANY (d.reset)) AS r (repeats),
 			LATERAL (VALUES
-				(1, dead_letter_table IS NOT NULL, 'cannot be used with a dead-letter table',
-					'Leave out dead_letter, or attach the queue with a group_column that is not in the view, '
-					'and name a group.'),
-				(2, q.processed_at_column IS NULL, 'cannot be a queue that deletes its rows',
+				(1, q.processed_at_column IS NULL, 'cannot be a queue that deletes its rows',
 					'Add a column of type timestamptz, and attach the table with processed_at_column.'),
-				(3, w.written IS NOT NULL,
+				(2, w.written IS NOT NULL,
 					format('has column "%s" from its view, so deliveries cannot write it', w.written),
 					'Attach the table with an extra column for that role.'),
-				(4, r.repeats AND q.lock_key IS NOT NULL,
+				(3, r.repeats AND q.lock_key IS NOT NULL,
 					'cannot be a queue with advisory locks, because a delivery would not notice a reset',
 					'Attach the table with locked_until_column instead of lock_key.'),
-				(5, r.repeats AND q.locked_until_column <> ALL (d.reset),
+				(4, r.repeats AND q.locked_until_column <> ALL (d.reset),
 					format('resets "%s", but not the lease', q.processed_at_column),
 					format('Repeat the call of ruststream.derive with "%s" in reset.', q.locked_until_column)),
-				(6, r.repeats AND q.locked_until_column IS NOT NULL AND NOT transactional,
+				(5, r.repeats AND q.locked_until_column IS NOT NULL AND NOT transactional,
 					'needs a transactional subscription, because a reset must undo the handler''s writes',
 					'Leave out transactional and batch_size. For batches, use ruststream.claim with max_rows.'))
 				AS k (n, applies, reason, hint)

@@ -93,8 +93,8 @@ try_settlement(RsDelivery *delivery)
  * Write any outcome except ack.
  *
  * An error must not reach the worker, because the worker could only roll back and claim the same
- * row again.  So if the policy cannot be applied, for example because the dead-letter table has the
- * id already, try the row again later.  If that fails too, this session skips the unchanged row.
+ * row again.  So if the policy cannot be applied, for example because a constraint of the table
+ * refuses it, try the row again later.  If that fails too, this session skips the unchanged row.
  */
 static bool
 write_failure(RsDelivery *delivery)

@@ -48,55 +48,6 @@ PG_FUNCTION_INFO_V1(rs_sql_reset_crashes);
 
 static const NullableDatum none = {.isnull = true};
 
-/*
- * Store the dead-letter destination: a group if the queue has groups, otherwise a
- * table that is found by the caller's search path.
- */
-static void
-set_dead_letter(text *dead_letter, RsRow *row)
-{
-	Oid queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
-	RsRow *queue_row = rs_queue_row(queue);
-
-	/* Without a queue, loading the subscription will raise an error. */
-	if (queue_row == NULL || !rs_row_isnull(queue_row, RS_QUEUE_GROUP_COLUMN))
-		rs_row_set(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP, PointerGetDatum(dead_letter));
-	else
-	{
-		RangeVar *name = makeRangeVarFromNameList(textToQualifiedNameList(dead_letter));
-		Oid table = RangeVarGetRelid(name, NoLock, true);
-
-		if (!OidIsValid(table))
-			ereport(ERROR, errcode(ERRCODE_UNDEFINED_TABLE),
-					errmsg("dead_letter is not a table: \"%s\" does not exist",
-						   text_to_cstring(dead_letter)),
-					errhint("Create it with CREATE TABLE .. (LIKE %s). The queue has no groups, so "
-							"dead_letter must be a table.",
-							rs_relation_label(queue)));
-		rs_row_set(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE, ObjectIdGetDatum(table));
-	}
-}
-
-/* Store the options of a JSON object, and reset those that an array names.  Both may be NULL. */
-static void
-set_options(RsRow *row, NullableDatum options, NullableDatum reset)
-{
-	static const char key[] = "dead_letter";
-	Jsonb *object;
-	const JsonbValue *given;
-
-	rs_set_options(row, options, reset);
-	if (options.isnull)
-		return;
-	object = DatumGetJsonbP(options.value);
-	if (!JB_ROOT_IS_OBJECT(object))
-		return;
-	given = getKeyJsonValueFromContainer(&object->root, key, strlen(key), NULL);
-	if (given != NULL && given->type == jbvString)
-		set_dead_letter(cstring_to_text_with_len(given->val.string.val, given->val.string.len),
-						row);
-}
-
 /* -------------------------------------------------------------------- checks */
 
 /*
@@ -291,8 +242,6 @@ check(RsRow *row)
 	subscription = rs_subscription_build(row, CurrentMemoryContext);
 	if (subscription->copied)
 		return;
-	if (subscription->policy.dead_letter_is_table)
-		rs_check_dead_letter_columns(subscription);
 	rs_subscription_check_level(subscription);
 	rs_nodes_check_handler(subscription);
 	if (subscription->workers > 0)
@@ -567,7 +516,7 @@ rs_subscribe(const char *name, Oid queue, const char *handler, NullableDatum opt
 
 	row = new_row(name, kind, handler);
 	rs_row_set(row, RS_SUBSCRIPTION_QUEUE, ObjectIdGetDatum(queue));
-	set_options(row, options, none);
+	rs_set_options(row, options, none);
 	if (existing == NULL)
 		insert(row);
 	else
@@ -612,7 +561,7 @@ rs_subscribe_without_queue(const char *name, RsSubscriptionKind kind, const char
 	if (is_new)
 	{
 		row = new_row(name, kind, handler);
-		set_options(row, none, none);
+		rs_set_options(row, none, none);
 	}
 	else
 	{
@@ -647,7 +596,7 @@ rs_sql_alter_subscription(PG_FUNCTION_ARGS)
 	else if (rs_subscription_is_copied(row))
 		rs_refuse_copied(text_to_cstring(PG_GETARG_TEXT_PP(0)));
 
-	set_options(row, fcinfo->args[options], fcinfo->args[reset]);
+	rs_set_options(row, fcinfo->args[options], fcinfo->args[reset]);
 	check_with_others(row, /* changes_all */ true);
 	rs_catalog_update(rs_objects()->subscription, row);
 	PG_RETURN_VOID();

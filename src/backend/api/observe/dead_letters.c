@@ -21,49 +21,69 @@
 #include "executor/spi.h"
 #include "funcapi.h"
 #include "utils/builtins.h"
-#include "utils/lsyscache.h"
 #include "utils/tuplestore.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_dead_letters);
 
 /*
  * Return an SQL expression for the column that plays a role.  The expression is an SQL NULL if the
- * table of the dead letters has no such column.
+ * queue has no such column.
  */
 static const char *
-column(const RsQueue *queue, Oid relid, rs_role role, const char *type)
+column(const RsQueue *queue, rs_role role, const char *type)
 {
 	const char *name = queue->table.column[role];
 
-	if (name == NULL || get_attnum(relid, name) == InvalidAttrNumber)
+	if (name == NULL)
 		return psprintf("NULL::pg_catalog.%s", type);
 	return psprintf("q.%s::pg_catalog.%s", quote_identifier(name), type);
 }
 
+/* Return the group that has a subscription's dead letters, or NULL if they may be in any. */
+static const char *
+dead_group(const RsSubscription *subscription)
+{
+	if (subscription->dead_letter_group != NULL)
+		return subscription->dead_letter_group;
+	return subscription->every_group ? NULL : subscription->group_name;
+}
+
+/* Append the WHERE clause that finds the dead letters.  $1 is the result of dead_group. */
+static void
+append_condition(StringInfo sql, const RsSubscription *subscription)
+{
+	const char *const *names = subscription->queue.table.column;
+
+	appendStringInfoString(sql, " WHERE true");
+	if (dead_group(subscription) != NULL)
+		appendStringInfo(sql, " AND q.%s OPERATOR(pg_catalog.=) $1",
+						 quote_identifier(names[RS_ROLE_GROUP]));
+	if (subscription->dead_letter_group == NULL)
+		appendStringInfo(
+			sql, " AND q.%s IS NOT NULL AND q.%s OPERATOR(pg_catalog.=) 'dead'::pg_catalog.text",
+			quote_identifier(names[RS_ROLE_PROCESSED_AT]),
+			quote_identifier(names[RS_ROLE_OUTCOME]));
+	else if (names[RS_ROLE_PROCESSED_AT] != NULL)
+		appendStringInfo(sql, " AND q.%s IS NULL", quote_identifier(names[RS_ROLE_PROCESSED_AT]));
+}
+
 /*
- * Return a query that reads at most 100 dead letters, from group $1 or from the dead-letter table.
+ * Return a query that reads at most 100 dead letters.
  * The newest have the largest ids.  To stay fast, the query sorts only the first 10,000 dead
  * letters that it finds, so it can miss newer ones.
  */
 static char *
-query_text(const RsSubscription *subscription, Oid relid)
+query_text(const RsSubscription *subscription)
 {
 	const RsQueue *queue = &subscription->queue;
-	bool is_table = OidIsValid(subscription->dead_letter_table);
-	const char *processed_at = queue->table.column[RS_ROLE_PROCESSED_AT];
 	StringInfoData sql;
 
 	initStringInfo(&sql);
 	appendStringInfo(&sql, "SELECT %s, %s, %s, %s FROM (SELECT * FROM (SELECT * FROM %s AS q",
-					 column(queue, relid, RS_ROLE_ID, "text"),
-					 column(queue, relid, RS_ROLE_ATTEMPT, "int8"),
-					 column(queue, relid, RS_ROLE_PAYLOAD, "text"),
-					 column(queue, relid, RS_ROLE_HEADERS, "json"), rs_relation_label(relid));
-	if (!is_table)
-		appendStringInfo(&sql, " WHERE q.%s OPERATOR(pg_catalog.=) $1",
-						 quote_identifier(queue->table.column[RS_ROLE_GROUP]));
-	if (!is_table && processed_at != NULL)
-		appendStringInfo(&sql, " AND q.%s IS NULL", quote_identifier(processed_at));
+					 column(queue, RS_ROLE_ID, "text"), column(queue, RS_ROLE_ATTEMPT, "int8"),
+					 column(queue, RS_ROLE_PAYLOAD, "text"), column(queue, RS_ROLE_HEADERS, "json"),
+					 rs_relation_label(queue->relid));
+	append_condition(&sql, subscription);
 	appendStringInfo(&sql, " LIMIT 10000) AS q ORDER BY q.%s DESC LIMIT 100) AS q",
 					 quote_identifier(queue->table.column[RS_ROLE_ID]));
 	return sql.data;
@@ -74,17 +94,15 @@ static void
 inspect(RsSubscription *subscription, void *arg)
 {
 	const ReturnSetInfo *result = arg;
-	const char *group = subscription->dead_letter_group;
+	const char *group = dead_group(subscription);
 	Oid types[] = {TEXTOID};
 	Datum values[] = {CStringGetTextDatum(group != NULL ? group : "")};
-	RsOwnStatement query = {.table = OidIsValid(subscription->dead_letter_table)
-										 ? subscription->dead_letter_table
-										 : subscription->queue.relid};
+	RsOwnStatement query = {.table = subscription->queue.relid};
 
 	if (subscription->copied || !subscription->policy.has_dead_letter ||
 		subscription->queue.schedule != 0)
 		return;
-	query.text = query_text(subscription, query.table);
+	query.text = query_text(subscription);
 	rs_use_owners_settings(subscription);
 	SPI_connect();
 	rs_select(&query, 1, types, values);

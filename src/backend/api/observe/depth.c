@@ -359,11 +359,8 @@ read_shards(Rows *rows, const RsSubscription *subscription, Depth *depth)
 		if (LockAcquire(&leaf->move_lock, ShareLock, false, true) == LOCKACQUIRE_NOT_AVAIL)
 			depth->holder = "Citus is moving or splitting a shard of the queue";
 		rows->steps = 0;
-		if (OidIsValid(rows->index))
-			read_index(rows, shard,
-					   rs_queue_claim_index(rs_leaf_queue(&subscription->queue, shard)), depth);
-		else
-			read_relation(rows, leaf->dead_letter_table, InvalidOid, depth);
+		read_index(rows, shard, rs_queue_claim_index(rs_leaf_queue(&subscription->queue, shard)),
+				   depth);
 		table_close(shard, NoLock);
 	}
 }
@@ -418,16 +415,8 @@ count_queue(RsSubscription *subscription, void *arg)
 	}
 	depth->live_known = count(&live, subscription, depth);
 
-	if (!subscription->policy.has_dead_letter)
+	if (subscription->dead_letter_group == NULL)
 		return;
-	if (subscription->policy.dead_letter_is_table)
-	{
-		/* The owner may have INSERT on the dead-letter table, but not SELECT. */
-		if (pg_class_aclcheck(subscription->dead_letter_table, subscription->owner, ACL_SELECT) !=
-			ACLCHECK_OK)
-			return;
-		dead = (Rows){.table = subscription->dead_letter_table};
-	}
 	depth->dead_known = count(&dead, subscription, depth);
 	depth->dead = dead.count;
 }

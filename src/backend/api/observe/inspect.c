@@ -36,15 +36,16 @@ rs_open_without_waiting(Oid relid, Oid *locked)
 	return OidIsValid(*locked) ? NULL : try_table_open(relid, NoLock);
 }
 
-/* Lock a table without waiting, so that loading the subscription does not wait for it later. */
+/* Lock the queue without waiting, so that loading the subscription does not wait for it later. */
 static void
-lock_without_waiting(const RsRow *row, AttrNumber column, Oid *locked)
+lock_without_waiting(const RsRow *row, Oid *locked)
 {
 	Relation relation;
 
-	if (rs_row_isnull(row, column))
+	if (rs_row_isnull(row, RS_SUBSCRIPTION_QUEUE))
 		return;
-	relation = rs_open_without_waiting(DatumGetObjectId(rs_row_get(row, column)), locked);
+	relation =
+		rs_open_without_waiting(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)), locked);
 	if (relation != NULL)
 		table_close(relation, NoLock);
 }
@@ -95,8 +96,7 @@ inspect_as_owner(void *arg)
 
 	rs_become_confined(rs_subscription_owner(inspection->row), &viewer);
 	rs_ignore_search_path();
-	lock_without_waiting(inspection->row, RS_SUBSCRIPTION_QUEUE, inspection->locked);
-	lock_without_waiting(inspection->row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE, inspection->locked);
+	lock_without_waiting(inspection->row, inspection->locked);
 	if (!OidIsValid(*inspection->locked))
 		inspection->function(rs_subscription_build(inspection->row, CurrentMemoryContext),
 							 inspection->arg);

@@ -177,15 +177,6 @@ is_dead_letter(RsWhy *why)
 			if (strcmp(group, why->task.group) == 0)
 				return answer_dead_letter(why, row, psprintf("group \"%s\"", group), group);
 		}
-		if (!rs_row_isnull(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE) && !why->task.found)
-		{
-			Oid table = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_TABLE));
-
-			if (rs_why_reads_all(table) &&
-				rs_task_find_dead(why->queue, table, &why->task, &why->locked))
-				return answer_dead_letter(why, row, psprintf("table %s", rs_relation_label(table)),
-										  rs_relation_label(table));
-		}
 	}
 	return false;
 }

@@ -34,8 +34,6 @@ struct RsPlans
 {
 	MemoryContext context;
 	const RsQueue *queue;
-	const rs_destination *destination;
-	Oid destination_relid;
 	int count[RS_OPERATION_COUNT]; /* statements of each operation; -1: not counted yet */
 	RsPlan plan[RS_OPERATION_COUNT][RS_MAX_STATEMENTS];
 };
@@ -51,13 +49,6 @@ rs_plans_create(const RsQueue *queue, MemoryContext parent)
 	for (int i = 0; i < RS_OPERATION_COUNT; i++)
 		plans->count[i] = -1;
 	return plans;
-}
-
-void
-rs_plans_set_destination(RsPlans *plans, Oid relid, const rs_destination *destination)
-{
-	plans->destination = destination;
-	plans->destination_relid = relid;
 }
 
 void
@@ -113,13 +104,6 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 		case RS_PARAM_OUTCOME:
 		case RS_PARAM_ORIGIN:
 			return TEXTOID;
-		case RS_PARAM_ORIGIN_HEADERS:
-		case RS_PARAM_GROUPS:
-			return TEXTARRAYOID;
-		case RS_PARAM_TIDS:
-			return TIDARRAYOID;
-		case RS_PARAM_TABLES:
-			return OIDARRAYOID;
 		case RS_PARAM_NOW:
 		case RS_PARAM_UNTIL:
 		case RS_PARAM_PARKED:
@@ -161,7 +145,6 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 	MemoryContext save_context = MemoryContextSwitchTo(scratch);
 	RsPlan *plan = &plans->plan[operation][index];
 	rs_table table = plans->queue->table;
-	rs_destination destination = {0};
 	Oid types[RS_MAX_PARAMETERS];
 	size_t length;
 	char *text;
@@ -171,26 +154,19 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 	if (operation != RS_OP_PUBLISH)
 		rs_refuse_distributed(plans->queue, "claim, settle and wait");
 	update_names(plans->queue->relid, &table.schema, &table.name);
-	if (OidIsValid(plans->destination_relid))
-	{
-		destination = *plans->destination;
-		update_names(plans->destination_relid, &destination.schema, &destination.name);
-	}
 	/* The first call only measures the text. */
 	plan->statement =
-		rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, &destination, NULL, 0);
+		rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, NULL, NULL, 0);
 	length = plan->statement.length;
 	text = palloc(length + 1);
-	plan->statement = rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table,
-										  &destination, text, length + 1);
+	plan->statement = rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, NULL,
+										  text, length + 1);
 	Assert(plan->statement.length == length);
 	for (int i = 0; i < plan->statement.parameter_count; i++)
 		types[i] = parameter_type(plans->queue, plan->statement.parameters[i]);
 
 	plan->own = (RsOwnStatement){.text = text,
 								 .table = plans->queue->relid,
-								 .other = plans->destination_relid,
-								 .label = quote_qualified_identifier(table.schema, table.name),
 								 .uses_index = true,
 								 .id = table.column[RS_ROLE_ID]};
 	rs_own_statement = &plan->own;
@@ -200,7 +176,6 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 		elog(ERROR, "could not prepare \"%s\": %s", text, SPI_result_code_string(SPI_result));
 	source = linitial(SPI_plan_get_plan_sources(prepared));
 	plan->own.text = source->query_string;
-	plan->own.label = MemoryContextStrdup(source->context, plan->own.label);
 	plan->own.id = MemoryContextStrdup(source->context, plan->own.id);
 	if (SPI_keepplan(prepared) != 0)
 		elog(ERROR, "could not keep the plan of \"%s\"", text);

@@ -26,14 +26,13 @@ typedef struct RsPlans RsPlans;
 
 /*
  * Create the cache of a queue's prepared statements.  Each statement is prepared at its first use
- * and kept in a memory context below parent.  The queue must outlive the cache, like a destination.
+ * and kept in a memory context below parent.  The queue must outlive the cache.
  * rs_plans_free also frees SPI's plans.
  *
  * The statements follow renames of their tables, and never touch others (own_statement.c).  If a
  * statement may have to wait for its table, lock the table first, or else a rename makes it fail.
  */
 extern RsPlans *rs_plans_create(const RsQueue *queue, MemoryContext parent);
-extern void rs_plans_set_destination(RsPlans *plans, Oid relid, const rs_destination *destination);
 extern void rs_plans_free(RsPlans *plans);
 
 /* Clear all values, or set one value. */

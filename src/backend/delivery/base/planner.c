@@ -142,24 +142,15 @@ plan_as(bool own, PLANNER_PARAMETERS)
 }
 
 /*
- * Plan one of our statements.  The planner calls users' functions, so keep the tables open.  The
- * server then refuses to alter or drop them.
+ * Plan one of our statements.  The planner calls users' functions, so keep the table open.  The
+ * server then refuses to alter or drop it.
  */
 static PlannedStmt *
-plan_with_open_tables(const RsOwnStatement *own, PLANNER_PARAMETERS)
+plan_with_open_table(const RsOwnStatement *own, PLANNER_PARAMETERS)
 {
 	Relation table = relation_open(own->table, AccessShareLock);
-	Relation other = NULL;
-	PlannedStmt *result;
+	PlannedStmt *result = plan_as(own->uses_index, PLANNER_VALUES);
 
-	/*
-	 * Only the INSERT of a move uses the second table, and other statements must not wait for it.
-	 */
-	if (OidIsValid(own->other) && parse->commandType == CMD_INSERT)
-		other = relation_open(own->other, AccessShareLock);
-	result = plan_as(own->uses_index, PLANNER_VALUES);
-	if (other != NULL)
-		relation_close(other, AccessShareLock);
 	relation_close(table, AccessShareLock);
 	return result;
 }
@@ -197,14 +188,14 @@ rs_planner(PLANNER_PARAMETERS)
 		return plan_as(/* own */ false, PLANNER_VALUES);
 	}
 	if (!rs_own_statement->uses_index)
-		return plan_with_open_tables(rs_own_statement, PLANNER_VALUES);
+		return plan_with_open_table(rs_own_statement, PLANNER_VALUES);
 
 	/* After an error, the abort of the (sub)transaction resets the level. */
 	nest_level = NewGUCNestLevel();
 	for (size_t i = 0; i < lengthof(settings); i++)
 		(void) set_config_option(settings[i].name, settings[i].value, PGC_USERSET, PGC_S_SESSION,
 								 GUC_ACTION_SAVE, true, 0, false);
-	result = plan_with_open_tables(rs_own_statement, PLANNER_VALUES);
+	result = plan_with_open_table(rs_own_statement, PLANNER_VALUES);
 	AtEOXact_GUC(true, nest_level);
 	return result;
 }

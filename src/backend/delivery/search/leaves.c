@@ -206,18 +206,13 @@ lock_leaf(const RsEngine *engine, const RsLeaf *leaf)
 static bool
 use_leaf(RsEngine *engine, RsLeafState *state)
 {
-	const RsSubscription *subscription = engine->subscription;
 	Relation relation = open_leaf(engine, state);
 
 	if (relation == NULL)
 		return false;
 	table_close(relation, NoLock);
 	if (state->plans == NULL)
-	{
 		state->plans = rs_plans_create(state->queue, engine->context);
-		rs_plans_set_destination(state->plans, state->leaf.dead_letter_table,
-								 &subscription->destination);
-	}
 	switch_to(engine, state);
 	engine->table = state->queue;
 	engine->plans = state->plans;

@@ -14,7 +14,7 @@
  * A task that is discarded or dead in its own row gets only the reason and the SQLSTATE.
  *
  * The statement of the move adds the group, which it reads from the row
- * (core/headers_postgresql.h).  RS_OP_FIND_DEAD also contains the first two names.
+ * (core/headers_postgresql.h).  sql/shared/redrive.sql also lists the names.
  *
  *-------------------------------------------------------------------------
  */
@@ -23,19 +23,13 @@
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/settle/settle.h"
 
-#include "catalog/pg_type_d.h"
 #include "lib/stringinfo.h"
-#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/datetime.h"
 #include "utils/json.h"
 
 /* The largest size of a reason in the headers.  The history keeps up to 8,192 bytes. */
 #define REASON_BYTES 1024
-
-static const char *const names[] = {
-	"ruststream-origin-queue", "ruststream-origin-group", "ruststream-origin-subscription",
-	"ruststream-reason",       "ruststream-sqlstate",     "ruststream-dead-lettered-at"};
 
 /* Add a header to the text of an object. */
 static void
@@ -98,15 +92,4 @@ rs_origin(const RsSubscription *subscription, const RsDelivery *delivery, Timest
 		JsonEncodeDateTime(at, TimestampTzGetDatum(now), TIMESTAMPTZOID, &utc));
 	appendStringInfoChar(&object, '}');
 	return PointerGetDatum(cstring_to_text_with_len(object.data, object.len));
-}
-
-Datum
-rs_origin_headers(void)
-{
-	Datum values[lengthof(names)];
-
-	for (size_t i = 0; i < lengthof(names); i++)
-		values[i] = CStringGetTextDatum(names[i]);
-	return PointerGetDatum(
-		construct_array(values, lengthof(names), TEXTOID, -1, false, TYPALIGN_INT));
 }

@@ -166,7 +166,6 @@ rs_write_settlement(RsDelivery *delivery)
 	RsEngine *engine = delivery->engine;
 	rs_outcome outcome = delivery->settlement.outcome;
 	rs_operation operation = delivery->settlement.operation;
-	uint64 generation;
 	TimestampTz now;
 	TimestampTz due = DT_NOEND; /* when the row is due again */
 	RsValues values;
@@ -203,20 +202,7 @@ rs_write_settlement(RsDelivery *delivery)
 	else if (outcome == RS_OUTCOME_DEAD_LETTER)
 		rs_value_set(&values, RS_PARAM_ORIGIN, rs_origin(engine->subscription, delivery, now));
 
-	generation = rs_catalog_generation();
-	if (operation == RS_OP_MOVE_TABLE)
-	{
-		LockRelationOid(engine->subscription->dead_letter_table, RowExclusiveLock);
-		if (generation == rs_catalog_generation())
-			rs_check_dead_letter_columns(engine->subscription);
-	}
 	changed = rs_execute(engine->plans, operation, &values);
-	/* The claim has locked the queue, but not the table that a dead letter moves to. */
-	if (operation == RS_OP_MOVE_TABLE && generation != rs_catalog_generation())
-		ereport(ERROR, errcode(ERRCODE_T_R_SERIALIZATION_FAILURE),
-				errmsg("the dead-letter table of subscription \"%s\" changed while row %s "
-					   "was being moved",
-					   engine->subscription->name, delivery->row.id_text));
 	if (changed == 0)
 	{
 		if (!is_gone(delivery, &values))

@@ -51,10 +51,9 @@ extern void rs_quarantine(const RsDelivery *delivery);
 /* Set the outcome and the reason for RS_OP_END. */
 extern void rs_end_values(const RsDelivery *delivery, RsValues *values);
 
-/* Return the origin headers of a dead letter as JSON text, or their names as a text[]. */
+/* Return the origin headers of a dead letter as JSON text. */
 extern Datum rs_origin(const RsSubscription *subscription, const RsDelivery *delivery,
 					   TimestampTz now);
-extern Datum rs_origin_headers(void);
 
 /* ---------------------------------------------------------------- settle.c */
 

@@ -88,14 +88,10 @@ rs_bind_sources(const RsRow *row, RsSubscription *subscription)
 void
 rs_check_target_queue(const RsSubscription *subscription)
 {
-	Oid dead_letter_table = subscription->dead_letter_table;
-	NullableDatum arguments[] = {
-		{ObjectIdGetDatum(subscription->queue.relid), false},
-		{BoolGetDatum(subscription->policy.transactional), false},
-		{ObjectIdGetDatum(dead_letter_table), !OidIsValid(dead_letter_table)},
-		{BoolGetDatum(subscription->dead_letter_group != NULL), false}};
+	NullableDatum arguments[] = {{ObjectIdGetDatum(subscription->queue.relid), false},
+								 {BoolGetDatum(subscription->policy.transactional), false},
+								 {BoolGetDatum(subscription->dead_letter_group != NULL), false}};
 
-	if ((rs_is_derived(subscription->queue.relid) || rs_is_derived(dead_letter_table)) &&
-		rs_hold_views())
+	if (rs_is_derived(subscription->queue.relid) && rs_hold_views())
 		(void) rs_view_call_as_extension("check_target_queue", lengthof(arguments), arguments);
 }

@@ -1,0 +1,131 @@
+/*
+ * The statements of ruststream.redrive.  Each edition checks the caller, and executes them in its own way.
+ *
+ * They are ordinary updates, so they also work on partitions, and Citus runs them on all shards in the caller's
+ * transaction.  They run with the search path that the table's triggers expect, so they qualify every name.
+ */
+
+/*
+ * Return an object that maps each dead-letter group of a queue to the group that gets its rows without an origin.
+ * That is "wanted" if its dead letters go there.  If "wanted" is NULL, it is the only such group.  Otherwise it is null.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.default_origins(queue regclass, wanted text)
+RETURNS jsonb
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT jsonb_object_agg(d.name, CASE
+	WHEN wanted <> d.name AND d.origins && ARRAY[wanted, '*'] THEN wanted
+	WHEN wanted IS NULL AND cardinality(d.origins) = 1 THEN nullif(d.origins[1], '*') END)
+FROM (SELECT s.dead_letter_group, array_agg(DISTINCT coalesce(s.group_name, s.name))
+	FROM ruststream_internal.subscription AS s
+	WHERE s.queue = $1 AND s.dead_letter_group IS NOT NULL GROUP BY 1) AS d (name, origins);
+$$;
+
+-- Return an expression for the group to which row "q" of a dead-letter group returns.  It is NULL if that is unknown.
+CREATE OR REPLACE FUNCTION ruststream_internal.origin_group(
+	queue ruststream_internal.queue, has_jsonb boolean, default_origins jsonb)
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT format('CASE WHEN %1$s OPERATOR(pg_catalog.<>) q.%2$I THEN %1$s
+		ELSE %3$L::pg_catalog.jsonb OPERATOR(pg_catalog.->>) q.%2$I END',
+	CASE
+		WHEN queue.headers_column IS NULL THEN 'NULL::pg_catalog.text'
+		WHEN has_jsonb THEN format('(q.%I OPERATOR(pg_catalog.->>) %L::pg_catalog.text)', queue.headers_column, h.name)
+		ELSE format('ruststream_internal.header(q.%I, %L)', queue.headers_column, h.name) END,
+	queue.group_column, default_origins)
+FROM (VALUES ('ruststream-origin-group')) AS h (name);
+$$;
+
+-- Return the assignments that make row "q" due at $1 like a new task, without these headers.  Each starts with a comma.
+CREATE OR REPLACE FUNCTION ruststream_internal.as_new_task(
+	queue ruststream_internal.queue, has_jsonb boolean, removed text[])
+RETURNS text
+LANGUAGE sql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT string_agg(format(', %1$I = ' || a.value, a.name, removed), '')
+FROM (VALUES (queue.attempt_column, '1'), (queue.retry_after_column, '$1'), (queue.published_at_column, '$1'),
+	(queue.locked_until_column, 'NULL'),
+	(queue.headers_column, CASE WHEN has_jsonb
+		THEN 'CASE WHEN pg_catalog.jsonb_typeof(q.%1$I) OPERATOR(pg_catalog.=) ''object''
+			THEN q.%1$I OPERATOR(pg_catalog.-) %2$L::pg_catalog.text[] ELSE q.%1$I END'
+		ELSE 'ruststream_internal.change_headers(q.%1$I, %2$L, NULL)' END)) AS a (name, value)
+WHERE a.name IS NOT NULL;
+$$;
+
+/*
+ * Return three statements, to be executed in this order.  A statement is NULL if the call does not need it.
+ *
+ *	1	a query that returns a row if a dead letter has no known origin.  Then call refuse_unknown_origin.
+ *	2	an update that moves the rows of dead-letter groups back, except those whose handler is running
+ *	3	an update that reopens the rows that have ended as dead
+ *
+ * Their parameter $1 is the current time.  All rows come due at that one time, so their ids order them.  "is_chosen"
+ * and "key_is_free" are conditions on row "q".  The latter is NULL unless the queue has advisory locks.  "has_jsonb"
+ * says whether the headers are of that type.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.redrive_statements(
+	relation regclass, group_name text, has_jsonb boolean, is_chosen text, key_is_free text)
+RETURNS text[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	queue ruststream_internal.queue := (SELECT o FROM ruststream_internal.queue AS o WHERE o.relation = $1);
+	label pg_catalog.text := (
+		SELECT concat(CASE WHEN c.relkind <> 'p' THEN 'ONLY ' END, relation) FROM pg_class AS c WHERE c.oid = relation);
+	wanted pg_catalog.text := nullif(group_name, '*');
+	is_wanted pg_catalog.text := ' OPERATOR(pg_catalog.=) ' || quote_literal(wanted) || '::pg_catalog.text';
+	defaults pg_catalog.jsonb := ruststream_internal.default_origins(relation, wanted);
+	reasons CONSTANT pg_catalog.text[] := '{ruststream-reason, ruststream-sqlstate}';
+	origins CONSTANT pg_catalog.text[] := '{ruststream-origin-queue, ruststream-origin-group,
+		ruststream-origin-subscription, ruststream-dead-lettered-at}';
+	statements pg_catalog.text[] := '{NULL, NULL, NULL}';
+	origin pg_catalog.text;
+	is_dead pg_catalog.text;
+BEGIN
+	IF relation = 'ruststream.schedule'::regclass THEN
+		RAISE wrong_object_type USING MESSAGE = 'schedules have no dead tasks',
+			HINT = 'Repeat a run with ruststream.run_now.';
+	ELSIF group_name IS NOT NULL AND queue.group_column IS NULL THEN
+		RAISE invalid_parameter_value USING MESSAGE = format('queue %s has no groups', relation),
+			HINT = 'Leave out group_name.';
+	END IF;
+	IF defaults IS NOT NULL AND queue.group_column IS NOT NULL THEN
+		origin := ruststream_internal.origin_group(queue, has_jsonb, defaults);
+		is_dead := concat_ws(' AND ', is_chosen, key_is_free,
+			format('q.%I OPERATOR(pg_catalog.=) ANY (%L::pg_catalog.text[])',
+				queue.group_column, ARRAY(SELECT jsonb_object_keys(defaults))),
+			'q.' || quote_ident(queue.processed_at_column) || ' IS NULL',
+			'(q.' || quote_ident(queue.locked_until_column) || ' OPERATOR(pg_catalog.>) $1) IS NOT TRUE');
+		IF wanted IS NULL THEN
+			statements[1] := format('SELECT 1 FROM %s AS q WHERE %s AND %s IS NULL LIMIT 1', label, is_dead, origin);
+		END IF;
+		statements[2] := format('UPDATE %s AS q SET %I = %s%s WHERE %s AND %s', label, queue.group_column, origin,
+			ruststream_internal.as_new_task(queue, has_jsonb, reasons || origins), is_dead,
+			origin || coalesce(is_wanted, ' IS NOT NULL'));
+	END IF;
+	IF queue.outcome_column IS NOT NULL THEN
+		statements[3] := format('UPDATE %s AS q SET %I = NULL, %I = NULL%s
+			WHERE %s AND q.%2$I IS NOT NULL AND q.%3$I OPERATOR(pg_catalog.=) ''dead''::pg_catalog.text',
+			label, queue.processed_at_column, queue.outcome_column,
+			ruststream_internal.as_new_task(queue, has_jsonb, reasons),
+			concat_ws(' AND ', is_chosen, 'q.' || quote_ident(queue.group_column) || is_wanted));
+	END IF;
+	RETURN statements;
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_unknown_origin(queue regclass)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RAISE object_not_in_prerequisite_state USING
+		MESSAGE = format('a dead letter of queue %s has no known origin', queue),
+		DETAIL = 'Its headers name no group, and several groups share its dead-letter group.',
+		HINT = 'Set group_name to the group that gets such tasks.';
+END $$;
