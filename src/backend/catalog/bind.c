@@ -104,6 +104,16 @@ precision_of(Form_pg_attribute attribute)
 	return typmod < 0 ? MAX_TIMESTAMP_PRECISION : typmod;
 }
 
+/* Return true if a column of type text or varchar can store the longest outcome. */
+static bool
+fits_outcomes(Form_pg_attribute attribute)
+{
+	int32 typmod = attribute->atttypmod;
+
+	(void) getBaseTypeAndTypmod(attribute->atttypid, &typmod);
+	return typmod < 0 || typmod - VARHDRSZ >= (int32) strlen("completed");
+}
+
 static void
 check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 {
@@ -132,6 +142,12 @@ check_role_column(Relation relation, rs_role role, Form_pg_attribute attribute)
 				errdetail("It rounds stored times, and a lease is recognized by its exact time."),
 				errhint("Use a column of type timestamp with time zone, without a "
 						"precision."));
+
+	if (role == RS_ROLE_OUTCOME && !fits_outcomes(attribute))
+		ereport(ERROR, errcode(ERRCODE_DATATYPE_MISMATCH),
+				errmsg("column \"%s\" of table %s cannot be the outcome column: it is too short",
+					   name, rs_relation_label(RelationGetRelid(relation))),
+				errhint("Use a column of type text."));
 
 	if (rs_role_is_written(role) && attribute->attgenerated != '\0')
 		ereport(ERROR, errcode(ERRCODE_GENERATED_ALWAYS),

@@ -64,9 +64,10 @@ AS 'MODULE_PATHNAME', 'rs_sql_create_queue';
  *	retention	delete rows that ended so long ago, except dead ones; NULL: never
  *
  * Errors: 42501 not the owner, 42809 not a table, 42703 no such column, 42804
- * unsuitable type, 22023 an invalid combination of arguments, 55000 the id is not
- * unique, 55006 the queue has subscriptions, and its id_column, locked_until_column, lock_key,
- * processed_at_column or group_column would change, except to follow a renamed column.
+ * unsuitable type, 22023 an invalid combination of arguments, 55000 the id or the unique key is not
+ * unique, 0A000 unique keys on partitions by time,
+ * 55006 the queue has subscriptions, and its id_column, locked_until_column, lock_key,
+ * processed_at_column, outcome_column or group_column would change, except to follow a renamed column.
  */
 CREATE OR REPLACE FUNCTION ruststream.attach_queue(
 	queue regclass,

@@ -207,10 +207,7 @@ BEGIN
 		RETURN;
 	END IF;
 	IF EXISTS (SELECT FROM ruststream_internal.subscription AS s WHERE s.queue = existing.relation) THEN
-		PERFORM ruststream_internal.check_protection(queue.relation, existing.id_column, queue.id_column,
-			existing.locked_until_column, queue.locked_until_column, existing.lock_key, queue.lock_key,
-			existing.processed_at_column, queue.processed_at_column, existing.group_column, queue.group_column,
-			existing.column_numbers, queue.column_numbers);
+		PERFORM ruststream_internal.check_protection(existing, queue);
 	END IF;
 	UPDATE ruststream_internal.queue AS q
 		SET (relation, id_column, group_column, fifo, priority_column, partition_key_column, retry_after_column,

@@ -377,6 +377,9 @@ BEGIN
 			MESSAGE = refusal || 'it is of type ' || format_type(a.atttypid, a.atttypmod),
 			DETAIL = 'It rounds stored times, and a lease is recognized by its exact time.',
 			HINT = 'Use a column of type timestamp with time zone, without a precision.';
+	-- The modifier of varchar(n) is n + 4.
+	ELSIF role = 'outcome' AND typmod >= 0 AND typmod - 4 < length('completed') THEN
+		RAISE datatype_mismatch USING MESSAGE = refusal || 'it is too short', HINT = 'Use a column of type text.';
 	ELSIF role IN ('group', 'retry_after', 'attempt', 'processed_at', 'locked_until', 'outcome', 'unique_key')
 		AND (a.attgenerated <> '' OR a.attidentity = 'a')
 	THEN
@@ -581,7 +584,7 @@ BEGIN
 			|| ', processed_at timestamptz, outcome text'
 			|| CASE WHEN unique_key THEN ', unique_key text' ELSE '' END
 			|| ', published_at timestamptz DEFAULT clock_timestamp(), headers jsonb NOT NULL DEFAULT ''{}'''
-			|| format(', payload %s)', payload_type);
+			|| format(', payload %s) WITH (%s)', payload_type, ruststream_internal.storage_parameters());
 	END IF;
 	PERFORM ruststream_internal.require_owner(label::regclass);
 	IF EXISTS (
@@ -645,6 +648,11 @@ BEGIN
 	IF queue.partition_key_column IS NOT NULL AND NOT ruststream_internal.has_delay_index(queue) THEN
 		EXECUTE ruststream_internal.delay_index(queue.relation);
 	END IF;
+	missing := ruststream_internal.history_index_commands(queue);
+	IF missing IS NOT NULL THEN
+		EXECUTE missing;
+	END IF;
+	queue.retention := ruststream_internal.longer_retention(queue);
 	PERFORM ruststream_internal.attach(queue);
 	RETURN queue.relation;
 END $$;
@@ -667,10 +675,10 @@ BEGIN
 			MESSAGE = format('table %s has inheritance children', queue.relation),
 			HINT = 'Use a partitioned table, or use each child table separately.';
 	END IF;
+	PERFORM ruststream_internal.check_history(queue);
 	PERFORM ruststream_internal.sweep();
 	queue.attached_as := ruststream_internal.schema_and_name(queue.relation);
-	queue.column_numbers :=
-		ruststream_internal.column_numbers(queue.relation, queue.processed_at_column, queue.group_column);
+	queue.column_numbers := ruststream_internal.column_numbers(queue);
 	IF ruststream_internal.queue_of(queue.relation) IS DISTINCT FROM queue THEN
 		-- Sessions that attach the same table wait for each other.
 		EXECUTE format('LOCK ONLY %s IN SHARE UPDATE EXCLUSIVE MODE', queue.relation);

@@ -16,20 +16,21 @@ EXCEPTION
 END $$;
 
 /*
- * Return the numbers by which check_protection recognizes two columns after a rename.  A restore can renumber columns,
+ * Return the numbers by which check_protection recognizes columns after a rename.  A restore can renumber columns,
  * so the numbers are valid only for their origin.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.column_numbers(
-	relation regclass, processed_at_column name, group_column name)
+CREATE OR REPLACE FUNCTION ruststream_internal.column_numbers(queue ruststream_internal.queue)
 RETURNS jsonb
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT jsonb_build_object('origin', ARRAY[ruststream_internal.system_identifier(), relation::bigint],
-			'processed_at_column', min(a.attnum) FILTER (WHERE a.attname = processed_at_column),
-			'group_column', min(a.attnum) FILTER (WHERE a.attname = group_column))
-		FROM pg_attribute AS a WHERE a.attrelid = relation);
+	RETURN (SELECT jsonb_build_object(
+			'origin', ARRAY[ruststream_internal.system_identifier(), queue.relation::bigint],
+			'processed_at_column', min(a.attnum) FILTER (WHERE a.attname = queue.processed_at_column),
+			'outcome_column', min(a.attnum) FILTER (WHERE a.attname = queue.outcome_column),
+			'group_column', min(a.attnum) FILTER (WHERE a.attname = queue.group_column))
+		FROM pg_attribute AS a WHERE a.attrelid = queue.relation);
 END $$;
 
 /*
@@ -38,23 +39,27 @@ END $$;
  * has may be replaced, because it was renamed or dropped, and so the old description cannot deliver.
  *
  * Also refuse to change the columns that say which rows are the tasks of a subscription.  A queue that has deleted its
- * finished rows may begin to keep them, because no finished row becomes a task again.
+ * finished rows may begin to keep them, because no finished row becomes a task again.  Likewise, a queue may gain an
+ * outcome column, but not lose it, because its dead tasks would then be pruned.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.check_protection(relation regclass,
-	old_id name, new_id name, old_lease name, new_lease name, old_key text, new_key text,
-	old_processed_at name, new_processed_at name, old_group name, new_group name, old_numbers jsonb, new_numbers jsonb)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_protection(
+	old ruststream_internal.queue, new ruststream_internal.queue)
 RETURNS void
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
+	relation pg_catalog.regclass := new.relation;
 	piece pg_catalog.text := '[{][{]|[}][}]|[{]([^{}]*)[}]'; -- a literal brace, or a column
 	changed pg_catalog.text;
 BEGIN
-	IF regexp_split_to_array(old_key, piece) IS DISTINCT FROM regexp_split_to_array(new_key, piece) OR EXISTS (
+	IF regexp_split_to_array(old.lock_key, piece) IS DISTINCT FROM regexp_split_to_array(new.lock_key, piece)
+	OR EXISTS (
 		SELECT FROM unnest(
-			ARRAY[old_id, old_lease] || ARRAY(SELECT m[1]::name FROM regexp_matches(old_key, piece, 'g') AS m),
-			ARRAY[new_id, new_lease] || ARRAY(SELECT m[1]::name FROM regexp_matches(new_key, piece, 'g') AS m)
+			ARRAY[old.id_column, old.locked_until_column]
+				|| ARRAY(SELECT m[1]::name FROM regexp_matches(old.lock_key, piece, 'g') AS m),
+			ARRAY[new.id_column, new.locked_until_column]
+				|| ARRAY(SELECT m[1]::name FROM regexp_matches(new.lock_key, piece, 'g') AS m)
 		) AS c (old_name, new_name)
 		WHERE c.old_name IS DISTINCT FROM c.new_name AND (num_nulls(c.old_name, c.new_name) > 0
 			OR EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = c.old_name)))
@@ -66,20 +71,28 @@ BEGIN
 			HINT = 'Detach the queue first.  That deletes its subscriptions.';
 	END IF;
 	SELECT c.argument INTO changed
-	FROM (VALUES ('processed_at_column', coalesce(old_processed_at, new_processed_at), new_processed_at),
-		('group_column', old_group, new_group)) AS c (argument, old_name, new_name)
+	FROM (VALUES
+		('processed_at_column', coalesce(old.processed_at_column, new.processed_at_column), new.processed_at_column),
+		('outcome_column', coalesce(old.outcome_column, new.outcome_column), new.outcome_column),
+		('group_column', old.group_column, new.group_column)) AS c (argument, old_name, new_name)
 		LEFT JOIN pg_attribute AS present ON present.attrelid = relation AND NOT present.attisdropped
-			AND present.attnum = (old_numbers ->> c.argument)::smallint
+			AND present.attnum = (old.column_numbers ->> c.argument)::smallint
 	WHERE CASE
 		WHEN c.old_name IS NULL OR c.new_name IS NULL THEN c.old_name IS DISTINCT FROM c.new_name
 		-- The caller reports that the old name no longer exists.
-		WHEN c.new_name = c.old_name AND new_numbers ->> c.argument IS NULL THEN false
-		WHEN old_numbers -> 'origin' = new_numbers -> 'origin' THEN c.new_name <> coalesce(present.attname, c.old_name)
+		WHEN c.new_name = c.old_name AND new.column_numbers ->> c.argument IS NULL THEN false
+		WHEN old.column_numbers -> 'origin' = new.column_numbers -> 'origin'
+			THEN c.new_name <> coalesce(present.attname, c.old_name)
 		-- In a restored copy, assume that a missing column was renamed.
 		ELSE c.new_name <> c.old_name
 			AND EXISTS (SELECT FROM pg_attribute AS a WHERE a.attrelid = relation AND a.attname = c.old_name)
 	END;
-	IF FOUND THEN
+	IF changed = 'outcome_column' THEN
+		RAISE object_in_use USING
+			MESSAGE = format('cannot change the outcome_column of queue %s, which has subscriptions', relation),
+			DETAIL = 'Its dead tasks would count as completed.',
+			HINT = 'Pass the same column again. To replace it, unsubscribe first.';
+	ELSIF changed IS NOT NULL THEN
 		RAISE object_in_use USING
 			MESSAGE = format('cannot change the %s of queue %s, which has subscriptions', changed, relation),
 			DETAIL = 'All subscriptions of a table use the same columns, so they would repeat or miss tasks.',
@@ -261,10 +274,10 @@ AS $$
 DECLARE
 	present pg_catalog.name[] := ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = relation);
 BEGIN
-	RETURN format('CREATE INDEX ON %s (%s%s, partition_key) WHERE %3$s IS NOT NULL AND partition_key IS NOT NULL%s',
+	RETURN format('CREATE INDEX ON %s (%s%s, partition_key) WHERE %3$s IS NOT NULL AND partition_key IS NOT NULL'
+			' AND processed_at IS NULL',
 		relation, CASE WHEN 'group_name' = ANY (present) THEN 'group_name, ' END,
-		'(CASE WHEN retry_after OPERATOR(pg_catalog.>) published_at THEN retry_after ELSE ''-infinity'' END)',
-		CASE WHEN 'processed_at' = ANY (present) THEN ' AND processed_at IS NULL' END);
+		'(CASE WHEN retry_after OPERATOR(pg_catalog.>) published_at THEN retry_after ELSE ''-infinity'' END)');
 END $$;
 
 /*

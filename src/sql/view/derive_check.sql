@@ -152,6 +152,8 @@ BEGIN
 			ruststream_internal.queue AS q,
 			LATERAL (SELECT min(c::text)
 				FROM unnest(ARRAY[q.processed_at_column, q.locked_until_column, q.attempt_column, q.retry_after_column,
+					q.outcome_column, q.unique_key_column,
+					CASE WHEN q.outcome_column IS NOT NULL THEN q.headers_column END, -- for the reason of an end
 					CASE WHEN moves_group THEN q.group_column END]) AS c
 				WHERE c = ANY (d.columns)) AS w (written),
 			LATERAL (SELECT q.processed_at_column = ANY (d.reset)) AS r (repeats),
@@ -169,7 +171,9 @@ BEGIN
 					format('Repeat the call of ruststream.derive with "%s" in reset.', q.locked_until_column)),
 				(5, r.repeats AND q.locked_until_column IS NOT NULL AND NOT transactional,
 					'needs a transactional subscription, because a reset must undo the handler''s writes',
-					'Leave out transactional and batch_size. For batches, use ruststream.claim with max_rows.'))
+					'Leave out transactional and batch_size. For batches, use ruststream.claim with max_rows.'),
+				(7, q.retention IS NOT NULL, 'cannot have a retention',
+					'Attach the table without retention, and remove old rows from the view instead.'))
 				AS k (n, applies, reason, hint)
 		WHERE q.relation = queue AND k.applies ORDER BY k.n
 	LOOP

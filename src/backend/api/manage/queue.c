@@ -16,8 +16,11 @@
 #include "backend/catalog/nodes.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
+#include "backend/view_methods.h"
 
+#include "access/htup_details.h"
 #include "access/table.h"
+#include "access/xact.h"
 #include "catalog/namespace.h"
 #include "catalog/objectaddress.h"
 #include "catalog/pg_class.h"
@@ -27,6 +30,7 @@
 #include "commands/dbcommands.h"
 #include "commands/defrem.h"
 #include "common/hashfn.h"
+#include "funcapi.h"
 #include "parser/parse_func.h"
 #include "storage/lmgr.h"
 #include "utils/builtins.h"
@@ -37,7 +41,9 @@
 #include "utils/rel.h"
 #include "utils/reltrigger.h"
 #include "utils/ruleutils.h"
+#include "utils/snapmgr.h"
 #include "utils/syscache.h"
+#include "utils/typcache.h"
 #include "utils/varlena.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_create_queue);
@@ -143,6 +149,20 @@ value_of(const RsRow *row, AttrNumber column)
 	return (NullableDatum){.value = rs_row_get(row, column), .isnull = rs_row_isnull(row, column)};
 }
 
+/* Return a description as a value of the type ruststream_internal.queue. */
+static NullableDatum
+as_record(const RsRow *row)
+{
+	TupleDesc descriptor = lookup_rowtype_tupdesc_copy(get_rel_type_id(rs_objects()->queue), -1);
+	RsRow copy = *row; /* before PostgreSQL 17, heap_form_tuple takes no constant arrays */
+
+	Assert(descriptor->natts >= RS_QUEUE_NATTS && descriptor->natts <= (int) lengthof(copy.nulls));
+	/* A later version of the extension may have appended columns. */
+	for (int i = RS_QUEUE_NATTS; i < descriptor->natts; i++)
+		copy.nulls[i] = true;
+	return (NullableDatum){HeapTupleGetDatum(heap_form_tuple(descriptor, copy.values, copy.nulls))};
+}
+
 /* Return true if two rows have the same value in a column.  length is that of the column's type. */
 static bool
 is_same(const RsRow *row, const RsRow *other, AttrNumber column, int length)
@@ -180,20 +200,32 @@ subscriptions_of(Oid relid)
 static void
 check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 {
-	static const AttrNumber columns[] = {RS_QUEUE_ID_COLUMN,    RS_QUEUE_LOCKED_UNTIL_COLUMN,
-										 RS_QUEUE_LOCK_KEY,     RS_QUEUE_PROCESSED_AT_COLUMN,
-										 RS_QUEUE_GROUP_COLUMN, RS_QUEUE_COLUMN_NUMBERS};
-	NullableDatum arguments[1 + 2 * lengthof(columns)] = {{ObjectIdGetDatum(relid)}};
+	if (old != NULL && subscriptions_of(relid) != NIL)
+		(void) rs_call_own("check_protection", 2,
+						   (NullableDatum[]){as_record(old), as_record(new)});
+}
 
-	if (old == NULL || subscriptions_of(relid) == NIL)
-		return;
-	/* After the table, pass the old and the new value of each column. */
-	for (int i = 0; i < (int) lengthof(columns); i++)
-	{
-		arguments[1 + 2 * i] = value_of(old, columns[i]);
-		arguments[2 + 2 * i] = value_of(new, columns[i]);
-	}
-	(void) rs_call_own("check_protection", lengthof(arguments), arguments);
+/* Let STABLE functions see a queue that a concurrent call has created, also at repeatable read. */
+static void
+push_latest_snapshot(void)
+{
+	CommandCounterIncrement();
+	PushActiveSnapshot(GetLatestSnapshot());
+}
+
+/* Check the retention, the unique key, and the indexes for ended rows. */
+static void
+check_history(const RsQueue *queue, const RsRow *row)
+{
+	NullableDatum description = as_record(row);
+
+	if (queue->has_retention && rs_views->is_target(queue->relid))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("derived table %s cannot have a retention", rs_relation_label(queue->relid)),
+				errhint("Leave out retention, and remove old rows from the view instead."));
+	push_latest_snapshot();
+	(void) rs_call_as_extension("check_history", 1, &description);
+	PopActiveSnapshot();
 }
 
 /* Give the isolation level the spelling of the core.  rs_queue_bind refuses an invalid level. */
@@ -219,14 +251,13 @@ static void
 identify_table(Oid relid, RsRow *row)
 {
 	NullableDatum table = {ObjectIdGetDatum(relid)};
-	NullableDatum columns[] = {table, value_of(row, RS_QUEUE_PROCESSED_AT_COLUMN),
-							   value_of(row, RS_QUEUE_GROUP_COLUMN)};
+	NullableDatum description = as_record(row);
 	NullableDatum names = rs_call_own("schema_and_name", 1, &table);
 
 	rs_require_same(!names.isnull, rs_relation_label(relid));
 	rs_row_set(row, RS_QUEUE_ATTACHED_AS, names.value);
 	rs_row_set(row, RS_QUEUE_COLUMN_NUMBERS,
-			   rs_call_as_extension("column_numbers", lengthof(columns), columns).value);
+			   rs_call_as_extension("column_numbers", 1, &description).value);
 }
 
 /* Store a description that was checked, and create the trigger. */
@@ -286,6 +317,7 @@ attach(RsRow *row)
 	}
 	rs_queue_bind(row, &queue);
 	refuse_inheritance(relid);
+	check_history(&queue, row);
 	if (changes || (queue.is_distributed && !rs_nodes_know(relid, "")))
 		store_description(relid, row);
 	warn_of_defaults(&queue, row);
@@ -486,6 +518,7 @@ static Oid
 create_table(Oid schema, const char *name, const NewQueue *new_queue)
 {
 	Layout layout = layout_of(new_queue);
+	NullableDatum parameters = rs_call_as_extension("storage_parameters", 0, NULL);
 	StringInfoData columns;
 
 	initStringInfo(&columns);
@@ -495,9 +528,10 @@ create_table(Oid schema, const char *name, const NewQueue *new_queue)
 			appendStringInfo(&columns, "%s%s %s %s", columns.len > 0 ? ", " : "", column->name,
 							 format_type_be_qualified(column->type), column->options);
 	}
-	rs_execute_as_caller(psprintf("CREATE TABLE %s (%s, %s)",
+	rs_execute_as_caller(psprintf("CREATE TABLE %s (%s, %s) WITH (%s)",
 								  quote_qualified_identifier(get_namespace_name(schema), name),
-								  columns.data, key_definition(new_queue)));
+								  columns.data, key_definition(new_queue),
+								  TextDatumGetCString(parameters.value)));
 	rs_require_same(OidIsValid(get_relname_relid(name, schema)), name);
 	return get_relname_relid(name, schema);
 }
@@ -587,14 +621,61 @@ create_delay_index(const RsRow *row, RsQueue *queue)
 	rs_require_same(queue->table.has_delay_index, rs_relation_label(queue->relid));
 }
 
-/*
- * Attach a table that has the layout of a new queue, and create the indexes that its claims lack.
- */
+static NullableDatum
+history_index_commands(const RsRow *row)
+{
+	NullableDatum description = as_record(row);
+	NullableDatum commands;
+
+	push_latest_snapshot();
+	commands = rs_call_as_extension("history_index_commands", 1, &description);
+	PopActiveSnapshot();
+	return commands;
+}
+
+/* Create the missing indexes for ended rows and unique keys. */
+static void
+create_history_indexes(Oid relid, const RsRow *row)
+{
+	NullableDatum commands = history_index_commands(row);
+	const char *path = "pg_catalog";
+	int nest_level;
+
+	if (commands.isnull)
+		return;
+	/* IS DISTINCT FROM cannot name the schema of its operator.  Event triggers may need the rest.
+	 */
+	if (fetch_search_path(false) != NIL)
+		path = psprintf("pg_catalog, %s", namespace_search_path);
+	nest_level = NewGUCNestLevel();
+	(void) set_config_option("search_path", path, PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SAVE, true,
+							 0, false);
+	rs_execute_as_caller(TextDatumGetCString(commands.value));
+	AtEOXact_GUC(true, nest_level);
+	rs_require_same(history_index_commands(row).isnull, rs_relation_label(relid));
+}
+
+static void
+keep_longer_retention(RsRow *row)
+{
+	NullableDatum description = as_record(row);
+	NullableDatum retention;
+
+	push_latest_snapshot();
+	retention = rs_call_as_extension("longer_retention", 1, &description);
+	PopActiveSnapshot();
+	if (retention.isnull)
+		rs_row_set_null(row, RS_QUEUE_RETENTION);
+	else
+		rs_row_set(row, RS_QUEUE_RETENTION, retention.value);
+}
+
+/* Attach a table that has the layout of a new queue, and create the indexes that it lacks. */
 static Oid
 attach_new_queue(Oid relid, const NewQueue *new_queue)
 {
 	RsQueue queue;
-	RsRow row;
+	RsRow row = {0};
 	List *missing;
 	ListCell *cell;
 
@@ -606,6 +687,8 @@ attach_new_queue(Oid relid, const NewQueue *new_queue)
 	rs_require_same(rs_queue_missing_indexes(&queue) == NIL, rs_relation_label(relid));
 	if (new_queue->partition_key && !queue.table.has_delay_index)
 		create_delay_index(&row, &queue);
+	create_history_indexes(relid, &row);
+	keep_longer_retention(&row);
 	attach(&row);
 	return relid;
 }

@@ -1,0 +1,201 @@
+/*
+ * What both editions ask of a table with an outcome, a retention or unique keys.  create_queue and attach_queue call
+ * these functions with a description whose columns they have checked.  None of them runs a user's code.
+ * They are STABLE, so that the extension can choose their snapshot.
+ */
+
+-- Return the columns that decide a row's partition or shard, with NULL for an expression.
+CREATE OR REPLACE FUNCTION ruststream_internal.dividing_columns(relation regclass)
+RETURNS name[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF ruststream_internal.citus_kind(relation) = 'distributed table' THEN
+		RETURN ARRAY(SELECT column_to_column_name(p.logicalrelid, p.partkey)::name
+			FROM pg_dist_partition AS p WHERE p.logicalrelid = relation);
+	END IF;
+	RETURN ARRAY(SELECT DISTINCT a.attname
+		FROM pg_partitioned_table AS p CROSS JOIN unnest(p.partattrs) AS k (number)
+			LEFT JOIN pg_attribute AS a ON a.attrelid = p.partrelid AND a.attnum = k.number
+		WHERE p.partrelid = ANY (ruststream_internal.tree(relation)) ORDER BY 1);
+END $$;
+
+/*
+ * Return the indexes for ended rows and unique keys that a table lacks.  "purpose" is prune, dead or unique, and
+ * "definition" follows the table's name in CREATE INDEX.
+ *
+ * The first two are recognized by the columns that they use, because a mistake would only cost time.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.missing_history_indexes(queue ruststream_internal.queue)
+RETURNS TABLE (purpose text, definition text)
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	is_ended pg_catalog.text := quote_ident(queue.processed_at_column) || ' IS NOT NULL';
+	has_key pg_catalog.text := quote_ident(queue.unique_key_column) || ' IS NOT NULL';
+	dead_columns pg_catalog.name[] := array_remove(ARRAY[queue.group_column, queue.id_column], NULL);
+	key_columns pg_catalog.name[] := queue.unique_key_column
+		|| array_remove(ruststream_internal.dividing_columns(queue.relation), queue.unique_key_column);
+BEGIN
+	RETURN QUERY
+	WITH present AS (
+		SELECT pg_get_expr(i.indpred, i.indrelid) AS predicate,
+			i.indisunique AND i.indimmediate AND NOT i.indnullsnotdistinct AS is_unique,
+			ARRAY(SELECT a.attname FROM generate_series(0, i.indnkeyatts - 1) AS n
+				LEFT JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[n]
+					AND a.attcollation = i.indcollation[n]
+				ORDER BY n) AS columns,
+			EXISTS (SELECT FROM pg_depend AS d
+				JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = d.refobjsubid
+				WHERE d.classid = c.tableoid AND d.objid = c.oid AND a.attname = queue.outcome_column) AS uses_outcome
+		FROM pg_index AS i JOIN pg_class AS c ON c.oid = i.indexrelid JOIN pg_am AS m ON m.oid = c.relam
+		WHERE i.indrelid = queue.relation AND i.indisvalid AND m.amname = 'btree'
+	), missing (purpose, columns, predicate) AS (
+		SELECT 'prune', ARRAY[queue.processed_at_column],
+			concat(is_ended, ' AND ' || quote_ident(queue.outcome_column) || ' IS DISTINCT FROM ''dead''')
+		WHERE queue.retention IS NOT NULL AND NOT EXISTS (SELECT FROM present AS p
+			WHERE p.columns[1] = queue.processed_at_column
+				AND (p.predicate IS NULL OR p.predicate = '(' || is_ended || ')' OR p.uses_outcome))
+		UNION ALL
+		SELECT 'dead', dead_columns, is_ended || ' AND ' || quote_ident(queue.outcome_column) || ' = ''dead'''
+		WHERE queue.outcome_column IS NOT NULL AND NOT EXISTS (SELECT FROM present AS p
+			WHERE p.columns = dead_columns AND p.predicate IS NOT NULL AND p.uses_outcome)
+		UNION ALL
+		SELECT 'unique', key_columns, has_key
+		WHERE queue.unique_key_column IS NOT NULL AND NOT EXISTS (SELECT FROM present AS p
+			WHERE p.is_unique AND p.columns[1] = queue.unique_key_column AND p.columns <@ key_columns
+				AND (p.predicate IS NULL OR p.predicate = '(' || has_key || ')')))
+	SELECT m.purpose,
+		format('(%s) WHERE %s', (SELECT string_agg(quote_ident(c), ', ') FROM unnest(m.columns) AS c), m.predicate)
+	FROM missing AS m;
+END $$;
+
+/*
+ * Return the commands that add these indexes to a table of create_queue, or NULL if it has them.  It gets the index for
+ * pruning even without a retention, so that setting one later needs no index build on a large table.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.history_index_commands(queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	queue.retention := '0';
+	RETURN (SELECT string_agg(format('CREATE %sINDEX ON %s %s',
+			CASE m.purpose WHEN 'unique' THEN 'UNIQUE ' END, queue.relation, m.definition), '; ')
+		FROM ruststream_internal.missing_history_indexes(queue) AS m);
+END $$;
+
+/*
+ * Return the storage parameters of a table of create_queue.  By default, autovacuum waits until a fifth of all rows
+ * have changed, and may skip the indexes.  Beside a long history, claims would then step over many obsolete entries.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.storage_parameters()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT 'autovacuum_vacuum_scale_factor = 0.01, autovacuum_vacuum_threshold = 1000, vacuum_index_cleanup = on';
+$$;
+
+-- Refuse a retention that cannot be applied.  Subtracting it from the present time must not overflow.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_retention(queue ruststream_internal.queue)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF queue.retention NOT BETWEEN '0' AND '1000 years' THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'retention must be between 0 and 1000 years',
+			HINT = 'Use ''0'' to delete ended tasks immediately, or NULL to keep them.';
+	ELSIF queue.retention IS NOT NULL AND queue.processed_at_column IS NULL THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'retention needs a processed_at column',
+			HINT = 'Pass processed_at_column instead of delete_finished, or leave out retention.';
+	END IF;
+END $$;
+
+/*
+ * Return the retention that create_queue stores: the requested or the present one, whichever is longer.  Otherwise, a
+ * deployment that repeats the call would delete the history that an operator has decided to keep.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.longer_retention(queue ruststream_internal.queue)
+RETURNS interval
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	present interval;
+BEGIN
+	PERFORM ruststream_internal.check_retention(queue);
+	SELECT q.retention INTO present FROM ruststream_internal.queue AS q WHERE q.relation = queue.relation;
+	IF NOT FOUND OR queue.retention IS NULL OR queue.retention >= present THEN
+		RETURN queue.retention;
+	END IF;
+	RAISE NOTICE 'queue % keeps its longer retention', queue.relation USING
+		HINT = 'To shorten it, copy its call of attach_queue from ruststream.definitions(), and set retention there.';
+	RETURN present;
+END $$;
+
+/*
+ * Refuse unique keys if two tasks with one key would get into different partitions or shards, because each of these has
+ * its own index.  So only a value that the publisher repeats, such as a tenant, may divide the table.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.check_unique_key(queue ruststream_internal.queue)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	divider pg_catalog.text;
+BEGIN
+	SELECT coalesce('column ' || quote_ident(c.name), 'an expression') INTO divider
+	FROM unnest(ruststream_internal.dividing_columns(queue.relation)) AS c (name)
+		LEFT JOIN pg_attribute AS a ON a.attrelid = queue.relation AND a.attname = c.name
+		LEFT JOIN pg_type AS t ON t.oid = a.atttypid
+	WHERE c.name IS NULL OR t.typcategory = 'D' -- dates and times
+		OR c.name IN (queue.id_column, queue.attempt_column, queue.outcome_column, queue.headers_column);
+	IF FOUND THEN
+		RAISE feature_not_supported USING
+			MESSAGE = format('table %s cannot have unique keys, because it is divided by %s', queue.relation, divider),
+			DETAIL = 'A unique index cannot find a duplicate in another partition or shard.',
+			HINT = 'Divide the table by the unique key or by a tenant, or leave out the unique key.';
+	END IF;
+END $$;
+
+-- Make all checks of this file for a table that is being attached.  Only the unique index is required.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_history(queue ruststream_internal.queue)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	-- A partitioned table refuses CONCURRENTLY.
+	on_table pg_catalog.text := (SELECT concat(CASE c.relkind WHEN 'r' THEN 'CONCURRENTLY ' END, 'ON ', queue.relation)
+		FROM pg_class AS c WHERE c.oid = queue.relation);
+	missing pg_catalog.record;
+BEGIN
+	IF num_nonnulls(queue.outcome_column, queue.unique_key_column, queue.retention) = 0 THEN
+		RETURN;
+	END IF;
+	PERFORM ruststream_internal.check_retention(queue);
+	IF queue.unique_key_column IS NOT NULL THEN
+		PERFORM ruststream_internal.check_unique_key(queue);
+	END IF;
+	FOR missing IN SELECT * FROM ruststream_internal.missing_history_indexes(queue) LOOP
+		IF missing.purpose = 'unique' THEN
+			RAISE object_not_in_prerequisite_state USING
+				MESSAGE = format('unique_key column %I of table %s is not unique',
+					queue.unique_key_column, queue.relation),
+				HINT = format('Run CREATE UNIQUE INDEX %s %s.', on_table, missing.definition);
+		END IF;
+		RAISE WARNING USING
+			MESSAGE = format('queue %s has no index that finds its %s tasks',
+				queue.relation, CASE missing.purpose WHEN 'prune' THEN 'expired' ELSE 'dead' END),
+			DETAIL = 'Without it, each search for them reads the whole table.',
+			HINT = format('Run CREATE INDEX %s %s.', on_table, missing.definition);
+	END LOOP;
+END $$;
