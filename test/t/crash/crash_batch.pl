@@ -76,7 +76,7 @@ foreach my $form (@forms)
 			$crash->try_sql(<<"SQL");
 WITH task AS (
 	INSERT INTO $queue (payload) SELECT '{}' FROM generate_series(1, 30)
-	WHERE (SELECT count(*) FROM (SELECT FROM $queue LIMIT 15) AS waiting) < 15
+	WHERE (SELECT count(*) FROM (SELECT FROM $queue WHERE processed_at IS NULL LIMIT 15) AS waiting) < 15
 	RETURNING id)
 INSERT INTO ${queue}_published SELECT id FROM task
 SQL

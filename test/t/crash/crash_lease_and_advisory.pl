@@ -47,13 +47,12 @@ CREATE TABLE event (
 	at timestamptz DEFAULT clock_timestamp());
 CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
-	task record := CASE WHEN TG_OP = 'DELETE' THEN OLD ELSE NEW END;
-	locked_until timestamptz := to_jsonb(task) ->> 'locked_until';
-	what text := CASE WHEN TG_OP = 'DELETE' THEN 'ended' WHEN NEW.attempt <> OLD.attempt THEN 'claimed'
+	locked_until timestamptz := to_jsonb(NEW) ->> 'locked_until';
+	what text := CASE WHEN NEW.processed_at IS NOT NULL THEN 'ended' WHEN NEW.attempt <> OLD.attempt THEN 'claimed'
 		WHEN locked_until IS NULL THEN 'returned' ELSE 'extended' END;
 BEGIN
 	INSERT INTO event (queue, task, what, attempt, locked_until, retry_after)
-	VALUES (TG_TABLE_NAME, task.id, what, task.attempt, locked_until, task.retry_after);
+	VALUES (TG_TABLE_NAME, NEW.id, what, NEW.attempt, locked_until, NEW.retry_after);
 	RETURN NULL;
 END $$;
 SQL
@@ -68,7 +67,7 @@ sub create_form
 
 	ask(<<"SQL");
 SELECT ruststream.create_queue('$queue', $form->{arguments});
-CREATE TRIGGER note AFTER UPDATE OR DELETE ON $queue FOR EACH ROW EXECUTE FUNCTION note();
+CREATE TRIGGER note AFTER UPDATE ON $queue FOR EACH ROW EXECUTE FUNCTION note();
 CREATE TABLE ${queue}_dead (LIKE $queue);
 CREATE TABLE ${queue}_published (id bigint);
 CREATE TABLE ${queue}_effect (id bigint UNIQUE, attempt integer);
@@ -98,7 +97,7 @@ sub publish
 WITH task AS (
 	INSERT INTO $queue (payload)
 	SELECT '{"seconds": $seconds}' FROM generate_series(1, $number)
-	WHERE (SELECT count(*) FROM (SELECT FROM $queue LIMIT $few) AS waiting) < $few
+	WHERE (SELECT count(*) FROM (SELECT FROM $queue WHERE processed_at IS NULL LIMIT $few) AS waiting) < $few
 	RETURNING id)
 INSERT INTO ${queue}_published SELECT id FROM task
 SQL

@@ -41,7 +41,7 @@ $crash->publish_by(
 		$crash->try_sql(<<'SQL');
 WITH task AS (
 	INSERT INTO tasks (payload) SELECT '{}' FROM generate_series(1, 30)
-	WHERE (SELECT count(*) FROM (SELECT FROM tasks LIMIT 15) AS waiting) < 15
+	WHERE (SELECT count(*) FROM (SELECT FROM tasks WHERE processed_at IS NULL LIMIT 15) AS waiting) < 15
 	RETURNING id)
 INSERT INTO published SELECT id FROM task
 SQL

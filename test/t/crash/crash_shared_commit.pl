@@ -44,7 +44,7 @@ $crash->publish_by(
 		$crash->try_sql(<<'SQL');
 WITH task AS (
 	INSERT INTO tasks (payload) SELECT '{}' FROM generate_series(1, 100)
-	WHERE (SELECT count(*) FROM (SELECT FROM tasks LIMIT 50) AS waiting) < 50
+	WHERE (SELECT count(*) FROM (SELECT FROM tasks WHERE processed_at IS NULL LIMIT 50) AS waiting) < 50
 	RETURNING id)
 INSERT INTO published SELECT id FROM task
 SQL

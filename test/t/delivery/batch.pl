@@ -124,7 +124,7 @@ foreach my $queue (sort keys %queues)
 	wait_for_empty($node, $queue, "$queue: a batch ends");
 	$pid = start_slow($queue);
 	ask("SELECT pg_terminate_backend($pid, 60000); DELETE FROM wait");
-	ask('UPDATE leased SET locked_until = now()') if $queue eq 'leased';
+	ask('UPDATE leased SET locked_until = now() WHERE processed_at IS NULL') if $queue eq 'leased';
 	wait_for_empty($node, $queue, "$queue: all rows of a terminated worker are delivered again");
 	is(ask("SELECT count(*), count(DISTINCT id), min(attempt) FROM handled WHERE queue = '$queue'"),
 		"8|8|$attempt_after{$queue}", "$queue: the writes of its handler are undone");
@@ -141,9 +141,9 @@ foreach my $queue (sort keys %queues)
 	wait_until($node, "SELECT bool_and(pid <> $pid) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
 	if ($queue eq 'leased')
 	{
-		is(ask('SELECT count(*), min(attempt), count(*) FILTER (WHERE locked_until > now()) FROM leased'),
+		is(ask('SELECT count(*), min(attempt), count(*) FILTER (WHERE locked_until > now()) FROM leased WHERE processed_at IS NULL'),
 			'8|2|8', 'leased: the rows of a killed worker are still leased');
-		ask('UPDATE leased SET locked_until = now()');
+		ask('UPDATE leased SET locked_until = now() WHERE processed_at IS NULL');
 	}
 	ask('DELETE FROM wait');
 	wait_for_empty($node, $queue, "$queue: the rows are delivered in another batch");
@@ -191,7 +191,7 @@ foreach my $how ('pg_terminate_backend(pid, 60000)', 'pg_cancel_backend(pid)')
 	ask('INSERT INTO leased (payload) SELECT NULL FROM generate_series(1, 100)');
 	wait_until($node, "SELECT count(*) > 0 FROM ruststream.running_delivery WHERE subscription = 'leased'");
 	ask("SELECT $how FROM ruststream.running_delivery WHERE subscription = 'leased'");
-	ask('UPDATE leased SET locked_until = now()') if $how =~ /terminate/;
+	ask('UPDATE leased SET locked_until = now() WHERE processed_at IS NULL') if $how =~ /terminate/;
 	ask('DELETE FROM wait');
 	wait_for_empty($node, 'leased', "all rows end after $how");
 	ask("SELECT ruststream.alter_subscription('leased', workers => 1)");

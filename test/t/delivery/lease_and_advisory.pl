@@ -24,8 +24,8 @@ sub ask
 }
 
 ask(<<'SQL');
-SELECT ruststream.create_queue('leased', form => 'lease');
-SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'jobs-{id}');
+SELECT ruststream.create_queue('leased', form => 'lease', retention => '0');
+SELECT ruststream.create_queue('keyed', form => 'advisory_lock', lock_key => 'jobs-{id}', retention => '0');
 CREATE TABLE ran (queue text, id text, attempt integer, what text, role name DEFAULT current_user,
 	work_mem text DEFAULT current_setting('work_mem'), level text DEFAULT current_setting('transaction_isolation'));
 SQL
@@ -234,7 +234,7 @@ for my $has_keys ('false', 'true')
 	is( ask(
 			<<"SQL"), 0, "partition_key => $has_keys: drain finds a row behind 999 whose key a prepared transaction holds");
 DO \$\$ BEGIN
-	PERFORM ruststream.create_queue('$queue', 'advisory_lock', partition_key => $has_keys, lock_key => 'held-{priority}');
+	PERFORM ruststream.create_queue('$queue', 'advisory_lock', partition_key => $has_keys, lock_key => 'held-{priority}', retention => '0');
 	PERFORM ruststream.subscribe('$queue', '$queue', 'skip', workers => 0);
 END \$\$;
 INSERT INTO $queue (payload, priority $column) SELECT '1', n / 1000 $key FROM generate_series(1, 1000) AS n;
@@ -273,10 +273,10 @@ $_->disconnect for $drainer, $migration;
 # chance, so deliver many tasks.
 ask(<<'SQL');
 CREATE TABLE toasted (queue text);
-SELECT ruststream.create_queue('long_key', partition_key => true),
-	ruststream.create_queue('long_lock_key', 'advisory_lock', partition_key => true, lock_key => '{partition_key}'),
-	ruststream.create_queue('long_group', groups => true, fifo => true),
-	ruststream.create_queue('long_headers');
+SELECT ruststream.create_queue('long_key', partition_key => true, retention => '0'),
+	ruststream.create_queue('long_lock_key', 'advisory_lock', partition_key => true, lock_key => '{partition_key}', retention => '0'),
+	ruststream.create_queue('long_group', groups => true, fifo => true, retention => '0'),
+	ruststream.create_queue('long_headers', retention => '0');
 ALTER TABLE long_key ALTER partition_key SET STORAGE EXTERNAL;
 ALTER TABLE long_lock_key ALTER partition_key SET STORAGE EXTERNAL;
 ALTER TABLE long_group ALTER group_name SET STORAGE EXTERNAL;

@@ -123,11 +123,11 @@ wait_until($node, $at_gate);
 is(sql('SELECT id FROM ruststream.running_delivery'), '3', 'running_delivery shows the third row only');
 is(sql('SELECT count(*) FROM effect'), '0', 'the first two deliveries are not committed yet');
 is(counters(), $counted, 'the first two deliveries are not counted yet');
-is(sql('SELECT count(*) FROM (SELECT FROM tasks FOR UPDATE SKIP LOCKED) AS t'), '0', 'all five tasks are locked');
+is(sql('SELECT count(*) FROM (SELECT FROM tasks WHERE processed_at IS NULL FOR UPDATE SKIP LOCKED) AS t'), '0', 'all five tasks are locked');
 sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
-wait_for($node, 'SELECT count(*) = 1 FROM tasks', 'one task remains after a delivery was cancelled');
+wait_for($node, 'SELECT count(*) = 1 FROM tasks WHERE processed_at IS NULL', 'one task remains after a delivery was cancelled');
 is(sql($sharing), '1 2 4 5', 'the other deliveries share a commit');
-is(sql('SELECT id, attempt, retry_after > now() FROM tasks'), '3|2|t', 'the cancelled task is retried later');
+is(sql('SELECT id, attempt, retry_after > now() FROM tasks WHERE processed_at IS NULL'), '3|2|t', 'the cancelled task is retried later');
 is(sql(q{SELECT id, sqlstate FROM ruststream.failure}), '3|57014', 'the cancelled delivery is recorded once');
 # The worker counts deliveries after their commit, so let it exit first.
 end();
@@ -152,7 +152,7 @@ wait_for(
 	"SELECT count(*) = 0 FROM pg_stat_activity WHERE backend_type = 'ruststream worker'",
 	'the worker exits when it is told to');
 is(sql($sharing), '1 2', 'the worker has finished its running delivery and committed');
-is(sql('SELECT count(*), max(attempt) FROM tasks'), '3|1', 'the other tasks are unchanged');
+is(sql('SELECT count(*), max(attempt) FROM tasks WHERE processed_at IS NULL'), '3|1', 'the other tasks are unchanged');
 sql("SELECT ruststream.resume('work')");
 wait_for_empty($node, 'tasks', 'another worker delivers the other tasks');
 end();

@@ -95,7 +95,7 @@ CREATE FUNCTION "My shop".old_name(int) RETURNS void LANGUAGE sql AS $$INSERT IN
 CREATE FUNCTION "My shop".tick() RETURNS void LANGUAGE sql AS '';
 SQL
 my $create_queues = <<'SQL';
-SELECT ruststream.create_queue('"My shop".jobs', partition_key => true, isolation => 'READ COMMITTED');
+SELECT ruststream.create_queue('"My shop".jobs', partition_key => true, isolation => 'READ COMMITTED', unique_key => true, retention => '90 min');
 SELECT ruststream.create_queue('"My shop".leased', 'lease', groups => true, fifo => true, payload_type => 'text');
 SELECT ruststream.create_queue('"My shop".locked', 'advisory_lock', lock_key => 'it''s\{id}');
 SQL

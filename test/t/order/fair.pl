@@ -82,7 +82,7 @@ SQL
 	$ask->("DELETE FROM q WHERE partition_key <> 'large'; TRUNCATE log");
 	$add->("'small ' || i % 3", 30);
 	$ask->("SELECT ruststream.alter_subscription('q', workers => 1)");
-	my $is_done = "NOT EXISTS (SELECT FROM q WHERE partition_key > 'large')";
+	my $is_done = "NOT EXISTS (SELECT FROM q WHERE partition_key > 'large' AND processed_at IS NULL)";
 	$edition eq 'plain' ? $ask->(work_until($is_done)) : wait_until($node, "SELECT $is_done", 't', $database);
 	$ask->("SELECT ruststream.pause('q')");
 	is($ask->("SELECT count(*) FROM log WHERE key = 'large' AND n < (SELECT max(n) FROM log WHERE key <> 'large')"),

@@ -167,7 +167,7 @@ sub blocks
 	my $flush = "DO 'BEGIN PERFORM pg_stat_force_next_flush(); END'";
 	my $result = $node->safe_psql('postgres',
 			"$flush;\n$sum;\nCALL ruststream.drain('$subscription', 200);\n$flush;\n$sum;\n"
-		  . "SELECT count(*) FROM $queue");
+		  . "SELECT count(*) FROM $queue WHERE processed_at IS NULL");
 	my ($before, $after) = split /\n/, $result;
 
 	return ($after - $before) / 200;
@@ -214,7 +214,7 @@ foreach my $form ('row_lock', 'lease', 'advisory_lock')
 	note "$form: blocks per delivery: ten keys $ten, 5,000 keys $many, 10,000 rows behind a busy key $busy";
 	cmp_ok($many, '<=', 2 * $ten, "$form: a claim from many keys reads at most twice as much as one from ten keys");
 	cmp_ok($busy, '<=', 2 * $ten, "$form: a claim with many rows behind a busy key reads at most twice as much");
-	is( ask("SELECT count(*) FILTER (WHERE partition_key = 'busy'), count(*) FILTER (WHERE partition_key <> 'busy') FROM ${form}_busy"
+	is( ask("SELECT count(*) FILTER (WHERE partition_key = 'busy'), count(*) FILTER (WHERE partition_key <> 'busy') FROM ${form}_busy WHERE processed_at IS NULL"
 		),
 		"10000|$left",
 		"$form: the rows of the other keys are delivered");

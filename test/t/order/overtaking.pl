@@ -61,7 +61,7 @@ sub overtakings
 	my $queue = 'queue_' . ++$queues;
 	my $group = $options =~ /groups/ ? "'$queue'" : 'NULL';
 	my $offset = -s $node->logfile;
-	my $is_done = "NOT EXISTS (SELECT FROM $queue WHERE payload ? 'number')";
+	my $is_done = "NOT EXISTS (SELECT FROM $queue WHERE payload ? 'number' AND processed_at IS NULL)";
 
 	# The two tasks at the end of the order must not keep a retried task waiting.
 	$node->safe_psql($database, <<"SQL");
