@@ -164,7 +164,9 @@ AS $$
 DECLARE
 	ordering_group pg_catalog.name := CASE WHEN queue.fifo THEN queue.group_column ELSE queue.partition_key_column END;
 	group_locks pg_catalog.text[] := ruststream_internal.group_locks(queue);
+	with_ended ruststream_internal.queue := queue;
 BEGIN
+	with_ended.processed_at_column := NULL;
 	RETURN (SELECT jsonb_object_agg(r.name, quote_ident(ruststream_internal.role(queue, r.name)))
 		FROM ruststream_internal.roles() AS r)
 	|| jsonb_build_object(
@@ -177,6 +179,7 @@ BEGIN
 		'row_type', queue.relation,
 		'is_named', ruststream_internal.is_named(queue.relation),
 		'own_rows', ruststream_internal.own_rows(s, queue),
+		'own_or_ended', ruststream_internal.own_rows(s, with_ended),
 		'order', ruststream_internal.claim_order(queue),
 		'reverse_order', ruststream_internal.claim_order(queue, is_reversed => true),
 		'id_type', ruststream_internal.type_name(queue, queue.id_column),

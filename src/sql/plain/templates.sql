@@ -105,12 +105,12 @@ BEGIN
 			hashtextextended(concat({second_group_lock}, ordering_group), 0))]]
 	THEN
 		SELECT q.{id}, true {due} [[priority: , q.{priority}]] INTO head, is_due [[priority: , level]]
-			FROM {table} AS q WHERE {of_run} ORDER BY {order} LIMIT 1;
+			FROM {table} AS q WHERE {of_run} {run_order} LIMIT 1;
 		-- The head of a partition key is its first due row.  If the first row of a priority waits, all its rows do.
 		[[!fifo: [[priority:
 		WHILE NOT is_due LOOP
 			SELECT q.{id}, true {due}, q.{priority} INTO head, is_due, level FROM {table} AS q
-				WHERE {of_run} AND q.{priority} > level ORDER BY {order} LIMIT 1;
+				WHERE {of_run} AND q.{priority} > level {run_order} LIMIT 1;
 		END LOOP;]] ]]
 		head := CASE WHEN is_due THEN head END;
 	END IF;
@@ -125,19 +125,19 @@ BEGIN
 	[[coalescing:
 	-- A parked row shows when its key has failed last.  A new row gives the key a new chance only after retry_delay.
 	IF head IS NOT NULL AND (
-		NOT EXISTS (SELECT FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1
-			AND q.{retry_after} > ({parked} - make_interval(secs => {retry_seconds})))
-		OR EXISTS (SELECT FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 {due}))
+		(SELECT true FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1
+			AND q.{retry_after} > ({parked} - make_interval(secs => {retry_seconds})) {run_order} LIMIT 1) IS NULL
+		OR (SELECT true FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 {due} {run_order} LIMIT 1))
 	THEN
-		run := ARRAY(SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} {lock_rows});
+		run := ARRAY(SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} {run_order} {lock_rows});
 	END IF;
 	IF cardinality(run) > 0 THEN
 		run := run || ARRAY(
-			SELECT q.{id} FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 AND q.{retry_after} > now);
+			SELECT q.{id} FROM {table} AS q WHERE {of_run} AND q.{attempt} > 1 AND q.{retry_after} > now {run_order});
 	END IF;
 	head := (SELECT r.id FROM unnest(run) AS r (id) ORDER BY r.id DESC LIMIT 1);]]
 	SELECT ({delivery}).* INTO result FROM {table} AS q
-		WHERE q.{id} = head AND {own_rows} AND q.{ordering_group} = ordering_group [[!coalescing: {due}]] {free}
+		WHERE q.{id} = head AND {is_own} AND q.{ordering_group} = ordering_group [[!coalescing: {due}]] {free}
 			{not_skipped}
 		{lock_rows};
 	IF NOT FOUND THEN
@@ -277,13 +277,13 @@ BEGIN
 		IF candidate.ordering_group IS NULL THEN
 			skipped := array_append(skipped, candidate.id::{id_type});
 			SELECT ({delivery}).* INTO candidate FROM {table} AS q
-				WHERE q.{id} = candidate.id::{id_type} AND {own_rows} AND q.{ordering_group} IS NULL {due} {free}
+				WHERE q.{id} = candidate.id::{id_type} AND {is_own} AND q.{ordering_group} IS NULL {due} {free}
 				{lock_rows};
 		ELSE
 			ordering_group := candidate.ordering_group;
 			IF NOT may_wrap THEN
 				CONTINUE WHEN candidate.id::{id_type} <> (
-					SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} ORDER BY {order} LIMIT 1);
+					SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} {run_order} LIMIT 1);
 			END IF;
 			tried := array_append(tried, candidate.ordering_group);
 			candidate := ruststream_internal.head_{subscription}(
@@ -398,12 +398,10 @@ END$template$
 FROM (VALUES
 	-- Lock a candidate if it is unchanged, and still the next row of its partition key.
 	('take', $template$[[advisory_lock: PERFORM FROM {table} AS q
-			WHERE q.{id} = id AND {own_rows} {due} AND hashtextextended({lock_key}, 0) = d.keys[1]
+			WHERE q.{id} = id AND {is_own} {due} AND hashtextextended({lock_key}, 0) = d.keys[1]
 				[[attempt: AND {counted} = d.attempt]]
 				[[ordering_group: AND (q.{ordering_group} IS NULL AND ordering_group IS NULL OR q.{id} = (
-					SELECT q.{id} FROM {table} AS q
-					WHERE {own_rows} AND q.{ordering_group} = ordering_group {due} AND q.{id} <> ALL (quarantined)
-					ORDER BY {order} LIMIT 1))]]
+					SELECT q.{id} FROM {table} AS q WHERE {of_run} {due} {run_order} LIMIT 1))]]
 			{lock_rows};]]$template$),
 	-- Write the lease, and count the attempt.
 	('stamp', $template$[[lease: UPDATE {table} AS q SET {locked_until}=d.lease [[attempt: , {count_attempt}]]
@@ -424,9 +422,9 @@ FROM (VALUES
 	('overtaken', $template$[[lease: [[ordering_group: PERFORM FROM {table} AS q
 			WHERE {leased_of_ordering_group} AND q.{locked_until} > now AND q.{id} <> id;]] ]]$template$),
 	-- Lock the row again after a rollback, unless another session has delivered it meanwhile.
-	('reclaim', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows}
+	('reclaim', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {is_own}
 			[[row_lock: [[attempt: AND {counted} = d.attempt]] ]] {lock_rows};$template$),
-	('unchanged', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {own_rows}
+	('unchanged', $template$PERFORM FROM {table} AS q WHERE {this_row} AND {is_own}
 			[[attempt: AND {counted} = {next_attempt}]]
 			[[retry_after: AND COALESCE(q.{retry_after}, '-infinity') = COALESCE(d.due, '-infinity')]];$template$),
 	('visible', $template$PERFORM FROM {table} AS q WHERE {is_named} AND q.{id} = id;$template$),
@@ -460,8 +458,8 @@ FROM (VALUES
 				AND q.{retry_after} <= GREATEST(until, now + make_interval(secs => {longest_retry_seconds}))
 				{lock_rows}));]]$template$),
 	('unsettled', $template$PERFORM WHERE NOT {is_named}
-			OR EXISTS (SELECT FROM {table} AS q WHERE {this_row} AND {own_rows});$template$),
-	('claimable', $template$PERFORM FROM {table} AS q WHERE q.{id} = ANY (array_append(others, id)) AND {own_rows}
+			OR EXISTS (SELECT FROM {table} AS q WHERE {this_row} AND {is_own});$template$),
+	('claimable', $template$PERFORM FROM {table} AS q WHERE q.{id} = ANY (array_append(others, id)) AND {is_own}
 			[[retry_after: AND q.{retry_after} <= until]] LIMIT 1;$template$),
 	('due', $template$PERFORM FROM {table} AS q WHERE {own_rows} {due};$template$)) AS o (name, statement);
 $$;
@@ -670,7 +668,16 @@ DECLARE
 		['other_leases', '{table} AS q WHERE {leased_of_ordering_group} AND q.{id} <> id'],
 		['leased_of_ordering_group',
 			'{is_named} AND q.{ordering_group} = ordering_group AND q.{locked_until} IS NOT NULL {unprocessed}'],
-		['of_run', '{own_rows} AND q.{ordering_group} = ordering_group AND q.{id} <> ALL (quarantined)'],
+		/*
+		 * If ANALYZE has seen only ended rows, each partial index seems empty, so the planner may scan any of them.  So
+		 * leave it only one.  A search within a partition key sorts by the key, and compares it with a range, because
+		 * an equality would remove the key from the order.  A search by id or lease uses {is_own} or {unprocessed},
+		 * which match no index's predicate.
+		 */
+		['of_run', '{own_rows} AND q.{id} <> ALL (quarantined) [[fifo: AND q.{ordering_group} = ordering_group]]
+			[[!fifo: AND q.{ordering_group} >= ordering_group AND q.{ordering_group} <= ordering_group]]'],
+		['run_order', 'ORDER BY q.{ordering_group}, {order}'],
+		['is_own', '{own_or_ended} {unprocessed}'],
 		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
 		-- If a schedule was deleted during its run, the row with its name may belong to a new one.
 		['this_row', '{is_named} AND q.{id} = id
@@ -678,7 +685,7 @@ DECLARE
 			[[is_schedule:
 				AND EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = {subscription})]]'],
 		['lock_rows', 'FOR [[keeps_ended: NO KEY]] UPDATE SKIP LOCKED'], -- see LOCK_ROWS in the core
-		['unprocessed', '[[processed_at: AND q.{processed_at} IS NULL]]'],
+		['unprocessed', '[[processed_at: AND num_nulls(q.{processed_at}) = 1]]'],
 		-- The common ack has no outcome yet.  The older rows of a dead run are discarded.
 		['end', $template$[[!keeps_ended: DELETE FROM {table} AS q]] [[keeps_ended: {set_ended}
 			[[outcome: , {outcome}=CASE WHEN d.outcome <> 'ack' THEN 'discarded' ELSE 'completed' END]] ]]$template$],
@@ -728,16 +735,23 @@ END$template$),
 			RETURNS ruststream_internal.delivery' || planned, format('[[overlap: %s ]] [[!overlap: %s ]]',
 			ruststream_internal.overlap_template(), ruststream_internal.head_template())),
 		-- This is the scan of a queue without ordering groups, within the key that last_ordering_group names.
-		('next', 'overlap', claiming,
-			replace(replace(ruststream_internal.scan_template(), '[[!ordering_group:', '[[ordering_group:'),
-			'{own_rows}', '{own_rows} AND q.{ordering_group} = last_ordering_group::{ordering_group_type}')),
+		-- The key is a range as in {of_run}, so only a row comparison can stop the scan at the first row that waits.
+		('next', 'overlap', claiming, replace(replace(replace(replace(ruststream_internal.scan_template(),
+			'[[!ordering_group:', '[[ordering_group:'),
+			'{order}', 'q.{ordering_group}, {order}'),
+			'{own_rows}', '{own_rows} AND q.{ordering_group} >= last_ordering_group::{ordering_group_type}
+				AND q.{ordering_group} <= last_ordering_group::{ordering_group_type}'),
+			'{due}', '{due} AND (q.{ordering_group} [[priority: , q.{priority}]] [[retry_after: , q.{retry_after}]]
+				) <= (last_ordering_group::{ordering_group_type}
+				[[priority: , CASE WHEN levels < 100 THEN level ELSE 9223372036854775807 END]]
+				[[retry_after: , now]])')),
 		('operate', 'id', '(operation text, d ruststream_internal.delivery, until timestamptz, origin jsonb,
 			quarantined_ids text[], path text) RETURNS bigint' || planned, ruststream_internal.operate_template()),
 		('read', 'id', '(INOUT task anyelement, d ruststream_internal.delivery, path text)' || planned, $template$
 BEGIN
 	{use_path}
 	SELECT q.* INTO task FROM {table} AS q
-		WHERE q.{id} = d.id::{id_type} AND {own_rows} AND (d.version IS NULL OR (q.ctid = d.version) IS TRUE);
+		WHERE q.{id} = d.id::{id_type} AND {is_own} AND (d.version IS NULL OR (q.ctid = d.version) IS TRUE);
 END$template$),
 		('find', 'id', '(row_id text, path text)
 			RETURNS ruststream_internal.delivery' || planned, $template$
@@ -746,7 +760,7 @@ DECLARE
 	result ruststream_internal.delivery;
 BEGIN
 	{use_path}
-	SELECT ({delivery}).* INTO result FROM {table} AS q WHERE q.{id} = row_id::{id_type} AND {own_rows};
+	SELECT ({delivery}).* INTO result FROM {table} AS q WHERE q.{id} = row_id::{id_type} AND {is_own};
 	RETURN result;
 END$template$),
 		('last', 'advisory_lock', '(busy bigint[], path text) RETURNS ruststream_internal.delivery' || planned,
