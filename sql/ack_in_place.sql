@@ -46,6 +46,19 @@ SELECT FROM pg_stat_force_next_flush();
 SELECT idx_scan - :before < 10 AS few_scans FROM pg_stat_user_tables WHERE relid = 'jobs'::regclass;
 TRUNCATE log;
 
+-- Neither do those of a queue without retention.  With history, the acks of a batch are one command.
+SELECT ruststream.create_queue('brief', retention => '0'), ruststream.create_queue('kept');
+CREATE FUNCTION nothing(jsonb) RETURNS void LANGUAGE sql AS '';
+CREATE FUNCTION batch(kept[]) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.subscribe('brief', 'brief', 'nothing', workers => 0),
+	ruststream.subscribe('kept', 'kept', 'batch', workers => 0, batch_size => 10, transactional => false);
+SELECT count(ruststream.publish('brief', '1')), count(ruststream.publish('kept', '1')) FROM generate_series(1, 10);
+CALL ruststream.drain('brief');
+CALL ruststream.drain('kept');
+SELECT FROM pg_stat_force_next_flush();
+SELECT pg_stat_get_tuples_deleted('brief'::regclass) AS deleted, pg_stat_get_numscans('brief_pkey'::regclass) AS scans;
+SELECT count(outcome) AS ended, count(DISTINCT cmin::text) AS commands FROM kept;
+
 -- A handler changes its row, deletes it, or gives its location to another row.
 INSERT INTO jobs VALUES (1, 'UPDATE rs_place.jobs SET payload = payload WHERE id = 1'), (2, 'DELETE FROM rs_place.jobs WHERE id = 2');
 CALL ruststream.drain('place');
