@@ -652,7 +652,7 @@ BEGIN
 	IF missing IS NOT NULL THEN
 		EXECUTE missing;
 	END IF;
-	queue.retention := ruststream_internal.longer_retention(queue);
+	queue.retention := ruststream_internal.longer_retention(ruststream_internal.queue_of(queue.relation), queue);
 	PERFORM ruststream_internal.attach(queue);
 	RETURN queue.relation;
 END $$;

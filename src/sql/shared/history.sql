@@ -1,7 +1,6 @@
 /*
  * What both editions ask of a table with an outcome, a retention or unique keys.  create_queue and attach_queue call
  * these functions with a description whose columns they have checked.  None of them runs a user's code.
- * They are STABLE, so that the extension can choose their snapshot.
  */
 
 -- Return the columns that decide a row's partition or shard, with NULL for an expression.
@@ -39,6 +38,10 @@ DECLARE
 	key_columns pg_catalog.name[] := queue.unique_key_column
 		|| array_remove(ruststream_internal.dividing_columns(queue.relation), queue.unique_key_column);
 BEGIN
+	-- At repeatable read, the snapshot shows neither the table nor the indexes of a concurrent create_queue.
+	IF NOT EXISTS (SELECT FROM pg_class AS c WHERE c.oid = queue.relation) THEN
+		RETURN;
+	END IF;
 	RETURN QUERY
 	WITH present AS (
 		SELECT pg_get_expr(i.indpred, i.indrelid) AS predicate,
@@ -122,22 +125,20 @@ END $$;
  * Return the retention that create_queue stores: the requested or the present one, whichever is longer.  Otherwise, a
  * deployment that repeats the call would delete the history that an operator has decided to keep.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.longer_retention(queue ruststream_internal.queue)
+CREATE OR REPLACE FUNCTION ruststream_internal.longer_retention(
+	old ruststream_internal.queue, new ruststream_internal.queue)
 RETURNS interval
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
-DECLARE
-	present interval;
 BEGIN
-	PERFORM ruststream_internal.check_retention(queue);
-	SELECT q.retention INTO present FROM ruststream_internal.queue AS q WHERE q.relation = queue.relation;
-	IF NOT FOUND OR queue.retention IS NULL OR queue.retention >= present THEN
-		RETURN queue.retention;
+	PERFORM ruststream_internal.check_retention(new);
+	IF old.relation IS NULL OR new.retention IS NULL OR new.retention >= old.retention THEN
+		RETURN new.retention;
 	END IF;
-	RAISE NOTICE 'queue % keeps its longer retention', queue.relation USING
+	RAISE NOTICE 'queue % keeps its longer retention', new.relation USING
 		HINT = 'To shorten it, copy its call of attach_queue from ruststream.definitions(), and set retention there.';
-	RETURN present;
+	RETURN old.retention;
 END $$;
 
 /*

@@ -175,7 +175,7 @@ sql('app', 'empty_shop', $definitions);
 is(stored('empty_shop'), $original, 'the definitions complete the restored schema');
 
 foreach my $arguments (
-	"'lease', groups => true, payload_type => 'text'",
+	"'lease', groups => true, unique_key => true, payload_type => 'text'",
 	"groups => true, payload_type => 'text'",
 	"'lease', groups => true")
 {

@@ -12,7 +12,7 @@ my $node = new_node('ordering_group_commits', conf => 'synchronous_commit = off'
 my $tasks = long_run() ? 8000 : 1000;
 
 $node->safe_psql('postgres', <<"SQL");
-SELECT ruststream.create_queue('keys', partition_key => true), ruststream.create_queue('fifo', groups => true, fifo => true);
+SELECT ruststream.create_queue('keys', partition_key => true), ruststream.create_queue('fifo', groups => true, fifo => true, retention => '0');
 CREATE TABLE task AS
 SELECT id, ordering_group, row_number() OVER (PARTITION BY ordering_group ORDER BY id) AS number
 FROM generate_series(1, $tasks) AS id, concat(hashint4(id) % 70) AS ordering_group;

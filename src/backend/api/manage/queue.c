@@ -20,7 +20,6 @@
 
 #include "access/htup_details.h"
 #include "access/table.h"
-#include "access/xact.h"
 #include "catalog/namespace.h"
 #include "catalog/objectaddress.h"
 #include "catalog/pg_class.h"
@@ -41,7 +40,6 @@
 #include "utils/rel.h"
 #include "utils/reltrigger.h"
 #include "utils/ruleutils.h"
-#include "utils/snapmgr.h"
 #include "utils/syscache.h"
 #include "utils/typcache.h"
 #include "utils/varlena.h"
@@ -205,14 +203,6 @@ check_new_description(Oid relid, const RsRow *old, const RsRow *new)
 						   (NullableDatum[]){as_record(old), as_record(new)});
 }
 
-/* Let STABLE functions see a queue that a concurrent call has created, also at repeatable read. */
-static void
-push_latest_snapshot(void)
-{
-	CommandCounterIncrement();
-	PushActiveSnapshot(GetLatestSnapshot());
-}
-
 /* Check the retention, the unique key, and the indexes for ended rows. */
 static void
 check_history(const RsQueue *queue, const RsRow *row)
@@ -223,9 +213,7 @@ check_history(const RsQueue *queue, const RsRow *row)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
 				errmsg("derived table %s cannot have a retention", rs_relation_label(queue->relid)),
 				errhint("Leave out retention, and remove old rows from the view instead."));
-	push_latest_snapshot();
 	(void) rs_call_as_extension("check_history", 1, &description);
-	PopActiveSnapshot();
 }
 
 /* Give the isolation level the spelling of the core.  rs_queue_bind refuses an invalid level. */
@@ -621,23 +609,12 @@ create_delay_index(const RsRow *row, RsQueue *queue)
 	rs_require_same(queue->table.has_delay_index, rs_relation_label(queue->relid));
 }
 
-static NullableDatum
-history_index_commands(const RsRow *row)
-{
-	NullableDatum description = as_record(row);
-	NullableDatum commands;
-
-	push_latest_snapshot();
-	commands = rs_call_as_extension("history_index_commands", 1, &description);
-	PopActiveSnapshot();
-	return commands;
-}
-
 /* Create the missing indexes for ended rows and unique keys. */
 static void
 create_history_indexes(Oid relid, const RsRow *row)
 {
-	NullableDatum commands = history_index_commands(row);
+	NullableDatum description = as_record(row);
+	NullableDatum commands = rs_call_as_extension("history_index_commands", 1, &description);
 	const char *path = "pg_catalog";
 	int nest_level;
 
@@ -652,18 +629,20 @@ create_history_indexes(Oid relid, const RsRow *row)
 							 0, false);
 	rs_execute_as_caller(TextDatumGetCString(commands.value));
 	AtEOXact_GUC(true, nest_level);
-	rs_require_same(history_index_commands(row).isnull, rs_relation_label(relid));
+	commands = rs_call_as_extension("history_index_commands", 1, &description);
+	rs_require_same(commands.isnull, rs_relation_label(relid));
 }
 
 static void
-keep_longer_retention(RsRow *row)
+keep_longer_retention(Oid relid, RsRow *row)
 {
-	NullableDatum description = as_record(row);
+	const RsRow *old = rs_queue_row(relid);
 	NullableDatum retention;
 
-	push_latest_snapshot();
-	retention = rs_call_as_extension("longer_retention", 1, &description);
-	PopActiveSnapshot();
+	if (old == NULL)
+		return;
+	retention = rs_call_as_extension("longer_retention", 2,
+									 (NullableDatum[]){as_record(old), as_record(row)});
 	if (retention.isnull)
 		rs_row_set_null(row, RS_QUEUE_RETENTION);
 	else
@@ -688,7 +667,7 @@ attach_new_queue(Oid relid, const NewQueue *new_queue)
 	if (new_queue->partition_key && !queue.table.has_delay_index)
 		create_delay_index(&row, &queue);
 	create_history_indexes(relid, &row);
-	keep_longer_retention(&row);
+	keep_longer_retention(relid, &row);
 	attach(&row);
 	return relid;
 }
