@@ -61,6 +61,7 @@
 	X(RS_OP_NEXT_DUE, "next_due")   /* when the next row is due; NULL: no row waits */             \
 	X(RS_OP_RECLAIM, "reclaim")     /* lock one row again, to settle it in a new transaction */    \
 	X(RS_OP_UNSETTLED, "unsettled") /* test whether a row can still be claimed */                  \
+	X(RS_OP_WITHDRAWN, "withdrawn") /* test whether the row of a lost delivery was cancelled */    \
 	X(RS_OP_CLAIMABLE, "claimable") /* test whether a settlement has left a row due */             \
 	X(RS_OP_MORE_CANDIDATES, "more_candidates") /* SQLite: find many candidates at once */         \
 	X(RS_OP_UNFINISHED, "unfinished") /* test whether a row is still a task, without locking it */ \

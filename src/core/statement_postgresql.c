@@ -432,6 +432,24 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_UNSETTLED] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" THIS_ROW
 											READ_GROUP UNPROCESSED OWNS_LEASE}},
 
+	/*
+	 * SELECT 1 WHERE EXISTS (.. the row, with the outcome 'cancelled' ..)
+	 *     OR NOT EXISTS (.. the row ..) AND :token OPERATOR(pg_catalog.>) :now
+	 *
+	 * After the end of its lease, a missing row may have been delivered by another worker.  With an
+	 * advisory lock, no other worker can have had the row, so any end counts.
+	 */
+	/* clang-format off */
+	[RS_OP_WITHDRAWN] = {
+		.statements = {
+			"SELECT 1 WHERE [locked_until:[outcome:EXISTS (SELECT FROM {table} AS ruststream_row"
+			THIS_ROW " AND ruststream_row.{processed_at} IS NOT NULL"
+			" AND ruststream_row.{outcome} OPERATOR(pg_catalog.=) 'cancelled'::pg_catalog.text) OR ]]"
+			"NOT EXISTS (SELECT FROM {table} AS ruststream_row{}" THIS_ROW
+			"[advisory_lock:" UNPROCESSED "])[locked_until: AND :token OPERATOR(pg_catalog.>) :now]"},
+		.forms = RS_IN_FORM(RS_FORM_LEASE) | KEYED},
+	/* clang-format on */
+
 	/* SELECT 1 .. WHERE .. it is the row or one of its run, and is unprocessed and due .. */
 	[RS_OP_CLAIMABLE] = {.statements = {"SELECT 1 FROM {table} AS ruststream_row" WHERE
 										" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY "

@@ -164,15 +164,14 @@ rs_statement_init(void)
 }
 
 static void
-execute(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values, int kind)
+execute(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values, bool read_only)
 {
 	const RsOwnStatement *outer = rs_own_statement;
 
 	rs_own_statement = statement;
 	PG_TRY();
 	{
-		if (SPI_execute_with_args(statement->text, nargs, types, values, NULL,
-								  kind == SPI_OK_SELECT, 0) != kind)
+		if (SPI_execute_with_args(statement->text, nargs, types, values, NULL, read_only, 0) < 0)
 			elog(ERROR, "could not execute \"%s\"", statement->text);
 	}
 	PG_FINALLY();
@@ -185,17 +184,11 @@ execute(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values, i
 void
 rs_select(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
 {
-	execute(statement, nargs, types, values, SPI_OK_SELECT);
+	execute(statement, nargs, types, values, /* read_only */ true);
 }
 
 void
-rs_update(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
+rs_modify(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
 {
-	execute(statement, nargs, types, values, SPI_OK_UPDATE);
-}
-
-void
-rs_delete(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values)
-{
-	execute(statement, nargs, types, values, SPI_OK_DELETE);
+	execute(statement, nargs, types, values, /* read_only */ false);
 }

@@ -32,9 +32,8 @@ extern void rs_statement_init(void);
  */
 extern void rs_select(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values);
 
-/* The same for an UPDATE or a DELETE. */
-extern void rs_update(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values);
-extern void rs_delete(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values);
+/* The same for a statement that writes, or that needs a new snapshot. */
+extern void rs_modify(const RsOwnStatement *statement, int nargs, Oid *types, Datum *values);
 
 /*
  * Raise 40001 if is_same is false, which means that this name has found another object than the one

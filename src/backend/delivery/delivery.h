@@ -85,8 +85,9 @@ extern void rs_decode_batch(RsClaim *claim);
 
 /*
  * Make claim->call, and store the answer or error in the call and its deliveries.  Raise an error
- * only if it is transient, or if drain's caller was cancelled.  The delivery's transaction stays
- * open.  The savepoint also stays open if the settlement has to undo the handler's writes.
+ * only if it is transient, or if the task or drain's caller was cancelled.  The delivery's
+ * transaction stays open.  The savepoint also stays open if the settlement has to undo the
+ * handler's writes.
  */
 extern void rs_handle(RsClaim *claim);
 
@@ -101,6 +102,12 @@ extern bool rs_is_callers_cancel(const RsEngine *engine, const ErrorData *error)
 /* Run "call" so that the timeout and ruststream.cancel can cancel it.  Raise 57014 if they do. */
 extern void rs_run_handler(const RsSubscription *subscription, void (*call)(void *arg), void *arg);
 
+/*
+ * Return true, only once, if the error of rs_run_handler comes from the cancel of a task.  That is
+ * no failure, unlike the cancel of a schedule's or a view's run.
+ */
+extern bool rs_take_interrupt(void);
+
 /* Return true if pg_cancel_backend or statement_timeout has caused the error. */
 extern bool rs_is_session_cancel(const ErrorData *error);
 
@@ -113,7 +120,10 @@ extern void rs_release_row(RsDelivery *delivery);
 
 #define RS_ERRCODE_LEASE_LOST MAKE_SQLSTATE('5', '5', 'R', '0', '1') /* RS_STATE_LEASE_LOST */
 
-/* Record that the delivery has lost its lease or its key.  The caller must have rolled back. */
+/*
+ * End a delivery that has lost its lease, its key or its row.  That is a failure, unless the task
+ * was cancelled.  The caller must have rolled back.
+ */
 extern void rs_lose(RsDelivery *delivery);
 
 /*

@@ -17,6 +17,9 @@
 #include "utils/plancache.h"
 #include "utils/snapmgr.h"
 
+/* How long an interrupted delivery keeps its row for ruststream.cancel, at most. */
+#define CANCEL_WAIT_MSEC 100
+
 /* ------------------------------------------------------------------- errors */
 
 static void
@@ -248,6 +251,25 @@ distribute_answers(RsClaim *claim)
 	}
 }
 
+/*
+ * Row lock form: keep the row of an interrupted handler until ruststream.cancel waits for it.  On a
+ * busy queue, another worker would otherwise always claim it first.  The server does not announce a
+ * waiter, so this polls for a short time.
+ */
+static void
+keep_row_for_cancel(RsClaim *claim)
+{
+	LOCKTAG transaction;
+
+	if (!claim->below_savepoint)
+		return;
+	(void) rs_take_step(claim, claim->current, RS_STEP_ROLLBACK_TO);
+	SET_LOCKTAG_TRANSACTION(transaction, GetCurrentTransactionId());
+	for (int i = 0; i < CANCEL_WAIT_MSEC && !LockHasWaiters(&transaction, ExclusiveLock, false);
+		 i++)
+		pg_usleep(1000);
+}
+
 void
 rs_handle(RsClaim *claim)
 {
@@ -274,6 +296,7 @@ rs_handle(RsClaim *claim)
 	PG_CATCH();
 	{
 		/* The settlement begins by rolling back to the savepoint, or the delivery's transaction. */
+		claim->is_interrupted = rs_take_interrupt();
 		claim->call.error = keep_handler_error(engine);
 		if (engine->subscription->handler.is_procedure)
 			session->rollback_procedure();
@@ -291,5 +314,10 @@ rs_handle(RsClaim *claim)
 	MemoryContextSwitchTo(engine->delivery_context);
 	rs_stats_ran(begun);
 	distribute_answers(claim);
+	if (claim->is_interrupted)
+	{
+		keep_row_for_cancel(claim);
+		ReThrowError(claim->call.error);
+	}
 	raise_unless_failure(engine, claim->call.error);
 }

@@ -47,6 +47,9 @@ static volatile sig_atomic_t signal_seen = false;
 /* True if the latest cancel was aimed at the session, not only at the handler's call. */
 static volatile sig_atomic_t session_cancelled = false;
 
+/* The error that is being raised stands for the cancel of a task. */
+static bool task_was_interrupted = false;
+
 static uint32 last_run = 0;
 static TimeoutId run_timeout = MAX_TIMEOUTS;
 static struct sigaction session_action;
@@ -207,7 +210,17 @@ describe_cancel(const RsSubscription *subscription, ErrorData *error)
 	{
 		error->message = pstrdup("the delivery was cancelled by ruststream.cancel");
 		error->hint = NULL;
+		task_was_interrupted = subscription->kind == RS_FOR_QUEUE;
 	}
+}
+
+bool
+rs_take_interrupt(void)
+{
+	bool result = task_was_interrupted;
+
+	task_was_interrupted = false;
+	return result;
 }
 
 void

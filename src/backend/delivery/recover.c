@@ -16,8 +16,8 @@
 
 #include "storage/lmgr.h"
 
-/* Let the winner of a deadlock lock the row first, because a claim does not queue behind it. */
-#define DEADLOCK_PAUSE_MSEC 20
+/* Let a deadlock's winner or a cancel lock the row first, because a claim does not queue. */
+#define YIELD_MSEC 20
 
 /* Clean the session, and raise the cancel again. */
 static void
@@ -145,7 +145,13 @@ loss(const RsDelivery *delivery)
 		"Check that the heartbeat runs, and that the handler does not change its row's lease.";
 	ErrorData *error;
 
-	if (key != NULL)
+	if (key != NULL && rs_lock_set_is_held(&delivery->lock.set))
+	{
+		message = "the handler has ended its own row";
+		hint = "Leave the row to the ack, because the advisory lock form cannot tell this from a "
+			   "cancel.";
+	}
+	else if (key != NULL)
 	{
 		message = psprintf("the lock on key \"%s\" was lost before the delivery was settled", key);
 		hint = "Do not call pg_advisory_unlock_all() in a handler. Release only the locks that it "
@@ -160,9 +166,38 @@ loss(const RsDelivery *delivery)
 	return error;
 }
 
+/* Return true if the task was cancelled.  This transaction is no step of the form. */
+static bool
+was_cancelled(const RsDelivery *delivery)
+{
+	RsEngine *engine = delivery->engine;
+	RsValues values;
+	bool result;
+
+	/* After the loss of its key, another delivery may have ended the row. */
+	if (!rs_lock_set_is_held(&delivery->lock.set))
+		return false;
+	engine->session->begin(RS_ISOLATION_READ_COMMITTED);
+	MemoryContextSwitchTo(engine->delivery_context);
+	LockRelationOid(engine->subscription->queue.relid, RowExclusiveLock);
+	rs_delivery_values(engine, delivery, &values);
+	result =
+		rs_leaves_lock_again(engine) && rs_execute(engine->plans, RS_OP_WITHDRAWN, &values) > 0;
+	engine->session->rollback();
+	MemoryContextSwitchTo(engine->delivery_context);
+	return result;
+}
+
 void
 rs_lose(RsDelivery *delivery)
 {
+	if (was_cancelled(delivery))
+	{
+		delivery->is_over = true;
+		delivery->lease.is_leased = false;
+		rs_unlock_key(delivery->engine, delivery);
+		return;
+	}
 	rs_trace_step(delivery->engine, RS_STEP_LEASE_LOST, "");
 	delivery->error = loss(delivery);
 	delivery->is_reported = false;
@@ -290,11 +325,17 @@ rs_recover(RsClaim *claim)
 		release_all(claim);
 		rethrow_cancel(engine, claim->error);
 	}
+	/* No row is at fault.  If the cancel does not commit, its task runs again like the others. */
+	if (claim->is_interrupted)
+	{
+		pg_usleep(YIELD_MSEC * 1000L);
+		release_all(claim);
+		return again;
+	}
 	if (is_transient)
 		rs_stats_count(RS_COUNT_TRANSIENT);
 	if (claim->error->sqlerrcode == ERRCODE_T_R_DEADLOCK_DETECTED && engine->session->is_process)
-		engine->claims.skipped.all_until =
-			TimestampTzPlusMilliseconds(rs_steady_now(), DEADLOCK_PAUSE_MSEC);
+		engine->claims.skipped.all_until = TimestampTzPlusMilliseconds(rs_steady_now(), YIELD_MSEC);
 	if (claim->stage == RS_STAGE_CLAIM)
 	{
 		release_all(claim);

@@ -3,16 +3,20 @@
  */
 
 /*
- * cancel: cancel the running handler of a row, in a worker or in a drain.  The
- * delivery counts as failed: the handler's writes are undone, and on_error decides
- * what happens to the row.  id is the one that running_delivery shows.  Returns
- * false if no handler is running for that row.  Only members of the subscription's
- * owner may call it.  Errors: 42704 not a queue, 42501, 55000 ruststream is not in
- * shared_preload_libraries.
+ * cancel: end a waiting, running or dead task in the caller's transaction, and interrupt its handler.  Returns false
+ * if there is no such task.  If it returns true and commits, a transactional handler's writes never commit.
  *
- * For a run of derive or on_change, queue is NULL, as in running_delivery.
+ *	id		in its own type, or as text
+ *	reason	is stored in the header ruststream-reason
+ *
+ * A queue that keeps its ended rows needs the role outcome.  Without it, the call only interrupts, and returns false.
+ * For a schedule, or with a NULL queue for derive and on_change, it makes the run fail, and returns whether there was
+ * one.
+ *
+ * Errors: 42704 not a queue, 42501, 55P03 lock_timeout has passed, 55000 it is the handler's own task, or a trigger
+ * keeps the row.
  */
-CREATE OR REPLACE FUNCTION ruststream.cancel(queue regclass, id text)
+CREATE OR REPLACE FUNCTION ruststream.cancel(queue regclass, id anycompatible, reason text DEFAULT NULL)
 RETURNS boolean
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_cancel';

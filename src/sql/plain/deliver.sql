@@ -426,6 +426,12 @@ BEGIN
 		IF d.status = 'lost' THEN
 			CONTINUE WHEN d.lease IS NULL;
 			d := ruststream_internal.lose(s, d);
+		-- The ack has found no task, but the rollback has brought it back.
+		ELSIF d.outcome = 'lost' AND d.lease IS NULL AND ruststream_internal.operate(state, s, 'withdrawn', d) = 0 THEN
+			d.outcome := NULL;
+			d.status := 'settle_error';
+			d.error := ROW('55R01', 'the handler has ended its own row', (d.error).detail,
+				'Leave the row to the ack, because the advisory lock form cannot tell this from a cancel.', NULL);
 		END IF;
 		d := ruststream_internal.settle_apart(state, s, queue, d, may_quarantine => true);
 		IF d.status <> 'release' THEN

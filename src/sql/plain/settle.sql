@@ -353,6 +353,9 @@ BEGIN
 		THEN
 			RAISE serialization_failure USING
 				MESSAGE = format('the partitions of the queue changed during the delivery of row %s', d.id);
+		-- A key does not keep ruststream.cancel from the row, so undo the handler's writes.
+		ELSIF queue.lock_key IS NOT NULL AND s.transactional AND s.queue <> 'ruststream.schedule'::regclass THEN
+			RETURN ruststream_internal.lose(s, d);
 		END IF;
 	END IF;
 	IF d.others IS NOT NULL THEN
@@ -380,7 +383,7 @@ BEGIN
 	RETURN d;
 END $$;
 
--- Return a delivery whose row belongs to another delivery now.
+-- Return a delivery whose row was cancelled, or belongs to another delivery now.
 CREATE OR REPLACE FUNCTION ruststream_internal.lose(s ruststream_internal.subscription, d ruststream_internal.delivery)
 RETURNS ruststream_internal.delivery
 LANGUAGE plpgsql IMMUTABLE
@@ -486,6 +489,10 @@ BEGIN
 		s.max_attempts := NULL;
 		is_last_try := true;
 	END LOOP;
+	-- A cancel is no failure.
+	IF d.outcome = 'lost' AND ruststream_internal.operate(state, s, 'withdrawn', d) > 0 THEN
+		d.status := 'release';
+	END IF;
 	IF d.status <> 'release' THEN
 		PERFORM ruststream_internal.record(s, d);
 	END IF;

@@ -459,6 +459,12 @@ FROM (VALUES
 				{lock_rows}));]]$template$),
 	('unsettled', $template$PERFORM WHERE NOT {is_named}
 			OR EXISTS (SELECT FROM {table} AS q WHERE {this_row} AND {is_own});$template$),
+	-- Find the row of a lost delivery if it was cancelled.  See RS_OP_WITHDRAWN in the core.
+	('withdrawn', $template$PERFORM WHERE
+			[[lease: [[outcome: EXISTS (SELECT FROM {table} AS q WHERE {is_named} AND q.{id} = id
+				AND q.{processed_at} IS NOT NULL AND q.{outcome} = 'cancelled'::text) OR]] d.lease > now AND]]
+			NOT EXISTS (SELECT FROM {table} AS q WHERE {is_named} AND q.{id} = id
+				[[advisory_lock: {unprocessed}]]);$template$),
 	('claimable', $template$PERFORM FROM {table} AS q WHERE q.{id} = ANY (array_append(others, id)) AND {is_own}
 			[[retry_after: AND q.{retry_after} <= until]] LIMIT 1;$template$),
 	('due', $template$PERFORM FROM {table} AS q WHERE {own_rows} {due};$template$)) AS o (name, statement);
@@ -681,7 +687,7 @@ DECLARE
 		['parked', '(now + make_interval(secs => {longest_retry_seconds} + 86400))'],
 		-- If a schedule was deleted during its run, the row with its name may belong to a new one.
 		['this_row', '{is_named} AND q.{id} = id
-			[[lease: AND q.{locked_until} = d.lease]] [[advisory_lock: {unprocessed}]]
+			[[lease: AND q.{locked_until} = d.lease]] [[!lease: {unprocessed}]]
 			[[is_schedule:
 				AND EXISTS (SELECT FROM ruststream_internal.subscription AS o WHERE o.id = {subscription})]]'],
 		['lock_rows', 'FOR [[keeps_ended: NO KEY]] UPDATE SKIP LOCKED'], -- see LOCK_ROWS in the core

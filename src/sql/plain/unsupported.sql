@@ -22,14 +22,6 @@ BEGIN
 	PERFORM ruststream_internal.need_extension('autonomous', 'Install the extension on a server that can load it.');
 END $$;
 
-CREATE OR REPLACE FUNCTION ruststream.cancel(queue regclass, id text)
-RETURNS boolean
-LANGUAGE plpgsql
-AS $$
-BEGIN
-	PERFORM ruststream_internal.need_extension('cancel', 'Install the extension on a server that can load it.');
-END $$;
-
 -- Raise that error for a function that records changes, or works on recorded changes.
 CREATE OR REPLACE FUNCTION ruststream_internal.need_change_log(function text)
 RETURNS void

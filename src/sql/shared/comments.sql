@@ -51,7 +51,7 @@ COMMENT ON FUNCTION ruststream.claim IS 'claim rows for a worker in any language
 COMMENT ON FUNCTION ruststream.settle IS 'end the delivery of a claimed row, in this transaction';
 COMMENT ON FUNCTION ruststream.extend IS 'extend the lease of a claimed row; returns the new lease';
 COMMENT ON PROCEDURE ruststream.wait IS 'wait until a row may be due';
-COMMENT ON FUNCTION ruststream.cancel IS 'cancel the delivery of a row while its handler runs';
+COMMENT ON FUNCTION ruststream.cancel IS 'end a waiting, running or dead task; returns false if there is none';
 COMMENT ON FUNCTION ruststream.why IS 'say why a task or a key waits, and what to do about it';
 COMMENT ON FUNCTION ruststream.dead_letters IS 'show the newest dead letters of a subscription';
 COMMENT ON FUNCTION ruststream.reset_stats IS 'reset the counters of one subscription, or of all that you own';

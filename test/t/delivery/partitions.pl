@@ -139,7 +139,7 @@ wait_for(
 	'the heartbeat extends a lease although another leaf is locked');
 $locker->do('COMMIT');
 is(sql("SELECT ruststream.cancel('jobs', '1')"), 't', 'cancel finds a delivery of a leaf');
-wait_for($node, "SELECT grp = 'dead' FROM jobs", '.. and ends it');
+wait_for_empty($node, 'ruststream.running_delivery', '.. and ends it');
 make_queue('');
 
 sql(<<'SQL');

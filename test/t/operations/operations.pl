@@ -60,19 +60,45 @@ sub has_failed
 		WHERE subscription = '$queue' AND sqlstate = '57014' AND message LIKE '$message%'});
 }
 
-# Cancel the running handler.  The same process delivers the row again.
+my $sleeps = q{SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'};
+
+# Cancel a running task.
 for my $queue (@queues)
 {
 	my $id = sql(qq{SELECT ruststream.publish('app.$queue', '{"sleeps": 1}')});
 
-	wait_for($node, qq{SELECT ruststream.cancel('app.$queue', '$id')}, "$queue: a running delivery can be cancelled");
-	wait_until_empty($node, "app.$queue");
-	is(has_failed($queue, 'the delivery was cancelled'), 1, "$queue: the cancelled delivery has failed");
-	is(sql(qq{SELECT string_agg(attempt::text, ' ') FROM app.done WHERE queue = '$queue'}),
-		'2', "$queue: the writes of the cancelled handler are undone");
+	wait_until($node, $sleeps, 1);
+	is(sql(qq{SELECT ruststream.cancel('app.$queue', $id)}), 't', "$queue: a running task can be cancelled");
+	wait_until_empty($node, 'ruststream.running_delivery');
+	is(sql('SELECT count(*) FROM ruststream.failure'), 0, "$queue: that is no failure");
+	is(sql('SELECT count(*) FROM app.done'), 0, "$queue: the writes of the cancelled handler are undone");
 }
 
-# The same with a timeout.  The worker continues afterwards.
+# Cancel the head of a FIFO group, which is not due.
+sql(<<'SQL');
+SET SESSION AUTHORIZATION app;
+SELECT ruststream.create_queue('app.fifo', groups => true, fifo => true);
+INSERT INTO app.fifo (payload, group_name, priority, retry_after)
+VALUES ('{}', 'fifo', 0, now()), ('{}', 'fifo', 1, now() + '1 day'), ('{}', 'fifo', 2, now());
+SELECT ruststream.subscribe('fifo', 'app.fifo', 'app.serve', poll_interval => '1 h');
+SQL
+wait_until($node, q{SELECT bool_and(state = 'idle') AND (SELECT count(*) = 1 FROM app.done) FROM ruststream.stat_worker});
+sql(q{SELECT ruststream.cancel('app.fifo', 2)});
+wait_for_empty($node, 'app.fifo', 'cancel wakes a worker for the next task of the group');
+sql(q{SELECT ruststream.unsubscribe('fifo')});
+
+# Cancel the run of a schedule.
+sql(<<'SQL');
+CREATE FUNCTION hang() RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(3600) WHERE NOT EXISTS (TABLE ruststream.failure)';
+SELECT ruststream.schedule('hang', '1 s', 'hang');
+SQL
+wait_until($node, $sleeps, 1);
+is(sql(q{SELECT ruststream.cancel('ruststream.schedule', 'hang')}), 't', "a schedule's run can be cancelled");
+wait_for($node, q{SELECT acked > 0 FROM ruststream.stat_subscription WHERE subscription = 'hang'}, 'the schedule continues');
+is(has_failed('hang', 'the delivery was cancelled'), 1, 'the cancelled run has failed');
+sql(q{SELECT ruststream.unschedule('hang')});
+
+# A timeout cancels a handler.  The worker continues afterwards.
 for my $queue (@queues)
 {
 	my %before = map { $_ => 1 } backends_of($node, 'ruststream worker');
@@ -88,41 +114,34 @@ for my $queue (@queues)
 	sql(qq{SELECT ruststream.alter_subscription('$queue', reset => ARRAY['timeout'])});
 }
 # A cancel ends exactly one delivery.  Cancel rows repeatedly while many short deliveries run.  Each
-# row for which cancel returned true must have failed, and no other.
+# row for which cancel returned true must have no effect, and each other row one.
 sql(<<'SQL');
 TRUNCATE app.done, ruststream_internal.failure_history;
 SELECT ruststream.alter_subscription('row_lock', workers => 2);
 INSERT INTO app.row_lock (payload) SELECT '{}' FROM generate_series(1, 4000);
 SQL
-my $cancelled = sql(<<'SQL');
+sql(<<'SQL');
 SET SESSION AUTHORIZATION member;
-CREATE TEMP TABLE hit (id text);
+CREATE TABLE app.hit (id text);
 DO $$
 BEGIN
 	FOR i IN 1 .. 100000 LOOP
-		INSERT INTO hit SELECT w.id FROM ruststream.running_delivery AS w
+		INSERT INTO app.hit SELECT w.id FROM ruststream.running_delivery AS w
 			WHERE w.subscription = 'row_lock' AND ruststream.cancel('app.row_lock', w.id);
 		EXIT WHEN i % 100 = 0 AND NOT EXISTS (SELECT FROM app.row_lock);
 		COMMIT;
 	END LOOP;
 END $$;
-SELECT count(*) FROM hit;
 SQL
 wait_until_empty($node, 'app.row_lock');
-# The supervisor prunes the history to 1,000 rows, but only every ten seconds.
-wait_for(
-	$node,
-	"SELECT count(*) IN ($cancelled, least($cancelled, 1000)) FROM ruststream.failure"
-	  . " WHERE message = 'the delivery was cancelled by ruststream.cancel'",
-	"as many deliveries have failed as were cancelled ($cancelled)");
-is( sql(q{SELECT count(*) FROM ruststream.failure WHERE message <> 'the delivery was cancelled by ruststream.cancel'}),
-	0, 'no delivery has failed for another reason');
-is(sql('SELECT count(*), count(DISTINCT id) FROM app.done'), '4000|4000', 'each row has one effect');
+is(sql('SELECT count(*) FROM ruststream.failure'), 0, 'no delivery has failed');
+is(sql('SELECT count(*), count(DISTINCT id) FROM (SELECT id FROM app.done UNION ALL TABLE app.hit) AS t'),
+	'4000|4000', 'each row has one effect, or was cancelled');
 
 # Privileges.
 my ($code, $out, $err) =
   $node->psql('postgres', q{SELECT ruststream.cancel('app.row_lock', '1')}, extra_params => [ '-U', 'stranger' ]);
-like($err, qr/permission denied to cancel deliveries of queue app.row_lock/, 'a stranger cannot cancel a delivery');
+like($err, qr/permission denied to cancel tasks of queue app.row_lock/, 'a stranger cannot cancel a delivery');
 ($code, $out, $err) =
   $node->psql('postgres', q{SELECT ruststream.reset_stats('row_lock')}, extra_params => [ '-U', 'stranger' ]);
 like($err, qr/permission denied for subscription "row_lock"/, 'a stranger cannot reset the counters of a subscription');

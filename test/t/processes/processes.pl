@@ -337,7 +337,7 @@ foreach my $case (
 	[ "CALL ruststream.drain('leased')", 'nothing extends its leases' ],
 	[ "CALL ruststream.drain('limited')", 'cannot keep its rate_limit' ],
 	[ "SELECT ruststream.claim('limited')", 'cannot keep its rate_limit' ],
-	[ "SELECT ruststream.cancel('jobs', '1')", 'cannot be cancelled on this server' ])
+	[ "SELECT ruststream.cancel('ruststream.schedule', 'nightly')", 'cannot be cancelled on this server' ])
 {
 	my ($statement, $message) = @$case;
 	like(

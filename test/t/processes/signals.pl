@@ -5,6 +5,7 @@ use warnings;
 
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
+use IPC::Run ();
 use RuststreamTest;
 use Test::More;
 
@@ -45,15 +46,17 @@ sub publish
 		sprintf(q{SELECT ruststream.publish('deaf', '{"ignore": [%s], "sleep": %s}')}, join(', ', @ignored), $sleep));
 }
 
-# The handler ignores the cancel, but its delivery must fail.
+# The handler ignores the signal, but its task must be cancelled.  A second wait for the row follows the signal.
 my $id = publish(0, @signals);
 wait_until($node, $handler_runs);
-is(sql("SELECT ruststream.cancel('deaf', '$id')"), 't', 'the delivery is cancelled');
+my $canceller = IPC::Run::start([ 'psql', '-XAtc', "SELECT ruststream.cancel('deaf', $id)", $node->connstr('postgres') ],
+	'>', \my $is_cancelled);
+wait_until($node,
+	q{SELECT count(*) > 0 FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE waitstart > query_start + '300 ms'});
 sql('DELETE FROM hold');
-wait_for_empty($node, 'deaf', 'the cancelled delivery ends');
-is( sql('SELECT sqlstate, message FROM ruststream.failure'),
-	'57014|the delivery was cancelled by ruststream.cancel',
-	'the cancelled delivery has failed');
+$canceller->finish;
+is($is_cancelled, "t\n", 'the task is cancelled when its handler returns');
+wait_until_empty($node, 'ruststream.running_delivery');
 
 # The same process delivers the next task, and a cancel interrupts that.
 my $pid = worker();

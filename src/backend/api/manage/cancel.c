@@ -1,7 +1,14 @@
 /*-------------------------------------------------------------------------
  *
  * cancel.c
- *	  Cancel the delivery of a row while its handler runs.
+ *	  ruststream.cancel: end a task in the caller's transaction, and interrupt its handler.
+ *
+ * A transactional handler's writes commit only with an ack that ends the row.  cancel ends the same
+ * row, so the row's lock lets only one of them succeed.  In the row lock form, cancel waits until
+ * the delivery is over.  In the other forms, the ack changes nothing, and the delivery rolls back.
+ *
+ * The interrupt only saves time, so it does no harm if it misses the handler.  It is repeated while
+ * the row is locked, because a worker may claim the row again before we get it.
  *
  *-------------------------------------------------------------------------
  */
@@ -9,21 +16,58 @@
 
 #include "backend/api/observe/call_nodes.h"
 #include "backend/catalog/catalog.h"
+#include "backend/catalog/own_statement.h"
+#include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
+#include "backend/shmem/shmem.h"
+#include "backend/text_form.h"
 
+#include "access/xact.h"
+#include "catalog/pg_type_d.h"
 #include "miscadmin.h"
-#include "utils/fmgroids.h"
+#include "storage/lmgr.h"
 #include "utils/acl.h"
 #include "utils/builtins.h"
+#include "utils/fmgroids.h"
+#include "utils/lsyscache.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_cancel);
 
+/* The first wait for the row's lock.  Each further one is twice as long. */
+#define FIRST_WAIT_MSEC 10
+
+/* The parameters of the statements in sql/shared/cancel.sql. */
+enum
+{
+	ARGUMENT_ID,
+	ARGUMENT_NOW,
+	ARGUMENT_KEY,
+	ARGUMENT_GROUP,
+	ARGUMENT_COUNT
+};
+
+/* One call of ruststream.cancel. */
+typedef struct Cancel
+{
+	RsQueue queue; /* only its relid is set for a run */
+	char *id;
+	NullableDatum reason;
+	List *subscriptions; /* the ids of those whose handlers the caller may interrupt */
+	bool spares_batches; /* the claim has counted an attempt for each row of a batch */
+	Oid role;            /* executes the statements */
+	Oid types[ARGUMENT_COUNT];
+	Datum values[ARGUMENT_COUNT];
+	bool is_ended;
+} Cancel;
+
+/* -------------------------------------------------------------- interrupting */
+
 /*
- * Return the subscriptions of a queue whose deliveries the current user may cancel.  Raise an error
- * if there are subscriptions, but none that the user may cancel.
+ * Return the subscriptions of a queue whose handlers the current user may interrupt.  With
+ * needs_one, raise an error if the queue has only other subscriptions.
  */
 static List *
-subscriptions_to_cancel(Oid queue)
+subscriptions_of_queue(Oid queue, bool needs_one)
 {
 	List *rows = rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_QUEUE, F_OIDEQ,
 								 ObjectIdGetDatum(queue));
@@ -37,7 +81,7 @@ subscriptions_to_cancel(Oid queue)
 		if (has_privs_of_role(GetUserId(), rs_subscription_owner(row)))
 			result = lappend_int(result, DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
 	}
-	if (rows != NIL && result == NIL)
+	if (needs_one && rows != NIL && result == NIL)
 		ereport(
 			ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 			errmsg("permission denied to cancel deliveries of queue %s", rs_relation_label(queue)),
@@ -64,71 +108,332 @@ subscriptions_with_runs(void)
 	return result;
 }
 
-/* Cancel the delivery of this slot's process if it delivers the given row. */
+/* Interrupt the handler of this slot's process if it has our task. */
 static bool
-cancel_in_slot(RsSlot *slot, List *subscriptions, Oid queue, uint64 id_hash, const char *id)
+interrupt_slot(const Cancel *cancel, RsSlot *slot)
 {
 	uint32 run = pg_atomic_read_u32(&slot->run);
 
 	Assert(LWLockHeldByMe(rs_shared->lock));
 
-	if (slot->entry.cookie == 0 || slot->entry.pid == 0 || slot->entry.database != MyDatabaseId ||
-		slot->queue != queue || run == 0 || (run & (RS_RUN_CANCELLED | RS_RUN_OVER)) != 0 ||
-		!list_member_int(subscriptions, slot->subscription))
+	if (slot == rs_my_slot || slot->entry.cookie == 0 || slot->entry.pid == 0 ||
+		slot->entry.database != MyDatabaseId || slot->queue != cancel->queue.relid || run == 0 ||
+		(run & (RS_RUN_CANCELLED | RS_RUN_OVER)) != 0 ||
+		!list_member_int(cancel->subscriptions, slot->subscription))
 		return false;
 	/* If the exchange below succeeds, the run has not changed, so the slot's id belongs to it. */
 	pg_read_barrier();
-	if (slot->id_hash != id_hash || strncmp(slot->id, id, strnlen(slot->id, RS_ID_BYTES)) != 0 ||
+	if (slot->id_hash != rs_id_hash(cancel->id) ||
+		strncmp(slot->id, cancel->id, strnlen(slot->id, RS_ID_BYTES)) != 0 ||
+		(cancel->spares_batches && slot->rows > 1) ||
 		!pg_atomic_compare_exchange_u32(&slot->run, &run, run | RS_RUN_CANCELLED))
 		return false;
 	return kill(slot->entry.pid, SIGINT) == 0;
 }
 
+/* Interrupt the task's handler, here or on a node of Citus.  Return true if one was running. */
 static bool
-cancel_on_nodes(Oid queue, const char *id)
+interrupt_handler(const Cancel *cancel)
 {
-	char *call = psprintf("ruststream.cancel(%s, %s)::integer",
-						  quote_literal_cstr(rs_relation_label(queue)), quote_literal_cstr(id));
+	bool found = false;
+	char *call;
 
-	return rs_call_on_nodes(list_make1_oid(queue), call, true) > 0;
-}
-
-/*
- * ruststream.cancel(queue regclass, id text) returns boolean: cancel the running
- * handler of this row.  The delivery counts as failed.  Returns false if no handler
- * is running for the row.  Errors: 42704 not a queue, 42501 not a member of the
- * owner of one of its subscriptions, 55000 not preloaded.
- */
-Datum
-rs_sql_cancel(PG_FUNCTION_ARGS)
-{
-	Oid queue = PG_ARGISNULL(0) ? InvalidOid : PG_GETARG_OID(0);
-	char *id;
-	uint64 id_hash;
-	List *subscriptions;
-	bool cancelled = false;
-
-	if (PG_ARGISNULL(1))
-		PG_RETURN_NULL();
-	id = text_to_cstring(PG_GETARG_TEXT_PP(1));
-	id_hash = rs_id_hash(id);
-	if (PG_ARGISNULL(0))
-		subscriptions = subscriptions_with_runs();
-	else
-	{
-		(void) rs_queue_row_of(queue);
-		subscriptions = subscriptions_to_cancel(queue);
-	}
-	if (rs_shared == NULL)
-		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
-				errmsg("deliveries cannot be cancelled on this server"),
-				errdetail("ruststream finds running deliveries only if it is preloaded."),
-				errhint("Add ruststream to shared_preload_libraries and restart the server."));
-
+	if (rs_shared == NULL || cancel->subscriptions == NIL)
+		return false;
 	/* No process can leave its slot while the lock is held, so the pid is correct. */
 	LWLockAcquire(rs_shared->lock, LW_SHARED);
 	for (int i = 0; i < rs_shared->slots; i++)
-		cancelled |= cancel_in_slot(&rs_shared->slot[i], subscriptions, queue, id_hash, id);
+		found |= interrupt_slot(cancel, &rs_shared->slot[i]);
 	LWLockRelease(rs_shared->lock);
-	PG_RETURN_BOOL(cancelled || (OidIsValid(queue) && cancel_on_nodes(queue, id)));
+	if (found || !cancel->queue.is_distributed)
+		return found;
+	call = psprintf("ruststream.cancel(%s, %s)::integer",
+					quote_literal_cstr(rs_relation_label(cancel->queue.relid)),
+					quote_literal_cstr(cancel->id));
+	return rs_call_on_nodes(list_make1_oid(cancel->queue.relid), call, /* needs_one */ true) > 0;
+}
+
+/* Interrupt the run of a schedule or of a view. */
+static bool
+interrupt_run(Cancel *cancel)
+{
+	if (OidIsValid(cancel->queue.relid))
+		cancel->subscriptions = subscriptions_of_queue(cancel->queue.relid, /* needs_one */ true);
+	else
+		cancel->subscriptions = subscriptions_with_runs();
+	if (rs_shared == NULL)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("runs cannot be cancelled on this server"),
+				errdetail("ruststream finds running deliveries only if it is preloaded."),
+				errhint("Add ruststream to shared_preload_libraries and restart the server."));
+	return interrupt_handler(cancel);
+}
+
+/* -------------------------------------------------------------------- ending */
+
+/* Execute a statement of sql/shared/cancel.sql with "count" parameters.  Return its row count. */
+static int64
+execute(Cancel *cancel, const char *step, int count)
+{
+	NullableDatum arguments[] = {{ObjectIdGetDatum(cancel->queue.relid), false},
+								 {CStringGetTextDatum(step), false},
+								 cancel->reason,
+								 {0, true}};
+	Datum sql = rs_call_as_extension("cancel_statement", lengthof(arguments), arguments).value;
+	RsOwnStatement statement = {.text = TextDatumGetCString(sql), .table = cancel->queue.relid};
+	RsIdentity caller;
+
+	cancel->values[ARGUMENT_NOW] = TimestampTzGetDatum(GetCurrentTimestamp());
+	rs_become_confined(cancel->role, &caller);
+	rs_modify(&statement, count, cancel->types, cancel->values);
+	rs_become_again(&caller);
+	return (int64) SPI_processed;
+}
+
+static bool
+can_be_ended(Cancel *cancel)
+{
+	return execute(cancel, "find", ARGUMENT_ID + 1) > 0;
+}
+
+/* Make a column of the last statement's row a parameter.  Return false if it is NULL. */
+static bool
+take_argument(Cancel *cancel, int argument, int column)
+{
+	bool isnull;
+
+	cancel->types[argument] = SPI_gettypeid(SPI_tuptable->tupdesc, column);
+	cancel->values[argument] =
+		SPI_getbinval(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, column, &isnull);
+	return !isnull;
+}
+
+/* End the row unless it has ended already, and release the older rows of its coalesced run. */
+static void
+end_row(Cancel *cancel)
+{
+	int64 ended = execute(cancel, "end", ARGUMENT_NOW + 1);
+
+	rs_check_ids_differ(&cancel->queue, ended, 1);
+	cancel->is_ended = ended == 1;
+	/* A rule can take the count from one of its actions, and RETURNING from another. */
+	if (SPI_tuptable != NULL && SPI_tuptable->numvals > 0 && take_argument(cancel, ARGUMENT_KEY, 1))
+	{
+		bool has_group = take_argument(cancel, ARGUMENT_GROUP, 2);
+
+		(void) execute(cancel, "unpark", has_group ? ARGUMENT_GROUP + 1 : ARGUMENT_KEY + 1);
+	}
+}
+
+/* Set lock_timeout on the nodes of Citus, which get only the settings of SET LOCAL. */
+static void
+set_timeout_of_nodes(int msec)
+{
+	rs_use_setting("citus.propagate_set_commands", "local");
+	if (SPI_execute(psprintf("SET LOCAL lock_timeout = %d", msec), false, 0) != SPI_OK_UTILITY)
+		elog(ERROR, "could not set lock_timeout");
+}
+
+/* Call end_row with another lock_timeout. */
+static void
+end_row_within(Cancel *cancel, int msec)
+{
+	int callers_timeout = LockTimeout;
+	int nest_level = NewGUCNestLevel();
+
+	rs_use_setting("lock_timeout", psprintf("%d", msec));
+	if (cancel->queue.is_distributed)
+		set_timeout_of_nodes(msec);
+	end_row(cancel);
+	if (cancel->queue.is_distributed)
+		set_timeout_of_nodes(callers_timeout);
+	AtEOXact_GUC(false, nest_level);
+	/* A timeout that came together with the lock must not reach the caller. */
+	CHECK_FOR_INTERRUPTS();
+}
+
+/* Do that in a subtransaction.  Return false if the timeout has passed. */
+static bool
+try_to_end_row(Cancel *cancel, int msec)
+{
+	MemoryContext context = CurrentMemoryContext;
+	ResourceOwner owner = CurrentResourceOwner;
+	TimestampTz deadline = TimestampTzPlusMilliseconds(GetCurrentTimestamp(), msec);
+	ErrorData *volatile error = NULL;
+
+	BeginInternalSubTransaction(NULL);
+	PG_TRY();
+	{
+		end_row_within(cancel, msec);
+		ReleaseCurrentSubTransaction();
+	}
+	PG_CATCH();
+	{
+		MemoryContextSwitchTo(context);
+		error = CopyErrorData();
+		FlushErrorState();
+		RollbackAndReleaseCurrentSubTransaction();
+	}
+	PG_END_TRY();
+	MemoryContextSwitchTo(context);
+	CurrentResourceOwner = owner;
+
+	if (error == NULL)
+		return true;
+	/* Before the deadline, that error comes from a trigger, and would come again. */
+	if (error->sqlerrcode != ERRCODE_LOCK_NOT_AVAILABLE || GetCurrentTimestamp() < deadline)
+		ReThrowError(error);
+	FreeErrorData(error);
+	return false;
+}
+
+/*
+ * Call end_row, and interrupt the handler while the row is locked.  All waits together obey the
+ * caller's lock_timeout.  They grow beyond deadlock_timeout, so that the server finds a deadlock.
+ */
+static void
+end_row_with_interrupts(Cancel *cancel)
+{
+	int64 longest = Min(2 * (int64) DeadlockTimeout + FIRST_WAIT_MSEC, INT_MAX);
+	int64 remaining = LockTimeout > 0 ? LockTimeout : PG_INT64_MAX;
+	int64 msec = FIRST_WAIT_MSEC;
+
+	while (msec < remaining)
+	{
+		if (try_to_end_row(cancel, (int) msec))
+			return;
+		(void) interrupt_handler(cancel);
+		remaining -= msec;
+		msec = Min(2 * msec, longest);
+	}
+	end_row_within(cancel, (int) remaining);
+}
+
+/* End the task.  Return false if it is missing, or has ended in another way than as dead. */
+static bool
+end_task(Cancel *cancel)
+{
+	if (!can_be_ended(cancel))
+		return false;
+	if (rs_must_confine(cancel->role) && rs_write_may_defer(cancel->queue.relid))
+		rs_fire_deferred_constraints();
+	end_row_with_interrupts(cancel);
+	if (can_be_ended(cancel))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("task %s could not be cancelled", cancel->id),
+				errhint("Check whether a trigger or a row-level security policy keeps you from "
+						"ending the row."));
+	if (!cancel->is_ended)
+		return false;
+	if (rs_table_form(&cancel->queue.table) != RS_FORM_ROW_LOCK)
+		(void) interrupt_handler(cancel);
+	/* The next task of its FIFO group or partition key may run now. */
+	rs_wake_at_commit(cancel->queue.relid);
+	return true;
+}
+
+/* ------------------------------------------------------------------ the call */
+
+static char *
+text_of(Datum value, Oid type)
+{
+	Oid output;
+	bool is_varlena;
+
+	getTypeOutputInfo(type, &output, &is_varlena);
+	return OidOutputFunctionCall(output, value);
+}
+
+/* Lock and describe the queue.  The statements check the exact privileges later. */
+static void
+open_queue(Cancel *cancel, Oid relid)
+{
+	(void) rs_queue_row_of(relid);
+	if (pg_class_aclcheck(relid, GetUserId(), ACL_UPDATE | ACL_DELETE) != ACLCHECK_OK &&
+		pg_attribute_aclcheck_all(relid, GetUserId(), ACL_UPDATE, ACLMASK_ANY) != ACLCHECK_OK)
+		ereport(ERROR, errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				errmsg("permission denied to cancel tasks of queue %s", rs_relation_label(relid)),
+				errhint("Grant SELECT, UPDATE and DELETE on the table."));
+	LockRelationOid(relid, RowExclusiveLock);
+	rs_queue_load(relid, &cancel->queue);
+	cancel->subscriptions = subscriptions_of_queue(relid, /* needs_one */ false);
+	cancel->spares_batches = rs_table_form(&cancel->queue.table) != RS_FORM_ROW_LOCK;
+	/* As in publish, any other caller needs its own privileges and policies. */
+	cancel->role = GetUserId();
+	if (rs_may_be_superuser(cancel->role) || rs_owns_table(relid))
+		cancel->role = rs_role_for_table(relid, InvalidOid);
+}
+
+/* Give the id the type of its column, and the spelling that deliveries use. */
+static void
+read_id(Cancel *cancel)
+{
+	Oid type = cancel->queue.type[RS_ROLE_ID];
+	Oid input;
+	Oid parameter;
+
+	getTypeInputInfo(type, &input, &parameter);
+	cancel->types[ARGUMENT_ID] = type;
+	cancel->values[ARGUMENT_ID] = OidInputFunctionCall(input, cancel->id, parameter, -1);
+	cancel->id = text_of(cancel->values[ARGUMENT_ID], type);
+}
+
+/* A transactional handler's writes would commit together with the cancel of its own task. */
+static void
+refuse_own_task(const Cancel *cancel)
+{
+	const RsSubscription *subscription = rs_subscription_in_handler;
+
+	if (rs_delivery_in_handler != NULL && subscription->queue.relid == cancel->queue.relid &&
+		subscription->policy.transactional &&
+		strcmp(rs_delivery_in_handler->row.id_text, cancel->id) == 0)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("a transactional handler cannot cancel its own task"),
+				errhint("Return ruststream.discard() instead."));
+}
+
+/* Handle a table on which a cancelled task would look like a completed one. */
+static void
+only_interrupt(const Cancel *cancel)
+{
+	bool was_running = interrupt_handler(cancel);
+
+	ereport(
+		WARNING, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+		errmsg("queue %s cannot mark a task as cancelled", rs_relation_label(cancel->queue.relid)),
+		was_running ? errdetail("The handler was interrupted, but the task will run again.") : 0,
+		errhint("Add a text column, and attach the queue with outcome_column."));
+}
+
+/* ruststream.cancel(queue, id, reason) returns boolean: see sql/extension/operate.sql. */
+Datum
+rs_sql_cancel(PG_FUNCTION_ARGS)
+{
+	Oid relid = PG_ARGISNULL(0) ? InvalidOid : PG_GETARG_OID(0);
+	Cancel cancel = {
+		.queue.relid = relid, .reason = fcinfo->args[2], .types[ARGUMENT_NOW] = TIMESTAMPTZOID};
+	const rs_table *table = &cancel.queue.table;
+	bool is_ended;
+
+	if (PG_ARGISNULL(1))
+		PG_RETURN_NULL();
+	cancel.id = text_of(PG_GETARG_DATUM(1), get_fn_expr_argtype(fcinfo->flinfo, 1));
+	if (PG_ARGISNULL(0) || relid == rs_objects()->schedule)
+		PG_RETURN_BOOL(interrupt_run(&cancel));
+
+	open_queue(&cancel, relid);
+	read_id(&cancel);
+	/* The node of Citus that asks us ends the row in its own transaction. */
+	if (rs_is_asked())
+		PG_RETURN_BOOL(interrupt_handler(&cancel));
+	if (rs_table_keeps_ended(table) && table->column[RS_ROLE_OUTCOME] == NULL)
+	{
+		only_interrupt(&cancel);
+		PG_RETURN_BOOL(false);
+	}
+	refuse_own_task(&cancel);
+	SPI_connect();
+	is_ended = end_task(&cancel);
+	SPI_finish();
+	PG_RETURN_BOOL(is_ended);
 }

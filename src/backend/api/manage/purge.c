@@ -55,7 +55,7 @@ purge_distributed(const RsQueue *queue, Datum until)
 
 	SPI_connect();
 	rs_become_confined(role, &caller);
-	rs_delete(&statement, 1, &type, &until);
+	rs_modify(&statement, 1, &type, &until);
 	done = (int64) SPI_processed;
 	rs_become_again(&caller);
 	SPI_finish();

@@ -92,7 +92,7 @@ execute_statements(const RsQueue *queue, ArrayType *statements, char *id)
 		if (nulls[i])
 			continue;
 		statement.text = TextDatumGetCString(texts[i]);
-		rs_update(&statement, nargs, types, values);
+		rs_modify(&statement, nargs, types, values);
 		done += (int64) SPI_processed;
 	}
 	SPI_finish();

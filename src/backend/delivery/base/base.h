@@ -57,6 +57,7 @@ typedef struct RsClaim
 	RsDelivery *settling; /* the delivery whose settlement is under way */
 	int subtransactions;  /* the most subtransaction ids that one call has used */
 	bool has_inserted;    /* a handler may have inserted into this queue */
+	bool is_interrupted;  /* ruststream.cancel has interrupted the handler */
 	bool is_outdated;     /* the settlement's statements are older than the queue's columns */
 
 	/* The row lock form sets these. */

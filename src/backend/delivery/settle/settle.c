@@ -216,6 +216,10 @@ rs_write_settlement(RsDelivery *delivery)
 		if (delivery->lease.token != 0)
 			return false;
 		check_not_detached(delivery);
+		/* A key does not keep ruststream.cancel from the row, so undo the handler's writes. */
+		if (delivery->lock.key != NULL && !engine->handler_apart &&
+			engine->subscription->kind == RS_FOR_QUEUE && !RS_DEFECT("ack_after_cancel"))
+			return false;
 	}
 	if (delivery->row.has_others)
 		settle_others(delivery, due, &values);

@@ -1,0 +1,115 @@
+-- ruststream.cancel in one session.  cancel.spec and cancel-running.spec have the tasks that run in another one.
+\set VERBOSITY terse
+\pset format unaligned
+SET client_min_messages = error;
+CREATE EXTENSION IF NOT EXISTS ruststream;
+CREATE SCHEMA rs_cancel;
+SET search_path = rs_cancel;
+CREATE TABLE done (queue text, id text);
+
+-- The payload is a statement.
+CREATE FUNCTION work(payload jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	INSERT INTO done VALUES (d.subscription, d.id);
+	EXECUTE payload #>> '{}';
+END $$;
+
+-- A waiting task ends with its reason, and frees its unique key.  A rollback brings it back.
+SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs', unique_key => true), 'work', workers => 0,
+	max_attempts => 1, deliveries_per_commit => 10, max_commit_wait => '1 min');
+INSERT INTO jobs (payload, unique_key, headers) VALUES ('""', 'once', '{"a": "b"}'), ('""', NULL, '{}'), ('"fail"', NULL, '{}');
+SELECT ruststream.cancel('jobs', 1, 'it''s 100% late');
+BEGIN;
+SET LOCAL lock_timeout = '1 min';
+SELECT ruststream.cancel('jobs', '02');
+SHOW lock_timeout;
+ROLLBACK;
+CALL ruststream.drain('jobs');
+SELECT id, outcome, unique_key, headers -> 'a' AS a, headers -> 'ruststream-reason' AS reason FROM jobs ORDER BY id;
+
+-- Of the ended tasks, only a dead one can be cancelled.
+SELECT id, ruststream.cancel('jobs', id) FROM generate_series(1, 4) AS id;
+SELECT ruststream.cancel('jobs', NULL);
+SELECT ruststream.cancel('jobs', 'one');
+SELECT ruststream.cancel('done', 1);
+
+-- A handler can cancel a later task of its commit, but not its own.
+INSERT INTO jobs (payload) VALUES ('"SELECT ruststream.cancel(''jobs'', 5)"'), ('""'), ('"SELECT ruststream.cancel(''jobs'', 6)"');
+CALL ruststream.drain('jobs');
+SELECT id, outcome, id::text IN (SELECT id FROM done) AS has_effect FROM jobs ORDER BY id;
+SELECT sqlstate, message FROM ruststream.failure WHERE subscription = 'jobs' AND id = '6';
+
+-- The ack of a batch does not overwrite a cancel.
+SELECT ruststream.create_queue('batches');
+CREATE FUNCTION cancel_first(tasks batches[]) RETURNS void LANGUAGE sql AS $$ SELECT ruststream.cancel('batches', tasks[1].id) $$;
+SELECT ruststream.subscribe('batches', 'batches', 'cancel_first', workers => 0, batch_size => 2, transactional => false);
+INSERT INTO batches (payload) VALUES ('1'), ('2');
+CALL ruststream.drain('batches');
+SELECT id, outcome FROM batches ORDER BY id;
+
+-- Without history, the row is deleted, also from a dead-letter group.
+SELECT ruststream.subscribe('brief', ruststream.create_queue('brief', groups => true, retention => '0'), 'work',
+	workers => 0, max_attempts => 1, dead_letter => 'failed');
+INSERT INTO brief (payload, group_name) VALUES ('"fail"', 'brief');
+CALL ruststream.drain('brief');
+SELECT group_name, ruststream.cancel('brief', id) FROM brief;
+SELECT count(*) FROM brief;
+
+-- An attached table needs an outcome, unless it deletes its rows.
+CREATE TABLE own (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), ended_at timestamptz, "How" varchar, headers json);
+INSERT INTO own (headers) VALUES ('{"ruststream-reason": "old", "odd": "\u0000"}');
+SELECT ruststream.attach_queue('own', 'id', processed_at_column => 'ended_at');
+SET client_min_messages = warning;
+SELECT ruststream.cancel('own', id) FROM own;
+SET client_min_messages = error;
+SELECT ruststream.attach_queue('own', 'id', processed_at_column => 'ended_at', outcome_column => 'How', headers_column => 'headers');
+SELECT ruststream.cancel('own', id, 'new') FROM own;
+SELECT "How", headers FROM own;
+SELECT ruststream.detach_queue('own');
+SELECT ruststream.attach_queue('own', 'id', delete_finished => true);
+SELECT ruststream.cancel('own', id) FROM own;
+SELECT count(*) FROM own;
+
+-- If a trigger keeps the task, cancel must not return true.  A trigger's lock error is not retried.
+INSERT INTO jobs (payload) VALUES ('""');
+CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN OLD; END';
+CREATE TRIGGER keep BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION keep();
+SELECT ruststream.cancel('jobs', 7);
+CREATE OR REPLACE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE lock_not_available; END';
+SELECT ruststream.cancel('jobs', 7);
+DROP TRIGGER keep ON jobs;
+
+-- The older rows of a failed run wait for its newest row, and come due when that one is cancelled.
+SELECT ruststream.subscribe('runs', ruststream.create_queue('runs', groups => true, partition_key => true), 'work',
+	workers => 0, coalescing => true, retry_delay => '1 h');
+INSERT INTO runs (payload, group_name, partition_key) SELECT '"fail"', 'runs', unnest('{a,a,a,b,b}'::text[]);
+CALL ruststream.drain('runs');
+SELECT ruststream.cancel('runs', 2);
+SELECT id FROM runs WHERE retry_after <= now();
+SELECT ruststream.cancel('runs', 3);
+SELECT id FROM runs WHERE retry_after <= now();
+
+-- A worker outside the server loses its lease.
+SELECT ruststream.subscribe('leased', ruststream.create_queue('leased', 'lease'), handler => NULL);
+INSERT INTO leased (payload) VALUES ('1');
+SELECT lease FROM ruststream.claim('leased') \gset
+SELECT ruststream.cancel('leased', 1);
+SELECT ruststream.settle('leased', '1', lease => :'lease');
+SELECT outcome, locked_until FROM leased;
+
+-- Another role needs privileges on the table, and obeys its policies.
+CREATE ROLE regress_rs_canceller;
+GRANT USAGE ON SCHEMA rs_cancel TO regress_rs_canceller;
+SET ROLE regress_rs_canceller;
+SELECT ruststream.cancel('runs', 1);
+RESET ROLE;
+GRANT SELECT, UPDATE ON runs TO regress_rs_canceller;
+ALTER TABLE runs ENABLE ROW LEVEL SECURITY;
+CREATE POLICY only_a ON runs USING (partition_key = 'a');
+SET ROLE regress_rs_canceller;
+SELECT ruststream.cancel('runs', 1), ruststream.cancel('runs', 4);
+RESET ROLE;
+DROP OWNED BY regress_rs_canceller;
+DROP ROLE regress_rs_canceller;
+
+DROP SCHEMA rs_cancel CASCADE;

@@ -1,0 +1,104 @@
+/*
+ * Cancel a task.  src/backend/api/manage/cancel.c says why its handler's writes then never commit.
+ *
+ * This edition interrupts no handler, because pg_cancel_backend could hit the session's next task.
+ */
+
+-- Raise an error if a transactional handler cancels its own task, because its writes would commit with the cancel.
+CREATE OR REPLACE FUNCTION ruststream_internal.refuse_own_task(queue regclass, id text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	IF EXISTS (SELECT FROM ruststream.delivery() AS d, ruststream_internal.subscription AS s
+		WHERE d.queue = $1 AND d.id = $2 AND s.name = d.subscription AND s.transactional)
+	THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = 'a transactional handler cannot cancel its own task',
+			HINT = 'Return ruststream.discard() instead.';
+	END IF;
+END $$;
+
+-- End a task with the search path that the table's triggers and policies expect.  "id" has the type of its column.
+-- "key" only provides a variable with the type of the partition key.
+CREATE OR REPLACE FUNCTION ruststream_internal.end_task(
+	path text, queue regclass, id anyelement, reason text, key anycompatible)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	guard pg_catalog.text := ruststream_internal.is_named(queue);
+	finding pg_catalog.text := ruststream_internal.cancel_statement(queue, 'find', reason, guard);
+	row_count bigint;
+	ended bigint;
+	group_name pg_catalog.text;
+BEGIN
+	PERFORM ruststream_internal.refuse_own_task(queue, id::text);
+	PERFORM set_config('search_path', path, true);
+	EXECUTE finding USING id;
+	GET DIAGNOSTICS row_count = ROW_COUNT;
+	IF row_count OPERATOR(pg_catalog.=) 0 THEN
+		RETURN false;
+	END IF;
+
+	EXECUTE ruststream_internal.cancel_statement(queue, 'end', reason, guard)
+		INTO key, group_name USING id, pg_catalog.clock_timestamp();
+	GET DIAGNOSTICS ended = ROW_COUNT;
+	IF ended OPERATOR(pg_catalog.>) 1 THEN
+		PERFORM ruststream_internal.refuse_duplicates(queue);
+	END IF;
+	IF key IS NOT NULL THEN
+		EXECUTE ruststream_internal.cancel_statement(queue, 'unpark', reason, guard)
+			USING id, pg_catalog.clock_timestamp(), key, group_name;
+	END IF;
+
+	EXECUTE finding USING id;
+	GET DIAGNOSTICS row_count = ROW_COUNT;
+	IF row_count OPERATOR(pg_catalog.>) 0 THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = pg_catalog.format('task %s could not be cancelled', id),
+			HINT = 'Check whether a trigger or a row-level security policy keeps you from ending the row.';
+	END IF;
+	RETURN ended OPERATOR(pg_catalog.=) 1;
+END $$;
+
+-- Implement cancel.
+CREATE OR REPLACE FUNCTION ruststream_internal.cancel(path text, queue regclass, id text, reason text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	q ruststream_internal.queue;
+	is_ended boolean;
+BEGIN
+	IF id IS NULL THEN
+		RETURN NULL;
+	ELSIF queue IS NULL OR queue = 'ruststream.schedule'::regclass THEN
+		PERFORM ruststream_internal.need_extension('cancel of a run',
+			'Call ruststream.pause, and then pg_cancel_backend for the session of the run.');
+	END IF;
+	q := ruststream_internal.queue_found(queue);
+	PERFORM ruststream_internal.check_queue(q);
+	PERFORM ruststream_internal.check_caller(ARRAY[queue]);
+	IF q.processed_at_column IS NOT NULL AND q.outcome_column IS NULL AND q.retention IS DISTINCT FROM '0' THEN
+		RAISE WARNING object_not_in_prerequisite_state USING
+			MESSAGE = format('queue %s cannot mark a task as cancelled', queue),
+			HINT = 'Add a text column, and attach the queue with outcome_column.';
+		RETURN false;
+	END IF;
+	EXECUTE format('SELECT ruststream_internal.end_task($1, $2, $3::%s, $4, NULL::%s)',
+			ruststream_internal.type_name(q, q.id_column),
+			coalesce(ruststream_internal.type_name(q, q.partition_key_column), 'text'))
+		INTO is_ended USING path, queue, id, reason;
+	RETURN is_ended;
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.cancel(queue regclass, id anycompatible, reason text DEFAULT NULL)
+RETURNS boolean
+LANGUAGE sql
+AS $$
+SELECT ruststream_internal.cancel(pg_catalog.current_setting('search_path'), queue, id::pg_catalog.text, reason);
+$$;
