@@ -80,6 +80,8 @@ extern int64_t option_duration(const request *asked, const char *name, int64_t l
 							   int64_t otherwise);
 extern int64_t option_number(const request *asked, const char *name, int64_t least, int64_t most,
 							 int64_t otherwise);
+/* Return a point in time in milliseconds since 1970, or 0 if it is not given. */
+extern int64_t option_time(const request *asked, const char *name);
 extern const char *option_program(const request *asked); /* --exec or --url */
 /* Return the payload of publish, or NULL.  For "-", read standard input, or exit. */
 extern const char *read_payload(const request *asked, size_t *length);
@@ -98,7 +100,8 @@ extern void show_notice(void *arg, const char *text);
  * any characters.  Control characters become \xNN, so that they do not affect the terminal.
  */
 extern const char *printable(const char *text, char *shown, size_t size);
-extern void show_id(const request *asked, const char *id);
+extern void show_id(const request *asked, const char *id); /* "": there is none */
+extern void show_cancelled(const request *asked, bool is_cancelled);
 extern void show_moved(const request *asked, int64_t moved);
 /* Print what install did on PostgreSQL: the text, or as JSON the action and the version. */
 extern void show_installation(const request *asked, const char *text, const char *action,

@@ -50,6 +50,10 @@ run_attach(const request *asked, ruststream *db)
 		.locked_until_column = option_value(asked, "locked-until"),
 		.headers_column = option_value(asked, "headers"),
 		.payload_column = option_value(asked, "payload"),
+		.outcome_column = option_value(asked, "outcome"),
+		.unique_key_column = option_value(asked, "unique-key"),
+		.retention = option_duration(asked, "retention", 0, 0),
+		.has_retention = option_flag(asked, "retention"),
 		.fifo = option_flag(asked, "fifo"),
 		.lock_key = option_value(asked, "lock-key"),
 		.isolation = option_value(asked, "isolation"),
@@ -71,10 +75,13 @@ static const option_text attach_options[] = {
 	{"retry-after", "COLUMN", "the row is not due before this time"},
 	{"attempt", "COLUMN", "counts deliveries"},
 	{"processed-at", "COLUMN", "keep finished rows and write the time into this column"},
+	{"outcome", "COLUMN", "with --processed-at: completed, discarded, cancelled or dead"},
+	{"retention", "TIME", "with --outcome: delete ended rows after this time, except dead ones"},
 	{"delete-finished", NULL, "delete finished rows; required without --processed-at"},
 	{"locked-until", "COLUMN", "selects the lease form: the end of a row's lease"},
 	{"headers", "COLUMN", "a JSON object of strings"},
 	{"payload", "COLUMN", "the input of the handler"},
+	{"unique-key", "COLUMN", "publish skips a task whose key exists; needs a unique index"},
 	{"fifo", NULL, "process one row of a group at a time, in order"},
 	{"lock-key", "TEMPLATE", "selects the advisory lock form, for example 'account-{account}'"},
 	{"isolation", "LEVEL",
@@ -131,7 +138,7 @@ static const option_text subscribe_options[] = {
 	{"schedule", "TIMES", "instead of TABLE: a cron expression in UTC, or an interval"},
 	{"catch-up", NULL, "run every missed time of the schedule, not only the latest"},
 	{"max-attempts", "N", "after N failed attempts, a row becomes a dead letter"},
-	{"dead-letter", "NAME", "a group, or a table if the queue has no groups"},
+	{"dead-letter", "GROUP", "move dead letters to this group, instead of ending them in place"},
 	{"on-error", "POLICY", "retry, retry_after, discard or dead_letter"},
 	{"on-decode-error", "POLICY", "the same for payloads that do not decode"},
 	{"decode", "any|text|json", "the required format of payloads"},
@@ -149,11 +156,31 @@ run_redrive(const request *asked, ruststream *db)
 	const char *id = optional_word(asked, 1);
 	int64_t moved;
 
-	if (ruststream_redrive(db, asked->words[0], id, &moved) != RUSTSTREAM_OK)
+	if (ruststream_redrive(db, asked->words[0], id, option_value(asked, "group"), &moved) !=
+		RUSTSTREAM_OK)
 		return show_error(asked, db);
 	show_moved(asked, moved);
 	return EXIT_DONE;
 }
+
+static const option_text redrive_options[] = {
+	{"group", "NAME", "only the tasks that return to this group"}, {NULL, NULL, NULL}};
+
+static int
+run_cancel(const request *asked, ruststream *db)
+{
+	const char *reason = option_value(asked, "reason");
+	bool is_cancelled;
+
+	if (ruststream_cancel(db, asked->words[0], asked->words[1], reason, &is_cancelled) !=
+		RUSTSTREAM_OK)
+		return show_error(asked, db);
+	show_cancelled(asked, is_cancelled);
+	return EXIT_DONE;
+}
+
+static const option_text cancel_options[] = {
+	{"reason", "TEXT", "store this reason in the row's headers"}, {NULL, NULL, NULL}};
 
 static int
 run_publish(const request *asked, ruststream *db)
@@ -166,21 +193,29 @@ run_publish(const request *asked, ruststream *db)
 		.has_priority = option_flag(asked, "priority"),
 		.priority = option_number(asked, "priority", INT64_MIN, INT64_MAX, 0),
 		.delay = option_duration(asked, "delay", 0, 0),
+		.run_at = option_time(asked, "run-at"),
+		.unique_key = option_value(asked, "unique-key"),
 	};
 	char id[256];
-	int result;
+	ruststream_code code;
 
 	task.payload = read_payload(asked, &task.payload_length);
-	result = finish(asked, db, ruststream_publish(db, &task, id, sizeof(id)));
-	if (result == EXIT_DONE)
-		show_id(asked, id);
-	return result;
+	code = ruststream_publish(db, &task, id, sizeof(id));
+	if (code == RUSTSTREAM_DUPLICATE)
+		show_notice(NULL, ruststream_message(db));
+	else if (code != RUSTSTREAM_OK)
+		return show_error(asked, db);
+	show_id(asked, id);
+	return EXIT_DONE;
 }
 
 static const option_text publish_options[] = {
 	{"group", "NAME", "the group that gets the row"},
 	{"priority", "N", "smaller values go first"},
 	{"delay", "TIME", "the row is due after this time"},
+	{"run-at", "TIMESTAMP",
+	 "or at this time, such as 2030-01-31T12:00:00+01:00; by default in UTC"},
+	{"unique-key", "KEY", "insert nothing, and print no id, if a row has this key"},
 	{"headers", "JSON", "an object of strings"},
 	{"partition-key", "KEY", "rows with the same key are processed one at a time"},
 	{NULL, NULL, NULL}};
@@ -265,9 +300,6 @@ static const command commands[] = {
 	 no_options, .apply = ruststream_pause},
 	{"resume", "NAME", 1, 1, "continue the deliveries of a subscription",
 	 "resume sqlite:app.db mailer", no_options, .apply = ruststream_resume},
-	{"redrive", "NAME [ID]", 1, 2,
-	 "move one or all dead letters of a subscription back into its queue",
-	 "redrive sqlite:app.db mailer", no_options, .run = run_redrive},
 	{"work", "[NAME ..]", 0, INT_MAX, "run workers until SIGTERM or SIGINT",
 	 "work @/etc/shop/database-url mailer --grace 1m\n"
 	 "  ruststream work postgres://app@/shop mailer --exec ./send-mail --workers 4",
@@ -275,9 +307,13 @@ static const command commands[] = {
 	{"publish", "TABLE [PAYLOAD]", 1, 2, "insert a row (- reads the payload from standard input)",
 	 "publish sqlite:app.db email '{\"to\": \"ada@example.org\"}' --delay 5m", publish_options,
 	 .run = run_publish},
+	{"cancel", "TABLE ID", 2, 2, "end a waiting, running or dead task, and print true or false",
+	 "cancel sqlite:app.db email 42 --reason 'sent by mistake'", cancel_options, .run = run_cancel},
+	{"redrive", "TABLE [ID]", 1, 2, "make one or all dead tasks of a queue due again",
+	 "redrive sqlite:app.db email", redrive_options, .run = run_redrive},
 	{"status", "[NAME]", 0, 1, "show each subscription: state, depth, counts, last error",
 	 "status sqlite:app.db", no_options, .run = run_status},
-	{"why", "TABLE ID", 2, 2, "say why a task waits, and what to do about it",
+	{"why", "TABLE ID", 2, 2, "say why a task waits or how it has ended, and what to do",
 	 "why sqlite:app.db email 42", no_options, .run = run_why, .connects = true},
 	{"explain", "[VIEW]", 0, 1, "estimate the cost of deriving a view, or each materialized view",
 	 "explain postgres://shop@/shop", no_options, .run = refuse_explain},
@@ -341,7 +377,7 @@ print_command_help(const command *one)
 	if (strcmp(one->name, "subscribe") == 0)
 		printf(
 			"\nSQL may use :id, :payload, :attempt and :headers. The outcome is ack by default.\n"
-			"  SQLite: SELECT ruststream_retry_after(30), or ruststream_retry, _discard,\n"
+			"  SQLite: SELECT ruststream_retry_after(30), or ruststream_retry, _snooze, _discard,\n"
 			"  _dead_letter or _undecodable; a reason may be the last argument.\n"
 			"  MySQL: SET @ruststream_outcome = 'retry_after', @ruststream_delay = 30, or a\n"
 			"  procedure's OUT parameters outcome, delay and reason.\n"
@@ -349,7 +385,8 @@ print_command_help(const command *one)
 			"  payload. A program gets one line per row, and may print one outcome per row.\n"
 			"A program answers by its exit status: 0 ack, 10 retry, 11 retry_after (a first line\n"
 			"  such as \"30\" on its output is the delay in seconds), 12 discard, 13 dead_letter,\n"
-			"  14 the payload does not decode; anything else is a failure.\n"
+			"  14 the payload does not decode, 15 snooze (as 11, but no attempt).\n"
+			"  Anything else is a failure.\n"
 			"On PostgreSQL, omit --handler to run a program, and give --exec or --url to work.\n");
 }
 

@@ -9,6 +9,8 @@
 
 #include <errno.h>
 
+#include "core/core.h"
+
 const char *
 optional_word(const request *asked, int n)
 {
@@ -81,6 +83,21 @@ option_number(const request *asked, const char *name, int64_t least, int64_t mos
 		return number;
 	complain(asked, "--%s takes a number from %lld to %lld, not \"%s\"", name, (long long) least,
 			 (long long) most, text);
+}
+
+int64_t
+option_time(const request *asked, const char *name)
+{
+	const char *text = option_value(asked, name);
+	int64_t microseconds;
+
+	if (text == NULL)
+		return 0;
+	/* Round up, so that no task runs early. */
+	if (rs_time_parse(text, strlen(text), &microseconds) && microseconds > 0)
+		return (microseconds + 999) / 1000;
+	complain(asked, "--%s takes a time after 1970 such as 2030-01-31T12:00:00+01:00, not \"%s\"",
+			 name, text);
 }
 
 const char *

@@ -159,9 +159,18 @@ void
 show_id(const request *asked, const char *id)
 {
 	if (asked->json)
-		print_json(stdout, json_pack("{s:o}", "id", text_value(id)));
+		print_json(stdout, json_pack("{s:o}", "id", text_value(id[0] != '\0' ? id : NULL)));
 	else
 		printf("%s\n", id);
+}
+
+void
+show_cancelled(const request *asked, bool is_cancelled)
+{
+	if (asked->json)
+		print_json(stdout, json_pack("{s:b}", "cancelled", is_cancelled));
+	else
+		puts(is_cancelled ? "true" : "false");
 }
 
 void

@@ -249,7 +249,9 @@ load(worker *me, const char *name)
 
 	if (!run(me,
 			 "SELECT handler, queue, max_attempts, coalesce(on_decode_error,"
-			 " CASE WHEN dead_letter IS NULL THEN 'retry_after' ELSE 'dead_letter' END),"
+			 " CASE WHEN dead_letter IS NULL"
+			 " AND NOT queue_settings OPERATOR(pg_catalog.?) 'outcome_column'"
+			 " THEN 'retry_after' ELSE 'dead_letter' END),"
 			 " extract(epoch FROM lease), retry_after_column,"
 			 " extract(epoch FROM max_retry_delay)"
 			 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) " LISTED_NAME,
@@ -582,7 +584,9 @@ settle(worker *me, task *one)
 		memcpy(one->answer.reason, me->error.message, sizeof(one->answer.reason));
 		is_settled = write_answer(me, one);
 	}
-	if (me->drains && me->max_attempts == 0)
+	/* max_attempts ends all repetitions except snoozes. */
+	if (me->drains && (me->max_attempts == 0 || one->answer.outcome == RS_OUTCOME_SNOOZE ||
+					   (!one->answer.failed && rs_outcome_ends(one->answer.outcome))))
 		rs_delay_cycle_count(&me->delays, one->delivery.id,
 							 one->answer.failed ? RS_OUTCOME_RETRY_AFTER : one->answer.outcome);
 	me->thread->delivered++;

@@ -89,7 +89,8 @@ typedef enum ruststream_code
 	RUSTSTREAM_REFUSED = 6,       /* a description or setting is invalid; the message says why */
 	RUSTSTREAM_BUSY = 7,          /* the database or its advisory lock file stayed locked */
 	RUSTSTREAM_DATABASE = 8,      /* the database reported an error */
-	RUSTSTREAM_SYSTEM = 9         /* the operating system reported an error */
+	RUSTSTREAM_SYSTEM = 9,        /* the operating system reported an error */
+	RUSTSTREAM_DUPLICATE = 10 /* publish has inserted nothing, because the unique key is taken */
 } ruststream_code;
 
 /* Return the library's version, such as "0.3".  The text is a constant. */
@@ -191,12 +192,18 @@ typedef struct ruststream_queue
 	const char *locked_until_column;
 	const char *headers_column;
 	const char *payload_column;
+	const char *outcome_column;    /* how a task has ended; needs processed_at_column */
+	const char *unique_key_column; /* needs a unique index on this column alone */
 	bool fifo;
 	const char *lock_key;  /* such as "account-{account}" */
 	const char *isolation; /* "read committed", ..; not on SQLite */
 	const char *mode;      /* "deferred", "immediate", "exclusive"; only on SQLite */
 	bool create_index;     /* create the missing indexes for claims */
 	bool delete_finished; /* delete finished rows; required unless processed_at_column keeps them */
+
+	/* Workers delete ended rows after this time, but never dead ones.  Needs outcome_column. */
+	int64_t retention;
+	bool has_retention; /* false: ended rows stay */
 } ruststream_queue;
 
 /*
@@ -221,8 +228,8 @@ typedef struct ruststream_subscription
 	const char *group_name; /* the group to read; by default the subscription's name */
 	const char *transactional; /* "on" or "off"; NULL: on.  Programs and URLs are always off */
 	int workers;               /* number of threads of the command line; 1 by default */
-	int max_attempts;          /* needs dead_letter and the queue's attempt_column */
-	const char *dead_letter;   /* a group, or a table if the queue has no groups */
+	int max_attempts;          /* needs attempt_column, and outcome_column or dead_letter */
+	const char *dead_letter;   /* a group; NULL: dead letters end in their rows */
 	const char *on_error;      /* "retry", "retry_after", "discard", "dead_letter" */
 	const char *on_decode_error;
 	const char *decode;      /* the required format of payloads: "any" (default), "text", "json" */
@@ -257,21 +264,7 @@ RUSTSTREAM_API ruststream_code ruststream_unsubscribe(ruststream *handle, const 
 RUSTSTREAM_API ruststream_code ruststream_pause(ruststream *handle, const char *name);
 RUSTSTREAM_API ruststream_code ruststream_resume(ruststream *handle, const char *name);
 
-/*
- * Move a subscription's dead letters back into its queue, as if they had just been published.  If
- * the queue has headers, dead letters of other groups or queues stay.
- *
- *	id		move only the dead letter with this id; NULL: all
- *	moved	receives their number; may be NULL
- *
- * If one of the ids already exists in the queue, the call fails and moves nothing.
- * RUSTSTREAM_NOT_FOUND: the subscription does not exist.  RUSTSTREAM_REFUSED: it has no
- * dead_letter setting.
- */
-RUSTSTREAM_API ruststream_code ruststream_redrive(ruststream *handle, const char *subscription,
-												  const char *id, int64_t *moved);
-
-/* --------------------------------------------------------------- publishing */
+/* ------------------------------------------------------------------- tasks */
 
 typedef struct ruststream_task
 {
@@ -283,7 +276,9 @@ typedef struct ruststream_task
 	const char *partition_key;
 	int64_t priority; /* ignored unless has_priority is set */
 	bool has_priority;
-	int64_t delay; /* the row is due after this time */
+	int64_t delay;          /* the row is due after this time */
+	int64_t run_at;         /* or at this time since 1970 UTC */
+	const char *unique_key; /* taken while its row exists and is not cancelled */
 } ruststream_task;
 
 /*
@@ -293,12 +288,49 @@ typedef struct ruststream_task
  *
  * 	id, size	receives the row's id as text, truncated to size; may be NULL, 0
  *
+ * RUSTSTREAM_DUPLICATE: the unique key is taken.  An open transaction can continue.
+ * RUSTSTREAM_MISUSE: both delay and run_at are given.
  * RUSTSTREAM_NOT_FOUND: the table is not attached.  RUSTSTREAM_REFUSED: the table has no column
  * for a given value, or the headers are invalid.  On SQLite, another handle cannot publish while a
  * delivery has written and not committed.  It returns RUSTSTREAM_BUSY after the busy timeout.
  */
 RUSTSTREAM_API ruststream_code ruststream_publish(ruststream *handle, const ruststream_task *task,
 												  char *id, size_t size);
+
+/*
+ * End a waiting, running or dead task.  If the connection has an open transaction, such as that of
+ * a delivery, the call is part of it.  Otherwise it commits.
+ *
+ *	reason		is stored in the header "ruststream-reason"; may be NULL
+ *	cancelled	receives false if the task has ended or does not exist.  After true, the writes of
+ *				a transactional handler for this task never commit.  May be NULL
+ *
+ * The call waits for a delivery that has locked the row, or on SQLite the database.  If the queue
+ * keeps its rows but has no outcome_column, it only interrupts the handler, with a notice.  So it
+ * does for a schedule, whose table is "ruststream_schedule" and whose id is its name.
+ *
+ * RUSTSTREAM_NOT_FOUND: the table is not attached.  RUSTSTREAM_REFUSED: it has advisory locks, and
+ * SQLite could reuse the id.
+ */
+RUSTSTREAM_API ruststream_code ruststream_cancel(ruststream *handle, const char *table,
+												 const char *id, const char *reason,
+												 bool *cancelled);
+
+/*
+ * Make a queue's dead tasks due again, at attempt 1.  These are the rows with the outcome "dead",
+ * and the rows in the dead-letter groups of its subscriptions.
+ *
+ *	id			only the task with this id; NULL: all
+ *	group_name	only the tasks that return to this group; NULL: all.  If groups share a dead-letter
+ *				group, a task whose headers name no origin moves only if this is given
+ *	moved		receives their number; may be NULL
+ *
+ * RUSTSTREAM_NOT_FOUND: the table is not attached.  RUSTSTREAM_REFUSED: it has no place for dead
+ * tasks, or group_name is given but it has no groups.
+ */
+RUSTSTREAM_API ruststream_code ruststream_redrive(ruststream *handle, const char *table,
+												  const char *id, const char *group_name,
+												  int64_t *moved);
 
 /* ------------------------------------------------------------------ status */
 
@@ -307,14 +339,14 @@ typedef struct ruststream_status
 {
 	const char *subscription;
 	const char *queue;
-	const char *state;       /* "running", "failing", "paused", "no_workers" or "broken" */
-	const char *explanation; /* the reason why it is failing or broken, or NULL */
+	const char *state;       /* running, behind, failing, paused, no_workers or broken */
+	const char *explanation; /* the reason why it is behind, failing or broken, or NULL */
 	int64_t workers;
 	int64_t workers_wanted;
 	int64_t ready; /* -1 if the rows cannot be counted, like the next three */
 	int64_t waiting;
 	int64_t running;    /* -1 unless the queue has leases */
-	int64_t dead;       /* dead letters; -1 if dead_letter is not set */
+	int64_t dead;       /* dead letters; -1 if there is no place for them */
 	bool capped;        /* a count stopped at its limit */
 	const char *oldest; /* the time since which the oldest ready row has been due, or NULL */
 	int64_t delivered;
@@ -356,13 +388,14 @@ typedef enum ruststream_outcome
 	RUSTSTREAM_FAIL, /* an error, which on_error settles; ruststream_reason sets its message. If the
 						connection's last error was transient (SQLITE_BUSY, a deadlock), the
 						delivery is rolled back and repeated instead */
-	RUSTSTREAM_UNDECODABLE /* the payload is invalid: on_decode_error settles the row */
+	RUSTSTREAM_UNDECODABLE, /* the payload is invalid: on_decode_error settles the row */
+	RUSTSTREAM_SNOOZE       /* like RUSTSTREAM_RETRY_AFTER, but it is no attempt and no failure */
 } ruststream_outcome;
 
 /* A delivery.  It is valid while its handler runs. */
 typedef struct ruststream_delivery
 {
-	ruststream *handle; /* ruststream_publish with this handle is part of the delivery.  Other
+	ruststream *handle; /* publish and cancel with this handle are part of the delivery.  Other
 						   database calls return RUSTSTREAM_MISUSE; closing it has no effect */
 	const char *subscription;
 	const char *queue;   /* the name in ruststream_queue */
@@ -403,14 +436,14 @@ typedef ruststream_outcome (*ruststream_batch_handler)(ruststream_delivery *cons
 /* Set the outcome of one row, inside a handler of batches.  The last call counts. */
 RUSTSTREAM_API void ruststream_answer(ruststream_delivery *delivery, ruststream_outcome outcome);
 
-/* Set the delay for RUSTSTREAM_RETRY_AFTER, inside a handler. */
+/* Set the delay for RUSTSTREAM_RETRY_AFTER or RUSTSTREAM_SNOOZE, inside a handler. */
 RUSTSTREAM_API void ruststream_delay(ruststream_delivery *delivery, int64_t delay);
 
 /* Set the outcome's reason, inside a handler.  ruststream_failure keeps up to 1023 bytes. */
 RUSTSTREAM_API void ruststream_reason(ruststream_delivery *delivery, const char *reason);
 
 /*
- * Return true if the running handler should end early, because of its timeout or of
+ * Return true if the running handler should end early, because of its timeout, ruststream_cancel or
  * ruststream_worker_interrupt.
  */
 RUSTSTREAM_API bool ruststream_is_cancelled(const ruststream_delivery *delivery);

@@ -60,7 +60,7 @@ publishes_columns(const rs_table *table)
 	return table->column[RS_ROLE_GROUP] != NULL || table->column[RS_ROLE_PRIORITY] != NULL ||
 		   table->column[RS_ROLE_RETRY_AFTER] != NULL ||
 		   table->column[RS_ROLE_PARTITION_KEY] != NULL || table->column[RS_ROLE_HEADERS] != NULL ||
-		   table->column[RS_ROLE_PAYLOAD] != NULL;
+		   table->column[RS_ROLE_PAYLOAD] != NULL || table->column[RS_ROLE_UNIQUE_KEY] != NULL;
 }
 
 static rs_search
@@ -147,6 +147,8 @@ rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_index index)
 
 	if (catalogues[dialect]->indexes[index] == NULL)
 		return false;
+	if (index == RS_INDEX_OUTCOME)
+		return table->column[RS_ROLE_OUTCOME] != NULL;
 	if (index == RS_INDEX_ORDERING_GROUP && dialect == RS_DIALECT_POSTGRESQL)
 		return ordering == RS_ORDERING_PARTITION_KEY;
 	if (index == RS_INDEX_ORDERING_GROUP)
@@ -166,6 +168,8 @@ index_has_role(rs_dialect dialect, const rs_table *table, rs_index index, rs_rol
 {
 	bool is_postgresql = dialect == RS_DIALECT_POSTGRESQL;
 
+	if (index == RS_INDEX_OUTCOME)
+		return role == RS_ROLE_OUTCOME || role == RS_ROLE_PROCESSED_AT;
 	if (index == RS_INDEX_LEASE)
 	{
 		if (is_postgresql && role == RS_ROLE_GROUP)
@@ -195,8 +199,8 @@ int
 rs_index_columns(rs_dialect dialect, const rs_table *table, rs_index index, rs_role *roles)
 {
 	static const rs_role order[] = {
-		RS_ROLE_GROUP,       RS_ROLE_PROCESSED_AT, RS_ROLE_PARTITION_KEY, RS_ROLE_PRIORITY,
-		RS_ROLE_RETRY_AFTER, RS_ROLE_ID,           RS_ROLE_LOCKED_UNTIL};
+		RS_ROLE_OUTCOME,  RS_ROLE_GROUP,       RS_ROLE_PROCESSED_AT, RS_ROLE_PARTITION_KEY,
+		RS_ROLE_PRIORITY, RS_ROLE_RETRY_AFTER, RS_ROLE_ID,           RS_ROLE_LOCKED_UNTIL};
 	int count = 0;
 
 	for (size_t i = 0; i < sizeof(order) / sizeof(order[0]); i++)

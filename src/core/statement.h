@@ -88,13 +88,19 @@
 	X(RS_OP_PUBLISH, "publish")                                                                    \
 	X(RS_OP_KEY_IS_FREE, "key_is_free")         /* a condition for redrive */                      \
 	X(RS_OP_GIVE_BACK_GROUP, "give_back_group") /* client: redrive a group's dead letters */       \
-	X(RS_OP_GIVE_BACK_TABLE, "give_back_table") /* .. from the dead-letter table */                \
 	X(RS_OP_FIND_PROCESSED, "find_processed")   /* ids of rows that have been processed */         \
 	X(RS_OP_PURGE, "purge")                     /* delete those processed rows */                  \
 	X(RS_OP_DEPTH, "depth")                     /* count ready and waiting rows, to a limit */     \
 	X(RS_OP_DEPTH_DEAD_GROUP, "depth_dead_group")                                                  \
 	X(RS_OP_DEPTH_DEAD_TABLE, "depth_dead_table")                                                  \
-	X(RS_OP_UNREADABLE, "unreadable") /* SQLite: find a row whose retry_after is no time */        \
+	X(RS_OP_CANCEL, "cancel") /* client: lock a task that can be cancelled, and end it */          \
+	X(RS_OP_IS_CANCELLED, "is_cancelled")       /* client: test whether a delivery must give up */ \
+	X(RS_OP_FIND_TASK, "find_task")             /* client: a row's id, group and attempt */        \
+	X(RS_OP_FIND_UNIQUE_KEY, "find_unique_key") /* client: test whether the key is taken */        \
+	X(RS_OP_REOPEN, "reopen")               /* client: redrive the rows with the outcome dead */   \
+	X(RS_OP_COUNT_DEAD, "count_dead")       /* client: count these rows, to a limit */             \
+	X(RS_OP_PRUNE_OUTCOME, "prune_outcome") /* client: find expired rows, and delete one */        \
+	X(RS_OP_UNREADABLE, "unreadable")       /* SQLite: find a row whose retry_after is no time */  \
 	/* The statements of claims on MySQL and MariaDB (statement_mysql.c). */                       \
 	X(RS_OP_CLAIM_COME_DUE, "claim_come_due") /* the due rows of one priority */                   \
 	X(RS_OP_CANDIDATES_COME_DUE, "candidates_come_due")                                            \
@@ -136,10 +142,12 @@ extern const char *rs_operation_word(rs_operation operation);
 	X(RS_PARAM_ATTEMPT, "attempt")         /* the current attempt of the row, bigint */            \
 	X(RS_PARAM_LIMIT, "limit")             /* how many rows at most, bigint */                     \
 	X(RS_PARAM_OUTCOME, "outcome")         /* a value of the outcome column, text */               \
+	X(RS_PARAM_OFFSET, "offset")           /* how many rows to pass, bigint */                     \
 	X(RS_PARAM_ANNOUNCED, "announced")     /* new token of a lease being extended */               \
 	X(RS_PARAM_KEY, "key")                 /* the advisory key, text */                            \
 	X(RS_PARAM_PRIORITY, "priority")       /* bigint */                                            \
 	X(RS_PARAM_PARTITION_KEY, "partition_key")   /* text */                                        \
+	X(RS_PARAM_UNIQUE_KEY, "unique_key")         /* text */                                        \
 	X(RS_PARAM_LAST_KEY, "last_key")             /* a list of keys may end here, or NULL */        \
 	X(RS_PARAM_ORIGIN, "origin")                 /* headers that an end adds, JSON as text */      \
 	X(RS_PARAM_IDS, "ids")                       /* an array of the id's type */                   \
@@ -206,6 +214,7 @@ typedef enum rs_index
 	RS_INDEX_CLAIM,          /* the rows of a group in claim order */
 	RS_INDEX_ORDERING_GROUP, /* the rows of a partition key; FIFO groups use RS_INDEX_CLAIM */
 	RS_INDEX_LEASE,          /* the leased rows of an ordering group */
+	RS_INDEX_OUTCOME,        /* SQLite, MySQL: the ended rows, by outcome and time */
 	RS_INDEX_COUNT
 } rs_index;
 
@@ -218,9 +227,9 @@ extern bool rs_index_is_needed(rs_dialect dialect, const rs_table *table, rs_ind
  * rs_index_columns writes the roles of the index's columns into roles[], in order.  It returns
  * their number, which is at most RS_ROLE_COUNT.  All columns are ascending.
  *
- * The lease index contains only leased rows.  The other indexes contain only unprocessed rows, if
- * the table has processed_at.  MySQL has no partial indexes, so it uses processed_at as an index
- * column instead.
+ * The lease and outcome indexes contain only leased or ended rows.  The other indexes contain only
+ * unprocessed rows, if the table has processed_at.  MySQL has no partial indexes, so it uses
+ * processed_at as an index column instead.
  */
 extern rs_statement rs_index_render(rs_dialect dialect, const rs_table *table, rs_index index,
 									char *buffer, size_t size);

@@ -6,6 +6,7 @@
  *-------------------------------------------------------------------------
  */
 #include "catalogue.h"
+#include "ends_client.h"
 
 /*
  * Rules for the templates (template.h describes their syntax)
@@ -101,16 +102,27 @@
 						 " WHEN JSON_TYPE({headers}) <> 'OBJECT' THEN {headers}"                   \
 						 " ELSE " WITH_ORIGIN("{headers}") " END"
 
-/* Remove a dead letter's origin headers.  FROM_HERE tests that the origin is "here" or unknown. */
+/* The same for a row that ends in place.  :origin has only its reason, or is NULL. */
+#define HEADERS_WITH_REASON                                                                        \
+	"CASE WHEN :origin IS NULL OR NOT JSON_VALID({headers}) THEN {headers}"                        \
+	" WHEN JSON_TYPE({headers}) <> 'OBJECT' THEN {headers}"                                        \
+	" ELSE JSON_MERGE_PATCH(IFNULL({headers}, JSON_OBJECT()), :origin) END"
+
+/*
+ * Remove a dead letter's origin headers.  FROM_HERE tests that it came from :group.  If its headers
+ * name no group, :origin stands in, which may be NULL.
+ */
 #define HEADERS_WITHOUT_ORIGIN                                                                     \
 	"CASE WHEN JSON_VALID({headers}) THEN JSON_REMOVE({headers}, '$.\"ruststream-origin-queue\"'," \
 	" '$.\"ruststream-origin-group\"', '$.\"ruststream-origin-subscription\"',"                    \
 	" '$.\"ruststream-reason\"', '$.\"ruststream-sqlstate\"', "                                    \
 	"'$.\"ruststream-dead-lettered-at\"')"                                                         \
 	" ELSE {headers} END"
-#define FROM_HERE(what, here)                                                                      \
-	"[headers:" WHERE " IFNULL(CASE WHEN JSON_VALID({headers}) THEN JSON_UNQUOTE("                 \
-	"JSON_EXTRACT({headers}, '$.\"ruststream-origin-" what "\"')) END, " here ") = " here "]"
+#define FROM_HERE                                                                                  \
+	WHERE " [headers:IFNULL(CASE WHEN JSON_VALID({headers}) THEN"                                  \
+		  " JSON_UNQUOTE(JSON_EXTRACT({headers}, '$.\"ruststream-origin-group\"')) END, :origin) " \
+		  "= :group]"                                                                              \
+		  "[!headers::origin IS NOT NULL]"
 
 /* All dead letters, or the one with this id. */
 #define ALL_OR_ONE WHERE " (:id IS NULL OR {id} = :id)"
@@ -357,11 +369,17 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 												UNPROCESSED " FOR UPDATE SKIP LOCKED"},
 							 .of_runs = true},
 
-	/* The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for one of the other rows of a run. */
-	[RS_OP_END_OTHERS] = {.statements = {"[processed_at:UPDATE {table} SET {processed_at} = "
-										 "{processed_at:now}[locked_until:, " END_LEASE "]]"
-										 "[!processed_at:DELETE FROM {table}]" OTHER_ROW},
-						  .of_runs = true},
+	/* The same as RS_OP_ACK, RS_OP_SNOOZE and RS_OP_RETRY_AFTER, for an older row of a run. */
+	/* clang-format off */
+	[RS_OP_END_OTHERS] = {
+		.statements = {
+			"[keeps_ended:UPDATE {table}" SET_ENDED(":outcome") "]"
+			"[!keeps_ended:DELETE FROM {table}]" OTHER_ROW},
+		.of_runs = true},
+	/* clang-format on */
+	[RS_OP_SNOOZE_OTHERS] = {.statements = {"UPDATE {table}"
+											" SET {retry_after} = {retry_after:until}" OTHER_ROW},
+							 .of_runs = true},
 	[RS_OP_DELAY_OTHERS] =
 		{.statements = {"UPDATE {table} SET {retry_after} = {retry_after:parked},"
 						" {attempt} = [!row_lock::attempt][row_lock:LEAST(:attempt, "
@@ -453,13 +471,24 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 * WHERE `id` = :id AND `processed_at` IS NULL
 	 *     AND (`locked_until` = :token OR `locked_until` = :announced)
 	 *
-	 * or, without processed_at, DELETE FROM `db`.`table` WHERE .. the same ..
+	 * It also sets the outcome.  If ended rows are not kept, it is
+	 * DELETE FROM `db`.`table` WHERE .. the same ..
 	 */
-	[RS_OP_ACK] =
-		{.statements = {"[processed_at:UPDATE {table} SET {processed_at} = {processed_at:now}"
-						"[locked_until:, " END_LEASE "]]"
-						"[!processed_at:DELETE FROM {table}]" THIS_ROW "[processed_at:" WHERE
-						" {processed_at} IS NULL]" OWNS_LEASE}},
+	/* clang-format off */
+	[RS_OP_ACK] = {
+		.statements = {
+			"[keeps_ended:UPDATE {table}" SET_ENDED("'completed'") "]"
+			"[!keeps_ended:DELETE FROM {table}]" THIS_ROW
+			"[processed_at:" WHERE " {processed_at} IS NULL]" OWNS_LEASE}},
+	[RS_OP_END] = {
+		.statements = {
+			"UPDATE {table}" SET_ENDED(":outcome") SET_REASON THIS_ROW
+			"[processed_at:" WHERE " {processed_at} IS NULL]" OWNS_LEASE},
+		.needs = RS_ROLE_OUTCOME},
+	/* clang-format on */
+	[RS_OP_SNOOZE] = {.statements = {"UPDATE {table}" SET_SNOOZED THIS_ROW OWNS_LEASE
+										 NOT_CANCELLED},
+					  .needs = RS_ROLE_RETRY_AFTER},
 
 	/* UPDATE `db`.`table` SET `attempt` = GREATEST(IFNULL(`attempt`, 1), 1) + 1 WHERE .. */
 	[RS_OP_RETRY] = {.statements = {"UPDATE {table} SET " COUNT_ATTEMPT THIS_ROW},
@@ -482,7 +511,8 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_RETRY_AFTER] = {.statements = {"UPDATE {table} SET {retry_after} = {retry_after:until}"
 										  "[row_lock:[attempt:, " COUNT_ATTEMPT
-										  "]][locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
+										  "]][locked_until:, " END_LEASE
+										  "]" THIS_ROW OWNS_LEASE NOT_CANCELLED},
 						   .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -496,27 +526,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MOVE_GROUP] = {.statements = {"UPDATE {table} SET"
 										 "[headers: {headers} = " HEADERS_WITH_ORIGIN ",]"
 										 " {group} = :dead_group"
-										 "[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
+										 "[locked_until:, " END_LEASE
+										 "]" THIS_ROW OWNS_LEASE NOT_CANCELLED},
 						  .needs = RS_ROLE_GROUP},
-
-	/*
-	 * INSERT INTO `db`.`dest` (`id`, `payload`) SELECT `id`, `payload` FROM `db`.`table`
-	 * WHERE `id` = :id AND (.. the token ..)
-	 *
-	 * DELETE FROM `db`.`table` WHERE .. the same ..
-	 *
-	 * In the lease form, the copy gets NULL in locked_until.  If the table has headers, the INSERT
-	 * reads from this subquery:
-	 *
-	 * (SELECT `id`, `headers`, `payload`, .. headers with :origin .. AS ruststream_made
-	 *  FROM `db`.`table` WHERE ..) AS ruststream_headers
-	 */
-	[RS_OP_MOVE_TABLE] = {.statements = {"INSERT INTO {dest} ({columns}) SELECT {moved} FROM"
-										 "[headers: (SELECT {columns}, " HEADERS_WITH_ORIGIN
-										 " AS ruststream_made FROM]"
-										 " {table}" THIS_ROW OWNS_LEASE
-										 "[headers:) AS ruststream_headers]",
-										 "DELETE FROM {table}" THIS_ROW OWNS_LEASE}},
 
 	/*
 	 * UPDATE `db`.`table`
@@ -524,7 +536,7 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	 *     `group` = :group
 	 * WHERE `group` = :dead_group AND `processed_at` IS NULL
 	 *     AND (`locked_until` IS NULL OR `locked_until` <= :now)
-	 *     AND .. the headers name :group, or no group .. AND (:id IS NULL OR `id` = :id)
+	 *     AND .. the headers name :group .. AND (:id IS NULL OR `id` = :id)
 	 */
 	[RS_OP_GIVE_BACK_GROUP] =
 		{.statements =
@@ -533,31 +545,9 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 			  "[headers: {headers} = " HEADERS_WITHOUT_ORIGIN ",] {group} = :group" WHERE
 			  " {group} = :dead_group[processed_at:" WHERE " {processed_at} IS NULL]"
 			  "[locked_until:" WHERE
-			  " ({locked_until} IS NULL OR {locked_until} <= {locked_until:now})]" FROM_HERE(
-				  "group", ":group") ALL_OR_ONE},
+			  " ({locked_until} IS NULL OR {locked_until} <= {locked_until:now})]" FROM_HERE
+				  ALL_OR_ONE},
 		 .needs = RS_ROLE_GROUP},
-
-	/*
-	 * INSERT INTO `db`.`table` (`id`, `headers`, `payload`, `attempt`)
-	 * SELECT `id`, ruststream_headers.ruststream_made, `payload`, 1
-	 * FROM (SELECT `id`, `headers`, `payload`, .. headers as above .. AS ruststream_made
-	 *     FROM `db`.`dest` WHERE .. the headers name :origin, or no queue ..
-	 *     AND (:id IS NULL OR `id` = :id)) AS ruststream_headers
-	 *
-	 * DELETE FROM `db`.`dest` WHERE .. the same .. AND `id` IN (SELECT `id` FROM `db`.`table`)
-	 *
-	 * The last condition keeps the DELETE from removing dead letters that arrived after the
-	 * INSERT, because their ids are not in the queue.
-	 */
-	[RS_OP_GIVE_BACK_TABLE] =
-		{.statements = {"INSERT INTO {into} ({columns}[attempt:, {attempt}]"
-						"[retry_after:, {retry_after}])"
-						" SELECT {moved}[attempt:, 1][retry_after:, {retry_after:until}] FROM"
-						"[headers: (SELECT {columns}, " HEADERS_WITHOUT_ORIGIN
-						" AS ruststream_made FROM] {dest}" FROM_HERE("queue", ":origin") ALL_OR_ONE
-						"[headers:) AS ruststream_headers]",
-						"DELETE FROM {dest}" FROM_HERE("queue", ":origin") ALL_OR_ONE WHERE
-						" {id} IN (SELECT {id} FROM {table})"}},
 
 	/*
 	 * UPDATE `db`.`table` SET `locked_until` = :until WHERE `id` = :id AND (.. the token ..)
@@ -600,12 +590,14 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 									  "[retry_after:{ (|, }{retry_after}]"
 									  "[partition_key:{ (|, }{partition_key}]"
 									  "[headers:{ (|, }{headers}][payload:{ (|, }{payload}]"
+									  "[unique_key:{ (|, }{unique_key}]"
 									  "[group:{) VALUES (|, }:group][priority:{) VALUES (|, }"
 									  ":priority]"
 									  "[retry_after:{) VALUES (|, }{retry_after:until}]"
 									  "[partition_key:{) VALUES (|, }:partition_key]"
 									  "[headers:{) VALUES (|, }:headers]"
-									  "[payload:{) VALUES (|, }:payload])"}},
+									  "[payload:{) VALUES (|, }:payload]"
+									  "[unique_key:{) VALUES (|, }:unique_key])"}},
 
 	/*
 	 * SELECT COUNT(CASE WHEN leased = 0 AND due <= :now THEN 1 END),
@@ -647,9 +639,30 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 											   " LIMIT :limit) AS ruststream_counted"},
 								.needs = RS_ROLE_GROUP},
 
-	/* SELECT COUNT(*) FROM (SELECT 1 FROM `db`.`dest` LIMIT :limit) AS ruststream_counted */
-	[RS_OP_DEPTH_DEAD_TABLE] = {.statements = {"SELECT COUNT(*) FROM (SELECT 1 FROM {dest}"
-											   " LIMIT :limit) AS ruststream_counted"}},
+	[RS_OP_COUNT_DEAD] = {.statements = {COUNT_DEAD}, .needs = RS_ROLE_OUTCOME},
+	[RS_OP_REOPEN] = {.statements = {REOPEN}, .needs = RS_ROLE_OUTCOME},
+	[RS_OP_FIND_TASK] = {.statements = {FIND_TASK}},
+	[RS_OP_CANCEL] = {.statements = {FIND_TASK CANCELLABLE " FOR UPDATE", CANCEL}},
+
+	/* A session that waits to cancel the row holds the lock :key (client/catalog/cancel.c). */
+	/* clang-format off */
+	[RS_OP_IS_CANCELLED] = {
+		.statements = {
+			FIND_TASK " AND (" IS_CANCELLED " OR IS_FREE_LOCK("
+			LOCK_NAME("CONVERT(:key USING utf8mb4)") ") = 0)"}},
+	/* clang-format on */
+
+	/* The second statement also sees a row that was committed after the snapshot. */
+	[RS_OP_FIND_UNIQUE_KEY] = {.statements = {FIND_UNIQUE_KEY,
+											  FIND_UNIQUE_KEY " LOCK IN SHARE MODE"},
+							   .needs = RS_ROLE_UNIQUE_KEY},
+
+	/* A single DELETE would wait for locked rows, and one referenced row would make it fail. */
+	[RS_OP_PRUNE_OUTCOME] = {.statements = {"SELECT {id} FROM {table} WHERE {outcome} <=> :outcome"
+											" AND {processed_at} <= {processed_at:until}"
+											" LIMIT :limit OFFSET :offset FOR UPDATE SKIP LOCKED",
+											"DELETE FROM {table}" THIS_ROW},
+							 .needs = RS_ROLE_OUTCOME},
 };
 
 /* INSERT INTO `db`.`table` () VALUES () */
@@ -669,6 +682,9 @@ static const char mysql_claim_index[] =
 /* ALTER TABLE `db`.`table` ADD INDEX (`locked_until`) */
 static const char mysql_lease_index[] = "ALTER TABLE {into} ADD INDEX ({locked_until})";
 
+static const char mysql_outcome_index[] =
+	"ALTER TABLE {into} ADD INDEX ({outcome}, {processed_at})";
+
 static const char mysql_ordering_group_index[] =
 	"ALTER TABLE {into} ADD INDEX ([group:{group}, ][processed_at:{processed_at}, ]"
 	"{partition_key})";
@@ -678,5 +694,6 @@ const rs_catalogue rs_mysql_catalogue = {
 	.publish_defaults = mysql_publish_defaults,
 	.indexes = {[RS_INDEX_CLAIM] = mysql_claim_index,
 				[RS_INDEX_ORDERING_GROUP] = mysql_ordering_group_index,
-				[RS_INDEX_LEASE] = mysql_lease_index},
+				[RS_INDEX_LEASE] = mysql_lease_index,
+				[RS_INDEX_OUTCOME] = mysql_outcome_index},
 };

@@ -6,6 +6,7 @@
  *-------------------------------------------------------------------------
  */
 #include "catalogue.h"
+#include "ends_client.h"
 #include "template.h"
 
 /*
@@ -65,16 +66,26 @@
 												  ") <> 'object' THEN " HEADERS                    \
 												  " ELSE " WITH_ORIGIN(HEADERS) " END"
 
-/* Remove a dead letter's origin headers.  FROM_HERE tests that the origin is "here" or unknown. */
+/* The same for a row that ends in place.  :origin has only its reason, or is NULL. */
+#define HEADERS_WITH_REASON                                                                        \
+	"CASE WHEN :origin IS NULL OR NOT json_valid(ifnull({headers}, 0)) THEN {headers}"             \
+	" WHEN json_type({headers}) <> 'object' THEN {headers}"                                        \
+	" ELSE json_patch(ifnull({headers}, json_object()), :origin) END"
+
+/*
+ * Remove a dead letter's origin headers.  FROM_HERE tests that it came from :group.  If its headers
+ * name no group, :origin stands in, which may be NULL.
+ */
 #define HEADERS_WITHOUT_ORIGIN                                                                     \
 	"CASE WHEN json_valid({headers}) THEN json_remove({headers}, '$.\"ruststream-origin-queue\"'," \
 	" '$.\"ruststream-origin-group\"', '$.\"ruststream-origin-subscription\"',"                    \
 	" '$.\"ruststream-reason\"', '$.\"ruststream-sqlstate\"', "                                    \
 	"'$.\"ruststream-dead-lettered-at\"')"                                                         \
 	" ELSE {headers} END"
-#define FROM_HERE(what, here)                                                                      \
-	"[headers:" WHERE " ifnull(CASE WHEN json_valid({headers}) THEN"                               \
-	" json_extract({headers}, '$.\"ruststream-origin-" what "\"') END, " here ") = " here "]"
+#define FROM_HERE                                                                                  \
+	WHERE " [headers:IFNULL(CASE WHEN json_valid({headers}) THEN"                                  \
+		  " json_extract({headers}, '$.\"ruststream-origin-group\"') END, :origin) = :group]"      \
+		  "[!headers::origin IS NOT NULL]"
 
 /* Convert a value of {due} to a text for rs_time_parse.  An unreadable time becomes NULL. */
 #define AS_TEXT(due) "strftime('%Y-%m-%dT%H:%M:%f+00:00', " due ")"
@@ -292,13 +303,17 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	/* Lease the newest row of a run.  sqlite_before_lease supplies the UPDATE before ":id". */
 	[RS_OP_CLAIM_RUN_ROW] = {.statements = {":id"}, .of_runs = true},
 
-	/* The same as RS_OP_ACK and RS_OP_RETRY_AFTER, for one of the other rows of a run. */
-	[RS_OP_END_OTHERS] =
-		{.statements =
-			 {"[processed_at:UPDATE {table} AS ruststream_row SET {processed_at} = :now, " END_LEASE
-			  "]"
-			  "[!processed_at:DELETE FROM {table} AS ruststream_row]" OTHER_ROW},
-		 .of_runs = true},
+	/* The same as RS_OP_ACK, RS_OP_SNOOZE and RS_OP_RETRY_AFTER, for an older row of a run. */
+	/* clang-format off */
+	[RS_OP_END_OTHERS] = {
+		.statements = {
+			"[keeps_ended:UPDATE {table} AS ruststream_row" SET_ENDED(":outcome") "]"
+			"[!keeps_ended:DELETE FROM {table} AS ruststream_row]" OTHER_ROW},
+		.of_runs = true},
+	/* clang-format on */
+	[RS_OP_SNOOZE_OTHERS] = {.statements = {"UPDATE {table} AS ruststream_row"
+											" SET {retry_after} = {retry_after:until}" OTHER_ROW},
+							 .of_runs = true},
 	[RS_OP_DELAY_OTHERS] =
 		{.statements = {"UPDATE {table} AS ruststream_row"
 						" SET {retry_after} = :parked, {attempt} = :attempt" OTHER_ROW
@@ -376,13 +391,24 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 * WHERE ruststream_row."id" = :id AND ruststream_row."processed_at" IS NULL
 	 *     AND ruststream_row."locked_until" IN (:token, :announced)
 	 *
-	 * or, without processed_at, DELETE FROM "main"."table" AS ruststream_row WHERE .. the same ..
+	 * It also sets the outcome.  If ended rows are not kept, it is
+	 * DELETE FROM "main"."table" AS ruststream_row WHERE .. the same ..
 	 */
-	[RS_OP_ACK] =
-		{.statements = {"[processed_at:UPDATE {table} AS ruststream_row SET {processed_at} = :now"
-						"[locked_until:, " END_LEASE "]]"
-						"[!processed_at:DELETE FROM {table} AS ruststream_row]" THIS_ROW UNPROCESSED
-							OWNS_LEASE}},
+	/* clang-format off */
+	[RS_OP_ACK] = {
+		.statements = {
+			"[keeps_ended:UPDATE {table} AS ruststream_row" SET_ENDED("'completed'") "]"
+			"[!keeps_ended:DELETE FROM {table} AS ruststream_row]" THIS_ROW
+			UNPROCESSED OWNS_LEASE}},
+	[RS_OP_END] = {
+		.statements = {
+			"UPDATE {table} AS ruststream_row" SET_ENDED(":outcome") SET_REASON THIS_ROW
+			UNPROCESSED OWNS_LEASE},
+		.needs = RS_ROLE_OUTCOME},
+	/* clang-format on */
+	[RS_OP_SNOOZE] = {.statements = {"UPDATE {table} AS ruststream_row" SET_SNOOZED THIS_ROW
+										 OWNS_LEASE NOT_CANCELLED},
+					  .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "locked_until" = NULL
@@ -400,7 +426,7 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 */
 	[RS_OP_RETRY_AFTER] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET {retry_after} = :until"
-						"[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
+						"[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE NOT_CANCELLED},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
 	/*
@@ -411,29 +437,9 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_MOVE_GROUP] = {.statements = {"UPDATE {table} AS ruststream_row SET"
 										 "[headers: {headers} = " HEADERS_WITH_ORIGIN
 										 ",] {group} = :dead_group"
-										 "[locked_until:, " END_LEASE "]" THIS_ROW OWNS_LEASE},
+										 "[locked_until:, " END_LEASE
+										 "]" THIS_ROW OWNS_LEASE NOT_CANCELLED},
 						  .needs = RS_ROLE_GROUP},
-
-	/*
-	 * INSERT INTO "main"."dest" ("id", "payload") SELECT "id", "payload"
-	 * FROM "main"."table" AS ruststream_row
-	 * WHERE ruststream_row."id" = :id AND ruststream_row."locked_until" IN (:token, :announced)
-	 *
-	 * DELETE FROM "main"."table" AS ruststream_row WHERE .. the same ..
-	 *
-	 * In the lease form, the copy gets NULL in locked_until.  If the table has headers, the INSERT
-	 * reads from this subquery:
-	 *
-	 * (SELECT "id", "headers", "payload", .. headers with :origin .. AS ruststream_made
-	 *  FROM "main"."table" AS ruststream_row WHERE ..) AS ruststream_headers
-	 */
-	[RS_OP_MOVE_TABLE] =
-		{.statements = {"INSERT INTO {dest} ({columns}) SELECT {moved} FROM"
-						"[headers: (SELECT {columns}, " HEADERS_WITH_ORIGIN
-						" AS ruststream_made FROM]"
-						" {table} AS ruststream_row" THIS_ROW OWNS_LEASE
-						"[headers:) AS ruststream_headers]",
-						"DELETE FROM {table} AS ruststream_row" THIS_ROW OWNS_LEASE}},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row
@@ -441,34 +447,15 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *     "group" = :group
 	 * WHERE ruststream_row."group" = :dead_group AND ruststream_row."processed_at" IS NULL
 	 *     AND (ruststream_row."locked_until" IS NULL OR ruststream_row."locked_until" <= :now)
-	 *     AND .. the headers name :group, or no group .. AND (:id IS NULL OR "id" = :id)
+	 *     AND .. the headers name :group .. AND (:id IS NULL OR "id" = :id)
 	 */
 	[RS_OP_GIVE_BACK_GROUP] =
 		{.statements = {"UPDATE {table} AS ruststream_row SET[attempt: {attempt} = 1,]"
 						"[retry_after: {retry_after} = :until,]"
 						"[headers: {headers} = " HEADERS_WITHOUT_ORIGIN ",] {group} = :group" WHERE
-						" ruststream_row.{group} = :dead_group" UNPROCESSED UNLEASED FROM_HERE(
-							"group", ":group") ALL_OR_ONE},
+						" ruststream_row.{group} = :dead_group" UNPROCESSED UNLEASED FROM_HERE
+							ALL_OR_ONE},
 		 .needs = RS_ROLE_GROUP},
-
-	/*
-	 * INSERT INTO "main"."table" ("id", "headers", "payload", "attempt")
-	 * SELECT "id", ruststream_headers.ruststream_made, "payload", 1
-	 * FROM (SELECT "id", "headers", "payload", .. headers as above .. AS ruststream_made
-	 *     FROM "main"."dest" WHERE .. the headers name :origin, or no queue ..
-	 *     AND (:id IS NULL OR "id" = :id)) AS ruststream_headers
-	 *
-	 * DELETE FROM "main"."dest" WHERE .. the same .. AND "id" IN (SELECT "id" FROM "main"."table")
-	 */
-	[RS_OP_GIVE_BACK_TABLE] =
-		{.statements = {"INSERT INTO {into} ({columns}[attempt:, {attempt}]"
-						"[retry_after:, {retry_after}])"
-						" SELECT {moved}[attempt:, 1][retry_after:, {retry_after:until}] FROM"
-						"[headers: (SELECT {columns}, " HEADERS_WITHOUT_ORIGIN
-						" AS ruststream_made FROM] {dest}" FROM_HERE("queue", ":origin") ALL_OR_ONE
-						"[headers:) AS ruststream_headers]",
-						"DELETE FROM {dest}" FROM_HERE("queue", ":origin") ALL_OR_ONE WHERE
-						" {id} IN (SELECT {id} FROM {table})"}},
 
 	/*
 	 * UPDATE "main"."table" AS ruststream_row SET "locked_until" = :until
@@ -503,17 +490,21 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 	 *     ("group", "priority", "retry_after", "partition_key", "headers", "payload")
 	 * VALUES (:group, :priority, :until, :partition_key, :headers, :payload) RETURNING "id"
 	 */
-	[RS_OP_PUBLISH] = {.statements = {"INSERT INTO {into}"
-									  "[group:{ (|, }{group}][priority:{ (|, }{priority}]"
-									  "[retry_after:{ (|, }{retry_after}]"
-									  "[partition_key:{ (|, }{partition_key}]"
-									  "[headers:{ (|, }{headers}][payload:{ (|, }{payload}]"
-									  "[group:{) VALUES (|, }:group]"
-									  "[priority:{) VALUES (|, }:priority]"
-									  "[retry_after:{) VALUES (|, }:until]"
-									  "[partition_key:{) VALUES (|, }:partition_key]"
-									  "[headers:{) VALUES (|, }:headers]"
-									  "[payload:{) VALUES (|, }:payload]) RETURNING {id}"}},
+	[RS_OP_PUBLISH] =
+		{.statements = {"INSERT INTO {into}"
+						"[group:{ (|, }{group}][priority:{ (|, }{priority}]"
+						"[retry_after:{ (|, }{retry_after}]"
+						"[partition_key:{ (|, }{partition_key}]"
+						"[headers:{ (|, }{headers}][payload:{ (|, }{payload}]"
+						"[unique_key:{ (|, }{unique_key}]"
+						"[group:{) VALUES (|, }:group]"
+						"[priority:{) VALUES (|, }:priority]"
+						"[retry_after:{) VALUES (|, }:until]"
+						"[partition_key:{) VALUES (|, }:partition_key]"
+						"[headers:{) VALUES (|, }:headers]"
+						"[payload:{) VALUES (|, }:payload]"
+						"[unique_key:{) VALUES (|, }:unique_key])"
+						"[unique_key: ON CONFLICT ({unique_key}) DO NOTHING] RETURNING {id}"}},
 
 	/*
 	 * SELECT count(*) FILTER (WHERE NOT ruststream_counted.leased
@@ -574,9 +565,25 @@ static const rs_catalogue_entry sqlite_operations[RS_OPERATION_COUNT] = {
 			  " LIMIT 1"},
 		 .needs = RS_ROLE_RETRY_AFTER},
 
-	/* SELECT count(*) FROM (SELECT 1 FROM "main"."dest" LIMIT :limit) AS ruststream_counted */
-	[RS_OP_DEPTH_DEAD_TABLE] = {.statements = {"SELECT count(*) FROM (SELECT 1 FROM {dest}"
-											   " LIMIT :limit) AS ruststream_counted"}},
+	[RS_OP_COUNT_DEAD] = {.statements = {COUNT_DEAD}, .needs = RS_ROLE_OUTCOME},
+	[RS_OP_REOPEN] = {.statements = {REOPEN}, .needs = RS_ROLE_OUTCOME},
+	[RS_OP_FIND_TASK] = {.statements = {FIND_TASK}},
+	[RS_OP_CANCEL] = {.statements = {FIND_TASK CANCELLABLE, CANCEL}},
+	[RS_OP_IS_CANCELLED] = {.statements = {FIND_TASK " AND " IS_CANCELLED},
+							.needs = RS_ROLE_OUTCOME},
+	[RS_OP_FIND_UNIQUE_KEY] = {.statements = {FIND_UNIQUE_KEY}, .needs = RS_ROLE_UNIQUE_KEY},
+
+	/*
+	 * The index serves the comparison of the texts.  The comparison of the values keeps a row from
+	 * expiring early if an application has written its time in another form.
+	 */
+	[RS_OP_PRUNE_OUTCOME] =
+		{.statements = {"SELECT {id} FROM {table} AS ruststream_row WHERE {outcome} IS :outcome"
+						" AND {processed_at} <= :until"
+						" AND julianday({processed_at}) <= julianday(:until)"
+						" LIMIT :limit OFFSET :offset",
+						"DELETE FROM {table} WHERE {id} = :id"},
+		 .needs = RS_ROLE_OUTCOME},
 };
 
 /*
@@ -656,6 +663,10 @@ static const char sqlite_claim_index[] =
 static const char sqlite_lease_index[] =
 	"CREATE INDEX {lease_index} ON {bare} ({locked_until}) WHERE {locked_until} IS NOT NULL";
 
+static const char sqlite_outcome_index[] =
+	"CREATE INDEX {outcome_index} ON {bare} ({outcome}, {processed_at})"
+	" WHERE {processed_at} IS NOT NULL";
+
 static const char sqlite_ordering_group_index[] =
 	"CREATE INDEX {ordering_group_index} ON {bare} ([group:{group}, ]{partition_key})"
 	"[processed_at: WHERE {processed_at} IS NULL]";
@@ -688,5 +699,6 @@ const rs_catalogue rs_sqlite_catalogue = {
 	.before_candidate = sqlite_before_candidate,
 	.indexes = {[RS_INDEX_CLAIM] = sqlite_claim_index,
 				[RS_INDEX_ORDERING_GROUP] = sqlite_ordering_group_index,
-				[RS_INDEX_LEASE] = sqlite_lease_index},
+				[RS_INDEX_LEASE] = sqlite_lease_index,
+				[RS_INDEX_OUTCOME] = sqlite_outcome_index},
 };

@@ -437,6 +437,7 @@ put_placeholder(rendering *out, const char *placeholder)
 	static const rs_role ordering_group[] = {RS_ROLE_GROUP, RS_ROLE_PARTITION_KEY,
 											 RS_ROLE_PROCESSED_AT};
 	static const rs_role lease[] = {RS_ROLE_LOCKED_UNTIL};
+	static const rs_role outcome[] = {RS_ROLE_OUTCOME, RS_ROLE_PROCESSED_AT};
 	const rs_table *table = out->table;
 	const char *end = strchr(placeholder, '}');
 	const char *bar = strchr(placeholder, '|');
@@ -489,6 +490,8 @@ put_placeholder(rendering *out, const char *placeholder)
 		put_index_name(out, "ruststream_ordering_", ordering_group, LENGTH_OF(ordering_group));
 	else if (is_word(placeholder, length, "lease_index"))
 		put_index_name(out, "ruststream_lease_", lease, LENGTH_OF(lease));
+	else if (is_word(placeholder, length, "outcome_index"))
+		put_index_name(out, "ruststream_outcome_", outcome, LENGTH_OF(outcome));
 	else
 		put_name(out, column_of(table, placeholder, length));
 	return end + 1;

@@ -31,6 +31,7 @@
  *	{ordering_group_index}
  *						the name of the index that finds the rows of a partition key
  *	{lease_index}		the name of the index that finds leased rows
+ *	{outcome_index}		the name of the index that finds ended rows
  *	:id, :group, ..		a parameter: $1, $2, .. or ?1, ?2, .. by first use, or ?
  *	[role:text]			text, if the table has the role
  *	[!role:text]		text, if the table does not have the role

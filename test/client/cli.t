@@ -179,16 +179,16 @@ for my $case (
 	],
 	[ [ '--handler', 'SELECT 1', '--exec', 'true' ], 'a handler or a program, not both' ],
 	[ [ '--handler', 'SELECT 1', '--on-error', 'ack' ], 'on_error cannot be "ack"' ],
-	[ [ '--handler', 'SELECT 1', '--on-error', 'dead_letter' ], 'no dead-letter group or table is set' ],
+	[ [ '--handler', 'SELECT 1', '--on-error', 'dead_letter' ], 'no outcome column or dead-letter group' ],
 	[ [ '--handler', 'SELECT 1', '--backoff', 'random' ], 'backoff cannot be' ],
 	[ [ '--handler', 'SELECT 1', '--decode', 'xml' ], 'decode cannot be' ],
 	[ [ '--handler', 'SELECT 1', '--transactional', 'maybe' ], 'transactional cannot be' ],
 	[ [ '--handler', 'SELECT 1', '--batch-size', 2 ], 'a batch subscription cannot be transactional' ],
 	[ [qw(--exec true --transactional on)], 'a program or URL cannot be transactional' ],
 	[ [qw(--url http://localhost/ --transactional on)], 'a program or URL cannot be transactional' ],
-	[ [ '--handler', 'SELECT 1', '--max-attempts', '3' ], 'max_attempts needs a dead_letter' ],
-	[ [ '--handler', 'SELECT 1', '--dead-letter', 'leased' ], 'cannot go into the same table' ],
-	[ [ '--handler', 'SELECT 1', '--dead-letter', 'keyed' ], 'has no column "retry_after"' ])
+	[ [ '--handler', 'SELECT 1', '--max-attempts', '3' ], 'max_attempts needs an outcome column' ],
+	[ [ '--handler', 'SELECT 1', '--dead-letter', 'leased' ], 'has no groups' ],
+	[ [ '--handler', 'SELECT 1', '--on-error', 'snooze' ], 'on_error cannot be "snooze"' ])
 {
 	($code, $out, $err) = run('subscribe', $url, 's', 'leased', @{ $case->[0] });
 	ok($code == 4 && index($err, $case->[1]) >= 0, "refused: $case->[1]") or diag("$code: $err");
@@ -226,7 +226,7 @@ for my $more (
 	run('unsubscribe', $url, 's');
 }
 
-# A queue that reuses ids cannot have a dead-letter table, because that can contain each id only once.
+# With advisory locks, a cancelled delivery could not tell its row from a new one with the same id.
 my $COLUMNS = 'payload TEXT, until TEXT';
 for my $case (
 	[ "(id INTEGER PRIMARY KEY, $COLUMNS)", 4 ],
@@ -236,18 +236,12 @@ for my $case (
 	[ "(id TEXT NOT NULL PRIMARY KEY, $COLUMNS)", 0 ])
 {
 	my ($columns, $expected) = @$case;
-	my @attach = ('attach', $url, 'reused', qw(--id id --locked-until until --delete-finished --create-index));
-	sql(    "DROP TABLE IF EXISTS reused; DROP TABLE IF EXISTS reused_dead; CREATE TABLE reused $columns;"
-		  . "CREATE TABLE reused_dead (id PRIMARY KEY, $COLUMNS)");
-	is((run(@attach))[0], 0, "attached without dead letters: $columns");
-	($code, $out, $err) =
-	  run('subscribe', $url, 's', 'reused', '--handler', 'SELECT 1', '--dead-letter', 'reused_dead');
-	ok($code == $expected && ($code == 0 || $err =~ /hint: .*AUTOINCREMENT/), '.. then with them')
+	sql("DROP TABLE IF EXISTS reused; CREATE TABLE reused $columns");
+	must('attach', $url, 'reused', qw(--id id --lock-key key-{id} --delete-finished --create-index));
+	($code, $out, $err) = run('cancel', $url, 'reused', 1);
+	ok($code == $expected && ($code == 0 || $err =~ /hint: .*AUTOINCREMENT/),
+		"cancel needs ids that are not reused: $columns")
 	  or diag("$code: $err");
-	sql("INSERT OR IGNORE INTO ruststream_subscription (name, queue, handler, dead_letter) VALUES ('s', 'reused', 'SELECT 1', 'reused_dead')"
-	);
-	is((run(@attach))[0], $expected, '.. and attached again');
-	run('unsubscribe', $url, 's');
 	run('detach', $url, 'reused');
 }
 
@@ -401,41 +395,16 @@ like($err, qr/row a\\x0a\\x1b\\x07b failed.*: \\x1b\[2J\\x9b1m\\x7f why/, 'contr
 unlike($err . (run('status', $url))[1], qr/[^\n\x20-\x7e]/, '.. by status too');
 run('unsubscribe', $url, 's');
 
-# redrive returns dead letters like newly published rows, and keeps those of other subscriptions.
-sql('CREATE TABLE letters (id INTEGER PRIMARY KEY AUTOINCREMENT, kind TEXT, payload TEXT, headers TEXT, attempt INT, retry_after TEXT, until TEXT);'
-	  . 'CREATE TABLE letters_dead (id INTEGER PRIMARY KEY, kind TEXT, payload TEXT, headers TEXT, attempt INT, retry_after TEXT, until TEXT)'
-);
-for my $case (
-	[ 'a table', [], 'letters_dead', 'letters_dead', 'queue' ],
-	[ 'a group', [qw(--group kind)], 'lost', 'letters', 'group' ])
-{
-	my ($what, $roles, $dead, $table, $origin) = @$case;
-	sql('DELETE FROM letters; DELETE FROM letters_dead');
-	run('attach',
-		$url,
-		'letters',
-		qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --locked-until until),
-		qw(--delete-finished --create-index),
-		@$roles);
-	run('subscribe', $url, 's', 'letters', '--handler', q{SELECT ruststream_dead_letter('no')},
-		'--dead-letter', $dead, '--max-attempts', '1');
-	sql(q{INSERT INTO letters (kind, payload, headers) VALUES ('s', 'a', '{"key":"a"}'), ('s', 'b', NULL)});
-	run('work', $url, '--drain');
-	sql(qq{INSERT INTO $table (id, kind, headers) VALUES (9, 'lost', '{"ruststream-origin-$origin":"other"}')});
-	is((run('redrive', $url, 's', 8))[1], "0\n", "no dead letter of $what has this id");
-	is((run('redrive', $url, 's', sql("SELECT min(id) FROM $table")))[1], "1\n", '.. one is moved back');
-	run('work', $url, '--drain');
-	($code, $out, $err) = run('redrive', $url, 's');
-	is($out, "2\n", "dead letters of $what are moved back") or diag($err);
-	is( sql(q{SELECT group_concat(payload || attempt || headers || kind, ' ') FROM letters WHERE retry_after IS NULL AND id < 9}
-		),
-		'a1{"key":"a"}s b1{}s',
-		'.. as new tasks');
-	is(sql("SELECT count(*) FROM $table WHERE id = 9"), 1, '.. and not those of others');
-	run('unsubscribe', $url, 's');
-}
-run('subscribe', $url, 's', 'letters', '--handler', 'SELECT 1');
-is((run('redrive', $url, 's'))[0], 4, 'redrive refuses a subscription without dead_letter');
+# If new tasks have no time, redriven ones get none either.  tasks.t has the other tests of redrive.
+sql(    'CREATE TABLE letters (id INTEGER PRIMARY KEY, kind TEXT, retry_after TEXT, until TEXT);'
+	  . q{INSERT INTO letters (kind, retry_after) VALUES ('lost', '2001-01-01')});
+must('attach', $url,
+	qw(letters --id id --group kind --retry-after retry_after --locked-until until --delete-finished --create-index));
+must('subscribe', $url, qw(s letters --exec true --dead-letter lost));
+must('redrive', $url, 'letters');
+is(sql('SELECT kind FROM letters WHERE retry_after IS NULL'), 's', 'a dead letter returns as a new task');
+must('subscribe', $url, qw(s letters --exec true));
+is((run('redrive', $url, 'letters'))[0], 4, 'redrive refuses a queue without a place for dead tasks');
 run('unsubscribe', $url, 's');
 
 # If many priorities have only waiting tasks, the due tasks are still found in order.

@@ -571,6 +571,16 @@ read_first(ruststream_delivery *delivery, void *arg)
 			   : RUSTSTREAM_FAIL;
 }
 
+/* Give both queues a place for dead tasks.  Other ends still delete their rows. */
+static void
+add_outcomes(void)
+{
+	(void) sql("ALTER TABLE leased ADD ended TEXT; ALTER TABLE leased ADD outcome TEXT;"
+			   "ALTER TABLE keyed ADD ended TEXT; ALTER TABLE keyed ADD outcome TEXT;"
+			   "UPDATE ruststream_queue SET processed_at_column = 'ended',"
+			   " outcome_column = 'outcome', retention_ms = 0");
+}
+
 static void
 test_snapshot(const char *queue, bool writes)
 {
@@ -578,10 +588,10 @@ test_snapshot(const char *queue, bool writes)
 	ruststream_worker *worker;
 	reader handler = {.writes = writes};
 	const ruststream_subscription subscription = {
-		.name = "s", .queue = queue, .dead_letter = "dead", .max_attempts = 1};
+		.name = "s", .queue = queue, .create_index = true, .max_attempts = 1};
 
+	add_outcomes();
 	(void) sql(
-		"CREATE TABLE dead AS SELECT * FROM leased;"
 		"INSERT INTO leased (payload) VALUES ('a'); INSERT INTO keyed (payload) VALUES ('a')");
 	must(db, ruststream_subscribe(db, &subscription));
 	must(db, ruststream_worker_open(db, "s", read_first, &handler, &worker));
@@ -591,7 +601,8 @@ test_snapshot(const char *queue, bool writes)
 	printf("# %s, %s\n", queue, writes ? "the handler writes" : "the settlement writes");
 	ok(handler.calls == 2 && handler.attempt == 1,
 	   "a stale snapshot counts no attempt, and happens once per task");
-	is(sql("SELECT count(*) || '/' || (SELECT count(*) FROM dead) || '/' || (SELECT count(*) FROM"
+	is(sql("SELECT count(*) || '/' || (SELECT dead_lettered FROM ruststream_counter)"
+		   " || '/' || (SELECT count(*) FROM"
 		   " ruststream_failure) || '/' || (SELECT acked FROM ruststream_counter) FROM effect"
 		   " WHERE what = 'late'"),
 	   writes ? "1/0/0/1" : "0/0/0/1", "the task takes effect once, and no failure is recorded");
@@ -640,18 +651,18 @@ test_transient_limit(void)
 }
 
 static void
-test_dead_collision(void)
+test_refused_death(void)
 {
 	ruststream *db = begin();
 	const ruststream_subscription subscription = {
-		.name = "s", .queue = "leased", .dead_letter = "dead", .on_error = "dead_letter"};
+		.name = "s", .queue = "leased", .create_index = true, .on_error = "dead_letter"};
 	ruststream_worker *worker;
 	bool delivered;
 
-	(void) sql("CREATE TABLE dead (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER,"
-			   " retry_after TEXT, locked_until TEXT, extra TEXT DEFAULT 'none');"
-			   "INSERT INTO dead (id) VALUES (1); INSERT INTO leased (payload) VALUES ('fail'), "
-			   "('fail')");
+	add_outcomes();
+	(void) sql("CREATE TRIGGER refuse BEFORE UPDATE OF outcome ON leased WHEN new.id = 1"
+			   " BEGIN SELECT RAISE(ABORT, 'not this one'); END;"
+			   "INSERT INTO leased (payload) VALUES ('fail'), ('fail')");
 	must(db, ruststream_subscribe(db, &subscription));
 	must(db, ruststream_worker_open(db, "s", by_payload, NULL, &worker));
 	must(db, ruststream_worker_step(worker, &delivered));
@@ -659,14 +670,46 @@ test_dead_collision(void)
 	ruststream_worker_close(worker);
 	ruststream_close(db);
 	is(sql("SELECT group_concat(id || '/' || attempt || '/' || (retry_after IS NOT NULL) || '/' ||"
-		   " (locked_until IS NULL)) FROM leased"),
-	   "1/2/1/1", "a row is delayed if the dead-letter table already has its id");
-	is(sql("SELECT group_concat(id || ifnull(payload, '') || ifnull(attempt, '') || extra) FROM"
-		   " (SELECT * FROM dead ORDER BY id)"),
-	   "1none,2fail2none", "other rows move with all columns, and extra columns get defaults");
+		   " (locked_until IS NULL)) FROM leased WHERE ended IS NULL"),
+	   "1/2/1/1", "a row is delayed if it cannot end as dead");
+	is(sql("SELECT group_concat(id || payload || attempt) FROM leased WHERE outcome = 'dead'"),
+	   "2fail2", "other rows end as dead");
 	is(sql("SELECT message FROM ruststream_failure WHERE id = '1'"),
-	   "UNIQUE constraint failed: dead.id; the handler had failed before: it broke",
-	   "the error of the move precedes that of the handler");
+	   "not this one; the handler had failed before: it broke",
+	   "the error of the settlement precedes that of the handler");
+}
+
+/* Cancel the task that the payload names, and return the outcome *arg. */
+static ruststream_outcome
+cancel_other(ruststream_delivery *delivery, void *arg)
+{
+	bool cancelled = false;
+
+	must(delivery->handle,
+		 ruststream_cancel(delivery->handle, "leased", delivery->payload, NULL, &cancelled));
+	ruststream_delay(delivery, 3600000);
+	return cancelled ? *(ruststream_outcome *) arg : RUSTSTREAM_FAIL;
+}
+
+static void
+test_cancel_in_handler(void)
+{
+	ruststream *db = begin();
+	ruststream_outcome outcome = RUSTSTREAM_SNOOZE;
+	ruststream_worker *worker;
+
+	subscribe(db, "leased", 0, 0);
+	(void) sql("INSERT INTO leased (payload) VALUES ('3'), ('3'), ('victim')");
+	must(db, ruststream_worker_open(db, "s", cancel_other, &outcome, &worker));
+	must(db, ruststream_worker_step(worker, NULL));
+	is(sql("SELECT attempt FROM leased WHERE julianday(retry_after) > julianday('now') + 0.04"),
+	   "1", "a callback can snooze");
+	is(sql("SELECT count(*) FROM leased"), "3", "a cancel is rolled back with its handler");
+	outcome = RUSTSTREAM_ACK;
+	must(db, ruststream_worker_step(worker, NULL));
+	is(sql("SELECT group_concat(id) FROM leased"), "1", ".. and commits with it");
+	ruststream_worker_close(worker);
+	ruststream_close(db);
 }
 
 /*
@@ -1379,7 +1422,8 @@ main(int argc, char **argv)
 	test_snapshot("keyed", true);
 	test_snapshot("keyed", false);
 	test_transient_limit();
-	test_dead_collision();
+	test_refused_death();
+	test_cancel_in_handler();
 	test_separate_handle();
 	test_left_open("leased");
 	test_left_open("keyed");

@@ -75,9 +75,7 @@ for my $name (sort keys %ENGINE)
 		};
 
 		must('install', $url);
-		$sql->(
-			"CREATE TABLE jobs ($columns); CREATE TABLE graves ($columns); CREATE TABLE seen (id INT, payload TEXT NOT NULL)"
-		);
+		$sql->("CREATE TABLE jobs ($columns); CREATE TABLE seen (id INT, payload TEXT NOT NULL)");
 
 		for my $roles ([], [qw(--priority urgency --partition-key part)])
 		{
@@ -144,8 +142,8 @@ for my $name (sort keys %ENGINE)
 		cmp_ok($sql->("SELECT $engine->{span} FROM ruststream_failure"),
 			'>=', 0.25, "$name: a row waits longer each time");
 		$sql->('DELETE FROM jobs');
-		ok(eventually { $sql->('SELECT state FROM ruststream_status') eq 'running' },
-			"$name: the state ends with the row");
+		must('resume', $url, 's');
+		ok(eventually { $sql->('SELECT state FROM ruststream_status') eq 'running' }, "$name: resume ends the state");
 		kill 'TERM', $worker->{pid};
 		finish($worker);
 
@@ -248,13 +246,10 @@ for my $name (sort keys %ENGINE)
 		$sql->('DELETE FROM ruststream_subscription');
 
 		# The trigger also undoes the backoff of row 1.
-		$prepare->([qw(--retry-after due)], qw(--retry-delay 1h --dead-letter graves));
-		$sql->('ALTER TABLE jobs ADD note TEXT');
+		$prepare->([qw(--retry-after due)], qw(--retry-delay 1h));
 		$sql->("CREATE TRIGGER keep $engine->{undo}");
 		$sql->("INSERT INTO jobs (id, payload) VALUES (1, 'x'), (2, 'x')");
-		$works_until->(
-			'EXISTS (SELECT 1 FROM seen WHERE id = 2)',
-			'a dead-letter table that lacks a column stops no healthy row');
+		$works_until->('EXISTS (SELECT 1 FROM seen WHERE id = 2)', 'a row whose ack is undone stops no healthy row');
 		is($sql->('SELECT COUNT(*) FROM seen'), 1, "$name: an ack that a trigger undoes has no effect");
 		is( $sql->('SELECT message FROM ruststream_failure'),
 			'the settlement of row 1 was undone',

@@ -1,4 +1,4 @@
-# On every engine, the headers of a dead letter contain its origin and the reason, in a table and in a group.  A
+# On every engine, the headers of a dead letter contain the reason, and in another group also its origin.  A
 # program's message is stored whatever bytes it contains.
 use strict;
 use warnings;
@@ -46,26 +46,21 @@ sub check_narrow_columns
 {
 	my ($url, $sql) = @_;
 
-	for my $case ([ 'utf8mb3', 'graves' ], [ 'latin1', 'jobs', '--group', 'kind' ])
+	for my $case (['utf8mb3'], [ 'latin1', qw(--dead-letter graves) ])
 	{
-		my ($set, $table, @roles) = @$case;
+		my ($set, @settings) = @$case;
 
 		$sql->(
-			"DELETE FROM jobs; DELETE FROM graves; DELETE FROM ruststream_failure; " . join ';',
-			map { "ALTER TABLE $_ MODIFY headers TEXT CHARACTER SET $set" } qw(jobs graves));
+			"DELETE FROM jobs; DELETE FROM ruststream_failure; ALTER TABLE jobs MODIFY headers TEXT CHARACTER SET $set"
+		);
 		$sql->('DELETE FROM ruststream_subscription');
-		must('attach', $url, 'jobs',
-			qw(--id id --headers headers --locked-until locked_until --delete-finished --create-index), @roles);
-		must(
-			'subscribe', $url,
-			qw(s jobs --dead-letter graves --exec),
-			q{printf 'bad \360\237\230\200 %0900d'; exit 13});
+		must('subscribe', $url, qw(s jobs), @settings, '--exec', q{printf 'bad \360\237\230\200 %0900d'; exit 13});
 		$sql->(
 			"INSERT INTO jobs (id, kind, headers) VALUES (1, 's', NULL), (2, 's', JSON_OBJECT('mine', REPEAT('x', 65000)))"
 		);
 		must('work', $url, '--drain');
 		like(
-			$sql->(qq{SELECT JSON_EXTRACT(headers, '\$."ruststream-reason"') FROM $table ORDER BY id}),
+			$sql->(qq{SELECT JSON_EXTRACT(headers, '\$."ruststream-reason"') FROM jobs ORDER BY id}),
 			qr/\A"bad \? 0{900}"\n"bad \? 0{100,400}"\z/,
 			"$set: the headers get as much of a reason as they can hold");
 		is($sql->('SELECT COUNT(*), MIN(LENGTH(message)) FROM ruststream_failure'),
@@ -86,27 +81,25 @@ for my $name (sort keys %ENGINE)
 
 		for my $json (@{ $engine->{json} })
 		{
-			for my $case ([ 'a table', [], 'graves', 'graves', 's' ],
-				[ 'a group', [ '--group', 'kind' ], 'graveyard', 'jobs', 'jobs' ])
+			for my $case ([ 'in place', "outcome = 'dead'" ],
+				[ 'a group', "kind = 'graveyard'", qw(--dead-letter graveyard) ])
 			{
-				my ($what, $attached, $dead, $table, $group) = @$case;
+				my ($what, $is_dead, @moves) = @$case;
 				my $label = "$name, $json, $what";
-				$sql->("DROP TABLE IF EXISTS $_") for qw(jobs graves strict_effect);
+				$sql->("DROP TABLE IF EXISTS $_") for qw(jobs strict_effect);
 				my $columns =
-				  "(id $engine->{id}, kind $engine->{group}, headers $json, payload VARCHAR(50), locked_until $engine->{lease})";
-				$sql->("CREATE TABLE $_ $columns") for qw(jobs graves);
+				  "(id $engine->{id}, kind $engine->{group}, headers $json, payload VARCHAR(50), locked_until $engine->{lease}, ended $engine->{lease}, outcome VARCHAR(9))";
+				$sql->("CREATE TABLE jobs $columns");
 				$sql->('CREATE TABLE strict_effect (id INTEGER NOT NULL)');
 				$sql->('DELETE FROM ruststream_subscription');
 				must(
-					'attach',
-					$url,
-					'jobs',
-					qw(--id id --headers headers --payload payload --locked-until locked_until --delete-finished --create-index),
-					@$attached);
+					'attach', $url, 'jobs',
+					qw(--id id --headers headers --payload payload --locked-until locked_until --create-index),
+					qw(--group kind --processed-at ended --outcome outcome --retention 0));
 				must(
 					'subscribe', $url, 's', 'jobs',
-					'--group', $group, '--handler', $engine->{handler},
-					'--on-error', 'dead_letter', '--dead-letter', $dead);
+					'--group', 'jobs', '--handler', $engine->{handler},
+					'--on-error', 'dead_letter', @moves);
 				$sql->(
 					"INSERT INTO jobs (id, kind, headers, payload) VALUES (1, 'jobs', '{\"mine\": \"1\"}', 'dead'), (2, 'jobs', NULL, 'dead'),"
 					  . " (3, 'jobs', '{\"mine\": \"3\"}', 'error'), (4, 'jobs', '[\"none\"]', 'dead')");
@@ -115,29 +108,25 @@ for my $name (sort keys %ENGINE)
 				must('work', $url, '--drain');
 
 				my $headers = sub {
-					$sql->("SELECT headers FROM $table WHERE id = $_[0]"
-						  . ($table eq 'jobs' ? " AND kind = 'graveyard'" : ''));
+					$sql->("SELECT headers FROM jobs WHERE id = $_[0] AND $is_dead");
 				};
 				my %of = map {
 					$_ => eval { decode_json($headers->($_)) }
 					  // {}
 				} 1 .. 3;
-				is($of{1}{'ruststream-origin-queue'}, 'jobs', "$label: the queue");
-				is($of{1}{'ruststream-origin-subscription'}, 's', '.. the subscription');
-				is( $of{1}{'ruststream-origin-group'},
-					$table eq 'jobs' ? 'jobs' : undef,
-					'.. the group, if there are groups');
+				like(
+					join(' ',
+						map { $of{1}{"ruststream-$_"} // () }
+						  qw(origin-queue origin-subscription origin-group dead-lettered-at)),
+					@moves ? qr/^jobs s jobs \d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?\+00:00$/ : qr/^$/,
+					"$label: the origin and the time, if the row has moved");
 				like(
 					$of{1}{'ruststream-reason'},
 					qr/^too much of it: x{900}\x{e9}+\??$/,
 					'.. the reason, cut between characters');
 				ok(!exists $of{1}{'ruststream-sqlstate'}, '.. no SQLSTATE, because there was no error');
-				like(
-					$of{1}{'ruststream-dead-lettered-at'},
-					qr/^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?\+00:00$/,
-					'.. the time');
 				is($of{1}{mine}, '1', '.. and the original headers');
-				is($of{2}{'ruststream-origin-subscription'}, 's', "$label: headers that were NULL");
+				like($of{2}{'ruststream-reason'}, qr/^too much/, "$label: headers that were NULL");
 				is($of{3}{'ruststream-sqlstate'}, $engine->{state}, "$label: the code of an error");
 				like($of{3}{'ruststream-reason'}, qr/null/i, '.. and its message');
 				is($headers->(4), '["none"]', "$label: headers that are not an object stay unchanged");
@@ -148,16 +137,16 @@ for my $name (sort keys %ENGINE)
 					'{"\u0000": 1}',
 					'"\u0000"', '5',
 					$json eq 'TEXT' ? ('{"a": "\ud800"}', '{"a": 1e999999}', '', '{"a":' x 200 . 1 . '}' x 200) : ());
-				$sql->("DELETE FROM $_") for qw(jobs graves);
+				$sql->('DELETE FROM jobs');
 				$sql->(
 					'INSERT INTO jobs (id, kind, headers, payload) VALUES ' . join ', ',
 					map { "(1$_, 'jobs', '" . ($name eq 'mysql' ? $odd[$_] =~ s/\\/\\\\/gr : $odd[$_]) . "', 'dead')" }
 					  keys @odd);
 				must('work', $url, '--drain');
-				is($sql->("SELECT COUNT(*) FROM $table WHERE kind <> 'jobs' OR '$table' = 'graves'"),
+				is($sql->("SELECT COUNT(*) FROM jobs WHERE $is_dead"),
 					@odd, "$label: rows with odd headers become dead letters");
-				must('redrive', $url, 's');
-				is($sql->("SELECT COUNT(*) FROM jobs WHERE kind = 'jobs'"), @odd, '.. and move back');
+				must('redrive', $url, 'jobs');
+				is($sql->("SELECT COUNT(*) FROM jobs WHERE kind = 'jobs' AND ended IS NULL"), @odd, '.. and move back');
 			}
 		}
 

@@ -240,6 +240,16 @@ sub history
 	return;
 }
 
+sub snooze
+{
+	my $worker = work(['later'], 3600);
+	answer(receive(), 202, 'ruststream-snooze: 3000000000');
+	like((finish($worker))[2], qr/delivered 1, of which 0 failed/, "$name: a response can snooze its task");
+	is(ask("SELECT attempt FROM jobs WHERE retry_after > '2100-01-01'") . failure('later'),
+		1, '.. which is no attempt and no failure');
+	return;
+}
+
 sub cancel
 {
 	ask("INSERT INTO jobs (id) VALUES ('long')");
@@ -311,6 +321,7 @@ for (sort keys %ENGINE)
 	}
 	requests();
 	responses();
+	snooze();
 	parallel();
 	if ($name ne 'postgres')
 	{

@@ -128,8 +128,10 @@ work(void)
 									 .attempt_column = "attempt",
 									 .locked_until_column = "locked_until",
 									 .payload_column = "payload",
-									 .create_index = true,
-									 .delete_finished = true};
+									 .processed_at_column = "ended_at",
+									 .outcome_column = "outcome",
+									 .has_retention = true,
+									 .create_index = true};
 	const ruststream_queue keyed = {.table = "keyed",
 									.id_column = "id",
 									.partition_key_column = "payload",
@@ -140,8 +142,7 @@ work(void)
 											.queue = "leased",
 											.handler = "INSERT INTO effect VALUES (:id);"
 													   "SELECT ruststream_retry_after(0, 'again')"
-													   " WHERE :attempt = 1",
-											.dead_letter = "dead"};
+													   " WHERE :attempt = 1"};
 	const ruststream_subscription by_program = {
 		.name = "program", .queue = "keyed", .program = "exit 12"};
 	const ruststream_queue batched = {.table = "batched",
@@ -169,7 +170,10 @@ work(void)
 		   went_well(db, ruststream_subscribe(db, &by_sql)) &&
 		   went_well(db, ruststream_subscribe(db, &by_program)) &&
 		   went_well(db, ruststream_subscribe(db, &by_batch)) &&
-		   went_well(db, ruststream_publish(db, &task, NULL, 0));
+		   went_well(db, ruststream_publish(db, &task, NULL, 0)) &&
+		   went_well(db, ruststream_publish(db, &task, NULL, 0)) &&
+		   went_well(db, ruststream_cancel(db, "leased", "3", "why", NULL)) &&
+		   went_well(db, ruststream_redrive(db, "leased", "1", NULL, NULL));
 	for (int i = 0; i < 3 && well; i++)
 	{
 		well = went_well(db, ruststream_worker_open(db, names[i], NULL, NULL, &worker)) &&
@@ -187,9 +191,7 @@ begin(void)
 {
 	(void) unlink(path);
 	run("CREATE TABLE leased (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, attempt INTEGER,"
-		" retry_after TEXT, locked_until TEXT);"
-		"CREATE TABLE dead (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER,"
-		" retry_after TEXT, locked_until TEXT);"
+		" retry_after TEXT, locked_until TEXT, ended_at TEXT, outcome TEXT);"
 		"CREATE TABLE keyed (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, attempt INTEGER);"
 		"CREATE TABLE effect (id INTEGER);"
 		"CREATE TABLE batched (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, attempt INTEGER,"
@@ -221,8 +223,7 @@ main(int argc, char **argv)
 		rounds++;
 		twice += number("SELECT count(*) - count(DISTINCT id) FROM effect");
 		lost += number("SELECT (SELECT count(*) FROM leased WHERE id = 1)"
-					   " + (SELECT count(*) FROM effect WHERE id = 1)"
-					   " + (SELECT count(*) FROM dead WHERE id = 1)") != 1;
+					   " + (SELECT count(*) FROM effect WHERE id = 1)") != 1;
 		lost += number("SELECT count(*) FROM batched") != 3;
 	}
 	(void) snprintf(name, sizeof(name), "%ld allocations failed, one per run, and nothing crashed",

@@ -1,4 +1,4 @@
-# The client on MariaDB or MySQL: connections, tables, handlers, isolation levels, dead letters and ids.
+# The client on MariaDB or MySQL: connections, tables, handlers, isolation levels and ids.
 use strict;
 use warnings;
 use FindBin;
@@ -98,13 +98,13 @@ is(left(), '01', '.. and the subscription delivers');
 
 # ------------------------------------------------------------------ handlers
 
-new_queue('row_lock', qw(--retry-after retry_after));
-sql('CREATE TABLE printer SELECT FALSE AS busy; CREATE TABLE sent (address TEXT); CREATE TABLE dead LIKE jobs');
+new_queue('row_lock', qw(--retry-after retry_after --group group_name));
+sql('CREATE TABLE printer SELECT FALSE AS busy; CREATE TABLE sent (address TEXT)');
 sql("DELIMITER //\n" . documented('editions/client-reference.md', qr/^(CREATE PROCEDURE mailer .*?^END)$/ms) . '//');
 subscribe('mailer', qw(--dead-letter dead));
 sql(q{INSERT INTO jobs (payload) VALUES ('{"to": "ada"}'), ('{}')});
 work();
-is(sql('SELECT CONCAT(address, payload) FROM sent, dead'),
+is(sql(q{SELECT CONCAT(address, payload) FROM sent, jobs WHERE group_name = 'dead'}),
 	'ada{}', 'the procedure of docs/editions/client-reference.md works');
 
 new_queue('row_lock', qw(--retry-after retry_after));
@@ -357,36 +357,6 @@ for my $form (sort keys %FORM)
 		0, "$form: a callback fails twice");
 	is(sql('SELECT transient, acked, discarded FROM ruststream_counter'),
 		'1 1 1', '.. a deadlock is tried again, and on_error applies only to the other error');
-}
-
-# ------------------------------------------------------------------ dead letters
-
-# redrive returns dead letters like newly published rows, and keeps those of other subscriptions.
-for my $case (
-	[ 'a table', [], 'jobs_dead', 'jobs_dead', 'queue' ],
-	[ 'a group', [qw(--group group_name)], 'lost', 'jobs', 'group' ])
-{
-	my ($what, $roles, $dead, $table, $origin) = @$case;
-	new_queue('row_lock');
-	sql('ALTER TABLE jobs ADD headers JSON; CREATE TABLE jobs_dead LIKE jobs');
-	must(
-		'attach',
-		$url,
-		'jobs',
-		qw(--id id --payload payload --headers headers --attempt attempt --retry-after retry_after --delete-finished --create-index),
-		@$roles);
-	subscribe(q{SET @ruststream_outcome = 'dead_letter'}, '--dead-letter', $dead);
-	sql(q{INSERT INTO jobs (payload, headers, attempt) VALUES ('a', '{"key": "a"}', 3), ('b', NULL, 3)});
-	work();
-	sql(qq{INSERT INTO $table (id, group_name, headers) VALUES (9, 'lost', '{"ruststream-origin-$origin": "other"}')});
-	is(must('redrive', $url, 's', 2), "1\n", "one dead letter of $what is moved back");
-	work();
-	is(must('redrive', $url, 's'), "2\n", "dead letters of $what are moved back");
-	is( sql(q{SELECT GROUP_CONCAT(id, payload, attempt, group_name, JSON_LENGTH(headers) ORDER BY id) FROM jobs WHERE id < 9}
-		),
-		'1a1s1,2b1s0',
-		'.. as new tasks');
-	is(sql("SELECT COUNT(*) FROM $table WHERE id = 9"), 1, '.. and not those of others');
 }
 
 # ------------------------------------------------------------- odd ids, held rows

@@ -37,6 +37,7 @@ static const char *const columns[RS_ROLE_COUNT] = {
 	[RS_ROLE_PROCESSED_AT] = "processed_at",
 	[RS_ROLE_LOCKED_UNTIL] = "locked_until",
 	[RS_ROLE_PAYLOAD] = "order",
+	[RS_ROLE_OUTCOME] = "outcome",
 };
 
 static const char create[] =
@@ -45,7 +46,7 @@ static const char create[] =
 	" `partition` VARCHAR(50),"
 	" retry_after DATETIME(6) NOT NULL DEFAULT '2000-01-01',"
 	" attempt INT, processed_at DATETIME(6), locked_until DATETIME,"
-	" `order` TEXT) ENGINE = InnoDB";
+	" `order` TEXT, outcome VARCHAR(9)) ENGINE = InnoDB";
 
 static void
 complain(const char *text, const char *what)
@@ -78,6 +79,7 @@ bind(MYSQL_BIND *bound, rs_parameter parameter)
 			return;
 		case RS_PARAM_ATTEMPT:
 		case RS_PARAM_LIMIT:
+		case RS_PARAM_OFFSET:
 		case RS_PARAM_PRIORITY:
 			bound->buffer_type = MYSQL_TYPE_LONGLONG;
 			bound->buffer = &number;
@@ -185,11 +187,9 @@ check_statement(const char *text, rs_operation operation, const rs_statement *re
 	char explain[16384];
 	MYSQL_BIND bound[RS_MAX_PARAMETERS];
 	MYSQL_STMT *prepared = mysql_stmt_init(db);
-	/*
-	 * Counting dead letters reads them in any order up to a limit, and redrive reads all of them.
-	 */
-	bool any_order = operation == RS_OP_DEPTH_DEAD_GROUP || operation == RS_OP_DEPTH_DEAD_TABLE ||
-					 operation == RS_OP_GIVE_BACK_TABLE || operation == RS_OP_PUBLISH;
+	/* Counting dead letters reads them in any order up to a limit. */
+	bool any_order = operation == RS_OP_DEPTH_DEAD_GROUP || operation == RS_OP_COUNT_DEAD ||
+					 operation == RS_OP_PUBLISH;
 
 	statements++;
 	(void) snprintf(explain, sizeof(explain), "%s%s", any_order ? "" : prefix, text);
@@ -214,9 +214,6 @@ check_statement(const char *text, rs_operation operation, const rs_statement *re
 static void
 check_table(const rs_table *table)
 {
-	static const char *const moved[] = {"id", "order"};
-	static const rs_destination dead = {
-		.schema = "app", .name = "dead", .columns = moved, .column_count = 2};
 	char text[16000];
 
 	run("DROP TABLE IF EXISTS queue");
@@ -236,7 +233,7 @@ check_table(const rs_table *table)
 			 i++)
 		{
 			rs_statement rendered = rs_statement_render(RS_DIALECT_MYSQL, (rs_operation) operation,
-														i, table, &dead, text, sizeof(text));
+														i, table, NULL, text, sizeof(text));
 
 			id = 3;
 			check_statement(text, (rs_operation) operation, &rendered);
@@ -287,8 +284,6 @@ main(int argc, char **argv)
 	}
 	if (!mariadb_connection(db))
 		run("SET SESSION explain_format = 'TRADITIONAL'");
-	run(create);
-	run("CREATE TABLE dead LIKE queue");
 	for (unsigned form = 0; form < RS_FORM_COUNT; form++)
 	{
 		/* One bit per role, and one for FIFO groups. */
@@ -305,6 +300,8 @@ main(int argc, char **argv)
 			table.column[RS_ROLE_ID] = columns[RS_ROLE_ID];
 			table.column[RS_ROLE_ATTEMPT] = columns[RS_ROLE_ATTEMPT];
 			table.column[RS_ROLE_PAYLOAD] = columns[RS_ROLE_PAYLOAD];
+			if (table.column[RS_ROLE_PROCESSED_AT] != NULL)
+				table.column[RS_ROLE_OUTCOME] = columns[RS_ROLE_OUTCOME];
 			if (form == RS_FORM_LEASE)
 				table.column[RS_ROLE_LOCKED_UNTIL] = columns[RS_ROLE_LOCKED_UNTIL];
 			if (form == RS_FORM_ADVISORY_LOCK)

@@ -30,9 +30,8 @@ on_each_engine
 		my $columns =
 		  "id $id, payload VARCHAR(20) DEFAULT 'new', attempt INT, urgency $priority, due $time, part VARCHAR(9) DEFAULT 's', lease DATETIME";
 		$sql->(
-			join '',
-			'DELETE FROM ruststream_subscription; DELETE FROM seen;',
-			map { "DROP TABLE IF EXISTS $_; CREATE TABLE $_ ($columns);" } qw(jobs dead));
+			"DELETE FROM ruststream_subscription; DELETE FROM seen; DROP TABLE IF EXISTS jobs; CREATE TABLE jobs ($columns)"
+		);
 		return $attach->(@options);
 	};
 	my $usual = sub { $create->('INT NOT NULL DEFAULT 0', $clock, @_) };
@@ -105,16 +104,12 @@ on_each_engine
 	is($sql->("SELECT urgency FROM jobs WHERE due > '2020-01-01'"),
 		0, 'without defaults, publish writes 0 and the present');
 
-	for my $options ([], [qw(--group part)])
-	{
-		$usual->(@lease, @$options);
-		$subscribe->($says->('dead_letter', 'TRUE'), qw(--dead-letter dead));
-		$sql->("INSERT INTO jobs (due) VALUES ('2003-01-01'), ('2002-01-01'), ('2001-01-01')");
-		$drain->();
-		must('redrive', $url, 's');
-		is($sql->("SELECT COUNT(*) FROM jobs WHERE due > '2020-01-01' GROUP BY due"),
-			3, "redrive gives all rows one time (@$options)");
-	}
+	$usual->(@lease, qw(--group part));
+	$subscribe->($says->('dead_letter', 'TRUE'), qw(--dead-letter dead));
+	$sql->("INSERT INTO jobs (due) VALUES ('2003-01-01'), ('2002-01-01'), ('2001-01-01')");
+	$drain->();
+	must('redrive', $url, 'jobs');
+	is($sql->("SELECT COUNT(*) FROM jobs WHERE due > '2020-01-01' GROUP BY due"), 3, 'redrive gives all rows one time');
 
 	$usual->(@lease, qw(--partition-key part));
 	$subscribe->($note, '--coalescing');

@@ -36,17 +36,19 @@ sub publish
 }
 sub failures { return app('SELECT message FROM ruststream.failure ORDER BY id'); }
 
+my $DEAD = "FROM jobs WHERE outcome = 'dead'";
+
 sub fresh
 {
 	my ($form, $handler, $settings) = @_;
 	unlink glob "$place/*";
 	app('SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions',
-		'DROP TABLE IF EXISTS jobs, dead CASCADE',
+		'DROP TABLE IF EXISTS jobs CASCADE',
 		'TRUNCATE effect',
-		"SELECT ruststream.create_queue('jobs', '$form'"
+		"SELECT ruststream.create_queue('jobs', '$form', retention => '0'"
 		  . ($form eq 'advisory_lock' ? ", lock_key => 'job-{id}')" : ')'),
-		'CREATE TABLE dead (LIKE jobs)',
-		"SELECT ruststream.subscribe('s', 'jobs', $handler, dead_letter => 'dead', retry_delay => '1 h', poll_interval => '100 ms', "
+
+		"SELECT ruststream.subscribe('s', 'jobs', $handler, retry_delay => '1 h', poll_interval => '100 ms', "
 		  . ($settings // 'workers => 0') . ')');
 	return;
 }
@@ -181,14 +183,15 @@ is(stop($worker), 0, '.. until SIGTERM');
 for my $form (qw(row_lock lease))
 {
 	fresh($form, 'NULL');
-	publish(0, 3, 10, 11, 12, 13, 14, 0);
+	publish(0, 3, 10, 11, 12, 13, 14, 0, 15);
 	app('DROP TABLE IF EXISTS keeps', 'CREATE TABLE keeps (id bigint REFERENCES jobs)', 'INSERT INTO keeps VALUES (8)');
-	exits(0, qr/delivered 9, of which 3 failed/, 'work', $url, 's', '--drain', '--exec',
+	exits(0, qr/delivered 10, of which 3 failed/, 'work', $url, 's', '--drain', '--exec',
 		q{[ $RUSTSTREAM_ATTEMPT$RUSTSTREAM_QUEUE = 2jobs ] && exit; echo 9000 later; printf 'w\377hy' >&2; exit $(cat)}
 	);
-	is(app("SELECT payload, attempt, retry_after > now() + '2 h' FROM jobs ORDER BY id"),
-		"3|2|f\n11|2|t\n0|2|f", "$form: exit statuses are outcomes");
-	is(app('SELECT payload FROM dead ORDER BY id'), "13\n14", '.. including dead letters');
+	is( app("SELECT payload, attempt, retry_after > now() + '2 h' FROM jobs WHERE processed_at IS NULL ORDER BY id"),
+		"3|2|f\n11|2|t\n0|2|f\n15|1|t",
+		"$form: exit statuses are outcomes");
+	is(app("SELECT payload $DEAD ORDER BY id"), "13\n14", '.. including dead letters');
 	like(
 		failures(),
 		qr/^w\?hy: the program ended with status 3\n.*foreign key/s,
@@ -199,22 +202,21 @@ for my $form (qw(row_lock lease))
 	exits(0, qr/delivered 3/,
 		'work', $url, 's', '--drain', '--batch-size', 5, '--exec',
 		q{[ $RUSTSTREAM_ROWS = 3 ] && sed 's/.*"\(.*\)".$/\1/'});
-	is(app('SELECT j.id, d.id FROM jobs AS j, dead AS d'), '2|3', 'a batch has an outcome per row');
+	is(app('SELECT id, outcome FROM jobs ORDER BY id'), "2|\n3|dead", 'a batch has an outcome per row');
 	publish(1);
 	exits(0, qr/cancelled after its timeout of 50 ms/,
 		'work', $url, 's', '--drain', '--exec', $WAITS, '--timeout', '50ms');
 
 	fresh($form, 'NULL');
 	my $type = $form eq 'lease' ? 'json' : 'text';
-	app(map {
-			"ALTER TABLE $_ ALTER payload DROP DEFAULT, ALTER payload DROP NOT NULL, ALTER payload TYPE $type, ALTER headers TYPE json"
-		} qw(jobs dead));
+	app("ALTER TABLE jobs ALTER payload DROP DEFAULT, ALTER payload DROP NOT NULL, ALTER payload TYPE $type, ALTER headers TYPE json"
+	);
 	app(q{INSERT INTO jobs (payload, headers) VALUES ('{"a": "\u0000"}', '{}'), ('[1e999999]', '{}'), ('1', '{"a": "\ud800"}'), (NULL, '["\u0000"]'), ('"[1]"', '{}')}
 	);
 	exits(0, qr/delivered 5, of which 4 failed/, 'work', $url, qw(s --drain --batch-size 3 --exec),
 		"cat >>$place/seen");
 	like(`cat $place/seen`, qr/\A.*"payload":"\[1\]"\}\n\z/, "$type that jsonb refuses does not arrive as a string");
-	is(app('SELECT count(*) FROM dead'), 4, '.. but is undecodable');
+	is(app("SELECT count(*) $DEAD"), 4, '.. but is undecodable');
 
 	fresh($form, 'NULL', "lease => '1 s'");
 	publish(1 .. 4);
@@ -331,13 +333,13 @@ finish($worker);
 app(q{CREATE FUNCTION complain(payload jsonb) RETURNS void LANGUAGE plpgsql
 	AS $$BEGIN RAISE USING MESSAGE = chr(8364) || E'\bruststream', DETAIL = chr(8364), HINT = chr(8364); END$$});
 fresh('row_lock', "'complain'", 'workers => 0, max_attempts => 1');
-app(map { "ALTER TABLE $_ ALTER headers TYPE json" } qw(jobs dead));
+app("ALTER TABLE jobs ALTER headers TYPE json");
 publish(1);
 like(
 	app('SET client_encoding = latin1', "CALL ruststream.drain('s')"),
 	qr/failed \(attempt 1\): \?/,
 	"a warning omits what the client's encoding lacks");
-is(app(q{SELECT headers ->> 'ruststream-reason' = chr(8364) || E'\bruststream' FROM dead}),
+is(app(q{SELECT headers ->> 'ruststream-reason' = chr(8364) || E'\bruststream' FROM jobs WHERE outcome = 'dead'}),
 	't', '.. and the dead letter has the exact reason');
 
 my $latin = server()->url('latin') =~ s/postgres@/app@/r;
@@ -394,7 +396,7 @@ app(q{CREATE FUNCTION refuse(jsonb) RETURNS void LANGUAGE plpgsql AS 'BEGIN SET 
 );
 fresh('row_lock', "'refuse'", 'workers => 0, max_attempts => 1');
 publish(1);
-is((run('work', $url, '--drain'))[0] . '|' . app('SELECT count(*) FROM dead'),
+is((run('work', $url, '--drain'))[0] . '|' . app("SELECT count(*) $DEAD"),
 	'0|1', "a handler's own read-only error counts as an attempt");
 
 done_testing();

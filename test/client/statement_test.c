@@ -30,6 +30,8 @@ static const char *const columns[RS_ROLE_COUNT] = {
 	[RS_ROLE_LOCKED_UNTIL] = "locked_until",
 	[RS_ROLE_HEADERS] = "headers",
 	[RS_ROLE_PAYLOAD] = "order",
+	[RS_ROLE_OUTCOME] = "outcome",
+	[RS_ROLE_UNIQUE_KEY] = "once",
 };
 
 static void
@@ -111,23 +113,20 @@ check_statement(const char *text, rs_operation operation, const rs_table *table,
 		complain(text, "wrong number of parameters");
 	(void) sqlite3_finalize(statement);
 	/* Counting dead letters reads them in any order up to a limit. */
-	if (operation != RS_OP_DEPTH_DEAD_GROUP && operation != RS_OP_DEPTH_DEAD_TABLE)
+	if (operation != RS_OP_DEPTH_DEAD_GROUP)
 		check_plan(text, by_id_alone);
 }
 
 static void
 check_table(const rs_table *table)
 {
-	static const char *const moved[] = {"id", "order", "locked_until"};
-	const rs_destination dead = {
-		.schema = "main", .name = "dead", .columns = moved, .column_count = 3};
 	char text[12288];
 
 	run("DROP TABLE IF EXISTS \"a \"\"queue\"");
 	run("CREATE TABLE \"a \"\"queue\" (id INTEGER PRIMARY KEY, \"grou\"\"p\" TEXT, priority "
 		"INTEGER,"
 		" partition TEXT, retry_after TEXT, attempt INTEGER, processed_at TEXT, locked_until TEXT,"
-		" headers TEXT, \"order\" TEXT)");
+		" headers TEXT, \"order\" TEXT, outcome TEXT, once TEXT UNIQUE)");
 	for (int index = 0; index < RS_INDEX_COUNT; index++)
 	{
 		if (!rs_index_is_needed(RS_DIALECT_SQLITE, table, (rs_index) index))
@@ -142,7 +141,7 @@ check_table(const rs_table *table)
 		for (int i = 0; i < count; i++)
 		{
 			rs_statement rendered = rs_statement_render(RS_DIALECT_SQLITE, (rs_operation) operation,
-														i, table, &dead, text, sizeof(text));
+														i, table, NULL, text, sizeof(text));
 
 			check_statement(text, (rs_operation) operation, table, &rendered);
 		}
@@ -231,7 +230,6 @@ main(void)
 	for (size_t i = 0; i < sizeof(functions) / sizeof(functions[0]); i++)
 		(void) sqlite3_create_function(db, functions[i], 1, SQLITE_UTF8, NULL, never_held, NULL,
 									   NULL);
-	run("CREATE TABLE dead (id INTEGER PRIMARY KEY, \"order\" TEXT, locked_until TEXT)");
 	for (int form = 0; form < 3; form++)
 	{
 		for (unsigned roles = 0; roles < 1u << 8; roles++)
@@ -240,6 +238,11 @@ main(void)
 
 			for (int i = 0; i < 8; i++)
 				table.column[optional[i]] = roles & (1u << i) ? columns[optional[i]] : NULL;
+			if (table.column[RS_ROLE_PROCESSED_AT] != NULL && table.column[RS_ROLE_PAYLOAD] != NULL)
+			{
+				table.column[RS_ROLE_OUTCOME] = columns[RS_ROLE_OUTCOME];
+				table.column[RS_ROLE_UNIQUE_KEY] = columns[RS_ROLE_UNIQUE_KEY];
+			}
 			if (form == 0)
 				table.lock_key = "it's {grou\"p}-{{{id}}}";
 			else

@@ -282,7 +282,9 @@ redrive(tables *me, const char *name, const char *id)
 {
 	int64_t moved;
 
-	if (ruststream_redrive(me->db, name, id, &moved) != RUSTSTREAM_OK)
+	if (tables_subscription(me, name) == NULL ||
+		ruststream_redrive(me->db, tables_subscription(me, name)->queue.table, id, NULL, &moved) !=
+			RUSTSTREAM_OK)
 		return tables_fail(me);
 	return moved > 0
 			   ? json_object()

@@ -3,8 +3,8 @@
  * catalog.h
  *	  Queues, subscriptions and schedules: store them, load them and check them.
  *
- * This directory also has the public calls that need no worker: manage.c, publish.c, redrive.c and
- * status.c.  Each of them loads a plan (rs_plan) and frees it before it returns.
+ * This directory also has the public calls that need no worker: manage.c, publish.c, cancel.c,
+ *redrive.c and status.c.  Each of them loads a plan (rs_plan) and frees it before it returns.
  *
  *-------------------------------------------------------------------------
  */
@@ -40,16 +40,24 @@ enum
 /* check_queue.c: check the queue's description against its table, and complete the plan. */
 extern bool rs_bind_queue(rs_session *session, rs_plan *plan);
 extern bool rs_check_writable(rs_session *session, const rs_plan *plan);
-extern bool rs_bind_dead_table(rs_session *session, rs_plan *plan);
-extern bool rs_check_dead_columns(rs_session *session, const rs_plan *plan);
 /* Return CREATE INDEX for a missing index, or NULL.  The caller checks the arena for failure. */
 extern const char *rs_missing_index(const rs_session *session, rs_plan *plan, rs_index index);
+extern const char *rs_index_purpose(rs_index index); /* for messages */
 /* Return the column with this name, or NULL.  The name may be NULL. */
 extern const rs_value *rs_find_column(const rs_rows *columns, const char *name);
 
 /* check_order.c: refuse, or warn about, columns of a bound queue that spoil the claim order. */
 extern bool rs_check_order(rs_session *session, rs_plan *plan);
 extern bool rs_warn_about_order(ruststream *handle, rs_plan *plan);
+/* Return true if new tasks get a constant as their time, which then says nothing about their age.
+ */
+extern bool rs_has_constant_time(const rs_plan *plan);
+
+/* task.c: the functions are described there. */
+extern bool rs_bind_task(rs_binding *with, const char *id);
+extern bool rs_simplify_reason(const rs_session *session, char *reason);
+struct json_t;
+extern bool rs_bind_headers(rs_binding *with, rs_arena *arena, struct json_t *headers);
 
 /* check_subscription.c: call rs_bind_queue, and check the subscription's settings. */
 extern bool rs_bind_subscription(rs_session *session, rs_plan *plan);
@@ -58,8 +66,10 @@ extern bool rs_bind_subscription(rs_session *session, rs_plan *plan);
 
 typedef enum rs_schedule_event
 {
-	RS_SCHEDULE_CHANGED, /* its subscription may have changed, or its run is retried */
+	RS_SCHEDULE_CHANGED, /* its subscription may have changed */
 	RS_RUN_CLAIMED,
+	RS_RUN_RETRIED,
+	RS_RUN_SNOOZED,
 	RS_RUN_ENDED
 } rs_schedule_event;
 

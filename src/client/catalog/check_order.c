@@ -52,6 +52,15 @@ is_constant(const char *value)
 	return value[0] == '\'' || value[strspn(value, "0123456789-:. ")] == '\0';
 }
 
+bool
+rs_has_constant_time(const rs_plan *plan)
+{
+	const rs_value *column = column_of(plan, RS_ROLE_RETRY_AFTER);
+
+	return column != NULL && column[RS_COLUMN_DEFAULT].text != NULL &&
+		   is_constant(column[RS_COLUMN_DEFAULT].text);
+}
+
 /* Return true if a default of retry_after is a local time, which workers would read as UTC. */
 static bool
 is_local(const rs_plan *plan, const char *value, rs_dialect dialect)

@@ -202,12 +202,39 @@ index_is_suitable(rs_dialect dialect, rs_plan *plan, rs_index index, rs_value *c
 		if (roles[i] == RS_ROLE_PROCESSED_AT)
 			processed = NULL;
 	}
-	if (index == RS_INDEX_LEASE)
+	if (index == RS_INDEX_LEASE || index == RS_INDEX_OUTCOME)
 		return true;
 	/* The index must exclude processed rows.  Otherwise they would accumulate at its start. */
 	if (processed == NULL || partial == NULL)
 		return processed == NULL && partial == NULL;
 	return rs_sqlite_null_condition(partial, tested) && strcasecmp(tested, processed) == 0;
+}
+
+/* Return true if the index that starts at this row makes one column unique in all rows. */
+static bool
+makes_unique(const rs_rows *indexes, int first, const char *column)
+{
+	const rs_value *part = indexes->row[first];
+
+	return width_of(indexes, first) == 1 && is_column(part, column) &&
+		   part[INDEX_IS_UNIQUE].integer != 0 && part[INDEX_IF_PARTIAL].kind == RS_NULL;
+}
+
+/* Require an index for the unique key, because only that decides between concurrent publishers. */
+static bool
+check_unique_key(rs_session *session, const rs_plan *plan, const rs_rows *indexes)
+{
+	const char *column = plan->queue.unique_key_column;
+
+	if (column == NULL)
+		return true;
+	for (int i = 0; i < indexes->count; i += width_of(indexes, i))
+	{
+		if (makes_unique(indexes, i, column))
+			return true;
+	}
+	return rs_refuse(session, "Create a unique index on this column alone, without a condition.",
+					 "column \"%s\" of table \"%s\" is not a unique key", column, plan->table.name);
 }
 
 /* Check that the id is unique, and note the indexes that serve claims. */
@@ -221,8 +248,7 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 	for (int i = 0; i < indexes->count; i += width_of(indexes, i))
 	{
 		const rs_value *part = indexes->row[i];
-		bool fits = width_of(indexes, i) == 1 && is_column(part, id) &&
-					part[INDEX_IS_UNIQUE].integer != 0 && part[INDEX_IF_PARTIAL].kind == RS_NULL;
+		bool fits = makes_unique(indexes, i, id);
 
 		is_unique |= fits;
 		is_primary |= fits && strcmp(part[INDEX_NAME].text, "PRIMARY") == 0;
@@ -243,6 +269,12 @@ check_indexes(rs_session *session, rs_plan *plan, const rs_rows *indexes)
 					 "The id must be the only column of a primary key, or of a unique index "
 					 "without a condition.",
 					 "column \"%s\" of table \"%s\" is not a unique key", id, plan->table.name);
+}
+
+const char *
+rs_index_purpose(rs_index index)
+{
+	return index == RS_INDEX_OUTCOME ? "ended tasks" : "claims";
 }
 
 const char *
@@ -273,6 +305,20 @@ check_problem(rs_session *session, rs_problem problem)
 					 problem.subject);
 }
 
+static bool
+check_retention(rs_session *session, const ruststream_queue *queue)
+{
+	if (!queue->has_retention)
+		return true;
+	if (queue->retention < 0 || queue->retention > RS_MAX_MILLISECONDS)
+		return rs_refuse(session, "Give a number of milliseconds, or omit the retention.",
+						 "retention cannot be %lld ms", (long long) queue->retention);
+	if (queue->outcome_column == NULL)
+		return rs_refuse(session, "Attach the queue with --processed-at and --outcome.",
+						 "a retention needs an outcome column");
+	return true;
+}
+
 static rs_table
 table_of(const ruststream_queue *queue)
 {
@@ -287,7 +333,10 @@ table_of(const ruststream_queue *queue)
 				   [RS_ROLE_PROCESSED_AT] = queue->processed_at_column,
 				   [RS_ROLE_LOCKED_UNTIL] = queue->locked_until_column,
 				   [RS_ROLE_HEADERS] = queue->headers_column,
-				   [RS_ROLE_PAYLOAD] = queue->payload_column},
+				   [RS_ROLE_PAYLOAD] = queue->payload_column,
+				   [RS_ROLE_OUTCOME] = queue->outcome_column,
+				   [RS_ROLE_UNIQUE_KEY] = queue->unique_key_column},
+		.deletes_ended = queue->has_retention && queue->retention == 0,
 		.fifo = queue->fifo,
 		.lock_key = queue->lock_key,
 	};
@@ -311,10 +360,12 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 		!check_problem(session, rs_table_check(table)) ||
 		!check_problem(session, rs_table_check_dialect(dialect, table)))
 		return false;
+	if (!check_retention(session, &plan->queue))
+		return false;
 	if (!read_structure(session, &table->schema, &table->name, &plan->columns, &indexes))
 		return false;
 	if (!check_columns(session, plan) || !check_indexes(session, plan, &indexes) ||
-		!rs_check_memory(session, &plan->arena))
+		!check_unique_key(session, plan, &indexes) || !rs_check_memory(session, &plan->arena))
 		return false;
 	for (rs_role role = 0; role < RS_ROLE_COUNT && dialect == RS_DIALECT_MYSQL; role++)
 	{
@@ -336,45 +387,4 @@ rs_bind_queue(rs_session *session, rs_plan *plan)
 	return rs_refuse(
 		session, "Declare the column NOT NULL, because a row without an id cannot be settled.",
 		"column \"%s\" of table \"%s\" may be NULL", plan->queue.id_column, table->name);
-}
-
-/* Describe the dead-letter table.  A column that it lacks stops only the moves, not the worker. */
-bool
-rs_bind_dead_table(rs_session *session, rs_plan *plan)
-{
-	const char **names = rs_alloc(&plan->arena, sizeof(char *) * (size_t) plan->columns.count);
-	rs_destination *dead = &plan->destination;
-	rs_rows columns = {.arena = &plan->arena};
-
-	*dead = (rs_destination){.name = plan->subscription.dead_letter, .columns = names};
-	if (!rs_check_memory(session, &plan->arena) ||
-		!read_structure(session, &dead->schema, &dead->name, &columns, NULL))
-		return false;
-	if (strcmp(dead->name, plan->table.name) == 0)
-		return rs_refuse(session, "Name another table.",
-						 "the dead letters of \"%s\" cannot go into the same table", dead->name);
-	for (int i = 0; i < plan->columns.count; i++)
-	{
-		const char *name = plan->columns.row[i][RS_COLUMN_NAME].text;
-		const rs_value *to = rs_find_column(&columns, name);
-
-		if (plan->columns.row[i][RS_COLUMN_IS_GENERATED].integer != 0)
-			continue;
-		if (plan->unmovable == NULL && (to == NULL || to[RS_COLUMN_IS_GENERATED].integer != 0))
-			plan->unmovable = name;
-		names[dead->column_count++] = name;
-	}
-	plan->policy.dead_letter_is_table = true;
-	return true;
-}
-
-/* Check that the dead-letter table, if any, has all columns that a move copies. */
-bool
-rs_check_dead_columns(rs_session *session, const rs_plan *plan)
-{
-	if (plan->unmovable == NULL)
-		return true;
-	return rs_refuse(session, "Give the dead-letter table every column of its queue.",
-					 "dead-letter table \"%s\" has no column \"%s\" to write",
-					 plan->destination.name, plan->unmovable);
 }

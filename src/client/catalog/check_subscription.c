@@ -10,6 +10,9 @@
 #include "client/catalog/catalog.h"
 #include "client/handler/handler.h"
 
+#define DESTINATION_HINT                                                                           \
+	"Attach the queue with --processed-at and --outcome, or set dead_letter to a group."
+
 static bool
 check_indexes(rs_session *session, rs_plan *plan)
 {
@@ -18,9 +21,9 @@ check_indexes(rs_session *session, rs_plan *plan)
 		const char *missing = rs_missing_index(session, plan, index);
 
 		if (missing != NULL)
-			return rs_refuse(session,
-							 rs_print(&plan->arena, "Use --create-index, or run: %s", missing),
-							 "table \"%s\" has no index for its claims", plan->table.name);
+			return rs_refuse(
+				session, rs_print(&plan->arena, "Use --create-index, or run: %s", missing),
+				"table \"%s\" has no index for its %s", plan->table.name, rs_index_purpose(index));
 	}
 	return rs_check_memory(session, &plan->arena);
 }
@@ -72,19 +75,24 @@ bind_dead_letter(rs_session *session, rs_plan *plan)
 {
 	const ruststream_subscription *from = &plan->subscription;
 
+	plan->policy.dead_letter_in_place =
+		from->dead_letter == NULL && plan->queue.outcome_column != NULL;
 	/* A schedule needs no dead_letter: the failed run ends, and the schedule continues. */
-	plan->policy.has_dead_letter = from->dead_letter != NULL || from->schedule != NULL;
+	plan->policy.has_dead_letter =
+		from->dead_letter != NULL || plan->policy.dead_letter_in_place || from->schedule != NULL;
 	plan->policy.max_attempts = from->max_attempts;
 	if (from->max_attempts > 0 && !plan->policy.has_dead_letter)
-		return rs_refuse(session, "Set dead_letter to a group or table.",
-						 "max_attempts needs a dead_letter");
+		return rs_refuse(session, DESTINATION_HINT,
+						 "max_attempts needs an outcome column or a dead_letter");
 	if (from->max_attempts > 0 && plan->queue.attempt_column == NULL)
 		return rs_refuse(session, "Attach the queue with a column for the attempt.",
 						 "max_attempts needs a queue that counts attempts");
 	if (from->dead_letter == NULL)
 		return true;
 	if (plan->queue.group_column == NULL)
-		return rs_bind_dead_table(session, plan);
+		return rs_refuse(session, "Omit dead_letter, and attach the queue with --outcome.",
+						 "dead_letter names a group, but queue \"%s\" has no groups",
+						 plan->table.name);
 	if (strcmp(from->dead_letter, plan->group) != 0)
 		return true;
 	return rs_refuse(session, "Name another group.",
@@ -109,8 +117,8 @@ bind_policy(rs_session *session, rs_plan *plan)
 	if (policy->has_dead_letter || (policy->on_error != RS_OUTCOME_DEAD_LETTER &&
 									policy->on_decode_error != RS_OUTCOME_DEAD_LETTER))
 		return true;
-	return rs_refuse(session, "Set dead_letter to a group or table.",
-					 "%s is dead_letter, but no dead-letter group or table is set",
+	return rs_refuse(session, DESTINATION_HINT,
+					 "%s is dead_letter, but there is no outcome column or dead-letter group",
 					 policy->on_error == RS_OUTCOME_DEAD_LETTER ? "on_error" : "on_decode_error");
 }
 

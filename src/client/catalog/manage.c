@@ -35,22 +35,6 @@ check_finished_rows(rs_session *session, const ruststream_queue *queue)
 	return true;
 }
 
-/*
- * Refuse a dead-letter table for a queue that reuses ids.  A dead letter with the id of an earlier
- * one cannot be moved, so its task would be repeated forever.
- */
-static bool
-check_ids(rs_session *session, const rs_plan *plan, bool has_dead_letter)
-{
-	if (!has_dead_letter || !plan->reuses_ids || plan->queue.group_column != NULL)
-		return true;
-	return rs_refuse(session,
-					 "Declare its id INTEGER PRIMARY KEY AUTOINCREMENT, so that no two dead "
-					 "letters have the same id.",
-					 "table \"%s\" has a dead-letter table, but reuses the ids of deleted rows",
-					 plan->table.name);
-}
-
 /* Create the missing indexes of a bound queue, or say how to create them. */
 static bool
 create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
@@ -64,13 +48,14 @@ create_or_suggest_indexes(ruststream *handle, rs_plan *plan, bool creates)
 		if (!creates)
 		{
 			rs_notice(&handle->notices,
-					  "the index for claims is missing; create it before you subscribe: %s",
-					  missing);
+					  "the index for %s is missing; create it before you subscribe: %s",
+					  rs_index_purpose(index), missing);
 			continue;
 		}
 		if (!rs_query(handle->session, NULL, missing, NULL, 0))
 			return false;
-		rs_notice(&handle->notices, "created the index for claims: %s", missing);
+		rs_notice(&handle->notices, "created the index for %s: %s", rs_index_purpose(index),
+				  missing);
 	}
 	return rs_check_memory(handle->session, &plan->arena);
 }
@@ -160,8 +145,6 @@ report_old_rows(ruststream *handle, rs_plan *plan)
 static bool
 attach(ruststream *handle, rs_plan *plan)
 {
-	static const char dead_letters[] =
-		"SELECT 1 FROM ruststream_subscription WHERE queue = ? AND dead_letter IS NOT NULL";
 	rs_session *session = handle->session;
 
 	if (plan->queue.table == NULL || plan->queue.table[0] == '\0')
@@ -173,10 +156,6 @@ attach(ruststream *handle, rs_plan *plan)
 		plan->queue.isolation = rs_isolation_word(plan->table.isolation);
 	if (!rs_check_writable(session, plan) || !check_finished_rows(session, &plan->queue) ||
 		!rs_check_order(session, plan) || !check_same_job(handle, plan))
-		return false;
-	if (!rs_query(session, NULL, dead_letters, RS_VALUES(rs_text(plan->table.name))))
-		return false;
-	if (!check_ids(session, plan, session->found > 0))
 		return false;
 
 	if (!rs_warn_about_order(handle, plan))
@@ -300,9 +279,6 @@ subscribe(ruststream *handle, rs_plan *plan)
 	}
 	if (!rs_bind_subscription(session, plan))
 		return false;
-	if (!rs_check_dead_columns(session, plan) ||
-		!check_ids(session, plan, given->dead_letter != NULL))
-		return false;
 	if (!warn_about_shared_rows(handle, plan))
 		return false;
 	return rs_transact(session, RS_TRIES, write_subscription, plan);
@@ -360,6 +336,13 @@ pause_subscription(rs_session *session, void *plan)
 static bool
 resume_subscription(rs_session *session, void *plan)
 {
+	static const char reset_health[] =
+		"UPDATE ruststream_counter SET recent_failures = 0, recent_completions = 0, streak = 0,"
+		" failing = 0 WHERE subscription = ?";
+	rs_value name = rs_text(((rs_plan *) plan)->subscription.name);
+
+	if (!rs_query(session, NULL, reset_health, &name, 1))
+		return false;
 	return change_subscription(
 		session, plan,
 		"UPDATE ruststream_subscription SET paused = 0, resumed = resumed + 1"

@@ -49,7 +49,8 @@ choose_columns(rs_session *session, rs_plan *plan, const ruststream_task *task)
 	const bool is_given[RS_ROLE_COUNT] = {
 		[RS_ROLE_GROUP] = task->group_name != NULL,
 		[RS_ROLE_PRIORITY] = task->has_priority,
-		[RS_ROLE_RETRY_AFTER] = task->delay > 0,
+		[RS_ROLE_RETRY_AFTER] = task->delay > 0 || task->run_at != 0,
+		[RS_ROLE_UNIQUE_KEY] = task->unique_key != NULL,
 		[RS_ROLE_PARTITION_KEY] = task->partition_key != NULL,
 		[RS_ROLE_HEADERS] = task->headers != NULL,
 		[RS_ROLE_PAYLOAD] = task->payload != NULL,
@@ -72,12 +73,54 @@ choose_columns(rs_session *session, rs_plan *plan, const ruststream_task *task)
 }
 
 static bool
+refuse_duplicate(const rs_binding *with)
+{
+	return rs_raise(with->session, RUSTSTREAM_DUPLICATE, "", NULL,
+					"queue \"%s\" already has a task with the unique key \"%.200s\"",
+					with->plan->table.name, with->value[RS_PARAM_UNIQUE_KEY].text);
+}
+
+/*
+ * Insert a row unless its unique key is taken.  Look first, because the INSERT could wait for a
+ * worker's lock.  If another publisher is faster, the INSERT does nothing on SQLite.  On MySQL it
+ * fails, which undoes only the statement.  Look again then, because other constraints fail alike.
+ */
+static bool
+insert_once(rs_binding *with, rs_rows *id)
+{
+	rs_session *session = with->session;
+
+	if (!rs_run_one(with, RS_OP_FIND_UNIQUE_KEY, 0, NULL))
+		return false;
+	if (session->found > 0)
+		return refuse_duplicate(with);
+	if (rs_run(with, RS_OP_PUBLISH, id))
+		return session->found > 0 || refuse_duplicate(with);
+	if (session->driver->dialect == RS_DIALECT_MYSQL &&
+		strcmp(session->error->state, "23000") == 0 &&
+		rs_run_one(with, RS_OP_FIND_UNIQUE_KEY, 1, NULL) && session->found > 0)
+		return refuse_duplicate(with);
+	return false;
+}
+
+static bool
+bind_due_time(rs_binding *with, const ruststream_task *task)
+{
+	if (task->run_at == 0)
+		return rs_bind_until(with, rs_microseconds(task->delay));
+	return rs_bind_now(with) && rs_bind_until(with, rs_microseconds(task->run_at) - with->now);
+}
+
+static bool
 publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows *id)
 {
 	rs_binding with = rs_binding_of(session, plan);
 
 	if (task->table == NULL)
 		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "the task has no table name");
+	if (task->delay != 0 && task->run_at != 0)
+		return rs_raise(session, RUSTSTREAM_MISUSE, "", "Omit one of them.",
+						"delay and run_at cannot be combined");
 	if (!rs_load_queue(session, plan, task->table) || !rs_bind_queue(session, plan))
 		return false;
 	if (!choose_columns(session, plan, task))
@@ -86,6 +129,7 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 		return false;
 	with.value[RS_PARAM_GROUP] = rs_text(task->group_name);
 	with.value[RS_PARAM_PARTITION_KEY] = rs_text(task->partition_key);
+	with.value[RS_PARAM_UNIQUE_KEY] = rs_text(task->unique_key);
 	with.value[RS_PARAM_HEADERS] = rs_text(task->headers != NULL ? task->headers : "{}");
 	with.value[RS_PARAM_PRIORITY] = rs_integer(task->has_priority ? task->priority : 0);
 	if (task->payload != NULL)
@@ -97,9 +141,10 @@ publish(rs_session *session, rs_plan *plan, const ruststream_task *task, rs_rows
 	(void) rs_alloc(id->arena, 1);
 	if (!rs_check_memory(session, id->arena))
 		return false;
-	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL &&
-		!rs_bind_until(&with, rs_microseconds(task->delay)))
+	if (plan->table.column[RS_ROLE_RETRY_AFTER] != NULL && !bind_due_time(&with, task))
 		return false;
+	if (task->unique_key != NULL)
+		return insert_once(&with, id);
 	return rs_run(&with, RS_OP_PUBLISH, id);
 }
 

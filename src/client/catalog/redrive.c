@@ -1,31 +1,11 @@
 /*-------------------------------------------------------------------------
  *
  * redrive.c
- *	  Move dead letters back into their queue.
+ *	  Make dead tasks due again.
  *
  *-------------------------------------------------------------------------
  */
 #include "client/catalog/catalog.h"
-
-/* Do not copy the columns of a delivery's state, so that a row returns as if it were new. */
-static void
-omit_state_columns(rs_plan *plan)
-{
-	const char **columns = (const char **) (uintptr_t) plan->destination.columns;
-	int count = 0;
-
-	for (int i = 0; i < plan->destination.column_count; i++)
-	{
-		bool is_state = false;
-
-		for (rs_role role = 0; role < RS_ROLE_COUNT; role++)
-			is_state |= rs_role_is_written(role) && plan->table.column[role] != NULL &&
-						strcmp(plan->table.column[role], columns[i]) == 0;
-		if (!is_state)
-			columns[count++] = columns[i];
-	}
-	plan->destination.column_count = count;
-}
 
 /*
  * Bind one due time for all rows, so that they keep their order by id.  If new tasks get NULL,
@@ -46,42 +26,107 @@ bind_due_time(rs_binding *with)
 typedef struct redriving
 {
 	rs_plan plan;
-	const char *id; /* NULL: all dead letters */
+	const char *id;    /* NULL: all dead tasks */
+	const char *group; /* NULL: of all groups */
 	int64_t moved;
 } redriving;
+
+/* A route leads from a subscription's group to its dead-letter group. */
+enum
+{
+	ROUTE_GROUP,
+	ROUTE_DEAD_GROUP,
+	ROUTE_IS_SHARED /* another group has the same dead-letter group */
+};
+
+/* A route that starts at a dead-letter group comes last, so that its rows do not move twice. */
+static const char routes_query[] =
+	"WITH route AS (SELECT DISTINCT COALESCE(group_name, name) AS origin, dead_letter"
+	" FROM ruststream_subscription WHERE queue = ? AND dead_letter IS NOT NULL)"
+	" SELECT origin, dead_letter,"
+	" (SELECT COUNT(*) > 1 FROM route AS other WHERE other.dead_letter = route.dead_letter)"
+	" FROM route ORDER BY origin IN (SELECT dead_letter FROM route), origin";
+
+/* Run an operation if it applies to the queue, and count its rows. */
+static bool
+move(redriving *work, rs_binding *with, rs_operation operation)
+{
+	if (rs_count_statements(with, operation) == 0)
+		return true;
+	if (!rs_run(with, operation, NULL))
+		return false;
+	work->moved += with->session->found;
+	return true;
+}
+
+/* Move the rows of a dead-letter group back along a route.  Never guess the origin of a row. */
+static bool
+move_along(redriving *work, rs_binding *with, const rs_value *route)
+{
+	bool is_ambiguous = work->group == NULL && route[ROUTE_IS_SHARED].integer != 0;
+
+	if (work->group != NULL && strcmp(work->group, route[ROUTE_GROUP].text) != 0)
+		return true;
+	if (is_ambiguous && work->plan.queue.headers_column == NULL)
+		return rs_refuse(with->session, "Name the group to which the tasks return.",
+						 "dead-letter group \"%s\" is shared, and no headers name the origins",
+						 route[ROUTE_DEAD_GROUP].text);
+	with->value[RS_PARAM_GROUP] = route[ROUTE_GROUP];
+	with->value[RS_PARAM_DEAD_GROUP] = route[ROUTE_DEAD_GROUP];
+	with->value[RS_PARAM_ORIGIN] = is_ambiguous ? RS_VALUE_NULL : route[ROUTE_GROUP];
+	return move(work, with, RS_OP_GIVE_BACK_GROUP);
+}
 
 static bool
 move_back(rs_session *session, void *arg)
 {
 	redriving *work = arg;
-	const ruststream_subscription *subscription = &work->plan.subscription;
-	rs_binding with = rs_binding_of(session, &work->plan);
+	rs_plan *plan = &work->plan;
+	rs_binding with = rs_binding_of(session, plan);
+	rs_rows routes = {.arena = &plan->arena};
 
-	if (subscription->dead_letter == NULL)
-		return rs_refuse(session, NULL, "subscription \"%s\" has no dead_letter setting",
-						 subscription->name);
-	omit_state_columns(&work->plan);
-	with.value[RS_PARAM_ID] = rs_text(work->id);
-	with.value[RS_PARAM_ORIGIN] = rs_text(subscription->queue);
-	if (!bind_due_time(&with) ||
-		!rs_run(&with,
-				work->plan.policy.dead_letter_is_table ? RS_OP_GIVE_BACK_TABLE
-													   : RS_OP_GIVE_BACK_GROUP,
-				NULL))
+	work->moved = 0;
+	if (!rs_query(session, &routes, routes_query, RS_VALUES(rs_text(plan->table.name))))
 		return false;
-	work->moved = session->found;
-	return true;
+	if (routes.count == 0 && plan->queue.outcome_column == NULL)
+		return rs_refuse(session, "Attach it with --outcome, or subscribe with --dead-letter.",
+						 "queue \"%s\" has no place for dead tasks", plan->table.name);
+	if (work->id != NULL)
+	{
+		if (!rs_bind_task(&with, work->id))
+			return false;
+		if (with.value[RS_PARAM_ID].kind == RS_NULL)
+			return true;
+	}
+	if (!bind_due_time(&with))
+		return false;
+	for (int i = 0; i < routes.count; i++)
+	{
+		if (!move_along(work, &with, routes.row[i]))
+			return false;
+	}
+	with.value[RS_PARAM_GROUP] = rs_text(work->group);
+	return move(work, &with, RS_OP_REOPEN);
+}
+
+static bool
+redrive(rs_session *session, redriving *work, const char *table)
+{
+	if (table == NULL)
+		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "redrive needs a table");
+	if (!rs_load_queue(session, &work->plan, table) || !rs_bind_queue(session, &work->plan))
+		return false;
+	if (work->group != NULL && work->plan.queue.group_column == NULL)
+		return rs_refuse(session, "Omit the group.", "queue \"%s\" has no groups", table);
+	return rs_transact(session, RS_TRIES, move_back, work);
 }
 
 ruststream_code
-ruststream_redrive(ruststream *handle, const char *subscription, const char *id, int64_t *moved)
+ruststream_redrive(ruststream *handle, const char *table, const char *id, const char *group_name,
+				   int64_t *moved)
 {
-	redriving work = {.id = id};
-	bool done = rs_enter(handle, RS_NEEDS_ALL) &&
-				rs_load_subscription(handle->session, &work.plan, subscription) &&
-				rs_bind_subscription(handle->session, &work.plan) &&
-				rs_check_dead_columns(handle->session, &work.plan) &&
-				rs_transact(handle->session, RS_TRIES, move_back, &work);
+	redriving work = {.id = id, .group = group_name};
+	bool done = rs_enter(handle, RS_NEEDS_ALL) && redrive(handle->session, &work, table);
 
 	if (done && moved != NULL)
 		*moved = work.moved;

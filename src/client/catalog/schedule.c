@@ -163,8 +163,10 @@ apply_event(timetable *of, rs_arena *arena, const rs_value *row, rs_schedule_eve
 	 * A claim counts an attempt.  So at attempt 1, the run at RUN_AT has not begun, and a
 	 * settlement belongs to the run of a deleted schedule.  It must neither end nor delay this one.
 	 */
-	if (of->attempt == 1)
+	if (of->attempt == 1 && event != RS_SCHEDULE_CHANGED)
 		time[DUE] = time[RUN_AT];
+	if (event == RS_RUN_SNOOZED && of->attempt > 1)
+		of->attempt--;
 	if (event == RS_RUN_ENDED && of->attempt > 1)
 		plan_run(of, time[RUN_AT]);
 	else if (time[RUN_AT] == 0 || (is_void && (of->attempt == 1 || time[LOCKED_UNTIL] <= now)))

@@ -15,7 +15,8 @@ typedef enum setting_type
 	TEXT,
 	FLAG,
 	NUMBER,
-	TIME /* milliseconds; the name of its column ends with _ms */
+	TIME,     /* milliseconds; the name of its column ends with _ms */
+	RETENTION /* a time for which zero is a value, so has_retention says whether it is set */
 } setting_type;
 
 typedef struct setting
@@ -40,13 +41,23 @@ typedef struct setting
 #define MAX_SETTINGS 32
 
 static const setting of_queue[MAX_SETTINGS] = {
-	{OF_QUEUE(id_column)},           {OF_QUEUE(group_column)},
-	{OF_QUEUE(priority_column)},     {OF_QUEUE(partition_key_column)},
-	{OF_QUEUE(retry_after_column)},  {OF_QUEUE(attempt_column)},
-	{OF_QUEUE(processed_at_column)}, {OF_QUEUE(locked_until_column)},
-	{OF_QUEUE(headers_column)},      {OF_QUEUE(payload_column)},
-	{OF_QUEUE(fifo), FLAG},          {OF_QUEUE(lock_key)},
-	{OF_QUEUE(isolation)},           {OF_QUEUE(mode)},
+	{OF_QUEUE(id_column)},
+	{OF_QUEUE(group_column)},
+	{OF_QUEUE(priority_column)},
+	{OF_QUEUE(partition_key_column)},
+	{OF_QUEUE(retry_after_column)},
+	{OF_QUEUE(attempt_column)},
+	{OF_QUEUE(processed_at_column)},
+	{OF_QUEUE(locked_until_column)},
+	{OF_QUEUE(headers_column)},
+	{OF_QUEUE(payload_column)},
+	{OF_QUEUE(fifo), FLAG},
+	{OF_QUEUE(lock_key)},
+	{OF_QUEUE(isolation)},
+	{OF_QUEUE(mode)},
+	{OF_QUEUE(outcome_column)},
+	{OF_QUEUE(unique_key_column)},
+	{OF_QUEUE(retention), RETENTION},
 };
 
 static const setting of_subscription[MAX_SETTINGS] = {
@@ -91,6 +102,8 @@ get(const rs_plan *plan, const setting *one)
 		return rs_text(*(const char *const *) member);
 	if (one->type == FLAG)
 		return rs_integer(*(const bool *) member);
+	if (one->type == RETENTION)
+		return plan->queue.has_retention ? rs_integer(plan->queue.retention) : RS_VALUE_NULL;
 	if (one->type == TIME)
 		number = *(const int64_t *) member;
 	else
@@ -119,6 +132,8 @@ set(rs_session *session, rs_plan *plan, const setting *one, rs_value value)
 		*(int *) member = (int) value.integer;
 	else
 		*(int64_t *) member = value.integer;
+	if (one->type == RETENTION)
+		plan->queue.has_retention = value.kind != RS_NULL;
 	return true;
 }
 
@@ -173,7 +188,8 @@ join(const setting *list, const char *format)
 
 	for (; list->name != NULL; list++)
 	{
-		end += sprintf(end, format, list->name, list->type == TIME ? "_ms" : "");
+		end += sprintf(end, format, list->name,
+					   list->type == TIME || list->type == RETENTION ? "_ms" : "");
 		if (list[1].name != NULL)
 			end = stpcpy(end, ", ");
 		assert(end < joined.text + sizeof(joined.text));

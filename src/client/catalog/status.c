@@ -10,6 +10,40 @@
 /* Counting stops here. */
 #define COUNT_LIMIT 10000
 
+/* A subscription is behind if a task has been ready for this long. */
+#define BEHIND (300 * RS_SECOND)
+
+/* Change the state "running" to "behind" if the oldest ready task has waited too long. */
+static void
+check_age(const rs_plan *plan, ruststream_status *status, int64_t now)
+{
+	int64_t oldest;
+
+	if (strcmp(status->state, "running") != 0 || status->oldest == NULL ||
+		rs_has_constant_time(plan))
+		return;
+	/* Without leases, running tasks count as ready. */
+	if (plan->form != RS_FORM_LEASE &&
+		status->ready <= status->workers * MAX(plan->subscription.batch_size, 1))
+		return;
+	if (!rs_time_parse(status->oldest, strlen(status->oldest), &oldest) || now - oldest <= BEHIND)
+		return;
+	status->state = "behind";
+	status->explanation =
+		"a task has been due for more than five minutes (ruststream why has the cause)";
+}
+
+/* Add the dead tasks of one destination. */
+static bool
+count_dead(rs_binding *with, rs_operation operation, ruststream_status *status)
+{
+	if (!rs_run(with, operation, NULL))
+		return false;
+	status->dead = MIN(MAX(status->dead, 0) + with->session->number, COUNT_LIMIT);
+	status->capped |= status->dead == COUNT_LIMIT;
+	return true;
+}
+
 static bool
 count_rows(rs_session *session, rs_plan *plan, ruststream_status *status)
 {
@@ -25,14 +59,11 @@ count_rows(rs_session *session, rs_plan *plan, ruststream_status *status)
 	if (plan->form == RS_FORM_LEASE)
 		status->running = depth.row[0][3].integer;
 	status->capped = status->ready + status->waiting + depth.row[0][3].integer >= COUNT_LIMIT;
-	if (plan->subscription.dead_letter == NULL)
-		return true;
-	if (!rs_run(&with,
-				plan->policy.dead_letter_is_table ? RS_OP_DEPTH_DEAD_TABLE : RS_OP_DEPTH_DEAD_GROUP,
-				NULL))
+	check_age(plan, status, with.now);
+	if (plan->queue.outcome_column != NULL && !count_dead(&with, RS_OP_COUNT_DEAD, status))
 		return false;
-	status->dead = session->number;
-	status->capped |= status->dead >= COUNT_LIMIT;
+	if (plan->subscription.dead_letter != NULL)
+		return count_dead(&with, RS_OP_DEPTH_DEAD_GROUP, status);
 	return true;
 }
 

@@ -48,10 +48,12 @@ set_outcome(rs_answer *answer, ruststream_outcome outcome)
 		[RUSTSTREAM_RETRY_AFTER] = RS_OUTCOME_RETRY_AFTER,
 		[RUSTSTREAM_DISCARD] = RS_OUTCOME_DISCARD,
 		[RUSTSTREAM_DEAD_LETTER] = RS_OUTCOME_DEAD_LETTER,
+		[RUSTSTREAM_SNOOZE] = RS_OUTCOME_SNOOZE,
 	};
 
 	answer->undecodable = outcome == RUSTSTREAM_UNDECODABLE;
-	answer->failed = (unsigned) outcome >= RS_COUNT_OF(outcomes);
+	answer->failed = outcome == RUSTSTREAM_FAIL || answer->undecodable ||
+					 (unsigned) outcome >= RS_COUNT_OF(outcomes);
 	if (!answer->failed)
 		answer->outcome = outcomes[outcome];
 }
@@ -255,25 +257,50 @@ check_left_open(rs_session *session, bool done)
 	return false;
 }
 
+/* Start the watch for a handler.  check_values must stay valid while the handler runs. */
+static bool
+start_watch(rs_claim *claim, rs_session *session, int64_t timeout, rs_value *check_values)
+{
+	ruststream_worker *worker = claim->worker;
+	rs_binding with = rs_binding_of(session, &worker->plan);
+	const rs_command *check = NULL;
+	const char *reported_id = NULL;
+
+	/* On SQLite, our transaction would block the watch's writes to ruststream_worker. */
+	if (worker->is_registered &&
+		(session->driver->dialect != RS_DIALECT_SQLITE || !in_transaction(worker)))
+		reported_id = claim->given[0]->id;
+	/* One cancelled task must not interrupt the others of a batch. */
+	if (claim->count == 1 && rs_count_statements(&with, RS_OP_IS_CANCELLED) > 0)
+	{
+		with.value[RS_PARAM_ID] = claim->rows->id;
+		with.value[RS_PARAM_KEY] = rs_text(rs_print(
+			&worker->arena, RS_CANCEL_LOCK, worker->plan.table.name, claim->rows->delivery.id));
+		check = rs_bind(&with, RS_OP_IS_CANCELLED, 0, check_values);
+		if (check == NULL || !rs_check_memory(session, &worker->arena))
+			return false;
+	}
+	if (rs_watch_handler(&worker->watch, session, rs_microseconds(timeout), reported_id, check,
+						 check_values))
+		return true;
+	return rs_raise(session, RUSTSTREAM_SYSTEM, "", NULL,
+					"no thread could be started to watch the handler");
+}
+
 /* Call the handler with its timeout, then check its transaction.  Fail if the whole call fails. */
 static bool
 call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 {
 	ruststream_worker *worker = claim->worker;
+	rs_value check_values[RS_MAX_PARAMETERS];
 	int64_t timeout = 0;
-	const char *reported_id = NULL;
 	bool done;
 
 	/* For a URL, the watch needs no timeout, because each HTTP request has its own. */
 	if (!rs_is_http(worker->program))
 		timeout = worker->plan.subscription.timeout;
-	/* On SQLite, our transaction would block the watch's writes to ruststream_worker. */
-	if (worker->is_registered &&
-		(session->driver->dialect != RS_DIALECT_SQLITE || !in_transaction(worker)))
-		reported_id = claim->given[0]->id;
-	if (!rs_watch_handler(&worker->watch, session, rs_microseconds(timeout), reported_id))
-		return rs_raise(session, RUSTSTREAM_SYSTEM, "", NULL,
-						"no thread could be started to watch the handler");
+	if (!start_watch(claim, session, timeout, check_values))
+		return false;
 	worker->has_handled = session->in_handler = true;
 	session->forbids_commit = in_transaction(worker);
 	done = call_handler(claim, session, answer);
@@ -291,6 +318,7 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 		(!done || worker->sql != NULL || !rs_is_beyond_rollback(worker)))
 	{
 		claim->is_interrupted = atomic_load(&worker->interrupts);
+		claim->is_withdrawn = worker->watch.is_withdrawn;
 		answer->undecodable = false;
 		if (!done && session->error->kind == RS_LOST)
 			return false;
@@ -328,7 +356,8 @@ inherit_answer(rs_answer *own, const rs_answer *common)
 
 /*
  * Call the handler.  Afterwards, each row that it got has an answer or an error.  Return false if
- * the worker was interrupted, or after a transient failure or a lost connection.
+ * the worker was interrupted or the task cancelled, or after a transient failure or a lost
+ * connection.
  */
 bool
 rs_handle(rs_claim *claim)
@@ -350,7 +379,8 @@ rs_handle(rs_claim *claim)
 		row->delivery.connection = session->native;
 	}
 	done = call_watched(claim, session, claim->is_batch ? &common : &claim->rows->answer);
-	if (claim->is_interrupted || (!done && session->error->kind != RS_FAILED))
+	if (claim->is_interrupted || claim->is_withdrawn ||
+		(!done && session->error->kind != RS_FAILED))
 		return false;
 	claim->may_undo |= !done;
 	if (!done && claim->is_batch)

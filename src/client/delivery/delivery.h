@@ -74,6 +74,7 @@ typedef struct rs_claim
 	bool is_handled;     /* the handler has returned */
 	bool may_undo;       /* a settlement may roll back to the savepoint */
 	bool is_interrupted; /* the worker was interrupted, so the rows are released */
+	bool is_withdrawn;   /* its only row is being cancelled, so the delivery gives up */
 	bool has_missed;     /* other workers have taken all candidates */
 } rs_claim;
 
@@ -117,16 +118,24 @@ typedef struct rs_watch
 	int64_t next_report;      /* when to list the task next; set again when a new task starts */
 	bool is_revoked;          /* a user has cancelled the call */
 	atomic_bool has_reported; /* the thread has overwritten the worker's state; needs no mutex */
+
+	/* At the same times, it checks whether the task is being cancelled (catalog/cancel.c). */
+	const rs_command *check; /* RS_OP_IS_CANCELLED; NULL: there is nothing to check */
+	const rs_value *check_values;
+	bool is_withdrawn; /* the check has found that */
 } rs_watch;
 
-/* The columns of ruststream_counter: one per outcome, and then these. */
+/* The columns of ruststream_counter: one per outcome, and then these.  A snooze is a delay. */
 enum
 {
-	RS_COUNT_FAILED = RS_OUTCOME_COUNT,
+	RS_COUNT_FAILED = RS_OUTCOME_DEAD_LETTER + 1,
 	RS_COUNT_LEASE_LOST,
 	RS_COUNT_TRANSIENT,
 	RS_COUNTERS
 };
+
+/* The first deliveries of each second suffice to tell whether a subscription is failing. */
+#define RS_MAX_RECENT 4096
 
 struct ruststream_worker
 {
@@ -168,8 +177,14 @@ struct ruststream_worker
 	_Atomic int64_t failed;
 	char id[96];       /* host, pid and number */
 	char problem[256]; /* the reason why the worker is broken, or empty */
-	bool is_failing;   /* it reports that rows keep failing */
 	bool is_registered;
+
+	/* Whether each delivery has failed, since the counters were written. */
+	bool recent[RS_MAX_RECENT];
+	int recent_count;
+
+	rs_pruning pruning;
+	int64_t unprunable; /* the rows that the pass has failed to delete with the current outcome */
 
 	/* The monotonic times at which periodic work is due. */
 	int64_t next_flush;     /* write the counters */
@@ -236,6 +251,11 @@ extern bool rs_record_failure(const rs_row *row);
 extern void rs_report_batch(const rs_claim *claim, const rs_error *error);
 extern void rs_conclude(rs_row *row, bool is_settled);
 
+/* prune.c */
+extern void rs_prune(ruststream_worker *worker, int64_t until);
+extern void rs_prune_all(ruststream_worker *worker);
+extern int64_t rs_prune_due(const ruststream_worker *worker);
+
 /* recover.c */
 extern rs_progress rs_recover(rs_claim *claim);
 
@@ -246,7 +266,8 @@ extern bool rs_watch_leases(rs_watch *watch, const rs_claim *claim, const rs_com
 extern void rs_unwatch_leases(rs_watch *watch);
 extern void rs_watch_stop(rs_watch *watch, rs_row *row);
 extern bool rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout,
-							 const char *task);
+							 const char *task, const rs_command *check,
+							 const rs_value *check_values);
 extern void rs_unwatch_handler(rs_watch *watch);
 extern void rs_watch_cancel(rs_watch *watch);
 extern bool rs_watch_is_cancelled(rs_watch *watch);

@@ -189,6 +189,36 @@ release_rows(rs_claim *claim)
 
 /* ------------------------------------------------------ kinds of failures */
 
+static void
+report_cancelled(const rs_row *row)
+{
+	ruststream_worker *worker = row->worker;
+
+	if (rs_may_log(worker->log_limit, &worker->handle->notices))
+		rs_notice(&worker->handle->notices, "subscription \"%s\": row %s was cancelled",
+				  worker->name, row->delivery.id);
+}
+
+/*
+ * End the delivery of a lost row without a failure, and return true, if a user has cancelled its
+ * task.  If that has deleted the row, only an interrupt tells it from a lost lease.
+ */
+static bool
+end_if_cancelled(rs_row *row)
+{
+	rs_binding with = rs_binding_of_row(row);
+	bool is_cancelled = row->worker->watch.is_revoked;
+
+	if (!is_cancelled && with.plan->queue.outcome_column != NULL)
+		is_cancelled = rs_run(&with, RS_OP_IS_CANCELLED, NULL) && with.session->found > 0;
+	if (!is_cancelled)
+		return false;
+	report_cancelled(row);
+	rs_unlock_keys(row);
+	row->is_over = true;
+	return true;
+}
+
 /* Record that the delivery has lost its row's lease or lock, and end the delivery. */
 static void
 fail_lost_row(rs_claim *claim, rs_row *row)
@@ -196,6 +226,8 @@ fail_lost_row(rs_claim *claim, rs_row *row)
 	const char *because = "";
 	const char *before = "";
 
+	if (end_if_cancelled(row))
+		return;
 	if (row->has_error)
 	{
 		because = "; it had failed before: ";
@@ -405,6 +437,13 @@ rs_recover(rs_claim *claim)
 
 	if (claim->is_interrupted)
 		return release_interrupted(claim);
+	if (claim->is_withdrawn)
+	{
+		/* The cancel may still be rolled back, so leave the task available. */
+		release_rows(claim);
+		report_cancelled(claim->rows);
+		return RS_PROGRESS_TRANSIENT;
+	}
 	/* If the session was lost, keep the row: a new session can lock its keys again. */
 	if (is_connected && was_settling && claim->settling != NULL && claim->settling->is_lost)
 		fail_lost_row(claim, claim->settling);

@@ -50,72 +50,57 @@ rs_decide(rs_row *row)
 	row->settlement = rs_settle(&plan->table, &policy, status_of(row), answer->outcome,
 								answer->has_delay, row->attempt);
 	if (row->settlement.lacks_dead_letter)
-		rs_fail_row(row, "55000", "Subscribe again with the setting dead_letter.",
+		rs_fail_row(row, "55000", "Attach the queue with --outcome, or set dead_letter to a group.",
 					"subscription \"%s\" has no dead-letter destination%s%s", row->worker->name,
 					answer->reason[0] != '\0' ? "; the handler's reason: " : "", answer->reason);
 }
 
 /* ---------------------------------------------------------------- writing */
 
-/* Bind the headers that say where a dead letter came from.  The statement adds the row's group. */
+/*
+ * Bind the headers with the reason of an end.  A row that moves to another group also gets its
+ * origin, to which the statement adds the old group.
+ */
 static bool
-bind_origin(const rs_row *row, rs_binding *with, const char *reason)
+bind_reason(const rs_row *row, rs_binding *with, rs_operation operation, const char *reason)
 {
-	bool has_state = row->has_error && row->error.state[0] != '\0';
+	const char *state = NULL;
 	char at[RS_TIME_SIZE];
-	json_t *object;
-	char *text;
+	json_t *headers;
 
 	if (!rs_bind_now(with))
 		return false;
 	rs_time_format(with->now, at);
-	object = json_pack("{ss, ss, ss*, ss*, ss}", "ruststream-origin-queue", row->delivery.queue,
-					   "ruststream-origin-subscription", row->worker->name, "ruststream-reason",
-					   reason[0] != '\0' ? reason : NULL, "ruststream-sqlstate",
-					   has_state ? row->error.state : NULL, "ruststream-dead-lettered-at", at);
-	text = json_dumps(object, JSON_COMPACT);
-	with->value[RS_PARAM_ORIGIN] = rs_text(rs_copy(&row->worker->arena, text));
-	free(text);
-	json_decref(object);
-	if (with->value[RS_PARAM_ORIGIN].kind == RS_TEXT)
-		return true;
-	return rs_out_of_memory(with->session->error);
-}
-
-/* Make a reason easier to store: first ASCII, then half as long.  Return false if it is empty. */
-static bool
-simplify_reason(char *reason)
-{
+	if (row->has_error && row->error.state[0] != '\0')
+		state = row->error.state;
 	if (reason[0] == '\0')
-		return false;
-	if (!rs_make_ascii(reason))
-		reason[strlen(reason) / 2] = '\0';
-	return true;
+		reason = NULL;
+	with->value[RS_PARAM_ORIGIN] = RS_VALUE_NULL;
+	if (operation == RS_OP_MOVE_GROUP)
+		headers =
+			json_pack("{ss, ss, ss*, ss*, ss}", "ruststream-origin-queue", row->delivery.queue,
+					  "ruststream-origin-subscription", row->worker->name, "ruststream-reason",
+					  reason, "ruststream-sqlstate", state, "ruststream-dead-lettered-at", at);
+	else if (reason != NULL)
+		headers = json_pack("{ss, ss*}", "ruststream-reason", reason, "ruststream-sqlstate", state);
+	else
+		return true;
+	return rs_bind_headers(with, &row->worker->arena, headers);
 }
 
-/*
- * Move a dead letter, and add its origin to its headers.
- *
- * A column of MySQL may lack the characters or the room for the reason, and the errors for that
- * depend on the server.  An ordinary error undoes only its statement there.  So repeat the first
- * statement, which writes the headers, with a simpler reason.  ruststream_failure has the original.
- */
+/* Run the row's operation.  Its headers get as much of the reason as they can hold. */
 static bool
-move_with_origin(const rs_row *row, rs_binding *with, rs_operation operation)
+run_with_reason(const rs_row *row, rs_binding *with, rs_operation operation)
 {
-	rs_session *session = with->session;
 	char reason[sizeof(row->error.message)];
 
+	if (with->plan->queue.headers_column == NULL ||
+		(operation != RS_OP_END && operation != RS_OP_MOVE_GROUP))
+		return rs_run(with, operation, NULL);
 	(void) snprintf(reason, sizeof(reason), "%s", reason_of(row));
-	while (!bind_origin(row, with, reason) || !rs_run_one(with, operation, 0, NULL))
+	while (!bind_reason(row, with, operation, reason) || !rs_run(with, operation, NULL))
 	{
-		if (session->driver->dialect != RS_DIALECT_MYSQL || session->error->kind != RS_FAILED ||
-			!simplify_reason(reason))
-			return false;
-	}
-	for (int i = 1; i < rs_count_statements(with, operation); i++)
-	{
-		if (!rs_run_one(with, operation, i, NULL))
+		if (!rs_simplify_reason(with->session, reason))
 			return false;
 	}
 	return true;
@@ -145,14 +130,17 @@ is_visible_to_others(rs_binding with)
  * Accept such an ended row if the outcome is ack, or if the subscription is not transactional.
  *
  * The advisory lock form locks a key and not the row.  So a session with another key, such as a
- * worker with a newer description of the queue, may have delivered the row too.
+ * worker with a newer description of the queue, may have delivered the row too.  Or cancel has
+ * ended it.  In both cases the row is lost, and the writes of a transactional handler must not
+ * commit.
  */
 static bool
 check_empty_settlement(rs_row *row, rs_binding *with)
 {
 	bool is_lease = with->plan->form == RS_FORM_LEASE;
 	bool transactional = with->plan->policy.transactional;
-	bool may_be_gone = row->settlement.outcome == RS_OUTCOME_ACK || !transactional || is_lease;
+	bool may_be_gone = row->settlement.outcome == RS_OUTCOME_ACK || !transactional ||
+					   with->plan->form != RS_FORM_ROW_LOCK;
 
 	if (!rs_run_one(with, RS_OP_UNSETTLED, 0, NULL))
 		return false;
@@ -162,6 +150,13 @@ check_empty_settlement(rs_row *row, rs_binding *with)
 						"the settlement of row %s changed nothing", row->delivery.id);
 	row->is_lost =
 		is_lease || (row->keys[0] != NULL && transactional && !is_visible_to_others(*with));
+	if (!row->is_lost && with->plan->queue.outcome_column != NULL)
+	{
+		/* The handler has cancelled its own task, or is not transactional. */
+		if (!rs_run(with, RS_OP_IS_CANCELLED, NULL))
+			return false;
+		row->is_lost = with->session->found > 0;
+	}
 	return !row->is_lost;
 }
 
@@ -169,9 +164,8 @@ check_empty_settlement(rs_row *row, rs_binding *with)
 static bool
 check_not_undone(const rs_row *row, rs_binding *with)
 {
-	rs_operation operation = row->settlement.operation;
-	bool deletes = operation == RS_OP_MOVE_TABLE ||
-				   (operation == RS_OP_ACK && with->plan->queue.processed_at_column == NULL);
+	bool deletes =
+		row->settlement.operation == RS_OP_ACK && !rs_table_keeps_ended(&with->plan->table);
 
 	/* A trigger of MySQL can neither skip a DELETE silently nor write to its own table. */
 	if (deletes && with->session->driver->dialect == RS_DIALECT_MYSQL)
@@ -191,7 +185,7 @@ delay_of(const rs_row *row)
 {
 	const rs_policy *policy = &row->worker->plan.policy;
 
-	if (row->settlement.outcome != RS_OUTCOME_RETRY_AFTER)
+	if (!rs_outcome_delays(row->settlement.outcome))
 		return 0;
 	if (row->settlement.delay_is_given)
 		return row->answer.delay;
@@ -232,54 +226,74 @@ park_others(const rs_row *row, rs_binding *with, int64_t delay)
 	return run_for_others(row, with, RS_OP_DELAY_OTHERS);
 }
 
+/* Return the operation that settles the row itself. */
+static rs_operation
+operation_of(const rs_row *row)
+{
+	rs_outcome outcome = row->settlement.outcome;
+	bool is_schedule = row->worker->plan.subscription.schedule != NULL;
+
+	/* rs_move_schedule plans the next run, or takes back the attempt of a snooze. */
+	if (is_schedule && rs_outcome_ends(outcome))
+		return RS_OP_RELEASE;
+	if (is_schedule && outcome == RS_OUTCOME_SNOOZE)
+		return RS_OP_RETRY_AFTER;
+	/* Always set retry_after in a coalesced run: its newest row may still have an old delay. */
+	if (row->others.count > 0 && outcome == RS_OUTCOME_RETRY)
+		return RS_OP_RETRY_AFTER;
+	return row->settlement.operation;
+}
+
+static rs_schedule_event
+event_of(rs_outcome outcome)
+{
+	if (rs_outcome_ends(outcome))
+		return RS_RUN_ENDED;
+	return outcome == RS_OUTCOME_SNOOZE ? RS_RUN_SNOOZED : RS_RUN_RETRIED;
+}
+
 /* Write the settlement in the open transaction.  If it sets is_lost, it fails without an error. */
 bool
 rs_write_settlement(rs_row *row)
 {
 	rs_outcome outcome = row->settlement.outcome;
-	rs_operation operation = row->settlement.operation;
+	rs_operation operation = operation_of(row);
 	rs_binding with = rs_binding_of_row(row);
-	bool ends = outcome != RS_OUTCOME_RETRY && outcome != RS_OUTCOME_RETRY_AFTER;
+	bool ends = rs_outcome_ends(outcome);
 	int64_t delay = delay_of(row);
-	bool is_schedule = with.plan->subscription.schedule != NULL;
-	bool done;
 
 	rs_trace(row->worker, RS_STEP_SETTLE, rs_outcome_word(outcome));
 	row->is_lost = false;
-	if (is_schedule && ends)
-		operation = RS_OP_RELEASE;
-	/* Always set retry_after in a coalesced run: its newest row may still have an old delay. */
-	if (row->others.count > 0 && !ends)
-		operation = RS_OP_RETRY_AFTER;
-	if (operation == RS_OP_RETRY_AFTER && !rs_bind_until(&with, delay))
+	if (ends)
+		with.value[RS_PARAM_OUTCOME] = rs_text(rs_end_word(outcome));
+	if ((operation == RS_OP_RETRY_AFTER || operation == RS_OP_SNOOZE) &&
+		!rs_bind_until(&with, delay))
 		return false;
 	if (rs_count_statements(&with, operation) == 0)
 		return true;
-	if (outcome == RS_OUTCOME_DEAD_LETTER && with.plan->queue.headers_column != NULL)
-		done = move_with_origin(row, &with, operation);
-	else
-		done = rs_run(&with, operation, NULL);
-	if (!done)
+	if (!run_with_reason(row, &with, operation))
 		return false;
 	if (with.session->found == 0 && !check_empty_settlement(row, &with))
 		return false;
-	if (is_schedule)
-		return rs_move_schedule(with.session, with.plan, &row->worker->arena,
-								ends ? RS_RUN_ENDED : RS_SCHEDULE_CHANGED);
+	if (with.plan->subscription.schedule != NULL)
+		return rs_move_schedule(with.session, with.plan, &row->worker->arena, event_of(outcome));
 	if (outcome == RS_OUTCOME_RETRY_AFTER && row->has_error)
 	{
 		if (!rs_run(&with, RS_OP_CLAIMABLE, NULL))
 			return false;
 		row->is_still_due = with.session->found > 0;
 	}
+	if (outcome == RS_OUTCOME_SNOOZE)
+		return run_for_others(row, &with, RS_OP_SNOOZE_OTHERS);
 	if (!ends)
 		return park_others(row, &with, delay);
 	if (!check_not_undone(row, &with))
 		return false;
+	with.value[RS_PARAM_OUTCOME] = rs_text(rs_end_word_of_others(outcome));
 	return run_for_others(row, &with, RS_OP_END_OTHERS);
 }
 
-/* Record the row's error, or the reason of an outcome other than ack, in the open transaction. */
+/* Record the row's error, or its reason unless it acks or snoozes, in the open transaction. */
 bool
 rs_record_failure(const rs_row *row)
 {
@@ -293,7 +307,8 @@ rs_record_failure(const rs_row *row)
 		if (row->error.hint[0] != '\0')
 			hint = row->error.hint;
 	}
-	else if (row->answer.outcome == RS_OUTCOME_ACK || row->answer.reason[0] == '\0')
+	else if (row->answer.outcome == RS_OUTCOME_ACK ||
+			 row->settlement.outcome == RS_OUTCOME_SNOOZE || row->answer.reason[0] == '\0')
 		return true;
 	with = rs_binding_of(row->worker->handle->session, &row->worker->plan);
 	if (!rs_bind_now(&with))
@@ -335,6 +350,20 @@ rs_report_batch(const rs_claim *claim, const rs_error *error)
 		claim->worker->name, count, first, rs_format_error(error).text);
 }
 
+/* Remember a failure or a completion for rs_health_after, which says what counts. */
+static void
+note_health(const rs_row *row)
+{
+	ruststream_worker *worker = row->worker;
+	rs_outcome outcome = row->settlement.outcome;
+
+	if (row->is_released || (rs_outcome_delays(outcome) && !row->has_error))
+		return;
+	if (worker->recent_count < RS_MAX_RECENT)
+		worker->recent[worker->recent_count++] =
+			row->has_error || outcome == RS_OUTCOME_RETRY || outcome == RS_OUTCOME_DEAD_LETTER;
+}
+
 /* End the delivery of a row, with or without a committed settlement: report it and count it. */
 void
 rs_conclude(rs_row *row, bool is_settled)
@@ -347,7 +376,10 @@ rs_conclude(rs_row *row, bool is_settled)
 	rs_skip_after_delivery(row);
 	worker->transient_count = 0;
 	assert(row->settlement.outcome < RS_OUTCOME_COUNT);
-	if (is_settled)
+	note_health(row);
+	if (is_settled && row->settlement.outcome == RS_OUTCOME_SNOOZE)
+		worker->counts[RS_OUTCOME_RETRY_AFTER]++;
+	else if (is_settled)
 		worker->counts[row->settlement.outcome]++;
 	if (is_settled && row->settlement.lacks_retry_after && may_log(worker))
 		rs_notice(&worker->handle->notices,

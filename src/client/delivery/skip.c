@@ -30,8 +30,7 @@
 /* A claim of MySQL has two parameters for each listed row, and at most 65,535 in all. */
 #define MAX_LISTED 10000
 
-/* A row that has come back this many times keeps failing, or is no longer awaited by a drain. */
-#define FAILING_TIMES 3
+/* A row that has come back this many times is no longer awaited by a drain. */
 #define DRAIN_TIMES 5
 
 #define MINUTE (60 * RS_SECOND)
@@ -171,7 +170,6 @@ static int64_t
 begin_wait(const rs_row *row, int64_t times)
 {
 	const rs_policy *policy = &row->worker->plan.policy;
-	rs_skip_list *skipped = &row->worker->skipped;
 	int64_t attempt = row->has_error ? times : times - 1;
 	int64_t until = rs_monotonic();
 	int64_t delay = 0;
@@ -182,8 +180,6 @@ begin_wait(const rs_row *row, int64_t times)
 								 attempt, 0);
 	if (attempt > 0)
 		until += MAX(delay, policy->retry_delay);
-	if (times >= FAILING_TIMES && until + MINUTE > skipped->failing_until)
-		skipped->failing_until = until + MINUTE;
 	return until;
 }
 
@@ -210,7 +206,8 @@ yield_after_delay(const rs_row *row)
 	rs_skip_list *skipped = &row->worker->skipped;
 
 	if (table->column[RS_ROLE_PRIORITY] == NULL || table->fifo ||
-		(table->column[RS_ROLE_ATTEMPT] != NULL && row->attempt <= 1))
+		(table->column[RS_ROLE_ATTEMPT] != NULL && row->attempt <= 1 &&
+		 row->settlement.outcome != RS_OUTCOME_SNOOZE))
 		return;
 	if (skipped->failed_retries < FAILED_RETRIES)
 		skipped->failed_retries++;
@@ -255,7 +252,7 @@ rs_skip_after_delivery(const rs_row *row)
 		skipped->deliveries++;
 	if (row->settlement.outcome == RS_OUTCOME_RETRY || row->is_still_due)
 		skip_row(row, times + 1);
-	else if (row->settlement.outcome == RS_OUTCOME_RETRY_AFTER)
+	else if (rs_outcome_delays(row->settlement.outcome))
 	{
 		bool drains = row->worker->drains;
 		bool needs_count = !row->settlement.delay_is_given &&
@@ -320,7 +317,7 @@ rs_end_round(ruststream_worker *worker, int64_t time)
 	remove_finished_rows(worker, time);
 	/* If all listed rows are gone, the rows below the lower bound are probably gone too. */
 	if (count_rows(skipped) == 0)
-		skipped->lower_bound_until = skipped->failing_until = 0;
+		skipped->lower_bound_until = 0;
 	releases = rs_skipped_until(skipped) <= time;
 	if (skipped->lower_bound.kind == RS_NULL)
 		skipped->lower_bound_times = 0;

@@ -155,27 +155,67 @@ write_task_or_find_cancel(rs_session *session, rs_value worker, rs_value task, i
 	return rs_query(session, NULL, cancelled, RS_VALUES(worker, task)) && session->found > 0;
 }
 
+/* Return true if the running task is being cancelled. */
+static bool
+check_task(rs_watch *watch)
+{
+	rs_arena arena = {0};
+	const char *text = rs_copy(&arena, watch->check->text);
+	int count = watch->check->statement.parameter_count;
+	rs_value values[RS_MAX_PARAMETERS];
+	bool found;
+
+	for (int i = 0; i < count; i++)
+		values[i] = rs_copy_value(&arena, &watch->check_values[i]);
+	pthread_mutex_unlock(&watch->mutex);
+	found = !arena.is_exhausted && rs_execute(watch->own, NULL, text, values, count) &&
+			watch->own->found > 0;
+	rs_arena_free(&arena);
+	pthread_mutex_lock(&watch->mutex);
+	return found;
+}
+
+/* List the running task.  Return true instead if a user has asked to interrupt it. */
+static bool
+list_task(rs_watch *watch, int64_t now)
+{
+	rs_value worker = rs_text(watch->handle->worker->id);
+	rs_arena arena = {0};
+	rs_value task = rs_text(rs_copy(&arena, watch->task));
+	bool is_revoked;
+
+	pthread_mutex_unlock(&watch->mutex);
+	is_revoked = write_task_or_find_cancel(watch->own, worker, task, now);
+	atomic_store(&watch->has_reported, true);
+	rs_arena_free(&arena);
+	pthread_mutex_lock(&watch->mutex);
+	return is_revoked;
+}
+
+static bool
+has_task(const rs_watch *watch)
+{
+	return watch->task != NULL || watch->check != NULL;
+}
+
 /* Report the running task, and end its handler if a user has asked for that. */
 static void
 report_task(rs_watch *watch)
 {
 	int64_t next = watch->next_report = rs_monotonic() + REPORT_INTERVAL;
-	rs_value worker = rs_text(watch->handle->worker->id);
-	rs_arena arena = {0};
-	rs_value task = rs_text(rs_print(&arena, "%s", watch->task)); /* needed without the mutex */
 	int64_t now = 0;
-	bool has_session = read_clock(watch, &now);
-	bool is_revoked = false;
+	bool is_withdrawn;
+	bool is_revoked;
 
-	pthread_mutex_unlock(&watch->mutex);
-	if (has_session)
-		is_revoked = write_task_or_find_cancel(watch->own, worker, task, now);
-	atomic_store(&watch->has_reported, true);
-	rs_arena_free(&arena);
-	pthread_mutex_lock(&watch->mutex);
-	if (is_revoked && watch->task != NULL && watch->next_report == next)
+	if (!read_clock(watch, &now))
+		return;
+	is_withdrawn = watch->check != NULL && check_task(watch);
+	is_revoked = !is_withdrawn && watch->task != NULL && list_task(watch, now);
+	/* The handler may have ended meanwhile, and another one may have begun. */
+	if ((is_withdrawn || is_revoked) && has_task(watch) && watch->next_report == next)
 	{
-		watch->is_revoked = true;
+		watch->is_withdrawn = is_withdrawn;
+		watch->is_revoked = is_revoked;
 		watch->deadline = 0;
 	}
 }
@@ -233,7 +273,7 @@ watch_main(void *arg)
 		watch->sleeps_until = until;
 		if (row != NULL && now >= until)
 			extend_lease(watch, row);
-		else if (watch->task != NULL && !watch->timed_out && now >= watch->next_report)
+		else if (has_task(watch) && !watch->timed_out && now >= watch->next_report)
 			report_task(watch);
 		else if (until == INT64_MAX)
 			pthread_cond_wait(&watch->changed, &watch->mutex);
@@ -275,6 +315,7 @@ wake_and_unlock(rs_watch *watch, int64_t time)
 	{
 		watch->session = NULL;
 		watch->task = NULL;
+		watch->check = NULL;
 	}
 	pthread_mutex_unlock(&watch->mutex);
 	return done;
@@ -316,22 +357,28 @@ rs_watch_stop(rs_watch *watch, rs_row *row)
 	pthread_mutex_unlock(&watch->mutex);
 }
 
-/* Start watching a handler.  A timeout of 0 means none.  task is the id to report, or NULL. */
+/*
+ * Start watching a handler.  A timeout of 0 means none.  The last three arguments are members of
+ * rs_watch, and must stay valid until rs_unwatch_handler.
+ */
 bool
-rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout, const char *task)
+rs_watch_handler(rs_watch *watch, rs_session *session, int64_t timeout, const char *task,
+				 const rs_command *check, const rs_value *check_values)
 {
 	pthread_mutex_lock(&watch->mutex);
 	assert(watch->session == NULL);
 	watch->session = session;
 	watch->task = task;
-	watch->timed_out = watch->is_revoked = false;
+	watch->check = check;
+	watch->check_values = check_values;
+	watch->timed_out = watch->is_revoked = watch->is_withdrawn = false;
 	if (watch->cancels)
 		watch->deadline = 0;
 	else if (timeout > 0)
 		watch->deadline = rs_monotonic() + timeout;
 	else
 		watch->deadline = INT64_MAX;
-	if (task == NULL)
+	if (!has_task(watch))
 		return wake_and_unlock(watch, watch->deadline);
 	watch->next_report = rs_monotonic() + REPORT_INTERVAL;
 	return wake_and_unlock(watch, MIN(watch->next_report, watch->deadline));
@@ -344,6 +391,7 @@ rs_unwatch_handler(rs_watch *watch)
 	pthread_mutex_lock(&watch->mutex);
 	watch->session = NULL;
 	watch->task = NULL;
+	watch->check = NULL;
 	pthread_mutex_unlock(&watch->mutex);
 }
 

@@ -17,10 +17,6 @@
 #define FLUSH_INTERVAL RS_SECOND
 #define HEARTBEAT_INTERVAL (5 * RS_SECOND)
 
-#define FAILING                                                                                    \
-	"rows keep failing or being retried, and wait longer each time"                                \
-	" (fix what ruststream_failure says, then resume)"
-
 /* ---------------------------------------------------------------- loading */
 
 /* Check that the worker's handler fits a subscription. */
@@ -104,6 +100,9 @@ switch_plan(ruststream_worker *worker, rs_plan *plan)
 		return false;
 	if (plan->is_paused && !previous.is_paused)
 		rs_notice(&worker->handle->notices, "subscription \"%s\" is paused", worker->name);
+	/* Earlier failures must not bring back the state that resume has ended. */
+	if (plan->resumed != previous.resumed)
+		worker->recent_count = 0;
 	/* After resume or with other settings, the skipped rows may succeed. */
 	if (!rs_same_settings(plan, &previous))
 		rs_forget_skipped(&worker->skipped);
@@ -152,6 +151,41 @@ report(ruststream_worker *worker, bool (*apply)(rs_session *session, void *arg))
 	return done;
 }
 
+/* Apply the worker's recent deliveries to the health in the counter's row, which it has locked. */
+static bool
+update_health(rs_session *session, ruststream_worker *worker)
+{
+	static const char query[] =
+		"SELECT recent_failures, recent_completions, counted_at, streak, streak_since, failing"
+		" FROM ruststream_counter WHERE subscription = ?";
+	static const char update[] =
+		"UPDATE ruststream_counter SET recent_failures = ?, recent_completions = ?,"
+		" counted_at = ?, streak = ?, streak_since = ?, failing = ? WHERE subscription = ?";
+	rs_value name = rs_text(worker->name);
+	rs_rows stored = {.arena = &worker->arena};
+	rs_health health;
+	int64_t now;
+
+	rs_arena_reset(&worker->arena);
+	if (!session->driver->now(session, &now) || !rs_execute(session, &stored, query, &name, 1) ||
+		!rs_check_found(session, "counter", worker->name))
+		return false;
+	health = (rs_health){.failures = stored.row[0][0].real,
+						 .completions = stored.row[0][1].real,
+						 .counted_at = stored.row[0][2].integer,
+						 .streak = (int) stored.row[0][3].integer,
+						 .streak_since = stored.row[0][4].integer,
+						 .is_failing = stored.row[0][5].integer != 0};
+	for (int i = 0; i < worker->recent_count; i++)
+		health = rs_health_after(health, worker->recent[i], now);
+	return rs_execute(session, NULL, update,
+					  RS_VALUES({.kind = RS_REAL, .real = health.failures},
+								{.kind = RS_REAL, .real = health.completions},
+								rs_integer(health.counted_at), rs_integer(health.streak),
+								rs_integer(health.streak_since), rs_integer(health.is_failing),
+								name));
+}
+
 /* Add the worker's counts, and delete all but the newest 1,000 failures. */
 static bool
 add_counts(rs_session *session, void *arg)
@@ -168,7 +202,7 @@ add_counts(rs_session *session, void *arg)
 		"DELETE FROM ruststream_failure WHERE subscription = ? AND number <="
 		" (SELECT number FROM (SELECT number FROM ruststream_failure WHERE subscription = ?"
 		" ORDER BY number DESC LIMIT 1 OFFSET 1000) AS oldest)";
-	const ruststream_worker *worker = arg;
+	ruststream_worker *worker = arg;
 	rs_value name = rs_text(worker->name);
 	rs_value values[] = {[RS_COUNTERS] = name};
 	bool has_only_acks = true;
@@ -179,6 +213,8 @@ add_counts(rs_session *session, void *arg)
 		has_only_acks &= i == RS_OUTCOME_ACK || worker->counts[i] == 0;
 	}
 	if (!rs_put(session, update, insert, values, RS_COUNT_OF(values)))
+		return false;
+	if (worker->recent_count > 0 && !update_health(session, worker))
 		return false;
 	if (has_only_acks)
 		return true;
@@ -191,7 +227,10 @@ flush_counts(ruststream_worker *worker)
 	static const int64_t none[RS_COUNTERS];
 
 	if (memcmp(worker->counts, none, sizeof(none)) != 0 && report(worker, add_counts))
+	{
 		memset(worker->counts, 0, sizeof(worker->counts));
+		worker->recent_count = 0;
+	}
 }
 
 /* Write the worker's state.  A new worker deletes those that have not reported for an hour. */
@@ -209,8 +248,6 @@ write_state(rs_session *session, void *arg)
 		state = rs_text("broken");
 		explanation = rs_text(worker->problem);
 	}
-	else if (worker->is_failing)
-		explanation = rs_text(FAILING);
 	if (!rs_bind_until(&with, -3600 * RS_SECOND))
 		return false;
 	if (!rs_query(
@@ -244,7 +281,6 @@ static void
 report_if_due(ruststream_worker *worker, ruststream_run how)
 {
 	int64_t now = rs_monotonic();
-	bool is_failing = now < worker->skipped.failing_until;
 
 	if (now >= worker->next_flush)
 	{
@@ -252,9 +288,8 @@ report_if_due(ruststream_worker *worker, ruststream_run how)
 		rs_log_omitted(worker->log_limit, &worker->handle->notices);
 		worker->next_flush = now + FLUSH_INTERVAL;
 	}
-	if (atomic_exchange(&worker->watch.has_reported, false) || is_failing != worker->is_failing)
+	if (atomic_exchange(&worker->watch.has_reported, false))
 		worker->next_heartbeat = 0;
-	worker->is_failing = is_failing;
 	if (how == RUSTSTREAM_FOREVER && now >= worker->next_heartbeat)
 	{
 		worker->is_registered |= report(worker, write_state);
@@ -432,9 +467,11 @@ wait_while_idle(ruststream_worker *worker, rs_progress progress)
 	if (progress != RS_PROGRESS_BROKEN)
 	{
 		int64_t skips = rs_skipped_until(&worker->skipped) - rs_monotonic();
+		int64_t prunes = rs_prune_due(worker) - rs_monotonic();
 
 		time = time_until_due(worker);
 		time = MIN(time, skips);
+		time = MIN(time, prunes);
 	}
 	rs_wait(worker, MIN(time, most) - rs_cool_down(worker));
 }
@@ -519,6 +556,7 @@ step(ruststream_worker *worker, int64_t may_wait)
 	if (progress == RS_PROGRESS_TRANSIENT)
 		rs_back_off(worker);
 	worker->is_loaded &= progress != RS_PROGRESS_BROKEN;
+	rs_prune(worker, rs_prune_until(now, rs_monotonic()));
 	if (progress == RS_PROGRESS_BROKEN && worker->has_handled)
 	{
 		/* A handler may have left its session unusable, so use a new one for the next attempt. */
@@ -585,6 +623,8 @@ ruststream_worker_run(ruststream_worker *worker, ruststream_run how)
 	/* Later calls must deliver the rows that this drain has left. */
 	if (worker->drains)
 		rs_forget_skipped(&worker->skipped);
+	if (worker->drains)
+		rs_prune_all(worker);
 	worker->drains = false;
 	flush_counts(worker);
 	return rs_leave(worker->handle, NULL,

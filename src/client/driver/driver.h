@@ -90,7 +90,6 @@ typedef struct rs_skip_list
 	rs_value lower_bound;      /* skip all rows up to this id in claim order as well; or NULL */
 	int64_t lower_bound_until;
 	int64_t lower_bound_times; /* the number of consecutive rounds that have needed a lower bound */
-	int64_t failing_until;     /* until then, the worker reports that rows keep failing */
 	int64_t deliveries;        /* in this round (delivery/skip.c) */
 	int64_t round_length; /* the number of deliveries that ends the round; 0: not counted yet */
 	int64_t counted_at;
@@ -140,6 +139,8 @@ extern bool rs_fail_as(rs_session *session, rs_failure kind);
 
 /* The advisory key of a partition key: schema, table, value. */
 #define RS_PARTITION_LOCK "%s.%s:key:%s"
+/* MySQL: the key that a session holds while it waits to cancel a task: table, id. */
+#define RS_CANCEL_LOCK "ruststream cancel %s:%s"
 
 /* The purpose of a transaction. */
 typedef enum rs_purpose
@@ -352,7 +353,6 @@ typedef struct rs_plan
 	bool reuses_ids;                   /* SQLite: a new row may get the id of a deleted one */
 	bool payload_is_bytes;             /* its column stores bytes, not text */
 	rs_destination destination;
-	const char *unmovable; /* a column that the destination cannot store, or NULL */
 
 	/* The subscription (check_subscription.c). */
 	const char *group;

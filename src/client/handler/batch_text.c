@@ -13,7 +13,7 @@
  * which acknowledges all rows, or prints one line per row, in the order of the rows:
  *
  *		ack | retry [reason] | retry_after [seconds] [reason] | discard [reason] |
- *		dead_letter [reason] | undecodable [reason] | fail [reason]
+ *		dead_letter [reason] | undecodable [reason] | fail [reason] | snooze [seconds]
  *
  *-------------------------------------------------------------------------
  */
@@ -163,7 +163,7 @@ read_line(char *line, rs_answer *answer)
 	answer->failed = is_fail || answer->undecodable;
 	if (!answer->failed && !rs_outcome_find(line, &answer->outcome))
 		return false;
-	if (!answer->failed && answer->outcome == RS_OUTCOME_RETRY_AFTER)
+	if (!answer->failed && rs_outcome_delays(answer->outcome))
 		rest = rs_program_delay(rest, answer);
 	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", rest);
 	return true;

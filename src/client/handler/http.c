@@ -12,10 +12,12 @@
 
 #include <curl/curl.h>
 #include <openssl/hmac.h>
+#include <strings.h>
 #include <time.h>
 
 #define SECRET "RUSTSTREAM_HTTP_SECRET"
 #define ENCODED_PREFIX "whsec_"
+#define SNOOZE_HEADER "Ruststream-Snooze:"
 #define MAX_SECRET 512
 #define DEFAULT_TIMEOUT_MS 30000
 
@@ -25,7 +27,8 @@ typedef struct transfer
 	struct curl_slist *headers;
 	bool is_exhausted; /* a header is missing */
 	rs_answer *answer;
-	char body[200]; /* the beginning of the response, terminated */
+	char body[200];  /* the beginning of the response, terminated */
+	char snooze[32]; /* the value of SNOOZE_HEADER, or empty */
 	char error[CURL_ERROR_SIZE];
 } transfer;
 
@@ -214,6 +217,23 @@ keep_body(char *bytes, size_t size, size_t count, void *arg)
 	return size * count;
 }
 
+/* Receive a line of the response's header, which is not terminated. */
+static size_t
+keep_snooze(char *line, size_t size, size_t count, void *arg)
+{
+	transfer *one = arg;
+	size_t start = strlen(SNOOZE_HEADER);
+
+	if (size * count > start && strncasecmp(line, SNOOZE_HEADER, start) == 0)
+	{
+		size_t length = MIN(size * count - start, sizeof(one->snooze) - 1);
+
+		memcpy(one->snooze, line + start, length);
+		one->snooze[length] = '\0';
+	}
+	return size * count;
+}
+
 /* Start a request.  Return false if memory is exhausted. */
 static bool
 start(const rs_call *call, CURLM *connections, transfer *one, const ruststream_delivery *task)
@@ -234,6 +254,8 @@ start(const rs_call *call, CURLM *connections, transfer *one, const ruststream_d
 	curl_easy_setopt(one->easy, CURLOPT_NOSIGNAL, 1L);
 	curl_easy_setopt(one->easy, CURLOPT_WRITEFUNCTION, keep_body);
 	curl_easy_setopt(one->easy, CURLOPT_WRITEDATA, one);
+	curl_easy_setopt(one->easy, CURLOPT_HEADERFUNCTION, keep_snooze);
+	curl_easy_setopt(one->easy, CURLOPT_HEADERDATA, one);
 	curl_easy_setopt(one->easy, CURLOPT_ERRORBUFFER, one->error);
 	curl_easy_setopt(one->easy, CURLOPT_PRIVATE, one);
 	return !one->is_exhausted && curl_multi_add_handle(connections, one->easy) == CURLM_OK;
@@ -260,6 +282,12 @@ read_response(const rs_call *call, CURL *easy, CURLcode result)
 	if (answer->failed)
 		(void) snprintf(answer->reason, sizeof(answer->reason), "the request failed: %s",
 						one->error[0] != '\0' ? one->error : curl_easy_strerror(result));
+	else if (one->snooze[0] != '\0')
+	{
+		answer->outcome = RS_OUTCOME_SNOOZE;
+		(void) rs_program_delay(one->snooze, answer);
+		return;
+	}
 	if (answer->failed || status / 100 == 2)
 		return;
 

@@ -10,6 +10,7 @@
  *		12		discard
  *		13		dead_letter
  *		14		the payload does not decode
+ *		15		snooze, with a delay as for 11
  *		other	a failure; the last line of its standard error says why
  *
  * With 10 to 13, the first line of the output is the reason (with 11, the text after the number).
@@ -46,7 +47,8 @@ enum
 	EXIT_RETRY_AFTER,
 	EXIT_DISCARD,
 	EXIT_DEAD_LETTER,
-	EXIT_UNDECODABLE
+	EXIT_UNDECODABLE,
+	EXIT_SNOOZE
 };
 
 /* The most environment variables that describe a delivery. */
@@ -342,7 +344,8 @@ read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error 
 										  [EXIT_RETRY] = RS_OUTCOME_RETRY,
 										  [EXIT_RETRY_AFTER] = RS_OUTCOME_RETRY_AFTER,
 										  [EXIT_DISCARD] = RS_OUTCOME_DISCARD,
-										  [EXIT_DEAD_LETTER] = RS_OUTCOME_DEAD_LETTER};
+										  [EXIT_DEAD_LETTER] = RS_OUTCOME_DEAD_LETTER,
+										  [EXIT_SNOOZE] = RS_OUTCOME_SNOOZE};
 	int code = WEXITSTATUS(status);
 	const char *why = last_line(errors);
 	const char *colon = why[0] != '\0' ? ": " : "";
@@ -355,7 +358,8 @@ read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error 
 	if (!WIFEXITED(status))
 		return rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL,
 							"%s%sthe program was ended by signal %d", why, colon, WTERMSIG(status));
-	if (code != EXIT_SUCCESS && (code < EXIT_RETRY || code > EXIT_DEAD_LETTER))
+	if (code != EXIT_SUCCESS && code != EXIT_SNOOZE &&
+		(code < EXIT_RETRY || code > EXIT_DEAD_LETTER))
 	{
 		answer->undecodable = code == EXIT_UNDECODABLE;
 		return rs_error_set(error, RUSTSTREAM_DATABASE, "", NULL,
@@ -368,7 +372,7 @@ read_answer(int status, char *output, char *errors, rs_answer *answer, rs_error 
 	output = rs_next_line(&output);
 	if (output == NULL)
 		return true;
-	if (answer->outcome == RS_OUTCOME_RETRY_AFTER)
+	if (rs_outcome_delays(answer->outcome))
 		output = rs_program_delay(output, answer);
 	(void) snprintf(answer->reason, sizeof(answer->reason), "%s", output);
 	return true;

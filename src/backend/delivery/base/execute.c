@@ -102,6 +102,7 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 		case RS_PARAM_DEAD_GROUP:
 		case RS_PARAM_KEY:
 		case RS_PARAM_OUTCOME:
+		case RS_PARAM_UNIQUE_KEY:
 		case RS_PARAM_ORIGIN:
 			return TEXTOID;
 		case RS_PARAM_NOW:
@@ -113,6 +114,7 @@ parameter_type(const RsQueue *queue, rs_parameter parameter)
 			return TIMESTAMPTZOID;
 		case RS_PARAM_ATTEMPT:
 		case RS_PARAM_LIMIT:
+		case RS_PARAM_OFFSET:
 		case RS_PARAM_PRIORITY:
 		case RS_PARAM_LOWER_BOUND_PRIORITY:
 			return INT8OID;

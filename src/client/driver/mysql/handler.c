@@ -264,14 +264,15 @@ parse_answer(rs_session *base, const rs_value *variables, rs_answer *answer)
 	if (outcome != NULL && !answer->undecodable && !rs_outcome_find(outcome, &answer->outcome))
 		return rs_raise(
 			base, RUSTSTREAM_DATABASE, "22023",
-			"Outcomes are ack, retry, retry_after, discard, dead_letter and undecodable.",
+			"Outcomes are ack, retry, retry_after, snooze, discard, dead_letter and undecodable.",
 			"the handler returned \"%.31s\", which is not an outcome", outcome);
-	answer->has_delay = answer->outcome == RS_OUTCOME_RETRY_AFTER && variables[1].kind != RS_NULL;
+	answer->has_delay = rs_outcome_delays(answer->outcome) && variables[1].kind != RS_NULL;
 	answer->delay = variables[1].integer;
 	if (!answer->has_delay || (variables[1].kind == RS_INTEGER && answer->delay >= 0))
 		return true;
 	return rs_raise(base, RUSTSTREAM_DATABASE, "22023", "The delay is a number of seconds.",
-					"the handler returned retry_after with an invalid delay");
+					"the handler returned %s with an invalid delay",
+					rs_outcome_word(answer->outcome));
 }
 
 /* Restore the settings after a failed handler, too, and keep its error. */

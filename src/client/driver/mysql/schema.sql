@@ -21,6 +21,9 @@ CREATE TABLE IF NOT EXISTS ruststream_queue (
 	locked_until_column VARCHAR(64) COMMENT 'if set, the queue uses leases',
 	headers_column VARCHAR(64),
 	payload_column VARCHAR(64),
+	outcome_column VARCHAR(64),
+	unique_key_column VARCHAR(64),
+	retention_ms BIGINT CHECK (retention_ms >= 0), -- NULL keeps ended rows
 	fifo TINYINT NOT NULL DEFAULT 0 CHECK (fifo IN (0, 1)),
 	lock_key VARCHAR(700) COMMENT 'if set, the queue uses advisory locks with this key',
 	isolation VARCHAR(20)
@@ -41,7 +44,7 @@ CREATE TABLE IF NOT EXISTS ruststream_subscription (
 	transactional VARCHAR(3) CHECK (transactional IN ('on', 'off')),
 	workers INT NOT NULL DEFAULT 1 CHECK (workers BETWEEN 0 AND 64),
 	max_attempts INT CHECK (max_attempts >= 1),
-	dead_letter VARCHAR(700) COMMENT 'the group for dead letters, or their table if the queue has no groups',
+	dead_letter VARCHAR(700) COMMENT 'the group for dead letters, or NULL if they end in their rows',
 	on_error VARCHAR(20) CHECK (on_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
 	on_decode_error VARCHAR(20) CHECK (on_decode_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
 	decode VARCHAR(20) NOT NULL DEFAULT 'any' CHECK (decode IN ('any', 'text', 'json')),
@@ -105,7 +108,14 @@ CREATE TABLE IF NOT EXISTS ruststream_counter (
 	dead_lettered BIGINT NOT NULL DEFAULT 0,
 	failed BIGINT NOT NULL DEFAULT 0,
 	lease_lost BIGINT NOT NULL DEFAULT 0,
-	transient BIGINT NOT NULL DEFAULT 0
+	transient BIGINT NOT NULL DEFAULT 0,
+	-- The recent deliveries, which decide the state "failing".  These times are microseconds since 1970.
+	recent_failures DOUBLE NOT NULL DEFAULT 0,
+	recent_completions DOUBLE NOT NULL DEFAULT 0,
+	counted_at BIGINT NOT NULL DEFAULT 0,
+	streak BIGINT NOT NULL DEFAULT 0,
+	streak_since BIGINT NOT NULL DEFAULT 0,
+	failing BIGINT NOT NULL DEFAULT 0
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- The running workers.  Each one updates its row every few seconds.
@@ -115,7 +125,7 @@ CREATE TABLE IF NOT EXISTS ruststream_worker (
 	started_at DATETIME(6) NOT NULL,
 	seen_at DATETIME(6) NOT NULL,
 	state VARCHAR(20) NOT NULL COMMENT 'running, broken, or cancelling if a user wants the task to end',
-	explanation TEXT COMMENT 'the reason why it is broken, or that rows keep failing',
+	explanation TEXT COMMENT 'the reason why it is broken',
 	task TEXT COMMENT 'the id of the task, during a long delivery'
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
@@ -125,11 +135,15 @@ SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused <> 0 THEN 'paused'
 		WHEN w.broken IS NOT NULL THEN 'broken'
-		WHEN w.explanation IS NOT NULL THEN 'failing'
+		WHEN w.workers > 0 AND c.failing <> 0 THEN 'failing'
 		WHEN w.workers > 0 THEN 'running'
 		ELSE 'no_workers'
 	END AS state,
-	CASE WHEN s.paused = 0 THEN COALESCE(w.broken, w.explanation) END AS explanation,
+	CASE
+		WHEN s.paused <> 0 THEN NULL
+		WHEN w.broken IS NOT NULL THEN w.broken
+		WHEN c.failing <> 0 THEN 'rows keep failing or being retried (fix what ruststream_failure says, then resume)'
+	END AS explanation,
 	COALESCE(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	COALESCE(c.acked, 0) AS delivered,
@@ -141,8 +155,7 @@ SELECT s.name AS subscription, s.queue,
 FROM ruststream_subscription AS s
 	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
 	LEFT JOIN (
-		SELECT subscription, COUNT(*) AS workers, MAX(explanation) AS explanation,
-			MAX(CASE WHEN state = 'broken' THEN explanation END) AS broken
+		SELECT subscription, COUNT(*) AS workers, MAX(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker
 		WHERE seen_at >= UTC_TIMESTAMP() - INTERVAL 30 SECOND
 		GROUP BY subscription) AS w ON w.subscription = s.name;

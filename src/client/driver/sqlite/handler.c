@@ -5,8 +5,9 @@
  *
  * A handler is one or more statements, which may use :id, :payload, :attempt and :headers.  It
  * sets its outcome with ruststream_ack(), ruststream_retry(), ruststream_retry_after(seconds),
- * ruststream_discard(), ruststream_dead_letter() or ruststream_undecodable().  Except for ack, a
- * reason may be the last argument.  The last call counts, and the default is ack.
+ * ruststream_snooze(seconds), ruststream_discard(), ruststream_dead_letter() or
+ *ruststream_undecodable().  Except for ack, a reason may be the last argument.  The last call
+ *counts, and the default is ack.
  *
  *-------------------------------------------------------------------------
  */
@@ -28,7 +29,7 @@ max_arguments(rs_outcome outcome)
 {
 	if (outcome == RS_OUTCOME_ACK)
 		return 0;
-	if (outcome == RS_OUTCOME_RETRY_AFTER)
+	if (rs_outcome_delays(outcome))
 		return 2;
 	return 1;
 }
@@ -58,7 +59,7 @@ set_outcome(sqlite3_context *context, int count, sqlite3_value **values)
 
 	if (call->outcome == RS_OUTCOME_COUNT)
 		given = (rs_answer){.outcome = RS_OUTCOME_RETRY, .undecodable = true};
-	if (call->outcome == RS_OUTCOME_RETRY_AFTER && count > 0)
+	if (rs_outcome_delays(call->outcome) && count > 0)
 		delay = values[next++];
 	if (next < count)
 		reason = (const char *) sqlite3_value_text(values[next]);
@@ -67,7 +68,7 @@ set_outcome(sqlite3_context *context, int count, sqlite3_value **values)
 	if (call->session->answer == NULL)
 		sqlite3_result_error(context, "outcomes can only be returned inside a handler", -1);
 	else if (delay != NULL && !parse_delay(delay, &given))
-		sqlite3_result_error(context, "ruststream_retry_after takes a number of seconds", -1);
+		sqlite3_result_error(context, "the delay must be a number of seconds", -1);
 	else
 	{
 		*call->session->answer = given;

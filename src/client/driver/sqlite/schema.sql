@@ -23,6 +23,9 @@ CREATE TABLE ruststream_queue (
 	locked_until_column TEXT, -- selects the lease form
 	headers_column TEXT,
 	payload_column TEXT,
+	outcome_column TEXT,
+	unique_key_column TEXT,
+	retention_ms INTEGER CHECK (retention_ms >= 0), -- NULL keeps ended rows
 	fifo INTEGER NOT NULL DEFAULT 0 CHECK (fifo IN (0, 1)),
 	lock_key TEXT,            -- selects the advisory lock form
 	isolation TEXT CONSTRAINT "SQLite is always serializable: declare a mode instead"
@@ -44,7 +47,7 @@ CREATE TABLE ruststream_subscription (
 	transactional TEXT CHECK (transactional IN ('on', 'off')),
 	workers INTEGER NOT NULL DEFAULT 1 CHECK (workers BETWEEN 0 AND 64),
 	max_attempts INTEGER CHECK (max_attempts >= 1),
-	dead_letter TEXT,      -- a group, or a table if the queue has no groups
+	dead_letter TEXT,      -- the group for dead letters, or NULL if they end in their rows
 	on_error TEXT CHECK (on_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
 	on_decode_error TEXT CHECK (on_decode_error IN ('retry', 'retry_after', 'discard', 'dead_letter')),
 	decode TEXT NOT NULL DEFAULT 'any' CHECK (decode IN ('any', 'text', 'json')),
@@ -113,7 +116,14 @@ CREATE TABLE ruststream_counter (
 	dead_lettered INTEGER NOT NULL DEFAULT 0,
 	failed INTEGER NOT NULL DEFAULT 0,
 	lease_lost INTEGER NOT NULL DEFAULT 0,
-	transient INTEGER NOT NULL DEFAULT 0
+	transient INTEGER NOT NULL DEFAULT 0,
+	-- The recent deliveries, which decide the state "failing".  These times are microseconds since 1970.
+	recent_failures REAL NOT NULL DEFAULT 0,
+	recent_completions REAL NOT NULL DEFAULT 0,
+	counted_at INTEGER NOT NULL DEFAULT 0,
+	streak INTEGER NOT NULL DEFAULT 0,
+	streak_since INTEGER NOT NULL DEFAULT 0,
+	failing INTEGER NOT NULL DEFAULT 0
 );
 
 -- The running workers.  Each one updates its row every few seconds.
@@ -123,7 +133,7 @@ CREATE TABLE ruststream_worker (
 	started_at TEXT NOT NULL,
 	seen_at TEXT NOT NULL,
 	state TEXT NOT NULL,          -- 'running', 'broken', or 'cancelling' if a user wants the task to end
-	explanation TEXT,             -- the reason why it is broken, or that rows keep failing
+	explanation TEXT,             -- the reason why it is broken
 	task TEXT                     -- the id of the task, during a long delivery
 );
 
@@ -133,11 +143,15 @@ SELECT s.name AS subscription, s.queue,
 	CASE
 		WHEN s.paused THEN 'paused'
 		WHEN w.broken IS NOT NULL THEN 'broken'
-		WHEN w.explanation IS NOT NULL THEN 'failing'
+		WHEN w.workers > 0 AND c.failing <> 0 THEN 'failing'
 		WHEN w.workers > 0 THEN 'running'
 		ELSE 'no_workers'
 	END AS state,
-	CASE WHEN s.paused = 0 THEN ifnull(w.broken, w.explanation) END AS explanation,
+	CASE
+		WHEN s.paused <> 0 THEN NULL
+		WHEN w.broken IS NOT NULL THEN w.broken
+		WHEN c.failing <> 0 THEN 'rows keep failing or being retried (fix what ruststream_failure says, then resume)'
+	END AS explanation,
 	ifnull(w.workers, 0) AS workers,
 	s.workers AS workers_wanted,
 	ifnull(c.acked, 0) AS delivered,
@@ -149,8 +163,7 @@ SELECT s.name AS subscription, s.queue,
 FROM ruststream_subscription AS s
 	LEFT JOIN ruststream_counter AS c ON c.subscription = s.name
 	LEFT JOIN (
-		SELECT subscription, count(*) AS workers, max(explanation) AS explanation,
-			max(CASE WHEN state = 'broken' THEN explanation END) AS broken
+		SELECT subscription, count(*) AS workers, max(CASE WHEN state = 'broken' THEN explanation END) AS broken
 		FROM ruststream_worker
 		WHERE seen_at >= strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '-30 seconds')
 		GROUP BY subscription) AS w ON w.subscription = s.name;

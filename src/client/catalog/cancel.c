@@ -1,0 +1,209 @@
+/*-------------------------------------------------------------------------
+ *
+ * cancel.c
+ *	  End a task that waits, runs or is dead.
+ *
+ * The row alone decides a race with a delivery.  Cancel locks the row, and ends it if it is still a
+ * task.  A handler's writes commit only together with a settlement that has found the row unended
+ * (check_empty_settlement in delivery/settle.c).  So at most one of them succeeds.
+ *
+ * The interrupt only saves time.  A worker's watch checks each second whether its row is cancelled,
+ * or whether a session holds RS_CANCEL_LOCK for it, and then rolls back.  That session is already
+ * in the queue of the row's lock, so no claim can overtake it.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/catalog/catalog.h"
+
+#include <jansson.h>
+
+/* The columns of the locked row. */
+enum
+{
+	TASK_ID,
+	TASK_GROUP,
+	TASK_ATTEMPT
+};
+
+typedef struct cancelling
+{
+	rs_plan plan;
+	rs_value id;
+	const char *id_text; /* as workers write it */
+	char reason[1024];
+	bool is_cancelled;
+} cancelling;
+
+/*
+ * Interrupt a handler whose row cannot show the request.  Workers list their tasks after a second.
+ * Spare batches, because their other rows would lose an attempt.
+ */
+static bool
+interrupt_listed(rs_session *session, const cancelling *work)
+{
+	return rs_query(session, NULL,
+					"UPDATE ruststream_worker SET state = 'cancelling' WHERE task = ?"
+					" AND subscription IN (SELECT name FROM ruststream_subscription"
+					" WHERE queue = ? AND batch_size IS NULL)",
+					RS_VALUES(rs_text(work->id_text), rs_text(work->plan.table.name)));
+}
+
+/*
+ * The older rows of a failed coalesced run are parked until the retry of its newest row.  If the
+ * task is that row, make the next older one due, whose run includes the others.
+ */
+static bool
+wake_parked_rows(rs_session *session, rs_plan *plan, const rs_value *task)
+{
+	static const char coalesces[] =
+		"SELECT 1 FROM ruststream_subscription WHERE queue = ? AND coalescing <> 0"
+		" AND (? IS NULL OR COALESCE(group_name, name) = ?)";
+	rs_value group = rs_text(task[TASK_GROUP].text);
+	rs_binding with = rs_binding_of(session, plan);
+	rs_rows run = {.arena = &plan->arena};
+
+	if (task[TASK_ATTEMPT].integer <= 1)
+		return true;
+	if (!rs_query(session, NULL, coalesces, RS_VALUES(rs_text(plan->table.name), group, group)))
+		return false;
+	plan->table.coalescing = session->found > 0;
+	if (!plan->table.coalescing || rs_table_check(&plan->table).code != RS_OK)
+		return true;
+	with.value[RS_PARAM_ID] = task[TASK_ID];
+	with.value[RS_PARAM_GROUP] = group;
+	if (!rs_run(&with, RS_OP_LIST_RUN, &run))
+		return false;
+	if (run.count < 2 || !rs_value_equal(run.row[run.count - 1], &task[TASK_ID]))
+		return true;
+	with.value[RS_PARAM_ID] = run.row[run.count - 2][0];
+	return rs_bind_until(&with, 0) && rs_run(&with, RS_OP_SNOOZE_OTHERS, NULL);
+}
+
+/* End the locked row.  A null removes the header with which a dead task has ended. */
+static bool
+write_end(rs_binding *with, char *reason)
+{
+	do
+	{
+		json_t *headers = json_pack("{ss?, sn}", "ruststream-reason",
+									reason[0] != '\0' ? reason : NULL, "ruststream-sqlstate");
+
+		if (!rs_bind_headers(with, &with->plan->arena, headers))
+			return false;
+		if (rs_run_one(with, RS_OP_CANCEL, 1, NULL))
+			return true;
+	} while (rs_simplify_reason(with->session, reason));
+	return false;
+}
+
+/* Lock the row and end it, in the open transaction. */
+static bool
+end_task(rs_session *session, void *arg)
+{
+	cancelling *work = arg;
+	rs_binding with = rs_binding_of(session, &work->plan);
+	rs_rows task = {.arena = &work->plan.arena};
+
+	with.value[RS_PARAM_ID] = work->id;
+	if (!rs_run_one(&with, RS_OP_CANCEL, 0, &task))
+		return false;
+	work->is_cancelled = task.count > 0;
+	if (!work->is_cancelled)
+		return true;
+	if (!wake_parked_rows(session, &work->plan, task.row[0]) || !write_end(&with, work->reason))
+		return false;
+	if (!rs_run_one(&with, RS_OP_CANCEL, 0, NULL))
+		return false;
+	if (session->found > 0)
+		return rs_raise(session, RUSTSTREAM_DATABASE, "55000",
+						"Change the trigger of the queue that keeps the row.",
+						"the cancellation of row %s was undone", work->id_text);
+	/* With row locks, no handler runs any more. */
+	if (rs_table_keeps_ended(&work->plan.table) || work->plan.form == RS_FORM_ROW_LOCK)
+		return true;
+	return interrupt_listed(session, work);
+}
+
+/* Call end_task, and meanwhile ask a worker that has locked the row to release it. */
+static bool
+announce_and_end(rs_session *session, cancelling *work)
+{
+	const rs_driver *driver = session->driver;
+	const char *key =
+		rs_print(&work->plan.arena, RS_CANCEL_LOCK, work->plan.table.name, work->id_text);
+	bool has_key = false;
+	bool done;
+
+	if (!rs_check_memory(session, &work->plan.arena))
+		return false;
+	/* If the key is taken, another session makes the same request. */
+	if (driver->dialect == RS_DIALECT_MYSQL && !driver->lock_key(session, key, &has_key))
+		return false;
+	if (session->forbids_commit || driver->left_open(session) != NULL)
+		done = end_task(session, work);
+	else
+		done = rs_transact(session, RS_TRIES, end_task, work);
+	if (has_key)
+		driver->unlock_key(session, key);
+	return done;
+}
+
+/* Return the reason why the rows of a queue cannot be cancelled, or NULL. */
+static const char *
+why_only_interrupt(const rs_plan *plan)
+{
+	if (strcmp(plan->table.name, rs_schedule_queue.table) == 0)
+		return "the schedule remains";
+	if (rs_table_keeps_ended(&plan->table) && plan->queue.outcome_column == NULL)
+		return "the task remains, because the queue was attached without --outcome";
+	return NULL;
+}
+
+static bool
+cancel(ruststream *handle, cancelling *work, const char *table, const char *id)
+{
+	rs_session *session = handle->session;
+	rs_plan *plan = &work->plan;
+	rs_binding with = rs_binding_of(session, plan);
+
+	if (table == NULL || id == NULL)
+		return rs_raise(session, RUSTSTREAM_MISUSE, "", NULL, "cancel needs a table and an id");
+	if (!rs_load_queue(session, plan, table) || !rs_bind_queue(session, plan))
+		return false;
+	/* Without a lease's token, the cancelled delivery would settle a new task with the same id. */
+	if (plan->form == RS_FORM_ADVISORY_LOCK && plan->reuses_ids &&
+		(plan->queue.processed_at_column == NULL || plan->queue.has_retention))
+		return rs_refuse(
+			session, "Declare its id INTEGER PRIMARY KEY AUTOINCREMENT, or use leases.",
+			"cannot cancel in table \"%s\", which reuses the ids of deleted rows", table);
+	if (!rs_bind_task(&with, id))
+		return false;
+	work->id = with.value[RS_PARAM_ID];
+	if (work->id.kind == RS_NULL)
+		return true;
+	work->id_text = rs_text_of_id(&plan->arena, &work->id);
+	if (why_only_interrupt(plan) == NULL)
+		return announce_and_end(session, work);
+	if (!interrupt_listed(session, work))
+		return false;
+	rs_notice(&handle->notices, "%s; %s",
+			  session->found > 0 ? "the handler is interrupted" : "no handler can be interrupted",
+			  why_only_interrupt(plan));
+	return true;
+}
+
+ruststream_code
+ruststream_cancel(ruststream *handle, const char *table, const char *id, const char *reason,
+				  bool *cancelled)
+{
+	cancelling work = {0};
+	bool done;
+
+	if (reason != NULL)
+		(void) snprintf(work.reason, sizeof(work.reason), "%s", reason);
+	rs_make_utf8(work.reason);
+	done = rs_enter(handle, RS_NEEDS_TABLES) && cancel(handle, &work, table, id);
+	if (cancelled != NULL)
+		*cancelled = done && work.is_cancelled;
+	return rs_leave(handle, &work.plan.arena, done);
+}

@@ -1,0 +1,107 @@
+/*-------------------------------------------------------------------------
+ *
+ * prune.c
+ *	  Delete the ended rows whose retention is over, between deliveries.
+ *
+ * core/prune.h decides when.  Each outcome is one of its "tables", because it is one range of
+ * RS_INDEX_OUTCOME.  So no step reads the dead rows.  A step is a transaction of its own, and its
+ * failure is only reported.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "client/delivery/delivery.h"
+
+/* Other clients end a row without an outcome. */
+static const char *const expiring[] = {"completed", "discarded", "cancelled", NULL};
+
+typedef struct pruning_step
+{
+	ruststream_worker *worker;
+	rs_prune_step result;
+} pruning_step;
+
+/* Delete the rows one by one, so that a foreign key or a trigger keeps only its own row. */
+static bool
+delete_expired(rs_session *session, void *arg)
+{
+	pruning_step *step = arg;
+	ruststream_worker *worker = step->worker;
+	rs_binding with = rs_binding_of(session, &worker->plan);
+	rs_rows expired = {.arena = &worker->arena};
+
+	with.value[RS_PARAM_OUTCOME] = rs_text(expiring[worker->pruning.table]);
+	with.value[RS_PARAM_LIMIT] = rs_integer(RS_PRUNE_ROWS);
+	with.value[RS_PARAM_OFFSET] = rs_integer(worker->unprunable);
+	if (!rs_bind_until(&with, -rs_microseconds(worker->plan.queue.retention)) ||
+		!rs_run_one(&with, RS_OP_PRUNE_OUTCOME, 0, &expired))
+		return false;
+	step->result.found = expired.count;
+	for (int i = 0; i < expired.count; i++)
+	{
+		with.value[RS_PARAM_ID] = expired.row[i][0];
+		if (rs_run_one(&with, RS_OP_PRUNE_OUTCOME, 1, NULL))
+			step->result.deleted += session->found > 0;
+		else if (session->error->kind == RS_FAILED && session->driver->left_open(session) != NULL)
+			step->result.has_failed = true;
+		else
+			return false; /* the remaining rows are no longer locked */
+	}
+	return true;
+}
+
+static void
+take_step(ruststream_worker *worker)
+{
+	ruststream *handle = worker->handle;
+	pruning_step step = {.worker = worker, .result.began = rs_monotonic()};
+	rs_prune_step *result = &step.result;
+
+	rs_arena_reset(&worker->arena);
+	handle->session->pauses = true;
+	if (!rs_transact(handle->session, 1, delete_expired, &step))
+	{
+		result->deleted = 0;
+		result->has_failed = true;
+	}
+	handle->session->pauses = false;
+	result->ended = rs_monotonic();
+	worker->unprunable += result->found - result->deleted;
+	if (result->found < RS_PRUNE_ROWS)
+		worker->unprunable = 0;
+	if (rs_prune_advance(&worker->pruning, result, RS_COUNT_OF(expiring),
+						 rs_microseconds(worker->plan.queue.retention)))
+		rs_notice(&handle->notices,
+				  "warning: expired rows of queue \"%s\" could not be deleted: %s",
+				  worker->plan.table.name, rs_format_error(&handle->error).text);
+}
+
+/* Return the monotonic time of the next step, or INT64_MAX. */
+int64_t
+rs_prune_due(const ruststream_worker *worker)
+{
+	if (!worker->is_loaded || !worker->plan.queue.has_retention || worker->plan.is_paused ||
+		atomic_load(&worker->stops))
+		return INT64_MAX;
+	return worker->pruning.due_at;
+}
+
+/* Take the steps that are due, but only one after "until".  No transaction may be open. */
+void
+rs_prune(ruststream_worker *worker, int64_t until)
+{
+	while (rs_prune_due(worker) <= rs_monotonic())
+	{
+		take_step(worker);
+		if (rs_monotonic() >= until)
+			break;
+	}
+}
+
+/* Make a whole pass.  A queue that only short drains serve would otherwise keep growing. */
+void
+rs_prune_all(ruststream_worker *worker)
+{
+	worker->pruning = (rs_pruning){.quiet_until = worker->pruning.quiet_until};
+	worker->unprunable = 0;
+	rs_prune(worker, INT64_MAX);
+}

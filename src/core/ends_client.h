@@ -1,0 +1,54 @@
+/*-------------------------------------------------------------------------
+ *
+ * ends_client.h
+ *	  The templates for the end of a task that SQLite and MySQL have in common.
+ *
+ * They need no alias.  The dialect defines WHERE, END_LEASE, ALL_OR_ONE, HEADERS_WITH_REASON and
+ * HEADERS_WITHOUT_ORIGIN.
+ *
+ *-------------------------------------------------------------------------
+ */
+#ifndef RUSTSTREAM_ENDS_CLIENT_H
+#define RUSTSTREAM_ENDS_CLIENT_H
+
+/* One statement sets the time and the outcome of an end. */
+#define SET_ENDED(outcome)                                                                         \
+	" SET {processed_at} = {processed_at:now}"                                                     \
+	"[outcome:, {outcome} = " outcome "][locked_until:, " END_LEASE "]"
+#define SET_REASON "[headers:, {headers} = " HEADERS_WITH_REASON "]"
+
+/* Keep a settlement from changing a cancelled row.  In the other forms, its lock or token does. */
+#define NOT_CANCELLED "[advisory_lock:[processed_at: AND {processed_at} IS NULL]]"
+
+/* Delay a row, and take back the attempt if the claim has counted it. */
+#define SET_SNOOZED                                                                                \
+	" SET {retry_after} = {retry_after:until}"                                                     \
+	"[!row_lock:[attempt:, {attempt} = {attempt} - 1]][locked_until:, " END_LEASE "]"
+
+#define FIND_TASK                                                                                  \
+	"SELECT {id}, [group:{group}][!group:NULL], [attempt:{attempt}][!attempt:1]"                   \
+	" FROM {table} WHERE {id} = :id"
+#define CANCELLABLE "[processed_at: AND ({processed_at} IS NULL[outcome: OR {outcome} = 'dead'])]"
+#define IS_CANCELLED                                                                               \
+	"[outcome:({processed_at} IS NOT NULL AND {outcome} = 'cancelled')][!outcome:0]"
+
+/* clang-format off */
+#define CANCEL                                                                                     \
+	"[keeps_ended:UPDATE {table}" SET_ENDED("'cancelled'") SET_REASON                              \
+	"[unique_key:, {unique_key} = NULL]][!keeps_ended:DELETE FROM {table}] WHERE {id} = :id"
+/* clang-format on */
+
+/* The dead rows of :group, or of all groups if it is NULL. */
+#define DEAD                                                                                       \
+	WHERE " {outcome} = 'dead' AND {processed_at} IS NOT NULL"                                     \
+		  "[group: AND (:group IS NULL OR {group} = :group)]"
+#define COUNT_DEAD                                                                                 \
+	"SELECT COUNT(*) FROM (SELECT 1 FROM {table}" DEAD " LIMIT :limit) AS ruststream_counted"
+#define REOPEN                                                                                     \
+	"UPDATE {table} SET {processed_at} = NULL, {outcome} = NULL[attempt:, {attempt} = 1]"          \
+	"[retry_after:, {retry_after} = {retry_after:until}]"                                          \
+	"[headers:, {headers} = " HEADERS_WITHOUT_ORIGIN "]" DEAD ALL_OR_ONE
+
+#define FIND_UNIQUE_KEY "SELECT 1 FROM {table} WHERE {unique_key} = :unique_key"
+
+#endif /* RUSTSTREAM_ENDS_CLIENT_H */

@@ -1,0 +1,370 @@
+# The life of a task on SQLite and MySQL: outcomes, retention, redrive, snooze, publish, cancel and the states.
+use strict;
+use warnings;
+use FindBin;
+use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
+use ClientTest;
+use File::Temp qw(tempdir);
+use Test::More;
+
+my %FORM = (row_lock => [], lease => [qw(--locked-until lease)], advisory_lock => [qw(--lock-key key-{id})]);
+my @KEEPS = qw(--processed-at ended --outcome outcome);
+my $EFFECT = 'INSERT INTO effect VALUES (:id);';
+my $place = tempdir(CLEANUP => 1);
+my ($url, $sql, $server);
+
+note 'RUSTSTREAM_SEED=', srand($ENV{RUSTSTREAM_SEED} // int rand 1e9);
+
+sub ask { return $sql->(@_) =~ tr/|\t\n/  ,/r; }
+sub ends { return ask(q{SELECT id, COALESCE(outcome, 'open') FROM jobs ORDER BY id}); }
+sub failures { return ask('SELECT message FROM ruststream_failure'); }
+sub cancel { return must('cancel', $url, 'jobs', @_) =~ s/\n//r; }
+sub redrive { return must('redrive', $url, 'jobs', @_) + 0; }
+sub subscribe { return must('subscribe', $url, qw(s jobs --create-index --poll-interval 20ms), @_); }
+sub drain { return (run('work', $url, '--drain'))[2]; }
+
+sub add
+{
+	return ask('INSERT INTO jobs (payload) VALUES ' . join ', ', map { "('$_')" } @_);
+}
+
+sub stop
+{
+	kill 'TERM', $_[0]{pid};
+	return finish($_[0]);
+}
+
+# Replace the queue.  The other arguments are options of attach.
+sub queue
+{
+	my ($form, @options) = @_;
+	my $id = $server ? 'BIGINT PRIMARY KEY AUTO_INCREMENT' : 'INTEGER PRIMARY KEY AUTOINCREMENT';
+	my $now = $server ? 'UTC_TIMESTAMP(6)' : q{strftime('%Y-%m-%d %H:%M:%f', 'now')};
+
+	unlink glob "$place/*";
+	ask(join '',
+		(map { "DELETE FROM ruststream_$_;" } qw(subscription failure counter)),
+		(map { "DROP TABLE IF EXISTS $_;" } qw(child jobs effect)),
+		"CREATE TABLE effect (id BIGINT); CREATE TABLE jobs (id $id, payload TEXT, headers TEXT,",
+		"kind VARCHAR(9) DEFAULT 's', attempt INT DEFAULT 1, due DATETIME(6) NOT NULL DEFAULT ($now),",
+		'lease DATETIME, ended DATETIME(6), outcome VARCHAR(9), once VARCHAR(9) UNIQUE)');
+	return must(
+		'attach', $url,
+		qw(jobs --id id --payload payload --headers headers --attempt attempt --retry-after due --create-index),
+		@{ $FORM{$form} }, @options);
+}
+
+# Return a handler that writes, and then takes its outcome from the payload.
+sub obeys
+{
+	return $EFFECT . q{SET @ruststream_outcome = :payload, @ruststream_delay = 3e9, @ruststream_reason = 'why'}
+	  if $server;
+	return $EFFECT . join ';',
+	  (map { "SELECT ruststream_$_('why') WHERE :payload = '$_'" } qw(retry discard dead_letter)),
+	  map { "SELECT ruststream_$_(3e9, 'why') WHERE :payload = '$_'" } qw(snooze retry_after);
+}
+
+# Return a statement that takes about this long, and writes nothing.
+sub takes
+{
+	my ($ms) = @_;
+	return "DO SLEEP(($ms) / 1000);" if $server;
+	return
+	  "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ($ms) * 5000) SELECT count(*) FROM n;";
+}
+
+sub outcomes
+{
+	my ($form) = @_;
+
+	queue($form, @KEEPS);
+	subscribe('--handler', obeys(), qw(--max-attempts 1));
+	add(qw(ack discard dead_letter retry snooze));
+	drain();
+	is(ends(), '1 completed,2 discarded,3 dead,4 dead,5 open', "$form: a task ends in its row");
+	is( ask(q{SELECT id FROM jobs WHERE headers LIKE '%ruststream-reason%why%' AND ended IS NOT NULL AND lease IS NULL ORDER BY id}
+		),
+		'2,3,4',
+		'.. with its reason');
+	is(ask(q{SELECT id, attempt FROM jobs WHERE due > '2100-01-01' AND lease IS NULL}), '5 1',
+		'a snooze is no attempt');
+	is(ask('SELECT id FROM effect') . ask(q{SELECT id FROM ruststream_failure WHERE id = '5'}),
+		1, '.. and leaves no writes and no failure');
+	like(must('status', $url, '--json'), qr/"dead":2/, 'status counts dead tasks');
+	is( join(' ', map { cancel($_, qw(--reason mine)) } 1, 9, '4x', 4, 5, 5),
+		'false false false true true false',
+		'cancel ends only waiting and dead tasks');
+	is(ask(q{SELECT id FROM jobs WHERE outcome = 'cancelled' AND headers LIKE '%mine%' ORDER BY id}),
+		'4,5', '.. with its reason');
+	is(redrive(), 1, 'redrive takes only dead tasks');
+
+	queue($form, @KEEPS, qw(--retention 0));
+	subscribe('--handler', obeys());
+	add(qw(ack discard dead_letter snooze));
+	drain();
+	is(cancel(4) . ends(), 'true3 dead', 'with the retention 0, only dead tasks stay');
+	return;
+}
+
+sub redrives
+{
+	for my $moves ([], [qw(--dead-letter lost)])
+	{
+		queue('lease', @KEEPS, qw(--group kind));
+		must('subscribe', $url, $_, qw(jobs --exec), 'echo no; exit 13', @$moves) for qw(s t);
+		ask(q{INSERT INTO jobs (kind, headers, attempt) VALUES ('s', '{"key":"a"}', 3), ('s', NULL, 3), ('s', NULL, 3), ('t', NULL, 3)}
+		);
+		drain();
+		ask(q{INSERT INTO jobs (kind, headers) VALUES ('lost', '{"ruststream-origin-group":"other"}')});
+		is(join(' ', redrive(8), redrive('3x'), redrive(3), redrive(qw(--group s)), redrive()),
+			'0 0 1 2 1', "redrive takes one task, one group or all (@$moves)");
+		is( ask(q{SELECT kind, attempt, REPLACE(headers, ' ', '') FROM jobs WHERE id < 5 AND ended IS NULL AND outcome IS NULL ORDER BY id}
+			),
+			's 1 {"key":"a"},s 1 {},s 1 {},t 1 {}',
+			'.. and they return as new tasks');
+		is(ask('SELECT COUNT(DISTINCT due) FROM jobs WHERE id < 3'), 1, '.. in the order of their ids');
+	}
+	ask(q{INSERT INTO jobs (kind) VALUES ('lost')});
+	is(redrive() . redrive(qw(--group t)), '01', 'redrive does not guess the origin in a shared group');
+	return;
+}
+
+sub retention
+{
+	queue('lease', @KEEPS);
+	subscribe('--handler', $EFFECT);
+	ask('INSERT INTO jobs (ended, outcome) VALUES ' . join ', ',
+		map { "('2001-01-01', $_)" } ("'completed'") x 2200,
+		qw('dead' 'cancelled' 'discarded' NULL));
+	drain();
+	is(ask('SELECT COUNT(*) FROM jobs'), 2204, 'without a retention, ended rows stay');
+	ask(    'UPDATE ruststream_queue SET retention_ms = 600000;'
+		  . 'CREATE TABLE child (id BIGINT, FOREIGN KEY (id) REFERENCES jobs (id));'
+		  . 'INSERT INTO child SELECT id FROM jobs WHERE id <= 1001');
+	add('new');
+	like(
+		drain(),
+		qr/\A.*could not be deleted.*foreign key.*\n.*delivered 1, of which 0 failed/i,
+		'a failure to prune is reported once, and fails no delivery');
+	is(ask('SELECT outcome FROM jobs WHERE id > 1001 ORDER BY id'),
+		'dead,completed', 'other rows expire, except dead and recent ones');
+	ask('DROP TABLE child; UPDATE ruststream_queue SET retention_ms = 1');
+	subscribe('--handler', $EFFECT, qw(--poll-interval 1h));
+	my $worker = start({}, 'work', $url);
+	ok(eventually { ends() eq '2201 dead' }, 'an idle worker prunes');
+	stop($worker);
+	like(
+		eval { queue(qw(lease --processed-at ended --retention 1d)) } // $@,
+		qr/a retention needs an outcome column/,
+		'a retention needs an outcome');
+	return;
+}
+
+sub publishing
+{
+	my @once = ('publish', $url, qw(jobs --unique-key a --json));
+
+	like(
+		eval { queue('lease', @KEEPS, qw(--unique-key kind)) } // $@,
+		qr/"kind" .* is not a unique key/,
+		'a unique key needs its index');
+	queue($server ? 'row_lock' : 'lease', @KEEPS, qw(--unique-key once));
+	is(must(@once) . must(@once), qq({"id":"1"}\n{"id":null}\n), 'a unique key admits one task');
+	cancel(1);
+	my @results = map { join ' ', (finish($_))[ 0, 1 ] } map { start({}, @once) } 1 .. 6;
+	like(
+		join('', sort @results),
+		qr/\A0 \{"id":"\d"\}\n(0 \{"id":null\}\n){5}\z/,
+		'cancel frees the key for one of several publishers');
+	subscribe('--exec', program() . " publish '$url' jobs --unique-key a");
+	like(drain(), qr/delivered 1, of which 0 failed/, 'a publisher does not wait for the worker');
+	like(must(@once), qr/null/, 'a completed task keeps its key');
+
+	must('publish', $url, qw(jobs --run-at 2090-01-31T12:00:00+01:00));
+	like(ask('SELECT due FROM jobs WHERE ended IS NULL'), qr/^2090-01-31.11:00:00/, 'run_at sets the time');
+	is((run('publish', $url, qw(jobs --run-at), @$_))[0], 2, ".. but not @$_")
+	  for ['soon'], [qw(2090-01-31T12:00:00 --delay 1s)];
+	return if !$server;
+
+	# The trigger holds both publishers between their search and their INSERT.
+	ask(q{CREATE TRIGGER hold BEFORE INSERT ON jobs FOR EACH ROW DO GET_LOCK('gate', 100)});
+	ask(q{INSERT INTO jobs (payload) VALUES ('gate')});
+	subscribe('--handler', q{DO GET_LOCK('gate', 100)});
+	my $worker = start({}, 'work', $url);
+	eventually { ask(q{SELECT COUNT(ended) FROM jobs WHERE payload = 'gate'}) };
+	my @twins = map { start({}, 'publish', $url, qw(jobs --unique-key b)) } 1, 2;
+	eventually { ask(q{SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE STATE = 'User lock'}) == 2 };
+	stop($worker);
+	like(
+		join('', sort map { join ' ', (finish($_))[ 0, 1 ] } @twins),
+		qr/\A0 \n0 \d+\n\z/,
+		'the slower one of two first publishers gets no error');
+	return;
+}
+
+sub interrupts
+{
+	my ($form) = @_;
+
+	queue($form, @KEEPS);
+	subscribe('--handler', takes(':payload') . $EFFECT, qw(--on-error discard));
+	add(600_000, 0);
+	my $worker = start({}, 'work', $url, qw(--drain --trace));
+	said($worker, qr/HANDLER/);
+	is(cancel(1), 'true', "$form: cancel ends a running task");
+	eventually { has_ended($worker) };
+	finish($worker);
+	is( ends() . ' ' . ask('SELECT id FROM effect') . failures(),
+		'1 cancelled,2 completed 2',
+		'.. and interrupts its handler, which is no failure');
+	return if $form eq 'row_lock';
+
+	queue($form, @KEEPS);
+	subscribe('--exec', program() . " cancel '$url' jobs 1 >&2; echo fail; echo ack", qw(--batch-size 2));
+	add(1, 2);
+	drain();
+	is(ends() . failures(), '1 cancelled,2 completed', 'the rest of a batch is not affected');
+	return;
+}
+
+# Cancel each task at about the time of its delivery.  Handlers take random times, and have random outcomes.
+sub race
+{
+	my ($form, @options) = @_;
+	my (%is_cancelled, %seen);
+
+	queue($form, @options);
+	subscribe('--handler', takes(':headers') . obeys(), qw(--workers 2 --poll-interval 5ms));
+	my $worker = start({}, 'work', $url, '--trace');
+	my $last = 0;
+
+	# Continue until both sides have won often.  Without row locks, cancel must also have beaten running handlers.
+	eventually
+	{
+		my @ids = map { ++$last } 1 .. 4;
+		ask('INSERT INTO jobs (id, headers, payload) VALUES ' . join ', ',
+			map { sprintf "(%d, %d, '%s')", $_, rand(6)**2, (qw(ack ack ack snooze retry_after))[ rand 5 ] } @ids);
+		$seen{ $is_cancelled{$_} = cancel($_) }++ for @ids;
+		my $lost = () = ClientTest::contents("$worker->{files}.err") =~ /LEASE LOST/g;
+		($seen{true} // 0) >= 10 && ($seen{false} // 0) >= 10 && ($form eq 'row_lock' || $lost >= 5);
+	};
+	stop($worker);
+	is( ask('SELECT id FROM effect ORDER BY id'),
+		join(',', grep { $is_cancelled{$_} eq 'false' } 1 .. $last),
+		"$form, @options: exactly the tasks that were not cancelled have an effect");
+	return if $options[0] eq '--delete-finished';
+	is( ends(),
+		join(',', map { $is_cancelled{$_} eq 'true' ? "$_ cancelled" : "$_ completed" } 1 .. $last),
+		'.. their rows agree');
+	is(ask('SELECT failed + lease_lost FROM ruststream_counter'), 0, '.. and nothing has failed');
+	return;
+}
+
+sub without_outcome
+{
+	for my $case (
+		[
+			qr/^0 false\n.*the handler is interrupted; the task remains/,
+			qr/cancelled by a user/,
+			qw(--processed-at ended)
+		],
+		[ qr/^0 true\n/, qr/row 1 was cancelled/, '--delete-finished' ])
+	{
+		my ($answer, $logged, @options) = @$case;
+
+		queue('lease', @options);
+		subscribe('--exec', 'sleep 600', qw(--retry-delay 1h));
+		add(1);
+		my $worker = start({}, 'work', $url);
+		eventually { ask('SELECT COUNT(task) FROM ruststream_worker') };
+		like(join(' ', run('cancel', $url, 'jobs', 1)), $answer, "cancel with @options");
+		ok(said($worker, $logged), '.. interrupts the handler');
+		stop($worker);
+	}
+	ask(q{CREATE TABLE bytes (id BINARY(2) NOT NULL PRIMARY KEY, lease DATETIME); INSERT INTO bytes (id) VALUES (x'00ff')}
+	);
+	must('attach', $url, qw(bytes --id id --locked-until lease --delete-finished));
+	is(must('cancel', $url, 'bytes', '\x00ff'), "true\n", 'an id of bytes is given as workers write it');
+	return;
+}
+
+sub coalesced
+{
+	my ($form) = @_;
+
+	queue($form, @KEEPS, qw(--partition-key kind));
+	subscribe('--handler', obeys(), '--coalescing');
+	add(qw(ack dead_letter retry_after));
+	drain();
+	cancel(3);
+	drain();
+	is( ends(),
+		'1 discarded,2 dead,3 cancelled',
+		"$form: the parked rows of a cancelled run still run, and only one is dead");
+	add(qw(ack snooze));
+	drain();
+	is(ask(q{SELECT COUNT(*), MAX(attempt) FROM jobs WHERE ended IS NULL AND due > '2100-01-01' GROUP BY due}),
+		'2 1', 'a snooze gives all rows of a run one time');
+	return;
+}
+
+sub snoozed_schedule
+{
+	queue('lease', @KEEPS);
+	must('subscribe', $url, qw(t --schedule @yearly --catch-up --exec), 'echo 3000000000; exit 15');
+	ask(q{UPDATE ruststream_schedule SET run_at = '2001-01-01 00:00:00', due = '2001-01-01 00:00:00'});
+	like(drain() . drain(), qr/delivered 1,.*delivered 0,/s, 'the run of a schedule can snooze, also beyond a restart');
+	like(ask('SELECT attempt, run_at FROM ruststream_schedule'), qr/^1 2001/, '.. and keeps its attempt and its time');
+	return;
+}
+
+sub states
+{
+	my $state = sub { (must('status', $url, '--json') =~ /"state":"(\w+)"/)[0] };
+	my $count = 0;
+	my $after = sub {
+		$count += @_;
+		add(@_);
+		eventually { ask('SELECT acked + `delayed` + dead_lettered FROM ruststream_counter') eq $count };
+		return $state->();
+	};
+
+	queue('lease', @KEEPS);
+	subscribe('--handler', obeys(), qw(--workers 3));
+	my $worker = start({}, 'work', $url);
+	is($after->(('snooze') x 5), 'running', 'snoozes are healthy');
+	is($after->(('dead_letter') x 4), 'failing', 'the failures of different rows and workers add up');
+	is($after->(('ack') x 60), 'running', 'completions end the state');
+	stop($worker);
+
+	subscribe('--exec', "touch $place/runs; until [ -e $place/go ]; do sleep 0.05; done");
+	add(1, 2);
+	$worker = start({}, 'work', $url);
+	appears("$place/runs");
+	is($state->(), 'running', 'a short wait is healthy');
+	ask(q{UPDATE jobs SET due = '2001-01-01' WHERE payload = '2'});
+	is($state->(), 'behind', 'a long wait is behind');
+	rename "$place/runs", "$place/go";
+	stop($worker);
+	return;
+}
+
+on_each_engine
+{
+	($url, $sql, $server) = @_;
+	for my $form (grep { $server || $_ ne 'row_lock' } sort keys %FORM)
+	{
+		outcomes($form);
+		interrupts($form);
+		race($form, @$_) for \@KEEPS, ['--delete-finished'];
+		coalesced($form) if $form ne 'advisory_lock';
+	}
+	redrives();
+	retention();
+	publishing();
+	without_outcome();
+	snoozed_schedule();
+	states();
+};
+
+done_testing();
