@@ -66,7 +66,7 @@ sub attach
 	push @options, '--locked-until', 'locked_until' if $scenario->{form} eq 'lease';
 	push @options, '--lock-key', $scenario->{lock_key} // 'key-{id}' if $scenario->{form} eq 'advisory_lock';
 	push @options, '--fifo' if $scenario->{fifo};
-	push @options, "--$_", $scenario->{$_} for grep { defined $scenario->{$_} } qw(isolation mode);
+	push @options, "--$_", $scenario->{$_} for grep { defined $scenario->{$_} } qw(isolation mode retention);
 	my ($text, $well) = $self->run($self->{program}, 'attach', $self->url, 'jobs', @options);
 	return $well ? '' : $text;
 }
@@ -82,7 +82,7 @@ sub subscribe
 	@options = ('--exec', $apart) if ($scenario->{handler} // '') eq 'apart';
 
 	push @options, '--coalescing', '--create-index' if delete $settings{coalescing};
-	$settings{dead_letter} = $settings{dead_letter} eq 'table' ? 'dead' : 'graveyard' if $settings{dead_letter};
+	$settings{dead_letter} = 'graveyard' if $settings{dead_letter};
 	push @options, '--' . tr/_/-/r, $settings{$_} for sort keys %settings;
 	my ($text, $well) = $self->run($self->{program}, 'subscribe', $self->url, 'jobs', 'jobs', @options);
 	$self->{warned} = $text;
@@ -196,6 +196,10 @@ sub publish
 	my ($text, $well) = $self->run($self->{program}, 'publish', $self->url, 'jobs', $payload);
 	return $well ? '' : $text;
 }
+
+sub publish_once { return $_[0]->must('publish', $_[0]->url, 'jobs', $_[1], '--unique-key', $_[1]); }
+sub redrive { return $_[0]->must('redrive', $_[0]->url, 'jobs'); }
+sub cancel { return ($_[0]->run($_[0]{program}, 'cancel', $_[0]->url, 'jobs', $_[1]))[1]; }
 
 # Return true if this is a build with failure points.
 sub can_stop

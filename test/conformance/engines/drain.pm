@@ -34,6 +34,7 @@ BEGIN
 			UPDATE seen SET value = value + 1;
 			IF word = 'own_once' AND nth = 1 THEN RETURN ruststream.retry(); END IF;
 		WHEN word = 'sum' THEN INSERT INTO seen SELECT 'sum', sum(value) FROM seen;
+		WHEN word = 'snooze' THEN RETURN ruststream.snooze('1 h');
 		WHEN word = 'dead' THEN RETURN ruststream.dead_letter();
 		WHEN word = 'retry_once' AND nth = 1 THEN RETURN ruststream.retry();
 		WHEN word = 'later_once' AND nth = 1 THEN RETURN ruststream.retry_after('0');
@@ -158,7 +159,7 @@ sub attach
 	$argument{locked_until_column} = "'locked_until'" if $scenario->{form} eq 'lease';
 	$argument{lock_key} = literal($scenario->{lock_key} // 'key-{id}') if $scenario->{form} eq 'advisory_lock';
 	$argument{fifo} = 'true' if $scenario->{fifo};
-	$argument{isolation} = literal($scenario->{isolation}) if defined $scenario->{isolation};
+	$argument{$_} = literal($scenario->{$_}) for grep { defined $scenario->{$_} } qw(isolation retention);
 	$argument{delete_finished} = 'true' unless $argument{processed_at_column};
 	my ($text, $well) = $self->try('SELECT ruststream.attach_queue(' . arguments(%argument) . ')');
 	return $text unless $well;
@@ -183,7 +184,7 @@ sub subscribe
 
 	$argument{handler} = $self->handler($scenario);
 	delete $settings{decode};
-	$settings{dead_letter} = $settings{dead_letter} eq 'table' ? 'dead' : 'graveyard' if $settings{dead_letter};
+	$settings{dead_letter} = 'graveyard' if $settings{dead_letter};
 	$argument{$_} = literal($settings{$_}) for keys %settings;
 	my ($text, $well) = $self->try('SELECT ruststream.subscribe(' . arguments(%argument) . ')');
 	$self->{warned} = $text;
@@ -235,6 +236,10 @@ sub publish
 	my ($text, $well) = $self->try("SELECT ruststream.publish('jobs', " . literal("\"$payload\"") . ')');
 	return $well ? '' : $text;
 }
+
+sub publish_once { return $_[0]->sql("SELECT ruststream.publish('jobs', '$_[1]'::text, unique_key => '$_[1]')"); }
+sub redrive { return $_[0]->sql(q{SELECT ruststream.redrive('jobs')}); }
+sub cancel { return ($_[0]->sql("SELECT ruststream.cancel('jobs', $_[1])"))[0] eq 't'; }
 
 sub can_stop
 {

@@ -15,6 +15,8 @@ my %TYPE = (
 	retry_after => 'retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))',
 	attempt => 'attempt INT',
 	processed_at => 'processed_at DATETIME(6)',
+	outcome => 'outcome VARCHAR(20)',
+	unique_key => 'unique_key VARCHAR(20) UNIQUE',
 	headers => 'headers JSON',);
 
 # The handler that README.md describes.
@@ -48,6 +50,7 @@ BEGIN
 			END IF;
 		WHEN payload IN ('discard', 'retry') THEN SET outcome = payload;
 		WHEN payload = 'later' THEN SET outcome = 'retry_after', delay = 3600;
+		WHEN payload = 'snooze' THEN SET outcome = 'snooze', delay = 3600;
 		WHEN payload = 'dead' THEN SET outcome = 'dead_letter';
 		WHEN payload = 'retry_once' AND attempt = 1 THEN SET outcome = 'retry';
 		WHEN payload = 'later_once' AND attempt = 1 THEN SET outcome = 'retry_after', delay = 0;
@@ -146,9 +149,8 @@ sub setup
 	$self->prepare unless $self->{prepared}++;
 	$self->{server}->reset(qw(seen tries anchor effect));
 	$self->sql("INSERT INTO seen VALUES ('x', 1); INSERT INTO tries VALUES (0);"
-		  . "CREATE TABLE jobs ($columns); CREATE TABLE dead ($columns, origin VARCHAR(10) DEFAULT 'moved');\n$TRIGGER"
+		  . "CREATE TABLE jobs ($columns);\n$TRIGGER"
 	);
-	$self->sql("INSERT INTO dead (id, payload) VALUES ($_, 'there')") for @{ $scenario->{taken} // [] };
 	return;
 }
 
@@ -167,22 +169,23 @@ sub value
 {
 	my ($self, $name, $value) = @_;
 	return 'NULL' if $value eq 'NULL';
-	return "UTC_TIMESTAMP(6) + INTERVAL $value SECOND" if $name =~ /^(retry_after|locked_until)$/;
+	return "UTC_TIMESTAMP(6) + INTERVAL $value SECOND" if $name =~ /^(retry_after|locked_until|processed_at)$/;
 	return $value if $value =~ /^-?\d+$/;
 	return "'" . $value =~ s/'/''/gr . "'";
 }
 
 sub rows
 {
-	my ($self, $table, $scenario) = @_;
+	my ($self, $scenario) = @_;
 	my %has = map { $_ => 1 } @{ $scenario->{roles} };
+	my $outcome = $has{outcome} ? "coalesce(outcome, 'processed')" : "'processed'";
 	my @parts = ('payload', "' '", $has{attempt} ? 'COALESCE(attempt, 1)' : "'-'");
 
 	push @parts, "IF(retry_after > UTC_TIMESTAMP(6), ' waiting', '')" if $has{retry_after};
-	push @parts, "IF(processed_at IS NULL, '', ' processed')" if $has{processed_at};
+	push @parts, "IF(processed_at IS NULL, '', CONCAT(' ', $outcome))" if $has{processed_at};
 	push @parts, "IF(locked_until IS NULL, '', ' leased')" if $scenario->{form} eq 'lease';
 	push @parts, "IF(group_name = 'jobs', '', CONCAT(' group=', group_name))" if $has{group};
-	return $self->sql('SELECT CONCAT(' . join(', ', @parts) . ") FROM $table ORDER BY id");
+	return $self->sql('SELECT CONCAT(' . join(', ', @parts) . ") FROM jobs ORDER BY id");
 }
 
 sub effects

@@ -15,6 +15,8 @@ my %TYPE = (
 	retry_after => 'retry_after timestamptz NOT NULL DEFAULT clock_timestamp()',
 	attempt => 'attempt integer',
 	processed_at => 'processed_at timestamptz',
+	outcome => 'outcome text',
+	unique_key => 'unique_key text UNIQUE',
 	headers => 'headers jsonb',);
 
 sub new
@@ -82,17 +84,15 @@ sub setup
 	$self->prepare unless $self->{prepared}{$database}++;
 	$self->sql(
 		'SET client_min_messages = warning',
-		'DROP TABLE IF EXISTS jobs, dead, bond CASCADE',
+		'DROP TABLE IF EXISTS jobs, bond CASCADE',
 		'DROP FUNCTION IF EXISTS note_level, tick',
 		'DELETE FROM effect',
 		'DELETE FROM seen',
 		q{INSERT INTO seen VALUES ('x', 1)},
 		q{SELECT setval('tries', 1, false)},
 		"CREATE TABLE jobs ($columns)",
-		"CREATE TABLE dead ($columns, origin text DEFAULT 'moved')",
 		q{CREATE TRIGGER keep BEFORE DELETE ON jobs FOR EACH ROW WHEN (OLD.payload IN ('kept', 'kept_once')) EXECUTE FUNCTION keep()}
 	);
-	$self->sql("INSERT INTO dead (id, payload) VALUES ($_, 'there')") for @{ $scenario->{taken} // [] };
 	$self->set_default_level($scenario->{server_isolation}) if $scenario->{server_isolation};
 	return;
 }
@@ -137,22 +137,23 @@ sub value
 {
 	my ($self, $name, $value) = @_;
 	return 'NULL' if $value eq 'NULL';
-	return "clock_timestamp() + interval '$value seconds'" if $name =~ /^(retry_after|locked_until)$/;
+	return "clock_timestamp() + interval '$value seconds'" if $name =~ /^(retry_after|locked_until|processed_at)$/;
 	return $value if $value =~ /^-?\d+$/ && $name ne 'partition_key';
 	return "'" . $value =~ s/'/''/gr . "'";
 }
 
 sub rows
 {
-	my ($self, $table, $scenario) = @_;
+	my ($self, $scenario) = @_;
 	my %has = map { $_ => 1 } @{ $scenario->{roles} };
+	my $outcome = $has{outcome} ? "coalesce(outcome, 'processed')" : "'processed'";
 	my @parts = ("payload || ' '", $has{attempt} ? 'coalesce(attempt, 1)' : "'-'");
 
 	push @parts, "CASE WHEN retry_after > clock_timestamp() THEN ' waiting' END" if $has{retry_after};
-	push @parts, "CASE WHEN processed_at IS NOT NULL THEN ' processed' END" if $has{processed_at};
+	push @parts, "CASE WHEN processed_at IS NOT NULL THEN ' ' || $outcome END" if $has{processed_at};
 	push @parts, "CASE WHEN locked_until IS NOT NULL THEN ' leased' END" if $scenario->{form} eq 'lease';
 	push @parts, "CASE WHEN group_name <> 'jobs' THEN ' group=' || group_name END" if $has{group};
-	return $self->sql('SELECT concat(' . join(', ', @parts) . ") FROM $table ORDER BY id");
+	return $self->sql('SELECT concat(' . join(', ', @parts) . ") FROM jobs ORDER BY id");
 }
 
 sub effects

@@ -18,6 +18,8 @@ my %TYPE = (
 	retry_after => "retry_after TEXT NOT NULL DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now'))",
 	attempt => 'attempt INTEGER',
 	processed_at => 'processed_at TEXT',
+	outcome => 'outcome TEXT',
+	unique_key => 'unique_key TEXT UNIQUE',
 	headers => 'headers TEXT',);
 
 # The handler that README.md describes.
@@ -33,6 +35,7 @@ SELECT CASE
 	WHEN :payload = 'discard' THEN ruststream_discard()
 	WHEN :payload = 'retry' THEN ruststream_retry()
 	WHEN :payload = 'later' THEN ruststream_retry_after(3600)
+	WHEN :payload = 'snooze' THEN ruststream_snooze(3600)
 	WHEN :payload = 'dead' THEN ruststream_dead_letter()
 	WHEN :payload IN ('retry_once', 'own_once') AND :attempt = 1 THEN ruststream_retry()
 	WHEN :payload = 'later_once' AND :attempt = 1 THEN ruststream_retry_after(0)
@@ -105,10 +108,9 @@ sub setup
 	$self->prepare($template) unless -e $template;
 	unlink map { "$self->{file}$_" } '', '-wal', '-shm', '-journal', '-ruststream';
 	copy($template, $self->{file}) or die "$template: $!\n";
-	$self->sql("CREATE TABLE jobs ($columns); CREATE TABLE dead ($columns, origin TEXT DEFAULT 'moved');"
+	$self->sql("CREATE TABLE jobs ($columns);"
 		  . "CREATE TRIGGER keep BEFORE DELETE ON jobs WHEN OLD.payload = 'kept' BEGIN SELECT RAISE(ABORT, 'kept'); END"
 	);
-	$self->sql("INSERT INTO dead (id, payload) VALUES ($_, 'there')") for @{ $scenario->{taken} // [] };
 	$self->lock_elsewhere if grep { $_->{payload} =~ /^transient/ } @{ $scenario->{rows} };
 	return;
 }
@@ -155,23 +157,24 @@ sub value
 {
 	my ($self, $name, $value) = @_;
 	return 'NULL' if $value eq 'NULL';
-	return "strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '$value seconds')" if $name =~ /^(retry_after|locked_until)$/;
+	return "strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '$value seconds')" if $name =~ /^(retry_after|locked_until|processed_at)$/;
 	return $value if $value =~ /^-?\d+$/;
 	return "'" . $value =~ s/'/''/gr . "'";
 }
 
 sub rows
 {
-	my ($self, $table, $scenario) = @_;
+	my ($self, $scenario) = @_;
 	my %has = map { $_ => 1 } @{ $scenario->{roles} };
+	my $outcome = $has{outcome} ? "coalesce(outcome, 'processed')" : "'processed'";
 	my $attempt = $has{attempt} ? "ifnull(attempt, 1)" : "'-'";
 	my $waiting =
 	  $has{retry_after} ? "CASE WHEN julianday(retry_after) > julianday() THEN ' waiting' ELSE '' END" : "''";
-	my $processed = $has{processed_at} ? "CASE WHEN processed_at IS NULL THEN '' ELSE ' processed' END" : "''";
+	my $processed = $has{processed_at} ? "CASE WHEN processed_at IS NULL THEN '' ELSE ' ' || $outcome END" : "''";
 	my $leased = $scenario->{form} eq 'lease' ? "CASE WHEN locked_until IS NULL THEN '' ELSE ' leased' END" : "''";
 	my $group = $has{group} ? "CASE group_name WHEN 'jobs' THEN '' ELSE ' group=' || group_name END" : "''";
 	return $self->sql(
-		"SELECT payload || ' ' || $attempt || $waiting || $processed || $leased || $group FROM $table ORDER BY id");
+		"SELECT payload || ' ' || $attempt || $waiting || $processed || $leased || $group FROM jobs ORDER BY id");
 }
 
 sub effects
