@@ -6,8 +6,11 @@ CREATE OR REPLACE FUNCTION nothing(jsonb) RETURNS void LANGUAGE plpgsql AS 'BEGI
 CREATE OR REPLACE FUNCTION microseconds() RETURNS bigint
 RETURN split_part(pg_read_file('/proc/self/schedstat'), ' ', 1)::bigint / 1000;
 
+-- An earlier commit may have no retention, and then keeps no history.
+SELECT CASE WHEN 'retention' = ANY (proargnames) THEN $$, retention => '0'$$ ELSE '' END AS without_history
+FROM pg_proc WHERE oid = 'ruststream.create_queue'::regproc \gset
 SELECT ruststream.create_queue('task', CASE :'case' WHEN 'leases' THEN 'lease' ELSE 'row_lock' END::ruststream.form,
-	partition_key => :'case' = 'partition keys');
+	partition_key => :'case' = 'partition keys' :without_history);
 SELECT ruststream.subscribe('task', 'task', 'nothing', workers => 0,
 	deliveries_per_commit => CASE :'case' WHEN 'shared commits' THEN 20 ELSE 1 END);
 SELECT count(ruststream.publish('task', '{}', partition_key => CASE :'case' WHEN 'partition keys' THEN (n % 100)::text END))

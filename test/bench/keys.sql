@@ -1,5 +1,5 @@
 -- The queue "task" again, with a partition key of its own for each task.
-SELECT ruststream.create_queue('by_key', partition_key => true);
+SELECT ruststream.create_queue('by_key', partition_key => true, retention => '0');
 CREATE SEQUENCE key_number;
 ALTER TABLE by_key ALTER partition_key SET DEFAULT nextval('key_number'),
 	SET (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_cost_delay = 0);

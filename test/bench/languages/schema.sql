@@ -1,7 +1,6 @@
 -- The tables of script/bench python and go.  The library, River and Procrastinate create their own.
-SELECT ruststream.create_queue('task', form => 'lease');
-CREATE TABLE dead (LIKE task);
-SELECT ruststream.subscribe('task', 'task', handler => NULL, max_attempts => 5, dead_letter => 'dead');
+SELECT ruststream.create_queue('task', form => 'lease', retention => '0');
+SELECT ruststream.subscribe('task', 'task', handler => NULL, max_attempts => 5);
 
 CREATE TABLE result (task bigint NOT NULL, at timestamptz NOT NULL DEFAULT clock_timestamp());
 CREATE TABLE published (LIKE result INCLUDING DEFAULTS);
