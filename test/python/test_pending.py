@@ -71,7 +71,7 @@ def test_each_task_has_its_own_limit(db, connection):
     assert runs == [1, 3, 3, 3]
     assert db.groups() == ["default.dead"] * 2
     assert all("in fail" in text for text in db.failures("concat(message, detail)"))
-    assert db.column("SELECT ruststream.redrive('default.dead')") == [2]
+    assert db.column("SELECT ruststream.redrive('ruststream_python.task')") == [2]
 
     ruststream.task(name="longer", max_attempts=4)(fail)
     with pytest.raises(ValueError, match="apply the definitions"):

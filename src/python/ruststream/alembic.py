@@ -12,25 +12,21 @@ _OBJECTS = """
 WITH target AS (
     SELECT target::oid AS relation FROM ruststream_internal.visible_subscription
     WHERE target IS NOT NULL
-), dead AS (
-    SELECT queue, CASE WHEN queue_settings ->> 'group_column' IS NULL
-        THEN to_regclass(dead_letter)::oid END AS relation
-    FROM ruststream.subscriptions
 ), role AS (
     SELECT DISTINCT q.queue::oid AS relation, a.attnum, a.attname,
-        r.key IN ('id_column', 'locked_until_column') IS NOT FALSE AS is_in_our_indexes
+        r.key IN ('id_column', 'locked_until_column', 'processed_at_column', 'unique_key_column')
+            IS NOT FALSE AS is_in_our_indexes
     FROM ruststream.stat_queue AS q
         LEFT JOIN ruststream.subscriptions AS s ON s.queue = q.queue
         LEFT JOIN jsonb_each_text(s.queue_settings) AS r ON right(r.key, 7) = '_column'
         JOIN pg_attribute AS a
             ON a.attrelid = q.queue AND a.attname = coalesce(r.value, a.attname)
 ), root AS (
-    SELECT relation FROM role UNION SELECT relation FROM dead UNION TABLE target
+    SELECT relation FROM role UNION TABLE target
 ), object (relation, kind, name) AS (
     SELECT relation, 'table', NULL::name FROM root
     UNION SELECT t.relid, 'table', NULL FROM root, pg_partition_tree(relation) AS t
     UNION SELECT relation, 'column', attname FROM role
-    UNION SELECT relation, 'column', attname FROM dead JOIN pg_attribute ON attrelid = queue
     UNION SELECT relation, 'column', attname
     FROM target JOIN pg_attribute ON attrelid = relation
     UNION SELECT i.indrelid, 'index', c.relname
@@ -52,7 +48,7 @@ def filters(connection: Any) -> dict[str, Any]:
     """Return include_name and include_object for Alembic's context.configure.
 
     The filters skip our schemas.  They also skip these objects unless a model declares
-    them: queues, dead-letter tables, derived tables, and the columns and indexes that
+    them: queues, derived tables, and the columns and indexes that
     those need.  The connection is a Connection of SQLAlchemy, whose role must own them.
     """
 

@@ -181,6 +181,7 @@ def apply(
             form="lease",
             groups=True,
             partition_key=True,
+            retention="0",
         )
         if execute(connection, "SELECT to_regclass(%s)", [RESULTS]) == [(None,)]:
             execute(connection, _CREATE_RESULTS)

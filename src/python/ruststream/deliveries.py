@@ -141,7 +141,8 @@ def load(adapter: Adapter, names: Iterable[str] | None = None) -> list[Subscript
                     connection,
                     "SELECT CASE WHEN q.locked_until_column IS NOT NULL"
                     " THEN extract(epoch FROM s.lease)::float8 END,"
-                    " q.locked_until_column, s.max_attempts, s.dead_letter IS NOT NULL,"
+                    " q.locked_until_column, s.max_attempts,"
+                    " coalesce(s.dead_letter, q.outcome_column) IS NOT NULL,"
                     " extract(epoch FROM s.rate_period)::float8 / s.rate_limit"
                     " FROM ruststream.subscriptions AS s,"
                     " jsonb_to_record(s.queue_settings) AS q (locked_until_column text)"
@@ -157,7 +158,7 @@ def load(adapter: Adapter, names: Iterable[str] | None = None) -> list[Subscript
                     f"{name}: prepare and timeout need a queue with leases"
                 )
             if handler.max_attempts and not subscription.has_dead_letters:
-                raise ValueError(f"{name}: max_attempts needs the setting dead_letter")
+                raise ValueError(f"{name}: max_attempts needs an outcome_column")
             if (handler.max_attempts or 0) > (subscription.max_attempts or math.inf):
                 raise ValueError(f"{name} allows fewer attempts: apply the definitions")
         found.append(subscription)
