@@ -45,6 +45,7 @@ nav:
       - Materialized views and derived tables: docs/derive/derive.md
       - Derived tables beside a managed server: docs/derive/second-server.md
       - Functions that run after a change: docs/derive/on-change.md
+      - The life of a task: docs/queues/tasks.md
       - Schedules: docs/queues/schedules.md
       - Python: docs/python/python.md
       - Django: docs/python/django.md

@@ -7,21 +7,22 @@
 CREATE TABLE import (import_id int PRIMARY KEY, open_parts int NOT NULL DEFAULT 0);
 CREATE TABLE report (import_id int, failed_parts int);
 SELECT ruststream.create_queue('part'), ruststream.create_queue('ended_import');
-CREATE TABLE failed_part (LIKE part);
 
--- A part leaves its queue when it succeeds, is discarded or becomes a dead letter, but not for a retry.
+-- A part gets its processed_at when it ends with any outcome, but not for a retry.  So the retention must not be '0'.
 CREATE FUNCTION count_part() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
     counted import;
 BEGIN
-    UPDATE import SET open_parts = open_parts + CASE TG_OP WHEN 'INSERT' THEN 1 ELSE -1 END
-        WHERE import_id = (coalesce(NEW.payload, OLD.payload) ->> 'import')::int RETURNING * INTO counted;
+    UPDATE import SET open_parts = open_parts + CASE WHEN NEW.processed_at IS NULL THEN 1 ELSE -1 END
+        WHERE import_id = (NEW.payload ->> 'import')::int RETURNING * INTO counted;
     IF counted.open_parts = 0 THEN
         PERFORM ruststream.publish('ended_import', jsonb_build_object('import', counted.import_id));
     END IF;
     RETURN NULL;
 END $$;
-CREATE TRIGGER count_part AFTER INSERT OR DELETE ON part FOR EACH ROW EXECUTE FUNCTION count_part();
+CREATE TRIGGER count_new AFTER INSERT ON part FOR EACH ROW EXECUTE FUNCTION count_part();
+CREATE TRIGGER count_ended_or_redriven AFTER UPDATE ON part FOR EACH ROW
+    WHEN ((OLD.processed_at IS NULL) <> (NEW.processed_at IS NULL)) EXECUTE FUNCTION count_part();
 
 CREATE FUNCTION load_part(task jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -30,10 +31,10 @@ BEGIN
     END IF;
 END $$;
 CREATE FUNCTION write_report(task jsonb) RETURNS void LANGUAGE sql AS $$
-    INSERT INTO report SELECT (task ->> 'import')::int, count(*) FROM failed_part WHERE payload -> 'import' = task -> 'import'
+    INSERT INTO report SELECT (task ->> 'import')::int, count(*) FROM part
+    WHERE processed_at IS NOT NULL AND outcome = 'dead' AND payload -> 'import' = task -> 'import'
 $$;
-SELECT ruststream.subscribe('load', 'part', 'load_part',
-    workers => 3, max_attempts => 2, dead_letter => 'failed_part', retry_delay => '10 ms');
+SELECT ruststream.subscribe('load', 'part', 'load_part', workers => 3, max_attempts => 1);
 SELECT ruststream.subscribe('report', 'ended_import', 'write_report');
 
 INSERT INTO import SELECT generate_series(1, 100);
@@ -41,7 +42,8 @@ INSERT INTO part (payload)
     SELECT jsonb_build_object('import', import_id, 'part', n) FROM import, generate_series(1, 3) AS n ORDER BY import_id;
 
 -- Wait for the workers.  Then each import has one report.
-DO $$ BEGIN WHILE EXISTS (SELECT FROM part UNION ALL SELECT FROM ended_import) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+CALL ruststream.wait_for('load', '1 min');
+CALL ruststream.wait_for('report', '1 min');
 
 SELECT count(*) AS reports, count(DISTINCT import_id) AS imports, sum(failed_parts) AS failed_parts FROM report;
 --  reports | imports | failed_parts
@@ -50,8 +52,9 @@ SELECT count(*) AS reports, count(DISTINCT import_id) AS imports, sum(failed_par
 
 -- A redrive opens the import again, so it gets a second report.
 CREATE OR REPLACE FUNCTION load_part(task jsonb) RETURNS void LANGUAGE plpgsql AS 'BEGIN END';
-SELECT ruststream.redrive('failed_part');
-DO $$ BEGIN WHILE EXISTS (SELECT FROM part UNION ALL SELECT FROM ended_import) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+SELECT ruststream.redrive('part');
+CALL ruststream.wait_for('load', '1 min');
+CALL ruststream.wait_for('report', '1 min');
 
 SELECT * FROM report WHERE import_id = 7 ORDER BY failed_parts DESC;
 --  import_id | failed_parts

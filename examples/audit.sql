@@ -17,15 +17,14 @@ BEGIN
     UPDATE account SET balance = balance - (task ->> 'amount')::numeric WHERE name = task ->> 'from';
 END $$;
 
-CREATE TABLE refused_payment (LIKE payment);
 SELECT ruststream.subscribe('pay', 'payment', 'pay',
-    max_attempts => 2, dead_letter => 'refused_payment', retry_delay => '100 ms');
+    max_attempts => 2, retry_delay => '100 ms');
 
 SELECT ruststream.publish('payment', '{"from": "ada", "to": "grace", "amount": 30}');
 SELECT ruststream.publish('payment', '{"from": "ada", "to": "grace", "amount": 500}');
 
 -- Wait for the worker.  Then one payment has been made, and three attempts are on record.
-DO $$ BEGIN WHILE EXISTS (SELECT FROM payment) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+DO $$ BEGIN WHILE EXISTS (SELECT FROM payment WHERE processed_at IS NULL) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
 
 SELECT * FROM account ORDER BY name;
 --  name  | balance

@@ -4,7 +4,8 @@ CREATE INDEX ON comment (post_id);
 CREATE TABLE comment_count (post_id int PRIMARY KEY, comments bigint NOT NULL);
 INSERT INTO comment VALUES (1, 10), (2, 20), (3, 30);
 
-SELECT ruststream.create_queue('changed_posts', partition_key => true);
+-- Each write adds a task, so keep no history.
+SELECT ruststream.create_queue('changed_posts', partition_key => true, retention => '0');
 
 -- An update can move a comment, so publish the old and the new key.  Writers need INSERT on the queue.
 CREATE FUNCTION publish_post() RETURNS trigger LANGUAGE plpgsql SET search_path FROM CURRENT AS $$

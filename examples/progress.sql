@@ -31,9 +31,9 @@ SELECT done, total, (SELECT count(*) FROM exported) AS committed FROM progress;
 -- ------+-------+-----------
 --     2 |     4 |         0
 
--- A failed attempt leaves its progress behind.  So the task is finished only when it has left the queue.
+-- A failed attempt leaves its progress behind.  So the task is finished only when its row has an outcome.
 SELECT pg_advisory_unlock(3);
-DO $$ BEGIN WHILE EXISTS (SELECT FROM export) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+CALL ruststream.wait_for('export');
 
 SELECT done, total, (SELECT count(*) FROM exported) AS committed FROM progress;
 --  done | total | committed

@@ -35,7 +35,8 @@ COMMIT;
 INSERT INTO orders SELECT generate_series(101, 200);
 
 -- Wait for both jobs.
-DO $$ BEGIN WHILE EXISTS (SELECT FROM orders WHERE invoiced_at IS NULL) OR EXISTS (SELECT FROM order_mail) LOOP PERFORM pg_sleep(0.01); END LOOP; END $$;
+CALL ruststream.wait_for('invoicing', '1 min');
+CALL ruststream.wait_for('mailing', '1 min');
 
 SELECT job, count(*) AS runs, count(DISTINCT order_id) AS orders FROM done GROUP BY job ORDER BY job;
 --    job   | runs | orders

@@ -25,7 +25,7 @@ type Task struct {
 	Payload json.RawMessage
 }
 
-// Outcome is an error by which a handler chooses retry, retry_after, discard or dead_letter.
+// Outcome is an error by which a handler chooses retry, retry_after, snooze, discard or dead_letter.
 type Outcome struct{ Action, Delay, Reason string }
 
 func (outcome Outcome) Error() string { return outcome.Action }

@@ -11,7 +11,7 @@ export interface Task {
 /** Throw it to undo the handler's writes and choose what happens to the task. */
 export class Outcome {
   constructor(
-    readonly action: "retry" | "retry_after" | "discard" | "dead_letter",
+    readonly action: "retry" | "retry_after" | "snooze" | "discard" | "dead_letter",
     readonly delay?: string,
     readonly reason?: string,
   ) {}

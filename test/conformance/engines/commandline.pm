@@ -199,7 +199,7 @@ sub publish
 
 sub publish_once { return $_[0]->must('publish', $_[0]->url, 'jobs', $_[1], '--unique-key', $_[1]); }
 sub redrive { return $_[0]->must('redrive', $_[0]->url, 'jobs'); }
-sub cancel { return ($_[0]->run($_[0]{program}, 'cancel', $_[0]->url, 'jobs', $_[1]))[1]; }
+sub cancel { return scalar($_[0]->must('cancel', $_[0]->url, 'jobs', $_[1], '--json') =~ /true/); }
 
 # Return true if this is a build with failure points.
 sub can_stop
