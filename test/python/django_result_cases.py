@@ -93,7 +93,7 @@ class Results(TestCase):
         self.assertIn("in succeed_at", late.errors[0].traceback)
         self.assertLess(late.started_at, late.last_attempted_at)
         self.assertEqual(state(never), ("FAILED", 9, [KeyError] * 9))
-        query("SELECT ruststream.redrive('ruststream_python.task')")
+        query("SELECT ruststream.redrive('ruststream_tasks.task')")
         self.assertEqual((state(never), never.finished_at), (("READY", 0, []), None))
         with self.assertLogs("ruststream"):
             deliver_once()

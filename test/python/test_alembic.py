@@ -59,8 +59,7 @@ def test_only_the_applications_own_tables_are_dropped(db, url, edition, project)
         """
         CREATE TABLE obsolete (n int);
         SELECT ruststream.create_queue('unserved'), ruststream.create_queue('"Jobs"');
-        CREATE TABLE dead (LIKE "Jobs");
-        SELECT ruststream.subscribe('jobs', '"Jobs"', NULL, dead_letter => 'dead');
+        SELECT ruststream.subscribe('jobs', '"Jobs"', NULL);
         CREATE TABLE parted (id uuid PRIMARY KEY) PARTITION BY HASH (id);
         CREATE TABLE leaf PARTITION OF parted FOR VALUES WITH (MODULUS 1, REMAINDER 0);
         SELECT ruststream.attach_queue('parted', 'id', delete_finished => true);
@@ -87,13 +86,11 @@ def test_a_model_need_not_declare_our_columns_and_indexes(db, edition, project):
         SELECT ruststream.create_queue('jobs', 'lease', partition_key => true);
         ALTER TABLE jobs ADD old int;
         CREATE INDEX own ON jobs (payload);
-        CREATE TABLE dead (LIKE jobs);
-        SELECT ruststream.subscribe('jobs', 'jobs', NULL, dead_letter => 'dead')
+        SELECT ruststream.subscribe('jobs', 'jobs', NULL)
         """
     )
     id = Column("id", BigInteger, primary_key=True)
     Table("jobs", models, id, Column("new", Integer))
-    Table("dead", models, Column("id", BigInteger, nullable=False))
     if edition == "extension":
         db.execute(
             "CREATE VIEW counted AS SELECT n, count(*) FROM done GROUP BY n;"

@@ -151,5 +151,5 @@ def test_metrics_of_each_function(db):
     assert db.execute(metrics).fetchall() == [("follow", 0, 0, 0, 0, 1), mails]
     assert db.column(state) == ["failing"]
 
-    db.execute("SELECT ruststream.redrive('ruststream_python.task')")
+    db.execute("SELECT ruststream.redrive('ruststream_tasks.task')")
     assert db.column(state) == ["no_workers"]

@@ -31,8 +31,8 @@ def test_each_failure_is_recorded(db, work, form):
     errors = [Falsy(), Foreign(), circular, KeyboardInterrupt(), SystemExit()]
     errors += [ruststream.Retry(delay="soon"), ValueError("\0\udc80" * 100_000)]
     db.execute(
-        f"SELECT ruststream.create_queue('q'{form}); CREATE TABLE dead (LIKE q);"
-        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead',"
+        f"SELECT ruststream.create_queue('q'{form});"
+        "SELECT ruststream.subscribe('q', 'q', NULL,"
         " max_attempts => 2, retry_delay => '1 ms')"
     )
     unreadable = ["1e5000", "[" * 2000 + "]" * 2000]
@@ -46,7 +46,7 @@ def test_each_failure_is_recorded(db, work, form):
             raise errors[row["payload"]]
 
     work()
-    db.until("NOT EXISTS (SELECT FROM q)")
+    db.until("NOT EXISTS (SELECT FROM q WHERE outcome IS NULL)")
     assert db.done() == [-1]
     assert len(db.failures()) == 2 * len(unreadable + errors)
 

@@ -71,7 +71,7 @@ def test_each_task_has_its_own_limit(db, connection):
     assert runs == [1, 3, 3, 3]
     assert db.groups() == ["default.dead"] * 2
     assert all("in fail" in text for text in db.failures("concat(message, detail)"))
-    assert db.column("SELECT ruststream.redrive('ruststream_python.task')") == [2]
+    assert db.column("SELECT ruststream.redrive('ruststream_tasks.task')") == [2]
 
     ruststream.task(name="longer", max_attempts=4)(fail)
     with pytest.raises(ValueError, match="apply the definitions"):
@@ -190,9 +190,9 @@ def test_sql_ascii(db, edition):
             "CREATE FUNCTION fail(int[]) RETURNS void LANGUAGE plpgsql"
             " AS $$BEGIN RAISE 'x%', repeat('\u00e9', 5000); END$$;"
             "CREATE FUNCTION fail_task(jsonb) RETURNS void RETURN fail(NULL);"
-            "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"
+            "SELECT ruststream.create_queue('q');"
             "SELECT ruststream.subscribe('q', 'q', 'fail_task', workers => 0,"
-            " max_attempts => 1, dead_letter => 'dead'), ruststream.publish('q', '1')"
+            " max_attempts => 1), ruststream.publish('q', '1')"
         )
         if edition == "extension":
             connection.execute("SELECT ruststream.on_change('t', 'fail', workers => 0)")
@@ -204,7 +204,7 @@ def test_sql_ascii(db, edition):
             connection.execute("CALL ruststream.drain(%s)", [name])
         messages = connection.execute(
             "SELECT message FROM ruststream.failure"
-            " UNION ALL SELECT headers ->> 'ruststream-reason' FROM dead"
+            " UNION ALL SELECT headers ->> 'ruststream-reason' FROM q WHERE outcome = 'dead'"
         ).fetchall()
     assert seen == ["caf\u00e9"]
     count = 3 if edition == "extension" else 2

@@ -42,8 +42,8 @@ def test_sync_and_async_tasks_have_one_effect(db, work):
 def test_a_handler_that_ends_its_transaction_fails_once(db, work, form):
     ways = ["COMMIT", "COMMIT; BEGIN", "ROLLBACK; BEGIN", "method", "nest", "SELECT"]
     db.execute(
-        f"SELECT ruststream.create_queue('q'{form}); CREATE TABLE dead (LIKE q);"
-        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead')"
+        f"SELECT ruststream.create_queue('q'{form});"
+        "SELECT ruststream.subscribe('q', 'q', NULL)"
     )
     for way in ways:
         db.execute("SELECT ruststream.publish('q', to_jsonb(%s::text))", [way])
@@ -64,7 +64,7 @@ def test_a_handler_that_ends_its_transaction_fails_once(db, work, form):
             connection.execute(way)
 
     work()
-    db.until("NOT EXISTS (SELECT FROM q)")
+    db.until("NOT EXISTS (SELECT FROM q WHERE outcome IS NULL)")
     assert (sorted(runs), db.done()) == (sorted(ways), [5])
     assert ["must not commit" in message for message in db.failures()] == [True] * 5
 
@@ -72,8 +72,8 @@ def test_a_handler_that_ends_its_transaction_fails_once(db, work, form):
 @pytest.mark.long
 def test_no_other_thread_repeats_a_handler_that_has_lost_its_lock(db, work, caplog):
     db.execute(
-        "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"
-        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead');"
+        "SELECT ruststream.create_queue('q');"
+        "SELECT ruststream.subscribe('q', 'q', NULL);"
         "SELECT ruststream.publish('q', '1')"
     )
     runs = []
@@ -87,7 +87,7 @@ def test_no_other_thread_repeats_a_handler_that_has_lost_its_lock(db, work, capl
             db.until(lambda: len(runs) > 1 or "still runs" in caplog.text)
 
     work(concurrency=2)
-    db.until("NOT EXISTS (SELECT FROM q)")
+    db.until("NOT EXISTS (SELECT FROM q WHERE outcome IS NULL)")
     assert runs == [1]
     assert ["must not commit" in message for message in db.failures()] == [True]
 
@@ -128,8 +128,8 @@ def test_only_a_few_failures_are_logged(db, work, caplog):
 @pytest.mark.long
 def test_row_locks(db, work, caplog):
     db.execute(
-        "SELECT ruststream.create_queue('q'); CREATE TABLE dead (LIKE q);"
-        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead');"
+        "SELECT ruststream.create_queue('q');"
+        "SELECT ruststream.subscribe('q', 'q', NULL);"
         "SELECT ruststream.publish('q', to_jsonb(n)) FROM generate_series(0, 3) AS n"
     )
     runs = []
@@ -142,9 +142,12 @@ def test_row_locks(db, work, caplog):
             await connection.execute("COMMIT")
 
     work()
-    db.until("NOT EXISTS (SELECT FROM q)")
+    db.until("NOT EXISTS (SELECT FROM q WHERE outcome IS NULL)")
     assert (sorted(runs), db.done()) == ([0, 1, 2, 3], [2, 3])
-    assert db.column("SELECT payload FROM dead ORDER BY id") == [0, 1]
+    assert db.column("SELECT payload FROM q WHERE outcome = 'dead' ORDER BY id") == [
+        0,
+        1,
+    ]
     # A busy machine may be slow to connect.
     assert not re.search("cannot serve q: (?!PoolTimeout)", caplog.text)
 
@@ -359,8 +362,8 @@ def test_a_worker_replaces_read_only_connections(db, work):
 @pytest.mark.parametrize("form", ["row_lock", "lease"])
 def test_a_read_only_error_of_a_handler_counts(db, work, form):
     db.execute(
-        f"SELECT ruststream.create_queue('q', '{form}'); CREATE TABLE dead (LIKE q);"
-        "SELECT ruststream.subscribe('q', 'q', NULL, dead_letter => 'dead');"
+        f"SELECT ruststream.create_queue('q', '{form}');"
+        "SELECT ruststream.subscribe('q', 'q', NULL);"
         "SELECT ruststream.publish('q', '0'), ruststream.publish('q', '1')"
     )
     seen = []
@@ -374,7 +377,7 @@ def test_a_read_only_error_of_a_handler_counts(db, work, form):
             connection.execute(INSERT, [1])
 
     work()
-    db.until("(SELECT count(*) FROM dead) = 2")
+    db.until("(SELECT count(*) FROM q WHERE outcome = 'dead') = 2")
     assert [connection.closed for connection in seen] == [False, False]
 
 

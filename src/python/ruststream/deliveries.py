@@ -145,7 +145,8 @@ def load(adapter: Adapter, names: Iterable[str] | None = None) -> list[Subscript
                     " coalesce(s.dead_letter, q.outcome_column) IS NOT NULL,"
                     " extract(epoch FROM s.rate_period)::float8 / s.rate_limit"
                     " FROM ruststream.subscriptions AS s,"
-                    " jsonb_to_record(s.queue_settings) AS q (locked_until_column text)"
+                    " jsonb_to_record(s.queue_settings)"
+                    " AS q (locked_until_column text, outcome_column text)"
                     " WHERE s.name = %s AND (%s OR to_regclass(%s) IS NOT NULL)",
                     [name, name in tasks.handlers, definitions.RESULTS],
                 )

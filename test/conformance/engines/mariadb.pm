@@ -148,9 +148,8 @@ sub setup
 
 	$self->prepare unless $self->{prepared}++;
 	$self->{server}->reset(qw(seen tries anchor effect));
-	$self->sql("INSERT INTO seen VALUES ('x', 1); INSERT INTO tries VALUES (0);"
-		  . "CREATE TABLE jobs ($columns);\n$TRIGGER"
-	);
+	$self->sql(
+		"INSERT INTO seen VALUES ('x', 1); INSERT INTO tries VALUES (0);" . "CREATE TABLE jobs ($columns);\n$TRIGGER");
 	return;
 }
 

@@ -157,7 +157,8 @@ sub value
 {
 	my ($self, $name, $value) = @_;
 	return 'NULL' if $value eq 'NULL';
-	return "strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '$value seconds')" if $name =~ /^(retry_after|locked_until|processed_at)$/;
+	return "strftime('%Y-%m-%dT%H:%M:%S+00:00', 'now', '$value seconds')"
+	  if $name =~ /^(retry_after|locked_until|processed_at)$/;
 	return $value if $value =~ /^-?\d+$/;
 	return "'" . $value =~ s/'/''/gr . "'";
 }

@@ -90,10 +90,11 @@ sub test_worker
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE)} = ($node->host, $node->port, 'app', $database);
 	ok(succeeds($language, @{ $languages{$language}{test} }), "$language, $edition: the test of the handler passes");
 	$sql->(
-		q{TRUNCATE report; SELECT ruststream.create_queue('reports', form => 'lease'); CREATE TABLE dead (LIKE reports)}
+		q{TRUNCATE report; SELECT ruststream.create_queue('reports', form => 'lease');
+		CREATE VIEW dead AS SELECT * FROM reports WHERE outcome = 'dead'}
 	);
 	$sql->(
-		q{SELECT ruststream.subscribe('reports', 'reports', handler => NULL, lease => '1 s', retry_delay => '1 ms', max_attempts => 6, dead_letter => 'dead')}
+		q{SELECT ruststream.subscribe('reports', 'reports', handler => NULL, lease => '1 s', retry_delay => '1 ms', max_attempts => 6)}
 	);
 
 	$shut->(50);
@@ -144,7 +145,7 @@ sub test_worker
 		'1', "$language, $edition: no other month was inserted twice");
 
 	# Two workers with four connections each share the pooler's connections.
-	$sql->('TRUNCATE reports, report, dead');
+	$sql->('TRUNCATE reports, report');
 	$shut->(50);
 	$publish->(1, 100);
 	$publish->(7, 7);
@@ -160,7 +161,7 @@ sub test_worker
 	$has->(100, 'all tasks are handled through a pooler, although a worker was killed');
 	wait_for(
 		$node,
-		'SELECT payload FROM dead WHERE NOT EXISTS (SELECT FROM reports)',
+		'SELECT payload FROM dead WHERE NOT EXISTS (SELECT FROM reports WHERE outcome IS NULL)',
 		"$language, $edition: again, only the duplicate month has failed",
 		'{"month": 7}', $database);
 	$pooled[1]->signal('TERM');
@@ -194,11 +195,12 @@ sub test_cases
 	local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} = ($node->host, $node->port, 'app', $database, 'cases');
 	ok(succeeds($language, @{ $languages{$language}{build_cases} }, "$FindBin::RealBin/workers"),
 		"$language: the cases are built");
-	$sql->(qq{TRUNCATE report, dead; SELECT ruststream.create_queue('cases', form => 'lease'); $subscribe)});
+	$sql->(qq{TRUNCATE report; SELECT ruststream.create_queue('cases', form => 'lease'); $subscribe)});
+	$sql->(q{CREATE OR REPLACE VIEW dead AS SELECT * FROM cases WHERE outcome = 'dead'});
 	$start->();
 	$prints->(qr/needs max_attempts/, 'a subscription without max_attempts is refused');
 	$worker->finish;
-	$sql->(qq{SELECT ruststream.unsubscribe('cases'); $subscribe, max_attempts => 1, dead_letter => 'dead')});
+	$sql->(qq{SELECT ruststream.unsubscribe('cases'); $subscribe, max_attempts => 1)});
 
 	$publish->('crash');
 	$start->();
@@ -248,8 +250,10 @@ sub test_cases
 	$sql->(q{SELECT ruststream.alter_subscription('cases', lease => '5 s', max_attempts => 100)});
 	$id = $publish->('hang');
 	$prints->(qr/started $id\b/, 'a handler hangs');
-	my ($attempt, $lease) = split /\|/, $sql->('SELECT attempt, locked_until FROM cases');
-	$becomes->("SELECT locked_until > '$lease' AND attempt = $attempt FROM cases", 't', 'the worker extends the lease');
+	my ($attempt, $lease) = split /\|/, $sql->('SELECT attempt, locked_until FROM cases WHERE outcome IS NULL');
+	$becomes->(
+		"SELECT locked_until > '$lease' AND attempt = $attempt FROM cases WHERE outcome IS NULL",
+		't', 'the worker extends the lease');
 	$sql->('DELETE FROM cases');
 	$prints->(qr/cancelled $id\b/, 'a lost lease cancels a handler');
 
