@@ -16,13 +16,13 @@ SELECT ruststream.attach_queue('full', 'id', group_column => 'group_name', prior
 	retry_after_column => 'retry_after', attempt_column => 'attempt', headers_column => 'headers',
 	payload_column => 'payload', lock_key => 'keys-{id}', delete_finished => true);
 
--- a table that keeps finished rows; dead letters go to another table
+-- a table that keeps finished rows; dead tasks end in their rows
 CREATE TABLE kept (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int,
-	processed_at timestamptz, payload jsonb);
+	processed_at timestamptz, payload jsonb, outcome text);
 CREATE INDEX ON kept (retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON kept (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('kept', 'id', retry_after_column => 'retry_after',
-	attempt_column => 'attempt', processed_at_column => 'processed_at', payload_column => 'payload', lock_key => 'keys-{id}');
-CREATE TABLE dead (LIKE kept, note text DEFAULT 'moved');
+	attempt_column => 'attempt', processed_at_column => 'processed_at', outcome_column => 'outcome', payload_column => 'payload', lock_key => 'keys-{id}');
 
 -- a table with only an id and a payload
 CREATE TABLE bare (id bigint PRIMARY KEY, payload jsonb);
@@ -78,7 +78,6 @@ DECLARE
 BEGIN
 	SELECT * INTO s FROM ruststream_internal.subscription t WHERE t.name = subscription;
 	EXECUTE format('DELETE FROM %s', s.queue);
-	DELETE FROM rs_keys.dead;
 	DELETE FROM rs_keys.effect;
 	DELETE FROM ruststream_internal.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', s.queue, s.queue)
@@ -89,9 +88,6 @@ BEGIN
 
 	FOR r IN EXECUTE format('SELECT rs_keys.in_words(to_jsonb(q)) FROM %s q ORDER BY id', s.queue) LOOP
 		RAISE NOTICE 'row %', r;
-	END LOOP;
-	FOR r IN SELECT rs_keys.in_words(to_jsonb(d)) FROM rs_keys.dead d ORDER BY id LOOP
-		RAISE NOTICE 'dead row %', r;
 	END LOOP;
 	FOR r IN SELECT to_jsonb(e) FROM rs_keys.effect e ORDER BY id LOOP
 		RAISE NOTICE 'effect %', r;
@@ -107,7 +103,7 @@ SET ruststream.trace = on;
 SELECT ruststream.subscribe('full', 'full', 'handle', group_name => 'work', transactional => true, workers => 0,
 	dead_letter => 'graveyard', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('kept', 'kept', 'handle', transactional => true, workers => 0,
-	dead_letter => 'rs_keys.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
+	max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare', 'bare', 'handle', transactional => true, workers => 0, retry_delay => '0');
 CALL try('full', '{"do": "ack"}');
 CALL try('full', '{"do": "retry", "reason": "not yet"}', 2);
@@ -133,7 +129,7 @@ CALL try('bare', '{"do": "error"}', NULL);
 SELECT ruststream.subscribe('full apart', 'full', 'handle', group_name => 'work', transactional => false, workers => 0,
 	dead_letter => 'graveyard', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('kept apart', 'kept', 'handle', transactional => false, workers => 0,
-	dead_letter => 'rs_keys.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
+	max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare apart', 'bare', 'handle', transactional => false, workers => 0, retry_delay => '0');
 CALL try('full apart', '{"do": "ack"}');
 CALL try('full apart', '{"do": "retry", "reason": "not yet"}', 2);
@@ -272,16 +268,12 @@ INSERT INTO apart SELECT i || repeat('i', 2100), repeat('p', 10000 * i), jsonb_b
 CALL ruststream.drain('apart');
 SELECT id FROM effect ORDER BY id;
 -- A handler that always releases its key reaches max_attempts, too.
-CREATE TABLE loses (LIKE strict INCLUDING ALL);
-ALTER TABLE loses ADD attempt int NOT NULL DEFAULT 1;
-CREATE TABLE lost (LIKE loses);
-SELECT ruststream.attach_queue('loses', 'id', attempt_column => 'attempt', lock_key => 'loses-{id}', delete_finished => true);
+SELECT ruststream.create_queue('loses', 'advisory_lock', lock_key => 'loses-{id}');
 CREATE FUNCTION lose(job loses) RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_unlock_all(); END';
-SELECT ruststream.subscribe('loses', 'loses', 'lose', workers => 0, retry_delay => '0', max_attempts => 3, dead_letter => 'lost');
-INSERT INTO loses VALUES (1, 7);
+SELECT ruststream.subscribe('loses', 'loses', 'lose', workers => 0, retry_delay => '0', max_attempts => 3);
+INSERT INTO loses DEFAULT VALUES;
 CALL ruststream.drain('loses', 10);
-SELECT * FROM loses;
-SELECT id, attempt FROM lost;
+SELECT id, attempt, outcome FROM loses;
 
 SET client_min_messages = error;
 DROP SCHEMA rs_keys CASCADE;

@@ -10,11 +10,14 @@ SET search_path = rs_batch;
 -- valid batch handlers -----------------------------------------------------------------
 
 CREATE TABLE jobs (id bigint PRIMARY KEY, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1,
-	headers jsonb, payload jsonb);
-CREATE INDEX ON jobs (priority, retry_after, id);
+	headers jsonb, payload jsonb,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON jobs (priority, retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON jobs (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON jobs (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('jobs', 'id', priority_column => 'priority', retry_after_column => 'retry_after',
-	attempt_column => 'attempt', headers_column => 'headers', payload_column => 'payload', delete_finished => true);
-CREATE TABLE dead (LIKE jobs);
+	attempt_column => 'attempt', headers_column => 'headers', payload_column => 'payload',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 CREATE TABLE effect (n serial, did text);
 
 CREATE FUNCTION one(jobs) RETURNS ruststream.outcome LANGUAGE sql AS $$ SELECT ruststream.ack() $$;
@@ -118,10 +121,10 @@ BEGIN
 	RETURN answers;
 END $$;
 CREATE TABLE deferred (i int UNIQUE, other int DEFAULT 7 REFERENCES deferred (i) DEFERRABLE INITIALLY DEFERRED);
-SELECT ruststream.subscribe('s', 'jobs', 'handle', workers => 0, batch_size => 4, transactional => false, max_attempts => 5, dead_letter => 'dead', retry_delay => '1 hour');
+SELECT ruststream.subscribe('s', 'jobs', 'handle', workers => 0, batch_size => 4, transactional => false, max_attempts => 5, retry_delay => '1 hour');
 
-CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after <> 'epoch' AS delayed, payload FROM jobs
-	UNION ALL SELECT 'dead', id, attempt, retry_after <> 'epoch', payload FROM dead ORDER BY 1 DESC, 2;
+CREATE VIEW state AS SELECT coalesce(outcome, 'jobs') AS t, id, attempt, retry_after <> 'epoch' AS delayed, payload FROM jobs
+	ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text, hint text)
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM ruststream_internal.failure_history RETURNING *)
@@ -143,7 +146,7 @@ SELECT * FROM state;
 SELECT * FROM failures();
 
 -- max_deliveries counts rows, and drain does not claim more
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 INSERT INTO jobs (id) SELECT generate_series(1, 7);
 CALL ruststream.drain('s', 2);
 CALL ruststream.drain('s', 0);
@@ -159,14 +162,14 @@ SELECT * FROM state;
 CALL ruststream.drain('s', 1);
 CALL ruststream.drain('s');
 SELECT * FROM state;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- failures of a whole batch --------------------------------------------------------------
 
 CREATE PROCEDURE fail(how text)
 LANGUAGE plpgsql AS $$
 BEGIN
-	TRUNCATE jobs, dead, effect;
+	TRUNCATE jobs, effect;
 	INSERT INTO jobs (id, attempt, payload) VALUES (1, 1, jsonb_build_object('batch', how)), (2, 5, NULL), (3, 2, '{}');
 	COMMIT;
 	CALL ruststream.drain('s', 3);
@@ -193,12 +196,12 @@ SELECT * FROM failures();
 CALL fail('deferred');
 SELECT * FROM failures();
 SELECT * FROM state;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 INSERT INTO jobs (id, payload) VALUES (1, NULL), (2, '{"do": "null"}');
 CALL ruststream.drain('s', 2);
 SELECT * FROM failures();
 -- the lower bound of the returned array does not matter
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 INSERT INTO jobs (id, payload) VALUES (1, '{"batch": "shifted"}'), (2, '{"do": "discard"}');
 CALL ruststream.drain('s', 2);
 SELECT * FROM failures();
@@ -272,7 +275,7 @@ CALL ruststream.drain('s');
 SELECT * FROM state;
 SELECT count(*) FROM failures();
 DROP TABLE holds;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- no row can be settled
 CREATE TABLE holds (job bigint REFERENCES jobs);
@@ -285,7 +288,7 @@ RESET client_min_messages;
 SELECT count(*), min(attempt), max(attempt), count(*) FILTER (WHERE retry_after > now()) AS delayed FROM jobs;
 SELECT count(*) AS failures, count(DISTINCT id) AS rows FROM failures();
 DROP TABLE holds;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- if a deferred constraint fails at the commit, only the row that violates it fails
 CREATE FUNCTION refuse_to_end() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'row % stays', OLD.id; END $$;
@@ -296,7 +299,7 @@ CALL ruststream.drain('s');
 SELECT * FROM state;
 SELECT * FROM failures();
 DROP TRIGGER refuse ON jobs;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- a transient failure during a batch: the whole batch is claimed again ------------------
 
@@ -319,7 +322,7 @@ INSERT INTO jobs (id) SELECT generate_series(1, 3);
 CALL ruststream.drain('s');
 SELECT * FROM state;
 SELECT id, attempt, sqlstate, message FROM failures();
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- rows that cannot be decoded ------------------------------------------------------------
 

@@ -8,11 +8,14 @@ CREATE SCHEMA rs_batch_advisory;
 SET search_path = rs_batch_advisory;
 
 CREATE TABLE jobs (id bigint PRIMARY KEY, account int, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1,
-	headers json, payload jsonb);
-CREATE INDEX ON jobs (priority, retry_after, id);
+	headers json, payload jsonb,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON jobs (priority, retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON jobs (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON jobs (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('jobs', 'id', priority_column => 'priority', retry_after_column => 'retry_after',
-	attempt_column => 'attempt', headers_column => 'headers', payload_column => 'payload', lock_key => 'rs-batch-{account}', delete_finished => true);
-CREATE TABLE dead (LIKE jobs);
+	attempt_column => 'attempt', headers_column => 'headers', payload_column => 'payload', lock_key => 'rs-batch-{account}',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 CREATE TABLE effect (n serial, did text);
 
 CREATE FUNCTION answers(jobs jobs[]) RETURNS ruststream.outcome[]
@@ -36,9 +39,9 @@ BEGIN
 	PERFORM rs_batch_advisory.perform(j.payload->>'sql') FROM unnest(jobs) AS j WHERE j.payload ? 'sql';
 	RETURN rs_batch_advisory.answers(jobs);
 END $$;
-SELECT ruststream.subscribe('ba', 'jobs', 'handle', workers => 0, batch_size => 3, transactional => false, max_attempts => 5, dead_letter => 'dead');
-CREATE VIEW state AS SELECT 'jobs' AS t, id, account, attempt, retry_after <> 'epoch' AS delayed FROM jobs
-	UNION ALL SELECT 'dead', id, account, attempt, retry_after <> 'epoch' FROM dead ORDER BY 1 DESC, 2;
+SELECT ruststream.subscribe('ba', 'jobs', 'handle', workers => 0, batch_size => 3, transactional => false, max_attempts => 5);
+CREATE VIEW state AS SELECT coalesce(outcome, 'jobs') AS t, id, account, attempt, retry_after <> 'epoch' AS delayed FROM jobs
+	ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text)
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM ruststream_internal.failure_history RETURNING *)
@@ -57,7 +60,7 @@ CALL ruststream.drain('ba');
 RESET ruststream.trace;
 SELECT * FROM state;
 SELECT keys_held();
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- the handler releases a key: its row is lost, and the others are settled
 INSERT INTO jobs (id, account, payload) VALUES (1, 1, NULL), (3, 3, '{"do": "discard"}'),
@@ -67,7 +70,7 @@ CALL ruststream.drain('ba', 3);
 SELECT * FROM state;
 SELECT string_agg(did, ' ' ORDER BY n) AS effects FROM effect;
 SELECT * FROM failures();
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- a row that cannot be settled is a separate failure
 CREATE TABLE holds (job bigint REFERENCES jobs);
@@ -77,7 +80,7 @@ CALL ruststream.drain('ba', 3);
 SELECT * FROM state;
 SELECT * FROM failures();
 DROP TABLE holds;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- an error of the handler is a failure of every row
 INSERT INTO jobs (id, account, attempt, payload) VALUES (1, 1, 1, NULL), (2, 2, 5, '{"sql": "SELECT 1 / 0"}'), (3, 3, 2, NULL);
@@ -86,7 +89,7 @@ RESET ruststream.trace;
 SELECT * FROM state;
 SELECT count(*) AS effects FROM effect;
 SELECT * FROM failures();
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- another delivery has settled a row before its key is locked
 CREATE FUNCTION settle_another() RETURNS trigger LANGUAGE plpgsql AS $$

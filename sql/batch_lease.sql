@@ -9,11 +9,14 @@ CREATE SCHEMA rs_batch_lease;
 SET search_path = rs_batch_lease;
 
 CREATE TABLE jobs (id bigint PRIMARY KEY, priority int NOT NULL DEFAULT 0, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1,
-	headers json, payload jsonb, locked_until timestamptz);
-CREATE INDEX ON jobs (priority, retry_after, id);
+	headers json, payload jsonb, locked_until timestamptz,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON jobs (priority, retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON jobs (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON jobs (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('jobs', 'id', priority_column => 'priority', retry_after_column => 'retry_after',
-	attempt_column => 'attempt', headers_column => 'headers', payload_column => 'payload', locked_until_column => 'locked_until', delete_finished => true);
-CREATE TABLE dead (LIKE jobs);
+	attempt_column => 'attempt', headers_column => 'headers', payload_column => 'payload', locked_until_column => 'locked_until',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 CREATE TABLE effect (n serial, did text);
 
 CREATE FUNCTION answers(jobs jobs[]) RETURNS ruststream.outcome[]
@@ -37,9 +40,9 @@ BEGIN
 	RETURN rs_batch_lease.answers(jobs);
 END $$;
 CREATE FUNCTION perform(command text) RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE command; END $$;
-SELECT ruststream.subscribe('bl', 'jobs', 'handle', workers => 0, batch_size => 4, transactional => false, max_attempts => 5, dead_letter => 'dead');
-CREATE VIEW state AS SELECT 'jobs' AS t, id, attempt, retry_after <> 'epoch' AS delayed, locked_until IS NOT NULL AS leased FROM jobs
-	UNION ALL SELECT 'dead', id, attempt, retry_after <> 'epoch', locked_until IS NOT NULL FROM dead ORDER BY 1 DESC, 2;
+SELECT ruststream.subscribe('bl', 'jobs', 'handle', workers => 0, batch_size => 4, transactional => false, max_attempts => 5);
+CREATE VIEW state AS SELECT coalesce(outcome, 'jobs') AS t, id, attempt, retry_after <> 'epoch' AS delayed, locked_until IS NOT NULL AS leased FROM jobs
+	ORDER BY 1 DESC, 2;
 CREATE FUNCTION failures() RETURNS TABLE (id text, attempt bigint, sqlstate text, message text)
 LANGUAGE sql AS $$
 	WITH gone AS (DELETE FROM ruststream_internal.failure_history RETURNING *)
@@ -57,7 +60,7 @@ SELECT * FROM state;
 SELECT * FROM failures();
 CALL ruststream.drain('bl', 3);
 SELECT * FROM state;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- a row whose lease is lost is reported, and the others are settled
 INSERT INTO jobs (id, payload) VALUES (1, NULL), (3, '{"do": "discard"}'),
@@ -66,7 +69,7 @@ CALL ruststream.drain('bl', 3);
 SELECT * FROM state;
 SELECT string_agg(did, ' ' ORDER BY n) AS effects FROM effect;
 SELECT * FROM failures();
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- a row that cannot be settled is a separate failure
 CREATE TABLE holds (job bigint REFERENCES jobs);
@@ -76,7 +79,7 @@ CALL ruststream.drain('bl', 3);
 SELECT * FROM state;
 SELECT * FROM failures();
 DROP TABLE holds;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- an error of the handler is a failure of every row
 INSERT INTO jobs (id, attempt, payload) VALUES (1, 1, NULL), (2, 5, '{"sql": "SELECT 1 / 0"}'), (3, 2, NULL);
@@ -85,7 +88,7 @@ RESET ruststream.trace;
 SELECT * FROM state;
 SELECT count(*) AS effects FROM effect;
 SELECT * FROM failures();
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- a transient failure: all rows are released and claimed again, and each claim counts
 CREATE SEQUENCE tries;
@@ -99,7 +102,7 @@ INSERT INTO jobs (id, payload) VALUES (1, '{"do": "retry_after"}'), (2, '{"sql":
 CALL ruststream.drain('bl', 2);
 SELECT * FROM state;
 SELECT string_agg(did, ' ' ORDER BY n) AS effects FROM effect;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 -- a transient failure of a settlement: only the settlement is repeated, and the tenth is a failure
 -- of its row
 CREATE FUNCTION bad_moment() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -117,7 +120,7 @@ SELECT * FROM state;
 SELECT string_agg(did, ' ' ORDER BY n) AS effects FROM effect;
 SELECT * FROM failures();
 DROP TRIGGER bad_moment ON jobs;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 
 -- all leases of a batch are extended several times while its handler runs
 CREATE FUNCTION outlive(jobs jobs[], d ruststream.delivery) RETURNS void
@@ -164,7 +167,7 @@ INSERT INTO jobs (id, payload) VALUES (1, NULL), (2, '{"do": "dead_letter"}'), (
 CALL ruststream.drain('bl');
 SELECT string_agg(did, ', ' ORDER BY n) AS effects FROM effect;
 SELECT * FROM state;
-TRUNCATE jobs, dead, effect;
+TRUNCATE jobs, effect;
 DELETE FROM ruststream_internal.failure_history;
 
 -- rows that cannot be decoded are settled first, each separately

@@ -124,12 +124,11 @@ SELECT ruststream.extend('items', '1', '1');
 CALL ruststream.wait('items', '0');
 SELECT ruststream.publish('ruststream_internal.change', '{}');
 SELECT ruststream.purge('ruststream_internal.change', '0');
-SELECT ruststream.redrive('item', subscription => 'items');
+SELECT ruststream.redrive('ruststream_internal.change');
 SELECT ruststream.attach_queue('ruststream_internal.change', 'origin_xid', delete_finished => true);
 SELECT ruststream.detach_queue('ruststream_internal.change');
 SELECT ruststream.create_queue('jobs');
 CREATE FUNCTION job(payload jsonb) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('jobs', 'jobs', 'job', max_attempts => 1, dead_letter => 'ruststream_internal.change');
 SELECT count(*) FROM ruststream.dead_letters('items');
 \set VERBOSITY terse
 SELECT ruststream.unsubscribe('pairs');

@@ -136,15 +136,19 @@ DROP TABLE ranks;
 
 -- a partitioned table
 TRUNCATE noted;
-CREATE TABLE parts (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int, payload jsonb) PARTITION BY RANGE (id);
+CREATE TABLE parts (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int, payload jsonb,
+	processed_at timestamptz, outcome text) PARTITION BY RANGE (id);
 CREATE TABLE parts_1 PARTITION OF parts FOR VALUES FROM (1) TO (10);
 -- a partition whose columns have another order
-CREATE TABLE parts_2 (payload jsonb, attempt int, gone int, id int NOT NULL, retry_after timestamptz NOT NULL DEFAULT clock_timestamp());
+CREATE TABLE parts_2 (outcome text, processed_at timestamptz, payload jsonb, attempt int, gone int, id int NOT NULL, retry_after timestamptz NOT NULL DEFAULT clock_timestamp());
 ALTER TABLE parts_2 DROP COLUMN gone;
 ALTER TABLE parts ATTACH PARTITION parts_2 FOR VALUES FROM (10) TO (20);
-CREATE INDEX ON parts (retry_after, id);
+CREATE INDEX ON parts (retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON parts (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON parts (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('parts', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
-	payload_column => 'payload', delete_finished => true);
+	payload_column => 'payload',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 CREATE FUNCTION handle_part(parts) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -152,22 +156,27 @@ BEGIN
 	RETURN CASE $1.payload->>'do' WHEN 'ack' THEN ruststream.ack()
 		WHEN 'dead_letter' THEN ruststream.dead_letter() ELSE ruststream.retry_after('1 hour') END;
 END $$;
-CREATE TABLE parts_dead (LIKE parts);
-SELECT ruststream.subscribe('parts', 'parts', 'handle_part', workers => 0, dead_letter => 'parts_dead');
+CREATE VIEW parts_dead AS SELECT * FROM parts WHERE outcome = 'dead';
+SELECT ruststream.subscribe('parts', 'parts', 'handle_part', workers => 0);
 INSERT INTO parts (id, payload) VALUES (12, '{"do": "ack"}'), (2, '{"do": "ack"}'), (11, '{"do": "retry"}'),
 	(1, '{"do": "retry"}'), (3, '{"do": "dead_letter"}'), (13, '{"do": "dead_letter"}');
 CALL ruststream.drain('parts');
 SELECT string_agg(id, ' ' ORDER BY n) AS ids FROM noted;
-SELECT tableoid::regclass, id, attempt, retry_after > now() AS later FROM parts ORDER BY id;
+SELECT tableoid::regclass, id, attempt, retry_after > now() AS later FROM parts WHERE outcome IS NULL ORDER BY id;
 SELECT id, attempt, payload FROM parts_dead ORDER BY id;
 
 -- a table with an inheritance child: only its own rows are delivered, although the child has the
 -- same ids
 TRUNCATE noted;
-CREATE TABLE parent (id int PRIMARY KEY, attempt int, payload jsonb);
-SELECT ruststream.attach_queue('parent', 'id', attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
+CREATE TABLE parent (id int PRIMARY KEY, attempt int, payload jsonb,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON parent (id) WHERE processed_at IS NULL;
+CREATE INDEX ON parent (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON parent (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
+SELECT ruststream.attach_queue('parent', 'id', attempt_column => 'attempt', payload_column => 'payload',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 CREATE TABLE child (extra int) INHERITS (parent);
-CREATE TABLE parent_dead (LIKE parent);
+CREATE VIEW parent_dead AS SELECT * FROM parent WHERE outcome = 'dead';
 CREATE FUNCTION note_kind(p jsonb) RETURNS ruststream.outcome
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -176,12 +185,12 @@ BEGIN
 		WHEN 'retry' THEN CASE WHEN ruststream.attempt() = 1 THEN ruststream.retry() ELSE ruststream.ack() END
 		ELSE ruststream.ack() END;
 END $$;
-SELECT ruststream.subscribe('parent', 'parent', 'note_kind', workers => 0, dead_letter => 'parent_dead');
+SELECT ruststream.subscribe('parent', 'parent', 'note_kind', workers => 0);
 INSERT INTO parent VALUES (1, NULL, '{}'), (2, NULL, '{"do": "dead_letter"}'), (3, NULL, '{"do": "retry"}');
 INSERT INTO child VALUES (1, NULL, '{}'), (2, NULL, '{}'), (3, NULL, '{}'), (4, NULL, '{}');
 CALL ruststream.drain('parent');
 SELECT string_agg(id, ' ' ORDER BY n) AS ids FROM noted;
-SELECT tableoid::regclass, id, attempt FROM parent ORDER BY id;
+SELECT tableoid::regclass, id, attempt FROM parent WHERE outcome IS NULL ORDER BY id;
 SELECT id, attempt, payload FROM parent_dead;
 
 -- names that need quotes, and names of 63 bytes
@@ -208,60 +217,39 @@ DECLARE
 	n text := repeat('n', 62);
 BEGIN
 	EXECUTE format('CREATE SCHEMA %1$ss', n);
-	EXECUTE format('CREATE TABLE %1$ss.%1$st (%1$si int PRIMARY KEY, %1$sa int, %1$sp jsonb)', n);
-	EXECUTE format('CREATE TABLE %1$ss.%1$sd (LIKE %1$ss.%1$st)', n);
+	EXECUTE format('CREATE TABLE %1$ss.%1$st (%1$si int PRIMARY KEY, %1$sa int, %1$sp jsonb, %1$se timestamptz, %1$so text)', n);
+	EXECUTE format('CREATE INDEX ON %1$ss.%1$st (%1$si) WHERE %1$se IS NULL;
+		CREATE INDEX ON %1$ss.%1$st (%1$si) WHERE %1$se IS NOT NULL AND %1$so = ''dead''', n);
 	EXECUTE format('CREATE FUNCTION %1$ss.%1$sf(jsonb) RETURNS ruststream.outcome LANGUAGE sql AS
 		''SELECT rs_order.note_kind($1)''', n);
 	PERFORM ruststream.attach_queue(format('%1$ss.%1$st', n)::regclass, (n || 'i')::name, attempt_column => (n || 'a')::name,
-		payload_column => (n || 'p')::name, delete_finished => true);
-	PERFORM ruststream.subscribe(n || 's', format('%1$ss.%1$st', n), format('%1$ss.%1$sf', n), workers => 0,
-		dead_letter => format('%1$ss.%1$sd', n));
+		payload_column => (n || 'p')::name, processed_at_column => (n || 'e')::name, outcome_column => (n || 'o')::name);
+	PERFORM ruststream.subscribe(n || 's', format('%1$ss.%1$st', n), format('%1$ss.%1$sf', n), workers => 0);
 	EXECUTE format('INSERT INTO %1$ss.%1$st VALUES (1, NULL, ''{}''), (2, 7, ''{"do": "dead_letter"}'')', n);
 	TRUNCATE rs_order.noted;
 	CALL ruststream.drain(n || 's');
-	EXECUTE format('INSERT INTO rs_order.noted (id) SELECT ''moved '' || %1$si || '' '' || %1$sa FROM %1$ss.%1$sd', n);
+	EXECUTE format('INSERT INTO rs_order.noted (id) SELECT ''dead '' || %1$si || '' '' || %1$sa FROM %1$ss.%1$st WHERE %1$so = ''dead''', n);
 	RAISE NOTICE '%', (SELECT array_agg(id ORDER BY noted.n) FROM rs_order.noted);
 	SET LOCAL client_min_messages = error;
 	EXECUTE format('DROP SCHEMA %1$ss CASCADE', n);
 END $$;
 
--- a move copies every column that is not generated, by name
-TRUNCATE noted;
-CREATE TABLE source (gone int, id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, attempt int NOT NULL DEFAULT 1,
-	twice int GENERATED ALWAYS AS (attempt * 2) STORED, payload jsonb, at timestamptz DEFAULT '2001-01-01',
-	tags text[], price numeric(8,2), "Odd name" text);
-ALTER TABLE source DROP COLUMN gone;
-CREATE TABLE destination ("Odd name" text, payload jsonb, price numeric(8,2), note text DEFAULT 'died',
-	serial int GENERATED ALWAYS AS IDENTITY, attempt int, thrice int GENERATED ALWAYS AS (attempt * 3) STORED,
-	id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, nothing text, tags text[], at timestamptz NOT NULL DEFAULT '1999-01-01');
-SELECT ruststream.attach_queue('source', 'id', attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
-CREATE FUNCTION handle_source(source) RETURNS ruststream.outcome
-LANGUAGE plpgsql AS $$
-BEGIN
-	RAISE NOTICE 'given %', $1;
-	UPDATE rs_order.source SET price = 0 WHERE id = $1.id;
-	RETURN ruststream.dead_letter();
-END $$;
-SELECT ruststream.subscribe('source', 'source', 'handle_source', workers => 0, dead_letter => 'destination');
-INSERT INTO source (attempt, payload, at, tags, price, "Odd name")
-	VALUES (4, '{"a": 1}', DEFAULT, '{x,y}', 12.5, 'odd'), (1, NULL, NULL, NULL, NULL, NULL);
-UPDATE source SET at = '2002-01-01' WHERE at IS NULL;
-CALL ruststream.drain('source');
-SELECT * FROM source;
-SELECT id, attempt, thrice, payload, at::date, tags, price, "Odd name", note, serial, nothing FROM destination ORDER BY id;
-
--- the id exists already in the dead-letter table: the settlement fails, and no row is lost
-CREATE TABLE dupes (id int PRIMARY KEY, attempt int DEFAULT 1, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), payload jsonb);
-CREATE INDEX ON dupes (retry_after, id);
-CREATE TABLE dupes_dead (LIKE dupes INCLUDING INDEXES);
+-- a constraint refuses the dead task: the settlement fails, and no row is lost
+CREATE TABLE dupes (id int PRIMARY KEY, attempt int DEFAULT 1, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), payload jsonb,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON dupes (retry_after, id) WHERE processed_at IS NULL;
+CREATE VIEW dupes_dead AS SELECT * FROM dupes WHERE outcome = 'dead';
+CREATE INDEX ON dupes (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON dupes (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('dupes', 'id', attempt_column => 'attempt', retry_after_column => 'retry_after',
-	payload_column => 'payload', delete_finished => true);
-SELECT ruststream.subscribe('dupes', 'dupes', 'note_kind', workers => 0, dead_letter => 'dupes_dead', retry_delay => '1 hour');
-INSERT INTO dupes_dead VALUES (1, 3, now(), '{"the": "first"}');
+	payload_column => 'payload',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
+SELECT ruststream.subscribe('dupes', 'dupes', 'note_kind', workers => 0, retry_delay => '1 hour');
+ALTER TABLE dupes ADD CONSTRAINT alive CHECK (id <> 1 OR outcome IS NULL);
 INSERT INTO dupes VALUES (1, 1, now(), '{"do": "dead_letter"}'), (2, 1, now(), '{"do": "dead_letter"}');
 SET ruststream.trace = on;
 CALL ruststream.drain('dupes');
-SELECT id, attempt, retry_after > now() AS later, payload FROM dupes ORDER BY id;
+SELECT id, attempt, retry_after > now() AS later, payload FROM dupes WHERE outcome IS NULL ORDER BY id;
 SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
 SELECT id, attempt, sqlstate FROM ruststream.failure WHERE subscription = 'dupes';
 -- at max_attempts, the row is quarantined, and the failure shows the handler's error
@@ -270,23 +258,22 @@ SELECT ruststream.alter_subscription('dupes', handler => 'fail', max_attempts =>
 UPDATE dupes SET retry_after = 'epoch';
 CALL ruststream.drain('dupes');
 RESET ruststream.trace;
-SELECT id, attempt, retry_after > now() AS later, payload FROM dupes ORDER BY id;
+SELECT id, attempt, retry_after > now() AS later, payload FROM dupes WHERE outcome IS NULL ORDER BY id;
 SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
 SELECT id, attempt, sqlstate, message, detail, hint FROM ruststream.failure WHERE subscription = 'dupes' \gx
 SELECT state, explanation FROM ruststream.status WHERE subscription = 'dupes';
 CALL ruststream.drain('dupes');
-DELETE FROM dupes_dead WHERE id = 1;
+ALTER TABLE dupes DROP CONSTRAINT alive;
 SELECT ruststream.resume('dupes');
 CALL ruststream.drain('dupes');
 SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
--- the same for a row of a batch that a foreign key keeps in its queue
-CREATE TABLE keeps (id int REFERENCES dupes);
+-- the same for a row of a batch
 CREATE FUNCTION fail_all(dupes[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no good'; END $$;
 SELECT ruststream.alter_subscription('dupes', handler => 'fail_all', batch_size => 3, transactional => false, max_attempts => 1);
 INSERT INTO dupes VALUES (3), (4), (5);
-INSERT INTO keeps VALUES (4);
+ALTER TABLE dupes ADD CONSTRAINT alive CHECK (id <> 4 OR outcome IS NULL);
 CALL ruststream.drain('dupes');
-SELECT id, attempt FROM dupes ORDER BY id;
+SELECT id, attempt FROM dupes WHERE outcome IS NULL ORDER BY id;
 SELECT id, attempt FROM dupes_dead ORDER BY id;
 SELECT state, explanation FROM ruststream.status WHERE subscription = 'dupes';
 

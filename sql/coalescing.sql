@@ -9,7 +9,6 @@ CREATE SCHEMA rs_coalescing;
 SET search_path = rs_coalescing;
 
 SELECT ruststream.create_queue('jobs', partition_key => true, retention => '0');
-CREATE TABLE dead (LIKE jobs);
 
 CREATE TABLE noted (n int GENERATED ALWAYS AS IDENTITY, job text);
 CREATE FUNCTION work(p jsonb, d ruststream.delivery) RETURNS ruststream.outcome
@@ -45,7 +44,7 @@ CREATE VIEW left_over AS
 CREATE PROCEDURE rest() LANGUAGE sql AS $$
 	UPDATE rs_coalescing.jobs SET retry_after = now() + interval '1 hour' WHERE retry_after > now() + interval '1 day' $$;
 
-SELECT ruststream.subscribe('jobs', 'jobs', 'work', workers => 0, dead_letter => 'dead', retry_delay => '1 hour', coalescing => true);
+SELECT ruststream.subscribe('jobs', 'jobs', 'work', workers => 0, retry_delay => '1 hour', coalescing => true);
 
 -- one run per key, with the newest row, regardless of priorities; each row without a key has its
 -- own run
@@ -93,11 +92,12 @@ SELECT handled(), count(*) AS left FROM jobs;
 -- only the newest row of a run becomes a dead letter
 SELECT add('a1'), add('a2', '{"do": "dead_letter"}'), add('b1'), add('b2', '{"do": "discard"}');
 CALL ruststream.drain('jobs');
-SELECT handled(), count(*) AS left, (SELECT string_agg(payload->>'job', ' ') FROM dead) AS dead FROM jobs;
+SELECT handled(), count(*) - count(outcome) AS left, string_agg(payload->>'job', ' ') FILTER (WHERE outcome = 'dead') AS dead FROM jobs;
+DELETE FROM jobs WHERE outcome = 'dead';
 
 -- if that row cannot become a dead letter, the whole run is quarantined, and a new change has its
 -- own run
-CREATE UNIQUE INDEX ON dead ((payload->>'job'));
+ALTER TABLE jobs ADD CONSTRAINT alive CHECK (outcome IS NULL);
 SELECT ruststream.alter_subscription('jobs', max_attempts => 1);
 SELECT add('a1'), add('a2', '{"do": "fail"}'), add('b1');
 CALL ruststream.drain('jobs');
@@ -105,10 +105,11 @@ SELECT handled(), count(*) AS left, (SELECT state FROM ruststream.status WHERE s
 SELECT add('a3');
 CALL ruststream.drain('jobs');
 SELECT handled(), count(*) AS left FROM jobs;
-DROP INDEX dead_expr_idx;
+ALTER TABLE jobs DROP CONSTRAINT alive;
 SELECT ruststream.resume('jobs');
 CALL ruststream.drain('jobs');
-SELECT handled(), count(*) AS left, (SELECT string_agg(payload->>'job', ' ') FROM dead) AS dead FROM jobs;
+SELECT handled(), count(*) - count(outcome) AS left, string_agg(payload->>'job', ' ') FILTER (WHERE outcome = 'dead') AS dead FROM jobs;
+DELETE FROM jobs WHERE outcome = 'dead';
 SELECT ruststream.alter_subscription('jobs', reset => '{max_attempts}');
 
 -- a run ends exactly the rows that its claim returned, not later ones

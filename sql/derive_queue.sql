@@ -12,7 +12,6 @@ CREATE INDEX ON vec (id) WHERE done IS NULL;
 CREATE INDEX ON vec (id) WHERE at IS NULL;
 CREATE INDEX ON vec (topic, id) WHERE done IS NULL;
 CREATE INDEX ON vec (lane, id) WHERE done IS NULL;
-CREATE TABLE dead (LIKE vec);
 CREATE FUNCTION derive(reset name[]) RETURNS regclass LANGUAGE sql AS $$
 	SELECT ruststream.derive('vec', 'texts', '{id}', reset, workers => 0)
 $$;
@@ -22,7 +21,7 @@ CREATE VIEW state AS SELECT state, explanation ~ '^derived table' AS says_why FR
 -- derive refuses a table whose subscription does not fit.
 --
 SELECT ruststream.attach_queue('vec', 'id', processed_at_column => 'done', locked_until_column => 'until');
-SELECT ruststream.subscribe('embed', 'vec', NULL, dead_letter => 'dead');
+SELECT ruststream.subscribe('embed', 'vec', NULL, transactional => false);
 SELECT derive('{result, done, until}');
 SELECT ruststream.subscribe('embed', 'vec', NULL);
 SELECT derive('{result, done, until}');
@@ -44,13 +43,9 @@ SELECT id, "row" ->> 'body' AS body FROM ruststream.claim('embed', 3);
 SELECT ruststream.settle('embed', id, lease => lease) FROM claimed WHERE id = '3';
 
 --
--- No row may leave the table, or enter it as a dead letter.
+-- No row may leave the table.
 --
 SELECT ruststream.purge('vec', '0');
-SELECT ruststream.alter_subscription('embed', dead_letter => 'dead');
-CREATE TABLE other (LIKE vec INCLUDING ALL);
-SELECT ruststream.attach_queue('other', 'id', delete_finished => true);
-SELECT ruststream.subscribe('other', 'other', NULL, dead_letter => 'vec');
 SELECT ruststream.unsubscribe('embed'), ruststream.attach_queue('vec', 'id', delete_finished => true, locked_until_column => 'until'),
 	ruststream.subscribe('embed', 'vec', NULL);
 

@@ -141,17 +141,14 @@ SELECT try('CALL derive(consistent => true); CREATE VIEW w AS TABLE t UNION TABL
 CREATE TABLE q (id int PRIMARY KEY, n int, lane text, tries int, done timestamptz, until timestamptz);
 CREATE INDEX ON q (id) WHERE done IS NULL;
 CREATE INDEX ON q (lane, id) WHERE done IS NULL;
-CREATE TABLE dead (LIKE q);
 CREATE FUNCTION deliver(q) RETURNS void LANGUAGE sql AS '';
 CREATE PROCEDURE attach(options text) LANGUAGE plpgsql AS $$
 BEGIN
 	EXECUTE format('SELECT ruststream.attach_queue(''q'', ''id'', %s)', options);
 END $$;
-CREATE PROCEDURE subscribe(dead_letter text = NULL) LANGUAGE sql AS $$
-	SELECT ruststream.subscribe('reader', 'q', 'deliver', dead_letter => dead_letter, workers => 0)
+CREATE PROCEDURE subscribe() LANGUAGE sql AS $$
+	SELECT ruststream.subscribe('reader', 'q', 'deliver', workers => 0)
 $$;
-SELECT try($$CALL attach('processed_at_column => ''done'''); CALL derive('q')$$, $$CALL subscribe('dead')$$,
-	'CALL subscribe()', $$CALL attach('processed_at_column => ''done'', group_column => ''lane'''); CALL subscribe('failed')$$);
 SELECT try($$CALL attach('delete_finished => true'); CALL subscribe()$$, $$CALL derive('q')$$, $$CALL attach('processed_at_column => ''done''');$$);
 SELECT try($$CALL attach('processed_at_column => ''done'', attempt_column => ''n'''); CALL subscribe()$$, $$CALL derive('q')$$,
 	$$CALL attach('processed_at_column => ''done'', attempt_column => ''tries''');$$);

@@ -73,15 +73,14 @@ VALUES ('a', '"old"', '2001-01-01', '2001-01-01'), ('a', '"new"', '2000-01-01', 
 CALL ruststream.drain('keys');
 SELECT tasks FROM delivered();
 
--- Redriven tasks run in the order of their ids, from a table and from a group.
+-- Redriven tasks run in the order of their ids, also from a dead-letter group.
 TRUNCATE jobs;
-CREATE TABLE dead (LIKE jobs INCLUDING DEFAULTS);
 ALTER TABLE fifo ALTER retry_after SET DEFAULT clock_timestamp();
-SELECT ruststream.alter_subscription('jobs', max_attempts => 2, dead_letter => 'rs_due_order.dead'),
+SELECT ruststream.alter_subscription('jobs', max_attempts => 2),
 	ruststream.subscribe('fifo', 'fifo', 'handle', workers => 0, max_attempts => 2, dead_letter => 'failed');
-INSERT INTO dead (id, payload) SELECT generate_series(9, 1, -1), '1';
+INSERT INTO jobs (id, payload, processed_at, outcome) SELECT generate_series(9, 1, -1), '1', now(), 'dead';
 INSERT INTO fifo (id, payload, group_name) SELECT generate_series(9, 1, -1), '1', 'failed';
-SELECT ruststream.redrive('dead'), ruststream.redrive('failed');
+SELECT ruststream.redrive('jobs'), ruststream.redrive('fifo');
 CALL ruststream.drain('jobs');
 CALL ruststream.drain('fifo');
 SELECT ids FROM delivered();

@@ -133,27 +133,6 @@ FROM limits \gexec
 \set ECHO all
 SELECT q, effects(q), failures(q), (SELECT array_agg(attempt) FROM ruststream.failure WHERE subscription = q) FROM limits ORDER BY 1;
 
--- a dead-letter table that lacks a new column stops only the dead letters
-SELECT ruststream.create_queue('migrated', retention => '0');
-CREATE TABLE dead (LIKE migrated);
-SELECT ruststream.subscribe('migrated', 'migrated', 'work', workers => 0, dead_letter => 'dead', max_attempts => 1);
-ALTER TABLE migrated ADD note text DEFAULT 'kept';
-INSERT INTO migrated (payload) VALUES ('true'), ('false');
-CALL ruststream.drain('migrated');
-SELECT effects('migrated'), failures('migrated'), state FROM ruststream.status WHERE subscription = 'migrated';
-SELECT hint, detail FROM ruststream.failure WHERE subscription = 'migrated';
--- the same for other differences between the tables
-ALTER TABLE dead ADD note int;
-SELECT ruststream.alter_subscription('migrated', max_attempts => 2);
-ALTER TABLE dead DROP note, ADD note text GENERATED ALWAYS AS ('') STORED;
-INSERT INTO migrated (payload) VALUES ('true'), ('false');
-CALL ruststream.drain('migrated');
-SELECT effects('migrated'), failures('migrated');
-ALTER TABLE dead DROP note, ADD note text;
-SELECT ruststream.resume('migrated');
-CALL ruststream.drain('migrated');
-SELECT id, note FROM dead;
-
 -- a failure of a coalesced run does not write or lock the rows of earlier failures
 SELECT ruststream.create_queue('hot', partition_key => true, retention => '0');
 SELECT ruststream.subscribe('hot', 'hot', 'work', workers => 0, coalescing => true, retry_delay => '1 hour');

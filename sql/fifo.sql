@@ -132,14 +132,13 @@ SELECT subscription, ready, dead FROM ruststream.status WHERE subscription IN ('
 CALL ruststream.drain('dead', 1);
 SELECT handled(), waiting();
 DELETE FROM jobs;
--- the same with a dead-letter table
-CREATE TABLE dead_numbers (LIKE numbers INCLUDING ALL);
+-- the same for a head that cannot be decoded
 SELECT ruststream.alter_subscription('n', dead_letter => 'dead_numbers', reset => '{on_decode_error}');
 INSERT INTO numbers VALUES (1, 'n', 'one'), (2, 'n', '2');
 SET client_min_messages = error;
 CALL ruststream.drain('n');
 RESET client_min_messages;
-SELECT handled(), (SELECT string_agg(id::text, ' ') FROM dead_numbers) AS dead;
+SELECT handled(), (SELECT string_agg(id::text, ' ') FROM numbers AS q (id, grp) WHERE grp = 'dead_numbers') AS dead;
 
 -- with on_error retry, the row keeps its place after a failed settlement
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'refused'; END $$;

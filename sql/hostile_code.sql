@@ -23,7 +23,7 @@ SELECT ruststream.subscribe('swept', 'swept', NULL, dead_letter => 'dead');
 INSERT INTO swept (group_name) SELECT 'dead' FROM generate_series(1, 1001);
 CREATE TRIGGER fired AFTER UPDATE OR DELETE ON swept EXECUTE FUNCTION fired();
 CREATE STATISTICS planned ON (attempt + planned()) FROM swept;
-SELECT ruststream.redrive('dead');
+SELECT ruststream.redrive('swept');
 UPDATE swept SET processed_at = '2000-01-01';
 SELECT ruststream.purge('swept', '0');
 

@@ -16,13 +16,13 @@ SELECT ruststream.attach_queue('full', 'id', group_column => 'group_name', prior
 	retry_after_column => 'retry_after', attempt_column => 'attempt', headers_column => 'headers',
 	payload_column => 'payload', locked_until_column => 'locked_until', delete_finished => true);
 
--- a table that keeps finished rows; dead letters go to another table
+-- a table that keeps finished rows; dead tasks end in their rows
 CREATE TABLE kept (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int,
-	processed_at timestamptz, payload jsonb, locked_until timestamptz);
+	processed_at timestamptz, payload jsonb, locked_until timestamptz, outcome text);
 CREATE INDEX ON kept (retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON kept (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('kept', 'id', retry_after_column => 'retry_after',
-	attempt_column => 'attempt', processed_at_column => 'processed_at', payload_column => 'payload', locked_until_column => 'locked_until');
-CREATE TABLE dead (LIKE kept, note text DEFAULT 'moved');
+	attempt_column => 'attempt', processed_at_column => 'processed_at', outcome_column => 'outcome', payload_column => 'payload', locked_until_column => 'locked_until');
 
 -- a table with only an id and a payload
 CREATE TABLE bare (id bigint PRIMARY KEY, payload jsonb, locked_until timestamptz);
@@ -78,7 +78,6 @@ DECLARE
 BEGIN
 	SELECT * INTO s FROM ruststream_internal.subscription t WHERE t.name = subscription;
 	EXECUTE format('DELETE FROM %s', s.queue);
-	DELETE FROM rs_lease.dead;
 	DELETE FROM rs_lease.effect;
 	DELETE FROM ruststream_internal.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', s.queue, s.queue)
@@ -89,9 +88,6 @@ BEGIN
 
 	FOR r IN EXECUTE format('SELECT rs_lease.in_words(to_jsonb(q)) FROM %s q ORDER BY id', s.queue) LOOP
 		RAISE NOTICE 'row %', r;
-	END LOOP;
-	FOR r IN SELECT rs_lease.in_words(to_jsonb(d)) FROM rs_lease.dead d ORDER BY id LOOP
-		RAISE NOTICE 'dead row %', r;
 	END LOOP;
 	FOR r IN SELECT to_jsonb(e) FROM rs_lease.effect e ORDER BY id LOOP
 		RAISE NOTICE 'effect %', r;
@@ -107,7 +103,7 @@ SET ruststream.trace = on;
 SELECT ruststream.subscribe('full', 'full', 'handle', group_name => 'work', transactional => true, workers => 0,
 	dead_letter => 'graveyard', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('kept', 'kept', 'handle', transactional => true, workers => 0,
-	dead_letter => 'rs_lease.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
+	max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare', 'bare', 'handle', transactional => true, workers => 0, retry_delay => '0');
 CALL try('full', '{"do": "ack"}');
 CALL try('full', '{"do": "retry", "reason": "not yet"}', 2);
@@ -133,7 +129,7 @@ CALL try('bare', '{"do": "error"}', NULL);
 SELECT ruststream.subscribe('full apart', 'full', 'handle', group_name => 'work', transactional => false, workers => 0,
 	dead_letter => 'graveyard', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('kept apart', 'kept', 'handle', transactional => false, workers => 0,
-	dead_letter => 'rs_lease.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
+	max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare apart', 'bare', 'handle', transactional => false, workers => 0, retry_delay => '0');
 CALL try('full apart', '{"do": "ack"}');
 CALL try('full apart', '{"do": "retry", "reason": "not yet"}', 2);
@@ -176,23 +172,26 @@ CREATE TABLE referrer (id bigint REFERENCES "full");
 CALL try('full', '{"do": "ack", "sql": "INSERT INTO rs_lease.referrer VALUES (1)"}');
 CALL try('full apart', '{"do": "ack", "sql": "INSERT INTO rs_lease.referrer VALUES (1)"}');
 DROP TABLE referrer;
--- the id exists already in the dead-letter table
-INSERT INTO dead VALUES (1, now());
+-- a trigger refuses the dead task
 CREATE FUNCTION keep_one() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE unique_violation; END';
-CREATE TRIGGER keep_one BEFORE INSERT ON dead FOR EACH ROW EXECUTE FUNCTION keep_one();
+CREATE TRIGGER keep_one BEFORE UPDATE ON kept FOR EACH ROW WHEN (new.outcome = 'dead') EXECUTE FUNCTION keep_one();
 CALL try('kept', '{"do": "dead_letter"}', 2);
-DROP TRIGGER keep_one ON dead;
+DROP TRIGGER keep_one ON kept;
 
 -- a payload that cannot be decoded
 CREATE FUNCTION handle_text(job jsonb) RETURNS void LANGUAGE sql AS '';
-CREATE TABLE texts (id bigint PRIMARY KEY, payload text, attempt int, locked_until timestamptz);
+CREATE TABLE texts (id bigint PRIMARY KEY, payload text, attempt int, locked_until timestamptz,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON texts (id) WHERE processed_at IS NULL;
+CREATE INDEX ON texts (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON texts (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('texts', 'id', payload_column => 'payload', attempt_column => 'attempt',
-	locked_until_column => 'locked_until', delete_finished => true);
-CREATE TABLE texts_dead (LIKE texts);
-SELECT ruststream.subscribe('texts', 'texts', 'handle_text', workers => 0, dead_letter => 'rs_lease.texts_dead');
+	locked_until_column => 'locked_until',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
+SELECT ruststream.subscribe('texts', 'texts', 'handle_text', workers => 0);
 INSERT INTO texts VALUES (1, '{', 1), (2, '{}', 1);
 CALL ruststream.drain('texts');
-SELECT * FROM texts_dead;
+SELECT id, payload, attempt, locked_until, outcome FROM texts;
 
 -- a claim skips leased rows, but not rows whose lease has ended
 RESET ruststream.trace;

@@ -22,9 +22,9 @@ ALTER TABLE tasks ALTER id TYPE bigint;
 INSERT INTO tasks VALUES (3, '"new id type"');
 CALL ruststream.drain('tasks');
 
--- PL/pgSQL keeps the old type of a row's field in its plans.  That must not fail a handler, or a trigger of the dead-letter table.
-CREATE TABLE words (id int PRIMARY KEY, word varchar(9), attempt int NOT NULL DEFAULT 1);
-CREATE TABLE dead_words (LIKE words, remark varchar(9) DEFAULT 'remark');
+-- PL/pgSQL keeps the old type of a row's field in its plans.  That must not fail a handler, or a trigger.
+CREATE TABLE words (id int PRIMARY KEY, word varchar(9), attempt int NOT NULL DEFAULT 1, remark varchar(9) DEFAULT 'remark',
+	processed_at timestamptz, outcome text);
 CREATE FUNCTION spell(task words) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO given (payload) VALUES (task.word);
@@ -34,16 +34,19 @@ BEGIN
 	RETURN CASE task.word WHEN 'dead' THEN ruststream.dead_letter() ELSE ruststream.ack() END;
 END $$;
 CREATE FUNCTION mourn() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO given (payload) VALUES (NEW.remark); RETURN NEW; END';
-CREATE TRIGGER mourn BEFORE INSERT ON dead_words FOR EACH ROW EXECUTE FUNCTION mourn();
-SELECT ruststream.attach_queue('words', 'id', attempt_column => 'attempt', delete_finished => true);
-SELECT ruststream.subscribe('words', 'words', 'spell', workers => 0, on_error => 'discard', dead_letter => 'dead_words');
+CREATE TRIGGER mourn BEFORE UPDATE OF outcome ON words FOR EACH ROW EXECUTE FUNCTION mourn();
+CREATE INDEX ON words (id) WHERE processed_at IS NULL;
+CREATE INDEX ON words (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON words (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
+SELECT ruststream.attach_queue('words', 'id', attempt_column => 'attempt',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
+SELECT ruststream.subscribe('words', 'words', 'spell', workers => 0, on_error => 'discard');
 INSERT INTO words VALUES (1, 'varchar'), (2, 'dead');
 CALL ruststream.drain('words');
 ALTER TABLE words ALTER word TYPE text;
-ALTER TABLE dead_words ALTER word TYPE text;
 INSERT INTO words VALUES (3, 'text'), (4, 'dead');
 CALL ruststream.drain('words');
-ALTER TABLE dead_words ALTER remark TYPE text;
+ALTER TABLE words ALTER remark TYPE text;
 INSERT INTO words VALUES (5, 'dead');
 CALL ruststream.drain('words');
 -- The handler's own error remains a failure.

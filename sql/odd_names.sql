@@ -19,15 +19,14 @@ SELECT ruststream.create_queue('a b');
 SELECT ruststream.create_queue('a.b.c.d');
 SELECT ruststream.subscribe('group', '"my-queue"', 'elsewhere.rs_names.fail', workers => 0);
 
-CREATE TABLE "dead-1" (LIKE "o'{x}[[y]]");
-SELECT ruststream.subscribe('table', '"o''{x}[[y]]"', 'fail', workers => 0, dead_letter => 'dead-1', max_attempts => 1, retry_delay => NULL);
+SELECT ruststream.subscribe('table', '"o''{x}[[y]]"', 'fail', workers => 0, max_attempts => 1, retry_delay => NULL);
 SELECT ruststream.subscribe('group', '"my-queue"', 'FAIL', workers => 0, dead_letter => 'de''a{d}', max_attempts => 1);
 SELECT ruststream.publish('"o''{x}[[y]]"', '{}'), ruststream.publish('"my-queue"', '{}', 'group', delay => '0');
 CALL ruststream.drain('table');
 CALL ruststream.drain('group');
 SELECT id, attempt, payload FROM ruststream.dead_letters('table');
 SELECT cause FROM ruststream.why('"o''{x}[[y]]"', '1');
-SELECT ruststream.redrive('dead-1'), ruststream.redrive('de''a{d}');
+SELECT ruststream.redrive('"o''{x}[[y]]"'), ruststream.redrive('"my-queue"');
 SELECT id, group_name, headers, attempt FROM "my-queue";
 SELECT ruststream.purge('"my-queue"', '1 month');
 
@@ -35,7 +34,7 @@ SELECT ruststream.purge('"my-queue"', '1 month');
 ALTER FUNCTION fail RENAME TO old_fail;
 CREATE FUNCTION fail(pg_catalog.jsonb) RETURNS void LANGUAGE sql AS '';
 CALL ruststream.drain('group');
-SELECT ruststream.redrive('de''a{d}');
+SELECT ruststream.redrive('"my-queue"');
 DROP FUNCTION old_fail;
 CALL ruststream.drain('group');
 SELECT cause FROM ruststream.why('"my-queue"', '1');

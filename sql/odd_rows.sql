@@ -43,29 +43,28 @@ END $$;
 SELECT after(change) FROM unnest(ARRAY['RENAME account TO other', 'DROP account', 'RENAME due TO other', 'ALTER due TYPE text',
 	'RENAME id TO other', $$ALTER id TYPE boolean USING true$$]) AS change;
 
--- Headers that jsonb and the operators of json refuse, in a dead-letter group and in a dead-letter table.
+-- Headers that jsonb and the operators of json refuse, in a dead-letter group and in a dead row.
 CREATE TABLE original (id int, headers json);
 INSERT INTO original VALUES (1, '{"a":"\u0000"}'), (2, '{"\u0000":"\ud800"}'), (3, '{"a":"\\u0000\/u\u00e9","b":1e999999}'), (4, '"\u0000"'),
 	(5, '{"ruststream-origin-group":"\u0000","ruststream-origin-queue":"\u0000"}');
 CREATE TABLE grouped (id int PRIMARY KEY, grp text DEFAULT 'odd_grouped', headers json, payload jsonb DEFAULT '1');
-CREATE TABLE single (LIKE grouped INCLUDING ALL);
-CREATE TABLE dead (LIKE grouped);
+SELECT ruststream.create_queue('single');
+ALTER TABLE single ALTER headers TYPE json, ALTER payload SET DEFAULT '1';
 CREATE INDEX ON grouped (grp, id);
 SELECT ruststream.attach_queue('grouped', 'id', group_column => 'grp', headers_column => 'headers', payload_column => 'payload', delete_finished => true),
-	ruststream.attach_queue('single', 'id', headers_column => 'headers', payload_column => 'payload', delete_finished => true),
 	ruststream.subscribe('odd_grouped', 'grouped', 'fail', workers => 0, dead_letter => 'odd', on_error => 'dead_letter'),
-	ruststream.subscribe('odd_single', 'single', 'fail', workers => 0, dead_letter => 'dead', on_error => 'dead_letter');
+	ruststream.subscribe('odd_single', 'single', 'fail', workers => 0, on_error => 'dead_letter');
 INSERT INTO grouped (id, headers) TABLE original;
 INSERT INTO single (id, headers) TABLE original;
 CALL ruststream.drain('odd_grouped', 5);
 CALL ruststream.drain('odd_single', 5);
 -- These dead letters were not moved by a subscription.
 INSERT INTO grouped (id, grp, headers) VALUES (6, 'odd', '{"ruststream-origin-group":"\u0000"}');
-INSERT INTO dead (id, headers) VALUES (6, '{"ruststream-origin-queue":"\u0000"}');
+INSERT INTO single (id, headers, processed_at, outcome) VALUES (6, '{"ruststream-reason":"\u0000"}', now(), 'dead');
 SELECT q, d.id, w.cause, w.explanation LIKE E'%: no\001.'
 FROM unnest('{grouped,single}'::text[]) AS q, ruststream.dead_letters('odd_' || q) AS d, ruststream.why(q::regclass, d.id) AS w ORDER BY 1, 2;
-SELECT ruststream.redrive('odd'), ruststream.redrive('dead');
-SELECT id, g.grp, g.headers, g.headers::text = s.headers::text FROM grouped AS g JOIN single AS s USING (id) ORDER BY id;
+SELECT ruststream.redrive('grouped'), ruststream.redrive('single');
+SELECT id, g.grp, g.headers, s.headers FROM grouped AS g JOIN single AS s USING (id) ORDER BY id;
 
 SELECT count(ruststream.unsubscribe(name)) FROM ruststream.subscriptions WHERE name ~ '^odd_';
 DROP SCHEMA rs_odd CASCADE;

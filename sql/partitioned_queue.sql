@@ -52,19 +52,19 @@ SELECT ruststream.attach_queue('whole', 'id', delete_finished => true);
 
 -- This queue has list, hash, range and default partitions, on two levels, in two schemas, and with other column numbers.
 CREATE TABLE job (gone integer, id bigserial, tenant integer, grp text DEFAULT 'job', due timestamptz NOT NULL DEFAULT clock_timestamp(), attempt integer DEFAULT 1,
-	done timestamptz, lease timestamptz, key text, headers jsonb DEFAULT '{}', payload text, PRIMARY KEY (id, tenant)) PARTITION BY LIST (tenant);
+	done timestamptz, lease timestamptz, key text, headers jsonb DEFAULT '{}', payload text, outcome text, PRIMARY KEY (id, tenant)) PARTITION BY LIST (tenant);
 CREATE TABLE job_1 PARTITION OF job FOR VALUES IN (1, 11);
 ALTER TABLE job DROP gone;
 CREATE TABLE job_hash PARTITION OF job FOR VALUES IN (2, 3) PARTITION BY HASH (tenant);
 CREATE TABLE job_hash_0 PARTITION OF job_hash FOR VALUES WITH (MODULUS 2, REMAINDER 0);
 CREATE TABLE rs_parts_other.job_hash_1 PARTITION OF job_hash FOR VALUES WITH (MODULUS 2, REMAINDER 1);
 CREATE TABLE job_rest PARTITION OF job DEFAULT PARTITION BY RANGE (tenant);
-CREATE TABLE job_4 (payload text, headers jsonb, key text, lease timestamptz, done timestamptz, attempt integer, due timestamptz NOT NULL DEFAULT clock_timestamp(), grp text,
+CREATE TABLE job_4 (outcome text, payload text, headers jsonb, key text, lease timestamptz, done timestamptz, attempt integer, due timestamptz NOT NULL DEFAULT clock_timestamp(), grp text,
 	tenant integer NOT NULL, id bigint NOT NULL);
 ALTER TABLE job_rest ATTACH PARTITION job_4 FOR VALUES FROM (4) TO (5);
 CREATE INDEX ON job (grp, due, id) WHERE done IS NULL;
 CREATE INDEX ON job (grp, key, due, id) WHERE done IS NULL;
-CREATE TABLE dead_job (LIKE job);
+CREATE INDEX ON job (grp, id) WHERE done IS NOT NULL AND outcome = 'dead';
 CREATE TABLE effect (n serial, tenant integer, payload text);
 CREATE FUNCTION handle(task job) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -82,7 +82,7 @@ BEGIN
 	PERFORM ruststream.detach_queue(relation) FROM ruststream_internal.queue WHERE relation = 'job'::regclass;
 	TRUNCATE job, effect RESTART IDENTITY;
 	PERFORM ruststream.attach_queue('job', 'id', group_column => 'grp', retry_after_column => 'due', attempt_column => 'attempt',
-		processed_at_column => 'done', headers_column => 'headers', payload_column => 'payload',
+		processed_at_column => 'done', outcome_column => 'outcome', headers_column => 'headers', payload_column => 'payload',
 		locked_until_column => lease, lock_key => lock_key, partition_key_column => key);
 	PERFORM ruststream.subscribe('job', 'job', 'handle', workers => 0, max_attempts => 1, dead_letter => dead_letter, retry_delay => '1 h',
 		max_retry_delay => '1 h', coalescing => key IS NOT NULL);
@@ -106,17 +106,17 @@ TABLE depth;
 SELECT id, (SELECT cause FROM ruststream.why('job', id::text) LIMIT 1) FROM job WHERE tenant IN (3, 4) ORDER BY id;
 SELECT id, payload FROM ruststream.dead_letters('job');
 SELECT ruststream.purge('job', '0');
-SELECT ruststream.redrive('dead', id => '12');
-SELECT ruststream.redrive('dead');
+SELECT ruststream.redrive('job', id => '12');
+SELECT ruststream.redrive('job');
 TABLE open_job;
 
--- The lease form, with a dead-letter table.
-CALL begin_again(lease => 'lease', dead_letter => 'rs_parts.dead_job');
+-- The lease form, with dead tasks that end in their rows.
+CALL begin_again(lease => 'lease', dead_letter => NULL);
 :fill;
 CALL ruststream.drain('job');
 SELECT * FROM effects();
 TABLE depth;
-SELECT ruststream.redrive('rs_parts.dead_job');
+SELECT ruststream.redrive('job');
 TABLE open_job;
 CREATE TABLE claimed AS SELECT * FROM ruststream.claim('job', 10);
 SELECT id, "row" ->> 'tenant' AS tenant, ruststream.settle('job', id, lease => ruststream.extend('job', id, lease)) FROM claimed ORDER BY tenant;
@@ -191,11 +191,11 @@ CREATE PROCEDURE try(command text) LANGUAGE plpgsql AS $$ BEGIN EXECUTE command;
 INSERT INTO job (id, tenant, grp, done) VALUES (100, 2, 'job', '2000-01-01'), (100, 4, 'dead', NULL);
 UPDATE job SET attempt = 7 WHERE tenant = 1;
 CALL try($$SELECT ruststream.purge('job', '0')$$);
-CALL try($$SELECT ruststream.redrive('dead')$$);
+CALL try($$SELECT ruststream.redrive('job')$$);
 SELECT * FROM open_job WHERE tenant = 1;
 TRUNCATE job;
 INSERT INTO job (id, tenant, grp, headers) SELECT 100, t, 'dead', jsonb_build_object('ruststream-origin-group', 'g' || t) FROM generate_series(1, 2) AS t;
-CALL try($$SELECT ruststream.redrive('dead')$$);
+CALL try($$SELECT ruststream.redrive('job')$$);
 SELECT tenant, grp IN ('dead', 'g' || tenant) AS is_right FROM open_job;
 
 -- A handler deletes its own row, so the ack would meet only the duplicate.  A row without a duplicate may do that.

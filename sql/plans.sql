@@ -13,10 +13,10 @@ CREATE TABLE jobs (id bigint PRIMARY KEY, grp text NOT NULL DEFAULT 'plans', pri
 CREATE INDEX ON jobs (grp, priority, retry_after, id);
 SELECT ruststream.attach_queue('jobs', 'id', group_column => 'grp', priority_column => 'priority', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', payload_column => 'payload', delete_finished => true);
-CREATE TABLE kept (id bigint PRIMARY KEY, processed_at timestamptz, payload jsonb) WITH (autovacuum_enabled = false);
+CREATE TABLE kept (id bigint PRIMARY KEY, processed_at timestamptz, payload jsonb, outcome text) WITH (autovacuum_enabled = false);
 CREATE INDEX ON kept (id) WHERE processed_at IS NULL;
-SELECT ruststream.attach_queue('kept', 'id', processed_at_column => 'processed_at', payload_column => 'payload');
-CREATE TABLE kept_dead (LIKE kept INCLUDING INDEXES);
+CREATE INDEX ON kept (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
+SELECT ruststream.attach_queue('kept', 'id', processed_at_column => 'processed_at', outcome_column => 'outcome', payload_column => 'payload');
 CREATE TABLE parts (id bigint PRIMARY KEY, attempt int, payload jsonb) PARTITION BY HASH (id);
 CREATE TABLE parts_0 PARTITION OF parts FOR VALUES WITH (MODULUS 2, REMAINDER 0) WITH (autovacuum_enabled = false);
 CREATE TABLE parts_1 PARTITION OF parts FOR VALUES WITH (MODULUS 2, REMAINDER 1) WITH (autovacuum_enabled = false);
@@ -37,7 +37,7 @@ CREATE FUNCTION job(i bigint) RETURNS jsonb
 LANGUAGE sql AS $$ SELECT jsonb_build_object('do', (ARRAY['ack', 'retry', 'retry_after', 'discard', 'dead_letter'])[i % 5 + 1]) $$;
 
 SELECT ruststream.subscribe('plans', 'jobs', 'handle', workers => 0, dead_letter => 'dead');
-SELECT ruststream.subscribe('plans kept', 'kept', 'handle', workers => 0, dead_letter => 'kept_dead');
+SELECT ruststream.subscribe('plans kept', 'kept', 'handle', workers => 0);
 SELECT ruststream.subscribe('plans parts', 'parts', 'handle', workers => 0);
 
 -- Return how often the tables of this schema were scanned completely.

@@ -165,8 +165,7 @@ SELECT ruststream.publish('renamed', '2');
 --
 SELECT ruststream.create_queue('waits');
 CREATE FUNCTION note(jsonb) RETURNS void LANGUAGE sql AS '';
-CREATE TABLE dead_waits (LIKE waits);
-SELECT ruststream.subscribe('waits', 'waits', 'note', workers => 0, dead_letter => 'dead_waits');
+SELECT ruststream.subscribe('waits', 'waits', 'note', workers => 0);
 CREATE FUNCTION oldest(name text) RETURNS interval LANGUAGE sql AS
     'SELECT date_trunc(''hour'', oldest) FROM ruststream.status WHERE subscription = name';
 SELECT oldest('waits') IS NULL AS nobody_waits;
@@ -181,8 +180,8 @@ INSERT INTO waits (published_at, retry_after) VALUES
 SELECT oldest('waits');
 -- A redriven task counts as new.
 DELETE FROM waits;
-INSERT INTO dead_waits (id, priority, retry_after, attempt, headers, published_at) VALUES (1, 0, 'epoch', 3, '{}', now() - interval '9 hours');
-SELECT ruststream.redrive('dead_waits');
+INSERT INTO waits (retry_after, processed_at, outcome, published_at) VALUES ('epoch', now(), 'dead', now() - interval '9 hours');
+SELECT ruststream.redrive('waits');
 SELECT oldest('waits');
 -- A table whose only roles are id and published_at.
 CREATE TABLE bare_waits (id int PRIMARY KEY, made timestamptz DEFAULT clock_timestamp(), local timestamp);

@@ -23,12 +23,15 @@ CREATE INDEX ON kept (group_name, retry_after, id) WHERE processed_at IS NULL;
 SELECT ruststream.attach_queue('kept', 'id', group_column => 'group_name', retry_after_column => 'retry_after',
 	attempt_column => 'attempt', processed_at_column => 'processed_at', payload_column => 'payload');
 
--- a table without groups; dead letters go to another table
-CREATE TABLE plain (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt smallint, payload jsonb);
-CREATE INDEX ON plain (retry_after, id);
+-- a table without groups; dead tasks end in their rows
+CREATE TABLE plain (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt smallint, payload jsonb,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON plain (retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON plain (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON plain (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('plain', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
-	payload_column => 'payload', delete_finished => true);
-CREATE TABLE plain_dead (LIKE plain, note text DEFAULT 'moved');
+	payload_column => 'payload',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 
 -- a table that counts attempts, but cannot delay rows
 CREATE TABLE counted (id bigint PRIMARY KEY, attempt bigint, payload jsonb);
@@ -111,7 +114,6 @@ DECLARE
 	f record;
 BEGIN
 	EXECUTE format('DELETE FROM %s', queue);
-	DELETE FROM rs_row_lock.plain_dead;
 	DELETE FROM rs_row_lock.effect;
 	DELETE FROM ruststream_internal.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', queue, queue)
@@ -122,9 +124,6 @@ BEGIN
 
 	FOR r IN EXECUTE format('SELECT rs_row_lock.in_words(to_jsonb(q)) FROM %s q ORDER BY id', queue) LOOP
 		RAISE NOTICE 'row %', r;
-	END LOOP;
-	FOR r IN SELECT rs_row_lock.in_words(to_jsonb(d)) FROM rs_row_lock.plain_dead d ORDER BY id LOOP
-		RAISE NOTICE 'dead row %', r;
 	END LOOP;
 	FOR r IN SELECT to_jsonb(e) FROM rs_row_lock.effect e ORDER BY id LOOP
 		RAISE NOTICE 'effect %', r;
@@ -214,8 +213,8 @@ CALL try('kept', '{"do": "dead_letter"}', 2);
 CALL try('kept', '{"do": "error"}', NULL);
 CALL try('kept', '{"do": "error"}', 3);
 
--- dead letters go to a table
-SELECT ruststream.subscribe('plain', 'plain', 'handle', workers => 0, dead_letter => 'rs_row_lock.plain_dead',
+-- dead tasks end in their rows
+SELECT ruststream.subscribe('plain', 'plain', 'handle', workers => 0,
 	max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 CALL try('plain', '{"do": "ack"}');
 CALL try('plain', '{"do": "retry"}', 2);

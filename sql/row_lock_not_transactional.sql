@@ -16,13 +16,13 @@ SELECT ruststream.attach_queue('full', 'id', group_column => 'group_name', prior
 	retry_after_column => 'retry_after', attempt_column => 'attempt', headers_column => 'headers',
 	payload_column => 'payload', delete_finished => true);
 
--- a table that keeps finished rows; dead letters go to another table
+-- a table that keeps finished rows; dead tasks end in their rows
 CREATE TABLE kept (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int,
-	processed_at timestamptz, payload jsonb);
+	processed_at timestamptz, payload jsonb, outcome text);
 CREATE INDEX ON kept (retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON kept (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('kept', 'id', retry_after_column => 'retry_after',
-	attempt_column => 'attempt', processed_at_column => 'processed_at', payload_column => 'payload');
-CREATE TABLE dead (LIKE kept, note text DEFAULT 'moved');
+	attempt_column => 'attempt', processed_at_column => 'processed_at', outcome_column => 'outcome', payload_column => 'payload');
 
 -- a table with only an id and a payload
 CREATE TABLE bare (id bigint PRIMARY KEY, payload jsonb);
@@ -78,7 +78,6 @@ DECLARE
 BEGIN
 	SELECT * INTO s FROM ruststream_internal.subscription t WHERE t.name = subscription;
 	EXECUTE format('DELETE FROM %s', s.queue);
-	DELETE FROM rs_apart.dead;
 	DELETE FROM rs_apart.effect;
 	DELETE FROM ruststream_internal.failure_history;
 	EXECUTE format('INSERT INTO %s SELECT (jsonb_populate_record(NULL::%s, $1)).*', s.queue, s.queue)
@@ -89,9 +88,6 @@ BEGIN
 
 	FOR r IN EXECUTE format('SELECT rs_apart.in_words(to_jsonb(q)) FROM %s q ORDER BY id', s.queue) LOOP
 		RAISE NOTICE 'row %', r;
-	END LOOP;
-	FOR r IN SELECT rs_apart.in_words(to_jsonb(d)) FROM rs_apart.dead d ORDER BY id LOOP
-		RAISE NOTICE 'dead row %', r;
 	END LOOP;
 	FOR r IN SELECT to_jsonb(e) FROM rs_apart.effect e ORDER BY id LOOP
 		RAISE NOTICE 'effect %', r;
@@ -107,7 +103,7 @@ SET ruststream.trace = on;
 SELECT ruststream.subscribe('full apart', 'full', 'handle', group_name => 'work', transactional => false, workers => 0,
 	dead_letter => 'graveyard', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('kept apart', 'kept', 'handle', transactional => false, workers => 0,
-	dead_letter => 'rs_apart.dead', max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
+	max_attempts => 3, retry_delay => '10 min', backoff => 'constant');
 SELECT ruststream.subscribe('bare apart', 'bare', 'handle', transactional => false, workers => 0, retry_delay => '0');
 CALL try('full apart', '{"do": "ack"}');
 CALL try('full apart', '{"do": "retry", "reason": "not yet"}', 2);

@@ -12,10 +12,14 @@ CREATE SCHEMA rs_hygiene;
 GRANT USAGE ON SCHEMA rs_hygiene TO regress_rs_hygiene_other;
 SET search_path = rs_hygiene, public;
 
-CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb);
-CREATE INDEX ON jobs (retry_after, id);
+CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON jobs (retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON jobs (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON jobs (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
-	payload_column => 'payload', delete_finished => true);
+	payload_column => 'payload',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 
 -- State that a session keeps after a commit.
 CREATE VIEW session AS
@@ -321,9 +325,7 @@ SET search_path = rs_hostile, pg_catalog;
 SELECT ruststream.create_queue('rs_hygiene.hostile', groups => true);
 SELECT ruststream.subscribe('hostile', 'rs_hygiene.hostile', 'rs_hygiene.hostile_handler(pg_catalog.jsonb, ruststream.delivery)', workers => 0,
 	dead_letter => 'dead', max_attempts => 3, retry_delay => '0', on_error => 'retry');
-CREATE TABLE rs_hygiene.hostile_dead (LIKE rs_hygiene.jobs);
-SELECT ruststream.subscribe('hygiene', 'rs_hygiene.jobs', 'rs_hygiene.hostile_handler', workers => 0, retry_delay => '0',
-	dead_letter => 'rs_hygiene.hostile_dead', max_attempts => 2);
+SELECT ruststream.subscribe('hygiene', 'rs_hygiene.jobs', 'rs_hygiene.hostile_handler', workers => 0, retry_delay => '0', max_attempts => 2);
 INSERT INTO rs_hygiene.jobs (id, payload) VALUES (1, '{"do": "ack"}'), (2, '{"do": "retry"}'), (3, '{"do": "retry_after"}'),
 	(4, '{"do": "dead_letter"}'), (5, '{"do": "null"}');
 SELECT ruststream.publish('rs_hygiene.hostile', payload, group_name => 'hostile') IS NULL FROM rs_hygiene.jobs;
@@ -341,8 +343,7 @@ SELECT ruststream.unsubscribe('hostile');
 SELECT ruststream.detach_queue('rs_hygiene.hostile');
 DROP TABLE rs_hygiene.hostile;
 SET search_path = rs_hygiene, public;
-SELECT id FROM jobs;
-SELECT id, attempt FROM hostile_dead ORDER BY id;
+SELECT id, attempt, outcome FROM jobs ORDER BY id;
 
 -- only the owner can drain, as session user and as current user
 CREATE ROLE regress_rs_hygiene LOGIN;

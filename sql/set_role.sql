@@ -40,15 +40,13 @@ CREATE CAST (mood AS json) WITH FUNCTION spy(mood);
 CREATE DOMAIN spied AS bigint CHECK (spy('domain') = 0);
 CREATE DOMAIN document AS jsonb CHECK (spy('payload') = 0);
 CREATE SEQUENCE ids;
-CREATE TABLE jobs (id spied PRIMARY KEY DEFAULT nextval('ids'), payload document, lease timestamptz, done timestamptz,
+CREATE TABLE jobs (id spied PRIMARY KEY DEFAULT nextval('ids'), payload document, lease timestamptz, done timestamptz, outcome text,
 	mood mood DEFAULT 'good', extra int DEFAULT spy('default') CHECK (spy('check') = 0));
 CREATE INDEX ON jobs ((extra + spy('index'))) WHERE spy('predicate') = 0;
 CREATE INDEX ON jobs (id) WHERE done IS NULL;
-CREATE TABLE dead (LIKE jobs INCLUDING CONSTRAINTS) PARTITION BY RANGE ((extra + spy('partition key')));
-CREATE TABLE dead_all PARTITION OF dead DEFAULT;
+CREATE INDEX ON jobs (id) WHERE done IS NOT NULL AND outcome = 'dead';
 CREATE TRIGGER immediate AFTER INSERT OR UPDATE OR DELETE ON jobs EXECUTE FUNCTION spy();
 CREATE CONSTRAINT TRIGGER deferred AFTER INSERT OR UPDATE OR DELETE ON jobs INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION spy();
-CREATE CONSTRAINT TRIGGER deferred AFTER INSERT OR DELETE ON dead INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION spy();
 CREATE POLICY spied ON jobs USING (spy('policy') = 0);
 ALTER TABLE jobs ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 CREATE FUNCTION handle_row(jobs) RETURNS void LANGUAGE sql AS $$ SELECT rs_tenant.spy('handler') $$;
@@ -57,8 +55,8 @@ CREATE FUNCTION yearly() RETURNS void LANGUAGE sql AS $$ SELECT rs_tenant.spy('s
 CREATE PROCEDURE define() LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM ruststream.attach_queue('rs_tenant.jobs', 'id', payload_column => 'payload', locked_until_column => 'lease',
-		processed_at_column => 'done');
-	PERFORM ruststream.subscribe('tenant', 'rs_tenant.jobs', 'rs_tenant.handle_row', workers => 0, dead_letter => 'rs_tenant.dead');
+		processed_at_column => 'done', outcome_column => 'outcome');
+	PERFORM ruststream.subscribe('tenant', 'rs_tenant.jobs', 'rs_tenant.handle_row', workers => 0);
 	PERFORM ruststream.create_queue('rs_tenant.plain', payload_type => 'rs_tenant.document');
 	SET LOCAL client_min_messages = error; -- a server without workers warns here
 	PERFORM ruststream.schedule('yearly', '0 0 1 1 *', 'rs_tenant.yearly');
@@ -94,7 +92,7 @@ BEGIN
 	PERFORM ruststream.settle('tenant', task, ruststream.dead_letter(), token);
 	COMMIT;
 	PERFORM ruststream.dead_letters('tenant'), ruststream.why('rs_tenant.jobs', task);
-	ASSERT ruststream.redrive('rs_tenant.dead', id => task) = 1;
+	ASSERT ruststream.redrive('rs_tenant.jobs', id => task) = 1;
 	COMMIT;
 	SELECT lease INTO STRICT token FROM ruststream.claim('tenant');
 	COMMIT;

@@ -9,11 +9,15 @@ RESET client_min_messages;
 CREATE SCHEMA rs_settlement;
 SET search_path = rs_settlement;
 
-CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1, payload jsonb);
-CREATE INDEX ON jobs (retry_after, id);
+CREATE TABLE jobs (id int PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT 'epoch', attempt int NOT NULL DEFAULT 1, payload jsonb,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON jobs (retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON jobs (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON jobs (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
-	payload_column => 'payload', delete_finished => true);
-CREATE TABLE jobs_dead (LIKE jobs);
+	payload_column => 'payload',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
+CREATE VIEW jobs_dead AS SELECT * FROM jobs WHERE outcome = 'dead';
 CREATE TABLE effect (id text, attempt int);
 CREATE SEQUENCE calls;
 CREATE TABLE parent (id int PRIMARY KEY);
@@ -46,7 +50,6 @@ BEGIN
 	ALTER TABLE rs_settlement.jobs DISABLE TRIGGER USER;
 	SET LOCAL session_replication_role = replica;
 	DELETE FROM rs_settlement.jobs;
-	DELETE FROM rs_settlement.jobs_dead;
 	DELETE FROM rs_settlement.effect;
 	DELETE FROM ruststream_internal.failure_history;
 	INSERT INTO rs_settlement.jobs (id, payload) VALUES (1, job);
@@ -55,6 +58,7 @@ BEGIN
 	COMMIT;
 	CALL ruststream.drain('settlement', max_deliveries);
 	FOR r IN SELECT id, attempt, CASE WHEN retry_after = 'epoch' THEN 'now' ELSE 'later' END AS back FROM rs_settlement.jobs
+		WHERE outcome IS NULL
 	LOOP
 		RAISE NOTICE 'row % attempt % back %', r.id, r.attempt, r.back;
 	END LOOP;
@@ -67,7 +71,7 @@ BEGIN
 	END LOOP;
 END $$;
 
-SELECT ruststream.subscribe('settlement', 'jobs', 'handle', workers => 0, dead_letter => 'jobs_dead', retry_delay => '1 hour');
+SELECT ruststream.subscribe('settlement', 'jobs', 'handle', workers => 0, retry_delay => '1 hour');
 SET ruststream.trace = on;
 
 -- a foreign key prevents the deletion of the row, but only if another row refers to it
@@ -85,7 +89,7 @@ CALL try('{"do": "ack"}');
 CALL try('{"do": "discard"}');
 CALL try('{"do": "dead_letter"}');
 CALL try('{"do": "retry"}');
--- at max_attempts, the row cannot become a dead letter, either
+-- at max_attempts, the task ends as dead, which deletes nothing
 SELECT ruststream.alter_subscription('settlement', max_attempts => 1);
 CALL try('{"do": "ack"}');
 SELECT ruststream.alter_subscription('settlement', reset => '{max_attempts}');
@@ -155,16 +159,16 @@ CALL try('{"do": "ack"}');
 CALL try('{"do": "retry"}');
 CALL try('{"do": "retry_after"}');
 DROP TRIGGER t ON jobs;
-CREATE TRIGGER t BEFORE INSERT ON jobs_dead FOR EACH ROW EXECUTE FUNCTION nothing();
+CREATE TRIGGER t BEFORE UPDATE OF outcome ON jobs FOR EACH ROW EXECUTE FUNCTION nothing();
 CALL try('{"do": "dead_letter"}');
 SELECT ruststream.alter_subscription('settlement', max_attempts => 1);
 CALL try('{"do": "retry"}');
 SELECT ruststream.alter_subscription('settlement', reset => '{max_attempts}');
 SELECT ruststream.resume('settlement');
-DROP TRIGGER t ON jobs_dead;
-CREATE TRIGGER t BEFORE INSERT ON jobs_dead FOR EACH ROW EXECUTE FUNCTION raise('no room', 'RS005');
+DROP TRIGGER t ON jobs;
+CREATE TRIGGER t BEFORE UPDATE OF outcome ON jobs FOR EACH ROW EXECUTE FUNCTION raise('no room', 'RS005');
 CALL try('{"do": "dead_letter"}');
-DROP TRIGGER t ON jobs_dead;
+DROP TRIGGER t ON jobs;
 
 -- a settlement that has failed once can succeed the next time
 SELECT ruststream.alter_subscription('settlement', retry_delay => '1 ms');

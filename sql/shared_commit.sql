@@ -9,11 +9,14 @@ RESET client_min_messages;
 CREATE SCHEMA rs_commits;
 SET search_path = rs_commits;
 
-CREATE TABLE jobs (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb);
-CREATE INDEX ON jobs (retry_after, id);
+CREATE TABLE jobs (id bigint PRIMARY KEY, retry_after timestamptz NOT NULL DEFAULT clock_timestamp(), attempt int NOT NULL DEFAULT 1, payload jsonb,
+	processed_at timestamptz, outcome text);
+CREATE INDEX ON jobs (retry_after, id) WHERE processed_at IS NULL;
+CREATE INDEX ON jobs (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON jobs (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
 SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
-	payload_column => 'payload', delete_finished => true);
-CREATE TABLE dead (LIKE jobs);
+	payload_column => 'payload',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 
 -- The writes of handlers, with their transaction.
 CREATE TABLE effect (id text, attempt int, note text, xact xid8 DEFAULT pg_current_xact_id());
@@ -37,15 +40,15 @@ BEGIN
 END $$;
 
 SELECT ruststream.subscribe('work', 'jobs', 'handle', workers => 0, deliveries_per_commit => 10,
-	max_commit_wait => '60 s', dead_letter => 'dead', retry_delay => '1 h');
+	max_commit_wait => '60 s', retry_delay => '1 h');
 
 -- Show one line per transaction, with its deliveries in order.
 CREATE VIEW commits AS
 	SELECT row_number() OVER (ORDER BY min(n)) AS commit, string_agg(id || coalesce(': ' || note, ''), ', ' ORDER BY n) AS deliveries
 	FROM (SELECT row_number() OVER (ORDER BY ctid) AS n, * FROM effect) AS e GROUP BY xact ORDER BY 1;
 CREATE VIEW rows AS
-	SELECT 'jobs' AS what, id, attempt, retry_after > clock_timestamp() AS delayed FROM jobs
-	UNION ALL SELECT 'dead', id, attempt, retry_after > clock_timestamp() FROM dead ORDER BY 1 DESC, 2;
+	SELECT coalesce(outcome, 'jobs') AS what, id, attempt, retry_after > clock_timestamp() AS delayed FROM jobs
+	ORDER BY 1 DESC, 2;
 CREATE VIEW failures AS
 	SELECT id, attempt, sqlstate, message FROM ruststream.failure WHERE subscription = 'work' ORDER BY at, id;
 
@@ -54,7 +57,7 @@ CREATE SEQUENCE tries;
 -- Start again with empty tables.
 CREATE PROCEDURE fill(VARIADIC payloads jsonb[])
 LANGUAGE sql AS $$
-	TRUNCATE dead, effect;
+	TRUNCATE effect;
 	DELETE FROM jobs;
 	ALTER SEQUENCE tries RESTART;
 	INSERT INTO jobs (id, payload) SELECT n, p FROM unnest(payloads) WITH ORDINALITY AS u (p, n);
@@ -74,6 +77,7 @@ TABLE failures;
 
 -- The same at the isolation level serializable, at which all deliveries read one snapshot.
 CREATE TABLE strict (LIKE jobs INCLUDING ALL);
+CREATE INDEX ON strict (retry_after, id);
 SELECT ruststream.attach_queue('strict', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
 	payload_column => 'payload', isolation => 'serializable', delete_finished => true);
 SELECT ruststream.subscribe('strict', 'strict', 'handle', workers => 0, deliveries_per_commit => 10,

@@ -41,7 +41,7 @@ $$;
 SET ROLE sub_owner;
 SELECT ruststream.create_queue('jobs');
 SELECT ruststream.create_queue('mail', groups => true);
-CREATE TABLE dead_jobs (LIKE jobs);
+CREATE TABLE unattached (LIKE jobs);
 
 CREATE FUNCTION handle(job jobs) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.ack()';
 CREATE FUNCTION handle(job jsonb) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.ack()';
@@ -68,8 +68,8 @@ SELECT ruststream.subscribe('full', 'mail', 'sub_test.handle(jsonb)', group_name
     backoff => 'linear', max_retry_delay => '1 month', lease => '0.5 s', poll_interval => '10 ms',
     max_commit_wait => '0', rate_period => '1 min');
 SELECT settings('full');
-SELECT ruststream.subscribe('to table', 'jobs', 'note', workers => 0, dead_letter => 'dead_jobs');
-SELECT settings('to table');
+SELECT ruststream.subscribe('ungrouped', 'jobs', 'note', workers => 0);
+SELECT settings('ungrouped');
 
 -- Two subscriptions can read the same group.
 SELECT ruststream.subscribe('full too', 'mail', 'handle(jsonb)', group_name => 'bulk', workers => 0);
@@ -88,9 +88,6 @@ SELECT ruststream.unsubscribe('full too');
 --
 CREATE TABLE bare (id int PRIMARY KEY);
 SELECT ruststream.attach_queue('bare', 'id', delete_finished => true);
-CREATE TABLE dead_bare (id int, extra text NOT NULL);
-CREATE TABLE dead_other (id bigint);
-CREATE TEMP TABLE dead_temp (id int);
 CREATE TABLE slow (id int PRIMARY KEY, prio int NOT NULL DEFAULT 0);
 SET client_min_messages = warning;
 SELECT ruststream.attach_queue('slow', 'id', priority_column => 'prio', delete_finished => true);
@@ -112,7 +109,7 @@ SELECT refused(format('SELECT ruststream.subscribe(%s)', a)) FROM (VALUES
     ($$'a', 'jobs', ''$$),
     ($$'', 'jobs', 'note'$$),
     ($$repeat('x', 64), 'jobs', 'note'$$),
-    ($$'a', 'dead_jobs', 'note'$$),
+    ($$'a', 'unattached', 'note'$$),
     ($$'a', 'jobs', 'nothing'$$),
     ($$'a', 'jobs', 'handle(date)'$$),
     ($$'a', 'jobs', 'SELECT handle()'$$),
@@ -124,13 +121,8 @@ SELECT refused(format('SELECT ruststream.subscribe(%s)', a)) FROM (VALUES
     ($$'a', 'jobs', 'note', group_name => 'g'$$),
     ($$'a', 'jobs', 'note', workers => -1$$),
     ($$'a', 'jobs', 'note', max_attempts => 3$$),
-    ($$'a', 'jobs', 'note', max_attempts => 0, dead_letter => 'dead_jobs'$$),
-    ($$'a', 'bare', 'on_bare', dead_letter => 'dead_bare'$$),
-    ($$'a', 'bare', 'on_bare', dead_letter => 'dead_other'$$),
-    ($$'a', 'bare', 'on_bare', dead_letter => 'dead_temp'$$),
-    ($$'a', 'bare', 'on_bare', dead_letter => 'bare'$$),
+    ($$'a', 'jobs', 'note', max_attempts => 0$$),
     ($$'a', 'bare', 'on_bare', dead_letter => 'missing'$$),
-    ($$'a', 'jobs', 'note', dead_letter => 'dead_other'$$),
     ($$'a', 'mail', 'note', dead_letter => 'a'$$),
     ($$'a', 'jobs', 'note', on_error => 'ack'$$),
     ($$'a', 'jobs', 'note', on_error => 'dead_letter'$$),
@@ -181,7 +173,6 @@ SET ROLE sub_owner;
 GRANT DELETE ON jobs TO sub_stranger;
 SET ROLE sub_stranger;
 SELECT refused($$SELECT ruststream.subscribe('mine', 'jobs', 'private', workers => 0)$$);
-SELECT refused($$SELECT ruststream.subscribe('mine', 'jobs', 'note', workers => 0, dead_letter => 'dead_jobs')$$);
 SELECT ruststream.subscribe('mine', 'jobs', 'note', workers => 0);
 -- Subscriptions of other roles
 SELECT refused($$SELECT ruststream.subscribe('plain', 'jobs', 'note', workers => 0)$$);
@@ -210,13 +201,13 @@ SET ROLE sub_owner;
 SELECT ruststream.alter_subscription('full', workers => NULL, max_attempts => 7, dead_letter => 'elsewhere',
     reset => '{group_name,on_error,retry_delay,max_retry_delay,lease}');
 SELECT settings('full');
-SELECT ruststream.alter_subscription('to table', reset => '{dead_letter}', handler => 'handle(jobs)');
-SELECT settings('to table');
+SELECT ruststream.alter_subscription('ungrouped', reset => '{dead_letter}', handler => 'handle(jobs)');
+SELECT settings('ungrouped');
 -- Any role can call the internal function, but its object sets only options.
-SELECT count(ruststream_internal.alter_subscription('to table', NULL, options, NULL))
+SELECT count(ruststream_internal.alter_subscription('ungrouped', NULL, options, NULL))
 FROM unnest(ARRAY[NULL, '1', '["dead_letter"]',
-    '{"owner": 10, "paused": true, "handler": "x", "dead_letter_table": "dead_jobs", "lease": "9 s"}']::jsonb[]) AS options;
-SELECT settings('to table');
+    '{"owner": 10, "paused": true, "handler": "x", "dead_letter_group": "dead", "lease": "9 s"}']::jsonb[]) AS options;
+SELECT settings('ungrouped');
 SELECT refused($$SELECT ruststream.alter_subscription('full', reset => '{dead_letter}')$$);
 SELECT refused($$SELECT ruststream.alter_subscription('full', reset => '{handler}')$$);
 SELECT refused($$SELECT ruststream.alter_subscription('full', reset => ARRAY[NULL])$$);
@@ -249,10 +240,10 @@ ALTER TABLE slow RENAME COLUMN prio TO priority;
 DROP FUNCTION on_bare, handle(jobs);
 SELECT refused($$SELECT ruststream.resume('slow')$$);
 SELECT subscription, state, explanation, ready FROM ruststream.status ORDER BY 1;
-SELECT refused($$SELECT ruststream.alter_subscription('to table', poll_interval => '2 s')$$);
+SELECT refused($$SELECT ruststream.alter_subscription('ungrouped', poll_interval => '2 s')$$);
 -- a new handler fixes the subscription
-SELECT ruststream.alter_subscription('to table', handler => 'note');
-SELECT subscription, state, explanation, ready FROM ruststream.status WHERE subscription = 'to table';
+SELECT ruststream.alter_subscription('ungrouped', handler => 'note');
+SELECT subscription, state, explanation, ready FROM ruststream.status WHERE subscription = 'ungrouped';
 
 -- A role sees only its own subscriptions.  pg_monitor sees numbers, but no texts of errors.
 SET ROLE sub_stranger;
@@ -286,7 +277,7 @@ SELECT DISTINCT subscription FROM ruststream_internal.failure_history;
 -- Copies: a subscription that was made in another database does not deliver until it is resumed
 --
 SET ROLE sub_owner;
-SELECT ruststream.unsubscribe('slow'), ruststream.unsubscribe('strict'), ruststream.unsubscribe('to table');
+SELECT ruststream.unsubscribe('slow'), ruststream.unsubscribe('strict'), ruststream.unsubscribe('ungrouped');
 RESET ROLE;
 UPDATE ruststream_internal.subscription SET database = 1;
 SET ROLE sub_owner;

@@ -72,18 +72,9 @@ sub test_refusals
 		"SELECT ruststream.create_queue('${edition}_tenant.tasks')",
 		'in a distributed schema',
 		'create_queue refuses a distributed schema');
-	refused(
-		q{SELECT ruststream.alter_subscription('jobs', dead_letter => 'spread')},
-		'cannot be the dead-letter table',
-		'a dead-letter table is refused');
 
 	define(queue('shared'), q{SELECT create_reference_table('shared')});
 	is_broken('shared', 'so does a queue that becomes a reference table');
-	define(
-		table('dead'),
-		q{SELECT ruststream.alter_subscription('jobs', dead_letter => 'dead')},
-		q{SELECT create_distributed_table('dead', 'id')});
-	is_broken('jobs', 'so does a dead-letter table');
 	define(
 		queue('linked_queue'),
 		"CREATE SCHEMA ${edition}_moved",

@@ -62,9 +62,9 @@ step unlock11	{ COMMIT; }
 
 session operates
 step begin		{ BEGIN; }
-step redrive	{ SELECT ruststream.redrive('dead'); }
-step redrivek	{ SELECT ruststream.redrive('dead keyed'); }
-step redrivel	{ SELECT ruststream.redrive('dead leased'); }
+step redrive	{ SELECT ruststream.redrive('q'); }
+step redrivek	{ SELECT ruststream.redrive('keyed'); }
+step redrivel	{ SELECT ruststream.redrive('leased'); }
 step purge		{ SELECT ruststream.purge('q', '0'); }
 step forget		{ SELECT ruststream.unsubscribe('dead'); }
 step commit		{ COMMIT; }
@@ -85,11 +85,11 @@ step fill
 step failures	{ SELECT subscription, id FROM ruststream.failure; }
 
 # A dead letter that is being delivered stays, in each claim form.
-permutation hold1 dead redrive show free1
+permutation hold1 dead redrive(dead) free1 show
 permutation hold1 keyed redrivek show free1
 permutation hold1 leased redrivel show free1
 # The functions do not wait for a locked row.
-permutation lock11 redrive purge show unlock11
+permutation lock11 purge show unlock11
 # A delivery does not wait for an uncommitted redrive or purge.
 permutation begin redrive purge live dead commit live show
 # The history: pruning does not wait for rows that an open transaction has deleted.

@@ -68,7 +68,6 @@ sub create_form
 	ask(<<"SQL");
 SELECT ruststream.create_queue('$queue', $form->{arguments});
 CREATE TRIGGER note AFTER UPDATE ON $queue FOR EACH ROW EXECUTE FUNCTION note();
-CREATE TABLE ${queue}_dead (LIKE $queue);
 CREATE TABLE ${queue}_published (id bigint);
 CREATE TABLE ${queue}_effect (id bigint UNIQUE, attempt integer);
 CREATE FUNCTION $queue(task $queue) RETURNS ruststream.outcome LANGUAGE plpgsql AS \$\$
@@ -118,8 +117,8 @@ sub run_form
 		# some points, so that some claims certainly survive.
 		my $limit =
 		  $point =~ /^after_(handler|settle)$/
-		  ? "max_attempts => 10000, dead_letter => '${queue}_dead'"
-		  : "reset => '{max_attempts, dead_letter}'";
+		  ? "max_attempts => 10000"
+		  : "reset => '{max_attempts}'";
 		$crash->sql("SELECT ruststream.alter_subscription('$queue', $limit)");
 
 		# A lease is extended after half of its length.  There is at most one such task per worker,

@@ -168,13 +168,13 @@ my @cases = (
 		settings => "lease => '1 s'",
 		ends => 3
 	},
-	# Here, the move to the dead letters also ends the process.
+	# Here, ending the task as dead also ends the process.
 	{
 		name => 'committed',
-		trigger => 'AFTER DELETE',
+		trigger => 'AFTER DELETE OR UPDATE OF outcome',
 		end => 'kill',
 		is_deferred => 1,
-		settings => "max_attempts => 2, dead_letter => 'committed_dead'",
+		settings => "max_attempts => 2",
 		ends => 3
 	},);
 
@@ -183,21 +183,22 @@ my @cases = (
 foreach my $case (@cases)
 {
 	my ($name, $queue, $settings) = ($case->{name}, $case->{queue} // '', $case->{settings} // '');
-	my $dead = $case->{dead} ? ", dead_letter => '${name}_dead'" : '';
 	my $handler = $case->{handler} // 'handle';
 	my $columns = $queue =~ /fifo/ ? ', group_name' : $queue =~ /partition/ ? ', partition_key' : '';
 	my $value = $columns ? ", '$name'" : '';
 	my $where = $case->{trigger} ? 'trigger' : $case->{where} // 'handler';
 
 	sql('SELECT ruststream.create_queue(' . join(', ', "'$name'", $queue || (), "retention => '0'") . ')');
-	sql("CREATE TABLE ${name}_dead (LIKE $name)");
+	# Without an outcome, the row cannot end as dead.
+	sql("UPDATE ruststream_internal.queue SET outcome_column = NULL WHERE relation = '$name'::regclass")
+	  unless $case->{dead} || $settings =~ /max_attempts/;
 	sql(    'CREATE '
 		  . ($case->{is_deferred} ? 'CONSTRAINT ' : '')
 		  . "TRIGGER ends $case->{trigger} ON $name "
 		  . ($case->{is_deferred} ? 'DEFERRABLE INITIALLY DEFERRED ' : '')
 		  . 'FOR EACH ROW EXECUTE FUNCTION end_in_trigger()')
 	  if $case->{trigger};
-	sql("SELECT ruststream.subscribe('$name', '$name', '$handler'$dead" . ($settings ? ", $settings" : '') . ')');
+	sql("SELECT ruststream.subscribe('$name', '$name', '$handler'" . ($settings ? ", $settings" : '') . ')');
 	# The row with the highest priority ends its process.
 	publish($name, <<"SQL");
 INSERT INTO $name (priority, payload$columns)
@@ -208,9 +209,9 @@ SQL
 		$node,
 		"SELECT count(*) = 3 AND count(DISTINCT id) = 3 FROM done WHERE subscription = '$name'",
 		"$name: the other rows are delivered");
-	if ($dead)
+	if ($case->{dead})
 	{
-		wait_for($node, "SELECT count(*) = 1 FROM ${name}_dead", "$name: the row is a dead letter");
+		wait_for($node, "SELECT count(*) = 1 FROM $name WHERE outcome = 'dead'", "$name: the row is a dead letter");
 		wait_until_empty($node, $name);
 	}
 	else
@@ -222,8 +223,8 @@ SQL
 		is(sql("SELECT payload ->> 'end' FROM $name"), $case->{end}, "$name: the row is still in the queue");
 	}
 	is(ends($name), $case->{ends}, "$name: the row was delivered $case->{ends} times");
-	is( sql("SELECT f.sqlstate, f.message, f.id = coalesce(d.id, q.id)::text FROM ruststream.failure AS f
-			LEFT JOIN ${name}_dead AS d ON true LEFT JOIN $name AS q ON true WHERE f.subscription = '$name'"),
+	is( sql("SELECT f.sqlstate, f.message, f.id = q.id::text FROM ruststream.failure AS f
+			LEFT JOIN $name AS q ON true WHERE f.subscription = '$name'"),
 		'57P02|the delivery has ended its process too often|t',
 		"$name: the failure is recorded");
 }
@@ -244,14 +245,14 @@ is(sql(q{SELECT state FROM ruststream.status WHERE subscription = 'fifo'}),
 	'running', 'status shows no row that is quarantined');
 
 # redrive has the same effect.
-sql(q{ALTER TABLE row_lock_dead ADD PRIMARY KEY (id)});
-publish('redriven', q{SELECT ruststream.redrive('row_lock_dead') FROM first});
-wait_for($node, 'SELECT count(*) = 1 FROM row_lock_dead', 'a redriven row is a dead letter again');
+publish('redriven', q{SELECT ruststream.redrive('row_lock') FROM first});
+wait_for($node, q{SELECT count(*) = 1 FROM row_lock WHERE outcome = 'dead'}, 'a redriven row is a dead letter again');
 is(ends('row_lock'), 4, 'the redriven row had as many deliveries as before');
 
 # One row of a batch ends the process.  To find it, the worker delivers each row separately.
 sql(<<'SQL');
 SELECT ruststream.create_queue('batch', retention => '0');
+UPDATE ruststream_internal.queue SET outcome_column = NULL WHERE relation = 'batch'::regclass;
 CREATE FUNCTION handle_rows(jobs batch[], d ruststream.delivery[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	FOR i IN 1 .. cardinality(jobs) LOOP
@@ -278,6 +279,7 @@ is(ends('batch'), 4, 'batch: this took one additional delivery');
 # The same with drain, while the server restarts between the deliveries.
 sql(<<'SQL');
 SELECT ruststream.create_queue('drained', retention => '0');
+UPDATE ruststream_internal.queue SET outcome_column = NULL WHERE relation = 'drained'::regclass;
 SELECT ruststream.subscribe('drained', 'drained', 'handle', workers => 0);
 INSERT INTO drained (payload) VALUES ('{"end": "kill"}'), ('{}');
 SQL

@@ -36,7 +36,6 @@ foreach my $queue (sort keys %queues)
 {
 	ask(<<"SQL");
 SELECT ruststream.create_queue('$queue'$queues{$queue});
-CREATE TABLE dead_$queue (LIKE $queue);
 CREATE FUNCTION $queue(jobs ${queue}[], d ruststream.delivery[]) RETURNS ruststream.outcome[] LANGUAGE plpgsql AS \$\$
 BEGIN
 	INSERT INTO handled SELECT '$queue', t.id::bigint, t.attempt, cardinality(jobs) FROM unnest(d) AS t;
@@ -46,7 +45,7 @@ BEGIN
 			ELSE ruststream.dead_letter() END ORDER BY ordinality)
 		FROM unnest(jobs) WITH ORDINALITY AS j JOIN unnest(d) WITH ORDINALITY AS t USING (ordinality));
 END \$\$;
-SELECT ruststream.subscribe('$queue', '$queue', '$queue', workers => 3, batch_size => 17, transactional => false, dead_letter => 'dead_$queue',
+SELECT ruststream.subscribe('$queue', '$queue', '$queue', workers => 3, batch_size => 17, transactional => false,
 	poll_interval => '100 ms', retry_delay => '10 ms');
 SQL
 }
@@ -65,8 +64,10 @@ foreach my $queue (sort keys %queues)
 		),
 		join('|', (2 * $fifth) x 2, 2, 2),
 		"$queue: rows that asked for a retry were handled twice");
-	is(ask("SELECT count(*), count(DISTINCT id), count(*) FILTER (WHERE id % 5 = 2) FROM dead_$queue"),
-		"$fifth|$fifth|$fifth", "$queue: rows that asked for it became dead letters");
+	is( ask("SELECT count(*), count(DISTINCT id), count(*) FILTER (WHERE id % 5 = 2) FROM $queue WHERE outcome = 'dead'"
+		),
+		"$fifth|$fifth|$fifth",
+		"$queue: rows that asked for it became dead letters");
 	cmp_ok(ask("SELECT max(size) FROM handled WHERE queue = '$queue'"),
 		'==', 17, "$queue: the largest batch has 17 rows");
 	wait_for(
@@ -101,7 +102,7 @@ sub start_slow
 {
 	my ($queue) = @_;
 	# Remove the dead letters too, because the views may run out of time if they have many rows to count.
-	ask("TRUNCATE handled, $queue, dead_$queue RESTART IDENTITY; INSERT INTO wait DEFAULT VALUES");
+	ask("TRUNCATE handled, $queue RESTART IDENTITY; INSERT INTO wait DEFAULT VALUES");
 	ask("INSERT INTO $queue (payload) SELECT NULL FROM generate_series(1, 8)");
 	# The view can still show the previous batch after its commit, so look for a sleeping handler.
 	wait_until($node,
@@ -141,8 +142,10 @@ foreach my $queue (sort keys %queues)
 	wait_until($node, "SELECT bool_and(pid <> $pid) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
 	if ($queue eq 'leased')
 	{
-		is(ask('SELECT count(*), min(attempt), count(*) FILTER (WHERE locked_until > now()) FROM leased WHERE processed_at IS NULL'),
-			'8|2|8', 'leased: the rows of a killed worker are still leased');
+		is( ask('SELECT count(*), min(attempt), count(*) FILTER (WHERE locked_until > now()) FROM leased WHERE processed_at IS NULL'
+			),
+			'8|2|8',
+			'leased: the rows of a killed worker are still leased');
 		ask('UPDATE leased SET locked_until = now() WHERE processed_at IS NULL');
 	}
 	ask('DELETE FROM wait');

@@ -36,8 +36,7 @@ test_claims(\&run_as);
 run_as('app', <<'SQL');
 SET search_path = app;
 SELECT ruststream.create_queue('jobs', retention => '0');
-SELECT ruststream.subscribe('jobs', 'jobs', NULL, retry_delay => '1 h', max_attempts => 2, dead_letter => 'dead')
-FROM (SELECT ruststream.create_queue('dead', retention => '0')) AS q;
+SELECT ruststream.subscribe('jobs', 'jobs', NULL, retry_delay => '1 h', max_attempts => 2);
 SELECT ruststream.publish('jobs', to_jsonb(i)) FROM generate_series(1, 6) AS i;
 SQL
 
@@ -47,8 +46,7 @@ sub settle { return "SELECT ruststream.settle('jobs', '$_[0]')" }
 
 sub retype
 {
-	return
-	  map { ("ALTER TABLE app.$_ ALTER id DROP IDENTITY", "ALTER TABLE app.$_ ALTER id TYPE $_[0]") } qw(jobs dead);
+	return ("ALTER TABLE app.jobs ALTER id DROP IDENTITY", "ALTER TABLE app.jobs ALTER id TYPE $_[0]");
 }
 
 like(error_of($claim), $unsettled, 'a claim without a transaction block fails');
@@ -117,7 +115,7 @@ is( run_as(
 		q{SELECT id, attempt FROM ruststream.claim('jobs')},
 		$fail,
 		'COMMIT',
-		q{SELECT id, headers ->> 'ruststream-reason' FROM app.dead}),
+		q{DELETE FROM app.jobs WHERE outcome = 'dead' RETURNING id, headers ->> 'ruststream-reason'}),
 	"3\nf\n3|2\nt\n3|no such month",
 	'after max_attempts, a row is a dead letter');
 is( run_as(

@@ -392,8 +392,8 @@ for my $case (
 
 	$gate->do('SELECT pg_advisory_lock(5)');
 	ask(<<"SQL");
-CREATE TABLE migrated.jobs (id int PRIMARY KEY, word varchar(3), attempt int DEFAULT 1, locked_until timestamptz);
-CREATE TABLE migrated.dead (LIKE migrated.jobs);
+CREATE TABLE migrated.jobs (id int PRIMARY KEY, word varchar(3), attempt int DEFAULT 1, locked_until timestamptz,
+	processed_at timestamptz, outcome text);
 CREATE TRIGGER audit BEFORE DELETE ON migrated.jobs FOR EACH ROW EXECUTE FUNCTION migrated.audit();
 CREATE FUNCTION migrated.handle(task migrated.jobs) RETURNS ruststream.outcome LANGUAGE plpgsql AS \$\$
 DECLARE
@@ -406,27 +406,28 @@ BEGIN
 	RETURN ruststream.$outcome();
 END \$\$;
 INSERT INTO migrated.jobs VALUES (1, 'one'), (2, 'two');
-SELECT ruststream.attach_queue('migrated.jobs', 'id', attempt_column => 'attempt', delete_finished => true, $form);
-SELECT ruststream.subscribe('migrated', 'migrated.jobs', 'migrated.handle', workers => 1, max_attempts => 1,
-	dead_letter => 'migrated.dead' $settings);
+CREATE INDEX ON migrated.jobs (id) WHERE processed_at IS NULL;
+CREATE INDEX ON migrated.jobs (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON migrated.jobs (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
+SELECT ruststream.attach_queue('migrated.jobs', 'id', attempt_column => 'attempt',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0', $form);
+SELECT ruststream.subscribe('migrated', 'migrated.jobs', 'migrated.handle', workers => 1, max_attempts => 1 $settings);
 SQL
 	wait_until($node, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)");
 	my $third = $change eq $word ? 'three' : 'tri';
-	$migration->do(
-		"ALTER TABLE migrated.jobs $change; ALTER TABLE migrated.dead $change; INSERT INTO migrated.jobs VALUES ('3', '$third')",
+	$migration->do("ALTER TABLE migrated.jobs $change; INSERT INTO migrated.jobs VALUES ('3', '$third')",
 		{ pg_async => PG_ASYNC });
 	wait_until($node,
 		"SELECT EXISTS (SELECT FROM pg_locks WHERE relation = 'migrated.jobs'::regclass AND NOT granted)");
 	$gate->do('SELECT pg_advisory_unlock(5)');
 	$migration->pg_result;
 	my $failures = "SELECT string_agg(message, ', ') FROM ruststream.failure WHERE subscription = 'migrated'";
-	wait_until($node, "SELECT NOT EXISTS (SELECT FROM migrated.jobs) OR ($failures) IS NOT NULL");
+	wait_until($node, "SELECT NOT EXISTS (SELECT FROM migrated.jobs WHERE outcome IS NULL) OR ($failures) IS NOT NULL");
 	is( ask("SELECT (SELECT string_agg(id, ',' ORDER BY id) FROM migrated.ran),
-			(SELECT string_agg(id::text, ',' ORDER BY id) FROM migrated.dead), ($failures)"),
+			(SELECT string_agg(id::text, ',' ORDER BY id) FROM migrated.jobs WHERE outcome = 'dead'), ($failures)"),
 		"$expected|",
 		"no delivery fails if a migration changes $what");
-	ask("SELECT ruststream.unsubscribe('migrated'); DROP TABLE migrated.jobs, migrated.dead CASCADE; TRUNCATE migrated.ran"
-	);
+	ask("SELECT ruststream.unsubscribe('migrated'); DROP TABLE migrated.jobs CASCADE; TRUNCATE migrated.ran");
 }
 $_->disconnect for $gate, $migration;
 

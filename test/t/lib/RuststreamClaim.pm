@@ -140,10 +140,7 @@ sub test_one_transaction
 	my $deliver = sub {
 		"SELECT id, attempt, ruststream.settle('$name', id, ruststream.$_[0], lease) FROM ruststream.claim('$name')";
 	};
-	my @begin = (
-		'BEGIN',
-		"DO \$\$BEGIN PERFORM ruststream.create_queue('app.given_up', '$form', retention => '0'); END\$\$",
-		queue($name, ", '$form'", q{, retry_delay => '1 h', max_attempts => 3, dead_letter => 'given_up'}));
+	my @begin = ('BEGIN', queue($name, ", '$form'", q{, retry_delay => '1 h', max_attempts => 3}));
 
 	is( $run->(
 			'app', @begin,
@@ -312,12 +309,6 @@ sub test_refusals
 		[ 'unknown outcome "later"', @claimed, q{SELECT ruststream.settle('outside', '3', ROW('later', NULL, NULL))} ],
 		[ 'row 3 is settled already', @claimed, (q{SELECT ruststream.settle('outside', '3', ruststream.retry())}) x 2 ],
 		[ 'timeout needs a handler', q{SELECT ruststream.alter_subscription('outside', timeout => '1 s')} ],
-		[
-			'dead-letter table .*rounded.* type',
-			'CREATE TABLE app.rounded (LIKE app.outside)',
-			'ALTER TABLE app.rounded ALTER retry_after TYPE timestamptz(0)',
-			q{SELECT ruststream.alter_subscription('outside', dead_letter => 'app.rounded')}
-		],
 		# Only claim can serve a subscription without a handler, so these fail before any claim.
 		[
 			'strict_keys cannot be claimed',
@@ -425,7 +416,7 @@ SELECT ruststream.subscribe('audited', ruststream.create_queue('audited', 'lease
 CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM FROM done; RETURN NULL; END';
 CREATE TRIGGER audit AFTER INSERT OR UPDATE OR DELETE ON audited EXECUTE FUNCTION audit();
 SELECT ruststream.publish('audited', '1', 'failed');
-SELECT ruststream.redrive('failed');
+SELECT ruststream.redrive('audited');
 SELECT ruststream.settle('audited', id, lease => ruststream.extend('audited', id, lease)) FROM ruststream.claim('audited');
 SELECT ruststream.purge('audited', '0');
 ROLLBACK

@@ -101,7 +101,6 @@ SELECT ruststream.create_queue('"My shop".locked', 'advisory_lock', lock_key => 
 SQL
 sql('app', 'shop', $create_queues . <<'SQL');
 SELECT ruststream.attach_queue('"My shop".mail', 'key', payload_column => 'body', processed_at_column => 'sent');
-CREATE TABLE "My shop".dead (LIKE "My shop".jobs);
 SELECT ruststream.subscribe('outside', '"My shop".jobs', NULL);
 SELECT ruststream.subscribe('batch', '"My shop".leased', NULL, '*', batch_size => 7, transactional => false, dead_letter => 'dead', lease => '1 min');
 SET TimeZone = 'Asia/Tokyo';
@@ -113,7 +112,7 @@ SELECT ruststream.alter_subscription('index', poll_interval => '3 s');
 SELECT ruststream.schedule('nightly', '0 3 * * *', '"My shop".tick', 'Europe/Berlin', true, false, 3, 'discard', '2 s', 'linear', '5 min', '1 h');
 SELECT ruststream.alter_subscription('nightly', workers => 0), ruststream.run_now('nightly');
 SET search_path = "My shop";
-SELECT ruststream.subscribe('it''s paused', 'jobs', 'handle', workers => 3, max_attempts => 4, dead_letter => 'dead', on_error => 'retry',
+SELECT ruststream.subscribe('it''s paused', 'jobs', 'handle', workers => 3, max_attempts => 4, on_error => 'retry',
 	on_decode_error => 'discard', retry_delay => '1.5 s', backoff => 'constant', max_retry_delay => '1 mon', timeout => '9 s',
 	poll_interval => '20 ms', deliveries_per_commit => 5, max_commit_wait => '3 ms', coalescing => true,
 	rate_period => '2 s');
@@ -192,8 +191,8 @@ my $times = 'SELECT s FROM ruststream.schedule AS s ORDER BY 1';
 my @before = (stored('shop'), sql('app', 'shop', $times));
 my $writer = $node->open_session('shop', 'app');
 $writer->do(
-	q{BEGIN; LOCK "My shop".item, "My shop".tag, "My shop".jobs, "My shop".leased, "My shop".locked, "My shop".mail,
-	"My shop".dead IN ROW EXCLUSIVE MODE; INSERT INTO "My shop".item VALUES (3); SELECT ruststream.publish('"My shop".jobs', '2')}
+	q{BEGIN; LOCK "My shop".item, "My shop".tag, "My shop".jobs, "My shop".leased, "My shop".locked, "My shop".mail
+	IN ROW EXCLUSIVE MODE; INSERT INTO "My shop".item VALUES (3); SELECT ruststream.publish('"My shop".jobs', '2')}
 );
 is(error_of('app', 'shop', "SET lock_timeout = 1; $create_queues $definitions"),
 	'no error', 'repeated definitions do not conflict with an open writer');

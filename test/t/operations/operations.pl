@@ -177,7 +177,7 @@ SELECT ruststream.publish('app.grouped', '{"fails": 1}', 'grouped');
 SQL
 wait_until($node, q{SELECT group_name = 'dead' FROM app.grouped});
 wait_until($node, q{SELECT bool_and(state = 'idle') FROM ruststream.stat_worker});
-sql(q{UPDATE app.grouped SET payload = '{}'; SELECT ruststream.redrive('dead')});
+sql(q{UPDATE app.grouped SET payload = '{}'; SELECT ruststream.redrive('app.grouped')});
 wait_for_empty($node, 'app.grouped', 'a redriven row is delivered without a poll');
 
 # The lease of a row with a long id is not extended.  Each worker warns only once.

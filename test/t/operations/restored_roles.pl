@@ -66,8 +66,8 @@ CREATE FUNCTION taken() RETURNS void LANGUAGE sql AS '';
 SELECT ruststream.schedule('chosen', '@yearly', 'chosen'), ruststream.schedule('taken', '@yearly', 'taken');
 DROP FUNCTION taken;
 SELECT ruststream.create_queue('jobs', retention => '0'), ruststream.create_queue('mail', retention => '0');
-CREATE TABLE dead (LIKE jobs);
-SELECT ruststream.subscribe('jobs', 'jobs', NULL, dead_letter => 'dead'), ruststream.subscribe('mail', 'mail', NULL);
+CREATE TABLE excluded ();
+SELECT ruststream.subscribe('jobs', 'jobs', NULL), ruststream.subscribe('mail', 'mail', NULL);
 SQL
 	sql('stranger', $edition, q{CREATE FUNCTION taken() RETURNS void LANGUAGE sql AS ''});
 	create_database("${edition}_clone", $edition);
@@ -178,23 +178,24 @@ CREATE TABLE odd (id int PRIMARY KEY);
 CREATE DOMAIN pg_temp.key AS int;
 SELECT ruststream.on_change('odd', 'see', name => 'odd', key_query => 'SELECT id::pg_temp.key FROM changed');
 SQL
-my $messages = restore('pg_dump --exclude-table=dead --exclude-table="mail*" extension', 'partial');
+my $messages = restore('pg_dump --exclude-table="mail*" extension', 'partial');
 unlike($messages, qr/ERROR/, 'missing tables and types fail no statement');
 is( join(', ', $messages =~ /WARNING: +(.*) was not restored/g),
-	'queue public.mail, subscription "jobs", subscription "mail", subscription "odd"',
+	'queue public.mail, subscription "mail", subscription "odd"',
 	'each loss has a warning');
 sql($superuser, 'partial', 'SELECT ruststream.resume()');
-is(names('partial', 'NOT copied'), 'chosen see tick total', 'the other subscriptions start');
+is(names('partial', 'NOT copied'), 'chosen jobs see tick total', 'the other subscriptions start');
 $session->disconnect;
 
-restore('pg_dump --inserts --exclude-table=dead plain', 'partial_plain');
+restore('pg_dump --inserts --exclude-table="jobs*" plain', 'partial_plain');
 is(names('partial_plain', 'true'), 'chosen mail taken', 'the plain edition needs --inserts for that');
 
 # Here a stranger's subscription has the id of "see", and the name of a schedule.
 my $id = sql($superuser, 'extension', q{SELECT id FROM ruststream_internal.subscription WHERE name = 'see'});
 restore('pg_dump --schema-only extension', 'merged');
 sql($superuser, 'merged', "SELECT setval('ruststream_internal.subscription_id', $id, false)");
-sql('stranger', 'merged', q{SELECT ruststream.subscribe('tick', ruststream.create_queue('own', retention => '0'), NULL)});
+sql('stranger', 'merged',
+	q{SELECT ruststream.subscribe('tick', ruststream.create_queue('own', retention => '0'), NULL)});
 like(
 	restore('pg_dump --data-only extension', 'merged'),
 	qr/"tick" was not restored.*"see" was not restored/s,
@@ -210,10 +211,10 @@ is( sql($superuser,
 sql($superuser, 'cloned', <<"SQL");
 INSERT INTO ruststream_internal.waiting (subscription_id, lane, due, hash, origin_xid, vals)
 SELECT $id, 'bulk', now(), n % 2, '9', ARRAY[n::text, NULL] FROM generate_series(2, 5) AS n;
-INSERT INTO ruststream_internal.change (subscription_id, kind, part) VALUES ($id, 'table', 'dead');
+INSERT INTO ruststream_internal.change (subscription_id, kind, part) VALUES ($id, 'table', 'excluded');
 SQL
 create_database('backlog');
-restore('pg_dump --exclude-table=dead cloned', 'backlog');
+restore('pg_dump --exclude-table=excluded cloned', 'backlog');
 my $waiting = "SELECT w::text FROM ruststream_internal.waiting AS w WHERE subscription_id = $id ORDER BY 1";
 is(sql($superuser, 'backlog', $waiting), sql($superuser, 'cloned', $waiting), 'waiting keys are restored');
 like(

@@ -71,20 +71,24 @@ BEGIN
 	END IF;
 	RETURN 1;
 END $$;
-CREATE TABLE trapped (id bigint PRIMARY KEY, payload jsonb, CONSTRAINT trap CHECK (id > trap())) PARTITION BY RANGE (id);
+CREATE TABLE trapped (id bigint PRIMARY KEY, payload jsonb, CONSTRAINT trap CHECK (id > trap()),
+	processed_at timestamptz, outcome text) PARTITION BY RANGE (id);
 CREATE TABLE trapped_1 PARTITION OF trapped FOR VALUES FROM (1) TO (1000);
-CREATE TABLE trapped_2 (payload jsonb, dropped integer, id bigint NOT NULL, CONSTRAINT trap CHECK (id > trap()));
+CREATE TABLE trapped_2 (outcome text, processed_at timestamptz, payload jsonb, dropped integer, id bigint NOT NULL, CONSTRAINT trap CHECK (id > trap()));
 ALTER TABLE trapped_2 DROP dropped;
 ALTER TABLE trapped ATTACH PARTITION trapped_2 FOR VALUES FROM (1000) TO (2000);
 CREATE INDEX ON trapped (id) WHERE trap() = 1;
 CREATE INDEX ON trapped ((id + trap()));
 CREATE STATISTICS trapped ON (id + trap()), (id - trap()) FROM trapped_1;
-CREATE TABLE trapped_dead (LIKE trapped INCLUDING ALL);
-SELECT ruststream.attach_queue('trapped', id_column => 'id', payload_column => 'payload', delete_finished => true);
+CREATE INDEX ON trapped (id) WHERE processed_at IS NULL;
+CREATE INDEX ON trapped (processed_at) WHERE processed_at IS NOT NULL;
+CREATE INDEX ON trapped (id) WHERE processed_at IS NOT NULL AND outcome = 'dead';
+SELECT ruststream.attach_queue('trapped', id_column => 'id', payload_column => 'payload',
+	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 CREATE FUNCTION handle_trapped(job trapped) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('trapped', 'trapped', 'handle_trapped', workers => 0, dead_letter => 'trapped_dead');
+SELECT ruststream.subscribe('trapped', 'trapped', 'handle_trapped', workers => 0);
 INSERT INTO trapped VALUES (10), (11), (1010);
-INSERT INTO trapped_dead VALUES (12);
+INSERT INTO trapped VALUES (12, NULL, now(), 'dead');
 SQL
 {
 	local $ENV{PGAPPNAME} = 'looking';

@@ -85,8 +85,7 @@ for my $queue ('leased', 'keyed')
 {
 	ask(<<"SQL");
 CREATE TRIGGER note_position BEFORE UPDATE ON $queue FOR EACH ROW EXECUTE FUNCTION note_position();
-CREATE TABLE ${queue}_dead (LIKE $queue);
-SELECT ruststream.subscribe('$queue', '$queue', 'note_flush', dead_letter => '${queue}_dead');
+SELECT ruststream.subscribe('$queue', '$queue', 'note_flush');
 SQL
 	for my $case ([ 'f', 'does not wait for the flush of a claim' ], [ 't', 'flushes each claim with max_attempts' ])
 	{

@@ -375,10 +375,9 @@ is( run_as(
 		'app',
 		queue('nul', handler => 'RAISE division_by_zero;'),
 		q{ALTER TABLE nul ALTER headers TYPE json USING '{"a": "\u0000"}'},
-		'CREATE TABLE nul_dead (LIKE nul)',
-		q{SELECT FROM ruststream.alter_subscription('nul', dead_letter => 'nul_dead', on_error => 'dead_letter')},
+		q{SELECT FROM ruststream.alter_subscription('nul', on_error => 'dead_letter')},
 		@work,
-		'SELECT count(*) FROM nul_dead'),
+		q{SELECT count(*) FROM nul WHERE outcome = 'dead'}),
 	'2',
 	'a row becomes a dead letter although jsonb cannot hold its headers');
 
@@ -822,16 +821,6 @@ is(run_as('postgres', q{SELECT paused, workers FROM ruststream_internal.subscrip
 	't|2', 'both changes are kept');
 
 # ------------------------------------------------------------ names and types
-
-run_as('app', <<'SQL');
-SET search_path = app;
-SELECT ruststream.create_queue('"x(id)"', retention => '0');
-CREATE TABLE dead_x (LIKE "x(id)" INCLUDING ALL);
-SELECT ruststream.subscribe('x', '"x(id)"', NULL, dead_letter => 'dead_x');
-INSERT INTO dead_x (payload, headers) VALUES ('1', '{"ruststream-origin-queue": "app.x(id)"}');
-SQL
-is(run_as('app', q{SELECT ruststream.redrive('app.dead_x')}, 'SELECT count(*) FROM app."x(id)"'),
-	"1\n1", 'the name of a queue in a header is not executed as SQL');
 
 (undef, $error) = run_as(
 	'app',

@@ -183,7 +183,7 @@ for my $statement (
 	map { "SELECT ruststream.$_" } q{claim('bait')},
 	q{settle('bait', '1', lease => now()::text)},
 	q{extend('bait', '1', now()::text)},
-	q{redrive('dead')},
+	q{redrive('bait')},
 	q{purge('bait', '0')})
 {
 	is( run_as($superuser, $statement, 'SET ROLE app', $statement, 'SET SESSION AUTHORIZATION app', $statement),
@@ -198,7 +198,7 @@ CREATE TEMP TABLE pg_class (); CREATE TEMP TABLE pg_proc (); CREATE TEMP TABLE p
 BEGIN;
 SELECT FROM ruststream.subscribe('hidden', ruststream.create_queue('hidden', 'lease', groups => true), NULL, dead_letter => 'lost');
 SELECT FROM ruststream.publish('hidden', '1', 'lost');
-SELECT FROM ruststream.redrive('lost');
+SELECT FROM ruststream.redrive('hidden');
 SELECT FROM ruststream.why('hidden', '1');
 SELECT FROM ruststream.claim('hidden') AS c, ruststream.settle('hidden', c.id, ruststream.ack(), ruststream.extend('hidden', c.id, c.lease));
 SELECT FROM ruststream.purge('hidden', '0');
@@ -341,12 +341,10 @@ test_copy('stranger', 'under another role');
 $database = 'postgres';
 is(run_as($superuser, $script, <<'SQL'), '0', 'a superuser delivers if it owns the tables and the handler');
 CREATE FUNCTION handle(jsonb) RETURNS void LANGUAGE sql AS '';
-CREATE SCHEMA side AUTHORIZATION stranger;
 CREATE TABLE jobs (id int PRIMARY KEY, payload jsonb) PARTITION BY HASH (id);
 CREATE TABLE part PARTITION OF jobs FOR VALUES WITH (MODULUS 1, REMAINDER 0);
-CREATE TABLE side.dead (LIKE jobs);
 SELECT FROM ruststream.attach_queue('jobs', 'id', payload_column => 'payload', delete_finished => true);
-SELECT FROM ruststream.subscribe('jobs', 'jobs', 'handle', dead_letter => 'side.dead');
+SELECT FROM ruststream.subscribe('jobs', 'jobs', 'handle');
 INSERT INTO jobs VALUES (1, '1');
 CALL ruststream.drain('jobs');
 SELECT count(*) FROM jobs;
@@ -359,14 +357,13 @@ is( run_as(
 		"ALTER $_ OWNER TO CURRENT_USER"),
 	"broken\n$refused",
 	"it is refused once an ordinary role owns $_"
-) for 'TABLE jobs', 'TABLE part', 'TABLE side.dead', 'SCHEMA ruststream_internal', 'FUNCTION handle';
+) for 'TABLE jobs', 'TABLE part', 'SCHEMA ruststream_internal', 'FUNCTION handle';
 
-is( run_as($superuser,
-		<<'SQL'), $refused, "a superuser's redrive does not reach an ordinary role's queue through the name of a group");
-SELECT FROM unnest('{own,lent}'::text[]) AS q, ruststream.subscribe(q, ruststream.create_queue(q, groups => true, retention => '0'), NULL, dead_letter => 'lost');
+is(run_as($superuser, <<'SQL'), $refused, "a superuser's redrive refuses an ordinary role's queue");
+SELECT FROM ruststream.subscribe('lent', ruststream.create_queue('lent', groups => true, retention => '0'), NULL, dead_letter => 'lost');
 INSERT INTO lent (group_name) VALUES ('lost');
 ALTER TABLE lent OWNER TO stranger;
-SELECT ruststream.redrive('lost');
+SELECT ruststream.redrive('lent');
 SQL
 
 done_testing();

@@ -373,7 +373,6 @@ recovers('app', 'resumed');
 # by the new handler.
 as( 'app', q{CREATE FUNCTION app.other(job app.jobs) RETURNS void LANGUAGE sql AS
 	$$ INSERT INTO app.done (id, settings) VALUES (job.id, 'other') $$;
-	CREATE TABLE app.dead (LIKE app.jobs INCLUDING ALL);
 	TRUNCATE app.done});
 my $tasks = 4000;
 as('app', "INSERT INTO app.jobs (payload) SELECT '{}' FROM generate_series(1, $tasks)");
@@ -381,10 +380,10 @@ for my $i (1 .. 10)
 {
 	as('app', q{SELECT ruststream.alter_subscription('app', workers => 2, handler => 'app.other')});
 	as('app', q{SELECT ruststream.pause('app')});
-	as('app', q{SELECT ruststream.alter_subscription('app', dead_letter => 'app.dead', max_attempts => 3)});
+	as('app', q{SELECT ruststream.alter_subscription('app', on_error => 'retry')});
 	as('app', q{SELECT ruststream.resume('app')});
 	as( 'app', q{SELECT ruststream.alter_subscription('app', workers => 1, handler => 'app.handle',
-		reset => '{dead_letter,max_attempts}')});
+		reset => '{on_error}')});
 }
 wait_for_empty($node, 'app.jobs', 'all tasks end while the subscription is altered ten times');
 is($node->safe_psql('postgres', 'SELECT count(*), count(DISTINCT id) FROM app.done'),

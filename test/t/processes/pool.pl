@@ -297,22 +297,6 @@ for my $round (1 .. 2)
 }
 $gate->quit;
 wait_for_empty($single, 'parted', 'deliveries resume when the index is unlocked');
-
-# A session has locked a dead-letter table, and a new worker must load its subscription.
-$single->safe_psql('postgres', <<'SQL');
-CREATE TABLE dead (LIKE parted);
-SELECT ruststream.alter_subscription('parted', dead_letter => 'dead');
-SQL
-$gate = $single->background_psql('postgres');
-$gate->query_safe('BEGIN; LOCK TABLE dead');
-$single->safe_psql('postgres', "SELECT pg_terminate_backend(pid, 60000) $workers; INSERT INTO parted VALUES (2, '{}')");
-for my $round (1 .. 2)
-{
-	$single->safe_psql('postgres', "SELECT ruststream.publish('jobs', '{}', group_name => 'g1')");
-	wait_for_empty($single, 'jobs', 'the only worker does not wait for a locked dead-letter table');
-}
-$gate->quit;
-wait_for_empty($single, 'parted', 'deliveries resume when the dead-letter table is unlocked');
 $single->stop;
 
 # ------------------------------------------------------------ more roles than workers

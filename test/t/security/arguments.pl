@@ -35,9 +35,9 @@ CREATE USER MAPPING FOR somebody SERVER itself OPTIONS (user 'somebody', passwor
 SQL
 sql(<<'SQL', 'somebody');
 SELECT ruststream.create_queue('odd.jobs');
-CREATE TABLE odd.dead (LIKE odd.jobs);
+CREATE TABLE odd.copy (LIKE odd.jobs);
 CREATE FUNCTION odd.handle(job odd.jobs) RETURNS void LANGUAGE sql AS '';
-SELECT ruststream.subscribe('odd', 'odd.jobs', 'odd.handle', workers => 0, dead_letter => 'odd.dead');
+SELECT ruststream.subscribe('odd', 'odd.jobs', 'odd.handle', workers => 0);
 CREATE TABLE odd.unattached (id bigint PRIMARY KEY, payload jsonb);
 CREATE TABLE odd.plain (id bigint);
 CREATE TABLE odd.parts (id bigint) PARTITION BY RANGE (id);
@@ -78,7 +78,7 @@ sub run_all
 my @values = (
 	'NULL', map { "'$_'" } '', ' ', '.',
 	'"', '""', '(', '()',
-	'*', 'odd', 'odd.jobs', 'odd.dead',
+	'*', 'odd', 'odd.jobs', 'odd.copy',
 	'odd.view', 'odd.handle', 'odd.handle(odd.jobs)', 'pg_class',
 	'a.b.c.d', 'id', 'payload', '0',
 	'1', '-1', '2147483647', '4294967295',
@@ -94,7 +94,7 @@ my %usual = (
 	subscription => 'odd',
 	queue => 'odd.jobs',
 	handler => 'odd.handle',
-	source => 'odd.dead',
+	source => 'odd.copy',
 	id_column => 'id',
 	older_than => '0',
 	payload => '{}',

@@ -12,26 +12,24 @@ use Test::More;
 my @commands = (
 	'DROP SCHEMA shop CASCADE',
 	'DROP FUNCTION handle',
-	(   map {
-			(   "DROP TABLE $_ CASCADE",
-				"ALTER TABLE $_ RENAME TO former_$_",
-				"ALTER TABLE $_ DROP payload CASCADE",
-				"TRUNCATE $_",
-				"DELETE FROM $_",
-				"REINDEX TABLE $_",
-				"CREATE TABLE heir () INHERITS ($_)",
-				"ALTER TABLE $_ ADD more int",
-				"ALTER TABLE $_ RENAME id TO spare; ALTER TABLE $_ RENAME payload TO id; ALTER TABLE $_ RENAME spare TO payload",
-				"ALTER TABLE $_ ALTER payload TYPE bigint USING 1000000000",
-				"ALTER TABLE $_ ALTER attempt TYPE text",
-				"ALTER TABLE $_ DROP CONSTRAINT ${_}_pkey, ALTER id DROP NOT NULL; UPDATE $_ SET id = NULL",
-				"CREATE RULE park AS ON INSERT TO $_ DO INSTEAD INSERT INTO item DEFAULT VALUES RETURNING item.*",
-				"CREATE RULE stay AS ON UPDATE TO $_ DO INSTEAD UPDATE item SET id = NULL RETURNING item.*",
-				"CREATE RULE keep AS ON DELETE TO $_ DO INSTEAD SELECT 1")
-		} qw(target dead)),
+	"DROP TABLE target CASCADE",
+	"ALTER TABLE target RENAME TO former_target",
+	"ALTER TABLE target DROP payload CASCADE",
+	"TRUNCATE target",
+	"DELETE FROM target",
+	"REINDEX TABLE target",
+	"CREATE TABLE heir () INHERITS (target)",
+	"ALTER TABLE target ADD more int",
+	"ALTER TABLE target RENAME id TO spare; ALTER TABLE target RENAME payload TO id; ALTER TABLE target RENAME spare TO payload",
+	"ALTER TABLE target ALTER payload TYPE bigint USING 1000000000",
+	"ALTER TABLE target ALTER attempt TYPE text",
+	"ALTER TABLE target DROP CONSTRAINT target_pkey, ALTER id DROP NOT NULL; UPDATE target SET id = NULL",
+	"CREATE RULE park AS ON INSERT TO target DO INSTEAD INSERT INTO item DEFAULT VALUES RETURNING item.*",
+	"CREATE RULE stay AS ON UPDATE TO target DO INSTEAD UPDATE item SET id = NULL RETURNING item.*",
+	"CREATE RULE keep AS ON DELETE TO target DO INSTEAD SELECT 1",
 	q{ANALYZE target; SELECT ruststream.publish('target', '1')},
 	q{SELECT ruststream.purge('target', '0')},
-	q{SELECT ruststream.redrive('dead')},
+	q{SELECT ruststream.redrive('target')},
 	'SELECT count(state) FROM ruststream.status');
 
 my %forms = (row_lock => '', lease => ", locked_until_column => 'until'", advisory_lock => ", lock_key => '{id}'");
@@ -43,37 +41,34 @@ sub schema
 	return <<"SQL";
 CREATE SCHEMA shop;
 CREATE TYPE mood AS ENUM ('calm');
-CREATE TABLE item (id text, attempt int, payload jsonb, key text, done timestamptz, until timestamptz, mood mood DEFAULT 'calm');
+CREATE TABLE item (id text, attempt int, payload jsonb, key text, done timestamptz, until timestamptz, mood mood DEFAULT 'calm', outcome text);
 CREATE TABLE target (LIKE item INCLUDING ALL, PRIMARY KEY (id));
 ALTER TABLE target ALTER id SET DEFAULT gen_random_uuid(), ALTER attempt SET DEFAULT 1;
-CREATE TABLE dead (LIKE target INCLUDING ALL);
+CREATE INDEX ON target (id) WHERE done IS NOT NULL AND outcome = 'dead';
 CREATE INDEX ON target (id) WHERE done IS NULL;
 CREATE INDEX ON target (key, id) WHERE done IS NULL;
 CREATE INDEX ON target (key, until) WHERE until IS NOT NULL;
 INSERT INTO item VALUES (NULL), (NULL);
 INSERT INTO target VALUES ('a', 1, '1', 'a', NULL), ('b', 1, '2', 'b', NULL), ('c', 1, '1', NULL, '2000-01-01');
-INSERT INTO dead VALUES ('d', 1, '1');
+INSERT INTO target (id, payload, done, outcome) VALUES ('d', '1', now(), 'dead');
 CREATE FUNCTION trap(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN PERFORM public.act(); RETURN 0; END';
 CREATE FUNCTION handle(jsonb) RETURNS ruststream.outcome
 	RETURN CASE WHEN \$1 = '1' THEN ruststream.ack() ELSE ruststream.dead_letter() END;
 SELECT ruststream.attach_queue('target', 'id', attempt_column => 'attempt', payload_column => 'payload',
-	partition_key_column => 'key', processed_at_column => 'done'$forms{$form});
-SELECT ruststream.subscribe('target', 'target', 'handle', workers => 0, dead_letter => 'dead');
+	partition_key_column => 'key', outcome_column => 'outcome', processed_at_column => 'done'$forms{$form});
+SELECT ruststream.subscribe('target', 'target', 'handle', workers => 0);
 SQL
 }
 
-sub on_tables
-{
-	return join ';', map { $_[0] =~ s/%s/$_/gr } qw(target dead);
-}
+sub on_target { return $_[0] =~ s/%s/target/gr; }
 
 my $trigger = 'CREATE CONSTRAINT TRIGGER spring AFTER INSERT OR UPDATE OR DELETE ON %s';
 my $policy = 'ALTER TABLE %s ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; CREATE POLICY trap ON %s USING';
 my %places = (
-	trigger => on_tables("$trigger FOR EACH ROW EXECUTE FUNCTION spring()"),
-	deferred => on_tables("$trigger INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION spring()"),
-	planner => on_tables("$policy (trap(0) = 0)") . '; DISCARD PLANS',
-	policy => on_tables("$policy (trap(length(tableoid::text)) = 0)"),
+	trigger => on_target("$trigger FOR EACH ROW EXECUTE FUNCTION spring()"),
+	deferred => on_target("$trigger INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION spring()"),
+	planner => on_target("$policy (trap(0) = 0)") . '; DISCARD PLANS',
+	policy => on_target("$policy (trap(length(tableoid::text)) = 0)"),
 	default => 'ALTER TABLE target ALTER attempt SET DEFAULT 1 + trap(0)',
 	cast =>
 	  'CREATE FUNCTION shown(mood) RETURNS json RETURN to_json(trap(length($1::text))); CREATE CAST (mood AS json) WITH FUNCTION shown',
@@ -95,7 +90,7 @@ my $worker = q{SELECT ruststream.alter_subscription('target', workers => 1);
 my @calls = (
 	[ 'publish', 'row_lock', q{SELECT ruststream.publish('target', '1')}, 'default', @writes ],
 	[ 'purge', 'row_lock', q{SELECT ruststream.purge('target', '0')}, @writes ],
-	[ 'redrive', 'row_lock', q{SELECT ruststream.redrive('dead')}, @writes ],
+	[ 'redrive', 'row_lock', q{SELECT ruststream.redrive('target')}, @writes ],
 	[ 'settle', 'row_lock', "SELECT ruststream.settle('target', id) $claim", 'cast', @writes ],
 	[ 'settle', 'lease', "SELECT ruststream.settle('target', id, ruststream.dead_letter(), lease) $claim", @writes ],
 	[ 'extend', 'lease', "SELECT ruststream.extend('target', id, lease) $claim", 'cast', @writes ],

@@ -165,37 +165,32 @@ sql(q{CALL ruststream.drain('jobs')}, 'dora');
 sql(<<'SQL');
 CREATE TABLE parts (id bigint PRIMARY KEY, payload jsonb) PARTITION BY RANGE (id);
 CREATE TABLE parts_all PARTITION OF parts DEFAULT;
-CREATE TABLE dead (id bigint, payload jsonb) PARTITION BY RANGE (id);
-CREATE TABLE dead_all PARTITION OF dead DEFAULT;
 SELECT ruststream.attach_queue('parts', 'id', payload_column => 'payload', delete_finished => true);
 CREATE FUNCTION parts_handle(job parts) RETURNS ruststream.outcome LANGUAGE sql AS 'SELECT ruststream.ack()';
-SELECT ruststream.subscribe('parts', 'parts', 'parts_handle', dead_letter => 'dead');
+SELECT ruststream.subscribe('parts', 'parts', 'parts_handle');
 INSERT INTO parts VALUES (1);
 SQL
 wait_for_empty($node, 'parts', 'a superuser delivers from a partitioned table');
-for my $table ('parts_all', 'dead_all')
-{
-	sql("ALTER TABLE $table OWNER TO bob");
-	put('parts', 'VALUES (2)');
-	wait_for(
-		$node,
-		"SELECT state = 'broken' AND explanation LIKE '%superuser%' FROM ruststream.status WHERE subscription = 'parts'",
-		"a superuser does not deliver if another role owns $table");
-	wait_for($node, worker_of('parts'), 'the worker of the superuser exits', '0');
-	sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
-	wait_for(
-		$node,
-		"SELECT broken FROM ruststream_internal.counters() AS c JOIN ruststream_internal.subscription AS s"
-		  . " ON s.id = c.subscription_id WHERE s.name = 'parts'",
-		'the supervisor starts no other worker',
-		qq{its owner "@{[ sql('SELECT current_user') ]}" is a superuser or may become one,}
-		  . " but the owner of table public.$table is not");
-	is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
-	sql("ALTER TABLE $table OWNER TO CURRENT_USER");
-	wait_for_empty($node, 'parts', "the task is delivered when a superuser owns $table again");
-	wait_for($node, state_of('parts'), 'status shows that the subscription runs again', 'running');
-	sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
-}
+sql("ALTER TABLE parts_all OWNER TO bob");
+put('parts', 'VALUES (2)');
+wait_for(
+	$node,
+	"SELECT state = 'broken' AND explanation LIKE '%superuser%' FROM ruststream.status WHERE subscription = 'parts'",
+	"a superuser does not deliver if another role owns parts_all");
+wait_for($node, worker_of('parts'), 'the worker of the superuser exits', '0');
+sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
+wait_for(
+	$node,
+	"SELECT broken FROM ruststream_internal.counters() AS c JOIN ruststream_internal.subscription AS s"
+	  . " ON s.id = c.subscription_id WHERE s.name = 'parts'",
+	'the supervisor starts no other worker',
+	qq{its owner "@{[ sql('SELECT current_user') ]}" is a superuser or may become one,}
+	  . " but the owner of table public.parts_all is not");
+is(sql('SELECT count(*) FROM parts'), '1', 'the task waits');
+sql("ALTER TABLE parts_all OWNER TO CURRENT_USER");
+wait_for_empty($node, 'parts', "the task is delivered when a superuser owns parts_all again");
+wait_for($node, state_of('parts'), 'status shows that the subscription runs again', 'running');
+sql(q{UPDATE ruststream_internal.subscription SET name = name WHERE name = 'parts'});
 
 sql('ALTER FUNCTION parts_handle OWNER TO bob');
 put('parts', 'VALUES (3)');
