@@ -262,15 +262,14 @@ RESET ruststream.trace;
 SELECT string_agg(did, ' ' ORDER BY did) FROM effect;
 SELECT * FROM state;
 SELECT * FROM failures();
--- at max_attempts, both are quarantined; after resume, they can leave the queue if no row refers to
--- them
+-- at max_attempts, both are dead; after redrive, they can leave the queue if no row refers to them
 UPDATE jobs SET attempt = 5, retry_after = 'epoch';
 SET client_min_messages = error;
 CALL ruststream.drain('s');
 RESET client_min_messages;
 SELECT * FROM state;
 TRUNCATE holds, effect;
-SELECT ruststream.resume('s');
+SELECT ruststream.redrive('jobs');
 CALL ruststream.drain('s');
 SELECT * FROM state;
 SELECT count(*) FROM failures();

@@ -127,8 +127,6 @@ SELECT ruststream.purge('ruststream_internal.change', '0');
 SELECT ruststream.redrive('ruststream_internal.change');
 SELECT ruststream.attach_queue('ruststream_internal.change', 'origin_xid', delete_finished => true);
 SELECT ruststream.detach_queue('ruststream_internal.change');
-SELECT ruststream.create_queue('jobs');
-CREATE FUNCTION job(payload jsonb) RETURNS void LANGUAGE sql AS '';
 SELECT count(*) FROM ruststream.dead_letters('items');
 \set VERBOSITY terse
 SELECT ruststream.unsubscribe('pairs');

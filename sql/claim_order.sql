@@ -245,7 +245,8 @@ SELECT ruststream.attach_queue('dupes', 'id', attempt_column => 'attempt', retry
 	payload_column => 'payload',
 	processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0');
 SELECT ruststream.subscribe('dupes', 'dupes', 'note_kind', workers => 0, retry_delay => '1 hour');
-ALTER TABLE dupes ADD CONSTRAINT alive CHECK (id <> 1 OR outcome IS NULL);
+INSERT INTO dupes (id, processed_at, outcome) VALUES (11, now(), 'dead');
+CREATE UNIQUE INDEX alive ON dupes ((id % 10)) WHERE outcome = 'dead';
 INSERT INTO dupes VALUES (1, 1, now(), '{"do": "dead_letter"}'), (2, 1, now(), '{"do": "dead_letter"}');
 SET ruststream.trace = on;
 CALL ruststream.drain('dupes');
@@ -263,7 +264,7 @@ SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
 SELECT id, attempt, sqlstate, message, detail, hint FROM ruststream.failure WHERE subscription = 'dupes' \gx
 SELECT state, explanation FROM ruststream.status WHERE subscription = 'dupes';
 CALL ruststream.drain('dupes');
-ALTER TABLE dupes DROP CONSTRAINT alive;
+DELETE FROM dupes WHERE id = 11;
 SELECT ruststream.resume('dupes');
 CALL ruststream.drain('dupes');
 SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
@@ -271,7 +272,7 @@ SELECT id, attempt, payload FROM dupes_dead ORDER BY id;
 CREATE FUNCTION fail_all(dupes[]) RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'no good'; END $$;
 SELECT ruststream.alter_subscription('dupes', handler => 'fail_all', batch_size => 3, transactional => false, max_attempts => 1);
 INSERT INTO dupes VALUES (3), (4), (5);
-ALTER TABLE dupes ADD CONSTRAINT alive CHECK (id <> 4 OR outcome IS NULL);
+ALTER TABLE dupes ADD CONSTRAINT four CHECK (id <> 4 OR outcome IS NULL);
 CALL ruststream.drain('dupes');
 SELECT id, attempt FROM dupes WHERE outcome IS NULL ORDER BY id;
 SELECT id, attempt FROM dupes_dead ORDER BY id;

@@ -95,5 +95,5 @@ SELECT ruststream.derive('part', 'texts', '{id}', workers => 0), ruststream.atta
 SELECT ruststream.subscribe('parted', 'parted', NULL);
 SELECT ruststream.unsubscribe('part'), ruststream.detach_queue('parted');
 
-SELECT ruststream.unsubscribe('vec'), ruststream.detach_queue('vec'), ruststream.detach_queue('other');
+SELECT ruststream.unsubscribe('vec'), ruststream.detach_queue('vec');
 DROP SCHEMA rs_slow CASCADE;

@@ -203,7 +203,7 @@ SELECT subscription, ready, waiting, dead FROM ruststream.status WHERE subscript
 SELECT ruststream.alter_subscription('all', reset => '{dead_letter}');
 SELECT subscription, ready, waiting, dead FROM ruststream.status WHERE subscription = 'all';
 CALL ruststream.drain('all', 1);
-SELECT handled(), waiting();
+SELECT group_name, outcome FROM jobs ORDER BY id;
 DELETE FROM jobs;
 -- more groups than one search reads
 SELECT count(add('g' || lpad(i::text, 4, '0'), '', delay => CASE i % 50 WHEN 0 THEN NULL ELSE interval '1 hour' END)) FROM generate_series(1, 1000) AS i;

@@ -61,7 +61,7 @@ CALL ruststream.drain('odd_single', 5);
 -- These dead letters were not moved by a subscription.
 INSERT INTO grouped (id, grp, headers) VALUES (6, 'odd', '{"ruststream-origin-group":"\u0000"}');
 INSERT INTO single (id, headers, processed_at, outcome) VALUES (6, '{"ruststream-reason":"\u0000"}', now(), 'dead');
-SELECT q, d.id, w.cause, w.explanation LIKE E'%: no\001.'
+SELECT q, d.id, w.cause, w.explanation LIKE E'%: no\001%'
 FROM unnest('{grouped,single}'::text[]) AS q, ruststream.dead_letters('odd_' || q) AS d, ruststream.why(q::regclass, d.id) AS w ORDER BY 1, 2;
 SELECT ruststream.redrive('grouped'), ruststream.redrive('single');
 SELECT id, g.grp, g.headers, s.headers FROM grouped AS g JOIN single AS s USING (id) ORDER BY id;

@@ -112,7 +112,7 @@ SELECT * FROM writes;
 SELECT * FROM parent;
 
 -- triggers that raise errors
-CREATE TRIGGER t BEFORE DELETE ON jobs FOR EACH ROW EXECUTE FUNCTION raise('before delete', 'RS001');
+CREATE TRIGGER t BEFORE DELETE OR UPDATE OF outcome ON jobs FOR EACH ROW EXECUTE FUNCTION raise('before delete', 'RS001');
 CALL try('{"do": "ack"}');
 CALL try('{"do": "discard"}');
 CALL try('{"do": "dead_letter"}');
@@ -123,7 +123,7 @@ DROP TRIGGER t ON jobs;
 CREATE TRIGGER t AFTER DELETE ON jobs FOR EACH STATEMENT EXECUTE FUNCTION raise('after the statement', 'RS002');
 CALL try('{"do": "ack"}');
 DROP TRIGGER t ON jobs;
-CREATE CONSTRAINT TRIGGER t AFTER DELETE ON jobs DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+CREATE CONSTRAINT TRIGGER t AFTER DELETE OR UPDATE OF outcome ON jobs DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
 	EXECUTE FUNCTION raise('at commit', 'RS003');
 CALL try('{"do": "ack"}');
 CALL try('{"do": "discard"}');
@@ -270,7 +270,7 @@ CALL try('{"do": "ack"}');
 DROP TRIGGER t ON jobs;
 -- a failure in the COMMIT
 SELECT setval('failures', 1, false);
-CREATE CONSTRAINT TRIGGER t AFTER DELETE ON jobs DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION failing(2, '40001');
+CREATE CONSTRAINT TRIGGER t AFTER DELETE OR UPDATE OF outcome ON jobs DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION failing(2, '40001');
 CALL try('{"do": "discard"}');
 DROP TRIGGER t ON jobs;
 -- a failure in the handler's deferred constraints
@@ -305,7 +305,7 @@ CALL try('{"do": "ack", "sql": "SELECT rs_settlement.fail_times(9, $$40001$$)"}'
 SELECT ruststream.detach_queue('jobs');
 SET client_min_messages = error;
 SELECT ruststream.attach_queue('jobs', 'id', retry_after_column => 'retry_after', attempt_column => 'attempt',
-	payload_column => 'payload', isolation => 'serializable', delete_finished => true);
+	payload_column => 'payload', isolation => 'serializable', processed_at_column => 'processed_at', retention => '0');
 SELECT ruststream.subscribe('settlement', 'jobs', 'handle', workers => 0, retry_delay => '1 hour');
 RESET client_min_messages;
 CREATE TABLE levels (n int GENERATED ALWAYS AS IDENTITY, level text, by text);

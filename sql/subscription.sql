@@ -120,12 +120,12 @@ SELECT refused(format('SELECT ruststream.subscribe(%s)', a)) FROM (VALUES
     ($$'a', 'bare', 'note'$$),
     ($$'a', 'jobs', 'note', group_name => 'g'$$),
     ($$'a', 'jobs', 'note', workers => -1$$),
-    ($$'a', 'jobs', 'note', max_attempts => 3$$),
+    ($$'a', 'bare', 'on_bare', max_attempts => 3$$),
     ($$'a', 'jobs', 'note', max_attempts => 0$$),
     ($$'a', 'bare', 'on_bare', dead_letter => 'missing'$$),
     ($$'a', 'mail', 'note', dead_letter => 'a'$$),
     ($$'a', 'jobs', 'note', on_error => 'ack'$$),
-    ($$'a', 'jobs', 'note', on_error => 'dead_letter'$$),
+    ($$'a', 'bare', 'on_bare', on_error => 'dead_letter'$$),
     ($$'a', 'jobs', 'note', on_decode_error => 'explode'$$),
     ($$'a', 'jobs', 'note', backoff => 'random'$$),
     ($$'a', 'jobs', 'note', retry_delay => '-1 s'$$),
@@ -208,7 +208,6 @@ SELECT count(ruststream_internal.alter_subscription('ungrouped', NULL, options, 
 FROM unnest(ARRAY[NULL, '1', '["dead_letter"]',
     '{"owner": 10, "paused": true, "handler": "x", "dead_letter_group": "dead", "lease": "9 s"}']::jsonb[]) AS options;
 SELECT settings('ungrouped');
-SELECT refused($$SELECT ruststream.alter_subscription('full', reset => '{dead_letter}')$$);
 SELECT refused($$SELECT ruststream.alter_subscription('full', reset => '{handler}')$$);
 SELECT refused($$SELECT ruststream.alter_subscription('full', reset => ARRAY[NULL])$$);
 SELECT refused($$SELECT ruststream.alter_subscription('full', dead_letter => 'full')$$);

@@ -1,5 +1,5 @@
-# redrive, purge and the deletion of old history rows neither wait for running deliveries nor take
-# their rows.  Deliveries do not wait for these functions either.
+# redrive, purge and the deletion of old history rows do not take the rows of running deliveries, and
+# deliveries do not wait for them.  Only redrive waits for a row lock.
 
 setup
 {
@@ -49,7 +49,7 @@ teardown
 
 session drains
 step live	{ CALL ruststream.drain('live'); }
-step dead	{ CALL ruststream.drain('dead'); }
+step dead	{ CALL ruststream.drain('dead', 1); }
 step keyed	{ CALL ruststream.drain('dead keyed'); }
 step leased	{ CALL ruststream.drain('dead leased'); }
 
@@ -88,7 +88,7 @@ step failures	{ SELECT subscription, id FROM ruststream.failure; }
 permutation hold1 dead redrive(dead) free1 show
 permutation hold1 keyed redrivek show free1
 permutation hold1 leased redrivel show free1
-# The functions do not wait for a locked row.
+# purge does not wait for a locked row.
 permutation lock11 purge show unlock11
 # A delivery does not wait for an uncommitted redrive or purge.
 permutation begin redrive purge live dead commit live show

@@ -18,13 +18,13 @@ sub ask { return $node->safe_psql('postgres', $_[0]); }
 # The crate's statements: the claim from a group, and the group lock and the first row of a FIFO group.
 my $claim = <<'SQL';
 PREPARE claim AS
-SELECT id FROM jobs WHERE group_name = $1 AND retry_after <= $2
+SELECT id FROM jobs WHERE group_name = $1 AND processed_at IS NULL AND retry_after <= $2
 ORDER BY priority, retry_after, id LIMIT $3 FOR UPDATE SKIP LOCKED;
 SQL
 my $claim_head = <<'SQL';
 PREPARE group_lock AS SELECT pg_try_advisory_xact_lock(hashtextextended('jobs:' || $1, 0));
 PREPARE claim AS
-SELECT id FROM jobs WHERE id = (SELECT id FROM jobs WHERE group_name = $1 ORDER BY priority, retry_after, id LIMIT 1)
+SELECT id FROM jobs WHERE id = (SELECT id FROM jobs WHERE group_name = $1 AND processed_at IS NULL ORDER BY priority, retry_after, id LIMIT 1)
 	AND retry_after <= $2 FOR UPDATE SKIP LOCKED;
 SQL
 
@@ -49,8 +49,10 @@ ask("CALL ruststream.drain('mail', 1)");
 is(ask('SELECT id FROM done'), '3', 'the extension starts with the same task');
 
 # With the index of create_queue, neither the crate nor the extension sorts or scans the table.
-is(ask("SELECT count(*) FROM pg_index WHERE indrelid = 'jobs'::regclass AND NOT indisprimary"),
-	'1', 'both sides share one index');
+is( ask("SELECT count(*) FROM pg_index WHERE indrelid = 'jobs'::regclass AND pg_get_expr(indpred, indrelid) = '(processed_at IS NULL)'"
+	),
+	'1',
+	'both sides share one index');
 my $plan = ask("SET enable_seqscan = off; $claim EXPLAIN (COSTS OFF) EXECUTE claim('mail', now(), 10)");
 like($plan, qr/Index Scan using jobs_group/, 'the crate uses this index') or diag($plan);
 unlike($plan, qr/Sort/, 'the crate does not sort');
@@ -73,7 +75,7 @@ ask(<<"SQL");
 CREATE OR REPLACE FUNCTION handle(payload jsonb, delivery ruststream.delivery) RETURNS void LANGUAGE plpgsql AS \$\$
 BEGIN
 	INSERT INTO done (id, payload, the_crate_sees) VALUES (delivery.id::bigint, payload, 'attempt ' || delivery.attempt
-		|| ', ' || ruststream.autonomous('SELECT FROM jobs WHERE group_name = ''mail'' AND retry_after <= now()
+		|| ', ' || ruststream.autonomous('SELECT FROM jobs WHERE group_name = ''mail'' AND processed_at IS NULL AND retry_after <= now()
 			ORDER BY priority, retry_after, id FOR UPDATE SKIP LOCKED'));
 END \$\$;
 SQL
@@ -82,7 +84,7 @@ is(ask('SELECT the_crate_sees FROM done WHERE id = 6'),
 	'attempt 2, 0', 'the extension delivers a task that the crate has returned, and the crate skips it meanwhile');
 is(ask("SELECT pg_stat_force_next_flush(); SELECT seq_scan FROM pg_stat_user_tables WHERE relname = 'jobs'"),
 	$scans, 'the extension uses this index as well');
-is(ask("SELECT string_agg(id::text, ' ' ORDER BY id) FROM jobs WHERE group_name <> 'bulk'"),
+is(ask("SELECT string_agg(id::text, ' ' ORDER BY id) FROM jobs WHERE group_name <> 'bulk' AND processed_at IS NULL"),
 	'4 5', 'the remaining tasks are not due or have another group');
 
 # FIFO groups: only one task at a time, whether the crate or the extension processes it.
@@ -96,11 +98,29 @@ is($crate->query_safe("EXECUTE group_lock('mail')"), 't', 'the crate takes the g
 is($crate->query_safe("EXECUTE claim('mail', now())"), '1', 'the crate takes the first row of the group');
 ask("CALL ruststream.drain('mail')");
 is(ask('SELECT count(*) FROM done'), '0', 'the extension delivers nothing from the group meanwhile');
-$crate->query_safe('DELETE FROM jobs WHERE id = 1');
+$crate->query_safe('UPDATE jobs SET processed_at = now() WHERE id = 1');
 $crate->query_safe('COMMIT');
 ask("CALL ruststream.drain('mail')");
 is(ask('SELECT string_agg(id::text, \' \' ORDER BY number) FROM done'),
 	'2 3', 'afterwards the extension delivers the next rows');
+
+# Outcomes: the crate knows only processed_at.
+ask(<<'SQL');
+CREATE FUNCTION reject(jsonb) RETURNS ruststream.outcome RETURN ruststream.dead_letter();
+SELECT ruststream.alter_subscription('mail', handler => 'reject');
+SELECT ruststream.publish('jobs', to_jsonb(i), 'mail') FROM generate_series(4, 6) AS i;
+CALL ruststream.drain('mail', 1);
+SELECT ruststream.cancel('jobs', 5);
+SQL
+is($crate->query_safe("EXECUTE claim('mail', now())"), '6', 'the crate skips dead and cancelled tasks');
+$crate->query_safe('UPDATE jobs SET processed_at = now() WHERE id = 6');
+is(ask("SELECT cause FROM ruststream.why('jobs', '6')"), 'completed', 'a task that the crate has ended is completed');
+ask("UPDATE jobs SET processed_at = now() - interval '2 days'; CALL ruststream.drain('mail')");
+is(ask('SELECT id, outcome FROM jobs'), '4|dead', "the crate's rows expire too, and only the dead task stays");
+ask("SELECT ruststream.redrive('jobs')");
+is($crate->query_safe("EXECUTE claim('mail', now())"), '4', 'the crate gets a redriven task');
+$crate->query_safe('UPDATE jobs SET processed_at = now() WHERE id = 4');
+is(ask("SELECT ruststream.redrive('jobs')"), '0', 'it is not dead after the crate has ended it');
 $crate->quit;
 
 $node->stop;

@@ -1,0 +1,63 @@
+# The tasks of a distributed queue end in their rows, expire, are redriven, and can have unique keys.
+use strict;
+use warnings;
+
+use CitusCluster;
+use RuststreamTest;
+use Test::More;
+
+my ($coordinator, @nodes) = new_cluster();
+
+sub ask { return sql($coordinator, @_); }
+
+my $outcomes = q{SELECT string_agg(concat(n, ' ', outcome), ', ' ORDER BY outcome)
+	FROM (SELECT coalesce(outcome, 'open') AS outcome, count(*) AS n FROM jobs GROUP BY 1) AS o};
+
+# The workers do not poll during this test, so each change must wake them.
+ask('CREATE TABLE accounts (tenant integer PRIMARY KEY)',
+	q{SELECT create_distributed_table('accounts', 'tenant')},
+	q{SELECT ruststream.create_queue('jobs', colocate_with => 'accounts', unique_key => true)},
+	q{CREATE FUNCTION handle(payload jsonb) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
+		BEGIN
+			IF payload = '"fail"' THEN RAISE 'it fails'; END IF;
+			RETURN CASE payload WHEN '"discard"' THEN ruststream.discard() ELSE ruststream.ack() END;
+		END $$},
+	q{SELECT ruststream.subscribe('work', 'jobs', 'handle', max_attempts => 2, retry_delay => '0', poll_interval => '1 h')},
+	q{INSERT INTO jobs (tenant, payload) SELECT t, to_jsonb(a) FROM generate_series(1, 10) AS t, unnest('{ack,discard,fail}'::text[]) AS a}
+);
+wait_for($coordinator, $outcomes, 'tasks end in their rows', '10 completed, 10 dead, 10 discarded');
+is(ask('SELECT count(DISTINCT node) FROM ruststream.failure'), '2', 'on both nodes');
+is(ask(q{SELECT DISTINCT headers ->> 'ruststream-reason' FROM jobs WHERE outcome = 'dead'}),
+	'it fails', 'with their reason');
+
+# A change of the subscription starts a pass of pruning.
+ask(q{UPDATE jobs SET processed_at = now() - interval '2 days' WHERE outcome <> 'discarded'},
+	q{SELECT ruststream.alter_subscription('work', max_attempts => 1)});
+wait_for($coordinator, $outcomes, 'the nodes delete expired rows, but no dead or recent ones', '10 dead, 10 discarded');
+
+ask(q{UPDATE jobs SET payload = '"ack"'}, 'BEGIN', q{SELECT ruststream.redrive('jobs')}, 'ROLLBACK');
+is(ask($outcomes), '10 dead, 10 discarded', 'a rollback undoes redrive on all nodes');
+my @dead = split /\n/, ask(q{SELECT id FROM jobs WHERE outcome = 'dead'});
+is($coordinator->safe_psql('postgres', "SELECT ruststream.redrive('jobs', $dead[0])"),
+	'1', 'a superuser redrives one task');
+is(sql($nodes[1], "SELECT ruststream.redrive('jobs', $dead[1])"), '1', 'a node can do that too');
+wait_for($coordinator, $outcomes, 'only these tasks run', '2 completed, 8 dead, 10 discarded');
+is(ask(q{SELECT ruststream.redrive('jobs')}), '8', 'redrive counts the tasks of all shards');
+wait_for($coordinator, $outcomes, 'and wakes the workers of each node', '10 completed, 10 discarded');
+
+# A unique key holds within one distribution value.
+my $insert = q{INSERT INTO jobs (tenant, unique_key) VALUES (%d, 'once') ON CONFLICT DO NOTHING RETURNING tenant};
+is(join(',', map { ask(sprintf $insert, $_) } 1, 1, 2), '1,,2', 'each tenant takes a unique key once');
+ask('ALTER TABLE jobs ALTER tenant SET DEFAULT 3');
+my $publish = q{SELECT ruststream.publish('jobs', '1', unique_key => 'once') IS NOT NULL};
+is(join(',', map { ask($publish) } 1, 2), 't,f', 'also with publish');
+
+ask('CREATE TABLE by_id (id bigint PRIMARY KEY, key text)', q{SELECT create_distributed_table('by_id', 'id')});
+like(
+	error_of(
+		$coordinator,
+		q{SELECT ruststream.attach_queue('by_id', 'id', unique_key_column => 'key', delete_finished => true)}),
+	qr/^0A000 .*cannot have unique keys/,
+	'a queue that is distributed by its id refuses unique keys');
+
+done_testing();
