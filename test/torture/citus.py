@@ -45,7 +45,7 @@ TENANTS = 1000
 
 # The kinds of tasks, with their weights.  The function "work" in citus.sql interprets the words.
 KINDS = {'own': 30, 'other': 20, 'own other': 5, 'own reference': 3, 'reference': 1, 'own publishes': 8, 'own fails': 5, 'other fails': 3,
-	'own other rejected': 2, 'own other hopeless': 1}
+	'own other snoozes': 3, 'own other rejected': 2, 'own other hopeless': 1}
 
 
 def until(condition, what):
@@ -120,11 +120,22 @@ class Publisher(threading.Thread):
 		if connection.execute('COMMIT' if random.random() < 0.95 else 'ROLLBACK').statusmessage == 'COMMIT':
 			self.committed.update(token for _, token, _ in rows)
 
+	def cancel(self, connection):
+		"""Cancel the task that is due first, and record that as its effect in the same transaction."""
+		prefix = random.choice(['', '', 'local_']) if self.server.port == 1 else ''
+		first = f'SELECT id, tenant, token FROM {prefix}task WHERE processed_at IS NULL ORDER BY retry_after LIMIT 1'
+		for row, tenant, token in connection.execute(first).fetchall():
+			with connection.transaction():
+				if connection.execute(f"SELECT ruststream.cancel('{prefix}task', {row})").fetchone()[0]:
+					connection.execute(f"INSERT INTO {prefix}effect VALUES ({tenant}, '{token}', 'cancelled')")
+
 	def run(self):
 		while not self.is_done.wait(0.05):
 			with contextlib.suppress(psycopg.Error), self.server.connect('app') as connection:
 				while not self.is_done.wait(0.05):
 					self.publish(connection)
+					if random.random() < 0.2:
+						self.cancel(connection)
 
 
 class Cluster:
@@ -218,35 +229,41 @@ class Cluster:
 	# ------------------------------------------------------------------ the result
 
 	def finish(self):
-		"""Wait until the queues are empty and no transaction is in doubt.  Give up if the queues stop shrinking."""
+		"""Wait until only dead tasks are left after pruning, and no transaction is in doubt.  Give up if the queues stop shrinking."""
 		def waiting():
 			prepared = sum(len(server.sql('TABLE pg_prepared_xacts')) for server in self.servers)
-			return prepared + sum(self.sql(f'SELECT count(*) FROM app.{queue}')[0][0] for queue in ('task', 'local_task'))
+			return prepared + sum(self.sql(f"SELECT count(*) FROM app.{queue} WHERE outcome IS DISTINCT FROM 'dead'")[0][0]
+				for queue in ('task', 'local_task'))
 
 		for server in self.servers:
 			server.wait()
 		# Citus reads the nodes at different times, so one count can miss a task that a handler has published.
 		while left := waiting() or waiting():
-			until(lambda: waiting() < left, f'the delivery of {left} tasks')
+			until(lambda: waiting() < left, f'the delivery and pruning of {left} tasks')
 
 	def compare(self, committed):
 		"""Print the numbers of tasks, and return the problems."""
 		published = self.sql('SELECT token, kind FROM app.published') + self.sql('SELECT token, kind FROM app.local_published')
-		dead = self.sql("SELECT token, 'dead letter' FROM app.dead") + self.sql("SELECT token, 'dead letter' FROM app.local_dead")
+		dead = [row for queue in ('task', 'local_task') for row in self.sql(f"SELECT token, 'dead letter' FROM app.{queue} WHERE outcome = 'dead'")]
 		found = collections.Counter(dead + self.sql('SELECT token, place FROM app.effect') + self.sql("SELECT token, 'reference' FROM app.reference_effect")
+			+ self.sql('SELECT token, place FROM app.local_effect')
 			+ [(token.removesuffix(' child'), 'publishes') for token, _ in published if token.endswith(' child')])
 		expected = collections.Counter()
+		cancelled = {token for token, place in found if place == 'cancelled'}
 		for token, kind in set(published):
+			if token in cancelled:
+				expected[token, 'cancelled'] += 1
+				continue
 			# Any task can use up its attempts while a server is down.
 			is_dead = kind.endswith(('rejected', 'hopeless')) or (token, 'dead letter') in found
-			expected.update((token, word) for word in (['dead letter'] if is_dead else kind.split()) if word != 'fails')
+			expected.update((token, word) for word in (['dead letter'] if is_dead else kind.split()) if word not in ('fails', 'snoozes'))
 		wrong = {
 			'lost': list(expected - found),
 			'repeated': [row for row in found - expected if row in expected],
 			'unwanted': [row for row in found if row not in expected],
 			# ruststream never changes the table published.
 			'records lost by Citus': list(committed - {token for token, _ in published})}
-		print(f'{len(published)} tasks, {len(dead)} dead letters, {found.total() - len(dead)} writes of handlers: '
+		print(f'{len(published)} tasks, {len(dead)} dead letters, {len(cancelled)} cancelled, {found.total() - len(dead) - len(cancelled)} writes of handlers: '
 			+ ', '.join(f'{len(rows)} {name}' for name, rows in wrong.items()))
 		return [f'{name}: {rows[:10]}' for name, rows in wrong.items() if rows]
 

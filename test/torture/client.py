@@ -1,6 +1,7 @@
 """The client: processes of "ruststream work" that serve a SQLite file, or a MariaDB or MySQL server."""
 
 import contextlib
+import json
 import random
 import signal
 import sqlite3
@@ -9,7 +10,7 @@ import time
 
 import pymysql
 from process import Service, Trace, frozen
-from subject import WORKER, Subject, examine
+from subject import CANCELLED, SNOOZED, WORKER, Subject, examine
 
 LEASE = ['--locked-until', 'locked_until']
 KEY = ['--lock-key', 'torture-{id}']
@@ -53,12 +54,16 @@ class Worker(Service):
 class Client(Subject):
 	kinds = {WORKER: 1}
 	accidents = [ALTER]
+	awaited = [CANCELLED, SNOOZED]
 	pause = 0.015
 	workers = ()
 
 	def set_up(self):
 		# The kills (kind, time, queue) after which the queue has had no delivery yet.
 		self.open_kills = []
+		self.cancelled = {name: [] for name in self.queues}
+		# The tasks whose cancel has failed.  It may have committed before its server was killed.
+		self.in_doubt = {name: set() for name in self.queues}
 		self.url = self.start_engine(self.disk or self.place)
 		self.sql('CREATE TABLE published (queue VARCHAR(40), id BIGINT, PRIMARY KEY (queue, id))',
 			'CREATE TABLE effect (queue VARCHAR(40), id BIGINT, times INT, was_delayed INT, group_key VARCHAR(40), turn BIGINT, UNIQUE (queue, id))',
@@ -68,11 +73,14 @@ class Client(Subject):
 			# A constant keeps the tasks of a group or key in the order of their ids, whatever the clock does.
 			default = "'2000-01-01'" if 'fifo' in name or 'keys' in name else self.clock
 			self.sql(f"""CREATE TABLE {name} (id {self.identity}, group_name VARCHAR(40), partition_key VARCHAR(40), payload VARCHAR(40) NOT NULL,
-				attempt INT, retry_after {self.time_type} NOT NULL DEFAULT {default}, locked_until {self.time_type})""")
+				attempt INT, retry_after {self.time_type} NOT NULL DEFAULT {default}, locked_until {self.time_type},
+				processed_at {self.time_type}, outcome VARCHAR(20))""")
 			self.call('attach', name, '--id', 'id', '--payload', 'payload', '--attempt', 'attempt', '--retry-after', 'retry_after',
-				'--delete-finished', '--create-index', *roles)
+				'--processed-at', 'processed_at', '--outcome', 'outcome', '--retention', '0s' if 'keys' in name else '1s', '--create-index', *roles)
+			# A snoozed task would lose its place in a FIFO group.
+			handler = (HANDLER + self.handler_end).format(queue=name, snoozes='0' if 'fifo' in name else ':id % 50 = 1')
 			# Only the policy "retry" keeps a row's place in its FIFO group.
-			self.call('subscribe', name, name, '--handler', HANDLER.format(queue=name) + self.handler_end, '--lease', '1s', '--poll-interval', '100ms',
+			self.call('subscribe', name, name, '--handler', handler, '--lease', '1s', '--poll-interval', '100ms',
 				*(['--on-error', 'retry'] if 'fifo' in name else []))
 			for number in range(processes):
 				worker = Worker(name, [self.options.client, 'work', self.url, name, '--trace'], f'{self.place}/{name}-{number}')
@@ -80,11 +88,13 @@ class Client(Subject):
 				self.cleanup.callback(worker.end)
 		self.repeat(lambda: self.attempt(self.publish), 0.05)
 		self.repeat(lambda: self.attempt(self.alter_table), 2)
+		self.repeat(lambda: self.attempt(self.cancel), 0.1)
 
 	def call(self, command, *arguments):
 		result = subprocess.run([self.options.client, command, self.url, *arguments], check=False, capture_output=True, text=True)
 		if result.returncode != 0:
 			raise RuntimeError(result.stderr)
+		return result.stdout
 
 	def sql(self, *statements):
 		"""Execute statements in one transaction.  Return the rows of the last one."""
@@ -109,6 +119,21 @@ class Client(Subject):
 		cursor.execute(f'ALTER TABLE {name} ' + ('DROP note' if cursor.description[-1][0] == 'note' else 'ADD note INT'))
 		self.events[ALTER] += 1
 
+	def cancel(self, connection):
+		"""Cancel one of the oldest tasks of a queue, which may be running."""
+		name = random.choice(list(self.queues))
+		cursor = connection.cursor()
+		cursor.execute(f'SELECT id FROM {name} WHERE processed_at IS NULL ORDER BY id LIMIT 1 OFFSET {random.randrange(5)}')
+		rows = cursor.fetchall()
+		connection.commit()
+		for row, in rows:
+			try:
+				if json.loads(self.call('cancel', name, str(row), '--json'))['cancelled']:
+					self.cancelled[name].append(row)
+					self.events[CANCELLED] += 1
+			except RuntimeError:
+				self.in_doubt[name].add(row)
+
 	def publish(self, connection):
 		for name in self.queues:
 			self.add_tasks(connection.cursor(), name)
@@ -117,7 +142,7 @@ class Client(Subject):
 	@staticmethod
 	def add_tasks(cursor, name):
 		"""Add five tasks if fewer than 50 wait."""
-		cursor.execute(f'SELECT COUNT(*) FROM {name}')
+		cursor.execute(f'SELECT COUNT(*) FROM {name} WHERE processed_at IS NULL')
 		if cursor.fetchall()[0][0] < 50:
 			for _ in range(5):
 				# The client serves one FIFO group per subscription.
@@ -128,7 +153,9 @@ class Client(Subject):
 
 	def look(self):
 		for worker in self.workers:
-			self.has_met_full_disk |= ' is full' in worker.trace.read()
+			text = worker.trace.read()
+			self.has_met_full_disk |= ' is full' in text
+			self.events[SNOOZED] += text.count('SETTLE snooze')
 			if worker.trace.callers:
 				worker.trace.callers.clear()
 				for kind, killed_at, queue in self.open_kills:
@@ -166,15 +193,19 @@ class Client(Subject):
 
 	def result(self, name):
 		with self.reported():
-			self.until_none_left(lambda: self.sql(f'SELECT COUNT(*) FROM {name}')[0][0], f'the last tasks of {name}')
+			self.until_none_left(lambda: self.sql(f'SELECT COUNT(*) FROM {name} WHERE processed_at IS NULL')[0][0], f'the last tasks of {name}')
+		self.wait_for_pruning(name)
 		published = {row for row, in self.sql(f"SELECT id FROM published WHERE queue = '{name}'")}
-		return examine(name, published, self.sql(f"SELECT id, times, was_delayed, group_key, turn FROM effect WHERE queue = '{name}' ORDER BY turn"))
+		effects = self.sql(f"SELECT id, times, was_delayed, group_key, turn FROM effect WHERE queue = '{name}' ORDER BY turn")
+		in_doubt = self.in_doubt[name].difference(self.cancelled[name], (effect[0] for effect in effects))
+		return examine(name, published, effects, cancelled=[*self.cancelled[name], *in_doubt])
 
 
 class Sqlite(Client):
 	name = f'The client, SQLite {sqlite3.sqlite_version}'
 	queues = SQLITE
-	handler_end = 'ON CONFLICT (queue, id) DO UPDATE SET times = times + 1; SELECT ruststream_retry() WHERE :attempt = 1 AND :id % 50 = 0'
+	handler_end = """ON CONFLICT (queue, id) DO UPDATE SET times = times + 1; SELECT ruststream_retry() WHERE :attempt = 1 AND :id % 50 = 0;
+		SELECT ruststream_snooze(0.02) WHERE {snoozes} AND random() > 0"""
 	identity = 'INTEGER PRIMARY KEY AUTOINCREMENT'
 	time_type = 'TEXT'
 	clock = "(strftime('%Y-%m-%d %H:%M:%f', 'now'))"
@@ -193,7 +224,8 @@ class Mariadb(Client):
 	kinds = {WORKER: 99, SERVER: 1}
 	queues = MARIADB
 	handler_end = """ON DUPLICATE KEY UPDATE times = effect.times + 1;
-		SET @ruststream_outcome = IF(:attempt = 1 AND :id % 50 = 0, 'retry', NULL)"""
+		SET @ruststream_outcome = IF(:attempt = 1 AND :id % 50 = 0, 'retry', IF({snoozes} AND RAND() < 0.5, 'snooze', NULL)),
+			@ruststream_delay = 0.02"""
 	identity = 'BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY'
 	time_type = 'DATETIME(6)'
 	clock = '(UTC_TIMESTAMP(6))'

@@ -6,6 +6,7 @@
 -- was_delayed says that the task had a delay, so later tasks with its partition key could overtake it.
 
 CREATE TABLE published (queue text, id bigint, PRIMARY KEY (queue, id));
+CREATE TABLE cancelled (queue text, id bigint);
 CREATE TABLE effect (queue text, id bigint, times int, was_delayed boolean, group_key text, turn bigint, CONSTRAINT once UNIQUE (queue, id));
 CREATE INDEX ON effect (queue, group_key, turn) WHERE group_key IS NOT NULL;
 

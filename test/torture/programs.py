@@ -13,7 +13,7 @@ import time
 
 from process import STEPS, Service, Trace, frozen, kill
 from server import FAIL_OVER, POSTMASTER, Postgres
-from subject import WORKER, examine, read_file
+from subject import CANCELLED, WORKER, examine, read_file
 
 HERE = f'{sys.path[0]}/programs'
 SESSION = "a worker's session in the server"
@@ -105,18 +105,28 @@ class Program(Postgres):
 		self.worker.command = [*self.command, 'release']
 		self.events[LEFT_LOCKED] = self.attempt(f'SELECT FROM ({self.unfinished}) AS t').rowcount
 		self.until_none_left(lambda: self.count('true'), 'the tasks that were locked')
-		return [examine('tasks', self.published('tasks'), self.effects('tasks'))]
+		return [examine('tasks', self.published('tasks'), self.effects('tasks'), cancelled=self.cancelled('tasks'))]
 
 
 class Example(Program):
 	server_settings = "shared_preload_libraries = 'ruststream'\n"
 	add = "INSERT INTO tasks (payload) SELECT '{}' FROM new RETURNING id"
-	unfinished = 'SELECT id, (locked_until > now()) IS TRUE AS is_locked FROM tasks'
+	unfinished = 'SELECT id, (locked_until > now()) IS TRUE AS is_locked FROM tasks WHERE processed_at IS NULL'
+	awaited = [CANCELLED]
+
+	def set_up(self):
+		super().set_up()
+		self.repeat(lambda: self.cancel('tasks'), 0.5)
+
+	def finish(self):
+		results = super().finish()
+		self.wait_for_pruning('tasks')
+		return results
 
 	def install(self):
 		self.sql('CREATE EXTENSION ruststream', role='postgres')
-		self.sql("SELECT ruststream.create_queue('tasks', form => 'lease')", 'CREATE TABLE dead (LIKE tasks)',
-			"SELECT ruststream.subscribe('tasks', 'tasks', handler => NULL, max_attempts => 1000, dead_letter => 'dead')")
+		self.sql("SELECT ruststream.create_queue('tasks', form => 'lease', retention => '1 s')",
+			"SELECT ruststream.subscribe('tasks', 'tasks', handler => NULL, max_attempts => 1000)")
 
 
 class Python(Example):

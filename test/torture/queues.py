@@ -5,7 +5,7 @@ import time
 
 from process import Service, frozen, kill, state_of
 from server import FAIL_OVER, POSTMASTER, Postgres
-from subject import WORKER, Result, examine, read_file
+from subject import CANCELLED, SNOOZED, WORKER, Result, examine, read_file
 
 # A queue's name, further arguments of create_queue, and settings of its subscription.
 # The forms alternate, because on a slow machine only the first queues are served between two kills.
@@ -13,8 +13,8 @@ QUEUES = {
 	'row lock': ('', ''),
 	'lease': ("form => 'lease'", "lease => '1 s'"),
 	'advisory lock': ("form => 'advisory_lock', lock_key => 'torture {id}'", ''),
-	'row lock, dead letters': ('', "dead_letter => 'dead_rows'"),
-	'lease, dead letters': ("form => 'lease'", "lease => '1 s', max_attempts => 2, dead_letter => 'dead_leases'"),
+	'row lock, dead letters': ('', 'max_attempts => 100'),
+	'lease, dead letters': ("form => 'lease'", "lease => '1 s', max_attempts => 2"),
 	'row lock, FIFO groups': ('groups => true, fifo => true', "group_name => '*', on_error => 'retry'"),
 	'lease, FIFO groups': ("form => 'lease', groups => true, fifo => true", "lease => '1 s', group_name => '*', on_error => 'retry'"),
 	'row lock, partition keys': ('partition_key => true', ''),
@@ -23,7 +23,8 @@ QUEUES = {
 	'row lock, shared commits': ('', 'deliveries_per_commit => 20'),
 	'row lock, batches': ('', 'batch_size => 10, transactional => false'),
 }
-DEAD_LETTERS = {'row lock, dead letters': 'dead_rows', 'lease, dead letters': 'dead_leases'}
+# These queues delete a row when it ends.  The others prune it after a second.
+WITHOUT_HISTORY = {'row lock, dead letters', 'lease, partition keys', 'advisory lock, partition keys', 'row lock, shared commits'}
 
 ALL_WORKERS = 'all workers at once'
 CLOCK = 'the clock jumped'
@@ -42,6 +43,7 @@ class Queues(Postgres):
 	"""
 
 	settings = ''
+	awaited = [CANCELLED, SNOOZED]
 	accidents = {
 		CLOCK: None,
 		'ALTER TABLE rewrote a queue': """ALTER TABLE "{queue}" ALTER payload TYPE jsonb USING payload || '{{}}'""",
@@ -61,6 +63,7 @@ class Queues(Postgres):
 		self.sql('BEGIN', 'CREATE TABLE held ()', "PREPARE TRANSACTION 'held'")
 		self.sql(*(f"SELECT publish('{name}')" for name in QUEUES), 'SELECT change_articles(), transfer()')
 		self.repeat(self.publish, 0.5)
+		self.repeat(lambda: self.cancel(random.choice(list(QUEUES))), 0.3)
 		self.repeat(self.have_accident, 1)
 		self.repeat(self.end_at_repetition, 1)
 
@@ -69,12 +72,11 @@ class Queues(Postgres):
 
 	def create(self, name, queue, subscription):
 		handler = 'handle'
-		self.sql(f"""SELECT ruststream.create_queue('"{name}"' {queue and ',' + queue})""")
+		retention = '0' if name in WITHOUT_HISTORY else '1 s'
+		self.sql(f"""SELECT ruststream.create_queue('"{name}"', retention => '{retention}' {queue and ',' + queue})""")
 		if 'fifo' in queue or 'partition_key' in queue:
 			# A constant keeps the tasks of a group or key in the order of their ids, although the clock jumps.
 			self.sql(f"""ALTER TABLE "{name}" ALTER retry_after SET DEFAULT 'epoch'""")
-		if name in DEAD_LETTERS:
-			self.sql(f'CREATE TABLE {DEAD_LETTERS[name]} (LIKE "{name}")')
 		if 'batch_size' in subscription:
 			handler = 'handle_rows'
 			self.sql(f"""CREATE FUNCTION handle_rows(tasks "{name}"[]) RETURNS void LANGUAGE sql AS
@@ -97,6 +99,10 @@ class Queues(Postgres):
 			self.events[what] += 1
 		elif cursor := self.attempt(self.accidents[what].format(queue=random.choice(list(QUEUES)), number=random.randint(1, 3))):
 			self.events[what] += cursor.rowcount != 0
+
+	def read_log(self, text):
+		super().read_log(text)
+		self.events[SNOOZED] += text.count('SETTLE snooze')
 
 	# ----------------------------------------------------------------------- kills
 
@@ -142,10 +148,10 @@ class Queues(Postgres):
 		return self.ids(f"""SELECT unnest(quarantined) FROM ruststream_internal.subscription WHERE queue = 'app."{name}"'::regclass""", 'postgres')
 
 	def wait_for_end(self, name):
-		"""Wait until a queue has only rows that are quarantined.  Return their ids."""
+		"""Wait until a queue has only tasks that are quarantined.  Return their ids."""
 
 		def waiting():
-			return self.ids(f'SELECT id FROM "{name}"') - self.quarantined(name)
+			return self.ids(f'SELECT id FROM "{name}" WHERE processed_at IS NULL') - self.quarantined(name)
 
 		with self.reported():
 			self.until_none_left(lambda: len(waiting()), f'the last tasks of "{name}"')
@@ -161,14 +167,17 @@ class Queues(Postgres):
 		self.sql('SELECT ruststream.resume(subscription) FROM ruststream.status')
 		for name in filter(quarantined.get, quarantined):
 			self.wait_for_end(name)
-		results = [examine(name, self.published(name), self.effects(name), quarantined[name], self.dead_letters(name)) for name in QUEUES]
+		for name in QUEUES:
+			self.wait_for_pruning(f'"{name}"')
+		results = [examine(name, self.published(name), self.effects(name), quarantined[name], self.dead_letters(name), self.cancelled(name))
+			for name in QUEUES]
 		results += [self.result_of_schedule(), *self.results_of_changes()]
 		# This fails if the prepared transaction has not survived the whole run.
 		self.sql("ROLLBACK PREPARED 'held'")
 		return results
 
 	def dead_letters(self, name):
-		return [row for row, in self.sql(f'SELECT id FROM {DEAD_LETTERS[name]}')] if name in DEAD_LETTERS else []
+		return self.ids(f"""SELECT id FROM "{name}" WHERE outcome = 'dead' """)
 
 	def result_of_schedule(self):
 		"""Treat each second as a task."""
@@ -204,8 +213,8 @@ ruststream.crash_restart_delay = 0
 	in_place = ('author_category',)
 	accidents = {
 		**Queues.accidents,
-		'a handler was cancelled': """SELECT FROM (SELECT * FROM ruststream.running_delivery
-			ORDER BY random() LIMIT 1) AS d WHERE ruststream.cancel(queue::regclass, id)""",
+		'a handler was cancelled': """INSERT INTO cancelled SELECT subscription, substring(id, '^[0-9]+$')::bigint
+			FROM (SELECT * FROM ruststream.running_delivery ORDER BY random() LIMIT 1) AS d WHERE ruststream.cancel(queue::regclass, id)""",
 		'a worker was terminated': """SELECT FROM (SELECT pid FROM ruststream.stat_worker ORDER BY random() LIMIT 1) AS w
 			WHERE pg_terminate_backend(pid)""",
 	}

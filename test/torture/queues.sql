@@ -1,6 +1,6 @@
 -- The handlers and publishers of both editions.
 
--- A few tasks fail at their first attempt, after they have written.
+-- A few tasks fail at their first attempt, after they have written.  Others snooze, or die.
 CREATE FUNCTION handle(task jsonb, d ruststream.delivery) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 DECLARE
 	was_delayed boolean;
@@ -13,6 +13,11 @@ BEGIN
 		RAISE 'the first attempt fails';
 	ELSIF d.attempt = 1 AND d.id::bigint % 200 = 3 THEN
 		PERFORM pg_sleep(0.25);	-- longer than the timeout
+	-- A snoozed task would lose its place in a FIFO group.
+	ELSIF d.id::bigint % 50 = 4 AND d.subscription NOT LIKE '%FIFO%' AND random() < 0.7 THEN
+		RETURN ruststream.snooze('20 ms');
+	ELSIF d.id::bigint % 50 = 5 AND d.subscription LIKE '%dead letters' THEN
+		RETURN ruststream.dead_letter();
 	END IF;
 	RETURN ruststream.ack();
 END $$;
@@ -25,7 +30,7 @@ BEGIN
 	EXECUTE format($query$
 		WITH task AS (
 			INSERT INTO %1$I (payload, %2$I) SELECT jsonb_build_object('key', key), %3$s FROM (SELECT %4$s AS key FROM generate_series(1, 40)) AS new
-			WHERE (SELECT count(*) < 40 FROM %1$I WHERE id > (SELECT max(id) - 400 FROM published WHERE queue = %1$L))
+			WHERE (SELECT count(*) < 40 FROM %1$I WHERE processed_at IS NULL AND id > (SELECT max(id) - 400 FROM published WHERE queue = %1$L))
 			RETURNING id)
 		INSERT INTO published SELECT %1$L, id FROM task
 	$query$, queue, coalesce(key_column, 'priority'), CASE WHEN key_column IS NULL THEN '0' ELSE 'key' END,

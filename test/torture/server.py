@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import random
 import re
 import shutil
 import signal
@@ -10,7 +11,7 @@ import tempfile
 
 import psycopg
 from process import Service, Trace, kill, state_of
-from subject import Subject, read_file
+from subject import CANCELLED, Subject, read_file
 
 POSTMASTER = 'the postmaster'
 FAIL_OVER = 'all server processes, and a standby is promoted'
@@ -110,6 +111,16 @@ class Postgres(Subject):
 
 	def published(self, queue):
 		return self.ids(f"SELECT id FROM published WHERE queue = '{queue}'")
+
+	def cancelled(self, queue):
+		return [row for row, in self.sql(f"SELECT id FROM cancelled WHERE queue = '{queue}'")]
+
+	def cancel(self, queue):
+		"""Cancel the oldest task, which is probably running, or a later one.  Record that in the same transaction."""
+		if cursor := self.attempt(f"""INSERT INTO cancelled SELECT '{queue}', id
+			FROM (SELECT id FROM "{queue}" WHERE processed_at IS NULL ORDER BY id OFFSET {random.choice([0, 0, 1, 5])} LIMIT 1) AS task
+			WHERE ruststream.cancel('"{queue}"', id)"""):
+			self.events[CANCELLED] += cursor.rowcount
 
 	def effects(self, queue):
 		return self.sql(f"SELECT id, times, was_delayed, group_key, turn FROM effect WHERE queue = '{queue}' ORDER BY turn")

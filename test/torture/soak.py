@@ -24,6 +24,7 @@ import psycopg
 
 CLIENTS = 2  # per database
 REQUESTS_PER_SECOND = 10  # per client
+QUEUES = ['row_lock', 'lease', 'advisory_lock']
 INTERVALS = 24  # the rows of the report
 BASELINE_INTERVALS = 4
 PERIODS = 3  # the partitions that are kept
@@ -146,7 +147,10 @@ class Database:
 			ask(self.name, view.owner, f"SELECT ruststream.resume('{view.name}')", f"CALL ruststream.wait_for('{view.name}', '5 min')")
 		while (lost := self.differing('TABLE published', 'TABLE handled')) and time.monotonic() < deadline:
 			time.sleep(0.2)
-		wrong = sum(self.differing(f'TABLE {view.name}', query) + self.differing(query, f'TABLE {view.name}')
+		# The rows of the queues are wrong, too, if they are not pruned.
+		while (kept := sum(ask(self.name, None, f'SELECT count(*) FROM {queue}') for queue in QUEUES)) and time.monotonic() < deadline:
+			time.sleep(0.2)
+		wrong = kept + sum(self.differing(f'TABLE {view.name}', query) + self.differing(query, f'TABLE {view.name}')
 			for view, query in self.queries.items())
 		return ask(self.name, None, 'SELECT count(*) FROM published'), lost, self.differing('TABLE handled', 'TABLE published'), wrong
 
@@ -168,6 +172,8 @@ class Soak:
 				session.execute('CALL sell(%s)', [random.randrange(2000)])
 				session.execute(f'SELECT FROM {random.choice(database.views).name} LIMIT 10')
 				self.latencies[-1].append(time.monotonic() - began)
+				if random.random() < 0.1:
+					session.execute('CALL cancel_newest(%s)', [random.choice(QUEUES)])
 
 	def operate(self, database):
 		def deploy():

@@ -10,20 +10,23 @@ CREATE TABLE sale (period int, id bigserial, product int NOT NULL, amount numeri
 CREATE INDEX ON sale (product);
 CREATE INDEX ON sale (sold_at);
 
--- Neither has a key, so that a repeated task shows as two rows.
+-- Neither has a key, so that a repeated task shows as two rows.  A cancelled task counts as handled.
 CREATE TABLE published (queue text, id text);
 CREATE TABLE handled (queue text, id text);
 
--- Some tasks fail at their first attempt, after they have written.
-CREATE FUNCTION handle(task jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
+-- Some tasks fail at their first attempt, after they have written.  Others snooze.
+CREATE FUNCTION handle(task jsonb, d ruststream.delivery) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO handled VALUES (d.subscription, d.id);
 	IF d.attempt = 1 AND d.id::bigint % 20 = 1 THEN
 		RAISE 'the first attempt fails';
+	ELSIF d.id::bigint % 20 = 2 AND random() < 0.5 THEN
+		RETURN ruststream.snooze('1 s');
 	END IF;
+	RETURN ruststream.ack();
 END $$;
 
-SELECT ruststream.create_queue(form::text, form, lock_key => CASE form WHEN 'advisory_lock' THEN 'task-{id}' END),
+SELECT ruststream.create_queue(form::text, form, retention => '5 s', lock_key => CASE form WHEN 'advisory_lock' THEN 'task-{id}' END),
 	ruststream.subscribe(form::text, form::text::regclass, 'handle')
 FROM unnest(enum_range(NULL::ruststream.form)) AS form;
 
@@ -35,6 +38,12 @@ CREATE PROCEDURE sell(product int) LANGUAGE sql AS $$
 	SELECT queue, ruststream.publish(queue::regclass, '{}', delay => CASE WHEN $1 % 10 = 0 THEN interval '3 s' END)
 	FROM CAST((enum_range(NULL::ruststream.form))[1 + $1 % 3] AS text) AS queue;
 $$;
+
+-- Cancel the newest task of a queue, which may be waiting, running or completed.
+CREATE PROCEDURE cancel_newest(queue text) LANGUAGE plpgsql AS $$
+BEGIN
+	EXECUTE format('INSERT INTO handled SELECT %L, id FROM (SELECT max(id) AS id FROM %1$I) AS t WHERE ruststream.cancel(%1$L, id)', queue);
+END $$;
 
 GRANT SELECT, INSERT, UPDATE ON ALL TABLES IN SCHEMA public TO application;
 GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO application;

@@ -15,6 +15,8 @@ from process import STEPS
 
 WORKER = 'a worker'
 FULL_DISK = 'the disk was full, and a write failed'
+CANCELLED = 'a task was cancelled'
+SNOOZED = 'a task was snoozed'
 
 # A subject that makes no progress for this many seconds has failed.
 PATIENCE = 120
@@ -28,11 +30,11 @@ def read_file(name):
 		return file.read()
 
 
-def examine(queue, published, effects, quarantined=frozenset(), dead=()):
+def examine(queue, published, effects, quarantined=frozenset(), dead=(), cancelled=()):
 	"""Compare the published ids with the effects (id, times, was_delayed, key, turn), which are sorted by turn."""
-	ended = {effect[0] for effect in effects}.union(dead)
-	# Each task must have either one effect or one dead letter.
-	repeated = sum(effect[1] for effect in effects) + len(dead) - len(ended & published)
+	ended = {effect[0] for effect in effects}.union(dead, cancelled)
+	# Each task must have either one effect, or be dead, or be cancelled once.
+	repeated = sum(effect[1] for effect in effects) + len(dead) + len(cancelled) - len(ended & published)
 	out_of_order = 0
 	last = {}
 	for row, _, was_delayed, key, turn in effects:
@@ -61,6 +63,7 @@ class Subject(threading.Thread):
 	kinds = {}
 	# A run continues beyond the requested number of kills until each of these events has happened.
 	accidents = {}
+	awaited = []
 	# The longest time between a recovery and the next kill, in seconds.
 	pause = 0.1
 	# False if the subject promises only that each task runs at least once.
@@ -135,13 +138,19 @@ class Subject(threading.Thread):
 			self.until(lambda: count() < left, what, 0.3)
 			self.watch(0.3, interval=0.05)
 
+	def wait_for_pruning(self, table):
+		"""Wait until a queue has no ended rows except dead ones.  A dead row that was deleted counts as lost."""
+		query = f"SELECT COUNT(*) FROM {table} WHERE processed_at IS NOT NULL AND outcome <> 'dead'"
+		with self.reported():
+			self.until_none_left(lambda: self.sql(query)[0][0], f'the pruning of {table}')
+
 	def torture(self):
 		end = time.monotonic() + self.options.time
 		# Subjects with the same kinds get the same sequence of kills.  A short run has each kind, too.
 		dice = random.Random(0)
 		drawn = iter(lambda: dice.choices(list(self.kinds), self.kinds.values())[0], None)
 		for number, kind in enumerate(itertools.chain(self.kinds, drawn)):
-			is_complete = number >= self.options.kills and all(self.events[what] for what in self.accidents)
+			is_complete = number >= self.options.kills and all(self.events[what] for what in [*self.accidents, *self.awaited])
 			if is_complete or time.monotonic() > end or self.is_over.is_set():
 				return
 			if self.disk and number % 500 == 10:

@@ -24,6 +24,11 @@ class Counting(unittest.TestCase):
 		self.assertEqual(defects((1, 1, False, 1), (2, 1, False, 2), dead={2}), (0, 1, 0))
 		self.assertEqual(defects((1, 1, False, 1), dead=[2, 2]), (0, 1, 0))
 
+	def test_cancelled(self):
+		self.assertEqual(defects((1, 1, False, 1), cancelled=[2]), (0, 0, 0))
+		self.assertEqual(defects((1, 1, False, 1), (2, 1, False, 2), cancelled=[2]), (0, 1, 0))
+		self.assertEqual(defects((1, 1, False, 1), cancelled=[2, 2]), (0, 1, 0))
+
 	def test_at_the_same_time(self):
 		self.assertEqual(defects((1, 1, False, 1), (2, 1, False, 1)), (0, 0, 1))
 
