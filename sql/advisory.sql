@@ -166,7 +166,7 @@ CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_lock(rs_keys.key_of($
 CALL try('kept', '{"do": "ack", "sql": "SELECT pg_advisory_xact_lock(rs_keys.key_of($$keys-1$$)), pg_advisory_unlock(rs_keys.key_of($$keys-1$$))"}');
 SELECT held FROM held;
 
--- if a handler has ended its own row, an ack succeeds
+-- a transactional handler must not end its own row, because that looks like a cancel
 CALL try('full', '{"do": "ack", "sql": "DELETE FROM rs_keys.full"}');
 CALL try('full', '{"do": "retry_after", "delay": "1 hour", "sql": "DELETE FROM rs_keys.full"}');
 CALL try('full apart', '{"do": "retry_after", "delay": "1 hour", "sql": "DELETE FROM rs_keys.full"}');

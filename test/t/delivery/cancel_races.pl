@@ -8,6 +8,7 @@ use warnings;
 use FindBin;
 use lib "$FindBin::RealBin/../lib";
 use IPC::Run;
+use List::Util qw(any);
 use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
@@ -39,7 +40,7 @@ DECLARE
 BEGIN
 	WHILE EXISTS (SELECT FROM jobs WHERE processed_at IS NULL) LOOP
 		PERFORM pg_sleep(random() * 0.02);
-		target := (SELECT last_value FROM running) + round(random() * 2 - 0.7);
+		target := (SELECT last_value FROM running) + round(random() ^ 4 * 12 - random() * 0.7);
 		CONTINUE WHEN target % 3 = 0; -- these tasks are bystanders
 		is_cancelled := ruststream.cancel('jobs', target);
 		PERFORM pg_sleep(random() * 0.005);
@@ -70,10 +71,11 @@ my %forms = (
 	'lease' => [ "'lease'", '' ],
 	'advisory lock' => [ "'advisory_lock', lock_key => '{id}'", '' ]);
 
-# Let two sessions deliver while one cancels.  Return the numbers of wrong tasks, and of failures.
+# Let two sessions deliver while one cancels.  Return the numbers of wrong tasks and of failures, unless no
+# cancel has won.  Then try again.
 sub race
 {
-	my ($database, $form, $retention, $role) = @_;
+	my ($database, $form, $retention, $role, $tries) = @_;
 	my ($queue, $subscription) = @{ $forms{$form} };
 	my $payloads = join ', ', map { sprintf "('%.4f')", rand()**3 * 0.04 } 1 .. $tasks;
 
@@ -91,11 +93,16 @@ SQL
 	} ['CALL deliver()'], ['CALL deliver()'], [ "SET ROLE $role; SELECT setseed(@{[ rand ]})", 'CALL cancel_tasks()' ];
 	$_->finish or die "$database, $form: a session has failed (SEED=$seed)" for @sessions;
 
+	if ($node->safe_psql($database, 'SELECT bool_or(is_cancelled) FROM tried') ne 't')
+	{
+		die "$database, $form: no cancel succeeds" if ++$tries == 20;
+		return race($database, $form, $retention, $role, $tries);
+	}
 	return $node->safe_psql($database, <<"SQL");
 SELECT count(*) FILTER (WHERE effects + cancels <> 1) || ' wrong, '
 	|| count(*) FILTER (WHERE (outcome = 'cancelled') <> (cancels = 1)) || ' mislabelled, '
 	|| (SELECT count(*) FROM effect WHERE attempt > 1 AND id NOT IN (SELECT id FROM tried)) || ' charged, '
-	|| (SELECT count(*) FROM ruststream.failure) || ' failed, cancels: ' || (sum(cancels) > 0)
+	|| (SELECT count(*) FROM ruststream.failure) || ' failed'
 FROM generate_series(1, $tasks) AS n LEFT JOIN jobs ON id = n,
 	LATERAL (SELECT count(*) AS effects FROM effect WHERE id = n) AS e,
 	LATERAL (SELECT count(*) AS cancels FROM tried WHERE id = n AND is_cancelled) AS c
@@ -116,19 +123,26 @@ for (
 
 	for my $form (sort keys %forms)
 	{
-		is(race($database, $form, $_, $role), '0 wrong, 0 mislabelled, 0 charged, 0 failed, cancels: true',
+		is(race($database, $form, $_, $role), '0 wrong, 0 mislabelled, 0 charged, 0 failed',
 			"$name, $form, retention $_")
 		  or diag "SEED=$seed"
 		  for '1 day', '0';
 	}
 }
 
+sub finds_defect
+{
+	my ($database, $role) = @_;
+
+	return any { race($database, 'advisory lock', '1 day', $role) !~ /^0 wrong/ } 1 .. 5;
+}
+
 # Plant the same defect in both editions: accept an ack that finds its row cancelled.
 $node->safe_psql('postgres', q{ALTER DATABASE postgres SET ruststream.defect = 'ack_after_cancel'});
-like(race('postgres', 'advisory lock', '1 day', 'outsider'), qr/^[1-9]/, 'the test finds a defect of the extension');
+ok(finds_defect('postgres', 'outsider'), 'the test finds a defect of the extension');
 $node->safe_psql('plain', <<'SQL');
 SELECT replace(pg_get_functiondef('ruststream_internal.settle'::regproc), 'queue.lock_key IS NOT NULL', 'false') \gexec
 SQL
-like(race('plain', 'advisory lock', '1 day', 'NONE'), qr/^[1-9]/, 'it finds a defect of the plain edition');
+ok(finds_defect('plain', 'NONE'), 'it finds a defect of the plain edition');
 
 done_testing();

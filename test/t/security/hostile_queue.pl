@@ -30,6 +30,7 @@ my @commands = (
 	q{ANALYZE target; SELECT ruststream.publish('target', '1')},
 	q{SELECT ruststream.purge('target', '0')},
 	q{SELECT ruststream.redrive('target')},
+	q{SELECT ruststream.cancel('target', 'b')},
 	'SELECT count(state) FROM ruststream.status');
 
 my %forms = (row_lock => '', lease => ", locked_until_column => 'until'", advisory_lock => ", lock_key => '{id}'");
@@ -93,6 +94,7 @@ my @calls = (
 	[ 'redrive', 'row_lock', q{SELECT ruststream.redrive('target')}, @writes ],
 	[ 'settle', 'row_lock', "SELECT ruststream.settle('target', id) $claim", 'cast', @writes ],
 	[ 'settle', 'lease', "SELECT ruststream.settle('target', id, ruststream.dead_letter(), lease) $claim", @writes ],
+	[ 'cancel', 'lease', q{SELECT ruststream.cancel('target', 'a')}, @writes ],
 	[ 'extend', 'lease', "SELECT ruststream.extend('target', id, lease) $claim", 'cast', @writes ],
 	[ 'wait', 'lease', q{CALL ruststream.wait('target', '0')}, qw(planner policy) ],
 	[ 'why', 'row_lock', q{SELECT ruststream.why('target', 'a')}, qw(planner policy) ],
