@@ -31,7 +31,8 @@ for my $queue (sort keys %forms)
 	is(ask("SELECT ruststream.cancel('$queue', 1, 'too slow')"), 't', "$queue: a running task can be cancelled");
 	wait_for_empty($coordinator, 'ruststream.running_delivery', "$queue: its handler is interrupted");
 	is(ask("SELECT count(*) FROM ruststream.failure WHERE subscription = '$queue'"), 0, "$queue: that is no failure");
-	is( ask('BEGIN', q{SET LOCAL lock_timeout = '1 min'},
+	is( ask('BEGIN',
+			q{SET LOCAL lock_timeout = '1 min'},
 			"SELECT ruststream.cancel('$queue', 2)",
 			"SELECT current_setting('lock_timeout' || left(id::text, 0)) FROM $queue WHERE id = 2"),
 		'1min',

@@ -89,8 +89,10 @@ GRANT ALL ON jobs TO outsider;
 INSERT INTO jobs (payload) VALUES $payloads;
 SQL
 	my @sessions = map {
-		IPC::Run::start([ qw(psql -Xq -v ON_ERROR_STOP=1 -o /dev/null), $node->connstr($database), map { ('-c', $_) } @$_ ])
-	} ['CALL deliver()'], ['CALL deliver()'], [ "SET ROLE $role; SELECT setseed(@{[ rand ]})", 'CALL cancel_tasks()' ];
+		IPC::Run::start(
+			[ qw(psql -Xq -v ON_ERROR_STOP=1 -o /dev/null), $node->connstr($database), map { ('-c', $_) } @$_ ])
+	  } ['CALL deliver()'], ['CALL deliver()'],
+	  [ "SET ROLE $role; SELECT setseed(@{[ rand ]})", 'CALL cancel_tasks()' ];
 	$_->finish or die "$database, $form: a session has failed (SEED=$seed)" for @sessions;
 
 	if ($node->safe_psql($database, 'SELECT bool_or(is_cancelled) FROM tried') ne 't')
@@ -123,7 +125,8 @@ for (
 
 	for my $form (sort keys %forms)
 	{
-		is(race($database, $form, $_, $role), '0 wrong, 0 mislabelled, 0 charged, 0 failed',
+		is( race($database, $form, $_, $role),
+			'0 wrong, 0 mislabelled, 0 charged, 0 failed',
 			"$name, $form, retention $_")
 		  or diag "SEED=$seed"
 		  for '1 day', '0';

@@ -82,7 +82,8 @@ INSERT INTO app.fifo (payload, group_name, priority, retry_after)
 VALUES ('{}', 'fifo', 0, now()), ('{}', 'fifo', 1, now() + '1 day'), ('{}', 'fifo', 2, now());
 SELECT ruststream.subscribe('fifo', 'app.fifo', 'app.serve', poll_interval => '1 h');
 SQL
-wait_until($node, q{SELECT bool_and(state = 'idle') AND (SELECT count(*) = 1 FROM app.done) FROM ruststream.stat_worker});
+wait_until($node,
+	q{SELECT bool_and(state = 'idle') AND (SELECT count(*) = 1 FROM app.done) FROM ruststream.stat_worker});
 sql(q{SELECT ruststream.cancel('app.fifo', 2)});
 wait_for_empty($node, 'app.fifo', 'cancel wakes a worker for the next task of the group');
 sql(q{SELECT ruststream.unsubscribe('fifo')});
@@ -94,7 +95,10 @@ SELECT ruststream.schedule('hang', '1 s', 'hang');
 SQL
 wait_until($node, $sleeps, 1);
 is(sql(q{SELECT ruststream.cancel('ruststream.schedule', 'hang')}), 't', "a schedule's run can be cancelled");
-wait_for($node, q{SELECT acked > 0 FROM ruststream.stat_subscription WHERE subscription = 'hang'}, 'the schedule continues');
+wait_for(
+	$node,
+	q{SELECT acked > 0 FROM ruststream.stat_subscription WHERE subscription = 'hang'},
+	'the schedule continues');
 is(has_failed('hang', 'the delivery was cancelled'), 1, 'the cancelled run has failed');
 sql(q{SELECT ruststream.unschedule('hang')});
 

@@ -49,7 +49,8 @@ sub publish
 # The handler ignores the signal, but its task must be cancelled.  A second wait for the row follows the signal.
 my $id = publish(0, @signals);
 wait_until($node, $handler_runs);
-my $canceller = IPC::Run::start([ 'psql', '-XAtc', "SELECT ruststream.cancel('deaf', $id)", $node->connstr('postgres') ],
+my $canceller =
+  IPC::Run::start([ 'psql', '-XAtc', "SELECT ruststream.cancel('deaf', $id)", $node->connstr('postgres') ],
 	'>', \my $is_cancelled);
 wait_until($node,
 	q{SELECT count(*) > 0 FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE waitstart > query_start + '300 ms'});
