@@ -123,7 +123,6 @@ SELECT ruststream.settle('items', '1', ruststream.ack());
 SELECT ruststream.extend('items', '1', '1');
 CALL ruststream.wait('items', '0');
 SELECT ruststream.publish('ruststream_internal.change', '{}');
-SELECT ruststream.purge('ruststream_internal.change', '0');
 SELECT ruststream.redrive('ruststream_internal.change');
 SELECT ruststream.attach_queue('ruststream_internal.change', 'origin_xid', delete_finished => true);
 SELECT ruststream.detach_queue('ruststream_internal.change');

@@ -45,7 +45,7 @@ SELECT ruststream.settle('embed', id, lease => lease) FROM claimed WHERE id = '3
 --
 -- No row may leave the table.
 --
-SELECT ruststream.purge('vec', '0');
+SELECT ruststream.attach_queue('vec', 'id', processed_at_column => 'done', locked_until_column => 'until', retention => '1 day');
 SELECT ruststream.unsubscribe('embed'), ruststream.attach_queue('vec', 'id', delete_finished => true, locked_until_column => 'until'),
 	ruststream.subscribe('embed', 'vec', NULL);
 
@@ -89,7 +89,7 @@ SELECT ruststream.unsubscribe('part'), ruststream.derive('parted', 'texts', '{id
 SELECT ruststream.subscribe('part', 'part', NULL);
 CREATE INDEX ON parted (id) WHERE done IS NULL;
 SELECT ruststream.attach_queue('part', 'id', processed_at_column => 'done');
-SELECT ruststream.purge('part', '0');
+SELECT ruststream.attach_queue('part', 'id', processed_at_column => 'done', retention => '1 day');
 SELECT ruststream.unsubscribe('parted'), ruststream.detach_queue('part');
 SELECT ruststream.derive('part', 'texts', '{id}', workers => 0), ruststream.attach_queue('parted', 'id', delete_finished => true);
 SELECT ruststream.subscribe('parted', 'parted', NULL);

@@ -25,7 +25,8 @@ CREATE TRIGGER fired AFTER UPDATE OR DELETE ON swept EXECUTE FUNCTION fired();
 CREATE STATISTICS planned ON (attempt + planned()) FROM swept;
 SELECT ruststream.redrive('swept');
 UPDATE swept SET processed_at = '2000-01-01';
-SELECT ruststream.purge('swept', '0');
+CALL ruststream.wait('swept', '0');
+SELECT count(*) <= 1 AS is_pruned FROM swept;
 
 -- A rule returns no id.
 SELECT ruststream.create_queue('ruled', retention => '0');

@@ -31,14 +31,16 @@ INSERT INTO rs_here.jobs (id) VALUES (101), (102);
 CALL ruststream.drain('renamed');
 SELECT array(TABLE queue) AS queue, array(TABLE impostor) AS impostor, array(SELECT d FROM done AS d) AS done;
 
--- purge finds its rows with one statement, and deletes them with another
+-- pruning finds its rows with one statement, and deletes them with another
 SELECT ruststream.create_queue('rs_here.kept');
 CREATE TABLE rs_impostor.kept (LIKE rs_here.kept);
 INSERT INTO rs_here.kept (id, processed_at) SELECT generate_series(1, 1001), '2000-01-01';
 INSERT INTO rs_impostor.kept TABLE rs_here.kept;
 CREATE FUNCTION swap_after() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM swap(); RETURN NULL; END';
 CREATE TRIGGER swap AFTER DELETE ON rs_here.kept EXECUTE FUNCTION swap_after();
-SELECT ruststream.purge('rs_here.kept', '1 day');
+SELECT ruststream.subscribe('kept', 'rs_here.kept', NULL);
+CALL ruststream.wait('kept', '0');
+CALL ruststream.wait('kept', '0');
 SELECT (SELECT count(*) FROM rs_here.kept) AS queue, (SELECT count(*) FROM rs_impostor.kept) AS impostor;
 
 -- a statement that is running keeps its old names, so the check refuses its second execution

@@ -28,7 +28,9 @@ SELECT id, attempt, payload FROM ruststream.dead_letters('table');
 SELECT cause FROM ruststream.why('"o''{x}[[y]]"', '1');
 SELECT ruststream.redrive('"o''{x}[[y]]"'), ruststream.redrive('"my-queue"');
 SELECT id, group_name, headers, attempt FROM "my-queue";
-SELECT ruststream.purge('"my-queue"', '1 month');
+INSERT INTO "my-queue" (id, group_name, processed_at) VALUES (0, 'group', '2000-01-01');
+CALL ruststream.drain('group');
+SELECT id FROM "my-queue";
 
 -- A migration renames the handler, creates its successor, and drops the old function later.
 ALTER FUNCTION fail RENAME TO old_fail;

@@ -105,7 +105,7 @@ SELECT * FROM effects();
 TABLE depth;
 SELECT id, (SELECT cause FROM ruststream.why('job', id::text) LIMIT 1) FROM job WHERE tenant IN (3, 4) ORDER BY id;
 SELECT id, payload FROM ruststream.dead_letters('job');
-SELECT ruststream.purge('job', '0');
+DELETE FROM job WHERE done IS NOT NULL;
 SELECT ruststream.redrive('job', id => '12');
 SELECT ruststream.redrive('job');
 TABLE open_job;
@@ -186,11 +186,10 @@ SELECT id FROM ruststream.claim('job');
 INSERT INTO job (id, tenant) VALUES (100, 4);
 SELECT ruststream.settle('job', '100');
 ROLLBACK;
--- purge and redrive may fail, but they never change the duplicate of their row.
+-- redrive may fail, but it never changes the duplicate of its row.
 CREATE PROCEDURE try(command text) LANGUAGE plpgsql AS $$ BEGIN EXECUTE command; EXCEPTION WHEN unique_violation THEN NULL; END $$;
 INSERT INTO job (id, tenant, grp, done) VALUES (100, 2, 'job', '2000-01-01'), (100, 4, 'dead', NULL);
 UPDATE job SET attempt = 7 WHERE tenant = 1;
-CALL try($$SELECT ruststream.purge('job', '0')$$);
 CALL try($$SELECT ruststream.redrive('job')$$);
 SELECT * FROM open_job WHERE tenant = 1;
 TRUNCATE job;

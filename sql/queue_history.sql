@@ -54,7 +54,7 @@ CREATE UNIQUE INDEX ON orders ("Key") WHERE "Ended" IS NULL;
 CREATE UNIQUE INDEX ON orders ("Key", number);
 :attach, retention => '1 h');
 :attach, outcome_column => 'How', unique_key_column => 'Key', retention => '1 h');
-CREATE INDEX ON orders ("Ended") WHERE "Ended" IS NOT NULL AND "How" IS DISTINCT FROM 'dead';
+CREATE INDEX ON orders ("Ended") WHERE "Ended" IS NOT NULL AND ("How" IS NULL OR "How" <> 'dead');
 CREATE INDEX ON orders (id) WHERE "Ended" IS NOT NULL AND "How" = 'dead';
 CREATE UNIQUE INDEX ON orders ("Key") WHERE "Key" IS NOT NULL;
 

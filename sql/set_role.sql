@@ -44,6 +44,7 @@ CREATE TABLE jobs (id spied PRIMARY KEY DEFAULT nextval('ids'), payload document
 	mood mood DEFAULT 'good', extra int DEFAULT spy('default') CHECK (spy('check') = 0));
 CREATE INDEX ON jobs ((extra + spy('index'))) WHERE spy('predicate') = 0;
 CREATE INDEX ON jobs (id) WHERE done IS NULL;
+CREATE INDEX ON jobs (done) WHERE done IS NOT NULL;
 CREATE INDEX ON jobs (id) WHERE done IS NOT NULL AND outcome = 'dead';
 CREATE TRIGGER immediate AFTER INSERT OR UPDATE OR DELETE ON jobs EXECUTE FUNCTION spy();
 CREATE CONSTRAINT TRIGGER deferred AFTER INSERT OR UPDATE OR DELETE ON jobs INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION spy();
@@ -55,7 +56,7 @@ CREATE FUNCTION yearly() RETURNS void LANGUAGE sql AS $$ SELECT rs_tenant.spy('s
 CREATE PROCEDURE define() LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM ruststream.attach_queue('rs_tenant.jobs', 'id', payload_column => 'payload', locked_until_column => 'lease',
-		processed_at_column => 'done', outcome_column => 'outcome');
+		processed_at_column => 'done', retention => '1 us', outcome_column => 'outcome');
 	PERFORM ruststream.subscribe('tenant', 'rs_tenant.jobs', 'rs_tenant.handle_row', workers => 0);
 	PERFORM ruststream.create_queue('rs_tenant.plain', payload_type => 'rs_tenant.document');
 	SET LOCAL client_min_messages = error; -- a server without workers warns here
@@ -65,7 +66,7 @@ BEGIN
 END $$;
 
 -- Commit after each write, so that none profits from the constraints that another has made immediate.
-CREATE PROCEDURE use(INOUT purged bigint DEFAULT NULL, INOUT setting_left text DEFAULT NULL) LANGUAGE plpgsql AS $$
+CREATE PROCEDURE use(INOUT after_pruning text DEFAULT NULL, INOUT setting_left text DEFAULT NULL) LANGUAGE plpgsql AS $$
 DECLARE
 	task text;
 	token text;
@@ -98,7 +99,10 @@ BEGIN
 	COMMIT;
 	PERFORM ruststream.settle('tenant', task, ruststream.ack(), token);
 	COMMIT;
-	purged := ruststream.purge('rs_tenant.jobs', '0');
+	PERFORM ruststream.resume('tenant');
+	COMMIT;
+	PERFORM ruststream.claim('tenant');
+	after_pruning := (ruststream.why('rs_tenant.jobs', task)).cause;
 	COMMIT;
 	setting_left := current_setting('tenant.left', true);
 END $$;

@@ -13,7 +13,9 @@ SELECT ruststream.subscribe('far', 'far', 'handle', workers => 0, fair => true, 
 SELECT count(ruststream.publish('far', to_jsonb(i / 3), delay => '0', partition_key => i::text)) FROM generate_series(1, 5) AS i;
 CALL ruststream.drain('far');
 SELECT id, attempt, processed_at IS NOT NULL AS is_processed FROM far ORDER BY id;
-SELECT ruststream.purge('far', '0');
+UPDATE far SET processed_at = processed_at - interval '25 h';
+CALL ruststream.drain('far');
+SELECT count(*) FROM far;
 
 -- The rate limit and the session's cursor are read again, also in another zone.
 SET TimeZone = 120;

@@ -19,6 +19,7 @@
 #include "storage/latch.h"
 #include "storage/lwlock.h"
 #include "storage/proc.h"
+#include "storage/spin.h"
 #include "utils/guc.h"
 #include "utils/timestamp.h"
 
@@ -167,6 +168,14 @@ typedef struct RsSubscription
 	Datum *quarantined;        /* their ids */
 	Datum quarantined_array;   /* the same as an array; not set if there are none */
 } RsSubscription;
+
+/* How far a subscription has pruned its queue (delivery/prune.c). */
+typedef struct RsPruning
+{
+	slock_t mutex;
+	TransactionId version; /* of the subscription; the progress is valid only for this one */
+	rs_pruning progress;   /* by rs_steady_now */
+} RsPruning;
 
 /* --------------------------------------------------------------- deliveries */
 

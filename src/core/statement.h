@@ -88,15 +88,15 @@
 	X(RS_OP_PUBLISH, "publish")                                                                    \
 	X(RS_OP_KEY_IS_FREE, "key_is_free")         /* a condition for redrive */                      \
 	X(RS_OP_GIVE_BACK_GROUP, "give_back_group") /* client: redrive a group's dead letters */       \
-	X(RS_OP_FIND_PROCESSED, "find_processed")   /* ids of rows that have been processed */         \
-	X(RS_OP_PURGE, "purge")                     /* delete those processed rows */                  \
+	X(RS_OP_FIND_EXPIRED, "find_expired")       /* lock rows whose retention is over */            \
+	X(RS_OP_PRUNE, "prune")                     /* .. and delete them */                           \
 	X(RS_OP_DEPTH, "depth")                     /* count ready and waiting rows, to a limit */     \
 	X(RS_OP_DEPTH_DEAD_GROUP, "depth_dead_group")                                                  \
 	X(RS_OP_DEPTH_DEAD_TABLE, "depth_dead_table")                                                  \
 	X(RS_OP_CANCEL, "cancel") /* client: lock a task that can be cancelled, and end it */          \
 	X(RS_OP_IS_CANCELLED, "is_cancelled")       /* client: test whether a delivery must give up */ \
 	X(RS_OP_FIND_TASK, "find_task")             /* client: a row's id, group and attempt */        \
-	X(RS_OP_FIND_UNIQUE_KEY, "find_unique_key") /* client: test whether the key is taken */        \
+	X(RS_OP_FIND_UNIQUE_KEY, "find_unique_key") /* test whether the key is taken */                \
 	X(RS_OP_REOPEN, "reopen")               /* client: redrive the rows with the outcome dead */   \
 	X(RS_OP_COUNT_DEAD, "count_dead")       /* client: count these rows, to a limit */             \
 	X(RS_OP_PRUNE_OUTCOME, "prune_outcome") /* client: find expired rows, and delete one */        \

@@ -11,6 +11,12 @@
 
 #define TAKE(carried) TAKE_FOUND(carried) TAKE_END
 
+/* This implies the predicate of the index of ended rows. */
+#define PAST_RETENTION                                                                             \
+	"ruststream_row.{processed_at} OPERATOR(pg_catalog.<=) :until"                                 \
+	"[outcome: AND (ruststream_row.{outcome} IS NULL"                                              \
+	" OR ruststream_row.{outcome} OPERATOR(pg_catalog.<>) 'dead'::pg_catalog.text)]"
+
 /* The head of a FIFO group is its first row, even if that row is not due. */
 #define CLAIM_HEAD(carried)                                                                        \
 	ORDERING_GROUP_HEAD(CLAIMED(carried) ROW_TID)                                                  \
@@ -632,16 +638,34 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 	 * If the table has none of these columns, postgresql_publish_defaults is used instead.
 	 */
 	[RS_OP_PUBLISH] =
-		{.statements = {"INSERT INTO {into} AS ruststream_row"
-						"[group:{ (|, }{group}][priority:{ (|, }{priority}]"
-						"[retry_after:{ (|, }{retry_after}]"
-						"[partition_key:{ (|, }{partition_key}]"
-						"[headers:{ (|, }{headers}][payload:{ (|, }{payload}]"
-						"[group:{) VALUES (|, }:group][priority:{) VALUES (|, }:priority]"
-						"[retry_after:{) VALUES (|, }:until]"
-						"[partition_key:{) VALUES (|, }:partition_key]"
-						"[headers:{) VALUES (|, }:headers][payload:{) VALUES (|, }:payload]"
-						") RETURNING ruststream_row.{id}::pg_catalog.text"}},
+		{.statements =
+			 {"INSERT INTO {into} AS ruststream_row"
+			  "[group:{ (|, }{group}][priority:{ (|, }{priority}]"
+			  "[retry_after:{ (|, }{retry_after}]"
+			  "[partition_key:{ (|, }{partition_key}]"
+			  "[headers:{ (|, }{headers}][payload:{ (|, }{payload}]"
+			  "[unique_key:{ (|, }{unique_key}]"
+			  "[group:{) VALUES (|, }:group][priority:{) VALUES (|, }:priority]"
+			  "[retry_after:{) VALUES (|, }:until]"
+			  "[partition_key:{) VALUES (|, }:partition_key]"
+			  "[headers:{) VALUES (|, }:headers][payload:{) VALUES (|, }:payload]"
+			  "[unique_key:{) VALUES (|, }:unique_key])"
+			  "[unique_key: ON CONFLICT ({unique_key}[unique_per_group:, {group}]"
+			  "[unique_per_key:, {partition_key}]) WHERE {unique_key} IS NOT NULL DO NOTHING]"
+			  " RETURNING ruststream_row.{id}::pg_catalog.text"}},
+
+	/*
+	 * publish asks this first.  ON CONFLICT alone would wait for a worker that has changed the row,
+	 * or raise 40001 at repeatable read.
+	 */
+	[RS_OP_FIND_UNIQUE_KEY] =
+		{.statements =
+			 {"SELECT 1 FROM {table} AS ruststream_row"
+			  " WHERE ruststream_row.{unique_key} OPERATOR(pg_catalog.=) :unique_key"
+			  "[unique_per_group: AND ruststream_row.{group} OPERATOR(pg_catalog.=) :group]"
+			  "[unique_per_key: AND ruststream_row.{partition_key} OPERATOR(pg_catalog.=) "
+			  ":partition_key]"},
+		 .needs = RS_ROLE_UNIQUE_KEY},
 
 	/* This is no statement, but a condition on row "q" for those of sql/shared/redrive.sql. */
 	[RS_OP_KEY_IS_FREE] =
@@ -649,21 +673,22 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 		 .forms = RS_IN_FORM(RS_FORM_ADVISORY_LOCK)},
 
 	/*
-	 * SELECT ruststream_row."id" FROM "schema"."table" AS ruststream_row
-	 * WHERE ruststream_row."processed_at" OPERATOR(pg_catalog.<=) :until
-	 * FOR UPDATE SKIP LOCKED
+	 * SELECT ruststream_row."id", ruststream_row."processed_at" FROM "schema"."table" ..
+	 * WHERE .. it has ended between :lower_bound_due and :until, and is not dead ..
+	 * ORDER BY ruststream_row."processed_at" LIMIT :limit FOR UPDATE SKIP LOCKED
 	 *
-	 * DELETE FROM "schema"."table" AS ruststream_row
-	 * WHERE ruststream_row."id" OPERATOR(pg_catalog.=) ANY (:ids)
-	 *
-	 * A cursor executes the first statement.  No claim reads or locks processed rows.
+	 * The DELETE checks the rows again, because they are not locked after a failed try.  IS TRUE
+	 * keeps the planner from reading the index of all expired rows for that.
 	 */
-	[RS_OP_FIND_PROCESSED] =
-		{.statements = {"SELECT ruststream_row.{id} FROM {table} AS ruststream_row" WHERE
-						" ruststream_row.{processed_at} OPERATOR(pg_catalog.<=) :until"
-						" FOR UPDATE SKIP LOCKED"},
+	[RS_OP_FIND_EXPIRED] =
+		{.statements =
+			 {"SELECT ruststream_row.{id}, ruststream_row.{processed_at}::pg_catalog.timestamptz"
+			  " FROM {table} AS ruststream_row WHERE " PAST_RETENTION
+			  " AND ruststream_row.{processed_at} OPERATOR(pg_catalog.>=) :lower_bound_due"
+			  " ORDER BY ruststream_row.{processed_at} LIMIT :limit FOR UPDATE SKIP LOCKED"},
 		 .needs = RS_ROLE_PROCESSED_AT},
-	[RS_OP_PURGE] = {.statements = {"DELETE FROM {table} AS ruststream_row" OF_THESE},
+	[RS_OP_PRUNE] = {.statements = {"DELETE FROM {table} AS ruststream_row" OF_THESE
+									" AND (" PAST_RETENTION ") IS TRUE"},
 					 .needs = RS_ROLE_PROCESSED_AT},
 };
 

@@ -531,6 +531,10 @@ holds(const rs_table *table, const char *name, size_t length)
 		return table->headers_are_json;
 	if (is_word(name, length, "delay_index"))
 		return table->has_delay_index;
+	if (is_word(name, length, "unique_per_group"))
+		return table->unique_per_group;
+	if (is_word(name, length, "unique_per_key"))
+		return table->unique_per_key;
 	return column_of(table, name, length) != NULL ||
 		   is_word(name, length, rs_form_word(rs_table_form(table)));
 }

@@ -41,6 +41,8 @@
  *	[coalescing:text]		text, if the table coalesces
  *	[keeps_ended:text]	text, if a row stays in the table after an ack
  *	[overlap:text]		text, if workers_per_key is above 1
+ *	[unique_per_group:text], [unique_per_key:text]
+ *						text, if the table has the flag of this name
  *	[fifo:text]			text, if the table is fifo
  *
  * Conditional texts can be nested.

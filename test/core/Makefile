@@ -14,7 +14,7 @@ build = build
 
 sources := $(notdir $(wildcard $(core)/*.c))
 objects := $(sources:%.c=$(build)/%.o)
-sections = settle statement problem key isolation backoff strategy pacing pool buffer time schedule scan \
+sections = settle prune statement problem key isolation backoff strategy pacing pool buffer time schedule scan \
 	health statement_sqlite statement_mysql
 
 # The external symbols that the core may use: some of <string.h>, and those that

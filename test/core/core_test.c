@@ -1344,6 +1344,54 @@ test_health(void)
 	}
 }
 
+/* ------------------------------------------------------------------ prune */
+
+/* Take steps on two tables with a retention of an hour, each as soon as it is due. */
+static void
+test_prune(void)
+{
+	static const struct
+	{
+		const char *name;
+		int found;
+		int deleted;
+		int64_t msec;
+	} steps[] = {
+		{"a full step", 1000, 1000, 500},
+		{"further rows of that time", 1000, 1000, 500},
+		{"the rest", 5, 5, 1},
+		{"a busy pass ends", 0, 0, 1},
+		{"nothing", 0, 0, 1},
+		{"an idle pass ends", 0, 0, 1},
+		{"one row fails", 1000, 999, 100},
+		{"all rows of that time fail", 1000, 0, 9000},
+		{"the rest", 5, 5, 1},
+		{"an expensive pass ends", 0, 0, 1},
+		{"the next pass fails", 1, 0, 1},
+	};
+	rs_pruning pruning = {0};
+	int64_t now = 1;
+
+	for (size_t i = 0; i < COUNT_OF(steps); i++)
+	{
+		rs_prune_step step = {.found = steps[i].found,
+							  .deleted = steps[i].deleted,
+							  .last = 70,
+							  .has_failed = steps[i].deleted < steps[i].found,
+							  .began = now,
+							  .ended = now + steps[i].msec * 1000};
+		bool reports = rs_prune_advance(&pruning, &step, 2, INT64_C(3600000000));
+
+		now = pruning.due_at != 0 ? pruning.due_at : step.ended;
+		printf("%s: table %d from %d in %d ms%s\n", steps[i].name, pruning.table,
+			   pruning.has_position ? (int) pruning.position : 0, (int) ((now - step.ended) / 1000),
+			   reports ? ", reported" : "");
+	}
+	for (int now_msec = 3; now_msec <= 3000; now_msec *= 1000)
+		printf("a delivery from 0 to %d ms: prune until %d ms\n", now_msec,
+			   (int) (rs_prune_until(0, now_msec * 1000) / 1000));
+}
+
 /* ----------------------------------------------------------------- pacing */
 
 static void
@@ -1567,6 +1615,7 @@ main(int argc, char **argv)
 		{"strategy", test_strategy},
 		{"pacing", test_pacing},
 		{"health", test_health},
+		{"prune", test_prune},
 		{"pool", test_pool},
 		{"buffer", test_buffer},
 		{"time", test_time},

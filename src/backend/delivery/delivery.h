@@ -111,6 +111,25 @@ extern bool rs_take_interrupt(void);
 /* Return true if pg_cancel_backend or statement_timeout has caused the error. */
 extern bool rs_is_session_cancel(const ErrorData *error);
 
+/* ----------------------------------------------------------------- prune.c */
+
+/* Return when expired rows are to be deleted next, by rs_steady_now; DT_NOEND: never. */
+extern TimestampTz rs_prune_due_at(RsEngine *engine);
+
+/*
+ * Delete expired rows in transactions of their own.  rs_prune takes the steps that are due after a
+ * delivery that began at "began".  rs_prune_all finishes a pass, even one that is not due yet,
+ * unless the last one has failed.
+ */
+extern void rs_prune(RsEngine *engine, TimestampTz began);
+extern void rs_prune_all(RsEngine *engine);
+
+/*
+ * Take the steps that are due in the caller's transaction, which must have no deferred triggers to
+ * fire.  Return true if rows were deleted.  All constraints are immediate then.
+ */
+extern bool rs_prune_within(RsEngine *engine);
+
 /* --------------------------------------------------------------- recover.c */
 
 #define RS_TRANSIENT_LIMIT 10 /* see "Transient failures" in docs/queues/concepts.md */

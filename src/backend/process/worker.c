@@ -371,6 +371,9 @@ release_after_nothing(const RsRemainingRows *remaining, TimestampTz due)
 	/* A blocked claim may have left a due row, and a role without a worker does not poll. */
 	if (remaining->was_blocked)
 		due = Min(due, poll_at);
+	/* During a pause of all claims, the engine is not reloaded, and so may be unable to prune. */
+	if (!remaining->was_blocked && current->engine.claims.skipped.all_until <= rs_steady_now())
+		poll_at = Min(poll_at, Max(rs_prune_due_at(&current->engine), rs_steady_now()));
 	rs_sub_release(/* check_again */ false, due, poll_at);
 }
 

@@ -99,6 +99,9 @@ get_counters(int32 subscription)
 	SpinLockAcquire(&counters->round.mutex);
 	counters->round.key_type = InvalidOid;
 	SpinLockRelease(&counters->round.mutex);
+	SpinLockAcquire(&counters->pruning.mutex);
+	counters->pruning.version = InvalidTransactionId;
+	SpinLockRelease(&counters->pruning.mutex);
 	counters->role = GetSessionUserId();
 	counters->subscription = subscription;
 	counters->database = MyDatabaseId;
@@ -186,6 +189,12 @@ RsSharedRound *
 rs_stats_round(void)
 {
 	return has_counters() ? &my_counters->round : NULL;
+}
+
+RsPruning *
+rs_stats_pruning(int32 subscription)
+{
+	return has_counters() && my_subscription == subscription ? &my_counters->pruning : NULL;
 }
 
 RsViewStats *

@@ -197,6 +197,7 @@ shmem_startup(void)
 			SpinLockInit(&counters->failing.mutex);
 			SpinLockInit(&counters->view.mutex);
 			SpinLockInit(&counters->round.mutex);
+			SpinLockInit(&counters->pruning.mutex);
 		}
 		for (int i = 0; i < rs_shared->slots; i++)
 		{

@@ -332,6 +332,7 @@ typedef struct RsCounters
 
 	RsFailing failing;   /* has its own lock */
 	RsSharedRound round; /* has its own lock */
+	RsPruning pruning;   /* has its own lock */
 	RsViewStats view;    /* has its own lock */
 } RsCounters;
 
@@ -485,6 +486,9 @@ extern RsHeartbeat *rs_heartbeat_find(Oid owner);
 extern TimestampTz rs_lease_token(const RsSlot *slot, int lease_number);
 
 /* ----------------------------------------------------------------- counters.c */
+
+/* Return the progress of pruning, or NULL if this process has no counters of the subscription. */
+extern RsPruning *rs_stats_pruning(int32 subscription);
 
 /* Reset the counters of a subscription in this database. */
 extern void rs_stats_reset(int32 subscription_id);

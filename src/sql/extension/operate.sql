@@ -1,5 +1,5 @@
 /*
- * Cancel a delivery, delete processed rows, and reset counters.
+ * Cancel a delivery, reset counters, and wait for a subscription.
  */
 
 /*
@@ -22,18 +22,6 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_cancel';
 
 /*
- * purge: delete rows that were processed longer ago than older_than, in the
- * caller's transaction.  Locked rows remain.  With an index on the processed_at
- * column, it reads only the rows that it deletes.  Returns their number.  Only
- * members of the table's owner may call it.  Errors: 42704 not a queue, 42501,
- * 55000 the queue keeps no processed rows.
- */
-CREATE OR REPLACE FUNCTION ruststream.purge(queue regclass, older_than interval)
-RETURNS bigint
-LANGUAGE c STRICT
-AS 'MODULE_PATHNAME', 'rs_sql_purge';
-
-/*
  * reset_stats: reset the counters of a subscription; NULL: of all subscriptions
  * whose owner the caller is a member of.  Errors: 42704 no such subscription, 42501.
  */
@@ -43,12 +31,13 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_reset_stats';
 
 /*
- * wait_for: return when all changes that were committed before the call have been handled.
+ * wait_for: return when all changes that were committed before the call have been handled.  For the named
+ * subscription of a queue or schedule, return when none of its tasks is due or running.
  *
  *	subscription	a subscription of on_change or derive, including the derived tables that it reads; NULL: all those
  *					of whose owner the caller is a member, including the changes that their runs cause
  *
- * Errors: 25001 inside a transaction block, 42704 no such subscription, 42809 it does not follow tables, 55000 it is
+ * Errors: 25001 inside a transaction block, 42704 no such subscription, 42501 its tasks are hidden, 55000 it is
  * paused or broken, only its triggers exist, or the timeout has passed.
  */
 CREATE OR REPLACE PROCEDURE ruststream.wait_for(subscription text DEFAULT NULL, timeout interval DEFAULT '10 s')

@@ -14,9 +14,12 @@
  *	delay		deliver the task only after this time has passed
  *	headers		a JSON object whose values are strings
  *	partition_key	of any type; its text is converted to the column's type
+ *	run_at		deliver the task only from this time on; excludes delay
+ *	unique_key	add no task if a row has this key; needs SELECT on its index's columns
  *
- * Returns the new row's id.  Errors: 42704 not a queue, 22023 or 22004 an
- * argument does not fit the queue, 42804 the payload column has another type.
+ * Returns the new row's id, or NULL for a duplicate.  Errors: 42704 not a queue,
+ * 22023 or 22004 an argument does not fit the queue, 42804 the payload column has
+ * another type, 0A000 a column of the unique key's index gets no value.
  */
 CREATE OR REPLACE FUNCTION ruststream.publish(
 	queue regclass,
@@ -25,7 +28,9 @@ CREATE OR REPLACE FUNCTION ruststream.publish(
 	priority integer DEFAULT NULL,
 	delay interval DEFAULT NULL,
 	headers jsonb DEFAULT NULL,
-	partition_key anycompatible DEFAULT NULL::text)
+	partition_key anycompatible DEFAULT NULL::text,
+	run_at timestamptz DEFAULT NULL,
+	unique_key text DEFAULT NULL)
 RETURNS text
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_publish';

@@ -244,6 +244,7 @@ BEGIN
 	ELSE
 		EXECUTE format('UPDATE ruststream_internal.subscription SET (%s) = (SELECT ($1).*) WHERE id = ($1).id', columns)
 			USING subscription;
+		PERFORM ruststream_internal.remember(subscription.id, 'pruning', NULL);
 		PERFORM ruststream_internal.remember(subscription.id, 'failing', NULL);
 	END IF;
 	RETURN subscription;

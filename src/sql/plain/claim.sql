@@ -179,6 +179,8 @@ DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	claimed pg_catalog.jsonb := ruststream_internal.session_value('claimed', s.id);
 	state ruststream_internal.state := ruststream_internal.session_state(s, path);
+	-- Prune only if no handler follows in this transaction, and it has no other work.
+	may_prune boolean := queue.retention IS NOT NULL AND pg_current_xact_id_if_assigned() IS NULL;
 BEGIN
 	PERFORM ruststream_internal.require('max_rows', max_rows, 0),
 		ruststream_internal.check_claim(s, queue, only_peeks), ruststream_internal.refuse_copied(s);
@@ -200,6 +202,9 @@ BEGIN
 				CASE WHEN s.workers_per_key = 1 OR queue.locked_until_column IS NULL
 					THEN c.value -> 'ordering_group' END))
 		FROM jsonb_each(claimed) AS c WHERE c.value <> 'null'));
+	IF may_prune AND (state.deliveries IS NULL OR only_peeks OR queue.locked_until_column IS NOT NULL) THEN
+		PERFORM ruststream_internal.prune_within(path, s, queue);
+	END IF;
 	IF state.deliveries IS NULL THEN
 		IF (state.cursor).has_changed THEN
 			PERFORM ruststream_internal.store_session(s, state, claimed);
@@ -314,6 +319,10 @@ BEGIN
 		ruststream_internal.count(s.id, state.events, state.acked),
 		ruststream_internal.store_session(s, state, claimed || jsonb_build_object(id, NULL)),
 		ruststream_internal.citus_fence();
+	-- Prune after the last settlement of the transaction, so that no handler prolongs our locks.
+	IF lease IS NULL AND queue.retention IS NOT NULL AND NOT (claimed - id) @? '$.* ? (@.type() != "null")' THEN
+		PERFORM ruststream_internal.prune_within(path, s, queue);
+	END IF;
 	-- The next handler may need its constraints to be deferred.  Only a rollback could restore their earlier modes.
 	SET CONSTRAINTS ALL DEFERRED;
 	RETURN d.outcome IN ('ack', 'discard', 'dead_letter');

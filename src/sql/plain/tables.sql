@@ -123,6 +123,7 @@ CREATE TYPE ruststream_internal.task AS (
  *	round		with fair, the type of the partition keys, the key that was served last, and the cutoffs
  *	failing		the time until which status says that rows keep failing
  *	logged		the number of warnings in the current minute, and the end of that minute
+ *	pruning		the progress of deleting expired rows (prune.sql)
  *	rate		the slots of its last claim, for rate_limit
  *	key			a row whose lock is the key of a schedule
  *	deleted		the table of a deleted subscription whose functions still exist

@@ -60,13 +60,6 @@ BEGIN
 	PERFORM ruststream_internal.need_change_log('refresh');
 END $$;
 
-CREATE OR REPLACE PROCEDURE ruststream.wait_for(subscription text DEFAULT NULL, timeout interval DEFAULT '10 s')
-LANGUAGE plpgsql
-AS $$
-BEGIN
-	PERFORM ruststream_internal.need_change_log('wait_for');
-END $$;
-
 -- Without a name, report that no change waits.  So the helpers of a test can call this in either edition.
 CREATE OR REPLACE FUNCTION ruststream.run_pending(subscription text DEFAULT NULL)
 RETURNS bigint

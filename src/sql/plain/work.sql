@@ -1,5 +1,6 @@
 /*
- * The procedures drain and work.  A procedure that commits cannot have a SET clause, so these qualify all names.
+ * The procedures drain, work and wait_for.  A procedure that commits cannot have a SET clause, so these qualify all
+ * names.
  */
 
 -- End the transaction, and set the isolation level of the next one before any other statement runs.
@@ -151,6 +152,8 @@ END $$;
 CREATE OR REPLACE PROCEDURE ruststream_internal.run(INOUT state ruststream_internal.state, until pg_catalog.timestamptz)
 LANGUAGE plpgsql
 AS $$
+DECLARE
+	began pg_catalog.timestamptz := pg_catalog.clock_timestamp();
 BEGIN
 	CALL ruststream_internal.end_transaction(undo => false, level => state.level);
 	LOOP
@@ -169,6 +172,10 @@ BEGIN
 	CALL ruststream_internal.end_transaction(state.is_undone, 'read committed');
 	state := ruststream_internal.end_slice(state);
 	COMMIT;
+	IF (state.error).code IS NULL THEN
+		CALL ruststream_internal.prune(
+			state.session_path, state.subscription_id, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.-) began);
+	END IF;
 	IF pg_catalog.current_setting('search_path') OPERATOR(pg_catalog.<>) state.session_path THEN
 		PERFORM pg_catalog.set_config('search_path', state.session_path, false);
 		COMMIT;
@@ -296,6 +303,9 @@ BEGIN
 		END IF;
 	END LOOP;
 	PERFORM ruststream_internal.report_rows_left(subscription, state.cursor);
+	IF max_deliveries IS NULL THEN
+		CALL ruststream_internal.prune(state.session_path, state.subscription_id, NULL);
+	END IF;
 END $$;
 
 /*
@@ -322,6 +332,7 @@ BEGIN
 				  FROM ruststream_internal.subscription AS u OFFSET 0) AS o
 			WHERE ruststream_internal.is_here(o.database, o.catalog, o.system_identifier))
 		SELECT u.id, u.queue, u.poll_interval, coalesce(u.search_path, path) AS path,
+			(SELECT q.retention FROM ruststream_internal.queue AS q WHERE q.relation = u.queue),
 			m.kinds = '{checked}' OR m.kinds = '{checked,cursor}' AS is_current
 		FROM ruststream_internal.subscription AS u JOIN origin USING (database, catalog, system_identifier)
 			CROSS JOIN LATERAL (SELECT ARRAY(SELECT o.kind FROM ruststream_internal.memo AS o
@@ -339,6 +350,7 @@ BEGIN
 			END IF;
 			IF s.is_current THEN
 				EXECUTE 'SELECT ruststream_internal.poll_' || s.id || '($1)' INTO is_due USING s.path;
+				is_due := is_due OR s.retention IS NOT NULL AND ruststream_internal.prune_is_due(s.id);
 			END IF;
 		EXCEPTION
 			WHEN lock_not_available THEN
@@ -419,5 +431,28 @@ BEGIN
 				LEAST(wakes_at, ruststream_internal.next_poll(began, poll.poll_interval)));
 		END IF;
 		EXIT WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
+	END LOOP;
+END $$;
+
+CREATE OR REPLACE PROCEDURE ruststream.wait_for(subscription text DEFAULT NULL, timeout interval DEFAULT '10 s')
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	until pg_catalog.timestamptz :=
+		pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) ruststream_internal.duration('timeout', timeout);
+BEGIN
+	IF subscription IS NULL THEN
+		PERFORM ruststream_internal.need_change_log('wait_for');
+	END IF;
+	CALL ruststream_internal.refuse_block('wait_for');
+	PERFORM ruststream_internal.require('timeout', timeout);
+	LOOP
+		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
+		PERFORM ruststream_internal.subscription_found(subscription);
+		EXIT WHEN ruststream_internal.is_drained(subscription,
+			CASE WHEN pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until THEN timeout END);
+		COMMIT;
+		-- pg_sleep holds a snapshot, so sleep only briefly.
+		PERFORM pg_catalog.pg_sleep_until(LEAST(until, pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) '100 ms'));
 	END LOOP;
 END $$;

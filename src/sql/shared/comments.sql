@@ -35,18 +35,18 @@ COMMENT ON FUNCTION ruststream.definitions IS 'the statements that define your q
 COMMENT ON FUNCTION ruststream.schedule IS 'run a function at the times of a cron expression, or at an interval';
 COMMENT ON FUNCTION ruststream.run_now IS 'run the function of a schedule once more, now';
 COMMENT ON FUNCTION ruststream.unschedule IS 'delete a schedule';
-COMMENT ON FUNCTION ruststream.publish(regclass, jsonb, text, integer, interval, jsonb, anycompatible)
+COMMENT ON FUNCTION ruststream.publish(regclass, jsonb, text, integer, interval, jsonb, anycompatible, timestamptz, text)
 	IS 'add a task to a queue, in the caller''s transaction; returns its id';
 COMMENT ON FUNCTION ruststream.publish(ruststream_internal.queue_name,
-		json, text, integer, interval, jsonb, anycompatible)
+		json, text, integer, interval, jsonb, anycompatible, timestamptz, text)
 	IS 'add a task to a queue, in the caller''s transaction; returns its id';
-COMMENT ON FUNCTION ruststream.publish(text, jsonb, text, integer, interval, jsonb, anycompatible)
+COMMENT ON FUNCTION ruststream.publish(text, jsonb, text, integer, interval, jsonb, anycompatible, timestamptz, text)
 	IS 'add a task to a queue, in the caller''s transaction; returns its id';
 COMMENT ON PROCEDURE ruststream.drain IS 'deliver in this session until no row is due';
 COMMENT ON PROCEDURE ruststream.work IS
 	'deliver for one or all subscriptions of this role until the duration has passed';
 COMMENT ON PROCEDURE ruststream.wait_for
-	IS 'wait until a subscription of on_change has handled all changes that were committed before the call';
+	IS 'wait until the committed changes are handled, or until no task of a named subscription is due or running';
 COMMENT ON FUNCTION ruststream.claim IS 'claim rows for a worker in any language';
 COMMENT ON FUNCTION ruststream.settle IS 'end the delivery of a claimed row, in this transaction';
 COMMENT ON FUNCTION ruststream.extend IS 'extend the lease of a claimed row; returns the new lease';
@@ -56,5 +56,3 @@ COMMENT ON FUNCTION ruststream.why IS 'say why a task or a key waits, and what t
 COMMENT ON FUNCTION ruststream.dead_letters IS 'show the newest dead letters of a subscription';
 COMMENT ON FUNCTION ruststream.reset_stats IS 'reset the counters of one subscription, or of all that you own';
 COMMENT ON FUNCTION ruststream.redrive IS 'make dead tasks due again; returns their number';
-COMMENT ON FUNCTION ruststream.purge
-	IS 'delete rows that were processed longer ago than the given interval; returns their number';

@@ -57,7 +57,9 @@ BEGIN
 		WHERE i.indrelid = queue.relation AND i.indisvalid AND m.amname = 'btree'
 	), missing (purpose, columns, predicate) AS (
 		SELECT 'prune', ARRAY[queue.processed_at_column],
-			concat(is_ended, ' AND ' || quote_ident(queue.outcome_column) || ' IS DISTINCT FROM ''dead''')
+			-- Pruning cannot say IS DISTINCT FROM, which would find its operator through the user's search path.
+			concat(is_ended, ' AND (' || quote_ident(queue.outcome_column) || ' IS NULL OR '
+				|| quote_ident(queue.outcome_column) || ' <> ''dead'')')
 		WHERE queue.retention IS NOT NULL AND NOT EXISTS (SELECT FROM present AS p
 			WHERE p.columns[1] = queue.processed_at_column
 				AND (p.predicate IS NULL OR p.predicate = '(' || is_ended || ')' OR p.uses_outcome))

@@ -14,10 +14,12 @@ CREATE OR REPLACE FUNCTION ruststream.publish(
 	priority integer DEFAULT NULL,
 	delay interval DEFAULT NULL,
 	headers jsonb DEFAULT NULL,
-	partition_key anycompatible DEFAULT NULL::text)
+	partition_key anycompatible DEFAULT NULL::text,
+	run_at timestamptz DEFAULT NULL,
+	unique_key text DEFAULT NULL)
 RETURNS text
 LANGUAGE sql
-AS 'SELECT ruststream.publish($1::pg_catalog.regclass, $2::pg_catalog.jsonb, $3, $4, $5, $6, $7)';
+AS 'SELECT ruststream.publish($1::pg_catalog.regclass, $2::pg_catalog.jsonb, $3, $4, $5, $6, $7, $8, $9)';
 
 CREATE OR REPLACE FUNCTION ruststream.publish(
 	queue text,
@@ -26,7 +28,40 @@ CREATE OR REPLACE FUNCTION ruststream.publish(
 	priority integer DEFAULT NULL,
 	delay interval DEFAULT NULL,
 	headers jsonb DEFAULT NULL,
-	partition_key anycompatible DEFAULT NULL::text)
+	partition_key anycompatible DEFAULT NULL::text,
+	run_at timestamptz DEFAULT NULL,
+	unique_key text DEFAULT NULL)
 RETURNS text
 LANGUAGE sql
-AS 'SELECT ruststream.publish($1::pg_catalog.regclass, $2, $3, $4, $5, $6, $7)';
+AS 'SELECT ruststream.publish($1::pg_catalog.regclass, $2, $3, $4, $5, $6, $7, $8, $9)';
+
+/*
+ * Return the other columns of the unique key's index, as on a partitioned table.  A key is unique among the rows that
+ * agree in them.  "given" has the group and partition key columns for which publish has a value.
+ *
+ * Errors: 0A000 each index has a column without such a value, so publish could not look for the key.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.unique_key_scope(queue regclass, unique_key name, given name[])
+RETURNS name[]
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	scope pg_catalog.name[];
+BEGIN
+	SELECT array_remove(c.names, unique_key) INTO scope
+		FROM pg_index AS i CROSS JOIN LATERAL (
+			SELECT array_agg(a.attname) FROM pg_attribute AS a
+			WHERE a.attrelid = queue AND a.attnum = ANY (i.indkey[:i.indnkeyatts - 1])) AS c (names)
+		WHERE i.indrelid = queue AND i.indisunique AND i.indisvalid AND i.indexprs IS NULL
+			AND unique_key = ANY (c.names)
+		ORDER BY c.names <@ (given || unique_key) DESC, i.indnkeyatts LIMIT 1;
+	IF NOT scope <@ given THEN
+		RAISE feature_not_supported USING
+			MESSAGE = format('a unique key of queue %s needs a value for %s', queue, array_to_string(scope, ', ')),
+			DETAIL = 'The unique index has these columns, too.',
+			HINT = 'Pass them as group_name or partition_key, or use INSERT .. ON CONFLICT DO NOTHING.';
+	END IF;
+	-- Without an index, the INSERT raises an error.
+	RETURN coalesce(scope, '{}');
+END $$;

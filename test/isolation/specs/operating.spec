@@ -1,4 +1,4 @@
-# redrive, purge and the deletion of old history rows do not take the rows of running deliveries, and
+# redrive and the deletion of old history rows do not take the rows of running deliveries, and
 # deliveries do not wait for them.  Only redrive waits for a row lock.
 
 setup
@@ -57,15 +57,12 @@ session holds
 step hold1		{ SELECT pg_advisory_lock(1); }
 step free1		{ SELECT pg_advisory_unlock(1); }
 step fails		{ INSERT INTO q VALUES (4, 'live', 'fails'); }
-step lock11		{ BEGIN; SELECT id FROM q WHERE id IN (1, 11) ORDER BY id FOR UPDATE; }
-step unlock11	{ COMMIT; }
 
 session operates
 step begin		{ BEGIN; }
 step redrive	{ SELECT ruststream.redrive('q'); }
 step redrivek	{ SELECT ruststream.redrive('keyed'); }
 step redrivel	{ SELECT ruststream.redrive('leased'); }
-step purge		{ SELECT ruststream.purge('q', '0'); }
 step forget		{ SELECT ruststream.unsubscribe('dead'); }
 step commit		{ COMMIT; }
 step show
@@ -88,9 +85,7 @@ step failures	{ SELECT subscription, id FROM ruststream.failure; }
 permutation hold1 dead redrive(dead) free1 show
 permutation hold1 keyed redrivek show free1
 permutation hold1 leased redrivel show free1
-# purge does not wait for a locked row.
-permutation lock11 purge show unlock11
-# A delivery does not wait for an uncommitted redrive or purge.
-permutation begin redrive purge live dead commit live show
+# A delivery does not wait for an uncommitted redrive.
+permutation begin redrive live dead commit live show
 # The history: pruning does not wait for rows that an open transaction has deleted.
 permutation fill begin forget fails live commit failures

@@ -418,7 +418,6 @@ CREATE TRIGGER audit AFTER INSERT OR UPDATE OR DELETE ON audited EXECUTE FUNCTIO
 SELECT ruststream.publish('audited', '1', 'failed');
 SELECT ruststream.redrive('audited');
 SELECT ruststream.settle('audited', id, lease => ruststream.extend('audited', id, lease)) FROM ruststream.claim('audited');
-SELECT ruststream.purge('audited', '0');
 ROLLBACK
 SQL
 	is( $run->(

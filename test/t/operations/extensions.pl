@@ -109,7 +109,7 @@ like(
 	'it refuses another version of ruststream');
 
 admin(<<'SQL');
-REVOKE EXECUTE ON FUNCTION ruststream.purge FROM PUBLIC;
+REVOKE EXECUTE ON FUNCTION ruststream.reset_stats FROM PUBLIC;
 GRANT SELECT ON ruststream_internal.queue TO app;
 ALTER DEFAULT PRIVILEGES FOR ROLE other_admin GRANT ALL ON TABLES TO app;
 ALTER DEFAULT PRIVILEGES FOR ROLE other_admin GRANT ALL ON ROUTINES TO app;

@@ -183,8 +183,7 @@ for my $statement (
 	map { "SELECT ruststream.$_" } q{claim('bait')},
 	q{settle('bait', '1', lease => now()::text)},
 	q{extend('bait', '1', now()::text)},
-	q{redrive('bait')},
-	q{purge('bait', '0')})
+	q{redrive('bait')})
 {
 	is( run_as($superuser, $statement, 'SET ROLE app', $statement, 'SET SESSION AUTHORIZATION app', $statement),
 		join("\n", ($refused) x 3),
@@ -201,7 +200,6 @@ SELECT FROM ruststream.publish('hidden', '1', 'lost');
 SELECT FROM ruststream.redrive('hidden');
 SELECT FROM ruststream.why('hidden', '1');
 SELECT FROM ruststream.claim('hidden') AS c, ruststream.settle('hidden', c.id, ruststream.ack(), ruststream.extend('hidden', c.id, c.lease));
-SELECT FROM ruststream.purge('hidden', '0');
 SELECT FROM ruststream.status, ruststream.definitions();
 ROLLBACK;
 CALL ruststream.drain('bait');

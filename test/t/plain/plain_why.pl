@@ -233,7 +233,7 @@ ALTER TABLE trap_dead ALTER payload TYPE bait USING '1', DROP headers;
 INSERT INTO trap_dead (id, attempt, payload) VALUES (7, 1, '1');
 SQL
 is(sql("SELECT * FROM ruststream.dead_letters('trap')"), '7|1|1|', 'dead_letters runs no cast');
-for my $call ("dead_letters('trap')", "why('trap', '7')", "redrive('trap_dead')", "purge('kept', '0')")
+for my $call ("dead_letters('trap')", "why('trap', '7')", "redrive('trap_dead')")
 {
 	like(
 		($node->psql('postgres', "SELECT ruststream.$call"))[2],

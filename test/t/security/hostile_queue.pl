@@ -28,12 +28,15 @@ my @commands = (
 	"CREATE RULE stay AS ON UPDATE TO target DO INSTEAD UPDATE item SET id = NULL RETURNING item.*",
 	"CREATE RULE keep AS ON DELETE TO target DO INSTEAD SELECT 1",
 	q{ANALYZE target; SELECT ruststream.publish('target', '1')},
-	q{SELECT ruststream.purge('target', '0')},
 	q{SELECT ruststream.redrive('target')},
 	q{SELECT ruststream.cancel('target', 'b')},
 	'SELECT count(state) FROM ruststream.status');
 
-my %forms = (row_lock => '', lease => ", locked_until_column => 'until'", advisory_lock => ", lock_key => '{id}'");
+my %forms = (
+	row_lock => '',
+	retention => ", retention => '1 day'",
+	lease => ", locked_until_column => 'until'",
+	advisory_lock => ", lock_key => '{id}'");
 
 # The ids are passed by reference, so that an unexpected NULL crashes.
 sub schema
@@ -90,7 +93,7 @@ my $worker = q{SELECT ruststream.alter_subscription('target', workers => 1);
 # Each call has a form, and the places in which it runs the owner's code.  Only the long run tries more than the first.
 my @calls = (
 	[ 'publish', 'row_lock', q{SELECT ruststream.publish('target', '1')}, 'default', @writes ],
-	[ 'purge', 'row_lock', q{SELECT ruststream.purge('target', '0')}, @writes ],
+	[ 'pruning', 'retention', q{CALL ruststream.wait('target', '0')}, @writes ],
 	[ 'redrive', 'row_lock', q{SELECT ruststream.redrive('target')}, @writes ],
 	[ 'settle', 'row_lock', "SELECT ruststream.settle('target', id) $claim", 'cast', @writes ],
 	[ 'settle', 'lease', "SELECT ruststream.settle('target', id, ruststream.dead_letter(), lease) $claim", @writes ],

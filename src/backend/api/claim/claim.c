@@ -224,6 +224,18 @@ end(const Call *call)
 	rs_claimed_leave();
 }
 
+/*
+ * Defer all constraints, for the next handler.  The server restores their earlier modes only in a
+ * rollback, after which the deferred triggers would fire again, and not as the queue's owner.
+ */
+static void
+defer_constraints(void)
+{
+	ConstraintsSetStmt defer_all = {.type = T_ConstraintsSetStmt, .deferred = true};
+
+	AfterTriggerSetState(&defer_all);
+}
+
 /* Return true if the subscription is paused.  Then no row is due. */
 static bool
 is_paused(const char *name)
@@ -231,6 +243,20 @@ is_paused(const char *name)
 	const RsRow *row = find_subscription(name, rs_subscription_id(name, /* missing_ok */ false));
 
 	return DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED));
+}
+
+void
+rs_claim_prune(const char *name)
+{
+	Call call;
+
+	if (is_paused(name))
+		return;
+	PushActiveSnapshot(GetTransactionSnapshot());
+	if (rs_prune_within(begin(name, /* settles */ false, &call)))
+		defer_constraints();
+	end(&call);
+	PopActiveSnapshot();
 }
 
 /* ---------------------------------------------------------------------- claiming */
@@ -361,6 +387,7 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 	Call call;
 	RsEngine *engine;
 	RsClaim claim;
+	bool has_written = TransactionIdIsValid(GetTopTransactionIdIfAny());
 
 	if (PG_ARGISNULL(1) || PG_GETARG_INT32(1) < 0)
 		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
@@ -385,6 +412,10 @@ rs_sql_claim(PG_FUNCTION_ARGS)
 		rs_claimed_put((ReturnSetInfo *) fcinfo->resultinfo, delivery);
 	}
 	end(&call);
+	/* Prune only if no handler follows in this transaction, and it has no other work. */
+	if (!has_written && (claim.count == 0 || rs_has_leases(engine)) &&
+		rs_prune_due_at(engine) <= rs_steady_now())
+		rs_claim_prune(name);
 	return (Datum) 0;
 }
 
@@ -470,21 +501,13 @@ has_ended(const RsDelivery *delivery)
 	return !delivery->is_unsettled && rs_outcome_ends(delivery->settlement.outcome);
 }
 
-/*
- * Check deferred constraints now, while the worker can still undo the handler's writes and report a
- * violation.  At COMMIT, a violation would roll back the whole transaction, and the row's next
- * delivery would fail in the same way.
- *
- * Then defer all of them for the next handler.  The server restores the earlier modes only in a
- * rollback, after which the deferred triggers would fire again, and not as the queue's owner.
- */
+/* Prune after the last settlement of the transaction, so that no handler prolongs our locks. */
 static void
-check_constraints(void)
+prune_after_settling(const char *name, RsEngine *engine)
 {
-	ConstraintsSetStmt defer_all = {.type = T_ConstraintsSetStmt, .deferred = true};
-
-	rs_fire_deferred_constraints();
-	AfterTriggerSetState(&defer_all);
+	if (!rs_has_leases(engine) && rs_prune_due_at(engine) <= rs_steady_now() &&
+		rs_claimed_deliveries(engine, RS_CLAIMED_UNSETTLED) == NIL)
+		rs_claim_prune(name);
 }
 
 /*
@@ -529,7 +552,15 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 		result = has_ended(&delivery);
 	}
 	end(&call);
-	check_constraints();
+
+	/*
+	 * Check deferred constraints now, while the worker can still undo the handler's writes and
+	 * report a violation.  At COMMIT, a violation would roll back the whole transaction, and the
+	 * row's next delivery would fail in the same way.
+	 */
+	rs_fire_deferred_constraints();
+	prune_after_settling(name, engine);
+	defer_constraints();
 	PG_RETURN_BOOL(result);
 }
 
@@ -619,6 +650,7 @@ rs_next_poll(RsEngine *engine, const RsRemainingRows *remaining)
 	TimestampTz skipped_until =
 		remaining->skipped_until != 0 ? remaining->skipped_until : rs_next_skipped(engine);
 
+	next = Min(next, rs_prune_due_at(engine));
 	if (remaining->limited_until != 0)
 		return Min(next, remaining->limited_until);
 	/*

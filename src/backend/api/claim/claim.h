@@ -88,6 +88,9 @@ extern bool rs_claimed_settle(RsDelivery *delivery, Datum outcome);
  */
 extern bool rs_claim_is_due(const char *name, TimestampTz *until);
 
+/* Delete expired rows in the current transaction, as the owner, if that is due. */
+extern void rs_claim_prune(const char *name);
+
 /* Delete old failures, because there may be no supervisor that does it. */
 extern void rs_claim_prune_failures(void);
 

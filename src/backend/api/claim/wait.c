@@ -81,6 +81,10 @@ rs_sql_wait(PG_FUNCTION_ARGS)
 		/* The caller's transaction has a snapshot, so start a new transaction without one. */
 		SPI_commit();
 		rs_set_isolation(RS_ISOLATION_READ_COMMITTED);
+		/* This needs its own transaction, because the next one may be rolled back. */
+		rs_claim_prune(name);
+		SPI_commit();
+		rs_set_isolation(RS_ISOLATION_READ_COMMITTED);
 		rs_wait_for_publisher_begin();
 		found = rs_claim_is_due(name, &until);
 		if (found)

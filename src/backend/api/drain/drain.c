@@ -450,6 +450,8 @@ deliver_all(void *arg)
 	}
 	if (!continues)
 		report_rows_left(engine);
+	if (limit < 0)
+		rs_prune_all(engine);
 }
 
 /* Raise 55000 if workers outside the server claim the rows of this subscription. */

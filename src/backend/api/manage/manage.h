@@ -6,7 +6,7 @@
  *
  * Each file is named after the SQL functions or objects that it implements.  These functions run in
  * the caller's transaction, and check the caller's privileges.  They write our tables through
- * catalog/.  sweep.c processes many rows in chunks for redrive.c and purge.c.
+ * catalog/.
  *
  *-------------------------------------------------------------------------
  */

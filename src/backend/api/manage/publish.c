@@ -24,6 +24,7 @@
 #include "catalog/pg_type_d.h"
 #include "mb/pg_wchar.h"
 #include "storage/lmgr.h"
+#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/fmgrprotos.h"
 #include "utils/hsearch.h"
@@ -44,6 +45,8 @@ enum
 	ARG_DELAY,
 	ARG_HEADERS,
 	ARG_PARTITION_KEY,
+	ARG_RUN_AT,
+	ARG_UNIQUE_KEY,
 	ARG_COUNT
 };
 
@@ -59,6 +62,8 @@ static const struct
 	[ARG_DELAY] = {RS_ROLE_RETRY_AFTER, "delay"},
 	[ARG_HEADERS] = {RS_ROLE_HEADERS, "headers"},
 	[ARG_PARTITION_KEY] = {RS_ROLE_PARTITION_KEY, "partition_key"},
+	[ARG_RUN_AT] = {RS_ROLE_RETRY_AFTER, "run_at"},
+	[ARG_UNIQUE_KEY] = {RS_ROLE_UNIQUE_KEY, "unique_key"},
 };
 
 /* ------------------------------------------------------------ prepared publishes */
@@ -133,6 +138,7 @@ keep_given_columns(Publisher *publisher, uint32 given)
 {
 	RsQueue *queue = &publisher->queue;
 	const char **column = queue->table.column;
+	bool has_time = (given & (1U << ARG_DELAY | 1U << ARG_RUN_AT)) != 0;
 
 	for (int i = ARG_PAYLOAD; i < ARG_COUNT; i++)
 	{
@@ -145,7 +151,7 @@ keep_given_columns(Publisher *publisher, uint32 given)
 						   rs_relation_label(queue->relid), rs_role_word(role), arguments[i].name),
 					errhint("Leave out %s, or attach the queue with %s_column.", arguments[i].name,
 							rs_role_word(role)));
-		if (is_given || column[role] == NULL)
+		if (is_given || column[role] == NULL || (role == RS_ROLE_RETRY_AFTER && has_time))
 			continue;
 		if (role == RS_ROLE_GROUP && column_lacks_default(queue->relid, queue->attnum[role]))
 			ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
@@ -180,6 +186,40 @@ check_distribution_column(const RsQueue *queue)
 				errhint("Use INSERT, and give that column a value."));
 }
 
+/* Return the name of the column with this role, or an empty name if it gets no value. */
+static Datum
+given_name(const rs_table *table, rs_role role)
+{
+	const char *name = table->column[role];
+
+	return DirectFunctionCall1(namein, CStringGetDatum(name != NULL ? name : ""));
+}
+
+/* Find out which other columns the index of the unique key has. */
+static void
+bind_unique_key(RsQueue *queue)
+{
+	rs_table *table = &queue->table;
+	Datum given[] = {given_name(table, RS_ROLE_GROUP), given_name(table, RS_ROLE_PARTITION_KEY)};
+	NullableDatum values[] = {
+		{ObjectIdGetDatum(queue->relid)},
+		{given_name(table, RS_ROLE_UNIQUE_KEY)},
+		{PointerGetDatum(construct_array(given, 2, NAMEOID, NAMEDATALEN, false, TYPALIGN_CHAR))}};
+	Datum scope = rs_call_own("unique_key_scope", 3, values).value;
+	Datum *names;
+	int count;
+
+	deconstruct_array(DatumGetArrayTypeP(scope), NAMEOID, NAMEDATALEN, false, TYPALIGN_CHAR, &names,
+					  NULL, &count);
+	for (int i = 0; i < count; i++)
+	{
+		if (namestrcmp(DatumGetName(names[i]), NameStr(*DatumGetName(given[0]))) == 0)
+			table->unique_per_group = true;
+		else
+			table->unique_per_key = true;
+	}
+}
+
 static Publisher *
 make_publisher(const PublishKey *key)
 {
@@ -199,6 +239,8 @@ make_publisher(const PublishKey *key)
 	keep_given_columns(publisher, key->given);
 	if (queue->is_distributed)
 		check_distribution_column(queue);
+	if (queue->table.column[RS_ROLE_UNIQUE_KEY] != NULL)
+		bind_unique_key(queue);
 
 	/* Pass values of the base types.  A domain then checks them when they are inserted. */
 	for (int i = ARG_PAYLOAD; i < ARG_COUNT; i++)
@@ -316,6 +358,18 @@ argument_text(FunctionCallInfo fcinfo, int argument)
 	return OidOutputFunctionCall(output, PG_GETARG_DATUM(argument));
 }
 
+static Datum
+run_at_value(FunctionCallInfo fcinfo)
+{
+	if (!PG_ARGISNULL(ARG_DELAY))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("delay and run_at cannot both be given"), errhint("Leave out one of them."));
+	if (TIMESTAMP_NOT_FINITE(PG_GETARG_TIMESTAMPTZ(ARG_RUN_AT)))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE), errmsg("run_at must be finite"),
+				errhint("Pass the time at which the task is due."));
+	return PG_GETARG_DATUM(ARG_RUN_AT);
+}
+
 static void
 set_values(FunctionCallInfo fcinfo, const Publisher *publisher, RsValues *values)
 {
@@ -334,6 +388,10 @@ set_values(FunctionCallInfo fcinfo, const Publisher *publisher, RsValues *values
 					 TimestampTzGetDatum(GetCurrentTimestamp() +
 										 rs_interval_microseconds(PG_GETARG_INTERVAL_P(ARG_DELAY),
 																  "delay", 0, RS_MAX_INTERVAL)));
+	if (!PG_ARGISNULL(ARG_RUN_AT))
+		rs_value_set(values, RS_PARAM_UNTIL, run_at_value(fcinfo));
+	if (!PG_ARGISNULL(ARG_UNIQUE_KEY))
+		rs_value_set(values, RS_PARAM_UNIQUE_KEY, PG_GETARG_DATUM(ARG_UNIQUE_KEY));
 	if (!PG_ARGISNULL(ARG_PARTITION_KEY))
 		rs_value_set(values, RS_PARAM_PARTITION_KEY,
 					 value_of_type(argument_text(fcinfo, ARG_PARTITION_KEY),
@@ -352,7 +410,7 @@ set_values(FunctionCallInfo fcinfo, const Publisher *publisher, RsValues *values
 
 /* --------------------------------------------------------------------- publish */
 
-/* Insert the row, and return its id.  A trigger, a rule or a cast can make the result NULL. */
+/* Insert the row, and return its id.  A duplicate, trigger, rule or cast can make it NULL. */
 static char *
 insert_row(FunctionCallInfo fcinfo, const Publisher *publisher)
 {
@@ -382,7 +440,8 @@ insert_row(FunctionCallInfo fcinfo, const Publisher *publisher)
 	}
 	SPI_connect();
 	MemoryContextSwitchTo(context);
-	if (rs_query(publisher->plans, RS_OP_PUBLISH, &values) == 1)
+	if (rs_execute(publisher->plans, RS_OP_FIND_UNIQUE_KEY, &values) <= 0 &&
+		rs_query(publisher->plans, RS_OP_PUBLISH, &values) == 1)
 		id = SPI_getvalue(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, 1);
 	SPI_finish();
 	if (is_confined)

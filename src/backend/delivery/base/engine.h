@@ -258,6 +258,7 @@ typedef struct RsEngine
 	struct RsCompiled *compiled; /* instead of plans and form, if the subscription has runs */
 
 	RsClaimState claims;
+	RsPruning pruning; /* used only if the subscription has no counters in shared memory */
 
 	int nest_level; /* the nest level of settings in the open transaction (transaction.c) */
 

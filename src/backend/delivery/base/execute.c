@@ -153,7 +153,7 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 	SPIPlanPtr prepared;
 	CachedPlanSource *source;
 
-	if (operation != RS_OP_PUBLISH)
+	if (operation != RS_OP_PUBLISH && operation != RS_OP_FIND_UNIQUE_KEY)
 		rs_refuse_distributed(plans->queue, "claim, settle and wait");
 	update_names(plans->queue->relid, &table.schema, &table.name);
 	/* The first call only measures the text. */

@@ -7,12 +7,8 @@
  *
  *	indexes.c		says if an index serves a condition
  *	fallible.c		says if an index on an expression could make a write fail
-<<<<<<< HEAD
  *	costs.c			collects the costs
-=======
- *	costs.c			collects and reports the costs
  *	one_key.c		builds the lookup of one key
->>>>>>> ed3ddeee (derive: do not advise an index that exists for COLLATE or a domain)
  *	advice.c		finds the cost of a change of each source
  *	clock_advice.c	finds the cost of the passing of time
  *	delta_advice.c	says if deltas would pay, and which aggregates have them

@@ -1,0 +1,384 @@
+/*-------------------------------------------------------------------------
+ *
+ * prune.c
+ *	  Delete the ended rows whose retention is over.  core/prune.h says when.
+ *
+ * The sessions that deliver do this, because a DELETE runs the owner's triggers.  They share their
+ * progress, so a new session neither repeats the rows that have failed nor logs them again.  If two
+ * sessions take a step at the same time, they skip each other's rows.
+ *
+ * A step first deletes its rows with one statement.  If that fails, it deletes them one by one.
+ * Each try has a subtransaction, and waits only briefly for a lock.  So no error except a cancel
+ * reaches the caller.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/catalog/catalog.h"
+#include "backend/catalog/citus_commit.h"
+#include "backend/delivery/delivery.h"
+#include "backend/shmem/shared.h"
+#include "backend/view_methods.h"
+
+#include "access/table.h"
+#include "access/xact.h"
+#include "catalog/pg_type_d.h"
+#include "miscadmin.h"
+#include "utils/array.h"
+#include "utils/memutils.h"
+#include "utils/snapmgr.h"
+
+/* A trigger or a foreign key may wait this long for a lock, far less than deadlock_timeout. */
+#define LOCK_TIMEOUT_SETTING "10ms"
+
+/* In a caller's transaction, begin no further step after this time. */
+#define CALLER_USEC (USECS_PER_SEC / 10)
+
+typedef struct Step
+{
+	RsEngine *engine;
+	const RsLeaf *leaf; /* NULL: the whole queue */
+	RsPlans *plans;     /* NULL until the table is locked */
+	RsValues values;
+	Datum ids[RS_PRUNE_ROWS];
+	int first; /* delete_rows takes "count" ids from here on */
+	int count;
+	ErrorData *error; /* of the last try that has failed */
+	rs_prune_step result;
+} Step;
+
+/* ------------------------------------------------------------------ progress */
+
+static RsPruning *
+progress_of(RsEngine *engine)
+{
+	RsPruning *shared = rs_stats_pruning(engine->subscription_id);
+
+	return shared != NULL ? shared : &engine->pruning;
+}
+
+/* Return the progress.  After resume, or another change of the subscription, a new pass is due. */
+static rs_pruning
+read_progress(RsEngine *engine)
+{
+	RsPruning *pruning = progress_of(engine);
+	rs_pruning result = {0};
+
+	SpinLockAcquire(&pruning->mutex);
+	if (pruning->version == engine->subscription->version)
+		result = pruning->progress;
+	SpinLockRelease(&pruning->mutex);
+	return result;
+}
+
+static void
+write_progress(RsEngine *engine, const rs_pruning *progress)
+{
+	RsPruning *pruning = progress_of(engine);
+
+	SpinLockAcquire(&pruning->mutex);
+	pruning->version = engine->subscription->version;
+	pruning->progress = *progress;
+	SpinLockRelease(&pruning->mutex);
+}
+
+TimestampTz
+rs_prune_due_at(RsEngine *engine)
+{
+	const RsSubscription *subscription = engine->subscription;
+
+	if (subscription == NULL || !subscription->queue.has_retention || subscription->paused ||
+		subscription->copied)
+		return DT_NOEND;
+	/* The coordinator of Citus may have no shards. */
+	if (subscription->has_leaves && subscription->leaves == NIL)
+		return DT_NOEND;
+	return read_progress(engine).due_at;
+}
+
+/* ------------------------------------------------------------------ one step */
+
+/* Lock the step's table without waiting.  Return NULL if it is locked, or may have changed. */
+static const RsQueue *
+lock_table(const Step *step)
+{
+	const RsQueue *queue = &step->engine->subscription->queue;
+	const RsLeaf *leaf = step->leaf;
+	Relation relation;
+
+	if (OidIsValid(rs_try_lock_table(queue->relid, RowExclusiveLock)))
+		return NULL;
+	if (leaf != NULL && queue->is_distributed &&
+		LockAcquire(&leaf->move_lock, ShareLock, false, true) == LOCKACQUIRE_NOT_AVAIL)
+		return NULL;
+	if (leaf != NULL && OidIsValid(rs_try_lock_table(leaf->relid, RowExclusiveLock)))
+		return NULL;
+	/* The retention may have been raised, or the leaf may have left the queue. */
+	if (rs_engine_is_outdated(step->engine) || rs_views->is_target(queue->relid))
+		return NULL;
+	if (leaf == NULL)
+		return queue;
+	relation = table_open(leaf->relid, NoLock);
+	queue = rs_leaf_queue(queue, relation);
+	table_close(relation, NoLock);
+	return queue;
+}
+
+/* Delete some of the rows that were found, and return their number. */
+static int
+delete_rows(Step *step)
+{
+	const RsIdType *type = &step->engine->id_type;
+	int64 deleted;
+
+	rs_value_set(&step->values, RS_PARAM_IDS,
+				 PointerGetDatum(construct_array(step->ids + step->first, step->count, type->oid,
+												 type->length, type->byval, type->align)));
+	/* Confined code cannot defer a trigger.  And the commit must not fail for one. */
+	rs_fire_deferred_constraints();
+	deleted = rs_execute(step->plans, RS_OP_PRUNE, &step->values);
+	rs_fire_deferred_constraints();
+	return (int) deleted;
+}
+
+/* Lock rows and delete them.  With two subtransactions for that, each would get a multixact. */
+static int
+find_and_delete(Step *step)
+{
+	int count = (int) rs_query(step->plans, RS_OP_FIND_EXPIRED, &step->values);
+
+	if (count == 0)
+		return 0;
+	Assert(count <= RS_PRUNE_ROWS);
+	for (int i = 0; i < count; i++)
+		step->ids[i] = rs_fetch_required(i, 1, step->engine->id_type.oid);
+	step->result.last = DatumGetTimestampTz(rs_fetch_required(count - 1, 2, TIMESTAMPTZOID));
+	SPI_freetuptable(SPI_tuptable);
+	step->result.found = step->count = count;
+	return delete_rows(step);
+}
+
+/* Call a function that deletes rows, in a subtransaction.  Return false if it has failed. */
+static bool
+try_to_delete(Step *step, int (*function)(Step *step))
+{
+	MemoryContext context = CurrentMemoryContext;
+	ResourceOwner owner = CurrentResourceOwner;
+	volatile int deleted = 0;
+	volatile bool has_failed = false;
+
+	BeginInternalSubTransaction(NULL);
+	MemoryContextSwitchTo(context);
+	PG_TRY();
+	{
+		deleted = function(step);
+	}
+	PG_CATCH();
+	{
+		MemoryContextSwitchTo(context);
+		step->error = CopyErrorData();
+		FlushErrorState();
+		has_failed = true;
+	}
+	PG_END_TRY();
+	if (deleted > 0)
+		ReleaseCurrentSubTransaction();
+	else
+		RollbackAndReleaseCurrentSubTransaction();
+	MemoryContextSwitchTo(context);
+	CurrentResourceOwner = owner;
+	if (has_failed && rs_is_session_cancel(step->error))
+		ReThrowError(step->error);
+	step->result.deleted += deleted;
+	return !has_failed;
+}
+
+/* Delete the found rows one by one.  Return false if the pass should leave this table. */
+static bool
+delete_each(Step *step)
+{
+	/* If the statement fails without any row, as without the privilege, no row is at fault. */
+	step->count = 0;
+	if (step->result.found == 0 || !try_to_delete(step, delete_rows))
+		return false;
+	step->count = 1;
+	for (step->first = 0; step->first < step->result.found; step->first++)
+	{
+		/* All other rows may wait for the same lock. */
+		if (!try_to_delete(step, delete_rows) &&
+			step->error->sqlerrcode == ERRCODE_LOCK_NOT_AVAILABLE)
+			return false;
+	}
+	return true;
+}
+
+/* Delete the next expired rows of a locked table, and fill in the step's result. */
+static void
+prune_table(Step *step, const RsQueue *table)
+{
+	/* The server refuses to alter an open table, so no trigger can change the type of our ids. */
+	Relation relation = table_open(table->relid, NoLock);
+	int nest_level = NewGUCNestLevel();
+
+	(void) set_config_option("lock_timeout", LOCK_TIMEOUT_SETTING, PGC_USERSET, PGC_S_SESSION,
+							 GUC_ACTION_SAVE, true, 0, false);
+	step->plans = rs_plans_create(table, CurrentMemoryContext);
+	PG_TRY();
+	{
+		if (!try_to_delete(step, find_and_delete) && !delete_each(step))
+			step->result.found = 0;
+	}
+	PG_FINALLY();
+	{
+		rs_plans_free(step->plans);
+	}
+	PG_END_TRY();
+	step->result.has_failed = step->error != NULL || step->result.deleted < step->result.found;
+	AtEOXact_GUC(false, nest_level);
+	table_close(relation, NoLock);
+	rs_signals_suspect();
+}
+
+static void
+report_failure(const Step *step)
+{
+	const RsSubscription *subscription = step->engine->subscription;
+	const char *cause = "a trigger, rule or policy keeps them";
+
+	if (step->error != NULL)
+		cause = step->error->message;
+	ereport(
+		WARNING,
+		errmsg("subscription \"%s\" could not delete expired rows: %s", subscription->name, cause),
+		errhint("Fix that cause, or attach the queue without a retention."));
+}
+
+/*
+ * Take the next step in the current transaction, and return the number of deleted rows.  Return -1
+ * if the engine must first load its subscription again.
+ */
+static int
+take_step(RsEngine *engine)
+{
+	RsSubscription *subscription = engine->subscription;
+	List *leaves = subscription->claims_whole ? NIL : subscription->leaves;
+	int64 retention =
+		rs_interval_microseconds(&subscription->queue.retention, "retention", 0, PG_INT64_MAX);
+	rs_pruning progress = read_progress(engine);
+	Step step = {.engine = engine, .result.began = rs_steady_now()};
+	const RsQueue *table;
+	bool must_report;
+
+	if (leaves != NIL)
+		step.leaf = list_nth(leaves, progress.table % list_length(leaves));
+	rs_values_init(&step.values);
+	rs_value_set(&step.values, RS_PARAM_LIMIT, Int64GetDatum(RS_PRUNE_ROWS));
+	rs_value_set(&step.values, RS_PARAM_UNTIL,
+				 TimestampTzGetDatum(GetCurrentTimestamp() - retention));
+	rs_value_set(&step.values, RS_PARAM_LOWER_BOUND_DUE,
+				 TimestampTzGetDatum(progress.has_position ? progress.position : DT_NOBEGIN));
+	PushActiveSnapshot(GetTransactionSnapshot());
+	table = lock_table(&step);
+	if (table != NULL)
+		prune_table(&step, table);
+	PopActiveSnapshot();
+	if (table == NULL && rs_engine_is_outdated(engine))
+		return -1;
+
+	step.result.ended = rs_steady_now();
+	/* Another session may have reported a failure during this step. */
+	progress.quiet_until = read_progress(engine).quiet_until;
+	must_report = rs_prune_advance(&progress, &step.result, list_length(leaves), retention);
+	write_progress(engine, &progress);
+	if (must_report)
+		report_failure(&step);
+	return step.result.deleted;
+}
+
+/* ------------------------------------------------------------------- callers */
+
+/* Take a step in a transaction of its own.  Return false if the engine is outdated. */
+static bool
+commit_step(RsEngine *engine)
+{
+	int deleted;
+
+	rs_engine_begin_untraced(engine, RS_ISOLATION_READ_COMMITTED);
+	deleted = take_step(engine);
+	rs_end_user_code(engine->session);
+	AtEOXact_GUC(false, engine->nest_level);
+	/* After a crash, the next pass deletes the rows again. */
+	(void) set_config_option("synchronous_commit", "off", PGC_USERSET, PGC_S_SESSION,
+							 GUC_ACTION_LOCAL, true, 0, false);
+	rs_fence_commit();
+	engine->session->commit();
+	MemoryContextSwitchTo(engine->delivery_context);
+	engine->session->clean();
+	rs_signals_restore();
+	MemoryContextSwitchTo(engine->context);
+	MemoryContextReset(engine->delivery_context);
+	return deleted >= 0;
+}
+
+/* Take one step, and further ones until this time or the end of the pass. */
+static void
+commit_steps(RsEngine *engine, TimestampTz until)
+{
+	rs_is_delivering = true;
+	PG_TRY();
+	{
+		while (commit_step(engine) && rs_prune_due_at(engine) == 0 && rs_steady_now() < until)
+			CHECK_FOR_INTERRUPTS();
+	}
+	PG_CATCH();
+	{
+		ErrorData *error = rs_keep_error(engine, NULL);
+
+		rs_is_delivering = false;
+		engine->session->rollback();
+		ReThrowError(error);
+	}
+	PG_END_TRY();
+	rs_is_delivering = false;
+}
+
+void
+rs_prune(RsEngine *engine, TimestampTz began)
+{
+	TimestampTz now = rs_steady_now();
+
+	if (rs_prune_due_at(engine) <= now)
+		commit_steps(engine, rs_prune_until(began, now));
+}
+
+void
+rs_prune_all(RsEngine *engine)
+{
+	TimestampTz due_at = rs_prune_due_at(engine);
+
+	if (due_at == DT_NOEND || (due_at > rs_steady_now() && read_progress(engine).has_failed))
+		return;
+	commit_steps(engine, DT_NOEND);
+}
+
+bool
+rs_prune_within(RsEngine *engine)
+{
+	TimestampTz now = rs_steady_now();
+	TimestampTz until;
+	bool has_deleted = false;
+	int deleted;
+
+	/* At serializable, our reads would conflict with the ack of each other worker. */
+	if (rs_prune_due_at(engine) > now || IsolationIsSerializable() || XactReadOnly)
+		return false;
+	until = rs_prune_until(rs_steady_time(GetCurrentTransactionStartTimestamp()), now);
+	until = Min(until, now + CALLER_USEC);
+	do
+	{
+		deleted = take_step(engine);
+		has_deleted |= deleted > 0;
+	} while (deleted >= 0 && rs_prune_due_at(engine) == 0 && rs_steady_now() < until);
+	return has_deleted;
+}

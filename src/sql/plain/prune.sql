@@ -1,0 +1,225 @@
+/*
+ * Delete the ended rows whose retention is over.  src/core/prune.h explains passes and steps, and
+ * src/backend/delivery/prune.c their errors.
+ *
+ * The memo "pruning" has the members of rs_pruning, so short sessions continue each other's passes.  Like the claims
+ * of this edition, a step names the queue itself, and not its partitions.
+ */
+
+-- Return true if a step is due for a subscription whose queue has a retention.
+CREATE OR REPLACE FUNCTION ruststream_internal.prune_is_due(subscription_id integer)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	due_at pg_catalog.timestamptz := ruststream_internal.recall(subscription_id, 'pruning')::jsonb ->> 'due_at';
+BEGIN
+	-- No pause is longer than an hour, unless the clock was set back.
+	RETURN (due_at - clock_timestamp() BETWEEN '0' AND '1 h') IS NOT TRUE;
+END $$;
+
+/*
+ * Delete the rows with these ids, or else those that the query "finding" locks.  Return an error instead of raising it,
+ * except a cancel.  The statements run with the search path that the table's triggers and policies expect.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.try_to_delete(path text, finding text, deleting text,
+	INOUT ids text[], OUT last timestamptz, OUT deleted bigint, OUT error ruststream_internal.error)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET jit = off
+AS $$
+BEGIN
+	deleted := 0;
+	PERFORM set_config('search_path', path, true);
+	IF ids IS NULL THEN
+		EXECUTE finding INTO ids, last;
+	END IF;
+	IF ids IS NOT NULL THEN
+		EXECUTE deleting USING ids;
+		GET DIAGNOSTICS deleted = ROW_COUNT;
+		-- The commit must not fail for a deferred constraint.  A handler that follows may need its own to be deferred.
+		SET CONSTRAINTS ALL IMMEDIATE;
+		SET CONSTRAINTS ALL DEFERRED;
+	END IF;
+EXCEPTION
+	WHEN OTHERS OR assert_failure OR query_canceled THEN
+		deleted := 0;
+		GET STACKED DIAGNOSTICS error.code = RETURNED_SQLSTATE, error.message = MESSAGE_TEXT;
+		IF ruststream_internal.is_cancel(error) THEN
+			RAISE;
+		END IF;
+END $$;
+
+-- Delete up to 1,000 expired rows that have ended at "since" or later.  "last" is NULL if that ends the pass.
+CREATE OR REPLACE FUNCTION ruststream_internal.prune_rows(
+	path text, queue ruststream_internal.queue, since timestamptz,
+	OUT last timestamptz, OUT deleted bigint, OUT problem text)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '10 ms'
+AS $$
+DECLARE
+	label pg_catalog.text := ruststream_internal.only(queue.relation);
+	until pg_catalog.timestamptz :=
+		clock_timestamp() - make_interval(secs => ruststream_internal.seconds(queue.retention));
+	expired pg_catalog.text := concat_ws(' AND ', ruststream_internal.is_named(queue.relation),
+		format('q.%I OPERATOR(pg_catalog.<=) %L',
+			queue.processed_at_column, ruststream_internal.utc_json(until) #>> '{}'),
+		CASE WHEN queue.outcome_column IS NOT NULL THEN
+			format('(q.%1$I IS NULL OR q.%1$I OPERATOR(pg_catalog.<>) ''dead'')', queue.outcome_column) END);
+	finding pg_catalog.text := format('SELECT pg_catalog.array_agg(pg_catalog.concat(f.id)), pg_catalog.max(f.at)
+		FROM (SELECT q.%1$I, q.%2$I FROM %3$s AS q WHERE %4$s AND q.%2$I OPERATOR(pg_catalog.>=) %5$L
+			ORDER BY q.%2$I LIMIT 1000 FOR UPDATE SKIP LOCKED) AS f (id, at)',
+		queue.id_column, queue.processed_at_column, label, expired, ruststream_internal.utc_json(since) #>> '{}');
+	-- IS TRUE keeps the planner from reading the index of all expired rows.
+	deleting pg_catalog.text := format(
+		'DELETE FROM %s AS q WHERE q.%I OPERATOR(pg_catalog.=) ANY ($1::%s[]) AND (%s) IS TRUE',
+		label, queue.id_column, ruststream_internal.type_name(queue, queue.id_column), expired);
+	whole pg_catalog.record := ruststream_internal.try_to_delete(path, finding, deleting, NULL);
+	one pg_catalog.record;
+	id pg_catalog.text;
+BEGIN
+	deleted := whole.deleted;
+	problem := (whole.error).message;
+	IF whole.ids IS NULL THEN
+		-- A lock on the queue is no failure, and status shows it.
+		problem := CASE WHEN (whole.error).code <> '55P03' THEN problem END;
+		RETURN;
+	ELSIF problem IS NOT NULL THEN
+		-- If the statement fails without any row, as without the privilege, no row is at fault.
+		one := ruststream_internal.try_to_delete(path, NULL, deleting, '{}');
+		IF (one.error).code IS NOT NULL THEN
+			RETURN;
+		END IF;
+		FOREACH id IN ARRAY whole.ids LOOP
+			one := ruststream_internal.try_to_delete(path, NULL, deleting, ARRAY[id]);
+			deleted := deleted + one.deleted;
+			-- All other rows may wait for the same lock.
+			IF (one.error).code = '55P03' THEN
+				RETURN;
+			END IF;
+		END LOOP;
+	ELSIF deleted < cardinality(whole.ids) THEN
+		problem := 'a trigger, rule or policy keeps them';
+	END IF;
+	last := CASE WHEN cardinality(whole.ids) = 1000 THEN whole.last END;
+END $$;
+
+-- Take a step, and record it as rs_prune_advance does.  Return true if the pass goes on.
+CREATE OR REPLACE FUNCTION ruststream_internal.prune_step(
+	path text, s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	began pg_catalog.timestamptz := clock_timestamp();
+	p pg_catalog.record;
+	step pg_catalog.record;
+BEGIN
+	SELECT * INTO p FROM jsonb_to_record(coalesce(ruststream_internal.recall(s.id, 'pruning'), '{}')::jsonb)
+		AS m (due_at timestamptz, quiet_until timestamptz, since timestamptz, has_deleted boolean, has_failed boolean,
+			overhead numeric);
+	IF p.since IS NULL THEN
+		SELECT NULL, '-infinity', false, false, 0 INTO p.due_at, p.since, p.has_deleted, p.has_failed, p.overhead;
+	END IF;
+	step := ruststream_internal.prune_rows(coalesce(s.search_path, path), queue, p.since);
+	p.has_deleted := p.has_deleted OR step.deleted > 0;
+	p.has_failed := p.has_failed OR step.problem IS NOT NULL;
+	IF step.deleted < 1000 THEN
+		p.overhead := p.overhead + extract(epoch FROM clock_timestamp() - began);
+	END IF;
+	-- Further rows may have the same time.  Skip them only if we cannot get past these, which may be at -infinity.
+	p.since := CASE WHEN step.last <= p.since AND step.deleted = 0
+		THEN greatest(p.since + interval '1 us', '0001-01-01 00:00+00') ELSE step.last END;
+	IF p.since IS NULL THEN
+		p.due_at := clock_timestamp() + least('1 h', greatest(make_interval(secs => p.overhead * 20), '1 s',
+			CASE WHEN p.has_failed OR NOT p.has_deleted THEN least(queue.retention, '1 min') END));
+	END IF;
+	IF step.problem IS NOT NULL AND (p.quiet_until > clock_timestamp()) IS NOT TRUE THEN
+		p.quiet_until := clock_timestamp() + interval '1 min';
+		RAISE WARNING USING
+			MESSAGE = format('subscription "%s" could not delete expired rows: %s', s.name, step.problem),
+			HINT = 'Fix that cause, or attach the queue without a retention.';
+	END IF;
+	PERFORM ruststream_internal.remember(s.id, 'pruning', ruststream_internal.utc_json(p)::text),
+		ruststream_internal.citus_fence();
+	RETURN p.since IS NOT NULL;
+EXCEPTION
+	WHEN serialization_failure THEN
+		RETURN false; -- at repeatable read, another session has replaced the memo
+END $$;
+
+/*
+ * Take the steps that are due, in the transaction of a worker outside the server.  The caller has checked the
+ * subscription and its user.  No handler may follow in this transaction, because the rows stay locked.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.prune_within(
+	path text, s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	until pg_catalog.timestamptz := clock_timestamp() + least(clock_timestamp() - now(), '100 ms');
+BEGIN
+	-- At serializable, our reads would conflict with the ack of each other worker.
+	IF queue.retention IS NULL OR s.paused OR current_setting('transaction_isolation') = 'serializable'
+		OR NOT ruststream_internal.prune_is_due(s.id)
+	THEN
+		RETURN;
+	END IF;
+	LOOP
+		EXIT WHEN NOT ruststream_internal.prune_step(path, s, queue) OR clock_timestamp() >= until;
+	END LOOP;
+END $$;
+
+-- Take a step for drain or work, if it is due or is_forced.  Return true if the pass goes on.
+CREATE OR REPLACE FUNCTION ruststream_internal.prune_next(path text, subscription_id integer, is_forced boolean)
+RETURNS boolean
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream_internal.subscription := (SELECT o FROM ruststream_internal.subscription AS o WHERE o.id = $2);
+	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
+BEGIN
+	IF queue.retention IS NULL OR s.paused THEN
+		RETURN false;
+	ELSIF NOT ruststream_internal.prune_is_due(s.id)
+		AND (NOT is_forced OR ruststream_internal.recall(s.id, 'pruning')::jsonb @> '{"has_failed": true}')
+	THEN
+		RETURN false;
+	END IF;
+	BEGIN
+		IF NOT ruststream_internal.open(s, queue, waits => false) THEN
+			RETURN false;
+		END IF;
+	EXCEPTION
+		WHEN OTHERS THEN
+			RETURN false; -- the next claim meets the same obstacle, and reports it
+	END;
+	-- After a crash, the next pass deletes the rows again.
+	PERFORM set_config('synchronous_commit', 'off', true);
+	RETURN ruststream_internal.prune_step(path, s, queue);
+END $$;
+
+-- Prune after a time slice that has lasted for "span".  With NULL, finish a pass, even if it is not due yet.
+CREATE OR REPLACE PROCEDURE ruststream_internal.prune(path text, subscription_id integer, span interval)
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) LEAST(span, '1 s');
+BEGIN
+	LOOP
+		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
+		EXIT WHEN NOT ruststream_internal.prune_next(path, subscription_id, is_forced => span IS NULL);
+		EXIT WHEN span IS NOT NULL AND pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
+	END LOOP;
+	COMMIT;
+END $$;

@@ -1,0 +1,110 @@
+# Pruning and wait_for with workers and several sessions.  sql/prune.sql and sql/queue_wait_for.sql have the rest.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('prune', conf => "ruststream.idle_timeout = 1s\n");
+$node->safe_psql('postgres',
+	'CREATE ROLE app LOGIN; CREATE ROLE stranger LOGIN; CREATE SCHEMA AUTHORIZATION app; CREATE DATABASE plain OWNER app'
+);
+local $ENV{PGUSER} = 'app';
+$node->safe_psql('plain', slurp_file(plain_script()));
+
+my $database;
+sub sql { return $node->safe_psql($database, $_[0]); }
+
+# Return the warnings of a statement that succeeds.
+sub warnings_of
+{
+	my (undef, undef, $messages) = $node->psql($database, $_[0], on_error_die => 1);
+	return join "\n", $messages =~ /WARNING:.*/g;
+}
+
+sub expired
+{
+	return
+	  "INSERT INTO $_[0] (processed_at) SELECT timestamptz '2000-01-01' + i * interval '1 s' FROM generate_series(1, $_[1]) AS i;";
+}
+
+for my $name (qw(plain postgres))
+{
+	$database = $name;
+	my $task =
+	  q{SELECT ruststream.publish('jobs', '1'); SELECT ruststream.settle('jobs', id) FROM ruststream.claim('jobs');};
+	my $left = 'SELECT count(*) FROM jobs WHERE outcome IS NULL';
+
+	sql(q{SELECT ruststream.subscribe('jobs', ruststream.create_queue('jobs'), NULL);} . expired('jobs', 3500));
+	sql('CREATE TABLE receipt (job bigint PRIMARY KEY REFERENCES jobs); INSERT INTO receipt SELECT generate_series(1, 1100)'
+	);
+	like(
+		join('', map { warnings_of($task) } 1 .. 5),
+		qr/\AWARNING(?!.*WARNING).*foreign key/s,
+		"$name: five short sessions warn once");
+	is(sql($left), '1100', "$name: they continue each other's pass beyond the rows that fail");
+
+	my $other = $node->background_psql($database);
+	sql(q{TRUNCATE receipt; SELECT ruststream.resume('jobs')});
+	$other->query_safe('BEGIN; LOCK receipt');
+	like(warnings_of($task), qr/lock timeout/, "$name: pruning gives way to a lock");
+	$other->query_safe('COMMIT');
+
+	sql(q{REVOKE DELETE ON jobs FROM app; SELECT ruststream.resume('jobs')});
+	like(warnings_of($task), qr/permission denied/, "$name: a missing privilege is reported");
+	is(sql(q{SELECT count(*) FROM jobs WHERE outcome = 'completed'}), '7', "$name: all tasks have completed");
+
+	sql(q{GRANT DELETE ON jobs TO app; SELECT ruststream.resume('jobs')});
+	sql("SET default_transaction_isolation = 'repeatable read'; $task $task");
+	is(sql($left), '0', "$name: pruning goes on after the fix, also at repeatable read");
+
+	# Each batch ends more rows than a step deletes.  A drain with a limit takes no extra steps at its end.
+	sql(<<'SQL' . expired('batched', 5000));
+SELECT ruststream.create_queue('batched');
+CREATE FUNCTION batch(batched[]) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(0.5)';
+SELECT ruststream.subscribe('batched', 'batched', 'batch', workers => 0, batch_size => 1500, transactional => false);
+INSERT INTO batched (payload) SELECT '1' FROM generate_series(1, 1500);
+SQL
+	sql(q{CALL ruststream.drain('batched', 1500)});
+	cmp_ok(sql('SELECT count(*) FROM batched'), '<=', 5000, "$name: a batch prunes at least as many rows as it ends");
+
+	sql(q{SELECT ruststream.publish('jobs', '1')});
+	$other->query_until(qr/began/, "\\echo began\nCALL ruststream.wait_for('jobs', '10 min');\n");
+	my $sleeps =
+	  $name eq 'plain' ? q{wait_event = 'PgSleep'} : q{wait_event_type = 'Extension' AND backend_xmin IS NULL};
+	wait_for(
+		$node,
+		"SELECT count(*) FROM pg_stat_activity WHERE query ^@ 'CALL ruststream.wait_for' AND $sleeps",
+		"$name: wait_for sleeps with $sleeps",
+		'1', $database);
+	sql(q{SELECT ruststream.settle('jobs', id) FROM ruststream.claim('jobs')});
+	is($other->query_safe($left), '0', "$name: wait_for returns when the task has ended");
+	$other->quit;
+}
+
+sql(<<'SQL');
+SELECT ruststream.publish('jobs', '1');
+CREATE TABLE done (task jsonb);
+CREATE FUNCTION work(jsonb) RETURNS void LANGUAGE sql AS 'INSERT INTO app.done VALUES ($1)';
+SELECT ruststream.subscribe('brief', ruststream.create_queue('brief', retention => '2 s'), 'work', workers => 2, poll_interval => '1 h');
+SQL
+is(warnings_of(q{CALL ruststream.wait_for(timeout => '0')}), '', 'without a name, wait_for ignores queues');
+like(
+	($node->psql('postgres', q{CALL ruststream.wait_for('jobs')}, extra_params => [qw(-U stranger)]))[2],
+	qr/must be a member/,
+	'a stranger cannot wait for tasks');
+is( sql(q{INSERT INTO brief (payload) SELECT '1' FROM generate_series(1, 1500); CALL ruststream.wait_for('brief', '10 min'); SELECT count(*) FROM done}
+	),
+	'1500',
+	'wait_for waits for the workers');
+
+sql(q{SELECT pg_terminate_backend(pid) FROM ruststream.stat_worker WHERE subscription = 'brief'});
+wait_for(
+	$node,
+	'SELECT count(*) FROM brief',
+	'an idle queue is pruned after its workers have exited, without a poll', '0');
+
+done_testing();
