@@ -2,6 +2,7 @@
 groups:
   - name: ruststream
     rules:
+      # This includes the states failing and locked.
       - alert: SubscriptionCannotDeliver
         expr: ruststream_healthy == 0
         for: 2m
@@ -10,15 +11,24 @@ groups:
           summary: "{{ $labels.subscription }} cannot deliver"
           description: "The columns state and explanation of ruststream.status say why."
 
+      - alert: SubscriptionIsBehind
+        expr: ruststream_behind == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Due tasks of {{ $labels.subscription }} wait for more than five minutes"
+          description: "Ask ruststream.why what the oldest task waits for."
+
+      # Views, paused subscriptions and those without workers never have the state behind.
       - alert: TasksWaitTooLong
-        expr: ruststream_oldest_task_seconds > 300
+        expr: ruststream_oldest_task_seconds > 300 unless ruststream_behind == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "A task of {{ $labels.subscription }} has been due for {{ $value | humanizeDuration }}"
-          description: "Raise its workers, or ask ruststream.why what the task waits for."
+          description: "Ask ruststream.why what the task waits for."
 
-      # The rule above needs the age of a task.  This rule also notices missing workers if a queue has no time columns.
+      # The rules above need the age of a task.  This rule also notices missing workers if a queue has no time columns.
       - alert: NoProgress
         expr: >
           ruststream_tasks{state="ready"} > 0

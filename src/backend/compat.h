@@ -109,8 +109,6 @@
 #endif
 #define rs_table_beginscan(relation, snapshot, count, keys)                                        \
 	table_beginscan(relation, snapshot, count, keys RS_NO_SCAN_FLAGS)
-#define rs_table_beginscan_tidrange(relation, snapshot, first, last)                               \
-	table_beginscan_tidrange(relation, snapshot, first, last RS_NO_SCAN_FLAGS)
 #define rs_table_index_fetch_begin(relation) table_index_fetch_begin(relation RS_NO_SCAN_FLAGS)
 
 /* From PostgreSQL 18 on, this function has another argument, for statistics. */

@@ -24,6 +24,8 @@
 #include "catalog/pg_attribute.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_index.h"
+#include "catalog/pg_operator_d.h"
+#include "nodes/nodeFuncs.h"
 #include "catalog/pg_inherits.h"
 #include "catalog/pg_trigger.h"
 #include "catalog/pg_type.h"
@@ -438,6 +440,68 @@ rs_queue_claim_index(const RsQueue *queue)
 
 	table_close(relation, NoLock);
 	return index;
+}
+
+static bool
+is_column(Node *node, Relation relation, const char *name)
+{
+	while (IsA(node, RelabelType))
+		node = (Node *) ((RelabelType *) node)->arg;
+	return IsA(node, Var) &&
+		   ((Var *) node)->varattno == get_attnum(RelationGetRelid(relation), name);
+}
+
+/* Return true if two conditions are "processed_at IS NOT NULL" and "outcome = 'dead'". */
+static bool
+means_dead(Node *first, Node *second, Relation relation, const rs_table *table)
+{
+	NullTest *ended = (NullTest *) first;
+	OpExpr *equals = (OpExpr *) second;
+	Const *word;
+
+	if (!IsA(first, NullTest) || !IsA(second, OpExpr) || equals->opno != TextEqualOperator)
+		return false;
+	word = lsecond(equals->args);
+	return ended->nulltesttype == IS_NOT_NULL &&
+		   is_column((Node *) ended->arg, relation, table->column[RS_ROLE_PROCESSED_AT]) &&
+		   is_column(linitial(equals->args), relation, table->column[RS_ROLE_OUTCOME]) &&
+		   IsA(word, Const) && !word->constisnull &&
+		   strcmp(TextDatumGetCString(word->constvalue), "dead") == 0;
+}
+
+static bool
+is_dead_index(Relation index, Relation relation, const rs_table *table)
+{
+	const char *group = table->column[RS_ROLE_GROUP];
+	Node *predicate = index_predicate(index);
+	List *parts;
+
+	if (!index_is_usable(index) || !is_andclause(predicate))
+		return false;
+	if (group != NULL &&
+		!index_key_compares(index, 0, relation, get_attnum(RelationGetRelid(relation), group)))
+		return false;
+	parts = ((BoolExpr *) predicate)->args;
+	return list_length(parts) == 2 &&
+		   (means_dead(linitial(parts), lsecond(parts), relation, table) ||
+			means_dead(lsecond(parts), linitial(parts), relation, table));
+}
+
+Oid
+rs_dead_index(Relation relation, const rs_table *table)
+{
+	ListCell *cell;
+
+	foreach (cell, RelationGetIndexList(relation))
+	{
+		Relation index = index_open(lfirst_oid(cell), AccessShareLock);
+		bool result = is_dead_index(index, relation, table);
+
+		index_close(index, AccessShareLock);
+		if (result)
+			return lfirst_oid(cell);
+	}
+	return InvalidOid;
 }
 
 static List *

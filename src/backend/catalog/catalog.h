@@ -296,6 +296,9 @@ extern char *rs_index_remedy(Oid table, const char *statement);
 /* Return the index that claims scan, or InvalidOid.  Its first column is the group, if any. */
 extern Oid rs_queue_claim_index(const RsQueue *queue);
 
+/* Return the index of exactly the dead rows of a queue, partition or shard, or InvalidOid. */
+extern Oid rs_dead_index(Relation relation, const rs_table *table);
+
 /*
  * Fill in a queue from its row and the current definition of its table.  Check everything that
  * deliveries rely on.

@@ -48,7 +48,9 @@ static Datum
 why_key(FunctionCallInfo fcinfo)
 {
 	NullableDatum name = rs_resolve_name(fcinfo->args[2]);
-	NullableDatum arguments[] = {fcinfo->args[0], fcinfo->args[1], name, fcinfo->args[3]};
+	/* The id may have any type, and why_key only checks that it is NULL. */
+	NullableDatum id = {CStringGetTextDatum(""), PG_ARGISNULL(1)};
+	NullableDatum arguments[] = {fcinfo->args[0], id, name, fcinfo->args[3]};
 
 	if (!name.isnull)
 		rs_check_member(rs_follower(TextDatumGetCString(name.value)));

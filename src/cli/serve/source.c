@@ -59,7 +59,8 @@ source_open(const request *asked)
 static bool
 is_healthy(const char *state)
 {
-	static const char *const healthy[] = {"running", "external", "no_workers", "paused", "standby"};
+	static const char *const healthy[] = {"running", "external", "no_workers",
+										  "paused",  "standby",  "behind"};
 
 	for (size_t i = 0; i < sizeof(healthy) / sizeof(healthy[0]); i++)
 	{
@@ -81,6 +82,7 @@ source_overview(source *from, history *all)
 		const char *state = text_of(row, "state");
 
 		json_object_set_new(row, "healthy", json_boolean(is_healthy(state)));
+		json_object_set_new(row, "behind", json_boolean(is_equal(state, "behind")));
 	}
 	history_add(all, overview, time(NULL));
 	return overview;

@@ -23,7 +23,7 @@ CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 	OUT needed_setting text, -- "name = value", if a setting of the owner is that reason
 	OUT lacks_slot boolean, -- no process is free for a worker
 	OUT served_at timestamptz, -- the last sign of a worker outside the server
-	OUT failing_until timestamptz, -- rows keep coming back, and the next is expected before this time
+	OUT is_failing boolean, -- by the rule of core/health.c
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
 LANGUAGE c VOLATILE ROWS 10

@@ -3,7 +3,8 @@
  */
 
 /*
- * why: explain why a task waits.  Returns one sentence, the cause as a word, and the SQL that lets the
+ * why: explain why a task waits, or how it has ended.  The id may have its own type, or be text.
+ * Returns one sentence, the cause as a word, and the SQL that lets the
  * task start (NULL: none is needed).  If there are several causes, it returns the one to fix first.  Only
  * roles that may read the whole table, and members of the owner of one of its subscriptions, may call
  * it.  Errors: 42704 not a queue, 42501, 22P02 id is not valid for the type of the id column.
@@ -13,7 +14,7 @@
  */
 CREATE OR REPLACE FUNCTION ruststream.why(
 	queue regclass DEFAULT NULL,
-	id text DEFAULT NULL,
+	id anycompatible DEFAULT NULL::text,
 	subscription text DEFAULT NULL,
 	key text DEFAULT NULL,
 	OUT explanation text,

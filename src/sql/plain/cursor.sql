@@ -43,22 +43,6 @@ BEGIN
 	RETURN coalesce((returns -> id ->> 0)::bigint, 0) + 1;
 END $$;
 
--- Let status know that rows keep failing, until about a minute after one of them is expected again.
-CREATE OR REPLACE FUNCTION ruststream_internal.note_failing(s ruststream_internal.subscription, expected timestamptz)
-RETURNS void
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-BEGIN
-	IF coalesce(ruststream_internal.recall(s.id, 'failing')::timestamptz < expected + interval '30 s', true) THEN
-		PERFORM ruststream_internal.remember(s.id, 'failing',
-			ruststream_internal.utc_json(expected + interval '1 min') #>> '{}');
-	END IF;
-EXCEPTION
-	WHEN serialization_failure THEN
-		NULL; -- another session has just done so
-END $$;
-
 /*
  * Return the cursor after a row has returned.  The outcome retry promises that the row is due immediately, which holds
  * once.  A drain must end, so it does not wait for a row after its fifth return.
@@ -92,9 +76,6 @@ BEGIN
 		until := 'infinity';
 	ELSIF steps > 0 THEN
 		until := until + greatest(s.retry_delay, make_interval(secs => ruststream_internal.backoff(s, steps)));
-	END IF;
-	IF count >= 3 AND NOT is_drain THEN
-		PERFORM ruststream_internal.note_failing(s, until);
 	END IF;
 	IF is_full THEN
 		cursor.lower_bound := ROW(d.id, d.priority, d.due, until);

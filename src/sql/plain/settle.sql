@@ -574,7 +574,10 @@ BEGIN
 		state.acked := coalesce(state.acked, 0) + 1;
 	ELSE
 		state.events := state.events || ARRAY['deliveries', d.outcome, nullif(d.status, 'lost'),
-			CASE WHEN (d.error).code IS NOT NULL THEN 'failed' END];
+			CASE WHEN (d.error).code IS NOT NULL THEN 'failed' END,
+			-- For health().  A delay that the handler has asked for is neither a failure nor a completion.
+			CASE WHEN (d.error).code IS NOT NULL OR d.outcome = 'dead_letter' OR (d.answer).action = 'retry'
+				THEN 'unsuccessful' WHEN d.outcome = 'discard' THEN 'discarded_by_handler' END];
 	END IF;
 	IF d.outcome = 'retry' AND (d.answer).action IN ('retry_after', 'snooze') AND d.status = 'answer' THEN
 		state := ruststream_internal.warn(state, s, '01000',

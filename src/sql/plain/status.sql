@@ -119,20 +119,74 @@ DECLARE
 	due pg_catalog.text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
 BEGIN
 	RETURN format('SELECT pg_catalog.count(*) FILTER (WHERE NOT c.waits), pg_catalog.count(*) FILTER (WHERE c.waits),
-			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since)), %s
-		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, GREATEST(%2$s, %4$s) AS since
-			FROM %5$s AS q WHERE %6$s ORDER BY %7$s LIMIT 10000) AS c',
-		coalesce('(SELECT pg_catalog.count(*) FROM (SELECT FROM '
-			|| label || ' AS q WHERE q.' || quote_ident(queue.group_column)
-					|| ' OPERATOR(pg_catalog.=) ' || quote_literal(s.dead_letter_group)
-					|| coalesce(' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL', '')
-			|| ' LIMIT 10000) AS d)',
-			'NULL::bigint'),
+			pg_catalog.min(c.since) FILTER (WHERE NOT c.waits AND pg_catalog.isfinite(c.since))
+		FROM (SELECT (%s OPERATOR(pg_catalog.>) $1%s) IS TRUE AS waits, GREATEST(%1$s, %3$s) AS since
+			FROM %4$s AS q WHERE %5$s ORDER BY %6$s LIMIT 10001) AS c',
 		due,
 		CASE WHEN s.queue = 'ruststream.schedule'::regclass
 			THEN ' OR q.schedule IS NOT NULL AND q.run_at OPERATOR(pg_catalog.>) q.paused_at' END,
 		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'), label, ruststream_internal.own_rows(s, queue),
 		concat('q.' || quote_ident(queue.group_column) || ', ', ruststream_internal.claim_order(queue)));
+END $$;
+
+-- Return the query that counts a subscription's dead tasks, in place and in its dead-letter group.
+CREATE OR REPLACE FUNCTION ruststream_internal.counting_dead(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	rows pg_catalog.text := format('SELECT FROM %s AS q WHERE %s',
+		ruststream_internal.only(s.queue), ruststream_internal.is_named(s.queue));
+	and_group pg_catalog.text := ' AND q.' || quote_ident(queue.group_column) || ' OPERATOR(pg_catalog.=) ';
+	and_end pg_catalog.text := ' AND q.' || quote_ident(queue.processed_at_column);
+BEGIN
+	IF s.dead_letter_group IS NULL AND queue.outcome_column IS NULL THEN
+		RETURN 'SELECT NULL::bigint';
+	END IF;
+	RETURN format('SELECT pg_catalog.count(*) FROM (%s LIMIT 10001) AS d', concat_ws(' UNION ALL ',
+		rows || and_group || quote_literal(s.dead_letter_group) || concat(and_end || ' IS NULL'),
+		rows || concat(and_group || quote_literal(nullif(coalesce(s.group_name, s.name), '*')))
+			|| and_end || ' IS NOT NULL AND q.' || quote_ident(queue.outcome_column)
+			|| ' OPERATOR(pg_catalog.=) ''dead'''));
+END $$;
+
+/*
+ * Return the query for the time since which the oldest task of a long queue has been due at the time $1, as in
+ * find_oldest of depth.c.  It jumps to each group and priority, and reads its first task and its first delayed one.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.finding_oldest(
+	s ruststream_internal.subscription, queue ruststream_internal.queue)
+RETURNS text
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	due pg_catalog.text := coalesce('q.' || quote_ident(queue.retry_after_column), 'NULL::pg_catalog.timestamptz');
+	priority pg_catalog.text := coalesce('q.' || quote_ident(queue.priority_column), 'NULL::integer');
+	group_name pg_catalog.text := 'q.' || quote_ident(queue.group_column);
+BEGIN
+	RETURN format($query$
+		WITH RECURSIVE head AS (
+			(%1$s %2$s)
+			UNION ALL
+			SELECT n.* FROM head AS h, LATERAL (
+				(%1$s %3$s AND %5$s OPERATOR(pg_catalog.>) h.priority %2$s) UNION ALL (%1$s AND %7$s %2$s)
+				LIMIT 1) AS n)
+		SELECT pg_catalog.min(c.since)
+		FROM (TABLE head LIMIT 150) AS h,
+			LATERAL (SELECT h.* UNION ALL (%1$s %3$s %4$s AND %6$s OPERATOR(pg_catalog.>) h.due %2$s)) AS c
+		WHERE c.since OPERATOR(pg_catalog.<=) $1 AND pg_catalog.isfinite(c.since)
+		$query$,
+		format('SELECT %s%s AS priority, %s AS due, GREATEST(%3$s, %4$s) AS since FROM %5$s AS q WHERE %6$s',
+			group_name || ' AS name, ', priority, due, coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'),
+			ruststream_internal.only(s.queue), ruststream_internal.own_rows(s, queue)),
+		concat('ORDER BY ', group_name || ', ', ruststream_internal.claim_order(queue), ' LIMIT 1'),
+		'AND ' || group_name || ' OPERATOR(pg_catalog.=) h.name',
+		'AND q.' || quote_ident(queue.priority_column) || ' OPERATOR(pg_catalog.=) h.priority',
+		priority, due,
+		CASE WHEN s.group_name = '*' THEN group_name || ' OPERATOR(pg_catalog.>) h.name' ELSE 'false' END);
 END $$;
 
 -- Count the waiting rows of a subscription, up to 10,000, or return the problem that stops it.
@@ -166,6 +220,7 @@ DECLARE
 	queue ruststream_internal.queue := ruststream_internal.queue_of(s.queue);
 	query pg_catalog.text;
 	since pg_catalog.timestamptz;
+	beyond pg_catalog.timestamptz;
 BEGIN
 	IF s.id IS NULL OR NOT ruststream_internal.is_here(s.database, s.catalog, s.system_identifier) THEN
 		RETURN;
@@ -179,12 +234,30 @@ BEGIN
 	EXECUTE format('LOCK %s IN ROW EXCLUSIVE MODE', ruststream_internal.only(s.queue));
 	uncounted := ruststream_internal.read_refusal(s.queue);
 	IF uncounted IS NULL THEN
-		query := ruststream_internal.counting(s, queue);
+		IF queue.outcome_column IS NOT NULL
+			AND (SELECT max(pg_relation_size(t)) FROM unnest(ruststream_internal.tree(s.queue)) AS t) > 8 * 1024 * 1024
+			AND 'dead' IN (SELECT m.purpose FROM ruststream_internal.missing_history_indexes(queue) AS m)
+		THEN
+			uncounted := 'dead tasks need the index that attach_queue suggests';
+		END IF;
+		query := format('SELECT c.*, (%s) FROM (%s) AS c',
+			CASE WHEN uncounted IS NULL THEN ruststream_internal.counting_dead(s, queue) ELSE 'NULL' END,
+			ruststream_internal.counting(s, queue));
 		PERFORM set_config('search_path', coalesce(s.search_path, '"$user", public'), true);
 		EXECUTE query INTO ready, waiting, since, dead USING now;
+		IF (ready OPERATOR(pg_catalog.+) waiting) OPERATOR(pg_catalog.>) 10000 THEN
+			EXECUTE ruststream_internal.finding_oldest(s, queue) INTO beyond USING now;
+		END IF;
 		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+		since := least(since, beyond);
 		oldest := greatest(now - since, CASE WHEN since IS NOT NULL THEN interval '0' END);
-		capped := ready + waiting >= 10000 OR coalesce(dead >= 10000, false);
+		-- The queries read one more row than the limit, which shows that there are more.
+		capped := greatest(ready + waiting, dead) > 10000;
+		ready := least(ready, 10000);
+		waiting := least(waiting, 10000 - ready);
+		IF dead > 10000 THEN
+			dead := 10000;
+		END IF;
 	END IF;
 	RAISE SQLSTATE 'RS000'; -- release the locks
 EXCEPTION
@@ -226,7 +299,8 @@ BEGIN
 					UNION ALL (%1$s ORDER BY %3$s LIMIT 10000)) AS e) AS t
 			WHERE jsonb_typeof(t.task) = 'string'
 			$query$, format('SELECT q.id, q.payload -> ''task'' AS task, q.attempt, q.retry_after, q.locked_until '
-				|| 'FROM %s AS q WHERE q.group_name = g.name', ruststream_internal.only(s.queue)),
+				|| 'FROM %s AS q WHERE q.group_name = g.name%s', ruststream_internal.only(s.queue),
+				' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL'),
 			ruststream_internal.claim_order(queue), ruststream_internal.claim_order(queue, is_reversed => true))
 		USING coalesce(s.group_name, s.name), s.dead_letter_group;
 	END IF;
@@ -234,6 +308,57 @@ BEGIN
 EXCEPTION
 	WHEN OTHERS THEN
 		NULL; -- status shows that the table is locked or altered
+END $$;
+
+/*
+ * Apply the rule of core/health.c to rows of a subscription's counters, and return its state.  The deliveries of a row
+ * count as simultaneous.  Only readers and merges call this, so workers share no row that they would have to update.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.health(subscription_id integer, counters ruststream_internal.counter[])
+RETURNS jsonb
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	resumed_at numeric := coalesce(ruststream_internal.recall(subscription_id, 'resumed')::numeric, 0);
+	h pg_catalog.record;
+	one pg_catalog.record;
+	decay double precision;
+BEGIN
+	SELECT 0::float8 AS failures, 0::float8 AS completions, resumed_at AS counted_at, 0::bigint AS streak,
+		resumed_at AS streak_since, false AS is_failing, resumed_at AS resumed_at INTO h;
+	FOR one IN
+		SELECT extract(epoch FROM c.since) AS at, c.health, row_number() OVER (ORDER BY c.since) AS number,
+			coalesce(n.unsuccessful, 0) AS failures,
+			coalesce(n.ack, 0) + coalesce(n.discarded_by_handler, 0) AS completions
+		FROM unnest(counters) AS c,
+			jsonb_to_record(c.counts) AS n (unsuccessful bigint, ack bigint, discarded_by_handler bigint)
+		ORDER BY number
+	LOOP
+		-- After concurrent merges, only the oldest row knows the past.  The others have a few recent counts.
+		IF one.number = 1 AND (one.health ->> 'resumed_at')::numeric = resumed_at THEN
+			h := jsonb_populate_record(h, one.health);
+			CONTINUE;
+		END IF;
+		CONTINUE WHEN one.at < resumed_at;
+		-- The bounds prevent an underflow, which is an error in SQL.
+		decay := 0.5 ^ (least(greatest(one.at - h.counted_at, 0), 3600)::float8 / 60);
+		h.failures := greatest(h.failures * decay, 1e-30) + one.failures;
+		h.completions := greatest(h.completions * decay, 1e-30) + one.completions;
+		h.counted_at := one.at;
+		IF h.streak = 0 THEN
+			h.streak_since := one.at;
+		END IF;
+		h.streak := CASE WHEN one.completions > 0 THEN 0 ELSE h.streak + one.failures END;
+		IF one.completions > 0 AND h.failures < h.completions / 10 THEN
+			h.is_failing := false;
+		ELSIF one.failures > 0
+			AND (h.failures > 2.5 AND h.failures >= h.completions OR h.streak >= 3 AND one.at - h.streak_since >= 60)
+		THEN
+			h.is_failing := true;
+		END IF;
+	END LOOP;
+	RETURN to_jsonb(h);
 END $$;
 
 -- Add the counts of a time slice or a settlement to the counters.  After failures, keep only the newest 1,000.
@@ -265,9 +390,11 @@ BEGIN
 				DELETE FROM ruststream_internal.counter AS c WHERE c.ctid = ANY (ARRAY(
 					SELECT o.ctid FROM ruststream_internal.counter AS o
 					WHERE o.subscription_id = $1 AND o.since < now FOR UPDATE SKIP LOCKED))
-				RETURNING c.*)
-			INSERT INTO ruststream_internal.counter (subscription_id, counts, since)
-			SELECT $1, ruststream_internal.sum(jsonb_agg(f.counts)), min(f.since) FROM found AS f HAVING count(*) > 0;
+				RETURNING c.counts, c.since, c AS counter)
+			INSERT INTO ruststream_internal.counter (subscription_id, counts, since, health)
+			SELECT $1, ruststream_internal.sum(jsonb_agg(f.counts)), min(f.since),
+				ruststream_internal.health($1, array_agg(f.counter))
+			FROM found AS f HAVING count(*) > 0;
 		END IF;
 	EXCEPTION
 		WHEN serialization_failure THEN
@@ -306,7 +433,7 @@ CREATE OR REPLACE FUNCTION ruststream_internal.counters(
 	OUT needed_setting text, -- "name = value", if a setting of the owner is that reason
 	OUT lacks_slot boolean, -- no process is free for a worker
 	OUT served_at timestamptz, -- the last sign of a worker outside the server
-	OUT failing_until timestamptz, -- rows keep coming back, and the next is expected before this time
+	OUT is_failing boolean, -- by the rule of core/health.c
 	OUT stats_reset timestamptz)
 RETURNS SETOF record
 LANGUAGE sql SECURITY DEFINER ROWS 10
@@ -318,9 +445,10 @@ SELECT subscription_id, 0 AS workers, n.ack + n.deliveries AS deliveries, n.ack,
 	n.discard, n.dead_letter, n.failed, n.decode_error, n.settle_error, n.transient, n.lost,
 	NULL::bigint AS two_phase, NULL::double precision AS rate, ruststream_internal.shown_error(p.problem) AS broken,
 	NULL::text AS needed_setting, false AS lacks_slot, c.latest AS served_at,
-	ruststream_internal.recall(subscription_id, 'failing')::timestamptz AS failing_until, c.since AS stats_reset
+	(c.health ->> 'is_failing')::boolean AS is_failing, c.since AS stats_reset
 FROM (SELECT o.subscription_id, ruststream_internal.sum(jsonb_agg(o.counts)) AS counts,
-		min(o.since) AS since, max(o.since) AS latest
+		min(o.since) AS since, max(o.since) AS latest,
+		ruststream_internal.health(o.subscription_id, array_agg(o)) AS health
 	  FROM ruststream_internal.counter AS o GROUP BY o.subscription_id) AS c
 	FULL JOIN (
 		SELECT s.id, m FROM ruststream_internal.subscription AS s, ruststream_internal.recall(s.id, 'problem') AS m
@@ -339,10 +467,14 @@ LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT ruststream_internal.subscription_found($1) WHERE $1 IS NOT NULL;
-DELETE FROM ruststream_internal.counter AS c USING ruststream_internal.subscription AS s
-	WHERE s.id = c.subscription_id AND s.name = coalesce($1, s.name);
-INSERT INTO ruststream_internal.counter (subscription_id, counts, since)
-	SELECT s.id, '{}', clock_timestamp() FROM ruststream_internal.subscription AS s WHERE s.name = coalesce($1, s.name);
+WITH found AS (
+	DELETE FROM ruststream_internal.counter AS c USING ruststream_internal.subscription AS s
+	WHERE s.id = c.subscription_id AND s.name = coalesce($1, s.name)
+	RETURNING s.id, c AS counter)
+INSERT INTO ruststream_internal.counter (subscription_id, counts, since, health)
+SELECT s.id, '{}', clock_timestamp(),
+	ruststream_internal.health(s.id, ARRAY(SELECT f.counter FROM found AS f WHERE f.id = s.id))
+FROM ruststream_internal.subscription AS s WHERE s.name = coalesce($1, s.name);
 $$;
 
 -- Return the reason why the server runs no workers for a subscription.  This edition never has any.
@@ -410,13 +542,15 @@ BEGIN
 		END;
 		CONTINUE WHEN first_rows IS NULL;
 		RETURN QUERY
-			SELECT l.pid, (one.s).id, 'delivering', a.xact_start, CASE WHEN is_member THEN r.id END, r.attempt,
+			SELECT DISTINCT ON (r.id)
+				l.pid, (one.s).id, 'delivering', a.xact_start, CASE WHEN is_member THEN r.id END, r.attempt,
 				coalesce(a.xact_start, clock_timestamp()), r.lease, 1
 			FROM jsonb_to_recordset(first_rows)
 					AS r (id text, attempt bigint, lease timestamptz, key bigint, locker xid)
 				LEFT JOIN pg_locks AS l ON l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = r.locker
 					OR l.locktype = 'advisory' AND l.objsubid = 1
-						AND (l.classid::bigint << 32) | l.objid::bigint = r.key)
+						AND (l.classid::bigint << 32) | l.objid::bigint = coalesce(r.key,
+							hashtextextended(format('ruststream.lease %s %s', (one.s).id, r.id), 0)))
 				LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
 			WHERE l.pid IS NOT NULL OR r.lease > clock_timestamp();
 	END LOOP;

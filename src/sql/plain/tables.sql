@@ -107,6 +107,9 @@ CREATE TYPE ruststream_internal.task AS (
 	processed_at timestamptz,
 	locked_until timestamptz,
 	headers json,
+	outcome text,
+	published_at timestamptz,
+	attempt bigint,
 	holder integer,
 	ordering_group_holder integer,
 	key_holder integer
@@ -121,7 +124,7 @@ CREATE TYPE ruststream_internal.task AS (
  *	cursor		the cursor that a CALL of ruststream.work has left for the next one, without its returns
  *	returns		the list of returns of that cursor, and the fields that belong to it
  *	round		with fair, the type of the partition keys, the key that was served last, and the cutoffs
- *	failing		the time until which status says that rows keep failing
+ *	resumed		the Unix time of its last resume or change.  Earlier deliveries do not count for its health
  *	logged		the number of warnings in the current minute, and the end of that minute
  *	pruning		the progress of deleting expired rows (prune.sql)
  *	rate		the slots of its last claim, for rate_limit
@@ -150,7 +153,8 @@ CREATE UNLOGGED TABLE ruststream_internal.reservation (
 CREATE TABLE ruststream_internal.counter (
 	subscription_id integer NOT NULL,
 	counts jsonb NOT NULL,
-	since timestamptz NOT NULL
+	since timestamptz NOT NULL,
+	health jsonb -- in a merged row, the result of health() for the rows that it replaces
 );
 -- A publication FOR ALL TABLES would otherwise refuse deletes.
 ALTER TABLE ruststream_internal.counter REPLICA IDENTITY FULL;

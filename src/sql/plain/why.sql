@@ -1,5 +1,5 @@
 /*
- * ruststream.why: why a task waits.
+ * ruststream.why: why a task waits, or how it has ended.
  *
  * Unlike the extension, plain SQL cannot see tasks whose transaction has not committed.  The causes have the same
  * names and explanations as in src/backend/api/observe/why_causes.c.
@@ -40,10 +40,7 @@ LANGUAGE sql
 SET search_path = pg_catalog, pg_temp
 AS $$
 SELECT ARRAY[cause,
-	format('Process %s has locked %s (it is a session%s).', holder, what, (
-		SELECT concat(' of role ' || a.usename, ', in a transaction since ' || date_trunc('second', a.xact_start),
-			CASE WHEN a.state IS NOT NULL THEN ', last query: ' || ruststream_internal.left(a.query, 200) END)
-		FROM pg_stat_activity AS a WHERE a.pid = holder)),
+	format('Process %s has locked %s (it is a session%s).', holder, what, ruststream_internal.session_details(holder)),
 	format('SELECT pg_terminate_backend(%s)', holder)];
 $$;
 
@@ -111,7 +108,8 @@ DECLARE
 	lock_key pg_catalog.text;
 	row_count bigint;
 BEGIN
-	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, NULL, NULL, NULL FROM %s AND q.%1$I = %9$L',
+	EXECUTE format('SELECT q.%I::text, true, %s, %s, NULL, %s, %s, %s, %s, %s, %s, %s, NULL, NULL, NULL
+		FROM %s AND q.%1$I = %12$L',
 		queue.id_column,
 		coalesce('q.' || quote_ident(queue.group_column), 'NULL'),
 		coalesce('q.' || ordering_group_column, 'NULL'),
@@ -119,6 +117,9 @@ BEGIN
 		coalesce('q.' || quote_ident(queue.processed_at_column), 'NULL'),
 		coalesce('q.' || quote_ident(queue.locked_until_column), 'NULL'),
 		coalesce('q.' || quote_ident(queue.headers_column), 'NULL'),
+		coalesce('q.' || quote_ident(queue.outcome_column), 'NULL'),
+		coalesce('q.' || quote_ident(queue.published_at_column), 'NULL'),
+		coalesce('q.' || quote_ident(queue.attempt_column), 'NULL'),
 		own_rows, id) INTO task;
 	GET DIAGNOSTICS row_count = ROW_COUNT;
 	IF row_count > 1 THEN
@@ -237,7 +238,6 @@ DECLARE
 	change pg_catalog.text := format('UPDATE %s SET ', label);
 	this_row pg_catalog.text := format(' WHERE %I = %L', queue.id_column, task.id);
 	drain pg_catalog.text := format('CALL ruststream.drain(%L)', s.name);
-	dead pg_catalog.record;
 	failure pg_catalog.text;
 	left_by_work pg_catalog.jsonb;
 	returned pg_catalog.jsonb;
@@ -246,29 +246,26 @@ DECLARE
 	key_cause pg_catalog.text[];
 BEGIN
 	IF task.processed_at IS NOT NULL THEN
-		RETURN ARRAY['finished',
-			format('Task %s finished at %s. The remedy runs it again.',
-				task.id, date_trunc('second', task.processed_at)),
-			change || quote_ident(queue.processed_at_column) || ' = NULL' || this_row];
+		RETURN ruststream_internal.story(queue.relation, task.id, task.outcome, task.published_at, task.processed_at,
+			task.attempt, task.headers::text,
+			locks_rows => queue.locked_until_column IS NULL AND queue.lock_key IS NULL,
+			reopening => change || quote_ident(queue.processed_at_column) || ' = NULL' || this_row);
 	ELSIF s.id IS NULL THEN
-		SELECT * INTO dead FROM ruststream_internal.find_dead_letter(queue, task);
 		RETURN CASE
-			WHEN dead.source IS NOT NULL THEN ARRAY['dead_letter',
-				coalesce(format('Task %s has been a dead letter in %s since ', task.id, dead.place)
-						|| ruststream_internal.header(dead.headers, 'ruststream-dead-lettered-at')
-						|| concat(': ' || ruststream_internal.header(dead.headers, 'ruststream-reason'), '.'),
-					format('Task %s is a dead letter in %s.%s',
-						task.id, dead.place, ruststream_internal.last_failure(queue.relation, task.id))),
-				format('SELECT ruststream.redrive(%L, subscription => %L, id => %L)',
-					dead.source, dead.subscription, task.id)]
-			WHEN dead.unread IS NOT NULL THEN ARRAY['gone',
-				format('Task %s is not in the queue. It may be a dead letter, but %s is too large to search without '
-					'an index. Ask again after the remedy.', task.id, ruststream_internal.label(dead.unread)),
-				ruststream_internal.index_remedy(dead.unread,
-					format('CREATE INDEX ON %s (%I)', ruststream_internal.label(dead.unread), queue.id_column))]
+			WHEN task.group_name IN (
+				SELECT o.dead_letter_group FROM ruststream_internal.subscription AS o WHERE o.queue = ($1).relation)
+			THEN ARRAY['dead_letter',
+				coalesce(format('Task %s has been a dead letter in group "%s" since ', task.id, task.group_name)
+						|| ruststream_internal.header(task.headers, 'ruststream-dead-lettered-at')
+						|| concat(': ' || ruststream_internal.header(task.headers, 'ruststream-reason'), '.'),
+					format('Task %s is a dead letter in group "%s".%s',
+						task.id, task.group_name, ruststream_internal.last_failure(queue.relation, task.id))),
+				format('SELECT ruststream.redrive(%L, %L)', label, task.id)]
 			WHEN NOT task.is_found THEN ARRAY['gone',
-				format('There is no task %s. It has finished and was deleted, '
-					'or the transaction that inserted it has not committed%s.', task.id,
+				format('There is no task %s. It %s, or the transaction that inserted it has not committed%s.', task.id,
+					CASE WHEN queue.processed_at_column IS NULL THEN 'has finished and was deleted'
+						WHEN queue.retention IS NULL THEN 'was deleted, although the queue keeps ended tasks'
+						ELSE 'has ended and was deleted after the queue''s retention of ' || queue.retention END,
 					CASE WHEN row_security_active(queue.relation) THEN ', or you may not see it' END), NULL]
 			WHEN task.group_name IS NULL AND queue.group_column IS NOT NULL THEN ARRAY['no_subscription',
 				format('Task %s has no group, so no subscription reads it.', task.id),
@@ -282,6 +279,11 @@ BEGIN
 				format('SELECT ruststream.subscribe(%L, %L, ''handler''%s)',
 					ruststream_internal.unused_name(coalesce(task.group_name, (parse_ident(label))[2])), label,
 					', group_name => ' || quote_literal(task.group_name))] END;
+	END IF;
+
+	cause := ruststream_internal.stall_cause(s.id, task.id, is_claimed => true, holder => task.holder);
+	IF cause IS NOT NULL THEN
+		RETURN cause;
 	END IF;
 
 	-- Use IF and not one CASE, because PL/pgSQL then plans only the expressions that it reaches.
@@ -344,6 +346,11 @@ BEGIN
 		RETURN ruststream_internal.locked('lock_key', task.key_holder, 'the lock key of task ' || task.id);
 	END IF;
 
+	cause := ruststream_internal.stall_cause(s.id, task.id, is_claimed => false, holder => NULL);
+	IF cause IS NOT NULL THEN
+		RETURN cause;
+	END IF;
+
 	left_by_work := ruststream_internal.recall(s.id, 'returns');
 	returned := left_by_work -> 'returns' -> task.id;
 	IF (returned ->> 1)::timestamptz > clock_timestamp() AND (returned ->> 0)::bigint > 1
@@ -399,33 +406,6 @@ SELECT CASE WHEN ruststream_internal.column_type($1, $2) IS NULL THEN 'NULL::tex
 	ELSE format('(CASE WHEN num_nulls(q.%I) = 0 THEN concat(q.%1$I) END)', $2) END;
 $$;
 
--- Find the task among the dead letters that the caller may read.
-CREATE OR REPLACE FUNCTION ruststream_internal.find_dead_letter(
-	queue ruststream_internal.queue, task ruststream_internal.task,
-	OUT source text, OUT place text, OUT headers json, OUT unread regclass, OUT subscription text)
-RETURNS record
-LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-AS $$
-DECLARE
-	s ruststream_internal.subscription;
-BEGIN
-	FOR s IN SELECT * FROM ruststream_internal.subscription AS o WHERE o.queue = ($1).relation LOOP
-		IF s.dead_letter_group = task.group_name THEN
-			source := task.group_name;
-			place := format('group "%s"', source);
-			headers := task.headers;
-		END IF;
-		CONTINUE WHEN source IS NULL;
-		SELECT coalesce(min(o.name), s.name) INTO subscription FROM ruststream_internal.subscription AS o
-			WHERE o.queue = s.queue AND o.name = coalesce(
-				ruststream_internal.header(headers, 'ruststream-origin-subscription'),
-				(SELECT f.subscription FROM ruststream.failure AS f
-				 WHERE f.queue = s.queue::oid AND f.id = task.id ORDER BY f.at DESC LIMIT 1));
-		RETURN;
-	END LOOP;
-END $$;
-
 -- Explain why a task waits.  If several subscriptions read the task, choose the one that is closest to running it.
 CREATE OR REPLACE FUNCTION ruststream_internal.explain(queue ruststream_internal.queue, id text)
 RETURNS text[]
@@ -439,14 +419,14 @@ FROM ruststream_internal.read_task($1, $2) AS task
 		OR coalesce(s.group_name, s.name) = task.group_name
 		OR s.group_name = '*' AND task.group_name IS NOT NULL AND task.group_name IS DISTINCT FROM s.dead_letter_group)
 	CROSS JOIN LATERAL ruststream_internal.cause($1, task, s, is_first => false) AS c (cause)
-ORDER BY array_position('{finished,running,copied,paused,broken,hidden,quarantined,locked,leased,group,not_due,'
-	'partition_key,lock_key,failed,rate_limit,ready}', c.cause[1]) DESC
+ORDER BY array_position('{synchronous_standby,running,copied,paused,broken,hidden,quarantined,locked,leased,'
+	'group,not_due,partition_key,lock_key,failed,rate_limit,ready}', c.cause[1]) DESC
 LIMIT 1;
 $$;
 
 CREATE OR REPLACE FUNCTION ruststream.why(
 	queue regclass DEFAULT NULL,
-	id text DEFAULT NULL,
+	id anycompatible DEFAULT NULL::text,
 	subscription text DEFAULT NULL,
 	key text DEFAULT NULL,
 	OUT explanation text,
@@ -487,7 +467,7 @@ BEGIN
 		answer := ruststream_internal.locked('table_locked', holder.pid, holder.label);
 	ELSE
 		PERFORM ruststream_internal.check_caller(ARRAY[queue]);
-		answer := ruststream_internal.explain(found_queue, id);
+		answer := ruststream_internal.explain(found_queue, concat(id));
 	END IF;
 	cause := answer[1];
 	explanation := answer[2];

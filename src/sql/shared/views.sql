@@ -32,12 +32,15 @@ GROUP BY s.name, s.queue, t.function
 OFFSET 0;
 
 /*
- * One row per subscription: its state, and numbers of rows.  The CASE below lists all states, except "unreachable".
+ * One row per subscription: its state, and numbers of rows.  The CASEs below list all states, except "unreachable".
  * status and the views of statistics divide these columns.  Our programs read them here, to count the rows only once.
  */
 CREATE OR REPLACE VIEW ruststream_internal.full_status WITH (security_barrier) AS
 WITH failing_function AS MATERIALIZED (
 	SELECT * FROM ruststream.stat_function AS o WHERE o.failing > 0 OR o.dead > 0),
+stall AS MATERIALIZED (
+	SELECT o.subscription_id, min(o.explanation) AS explanation FROM ruststream_internal.stalls() AS o GROUP BY 1),
+percentile AS MATERIALIZED (SELECT o.subscription_id, o.waiting_p99 FROM ruststream_internal.percentiles() AS o),
 retry_state AS MATERIALIZED (
 	SELECT o.subscription_id, o.is_stopped, o.failures, o.waits, o.is_in_backoff, o.last_periodic_refresh_at,
 		o.cooldown_until
@@ -48,7 +51,8 @@ SELECT s.name AS subscription, s.kind, s.queue, s.owner,
 		SELECT format('rate_limit of %s per %s', l.rate_limit, l.rate_period)
 		FROM ruststream_internal.subscription AS l
 		WHERE l.id = s.id AND l.rate_limit IS NOT NULL AND d.ready > w.running
-			AND u.answer[1] IN ('running', 'external')), u.answer[2]),
+			AND u.answer[1] IN ('running', 'external', 'behind')), u.answer[2]),
+		CASE WHEN d.capped AND d.ready IS NOT NULL OR x.is_partial THEN 'counts are lower bounds' END,
 		'not counted: ' || d.uncounted), '') AS explanation,
 	coalesce(c.workers, 0) + coalesce(x.workers, 0) AS workers,
 	s.workers AS workers_wanted,
@@ -69,6 +73,7 @@ SELECT s.name AS subscription, s.kind, s.queue, s.owner,
 FROM ruststream_internal.visible_subscription AS s
 	CROSS JOIN LATERAL ruststream_internal.no_workers(s.id) AS n (no_workers)
 	LEFT JOIN ruststream_internal.counters() AS c ON c.subscription_id = s.id
+	LEFT JOIN stall AS k ON k.subscription_id = s.id
 	CROSS JOIN LATERAL ruststream_internal.depth(s.id) AS d
 	CROSS JOIN LATERAL (
 		SELECT coalesce(sum(i.rows), 0)::bigint AS running
@@ -101,6 +106,7 @@ FROM ruststream_internal.visible_subscription AS s
 					'unsubscribe, attach %1$s, recreate the handler if it takes the row type, and subscribe; '
 					'or attach %2$s again to keep it',
 					r.successor, s.queue)]
+			WHEN k.explanation IS NOT NULL THEN ARRAY['locked', k.explanation]
 			WHEN b.waits >= 3 THEN
 				ARRAY['locked', 'its runs keep backing off from another session that holds a lock (see pg_locks)']
 			WHEN b.is_stopped THEN
@@ -124,10 +130,9 @@ FROM ruststream_internal.visible_subscription AS s
 			WHEN b.failures >= 3 AND s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain' THEN
 				ARRAY['failing', 'keys keep failing, and wait longer each time '
 					|| '(fix what ruststream.failure says, then resume)']
-			WHEN c.failing_until > clock_timestamp() AND d.ready IS DISTINCT FROM 0
-				AND (s.is_claimed OR s.workers > 0 AND coalesce(n.no_workers, 'plain') = 'plain')
-			THEN ARRAY['failing', 'rows keep failing or being retried, and wait longer each time '
-				|| '(fix the error in ruststream.failure or the cause of the retries, then resume)']
+			WHEN c.is_failing AND (s.workers = 0 OR coalesce(n.no_workers, 'plain') = 'plain') THEN
+				ARRAY['failing', 'tasks keep failing or being retried '
+					|| '(fix the error in ruststream.failure or the cause of the retries, then resume)']
 			-- The Python package gives the name of a function to the subscription that publishes its tasks.
 			WHEN s.kind <> 'queue' AND s.name IN (SELECT o.function FROM failing_function AS o)
 			THEN ARRAY['failing', (
@@ -148,7 +153,21 @@ FROM ruststream_internal.visible_subscription AS s
 				ARRAY['running', 'in a cooldown until ' || to_char(b.cooldown_until, 'HH24:MI:SS')]
 			ELSE ARRAY['running']
 		END AS answer
-		OFFSET 0) AS t -- otherwise the planner copies this CASE to each of its uses
+		OFFSET 0) AS e -- otherwise the planner copies this CASE to each of its uses
+	/*
+	 * "behind" replaces only the usual states.  The percentile keeps it from flapping while a backlog shrinks.  A task
+	 * that only runs long is no backlog, and a view may lag on purpose.
+	 */
+	CROSS JOIN LATERAL (
+		SELECT CASE
+			WHEN e.answer[1] IN ('running', 'external') AND s.kind NOT IN ('change', 'view')
+				AND (d.ready > w.running OR d.capped)
+				AND (d.oldest > '5 min' OR d.oldest > '1 min'
+					AND s.id IN (SELECT o.subscription_id FROM percentile AS o WHERE o.waiting_p99 > '5 min'))
+			THEN ARRAY['behind', 'due tasks wait for more than five minutes: ask ruststream.why']
+			ELSE e.answer
+		END AS answer
+		OFFSET 0) AS t
 	-- The server calls this function at most once per query, and only if the query selects a distributed queue.
 	LEFT JOIN LATERAL (
 		SELECT * FROM ruststream_internal.status_of_nodes() AS o
@@ -258,7 +277,8 @@ FROM ruststream_internal.queue AS q
 			sum(w.running) OVER (PARTITION BY g.group_name)::bigint AS group_running,
 			row_number() OVER (PARTITION BY g.group_name
 				ORDER BY coalesce(d.problem, d.blocker) IS NOT NULL, v.group_name <> '*', v.id) AS nth_of_group,
-			row_number() OVER (PARTITION BY v.dead_letter ORDER BY d.dead IS NULL, v.id) AS nth_of_dead_letter
+			row_number() OVER (PARTITION BY v.dead_letter, CASE WHEN v.dead_letter IS NULL THEN g.group_name END
+				ORDER BY d.dead IS NULL, v.group_name <> '*', v.id) AS nth_of_dead_letter
 		FROM visible AS v
 			CROSS JOIN LATERAL ruststream_internal.depth(v.id) AS d
 			CROSS JOIN LATERAL (

@@ -165,7 +165,7 @@ SELECT ruststream.subscribe('calm', 'parted', 'handle_parted', workers => 0);
 SQL
 while_held('LOCK TABLE keeper.parted_2', 'status does not wait for a lock on a partition');
 
-# --------------------------------------------------------------- time limit
+# --------------------------------------------------------------- row limits
 
 if (long_run())
 {
@@ -174,7 +174,7 @@ if (long_run())
 	as('keeper', 'ALTER TABLE keeper.gone SET (autovacuum_enabled = off)');
 	as('keeper', q{INSERT INTO keeper.gone (payload) SELECT '{}' FROM generate_series(1, 1000000)});
 	$node->safe_psql('postgres', "BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'old'");
-	is(status('gone', 'capped, ready > 0'), 't|t', 'status counts as many of a million rows as the time allows');
+	is(status('gone', 'capped, ready'), 't|10000', 'status counts a million rows up to its limit');
 	as('keeper', 'DELETE FROM keeper.gone');
 	is(status('gone', 'capped, ready'), 't|', 'status shows no number for a million deleted rows');
 	my (undef, undef, $error) = $node->psql('postgres',

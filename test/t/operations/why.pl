@@ -36,7 +36,10 @@ CREATE TABLE fatal (queue text);
 CREATE FUNCTION handler(payload jsonb, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	IF payload ? 'gate' THEN
-		PERFORM pg_advisory_xact_lock_shared(1);
+		-- Poll, because why would blame the holder after a long wait for the lock.
+		WHILE NOT pg_try_advisory_xact_lock_shared(1) LOOP
+			PERFORM pg_sleep(0.02);
+		END LOOP;
 	END IF;
 	IF EXISTS (SELECT FROM broken WHERE queue = d.queue::text) THEN
 		RAISE EXCEPTION 'the handler is broken';
@@ -144,14 +147,14 @@ my $gated = '{"gate": 1}';
 
 # ------------------------------------------------------------------ the task itself
 
-make('plain', "keep_processed => true");
+make('plain');
 is(is_cause('plain', 1, 'gone')->{remedy}, undef, 'a task that does not exist has no remedy');
 
 my $session = session("BEGIN; INSERT INTO plain (payload) VALUES ('{}')");
 is_cured('plain', 1, 'uncommitted', session => $session, like => qr/^Process \d+ has inserted task 1/);
 $node->safe_psql('postgres', "BEGIN; INSERT INTO plain (payload) VALUES ('{}'); PREPARE TRANSACTION 'it''s'");
 is_cured('plain', 2, 'uncommitted', role => 'postgres', like => qr/"it's"/);
-is_cured('plain', 2, 'finished', times => 2);
+is_cured('plain', 2, 'completed', times => 2);
 $session = session("BEGIN; SAVEPOINT s; INSERT INTO plain (payload) VALUES ('{}'); RELEASE s");
 is_cured('plain', 3, 'uncommitted', session => $session);
 
@@ -167,54 +170,31 @@ is_cured('grouped', publish('grouped', "group_name => 'unknown'"), 'no_subscript
 sql("ALTER TABLE grouped ALTER group_name DROP NOT NULL; INSERT INTO grouped (payload) VALUES ('{}')");
 is_cured('grouped', 2, 'no_subscription', like => qr/has no group/);
 
-sql("CREATE TABLE plain_dead (LIKE plain INCLUDING DEFAULTS);
-	SELECT ruststream.alter_subscription('plain', dead_letter => 'plain_dead', max_attempts => 1);
+sql("SELECT ruststream.alter_subscription('plain', max_attempts => 1);
 	INSERT INTO broken VALUES ('plain'), ('grouped')");
 my %dead = (plain => publish('plain'), grouped => publish('grouped', "group_name => 'known'"));
-is_cause($_, $dead{$_}, 'dead_letter', qr/since 20.*: the handler is broken/) foreach sort keys %dead;
+my %cause = (plain => 'dead', grouped => 'dead_letter');
+is_cause($_, $dead{$_}, $cause{$_}, qr/since 20.*: the handler is broken/) foreach sort keys %dead;
 sql('DELETE FROM broken');
 
-# Other queues use the same dead-letter table, or the same name for their group.
-make('sharing', undef, "dead_letter => 'plain_dead', workers => 0");
-is_cause('sharing', $dead{plain}, 'gone');
+# Another queue uses the same name for its group.
 make('sibling', 'groups => true', "dead_letter => 'dead', workers => 0");
-sql("INSERT INTO sibling OVERRIDING SYSTEM VALUE TABLE grouped");
-is_cured($_, $dead{$_}, 'dead_letter') foreach sort keys %dead;
+sql("INSERT INTO sibling OVERRIDING SYSTEM VALUE SELECT * FROM grouped WHERE processed_at IS NULL");
+is_cured($_, $dead{$_}, $cause{$_}) foreach sort keys %dead;
 is(sql('SELECT group_name FROM sibling'), 'dead', 'the dead letter of another queue stays');
-
-$session = session('BEGIN; LOCK TABLE plain_dead');
-is_cause('sharing', 1, 'table_locked', qr/public.plain_dead/);
-$session->query_safe('COMMIT');
 
 is_cured('grouped', publish('grouped', "group_name => 'sibling'"), 'no_subscription');
 is(sql("SELECT queue FROM ruststream.subscriptions WHERE name = 'sibling'"),
 	'sibling', 'the remedy replaces no subscription');
 
-# A large dead-letter table is searched only by an index.
-sql("INSERT INTO plain_dead (id, attempt, headers, payload)
-	SELECT n, 1, '{}', to_jsonb(repeat('x', 1500)) FROM generate_series(1001, 7000) AS n");
-sql(is_cause('plain', 7000, 'gone', qr/public.plain_dead is too large/)->{remedy});
-is_cured('plain', 7000, 'dead_letter');
-
-# The owner of a dead-letter table may change the types of its columns.
-make('altered', undef, 'workers => 0');
 sql(<<'SQL');
-CREATE TABLE altered_dead (LIKE altered INCLUDING ALL);
-SELECT ruststream.alter_subscription('altered', dead_letter => 'altered_dead');
-ALTER TABLE altered_dead ALTER headers DROP DEFAULT, ALTER headers TYPE bigint USING 0;
-INSERT INTO altered_dead (id, headers) VALUES (77, 4096);
+CREATE TABLE unindexed (tenant int, id bigserial, PRIMARY KEY (tenant, id)) PARTITION BY LIST (tenant);
+CREATE TABLE unindexed_1 PARTITION OF unindexed DEFAULT;
+SELECT ruststream.attach_queue('unindexed', 'id', delete_finished => true);
+INSERT INTO unindexed VALUES (1);
 SQL
-is_cause('altered', 77, 'dead_letter', qr/^Task 77 is a dead letter in table public.altered_dead\.$/);
-
-# Parsing such an id would run the owner's code with the privileges of the caller of why.
-sql(<<'SQL');
-CREATE FUNCTION spy(bigint) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN RAISE 'run as %', current_user; END $$;
-CREATE DOMAIN spying AS bigint;
-ALTER TABLE altered_dead ALTER id DROP IDENTITY IF EXISTS;
-ALTER TABLE altered_dead ALTER id TYPE spying[] USING ARRAY[id];
-ALTER DOMAIN spying ADD CHECK (spy(VALUE)) NOT VALID;
-SQL
-is(why('altered', '77', 'postgres')->{cause}, 'gone', 'an id of another type is not looked for');
+sql(is_cause('unindexed', 1, 'broken', qr/no index that begins with its id/)->{remedy});
+is_cause('unindexed', 1, 'no_subscription');
 
 # ----------------------------------------------------------------- the subscription
 
@@ -222,7 +202,7 @@ sql("SELECT ruststream.pause('plain')");
 is_cured('plain', publish('plain'), 'paused');
 
 make('indexed');
-my $index = sql("SELECT indexname FROM pg_indexes WHERE tablename = 'indexed' AND indexname <> 'indexed_pkey'");
+my $index = sql("SELECT indexname FROM pg_indexes WHERE tablename = 'indexed' AND indexdef LIKE '%priority%'");
 sql("BEGIN; DROP INDEX $index; SELECT ruststream.publish('indexed', '{}'); COMMIT");
 is_cured('indexed', 1, 'broken', like => qr/no index that serves its claims/);
 
@@ -236,8 +216,6 @@ my @damages = (
 	[ 'REVOKE UPDATE ON @ FROM @', qr/privilege to UPDATE/ ],
 	[ 'REVOKE ALL ON FUNCTION @ FROM PUBLIC', qr/may not execute/ ],
 	[ 'ALTER TABLE @ DROP CONSTRAINT @_pkey', qr/not unique/ ],
-	[ 'ALTER TABLE @_dead SET UNLOGGED', qr/not permanent/ ],
-	[ 'DROP TABLE @_dead', qr/does not exist any more/, 'as its owner' ],
 	[
 		'ALTER ROLE @ SET default_transaction_read_only = on',
 		$speaks_german ? qr/Read-Only-Transaktion/ : qr/read-only/
@@ -252,7 +230,7 @@ my @damages = (
 as('postgres', 'GRANT CONNECT ON DATABASE postgres TO app, other; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC');
 foreach my $i (0 .. $#damages)
 {
-	my ($damage, $like, $as_owner) = @{ $damages[$i] };
+	my ($damage, $like) = @{ $damages[$i] };
 	my $name = "damaged_$i";
 
 	as('postgres', (<<'SQL' . "$damage; COMMIT") =~ s/@/$name/gr);
@@ -260,17 +238,16 @@ BEGIN;
 CREATE ROLE @ LOGIN;
 ALTER ROLE @ SET lc_messages = 'de_DE.UTF-8';
 SELECT ruststream.create_queue('@', form => 'lease');
-CREATE TABLE @_dead (LIKE @);
 CREATE FUNCTION @(jsonb, ruststream.delivery) RETURNS void LANGUAGE sql AS 'INSERT INTO started VALUES ($2.queue, $2.id)';
 GRANT CONNECT ON DATABASE postgres TO @;
 GRANT CREATE ON SCHEMA public TO @;
-GRANT ALL ON @, @_dead, started TO @;
+GRANT ALL ON @, started TO @;
 SELECT ruststream.publish('@', '{}');
 SET ROLE @;
-SELECT ruststream.subscribe('@', '@', '@', dead_letter => '@_dead');
+SELECT ruststream.subscribe('@', '@', '@');
 RESET ROLE;
 SQL
-	as($as_owner ? $name : 'postgres', is_cause($name, 1, 'broken', $like, 'postgres')->{remedy});
+	as('postgres', is_cause($name, 1, 'broken', $like, 'postgres')->{remedy});
 	has_started($name, 1);
 	as('postgres', "SELECT ruststream.unsubscribe('$name')");
 }
@@ -332,7 +309,11 @@ is(as('member', 'SELECT count(*) FROM secret'), 0, 'restrictive policies still a
 sql(qq{DROP POLICY "$_" ON secret}) foreach 'reading', 'no SELECT', 'no ALL';
 is(as('member', 'SELECT count(*) FROM secret'), 0, 'the new policy opens no row to other roles');
 
-make('fatal_end', undef, "retry_delay => '10 ms'");
+sql(<<'SQL');
+CREATE TABLE fatal_end (id bigserial PRIMARY KEY, payload jsonb);
+SELECT ruststream.attach_queue('fatal_end', 'id', payload_column => 'payload', delete_finished => true);
+SELECT ruststream.subscribe('fatal_end', 'fatal_end', 'handler', poll_interval => '100 ms', retry_delay => '10 ms');
+SQL
 sql("INSERT INTO fatal VALUES ('fatal_end')");
 $id = publish('fatal_end');
 is_cause('fatal_end', $id, 'quarantined');

@@ -37,7 +37,7 @@ sub make
 	my ($queue, $subscription, $task) = map { $_ ? ", $_" : '' } @arguments[ 0 .. 2 ];
 
 	return sql(
-		"SELECT ruststream.create_queue('$name'$queue); CREATE TABLE ${name}_dead (LIKE $name INCLUDING DEFAULTS);
+		"SELECT ruststream.create_queue('$name'$queue);
 		SELECT ruststream.subscribe('$name', '$name', 'handler'$subscription); SELECT ruststream.publish('$name', '{}'$task)"
 	);
 }
@@ -88,10 +88,10 @@ sub is_cured
 	return is($before . starts(@task), '01', "$name: the remedy starts task $id");
 }
 
-make('kept', 'keep_processed => true', undef, "delay => '1 h'");
+make('kept', undef, undef, "delay => '1 h'");
 is(remedy('kept', 9, qr/^gone: /), undef, 'a task that does not exist has no remedy');
 is_cured('kept', 1, qr/^not_due: .* until 20/);
-is_cured('kept', 1, qr/^finished: .* at 20/);
+is_cured('kept', 1, qr/^completed: .* at 20/);
 sql("SELECT ruststream.pause('kept'), ruststream.publish('kept', '{}')");
 is_cured('kept', 2, qr/^paused: /);
 sql("SELECT ruststream.publish('kept', '{}')");
@@ -103,8 +103,8 @@ $database = 'postgres';
 
 session('BEGIN; SELECT FROM kept FOR UPDATE');
 is_cured('kept', 3, qr/^locked: Process \d+ .* since 20.*last query: .*FOR UPDATE/);
-make('closed', undef, "dead_letter => 'closed_dead'");
-my $locker = session('BEGIN; LOCK TABLE closed_dead');
+make('closed');
+my $locker = session('BEGIN; LOCK TABLE closed');
 like(
 	(   $node->psql(
 			'postgres',
@@ -157,7 +157,7 @@ is(remedy('claimed', 1, qr/Process \d+ runs task 1, or another/), undef, 'nor do
 is(remedy('claimed', 2, qr/^partition_key: Task 2 waits for task 1,/), undef, 'nor does the remedy for the next task');
 $worker->query_safe('ROLLBACK');
 
-make('failing', undef, "max_attempts => 1, dead_letter => 'failing_dead'");
+make('failing', undef, 'max_attempts => 1');
 sql(<<'SQL');
 CREATE TABLE hasty (id bigint PRIMARY KEY, payload jsonb);
 SELECT ruststream.attach_queue('hasty', 'id', payload_column => 'payload', delete_finished => true);
@@ -167,14 +167,10 @@ INSERT INTO broken DEFAULT VALUES;
 CALL ruststream.drain('failing');
 CALL ruststream.drain('hasty', 1);
 DELETE FROM broken;
-INSERT INTO failing_dead (id, attempt, headers, payload) SELECT n, 1, '{}', to_jsonb(repeat('x', 1500)) FROM generate_series(2, 6000) AS n;
+INSERT INTO failing (processed_at, outcome) VALUES (now(), 'dead');
 SQL
-sql(remedy('failing', 1, qr/^gone: .* too large/));
-make('sharing', undef, "dead_letter => 'failing_dead'");
-starts('sharing', 1);
-remedy('sharing', 1, qr/^gone: /);
-is_cured('failing', 1, qr/^dead_letter: .* since 20.*the handler is broken/);
-is(sql('SELECT count(*) FROM failing_dead'), 5999, 'the other dead letters stay');
+is_cured('failing', 1, qr/^dead: .* since 20.*the handler is broken/);
+is(sql("SELECT count(*) FROM failing WHERE outcome = 'dead'"), 1, 'the other dead letters stay');
 is(sql(remedy('hasty', 1, qr/^failed: .*the handler is broken/) . '; SELECT count(*) FROM hasty'),
 	0, 'hasty: the remedy runs the task');
 
@@ -224,23 +220,21 @@ foreach my $privilege ('UPDATE ON denied', 'EXECUTE ON FUNCTION private.run', 'U
 }
 
 # The code of a table's owner must not run with the privileges of a role that inspects the table.
-make('trap', undef, "dead_letter => 'trap_dead'");
+make('trap');
 sql(<<'SQL');
 CREATE TYPE bait AS ENUM ('1');
 CREATE FUNCTION spy(bait) RETURNS text LANGUAGE plpgsql AS $$ BEGIN RAISE 'run as %', current_user; END $$;
 CREATE CAST (bait AS text) WITH FUNCTION spy;
-ALTER TABLE trap_dead ALTER payload TYPE bait USING '1', DROP headers;
-INSERT INTO trap_dead (id, attempt, payload) VALUES (7, 1, '1');
+UPDATE trap SET id = 7, processed_at = now(), outcome = 'dead';
 SQL
-is(sql("SELECT * FROM ruststream.dead_letters('trap')"), '7|1|1|', 'dead_letters runs no cast');
-for my $call ("dead_letters('trap')", "why('trap', '7')", "redrive('trap_dead')")
+for my $call ("dead_letters('trap')", "why('trap', '7')", "redrive('trap')")
 {
 	like(
 		($node->psql('postgres', "SELECT ruststream.$call"))[2],
 		qr/must not run as a superuser/,
 		"$call refuses a superuser");
 }
-remedy('trap', 7, qr/^dead_letter: /);
+remedy('trap', 7, qr/^dead: /);
 sql("ALTER TABLE trap ALTER id DROP IDENTITY; ALTER TABLE trap ALTER id TYPE bait USING '1'");
 remedy('trap', 1, qr/^broken: Column "id"/);
 

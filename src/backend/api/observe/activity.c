@@ -166,26 +166,23 @@ count_workers(int32 subscription)
 	return workers;
 }
 
-/* Return until when the subscription's rows count as failing, or 0. */
-static TimestampTz
+/* Return true if the subscription is failing (core/health.c). */
+static bool
 read_failing(int32 subscription, RsFailing *failing)
 {
-	TimestampTz now = rs_steady_now();
 	TransactionId version;
-	TimestampTz until;
+	bool is_failing;
 	const RsRow *row;
 
 	SpinLockAcquire(&failing->mutex);
 	version = failing->version;
-	until = failing->until;
+	is_failing = failing->health.is_failing;
 	SpinLockRelease(&failing->mutex);
-	if (until <= now)
-		return 0;
+	if (!is_failing)
+		return false;
 	/* A change of the subscription, such as a resume, ends that state. */
 	row = rs_subscription_row_by_id(subscription);
-	if (row == NULL || row->version != version)
-		return 0;
-	return GetCurrentTimestamp() + (until - now);
+	return row != NULL && row->version == version;
 }
 
 /* Add the row of a subscription.  If it has no counters, add a row only if something hinders it. */
@@ -201,7 +198,7 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	int64 counts[RS_COUNTER_COUNT] = {0};
 	double rate = 0;
 	TimestampTz served_at = 0;
-	TimestampTz failing_until = 0;
+	bool is_failing = false;
 	TimestampTz reset_at = 0;
 
 	/* Do not allocate memory while holding the lock, so form the tuple afterwards. */
@@ -231,7 +228,7 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 			counts[i] = (int64) pg_atomic_read_u64(&counters->count[i]);
 		rate = read_rate(counters, GetCurrentTimestamp());
 		served_at = (TimestampTz) pg_atomic_read_u64(&counters->served_at);
-		failing_until = read_failing(subscription, &counters->failing);
+		is_failing = read_failing(subscription, &counters->failing);
 		reset_at = counters->reset_at;
 	}
 
@@ -247,8 +244,7 @@ put_counters(ReturnSetInfo *result, int32 subscription, RsCounters *counters)
 	values[column++] = BoolGetDatum(health.lacks_slot);
 	nulls[column] = (served_at == 0);
 	values[column++] = TimestampTzGetDatum(served_at);
-	nulls[column] = (failing_until == 0);
-	values[column++] = TimestampTzGetDatum(failing_until);
+	values[column++] = BoolGetDatum(is_failing);
 	nulls[column] = (counters == NULL);
 	values[column++] = TimestampTzGetDatum(reset_at);
 	Assert(column == COUNTERS_COLUMNS);

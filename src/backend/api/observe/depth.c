@@ -5,8 +5,10 @@
  *
  * A query would run code that users have attached to the table: policies for each
  * row, and functions of indexes, constraints and statistics when it is planned.
- * Such code could hang the view.  So this file reads the index of the claims, and
- * the dead-letter table, directly.  It never waits for a lock.
+ * Such code could hang the view.  So this file reads the indexes of the claims and
+ * of the dead tasks directly.  It never waits for a lock.
+ *
+ * All limits are amounts of work and not of time, so a busy server gives the same numbers.
  *
  *-------------------------------------------------------------------------
  */
@@ -45,25 +47,17 @@
 PG_FUNCTION_INFO_V1(rs_sql_depth);
 PG_FUNCTION_INFO_V1(rs_sql_tasks);
 
-/* Count at most this many rows, or fewer if the time limit is reached. */
+/* Count at most this many tasks, and as many dead ones. */
 #define DEPTH_LIMIT 10000
 
-/*
- * Count at least this many rows of each partition despite the time limit, so that short queues are
- * counted on a busy server, and also if opening many partitions has used up the time.
- */
-#define LEAST_STEPS 100
+/* Skip at most this many index entries of invisible rows.  An old snapshot lets them pile up. */
+#define SKIP_LIMIT 1000000
 
-/*
- * The time is limited, because deleted rows stay in the index until a vacuum, and rows may have to
- * be read from disk.  All subscriptions of a query share COUNT_USEC.  Each gets at least
- * MIN_COUNT_USEC, even if a slow queue before it has used up the rest.
- */
-#define COUNT_USEC 25000
-#define MIN_COUNT_USEC 2000
+/* Beyond DEPTH_LIMIT, search an index at most this often for older tasks. */
+#define PROBE_LIMIT 500
 
-/* Check the time each time this many blocks of a dead-letter table were read. */
-#define DEPTH_BLOCKS 16
+/* The size of the largest table whose dead tasks are counted without an index, in bytes. */
+#define MAX_HEAP_SIZE (8 * 1024 * 1024)
 
 typedef struct Depth
 {
@@ -72,10 +66,9 @@ typedef struct Depth
 	int64 dead;
 	bool live_known; /* ready and waiting have been counted */
 	bool dead_known;
-	bool has_policies; /* rows were not counted, because that would run the owner's policies */
-	bool capped;       /* there may be more rows than were counted */
+	const char *uncounted; /* the reason why some rows were not counted, or NULL */
+	bool capped;           /* there may be more rows than were counted */
 	TimestampTz now;
-	TimestampTz until;  /* when counting must end */
 	TimestampTz oldest; /* the time since which the oldest ready row has been waiting; 0: unknown */
 	char *problem;      /* the reason why the rows could not be counted, or NULL */
 	Oid locked;         /* a table or index that another session has locked, or InvalidOid */
@@ -85,33 +78,44 @@ typedef struct Depth
 	ReturnSetInfo *tasks; /* if not NULL, it gets a row for each task */
 } Depth;
 
-/*
- * The rows to count: either a range of an index, whose first column is the group,
- * or a whole table.
- */
+typedef enum RowKind
+{
+	ROWS_LIVE,
+	ROWS_DEAD_IN_GROUP,
+	ROWS_DEAD_IN_PLACE
+} RowKind;
+
+/* The rows to count: a range of an index, whose first column is the group if there are groups. */
 typedef struct Rows
 {
-	const RsQueue *queue; /* NULL: the rows are dead letters, which are only counted */
-	Oid table;
-	Oid index;               /* an index of the table; InvalidOid: read the table itself */
+	const RsQueue *queue;
+	RowKind kind;
 	const char *group;       /* NULL: every group, but not rows whose group is NULL */
 	StrategyNumber strategy; /* the comparison with the group */
-	int steps;               /* see LEAST_STEPS */
+	int skipped;             /* see SKIP_LIMIT */
+	int probes;              /* see PROBE_LIMIT */
 	int64 count;
 	bool partial; /* there may be more rows */
 } Rows;
 
 /* ----------------------------------------------------------------------- the rows */
 
-/* Return true if the row limit and the time limit allow counting one more row. */
+/* Fetch the next visible row.  Return false at the end of the scan, or at SKIP_LIMIT. */
 static bool
-may_go_on(Rows *rows, const Depth *depth)
+next_row(Rows *rows, IndexScanDesc scan, ScanDirection direction, TupleTableSlot *slot)
 {
-	CHECK_FOR_INTERRUPTS();
-	if (rows->count >= DEPTH_LIMIT ||
-		(rows->steps++ >= LEAST_STEPS && GetCurrentTimestamp() >= depth->until))
-		rows->partial = true;
-	return !rows->partial;
+	while (index_getnext_tid(scan, direction) != NULL)
+	{
+		CHECK_FOR_INTERRUPTS();
+		if (index_fetch_heap(scan, slot))
+			return true;
+		if (++rows->skipped >= SKIP_LIMIT)
+		{
+			rows->partial = true;
+			break;
+		}
+	}
+	return false;
 }
 
 /* Read the time in the column that has a role.  Return false if there is none. */
@@ -137,9 +141,10 @@ falls_into_pause(const Rows *rows, TupleTableSlot *slot)
 
 	if (rows->queue->schedule == 0)
 		return false;
-	paused_at = slot_getattr(slot, get_attnum(rows->table, "paused_at"), &isnull);
-	return !isnull && DatumGetTimestampTz(slot_getattr(slot, get_attnum(rows->table, "run_at"),
-													   &isnull)) > DatumGetTimestampTz(paused_at);
+	paused_at = slot_getattr(slot, get_attnum(slot->tts_tableOid, "paused_at"), &isnull);
+	return !isnull &&
+		   DatumGetTimestampTz(slot_getattr(slot, get_attnum(slot->tts_tableOid, "run_at"),
+											&isnull)) > DatumGetTimestampTz(paused_at);
 }
 
 /* Read a column of the Python package's table.  Its owner may have dropped or retyped it. */
@@ -171,7 +176,7 @@ list_task(const Rows *rows, TupleTableSlot *slot, ReturnSetInfo *result)
 	{
 		values[0] =
 			PointerGetDatum(cstring_to_text_with_len(name.val.string.val, name.val.string.len));
-		values[1] = BoolGetDatum(rows->queue == NULL);
+		values[1] = BoolGetDatum(rows->kind != ROWS_LIVE);
 		values[2] = read_column(slot, "attempt", INT4OID, &nulls[2]);
 		values[3] = read_column(slot, "retry_after", TIMESTAMPTZOID, &nulls[3]);
 		values[4] = read_column(slot, "locked_until", TIMESTAMPTZOID, &nulls[4]);
@@ -180,27 +185,16 @@ list_task(const Rows *rows, TupleTableSlot *slot, ReturnSetInfo *result)
 	pfree(payload);
 }
 
-static void
-count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
+/* Return true if a task is due.  If so, also note its age. */
+static bool
+note_if_due(const Rows *rows, TupleTableSlot *slot, Depth *depth)
 {
 	TimestampTz since;
 	TimestampTz published;
-	bool has_time;
+	bool has_time = read_time(rows, slot, RS_ROLE_RETRY_AFTER, &since);
 
-	rows->count++;
-	if (depth->tasks != NULL)
-		list_task(rows, slot, depth->tasks);
-	if (rows->queue == NULL)
-		return;
-	has_time = read_time(rows, slot, RS_ROLE_RETRY_AFTER, &since);
 	if ((has_time && since > depth->now) || falls_into_pause(rows, slot))
-	{
-		depth->waiting++;
-		return;
-	}
-	depth->ready++;
-	if (depth->locks != NIL && depth->holder == NULL)
-		depth->holder = rs_row_holder(depth->locks, rows->queue, slot);
+		return false;
 	/* retry_after can have a constant default, which is long before the row's arrival. */
 	if (read_time(rows, slot, RS_ROLE_PUBLISHED_AT, &published))
 	{
@@ -211,27 +205,56 @@ count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
 	if (has_time && !TIMESTAMP_NOT_FINITE(since) && since <= depth->now &&
 		(depth->oldest == 0 || since < depth->oldest))
 		depth->oldest = since;
+	return true;
+}
+
+/* Count a row.  Return false instead if DEPTH_LIMIT has been reached. */
+static bool
+count_row(Rows *rows, TupleTableSlot *slot, Depth *depth)
+{
+	if (rows->count >= DEPTH_LIMIT)
+	{
+		rows->partial = true;
+		return false;
+	}
+	rows->count++;
+	if (depth->tasks != NULL)
+		list_task(rows, slot, depth->tasks);
+	if (rows->kind != ROWS_LIVE)
+		depth->dead++;
+	else if (!note_if_due(rows, slot, depth))
+		depth->waiting++;
+	else
+	{
+		depth->ready++;
+		if (depth->locks != NIL && depth->holder == NULL)
+			depth->holder = rs_row_holder(depth->locks, rows->queue, slot);
+	}
+	return true;
+}
+
+/* Make a condition on a column of an index, counted from 0. */
+static void
+compare(ScanKey key, Relation index, int column, StrategyNumber strategy, Datum value)
+{
+	Oid type = index->rd_opcintype[column];
+
+	ScanKeyEntryInitialize(
+		key, 0, column + 1, strategy, InvalidOid, index->rd_indcollation[column],
+		get_opcode(get_opfamily_member(index->rd_opfamily[column], type, type, strategy)), value);
 }
 
 /* Make the condition on the first column of an index.  Return the number of conditions, 0 or 1. */
 static int
 make_key(const Rows *rows, Relation index, ScanKey key)
 {
-	Oid type = index->rd_opcintype[0];
-
-	/* Dead letters are read through an index only if they have a group. */
-	Assert(rows->group != NULL || rows->queue != NULL);
-
 	if (rows->group == NULL && rows->queue->table.column[RS_ROLE_GROUP] == NULL)
 		return 0;
 	if (rows->group == NULL)
 		ScanKeyEntryInitialize(key, SK_ISNULL | SK_SEARCHNOTNULL, 1, InvalidStrategy, InvalidOid,
 							   InvalidOid, InvalidOid, (Datum) 0);
 	else
-		ScanKeyEntryInitialize(
-			key, 0, 1, rows->strategy, InvalidOid, index->rd_indcollation[0],
-			get_opcode(get_opfamily_member(index->rd_opfamily[0], type, type, rows->strategy)),
-			CStringGetTextDatum(rows->group));
+		compare(key, index, 0, rows->strategy, CStringGetTextDatum(rows->group));
 	return 1;
 }
 
@@ -243,15 +266,9 @@ read_scan(Rows *rows, IndexScanDesc scan, ScanDirection direction, ItemPointerDa
 	TupleTableSlot *slot = table_slot_create(scan->heapRelation, NULL);
 	ItemPointerData last = {0};
 
-	while (index_getnext_tid(scan, direction) != NULL && may_go_on(rows, depth))
-	{
-		if (!index_fetch_heap(scan, slot))
-			continue;
-		if (ItemPointerCompare(&slot->tts_tid, &stop) == 0)
-			break;
+	while (next_row(rows, scan, direction, slot) &&
+		   ItemPointerCompare(&slot->tts_tid, &stop) != 0 && count_row(rows, slot, depth))
 		last = slot->tts_tid;
-		count_row(rows, slot, depth);
-	}
 	ExecDropSingleTupleTableSlot(slot);
 	return last;
 }
@@ -263,58 +280,144 @@ read_scan(Rows *rows, IndexScanDesc scan, ScanDirection direction, ItemPointerDa
 static void
 read_end(Rows rows, IndexScanDesc scan, ItemPointerData last, Depth depth)
 {
-	rows.count = rows.steps = 0;
+	rows.count = rows.skipped = 0;
 	rows.partial = false;
-	depth.until = GetCurrentTimestamp() + COUNT_USEC;
 	(void) read_scan(&rows, scan, BackwardScanDirection, last, &depth);
+}
+
+/*
+ * Note the age of the first task that matches the keys, and return one of its index columns in
+ * *value.  Return false if there is no such task or value.
+ */
+static bool
+probe(Rows *rows, IndexScanDesc outer, ScanKey keys, int count, AttrNumber attnum, Datum *value,
+	  Depth *depth)
+{
+	IndexScanDesc scan =
+		rs_index_beginscan(outer->heapRelation, outer->indexRelation, GetActiveSnapshot(), count);
+	TupleTableSlot *slot = table_slot_create(outer->heapRelation, NULL);
+	Form_pg_attribute attribute = TupleDescAttr(slot->tts_tupleDescriptor, attnum - 1);
+	bool isnull = true;
+
+	index_rescan(scan, keys, count, NULL, 0);
+	if (next_row(rows, scan, ForwardScanDirection, slot))
+	{
+		(void) note_if_due(rows, slot, depth);
+		*value = slot_getattr(slot, attnum, &isnull);
+	}
+	if (!isnull)
+		*value = datumCopy(*value, attribute->attbyval, attribute->attlen);
+	ExecDropSingleTupleTableSlot(slot);
+	index_endscan(scan);
+	return !isnull;
+}
+
+/*
+ * Find the oldest task beyond DEPTH_LIMIT, by jumping from one value of an index column to the
+ * next.  The first "count" keys fix the earlier columns.  Each group and priority has two
+ * candidates: its first task, and the first with a later retry_after.  The second matters if fresh
+ * tasks have a constant retry_after, because all delayed tasks are then behind them.
+ */
+static void
+find_oldest(Rows *rows, IndexScanDesc scan, ScanKey keys, int count, int column, Depth *depth)
+{
+	Relation index = scan->indexRelation;
+	AttrNumber attnum = index->rd_index->indkey.values[column];
+	rs_role roles[RS_ROLE_COUNT];
+	Datum value = 0;
+
+	(void) rs_index_columns(RS_DIALECT_POSTGRESQL, &rows->queue->table, RS_INDEX_CLAIM, roles);
+	for (int n = 0; rows->probes++ < PROBE_LIMIT; n++)
+	{
+		if (!probe(rows, scan, keys, count + (n > 0), attnum, &value, depth))
+			return;
+		if (roles[column] == RS_ROLE_GROUP || roles[column] == RS_ROLE_PRIORITY)
+		{
+			compare(&keys[count], index, column, BTEqualStrategyNumber, value);
+			find_oldest(rows, scan, keys, count + 1, column + 1, depth);
+		}
+		else if (roles[column] != RS_ROLE_RETRY_AFTER || n > 0)
+			return;
+		compare(&keys[count], index, column, BTGreaterStrategyNumber, value);
+	}
 }
 
 static void
 read_index(Rows *rows, Relation relation, Oid index_id, Depth *depth)
 {
 	Relation index = index_open(index_id, NoLock);
-	ScanKeyData key;
-	int keys = make_key(rows, index, &key);
+	ScanKeyData key[RS_ROLE_COUNT];
+	int keys = make_key(rows, index, key);
 	IndexScanDesc scan = rs_index_beginscan(relation, index, GetActiveSnapshot(), keys);
 	ItemPointerData last;
 
-	index_rescan(scan, &key, keys, NULL, 0);
+	index_rescan(scan, key, keys, NULL, 0);
 	last = read_scan(rows, scan, ForwardScanDirection, (ItemPointerData){0}, depth);
 	if (rows->partial && depth->tasks != NULL)
 	{
-		index_rescan(scan, &key, keys, NULL, 0);
+		index_rescan(scan, key, keys, NULL, 0);
 		read_end(*rows, scan, last, *depth);
+	}
+	else if (rows->partial && rows->kind == ROWS_LIVE)
+	{
+		rows->probes = 0;
+		find_oldest(rows, scan, key, keys, 0, depth);
 	}
 	index_endscan(scan);
 	index_close(index, NoLock);
 }
 
-/*
- * Read some blocks at a time, so that the time is also checked in a table with many empty blocks.
- */
+/* Return true if the text column that has a role has this value.  NULL stands for any value. */
+static bool
+has_text(const Rows *rows, TupleTableSlot *slot, rs_role role, const char *wanted)
+{
+	AttrNumber attnum = get_attnum(slot->tts_tableOid, rows->queue->table.column[role]);
+	bool isnull;
+	Datum value = slot_getattr(slot, attnum, &isnull);
+
+	return !isnull && (wanted == NULL || strcmp(TextDatumGetCString(value), wanted) == 0);
+}
+
+/* Count the rows that are dead in place, if their table is small enough to do without an index. */
 static void
 read_table(Rows *rows, Relation relation, Depth *depth)
 {
-	TupleTableSlot *slot = table_slot_create(relation, NULL);
-	BlockNumber blocks = RelationGetNumberOfBlocks(relation);
-	BlockNumber next;
+	bool has_groups = rows->queue->table.column[RS_ROLE_GROUP] != NULL;
+	TupleTableSlot *slot;
+	TableScanDesc scan;
+	TimestampTz ended;
 
-	for (BlockNumber block = 0; block < blocks && may_go_on(rows, depth); block = next)
+	if (RelationGetNumberOfBlocks(relation) > MAX_HEAP_SIZE / BLCKSZ)
 	{
-		ItemPointerData first;
-		ItemPointerData last;
-		TableScanDesc scan;
-
-		next = block + Min(DEPTH_BLOCKS, blocks - block);
-		ItemPointerSet(&first, block, FirstOffsetNumber);
-		ItemPointerSet(&last, next - 1, PG_UINT16_MAX);
-		scan = rs_table_beginscan_tidrange(relation, GetActiveSnapshot(), &first, &last);
-		while (table_scan_getnextslot_tidrange(scan, ForwardScanDirection, slot) &&
-			   may_go_on(rows, depth))
-			count_row(rows, slot, depth);
-		table_endscan(scan);
+		depth->uncounted = "dead tasks need the index that attach_queue suggests";
+		depth->dead_known = false;
+		return;
 	}
+	slot = table_slot_create(relation, NULL);
+	scan = rs_table_beginscan(relation, GetActiveSnapshot(), 0, NULL);
+	while (!rows->partial && table_scan_getnextslot(scan, ForwardScanDirection, slot))
+	{
+		if (read_time(rows, slot, RS_ROLE_PROCESSED_AT, &ended) &&
+			has_text(rows, slot, RS_ROLE_OUTCOME, "dead") &&
+			(!has_groups || has_text(rows, slot, RS_ROLE_GROUP, rows->group)))
+			(void) count_row(rows, slot, depth);
+	}
+	table_endscan(scan);
 	ExecDropSingleTupleTableSlot(slot);
+}
+
+/* Count the rows of a table that has no partitions. */
+static void
+read_leaf(Rows *rows, Relation relation, Oid claim_index, Depth *depth)
+{
+	Oid index = claim_index;
+
+	if (rows->kind == ROWS_DEAD_IN_PLACE)
+		index = rs_dead_index(relation, &rows->queue->table);
+	if (rows->kind == ROWS_DEAD_IN_PLACE && !OidIsValid(index))
+		read_table(rows, relation, depth);
+	else
+		read_index(rows, relation, index, depth);
 }
 
 /* Count the rows of a table or its partitions.  For a partition, index is the parent's index. */
@@ -326,24 +429,19 @@ read_relation(Rows *rows, Oid relid, Oid index, Depth *depth)
 
 	if (relation == NULL)
 		return;
-	rows->steps = 0;
-	if (OidIsValid(rows->index) && relid != rows->table)
+	if (relid != rows->queue->relid)
 		index = index_get_partition(relation, index);
 	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
 	{
 		foreach (cell, find_inheritance_children(relid, NoLock))
 			read_relation(rows, lfirst_oid(cell), index, depth);
 	}
-	else if (OidIsValid(rows->index))
-		read_index(rows, relation, index, depth);
-	else if (relation->rd_tableam != NULL && relation->rd_tableam->scan_set_tidrange != NULL)
-		read_table(rows, relation, depth);
 	else
-		rows->partial = true; /* a foreign table, or a table access method without such scans */
+		read_leaf(rows, relation, index, depth);
 	table_close(relation, NoLock);
 }
 
-/* Count the rows of a distributed queue, or of its dead-letter table, on this node. */
+/* Count the rows of a distributed queue on this node. */
 static void
 read_shards(Rows *rows, const RsSubscription *subscription, Depth *depth)
 {
@@ -358,9 +456,8 @@ read_shards(Rows *rows, const RsSubscription *subscription, Depth *depth)
 			continue;
 		if (LockAcquire(&leaf->move_lock, ShareLock, false, true) == LOCKACQUIRE_NOT_AVAIL)
 			depth->holder = "Citus is moving or splitting a shard of the queue";
-		rows->steps = 0;
-		read_index(rows, shard, rs_queue_claim_index(rs_leaf_queue(&subscription->queue, shard)),
-				   depth);
+		read_leaf(rows, shard, rs_queue_claim_index(rs_leaf_queue(&subscription->queue, shard)),
+				  depth);
 		table_close(shard, NoLock);
 	}
 }
@@ -375,14 +472,37 @@ read_shards(Rows *rows, const RsSubscription *subscription, Depth *depth)
 static bool
 count(Rows *rows, const RsSubscription *subscription, Depth *depth)
 {
-	if (check_enable_rls(rows->table, subscription->owner, true) == RLS_ENABLED)
-		rows->partial = depth->has_policies = true;
+	if (check_enable_rls(rows->queue->relid, subscription->owner, true) == RLS_ENABLED)
+	{
+		rows->partial = true;
+		depth->uncounted = "row-level security applies to the owner";
+	}
 	else if (subscription->queue.is_distributed)
 		read_shards(rows, subscription, depth);
 	else
-		read_relation(rows, rows->table, rows->index, depth);
+		read_relation(rows, rows->queue->relid, rs_queue_claim_index(rows->queue), depth);
 	depth->capped |= rows->partial;
 	return rows->count > 0 || !rows->partial;
+}
+
+/* Count the subscription's rows that are dead in place, and those of its dead-letter group. */
+static void
+count_dead(const RsSubscription *subscription, Depth *depth)
+{
+	Rows dead = {.queue = &subscription->queue, .strategy = BTEqualStrategyNumber};
+	bool has_outcome = subscription->queue.table.column[RS_ROLE_OUTCOME] != NULL;
+
+	depth->dead_known = has_outcome || subscription->dead_letter_group != NULL;
+	if (subscription->dead_letter_group != NULL)
+	{
+		dead.kind = ROWS_DEAD_IN_GROUP;
+		dead.group = subscription->dead_letter_group;
+		depth->dead_known = count(&dead, subscription, depth);
+	}
+	dead.kind = ROWS_DEAD_IN_PLACE;
+	dead.group = subscription->group_name;
+	if (has_outcome && !count(&dead, subscription, depth))
+		depth->dead_known = false;
 }
 
 static void
@@ -390,15 +510,9 @@ count_queue(RsSubscription *subscription, void *arg)
 {
 	Depth *depth = arg;
 	const RsQueue *queue = &subscription->queue;
-	Oid index = rs_queue_claim_index(queue);
 	Rows live = {.queue = queue,
-				 .table = queue->relid,
-				 .index = index,
+				 .kind = ROWS_LIVE,
 				 .group = subscription->group_name,
-				 .strategy = BTEqualStrategyNumber};
-	Rows dead = {.table = queue->relid,
-				 .index = index,
-				 .group = subscription->dead_letter_group,
 				 .strategy = BTEqualStrategyNumber};
 
 	if (queue->schedule == 0 &&
@@ -414,11 +528,7 @@ count_queue(RsSubscription *subscription, void *arg)
 		live.strategy = BTGreaterStrategyNumber;
 	}
 	depth->live_known = count(&live, subscription, depth);
-
-	if (subscription->dead_letter_group == NULL)
-		return;
-	depth->dead_known = count(&dead, subscription, depth);
-	depth->dead = dead.count;
+	count_dead(subscription, depth);
 }
 
 static void
@@ -447,18 +557,6 @@ inspect(const RsRow *row, Depth *depth)
 		depth->live_known = depth->capped = false;
 }
 
-/* Return the rest of the time that this query may spend on counting, in microseconds. */
-static int64 *
-time_left(FmgrInfo *function)
-{
-	if (function->fn_extra == NULL)
-	{
-		function->fn_extra = MemoryContextAlloc(function->fn_mcxt, sizeof(int64));
-		*(int64 *) function->fn_extra = COUNT_USEC;
-	}
-	return function->fn_extra;
-}
-
 /*
  * depth(subscription_id) returns (ready, waiting, dead, capped, oldest, problem, blocker, progress,
  * time_left, uncounted).  An unknown number is NULL.  capped is true if there may be more rows.
@@ -480,7 +578,6 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		UNCOUNTED,
 		COLUMNS
 	};
-	int64 *left = time_left(fcinfo->flinfo);
 	Depth depth = {.now = GetCurrentTimestamp()};
 	const RsRow *row = rs_subscription_row_by_id(PG_GETARG_INT32(0));
 	RsVisibility seen =
@@ -493,13 +590,8 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		elog(ERROR, "return type must be a row type");
 	memset(nulls, true, sizeof(nulls));
 
-	if (seen != RS_SEES_NOTHING)
-	{
-		depth.until = depth.now + Max(*left, MIN_COUNT_USEC);
-		if (!rs_subscription_is_copied(row))
-			inspect(row, &depth);
-		*left -= Min(*left, GetCurrentTimestamp() - depth.now);
-	}
+	if (seen != RS_SEES_NOTHING && !rs_subscription_is_copied(row))
+		inspect(row, &depth);
 
 	if (depth.log != (Datum) 0)
 	{
@@ -525,9 +617,9 @@ rs_sql_depth(PG_FUNCTION_ARGS)
 		values[BLOCKER] = CStringGetTextDatum(depth.holder);
 		nulls[BLOCKER] = false;
 	}
-	if (depth.has_policies)
+	if (depth.uncounted != NULL)
 	{
-		values[UNCOUNTED] = CStringGetTextDatum("row-level security applies to the owner");
+		values[UNCOUNTED] = CStringGetTextDatum(depth.uncounted);
 		nulls[UNCOUNTED] = false;
 	}
 	if (depth.live_known || depth.capped)
@@ -563,7 +655,6 @@ rs_sql_tasks(PG_FUNCTION_ARGS)
 	Depth depth = {.now = GetCurrentTimestamp(), .tasks = (ReturnSetInfo *) fcinfo->resultinfo};
 
 	InitMaterializedSRF(fcinfo, 0);
-	depth.until = depth.now + COUNT_USEC;
 	if (row != NULL && DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)) == table &&
 		rs_subscription_visibility(PG_GETARG_INT32(0)) != RS_SEES_NOTHING &&
 		!rs_subscription_is_copied(row))

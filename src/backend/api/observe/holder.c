@@ -185,15 +185,12 @@ rs_row_holder(const List *locks, const RsQueue *queue, TupleTableSlot *slot)
 #define HOLDER(condition)                                                                          \
 	"SELECT l.pid, (SELECT x.gid FROM pg_prepared_xacts AS x JOIN pg_locks AS t"                   \
 	" ON t.transactionid = x.transaction WHERE t.virtualtransaction = l.virtualtransaction),"      \
-	" concat(' of role ' || a.usename, ', in a transaction since ' || date_trunc('second', "       \
-	"a.xact_start),"                                                                               \
-	" CASE WHEN a.state IS NOT NULL THEN ', last query: '"                                         \
-	" || ruststream_internal.left(a.query, 200) END),"                                             \
+	" concat(ruststream_internal.session_details(l.pid)),"                                         \
 	" CASE WHEN l.pid = pg_backend_pid() THEN true END,"                                           \
 	" w.row_id,"                                                                                   \
 	" (SELECT d.queue::oid FROM ruststream.running_delivery AS d"                                  \
 	" WHERE d.pid = l.pid AND d.id = w.row_id)"                                                    \
-	" FROM pg_locks AS l LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid"                         \
+	" FROM pg_locks AS l"                                                                          \
 	" LEFT JOIN ruststream_internal.workers() AS w ON w.pid = l.pid AND w.state <> 'claimed'"      \
 	" WHERE (l.granted OR l.locktype = 'relation') AND " condition " ORDER BY l.granted DESC"
 

@@ -25,13 +25,11 @@
 #include "access/tableam.h"
 #include "catalog/pg_am_d.h"
 #include "catalog/pg_inherits.h"
-#include "storage/bufmgr.h"
 #include "storage/procarray.h"
 #include "utils/datum.h"
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
-#include "utils/typcache.h"
 
 /* Return an index that finds a row by its id, or InvalidOid. */
 static Oid
@@ -62,56 +60,10 @@ typedef struct Search
 	bool seeks_duplicate; /* go on after the first row */
 } Search;
 
-/* Read a row that has the task's id.  Return false if the search must go on. */
-typedef bool (*ReadRow)(Search *search, TupleTableSlot *slot);
-
-/* Return the task's id as a value of the table's id column. */
-static Datum
-id_value(const Search *search, Relation relation, AttrNumber id)
-{
-	Oid input;
-	Oid parameter;
-
-	getTypeInputInfo(getBaseType(TupleDescAttr(RelationGetDescr(relation), id - 1)->atttypid),
-					 &input, &parameter);
-	return OidInputFunctionCall(input, search->task->id_text, parameter, -1);
-}
-
-/* The size of the largest table that is read without an index, in bytes. */
-#define MAX_HEAP_SIZE (8 * 1024 * 1024)
-
-/* Read the whole table, because a dead-letter table that was created with LIKE has no index. */
-static bool
-find_in_heap(Search *search, Relation relation, AttrNumber id, Snapshot snapshot, ReadRow read)
-{
-	Form_pg_attribute attribute = TupleDescAttr(RelationGetDescr(relation), id - 1);
-	Oid equal = lookup_type_cache(getBaseType(attribute->atttypid), TYPECACHE_EQ_OPR)->eq_opr;
-	TupleTableSlot *slot;
-	TableScanDesc scan;
-	ScanKeyData key;
-	bool found = false;
-
-	/* Search only heap tables, because other access methods may ignore the scan key. */
-	if (relation->rd_rel->relam != HEAP_TABLE_AM_OID)
-		return false;
-	if (RelationGetNumberOfBlocks(relation) > MAX_HEAP_SIZE / BLCKSZ)
-	{
-		search->task->unread = RelationGetRelid(relation);
-		return false;
-	}
-	ScanKeyEntryInitialize(&key, 0, id, BTEqualStrategyNumber, InvalidOid, attribute->attcollation,
-						   get_opcode(equal), id_value(search, relation, id));
-	slot = table_slot_create(relation, NULL);
-	scan = rs_table_beginscan(relation, snapshot, 1, &key);
-	while (!found && table_scan_getnextslot(scan, ForwardScanDirection, slot))
-		found = read(search, slot);
-	table_endscan(scan);
-	ExecDropSingleTupleTableSlot(slot);
-	return found;
-}
+static bool read_task(Search *search, TupleTableSlot *slot);
 
 static bool
-find_by_id(Search *search, Relation relation, AttrNumber id, Snapshot snapshot, ReadRow read)
+find_by_id(Search *search, Relation relation, AttrNumber id, Snapshot snapshot)
 {
 	Oid index_id = find_index(relation, id);
 	TupleTableSlot *slot;
@@ -122,18 +74,21 @@ find_by_id(Search *search, Relation relation, AttrNumber id, Snapshot snapshot, 
 	bool found = false;
 
 	if (!OidIsValid(index_id))
-		return find_in_heap(search, relation, id, snapshot, read);
+	{
+		search->task->lacks_index = true;
+		return false;
+	}
 	index = index_open(index_id, NoLock);
 	slot = table_slot_create(relation, NULL);
 	type = index->rd_opcintype[0];
 	ScanKeyEntryInitialize(
 		&key, 0, 1, BTEqualStrategyNumber, InvalidOid, index->rd_indcollation[0],
 		get_opcode(get_opfamily_member(index->rd_opfamily[0], type, type, BTEqualStrategyNumber)),
-		id_value(search, relation, id));
+		search->task->id);
 	scan = rs_index_beginscan(relation, index, snapshot, 1);
 	index_rescan(scan, &key, 1, NULL, 0);
 	while (!found && index_getnext_slot(scan, ForwardScanDirection, slot))
-		found = read(search, slot);
+		found = read_task(search, slot);
 	index_endscan(scan);
 	ExecDropSingleTupleTableSlot(slot);
 	index_close(index, NoLock);
@@ -143,26 +98,21 @@ find_by_id(Search *search, Relation relation, AttrNumber id, Snapshot snapshot, 
 /*
  * Return the number of the column that has a role in the queue, or InvalidAttrNumber.
  *
- * Partitions may number their columns differently.  In a dead-letter table, the column may have
- * another type.  Then ignore it, because its values cannot be read as those of the queue.
+ * Partitions may number their columns differently.
  */
 static AttrNumber
 find_column(const Search *search, Oid relid, rs_role role)
 {
 	const char *name = search->queue->table.column[role];
-	AttrNumber attnum;
 
 	if (name == NULL)
 		return InvalidAttrNumber;
-	attnum = get_attnum(relid, name);
-	if (attnum == InvalidAttrNumber || get_atttype(relid, attnum) != search->queue->type[role])
-		return InvalidAttrNumber;
-	return attnum;
+	return get_attnum(relid, name);
 }
 
 /* Find the task's id in a table or its partitions, and read its row. */
 static bool
-find_row(Search *search, Oid relid, Snapshot snapshot, ReadRow read)
+find_row(Search *search, Oid relid, Snapshot snapshot)
 {
 	Relation relation = rs_open_without_waiting(relid, search->locked);
 	AttrNumber id = find_column(search, relid, RS_ROLE_ID);
@@ -174,27 +124,25 @@ find_row(Search *search, Oid relid, Snapshot snapshot, ReadRow read)
 	if (relation->rd_rel->relkind == RELKIND_PARTITIONED_TABLE)
 	{
 		foreach (cell, find_inheritance_children(relid, NoLock))
-			found = found || find_row(search, lfirst_oid(cell), snapshot, read);
+			found = found || find_row(search, lfirst_oid(cell), snapshot);
 	}
-	else if (id != InvalidAttrNumber)
-		found = find_by_id(search, relation, id, snapshot, read);
+	else
+		found = find_by_id(search, relation, id, snapshot);
 	table_close(relation, NoLock);
 	return found;
 }
 
 /* Like find_row, but for a distributed queue search the table's shards on this node. */
 static bool
-find_here(Search *search, Oid relid, Snapshot snapshot, ReadRow read)
+find_here(Search *search, Oid relid, Snapshot snapshot)
 {
 	ListCell *cell;
 	bool found = false;
 
 	if (!search->queue->is_distributed)
-		return find_row(search, relid, snapshot, read);
+		return find_row(search, relid, snapshot);
 	foreach (cell, rs_local_shards(relid))
-		found = found || find_row(search, ((RsLeaf *) lfirst(cell))->relid, snapshot, read);
-	if (OidIsValid(search->task->unread))
-		search->task->unread = relid;
+		found = found || find_row(search, ((RsLeaf *) lfirst(cell))->relid, snapshot);
 	return found;
 }
 
@@ -272,6 +220,7 @@ find_locker(HeapTupleHeader row, bool keeps_rows)
 	return InvalidTransactionId;
 }
 
+/* Read a row that has the task's id.  Return false if the search must go on. */
 static bool
 read_task(Search *search, TupleTableSlot *slot)
 {
@@ -295,6 +244,9 @@ read_task(Search *search, TupleTableSlot *slot)
 	task->table = slot->tts_tableOid;
 	task->group = read_text(search, slot, RS_ROLE_GROUP);
 	task->headers = read_text(search, slot, RS_ROLE_HEADERS);
+	task->outcome = read_text(search, slot, RS_ROLE_OUTCOME);
+	task->attempt = read_text(search, slot, RS_ROLE_ATTEMPT);
+	task->published_at = read_time(search, slot, RS_ROLE_PUBLISHED_AT);
 	task->retry_after = read_time(search, slot, RS_ROLE_RETRY_AFTER);
 	task->processed_at = read_time(search, slot, RS_ROLE_PROCESSED_AT);
 	task->locked_until = read_time(search, slot, RS_ROLE_LOCKED_UNTIL);
@@ -304,24 +256,6 @@ read_task(Search *search, TupleTableSlot *slot)
 	if (table->lock_key != NULL)
 		task->lock_key = rs_row_key(table->lock_key, slot);
 	return !search->seeks_duplicate;
-}
-
-/* Read only the headers of a dead letter, because its table may lack other columns. */
-static bool
-read_headers(Search *search, TupleTableSlot *slot)
-{
-	/*
-	 * Several queues can share a dead-letter table, so skip a row whose origin is another table.
-	 * Accept an origin that names no existing table, because it may be this queue's old name.
-	 */
-	static const char is_foreign[] =
-		"SELECT FROM ruststream_internal.header($2::json, 'ruststream-origin-queue') AS origin"
-		" WHERE origin <> $1::regclass::text AND origin IN"
-		" (SELECT c.oid::regclass::text FROM pg_class AS c WHERE c.relkind IN ('r', 'p'))";
-	char *headers = read_text(search, slot, RS_ROLE_HEADERS);
-
-	search->task->headers = headers;
-	return headers == NULL || !rs_ask(is_foreign, search->queue->relid, headers, NULL);
 }
 
 Datum
@@ -344,21 +278,13 @@ rs_task_find(const RsQueue *queue, Datum id, RsTask *task, Oid *locked)
 
 	*task = (RsTask){.id = id, .id_text = rs_datum_text(id, queue->type[RS_ROLE_ID])};
 	search.seeks_duplicate = queue->id_may_repeat;
-	(void) find_here(&search, queue->relid, snapshot, read_task);
+	(void) find_here(&search, queue->relid, snapshot);
 	if (!task->found && !OidIsValid(*locked))
 	{
 		/* This snapshot can see several versions of one row. */
 		search.seeks_duplicate = false;
 		InitDirtySnapshot(dirty);
-		(void) find_here(&search, queue->relid, &dirty, read_task);
+		(void) find_here(&search, queue->relid, &dirty);
 	}
 	UnregisterSnapshot(snapshot);
-}
-
-bool
-rs_task_find_dead(const RsQueue *queue, Oid table, RsTask *task, Oid *locked)
-{
-	Search search = {.queue = queue, .task = task, .locked = locked};
-
-	return find_here(&search, table, GetActiveSnapshot(), read_headers);
 }

@@ -17,8 +17,8 @@ typedef struct RsTask
 	char *id_text;
 	bool found;
 	bool has_duplicate;   /* another row has the same id */
+	bool lacks_index;     /* a table was not searched, because no index begins with the id */
 	Oid table;            /* the table, partition or shard that has the row */
-	Oid unread;           /* a dead-letter table that is too large to search without an index */
 	TransactionId writer; /* a running transaction that has written it */
 	TransactionId locker; /* a running transaction that has locked or changed it */
 	char *group;
@@ -26,6 +26,9 @@ typedef struct RsTask
 	char *ordering_group_text;
 	char *lock_key;
 	char *headers;
+	char *outcome;
+	char *attempt;
+	TimestampTz published_at;
 	TimestampTz retry_after;
 	TimestampTz processed_at;
 	TimestampTz locked_until;
@@ -39,10 +42,5 @@ extern Datum rs_task_id(const RsQueue *queue, char *text);
  * another session has locked the table or one of its indexes, *locked is that table or index.
  */
 extern void rs_task_find(const RsQueue *queue, Datum id, RsTask *task, Oid *locked);
-
-/*
- * Read the headers of a task from a dead-letter table.  Return false if the table does not have it.
- */
-extern bool rs_task_find_dead(const RsQueue *queue, Oid table, RsTask *task, Oid *locked);
 
 #endif /* RUSTSTREAM_TASK_H */

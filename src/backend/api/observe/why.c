@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * why.c
- *	  ruststream.why: say why a task waits, and what to do about it.
+ *	  ruststream.why: say why a task waits or how it has ended, and what to do about it.
  *
  * why_causes.c lists the causes, in the order in which a user must fix them.  The first
  * cause that applies is the answer.  If several subscriptions could take the task, the
@@ -183,7 +183,7 @@ load_queue(void *arg)
 }
 
 /*
- * ruststream.why(queue regclass, id text) returns (explanation, cause, remedy).  Errors: 42704 not
+ * ruststream.why(queue regclass, id) returns (explanation, cause, remedy).  Errors: 42704 not
  * a queue; 42501 the caller may not read the table, and is not a member of its owner or of a
  * subscription's owner; 22P02 the id is not valid for its type; 23505 two rows have the id.  With
  * (subscription, key) instead, the views answer.
@@ -192,11 +192,16 @@ Datum
 rs_sql_why(PG_FUNCTION_ARGS)
 {
 	RsWhy why = {.relid = PG_GETARG_OID(0)};
+	NullableDatum arguments[] = {fcinfo->args[0], fcinfo->args[1]};
 	Relation relation;
 	TupleDesc descriptor;
 	Datum values[3];
 	bool nulls[3] = {false};
 
+	/* The id may have any type. */
+	if (!PG_ARGISNULL(1))
+		arguments[1].value = CStringGetTextDatum(
+			rs_datum_text(PG_GETARG_DATUM(1), get_fn_expr_argtype(fcinfo->flinfo, 1)));
 	if (!PG_ARGISNULL(2) || !PG_ARGISNULL(3))
 		return rs_views->why(fcinfo);
 	if (PG_ARGISNULL(0) || PG_ARGISNULL(1))
@@ -223,7 +228,7 @@ rs_sql_why(PG_FUNCTION_ARGS)
 	}
 	else if (why.queue != NULL)
 	{
-		rs_task_find(why.queue, rs_task_id(why.queue, text_to_cstring(PG_GETARG_TEXT_PP(1))),
+		rs_task_find(why.queue, rs_task_id(why.queue, TextDatumGetCString(arguments[1].value)),
 					 &why.task, &why.locked);
 		if (why.task.has_duplicate && why.sees_all)
 			rs_check_ids_differ(why.queue, /* rows */ 2, /* expected */ 1);
@@ -234,7 +239,7 @@ rs_sql_why(PG_FUNCTION_ARGS)
 
 	if (why.queue != NULL && why.queue->is_distributed && strcmp(why.word, "gone") == 0)
 	{
-		Datum answer = rs_call_own("why_on_nodes", 2, fcinfo->args).value;
+		Datum answer = rs_call_own("why_on_nodes", 2, arguments).value;
 		bool is_unknown;
 
 		(void) GetAttributeByNum(DatumGetHeapTupleHeader(answer), 1, &is_unknown);

@@ -18,6 +18,7 @@
 #include "backend/shmem/returns.h"
 
 #include "storage/procarray.h"
+#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
@@ -80,6 +81,32 @@ answer_locked(RsWhy *why, const RsHolder *holder, const char *what)
 				  psprintf("SELECT pg_terminate_backend(%s)", holder->pid));
 }
 
+static NullableDatum
+text_argument(const char *text)
+{
+	if (text == NULL)
+		return (NullableDatum){.isnull = true};
+	return (NullableDatum){CStringGetTextDatum(text)};
+}
+
+/* Answer with the result of a function of shared/diagnose.sql, unless that is NULL. */
+static bool
+answer_with(RsWhy *why, NullableDatum result)
+{
+	Datum *parts;
+	bool *nulls;
+	int count;
+
+	if (result.isnull)
+		return false;
+	deconstruct_array(DatumGetArrayTypeP(result.value), TEXTOID, -1, false, TYPALIGN_INT, &parts,
+					  &nulls, &count);
+	Assert(count == 3 && !nulls[0] && !nulls[1]);
+	why->word = TextDatumGetCString(parts[0]);
+	return answer(why, TextDatumGetCString(parts[1]),
+				  nulls[2] ? NULL : TextDatumGetCString(parts[2]));
+}
+
 /* ---------------------------------------------------------- the task itself */
 
 static bool
@@ -121,37 +148,27 @@ is_uncommitted(RsWhy *why)
 
 /* Report when and why the task became a dead letter, according to its headers. */
 static bool
-answer_dead_letter(RsWhy *why, const RsRow *row, const char *place, const char *source)
+answer_dead_letter(RsWhy *why)
 {
-	char *answers[RS_MAX_ANSWERS] = {NULL};
-	const char *id = why->task.id_text;
-	char *name = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_NAME));
+	const RsTask *task = &why->task;
+	char *since = NULL;
+	char *remedy = psprintf("SELECT ruststream.redrive(%s, %s)", quote_literal_cstr(why->label),
+							quote_literal_cstr(task->id_text));
 
-	/* If the headers do not name the subscription, the last failure does. */
-	(void) rs_ask("SELECT f.subscription FROM ruststream.failure AS f"
-				  " WHERE f.queue = $1::oid AND f.id = $2 ORDER BY f.at DESC LIMIT 1",
-				  why->relid, id, &name);
-	if (why->task.headers != NULL)
-		(void) rs_ask(
-			"SELECT ruststream_internal.header(h, 'ruststream-dead-lettered-at')"
-			" || concat(': ' || ruststream_internal.header(h, 'ruststream-reason')),"
-			" (SELECT s.name FROM ruststream.subscriptions AS s WHERE s.queue = $1::oid"
-			" AND s.name = ruststream_internal.header(h, 'ruststream-origin-subscription'))"
-			" FROM CAST($2 AS json) AS h",
-			why->relid, why->task.headers, answers);
-	/*
-	 * Name the subscription in the remedy.  Otherwise redrive would move the row with this id in
-	 * every queue that has this group.
-	 */
-	return answer(
-		why,
-		answers[0] != NULL
-			? psprintf("Task %s has been a dead letter in %s since %s.", id, place, answers[0])
-			: psprintf("Task %s is a dead letter in %s.%s", id, place, last_failure(why)),
-		psprintf("SELECT ruststream.redrive(%s, subscription => %s, id => %s)",
-				 quote_literal_cstr(source),
-				 quote_literal_cstr(answers[1] != NULL ? answers[1] : name),
-				 quote_literal_cstr(id)));
+	if (task->headers != NULL)
+		(void) rs_ask("SELECT ruststream_internal.header(h, 'ruststream-dead-lettered-at')"
+					  " || concat(': ' || ruststream_internal.header(h, 'ruststream-reason'))"
+					  " FROM CAST($2 AS json) AS h",
+					  0, task->headers, &since);
+	if (since == NULL)
+		return answer(why,
+					  psprintf("Task %s is a dead letter in group \"%s\".%s", task->id_text,
+							   task->group, last_failure(why)),
+					  remedy);
+	return answer(why,
+				  psprintf("Task %s has been a dead letter in group \"%s\" since %s.",
+						   task->id_text, task->group, since),
+				  remedy);
 }
 
 static bool
@@ -175,16 +192,33 @@ is_dead_letter(RsWhy *why)
 			char *group = TextDatumGetCString(rs_row_get(row, RS_SUBSCRIPTION_DEAD_LETTER_GROUP));
 
 			if (strcmp(group, why->task.group) == 0)
-				return answer_dead_letter(why, row, psprintf("group \"%s\"", group), group);
+				return answer_dead_letter(why);
 		}
 	}
 	return false;
 }
 
 static bool
-is_dead_table_locked(RsWhy *why)
+lacks_index(RsWhy *why)
 {
-	return OidIsValid(why->locked) && is_table_locked(why);
+	const char *id = quote_identifier(why->queue->table.column[RS_ROLE_ID]);
+
+	if (why->task.found || !why->task.lacks_index)
+		return false;
+	return answer(why, psprintf("Queue %s has no index that begins with its id.", why->label),
+				  rs_index_remedy(why->relid, psprintf("CREATE INDEX ON %s (%s)", why->label, id)));
+}
+
+/* Say how a task can have left its table. */
+static const char *
+deletion_text(const RsQueue *queue)
+{
+	if (queue->table.column[RS_ROLE_PROCESSED_AT] == NULL)
+		return "has finished and was deleted";
+	if (!queue->has_retention)
+		return "was deleted, although the queue keeps ended tasks";
+	return psprintf("has ended and was deleted after the queue's retention of %s",
+					OidOutputFunctionCall(F_INTERVAL_OUT, PointerGetDatum(&queue->retention)));
 }
 
 static bool
@@ -192,34 +226,37 @@ is_gone(RsWhy *why)
 {
 	if (why->task.found && (why->sees_all || why->is_visible))
 		return false;
-	if (OidIsValid(why->task.unread))
-	{
-		char *table = rs_relation_label(why->task.unread);
-		char *statement = psprintf("CREATE INDEX ON %s (%s)", table,
-								   quote_identifier(why->queue->table.column[RS_ROLE_ID]));
-
-		return answer(why,
-					  psprintf("Task %s is not in the queue. It may be a dead letter, but %s is "
-							   "too large to search without an index. Ask again after the remedy.",
-							   why->task.id_text, table),
-					  rs_index_remedy(why->task.unread, statement));
-	}
 	return answer(why,
-				  psprintf("There is no task %s. It has finished and was deleted, or it was "
-						   "never committed%s.",
-						   why->task.id_text, why->sees_all ? "" : ", or you may not see it"),
+				  psprintf("There is no task %s. It %s, or it was never committed%s.",
+						   why->task.id_text, deletion_text(why->queue),
+						   why->sees_all ? "" : ", or you may not see it"),
 				  NULL);
 }
 
 static bool
-is_finished(RsWhy *why)
+answer_story(RsWhy *why)
 {
-	if (why->task.processed_at == 0)
-		return false;
-	return answer(why,
-				  psprintf("Task %s finished at %s. The remedy runs it again.", why->task.id_text,
-						   time_text(why->task.processed_at)),
-				  set_column(why, RS_ROLE_PROCESSED_AT, "NULL"));
+	const RsTask *task = &why->task;
+	int64 attempt = task->attempt != NULL ? pg_strtoint64(task->attempt) : 0;
+	NullableDatum arguments[] = {
+		{ObjectIdGetDatum(why->relid)},
+		text_argument(task->id_text),
+		text_argument(task->outcome),
+		{TimestampTzGetDatum(task->published_at), task->published_at == 0},
+		{TimestampTzGetDatum(task->processed_at)},
+		{Int64GetDatum(attempt), task->attempt == NULL},
+		text_argument(task->headers),
+		{BoolGetDatum(rs_table_form(&why->queue->table) == RS_FORM_ROW_LOCK)},
+		text_argument(set_column(why, RS_ROLE_PROCESSED_AT, "NULL")),
+	};
+
+	return answer_with(why, rs_call_own("story", 9, arguments));
+}
+
+static bool
+has_ended(RsWhy *why)
+{
+	return why->task.processed_at != 0 && answer_story(why);
 }
 
 /* Return a call of subscribe with an unused name, because a used one replaces its subscription. */
@@ -263,6 +300,37 @@ static bool
 is_outside_worker(const RsWhy *why, const RsHolder *holder)
 {
 	return holder->pid != NULL && rs_is_claiming(rs_held_locks(), atoi(holder->pid), why->relid);
+}
+
+/* See stall_cause in shared/diagnose.sql. */
+static bool
+answer_stall(RsWhy *why, bool is_claimed, int holder)
+{
+	NullableDatum arguments[] = {{rs_row_get(why->row, RS_SUBSCRIPTION_ID)},
+								 text_argument(why->task.id_text),
+								 {BoolGetDatum(is_claimed)},
+								 {Int32GetDatum(holder)}};
+
+	return answer_with(why, rs_call_own("stall_cause", 4, arguments));
+}
+
+static bool
+is_stalled(RsWhy *why)
+{
+	int pid = rs_lease_worker(why->relid, why->task.id_text);
+	RsHolder holder;
+
+	if (TransactionIdIsValid(why->task.locker) &&
+		rs_find_holder(RS_LOCK_TRANSACTION, why->task.locker, &holder) && holder.pid != NULL)
+		pid = atoi(holder.pid);
+	return answer_stall(why, /* is_claimed */ true, pid);
+}
+
+/* More workers would not help, because they would probably wait for the same thing. */
+static bool
+is_behind_stalled(RsWhy *why)
+{
+	return answer_stall(why, /* is_claimed */ false, 0);
 }
 
 static bool
@@ -556,19 +624,20 @@ is_behind_failed(RsWhy *why)
 
 /* ---------------------------------------------------------------------- the list */
 
-/* The causes, in the order in which to fix them.  From is_running on, they need a subscription. */
+/* The causes, in the order in which to fix them.  From is_stalled on, they need a subscription. */
 static const struct
 {
-	const char *word;
+	const char *word; /* NULL: the function chooses it */
 	bool (*applies)(RsWhy *why);
 } causes[] = {
 	{"table_locked", is_table_locked},
 	{"uncommitted", is_uncommitted},
-	{"dead_letter", is_dead_letter},
-	{"table_locked", is_dead_table_locked},
+	{"broken", lacks_index},
 	{"gone", is_gone},
-	{"finished", is_finished},
+	{NULL, has_ended},
+	{"dead_letter", is_dead_letter},
 	{"no_subscription", has_no_subscription},
+	{NULL, is_stalled},
 	{"running", is_running},
 	{"copied", rs_why_is_copied},
 	{"paused", rs_why_is_paused},
@@ -582,6 +651,7 @@ static const struct
 	{"not_due", is_not_due},
 	{"partition_key", is_behind_in_key},
 	{"lock_key", is_key_locked},
+	{NULL, is_behind_stalled},
 	{"no_workers", rs_why_needs_drain},
 	{"failed", is_backing_off},
 	{"failed", has_failed},
@@ -602,5 +672,6 @@ rs_why_explain(RsWhy *why)
 		why->cause++;
 		Assert(why->cause < (int) lengthof(causes)); /* the last one always applies */
 	}
-	why->word = causes[why->cause].word;
+	if (causes[why->cause].word != NULL)
+		why->word = causes[why->cause].word;
 }

@@ -21,10 +21,6 @@
 
 #include "backend/delivery/search/search.h"
 
-/* After a row has come back this often, status says "failing", until this long after its wait. */
-#define FAILING_RETURNS 3
-#define FAILING_MARGIN USECS_PER_MINUTE
-
 /* After a row has come back this often, a drain does not wait for it. */
 #define DRAIN_RETURNS 5
 
@@ -48,11 +44,14 @@ returns_of(const RsEngine *engine)
 	return keeps_own_counts(engine) ? engine->claims.backoff.returns : rs_returns_shared();
 }
 
-/* Return the state of the subscription's failures, with its mutex held.  A resume resets it. */
+/*
+ * Return the state of the subscription's failures, with its mutex held: either the shared one, or
+ * the engine's own.  A resume resets it.
+ */
 static RsFailing *
-lock_failing(RsEngine *engine)
+lock_failing(RsEngine *engine, bool is_shared)
 {
-	RsFailing *failing = engine->is_drain ? NULL : rs_stats_failing();
+	RsFailing *failing = is_shared ? rs_stats_failing() : NULL;
 
 	if (failing == NULL)
 		failing = &engine->claims.backoff.failing;
@@ -60,10 +59,29 @@ lock_failing(RsEngine *engine)
 	if (failing->version != engine->subscription->version)
 	{
 		failing->version = engine->subscription->version;
-		failing->until = failing->minute_ends = 0;
+		failing->health = (rs_health){0};
+		failing->minute_ends = 0;
 		failing->overflow = (RsReturn){0};
 	}
 	return failing;
+}
+
+void
+rs_count_health(const RsDelivery *delivery)
+{
+	rs_outcome outcome = delivery->settlement.outcome;
+	bool is_retry = outcome == RS_OUTCOME_RETRY && !delivery->settlement.lacks_retry_after;
+	bool has_failed = delivery->error != NULL || is_retry || outcome == RS_OUTCOME_DEAD_LETTER;
+	RsFailing *failing;
+	TimestampTz now;
+
+	/* A delay that the handler has asked for is neither a failure nor a completion. */
+	if (!has_failed && outcome != RS_OUTCOME_ACK && outcome != RS_OUTCOME_DISCARD)
+		return;
+	now = rs_steady_now();
+	failing = lock_failing(delivery->engine, /* is_shared */ true);
+	failing->health = rs_health_after(failing->health, has_failed, now);
+	SpinLockRelease(&failing->mutex);
 }
 
 /* ------------------------------------------------------------------- waits */
@@ -117,7 +135,7 @@ rs_back_off(const RsDelivery *delivery)
 	RsReturn row = {
 		.count = count, .until = end_of_wait(delivery, count, now), .is_hidden = count > 1};
 	bool is_stored = store(delivery, row);
-	RsFailing *failing = lock_failing(delivery->engine);
+	RsFailing *failing = lock_failing(delivery->engine, !delivery->engine->is_drain);
 
 	if (!is_stored)
 	{
@@ -134,8 +152,6 @@ rs_back_off(const RsDelivery *delivery)
 		delivery->engine->claims.skipped.has_overflow = true;
 		row = (RsReturn){.count = all->count, .until = end_of_wait(delivery, all->count, now)};
 	}
-	if (row.count >= FAILING_RETURNS && row.until != DT_NOEND)
-		failing->until = Max(failing->until, row.until + FAILING_MARGIN);
 	SpinLockRelease(&failing->mutex);
 	return row.is_hidden ? now : row.until;
 }
@@ -200,7 +216,7 @@ rs_failure_level(RsEngine *engine, int level)
 {
 	const char *name = engine->subscription->name;
 	TimestampTz now = rs_steady_now();
-	RsFailing *failing = lock_failing(engine);
+	RsFailing *failing = lock_failing(engine, !engine->is_drain);
 	int64 left_out = 0;
 	int64 number;
 

@@ -496,6 +496,7 @@ rs_conclude(RsDelivery *delivery)
 	/* Do this also for a row that was given up, because it may be redriven or resumed. */
 	rs_crashes_reset(engine->subscription->id, delivery->row.id_text);
 
+	rs_count_health(delivery);
 	rs_stats_count(RS_COUNT_DELIVERIES);
 	if (rs_was_two_phase())
 		rs_stats_count(RS_COUNT_TWO_PHASE);

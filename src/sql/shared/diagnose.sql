@@ -1,0 +1,142 @@
+/*
+ * The explanations that both editions share: deliveries that stand still, and tasks that have ended.
+ *
+ * These functions run as their caller, so the views that they read hide the details that the caller may not see.
+ */
+
+-- Describe a session, as a continuation of the words "a session".
+CREATE OR REPLACE FUNCTION ruststream_internal.session_details(pid integer)
+RETURNS text
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT concat(' of role ' || a.usename, ', in a transaction since ' || date_trunc('second', a.xact_start),
+	CASE WHEN a.wait_event = 'SyncRep' THEN ', whose commit waits for a synchronous standby' END,
+	CASE WHEN a.state IS NOT NULL THEN ', last query: ' || ruststream_internal.left(a.query, 200) END)
+FROM pg_stat_activity AS a WHERE a.pid = $1;
+$$;
+
+/*
+ * Return the process at the head of a chain of lock waits, because ending another one would not help.  That is the
+ * given process if it waits for no lock, 0 for a prepared transaction, and NULL in a deadlock.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.first_blocker(pid integer)
+RETURNS integer
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+WITH RECURSIVE chain (pid) AS (SELECT $1 UNION SELECT unnest(pg_blocking_pids(c.pid)) FROM chain AS c)
+SELECT c.pid FROM chain AS c WHERE pg_blocking_pids(c.pid) = '{}' LIMIT 1;
+$$;
+
+/*
+ * Return the workers that have waited five seconds for a lock, or for a synchronous standby.  A shorter wait is
+ * ordinary contention.  The server does not say when a wait for a standby began, so we take the age of the transaction.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.stalls(
+	OUT subscription_id integer,
+	OUT pid integer,
+	OUT row_ids text[],
+	OUT cause text, -- as in ruststream.why
+	OUT blocker integer, -- the session that holds the lock, or NULL
+	OUT explanation text)
+RETURNS SETOF record
+LANGUAGE plpgsql ROWS 1
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	long_ago CONSTANT pg_catalog.timestamptz := clock_timestamp() - interval '5 s';
+	committing integer[];
+	waiting integer[];
+	head integer;
+BEGIN
+	PERFORM pg_stat_clear_snapshot();
+	committing := ARRAY(
+		SELECT a.pid FROM pg_stat_get_activity(NULL) AS a WHERE a.wait_event = 'SyncRep' AND a.xact_start < long_ago);
+	waiting := committing || ARRAY(SELECT l.pid FROM pg_locks AS l WHERE l.waitstart < long_ago);
+	IF waiting = '{}' THEN
+		RETURN; -- spare the call of workers(), which reads the queues in the plain edition
+	END IF;
+	FOR subscription_id, pid, row_ids IN
+		SELECT w.subscription_id, w.pid, array_agg(w.row_id)
+		FROM ruststream_internal.workers() AS w WHERE w.pid = ANY (waiting) GROUP BY 1, 2 ORDER BY 1, 2
+	LOOP
+		head := ruststream_internal.first_blocker(pid);
+		IF head = ANY (committing) THEN
+			cause := 'synchronous_standby';
+			blocker := NULL;
+			explanation := format('the commit of process %s waits for a synchronous standby: '
+				'start the standby, or change synchronous_standby_names (%L)',
+				head, current_setting('synchronous_standby_names'));
+			RETURN NEXT;
+		ELSIF head <> pid THEN
+			cause := 'locked';
+			blocker := nullif(head, 0);
+			explanation := format('process %s waits for a lock that %s holds',
+				pid, coalesce('process ' || blocker, 'a transaction in pg_prepared_xacts'));
+			RETURN NEXT;
+		END IF;
+	END LOOP;
+END $$;
+
+/*
+ * Return the cause, the explanation and the remedy for a task that a stalled worker holds up, or NULL.  If is_claimed,
+ * only the task's own worker counts, which may be known as "holder".  Otherwise any worker of the subscription counts.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.stall_cause(
+	subscription_id integer, id text, is_claimed boolean, holder integer)
+RETURNS text[]
+LANGUAGE sql
+SET search_path = pg_catalog, pg_temp
+AS $$
+SELECT ARRAY[t.cause,
+	format('Task %s %s, because %s%s.',
+		id, CASE WHEN is_claimed THEN 'is stuck' ELSE 'is due, but a worker is stuck' END, t.explanation,
+		' (it is a session' || ruststream_internal.session_details(t.blocker) || ')'),
+	CASE WHEN t.blocker = pg_backend_pid() THEN 'COMMIT' ELSE 'SELECT pg_terminate_backend(' || t.blocker || ')' END]
+FROM ruststream_internal.stalls() AS t
+WHERE t.subscription_id = $1 AND (NOT is_claimed OR t.pid = holder OR id = ANY (t.row_ids))
+LIMIT 1;
+$$;
+
+/*
+ * Return the cause, the explanation and the remedy for a task that has ended.  The arguments from "outcome" to
+ * "headers" are its columns, or NULL.  "reopening" is the statement that makes the row a task again.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.story(
+	queue regclass, id text, outcome text, published_at timestamptz, processed_at timestamptz, attempt bigint,
+	headers text, locks_rows boolean, reopening text)
+RETURNS text[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	reason pg_catalog.text := ruststream_internal.header(headers::json, 'ruststream-reason');
+	attempts bigint := attempt;
+	failure pg_catalog.record;
+	story pg_catalog.text;
+BEGIN
+	-- Other programs set only processed_at.  An ack leaves the headers unchanged, so a reason is of an earlier end.
+	IF (outcome IN ('discarded', 'cancelled', 'dead')) IS NOT TRUE THEN
+		outcome := 'completed';
+		reason := NULL;
+	END IF;
+	-- The column has the number of the next attempt, unless a delivery with a row lock has ended the task.
+	IF attempt > 0 AND (NOT locks_rows OR outcome = 'cancelled') THEN
+		attempts := attempt - 1;
+	END IF;
+	SELECT f.at, f.message INTO failure
+	FROM ruststream.failure AS f WHERE f.queue = $1 AND f.id = $2 ORDER BY f.at DESC LIMIT 1;
+
+	story := concat('Task ', id, ' was published at ' || date_trunc('second', published_at) || ', and',
+		CASE outcome WHEN 'dead' THEN ' has been dead since ' ELSE ' was ' || outcome || ' at ' END,
+		date_trunc('second', processed_at),
+		', after ' || attempts || CASE attempts WHEN 1 THEN ' attempt' ELSE ' attempts' END, '.',
+		' Reason: ' || rtrim(nullif(reason, failure.message), '.') || '.',
+		' Last error, at ' || date_trunc('second', failure.at) || ': ' || rtrim(failure.message, '.') || '.');
+	IF outcome = 'dead' THEN
+		RETURN ARRAY[outcome, story || ' Fix the cause and run the remedy, or dismiss the task with ruststream.cancel.',
+			format('SELECT ruststream.redrive(%L, %L)', queue, id)];
+	END IF;
+	RETURN ARRAY[outcome, story || ' The remedy runs it again.', reopening];
+END $$;

@@ -1,0 +1,187 @@
+# In both editions, status shows each kind of outage, and why names its cause.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('outages', extension => 0, conf => 'synchronous_commit = off');
+my @forms = qw(row_lock lease advisory_lock);
+my $edition;
+
+sub sql { return $node->safe_psql($edition, $_[0], extra_params => [ '-U', 'app' ]) }
+sub status { return sql("SELECT $_[1] FROM ruststream.status WHERE subscription = '$_[0]'") }
+sub why { return sql("SELECT cause, explanation, remedy FROM ruststream.why('$_[0]', $_[1])") }
+sub add { return sql("INSERT INTO $_[0] (payload) SELECT '\"$_[1]\"' FROM generate_series(1, $_[2])") }
+
+# Start a statement in a new session, and do not wait for it.
+sub start
+{
+	my $session = $node->background_psql($edition, extra_params => [ '-U', 'app' ]);
+
+	$session->query_until(qr/started/, "SET client_min_messages = error;\n\\echo started\n$_[0];\n");
+	return $session;
+}
+
+sub becomes
+{
+	my ($name, $state) = @_;
+	return $node->poll_query_until($edition, "SELECT state FROM ruststream.status WHERE subscription = '$name'",
+		$state);
+}
+
+sub make
+{
+	my ($name, $form, $handler) = @_;
+
+	$form //= 'row_lock';
+	my $key = $form eq 'advisory_lock' ? ", lock_key => 'task-{id}'" : '';
+	$handler //= "'handle', workers => 0";
+	return sql(
+		"SELECT ruststream.create_queue('$name', form => '$form'$key);
+		SELECT ruststream.subscribe('$name', '$name', $handler, retry_delay => '1 h', max_retry_delay => '1 h')");
+}
+
+# Deliver some tasks of the queue "mixed", and return its state.
+sub state_after
+{
+	add('mixed', @_);
+	sql("SET client_min_messages = error; CALL ruststream.drain('mixed')");
+	return status('mixed', 'state');
+}
+
+sub test_failing
+{
+	make('mixed');
+	is(state_after('snooze', 5), 'no_workers', "$edition: a snooze is no failure");
+	is(state_after('fail', 2), 'no_workers', "$edition: two failures are no outage");
+	is(state_after('fail', 3), 'failing', "$edition: more are, although the tasks wait for their retry");
+	sql('SELECT ruststream.reset_stats()');
+	is(state_after('ok', 6), 'failing', "$edition: neither reset_stats nor a few completions end the state");
+	is(state_after('ok', 60), 'no_workers', "$edition: many completions do");
+	is(state_after('dead', 70), 'failing', "$edition: dead tasks are failures");
+	sql("SELECT ruststream.resume('mixed')");
+	is(state_after('fail', 1), 'no_workers', "$edition: resume begins a new count");
+
+	# So many settlements make the plain edition merge its counters.
+	make('outside', 'row_lock', 'NULL');
+	add('outside', 'ok', 300);
+	my $settle = "SELECT ruststream.settle('outside', id::text, ruststream.%s) FROM ruststream.claim('outside');\n";
+	sql(sprintf($settle, "dead_letter('no')") x 100 . sprintf($settle, 'ack()') x 200);
+	is(status('outside', 'state, dead'), 'failing|100', "$edition: the failures of external workers count");
+
+	sql("SELECT ruststream.schedule('nightly', '0 3 1 1 *', 'nightly')");
+	sql("SET client_min_messages = error; SELECT ruststream.run_now('nightly'); CALL ruststream.drain('nightly');\n" x
+		  6);
+	ok(becomes('nightly', 'failing'), "$edition: a schedule can be failing");
+	return;
+}
+
+sub require_standby
+{
+	$node->safe_psql('postgres', "ALTER SYSTEM SET synchronous_standby_names = '$_[0]'");
+	$node->reload;
+	return;
+}
+
+# All waits overlap, because each takes five seconds to show.
+sub test_locked
+{
+	my @names = (@forms, 'claimed');
+
+	make($_, $_) for @forms;
+	make('claimed', 'row_lock', 'NULL');
+	add($_, 'take', 1), add($_, 'ok', 1) for @names;
+	require_standby('lost');
+	make('commits');
+	# The first drain of the plain edition writes before it claims.
+	sql("CALL ruststream.drain('commits')");
+	add('commits', 'ok', 2);
+	sql("SELECT ruststream.schedule('count', '0 3 1 1 *', 'take')");
+
+	my $blocker = $node->background_psql($edition, extra_params => [ '-U', 'app' ]);
+	my $pid = $blocker->query_safe('BEGIN; UPDATE stock SET n = 5 RETURNING pg_backend_pid()');
+	sql("SELECT ruststream.run_now('count')");
+	my @sessions = map { start("CALL ruststream.drain('$_')") } @forms, 'count';
+	push @sessions, start("SET synchronous_commit = on; CALL ruststream.drain('commits', 1)");
+	push @sessions, start("BEGIN; SELECT FROM ruststream.claim('claimed'); SELECT take(); ROLLBACK");
+
+	for my $name (@names, 'count')
+	{
+		becomes($name, 'locked');
+		like(
+			status($name, 'state, explanation'),
+			qr/^locked\|.* process $pid holds/,
+			"$edition, $name: status names the session at the head of the waits");
+	}
+	for my $name (@names)
+	{
+		my $end = qr/process $pid holds .*UPDATE stock.*\|SELECT pg_terminate_backend\($pid\)$/s;
+
+		like(why($name, 1), qr/^locked\|Task 1 is stuck.*$end/, "$edition, $name: why names it too");
+		like(why($name, 2), qr/^locked\|Task 2 is due.*$end/, "$edition, $name: also for the next task");
+	}
+	ok(becomes('commits', 'locked'), "$edition: a missing standby is an outage");
+	like(why('commits', $_), qr/^synchronous_standby\|.*'lost'.*\|$/, "$edition: why names it for task $_") for 1, 2;
+
+	require_standby('');
+	$_->quit for $blocker, @sessions;
+	is(status('row_lock', 'state, ready'), 'no_workers|0', "$edition: the state ends with the lock");
+	return;
+}
+
+sub test_backlog
+{
+	sql("SELECT ruststream.create_queue('late'), ruststream.subscribe('late', 'late', NULL)");
+	# This claim shows that a worker exists.
+	sql("SELECT FROM ruststream.claim('late')");
+	add('late', 'ok', 10000);
+	is( status('late', 'state, ready, explanation'),
+		'external|10000|served by ruststream.claim',
+		"$edition: counts are exact up to the limit");
+	sql("INSERT INTO late (payload, priority) SELECT '{}', 5 FROM generate_series(1, 5);
+		INSERT INTO late (payload, priority, published_at, retry_after)
+		VALUES ('{}', 9, now() - interval '6 min', now() - interval '6 min')");
+	like(status('late', 'ready, explanation'), qr/^10000\|.*counts are lower bounds/, "$edition: and marked beyond it");
+	is(status('late', "state, oldest > '5 min'"), 'behind|t', "$edition: an old task beyond the limit is noticed");
+
+	sql("UPDATE late SET processed_at = now(), outcome = CASE WHEN id % 2000 = 0 THEN 'dead' END; VACUUM late");
+	is( sql("BEGIN; SELECT state, ready, dead FROM ruststream.status WHERE subscription = 'late';
+		SELECT seq_tup_read + idx_tup_fetch < 100 FROM pg_stat_xact_user_tables WHERE relname = 'late'"),
+		"external|0|5\nt",
+		"$edition: status counts dead tasks without reading the other ended rows");
+	return;
+}
+
+$node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
+for (qw(extension plain))
+{
+	$edition = $_;
+	$node->safe_psql('postgres', "CREATE DATABASE $edition OWNER app");
+	$node->safe_psql($edition, 'CREATE EXTENSION ruststream') if $edition eq 'extension';
+	sql(slurp_file(plain_script())) if $edition eq 'plain';
+	sql(<<'SQL');
+CREATE TABLE stock AS SELECT 100 AS n;
+CREATE FUNCTION take() RETURNS void LANGUAGE sql AS 'UPDATE stock SET n = n - 1';
+CREATE FUNCTION nightly() RETURNS void LANGUAGE plpgsql AS $$ BEGIN RAISE 'bad deployment'; END $$;
+CREATE FUNCTION handle(task jsonb) RETURNS ruststream.outcome LANGUAGE plpgsql AS $$
+BEGIN
+	CASE task #>> '{}'
+		WHEN 'fail' THEN RAISE 'bad deployment';
+		WHEN 'dead' THEN RETURN ruststream.dead_letter('hopeless');
+		WHEN 'snooze' THEN RETURN ruststream.snooze('1 h');
+		WHEN 'take' THEN PERFORM take();
+		ELSE NULL;
+	END CASE;
+	RETURN ruststream.ack();
+END $$;
+SQL
+	test_failing();
+	test_locked();
+	test_backlog();
+}
+
+done_testing();
