@@ -9,8 +9,6 @@
 
 #include <errno.h>
 
-#include "core/core.h"
-
 const char *
 optional_word(const request *asked, int n)
 {
@@ -89,13 +87,13 @@ int64_t
 option_time(const request *asked, const char *name)
 {
 	const char *text = option_value(asked, name);
-	int64_t microseconds;
+	int64_t time;
 
 	if (text == NULL)
 		return 0;
-	/* Round up, so that no task runs early. */
-	if (rs_time_parse(text, strlen(text), &microseconds) && microseconds > 0)
-		return (microseconds + 999) / 1000;
+	time = ruststream_parse_time(text);
+	if (time != 0)
+		return time;
 	complain(asked, "--%s takes a time after 1970 such as 2030-01-31T12:00:00+01:00, not \"%s\"",
 			 name, text);
 }

@@ -282,6 +282,12 @@ typedef struct ruststream_task
 } ruststream_task;
 
 /*
+ * Return the run_at for a text such as "2030-01-31T12:00:00+01:00".  Without an offset, the text is
+ * in UTC.  Return 0 if it is not a time after 1970.
+ */
+RUSTSTREAM_API int64_t ruststream_parse_time(const char *text);
+
+/*
  * Insert a row.  A plain INSERT works too.  Inside a handler, with the worker's own handle, the row
  * is part of the delivery, and appears when the delivery's ack commits.  Each omitted value
  * gets its column's default.

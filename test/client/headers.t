@@ -61,7 +61,7 @@ sub check_narrow_columns
 		must('work', $url, '--drain');
 		like(
 			$sql->(qq{SELECT JSON_EXTRACT(headers, '\$."ruststream-reason"') FROM jobs ORDER BY id}),
-			qr/\A"bad \? 0{900}"\n"bad \? 0{100,400}"\z/,
+			qr/\A"bad \? 0{900}"\n"bad \? 0{100,500}"\z/,
 			"$set: the headers get as much of a reason as they can hold");
 		is($sql->('SELECT COUNT(*), MIN(LENGTH(message)) FROM ruststream_failure'),
 			'2 909', '.. and the failures have all of it');

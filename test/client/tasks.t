@@ -28,6 +28,13 @@ sub add
 	return ask('INSERT INTO jobs (payload) VALUES ' . join ', ', map { "('$_')" } @_);
 }
 
+# Return how often a worker with --trace has taken a step.
+sub steps
+{
+	my ($worker, $step) = @_;
+	return scalar(() = ClientTest::contents("$worker->{files}.out") =~ /^$step$/mg);
+}
+
 sub stop
 {
 	kill 'TERM', $_[0]{pid};
@@ -210,7 +217,7 @@ sub interrupts
 	subscribe('--handler', takes(':payload') . $EFFECT, qw(--on-error discard));
 	add(600_000, 0);
 	my $worker = start({}, 'work', $url, qw(--drain --trace));
-	said($worker, qr/HANDLER/);
+	eventually { steps($worker, 'HANDLER') };
 	is(cancel(1), 'true', "$form: cancel ends a running task");
 	eventually { has_ended($worker) };
 	finish($worker);
@@ -245,7 +252,7 @@ sub race
 		ask('INSERT INTO jobs (id, headers, payload) VALUES ' . join ', ',
 			map { sprintf "(%d, %d, '%s')", $_, rand(6)**2, (qw(ack ack ack snooze retry_after))[ rand 5 ] } @ids);
 		$seen{ $is_cancelled{$_} = cancel($_) }++ for @ids;
-		my $lost = () = ClientTest::contents("$worker->{files}.err") =~ /LEASE LOST/g;
+		my $lost = steps($worker, 'LEASE LOST');
 		($seen{true} // 0) >= 10 && ($seen{false} // 0) >= 10 && ($form eq 'row_lock' || $lost >= 5);
 	};
 	stop($worker);

@@ -165,3 +165,14 @@ ruststream_publish(ruststream *handle, const ruststream_task *task, char *id, si
 	rs_arena_free(&plan.arena);
 	return rs_leave(handle, &arena, done);
 }
+
+int64_t
+ruststream_parse_time(const char *text)
+{
+	int64_t time;
+
+	if (!rs_time_parse(text, strlen(text), &time) || time <= 0)
+		return 0;
+	/* Round up, so that no task runs early. */
+	return (time + RS_MILLISECOND - 1) / RS_MILLISECOND;
+}
