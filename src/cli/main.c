@@ -289,7 +289,7 @@ static const command commands[] = {
 	 .sql = "SELECT ruststream.detach_queue('TABLE')"},
 	{"subscribe", "NAME [TABLE]", 1, 2,
 	 "register a handler for the rows of a table, or for a schedule",
-	 "subscribe sqlite:app.db mailer email --handler \"INSERT INTO sent VALUES (:payload)\"\n"
+	 "subscribe sqlite:app.db mailer email --handler \"INSERT INTO sent (id) VALUES (:id)\"\n"
 	 "  ruststream subscribe mysql://app@db.example/shop mailer email --handler send_mail\n"
 	 "  ruststream subscribe sqlite:app.db backup --schedule '0 3 * * *' --exec ./backup\n"
 	 "  ruststream subscribe sqlite:app.db mailer email --exec ./send-mail --timeout 1m",

@@ -4,7 +4,7 @@
  *	  Queues, subscriptions and schedules: store them, load them and check them.
  *
  * This directory also has the public calls that need no worker: manage.c, publish.c, cancel.c,
- *redrive.c and status.c.  Each of them loads a plan (rs_plan) and frees it before it returns.
+ * redrive.c and status.c.  Each of them loads a plan (rs_plan) and frees it before it returns.
  *
  *-------------------------------------------------------------------------
  */
@@ -49,8 +49,7 @@ extern const rs_value *rs_find_column(const rs_rows *columns, const char *name);
 /* check_order.c: refuse, or warn about, columns of a bound queue that spoil the claim order. */
 extern bool rs_check_order(rs_session *session, rs_plan *plan);
 extern bool rs_warn_about_order(ruststream *handle, rs_plan *plan);
-/* Return true if new tasks get a constant as their time, which then says nothing about their age.
- */
+/* Return true if new tasks get a constant as their time, which hides their age. */
 extern bool rs_has_constant_time(const rs_plan *plan);
 
 /* task.c: the functions are described there. */

@@ -226,6 +226,7 @@ fail_lost_row(rs_claim *claim, rs_row *row)
 	const char *because = "";
 	const char *before = "";
 
+	rs_trace(claim->worker, RS_STEP_LEASE_LOST, NULL);
 	if (end_if_cancelled(row))
 		return;
 	if (row->has_error)
@@ -233,7 +234,6 @@ fail_lost_row(rs_claim *claim, rs_row *row)
 		because = "; it had failed before: ";
 		before = row->error.message;
 	}
-	rs_trace(claim->worker, RS_STEP_LEASE_LOST, NULL);
 	if (claim->worker->plan.form == RS_FORM_LEASE)
 		rs_fail_row(row, RS_STATE_LEASE_LOST,
 					"Another claim took the row after its lease had ended, or the handler changed "

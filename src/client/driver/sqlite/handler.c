@@ -6,8 +6,8 @@
  * A handler is one or more statements, which may use :id, :payload, :attempt and :headers.  It
  * sets its outcome with ruststream_ack(), ruststream_retry(), ruststream_retry_after(seconds),
  * ruststream_snooze(seconds), ruststream_discard(), ruststream_dead_letter() or
- *ruststream_undecodable().  Except for ack, a reason may be the last argument.  The last call
- *counts, and the default is ack.
+ * ruststream_undecodable().  Except for ack, a reason may be the last argument.  The last call
+ * counts, and the default is ack.
  *
  *-------------------------------------------------------------------------
  */
