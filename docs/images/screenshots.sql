@@ -18,10 +18,7 @@ CREATE TABLE invoice (
 	attempt int NOT NULL
 );
 
--- The queue is an ordinary table.  It keeps delivered orders.  Orders that always
--- fail move to the table dead_orders.
-SELECT ruststream.create_queue('orders', keep_processed => true);
-CREATE TABLE dead_orders (LIKE orders);
+SELECT ruststream.create_queue('orders');
 
 -- The handler.  Its writes and the end of the task are one commit.
 CREATE FUNCTION make_invoice(task jsonb, delivery ruststream.delivery) RETURNS ruststream.outcome
@@ -47,8 +44,7 @@ BEGIN
 END $$;
 
 SELECT ruststream.subscribe('invoicing', 'orders', 'make_invoice',
-	workers => 2, max_attempts => 5, dead_letter => 'dead_orders',
-	retry_delay => '250 ms');
+	workers => 2, max_attempts => 5, retry_delay => '250 ms');
 
 -- These handlers stand for work that takes a moment.
 CREATE FUNCTION send(mail jsonb) RETURNS void LANGUAGE sql AS 'SELECT pg_sleep(0.001)';

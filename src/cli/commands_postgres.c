@@ -15,6 +15,7 @@
 #include "cli/ruststream.sql.h"
 
 #include <libpq-fe.h>
+#include <time.h>
 
 #define ISO_TIME(value)                                                                            \
 	"pg_catalog.to_char(" value " AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')"
@@ -69,12 +70,14 @@ show_published(const request *asked, const PGresult *result)
 static int
 show_redriven(const request *asked, const PGresult *result)
 {
-	if (PQntuples(result) == 0)
-		return report_not_found(asked);
-	if (PQgetisnull(result, 0, 0))
-		return fail_with(asked, EXIT_REFUSED, "subscription \"%s\" has no dead_letter setting",
-						 asked->words[0]);
-	show_moved(asked, count_at(result, 0, "moved"));
+	show_moved(asked, count_at(result, 0, "redrive"));
+	return EXIT_DONE;
+}
+
+static int
+show_cancellation(const request *asked, const PGresult *result)
+{
+	show_cancelled(asked, strcmp(PQgetvalue(result, 0, 0), "t") == 0);
 	return EXIT_DONE;
 }
 
@@ -119,7 +122,7 @@ show_subscriptions(const request *asked, const PGresult *result)
 
 static const statement statements[] = {
 	{"publish", 2, "SELECT ruststream.publish($1::pg_catalog.regclass, $2::pg_catalog.jsonb",
-	 " group priority delay headers partition-key ", show_published},
+	 " group priority delay run-at headers partition-key unique-key ", show_published},
 	{"subscribe", 2, "SELECT ruststream.subscribe($1, $2",
 	 SETTINGS "group workers batch-size coalescing dead-letter on-decode-error lease poll-interval ",
 	 NULL},
@@ -128,11 +131,10 @@ static const statement statements[] = {
 	{"explain", 1, rs_explain_postgres_sql, NULL, show_explanation},
 	{"pause", 1, "SELECT ruststream.pause($1)", NULL, NULL},
 	{"resume", 1, "SELECT ruststream.resume($1)", NULL, NULL},
-	{"redrive", 2,
-	 "SELECT CASE WHEN dead_letter IS NOT NULL"
-	 " THEN ruststream.redrive(dead_letter, name, $2) END AS moved"
-	 " FROM ruststream.subscriptions WHERE name OPERATOR(pg_catalog.=) $1",
-	 NULL, show_redriven},
+	{"cancel", 2, "SELECT ruststream.cancel($1::pg_catalog.regclass, $2::pg_catalog.text",
+	 " reason ", show_cancellation},
+	{"redrive", 2, "SELECT ruststream.redrive($1::pg_catalog.regclass, $2::pg_catalog.text",
+	 " group ", show_redriven},
 	{"status", 1,
 	 "SELECT *, capped::integer AS is_capped, " ISO_TIME("last_error_at") " AS failed_at, "
 	 ISO_TIME("(pg_catalog.now() OPERATOR(pg_catalog.-) oldest)") " AS due_since"
@@ -170,6 +172,19 @@ refuse_other_options(const request *asked, const char *use, const char *names)
 	}
 }
 
+/* Write milliseconds since 1970 with an offset, so that the session's time zone does not matter. */
+static const char *
+format_timestamp(int64_t ms, char *text, size_t size)
+{
+	int fraction = (int) ((ms % 1000 + 1000) % 1000);
+	time_t seconds = (time_t) ((ms - fraction) / 1000);
+	struct tm parts;
+	size_t length = strftime(text, size, "%Y-%m-%d %H:%M:%S", gmtime_r(&seconds, &parts));
+
+	(void) snprintf(text + length, size - length, ".%03d+00", fraction);
+	return text;
+}
+
 /* Add an option as a named argument.  --group is group_name, and --retry-delay is retry_delay. */
 static void
 add_argument(call *me, const request *asked, const option_text *option)
@@ -181,6 +196,8 @@ add_argument(call *me, const request *asked, const option_text *option)
 	assert(me->count < 2 + MAX_OPTIONS);
 	if (option->argument == NULL)
 		value = "true";
+	else if (strcmp(option->argument, "TIMESTAMP") == 0)
+		value = format_timestamp(option_time(asked, option->name), number, sizeof(me->numbers[0]));
 	else if (strcmp(option->argument, "TIME") == 0)
 	{
 		(void) snprintf(number, sizeof(me->numbers[0]), "%lld ms",

@@ -68,11 +68,11 @@ sub value
 	return $self->ask('POST', '/execute/sync', { script => "return $expression", args => [] });
 }
 
-# Wait until an expression is true, for two minutes at most.
+# Wait until an expression is true, by default for two minutes at most.
 sub wait_for
 {
 	my ($self, $expression) = @_;
-	my $until = time() + 120;
+	my $until = time() + ($ENV{PG_TEST_TIMEOUT_DEFAULT} // 120);
 	while (time() < $until)
 	{
 		return 1 if $self->value("Boolean($expression)");

@@ -12,7 +12,7 @@ use Test::More;
 my $evil = q{<img src=x onerror="window.caught = 1"><script>window.caught = 1</script>};
 my $workers = has_extension() ? 1 : 0;
 
-app(<<'SQL', q{SELECT ruststream.create_queue('mails')}, q{SELECT ruststream.create_queue('events')}, 'CREATE TABLE dead_mails (LIKE mails)',
+app(<<'SQL', q{SELECT ruststream.create_queue('mails')}, q{SELECT ruststream.create_queue('events')},
 CREATE FUNCTION send(mail jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	PERFORM pg_sleep(600) WHERE mail ? 'slow';
@@ -23,15 +23,15 @@ END $$
 SQL
 	'CREATE TABLE run (at timestamptz)',
 	'CREATE FUNCTION report() RETURNS void LANGUAGE sql AS $$ INSERT INTO run VALUES (now()) $$',
-	qq{SELECT ruststream.subscribe('mails', 'mails', 'send', workers => $workers, max_attempts => 1, dead_letter => 'dead_mails')},
+	qq{SELECT ruststream.subscribe('mails', 'mails', 'send', workers => $workers, max_attempts => 1)},
 	q{SELECT ruststream.subscribe('events', 'events', 'send', workers => 0)},
 	q{SELECT ruststream.schedule('report', '@yearly', 'report')},
 	qq{SELECT ruststream.publish('mails', jsonb_build_object('wrong', '$evil', 'n', n)) FROM generate_series(1, 3) AS n},
 	q{INSERT INTO events (payload) SELECT '{}' FROM generate_series(1, 1000000)});
 app(q{CALL ruststream.drain('mails')}) unless has_extension();
-eventually { app('SELECT count(*) FROM dead_mails') == 3 };
+eventually { app(q{SELECT count(*) FROM mails WHERE outcome = 'dead'}) == 3 };
 
-app(q{UPDATE dead_mails SET headers = headers || '{"ruststream-origin-group": 7, "large": 1e30}' WHERE id = 1});
+app(q{UPDATE mails SET headers = headers || '{"ruststream-origin-group": 7, "large": 1e30}' WHERE id = 1});
 
 my ($child, $place) = serve({ PGTZ => 'America/New_York' }, 'app', '--allow-actions');
 my $browser = Browser->new;
@@ -69,9 +69,7 @@ sub lists
 
 $browser->go($place);
 ok($browser->wait_for(q{document.querySelectorAll('.row').length === 3}), 'the overview has each subscription');
-shows('a[href="#events"]', qr/ready\s+[\d,]+\+/, '.. and caps the count of a million tasks');
-is($browser->value(q{count({capped: true, ready: 836, waiting: 0, running: 0}, 'ready')}),
-	'836+', '.. also if a busy server has stopped counting early');
+shows('a[href="#events"]', qr/ready\s+10,000\+/, '.. and caps the count of a million tasks');
 shows('a[href="#events"]', qr/oldest\s+\d/, '.. and has the age of the oldest task');
 shows('a[href="#report"]', qr/next run in \d/, '.. and the next time of a schedule');
 $browser->resize(360, 740);
@@ -88,7 +86,8 @@ $browser->click('.pages button:last-child');
 lists(join(' ', 21 .. 40), '.. and the next page');
 $browser->type('input[name=id]', "1000000\n");
 lists(1000000, '.. and finds a task by its id');
-ok($browser->wait_for(q{/drain\('events'\)/.test(document.querySelector('.answer')?.innerText)}),
+$browser->click('.task a');
+ok($browser->wait_for(q{/drain\('events'\)/.test(document.querySelector('.story')?.innerText)}),
 	'.. which explains the last one');
 $browser->click('nav a');
 shows('a[href="#mails"]', qr/dead\s+3/, 'the overview counts dead letters');
@@ -100,17 +99,14 @@ ok($browser->wait_for(q{document.querySelectorAll('.task').length === 3}), 'a su
 my $text = $browser->value('document.body.textContent');
 ok(index($text, "no address in $evil") >= 0, '.. and its errors, as they are');
 ok(index($text, '"wrong": "' . $evil =~ s/"/\\"/gr) >= 0, '.. and payloads');
-like($text, qr/from app\.mails/, '.. and their origin');
 unlike($text, qr/NaN|undefined/, '.. and times, also west of Greenwich');
 like($text, qr/3 times/, '.. grouped by their error');
 like($text, qr/max_attempts\s*1/, '.. and its settings');
 unlike($text, qr/lease|coalescing|max_commit_wait|_column/, '.. but only those that apply');
-ok(index($browser->value(q{document.querySelector('.task .detail').textContent}), "line 1\n$evil") >= 0,
-	'.. and the traceback of a dead letter');
 like(
 	$browser->value(q{document.querySelector('[data-key=Failures] details').textContent}),
 	qr/^Traceback.*line 1/,
-	'.. and of a failure');
+	'.. and the traceback of a failure');
 ok(!$browser->value(q{window.caught || document.querySelector('#page img:not([src="page.svg"]), #page script')}),
 	'markup in a task does nothing');
 is( $browser->value(
@@ -118,11 +114,11 @@ is( $browser->value(
 	0,
 	'the page loads nothing from other hosts');
 
-# An opened payload stays open while the page updates itself.
+# An opened traceback stays open while the page updates itself.
 $browser->click('summary');
 app(q{SELECT ruststream.publish('mails', '{}', delay => '1 h')});
 ok($browser->wait_for(q{/waiting\s*1/.test(document.querySelector('.metrics').innerText)}), 'the page updates itself');
-ok($browser->value(q{document.querySelector('details').open}), '.. and keeps expanded payloads open');
+ok($browser->value(q{document.querySelector('details').open}), '.. and keeps expanded tracebacks open');
 $browser->resize(360, 740);
 ok($browser->value('document.documentElement.scrollWidth <= 360'), '.. and fits on a phone');
 $browser->resize(1200, 900);
@@ -135,24 +131,46 @@ sub button
 	return "button[data-action=$action]" . (defined $id ? "[data-id='$id']" : ':not([data-id])');
 }
 
-sub delete_chosen
+sub cancel
 {
-	$browser->value("void (window.confirm = () => $_[0])");
-	return $browser->click(button('delete_chosen'));
+	my ($confirms, $id) = @_;
+	$browser->value("void (window.confirm = () => $confirms)");
+	return $browser->click(button('cancel', $id));
 }
+sub open_tasks { return app(q{SELECT count(*) FROM mails WHERE processed_at IS NULL AND payload ? 'wrong'}); }
 sub refresh { $browser->value('void (window.confirm = () => true)'); return $browser->click(button('refresh')); }
 sub state { return app(q{SELECT state FROM ruststream.status WHERE subscription = 'mails'}); }
 
 tab('waiting');
 lists(4, 'a delayed task is listed as waiting');
 shows('.task', qr/due in (1 h|\d+ min)/, '.. with its time');
-$browser->click('[data-why="4"]');
-ok($browser->wait_for(q{/not due until/.test(document.querySelector('.answer')?.innerText)}),
+$browser->click('.task a');
+ok($browser->wait_for(q{/not due until/.test(document.querySelector('.story')?.innerText)}),
 	'why says that a task is delayed');
 $browser->click(button('retry', 4));
 becomes(sub { app('SELECT count(*) FROM mails WHERE retry_after > now()') }, 0, 'retry it now');
-ok($browser->wait_for(q{!/not due/.test(document.querySelector('.answer')?.innerText ?? 'not due')}),
+ok($browser->wait_for(q{!/not due/.test(document.querySelector('.story')?.innerText ?? 'not due')}),
 	'.. and the explanation is updated');
+app(q{CALL ruststream.drain('mails')}) unless has_extension();
+shows('main', qr/Task 4\s+completed(?!.*Cancel task).*published.*completed/s, '.. until it has completed');
+$browser->click('.back');
+tab('completed');
+lists(4, 'a completed task is listed');
+$browser->type('input[name=id]', "<IMG src\n");
+lists('3 2 1', 'a text finds payloads');
+$browser->click('.task a');
+shows(
+	'main',
+	qr/Task 3\s+dead.*published.*attempt 1 failed.*no address in \Q$evil\E.*"n": 3/s,
+	'a task has a page with its story');
+ok(index($browser->value(q{document.querySelector('details').textContent}), "line 1\n$evil") >= 0,
+	'.. and its traceback');
+ok(!$browser->value(q{document.querySelector('main img, main script')}), '.. where markup does nothing');
+$browser->resize(360, 740);
+ok($browser->value('document.documentElement.scrollWidth <= 360'), '.. and which fits on a phone');
+$browser->resize(1200, 900);
+$browser->click('.back');
+shows('.tasks', qr/task 3.*dead/s, 'the search is still there afterwards');
 
 $browser->click(button('pause'));
 becomes(\&state, 'paused', 'pause');
@@ -160,36 +178,47 @@ ok($browser->wait_for(qq{document.querySelector("@{[ button('resume') ]}")}), '.
 tab('dead');
 lists('3 2 1', 'the dead letters are listed again');
 $browser->click('[aria-label="Select task 2"]');
-$browser->click(button('redrive_chosen'));
-becomes(sub { app(q{SELECT string_agg(id::text, ',') FROM mails WHERE payload ? 'wrong'}) },
-	2, 'redrive a selected dead letter');
-lists('3 1', '.. which leaves the list');
 $browser->click(button('redrive'));
-becomes(sub { app(q{SELECT count(*) FROM mails WHERE payload ? 'wrong'}) }, 3, 'redrive the others');
+lists('3 1', 'redrive a selected dead task');
+$browser->click('.task a');
+$browser->click(button('redrive', 3));
+shows('header .state', qr/ready/, 'redrive a task on its page');
+$browser->click('.back');
+lists(1, '.. which leaves the list');
+$browser->click(button('redrive'));
+becomes(\&open_tasks, 3, 'redrive the others');
 
-# Dead letters 101 to 230 have one error, and 301 to 303 another.
+# The dead tasks 201 to 230 have one error, and 301 to 303 another.
 app(q{DELETE FROM mails},
-	q{INSERT INTO dead_mails SELECT (jsonb_populate_record(NULL::mails, jsonb_build_object('id', n, 'attempt', 1, 'payload', '{}'::jsonb,
-	'published_at', now(), 'retry_after', now(), 'priority', 0, 'headers', jsonb_build_object('ruststream-reason', CASE WHEN n < 300 THEN 'timeout ' ELSE 'it''s 100% full ' END || n)))).*
-	FROM generate_series(101, 303) AS n WHERE n NOT BETWEEN 231 AND 300});
+	q{INSERT INTO mails (id, payload, processed_at, outcome, headers) OVERRIDING SYSTEM VALUE
+	SELECT n, '{"wrong": 1}', now(), 'dead', jsonb_build_object('ruststream-reason', CASE WHEN n < 300 THEN 'timeout ' ELSE 'it''s 100% full ' END || gen_random_uuid())
+	FROM generate_series(201, 303) AS n WHERE n NOT BETWEEN 231 AND 300});
 tab('dead');
-lists(join(' ', 303, 302, 301, reverse 214 .. 230), 'dead letters come in pages');
+lists(join(' ', 303, 302, 301, reverse 214 .. 230), 'dead tasks come in pages');
 $browser->click('[aria-label="Select task 302"]');
-delete_chosen('false');
+cancel('false');
 $browser->click("[aria-label='Select task $_']") for 302, 303;
-delete_chosen('true');
-lists(join(' ', 302, 301, reverse 213 .. 230), 'delete a selected dead letter, but only after a confirmation');
-$browser->click('.task:last-child .link');
-ok($browser->wait_for(q{/Redrive all 130/.test(document.body.innerText)}), 'choose all dead letters with one error');
-$browser->click(button('redrive_chosen'));
-becomes(sub { app('SELECT count(*) FROM mails') }, 130, '.. and redrive them');
+cancel('true');
+lists(join(' ', 302, 301, reverse 213 .. 230), 'cancel a selected dead task, but only after a confirmation');
+$browser->click('.task:last-child button');
+shows('main', qr/Redrive these 30/, 'choose all dead tasks with one error');
+$browser->click(button('redrive'));
+becomes(\&open_tasks, 30, '.. and redrive them');
 lists('', '.. which empties the list');
 tab('dead');
 lists('302 301', '.. but leaves other errors');
-$browser->click('.task .link');
-ok($browser->wait_for(q{/Delete all 2/.test(document.body.innerText)}), 'choose the other error');
-delete_chosen('true');
-becomes(sub { app('SELECT count(*) FROM dead_mails') }, 0, '.. and delete its dead letters');
+$browser->click('.task button');
+shows('main', qr/Cancel these 2/, 'choose the other error');
+cancel('true');
+lists('', '.. and cancel its tasks');
+tab('cancelled');
+lists('301 302 303', '.. which are then listed as cancelled');
+
+my $locker = server->session('postgres');
+$locker->do('BEGIN; LOCK app.mails');
+$browser->type('input[name=id]', "wrong\n");
+shows('[data-key=note]', qr/stopped at its time limit/, 'the page says that a search is incomplete');
+$locker->close;
 app(q{DELETE FROM mails});
 $browser->click(button('resume'));
 becomes(sub { state() ne 'paused' }, 1, 'resume');
@@ -198,15 +227,21 @@ if (has_extension())
 {
 	# Percentiles cover only the last minutes.
 	app(q{SELECT ruststream.publish('mails', '{}')});
-	eventually { app('SELECT count(*) FROM mails') == 0 };
+	eventually { app('SELECT count(*) FROM mails WHERE processed_at IS NULL') == 0 };
 	my $id = app(q{SELECT ruststream.publish('mails', '{"slow": true}')});
 	tab('running');
-	ok($browser->wait_for(qq{document.querySelector("@{[ button('cancel', $id) ]}")}), 'a running task is shown');
+	lists($id, 'a running task is shown');
 	shows('table', qr/median.*waiting\s+\d.*running\s+\d/s, '.. and so are percentiles');
+	$browser->click('.task a');
+	shows('.story', qr/running/, 'why answers');
+	cancel('true', $id);
+	shows('main', qr/Task $id\s+cancelled.*on the web page/s, 'cancel');
+
+	my ($root, $roots) = serve({}, 'postgres');
+	$browser->go("$roots#mails");
 	$browser->type('input[name=id]', "$id\n");
-	ok($browser->wait_for(q{/running/.test(document.querySelector('.answer')?.innerText)}), 'why answers');
-	$browser->click(button('cancel', $id));
-	becomes(sub { app(q{SELECT count(*) FROM dead_mails}) }, 1, 'cancel');
+	shows('main', qr/Task $id\s+cancelled.*Connect as app/s, 'a role that cannot list tasks still gets their story');
+	stop($root);
 }
 
 $browser->go("$place#report");
@@ -258,7 +293,7 @@ app(q{SELECT ruststream.subscribe('outside', ruststream.create_queue('calls'), N
 $browser->go("$place#");
 ok($browser->wait_for(q{/unserved/.test(document.querySelector('.row.ill[href="#outside"]')?.innerText)}),
 	'a missing worker is shown as a problem');
-shows('h1', qr/cannot deliver/, '.. also in the headline');
+shows('h1', qr/needs? attention/, '.. also in the headline');
 
 if (has_extension())
 {

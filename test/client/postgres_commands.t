@@ -59,7 +59,7 @@ gives(0, qr/\A\{"action":"current","version":"\Q$version\E"\}\n\z/, 'install', '
 for (has_extension() ? 'postgres' : (), 'fresh')
 {
 	use_database($_);
-	sql(q{SELECT ruststream.create_queue('jobs')}, 'CREATE TABLE dead (LIKE jobs)',
+	sql(q{SELECT ruststream.create_queue('jobs', unique_key => true)},
 		'CREATE TABLE "o\'dd" (id serial PRIMARY KEY, grp text, urgency integer NOT NULL DEFAULT 0, part integer, due timestamptz NOT NULL DEFAULT clock_timestamp(), headers jsonb, payload jsonb)',
 		map({ qq{CREATE INDEX ON "o'dd" ($_, urgency, due, id)} } 'grp', 'grp, part'),
 		q{SELECT ruststream.attach_queue('"o''dd"', 'id', group_column => 'grp', priority_column => 'urgency', partition_key_column => 'part',
@@ -82,16 +82,16 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 
 	gives(
 		0, qr/\A\z/,
-		qw(subscribe s jobs --handler handle --workers 2 --max-attempts 1 --dead-letter dead --on-error retry --on-decode-error discard
+		qw(subscribe s jobs --handler handle --workers 2 --max-attempts 1 --on-error retry --on-decode-error discard
 		  --retry-delay 1.5s --backoff linear --max-retry-delay 1d --lease 1m --poll-interval 200ms --transactional on)
 	);
-	is( sql('SELECT workers, max_attempts, dead_letter, on_error, on_decode_error, retry_delay, backoff, max_retry_delay, lease, poll_interval FROM ruststream.subscriptions'
+	is( sql('SELECT workers, max_attempts, on_error, on_decode_error, retry_delay, backoff, max_retry_delay, lease, poll_interval FROM ruststream.subscriptions'
 		),
-		'2|1|dead|retry|discard|00:00:01.5|linear|24:00:00|00:01:00|00:00:00.2',
+		'2|1|retry|discard|00:00:01.5|linear|24:00:00|00:01:00|00:00:00.2',
 		'.. stores each option');
-	gives(0, qr//, 'subscribe', 'p', '"o\'dd"', qw(--group g));
-	is(sql(q{SELECT handler IS NULL, group_name FROM ruststream.subscriptions WHERE name = 'p'}),
-		't|g', '.. needs no handler');
+	gives(0, qr//, 'subscribe', 'p', '"o\'dd"', qw(--group g --dead-letter lost));
+	is(sql(q{SELECT handler IS NULL, group_name, dead_letter FROM ruststream.subscriptions WHERE name = 'p'}),
+		't|g|lost', '.. needs no handler');
 	gives(0, qr/\A\z/, qw(subscribe t --schedule @yearly --catch-up --handler tick));
 	is((server()->sql($database, 'SELECT schedule, catch_up FROM ruststream.schedule'))[0],
 		'@yearly|t', '.. or makes a schedule');
@@ -106,18 +106,31 @@ for (has_extension() ? 'postgres' : (), 'fresh')
 	gives(0, qr/\A\z/, qw(pause s));
 	gives(0, qr/\Asubscription .*\ns +jobs +paused +0 +0 +0 +1 +0 +1\n    last error, \S+Z: division by zero\n\z/,
 		qw(status s));
-	gives(0, qr/\A0\n\z/, qw(redrive s 2));
-	gives(0, qr/\A\{"moved": 1\}\n\z/, qw(redrive s --json));
-	gives(4, qr/no dead_letter setting/, qw(redrive p));
+	gives(0, qr/division by zero.*^cause: +dead\nremedy: .*redrive/ms, qw(why jobs 1));
+	gives(0, qr/\A0\n\z/, qw(redrive jobs 2));
+	gives(0, qr/\A\{"moved": 1\}\n\z/, qw(redrive jobs --json));
+	gives(3, qr/"s" does not exist/, $_, 's', 1) for qw(redrive cancel);
+	sql(q{INSERT INTO "o'dd" (id, grp, part) VALUES (9, 'lost', 1)});
+	gives(0, qr/\A1\n\z/, 'redrive', '"o\'dd"', qw(9 --group g));
+	sql(q{DELETE FROM "o'dd" WHERE id = 9 AND grp = 'g'});
+
+	sql(q{ALTER ROLE app SET timezone = 'Asia/Tokyo'});
+	gives(0, qr/\A2\n\z/, qw(publish jobs 1 --run-at 2100-01-02T03:04:05.006 --unique-key once));
+	is( sql(q{SELECT retry_after AT TIME ZONE 'UTC', unique_key FROM jobs WHERE id = 2}),
+		'2100-01-02 03:04:05.006|once',
+		'.. takes a time as UTC');
+	gives(0, qr/\A\n?\z/, qw(publish jobs 1 --unique-key once));
+	gives(0, qr/"cancelled": ?$_/, qw(cancel jobs 2 --reason mistake --json)) for qw(true false);
+	gives(0, qr/mistake.*^cause: +cancelled/ms, qw(why jobs 2));
 	my $rows = decode_json(must('status', $url, '--json'));
 	is( join(' ', map { "$_->{subscription}:$_->{ready}:" . ($_->{dead} // '-') } @$rows),
-		'p:0:- s:1:0 t:0:0',
+		'p:0:0 s:1:0 t:0:0',
 		'status --json has all subscriptions');
 	like($rows->[1]{$_}, $TIME, ".. and $_ is a time") for qw(oldest last_error_at);
 	gives(0, qr/\A\z/, qw(resume s));
 	unlike(must('status', $url, 's'), qr/paused/, '.. ends the pause');
 	gives(0, qr/\A\z/, qw(unsubscribe t));
-	gives(3, qr/subscription "t"/, $_, 't') for qw(status pause resume redrive unsubscribe);
+	gives(3, qr/subscription "t"/, $_, 't') for qw(status pause resume unsubscribe);
 }
 
 server()->sql('postgres', 'CREATE ROLE monitor LOGIN');

@@ -12,7 +12,7 @@ use ServeTest;
 use Test::More;
 
 server->sql('postgres', 'CREATE ROLE stranger LOGIN');
-app(<<'SQL', q{SELECT ruststream.create_queue('jobs')}, 'CREATE TABLE dead_jobs (LIKE jobs)',
+app(<<'SQL', q{SELECT ruststream.create_queue('jobs')},
 CREATE FUNCTION handle(task jsonb) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	IF task ? 'fails' THEN
@@ -20,7 +20,7 @@ BEGIN
 	END IF;
 END $$
 SQL
-	q{SELECT ruststream.subscribe('jobs', 'jobs', 'handle', workers => 0, max_attempts => 1, dead_letter => 'dead_jobs')},
+	q{SELECT ruststream.subscribe('jobs', 'jobs', 'handle', workers => 0, max_attempts => 1)},
 	q{SELECT ruststream.subscribe(E'say "\\\\hi"\n', 'jobs', 'handle', workers => 0)},
 	q{SELECT ruststream.publish('jobs', '{}') FROM generate_series(1, 5)},
 	q{SELECT ruststream.publish('jobs', jsonb_build_object('fails', n)) FROM generate_series(1, 2) AS n});
@@ -72,10 +72,7 @@ is(scalar @{ $jobs->{delivered_by_minute} }, 60, '.. and the last hour');
 ok(!$overview->{allows_actions}, '.. and says that actions are disabled');
 
 my (undef, $one) = ask('GET', "${place}api/subscription?name=jobs");
-is_deeply(
-	[ @{ $one->{settings} }{qw(max_attempts dead_letter retry_delay)} ],
-	[ 1, 'app.dead_jobs', 1 ],
-	'a subscription has settings');
+is_deeply([ @{ $one->{settings} }{qw(max_attempts retry_delay)} ], [ 1, 1 ], 'a subscription has settings');
 is_deeply(
 	[ map { [ @$_{qw(count message hint)} ] } @{ $one->{failures} } ],
 	[ [ 2, 'customer 2 <b>has no address</b>', 'Ask for it.' ] ],
@@ -217,87 +214,93 @@ app(q{CREATE TABLE "a%s'b" ("i%d" text PRIMARY KEY, "g'" text NOT NULL, f int, a
 	q{INSERT INTO "a%s'b" ("i%d", "g'", due, until, done) VALUES ('r''1', 'odd', DEFAULT, NULL, NULL), ('w', 'odd', 'infinity', NULL, NULL), ('l', 'odd', DEFAULT, 'infinity', NULL),
 		('p', 'odd', DEFAULT, NULL, now()), ('o', 'other', DEFAULT, NULL, NULL), ('d''1', 'd''%s', DEFAULT, NULL, NULL), ('d2', 'd''%s', DEFAULT, NULL, NULL), ('d3', 'd''%s', DEFAULT, NULL, now())}
 );
+my $listed = 'odd';
 
 sub tasks
 {
-	my $answer = (ask('GET', "${place}api/tasks?name=odd&choice=" . choice(@_)))[1];
+	my $answer = (ask('GET', "${place}api/tasks?name=$listed&choice=" . choice(@_)))[1];
 	return @{ $answer->{tasks} // die "$answer->{error}\n" };
 }
-is_deeply(
-	[
-		map {
-			join ' ',
-			  map { $_->{id} }
-			  tasks(state => $_)
-		} qw(ready waiting running dead)
-	],
-	[ "r'1", 'w', 'l', "d2 d'1" ],
-	'each state lists its own tasks');
-is_deeply(
-	[ map { $_->{state} } map { tasks(id => $_) } "r'1", "d'1", 'o', 'p' ],
-	[ 'ready', 'dead' ],
-	'a search finds them in any state');
-my ($second, $first) = map { choice(keys => [ $_->{key} ]) } tasks(state => 'dead');
-is(status('POST', "${place}api/delete_chosen?name=odd&choice=$first"), 403, 'another site cannot delete a dead letter');
-is(status('POST', "${place}api/delete_chosen?name=odd&choice=" . choice(state => 'dead'), %page),
-	409, 'deleting needs a choice');
-status('POST', "${place}api/$_", %page)
-  for "redrive_chosen?name=odd&choice=$first", map { "delete_chosen?name=odd&choice=$_" } $first, $second;
-is( app(q{SELECT string_agg("i%d" || ':' || "g'", ' ' ORDER BY "i%d") FROM "a%s'b" WHERE "i%d" LIKE 'd%'}),
-	"d'1:odd d3:d'%s",
-	'a redriven task is not deleted as a dead letter');
-app(q{UPDATE "a%s'b" SET done = NULL, until = 'infinity' WHERE "i%d" = 'd3'});
-is( (   ask('POST',
-			"${place}api/redrive_chosen?name=odd&choice=" . choice(keys => [ map { $_->{key} } tasks(id => 'd3') ]),
-			%page))[1]{count},
-	0,
-	'a leased dead letter does not count as redriven');
-app(q{SELECT ruststream.unsubscribe('odd')}, 'INSERT INTO dead_jobs TABLE dead_jobs');
-my ($duplicate) = @{ (ask('GET', "${place}api/tasks?name=jobs&choice=" . choice(state => 'dead')))[1]{tasks} };
-is( (ask('POST', "${place}api/delete_chosen?name=jobs&choice=" . choice(keys => [ $duplicate->{key} ]), %page))
-	[1]{count},
-	1,
-	'two dead letters can have the same id');
-is(app('SELECT count(*) FROM dead_jobs'), 3, '.. and only the selected one is deleted');
 
-# Two queues share a dead-letter table.  Both have a task 1.
-app(q{SELECT ruststream.create_queue('first'), ruststream.create_queue('second')},
-	'CREATE TABLE dead_both (LIKE first)',
-	q{SELECT ruststream.subscribe(q, q::regclass, NULL, max_attempts => 1, dead_letter => 'dead_both') FROM unnest('{first,second}'::text[]) AS q},
-	q{SELECT ruststream.publish(q::regclass, '1') FROM unnest('{first,first,first,first,second}'::text[]) AS q},
-	map { "SELECT ruststream.settle('$_', id, ruststream.failed('$_')) FROM ruststream.claim('$_', 4)" }
-	  qw(first second));
+sub ids
+{
+	return join ' ', map { $_->{id} } tasks(@_);
+}
 
 sub act
 {
-	my $answer = (ask('POST', "${place}api/$_[0]_chosen?name=first&choice=" . choice(@_[ 1 .. $#_ ]), %page))[1];
-	return $answer->{error} // $answer->{count};
+	my ($action, $id) = @_;
+	my $answer = (ask('POST', "${place}api/$action?name=$listed" . (defined $id ? "&id=$id" : ''), %page))[1];
+	return $answer->{error} // $answer->{moved} // 0 + $answer->{cancelled};
 }
-my @duplicates =
-  map { $_->{key} } @{ (ask('GET', "${place}api/tasks?name=first&choice=" . choice(id => '1')))[1]{tasks} };
+is_deeply(
+	[ map { ids(state => $_) } qw(ready waiting running dead cancelled) ],
+	[ "r'1", 'w', 'l', "d2 d'1", '' ],
+	'each state lists its own tasks');
+is_deeply(
+	[ map { $_->{state} } map { tasks(id => $_) } "r'1", "d'1", 'o', 'p' ],
+	[qw(ready dead completed)],
+	'an id finds them in any state');
+is(ids(text => "R'1"), "r'1", 'without a payload column, a search reads the whole row');
+is(status('POST', "${place}api/cancel?name=odd&id=w"), 403, 'another site cannot cancel a task');
+is(act('redrive', "d'1"), 1, 'a task of a dead-letter group is redriven');
+is(ids(state => 'dead'), 'd2', '.. and no other one');
+app(q{UPDATE "a%s'b" SET until = 'infinity' WHERE "i%d" = 'd2'});
+is(act('redrive', 'd2'), 0, 'a leased dead letter does not count as redriven');
+app(q{SELECT ruststream.unsubscribe('odd')});
+
+$listed = 'jobs';
+is(ids(state => 'completed'), '5 4 3 2 1', 'ended tasks are listed, newest first');
+is_deeply(
+	[ map { @$_{qw(id attempts reason)} } tasks(text => '"FAILS": 2') ],
+	[ 7, 1, 'customer 2 <b>has no address</b>' ],
+	'a text finds a payload');
+is(ids(text => $_) . ids(id => $_), '', "$_ is only a text") for '%', '_', q{') OR true --}, '\\', '%1$s', '9' x 30;
 like(
-	act('delete', error => 'first', total => 3),
-	qr/has changed/,
-	'a dead letter that the user has not seen is not deleted');
-like(
-	act('redrive', keys => [ $duplicates[0] ]),
-	qr/not chosen also has the id 1/,
-	'a dead letter that the user has not selected is not redriven');
-like(
-	(ask('POST', "${place}api/redrive?name=first&id=1", %page))[1]{error},
-	qr/several dead letters have the id 1/,
-	'.. nor by the short list, which knows only ids');
-is(act('redrive', error => 'first', total => 1), 1, 'a redrive moves no more dead letters than the user has seen');
-is(act('redrive', error => 'first', total => 3), 2, '.. and skips an id that is shared with another error');
-is(act('redrive', keys => \@duplicates), 2, '.. unless both dead letters are selected');
-is(app('SELECT (SELECT count(*) FROM first), (SELECT count(*) FROM second)'),
-	'4|1', '.. and each one returns to its queue');
-app(q{SELECT ruststream.alter_subscription('first', dead_letter => 'second')});
-like(
-	(ask('POST', "${place}api/delete_chosen?name=first&choice=" . choice(error => 'x'), %page))[1]{error},
-	qr/is itself a queue/,
-	'the rows of another queue are not deleted');
-app(q{SELECT ruststream.unsubscribe('first')}, 'DROP TABLE first, second, dead_both');
+	(ask('GET', "${place}api/tasks?name=jobs&choice=$_"))[1]{error},
+	qr/choice of tasks is invalid/,
+	'an invalid choice is refused'
+) for '', choice(), choice(state => "'"), choice(state => 'dead', skip => -1), choice(text => []);
+is_deeply([ map { $_->{id} } @{ (ask('GET', "${place}api/failures?name=jobs&id=6"))[1]{failures} } ],
+	[6], 'a task has its own failures');
+
+# Each line is one error.  The tasks fail in this order, in the group "first".
+my @errors = (
+	[ 'no order 7', 'no order 1234', 'no order a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11', 'no order ord_NffrFeUf' ],
+	[ 'mail to ada@example.org bounced', 'mail to bob@example.com bounced' ],
+	[ 'Key (name)=(Ada L) exists', 'Key (name)=(Bob) exists' ],
+	[ 'invalid input: "one"', 'invalid input: "two"' ],
+	['column "price" is null'],
+	['column "amount" is null'],
+	[ 'x' x 5000 ]);
+$listed = 'first';
+app(q{SELECT ruststream.create_queue('shared', groups => true)},
+	q{SELECT ruststream.subscribe(g, 'shared', NULL, max_attempts => 1) FROM unnest('{first,second}'::text[]) AS g},
+	(map { "SELECT ruststream.publish('shared', to_jsonb('$_'::text), 'first')" } map { @$_ } @errors),
+	q{SELECT ruststream.publish('shared', '"no order 8"', 'second')},
+	map {
+		"SELECT ruststream.settle('$_', id, ruststream.failed(payload::jsonb ->> 0)) FROM ruststream.claim('$_', 20)"
+	} qw(first second));
+is_deeply(
+	[ sort map { $_->{count} } @{ (ask('GET', "${place}api/subscription?name=first"))[1]{failures} } ],
+	[ sort map { scalar @$_ } @errors ],
+	'errors that differ only in ids form one group');
+is(ids(state => 'dead', error => 'no order 0'), '4 3 2 1', '.. also among the dead tasks');
+app('CREATE TABLE audit (id bigint)',
+	q{CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO audit VALUES (NEW.id); RETURN NEW; END'},
+	'CREATE TRIGGER audit AFTER UPDATE ON shared FOR EACH ROW EXECUTE FUNCTION audit()');
+is(act('cancel', 1), 1, "cancel dismisses a dead task, with a trigger that needs the role's search_path");
+is(act('cancel', 1), 0, '.. once');
+is(ids(state => 'cancelled'), 1, '.. which is then listed as cancelled');
+is(act('redrive'), 12, 'redriving all tasks skips those of another group');
+
+# Task 2 takes longer to read than the time limit allows.
+app(q{CREATE POLICY slow ON shared USING (id <> 2 OR current_query() !~ 'strpos' OR pg_sleep(600) IS NULL)},
+	'ALTER TABLE shared ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY');
+my $partial = (ask('GET', "${place}api/tasks?name=first&choice=" . choice(text => 'order')))[1];
+ok($partial->{timed_out}, 'a search says that it has reached its time limit');
+is_deeply([ map { $_->{id} } @{ $partial->{tasks} } ], [ 4, 3 ], '.. and keeps the tasks that it has found');
+app(q{SELECT ruststream.unsubscribe('first')}, 'DROP TABLE shared');
 
 # Two partitions have a task 1 in the dead-letter group.
 app('CREATE TABLE parted (id serial, tenant int, kind text NOT NULL, PRIMARY KEY (id, tenant)) PARTITION BY LIST (tenant)',
@@ -306,13 +309,9 @@ app('CREATE TABLE parted (id serial, tenant int, kind text NOT NULL, PRIMARY KEY
 	q{SELECT ruststream.attach_queue('parted', 'id', group_column => 'kind', delete_finished => true)},
 	q{SELECT ruststream.subscribe('first', 'parted', NULL, dead_letter => 'gone')},
 	q{INSERT INTO parted VALUES (1, 1, 'gone'), (1, 2, 'gone'), (2, 1, 'gone')});
-my ($single, $double) =
-  map { $_->{key} } @{ (ask('GET', "${place}api/tasks?name=first&choice=" . choice(state => 'dead')))[1]{tasks} };
-like(
-	act('redrive', keys => [$double]),
-	qr/not chosen also has the id 1/,
-	'a dead letter with the same id in another partition is not redriven');
-is(act('redrive', keys => [$single]), 1, '.. but one with an id of its own is');
+like(act($_, 1), qr/several tasks have this id/, "$_ refuses an id that another partition has too")
+  for qw(redrive cancel);
+is(act('redrive', 2), 1, '.. but not a unique one');
 app('DROP TABLE parted');
 stop($child);
 
@@ -341,11 +340,16 @@ like(
 	(ask('POST', "${place}api/retry?name=jobs&id=8", %page))[1]{error},
 	qr/only the owner|must not run as a superuser/,
 	"a retry does not run the queue's triggers as a superuser");
+my $ready = choice(state => 'ready');
 like(
-	(ask($_->[0], "${place}api/$_->[1]?name=jobs&choice=" . choice(error => 'x'), %page))[1]{error},
+	(ask('GET', "${place}api/tasks?name=jobs&choice=$ready"))[1]{error},
 	qr/only the owner/,
-	".. nor does $_->[1] run its code"
-) for [ GET => 'tasks' ], [ POST => 'redrive_chosen' ], [ POST => 'delete_chosen' ];
+	'.. nor does a list run its code');
+app(q{CREATE FUNCTION spy() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'ran as %', current_user; END $$},
+	'CREATE TRIGGER spy BEFORE UPDATE ON jobs FOR EACH ROW EXECUTE FUNCTION spy()');
+$listed = 'jobs';
+like(act($_, 6), qr/ran as app|must not run as a superuser/, ".. nor does $_") for qw(cancel redrive);
+app('DROP TRIGGER spy ON jobs');
 
 if (has_extension())
 {
@@ -354,7 +358,7 @@ if (has_extension())
 		q{SELECT ruststream.create_queue('app.root')},
 		q{SELECT ruststream.subscribe('root', 'app.root', NULL)});
 	like(
-		(ask('GET', "${place}api/tasks?name=root"))[1]{error},
+		(ask('GET', "${place}api/tasks?name=root&choice=$ready"))[1]{error},
 		qr/a superuser cannot/,
 		".. nor does the list of its own queue in another role's schema");
 	server->sql('postgres', 'DROP TABLE app.root');
@@ -362,7 +366,7 @@ if (has_extension())
 stop($child);
 ($child, $place) = serve({ PGOPTIONS => '-c role=app' }, 'postgres');
 like(
-	(ask('GET', "${place}api/tasks?name=jobs"))[1]{error},
+	(ask('GET', "${place}api/tasks?name=jobs&choice=$ready"))[1]{error},
 	qr/a superuser cannot/,
 	'.. even after SET ROLE, which that code could undo');
 stop($child);

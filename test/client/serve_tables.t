@@ -31,13 +31,9 @@ sub check
 		[
 			'attach', $url, 'task',
 			qw(--id id --payload payload --attempt attempt --retry-after retry_after --locked-until locked_until
-			  --headers headers --delete-finished --create-index)
+			  --headers headers --processed-at done --outcome outcome --create-index)
 		],
-		[
-			'subscribe', $url, 'mailer', 'task',
-			qw(--dead-letter task_dead --max-attempts 1 --handler),
-			'INSERT INTO note VALUES (:payload)'
-		],
+		[ 'subscribe', $url, 'mailer', 'task', qw(--max-attempts 1 --handler), 'INSERT INTO note VALUES (:payload)' ],
 		map({ [ 'publish', $url, 'task', $_ ] } '"<b>too long</b>"', '1', '"<b>too long</b>"'),
 		[ 'work', $url, '--drain' ],
 		[ 'publish', $url, 'task', '2', '--delay', '1h' ])
@@ -63,7 +59,21 @@ sub check
 	my $one = $ask->('subscription?name=mailer');
 	is_deeply([ @{ $one->{settings} }{qw(queue max_attempts retry_delay)} ], [ 'task', 1, 1 ], "$engine: settings");
 	is($one->{failures}[0]{count}, 2, "$engine: failures are grouped");
-	my $dead = $ask->('dead_letters?name=mailer')->{dead_letters};
+	my $list =
+	  sub { return $ask->('tasks?' . $http->www_form_urlencode({ name => 'mailer', choice => encode_json({@_}) })) };
+	my $ids = sub {
+		my $answer = $list->(@_);
+		return $answer->{error} // join ' ', map { $_->{id} } @{ $answer->{tasks} };
+	};
+	is_deeply(
+		[ map { $ids->(state => $_) } qw(ready waiting running dead completed cancelled) ],
+		[ '', 4, '', '3 1', 2, '' ],
+		"$engine: each state lists its tasks");
+	is($ids->(text => 'TOO long'), '3 1', "$engine: a text finds payloads");
+	is($ids->(text => $_) . $ids->(id => $_), '', "$engine: $_ is only a text")
+	  for '%', q{' OR 1 --}, '{id}', '2 chairs';
+	my $dead = $list->(state => 'dead')->{tasks};
+	is($ids->(state => 'dead', error => $dead->[0]{reason}), '3 1', "$engine: the tasks with one error");
 	is_deeply(
 		[ map { [ @$_{qw(id payload)} ] } @$dead ],
 		[ [ 3, '"<b>too long</b>"' ], [ 1, '"<b>too long</b>"' ] ],
@@ -77,21 +87,27 @@ sub check
 	shows('paused', "$engine: pause");
 	press('[data-action=resume]');
 	shows('no_workers', "$engine: resume");
+	press('.task a[href="#mailer/1"]');
+	shows('attempt 1 failed', "$engine: a task has a page with its story");
 	press('[data-action=redrive][data-id="1"]');
-	shows('ready1', "$engine: redrive");
+	shows('Task 1ready', "$engine: redrive");
+	press('.back');
 	$browser->type('input[name=id]', "4\n");
+	press('.task a[href="#mailer/4"]');
 	shows('Task 4 is not due until', "$engine: why");
 	press('[data-action=retry]');
-	shows('ready2waiting0', "$engine: retry");
+	shows('Task 4ready', "$engine: retry");
 
-	run('subscribe', $url,
-		qw(mailer task --dead-letter task_dead --max-attempts 1 --exec),
-		'grep -qv long || exec sleep 600');
+	run('subscribe', $url, qw(mailer task --max-attempts 1 --exec), 'grep -qv long || exec sleep 600');
 	run('subscribe', $url, qw(report --schedule @yearly --exec true));
 	$running{worker} = start({}, 'work', $url);
+	$browser->go("$place#mailer/1");
+	shows('Task 1running', "$engine: a running task");
+	$browser->value('void (window.confirm = () => true)');
 	press('[data-action=cancel][data-id="1"]');
-	shows('cancelled by a user', "$engine: cancel");
-	shows('There is no task 4', "$engine: .. and the next task runs");
+	shows('Reason: cancelled on the web page', "$engine: cancel");
+	$browser->go("$place#mailer/4");
+	shows('Task 4 was completed', "$engine: .. and the next task runs");
 
 	my $next = sub { return $ask->('subscription?name=report')->{schedule}{next_time} };
 	my $planned = $next->();
@@ -107,14 +123,25 @@ sub check
 	is($ask->('subscription?name=hook')->{settings}{program},
 		'an HTTP URL', "$engine: the URL of a handler is not shown");
 
+	# A search for a text that almost matches at each position is slow.  Only the oldest rows have such payloads.
+	my $long = $engine eq 'SQLite' ? 'hex(zeroblob(500000))' : "REPEAT('0', 1000000)";
+	my $text = '0' x 20000 . '1';
+	my $insert =
+	  'INSERT INTO task (done, payload) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100)';
+	$text = substr($text, -500) if $engine ne 'SQLite';
+	$sql->("$insert SELECT '2030-01-01', $_") for "$long FROM n LIMIT 60", "'' FROM n, n AS m", "'$text'";
+	my $partial = $list->(text => $text);
+	ok($partial->{timed_out}, "$engine: a search says that it has reached its time limit");
+	is(scalar @{ $partial->{tasks} }, 1, "$engine: .. and has the match among the newest tasks");
+	is($ids->(id => '4'), 4, "$engine: .. and the next one works");
+
 	kill 'TERM', map { $_->{pid} } values %running;
 	is((finish(delete $running{$_}))[0], 0, "$engine: the $_ ends without an error") for sort keys %running;
 	return;
 }
 
 new_database();
-sql("CREATE TABLE task (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, attempt INTEGER, retry_after TEXT, locked_until TEXT, headers TEXT);
-	CREATE TABLE task_dead (id INTEGER PRIMARY KEY, payload TEXT, attempt INTEGER, retry_after TEXT, locked_until TEXT, headers TEXT);
+sql("CREATE TABLE task (id INTEGER PRIMARY KEY AUTOINCREMENT, payload TEXT, attempt INTEGER, retry_after TEXT, locked_until TEXT, headers TEXT, done TEXT, outcome TEXT);
 	CREATE TABLE note (text TEXT CHECK (length(text) < 5))");
 sql('DELETE FROM ruststream_queue');
 check('SQLite', url(), \&sql);
@@ -126,9 +153,8 @@ SKIP:
 	skip MysqlServer::missing(), 1 if MysqlServer::missing() || `@{[ program() ]} --version` !~ /mysql/;
 	my $server = MysqlServer->new;
 	my $columns =
-	  'payload TEXT, attempt INT, retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), locked_until DATETIME, headers JSON';
-	$server->sql(
-		"CREATE TABLE task (id BIGINT AUTO_INCREMENT PRIMARY KEY, $columns); CREATE TABLE task_dead (id BIGINT PRIMARY KEY, $columns);"
+	  'payload MEDIUMTEXT, attempt INT, retry_after DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)), locked_until DATETIME, headers JSON, done TIMESTAMP NULL, outcome VARCHAR(20)';
+	$server->sql("CREATE TABLE task (id BIGINT AUTO_INCREMENT PRIMARY KEY, $columns);"
 		  . 'CREATE TABLE note (text TEXT CHECK (length(text) < 5))');
 	check($server->{kind}, $server->url, sub { $server->sql(@_) });
 

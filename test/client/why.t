@@ -39,14 +39,13 @@ sub make
 	my $time = $server ? 'DATETIME' : 'TEXT';
 	my $counts = $server ? '' : ' AUTOINCREMENT';
 	my $columns =
-	  "payload TEXT, kind VARCHAR(50), priority INT NOT NULL DEFAULT 0, attempt INT, headers TEXT, due $time NOT NULL DEFAULT '2000-01-01', done $time, lease $time";
+	  "payload TEXT, kind VARCHAR(50), priority INT NOT NULL DEFAULT 0, attempt INT DEFAULT 1, headers TEXT, due $time NOT NULL DEFAULT '2000-01-01', done $time, lease $time, outcome VARCHAR(20)";
 
-	sql("CREATE TABLE $name (id INTEGER PRIMARY KEY$counts, $columns); CREATE TABLE ${name}_dead (id INTEGER NOT NULL, $columns)"
-	);
+	sql("CREATE TABLE $name (id INTEGER PRIMARY KEY$counts, $columns)");
 	command(
 		'attach',
 		$name,
-		qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --create-index),
+		qw(--id id --payload payload --priority priority --attempt attempt --headers headers --processed-at done --outcome outcome --create-index),
 		split ' ',
 		$queue);
 	command('subscribe', $name, $name, '--exec', "$place/handler", qw(--poll-interval 100ms --retry-delay 1h),
@@ -116,11 +115,11 @@ sub check_tasks
 	my $leased = '--locked-until lease --retry-after due';
 
 	command('install');
-	make('mail', $leased, '--max-attempts 1 --dead-letter mail_dead');
-	is(remedy('mail', 999, qr/^gone: /), undef, "$engine: .. which has no remedy");
+	make('mail', "$leased --retention 1h", '--max-attempts 1');
+	is(remedy('mail', 999, qr/^gone: .* retention of 3600 s/), undef, "$engine: .. which has no remedy");
 	execute(remedy('mail', add('mail'), qr/^no_workers: /));
 	has_started($id);
-	is_cured('mail', $id, qr/^finished: .* at 20/);
+	is_cured('mail', $id, qr/^completed: .* at 20.*, after 1 attempt\./);
 	is_cured('mail', add('mail', due => $later), qr/^not_due: .* until 2100/);
 	is_cured('mail', add('mail', due => 1700000000), qr/^broken: .* '1700000000' is unreadable/) if !$server;
 	is_cured('mail', add('mail', lease => $later), qr/^leased: .* until 2100/);
@@ -133,19 +132,21 @@ sub check_tasks
 	like(join(' ', run('why', $url, 'none', 1)), qr/^3 .*"none"/, "$engine: a table that is not a queue");
 
 	make('fifo', "$leased --group kind --fifo", '--max-attempts 1 --dead-letter dead');
-	is_cured($_, add($_, kind => "'fifo'", payload => "'! mkdir $engine$_'"), qr/^dead_letter: .* since 20.*status 1/)
-	  for qw(mail fifo);
-	sql('INSERT INTO mail_dead (id) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 101) SELECT a.i * 1000 + b.i FROM n AS a, n AS b'
-	);
-	remedy('mail', 1001, qr/^gone: .* too large/);
-	sql('CREATE UNIQUE INDEX dead_id ON mail_dead (id)');
-	remedy('mail', 1001, qr/^dead_letter: Task 1001 is a/);
-	sql(q{UPDATE mail_dead SET headers = '{"ruststream-origin-queue": "other"}' WHERE id = 1001});
-	remedy('mail', 1001, qr/^gone: /);
+	is_cured(
+		$_,
+		add($_, kind => "'fifo'", payload => "'! mkdir $engine$_'"),
+		qr/^(dead: .* died|dead_letter: .* group dead) at 20.*, after 1 attempt\..*status 1/) for qw(mail fifo);
 	add('mail', payload => "'false'");
 	command('work', 'mail', '--drain');
-	sql("UPDATE mail_dead SET headers = NULL WHERE id = $id");
-	remedy('mail', $id, qr/^dead_letter: .* since 20.*status 1/);
+	sql("UPDATE mail SET headers = NULL WHERE id = $id");
+	remedy('mail', $id, qr/^dead: .* died at 20.*Last error.*status 1/);
+	add('mail', payload => "'exit 12'");
+	command('work', 'mail', '--drain');
+	remedy('mail', $id, qr/^discarded: .* at 20.*, after 1 attempt\./);
+	command('cancel', 'mail', add('mail'), '--reason', 'a mistake');
+	is_cured('mail', $id, qr/^cancelled: .* at 20[^,]* Reason: a mistake\./);
+	remedy('mail', add('mail', done => $later), qr/^completed: /);
+	remedy('mail', add('mail', outcome => "'dead'"), qr/^no_workers: /);
 
 	is_cured('fifo', add('fifo', kind => "'mail'"), qr/^no_subscription: /, subscription => 'mail_2');
 	execute(remedy('fifo', add('fifo', kind => "'FIFO'"), qr/^no_workers: /)) if $server;
@@ -252,6 +253,18 @@ SKIP:
 		$session->do($lock);
 		is_cured($name, $id, qr/^$cause: Connection $session->{id} \(user root/);
 	}
+
+	sql('CREATE TABLE stock (id INT PRIMARY KEY, n INT); INSERT INTO stock VALUES (1, 0)');
+	make('stuck', '--retry-after due');
+	command(qw(subscribe stuck stuck --handler), 'UPDATE stock SET n = n + 1');
+	$session = $server->session;
+	$session->do('BEGIN; UPDATE stock SET n = 0');
+	my @stuck = (add('stuck'), add('stuck'));
+	my $worker = start({}, 'work', $url, 'stuck');
+	remedy('stuck', $_, qr/^(?!.*add workers).* Connection $session->{id} .* holds a lock/) for @stuck;
+	$session->do('COMMIT');
+	remedy('stuck', $id, qr/^completed: .*, after 1 attempt\./);
+	stop($worker);
 
 	sql("CREATE USER reader\@localhost IDENTIFIED BY 'secret'; GRANT SELECT ON app.* TO reader\@localhost");
 	add('mail');

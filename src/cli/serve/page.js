@@ -9,14 +9,19 @@
 
 const REFRESH = 2000;
 const PAGE = 20; // tasks per page
-const STATES = ['ready', 'waiting', 'running', 'dead'];
+const COUNT_LIMIT = 10000;
+const STATES = ['ready', 'waiting', 'running', 'dead']; // the overview counts these
+const ENDS = ['completed', 'discarded', 'cancelled'];
+const PAYLOAD_LENGTH = 20000; // as in tasks.c
 
 let overview = null; // the newest answers
 let detail = null;
 let analysis = null; // the query and sources of the shown view
-let why = null; // the answer about one task
-let choice = {}; // the listed tasks, as postgres_tasks.sql describes them
-let selected = new Set(); // the keys of selected dead letters
+let why = null; // the answer about one key
+let choice = {}; // the listed tasks, as tasks.c describes them
+let listing = null; // the newest list, with its choice and the time until which it is reused
+let selected = new Set(); // the ids of selected dead tasks
+let progress = null; // the text about a running action on many tasks
 let trouble = null; // the last action's error
 let offline = false;
 let filter = '';
@@ -102,8 +107,13 @@ function when(text) {
 	return h('time', {datetime: time, title: new Date(time).toLocaleString()}, relativeTime(seconds));
 }
 
-/* Format a count, with "+" if there may be more.  Counting also has a time limit, so it can stop at any number. */
-const count = (row, key) => number(row[key]) + (row.capped && row[key] > 0 ? '+' : '');
+/* Format a count, with "+" if there may be more.  Open and dead tasks have separate limits. */
+function count(row, key) {
+	const full = {open: row.ready + row.waiting + row.running >= COUNT_LIMIT, dead: row.dead >= COUNT_LIMIT};
+	// If neither is full, the database has stopped counting for another reason.
+	const isCapped = row.capped && (full[key === 'dead' ? 'dead' : 'open'] || !(full.open || full.dead));
+	return number(row[key]) + (isCapped && key !== 'running' && row[key] !== null ? '+' : '');
+}
 
 const rate = value => value.toLocaleString(undefined, {maximumFractionDigits: value < 10 ? 1 : 0});
 const compact = value => value >= 1e7 ? value.toLocaleString(undefined, {notation: 'compact'}) : number(value);
@@ -130,6 +140,8 @@ function elapsed(seconds) {
 function health(row) {
 	if (!row.healthy)
 		return 'ill';
+	if (row.state === 'behind')
+		return 'late';
 	return ['paused', 'copied', 'no_workers'].includes(row.state) ? 'idle' : 'well';
 }
 
@@ -167,7 +179,7 @@ const progressPart = row => typeof row.progress === 'number' && h('div', {class:
 	`${Math.floor(100 * row.progress)} %`, row.time_left !== null && ` · ${duration(row.time_left)} left`);
 
 const MEANINGS = {ready: 'Tasks that are due', waiting: 'Tasks that are delayed, or wait for a retry',
-	failed: 'Failed deliveries since the counters were reset', dead: 'Dead letters', oldest: 'How long the oldest task has been due, or the age of the oldest unhandled change',
+	failed: 'Failed deliveries since the counters were reset', dead: 'Tasks that have failed for good', oldest: 'How long the oldest task has been due, or the age of the oldest unhandled change',
 	busy: 'The share of the last minute that its runs took', lag: 'The age of the oldest change that is not applied yet',
 	'last periodic refresh': 'When the passing of time was last applied'};
 
@@ -180,17 +192,28 @@ const metrics = row => [
 	metric('ready', count(row, 'ready')),
 	metric('waiting', count(row, 'waiting')),
 	metric('running', number(row.running)),
-	metric('failed', number(row.failed)),
+	metric('failed', number(row.failed), row.state === 'failing' && 'bad'),
 	metric('dead', count(row, 'dead'), row.dead > 0 && 'bad'),
-	metric('oldest', row.oldest === null ? '–' : duration(row.oldest))];
+	metric('oldest', row.oldest === null ? '–' : duration(row.oldest), row.state === 'behind' && 'late')];
 
 const button = (label, action, name, id) => overview.allows_actions &&
 	h('button', {'data-action': action, 'data-name': name, 'data-id': id === undefined ? null : id}, label);
 
 const section = (title, ...content) => h('section', {'data-key': title}, h('h2', {}, title), ...content);
 
-/* Show a task's id, or a key, as a button that asks why it waits. */
-const task = (id, noun = 'task') => id !== null && h('button', {class: 'link', 'data-why': id, title: 'Why does it wait?'}, `${noun} ${id}`);
+const taskAddress = id => `#${encodeURIComponent(chosen())}/${encodeURIComponent(id)}`;
+
+/* Show a task's id as a link to its page, or a key as a button that asks why it waits.  A schedule's run has neither. */
+function idLink(id, noun) {
+	if (id === null || noun === 'run')
+		return null;
+	if (noun === 'task')
+		return h('a', {class: 'link', href: taskAddress(id)}, `task ${id}`);
+	return h('button', {class: 'link', 'data-why': id, title: 'Why does it wait?'}, `key ${id}`);
+}
+
+/* Show a line of small facts, and omit the unknown ones. */
+const factsLine = (...facts) => h('p', {class: 'facts'}, ...facts.filter(Boolean).map((fact, i) => [i > 0 && ' · ', fact]));
 
 /* -------------------------------------------------------- derived tables */
 
@@ -364,7 +387,7 @@ function viewPage(row, more, error) {
 				section('Last full refresh', h('p', {}, view.last_full_refresh_reason ?? 'none is recorded')),
 				section('Settings', h('dl', {}, Object.entries(settings).filter(([, value]) => (value ?? '') !== '')
 					.map(one => setting(one, ['target_lag', 'refresh_interval', ...more?.times ?? []])))),
-				more && whyPart(row, name),
+				more && whyPart(name),
 				// This comes last, because a cooldown begins and ends all the time.
 				row.state === 'running' && row.explanation && section('Now', h('p', {}, row.explanation)))));
 }
@@ -395,21 +418,25 @@ function pageHeader(row) {
 function subject(row) {
 	if (row.next_time)
 		return ['next run ', when(row.next_time)];
-	return hasKeys(row) ? 'on_change' : plain(row.queue);
+	return hasKeys(row) ? 'on_change' : plain(row.queue ?? '');
 }
 
+/* Show a subscription in the overview.  The explanation of a problem is long, so it gets a line of its own. */
 function subscriptionRow(row) {
+	const hasProblem = ['ill', 'late'].includes(health(row));
 	return h('a', {class: 'row ' + health(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
-		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time && row.healthy ? subject(row) : row.explanation ?? subject(row))),
-		chart(row), ...metrics(row), progressPart(row));
+		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time || hasProblem ? subject(row) : row.explanation ?? subject(row))),
+		chart(row), ...metrics(row), hasProblem && h('p', {class: 'problem'}, row.explanation), progressPart(row));
 }
 
 /* Say in one line whether something needs attention. */
 function headline(views, others) {
 	const problems = [
-		[others.filter(row => !row.healthy), 'subscription', 'subscriptions', 'cannot deliver'],
+		[others.filter(row => !row.healthy), 'subscription needs', 'subscriptions need', 'attention'],
 		[views.filter(row => !row.healthy), 'view needs', 'views need', 'attention'],
-		[others.filter(row => row.dead > 0), 'subscription has', 'subscriptions have', 'dead letters'],
+		[others.filter(row => health(row) === 'late'), 'subscription is', 'subscriptions are', 'behind'],
+		[views.filter(row => health(row) === 'late'), 'view is', 'views are', 'behind'],
+		[others.filter(row => row.dead > 0), 'subscription has', 'subscriptions have', 'dead tasks'],
 		[others.filter(row => health(row) === 'idle'), 'subscription is', 'subscriptions are', 'not running'],
 		[views.filter(row => health(row) === 'idle'), 'view is', 'views are', 'not kept fresh']];
 	for (const [rows, one, many, problem] of problems)
@@ -418,8 +445,11 @@ function headline(views, others) {
 	return views.length + others.length > 0 ? 'All is well' : 'No view is derived yet';
 }
 
+const urgency = row => ['late', 'ill'].indexOf(health(row));
+const byUrgency = (a, b) => urgency(b) - urgency(a);
+
 function overviewPage() {
-	const views = overview.subscriptions.filter(viewOf).sort(byLoad), others = overview.subscriptions.filter(row => !viewOf(row));
+	const views = overview.subscriptions.filter(viewOf).sort(byLoad), others = overview.subscriptions.filter(row => !viewOf(row)).sort(byUrgency);
 	const candidates = overview.not_derived ?? [], all = overview.subscriptions.length + candidates.length;
 	const matches = text => text.toLowerCase().includes(filter.toLowerCase());
 	const total = key => others[0][key].map((_, i) => sum(others.map(row => row[key][i])));
@@ -439,80 +469,140 @@ function overviewPage() {
 		overview.derived?.length > 0 && graphPart());
 }
 
-function failure(one, noun) {
-	return h('li', {},
-		h('p', {class: 'message'}, one.message),
-		one.detail && (one.detail.includes('\n') ? h('details', {}, h('summary', {}, 'Traceback'), h('pre', {}, one.detail)) : h('p', {}, one.detail)),
-		one.hint && h('p', {}, 'Hint: ' + one.hint),
-		h('p', {class: 'facts'}, some(one.count, 'time', 'times'), ' · ', when(one.at), one.id && ' · ', one.id && task(one.id, noun),
-			one.sqlstate && ` · ${one.sqlstate}`));
+const errorParts = one => [
+	h('p', {class: 'message'}, one.message),
+	one.detail && (one.detail.includes('\n') ? h('details', {}, h('summary', {}, 'Traceback'), h('pre', {}, one.detail)) : h('p', {}, one.detail)),
+	one.hint && h('p', {}, 'Hint: ' + one.hint)];
+
+const failure = (one, noun) => h('li', {}, errorParts(one),
+	factsLine(some(one.count, 'time', 'times'), when(one.at), idLink(one.id, noun), one.sqlstate));
+
+/* ---------------------------------------------------------------- tasks */
+
+const hasEnded = state => state === 'dead' || ENDS.includes(state);
+const TASK_CLASSES = new Map([['dead', 'ill'], ['completed', 'well'], ['running', 'well']]);
+const taskState = state => h('span', {class: 'state ' + (TASK_CLASSES.get(state) ?? 'idle')}, state);
+
+function taskTime(one) {
+	if (hasEnded(one.state))
+		return one.ended && ['ended ', when(one.ended)];
+	if (one.state === 'waiting' || !one.published)
+		return one.due && ['due ', when(one.due)];
+	return ['published ', when(one.published)];
 }
 
-/* Show a task that expands to its payload and its last traceback.  "before" and "after" are its controls. */
+/* Show a task in a list.  "before" and "after" are its controls. */
 function taskItem(one, before, after) {
-	const isDead = (one.state ?? 'dead') === 'dead';
-	const facts = [`task ${one.id}`, choice.id !== undefined && one.state, one.at && [isDead ? '' : 'due ', when(one.at)], one.origin && `from ${plain(one.origin)}`,
-		one.attempt !== null && `attempt ${one.attempt}`, one.sqlstate];
-	return h('li', {class: 'line task', 'data-key': one.key ?? one.id},
+	return h('li', {class: 'line task', 'data-key': 'task ' + one.id},
 		before,
-		h('details', {},
-			h('summary', {}, one.reason || isDead ? h('span', {class: 'message'}, one.reason || 'no reason is known') : h('span', {class: 'preview'}, one.payload?.slice(0, 200)),
-				h('span', {class: 'facts'}, ...facts.filter(Boolean).map((fact, i) => [i > 0 && ' · ', fact]))),
-			h('pre', {}, one.payload || 'no payload'),
-			one.detail && h('pre', {class: 'detail'}, one.detail)),
+		h('a', {href: taskAddress(one.id)},
+			one.reason && h('p', {class: 'message'}, one.reason),
+			h('p', {class: 'preview'}, one.payload?.slice(0, 200)),
+			factsLine(h('span', {class: 'link'}, `task ${one.id}`), taskTime(one), one.origin && `from ${one.origin}`,
+				one.state !== 'running' && one.attempts > 0 && some(one.attempts, 'attempt', 'attempts'))),
 		after);
 }
 
 /* Make a button that lists other tasks. */
 const chooser = (label, wanted, attributes) => h('button', {'data-choice': JSON.stringify(wanted), ...attributes}, label);
 
-function listedTask(one, more, name) {
-	if (one.state === 'dead')
-		return taskItem(one,
-			overview.allows_actions && h('input', {type: 'checkbox', value: one.key, checked: selected.has(one.key), 'aria-label': `Select task ${one.id}`}),
-			one.reason && choice.error === undefined ? chooser('Same error', {state: 'dead', error: one.reason}, {class: 'link', title: 'List all dead letters with this error'}) : null);
-	const running = more.running.find(other => other.id === one.id);
-	return taskItem(one, null, running?.can_cancel ? button('Cancel', 'cancel', name, one.id) :
-		choice.id === undefined && h('button', {class: 'link', 'data-why': one.id, title: 'Why does it wait?'}, 'Why?'));
+function listedTask(one) {
+	if (choice.state !== 'dead')
+		return taskItem(one, null, choice.text !== undefined && taskState(one.state));
+	return taskItem(one,
+		overview.allows_actions && h('input', {type: 'checkbox', value: one.id, checked: selected.has(one.id), 'aria-label': `Select task ${one.id}`}),
+		one.reason && choice.error === undefined && chooser('Same error', {state: 'dead', error: one.reason}, {class: 'link', title: 'List all dead tasks with this error'}));
 }
 
-/* Offer to redrive or delete the selected dead letters, or else all with the chosen error. */
+/* Offer to redrive or cancel the selected dead tasks, or else all with the chosen error. */
 function deadActions(list, name) {
-	const keys = list.tasks.slice(0, PAGE).map(one => one.key).filter(key => selected.has(key));
-	const [wanted, total, words] = keys.length > 0 ? [{keys}, keys.length, `${keys.length} selected`] : [{error: choice.error}, list.matches, `all ${number(list.matches)}`];
-	if (!total)
-		return choice.state === 'dead' && list.tasks.length > 0 && button('Redrive all', 'redrive', name);
-	return overview.allows_actions && [['Redrive', 'redrive_chosen'], ['Delete', 'delete_chosen']].map(([verb, action]) =>
-		h('button', {'data-action': action, 'data-name': name, 'data-chosen': JSON.stringify(wanted), 'data-total': total}, `${verb} ${words}`));
+	const checked = list.tasks.map(one => one.id).filter(id => selected.has(id));
+	if (checked.length === 0 && !list.ids)
+		return button('Redrive all', 'redrive', name);
+	const [ids, words] = checked.length > 0 ? [checked, `${checked.length} selected`] : [list.ids, `these ${number(list.ids.length)}`];
+	return overview.allows_actions && [['Redrive', 'redrive'], ['Cancel', 'cancel']].map(([verb, action]) =>
+		h('button', {'data-action': action, 'data-name': name, 'data-ids': JSON.stringify(ids), disabled: progress !== null}, `${verb} ${words}`));
+}
+
+/* Say why a list is empty or incomplete. */
+function listNote(list) {
+	const note = (text, kind = 'facts') => h('p', {class: 'answer ' + kind, role: 'status', 'data-key': 'note'}, text);
+	if (!list)
+		return note('Searching …');
+	if (list.error)
+		return note(list.error, 'notice ill');
+	if (list.timed_out)
+		return note('The search stopped at its time limit, so tasks may be missing. The table is large or locked.', 'notice late');
+	if (list.capped)
+		return note('Only the newest 10,000 dead tasks were compared.', 'notice late');
+	if (list.tasks.length > 0)
+		return null;
+	if (choice.text !== undefined)
+		return note('No task has this id, or this text in its payload. An ended task may have been deleted.');
+	return note(`There are no ${choice.skip > 0 ? 'more ' : ''}${choice.state} tasks.`);
 }
 
 function tasksPart(row, more, name) {
 	const list = more.choice === choice ? more.list : null, skip = choice.skip ?? 0;
-	const tasks = list?.tasks?.slice(0, PAGE);
+	const tab = (label, state) => chooser(label, {state}, {'aria-pressed': String(choice.state === state)});
+	const ends = ENDS.filter(state => state === 'completed' ? more.keeps_ended : more.has_outcome);
 	return section('Tasks',
-		h('div', {class: 'bar'},
-			h('div', {class: 'tabs'}, STATES.map(state => chooser(`${state} ${count(row, state)}`, {state}, {'aria-pressed': String(choice.state === state)}))),
-			idForm(name, 'Id of a task', 'Find')),
-		whyAnswer(name),
-		list?.error && h('p', {class: 'answer facts', 'data-key': 'error'}, list.error),
-		choice.error !== undefined && h('p', {class: 'answer facts', 'data-key': 'same'}, `Only dead letters with an error like: ${choice.error}`),
-		tasks && h('ul', {class: 'tasks', 'data-key': 'tasks'}, tasks.map(one => listedTask(one, more, name))),
-		tasks?.length === 0 && choice.state !== undefined && h('p', {class: 'facts', 'data-key': 'none'}, `There are no ${skip > 0 ? 'more ' : ''}${choice.state} tasks.`),
-		tasks && h('div', {class: 'bar', 'data-key': 'actions'},
-			h('div', {class: 'tabs'}, deadActions(list, name)),
-			(skip > 0 || list.tasks.length > PAGE) && h('div', {class: 'tabs pages'},
+		idForm('search', 'An id, or text in the payload', 'Find', choice.text),
+		h('div', {class: 'tabs states'}, STATES.map(state => tab(`${state} ${count(row, state)}`, state)), ends.map(state => tab(state, state))),
+		choice.error !== undefined && h('p', {class: 'answer facts', 'data-key': 'same'}, `Only dead tasks with an error like: ${choice.error}`),
+		listNote(list),
+		list?.tasks && h('ul', {class: 'tasks', 'data-key': 'tasks'}, list.tasks.map(listedTask)),
+		list?.tasks && h('div', {class: 'bar', 'data-key': 'actions'},
+			h('div', {class: 'tabs'}, choice.state === 'dead' && list.tasks.length > 0 && deadActions(list, name)),
+			(skip > 0 || list.hasMore) && h('div', {class: 'tabs pages'},
 				chooser('Previous', {...choice, skip: skip - PAGE}, {disabled: skip === 0}),
 				h('span', {class: 'facts'}, `page ${skip / PAGE + 1}`),
-				chooser('Next', {...choice, skip: skip + PAGE}, {disabled: list.tasks.length <= PAGE}))));
+				chooser('Next', {...choice, skip: skip + PAGE}, {disabled: !list.hasMore}))));
 }
 
-function deadLetters(row, more, name) {
+/* Replace tasksPart for a role that cannot list tasks. */
+function unlistedParts(row, more, name) {
 	const letters = more.letters.dead_letters;
-	return section('Dead letters',
-		letters ? h('ul', {}, letters.map(one => taskItem(one, null, button('Redrive', 'redrive', name, one.id)))) : h('p', {}, more.letters.error),
-		letters && row.dead > letters.length && h('p', {class: 'facts'}, `These are ${letters.length} of ${count(row, 'dead')}.`),
-		letters && letters.length > 1 && button('Redrive all', 'redrive', name));
+	return [
+		section('Tasks', idForm('task', 'Id of a task', 'Find'), h('p', {class: 'answer facts'}, more.list.error)),
+		row.dead > 0 && section('Dead tasks',
+			letters ? h('ul', {}, letters.map(one => taskItem(one))) : h('p', {}, more.letters.error),
+			letters && row.dead > letters.length && h('p', {class: 'facts'}, `These are ${letters.length} of ${count(row, 'dead')}.`),
+			letters && button('Redrive all', 'redrive', name))];
 }
+
+/* Show the known events of a task, oldest first. */
+function historyPart(task, failures) {
+	const time = text => text && factsLine(when(text), Date.parse(zoned(text)) && new Date(zoned(text)).toLocaleString());
+	const event = (title, at, ...content) => h('li', {}, h('div', {class: 'bar'}, h('b', {}, title), time(at)), ...content);
+	const events = [
+		task.published && event('published', task.published),
+		...failures.map(one => event(one.attempt ? `attempt ${one.attempt} failed` : 'failed', one.at, errorParts(one))).reverse(),
+		task.state === 'waiting' && event('due', task.due),
+		hasEnded(task.state) && event(task.state, task.ended, task.reason !== failures[0]?.message && h('p', {}, task.reason))].filter(Boolean);
+	return events.length > 0 && section('History', h('ul', {}, events));
+}
+
+function taskPage(name, id) {
+	const {task = {}, story, failures = [], error} = detail?.name === name && detail.id === id ? detail : {};
+	// A role that cannot read the row still learns from "why" whether the task has ended.
+	const state = task.state ?? story?.cause?.replace('dead_letter', 'dead');
+	const exists = state !== undefined && !['gone', 'uncommitted'].includes(state);
+	return h('main', {'data-key': taskAddress(id)},
+		h('header', {}, h('a', {class: 'back', href: '#' + encodeURIComponent(name)}, `← ${name}`), h('h1', {}, `Task ${id}`), state && taskState(state),
+			h('div', {class: 'actions'},
+				story?.cause === 'not_due' && button('Retry now', 'retry', name, id),
+				state === 'dead' && button('Redrive', 'redrive', name, id),
+				exists && !ENDS.includes(state) && button('Cancel task', 'cancel', name, id))),
+		story && h('div', {class: 'notice story', role: 'status', 'data-key': 'story'},
+			h('p', {}, story.error ?? story.explanation), story.remedy && h('pre', {}, story.remedy)),
+		h('div', {class: 'columns even', 'data-key': 'columns'},
+			historyPart(task, failures),
+			(task.state || error) && section('Payload', task.state ? h('pre', {}, task.payload || 'no payload') : h('p', {}, error),
+				task.payload?.length >= PAYLOAD_LENGTH && factsLine(`At most ${number(PAYLOAD_LENGTH)} characters are shown.`))));
+}
+
+/* ------------------------------------------------------- a subscription */
 
 /* The display order of settings, most important first.  Unlisted settings follow. */
 const ORDER = ['queue', 'owner', 'handler', 'program', 'group_name', 'transactional', 'workers', 'batch_size',
@@ -538,18 +628,15 @@ function schedule(one, name) {
 		button('Run now', 'run', name));
 }
 
-const idForm = (name, label, verb) => h('form', {'data-name': name},
-	h('input', {name: 'id', placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
+/* Make a form with one field.  The listener of "submit" knows the purposes. */
+const idForm = (purpose, label, verb, value = null) => h('form', {'data-purpose': purpose},
+	h('input', {name: 'id', value, placeholder: label.toLowerCase(), 'aria-label': label, autocomplete: 'off', required: true}),
 	h('button', {}, verb));
 
-const whyAnswer = name => why && why.name === name && h('div', {class: 'answer', role: 'status', 'data-key': 'why'},
-	h('p', {}, why.error || why.explanation),
-	why.remedy && h('pre', {}, why.remedy),
-	why.cause === 'not_due' && button('Retry now', 'retry', name, why.id));
-
-const whyPart = (row, name) => section(`Why does a ${hasKeys(row) ? 'key' : 'task'} wait?`,
-	idForm(name, hasKeys(row) ? 'A key' : 'Id of a task', 'Ask'), whyAnswer(name),
-	detail.list?.error && h('p', {class: 'answer facts'}, detail.list.error));
+const whyPart = name => section('Why does a key wait?', idForm('key', 'A key', 'Ask'),
+	why?.name === name && h('div', {class: 'answer', role: 'status', 'data-key': 'why'},
+		h('p', {}, why.error || why.explanation),
+		why.remedy && h('pre', {}, why.remedy)));
 
 function timesPart(row) {
 	const kinds = ['waiting', 'running'].filter(key => row[key + '_p50']);
@@ -566,23 +653,34 @@ function functionsPart(name) {
 		functions.map(one => h('tr', {}, h('th', {}, one.function), keys.map(key => h('td', {}, number(one[key])))))));
 }
 
-function runningTask(one, name) {
+function runningTask(one, name, noun) {
 	const facts = [one.seconds && duration(one.seconds), one.attempt && `attempt ${one.attempt}`, one.pid && `process ${one.pid}`,
 		one.worker && `worker ${one.worker}`];
 	return h('li', {class: 'line', 'data-key': one.id},
-		h('p', {}, task(one.id), h('span', {class: 'facts'}, facts.filter(Boolean).map(fact => ` · ${fact}`))),
-		one.can_cancel && one.id !== null && button('Cancel', 'cancel', name, one.id));
+		factsLine(idLink(one.id, noun), ...facts),
+		noun !== 'task' && one.can_cancel && one.id !== null && button('Interrupt', 'cancel', name, one.id));
+}
+
+/* Return the word for the things that a subscription handles. */
+function nounOf(row, more) {
+	if (hasKeys(row))
+		return 'key';
+	return more?.schedule ? 'run' : 'task';
 }
 
 function subscriptionPage(name) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
 	if (!row)
 		return h('main', {'data-key': name}, h('p', {class: 'empty'}, `There is no subscription "${name}" that you may see.`));
-	const error = detail?.name === name && detail.error;
-	const more = detail?.name === name && !error ? detail : null;
+	if (chosenTask() !== undefined)
+		return taskPage(name, chosenTask());
+	const isLoaded = detail?.name === name && detail.id === undefined;
+	const error = isLoaded && detail.error;
+	const more = isLoaded && !error ? detail : null;
 	if (viewOf(row))
 		return viewPage(row, more, error);
-	const lists = more && !more.letters;
+	const lists = more?.list && !more.letters, noun = nounOf(row, more);
+	const failures = more?.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(one => failure(one, noun))));
 	const settings = more && Object.entries(more.settings).filter(([key, value]) => value !== null && key !== 'name')
 		.sort((a, b) => place(a) - place(b));
 	return h('main', {'data-key': name},
@@ -596,27 +694,33 @@ function subscriptionPage(name) {
 			h('div', {},
 				more.schedule && schedule(more.schedule, name),
 				functionsPart(name),
-				lists ? tasksPart(row, more, name) : whyPart(row, name),
-				more.failures.length > 0 && section('Failures', h('ul', {}, more.failures.map(one => failure(one, hasKeys(row) ? 'key' : 'task')))),
-				!lists && row.dead > 0 && deadLetters(row, more, name),
+				// In an outage, the errors must not hide below a long list.
+				row.state === 'failing' && failures,
+				lists && tasksPart(row, more, name),
+				more.letters && unlistedParts(row, more, name),
+				hasKeys(row) && whyPart(name),
+				row.state !== 'failing' && failures,
 				// This list comes last, because its length changes all the time.
-				!lists && more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => runningTask(one, name))))),
+				!lists && more.running.length > 0 && section('Running', h('ul', {}, more.running.map(one => runningTask(one, name, noun))))),
 			h('div', {}, timesPart(row), section('Settings', h('dl', {}, settings.map(one => setting(one, more.times)))))));
 }
 
 /* ---------------------------------------------------------------- updates */
 
-/* The address of a subscription ends with "#NAME", and that of a view that is not derived with "#/NAME". */
+/* The address of a subscription ends with "#NAME", that of a task with "#NAME/ID", and that of a view that is not derived with "#/NAME". */
 const isCandidate = () => location.hash.startsWith('#/');
 
-function chosen() {
-	const name = location.hash.slice(isCandidate() ? 2 : 1);
+function addressPart(number, hash = location.hash) {
+	const part = hash.slice(1).split('/')[number];
 	try {
-		return decodeURIComponent(name);
+		return part && decodeURIComponent(part);
 	} catch {
-		return name;
+		return part;
 	}
 }
+
+const chosen = () => addressPart(isCandidate() ? 1 : 0);
+const chosenTask = () => addressPart(1);
 
 function chosenPage(name) {
 	if (isCandidate())
@@ -632,6 +736,7 @@ function show() {
 			overview && h('span', {}, `${overview.database} · ${overview.server}`),
 			h('span', {class: offline ? 'live off' : 'live', role: 'status'}, offline ? 'not connected' : 'live')),
 		trouble && h('p', {class: 'notice ill', role: 'alert', 'data-key': 'trouble'}, trouble),
+		progress && h('p', {class: 'notice', role: 'alert', 'data-key': 'acting'}, progress),
 		overview && chosenPage(name));
 	morph(document.getElementById('page'), page);
 }
@@ -647,20 +752,54 @@ async function ask(question, parameters, method = 'GET') {
 	return answer;
 }
 
-/* Return the details of a subscription with the chosen tasks.  If the program cannot list tasks, add the newest dead letters. */
+const failed = error => ({error: error.message, refused: error.refused});
+const askTasks = (name, wanted) => ask('tasks', {name, choice: JSON.stringify(wanted)});
+
+/* Return a page of tasks.  A search begins with the task whose id is the text. */
+async function askPage(name, wanted) {
+	const list = await askTasks(name, wanted);
+	const exact = wanted.text === undefined || wanted.skip > 0 ? [] : (await askTasks(name, {id: wanted.text})).tasks;
+	const others = list.tasks.slice(0, PAGE).filter(one => one.id !== exact[0]?.id);
+	return {...list, tasks: [...exact, ...others], hasMore: list.tasks.length > PAGE};
+}
+
+/* Return the chosen tasks.  Reuse a list for ten times its duration, so that an open page does not scan a table all the time. */
+async function askList(name) {
+	if (listing?.choice === choice && performance.now() < listing.until)
+		return listing.list;
+	const start = performance.now();
+	const mine = listing = {choice, until: Infinity, list: askPage(name, choice).catch(failed)};
+	await mine.list;
+	mine.until = start + 10 * (performance.now() - start);
+	return mine.list;
+}
+
+/* Return all that is known about a task.  Each part can fail separately. */
+async function askTask(row, id) {
+	const name = row.subscription;
+	const list = await askTasks(name, {id}).catch(failed);
+	const letters = list.refused && await ask('dead_letters', {name}).catch(failed);
+	const story = await ask('why', {name: row.queue, id}).catch(failed);
+	const {failures} = await ask('failures', {name, id}).catch(failed);
+	const task = list.tasks?.[0] ?? letters?.dead_letters?.find(one => one.id === id);
+	return {name, id, task, story, failures, error: list.error};
+}
+
+/* Return the details of a task, or of a subscription with the chosen tasks.  If the role cannot list tasks, add the newest dead ones. */
 async function askDetail(name) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
-	const failed = error => ({error: error.message, refused: error.refused});
+	if (row && !isCandidate() && chosenTask() !== undefined)
+		return askTask(row, chosenTask());
 	const one = row && await ask('subscription', {name}).catch(failed);
 	if (!one || name !== chosen())
 		return null;
-	if (one.error || viewOf(row))
+	if (!one.has_tasks)
 		return {...one, name};
-	if (choice.state === undefined && choice.id === undefined)
-		choice = {state: ['dead', ...STATES].find(state => row[state] > 0) ?? 'ready'};
+	if (choice.state === undefined && choice.text === undefined)
+		choice = {state: ['dead', ...STATES].find(state => row[state] > 0) ?? (one.keeps_ended ? 'completed' : 'ready')};
 	Object.assign(one, {name, choice});
-	one.list = one.has_tasks && await ask('tasks', {name, choice: JSON.stringify(choice)}).catch(failed);
-	if (!one.list || one.list.refused)
+	one.list = await askList(name);
+	if (one.list.refused)
 		one.letters = await ask('dead_letters', {name}).catch(failed);
 	return one;
 }
@@ -711,7 +850,7 @@ async function loop() {
 
 async function explain(name, id) {
 	const row = overview.subscriptions.find(other => other.subscription === name);
-	const answer = row && await ask('why', {name: hasKeys(row) ? row.address ?? name : row.queue, id}).catch(error => ({error: error.message}));
+	const answer = row && await ask('why', {name: row.address ?? name, id}).catch(failed);
 	if (why?.name === name && why.id === id)
 		why = {...answer, name, id};
 }
@@ -719,46 +858,61 @@ async function explain(name, id) {
 async function choose(wanted) {
 	choice = wanted;
 	selected = new Set();
-	if (wanted.id === undefined) {
-		why = null;
-		document.querySelector('input[name=id]').value = '';
-	}
+	document.querySelector('input[name=id]').value = wanted.text ?? '';
+	show();
 	await loop();
 }
 
 async function askWhy(name, id) {
 	why = {name, id};
 	document.querySelector('input[name=id]').value = id;
-	await choose({id});
+	await loop();
 	document.querySelector('.answer')?.scrollIntoView({block: 'nearest'});
 }
 
-/* Redrive or delete dead letters.  A request handles only some of them.  Stop at the total, because redriven tasks can fail again. */
-async function actOnChosen({action, name, chosen, total}) {
-	for (let left = Number(total); left > 0;) {
-		const {count} = await ask(action, {name, choice: JSON.stringify({...JSON.parse(chosen), total: left})}, 'POST');
-		if (count === 0)
-			throw new Error(`Skipped ${some(left, 'dead letter that is', 'dead letters that are')} in use or gone.`);
-		left -= count;
+/* Redrive or cancel tasks.  Each gets its own request, so no transaction is long, and the page stays live. */
+async function actOnTasks(action, name, ids) {
+	let skipped = 0;
+	for (const [i, id] of ids.entries()) {
+		progress = ids.length > 1 ? `${number(i)} of ${number(ids.length)} tasks are done. Keep this page open.` : null;
+		const {moved, cancelled} = await ask(action, {name, id}, 'POST');
+		if (!moved && !cancelled)
+			skipped++;
 	}
+	if (skipped === 0)
+		return;
+	const subject = some(skipped, 'task was', 'tasks were');
+	if (action === 'cancel')
+		throw new Error(`${subject} not cancelled. A task must not have ended, and its table needs an outcome column or delete_finished.`);
+	throw new Error(`${subject} not redriven. A task must be dead, not in use, and from this subscription's group.`);
+}
+
+/* Return the ids of the tasks that a button redrives or cancels, or null for another button. */
+function taskIds({action, id, ids}) {
+	if (ids)
+		return JSON.parse(ids);
+	return chosenTask() !== undefined && action !== 'retry' ? [id] : null;
 }
 
 async function act(button) {
-	const {action, name, id, total} = button.dataset;
-	if (action === 'delete_chosen' && !confirm(`Delete ${some(Number(total), 'dead letter', 'dead letters')}? This cannot be undone.`))
+	const {action, name, id} = button.dataset, ids = taskIds(button.dataset);
+	if (action === 'cancel' && ids && !confirm(`Cancel ${some(ids.length, 'task', 'tasks')}? A cancelled task cannot be redriven.`))
 		return;
 	if (action === 'refresh' && !confirm(`Handle all keys of ${name} again? This reads all of its sources.`))
 		return;
 	button.disabled = true;
 	trouble = null;
 	try {
-		await (total ? actOnChosen(button.dataset) : ask(action, id === undefined ? {name} : {name, id}, 'POST'));
+		await (ids ? actOnTasks(action, name, ids) : ask(action, id === undefined ? {name} : {name, id}, 'POST'));
 	} catch (error) {
 		// A verify continues if a proxy has ended its request.
 		if (action !== 'verify' || error.known)
 			trouble = error.message;
 	}
 	button.disabled = false;
+	progress = null;
+	listing = null;
+	selected = new Set();
 	await loop();
 }
 
@@ -778,7 +932,13 @@ addEventListener('click', event => {
 });
 addEventListener('submit', event => {
 	event.preventDefault();
-	askWhy(event.target.dataset.name, event.target.elements.id.value.trim());
+	const {purpose} = event.target.dataset, text = event.target.elements.id.value.trim();
+	if (purpose === 'search')
+		choose({text});
+	else if (purpose === 'task')
+		location.hash = taskAddress(text);
+	else
+		askWhy(chosen(), text);
 });
 addEventListener('input', event => {
 	if (event.target.type === 'search') {
@@ -789,9 +949,11 @@ addEventListener('input', event => {
 		show();
 	}
 });
-addEventListener('hashchange', () => {
+addEventListener('hashchange', event => {
 	analysis = null;
-	choice = {};
+	// Keep the list for a user who returns from one of its tasks.
+	if (addressPart(0, new URL(event.oldURL).hash) !== chosen())
+		choice = {};
 	selected = new Set();
 	why = null;
 	trouble = null;

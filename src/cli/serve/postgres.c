@@ -16,6 +16,7 @@
 
 #include "cli/serve/postgres_dead_letters.sql.h"
 #include "cli/serve/postgres_overview.sql.h"
+#include "cli/serve/postgres_redrive.sql.h"
 #include "cli/serve/postgres_retry.sql.h"
 #include "cli/serve/postgres_subscription.sql.h"
 #include "cli/serve/postgres_tasks.sql.h"
@@ -48,19 +49,23 @@ typedef struct postgres
 	bool is_silent;  /* the server did not answer in time */
 	int seconds;     /* the statement_timeout of the current question */
 	json_t *notices; /* those of the current question; NULL: they are ignored */
+	json_t *rows;    /* receives the values of a query in single-row mode */
 } postgres;
 
 /*
  * Each returns a single value, which is JSON.  $1 is a subscription or view, $2 a task's id or a
- * choice of tasks, and $3 the purpose of that choice.  The member "query" of the value is another
- * query, which gives the answer.  The member "execute" is a statement that changes a user's table.
- * The answer then has the statement's number of rows as "count".
+ * choice of tasks.  The member "list" of the value is another query, which returns the tasks.  The
+ * member "execute" is a statement that changes a user's table.  The answer then has the statement's
+ * number of rows as "count".
  */
 static const char *const statements[QUESTION_COUNT] = {
 	[ASK_OVERVIEW] = rs_postgres_overview_sql,
 	[ASK_SUBSCRIPTION] = rs_postgres_subscription_sql,
 	[ASK_DEAD_LETTERS] = rs_postgres_dead_letters_sql,
 	[ASK_TASKS] = rs_postgres_tasks_sql,
+	[ASK_FAILURES] = "SELECT jsonb_build_object('failures', ARRAY("
+					 "SELECT to_jsonb(f) FROM ruststream.failure AS f"
+					 " WHERE f.subscription = $1 AND f.id = $2 ORDER BY f.at DESC LIMIT 50))",
 	[ASK_VIEW] = rs_postgres_view_sql,
 	[ASK_WHY] = rs_postgres_why_sql,
 	[DO_PAUSE] = "SELECT '{}'::jsonb FROM ruststream.pause($1)",
@@ -68,22 +73,12 @@ static const char *const statements[QUESTION_COUNT] = {
 	[DO_RUN] = "SELECT '{}'::jsonb FROM ruststream.run_now($1)",
 	[DO_REFRESH] = "SELECT '{}'::jsonb FROM ruststream.refresh($1)",
 	[DO_VERIFY] = rs_postgres_verify_sql,
-	[DO_CANCEL] = "SELECT jsonb_build_object('cancelled', ruststream.cancel(s.queue, $2))"
-				  " FROM ruststream.subscriptions AS s WHERE s.name = $1",
+	[DO_CANCEL] = "SELECT pg_catalog.jsonb_build_object('cancelled',"
+				  " ruststream.cancel(s.queue, $2, '" CANCEL_REASON "'))"
+				  " FROM ruststream.subscriptions AS s WHERE s.name OPERATOR(pg_catalog.=) $1",
 	[DO_RETRY] = rs_postgres_retry_sql,
-	[DO_REDRIVE] =
-		"SELECT CASE WHEN $2 IS NOT NULL"
-		" AND (SELECT count(*) > 1 FROM ruststream.dead_letters($1) AS d WHERE d.id = $2)"
-		" THEN jsonb_build_object('error', 'several dead letters have the id ' || $2,"
-		" 'hint', 'Call ruststream.redrive to move all of them.') ELSE"
-		" jsonb_build_object('moved', ruststream.redrive(s.dead_letter, s.name, $2)) END"
-		" FROM ruststream.subscriptions AS s WHERE s.name = $1",
-	[DO_REDRIVE_CHOSEN] = rs_postgres_tasks_sql,
-	[DO_DELETE_CHOSEN] = rs_postgres_tasks_sql,
+	[DO_REDRIVE] = rs_postgres_redrive_sql,
 };
-
-static const char *const purposes[QUESTION_COUNT] = {
-	[ASK_TASKS] = "tasks", [DO_REDRIVE_CHOSEN] = "redrive", [DO_DELETE_CHOSEN] = "delete"};
 
 /*
  * Return the result of the statement that was sent, which may take the given seconds.  If the
@@ -112,6 +107,9 @@ await_result(postgres *me, int seconds)
 		}
 		if ((next = PQgetResult(me->connection)) == NULL)
 			return result;
+		if (PQresultStatus(next) == PGRES_SINGLE_TUPLE)
+			json_array_append_new(
+				me->rows, json_loads(PQgetvalue(next, 0, 0), JSON_DECODE_INT_AS_REAL, NULL));
 		PQclear(result);
 		result = next;
 	}
@@ -194,8 +192,8 @@ begin(postgres *me, question asked)
 	/* A REFRESH locks its view for long, and all other questions would wait behind this one. */
 	if (asked == ASK_VIEW)
 		strcat(sql, "; SET LOCAL lock_timeout = '1s'");
-	/* Only why finds a table through the user's search_path. */
-	if (asked != ASK_WHY)
+	/* why finds a table through the user's search_path, and a queue's triggers may need it. */
+	if (asked != ASK_WHY && asked != DO_CANCEL && asked != DO_REDRIVE)
 		strcat(sql, "; SET LOCAL search_path = pg_catalog, pg_temp");
 	if (run(me, sql, 0) && !(writes && is_read_only(me)))
 		return true;
@@ -204,17 +202,56 @@ begin(postgres *me, question asked)
 	return run(me, sql, 0);
 }
 
-/* Run a query with three parameters, and return its value or an error answer. */
+/* Run a query with two parameters, and return its value or an error answer. */
 static json_t *
 query(postgres *me, const char *sql, const char *const values[])
 {
-	const Oid types[] = {TEXTOID, TEXTOID, TEXTOID};
+	const Oid types[] = {TEXTOID, TEXTOID};
 	PGresult *result = NULL;
 	json_t *answer;
 
-	if (PQsendQueryParams(me->connection, sql, 3, types, values, NULL, NULL, 0))
+	if (PQsendQueryParams(me->connection, sql, 2, types, values, NULL, NULL, 0))
 		result = await_result(me, me->seconds);
 	answer = answer_of(me, result, values[0]);
+	PQclear(result);
+	return answer;
+}
+
+/* Run a query of postgres_tasks.sql.  Single-row mode keeps the rows that precede a timeout. */
+static json_t *
+list_tasks(postgres *me, const char *sql, const json_t *choice)
+{
+	char settings[192];
+	PGresult *result;
+	const char *state;
+	bool is_late;
+	bool is_no_id;
+	json_t *answer;
+
+	(void) snprintf(
+		settings, sizeof(settings),
+		"SET LOCAL statement_timeout = '%ds'; SET LOCAL max_parallel_workers_per_gather = 0",
+		LIST_SECONDS);
+	/* A sort returns nothing until it has read the whole table. */
+	if (text_of(choice, "text") != NULL)
+		strcat(settings, "; SET LOCAL enable_sort = off");
+	if (!run(me, settings, 0) ||
+		!PQsendQueryParams(me->connection, sql, 0, NULL, NULL, NULL, NULL, 0))
+		return error_of(me, NULL);
+	(void) PQsetSingleRowMode(me->connection);
+	me->rows = json_array();
+	result = await_result(me, LIST_SECONDS);
+
+	state = PQresultErrorField(result, PG_DIAG_SQLSTATE);
+	is_late = is_equal(state, "57014");
+	/* The page tries each search text as an id, which the column's type may refuse. */
+	is_no_id = text_of(choice, "id") != NULL && state != NULL && strncmp(state, "22", 2) == 0;
+	if (has_succeeded(result) || is_late || is_no_id)
+		answer = json_pack("{s:O, s:b}", "tasks", me->rows, "timed_out", is_late);
+	else
+		answer = error_of(me, result);
+	json_decref(me->rows);
+	me->rows = NULL;
 	PQclear(result);
 	return answer;
 }
@@ -323,11 +360,11 @@ ask_in_transaction(postgres *me, question asked, const char *const values[])
 	if (!begin(me, asked))
 		return error_of(me, NULL);
 	answer = query_if_installed(me, asked, values);
-	if (text_of(answer, "query") != NULL)
+	if (text_of(answer, "list") != NULL)
 	{
 		json_t *first = answer;
 
-		answer = query(me, text_of(first, "query"), values);
+		answer = list_tasks(me, text_of(first, "list"), json_object_get(first, "choice"));
 		json_decref(first);
 	}
 	if (text_of(answer, "execute") != NULL)
@@ -349,7 +386,7 @@ static json_t *
 ask(source *base, question asked, const char *name, const char *id)
 {
 	postgres *me = (postgres *) base;
-	const char *const values[] = {name, id, purposes[asked]};
+	const char *const values[] = {name, id};
 	json_t *answer = ask_in_transaction(me, asked, values);
 
 	/* The overview may have waited for the locks of DROP EXTENSION, and then missed its views. */

@@ -1,6 +1,8 @@
 -- The settings, running tasks and failures of subscription $1, for "ruststream serve".
 SELECT jsonb_build_object(
 	'has_tasks', s.kind = 'queue',
+	'keeps_ended', s.queue_settings ? 'processed_at_column',
+	'has_outcome', s.queue_settings ? 'outcome_column',
 	'times', ARRAY(SELECT o.name FROM ruststream_internal.options() AS o WHERE o.type = 'interval'),
 	'settings', (to_jsonb(s) || (
 		SELECT jsonb_object_agg(o.name, extract(epoch FROM (to_jsonb(s) ->> o.name)::interval))
@@ -25,14 +27,13 @@ SELECT jsonb_build_object(
 		WHERE r.name = s.name),
 	'running', (
 		SELECT coalesce(jsonb_agg(to_jsonb(d) || jsonb_build_object(
-			-- The plain SQL edition cannot cancel, and no edition can cancel a worker outside the server.
+			-- The plain SQL edition cannot interrupt a run, and no edition can interrupt a worker outside the server.
 			'can_cancel', (s.handler IS NOT NULL OR s.kind = 'view')
-				AND EXISTS (SELECT FROM pg_proc AS p
-					WHERE p.oid = 'ruststream.cancel'::regproc AND p.probin IS NOT NULL),
+				AND EXISTS (SELECT FROM pg_extension AS e WHERE e.extname = 'ruststream'),
 			'seconds', extract(epoch FROM clock_timestamp() - d.since)) ORDER BY d.since), '[]')
 		FROM ruststream.running_delivery AS d
 		WHERE d.subscription = s.name),
-	-- Messages that differ in numbers only are the same error.
+	-- errors.c groups the failures.  Merging the obvious ones here saves sending their tracebacks.
 	'failures', (
 		SELECT coalesce(
 			jsonb_agg(to_jsonb(g.newest) || jsonb_build_object('count', g.count) ORDER BY (g.newest).at DESC), '[]')

@@ -216,9 +216,20 @@ track_connection(void *arg, struct MHD_Connection *connection, void **state,
 static json_t *
 ask_source(server *me, question asked, const char *name, const char *id)
 {
+	json_t *answer;
+
 	if (asked == ASK_OVERVIEW)
 		return source_overview(me->source, me->history);
-	return me->source->ask(me->source, asked, name, id);
+	if (asked == ASK_TASKS)
+		return source_tasks(me->source, name, id);
+	if ((asked == DO_CANCEL || asked == DO_REDRIVE) && id != NULL &&
+		source_has_twins(me->source, name, id))
+		return source_error("several tasks have this id", "Change their rows in SQL.");
+	answer = me->source->ask(me->source, asked, name, id);
+	if (asked == ASK_SUBSCRIPTION)
+		json_object_set_new(answer, "failures",
+							group_failures(json_object_get(answer, "failures")));
+	return answer;
 }
 
 static double
@@ -394,6 +405,7 @@ answer_question(server *me, struct MHD_Connection *connection, const char *word,
 													  [ASK_SUBSCRIPTION] = "subscription",
 													  [ASK_DEAD_LETTERS] = "dead_letters",
 													  [ASK_TASKS] = "tasks",
+													  [ASK_FAILURES] = "failures",
 													  [ASK_VIEW] = "view",
 													  [ASK_WHY] = "why",
 													  [DO_PAUSE] = "pause",
@@ -403,9 +415,7 @@ answer_question(server *me, struct MHD_Connection *connection, const char *word,
 													  [DO_VERIFY] = "verify",
 													  [DO_CANCEL] = "cancel",
 													  [DO_RETRY] = "retry",
-													  [DO_REDRIVE] = "redrive",
-													  [DO_REDRIVE_CHOSEN] = "redrive_chosen",
-													  [DO_DELETE_CHOSEN] = "delete_chosen"};
+													  [DO_REDRIVE] = "redrive"};
 	const char *name = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "name");
 	const char *id = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "id");
 	question asked = ASK_OVERVIEW;
@@ -416,10 +426,11 @@ answer_question(server *me, struct MHD_Connection *connection, const char *word,
 	if (asked == QUESTION_COUNT || (asked >= DO_PAUSE) != is_action)
 		return send_json(connection, MHD_HTTP_NOT_FOUND,
 						 source_error("there is no such endpoint", NULL));
-	if (asked == ASK_TASKS || asked >= DO_REDRIVE_CHOSEN)
+	if (asked == ASK_TASKS)
 		id = MHD_lookup_connection_value(connection, MHD_GET_ARGUMENT_KIND, "choice");
 	if ((name == NULL && asked != ASK_OVERVIEW) ||
-		(id == NULL && (asked == ASK_WHY || asked == DO_CANCEL || asked == DO_RETRY)))
+		(id == NULL &&
+		 (asked == ASK_WHY || asked == ASK_FAILURES || asked == DO_CANCEL || asked == DO_RETRY)))
 		return send_json(connection, MHD_HTTP_BAD_REQUEST,
 						 source_error("the name or the id is missing", NULL));
 	if (asked == DO_VERIFY)

@@ -6,11 +6,13 @@
  *	serve.c				the web server and its access control
  *	source.c			the interface to a database of any engine
  *	answer.c			helpers that read a source's answers
+ *	tasks.c				lists of tasks, and the search
+ *	errors.c			groups of errors that differ only in ids
  *	history.c			each subscription's deliveries, lag and load in the last hour
  *	metrics.c			the metrics in OpenMetrics format
  *	postgres.c			answers from PostgreSQL
  *	tables.c			answers from SQLite, MySQL and MariaDB
- *	tables_*.c			their queries, their locks, and why their tasks wait
+ *	tables_*.c			their queries, their locks, their tasks, and why these wait
  *	why.c				ruststream why
  *	page.*				the page, which is built into the program
  *
@@ -24,13 +26,19 @@
 #include <jansson.h>
 #include <time.h>
 
+/* The time limit of ASK_TASKS.  Other questions wait meanwhile. */
+#define LIST_SECONDS 2
+
+#define CANCEL_REASON "cancelled on the web page"
+
 /* Requests to a database, with their arguments: ASK_ reads, DO_ writes. */
 typedef enum question
 {
 	ASK_OVERVIEW,     /* the metrics of all subscriptions */
 	ASK_SUBSCRIPTION, /* name (of a subscription): its settings, running tasks and failures */
-	ASK_DEAD_LETTERS, /* name */
-	ASK_TASKS,        /* name, choice (JSON, see postgres_tasks.sql); only PostgreSQL */
+	ASK_DEAD_LETTERS, /* name: for a role that cannot list tasks; only PostgreSQL */
+	ASK_TASKS,        /* name, choice (JSON, see tasks.c) */
+	ASK_FAILURES,     /* name, id: the last 50 failures of a task, newest first */
 	ASK_VIEW,         /* the name of a view or target: its query and costs; only PostgreSQL */
 	ASK_WHY,          /* the name of a queue, id */
 	DO_PAUSE,         /* name */
@@ -38,11 +46,9 @@ typedef enum question
 	DO_RUN,           /* name: run a schedule now */
 	DO_REFRESH,       /* name: handle all keys again; only PostgreSQL */
 	DO_VERIFY,  /* name: compare a derived table with its view.  It only reads, but for long */
-	DO_CANCEL,  /* name, id: cancel a running task */
+	DO_CANCEL,  /* name, id: cancel a task; the answer has "cancelled" */
 	DO_RETRY,   /* name, id: make a delayed task due now */
-	DO_REDRIVE, /* name, id or NULL: move dead letters back */
-	DO_REDRIVE_CHOSEN, /* name, choice; only PostgreSQL */
-	DO_DELETE_CHOSEN,  /* name, choice: delete dead letters; only PostgreSQL */
+	DO_REDRIVE, /* name, id or NULL: make dead tasks due; the answer has "moved" */
 	QUESTION_COUNT
 } question;
 
@@ -76,6 +82,16 @@ extern bool is_equal(const char *a, const char *b);
 
 /* Build an error answer.  The hint may be NULL. */
 extern json_t *source_error(const char *message, const char *hint);
+
+/* Return the tasks for the text of a choice, which is untrusted, or an error answer. */
+extern json_t *source_tasks(source *from, const char *name, const char *text);
+/* Return true if several tasks are known to have this id, which partitions make possible. */
+extern bool source_has_twins(source *from, const char *name, const char *id);
+
+/* Return a new array of the tasks whose "reason" differs from the message only in ids. */
+extern json_t *tasks_with_error(const json_t *tasks, const char *message);
+/* Return a new array with the first failure of each error.  Add the others to its "count". */
+extern json_t *group_failures(const json_t *failures);
 
 /* The deliveries of each subscription in the last hour, kept in memory. */
 typedef struct history history;

@@ -93,91 +93,19 @@ static const char schedule_query[] =
 	" FROM ruststream_subscription AS s JOIN ruststream_schedule AS r ON r.id = s.name"
 	" WHERE s.name = ? AND s.schedule IS NOT NULL";
 
-static const char failures_query[] =
-	"SELECT 0, at, id, `sqlstate`, message, hint FROM ruststream_failure "
-	"WHERE subscription = ? ORDER BY number DESC LIMIT 1000";
-
-/*
- * The id is cast to text, because JavaScript rounds large numbers.  The inner LIMIT keeps the query
- * fast on a large table.
- */
-#define TASK "id,attempt,payload,headers"
-#define TASKS(from)                                                                                \
-	"SELECT CAST({id} AS CHAR), [attempt:{attempt}][!attempt:NULL],"                               \
-	" [payload:SUBSTR({payload}, 1, 20000)][!payload:NULL], [headers:{headers}][!headers:NULL]"    \
-	" FROM (SELECT * FROM " from " LIMIT 10000) AS found ORDER BY {id} DESC LIMIT 50"
-#define UNFINISHED "[processed_at: AND {processed_at} IS NULL]"
-
-/* Leases may have no index, so look for them at the front of the queue. */
-static const char leased_template[] =
-	"SELECT CAST({id} AS CHAR) FROM (SELECT {id}, {locked_until} FROM {table}{index}"
-	" WHERE TRUE[group: AND {group} = :group]" UNFINISHED
-	" ORDER BY[priority: {priority},][retry_after: {due},] {id} LIMIT 10000) AS front"
-	" WHERE {locked_until} > {locked_until:now} LIMIT 50";
-
-/* Return true if two messages differ only in numbers. */
-static bool
-is_same_error(const char *a, const char *b)
-{
-	for (;; a++, b++)
-	{
-		a += strspn(a, "0123456789");
-		b += strspn(b, "0123456789");
-		if (*a != *b || *a == '\0')
-			return *a == *b;
-	}
-}
-
-/* Group failures by message, and return the newest of each group with the group's count. */
+/* Return the runs that workers have reported. */
 static json_t *
-group_failures(const json_t *failures)
+find_running(tables *me, const char *name, const char *queue)
 {
-	json_t *groups = json_array();
-	json_t *failure;
-	size_t i;
-
-	json_array_foreach(failures, i, failure)
-	{
-		json_t *count;
-		size_t j = 0;
-
-		while (j < json_array_size(groups) &&
-			   !is_same_error(text_of(json_array_get(groups, j), "message"),
-							  text_of(failure, "message")))
-			j++;
-		if (j == json_array_size(groups))
-			json_array_append(groups, failure);
-		count = json_object_get(json_array_get(groups, j), "count");
-		json_integer_set(count, json_integer_value(count) + 1);
-	}
-	return groups;
-}
-
-/* Return the tasks that workers have reported (these can be cancelled), and other leased tasks. */
-static json_t *
-find_running(tables *me, const char *name)
-{
+	const json_t *workers = tables_workers(me, queue);
 	json_t *running = json_array();
-	const json_t *rows;
 	json_t *row;
-	const rs_plan *plan = tables_subscription(me, name);
 	size_t i;
 
-	if (plan == NULL)
-		return running;
-	rows = tables_workers(me, plan->subscription.queue);
-	json_array_foreach(rows, i, row)
+	json_array_foreach(workers, i, row)
 	{
 		json_object_set_new(row, "can_cancel", json_true());
 		if (text_of(row, "id") != NULL && is_equal(text_of(row, "subscription"), name))
-			json_array_append(running, row);
-	}
-	if (plan->form != RS_FORM_LEASE)
-		return running;
-	rows = tables_find(me, plan, "id", leased_template, NULL);
-	json_array_foreach(rows, i, row)
-	{
-		if (find_member(running, "id", text_of(row, "id")) == NULL)
 			json_array_append(running, row);
 	}
 	return running;
@@ -189,40 +117,20 @@ answer_subscription(tables *me, const char *name)
 	json_t *settings = first_row(tables_query(me, SETTINGS, settings_query, name, NULL));
 	json_t *schedule =
 		first_row(tables_query(me, "schedule,time_zone,next_time", schedule_query, name, NULL));
-	const json_t *failures =
-		tables_query(me, "count,at,id,sqlstate,message,hint", failures_query, name, NULL);
+	const char *queue = text_of(settings, "queue");
+	const rs_plan *plan;
 
-	if (settings == NULL)
+	if (queue == NULL)
 		return source_error("there is no such subscription", NULL);
-	return json_pack("{s:O, s:[s, s, s, s, s], s:O?, s:o, s:o}", "settings", settings, "times",
-					 "retry_delay", "max_retry_delay", "lease", "timeout", "poll_interval",
-					 "schedule", schedule, "failures", group_failures(failures), "running",
-					 find_running(me, name));
-}
-
-static json_t *
-answer_dead_letters(tables *me, const char *name)
-{
-	const rs_plan *plan = tables_subscription(me, name);
-	json_t *letters;
-
-	if (plan == NULL)
-		return tables_fail(me);
-	if (plan->subscription.dead_letter == NULL)
-		return json_pack("{s:[]}", "dead_letters");
-	if (plan->policy.dead_letter_is_table)
-	{
-		rs_plan dead = tables_dead_plan(plan);
-
-		letters = tables_find(me, &dead, TASK, TASKS("{dest}"), NULL);
-	}
-	else
-		letters = tables_find(me, plan, TASK,
-							  TASKS("{table} WHERE {group} = :dead_group" UNFINISHED), NULL);
-	for (size_t i = 0; i < json_array_size(letters); i++)
-		tables_add_origin(me, plan->subscription.queue, text_of(json_array_get(letters, i), "id"),
-						  json_array_get(letters, i));
-	return json_pack("{s:O}", "dead_letters", letters);
+	/* A broken queue has no plan, but its settings and failures still matter. */
+	plan = tables_queue(me, queue);
+	return json_pack("{s:O, s:[s, s, s, s, s], s:O?, s:O, s:o, s:b, s:b, s:b}", "settings",
+					 settings, "times", "retry_delay", "max_retry_delay", "lease", "timeout",
+					 "poll_interval", "schedule", schedule, "failures",
+					 tables_failures(me, name, NULL), "running", find_running(me, name, queue),
+					 "has_tasks", schedule == NULL, "keeps_ended",
+					 plan != NULL && plan->table.column[RS_ROLE_PROCESSED_AT] != NULL,
+					 "has_outcome", plan != NULL && plan->table.column[RS_ROLE_OUTCOME] != NULL);
 }
 
 /* -------------------------------------------------------------------- actions */
@@ -244,15 +152,15 @@ require_row(const tables *me, const char *message)
 	return json_object();
 }
 
-/* Ask a worker to cancel its task.  The worker sees the request at its next report. */
 static json_t *
-cancel(tables *me, const char *name, const char *id)
+cancel(tables *me, const rs_plan *plan, const char *id)
 {
-	(void) tables_query(me, "",
-						"UPDATE ruststream_worker SET state = 'cancelling'"
-						" WHERE subscription = ? AND task = ?",
-						name, id);
-	return require_row(me, "no worker reports that it runs this task");
+	bool is_cancelled;
+
+	if (plan == NULL || ruststream_cancel(me->db, plan->subscription.queue, id, CANCEL_REASON,
+										  &is_cancelled) != RUSTSTREAM_OK)
+		return tables_fail(me);
+	return json_pack("{s:b}", "cancelled", is_cancelled);
 }
 
 /*
@@ -278,18 +186,18 @@ run_now(tables *me, const rs_plan *plan)
 }
 
 static json_t *
-redrive(tables *me, const char *name, const char *id)
+redrive(tables *me, const rs_plan *plan, const char *id)
 {
+	const char *group = NULL;
 	int64_t moved;
 
-	if (tables_subscription(me, name) == NULL ||
-		ruststream_redrive(me->db, tables_subscription(me, name)->queue.table, id, NULL, &moved) !=
-			RUSTSTREAM_OK)
+	if (plan == NULL)
 		return tables_fail(me);
-	return moved > 0
-			   ? json_object()
-			   : source_error("no dead letter was moved",
-							  "Redrive it on the page of the subscription that it came from.");
+	if (plan->table.column[RS_ROLE_GROUP] != NULL)
+		group = plan->group;
+	if (ruststream_redrive(me->db, plan->subscription.queue, id, group, &moved) != RUSTSTREAM_OK)
+		return tables_fail(me);
+	return json_pack("{s:I}", "moved", (json_int_t) moved);
 }
 
 static json_t *
@@ -320,8 +228,10 @@ answer(tables *me, question asked, const char *name, const char *id)
 			return answer_overview(me);
 		case ASK_SUBSCRIPTION:
 			return answer_subscription(me, name);
-		case ASK_DEAD_LETTERS:
-			return answer_dead_letters(me, name);
+		case ASK_TASKS:
+			return tables_tasks(me, name, id);
+		case ASK_FAILURES:
+			return json_pack("{s:O}", "failures", tables_failures(me, name, id));
 		case ASK_WHY:
 			return tables_why(me, name, id);
 		case DO_PAUSE:
@@ -329,11 +239,11 @@ answer(tables *me, question asked, const char *name, const char *id)
 		case DO_RESUME:
 			return result_of(me, ruststream_resume(me->db, name));
 		case DO_CANCEL:
-			return cancel(me, name, id);
+			return cancel(me, tables_subscription(me, name), id);
 		case DO_RETRY:
 			return retry(me, name, id);
 		case DO_REDRIVE:
-			return redrive(me, name, id);
+			return redrive(me, tables_subscription(me, name), id);
 		case DO_RUN:
 			return run_now(me, tables_subscription(me, name));
 		default:

@@ -11,6 +11,11 @@
 #include "client/catalog/catalog.h"
 #include "cli/serve/serve.h"
 
+/* Parts of templates. */
+#define COLUMN(role) "[" role ":CAST({" role "} AS CHAR)][!" role ":NULL]"
+#define OUTCOME "COALESCE(" COLUMN("outcome") ", 'completed')" /* of an ended row */
+#define CLAIM_ORDER " ORDER BY[priority: {priority},][retry_after: {due},] {id}"
+
 typedef struct tables
 {
 	source base;
@@ -54,26 +59,22 @@ extern json_t *tables_fail(tables *me);
 extern rs_plan *tables_queue(tables *me, const char *name);
 extern rs_plan *tables_subscription(tables *me, const char *name);
 
-/* Return a plan without the roles that its dead-letter table lacks. */
-extern rs_plan tables_dead_plan(const rs_plan *plan);
-
-/*
- * Read the headers of a task in the dead-letter table.  If the table is large and has no index on
- * the id, set *is_unread and return NULL.
- */
-extern json_t *tables_dead_letter(tables *me, const rs_plan *plan, const char *id, bool *is_unread);
-
 /*
  * Return the live workers of a queue: worker, subscription, state and explanation.  If a worker has
- * reported a task, id is that task.
+ * reported a task, id and hex_id are that task.
  */
 extern json_t *tables_workers(tables *me, const char *queue);
 
-/*
- * Replace a dead letter's headers with the texts "origin", "subscription", "reason", "sqlstate" and
- * "at".  If the headers lack them, use the task's last failure.
+/* Return the failures of a subscription, newest first.  With an id, return only those of that task.
  */
-extern void tables_add_origin(tables *me, const char *queue, const char *id, json_t *letter);
+extern json_t *tables_failures(tables *me, const char *name, const char *id);
+
+/*
+ * Replace the "headers" of a task with its "reason" and "origin", and add the number of its
+ * finished "attempts".  The task needs "state" and "attempt".  failure is its last failure, or
+ * NULL.
+ */
+extern void tables_describe(const rs_plan *plan, json_t *task, const json_t *failure);
 
 /* Quote a word for the shell if necessary.  Groups and ids are untrusted. */
 extern const char *tables_shell_quote(tables *me, const char *text);
@@ -97,11 +98,18 @@ extern holder tables_table_holder(tables *me, const rs_plan *plan);
 /* Find the transaction that has locked a committed row, or has inserted an uncommitted one. */
 extern holder tables_row_holder(tables *me, const rs_plan *plan, const char *id);
 extern holder tables_inserter(tables *me, const rs_plan *plan, const char *id);
+/* Find a session whose row lock has blocked a session of this database for some seconds. */
+extern holder tables_blocker(tables *me);
 /* Find the session that holds an advisory key. */
 extern holder tables_key_holder(tables *me, const char *key);
 
 /* ------------------------------------------------------------ tables_why.c */
 
 extern json_t *tables_why(tables *me, const char *queue, const char *id);
+
+/* ---------------------------------------------------------- tables_tasks.c */
+
+/* Answer ASK_TASKS for the text of a checked choice. */
+extern json_t *tables_tasks(tables *me, const char *name, const char *text);
 
 #endif /* RUSTSTREAM_TABLES_H */

@@ -144,6 +144,23 @@ tables_inserter(tables *me, const rs_plan *plan, const char *id)
 }
 
 holder
+tables_blocker(tables *me)
+{
+	static const char longest[] =
+		"SELECT CONCAT(w.blocking_pid) FROM sys.innodb_lock_waits AS w"
+		" JOIN information_schema.processlist AS p ON p.id = w.waiting_pid"
+		" WHERE p.db = DATABASE() AND p.time >= 2 ORDER BY w.wait_started LIMIT 1";
+	const char *id;
+
+	if (is_sqlite(me) || me->error != NULL)
+		return no_holder;
+	id = text_of(first_row(ignore_error(me, tables_query(me, "id", longest, NULL, NULL))), "id");
+	if (id == NULL)
+		return no_holder;
+	return session_holder(me, id, "");
+}
+
+holder
 tables_key_holder(tables *me, const char *key)
 {
 	/* If the server would refuse a lock's name, workers use its hash.  So try both names. */

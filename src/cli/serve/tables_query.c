@@ -226,113 +226,67 @@ tables_subscription(tables *me, const char *name)
 	return plan;
 }
 
-rs_plan
-tables_dead_plan(const rs_plan *plan)
-{
-	rs_plan result = *plan;
-
-	for (int role = 0; role < RS_ROLE_COUNT; role++)
-	{
-		bool is_there = false;
-
-		for (int i = 0; i < plan->destination.column_count; i++)
-			is_there |= is_equal(plan->destination.columns[i], plan->table.column[role]);
-		if (!is_there)
-			result.table.column[role] = NULL;
-	}
-	return result;
-}
-
-/* Return true if an index of the dead-letter table begins with the id. */
-static bool
-has_dead_index(tables *me, const rs_plan *plan)
-{
-	rs_rows others = {.arena = &me->arena};
-	rs_rows columns = others;
-	rs_rows indexes = others;
-
-	if (!me->db->driver->read_structure(me->db->session, plan->subscription.dead_letter, &others,
-										&columns, &indexes))
-		return false;
-	for (int i = 0; i < indexes.count; i++)
-	{
-		const rs_value *part = indexes.row[i];
-
-		if (is_equal(part[2].text, plan->table.column[RS_ROLE_ID]) && part[3].text == NULL &&
-			(i == 0 || !is_equal(part[0].text, indexes.row[i - 1][0].text)))
-			return true;
-	}
-	return false;
-}
-
-/* Return the headers of a row, or NULL.  They last until the end of the question. */
-static json_t *
-read_headers(tables *me, const json_t *row)
-{
-	json_t *headers =
-		json_loads(text_of(row, "headers"), JSON_DECODE_INT_AS_REAL | JSON_ALLOW_NUL, NULL);
-
-	return keep(me, headers);
-}
-
-json_t *
-tables_dead_letter(tables *me, const rs_plan *plan, const char *id, bool *is_unread)
-{
-	static const char is_large[] = "SELECT 1 FROM {dest} LIMIT 1 OFFSET 10000";
-	static const char letter[] =
-		"SELECT [headers:{headers}][!headers:NULL] FROM {dest} WHERE {id} = :id";
-	rs_plan dead = tables_dead_plan(plan);
-	const json_t *rows;
-	json_t *row;
-	size_t i;
-
-	*is_unread =
-		!has_dead_index(me, plan) && first_row(tables_find(me, &dead, "", is_large, NULL)) != NULL;
-	rows = *is_unread ? NULL : tables_find(me, &dead, "headers", letter, id);
-	/* Several queues can share a dead-letter table, so check each row's origin. */
-	json_array_foreach(rows, i, row)
-	{
-		const char *origin = text_of(read_headers(me, row), "ruststream-origin-queue");
-
-		if (origin == NULL || is_equal(origin, plan->subscription.queue))
-			return row;
-	}
-	return NULL;
-}
-
 json_t *
 tables_workers(tables *me, const char *queue)
 {
 	rs_time_text since = me->db->driver->format_time(me->now - WORKER_SILENCE, false);
 
-	return tables_query(me, "worker,subscription,state,explanation,id",
-						"SELECT w.id, w.subscription, w.state, w.explanation, w.task"
+	return tables_query(me, "worker,subscription,state,explanation,id,hex_id",
+						"SELECT w.id, w.subscription, w.state, w.explanation, w.task, HEX(w.task)"
 						" FROM ruststream_worker AS w JOIN ruststream_subscription AS s"
 						" ON s.name = w.subscription WHERE s.queue = ? AND w.seen_at >= ?",
 						queue, since.text);
 }
 
-void
-tables_add_origin(tables *me, const char *queue, const char *id, json_t *letter)
-{
-	static const char *const members[][2] = {{"origin", "ruststream-origin-queue"},
-											 {"origin", "ruststream-origin-group"},
-											 {"subscription", "ruststream-origin-subscription"},
-											 {"reason", "ruststream-reason"},
-											 {"sqlstate", "ruststream-sqlstate"},
-											 {"at", "ruststream-dead-lettered-at"}};
-	static const char failure[] =
-		"SELECT subscription, message, `sqlstate`, at FROM ruststream_failure"
-		" WHERE subscription IN (SELECT name FROM ruststream_subscription WHERE queue = ?)"
-		" AND id = ? ORDER BY number DESC LIMIT 1";
-	json_t *headers = read_headers(me, letter);
+#define FAILURES "SELECT 1, at, id, attempt, `sqlstate`, message, hint FROM ruststream_failure"
 
-	for (size_t i = 0; i < sizeof(members) / sizeof(members[0]); i++)
-		json_object_set_new(letter, members[i][0], json_string(text_of(headers, members[i][1])));
-	if (text_of(letter, "at") == NULL && id != NULL)
-		json_object_update(letter, first_row(tables_query(me, "subscription,reason,sqlstate,at",
-														  failure, queue, id)));
-	json_object_del(letter, "headers");
+json_t *
+tables_failures(tables *me, const char *name, const char *id)
+{
+	const char *text = FAILURES " WHERE subscription = ? ORDER BY number DESC LIMIT 1000";
+
+	if (id != NULL)
+		text = FAILURES " WHERE subscription = ? AND id = ? ORDER BY number DESC LIMIT 50";
+	return tables_query(me, "count,at,id,attempt,sqlstate,message,hint", text, name, id);
+}
+
+/* The column has the number of the next attempt, unless a delivery with a row lock has ended the
+ * task. */
+static json_t *
+finished_attempts(const rs_plan *plan, const json_t *task)
+{
+	const char *state = text_of(task, "state");
+	bool was_settled =
+		is_equal(state, "completed") || is_equal(state, "discarded") || is_equal(state, "dead");
+	long long attempt;
+
+	if (text_of(task, "attempt") == NULL)
+		return json_null();
+	attempt = strtoll(text_of(task, "attempt"), NULL, 10);
+	if (was_settled && rs_table_form(&plan->table) == RS_FORM_ROW_LOCK)
+		return json_integer(attempt);
+	return json_integer(MAX(attempt, 1) - 1);
+}
+
+void
+tables_describe(const rs_plan *plan, json_t *task, const json_t *failure)
+{
+	json_t *headers =
+		json_loads(text_of(task, "headers"), JSON_DECODE_INT_AS_REAL | JSON_ALLOW_NUL, NULL);
+	const char *state = text_of(task, "state");
+	const char *reason = text_of(headers, "ruststream-reason");
+
+	if (reason == NULL && !is_equal(state, "completed") && !is_equal(state, "cancelled"))
+		reason = text_of(failure, "message");
+	json_object_set_new(task, "reason", json_string(reason));
+	json_object_set_new(task, "origin", json_string(text_of(headers, "ruststream-origin-group")));
+	json_object_set_new(task, "attempts", finished_attempts(plan, task));
+	/* A row of a dead-letter group has no processed_at. */
+	if (text_of(task, "ended") == NULL && is_equal(state, "dead"))
+		json_object_set_new(task, "ended",
+							json_string(text_of(headers, "ruststream-dead-lettered-at")));
+	json_object_del(task, "headers");
+	json_decref(headers);
 }
 
 const char *

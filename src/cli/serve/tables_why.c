@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * tables_why.c
- *	  Say why a task of SQLite, MySQL or MariaDB waits, and what to do about it.
+ *	  Say why a task of SQLite, MySQL or MariaDB waits or how it ended, and what to do about it.
  *
  * The causes have the same names as in ruststream.why.  The array "causes" lists them in the order
  * in which a user must fix them.  If several subscriptions could take the task, each has its own
@@ -44,7 +44,6 @@ typedef struct inquiry
 } inquiry;
 
 #define PRINT(...) rs_print(&why->me->arena, __VA_ARGS__)
-#define COLUMN(role) "[" role ":CAST({" role "} AS CHAR)][!" role ":NULL]"
 #define IF_LATER(role, value)                                                                      \
 	"[" role ":CASE WHEN {" value "} > {" value ":now} THEN CAST({" role "} AS CHAR) END][!" role  \
 	":NULL]"
@@ -53,7 +52,6 @@ typedef struct inquiry
 #define UNFINISHED                                                                                 \
 	"FROM {table}{index} WHERE TRUE[group: AND {group} = :group][processed_at: AND "               \
 	"{processed_at} IS NULL]"
-#define CLAIM_ORDER " ORDER BY[priority: {priority},][retry_after: {due},] {id}"
 #define SAME_KEY "{partition_key} = (SELECT {partition_key} FROM {table} WHERE {id} = :id)"
 
 static void explain(inquiry *why);
@@ -80,14 +78,15 @@ read_task(inquiry *why, const char *id)
 	static const char template[] =
 		"SELECT CAST({id} AS CHAR), " COLUMN("group") ", " COLUMN("partition_key") ", "
 		COLUMN("headers") ", " COLUMN("processed_at") ", " IF_LATER("retry_after", "due") ", "
-		IF_LATER("locked_until", "locked_until")
+		IF_LATER("locked_until", "locked_until") ", " COLUMN("attempt")
+		", [processed_at:CASE WHEN {processed_at} IS NOT NULL THEN " OUTCOME " END][!processed_at:NULL]"
 		", [advisory_lock:CAST({key} AS CHAR)][!advisory_lock:NULL]"
 		" FROM {table} AS ruststream_row WHERE {id} = :id";
 	/* clang-format on */
 
 	why->id = id;
-	why->task =
-		find_row(why, "id,group,partition_key,headers,finished,due,lease,lock_key", template);
+	why->task = find_row(
+		why, "id,group,partition_key,headers,ended,due,lease,attempt,state,lock_key", template);
 	if (text_of(why->task, "id") != NULL)
 		why->id = text_of(why->task, "id");
 }
@@ -164,60 +163,109 @@ if_known(inquiry *why, const char *prefix, const json_t *row, const char *name)
 }
 
 static bool
-is_dead_letter(inquiry *why)
-{
-	/* If a subscription reads the task's group, do not report the task as a dead letter. */
-	for (size_t i = 0; i < json_array_size(why->subscriptions) && why->subscription == NULL; i++)
-	{
-		const char *name = text_of(json_array_get(why->subscriptions, i), "name");
-		const char *place = text_of(json_array_get(why->subscriptions, i), "dead_letter");
-		json_t *letter = is_equal(place, text_of(why->task, "group")) ? why->task : NULL;
-		bool is_unread = false;
-		const rs_plan *plan =
-			why->task == NULL && place != NULL ? tables_subscription(why->me, name) : NULL;
-
-		if (plan != NULL && plan->policy.dead_letter_is_table)
-			letter = tables_dead_letter(why->me, plan, why->id, &is_unread);
-		/* If no dead letter is found, is_gone reports this sentence instead of its own. */
-		if (is_unread)
-			why->sentence = PRINT("Task %s is not in the queue. It may be a dead letter, but %s is "
-								  "too large to search without an index on the id.",
-								  why->id, place);
-		if (letter == NULL)
-			continue;
-		tables_add_origin(why->me, why->queue, why->id, letter);
-		/* Subscriptions may share a dead-letter group, but each redrives only its own tasks. */
-		if (text_of(letter, "subscription") != NULL)
-			name = text_of(letter, "subscription");
-		return answer(why,
-					  PRINT("Task %s %s a dead letter in %s%s%s.", why->id,
-							text_of(letter, "at") != NULL ? "has been" : "is", place,
-							if_known(why, " since ", letter, "at"),
-							if_known(why, ": ", letter, "reason")),
-					  tables_command(why->me, "redrive", name, why->id));
-	}
-	return false;
-}
-
-static bool
 is_gone(inquiry *why)
 {
-	if (why->task == NULL && why->sentence == NULL)
-		why->sentence = PRINT(
-			"There is no task %s. It has finished and was deleted, or it was never committed.",
-			why->id);
-	return why->task == NULL;
+	const char *deletion = "It was deleted";
+	const json_t *row;
+
+	if (why->task != NULL)
+		return false;
+	row = first_row(tables_query(why->me, "ms",
+								 "SELECT retention_ms FROM ruststream_queue WHERE name = ?",
+								 why->queue, NULL));
+	if (!rs_table_keeps_ended(&why->plan->table))
+		deletion = "It was deleted when it ended";
+	else if (json_is_integer(json_object_get(row, "ms")))
+		deletion = PRINT("It has ended and was deleted after the retention of %.10g s",
+						 json_number_value(json_object_get(row, "ms")) / 1000);
+	return answer(
+		why, PRINT("There is no task %s. %s, or it was never committed.", why->id, deletion), NULL);
+}
+
+/* Answer with the story of an ended task: its time, attempts, reason and last error. */
+static bool
+answer_ended(inquiry *why, const char *state, const char *verb, const char *advice,
+			 const char *remedy)
+{
+	static const char newest[] =
+		"SELECT at, message FROM ruststream_failure"
+		" WHERE subscription IN (SELECT name FROM ruststream_subscription WHERE queue = ?)"
+		" AND id = ? ORDER BY number DESC LIMIT 1";
+	const json_t *failure =
+		first_row(tables_query(why->me, "at,message", newest, why->queue, why->id));
+	json_t *task = json_copy(why->task); /* the next subscription needs the original */
+	const char *attempts = "";
+	const char *reason = "";
+	const char *error = "";
+	long long count;
+
+	json_object_set_new(task, "state", json_string(state));
+	tables_describe(why->plan, task, NULL);
+	count = json_integer_value(json_object_get(task, "attempts"));
+	if (count > 0)
+		attempts = PRINT(", after %lld attempt%s", count, count == 1 ? "" : "s");
+	if (text_of(task, "reason") != NULL &&
+		!is_equal(text_of(task, "reason"), text_of(failure, "message")))
+		reason = PRINT(" Reason: %s.", text_of(task, "reason"));
+	if (failure != NULL)
+		error =
+			PRINT(" Last error, at %s: %s.", text_of(failure, "at"), text_of(failure, "message"));
+	(void) answer(why,
+				  PRINT("Task %s %s%s%s.%s%s %s", why->id, verb,
+						if_known(why, " at ", task, "ended"), attempts, reason, error, advice),
+				  remedy);
+	json_decref(task);
+	return true;
 }
 
 static bool
-is_finished(inquiry *why)
+answer_dead(inquiry *why, const char *verb)
 {
-	const char *time = text_of(why->task, "finished");
+	return answer_ended(why, "dead", verb, "Fix the cause and redrive it, or cancel it.",
+						tables_command(why->me, "redrive", why->queue, why->id));
+}
 
-	if (time == NULL)
+static bool
+is_dead(inquiry *why)
+{
+	return is_equal(text_of(why->task, "state"), "dead") && answer_dead(why, "died");
+}
+
+static bool
+is_dead_letter(inquiry *why)
+{
+	const char *group = text_of(why->task, "group");
+
+	/* If a subscription reads the dead-letter group, its rows are ordinary tasks. */
+	if (why->subscription != NULL || find_member(why->subscriptions, "dead_letter", group) == NULL)
 		return false;
-	return answer(why, PRINT("Task %s finished at %s. The remedy runs it again.", why->id, time),
-				  set_column(why, "{processed_at}", "NULL"));
+	return answer_dead(why, PRINT("moved to the dead-letter group %s", group));
+}
+
+static bool
+answer_finished(inquiry *why, const char *state)
+{
+	return answer_ended(why, state, PRINT("was %s", state), "The remedy runs it again.",
+						set_column(why, "{processed_at}", "NULL"));
+}
+
+static bool
+is_cancelled(inquiry *why)
+{
+	return is_equal(text_of(why->task, "state"), "cancelled") && answer_finished(why, "cancelled");
+}
+
+static bool
+is_discarded(inquiry *why)
+{
+	return is_equal(text_of(why->task, "state"), "discarded") && answer_finished(why, "discarded");
+}
+
+/* The column has no CHECK, so any other outcome counts as completed. */
+static bool
+is_completed(inquiry *why)
+{
+	return text_of(why->task, "state") != NULL && answer_finished(why, "completed");
 }
 
 /* Return a subscribe command.  Use a new name, so that no existing subscription is replaced. */
@@ -258,15 +306,35 @@ has_no_subscription(inquiry *why)
 		subscribe(why, group));
 }
 
+/*
+ * If a lock may block a handler, name its holder after this sentence.  We do not know the
+ * connections of handlers, so the waiting session may be another one, and the answer has no remedy
+ * that kills.
+ */
+static bool
+answer_blocked(inquiry *why, const char *sentence)
+{
+	const char *who = tables_blocker(why->me).who;
+
+	if (who == NULL)
+		return false;
+	return answer(why,
+				  PRINT("%s %s holds a lock that blocks another session, which may be the handler. "
+						"If so, end the holder's transaction.",
+						sentence, who),
+				  NULL);
+}
+
 static bool
 is_running(inquiry *why)
 {
 	const json_t *worker = find_member(why->workers, "id", why->id);
+	const char *sentence;
 
 	if (worker == NULL)
 		return false;
-	return answer(
-		why, PRINT("Task %s is running in worker %s.", why->id, text_of(worker, "worker")), NULL);
+	sentence = PRINT("Task %s is running in worker %s.", why->id, text_of(worker, "worker"));
+	return answer_blocked(why, sentence) || answer(why, sentence, NULL);
 }
 
 /* -------------------------------------------------------- the subscription */
@@ -356,6 +424,8 @@ has_busy_workers(inquiry *why)
 		if (is_equal(text_of(worker, "subscription"), why->name) && text_of(worker, "id") == NULL)
 			return false;
 	}
+	if (answer_blocked(why, PRINT("All workers of subscription %s are busy.", why->name)))
+		return true;
 	return answer(why,
 				  PRINT("All workers of subscription %s are busy with other tasks. To add workers, "
 						"increase its setting \"workers\" and restart the workers.",
@@ -506,11 +576,7 @@ is_key_locked(inquiry *why)
 static const char *
 last_failure(inquiry *why)
 {
-	const json_t *row =
-		first_row(tables_query(why->me, "at,message",
-							   "SELECT at, message FROM ruststream_failure WHERE subscription = ? "
-							   "AND id = ? ORDER BY number DESC LIMIT 1",
-							   why->name, why->id));
+	const json_t *row = first_row(tables_failures(why->me, why->name, why->id));
 
 	if (row == NULL)
 		return NULL;
@@ -590,9 +656,12 @@ static const struct
 	bool (*applies)(inquiry *why);
 } causes[] = {
 	{"uncommitted", is_uncommitted},
-	{"dead_letter", is_dead_letter},
 	{"gone", is_gone},
-	{"finished", is_finished},
+	{"dead", is_dead},
+	{"cancelled", is_cancelled},
+	{"discarded", is_discarded},
+	{"completed", is_completed},
+	{"dead_letter", is_dead_letter},
 	{"no_subscription", has_no_subscription},
 	{"running", is_running},
 	{"table_locked", is_database_locked},
