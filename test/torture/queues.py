@@ -28,6 +28,7 @@ WITHOUT_HISTORY = {'row lock, dead letters', 'lease, partition keys', 'advisory 
 
 ALL_WORKERS = 'all workers at once'
 CLOCK = 'the clock jumped'
+CANCELLED_HANDLER = 'a handler was cancelled'
 TIMEOUT = 'a handler timed out'
 INTERRUPTED_RUN = 'a run of derive was interrupted before its commit'
 
@@ -213,11 +214,20 @@ ruststream.crash_restart_delay = 0
 	in_place = ('author_category',)
 	accidents = {
 		**Queues.accidents,
-		'a handler was cancelled': """INSERT INTO cancelled SELECT subscription, substring(id, '^[0-9]+$')::bigint
-			FROM (SELECT * FROM ruststream.running_delivery ORDER BY random() LIMIT 1) AS d WHERE ruststream.cancel(queue::regclass, id)""",
 		'a worker was terminated': """SELECT FROM (SELECT pid FROM ruststream.stat_worker ORDER BY random() LIMIT 1) AS w
 			WHERE pg_terminate_backend(pid)""",
 	}
+	awaited = [*Queues.awaited, CANCELLED_HANDLER]
+
+	def set_up(self):
+		super().set_up()
+		self.repeat(self.cancel_handler, 0.3)
+
+	def cancel_handler(self):
+		"""Cancel a running task, or the run of the schedule or of a view."""
+		if cursor := self.attempt("""INSERT INTO cancelled SELECT subscription, substring(id, '^[0-9]+$')::bigint
+			FROM (SELECT * FROM ruststream.running_delivery ORDER BY random() LIMIT 1) AS d WHERE ruststream.cancel(queue::regclass, id)"""):
+			self.events[CANCELLED_HANDLER] += cursor.rowcount
 
 	def install(self):
 		self.sql('CREATE EXTENSION ruststream', role='postgres')
