@@ -237,7 +237,6 @@ prune_table(Step *step, const RsQueue *table)
 	step->result.has_failed = step->error != NULL || step->result.deleted < step->result.found;
 	AtEOXact_GUC(false, nest_level);
 	table_close(relation, NoLock);
-	rs_signals_suspect();
 }
 
 static void
@@ -315,6 +314,7 @@ commit_step(RsEngine *engine)
 	engine->session->commit();
 	MemoryContextSwitchTo(engine->delivery_context);
 	engine->session->clean();
+	rs_signals_suspect();
 	rs_signals_restore();
 	MemoryContextSwitchTo(engine->context);
 	MemoryContextReset(engine->delivery_context);

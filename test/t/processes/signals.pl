@@ -73,6 +73,12 @@ publish(3600);
 wait_for_empty($node, 'deaf', 'a timeout ends a handler');
 sql(q{SELECT ruststream.alter_subscription('deaf', reset => '{timeout}')});
 
+# A session that prunes in ruststream.claim keeps its own signal handlers.
+sql(q{SELECT ruststream.subscribe('claimed', ruststream.create_queue('claimed'), handler => NULL)});
+my (undef, undef, $timeout) =
+  $node->psql('postgres', q{SELECT ruststream.claim('claimed'); SET statement_timeout = 10; SELECT pg_sleep(3600)});
+like($timeout, qr/due to statement timeout/, 'a timeout works after a claim');
+
 # SIGTERM ends an idle worker.
 publish(0, @signals);
 wait_until_empty($node, 'deaf');

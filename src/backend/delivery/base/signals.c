@@ -193,6 +193,9 @@ rs_signals_restore(void)
 void
 rs_signals_suspect(void)
 {
+	/* Without rs_signals_take, a restore would give each signal its default action. */
+	Assert(signals[0].ours.sa_sigaction == terminated);
+
 	handler_has_run = true;
 	if (TimestampDifferenceExceeds(restored_at, GetCurrentTimestamp(), RESTORE_MSEC))
 		rs_signals_restore();
