@@ -11,6 +11,7 @@ AS $$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
 	queue ruststream_internal.queue;
+	busy_keys bigint[];
 	key_is_free pg_catalog.text;
 	statements pg_catalog.text[];
 	changed bigint;
@@ -21,9 +22,12 @@ BEGIN
 	PERFORM ruststream_internal.check_queue(queue);
 	PERFORM ruststream_internal.check_caller(ARRAY[relation]);
 	IF queue.lock_key IS NOT NULL THEN
-		SELECT format('pg_catalog.hashtextextended(%s, 0) OPERATOR(pg_catalog.<>) ALL (%L)',
-			ruststream_internal.lock_key(queue), ruststream_internal.busy_keys(s)) INTO key_is_free
+		SELECT ruststream_internal.busy_keys(s) INTO busy_keys
 		FROM ruststream_internal.subscription AS s WHERE s.queue = relation LIMIT 1;
+		IF FOUND THEN
+			key_is_free := format('pg_catalog.hashtextextended(%s, 0) OPERATOR(pg_catalog.<>) ALL (%L)',
+				ruststream_internal.lock_key(queue), busy_keys);
+		END IF;
 	END IF;
 	statements := ruststream_internal.redrive_statements(relation, group_name,
 		ruststream_internal.column_type(relation, queue.headers_column) = 'jsonb'::regtype,
