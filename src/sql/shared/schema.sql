@@ -34,7 +34,7 @@ CREATE TYPE ruststream.delivery AS (
 
 COMMENT ON TYPE ruststream.form IS 'the way in which workers claim the rows of a queue';
 COMMENT ON TYPE ruststream.outcome
-	IS 'the result of a handler; made by ruststream.ack(), retry(), retry_after(), snooze(), discard() and dead_letter()';
+	IS 'the result of a handler: ruststream.ack(), retry(), retry_after(), snooze(), discard() or dead_letter()';
 COMMENT ON TYPE ruststream.delivery
 	IS 'a delivery: the second argument of a handler, and the result of ruststream.delivery()';
 
