@@ -93,7 +93,10 @@ SELECT ARRAY[t.cause,
 	format('Task %s %s, because %s%s.',
 		id, CASE WHEN is_claimed THEN 'is stuck' ELSE 'is due, but a worker is stuck' END, t.explanation,
 		' (it is a session' || ruststream_internal.session_details(t.blocker) || ')'),
-	CASE WHEN t.blocker = pg_backend_pid() THEN 'COMMIT' ELSE 'SELECT pg_terminate_backend(' || t.blocker || ')' END]
+	CASE WHEN t.blocker = pg_backend_pid() THEN 'COMMIT'
+		-- A worker releases its locks when its task ends.
+		WHEN t.blocker NOT IN (SELECT w.pid FROM ruststream_internal.workers() AS w WHERE w.pid IS NOT NULL)
+		THEN 'SELECT pg_terminate_backend(' || t.blocker || ')' END]
 FROM ruststream_internal.stalls() AS t
 WHERE t.subscription_id = $1 AND (NOT is_claimed OR t.pid = holder OR id = ANY (t.row_ids))
 LIMIT 1;

@@ -135,7 +135,7 @@ sub test_locked
 
 sub test_backlog
 {
-	sql("SELECT ruststream.create_queue('late'), ruststream.subscribe('late', 'late', NULL)");
+	sql("SELECT ruststream.create_queue('late'); SELECT ruststream.subscribe('late', 'late', NULL)");
 	# This claim shows that a worker exists.
 	sql("SELECT FROM ruststream.claim('late')");
 	add('late', 'ok', 10000);
