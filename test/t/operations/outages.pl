@@ -8,7 +8,8 @@ use RuststreamTest;
 use PostgreSQL::Test::Utils;
 use Test::More;
 
-my $node = new_node('outages', extension => 0, conf => 'synchronous_commit = off');
+my $node =
+  new_node('outages', extension => 0, conf => "synchronous_commit = off\nwal_level = replica\nmax_wal_senders = 1");
 my @forms = qw(row_lock lease advisory_lock);
 my $edition;
 
