@@ -403,12 +403,11 @@ extern char *rs_handler_name(const char *text);
 extern bool rs_may_be_superuser(Oid role);
 
 /*
- * Return the role that should run our statements on a table.  "other" is a second table that the
- * statements use, or InvalidOid.  Triggers and index functions run as this role, and a superuser
- * must not run another role's code.  So the result is either the current user or the owner of one
- * of these tables or their partitions.  See rights.c for the choice.
+ * Return the role that runs our statements on a table.  Triggers and index functions run as this
+ * role, and a superuser must not run another role's code.  So the result is either the current user
+ * or the owner of the table or of one of its partitions.  See rights.c for the choice.
  */
-extern Oid rs_role_for_table(Oid relid, Oid other);
+extern Oid rs_role_for_table(Oid relid);
 
 /*
  * Return true if the current user is a member of the table's owner.  Return false if the table does

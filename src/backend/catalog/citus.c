@@ -15,7 +15,6 @@
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/citus.h"
 
-#include "access/xact.h"
 #include "catalog/pg_class.h"
 #include "catalog/pg_namespace_d.h"
 #include "catalog/pg_type_d.h"
@@ -139,46 +138,5 @@ rs_local_shards(Oid shell)
 		shards = lappend(shards, read_shard(shell, SPI_tuptable->vals[i], SPI_tuptable->tupdesc));
 	SPI_finish();
 	rs_become_again(&caller);
-	return shards;
-}
-
-List *
-rs_lock_shards(const RsSubscription *subscription)
-{
-	List *shards;
-	List *again;
-	bool is_moving = false;
-	ListCell *cell;
-	ListCell *other;
-
-	if (IsolationUsesXactSnapshot())
-		ereport(
-			ERROR, errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-			errmsg(
-				"the shards of queue %s can be changed only at the isolation level read committed",
-				rs_relation_label(subscription->queue.relid)),
-			errdetail("An older snapshot may show a shard that has moved to another node."),
-			errhint("Set default_transaction_isolation to read committed for your role."));
-	shards = rs_local_shards(subscription->queue.relid);
-	foreach (cell, shards)
-	{
-		const RsLeaf *shard = lfirst(cell);
-
-		if (LockAcquire(&shard->move_lock, ShareLock, /* sessionLock */ false,
-						/* dontWait */ true) == LOCKACQUIRE_NOT_AVAIL)
-			is_moving = true;
-	}
-	/* A move may have ended before we got its lock. */
-	again = rs_local_shards(subscription->queue.relid);
-	forboth(cell, shards, other, again)
-	{
-		if (memcmp(lfirst(cell), lfirst(other), sizeof(RsLeaf)) != 0)
-			is_moving = true;
-	}
-	if (is_moving || list_length(shards) != list_length(again))
-		ereport(ERROR, errcode(ERRCODE_LOCK_NOT_AVAILABLE),
-				errmsg("Citus is moving or splitting a shard of queue %s",
-					   rs_relation_label(subscription->queue.relid)),
-				errhint("Try again when that has ended."));
 	return shards;
 }

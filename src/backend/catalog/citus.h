@@ -31,10 +31,4 @@ extern void rs_refuse_distributed(const RsQueue *queue, const char *functions);
  */
 extern List *rs_local_shards(Oid shell);
 
-/*
- * The same, and keep the shards on this node until the transaction ends.  Raise 55P03 during a
- * move.
- */
-extern List *rs_lock_shards(const RsSubscription *subscription);
-
 #endif /* RUSTSTREAM_CITUS_H */

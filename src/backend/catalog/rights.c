@@ -236,14 +236,12 @@ rs_may_be_superuser(Oid role)
 }
 
 Oid
-rs_role_for_table(Oid relid, Oid other)
+rs_role_for_table(Oid relid)
 {
 	Oid caller = GetUserId();
 	Oid table = rs_not_of_superuser(relid);
 	Oid owner;
 
-	if (!OidIsValid(table) && OidIsValid(other))
-		table = rs_not_of_superuser(other);
 	if (!OidIsValid(table))
 		return caller;
 	owner = rs_relation_owner(table);

@@ -82,7 +82,7 @@ BEGIN
 	END IF;
 	q := ruststream_internal.queue_found(queue);
 	PERFORM ruststream_internal.check_queue(q);
-	PERFORM ruststream_internal.check_caller(ARRAY[queue]);
+	PERFORM ruststream_internal.check_caller(queue);
 	IF q.processed_at_column IS NOT NULL AND q.outcome_column IS NULL AND q.retention IS DISTINCT FROM '0' THEN
 		RAISE WARNING object_not_in_prerequisite_state USING
 			MESSAGE = format('queue %s cannot mark a task as cancelled', queue),

@@ -284,7 +284,7 @@ BEGIN
 			HINT = 'Settle each row once, in the transaction that has claimed it.';
 	END IF;
 	IF lease IS NULL THEN
-		PERFORM ruststream_internal.check_caller(ARRAY[s.queue]);
+		PERFORM ruststream_internal.check_caller(s.queue);
 		d := jsonb_populate_record(d, claimed -> id);
 		d.version := NULL;
 	ELSE

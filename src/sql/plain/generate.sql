@@ -402,7 +402,7 @@ BEGIN
 	IF label IS DISTINCT FROM ruststream_internal.only(s.queue) THEN
 		RETURN ruststream_internal.open(s, queue, waits);
 	END IF;
-	PERFORM ruststream_internal.check_caller(ARRAY[s.queue], s.handler_oid);
+	PERFORM ruststream_internal.check_caller(s.queue, s.handler_oid);
 	fingerprint := ruststream_internal.fingerprint(s, queue);
 	-- If a column has got another type, this session's plans of handlers and triggers would fail on the row's field.
 	IF current_setting(setting, true) NOT IN ('', fingerprint) THEN
@@ -431,7 +431,7 @@ AS $$
 BEGIN
 	IF NOT ruststream_internal.open(s, queue, waits => true) THEN
 		s := ruststream_internal.generate(s.name);
-		PERFORM ruststream_internal.check_caller('{}', s.handler_oid);
+		PERFORM ruststream_internal.check_caller(NULL, s.handler_oid);
 	END IF;
 	RETURN s;
 END $$;

@@ -26,10 +26,10 @@ BEGIN
 END $$;
 
 /*
- * Raise an error if this role is a superuser, and an ordinary role could choose the code that runs on these tables or
- * in this handler, or could replace our functions.
+ * Raise an error if this role is a superuser, and an ordinary role could choose the code that runs on this table or
+ * in this handler, or could replace our functions.  The table may be NULL.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.check_superuser(role name, tables regclass[], handler oid)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_superuser(role name, relation regclass, handler oid)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -42,7 +42,7 @@ BEGIN
 	END IF;
 	FOR foreign_object IN
 		WITH RECURSIVE member (id) AS (
-			SELECT t::oid FROM unnest(tables) AS t
+			SELECT relation::oid
 			UNION SELECT i.inhrelid FROM member AS m JOIN pg_inherits AS i ON i.inhparent = m.id
 				WHERE (SELECT c.relkind FROM pg_class AS c WHERE c.oid = m.id) = 'p')
 		SELECT c.tableoid AS catalog, c.oid AS id, pg_get_userbyid(c.relowner) AS owner
@@ -74,7 +74,7 @@ END $$;
 
 -- Run check_superuser() for the current user, and for the role that has logged in, to which user code could switch
 -- back.
-CREATE OR REPLACE FUNCTION ruststream_internal.check_caller(tables regclass[], handler oid DEFAULT 0)
+CREATE OR REPLACE FUNCTION ruststream_internal.check_caller(relation regclass, handler oid DEFAULT 0)
 RETURNS void
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
@@ -82,9 +82,9 @@ AS $$
 DECLARE
 	login pg_catalog.name := ruststream_internal.login();
 BEGIN
-	PERFORM ruststream_internal.check_superuser(current_user, tables, handler);
+	PERFORM ruststream_internal.check_superuser(current_user, relation, handler);
 	IF login <> current_user THEN
-		PERFORM ruststream_internal.check_superuser(login, tables, handler);
+		PERFORM ruststream_internal.check_superuser(login, relation, handler);
 	END IF;
 END $$;
 

@@ -20,7 +20,7 @@ BEGIN
 	PERFORM ruststream_internal.require('queue', relation::text);
 	queue := ruststream_internal.queue_found(relation);
 	PERFORM ruststream_internal.check_queue(queue);
-	PERFORM ruststream_internal.check_caller(ARRAY[relation]);
+	PERFORM ruststream_internal.check_caller(relation);
 	IF queue.lock_key IS NOT NULL THEN
 		SELECT ruststream_internal.busy_keys(s) INTO busy_keys
 		FROM ruststream_internal.subscription AS s WHERE s.queue = relation LIMIT 1;
@@ -80,7 +80,7 @@ BEGIN
 		RETURN;
 	END IF;
 	s.handler_oid := ruststream_internal.handler_of(s);
-	PERFORM ruststream_internal.check_caller(ARRAY[s.queue]);
+	PERFORM ruststream_internal.check_caller(s.queue);
 	PERFORM ruststream_internal.check_deliverable(s, queue);
 	RETURN QUERY EXECUTE format('SELECT concat(q.%1$I), %2$s::bigint, %3$s, %4$s::json
 		FROM (SELECT * FROM (SELECT * FROM %5$s AS q WHERE %6$s LIMIT 10000) AS q ORDER BY q.%1$I DESC LIMIT 100) AS q',

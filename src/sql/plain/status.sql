@@ -35,7 +35,7 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	PERFORM ruststream_internal.check_superuser(
-		ruststream_internal.owner(), ARRAY[s.queue], s.handler_oid);
+		ruststream_internal.owner(), s.queue, s.handler_oid);
 	IF ruststream_internal.recall(s.id, 'checked') IS DISTINCT FROM ruststream_internal.fingerprint(s, queue) THEN
 		s.handler_oid := ruststream_internal.handler_of(s);
 		PERFORM ruststream_internal.check_deliverable(s, queue);

@@ -335,7 +335,7 @@ DECLARE
 	missing pg_catalog.record;
 BEGIN
 	PERFORM ruststream_internal.check_queue(queue);
-	PERFORM ruststream_internal.check_superuser(owner, ARRAY[s.queue], s.handler_oid);
+	PERFORM ruststream_internal.check_superuser(owner, s.queue, s.handler_oid);
 	PERFORM ruststream_internal.check_subscription(s, queue);
 	IF s.handler = '' THEN
 		PERFORM ruststream_internal.check_claimable(s, queue);

@@ -466,7 +466,7 @@ BEGIN
 	IF holder.pid IS NOT NULL THEN
 		answer := ruststream_internal.locked('table_locked', holder.pid, holder.label);
 	ELSE
-		PERFORM ruststream_internal.check_caller(ARRAY[queue]);
+		PERFORM ruststream_internal.check_caller(queue);
 		answer := ruststream_internal.explain(found_queue, concat(id));
 	END IF;
 	cause := answer[1];

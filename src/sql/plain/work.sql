@@ -346,7 +346,7 @@ BEGIN
 		is_due := true;
 		BEGIN
 			IF is_superuser THEN
-				PERFORM ruststream_internal.check_caller(ARRAY[s.queue]);
+				PERFORM ruststream_internal.check_caller(s.queue);
 			END IF;
 			IF s.is_current THEN
 				EXECUTE 'SELECT ruststream_internal.poll_' || s.id || '($1)' INTO is_due USING s.path;
@@ -398,7 +398,7 @@ DECLARE
 BEGIN
 	CALL ruststream_internal.refuse_block('work');
 	PERFORM ruststream_internal.refuse_read_only('work');
-	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller('{}');
+	PERFORM ruststream_internal.require('duration', duration, interval '0'), ruststream_internal.check_caller(NULL);
 	IF subscription IS NOT NULL THEN
 		named := (ruststream_internal.begin_drain(subscription, NULL, path)).subscription_id;
 	END IF;

@@ -361,7 +361,7 @@ open_queue(Cancel *cancel, Oid relid)
 	/* As in publish, any other caller needs its own privileges and policies. */
 	cancel->role = GetUserId();
 	if (rs_may_be_superuser(cancel->role) || rs_owns_table(relid))
-		cancel->role = rs_role_for_table(relid, InvalidOid);
+		cancel->role = rs_role_for_table(relid);
 }
 
 /* Give the id the type of its column, and the spelling that deliveries use. */

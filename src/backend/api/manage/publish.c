@@ -429,7 +429,7 @@ insert_row(FunctionCallInfo fcinfo, const Publisher *publisher)
 	 * as that owner.  Any other caller needs its own privileges and policies, as with an INSERT.
 	 */
 	if (rs_may_be_superuser(role) || rs_owns_table(queue))
-		role = rs_role_for_table(queue, InvalidOid);
+		role = rs_role_for_table(queue);
 	is_confined = rs_must_confine(role);
 	if (is_confined)
 	{

@@ -123,7 +123,7 @@ rs_sql_redrive(PG_FUNCTION_ARGS)
 	LockRelationOid(queue.relid, RowExclusiveLock);
 	statements = write_statements(&queue, id != NULL, fcinfo->args[2]);
 
-	role = rs_role_for_table(queue.relid, InvalidOid);
+	role = rs_role_for_table(queue.relid);
 	if (rs_must_confine(role))
 		rs_fire_deferred_constraints();
 	rs_become_confined(role, &caller);
