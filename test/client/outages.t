@@ -77,7 +77,7 @@ shows('orders', qr/orders\s+locked.*\b$blocker\b.*task 2/s, 'a lock blocks, and 
 shows('orders/2', qr/Task 2.*\b$blocker\b/s, '.. also for a task that waits behind it');
 shows(
 	'',
-	qr/4 subscriptions need attention.*thumbnails.*exports\s+behind.*mails/s,
+	qr/4 subscriptions need attention.*the bank refused.*thumbnails.*exports\s+behind.*mails/s,
 	'the overview begins with the outages');
 is(color($_), 'red', "$_ is red") for qw(payments report orders thumbnails);
 is(color('exports'), 'amber', 'a subscription that is behind is a warning');

@@ -101,7 +101,7 @@ ok(index($text, "no address in $evil") >= 0, '.. and its errors, as they are');
 ok(index($text, '"wrong": "' . $evil =~ s/"/\\"/gr) >= 0, '.. and payloads');
 unlike($text, qr/NaN|undefined/, '.. and times, also west of Greenwich');
 like($text, qr/3 times/, '.. grouped by their error');
-like($text, qr/max_attempts\s*1/, '.. and its settings');
+like($text, qr/max_attempts\s*1.*retention\s*1 day/s, '.. and its settings');
 unlike($text, qr/lease|coalescing|max_commit_wait|_column/, '.. but only those that apply');
 like(
 	$browser->value(q{document.querySelector('[data-key=Failures] details').textContent}),

@@ -424,9 +424,10 @@ function subject(row) {
 /* Show a subscription in the overview.  The explanation of a problem is long, so it gets a line of its own. */
 function subscriptionRow(row) {
 	const hasProblem = ['ill', 'late'].includes(health(row));
+	const problem = row.state === 'failing' && row.last_error ? `last error: ${row.last_error}` : row.explanation;
 	return h('a', {class: 'row ' + health(row), href: '#' + encodeURIComponent(row.subscription), 'data-key': 'row ' + row.subscription},
 		h('div', {class: 'name'}, h('b', {}, row.subscription), h('span', {}, `${row.state} · `, row.next_time || hasProblem ? subject(row) : row.explanation ?? subject(row))),
-		chart(row), ...metrics(row), hasProblem && h('p', {class: 'problem'}, row.explanation), progressPart(row));
+		chart(row), ...metrics(row), hasProblem && h('p', {class: 'problem'}, problem), progressPart(row));
 }
 
 /* Say in one line whether something needs attention. */
@@ -480,7 +481,7 @@ const failure = (one, noun) => h('li', {}, errorParts(one),
 /* ---------------------------------------------------------------- tasks */
 
 const hasEnded = state => state === 'dead' || ENDS.includes(state);
-const TASK_CLASSES = new Map([['dead', 'ill'], ['completed', 'well'], ['running', 'well']]);
+const TASK_CLASSES = new Map([['dead', 'ill'], ['completed', 'well']]);
 const taskState = state => h('span', {class: 'state ' + (TASK_CLASSES.get(state) ?? 'idle')}, state);
 
 function taskTime(one) {
@@ -520,7 +521,7 @@ function deadActions(list, name) {
 	if (checked.length === 0 && !list.ids)
 		return button('Redrive all', 'redrive', name);
 	const [ids, words] = checked.length > 0 ? [checked, `${checked.length} selected`] : [list.ids, `these ${number(list.ids.length)}`];
-	return overview.allows_actions && [['Redrive', 'redrive'], ['Cancel', 'cancel']].map(([verb, action]) =>
+	return [['Redrive', 'redrive'], ['Cancel', 'cancel']].map(([verb, action]) =>
 		h('button', {'data-action': action, 'data-name': name, 'data-ids': JSON.stringify(ids), disabled: progress !== null}, `${verb} ${words}`));
 }
 
@@ -551,13 +552,13 @@ function tasksPart(row, more, name) {
 		h('div', {class: 'tabs states'}, STATES.map(state => tab(`${state} ${count(row, state)}`, state)), ends.map(state => tab(state, state))),
 		choice.error !== undefined && h('p', {class: 'answer facts', 'data-key': 'same'}, `Only dead tasks with an error like: ${choice.error}`),
 		listNote(list),
+		overview.allows_actions && choice.state === 'dead' && list?.tasks?.length > 0 &&
+			h('div', {class: 'tabs answer', 'data-key': 'actions'}, deadActions(list, name)),
 		list?.tasks && h('ul', {class: 'tasks', 'data-key': 'tasks'}, list.tasks.map(listedTask)),
-		list?.tasks && h('div', {class: 'bar', 'data-key': 'actions'},
-			h('div', {class: 'tabs'}, choice.state === 'dead' && list.tasks.length > 0 && deadActions(list, name)),
-			(skip > 0 || list.hasMore) && h('div', {class: 'tabs pages'},
-				chooser('Previous', {...choice, skip: skip - PAGE}, {disabled: skip === 0}),
-				h('span', {class: 'facts'}, `page ${skip / PAGE + 1}`),
-				chooser('Next', {...choice, skip: skip + PAGE}, {disabled: !list.hasMore}))));
+		list?.tasks && (skip > 0 || list.hasMore) && h('div', {class: 'tabs pages', 'data-key': 'pages'},
+			chooser('Previous', {...choice, skip: skip - PAGE}, {disabled: skip === 0}),
+			h('span', {class: 'facts'}, `page ${skip / PAGE + 1}`),
+			chooser('Next', {...choice, skip: skip + PAGE}, {disabled: !list.hasMore})));
 }
 
 /* Replace tasksPart for a role that cannot list tasks. */
@@ -595,7 +596,7 @@ function taskPage(name, id) {
 				state === 'dead' && button('Redrive', 'redrive', name, id),
 				exists && !ENDS.includes(state) && button('Cancel task', 'cancel', name, id))),
 		story && h('div', {class: 'notice story', role: 'status', 'data-key': 'story'},
-			h('p', {}, story.error ?? story.explanation), story.remedy && h('pre', {}, story.remedy)),
+			h('p', {}, story.error ?? story.explanation), story.remedy && [h('p', {class: 'answer facts'}, 'Remedy'), h('pre', {}, story.remedy)]),
 		h('div', {class: 'columns even', 'data-key': 'columns'},
 			historyPart(task, failures),
 			(task.state || error) && section('Payload', task.state ? h('pre', {}, task.payload || 'no payload') : h('p', {}, error),
@@ -623,8 +624,9 @@ function setting([name, value], times = []) {
 
 function schedule(one, name) {
 	return section('Schedule',
-		h('p', {}, `${one.schedule} (${one.time_zone})`, one.next_time && [` · next ${new Date(zoned(one.next_time)).toLocaleString()}, `, when(one.next_time)],
-			one.result && ` · ${one.result} `, one.last_time && when(one.last_time)),
+		h('p', {class: 'message'}, `${one.schedule} (${one.time_zone})`),
+		one.result && h('p', {}, `Last run: ${one.result} `, one.last_time && when(one.last_time)),
+		one.next_time && h('p', {}, `Next run: ${new Date(zoned(one.next_time)).toLocaleString()}, `, when(one.next_time)),
 		button('Run now', 'run', name));
 }
 

@@ -4,7 +4,7 @@ SELECT jsonb_build_object(
 	'keeps_ended', s.queue_settings ? 'processed_at_column',
 	'has_outcome', s.queue_settings ? 'outcome_column',
 	'times', ARRAY(SELECT o.name FROM ruststream_internal.options() AS o WHERE o.type = 'interval'),
-	'settings', (to_jsonb(s) || (
+	'settings', (to_jsonb(s) || jsonb_build_object('retention', s.queue_settings -> 'retention') || (
 		SELECT jsonb_object_agg(o.name, extract(epoch FROM (to_jsonb(s) ->> o.name)::interval))
 		FROM ruststream_internal.options() AS o WHERE o.type = 'interval'))
 		-- Remove the settings that have no effect on this subscription.
@@ -12,7 +12,8 @@ SELECT jsonb_build_object(
 		- CASE
 			WHEN s.kind IN ('change', 'view') THEN ARRAY['queue'] || ARRAY(
 				SELECT o.name FROM ruststream_internal.options() AS o WHERE 'on_change' <> ALL (o.functions))
-			WHEN s.kind = 'schedule' THEN '{queue, group_name, on_decode_error}' ELSE '{}' END::text[]
+			WHEN s.kind = 'schedule' THEN '{queue, group_name, dead_letter, on_decode_error}'
+			ELSE '{}' END::text[]
 		- CASE WHEN s.kind = 'view' THEN '{handler}' ELSE '{}' END::text[]
 		- CASE WHEN s.kind = 'queue' AND s.handler IS NULL
 			THEN '{workers, transactional, on_decode_error}' ELSE '{}' END::text[]
