@@ -95,5 +95,14 @@ SELECT ruststream.derive('part', 'texts', '{id}', workers => 0), ruststream.atta
 SELECT ruststream.subscribe('parted', 'parted', NULL);
 SELECT ruststream.unsubscribe('part'), ruststream.detach_queue('parted');
 
+--
+-- A queue with a retention does not become a derived table, and the view cannot supply the outcome.
+--
+SELECT ruststream.attach_queue('part', 'id', processed_at_column => 'done', retention => '1 day'), ruststream.subscribe('part', 'part', NULL);
+SELECT ruststream.derive('parted', 'texts', '{id}', workers => 0);
+SELECT ruststream.attach_queue('part', 'id', processed_at_column => 'done', outcome_column => 'topic');
+SELECT ruststream.derive('parted', 'texts', '{id}', workers => 0);
+SELECT ruststream.detach_queue('part');
+
 SELECT ruststream.unsubscribe('vec'), ruststream.detach_queue('vec');
 DROP SCHEMA rs_slow CASCADE;

@@ -78,7 +78,7 @@ sub deliver
 
 	sql("SELECT ruststream.reset_stats('locked'); INSERT INTO locked (payload, published_at, retry_after) VALUES ($values)"
 	);
-	wait_until($node, 'SELECT NOT EXISTS (SELECT FROM locked)');
+	wait_until_empty($node, 'locked');
 	return hours('locked', 'waiting');
 }
 
