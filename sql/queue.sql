@@ -288,6 +288,6 @@ SELECT attached();
 RESET ROLE;
 SET client_min_messages = warning;
 DROP OWNED BY queue_owner CASCADE;
-SELECT count(*) AS queues FROM ruststream_internal.queue;
+SELECT count(*) AS queues FROM ruststream_internal.queue WHERE relation <> 'ruststream.schedule'::regclass;
 
 DROP ROLE queue_owner, queue_stranger;

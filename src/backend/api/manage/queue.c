@@ -620,8 +620,7 @@ create_history_indexes(Oid relid, const RsRow *row)
 
 	if (commands.isnull)
 		return;
-	/* IS DISTINCT FROM cannot name the schema of its operator.  Event triggers may need the rest.
-	 */
+	/* The predicates must get the built-in operators.  Event triggers may need the old path. */
 	if (fetch_search_path(false) != NIL)
 		path = psprintf("pg_catalog, %s", namespace_search_path);
 	nest_level = NewGUCNestLevel();
