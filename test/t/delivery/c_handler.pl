@@ -40,7 +40,8 @@ wait_for(
 	'the workers of the paused subscriptions exit');
 $node->safe_psql('postgres', q{SELECT ruststream.alter_subscription('jobs', workers => 0), ruststream.resume('jobs')});
 $node->safe_psql('postgres', q{CALL ruststream.drain('jobs')});
-is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs WHERE processed_at IS NULL'), '0', 'drain has delivered the task');
+is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs WHERE processed_at IS NULL'),
+	'0', 'drain has delivered the task');
 is($node->safe_psql('postgres', 'SELECT count(*) FROM noted'), '1', 'the writes of the failed handler are undone');
 
 # Each task notes its worker.  The first one fills 30 MB of shared buffers, which must not count.

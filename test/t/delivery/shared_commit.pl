@@ -123,11 +123,16 @@ wait_until($node, $at_gate);
 is(sql('SELECT id FROM ruststream.running_delivery'), '3', 'running_delivery shows the third row only');
 is(sql('SELECT count(*) FROM effect'), '0', 'the first two deliveries are not committed yet');
 is(counters(), $counted, 'the first two deliveries are not counted yet');
-is(sql('SELECT count(*) FROM (SELECT FROM tasks WHERE processed_at IS NULL FOR UPDATE SKIP LOCKED) AS t'), '0', 'all five tasks are locked');
+is(sql('SELECT count(*) FROM (SELECT FROM tasks WHERE processed_at IS NULL FOR UPDATE SKIP LOCKED) AS t'),
+	'0', 'all five tasks are locked');
 sql("SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE backend_type = 'ruststream worker'");
-wait_for($node, 'SELECT count(*) = 1 FROM tasks WHERE processed_at IS NULL', 'one task remains after a delivery was cancelled');
+wait_for(
+	$node,
+	'SELECT count(*) = 1 FROM tasks WHERE processed_at IS NULL',
+	'one task remains after a delivery was cancelled');
 is(sql($sharing), '1 2 4 5', 'the other deliveries share a commit');
-is(sql('SELECT id, attempt, retry_after > now() FROM tasks WHERE processed_at IS NULL'), '3|2|t', 'the cancelled task is retried later');
+is(sql('SELECT id, attempt, retry_after > now() FROM tasks WHERE processed_at IS NULL'),
+	'3|2|t', 'the cancelled task is retried later');
 is(sql(q{SELECT id, sqlstate FROM ruststream.failure}), '3|57014', 'the cancelled delivery is recorded once');
 # The worker counts deliveries after their commit, so let it exit first.
 end();

@@ -78,7 +78,9 @@ my $errors = 0;
 foreach my $round (1 .. 10)
 {
 	start_writers()->finish;
-	poll_until($node, 'SELECT NOT EXISTS (SELECT FROM row_lock WHERE processed_at IS NULL) AND NOT EXISTS (SELECT FROM lease WHERE processed_at IS NULL)');
+	poll_until($node,
+		'SELECT NOT EXISTS (SELECT FROM row_lock WHERE processed_at IS NULL) AND NOT EXISTS (SELECT FROM lease WHERE processed_at IS NULL)'
+	);
 	$errors += ask($wrong);
 }
 is($errors, 0, 'after each round, all numbers are correct');

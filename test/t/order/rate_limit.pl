@@ -165,7 +165,9 @@ sql($setup);
 compete('leases', "form => 'lease'", 'workers => 0', ('ruststream.drain', 'claim_all') x 4);
 test_waiting();
 like(
-	error_of(q{SELECT ruststream.subscribe('locks', ruststream.create_queue('locks', retention => '0'), NULL, rate_limit => 1)}),
+	error_of(
+		q{SELECT ruststream.subscribe('locks', ruststream.create_queue('locks', retention => '0'), NULL, rate_limit => 1)}
+	),
 	qr/rate_limit needs the extension.*HINT/s,
 	'plain: row locks are refused');
 
