@@ -154,7 +154,7 @@ CALL try('bare apart', '{"do": "error"}', NULL);
 -- the key is held while the handler runs, and released afterwards
 CREATE FUNCTION key_of(key text) RETURNS bigint LANGUAGE sql RETURN hashtextextended(key, 0);
 CREATE VIEW held AS SELECT count(*) AS held FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid();
-CALL try('full', '{"do": "ack", "sql": "DO $d$ BEGIN ASSERT (SELECT (classid::bigint << 32) | objid::bigint = rs_keys.key_of($$keys-1$$) FROM pg_locks WHERE locktype = $$advisory$$ AND pid = pg_backend_pid()); END $d$"}');
+CALL try('full', '{"do": "ack", "sql": "DO $d$ BEGIN ASSERT (SELECT (classid::bigint << 32) | objid::bigint = rs_keys.key_of($$keys-1$$) FROM pg_locks WHERE locktype = $$advisory$$ AND objsubid = 1 AND pid = pg_backend_pid()); END $d$"}');
 SELECT held FROM held;
 
 -- a handler that releases the key loses its row, unless the session has locked the key a second time

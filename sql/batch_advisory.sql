@@ -30,7 +30,7 @@ LANGUAGE sql AS $$
 $$;
 CREATE FUNCTION perform(command text) RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE command; END $$;
 CREATE FUNCTION keys_held() RETURNS bigint
-LANGUAGE sql AS $$ SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() $$;
+LANGUAGE sql AS $$ SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1 AND pid = pg_backend_pid() $$;
 CREATE FUNCTION handle(jobs jobs[]) RETURNS ruststream.outcome[]
 LANGUAGE plpgsql AS $$
 BEGIN

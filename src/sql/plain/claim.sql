@@ -230,8 +230,10 @@ BEGIN
 	IF s.fair THEN
 		PERFORM ruststream_internal.advance_round(s, queue, state.deliveries);
 	END IF;
-	-- This lock shows ruststream.why that the session is a worker.
+	-- These locks show ruststream.why that the session is a worker, and workers() its first task, as in handle().
 	PERFORM pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0)),
+		pg_try_advisory_xact_lock_shared(
+			hashtext('ruststream.running'), hashtext(concat(s.id, ' ', (state.deliveries[1]).id))),
 		ruststream_internal.store_session(s, state,
 			claimed || (SELECT jsonb_object_agg(d.id, jsonb_strip_nulls(ruststream_internal.utc_json(d)))
 				FROM unnest(state.deliveries) AS d));

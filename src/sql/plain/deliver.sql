@@ -53,11 +53,12 @@ AS $$
 DECLARE
 	cursor pg_catalog.text;
 BEGIN
-	-- A lease does not name its session, so this lock tells workers() who runs the task.
-	IF (deliveries[1]).lease IS NOT NULL THEN
-		PERFORM pg_try_advisory_xact_lock_shared(
-			hashtextextended(format('ruststream.lease %s %s', subscription_id, (deliveries[1]).id), 0));
-	END IF;
+	/*
+	 * This lock tells workers() who runs the task.  A lease does not name its session, and pg_locks does not show who
+	 * has locked a row in a subtransaction that has ended.
+	 */
+	PERFORM pg_try_advisory_xact_lock_shared(
+		hashtext('ruststream.running'), hashtext(concat(subscription_id, ' ', (deliveries[1]).id)));
 	EXECUTE format('SELECT ruststream_internal.handle_%s($1, $2, $3, $4)', subscription_id)
 		INTO deliveries USING deliveries, ends, state.traces, state.path;
 	-- A handler's SET would outlast the SET clauses of our functions.

@@ -549,8 +549,10 @@ BEGIN
 					AS r (id text, attempt bigint, lease timestamptz, key bigint, locker xid)
 				LEFT JOIN pg_locks AS l ON l.granted AND l.pid <> pg_backend_pid() AND (l.transactionid = r.locker
 					OR l.locktype = 'advisory' AND l.objsubid = 1
-						AND (l.classid::bigint << 32) | l.objid::bigint = coalesce(r.key,
-							hashtextextended(format('ruststream.lease %s %s', (one.s).id, r.id), 0)))
+						AND (l.classid::bigint << 32) | l.objid::bigint = r.key
+					OR l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid = hashtext('ruststream.running')::oid
+						AND l.objid = hashtext(concat((one.s).id, ' ', r.id))::oid
+						AND l.database = (SELECT d.oid FROM pg_database AS d WHERE d.datname = current_database()))
 				LEFT JOIN pg_stat_activity AS a ON a.pid = l.pid
 			WHERE l.pid IS NOT NULL OR r.lease > clock_timestamp();
 	END LOOP;
