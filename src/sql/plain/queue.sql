@@ -648,10 +648,9 @@ BEGIN
 	IF queue.partition_key_column IS NOT NULL AND NOT ruststream_internal.has_delay_index(queue) THEN
 		EXECUTE ruststream_internal.delay_index(queue.relation);
 	END IF;
-	missing := ruststream_internal.history_index_commands(queue);
-	IF missing IS NOT NULL THEN
+	FOREACH missing IN ARRAY coalesce(ruststream_internal.history_index_commands(queue), '{}') LOOP
 		EXECUTE missing;
-	END IF;
+	END LOOP;
 	queue.retention := ruststream_internal.longer_retention(ruststream_internal.queue_of(queue.relation), queue);
 	PERFORM ruststream_internal.attach(queue);
 	RETURN queue.relation;

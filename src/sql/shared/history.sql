@@ -82,14 +82,14 @@ END $$;
  * pruning even without a retention, so that setting one later needs no index build on a large table.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.history_index_commands(queue ruststream_internal.queue)
-RETURNS text
+RETURNS text[]
 LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	queue.retention := '0';
-	RETURN (SELECT string_agg(format('CREATE %sINDEX ON %s %s',
-			CASE m.purpose WHEN 'unique' THEN 'UNIQUE ' END, queue.relation, m.definition), '; ')
+	RETURN (SELECT array_agg(format('CREATE %sINDEX ON %s %s',
+			CASE m.purpose WHEN 'unique' THEN 'UNIQUE ' END, queue.relation, m.definition))
 		FROM ruststream_internal.missing_history_indexes(queue) AS m);
 END $$;
 

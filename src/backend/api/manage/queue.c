@@ -32,6 +32,7 @@
 #include "funcapi.h"
 #include "parser/parse_func.h"
 #include "storage/lmgr.h"
+#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/datum.h"
 #include "utils/fmgroids.h"
@@ -617,6 +618,8 @@ create_history_indexes(Oid relid, const RsRow *row)
 	NullableDatum commands = rs_call_as_extension("history_index_commands", 1, &description);
 	const char *path = "pg_catalog";
 	int nest_level;
+	Datum *texts;
+	int count;
 
 	if (commands.isnull)
 		return;
@@ -626,7 +629,11 @@ create_history_indexes(Oid relid, const RsRow *row)
 	nest_level = NewGUCNestLevel();
 	(void) set_config_option("search_path", path, PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SAVE, true,
 							 0, false);
-	rs_execute_as_caller(TextDatumGetCString(commands.value));
+	/* Citus sends the whole text of a command to its nodes, so execute each one separately. */
+	deconstruct_array(DatumGetArrayTypeP(commands.value), TEXTOID, -1, false, TYPALIGN_INT, &texts,
+					  NULL, &count);
+	for (int i = 0; i < count; i++)
+		rs_execute_as_caller(TextDatumGetCString(texts[i]));
 	AtEOXact_GUC(true, nest_level);
 	commands = rs_call_as_extension("history_index_commands", 1, &description);
 	rs_require_same(commands.isnull, rs_relation_label(relid));
