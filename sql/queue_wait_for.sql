@@ -29,6 +29,7 @@ SELECT ruststream.publish('jobs', '1', 'mail', priority => 1);
 CALL ruststream.wait_for('mail', '0');
 
 -- These errors come without a wait.
+TRUNCATE jobs;
 SELECT ruststream.pause('mail');
 CALL ruststream.wait_for('mail', '1 h');
 SELECT ruststream.resume('mail');

@@ -41,13 +41,13 @@
  */
 extern RsDelivered rs_deliver(RsEngine *engine, int64 max_rows);
 
+/* ---------------------------------------------------------------- engine.c */
+
 /*
  * True during a delivery.  A session has only one at a time, but user code runs in all of its
  * steps: in policies, domains and deferred triggers as well as in the handler.
  */
 extern bool rs_is_delivering;
-
-/* ---------------------------------------------------------------- engine.c */
 
 extern void rs_engine_init(RsEngine *engine, const RsSession *session, int32 subscription_id,
 						   MemoryContext parent);

@@ -25,6 +25,8 @@
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
 
+bool rs_is_delivering = false;
+
 static const RsForm *const forms[RS_FORM_COUNT] = {
 	[RS_FORM_ROW_LOCK] = &rs_row_lock_form,
 	[RS_FORM_LEASE] = &rs_lease_form,

@@ -198,7 +198,7 @@ try_to_delete(Step *step, int (*function)(Step *step))
 static bool
 delete_each(Step *step)
 {
-	/* If the statement fails without any row, as without the privilege, no row is at fault. */
+	/* If the statement fails without any row, as in a statement trigger, no row is at fault. */
 	step->count = 0;
 	if (step->result.found == 0 || !try_to_delete(step, delete_rows))
 		return false;

@@ -91,7 +91,7 @@ BEGIN
 		problem := CASE WHEN (whole.error).code <> '55P03' THEN problem END;
 		RETURN;
 	ELSIF problem IS NOT NULL THEN
-		-- If the statement fails without any row, as without the privilege, no row is at fault.
+		-- If the statement fails without any row, as in a statement trigger, no row is at fault.
 		one := ruststream_internal.try_to_delete(path, NULL, deleting, '{}');
 		IF (one.error).code IS NOT NULL THEN
 			RETURN;

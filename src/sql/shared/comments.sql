@@ -35,7 +35,8 @@ COMMENT ON FUNCTION ruststream.definitions IS 'the statements that define your q
 COMMENT ON FUNCTION ruststream.schedule IS 'run a function at the times of a cron expression, or at an interval';
 COMMENT ON FUNCTION ruststream.run_now IS 'run the function of a schedule once more, now';
 COMMENT ON FUNCTION ruststream.unschedule IS 'delete a schedule';
-COMMENT ON FUNCTION ruststream.publish(regclass, jsonb, text, integer, interval, jsonb, anycompatible, timestamptz, text)
+COMMENT ON FUNCTION ruststream.publish(regclass,
+		jsonb, text, integer, interval, jsonb, anycompatible, timestamptz, text)
 	IS 'add a task to a queue, in the caller''s transaction; returns its id';
 COMMENT ON FUNCTION ruststream.publish(ruststream_internal.queue_name,
 		json, text, integer, interval, jsonb, anycompatible, timestamptz, text)

@@ -53,11 +53,16 @@ for my $name (qw(plain postgres))
 	like(warnings_of($task), qr/lock timeout/, "$name: pruning gives way to a lock");
 	$other->query_safe('COMMIT');
 
-	sql(q{REVOKE DELETE ON jobs FROM app; SELECT ruststream.resume('jobs')});
+	sql(<<'SQL');
+CREATE FUNCTION tidy() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN DELETE FROM receipt; RETURN NULL; END';
+CREATE TRIGGER tidy AFTER DELETE ON jobs EXECUTE FUNCTION tidy();
+REVOKE DELETE ON receipt FROM app;
+SELECT ruststream.resume('jobs');
+SQL
 	like(warnings_of($task), qr/permission denied/, "$name: a missing privilege is reported");
 	is(sql(q{SELECT count(*) FROM jobs WHERE outcome = 'completed'}), '7', "$name: all tasks have completed");
 
-	sql(q{GRANT DELETE ON jobs TO app; SELECT ruststream.resume('jobs')});
+	sql(q{GRANT DELETE ON receipt TO app; SELECT ruststream.resume('jobs')});
 	sql("SET default_transaction_isolation = 'repeatable read'; $task $task");
 	is(sql($left), '0', "$name: pruning goes on after the fix, also at repeatable read");
 
