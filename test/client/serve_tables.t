@@ -106,6 +106,7 @@ sub check
 	$browser->value('void (window.confirm = () => true)');
 	press('[data-action=cancel][data-id="1"]');
 	shows('Reason: cancelled on the web page', "$engine: cancel");
+	is($ids->(state => 'cancelled'), 1, "$engine: .. which the list shows");
 	$browser->go("$place#mailer/4");
 	shows('Task 4 was completed', "$engine: .. and the next task runs");
 

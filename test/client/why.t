@@ -145,6 +145,7 @@ sub check_tasks
 	remedy('mail', $id, qr/^discarded: .* at 20.*, after 1 attempt\./);
 	command('cancel', 'mail', add('mail'), '--reason', 'a mistake');
 	is_cured('mail', $id, qr/^cancelled: .* at 20[^,]* Reason: a mistake\./);
+	remedy('mail', $id, qr/^completed: (?!.*mistake)/);
 	remedy('mail', add('mail', done => $later), qr/^completed: /);
 	remedy('mail', add('mail', outcome => "'dead'"), qr/^no_workers: /);
 

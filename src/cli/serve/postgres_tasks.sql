@@ -96,9 +96,10 @@ SELECT CASE
 	ELSE jsonb_build_object('choice', q.choice, 'list', format($$
 		SELECT to_jsonb(t) || jsonb_build_object(
 			'attempts', t.attempts - (NOT (%L AND t.state IN ('completed', 'discarded', 'dead')))::integer,
-			'reason', left(coalesce(t.reason, CASE WHEN t.state NOT IN ('completed', 'cancelled') THEN (
-				SELECT jsonb_object_agg(f.id, f.message ORDER BY f.at) FROM ruststream.failure AS f
-				WHERE f.subscription = %L AND f.id IS NOT NULL) ->> t.id END), 1000))
+			'reason', left(CASE t.state WHEN 'completed' THEN NULL WHEN 'cancelled' THEN t.reason ELSE coalesce(
+				t.reason,
+				(SELECT jsonb_object_agg(f.id, f.message ORDER BY f.at) FROM ruststream.failure AS f
+					WHERE f.subscription = %L AND f.id IS NOT NULL) ->> t.id) END, 1000))
 		FROM (
 			SELECT %s::text AS id, %s AS state, %s::numeric AS attempts, left(%s, %L) AS payload,
 				%s AS reason, left(%s, 200) AS origin, %s::timestamptz AS published, %s::timestamptz AS due,

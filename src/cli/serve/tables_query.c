@@ -276,7 +276,10 @@ tables_describe(const rs_plan *plan, json_t *task, const json_t *failure)
 	const char *state = text_of(task, "state");
 	const char *reason = text_of(headers, "ruststream-reason");
 
-	if (reason == NULL && !is_equal(state, "completed") && !is_equal(state, "cancelled"))
+	/* A task that was reopened by hand still has the reason of its earlier end. */
+	if (is_equal(state, "completed"))
+		reason = NULL;
+	else if (reason == NULL && !is_equal(state, "cancelled"))
 		reason = text_of(failure, "message");
 	json_object_set_new(task, "reason", json_string(reason));
 	json_object_set_new(task, "origin", json_string(text_of(headers, "ruststream-origin-group")));

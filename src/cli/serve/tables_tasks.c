@@ -127,8 +127,12 @@ condition_of(tables *me, const rs_plan *plan, const json_t *choice, const char *
 	if (is_equal(state, "ready") || is_equal(state, "waiting") || is_equal(state, "running"))
 		return rs_print(&me->arena, IN_GROUP " AND " IS_OPEN " AND %s = '%s'" CLAIM_ORDER,
 						state_of_row, state);
+	if (is_equal(state, "completed"))
+		return IN_EITHER_GROUP " AND " HAS_ENDED " AND " OUTCOME " = 'completed'" NEWEST_FIRST;
+	/* The other ends are rare, so they need the index on the outcome. */
 	return rs_print(&me->arena,
-					IN_EITHER_GROUP " AND " HAS_ENDED " AND " OUTCOME " = '%s'" NEWEST_FIRST,
+					IN_EITHER_GROUP " AND " HAS_ENDED " AND [!outcome:FALSE]"
+									"[outcome:{outcome} = '%s' ORDER BY {processed_at} DESC]",
 					state);
 }
 
