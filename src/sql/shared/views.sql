@@ -52,7 +52,6 @@ SELECT s.name AS subscription, s.kind, s.queue, s.owner,
 		FROM ruststream_internal.subscription AS l
 		WHERE l.id = s.id AND l.rate_limit IS NOT NULL AND d.ready > w.running
 			AND u.answer[1] IN ('running', 'external', 'behind')), u.answer[2]),
-		CASE WHEN d.capped AND d.ready IS NOT NULL OR x.is_partial THEN 'counts are lower bounds' END,
 		'not counted: ' || d.uncounted), '') AS explanation,
 	coalesce(c.workers, 0) + coalesce(x.workers, 0) AS workers,
 	s.workers AS workers_wanted,
@@ -210,7 +209,10 @@ GROUP BY 1;
 -- The columns that say whether all is well.  They fit in 120 characters if the explanation has at most 30.
 CREATE OR REPLACE VIEW ruststream.status WITH (security_barrier) AS
 SELECT s.subscription, s.state, s.ready, s.waiting, s.running, s.dead, s.oldest::interval(1) AS oldest,
-	s.explanation, s.last_error
+	-- The backfill of a view is also capped, but not because of the limit.
+	CASE WHEN s.capped AND s.ready IS NOT NULL AND (s.kind NOT IN ('change', 'view') OR s.ready + s.waiting >= 10000)
+		THEN concat_ws('; ', s.explanation, 'counts are lower bounds') ELSE s.explanation END AS explanation,
+	s.last_error
 FROM ruststream_internal.full_status AS s;
 
 -- The counters of each subscription since stats_reset.  A percentile is that of the slowest node.

@@ -310,7 +310,8 @@ BEGIN
 	END IF;
 	id := ruststream_internal.follower(subscription);
 	subscription := ruststream_internal.unambiguous_name(subscription);
-	SELECT t.state, t.explanation INTO status FROM ruststream.status AS t WHERE t.subscription = $3;
+	SELECT t.state, t.explanation INTO status
+	FROM ruststream_internal.full_status AS t WHERE t.subscription = $3;
 	IF status.state IN ('copied', 'paused', 'locked', 'broken') THEN
 		cause := CASE status.state WHEN 'locked' THEN 'table_locked' ELSE status.state END;
 		explanation := format('Subscription %s is %s.',

@@ -141,7 +141,8 @@ DECLARE
 		SELECT v.name FROM ruststream_internal.visible_subscription AS v WHERE v.label = subscription);
 	s pg_catalog.record;
 BEGIN
-	SELECT t.state, t.explanation INTO s FROM ruststream.status AS t WHERE t.subscription = shown;
+	SELECT t.state, t.explanation INTO s
+	FROM ruststream_internal.full_status AS t WHERE t.subscription = shown;
 	-- A worker's report may be about a cause that has just been fixed, so it counts only at the timeout.
 	IF s.state = 'paused'
 		OR s.state = 'broken' AND (timeout IS NOT NULL OR (ruststream_internal.depth(id)).problem IS NOT NULL)

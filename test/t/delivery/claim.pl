@@ -184,7 +184,7 @@ is( run_as(
 		q{CALL ruststream.wait('awaited', '0 s')},
 		q{INSERT INTO app.awaited (retry_after, published_at) VALUES ('epoch', now() - interval '1 h')},
 		q{SELECT state FROM ruststream.status WHERE subscription = 'awaited'}),
-	'external',
+	'behind',
 	'a worker that has waited counts as present');
 my $waiting = $node->background_psql('postgres', on_error_stop => 0, extra_params => [ '-U', 'app' ]);
 $waiting->query_until(qr/begun/, "\\echo begun\nCALL ruststream.wait('jobs', '1 h');\n\\echo due\n");

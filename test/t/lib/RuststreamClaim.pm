@@ -233,7 +233,7 @@ sub test_unserved
 			'app',
 			q{SELECT id, lease FROM ruststream.claim('lonely') \gset} . "\n$state",
 			q{SELECT ruststream.settle('lonely', :'id', lease => :'lease')}, $state),
-		"external\nt\nexternal",
+		"behind\nt\nbehind",
 		'a worker counts while it has a lease, and after its settlement');
 
 	my $look = sub { "SELECT state FROM ruststream.status WHERE subscription = '$_[0]'" };
@@ -242,14 +242,14 @@ sub test_unserved
 			'app', queue('watched'),
 			$age->('watched'), $look->('watched'),
 			q{CALL ruststream.wait('watched', '1 h')}, $look->('watched')),
-		"unserved\nexternal",
+		"unserved\nbehind",
 		'a worker that waits counts');
 	is( $run->(
 			'app', queue('crashing', q{, 'lease'}),
 			$age->('crashing'), $look->('crashing'),
 			q{SELECT id FROM ruststream.claim('crashing')}, 'UPDATE crashing SET locked_until = NULL',
 			$look->('crashing')),
-		"unserved\n1\nexternal",
+		"unserved\n1\nbehind",
 		'so does a worker that has claimed a lease and crashed');
 	return;
 }

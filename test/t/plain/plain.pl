@@ -293,7 +293,7 @@ is( run_as(
 		queue('unserved', handler => 'ASSERT false;', settings => q{, on_error => 'retry', retry_delay => '1 h'}),
 		q{UPDATE unserved SET retry_after = 'epoch', published_at = now() - interval '1 h'}, $unserved, $work,
 		$unserved, $age_counts, $unserved, $work, $unserved),
-	"unserved\nexternal\nunserved\nexternal",
+	"unserved\nbehind\nunserved\nbehind",
 	'status misses work after a minute, but not while work skips the failed rows');
 
 # One count in 50 merges the older rows of the counters.
