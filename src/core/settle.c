@@ -164,8 +164,6 @@ is_last_attempt(const rs_policy *policy, int64_t attempt)
 static rs_operation
 operation_of(const rs_table *table, rs_outcome outcome, const rs_policy *policy)
 {
-	if (outcome == RS_OUTCOME_DEAD_LETTER && policy->dead_letter_is_table)
-		return RS_OP_MOVE_TABLE;
 	if (outcome == RS_OUTCOME_DEAD_LETTER && policy->dead_letter_in_place)
 		return RS_OP_END;
 	if (outcome == RS_OUTCOME_DISCARD && table->column[RS_ROLE_OUTCOME] != NULL &&

@@ -28,7 +28,6 @@ typedef struct rs_policy
 	bool transactional;         /* false: the handler's writes are kept, whatever it returns */
 	bool has_dead_letter;       /* there is a dead-letter group, or an outcome column */
 	bool dead_letter_in_place;  /* there is no such group, so a dead letter ends in its row */
-	bool dead_letter_is_table;  /* false: dead letters move to a group */
 	int max_attempts;           /* 0: no cap */
 	rs_backoff backoff;
 	int64_t retry_delay;     /* microseconds, the backoff's unit */

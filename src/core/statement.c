@@ -103,7 +103,7 @@ is_claim(rs_operation operation)
 
 rs_statement
 rs_statement_render(rs_dialect dialect, rs_operation operation, int index, const rs_table *table,
-					const rs_destination *destination, char *buffer, size_t size)
+					char *buffer, size_t size)
 {
 	const rs_catalogue *from = catalogues[dialect];
 	const char *const *variant;
@@ -114,7 +114,7 @@ rs_statement_render(rs_dialect dialect, rs_operation operation, int index, const
 
 	/* A statement that does not exist has an empty text. */
 	if (index < 0 || index >= rs_statement_count(dialect, operation, table))
-		return rs_template_render(dialect, table, destination, pieces, buffer, size);
+		return rs_template_render(dialect, table, pieces, buffer, size);
 
 	if (writes_lease)
 		pieces[count++] = from->before_lease;
@@ -128,7 +128,7 @@ rs_statement_render(rs_dialect dialect, rs_operation operation, int index, const
 			pieces[count++] = *variant;
 	if (writes_lease)
 		pieces[count++] = from->after_lease;
-	return rs_template_render(dialect, table, destination, pieces, buffer, size);
+	return rs_template_render(dialect, table, pieces, buffer, size);
 }
 
 rs_statement
@@ -137,7 +137,7 @@ rs_index_render(rs_dialect dialect, const rs_table *table, rs_index index, char 
 {
 	const char *pieces[] = {catalogues[dialect]->indexes[index], NULL};
 
-	return rs_template_render(dialect, table, /* destination */ NULL, pieces, buffer, size);
+	return rs_template_render(dialect, table, pieces, buffer, size);
 }
 
 bool

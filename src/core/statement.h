@@ -77,7 +77,6 @@
 	X(RS_OP_RELEASE, "release") /* lease form: retry a row by clearing its lease */                \
 	X(RS_OP_RETRY_AFTER, "retry_after")                                                            \
 	X(RS_OP_MOVE_GROUP, "move_group")                                                              \
-	X(RS_OP_MOVE_TABLE, "move_table")                                                              \
 	X(RS_OP_LIST_RUN, "list_run")         /* client: the ids of a row's run */                     \
 	X(RS_OP_END_OTHERS, "end_others")     /* end all rows of a run except the newest */            \
 	X(RS_OP_DELAY_OTHERS, "delay_others") /* .. or delay them like the newest */                   \
@@ -92,7 +91,6 @@
 	X(RS_OP_PRUNE, "prune")                     /* .. and delete them */                           \
 	X(RS_OP_DEPTH, "depth")                     /* count ready and waiting rows, to a limit */     \
 	X(RS_OP_DEPTH_DEAD_GROUP, "depth_dead_group")                                                  \
-	X(RS_OP_DEPTH_DEAD_TABLE, "depth_dead_table")                                                  \
 	X(RS_OP_CANCEL, "cancel") /* client: lock a task that can be cancelled, and end it */          \
 	X(RS_OP_IS_CANCELLED, "is_cancelled")       /* client: test whether a delivery must give up */ \
 	X(RS_OP_FIND_TASK, "find_task")             /* client: a row's id, group and attempt */        \
@@ -171,15 +169,6 @@ extern rs_parameter rs_ordering_group_parameter(const rs_table *table);
  */
 #define RS_MAX_PARAMETERS 48
 
-/* The dead-letter table, which some statements need in addition to the queue's description. */
-typedef struct rs_destination
-{
-	const char *schema; /* the dead-letter table, or NULL */
-	const char *name;
-	const char *const *columns; /* the columns that a move copies, including the id */
-	int column_count;
-} rs_destination;
-
 typedef struct rs_statement
 {
 	size_t length; /* of the whole statement, even if the buffer is too short */
@@ -200,13 +189,12 @@ extern int rs_statement_count(rs_dialect dialect, rs_operation operation, const 
 
 /*
  * Write statement number "index" of an operation into buffer.  The text is NUL-terminated if size
- * > 0, and names are always quoted.  "destination" may be NULL, except for operations on the
- * dead-letter table.  If the returned length is not smaller than size, the buffer was too small,
- * so call again with length + 1 bytes.  If the operation has no such statement, the text is empty.
+ * > 0, and names are always quoted.  If the returned length is not smaller than size, the buffer
+ * was too small, so call again with length + 1 bytes.  If the operation has no such statement, the
+ * text is empty.
  */
 extern rs_statement rs_statement_render(rs_dialect dialect, rs_operation operation, int index,
-										const rs_table *table, const rs_destination *destination,
-										char *buffer, size_t size);
+										const rs_table *table, char *buffer, size_t size);
 
 /* The indexes that the claims of a table may need. */
 typedef enum rs_index

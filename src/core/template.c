@@ -20,7 +20,6 @@ typedef struct rendering
 {
 	rs_dialect dialect;
 	const rs_table *table;
-	const rs_destination *destination;
 	char *buffer;
 	size_t size;
 	rs_statement statement; /* its length may exceed size */
@@ -84,31 +83,6 @@ put_qualified_name(rendering *out, const char *schema, const char *name)
 	put_name(out, schema);
 	put_text(out, ".");
 	put_name(out, name);
-}
-
-/*
- * Write the columns that a move copies, or their values.  Among the values, NULL replaces the
- * lease, and the newly computed headers replace the old ones.
- */
-static void
-put_destination_columns(rendering *out, bool as_values)
-{
-	const char *lease = out->table->column[RS_ROLE_LOCKED_UNTIL];
-	const char *headers = out->table->column[RS_ROLE_HEADERS];
-
-	for (int i = 0; i < out->destination->column_count; i++)
-	{
-		const char *column = out->destination->columns[i];
-
-		if (i > 0)
-			put_text(out, ", ");
-		if (as_values && lease != NULL && strcmp(column, lease) == 0)
-			put_text(out, "NULL");
-		else if (as_values && headers != NULL && strcmp(column, headers) == 0)
-			put_text(out, "ruststream_headers.ruststream_made");
-		else
-			put_name(out, column);
-	}
 }
 
 /*
@@ -464,12 +438,6 @@ put_placeholder(rendering *out, const char *placeholder)
 	}
 	else if (is_word(placeholder, length, "into"))
 		put_qualified_name(out, table->schema, table->name);
-	else if (is_word(placeholder, length, "dest"))
-		put_qualified_name(out, out->destination->schema, out->destination->name);
-	else if (is_word(placeholder, length, "columns"))
-		put_destination_columns(out, /* as_values */ false);
-	else if (is_word(placeholder, length, "moved"))
-		put_destination_columns(out, /* as_values */ true);
 	else if (is_word(placeholder, length, "key"))
 		put_key(out);
 	else if (is_word(placeholder, length, "partition"))
@@ -585,12 +553,12 @@ put_template(rendering *out, const char *cursor)
 }
 
 rs_statement
-rs_template_render(rs_dialect dialect, const rs_table *table, const rs_destination *destination,
-				   const char *const *pieces, char *buffer, size_t size)
+rs_template_render(rs_dialect dialect, const rs_table *table, const char *const *pieces,
+				   char *buffer, size_t size)
 {
 	rendering out = {.dialect = dialect,
 					 .table = table,
-					 .destination = destination,
+
 					 .buffer = buffer,
 					 .size = size};
 

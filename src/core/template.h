@@ -8,11 +8,6 @@
  *						description requires it
  *	{into}				the queue in INSERT and CREATE INDEX
  *	{bare}				the queue without its schema
- *	{dest}				the dead-letter table
- *	{columns}			the columns that a move copies, separated by commas
- *	{moved}				the values of these columns.  A lease becomes NULL, and headers
- *						come from ruststream_headers.ruststream_made, a column that the
- *						template must compute in a subquery
  *	{key}				the advisory key of the row with the alias ruststream_row
  *	{partition}			MySQL: the text that names the lock of the row's partition key,
  *						or of the row if it has no key
@@ -62,7 +57,6 @@
  * terminated if size > 0.
  */
 extern rs_statement rs_template_render(rs_dialect dialect, const rs_table *table,
-									   const rs_destination *destination, const char *const *pieces,
-									   char *buffer, size_t size);
+									   const char *const *pieces, char *buffer, size_t size);
 
 #endif /* RUSTSTREAM_TEMPLATE_H */

@@ -233,7 +233,7 @@ check_table(const rs_table *table)
 			 i++)
 		{
 			rs_statement rendered = rs_statement_render(RS_DIALECT_MYSQL, (rs_operation) operation,
-														i, table, NULL, text, sizeof(text));
+														i, table, text, sizeof(text));
 
 			id = 3;
 			check_statement(text, (rs_operation) operation, &rendered);

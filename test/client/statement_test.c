@@ -141,7 +141,7 @@ check_table(const rs_table *table)
 		for (int i = 0; i < count; i++)
 		{
 			rs_statement rendered = rs_statement_render(RS_DIALECT_SQLITE, (rs_operation) operation,
-														i, table, NULL, text, sizeof(text));
+														i, table, text, sizeof(text));
 
 			check_statement(text, (rs_operation) operation, table, &rendered);
 		}
@@ -155,7 +155,7 @@ takes(const rs_table *table, int id)
 	char text[12288];
 	char key[16];
 	rs_statement rendered =
-		rs_statement_render(RS_DIALECT_SQLITE, RS_OP_TAKE_ROW, 0, table, NULL, text, sizeof(text));
+		rs_statement_render(RS_DIALECT_SQLITE, RS_OP_TAKE_ROW, 0, table, text, sizeof(text));
 	sqlite3_stmt *statement;
 	bool found;
 

@@ -294,11 +294,10 @@ test_settle(void)
 	print_settlements("dead group, max_attempts 1", &full, &policy, 1);
 
 	policy = default_policy(&full, true, 2);
-	policy.dead_letter_is_table = true;
 	policy.on_error = RS_OUTCOME_RETRY;
 	policy.on_decode_error = RS_OUTCOME_RETRY;
-	print_settlements("dead table, max_attempts 2, before the cap", &full, &policy, 1);
-	print_settlements("dead table, max_attempts 2, at the cap", &full, &policy, 2);
+	print_settlements("errors retry, max_attempts 2, before the cap", &full, &policy, 1);
+	print_settlements("errors retry, max_attempts 2, at the cap", &full, &policy, 2);
 
 	policy = default_policy(&full, true, 0);
 	policy.on_error = RS_OUTCOME_DEAD_LETTER;
@@ -347,12 +346,6 @@ test_settle(void)
 
 /* -------------------------------------------------------------- statement */
 
-static const char *const dead_columns[] = {"id", "pay\"load", "note"};
-static const rs_destination dead = {.schema = "app",
-									.name = "dead \"letters\"",
-									.columns = dead_columns,
-									.column_count = (int) COUNT_OF(dead_columns)};
-
 static void
 print_statement(rs_statement statement, const char *text, size_t size)
 {
@@ -379,8 +372,8 @@ print_statements(rs_dialect dialect, const rs_table *table)
 		printf("  %s: %d\n", rs_operation_word((rs_operation) operation), count);
 		for (int i = 0; i < count; i++)
 		{
-			statement = rs_statement_render(dialect, (rs_operation) operation, i, table, &dead,
-											buffer, sizeof(buffer));
+			statement = rs_statement_render(dialect, (rs_operation) operation, i, table, buffer,
+											sizeof(buffer));
 			print_statement(statement, buffer, sizeof(buffer));
 		}
 	}
@@ -1052,8 +1045,7 @@ check_buffer(const rs_table *table, const char *whole, size_t whole_length, size
 	if (kept > whole_length)
 		kept = whole_length;
 	memset(buffer, '#', sizeof(buffer));
-	statement =
-		rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, 0, table, NULL, buffer, size);
+	statement = rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, 0, table, buffer, size);
 
 	if (statement.length != whole_length)
 		printf("BROKEN: size %zu, length %zu\n", size, statement.length);
@@ -1069,25 +1061,24 @@ test_buffer(void)
 	const rs_table *table = &tables[1].table;
 	char whole[8192];
 	char small[8] = "#######";
-	rs_statement statement = rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, 0, table,
-												 NULL, whole, sizeof(whole));
+	rs_statement statement =
+		rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, 0, table, whole, sizeof(whole));
 
 	for (size_t size = 0; size <= statement.length + 2; size++)
 		check_buffer(table, whole, statement.length, size);
 	printf("every size from 0 to two beyond the statement's is tried\n");
 
-	statement =
-		rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, 0, table, NULL, NULL, 0);
+	statement = rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, 0, table, NULL, 0);
 	printf("no buffer: %s\n", statement.length == strlen(whole) ? "the length alone" : "BROKEN");
 
-	(void) rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, 0, table, NULL, small,
+	(void) rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, 0, table, small,
 							   sizeof(small));
 	printf("8 bytes: \"%s\"\n", small);
 
 	for (int index = -1; index <= 1; index += 2)
 	{
-		statement = rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, index, table, NULL,
-										small, sizeof(small));
+		statement = rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_CLAIM_ROW, index, table, small,
+										sizeof(small));
 		printf("statement number %d: \"%s\", length %zu, %d parameters\n", index, small,
 			   statement.length, statement.parameter_count);
 	}

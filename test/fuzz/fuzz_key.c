@@ -40,17 +40,16 @@ check_pieces(const char *key)
 static void
 check_rendering(rs_dialect dialect, const rs_table *table, size_t size)
 {
-	rs_statement whole = rs_statement_render(dialect, RS_OP_CANDIDATES, 0, table, NULL, NULL, 0);
+	rs_statement whole = rs_statement_render(dialect, RS_OP_CANDIDATES, 0, table, NULL, 0);
 	char *buffer = malloc(whole.length + 1);
 	char *part = malloc(size + 1);
 
 	if (buffer != NULL && part != NULL)
 	{
-		(void) rs_statement_render(dialect, RS_OP_CANDIDATES, 0, table, NULL, buffer,
-								   whole.length + 1);
+		(void) rs_statement_render(dialect, RS_OP_CANDIDATES, 0, table, buffer, whole.length + 1);
 		if (strlen(buffer) != whole.length)
 			abort();
-		(void) rs_statement_render(dialect, RS_OP_CANDIDATES, 0, table, NULL, part, size + 1);
+		(void) rs_statement_render(dialect, RS_OP_CANDIDATES, 0, table, part, size + 1);
 		if (strncmp(buffer, part, size) != 0)
 			abort();
 	}

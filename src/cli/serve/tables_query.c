@@ -153,11 +153,10 @@ render(tables *me, const rs_plan *plan, const char *template, rs_statement *stat
 	rs_dialect dialect = me->db->driver->dialect;
 	char *text;
 
-	*statement = rs_template_render(dialect, &plan->table, &plan->destination, pieces, NULL, 0);
+	*statement = rs_template_render(dialect, &plan->table, pieces, NULL, 0);
 	text = rs_alloc(&me->arena, statement->length + 1);
 	if (text != NULL)
-		(void) rs_template_render(dialect, &plan->table, &plan->destination, pieces, text,
-								  statement->length + 1);
+		(void) rs_template_render(dialect, &plan->table, pieces, text, statement->length + 1);
 	return text;
 }
 

@@ -352,7 +352,6 @@ typedef struct rs_plan
 	const char *index[RS_INDEX_COUNT]; /* the names of suitable indexes, or NULL */
 	bool reuses_ids;                   /* SQLite: a new row may get the id of a deleted one */
 	bool payload_is_bytes;             /* its column stores bytes, not text */
-	rs_destination destination;
 
 	/* The subscription (check_subscription.c). */
 	const char *group;

@@ -50,12 +50,12 @@ const char *
 rs_render(rs_dialect dialect, rs_plan *plan, const char *template)
 {
 	const char *const pieces[] = {template, NULL};
-	size_t size = rs_template_render(dialect, &plan->table, NULL, pieces, NULL, 0).length + 1;
+	size_t size = rs_template_render(dialect, &plan->table, pieces, NULL, 0).length + 1;
 	char *text = rs_alloc(&plan->arena, size);
 
 	if (text == NULL)
 		return "";
-	(void) rs_template_render(dialect, &plan->table, NULL, pieces, text, size);
+	(void) rs_template_render(dialect, &plan->table, pieces, text, size);
 	return text;
 }
 
@@ -63,16 +63,14 @@ static rs_command *
 render(rs_session *session, rs_plan *plan, rs_operation operation, int index)
 {
 	rs_dialect dialect = session->driver->dialect;
-	rs_statement measured =
-		rs_statement_render(dialect, operation, index, &plan->table, &plan->destination, NULL, 0);
+	rs_statement measured = rs_statement_render(dialect, operation, index, &plan->table, NULL, 0);
 	rs_command *command = rs_alloc(&plan->arena, sizeof(rs_command) + measured.length + 1);
 
 	if (command == NULL)
 		(void) rs_out_of_memory(session->error);
 	else
-		command->statement =
-			rs_statement_render(dialect, operation, index, &plan->table, &plan->destination,
-								command->text, measured.length + 1);
+		command->statement = rs_statement_render(dialect, operation, index, &plan->table,
+												 command->text, measured.length + 1);
 	return command;
 }
 

@@ -35,12 +35,10 @@ key_is_free(const rs_table *table)
 
 	if (table->lock_key == NULL)
 		return (NullableDatum){.isnull = true};
-	size = rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_KEY_IS_FREE, 0, table, NULL, NULL, 0)
-			   .length +
-		   1;
+	size =
+		rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_KEY_IS_FREE, 0, table, NULL, 0).length + 1;
 	text = palloc(size);
-	(void) rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_KEY_IS_FREE, 0, table, NULL, text,
-							   size);
+	(void) rs_statement_render(RS_DIALECT_POSTGRESQL, RS_OP_KEY_IS_FREE, 0, table, text, size);
 	return (NullableDatum){.value = CStringGetTextDatum(text)};
 }
 

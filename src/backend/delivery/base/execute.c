@@ -157,12 +157,11 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 		rs_refuse_distributed(plans->queue, "claim, settle and wait");
 	update_names(plans->queue->relid, &table.schema, &table.name);
 	/* The first call only measures the text. */
-	plan->statement =
-		rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, NULL, NULL, 0);
+	plan->statement = rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, NULL, 0);
 	length = plan->statement.length;
 	text = palloc(length + 1);
-	plan->statement = rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, NULL,
-										  text, length + 1);
+	plan->statement =
+		rs_statement_render(RS_DIALECT_POSTGRESQL, operation, index, &table, text, length + 1);
 	Assert(plan->statement.length == length);
 	for (int i = 0; i < plan->statement.parameter_count; i++)
 		types[i] = parameter_type(plans->queue, plan->statement.parameters[i]);
