@@ -351,8 +351,9 @@ server()->sql(
 	"SELECT ruststream.subscribe('s', ruststream.create_queue('jobs'), NULL)",
 	"INSERT INTO jobs (payload) VALUES ('1')");
 run('work', $latin, qw(s --drain --exec), q{printf '5 \342\202\254'; exit 12});
-is(join('', server()->sql($latin, 'SELECT message, (SELECT count(*) FROM jobs) FROM ruststream.failure')),
-	'5 ?|0', "a reason that the database's encoding lacks does not change the outcome");
+is( join('', server()->sql($latin, 'SELECT message, (SELECT outcome FROM jobs) FROM ruststream.failure')),
+	'5 ?|discarded',
+	"a reason that the database's encoding lacks does not change the outcome");
 
 # ------------------------------------------------------------------- failover
 
