@@ -64,7 +64,9 @@ is( $node->safe_psql('postgres', 'SELECT count(*) FROM effect WHERE attempt <> C
 
 $crash->check_failures('id % 3 = 2');
 
-is($node->safe_psql('postgres', 'SELECT state FROM ruststream.status'), 'running', 'the subscription is running');
+# Many first attempts fail on purpose, which status may still show.
+like($node->safe_psql('postgres', 'SELECT state FROM ruststream.status'),
+	qr/^(running|failing)$/, 'the subscription is served');
 like(
 	slurp_file($node->logfile),
 	qr/the server crashed while ruststream was delivering row \d+ of public\.tasks for subscription "work"/,

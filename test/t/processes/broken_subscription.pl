@@ -228,6 +228,7 @@ is($node->safe_psql('postgres', 'SELECT count(*) FROM app.jobs AS j JOIN app.don
 	'0', 'the failed delivery has no effect');
 as('app', 'ALTER POLICY ended ON app.jobs USING (true)');
 wait_for_empty($node, 'app.jobs', 'the task is delivered when the policy allows its settlement');
+as('app', q{SELECT ruststream.resume('app')});    # end the state "failing", which outlasts its cause
 
 # With row_security = off, a query fails instead of hiding rows.
 $node->safe_psql('postgres', 'ALTER ROLE app SET row_security = off');
