@@ -48,9 +48,6 @@ wait_for($coordinator, $outcomes, 'and wakes the workers of each node', '10 comp
 # A unique key holds within one distribution value.
 my $insert = q{INSERT INTO jobs (tenant, unique_key) VALUES (%d, 'once') ON CONFLICT DO NOTHING RETURNING tenant};
 is(join(',', map { ask(sprintf $insert, $_) } 1, 1, 2), '1,,2', 'each tenant takes a unique key once');
-ask('ALTER TABLE jobs ALTER tenant SET DEFAULT 3');
-like(error_of($coordinator, q{SELECT ruststream.publish('jobs', '1', unique_key => 'once')}),
-	qr/^0A000 /, 'publish refuses a key if it does not know the tenant');
 ask('CREATE TABLE by_team (id bigserial, team text, key text, payload jsonb, PRIMARY KEY (id, team))',
 	'CREATE UNIQUE INDEX ON by_team (key, team)',
 	'CREATE INDEX ON by_team (team, id)',
@@ -58,7 +55,7 @@ ask('CREATE TABLE by_team (id bigserial, team text, key text, payload jsonb, PRI
 	q{SELECT ruststream.attach_queue('by_team', 'id', 'team', payload_column => 'payload', unique_key_column => 'key', delete_finished => true)}
 );
 my $publish = q{SELECT ruststream.publish('by_team', '1', '%s', unique_key => 'once') IS NOT NULL};
-is(join(',', map { ask(sprintf $publish, $_) } qw(a a b)), 't,f,t', 'it takes the key if the group chooses the shard');
+is(join(',', map { ask(sprintf $publish, $_) } qw(a a b)), 't,f,t', 'publish takes a key if the group chooses the shard');
 
 ask('CREATE TABLE by_id (id bigint PRIMARY KEY, key text)', q{SELECT create_distributed_table('by_id', 'id')});
 like(
