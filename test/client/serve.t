@@ -170,7 +170,7 @@ like(
 	'.. until a worker asks for tasks');
 like(
 	(ask('GET', "${place}metrics"))[1],
-	qr/^ruststream_behind\{subscription="calls"\N*\} 1$ .* ^ruststream_tasks_capped\{subscription="calls"\N*\} 0$/msx,
+	qr/^ruststream_behind\{subscription="calls"\N*\} 1\n.*^ruststream_tasks_capped\{subscription="calls"\N*\} 0$/ms,
 	'.. but it is behind, and its counts are exact');
 app('DROP TABLE calls');
 is(status('GET', "${place}api/$_"), 400, "$_ lacks an argument") for 'subscription', 'why?name=jobs';

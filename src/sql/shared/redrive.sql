@@ -7,7 +7,8 @@
 
 /*
  * Return an object that maps each dead-letter group of a queue to the group that gets its rows without an origin.
- * That is "wanted" if its dead letters go there.  If "wanted" is NULL, it is the only such group.  Otherwise it is null.
+ * That is "wanted" if its dead letters go there.  If "wanted" is NULL, it is the only such group.
+ * Otherwise it is null.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.default_origins(queue regclass, wanted text)
 RETURNS jsonb
