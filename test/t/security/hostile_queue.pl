@@ -163,6 +163,15 @@ INSERT INTO item DEFAULT VALUES;
 SELECT ruststream.publish('target', '7');
 SELECT count(*) || ' tasks' FROM target WHERE payload = '7'
 SQL
+single_case(
+	"a superuser's $_ does not check the domain of the id as a superuser",
+	q{ASSERT current_user = 'tenant'},
+	<<"SQL", qr/^1 answer$/m) for qw(cancel redrive why);
+CREATE DOMAIN code AS text;
+ALTER TABLE target ALTER id TYPE code;
+ALTER DOMAIN code ADD CHECK (trap(length(VALUE)) = 0) NOT VALID;
+SELECT count(*) || ' answer' FROM ruststream.$_('target', 'd')
+SQL
 # Since PostgreSQL 18, any owner gets this state with NOT NULL NOT VALID.
 single_case('a claim skips ids that are NULL despite their constraint', 'NULL', <<"SQL", qr/^0 rows$/m);
 PREPARE set_not_null AS UPDATE pg_attribute SET attnotnull = \$1 WHERE attrelid = 'target'::regclass AND attname = 'id';

@@ -15,6 +15,7 @@
 #include "postgres.h"
 
 #include "backend/api/observe/call_nodes.h"
+#include "backend/api/observe/task.h"
 #include "backend/catalog/catalog.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/delivery/delivery.h"
@@ -334,16 +335,6 @@ end_task(Cancel *cancel)
 
 /* ------------------------------------------------------------------ the call */
 
-static char *
-text_of(Datum value, Oid type)
-{
-	Oid output;
-	bool is_varlena;
-
-	getTypeOutputInfo(type, &output, &is_varlena);
-	return OidOutputFunctionCall(output, value);
-}
-
 /* Lock and describe the queue.  The statements check the exact privileges later. */
 static void
 open_queue(Cancel *cancel, Oid relid)
@@ -364,18 +355,18 @@ open_queue(Cancel *cancel, Oid relid)
 		cancel->role = rs_role_for_table(relid);
 }
 
-/* Give the id the type of its column, and the spelling that deliveries use. */
+/*
+ * Give the id the base type of its column, and the spelling that deliveries use.  We are still the
+ * caller, so the constraints of a domain must not run.
+ */
 static void
 read_id(Cancel *cancel)
 {
-	Oid type = cancel->queue.type[RS_ROLE_ID];
-	Oid input;
-	Oid parameter;
+	Oid type = getBaseType(cancel->queue.type[RS_ROLE_ID]);
 
-	getTypeInputInfo(type, &input, &parameter);
 	cancel->types[ARGUMENT_ID] = type;
-	cancel->values[ARGUMENT_ID] = OidInputFunctionCall(input, cancel->id, parameter, -1);
-	cancel->id = text_of(cancel->values[ARGUMENT_ID], type);
+	cancel->values[ARGUMENT_ID] = rs_task_id(&cancel->queue, cancel->id);
+	cancel->id = rs_datum_text(cancel->values[ARGUMENT_ID], type);
 }
 
 /* A transactional handler's writes would commit together with the cancel of its own task. */
@@ -417,7 +408,7 @@ rs_sql_cancel(PG_FUNCTION_ARGS)
 
 	if (PG_ARGISNULL(1))
 		PG_RETURN_NULL();
-	cancel.id = text_of(PG_GETARG_DATUM(1), get_fn_expr_argtype(fcinfo->flinfo, 1));
+	cancel.id = rs_datum_text(PG_GETARG_DATUM(1), get_fn_expr_argtype(fcinfo->flinfo, 1));
 	if (PG_ARGISNULL(0) || relid == rs_objects()->schedule)
 		PG_RETURN_BOOL(interrupt_run(&cancel));
 
