@@ -43,6 +43,10 @@ SELECT remedy FROM ruststream.why('locks', '5') \gexec
 SELECT ready, dead FROM ruststream.status WHERE subscription = 'locks';
 SELECT cause, substring(explanation FROM 'retention[^,]*') FROM ruststream.why('locks', 999);
 
+-- Dismissing a dead task does not change the number of its attempts.
+SELECT ruststream.cancel('locks', 3), ruststream.cancel('leases', 3);
+SELECT substring(told(q, 3) FROM 'after \d+ attempts') FROM unnest('{locks,leases}'::regclass[]) AS q;
+
 -- An attached table may lack the times, the attempt, and the index of the dead tasks.
 CREATE TABLE bare (id bigint PRIMARY KEY, name text NOT NULL, ended timestamptz, result varchar(20), payload jsonb);
 CREATE INDEX ON bare (name, id) WHERE ended IS NULL;

@@ -128,8 +128,12 @@ BEGIN
 	IF attempt > 0 AND (NOT locks_rows OR outcome = 'cancelled') THEN
 		attempts := attempt - 1;
 	END IF;
-	SELECT f.at, f.message INTO failure
+	SELECT f.at, f.message, f.attempt INTO failure
 	FROM ruststream.failure AS f WHERE f.queue = $1 AND f.id = $2 ORDER BY f.at DESC LIMIT 1;
+	-- Such a delivery may have left the task dead before its cancel.  A redrive sets published_at, and counts anew.
+	IF locks_rows AND failure.at >= published_at AND failure.attempt = attempt THEN
+		attempts := attempt;
+	END IF;
 
 	story := concat('Task ', id, ' was published at ' || date_trunc('second', published_at) || ', and',
 		CASE outcome WHEN 'dead' THEN ' has been dead since ' ELSE ' was ' || outcome || ' at ' END,
