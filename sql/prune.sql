@@ -111,4 +111,16 @@ SELECT ruststream.attach_queue('parts', 'id', payload_column => 'payload', proce
 CALL ruststream.drain('parts');
 SELECT id, tenant FROM parts;
 
+-- While a migration replaces the outcome column, dead tasks look completed.  So nothing is pruned until it is over.
+SELECT ruststream.subscribe('moved', ruststream.create_queue('moved'), 'work', workers => 0);
+INSERT INTO moved (processed_at, outcome) VALUES ('2000-01-01', 'dead'), ('2000-01-01', 'completed');
+ALTER TABLE moved RENAME outcome TO former;
+ALTER TABLE moved ADD outcome text;
+CALL ruststream.drain('moved');
+UPDATE moved SET outcome = former;
+ALTER TABLE moved DROP former;
+SELECT ruststream.create_queue('moved'), ruststream.resume('moved');
+CALL ruststream.drain('moved');
+SELECT outcome FROM moved;
+
 DROP SCHEMA rs_prune CASCADE;

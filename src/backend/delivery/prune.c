@@ -146,6 +146,7 @@ delete_rows(Step *step)
 static int
 find_and_delete(Step *step)
 {
+	NullableDatum queue = {ObjectIdGetDatum(step->engine->subscription->queue.relid)};
 	int count = (int) rs_query(step->plans, RS_OP_FIND_EXPIRED, &step->values);
 
 	if (count == 0)
@@ -155,6 +156,8 @@ find_and_delete(Step *step)
 		step->ids[i] = rs_fetch_required(i, 1, step->engine->id_type.oid);
 	step->result.last = DatumGetTimestampTz(rs_fetch_required(count - 1, 2, TIMESTAMPTZOID));
 	SPI_freetuptable(SPI_tuptable);
+	/* Check before the rows count as found, or delete_each would delete them. */
+	(void) rs_call_as_extension("check_prunable", 1, &queue);
 	step->result.found = step->count = count;
 	return delete_rows(step);
 }

@@ -23,7 +23,7 @@ END $$;
  * Delete the rows with these ids, or else those that the query "finding" locks.  Return an error instead of raising it,
  * except a cancel.  The statements run with the search path that the table's triggers and policies expect.
  */
-CREATE OR REPLACE FUNCTION ruststream_internal.try_to_delete(path text, finding text, deleting text,
+CREATE OR REPLACE FUNCTION ruststream_internal.try_to_delete(path text, queue regclass, finding text, deleting text,
 	INOUT ids text[], OUT last timestamptz, OUT deleted bigint, OUT error ruststream_internal.error)
 RETURNS record
 LANGUAGE plpgsql
@@ -39,6 +39,7 @@ BEGIN
 		EXECUTE finding INTO ids, last;
 	END IF;
 	IF ids IS NOT NULL THEN
+		PERFORM ruststream_internal.check_prunable(queue);
 		EXECUTE deleting USING ids;
 		GET DIAGNOSTICS deleted = ROW_COUNT;
 		-- The commit must not fail for a deferred constraint.  A handler that follows may need its own to be deferred.
@@ -80,7 +81,7 @@ DECLARE
 	deleting pg_catalog.text := format(
 		'DELETE FROM %s AS q WHERE q.%I OPERATOR(pg_catalog.=) ANY ($1::%s[]) AND (%s) IS TRUE',
 		label, queue.id_column, ruststream_internal.type_name(queue, queue.id_column), expired);
-	whole pg_catalog.record := ruststream_internal.try_to_delete(path, finding, deleting, NULL);
+	whole pg_catalog.record := ruststream_internal.try_to_delete(path, queue.relation, finding, deleting, NULL);
 	one pg_catalog.record;
 	id pg_catalog.text;
 BEGIN
@@ -92,12 +93,12 @@ BEGIN
 		RETURN;
 	ELSIF problem IS NOT NULL THEN
 		-- If the statement fails without any row, as in a statement trigger, no row is at fault.
-		one := ruststream_internal.try_to_delete(path, NULL, deleting, '{}');
+		one := ruststream_internal.try_to_delete(path, queue.relation, NULL, deleting, '{}');
 		IF (one.error).code IS NOT NULL THEN
 			RETURN;
 		END IF;
 		FOREACH id IN ARRAY whole.ids LOOP
-			one := ruststream_internal.try_to_delete(path, NULL, deleting, ARRAY[id]);
+			one := ruststream_internal.try_to_delete(path, queue.relation, NULL, deleting, ARRAY[id]);
 			deleted := deleted + one.deleted;
 			-- All other rows may wait for the same lock.
 			IF (one.error).code = '55P03' THEN

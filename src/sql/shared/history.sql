@@ -124,6 +124,28 @@ BEGIN
 END $$;
 
 /*
+ * Refuse to prune if a migration has given the name of the outcome column to another column.  If that one is empty,
+ * the dead tasks look completed.  A restored copy has no valid numbers, so it passes.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.check_prunable(relation regclass)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	queue ruststream_internal.queue := (SELECT q FROM ruststream_internal.queue AS q WHERE q.relation = $1);
+	present pg_catalog.jsonb := ruststream_internal.column_numbers(queue);
+BEGIN
+	IF present -> 'origin' = queue.column_numbers -> 'origin'
+		AND present -> 'outcome_column' <> queue.column_numbers -> 'outcome_column'
+	THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = format('column %I was replaced: copy the outcomes, drop the old column, and attach %s again',
+				queue.outcome_column, relation);
+	END IF;
+END $$;
+
+/*
  * Return the retention that create_queue stores: the requested or the present one, whichever is longer.  Otherwise, a
  * deployment that repeats the call would delete the history that an operator has decided to keep.
  */
