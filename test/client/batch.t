@@ -24,7 +24,7 @@ my ($engine, $form, $scenario);
 sub fresh
 {
 	my ($how, %settings) = @_;
-	$scenario = { form => $form, roles => $ROLES, settings => {} };
+	$scenario = { form => $form, roles => [ @$ROLES, qw(processed_at outcome) ], retention => 0, settings => {} };
 	$engine->setup($scenario);
 	my $refusal = $engine->attach($scenario);
 	die $refusal if $refusal;
@@ -40,8 +40,6 @@ sub fresh
 		@$how,
 		qw(--transactional off --batch-size),
 		$settings{batch_size} // 10,
-		'--dead-letter',
-		'dead',
 		'--lease',
 		$settings{lease} // '30s',
 		'--retry-delay',
@@ -56,7 +54,16 @@ sub fresh
 
 sub insert { $engine->insert({ payload => $_ }, $scenario) for @_; return; }
 
-sub rows { return join ', ', $engine->rows($_[0] // 'jobs', $scenario); }
+# Return the unfinished rows, or the dead ones.
+sub rows
+{
+	return join ', ', grep { !/ dead$/ } $engine->rows($scenario);
+}
+
+sub dead
+{
+	return join ', ', map { /(.*) dead$/ } $engine->rows($scenario);
+}
 
 sub one { return join ' ', $engine->sql($_[0]); }
 
@@ -121,7 +128,7 @@ sub answers
 		'.. and gets all rows in one call, in order');
 	is(rows(), 'later 2 waiting, bad 2 waiting', '.. each row is settled by its own outcome');
 	my $attempt = $form eq 'row_lock' ? 1 : 2;
-	is(rows('dead'), "dead $attempt, unreadable $attempt", '.. including dead letters');
+	is(dead(), "dead $attempt, unreadable $attempt", '.. including dead letters');
 	is( one('SELECT message FROM ruststream_failure ORDER BY number'),
 		'not now this one is bad the handler could not decode the payload',
 		'.. the reasons are recorded');
@@ -137,7 +144,7 @@ sub failures
 	$engine->insert({ payload => 'b', attempt => 3 }, $scenario);
 	insert('whole');
 	my ($code, @said) = ended(call());
-	is( rows() . ' / ' . rows('dead'),
+	is( rows() . ' / ' . dead(),
 		'a 2 waiting, note 2 waiting, whole 2 waiting / b ' . ($form eq 'row_lock' ? 3 : 4),
 		"$form: if the callback fails, each row fails with its own attempt count");
 	is(scalar(grep({ /^! .*batch of 4 rows/ } @said)), 1, '.. the failure is reported once');
@@ -293,7 +300,7 @@ sub programs
 	$answer->("$read; echo 'retry_after 3600 busy'; echo; echo dead_letter", qw(a b));
 	is(rows(), 'a 2 waiting, b 2 waiting', '.. an empty line is not an outcome');
 	$answer->("$read; echo 'retry_after 3600 busy'; echo 'fail so it is'; echo undecodable", qw(a b c));
-	is( rows() . ' / ' . rows('dead'),
+	is( rows() . ' / ' . dead(),
 		'a 2 waiting, b 2 waiting / c ' . ($form eq 'row_lock' ? 1 : 2),
 		'.. it can print one outcome per row');
 	is( one('SELECT message FROM ruststream_failure ORDER BY number'),
