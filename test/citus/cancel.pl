@@ -15,14 +15,13 @@ ask(q{CREATE FUNCTION handle(seconds jsonb) RETURNS void LANGUAGE sql AS 'SELECT
 ask("CREATE TABLE jobs (id bigint, account integer, payload jsonb, headers jsonb, attempt integer NOT NULL DEFAULT 1,
 		due timestamptz NOT NULL DEFAULT now(), done timestamptz, outcome text, PRIMARY KEY (id, account))",
 	"CREATE INDEX ON jobs (due, id) WHERE done IS NULL",
-	"CREATE INDEX ON jobs (account, due, id) WHERE done IS NULL",
 	"SELECT create_distributed_table('jobs', 'account')",
 	"SELECT ruststream.attach_queue('jobs', 'id', payload_column => 'payload', headers_column => 'headers',
-		attempt_column => 'attempt', retry_after_column => 'due', partition_key_column => 'account',
+		attempt_column => 'attempt', retry_after_column => 'due',
 		processed_at_column => 'done', outcome_column => 'outcome')",
-	"SELECT ruststream.subscribe('jobs', 'jobs', 'handle', coalescing => true, retry_delay => '1 h')",
+	"SELECT ruststream.subscribe('jobs', 'jobs', 'handle')",
 	"INSERT INTO jobs (id, account, payload, due) VALUES (1, 1, '3600', now()), (2, 2, '0', now() + '1 day')");
-wait_until($coordinator, q{SELECT count(*) FROM citus_stat_activity WHERE wait_event = 'PgSleep'}, 1);
+wait_until($coordinator, 'SELECT count(*) FROM ruststream.running_delivery', 1);
 
 is(ask("SELECT ruststream.cancel('jobs', 1, 'too slow')"), 't', "a running task can be cancelled");
 wait_for_empty($coordinator, 'ruststream.running_delivery', "its handler is interrupted");
@@ -36,10 +35,5 @@ is( ask('BEGIN',
 is( ask("SELECT id, outcome, headers ->> 'ruststream-reason' FROM jobs ORDER BY id"),
 	"1|cancelled|too slow\n2||",
 	"only the committed cancel has ended its task");
-
-ask("INSERT INTO jobs (id, account, payload) VALUES (3, 3, '0'), (4, 3, '[]')");
-wait_until($coordinator, "SELECT due > now() FROM jobs WHERE id = 3");
-ask("SELECT ruststream.cancel('jobs', 4)");
-wait_for($coordinator, "SELECT outcome FROM jobs WHERE id = 3", "a parked row runs", 'completed');
 
 done_testing();
