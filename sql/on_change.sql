@@ -127,7 +127,6 @@ CALL ruststream.wait_for('show');
 SELECT ruststream.resume('show');
 SELECT ruststream.create_queue('jobs');
 SELECT ruststream.subscribe('change_jobs', 'jobs', NULL);
-CALL ruststream.wait_for('change_jobs');
 \set VERBOSITY sqlstate
 SELECT ruststream.run_pending('change_jobs');
 BEGIN;
