@@ -47,6 +47,10 @@ SELECT cause, substring(explanation FROM 'retention[^,]*') FROM ruststream.why('
 SELECT ruststream.cancel('locks', 3), ruststream.cancel('leases', 3);
 SELECT substring(told(q, 3) FROM 'after \d+ attempts') FROM unnest('{locks,leases}'::regclass[]) AS q;
 
+-- A task that is repeated has no outcome, and gets all its attempts again.
+SELECT remedy FROM ruststream.why('leases', 3) \gexec
+SELECT outcome IS NULL, attempt FROM leases WHERE id = 3;
+
 -- An attached table may lack the times, the attempt, and the index of the dead tasks.
 CREATE TABLE bare (id bigint PRIMARY KEY, name text NOT NULL, ended timestamptz, result varchar(20), payload jsonb);
 CREATE INDEX ON bare (name, id) WHERE ended IS NULL;

@@ -142,7 +142,8 @@ sub check_tasks
 	remedy('mail', $id, qr/^dead: .* died at 20.*Last error.*status 1/);
 	add('mail', payload => "'exit 12'");
 	command('work', 'mail', '--drain');
-	remedy('mail', $id, qr/^discarded: .* at 20.*, after 1 attempt\./);
+	sql(remedy('mail', $id, qr/^discarded: .* at 20.*, after 1 attempt\./));
+	is(sql("SELECT attempt FROM mail WHERE id = $id AND outcome IS NULL"), 1, "$engine: the remedy starts it anew");
 	command('cancel', 'mail', add('mail'), '--reason', 'a mistake');
 	is_cured('mail', $id, qr/^cancelled: .* at 20[^,]* Reason: a mistake\./);
 	remedy('mail', $id, qr/^completed: (?!.*mistake)/);

@@ -245,8 +245,11 @@ is_dead_letter(inquiry *why)
 static bool
 answer_finished(inquiry *why, const char *state)
 {
+	const char *values = tables_render(why->me, why->plan,
+									   "NULL[outcome:, {outcome} = NULL][attempt:, {attempt} = 1]");
+
 	return answer_ended(why, state, PRINT("was %s", state), "The remedy runs it again.",
-						set_column(why, "{processed_at}", "NULL"));
+						set_column(why, "{processed_at}", values));
 }
 
 static bool

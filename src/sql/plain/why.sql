@@ -249,7 +249,9 @@ BEGIN
 		RETURN ruststream_internal.story(queue.relation, task.id, task.outcome, task.published_at, task.processed_at,
 			task.attempt, task.headers::text,
 			locks_rows => queue.locked_until_column IS NULL AND queue.lock_key IS NULL,
-			reopening => change || quote_ident(queue.processed_at_column) || ' = NULL' || this_row);
+			reopening => change || concat_ws(', ', quote_ident(queue.processed_at_column) || ' = NULL',
+				quote_ident(queue.outcome_column) || ' = NULL', quote_ident(queue.attempt_column) || ' = 1')
+				|| this_row);
 	ELSIF s.id IS NULL THEN
 		RETURN CASE
 			WHEN task.group_name IN (

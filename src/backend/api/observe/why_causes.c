@@ -233,6 +233,21 @@ is_gone(RsWhy *why)
 				  NULL);
 }
 
+/* Return the statement that makes an ended row a task again, with all its attempts ahead of it. */
+static char *
+reopening(const RsWhy *why)
+{
+	const char *outcome = why->queue->table.column[RS_ROLE_OUTCOME];
+	const char *attempt = why->queue->table.column[RS_ROLE_ATTEMPT];
+	const char *values = "NULL";
+
+	if (outcome != NULL)
+		values = psprintf("%s, %s = NULL", values, quote_identifier(outcome));
+	if (attempt != NULL)
+		values = psprintf("%s, %s = 1", values, quote_identifier(attempt));
+	return set_column(why, RS_ROLE_PROCESSED_AT, values);
+}
+
 static bool
 answer_story(RsWhy *why)
 {
@@ -247,7 +262,7 @@ answer_story(RsWhy *why)
 		{Int64GetDatum(attempt), task->attempt == NULL},
 		text_argument(task->headers),
 		{BoolGetDatum(rs_table_form(&why->queue->table) == RS_FORM_ROW_LOCK)},
-		text_argument(set_column(why, RS_ROLE_PROCESSED_AT, "NULL")),
+		text_argument(reopening(why)),
 	};
 
 	return answer_with(why, rs_call_own("story", 9, arguments));
