@@ -10,7 +10,7 @@ COMMENT ON FUNCTION ruststream.retry_after
 COMMENT ON FUNCTION ruststream.snooze IS 'outcome: undo the handler''s writes and delay the task, without an attempt';
 COMMENT ON FUNCTION ruststream.discard IS 'outcome: undo the handler''s writes and end the task';
 COMMENT ON FUNCTION ruststream.dead_letter
-	IS 'outcome: undo the handler''s writes and move the task to the dead-letter destination';
+	IS 'outcome: undo the handler''s writes and end the task as dead, or move it to the dead-letter group';
 COMMENT ON FUNCTION ruststream.failed IS 'outcome: the handler raised an error; on_error decides';
 COMMENT ON FUNCTION ruststream.autonomous(text)
 	IS 'execute SQL in a separate session and commit it, even if this transaction rolls back; '

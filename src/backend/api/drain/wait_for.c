@@ -129,8 +129,9 @@ rs_sql_wait_for(PG_FUNCTION_ARGS)
 	if (rs_call_is_atomic(fcinfo))
 		ereport(ERROR, errcode(ERRCODE_ACTIVE_SQL_TRANSACTION),
 				errmsg("ruststream.wait_for cannot be called inside a transaction block"),
-				errdetail("Changes are handled after their commit."),
-				errhint("COMMIT first, or use ruststream.run_pending."));
+				errdetail("Tasks and changes are handled after their commit."),
+				errhint("COMMIT first, and turn on your driver's autocommit. For derive and "
+						"on_change, you can use ruststream.run_pending instead."));
 	if (PG_ARGISNULL(1))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
 				errmsg("argument \"%s\" must not be null", "timeout"));
