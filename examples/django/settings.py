@@ -2,11 +2,11 @@
 
 import os
 
-INSTALLED_APPS = ["ruststream.django", "shop"]
+INSTALLED_APPS = ["pg_ruststream.django", "shop"]
 
 TASKS = {
     "default": {
-        "BACKEND": "ruststream.django.Backend",
+        "BACKEND": "pg_ruststream.django.Backend",
         "QUEUES": ["default", "mail"],
     }
 }

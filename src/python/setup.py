@@ -11,6 +11,6 @@ top = here.parent.parent
 script = subprocess.check_output(
     ["make", "-s", "--no-print-directory", "print-plain"], cwd=top
 )
-(here / "ruststream" / "ruststream.sql").write_bytes(script)
+(here / "pg_ruststream" / "ruststream.sql").write_bytes(script)
 control = (top / "ruststream.control").read_text()
 setup(version=re.findall(r"default_version = '(.*)'", control)[0])

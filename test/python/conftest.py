@@ -7,8 +7,8 @@ import time
 import psycopg
 import pytest
 
-import ruststream
-from ruststream import definitions, tasks
+import pg_ruststream
+from pg_ruststream import definitions, tasks
 
 PATIENCE = float(os.environ.get("PG_TEST_TIMEOUT_DEFAULT", 20))
 
@@ -29,7 +29,7 @@ def edition(request):
     if request.param == "extension":
         with psycopg.connect(dbname=name) as admin:
             admin.execute("CREATE EXTENSION ruststream_derive CASCADE")
-    ruststream.apply(f"dbname={name} user=app")
+    pg_ruststream.apply(f"dbname={name} user=app")
     return request.param
 
 
@@ -99,8 +99,8 @@ def work(db, url):
     started = []
 
     def start(database=url, **options):
-        ruststream.apply(url)
-        worker = ruststream.Worker(database, **options)
+        pg_ruststream.apply(url)
+        worker = pg_ruststream.Worker(database, **options)
         thread = threading.Thread(target=worker.run, daemon=True)
         thread.start()
         started.append((worker, thread))

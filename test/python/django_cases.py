@@ -1,4 +1,4 @@
-"""Tests of ruststream.django.  django.pl runs them in the project examples/django."""
+"""Tests of pg_ruststream.django.  django.pl runs them in the project examples/django."""
 
 import io
 from contextlib import closing
@@ -24,11 +24,11 @@ from django.utils import timezone
 from shop.models import Invoice, Message, Order, Product, Sales
 from shop.tasks import task
 
-import ruststream
-from ruststream import definitions, tasks
-from ruststream.deliveries import TransactionEnded
-from ruststream.django import Backend, Derive, Underive, each, on_change, run_pending
-from ruststream.django.adapter import Django
+import pg_ruststream
+from pg_ruststream import definitions, tasks
+from pg_ruststream.deliveries import TransactionEnded
+from pg_ruststream.django import Backend, Derive, Underive, each, on_change, run_pending
+from pg_ruststream.django.adapter import Django
 
 
 def query(text):
@@ -156,7 +156,7 @@ class Tasks(TestCase):
 
     def test_task_of_the_library_is_part_of_the_transaction(self):
         with patch.dict(tasks.tasks):
-            own = ruststream.task(name="own")(lambda _, text: write.call(text))
+            own = pg_ruststream.task(name="own")(lambda _, text: write.call(text))
             with transaction.atomic():
                 own.enqueue(connection, "undone")
                 transaction.set_rollback(True)
@@ -198,8 +198,8 @@ class Tasks(TestCase):
         with patch.dict(definitions.queues, clear=True):
             params = {"QUEUES": ["default", "mail"], "OPTIONS": options}
             Backend("other", params).define_queues()
-            ruststream.queue("mail", rate_limit=1, rate_period=timedelta(hours=1))
-            ruststream.apply(Django(), with_steps=False)
+            pg_ruststream.queue("mail", rate_limit=1, rate_period=timedelta(hours=1))
+            pg_ruststream.apply(Django(), with_steps=False)
         rows = query(
             "SELECT name, fair, rate_limit, workers_per_key FROM ruststream.subscriptions"
             " WHERE kind = 'queue' ORDER BY name"
@@ -330,7 +330,7 @@ class Migrations(TransactionTestCase):
         self.assertEqual(query("SELECT ruststream.definitions()"), definitions_now)
         with patch.dict(definitions.steps), patch.dict(tasks.tasks):
             on_change(Product, fields=["price"], name="follow")(print)
-            ruststream.cron("@yearly", name="yearly")(print)
+            pg_ruststream.cron("@yearly", name="yearly")(print)
             with self.assertRaisesRegex(CommandError, "to apply follow, yearly"):
                 call_command("ruststream_worker", verbosity=0)
             migrate()
@@ -364,7 +364,7 @@ class Migrations(TransactionTestCase):
         with patch.dict(definitions.steps), patch.dict(tasks.tasks):
             deploy("title", "price")
             for older in [], ["title"]:
-                with patch("ruststream.django.decorators.log") as log:
+                with patch("pg_ruststream.django.decorators.log") as log:
                     deploy(*older)
                 self.assertEqual(log.warning.called, bool(older))
                 query("UPDATE shop_product SET price = price + 1")
@@ -396,7 +396,7 @@ class Migrations(TransactionTestCase):
         with self.assertRaisesRegex(
             CommandError, "stale:\n.*set_slug is broken.*refresh"
         ):
-            with patch("ruststream.django.rederive.PATIENCE", 0):
+            with patch("pg_ruststream.django.rederive.PATIENCE", 0):
                 migrate()
 
     def test_underive(self):

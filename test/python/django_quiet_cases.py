@@ -5,7 +5,7 @@ from django.db import connection
 from django.test import TransactionTestCase
 from shop.models import Order, Product, Sales
 
-from ruststream.django import run_pending
+from pg_ruststream.django import run_pending
 
 
 class Quiet(TransactionTestCase):

@@ -11,7 +11,7 @@ from django.test import TransactionTestCase
 from django_cases import definition_of, migrate, prune, query
 from shop.models import Order, Product
 
-from ruststream.django import Derive, Rederive, Underive, rederive, run_pending
+from pg_ruststream.django import Derive, Rederive, Underive, rederive, run_pending
 
 [SALES] = import_module("shop.migrations.0002_sales").Migration.operations
 WIDEN = AlterField("order", "quantity", models.BigIntegerField(default=1))

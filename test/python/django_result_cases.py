@@ -13,11 +13,11 @@ from django.utils import timezone
 from django_cases import migrate, query, texts, write
 from shop.tasks import task
 
-import ruststream
-from ruststream import results
-from ruststream.django import Backend, run_pending
-from ruststream.django.adapter import Django
-from ruststream.django.backend import exceptions
+import pg_ruststream
+from pg_ruststream import results
+from pg_ruststream.django import Backend, run_pending
+from pg_ruststream.django.adapter import Django
+from pg_ruststream.django.backend import exceptions
 
 TASKS, RESULTS = "ruststream_tasks.task", "ruststream_tasks.result"
 
@@ -41,7 +41,7 @@ def end(how):
         return object()
     if how == "nul":
         return "\0\ud800"
-    raise ruststream.Discard if how == "discard" else ruststream.Retry(delay=3600)
+    raise pg_ruststream.Discard if how == "discard" else pg_ruststream.Retry(delay=3600)
 
 
 @task(takes_context=True)
@@ -63,8 +63,8 @@ def state(result):
 
 
 def deliver_once():
-    [default] = ruststream.deliveries.load(Django(), ["default"])
-    ruststream.deliveries.Runner(Django()).step(default, lambda: None)
+    [default] = pg_ruststream.deliveries.load(Django(), ["default"])
+    pg_ruststream.deliveries.Runner(Django()).step(default, lambda: None)
 
 
 class Results(TestCase):
@@ -102,8 +102,8 @@ class Results(TestCase):
     def test_other_ends(self):
         discarded, strange, nul = map(end.enqueue, ["discard", "object", "nul"])
         run_pending(raise_errors=False)
-        self.assertEqual(state(discarded), ("FAILED", 1, [ruststream.Discard]))
-        self.assertEqual(state(strange), ("FAILED", 1, [ruststream.DeadLetter]))
+        self.assertEqual(state(discarded), ("FAILED", 1, [pg_ruststream.Discard]))
+        self.assertEqual(state(strange), ("FAILED", 1, [pg_ruststream.DeadLetter]))
         self.assertEqual((state(nul)[0], nul.return_value), ("SUCCESSFUL", "\0\ud800"))
         self.assertEqual(texts(), ["nul"])
 
@@ -124,8 +124,8 @@ class Results(TestCase):
         results.purge(Django())
         self.assertEqual(query(f"SELECT count(*) FROM {RESULTS}"), [(2,)])
         self.assertRaises(exceptions.TaskResultDoesNotExist, old.refresh)
-        self.assertEqual(state(dead)[::2], ("FAILED", [ruststream.DeadLetter]))
-        self.assertEqual(state(waiting), ("READY", 1, [ruststream.Retry]))
+        self.assertEqual(state(dead)[::2], ("FAILED", [pg_ruststream.DeadLetter]))
+        self.assertEqual(state(waiting), ("READY", 1, [pg_ruststream.Retry]))
         self.assertEqual(state(new), ("SUCCESSFUL", 1, []))
 
     def test_no_retention(self):
@@ -144,13 +144,15 @@ class Commits(TransactionTestCase):
 
     def test_crashes(self):
         result = echo.enqueue(1)
-        with patch.object(ruststream.deliveries.Runner, "attempt", return_value=None):
+        with patch.object(
+            pg_ruststream.deliveries.Runner, "attempt", return_value=None
+        ):
             for attempt in range(1, 10):
                 deliver_once()
                 query(f"UPDATE {TASKS} SET locked_until = now()")
                 self.assertEqual(state(result), ("READY", attempt, []))
         run_pending(raise_errors=False)
-        self.assertEqual(state(result), ("FAILED", 9, [ruststream.DeadLetter]))
+        self.assertEqual(state(result), ("FAILED", 9, [pg_ruststream.DeadLetter]))
         self.assertIsNotNone(result.finished_at)
 
     def test_result_commits_with_the_task(self):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-import ruststream
+import pg_ruststream
 
 pytestmark = pytest.mark.long
 
@@ -54,7 +54,7 @@ def migrate(config):
 
 
 def test_only_the_applications_own_tables_are_dropped(db, url, edition, project):
-    ruststream.apply(url)
+    pg_ruststream.apply(url)
     db.execute(
         """
         CREATE TABLE obsolete (n int);

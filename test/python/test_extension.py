@@ -6,7 +6,7 @@ import sys
 import psycopg
 import pytest
 
-import ruststream
+import pg_ruststream
 
 
 @pytest.fixture
@@ -27,20 +27,20 @@ def has_extension(url, name="ruststream"):
 
 
 def test_a_superuser_creates_it(empty):
-    ruststream.apply(empty, extension=True)
+    pg_ruststream.apply(empty, extension=True)
     assert has_extension(empty)
     assert not has_extension(empty, "ruststream_derive")
 
 
 def test_another_role_gets_the_command(empty):
     url = f"{empty} user=needy"
-    apply = ["-m", "ruststream", "apply", "json", "--extension", "--database", url]
+    apply = ["-m", "pg_ruststream", "apply", "json", "--extension", "--database", url]
     result = subprocess.run([sys.executable, *apply], stderr=subprocess.PIPE, text=True)
     assert result.returncode == 1
     reason, command = result.stderr.splitlines()
     assert 'role "needy" may not create it' in reason
     subprocess.run(command, shell=True, check=True)
-    ruststream.apply(url, extension=True)
+    pg_ruststream.apply(url, extension=True)
     assert has_extension(empty)
 
 
@@ -51,13 +51,13 @@ def test_the_second_extension_is_named(empty, has_queues):
     if has_queues:
         with psycopg.connect(empty) as admin:
             admin.execute("CREATE EXTENSION ruststream")
-    ruststream.apply(url)
-    apply = ["-m", "ruststream", "apply", "json", "--derive", "--database", url]
+    pg_ruststream.apply(url)
+    apply = ["-m", "pg_ruststream", "apply", "json", "--derive", "--database", url]
     result = subprocess.run([sys.executable, *apply], stderr=subprocess.PIPE, text=True)
     reason, command = result.stderr.splitlines()
     assert "needs the extension ruststream_derive" in reason
     subprocess.run(command, shell=True, check=True)
-    ruststream.apply(url, extension="ruststream_derive")
+    pg_ruststream.apply(url, extension="ruststream_derive")
     assert has_extension(empty, "ruststream_derive")
 
 
@@ -65,9 +65,9 @@ def test_the_second_extension_is_named(empty, has_queues):
 def test_alembic_needs_only_the_queues(empty):
     from sqlalchemy import MetaData, NullPool, Table, create_engine
 
-    from ruststream.alembic import filters
+    from pg_ruststream.alembic import filters
 
-    ruststream.apply(empty, extension=True)
+    pg_ruststream.apply(empty, extension=True)
     engine = create_engine(
         "postgresql+psycopg://",
         creator=lambda: psycopg.connect(empty),
@@ -80,22 +80,22 @@ def test_alembic_needs_only_the_queues(empty):
 
 
 def test_a_member_of_the_owner_does_not_take_the_queues(db, url, edition):
-    ruststream.queue()
-    ruststream.apply(url)
+    pg_ruststream.queue()
+    pg_ruststream.apply(url)
     member = f"{url} user=deployer"
     with psycopg.connect(dbname="postgres", autocommit=True) as admin:
         admin.execute("DROP ROLE IF EXISTS deployer")
         admin.execute("CREATE ROLE deployer LOGIN IN ROLE app")
     if edition == "extension":
         with pytest.raises(psycopg.errors.InsufficientPrivilege, match="SET ROLE app"):
-            ruststream.apply(member)
+            pg_ruststream.apply(member)
         member += " options=--role=app"
-    ruststream.apply(member)
+    pg_ruststream.apply(member)
     assert db.column("SELECT owner FROM ruststream.subscriptions") == ["app"]
 
 
 @pytest.mark.long
 def test_a_superuser_does_not_move_the_plain_edition_unasked(empty):
-    ruststream.apply(f"{empty} user=needy")
-    with pytest.raises(ruststream.MissingExtension, match="VERSION 'plain'"):
-        ruststream.apply(empty, extension=True)
+    pg_ruststream.apply(f"{empty} user=needy")
+    with pytest.raises(pg_ruststream.MissingExtension, match="VERSION 'plain'"):
+        pg_ruststream.apply(empty, extension=True)

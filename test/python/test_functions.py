@@ -3,8 +3,8 @@
 import psycopg
 import pytest
 
-import ruststream
-from ruststream import tasks
+import pg_ruststream
+from pg_ruststream import tasks
 
 TASKS = "ruststream_tasks.task"
 
@@ -20,32 +20,32 @@ def publish(db, *days):
 
 def test_only_the_latest_time_runs(db):
     days = []
-    ruststream.cron("0 3 1 1 *", name="digest")(lambda at: days.append(at.day))
-    ruststream.apply(db.connection)
+    pg_ruststream.cron("0 3 1 1 *", name="digest")(lambda at: days.append(at.day))
+    pg_ruststream.apply(db.connection)
     publish(db, 1, 2, 3)
     assert db.groups() == ["default"]
-    ruststream.run_pending(db.connection)
+    pg_ruststream.run_pending(db.connection)
     assert days == [3]
 
 
 def test_a_later_time_keeps_the_place_in_the_queue(db):
     seen = []
-    mail = ruststream.task(name="mail")(lambda connection: seen.append("mail"))
-    ruststream.cron("0 3 1 1 *", name="digest")(lambda at: seen.append(at.day))
-    ruststream.apply(db.connection)
+    mail = pg_ruststream.task(name="mail")(lambda connection: seen.append("mail"))
+    pg_ruststream.cron("0 3 1 1 *", name="digest")(lambda at: seen.append(at.day))
+    pg_ruststream.apply(db.connection)
     publish(db, 1)
     mail.enqueue(db.connection)
     publish(db, 2, 3)
-    ruststream.run_pending(db.connection)
+    pg_ruststream.run_pending(db.connection)
     assert seen == [3, "mail"]
 
 
 @pytest.mark.parametrize("priority", [-1, 1], ids=["first", "last"])
 def test_a_later_time_replaces_the_retry_of_a_running_task(db, priority):
     days = []
-    ruststream.cron("0 3 1 1 *", name="digest")(lambda at: days.append(at.day))
-    ruststream.queue(lease="1 h")
-    ruststream.apply(db.connection)
+    pg_ruststream.cron("0 3 1 1 *", name="digest")(lambda at: days.append(at.day))
+    pg_ruststream.queue(lease="1 h")
+    pg_ruststream.apply(db.connection)
     publish(db, 1)
     [id] = db.column("SELECT id FROM ruststream.claim('default')")
     publish(db, 2, 3)
@@ -53,41 +53,41 @@ def test_a_later_time_replaces_the_retry_of_a_running_task(db, priority):
     assert db.column("SELECT id FROM ruststream.claim('default')") == []
     release = f"UPDATE {TASKS} SET locked_until = NULL, priority = %s WHERE id = %s"
     db.execute(release, [priority, id])
-    ruststream.run_pending(db.connection)
+    pg_ruststream.run_pending(db.connection)
     assert (days, db.groups()) == ([3], [])
 
 
 def test_catch_up_waits_for_the_previous_time(db):
-    ruststream.cron("0 3 1 1 *", name="digest", catch_up=True)(lambda at: None)
-    ruststream.apply(db.connection)
+    pg_ruststream.cron("0 3 1 1 *", name="digest", catch_up=True)(lambda at: None)
+    pg_ruststream.apply(db.connection)
     assert publish(db, 1, 2) == ["ack", "retry_after"]
-    assert ruststream.run_pending(db.connection) == 1
+    assert pg_ruststream.run_pending(db.connection) == 1
     assert publish(db, 2) == ["ack"]
 
 
 def test_a_run_waits_for_one_that_has_lost_its_lease(db, url):
     def overtake(at):
-        if ruststream.delivery().attempt == 1:
+        if pg_ruststream.delivery().attempt == 1:
             db.execute(f"UPDATE {TASKS} SET locked_until = NULL")
             with psycopg.connect(url, options="-c lock_timeout=50") as other:
                 with pytest.raises(psycopg.errors.LockNotAvailable):
-                    ruststream.run_pending(other)
+                    pg_ruststream.run_pending(other)
                 other.rollback()
             waited.append(True)
 
     waited = []
-    ruststream.cron("0 3 1 1 *", name="digest", max_attempts=2)(overtake)
-    ruststream.apply(db.connection)
+    pg_ruststream.cron("0 3 1 1 *", name="digest", max_attempts=2)(overtake)
+    pg_ruststream.apply(db.connection)
     publish(db, 1)
     with psycopg.connect(url, autocommit=True) as connection:
-        ruststream.run_pending(connection, raise_errors=False)
+        pg_ruststream.run_pending(connection, raise_errors=False)
     assert waited
 
 
 def follow(db, function, **options):
-    """Let changes of the table item publish tasks, as ruststream.django.on_change does."""
+    """Let changes of the table item publish tasks, as pg_ruststream.django.on_change does."""
     task = tasks.register(tasks.InTurn(function=function, name="follow", **options))
-    ruststream.apply(db.connection)
+    pg_ruststream.apply(db.connection)
     db.execute(
         "SELECT ruststream.on_change('item', %s, name => 'follow', workers => 0)",
         [task.create_publisher(db.connection, "int")],
@@ -98,20 +98,20 @@ def follow(db, function, **options):
 @pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_a_backfill_runs_last(db):
     seen = []
-    mail = ruststream.task(name="mail")(lambda connection: seen.append("mail"))
+    mail = pg_ruststream.task(name="mail")(lambda connection: seen.append("mail"))
     db.execute("CREATE TABLE item (id int PRIMARY KEY)")
     db.execute("INSERT INTO item SELECT generate_series(1, 15)")
     follow(db, lambda connection, id: seen.append(id))
     mail.enqueue(db.connection)
     db.execute("INSERT INTO item VALUES (99)")
     db.execute("CALL ruststream.drain('follow')")
-    assert ruststream.run_pending(db.connection) == 17
+    assert pg_ruststream.run_pending(db.connection) == 17
     assert seen[:2] == ["mail", 99]
 
 
 @pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_a_failure_shows_behind_a_large_backfill(db):
-    ruststream.queue(retry_delay="1 h")
+    pg_ruststream.queue(retry_delay="1 h")
     db.execute("CREATE TABLE item (id int PRIMARY KEY); INSERT INTO item VALUES (1)")
     follow(db, print)
     db.execute(
@@ -131,8 +131,8 @@ def test_metrics_of_each_function(db):
     state = "SELECT state FROM ruststream.status WHERE subscription = 'follow'"
     metrics = """SELECT function, ready, waiting, running, failing, dead
         FROM ruststream.stat_function ORDER BY 1"""
-    mail = ruststream.task(name="mail")(print)
-    ruststream.queue(lease="1 h", retry_delay="1 h")
+    mail = pg_ruststream.task(name="mail")(print)
+    pg_ruststream.queue(lease="1 h", retry_delay="1 h")
     db.execute("CREATE TABLE item (id int PRIMARY KEY); INSERT INTO item VALUES (1)")
     follow(db, print)
     db.execute("SELECT ruststream.claim('default')")

@@ -7,7 +7,7 @@ import sys
 import psycopg
 import pytest
 
-import ruststream
+import pg_ruststream
 
 pytestmark = pytest.mark.long
 
@@ -29,7 +29,7 @@ def test_each_failure_is_recorded(db, work, form):
     circular = ValueError("circular")
     circular.__cause__ = circular
     errors = [Falsy(), Foreign(), circular, KeyboardInterrupt(), SystemExit()]
-    errors += [ruststream.Retry(delay="soon"), ValueError("\0\udc80" * 100_000)]
+    errors += [pg_ruststream.Retry(delay="soon"), ValueError("\0\udc80" * 100_000)]
     db.execute(
         f"SELECT ruststream.create_queue('q'{form});"
         "SELECT ruststream.subscribe('q', 'q', NULL,"
@@ -39,7 +39,7 @@ def test_each_failure_is_recorded(db, work, form):
     for payload in [*unreadable, *map(str, range(len(errors))), "-1"]:
         db.execute("SELECT ruststream.publish('q', %s::jsonb)", [payload])
 
-    @ruststream.handler("q")
+    @pg_ruststream.handler("q")
     def handle(connection, row):
         connection.execute(INSERT, [row["payload"]])
         if row["payload"] >= 0:
@@ -52,7 +52,7 @@ def test_each_failure_is_recorded(db, work, form):
 
 
 def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
-    monkeypatch.setattr(ruststream.tasks, "finders", [sys.exit])
+    monkeypatch.setattr(pg_ruststream.tasks, "finders", [sys.exit])
 
     def cancel(items):
         raise asyncio.CancelledError
@@ -60,11 +60,11 @@ def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
     async def leave():
         sys.exit()
 
-    @ruststream.task(max_attempts=1)
+    @pg_ruststream.task(max_attempts=1)
     async def in_subtask(connection):
         await asyncio.gather(leave())
 
-    @ruststream.task(queue="slow", prepare=cancel, max_attempts=1)
+    @pg_ruststream.task(queue="slow", prepare=cancel, max_attempts=1)
     def in_prepare(connection, result):
         pass
 
@@ -72,12 +72,12 @@ def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
     in_subtask.enqueue(db.connection)
     in_prepare.enqueue(db.connection)
     db.until(lambda: db.groups() == ["default.dead", "slow.dead"])
-    ruststream.Task(function=print, name="script").enqueue(db.connection)
+    pg_ruststream.Task(function=print, name="script").enqueue(db.connection)
     db.until(lambda: "called exit" in "".join(db.failures()))
 
 
 def test_a_false_error_of_an_async_task_is_not_a_success(db, work):
-    @ruststream.task(max_attempts=1)
+    @pg_ruststream.task(max_attempts=1)
     async def fail(connection):
         await connection.execute(INSERT, [1])
         raise Falsy
@@ -89,9 +89,9 @@ def test_a_false_error_of_an_async_task_is_not_a_success(db, work):
 
 
 def test_an_exit_after_a_rollback_is_not_repeated(db, work):
-    ruststream.queue(retry_delay="1 ms")
+    pg_ruststream.queue(retry_delay="1 ms")
 
-    @ruststream.task
+    @pg_ruststream.task
     def leave(connection):
         connection.execute("ROLLBACK; INSERT INTO done VALUES (1)")
         sys.exit()
@@ -106,7 +106,7 @@ def test_a_wrapper_that_does_not_await_still_runs_its_task(db, work):
     async def insert(connection, n):
         await connection.execute(INSERT, [n])
 
-    @ruststream.task
+    @pg_ruststream.task
     async def wrapper(connection):
         return insert(connection, 1)
 
@@ -120,23 +120,23 @@ def test_one_function_does_not_replace_another(db):
     def without_wraps(function):
         return lambda connection: function(connection)
 
-    ruststream.task(without_wraps(print))
+    pg_ruststream.task(without_wraps(print))
     with pytest.raises(ValueError, match="two tasks"):
-        ruststream.task(without_wraps(repr))
-    ruststream.task(name="partial")(functools.partial(print))
+        pg_ruststream.task(without_wraps(repr))
+    pg_ruststream.task(name="partial")(functools.partial(print))
     with pytest.raises(ValueError, match="two tasks"):
-        ruststream.task(name="partial")(functools.partial(repr))
-    ruststream.handler("default")(print)
+        pg_ruststream.task(name="partial")(functools.partial(repr))
+    pg_ruststream.handler("default")(print)
     with pytest.raises(ValueError, match="two functions"):
-        ruststream.handler("default")(repr)
+        pg_ruststream.handler("default")(repr)
     with pytest.raises(ValueError, match="cannot have a handler"):
-        ruststream.run_pending(db.connection)
+        pg_ruststream.run_pending(db.connection)
 
 
 def test_an_older_worker_does_not_use_up_the_only_attempt(db, work, url):
-    ruststream.queue(retry_delay="1 ms", max_attempts=10)
-    once = ruststream.task(max_attempts=1)(lambda c: c.execute(INSERT, [1]))
-    ruststream.apply(url)
+    pg_ruststream.queue(retry_delay="1 ms", max_attempts=10)
+    once = pg_ruststream.task(max_attempts=1)(lambda c: c.execute(INSERT, [1]))
+    pg_ruststream.apply(url)
     once.enqueue(db.connection)
     db.execute(
         "SELECT ruststream.settle('default', id, ruststream.failed('unknown'), lease)"
@@ -148,9 +148,9 @@ def test_an_older_worker_does_not_use_up_the_only_attempt(db, work, url):
 
 
 def test_a_reason_that_the_database_lacks_keeps_its_outcome(db, edition):
-    @ruststream.task(max_attempts=1)
+    @pg_ruststream.task(max_attempts=1)
     def discard(connection):
-        raise ruststream.Discard("\xe9 \u20ac \udc80 \0")
+        raise pg_ruststream.Discard("\xe9 \u20ac \udc80 \0")
 
     name = f"latin_{edition}"
     with psycopg.connect(dbname="postgres", autocommit=True) as admin:
@@ -162,11 +162,11 @@ def test_a_reason_that_the_database_lacks_keeps_its_outcome(db, edition):
         with psycopg.connect(dbname=name) as admin:
             admin.execute("CREATE EXTENSION ruststream_derive CASCADE")
     url = f"dbname={name} user=app"
-    ruststream.apply(url)
+    pg_ruststream.apply(url)
     for encoding, first in ("latin1", "\xe9"), ("utf8", r"\xe9"):
         with psycopg.connect(url, client_encoding=encoding) as connection:
             discard.enqueue(connection)
-            ruststream.run_pending(connection, raise_errors=False)
+            pg_ruststream.run_pending(connection, raise_errors=False)
             found = connection.execute("SELECT message FROM ruststream.failure")
             assert found.fetchall() == [(first + r" \u20ac \udc80 \0",)]
             connection.rollback()

@@ -6,7 +6,7 @@ from datetime import datetime
 import psycopg
 import pytest
 
-import ruststream
+import pg_ruststream
 
 INSERT = "INSERT INTO done VALUES (%s)"
 
@@ -19,23 +19,23 @@ def connection(db):
 
 
 def test_retries_undo_their_writes_and_do_not_wait(db, connection):
-    ruststream.queue(retry_delay="1 h")
+    pg_ruststream.queue(retry_delay="1 h")
 
-    @ruststream.task
+    @pg_ruststream.task
     def flaky(connection, n):
         connection.execute(INSERT, [n])
         with connection.transaction(force_rollback=True):
             connection.execute(INSERT, [-1])
-        if ruststream.delivery().attempt == 1:
+        if pg_ruststream.delivery().attempt == 1:
             connection.execute("SELECT 1 / 0")
-        if ruststream.delivery().attempt == 2:
-            raise ruststream.Retry("later", delay=3600)
+        if pg_ruststream.delivery().attempt == 2:
+            raise pg_ruststream.Retry("later", delay=3600)
 
-    ruststream.apply(connection)
-    ruststream.apply(connection)
+    pg_ruststream.apply(connection)
+    pg_ruststream.apply(connection)
     flaky.enqueue(connection, n=1)
     flaky.using(delay=3600).enqueue(connection, 2)
-    assert ruststream.run_pending(connection) == 1
+    assert pg_ruststream.run_pending(connection) == 1
     assert db.done() == [1]
     assert db.groups() == ["default"]
     assert ("22012", True) in db.execute(
@@ -44,11 +44,11 @@ def test_retries_undo_their_writes_and_do_not_wait(db, connection):
 
 
 def test_a_queue_that_was_not_applied_takes_no_task(db, connection):
-    ruststream.apply(connection)
-    late = ruststream.task(queue="late")(print)
+    pg_ruststream.apply(connection)
+    late = pg_ruststream.task(queue="late")(print)
     with pytest.raises(LookupError, match="queue late is missing"):
         late.enqueue(connection)
-    ruststream.apply(connection)
+    pg_ruststream.apply(connection)
     late.enqueue(connection)
     assert db.groups() == ["late"]
 
@@ -61,37 +61,37 @@ def test_each_task_has_its_own_limit(db, connection):
         runs.append(n)
         raise ValueError("bad \0 \udc80")
 
-    short = ruststream.task(name="short", max_attempts=1)(fail)
-    long = ruststream.task(name="long", max_attempts=3)(fail)
-    ruststream.apply(connection)
+    short = pg_ruststream.task(name="short", max_attempts=1)(fail)
+    long = pg_ruststream.task(name="long", max_attempts=3)(fail)
+    pg_ruststream.apply(connection)
     short.enqueue(connection, 1)
     long.enqueue(connection, 3)
     with pytest.raises(ValueError):
-        ruststream.run_pending(connection)
+        pg_ruststream.run_pending(connection)
     assert runs == [1, 3, 3, 3]
     assert db.groups() == ["default.dead"] * 2
     assert all("in fail" in text for text in db.failures("concat(message, detail)"))
     assert db.column("SELECT ruststream.redrive('ruststream_tasks.task')") == [2]
 
-    ruststream.task(name="longer", max_attempts=4)(fail)
+    pg_ruststream.task(name="longer", max_attempts=4)(fail)
     with pytest.raises(ValueError, match="apply the definitions"):
-        ruststream.run_pending(connection)
+        pg_ruststream.run_pending(connection)
 
 
 @pytest.mark.long
 def test_outcomes_and_priorities(db, connection):
     runs = []
 
-    @ruststream.task
+    @pg_ruststream.task
     def end(connection, outcome):
         runs.append(outcome)
         connection.execute(INSERT, [1])
-        raise getattr(ruststream, outcome)("because")
+        raise getattr(pg_ruststream, outcome)("because")
 
-    ruststream.apply(connection)
+    pg_ruststream.apply(connection)
     end.using(priority=2).enqueue(connection, "Discard")
     end.using(priority=1).enqueue(connection, "DeadLetter")
-    assert ruststream.run_pending(connection, raise_errors=False) == 0
+    assert pg_ruststream.run_pending(connection, raise_errors=False) == 0
     assert runs == ["DeadLetter", "Discard"]
     assert (db.done(), db.groups()) == ([], ["default.dead"])
 
@@ -108,31 +108,31 @@ def test_a_task_that_does_not_run_is_never_acked(db, connection):
         raise psycopg.Rollback
 
     functions = [coroutine, generator, rollback, lambda c: coroutine(c)]
-    registered = [ruststream.task(max_attempts=1)(f) for f in functions]
-    ruststream.apply(connection)
-    for task in [*registered, ruststream.Task(function=print, name="unknown")]:
+    registered = [pg_ruststream.task(max_attempts=1)(f) for f in functions]
+    pg_ruststream.apply(connection)
+    for task in [*registered, pg_ruststream.Task(function=print, name="unknown")]:
         task.enqueue(connection)
-    assert ruststream.run_pending(connection, raise_errors=False) == 0
+    assert pg_ruststream.run_pending(connection, raise_errors=False) == 0
     assert db.groups() == ["default.dead"] * 5
     assert "has not imported the task unknown" in "".join(db.failures())
 
 
 @pytest.mark.long
 def test_async(db, url):
-    @ruststream.task
+    @pg_ruststream.task
     async def insert(connection, n):
         await connection.execute(INSERT, [n])
-        assert ruststream.delivery().attempt == 2
+        assert pg_ruststream.delivery().attempt == 2
 
     async def main():
         async with await psycopg.AsyncConnection.connect(url) as connection:
             with pytest.raises(TypeError):
                 insert.enqueue(connection, 1)
             await insert.enqueue_async(connection, 1)
-            assert await ruststream.run_pending_async(connection) == 1
+            assert await pg_ruststream.run_pending_async(connection) == 1
             assert db.done() == []
 
-    ruststream.apply(url)
+    pg_ruststream.apply(url)
     asyncio.run(main())
     assert db.done() == [1]
 
@@ -140,16 +140,16 @@ def test_async(db, url):
 @pytest.mark.long
 @pytest.mark.parametrize("edition", ["extension"], indirect=True)
 def test_changes_and_tasks_cause_each_other(db, connection):
-    @ruststream.task(name="count_down")
+    @pg_ruststream.task(name="count_down")
     def count_down(connection, n):
         if n > 0:
             connection.execute(INSERT, [n - 1])
 
-    ruststream.apply(connection)
+    pg_ruststream.apply(connection)
     publisher = count_down.create_publisher(connection, "int")
     db.execute("SELECT ruststream.on_change('done', %s, key => '{n}')", [publisher])
     db.execute(INSERT, [2])
-    assert ruststream.run_pending(connection) == 3
+    assert pg_ruststream.run_pending(connection) == 3
     assert db.done() == [0, 1, 2]
 
 
@@ -159,16 +159,16 @@ def test_a_row_without_a_limit_does_not_keep_the_test_running(db, connection):
         "SELECT ruststream.create_queue('q'); SELECT ruststream.subscribe('q', 'q', NULL);"
         "SELECT ruststream.publish('q', '0')"
     )
-    ruststream.handler("q")(lambda connection, row: 1 / row["payload"])
+    pg_ruststream.handler("q")(lambda connection, row: 1 / row["payload"])
     with pytest.raises(ZeroDivisionError):
-        ruststream.run_pending(connection)
+        pg_ruststream.run_pending(connection)
     assert len(db.failures()) == 10
 
 
 @pytest.mark.long
 def test_sql_ascii(db, edition):
     seen = []
-    task = ruststream.task(lambda connection, text: seen.append(text))
+    task = pg_ruststream.task(lambda connection, text: seen.append(text))
     with psycopg.connect(dbname="postgres", autocommit=True) as admin:
         admin.execute(
             f"CREATE DATABASE ascii_{edition} OWNER app"
@@ -179,11 +179,11 @@ def test_sql_ascii(db, edition):
             admin.execute("CREATE EXTENSION ruststream_derive CASCADE")
     url = f"dbname=ascii_{edition} user=app client_encoding="
     with pytest.raises(ValueError, match="client_encoding=utf8"):
-        ruststream.apply(url + "sql_ascii")
+        pg_ruststream.apply(url + "sql_ascii")
     with psycopg.connect(url + "utf8") as connection:
-        ruststream.apply(connection)
+        pg_ruststream.apply(connection)
         task.enqueue(connection, "caf\u00e9")
-        ruststream.run_pending(connection)
+        pg_ruststream.run_pending(connection)
         # Each limit for the length of this message falls inside a character.
         connection.execute(
             "CREATE TABLE t AS SELECT 1 AS id; ALTER TABLE t ADD PRIMARY KEY (id);"
@@ -214,8 +214,8 @@ def test_sql_ascii(db, edition):
 @pytest.mark.long
 def test_cron(db, work):
     times = []
-    ruststream.cron("0 3 1 1 *", name="one")(lambda at: times.append(at))
-    in_tokyo = ruststream.cron("0 3 1 1 *", name="two", time_zone="Asia/Tokyo")
+    pg_ruststream.cron("0 3 1 1 *", name="one")(lambda at: times.append(at))
+    in_tokyo = pg_ruststream.cron("0 3 1 1 *", name="two", time_zone="Asia/Tokyo")
     in_tokyo(lambda connection, at: times.append(at))
     # Another role could create this function in a shared schema.
     db.execute("CREATE FUNCTION jsonb_build_array(timestamptz) RETURNS int RETURN 0")
@@ -224,9 +224,9 @@ def test_cron(db, work):
     db.until(lambda: len(times) == 2)
     assert all(isinstance(at, datetime) and at.tzinfo for at in times)
     assert sorted(f"{at:%z}" for at in times) == ["+0000", "+0900"]
-    ruststream.cron("@daily", name="x" * 64)(print)
+    pg_ruststream.cron("@daily", name="x" * 64)(print)
     with pytest.raises(ValueError, match="the name x+ exceeds"):
-        ruststream.apply(db.connection)
+        pg_ruststream.apply(db.connection)
 
 
 @pytest.mark.long
@@ -238,12 +238,12 @@ def test_apply_upgrades_only_an_older_edition(db, connection):
             "CREATE OR REPLACE FUNCTION ruststream.version() RETURNS text"
             f" LANGUAGE sql AS $$SELECT '{installed}'$$"
         )
-        ruststream.apply(connection)
+        pg_ruststream.apply(connection)
         assert db.column("SELECT ruststream.version()") == [expected]
 
 
 @pytest.mark.parametrize("setting", [{"coalescing": True}, {"group_name": "other"}])
 def test_a_queue_refuses_settings_with_which_no_task_would_run(setting):
     with pytest.raises(TypeError, match=next(iter(setting))):
-        ruststream.queue("refused", **setting)
-    assert "refused" not in ruststream.definitions.queues
+        pg_ruststream.queue("refused", **setting)
+    assert "refused" not in pg_ruststream.definitions.queues

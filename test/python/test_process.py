@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-import ruststream
+import pg_ruststream
 
 pytestmark = pytest.mark.long
 
@@ -29,11 +29,11 @@ SESSION_STATE = """
 
 # A task waits for the advisory lock with its number, which a test may hold.
 APP = """
-import os, ruststream
+import os, pg_ruststream
 
-ruststream.queue(lease="1 s")
+pg_ruststream.queue(lease="1 s")
 
-@ruststream.task(max_attempts=2)
+@pg_ruststream.task(max_attempts=2)
 def insert(connection, n):
     connection.execute("INSERT INTO done VALUES (%s)", [n])
     connection.execute("SELECT pg_advisory_xact_lock(%s)", [n])
@@ -41,7 +41,7 @@ def insert(connection, n):
         os._exit(9)
 
 # With short leases, the threads of a busy machine would take over each other's tasks.
-ruststream.task(name="app.patient", queue="patient")(insert.function)
+pg_ruststream.task(name="app.patient", queue="patient")(insert.function)
 """
 
 
@@ -66,9 +66,9 @@ def python(db, url, tmp_path):
 
 @pytest.fixture
 def worker(python):
-    assert python("-m", "ruststream", "apply", "app").wait() == 0
+    assert python("-m", "pg_ruststream", "apply", "app").wait() == 0
     return lambda *more, **options: python(
-        "-m", "ruststream", "work", "app", *more, **options
+        "-m", "pg_ruststream", "work", "app", *more, **options
     )
 
 
@@ -157,20 +157,20 @@ def test_the_library_behind_pgbouncer(db, pooler, work):
     """The pooler does not keep prepared statements, and psycopg prepares the sixth call."""
     gate = threading.Event()
 
-    @ruststream.task(timeout=0.2, max_attempts=1)
+    @pg_ruststream.task(timeout=0.2, max_attempts=1)
     def hang(connection):
         connection.execute("LOCK done; INSERT INTO done VALUES (-1)")
         gate.wait()
 
-    @ruststream.task
+    @pg_ruststream.task
     def plain(connection, n):
         connection.execute("INSERT INTO done VALUES (%s)", [n])
 
-    @ruststream.task
+    @pg_ruststream.task
     async def awaited(connection, n):
         await connection.execute("INSERT INTO done VALUES (%s)", [n])
 
-    ruststream.apply(pooler)
+    pg_ruststream.apply(pooler)
     with psycopg.connect(pooler, autocommit=True) as connection:
         hang.enqueue(connection)
         for n in range(24):

@@ -5,8 +5,8 @@ import threading
 import pytest
 from conftest import PATIENCE
 
-import ruststream
-from ruststream import results
+import pg_ruststream
+from pg_ruststream import results
 
 INSERT = "INSERT INTO done VALUES (%s)"
 
@@ -16,9 +16,9 @@ def insert(connection, n):
 
 
 def test_keys_take_turns_within_the_rate_limit(db, work):
-    ruststream.queue(fair=True, rate_limit=20)
-    task = ruststream.task(insert)
-    ruststream.apply(db.connection)
+    pg_ruststream.queue(fair=True, rate_limit=20)
+    task = pg_ruststream.task(insert)
+    pg_ruststream.apply(db.connection)
     db.execute("ALTER TABLE done ADD at timestamptz DEFAULT clock_timestamp()")
     for n in 1, 1, 1, 1, 1, 2:
         task.using(partition_key=n).enqueue(db.connection, n)
@@ -30,28 +30,28 @@ def test_keys_take_turns_within_the_rate_limit(db, work):
 
 
 def test_run_pending_does_not_wait_for_the_rate_limit(db):
-    ruststream.queue(rate_limit=1, rate_period="1 day")
-    task = ruststream.task(insert)
-    ruststream.apply(db.connection)
+    pg_ruststream.queue(rate_limit=1, rate_period="1 day")
+    task = pg_ruststream.task(insert)
+    pg_ruststream.apply(db.connection)
     for n in range(3):
         task.enqueue(db.connection, n)
-    assert ruststream.run_pending(db.connection) == 3
+    assert pg_ruststream.run_pending(db.connection) == 3
     assert db.column("SELECT rate_limit FROM ruststream.subscriptions") == [1]
 
 
 def test_workers_per_key_changes_for_all_queues(db, work):
     barrier = threading.Barrier(2, timeout=PATIENCE)
 
-    @ruststream.task
+    @pg_ruststream.task
     def meet(connection):
         insert(connection, barrier.wait())
 
-    ruststream.queue("other")
-    ruststream.apply(db.connection)
-    ruststream.queue(workers_per_key=2)
+    pg_ruststream.queue("other")
+    pg_ruststream.apply(db.connection)
+    pg_ruststream.queue(workers_per_key=2)
     with pytest.raises(ValueError, match="the same workers_per_key"):
-        ruststream.apply(db.connection)
-    ruststream.queue("other", workers_per_key=2)
+        pg_ruststream.apply(db.connection)
+    pg_ruststream.queue("other", workers_per_key=2)
     work(concurrency=2)
     for _ in range(2):
         meet.using(partition_key="one").enqueue(db.connection)
@@ -59,9 +59,9 @@ def test_workers_per_key_changes_for_all_queues(db, work):
 
 
 def test_a_worker_deletes_the_expired_results(db, work, monkeypatch):
-    monkeypatch.setattr("ruststream.worker._PURGE_INTERVAL", float("inf"))
-    ruststream.queue()
-    ruststream.apply(db.connection)
+    monkeypatch.setattr("pg_ruststream.worker._PURGE_INTERVAL", float("inf"))
+    pg_ruststream.queue()
+    pg_ruststream.apply(db.connection)
     db.execute(
         "INSERT INTO ruststream_tasks.result SELECT n, '{}', 'SUCCESSFUL', 1, at, at, at,"
         " at, at + CASE n WHEN 0 THEN interval '1 day' ELSE '0' END"

@@ -2,7 +2,7 @@
 
 import pytest
 
-import ruststream
+import pg_ruststream
 
 pytestmark = pytest.mark.long
 
@@ -17,9 +17,9 @@ def orm(db, edition):
         __tablename__ = "done"
         n = Column(Integer, primary_key=True, autoincrement=False)
 
-    ruststream.queue(retry_delay="1 ms")
+    pg_ruststream.queue(retry_delay="1 ms")
 
-    @ruststream.task
+    @pg_ruststream.task
     def insert(session, n):
         with session.begin():
             session.add(Done(n=n))
@@ -27,21 +27,21 @@ def orm(db, edition):
         session.flush()
         session.rollback()
         session.add(Done(n=n + 1))
-        assert ruststream.delivery().attempt == 2
+        assert pg_ruststream.delivery().attempt == 2
 
     engine = create_engine(f"postgresql+psycopg://app@/python_{edition}")
-    ruststream.apply(engine)
+    pg_ruststream.apply(engine)
     yield engine, insert
     engine.dispose()
 
 
 def test_worker(db, orm, work):
     engine, insert = orm
-    commit = ruststream.task(lambda session: session.connection().commit())
+    commit = pg_ruststream.task(lambda session: session.connection().commit())
     work(engine)
     with engine.connect() as connection:
         with pytest.raises(TypeError, match="pass an Engine"):
-            ruststream.Worker(connection)
+            pg_ruststream.Worker(connection)
         insert.enqueue(connection, 10)
         connection.rollback()
         commit.enqueue(connection)
@@ -59,7 +59,7 @@ def test_run_pending(db, orm):
     engine, insert = orm
     with Session(engine) as session:
         insert.enqueue(session, 1)
-        assert ruststream.run_pending(session) == 1
+        assert pg_ruststream.run_pending(session) == 1
         assert session.scalars(text("SELECT n FROM done ORDER BY n")).all() == [1, 2]
     assert db.done() == []
 
@@ -76,7 +76,7 @@ def test_a_scoped_session_sees_the_writes_of_run_pending(orm):
     session = scoped_session(sessionmaker(engine))
     session.add(row := Done(n=0))
     insert.enqueue(session, 1)
-    ruststream.run_pending(session)
+    pg_ruststream.run_pending(session)
     is_expired = inspect(row).expired
     session.remove()
     assert is_expired

@@ -7,26 +7,26 @@ import threading
 
 import pytest
 
-import ruststream
+import pg_ruststream
 
 INSERT = "INSERT INTO done VALUES (%s)"
 EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE group_name = 'default')"
 
 
 def test_sync_and_async_tasks_have_one_effect(db, work):
-    ruststream.queue(retry_delay="1 ms")
+    pg_ruststream.queue(retry_delay="1 ms")
 
-    @ruststream.task
+    @pg_ruststream.task
     def plain(connection, n):
         with connection.transaction():
             connection.execute(INSERT, [n])
-        assert ruststream.delivery().attempt == 2
+        assert pg_ruststream.delivery().attempt == 2
 
-    @ruststream.task
+    @pg_ruststream.task
     async def awaited(connection, n):
         async with connection.transaction():
             await connection.execute(INSERT, [n])
-        assert ruststream.delivery().attempt == 2
+        assert pg_ruststream.delivery().attempt == 2
 
     work(concurrency=3)
     with db.connection.transaction(force_rollback=True):
@@ -49,7 +49,7 @@ def test_a_handler_that_ends_its_transaction_fails_once(db, work, form):
         db.execute("SELECT ruststream.publish('q', to_jsonb(%s::text))", [way])
     runs = []
 
-    @ruststream.handler("q")
+    @pg_ruststream.handler("q")
     def handle(connection, row):
         way = row["payload"]
         runs.append(way)
@@ -78,7 +78,7 @@ def test_no_other_thread_repeats_a_handler_that_has_lost_its_lock(db, work, capl
     )
     runs = []
 
-    @ruststream.handler("q")
+    @pg_ruststream.handler("q")
     def handle(connection, row):
         runs.append(row["payload"])
         try:
@@ -100,7 +100,7 @@ def test_a_failed_commit_is_a_failure_of_the_locked_row(db, work):
         "SELECT ruststream.publish('q', to_jsonb(n)) FROM generate_series(0, 1) AS n"
     )
 
-    @ruststream.handler("q")
+    @pg_ruststream.handler("q")
     def handle(connection, row):
         connection.execute(INSERT, [row["payload"]])
         if row["payload"] == 0:
@@ -115,7 +115,7 @@ def test_a_failed_commit_is_a_failure_of_the_locked_row(db, work):
 
 
 def test_only_a_few_failures_are_logged(db, work, caplog):
-    failing = ruststream.task(max_attempts=1)(lambda connection: 1 / 0)
+    failing = pg_ruststream.task(max_attempts=1)(lambda connection: 1 / 0)
     work()
     for _ in range(8):
         failing.enqueue(db.connection)
@@ -134,7 +134,7 @@ def test_row_locks(db, work, caplog):
     )
     runs = []
 
-    @ruststream.handler("q", max_attempts=1)
+    @pg_ruststream.handler("q", max_attempts=1)
     async def handle(connection, row):
         runs.append(row["payload"])
         await connection.execute(INSERT, [6 // row["payload"]])
@@ -154,9 +154,9 @@ def test_row_locks(db, work, caplog):
 
 @pytest.mark.long
 def test_the_lease_is_committed_and_extended(db, work):
-    ruststream.queue(lease="1 s")
+    pg_ruststream.queue(lease="1 s")
     gate = threading.Event()
-    slow = ruststream.task(lambda connection: gate.wait())
+    slow = pg_ruststream.task(lambda connection: gate.wait())
     work()  # A second thread would take the task if an extension came late.
     slow.enqueue(db.connection)
     leases = {None}
@@ -175,7 +175,7 @@ def test_the_lease_is_committed_and_extended(db, work):
 @pytest.mark.long
 def test_timeouts(db, work):
     gate = threading.Event()
-    limited = ruststream.task(timeout=0.2, max_attempts=1)
+    limited = pg_ruststream.task(timeout=0.2, max_attempts=1)
 
     @limited
     def in_python(connection):
@@ -193,7 +193,7 @@ def test_timeouts(db, work):
         await connection.execute("LOCK done; INSERT INTO done VALUES (1)")
         await asyncio.sleep(1000)
 
-    after = ruststream.task(lambda connection: connection.execute(INSERT, [2]))
+    after = pg_ruststream.task(lambda connection: connection.execute(INSERT, [2]))
     work()
     for task in in_python, in_sql, in_loop, after:
         task.enqueue(db.connection)
@@ -207,7 +207,7 @@ def test_timeouts(db, work):
 def test_a_partition_key_runs_one_task_at_a_time(db, work):
     started, gate = threading.Event(), threading.Event()
 
-    @ruststream.task
+    @pg_ruststream.task
     def insert(connection, n):
         if n == 1:
             started.set()
@@ -226,9 +226,9 @@ def test_a_partition_key_runs_one_task_at_a_time(db, work):
 
 @pytest.mark.long
 def test_a_lost_session_counts_as_an_attempt(db, work, url):
-    ruststream.queue(retry_delay="1 ms")
+    pg_ruststream.queue(retry_delay="1 ms")
 
-    @ruststream.task(max_attempts=2)
+    @pg_ruststream.task(max_attempts=2)
     def idle(connection):
         connection.execute("SET idle_in_transaction_session_timeout = 1")
         pid = connection.info.backend_pid
@@ -243,7 +243,7 @@ def test_a_lost_session_counts_as_an_attempt(db, work, url):
 @pytest.mark.long
 def test_reconnects_and_waits_on_one_connection(db, work, url):
     barrier = threading.Barrier(4)
-    meet = ruststream.task(lambda connection: barrier.wait())
+    meet = pg_ruststream.task(lambda connection: barrier.wait())
     work(f"{url} application_name=worker", concurrency=4)
     sessions = "FROM pg_stat_activity WHERE application_name = 'worker'"
     for is_second in False, True:
@@ -294,7 +294,7 @@ def test_prepare_on_a_derived_table(db, work):
             db.until("(SELECT title = 'seventy' FROM vector WHERE id = 1)")
         return [len(row["title"]) for row in rows]
 
-    @ruststream.handler("embed", prepare=model, batch=10)
+    @pg_ruststream.handler("embed", prepare=model, batch=10)
     def store(connection, row, size):
         connection.execute("UPDATE vector SET size=%s WHERE id=%s", [size, row["id"]])
 
@@ -309,11 +309,11 @@ def test_one_bad_item_does_not_fail_its_batch(db, work, url):
     async def model(items):
         return [6 // item["n"] for item in items]
 
-    @ruststream.task(prepare=model, batch=10, max_attempts=1)
+    @pg_ruststream.task(prepare=model, batch=10, max_attempts=1)
     def store(connection, result, n):
         connection.execute(INSERT, [result])
 
-    ruststream.apply(url)
+    pg_ruststream.apply(url)
     for n in range(3):
         store.enqueue(db.connection, n=n)
     work()
@@ -324,9 +324,9 @@ def test_one_bad_item_does_not_fail_its_batch(db, work, url):
 @pytest.mark.long
 def test_a_timeout_releases_the_whole_batch(db, work, url):
     gate = threading.Event()
-    task = ruststream.task(prepare=list, batch=2, timeout=0.2, max_attempts=1)
+    task = pg_ruststream.task(prepare=list, batch=2, timeout=0.2, max_attempts=1)
     hang = task(lambda connection, result: gate.wait())
-    ruststream.apply(url)
+    pg_ruststream.apply(url)
     hang.enqueue(db.connection)
     hang.enqueue(db.connection)
     work()
@@ -339,12 +339,12 @@ def test_a_worker_replaces_read_only_connections(db, work):
     """As after a failover, the worker's connections are read-only, and new ones not."""
     seen = []
 
-    @ruststream.task
+    @pg_ruststream.task
     def demote(connection):
         connection.execute("SET default_transaction_read_only = on")
         seen.append(connection)
 
-    @ruststream.task(max_attempts=1)
+    @pg_ruststream.task(max_attempts=1)
     async def demote_async(connection, n):
         await connection.execute(INSERT, [n])
         await connection.execute("SET default_transaction_read_only = on")
@@ -368,7 +368,7 @@ def test_a_read_only_error_of_a_handler_counts(db, work, form):
     )
     seen = []
 
-    @ruststream.handler("q", max_attempts=1)
+    @pg_ruststream.handler("q", max_attempts=1)
     def handle(connection, row):
         seen.append(connection)
         connection.execute("SET TRANSACTION READ ONLY")

@@ -1,4 +1,4 @@
-import ruststream.django
+import pg_ruststream.django
 from django.utils.text import slugify
 
 from .models import Invoice, Message, Order, Product
@@ -16,18 +16,18 @@ def confirm(order_id):
 
 
 # on_change and each need ruststream_derive.  On the plain SQL edition, delete both.
-@ruststream.django.on_change(Product, fields=["title"])
+@pg_ruststream.django.on_change(Product, fields=["title"])
 def set_slug(product_id):
     for product in Product.objects.filter(pk=product_id):
         product.slug = slugify(product.title)
         product.save(update_fields=["slug"])
 
 
-@ruststream.django.each(Order, done="invoiced_at")
+@pg_ruststream.django.each(Order, done="invoiced_at")
 def bill(order):
     Invoice.objects.create(order=order, amount=order.quantity * order.product.price)
 
 
-@ruststream.cron("0 3 * * *")
+@pg_ruststream.cron("0 3 * * *")
 def report(at):
     Message.objects.create(text=f"{Order.objects.count()} orders until {at:%F}")

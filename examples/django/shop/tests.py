@@ -1,5 +1,5 @@
 from django.test import TestCase, TransactionTestCase, tag
-from ruststream.django import run_pending
+from pg_ruststream.django import run_pending
 
 from .models import Message, Order, Product, Sales
 from .tasks import confirm

@@ -8,7 +8,7 @@ import sys
 
 import procrastinate
 
-import ruststream
+import pg_ruststream
 
 INSERT = "INSERT INTO result (task) VALUES (%(number)s)"
 
@@ -20,17 +20,17 @@ async def insert(number):
     await app.connector.execute_query_async(INSERT, number=number)
 
 
-@ruststream.task(name="task")
+@pg_ruststream.task(name="task")
 def handle(connection, number):
     connection.execute(INSERT, {"number": number})
 
 
 if sys.argv[1] == "python":
-    ruststream.Worker(concurrency=int(sys.argv[2])).run()
+    pg_ruststream.Worker(concurrency=int(sys.argv[2])).run()
 elif sys.argv[1] == "procrastinate":
     app.run_worker(concurrency=int(sys.argv[2]))
 else:
-    ruststream.apply("dbname=extension")
-    ruststream.apply("dbname=plain")
+    pg_ruststream.apply("dbname=extension")
+    pg_ruststream.apply("dbname=plain")
     with app.open():
         app.schema_manager.apply_schema()

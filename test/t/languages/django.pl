@@ -1,4 +1,4 @@
-# ruststream.django on both editions: the tests of examples/django and test/python/django_cases.py, and a worker that
+# pg_ruststream.django on both editions: the tests of examples/django and test/python/django_cases.py, and a worker that
 # is killed.
 use strict;
 use warnings;

@@ -46,7 +46,7 @@ sub adapt_to_plain
 	my ($project) = @_;
 
 	unlink "$project/shop/migrations/0002_sales.py" or die $!;
-	system_or_bail('sed', '-i', '/^@ruststream[.]django[.]/d', "$project/shop/tasks.py");
+	system_or_bail('sed', '-i', '/^@pg_ruststream[.]django[.]/d', "$project/shop/tasks.py");
 	return;
 }
 

@@ -2,8 +2,8 @@
 
 import os
 
-import ruststream
+import pg_ruststream
 from handler import handle
 
-ruststream.handler('tasks')(lambda connection, row: handle(connection.execute, row['id']))
-ruststream.Worker(os.environ['DATABASE_URL'], concurrency=2).run()
+pg_ruststream.handler('tasks')(lambda connection, row: handle(connection.execute, row['id']))
+pg_ruststream.Worker(os.environ['DATABASE_URL'], concurrency=2).run()

@@ -1,5 +1,5 @@
 from django.db import migrations
-from ruststream.django import Derive
+from pg_ruststream.django import Derive
 
 
 class Migration(migrations.Migration):

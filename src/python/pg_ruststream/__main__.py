@@ -1,4 +1,4 @@
-"""The command line: python -m ruststream apply|work MODULE.."""
+"""The command line: python -m pg_ruststream apply|work MODULE.."""
 
 import argparse
 import importlib
@@ -10,7 +10,7 @@ from . import MissingExtension, Worker, apply
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m ruststream")
+    parser = argparse.ArgumentParser(prog="python -m pg_ruststream")
     parser.add_argument(
         "command",
         choices=["apply", "work"],

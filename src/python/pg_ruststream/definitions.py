@@ -50,7 +50,7 @@ def queue(name: str = "default", **settings: Any) -> None:
     if settings.get("coalescing"):
         raise TypeError(
             "a queue of tasks has leases, so it cannot have coalescing:"
-            " use ruststream.handler on a queue with row locks"
+            " use pg_ruststream.handler on a queue with row locks"
         )
     if settings.get("group_name") not in (None, name):
         raise TypeError("a queue of tasks reads the group of its name: omit group_name")
@@ -83,7 +83,7 @@ def install(connection: Any) -> None:
     )
     if has_extension:
         return
-    script = files("ruststream").joinpath("ruststream.sql").read_text("utf-8")
+    script = files("pg_ruststream").joinpath("ruststream.sql").read_text("utf-8")
     if is_installed:
         # The script waits for all running deliveries, so do not run it needlessly.
         [(installed,)] = execute(connection, "SELECT ruststream.version()")

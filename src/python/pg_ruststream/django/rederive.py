@@ -118,14 +118,14 @@ def _explained(operation: Any, method: str, *arguments: Any) -> None:
     except DatabaseError as error:
         if isinstance(operation, AlterField) and sqlstate(error) == "0A000":
             remedy = (
-                "wrap the operation: ruststream.django.Rederive(migrations.AlterField(..))."
+                "wrap the operation: pg_ruststream.django.Rederive(migrations.AlterField(..))."
                 " That keeps derived tables and materialized views, with their indexes"
                 " and grants."
             )
         elif sqlstate(error) == "2BP01":
             remedy = (
                 "change its query first. For a derived table, use"
-                " ruststream.django.Derive(table, query, old_query=..), which keeps it."
+                " pg_ruststream.django.Derive(table, query, old_query=..), which keeps it."
             )
         else:
             raise
@@ -141,7 +141,7 @@ def check(functions: list[str]) -> None:
     lines = [f"  {name} is {state}: {reason}" for name, state, reason, _ in rows]
     if not all(is_function for *_, is_function in rows):
         lines.append(
-            "To repeat the call, add ruststream.django.Derive to a new migration."
+            "To repeat the call, add pg_ruststream.django.Derive to a new migration."
             " With a query and old_query, it keeps the table."
         )
     if lines:

@@ -54,7 +54,7 @@ class _WithResult(tasks.Task):
 class Backend(BaseTaskBackend):
     """Adds tasks in the caller's transaction.
 
-    OPTIONS has max_attempts, timeout, result_retention, and the settings of ruststream.queue.
+    OPTIONS has max_attempts, timeout, result_retention, and the settings of pg_ruststream.queue.
     """
 
     task_class = Task
@@ -65,7 +65,7 @@ class Backend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         if not any(name.startswith(__package__) for name in settings.INSTALLED_APPS):
-            raise ImproperlyConfigured('Add "ruststream.django" to INSTALLED_APPS.')
+            raise ImproperlyConfigured('Add "pg_ruststream.django" to INSTALLED_APPS.')
         if not self.queues:
             raise ImproperlyConfigured(f'List the QUEUES of TASKS["{alias}"].')
         retention = self.options.get("result_retention", timedelta(days=1))
@@ -141,7 +141,7 @@ def _read(id: str) -> Any:
         using["run_after"] = datetime.fromisoformat(using["run_after"])
     errors = [base.TaskError(**error) for error in json.loads(row["errors"])]
     if (reason := row["unrecorded_error"]) is not None:
-        path = "ruststream.DeadLetter"
+        path = "pg_ruststream.DeadLetter"
         errors.append(base.TaskError(exception_class_path=path, traceback=reason))
     result = base.TaskResult(
         task=task.using(**using),

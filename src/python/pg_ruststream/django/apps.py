@@ -16,14 +16,14 @@ from .adapter import Django
 
 
 class Config(AppConfig):
-    name = "ruststream.django"
+    name = "pg_ruststream.django"
     label = "ruststream"
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         # This precedes the import of any model, and so of any task.
         if not settings.is_overridden("TASKS"):
-            settings.TASKS = {"default": {"BACKEND": "ruststream.django.Backend"}}
+            settings.TASKS = {"default": {"BACKEND": "pg_ruststream.django.Backend"}}
 
     def ready(self) -> None:
         backend.register()
