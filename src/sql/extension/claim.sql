@@ -47,3 +47,11 @@ AS 'MODULE_PATHNAME', 'rs_sql_extend';
 CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_wait';
+
+/*
+ * wait: return the subscriptions that may have a due row, or an empty array when the timeout has passed.  A missing
+ * or broken one counts as due, so that its claim reports the error.  Errors: 25001 as above, 22004 a name is NULL.
+ */
+CREATE OR REPLACE PROCEDURE ruststream.wait(subscriptions text[], timeout interval, INOUT due text[] DEFAULT NULL)
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_wait_several';

@@ -417,3 +417,38 @@ BEGIN
 			subscription, began, LEAST(until, ruststream_internal.next_poll(began, '1 s'))));
 	END LOOP;
 END $$;
+
+CREATE OR REPLACE PROCEDURE ruststream.wait(subscriptions text[], timeout interval, INOUT due text[] DEFAULT NULL)
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
+	began pg_catalog.timestamptz;
+	next pg_catalog.timestamptz;
+	name pg_catalog.text;
+BEGIN
+	CALL ruststream_internal.refuse_block('wait');
+	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
+	due := '{}';
+	LOOP
+		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
+		began := pg_catalog.clock_timestamp();
+		next := until;
+		FOREACH name IN ARRAY subscriptions LOOP
+			BEGIN
+				IF EXISTS (SELECT FROM ruststream_internal.claim_for_caller(
+					pg_catalog.current_setting('search_path'), name, 1, only_peeks => true))
+				THEN
+					due := pg_catalog.array_append(due, name);
+				END IF;
+				next := ruststream_internal.poll_within_limit(name, began, next);
+			EXCEPTION
+				WHEN OTHERS THEN
+					due := pg_catalog.array_append(due, name);
+			END;
+		END LOOP;
+		COMMIT;
+		EXIT WHEN due[1] IS NOT NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
+		PERFORM pg_catalog.pg_sleep_until(LEAST(next, ruststream_internal.next_poll(began, '1 s')));
+	END LOOP;
+END $$;

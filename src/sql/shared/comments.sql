@@ -51,7 +51,9 @@ COMMENT ON PROCEDURE ruststream.wait_for
 COMMENT ON FUNCTION ruststream.claim IS 'claim rows for a worker in any language';
 COMMENT ON FUNCTION ruststream.settle IS 'end the delivery of a claimed row, in this transaction';
 COMMENT ON FUNCTION ruststream.extend IS 'extend the lease of a claimed row; returns the new lease';
-COMMENT ON PROCEDURE ruststream.wait IS 'wait until a row may be due';
+COMMENT ON PROCEDURE ruststream.wait(text, interval) IS 'wait until a row may be due';
+COMMENT ON PROCEDURE ruststream.wait(text[], interval, text[])
+	IS 'wait until a row of some subscriptions may be due, and return their names';
 COMMENT ON FUNCTION ruststream.cancel IS 'end a waiting, running or dead task; returns false if there is none';
 COMMENT ON FUNCTION ruststream.why IS 'say why a task or a key waits, and what to do about it';
 COMMENT ON FUNCTION ruststream.dead_letters IS 'show the newest dead letters of a subscription';
