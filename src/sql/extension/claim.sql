@@ -37,6 +37,16 @@ RETURNS boolean
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rs_sql_settle';
 
+/*
+ * ack_many: ack leased rows in this transaction, and return the ids of the acked ones, in the given order.  Skip a row
+ * if its lease is lost, or another session has locked it.  settle can then wait for that row, or report the loss.
+ * Errors: those of claim, 22004 a null, 22023 the arrays differ in length, or the queue has no leases.
+ */
+CREATE OR REPLACE FUNCTION ruststream.ack_many(subscription text, ids text[], leases text[])
+RETURNS text[]
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rs_sql_ack_many';
+
 -- extend: give a leased row a new lease that starts now, and return that lease.  Errors: those of settle.
 CREATE OR REPLACE FUNCTION ruststream.extend(subscription text, id text, lease text)
 RETURNS text

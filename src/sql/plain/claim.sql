@@ -330,6 +330,46 @@ BEGIN
 	RETURN d.outcome IN ('ack', 'discard', 'dead_letter');
 END $$;
 
+-- Implement ack_many.
+CREATE OR REPLACE FUNCTION ruststream_internal.ack_many(path text, subscription text, ids text[], leases text[])
+RETURNS text[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
+	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
+	state ruststream_internal.state := ruststream_internal.session_state(s, path);
+	acked pg_catalog.text[] := '{}';
+	task pg_catalog.record;
+BEGIN
+	IF num_nulls(VARIADIC ids) IS DISTINCT FROM 0 OR num_nulls(VARIADIC leases) IS DISTINCT FROM 0 THEN
+		RAISE null_value_not_allowed USING
+			MESSAGE = format('argument "%s" must not be null or contain nulls',
+				CASE num_nulls(VARIADIC ids) WHEN 0 THEN 'leases' ELSE 'ids' END),
+			HINT = 'Pass the ids and leases that ruststream.claim returned.';
+	ELSIF cardinality(ids) <> cardinality(leases) THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'ids and leases differ in length', HINT = 'Pass one lease for each id.';
+	ELSIF queue.locked_until_column IS NULL THEN
+		RAISE invalid_parameter_value USING
+			MESSAGE = 'the rows of this queue have no lease', HINT = 'Call ruststream.settle for each row.';
+	END IF;
+	s := ruststream_internal.prepare(s, queue);
+	FOR task IN SELECT * FROM unnest(ids, leases) AS t (id, lease) LOOP
+		CONTINUE WHEN ruststream_internal.operate(
+			state, s, 'reclaim', ruststream_internal.leased(state, s, task.id, task.lease)) = 0;
+		BEGIN
+			PERFORM ruststream_internal.settle_for_caller(path, subscription, task.id, ruststream.ack(), task.lease);
+			acked := acked || task.id;
+		EXCEPTION
+			WHEN SQLSTATE '55R01' THEN
+				NULL;
+		END;
+	END LOOP;
+	RETURN acked;
+END $$;
+
 -- Implement extend.
 CREATE OR REPLACE FUNCTION ruststream_internal.extend(path text, subscription text, id text, lease text)
 RETURNS text
@@ -387,6 +427,14 @@ AS $$
 BEGIN
 	RETURN ruststream_internal.settle_for_caller(
 		pg_catalog.current_setting('search_path'), subscription, id, outcome, lease);
+END $$;
+
+CREATE OR REPLACE FUNCTION ruststream.ack_many(subscription text, ids text[], leases text[])
+RETURNS text[]
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	RETURN ruststream_internal.ack_many(pg_catalog.current_setting('search_path'), subscription, ids, leases);
 END $$;
 
 CREATE OR REPLACE FUNCTION ruststream.extend(subscription text, id text, lease text)

@@ -31,18 +31,21 @@
 
 #include "access/relation.h"
 #include "access/xact.h"
+#include "catalog/pg_type_d.h"
 #include "commands/trigger.h"
 #include "executor/executor.h"
 #include "funcapi.h"
 #include "miscadmin.h"
 #include "storage/lmgr.h"
 #include "utils/acl.h"
+#include "utils/array.h"
 #include "utils/builtins.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
 
 PG_FUNCTION_INFO_V1(rs_sql_claim);
 PG_FUNCTION_INFO_V1(rs_sql_settle);
+PG_FUNCTION_INFO_V1(rs_sql_ack_many);
 PG_FUNCTION_INFO_V1(rs_sql_extend);
 
 /* ------------------------------------------------------------------- the engines */
@@ -446,7 +449,8 @@ extend(const RsEngine *engine, Datum id, TimestampTz token, TimestampTz until)
 	return rs_execute(engine->plans, RS_OP_EXTEND, &values) == 1;
 }
 
-/* Read a leased row as its claim returned it.  Returns false if the lease is lost. */
+/* Lock a leased row, and read it as its claim returned it.  Returns false if it is locked or lost.
+ */
 static bool
 read_leased(RsDelivery *delivery, Datum id, TimestampTz token)
 {
@@ -457,10 +461,7 @@ read_leased(RsDelivery *delivery, Datum id, TimestampTz token)
 	rs_values_init(&values);
 	rs_value_set(&values, RS_PARAM_ID, id);
 	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(GetCurrentTimestamp()));
-	/* The query skips locked rows.  If another session holds a lock briefly, wait for it. */
-	if (rs_query(engine->plans, RS_OP_READ_ROW, &values) == 0 &&
-		(!extend(engine, id, token, token) ||
-		 rs_query(engine->plans, RS_OP_READ_ROW, &values) == 0))
+	if (rs_query(engine->plans, RS_OP_READ_ROW, &values) == 0)
 		return false;
 	rs_read_delivery(engine, &values, 0, delivery);
 	SPI_freetuptable(SPI_tuptable);
@@ -471,6 +472,14 @@ read_leased(RsDelivery *delivery, Datum id, TimestampTz token)
 		delivery->row.has_ordering_group = rs_claimed_column(
 			delivery, rs_ordering_group_role(table), &delivery->row.ordering_group);
 	return true;
+}
+
+/* Do the same, but wait if another session has locked the row. */
+static bool
+await_leased(RsDelivery *delivery, Datum id, TimestampTz token)
+{
+	return read_leased(delivery, id, token) ||
+		   (extend(delivery->engine, id, token, token) && read_leased(delivery, id, token));
 }
 
 /* Read a lease.  Raises 22P02 or 22003 if the text is not a lease. */
@@ -545,7 +554,7 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	{
 		RsDelivery delivery = {.engine = engine};
 
-		if (!read_leased(&delivery, id, lease_argument(fcinfo, 3)) ||
+		if (!await_leased(&delivery, id, lease_argument(fcinfo, 3)) ||
 			!rs_claimed_settle(&delivery, PG_GETARG_DATUM(2)))
 			raise_lost(id_text);
 		rs_claimed_add(&delivery, GetCurrentSubTransactionId());
@@ -562,6 +571,70 @@ rs_sql_settle(PG_FUNCTION_ARGS)
 	prune_after_settling(name, engine);
 	defer_constraints();
 	PG_RETURN_BOOL(result);
+}
+
+/* Read an argument of type text[], and return the number of its elements. */
+static int
+texts_argument(FunctionCallInfo fcinfo, int number, const char *name, Datum **elements)
+{
+	int count;
+
+	if (PG_ARGISNULL(number) || array_contains_nulls(PG_GETARG_ARRAYTYPE_P(number)))
+		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
+				errmsg("argument \"%s\" must not be null or contain nulls", name),
+				errhint("Pass the ids and leases that ruststream.claim returned."));
+	deconstruct_array(PG_GETARG_ARRAYTYPE_P(number), TEXTOID, -1, false, TYPALIGN_INT, elements,
+					  NULL, &count);
+	return count;
+}
+
+/* Ack a leased row.  Returns false if it is locked, or its lease is lost. */
+static bool
+try_ack(RsEngine *engine, Datum id_text, Datum lease)
+{
+	RsDelivery delivery = {.engine = engine};
+	Datum id = rs_task_id(&engine->subscription->queue, TextDatumGetCString(id_text));
+
+	if (!read_leased(&delivery, id, rs_lease_of(TextDatumGetCString(lease))) ||
+		!rs_claimed_ack(&delivery))
+		return false;
+	rs_claimed_add(&delivery, GetCurrentSubTransactionId());
+	return true;
+}
+
+/*
+ * ruststream.ack_many(subscription text, ids text[], leases text[]) returns the ids that it has
+ * acked.  Errors: those of claim, 22004 a null, 22023 the arrays differ in length, or the queue has
+ * no leases.
+ */
+Datum
+rs_sql_ack_many(PG_FUNCTION_ARGS)
+{
+	char *name = text_argument(fcinfo, 0, "subscription");
+	Datum *ids;
+	Datum *leases;
+	int count = texts_argument(fcinfo, 1, "ids", &ids);
+	int acked = 0;
+	Call call;
+	RsEngine *engine;
+
+	if (texts_argument(fcinfo, 2, "leases", &leases) != count)
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("ids and leases differ in length"), errhint("Pass one lease for each id."));
+	engine = begin(name, /* settles */ true, &call);
+	if (!rs_has_leases(engine))
+		ereport(ERROR, errcode(ERRCODE_INVALID_PARAMETER_VALUE),
+				errmsg("the rows of this queue have no lease"),
+				errhint("Call ruststream.settle for each row."));
+	for (int i = 0; i < count; i++)
+	{
+		if (try_ack(engine, ids[i], leases[i]))
+			ids[acked++] = ids[i];
+	}
+	end(&call);
+	rs_fire_deferred_constraints(); /* as in settle */
+	defer_constraints();
+	PG_RETURN_ARRAYTYPE_P(construct_array(ids, acked, TEXTOID, -1, false, TYPALIGN_INT));
 }
 
 /*

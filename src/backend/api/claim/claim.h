@@ -79,6 +79,7 @@ extern TimestampTz rs_lease_of(const char *text);
 
 /* Settle a row in the caller's transaction.  Returns false if its lease is lost. */
 extern bool rs_claimed_settle(RsDelivery *delivery, Datum outcome);
+extern bool rs_claimed_ack(RsDelivery *delivery);
 
 /* ----------------------------------------------------------------- claim.c */
 

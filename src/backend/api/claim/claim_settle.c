@@ -111,15 +111,13 @@ write_failure(RsDelivery *delivery)
 	return try_settlement(delivery);
 }
 
-bool
-rs_claimed_settle(RsDelivery *delivery, Datum outcome)
+/* Settle a row that has its answer.  Returns false if its lease is lost. */
+static bool
+apply_answer(RsDelivery *delivery)
 {
 	RsEngine *engine = delivery->engine;
-	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
 	bool is_kept;
 
-	read_answer(delivery, outcome);
-	MemoryContextSwitchTo(save);
 	/* The worker itself has sent the error, so do not report it again. */
 	delivery->is_reported = true;
 	delivery->is_unsettled = false;
@@ -136,4 +134,22 @@ rs_claimed_settle(RsDelivery *delivery, Datum outcome)
 	if (delivery->row.has_ordering_group || delivery->settlement.outcome != RS_OUTCOME_ACK)
 		rs_wake_subscription_at_commit(engine->subscription->queue.relid, engine->subscription_id);
 	return true;
+}
+
+bool
+rs_claimed_settle(RsDelivery *delivery, Datum outcome)
+{
+	MemoryContext save = MemoryContextSwitchTo(delivery->engine->claim_context);
+
+	read_answer(delivery, outcome);
+	MemoryContextSwitchTo(save);
+	return apply_answer(delivery);
+}
+
+bool
+rs_claimed_ack(RsDelivery *delivery)
+{
+	delivery->answer = (RsAnswer){.outcome = RS_OUTCOME_ACK};
+	delivery->status = RS_ATTEMPT_ANSWERED;
+	return apply_answer(delivery);
 }
