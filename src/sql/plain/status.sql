@@ -270,7 +270,7 @@ EXCEPTION
 		problem := ruststream_internal.shown_error(SQLERRM); -- ruststream.why gives the remedy
 END $$;
 
--- Return the rows at both ends of the queue, if it is the table of the Python package.
+-- Return the rows at both ends of the queue and the dead ones, if it is the table of the Python package.
 CREATE OR REPLACE FUNCTION ruststream_internal.tasks(subscription_id integer)
 RETURNS TABLE (function text, is_dead boolean, attempt integer, retry_after timestamptz, locked_until timestamptz)
 LANGUAGE plpgsql STRICT SECURITY DEFINER ROWS 10
@@ -292,17 +292,20 @@ BEGIN
 		AND ruststream_internal.read_refusal(s.queue) IS NULL
 	THEN
 		RETURN QUERY EXECUTE format($query$
-			SELECT t.task #>> '{}', g.is_dead, t.attempt, t.retry_after, t.locked_until
-			FROM (VALUES ($1, false), ($2, true)) AS g (name, is_dead), LATERAL (
-				SELECT DISTINCT ON (e.id) * FROM ((%1$s ORDER BY %2$s LIMIT 10000)
+			SELECT t.task #>> '{}', t.is_dead, t.attempt, t.retry_after, t.locked_until
+			FROM (
+				SELECT DISTINCT ON (e.id) * FROM (
+					(%1$s AND q.processed_at IS NULL ORDER BY %2$s LIMIT 10000)
 					-- A task that has failed waits at the end, behind the untried tasks.
-					UNION ALL (%1$s ORDER BY %3$s LIMIT 10000)) AS e) AS t
+					UNION ALL (%1$s AND q.processed_at IS NULL ORDER BY %3$s LIMIT 10000)
+					UNION ALL (%1$s AND q.processed_at IS NOT NULL AND q.outcome = 'dead' LIMIT 10000)) AS e) AS t
 			WHERE jsonb_typeof(t.task) = 'string'
-			$query$, format('SELECT q.id, q.payload -> ''task'' AS task, q.attempt, q.retry_after, q.locked_until '
-				|| 'FROM %s AS q WHERE q.group_name = g.name%s', ruststream_internal.only(s.queue),
-				' AND q.' || quote_ident(queue.processed_at_column) || ' IS NULL'),
+			$query$,
+			format('SELECT q.id, q.payload -> ''task'' AS task, q.processed_at IS NOT NULL AS is_dead, q.attempt, '
+				|| 'q.retry_after, q.locked_until FROM %s AS q WHERE q.group_name = $1',
+				ruststream_internal.only(s.queue)),
 			ruststream_internal.claim_order(queue), ruststream_internal.claim_order(queue, is_reversed => true))
-		USING coalesce(s.group_name, s.name), s.dead_letter_group;
+		USING coalesce(s.group_name, s.name);
 	END IF;
 	RAISE SQLSTATE 'RS000'; -- release the locks
 EXCEPTION
