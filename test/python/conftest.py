@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 import pg_ruststream
-from pg_ruststream import definitions, tasks
+from pg_ruststream import definitions, hooks, tasks
 
 PATIENCE = float(os.environ.get("PG_TEST_TIMEOUT_DEFAULT", 20))
 
@@ -54,8 +54,18 @@ class Database:
     def failures(self, column="message"):
         return self.column(f"SELECT {column} FROM ruststream.failure")
 
+    def tasks(self, column, condition="true"):
+        return self.column(
+            f"SELECT {column} FROM ruststream_tasks.task WHERE {condition} ORDER BY id"
+        )
+
     def groups(self):
-        return self.column("SELECT group_name FROM ruststream_tasks.task ORDER BY id")
+        """Return the queue of each task that has not ended."""
+        return self.tasks("group_name", "processed_at IS NULL")
+
+    def dead(self):
+        """Return the queue of each dead task."""
+        return self.tasks("group_name", "outcome = 'dead'")
 
     def until(self, condition):
         """Wait until a function or a SQL expression is true."""
@@ -91,6 +101,8 @@ def db(url):
         )
     for registry in tasks.tasks, tasks.handlers, definitions.queues, definitions.steps:
         registry.clear()
+    definitions.table.clear()
+    hooks.registered.clear()
 
 
 @pytest.fixture

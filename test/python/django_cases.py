@@ -141,7 +141,9 @@ class Tasks(TestCase):
 
     def test_queue_name(self):
         result = write.using(queue_name="mail").enqueue("mail")
-        rows = query("SELECT id::text, group_name FROM ruststream_tasks.task")
+        rows = query(
+            "SELECT id::text, group_name FROM ruststream_tasks.task WHERE outcome IS NULL"
+        )
         self.assertEqual(rows, [(result.id, "mail")])
         self.assertEqual(run_pending(), 1)
 
@@ -225,7 +227,9 @@ class Tasks(TestCase):
     def test_changes_of_one_row_share_a_partition_key(self):
         product = Product.objects.create(title="a", price=1)
         query("SELECT ruststream.resume(); SELECT ruststream.run_pending()")
-        rows = query("SELECT partition_key FROM ruststream_tasks.task")
+        rows = query(
+            "SELECT partition_key FROM ruststream_tasks.task WHERE outcome IS NULL"
+        )
         self.assertEqual(rows, [(f"shop.tasks.set_slug {product.pk}",)])
 
     def test_each_keeps_a_row_that_fails(self):

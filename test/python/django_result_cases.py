@@ -5,21 +5,20 @@ from datetime import timedelta
 from unittest.mock import patch
 
 from asgiref.sync import async_to_sync
-from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
-from django.db import connection
+from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase
 from django.utils import timezone
 from django_cases import migrate, query, texts, write
 from shop.tasks import task
 
 import pg_ruststream
-from pg_ruststream import results
+from pg_ruststream import definitions
 from pg_ruststream.django import Backend, run_pending
 from pg_ruststream.django.adapter import Django
 from pg_ruststream.django.backend import exceptions
 
-TASKS, RESULTS = "ruststream_tasks.task", "ruststream_tasks.result"
+TASKS = "ruststream_tasks.task"
 
 
 @task
@@ -115,27 +114,32 @@ class Results(TestCase):
             with self.assertRaises(exceptions.TaskResultDoesNotExist):
                 end.get_result(id)
 
-    def test_retention(self):
-        with patch.object(echo.get_backend(), "retention", 1e-6):
-            old, dead, waiting = echo.enqueue(1), *map(end.enqueue, ["object", "retry"])
-        new = echo.enqueue(2)
-        for _ in range(4):
-            deliver_once()
-        results.purge(Django())
-        self.assertEqual(query(f"SELECT count(*) FROM {RESULTS}"), [(2,)])
-        self.assertRaises(exceptions.TaskResultDoesNotExist, old.refresh)
-        self.assertEqual(state(dead)[::2], ("FAILED", [pg_ruststream.DeadLetter]))
-        self.assertEqual(state(waiting), ("READY", 1, [pg_ruststream.Retry]))
-        self.assertEqual(state(new), ("SUCCESSFUL", 1, []))
+    def test_cancel(self):
+        result = write.enqueue("cancelled")
+        with transaction.atomic():
+            cancel = async_to_sync(pg_ruststream.cancel_async)
+            self.assertTrue(cancel(connection, result.id))
+            transaction.set_rollback(True)
+        self.assertTrue(pg_ruststream.cancel(connection, result.id, "too late"))
+        self.assertEqual(run_pending(), 0)
+        self.assertEqual(state(result), ("FAILED", 0, [pg_ruststream.Discard]))
+        self.assertEqual(result.errors[0].traceback, "cancelled: too late")
 
+    def test_no_return_value(self):
+        result = echo.enqueue(None)
+        run_pending()
+        self.assertEqual((state(result)[0], result.return_value), ("SUCCESSFUL", None))
+
+    @patch.dict(definitions.table)
+    @patch.dict(definitions.queues, clear=True)
     def test_no_retention(self):
-        backend = Backend("default", {"OPTIONS": {"result_retention": 0}})
+        backend = Backend("default", {"OPTIONS": {"retention": 0}})
+        backend.define_queues()
+        definitions.apply(Django(), with_steps=False)
         result = backend.enqueue(end, ["object"], {})
         self.assertEqual(run_pending(), 1)
-        self.assertEqual(query(f"TABLE {RESULTS}"), [])
+        self.assertEqual(query(f"SELECT id FROM {TASKS} WHERE id = {result.id}"), [])
         self.assertRaises(NotImplementedError, backend.get_result, result.id)
-        with self.assertRaisesRegex(ImproperlyConfigured, "result_retention"):
-            Backend("default", {"OPTIONS": {"result_retention": "1 day"}})
 
 
 class Commits(TransactionTestCase):
@@ -156,9 +160,9 @@ class Commits(TransactionTestCase):
         self.assertIsNotNone(result.finished_at)
 
     def test_result_commits_with_the_task(self):
-        result = write.enqueue("undone")
-        query(f"ALTER TABLE {RESULTS} ADD CONSTRAINT no CHECK (status <> 'SUCCESSFUL')")
-        self.addCleanup(query, f"ALTER TABLE {RESULTS} DROP CONSTRAINT no")
+        result = end.enqueue("nul")
+        query(f"ALTER TABLE {TASKS} ADD CONSTRAINT no CHECK (return_value IS NULL)")
+        self.addCleanup(query, f"ALTER TABLE {TASKS} DROP CONSTRAINT no")
         with self.assertLogs("ruststream"):
             run_pending(raise_errors=False)
         self.assertEqual((state(result)[0], texts()), ("FAILED", []))
@@ -171,11 +175,3 @@ class Commits(TransactionTestCase):
         self.assertEqual((state(result)[1], result.return_value), (1, ["RUNNING"]))
         call_command("flush", interactive=False)
         self.assertRaises(exceptions.TaskResultDoesNotExist, result.refresh)
-
-    def test_migrate_adds_the_table(self):
-        query(f"DROP TABLE {RESULTS}")
-        result = echo.enqueue(1)
-        self.assertRaisesRegex(LookupError, "apply the definitions", run_pending)
-        migrate()
-        run_pending()
-        self.assertEqual(state(result), ("SUCCESSFUL", 1, []))

@@ -147,7 +147,7 @@ def test_metrics_of_each_function(db):
     assert db.execute(metrics).fetchall() == [("follow", 1, 0, 0, 1, 0), mails]
     assert db.column(state) == ["failing"]
 
-    db.execute(f"UPDATE {TASKS} SET group_name = 'default.dead' {where}")
+    db.execute(f"UPDATE {TASKS} SET processed_at = now(), outcome = 'dead' {where}")
     assert db.execute(metrics).fetchall() == [("follow", 0, 0, 0, 0, 1), mails]
     assert db.column(state) == ["failing"]
 

@@ -12,7 +12,7 @@ import pg_ruststream
 pytestmark = pytest.mark.long
 
 INSERT = "INSERT INTO done VALUES (%s)"
-EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE group_name = 'default')"
+EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE processed_at IS NULL)"
 
 
 class Falsy(Exception):
@@ -71,7 +71,7 @@ def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
     work()
     in_subtask.enqueue(db.connection)
     in_prepare.enqueue(db.connection)
-    db.until(lambda: db.groups() == ["default.dead", "slow.dead"])
+    db.until(lambda: (db.groups(), db.dead()) == ([], ["default", "slow"]))
     pg_ruststream.Task(function=print, name="script").enqueue(db.connection)
     db.until(lambda: "called exit" in "".join(db.failures()))
 
@@ -85,7 +85,7 @@ def test_a_false_error_of_an_async_task_is_not_a_success(db, work):
     work()
     fail.enqueue(db.connection)
     db.until(EMPTY)
-    assert (db.done(), db.groups()) == ([], ["default.dead"])
+    assert (db.done(), db.dead()) == ([], ["default"])
 
 
 def test_an_exit_after_a_rollback_is_not_repeated(db, work):

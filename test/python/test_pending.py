@@ -69,7 +69,7 @@ def test_each_task_has_its_own_limit(db, connection):
     with pytest.raises(ValueError):
         pg_ruststream.run_pending(connection)
     assert runs == [1, 3, 3, 3]
-    assert db.groups() == ["default.dead"] * 2
+    assert db.dead() == ["default"] * 2
     assert all("in fail" in text for text in db.failures("concat(message, detail)"))
     assert db.column("SELECT ruststream.redrive('ruststream_tasks.task')") == [2]
 
@@ -93,7 +93,7 @@ def test_outcomes_and_priorities(db, connection):
     end.using(priority=1).enqueue(connection, "DeadLetter")
     assert pg_ruststream.run_pending(connection, raise_errors=False) == 0
     assert runs == ["DeadLetter", "Discard"]
-    assert (db.done(), db.groups()) == ([], ["default.dead"])
+    assert (db.done(), db.dead()) == ([], ["default"])
 
 
 @pytest.mark.long
@@ -113,7 +113,7 @@ def test_a_task_that_does_not_run_is_never_acked(db, connection):
     for task in [*registered, pg_ruststream.Task(function=print, name="unknown")]:
         task.enqueue(connection)
     assert pg_ruststream.run_pending(connection, raise_errors=False) == 0
-    assert db.groups() == ["default.dead"] * 5
+    assert db.dead() == ["default"] * 5
     assert "has not imported the task unknown" in "".join(db.failures())
 
 

@@ -17,7 +17,7 @@ import pg_ruststream
 
 pytestmark = pytest.mark.long
 
-EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE group_name = 'default')"
+EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE processed_at IS NULL)"
 RUNNING = "EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)"
 SESSION_STATE = """
     SELECT name FROM pg_prepared_statements
@@ -86,7 +86,7 @@ def test_a_task_that_crashes_its_worker_becomes_a_dead_letter(db, worker):
     worker()
     db.until(EMPTY)
     assert db.done() == list(range(1, 21))
-    assert db.groups() == ["default.dead"]
+    assert db.dead() == ["default"]
     assert db.failures() == ["the worker was lost during the last attempt"]
 
 

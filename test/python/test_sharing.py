@@ -1,4 +1,4 @@
-"""The settings for sharing a queue, and the purge of results, with a worker."""
+"""The settings for sharing a queue, with a worker."""
 
 import threading
 
@@ -6,7 +6,6 @@ import pytest
 from conftest import PATIENCE
 
 import pg_ruststream
-from pg_ruststream import results
 
 INSERT = "INSERT INTO done VALUES (%s)"
 
@@ -56,17 +55,3 @@ def test_workers_per_key_changes_for_all_queues(db, work):
     for _ in range(2):
         meet.using(partition_key="one").enqueue(db.connection)
     db.until("count(*) = 2 FROM done")
-
-
-def test_a_worker_deletes_the_expired_results(db, work, monkeypatch):
-    monkeypatch.setattr("pg_ruststream.worker._PURGE_INTERVAL", float("inf"))
-    pg_ruststream.queue()
-    pg_ruststream.apply(db.connection)
-    db.execute(
-        "INSERT INTO ruststream_tasks.result SELECT n, '{}', 'SUCCESSFUL', 1, at, at, at,"
-        " at, at + CASE n WHEN 0 THEN interval '1 day' ELSE '0' END"
-        " FROM generate_series(0, %s::int) AS n, now() AS at",
-        [results.PURGE_BATCH + 1],
-    )
-    work()
-    db.until("array_agg(id) = '{0}' FROM ruststream_tasks.result")

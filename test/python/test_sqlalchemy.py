@@ -47,7 +47,7 @@ def test_worker(db, orm, work):
         commit.enqueue(connection)
         insert.enqueue(connection, 1)
         connection.commit()
-    db.until(lambda: db.groups() == ["default.dead"])
+    db.until(lambda: (db.groups(), db.dead()) == ([], ["default"]))
     assert db.done() == [1, 2]
     assert sum("must not commit" in message for message in db.failures()) == 1
 

@@ -10,7 +10,7 @@ import pytest
 import pg_ruststream
 
 INSERT = "INSERT INTO done VALUES (%s)"
-EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE group_name = 'default')"
+EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE processed_at IS NULL)"
 
 
 def test_sync_and_async_tasks_have_one_effect(db, work):
@@ -237,7 +237,7 @@ def test_a_lost_session_counts_as_an_attempt(db, work, url):
     work()
     idle.enqueue(db.connection)
     db.until(EMPTY)
-    assert (db.groups(), len(db.failures())) == (["default.dead"], 2)
+    assert (db.dead(), len(db.failures())) == (["default"], 2)
 
 
 @pytest.mark.long
@@ -318,7 +318,7 @@ def test_one_bad_item_does_not_fail_its_batch(db, work, url):
         store.enqueue(db.connection, n=n)
     work()
     db.until(EMPTY)
-    assert (db.done(), db.groups()) == ([3, 6], ["default.dead"])
+    assert (db.done(), db.dead()) == ([3, 6], ["default"])
 
 
 @pytest.mark.long
@@ -332,7 +332,7 @@ def test_a_timeout_releases_the_whole_batch(db, work, url):
     work()
     db.until(EMPTY)
     gate.set()
-    assert db.groups() == ["default.dead"] * 2
+    assert db.dead() == ["default"] * 2
 
 
 def test_a_worker_replaces_read_only_connections(db, work):

@@ -5,15 +5,17 @@ deliveries, and then testing and worker.
 """
 
 from .adapters import Adapter
-from .definitions import apply, queue
+from .definitions import apply, queue, retention
 from .deliveries import DeadLetter, Discard, Retry, delivery
 from .extension import MissingExtension
-from .tasks import Delivery, Task, cron, handler, task
+from .hooks import Call, middleware
+from .tasks import Delivery, Task, cancel, cancel_async, cron, handler, task
 from .testing import run_pending, run_pending_async
 from .worker import Worker
 
 __all__ = [
     "Adapter",
+    "Call",
     "DeadLetter",
     "Delivery",
     "Discard",
@@ -22,10 +24,14 @@ __all__ = [
     "Task",
     "Worker",
     "apply",
+    "cancel",
+    "cancel_async",
     "cron",
     "delivery",
     "handler",
+    "middleware",
     "queue",
+    "retention",
     "run_pending",
     "run_pending_async",
     "task",

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable
+from datetime import timedelta
 from importlib.resources import files
 from typing import Any
 
@@ -16,28 +17,23 @@ SCHEMA = "ruststream_tasks"
 TABLE = f"{SCHEMA}.task"
 # The names of the applied queues.  Roles that only enqueue cannot see subscriptions.
 QUEUES = f"{SCHEMA}.queue"
-RESULTS = f"{SCHEMA}.result"
 
-# See results.py.  The type json also takes the values that jsonb refuses, such as NUL.
-_CREATE_RESULTS = f"""
-    CREATE TABLE {RESULTS} (
-        id bigint PRIMARY KEY,
-        payload jsonb NOT NULL,
-        status text NOT NULL,
-        attempts integer NOT NULL,
-        enqueued_at timestamptz,
-        started_at timestamptz NOT NULL,
-        last_attempted_at timestamptz NOT NULL,
-        finished_at timestamptz,
-        expires_at timestamptz NOT NULL,
-        return_value json,
-        errors json[] NOT NULL DEFAULT '{{}}');
-    CREATE INDEX ON {RESULTS} (expires_at)"""
+# See results.py.  The texts are JSON.  A claim returns its row as jsonb, which would
+# refuse some values of the type json, such as NUL.
+_ADD_RESULTS = f"""ALTER TABLE {TABLE}
+    ADD attempted_at timestamptz[], ADD errors text[], ADD return_value text"""
+
+# The columns of create_queue, except group_name.  Each has the name of its role.
+_ROLES = """id partition_key priority retry_after attempt locked_until processed_at
+    outcome unique_key published_at headers payload""".split()
 
 MAX_ATTEMPTS = 10
 
 #: The queues of tasks, with the settings of their subscriptions.
 queues: dict[str, dict[str, Any]] = {}
+
+#: The arguments of create_queue that the code has chosen.
+table: dict[str, Any] = {}
 
 #: Further repeatable steps of apply, by a unique name.  Each gets a psycopg connection.
 steps: dict[str, Callable[..., object]] = {}
@@ -54,12 +50,28 @@ def queue(name: str = "default", **settings: Any) -> None:
         )
     if settings.get("group_name") not in (None, name):
         raise TypeError("a queue of tasks reads the group of its name: omit group_name")
+    if "dead_letter" in settings:
+        raise TypeError("a dead task stays in its queue: omit dead_letter")
+    if "retention" in settings:
+        raise TypeError("all queues share one retention: call pg_ruststream.retention")
     known = queues.setdefault(name, {})
     if "max_attempts" in settings:
         # The server knows the largest limit of the tasks, and workers apply the others.
         limits = settings["max_attempts"], known.get("max_attempts", 0)
         settings["max_attempts"] = max(limits)
     known.update(settings)
+
+
+def retention(period: str | float | timedelta | None) -> None:
+    """Let apply set how long the ended tasks of all queues stay, by default one day.
+
+    The period is an interval such as "7 days", or seconds.  "0" keeps only dead tasks,
+    and None keeps all forever.  Raise ValueError if the code has set another period.
+    """
+    if period == "0" or isinstance(period, int | float):
+        period = timedelta(seconds=float(period))
+    if table.setdefault("retention", period) != period:
+        raise ValueError(f"all queues share one retention: {table['retention']}")
 
 
 def call(connection: Any, function: str, /, *values: Any, **named: Any) -> None:
@@ -95,6 +107,20 @@ def install(connection: Any) -> None:
 
 def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]
+
+
+def _create_table(connection: Any) -> None:
+    """Create the table of tasks unless it exists, and set its retention."""
+    is_new = execute(connection, "SELECT to_regclass(%s)", [TABLE]) == [(None,)]
+    shape = dict(form="lease", groups=True, partition_key=True, unique_key=True)
+    call(connection, "create_queue", TABLE, **shape, **table)
+    if is_new:
+        execute(connection, _ADD_RESULTS)
+    elif "retention" in table:
+        # create_queue never shortens it, so code without the setting deletes no history.
+        roles = {f"{role}_column": role for role in _ROLES}
+        roles["group_column"] = "group_name"
+        call(connection, "attach_queue", TABLE, **roles, **table)
 
 
 def _refuse_takeover(connection: Any) -> None:
@@ -174,21 +200,11 @@ def apply(
                 f"CREATE SCHEMA {SCHEMA}; CREATE TABLE {QUEUES} (name text PRIMARY KEY);"
                 f" GRANT SELECT ON {QUEUES} TO PUBLIC",
             )
-        call(
-            connection,
-            "create_queue",
-            TABLE,
-            form="lease",
-            groups=True,
-            partition_key=True,
-            retention="0",
-        )
-        if execute(connection, "SELECT to_regclass(%s)", [RESULTS]) == [(None,)]:
-            execute(connection, _CREATE_RESULTS)
+        _create_table(connection)
         _refuse_takeover(connection)
         _set_workers_per_key(connection)
         for name, settings in queues.items():
-            defaults = {"dead_letter": f"{name}.dead", "max_attempts": MAX_ATTEMPTS}
+            defaults = {"max_attempts": MAX_ATTEMPTS}
             call(connection, "subscribe", name, TABLE, None, **defaults | settings)
             insert = f"INSERT INTO {QUEUES} (name) VALUES (%s) ON CONFLICT DO NOTHING"
             execute(connection, insert, [name])

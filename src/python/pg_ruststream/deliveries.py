@@ -148,7 +148,7 @@ def load(adapter: Adapter, names: Iterable[str] | None = None) -> list[Subscript
                     " jsonb_to_record(s.queue_settings)"
                     " AS q (locked_until_column text, outcome_column text)"
                     " WHERE s.name = %s AND (%s OR to_regclass(%s) IS NOT NULL)",
-                    [name, name in tasks.handlers, definitions.RESULTS],
+                    [name, name in tasks.handlers, definitions.TABLE],
                 )
         if not rows:
             raise LookupError(f"subscription {name} is missing: apply the definitions")

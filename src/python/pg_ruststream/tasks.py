@@ -5,24 +5,36 @@ import inspect
 import json
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any, Self, overload
 
-import psycopg
 from psycopg import sql
-from psycopg.rows import tuple_row
 
-from . import definitions
-from .adapters import adapt, check_encoding, execute, is_django
+from . import callers, definitions, hooks
+from .adapters import execute
 from .definitions import MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 
 Function = Callable[..., Any]
 
 # The tasks of a backfill, a refresh or a large update run behind all others.
 BULK_PRIORITY = 32767
+
+# The arguments of one task: by name, or by position.
+Arguments = Mapping[str, Any] | tuple[Any, ...]
+
+# PostgreSQL calls a volatile function after the sort, so the ids ascend with the list.
+_PUBLISH = f"""SELECT ruststream.publish(
+        '{TABLE}'::pg_catalog.regclass, t.payload, q.name, priority => {{}}::integer,
+        delay => {{}}::interval, run_at => {{}}::pg_catalog.timestamptz,
+        partition_key => {{}}, unique_key => {{}}, headers => {{}}::pg_catalog.jsonb)
+    FROM {QUEUES} AS q, pg_catalog.jsonb_array_elements({{}}::pg_catalog.jsonb)
+        WITH ORDINALITY AS t (payload, number)
+    WHERE q.name OPERATOR(pg_catalog.=) {{}} ORDER BY t.number"""
+
+_CANCEL = f"SELECT ruststream.cancel('{TABLE}'::pg_catalog.regclass, {{}}, {{}})"
 
 
 @dataclass(eq=False)
@@ -89,7 +101,9 @@ class Task(Handler):
     max_attempts: int = MAX_ATTEMPTS
     priority: int = 0
     delay: float | timedelta | None = None
+    run_at: datetime | None = None
     partition_key: str | int | None = None
+    unique_key: str | int | None = None
 
     def item(self, delivery: Delivery) -> Any:
         return delivery.row["payload"].get("kwargs", {})
@@ -103,54 +117,101 @@ class Task(Handler):
         *,
         priority: int | None = None,
         delay: float | timedelta | None = None,
+        run_at: datetime | None = None,
         partition_key: str | int | None = None,
+        unique_key: str | int | None = None,
     ) -> Self:
-        """Return a copy that enqueues with these options.  A number is in seconds."""
+        """Return a copy that enqueues with these options.  A delay is in seconds."""
         options: dict[str, Any] = dict(
-            priority=priority, delay=delay, partition_key=partition_key
+            priority=priority, partition_key=partition_key, unique_key=unique_key
         )
-        return replace(self, **{k: v for k, v in options.items() if v is not None})
+        options = {k: v for k, v in options.items() if v is not None}
+        if delay is not None or run_at is not None:  # Each replaces the other.
+            options.update(delay=delay, run_at=run_at)
+        return replace(self, **options)
 
-    def enqueue(self, connection: Any, /, *args: Any, **kwargs: Any) -> str:
-        """Add a task in the connection's transaction, and return its id."""
-        if is_django(connection):
-            with connection.cursor() as cursor:
-                cursor.execute(*self._publish(args, kwargs))
-                return self._id(cursor.fetchall())
-        with adapt(connection).connection() as inner:
-            return self._id(execute(inner, *self._publish(args, kwargs)))
+    def enqueue(self, connection: Any, /, *args: Any, **kwargs: Any) -> str | None:
+        """Add a task in the transaction of a connection or session.
+
+        Return its id, or None if its unique key is taken.  Raise LookupError if the
+        queue was not applied, and TypeError or ValueError if an argument is not JSON.
+        """
+        return self._publish(connection, [self.payload(args, kwargs)])[0]
 
     async def enqueue_async(
-        self, connection: psycopg.AsyncConnection[Any], /, *args: Any, **kwargs: Any
-    ) -> str:
-        """Add a task in the async connection's transaction, and return its id."""
-        check_encoding(connection)
-        async with psycopg.AsyncClientCursor(connection, row_factory=tuple_row) as c:
-            await c.execute(*self._publish(args, kwargs))
-            return self._id(await c.fetchall())
+        self, connection: Any, /, *args: Any, **kwargs: Any
+    ) -> str | None:
+        """Do the same as enqueue, for an async connection or session."""
+        return (await self._publish_async(connection, [self.payload(args, kwargs)]))[0]
 
-    def _id(self, rows: list[Any]) -> str:
-        if not rows:
-            raise LookupError(f"queue {self.queue} is missing: apply the definitions")
-        return rows[0][0]
+    def enqueue_many(self, connection: Any, items: Iterable[Arguments]) -> list[str]:
+        """Add a task for each dict or tuple of arguments, in one statement.
+
+        Return the ids in the same order.  Raise ValueError if there is a unique key.
+        """
+        return self._publish(connection, self._payloads(items))
+
+    async def enqueue_many_async(
+        self, connection: Any, items: Iterable[Arguments]
+    ) -> list[str]:
+        """Do the same as enqueue_many, for an async connection or session."""
+        return await self._publish_async(connection, self._payloads(items))
 
     def payload(self, args: Sequence[Any], kwargs: Any) -> dict[str, Any]:
         """Return the payload of a new task."""
         return {"task": self.name, "args": args, "kwargs": kwargs}
 
-    def _publish(self, args: Sequence[Any], kwargs: Any) -> tuple[str, list[Any]]:
-        fields = self.payload(args, kwargs)
-        # A database with the encoding SQL_ASCII refuses escapes for other characters.
-        payload = json.dumps(fields, allow_nan=False, ensure_ascii=False)
+    def _payloads(self, items: Iterable[Arguments]) -> list[Any]:
+        if self.unique_key is not None:
+            raise ValueError("a unique_key belongs to one task: call enqueue for each")
+        payloads = []
+        for item in items:
+            if isinstance(item, Mapping):
+                payloads.append(self.payload((), dict(item)))
+            elif isinstance(item, tuple):
+                payloads.append(self.payload(item, {}))
+            else:
+                raise TypeError("pass a dict or a tuple of arguments for each task")
+        return payloads
+
+    def _publish(self, connection: Any, payloads: list[Any]) -> list[Any]:
+        call = hooks.Call("enqueue", self.name, self.queue)
+        with hooks.around(call):
+            values = self._values(payloads, call.headers)
+            return self._ids(payloads, callers.query(connection, _PUBLISH, values))
+
+    async def _publish_async(self, connection: Any, payloads: list[Any]) -> list[Any]:
+        call = hooks.Call("enqueue", self.name, self.queue)
+        with hooks.around(call):
+            values = self._values(payloads, call.headers)
+            rows = await callers.query_async(connection, _PUBLISH, values)
+            return self._ids(payloads, rows)
+
+    def _values(self, payloads: list[Any], headers: dict[str, str]) -> callers.Values:
+        """Return the values of _PUBLISH.  An error here spares the caller's transaction."""
+        if self.run_at is not None and self.delay is not None:
+            raise ValueError("pass either delay or run_at")
+        if self.run_at is not None and self.run_at.utcoffset() is None:
+            raise ValueError("run_at needs a time zone, as in datetime.now(UTC)")
         delay = self.delay
-        if isinstance(delay, int | float):
-            delay = timedelta(seconds=delay)
-        key = None if self.partition_key is None else str(self.partition_key)
-        return (
-            f"SELECT ruststream.publish('{TABLE}'::regclass, %s::jsonb, %s, %s, %s,"
-            f" partition_key => %s::text) FROM {QUEUES} WHERE name = %s",
-            [payload, self.queue, self.priority, delay, key, self.queue],
-        )
+        if isinstance(delay, timedelta):
+            delay = delay.total_seconds()
+        return [
+            str(self.priority),
+            None if delay is None else f"{delay:f} s",
+            None if self.run_at is None else self.run_at.isoformat(),
+            None if self.partition_key is None else str(self.partition_key),
+            # Without the name, the mail for user 7 would suppress the invoice for order 7.
+            None if self.unique_key is None else f"{self.name} {self.unique_key}",
+            _json(headers) if headers else None,
+            _json(payloads),
+            self.queue,
+        ]
+
+    def _ids(self, payloads: list[Any], rows: list[Any]) -> list[Any]:
+        if payloads and not rows:
+            raise LookupError(f"queue {self.queue} is missing: apply the definitions")
+        return [row[0] for row in rows]
 
     def create_publisher(
         self, connection: Any, key_type: str, condition: str = "true"
@@ -194,6 +255,28 @@ class Task(Handler):
         return signature
 
 
+def _json(value: Any) -> str:
+    # A database with the encoding SQL_ASCII refuses escapes for other characters.
+    return json.dumps(value, allow_nan=False, ensure_ascii=False)
+
+
+def cancel(connection: Any, id: str | int, reason: str | None = None) -> bool:
+    """End a waiting, running or dead task, in the transaction of a connection or session.
+
+    Return false if there is no such task.  After true and a commit, the task's
+    transaction never commits.
+    """
+    return callers.query(connection, _CANCEL, [str(int(id)), reason])[0][0]
+
+
+async def cancel_async(
+    connection: Any, id: str | int, reason: str | None = None
+) -> bool:
+    """Do the same as cancel, for an async connection or session."""
+    rows = await callers.query_async(connection, _CANCEL, [str(int(id)), reason])
+    return rows[0][0]
+
+
 class InTurn(Task):
     """A task that never overlaps with another of its partition key."""
 
@@ -206,27 +289,31 @@ class InTurn(Task):
         return True
 
 
+# The tasks of a schedule that have not ended.  Queries write "id + 0", or the planner
+# could search for them through the primary key, and so read the whole history.
+_OPEN = f"""FROM {TABLE}
+    WHERE group_name = {{queue}} AND partition_key = {{key}} AND processed_at IS NULL"""
+
 # A new time replaces the task that waits.  It skips a task that a run is deleting.
 # An untried task keeps its place, or a backlog longer than the period would starve it.
 _REPLACE = f"""UPDATE {TABLE}
     SET payload = pg_catalog.jsonb_set(payload, ARRAY['args'], pg_catalog.jsonb_build_array($1))
     WHERE id = (
-        SELECT id FROM {TABLE} WHERE attempt = 1 AND locked_until IS NULL AND id = (
-            SELECT pg_catalog.max(id) FROM {TABLE}
-            WHERE group_name = {{queue}} AND partition_key = {{key}})
+        SELECT id {_OPEN} AND attempt = 1 AND locked_until IS NULL
+            AND id = (SELECT pg_catalog.max(id + 0) {_OPEN})
         FOR UPDATE SKIP LOCKED);
     IF FOUND THEN
         RETURN ruststream.ack();
     END IF;
     DELETE FROM {TABLE} WHERE id IN (
-        SELECT id FROM {TABLE} WHERE group_name = {{queue}} AND partition_key = {{key}}
+        SELECT id {_OPEN}
             AND (locked_until > pg_catalog.clock_timestamp()) IS NOT TRUE
         FOR UPDATE SKIP LOCKED);"""
 
 # The schedule stays at its time until the previous task has ended.  The longer that
 # takes, the less often the schedule looks.
 _WAIT = f"""SELECT pg_catalog.clock_timestamp() - pg_catalog.min(published_at) INTO age
-    FROM {TABLE} WHERE group_name = {{queue}} AND partition_key = {{key}};
+    {_OPEN};
     IF age IS NOT NULL THEN
         RETURN ruststream.retry_after(least(greatest(age / 4, '20 ms'), '10 s'));
     END IF;"""
@@ -256,12 +343,10 @@ class Cron(InTurn):
         super().begin(query, delivery)
         if self.catch_up:
             return True
-        others = (
-            f"FROM {TABLE} WHERE group_name = %(queue)s AND partition_key = %(key)s"
-        )
+        others = _OPEN.format(queue="%(queue)s", key="%(key)s")
         return query(
-            f"DELETE {others} AND id < %(id)s;"
-            f" SELECT NOT EXISTS (SELECT {others} AND id > %(id)s)",
+            f"DELETE {others} AND id + 0 < %(id)s;"
+            f" SELECT NOT EXISTS (SELECT {others} AND id + 0 > %(id)s)",
             {"queue": self.queue, "key": self.name, "id": delivery.id},
         )[0][0]
 

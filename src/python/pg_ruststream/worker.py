@@ -15,13 +15,12 @@ from typing import Any
 
 import psycopg
 
-from . import definitions, deliveries, results
+from . import definitions, deliveries
 from .adapters import Adapter, Pooled, adapt, is_sqlalchemy
 from .deliveries import LEASE_LOST, Runner, Subscription, log, sqlstate
 from .tasks import Delivery, Handler
 
 _POLL_DELAY = 0.1  # seconds
-_PURGE_INTERVAL = 60  # seconds
 _READ_ONLY = "25006"
 
 
@@ -73,7 +72,6 @@ class Worker(Runner):
         self.suspects: set[Delivery] = set()
         self.skipped_until: dict[str, float] = {}
         self.claimed_at: dict[str, float] = {}
-        self.purge_at = 0.0
 
     def run(self) -> None:
         """Work until stop is called, or until the process gets SIGTERM or SIGINT.
@@ -167,20 +165,12 @@ class Worker(Runner):
 
         try:
             while self.is_wanted():
-                self.purge()
                 if not self.deliver_round(pass_turn):
                     if not has_turn:
                         return
                     self.wait()
         finally:
             pass_turn()
-
-    def purge(self) -> None:
-        """Delete expired results once per interval, and a batch per round if many wait."""
-        if definitions.queues and time.monotonic() >= self.purge_at:
-            self.purge_at = time.monotonic() + _PURGE_INTERVAL
-            if results.purge(self.adapter):
-                self.purge_at = 0
 
     def deliver_round(self, on_claim: Callable[[], None]) -> bool:
         """Give each subscription one claim.  Return true if any had a task."""

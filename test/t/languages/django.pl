@@ -88,7 +88,7 @@ PYTHON
 
 	wait_for(
 		$node, q{
-		SELECT (SELECT count(*) FROM ruststream_tasks.task), (SELECT count(invoiced_at) FROM shop_order), (SELECT slug FROM shop_product),
+		SELECT (SELECT count(*) FROM ruststream_tasks.task WHERE outcome IS DISTINCT FROM 'completed'), (SELECT count(invoiced_at) FROM shop_order), (SELECT slug FROM shop_product),
 			EXISTS (SELECT FROM shop_message WHERE text LIKE '% until %')},
 		"$edition: tasks, changes and the schedule have run", "0|$invoices|$slug|t", $edition);
 	wait_for($node, 'SELECT quantity FROM shop_sales', 'the derived table has followed', '40', $edition)
@@ -100,7 +100,7 @@ PYTHON
 	  if $invoices;
 	is($sql->(q{SELECT count(*), count(DISTINCT text) FROM shop_message WHERE text LIKE 'Thank%'}),
 		'40|40', "$edition: each task has one effect");
-	is($sql->(q{SELECT count(*), max(attempts) > 2 FROM ruststream_tasks.result WHERE status = 'SUCCESSFUL'}),
+	is($sql->(q{SELECT count(attempted_at), max(cardinality(attempted_at)) > 2 FROM ruststream_tasks.task}),
 		'40|t', "$edition: each task has a result");
 	return;
 }

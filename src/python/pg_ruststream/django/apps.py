@@ -77,7 +77,6 @@ def flush() -> None:
         cursor.execute("SELECT ruststream.resume()")
         databases.handle_changes()
         cursor.execute(f"DELETE FROM {definitions.TABLE}")
-        cursor.execute(f"DELETE FROM {definitions.RESULTS}")
 
 
 def applied() -> dict[str, tuple[str, bool]]:

@@ -15,7 +15,7 @@ from django.utils.module_loading import import_string
 
 from .. import definitions, results, tasks
 from ..deliveries import DeadLetter, delivery
-from .adapter import Django, call
+from .adapter import call
 
 try:
     from django import tasks as interface
@@ -54,7 +54,7 @@ class _WithResult(tasks.Task):
 class Backend(BaseTaskBackend):
     """Adds tasks in the caller's transaction.
 
-    OPTIONS has max_attempts, timeout, result_retention, and the settings of pg_ruststream.queue.
+    OPTIONS has max_attempts, timeout, retention, and the settings of pg_ruststream.queue.
     """
 
     task_class = Task
@@ -68,22 +68,19 @@ class Backend(BaseTaskBackend):
             raise ImproperlyConfigured('Add "pg_ruststream.django" to INSTALLED_APPS.')
         if not self.queues:
             raise ImproperlyConfigured(f'List the QUEUES of TASKS["{alias}"].')
-        retention = self.options.get("result_retention", timedelta(days=1))
-        if isinstance(retention, timedelta):
-            retention = retention.total_seconds()
-        if not isinstance(retention, int | float) or not retention >= 0:
-            raise ImproperlyConfigured(
-                "Set result_retention to a timedelta or seconds."
-            )
-        self.retention = min(retention, 1e11)  # timedelta.max would overflow in SQL.
-        self.supports_get_result = retention > 0
+
+    @property
+    def supports_get_result(self) -> bool:
+        return definitions.table.get("retention") != timedelta()
 
     def define_queues(self) -> None:
         """Make the queues known to migrate and to the worker."""
-        own = "timeout", "result_retention"
+        own = "timeout", "retention"
         options = {k: v for k, v in self.options.items() if k not in own}
         # Tasks of Django are not registered, so only this raises the queue's limit.
         options.setdefault("max_attempts", definitions.MAX_ATTEMPTS)
+        if "retention" in self.options:
+            definitions.retention(self.options["retention"])
         for name in sorted(self.queues):
             definitions.queue(name, **options)
 
@@ -100,7 +97,6 @@ class Backend(BaseTaskBackend):
             "priority": task.priority,
             "run_after": task.run_after and task.run_after.isoformat(),
         } | ({} if key is None else {"partition_key": str(key)})
-        kept = {"retention": self.retention, "using": using}
         own = _WithResult(
             function=task.func,
             name=task.module_path,
@@ -108,11 +104,10 @@ class Backend(BaseTaskBackend):
             priority=-task.priority,  # Django runs the larger number first.
             delay=task.run_after and max(task.run_after - timezone.now(), timedelta()),
             partition_key=key,
-            result=kept if self.supports_get_result else None,
+            result=using if self.supports_get_result else None,
         )
-        wrapper.validate_no_broken_transaction()
-        with transaction.mark_for_rollback_on_error(), wrapper.wrap_database_errors:
-            id = own.enqueue(Django(), *result.args, **result.kwargs)
+        with transaction.mark_for_rollback_on_error():
+            id = own.enqueue(wrapper, *result.args, **result.kwargs)
         object.__setattr__(result, "id", id)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -136,29 +131,41 @@ def _read(id: str) -> Any:
     task = _import(payload["task"])
     if not task:
         raise exceptions.TaskResultDoesNotExist(f"{id}: {payload['task']} is gone")
-    using = payload["result"]["using"]
+    using = payload["result"]
     if using["run_after"]:
         using["run_after"] = datetime.fromisoformat(using["run_after"])
-    errors = [base.TaskError(**error) for error in json.loads(row["errors"])]
-    if (reason := row["unrecorded_error"]) is not None:
-        path = "pg_ruststream.DeadLetter"
-        errors.append(base.TaskError(exception_class_path=path, traceback=reason))
+    times = row["attempted_at"] or []
     result = base.TaskResult(
         task=task.using(**using),
         id=str(id),
         status=base.TaskResultStatus(row["status"]),
-        enqueued_at=row["enqueued_at"],
-        started_at=row["started_at"],
-        last_attempted_at=row["last_attempted_at"],
-        finished_at=row["finished_at"],
+        enqueued_at=row["published_at"],
+        started_at=min(times, default=None),
+        last_attempted_at=max(times, default=None),
+        finished_at=row["processed_at"],
         args=payload["args"],
         kwargs=payload["kwargs"],
         backend=using["backend"],
-        errors=errors,
-        worker_ids=["ruststream"] * row["attempts"],
+        errors=_errors(row),
+        worker_ids=["ruststream"] * len(times),
     )
-    object.__setattr__(result, "_return_value", json.loads(row["return_value"]))
+    object.__setattr__(
+        result, "_return_value", json.loads(row["return_value"] or "null")
+    )
     return result
+
+
+def _errors(row: dict[str, Any]) -> list[Any]:
+    """Return the TaskErrors of a row of results.READ."""
+    errors = [json.loads(text) for text in row["errors"] or []]
+    # No worker records the end after a cancel, or after a crash in the last attempt.
+    if row["status"] == "FAILED" and not any(error["is_last"] for error in errors):
+        kind = "DeadLetter" if row["outcome"] == "dead" else "Discard"
+        errors.append({"class": f"pg_ruststream.{kind}", "traceback": row["reason"]})
+    return [
+        base.TaskError(exception_class_path=e["class"], traceback=e["traceback"])
+        for e in errors
+    ]
 
 
 def _storable(value: Any) -> Any:

@@ -1,0 +1,63 @@
+"""Middleware: the application's code around the enqueueing and the running of tasks."""
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, field
+from typing import Literal
+
+
+@dataclass(frozen=True)
+class Call:
+    """One call of enqueue or enqueue_many, or one attempt of a task.
+
+    Headers that a middleware adds while enqueueing come back in each attempt.  Only an
+    attempt has an id and a number.
+    """
+
+    kind: Literal["enqueue", "run"]
+    name: str
+    queue: str
+    headers: dict[str, str] = field(default_factory=dict)
+    id: str | None = None
+    attempt: int | None = None
+
+
+Middleware = Callable[[Call], Iterator[None]]
+
+#: The middleware, from the outermost to the innermost.
+registered: list[Callable[[Call], AbstractContextManager[None]]] = []
+
+
+def middleware(function: Middleware) -> Middleware:
+    """Register a generator function(call) that yields once, where the call happens.
+
+    It runs in the thread and context of the call, so it serves async calls too.  Raise
+    TypeError for any other kind of function.
+    """
+    if not inspect.isgeneratorfunction(function):
+        raise TypeError("a middleware must be a def, not an async def, with one yield")
+    registered.append(contextmanager(function))
+    return function
+
+
+@contextmanager
+def around(call: Call) -> Iterator[None]:
+    """Surround a call with all middleware."""
+    with ExitStack() as stack:
+        for function in registered:
+            stack.enter_context(_reraising(function(call)))
+        yield
+
+
+@contextmanager
+def _reraising(manager: AbstractContextManager[None]) -> Iterator[None]:
+    """Keep a middleware from hiding an error, which would commit half of a task."""
+    with manager:
+        try:
+            yield
+            return
+        except BaseException as error:
+            hidden = error
+            raise
+    raise hidden
