@@ -86,5 +86,13 @@ DROP TABLE part;
 CREATE UNIQUE INDEX ON parted (key, tenant);
 :attach;
 
+-- A retention that would delete the lines of an order gets a warning.
+CREATE TABLE sale (id int PRIMARY KEY, ended_at timestamptz);
+CREATE INDEX ON sale (id) WHERE ended_at IS NULL;
+CREATE INDEX ON sale (ended_at);
+CREATE TABLE line (sale int REFERENCES sale ON DELETE CASCADE);
+SELECT ruststream.attach_queue('sale', 'id', processed_at_column => 'ended_at');
+SELECT ruststream.attach_queue('sale', 'id', processed_at_column => 'ended_at', retention => '1 day');
+
 SELECT ruststream.unsubscribe('history');
 DROP SCHEMA rs_history CASCADE;

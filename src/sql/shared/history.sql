@@ -191,6 +191,23 @@ BEGIN
 	END IF;
 END $$;
 
+-- Warn if pruning would delete rows of other tables, such as the lines of an order.
+CREATE OR REPLACE FUNCTION ruststream_internal.warn_of_cascade(queue ruststream_internal.queue)
+RETURNS void
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	referring pg_catalog.text := (SELECT string_agg(DISTINCT c.conrelid::regclass::text, ', ') FROM pg_constraint AS c
+		WHERE c.confrelid = queue.relation AND c.confdeltype = 'c' AND c.conparentid = 0);
+BEGIN
+	IF queue.retention IS NOT NULL AND referring IS NOT NULL THEN
+		RAISE WARNING 'the retention of % also deletes rows of %', queue.relation, referring USING
+			DETAIL = 'Workers delete the whole row of an ended task, and a foreign key has ON DELETE CASCADE.',
+			HINT = 'Attach the queue without a retention to keep these rows.';
+	END IF;
+END $$;
+
 -- Make all checks of this file for a table that is being attached.  Only the unique index is required.
 CREATE OR REPLACE FUNCTION ruststream_internal.check_history(queue ruststream_internal.queue)
 RETURNS void
@@ -207,6 +224,7 @@ BEGIN
 		RETURN;
 	END IF;
 	PERFORM ruststream_internal.check_retention(queue);
+	PERFORM ruststream_internal.warn_of_cascade(queue);
 	IF queue.unique_key_column IS NOT NULL THEN
 		PERFORM ruststream_internal.check_unique_key(queue);
 	END IF;
