@@ -237,7 +237,7 @@ sub publish
 	return $well ? '' : $text;
 }
 
-sub publish_once { return $_[0]->sql("SELECT ruststream.publish('jobs', '\"$_[1]\"', unique_key => '$_[1]')"); }
+sub publish_once { return $_[0]->sql("SELECT ruststream.publish('jobs', '$_[1]', unique_key => '$_[1]')"); }
 sub redrive { return $_[0]->sql(q{SELECT ruststream.redrive('jobs')}); }
 sub cancel { return ($_[0]->sql("SELECT ruststream.cancel('jobs', $_[1])"))[0] eq 't'; }
 
