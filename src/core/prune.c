@@ -37,6 +37,9 @@ pause_after(const rs_pruning *pruning, int64_t retention)
 {
 	int64_t shortest = clamp(retention, SECOND, MINUTE);
 
+	/* Settlements delete these rows, so an idle worker need not wake each second. */
+	if (retention == 0)
+		shortest = MINUTE;
 	if (pruning->has_deleted && !pruning->has_failed)
 		shortest = SECOND;
 	return clamp(pruning->overhead * OVERHEAD_FACTOR, shortest, LONGEST_PAUSE);

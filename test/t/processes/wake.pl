@@ -17,7 +17,7 @@ CONF
 
 $node->safe_psql('postgres', <<'SQL');
 CREATE TABLE done (queue text, id text, pid int DEFAULT pg_backend_pid(), UNIQUE (queue, id));
-SELECT ruststream.create_queue('jobs', retention => '0');
+SELECT ruststream.create_queue('jobs', retention => NULL); -- pruning would wake the workers too
 CREATE FUNCTION handle(job jobs, d ruststream.delivery) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
 	INSERT INTO done (queue, id) VALUES (d.subscription, d.id);
@@ -69,7 +69,8 @@ is($node->safe_psql('postgres', "SELECT query_start $supervisor"), $before || 'a
 
 wait_until($node, $idle);
 $node->safe_psql('postgres', "SET session_replication_role = replica; INSERT INTO jobs (payload) VALUES ('{}')");
-is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs'), '1', 'an INSERT that fires no trigger wakes no worker');
+is($node->safe_psql('postgres', 'SELECT count(*) FROM jobs WHERE outcome IS NULL'),
+	'1', 'an INSERT that fires no trigger wakes no worker');
 $node->safe_psql('postgres', "INSERT INTO jobs (payload) VALUES ('{}')");
 wait_for_empty($node, 'jobs', 'the next INSERT wakes a worker, which delivers both rows');
 
@@ -175,7 +176,7 @@ $node->safe_psql('postgres',
 );
 wait_for(
 	$node,
-	'SELECT count(*) = 999 FROM jobs',
+	'SELECT count(*) = 999 FROM jobs WHERE outcome IS NULL',
 	'a delayed row among a thousand priorities is delivered without polling');
 
 is($node->safe_psql('postgres', 'SELECT count(*) FROM ruststream.failure'), '0', 'no delivery has failed');
