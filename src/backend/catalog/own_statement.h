@@ -15,9 +15,10 @@ typedef struct RsOwnStatement
 {
 	const char *text; /* the hooks recognize the statement by this address */
 	Oid table;
-	Node *condition; /* an expression on the table that is added to WHERE, or NULL */
-	bool uses_index; /* planner.c plans it with our settings */
-	const char *id;  /* with uses_index: the name of the id column */
+	Node *condition;     /* an expression on the table that is added to WHERE, or NULL */
+	bool uses_index;     /* planner.c plans it with our settings */
+	const char *id;      /* with uses_index: the name of the id column */
+	bool may_use_cursor; /* it may miss a backdated row for a moment (dead_pages.c) */
 } RsOwnStatement;
 
 /* The statement that is being prepared or executed, or NULL.  Restore it after an error, too. */

@@ -264,6 +264,9 @@ rs_engine_begin_claim(RsEngine *engine, RsRemainingRows *remaining, RsProgress *
 	bool has_table;
 
 	*progress = RS_PROGRESS_NOTHING;
+	/* drain returns when it finds nothing, so it cannot wait for a cursor to expire. */
+	if (!engine->claims_again)
+		rs_expire_page_cursors();
 	for (;;)
 	{
 		if (engine->subscription == NULL && !load_subscription(engine))

@@ -138,6 +138,25 @@ update_names(Oid relid, const char **schema, const char **name)
 	*name = current_name;
 }
 
+/*
+ * Return true if a statement may use the cursors of dead_pages.c.  If it misses a row, that must
+ * only delay the row, and never break the order of a FIFO group or a partition key.
+ */
+static bool
+may_use_cursor(const rs_table *table, rs_operation operation)
+{
+	switch (operation)
+	{
+		case RS_OP_CLAIM_ROW:
+		case RS_OP_CLAIM_PAYLOAD:
+		case RS_OP_CANDIDATES:
+		case RS_OP_NEXT_DUE:
+			return rs_table_form(table) == RS_FORM_LEASE;
+		default:
+			return false;
+	}
+}
+
 /* Prepare one statement of the catalogue and keep it.  Sets rs_own_statement. */
 static void
 prepare(RsPlans *plans, rs_operation operation, int index)
@@ -169,7 +188,8 @@ prepare(RsPlans *plans, rs_operation operation, int index)
 	plan->own = (RsOwnStatement){.text = text,
 								 .table = plans->queue->relid,
 								 .uses_index = true,
-								 .id = table.column[RS_ROLE_ID]};
+								 .id = table.column[RS_ROLE_ID],
+								 .may_use_cursor = may_use_cursor(&table, operation)};
 	rs_own_statement = &plan->own;
 	prepared =
 		SPI_prepare_cursor(text, plan->statement.parameter_count, types, CURSOR_OPT_GENERIC_PLAN);

@@ -13,6 +13,20 @@
  * each new entry is written to the WAL.  So skipping hides no row from a search, even if the row
  * commits late with a smaller id, is released by another session, or is more urgent.
  *
+ * But checking the LSNs still reads one block per dead page.  So in a queue with leases, the search
+ * for due rows also has cursors.  A cursor leads from the first to the last of many dead pages, and
+ * the pages between them are not checked until it expires, within RS_CURSOR_MAX_LIFE.  It passes
+ * only due times of the past, within one group and priority.  So it does not hide these rows:
+ *
+ * - New, urgent, retried and redriven rows, which are due at the present time or later.
+ * - Rows that are leased, locked or not yet committed, because their pages are not dead.
+ *
+ * It hides only an entry that is written later with a due time of the past.  Statements that find
+ * the head or the leases of an ordering group must miss nothing, and use no cursor (execute.c).
+ *
+ * The cursor of claim.c cannot do this work.  It is one position for one statement, so it hides
+ * urgent rows and expired leases, and does not help a claim that finds nothing.
+ *
  * A scan gets its next entry from amgettuple in the index's relcache entry.  This file replaces
  * that function, but skips pages only in our own statements.  Other scans get every entry, because
  * their snapshots may still see the ended rows.
@@ -28,20 +42,27 @@
 #include "backend/compat.h"
 #include "backend/delivery/search/search.h"
 
+#include "access/htup_details.h"
 #include "access/nbtree.h"
 #include "access/relation.h"
 #include "access/tableam.h"
 #include "access/xact.h"
 #include "catalog/pg_am_d.h"
+#include "catalog/pg_type_d.h"
+#include "common/hashfn.h"
 #include "storage/bufmgr.h"
 #include "utils/builtins.h"
+#include "utils/datum.h"
 #include "utils/hsearch.h"
 #include "utils/memutils.h"
 #include "utils/rel.h"
 #include "utils/snapmgr.h"
 
-/* Clear the remembered pages when they reach this number, at which they use 10 MB. */
+/* Clear the remembered pages when they reach this number, at which they use 16 MB. */
 #define MAX_PAGES 200000
+
+/* Fewer dead pages than this are cheap to check, and get no cursor. */
+#define MIN_CURSOR_PAGES 8
 
 typedef struct PageKey
 {
@@ -49,17 +70,35 @@ typedef struct PageKey
 	BlockNumber block;
 } PageKey;
 
+typedef struct PageCursor
+{
+	uint64 search;     /* the number of the search that has created it; 0: there is no cursor */
+	BlockNumber block; /* the dead page to which it leads */
+	XLogRecPtr lsn;    /* of that page, which a vacuum may move to another part of the index */
+} PageCursor;
+
 typedef struct DeadPage
 {
 	PageKey key;
 	BlockNumber next; /* its right neighbour */
+	uint32 range;     /* see past_range */
 	XLogRecPtr lsn;   /* the page's LSN when it was found dead */
+	PageCursor cursor;
 } DeadPage;
 
 bool rs_skips_dead_pages = true;
 
 static bool is_built_for_server = false;
 static HTAB *dead_pages;
+
+/* All cursors of a session expire together, so that the next search misses no row. */
+static struct
+{
+	uint64 search;       /* the number of the current search */
+	uint64 first_search; /* the cursors of earlier searches have expired */
+	TimestampTz until;   /* when the others expire, on the steady clock */
+	bool may_hide_rows;  /* the current search has followed the cursor of an earlier one */
+} cursors = {.first_search = 1};
 
 void
 rs_dead_pages_init(void)
@@ -90,6 +129,29 @@ is_found(IndexFetchTableData *fetch, ItemPointerData row, Snapshot snapshot, Tup
 	return table_index_fetch_tuple(fetch, &row, snapshot, slot, &again, &all_dead);
 }
 
+/* Return true if a rollback of this transaction may bring back a version of the row. */
+static bool
+may_come_back(IndexFetchTableData *fetch, ItemPointerData row, TupleTableSlot *slot)
+{
+	bool again = false;
+	bool all_dead;
+
+	if (!TransactionIdIsValid(GetTopTransactionIdIfAny()))
+		return false;
+	if (fetch->rel->rd_tableam != GetHeapamTableAmRoutine())
+		return true;
+	while (table_index_fetch_tuple(fetch, &row, SnapshotAny, slot, &again, &all_dead))
+	{
+		HeapTuple version = ExecFetchSlotHeapTuple(slot, /* materialize */ false, NULL);
+
+		if (TransactionIdIsCurrentTransactionId(HeapTupleHeaderGetUpdateXid(version->t_data)))
+			return true;
+		if (!again)
+			break;
+	}
+	return false;
+}
+
 /*
  * Return true if this copy of a page has entries of ended rows only.  A row that the scan's
  * snapshot still sees does not count as ended, because later scans may use the same snapshot.
@@ -115,13 +177,50 @@ is_dead(IndexScanDesc scan, Page page)
 			ItemPointerData row =
 				BTreeTupleIsPosting(entry) ? *BTreeTupleGetPostingN(entry, j) : entry->t_tid;
 
-			found =
-				is_found(fetch, row, &dirty, slot) || is_found(fetch, row, scan->xs_snapshot, slot);
+			found = is_found(fetch, row, &dirty, slot) ||
+					is_found(fetch, row, scan->xs_snapshot, slot) ||
+					may_come_back(fetch, row, slot);
 		}
 	}
 	table_index_fetch_end(fetch);
 	ExecDropSingleTupleTableSlot(slot);
 	return !found;
+}
+
+/*
+ * Return a hash of the columns in front of the due time in a page's upper bound: the group, the
+ * partition key and the priority.  Return 0 unless that bound has a due time of the past.  If a
+ * page has the same range as its left neighbour, no row that is due from now on belongs on it.
+ */
+static uint32
+past_range(Relation index, Page page)
+{
+	TupleDesc columns = RelationGetDescr(index);
+	int due = IndexRelationGetNumberOfKeyAttributes(index) - 1; /* the id follows it */
+	uint32 hash = 0;
+	IndexTuple bound;
+	Datum value;
+	bool isnull;
+
+	if (due < 1 || TupleDescAttr(columns, due - 1)->atttypid != TIMESTAMPTZOID ||
+		P_RIGHTMOST(BTPageGetOpaque(page)))
+		return 0;
+	bound = (IndexTuple) PageGetItem(page, PageGetItemId(page, P_HIKEY));
+	if (BTreeTupleGetNAtts(bound, index) < due)
+		return 0;
+	value = index_getattr(bound, due, columns, &isnull);
+	if (isnull || DatumGetTimestampTz(value) >= GetCurrentTimestamp())
+		return 0;
+
+	for (int number = 1; number < due; number++)
+	{
+		Form_pg_attribute column = TupleDescAttr(columns, number - 1);
+
+		value = index_getattr(bound, number, columns, &isnull);
+		if (!isnull)
+			hash = hash_combine(hash, datum_image_hash(value, column->attbyval, column->attlen));
+	}
+	return Max(hash, 1);
 }
 
 /* Remember a page that a scan has passed, if it is dead. */
@@ -132,7 +231,7 @@ examine(IndexScanDesc scan, BlockNumber block)
 	PageKey key = {.file = index->rd_rel->relfilenode, .block = block};
 	PGAlignedBlock copy;
 	Buffer buffer;
-	DeadPage *entry;
+	DeadPage found = {.key = key};
 
 	buffer = ReadBuffer(index, block);
 	LockBuffer(buffer, BUFFER_LOCK_SHARE);
@@ -152,29 +251,190 @@ examine(IndexScanDesc scan, BlockNumber block)
 
 		dead_pages = hash_create("ruststream dead pages", 256, &control, HASH_ELEM | HASH_BLOBS);
 	}
-	entry = hash_search(dead_pages, &key, HASH_ENTER, NULL);
-	entry->next = BTPageGetOpaque((Page) copy.data)->btpo_next;
-	entry->lsn = PageGetLSN((Page) copy.data);
+	found.next = BTPageGetOpaque((Page) copy.data)->btpo_next;
+	found.range = past_range(index, (Page) copy.data);
+	found.lsn = PageGetLSN((Page) copy.data);
+	*(DeadPage *) hash_search(dead_pages, &key, HASH_ENTER, NULL) = found;
 }
 
-/* Return the first page, from this one on, that is not known to be dead. */
-static BlockNumber
-skip_pages(Relation index, BlockNumber block)
+/* Return a page that was found dead and has not changed since, or NULL. */
+static DeadPage *
+find_dead_page(Relation index, BlockNumber block)
 {
 	PageKey key = {.file = index->rd_rel->relfilenode, .block = block};
-	const DeadPage *page;
+	DeadPage *page;
+	Buffer buffer;
+	XLogRecPtr lsn;
 
-	while (dead_pages != NULL && (page = hash_search(dead_pages, &key, HASH_FIND, NULL)) != NULL)
+	if (dead_pages == NULL || (page = hash_search(dead_pages, &key, HASH_FIND, NULL)) == NULL)
+		return NULL;
+	buffer = ReadBuffer(index, block);
+	lsn = BufferGetLSNAtomic(buffer);
+	ReleaseBuffer(buffer);
+	return lsn == page->lsn ? page : NULL;
+}
+
+/* ------------------------------------------------------------------- cursors */
+
+static bool
+has_cursor(const DeadPage *page)
+{
+	return page->cursor.search >= cursors.first_search;
+}
+
+/* Return the dead page to which a page's cursor leads, or the page itself. */
+static DeadPage *
+follow_cursor(Relation index, DeadPage *page)
+{
+	DeadPage *last;
+
+	if (!has_cursor(page))
+		return page;
+	last = find_dead_page(index, page->cursor.block);
+	if (last == NULL || last->lsn != page->cursor.lsn)
 	{
-		Buffer buffer = ReadBuffer(index, key.block);
-		XLogRecPtr lsn = BufferGetLSNAtomic(buffer);
-
-		ReleaseBuffer(buffer);
-		if (lsn != page->lsn)
-			break;
-		key.block = page->next;
+		page->cursor.search = 0;
+		return page;
 	}
-	return key.block;
+	cursors.may_hide_rows |= page->cursor.search != cursors.search;
+	return last;
+}
+
+/* Return the last of the consecutive dead pages of one range, and move the cursor there. */
+static DeadPage *
+skip_range(Relation index, DeadPage *first)
+{
+	DeadPage *last = follow_cursor(index, first);
+	DeadPage *next;
+	int count = 1;
+
+	while ((next = find_dead_page(index, last->next)) != NULL && next->range == first->range)
+	{
+		last = follow_cursor(index, next);
+		count++;
+	}
+	if (!has_cursor(first) && count >= MIN_CURSOR_PAGES)
+		first->cursor.search = cursors.search;
+	first->cursor.block = last->key.block;
+	first->cursor.lsn = last->lsn;
+	return last;
+}
+
+static void
+begin_search(void)
+{
+	TimestampTz now = rs_steady_now();
+
+	cursors.search++;
+	cursors.may_hide_rows = false;
+	if (now < cursors.until)
+		return;
+	cursors.first_search = cursors.search;
+	cursors.until = now + RS_CURSOR_MAX_LIFE;
+}
+
+void
+rs_expire_page_cursors(void)
+{
+	cursors.until = DT_NOBEGIN;
+}
+
+void
+rs_note_page_cursors(RsRemainingRows *remaining)
+{
+	if (cursors.may_hide_rows)
+		rs_note_due(remaining, GetCurrentTimestamp() + (cursors.until - rs_steady_now()));
+}
+
+/* --------------------------------------------------------------------- scans */
+
+/*
+ * Return the page that a scan must read: its current one, or the next after some dead pages.  Stop
+ * after a range, because the scan may end there.
+ */
+static BlockNumber
+skip_pages(Relation index, BTScanPos position, bool uses_cursors)
+{
+	BlockNumber block = position->currPage;
+	DeadPage *page;
+
+	while ((page = find_dead_page(index, block)) != NULL)
+	{
+		if (!position->moreRight)
+			return page->next;
+		if (uses_cursors && page->range != 0)
+			return skip_range(index, page)->next;
+		block = page->next;
+	}
+	return block;
+}
+
+/* Return true if a scan's item is marked as dead on its locked page, which may have changed. */
+static bool
+is_marked(Page page, BTScanPosItem *item)
+{
+	BTPageOpaque opaque = BTPageGetOpaque(page);
+	IndexTuple entry;
+
+	if (P_IGNORE(opaque) || item->indexOffset < P_FIRSTDATAKEY(opaque) ||
+		item->indexOffset > PageGetMaxOffsetNumber(page) ||
+		!ItemIdIsDead(PageGetItemId(page, item->indexOffset)))
+		return false;
+	entry = (IndexTuple) PageGetItem(page, PageGetItemId(page, item->indexOffset));
+	if (!BTreeTupleIsPosting(entry))
+		return ItemPointerEquals(&entry->t_tid, &item->heapTid);
+	for (int i = 0; i < BTreeTupleGetNPosting(entry); i++)
+	{
+		if (ItemPointerEquals(BTreeTupleGetPostingN(entry, i), &item->heapTid))
+			return true;
+	}
+	return false;
+}
+
+/*
+ * Remove the marked entries from a scan that has just reached a page.  The next call of btgettuple
+ * returns the first remaining entry, or leaves the page.
+ */
+static void
+drop_marked_entries(Relation index, BTScanPos position)
+{
+	Buffer buffer = ReadBuffer(index, position->currPage);
+	int kept = position->firstItem;
+
+	Assert(position->itemIndex == position->firstItem);
+	LockBuffer(buffer, BUFFER_LOCK_SHARE);
+	for (int i = position->firstItem; i <= position->lastItem; i++)
+	{
+		if (!is_marked(BufferGetPage(buffer), &position->items[i]))
+			position->items[kept++] = position->items[i];
+	}
+	UnlockReleaseBuffer(buffer);
+	position->lastItem = kept - 1;
+	position->itemIndex = position->firstItem - 1;
+}
+
+/*
+ * Call btgettuple.  It usually reads through all pages whose entries are marked as dead, and does
+ * not return in between.  To skip those pages too, a scan must ask for the marked entries.
+ */
+static bool
+read_entry(IndexScanDesc scan, bool with_marked)
+{
+	bool ignores_marked = scan->ignore_killed_tuples;
+	bool found;
+
+	scan->ignore_killed_tuples = ignores_marked && !with_marked;
+	found = btgettuple(scan, ForwardScanDirection);
+	scan->ignore_killed_tuples = ignores_marked;
+	return found;
+}
+
+/* A trigger of the queue runs inside our statement, but its queries must miss no row. */
+static bool
+may_use_cursors(IndexScanDesc scan)
+{
+	return rs_own_statement->may_use_cursor && !scan->xactStartedInRecovery &&
+		   DatumGetInt32(DirectFunctionCall1(pg_trigger_depth, (Datum) 0)) == 0;
 }
 
 /* Return the next entry like btgettuple, but skip dead pages. */
@@ -184,6 +444,7 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 	BTScanOpaque state = scan->opaque;
 	BTScanPos position = &state->currPos;
 	BlockNumber passed = BTScanPosIsValid(*position) ? position->currPage : InvalidBlockNumber;
+	bool uses_cursors;
 
 	/*
 	 * Only our own statements skip pages.  A serializable transaction must read each page to take
@@ -194,28 +455,35 @@ next_entry(IndexScanDesc scan, ScanDirection direction)
 		!RelationNeedsWAL(scan->indexRelation))
 		return btgettuple(scan, direction);
 
-	while (btgettuple(scan, direction))
+	uses_cursors = may_use_cursors(scan);
+	while (read_entry(scan, /* with_marked */ uses_cursors))
 	{
 		BlockNumber page = position->currPage;
 		BlockNumber next;
 
-		if (page == passed)
+		/* From PostgreSQL 17 on, a scan knows its arrays only after its first entry. */
+		if (page == passed || state->numArrayKeys != 0)
 			return true;
-		/* Rows that this transaction has ended come back if it is rolled back. */
-		if (passed != InvalidBlockNumber && !TransactionIdIsValid(GetTopTransactionIdIfAny()))
+		if (passed != InvalidBlockNumber)
 			examine(scan, passed);
-		next = skip_pages(scan->indexRelation, page);
-		if (next == page)
+		next = skip_pages(scan->indexRelation, position, uses_cursors);
+		if (next == page && !uses_cursors)
 			return true;
 
-		/*
-		 * Leave the page as if its last entry had been returned.  Clear kill_prior_tuple, because
-		 * it refers to an earlier entry and must not mark this one as dead.
-		 */
-		position->itemIndex = position->lastItem;
-		position->nextPage = next;
+		/* This refers to an earlier entry, and must not mark one of this page as dead. */
 		scan->kill_prior_tuple = false;
-		passed = InvalidBlockNumber;
+		if (next == page)
+		{
+			drop_marked_entries(scan->indexRelation, position);
+			passed = page;
+		}
+		else
+		{
+			/* Leave the page as if its last entry had been returned. */
+			position->itemIndex = position->lastItem;
+			position->nextPage = next;
+			passed = InvalidBlockNumber;
+		}
 	}
 	return false;
 }
@@ -228,6 +496,7 @@ rs_skip_dead_pages(Oid table)
 	Relation relation;
 	ListCell *cell;
 
+	begin_search();
 	if (!rs_skips_dead_pages || !is_built_for_server)
 		return;
 	relation = RelationIdGetRelation(table);

@@ -114,7 +114,8 @@ rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation
 			   Oid claim_index, RsRemainingRows *remaining)
 {
 	/* dead_pages.c helps only our own statements. */
-	static const RsOwnStatement own = {.text = ""};
+	const RsOwnStatement own = {.text = "",
+								.may_use_cursor = rs_table_form(&leaf->table) == RS_FORM_LEASE};
 	const RsOwnStatement *outer = rs_own_statement;
 	IndexProbe probe = {.queue = leaf, .table = table, .group = subscription->group_name};
 	volatile bool found = true;
@@ -133,6 +134,7 @@ rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation
 		rs_own_statement = outer;
 	}
 	PG_END_TRY();
+	rs_note_page_cursors(remaining);
 	index_close(probe.index, NoLock);
 	return found;
 }

@@ -177,8 +177,17 @@ extern bool rs_probe_index(const RsSubscription *subscription, const RsQueue *le
 /* Compare the server's version with that of the build, and log a difference. */
 extern void rs_dead_pages_init(void);
 
-/* Make our scans of this table's indexes skip pages that contain only ended rows. */
+/*
+ * Make our scans of this table's indexes skip pages that contain only ended rows.  Call this before
+ * each search, because it also lets the cursors over such pages expire.
+ */
 extern void rs_skip_dead_pages(Oid table);
+
+/* Let the next search check every dead page, so that it misses no row. */
+extern void rs_expire_page_cursors(void);
+
+/* If a cursor may have hidden a row from this search, note its expiry as the next due time. */
+extern void rs_note_page_cursors(RsRemainingRows *remaining);
 
 /* -------------------------------------------------------- ordering_group.c */
 
