@@ -83,7 +83,8 @@ def test_a_model_need_not_declare_our_columns_and_indexes(db, edition, project):
     config, models = project
     db.execute(
         """
-        SELECT ruststream.create_queue('jobs', 'lease', partition_key => true);
+        SELECT ruststream.create_queue('jobs', 'lease', partition_key => true,
+            groups => true, unique_key => true);
         ALTER TABLE jobs ADD old int;
         CREATE INDEX own ON jobs (payload);
         SELECT ruststream.subscribe('jobs', 'jobs', NULL)

@@ -57,6 +57,25 @@ def test_a_later_time_replaces_the_retry_of_a_running_task(db, priority):
     assert (days, db.groups()) == ([3], [])
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("catch_up", [False, True])
+def test_a_schedule_neither_minds_nor_deletes_ended_tasks(db, catch_up):
+    cron = pg_ruststream.cron("@yearly", name="x", catch_up=catch_up, max_attempts=1)
+    cron(lambda at: 1 / (at.day - 3))
+    pg_ruststream.apply(db.connection)
+    publish(db, 1)
+    pg_ruststream.cancel(db.connection, *db.tasks("id"))
+    for day in 2, 3, 4:
+        publish(db, day)
+        pg_ruststream.run_pending(db.connection, raise_errors=False)
+    assert db.tasks("outcome") == ["cancelled", "completed", "dead", "completed"]
+    metrics = "SELECT function, ready, failing, dead FROM ruststream.stat_function"
+    assert db.execute(metrics).fetchall() == [("x", 0, 0, 1)]
+    db.execute(f"SELECT ruststream.redrive('{TASKS}')")
+    with pytest.raises(ZeroDivisionError):
+        pg_ruststream.run_pending(db.connection)
+
+
 def test_catch_up_waits_for_the_previous_time(db):
     pg_ruststream.cron("0 3 1 1 *", name="digest", catch_up=True)(lambda at: None)
     pg_ruststream.apply(db.connection)

@@ -242,8 +242,16 @@ def test_apply_upgrades_only_an_older_edition(db, connection):
         assert db.column("SELECT ruststream.version()") == [expected]
 
 
-@pytest.mark.parametrize("setting", [{"coalescing": True}, {"group_name": "other"}])
-def test_a_queue_refuses_settings_with_which_no_task_would_run(setting):
+@pytest.mark.parametrize(
+    "setting",
+    [
+        {"coalescing": True},
+        {"group_name": "other"},
+        {"dead_letter": "x"},
+        {"retention": 0},
+    ],
+)
+def test_a_queue_refuses_unsuitable_settings(setting):
     with pytest.raises(TypeError, match=next(iter(setting))):
         pg_ruststream.queue("refused", **setting)
     assert "refused" not in pg_ruststream.definitions.queues

@@ -20,7 +20,8 @@ from .tasks import Delivery
 _BEGIN = f"""
     UPDATE {TABLE} SET return_value = NULL, errors = errors[:%(attempt)s - 1],
         attempted_at = attempted_at[:%(attempt)s - 1] || pg_catalog.clock_timestamp()
-    WHERE id = %(id)s AND attempt = %(attempt)s + 1 AND locked_until IS NOT NULL"""
+    WHERE id = %(id)s AND attempt = %(attempt)s + 1
+        AND pg_catalog.num_nulls(processed_at) = 1"""
 
 _SUCCEED = f"UPDATE {TABLE} SET return_value = %s WHERE id = %s"
 
