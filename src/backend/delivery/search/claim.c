@@ -195,7 +195,7 @@ rs_find_next_due(RsClaim *claim, TimestampTz since)
 		rs_note_due(&claim->remaining,
 					DatumGetTimestampTz(rs_fetch(0, 1, TIMESTAMPTZOID, &isnull)));
 	SPI_freetuptable(SPI_tuptable);
-	rs_note_page_cursors(&claim->remaining);
+	rs_note_due(&claim->remaining, rs_rows_hidden_until());
 }
 
 int

@@ -339,11 +339,12 @@ rs_expire_page_cursors(void)
 	cursors.until = DT_NOBEGIN;
 }
 
-void
-rs_note_page_cursors(RsRemainingRows *remaining)
+TimestampTz
+rs_rows_hidden_until(void)
 {
-	if (cursors.may_hide_rows)
-		rs_note_due(remaining, GetCurrentTimestamp() + (cursors.until - rs_steady_now()));
+	if (!cursors.may_hide_rows)
+		return 0;
+	return GetCurrentTimestamp() + (cursors.until - rs_steady_now());
 }
 
 /* --------------------------------------------------------------------- scans */

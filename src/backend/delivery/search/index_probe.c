@@ -134,7 +134,7 @@ rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation
 		rs_own_statement = outer;
 	}
 	PG_END_TRY();
-	rs_note_page_cursors(remaining);
+	rs_note_due(remaining, rs_rows_hidden_until());
 	index_close(probe.index, NoLock);
 	return found;
 }

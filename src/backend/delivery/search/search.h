@@ -186,8 +186,8 @@ extern void rs_skip_dead_pages(Oid table);
 /* Let the next search check every dead page, so that it misses no row. */
 extern void rs_expire_page_cursors(void);
 
-/* If a cursor may have hidden a row from this search, note its expiry as the next due time. */
-extern void rs_note_page_cursors(RsRemainingRows *remaining);
+/* If a cursor may have hidden a row from this search, return its expiry.  Otherwise return 0. */
+extern TimestampTz rs_rows_hidden_until(void);
 
 /* -------------------------------------------------------- ordering_group.c */
 
