@@ -112,7 +112,7 @@ def work(db, url):
 
     def start(database=url, **options):
         pg_ruststream.apply(url)
-        worker = pg_ruststream.Worker(database, **options)
+        worker = pg_ruststream.Worker(database, **{"concurrency": 1} | options)
         thread = threading.Thread(target=worker.run, daemon=True)
         thread.start()
         started.append((worker, thread))

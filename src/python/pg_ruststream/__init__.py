@@ -1,12 +1,14 @@
 """Tasks whose writes commit together with the end of the task.  See docs/python/python.md.
 
-Each module uses only those before it: adapters, extension, definitions, tasks, results,
-deliveries, and then testing and worker.
+Each module uses only those before it.  To define and enqueue: adapters, callers, hooks,
+extension, definitions, tasks.  To run one task: results, deliveries, pool, attempts,
+locked, testing.  To run many: executor, sessions, leases, dispatcher, worker.
 """
 
-from .adapters import Adapter
+from .adapters import Adapter, AsyncAdapter
+from .attempts import begin, begin_async, delivery
 from .definitions import apply, queue, retention
-from .deliveries import DeadLetter, Discard, Retry, delivery
+from .deliveries import DeadLetter, Discard, Retry, Snooze
 from .extension import MissingExtension
 from .hooks import Call, middleware
 from .tasks import Delivery, Task, cancel, cancel_async, cron, handler, task
@@ -15,15 +17,19 @@ from .worker import Worker
 
 __all__ = [
     "Adapter",
+    "AsyncAdapter",
     "Call",
     "DeadLetter",
     "Delivery",
     "Discard",
     "MissingExtension",
     "Retry",
+    "Snooze",
     "Task",
     "Worker",
     "apply",
+    "begin",
+    "begin_async",
     "cancel",
     "cancel_async",
     "cron",

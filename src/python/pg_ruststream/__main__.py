@@ -7,6 +7,7 @@ import os
 import pkgutil
 
 from . import MissingExtension, Worker, apply
+from .worker import CONCURRENCY, POOL_SIZE
 
 
 def main() -> None:
@@ -35,7 +36,16 @@ def main() -> None:
         help="let apply also create the extension ruststream_derive",
     )
     parser.add_argument(
-        "--concurrency", type=int, default=1, help="the number of tasks at a time"
+        "--concurrency",
+        type=int,
+        default=CONCURRENCY,
+        help="the number of tasks at a time",
+    )
+    parser.add_argument(
+        "--pool-size",
+        type=int,
+        default=POOL_SIZE,
+        help="the number of connections that the tasks share",
     )
     parser.add_argument(
         "--queue", action="append", help="serve only this queue; may be repeated"
@@ -54,7 +64,12 @@ def main() -> None:
         except MissingExtension as error:
             raise SystemExit(error) from None
     else:
-        Worker(database, concurrency=options.concurrency, queues=options.queue).run()
+        Worker(
+            database,
+            concurrency=options.concurrency,
+            pool_size=options.pool_size,
+            queues=options.queue,
+        ).run()
 
 
 if __name__ == "__main__":

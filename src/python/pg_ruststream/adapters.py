@@ -1,23 +1,29 @@
 """How the library reaches the connections and transactions of a framework.
 
-The library itself is synchronous.  For an async handler, a thread hands each step to an
-event loop, and waits for the result.
+The code that delivers tasks exists once, as coroutines that use an AsyncAdapter.  In a
+thread, they get a Blocking adapter, so they never suspend, and need no event loop.
 """
 
-import asyncio
-import sys
-import threading
+import os
+import socket
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
 from typing import Any
 
 import psycopg
+from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
-from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
-# A pooler in transaction mode may not keep prepared statements.
-_SETTINGS = {"autocommit": True, "prepare_threshold": None}
+# The options of a worker's connections.  A pooler in transaction mode may not keep
+# prepared statements.
+OPTIONS: dict[str, Any] = {"prepare_threshold": None}
 
 
 def check_encoding(connection: Any) -> None:
@@ -39,6 +45,10 @@ def execute(connection: Any, query: Any, values: Any = None) -> list[Any]:
         return cursor.fetchall() if cursor.rownumber is not None else []
 
 
+def _is_refused_commit(error: BaseException) -> bool:
+    return "forbidden within a Transaction context" in str(error)
+
+
 class Adapter(ABC):
     """The connections of a framework.  All threads of a worker share one adapter."""
 
@@ -46,8 +56,8 @@ class Adapter(ABC):
     def connection(self) -> AbstractContextManager[Any]:
         """Lend a psycopg connection to this thread, usually for one task.
 
-        In a worker, it must be in autocommit mode.  At the exit, clean up after the
-        task, and drop the connection if it is broken.  A thread borrows one at a time.
+        At the exit, drop the connection if it is broken.  A thread borrows one at a
+        time, and a worker at most pool_size, including those of for_async.
         """
 
     def transaction(self, connection: Any) -> AbstractContextManager[Any]:
@@ -55,7 +65,7 @@ class Adapter(ABC):
         return connection.transaction()
 
     def argument(self, connection: Any) -> AbstractContextManager[Any]:
-        """Surround the call of a handler, and provide its first argument.
+        """Provide the result of begin(), until the handler returns.
 
         The exit precedes the ack, so it can flush writes, or raise an error.
         """
@@ -63,23 +73,79 @@ class Adapter(ABC):
 
     def is_refused_commit(self, error: BaseException) -> bool:
         """Return true if the framework raises this error when a handler commits."""
-        return "forbidden within a Transaction context" in str(error)
+        return _is_refused_commit(error)
 
     def execute(self, connection: Any, query: Any, values: Any = None) -> list[Any]:
         """Run statements of the library, and return the rows of the last one."""
         return execute(connection, query, values)
 
-    def for_async(self) -> "Adapter":
-        """Return the adapter for async handlers."""
-        return self
+    def for_async(self) -> "AsyncAdapter":
+        """Return the adapter for async handlers.  A worker asks once, after open."""
+        return AsyncAdapter()
 
-    def finish(self, awaitable: Awaitable[Any]) -> Any:
-        """Return the result of an async handler.  By default, refuse the handler."""
-        if asyncio.iscoroutine(awaitable):
-            awaitable.close()
-        raise TypeError("an async handler needs an async def and an async connection")
+    def connect(self, **options: Any) -> psycopg.Connection[Any]:
+        """Open one of the worker's own connections, with options of psycopg.connect."""
+        raise TypeError("a worker needs several connections: pass a URL or an Engine")
+
+    def around(self) -> AbstractContextManager[Any]:
+        """Surround a task in a worker's thread, even if it begins no transaction."""
+        return nullcontext()
+
+    def interrupt(self, connection: Any) -> None:
+        """End the session of a thread that has timed out, and may never return."""
+        with suppress(psycopg.Error):
+            connection.cancel_safe(timeout=2)
+        with suppress(psycopg.Error, OSError):
+            with socket.socket(fileno=os.dup(connection.fileno())) as duplicate:
+                duplicate.shutdown(socket.SHUT_RDWR)
+
+    def open(self, pool_size: int) -> None:
+        """Prepare for a worker that borrows up to pool_size connections."""
 
     def close(self) -> None:
+        """Release the adapter's resources when the worker ends."""
+
+
+class AsyncAdapter:
+    """The counterpart of Adapter on an event loop.  The defaults suit psycopg.
+
+    The library uses a connection only through these methods, so any driver can work.
+    """
+
+    def connection(self) -> AbstractAsyncContextManager[Any]:
+        """Lend a connection.  At the exit, drop it if it is broken."""
+        raise TypeError("an async transaction needs a URL or an AsyncEngine")
+
+    def transaction(self, connection: Any) -> AbstractAsyncContextManager[Any]:
+        """Begin a transaction, or set a savepoint inside a transaction."""
+        return connection.transaction()
+
+    def argument(self, connection: Any) -> AbstractAsyncContextManager[Any]:
+        """Provide the result of begin_async().  The exit precedes the ack."""
+        return nullcontext(connection)
+
+    def is_refused_commit(self, error: BaseException) -> bool:
+        """Return true if the framework raises this error when a handler commits."""
+        return _is_refused_commit(error)
+
+    async def run(self, connection: Any, *statements: str) -> list[Any]:
+        """Run statements without parameters, and return the rows of the last one."""
+        check_encoding(connection)
+        cursor = psycopg.AsyncClientCursor(connection, row_factory=tuple_row)
+        await cursor.execute(";".join(statements))
+        while cursor.nextset():
+            pass
+        return await cursor.fetchall() if cursor.rownumber is not None else []
+
+    def status(self, connection: Any) -> TransactionStatus:
+        """Return the state of the transaction, or UNKNOWN for a broken connection."""
+        return connection.info.transaction_status
+
+    async def abandon(self, connection: Any) -> None:
+        """Close a connection, so that it is not lent again."""
+        connection.pgconn.finish()
+
+    async def close(self) -> None:
         """Release the adapter's resources when the worker ends."""
 
 
@@ -93,124 +159,52 @@ class Given(Adapter):
         return nullcontext(self.given)
 
 
-class Pooled(Adapter):
-    """A pool of psycopg connections, and a second one if there are async handlers."""
+class AsyncGiven(AsyncAdapter):
+    """One async psycopg connection of the caller."""
 
-    def __init__(self, url: str, size: int) -> None:
-        self.pool = ConnectionPool(
-            url, kwargs=_SETTINGS, min_size=1, max_size=size, open=True
-        )
-        self.url = url
-        self.lock = threading.Lock()
-        self.counterpart: AsyncPooled | None = None
+    def __init__(self, connection: Any) -> None:
+        self.given = connection
 
-    @contextmanager
-    def connection(self) -> Iterator[Any]:
-        with self.pool.connection(timeout=5) as connection:
-            try:
-                yield connection
-            finally:
-                # After a restart of the server, the idle connections are broken too.
-                if connection.broken:
-                    self.pool.check()
-
-    def for_async(self) -> Adapter:
-        with self.lock:
-            self.counterpart = self.counterpart or AsyncPooled(
-                self.url, self.pool.max_size
-            )
-            return self.counterpart
-
-    def close(self) -> None:
-        self.pool.close()
-        if self.counterpart:
-            self.counterpart.close()
+    def connection(self) -> AbstractAsyncContextManager[Any]:
+        return nullcontext(self.given)
 
 
-class AsyncGiven(Given):
-    """One async psycopg connection, whose event loop runs in another thread."""
-
-    def __init__(self, connection: Any, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(connection)
-        self.loop = loop
-
-    def finish(self, awaitable: Awaitable[Any]) -> Any:
-        # An exit would stop the loop, and a Future ignores an error that is false.
-        async def wait() -> tuple[Any, BaseException | None]:
-            try:
-                return await awaitable, None
-            except BaseException as error:
-                return None, error
-
-        result, error = asyncio.run_coroutine_threadsafe(wait(), self.loop).result()
-        if error is not None:
-            raise error
-        return result
-
-    @contextmanager
-    def entered(self, manager: Any) -> Iterator[Any]:
-        """Turn an async context manager into a synchronous one."""
-        value = self.finish(manager.__aenter__())
-        try:
-            yield value
-        except BaseException:
-            self.finish(manager.__aexit__(*sys.exc_info()))
-            raise
-        self.finish(manager.__aexit__(None, None, None))
-
-    def transaction(self, connection: Any) -> AbstractContextManager[Any]:
-        return self.entered(connection.transaction())
-
-    def execute(self, connection: Any, query: Any, values: Any = None) -> list[Any]:
-        async def run() -> list[Any]:
-            cursor = psycopg.AsyncClientCursor(connection, row_factory=tuple_row)
-            await cursor.execute(query, values)
-            while cursor.nextset():
-                pass
-            return await cursor.fetchall() if cursor.rownumber is not None else []
-
-        check_encoding(connection)
-        return self.finish(run())
+@asynccontextmanager
+async def entered(manager: AbstractContextManager[Any]) -> AsyncIterator[Any]:
+    """Let "async with" use a synchronous context manager."""
+    with manager as value:
+        yield value
 
 
-async def _check_writable(connection: Any) -> None:
-    """Raise an error if a connection is broken, or leads to a demoted server."""
-    query = "SELECT pg_catalog.current_setting('transaction_read_only')::boolean"
-    cursor = await connection.execute(query)
-    if await cursor.fetchone() == (True,):
-        await connection.close()
-        raise psycopg.errors.ReadOnlySqlTransaction("the server is read-only")
+class Blocking(AsyncAdapter):
+    """Presents an Adapter to coroutines that run_blocking runs."""
+
+    def __init__(self, adapter: Adapter) -> None:
+        self.inner = adapter
+
+    def connection(self) -> AbstractAsyncContextManager[Any]:
+        return entered(self.inner.connection())
+
+    def transaction(self, connection: Any) -> AbstractAsyncContextManager[Any]:
+        return entered(self.inner.transaction(connection))
+
+    def argument(self, connection: Any) -> AbstractAsyncContextManager[Any]:
+        return entered(self.inner.argument(connection))
+
+    def is_refused_commit(self, error: BaseException) -> bool:
+        return self.inner.is_refused_commit(error)
+
+    async def run(self, connection: Any, *statements: str) -> list[Any]:
+        return self.inner.execute(connection, ";".join(statements))
 
 
-class AsyncPooled(AsyncGiven):
-    """A pool of async psycopg connections, and the event loop of all async handlers."""
-
-    def __init__(self, url: str, size: int) -> None:
-        super().__init__(None, asyncio.new_event_loop())
-        threading.Thread(target=self.run_loop, daemon=True).start()
-        self.pool = AsyncConnectionPool(
-            url,
-            kwargs=_SETTINGS,
-            min_size=1,
-            max_size=size,
-            open=False,
-            # The claim has not used this connection, and a useless one costs an attempt.
-            check=_check_writable,
-        )
-        self.finish(self.pool.open())
-
-    def run_loop(self) -> None:
-        # An exit in a subtask of a handler leaves the loop, which the others still need.
-        while True:
-            with suppress(SystemExit, KeyboardInterrupt):
-                return self.loop.run_forever()
-
-    def connection(self) -> AbstractContextManager[Any]:
-        return self.entered(self.pool.connection())
-
-    def close(self) -> None:
-        self.finish(self.pool.close())
-        self.loop.call_soon_threadsafe(self.loop.stop)
+def run_blocking(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Return the result of a coroutine that never suspends."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+    raise AssertionError("a coroutine has suspended outside an event loop")
 
 
 def is_sqlalchemy(value: object) -> bool:

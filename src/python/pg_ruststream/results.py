@@ -8,20 +8,18 @@ the owner of the lease writes them.  A task that returns None needs no such writ
 import json
 from typing import Any
 
-from psycopg.pq import TransactionStatus
+from psycopg.sql import quote
 
 from . import definitions
-from .adapters import Adapter
 from .definitions import TABLE
 from .tasks import Delivery
 
-# A redrive or a snooze sets the attempts back, and the result follows.  The claim has
-# counted this attempt, so the condition fails if another claim has taken the row.
+# A redrive or a snooze sets the attempts back, and the result follows.  After a claim,
+# the column attempt has the number of the next attempt.
 _BEGIN = f"""
-    UPDATE {TABLE} SET return_value = NULL, errors = errors[:%(attempt)s - 1],
-        attempted_at = attempted_at[:%(attempt)s - 1] || pg_catalog.clock_timestamp()
-    WHERE id = %(id)s AND attempt = %(attempt)s + 1
-        AND pg_catalog.num_nulls(processed_at) = 1"""
+    UPDATE {TABLE} SET return_value = NULL, errors = errors[:attempt - 2],
+        attempted_at = attempted_at[:attempt - 2] || pg_catalog.clock_timestamp()
+    WHERE id = ANY (%s)"""
 
 _SUCCEED = f"UPDATE {TABLE} SET return_value = %s WHERE id = %s"
 
@@ -47,38 +45,23 @@ def is_kept(delivery: Delivery) -> bool:
     return is_task and "result" in payload
 
 
-def has_value(delivery: Delivery, value: Any) -> bool:
-    """Return true if the ack must commit together with this return value."""
-    return value is not None and is_kept(delivery)
+def begin(claimed: list[Delivery]) -> list[str]:
+    """Return the statements that record the start of attempts, after their claim."""
+    ids = [delivery.id for delivery in claimed if is_kept(delivery)]
+    return [_BEGIN % quote(ids)] if ids else []
 
 
-def begin(adapter: Adapter, connection: Any, delivery: Delivery) -> None:
-    """Record the start of an attempt, before its transaction begins."""
-    if is_kept(delivery):
-        # The commit that ends the attempt also flushes this one.  But run_pending may be
-        # in the transaction of its caller, whose commit must wait as usual.
-        is_own = connection.pgconn.transaction_status == TransactionStatus.IDLE
-        first = "SET LOCAL synchronous_commit = off;" if is_own else ""
-        fields = {"id": delivery.id, "attempt": delivery.attempt}
-        adapter.execute(connection, first + _BEGIN, fields)
+def succeed(delivery: Delivery, value: Any) -> list[str]:
+    """Return the statements that record the return value, after the ack."""
+    if value is None or not is_kept(delivery):
+        return []
+    return [_SUCCEED % (quote(json.dumps(value)), quote(delivery.id))]
 
 
-def succeed(adapter: Adapter, connection: Any, delivery: Delivery, value: Any) -> None:
-    """Record the return value, in the transaction of the ack."""
-    if has_value(delivery, value):
-        adapter.execute(connection, _SUCCEED, [json.dumps(value), delivery.id])
-
-
-def fail(
-    adapter: Adapter,
-    connection: Any,
-    delivery: Delivery,
-    kind: type,
-    traceback: str,
-    has_ended: bool,
-) -> None:
-    """Record an error, in the transaction of its settlement."""
-    if is_kept(delivery):
-        path = f"{kind.__module__}.{kind.__qualname__}"
-        error = {"class": path, "traceback": traceback, "is_last": has_ended}
-        adapter.execute(connection, _FAIL, [json.dumps(error), delivery.id])
+def fail(delivery: Delivery, kind: type, traceback: str, has_ended: bool) -> list[str]:
+    """Return the statements that record an error, after its settlement."""
+    if not is_kept(delivery):
+        return []
+    path = f"{kind.__module__}.{kind.__qualname__}"
+    error = {"class": path, "traceback": traceback, "is_last": has_ended}
+    return [_FAIL % (quote(json.dumps(error)), quote(delivery.id))]

@@ -4,10 +4,10 @@ import hashlib
 import inspect
 import json
 import sys
-import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Self, overload
 
@@ -46,50 +46,40 @@ class Delivery:
     attempt: int
     row: dict[str, Any]
     lease: str | None
-    # The lock protects the lease and is_open.  The thread that closes a delivery settles it.
-    lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
-    is_open: bool = field(default=True, repr=False)
-
-    def close(self) -> bool:
-        """Stop extending the lease.  Return false if the delivery was closed already."""
-        with self.lock:
-            was_open, self.is_open = self.is_open, False
-            return was_open
 
 
 @dataclass(frozen=True, kw_only=True)
 class Handler:
-    """A function that handles the rows of a subscription.
-
-    timeout is in seconds.  prepare runs outside any transaction.  It gets a list of up
-    to `batch` items, and returns one result for each, which the function then gets.
-    """
+    """A function that handles the rows of a subscription.  timeout is in seconds."""
 
     function: Function
     max_attempts: int | None = None
     timeout: float | None = None
-    prepare: Callable[[list[Any]], Any] | None = None
-    batch: int = 1
 
-    def __post_init__(self) -> None:
-        if self.batch < 1 or (self.batch > 1 and not self.prepare):
-            raise ValueError("batch must be positive, and needs prepare")
+    @cached_property
+    def is_async(self) -> bool:
+        return inspect.iscoroutinefunction(self.function)
+
+    @cached_property
+    def takes_connection(self) -> bool:
+        """Return true if the function's first parameter asks for the result of begin()."""
+        first = next(iter(inspect.signature(self.function).parameters), None)
+        return first in ("connection", "session")
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the function directly."""
         return self.function(*args, **kwargs)
 
-    def item(self, delivery: Delivery) -> Any:
-        """Return the item that prepare gets for a delivery."""
-        return delivery.row
+    def opening(self, delivery: Delivery) -> list[sql.Composable]:
+        """Return statements with which the transaction begins, before the call.
 
-    def begin(self, query: Function, delivery: Delivery) -> bool:
-        """Run statements in the delivery's transaction.  Return false to skip the call."""
-        return True
+        If the last one returns false, the task ends without the call.
+        """
+        return []
 
-    def call(self, connection: Any, delivery: Delivery, *prepared: Any) -> Any:
-        """Call the function for a delivery."""
-        return self.function(connection, delivery.row, *prepared)
+    def call(self, delivery: Delivery, *connection: Any) -> Any:
+        """Call the function for a delivery, with the connection if it takes one."""
+        return self.function(*connection, delivery.row)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -105,12 +95,10 @@ class Task(Handler):
     partition_key: str | int | None = None
     unique_key: str | int | None = None
 
-    def item(self, delivery: Delivery) -> Any:
-        return delivery.row["payload"].get("kwargs", {})
-
-    def call(self, connection: Any, delivery: Delivery, *prepared: Any) -> Any:
-        args = delivery.row["payload"].get("args", [])
-        return self.function(connection, *prepared, *args, **self.item(delivery))
+    def call(self, delivery: Delivery, *connection: Any) -> Any:
+        payload = delivery.row["payload"]
+        args, kwargs = payload.get("args", []), payload.get("kwargs", {})
+        return self.function(*connection, *args, **kwargs)
 
     def using(
         self,
@@ -280,13 +268,12 @@ async def cancel_async(
 class InTurn(Task):
     """A task that never overlaps with another of its partition key."""
 
-    def begin(self, query: Function, delivery: Delivery) -> bool:
+    def opening(self, delivery: Delivery) -> list[sql.Composable]:
         # The key alone is not enough with workers_per_key, or after a lost lease.
-        query(
-            "SELECT pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtextextended(%s, 0))",
-            [f"{TABLE} turn {delivery.row['partition_key']}"],
+        lock = sql.SQL(
+            "SELECT pg_catalog.pg_advisory_xact_lock(pg_catalog.hashtextextended({}, 0))"
         )
-        return True
+        return [lock.format(f"{TABLE} turn {delivery.row['partition_key']}")]
 
 
 # The tasks of a schedule that have not ended.  Queries write "id + 0", or the planner
@@ -338,23 +325,20 @@ class Cron(InTurn):
         result = "ruststream.outcome LANGUAGE plpgsql"
         return self._create_function(connection, "timestamptz", result, body)
 
-    def begin(self, query: Function, delivery: Delivery) -> bool:
+    def opening(self, delivery: Delivery) -> list[sql.Composable]:
         """Let only the latest time run, if a task was running when that time came."""
-        super().begin(query, delivery)
         if self.catch_up:
-            return True
-        others = _OPEN.format(queue="%(queue)s", key="%(key)s")
-        return query(
-            f"DELETE {others} AND id + 0 < %(id)s;"
-            f" SELECT NOT EXISTS (SELECT {others} AND id + 0 > %(id)s)",
-            {"queue": self.queue, "key": self.name, "id": delivery.id},
-        )[0][0]
+            return super().opening(delivery)
+        others = sql.SQL(_OPEN).format(queue=self.queue, key=self.name)
+        delete_older = sql.SQL("DELETE {} AND id + 0 < {}")
+        is_latest = sql.SQL("SELECT NOT EXISTS (SELECT {} AND id + 0 > {})")
+        return super().opening(delivery) + [
+            each.format(others, delivery.id) for each in (delete_older, is_latest)
+        ]
 
-    def call(self, connection: Any, delivery: Delivery, *prepared: Any) -> Any:
+    def call(self, delivery: Delivery, *connection: Any) -> Any:
         at = datetime.fromisoformat(delivery.row["payload"]["args"][0])
-        if len(inspect.signature(self.function).parameters) == 1:
-            return self.function(at)
-        return self.function(connection, at)
+        return self.function(*connection, at)
 
 
 #: The tasks by name, and the handlers of other queues by subscription.
@@ -383,12 +367,9 @@ def _is_same(old: Function, new: Function) -> bool:
 
 def register(new: Task) -> Task:
     """Make a task known to workers, and its queue to apply."""
-    for old in list(tasks.values()):
-        if old.name == new.name:
-            if not _is_same(old.function, new.function):
-                raise ValueError(f"two tasks have the name {new.name}, so pass another")
-        elif old.queue == new.queue and (old.prepare or new.prepare):
-            raise ValueError("a task with prepare needs a queue of its own")
+    old = tasks.get(new.name)
+    if old and not _is_same(old.function, new.function):
+        raise ValueError(f"two tasks have the name {new.name}, so pass another")
     definitions.queue(new.queue, max_attempts=new.max_attempts)
     tasks[new.name] = new
     return new
@@ -416,7 +397,7 @@ def task(**options: Any) -> Callable[[Function], Task]:
 
 
 def task(function: Function | None = None, /, **options: Any) -> Any:
-    """Turn function(connection, ..) into a Task.  The options are the fields of Task."""
+    """Turn a function into a Task.  The options are the fields of Task."""
 
     def decorate(function: Function) -> Task:
         named: dict[str, Any] = {"name": name_of(function), **options}
@@ -447,7 +428,7 @@ def cron(
 
 
 def handler(subscription: str, **options: Any) -> Callable[[Function], Handler]:
-    """Serve an existing subscription with function(connection, row).
+    """Serve an existing subscription with function(connection, row) or function(row).
 
     The options are the fields of Handler.
     """

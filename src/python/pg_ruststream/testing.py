@@ -1,73 +1,24 @@
 """Run tasks inside the transaction of a test."""
 
 import asyncio
+import math
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import psycopg
-from psycopg import sql
+from psycopg.sql import quote
 
-from . import deliveries
-from .adapters import Adapter, AsyncGiven, adapt
+from . import deliveries, results
+from .adapters import AsyncAdapter, AsyncGiven, Blocking, adapt, run_blocking
+from .attempts import Attempt
 from .definitions import MAX_ATTEMPTS
-from .deliveries import Discard, Runner, Subscription
+from .deliveries import Discard, Snooze, Subscription
 from .extension import HAS_VIEWS
+from .locked import LockedQueue
+from .pool import Permits
 from .tasks import Delivery
-
-
-class _Recorder(Runner):
-    def __init__(self, adapter: Adapter) -> None:
-        super().__init__(adapter)
-        self.results: list[tuple[Delivery, BaseException | None, bool]] = []
-
-    def settled(
-        self, delivery: Delivery, error: BaseException | None, has_ended: bool
-    ) -> None:
-        self.results.append((delivery, error, has_ended))
-
-    def may_log(self, name: str) -> bool:
-        """Log every failure in a test."""
-        return True
-
-
-def _query(adapter: Adapter, query: Any, values: Any = None) -> list[Any]:
-    with adapter.connection() as connection:
-        return adapter.execute(connection, query, values)
-
-
-def _make_due(adapter: Adapter, delivery: Delivery) -> None:
-    """Skip the delay of a retry."""
-    for table, id_column, column in _query(
-        adapter,
-        "SELECT queue::text, queue_settings ->> 'id_column', retry_after_column"
-        " FROM ruststream.subscriptions"
-        " WHERE name = %s AND retry_after_column IS NOT NULL",
-        [delivery.subscription],
-    ):
-        update = sql.SQL("UPDATE {} SET {} = clock_timestamp() WHERE {} = {}")
-        names = sql.SQL(table), sql.Identifier(column), sql.Identifier(id_column)
-        _query(adapter, update.format(*names, delivery.id))
-
-
-@contextmanager
-def _without_rate_limits(adapter: Adapter, names: list[str]) -> Iterator[None]:
-    """Lift the limits, under which a claim would find nothing although tasks are due."""
-    limits = _query(
-        adapter,
-        "SELECT name, rate_limit FROM ruststream.subscriptions"
-        " WHERE name = ANY (%s) AND rate_limit IS NOT NULL",
-        [names],
-    )
-    alter = "SELECT ruststream.alter_subscription"
-    for name, _ in limits:
-        _query(adapter, f"{alter}(%s, reset => '{{rate_limit}}')", [name])
-    try:
-        yield
-    finally:
-        for name, limit in limits:
-            _query(adapter, f"{alter}(%s, rate_limit => %s)", [name, limit])
 
 
 def run_pending(connection: Any, *, raise_errors: bool = True) -> int:
@@ -77,52 +28,124 @@ def run_pending(connection: Any, *, raise_errors: bool = True) -> int:
     number of tasks that succeeded.  If a task has failed for good, raise its error at
     the end, unless raise_errors is false.
     """
-    adapter = adapt(connection)
-    subscriptions = deliveries.load(adapter)
-    with _without_rate_limits(adapter, [s.name for s in subscriptions]):
-        return _run(adapter, subscriptions, raise_errors)
+    return run_blocking(_Run(Blocking(adapt(connection))).run(raise_errors))
 
 
-def _run(
-    adapter: Adapter, subscriptions: list[Subscription], raise_errors: bool
-) -> int:
-    recorder = _Recorder(adapter)
-    failures: Counter[tuple[str, str]] = Counter()
-    errors: list[BaseException] = []
-    succeeded = 0
-    [(has_views,)] = _query(adapter, HAS_VIEWS)
-    is_busy = True
-    while is_busy:
-        is_busy = False
-        if has_views:
-            is_busy = _query(adapter, "SELECT ruststream.run_pending()") != [(0,)]
-        for subscription in subscriptions:
-            while recorder.step(subscription, lambda: None):
-                is_busy = True
-                results, recorder.results = recorder.results, []
-                for delivery, error, has_ended in results:
-                    key = subscription.name, delivery.id
-                    if error is None:
-                        succeeded += 1
-                    elif has_ended:
-                        errors += [] if isinstance(error, Discard) else [error]
-                    else:
-                        failures[key] += 1
-                        is_endless = subscription.limit(delivery) == float("inf")
-                        if not is_endless or failures[key] < MAX_ATTEMPTS:
-                            _make_due(adapter, delivery)
-                        elif failures[key] == MAX_ATTEMPTS:
-                            errors.append(error)
-                        else:  # The queue cannot delay this row, so it would never end.
-                            raise error
-    if errors and raise_errors:
-        raise errors[0]
-    return succeeded
-
-
-async def run_pending_async(
-    connection: psycopg.AsyncConnection[Any], *, raise_errors: bool = True
-) -> int:
+async def run_pending_async(connection: Any, *, raise_errors: bool = True) -> int:
     """Do the same as run_pending, for async handlers."""
-    adapter = AsyncGiven(connection, asyncio.get_running_loop())
-    return await asyncio.to_thread(run_pending, adapter, raise_errors=raise_errors)
+    if isinstance(connection, psycopg.AsyncConnection):
+        return await _Run(AsyncGiven(connection)).run(raise_errors)
+    return await _Run(adapt(connection).for_async()).run(raise_errors)
+
+
+class _Run:
+    """One call of run_pending, which delivers one task at a time."""
+
+    def __init__(self, adapter: AsyncAdapter) -> None:
+        self.adapter = adapter
+        self.permits = Permits(1)
+        self.locked: dict[str, LockedQueue] = {}
+        self.repeats: Counter[tuple[str, str]] = Counter()
+        self.errors: list[BaseException] = []
+        self.succeeded = 0
+
+    async def query(self, *statements: str) -> list[Any]:
+        async with self.adapter.connection() as connection:
+            return await self.adapter.run(connection, *statements)
+
+    async def run(self, raise_errors: bool) -> int:
+        async with self.adapter.connection() as connection:
+            subscriptions = await deliveries.load(self.adapter, connection)
+        self.locked = {s.name: LockedQueue(s) for s in subscriptions if not s.lease}
+        [(has_views,)] = await self.query(HAS_VIEWS)
+        async with self.without_rate_limits([s.name for s in subscriptions]):
+            is_busy = True
+            while is_busy:
+                is_busy = False
+                if has_views:
+                    [(is_busy,)] = await self.query(
+                        "SELECT ruststream.run_pending() > 0"
+                    )
+                for subscription in subscriptions:
+                    while delivered := await self.deliver(subscription):
+                        is_busy = True
+                        await self.count(*delivered)
+        if self.errors and raise_errors:
+            raise self.errors[0]
+        return self.succeeded
+
+    async def deliver(self, subscription: Subscription) -> tuple[Attempt, bool] | None:
+        """Deliver a row if one is due.  Return its attempt, and whether its task has ended."""
+        if queue := self.locked.get(subscription.name):
+            return await queue.deliver(self.adapter, self.permits, lambda: None)
+        rows = await self.query(subscription.claim(1))
+        if not rows:
+            return None
+        attempt = Attempt(subscription, rows[0])
+        if attempt.handler and (records := results.begin([attempt.delivery])):
+            await self.query(*records)
+        await attempt.run(self.adapter, self.permits)
+        delivery, error = attempt.delivery, attempt.error
+        if error is None:
+            if not attempt.is_acked:
+                await self.query(deliveries.settlement(delivery), *attempt.records)
+            return attempt, True
+        deliveries.log_failure(delivery, error)
+        async with self.adapter.connection() as connection:
+            return attempt, await deliveries.fail(
+                self.adapter, connection, subscription, delivery, error
+            )
+
+    async def count(self, attempt: Attempt, has_ended: bool) -> None:
+        """Record the end of an attempt, and prepare its retry."""
+        delivery, error = attempt.delivery, attempt.error
+        if error is None:
+            self.succeeded += 1
+            return
+        if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
+            raise error  # It is meant for the test.
+        if has_ended:
+            if not isinstance(error, Discard):
+                self.errors.append(error)
+            return
+        key = delivery.subscription, delivery.id
+        self.repeats[key] += 1
+        is_snoozed = isinstance(error, Snooze)
+        is_endless = is_snoozed or attempt.subscription.limit(delivery) == math.inf
+        if is_endless and self.repeats[key] > MAX_ATTEMPTS:
+            raise error  # The row is due again without our help, so it would never end.
+        if is_snoozed:
+            return
+        if is_endless and self.repeats[key] == MAX_ATTEMPTS:
+            self.errors.append(error)
+        else:
+            await self.make_due(delivery)
+
+    async def make_due(self, delivery: Delivery) -> None:
+        """Skip the delay of a retry."""
+        for table, id, column in await self.query(
+            "SELECT queue::text, quote_ident(queue_settings ->> 'id_column'),"
+            " quote_ident(retry_after_column) FROM ruststream.subscriptions"
+            f" WHERE name = {quote(delivery.subscription)}"
+            " AND retry_after_column IS NOT NULL"
+        ):
+            await self.query(
+                f"UPDATE {table} SET {column} = clock_timestamp()"
+                f" WHERE {id} = {quote(delivery.id)}"
+            )
+
+    @asynccontextmanager
+    async def without_rate_limits(self, names: list[str]) -> AsyncIterator[None]:
+        """Lift the limits, under which a claim would find nothing although tasks are due."""
+        limits = await self.query(
+            "SELECT name, rate_limit FROM ruststream.subscriptions"
+            f" WHERE name = ANY ({quote(names)}) AND rate_limit IS NOT NULL"
+        )
+        alter = "SELECT ruststream.alter_subscription"
+        for name, _ in limits:
+            await self.query(f"{alter}({quote(name)}, reset => '{{rate_limit}}')")
+        try:
+            yield
+        finally:
+            for name, limit in limits:
+                await self.query(f"{alter}({quote(name)}, rate_limit => {limit})")

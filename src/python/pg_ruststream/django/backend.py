@@ -14,7 +14,8 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from .. import definitions, results, tasks
-from ..deliveries import DeadLetter, delivery
+from ..attempts import delivery
+from ..deliveries import DeadLetter
 from .adapter import call
 
 try:

@@ -1,0 +1,311 @@
+"""One call of a handler, and the transaction that it may begin.
+
+    the handler .. begin(): BEGIN; guard .. the handler returns: close the guard; ack; COMMIT
+
+The caller of Attempt.run settles a failure, and acks a task that began no transaction.
+"""
+
+import asyncio
+import inspect
+import math
+import threading
+import time
+from collections.abc import AsyncIterator
+from concurrent.futures import Future
+from contextlib import AsyncExitStack, asynccontextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from psycopg.errors import ReadOnlySqlTransaction
+from psycopg.pq import TransactionStatus
+from psycopg.transaction import OutOfOrderTransactionNesting
+
+from . import results
+from .adapters import AsyncAdapter, Blocking, entered, run_blocking
+from .deliveries import Subscription, TransactionEnded, settlement, sqlstate
+from .pool import Permits, wait
+from .tasks import Delivery, Handler
+
+# COMMIT evaluates an open cursor WITH HOLD.  This one then fails, so a handler cannot
+# commit.  The ack closes the cursor, which fails if the handler has rolled back.
+_OPEN_GUARD = (
+    "DECLARE ruststream_guard CURSOR WITH HOLD FOR"
+    " SELECT pg_catalog.current_setting('a handler must not commit')"
+)
+_CLOSE_GUARD = "CLOSE ruststream_guard"
+_NO_SUCH_CURSOR = "34000"
+
+_current: ContextVar["Attempt"] = ContextVar("the running task")
+
+
+def delivery() -> Delivery:
+    """Return the delivery of the running handler.  Raise LookupError outside a handler."""
+    return _current.get().delivery
+
+
+def begin() -> Any:
+    """Return the task's connection, whose transaction commits when the task returns.
+
+    The first call waits for the pool.  Raise LookupError outside a task, and TypeError
+    in an async task.
+    """
+    attempt = _current.get()
+    if not attempt.is_blocking:
+        raise TypeError("on an event loop, use an async def and await begin_async()")
+    return run_blocking(attempt.begin())
+
+
+async def begin_async() -> Any:
+    """Do the same as begin, in an async task.  Its subtasks get the same connection."""
+    attempt = _current.get()
+    if attempt.is_blocking:
+        raise TypeError("this task runs in a thread, so call begin()")
+    return await attempt.begin()
+
+
+class Attempt:
+    """Runs the handler of one claimed row.
+
+    The task and the dispatcher compete to close an attempt, and the first decides its
+    outcome.  So a task cannot commit after its timeout, and cannot time out in its commit.
+    """
+
+    def __init__(self, subscription: Subscription, claimed: Any) -> None:
+        self.subscription = subscription
+        self.delivery, found = subscription.read(claimed)
+        self.handler = found if isinstance(found, Handler) else None
+        self.is_async = bool(self.handler and self.handler.is_async)
+        self.error: BaseException | None = None
+        if isinstance(found, Exception):
+            self.error = found
+        self.is_acked = False
+        self.records: list[str] = []  # statements for the transaction of the ack
+
+        # The lock protects these fields against the dispatcher's thread.
+        self.lock = threading.Lock()
+        self.is_open = True
+        self.is_aborted = False
+        self.extension: Future[None] | None = None  # pending while the lease changes
+        self.connection: Any = None
+        self.task: asyncio.Task[Any] | None = None
+
+        self.deadline = math.inf  # of the timeout, in time.monotonic
+
+    async def run(
+        self, adapter: AsyncAdapter, permits: Permits, locking: Any = None
+    ) -> None:
+        """Call the handler, and set `error` if it fails.
+
+        If the connection `locking` holds the row's lock, the handler gets a savepoint.
+        """
+        if self.error is not None:
+            return
+        self.adapter, self.permits, self.locking = adapter, permits, locking
+        self.is_blocking = isinstance(adapter, Blocking)
+        self.beginning: Any = threading.Lock() if self.is_blocking else asyncio.Lock()
+        token = _current.set(self)
+        try:
+            await self.transact()
+        except BaseException as error:
+            if self.close():
+                self.error = error
+        finally:
+            _current.reset(token)
+
+    async def transact(self) -> None:
+        """Call the handler, and end its transaction.  Raise the first error."""
+        failure: BaseException | None = None
+        try:
+            async with AsyncExitStack() as self.transaction:
+                try:
+                    value = await self.call_guarded()
+                    self.records = results.succeed(self.delivery, value)
+                    if self.connection is not None:
+                        await self.ack()
+                except BaseException as error:
+                    # The rollback may raise another error, or swallow this one.
+                    failure = error
+                    # psycopg commits after a false error, such as an empty list of errors.
+                    raise error or RuntimeError()
+        except BaseException:
+            if failure is None:
+                raise
+        if failure is not None:
+            raise failure
+        self.is_acked = self.connection is not None
+
+    async def call_guarded(self) -> Any:
+        """Call the handler, and close the attempt.  Raise an error if it may not commit."""
+        try:
+            async with AsyncExitStack() as self.session:
+                try:
+                    value = await self.call()
+                except BaseException as error:
+                    if self.has_ended_transaction(error):
+                        raise TransactionEnded from error
+                    raise
+        finally:
+            is_mine = self.close()
+        if not is_mine:
+            raise RuntimeError("the task has timed out, or has lost its lease")
+        return value
+
+    def has_ended_transaction(self, error: BaseException) -> bool:
+        if self.connection is None:
+            return False
+        is_idle = self.adapter.status(self.connection) == TransactionStatus.IDLE
+        return is_idle or self.adapter.is_refused_commit(error)
+
+    async def call(self) -> Any:
+        handler = self.handler
+        assert handler
+        with self.lock:
+            self.check_open()
+            if not self.is_blocking:
+                self.task = asyncio.current_task()
+        if handler.timeout:
+            self.deadline = time.monotonic() + handler.timeout
+        opening = [each.as_string(None) for each in handler.opening(self.delivery)]
+        if opening or self.locking is not None:
+            await self.begin()
+        if opening:
+            rows = await self.adapter.run(self.connection, *opening)
+            if rows and rows[0][0] is False:
+                return None
+        if not handler.takes_connection:
+            return await self.complete(handler.call(self.delivery))
+        if not self.is_blocking and not handler.is_async:
+            raise TypeError("a def cannot use an async connection: call run_pending")
+        return await self.complete(handler.call(self.delivery, await self.begin()))
+
+    async def complete(self, value: Any) -> Any:
+        """Make sure that the handler's body has run, and return its result."""
+        while inspect.isawaitable(value):
+            if self.is_blocking:
+                if inspect.iscoroutine(value):
+                    value.close()
+                raise TypeError(
+                    "an async handler needs an async def, and run_pending_async in a test"
+                )
+            value = await value
+        if inspect.isgenerator(value) or inspect.isasyncgen(value):
+            raise TypeError("a handler must not be a generator")
+        return value
+
+    async def begin(self) -> Any:
+        """Begin the transaction unless it exists, and return the handler's connection."""
+        async with entered(self.beginning) if self.is_blocking else self.beginning:
+            self.check_open()
+            if self.connection is None:
+                # Waiting for the pool is not the task's fault, so its timeout pauses.
+                left, self.deadline = self.deadline - time.monotonic(), math.inf
+                try:
+                    await self.open_transaction()
+                finally:
+                    self.deadline = time.monotonic() + left
+                manager = self.adapter.argument(self.connection)
+                self.argument = await self.session.enter_async_context(manager)
+        return self.argument
+
+    async def open_transaction(self) -> None:
+        async with AsyncExitStack() as stack:
+            connection = self.locking
+            if connection is None:
+                self.permit = stack.enter_context(self.permits.request())
+                await wait(self.adapter, self.permit)
+                connection = await self.borrow(stack)
+            else:
+                await stack.enter_async_context(self.guarded(connection))
+            with self.lock:
+                self.check_open()
+                self.connection = connection
+                self.transaction.push_async_exit(stack.pop_all())
+
+    async def borrow(self, outer: AsyncExitStack) -> Any:
+        """Return a connection with a transaction, both of which end with the stack.
+
+        After a restart or a failover, all idle connections are useless.  BEGIN finds
+        that out, and it must not cost an attempt.
+        """
+        spare = self.permits.size
+        while True:
+            async with AsyncExitStack() as stack:
+                connection = await stack.enter_async_context(self.adapter.connection())
+                try:
+                    await stack.enter_async_context(self.guarded(connection))
+                except Exception:
+                    status = self.adapter.status(connection)
+                    if status != TransactionStatus.UNKNOWN or not spare:
+                        raise
+                    spare -= 1
+                else:
+                    outer.push_async_exit(stack.pop_all())
+                    return connection
+
+    @asynccontextmanager
+    async def guarded(self, connection: Any) -> AsyncIterator[None]:
+        """Surround a transaction that cannot commit before the ack."""
+        is_useless = False
+        try:
+            async with self.adapter.transaction(connection):
+                show = "SHOW transaction_read_only"
+                [(read_only,)] = await self.adapter.run(connection, _OPEN_GUARD, show)
+                if read_only == "on":
+                    # After a failover, only a new connection can reach the new primary.
+                    is_useless = True
+                    raise ReadOnlySqlTransaction("the server is read-only")
+                yield
+        except OutOfOrderTransactionNesting:
+            # psycopg has lost count of the transactions, and would refuse all others.
+            is_useless = True
+            raise
+        finally:
+            if is_useless:
+                await self.adapter.abandon(connection)
+
+    async def ack(self) -> None:
+        """End the task, or raise TransactionEnded if its transaction is gone."""
+        # The attempt is closed, so no further extension can change the lease's token.
+        if self.extension:
+            await wait(self.adapter, self.extension)
+        statements = _CLOSE_GUARD, settlement(self.delivery), *self.records
+        try:
+            await self.adapter.run(self.connection, *statements)
+        except Exception as error:
+            if sqlstate(error) == _NO_SUCH_CURSOR:
+                raise TransactionEnded from error
+            raise
+
+    def check_open(self) -> None:
+        if not self.is_open:
+            raise RuntimeError("the task has already ended")
+
+    def close(self) -> bool:
+        """Close the attempt for the task.  Return false if the dispatcher was first."""
+        with self.lock:
+            self.is_open = False
+            self.task = None
+            return not self.is_aborted
+
+    def reserve_lease(self, extension: Future[None]) -> bool:
+        """Delay the ack until an extension is done.  Return false if it is too late."""
+        with self.lock:
+            if self.is_open:
+                self.extension = extension
+            return self.is_open
+
+    def abort(self, error: BaseException) -> bool:
+        """Close the attempt for the dispatcher.  Return false if the task was first."""
+        with self.lock:
+            if not self.is_open:
+                return False
+            self.is_open, self.is_aborted, self.error = False, True, error
+            if self.task:
+                self.task.get_loop().call_soon_threadsafe(self.task.cancel)
+            elif self.connection is not None:
+                # Python cannot end a thread, so end its session.  Our lock keeps the
+                # thread from returning the connection to the pool meanwhile.
+                assert isinstance(self.adapter, Blocking)
+                self.adapter.inner.interrupt(self.connection)
+                self.permits.release(self.permit)
+            return True

@@ -1,0 +1,163 @@
+"""The connections of a worker's tasks: their limit, and the pool for a URL."""
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any
+
+import psycopg
+from psycopg.pq import TransactionStatus
+from psycopg_pool import ConnectionPool, PoolTimeout
+
+from .adapters import OPTIONS, Adapter, AsyncAdapter, Blocking
+
+# A task waits for an unreachable server in short tries, because the pool's own backoff
+# would grow to minutes.
+_CONNECT_TRIES = 15
+_CONNECT_SECONDS = 2
+
+
+async def wait(adapter: AsyncAdapter, future: Future[None]) -> None:
+    """Wait for another thread, in the way that suits the adapter's coroutines."""
+    if isinstance(adapter, Blocking):
+        future.result()
+    elif not future.done():
+        await asyncio.shield(asyncio.wrap_future(future))
+
+
+class Permits:
+    """A fair semaphore for both threads and coroutines, with a permit per connection."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.lock = threading.Lock()
+        self.granted: set[Future[None]] = set()
+        self.waiting: deque[Future[None]] = deque()
+
+    @contextmanager
+    def request(self) -> Iterator[Future[None]]:
+        """Provide a future that completes when the caller may borrow a connection."""
+        permit: Future[None] = Future()
+        with self.lock:
+            self.waiting.append(permit)
+            self._grant()
+        try:
+            yield permit
+        finally:
+            self.release(permit)
+
+    def release(self, permit: Future[None]) -> None:
+        """Return a permit, or withdraw its request.  A second call has no effect."""
+        with self.lock:
+            if not permit.done():
+                self.waiting.remove(permit)
+                permit.cancel()
+            self.granted.discard(permit)
+            self._grant()
+
+    def _grant(self) -> None:
+        if self.waiting and len(self.granted) < self.size:
+            permit = self.waiting.popleft()
+            self.granted.add(permit)
+            permit.set_result(None)
+
+
+class Pooled(Adapter):
+    """One pool for sync and async tasks.  With two, the idle sessions would add up.
+
+    Autocommit is off, so that a handler's writes after a ROLLBACK are undone too.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self.interrupted: set[Any] = set()
+
+    def connect(self, **options: Any) -> psycopg.Connection[Any]:
+        return psycopg.connect(self.url, **options)
+
+    def open(self, pool_size: int) -> None:
+        self.pool = ConnectionPool(
+            self.url,
+            kwargs=OPTIONS,
+            min_size=0,
+            max_size=pool_size,
+            reconnect_timeout=_CONNECT_SECONDS,
+            open=True,
+        )
+
+    def take(self) -> Any:
+        """Return a connection.  The caller has a permit, so it waits only for the server."""
+        for _ in range(_CONNECT_TRIES - 1):
+            with suppress(PoolTimeout):
+                return self.pool.getconn(_CONNECT_SECONDS)
+        return self.pool.getconn(_CONNECT_SECONDS)
+
+    def put_back(self, connection: Any) -> None:
+        """Return a connection to the pool, without waiting for the server."""
+        if connection in self.interrupted:
+            self.interrupted.remove(connection)
+            connection.close()
+            return
+        if connection.info.transaction_status != TransactionStatus.IDLE:
+            connection.close()
+        self.pool.putconn(connection)
+
+    @contextmanager
+    def connection(self) -> Iterator[Any]:
+        connection = self.take()
+        try:
+            yield connection
+        finally:
+            self.put_back(connection)
+
+    def interrupt(self, connection: Any) -> None:
+        super().interrupt(connection)
+        # The pool counts this connection as lent forever, so it needs another place.
+        self.interrupted.add(connection)
+        self.pool.resize(0, self.pool.max_size + 1)
+
+    def for_async(self) -> AsyncAdapter:
+        return _AsyncPooled(self)
+
+    def close(self) -> None:
+        self.pool.close()
+
+
+class _Borrowed(psycopg.AsyncConnection[Any]):
+    """An async interface to the libpq connection inside a pooled Connection."""
+
+    def __del__(self) -> None:
+        """Do not warn that the connection is open, because the pool owns it."""
+
+
+class _AsyncPooled(AsyncAdapter):
+    def __init__(self, pooled: Pooled) -> None:
+        self.pooled = pooled
+        # The tasks may occupy all threads of the loop's own executor.
+        self.executor = ThreadPoolExecutor(pooled.pool.max_size)
+
+    @asynccontextmanager
+    async def connection(self) -> AsyncIterator[Any]:
+        taking = self.executor.submit(self.pooled.take)
+        try:
+            pgconn = (await asyncio.wrap_future(taking)).pgconn
+            handlers = pgconn.notice_handler, pgconn.notify_handler
+            try:
+                borrowed = _Borrowed(pgconn)
+                borrowed.prepare_threshold = None
+                yield borrowed
+            finally:
+                pgconn.notice_handler, pgconn.notify_handler = handlers
+        finally:
+            # If the task was cancelled, its connection may arrive later.
+            taking.add_done_callback(self.put_back)
+
+    def put_back(self, taking: Future[Any]) -> None:
+        if not taking.cancelled() and taking.exception() is None:
+            self.pooled.put_back(taking.result())
+
+    async def close(self) -> None:
+        self.executor.shutdown(wait=False)

@@ -1,0 +1,146 @@
+"""The worker's own connections, which no task can exhaust.  There are at most three.
+
+One is the dispatcher's.  In the extension, another waits for tasks.  In the plain
+edition, two others serve the SQL handlers and the schedules, and the dispatcher polls.
+"""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from queue import SimpleQueue
+from typing import Any
+
+import psycopg
+from psycopg.pq import TransactionStatus
+from psycopg.sql import quote
+
+from .adapters import OPTIONS, Adapter, execute
+from .deliveries import READ_ONLY, log
+
+RETRY_DELAY = 0.5  # seconds after an error
+
+# A locked row must not keep the dispatcher from extending the other leases.
+_BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = 50;"
+
+
+class Session(Adapter):
+    """A connection in autocommit mode, which opens again after it has broken."""
+
+    def __init__(self, adapter: Adapter) -> None:
+        self.adapter = adapter
+        self.current: Any = None
+        self.prefix = ""
+
+    @property
+    def is_lost(self) -> bool:
+        return self.current is None or self.current.closed
+
+    @contextmanager
+    def connection(self) -> Iterator[Any]:
+        if self.is_lost:
+            self.current = self.adapter.connect(autocommit=True, **OPTIONS)
+        try:
+            yield self.current
+        except psycopg.Error as error:
+            # After a failover, only a new connection can reach the new primary.
+            if error.sqlstate == READ_ONLY:
+                self.close()
+            raise
+
+    @contextmanager
+    def transaction(self, connection: Any = None) -> Iterator[None]:
+        """Surround a transaction.  BEGIN is sent with its first statement, if any."""
+        self.prefix = _BEGIN
+        try:
+            yield
+            if not self.prefix:
+                self.current.commit()
+        finally:
+            self.prefix = ""
+            if not self.is_lost:
+                if self.current.info.transaction_status != TransactionStatus.IDLE:
+                    self.current.rollback()
+
+    def execute(self, connection: Any, query: Any, values: Any = None) -> list[Any]:
+        prefix, self.prefix = self.prefix, ""
+        return execute(connection, prefix + query, values)
+
+    def run(self, *statements: str) -> list[Any]:
+        """Run statements in one round trip, and return the rows of the last one."""
+        with self.connection() as connection:
+            return self.execute(connection, ";".join(statements))
+
+    def wait(self, names: list[str], seconds: float) -> list[str]:
+        """Return the subscriptions that have a due task, or none after the time."""
+        call = f"CALL ruststream.wait({quote(names)}::text[], '{seconds} s', NULL)"
+        return self.run(call)[0][0]
+
+    def close(self) -> None:
+        if self.current is not None:
+            self.current.close()
+
+
+class Waiter:
+    """A thread that waits in the server on request, so that the dispatcher stays free."""
+
+    def __init__(self, adapter: Adapter, answer: Callable[[list[str]], Any]) -> None:
+        self.session = Session(adapter)
+        self.answer = answer
+        self.requests: SimpleQueue[tuple[list[str], float] | None] = SimpleQueue()
+        self.is_stale = False  # The dispatcher has lost its server.
+        self.is_closing = threading.Event()
+        self.lock = threading.Lock()  # keeps a cancel request and a close apart
+        self.thread = threading.Thread(target=self.serve, daemon=True)
+        self.thread.start()
+
+    def serve(self) -> None:
+        while request := self.requests.get():
+            self.answer(self.wait(*request))
+        self.disconnect()
+
+    def wait(self, names: list[str], seconds: float) -> list[str]:
+        if self.is_stale:
+            self.is_stale = False
+            self.disconnect()
+        try:
+            # After an idle period, a claim checks that the server is still the primary.
+            return self.session.wait(names, seconds) or names[:1]
+        except psycopg.errors.QueryCanceled:  # by close, or by statement_timeout
+            return names[:1]
+        except Exception as error:
+            log.error("cannot wait for tasks: %r", error)
+            self.is_closing.wait(RETRY_DELAY)
+            return names
+
+    def disconnect(self) -> None:
+        with self.lock:
+            self.session.close()
+
+    def close(self) -> None:
+        """End the thread, unless the server does not answer."""
+        self.is_closing.set()
+        self.requests.put(None)
+        # The server ignores a cancel request that overtakes its statement.
+        for _ in range(5):
+            with self.lock, suppress(psycopg.Error):
+                if not self.session.is_lost:
+                    self.session.current.cancel_safe(timeout=1)
+            self.thread.join(0.1)
+
+
+def work_in_server(adapter: Adapter, schedules: bool, stop: threading.Event) -> None:
+    """Serve either the SQL handlers or the schedules of the plain edition.
+
+    Each has a thread, so that a slow schedule stops no queue.  The schedules wait in
+    the client, which leaves the server's connection to other clients of a pooler.
+    """
+    duration, pause = (0, 0.5) if schedules else (0.5, 0)
+    session = Session(adapter)
+    while not stop.is_set():
+        try:
+            session.run(f"CALL ruststream.work('{duration} s', NULL, {schedules})")
+            stop.wait(pause)
+        except Exception as error:
+            log.error("cannot serve the SQL handlers or schedules: %r", error)
+            stop.wait(RETRY_DELAY)
+    session.close()
