@@ -49,6 +49,7 @@ nav:
       - Schedules: docs/queues/schedules.md
       - Python: docs/python/python.md
       - Django: docs/python/django.md
+      - Middleware: docs/python/middleware.md
       - Workers in other languages: docs/queues/workers.md
       - The plain SQL edition: docs/editions/plain-sql.md
       - SQLite and MySQL: docs/editions/client.md

@@ -38,6 +38,8 @@ def end(how):
     write.call(how)
     if how == "object":
         return object()
+    if how == "snooze":
+        raise pg_ruststream.Snooze(3600)
     if how == "nul":
         return "\0\ud800"
     raise pg_ruststream.Discard if how == "discard" else pg_ruststream.Retry(delay=3600)
@@ -124,6 +126,19 @@ class Results(TestCase):
         self.assertEqual(run_pending(), 0)
         self.assertEqual(state(result), ("FAILED", 0, [pg_ruststream.Discard]))
         self.assertEqual(result.errors[0].traceback, "cancelled: too late")
+
+    def test_a_snooze_is_no_attempt(self):
+        result = end.enqueue("snooze")
+        deliver_once()
+        self.assertEqual(state(result), ("READY", 0, []))
+
+    @patch("pg_ruststream.hooks.registered", [])
+    def test_middleware(self):
+        calls = []
+        pg_ruststream.middleware(lambda c: (yield calls.append((c.kind, c.name, c.id))))
+        id, name = echo.enqueue(1).id, echo.module_path
+        run_pending()
+        self.assertEqual(calls, [("enqueue", name, None), ("run", name, id)])
 
     def test_no_return_value(self):
         result = echo.enqueue(None)

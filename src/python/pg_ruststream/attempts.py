@@ -20,11 +20,11 @@ from psycopg.errors import ReadOnlySqlTransaction
 from psycopg.pq import TransactionStatus
 from psycopg.transaction import OutOfOrderTransactionNesting
 
-from . import results
+from . import hooks, results
 from .adapters import AsyncAdapter, Blocking, entered, run_blocking
 from .deliveries import Subscription, TransactionEnded, settlement, sqlstate
 from .pool import Permits, wait
-from .tasks import Delivery, Handler
+from .tasks import Delivery, Handler, Task
 
 # COMMIT evaluates an open cursor WITH HOLD.  This one then fails, so a handler cannot
 # commit.  The ack closes the cursor, which fails if the handler has rolled back.
@@ -138,6 +138,9 @@ class Attempt:
         """Call the handler, and close the attempt.  Raise an error if it may not commit."""
         try:
             async with AsyncExitStack() as self.session:
+                if hooks.registered:
+                    # It ends after a session's flush, and while its error can still undo the task.
+                    self.session.enter_context(hooks.around(self.describe()))
                 try:
                     value = await self.call()
                 except BaseException as error:
@@ -149,6 +152,15 @@ class Attempt:
         if not is_mine:
             raise RuntimeError("the task has timed out, or has lost its lease")
         return value
+
+    def describe(self) -> hooks.Call:
+        """Return the argument of the middleware."""
+        own = self.delivery
+        name = self.handler.name if isinstance(self.handler, Task) else own.subscription
+        headers = own.row.get("headers")
+        if not isinstance(headers, dict):  # A handler's table may have any columns.
+            headers = {}
+        return hooks.Call("run", name, own.subscription, headers, own.id, own.attempt)
 
     def has_ended_transaction(self, error: BaseException) -> bool:
         if self.connection is None:
