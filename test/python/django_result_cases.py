@@ -64,8 +64,10 @@ def state(result):
 
 
 def deliver_once():
-    [default] = pg_ruststream.deliveries.load(Django(), ["default"])
-    pg_ruststream.deliveries.Runner(Django()).step(default, lambda: None)
+    """Run the due tasks, but let their retries wait."""
+    query("SELECT ruststream.alter_subscription('default', retry_delay => '1 h')")
+    with patch("pg_ruststream.testing._Run.make_due"):
+        run_pending()
 
 
 class Results(TestCase):
@@ -163,11 +165,9 @@ class Commits(TransactionTestCase):
 
     def test_crashes(self):
         result = echo.enqueue(1)
-        with patch.object(
-            pg_ruststream.deliveries.Runner, "attempt", return_value=None
-        ):
+        with patch("pg_ruststream.attempts.Attempt.run", side_effect=SystemExit):
             for attempt in range(1, 10):
-                deliver_once()
+                self.assertRaises(SystemExit, run_pending)
                 query(f"UPDATE {TASKS} SET locked_until = now()")
                 self.assertEqual(state(result), ("READY", attempt, []))
         run_pending(raise_errors=False)

@@ -25,15 +25,14 @@ _SUCCEED = f"UPDATE {TABLE} SET return_value = %s WHERE id = %s"
 
 _FAIL = f"UPDATE {TABLE} SET errors = errors || %s::text WHERE id = %s"
 
-# At attempt 1, the arrays are empty, or date from before a redrive or a snooze.
+# Further elements of the arrays date from before a redrive or a snooze.
 READ = f"""
     SELECT payload::text, published_at, processed_at, return_value,
         CASE WHEN processed_at IS NULL AND locked_until > clock_timestamp() THEN 'RUNNING'
             WHEN processed_at IS NULL THEN 'READY'
             WHEN outcome <> 'completed' THEN 'FAILED'
             ELSE 'SUCCESSFUL' END AS status,
-        CASE WHEN attempt > 1 THEN attempted_at END AS attempted_at,
-        CASE WHEN attempt > 1 THEN errors END AS errors,
+        attempted_at[:attempt - 1], errors[:attempt - 1],
         outcome, concat_ws(': ', outcome, headers ->> 'ruststream-reason') AS reason
     FROM {TABLE} WHERE id = %s::bigint AND payload ? 'result'"""
 
