@@ -365,14 +365,20 @@ if (has_extension())
 		(ask('GET', "${place}api/tasks?name=root&choice=$ready"))[1]{error},
 		qr/a superuser cannot/,
 		".. nor does the list of its own queue in another role's schema");
-	server->sql('postgres', 'DROP TABLE app.root');
+	server->sql('postgres', 'ALTER TABLE app.root SET SCHEMA public', q{SELECT ruststream.publish('root', '"needle"')});
+	my $search = sub { return (ask('GET', "${place}api/tasks?name=root&choice=" . choice(text => $_[0])))[1] };
+	is($search->('needle')->{tasks}[0]{id}, 1, 'a superuser searches a queue that only superusers control');
+	app(q{CREATE TYPE mood AS ENUM ('sly')});
+	server->sql('postgres', 'CREATE DOMAIN moods AS app.mood[]', 'ALTER TABLE root ADD moods moods');
+	like($search->('need')->{error}, qr/type app.mood\S* belongs to app/, ".. but not with another role's type");
+	server->sql('postgres', 'DROP TABLE root');
 }
 stop($child);
 ($child, $place) = serve({ PGOPTIONS => '-c role=app' }, 'postgres');
 like(
 	(ask('GET', "${place}api/tasks?name=jobs&choice=$ready"))[1]{error},
-	qr/a superuser cannot/,
-	'.. even after SET ROLE, which that code could undo');
+	qr/only the owner/,
+	"SET ROLE gives a superuser no list, because the owner's code could undo it");
 stop($child);
 
 # A role that owns nothing sees nothing.
