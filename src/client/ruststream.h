@@ -345,7 +345,7 @@ typedef struct ruststream_status
 {
 	const char *subscription;
 	const char *queue;
-	const char *state;       /* running, behind, failing, paused, no_workers or broken */
+	const char *state;       /* running, behind, failing, paused, no_workers, unserved or broken */
 	const char *explanation; /* the reason why it is behind, failing or broken, or NULL */
 	int64_t workers;
 	int64_t workers_wanted;

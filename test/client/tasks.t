@@ -353,6 +353,16 @@ sub states
 	is($state->(), 'behind', 'a long wait is behind');
 	rename "$place/runs", "$place/go";
 	stop($worker);
+
+	ask('DELETE FROM jobs; UPDATE ruststream_counter SET counted_at = counted_at - 61000000');
+	add(3);
+	is($state->(), 'no_workers', 'a new task without a worker is no outage');
+	ask(q{UPDATE jobs SET due = '2001-01-01'});
+	is($state->(), 'unserved', '.. but an old one is');
+	subscribe('--handler', $EFFECT);
+	drain();
+	ask(q{INSERT INTO jobs (due) VALUES ('2001-01-01')});
+	is($state->(), 'no_workers', '.. unless a drain has just delivered');
 	return;
 }
 

@@ -13,20 +13,48 @@
 /* A subscription is behind if a task has been ready for this long. */
 #define BEHIND (300 * RS_SECOND)
 
+/* Without a worker, it is unserved after this time, as on PostgreSQL. */
+#define UNSERVED (60 * RS_SECOND)
+
+/* Return how long the oldest ready task has been due, or 0 if that is unknown. */
+static int64_t
+longest_wait(const rs_plan *plan, const ruststream_status *status, int64_t now)
+{
+	int64_t oldest;
+
+	if (status->oldest == NULL || rs_has_constant_time(plan) ||
+		!rs_time_parse(status->oldest, strlen(status->oldest), &oldest))
+		return 0;
+	return now - oldest;
+}
+
+/* Change the state "no_workers" to "unserved" if a task waits, and no drain delivers either. */
+static bool
+check_served(rs_session *session, const rs_plan *plan, ruststream_status *status, int64_t now)
+{
+	if (strcmp(status->state, "no_workers") != 0 || longest_wait(plan, status, now) <= UNSERVED)
+		return true;
+	if (!rs_query(session, NULL,
+				  "SELECT 1 FROM ruststream_counter WHERE subscription = ? AND counted_at > ?",
+				  RS_VALUES(rs_text(status->subscription), rs_integer(now - UNSERVED))))
+		return false;
+	if (session->found > 0)
+		return true;
+	status->state = "unserved";
+	status->explanation =
+		"a task has been due for a minute, but no worker runs (start ruststream work)";
+	return true;
+}
+
 /* Change the state "running" to "behind" if the oldest ready task has waited too long. */
 static void
 check_age(const rs_plan *plan, ruststream_status *status, int64_t now)
 {
-	int64_t oldest;
-
-	if (strcmp(status->state, "running") != 0 || status->oldest == NULL ||
-		rs_has_constant_time(plan))
+	if (strcmp(status->state, "running") != 0 || longest_wait(plan, status, now) <= BEHIND)
 		return;
 	/* Without leases, running tasks count as ready. */
 	if (plan->form != RS_FORM_LEASE &&
 		status->ready <= status->workers * MAX(plan->subscription.batch_size, 1))
-		return;
-	if (!rs_time_parse(status->oldest, strlen(status->oldest), &oldest) || now - oldest <= BEHIND)
 		return;
 	status->state = "behind";
 	status->explanation =
@@ -60,6 +88,8 @@ count_rows(rs_session *session, rs_plan *plan, ruststream_status *status)
 		status->running = depth.row[0][3].integer;
 	status->capped = status->ready + status->waiting + depth.row[0][3].integer >= COUNT_LIMIT;
 	check_age(plan, status, with.now);
+	if (!check_served(session, plan, status, with.now))
+		return false;
 	if (plan->queue.outcome_column != NULL && !count_dead(&with, RS_OP_COUNT_DEAD, status))
 		return false;
 	if (plan->subscription.dead_letter != NULL)
