@@ -85,6 +85,10 @@ SELECT ruststream.settle('jobs', id) FROM ruststream.claim('jobs');
 SELECT id, outcome FROM jobs ORDER BY id;
 DROP TABLE receipt;
 
+-- status shows these failures, which share one record and leave the state alone.
+SELECT state, last_error FROM ruststream.status WHERE subscription = 'jobs';
+SELECT count(*) FROM ruststream.failure WHERE subscription = 'jobs';
+
 -- A trigger keeps rows without an error, even more than a step of them with one time.  It has the usual search path.
 CALL fill(1200);
 UPDATE jobs SET processed_at = '-infinity' WHERE id >= -1100;

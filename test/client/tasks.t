@@ -153,6 +153,9 @@ sub retention
 		drain(),
 		qr/\A.*could not be deleted.*foreign key.*\n.*delivered 1, of which 0 failed/i,
 		'a failure to prune is reported once, and fails no delivery');
+	drain();
+	like(must('status', $url), qr/last error.*could not be deleted.*foreign key/i, '.. and status shows it');
+	is(ask('SELECT COUNT(*) FROM ruststream_failure'), 1, '.. from a single record');
 	is(ask('SELECT outcome FROM jobs WHERE id > 1001 ORDER BY id'),
 		'dead,completed', 'other rows expire, except dead and recent ones');
 	ask('DROP TABLE child; UPDATE ruststream_queue SET retention_ms = 1');

@@ -26,6 +26,7 @@
 #include "catalog/pg_type_d.h"
 #include "miscadmin.h"
 #include "utils/array.h"
+#include "utils/builtins.h"
 #include "utils/memutils.h"
 #include "utils/snapmgr.h"
 
@@ -247,9 +248,14 @@ report_failure(const Step *step)
 {
 	const RsSubscription *subscription = step->engine->subscription;
 	const char *cause = "a trigger, rule or policy keeps them";
+	NullableDatum arguments[2] = {{Int32GetDatum(subscription->id)}};
 
 	if (step->error != NULL)
 		cause = step->error->message;
+	arguments[1].value = CStringGetTextDatum(cause);
+	PushActiveSnapshot(GetTransactionSnapshot());
+	(void) rs_call_as_extension("record_prune_failure", lengthof(arguments), arguments);
+	PopActiveSnapshot();
 	ereport(
 		WARNING,
 		errmsg("subscription \"%s\" could not delete expired rows: %s", subscription->name, cause),

@@ -18,6 +18,7 @@ typedef struct pruning_step
 {
 	ruststream_worker *worker;
 	rs_prune_step result;
+	const char *message; /* of its failure */
 } pruning_step;
 
 /* Delete the rows one by one, so that a foreign key or a trigger keeps only its own row. */
@@ -49,6 +50,43 @@ delete_expired(rs_session *session, void *arg)
 	return true;
 }
 
+/*
+ * Let status show a failure as last_error.  Replace the previous such record, because one per
+ * minute would push the errors of tasks out of the history.
+ */
+static bool
+record_failure(rs_session *session, void *arg)
+{
+	const pruning_step *step = arg;
+	rs_binding with = rs_binding_of(session, &step->worker->plan);
+	rs_value name = rs_text(step->worker->name);
+
+	if (!rs_bind_now(&with) ||
+		!rs_query(session, NULL,
+				  "DELETE FROM ruststream_failure WHERE subscription = ? AND id IS NULL", &name, 1))
+		return false;
+	return rs_query(session, NULL,
+					"INSERT INTO ruststream_failure (at, subscription, queue, `sqlstate`, message)"
+					" VALUES (?, ?, ?, '01000', ?)",
+					RS_VALUES(with.value[RS_PARAM_NOW], name, rs_text(with.plan->table.name),
+							  rs_text(step->message)));
+}
+
+static void
+report_failure(pruning_step *step)
+{
+	ruststream_worker *worker = step->worker;
+	ruststream *handle = worker->handle;
+
+	step->message =
+		rs_print(&worker->arena, "expired rows of queue \"%s\" could not be deleted: %s",
+				 worker->plan.table.name, rs_format_error(&handle->error).text);
+	if (!rs_check_memory(handle->session, &worker->arena))
+		return;
+	rs_notice(&handle->notices, "warning: %s", step->message);
+	(void) rs_transact(handle->session, 1, record_failure, step);
+}
+
 static void
 take_step(ruststream_worker *worker)
 {
@@ -70,9 +108,7 @@ take_step(ruststream_worker *worker)
 		worker->unprunable = 0;
 	if (rs_prune_advance(&worker->pruning, result, RS_COUNT_OF(expiring),
 						 rs_microseconds(worker->plan.queue.retention)))
-		rs_notice(&handle->notices,
-				  "warning: expired rows of queue \"%s\" could not be deleted: %s",
-				  worker->plan.table.name, rs_format_error(&handle->error).text);
+		report_failure(&step);
 }
 
 /* Return the monotonic time of the next step, or INT64_MAX. */

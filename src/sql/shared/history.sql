@@ -242,3 +242,27 @@ BEGIN
 			HINT = format('Run CREATE INDEX %s %s.', on_table, missing.definition);
 	END LOOP;
 END $$;
+
+/*
+ * Record a failure to prune, so that status shows it as last_error.  It replaces the previous such record, because one
+ * per minute would push the errors of tasks out of the history.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.record_prune_failure(subscription_id integer, cause text)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	DELETE FROM ruststream_internal.failure_history AS f WHERE f.id = ANY (ARRAY(
+		SELECT o.id FROM ruststream_internal.failure_history AS o
+		WHERE o.subscription_id = $1 AND o.row_id IS NULL AND o.context = 'pruning' FOR UPDATE SKIP LOCKED));
+	INSERT INTO ruststream_internal.failure_history (
+		at, subscription_id, subscription, queue, sqlstate, message, hint, context)
+	SELECT clock_timestamp(), s.id, s.name, s.queue, '01000',
+		'could not delete expired rows: ' || ruststream_internal.left(cause, 1024),
+		'Fix that cause, or attach the queue without a retention.', 'pruning'
+	FROM ruststream_internal.subscription AS s WHERE s.id = $1;
+EXCEPTION
+	WHEN serialization_failure THEN
+		NULL; -- at repeatable read, another session has replaced the record
+END $$;
