@@ -97,6 +97,16 @@ SELECT ruststream.cancel('leased', 1);
 SELECT ruststream.settle('leased', '1', lease => :'lease');
 SELECT outcome, locked_until FROM leased;
 
+-- With row locks, it can cancel other tasks.  The cancel of its own would commit together with its writes.
+SELECT ruststream.subscribe('outside', ruststream.create_queue('outside'), handler => NULL);
+INSERT INTO outside (payload) VALUES ('1'), ('2');
+BEGIN;
+SELECT id FROM ruststream.claim('outside');
+SELECT ruststream.cancel('outside', 2);
+SELECT ruststream.cancel('outside', '01');
+ROLLBACK;
+SELECT ruststream.cancel('outside', 1);
+
 -- Another role needs privileges on the table, and obeys its policies.
 CREATE ROLE regress_rs_canceller;
 GRANT USAGE ON SCHEMA rs_cancel TO regress_rs_canceller;

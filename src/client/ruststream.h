@@ -316,7 +316,7 @@ RUSTSTREAM_API ruststream_code ruststream_publish(ruststream *handle, const rust
  * does for a schedule, whose table is "ruststream_schedule" and whose id is its name.
  *
  * RUSTSTREAM_NOT_FOUND: the table is not attached.  RUSTSTREAM_REFUSED: it has advisory locks, and
- * SQLite could reuse the id.
+ * SQLite could reuse the id; or a transactional handler names its own task.
  */
 RUSTSTREAM_API ruststream_code ruststream_cancel(ruststream *handle, const char *table,
 												 const char *id, const char *reason,

@@ -685,6 +685,9 @@ cancel_other(ruststream_delivery *delivery, void *arg)
 {
 	bool cancelled = false;
 
+	ok(ruststream_cancel(delivery->handle, "leased", delivery->id, NULL, NULL) ==
+		   RUSTSTREAM_REFUSED,
+	   "a handler cannot cancel its own task");
 	must(delivery->handle,
 		 ruststream_cancel(delivery->handle, "leased", delivery->payload, NULL, &cancelled));
 	ruststream_delay(delivery, 3600000);

@@ -182,6 +182,13 @@ cancel(ruststream *handle, cancelling *work, const char *table, const char *id)
 	if (work->id.kind == RS_NULL)
 		return true;
 	work->id_text = rs_text_of_id(&plan->arena, &work->id);
+	if (!rs_check_memory(session, &plan->arena))
+		return false;
+	/* The handler's writes would commit together with the cancel. */
+	if (session->own_task != NULL && strcmp(session->own_task->queue, plan->table.name) == 0 &&
+		strcmp(session->own_task->id, work->id_text) == 0)
+		return rs_refuse(session, "Return RUSTSTREAM_DISCARD instead.",
+						 "a transactional handler cannot cancel its own task");
 	if (why_only_interrupt(plan) == NULL)
 		return announce_and_end(session, work);
 	if (!interrupt_listed(session, work))

@@ -303,7 +303,10 @@ call_watched(rs_claim *claim, rs_session *session, rs_answer *answer)
 		return false;
 	worker->has_handled = session->in_handler = true;
 	session->forbids_commit = in_transaction(worker);
+	if (worker->plan.policy.transactional)
+		session->own_task = claim->given[0];
 	done = call_handler(claim, session, answer);
+	session->own_task = NULL;
 	session->in_handler = session->forbids_commit = false;
 	rs_unwatch_handler(&worker->watch);
 	if (!in_transaction(worker))

@@ -152,7 +152,7 @@ check_empty_settlement(rs_row *row, rs_binding *with)
 		is_lease || (row->keys[0] != NULL && transactional && !is_visible_to_others(*with));
 	if (!row->is_lost && with->plan->queue.outcome_column != NULL)
 	{
-		/* The handler has cancelled its own task, or is not transactional. */
+		/* The handler has marked its own row as cancelled, or is not transactional. */
 		if (!rs_run(with, RS_OP_IS_CANCELLED, NULL))
 			return false;
 		row->is_lost = with->session->found > 0;

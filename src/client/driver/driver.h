@@ -129,6 +129,9 @@ typedef struct rs_session
 	bool pauses;         /* SQLite: a worker is delivering, and must leave room for other writers */
 	bool in_handler;     /* a handler is running */
 	bool forbids_commit; /* the handler runs in our transaction, which it must not end */
+
+	/* The task of the running handler, if that is transactional.  Batches never are. */
+	const ruststream_delivery *own_task;
 } rs_session;
 
 #define rs_raise(session, ...) rs_error_set((session)->error, __VA_ARGS__)

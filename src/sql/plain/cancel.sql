@@ -17,6 +17,14 @@ BEGIN
 		RAISE object_not_in_prerequisite_state USING
 			MESSAGE = 'a transactional handler cannot cancel its own task',
 			HINT = 'Return ruststream.discard() instead.';
+	-- With a lease, the settlement fails instead.
+	ELSIF (ruststream_internal.queue_of(queue)).locked_until_column IS NULL
+		AND EXISTS (SELECT FROM ruststream_internal.subscription AS s
+			WHERE s.queue = $1 AND ruststream_internal.session_value('claimed', s.id) ->> $2 IS NOT NULL)
+	THEN
+		RAISE object_not_in_prerequisite_state USING
+			MESSAGE = 'a transaction cannot cancel a task that it has claimed',
+			HINT = 'Settle the task with ruststream.discard() instead.';
 	END IF;
 END $$;
 

@@ -51,6 +51,9 @@ extern int rs_claimed_count(const RsEngine *engine);
 /* Find the row that a settlement in the row lock form is for.  Raises 55000 if there is none. */
 extern RsClaimed *rs_claimed_find(const RsEngine *engine, const char *id);
 
+/* Return true if this transaction has claimed a row with a row lock, and must still settle it. */
+extern bool rs_claimed_is_unsettled(Oid queue, const char *id);
+
 /* Sets of this transaction's deliveries.  Each includes the ones above it. */
 typedef enum RsClaimedSet
 {

@@ -89,6 +89,22 @@ rs_claimed_deliveries(const RsEngine *engine, RsClaimedSet set)
 	return deliveries;
 }
 
+bool
+rs_claimed_is_unsettled(Oid queue, const char *id)
+{
+	uint64 key = rs_claimant_key(queue, id);
+	ListCell *cell;
+
+	foreach (cell, claimed)
+	{
+		const RsClaimed *entry = lfirst(cell);
+
+		if (entry->claimant_key == key && entry->settled_by == InvalidSubTransactionId)
+			return true;
+	}
+	return false;
+}
+
 RsClaimed *
 rs_claimed_find(const RsEngine *engine, const char *id)
 {

@@ -14,6 +14,7 @@
  */
 #include "postgres.h"
 
+#include "backend/api/claim/claim.h"
 #include "backend/api/observe/call_nodes.h"
 #include "backend/api/observe/task.h"
 #include "backend/catalog/catalog.h"
@@ -381,6 +382,10 @@ refuse_own_task(const Cancel *cancel)
 		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				errmsg("a transactional handler cannot cancel its own task"),
 				errhint("Return ruststream.discard() instead."));
+	if (rs_claimed_is_unsettled(cancel->queue.relid, cancel->id))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("a transaction cannot cancel a task that it has claimed"),
+				errhint("Settle the task with ruststream.discard() instead."));
 }
 
 /* Handle a table on which a cancelled task would look like a completed one. */
