@@ -92,7 +92,7 @@ SELECT FROM ruststream.subscribe('parted', 'parted', 'handle', :options);
 \set VERBOSITY terse
 SELECT FROM ruststream.attach_queue('parted', 'id', :roles, outcome_column => 'outcome');
 SELECT FROM ruststream.subscribe('parted', 'parted', 'handle', :options);
--- Without retry_after, a snooze is a retry.
+-- Without retry_after, a snooze is an error.
 CALL fill('parted'); CALL ruststream.drain('parted');
 SELECT payload, outcome, headers::jsonb FROM parted ORDER BY id;
 

@@ -198,9 +198,12 @@ rs_settle(const rs_table *table, const rs_policy *policy, rs_attempt_status stat
 		result.lacks_dead_letter = is_answer;
 	}
 
-	/* A snooze that cannot delay its row counts as an attempt, or it could repeat forever. */
+	/* A snooze that cannot delay its row is a failed attempt, or it could repeat forever. */
 	if (result.outcome == RS_OUTCOME_SNOOZE && table->column[RS_ROLE_RETRY_AFTER] == NULL)
-		result.outcome = RS_OUTCOME_RETRY_AFTER;
+	{
+		result.outcome = RS_OUTCOME_RETRY;
+		result.cannot_snooze = true;
+	}
 
 	/* Check max_attempts before the retry_after column, because a dead letter needs no delay. */
 	if (tries_again(result.outcome) && is_last_attempt(policy, attempt))

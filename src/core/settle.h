@@ -57,6 +57,7 @@ typedef struct rs_settlement
 	bool capped;            /* the row becomes a dead letter because of max_attempts */
 	bool lacks_retry_after; /* a delay was requested, but there is no retry_after column */
 	bool lacks_dead_letter; /* error: dead_letter was returned, but no destination is set */
+	bool cannot_snooze;     /* error: snooze was returned, but there is no retry_after column */
 	bool delay_is_given;    /* use the handler's delay, not the backoff */
 	const rs_step *steps;   /* the steps after the handler, ended by RS_STEP_END */
 } rs_settlement;

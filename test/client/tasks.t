@@ -270,6 +270,18 @@ sub race
 	return;
 }
 
+sub snooze_without_column
+{
+	queue('lease', @KEEPS);
+	must('attach', $url, qw(jobs --id id --payload payload --attempt attempt --locked-until lease --create-index),
+		@KEEPS);
+	subscribe('--handler', obeys(), qw(--max-attempts 1));
+	add('snooze');
+	drain();
+	like(failures(), qr/^cannot snooze/, 'a snooze without retry_after is an error');
+	return;
+}
+
 sub without_outcome
 {
 	for my $case (
@@ -384,6 +396,7 @@ on_each_engine
 	publishing();
 	without_outcome();
 	snoozed_schedule();
+	snooze_without_column();
 	states();
 };
 

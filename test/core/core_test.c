@@ -222,12 +222,13 @@ print_problem(rs_problem problem)
 static void
 print_settlement(const char *how, rs_settlement settlement)
 {
-	printf("  %-34s -> %s by %s%s%s%s%s%s: ", how, rs_outcome_word(settlement.outcome),
+	printf("  %-34s -> %s by %s%s%s%s%s%s%s: ", how, rs_outcome_word(settlement.outcome),
 		   rs_operation_word(settlement.operation),
 		   settlement.counts_attempt ? ", counts the attempt" : "",
 		   settlement.capped ? ", capped" : "",
 		   settlement.lacks_retry_after ? ", lacks retry_after" : "",
 		   settlement.lacks_dead_letter ? ", lacks dead letter" : "",
+		   settlement.cannot_snooze ? ", cannot snooze" : "",
 		   settlement.delay_is_given ? ", given delay" : "");
 	print_steps(settlement.steps);
 }

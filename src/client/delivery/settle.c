@@ -53,6 +53,9 @@ rs_decide(rs_row *row)
 		rs_fail_row(row, "55000", "Attach the queue with --outcome, or set dead_letter to a group.",
 					"subscription \"%s\" has no dead-letter destination%s%s", row->worker->name,
 					answer->reason[0] != '\0' ? "; the handler's reason: " : "", answer->reason);
+	if (row->settlement.cannot_snooze)
+		rs_fail_row(row, "55000", "Attach the queue with --retry-after.",
+					"cannot snooze: the queue has no retry_after column");
 }
 
 /* ---------------------------------------------------------------- writing */

@@ -140,6 +140,8 @@ BEGIN
 			'Attach the queue with processed_at_column and outcome_column, or set dead_letter to a group.', NULL);
 	ELSIF d.outcome = 'snooze' AND queue.retry_after_column IS NULL THEN
 		d.outcome := 'retry';
+		d.error := ROW('55000', 'cannot snooze: the queue has no retry_after column', NULL,
+			'Attach the queue with retry_after_column.', NULL);
 	END IF;
 	IF d.outcome IN ('retry', 'retry_after') AND d.attempt >= s.max_attempts AND d.status <> 'release' THEN
 		d.outcome := 'dead_letter';
@@ -579,7 +581,7 @@ BEGIN
 			CASE WHEN (d.error).code IS NOT NULL OR d.outcome = 'dead_letter' OR (d.answer).action = 'retry'
 				THEN 'unsuccessful' WHEN d.outcome = 'discard' THEN 'discarded_by_handler' END];
 	END IF;
-	IF d.outcome = 'retry' AND (d.answer).action IN ('retry_after', 'snooze') AND d.status = 'answer' THEN
+	IF d.outcome = 'retry' AND (d.answer).action = 'retry_after' AND d.status = 'answer' THEN
 		state := ruststream_internal.warn(state, s, '01000',
 			format('row %s is retried immediately: queue %s has no retry_after column', d.id, s.queue),
 			'Attach the queue with retry_after_column to delay its rows.');

@@ -50,6 +50,10 @@ rs_decide(RsDelivery *delivery)
 			psprintf("subscription \"%s\" has no dead-letter destination", subscription->name),
 			detail, RS_DEAD_LETTER_HINT);
 	}
+	if (delivery->settlement.cannot_snooze)
+		delivery->error = rs_make_error(delivery->engine, ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+										"cannot snooze: the queue has no retry_after column", NULL,
+										"Attach the queue with retry_after_column.");
 	if (delivery->is_given_up)
 		delivery->error = rs_give_up_error(delivery);
 }
