@@ -37,7 +37,14 @@ AS $$
 DECLARE
 	foreign_object pg_catalog.record;
 BEGIN
-	IF NOT ruststream_internal.may_be_superuser(role) THEN
+	-- Usually the role owns all these objects, which is much cheaper to find out than their list.
+	IF handler = 0 THEN
+		PERFORM FROM pg_class AS c
+			WHERE c.oid = relation AND c.relkind = 'r' AND pg_get_userbyid(c.relowner) = role AND NOT EXISTS (
+				SELECT FROM pg_namespace AS n
+				WHERE n.nspname IN ('ruststream', 'ruststream_internal') AND n.nspowner <> c.relowner);
+	END IF;
+	IF FOUND OR NOT ruststream_internal.may_be_superuser(role) THEN
 		RETURN;
 	END IF;
 	FOR foreign_object IN
@@ -62,14 +69,15 @@ BEGIN
 	END LOOP;
 END $$;
 
--- Return the role that has logged in.  Unlike session_user, SET SESSION AUTHORIZATION does not change it.
+-- Return the role that has logged in.  Unlike session_user, it cannot change in a session.  So this function claims
+-- to be immutable, and plans keep its result.  A call would copy the activity of all sessions.
 CREATE OR REPLACE FUNCTION ruststream_internal.login()
-RETURNS name
-LANGUAGE plpgsql STABLE
+RETURNS oid
+LANGUAGE plpgsql IMMUTABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
-	RETURN (SELECT pg_get_userbyid(a.usesysid) FROM pg_stat_get_activity(pg_backend_pid()) AS a);
+	RETURN (SELECT a.usesysid FROM pg_stat_get_activity(pg_backend_pid()) AS a);
 END $$;
 
 -- Run check_superuser() for the current user, and for the role that has logged in, to which user code could switch
@@ -80,7 +88,7 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	login pg_catalog.name := ruststream_internal.login();
+	login pg_catalog.name := pg_get_userbyid(ruststream_internal.login());
 BEGIN
 	PERFORM ruststream_internal.check_superuser(current_user, relation, handler);
 	IF login <> current_user THEN

@@ -372,11 +372,17 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
 	now pg_catalog.timestamptz := clock_timestamp();
+	new_counts pg_catalog.jsonb := jsonb_build_object('ack', coalesce(acked, 0));
+	merges boolean := random() < 0.02;
 BEGIN
-	INSERT INTO ruststream_internal.counter (subscription_id, counts, since)
-	SELECT $1, jsonb_object_agg(a.name, a.count), now
-	FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name
-		UNION ALL SELECT 'ack', coalesce(acked, 0)) AS a;
+	IF events IS NOT NULL THEN
+		SELECT coalesce(jsonb_object_agg(a.name, a.count), '{}') || new_counts INTO new_counts
+		FROM (SELECT e.name, count(*) FROM unnest(events) AS e (name) WHERE e.name IS NOT NULL GROUP BY e.name) AS a;
+	END IF;
+	INSERT INTO ruststream_internal.counter (subscription_id, counts, since) VALUES ($1, new_counts, now);
+	IF events IS NULL AND NOT merges THEN
+		RETURN;
+	END IF;
 	-- At serializable, the reads below can make the transactions of workers fail.  So clean up only rarely there.
 	IF current_setting('transaction_isolation') = 'serializable' AND random() > 0.01 THEN
 		RETURN;
@@ -388,7 +394,7 @@ BEGIN
 				WHERE h.subscription_id = $1 ORDER BY h.id DESC OFFSET 999 LIMIT 1)
 			FOR UPDATE SKIP LOCKED));
 		-- Occasionally merge the rows.  Keep the new row separate, because its time shows that a worker exists.
-		IF random() < 0.02 THEN
+		IF merges THEN
 			WITH found AS (
 				DELETE FROM ruststream_internal.counter AS c WHERE c.ctid = ANY (ARRAY(
 					SELECT o.ctid FROM ruststream_internal.counter AS o

@@ -320,7 +320,8 @@ SET search_path = pg_catalog, pg_temp
 SET lock_timeout = '1 ms'
 AS $$
 DECLARE
-	is_superuser boolean := ruststream_internal.may_be_superuser(coalesce(ruststream_internal.login(), current_user));
+	is_superuser boolean := ruststream_internal.may_be_superuser(
+		coalesce(pg_get_userbyid(ruststream_internal.login()), current_user));
 	s pg_catalog.record;
 	is_due boolean;
 BEGIN
