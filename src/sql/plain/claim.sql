@@ -11,6 +11,8 @@
  *	claimed_N	the deliveries of this transaction by id; null if the row is settled
  *	cursor_N	its cursor
  *	returns_N	that cursor's list of returns, which can be large, and changes rarely
+ *	watched_N	the result of watch_N() at its last check of the subscription
+ *	noted_N		the second in which its claim of a set has last called note_worker()
  */
 
 -- Return a lease as text, because some drivers lose the microseconds of a timestamp.
@@ -144,8 +146,10 @@ DECLARE
 	state ruststream_internal.state;
 BEGIN
 	state.path := coalesce(s.search_path, path);
-	state.cursor := jsonb_populate_record(state.cursor, ruststream_internal.session_value('cursor', s.id));
-	state.cursor.returns := nullif(ruststream_internal.session_value('returns', s.id), '{}');
+	IF current_setting('ruststream_session.cursor_' || s.id, true) <> '' THEN
+		state.cursor := jsonb_populate_record(state.cursor, ruststream_internal.session_value('cursor', s.id));
+		state.cursor.returns := nullif(ruststream_internal.session_value('returns', s.id), '{}');
+	END IF;
 	RETURN state;
 END $$;
 
@@ -181,6 +185,7 @@ DECLARE
 	state ruststream_internal.state := ruststream_internal.session_state(s, path);
 	-- Prune only if no handler follows in this transaction, and it has no other work.
 	may_prune boolean := queue.retention IS NOT NULL AND pg_current_xact_id_if_assigned() IS NULL;
+	is_leased boolean;
 BEGIN
 	PERFORM ruststream_internal.require('max_rows', max_rows, 0),
 		ruststream_internal.check_claim(s, queue, only_peeks), ruststream_internal.refuse_copied(s);
@@ -194,6 +199,20 @@ BEGIN
 	ELSIF s.rate_limit IS NOT NULL AND ruststream_internal.limited_until(s, locks => true) IS NOT NULL THEN
 		PERFORM ruststream_internal.note_worker(s);
 		RETURN;
+	END IF;
+	-- The statement for sets knows no round robin, no rate limit, and no rows that the cursor skips.
+	IF queue.locked_until_column IS NOT NULL AND NOT only_peeks AND NOT s.fair AND s.rate_limit IS NULL
+		AND (state.cursor).until IS NULL AND (state.cursor).last_row.id IS NULL
+	THEN
+		RETURN QUERY EXECUTE format('SELECT * FROM ruststream_internal.lease_%s($1, $2, $3)', s.id)
+			USING max_rows, coalesce(s.quarantined, '{}'), state.path;
+		is_leased := FOUND;
+		-- A policy's SET would outlast the SET clauses of our functions.
+		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+		IF is_leased THEN
+			PERFORM ruststream_internal.conclude_lease(path, s, queue, may_prune);
+			RETURN;
+		END IF;
 	END IF;
 	-- SKIP LOCKED does not skip the rows that this transaction has locked.  Their leases count for their keys anyway.
 	state := ruststream_internal.claim(state, s, queue, max_rows, ARRAY(
@@ -269,7 +288,7 @@ DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	claimed pg_catalog.jsonb := ruststream_internal.session_value('claimed', s.id);
-	state ruststream_internal.state := ruststream_internal.session_state(s, path);
+	state ruststream_internal.state;
 	d ruststream_internal.delivery;
 BEGIN
 	IF id IS NULL OR outcome.action IS NULL THEN
@@ -287,10 +306,18 @@ BEGIN
 	END IF;
 	IF lease IS NULL THEN
 		PERFORM ruststream_internal.check_caller(s.queue);
+		state := ruststream_internal.session_state(s, path);
 		d := jsonb_populate_record(d, claimed -> id);
 		d.version := NULL;
 	ELSE
 		s := ruststream_internal.prepare(s, queue);
+		IF outcome.action = 'ack' THEN
+			IF ruststream_internal.ack_set(path, s, ARRAY[id], ARRAY[lease]) <> '{}' THEN
+				SET CONSTRAINTS ALL DEFERRED; -- as below
+				RETURN true;
+			END IF;
+		END IF;
+		state := ruststream_internal.session_state(s, path);
 		d := ruststream_internal.leased(state, s, id, lease);
 	END IF;
 	IF outcome.action LIKE 'failed%' THEN
@@ -330,6 +357,41 @@ BEGIN
 	RETURN d.outcome IN ('ack', 'discard', 'dead_letter');
 END $$;
 
+-- Ack the rows that are not at the positions "done", unless they are locked or lost.  Return the ids of all acks.
+CREATE OR REPLACE FUNCTION ruststream_internal.ack_singly(
+	path text, s ruststream_internal.subscription, queue ruststream_internal.queue, ids text[], leases text[],
+	done integer[])
+RETURNS text[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	state ruststream_internal.state := ruststream_internal.session_state(s, path);
+	acked pg_catalog.text[] := '{}';
+	d ruststream_internal.delivery;
+BEGIN
+	-- Number the elements from 1, whatever the bounds and dimensions are.
+	SELECT ARRAY(SELECT unnest(ids)), ARRAY(SELECT unnest(leases)) INTO ids, leases;
+	FOR i IN 1 .. cardinality(ids) LOOP
+		IF i <> ALL (done) THEN
+			d := ruststream_internal.leased(state, s, ids[i], leases[i]);
+			CONTINUE WHEN ruststream_internal.operate(state, s, 'reclaim', d) = 0;
+			d.status := 'answer';
+			d.answer := ruststream.ack();
+			d := ruststream_internal.settle(state, s, queue, d);
+			CONTINUE WHEN d.outcome = 'lost';
+			state := ruststream_internal.conclude(state, s, d);
+		END IF;
+		acked := acked || ids[i];
+	END LOOP;
+	IF state.acked > 0 THEN
+		PERFORM ruststream_internal.operate(state, s, 'check', d), ruststream_internal.count(s.id, NULL, state.acked),
+			ruststream_internal.store_session(s, state, ruststream_internal.session_value('claimed', s.id) - acked),
+			ruststream_internal.citus_fence();
+	END IF;
+	RETURN acked;
+END $$;
+
 -- Implement ack_many.
 CREATE OR REPLACE FUNCTION ruststream_internal.ack_many(path text, subscription text, ids text[], leases text[])
 RETURNS text[]
@@ -339,9 +401,8 @@ AS $$
 DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
-	state ruststream_internal.state := ruststream_internal.session_state(s, path);
-	acked pg_catalog.text[] := '{}';
-	task pg_catalog.record;
+	has_written boolean := pg_current_xact_id_if_assigned() IS NOT NULL;
+	done integer[];
 BEGIN
 	IF num_nulls(VARIADIC ids) IS DISTINCT FROM 0 OR num_nulls(VARIADIC leases) IS DISTINCT FROM 0 THEN
 		RAISE null_value_not_allowed USING
@@ -356,18 +417,16 @@ BEGIN
 			MESSAGE = 'the rows of this queue have no lease', HINT = 'Call ruststream.settle for each row.';
 	END IF;
 	s := ruststream_internal.prepare(s, queue);
-	FOR task IN SELECT * FROM unnest(ids, leases) AS t (id, lease) LOOP
-		CONTINUE WHEN ruststream_internal.operate(
-			state, s, 'reclaim', ruststream_internal.leased(state, s, task.id, task.lease)) = 0;
-		BEGIN
-			PERFORM ruststream_internal.settle_for_caller(path, subscription, task.id, ruststream.ack(), task.lease);
-			acked := acked || task.id;
-		EXCEPTION
-			WHEN SQLSTATE '55R01' THEN
-				NULL;
-		END;
-	END LOOP;
-	RETURN acked;
+	done := ruststream_internal.ack_set(path, s, ids, leases);
+	IF cardinality(done) < cardinality(ids) OR array_ndims(ids) > 1 OR array_lower(ids, 1) <> 1 THEN
+		ids := ruststream_internal.ack_singly(path, s, queue, ids, leases, done);
+	END IF;
+	-- A claim that follows in this transaction takes our acks for other work, and does not prune.
+	IF NOT has_written THEN
+		PERFORM ruststream_internal.prune_within(path, s, queue);
+	END IF;
+	SET CONSTRAINTS ALL DEFERRED; -- as in settle
+	RETURN ids;
 END $$;
 
 -- Implement extend.

@@ -6,7 +6,7 @@
  *
  * Nothing tells this edition of a changed table or handler.  So it compares a fingerprint of everything that the check
  * and the functions depend on, before it claims or settles a row.  That takes as long as a delivery.  So drain and work
- * do it once per time slice, and again whenever watch_N() shows a change.
+ * do it once per time slice, claim and settle once per second, and all of them whenever watch_N() shows a change.
  */
 
 /*
@@ -186,6 +186,9 @@ BEGIN
 		'id_may_repeat', NOT (ruststream_internal.id_indexes(queue)).is_unique,
 		'payload_type', ruststream_internal.type_name(queue, queue.payload_column),
 		'headers_type', ruststream_internal.type_name(queue, queue.headers_column),
+		'jsonb_payload', ruststream_internal.column_type(queue.relation, queue.payload_column) = 'jsonb'::regtype,
+		'jsonb_headers', ruststream_internal.column_type(queue.relation, queue.headers_column) = 'jsonb'::regtype,
+		'allows_sets', ruststream_internal.allows_sets(queue),
 		-- The count stops at the column's largest value, because an overflow would fail the claim.
 		'last_counted', CASE ruststream_internal.column_type(queue.relation, queue.attempt_column)
 			WHEN 'int2'::regtype THEN 32766 WHEN 'int4'::regtype THEN 2147483646 ELSE 9223372036854775806 END,
@@ -428,10 +431,22 @@ RETURNS ruststream_internal.subscription
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
+DECLARE
+	setting pg_catalog.text := 'ruststream_session.watched_' || s.id;
+	-- Some changes invalidate no plan, for example those of memberships.  So add the current second.
+	watched pg_catalog.text := ruststream_internal.watch(s.id, waits => true)
+		|| floor(date_part('epoch', clock_timestamp()))::text;
 BEGIN
-	IF NOT ruststream_internal.open(s, queue, waits => true) THEN
+	IF watched = current_setting(setting, true) THEN
+		PERFORM ruststream_internal.check_caller(s.queue, s.handler_oid);
+	ELSIF NOT ruststream_internal.open(s, queue, waits => true) THEN
 		s := ruststream_internal.generate(s.name);
 		PERFORM ruststream_internal.check_caller(NULL, s.handler_oid);
+	-- watch_N() may have seen newer definitions than those that we have just checked.
+	ELSIF s = ruststream_internal.subscription_of(s.name) AND queue = ruststream_internal.queue_of(s.queue)
+		AND current_setting('transaction_isolation') = 'read committed'
+	THEN
+		PERFORM set_config(setting, watched, false);
 	END IF;
 	RETURN s;
 END $$;

@@ -14,6 +14,8 @@
  *	find_N		returns the delivery of the row with an id, whether it is due or not
  *	read_N		returns a claimed row
  *	show_N		returns claimed rows as ruststream.claim does
+ *	lease_N		lease form: claims a set of rows, and returns them as show_N does
+ *	ack_N		lease form: acks a set of rows
  *	handle_N	calls the handler
  *
  * They run with the search path that the table's policies and triggers expect, which they get in "path".
@@ -665,6 +667,13 @@ DECLARE
 		-- cursor.sql explains the list of returns.
 		['is_waiting', '(returns IS NOT NULL AND
 			(jsonb_array_element_text(jsonb_object_field(returns, q.{id}::text), 1)::timestamptz > horizon) IS TRUE)'],
+		['keyless', '[[partition_key: AND q.{partition_key} IS NULL]]'],
+		-- The columns "payload", "headers" and "row" of ruststream.claim.
+		['as_json', '[[!payload: NULL::jsonb]] [[payload: [[!jsonb_payload: ruststream_internal.as_json]]
+				(q.{payload}::{payload_type})]],
+			[[!headers: NULL::jsonb]] [[headers: [[!jsonb_headers: ruststream_internal.as_json]]
+				(q.{headers} [[jsonb_headers: ::jsonb]])]],
+			ruststream_internal.as_json(q.*)'],
 		['due', '[[retry_after: AND q.{retry_after} <= now]]'],
 		['order_values', 'q.{priority}, [[retry_after: q.{retry_after}]] [[!retry_after: NULL::timestamptz]], q.{id}'],
 		-- The expression of the delay index.
@@ -714,7 +723,7 @@ BEGIN
 		FROM {table} AS q WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1), false);
 END$template$),
 		-- PostgreSQL plans a statement again after any change of an object that the statement names.
-		('watch', 'handler', '(waits boolean) RETURNS text SET search_path = pg_catalog, pg_temp', $template$
+		('watch', 'id', '(waits boolean) RETURNS text SET search_path = pg_catalog, pg_temp', $template$
 BEGIN
 	IF waits THEN
 		LOCK {table} IN ROW EXCLUSIVE MODE;
@@ -724,7 +733,7 @@ BEGIN
 	RETURN (SELECT concat(ruststream_internal.planned_at(), s.xmin, s.ctid, q.xmin, q.ctid)
 		FROM ruststream_internal.subscription AS s, ruststream_internal.queue AS q
 		WHERE s.id = {subscription} AND q.relation = s.queue
-			AND (true OR {is_named} OR {handler}({null_arguments}) IS NULL));
+			AND (true OR {is_named} [[handler: OR {handler}({null_arguments}) IS NULL]]));
 END$template$),
 		('claim', 'id', claiming, format('[[fair: %s ]] [[!fair: [[ordering_group: %s ]] [[!ordering_group: %s ]] ]]',
 			ruststream_internal.fair_template(), ruststream_internal.ordering_group_template(),
@@ -790,12 +799,15 @@ BEGIN
 	FOREACH d IN ARRAY deliveries LOOP
 		{refuse_duplicate}
 		RETURN QUERY SELECT d.id, LEAST(d.attempt, 2147483647)::integer,
-				[[payload: ruststream_internal.as_json(q.{payload}::{payload_type})]] [[!payload: NULL::jsonb]],
-				[[headers: ruststream_internal.as_json(q.{headers})]] [[!headers: NULL::jsonb]],
-				ruststream_internal.as_json(q.*), ruststream_internal.lease_text(d.lease)
+				{as_json}, ruststream_internal.lease_text(d.lease)
 			FROM {table} AS q WHERE {is_named} AND q.{id} = d.id::{id_type};
 	END LOOP;
 END$template$),
+		('lease', 'lease', '(max_rows integer, quarantined_ids text[], path text)
+			RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)'
+			|| planned, ruststream_internal.lease_template()),
+		('ack', 'lease', '(ids text[], leases text[], path text) RETURNS integer[]' || planned,
+			ruststream_internal.ack_template()),
 		('handle', 'handler', '(deliveries ruststream_internal.delivery[], ends boolean, traces boolean, path text)
 			RETURNS ruststream_internal.delivery[] SET search_path = pg_catalog, pg_temp',
 			ruststream_internal.handle_template())

@@ -97,6 +97,7 @@ my @calls = (
 	[ 'redrive', 'row_lock', q{SELECT ruststream.redrive('target')}, @writes ],
 	[ 'settle', 'row_lock', "SELECT ruststream.settle('target', id) $claim", 'cast', @writes ],
 	[ 'settle', 'lease', "SELECT ruststream.settle('target', id, ruststream.dead_letter(), lease) $claim", @writes ],
+	[ 'ack_many', 'lease', "SELECT ruststream.ack_many('target', ARRAY[id], ARRAY[lease]) $claim", @writes ],
 	[ 'cancel', 'lease', q{SELECT ruststream.cancel('target', 'a')}, @writes ],
 	[ 'extend', 'lease', "SELECT ruststream.extend('target', id, lease) $claim", 'cast', @writes ],
 	[ 'wait', 'lease', q{CALL ruststream.wait('target', '0')}, qw(planner policy) ],

@@ -615,6 +615,7 @@ rs_sql_ack_many(PG_FUNCTION_ARGS)
 	Datum *leases;
 	int count = texts_argument(fcinfo, 1, "ids", &ids);
 	int acked = 0;
+	bool has_written = TransactionIdIsValid(GetTopTransactionIdIfAny());
 	Call call;
 	RsEngine *engine;
 
@@ -633,6 +634,10 @@ rs_sql_ack_many(PG_FUNCTION_ARGS)
 	}
 	end(&call);
 	rs_fire_deferred_constraints(); /* as in settle */
+	/* A claim that follows in this transaction takes our acks for other work, and does not prune.
+	 */
+	if (!has_written && rs_prune_due_at(engine) <= rs_steady_now())
+		rs_claim_prune(name);
 	defer_constraints();
 	PG_RETURN_ARRAYTYPE_P(construct_array(ids, acked, TEXTOID, -1, false, TYPALIGN_INT));
 }

@@ -1,0 +1,155 @@
+/*
+ * Claim a set of leases in one statement, and ack it in one, for workers outside the server.
+ *
+ * Both statements are shortcuts for rows that need no decision of their own.  They leave any other row unchanged, and
+ * claim.sql then treats it singly.  They do nothing unless allows_sets() was true when they were generated.
+ */
+
+-- Return true if no write to a queue needs a check of its result.  The fingerprint covers all these conditions.
+CREATE OR REPLACE FUNCTION ruststream_internal.allows_sets(queue ruststream_internal.queue)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET search_path = pg_catalog, pg_temp
+AS $$
+BEGIN
+	RETURN queue.locked_until_column IS NOT NULL AND NOT queue.fifo
+		AND NOT ruststream_internal.may_undo(queue.relation) AND (ruststream_internal.id_indexes(queue)).is_unique
+		AND ruststream_internal.citus_kind(queue.relation) IS NULL;
+END $$;
+
+/*
+ * Lease the first due rows, and return them as show_N does.  Lease none if one of them has a partition key, or is
+ * behind a hundred priorities.  claim_N then takes the rows that this statement has locked.
+ *
+ * As in scan_template(), the search reads the due rows of one priority after another.  Lateral subqueries with OFFSET
+ * or a lock can only be joined by nested loops, so the rows stay in claim order, and the limit ends all scans.  The
+ * lock is a separate step, because a locked row with a key would keep other sessions from that key.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.lease_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT $template$
+DECLARE
+	now pg_catalog.timestamptz := clock_timestamp();
+	until pg_catalog.timestamptz := now + make_interval(secs => {lease_seconds});
+	token pg_catalog.text := ruststream_internal.lease_text(until);
+	quarantined {id_type}[] := quarantined_ids;
+BEGIN
+	[[allows_sets:
+	{use_path}
+	RETURN QUERY WITH [[priority: RECURSIVE levels (priority, due, id, number) AS (
+			(SELECT {order_values}, 1 FROM {table} AS q WHERE {own_rows} ORDER BY {order} LIMIT 1)
+			UNION ALL SELECT r.*, l.number + 1 FROM levels AS l, LATERAL (SELECT {order_values} FROM {table} AS q
+				WHERE {own_rows} AND q.{priority} > l.priority ORDER BY {order} LIMIT 1) AS r
+			WHERE l.number < 100),]]
+		taken AS MATERIALIZED (
+			SELECT r.* FROM [[priority: levels AS l, LATERAL]] (
+				(SELECT CASE WHEN true {keyless} THEN q.{id} END FROM {table} AS q
+					WHERE {own_rows} {due} {free} AND q.{id} <> ALL (quarantined)
+						[[priority: AND q.{priority} = l.priority
+							AND ([[retry_after: q.{retry_after},]] q.{id}) >= ([[retry_after: l.due,]] l.id)]]
+					ORDER BY {order})
+				[[priority: UNION ALL SELECT NULL WHERE l.number = 100]] OFFSET 0
+			) AS c (id) LEFT JOIN LATERAL (
+				SELECT q.{id}, [[attempt: {counted}]] [[!attempt: 1]], {as_json} FROM {table} AS q
+				WHERE q.{id} = c.id AND ({is_own} {keyless} {due} {free}) IS TRUE {lock_rows}
+			) AS r (id, attempt, payload, headers, whole) ON true
+			WHERE c.id IS NULL OR r.id IS NOT NULL LIMIT max_rows),
+		stamped AS (
+			UPDATE {table} AS q SET {locked_until}=until [[attempt: , {count_attempt}]]
+			WHERE q.{id} = ANY (ARRAY(SELECT t.id FROM taken AS t))
+				AND NOT EXISTS (SELECT FROM taken AS t WHERE t.id IS NULL)
+			RETURNING 1)
+		SELECT t.id::text, LEAST(t.attempt, 2147483647)::integer, t.payload, t.headers, t.whole, token
+		FROM taken AS t WHERE EXISTS (SELECT FROM stamped);]]
+END$template$::pg_catalog.text;
+$$;
+
+/*
+ * Ack the rows that have these leases and no partition key, unless they are locked.  Return their positions in "ids".
+ * Then check deferred constraints, while the worker can still undo the handler's writes.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.ack_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT $template$
+DECLARE
+	now pg_catalog.timestamptz := clock_timestamp();
+	d ruststream_internal.delivery; -- without an outcome, it stands for an ack
+	positions integer[] := ARRAY[ ]::integer[];
+BEGIN
+	[[allows_sets:
+	{use_path}
+	WITH taken (ids) AS MATERIALIZED (SELECT ARRAY(
+			SELECT (SELECT q.{id}::{id_type} FROM {table} AS q WHERE q.{id} = t.id::{id_type}
+				AND ({is_own} {keyless} AND q.{locked_until} = (
+					'epoch'::timestamptz + (t.lease::int8 OPERATOR(pg_catalog.*) interval '1 us'))) IS TRUE
+				{lock_rows})
+			FROM (SELECT unnest(ids), unnest(leases)) AS t (id, lease))),
+		ended (place) AS (
+			{end} WHERE q.{id} = ANY ((SELECT t.ids FROM taken AS t)::{id_type}[])
+			RETURNING array_position((SELECT t.ids FROM taken AS t), q.{id}::{id_type}))
+		SELECT ARRAY(SELECT e.place FROM ended AS e) INTO positions;
+	IF cardinality(positions) > 0 THEN
+		SET CONSTRAINTS ALL IMMEDIATE;
+	END IF;]]
+	RETURN positions;
+END$template$::pg_catalog.text;
+$$;
+
+-- Complete a claim after lease_N has returned rows.
+CREATE OR REPLACE FUNCTION ruststream_internal.conclude_lease(
+	path text, s ruststream_internal.subscription, queue ruststream_internal.queue, may_prune boolean)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	setting pg_catalog.text := 'ruststream_session.noted_' || s.id;
+	this_second pg_catalog.text := floor(date_part('epoch', clock_timestamp()));
+BEGIN
+	-- note_worker() scans the counters, which grow with each ack until the next VACUUM.
+	IF current_setting(setting, true) IS DISTINCT FROM this_second THEN
+		PERFORM ruststream_internal.note_worker(s), set_config(setting, this_second, false);
+	END IF;
+	-- The lock shows ruststream.why that the session is a worker.
+	PERFORM ruststream_internal.flush_commit(),
+		pg_try_advisory_xact_lock_shared(hashtextextended('ruststream.claim', 0));
+	IF may_prune THEN
+		PERFORM ruststream_internal.prune_within(path, s, queue);
+	END IF;
+END $$;
+
+-- Call ack_N, count its acks, and return their positions in "ids".  The subscription must be prepared.
+CREATE OR REPLACE FUNCTION ruststream_internal.ack_set(
+	path text, s ruststream_internal.subscription, ids text[], leases text[])
+RETURNS integer[]
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	positions integer[];
+	acked pg_catalog.text[];
+	state ruststream_internal.state;
+BEGIN
+	EXECUTE format('SELECT ruststream_internal.ack_%s($1, $2, $3)', s.id)
+		INTO positions USING ids, leases, coalesce(s.search_path, path);
+	-- A deferred trigger's SET would outlast the SET clauses of our functions.
+	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+	IF cardinality(positions) = 0 THEN
+		RETURN positions;
+	END IF;
+	PERFORM ruststream_internal.count(s.id, NULL, cardinality(positions)), ruststream_internal.citus_fence();
+	-- A session has a cursor only after it has claimed or settled a row singly.
+	IF current_setting('ruststream_session.cursor_' || s.id, true) <> '' THEN
+		acked := ARRAY(SELECT t.id FROM unnest(ids) WITH ORDINALITY AS t (id, place) WHERE t.place = ANY (positions));
+		state := ruststream_internal.session_state(s, path);
+		state.cursor.round := (state.cursor).round - cardinality(acked);
+		state.cursor.has_changed := (state.cursor).returns ?| acked;
+		state.cursor.returns := nullif((state.cursor).returns - acked, '{}');
+		PERFORM ruststream_internal.store_session(s, state, ruststream_internal.session_value('claimed', s.id) - acked);
+	END IF;
+	RETURN positions;
+END $$;
