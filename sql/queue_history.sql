@@ -91,6 +91,7 @@ CREATE TABLE sale (id int PRIMARY KEY, ended_at timestamptz);
 CREATE INDEX ON sale (id) WHERE ended_at IS NULL;
 CREATE INDEX ON sale (ended_at);
 CREATE TABLE line (sale int REFERENCES sale ON DELETE CASCADE);
+SET client_min_messages = warning;
 SELECT ruststream.attach_queue('sale', 'id', processed_at_column => 'ended_at');
 SELECT ruststream.attach_queue('sale', 'id', processed_at_column => 'ended_at', retention => '1 day');
 
