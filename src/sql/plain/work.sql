@@ -333,7 +333,6 @@ BEGIN
 				  FROM ruststream_internal.subscription AS u OFFSET 0) AS o
 			WHERE ruststream_internal.is_here(o.database, o.catalog, o.system_identifier))
 		SELECT u.id, u.queue, u.poll_interval, coalesce(u.search_path, path) AS path,
-			(SELECT q.retention FROM ruststream_internal.queue AS q WHERE q.relation = u.queue),
 			m.kinds = '{checked}' OR m.kinds = '{checked,cursor}' AS is_current
 		FROM ruststream_internal.subscription AS u JOIN origin USING (database, catalog, system_identifier)
 			CROSS JOIN LATERAL (SELECT ARRAY(SELECT o.kind FROM ruststream_internal.memo AS o
@@ -351,7 +350,11 @@ BEGIN
 			END IF;
 			IF s.is_current THEN
 				EXECUTE 'SELECT ruststream_internal.poll_' || s.id || '($1)' INTO is_due USING s.path;
-				is_due := is_due OR s.retention IS NOT NULL AND ruststream_internal.prune_is_due(s.id);
+			END IF;
+			-- An upgrade may have locked the table of queues, so read it inside this block.
+			IF NOT is_due THEN
+				is_due := EXISTS (SELECT FROM ruststream_internal.queue AS q
+					WHERE q.relation = s.queue AND q.retention IS NOT NULL) AND ruststream_internal.prune_is_due(s.id);
 			END IF;
 		EXCEPTION
 			WHEN lock_not_available THEN
