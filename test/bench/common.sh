@@ -1,4 +1,4 @@
-# What test/bench/changes, cpu, derive and history share.  Source script/lib.sh first.  measure_join needs the array JOIN_SIZES.
+# Functions that several benchmarks share.  Source script/lib.sh first.  measure_join needs the array JOIN_SIZES.
 # shellcheck shell=bash
 
 # Build the extension, and start a server with the role bench.
