@@ -92,9 +92,14 @@ class _Run:
             return attempt, True
         deliveries.log_failure(delivery, error)
         async with self.adapter.connection() as connection:
-            return attempt, await deliveries.fail(
-                self.adapter, connection, subscription, delivery, error
-            )
+            try:
+                return attempt, await deliveries.fail(
+                    self.adapter, connection, subscription, delivery, error
+                )
+            except Exception as second:
+                if deliveries.sqlstate(second) != deliveries.LEASE_LOST:
+                    raise
+                return attempt, True  # A cancel or another claim has taken the task.
 
     async def count(self, attempt: Attempt, has_ended: bool) -> None:
         """Record the end of an attempt, and prepare its retry."""
