@@ -54,9 +54,6 @@ def test_each_failure_is_recorded(db, work, form):
 def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
     monkeypatch.setattr(pg_ruststream.tasks, "finders", [sys.exit])
 
-    def cancel(items):
-        raise asyncio.CancelledError
-
     async def leave():
         sys.exit()
 
@@ -64,13 +61,13 @@ def test_an_exit_does_not_stop_the_worker(db, work, monkeypatch):
     async def in_subtask(connection):
         await asyncio.gather(leave())
 
-    @pg_ruststream.task(queue="slow", prepare=cancel, max_attempts=1)
-    def in_prepare(connection, result):
-        pass
+    @pg_ruststream.task(queue="slow", max_attempts=1)
+    async def cancelled():
+        raise asyncio.CancelledError
 
     work()
     in_subtask.enqueue(db.connection)
-    in_prepare.enqueue(db.connection)
+    cancelled.enqueue(db.connection)
     db.until(lambda: (db.groups(), db.dead()) == ([], ["default", "slow"]))
     pg_ruststream.Task(function=print, name="script").enqueue(db.connection)
     db.until(lambda: "called exit" in "".join(db.failures()))
@@ -135,7 +132,9 @@ def test_one_function_does_not_replace_another(db):
 
 def test_an_older_worker_does_not_use_up_the_only_attempt(db, work, url):
     pg_ruststream.queue(retry_delay="1 ms", max_attempts=10)
-    once = pg_ruststream.task(max_attempts=1)(lambda c: c.execute(INSERT, [1]))
+    once = pg_ruststream.task(max_attempts=1)(
+        lambda connection: connection.execute(INSERT, [1])
+    )
     pg_ruststream.apply(url)
     once.enqueue(db.connection)
     db.execute(

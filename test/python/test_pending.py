@@ -43,6 +43,21 @@ def test_retries_undo_their_writes_and_do_not_wait(db, connection):
     )
 
 
+def test_begin_and_snooze(db, connection):
+    @pg_ruststream.task(max_attempts=1)
+    def late(n):
+        if n:
+            pg_ruststream.begin().execute(INSERT, [n])
+        if n == 2:
+            raise pg_ruststream.Snooze(3600)
+
+    pg_ruststream.apply(connection)
+    late.enqueue_many(connection, [(0,), (1,), (2,)])
+    assert pg_ruststream.run_pending(connection) == 2
+    assert db.done() == [1]
+    assert db.tasks("outcome") == ["completed", "completed", None]
+
+
 def test_a_queue_that_was_not_applied_takes_no_task(db, connection):
     pg_ruststream.apply(connection)
     late = pg_ruststream.task(queue="late")(print)
@@ -107,7 +122,7 @@ def test_a_task_that_does_not_run_is_never_acked(db, connection):
     def rollback(connection):
         raise psycopg.Rollback
 
-    functions = [coroutine, generator, rollback, lambda c: coroutine(c)]
+    functions = [coroutine, generator, rollback, lambda: coroutine(None)]
     registered = [pg_ruststream.task(max_attempts=1)(f) for f in functions]
     pg_ruststream.apply(connection)
     for task in [*registered, pg_ruststream.Task(function=print, name="unknown")]:

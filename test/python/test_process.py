@@ -12,6 +12,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from conftest import PATIENCE
 
 import pg_ruststream
 
@@ -80,9 +81,17 @@ def enqueue(db, first, last, task="insert", queue="default"):
     )
 
 
-def test_a_task_that_crashes_its_worker_becomes_a_dead_letter(db, worker):
-    enqueue(db, 0, 20)
-    assert [worker().wait(), worker().wait()] == [9, 9]
+@pytest.mark.parametrize("concurrency", ["1", "30"])
+def test_only_the_task_that_crashes_its_worker_becomes_dead(db, worker, concurrency):
+    enqueue(db, 1, 3)
+    enqueue(db, 0, 0)
+    enqueue(db, 4, 20)
+    # The later tasks cannot finish before a crash.
+    db.execute("SELECT pg_advisory_lock(n) FROM generate_series(4, 20) AS n")
+    for _ in range(2):
+        assert worker("--concurrency", concurrency).wait(PATIENCE) == 9
+        db.until(lambda: not db.tasks("id", "locked_until > now()"))
+    db.execute("SELECT pg_advisory_unlock_all()")
     worker()
     db.until(EMPTY)
     assert db.done() == list(range(1, 21))
@@ -92,7 +101,7 @@ def test_a_task_that_crashes_its_worker_becomes_a_dead_letter(db, worker):
 
 def test_signals(db, worker):
     def signalled():
-        process = worker(stderr=subprocess.PIPE)
+        process = worker("--concurrency", "1", stderr=subprocess.PIPE)
         db.until(RUNNING)
         process.terminate()
         assert any(b"finishing" in line for line in process.stderr)

@@ -60,6 +60,7 @@ def test_a_handler_that_ends_its_transaction_fails_once(db, work, form):
             connection.execute("ROLLBACK")
             with connection.transaction():
                 pass
+            connection.execute(INSERT, [-1])
         else:
             connection.execute(way)
 
@@ -114,14 +115,12 @@ def test_a_failed_commit_is_a_failure_of_the_locked_row(db, work):
     assert ["at commit" in message for message in db.failures()] == [True]
 
 
-def test_only_a_few_failures_are_logged(db, work, caplog):
-    failing = pg_ruststream.task(max_attempts=1)(lambda connection: 1 / 0)
+def test_each_failure_is_logged_with_name_and_id(db, work, caplog):
+    failing = pg_ruststream.task(name="divide", max_attempts=1)(lambda: 1 / 0)
     work()
-    for _ in range(8):
-        failing.enqueue(db.connection)
-    db.until(lambda: "further failures are not logged" in caplog.text)
+    ids = failing.enqueue_many(db.connection, [()] * 8)
     db.until(EMPTY)
-    assert len(re.findall(r"task \d+ of default failed", caplog.text)) <= 5
+    assert re.findall(r"task (\d+) \(divide\) of default failed", caplog.text) == ids
     assert len(db.failures()) == 8
 
 
@@ -267,7 +266,7 @@ def test_reconnects_and_waits_on_one_connection(db, work, url):
 
 @pytest.mark.long
 @pytest.mark.parametrize("edition", ["extension"], indirect=True)
-def test_prepare_on_a_derived_table(db, work):
+def test_slow_work_on_a_derived_table(db, work):
     db.execute(
         """
         CREATE TABLE film (id int PRIMARY KEY, title text);
@@ -284,55 +283,20 @@ def test_prepare_on_a_derived_table(db, work):
         """
     )
     db.until("(SELECT count(*) = 5 FROM vector)")
-    batches = []
 
-    def model(rows):
-        batches.append(len(rows))
-        if len(batches) == 1:
+    @pg_ruststream.handler("embed")
+    def store(row):
+        if row["title"] == "x":
             # No row is locked, so a title can change.  Its old result must not stay.
             db.execute("UPDATE film SET title = 'seventy' WHERE id = 1")
             db.until("(SELECT title = 'seventy' FROM vector WHERE id = 1)")
-        return [len(row["title"]) for row in rows]
-
-    @pg_ruststream.handler("embed", prepare=model, batch=10)
-    def store(connection, row, size):
-        connection.execute("UPDATE vector SET size=%s WHERE id=%s", [size, row["id"]])
+        pg_ruststream.begin().execute(
+            "UPDATE vector SET size = %s WHERE id = %s", [len(row["title"]), row["id"]]
+        )
 
     work()
     db.until("(SELECT count(processed_at) = 5 FROM vector)")
     assert db.column("SELECT size FROM vector ORDER BY id") == [7, 2, 3, 4, 5]
-    assert max(batches) > 1
-
-
-@pytest.mark.long
-def test_one_bad_item_does_not_fail_its_batch(db, work, url):
-    async def model(items):
-        return [6 // item["n"] for item in items]
-
-    @pg_ruststream.task(prepare=model, batch=10, max_attempts=1)
-    def store(connection, result, n):
-        connection.execute(INSERT, [result])
-
-    pg_ruststream.apply(url)
-    for n in range(3):
-        store.enqueue(db.connection, n=n)
-    work()
-    db.until(EMPTY)
-    assert (db.done(), db.dead()) == ([3, 6], ["default"])
-
-
-@pytest.mark.long
-def test_a_timeout_releases_the_whole_batch(db, work, url):
-    gate = threading.Event()
-    task = pg_ruststream.task(prepare=list, batch=2, timeout=0.2, max_attempts=1)
-    hang = task(lambda connection, result: gate.wait())
-    pg_ruststream.apply(url)
-    hang.enqueue(db.connection)
-    hang.enqueue(db.connection)
-    work()
-    db.until(EMPTY)
-    gate.set()
-    assert db.dead() == ["default"] * 2
 
 
 def test_a_worker_replaces_read_only_connections(db, work):
@@ -350,7 +314,7 @@ def test_a_worker_replaces_read_only_connections(db, work):
         await connection.execute("SET default_transaction_read_only = on")
 
     work()
-    demote.enqueue(db.connection)
+    demote.enqueue_many(db.connection, [(), ()])
     db.until(lambda: seen and seen[0].closed)
     for n in range(3):
         demote_async.enqueue(db.connection, n)

@@ -1,0 +1,322 @@
+"""Many tasks on few connections: slots, the pool, sets of leases, cancel and shutdown."""
+
+import asyncio
+import threading
+
+import psycopg
+import pytest
+from conftest import PATIENCE
+
+import pg_ruststream
+from pg_ruststream import begin, begin_async, task
+
+pytestmark = pytest.mark.long
+
+INSERT = "INSERT INTO done VALUES (%s)"
+EMPTY = "NOT EXISTS (SELECT FROM ruststream_tasks.task WHERE processed_at IS NULL)"
+SESSIONS = "FROM pg_stat_activity WHERE application_name = 'worker'"
+
+
+class Gate(threading.Event):
+    """Holds tasks back, and lists those that have arrived."""
+
+    def __init__(self):
+        super().__init__()
+        self.arrived = []
+
+    async def enter(self):
+        self.arrived.append(pg_ruststream.delivery())
+        while not self.is_set():
+            await asyncio.sleep(0.02)
+
+
+@pytest.fixture
+def gate(work):
+    """Provide a gate that opens before the workers stop, also if the test fails."""
+    gate = Gate()
+    yield gate
+    gate.set()
+
+
+def test_waiting_tasks_need_no_connection_or_thread(db, work, url, gate):
+    waiting = task(gate.enter)
+    threads = threading.active_count()
+    work(f"{url} application_name=worker", concurrency=200)
+    waiting.enqueue_many(db.connection, [()] * 230)
+    db.until(lambda: len(gate.arrived) == 200)
+    assert db.column(f"SELECT count(*) {SESSIONS}")[0] <= 3
+    assert threading.active_count() <= threads + 4
+    assert len(db.tasks("id", "locked_until IS NULL AND attempt = 1")) == 30
+    gate.set()
+    db.until(EMPTY)
+    assert len(gate.arrived) == 230
+    # The rows of one ack have the same xmin.
+    assert len(set(db.tasks("xmin::text"))) < 60
+
+
+def test_all_kinds_of_tasks_share_the_pool(db, work, url, gate):
+    db.execute("SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL)")
+    note = "INSERT INTO done SELECT pg_backend_pid() FROM pg_sleep(0.01)"
+    pg_ruststream.handler("q")(lambda row: begin().execute(note))
+    plain = task(name="plain")(lambda: begin().execute(note))
+
+    @task(timeout=0.1, max_attempts=1)
+    def hang(connection):
+        gate.wait()
+
+    @task
+    async def awaited():
+        first, second = await asyncio.gather(begin_async(), begin_async())
+        assert first is second
+        await first.execute(note)
+
+    work(f"{url} application_name=worker", concurrency=30, pool_size=2)
+    hang.enqueue_many(db.connection, [()] * 3)
+    db.until(EMPTY)
+    # The threads still hang in the first pass, and return before the second.
+    for total in 30, 60:
+        with db.connection.transaction():
+            db.execute("INSERT INTO q (payload) SELECT '1' FROM generate_series(1, 10)")
+            plain.enqueue_many(db.connection, [()] * 10)
+            awaited.enqueue_many(db.connection, [()] * 10)
+        db.until(f"count(*) = {total} FROM done")
+        gate.set()
+    assert len(set(db.done())) == 2
+    assert db.column(f"SELECT count(*) {SESSIONS}")[0] <= 2 + 3
+    assert len(db.failures()) == 3
+
+
+def test_waiting_for_the_pool_does_not_count_for_the_timeout(db, work, gate):
+    @task
+    async def holder(connection):
+        await gate.enter()
+
+    @task(timeout=1, max_attempts=1)
+    async def patient(connection):
+        await connection.execute(INSERT, [1])
+
+    clock = task(timeout=1.3, max_attempts=1)(gate.enter)
+    work(concurrency=3, pool_size=1)
+    for each in holder, patient, clock:
+        each.enqueue(db.connection)
+    db.until(db.dead)
+    gate.set()
+    db.until(EMPTY)
+    assert db.tasks("outcome") == ["completed", "completed", "dead"]
+
+
+def test_queues_share_the_slots(db, work, url, gate):
+    kinds = [task(name=name, queue=name)(gate.enter) for name in "abc"]
+    pg_ruststream.apply(url)
+    for each in kinds:
+        each.enqueue_many(db.connection, [()] * 9)
+    work(concurrency=6)
+    db.until(lambda: len(gate.arrived) == 6)
+    assert sorted(each.subscription for each in gate.arrived) == list("aabbcc")
+
+
+def test_neither_a_busy_nor_a_broken_queue_stops_another(db, work, caplog):
+    @task
+    def endless(connection):
+        connection.execute(INSERT, [1])
+        endless.enqueue(connection)
+
+    pg_ruststream.queue("broken")
+    rare = task(queue="rare")(lambda: begin().execute(INSERT, [2]))
+    work()
+    endless.enqueue(db.connection)
+    db.until(db.done)
+    db.execute("SELECT ruststream.unsubscribe('broken')")
+    db.until(lambda: "cannot serve broken" in caplog.text)
+    rare.enqueue(db.connection)
+    db.until(lambda: 2 in db.done())
+
+
+def test_a_locked_lost_or_refused_row_does_not_harm_its_set(db, work, url, gate):
+    pg_ruststream.queue(lease="3 s")
+    waiting = task(max_attempts=1)(gate.enter)
+    work(concurrency=5)
+    db.execute(
+        "ALTER TABLE ruststream_tasks.task ADD CHECK (id <> 3 OR outcome <> 'completed')"
+    )
+    waiting.enqueue_many(db.connection, [()] * 5)
+    db.until(lambda: len(gate.arrived) == 5)
+    with psycopg.connect(url) as other:
+        other.execute("SELECT FROM ruststream_tasks.task WHERE id = 1 FOR UPDATE")
+        assert pg_ruststream.cancel(db.connection, 2)
+        [old] = db.tasks("locked_until", "id = 5")
+        db.until(lambda: db.tasks("locked_until", "id = 5") > [old])
+        gate.set()
+        expected = [None, "cancelled", "dead", "completed", "completed"]
+        db.until(lambda: db.tasks("outcome") == expected)
+    db.until(EMPTY)
+    assert (db.tasks("outcome", "id = 1"), len(gate.arrived)) == (["completed"], 5)
+
+
+def test_an_ack_waits_for_the_extension_of_its_lease(db, work, gate):
+    pg_ruststream.queue(lease="3 s")
+
+    @task(max_attempts=1)
+    async def insert(connection):
+        await connection.execute(INSERT, [1])
+        await gate.enter()
+
+    work()
+    db.execute(
+        """
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN PERFORM pg_sleep(0.5); RETURN NEW; END';
+        CREATE TRIGGER slow BEFORE UPDATE ON ruststream_tasks.task FOR EACH ROW
+            WHEN (NEW.locked_until > OLD.locked_until) EXECUTE FUNCTION slow()
+        """
+    )
+    insert.enqueue(db.connection)
+    db.until(
+        "count(*) > 0 FROM pg_stat_activity"
+        " WHERE wait_event = 'PgSleep' AND query ~ 'ruststream.extend'"
+    )
+    gate.set()
+    db.until(EMPTY)
+    assert (db.done(), db.failures()) == ([1], [])
+
+
+def test_snooze_is_no_attempt(db, work, caplog):
+    attempts = []
+
+    @task(max_attempts=1)
+    def poll(connection):
+        attempts.append(pg_ruststream.delivery().attempt)
+        connection.execute(INSERT, [len(attempts)])
+        if len(attempts) < 3:
+            raise pg_ruststream.Snooze(0.01)
+
+    work()
+    poll.enqueue(db.connection)
+    db.until(EMPTY)
+    assert (attempts, db.done(), db.failures()) == ([1, 1, 1], [3], [])
+    assert "failed" not in caplog.text
+
+
+@pytest.mark.parametrize("retention", ["0", "1 day"])
+def test_cancel_stops_a_coroutine_long_before_an_extension(db, work, gate, retention):
+    pg_ruststream.retention(retention)
+    pg_ruststream.queue(lease="1 day")
+    stopped = []
+
+    @task
+    async def slow(connection, n):
+        await connection.execute(INSERT, [n])
+        try:
+            await gate.enter()
+        except asyncio.CancelledError:
+            stopped.append(n)
+
+    work(concurrency=2)
+    first, _ = slow.enqueue_many(db.connection, [(1,), (2,)])
+    db.until(lambda: len(gate.arrived) == 2)
+    assert pg_ruststream.cancel(db.connection, first)
+    db.until(lambda: stopped)
+    gate.set()
+    db.until(EMPTY)
+    assert (stopped, db.done(), db.failures()) == ([1], [2], [])
+
+
+def test_a_subtask_cannot_begin_after_its_task(db, work, gate):
+    strays = []
+
+    async def stray():
+        await gate.enter()
+        await begin_async()
+
+    @task
+    async def parent():
+        strays.append(asyncio.create_task(stray()))
+
+    work()
+    parent.enqueue(db.connection)
+    db.until(EMPTY)
+    gate.set()
+    db.until(strays[0].done)
+    assert "already ended" in str(strays[0].exception())
+
+
+def test_a_stopping_worker_extends_and_acks_but_does_not_claim(db, url, gate):
+    pg_ruststream.queue(lease="1 s")
+    waiting = task(gate.enter)
+    pg_ruststream.apply(url)
+    waiting.enqueue_many(db.connection, [()] * 3)
+    worker = pg_ruststream.Worker(f"{url} application_name=worker", concurrency=2)
+    thread = threading.Thread(target=worker.run, daemon=True)
+    thread.start()
+    db.until(lambda: len(gate.arrived) == 2)
+    worker.stop()
+    old = db.tasks("locked_until")
+    db.until(lambda: db.tasks("locked_until") != old)
+    gate.set()
+    thread.join(PATIENCE)
+    assert db.tasks("outcome") == ["completed", "completed", None]
+    assert db.tasks("attempt", "outcome IS NULL") == [1]
+    db.until(f"count(*) = 0 {SESSIONS}")
+
+
+@pytest.fixture
+def demote(db):
+    """Provide a function that makes the open sessions read-only, but not the new ones."""
+    setting = "default_transaction_read_only"
+    with psycopg.connect(dbname="postgres", autocommit=True) as admin:
+
+        def demote():
+            db.execute(f"SET {setting} = off")
+            admin.execute(f"ALTER ROLE ALL SET {setting} = off")
+            admin.execute(f"ALTER SYSTEM SET {setting} = on")
+            admin.execute("SELECT pg_reload_conf()")
+            db.until(lambda: admin.execute(f"SHOW {setting}").fetchone() == ("on",))
+
+        yield demote
+        admin.execute(f"ALTER SYSTEM RESET {setting}")
+        admin.execute("SELECT pg_reload_conf()")
+        db.until(lambda: admin.execute(f"SHOW {setting}").fetchone() == ("off",))
+        admin.execute(f"ALTER ROLE ALL RESET {setting}")
+
+
+@pytest.mark.parametrize("event", ["restart", "failover"])
+def test_running_tasks_outlive_the_sessions(db, work, url, gate, demote, event):
+    @task(max_attempts=1)
+    async def insert(n, waits):
+        if waits:
+            await gate.enter()
+        if n:
+            await (await begin_async()).execute(INSERT, [n])
+
+    work(f"{url} application_name=worker", concurrency=4)
+    insert.enqueue_many(db.connection, [(0, True), (1, True), (2, False), (3, False)])
+    db.until(lambda: db.done() == [2, 3])
+    old = set(db.column(f"SELECT pid {SESSIONS} AND query ~ '^CALL'"))
+    if event == "restart":
+        db.execute(f"SELECT pg_terminate_backend(pid, 10000) {SESSIONS}")
+    else:
+        demote()
+    gate.set()
+    insert.enqueue(db.connection, 4, False)
+    db.until(EMPTY)
+    assert (db.done(), db.failures()) == ([1, 2, 3, 4], [])
+    db.until(lambda: old.isdisjoint(db.column(f"SELECT pid {SESSIONS}")))
+
+
+def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
+    statements = []
+
+    def execute(connection, query, values):
+        statements.append(query)
+        return pg_ruststream.adapters.execute(connection, query, values)
+
+    def count(function):
+        return sum(f"ruststream.{function}(" in each for each in statements)
+
+    monkeypatch.setattr("pg_ruststream.sessions.execute", execute)
+    monkeypatch.setattr("pg_ruststream.dispatcher._WAIT", 0.3)
+    for number in range(10):
+        pg_ruststream.queue(f"queue{number}")
+    work()
+    db.until(lambda: count("wait") >= 3)
+    assert count("claim") <= 10 + count("wait")
