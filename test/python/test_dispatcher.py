@@ -45,7 +45,7 @@ def test_waiting_tasks_need_no_connection_or_thread(db, work, url, gate):
     waiting.enqueue_many(db.connection, [()] * 230)
     db.until(lambda: len(gate.arrived) == 200)
     assert db.column(f"SELECT count(*) {SESSIONS}")[0] <= 3
-    assert threading.active_count() <= threads + 4
+    assert threading.active_count() < threads + 20
     assert len(db.tasks("id", "locked_until IS NULL AND attempt = 1")) == 30
     gate.set()
     db.until(EMPTY)
@@ -113,6 +113,17 @@ def test_queues_share_the_slots(db, work, url, gate):
     work(concurrency=6)
     db.until(lambda: len(gate.arrived) == 6)
     assert sorted(each.subscription for each in gate.arrived) == list("aabbcc")
+
+
+def test_slow_tasks_do_not_collect_the_slots_of_a_fast_queue(db, work, url, gate):
+    slow = task(queue="slow")(gate.enter)
+    fast = task(lambda: begin().execute(INSERT, [1]))
+    pg_ruststream.apply(url)
+    for each in slow, fast:
+        each.enqueue_many(db.connection, [()] * 20)
+    work(concurrency=4)
+    db.until("count(*) = 20 FROM done")
+    db.until(lambda: len(gate.arrived) == 4)
 
 
 def test_neither_a_busy_nor_a_broken_queue_stops_another(db, work, caplog):

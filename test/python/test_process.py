@@ -213,3 +213,5 @@ def test_the_documentation(db, python, tmp_path):
     python(*work.split())
     db.until("(SELECT count(*) = 1 FROM invoice)")
     db.until("(SELECT size = 5 FROM note)")
+    pg_ruststream.Task(function=print, name="shop.charge").enqueue(db.connection, 8)
+    db.until("(SELECT count(*) = 2 FROM invoice)")

@@ -110,7 +110,7 @@ def test_a_failed_commit_is_a_failure_of_the_locked_row(db, work):
             )
 
     work(concurrency=1)
-    db.until("(SELECT array_agg(attempt) FROM q) = '{2}'")
+    db.until("(SELECT array_agg(attempt) FROM q WHERE outcome IS NULL) = '{2}'")
     assert db.done() == [1]
     assert ["at commit" in message for message in db.failures()] == [True]
 

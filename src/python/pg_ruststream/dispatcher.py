@@ -21,7 +21,7 @@ import psycopg
 from . import results
 from .adapters import AsyncAdapter
 from .attempts import Attempt
-from .deliveries import LOCKED, Subscription, log, sqlstate
+from .deliveries import LOCKED, Subscription, label, log, sqlstate
 from .executor import Executor, Job
 from .leases import Lease, Leases
 from .locked import LockedQueue
@@ -62,7 +62,7 @@ class Dispatcher:
 
         # With row locks, each slot claims for itself, and one per queue at a time.
         self.locked: dict[str, LockedQueue] = {}
-        self.locked_slots = 0
+        self.locked_slots: Counter[str] = Counter()
         self.claiming: set[str] = set()
 
         self.latest: set[Lease] = set()  # the running tasks of the last round
@@ -119,7 +119,7 @@ class Dispatcher:
                 time.sleep(RETRY_DELAY)
 
     def busy_slots(self) -> int:
-        return len(self.leases.running) + self.locked_slots
+        return len(self.leases.running) + self.locked_slots.total()
 
     def free_slots(self) -> int:
         # A suspect is the only task of its round, and no other starts beside it.
@@ -145,7 +145,9 @@ class Dispatcher:
         if self.is_stopping and not self.busy_slots() and not self.leases.finished:
             return 0
         can_claim = self.due and self.free_slots()
-        if not can_claim and all(lease.settle_at for lease in self.leases.finished):
+        # A settlement that has met a lock has a time, and waits for a tick.
+        can_settle = any(not lease.settle_at for lease in self.leases.finished)
+        if not can_claim and not can_settle:
             return math.inf
         return self.round_at + _LINGER if self.latest else 0
 
@@ -234,11 +236,17 @@ class Dispatcher:
             self.executor.start([self.job(lease) for lease in claimed])
 
     def claim_in_turns(self) -> list[Lease]:
-        """Share the free slots among the due queues."""
+        """Share the free slots among the due queues.
+
+        The queue with the fewest slots comes first.  With mere turns, the queue with
+        the slowest tasks would collect all slots.
+        """
         claimed: list[Lease] = []
+        slots = Counter(lease.subscription.name for lease in self.leases.running)
+        slots += self.locked_slots
         while self.due:
             free = min(self.free_slots(), _MAX_ROUND) - len(claimed)
-            name = next(name for name in self.turns if name in self.due)
+            name = min((n for n in self.turns if n in self.due), key=lambda n: slots[n])
             is_single = self.single_claims[name] > 0
             if free <= 0 or (is_single and claimed):
                 break
@@ -249,7 +257,9 @@ class Dispatcher:
             if is_single:
                 self.single_claims[name] -= 1
                 return self.claim(name, 1)
-            found = self.claim(name, min(math.ceil(free / len(self.due)), _MAX_CLAIM))
+            share = math.ceil((free + sum(slots[n] for n in self.due)) / len(self.due))
+            found = self.claim(name, min(share - slots[name], free, _MAX_CLAIM))
+            slots[name] += len(found)
             # The leases of a crashed process expire together.  If their last attempts
             # ran together too, one task would make all of them dead.
             if any(lease.is_suspect for lease in found):
@@ -281,8 +291,9 @@ class Dispatcher:
         return Job(lease.attempt.is_async, lease.attempt.run, on_end)
 
     def on_return(self, lease: Lease, error: BaseException | None) -> None:
-        if error is not None:
-            lease.attempt.abort(error)  # If it is still open, the handler has not run.
+        # If the attempt is still open, the error has kept the handler from running.
+        if error is not None and not lease.attempt.abort(error):
+            log.warning("after %s: %r", label(lease.delivery), error)
         self.leases.finish(lease)
         self.latest.discard(lease)
         # The end of a task can release the next one of its partition key.
@@ -303,7 +314,7 @@ class Dispatcher:
             self.mark_due(name)
 
         def on_end(error: BaseException | None) -> None:
-            self.locked_slots -= 1
+            self.locked_slots[name] -= 1
             if error is not None:
                 self.skip(name, error)
             if has_claimed:
@@ -317,5 +328,5 @@ class Dispatcher:
 
         self.due.remove(name)
         self.claiming.add(name)
-        self.locked_slots += 1
+        self.locked_slots[name] += 1
         self.executor.start([Job(queue.is_async, deliver, partial(self.post, on_end))])
