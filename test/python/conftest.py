@@ -1,5 +1,6 @@
 """Fixtures for python.pl: a database of each edition on the server in PGHOST."""
 
+import asyncio
 import os
 import threading
 import time
@@ -122,3 +123,55 @@ def work(db, url):
         worker.stop()
         thread.join(PATIENCE)
         assert not thread.is_alive()
+
+
+class Stack:
+    """One of the ways in which a task reaches the database."""
+
+    def __init__(self, name, edition):
+        self.driver = name.split("-")[-1]
+        self.is_async = name.startswith("Async")
+        self.has_session = "Session" in name
+        self.dbname = f"python_{edition}"
+
+    def database(self, host="", **options):
+        """Return the argument for Worker.  Only the long run imports SQLAlchemy."""
+        if not self.has_session:
+            return f"postgresql://app@{host}/{self.dbname}"
+        from sqlalchemy import create_engine
+        from sqlalchemy.ext.asyncio import create_async_engine
+
+        create = create_async_engine if self.is_async else create_engine
+        return create(f"postgresql+{self.driver}://app@{host}/{self.dbname}", **options)
+
+    def inserter(self, inside=lambda: None, before=lambda: None):
+        """Return a task that calls `before`, inserts its argument, and calls `inside`."""
+        from sqlalchemy import text
+
+        sql = text if self.has_session else str
+
+        def insert(n):
+            before()
+            pg_ruststream.begin().execute(sql(f"INSERT INTO done VALUES ({n})"))
+            inside()
+
+        async def insert_async(n):
+            await asyncio.to_thread(before)
+            connection = await pg_ruststream.begin_async()
+            await connection.execute(sql(f"INSERT INTO done VALUES ({n})"))
+            await asyncio.to_thread(inside)
+
+        return pg_ruststream.task(insert_async if self.is_async else insert)
+
+
+@pytest.fixture(
+    params=[
+        "Connection-psycopg",
+        "AsyncConnection-psycopg",
+        "Session-psycopg",
+        "AsyncSession-psycopg",
+        "AsyncSession-asyncpg",
+    ]
+)
+def stack(request, edition):
+    return Stack(request.param, edition)

@@ -158,7 +158,7 @@ class Tasks(TestCase):
 
     def test_task_of_the_library_is_part_of_the_transaction(self):
         with patch.dict(tasks.tasks):
-            own = pg_ruststream.task(name="own")(lambda _, text: write.call(text))
+            own = pg_ruststream.task(name="own")(lambda text: write.call(text))
             with transaction.atomic():
                 own.enqueue(connection, "undone")
                 transaction.set_rollback(True)

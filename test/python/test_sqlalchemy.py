@@ -40,8 +40,8 @@ def test_worker(db, orm, work):
     commit = pg_ruststream.task(lambda session: session.connection().commit())
     work(engine)
     with engine.connect() as connection:
-        with pytest.raises(TypeError, match="pass an Engine"):
-            pg_ruststream.Worker(connection)
+        with pytest.raises(TypeError, match="a URL or an Engine"):
+            pg_ruststream.Worker(connection).run()
         insert.enqueue(connection, 10)
         connection.rollback()
         commit.enqueue(connection)

@@ -52,6 +52,9 @@ def _is_refused_commit(error: BaseException) -> bool:
 class Adapter(ABC):
     """The connections of a framework.  All threads of a worker share one adapter."""
 
+    #: If true, the adapter enforces pool_size, and the worker does not.
+    has_own_limit = False
+
     @abstractmethod
     def connection(self) -> AbstractContextManager[Any]:
         """Lend a psycopg connection to this thread, usually for one task.
@@ -224,7 +227,7 @@ def adapt(database: Any) -> Adapter:
     if isinstance(database, psycopg.Connection):
         return Given(database)
     if is_sqlalchemy(database):
-        from .sqlalchemy import SQLAlchemy
+        from . import sqlalchemy
 
-        return SQLAlchemy(database)
+        return sqlalchemy.adapt(database)
     raise TypeError(f"{database!r} is not a synchronous connection")

@@ -10,9 +10,9 @@ import inspect
 import math
 import threading
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any
 
@@ -35,7 +35,15 @@ _OPEN_GUARD = (
 _CLOSE_GUARD = "CLOSE ruststream_guard"
 _NO_SUCH_CURSOR = "34000"
 
+# A task may wait for another service in its transaction.  Its own timeout limits that.
+_MAY_IDLE = "SET LOCAL idle_in_transaction_session_timeout = 0"
+
 _current: ContextVar["Attempt"] = ContextVar("the running task")
+
+
+def running() -> "Attempt | None":
+    """Return the attempt of the running handler, or None outside a handler."""
+    return _current.get(None)
 
 
 def delivery() -> Delivery:
@@ -58,6 +66,8 @@ def begin() -> Any:
 async def begin_async() -> Any:
     """Do the same as begin, in an async task.  Its subtasks get the same connection."""
     attempt = _current.get()
+    if attempt.begin_in_thread:
+        return await attempt.begin_in_thread()
     if attempt.is_blocking:
         raise TypeError("this task runs in a thread, so call begin()")
     return await attempt.begin()
@@ -88,7 +98,9 @@ class Attempt:
         self.extension: Future[None] | None = None  # pending while the lease changes
         self.connection: Any = None
         self.task: asyncio.Task[Any] | None = None
+        self.on_abort: Callable[[], None] | None = None
 
+        self.begin_in_thread: Callable[[], Awaitable[Any]] | None = None  # see hosting
         self.deadline = math.inf  # of the timeout, in time.monotonic
 
     async def run(
@@ -209,15 +221,35 @@ class Attempt:
         async with entered(self.beginning) if self.is_blocking else self.beginning:
             self.check_open()
             if self.connection is None:
-                # Waiting for the pool is not the task's fault, so its timeout pauses.
-                left, self.deadline = self.deadline - time.monotonic(), math.inf
-                try:
+                with self.untimed():
                     await self.open_transaction()
-                finally:
-                    self.deadline = time.monotonic() + left
                 manager = self.adapter.argument(self.connection)
                 self.argument = await self.session.enter_async_context(manager)
         return self.argument
+
+    @contextmanager
+    def untimed(self) -> Iterator[None]:
+        """Pause the timeout, because waiting for a pool is not the task's fault."""
+        left, self.deadline = self.deadline - time.monotonic(), math.inf
+        try:
+            yield
+        finally:
+            self.deadline = time.monotonic() + left
+
+    @contextmanager
+    def hosting(self, begin_in_thread: Callable[[], Awaitable[Any]]) -> Iterator[None]:
+        """Surround a coroutine whose queries run in the task's thread, as in Django.
+
+        An abort cancels the coroutine, and begin_async calls the given function.
+        """
+        with self.lock:
+            self.check_open()
+            self.task, self.begin_in_thread = asyncio.current_task(), begin_in_thread
+        try:
+            yield
+        finally:
+            with self.lock:
+                self.task = self.begin_in_thread = None
 
     async def open_transaction(self) -> None:
         async with AsyncExitStack() as stack:
@@ -261,7 +293,8 @@ class Attempt:
         try:
             async with self.adapter.transaction(connection):
                 show = "SHOW transaction_read_only"
-                [(read_only,)] = await self.adapter.run(connection, _OPEN_GUARD, show)
+                statements = _MAY_IDLE, _OPEN_GUARD, show
+                [(read_only,)] = await self.adapter.run(connection, *statements)
                 if read_only == "on":
                     # After a failover, only a new connection can reach the new primary.
                     is_useless = True
@@ -288,6 +321,11 @@ class Attempt:
                 raise TransactionEnded from error
             raise
 
+    @property
+    def can_stop(self) -> bool:
+        """Return true if the handler is a coroutine, which abort can cancel."""
+        return self.is_async or self.task is not None
+
     def check_open(self) -> None:
         if not self.is_open:
             raise RuntimeError("the task has already ended")
@@ -306,6 +344,12 @@ class Attempt:
                 self.extension = extension
             return self.is_open
 
+    def call_on_abort(self, function: Callable[[], None]) -> bool:
+        """Choose the function that abort calls.  Return false if it is too late."""
+        with self.lock:
+            self.on_abort = function
+            return not self.is_aborted
+
     def abort(self, error: BaseException) -> bool:
         """Close the attempt for the dispatcher.  Return false if the task was first."""
         with self.lock:
@@ -314,7 +358,9 @@ class Attempt:
             self.is_open, self.is_aborted, self.error = False, True, error
             if self.task:
                 self.task.get_loop().call_soon_threadsafe(self.task.cancel)
-            elif self.connection is not None:
+            if self.on_abort:
+                self.on_abort()
+            if self.connection is not None and self.is_blocking:
                 # Python cannot end a thread, so end its session.  Our lock keeps the
                 # thread from returning the connection to the pool meanwhile.
                 assert isinstance(self.adapter, Blocking)

@@ -29,12 +29,17 @@ class Executor:
     """
 
     def __init__(
-        self, adapter: Adapter, pool_size: int, loop: asyncio.AbstractEventLoop
+        self,
+        adapter: Adapter,
+        pool_size: int,
+        concurrency: int,
+        loop: asyncio.AbstractEventLoop,
     ) -> None:
         adapter.open(pool_size)
         self.adapter = adapter
         self.async_adapter = adapter.for_async()
-        self.permits = Permits(pool_size)
+        # With two limits, tasks could hold one each, and wait for the other.
+        self.permits = Permits(concurrency if adapter.has_own_limit else pool_size)
         self.loop = loop
         self.tasks: set[asyncio.Task[None]] = set()
         self.jobs: SimpleQueue[Job | None] = SimpleQueue()

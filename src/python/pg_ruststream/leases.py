@@ -114,7 +114,7 @@ class Leases:
             self.search_at = now + _CANCEL_INTERVAL
             before = now - _CANCEL_INTERVAL / 2
             slow = (each for each in self.running if each.claimed_at < before)
-            for subscription, group in _grouped(s for s in slow if s.attempt.is_async):
+            for subscription, group in _grouped(s for s in slow if s.attempt.can_stop):
                 self.find_cancelled(subscription, group)
         extension: Future[None] = Future()
         try:
@@ -170,7 +170,7 @@ class Leases:
         if error.sqlstate == LEASE_LOST:
             # A thread continues in its slot, until its settlement fails.
             lease.extend_at = math.inf
-            if lease.attempt.is_async and lease.attempt.abort(error):
+            if lease.attempt.can_stop and lease.attempt.abort(error):
                 self.running.remove(lease)
                 _log_loss(lease)
             return

@@ -9,10 +9,12 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any
 
 import psycopg
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 from psycopg_pool import ConnectionPool, PoolTimeout
 
 from .adapters import OPTIONS, Adapter, AsyncAdapter, Blocking
+from .network import keep_alive, with_connect_timeout
 
 # A task waits for an unreachable server in short tries, because the pool's own backoff
 # would grow to minutes.
@@ -72,7 +74,7 @@ class Pooled(Adapter):
     """
 
     def __init__(self, url: str) -> None:
-        self.url = url
+        self.url = make_conninfo(**with_connect_timeout(conninfo_to_dict(url)))
         self.interrupted: set[Any] = set()
 
     def connect(self, **options: Any) -> psycopg.Connection[Any]:
@@ -82,6 +84,7 @@ class Pooled(Adapter):
         self.pool = ConnectionPool(
             self.url,
             kwargs=OPTIONS,
+            configure=lambda connection: keep_alive(connection.fileno()),
             min_size=0,
             max_size=pool_size,
             reconnect_timeout=_CONNECT_SECONDS,

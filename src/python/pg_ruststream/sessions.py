@@ -16,6 +16,7 @@ from psycopg.sql import quote
 
 from .adapters import OPTIONS, Adapter, execute
 from .deliveries import READ_ONLY, log
+from .network import keep_alive
 
 RETRY_DELAY = 0.5  # seconds after an error
 
@@ -39,6 +40,7 @@ class Session(Adapter):
     def connection(self) -> Iterator[Any]:
         if self.is_lost:
             self.current = self.adapter.connect(autocommit=True, **OPTIONS)
+            keep_alive(self.current.fileno())
         try:
             yield self.current
         except psycopg.Error as error:

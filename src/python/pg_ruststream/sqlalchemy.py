@@ -1,43 +1,144 @@
-"""The adapter for SQLAlchemy 2 with the driver psycopg.  Handlers get a Session."""
+"""The adapters for SQLAlchemy 2.  Handlers get a Session or an AsyncSession.
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+The driver begins a task's transaction, and the session uses only savepoints inside it.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from typing import Any
+from weakref import WeakSet
 
 import psycopg
-from sqlalchemy import Connection, Engine
+from psycopg.pq import Conninfo, TransactionStatus
+from sqlalchemy import Connection, Engine, event, exc
+from sqlalchemy.dialects.postgresql.psycopg import dialect as psycopg_dialect
 from sqlalchemy.orm import Session, scoped_session
 
-from .adapters import Adapter
+from . import attempts
+from .adapters import Adapter, AsyncAdapter
+from .deliveries import TransactionEnded, log, sqlstate
+from .network import keep_alive, with_connect_timeout
+
+_NO_SUCH_SAVEPOINT = "25P01", "3B001"
+
+_watched: WeakSet[Engine] = WeakSet()
+
+
+def adapt(bind: Any) -> Adapter:
+    """Return the adapter for an engine, a connection or a session."""
+    if isinstance(bind, Engine | Connection | Session | scoped_session):
+        return SQLAlchemy(bind)
+    return _OnlyAsync(bind)
+
+
+def _watch(engine: Engine) -> None:
+    """Keep stale connections from tasks, also from those that use the engine directly."""
+
+    def on_checkout(connection: Any, record: Any, proxy: Any) -> None:
+        try:
+            if not record.info.get("ruststream_keep_alive"):
+                keep_alive(_fileno(record.driver_connection))
+                record.info["ruststream_keep_alive"] = True
+            if attempts.running():
+                dialect.do_ping(connection)
+        except Exception as error:
+            raise exc.InvalidatePoolError from error  # The pool connects again.
+
+    dialect = engine.dialect
+    # The listener stays, because its removal is not safe while the engine is in use.
+    if engine not in _watched:
+        _watched.add(engine)
+        event.listen(engine, "checkout", on_checkout)
+
+
+def _fileno(connection: Any) -> int:
+    if isinstance(connection, psycopg.BaseConnection):
+        return connection.fileno()
+    # asyncpg has neither options for keepalives nor a public way to its socket.
+    return connection._transport.get_extra_info("socket").fileno()
+
+
+def _check_driver(bind: Any) -> None:
+    if bind.dialect.driver not in ("psycopg", "asyncpg"):
+        raise TypeError("the engine needs postgresql+psycopg or postgresql+asyncpg")
+
+
+def _pauses() -> Iterator[float]:
+    """Yield the seconds to sleep after each timeout of the pool, which may be zero."""
+    log.warning(
+        "the engine's pool is full: a task must close its sessions before begin"
+    )
+    while True:
+        yield 0.01
+
+
+def _flush(session: Session, transaction: Any) -> None:
+    """Write a handler's remaining changes, unless it has ended the transaction."""
+    if not transaction.is_active:
+        raise TransactionEnded
+    try:
+        session.commit()
+    except exc.DBAPIError as error:
+        if sqlstate(error) in _NO_SUCH_SAVEPOINT:
+            raise TransactionEnded from error
+        raise
 
 
 class SQLAlchemy(Adapter):
     """The pool of an Engine, or the transaction of a Session or a Connection."""
 
-    def __init__(self, bind: Engine | Connection | Session) -> None:
-        if "asyncio" in type(bind).__module__:
-            raise TypeError("pass a synchronous Session, for example with run_sync")
+    def __init__(self, bind: Any) -> None:
         self.bind = bind
         self.lent: dict[Any, Connection] = {}
+
+    def connect(self, **options: Any) -> psycopg.Connection[Any]:
+        if not isinstance(self.bind, Engine):
+            return super().connect()
+        _check_driver(self.bind)
+        # A copy of the pool has the engine's connect_args and events, but is never full.
+        proxy = self.bind.pool.recreate().connect()
+        connection = proxy.driver_connection
+        proxy.detach()
+        connection.commit()  # An event may have begun a transaction.
+        for name, value in options.items():
+            setattr(connection, name, value)
+        return connection
+
+    def open(self, pool_size: int) -> None:
+        _watch(self.bind)
 
     @contextmanager
     def connection(self) -> Iterator[Any]:
         if isinstance(self.bind, Engine):
-            with self.bind.connect() as outer:
-                # psycopg begins the transactions, so that it refuses a handler's commit.
-                outer.execution_options(isolation_level="AUTOCOMMIT")
-                yield from self.lend(outer)
-        elif isinstance(self.bind, Connection):
-            yield from self.lend(self.bind)
-        else:
-            self.bind.flush()
-            yield from self.lend(self.bind.connection())
+            with self.take() as outer:
+                outer.execution_options(isolation_level="READ COMMITTED")
+                with self.lend(outer) as inner:
+                    yield inner
+                    if not inner.closed:
+                        inner.commit()
+            return
+        outer = self.bind
+        if not isinstance(outer, Connection):
+            outer.flush()
+            outer = outer.connection()
+        with self.lend(outer) as inner:
+            yield inner
 
+    def take(self) -> Connection:
+        """Wait for the pool without a limit, because a timeout would cost an attempt."""
+        pauses = _pauses()
+        while True:
+            with suppress(exc.TimeoutError):
+                return self.bind.connect()
+            time.sleep(next(pauses))
+
+    @contextmanager
     def lend(self, outer: Connection) -> Iterator[Any]:
-        """Yield the psycopg connection inside a Connection."""
+        """Provide the psycopg connection inside a Connection."""
+        _check_driver(outer)
         inner = outer.connection.driver_connection
-        if not isinstance(inner, psycopg.Connection):
-            raise TypeError("the engine's URL must begin with postgresql+psycopg://")
         if not outer.in_transaction():
             outer.begin()
         self.lent[inner] = outer
@@ -45,14 +146,154 @@ class SQLAlchemy(Adapter):
             yield inner
         finally:
             del self.lent[inner]
-            if inner.closed:
+            if inner.closed and not outer.closed:
                 outer.invalidate()
 
     @contextmanager
     def argument(self, connection: Any) -> Iterator[Session]:
         outer = self.lent[connection]
-        with Session(outer, join_transaction_mode="create_savepoint") as session:
+        transaction = outer.get_transaction()
+        session = Session(outer, join_transaction_mode="create_savepoint")
+        try:
             yield session
-            session.commit()
+            _flush(session, transaction)
+        finally:
+            with suppress(exc.DBAPIError):  # It would hide the handler's error.
+                session.close()
         if isinstance(self.bind, Session | scoped_session):
             self.bind.expire_all()  # The test must see the handler's writes.
+
+    def interrupt(self, connection: Any) -> None:
+        # Free the place in the pool, unless the thread has already lost its connection.
+        with suppress(exc.InvalidRequestError):
+            self.lent[connection].detach()
+        super().interrupt(connection)
+
+
+class _OnlyAsync(Adapter):
+    """An AsyncEngine, an AsyncSession or an AsyncConnection, which no thread can use."""
+
+    def __init__(self, bind: Any) -> None:
+        self.bind = bind
+
+    def connection(self) -> Any:
+        raise TypeError(
+            f"{type(self.bind).__name__} serves only an async def and run_pending_async:"
+            " pass a URL or a synchronous Engine"
+        )
+
+    def connect(self, **options: Any) -> psycopg.Connection[Any]:
+        """Connect to the engine's URL, because the dispatcher has no event loop."""
+        if not hasattr(self.bind, "pool"):
+            return super().connect()
+        _check_driver(self.bind)
+        _, given = psycopg_dialect().create_connect_args(self.bind.url)
+        if "ssl" in given:  # asyncpg's name
+            given["sslmode"] = given["ssl"]
+        known = {option.keyword.decode() for option in Conninfo.get_defaults()}
+        parameters = {name: given[name] for name in known & given.keys()}
+        return psycopg.connect(**with_connect_timeout(parameters), **options)
+
+    def open(self, pool_size: int) -> None:
+        _watch(self.bind.sync_engine)
+
+    def for_async(self) -> AsyncAdapter:
+        bind = self.bind if hasattr(self.bind, "dialect") else self.bind.get_bind()
+        _check_driver(bind)
+        return (_Asyncpg if bind.dialect.driver == "asyncpg" else _Async)(self.bind)
+
+
+class _Async(AsyncAdapter):
+    """The counterpart of SQLAlchemy, for the driver psycopg."""
+
+    isolation_level = "READ COMMITTED"
+
+    def __init__(self, bind: Any) -> None:
+        self.bind = bind
+        self.is_session = not hasattr(bind, "dialect")
+        self.lent: dict[Any, Any] = {}
+
+    @asynccontextmanager
+    async def connection(self) -> AsyncIterator[Any]:
+        if hasattr(self.bind, "pool"):
+            async with aclosing(await self.take()) as outer:
+                await outer.execution_options(isolation_level=self.isolation_level)
+                await outer.begin()
+                async with self.lend(outer) as inner:
+                    yield inner
+                    if self.status(inner) == TransactionStatus.INTRANS:
+                        await outer.commit()
+            return
+        outer = self.bind
+        if self.is_session:
+            await outer.flush()
+            outer = await outer.connection()
+        # SQLAlchemy sends BEGIN only before a statement of its own.
+        await outer.exec_driver_sql("SELECT 1")
+        async with self.lend(outer) as inner:
+            yield inner
+
+    async def take(self) -> Any:
+        pauses = _pauses()
+        while True:
+            with suppress(exc.TimeoutError):
+                return await self.bind.connect()
+            await asyncio.sleep(next(pauses))
+
+    @asynccontextmanager
+    async def lend(self, outer: Any) -> AsyncIterator[Any]:
+        inner = (await outer.get_raw_connection()).driver_connection
+        self.lent[inner] = outer
+        try:
+            yield inner
+        finally:
+            del self.lent[inner]
+            if self.status(inner) == TransactionStatus.UNKNOWN and not outer.closed:
+                await outer.invalidate()
+
+    @asynccontextmanager
+    async def argument(self, connection: Any) -> AsyncIterator[Any]:
+        # This needs greenlet, which a synchronous application may lack.
+        from sqlalchemy.ext.asyncio import AsyncSession
+
+        outer = self.lent[connection]
+        transaction = outer.sync_connection.get_transaction()
+        # An AsyncSession cannot load an expired attribute when it is read.
+        session = AsyncSession(
+            outer, join_transaction_mode="create_savepoint", expire_on_commit=False
+        )
+        try:
+            yield session
+            await session.run_sync(_flush, transaction)
+        finally:
+            with suppress(exc.DBAPIError):  # It would hide the handler's error.
+                await session.close()
+        if self.is_session:
+            self.bind.expire_all()  # The test must see the handler's writes.
+
+    async def close(self) -> None:
+        """Close the idle connections before their loop ends.  The engine stays usable."""
+        await self.bind.dispose()
+
+
+class _Asyncpg(_Async):
+    # Otherwise SQLAlchemy would begin a second transaction inside the driver's.
+    isolation_level = "AUTOCOMMIT"
+
+    async def run(self, connection: Any, *statements: str) -> list[Any]:
+        *first, last = statements
+        if first:
+            await connection.execute(";".join(first))
+        # A statement without a name leaves nothing in the session of a pooler.
+        prepared = await connection.prepare(last, name="")
+        return [tuple(row) for row in await prepared.fetch()]
+
+    def status(self, connection: Any) -> TransactionStatus:
+        if connection.is_closed():
+            return TransactionStatus.UNKNOWN
+        if connection.is_in_transaction():
+            return TransactionStatus.INTRANS
+        return TransactionStatus.IDLE
+
+    async def abandon(self, connection: Any) -> None:
+        connection.terminate()

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any, Self
 
-from . import deliveries
+from . import children, deliveries
 from .adapters import Blocking, adapt, run_blocking
 from .deliveries import log
 from .dispatcher import Dispatcher
@@ -103,8 +103,9 @@ class Worker:
             raise
 
     def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
-        with closing(self.session), ExitStack() as stack:
-            executor = Executor(self.adapter, self.pool_size, loop)
+        with closing(self.session), children.terminable(), ExitStack() as stack:
+            concurrency = self.dispatcher.concurrency
+            executor = Executor(self.adapter, self.pool_size, concurrency, loop)
             stack.callback(executor.close)
             if self.is_plain:
                 stack.enter_context(self._working_in_server())

@@ -110,7 +110,7 @@ succeeds('the example passes pyflakes', start('extension', qw(-m pyflakes .)));
 
 # The other cases test only the Python code, or need the extension.
 my %cases = (
-	extension => [qw(--exclude-tag=plain django_cases django_rederive django_result_cases)],
+	extension => [qw(--exclude-tag=plain django_cases django_rederive django_result_cases django_worker_cases)],
 	plain => [qw(--exclude-tag=extension django_cases.Refusals django_result_cases)]);
 foreach my $edition (sort keys %cases)
 {

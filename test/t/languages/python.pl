@@ -11,7 +11,9 @@ use PythonTest;
 use RuststreamTest;
 use Test::More;
 
-my @integrations = ('sqlalchemy[asyncio]>=2,<3', 'alembic>=1.13,<2', 'asyncpg', 'opentelemetry-sdk<2', 'sentry-sdk<4');
+my @integrations = (
+	'sqlalchemy[asyncio]>=2,<3', 'alembic>=1.13,<2', 'asyncpg', 'fastapi',
+	'httpx', 'opentelemetry-sdk<2', 'sentry-sdk<4');
 my $python = python_with(long_run() ? @integrations : ());
 my $node = new_node('python', extension => 0);
 local @ENV{qw(PGHOST PGPORT)} = ($node->host, $node->port);

@@ -6,22 +6,68 @@ from contextlib import contextmanager
 from typing import Any
 
 import psycopg
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db import connection as wrapper
-from django.db import transaction
+from django.db.backends.signals import connection_created
 
-from .. import testing
-from ..adapters import Adapter
+from .. import attempts, testing
+from ..adapters import Adapter, execute
 from ..deliveries import log
+from ..network import keep_alive, with_connect_timeout
 from ..tasks import Function
+from .pool import Borrower, Pool
 
 
 class Django(Adapter):
     """The connection that Django keeps for the calling thread."""
 
+    has_own_limit = True  # A query before begin() takes a connection too.
+
+    def __init__(self) -> None:
+        self.depth = len(wrapper.atomic_blocks)  # A TestCase has some.
+        self.pool: Pool | None = None
+
+    def connect(self, **options: Any) -> psycopg.Connection[Any]:
+        parameters = with_connect_timeout(wrapper.get_connection_params())
+        connection = psycopg.connect(**parameters | options)
+        if role := wrapper.settings_dict["OPTIONS"].get("assume_role"):
+            execute(connection, "SET ROLE %s", [role])
+        return connection
+
+    def open(self, pool_size: int) -> None:
+        self.pool = Pool(pool_size, super().interrupt)
+        connection_created.connect(_keep_alive)
+        # Another alias may have a pool of Django, whose connections outlive a task.
+        for settings in connections.settings.values():
+            settings["CONN_HEALTH_CHECKS"] = True
+
+    def close(self) -> None:
+        if self.pool:
+            self.pool.close()
+
+    @contextmanager
+    def around(self) -> Iterator[None]:
+        assert self.pool
+        connections[DEFAULT_DB_ALIAS] = own = self.pool.wrapper()
+        try:
+            yield
+        finally:
+            # An idle thread keeps no connection, which would add up and go stale.
+            own.close()
+            connections.close_all()
+
+    def interrupt(self, connection: Any) -> None:
+        """Leave this to the pool, which also knows the tasks without a transaction."""
+
     @contextmanager
     def connection(self) -> Iterator[Any]:
+        # The task's transaction must end after all blocks, and in the task's thread.
+        if len(wrapper.atomic_blocks) > self.depth:
+            raise RuntimeError("call begin() outside any atomic block")
+        if self.pool and not isinstance(connections[DEFAULT_DB_ALIAS], Borrower):
+            raise RuntimeError("call begin() in the task's own thread")
         wrapper.close_if_health_check_failed()
         wrapper.ensure_connection()
         inner = wrapper.connection
@@ -62,12 +108,20 @@ class Django(Adapter):
         return is_refused or super().is_refused_commit(error)
 
 
+def _keep_alive(connection: Any, **kwargs: Any) -> None:
+    if connection.vendor == "postgresql":
+        keep_alive(connection.connection.fileno())
+
+
 def call(function: Function, /, *args: Any, **kwargs: Any) -> Any:
     """Call a handler.  The queries of an async one return to this thread's transaction."""
 
     async def wait() -> Any:
+        attempt = attempts.running()
+        assert attempt
         try:
-            return await function(*args, **kwargs)
+            with attempt.hosting(sync_to_async(attempts.begin)):
+                return await function(*args, **kwargs)
         except Exception as error:  # A Future ignores an error that is false.
             raise error or RuntimeError(repr(error))
 

@@ -14,7 +14,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from .. import definitions, results, tasks
-from ..attempts import delivery
+from ..attempts import begin, delivery
 from ..deliveries import DeadLetter
 from .adapter import call
 
@@ -55,7 +55,7 @@ class _WithResult(tasks.Task):
 class Backend(BaseTaskBackend):
     """Adds tasks in the caller's transaction.
 
-    OPTIONS has max_attempts, timeout, retention, and the settings of pg_ruststream.queue.
+    OPTIONS has atomic, max_attempts, timeout, retention, and the settings of a queue.
     """
 
     task_class = Task
@@ -69,6 +69,8 @@ class Backend(BaseTaskBackend):
             raise ImproperlyConfigured('Add "pg_ruststream.django" to INSTALLED_APPS.')
         if not self.queues:
             raise ImproperlyConfigured(f'List the QUEUES of TASKS["{alias}"].')
+        if not isinstance(self.options.get("atomic", True), bool):
+            raise ImproperlyConfigured("Set the option atomic to True or False.")
 
     @property
     def supports_get_result(self) -> bool:
@@ -76,7 +78,7 @@ class Backend(BaseTaskBackend):
 
     def define_queues(self) -> None:
         """Make the queues known to migrate and to the worker."""
-        own = "timeout", "retention"
+        own = "atomic", "timeout", "retention"
         options = {k: v for k, v in self.options.items() if k not in own}
         # Tasks of Django are not registered, so only this raises the queue's limit.
         options.setdefault("max_attempts", definitions.MAX_ATTEMPTS)
@@ -215,11 +217,15 @@ def find(name: str) -> tasks.Task | None:
     if not task:
         return None
 
-    def run(connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def run(*args: Any, **kwargs: Any) -> Any:
+        if options.get("atomic", True):
+            begin()
         id, is_kept = delivery().id, "result" in delivery().row["payload"]
         if task.takes_context:
             attempt = delivery().attempt
             result = _read(id) if is_kept else _result(task, id, args, kwargs, attempt)
+            if not wrapper.in_atomic_block:
+                wrapper.close()  # The task may need no connection.
             args = base.TaskContext(task_result=result), *args
         value = call(task.func, *args, **kwargs)
         return _storable(value) if is_kept else value

@@ -4,10 +4,10 @@ import logging
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
-from django.db import ProgrammingError, connection
+from django.db import ProgrammingError, connection, connections
 
 from ....deliveries import log
-from ....worker import Worker
+from ....worker import CONCURRENCY, POOL_SIZE, Worker
 from ...adapter import Django
 from ...apps import missing
 
@@ -17,7 +17,16 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: Any) -> None:
         parser.add_argument(
-            "--concurrency", type=int, default=1, help="the number of tasks at a time"
+            "--concurrency",
+            type=int,
+            default=CONCURRENCY,
+            help="the number of tasks at a time",
+        )
+        parser.add_argument(
+            "--pool-size",
+            type=int,
+            default=POOL_SIZE,
+            help="the number of connections that the tasks share",
         )
         parser.add_argument(
             "--queue", action="append", help="serve only this queue; may be repeated"
@@ -38,5 +47,12 @@ class Command(BaseCommand):
                 f"Run migrate first, to apply {', '.join(names)}."
                 " If it has run, connect as the role that ran it."
             )
-        concurrency, queues = options["concurrency"], options["queue"]
-        Worker(Django(), concurrency=concurrency, queues=queues).run()
+        # The checks have opened connections, which would exceed the worker's limit.
+        connections.close_all()
+        connection.close_pool()
+        Worker(
+            Django(),
+            concurrency=options["concurrency"],
+            pool_size=options["pool_size"],
+            queues=options["queue"],
+        ).run()

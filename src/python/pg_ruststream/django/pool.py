@@ -1,0 +1,110 @@
+"""The connections that a worker's tasks share for Django's default database.
+
+A task takes one with its first query, and returns it when it ends or calls close.
+Django's own pool would not do: it times out, and it also serves the threads that a task
+starts, which would wait for that task's connection, or never return their own.
+"""
+
+import os
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, nullcontext, suppress
+from typing import Any
+
+import psycopg
+from django.db import DEFAULT_DB_ALIAS, connections
+from psycopg.pq import TransactionStatus
+
+from .. import attempts
+from ..adapters import execute
+from ..network import with_connect_timeout
+from ..pool import Permits
+
+
+class Pool:
+    """At most `size` connections.  interrupt ends the session of another thread."""
+
+    def __init__(self, size: int, interrupt: Callable[[Any], None]) -> None:
+        self.permits = Permits(size)
+        self.interrupt = interrupt
+        self.idle: list[Any] = []
+        self.pid = os.getpid()
+        self.model = connections.create_connection(DEFAULT_DB_ALIAS)
+        bases = Borrower, type(self.model)
+        self.wrapper_class = type("DatabaseWrapper", bases, {"lender": self})
+
+    def wrapper(self) -> Any:
+        """Return the DatabaseWrapper for one task."""
+        return self.wrapper_class(self.model.settings_dict)
+
+    def take_idle(self) -> Any:
+        """Return an idle connection that still leads to a primary, or None."""
+        while True:
+            try:
+                connection = self.idle.pop()
+            except IndexError:
+                return None
+            with suppress(psycopg.Error):
+                if execute(connection, "SHOW transaction_read_only") == [("off",)]:
+                    return connection
+            connection.close()
+
+    def close(self) -> None:
+        while self.idle:
+            self.idle.pop().close()
+
+
+class Borrower:
+    """Lets the DatabaseWrapper of the project's ENGINE borrow its connection."""
+
+    lender: Pool
+    pool = None  # Ignore the database's option of this name.
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        # The lock protects the loan and its permit against the dispatcher's thread.
+        self.loan_lock = threading.Lock()
+        self.loan: Any = None
+        self.permit = ExitStack()
+
+    def copy(self, alias: str | None = None) -> Any:
+        """Return an ordinary wrapper, because a second loan could wait for the first."""
+        return self.lender.model.copy(alias)
+
+    def get_new_connection(self, parameters: dict[str, Any]) -> Any:
+        connect = super().get_new_connection
+        if os.getpid() != self.lender.pid:  # A child must not use its parent's sockets.
+            return connect(parameters)
+        self.revoke()  # A task may call connect without close.
+        attempt = attempts.running()
+        with ExitStack() as stack, attempt.untimed() if attempt else nullcontext():
+            stack.enter_context(self.lender.permits.request()).result()
+            loan = self.lender.take_idle() or connect(with_connect_timeout(parameters))
+            with self.loan_lock:
+                self.loan, self.permit = loan, stack.pop_all()
+        if attempt and not attempt.call_on_abort(self.revoke):
+            self.revoke()
+            loan.close()
+            raise RuntimeError("the task has already ended")
+        return loan
+
+    def _close(self) -> None:
+        if os.getpid() != self.lender.pid:
+            # Closing an inherited connection would end the parent's session.
+            if self.connection is not self.loan:
+                super()._close()
+            return
+        with self.loan_lock, self.permit:
+            loan, self.loan = self.loan, None
+            is_idle = loan and loan.info.transaction_status == TransactionStatus.IDLE
+            if is_idle and loan.autocommit:
+                self.lender.idle.append(loan)
+            else:
+                super()._close()
+
+    def revoke(self) -> None:
+        """End the session, and free its place in the pool.  Any thread may call this."""
+        with self.loan_lock, self.permit:
+            if self.loan:
+                self.lender.interrupt(self.loan)
+                self.loan = None

@@ -1,0 +1,233 @@
+"""Django's tasks in a real worker.  django.pl runs this in the project examples/django."""
+
+import asyncio
+import multiprocessing
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
+
+from django.db import (
+    IntegrityError,
+    close_old_connections,
+    connection,
+    connections,
+    transaction,
+)
+from django.test import TransactionTestCase
+from django_cases import fail_once, fail_once_async, query, texts, write
+from shop.models import Message
+from shop.tasks import task
+
+import pg_ruststream
+from pg_ruststream.django import run_pending
+from pg_ruststream.django.adapter import Django
+
+SESSIONS = """FROM pg_stat_activity WHERE datname = current_database()
+    AND backend_type = 'client backend' AND pid <> pg_backend_pid()"""
+
+# The body of the following tasks, which each test chooses.
+body = None
+
+
+@task
+def run():
+    body()
+
+
+@task
+async def run_async():
+    await body()
+
+
+def until(condition):
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline, failures()
+        time.sleep(0.02)
+
+
+def failures():
+    return [message for (message,) in query("SELECT message FROM ruststream.failure")]
+
+
+class Worker(TransactionTestCase):
+    databases = {"default", "other"}
+
+    def work(self, concurrency=1, pool_size=1, **options):
+        run_pending()  # It resumes the subscriptions of a copied database.
+        options = {"max_attempts": 1, **options}
+        self.enterContext(patch.dict(run.get_backend().options, options))
+        worker = pg_ruststream.Worker(
+            Django(), concurrency=concurrency, pool_size=pool_size
+        )
+        thread = threading.Thread(target=worker.run, daemon=True)
+        thread.start()
+        self.addCleanup(thread.join, 30)
+        self.addCleanup(worker.stop)
+
+    def start(self, function):
+        global body
+        body = function
+        return (run_async if asyncio.iscoroutinefunction(body) else run).enqueue()
+
+    def finish(self, *results, status="SUCCESSFUL"):
+        for result in results:
+            until(lambda: result.refresh() or result.is_finished)
+            self.assertEqual(result.status, status, failures())
+
+    def test_tasks_are_atomic_by_default(self):
+        self.work(concurrency=2, max_attempts=2)
+        with self.assertLogs("ruststream"):
+            self.finish(fail_once.enqueue(), fail_once_async.enqueue())
+        until(lambda: sorted(texts()) == ["attempt 2", "attempt 2", "hook False"])
+
+    def test_idioms_of_autocommit(self):
+        is_seen = threading.Event()
+
+        def idioms():
+            with transaction.atomic(durable=True):
+                write.call("durable")
+            try:
+                write.call(None)
+            except IntegrityError:
+                write.call("caught")
+            write.call("progress")
+            is_seen.wait(30)
+            close_old_connections()
+            write.call("failed")
+            raise pg_ruststream.Discard
+
+        self.work(atomic=False)
+        result = self.start(idioms)
+        until(lambda: "progress" in texts())
+        is_seen.set()
+        self.finish(result, status="FAILED")
+        self.assertEqual(texts(), ["durable", "caught", "progress", "failed"])
+
+    def test_begin_makes_the_rest_atomic(self):
+        def end():
+            if pg_ruststream.delivery().attempt == 1:
+                raise pg_ruststream.Retry(delay=0)
+
+        def plain():
+            write.call("before")
+            pg_ruststream.begin()
+            write.call("after")
+            end()
+
+        async def awaited():
+            await write.acall("before")
+            await pg_ruststream.begin_async()
+            await write.acall("after")
+            end()
+
+        self.work(atomic=False, max_attempts=2)
+        for function in plain, awaited:
+            self.finish(self.start(function))
+        self.assertEqual(texts(), ["before", "before", "after"] * 2)
+
+    def test_begin_inside_atomic_is_refused(self):
+        @transaction.atomic
+        def nested():
+            write.call("undone")
+            pg_ruststream.begin()
+
+        self.work(atomic=False)
+        with self.assertLogs("ruststream") as logs:
+            self.finish(self.start(nested), status="FAILED")
+            self.finish(write.enqueue("next"))
+        self.assertIn("outside any atomic block", "".join(logs.output))
+        self.assertEqual(texts(), ["next"])
+
+    def test_many_tasks_share_few_connections(self):
+        together, pids = threading.Barrier(20, timeout=30), set()
+
+        def read_wait_write():
+            pids.update(query("SELECT pg_backend_pid()"))
+            connection.close()
+            # Half of the tasks already have a connection when they begin.
+            if together.wait() % 2:
+                query("SELECT pg_sleep(0.01)")
+            pg_ruststream.begin()
+            pids.update(query("SELECT pg_backend_pid()"))
+            write.call(query(f"SELECT count(*) {SESSIONS}")[0][0])
+
+        connections["other"].close()
+        self.work(concurrency=20, pool_size=2, atomic=False)
+        self.finish(*(self.start(read_wait_write) for _ in range(20)))
+        self.assertLessEqual(len(pids), 2)
+        self.assertLessEqual(max(map(int, texts())), 2 + 3)
+
+    def test_a_thread_of_a_task_does_not_wait_for_the_pool(self):
+        def spawn():
+            with ThreadPoolExecutor(1) as threads:
+                threads.submit(write.call, "thread").result()
+                threads.submit(connections.close_all)
+
+        self.work()
+        self.finish(self.start(spawn))
+
+    def test_a_child_process_gets_its_own_connection(self):
+        def write_pid():
+            write.call(query("SELECT pg_backend_pid()")[0][0])
+            connections.close_all()
+
+        def fork():
+            write_pid()
+            # A process of "test --parallel" is a daemon, which may have no children.
+            with patch.dict(multiprocessing.current_process()._config, daemon=False):
+                child = multiprocessing.get_context("fork").Process(target=write_pid)
+                child.start()
+            child.join()
+            write_pid()
+
+        self.work(atomic=False)
+        self.finish(self.start(fork))
+        before, child, after = texts()
+        self.assertEqual(before, after)
+        self.assertNotEqual(child, before)
+
+    def test_no_alias_goes_stale(self):
+        def read():
+            for alias in self.databases:
+                Message.objects.using(alias).count()
+
+        connections["other"].close()
+        self.work(atomic=False)
+        for _ in range(2):
+            self.finish(self.start(read))
+            query(f"SELECT pg_terminate_backend(pid, 30000) {SESSIONS}")
+
+    def test_a_task_that_hangs_loses_its_connection(self):
+        gate = threading.Event()
+
+        def hang():
+            query("SELECT")
+            gate.wait()
+
+        self.work(timeout=1)
+        self.addCleanup(gate.set)
+        for run.get_backend().options["atomic"] in True, False:
+            with self.assertLogs("ruststream"):
+                self.finish(self.start(hang), status="FAILED")
+                self.finish(write.enqueue("next"))
+
+    def test_cancel_stops_an_async_task(self):
+        steps = []
+
+        async def hang():
+            await write.acall("undone")
+            try:
+                steps.append("began")
+                await asyncio.sleep(60)
+            finally:
+                steps.append("stopped")
+
+        self.work()
+        result = self.start(hang)
+        until(lambda: steps)
+        self.assertTrue(pg_ruststream.cancel(connection, result.id))
+        until(lambda: "stopped" in steps)
+        self.finish(write.enqueue("next"))
+        self.assertEqual(texts(), ["next"])
