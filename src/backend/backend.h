@@ -164,6 +164,7 @@ typedef struct RsSubscription
 	bool has_leaves;           /* engines search the leaves, even if there are none */
 	bool claims_whole;         /* if a leaf has a due row, they claim from the whole queue */
 	List *leaves;              /* of RsLeaf */
+	Oid claim_index;           /* InvalidOid until rs_probe_queue needs it */
 	int quarantined_count;     /* the number of rows that are never claimed (give_up.c) */
 	Datum *quarantined;        /* their ids */
 	Datum quarantined_array;   /* the same as an array; not set if there are none */

@@ -83,10 +83,18 @@ lease_offset(void)
 	return MAXALIGN(add_size(offsetof(RsShared, slot), mul_size(slot_count(), sizeof(RsSlot))));
 }
 
+/* The listeners follow the leases. */
+static Size
+listener_offset(void)
+{
+	return add_size(lease_offset(), mul_size(lease_count(), sizeof(RsLease)));
+}
+
 static Size
 shared_size(void)
 {
-	return add_size(lease_offset(), mul_size(lease_count(), sizeof(RsLease)));
+	return add_size(listener_offset(),
+					mul_size(RS_CHANNELS * sizeof(pg_atomic_uint32), RS_WORDS_PER_CHANNEL));
 }
 
 static void
@@ -174,13 +182,15 @@ shmem_startup(void)
 		ConditionVariableInit(&rs_shared->left);
 		ConditionVariableInit(&rs_shared->started);
 		ConditionVariableInit(&rs_shared->settled);
-		ConditionVariableInit(&rs_shared->published);
 		ConditionVariableInit(&rs_shared->helper_wanted);
 		pg_atomic_init_u32(&rs_shared->lacks_helper, 0);
 		rs_shared->worker_slots = rs_max_workers;
 		rs_shared->slots = slot_count();
 		rs_shared->lease = (RsLease *) ((char *) rs_shared + lease_offset());
+		rs_shared->listeners = (pg_atomic_uint32 *) ((char *) rs_shared + listener_offset());
 
+		for (int i = 0; i < RS_CHANNELS * RS_WORDS_PER_CHANNEL; i++)
+			pg_atomic_init_u32(&rs_shared->listeners[i], 0);
 		for (int i = 0; i < RS_MAX_DATABASES; i++)
 			pg_atomic_init_u32(&rs_shared->database[i].failures, 0);
 		for (int i = 0; i < RS_MAX_COUNTERS; i++)

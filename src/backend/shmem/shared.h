@@ -379,10 +379,9 @@ typedef struct RsCrash
 typedef struct RsShared
 {
 	LWLock *lock;
-	ConditionVariable left;      /* broadcast when a process of ours has exited */
-	ConditionVariable started;   /* broadcast when a heartbeat has started */
-	ConditionVariable settled;   /* broadcast after each delivery by a worker or a drain */
-	ConditionVariable published; /* broadcast when a transaction has committed new tasks */
+	ConditionVariable left;    /* broadcast when a process of ours has exited */
+	ConditionVariable started; /* broadcast when a heartbeat has started */
+	ConditionVariable settled; /* broadcast after each delivery by a worker or a drain */
 
 	/*
 	 * A process that cannot start another one sets lacks_helper and broadcasts.  The value is a
@@ -396,7 +395,8 @@ typedef struct RsShared
 	int worker_slots;
 	int slots;
 	int leases;
-	RsLease *lease; /* one for each slot, then those for batches */
+	RsLease *lease;              /* one for each slot, then those for batches */
+	pg_atomic_uint32 *listeners; /* the words of all channels (listeners.c) */
 	RsCrash crash;
 	TimestampTz quiet_until; /* after a crash, start no supervisor before this time */
 
@@ -495,6 +495,27 @@ extern void rs_stats_reset(int32 subscription_id);
 
 /* Free the counters and the shared state of a database's subscriptions, except those in keep. */
 extern void rs_subscriptions_forget(Oid dboid, const int32 *keep, int nkeep);
+
+/* ------------------------------------------------------------- listeners.c */
+
+/* A prime, because the OIDs of similar tables have equal distances. */
+#define RS_CHANNELS 1021
+
+#define RS_WORD_BITS 32
+#define RS_WORDS_PER_CHANNEL ((MaxBackends + RS_WORD_BITS - 1) / RS_WORD_BITS)
+
+/*
+ * Sleep until a transaction has published to certain queues, or until the given time.  Before each
+ * search for rows, call rs_listen_reset, and rs_listen for each queue.  The sleep then misses no
+ * publisher that commits in between.  InvalidOid stands for the subscriptions without a queue.
+ */
+extern void rs_listen_reset(void);
+extern void rs_listen(Oid queue);
+extern void rs_wait_for_publisher(TimestampTz until);
+
+/* End these sleeps, after a commit.  This raises no error. */
+extern void rs_wake_listeners(Oid queue);
+extern void rs_wake_all_listeners(void);
 
 /* ------------------------------------------------------------------ wake.c */
 

@@ -17,7 +17,6 @@
 #include "access/xact.h"
 #include "catalog/namespace.h"
 #include "miscadmin.h"
-#include "storage/proclist.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/resowner.h"
@@ -212,21 +211,6 @@ rs_wake_waiting(void)
 		ConditionVariableBroadcast(&rs_shared->settled);
 }
 
-/*
- * Wake the sessions in ruststream.wait.
- *
- * A session enters the wait list of the condition variable before it looks for rows.  So a session
- * that is not in the list yet will see the committed rows.  If the list is empty, no lock is
- * needed.
- */
-static void
-wake_claimers(void)
-{
-	pg_memory_barrier();
-	if (!proclist_is_empty(&rs_shared->published.wakeup))
-		ConditionVariableBroadcast(&rs_shared->published);
-}
-
 void
 rs_wake_supervisor(Oid dboid)
 {
@@ -258,6 +242,23 @@ wake_pruner(void)
 	LWLockRelease(rs_shared->lock);
 }
 
+/* Wake the workers and the waiting sessions of the marked queues. */
+static void
+announce_marks(void)
+{
+	if (marked_all)
+	{
+		rs_sub_announce(InvalidOid, 0);
+		rs_wake_all_listeners();
+		return;
+	}
+	for (int i = 0; i < nmarked; i++)
+	{
+		rs_sub_announce(marked[i].queue, marked[i].subscription);
+		rs_wake_listeners(marked[i].queue);
+	}
+}
+
 static void
 forget_marks(void)
 {
@@ -281,15 +282,7 @@ resource_release(ResourceReleasePhase phase, bool isCommit, bool isTopLevel, voi
 
 	if (isCommit && rs_shared != NULL)
 	{
-		if (marked_all)
-			rs_sub_announce(InvalidOid, 0);
-		else
-		{
-			for (int i = 0; i < nmarked; i++)
-				rs_sub_announce(marked[i].queue, marked[i].subscription);
-		}
-		if (marked_all || nmarked > 0)
-			wake_claimers();
+		announce_marks();
 		if (marked_supervisor)
 			rs_wake_supervisor(MyDatabaseId);
 		if (marked_pruner)

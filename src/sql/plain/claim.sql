@@ -221,7 +221,7 @@ BEGIN
 				CASE WHEN s.workers_per_key = 1 OR queue.locked_until_column IS NULL
 					THEN c.value -> 'ordering_group' END))
 		FROM jsonb_each(claimed) AS c WHERE c.value <> 'null'));
-	IF may_prune AND (state.deliveries IS NULL OR only_peeks OR queue.locked_until_column IS NOT NULL) THEN
+	IF may_prune AND NOT only_peeks AND (state.deliveries IS NULL OR queue.locked_until_column IS NOT NULL) THEN
 		PERFORM ruststream_internal.prune_within(path, s, queue);
 	END IF;
 	IF state.deliveries IS NULL THEN
@@ -502,60 +502,3 @@ LANGUAGE sql
 AS $$
 SELECT ruststream_internal.extend(pg_catalog.current_setting('search_path'), subscription, id, lease);
 $$;
-
-CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
-LANGUAGE plpgsql
-AS $$
-DECLARE
-	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
-	began pg_catalog.timestamptz;
-	is_due boolean;
-BEGIN
-	CALL ruststream_internal.refuse_block('wait');
-	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
-	LOOP
-		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
-		began := pg_catalog.clock_timestamp();
-		is_due := EXISTS (SELECT FROM ruststream_internal.claim_for_caller(
-			pg_catalog.current_setting('search_path'), subscription, 1, only_peeks => true));
-		COMMIT;
-		EXIT WHEN is_due OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
-		PERFORM pg_catalog.pg_sleep_until(ruststream_internal.poll_within_limit(
-			subscription, began, LEAST(until, ruststream_internal.next_poll(began, '1 s'))));
-	END LOOP;
-END $$;
-
-CREATE OR REPLACE PROCEDURE ruststream.wait(subscriptions text[], timeout interval, INOUT due text[] DEFAULT NULL)
-LANGUAGE plpgsql
-AS $$
-DECLARE
-	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
-	began pg_catalog.timestamptz;
-	next pg_catalog.timestamptz;
-	name pg_catalog.text;
-BEGIN
-	CALL ruststream_internal.refuse_block('wait');
-	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
-	due := '{}';
-	LOOP
-		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
-		began := pg_catalog.clock_timestamp();
-		next := until;
-		FOREACH name IN ARRAY subscriptions LOOP
-			BEGIN
-				IF EXISTS (SELECT FROM ruststream_internal.claim_for_caller(
-					pg_catalog.current_setting('search_path'), name, 1, only_peeks => true))
-				THEN
-					due := pg_catalog.array_append(due, name);
-				END IF;
-				next := ruststream_internal.poll_within_limit(name, began, next);
-			EXCEPTION
-				WHEN OTHERS THEN
-					due := pg_catalog.array_append(due, name);
-			END;
-		END LOOP;
-		COMMIT;
-		EXIT WHEN due[1] IS NOT NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
-		PERFORM pg_catalog.pg_sleep_until(LEAST(next, ruststream_internal.next_poll(began, '1 s')));
-	END LOOP;
-END $$;

@@ -113,7 +113,8 @@ END $$;
 
 -- Take a step, and record it as rs_prune_advance does.  Return true if the pass goes on.
 CREATE OR REPLACE FUNCTION ruststream_internal.prune_step(
-	path text, s ruststream_internal.subscription, queue ruststream_internal.queue)
+	path text, s ruststream_internal.subscription, queue ruststream_internal.queue,
+	records_empty_pass boolean DEFAULT true)
 RETURNS boolean
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
@@ -130,6 +131,9 @@ BEGIN
 		SELECT NULL, '-infinity', false, false, 0 INTO p.due_at, p.since, p.has_deleted, p.has_failed, p.overhead;
 	END IF;
 	step := ruststream_internal.prune_rows(coalesce(s.search_path, path), queue, p.since);
+	IF NOT records_empty_pass AND p.since = '-infinity' AND step.deleted = 0 AND step.problem IS NULL THEN
+		RETURN false;
+	END IF;
 	p.has_deleted := p.has_deleted OR step.deleted > 0;
 	p.has_failed := p.has_failed OR step.problem IS NOT NULL;
 	IF step.deleted < 1000 THEN

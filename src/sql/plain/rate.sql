@@ -56,17 +56,16 @@ BEGIN
 			ruststream_internal.slots_end(s), clock_timestamp() - least(s.rate_period / 100, '10 ms'))))::text);
 END $$;
 
--- Return the time of the next poll of ruststream.wait, if the limit makes it earlier than "until".
-CREATE OR REPLACE FUNCTION ruststream_internal.poll_within_limit(
-	subscription text, began timestamptz, until timestamptz)
+-- Return the time of the next poll of ruststream.wait, or NULL if the limit has not hindered the last one.
+CREATE OR REPLACE FUNCTION ruststream_internal.poll_within_limit(s ruststream_internal.subscription, began timestamptz)
 RETURNS timestamptz
 LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	ends pg_catalog.timestamptz := ruststream_internal.slots_end(ruststream_internal.subscription_of(subscription));
+	ends pg_catalog.timestamptz := ruststream_internal.slots_end(s);
 BEGIN
 	-- If the slots have just ended, another session may have held the lock.
-	RETURN least(until, CASE WHEN ends > began THEN ends
-		WHEN ends > began - interval '100 ms' THEN clock_timestamp() + interval '5 ms' END);
+	RETURN CASE WHEN ends > began THEN ends
+		WHEN ends > began - interval '100 ms' THEN clock_timestamp() + interval '5 ms' END;
 END $$;

@@ -2,6 +2,7 @@
  * The templates of the functions that each subscription N has.  generate.sql explains their syntax, and fills them in.
  *
  *	poll_N		returns false if no row can be due; much cheaper than a claim
+ *	peek_N		returns the time at which a row is due and not leased, without locking it
  *	watch_N		locks the table, and returns a text that changes with the subscription, its tables or its handler
  *	claim_N		returns the next rows, locked
  *	scan_N		partition keys: returns the first due rows, whatever their keys are
@@ -722,6 +723,8 @@ BEGIN
 		SELECT [[!priority: [[!fifo: [[retry_after: q.{retry_after} <= clock_timestamp() AND]] ]] ]] true
 		FROM {table} AS q WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1), false);
 END$template$),
+		('peek', 'id', '(path text, OUT due_at timestamptz, OUT is_certain boolean)' || planned,
+			ruststream_internal.peek_template()),
 		-- PostgreSQL plans a statement again after any change of an object that the statement names.
 		('watch', 'id', '(waits boolean) RETURNS text SET search_path = pg_catalog, pg_temp', $template$
 BEGIN

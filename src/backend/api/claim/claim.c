@@ -680,28 +680,60 @@ rs_sql_extend(PG_FUNCTION_ARGS)
 
 #define AFTER_COLLISION INT64CONST(50000) /* microseconds */
 
-bool
-rs_claim_is_due(const char *name, TimestampTz *until)
+/* No wake-up follows the release of a table's lock. */
+#define WHILE_LOCKED INT64CONST(100000)
+
+/* Return true if a claim would find a row.  Try a claim only if the index cannot tell. */
+static bool
+has_due_row(RsEngine *engine, Relation queue, RsRemainingRows *remaining)
 {
-	TimestampTz now = rs_steady_now();
-	TimestampTz next;
-	Call call;
-	RsEngine *engine;
+	RsProbeResult result = rs_probe_queue(engine, queue, remaining);
 	RsClaim claim;
 
-	if (is_paused(name))
-	{
-		*until = Min(*until, now + USECS_PER_SEC);
+	if (result == RS_PROBE_NONE)
 		return false;
+	if (result == RS_PROBE_CERTAIN)
+	{
+		remaining->limited_until = rs_rate_reserve(engine->subscription, 0);
+		return remaining->limited_until == 0;
+	}
+	claim = claim_rows(engine, 1, /* only_peeks */ true);
+	rs_note_due(&claim.remaining, remaining->next_due);
+	*remaining = claim.remaining;
+	return claim.count > 0;
+}
+
+void
+rs_claim_look(RsAwaited *awaited)
+{
+	const char *name = awaited->name;
+	const RsRow *row = find_subscription(name, rs_subscription_id(name, /* missing_ok */ false));
+	Oid queue = DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE));
+	TimestampTz now = rs_steady_now();
+	RsRemainingRows remaining = {0};
+	Call call;
+	RsEngine *engine;
+
+	PreventCommandIfReadOnly("ruststream.wait()");
+	*awaited = (RsAwaited){.name = name, .next_look = now + USECS_PER_SEC};
+	rs_listen(queue);
+	/* Read the row again, because a resume may have committed before we listened. */
+	if (DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) && is_paused(name))
+		return;
+	/* A locked table must delay neither the other subscriptions nor the timeout. */
+	if (OidIsValid(rs_try_lock_table(queue, RowExclusiveLock)))
+	{
+		rs_stats_served(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
+		awaited->next_look = now + WHILE_LOCKED;
+		return;
 	}
 	PushActiveSnapshot(GetTransactionSnapshot());
 	engine = begin(name, /* settles */ false, &call);
-	claim = claim_rows(engine, 1, /* only_peeks */ true);
-	next = rs_next_poll(engine, &claim.remaining);
-	*until = Min(*until, Min(next, now + MAX_SLEEP));
+	awaited->is_due = has_due_row(engine, call.queue, &remaining);
+	awaited->must_prune = rs_prune_due_at(engine) <= now;
+	awaited->next_look = Min(rs_next_poll(engine, &remaining), now + MAX_SLEEP);
 	end(&call);
 	PopActiveSnapshot();
-	return claim.count > 0;
 }
 
 void

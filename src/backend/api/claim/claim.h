@@ -86,11 +86,20 @@ extern bool rs_claimed_ack(RsDelivery *delivery);
 
 /* ----------------------------------------------------------------- claim.c */
 
+/* A subscription for which ruststream.wait waits, and the result of the last look at it. */
+typedef struct RsAwaited
+{
+	const char *name;
+	bool is_due;
+	bool must_prune;
+	TimestampTz next_look; /* unless a publisher comes first */
+} RsAwaited;
+
 /*
- * Return true if a row is due.  This claims the row, so the caller must roll back.  If no row is
- * due, lower *until to the time at which to check again.
+ * Listen to the subscription's queue, and look for a due row.  That may claim the row, so the
+ * caller must roll back.  Errors: those of claim.
  */
-extern bool rs_claim_is_due(const char *name, TimestampTz *until);
+extern void rs_claim_look(RsAwaited *awaited);
 
 /* Delete expired rows in the current transaction, as the owner, if that is due. */
 extern void rs_claim_prune(const char *name);
@@ -100,16 +109,5 @@ extern void rs_claim_prune_failures(void);
 
 /* Return the time at which an engine that has found no row should claim again. */
 extern TimestampTz rs_next_poll(RsEngine *engine, const RsRemainingRows *remaining);
-
-/* ------------------------------------------------------------------ wait.c */
-
-/*
- * Sleep until a transaction has published, or until the given time.  Call
- * rs_wait_for_publisher_begin before looking for rows, so that the sleep misses no publisher that
- * commits in between.
- */
-extern void rs_wait_for_publisher_begin(void);
-extern void rs_wait_for_publisher(TimestampTz until);
-extern void rs_wait_for_publisher_end(void);
 
 #endif /* RUSTSTREAM_CLAIM_H */

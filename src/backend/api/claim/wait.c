@@ -3,6 +3,10 @@
  * wait.c
  *	  CALL ruststream.wait(..): let a session sleep until a row may be due.
  *
+ * Each pass looks at all subscriptions of the call, because a publisher announces only its table,
+ * and not the groups of its rows.  A look usually reads only the claim index (index_probe.c).
+ * Between two passes, the session holds no snapshot and no lock on a table.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -21,35 +25,19 @@
 PG_FUNCTION_INFO_V1(rs_sql_wait);
 PG_FUNCTION_INFO_V1(rs_sql_wait_several);
 
-void
-rs_wait_for_publisher_begin(void)
+typedef struct Wait
 {
-	if (rs_shared != NULL)
-		ConditionVariablePrepareToSleep(&rs_shared->published);
-}
+	RsAwaited *awaited;
+	int count;
+	TimestampTz deadline;
+	bool raises; /* otherwise an error makes its subscription due */
+} Wait;
 
-void
-rs_wait_for_publisher_end(void)
+typedef enum Step
 {
-	if (rs_shared != NULL)
-		(void) ConditionVariableCancelSleep();
-}
-
-void
-rs_wait_for_publisher(TimestampTz until)
-{
-	long timeout = TimestampDifferenceMilliseconds(rs_steady_now(), until) + 1;
-
-	if (rs_shared != NULL)
-	{
-		(void) ConditionVariableTimedSleep(&rs_shared->published, timeout, rs_wait_event_idle());
-		return;
-	}
-	(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, timeout,
-					 rs_wait_event_idle());
-	ResetLatch(MyLatch);
-	CHECK_FOR_INTERRUPTS();
-}
+	STEP_LOOK,
+	STEP_PRUNE
+} Step;
 
 /* Check the call, and return the end of its timeout. */
 static TimestampTz
@@ -68,77 +56,117 @@ check_call(FunctionCallInfo fcinfo, const char *first_argument)
 		   rs_interval_microseconds(PG_GETARG_INTERVAL_P(1), "timeout", 0, RS_MAX_INTERVAL);
 }
 
-static bool
-look(const char *name, bool raises, TimestampTz *until)
+/* Take a step in a subtransaction.  Only pruning keeps its writes and locks. */
+static void
+take_step(const Wait *wait, RsAwaited *awaited, Step step)
 {
 	MemoryContext context = CurrentMemoryContext;
 	ResourceOwner owner = CurrentResourceOwner;
-	volatile bool is_due = true;
+	ErrorData *volatile error = NULL;
 
 	BeginInternalSubTransaction(NULL);
 	PG_TRY();
 	{
-		if (until == NULL)
-			rs_claim_prune(name);
-		is_due = until != NULL && rs_claim_is_due(name, until);
+		if (step == STEP_PRUNE)
+			rs_claim_prune(awaited->name);
+		else
+			rs_claim_look(awaited);
 	}
 	PG_CATCH();
 	{
-		if (raises || geterrcode() == ERRCODE_QUERY_CANCELED)
-		{
-			ErrorData *error;
-
-			MemoryContextSwitchTo(context);
-			error = CopyErrorData();
-			FlushErrorState();
-			RollbackAndReleaseCurrentSubTransaction();
-			ReThrowError(error);
-		}
 		MemoryContextSwitchTo(context);
+		error = CopyErrorData();
 		FlushErrorState();
 	}
 	PG_END_TRY();
-	if (is_due)
-		RollbackAndReleaseCurrentSubTransaction();
-	else
+	if (step == STEP_PRUNE && error == NULL)
 		ReleaseCurrentSubTransaction();
+	else
+		RollbackAndReleaseCurrentSubTransaction();
 	MemoryContextSwitchTo(context);
 	CurrentResourceOwner = owner;
-	return is_due;
+	if (error == NULL)
+		return;
+	if (wait->raises || rs_is_session_cancel(error))
+		ReThrowError(error);
+	awaited->is_due = true;
 }
 
-/* Wait for some subscriptions.  Move the due names to the front, and return their number. */
-static int
-wait_for_rows(Datum *names, int count, TimestampTz deadline, bool raises)
+static void
+look_at_all(const Wait *wait)
 {
-	int due = 0;
+	rs_listen_reset();
+	rs_set_isolation(RS_ISOLATION_READ_COMMITTED);
+	for (int i = 0; i < wait->count; i++)
+	{
+		CHECK_FOR_INTERRUPTS();
+		take_step(wait, &wait->awaited[i], STEP_LOOK);
+	}
+	/* After a trial claim, a commit would wait for the disk. */
+	if (TransactionIdIsValid(GetTopTransactionIdIfAny()))
+		SPI_rollback();
+	else
+		SPI_commit();
+}
 
+/* Use one transaction per subscription, because their owners may differ. */
+static void
+prune_all(const Wait *wait)
+{
+	for (int i = 0; i < wait->count; i++)
+	{
+		if (!wait->awaited[i].must_prune)
+			continue;
+		rs_set_isolation(RS_ISOLATION_READ_COMMITTED);
+		take_step(wait, &wait->awaited[i], STEP_PRUNE);
+		SPI_commit();
+	}
+}
+
+/* Return when a subscription is due, or at the deadline. */
+static void
+wait_for_rows(const Wait *wait)
+{
 	SPI_connect_ext(SPI_OPT_NONATOMIC);
 	rs_claim_prune_failures();
+	/* The caller's transaction has a snapshot, so start a new transaction without one. */
+	SPI_commit();
 	for (;;)
 	{
-		TimestampTz until = deadline;
+		TimestampTz until = wait->deadline;
+		bool is_due = false;
 
-		/* The caller's transaction has a snapshot, so start a new transaction without one. */
-		SPI_commit();
-		rs_set_isolation(RS_ISOLATION_READ_COMMITTED);
-		rs_wait_for_publisher_begin();
-		for (int i = 0; i < count; i++)
+		look_at_all(wait);
+		prune_all(wait);
+		for (int i = 0; i < wait->count; i++)
 		{
-			char *name = TextDatumGetCString(names[i]);
-
-			if (look(name, raises, NULL) || look(name, raises, &until))
-				names[due++] = names[i];
-			pfree(name);
+			is_due |= wait->awaited[i].is_due;
+			until = Min(until, wait->awaited[i].next_look);
 		}
-		SPI_commit();
-		if (due > 0 || rs_steady_now() >= deadline)
+		if (is_due || rs_steady_now() >= wait->deadline)
 			break;
 		rs_wait_for_publisher(until);
 	}
-	rs_wait_for_publisher_end();
+	rs_listen_reset();
 	SPI_finish();
-	return due;
+}
+
+/* Return the procedure's result: a row with the array of the due names. */
+static Datum
+due_names(const Wait *wait, TupleDesc columns)
+{
+	ArrayBuildState *names = initArrayResult(TEXTOID, CurrentMemoryContext, false);
+	bool isnull = false;
+	Datum array;
+
+	for (int i = 0; i < wait->count; i++)
+	{
+		if (wait->awaited[i].is_due)
+			(void) accumArrayResult(names, CStringGetTextDatum(wait->awaited[i].name), false,
+									TEXTOID, CurrentMemoryContext);
+	}
+	array = makeArrayResult(names, CurrentMemoryContext);
+	return HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(columns), &array, &isnull));
 }
 
 /*
@@ -149,9 +177,9 @@ Datum
 rs_sql_wait(PG_FUNCTION_ARGS)
 {
 	TimestampTz deadline = check_call(fcinfo, "subscription");
-	Datum name = PointerGetDatum(PG_GETARG_TEXT_P_COPY(0));
+	RsAwaited awaited = {.name = text_to_cstring(PG_GETARG_TEXT_PP(0))};
 
-	(void) wait_for_rows(&name, 1, deadline, /* raises */ true);
+	wait_for_rows(&(Wait){.awaited = &awaited, .count = 1, .deadline = deadline, .raises = true});
 	PG_RETURN_VOID();
 }
 
@@ -163,13 +191,10 @@ rs_sql_wait(PG_FUNCTION_ARGS)
 Datum
 rs_sql_wait_several(PG_FUNCTION_ARGS)
 {
-	TimestampTz deadline = check_call(fcinfo, "subscriptions");
-	ArrayType *array = PG_GETARG_ARRAYTYPE_P_COPY(0);
+	Wait wait = {.deadline = check_call(fcinfo, "subscriptions")};
+	ArrayType *array = PG_GETARG_ARRAYTYPE_P(0);
 	TupleDesc columns;
 	Datum *names;
-	Datum due;
-	int count;
-	bool isnull = false;
 
 	if (array_contains_nulls(array))
 		ereport(ERROR, errcode(ERRCODE_NULL_VALUE_NOT_ALLOWED),
@@ -177,8 +202,10 @@ rs_sql_wait_several(PG_FUNCTION_ARGS)
 				errhint("Remove them with array_remove."));
 	if (get_call_result_type(fcinfo, NULL, &columns) != TYPEFUNC_COMPOSITE)
 		elog(ERROR, "return type must be a row type");
-	deconstruct_array(array, TEXTOID, -1, false, TYPALIGN_INT, &names, NULL, &count);
-	count = wait_for_rows(names, count, deadline, /* raises */ false);
-	due = PointerGetDatum(construct_array(names, count, TEXTOID, -1, false, TYPALIGN_INT));
-	PG_RETURN_DATUM(HeapTupleGetDatum(heap_form_tuple(BlessTupleDesc(columns), &due, &isnull)));
+	deconstruct_array(array, TEXTOID, -1, false, TYPALIGN_INT, &names, NULL, &wait.count);
+	wait.awaited = palloc0(sizeof(RsAwaited) * wait.count);
+	for (int i = 0; i < wait.count; i++)
+		wait.awaited[i].name = TextDatumGetCString(names[i]);
+	wait_for_rows(&wait);
+	PG_RETURN_DATUM(due_names(&wait, columns));
 }

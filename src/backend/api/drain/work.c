@@ -15,7 +15,7 @@
 #include "backend/api/drain/drain.h"
 #include "backend/catalog/catalog.h"
 #include "backend/delivery/delivery.h"
-#include "backend/shmem/shmem.h"
+#include "backend/shmem/shared.h"
 
 #include "miscadmin.h"
 #include "utils/builtins.h"
@@ -55,9 +55,9 @@ is_served(const Work *work, const RsRow *row)
 	return rs_option_integer(row, "workers") > 0;
 }
 
-/* Return the ids of the caller's subscriptions that are to be served, in the current context. */
+/* Listen to the subscriptions that are to be served.  Return their ids, in the current context. */
 static List *
-list_subscriptions(const Work *work)
+listen_to_subscriptions(const Work *work)
 {
 	List *rows = rs_catalog_find(rs_objects()->subscription, RS_SUBSCRIPTION_OWNER, F_OIDEQ,
 								 ObjectIdGetDatum(GetUserId()));
@@ -68,8 +68,10 @@ list_subscriptions(const Work *work)
 	{
 		const RsRow *row = lfirst(cell);
 
-		if (is_served(work, row))
-			ids = lappend_int(ids, DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
+		if (!is_served(work, row))
+			continue;
+		rs_listen(DatumGetObjectId(rs_row_get(row, RS_SUBSCRIPTION_QUEUE)));
+		ids = lappend_int(ids, DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
 	}
 	return ids;
 }
@@ -82,7 +84,7 @@ update_engines(Work *work)
 	ListCell *cell;
 
 	MemoryContextSwitchTo(TopTransactionContext);
-	ids = list_subscriptions(work);
+	ids = listen_to_subscriptions(work);
 	MemoryContextSwitchTo(PortalContext);
 	foreach (cell, work->engines)
 	{
@@ -183,7 +185,7 @@ serve(void *arg)
 	{
 		/* New and resumed subscriptions do not end the wait, so look for them once per second. */
 		work->next_poll = Min(work->deadline, rs_steady_now() + USECS_PER_SEC);
-		rs_wait_for_publisher_begin();
+		rs_listen_reset();
 		update_engines(work);
 		foreach (cell, work->engines)
 		{
@@ -196,7 +198,7 @@ serve(void *arg)
 		if (work->next_poll > rs_steady_now())
 			rs_wait_for_publisher(work->next_poll);
 	} while (rs_steady_now() < work->deadline);
-	rs_wait_for_publisher_end();
+	rs_listen_reset();
 }
 
 /*

@@ -193,20 +193,27 @@ rs_backoff_forget_engine(const RsEngine *engine)
 		claiming = NULL;
 }
 
+bool
+rs_is_waiting(RsEngine *engine, const char *id)
+{
+	RsReturn row = rs_returns_get(returns_of(engine), engine->subscription, id);
+
+	if (!row.is_hidden || row.until <= engine->claims.backoff.claim_began)
+		return false;
+	engine->claims.backoff.until = Min(engine->claims.backoff.until, row.until);
+	return true;
+}
+
 /* ruststream_internal.is_waiting(id): return true if the running claim must skip a row. */
 Datum
 rs_sql_is_waiting(PG_FUNCTION_ARGS)
 {
-	RsReturn row;
+	const char *id;
 
 	if (claiming == NULL || claiming->subscription == NULL)
 		PG_RETURN_BOOL(false);
-	row = rs_returns_get(returns_of(claiming), claiming->subscription,
-						 rs_datum_text(PG_GETARG_DATUM(0), get_fn_expr_argtype(fcinfo->flinfo, 0)));
-	if (!row.is_hidden || row.until <= claiming->claims.backoff.claim_began)
-		PG_RETURN_BOOL(false);
-	claiming->claims.backoff.until = Min(claiming->claims.backoff.until, row.until);
-	PG_RETURN_BOOL(true);
+	id = rs_datum_text(PG_GETARG_DATUM(0), get_fn_expr_argtype(fcinfo->flinfo, 0));
+	PG_RETURN_BOOL(rs_is_waiting(claiming, id));
 }
 
 /* ----------------------------------------------------------------- the log */

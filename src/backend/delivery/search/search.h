@@ -133,6 +133,9 @@ extern void rs_count_health(const RsDelivery *delivery);
 
 /* Let the statements of the following claim skip the engine's waiting rows. */
 extern void rs_backoff_begin_claim(RsEngine *engine);
+
+/* Return true if the engine's claim must skip a row, and note until when. */
+extern bool rs_is_waiting(RsEngine *engine, const char *id);
 extern void rs_backoff_forget_engine(const RsEngine *engine);
 
 /* Return the level at which to report a failure: the given one, or a lower one after too many. */
@@ -171,6 +174,17 @@ extern void rs_leaves_check_location(RsEngine *engine);
  */
 extern bool rs_probe_index(const RsSubscription *subscription, const RsQueue *leaf, Relation table,
 						   Oid claim_index, RsRemainingRows *remaining);
+
+/* What a claim would find, apart from a rate limit. */
+typedef enum RsProbeResult
+{
+	RS_PROBE_NONE,
+	RS_PROBE_MAYBE, /* only a claim can tell */
+	RS_PROBE_CERTAIN
+} RsProbeResult;
+
+/* Probe the queue of a worker outside the server, in the same way. */
+extern RsProbeResult rs_probe_queue(RsEngine *engine, Relation table, RsRemainingRows *remaining);
 
 /* ------------------------------------------------------------ dead_pages.c */
 

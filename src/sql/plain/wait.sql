@@ -1,0 +1,202 @@
+/*
+ * ruststream.wait.  Nothing can wake a session of this edition, so it polls.  A poll only reads, unless a row is due
+ * and only a trial claim can tell whether it may be taken.
+ *
+ * The check of a subscription costs several times as much as a poll.  So a session repeats it only after some seconds,
+ * and remembers that time in the parameter check_after_N.  A connection pooler can only cause additional checks.
+ */
+
+/*
+ * Find the earliest time at which a row is due and not leased, or any such time that has passed.  is_certain says that
+ * no lock, ordering group or policy can keep a claim from that row.
+ *
+ * FIFO groups and very many priorities need the search of a claim, so for these the result is the current time.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.peek_template()
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $$
+SELECT $template$
+DECLARE
+	now pg_catalog.timestamptz := clock_timestamp();
+	level bigint;
+	first_due pg_catalog.timestamptz;
+BEGIN
+	{use_path}
+	SELECT [[priority: q.{priority}]] [[!priority: 0]] INTO level FROM {table} AS q
+		WHERE {own_rows} ORDER BY [[group: q.{group}, ]] {order} LIMIT 1;
+	[[!fifo: [[!advisory_lock:
+	FOR i IN 1 .. 100 LOOP
+		EXIT WHEN level IS NULL;
+		SELECT [[retry_after: q.{retry_after}]] [[!retry_after: '-infinity'::timestamptz]],
+				q.xmax = 0 [[ordering_group: AND q.{ordering_group} IS NULL]]
+			INTO first_due, is_certain FROM {table} AS q
+			WHERE {own_rows} [[priority: AND q.{priority} = level]] {free} ORDER BY {order} LIMIT 1;
+		due_at := LEAST(due_at, first_due);
+		IF due_at <= now THEN
+			is_certain := is_certain AND NOT row_security_active('{queue}'::regclass);
+			RETURN;
+		END IF;
+		[[lease: due_at := LEAST(due_at, (SELECT min(l.until) FROM (SELECT q.{locked_until} FROM {table} AS q
+			WHERE {own_rows} [[priority: AND q.{priority} = level]] {due} ORDER BY {order}) AS l (until)));]]
+		level := [[!priority: NULL]] [[priority: (SELECT q.{priority} FROM {table} AS q
+			WHERE {own_rows} AND q.{priority} > level ORDER BY {order} LIMIT 1)]];
+	END LOOP;]] ]]
+	is_certain := false;
+	IF level IS NOT NULL OR NOT {is_named} THEN
+		due_at := now;
+	END IF;
+END$template$::pg_catalog.text;
+$$;
+
+-- Raise the errors that a claim would raise, and take a step of pruning if one is due.
+CREATE OR REPLACE FUNCTION ruststream_internal.check_and_prune(path text, s ruststream_internal.subscription)
+RETURNS void
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
+	check_after numeric := extract(epoch FROM clock_timestamp()) + 5;
+BEGIN
+	PERFORM ruststream_internal.refuse_read_only('wait'),
+		ruststream_internal.claim_for_caller(path, s.name, 0, only_peeks => true);
+	IF queue.retention IS NOT NULL AND NOT s.paused AND ruststream_internal.prune_is_due(s.id) THEN
+		IF ruststream_internal.prune_step(path, s, queue, records_empty_pass => false) THEN
+			check_after := 0; -- the next poll continues the pass
+		END IF;
+	END IF;
+	PERFORM set_config('ruststream_session.check_after_' || s.id, check_after::text, false);
+END $$;
+
+-- Return -infinity if a row of the subscription is due.  Otherwise return the time at which one may be due, or NULL.
+CREATE OR REPLACE FUNCTION ruststream_internal.due_at(path text, s ruststream_internal.subscription)
+RETURNS timestamptz
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+AS $$
+DECLARE
+	began pg_catalog.timestamptz := clock_timestamp();
+	due_at pg_catalog.timestamptz;
+	is_certain boolean;
+BEGIN
+	BEGIN
+		EXECUTE format('SELECT * FROM ruststream_internal.peek_%s($1)', s.id)
+			INTO due_at, is_certain USING coalesce(s.search_path, path);
+		-- A policy's SET would outlast the SET clauses of our functions.
+		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
+	EXCEPTION
+		WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
+			due_at := began; -- the trial claim generates the function again, or reports the cause
+	END;
+	IF due_at IS NULL OR due_at > clock_timestamp() THEN
+		RETURN due_at;
+	END IF;
+	-- status misses a worker only if a row has been due for a minute.
+	IF due_at < began - interval '30 s' THEN
+		PERFORM ruststream_internal.note_worker(s);
+	END IF;
+	IF is_certain AND s.rate_limit IS NULL AND s.quarantined[1] IS NULL
+		AND NOT ruststream_internal.session_value('cursor', s.id) ? 'until'
+	THEN
+		RETURN '-infinity';
+	ELSIF EXISTS (SELECT FROM ruststream_internal.claim_for_caller(path, s.name, 1, only_peeks => true)) THEN
+		RETURN '-infinity';
+	END IF;
+	RETURN ruststream_internal.poll_within_limit(s, began);
+END $$;
+
+/*
+ * Return the due subscriptions, and the time at which another one may be due.  Without "raises", an error makes its
+ * subscription due.  A locked table has no due row, so that it delays neither the other subscriptions nor the timeout.
+ */
+CREATE OR REPLACE FUNCTION ruststream_internal.find_due(path text, names text[], raises boolean, must_check boolean,
+	OUT due text[], OUT next_due timestamptz)
+RETURNS record
+LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp
+SET lock_timeout = '1 ms'
+AS $$
+DECLARE
+	is_superuser boolean := ruststream_internal.may_be_superuser(
+		coalesce(pg_get_userbyid(ruststream_internal.login()), current_user));
+	name pg_catalog.text;
+	s ruststream_internal.subscription;
+	check_after numeric;
+	due_at pg_catalog.timestamptz;
+BEGIN
+	due := '{}';
+	FOREACH name IN ARRAY names LOOP
+		IF name IS NULL THEN
+			RAISE null_value_not_allowed USING MESSAGE = 'argument "subscriptions" must not contain nulls',
+				HINT = 'Remove them with array_remove.';
+		END IF;
+		BEGIN
+			s := ruststream_internal.subscription_found(name);
+			check_after := nullif(current_setting('ruststream_session.check_after_' || s.id, true), '');
+			IF must_check OR coalesce(check_after, 0) <= extract(epoch FROM clock_timestamp()) THEN
+				PERFORM ruststream_internal.check_and_prune(path, s);
+			ELSIF is_superuser THEN
+				PERFORM ruststream_internal.check_caller(s.queue);
+			END IF;
+			CONTINUE WHEN s.paused;
+			due_at := ruststream_internal.due_at(path, s);
+		EXCEPTION
+			WHEN lock_not_available THEN
+				CONTINUE;
+			WHEN OTHERS OR assert_failure THEN
+				IF raises THEN
+					RAISE;
+				END IF;
+				due_at := '-infinity';
+		END;
+		IF due_at = '-infinity' THEN
+			due := due || name;
+		END IF;
+		next_due := least(next_due, due_at);
+	END LOOP;
+END $$;
+
+-- Implement both forms of wait.  The form for one name raises errors, so each of its calls begins with a check.
+CREATE OR REPLACE PROCEDURE ruststream_internal.wait_for_rows(
+	names text[], timeout interval, raises boolean, INOUT due text[])
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	until pg_catalog.timestamptz := pg_catalog.clock_timestamp() OPERATOR(pg_catalog.+) timeout;
+	must_check boolean := raises;
+	began pg_catalog.timestamptz;
+	next_due pg_catalog.timestamptz;
+BEGIN
+	CALL ruststream_internal.refuse_block('wait');
+	PERFORM ruststream_internal.require('timeout', timeout, interval '0');
+	LOOP
+		CALL ruststream_internal.end_transaction(undo => false, level => 'read committed');
+		began := pg_catalog.clock_timestamp();
+		SELECT * INTO due, next_due
+		FROM ruststream_internal.find_due(pg_catalog.current_setting('search_path'), names, raises, must_check);
+		COMMIT;
+		EXIT WHEN due[1] IS NOT NULL OR pg_catalog.clock_timestamp() OPERATOR(pg_catalog.>=) until;
+		must_check := false;
+		-- SQL cannot sleep without a snapshot, but each sleep has a new one.
+		PERFORM pg_catalog.pg_sleep_until(LEAST(until, next_due, ruststream_internal.next_poll(began, '1 s')));
+	END LOOP;
+END $$;
+
+CREATE OR REPLACE PROCEDURE ruststream.wait(subscription text, timeout interval)
+LANGUAGE plpgsql
+AS $$
+DECLARE
+	due pg_catalog.text[];
+BEGIN
+	PERFORM ruststream_internal.require('subscription', subscription);
+	CALL ruststream_internal.wait_for_rows(ARRAY[subscription], timeout, raises => true, due => due);
+END $$;
+
+CREATE OR REPLACE PROCEDURE ruststream.wait(subscriptions text[], timeout interval, INOUT due text[] DEFAULT NULL)
+LANGUAGE plpgsql
+AS $$
+BEGIN
+	PERFORM ruststream_internal.require('subscriptions', subscriptions);
+	CALL ruststream_internal.wait_for_rows(subscriptions, timeout, raises => false, due => due);
+END $$;
