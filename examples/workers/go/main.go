@@ -5,19 +5,22 @@ import (
 	"context"
 	"encoding/json"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 )
 
-func writeReport(ctx context.Context, tx pgx.Tx, task Task) error {
+func writeReport(ctx context.Context, task *Task) error {
 	var report struct{ Month int }
 	if err := json.Unmarshal(task.Payload, &report); err != nil {
 		return err
 	}
-	_, err := tx.Exec(ctx, "INSERT INTO report (month) VALUES ($1)", report.Month)
+	// Do slow work here, such as calling an API. The task has no connection yet.
+	tx, err := task.Begin()
+	if err != nil {
+		return err
+	}
+	_, err = tx.Exec(ctx, "INSERT INTO report (month) VALUES ($1)", report.Month)
 	return err
 }
 
 func main() {
-	Run("reports", writeReport, 4, 10*time.Minute)
+	Worker{Subscription: "reports", Handle: writeReport, Concurrency: 20, PoolSize: 4, Timeout: 10 * time.Minute}.Run()
 }

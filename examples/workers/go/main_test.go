@@ -25,7 +25,8 @@ func TestReportHasTheMonthOfItsTask(t *testing.T) {
 	if _, err := tx.Exec(ctx, "DELETE FROM report"); err != nil {
 		t.Fatal(err)
 	}
-	if err := writeReport(ctx, tx, Task{Payload: []byte(`{"month": 5}`)}); err != nil {
+	begin := func() (pgx.Tx, error) { return tx, nil }
+	if err := writeReport(ctx, &Task{Payload: []byte(`{"month": 5}`), Begin: begin}); err != nil {
 		t.Fatal(err)
 	}
 	var month int

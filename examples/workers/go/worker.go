@@ -10,12 +10,12 @@ import (
 	"os"
 	"os/signal"
 	"strconv"
-	"sync"
 	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
 )
 
 // Task is a row that ruststream.claim has returned.
@@ -23,6 +23,14 @@ type Task struct {
 	ID      string
 	Attempt int
 	Payload json.RawMessage
+	// Begin returns the transaction that commits with the ack. Only the handler's goroutine may call it.
+	Begin func() (pgx.Tx, error)
+
+	lease              string
+	seconds            int    // the length of the lease
+	exhausted, suspect bool   // it has had max_attempts; this is its last attempt, and follows a crash
+	tx                 pgx.Tx // nil until Begin
+	acked              chan bool
 }
 
 // Outcome is an error by which a handler chooses retry, retry_after, snooze, discard or dead_letter.
@@ -30,29 +38,41 @@ type Outcome struct{ Action, Delay, Reason string }
 
 func (outcome Outcome) Error() string { return outcome.Action }
 
-// Handler writes through tx, so that its writes and the end of the task are one commit. If it
-// returns an error, its writes are undone, and the subscription's on_error decides what follows.
-// It must return when ctx is cancelled: after the timeout, a lost lease or a second signal.
-type Handler func(ctx context.Context, tx pgx.Tx, task Task) error
+// Worker runs up to Concurrency tasks on PoolSize connections, and has three connections of its own.
+type Worker struct {
+	Subscription string
+	// If Handle returns an error, its writes are undone, and the subscription's on_error decides what follows.
+	// It must return when ctx ends: after Timeout, ruststream.cancel, a lost lease or a second signal.
+	Handle                func(ctx context.Context, task *Task) error
+	Concurrency, PoolSize int
+	Timeout               time.Duration
+
+	pool, control *pgxpool.Pool // separate, so that handlers cannot delay the extension of a lease
+	acks          chan *Task
+}
 
 const (
 	checkSQL = `SELECT FROM ruststream.subscriptions
 		WHERE name = $1 AND queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`
-	claimSQL = `SELECT id, attempt, payload::text, c.lease, extract(epoch FROM s.lease)::int, (attempt > max_attempts) IS TRUE
-		FROM ruststream.claim($1) AS c, ruststream.subscriptions AS s WHERE s.name = $1`
+	claimSQL = `SELECT id, attempt, payload::text, c.lease, extract(epoch FROM s.lease)::int, (attempt > max_attempts) IS TRUE,
+		(attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL) IS TRUE
+		FROM ruststream.claim($1, least($2, 100)) AS c, ruststream.subscriptions AS s WHERE s.name = $1`
 	// COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 	beginSQL = "BEGIN; DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')"
+	// A locked row must not occupy a connection that all tasks share.
+	noWait = " FROM set_config('lock_timeout', '10 ms', true)"
 )
 
-// background is for statements that a signal must not interrupt.
-var background = context.Background()
+// own is the context of the worker's statements. No signal interrupts them, and the guard ignores them.
+var own = context.WithValue(context.Background(), guard{}, true)
 
 // Run handles tasks until SIGTERM or SIGINT. The first signal lets running tasks finish. The second cancels them.
-func Run(subscription string, handle Handler, parallel int, timeout time.Duration) {
+// It leaves its connections open, so exit afterwards.
+func (w Worker) Run() {
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, syscall.SIGTERM, syscall.SIGINT)
-	stopping, stop := context.WithCancel(background)
-	aborting, abort := context.WithCancel(background)
+	stopping, stop := context.WithCancel(context.Background())
+	aborting, abort := context.WithCancel(context.Background())
 	go func() {
 		<-signals
 		log.Print("finishing the running tasks")
@@ -62,249 +82,244 @@ func Run(subscription string, handle Handler, parallel int, timeout time.Duratio
 		time.Sleep(5 * time.Second)
 		log.Fatal("a cancelled task has not ended")
 	}()
-	var workers sync.WaitGroup
-	var idle sync.Mutex
-	for i := 0; i < parallel; i++ {
-		workers.Add(1)
-		go func() {
-			defer workers.Done()
-			w := worker{subscription: subscription, handle: handle, timeout: timeout}
-			for stopping.Err() == nil {
-				if err := w.work(stopping, aborting, &idle); err != nil {
-					log.Printf("trying again: %v", err)
-					time.Sleep(time.Second)
-				}
-			}
-		}()
+	w.open()
+	found, err := w.control.Exec(own, checkSQL, w.Subscription)
+	for w.pauseAfter(err) && stopping.Err() == nil {
+		found, err = w.control.Exec(own, checkSQL, w.Subscription)
 	}
-	workers.Wait()
-}
-
-// worker handles one task at a time on its own connection.
-type worker struct {
-	subscription    string
-	handle          Handler
-	timeout         time.Duration
-	connection      *pgx.Conn
-	handling, ended bool // the handler runs; the handler has ended its transaction
-}
-
-// delivery is a claimed task.
-type delivery struct {
-	Task
-	lease     string
-	seconds   int  // the length of the lease
-	exhausted bool // the task has had max_attempts
-}
-
-func (w *worker) connect() error {
-	config, err := pgx.ParseConfig(os.Getenv("DATABASE_URL"))
-	if err != nil {
-		return err
+	if err == nil && found.RowsAffected() == 0 {
+		log.Fatalf("subscription %s must exist, and needs max_attempts and a queue with leases", w.Subscription)
 	}
-	config.Tracer = w
-	connection, err := pgx.ConnectConfig(background, config)
+	w.dispatch(stopping, aborting)
+}
+
+func (w *Worker) open() {
+	if w.Concurrency < 1 || w.PoolSize < 1 || w.Timeout <= 0 {
+		log.Fatal("Concurrency, PoolSize and Timeout must be positive")
+	}
+	w.pool, w.control, w.acks = newPool(w.PoolSize, guard{}), newPool(3, nil), make(chan *Task, w.Concurrency)
+	go w.ackSets()
+}
+
+func newPool(size int, tracer pgx.QueryTracer) (pool *pgxpool.Pool) {
+	config, err := pgxpool.ParseConfig(os.Getenv("DATABASE_URL"))
 	if err == nil {
-		w.connection = connection
+		config.MaxConns, config.ConnConfig.Tracer = int32(size), tracer
+		pool, err = pgxpool.NewWithConfig(own, config)
 	}
-	return err
-}
-
-func (w *worker) TraceQueryStart(ctx context.Context, _ *pgx.Conn, _ pgx.TraceQueryStartData) context.Context {
-	return ctx
-}
-
-// TraceQueryEnd disconnects a handler that has ended its transaction, because its next write would commit.
-func (w *worker) TraceQueryEnd(_ context.Context, connection *pgx.Conn, _ pgx.TraceQueryEndData) {
-	if w.handling && connection.PgConn().TxStatus() == 'I' {
-		w.ended = true
-		connection.Close(background)
+	if err != nil {
+		log.Fatal(err)
 	}
+	return pool
 }
 
-func (w *worker) TraceBatchStart(ctx context.Context, _ *pgx.Conn, _ pgx.TraceBatchStartData) context.Context {
-	return ctx
-}
-
-func (w *worker) TraceBatchQuery(context.Context, *pgx.Conn, pgx.TraceBatchQueryData) {}
-
-func (w *worker) TraceBatchEnd(ctx context.Context, connection *pgx.Conn, _ pgx.TraceBatchEndData) {
-	w.TraceQueryEnd(ctx, connection, pgx.TraceQueryEndData{})
-}
-
-// work handles tasks until the worker stops or a statement of its own fails.
-func (w *worker) work(stopping, aborting context.Context, idle *sync.Mutex) error {
-	if err := w.connect(); err != nil {
-		return err
+// pauseAfter returns true after an error. It drops the connections, because they may lead to an old primary.
+func (w *Worker) pauseAfter(err error) bool {
+	if err != nil {
+		log.Printf("trying again: %v", err)
+		w.pool.Reset()
+		w.control.Reset()
+		time.Sleep(time.Second)
 	}
-	defer func() { w.connection.Close(background) }()
-	if found, err := w.connection.Exec(background, checkSQL, w.subscription); err != nil {
-		return err
-	} else if found.RowsAffected() == 0 {
-		log.Fatalf("subscription %s must exist, and needs max_attempts and a queue with leases", w.subscription)
-	}
+	return err != nil
+}
+
+// dispatch fills the free slots until the worker stops, and then waits for the running tasks.
+func (w *Worker) dispatch(stopping, aborting context.Context) {
+	ended, due := make(chan bool, w.Concurrency), make(chan error, 1)
+	running, waiting := 0, false
 	for stopping.Err() == nil {
-		d, err := w.claim()
-		if d == nil && err == nil {
-			d, err = w.wait(stopping, idle)
+		if len(ended) > 0 || running == w.Concurrency {
+			<-ended
+			running--
+			continue
 		}
-		if d != nil {
-			err = w.deliver(aborting, d)
+		tasks, err := w.claim(w.Concurrency - running)
+		for _, task := range tasks {
+			if task.suspect {
+				w.deliver(aborting, task) // claim nothing meanwhile
+			} else {
+				running++
+				go func(task *Task) { w.deliver(aborting, task); ended <- true }(task)
+			}
 		}
-		if err != nil {
-			return err
+		if w.pauseAfter(err) || len(tasks) > 0 {
+			continue
+		}
+		if !waiting {
+			waiting = true
+			// The delay prevents a busy loop if wait reports a task that claim skips.
+			time.AfterFunc(10*time.Millisecond, func() {
+				_, err := w.control.Exec(own, "CALL ruststream.wait($1::text, '1 s')", w.Subscription)
+				due <- err
+			})
+		}
+		select {
+		case err := <-due:
+			waiting = false
+			w.pauseAfter(err)
+		case <-ended: // the next task of its partition key may be due now
+			running--
 		}
 	}
-	return nil
+	for ; running > 0; running-- {
+		<-ended
+	}
 }
 
-// claim commits the lease of a task, which counts an attempt. It returns nil if no task is due.
-func (w *worker) claim() (*delivery, error) {
-	var d delivery
-	err := w.connection.QueryRow(background, claimSQL, w.subscription).Scan(&d.ID, &d.Attempt, (*[]byte)(&d.Payload), &d.lease, &d.seconds, &d.exhausted)
-	if errors.Is(err, pgx.ErrNoRows) {
-		return nil, nil
+// claim commits leases, which counts attempts. It claims a suspect alone, so that its crash ends no other task.
+func (w *Worker) claim(limit int) (tasks []*Task, err error) {
+	notAlone := errors.New("a suspect has neighbours")
+	err = pgx.BeginFunc(own, w.control, func(tx pgx.Tx) error {
+		rows, _ := tx.Query(own, claimSQL, w.Subscription, limit) // CollectRows returns the error
+		tasks, err = pgx.CollectRows(rows, func(row pgx.CollectableRow) (*Task, error) {
+			t := &Task{acked: make(chan bool)}
+			return t, row.Scan(&t.ID, &t.Attempt, (*[]byte)(&t.Payload), &t.lease, &t.seconds, &t.exhausted, &t.suspect)
+		})
+		for _, task := range tasks {
+			if task.suspect && len(tasks) > 1 {
+				return notAlone
+			}
+		}
+		return err
+	})
+	if err == notAlone {
+		return w.claim(1)
 	} else if err != nil {
 		return nil, err
 	}
-	return &d, nil
-}
-
-// wait claims the next task. Only one idle worker waits in the server, because that occupies a pooler's connection.
-func (w *worker) wait(stopping context.Context, idle *sync.Mutex) (d *delivery, err error) {
-	idle.Lock()
-	defer idle.Unlock()
-	for d == nil && err == nil && stopping.Err() == nil {
-		// Stopping does not cancel the wait, because a cancel from an exiting process can crash PgBouncer 1.18.
-		_, err = w.connection.Exec(background, "CALL ruststream.wait($1, '1 s')", w.subscription)
-		if err == nil && stopping.Err() == nil {
-			d, err = w.claim()
-		}
-	}
-	return d, err
+	return tasks, nil
 }
 
 // deliver handles a task and settles it.
-func (w *worker) deliver(ctx context.Context, d *delivery) error {
-	if d.exhausted {
-		return w.fail(d, errors.New("the last attempt has not ended, probably because its worker crashed"))
+func (w *Worker) deliver(ctx context.Context, task *Task) {
+	err := errors.New("the last attempt has not ended, probably because its worker crashed")
+	// Repeat the handler after a serialization failure or a deadlock. The tenth fails the task.
+	for tries := 0; tries < 10 && !task.exhausted; tries++ {
+		if err = w.attempt(ctx, task); sqlstate(err) != "40001" && sqlstate(err) != "40P01" {
+			break
+		}
 	}
-	for tries := 1; ; tries++ {
-		err := w.attempt(ctx, d)
-		if err == nil {
-			return nil
-		}
-		// Repeat the transaction after a serialization failure or a deadlock. The tenth fails the task.
-		if code := sqlstate(err); tries == 10 || (code != "40001" && code != "40P01") {
-			return w.fail(d, err)
-		}
+	if o := (Outcome{}); errors.As(err, &o) { // an invalid outcome is a failure of the task
+		err = w.settle(task, "ROW($5, nullif($6, '')::interval, nullif($4, ''))", o.Reason, o.Action, o.Delay)
+	}
+	if err != nil && sqlstate(err) != "55R01" { // without its lease, the task is no longer ours
+		log.Printf("task %s of %s failed: %v", task.ID, w.Subscription, err)
+		err = w.settle(task, "ruststream.failed($4, $5)", err.Error(), sqlstate(err))
+	}
+	if err != nil {
+		log.Printf("cannot settle task %s of %s: %v", task.ID, w.Subscription, err)
 	}
 }
 
-// attempt runs the handler and acks the task, in one transaction.
-func (w *worker) attempt(ctx context.Context, d *delivery) error {
-	tx, err := w.connection.BeginTx(background, pgx.TxOptions{BeginQuery: beginSQL})
+// attempt runs the handler. It acks the task in the handler's transaction, or else in the next set.
+func (w *Worker) attempt(ctx context.Context, task *Task) error {
+	task.tx = nil
+	err := w.call(ctx, task)
+	if task.tx != nil {
+		defer task.tx.Rollback(own)
+	}
 	if err != nil {
 		return err
 	}
-	defer tx.Rollback(background)
-	if err := w.call(ctx, tx, d); err != nil {
-		return err
+	if task.tx == nil {
+		if w.acks <- task; <-task.acked {
+			return nil
+		}
+		return w.settle(task, "ruststream.ack()")
 	}
 	var batch pgx.Batch
 	batch.Queue("CLOSE guard")
-	batch.Queue("SELECT ruststream.settle($1, $2, lease => $3)", w.subscription, d.ID, d.lease)
-	if err := tx.SendBatch(background, &batch).Close(); err != nil {
+	batch.Queue("SELECT ruststream.settle($1, $2, lease => $3)", w.Subscription, task.ID, task.lease)
+	if err := task.tx.SendBatch(own, &batch).Close(); err != nil {
 		return err
 	}
-	return tx.Commit(background)
+	return task.tx.Commit(own)
 }
 
 // call runs the handler, and extends the lease meanwhile.
-func (w *worker) call(ctx context.Context, tx pgx.Tx, d *delivery) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, w.timeout)
-	lost := make(chan error)
-	go func() {
-		err := w.extend(ctx, d)
-		cancel()
-		lost <- err
-	}()
+func (w *Worker) call(ctx context.Context, task *Task) (err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	timer, lost := time.AfterFunc(w.Timeout, cancel), make(chan error, 1)
+	go func() { lost <- w.extend(ctx, task); cancel() }()
+	task.Begin = func() (_ pgx.Tx, err error) {
+		if task.tx == nil {
+			if timer.Stop() { // a busy pool must not fail the task
+				defer timer.Reset(w.Timeout)
+			}
+			task.tx, err = w.pool.BeginTx(ctx, pgx.TxOptions{BeginQuery: beginSQL})
+		}
+		return task.tx, err
+	}
 	defer func() {
 		if reason := recover(); reason != nil {
 			err = fmt.Errorf("panic: %v", reason)
 		}
-		if w.ended {
-			err = errors.New("a handler must not end its transaction: use tx.Begin for a savepoint")
+		if !timer.Stop() {
+			err = errors.New("the handler timed out")
 		} else if ctx.Err() != nil {
-			err = fmt.Errorf("the handler was cancelled: %w", ctx.Err())
+			err = errors.New("the worker was stopped")
+		} else if task.tx != nil && task.tx.Conn().PgConn().TxStatus() == 'I' {
+			err = errors.New("a handler must not end its transaction: use tx.Begin for a savepoint")
 		}
-		w.handling, w.ended = false, false
 		cancel()
-		if reason := <-lost; reason != nil { // this also waits for the last lease
+		if reason := <-lost; reason != nil { // this also waits for the last lease, which the settlement needs
 			err = reason
 		}
 	}()
-	w.handling = true
-	return w.handle(ctx, tx, d.Task)
+	return w.Handle(ctx, task)
 }
 
-// extend renews the lease until ctx ends. It returns an error if the lease is lost.
-func (w *worker) extend(ctx context.Context, d *delivery) error {
-	ticker := time.NewTicker(time.Duration(d.seconds) * time.Second / 3)
-	defer ticker.Stop()
+// extend renews the lease until ctx ends. It returns an error if the lease is lost, as after ruststream.cancel.
+func (w *Worker) extend(ctx context.Context, task *Task) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-ticker.C:
+		case <-time.After(time.Duration(task.seconds) * time.Second / 3):
 		}
-		// The new lease must commit while the handler's transaction is open, so it needs another connection.
-		limit, cancel := context.WithTimeout(background, 10*time.Second)
-		connection, err := pgx.Connect(limit, os.Getenv("DATABASE_URL"))
-		if err == nil {
-			err = connection.QueryRow(limit, "SELECT ruststream.extend($1, $2, $3)", w.subscription, d.ID, d.lease).Scan(&d.lease)
-			connection.Close(limit)
-		}
+		limit, cancel := context.WithTimeout(own, 10*time.Second)
+		err := w.control.QueryRow(limit, "SELECT ruststream.extend($1, $2, $3)"+noWait, w.Subscription, task.ID, task.lease).Scan(&task.lease)
 		cancel()
 		if sqlstate(err) == "55R01" {
 			return err
 		} else if err != nil {
-			log.Printf("cannot extend the lease of task %s: %v", d.ID, err)
+			log.Printf("cannot extend the lease of task %s: %v", task.ID, err)
 		}
 	}
 }
 
-// fail settles a task whose transaction has been rolled back.
-func (w *worker) fail(d *delivery, failure error) error {
-	if w.connection.IsClosed() {
-		if err := w.connect(); err != nil {
+// ackSets acks together all tasks that have finished during the previous ack.
+func (w *Worker) ackSets() {
+	for first := range w.acks {
+		tasks, ids, leases := []*Task{first}, []string{first.ID}, []string{first.lease}
+		for len(w.acks) > 0 {
+			task := <-w.acks
+			tasks, ids, leases = append(tasks, task), append(ids, task.ID), append(leases, task.lease)
+		}
+		var acked []string // in the order of ids. The other tasks are settled singly, which reports their errors.
+		err := w.control.QueryRow(own, "SELECT ruststream.ack_many($1, $2, $3)", w.Subscription, ids, leases).Scan(&acked)
+		for _, task := range tasks {
+			found := err == nil && len(acked) > 0 && acked[0] == task.ID
+			if task.acked <- found; found {
+				acked = acked[1:]
+			}
+		}
+	}
+}
+
+// settle applies an outcome to a task that has no transaction. The first value is the outcome's reason.
+func (w *Worker) settle(task *Task, outcome string, values ...any) error {
+	for escaped := false; ; {
+		_, err := w.control.Exec(own, "SELECT ruststream.settle($1, $2, "+outcome+", $3)"+noWait, append([]any{w.Subscription, task.ID, task.lease}, values...)...)
+		if code := sqlstate(err); code == "55P03" {
+			time.Sleep(time.Second) // the row is locked
+		} else if (code == "22021" || code == "22P05") && len(values) > 0 && !escaped {
+			values[0], escaped = strconv.QuoteToASCII(values[0].(string)), true // the database cannot store a character
+		} else {
 			return err
 		}
 	}
-	if o := (Outcome{}); errors.As(failure, &o) {
-		// An invalid outcome is a failure of the task.
-		if failure = w.settle(d, "ROW($5, nullif($6, '')::interval, nullif($4, ''))", o.Reason, o.Action, o.Delay); failure == nil {
-			return nil
-		}
-	}
-	log.Printf("task %s of %s failed: %v", d.ID, w.subscription, failure)
-	if sqlstate(failure) == "55R01" {
-		return nil // the lease is lost, so the task is no longer ours
-	}
-	return w.settle(d, "ruststream.failed($4, $5)", failure.Error(), sqlstate(failure))
-}
-
-// settle applies an outcome, whose reason is $4. If the database cannot store the reason, it gets escapes.
-func (w *worker) settle(d *delivery, outcome, reason string, values ...any) error {
-	try := func(text string) error {
-		_, err := w.connection.Exec(background, "SELECT ruststream.settle($1, $2, "+outcome+", $3)", append([]any{w.subscription, d.ID, d.lease, text}, values...)...)
-		return err
-	}
-	err := try(reason)
-	if code := sqlstate(err); code == "22021" || code == "22P05" {
-		return try(strconv.QuoteToASCII(reason))
-	}
-	return err
 }
 
 func sqlstate(err error) string {
@@ -312,3 +327,22 @@ func sqlstate(err error) string {
 	errors.As(err, &reported)
 	return reported.Code
 }
+
+// guard disconnects a handler that has ended its transaction, because its next write would commit.
+type guard struct{}
+
+func (guard) TraceQueryEnd(ctx context.Context, connection *pgx.Conn, _ pgx.TraceQueryEndData) {
+	if ctx != own && connection.PgConn().TxStatus() == 'I' {
+		connection.Close(own)
+	}
+}
+func (g guard) TraceBatchEnd(ctx context.Context, connection *pgx.Conn, _ pgx.TraceBatchEndData) {
+	g.TraceQueryEnd(ctx, connection, pgx.TraceQueryEndData{})
+}
+func (guard) TraceQueryStart(ctx context.Context, _ *pgx.Conn, _ pgx.TraceQueryStartData) context.Context {
+	return ctx
+}
+func (guard) TraceBatchStart(ctx context.Context, _ *pgx.Conn, _ pgx.TraceBatchStartData) context.Context {
+	return ctx
+}
+func (guard) TraceBatchQuery(context.Context, *pgx.Conn, pgx.TraceBatchQueryData) {}

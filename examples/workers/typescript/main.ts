@@ -1,4 +1,4 @@
 import { writeReport } from "./reports.ts";
-import { run } from "./worker.ts";
+import { Worker } from "./worker.ts";
 
-await run("reports", writeReport);
+await new Worker("reports", writeReport, { concurrency: 20, poolSize: 4, timeout: 600_000 }).run();

@@ -9,7 +9,8 @@ test("a report has the month of its task", async () => {
   await client.connect();
   try {
     await client.query("BEGIN; DELETE FROM report");
-    await writeReport(client, { id: "1", attempt: 1, payload: { month: 5 } });
+    const task = { id: "1", attempt: 1, signal: new AbortController().signal };
+    await writeReport({ ...task, payload: { month: 5 }, begin: async () => client });
     const { rows } = await client.query("SELECT month FROM report");
     assert.deepEqual(rows, [{ month: 5 }]);
   } finally {

@@ -1,11 +1,16 @@
 // An example of the protocol in docs/queues/workers.md, not a library. Copy it, and change it as you need.
+import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, DatabaseError } from "pg";
+import { type Client, DatabaseError, Pool, type PoolClient } from "pg";
 
 export interface Task {
   id: string;
   attempt: number;
   payload: unknown;
+  /** Aborted after the timeout, ruststream.cancel, a lost lease or a second SIGTERM. */
+  signal: AbortSignal;
+  /** Return a client whose transaction commits with the ack. Use it only until the handler returns. */
+  begin(): Promise<Client>;
 }
 
 /** Throw it to undo the handler's writes and choose what happens to the task. */
@@ -17,216 +22,230 @@ export class Outcome {
   ) {}
 }
 
-// A handler writes through the client, so that its writes and the end of the task are one commit.
-// If it throws, its writes are undone, and the subscription's on_error decides what follows.
-// The signal is aborted after the timeout, a lost lease or a second SIGTERM.
-export type Handler = (client: Client, task: Task, signal: AbortSignal) => Promise<void>;
-
-/** A claimed task, with the length of its lease. It is exhausted if it has had max_attempts. */
-type Delivery = Task & { lease: string; seconds: number; exhausted: boolean | null };
+/** A row of CLAIM. A suspect has its last attempt, after a crash. */
+type Delivery = Task & { lease: string; seconds: number; exhausted: boolean; suspect: boolean };
 
 const CHECK = `SELECT FROM ruststream.subscriptions
   WHERE name = $1 AND queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`;
 const CLAIM = `SELECT id, attempt, payload, c.lease, extract(epoch FROM s.lease)::int AS seconds,
-  attempt > max_attempts AS exhausted
-  FROM ruststream.claim($1) AS c, ruststream.subscriptions AS s WHERE s.name = $1`;
+  attempt > max_attempts AS exhausted,
+  attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL AS suspect
+  FROM ruststream.claim($1, least($2, 100)) AS c, ruststream.subscriptions AS s WHERE s.name = $1`;
 // The setting ends a running statement when the worker disconnects. A server on Windows refuses it.
 // COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 const BEGIN = `BEGIN; SET LOCAL client_connection_check_interval = '1 s';
   DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')`;
+const ACK = "SELECT ruststream.settle($1, $2, lease => $3)";
 
-/** Handle tasks until SIGTERM or SIGINT. The first lets running tasks finish, the second aborts them. */
-export async function run(subscription: string, handle: Handler, parallel = 4, timeout = 600_000) {
-  const workers = Array.from({ length: parallel }, () => new Worker(subscription, handle, timeout));
-  let stopping = false;
-  const stop = () => {
-    if (stopping) {
-      for (const worker of workers) worker.abort(new Error("the worker was stopped"));
-      setTimeout(() => process.exit(1), 5000).unref(); // a handler may ignore its signal
-    } else console.warn("finishing the running tasks");
-    stopping = true;
-  };
-  process.on("SIGTERM", stop).on("SIGINT", stop);
-
-  // Only one idle worker waits in the server, because that occupies a pooler's connection.
-  let idle: Promise<unknown> = Promise.resolve();
-  const wait = (worker: Worker) => {
-    const claimed = idle.then(async () => {
-      while (!stopping) {
-        await worker.query("CALL ruststream.wait($1, '1 s')", subscription);
-        const delivery = stopping ? undefined : await worker.claim();
-        if (delivery) return delivery;
-      }
-    });
-    idle = claimed.catch(() => undefined);
-    return claimed;
-  };
-
-  const work = async (worker: Worker) => {
-    for (let checked = false; !stopping;) {
-      try {
-        checked ||= (await worker.query(CHECK, subscription)).length > 0;
-        if (!checked) {
-          console.error(
-            `subscription ${subscription} must exist, and needs max_attempts and a queue with leases`,
-          );
-          process.exit(1);
-        }
-        const delivery = (await worker.claim()) ?? (await wait(worker));
-        if (delivery) await worker.deliver(delivery);
-      } catch (error) {
-        console.warn("trying again:", error);
-        worker.disconnect();
-        await sleep(1000);
-      }
-    }
-    worker.disconnect();
-  };
-  await Promise.all(workers.map(work));
-}
-
-async function connect(timeout?: number): Promise<Client> {
-  const limits = { connectionTimeoutMillis: timeout, query_timeout: timeout };
-  const client = new Client({ connectionString: process.env.DATABASE_URL, ...limits });
-  client.on("error", () => undefined); // the next query reports a lost connection
-  await client.connect();
-  return client;
-}
-
-/** Return the server's error, if an ORM has wrapped it in its own. */
-const unwrap = (error: unknown) =>
-  error instanceof Error && error.cause instanceof DatabaseError ? error.cause : error;
 const sqlstate = (error: unknown) => (error instanceof DatabaseError && error.code) || "P0001";
+const ignore = () => undefined;
 
-/** Handles one task at a time on its own connection. */
+async function pauseAfter(error: unknown) {
+  console.warn("trying again:", error);
+  await sleep(1000);
+}
+
+function newPool(max: number, timeout?: number) {
+  const limits = { max, query_timeout: timeout, connectionTimeoutMillis: timeout };
+  const pool = new Pool({ connectionString: process.env.DATABASE_URL, ...limits });
+  // The next query reports a lost connection.
+  return pool.on("error", ignore).on("connect", (client) => client.on("error", ignore));
+}
+
+/** Runs up to `concurrency` tasks on `poolSize` connections, and has three connections of its own. */
 export class Worker {
-  private running?: AbortController;
-  private aborted?: Error;
-  private client?: Client;
+  private pool: Pool;
+  private control = newPool(3, 30_000); // separate, so that handlers cannot delay an extension
+  private handlers = new Set<AbortController>();
+  private signals = 0;
+  private finished: Delivery[] = [];
+  private acked = Promise.resolve<string[]>([]);
 
   constructor(
-    private subscription: string,
-    private handle: Handler,
-    private timeout: number,
-  ) {}
-
-  async query(text: string, ...values: unknown[]) {
-    this.client ??= await connect();
-    return (await this.client.query(text, values)).rows;
+    private name: string,
+    /** If it throws, its writes are undone, and the subscription's on_error decides what follows. */
+    private handle: (task: Task) => Promise<void>,
+    private options: { concurrency: number; poolSize: number; timeout: number },
+  ) {
+    this.pool = newPool(options.poolSize);
   }
 
-  disconnect() {
-    void this.client?.end();
-    this.client = undefined;
-  }
-
-  /** Abort the running handler, and fail the task of a claim that is under way. */
-  abort(reason: Error) {
-    this.aborted = reason;
-    this.running?.abort(reason);
-  }
-
-  /** Commit the lease of a task, which counts an attempt. */
-  async claim(): Promise<Delivery | undefined> {
-    return (await this.query(CLAIM, this.subscription))[0];
-  }
-
-  /** Handle a task and ack it, in one transaction. */
-  async deliver(delivery: Delivery) {
-    if (delivery.exhausted) {
-      const message = "the last attempt has not ended, probably because its worker crashed";
-      return this.fail(delivery, message);
-    }
-    for (let tries = 1; ; tries++) {
-      try {
-        await this.query(BEGIN);
-        await this.call(this.client!, delivery);
-        await this.settle(delivery, "ruststream.ack()");
-        await this.query("CLOSE guard; COMMIT");
-        return;
-      } catch (thrown) {
-        // A part of the handler may still run, as in Promise.all. After a ROLLBACK, its writes would commit.
-        this.disconnect();
-        const error = unwrap(thrown);
-        // Repeat after a serialization failure or a deadlock. The tenth fails the task.
-        if (tries === 10 || !/^40(001|P01)$/.test(sqlstate(error)))
-          return this.fail(delivery, error);
-      }
-    }
-  }
-
-  /** Run the handler until it returns or is aborted, and extend the lease meanwhile. */
-  private async call(client: Client, delivery: Delivery) {
-    if (this.aborted) throw this.aborted;
-    const running = (this.running = new AbortController());
-    const aborted = new Promise((_, reject) => {
-      running.signal.addEventListener("abort", () => {
-        this.disconnect(); // the handler may continue, but it can no longer write
-        reject(running.signal.reason);
-      });
-    });
-    const timer = setTimeout(() => running.abort(new Error("the handler timed out")), this.timeout);
-    const watch = ({ status }: { status: string }) => {
-      if (status !== "I") return;
-      running.abort(new Error("a handler must not end its transaction: use a savepoint"));
+  /** Handle tasks until SIGTERM or SIGINT. The first lets running tasks finish, the second aborts them. */
+  async run() {
+    const stop = () => {
+      if (++this.signals === 1) return console.warn("finishing the running tasks");
+      for (const handler of this.handlers) handler.abort(new Error("the worker was stopped"));
+      setTimeout(() => process.exit(1), 5000).unref(); // a handler may ignore its signal
     };
-    client.connection.prependListener("readyForQuery", watch);
-    const ended = new AbortController();
-    const extending = this.extend(delivery, ended.signal).catch((lost) => running.abort(lost));
+    process.on("SIGTERM", stop).on("SIGINT", stop);
+    while (!this.signals) {
+      const found = await this.control.query(CHECK, [this.name]).catch(pauseAfter);
+      if (found?.rowCount === 0)
+        throw new Error(`subscription ${this.name} must exist, and needs max_attempts and leases`);
+      if (found) await this.dispatch();
+    }
+    await this.close();
+  }
+
+  close = () => Promise.all([this.pool.end(), this.control.end()]);
+
+  /** Fill the free slots until the worker stops, and then wait for the running tasks. */
+  private async dispatch() {
+    const running = new Set<Promise<unknown>>();
+    let waiting: Promise<unknown> | undefined;
+    let wake: (value?: unknown) => void;
+    while (!this.signals) {
+      const woken = new Promise((resolve) => (wake = resolve));
+      const free = this.options.concurrency - running.size;
+      const claimed = (free > 0 && (await this.claim(free).catch(pauseAfter))) || [];
+      for (const delivery of claimed) {
+        const ended: Promise<void> = this.deliver(delivery)
+          .catch((error) => console.warn(`cannot settle task ${delivery.id}:`, error))
+          .then(() => wake(running.delete(ended)));
+        running.add(ended);
+        if (delivery.suspect) await ended; // claim nothing meanwhile
+      }
+      if (claimed.length > 0) continue;
+      if (free > 0)
+        waiting ??= sleep(10) // prevents a busy loop if wait reports a task that claim skips
+          .then(() => this.control.query("CALL ruststream.wait($1::text, '1 s')", [this.name]))
+          .catch(pauseAfter)
+          .then(() => (waiting = void wake()));
+      await woken;
+    }
+    await Promise.all([...running, waiting]);
+  }
+
+  /** Commit leases, which counts attempts. Claim a suspect alone, so that its crash ends no other task. */
+  async claim(limit: number): Promise<Delivery[]> {
+    const client = await this.control.connect();
     try {
-      const { id, attempt, payload } = delivery;
-      await Promise.race([aborted, this.handle(client, { id, attempt, payload }, running.signal)]);
+      await client.query("BEGIN");
+      let { rows } = await client.query(CLAIM, [this.name, limit]);
+      if (rows.length > 1 && rows.some((row) => row.suspect)) {
+        await client.query("ROLLBACK AND CHAIN");
+        rows = (await client.query(CLAIM, [this.name, 1])).rows;
+      }
+      await client.query("COMMIT");
+      client.release();
+      return rows;
+    } catch (error) {
+      client.release(true); // disconnect, because the server may be an old primary
+      throw error;
+    }
+  }
+
+  /** Handle a task and settle it. */
+  async deliver(delivery: Delivery, tries = 1): Promise<void> {
+    try {
+      if (delivery.exhausted)
+        throw new Error("the worker of the last attempt has probably crashed");
+      if (this.signals > 1) throw new Error("the worker was stopped");
+      await this.attempt(delivery).catch((error) => {
+        if (!(error instanceof Outcome)) throw error;
+        return this.settle(delivery, "ROW($4, $5, $6)", [error.action, error.delay, error.reason]);
+      });
+    } catch (error) {
+      // An ORM wraps the server's error in its own.
+      if (error instanceof Error && error.cause instanceof DatabaseError) error = error.cause;
+      const code = sqlstate(error);
+      // Repeat after a serialization failure or a deadlock. The tenth fails the task.
+      if (tries < 10 && /^40(001|P01)$/.test(code)) return this.deliver(delivery, tries + 1);
+      if (code === "55R01") throw error; // without its lease, the task is no longer ours
+      console.error(`task ${delivery.id} of ${this.name} failed:`, error);
+      await this.settle(delivery, "ruststream.failed($4, $5)", [String(error), code]);
+    }
+  }
+
+  /** Run the handler until it returns or is aborted. Ack in its transaction, or else in the next set. */
+  private async attempt(delivery: Delivery) {
+    const [handler, ended] = [new AbortController(), new AbortController()];
+    const { signal } = handler;
+    let client: (Client & PoolClient) | undefined, begun: Promise<Client> | undefined;
+    const timer = setTimeout(() => {
+      if (client || !begun) handler.abort(new Error("the handler timed out")); // not in a busy pool
+    }, this.options.timeout);
+    const guard = ({ status }: { status: string }) => {
+      if (status !== "I") return;
+      void client?.end(); // its next write would commit
+      handler.abort(new Error("a handler must not end its transaction: use a savepoint"));
+    };
+    const open = async () => {
+      const borrowed = await this.pool.connect().finally(() => timer.refresh());
+      if (ended.signal.aborted) borrowed.release();
+      ended.signal.throwIfAborted();
+      client = borrowed as Client & PoolClient;
+      await client.query(BEGIN);
+      client.connection.prependListener("readyForQuery", guard);
+      return client;
+    };
+    const extending = this.extend(delivery, ended.signal).catch((lost) => handler.abort(lost));
+    this.handlers.add(handler);
+    try {
+      const task = { ...delivery, signal, begin: () => (begun ??= open()) };
+      await Promise.race([once(signal, "abort"), this.handle(task).then(() => begun)]);
+      ended.abort();
+      await extending; // a settlement needs the last lease
+      signal.throwIfAborted();
+      if (!client) return await this.ackInSet(delivery);
+      await client.query(ACK, [this.name, delivery.id, delivery.lease]);
+      client.connection.off("readyForQuery", guard);
+      await client.query("CLOSE guard; COMMIT");
+      client.release();
+    } catch (error) {
+      // Disconnect, because a part of the handler may still run. After a ROLLBACK, its writes would commit.
+      client?.release(true);
+      ended.abort();
+      await extending;
+      throw signal.reason ?? error;
     } finally {
       clearTimeout(timer);
-      ended.abort();
-      await extending; // the settlement needs the last lease
-      client.connection.off("readyForQuery", watch);
-      this.running = undefined;
-      running.signal.throwIfAborted();
+      this.handlers.delete(handler);
     }
   }
 
-  /** Renew the lease until the signal is aborted. Throw if the lease is lost. */
+  /** Renew the lease until the signal is aborted. Throw if it is lost, as after ruststream.cancel. */
   private async extend(delivery: Delivery, signal: AbortSignal) {
-    while (await sleep((delivery.seconds * 1000) / 3, true, { signal }).catch(() => false)) {
-      // The new lease must commit while the handler's transaction is open, so it needs another connection.
-      let client;
+    while (await sleep((delivery.seconds * 1000) / 3, true, { signal }).catch(ignore)) {
       try {
-        client = await connect(10_000);
-        const values = [this.subscription, delivery.id, delivery.lease];
-        const { rows } = await client.query("SELECT ruststream.extend($1, $2, $3)", values);
-        delivery.lease = rows[0].extend;
+        delivery.lease = await this.call("extend($1, $2, $3)", delivery.id, delivery.lease);
       } catch (error) {
         if (sqlstate(error) === "55R01") throw error;
         console.warn(`cannot extend the lease of task ${delivery.id}:`, error);
-      } finally {
-        void client?.end();
       }
     }
   }
 
-  /** Settle a task whose transaction has been rolled back. */
-  private async fail(delivery: Delivery, failure: unknown): Promise<unknown> {
-    if (failure instanceof Outcome) {
-      const values = [failure.action, failure.delay, failure.reason];
-      // An invalid outcome is a failure of the task.
-      return this.settle(delivery, "ROW($4, $5, $6)", values).catch((e) => this.fail(delivery, e));
-    }
-    console.error(`task ${delivery.id} of ${this.subscription} failed:`, failure);
-    if (sqlstate(failure) === "55R01") return; // the lease is lost, so the task is no longer ours
-    const values = [String(failure), sqlstate(failure)];
-    return this.settle(delivery, "ruststream.failed($4, $5)", values);
+  /** Ack together all tasks that finish during the previous ack. Settle the refused ones singly. */
+  private async ackInSet(delivery: Delivery) {
+    if (this.finished.push(delivery) === 1)
+      this.acked = this.acked.then(() => {
+        const set = this.finished.splice(0);
+        const values = [set.map((each) => each.id), set.map((each) => each.lease)];
+        return this.call("ack_many($1, $2, $3)", ...values).catch(() => []);
+      });
+    if (!(await this.acked).includes(delivery.id)) await this.settle(delivery, "ruststream.ack()");
   }
 
+  /** Apply an outcome to a task that has no transaction. */
   private async settle({ id, lease }: Delivery, outcome: string, values: unknown[] = []) {
-    const text = `SELECT ruststream.settle($1, $2, ${outcome}, $3)`;
-    try {
-      return await this.query(text, this.subscription, id, lease, ...values);
-    } catch (error) {
-      // A reason may contain NUL, or a character that the database's encoding lacks.
-      if (values.length === 0 || !/^22(021|P05)$/.test(sqlstate(error))) throw error;
-      const ascii = values.map((v) => (typeof v === "string" ? v.replace(/[^ -~]/gu, "?") : v));
-      return this.query(text, this.subscription, id, lease, ...ascii);
+    for (let escaped = false; ;) {
+      try {
+        return await this.call(`settle($1, $2, ${outcome}, $3)`, id, lease, ...values);
+      } catch (error) {
+        if (!escaped && /^22(021|P05)$/.test(sqlstate(error))) {
+          // A reason contains NUL, or a character that the database's encoding lacks.
+          values = values.map((v) => (typeof v === "string" ? v.replace(/[^ -~]/gu, "?") : v));
+          escaped = true;
+        } else if (sqlstate(error) === "55P03") await sleep(1000);
+        else throw error;
+      }
     }
+  }
+
+  /** Call a function for the subscription. A locked row raises 55P03, to free the shared connection. */
+  private async call(call: string, ...values: unknown[]) {
+    const text = `SELECT ruststream.${call} AS result FROM set_config('lock_timeout', '10 ms', true)`;
+    return (await this.control.query(text, [this.name, ...values])).rows[0].result;
   }
 }

@@ -35,12 +35,16 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-func handle(ctx context.Context, tx pgx.Tx, task Task) error {
+func handle(ctx context.Context, task *Task) error {
 	var args Args
 	if err := json.Unmarshal(task.Payload, &args); err != nil {
 		return err
 	}
-	_, err := tx.Exec(ctx, insert, args.Number)
+	tx, err := task.Begin()
+	if err != nil {
+		return err
+	}
+	_, err = tx.Exec(ctx, insert, args.Number)
 	return err
 }
 
@@ -77,7 +81,8 @@ func main() {
 	pool := must(pgxpool.New(ctx, "pool_max_conns=20"))
 	switch os.Args[1] {
 	case "go":
-		Run("task", handle, must(strconv.Atoi(os.Args[2])), time.Minute)
+		parallel := must(strconv.Atoi(os.Args[2]))
+		Worker{Subscription: "task", Handle: handle, Concurrency: parallel, PoolSize: 20, Timeout: time.Minute}.Run()
 	case "migrate":
 		must(must(rivermigrate.New(riverpgxv5.New(pool), nil)).Migrate(ctx, rivermigrate.DirectionUp, nil))
 	default:

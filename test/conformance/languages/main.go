@@ -8,13 +8,15 @@ import (
 	"log"
 	"os"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 )
 
-func handle(ctx context.Context, tx pgx.Tx, task Task) error {
+func handle(ctx context.Context, task *Task) error {
+	tx, err := task.Begin()
+	if err != nil {
+		return err
+	}
 	var outcome Outcome
-	err := tx.QueryRow(ctx, "SELECT action, coalesce(delay, '') FROM answer($1::jsonb #>> '{}', $2, $3)",
+	err = tx.QueryRow(ctx, "SELECT action, coalesce(delay, '') FROM answer($1::jsonb #>> '{}', $2, $3)",
 		task.Payload, task.Attempt, task.ID).Scan(&outcome.Action, &outcome.Delay)
 	if err != nil || outcome.Action == "ack" {
 		return err
@@ -26,20 +28,18 @@ func handle(ctx context.Context, tx pgx.Tx, task Task) error {
 }
 
 func main() {
-	w := worker{subscription: "jobs", handle: handle, timeout: time.Hour}
+	w := Worker{Subscription: "jobs", Handle: handle, Concurrency: 1, PoolSize: 1, Timeout: time.Hour}
+	w.open()
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		err := w.connect()
-		for err == nil {
-			var d *delivery
-			if d, err = w.claim(); d == nil {
-				break
-			}
-			err = w.deliver(background, d)
+		tasks, err := w.claim(1)
+		for ; len(tasks) > 0; tasks, err = w.claim(1) {
+			w.deliver(context.Background(), tasks[0])
 		}
 		if err != nil {
 			log.Fatal(err)
 		}
-		w.connection.Close(background)
+		w.pool.Reset()
+		w.control.Reset()
 		fmt.Println("drained")
 	}
 }

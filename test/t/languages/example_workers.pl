@@ -43,8 +43,8 @@ my $script = plain_script();
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
 
-# A pooler in transaction mode, with two connections to each database.
-my $pooler = start_pooler($node, 2);
+# A pooler in transaction mode, with three connections to each database.
+my $pooler = start_pooler($node, 3);
 
 # Run a command in the worker's directory.  If it fails, show its output and return false.
 sub succeeds
@@ -144,7 +144,7 @@ sub test_worker
 	is($sql->(q{SELECT count(DISTINCT id) FROM ruststream.failure WHERE sqlstate = '23505' AND id::int > 0}),
 		'1', "$language, $edition: no other month was inserted twice");
 
-	# Two workers with four connections each share the pooler's connections.
+	# Two workers with seven connections each share the pooler's connections.
 	$sql->('TRUNCATE reports, report');
 	$shut->(50);
 	$publish->(1, 100);
@@ -228,6 +228,10 @@ sub test_cases
 			't',
 			"$word in a handler is one clear failure");
 	}
+	$id = $publish->('snooze');
+	$becomes->(
+		"DELETE FROM cases WHERE id = $id AND retry_after > now() + '50 min' AND outcome IS NULL RETURNING attempt",
+		'1', 'a snooze delays a task, and costs no attempt');
 	$id = $publish->('odd');
 	$becomes->(
 		"SELECT sqlstate FROM ruststream.failure WHERE subscription = 'cases' AND id = '$id'",
@@ -242,8 +246,8 @@ sub test_cases
 	}
 	is($sql->('SELECT count(*) FROM report'), '0', "$language: these handlers have committed nothing");
 	$becomes->(
-		q{SELECT count(*), count(*) FILTER (WHERE query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
-		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '4|1',
+		q{SELECT count(*) FILTER (WHERE query LIKE 'CALL ruststream.wait%') FROM pg_stat_activity
+		WHERE application_name = 'cases' AND pid <> pg_backend_pid() AND datname = current_database()}, '1',
 		'an idle worker waits on one connection');
 
 	# On a busy machine, a short lease could expire before its extension.
@@ -256,6 +260,10 @@ sub test_cases
 		't', 'the worker extends the lease');
 	$sql->('DELETE FROM cases');
 	$prints->(qr/cancelled $id\b/, 'a lost lease cancels a handler');
+	$id = $publish->('hang');
+	$prints->(qr/started $id\b/, 'a task runs');
+	$sql->("SELECT ruststream.cancel('cases', $id)");
+	$prints->(qr/cancelled $id\b/, 'cancel stops its handler');
 
 	$id = $publish->('hang');
 	$prints->(qr/started $id\b/, 'another handler hangs');
@@ -284,6 +292,74 @@ SQL
 	return;
 }
 
+# Run many tasks in one process, which has 200 slots and a pool of two connections.
+sub test_dispatcher
+{
+	my ($language, $edition) = @_;
+	my $database = lc "${language}_$edition";
+	my $sql = sub { return $node->safe_psql($database, $_[0], extra_params => [ '-U', 'app' ]) };
+	my $becomes = sub { return wait_for($node, $_[0], "$language, $edition: $_[2]", $_[1], $database) };
+	my $publish = sub { $sql->(qq{SELECT ruststream.publish('cases', '"$_[0]"') FROM generate_series(1, $_[1])}) };
+	my $output = '';
+	my $start = sub {
+		local @ENV{qw(PGHOST PGPORT PGUSER PGDATABASE PGAPPNAME)} =
+		  ($node->host, $node->port, 'app', $database, 'many');
+		return IPC::Run::start(
+			[ @{ $languages{$language}{cases} }, 3_600_000 ], '<', \undef, '>&', \$output,
+			init => sub { chdir "$directory/$language" or die $! },
+			IPC::Run::timeout($PostgreSQL::Test::Utils::timeout_default));
+	};
+	my $sessions = q{FROM pg_stat_activity WHERE application_name = 'many' AND datname = current_database()};
+	my $completed = q{SELECT count(*) FROM cases WHERE outcome = 'completed'};
+
+	$sql->(<<'SQL');
+SELECT ruststream.unsubscribe(name) FROM ruststream.subscriptions;
+SELECT ruststream.create_queue('cases', form => 'lease');
+TRUNCATE cases, report RESTART IDENTITY;
+SELECT ruststream.subscribe('cases', 'cases', handler => NULL, lease => '1 h', max_attempts => 2, retry_delay => '1 ms');
+CREATE TABLE acks (transaction xid8);
+CREATE FUNCTION note_ack() RETURNS trigger LANGUAGE plpgsql
+	AS $$ BEGIN INSERT INTO public.acks VALUES (pg_current_xact_id()); RETURN NULL; END $$;
+CREATE TRIGGER note_ack AFTER UPDATE ON cases FOR EACH ROW WHEN (new.outcome = 'completed') EXECUTE FUNCTION note_ack();
+SQL
+	$publish->('nap', 150);
+	$publish->('nap and write', 51);
+	my $worker = $start->();
+	$worker->pump until (() = $output =~ /^started/mg) >= 200;
+	$becomes->("SELECT count(*) <= 3 AND every(state = 'idle') $sessions", 't',
+		'200 sleeping tasks hold no connection');
+	is($sql->('SELECT count(locked_until) FROM cases'), '200', "$language, $edition: only free slots are claimed");
+
+	# One task loses its lease, and four rows are locked.  The writers wait for their table.
+	$sql->(q{SELECT ruststream.cancel('cases', 10)});
+	$sql->(q{BEGIN; LOCK report; SELECT FROM cases WHERE id BETWEEN 21 AND 24 FOR UPDATE; PREPARE TRANSACTION 'gate'});
+	$worker->signal('USR2');
+	$becomes->($completed, '145', 'a lost lease, locked rows and a busy pool delay no other ack');
+	cmp_ok($sql->('SELECT count(DISTINCT transaction) FROM acks'), '<', 50, "$language, $edition: acks share commits");
+	$becomes->(
+		"SELECT count(*) <= 5, count(*) FILTER (WHERE wait_event = 'relation') $sessions",
+		't|2', 'the writers share the pool');
+	$sql->(q{ROLLBACK PREPARED 'gate'});
+	$becomes->("SELECT ($completed), count(*) FROM report", '200|51', 'the remaining tasks complete');
+	my $outcomes = 'SELECT outcome, count(*) FROM cases GROUP BY 1 ORDER BY 1';
+	$sql->(q{DELETE FROM cases; ALTER TABLE cases ADD CHECK (id <> 205 OR outcome <> 'completed')});
+	$publish->('nap', 10);
+	$becomes->($outcomes, "completed|9\ndead|1", 'a refused ack fails only its own task');
+	$worker->kill_kill;
+
+	$sql->('DELETE FROM cases');
+	$publish->(@$_) foreach [ 'neighbour', 3 ], [ 'crash', 1 ], [ 'neighbour', 3 ];
+	foreach my $attempt (1, 2)
+	{
+		$start->()->finish;
+		$sql->(q{UPDATE cases SET locked_until = now() - interval '1 s' WHERE locked_until IS NOT NULL});
+	}
+	$worker = $start->();
+	$becomes->($outcomes, "completed|6\ndead|1", 'the neighbours of a crashing task survive');
+	$worker->kill_kill;
+	return;
+}
+
 foreach my $language (sort keys %languages)
 {
 	my @files = map { slurp_file($_) } glob(source_dir() . '/examples/workers/' . lc($language) . '/*.*');
@@ -297,6 +373,7 @@ foreach my $language (sort keys %languages)
 	ok(succeeds($language, @$_), "$language: @$_") foreach @{ $languages{$language}{checks} };
 	test_worker($language, $_) foreach sort keys %install;
 	test_cases($language);
+	test_dispatcher($language, $_) foreach sort keys %install;
 }
 
 done_testing();

@@ -5,13 +5,15 @@ import (
 	"context"
 	"fmt"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 )
 
-func leaveEffect(ctx context.Context, tx pgx.Tx, task Task) error {
+func leaveEffect(ctx context.Context, task *Task) error {
 	fmt.Println(task.ID, "HANDLER")
 	time.Sleep(20 * time.Millisecond)
+	tx, err := task.Begin()
+	if err != nil {
+		return err
+	}
 	if _, err := tx.Exec(ctx, "SELECT leave_effect('tasks', $1)", task.ID); err != nil {
 		return err
 	}
@@ -20,5 +22,5 @@ func leaveEffect(ctx context.Context, tx pgx.Tx, task Task) error {
 }
 
 func main() {
-	Run("tasks", leaveEffect, 2, time.Minute)
+	Worker{Subscription: "tasks", Handle: leaveEffect, Concurrency: 2, PoolSize: 2, Timeout: time.Minute}.Run()
 }

@@ -1,17 +1,21 @@
-// Handlers that misbehave, for example_workers.pl.  The argument is the timeout in milliseconds.
+// Handlers that misbehave, for example_workers.pl.  The argument is the timeout in milliseconds.  SIGUSR2 ends all naps.
 package main
 
 import (
 	"context"
 	"fmt"
 	"os"
+	"os/signal"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 )
 
-func handle(ctx context.Context, tx pgx.Tx, task Task) error {
+var awake, _ = signal.NotifyContext(context.Background(), syscall.SIGUSR2)
+
+func handle(ctx context.Context, task *Task) error {
 	fmt.Println("started", task.ID)
 	switch word := strings.Trim(string(task.Payload), `"`); word {
 	case "crash":
@@ -21,14 +25,29 @@ func handle(ctx context.Context, tx pgx.Tx, task Task) error {
 	case "hang":
 		<-ctx.Done()
 		fmt.Println("cancelled", task.ID)
+	case "snooze":
+		tx, _ := task.Begin()
+		tx.Exec(ctx, "INSERT INTO report VALUES (4)")
+		return Outcome{Action: "snooze", Delay: "1 h"}
+	case "neighbour":
+		time.Sleep(100 * time.Millisecond)
+	case "nap":
+		<-awake.Done()
+	case "nap and write":
+		<-awake.Done()
+		tx, _ := task.Begin()
+		tx.Exec(ctx, "INSERT INTO report VALUES ($1)", task.ID)
 	case "sleep":
+		tx, _ := task.Begin()
 		tx.Exec(ctx, "SELECT pg_sleep(1000)")
 	case "batch":
+		tx, _ := task.Begin()
 		var batch pgx.Batch
 		batch.Queue("ROLLBACK")
 		tx.SendBatch(ctx, &batch).Close()
 		tx.Exec(ctx, "INSERT INTO report VALUES (3)")
 	default: // End the transaction as an ORM does, and ignore all errors.
+		tx, _ := task.Begin()
 		for _, statement := range []string{"BEGIN", "INSERT INTO report VALUES (1)", word, "INSERT INTO report VALUES (2)"} {
 			tx.Exec(ctx, statement)
 		}
@@ -38,5 +57,5 @@ func handle(ctx context.Context, tx pgx.Tx, task Task) error {
 
 func main() {
 	timeout, _ := time.ParseDuration(os.Args[1] + "ms")
-	Run("cases", handle, 4, timeout)
+	Worker{Subscription: "cases", Handle: handle, Concurrency: 200, PoolSize: 2, Timeout: timeout}.Run()
 }

@@ -1,12 +1,23 @@
-// Handlers that misbehave, for example_workers.pl.  The argument is the timeout in milliseconds.
+// Handlers that misbehave, for example_workers.pl.  The argument is the timeout in milliseconds.  SIGUSR2 ends all naps.
 import { once } from "node:events";
-import { Outcome, run } from "./dist/worker.js";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Outcome, Worker } from "./dist/worker.js";
 
-async function handle(client, { id, payload: word }, signal) {
+const awake = once(process, "SIGUSR2");
+
+async function handle({ id, payload: word, signal, begin }) {
   console.log("started", id);
   if (word === "crash") process.exit(9);
   if (word === "odd") throw new Outcome("discard", undefined, "odd\0");
   if (word === "hang") return once(signal, "abort").then(() => console.log("cancelled", id));
+  if (word === "neighbour") return sleep(100);
+  if (word === "nap") return awake;
+  if (word === "nap and write") return (await awake.then(begin)).query("INSERT INTO report VALUES ($1)", [id]);
+  const client = await begin();
+  if (word === "snooze") {
+    await client.query("INSERT INTO report VALUES (4)");
+    throw new Outcome("snooze", "1 h");
+  }
   if (word === "sleep") return client.query("SELECT pg_sleep(1000)");
   if (word === "late") {
     // Fail with an ORM's error, while another part of the handler still writes.
@@ -19,4 +30,4 @@ async function handle(client, { id, payload: word }, signal) {
     await client.query(statement).catch(() => undefined);
 }
 
-await run("cases", handle, 4, Number(process.argv[2]));
+await new Worker("cases", handle, { concurrency: 200, poolSize: 2, timeout: Number(process.argv[2]) }).run();
