@@ -143,6 +143,25 @@ def test_neither_a_busy_nor_a_broken_queue_stops_another(db, work, caplog):
     db.until(lambda: 2 in db.done())
 
 
+def test_a_locked_table_does_not_stop_the_other_queues(db, work, url, gate):
+    db.execute(
+        "SELECT ruststream.subscribe('q', ruststream.create_queue('q', 'lease'), NULL)"
+    )
+    pg_ruststream.handler("q")(lambda row: None)
+    pg_ruststream.queue(lease="2 s")
+    waiting = task(gate.enter)
+    work(concurrency=3)
+    waiting.enqueue(db.connection)
+    db.until(lambda: gate.arrived)
+    with psycopg.connect(url) as migration:
+        migration.execute("LOCK q")
+        for count in 2, 3:
+            old = db.tasks("locked_until", "id = 1")
+            db.until(lambda: db.tasks("locked_until", "id = 1") > old)
+            waiting.enqueue(db.connection)
+            db.until(lambda: len(gate.arrived) == count)
+
+
 def test_a_locked_lost_or_refused_row_does_not_harm_its_set(db, work, url, gate):
     pg_ruststream.queue(lease="3 s")
     waiting = task(max_attempts=1)(gate.enter)
@@ -312,6 +331,18 @@ def test_running_tasks_outlive_the_sessions(db, work, url, gate, demote, event):
     db.until(EMPTY)
     assert (db.done(), db.failures()) == ([1, 2, 3, 4], [])
     db.until(lambda: old.isdisjoint(db.column(f"SELECT pid {SESSIONS}")))
+
+
+def test_stale_connections_do_not_delay_a_queue_with_row_locks(db, work, url, caplog):
+    db.execute("SELECT ruststream.subscribe('q', ruststream.create_queue('q'), NULL)")
+    barrier = threading.Barrier(3, timeout=PATIENCE)
+    pg_ruststream.handler("q")(lambda row: barrier.wait())
+    work(f"{url} application_name=worker", concurrency=3)
+    for _ in range(2):
+        db.execute("INSERT INTO q (payload) VALUES ('1'), ('2'), ('3')")
+        db.until("count(*) = count(outcome) FROM q")
+        db.execute(f"SELECT pg_terminate_backend(pid, 10000) {SESSIONS}")
+    assert "cannot serve q" not in caplog.text
 
 
 def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):

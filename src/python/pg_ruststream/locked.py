@@ -30,16 +30,28 @@ class LockedQueue:
         self, adapter: AsyncAdapter, permits: Permits, on_claim: Callable[[], Any]
     ) -> tuple[Attempt, bool] | None:
         """Deliver a row if one is due.  Return its attempt, and whether its task has ended."""
+        spare = permits.size
+
+        def note() -> None:
+            nonlocal spare
+            spare = 0  # One call claims one row.
+            on_claim()
+
         with permits.request() as permit:
             await wait(adapter, permit)
-            async with adapter.connection() as connection:
-                try:
-                    return await self.transact(adapter, permits, connection, on_claim)
-                except Exception as error:
-                    # After a failover, only a new connection can reach the new primary.
-                    if sqlstate(error) == READ_ONLY:
-                        await adapter.abandon(connection)
-                    raise
+            while True:
+                async with adapter.connection() as connection:
+                    try:
+                        return await self.transact(adapter, permits, connection, note)
+                    except Exception as error:
+                        # After a failover, only a new connection reaches the new primary.
+                        if sqlstate(error) == READ_ONLY:
+                            await adapter.abandon(connection)
+                        # All idle connections may be stale, so try the next immediately.
+                        status = adapter.status(connection)
+                        if status != TransactionStatus.UNKNOWN or not spare:
+                            raise
+                        spare -= 1
 
     async def transact(
         self,
