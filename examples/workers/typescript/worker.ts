@@ -151,8 +151,8 @@ export class Worker {
       const code = sqlstate(error);
       // Repeat after a serialization failure or a deadlock. The tenth fails the task.
       if (tries < 10 && /^40(001|P01)$/.test(code)) return this.deliver(delivery, tries + 1);
-      if (code === "55R01") throw error; // without its lease, the task is no longer ours
       console.error(`task ${delivery.id} of ${this.name} failed:`, error);
+      if (code === "55R01") return; // without its lease, the task is no longer ours
       await this.settle(delivery, "ruststream.failed($4, $5)", [String(error), code]);
     }
   }
