@@ -51,6 +51,18 @@ EXCEPTION
 		RETURN to_jsonb(value::text);
 END $$;
 
+-- Do the same for a whole row.  A claim calls this for each row, so it saves the cost of a SET clause.
+CREATE OR REPLACE FUNCTION ruststream_internal.row_as_json(value anyelement)
+RETURNS jsonb
+LANGUAGE plpgsql STABLE
+AS $$
+BEGIN
+	RETURN pg_catalog.to_jsonb(value);
+EXCEPTION
+	WHEN data_exception OR program_limit_exceeded THEN
+		RETURN pg_catalog.to_jsonb(value::pg_catalog.text);
+END $$;
+
 -- Let the commit wait for the disk.  The worker survives a crash of the server, so its lease must survive it, too.
 CREATE OR REPLACE FUNCTION ruststream_internal.flush_commit()
 RETURNS void
@@ -232,6 +244,7 @@ BEGIN
 	END IF;
 	RETURN QUERY EXECUTE format('SELECT * FROM ruststream_internal.show_%s($1, $2)', s.id)
 		USING state.deliveries, state.path;
+	PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	IF only_peeks THEN
 		PERFORM ruststream_internal.note_worker(s);
 		RETURN;

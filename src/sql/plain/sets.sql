@@ -24,6 +24,9 @@ END $$;
  * As in scan_template(), the search reads the due rows of one priority after another.  Lateral subqueries with OFFSET
  * or a lock can only be joined by nested loops, so the rows stay in claim order, and the limit ends all scans.  The
  * lock is a separate step, because a locked row with a key would keep other sessions from that key.
+ *
+ * That step skips a row that has changed since the snapshot.  It tests the TID twice, because in older servers a TID
+ * scan does not check its own condition on the new version.
  */
 CREATE OR REPLACE FUNCTION ruststream_internal.lease_template()
 RETURNS text
@@ -45,21 +48,21 @@ BEGIN
 			WHERE l.number < 100),]]
 		taken AS MATERIALIZED (
 			SELECT r.* FROM [[priority: levels AS l, LATERAL]] (
-				(SELECT CASE WHEN true {keyless} THEN q.{id} END FROM {table} AS q
+				(SELECT CASE WHEN true {keyless} THEN q.ctid END FROM {table} AS q
 					WHERE {own_rows} {due} {free} AND q.{id} <> ALL (quarantined)
 						[[priority: AND q.{priority} = l.priority
 							AND ([[retry_after: q.{retry_after},]] q.{id}) >= ([[retry_after: l.due,]] l.id)]]
 					ORDER BY {order})
 				[[priority: UNION ALL SELECT NULL WHERE l.number = 100]] OFFSET 0
-			) AS c (id) LEFT JOIN LATERAL (
-				SELECT q.{id}, [[attempt: {counted}]] [[!attempt: 1]], {as_json} FROM {table} AS q
-				WHERE q.{id} = c.id AND ({is_own} {keyless} {due} {free}) IS TRUE {lock_rows}
-			) AS r (id, attempt, payload, headers, whole) ON true
-			WHERE c.id IS NULL OR r.id IS NOT NULL LIMIT max_rows),
+			) AS c (version) LEFT JOIN LATERAL (
+				SELECT q.ctid, q.{id}, [[attempt: {counted}]] [[!attempt: 1]], {as_json} FROM {table} AS q
+				WHERE q.ctid = c.version AND (q.ctid = c.version) IS TRUE {lock_rows}
+			) AS r (version, id, attempt, payload, headers, whole) ON true
+			WHERE c.version IS NULL OR r.version IS NOT NULL LIMIT max_rows),
 		stamped AS (
 			UPDATE {table} AS q SET {locked_until}=until [[attempt: , {count_attempt}]]
-			WHERE q.{id} = ANY (ARRAY(SELECT t.id FROM taken AS t))
-				AND NOT EXISTS (SELECT FROM taken AS t WHERE t.id IS NULL)
+			WHERE q.ctid = ANY (ARRAY(SELECT t.version FROM taken AS t))
+				AND NOT EXISTS (SELECT FROM taken AS t WHERE t.version IS NULL)
 			RETURNING 1)
 		SELECT t.id::text, LEAST(t.attempt, 2147483647)::integer, t.payload, t.headers, t.whole, token
 		FROM taken AS t WHERE EXISTS (SELECT FROM stamped);]]
@@ -82,15 +85,14 @@ DECLARE
 BEGIN
 	[[allows_sets:
 	{use_path}
-	WITH taken (ids) AS MATERIALIZED (SELECT ARRAY(
-			SELECT (SELECT q.{id}::{id_type} FROM {table} AS q WHERE q.{id} = t.id::{id_type}
+	WITH taken (place, version) AS MATERIALIZED (
+			SELECT t.place, (SELECT q.ctid FROM {table} AS q WHERE q.{id} = t.id::{id_type}
 				AND ({is_own} {keyless} AND q.{locked_until} = (
 					'epoch'::timestamptz + (t.lease::int8 OPERATOR(pg_catalog.*) interval '1 us'))) IS TRUE
 				{lock_rows})
-			FROM (SELECT unnest(ids), unnest(leases)) AS t (id, lease))),
-		ended (place) AS (
-			{end} WHERE q.{id} = ANY ((SELECT t.ids FROM taken AS t)::{id_type}[])
-			RETURNING array_position((SELECT t.ids FROM taken AS t), q.{id}::{id_type}))
+			FROM (SELECT unnest(ids), unnest(leases), generate_series(1, cardinality(ids))) AS t (id, lease, place)),
+		ended AS (
+			{end} [[keeps_ended: FROM]] [[!keeps_ended: USING]] taken AS t WHERE q.ctid = t.version RETURNING t.place)
 		SELECT ARRAY(SELECT e.place FROM ended AS e) INTO positions;
 	IF cardinality(positions) > 0 THEN
 		SET CONSTRAINTS ALL IMMEDIATE;

@@ -605,6 +605,7 @@ DECLARE
 	planned pg_catalog.text := ' SET search_path = pg_catalog, pg_temp
 		SET enable_seqscan = off SET enable_bitmapscan = off SET enable_indexscan = on SET enable_sort = off
 		SET plan_cache_mode = force_generic_plan SET jit = off';
+	by_tid pg_catalog.text := planned || ' SET enable_tidscan = on SET enable_nestloop = on';
 	claiming pg_catalog.text := '(max_rows integer, skipped_ids text[], returns jsonb, horizon timestamptz,
 		quarantined_ids text[], start ruststream_internal.position, last_ordering_group text, running pg_catalog.text[],
 		may_wrap boolean, may_pause boolean, busy bigint[], path text, cutoffs text[] DEFAULT NULL)
@@ -674,7 +675,7 @@ DECLARE
 				(q.{payload}::{payload_type})]],
 			[[!headers: NULL::jsonb]] [[headers: [[!jsonb_headers: ruststream_internal.as_json]]
 				(q.{headers} [[jsonb_headers: ::jsonb]])]],
-			ruststream_internal.as_json(q.*)'],
+			ruststream_internal.row_as_json(q.*)'],
 		['due', '[[retry_after: AND q.{retry_after} <= now]]'],
 		['order_values', 'q.{priority}, [[retry_after: q.{retry_after}]] [[!retry_after: NULL::timestamptz]], q.{id}'],
 		-- The expression of the delay index.
@@ -808,8 +809,8 @@ BEGIN
 END$template$),
 		('lease', 'lease', '(max_rows integer, quarantined_ids text[], path text)
 			RETURNS TABLE (id text, attempt integer, payload jsonb, headers jsonb, "row" jsonb, lease text)'
-			|| planned, ruststream_internal.lease_template()),
-		('ack', 'lease', '(ids text[], leases text[], path text) RETURNS integer[]' || planned,
+			|| by_tid, ruststream_internal.lease_template()),
+		('ack', 'lease', '(ids text[], leases text[], path text) RETURNS integer[]' || by_tid,
 			ruststream_internal.ack_template()),
 		('handle', 'handler', '(deliveries ruststream_internal.delivery[], ends boolean, traces boolean, path text)
 			RETURNS ruststream_internal.delivery[] SET search_path = pg_catalog, pg_temp',
