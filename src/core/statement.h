@@ -70,6 +70,7 @@
 	X(RS_OP_READ_ROW, "read_row")     /* lock a row by id, and return it like a claim */           \
 	X(RS_OP_ACK, "ack")               /* end the row: delete it, or mark it as processed */        \
 	X(RS_OP_ACK_MANY, "ack_many")     /* .. the locked rows :ids, in a table that keeps them */    \
+	X(RS_OP_ACK_LEASED, "ack_leased") /* .. those of :ids that have the lease :token */            \
 	X(RS_OP_END, "end")               /* end the row and keep it, with :outcome and its reason */  \
 	X(RS_OP_SNOOZE, "snooze")         /* delay the row without counting the attempt */             \
 	X(RS_OP_SNOOZE_OTHERS, "snooze_others") /* .. the older rows of its run */                     \

@@ -490,6 +490,22 @@ static const rs_catalogue_entry postgresql_operations[RS_OPERATION_COUNT] = {
 						.forms = RS_IN_FORM(RS_FORM_ROW_LOCK)},
 
 	/*
+	 * The UPDATE or DELETE of an ack, for the rows in :ids that have the lease :token, are not
+	 * locked, and belong to no ordering group.  It returns their positions in :ids.  IS TRUE keeps
+	 * the planner from every index except that of the id.
+	 */
+	[RS_OP_ACK_LEASED] =
+		{.statements = {END_OR_DELETE("'completed'") WHERE
+						" ruststream_row.{id} OPERATOR(pg_catalog.=) ANY (ARRAY("
+						"SELECT ruststream_row.{id} FROM {table} AS ruststream_row{}" OF_THESE WHERE
+						" (ruststream_row.{locked_until} OPERATOR(pg_catalog.=) :token"
+						"[processed_at: AND ruststream_row.{processed_at} IS NULL]"
+						"[partition_key: AND ruststream_row.{partition_key} IS NULL]"
+						"[fifo: AND false]) IS TRUE" LOCK_ROWS "))"
+						" RETURNING pg_catalog.array_position(:ids, ruststream_row.{id})"},
+		 .forms = RS_IN_FORM(RS_FORM_LEASE)},
+
+	/*
 	 * UPDATE "schema"."table" AS ruststream_row
 	 * SET "processed_at" = :now, "outcome" = :outcome, "headers" = .. with :origin ..
 	 * WHERE .. as for an ack ..

@@ -14,7 +14,7 @@ pg_stat_statements.track = all
 autovacuum = off
 lock_timeout = 10s
 CONF
-$node->safe_psql('postgres', 'CREATE ROLE stranger; CREATE DATABASE plain');
+$node->safe_psql('postgres', 'CREATE ROLE stranger; CREATE DATABASE plain; CREATE EXTENSION pg_stat_statements');
 $node->safe_psql('plain', slurp_file(plain_script()) . 'CREATE EXTENSION pg_stat_statements');
 
 my $database;
@@ -48,6 +48,7 @@ sub refill
 my $claim = q{INSERT INTO held SELECT id, lease FROM ruststream.claim('jobs', 50);};
 my $ack =
   q{SELECT ruststream.ack_many('jobs', array_agg(id ORDER BY id DESC), array_agg(lease ORDER BY id DESC)) FROM held;};
+my $statements = q{SELECT sum(calls) FROM pg_stat_statements WHERE query ~ 'jobs"? AS .*locked_until'};
 my $outcomes = q{SELECT string_agg(coalesce(outcome, 'open'), ' ' ORDER BY id) FROM jobs;};
 
 for my $name (qw(postgres plain))
@@ -105,6 +106,10 @@ for my $name (qw(postgres plain))
 		"{02,1}\n0|{}",
 		"$name: without retention it deletes, and it takes arrays of any shape");
 
+	sql(refill(50) . "$claim SELECT pg_stat_statements_reset(); $ack");
+	is(sql($statements), '1', "$name: it needs one statement on the queue for 50 rows");
+	is(sql('SELECT count(*) FROM ruststream.running_delivery WHERE id::int > 6'), '0', "$name: they no longer run");
+
 	is(errors_of(<<'SQL'), '22004 22004 22004 22023 22P02 22P02 42704 22023 42501', "$name: it refuses bad calls");
 SELECT ruststream.ack_many(NULL, '{}', '{}');
 SELECT ruststream.ack_many('jobs', NULL, '{}');
@@ -131,14 +136,8 @@ SQL
 
 # The rest is about the plain SQL edition.
 
-for my $case ([ 'claim', '', $claim ], [ 'ack_many', $claim, $ack ])
-{
-	my ($what, $before, $call) = @$case;
-
-	sql(refill(60, 'CASE WHEN i > 50 THEN i END') . "$before SELECT pg_stat_statements_reset(); $call");
-	is(sql(q{SELECT sum(calls) FROM pg_stat_statements WHERE query ~ 'jobs"? AS q' AND query ~ 'locked_until'}),
-		'1', "$what needs one statement on the queue for 50 rows");
-}
+sql(refill(60, 'CASE WHEN i > 50 THEN i END') . "SELECT pg_stat_statements_reset(); $claim");
+is(sql($statements), '1', 'a claim needs one statement on the queue for 50 rows');
 
 is( errors_of(
 		refill(1)
@@ -189,6 +188,22 @@ for my $case (
 sql(refill(4));
 $other->query_safe(q{BEGIN; SELECT FROM ruststream.claim('jobs', 1)});
 is(sql(q{SELECT id FROM ruststream.claim('jobs', 2)}), "2\n3", 'a set skips the rows of a concurrent claim');
-$other->quit;
+$other->query_safe('ROLLBACK');
+
+# A cast holds a claim between its snapshot and its first lock, while another claim commits.
+sql(refill(3) . <<'SQL');
+CREATE TYPE gate AS ENUM ('gate');
+CREATE FUNCTION pass(gate) RETURNS json LANGUAGE sql AS $$ SELECT pg_advisory_xact_lock(1); SELECT json '1' $$;
+CREATE CAST (gate AS json) WITH FUNCTION pass;
+ALTER TABLE jobs ADD gate gate DEFAULT 'gate';
+SELECT ruststream.claim('jobs', 0);
+SQL
+my $late = $node->background_psql($database);
+$other->query_safe('SELECT pg_advisory_lock(1)');
+$late->query_until(qr/started/, "\\echo started\n$claim\n");
+wait_until($node, 'SELECT count(*) FROM pg_locks WHERE NOT granted', '1', $database);
+$other->query_safe(q{SELECT FROM ruststream.claim('jobs', 2); SELECT pg_advisory_unlock(1)});
+is($late->query_safe('SELECT id FROM held'), '3', 'a set skips the rows that were leased after its snapshot');
+$_->quit for $other, $late;
 
 done_testing();

@@ -1,7 +1,7 @@
 /*-------------------------------------------------------------------------
  *
  * claim.c
- *	  ruststream.claim, settle and extend: deliveries by workers outside the server.
+ *	  ruststream.claim, settle, ack_many and extend: deliveries by workers outside the server.
  *
  * A worker in any language claims rows, handles them and settles them through its own connection.
  * These functions reuse parts of the delivery loop, but the worker controls the transactions:
@@ -588,18 +588,21 @@ texts_argument(FunctionCallInfo fcinfo, int number, const char *name, Datum **el
 	return count;
 }
 
-/* Ack a leased row.  Returns false if it is locked, or its lease is lost. */
-static bool
-try_ack(RsEngine *engine, Datum id_text, Datum lease)
+/* Ack leased rows, and mark them.  Skip a row if it is locked, or its lease is lost. */
+static void
+ack_leased(RsEngine *engine, RsLeasedRow *rows, int count)
 {
-	RsDelivery delivery = {.engine = engine};
-	Datum id = rs_task_id(&engine->subscription->queue, TextDatumGetCString(id_text));
+	rs_claimed_ack_sets(engine, rows, count);
+	for (int i = 0; i < count; i++)
+	{
+		RsDelivery delivery = {.engine = engine};
 
-	if (!read_leased(&delivery, id, rs_lease_of(TextDatumGetCString(lease))) ||
-		!rs_claimed_ack(&delivery))
-		return false;
-	rs_claimed_add(&delivery, GetCurrentSubTransactionId());
-	return true;
+		if (rows[i].is_acked || !read_leased(&delivery, rows[i].id, rows[i].token) ||
+			!rs_claimed_ack(&delivery))
+			continue;
+		rs_claimed_add(&delivery, GetCurrentSubTransactionId());
+		rows[i].is_acked = true;
+	}
 }
 
 /*
@@ -614,6 +617,7 @@ rs_sql_ack_many(PG_FUNCTION_ARGS)
 	Datum *ids;
 	Datum *leases;
 	int count = texts_argument(fcinfo, 1, "ids", &ids);
+	RsLeasedRow *rows = palloc0(sizeof(RsLeasedRow) * count);
 	int acked = 0;
 	bool has_written = TransactionIdIsValid(GetTopTransactionIdIfAny());
 	Call call;
@@ -629,7 +633,13 @@ rs_sql_ack_many(PG_FUNCTION_ARGS)
 				errhint("Call ruststream.settle for each row."));
 	for (int i = 0; i < count; i++)
 	{
-		if (try_ack(engine, ids[i], leases[i]))
+		rows[i].id = rs_task_id(&engine->subscription->queue, TextDatumGetCString(ids[i]));
+		rows[i].token = rs_lease_of(TextDatumGetCString(leases[i]));
+	}
+	ack_leased(engine, rows, count);
+	for (int i = 0; i < count; i++)
+	{
+		if (rows[i].is_acked)
 			ids[acked++] = ids[i];
 	}
 	end(&call);

@@ -84,6 +84,21 @@ extern TimestampTz rs_lease_of(const char *text);
 extern bool rs_claimed_settle(RsDelivery *delivery, Datum outcome);
 extern bool rs_claimed_ack(RsDelivery *delivery);
 
+/* A row that was passed to ruststream.ack_many. */
+typedef struct RsLeasedRow
+{
+	Datum id;
+	TimestampTz token;
+	bool is_tried; /* as part of a set */
+	bool is_acked;
+} RsLeasedRow;
+
+/*
+ * Ack the rows of each lease with one statement, and mark them.  The rows of a claim usually share
+ * their lease.  Leave each row that needs a check or a wake-up to rs_claimed_ack.
+ */
+extern void rs_claimed_ack_sets(RsEngine *engine, RsLeasedRow *rows, int count);
+
 /* ----------------------------------------------------------------- claim.c */
 
 /* A subscription for which ruststream.wait waits, and the result of the last look at it. */

@@ -8,10 +8,12 @@
 #include "postgres.h"
 
 #include "backend/api/claim/claim.h"
+#include "backend/catalog/catalog.h"
 #include "backend/catalog/citus_commit.h"
 #include "backend/shmem/shmem.h"
 
 #include "access/xact.h"
+#include "catalog/pg_type_d.h"
 #include "executor/executor.h"
 #include "utils/builtins.h"
 
@@ -152,4 +154,76 @@ rs_claimed_ack(RsDelivery *delivery)
 	delivery->answer = (RsAnswer){.outcome = RS_OUTCOME_ACK};
 	delivery->status = RS_ATTEMPT_ANSWERED;
 	return apply_answer(delivery);
+}
+
+/* Let the commit count a row that ack_set has ended. */
+static void
+note_ack(RsEngine *engine, RsLeasedRow *row, TimestampTz now)
+{
+	MemoryContext save = MemoryContextSwitchTo(engine->claim_context);
+	RsDelivery delivery = {.engine = engine,
+						   .claimed_at = now,
+						   .row.attempt = 1, /* an ack does not depend on it */
+						   .lease.token = row->token,
+						   .status = RS_ATTEMPT_ANSWERED,
+						   .answer.outcome = RS_OUTCOME_ACK};
+
+	delivery.row.id_text = rs_datum_text(row->id, engine->subscription->queue.type[RS_ROLE_ID]);
+	MemoryContextSwitchTo(save);
+	rs_decide(&delivery);
+	rs_claimed_add(&delivery, GetCurrentSubTransactionId());
+	row->is_acked = true;
+}
+
+/* Ack the rows that have the same lease as the first one. */
+static void
+ack_set(RsEngine *engine, RsLeasedRow *rows, int count)
+{
+	TimestampTz now = GetCurrentTimestamp();
+	Datum *ids = palloc(sizeof(Datum) * count);
+	RsLeasedRow **members = palloc(sizeof(RsLeasedRow *) * count);
+	int size = 0;
+	int64 acked;
+	RsValues values;
+
+	for (int i = 0; i < count; i++)
+	{
+		if (rows[i].token != rows[0].token)
+			continue;
+		rows[i].is_tried = true;
+		members[size] = &rows[i];
+		ids[size++] = rows[i].id;
+	}
+	rs_values_init(&values);
+	rs_value_set(&values, RS_PARAM_NOW, TimestampTzGetDatum(now));
+	rs_value_set(&values, RS_PARAM_TOKEN, TimestampTzGetDatum(rows[0].token));
+	rs_value_set(&values, RS_PARAM_IDS,
+				 rs_array(engine->subscription->queue.type[RS_ROLE_ID], ids, size));
+	acked = rs_query(engine->plans, RS_OP_ACK_LEASED, &values);
+	for (int i = 0; i < acked; i++)
+	{
+		int position = DatumGetInt32(rs_fetch_required(i, 1, INT4OID));
+
+		if (position < 1 || position > size)
+			elog(ERROR, "unexpected position of an acked row: %d", position);
+		note_ack(engine, members[position - 1], now);
+	}
+	SPI_freetuptable(SPI_tuptable);
+	pfree(members);
+	pfree(ids);
+}
+
+void
+rs_claimed_ack_sets(RsEngine *engine, RsLeasedRow *rows, int count)
+{
+	const RsQueue *queue = &engine->subscription->queue;
+
+	if (queue->may_undo || queue->id_may_repeat)
+		return;
+	rs_fence_commit();
+	for (int i = 0; i < count; i++)
+	{
+		if (!rows[i].is_tried)
+			ack_set(engine, &rows[i], count - i);
+	}
 }
