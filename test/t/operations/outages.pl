@@ -137,9 +137,9 @@ sub test_locked
 sub test_backlog
 {
 	sql("SELECT ruststream.create_queue('late'); SELECT ruststream.subscribe('late', 'late', NULL)");
-	add('late', 'ok', 10000);
-	# This call shows that a worker exists.
-	sql("CALL ruststream.wait('late', '0')");
+	add('late', 'ok', 10001);
+	# This delivery shows that a worker exists.
+	sql("SELECT ruststream.settle('late', id, lease => lease) FROM ruststream.claim('late')");
 	is( status('late', 'state, ready, explanation'),
 		'external|10000|served by ruststream.claim',
 		"$edition: counts are exact up to the limit");
