@@ -74,6 +74,28 @@ def test_run_pending(db, url, stack, insert):
     assert db.done() == []
 
 
+@async_engines
+def test_a_queue_with_row_locks(db, stack, work):
+    from sqlalchemy import text
+
+    db.execute(
+        "CREATE TABLE job (id int PRIMARY KEY); INSERT INTO job VALUES (1);"
+        " SELECT ruststream.attach_queue('job', 'id', delete_finished => true);"
+        " SELECT ruststream.subscribe('job', 'job', NULL, retry_delay => '1 ms')"
+    )
+    divisors = [1, 0]
+
+    @pg_ruststream.handler("job")
+    async def handle(session, row):
+        await session.execute(text("INSERT INTO done VALUES (1)"))
+        await session.commit()
+        await session.execute(text(f"SELECT 1 / {divisors.pop()}"))
+
+    work(stack.database())
+    db.until("NOT EXISTS (TABLE job)")
+    assert (db.done(), db.failures("sqlstate")) == ([1], ["22012"])
+
+
 @engines
 def test_a_refused_ack_undoes_the_writes(db, stack, work):
     steal = "UPDATE ruststream_tasks.task SET locked_until = now() + '1 h' WHERE id = 1"
