@@ -1,8 +1,9 @@
 """Tasks whose writes commit together with the end of the task.  See docs/python/python.md.
 
 Each module uses only those before it.  To define and enqueue: adapters, callers, hooks,
-extension, definitions, tasks.  To run one task: results, deliveries, pool, attempts,
-locked, testing.  To run many: executor, sessions, leases, dispatcher, worker.
+extension, definitions, tasks.  To run one task: results, deliveries, network, pool,
+attempts, locked, testing.  To run many: children, executor, sessions, leases,
+dispatcher, worker.
 """
 
 from .adapters import Adapter, AsyncAdapter
