@@ -55,7 +55,8 @@ ask('CREATE TABLE by_team (id bigserial, team text, key text, payload jsonb, PRI
 	q{SELECT ruststream.attach_queue('by_team', 'id', 'team', payload_column => 'payload', unique_key_column => 'key', delete_finished => true)}
 );
 my $publish = q{SELECT ruststream.publish('by_team', '1', '%s', unique_key => 'once') IS NOT NULL};
-is(join(',', map { ask(sprintf $publish, $_) } qw(a a b)), 't,f,t', 'publish takes a key if the group chooses the shard');
+is(join(',', map { ask(sprintf $publish, $_) } qw(a a b)),
+	't,f,t', 'publish takes a key if the group chooses the shard');
 
 ask('CREATE TABLE by_id (id bigint PRIMARY KEY, key text)', q{SELECT create_distributed_table('by_id', 'id')});
 like(
