@@ -74,9 +74,10 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	found_queue ruststream_internal.queue := ruststream_internal.queue_of(relation);
+	found_queue ruststream_internal.queue;
 BEGIN
-	IF found_queue.relation IS NULL THEN
+	SELECT q.* INTO found_queue FROM ruststream_internal.queue AS q WHERE q.relation = $1;
+	IF NOT FOUND THEN
 		RAISE undefined_object USING
 			MESSAGE = format('table %s is not a queue', relation),
 			HINT = 'Attach it with ruststream.attach_queue, or make a queue with ruststream.create_queue.';
@@ -100,9 +101,10 @@ LANGUAGE plpgsql STABLE
 SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
-	s ruststream_internal.subscription := ruststream_internal.subscription_of(name);
+	s ruststream_internal.subscription;
 BEGIN
-	IF s.id IS NULL THEN
+	SELECT o.* INTO s FROM ruststream_internal.subscription AS o WHERE o.name = $1;
+	IF NOT FOUND THEN
 		PERFORM ruststream_internal.require('subscription', name);
 		RAISE undefined_object USING
 			MESSAGE = format('subscription "%s" does not exist', name),

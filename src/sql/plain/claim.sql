@@ -12,6 +12,7 @@
  *	cursor_N	its cursor
  *	returns_N	that cursor's list of returns, which can be large, and changes rarely
  *	watched_N	the result of watch_N() at its last check of the subscription
+ *	pruned_N	the second in which ack_many has last found that no pruning is due
  *	noted_N		the second in which its claim of a set has last called note_worker()
  */
 
@@ -193,14 +194,20 @@ AS $$
 DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
-	claimed pg_catalog.jsonb := ruststream_internal.session_value('claimed', s.id);
+	claimed pg_catalog.jsonb;
 	state ruststream_internal.state := ruststream_internal.session_state(s, path);
 	-- Prune only if no handler follows in this transaction, and it has no other work.
 	may_prune boolean := queue.retention IS NOT NULL AND pg_current_xact_id_if_assigned() IS NULL;
 	is_leased boolean;
 BEGIN
-	PERFORM ruststream_internal.require('max_rows', max_rows, 0),
-		ruststream_internal.check_claim(s, queue, only_peeks), ruststream_internal.refuse_copied(s);
+	-- The usual claim of leases passes these checks, so it saves their calls.
+	IF (max_rows >= 0 AND queue.locked_until_column IS NOT NULL AND NOT s.coalescing
+		AND current_setting('transaction_isolation') = 'read committed') IS NOT TRUE
+	THEN
+		PERFORM ruststream_internal.require('max_rows', max_rows, 0),
+			ruststream_internal.check_claim(s, queue, only_peeks);
+	END IF;
+	PERFORM ruststream_internal.refuse_copied(s);
 	IF current_setting('ruststream_session.attempt', true) <> '' THEN
 		RAISE object_not_in_prerequisite_state USING MESSAGE = 'ruststream.claim cannot be called by a handler',
 			HINT = 'Let the handler publish a task instead, which a worker then delivers.';
@@ -226,6 +233,7 @@ BEGIN
 			RETURN;
 		END IF;
 	END IF;
+	claimed := ruststream_internal.session_value('claimed', s.id);
 	-- SKIP LOCKED does not skip the rows that this transaction has locked.  Their leases count for their keys anyway.
 	state := ruststream_internal.claim(state, s, queue, max_rows, ARRAY(
 		SELECT jsonb_populate_record(NULL::ruststream_internal.delivery,
@@ -415,6 +423,8 @@ DECLARE
 	s ruststream_internal.subscription := ruststream_internal.subscription_found(subscription);
 	queue ruststream_internal.queue := ruststream_internal.queue_found(s.queue);
 	has_written boolean := pg_current_xact_id_if_assigned() IS NOT NULL;
+	pruned pg_catalog.text := 'ruststream_session.pruned_' || s.id;
+	this_second pg_catalog.text := floor(date_part('epoch', clock_timestamp()));
 	done integer[];
 BEGIN
 	IF num_nulls(VARIADIC ids) IS DISTINCT FROM 0 OR num_nulls(VARIADIC leases) IS DISTINCT FROM 0 THEN
@@ -435,8 +445,12 @@ BEGIN
 		ids := ruststream_internal.ack_singly(path, s, queue, ids, leases, done);
 	END IF;
 	-- A claim that follows in this transaction takes our acks for other work, and does not prune.
-	IF NOT has_written THEN
-		PERFORM ruststream_internal.prune_within(path, s, queue);
+	IF NOT has_written AND current_setting(pruned, true) IS DISTINCT FROM this_second THEN
+		IF queue.retention IS NOT NULL AND ruststream_internal.prune_is_due(s.id) THEN
+			PERFORM ruststream_internal.prune_within(path, s, queue);
+		ELSE
+			PERFORM set_config(pruned, this_second, false);
+		END IF;
 	END IF;
 	SET CONSTRAINTS ALL DEFERRED; -- as in settle
 	RETURN ids;
