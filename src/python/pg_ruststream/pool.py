@@ -144,9 +144,11 @@ class _AsyncPooled(AsyncAdapter):
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Any]:
-        taking = self.executor.submit(self.pooled.take)
+        taking = self.take()
         try:
-            pgconn = (await asyncio.wrap_future(taking)).pgconn
+            if not taking.done():
+                await asyncio.wrap_future(taking)
+            pgconn = taking.result().pgconn
             handlers = pgconn.notice_handler, pgconn.notify_handler
             try:
                 borrowed = _Borrowed(pgconn)
@@ -157,6 +159,16 @@ class _AsyncPooled(AsyncAdapter):
         finally:
             # If the task was cancelled, its connection may arrive later.
             taking.add_done_callback(self.put_back)
+
+    def take(self) -> Future[Any]:
+        """Take an idle connection, or let a thread wait for a new one."""
+        taken: Future[Any] = Future()
+        try:
+            # With a timeout of zero, the pool would not even look.
+            taken.set_result(self.pooled.pool.getconn(0.0001))
+        except PoolTimeout:
+            return self.executor.submit(self.pooled.take)
+        return taken
 
     def put_back(self, taking: Future[Any]) -> None:
         if not taking.cancelled() and taking.exception() is None:
