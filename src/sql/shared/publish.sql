@@ -51,7 +51,7 @@ DECLARE
 BEGIN
 	SELECT array_remove(c.names, unique_key) INTO scope
 		FROM pg_index AS i CROSS JOIN LATERAL (
-			SELECT array_agg(a.attname) FROM pg_attribute AS a
+			SELECT array_agg(a.attname ORDER BY a.attnum) FROM pg_attribute AS a
 			WHERE a.attrelid = queue AND a.attnum = ANY (i.indkey[:i.indnkeyatts - 1])) AS c (names)
 		WHERE i.indrelid = queue AND i.indisunique AND i.indisvalid AND i.indexprs IS NULL
 			AND unique_key = ANY (c.names)
