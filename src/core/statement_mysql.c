@@ -644,12 +644,15 @@ static const rs_catalogue_entry mysql_operations[RS_OPERATION_COUNT] = {
 	[RS_OP_FIND_TASK] = {.statements = {FIND_TASK}},
 	[RS_OP_CANCEL] = {.statements = {FIND_TASK CANCELLABLE " FOR UPDATE", CANCEL}},
 
-	/* A session that waits to cancel the row holds the lock :key (client/catalog/cancel.c). */
+	/*
+	 * A session that waits to cancel the row holds the lock :key (client/catalog/cancel.c).
+	 * Settlements pass no key, and MySQL refuses NULL as a lock's name.
+	 */
 	/* clang-format off */
 	[RS_OP_IS_CANCELLED] = {
 		.statements = {
-			FIND_TASK " AND (" IS_CANCELLED " OR IS_FREE_LOCK("
-			LOCK_NAME("CONVERT(:key USING utf8mb4)") ") = 0)"}},
+			FIND_TASK " AND (" IS_CANCELLED " OR IF(:key IS NULL, 1, IS_FREE_LOCK("
+			LOCK_NAME("CONVERT(:key USING utf8mb4)") ")) = 0)"}},
 	/* clang-format on */
 
 	/* The second statement also sees a row that was committed after the snapshot. */
