@@ -6,7 +6,7 @@
  * A worker outside the server has no slot.  A row that it has leased contains only a time, and the
  * worker holds no lock after that claim.  So ruststream.claim adds an entry here.  The entry of a
  * locked row lasts until its transaction ends.  The entry of a leased row lasts until the
- * settlement or the end of the lease, even if the worker crashes or rolls back its claim.
+ * settlement, a cancel or the end of the lease, even if the worker crashes or rolls back its claim.
  *
  * The entries are a cache of a fixed size, and no delivery depends on them.  If a set is full, the
  * role with the most entries loses one, so one role cannot displace the claims of all others.

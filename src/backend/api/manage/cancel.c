@@ -329,6 +329,8 @@ end_task(Cancel *cancel)
 		return false;
 	if (rs_table_form(&cancel->queue.table) != RS_FORM_ROW_LOCK)
 		(void) interrupt_handler(cancel);
+	/* No settlement will follow.  If we roll back, the next extension shows the task again. */
+	rs_claimant_remove(rs_claimant_key(cancel->queue.relid, cancel->id), GetCurrentTimestamp());
 	/* The next task of its FIFO group or partition key may run now. */
 	rs_wake_at_commit(cancel->queue.relid);
 	return true;
