@@ -210,6 +210,20 @@ def test_an_ack_waits_for_the_extension_of_its_lease(db, work, gate):
     assert (db.done(), db.failures()) == ([1], [])
 
 
+def test_a_traceback_begins_in_the_task(db, work, caplog):
+    divide = task(max_attempts=1)(lambda: 1 / 0)
+    work()
+    divide.enqueue(db.connection)
+    db.until(db.failures)
+    for text in caplog.text, *db.failures("concat(message, detail)"):
+        assert text.count('File "') == 1 and "in <lambda>" in text
+
+
+def test_begin_outside_a_task_says_what_to_do():
+    with pytest.raises(LookupError, match="run_pending"):
+        begin()
+
+
 def test_snooze_is_no_attempt(db, work, caplog):
     attempts = []
 
@@ -246,6 +260,7 @@ def test_cancel_stops_a_coroutine_long_before_an_extension(db, work, gate, reten
     db.until(lambda: len(gate.arrived) == 2)
     assert pg_ruststream.cancel(db.connection, first)
     db.until(lambda: stopped)
+    assert db.column("SELECT running FROM ruststream.status") == [1]
     gate.set()
     db.until(EMPTY)
     assert (stopped, db.done(), db.failures()) == ([1], [2], [])

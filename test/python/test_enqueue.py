@@ -56,6 +56,7 @@ def test_bad_input_spares_the_transaction(db, insert):
         for message, task, item in [
             ("time zone", insert.using(run_at=datetime.now()), (1,)),
             ("either", insert.using(run_at=datetime.now(UTC), delay=1), (1,)),
+            ("seconds or a timedelta", insert.using(delay="1 h"), (1,)),
             ("one task", insert.using(unique_key=1), (1,)),
             ("dict or a tuple", insert, "text"),
             ("JSON", insert, (datetime.now(),)),

@@ -46,9 +46,15 @@ def running() -> "Attempt | None":
     return _current.get(None)
 
 
+def _required() -> "Attempt":
+    if attempt := running():
+        return attempt
+    raise LookupError("no task is running here: enqueue it, and test with run_pending")
+
+
 def delivery() -> Delivery:
     """Return the delivery of the running handler.  Raise LookupError outside a handler."""
-    return _current.get().delivery
+    return _required().delivery
 
 
 def begin() -> Any:
@@ -57,7 +63,7 @@ def begin() -> Any:
     The first call waits for the pool.  Raise LookupError outside a task, and TypeError
     in an async task.
     """
-    attempt = _current.get()
+    attempt = _required()
     if not attempt.is_blocking:
         raise TypeError("on an event loop, use an async def and await begin_async()")
     return run_blocking(attempt.begin())
@@ -65,7 +71,7 @@ def begin() -> Any:
 
 async def begin_async() -> Any:
     """Do the same as begin, in an async task.  Its subtasks get the same connection."""
-    attempt = _current.get()
+    attempt = _required()
     if attempt.begin_in_thread:
         return await attempt.begin_in_thread()
     if attempt.is_blocking:

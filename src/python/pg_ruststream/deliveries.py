@@ -4,10 +4,12 @@ import codecs
 import json
 import logging
 import math
+import os
 import traceback
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import timedelta
+from types import TracebackType
 from typing import Any
 
 from psycopg.sql import quote
@@ -21,6 +23,8 @@ log = logging.getLogger("ruststream")
 LEASE_LOST = "55R01"
 LOCKED = "55P03"
 READ_ONLY = "25006"
+
+_DIRECTORY = os.path.dirname(__file__) + os.sep
 
 
 def _interval(delay: float | timedelta | None) -> timedelta | None:
@@ -183,6 +187,14 @@ def label(delivery: Delivery) -> str:
     return f"task {delivery.id} ({name or 'unnamed'}) of {delivery.subscription}"
 
 
+def _details(error: BaseException) -> tuple[Any, BaseException, TracebackType | None]:
+    """Return an error's exc_info, without our frames that lead to the handler."""
+    entry = error.__traceback__
+    while entry and entry.tb_frame.f_code.co_filename.startswith(_DIRECTORY):
+        entry = entry.tb_next
+    return type(error), error, entry or error.__traceback__
+
+
 def log_failure(delivery: Delivery, error: BaseException) -> None:
     """Log a failed attempt.  An outcome that the handler has chosen needs no traceback."""
     words = label(delivery), delivery.attempt
@@ -190,8 +202,7 @@ def log_failure(delivery: Delivery, error: BaseException) -> None:
         level = logging.WARNING if isinstance(error, Retry) else logging.ERROR
         log.log(level, "%s failed in attempt %s: %r", *words, error)
     elif not isinstance(error, Snooze | Discard):
-        details = type(error), error, error.__traceback__
-        log.error("%s failed in attempt %s", *words, exc_info=details)
+        log.error("%s failed in attempt %s", *words, exc_info=_details(error))
 
 
 def settlement(delivery: Delivery, outcome: str = "ack", *values: Any) -> str:
@@ -235,7 +246,8 @@ async def fail(
     """Settle a delivery whose writes were rolled back.  Return true if the task has ended."""
 
     async def report(error: BaseException) -> bool:
-        detail = subscription.storable("".join(traceback.format_exception(error)))
+        lines = traceback.format_exception(*_details(error))
+        detail = subscription.storable("".join(lines))
         outcome = _outcome(subscription, delivery, error, detail)
         statement = settlement(delivery, *outcome)
         async with adapter.transaction(connection):

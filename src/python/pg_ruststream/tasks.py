@@ -182,6 +182,8 @@ class Task(Handler):
         if self.run_at is not None and self.run_at.utcoffset() is None:
             raise ValueError("run_at needs a time zone, as in datetime.now(UTC)")
         delay = self.delay
+        if isinstance(delay, str):
+            raise TypeError("delay takes seconds or a timedelta")
         if isinstance(delay, timedelta):
             delay = delay.total_seconds()
         return [
