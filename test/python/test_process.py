@@ -199,7 +199,10 @@ def test_the_library_behind_pgbouncer(db, pooler, work):
 
 def test_the_documentation(db, python, tmp_path):
     """Save each block under the name in its first line, and run the commands and tests."""
-    page = (Path(__file__).parents[2] / "docs/python/python.md").read_text()
+    pages = Path(__file__).parents[2] / "docs/python"
+    reference = (pages / "python-reference.md").read_text()
+    page = (pages / "python.md").read_text()
+    page += re.search(r"### Your own queues(.*?)^##", reference, re.M | re.S)[1]
     for block in re.findall(r"^```sql\n(.*?)^```", page, re.M | re.S):
         db.execute(block)
     for block in re.findall(r"^```python\n(.*?)^```", page, re.M | re.S):
