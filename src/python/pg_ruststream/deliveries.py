@@ -113,7 +113,10 @@ class Subscription:
         id, attempt, text, lease = claimed
         delivery = Delivery(self.name, id, attempt, {}, lease)
         try:
-            delivery.row = json.loads(text)  # Python has lower limits than jsonb.
+            row = json.loads(text)  # Python has lower limits than jsonb.
+            if not isinstance(row, dict):  # The server has sent the row's text instead.
+                raise ValueError("a column of the row cannot be converted to jsonb")
+            delivery.row = row
             # A worker that lacks the task may have used up its attempts, too.
             if self.has_crashed(delivery) and attempt > self.limit(delivery):
                 raise DeadLetter("the worker was lost during the last attempt")
