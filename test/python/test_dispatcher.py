@@ -377,3 +377,59 @@ def test_an_idle_worker_does_not_claim_again_and_again(db, work, monkeypatch):
     work()
     db.until(lambda: count("wait") >= 3)
     assert count("claim") <= 10 + count("wait")
+
+
+def test_a_subtask_cannot_write_in_the_transaction_of_the_next_task(db, work):
+    is_lent = asyncio.Event()
+    strays = []
+
+    async def stray(target):
+        await is_lent.wait()
+        await target.execute(INSERT, [1])
+
+    # asyncio.gather also leaves the other subtasks running if one fails.
+    @task(max_attempts=1)
+    async def parent(connection):
+        for target in connection, connection.cursor():
+            strays.append(asyncio.create_task(stray(target)))
+        raise ValueError
+
+    @task
+    async def successor(connection):
+        is_lent.set()
+        await asyncio.wait(strays)
+        await connection.execute(INSERT, [2])
+
+    work()
+    parent.enqueue(db.connection)
+    successor.enqueue(db.connection)
+    db.until(EMPTY)
+    assert db.done() == [2]
+    assert all("closed" in str(each.exception()) for each in strays)
+
+
+@pytest.mark.parametrize("mode", ["lease", "row_lock"])
+def test_a_row_that_jsonb_cannot_hold_fails_alone(db, work, mode):
+    db.execute(
+        rf"""
+        SELECT ruststream.create_queue('q', '{mode}');
+        ALTER TABLE q ADD extra json;
+        SELECT ruststream.subscribe('q', 'q', NULL, max_attempts => 1);
+        INSERT INTO q (payload, extra) VALUES ('1', '1'), ('2', '"\u0000"'), ('3', '3')
+        """
+    )
+    pg_ruststream.handler("q")(lambda row: begin().execute(INSERT, [row["payload"]]))
+    work(concurrency=3)
+    db.until("count(*) = count(outcome) FROM q")
+    assert db.done() == [1, 3]
+    assert "cannot be converted to jsonb" in db.failures()[0]
+
+
+def test_a_thread_cannot_use_the_connection_of_an_ended_task(db, work):
+    kept = []
+    keeper = task(lambda: kept.append(begin()))
+    work()
+    keeper.enqueue(db.connection)
+    db.until(lambda: kept and kept[0].closed)
+    with pytest.raises(psycopg.OperationalError, match="closed"):
+        kept[0].execute(INSERT, [1])

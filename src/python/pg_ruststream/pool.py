@@ -10,7 +10,7 @@ from typing import Any
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
-from psycopg.pq import TransactionStatus
+from psycopg.pq import PGconn, TransactionStatus
 from psycopg_pool import ConnectionPool, PoolTimeout
 
 from .adapters import OPTIONS, Adapter, AsyncAdapter, Blocking
@@ -20,6 +20,10 @@ from .network import keep_alive, with_connect_timeout
 # would grow to minutes.
 _CONNECT_TRIES = 15
 _CONNECT_SECONDS = 2
+
+# libpq refuses this string before it opens a socket.
+_CLOSED = PGconn.connect_start(b"closed")
+_CLOSED.finish()
 
 
 async def wait(adapter: AsyncAdapter, future: Future[None]) -> None:
@@ -67,6 +71,23 @@ class Permits:
             permit.set_result(None)
 
 
+@contextmanager
+def _lend(pgconn: Any, kind: type) -> Iterator[Any]:
+    """Provide a new Connection or AsyncConnection for a pooled session, for one task.
+
+    A subtask or a thread can outlive its task.  It must find the connection closed,
+    because it would otherwise write in the transaction of another task.
+    """
+    handlers = pgconn.notice_handler, pgconn.notify_handler
+    loan = kind(pgconn)
+    loan.prepare_threshold = None
+    try:
+        yield loan
+    finally:
+        loan.pgconn = _CLOSED
+        pgconn.notice_handler, pgconn.notify_handler = handlers
+
+
 class Pooled(Adapter):
     """One pool for sync and async tasks.  With two, the idle sessions would add up.
 
@@ -100,8 +121,8 @@ class Pooled(Adapter):
 
     def put_back(self, connection: Any) -> None:
         """Return a connection to the pool, without waiting for the server."""
-        if connection in self.interrupted:
-            self.interrupted.remove(connection)
+        if connection.pgconn in self.interrupted:
+            self.interrupted.remove(connection.pgconn)
             connection.close()
             return
         if connection.info.transaction_status != TransactionStatus.IDLE:
@@ -112,14 +133,15 @@ class Pooled(Adapter):
     def connection(self) -> Iterator[Any]:
         connection = self.take()
         try:
-            yield connection
+            with _lend(connection.pgconn, psycopg.Connection) as loan:
+                yield loan
         finally:
             self.put_back(connection)
 
     def interrupt(self, connection: Any) -> None:
         super().interrupt(connection)
         # The pool counts this connection as lent forever, so it needs another place.
-        self.interrupted.add(connection)
+        self.interrupted.add(connection.pgconn)
         self.pool.resize(0, self.pool.max_size + 1)
 
     def for_async(self) -> AsyncAdapter:
@@ -127,13 +149,6 @@ class Pooled(Adapter):
 
     def close(self) -> None:
         self.pool.close()
-
-
-class _Borrowed(psycopg.AsyncConnection[Any]):
-    """An async interface to the libpq connection inside a pooled Connection."""
-
-    def __del__(self) -> None:
-        """Do not warn that the connection is open, because the pool owns it."""
 
 
 class _AsyncPooled(AsyncAdapter):
@@ -148,14 +163,8 @@ class _AsyncPooled(AsyncAdapter):
         try:
             if not taking.done():
                 await asyncio.wrap_future(taking)
-            pgconn = taking.result().pgconn
-            handlers = pgconn.notice_handler, pgconn.notify_handler
-            try:
-                borrowed = _Borrowed(pgconn)
-                borrowed.prepare_threshold = None
-                yield borrowed
-            finally:
-                pgconn.notice_handler, pgconn.notify_handler = handlers
+            with _lend(taking.result().pgconn, psycopg.AsyncConnection) as loan:
+                yield loan
         finally:
             # If the task was cancelled, its connection may arrive later.
             taking.add_done_callback(self.put_back)
