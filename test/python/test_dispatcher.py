@@ -433,3 +433,29 @@ def test_a_thread_cannot_use_the_connection_of_an_ended_task(db, work):
     db.until(lambda: kept and kept[0].closed)
     with pytest.raises(psycopg.OperationalError, match="closed"):
         kept[0].execute(INSERT, [1])
+
+
+@pytest.mark.parametrize("state", ["running", "finished"])
+def test_a_migration_neither_stalls_nor_repeats_tasks(db, work, url, gate, state):
+    db.execute(
+        "SELECT ruststream.subscribe('q', ruststream.create_queue('q', 'lease'), NULL)"
+    )
+    pg_ruststream.handler("q")(lambda row: None)
+    pg_ruststream.queue(lease="1.5 s")
+    waiting = task(gate.enter)
+    work(concurrency=200)
+    waiting.enqueue_many(db.connection, [()] * 150)
+    db.until(lambda: len(gate.arrived) == 150)
+    with psycopg.connect(url) as migration:
+        migration.execute("LOCK ruststream_tasks.task IN SHARE MODE")
+        if state == "finished":
+            gate.set()
+        db.until("max(locked_until) < now() FROM ruststream_tasks.task")
+        db.execute("INSERT INTO q (payload) VALUES ('1')")
+        db.until("outcome IS NOT NULL FROM q")
+        # One lock timeout for each lease would take 7.5 s.
+        assert db.column("SELECT processed_at - published_at < '5 s' FROM q") == [True]
+    db.until(lambda: not db.tasks("id", "locked_until < now()"))
+    gate.set()
+    db.until(EMPTY)
+    assert len(gate.arrived) == 150

@@ -103,8 +103,12 @@ class Dispatcher:
         self.leases.time_out()
         was_connected = not self.session.is_lost
         try:
+            # Leases may expire while a table is locked.  Extend and settle them before
+            # the next claim, which would start their tasks a second time.
+            self.due.update(self.leases.unblock())
             self.leases.keep()
             self.leases.settle_singly()
+            self.due.difference_update(self.leases.blocked)
             if time.monotonic() >= self.next_poll():
                 self.polled_at = time.monotonic()
                 self.due.update(self.session.wait(self.idle_names(), 0))
@@ -146,7 +150,8 @@ class Dispatcher:
             return 0
         can_claim = self.due and self.free_slots()
         # A settlement that has met a lock has a time, and waits for a tick.
-        can_settle = any(not lease.settle_at for lease in self.leases.finished)
+        finished = self.leases.unblocked(self.leases.finished)
+        can_settle = any(not lease.settle_at for lease in finished)
         if not can_claim and not can_settle:
             return math.inf
         return self.round_at + _LINGER if self.latest else 0
@@ -156,6 +161,8 @@ class Dispatcher:
         return [n for n in self.turns if n not in self.due and self.is_available(n)]
 
     def is_available(self, name: str) -> bool:
+        if name in self.leases.blocked:
+            return False
         is_skipped = time.monotonic() < self.skipped_until.get(name, 0)
         return not is_skipped and name not in self.claiming
 

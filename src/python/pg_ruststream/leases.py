@@ -85,6 +85,34 @@ class Leases:
         self.running: set[Lease] = set()
         self.finished: set[Lease] = set()
         self.search_at = 0.0
+        # The subscriptions whose tables are locked, and when to look again.  A timeout
+        # for each of their leases would stop the dispatcher for many seconds.
+        self.blocked: dict[str, float] = {}
+
+    def unblocked(self, leases: Iterable[Lease]) -> list[Lease]:
+        return [each for each in leases if each.subscription.name not in self.blocked]
+
+    def check_table(self, name: str) -> bool:
+        """Return true if a subscription's table is free, and otherwise block it."""
+        try:
+            with self.session.transaction():
+                # Unlike LOCK, this also finds a table that was renamed.
+                self.session.run(
+                    f"SELECT ruststream.ack_many({quote(name)}, {_arrays([])})"
+                )
+        except psycopg.Error as error:
+            if self.session.is_lost:
+                raise
+            if error.sqlstate == LOCKED:
+                self.blocked[name] = time.monotonic() + RETRY_DELAY
+                return False
+        self.blocked.pop(name, None)
+        return True
+
+    def unblock(self) -> list[str]:
+        """Return the subscriptions whose tables have become free."""
+        names = [name for name, at in self.blocked.items() if time.monotonic() >= at]
+        return [name for name in names if self.check_table(name)]
 
     def finish(self, lease: Lease) -> None:
         """Free the slot of a task, unless an abort has already done that."""
@@ -113,12 +141,12 @@ class Leases:
         if now >= self.search_at:
             self.search_at = now + _CANCEL_INTERVAL
             before = now - _CANCEL_INTERVAL / 2
-            slow = (each for each in self.running if each.claimed_at < before)
+            slow = self.unblocked(r for r in self.running if r.claimed_at < before)
             for subscription, group in _grouped(s for s in slow if s.attempt.can_stop):
                 self.find_cancelled(subscription, group)
         extension: Future[None] = Future()
         try:
-            due = [each for each in self.running if now >= each.extend_at]
+            due = self.unblocked(r for r in self.running if now >= r.extend_at)
             due = [each for each in due if each.attempt.reserve_lease(extension)]
             for subscription, group in _grouped(due):
                 self.extend(subscription, group)
@@ -155,6 +183,8 @@ class Leases:
         except psycopg.Error as error:
             if self.session.is_lost:
                 raise
+            if error.sqlstate == LOCKED and not self.check_table(subscription.name):
+                return
             if len(leases) == 1:
                 self.on_extend_error(leases[0], error)
                 return
@@ -181,7 +211,7 @@ class Leases:
 
     def ackable(self) -> list[Lease]:
         """Return the tasks that have succeeded without a transaction."""
-        return [lease for lease in self.finished if lease.settle_at is None]
+        return self.unblocked(each for each in self.finished if each.settle_at is None)
 
     def ack(self, leases: list[Lease]) -> set[Lease]:
         """Ack in the caller's transaction, and return the leases that the server took."""
@@ -202,6 +232,8 @@ class Leases:
         """Settle the failures, and the tasks that a set has left out."""
         for lease in list(self.finished):
             if lease.settle_at is None or time.monotonic() < lease.settle_at:
+                continue
+            if lease.subscription.name in self.blocked:
                 continue
             try:
                 self.settle(lease)
@@ -225,7 +257,8 @@ class Leases:
 
     def on_settle_error(self, lease: Lease, error: Exception) -> None:
         if sqlstate(error) == LOCKED:
-            lease.settle_at = time.monotonic() + RETRY_DELAY
+            if self.check_table(lease.subscription.name):
+                lease.settle_at = time.monotonic() + RETRY_DELAY
         elif sqlstate(error) == LEASE_LOST:
             _log_loss(lease)
             self.finished.remove(lease)
