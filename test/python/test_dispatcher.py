@@ -459,3 +459,13 @@ def test_a_migration_neither_stalls_nor_repeats_tasks(db, work, url, gate, state
     gate.set()
     db.until(EMPTY)
     assert len(gate.arrived) == 150
+
+
+def test_a_worker_refuses_an_isolation_level_that_would_fail_its_tasks(db, url):
+    pg_ruststream.queue()
+    pg_ruststream.apply(url)
+    option = "-cdefault_transaction_isolation=serializable"
+    worker = pg_ruststream.Worker(f"{url} options={option}")
+    worker.stop()
+    with pytest.raises(ValueError, match="not serializable"):
+        worker.run()

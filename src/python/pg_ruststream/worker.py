@@ -94,6 +94,13 @@ class Worker:
                 self.subscriptions = run_blocking(
                     deliveries.load(Blocking(self.session), connection, self.queues)
                 )
+            # Our claims would succeed, but the acks of the tasks would fail until they died.
+            [(level,)] = self.session.run("SHOW default_transaction_isolation")
+            if level in ("repeatable read", "serializable"):
+                raise ValueError(
+                    f"tasks need read committed, not {level}:"
+                    " set default_transaction_isolation for the worker's role"
+                )
             query = "SELECT to_regclass('ruststream_internal.memo') IS NOT NULL"
             [(self.is_plain,)] = self.session.run(query)
             if not self.subscriptions and not self.is_plain:
