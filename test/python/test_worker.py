@@ -5,6 +5,7 @@ import re
 import statistics
 import threading
 
+import psycopg
 import pytest
 
 import pg_ruststream
@@ -334,7 +335,7 @@ def test_a_read_only_error_of_a_handler_counts(db, work, form):
 
     @pg_ruststream.handler("q", max_attempts=1)
     def handle(connection, row):
-        seen.append(connection)
+        seen.append(connection.pgconn)
         connection.execute("SET TRANSACTION READ ONLY")
         # Otherwise, the ack fails.
         if row["payload"]:
@@ -342,7 +343,7 @@ def test_a_read_only_error_of_a_handler_counts(db, work, form):
 
     work()
     db.until("(SELECT count(*) FROM q WHERE outcome = 'dead') = 2")
-    assert [connection.closed for connection in seen] == [False, False]
+    assert [each.status for each in seen] == [psycopg.pq.ConnStatus.OK] * 2
 
 
 @pytest.mark.parametrize("edition", ["plain"], indirect=True)
