@@ -113,6 +113,13 @@ async def install_pgqueuer():
     await connection.close()
 
 
+def install_ours(side):
+    for queue in QUEUES:
+        pg_ruststream.queue(queue)
+    pg_ruststream.retention("1 day" if "history" in side else "0")
+    pg_ruststream.apply(f"dbname={side}", extension="extension" in side)
+
+
 def install(side):
     """Create a side's database, and return a connection to it."""
     with psycopg.connect(autocommit=True) as connection:
@@ -122,10 +129,11 @@ def install(side):
     if side == "pgqueuer":
         asyncio.run(install_pgqueuer())
         return connection
-    for queue in QUEUES:
-        pg_ruststream.queue(queue)
-    pg_ruststream.retention("1 day" if "history" in side else "0")
-    pg_ruststream.apply(connection, extension="extension" in side)
+    # A process can define only one retention.
+    process = processes.Process(target=install_ours, args=[side])
+    process.start()
+    process.join()
+    assert process.exitcode == 0
     return connection
 
 
