@@ -63,7 +63,8 @@ sub test_deliveries
 			prepared_by(
 				sub {
 					deliver($name, $by);
-					run("CALL ruststream.drain('$name')") until run("SELECT count(*) FROM $name") == 0;
+					run("CALL ruststream.drain('$name')")
+					  until run("SELECT count(*) FROM $name WHERE outcome IS NULL") == 0;
 				}),
 			'>',
 			0,
