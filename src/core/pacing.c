@@ -7,6 +7,9 @@
  * a large group.  The rest of the work is the allowance, and causes no cooldown.
  * backend/view/change/cooldown.c measures, and lets the runs wait.
  *
+ * Changes also share the fixed cost of a run.  That is worth a short wait only if the views are
+ * crowded, which means that their small runs together keep the server busy.
+ *
  *-------------------------------------------------------------------------
  */
 #include "core.h"
@@ -24,6 +27,15 @@
 
 /* This much unused time before a run counts as its cooldown, so one slow run delays nothing. */
 #define LONGEST_SAVED_TIME 1000000
+
+/* A crowded view begins a run this often. */
+#define CROWDED_INTERVAL 100000
+
+/* The load is judged after at least this time. */
+#define LOAD_PERIOD 1000000
+
+/* Views stay crowded down to this part of the limit, because the rate of writes varies. */
+#define CROWDED_DOWN_TO (2.0 / 3)
 
 static int64_t
 least(int64_t left, int64_t right)
@@ -52,9 +64,57 @@ rs_cooldown_after(const rs_run_cost *run)
 		cooldown = greatest(cooldown, COOLDOWN_FACTOR * excess - saved);
 	}
 	if (run->target_lag == RS_NO_TARGET_LAG)
+	{
+		if (run->collects && run->is_crowded)
+			return greatest(cooldown, CROWDED_INTERVAL - run->duration);
 		return cooldown;
+	}
 	if (run->collects)
 		cooldown = greatest(cooldown, run->target_lag / 2 - run->duration);
 	/* A change that has just missed this run waits for this run, the cooldown and the next run. */
 	return least(cooldown, greatest(run->target_lag - 2 * run->duration, 0));
+}
+
+void
+rs_load_add(rs_server_load *server, rs_view_load *view, rs_load run)
+{
+	/* A short wait does not make a large change cheaper, so it counts like a change of one key. */
+	int64_t cost = least(run.cost, run.entries * (ALLOWANCE_PER_RUN + ALLOWANCE_PER_KEY));
+
+	if (view->since != server->since)
+		*view = (rs_view_load){.since = server->since};
+	view->sum.cost += cost;
+	view->sum.entries += run.entries;
+	server->sum.cost += cost;
+	server->sum.entries += run.entries;
+	server->busiest.cost = greatest(server->busiest.cost, view->sum.cost);
+	server->busiest.entries = greatest(server->busiest.entries, view->sum.entries);
+}
+
+/*
+ * The busiest view does not count, so that a single view never waits, even beside some quiet ones.
+ *
+ * Waiting lowers the cost, so a low cost must not end the waiting, or the two would alternate.  But
+ * waiting does not change the number of entries.  So we ask what these would have cost without it.
+ */
+bool
+rs_load_is_crowded(rs_server_load *server, int64_t now, int limit)
+{
+	int64_t elapsed = now - server->since;
+
+	if (elapsed >= LOAD_PERIOD)
+	{
+		double allowed = (double) elapsed * limit / 100;
+		double cost = (double) (server->sum.cost - server->busiest.cost);
+		double entries = (double) (server->sum.entries - server->busiest.entries);
+		double entry_cost = server->entry_cost;
+
+		if (entries * entry_cost <= allowed * CROWDED_DOWN_TO)
+			entry_cost = 0;
+		/* If there is a cost, at least two views have had entries, so the divisor is not 0. */
+		if (entry_cost == 0 && cost > allowed)
+			entry_cost = cost / entries;
+		*server = (rs_server_load){.since = now, .entry_cost = entry_cost};
+	}
+	return server->entry_cost > 0;
 }

@@ -76,9 +76,41 @@ typedef struct rs_run_cost
 	int64_t cooldown;   /* the last result of rs_cooldown_after, minus the time since then */
 	int64_t target_lag; /* or RS_NO_TARGET_LAG */
 	bool collects;      /* the next run gains if it waits for more changes */
+	bool is_crowded;    /* the result of rs_load_is_crowded */
 } rs_run_cost;
 
 /* Return how long the next run must wait.  A negative time is saved, and shortens later waits. */
 extern int64_t rs_cooldown_after(const rs_run_cost *run);
+
+/* Views that use more than this percentage of a core are crowded, and wait to share changes. */
+#define RS_LOAD_LIMIT 50
+
+typedef struct rs_load
+{
+	int64_t cost;    /* microseconds of CPU */
+	int64_t entries; /* consumed from the log */
+} rs_load;
+
+/* The load of one view in the period that began at "since".  It begins as zeros. */
+typedef struct rs_view_load
+{
+	int64_t since;
+	rs_load sum;
+} rs_view_load;
+
+/* The same for all views of a server. */
+typedef struct rs_server_load
+{
+	int64_t since;
+	rs_load sum;
+	rs_load busiest;   /* the highest values of any one view */
+	double entry_cost; /* the cost per entry before the views began to wait; 0: not crowded */
+} rs_server_load;
+
+/* Add a run to the current period. */
+extern void rs_load_add(rs_server_load *server, rs_view_load *view, rs_load run);
+
+/* Begin a new period if it is due.  Return true if the views are crowded at this limit. */
+extern bool rs_load_is_crowded(rs_server_load *server, int64_t now, int limit);
 
 #endif /* RUSTSTREAM_CORE_STRATEGY_H */

@@ -1386,35 +1386,94 @@ test_prune(void)
 
 /* ----------------------------------------------------------------- pacing */
 
+/* Add one second of a view's runs.  Each costs 0.3 ms, and some more for each write. */
+static void
+simulate_view(rs_server_load *server, rs_view_load *view, int writes, int write_cost, bool waits)
+{
+	int runs = waits && writes > 10 ? 10 : writes;
+
+	for (int i = 0; i < runs; i++)
+		rs_load_add(server, view, (rs_load){300 + write_cost * writes / runs, writes / runs});
+}
+
+/* Take twenty views through phases of five seconds.  Print after each second whether they wait. */
+static void
+simulate_load(void)
+{
+	static const struct
+	{
+		const char *name;
+		int first_writes; /* per second, for the first view */
+		int other_writes; /* for each of the others */
+		int write_cost;
+	} phases[] = {
+		{"one busy view", 3000, 0, 20},       {"beside quiet ones", 3000, 5, 20},
+		{"large changes", 1, 1, 80000},       {"just below the limit", 80, 80, 20},
+		{"just above it", 90, 90, 20},        {"far above it", 200, 200, 20},
+		{"a little below it", 60, 60, 20},    {"well below it", 50, 50, 20},
+		{"above it again", 200, 200, 20},     {"only one stays busy", 3000, 5, 20},
+		{"all are busy again", 200, 200, 20},
+	};
+	rs_server_load server = {0};
+	rs_view_load views[20] = {{0}};
+	int64_t now = 0;
+	bool waits = false;
+
+	for (size_t i = 0; i < sizeof(phases) / sizeof(phases[0]); i++)
+	{
+		printf("%s ->", phases[i].name);
+		for (int second = 0; second < 5; second++)
+		{
+			simulate_view(&server, &views[0], phases[i].first_writes, phases[i].write_cost, waits);
+			for (size_t j = 1; j < sizeof(views) / sizeof(views[0]); j++)
+				simulate_view(&server, &views[j], phases[i].other_writes, phases[i].write_cost,
+							  waits);
+			now += 1000000;
+			waits = rs_load_is_crowded(&server, now, RS_LOAD_LIMIT);
+			printf(" %d", waits);
+		}
+		printf("\n");
+	}
+	printf("after an idle minute -> %d\n",
+		   rs_load_is_crowded(&server, now + 60000000, RS_LOAD_LIMIT));
+}
+
 static void
 test_pacing(void)
 {
 	static const struct
 	{
 		const char *name;
-		rs_run_cost run; /* cost, duration, keys, rows, cooldown, target_lag, collects */
+		rs_run_cost
+			run; /* cost, duration, keys, rows, cooldown, target_lag, collects, is_crowded */
 	} cases[] = {
-		{"within the allowance", {1020, 1020, 1, 1, -1020, RS_NO_TARGET_LAG, true}},
-		{"just beyond it", {1021, 1021, 1, 1, 0, RS_NO_TARGET_LAG, true}},
-		{"many cheap keys", {400000, 400000, 1000, 1000, -400000, RS_NO_TARGET_LAG, true}},
-		{"many rows of one key", {121000, 121000, 1, 1000, 0, RS_NO_TARGET_LAG, true}},
-		{"a wait for a lock", {900, 5000000, 1, 1, -5000000, RS_NO_TARGET_LAG, true}},
-		{"expensive", {201000, 201000, 1, 0, -200000, RS_NO_TARGET_LAG, true}},
-		{"after a pause", {201000, 201000, 1, 0, -500000, RS_NO_TARGET_LAG, true}},
-		{"after a long pause", {201000, 201000, 1, 0, -60000000, RS_NO_TARGET_LAG, true}},
-		{"one slow run", {51000, 51000, 1, 0, -60000000, RS_NO_TARGET_LAG, true}},
-		{"in a shorter cooldown", {201000, 201000, 1, 0, 1000000, RS_NO_TARGET_LAG, false}},
-		{"in a longer cooldown", {201000, 201000, 1, 0, 3000000, RS_NO_TARGET_LAG, false}},
-		{"target_lag shortens", {201000, 250000, 1, 0, 0, 1000000, true}},
-		{"target_lag is long enough", {201000, 250000, 1, 0, 0, 3000000, true}},
-		{"target_lag is out of reach", {201000, 250000, 1, 0, 0, 300000, true}},
-		{"target_lag is 0", {201000, 250000, 1, 0, 0, 0, true}},
-		{"target_lag collects", {900, 1000, 1, 1, -1000, 1000000, true}},
-		{"nothing to collect", {900, 1000, 1, 1, -1000, 1000000, false}},
+		{"within the allowance", {1020, 1020, 1, 1, -1020, RS_NO_TARGET_LAG, true, false}},
+		{"just beyond it", {1021, 1021, 1, 1, 0, RS_NO_TARGET_LAG, true, false}},
+		{"many cheap keys", {400000, 400000, 1000, 1000, -400000, RS_NO_TARGET_LAG, true, false}},
+		{"many rows of one key", {121000, 121000, 1, 1000, 0, RS_NO_TARGET_LAG, true, false}},
+		{"a wait for a lock", {900, 5000000, 1, 1, -5000000, RS_NO_TARGET_LAG, true, false}},
+		{"expensive", {201000, 201000, 1, 0, -200000, RS_NO_TARGET_LAG, true, false}},
+		{"after a pause", {201000, 201000, 1, 0, -500000, RS_NO_TARGET_LAG, true, false}},
+		{"after a long pause", {201000, 201000, 1, 0, -60000000, RS_NO_TARGET_LAG, true, false}},
+		{"one slow run", {51000, 51000, 1, 0, -60000000, RS_NO_TARGET_LAG, true, false}},
+		{"in a shorter cooldown", {201000, 201000, 1, 0, 1000000, RS_NO_TARGET_LAG, false, false}},
+		{"in a longer cooldown", {201000, 201000, 1, 0, 3000000, RS_NO_TARGET_LAG, false, false}},
+		{"target_lag shortens", {201000, 250000, 1, 0, 0, 1000000, true, false}},
+		{"target_lag is long enough", {201000, 250000, 1, 0, 0, 3000000, true, false}},
+		{"target_lag is out of reach", {201000, 250000, 1, 0, 0, 300000, true, false}},
+		{"target_lag is 0", {201000, 250000, 1, 0, 0, 0, true, false}},
+		{"target_lag collects", {900, 1000, 1, 1, -1000, 1000000, true, false}},
+		{"nothing to collect", {900, 1000, 1, 1, -1000, 1000000, false, false}},
+		{"crowded", {900, 1000, 1, 1, -1000, RS_NO_TARGET_LAG, true, true}},
+		{"crowded, nothing to collect", {900, 1000, 1, 1, -1000, RS_NO_TARGET_LAG, false, true}},
+		{"crowded and expensive", {201000, 201000, 1, 0, -200000, RS_NO_TARGET_LAG, true, true}},
+		{"crowded, short target_lag", {900, 1000, 1, 1, -1000, 20000, true, true}},
+		{"crowded, target_lag is 0", {900, 1000, 1, 1, -1000, 0, true, true}},
 	};
 
 	for (size_t i = 0; i < sizeof(cases) / sizeof(cases[0]); i++)
 		printf("%s -> %lld\n", cases[i].name, (long long) rs_cooldown_after(&cases[i].run));
+	simulate_load();
 }
 
 /* ------------------------------------------------------------------- pool */

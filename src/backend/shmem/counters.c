@@ -214,6 +214,30 @@ rs_stats_of_view(int32 subscription)
 }
 
 void
+rs_stats_add_load(rs_load run)
+{
+	if (!has_counters())
+		return;
+	SpinLockAcquire(&rs_shared->load_mutex);
+	rs_load_add(&rs_shared->load, &my_counters->load, run);
+	SpinLockRelease(&rs_shared->load_mutex);
+}
+
+bool
+rs_stats_is_crowded(int limit)
+{
+	TimestampTz now = rs_steady_now();
+	bool is_crowded;
+
+	if (rs_shared == NULL)
+		return false;
+	SpinLockAcquire(&rs_shared->load_mutex);
+	is_crowded = rs_load_is_crowded(&rs_shared->load, now, limit);
+	SpinLockRelease(&rs_shared->load_mutex);
+	return is_crowded;
+}
+
+void
 rs_stats_served(int32 subscription)
 {
 	rs_stats_count_for(subscription);

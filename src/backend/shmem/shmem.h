@@ -28,6 +28,12 @@ typedef struct RsViewStats
 /* Find or add that part.  Return NULL if the subscription gets no counters. */
 extern RsViewStats *rs_stats_of_view(int32 subscription);
 
+/* Call rs_load_add for the subscription that this process serves, if it has counters. */
+extern void rs_stats_add_load(rs_load run);
+
+/* Call rs_load_is_crowded for this server.  Without shared memory, return false. */
+extern bool rs_stats_is_crowded(int limit);
+
 #define RS_COUNTERS(X)                                                                             \
 	X(RS_COUNT_DELIVERIES, "deliveries")                                                           \
 	X(RS_COUNT_ACKED, "acked")                                                                     \

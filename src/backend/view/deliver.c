@@ -130,6 +130,7 @@ rs_run(RsClaim *claim)
 	RsEngine *engine = claim->engine;
 	RsRunHost host = {watch, fail, rs_is_session_cancel, engine->is_drain};
 	TimestampTz began = rs_steady_now();
+	int64 cpu_before = rs_cpu_time();
 	RsRunResult result;
 	bool needs_tuning;
 
@@ -153,6 +154,9 @@ rs_run(RsClaim *claim)
 	/* A switch to deltas asks for a refresh. */
 	claim->remaining.is_empty = result.is_last && !needs_tuning;
 	count_run(engine, &result);
+	/* The load includes the commit, which is a large part of a small run. */
+	if (result.paced_entries > 0)
+		rs_stats_add_load((rs_load){rs_cpu_time() - cpu_before, result.paced_entries});
 	claim->done = Min(result.keys + result.failures, INT_MAX);
 	if (needs_tuning)
 		tune(engine);

@@ -20,6 +20,7 @@ static char *test_clock;
 static ExecutorStart_hook_type previous_hook;
 
 int rs_key_limit = INT_MAX;
+int rs_load_limit = RS_LOAD_LIMIT;
 
 /* Let now() and its relatives return the time in ruststream.clock, unless that is empty. */
 void
@@ -55,6 +56,10 @@ rs_view_testing_init(void)
 	DefineCustomIntVariable("ruststream.key_limit",
 							"Limits the keys that a run writes at once (test builds only).", NULL,
 							&rs_key_limit, INT_MAX, 1, INT_MAX, PGC_USERSET, 0, NULL, NULL, NULL);
+	DefineCustomIntVariable("ruststream.load_limit",
+							"Sets the percentage of a core that crowds views (test builds only).",
+							NULL, &rs_load_limit, RS_LOAD_LIMIT, 0, INT_MAX, PGC_SIGHUP, 0, NULL,
+							NULL, NULL);
 }
 
 #endif /* RUSTSTREAM_FAILPOINTS */

@@ -4,7 +4,7 @@
  *	  The settings for the tests of the views.
  *
  * RS_LIMITED lowers a number of keys to ruststream.key_limit, so that small tables take the paths
- * of large ones.
+ * of large ones.  ruststream.load_limit replaces RS_LOAD_LIMIT, so that a few writes crowd views.
  *
  *-------------------------------------------------------------------------
  */
@@ -17,11 +17,13 @@
 extern void rs_view_testing_init(void);
 extern void rs_set_test_clock(void);
 extern int rs_key_limit;
+extern int rs_load_limit;
 #define RS_LIMITED(keys) Min(keys, rs_key_limit)
 #else
 #define rs_view_testing_init() ((void) 0)
 #define rs_set_test_clock() ((void) 0)
 #define RS_LIMITED(keys) (keys)
+#define rs_load_limit RS_LOAD_LIMIT
 #endif
 
 #endif /* RUSTSTREAM_TESTING_H */

@@ -146,6 +146,7 @@ rs_read_changes(RsRun *run, bool deletes)
 
 	run->changes = NIL;
 	reading.consumed.entries = rs_log_read(&search, read_entry, &reading);
+	run->entries = reading.consumed.entries;
 	foreach (cell, run->changes)
 		((RsChanges *) lfirst(cell))->skips_tables = reading.consumed.wants_all;
 	return reading.consumed;

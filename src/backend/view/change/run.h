@@ -361,6 +361,7 @@ typedef struct RsRunResult
 	bool cools_down;  /* new changes would wait, at least until next_due */
 	TimestampTz next_due;
 	FullTransactionId horizon; /* that of the subscription after the commit */
+	int64 paced_entries;       /* the consumed entries that count for the load of the server */
 } RsRunResult;
 
 struct RsRun
@@ -387,6 +388,7 @@ struct RsRun
 	TimestampTz began_at;
 	int64 cpu_before;
 	int64 changed_rows;
+	int64 entries;
 	int64 due_keys;    /* those that it has found, or taken from the set */
 	bool is_requested; /* its work is for an entry for which rs_is_request holds */
 
