@@ -12,7 +12,8 @@
 
 /*
  * New changes wait while a run computes the whole view.  If that takes longer than this many
- * microseconds, their delay matters more than the saved work.
+ * microseconds, their delay matters more than the saved work.  rs_backlog_is_too_slow then limits
+ * the cost of the batches.
  */
 #define LONGEST_WHOLE_TIME 1500000
 
@@ -31,6 +32,12 @@
 /* But they always get this many microseconds, because their first use includes the planning. */
 #define SHORTEST_LIMIT 250000
 
+/*
+ * Batches are judged only after they have used this part of that limit.  So one slow batch cannot
+ * cause a refresh that costs far more than all work before it.
+ */
+#define SAMPLE_OF_LIMIT 0.1
+
 /* If shortcuts keep being too slow, one of this many runs still tries them. */
 #define LONGEST_PROBE_INTERVAL 64
 
@@ -40,6 +47,15 @@ rs_shortcut_limit(double whole_time)
 	int64_t limit = (int64_t) (SHORTCUT_FACTOR * whole_time);
 
 	return limit > SHORTEST_LIMIT ? limit : SHORTEST_LIMIT;
+}
+
+bool
+rs_backlog_is_too_slow(const rs_backlog *backlog)
+{
+	double limit = (double) rs_shortcut_limit(backlog->whole_time);
+
+	return (double) backlog->lookup_time >= SAMPLE_OF_LIMIT * limit &&
+		   backlog->key_time * (double) backlog->keys > limit;
 }
 
 /* Return true if a run should try its shortcuts: after 0, 1, 4, 16, 64, 128, .. slow runs. */

@@ -62,6 +62,18 @@ extern rs_strategy rs_choose_strategy(const rs_run_measurements *run);
 /* Return the microseconds that all shortcuts of a run may take, from those of the whole view. */
 extern int64_t rs_shortcut_limit(double whole_time);
 
+/* A lane of waiting keys after one of its batches.  Times are in microseconds. */
+typedef struct rs_backlog
+{
+	int64_t keys;        /* those that still wait */
+	double key_time;     /* to look up one key, in the last batch */
+	int64_t lookup_time; /* that of all batches so far */
+	double whole_time;
+} rs_backlog;
+
+/* Return true if handling all keys at once should replace the remaining batches. */
+extern bool rs_backlog_is_too_slow(const rs_backlog *backlog);
+
 /* ----------------------------------------------------------------- pacing.c */
 
 #define RS_NO_TARGET_LAG (-1)

@@ -1137,6 +1137,12 @@ test_scan(void)
 
 /* --------------------------------------------------------------- strategy */
 
+static void
+print_backlog(const char *name, rs_backlog backlog)
+{
+	printf("backlog: %s -> %s\n", name, rs_backlog_is_too_slow(&backlog) ? "all keys" : "batches");
+}
+
 /* In each case, a key takes 100 microseconds, and a short run writes 100 keys. */
 static void
 test_strategy(void)
@@ -1279,6 +1285,10 @@ test_strategy(void)
 		printf("%s -> %s\n", cases[i].name, words[rs_choose_strategy(&run)]);
 	}
 	printf("limits: %d, %d\n", (int) rs_shortcut_limit(0), (int) rs_shortcut_limit(1000000));
+	print_backlog("three times a view of an hour", (rs_backlog){10800, 1e6, 2000000000, 3.6e9});
+	print_backlog("one key more", (rs_backlog){10801, 1e6, 2000000000, 3.6e9});
+	print_backlog("after only one slow batch", (rs_backlog){1000000, 1e6, 1000000, 3.6e9});
+	print_backlog("short batches of a tiny view", (rs_backlog){1000, 100, 100000, 1000});
 }
 
 /* ----------------------------------------------------------------- health */

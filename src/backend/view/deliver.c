@@ -118,9 +118,11 @@ void
 rs_prepare_runs(RsEngine *engine)
 {
 	int nest_level = NewGUCNestLevel();
+	int64 cpu_before = rs_cpu_time();
 
 	rs_limit_lock_waits();
 	engine->compiled = rs_compile(engine->subscription, engine->generation);
+	engine->compiled->compile_time = rs_cpu_time() - cpu_before;
 	AtEOXact_GUC(false, nest_level);
 }
 

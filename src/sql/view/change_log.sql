@@ -102,13 +102,15 @@ SET search_path = pg_catalog, pg_temp
 AS $$
 BEGIN
 	IF EXISTS (SELECT FROM ruststream_internal.waiting AS w WHERE w.subscription_id = $1 AND w.lane = 'failed')
-		OR EXISTS (SELECT FROM ruststream_internal.progress AS p WHERE p.subscription_id = $1 AND p.failures > 0)
+		OR EXISTS (SELECT FROM ruststream_internal.progress AS p
+			WHERE p.subscription_id = $1 AND (p.failures > 0 OR p.split_cooldown > clock_timestamp()))
 	THEN
 		PERFORM ruststream_internal.stop_runs($1);
 		UPDATE ruststream_internal.waiting AS w SET due = now()
 		WHERE w.subscription_id = $1 AND w.lane = 'failed' AND w.due > now();
 		UPDATE ruststream_internal.progress AS p
-		SET retry_at = DEFAULT, live_cooldown = DEFAULT, bulk_cooldown = DEFAULT WHERE p.subscription_id = $1;
+		SET retry_at = DEFAULT, live_cooldown = DEFAULT, bulk_cooldown = DEFAULT, split_cooldown = DEFAULT
+		WHERE p.subscription_id = $1;
 	END IF;
 END $$;
 

@@ -26,7 +26,7 @@ SELECT v.id AS subscription_id, p.failures > 0 AS is_stopped, f.failures,
 		WHERE d.at < clock_timestamp() - interval '1 min') AS is_in_backoff,
 	(SELECT nullif(p.periodic_at, '2000-01-01 UTC') FROM ruststream_internal.derived AS d
 		WHERE d.subscription_id = v.id AND d.is_periodic) AS last_periodic_refresh_at,
-	greatest(p.live_cooldown, CASE
+	greatest(p.live_cooldown, CASE WHEN p.has_waiting THEN p.split_cooldown END, CASE
 		WHEN p.refresh_origin_xid IS NOT NULL AND p.refresh_cools_down OR p.added > p.handled AND NOT p.added_by_request
 		THEN p.bulk_cooldown END) AS cooldown_until
 FROM ruststream_internal.visible_subscription AS v
@@ -270,6 +270,10 @@ BEGIN
 		WHEN hit.lane = 'new' AND p.live_cooldown > clock_timestamp() THEN
 			ARRAY['cooldown', format('Key %s may be among changes that wait for a cooldown, at most until %s.',
 					key, date_trunc('second', p.live_cooldown)),
+				format('CALL ruststream.wait_for(%L)', ruststream_internal.unambiguous_name(u.name))]
+		WHEN hit.lane = 'split' AND p.split_cooldown > clock_timestamp() THEN
+			ARRAY['cooldown', format('Key %s was in a batch that failed, and waits for a cooldown, at most until %s.',
+					key, date_trunc('second', p.split_cooldown)),
 				format('CALL ruststream.wait_for(%L)', ruststream_internal.unambiguous_name(u.name))]
 		WHEN hit.vals IS NULL THEN
 			ARRAY['unmapped', format('Key %s may be among waiting changes whose keys are not known here: '

@@ -136,9 +136,12 @@ CREATE TABLE ruststream_internal.progress (
 	refresh_keys bigint NOT NULL DEFAULT 0, -- the keys of large changes that it has replaced, for its allowance
 	next_keys bigint NOT NULL DEFAULT 0,
 	added_by_request boolean NOT NULL DEFAULT false, -- the bulk lane has keys of a fill or of ruststream.refresh
-	paced_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- when one of the next two was last set
+	added_by_range boolean NOT NULL DEFAULT false, -- it has keys of a range, so a refresh cannot replace them
+	lookup_time bigint NOT NULL DEFAULT 0, -- the microseconds of batches' lookups since no live or bulk key waited
+	paced_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- when one of the next three was last set
 	live_cooldown timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the log is not consumed before
 	bulk_cooldown timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- no refresh and no bulk batch begins before
+	split_cooldown timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- no half of a failed batch is tried before
 	refresh_since timestamptz NOT NULL DEFAULT '2000-01-01 UTC',
 	refresh_column integer NOT NULL DEFAULT 0, -- the column of the key whose values the ranges divide
 	refresh_position text, -- the end of the last range; NULL: the refresh has not begun

@@ -93,7 +93,8 @@ BEGIN
 	IF $2 IS DISTINCT FROM (SELECT d.target_lag FROM ruststream_internal.derived AS d WHERE d.subscription_id = $1) THEN
 		PERFORM ruststream_internal.stop_runs($1);
 		UPDATE ruststream_internal.derived AS d SET target_lag = $2 WHERE d.subscription_id = $1;
-		UPDATE ruststream_internal.progress AS p SET live_cooldown = DEFAULT, bulk_cooldown = DEFAULT
+		UPDATE ruststream_internal.progress AS p
+		SET live_cooldown = DEFAULT, bulk_cooldown = DEFAULT, split_cooldown = DEFAULT
 		WHERE p.subscription_id = $1;
 		PERFORM ruststream_internal.wake_runs($1);
 	END IF;

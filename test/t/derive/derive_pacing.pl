@@ -172,6 +172,40 @@ is(ask($is_fresh) . ask($status), 'frunning|t', 'the large one waits for its own
 ask(q{SELECT ruststream.refresh('offer', 'SELECT generate_series(1251, 2400)')});
 wait_for($node, $is_fresh, 'a refresh of many keys does not');
 
+# ---------------------------------------------------------------------- the halves of a failed batch
+
+ask(q{SELECT ruststream.derive('offer', 'gross');
+	CREATE TRIGGER toil_first BEFORE UPDATE ON offer FOR EACH STATEMENT EXECUTE FUNCTION toil();
+	ALTER TABLE offer ADD CONSTRAINT not_second CHECK (id <> 2 OR price = 0)});
+catch_up();
+set_progress(q{split_cooldown = now() + '1 day'});
+ask('UPDATE item SET price = 1 WHERE id IN (2, 3)');
+wait_until($node, q{SELECT count(*) = 2 FROM ruststream_internal.waiting WHERE lane = 'split'});
+change();
+wait_for($node, "SELECT price = $price * (TABLE tax) FROM offer WHERE id = 1", 'a change passes the halves of a batch');
+offer_turns();
+is(ask('SELECT price FROM offer WHERE id = 3') . ask($status), '0running|t', 'these wait for their own cooldown');
+is(ask(q{SELECT cause FROM ruststream.why(subscription => 'offer', key => '3')}), 'cooldown', 'why says so');
+ask(q{INSERT INTO effort VALUES (20000); SELECT ruststream.resume('offer')});
+wait_for($node, 'SELECT price > 0 FROM offer WHERE id = 3', 'resume ends it');
+is(progress(q{split_cooldown > '2001-01-01'}), 't', 'an expensive half begins the next one');
+ask('ALTER TABLE offer DROP CONSTRAINT not_second; DROP TRIGGER toil_first ON offer; DELETE FROM effort');
+ask(q{SELECT ruststream.resume('offer')});
+catch_up();
+
+# ---------------------------------------------------------------------- compiling
+
+# Only compiling calls this function.
+ask(<<'SQL');
+CREATE OR REPLACE FUNCTION ruststream_internal.check_sources(subscription_id integer) RETURNS void LANGUAGE plpgsql AS
+	'BEGIN PERFORM sum(sqrt(n::numeric)) FROM generate_series(1, 1000000) AS n; END';
+SQL
+set_progress('live_cooldown = DEFAULT');
+ask(q{SELECT ruststream.alter_subscription('offer', timeout => '2 h')});
+change();
+wait_until($node, $is_fresh);
+is(progress('live_cooldown > paced_at'), 't', 'a cooldown follows a cheap run after expensive compiling');
+
 # ---------------------------------------------------------------------- refusals
 
 like(

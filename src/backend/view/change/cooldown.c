@@ -3,18 +3,19 @@
  * cooldown.c
  *	  Measure the runs of a derived table, and let expensive ones wait.
  *
- * core/pacing.c has the rule.  A subscription has two cooldowns, so that a cheap change does not
+ * core/pacing.c has the rule.  A subscription has three cooldowns, so that a cheap change does not
  * wait because of an expensive refresh:
  *
  * - The live cooldown delays consuming the log.  It follows those runs, and the batches of the live
  *	 lane.  These batches do not wait, because their changes already have.
  * - The bulk cooldown delays and follows each batch of the bulk lane, and each refresh as a whole.
  *	 So it does for the retry of a failed key, because retry delays do not limit the sum of many.
+ * - The split cooldown delays and follows the halves of failed batches.  Most of their keys are
+ *	 usually right, so they must not wait for the cooldown of other work.
  *
  * Work that a user has requested or awaits has no cooldown before or after it.  But a change
  * shortens the retry delay of a refresh or of a run with "consistent", so these cool down after a
- * failure, even if they were requested.  The halves of a failed batch never wait, because most of
- * their keys are usually right.
+ * failure, even if they were requested.
  *
  *-------------------------------------------------------------------------
  */
@@ -46,11 +47,13 @@ rs_cooldown_prepare(RsRun *run)
 	if (!is_paced(run))
 		return;
 	run->began_at = GetCurrentTimestamp();
-	run->cpu_before = rs_cpu_time();
+	/* Each new worker compiles, and so does each after DDL.  That can cost more than the run. */
+	run->cpu_before = rs_cpu_time() - run->compiled->compile_time;
 	/* If the clock has been set back, the cooldowns could last far too long. */
 	if (progress->paced_at > run->began_at)
 	{
-		progress->paced_at = progress->live_cooldown = progress->bulk_cooldown = 0;
+		progress->paced_at = 0;
+		progress->live_cooldown = progress->bulk_cooldown = progress->split_cooldown = 0;
 		progress->is_changed = true;
 	}
 	progress->live_cooldown =
@@ -73,6 +76,17 @@ rs_cooldown_delays_bulk(RsRun *run)
 	if (run->compiled->target_lag != RS_NO_TARGET_LAG)
 		end = Min(end, progress->added_since + run->compiled->target_lag / 4);
 	return !progress->added_by_request && !rs_cooldown_is_over(run, end);
+}
+
+bool
+rs_cooldown_delays_split(RsRun *run)
+{
+	TimestampTz end = run->progress.split_cooldown;
+
+	/* Here too, target_lag limits the sum.  The log is consumed only after half of it. */
+	if (run->compiled->target_lag != RS_NO_TARGET_LAG)
+		end = Min(end, run->progress.consumed_at + run->compiled->target_lag / 4);
+	return !rs_cooldown_is_over(run, end);
 }
 
 /* Apply the rule to the end of one of the cooldowns in run->progress. */
@@ -114,16 +128,30 @@ rs_cooldown_after_live(RsRun *run)
 	run->compiled->live_cooldown = progress->live_cooldown;
 }
 
-void
-rs_cooldown_after_bulk(RsRun *run)
+/* Charge the whole run, with the allowance for this number of keys. */
+static void
+charge_run(RsRun *run, int64 keys, TimestampTz *end)
 {
-	rs_run_cost cost = {.keys = run->due_keys, .rows = run->changed_rows};
+	rs_run_cost cost = {.keys = keys, .rows = run->changed_rows};
 
 	if (!is_paced(run))
 		return;
 	cost.cost = rs_cpu_time() - run->cpu_before;
 	cost.duration = Max(GetCurrentTimestamp() - run->began_at, 0);
-	charge(run, cost, &run->progress.bulk_cooldown);
+	charge(run, cost, end);
+}
+
+void
+rs_cooldown_after_bulk(RsRun *run)
+{
+	charge_run(run, run->due_keys, &run->progress.bulk_cooldown);
+}
+
+/* A key is in many halves, but gets its allowance only in the one that writes it. */
+void
+rs_cooldown_after_split(RsRun *run)
+{
+	charge_run(run, run->result.keys, &run->progress.split_cooldown);
 }
 
 /* The elapsed time counts here, because a refresh may keep a foreign server busy instead of us. */

@@ -69,9 +69,8 @@ note_signal(int signal_number, siginfo_t *info, void *context)
 	rs_signals_pass_on(&outer_action, signal_number, info, context);
 }
 
-/* Estimate the microseconds of a fallback. */
-static double
-time_of_fallback(const RsRun *run)
+double
+rs_time_of_fallback(const RsRun *run)
 {
 	RsCompiled *compiled = run->compiled;
 	double page_time = run->progress.pace.page_time;
@@ -144,7 +143,7 @@ rs_take_shortcut(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 		work(run, arg);
 		return;
 	}
-	remaining = rs_shortcut_limit(time_of_fallback(run)) - run->shortcut_time;
+	remaining = rs_shortcut_limit(rs_time_of_fallback(run)) - run->shortcut_time;
 	if (remaining <= 0)
 		raise_too_slow(run);
 	began = rs_cpu_time();

@@ -156,6 +156,26 @@ has_cheap_ranges(RsRun *run, const Step *first)
 	return compiled->methods->is_selective(run, second, share_of(compiled, second));
 }
 
+static void
+judge_ranges(RsRun *run, void *has_ranges)
+{
+	Step first = {.range.column = run->compiled->range_column,
+				  .rows = RS_LIMITED(FIRST_RANGE_ROWS)};
+	ListCell *cell;
+
+	foreach (cell, run->compiled->range_columns)
+		limit_range(run, lfirst(cell), first.rows, &first.range);
+	*(bool *) has_ranges = first.range.upper != NULL && has_cheap_ranges(run, &first);
+}
+
+bool
+rs_refresh_has_ranges(RsRun *run)
+{
+	bool has_ranges = false;
+
+	return rs_attempt(run, judge_ranges, &has_ranges) == NULL && has_ranges;
+}
+
 /*
  * Set step->range to the range after the stored position.  Begin again if a new definition has
  * chosen another column.  If ranges are expensive, the first one covers all keys.
@@ -214,7 +234,10 @@ write_by_keys(RsRun *run, Step *step)
 	if (keys->count <= rs_short_run_keys(run))
 		rs_write_or_add(run, keys, refresh->origin_xid, refresh->since);
 	else
+	{
 		rs_waiting_add_keys(run, keys, RS_LANE_BULK, refresh->origin_xid, refresh->since);
+		run->progress.added_by_range = true;
+	}
 	return NULL;
 }
 

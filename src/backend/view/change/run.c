@@ -66,6 +66,8 @@ try_batch(RsRun *run, RsLane lane)
 
 	if (lane == RS_LANE_BULK && rs_cooldown_delays_bulk(run))
 		return false;
+	if (lane == RS_LANE_SPLIT && rs_cooldown_delays_split(run))
+		return false;
 	if (lane == RS_LANE_FAILED && !rs_cooldown_is_over(run, run->progress.bulk_cooldown))
 		return false;
 	items = rs_waiting_pick(run, lane, RS_LIMITED(run->compiled->pace.batch_keys));
@@ -77,7 +79,7 @@ try_batch(RsRun *run, RsLane lane)
 		rs_catch_up(run);
 	run->is_bulk = lane == RS_LANE_BULK;
 	run->due_keys += list_length(items);
-	rs_write_batch(run, items);
+	rs_backlog_write(run, items);
 	if (lane == RS_LANE_LIVE)
 		rs_cooldown_after_live(run);
 	else if (lane == RS_LANE_BULK && !run->progress.added_by_request)
@@ -85,6 +87,8 @@ try_batch(RsRun *run, RsLane lane)
 	/* A failed fallback has its own delay, and one that succeeds leaves no keys. */
 	if (lane == RS_LANE_FAILED && !run->has_tried_fallback)
 		rs_cooldown_after_bulk(run);
+	if (lane == RS_LANE_SPLIT && !run->has_tried_fallback)
+		rs_cooldown_after_split(run);
 	return true;
 }
 
@@ -240,6 +244,8 @@ lock_and_work(RsRun *run)
 	begin_pace(run);
 	rs_cooldown_prepare(run);
 	do_measured_work(run);
+	if (run->result.has_run)
+		run->compiled->compile_time = 0;
 	rs_note_clock(run);
 	save_progress(run);
 	run->result.is_last = run->has_consumed && !run->progress.has_waiting &&

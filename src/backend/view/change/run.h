@@ -162,11 +162,14 @@ typedef struct RsRunProgress
 	int64 handled;
 	TimestampTz added_since;
 	bool added_by_request;
+	bool added_by_range;
+	int64 lookup_time;
 	RsFallback fallback;
 	RsRefresh refresh;
 	TimestampTz paced_at;
 	TimestampTz live_cooldown;
 	TimestampTz bulk_cooldown;
+	TimestampTz split_cooldown;
 	int failures;
 	int waits;
 	TimestampTz failed_at;
@@ -303,6 +306,7 @@ typedef struct RsCompiled
 	double pages;         /* a recent result of rs_source_pages */
 	TimestampTz count_pages_at;
 	bool has_reported_fallback;
+	int64 compile_time; /* the microseconds of CPU that the next run adds to its cost */
 } RsCompiled;
 
 /*
@@ -440,6 +444,9 @@ extern void rs_refresh_range(RsRun *run);
  */
 extern void rs_catch_up(RsRun *run);
 
+/* Return false if a refresh would be a single pass over the whole view. */
+extern bool rs_refresh_has_ranges(RsRun *run);
+
 /* Ask for a refresh.  If one has begun, the new one follows it. */
 extern void rs_refresh_request(RsRun *run, FullTransactionId origin_xid, bool may_cool_down);
 
@@ -451,13 +458,17 @@ extern void rs_cooldown_prepare(RsRun *run);
 /* Return true if the run need not wait for a cooldown with this end.  See also rs_is_due. */
 extern bool rs_cooldown_is_over(RsRun *run, TimestampTz end);
 
-/* Return true if the next batch of the bulk lane must wait. */
+/* Return true if the next batch of the bulk lane, or of the split lane, must wait. */
 extern bool rs_cooldown_delays_bulk(RsRun *run);
+extern bool rs_cooldown_delays_split(RsRun *run);
 
 /* Begin the cooldown after new changes, one run of bulk work, or the last range of a refresh. */
 extern void rs_cooldown_after_live(RsRun *run);
 extern void rs_cooldown_after_bulk(RsRun *run);
 extern void rs_cooldown_after_refresh(RsRun *run);
+
+/* The same after a half of a failed batch. */
+extern void rs_cooldown_after_split(RsRun *run);
 
 /* -------------------------------------------------------------- periodic.c */
 
@@ -530,6 +541,9 @@ extern bool rs_is_due(RsRun *run, TimestampTz time);
 /* Return the CPU time of this process in microseconds.  Waits for locks or the disk add none. */
 extern int64 rs_cpu_time(void);
 
+/* Estimate the microseconds of a fallback. */
+extern double rs_time_of_fallback(const RsRun *run);
+
 /*
  * Call a function within the run's limit for shortcuts.  Use this inside rs_attempt.
  *
@@ -590,6 +604,9 @@ extern FullTransactionId rs_waiting_clear(RsRun *run, bool only_bulk);
 
 /* Let the keys that have failed be due now. */
 extern void rs_waiting_hasten(RsRun *run);
+
+/* Return the number of keys in a lane, but at most "limit". */
+extern int64 rs_waiting_count(RsRun *run, RsLane lane, int64 limit);
 
 /* Note in the progress if the set, or its bulk lane, has become empty. */
 extern void rs_waiting_note_empty(RsRun *run);
@@ -686,6 +703,11 @@ extern void rs_write_batch(RsRun *run, List *items);
 /* Estimate the time for all keys from the number of the sources' pages, or return 0. */
 extern double rs_time_of_all(const RsRun *run);
 extern void rs_note_time_of_all(RsRun *run, int64 duration);
+
+/* --------------------------------------------------------------- backlog.c */
+
+/* Call rs_write_batch.  If the rest of that lane would be too slow, handle all keys instead. */
+extern void rs_backlog_write(RsRun *run, List *items);
 
 /* -------------------------------------------------------------- function.c */
 

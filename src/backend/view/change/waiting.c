@@ -552,6 +552,20 @@ has_rows(RsScan *scan, int32 subscription, RsLane lane)
 	return rs_scan_next(scan) != NULL;
 }
 
+int64
+rs_waiting_count(RsRun *run, RsLane lane, int64 limit)
+{
+	int64 count = 0;
+	Set set;
+
+	open_set(&set, run);
+	search_lane(set.lane, set.subscription, lane);
+	while (count < limit && rs_scan_next(set.lane) != NULL)
+		count++;
+	close_set(&set);
+	return count;
+}
+
 void
 rs_waiting_note_empty(RsRun *run)
 {
@@ -565,12 +579,15 @@ rs_waiting_note_empty(RsRun *run)
 	scan = rs_scan_open(store, "waiting_order", run->scope.snapshot, 2);
 	if (!has_rows(scan, subscription, RS_LANE_BULK))
 	{
-		progress->has_waiting = has_rows(scan, subscription, RS_LANE_FAILED) ||
-								has_rows(scan, subscription, RS_LANE_SPLIT) ||
-								has_rows(scan, subscription, RS_LANE_LIVE);
+		bool has_live = has_rows(scan, subscription, RS_LANE_LIVE);
+
+		progress->has_waiting = has_live || has_rows(scan, subscription, RS_LANE_FAILED) ||
+								has_rows(scan, subscription, RS_LANE_SPLIT);
 		progress->is_changed |= !progress->has_waiting || progress->added > 0;
 		progress->added = progress->handled = 0;
-		progress->added_by_request = false;
+		progress->added_by_request = progress->added_by_range = false;
+		if (!has_live)
+			progress->lookup_time = 0;
 	}
 	rs_scan_close(scan);
 	rs_store_close(store);

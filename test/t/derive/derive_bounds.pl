@@ -1,0 +1,101 @@
+# All runs for one change cost at most a few computations of the whole view.
+use strict;
+use warnings;
+
+use FindBin;
+use lib "$FindBin::RealBin/../lib";
+use RuststreamTest;
+use PostgreSQL::Test::Utils;
+use Test::More;
+
+my $node = new_node('derive_bounds', views => 1, conf => 'client_min_messages = error');
+
+sub ask { return $node->safe_psql('postgres', $_[0]); }
+sub stat_of { return ask("SELECT $_[1] FROM ruststream.stat_view WHERE target = '$_[0]'::regclass"); }
+sub stale_rows { return ask("SELECT count(*) FROM (TABLE $_[0]_query EXCEPT TABLE $_[0]) AS stale"); }
+
+# Handle a change in batches of at most $keys keys.  Without page_time, the first run does not choose the whole view,
+# just as if that took long.
+sub handle
+{
+	my ($target, $keys, $change) = @_;
+
+	return ask(<<"SQL");
+UPDATE ruststream_internal.progress SET page_time = 0, batch_keys = 5, fallback_at = DEFAULT;
+SELECT ruststream.reset_stats(), setval('ranked', 1);
+$change;
+SET ruststream.key_limit = $keys;
+SET statement_timeout = '3 min';
+CALL ruststream.drain('$target');
+SQL
+}
+
+# ---------------------------------------------------------------------- each batch ranks a league again
+
+ask(<<'SQL');
+CREATE SEQUENCE ranked;
+CREATE FUNCTION counted(n int) RETURNS int LANGUAGE plpgsql IMMUTABLE COST 1 AS
+	$$BEGIN RETURN n + 0 * nextval('public.ranked'); END$$;
+CREATE TABLE player (id int PRIMARY KEY, name text);
+CREATE TABLE score (league int, player int, points int, PRIMARY KEY (league, player));
+INSERT INTO player SELECT i, i FROM generate_series(1, 2000) AS i;
+INSERT INTO score SELECT league, id, 10 * id FROM generate_series(1, 10) AS league, player ORDER BY 1, 2;
+CREATE INDEX ON score (player);
+ANALYZE player, score;
+CREATE VIEW standing_query AS SELECT league, player, name, points, place
+	FROM (SELECT *, rank() OVER (PARTITION BY league ORDER BY counted(points) DESC) AS place FROM score) AS r
+		JOIN player ON id = player;
+SELECT ruststream.derive('standing', 'standing_query', key => '{league, player}', workers => 0);
+CALL ruststream.drain('standing');
+ANALYZE standing;
+-- The fill has measured its writes and the load of the machine too.
+UPDATE ruststream_internal.progress SET whole_time = 0;
+SQL
+
+# All batches would rank as many rows as 100 computations.
+handle('standing', 2, 'UPDATE score SET points = 1 WHERE league = 3 AND player = 2000');
+cmp_ok(ask('SELECT last_value / 20000.0 FROM ranked'), '<', 10, 'one score costs a few computations of the view');
+is( stat_of('standing', 'full_refreshes, last_full_refresh_reason'),
+	'1|the incremental run was too slow',
+	'a refresh has replaced the batches');
+is(stale_rows('standing'), 0, 'it has written their keys');
+is(ask('SELECT slow_runs FROM ruststream_internal.progress'), 0, 'it was no fallback, which new changes cannot pass');
+
+handle('standing', 2, q{UPDATE player SET name = 'new' WHERE id = 1});
+is(stat_of('standing', 'full_refreshes, rows_written'), '0|10', 'a few batches are not replaced');
+
+# The range of this league fails, and lets the same keys wait again.
+ask('ALTER TABLE standing ADD CHECK (points > 0); UPDATE ruststream_internal.progress SET whole_time = 0');
+handle('standing', 2, 'UPDATE score SET points = 0 WHERE league = 4 AND player = 2000');
+is(stat_of('standing', 'full_refreshes'), 1, 'a key that fails causes no further refresh');
+is(stale_rows('standing'), 1, 'and holds up no other key');
+
+# ---------------------------------------------------------------------- fan-outs
+
+# The keys become expensive after the view was measured.  No index of the source gives it ranges.
+ask(<<'SQL');
+CREATE FUNCTION toil(steps int, id int) RETURNS numeric LANGUAGE plpgsql IMMUTABLE AS
+	'BEGIN RETURN sum(sqrt(n::numeric)) FROM generate_series(1, steps) AS n; END';
+CREATE TABLE brand (brand int PRIMARY KEY, steps int);
+INSERT INTO brand VALUES (0, 0), (1, 0), (2, 0);
+CREATE TABLE item AS SELECT id, width_bucket(id, '{1000, 2100}') AS brand FROM generate_series(1, 3000) AS id;
+CREATE VIEW offer_query AS SELECT id, toil(steps, id) FROM item JOIN brand USING (brand);
+SELECT ruststream.derive('offer', 'offer_query', key => '{id}', workers => 0);
+CALL ruststream.drain('offer');
+ANALYZE offer;
+SQL
+
+for my $case ([ 0, 'a small fan-out' ], [ 1, 'a large fan-out' ])
+{
+	my ($brand, $name) = @$case;
+
+	ask('UPDATE ruststream_internal.progress SET whole_time = 0');
+	handle('offer', 10000, "UPDATE brand SET steps = 2000 WHERE brand = $brand");
+	is( stat_of('offer', 'full_refreshes, last_full_refresh_reason, runs < 10'),
+		'1|the incremental run was too slow|t',
+		"the whole view replaces the batches of $name");
+	is(ask("SELECT bool_and(toil IS NOT NULL) FROM offer JOIN item USING (id) WHERE brand = $brand"),
+		't', 'and writes their keys');
+}
+
+done_testing();
