@@ -172,6 +172,76 @@ SELECT ruststream.derive('latest', workers => 0), ruststream.derive('stamped', r
 SELECT stored_key('latest'), stored_key('stamped');
 SELECT ruststream.unsubscribe('latest'), ruststream.unsubscribe('stamped');
 
+--
+-- A materialized view gets the cheapest key, whether its tables are empty or analyzed.
+--
+CREATE TABLE player (id int PRIMARY KEY, name text, team int);
+CREATE TABLE league (id int PRIMARY KEY);
+CREATE TABLE score (league int, player int, points int, PRIMARY KEY (league, player));
+CREATE INDEX ON score (player);
+CREATE INDEX ON player (team);
+CREATE VIEW ranked AS SELECT *, rank() OVER (PARTITION BY league ORDER BY points DESC) FROM score;
+CREATE VIEW things AS SELECT 'p' || id AS uid, 1 AS kind, id, name FROM player UNION ALL SELECT 's' || id, 2, id, town FROM shop;
+CREATE FUNCTION matview_key(query text, indexes text[]) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+	columns text;
+BEGIN
+	EXECUTE format('CREATE MATERIALIZED VIEW tried AS %s WITH NO DATA', query);
+	FOREACH columns IN ARRAY indexes LOOP
+		EXECUTE format('CREATE UNIQUE INDEX ON tried (%s)', columns);
+	END LOOP;
+	RAISE USING MESSAGE = (SELECT min(key_columns::text) FROM ruststream.explain('tried'::text::regclass));
+EXCEPTION WHEN raise_exception THEN
+	RETURN sqlerrm;
+END $$;
+CREATE TABLE cheapest (key text, indexes text[], query text);
+INSERT INTO cheapest VALUES
+	('{league}', '{}', 'SELECT r.*, name FROM ranked r JOIN player ON id = player'),
+	('{league}', '{"league, id"}', 'SELECT id, league, rank FROM ranked JOIN player ON id = player'),
+	('{league}', '{}', 'SELECT r.*, name FROM ranked r LEFT JOIN player ON id = player WHERE rank <= 3'),
+	('{league}', '{}', 'SELECT *, (SELECT name FROM player WHERE id = player) FROM ranked'),
+	('{id}', '{}', 'SELECT l.id, player, rank FROM ranked JOIN league l ON l.id = league JOIN player p ON p.id = player'),
+	('{league}', '{}', 'SELECT r.*, o.rank AS other FROM ranked r JOIN ranked o USING (league, player) JOIN player ON id = player'),
+	('{league}', '{}', 'SELECT r.* FROM ranked r JOIN player ON id = player UNION ALL SELECT r.* FROM ranked r JOIN shop ON id = player'),
+	-- The partition is the run key anyway, or it has many more rows of another table.
+	('{league,player}', '{}', 'TABLE ranked'),
+	('{league,player}', '{}', 'SELECT *, (SELECT sum(amount) FROM sale WHERE shop = player) FROM ranked'),
+	('{league,id}', '{}', 'SELECT league, id, rank FROM ranked JOIN sale ON shop = player'),
+	-- No change can be traced to the unique column.
+	('{shop}', '{id}', 'SELECT DISTINCT ON (shop, mail) id, shop FROM sale ORDER BY shop, mail, at'),
+	('{id}', '{}', 'SELECT DISTINCT ON (shop) id FROM sale ORDER BY shop, at'),
+	-- A unique index counts only if it is as cheap.
+	('{kind,id}', '{}', 'TABLE things'),
+	('{kind,id}', '{uid}', 'TABLE things'),
+	('{kind,id}', '{"kind, uid"}', 'TABLE things'),
+	('{id,kind}', '{uid, "id, kind"}', 'TABLE things'),
+	('{id}', '{name}', 'SELECT id, name FROM player UNION ALL SELECT id, town FROM shop'),
+	('{team,lower}', '{lower}', 'SELECT team, lower(name) FROM player');
+CREATE VIEW wrong_key AS SELECT * FROM cheapest, matview_key(query, indexes) WHERE key IS DISTINCT FROM matview_key;
+TABLE wrong_key;
+INSERT INTO player SELECT i, i FROM generate_series(1, 600) AS i;
+INSERT INTO score SELECT i % 6, i, 10 * i FROM generate_series(1, 600) AS i;
+ANALYZE player, score;
+TABLE wrong_key;
+
+-- A repeated call keeps such a key, and one changed score is one key.
+CREATE MATERIALIZED VIEW standing AS SELECT r.*, name FROM ranked r JOIN player ON id = player;
+CREATE UNIQUE INDEX ON standing (player);
+CREATE UNIQUE INDEX ON standing (league, rank);
+SET client_min_messages = notice;
+SELECT ruststream.derive('standing', workers => 0);
+SELECT ruststream.run_pending('standing') \gset
+SELECT ruststream.derive('standing', workers => 0);
+SELECT ruststream.run_pending('standing');
+UPDATE score SET points = 0 WHERE player = 300;
+SELECT ruststream.run_pending('standing');
+-- Rows take their unique values to other keys.
+UPDATE score SET league = 3 - league WHERE player IN (1, 2);
+SELECT ruststream.run_pending('standing');
+SELECT * FROM ruststream.verify('standing');
+SET client_min_messages = warning;
+SELECT ruststream.unsubscribe('standing');
+
 -- Runs refuse the duplicates of a key that is no longer unique.
 SELECT ruststream.derive('shops_kept', 'shops', workers => 0);
 ALTER TABLE shop DROP CONSTRAINT shop_pkey;

@@ -443,7 +443,7 @@ rs_sql_derive(PG_FUNCTION_ARGS)
 	if (PG_ARGISNULL(KEY))
 	{
 		rs_enter_as_owner(owner);
-		wanted.key = rs_choose_key(view, wanted.target, &key_origin);
+		wanted.key = rs_choose_key(view, wanted.target, rs_definition_read(existing), &key_origin);
 		rs_leave_owner();
 	}
 	else if (rs_is_in_place(&wanted))

@@ -412,7 +412,7 @@ rs_derived_preview(Oid view, NullableDatum key)
 		definition->numbers = lappend_int(definition->numbers, i);
 	rs_view_check(derived->view, definition, GetUserId());
 	if (key.isnull)
-		definition->key = rs_choose_key(derived->view, definition->target, &origin);
+		definition->key = rs_choose_key(derived->view, definition->target, stored, &origin);
 	else if (rs_is_in_place(definition))
 		definition->key = rs_usable_key(view, rs_array_names(key.value), &origin);
 	else

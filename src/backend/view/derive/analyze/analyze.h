@@ -149,17 +149,26 @@ extern List *rs_unique_indexes(Oid relid);
 extern bool rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns,
 						 List **rules);
 
+/*
+ * Return true if one row of each of the "given" parts joins at most one row of each of the "joined"
+ * parts, for one value of these columns.  No result may rely on this estimate.
+ */
+extern bool rs_joins_one_row(const RsView *view, const RsTree *tree, const Bitmapset *columns,
+							 const List *given, const List *joined);
+
 /* Return true unless each DISTINCT ON of a view provably has only one possible result. */
 extern bool rs_has_ties(const RsView *view);
 
 /* ------------------------------------------------------------------- key.c */
 
 /*
- * Return the key for a call of derive that names none.  That is the stored key if it is still
+ * Return the key for a call of derive that names none.  That is the key of "old" if it is still
  * valid.  Otherwise infer one and set "origin" to a sentence about it.  The target may be
- * InvalidOid.  Error: 42P16 if no unique key is found, unless the target is a materialized view.
+ * InvalidOid, and "old" may be NULL.
+ * Error: 42P16 if no unique key is found, unless the target is a materialized view.
  */
-extern List *rs_choose_key(const RsView *view, Oid target, const char **origin);
+extern List *rs_choose_key(const RsView *view, Oid target, const RsDefinition *old,
+						   const char **origin);
 
 /*
  * Return the given key of a materialized view without the columns whose types cannot be in a key.

@@ -9,6 +9,10 @@
  *
  * A materialized view needs no unique key.  Any columns give the right result, so they are chosen
  * for the cost: changes should be traced to them, and few rows should share their values.
+ * But rows that a window computes together should share a key.
+ *
+ * The choice uses no sizes or statistics.  Migrations often run on empty tables, and the same
+ * schema should get the same key on each server.
  *
  *-------------------------------------------------------------------------
  */
@@ -50,6 +54,7 @@ typedef struct Columns
 	Bitmapset *likely;     /* they are grouped, generated, or in a unique index of their table */
 	Bitmapset *indexed;    /* an index of their table begins with them */
 	Bitmapset *generated;  /* a set-returning function or VALUES gives their values */
+	Bitmapset *computed;   /* an expression gives their values, which is no constant */
 } Columns;
 
 /* ------------------------------------------------------------------ origins */
@@ -168,6 +173,8 @@ classify(Columns *columns, int column, const RsPart *level, AttrNumber number)
 		columns->likely = bms_add_member(columns->likely, column);
 	if (is_generated(part, value))
 		columns->generated = bms_add_member(columns->generated, column);
+	if (part == NULL && !IsA(output->expr, Var) && !is_constant(value))
+		columns->computed = bms_add_member(columns->computed, column);
 	if (part != NULL && begins_index(columns->tree, part, (Var *) value))
 		columns->indexed = bms_add_member(columns->indexed, column);
 	if (part != NULL && IsA(part->node, Query))
@@ -424,6 +431,157 @@ key_of_tracing(const Columns *columns)
 	return make_candidate(key, "Changes can be traced to these columns. Rows may share a key.");
 }
 
+/* Return true if a key traces each table that another one does. */
+static bool
+traces_as_much(const Columns *columns, List *key, List *other)
+{
+	return list_difference_oid(reach_of(columns, other).traced, reach_of(columns, key).traced) ==
+		   NIL;
+}
+
+/*
+ * Return true if other columns trace more tables than a unique key does.  That happens if the key
+ * is the id of a row that DISTINCT ON has chosen, and the view shows only a part of that clause.
+ */
+static bool
+hides_changes(const Columns *columns, List *key)
+{
+	List *traced;
+
+	if (!bms_overlap(set_of(columns, key), columns->hidden))
+		return false;
+	traced = key_of_tracing(columns)->key;
+	return traces_as_much(columns, traced, key) && !traces_as_much(columns, key, traced);
+}
+
+/* Return true if the key of a unique index makes no change more expensive than the traced key. */
+static bool
+is_as_cheap(const Columns *columns, List *key, List *traced)
+{
+	Bitmapset *own = set_of(columns, key);
+	Bitmapset *other = set_of(columns, traced);
+
+	if (bms_is_subset(other, own))
+		return true;
+	/* A lookup by a value such as concat('d', id) reads whole tables. */
+	if (bms_overlap(own, bms_union(columns->computed, columns->hidden)))
+		return false;
+	if (bms_overlap(other, columns->indexed) && !bms_overlap(own, columns->indexed))
+		return false;
+	return traces_as_much(columns, key, traced);
+}
+
+/*
+ * Return a key for a materialized view whose query proves none.  A unique index gives the smallest
+ * groups, and saves an index of ours.  But it may exist only for REFRESH CONCURRENTLY.
+ */
+static const Candidate *
+key_without_proof(const Columns *columns, const List *indexed)
+{
+	Candidate *traced = key_of_tracing(columns);
+	Bitmapset *ids = bms_intersect(columns->likely, columns->indexed);
+	ListCell *cell;
+
+	foreach (cell, indexed)
+	{
+		if (is_as_cheap(columns, ((Candidate *) lfirst(cell))->key, traced->key))
+			return lfirst(cell);
+	}
+	/* Without an id, the groups can be large, so let the columns of an index divide them. */
+	if (indexed != NIL && !bms_overlap(set_of(columns, traced->key), ids))
+		traced->key = list_union(traced->key, ((Candidate *) linitial(indexed))->key);
+	return traced;
+}
+
+/* ------------------------------------------------------------------ windows */
+
+/* Return the occurrence of a table at which a mapping begins.  All trees of a view have its id. */
+static RsPart *
+source_of(const Columns *columns, const RsMapping *mapping)
+{
+	return list_nth(columns->tree->parts, ((RsStep *) linitial(mapping->steps))->relation - 1);
+}
+
+/* Return the innermost level with windows that contains a part, or NULL. */
+static RsPart *
+window_above(RsPart *part)
+{
+	while (part != NULL && !(IsA(part->node, Query) && ((Query *) part->node)->hasWindowFuncs))
+		part = part->parent;
+	return part;
+}
+
+static List *
+found_columns(List *key, const RsMapping *mapping)
+{
+	return rs_found_columns(&(RsDefinition){.key = key}, mapping);
+}
+
+/*
+ * Return true if "partition", some columns of a key with these mappings, is the cheaper key.
+ *
+ * A lookup of one row computes the window for its whole partition.  So a lookup of all those rows
+ * costs little more, provided that each joins at most one row of each other table.  If it joined
+ * many, as a product does its sales, each new sale would read those of the whole partition.
+ */
+static bool
+prefers_partition(const Columns *columns, List *key, const List *mappings, List *partition)
+{
+	List *windows = NIL;
+	List *joined = NIL;
+	ListCell *cell;
+
+	foreach (cell, mappings)
+	{
+		RsPart *source = source_of(columns, lfirst(cell));
+
+		if (list_difference(found_columns(key, lfirst(cell)), partition) != NIL)
+			joined = list_append_unique_ptr(joined, source);
+		else if (window_above(source) != NULL)
+			windows = list_append_unique_ptr(windows, window_above(source));
+	}
+	/* If no mapping finds more, the partition is the run key anyway. */
+	return joined != NIL &&
+		   rs_joins_one_row(columns->view, columns->tree, set_of(columns, partition), windows,
+							joined) &&
+		   traces_as_much(columns, partition, key);
+}
+
+/*
+ * Return the partition of a window in place of a materialized view's key, if that is cheaper.  With
+ * the longer key, one change leads to all keys of its partition, and each computes the window
+ * again.
+ */
+static const Candidate *
+fit_to_windows(const Columns *columns, const Candidate *choice)
+{
+	uint64 limit = rs_trace_effort + RS_SEARCH_EFFORT;
+	bool has_windows = false;
+	List *tried = NIL;
+	List *mappings;
+	ListCell *cell;
+
+	foreach (cell, columns->tree->parts)
+		has_windows |= window_above(lfirst(cell)) != NULL;
+	if (!has_windows)
+		return choice;
+	mappings = rs_mappings_to(columns->view, choice->key);
+	foreach (cell, mappings)
+	{
+		List *partition = found_columns(choice->key, lfirst(cell));
+
+		if (partition == NIL || window_above(source_of(columns, lfirst(cell))) == NULL ||
+			list_member(tried, partition) || rs_trace_effort >= limit)
+			continue;
+		if (prefers_partition(columns, choice->key, mappings, partition))
+			return make_candidate(partition,
+								  "The key follows from PARTITION BY in the view's query. "
+								  "Rows may share a key.");
+		tried = lappend(tried, partition);
+	}
+	return choice;
+}
+
 /* ----------------------------------------------------------------- choosing */
 
 /* Return names as the argument of derive. */
@@ -488,32 +646,25 @@ fit_to_table(const Columns *columns, Oid target, const Candidate *inferred, cons
 }
 
 List *
-rs_choose_key(const RsView *view, Oid target, const char **origin)
+rs_choose_key(const RsView *view, Oid target, const RsDefinition *old, const char **origin)
 {
 	Columns columns = read_columns(view);
-	const RsRow *row = NULL;
-	List *stored = NIL;
 	List *indexed = keys_of_indexes(&columns, target);
 	const Candidate *choice;
 
-	if (OidIsValid(target))
-		row = rs_derived_row_of_target(target);
-	if (row != NULL)
-	{
-		stored = rs_row_names(row, RS_DERIVED_KEY);
-		if (is_unique(&columns, set_of(&columns, stored), NULL))
-			return stored;
-	}
+	if (old != NULL && is_unique(&columns, set_of(&columns, old->key), NULL))
+		return old->key;
 	choice = key_of_query(&columns);
-	if (choice == NULL || bms_overlap(set_of(&columns, choice->key), columns.unfit))
+	if (choice == NULL || bms_overlap(set_of(&columns, choice->key), columns.unfit) ||
+		(target == view->oid && hides_changes(&columns, choice->key)))
 	{
 		/* No usable key is proven, so trust the user.  Runs do not rely on uniqueness. */
-		if (row != NULL && bms_is_subset(set_of(&columns, stored), columns.all))
-			return stored;
-		if (indexed != NIL)
+		if (old != NULL && bms_is_subset(set_of(&columns, old->key), columns.all))
+			return old->key;
+		if (target == view->oid)
+			choice = key_without_proof(&columns, indexed);
+		else if (indexed != NIL)
 			choice = linitial(indexed);
-		else if (target == view->oid)
-			choice = key_of_tracing(&columns);
 	}
 	else if (target != view->oid && indexed != NIL && choice->key != NIL)
 		choice = fit_to_table(&columns, target, choice, indexed);
@@ -522,7 +673,10 @@ rs_choose_key(const RsView *view, Oid target, const char **origin)
 		ask_for_key(&columns);
 		return NIL; /* not reached */
 	}
-	*origin = choice->origin;
+	if (target == view->oid)
+		choice = fit_to_windows(&columns, choice);
+	if (old == NULL || !equal(old->key, choice->key))
+		*origin = choice->origin;
 	return choice->key;
 }
 

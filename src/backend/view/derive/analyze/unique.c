@@ -641,6 +641,30 @@ rs_is_unique(const RsView *view, const RsTree *tree, const Bitmapset *columns, L
 	return prove(NULL, view, tree, columns, rules);
 }
 
+bool
+rs_joins_one_row(const RsView *view, const RsTree *tree, const Bitmapset *columns,
+				 const List *given, const List *joined)
+{
+	Proof proof = {view, palloc0((list_length(tree->parts) + 1) * sizeof(Knowledge))};
+	ListCell *cell;
+
+	proof.parts[((RsPart *) linitial(tree->parts))->id].columns = bms_copy(columns);
+	foreach (cell, given)
+		mark_same(&proof, lfirst(cell), NULL);
+	/* The rules enter no sublink and no branch of a UNION, so begin at each level. */
+	foreach (cell, tree->parts)
+	{
+		if (IsA(((RsPart *) lfirst(cell))->node, Query))
+			apply_rules(&proof, lfirst(cell));
+	}
+	foreach (cell, joined)
+	{
+		if (!proof.parts[((RsPart *) lfirst(cell))->id].is_same)
+			return false;
+	}
+	return true;
+}
+
 /* --------------------------------------------------------------------- ties */
 
 /* Return true if two rows that agree in DISTINCT ON and ORDER BY can differ in an output. */
