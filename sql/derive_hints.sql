@@ -133,6 +133,25 @@ RESET ROLE;
 REVOKE ALL ON rs_hints.exposed FROM pg_monitor;
 SELECT has_table_privilege('pg_monitor', 'rs_hints.exposed', 'SELECT');
 
+-- No index is advised on a table that is known to be small, whether for a key, for the clock or for on_change.
 SET client_min_messages = warning;
+SET search_path = rs_hints;
+CREATE TABLE offer (shop int NOT NULL, until date) WITH (autovacuum_enabled = off);
+CREATE VIEW offers AS SELECT shop, count(*) FROM offer WHERE until > current_date GROUP BY 1;
+CREATE FUNCTION offer_changed(shop int) RETURNS void LANGUAGE sql AS '';
+SELECT ruststream.on_change('offer', 'offer_changed', key => '{shop}', workers => 0) \gset
+CREATE VIEW offer_advice AS SELECT method, missing_index, note FROM ruststream.explain('offers')
+	UNION ALL SELECT 'on_change', missing_index, NULL FROM ruststream.sources WHERE source = 'offer'::regclass;
+ANALYZE offer;
+SELECT count(missing_index) AS empty FROM offer_advice;
+INSERT INTO offer SELECT generate_series(1, 20);
+SELECT count(missing_index) AS not_analyzed FROM offer_advice;
+ANALYZE offer;
+TABLE offer_advice;
+INSERT INTO offer SELECT generate_series(21, 900);
+ANALYZE offer;
+SELECT count(missing_index) AS grown FROM offer_advice;
+SELECT ruststream.unsubscribe(:'on_change');
+
 DROP SCHEMA rs_hints CASCADE;
 DROP ROLE regress_rs_hinted;

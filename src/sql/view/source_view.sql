@@ -4,6 +4,8 @@
 
 /*
  * Return the statement that creates an index for a key, or NULL if an index begins with one of its columns.
+ * A small table needs none.  The limits are those of rs_is_small_table, but the sizes come from the catalog, because
+ * this function must not wait for a lock.
  *
  * The index must refuse no row, and the user's own queries must be able to use it.  So it is a B-tree on the columns
  * of limited length.  If there are none, it has one column.  SP-GiST is then better than a hash index, which is slow
@@ -38,6 +40,11 @@ FROM pg_class AS c
 WHERE c.oid = ANY (ruststream_internal.tree(relation)) AND c.relkind = 'r' AND NOT EXISTS (
 	SELECT FROM pg_index AS i JOIN pg_attribute AS a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
 	WHERE i.indrelid = c.oid AND i.indisvalid AND i.indpred IS NULL AND a.attname = ANY (key))
+	AND NOT (
+		SELECT sum(greatest(p.reltuples, 0)) BETWEEN 1 AND 500 AND sum(p.relpages) <= 10
+			AND bool_or(EXISTS (SELECT FROM pg_stats AS s WHERE s.schemaname = n.nspname AND s.tablename = p.relname))
+		FROM pg_class AS p JOIN pg_namespace AS n ON n.oid = p.relnamespace
+		WHERE p.oid = ANY (ruststream_internal.tree(relation)) AND p.relkind = 'r')
 LIMIT 1;
 $$;
 

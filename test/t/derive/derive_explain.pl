@@ -195,6 +195,7 @@ for my $join (
 {
 	is( answer(
 			'BEGIN',
+			'TRUNCATE store',    # a small table would get no advice
 			"CREATE VIEW collated AS SELECT s.store, array_agg(a.id) FROM store AS s JOIN sale AS a ON $join GROUP BY 1",
 			<<'SQL'),
 SELECT DISTINCT replace(string_to_table(missing_index, '; '), 'CONCURRENTLY', '') FROM ruststream.explain('collated') \gexec
@@ -203,6 +204,24 @@ SQL
 		'keys|',
 		"the advised indexes serve $join");
 }
+
+# ------------------------------------------------------------------------ a restore
+
+admin('CREATE DATABASE original', 'CREATE DATABASE restored');
+my $deploy = "SET client_min_messages = error; SELECT ruststream.derive('twice', workers => 0)";
+$node->safe_psql('original', <<"SQL");
+SET client_min_messages = error;
+CREATE EXTENSION ruststream_derive CASCADE;
+CREATE TABLE item (id int PRIMARY KEY, name text);
+CREATE MATERIALIZED VIEW twice AS TABLE item UNION ALL TABLE item;
+$deploy;
+CREATE UNIQUE INDEX ON twice (id, name);
+SQL
+my ($dump) = PostgreSQL::Test::Utils::run_command([ 'pg_dump', $node->connstr('original') ]);
+$node->safe_psql('restored', $dump);
+$node->safe_psql('restored', $deploy);
+is($node->safe_psql('restored', "SELECT key_columns FROM ruststream.explain('twice')"),
+	'{id}', 'a deployment after a restore keeps the key, although a new view would get that of its index');
 
 # --------------------------------------------------------------- the plain edition
 

@@ -10,6 +10,7 @@
  *
  * The chosen plan depends on today's sizes, but the advice must hold when the tables grow.  So
  * we ignore that plan, and take the conditions that the planner considers for each scan.
+ * Only a table that is known to be small gets a note in place of an index.
  *
  *-------------------------------------------------------------------------
  */
@@ -54,6 +55,11 @@ add_read(RsCost *cost, Oid table, const List *accesses, const char *remedy)
 
 	if (rs_has_index(accesses))
 		return NIL;
+	if (accesses != NIL && rs_is_small_table(table))
+	{
+		rs_cost_add_small_table(cost, table);
+		return NIL;
+	}
 	if ((indexes = rs_index_statements(table, accesses)) != NIL)
 	{
 		why = "an index is missing";

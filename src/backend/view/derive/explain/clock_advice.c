@@ -90,6 +90,11 @@ advise_comparison(const RsDerived *derived, RsCost *cost, const RsClockUse *use)
 					NULL);
 	if (rs_has_index(accesses))
 		return;
+	if (accesses != NIL && rs_is_small_table(use->table))
+	{
+		rs_cost_add_small_table(cost, use->table);
+		return;
+	}
 	cost->scanned = list_append_unique_oid(cost->scanned, use->table);
 	indexes = rs_index_statements(use->table, accesses);
 	cost->indexes = list_concat_unique(cost->indexes, indexes);

@@ -44,6 +44,16 @@ rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *rem
 	cost->remedies = add_line(cost->remedies, remedy);
 }
 
+void
+rs_cost_add_small_table(RsCost *cost, Oid table)
+{
+	cost->scanned = list_append_unique_oid(cost->scanned, table);
+	rs_cost_add(cost, RS_COST_KEYS,
+				psprintf("A run reads all of %s, which is too small to need an index.",
+						 rs_table_phrase(table)),
+				NULL);
+}
+
 RsCost *
 rs_cost_of(const RsDerived *derived, Oid relation)
 {

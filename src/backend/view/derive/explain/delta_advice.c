@@ -9,9 +9,6 @@
 
 #include "backend/view/derive/explain/explain.h"
 
-#include "catalog/pg_inherits.h"
-#include "utils/syscache.h"
-
 /*
  * Deltas pay if the planner's cost of one key reaches this, which is a few milliseconds.  For
  * cheaper keys, they only add work to writers, runs and fills.  The rows per group would be a worse
@@ -83,24 +80,6 @@ rs_advise_partials(RsDerived *derived)
 		}
 }
 
-/* Return true if a table or one of its partitions has been analyzed while it had rows. */
-static bool
-has_statistics(Oid table)
-{
-	ListCell *part;
-	ListCell *column;
-
-	foreach (part, find_all_inheritors(table, NoLock, NULL))
-		foreach (column, rs_attributes_of(lfirst_oid(part)))
-		{
-			if (SearchSysCacheExists3(STATRELATTINH, ObjectIdGetDatum(lfirst_oid(part)),
-									  Int16GetDatum(((Form_pg_attribute) lfirst(column))->attnum),
-									  BoolGetDatum(false)))
-				return true;
-		}
-	return false;
-}
-
 /*
  * Return true if one of these tables is large and has statistics.  Without them, the planner takes
  * each group for a 200th of its table, and the choice would outlast that guess.
@@ -114,7 +93,7 @@ has_large_table(const List *tables)
 	foreach (cell, tables)
 	{
 		if (rs_estimate_rows(lfirst_oid(cell), &pages) >= LARGE_TABLE &&
-			has_statistics(lfirst_oid(cell)))
+			rs_has_statistics(lfirst_oid(cell)))
 			return true;
 	}
 	return false;

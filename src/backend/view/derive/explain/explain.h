@@ -63,6 +63,12 @@ extern bool rs_has_index(const List *accesses);
  */
 extern List *rs_index_statements(Oid table, const List *accesses);
 
+/* Return true if a table or one of its partitions has been analyzed while it had rows. */
+extern bool rs_has_statistics(Oid table);
+
+/* Return true if a table is known to be so small that an index would save nothing. */
+extern bool rs_is_small_table(Oid table);
+
 /* -------------------------------------------------------------- fallible.c */
 
 /* Return true unless a simplified expression is known to have a result for each row. */
@@ -92,6 +98,9 @@ typedef struct RsCost
 
 /* Raise a cost to at least this level.  Each sentence may be NULL. */
 extern void rs_cost_add(RsCost *cost, RsCostLevel level, const char *reason, const char *remedy);
+
+/* Note that a run reads a small table without an index.  That does not raise the level. */
+extern void rs_cost_add_small_table(RsCost *cost, Oid table);
 
 /* Return the cost of a source or of a periodic refresh, or NULL. */
 extern RsCost *rs_cost_of(const RsDerived *derived, Oid relation);

@@ -7,7 +7,7 @@
  * of the table.  It is an "access" if its right side depends on the key or on another relation.  A
  * comparison with a constant is none, because it selects the same rows for each key.
  *
- * Only the catalog is consulted, so the answers do not depend on sizes or statistics.
+ * The accesses follow from the catalog alone.  Sizes only decide if a missing index matters.
  *
  *-------------------------------------------------------------------------
  */
@@ -27,7 +27,12 @@
 #include "utils/lsyscache.h"
 #include "utils/rel.h"
 #include "utils/ruleutils.h"
+#include "utils/syscache.h"
 #include "utils/typcache.h"
+
+/* A scan of such a table takes some microseconds.  sql/view/source_view.sql has the same limits. */
+#define SMALL_TABLE_ROWS 500
+#define SMALL_TABLE_PAGES 10
 
 /* The scan of a table for which accesses are wanted. */
 typedef struct Search
@@ -443,4 +448,32 @@ rs_index_statements(Oid table, const List *accesses)
 	if (equalities == NIL && (arms != NIL || range == NIL))
 		return arms;
 	return list_make1(index_statement(table, list_concat(equalities, range)));
+}
+
+bool
+rs_has_statistics(Oid table)
+{
+	ListCell *part;
+	ListCell *column;
+
+	foreach (part, find_all_inheritors(table, NoLock, NULL))
+		foreach (column, rs_attributes_of(lfirst_oid(part)))
+		{
+			if (SearchSysCacheExists3(STATRELATTINH, ObjectIdGetDatum(lfirst_oid(part)),
+									  Int16GetDatum(((Form_pg_attribute) lfirst(column))->attnum),
+									  BoolGetDatum(false)))
+				return true;
+		}
+	return false;
+}
+
+/* A table that is empty or was never analyzed is probably new, and may grow to any size. */
+bool
+rs_is_small_table(Oid table)
+{
+	double pages;
+	double rows = rs_estimate_rows(table, &pages);
+
+	return rows > 0 && rows <= SMALL_TABLE_ROWS && pages <= SMALL_TABLE_PAGES &&
+		   rs_has_statistics(table);
 }
