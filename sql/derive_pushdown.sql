@@ -30,7 +30,7 @@ CREATE VIEW fees AS SELECT ride, sum(amount) AS total FROM fee GROUP BY 1;
 SET random_page_cost = 1;
 
 CREATE FUNCTION rows_read() RETURNS bigint LANGUAGE sql
-	RETURN (SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables WHERE relid IN ('ride'::regclass, 'fee'::regclass));
+	RETURN (SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tables WHERE schemaname = 'rs_pushdown' AND relname <> 'target');
 
 -- Derive a view, and change some rides.  Return the advised costs, how much the run has read, and the number of wrong rows.
 CREATE FUNCTION try(query text, rides text DEFAULT 'id = 2042', key name[] DEFAULT '{k}') RETURNS text LANGUAGE plpgsql AS $$
@@ -83,6 +83,42 @@ SELECT try('SELECT rider AS k' || :'joined');
 SELECT try('SELECT at::date AS k' || :'joined');
 -- Rows that prevent a row
 SELECT try('SELECT bike AS k, sum(km) FROM ride JOIN (SELECT id FROM ride EXCEPT SELECT ride FROM fee WHERE amount = 0) AS paid USING (id) GROUP BY 1');
+
+-- The newest rows of each parent, where the view shows only the subquery's side of the join.  The key is inferred.
+CREATE TABLE rider (name text UNIQUE);
+CREATE TABLE rental (bike smallint, rider text, PRIMARY KEY (bike, rider));
+INSERT INTO rider SELECT DISTINCT rider FROM ride;
+INSERT INTO rental SELECT DISTINCT bike, rider FROM ride WHERE bike IS NOT NULL;
+CREATE INDEX by_rider ON ride (rider);
+ANALYZE rider, rental;
+\set newest 'LATERAL (SELECT * FROM ride WHERE bike = b.id ORDER BY at DESC LIMIT 1) r'
+CREATE FUNCTION key_of(query text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+	result text;
+BEGIN
+	EXECUTE 'CREATE MATERIALIZED VIEW target AS ' || query;
+	SELECT key_columns INTO result FROM ruststream.explain('target');
+	DROP MATERIALIZED VIEW target;
+	RETURN result;
+END $$;
+SELECT name, key_of(query), try(query, key => NULL) FROM (VALUES
+	('one row', 'SELECT r.* FROM bike b, ' || :'newest'),
+	('both sides', 'SELECT r.*, b.id AS parent FROM bike b, ' || :'newest'),
+	('left join', 'SELECT r.*, b.id AS parent FROM bike b LEFT JOIN ' || :'newest' || ' ON true'),
+	('left join, matches', 'SELECT r.* FROM bike b LEFT JOIN ' || :'newest' || ' ON true WHERE r.bike IS NOT NULL'),
+	('left join, NULLs', 'SELECT r.* FROM bike b LEFT JOIN ' || :'newest' || ' ON true'),
+	('distinct parents', 'SELECT r.* FROM (SELECT DISTINCT bike AS id FROM ride) b, ' || :'newest'),
+	('two rows', 'SELECT r.* FROM bike b, ' || replace(:'newest', 'LIMIT 1', 'LIMIT 2')),
+	('collations', 'SELECT r.* FROM rider p, LATERAL (SELECT * FROM ride WHERE p.name = rider ORDER BY at DESC LIMIT 1) r'),
+	('two columns', 'SELECT r.* FROM rental p, LATERAL (SELECT * FROM ride WHERE (bike, rider) = (p.bike, p.rider) ORDER BY at DESC LIMIT 1) r'),
+	('in ON', 'SELECT r.* FROM bike b, LATERAL (SELECT bike, km, amount FROM ride JOIN fee ON ride = id AND bike = b.id ORDER BY at DESC LIMIT 1) r'),
+	('window', 'SELECT r.* FROM bike b, LATERAL (SELECT bike, km, row_number() OVER (ORDER BY at DESC) AS pos FROM ride WHERE bike = b.id) r WHERE pos = 1'),
+	('group', 'SELECT r.* FROM bike b, LATERAL (SELECT bike, sum(km) FROM ride WHERE bike = b.id GROUP BY 1) r')) AS shapes (name, query);
+-- Rows with different keys compete for these LIMITs, and the changed row displaces another.
+SELECT try(format('SELECT r.* FROM rider p, LATERAL (SELECT rider AS k, km FROM ride %s ORDER BY km DESC, id LIMIT 1) r WHERE p.name = %L', condition, 'r42'), rides) LIKE '%, 0 wrong'
+FROM (VALUES ('WHERE rider::bpchar = p.name::bpchar', 'id = 42'), ('WHERE rider = p.name COLLATE any_case', 'id = 44'),
+	('WHERE rider >= p.name', 'id = 42'), ('LEFT JOIN (SELECT) AS one ON rider = p.name', 'id = 42')) AS shapes (condition, rides);
+DROP INDEX by_rider;
 
 -- Without an index, many keys must not read the table once each.
 DROP INDEX ride_bike_idx, fee_ride_idx;

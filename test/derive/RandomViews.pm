@@ -504,6 +504,33 @@ sub enclosing_query
 	return ("${with}SELECT $k AS k, @{[ output($inputs) ]} AS l, $rest GROUP BY 1, 2", [qw(k l)]);
 }
 
+# Return a query for the first rows of each parent, and its key if one is known.  It shows the subquery's side of the
+# join, which is often, but not always, equal to the parent's.
+sub lateral_query
+{
+	my ($from, $parent) = do { $budget = pick(0, 0, 2); joined([]) };
+	my ($rows, $inputs) = do { $budget = pick(0, 0, 2); joined([]) };
+	my ($p, $q, $r) = map { output($inputs) } 1 .. 3;
+	my $link = sub {
+		my $outer = chance(0.4) ? $parent->[0] : expression($parent);
+		pick(("$_[0] = $outer", "$outer = $_[0]") x 4, "$_[0] <= $outer", "($_[0] = $outer OR $r = 1)");
+	};
+	my $on = join ' AND ', $link->($p), chance(0.3) ? $link->($q) : (), chance(0.2) ? filter($inputs) : ();
+	my $body = "FROM $rows " . pick(('WHERE') x 6, map { "$_ JOIN (SELECT) one ON" } qw(INNER LEFT RIGHT)) . " $on";
+	my $list = "$p AS p, $q AS q";
+	my $first = 'ORDER BY 3, 2, 1 ' . pick('LIMIT 1', 'LIMIT 1', 'LIMIT 2', 'OFFSET 1');
+	my $inner = pick(
+		("SELECT $list, $r AS r $body $first") x 5,
+		"SELECT DISTINCT ON (3) $list, $r AS r $body ORDER BY 3, 2, 1",
+		"SELECT $list, @{[ window('', $inputs) ]} AS r $body",
+		"SELECT $list, count(*) AS r $body GROUP BY @{[ pick('1, 2', 'ROLLUP (1, 2)') ]} $first");
+
+	$from .= " @{[ pick('', '', 'LEFT ') ]}JOIN LATERAL ($inner) x ON " . pick(('true') x 4, 'x.p < 3', 'x.r < 3');
+	return "SELECT x.*, @{[ output($parent) ]} AS o FROM $from" if chance(0.4);
+	return ("SELECT x.p AS k, sum(hashtext(ROW(x.*)::text)) FROM $from GROUP BY 1", ['k']) if chance(0.6);
+	return ("SELECT x.p AS k, x.q AS l, sum(x.r) FROM $from GROUP BY 1, 2", [qw(k l)]);
+}
+
 # Return a query whose rows need not be unique.  It tempts derive to infer a key that is none.
 sub unkeyed_query
 {
@@ -516,21 +543,21 @@ sub unkeyed_query
 
 # Return the statements that create the views below a view, the view's query, and its key if one is known.  The writes
 # and the clock then use the times of this view.  If the first argument is true, the view and the writes make duplicates.
-# The second asks for an enclosing_query, and the third for a key that can fail.
+# The second asks for an enclosing_query, the third for a key that can fail, and the fourth for a lateral_query.
 sub random_view
 {
 	local @ctes;
 	my @with;
 
-	($has_duplicates, my $is_enclosing, $has_guard) = @_;
+	($has_duplicates, my $is_enclosing, $has_guard, my $is_lateral) = @_;
 	($has_windows, $has_buckets) = (chance(0.5), chance(0.3));
 	$windows = $has_windows ? pick(1, 2, 2, 3, 6) : 0;
 	$season = pick(@seasons, $seasons[0]);
 	($names, $budget, @nested) = (0, $has_windows || $has_buckets ? pick(1, 1, 2, 2, 3, 4) : pick(2, 3, 3, 4, 4, 5));
 	%time_of = ();
-	if ($is_enclosing)
+	if ($is_enclosing || $is_lateral)
 	{
-		my ($query, $key) = enclosing_query();
+		my ($query, $key) = $is_lateral ? lateral_query() : enclosing_query();
 		return ([@nested], $query, $key);
 	}
 	while (@with < 2 && chance(0.15))

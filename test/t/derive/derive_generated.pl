@@ -37,7 +37,7 @@ sub case_of
 	srand $_[0];
 	my $has_duplicates = $_[0] % 4 == 1;
 	my $has_guard = $_[0] % 8 == 2;
-	my ($nested, $query, $key) = random_view($has_duplicates, $_[0] % 7 == 0, $has_guard);
+	my ($nested, $query, $key) = random_view($has_duplicates, $_[0] % 7 == 0, $has_guard, $_[0] % 11 == 3);
 	my $sql = join ";\n", @$nested, "CREATE VIEW random AS $query";
 	my $has_clock = $sql =~ /now\(\)|current_|localtime/;
 
@@ -232,6 +232,7 @@ is(join("\n\n", @failures),
 my @defects = (
 	[ 'old rows are ignored', 'ignore_old_rows', qr/JOIN/, 236 ],
 	[ 'a column passes a LIMIT', 'pass_limit', qr/LIMIT|OFFSET/, 550 ],
+	[ 'any comparison with the outer row passes a LIMIT', 'any_correlation', qr/LATERAL .* <= .*\) x ON/, 3 ],
 	[ 'any column passes a DISTINCT ON', 'pass_distinct', qr/DISTINCT ON/, 134 ],
 	[ 'any column passes a window', 'pass_window', qr/OVER/, 1935 ],
 	[ 'the ON of an outer join is a fact', 'ignore_outer_join', qr/(?:LEFT|RIGHT|FULL) JOIN/, 19 ],

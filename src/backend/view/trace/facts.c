@@ -24,7 +24,8 @@
  * 4. Any other column is usable only if no outer join or ROLLUP can have replaced it by NULL.
  * 5. A row of a level on the path changes other rows of its group, partition or LIMIT.  So a column
  *	  of such a level is usable only if all those rows agree in it.  Their values are equal, but
- *	  not always identical.  If not, only the same equality may use the column.
+ *	  not always identical.  If not, only the same equality may use the column.  Those rows
+ *	  are for one outer row, so they also agree in a value that is equated with it (correlation.c).
  * 6. A row of a UNION comes from one of its branches, and a COALESCE that is not NULL is one of its
  *	  arguments.  Each combination of these choices has its own facts, and its own mapping.
  * 7. A row y matters to "x IN (SELECT y ..)" only if x = y is true or NULL.  NULL is as good as
@@ -97,7 +98,7 @@ typedef struct Use
 /* The rows that agree in these clauses change together. */
 typedef struct Peers
 {
-	const Query *query;
+	const RsPart *level;
 	List *clauses;
 	const Use *use; /* NULL: the value must be identical */
 } Peers;
@@ -180,18 +181,18 @@ can_be_nulled(const RsPart *part, const RsPart *at)
 	return false;
 }
 
-/* Return true if a use cannot tell apart the values that a clause considers equal. */
+/* Return true if a use cannot tell apart the values that an operator considers equal. */
 static bool
-is_indifferent(const Use *use, const SortGroupClause *clause, Node *value)
+is_indifferent(const Use *use, Oid equality, Node *value)
 {
 	Oid collation = exprCollation(value);
 
 	if (use != NULL && OidIsValid(use->equality) &&
-		equality_ops_are_compatible(use->equality, clause->eqop) &&
+		equality_ops_are_compatible(use->equality, equality) &&
 		(collation == use->collation || rs_collation_is_exact(collation)))
 		return true;
 	return rs_equal_is_identical(value) &&
-		   clause->eqop == lookup_type_cache(exprType(value), TYPECACHE_EQ_OPR)->eq_opr;
+		   equality == lookup_type_cache(exprType(value), TYPECACHE_EQ_OPR)->eq_opr;
 }
 
 static SortGroupClause *
@@ -205,23 +206,37 @@ find_clause(const Query *query, List *clauses, const Node *node)
 	return NULL;
 }
 
+/* Return true if the outer row determines an expression, as far as its use can tell. */
+static bool
+is_correlated(Node *node, const Peers *peers)
+{
+	ListCell *cell;
+
+	foreach (cell, peers->level->correlations)
+		if (equal(node, ((RsCorrelation *) lfirst(cell))->inner))
+			return is_indifferent(
+				peers->use, lookup_type_cache(exprType(node), TYPECACHE_EQ_OPR)->eq_opr, node);
+	return false;
+}
+
 /* Return true if an expression can differ between the rows of a group. */
 static bool
 varies(Node *node, Peers *peers)
 {
-	const SortGroupClause *clause = find_clause(peers->query, peers->clauses, node);
+	const Query *query = (Query *) peers->level->node;
+	const SortGroupClause *clause = find_clause(query, peers->clauses, node);
 
-	if (node == NULL)
+	if (node == NULL || is_correlated(node, peers))
 		return false;
 	if (clause != NULL)
-		return !is_indifferent(peers->use, clause, node);
+		return !is_indifferent(peers->use, clause->eqop, node);
 	/* GROUP BY allows another column only if it groups by the primary key of the column's table. */
 	if (IsA(node, Var))
 		return ((Var *) node)->varlevelsup == 0 &&
-			   (peers->clauses == NIL || peers->clauses != peers->query->groupClause);
+			   (peers->clauses == NIL || peers->clauses != query->groupClause);
 	return expression_tree_walker(
 		node, varies,
-		(&(Peers){peers->query, peers->clauses, IsA(node, RelabelType) ? peers->use : NULL}));
+		(&(Peers){peers->level, peers->clauses, IsA(node, RelabelType) ? peers->use : NULL}));
 }
 
 static bool
@@ -237,20 +252,21 @@ has_limit(const Query *query)
 
 /* Rule 5: return why an output of a level on the path is unusable, or NULL. */
 static const char *
-find_obstacle(const Query *query, Node *output, const Use *use)
+find_obstacle(const RsPart *level, Node *output, const Use *use)
 {
+	const Query *query = (Query *) level->node;
 	ListCell *cell;
 
-	if (has_limit(query) && !RS_DEFECT("pass_limit") && varies(output, &(Peers){query, NIL, use}))
+	if (has_limit(query) && !RS_DEFECT("pass_limit") && varies(output, &(Peers){level, NIL, use}))
 		return "it is read below a LIMIT";
 	if (query->distinctClause != NIL && !RS_DEFECT("pass_distinct") &&
-		varies(output, &(Peers){query, query->distinctClause, use}))
+		varies(output, &(Peers){level, query->distinctClause, use}))
 		return "it is read below a DISTINCT whose columns do not determine column %s";
 	foreach (cell, query->windowClause)
 		if (!RS_DEFECT("pass_window") &&
-			varies(output, &(Peers){query, lfirst_node(WindowClause, cell)->partitionClause, use}))
+			varies(output, &(Peers){level, lfirst_node(WindowClause, cell)->partitionClause, use}))
 			return "it is read below a window whose partition does not determine column %s";
-	if (query->groupClause != NIL && varies(output, &(Peers){query, query->groupClause, use}))
+	if (query->groupClause != NIL && varies(output, &(Peers){level, query->groupClause, use}))
 		return "it is read below a GROUP BY whose equal values can differ in column %s";
 	return NULL;
 }
@@ -277,7 +293,9 @@ branch_column(const RsPart *part, int column, Use use)
 							  list_nth_int(operation->colTypmods, column - 1),
 							  list_nth_oid(operation->colCollations, column - 1), 0);
 	if (operation->groupClauses != NIL &&
-		!is_indifferent(&use, list_nth(operation->groupClauses, column - 1), result))
+		!is_indifferent(&use,
+						list_nth_node(SortGroupClause, operation->groupClauses, column - 1)->eqop,
+						result))
 		return fail(&use, "a set operation merges values that can differ in column %s");
 
 	if (is_on_path(use.search, part))
@@ -320,7 +338,7 @@ level_column(const RsPart *level, int column, Use use)
 	}
 	term = rewrite(output, &use);
 	if (use.search->failure == NULL && is_on_path(use.search, level))
-		obstacle = find_obstacle(query, output, &use);
+		obstacle = find_obstacle(level, output, &use);
 	if (use.search->obstacle == NULL)
 		use.search->obstacle = obstacle;
 	return obstacle != NULL ? fail(&use, obstacle) : term;

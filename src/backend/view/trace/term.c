@@ -114,6 +114,20 @@ rs_equal_is_identical(Node *term)
 		   (declared == F_BTVARSTREQUALIMAGE && rs_collation_is_exact(exprCollation(term)));
 }
 
+/*
+ * Return true if an operator is the equality by which GROUP BY and indexes compare a value.  A
+ * looser one, such as one that ignores case, can match several rows of a unique index.
+ */
+bool
+rs_is_equality_of(const OpExpr *test, Node *value)
+{
+	Oid family =
+		lookup_type_cache(exprType(rs_term_bare(value)), TYPECACHE_BTREE_OPFAMILY)->btree_opf;
+
+	return get_op_opfamily_strategy(test->opno, family) == BTEqualStrategyNumber &&
+		   rs_collation_is_exact(test->inputcollid);
+}
+
 /* Return the conditions that a condition combines with AND. */
 List *
 rs_conjuncts(Node *condition)

@@ -47,7 +47,16 @@ typedef struct RsPart
 	struct RsPart **entries; /* its parts, by their index in the range table */
 	SubLink *sublink;        /* the sublink whose query it is, or NULL */
 	CommonTableExpr *cte;    /* the CTE whose query it is a copy of, or NULL */
+	List *correlations;      /* its RsCorrelations */
 } RsPart;
+
+/* An equality that each row of a level has with a value of the levels around it. */
+typedef struct RsCorrelation
+{
+	const OpExpr *test;
+	Node *inner; /* one argument, as rs_term_bare returns it */
+	Node *outer; /* the other, which reads no column of the level */
+} RsCorrelation;
 
 typedef struct RsTree
 {
@@ -156,6 +165,9 @@ extern Node *rs_part_condition(const RsPart *part);
 extern Node *rs_level_bare(const RsPart *level, Node *expression);
 extern const RsPart *rs_part_of_column(const RsPart *level, const Node *bare);
 
+/* correlation.c */
+extern List *rs_find_correlations(const RsPart *part);
+
 /* term.c */
 extern List *rs_conjuncts(Node *condition);
 extern Bitmapset *rs_term_relations(Node *term);
@@ -166,6 +178,7 @@ extern Node *rs_term_call(Oid function, Oid type, List *arguments);
 extern Node *rs_term_collate(Node *term, Oid collation);
 extern bool rs_equal_is_identical(Node *term);
 extern bool rs_collation_is_exact(Oid collation);
+extern bool rs_is_equality_of(const OpExpr *test, Node *value);
 extern bool rs_is_extreme(const Aggref *aggregate);
 extern bool rs_reads_clock(Node *node);
 extern bool rs_has_clock(Node *node);

@@ -208,6 +208,7 @@ add_level(RsTree *tree, RsPart *parent, RsPart *outer, Query *query)
 	/* A total is a row even if FROM has none. */
 	add_from(tree, level, query->setOperations ? query->setOperations : (Node *) query->jointree,
 			 has_total);
+	level->correlations = rs_find_correlations(linitial(level->children));
 	add_sublinks(tree, level,
 				 list_make5(query->targetList, query->havingQual, query->windowClause,
 							query->limitOffset, query->limitCount));

@@ -55,6 +55,7 @@ typedef struct Columns
 	Bitmapset *indexed;    /* an index of their table begins with them */
 	Bitmapset *generated;  /* a set-returning function or VALUES gives their values */
 	Bitmapset *computed;   /* an expression gives their values, which is no constant */
+	Bitmapset *lateral; /* a correlated subquery gives them, so no index serves a range of them */
 } Columns;
 
 /* ------------------------------------------------------------------ origins */
@@ -171,6 +172,8 @@ classify(Columns *columns, int column, const RsPart *level, AttrNumber number)
 	if (query->groupClause != NIL || is_distinct ||
 		may_identify(columns->tree, part, output, value))
 		columns->likely = bms_add_member(columns->likely, column);
+	if (level->correlations != NIL)
+		columns->lateral = bms_add_member(columns->lateral, column);
 	if (is_generated(part, value))
 		columns->generated = bms_add_member(columns->generated, column);
 	if (part == NULL && !IsA(output->expr, Var) && !is_constant(value))
@@ -300,6 +303,7 @@ key_of_query(const Columns *columns)
 	/* A column that is tried early is the most likely to go, so begin with the worst. */
 	key = shrink(columns, key, columns->unfit);
 	key = shrink(columns, key, columns->hidden);
+	key = shrink(columns, key, columns->lateral);
 	key = shrink(columns, key, columns->all);
 	(void) is_unique(columns, key, &rules);
 	if (columns->partitions != NULL)

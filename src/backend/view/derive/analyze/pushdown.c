@@ -4,8 +4,9 @@
  *	  Carry the key of a lookup to the tables of the view that the planner would read completely.
  *
  * The planner moves no condition into a CTE that is read twice or below a ROLLUP, and no join into
- * a grouped subquery.  So we copy the view's tree, and put a filter on each occurrence of a table
- * there.  The filter says that the occurrence's mapping leads from the row to the key:
+ * a grouped subquery.  Nor does it move one from the output of a LATERAL subquery to the tables
+ * before it.  So we copy the view's tree, and put a filter on each occurrence of a table there.
+ * The filter says that the occurrence's mapping leads from the row to the key:
  *
  *	column = key		if the row itself has a column of the key
  *	a range of time		if it has a time whose bucket is such a column (bucket.c)
@@ -222,6 +223,32 @@ is_full_join(const RsPart *part)
 	return IsA(part->node, JoinExpr) && ((JoinExpr *) part->node)->jointype == JOIN_FULL;
 }
 
+/* Return true if a LATERAL subquery of a level reads the FROM item that contains a table. */
+static bool
+feeds_lateral(const RsPart *level, const RsPart *table)
+{
+	ListCell *item;
+	ListCell *cell;
+
+	foreach (item, ((Query *) level->node)->rtable)
+	{
+		const RangeTblEntry *entry = lfirst(item);
+
+		if (entry->rtekind != RTE_SUBQUERY || !entry->lateral)
+			continue;
+		foreach (cell, pull_vars_of_level((Node *) entry->subquery, 1))
+		{
+			Var column = *lfirst_node(Var, cell);
+
+			column.varlevelsup = 0;
+			if (rs_part_contains(rs_part_of_column(level, rs_level_bare(level, (Node *) &column)),
+								 table))
+				return true;
+		}
+	}
+	return false;
+}
+
 /*
  * Return true if the planner might not carry the key to a table.  Any other table gets only the
  * filters for buckets, so the statements of most views stay as they are.
@@ -240,6 +267,7 @@ is_hidden(const RsPart *table)
 		if (!IsA(part->node, Query))
 			continue;
 		if (is_materialized(part) || ((Query *) part->node)->groupingSets != NIL ||
+			feeds_lateral(part, table) ||
 			(part->sublink != NULL && !contain_vars_of_level(part->node, 1)))
 			return true;
 		is_enclosed |= stops_joins(part) && !appends_table(part, table);

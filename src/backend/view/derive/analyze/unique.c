@@ -10,6 +10,7 @@
  *
  * 1. The columns of a same part are known.  So is an expression of known values.
  * 2. If one side of a true equality is known, so is the other.  So is a value that IS NULL.
+ *	  That includes the equality of a LATERAL subquery's output with an outer value.
  * 3. A table is same if the columns of a unique index are known, and cannot be NULL twice.  The
  *	  key of a derived table works too, but that of a materialized view needs a proof from its own
  *	  query.  A materialized view has no NOT NULL, so we trust its only unique index.  If it is
@@ -40,6 +41,7 @@
 #include "optimizer/optimizer.h"
 #include "parser/parse_agg.h"
 #include "parser/parsetree.h"
+#include "rewrite/rewriteManip.h"
 #include "utils/fmgroids.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
@@ -302,20 +304,6 @@ visit_table(Proof *proof, const RsPart *part, bool is_aligned)
 	relation_close(table, NoLock);
 }
 
-/*
- * Return true if an operator is the equality by which GROUP BY and indexes compare a value.  A
- * looser one, such as one that ignores case, can match several rows of a unique index.
- */
-static bool
-is_equality_of(const OpExpr *test, Node *value)
-{
-	Oid family =
-		lookup_type_cache(exprType(rs_term_bare(value)), TYPECACHE_BTREE_OPFAMILY)->btree_opf;
-
-	return get_op_opfamily_strategy(test->opno, family) == BTEqualStrategyNumber &&
-		   rs_collation_is_exact(test->inputcollid);
-}
-
 /* Rule 2, for a condition that is true if the part "side" has a row. */
 static void
 visit_condition(const Scope *scope, const RsPart *side, Node *condition)
@@ -328,8 +316,8 @@ visit_condition(const Scope *scope, const RsPart *side, Node *condition)
 
 		if (IsA(test, NullTest) && ((NullTest *) test)->nulltesttype == IS_NULL)
 			learn(scope, (Node *) ((NullTest *) test)->arg);
-		if (!IsA(test, OpExpr) || !is_equality_of(test, linitial(test->args)) ||
-			!is_equality_of(test, llast(test->args)))
+		if (!IsA(test, OpExpr) || !rs_is_equality_of(test, linitial(test->args)) ||
+			!rs_is_equality_of(test, llast(test->args)))
 			continue;
 		for (int i = 0; i < 2; i++)
 		{
@@ -343,6 +331,32 @@ visit_condition(const Scope *scope, const RsPart *side, Node *condition)
 						   ((Var *) value)->varattno);
 		}
 	}
+}
+
+/* Rule 2, for a subquery of which each row of its join has a row.  It need not be aligned. */
+static void
+visit_correlation(const Scope *scope, const RsPart *subquery, const RsCorrelation *correlation)
+{
+	Node *outer = rs_copy_node(correlation->outer);
+	const RsPart *part;
+	ListCell *cell;
+
+	/* The outer references of a CTE count their levels from its WITH, not from this join. */
+	if (subquery->cte != NULL || !rs_is_equality_of(correlation->test, outer))
+		return;
+	IncrementVarSublevelsUp(outer, -1, 1);
+	outer = rs_level_bare(scope->level, outer);
+	foreach (cell, ((Query *) subquery->node)->targetList)
+	{
+		const TargetEntry *output = lfirst(cell);
+
+		if (equal(output->expr, correlation->inner) &&
+			is_known_column(scope->proof, subquery, output->resno))
+			learn(scope, outer);
+	}
+	part = rs_part_of_column(scope->level, outer);
+	if (rs_part_contains(subquery->parent, part))
+		add_member(scope->proof, &scope->proof->parts[part->id].equated, ((Var *) outer)->varattno);
 }
 
 /* Return true if the columns that the LATERAL items in a part of FROM read are known. */
@@ -380,10 +394,14 @@ visit_join(Proof *proof, const RsPart *part, bool is_aligned)
 		const RsPart *side = lfirst(cell);
 		Scope beside = {proof, part->level, side};
 		bool is_side_aligned = is_aligned && type != JOIN_FULL;
+		ListCell *correlation;
 
 		/* A subquery in an expression cannot multiply the rows of the join. */
 		if (side->sublink != NULL)
 			continue;
+		if (is_aligned && !side->optional)
+			foreach (correlation, side->correlations)
+				visit_correlation(&scope, side, lfirst(correlation));
 		if (side->optional || IsA(side->node, Query))
 			is_side_aligned &= are_laterals_known(&beside, side);
 		if (side->optional)
