@@ -56,6 +56,7 @@ typedef struct Columns
 	Bitmapset *generated;  /* a set-returning function or VALUES gives their values */
 	Bitmapset *computed;   /* an expression gives their values, which is no constant */
 	Bitmapset *lateral; /* a correlated subquery gives them, so no index serves a range of them */
+	Bitmapset *limited; /* the LIMIT of such a subquery chooses their values */
 } Columns;
 
 /* ------------------------------------------------------------------ origins */
@@ -130,6 +131,20 @@ is_constant(Node *value)
 		   !expression_returns_set(value) && !contain_volatile_functions(value);
 }
 
+/* Return true if a level has a LIMIT for each outer row, and that row leaves a value open. */
+static bool
+is_limited(const RsPart *level, Node *value)
+{
+	ListCell *cell;
+
+	if (level->correlations == NIL || ((Query *) level->node)->limitCount == NULL)
+		return false;
+	foreach (cell, level->correlations)
+		if (equal(value, ((RsCorrelation *) lfirst(cell))->inner))
+			return false;
+	return contain_vars_of_level(value, 0);
+}
+
 /* Return a value without the casts at its top. */
 static Node *
 without_casts(const RsPart *level, Node *value)
@@ -174,6 +189,8 @@ classify(Columns *columns, int column, const RsPart *level, AttrNumber number)
 		columns->likely = bms_add_member(columns->likely, column);
 	if (level->correlations != NIL)
 		columns->lateral = bms_add_member(columns->lateral, column);
+	if (is_limited(level, value))
+		columns->limited = bms_add_member(columns->limited, column);
 	if (is_generated(part, value))
 		columns->generated = bms_add_member(columns->generated, column);
 	if (part == NULL && !IsA(output->expr, Var) && !is_constant(value))
@@ -588,6 +605,22 @@ fit_to_windows(const Columns *columns, const Candidate *choice)
 
 /* ----------------------------------------------------------------- choosing */
 
+/*
+ * Return the key of a materialized view without the columns that the LIMIT of a LATERAL subquery
+ * chooses.  They save a lookup no work, and a changed parent would lead to a key for each child.
+ */
+static const Candidate *
+fit_to_limits(const Columns *columns, const Candidate *choice)
+{
+	List *parent = list_difference(choice->key, names_of(columns, columns->limited));
+
+	if (parent == NIL || equal(parent, choice->key) ||
+		!traces_as_much(columns, parent, choice->key))
+		return choice;
+	return make_candidate(parent, "The key follows from a LATERAL subquery with LIMIT in the "
+								  "view's query. Rows may share a key.");
+}
+
 /* Return names as the argument of derive. */
 char *
 rs_key_argument(List *key)
@@ -678,7 +711,7 @@ rs_choose_key(const RsView *view, Oid target, const RsDefinition *old, const cha
 		return NIL; /* not reached */
 	}
 	if (target == view->oid)
-		choice = fit_to_windows(&columns, choice);
+		choice = fit_to_windows(&columns, fit_to_limits(&columns, choice));
 	if (old == NULL || !equal(old->key, choice->key))
 		*origin = choice->origin;
 	return choice->key;
