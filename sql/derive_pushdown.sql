@@ -110,6 +110,7 @@ SELECT name, key_of(query), try(query, key => NULL) FROM (VALUES
 	('distinct parents', 'SELECT r.* FROM (SELECT DISTINCT bike AS id FROM ride) b, ' || :'newest'),
 	('two rows', 'SELECT r.* FROM bike b, ' || replace(:'newest', 'LIMIT 1', 'LIMIT 2')),
 	('collations', 'SELECT r.* FROM rider p, LATERAL (SELECT * FROM ride WHERE p.name = rider ORDER BY at DESC LIMIT 1) r'),
+	('COLLATE', 'SELECT r.* FROM rider p, LATERAL (SELECT * FROM ride WHERE rider = p.name COLLATE "C" ORDER BY at DESC LIMIT 1) r'),
 	('two columns', 'SELECT r.* FROM rental p, LATERAL (SELECT * FROM ride WHERE (bike, rider) = (p.bike, p.rider) ORDER BY at DESC LIMIT 1) r'),
 	('in ON', 'SELECT r.* FROM bike b, LATERAL (SELECT bike, km, amount FROM ride JOIN fee ON ride = id AND bike = b.id ORDER BY at DESC LIMIT 1) r'),
 	('window', 'SELECT r.* FROM bike b, LATERAL (SELECT bike, km, row_number() OVER (ORDER BY at DESC) AS pos FROM ride WHERE bike = b.id) r WHERE pos = 1'),

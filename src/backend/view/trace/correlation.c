@@ -57,8 +57,8 @@ add_condition(List *correlations, Node *condition)
 		return correlations;
 	for (int i = 0; i < 2; i++)
 	{
-		Node *inner = list_nth(test->args, i);
-		Node *outer = list_nth(test->args, 1 - i);
+		Node *inner = rs_term_without_collate(list_nth(test->args, i));
+		Node *outer = rs_term_without_collate(list_nth(test->args, 1 - i));
 		RsCorrelation *correlation;
 
 		if (!is_outer_value(outer) || checkExprHasSubLink(condition) ||

@@ -73,6 +73,7 @@ class_of(Graph *graph, Node *node, Oid equality, Oid collation)
 	ListCell *cell;
 	ListCell *member;
 
+	node = rs_term_without_collate(node);
 	foreach (cell, graph->classes)
 	{
 		class = lfirst(cell);

@@ -92,6 +92,18 @@ rs_collation_is_exact(Oid collation)
 	return !OidIsValid(collation) || get_collation_isdeterministic(collation);
 }
 
+/* Return a term without a COLLATE at its top, unless that changes which values are equal. */
+Node *
+rs_term_without_collate(Node *term)
+{
+	const CollateExpr *clause = (CollateExpr *) term;
+
+	if (IsA(term, CollateExpr) && rs_collation_is_exact(clause->collOid) &&
+		rs_collation_is_exact(exprCollation((Node *) clause->arg)))
+		return (Node *) clause->arg;
+	return term;
+}
+
 /*
  * Return true if no expression can tell two equal values of a term apart.  That is false for 1.0
  * and 1.00, and for a type without equality.

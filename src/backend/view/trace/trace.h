@@ -54,7 +54,7 @@ typedef struct RsPart
 typedef struct RsCorrelation
 {
 	const OpExpr *test;
-	Node *inner; /* one argument, as rs_term_bare returns it */
+	Node *inner; /* one argument, without COLLATE and idle casts */
 	Node *outer; /* the other, which reads no column of the level */
 } RsCorrelation;
 
@@ -176,6 +176,7 @@ extern bool rs_is_same_column(Node *left, Node *right);
 extern bool rs_is_cast(const FuncExpr *call);
 extern Node *rs_term_call(Oid function, Oid type, List *arguments);
 extern Node *rs_term_collate(Node *term, Oid collation);
+extern Node *rs_term_without_collate(Node *term);
 extern bool rs_equal_is_identical(Node *term);
 extern bool rs_collation_is_exact(Oid collation);
 extern bool rs_is_equality_of(const OpExpr *test, Node *value);
