@@ -232,7 +232,7 @@ is(join("\n\n", @failures),
 my @defects = (
 	[ 'old rows are ignored', 'ignore_old_rows', qr/JOIN/, 236 ],
 	[ 'a column passes a LIMIT', 'pass_limit', qr/LIMIT|OFFSET/, 550 ],
-	[ 'any comparison with the outer row passes a LIMIT', 'any_correlation', qr/LATERAL .* <= .*\) x ON/, 3 ],
+	[ 'any comparison with the outer row passes a LIMIT', 'any_correlation', qr/LATERAL .* <= .*\) x ON/, 2038 ],
 	[ 'any column passes a DISTINCT ON', 'pass_distinct', qr/DISTINCT ON/, 134 ],
 	[ 'any column passes a window', 'pass_window', qr/OVER/, 1935 ],
 	[ 'the ON of an outer join is a fact', 'ignore_outer_join', qr/(?:LEFT|RIGHT|FULL) JOIN/, 19 ],

@@ -140,6 +140,15 @@ rs_is_equality_of(const OpExpr *test, Node *value)
 		   rs_collation_is_exact(test->inputcollid);
 }
 
+/* Return the ON or WHERE of a part, or NULL. */
+Node *
+rs_part_condition(const RsPart *part)
+{
+	if (IsA(part->node, JoinExpr))
+		return ((JoinExpr *) part->node)->quals;
+	return IsA(part->node, FromExpr) ? ((FromExpr *) part->node)->quals : NULL;
+}
+
 /* Return the conditions that a condition combines with AND. */
 List *
 rs_conjuncts(Node *condition)

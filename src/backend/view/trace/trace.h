@@ -161,7 +161,6 @@ extern RsTree *rs_trace_query(Query *query);
 extern bool rs_can_watch(const RangeTblEntry *relation);
 extern RangeTblEntry *rs_trace_table(const RsTree *tree, int id);
 extern bool rs_part_contains(const RsPart *part, const RsPart *inner);
-extern Node *rs_part_condition(const RsPart *part);
 extern Node *rs_level_bare(const RsPart *level, Node *expression);
 extern const RsPart *rs_part_of_column(const RsPart *level, const Node *bare);
 
@@ -169,6 +168,7 @@ extern const RsPart *rs_part_of_column(const RsPart *level, const Node *bare);
 extern List *rs_find_correlations(const RsPart *part);
 
 /* term.c */
+extern Node *rs_part_condition(const RsPart *part);
 extern List *rs_conjuncts(Node *condition);
 extern Bitmapset *rs_term_relations(Node *term);
 extern Node *rs_term_bare(Node *term);

@@ -265,15 +265,6 @@ rs_part_contains(const RsPart *part, const RsPart *inner)
 	return inner != NULL;
 }
 
-/* Return the ON or WHERE of a part, or NULL. */
-Node *
-rs_part_condition(const RsPart *part)
-{
-	if (IsA(part->node, JoinExpr))
-		return ((JoinExpr *) part->node)->quals;
-	return IsA(part->node, FromExpr) ? ((FromExpr *) part->node)->quals : NULL;
-}
-
 /* Return an expression of a level without the aliases of joins and the idle casts at its top. */
 Node *
 rs_level_bare(const RsPart *level, Node *expression)
