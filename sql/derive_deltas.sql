@@ -219,6 +219,25 @@ UPDATE meter SET used = used + 1;
 CALL ruststream.drain('usage');
 TABLE usage ORDER BY id;
 
+-- An extreme that is replaced by an equal value gets the new digits, also after several changes in one run.
+CREATE TABLE peak (id int, n numeric, f float8, i interval);
+INSERT INTO peak VALUES (1, 1.0, 0, '1 day'), (2, -1, -1, '1 s');
+CREATE MATERIALIZED VIEW peaks AS
+	SELECT (SELECT max(n) FROM peak) AS n, (SELECT max(f) FROM peak) AS f, (SELECT max(i)::text FROM peak) AS i;
+SELECT ruststream.derive('peaks', deltas => true, workers => 0);
+CALL ruststream.drain('peaks');
+UPDATE peak SET n = 1.00, f = '-0', i = '24 h' WHERE id = 1;
+CALL ruststream.drain('peaks');
+TABLE peaks;
+INSERT INTO peak VALUES (3, 2.0, 1, '2 days'), (4, 2.00, 1, '48 h');
+DELETE FROM peak WHERE id = 3;
+CALL ruststream.drain('peaks');
+TABLE peaks;
+INSERT INTO peak VALUES (5, 2.00, 1, '48 h'), (6, 2.0, 1, '2 days'), (7, 2.0, 1, '2 days');
+DELETE FROM peak WHERE id IN (4, 5);
+CALL ruststream.drain('peaks');
+TABLE peaks;
+
 \c - :me
 SET client_min_messages = warning;
 ALTER DEFAULT PRIVILEGES REVOKE SELECT ON TABLES FROM PUBLIC;

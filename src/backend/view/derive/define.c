@@ -459,6 +459,7 @@ rs_compile(RsSubscription *subscription, uint64 generation)
 	(void) rs_view_call_as_extension("check_sources", 1, &id);
 	if (derived != NULL)
 	{
+		rs_find_cheap_rereads(derived);
 		compiled = rs_compile_derived(subscription, generation, derived);
 		compiled->tuning = palloc(sizeof(RsTuning));
 		*compiled->tuning = (RsTuning){.derived = derived};

@@ -177,6 +177,9 @@ extern void rs_select_distinct(RsSelect *select);
 /* Group by the values so far.  Those that follow may be aggregates. */
 extern void rs_select_group(RsSelect *select);
 
+/* Afterwards, add a further value by which to group. */
+extern void rs_select_grouped_value(RsSelect *select, Node *value);
+
 /* Sort by the first value. */
 extern void rs_select_order(RsSelect *select);
 

@@ -133,6 +133,17 @@ rs_select_group(RsSelect *select)
 }
 
 void
+rs_select_grouped_value(RsSelect *select, Node *value)
+{
+	Query *query = select->query;
+
+	rs_select_value(select, value);
+	query->groupClause =
+		addTargetToSortList(select->state, llast(query->targetList), query->groupClause,
+							query->targetList, makeNode(SortBy));
+}
+
+void
 rs_select_order(RsSelect *select)
 {
 	List *values = select->query->targetList;

@@ -30,6 +30,8 @@ typedef enum RsPartialKind
 	RS_PARTIAL_MAX
 } RsPartialKind;
 
+#define rs_is_extreme_kind(kind) ((kind) == RS_PARTIAL_MIN || (kind) == RS_PARTIAL_MAX)
+
 typedef struct RsPartialColumn
 {
 	RsPartialKind kind;
@@ -77,6 +79,7 @@ typedef struct RsBlock
 
 	/* For runs.  Bit i of the index stands for the changes of table i + 1, in place of its rows. */
 	RsStatement *statements[1 << RS_INPUTS];
+	bool has_cheap_rereads; /* one group can be read without scanning a large table */
 } RsBlock;
 
 typedef struct RsPartials

@@ -10,6 +10,9 @@
  * values, and is NaN if one of them is.  Subtracting that value would undo neither.  So each class
  * of values has a row of its own, which disappears with the last of them.
  *
+ * A change is also grouped by the argument of each minimum and maximum.  So the count of a result
+ * says how many rows have come or gone with exactly that value, which merge.c needs.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -17,6 +20,7 @@
 #include "backend/view/derive/delta/delta.h"
 #include "backend/view/trace/trace.h"
 
+#include "catalog/pg_collation_d.h"
 #include "catalog/pg_type_d.h"
 #include "nodes/makefuncs.h"
 #include "nodes/nodeFuncs.h"
@@ -158,17 +162,40 @@ compute(const RsPartialColumn *column, Node *value)
 				rs_aggregate(column->function, get_func_rettype(column->function), value),
 				NUMERICOID);
 		default:
-			Assert(column->kind == RS_PARTIAL_MIN || column->kind == RS_PARTIAL_MAX);
+			Assert(rs_is_extreme_kind(column->kind));
 			return rs_aggregate(column->function, column->type, value);
 	}
 }
 
-Query *
-rs_partial_query(const RsBlock *block, const TupleDesc *changed, const TupleTableSlot *group)
+/* Keep equal extremes such as 1.0 and 1.00 apart, by grouping a change by their hidden texts. */
+static void
+group_by_texts(RsSelect *select, const RsBlock *block, const List *values)
+{
+	for (int i = block->width; i < list_length(block->columns); i++)
+	{
+		const RsPartialColumn *column = rs_partial_column(block, i);
+		CoerceViaIO *text;
+
+		if (!rs_is_extreme_kind(column->kind) || rs_equal_is_identical(column->value))
+			continue;
+		text = makeNode(CoerceViaIO);
+		text->arg = (Expr *) column_for(select, values, column->value);
+		text->resulttype = TEXTOID;
+		text->resultcollid = C_COLLATION_OID;
+		text->location = -1;
+		rs_select_grouped_value(select, (Node *) text);
+		llast_node(TargetEntry, select->query->targetList)->resjunk = true;
+	}
+}
+
+static Query *
+build_query(const RsBlock *block, const TupleDesc *changed, const TupleTableSlot *group,
+			bool is_crossing)
 {
 	Subquery subquery = {rs_select_begin(), block, changed};
 	RsSelect *select = rs_select_begin();
 	Node *sign = join_tables(&subquery);
+	bool is_change = sign != NULL || is_crossing;
 	List *values = NIL;
 	ListCell *cell;
 
@@ -208,9 +235,20 @@ rs_partial_query(const RsBlock *block, const TupleDesc *changed, const TupleTabl
 		}
 		if (column->value != NULL)
 			argument = column_for(select, values, column->value);
-		rs_select_value(select, compute(column, argument));
+		if (is_change && rs_is_extreme_kind(column->kind))
+			rs_select_grouped_value(select, rs_relabel(argument, column->type, column->collation));
+		else
+			rs_select_value(select, compute(column, argument));
 	}
+	if (is_change)
+		group_by_texts(select, block, values);
 	return rs_select_end(select);
+}
+
+Query *
+rs_partial_query(const RsBlock *block, const TupleDesc *changed, const TupleTableSlot *group)
+{
+	return build_query(block, changed, group, false);
 }
 
 Query *
@@ -226,7 +264,7 @@ rs_crossing_query(const RsBlock *block, int index, int sign)
 	for (int i = 0; i < list_length(block->bounds); i++)
 		crossing.conditions = lappend(crossing.conditions,
 									  rs_bound_condition(block, i, i == index && sign > 0, false));
-	query = rs_partial_query(&crossing, (TupleDesc[RS_INPUTS]){NULL}, NULL);
+	query = build_query(&crossing, (TupleDesc[RS_INPUTS]){NULL}, NULL, true);
 	list_nth_node(TargetEntry, query->targetList, block->width)->expr =
 		(Expr *) rs_cast(rs_bigint(sign), INT4OID);
 	return query;

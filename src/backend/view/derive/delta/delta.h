@@ -93,12 +93,8 @@ extern void rs_partial_clear(const RsScope *scope, const RsBlock *block);
  * Add sorted results of those queries to a partial aggregate.  Return false if so many minima or
  * maxima were deleted that a fill is cheaper.  The work is then incomplete, so the caller must
  * fill.  Error: XX001 if a count or a sum becomes impossible.
- *
- * Without "has_old", tables have only gained rows.  A negative result then only cancels a joined
- * row that several terms have counted, so no minimum or maximum is lost.
  */
-extern bool rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results,
-						   bool has_old);
+extern bool rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results);
 
 /* ---------------------------------------------------------------- update.c */
 

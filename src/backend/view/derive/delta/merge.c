@@ -9,6 +9,11 @@
  * Counts and sums can be subtracted, but an "extreme", which is a minimum or a maximum, cannot.  If
  * its value is deleted, only the tables know the next best one.  Then we "reread" that group.
  *
+ * An UPDATE removes a value and often adds it again.  So we count the "holders" of the best value
+ * among the stored row and all results, whatever their signs.  No present row has a better value.
+ * A stored row counts as one holder, although it may have more.  So if the sum is positive, some
+ * present row has that value, and it is the extreme.
+ *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
@@ -25,27 +30,31 @@
 #include "utils/numeric.h"
 #include "utils/typcache.h"
 
-/* Each reread may scan a whole table, so beyond this number one fill is better. */
+/* If each reread scans a large table, one fill is better beyond this number. */
+#define MOST_SCANS 1
+
+/* Otherwise it is better beyond this number plus this part of all groups. */
 #define MOST_REREADS 20
+#define MOST_REREAD_PART 0.25
 
 typedef struct Writer
 {
 	const RsScope *scope;
 	const RsBlock *block;
 	const RsSorter *results;
-	bool has_old;
 	RsStore *store;
 	RsScan *scan;
 	SortSupport orders; /* for a minimum or a maximum; the better value comes first */
 	ScanKey search;
-	int rereads;
+	int64 rereads;
+	int64 most_rereads;
 
 	/* The row in progress. */
 	MemoryContext context; /* for its values */
 	TupleTableSlot *key;   /* its first result */
 	Datum *values;
 	bool *nulls;
-	NullableDatum *removed; /* for a minimum or a maximum, the best value that has left */
+	int64 *holders; /* for an extreme that is not NULL, at least so many rows have it */
 } Writer;
 
 static RsStore *
@@ -98,31 +107,24 @@ add_sum(Writer *writer, int column, Datum value, int sign)
 	writer->nulls[column] = false;
 }
 
-#define value_of(writer, column)                                                                   \
-	((NullableDatum){(writer)->values[column], (writer)->nulls[column]})
-
-/* Return a negative number if "left" is the better extreme.  Any value is better than NULL. */
-static int
-compare_extremes(const Writer *writer, int column, NullableDatum left, NullableDatum right)
-{
-	return ApplySortComparator(left.value, left.isnull, right.value, right.isnull,
-							   &writer->orders[column]);
-}
-
-/* Keep the best added value and the best removed value apart, for has_lost_extreme. */
+/* Add holders of a value that is not NULL, or remove them if their number is negative. */
 static void
-add_extreme(Writer *writer, int column, Datum value, int sign)
+add_extreme(Writer *writer, int column, Datum value, int64 holders)
 {
-	NullableDatum best = sign > 0 ? value_of(writer, column) : writer->removed[column];
+	Form_pg_attribute attribute = TupleDescAttr(RelationGetDescr(writer->store->table), column);
+	/* The better value comes first, and any is better than NULL. */
+	int order = ApplySortComparator(value, false, writer->values[column], writer->nulls[column],
+									&writer->orders[column]);
 
-	if (compare_extremes(writer, column, (NullableDatum){value}, best) >= 0)
-		return;
-	if (sign < 0)
-		writer->removed[column] = (NullableDatum){value};
-	else
+	/* A row with 1.00 is no holder of 1.0, because the view would show other digits. */
+	if (order == 0 &&
+		datum_image_eq(value, writer->values[column], attribute->attbyval, attribute->attlen))
+		writer->holders[column] += holders;
+	else if (order < 0)
 	{
 		writer->values[column] = value;
 		writer->nulls[column] = false;
+		writer->holders[column] = holders;
 	}
 }
 
@@ -132,9 +134,13 @@ add_row(Writer *writer, const TupleTableSlot *row, bool is_result)
 {
 	const RsBlock *block = writer->block;
 	int sign = is_result ? DatumGetInt32(row->tts_values[block->width]) : 1;
+	int64 holders = 1;
 	MemoryContext save = MemoryContextSwitchTo(writer->context);
 
 	Assert(sign == 1 || sign == -1);
+	/* This is exact for a change.  A fill or a reread has fewer holders, but removes none. */
+	if (is_result)
+		holders = sign * DatumGetInt64(row->tts_values[block->width + 1]);
 	for (int i = block->width; i < list_length(block->columns); i++)
 	{
 		Form_pg_attribute attribute = TupleDescAttr(row->tts_tupleDescriptor, i + is_result);
@@ -154,7 +160,7 @@ add_row(Writer *writer, const TupleTableSlot *row, bool is_result)
 		else if (kind == RS_PARTIAL_SUM)
 			add_sum(writer, i, value, sign);
 		else
-			add_extreme(writer, i, value, sign);
+			add_extreme(writer, i, value, holders);
 	}
 	MemoryContextSwitchTo(save);
 }
@@ -178,7 +184,6 @@ clear_row(Writer *writer)
 			writer->values[i] = Int64GetDatum(0);
 			writer->nulls[i] = rs_partial_column(block, i)->kind != RS_PARTIAL_COUNT;
 		}
-		writer->removed[i].isnull = true;
 	}
 }
 
@@ -241,17 +246,14 @@ check_possible(const Writer *writer, int64 rows)
 	MemoryContextSwitchTo(save);
 }
 
-/*
- * Return true if a removed value is at least as good as an extreme.  Another row may have the same
- * value, but we do not count those.
- */
+/* Return true if an extreme may have no holder left. */
 static bool
 has_lost_extreme(const Writer *writer)
 {
 	for (int i = writer->block->width; i < list_length(writer->block->columns); i++)
 	{
-		if (!writer->removed[i].isnull &&
-			compare_extremes(writer, i, writer->removed[i], value_of(writer, i)) <= 0)
+		if (rs_is_extreme_kind(rs_partial_column(writer->block, i)->kind) && !writer->nulls[i] &&
+			writer->holders[i] <= 0)
 			return true;
 	}
 	return false;
@@ -262,10 +264,15 @@ static void
 reread(Writer *writer)
 {
 	RsRows *rows = rs_rows_create(writer->scope, writer->key->tts_tupleDescriptor);
+	MemoryContext context =
+		AllocSetContextCreate(CurrentMemoryContext, "ruststream reread", ALLOCSET_DEFAULT_SIZES);
+	MemoryContext save = MemoryContextSwitchTo(context);
 	Query *query = rs_partial_query(writer->block, (TupleDesc[RS_INPUTS]){NULL}, writer->key);
 
 	rs_block_read(writer->scope, "compute a group again", writer->block,
 				  rs_block_statement(writer->block, query, NULL), NULL, rs_rows_add, rows);
+	MemoryContextSwitchTo(save);
+	MemoryContextDelete(context);
 	rs_each_stored_row (row, rows)
 	{
 		if (rs_compare_keys(writer->results, row, writer->key) != 0)
@@ -293,8 +300,7 @@ end_row(Writer *writer)
 	rows = DatumGetInt64(writer->values[block->width]);
 	check_possible(writer, rows);
 	/* Beyond the limit this stores a stale extreme, which the caller's fill replaces. */
-	if (rows > 0 && writer->has_old && has_lost_extreme(writer) &&
-		++writer->rereads <= MOST_REREADS)
+	if (rows > 0 && has_lost_extreme(writer) && ++writer->rereads <= writer->most_rereads)
 		reread(writer);
 	if (rows > 0 && stored != NULL)
 		rs_store_update(writer->store, &stored->tts_tid, writer->values, writer->nulls);
@@ -326,14 +332,14 @@ orders_of(const RsBlock *block)
 }
 
 bool
-rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bool has_old)
+rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results)
 {
 	int count = list_length(block->columns);
 	Writer writer = {
 		.scope = scope,
 		.block = block,
 		.results = results,
-		.has_old = has_old,
+		.most_rereads = MOST_SCANS,
 		.store = open_partial(block),
 		.orders = orders_of(block),
 		.search = palloc(sizeof(ScanKeyData) * block->groups),
@@ -342,13 +348,16 @@ rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bo
 		.key = MakeSingleTupleTableSlot(results->row->tts_tupleDescriptor, &TTSOpsMinimalTuple),
 		.values = palloc(sizeof(Datum) * count),
 		.nulls = palloc(sizeof(bool) * count),
-		.removed = palloc0(sizeof(NullableDatum) * count)};
+		.holders = palloc0(sizeof(int64) * count)};
 	TupleTableSlot *result = rs_sorter_next(results);
 
+	if (block->has_cheap_rereads)
+		writer.most_rereads =
+			MOST_REREADS + (int64) (MOST_REREAD_PART * writer.store->table->rd_rel->reltuples);
 	writer.scan =
 		rs_scan_open(writer.store, rs_partial_index(block->name), scope->snapshot, block->groups);
 	/* The results are sorted, so those for one row are adjacent. */
-	while (result != NULL && writer.rereads <= MOST_REREADS)
+	while (result != NULL && writer.rereads <= writer.most_rereads)
 	{
 		slot_getallattrs(ExecCopySlot(writer.key, result));
 		clear_row(&writer);
@@ -361,5 +370,5 @@ rs_partial_add(const RsScope *scope, const RsBlock *block, RsSorter *results, bo
 	rs_store_close(writer.store);
 	ExecDropSingleTupleTableSlot(writer.key);
 	MemoryContextDelete(writer.context);
-	return writer.rereads <= MOST_REREADS;
+	return writer.rereads <= writer.most_rereads;
 }

@@ -65,8 +65,8 @@ signed_columns(const RsSource *source)
 	return rs_columns_like(values);
 }
 
-/* Add a source's old rows if "sign" is -1, or else its new ones.  Return false if it has none. */
-static bool
+/* Add a source's old rows if "sign" is -1, or else its new ones. */
+static void
 add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 {
 	RsRows *rows = rs_changed_rows(run, source, sign < 0);
@@ -76,7 +76,7 @@ add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 	ListCell *cell;
 
 	if (rows == NULL)
-		return false;
+		return;
 	values[count - 1] = Int32GetDatum(sign);
 	nulls[count - 1] = false;
 	rs_each_stored_row (row, rows)
@@ -89,7 +89,6 @@ add_signed(RsRun *run, const RsSource *source, int sign, RsRows *result)
 		rs_rows_add_values(result, values, nulls);
 	}
 	rs_rows_free(rows);
-	return true;
 }
 
 /* -------------------------------------------------------------------- terms */
@@ -130,19 +129,16 @@ read_term(RsRun *run, const RsPartials *partials, RsBlock *block, int set, RsRow
 
 /*
  * Move the bounds to their wanted values, one after the other, and add the results for the rows
- * that cross them.  Return true if rows have left.
+ * that cross them.
  */
-static bool
+static void
 move_bounds(RsRun *run, const RsPartials *partials, const RsBlock *block, RsSorter *results)
 {
-	bool has_old = false;
-
 	for (int i = 0; i < list_length(block->bounds); i++)
 	{
 		RsBlockBound *bound = list_nth(block->bounds, i);
 		int sign = rs_bound_direction(bound);
 		RsStatement **statement = sign > 0 ? &bound->entering : &bound->leaving;
-		int64 before = results->count;
 
 		if (sign == 0 || (sign < 0 && RS_DEFECT("rows_never_expire")))
 			continue;
@@ -156,9 +152,7 @@ move_bounds(RsRun *run, const RsPartials *partials, const RsBlock *block, RsSort
 		rs_block_read(&run->scope, "compute deltas of the clock", block, *statement, NULL,
 					  rs_sorter_add, results);
 		bound->applied = bound->wanted;
-		has_old |= sign < 0 && results->count > before;
 	}
-	return has_old;
 }
 
 /* Return false if a bound has become NULL, or was so.  All rows then leave or enter. */
@@ -200,7 +194,7 @@ fill_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 	rs_scope_advance(&run->scope);
 	read_term(run, partials, block, 0, (RsRows *[RS_INPUTS]){NULL}, results);
 	AtEOXact_GUC(false, nest_level);
-	(void) rs_partial_add(&run->scope, block, results, false);
+	(void) rs_partial_add(&run->scope, block, results);
 	rs_sorter_end(results);
 }
 
@@ -213,7 +207,6 @@ change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 {
 	RsRows *changes[RS_INPUTS] = {NULL};
 	int changed = 0;
-	bool has_old = false;
 	ListCell *cell;
 
 	Assert(list_length(block->tables) <= RS_INPUTS);
@@ -223,8 +216,8 @@ change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 		int i = foreach_current_index(cell);
 
 		changes[i] = rs_rows_create(&run->scope, signed_columns(source));
-		(void) add_signed(run, source, 1, changes[i]);
-		has_old |= add_signed(run, source, -1, changes[i]);
+		add_signed(run, source, 1, changes[i]);
+		add_signed(run, source, -1, changes[i]);
 		if (changes[i]->count > 0)
 			changed |= 1 << i;
 	}
@@ -239,8 +232,8 @@ change_block(RsRun *run, const RsPartials *partials, RsBlock *block)
 			if ((set & (set - 1)) == 0 || !RS_DEFECT("missing_term"))
 				read_term(run, partials, block, set, changes, results);
 		}
-		has_old |= move_bounds(run, partials, block, results);
-		is_complete = rs_partial_add(&run->scope, block, results, has_old);
+		move_bounds(run, partials, block, results);
+		is_complete = rs_partial_add(&run->scope, block, results);
 		rs_sorter_end(results);
 		if (!is_complete)
 			fill_block(run, partials, block);

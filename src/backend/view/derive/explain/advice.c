@@ -145,6 +145,32 @@ advise_mapping(const RsDefinition *definition, RsCost *cost, const RsMapping *ma
 		advise_target(definition, cost, found);
 }
 
+/* Add the cost of bringing the partial aggregates up to date after a change of a source. */
+static void
+advise_deltas(const RsDerived *derived, RsCost *cost)
+{
+	ListCell *cell;
+
+	foreach (cell, rs_delta_scans(rs_blocks_of(derived), cost->relation))
+	{
+		const RsDeltaScan *scan = lfirst(cell);
+		List *indexes;
+
+		if (scan->is_reread)
+		{
+			/* Most changes cause no reread, so the method stays. */
+			rs_cost_add(cost, RS_COST_KEYS,
+						psprintf("If a minimum or maximum leaves, a run reads all of %s.",
+								 rs_table_phrase(scan->table)),
+						NULL);
+			indexes = rs_index_statements(scan->table, scan->accesses);
+		}
+		else
+			indexes = add_read(cost, scan->table, scan->accesses, NULL);
+		cost->indexes = list_concat_unique(cost->indexes, indexes);
+	}
+}
+
 /* ---------------------------------------------------- from a key to its rows */
 
 /* Return true if a subquery or a function depends on the key or on another relation. */
@@ -444,6 +470,7 @@ advise(void *arg)
 			advise_mapping(definition, lfirst(cost), lfirst(cell));
 			patterns = list_append_unique(patterns, rs_null_columns(definition, lfirst(cell)));
 		}
+		advise_deltas(derived, lfirst(cost));
 	}
 	foreach (cell, patterns)
 		advise_scans(derived, causes_of(derived, lfirst(cell)),

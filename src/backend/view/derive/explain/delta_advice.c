@@ -1,23 +1,13 @@
 /*-------------------------------------------------------------------------
  *
  * delta_advice.c
- *	  Tell the user which aggregates have deltas, and estimate if deltas would pay.
+ *	  Tell the user which aggregates have deltas.
  *
  *-------------------------------------------------------------------------
  */
 #include "postgres.h"
 
 #include "backend/view/derive/explain/explain.h"
-
-/*
- * Deltas pay if the planner's cost of one key reaches this, which is a few milliseconds.  For
- * cheaper keys, they only add work to writers, runs and fills.  The rows per group would be a worse
- * measure, because expressions have no statistics, and a key may not reach its table at all.
- */
-#define EXPENSIVE_LOOKUP 500
-
-/* If all tables of a block have fewer rows, the cost has another cause. */
-#define LARGE_TABLE 1000
 
 static char *
 label_of(const RsBlock *block)
@@ -78,54 +68,4 @@ rs_advise_partials(RsDerived *derived)
 			rs_cost_add(lfirst(cost), RS_COST_KEYS, explain(lfirst(block)), NULL);
 			((RsCost *) lfirst(cost))->has_deltas |= ((RsBlock *) lfirst(block))->refusal == NULL;
 		}
-}
-
-/*
- * Return true if one of these tables is large and has statistics.  Without them, the planner takes
- * each group for a 200th of its table, and the choice would outlast that guess.
- */
-static bool
-has_large_table(const List *tables)
-{
-	double pages;
-	ListCell *cell;
-
-	foreach (cell, tables)
-	{
-		if (rs_estimate_rows(lfirst_oid(cell), &pages) >= LARGE_TABLE &&
-			rs_has_statistics(lfirst_oid(cell)))
-			return true;
-	}
-	return false;
-}
-
-typedef struct Estimate
-{
-	const RsDerived *derived;
-	bool prefers_deltas;
-} Estimate;
-
-static void
-estimate_deltas(void *arg)
-{
-	Estimate *estimate = arg;
-	List *tables = NIL;
-	ListCell *cell;
-
-	foreach (cell, rs_find_partials(estimate->derived)->blocks)
-		tables = list_concat_unique_oid(tables, ((RsBlock *) lfirst(cell))->tables);
-	estimate->prefers_deltas =
-		has_large_table(tables) && rs_cost_of_lookup(estimate->derived) >= EXPENSIVE_LOOKUP;
-}
-
-bool
-rs_prefers_deltas(const RsDerived *derived)
-{
-	Estimate estimate = {derived};
-
-	/* Only a preloaded library hides partial aggregates from all sessions (delta/access.c). */
-	if (!rs_preloaded() || !has_large_table(derived->view->tables))
-		return false;
-	/* An estimate must not refuse a view. */
-	return rs_succeeds(estimate_deltas, &estimate) && estimate.prefers_deltas;
 }

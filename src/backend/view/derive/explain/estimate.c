@@ -97,9 +97,9 @@ plan_mapping(const RsMapping *mapping)
 	return rs_plan_with_stand_ins(join.select, NIL);
 }
 
-/* Return the cost of joining one row of a block's table, which counts from 1, with the rest. */
-static Cost
-cost_of_delta(const RsBlock *block, int changed)
+/* Plan the join of a block.  Table "changed", which counts from 1, is one row; 0 means none. */
+static const Plan *
+plan_block(const RsBlock *block, int changed, const List *conditions)
 {
 	RowJoin join = {rs_select_begin()};
 	int id = 0;
@@ -112,8 +112,24 @@ cost_of_delta(const RsBlock *block, int changed)
 	}
 	foreach (cell, block->calls)
 		add_step(&join, &(RsStep){.relation = ++id, .call = lfirst(cell)});
-	add_conditions(&join, block->conditions);
-	return rs_plan_with_stand_ins(join.select, NIL)->total_cost;
+	add_conditions(&join, conditions);
+	return rs_plan_with_stand_ins(join.select, NIL);
+}
+
+/* Return the cost of joining one row of a block's table with the rest, and of its rereads. */
+static Cost
+cost_of_delta(const RsBlock *block, int changed)
+{
+	const Plan *term = plan_block(block, changed, block->conditions);
+	int extremes = rs_count_extremes(block);
+	const Plan *group;
+
+	if (extremes == 0)
+		return term->total_cost;
+	/* One row of each group holds an extreme. */
+	group = plan_block(block, 0, rs_reread_conditions(block));
+	return term->total_cost +
+		   term->plan_rows * extremes / clamp_row_est(group->plan_rows) * group->total_cost;
 }
 
 /* ---------------------------------------------------- from a key to its rows */

@@ -3,7 +3,7 @@
  * explain.h
  *	  The directory derive/explain/: estimates and advice.  No result of a run depends on them.
  *
- * Nothing here is stored, and workers compute none of it.
+ * Nothing here is stored, and workers compute only what they need to choose and use deltas.
  *
  *	indexes.c		says if an index serves a condition
  *	fallible.c		says if an index on an expression could make a write fail
@@ -11,7 +11,10 @@
  *	one_key.c		builds the lookup of one key
  *	advice.c		finds the cost of a change of each source
  *	clock_advice.c	finds the cost of the passing of time
- *	delta_advice.c	says if deltas would pay, and which aggregates have them
+ *	delta_scans.c	finds the tables that deltas read completely
+ *	long_values.c	guesses if a column has long values
+ *	delta_advice.c	says which aggregates have deltas
+ *	delta_choice.c	says if deltas would pay
  *	stand_in.c		plans partial aggregates that do not exist
  *	estimate.c		estimates each cost as a part of a REFRESH
  *	remedies.c		says how another view or key would lower a cost
@@ -157,6 +160,36 @@ extern void rs_estimate(RsDerived *derived);
  */
 extern void rs_advise_clock(RsDerived *derived);
 
+/* ----------------------------------------------------------- delta_scans.c */
+
+/* A table with fewer rows neither needs deltas, nor makes them slow. */
+#define RS_LARGE_TABLE 1000
+
+/* A large table that is read completely to maintain a partial aggregate. */
+typedef struct RsDeltaScan
+{
+	Oid table;
+	List *accesses; /* those that an index could serve */
+	bool is_reread; /* it happens only if a minimum or a maximum leaves */
+} RsDeltaScan;
+
+/* Return those that a change of a source causes for these blocks. */
+extern List *rs_delta_scans(const List *blocks, Oid source);
+
+/* Return the number of a block's minima and maxima. */
+extern int rs_count_extremes(const RsBlock *block);
+
+/* Return the conditions of a block, and those that select one unknown group of it. */
+extern List *rs_reread_conditions(const RsBlock *block);
+
+/* Set has_cheap_rereads in each block, as the owner. */
+extern void rs_find_cheap_rereads(const RsDerived *derived);
+
+/* ----------------------------------------------------------- long_values.c */
+
+/* Return true unless the type or the statistics suggest that all values of a column are short. */
+extern bool rs_may_be_long(Oid table, AttrNumber number);
+
 /* ---------------------------------------------------------- delta_advice.c */
 
 /* Error: 0A000 if deltas are wanted, but no block can have a partial aggregate. */
@@ -164,6 +197,8 @@ extern void rs_require_partial(const RsDerived *derived);
 
 /* Add to the costs which blocks have a partial aggregate. */
 extern void rs_advise_partials(RsDerived *derived);
+
+/* ---------------------------------------------------------- delta_choice.c */
 
 /*
  * Return true if deltas would pay for a view whose sources have been found.  This plans the view,

@@ -1,0 +1,138 @@
+/*-------------------------------------------------------------------------
+ *
+ * delta_choice.c
+ *	  Estimate if deltas would pay, without making any write or run much more expensive.
+ *
+ *-------------------------------------------------------------------------
+ */
+#include "postgres.h"
+
+#include "backend/view/derive/explain/explain.h"
+
+/*
+ * Deltas pay if the planner's cost of one key reaches this, which is a few milliseconds.  For
+ * cheaper keys, they only add work to writers, runs and fills.  The rows per group would be a worse
+ * measure, because expressions have no statistics, and a key may not reach its table at all.
+ */
+#define EXPENSIVE_LOOKUP 500
+
+/*
+ * Return true if one of these tables is large and has statistics.  Without them, the planner takes
+ * each group for a 200th of its table, and the choice would outlast that guess.
+ */
+static bool
+has_large_table(const List *tables)
+{
+	double pages;
+	ListCell *cell;
+
+	foreach (cell, tables)
+	{
+		if (rs_estimate_rows(lfirst_oid(cell), &pages) >= RS_LARGE_TABLE &&
+			rs_has_statistics(lfirst_oid(cell)))
+			return true;
+	}
+	return false;
+}
+
+/* Return true if writers would record a long column that they do not record without deltas. */
+static bool
+records_long_values(const RsDerived *derived, const RsPartials *partials)
+{
+	ListCell *cell;
+
+	if (RS_DEFECT("deltas_despite_long_values"))
+		return false;
+	foreach (cell, derived->sources)
+	{
+		const RsTracedSource *source = lfirst(cell);
+		const Bitmapset *columns = rs_aggregated_columns(partials, source->relation);
+
+		for (int number = -1; (number = bms_next_member(columns, number)) >= 0;)
+		{
+			if (!list_member_int(source->recorded, number) &&
+				rs_may_be_long(source->relation, number))
+				return true;
+		}
+	}
+	return false;
+}
+
+/*
+ * Return true if the scans for one block cost about as much as a change does without deltas.  That
+ * holds for one scan of a table that lookups scan too.  But rereads without an index end in a fill,
+ * which would also read the other tables of a join.
+ */
+static bool
+are_scanned_anyway(const RsBlock *block, const List *scans, const RsCost *without)
+{
+	const RsDeltaScan *scan = linitial(scans);
+
+	if (without->level == RS_COST_EVERYTHING)
+		return true;
+	if (scan->is_reread && list_length(block->tables) > 1)
+		return false;
+	return list_length(scans) == 1 && list_member_oid(without->scanned, scan->table);
+}
+
+/* Return true if missing indexes would make a change scan more with deltas than without. */
+static bool
+adds_scans(const RsDerived *derived, const RsPartials *partials)
+{
+	RsDerived without = *derived;
+	ListCell *source;
+	ListCell *block;
+
+	if (RS_DEFECT("deltas_despite_scans"))
+		return false;
+	without.costs = NIL;
+	foreach (source, derived->view->tables)
+		foreach (block, partials->blocks)
+		{
+			const List *scans = rs_delta_scans(list_make1(lfirst(block)), lfirst_oid(source));
+
+			if (scans == NIL)
+				continue;
+			/* The advice plans the view, and most views do not get here. */
+			if (without.costs == NIL)
+				rs_advise(&without);
+			if (!are_scanned_anyway(lfirst(block), scans, rs_cost_of(&without, lfirst_oid(source))))
+				return true;
+		}
+	return false;
+}
+
+typedef struct Estimate
+{
+	const RsDerived *derived;
+	bool prefers_deltas;
+} Estimate;
+
+static void
+estimate_deltas(void *arg)
+{
+	Estimate *estimate = arg;
+	const RsDerived *derived = estimate->derived;
+	const RsPartials *partials = rs_find_partials(derived);
+	List *tables = NIL;
+	ListCell *cell;
+
+	foreach (cell, partials->blocks)
+		tables = list_concat_unique_oid(tables, ((RsBlock *) lfirst(cell))->tables);
+	estimate->prefers_deltas =
+		has_large_table(tables) && rs_cost_of_lookup(derived) >= EXPENSIVE_LOOKUP &&
+		!records_long_values(derived, partials) && !adds_scans(derived, partials);
+}
+
+bool
+rs_prefers_deltas(const RsDerived *derived)
+{
+	Estimate estimate = {derived};
+
+	Assert(!derived->definition.has_deltas);
+	/* Only a preloaded library hides partial aggregates from all sessions (delta/access.c). */
+	if (!rs_preloaded() || !has_large_table(derived->view->tables))
+		return false;
+	/* An estimate must not refuse a view. */
+	return rs_succeeds(estimate_deltas, &estimate) && estimate.prefers_deltas;
+}
