@@ -240,7 +240,7 @@ if (has_extension())
 	my ($root, $roots) = serve({}, 'postgres');
 	$browser->go("$roots#mails");
 	$browser->type('input[name=id]', "$id\n");
-	shows('main', qr/Task $id\s+cancelled.*Connect as app/s, 'a role that cannot list tasks still gets their story');
+	shows('main', qr/Task $id\s+cancelled.*the user app/s, 'a role that cannot list tasks still gets their story');
 	stop($root);
 }
 

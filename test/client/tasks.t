@@ -6,6 +6,7 @@ use lib $FindBin::Bin, "$FindBin::Bin/../conformance";
 use ClientTest;
 use File::Temp qw(tempdir);
 use Test::More;
+use Time::HiRes ();
 
 my %FORM = (row_lock => [], lease => [qw(--locked-until lease)], advisory_lock => [qw(--lock-key key-{id})]);
 my @KEEPS = qw(--processed-at ended --outcome outcome);
@@ -237,6 +238,14 @@ sub interrupts
 	return;
 }
 
+# On a busy machine, the command can take longer to start than any handler of a fixed length would run.
+sub milliseconds_per_cancel
+{
+	my $began = Time::HiRes::time();
+	cancel(0);
+	return 1000 * (Time::HiRes::time() - $began);
+}
+
 # Cancel each task at about the time of its delivery.  Handlers take random times, and have random outcomes.
 sub race
 {
@@ -252,8 +261,10 @@ sub race
 	eventually
 	{
 		my @ids = map { ++$last } 1 .. 4;
+		my $longest = @ids * milliseconds_per_cancel();
 		ask('INSERT INTO jobs (id, headers, payload) VALUES ' . join ', ',
-			map { sprintf "(%d, %d, '%s')", $_, rand(6)**2, (qw(ack ack ack snooze retry_after))[ rand 5 ] } @ids);
+			map { sprintf "(%d, %d, '%s')", $_, $longest * rand()**2, (qw(ack ack ack snooze retry_after))[ rand 5 ] }
+			  @ids);
 		$seen{ $is_cancelled{$_} = cancel($_) }++ for @ids;
 		my $lost = steps($worker, 'LEASE LOST');
 		($seen{true} // 0) >= 10 && ($seen{false} // 0) >= 10 && ($form eq 'row_lock' || $lost >= 5);
