@@ -42,15 +42,24 @@ nav:
   - Tutorial: docs/tutorial.md
   - Guides:
       - Installing: docs/installing.md
-      - Materialized views and derived tables: docs/derive/derive.md
-      - Derived tables beside a managed server: docs/derive/second-server.md
-      - Functions that run after a change: docs/derive/on-change.md
-      - The life of a task: docs/queues/tasks.md
+      - Retries and dead tasks: docs/queues/retries.md
+      - Priorities and delays: docs/queues/priorities.md
+      - Unique tasks: docs/queues/unique.md
+      - Cancelling: docs/queues/cancelling.md
+      - History: docs/queues/history.md
       - Schedules: docs/queues/schedules.md
+      - Mail and webhooks: docs/queues/mail-and-webhooks.md
+      - Waiting for many tasks: docs/queues/many-tasks.md
+      - Testing: docs/queues/testing.md
+      - An incident: docs/queues/incident.md
+      - Speed: docs/queues/speed.md
       - Python: docs/python/python.md
       - Django: docs/python/django.md
       - Middleware: docs/python/middleware.md
       - Workers in other languages: docs/queues/workers.md
+      - Materialized views and derived tables: docs/derive/derive.md
+      - Derived tables beside a managed server: docs/derive/second-server.md
+      - Functions that run after a change: docs/derive/on-change.md
       - The plain SQL edition: docs/editions/plain-sql.md
       - SQLite and MySQL: docs/editions/client.md
       - Operations: docs/operations/operations.md
