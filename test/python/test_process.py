@@ -8,6 +8,7 @@ import sys
 import tempfile
 import threading
 from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import psycopg
@@ -218,3 +219,29 @@ def test_the_documentation(db, python, tmp_path):
     db.until("(SELECT size = 5 FROM note)")
     pg_ruststream.Task(function=print, name="shop.charge").enqueue(db.connection, 8)
     db.until("(SELECT count(*) = 2 FROM invoice)")
+
+
+def test_the_guide_to_webhooks(db, python, tmp_path):
+    """A refused request is repeated with the same key."""
+    page = (Path(__file__).parents[2] / "docs/queues/mail-and-webhooks.md").read_text()
+    (tmp_path / "hooks.py").write_text(re.search(r"```python\n(.*?)```", page, re.S)[1])
+    requests = []
+
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self):
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            requests.append((self.headers["Idempotency-Key"], body))
+            self.send_response(503 if len(requests) == 1 else 204)
+            self.end_headers()
+
+    assert python("-m", "pg_ruststream", "apply", "hooks").wait() == 0
+    notify = pg_ruststream.Task(function=print, name="hooks.notify", queue="hooks")
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        address = f"http://127.0.0.1:{server.server_port}"
+        id = notify.enqueue(db.connection, address, {"order": 7})
+        python("-m", "pg_ruststream", "work", "hooks")
+        server.timeout = PATIENCE
+        server.handle_request()
+        server.handle_request()
+    assert requests == [(str(id), b'{"order": 7}')] * 2
+    db.until(lambda: db.tasks("outcome") == ["completed"])
