@@ -28,6 +28,17 @@ def test_keys_take_turns_within_the_rate_limit(db, work):
     assert db.column("SELECT max(at) - min(at) > '200 ms' FROM done") == [True]
 
 
+def test_free_slots_do_not_exceed_the_rate_limit(db, work):
+    pg_ruststream.queue(rate_limit=1, rate_period="1 day")
+    task = pg_ruststream.task(insert)
+    pg_ruststream.apply(db.connection)
+    task.enqueue_many(db.connection, [(1,), (2,), (3,)])
+    work(concurrency=10)
+    db.until(db.done)
+    was_claimed = "locked_until IS NOT NULL OR processed_at IS NOT NULL"
+    assert db.tasks(was_claimed) == [True, False, False]
+
+
 def test_run_pending_does_not_wait_for_the_rate_limit(db):
     pg_ruststream.queue(rate_limit=1, rate_period="1 day")
     task = pg_ruststream.task(insert)

@@ -34,6 +34,7 @@ _LINGER = 0.01  # how long a round waits for the tasks of the previous round
 _WAIT = 5  # the length of one wait in the server
 _MIN_POLL = 0.005
 _MAX_POLL = 0.5
+_MAX_BURST = 1  # how much of a rate limit one claim may use
 
 # In rows:
 _MAX_ROUND = 500  # The server refuses 1,000 in one transaction.
@@ -277,6 +278,10 @@ class Dispatcher:
 
     def claim(self, name: str, size: int) -> list[Lease]:
         subscription = self.turns[name]
+        if subscription.slot:
+            # The server grants a claim of any size, and pauses for longer after it.  Such
+            # a burst would exceed the rate limit, and the pause would delay urgent tasks.
+            size = min(size, max(1, int(_MAX_BURST / subscription.slot)))
         try:
             rows = self.session.run(subscription.claim(size))
             leases = [Lease(Attempt(subscription, row)) for row in rows]
