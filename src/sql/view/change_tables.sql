@@ -137,7 +137,7 @@ CREATE TABLE ruststream_internal.progress (
 	next_keys bigint NOT NULL DEFAULT 0,
 	added_by_request boolean NOT NULL DEFAULT false, -- the bulk lane has keys of a fill or of ruststream.refresh
 	added_by_range boolean NOT NULL DEFAULT false, -- it has keys of a range, so a refresh cannot replace them
-	lookup_time bigint NOT NULL DEFAULT 0, -- the microseconds of batches' lookups since no live or bulk key waited
+	lookup_time bigint NOT NULL DEFAULT 0, -- the microseconds of batches' lookups since at most failed keys waited
 	paced_at timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- when one of the next three was last set
 	live_cooldown timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- the log is not consumed before
 	bulk_cooldown timestamptz NOT NULL DEFAULT '2000-01-01 UTC', -- no refresh and no bulk batch begins before

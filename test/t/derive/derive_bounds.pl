@@ -70,6 +70,28 @@ handle('standing', 2, 'UPDATE score SET points = 0 WHERE league = 4 AND player =
 is(stat_of('standing', 'full_refreshes'), 1, 'a key that fails causes no further refresh');
 is(stale_rows('standing'), 1, 'and holds up no other key');
 
+# The view itself fails.  Batches of a few keys would rank the league once per key, as much as 250 computations.
+ask(<<'SQL');
+INSERT INTO player SELECT i, i FROM generate_series(2001, 5000) AS i;
+CREATE TABLE result AS SELECT league, id AS player, 10 * id AS points FROM generate_series(1, 20) AS league, player
+	ORDER BY 1, 2;
+ALTER TABLE result ADD PRIMARY KEY (league, player);
+CREATE INDEX ON result (player);
+ANALYZE player, result;
+CREATE VIEW ratio_query AS SELECT league, player, name, place, 1 / points AS ratio
+	FROM (SELECT *, rank() OVER (PARTITION BY league ORDER BY counted(points) DESC) AS place FROM result) AS r
+		JOIN player ON id = player;
+SELECT ruststream.derive('ratio', 'ratio_query', key => '{league, player}', workers => 0);
+CALL ruststream.drain('ratio');
+ANALYZE ratio;
+UPDATE ruststream_internal.progress SET whole_time = 0;
+SQL
+handle('ratio', 10000, 'UPDATE result SET points = 0 WHERE league = 2 AND player = 5000');
+my $computations = ask('SELECT last_value / 100000 FROM ranked');
+cmp_ok($computations, '<', 80, 'a failing row costs a few computations for each halving');
+note "$computations computations";
+is(ask('SELECT player FROM ratio WHERE league = 2 AND place <> 5000 - player'), 5000, 'all other keys have arrived');
+
 # ---------------------------------------------------------------------- fan-outs
 
 # The keys become expensive after the view was measured.  No index of the source gives it ranges.

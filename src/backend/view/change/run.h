@@ -382,6 +382,7 @@ struct RsRun
 	int64 handled; /* the keys that it has removed from the bulk lane */
 	RsRunResult result;
 
+	int64 lookup_time;           /* the microseconds of CPU that its writes have used to read */
 	int64 shortcut_time;         /* the microseconds of CPU that its shortcuts have used */
 	rs_shortcut_result shortcut; /* that of the current mappings, or of the current write */
 	const ErrorData *mapping_error;
@@ -706,7 +707,7 @@ extern void rs_note_time_of_all(RsRun *run, int64 duration);
 
 /* --------------------------------------------------------------- backlog.c */
 
-/* Call rs_write_batch.  If the rest of that lane would be too slow, handle all keys instead. */
+/* Call rs_write_batch.  If the rest of that lane would be too slow, handle many keys at once. */
 extern void rs_backlog_write(RsRun *run, List *items);
 
 /* -------------------------------------------------------------- function.c */

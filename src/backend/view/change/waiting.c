@@ -579,14 +579,14 @@ rs_waiting_note_empty(RsRun *run)
 	scan = rs_scan_open(store, "waiting_order", run->scope.snapshot, 2);
 	if (!has_rows(scan, subscription, RS_LANE_BULK))
 	{
-		bool has_live = has_rows(scan, subscription, RS_LANE_LIVE);
+		bool has_batches = has_rows(scan, subscription, RS_LANE_LIVE) ||
+						   has_rows(scan, subscription, RS_LANE_SPLIT);
 
-		progress->has_waiting = has_live || has_rows(scan, subscription, RS_LANE_FAILED) ||
-								has_rows(scan, subscription, RS_LANE_SPLIT);
+		progress->has_waiting = has_batches || has_rows(scan, subscription, RS_LANE_FAILED);
 		progress->is_changed |= !progress->has_waiting || progress->added > 0;
 		progress->added = progress->handled = 0;
 		progress->added_by_request = progress->added_by_range = false;
-		if (!has_live)
+		if (!has_batches)
 			progress->lookup_time = 0;
 	}
 	rs_scan_close(scan);

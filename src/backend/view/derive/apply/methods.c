@@ -297,9 +297,11 @@ static void
 read_sides(RsRun *run, void *arg)
 {
 	Reading *reading = arg;
+	int64 began = rs_cpu_time();
 
 	reading->comparison = rs_comparison_begin(&run->scope, rs_comparer_of(run->compiled),
 											  reading->keys, reading->range);
+	run->lookup_time += rs_cpu_time() - began;
 }
 
 /* Read both sides.  That is a shortcut if the fallback is available, and would read differently. */
