@@ -200,7 +200,8 @@ sub round
 
 	create(sprintf 'SELECT shop, %s FROM sale GROUP BY 1',
 		pick('count(*) AS sum', 'sum(shop)', 'sum(amount), max(amount)'));
-	ask($derive, $drain, $load, 'ANALYZE sale');
+	# A maximum gets deltas only if an index finds its group.
+	ask('CREATE INDEX ON sale (shop)', $derive, $drain, $load, 'ANALYZE sale');
 	$writers[$_]->do(pick('BEGIN', 'BEGIN ISOLATION LEVEL REPEATABLE READ')), write_as($_) for @open;
 	for my $ending (@open)
 	{

@@ -145,7 +145,9 @@ for (
 	[ 0, 'a bound without an index', @recent ],
 	[ 1, 'a bound with an index', @recent, 'sale (at)' ],
 	[ 0, 'a maximum whose group only lookups find by an index', @hourly ],
-	[ 1, 'a maximum whose group has no index at all', $newest[0] ])
+	[ 0, 'the same before that index exists', $hourly[0] ],
+	[ 0, 'a maximum whose group has no index at all', $newest[0] ],
+	[ 1, 'a maximum without groups', 'SELECT max(id) AS k, sum(total) FROM sale' ])
 {
 	my ($is_wanted, $name, @case) = @$_;
 
@@ -161,13 +163,19 @@ for (
 }
 
 my $advice = "FROM ruststream.sources WHERE source = 'sale'::regclass";
+create($hourly[0]);
+run(@load, "SELECT ruststream.derive('target', workers => 0)");
+is( value("SELECT method, missing_index $advice"),
+	'scan|CREATE INDEX CONCURRENTLY ON app.sale (at)',
+	'a maximum per hour gets the advice for its lookups');
+
 $costs = measure('true', @recent);
 cmp_ok($costs->{insert}{rows}, '>', 2900, 'forced deltas scan for a bound without an index');
 is( value("SELECT method, relative_cost > 0.5, missing_index $advice"),
 	'scan|t|CREATE INDEX CONCURRENTLY ON app.sale (at)',
 	'and the estimate says so');
 
-$costs = measure('NULL', $newest[0]);
+$costs = measure('true', $newest[0]);
 cmp_ok($costs->{delete}{rows}, '<=', 2 * 3000, 'without an index, lost maxima cause at most two scans');
 is( value("SELECT method, relative_cost > 1 / 30.0, missing_index $advice"),
 	'deltas|t|CREATE INDEX CONCURRENTLY ON app.sale (shop)',

@@ -59,46 +59,44 @@ records_long_values(const RsDerived *derived, const RsPartials *partials)
 }
 
 /*
- * Return true if the scans for one block cost about as much as a change does without deltas.  That
- * holds for one scan of a table that lookups scan too.  But rereads without an index end in a fill,
- * which would also read the other tables of a join.
+ * Return true if no index could save these scans, nor make a change cheaper without deltas.  It is
+ * not enough that lookups scan too: the user may add their index, and deltas would then stay.
  */
 static bool
-are_scanned_anyway(const RsBlock *block, const List *scans, const RsCost *without)
+are_unavoidable(const List *scans, const RsCost *without)
 {
-	const RsDeltaScan *scan = linitial(scans);
+	ListCell *cell;
 
-	if (without->level == RS_COST_EVERYTHING)
-		return true;
-	if (scan->is_reread && list_length(block->tables) > 1)
-		return false;
-	return list_length(scans) == 1 && list_member_oid(without->scanned, scan->table);
+	foreach (cell, scans)
+	{
+		if (((RsDeltaScan *) lfirst(cell))->accesses != NIL)
+			return false;
+	}
+	return without->level == RS_COST_EVERYTHING;
 }
 
-/* Return true if missing indexes would make a change scan more with deltas than without. */
+/* Return true if deltas would scan a large table for lack of an index. */
 static bool
-adds_scans(const RsDerived *derived, const RsPartials *partials)
+lacks_index(const RsDerived *derived, const RsPartials *partials)
 {
 	RsDerived without = *derived;
 	ListCell *source;
-	ListCell *block;
 
 	if (RS_DEFECT("deltas_despite_scans"))
 		return false;
 	without.costs = NIL;
 	foreach (source, derived->view->tables)
-		foreach (block, partials->blocks)
-		{
-			const List *scans = rs_delta_scans(list_make1(lfirst(block)), lfirst_oid(source));
+	{
+		const List *scans = rs_delta_scans(partials->blocks, lfirst_oid(source));
 
-			if (scans == NIL)
-				continue;
-			/* The advice plans the view, and most views do not get here. */
-			if (without.costs == NIL)
-				rs_advise(&without);
-			if (!are_scanned_anyway(lfirst(block), scans, rs_cost_of(&without, lfirst_oid(source))))
-				return true;
-		}
+		if (scans == NIL)
+			continue;
+		/* The advice plans the view, and most views do not get here. */
+		if (without.costs == NIL)
+			rs_advise(&without);
+		if (!are_unavoidable(scans, rs_cost_of(&without, lfirst_oid(source))))
+			return true;
+	}
 	return false;
 }
 
@@ -121,7 +119,7 @@ estimate_deltas(void *arg)
 		tables = list_concat_unique_oid(tables, ((RsBlock *) lfirst(cell))->tables);
 	estimate->prefers_deltas =
 		has_large_table(tables) && rs_cost_of_lookup(derived) >= EXPENSIVE_LOOKUP &&
-		!records_long_values(derived, partials) && !adds_scans(derived, partials);
+		!records_long_values(derived, partials) && !lacks_index(derived, partials);
 }
 
 bool
