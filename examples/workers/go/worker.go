@@ -54,9 +54,11 @@ type Worker struct {
 const (
 	checkSQL = `SELECT FROM ruststream.subscriptions
 		WHERE name = $1 AND queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`
+	// A claim takes at most one second of a rate limit, because the server would grant any burst.
 	claimSQL = `SELECT id, attempt, payload::text, c.lease, extract(epoch FROM s.lease)::int, (attempt > max_attempts) IS TRUE,
 		(attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL) IS TRUE
-		FROM ruststream.claim($1, least($2, 100)) AS c, ruststream.subscriptions AS s WHERE s.name = $1`
+		FROM ruststream.claim($1, least($2, 100, (SELECT ceil(rate_limit / extract(epoch FROM rate_period))::bigint
+			FROM ruststream.subscriptions WHERE name = $1))::int) AS c, ruststream.subscriptions AS s WHERE s.name = $1`
 	// COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 	beginSQL = "BEGIN; DECLARE guard CURSOR WITH HOLD FOR SELECT current_setting('a handler must not commit')"
 	// A locked row must not occupy a connection that all tasks share.

@@ -27,10 +27,12 @@ type Delivery = Task & { lease: string; seconds: number; exhausted: boolean; sus
 
 const CHECK = `SELECT FROM ruststream.subscriptions
   WHERE name = $1 AND queue_settings ->> 'locked_until_column' IS NOT NULL AND max_attempts IS NOT NULL`;
+// A claim takes at most one second of a rate limit, because the server would grant any burst.
 const CLAIM = `SELECT id, attempt, payload, c.lease, extract(epoch FROM s.lease)::int AS seconds,
   attempt > max_attempts AS exhausted,
   attempt = max_attempts AND c.row ->> (queue_settings ->> 'locked_until_column') IS NOT NULL AS suspect
-  FROM ruststream.claim($1, least($2, 100)) AS c, ruststream.subscriptions AS s WHERE s.name = $1`;
+  FROM ruststream.claim($1, least($2, 100, (SELECT ceil(rate_limit / extract(epoch FROM rate_period))::bigint
+    FROM ruststream.subscriptions WHERE name = $1))::int) AS c, ruststream.subscriptions AS s WHERE s.name = $1`;
 // The setting ends a running statement when the worker disconnects. A server on Windows refuses it.
 // COMMIT evaluates an open cursor WITH HOLD. This one then fails, so a handler cannot commit.
 const BEGIN = `BEGIN; SET LOCAL client_connection_check_interval = '1 s';
