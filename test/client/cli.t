@@ -28,8 +28,11 @@ for my $command (qw(install attach detach subscribe unsubscribe pause resume wor
 	my @settings = map { /`(\w+)`/g } $table =~ /^\|([^|]*)/mg;
 	my @lacking = grep { index($help, '--' . s/_name$//r =~ tr/_/-/r . ' ') < 0 } @settings;
 	is_deeply(
-		[ documented('editions/client-reference.md', qr/settings of the extension\S* except ([^.]*)/) =~ /`(\w+)`/g ],
-		\@lacking, 'the reference names the settings that the client lacks');
+		[
+			documented('editions/client-reference.md', qr/settings of the extension\S*\s+except\s([^.]*)/) =~ /`(\w+)`/g
+		],
+		\@lacking,
+		'the reference names the settings that the client lacks');
 }
 ($code, $out) = run('--version');
 like($out, qr/^ruststream \d+\.\d+ \(.*\bsqlite\b/, '--version');

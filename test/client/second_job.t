@@ -53,7 +53,7 @@ on_each_engine
 	my $recipe = documented('editions/client-reference.md', qr/^(CREATE TABLE to_ship .*?END)$/ms);
 	$sql->($server ? "DELIMITER //\n$recipe//" : $recipe);
 	must('attach', $url, 'to_ship', split ' ',
-		documented('editions/client-reference.md', qr/Attach `to_ship` with `(.*?)`/));
+		documented('editions/client-reference.md', qr/Attach\s`to_ship`\swith\s`(.*?)`/));
 	$subscribe->(qw(ship to_ship parcel));
 	$sql->('INSERT INTO orders (id) VALUES (10), (100)');
 	must('work', $url, '--drain');
