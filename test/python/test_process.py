@@ -163,6 +163,31 @@ def test_a_kill_behind_pgbouncer(db, worker, pooler):
     assert db.done() == list(range(1, 61))
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_tasks_that_fill_the_pooler_can_end(db, pooler, work, is_async):
+    """The extension of their leases waits for one of the connections that they hold."""
+    write = "INSERT INTO done SELECT %s FROM pg_advisory_xact_lock_shared(1)"
+
+    def blocking(connection, n):
+        connection.execute(write, [n])
+
+    async def awaiting(connection, n):
+        await connection.execute(write, [n])
+
+    task = pg_ruststream.task(awaiting if is_async else blocking)
+    pg_ruststream.queue("default", lease="2 s")
+    pg_ruststream.apply(pooler)
+    db.execute("SELECT pg_advisory_lock(1)")
+    for n in range(3):
+        task.enqueue(db.connection, n)
+    work(pooler, concurrency=3)
+    db.until("(SELECT count(*) FROM pg_locks WHERE NOT granted) = 3")
+    db.until("(SELECT max(locked_until) FROM ruststream_tasks.task) < now()")
+    db.execute("SELECT pg_advisory_unlock(1)")
+    db.until(EMPTY)
+    assert db.done() == [0, 1, 2]
+
+
 def test_the_library_behind_pgbouncer(db, pooler, work):
     """The pooler does not keep prepared statements, and psycopg prepares the sixth call."""
     gate = threading.Event()

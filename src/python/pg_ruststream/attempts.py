@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -37,6 +37,8 @@ _NO_SUCH_CURSOR = "34000"
 
 # A task may wait for another service in its transaction.  Its own timeout limits that.
 _MAY_IDLE = "SET LOCAL idle_in_transaction_session_timeout = 0"
+
+_EXTENSION_WAIT = 2  # seconds
 
 _current: ContextVar["Attempt"] = ContextVar("the running task")
 
@@ -318,7 +320,10 @@ class Attempt:
         """End the task, or raise TransactionEnded if its transaction is gone."""
         # The attempt is closed, so no further extension can change the lease's token.
         if self.extension:
-            await wait(self.adapter, self.extension)
+            # In a full pooler, the extension waits for our connection, and so the old
+            # token is still valid.  If it is not, the ack fails, and the task is retried.
+            with suppress(TimeoutError):
+                await wait(self.adapter, self.extension, _EXTENSION_WAIT)
         statements = _CLOSE_GUARD, settlement(self.delivery), *self.records
         try:
             await self.adapter.run(self.connection, *statements)

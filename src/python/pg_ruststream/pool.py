@@ -26,12 +26,17 @@ _CLOSED = PGconn.connect_start(b"closed")
 _CLOSED.finish()
 
 
-async def wait(adapter: AsyncAdapter, future: Future[None]) -> None:
-    """Wait for another thread, in the way that suits the adapter's coroutines."""
+async def wait(
+    adapter: AsyncAdapter, future: Future[None], seconds: float | None = None
+) -> None:
+    """Wait for another thread, in the way that suits the adapter's coroutines.
+
+    Raise TimeoutError after so many seconds.
+    """
     if isinstance(adapter, Blocking):
-        future.result()
+        future.result(seconds)
     elif not future.done():
-        await asyncio.shield(asyncio.wrap_future(future))
+        await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(future)), seconds)
 
 
 class Permits:

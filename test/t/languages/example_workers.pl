@@ -43,8 +43,8 @@ my $script = plain_script();
 $node->safe_psql('postgres', 'CREATE ROLE app LOGIN');
 my %install = (extension => 'CREATE EXTENSION ruststream', plain => slurp_file($script));
 
-# A pooler in transaction mode, with three connections to each database.
-my $pooler = start_pooler($node, 3);
+# A pooler in transaction mode, with room for the pools and waits of two workers, and one more connection.
+my $pooler = start_pooler($node, 11);
 
 # Run a command in the worker's directory.  If it fails, show its output and return false.
 sub succeeds
