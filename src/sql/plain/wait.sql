@@ -86,7 +86,8 @@ BEGIN
 		-- A policy's SET would outlast the SET clauses of our functions.
 		PERFORM pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true);
 	EXCEPTION
-		WHEN syntax_error_or_access_rule_violation OR invalid_schema_name THEN
+		-- A function with OUT arguments raises an internal error if it was dropped while it ran.
+		WHEN syntax_error_or_access_rule_violation OR invalid_schema_name OR internal_error THEN
 			due_at := began; -- the trial claim generates the function again, or reports the cause
 	END;
 	IF due_at IS NULL OR due_at > clock_timestamp() THEN
