@@ -1,11 +1,9 @@
 """Child processes, idle transactions, stale connections, and a server that vanishes."""
 
-import ctypes
 import multiprocessing
 import select
 import signal
 import socket
-import struct
 import threading
 from contextlib import suppress
 
@@ -20,7 +18,7 @@ pytestmark = [
     pytest.mark.parametrize("edition", ["extension"], indirect=True),
 ]
 
-SO_ATTACH_FILTER = 26
+IP_MINTTL = 21  # Linux drops packets with a lower time to live.
 
 
 def test_a_task_can_terminate_its_child_processes(db, url):
@@ -117,13 +115,11 @@ class Relay(threading.Thread):
 
     def vanish(self):
         """Let the kernel drop each packet of the open connections, also keepalives."""
-        return_zero = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
-        program = struct.pack("HP", 1, ctypes.addressof(return_zero))
         for each in self.peers:
             if each.family == socket.AF_UNIX:
                 each.close()
             else:
-                each.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
+                each.setsockopt(socket.IPPROTO_IP, IP_MINTTL, 255)
                 self.silent.append(each)
         self.peers = {}
         self.must_vanish = False

@@ -589,7 +589,9 @@ run_as(
 		'crowded', handler => q{IF task <> '0' THEN PERFORM pg_sleep(0.01) WHERE task::int <= 30; RAISE 'no'; END IF;}),
 	'TRUNCATE crowded',
 	'ALTER TABLE crowded DROP retry_after',
-	q{SELECT ruststream.attach_queue('crowded', 'id', payload_column => 'payload', attempt_column => 'attempt', delete_finished => true)},
+	'CREATE INDEX ON crowded (id) WHERE processed_at IS NULL',
+	q{SELECT ruststream.attach_queue('crowded', 'id', payload_column => 'payload', attempt_column => 'attempt',
+		processed_at_column => 'processed_at', outcome_column => 'outcome', retention => '0')},
 	q{SELECT ruststream.alter_subscription('crowded', retry_delay => '1 ms')},
 	"INSERT INTO crowded (payload) SELECT to_jsonb(i % ($failing + 1)) FROM generate_series(1, $failing + 1) AS i");
 is( run_as(
