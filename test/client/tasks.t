@@ -77,8 +77,9 @@ sub takes
 {
 	my ($ms) = @_;
 	return "DO SLEEP(($ms) / 1000);" if $server;
-	return
-	  "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ($ms) * 5000) SELECT count(*) FROM n;";
+	# SQLite reads the clock again for each result row, unless the call has only constant arguments.
+	return "WITH RECURSIVE spin (until, zero) AS (SELECT julianday('now') + ($ms) / 864e5, '0 seconds'
+		UNION ALL SELECT until, zero FROM spin WHERE julianday('now', zero) < until) SELECT until FROM spin;";
 }
 
 sub outcomes
@@ -266,6 +267,12 @@ sub race
 			map { sprintf "(%d, %d, '%s')", $_, $longest * rand()**2, (qw(ack ack ack snooze retry_after))[ rand 5 ] }
 			  @ids);
 		$seen{ $is_cancelled{$_} = cancel($_) }++ for @ids;
+
+		# Let one task complete first.  Otherwise slow workers would fall behind, and cancel would always win.
+		my $id = ++$last;
+		ask("INSERT INTO jobs (id, headers, payload) VALUES ($id, 0, 'ack')");
+		eventually { ask("SELECT COUNT(*) FROM effect WHERE id = $id") };
+		$seen{ $is_cancelled{$id} = cancel($id) }++;
 		my $lost = steps($worker, 'LEASE LOST');
 		($seen{true} // 0) >= 10 && ($seen{false} // 0) >= 10 && ($form eq 'row_lock' || $lost >= 5);
 	};
