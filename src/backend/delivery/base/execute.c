@@ -249,22 +249,9 @@ execute_plan(const RsQueue *queue, SPIPlanPtr plan, Datum *value, const char *nu
 	return 0;
 }
 
-/* Execute a prepared SELECT for a receiver, and return SPI's result code. */
-static int
-send_rows(SPIPlanPtr plan, const Datum *value, const char *nulls, DestReceiver *receiver)
-{
-	SPIExecuteOptions options = {.params = makeParamList(SPI_getargcount(plan)), .dest = receiver};
-
-	for (int i = 0; i < options.params->numParams; i++)
-		options.params->params[i] = (ParamExternData){
-			.value = value[i], .isnull = nulls[i] == 'n', .ptype = SPI_getargtypeid(plan, i)};
-	return SPI_execute_plan_extended(plan, &options);
-}
-
-/* Execute one statement.  If receiver is NULL, leave its rows in SPI_tuptable. */
+/* Execute one statement, and leave its rows in SPI_tuptable. */
 static void
-run(RsPlans *plans, rs_operation operation, int index, const RsValues *values,
-	DestReceiver *receiver)
+run(RsPlans *plans, rs_operation operation, int index, const RsValues *values)
 {
 	MemoryContext save_context = CurrentMemoryContext;
 	const RsOwnStatement *outer = rs_own_statement;
@@ -289,10 +276,7 @@ run(RsPlans *plans, rs_operation operation, int index, const RsValues *values,
 			prepare(plans, operation, index);
 		list_values(plan, values, value, nulls);
 		rs_own_statement = &plan->own;
-		if (receiver != NULL)
-			rc = send_rows(plan->plan, value, nulls, receiver);
-		else
-			rc = execute_plan(plans->queue, plan->plan, value, nulls, values->ignores_own_writes);
+		rc = execute_plan(plans->queue, plan->plan, value, nulls, values->ignores_own_writes);
 		if (rc < 0)
 			elog(ERROR, "could not execute \"%s\": %s", plan->own.text, SPI_result_code_string(rc));
 	}
@@ -314,7 +298,7 @@ run_as_extension_owner(RsPlans *plans, rs_operation operation, int index, const 
 
 	rs_become(rs_objects()->owner, &caller);
 	rs_ignore_search_path();
-	run(plans, operation, index, values, NULL);
+	run(plans, operation, index, values);
 	rs_become_again(&caller);
 }
 
@@ -374,7 +358,7 @@ run_all(RsPlans *plans, rs_operation operation, const RsValues *values)
 		if (plans->queue->schedule != 0)
 			run_as_extension_owner(plans, operation, i, values);
 		else
-			run(plans, operation, i, values, NULL);
+			run(plans, operation, i, values);
 		processed = (int64) SPI_processed;
 		if (plans->queue->id_may_repeat)
 			rs_check_ids_differ(plans->queue, processed,
@@ -415,11 +399,4 @@ rs_refuse_duplicate_id(RsPlans *plans, Datum id, bool before_own_writes)
 	values.ignores_own_writes = before_own_writes;
 	/* run_all raises the error if the statement finds more than one row. */
 	(void) rs_execute(plans, RS_OP_VISIBLE, &values);
-}
-
-void
-rs_query_into(RsPlans *plans, rs_operation operation, const RsValues *values,
-			  DestReceiver *receiver)
-{
-	run(plans, operation, 0, values, receiver);
 }

@@ -59,13 +59,6 @@ extern void rs_check_ids_differ(const RsQueue *queue, int64 rows, int64 expected
 /* Raise 23505 if two rows have this id, or had it before the writes of this transaction. */
 extern void rs_refuse_duplicate_id(RsPlans *plans, Datum id, bool before_own_writes);
 
-/*
- * Execute an operation that consists of one SELECT, and pass each row to the receiver.  Use this
- * instead of a cursor, which a user's code could move or close, even while it is being planned.
- */
-extern void rs_query_into(RsPlans *plans, rs_operation operation, const RsValues *values,
-						  DestReceiver *receiver);
-
 /* ---------------------------------------------------------------- planner.c */
 
 /* Install the planner hook, which keeps our statements from scanning or sorting a whole queue. */
