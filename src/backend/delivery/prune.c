@@ -19,6 +19,7 @@
 #include "backend/catalog/citus_commit.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
+#include "backend/text_form.h"
 #include "backend/view_methods.h"
 
 #include "access/table.h"
@@ -225,8 +226,7 @@ prune_table(Step *step, const RsQueue *table)
 	Relation relation = table_open(table->relid, NoLock);
 	int nest_level = NewGUCNestLevel();
 
-	(void) set_config_option("lock_timeout", LOCK_TIMEOUT_SETTING, PGC_USERSET, PGC_S_SESSION,
-							 GUC_ACTION_SAVE, true, 0, false);
+	rs_use_setting("lock_timeout", LOCK_TIMEOUT_SETTING);
 	step->plans = rs_plans_create(table, CurrentMemoryContext);
 	PG_TRY();
 	{

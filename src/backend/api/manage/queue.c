@@ -16,6 +16,7 @@
 #include "backend/catalog/nodes.h"
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
+#include "backend/text_form.h"
 #include "backend/view_methods.h"
 
 #include "access/htup_details.h"
@@ -627,8 +628,7 @@ create_history_indexes(Oid relid, const RsRow *row)
 	if (fetch_search_path(false) != NIL)
 		path = psprintf("pg_catalog, %s", namespace_search_path);
 	nest_level = NewGUCNestLevel();
-	(void) set_config_option("search_path", path, PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SAVE, true,
-							 0, false);
+	rs_use_setting("search_path", path);
 	/* Citus sends the whole text of a command to its nodes, so execute each one separately. */
 	deconstruct_array(DatumGetArrayTypeP(commands.value), TEXTOID, -1, false, TYPALIGN_INT, &texts,
 					  NULL, &count);
