@@ -449,8 +449,7 @@ extend(const RsEngine *engine, Datum id, TimestampTz token, TimestampTz until)
 	return rs_execute(engine->plans, RS_OP_EXTEND, &values) == 1;
 }
 
-/* Lock a leased row, and read it as its claim returned it.  Returns false if it is locked or lost.
- */
+/* Lock a leased row, and read it like a claim.  Return false if it is locked or lost. */
 static bool
 read_leased(RsDelivery *delivery, Datum id, TimestampTz token)
 {
@@ -474,7 +473,7 @@ read_leased(RsDelivery *delivery, Datum id, TimestampTz token)
 	return true;
 }
 
-/* Do the same, but wait if another session has locked the row. */
+/* Call read_leased, but wait if another session has locked the row. */
 static bool
 await_leased(RsDelivery *delivery, Datum id, TimestampTz token)
 {
@@ -644,8 +643,7 @@ rs_sql_ack_many(PG_FUNCTION_ARGS)
 	}
 	end(&call);
 	rs_fire_deferred_constraints(); /* as in settle */
-	/* A claim that follows in this transaction takes our acks for other work, and does not prune.
-	 */
+	/* Prune here, because a claim does not prune in a transaction that has written acks. */
 	if (!has_written && rs_prune_due_at(engine) <= rs_steady_now())
 		rs_claim_prune(name);
 	defer_constraints();
@@ -714,7 +712,7 @@ has_due_row(RsEngine *engine, Relation queue, RsRemainingRows *remaining)
 }
 
 void
-rs_claim_look(RsAwaited *awaited)
+rs_claim_poll(RsAwaited *awaited)
 {
 	const char *name = awaited->name;
 	const RsRow *row = find_subscription(name, rs_subscription_id(name, /* missing_ok */ false));
@@ -725,7 +723,7 @@ rs_claim_look(RsAwaited *awaited)
 	RsEngine *engine;
 
 	PreventCommandIfReadOnly("ruststream.wait()");
-	*awaited = (RsAwaited){.name = name, .next_look = now + USECS_PER_SEC};
+	*awaited = (RsAwaited){.name = name, .next_poll = now + USECS_PER_SEC};
 	rs_listen(queue);
 	/* Read the row again, because a resume may have committed before we listened. */
 	if (DatumGetBool(rs_row_get(row, RS_SUBSCRIPTION_PAUSED)) && is_paused(name))
@@ -734,14 +732,14 @@ rs_claim_look(RsAwaited *awaited)
 	if (OidIsValid(rs_try_lock_table(queue, RowExclusiveLock)))
 	{
 		rs_stats_served(DatumGetInt32(rs_row_get(row, RS_SUBSCRIPTION_ID)));
-		awaited->next_look = now + WHILE_LOCKED;
+		awaited->next_poll = now + WHILE_LOCKED;
 		return;
 	}
 	PushActiveSnapshot(GetTransactionSnapshot());
 	engine = begin(name, /* settles */ false, &call);
 	awaited->is_due = has_due_row(engine, call.queue, &remaining);
 	awaited->must_prune = rs_prune_due_at(engine) <= now;
-	awaited->next_look = Min(rs_next_poll(engine, &remaining), now + MAX_SLEEP);
+	awaited->next_poll = Min(rs_next_poll(engine, &remaining), now + MAX_SLEEP);
 	end(&call);
 	PopActiveSnapshot();
 }

@@ -101,20 +101,20 @@ extern void rs_claimed_ack_sets(RsEngine *engine, RsLeasedRow *rows, int count);
 
 /* ----------------------------------------------------------------- claim.c */
 
-/* A subscription for which ruststream.wait waits, and the result of the last look at it. */
+/* A subscription for which ruststream.wait waits, and the result of its last poll. */
 typedef struct RsAwaited
 {
 	const char *name;
 	bool is_due;
 	bool must_prune;
-	TimestampTz next_look; /* unless a publisher comes first */
+	TimestampTz next_poll; /* unless a publisher comes first */
 } RsAwaited;
 
 /*
  * Listen to the subscription's queue, and look for a due row.  That may claim the row, so the
  * caller must roll back.  Errors: those of claim.
  */
-extern void rs_claim_look(RsAwaited *awaited);
+extern void rs_claim_poll(RsAwaited *awaited);
 
 /* Delete expired rows in the current transaction, as the owner, if that is due. */
 extern void rs_claim_prune(const char *name);

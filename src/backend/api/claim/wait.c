@@ -3,8 +3,8 @@
  * wait.c
  *	  CALL ruststream.wait(..): let a session sleep until a row may be due.
  *
- * Each pass looks at all subscriptions of the call, because a publisher announces only its table,
- * and not the groups of its rows.  A look usually reads only the claim index (index_probe.c).
+ * Each pass polls all subscriptions of the call, because a publisher announces only its table,
+ * and not the groups of its rows.  A poll usually reads only the claim index (index_probe.c).
  * Between two passes, the session holds no snapshot and no lock on a table.
  *
  *-------------------------------------------------------------------------
@@ -35,7 +35,7 @@ typedef struct Wait
 
 typedef enum Step
 {
-	STEP_LOOK,
+	STEP_POLL,
 	STEP_PRUNE
 } Step;
 
@@ -70,7 +70,7 @@ take_step(const Wait *wait, RsAwaited *awaited, Step step)
 		if (step == STEP_PRUNE)
 			rs_claim_prune(awaited->name);
 		else
-			rs_claim_look(awaited);
+			rs_claim_poll(awaited);
 	}
 	PG_CATCH();
 	{
@@ -93,14 +93,14 @@ take_step(const Wait *wait, RsAwaited *awaited, Step step)
 }
 
 static void
-look_at_all(const Wait *wait)
+poll_all(const Wait *wait)
 {
 	rs_listen_reset();
 	rs_set_isolation(RS_ISOLATION_READ_COMMITTED);
 	for (int i = 0; i < wait->count; i++)
 	{
 		CHECK_FOR_INTERRUPTS();
-		take_step(wait, &wait->awaited[i], STEP_LOOK);
+		take_step(wait, &wait->awaited[i], STEP_POLL);
 	}
 	/* After a trial claim, a commit would wait for the disk. */
 	if (TransactionIdIsValid(GetTopTransactionIdIfAny()))
@@ -136,12 +136,12 @@ wait_for_rows(const Wait *wait)
 		TimestampTz until = wait->deadline;
 		bool is_due = false;
 
-		look_at_all(wait);
+		poll_all(wait);
 		prune_all(wait);
 		for (int i = 0; i < wait->count; i++)
 		{
 			is_due |= wait->awaited[i].is_due;
-			until = Min(until, wait->awaited[i].next_look);
+			until = Min(until, wait->awaited[i].next_poll);
 		}
 		if (is_due || rs_steady_now() >= wait->deadline)
 			break;

@@ -254,7 +254,7 @@ end_row_within(Cancel *cancel, int msec)
 	CHECK_FOR_INTERRUPTS();
 }
 
-/* Do that in a subtransaction.  Return false if the timeout has passed. */
+/* Call end_row_within in a subtransaction.  Return false if the timeout has passed. */
 static bool
 try_to_end_row(Cancel *cancel, int msec)
 {
