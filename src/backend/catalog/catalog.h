@@ -277,6 +277,34 @@ extern void rs_refuse_internal_table(Oid relid);
  */
 extern bool rs_queue_has_same_columns(const RsQueue *queue);
 
+/*
+ * Fill in a queue from its row and the current definition of its table.  Check everything that
+ * deliveries rely on.
+ *
+ * Takes an AccessShareLock on the table until the end of the transaction.  The strings are in the
+ * current context.
+ */
+extern void rs_queue_bind(const RsRow *row, RsQueue *queue);
+
+/* Return the row of a queue.  Raises 42704 if the table is not a queue. */
+extern RsRow *rs_queue_row_of(Oid relid);
+
+/* --------------------------------------------------------------- indexes.c */
+
+/* What an index of all rows does for the id. */
+typedef enum RsIdIndex
+{
+	RS_ID_IS_UNIQUE, /* it is the only column of an index that is always unique */
+	RS_ID_IS_IN_KEY, /* it is one of the columns of such an index */
+	RS_ID_IS_FIRST   /* it is the first column of any index */
+} RsIdIndex;
+
+/* Return true if a table has such an index for the column "id". */
+extern bool rs_has_id_index(Relation relation, RsIdIndex which, AttrNumber id);
+
+/* Return true if a queue with partition keys has the optional index of its delayed rows. */
+extern bool rs_has_delay_index(Relation relation, const RsQueue *queue);
+
 typedef struct RsMissingIndex
 {
 	const char *statement; /* CREATE INDEX */
@@ -298,18 +326,6 @@ extern Oid rs_queue_claim_index(const RsQueue *queue);
 
 /* Return the index of exactly the dead rows of a queue, partition or shard, or InvalidOid. */
 extern Oid rs_dead_index(Relation relation, const rs_table *table);
-
-/*
- * Fill in a queue from its row and the current definition of its table.  Check everything that
- * deliveries rely on.
- *
- * Takes an AccessShareLock on the table until the end of the transaction.  The strings are in the
- * current context.
- */
-extern void rs_queue_bind(const RsRow *row, RsQueue *queue);
-
-/* Return the row of a queue.  Raises 42704 if the table is not a queue. */
-extern RsRow *rs_queue_row_of(Oid relid);
 
 /* ---------------------------------------------------------------- leaves.c */
 

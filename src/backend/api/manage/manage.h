@@ -23,6 +23,21 @@
  */
 extern void rs_lock_in_tries(Oid relid, LOCKMODE mode);
 
+/* queue.c: raise 22004 if an argument is NULL. */
+extern void rs_require_argument(FunctionCallInfo fcinfo, int argument, const char *name);
+
+/* Raise an error unless the table exists, is not ours, and belongs to the current user. */
+extern void rs_require_table_owner(Oid relid);
+
+/* Return a description as a value of the type ruststream_internal.queue. */
+extern NullableDatum rs_queue_record(const RsRow *row);
+
+/*
+ * Check the description in row, and attach its table.  If that is a queue already, replace its
+ * description.  A call that changes nothing takes no lock that blocks writers.
+ */
+extern void rs_attach(RsRow *row);
+
 /* Do the work of ruststream.subscribe.  handler may be NULL.  options is a JSON object. */
 extern void rs_subscribe(const char *name, Oid queue, const char *handler, NullableDatum options);
 
