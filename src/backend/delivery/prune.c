@@ -19,6 +19,7 @@
 #include "backend/catalog/citus_commit.h"
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
+#include "backend/subtransaction.h"
 #include "backend/text_form.h"
 #include "backend/view_methods.h"
 
@@ -127,10 +128,11 @@ lock_table(const Step *step)
 	return queue;
 }
 
-/* Delete some of the rows that were found, and return their number. */
-static int
-delete_rows(Step *step)
+/* Delete some of the rows that were found, and return true if any was deleted. */
+static bool
+delete_rows(void *arg)
 {
+	Step *step = arg;
 	const RsIdType *type = &step->engine->id_type;
 	int64 deleted;
 
@@ -141,18 +143,20 @@ delete_rows(Step *step)
 	rs_fire_deferred_constraints();
 	deleted = rs_execute(step->plans, RS_OP_PRUNE, &step->values);
 	rs_fire_deferred_constraints();
-	return (int) deleted;
+	step->result.deleted += (int) deleted;
+	return deleted > 0;
 }
 
 /* Lock rows and delete them.  With two subtransactions for that, each would get a multixact. */
-static int
-find_and_delete(Step *step)
+static bool
+find_and_delete(void *arg)
 {
+	Step *step = arg;
 	NullableDatum queue = {ObjectIdGetDatum(step->engine->subscription->queue.relid)};
 	int count = (int) rs_query(step->plans, RS_OP_FIND_EXPIRED, &step->values);
 
 	if (count == 0)
-		return 0;
+		return false;
 	Assert(count <= RS_PRUNE_ROWS);
 	for (int i = 0; i < count; i++)
 		step->ids[i] = rs_fetch_required(i, 1, step->engine->id_type.oid);
@@ -166,37 +170,16 @@ find_and_delete(Step *step)
 
 /* Call a function that deletes rows, in a subtransaction.  Return false if it has failed. */
 static bool
-try_to_delete(Step *step, int (*function)(Step *step))
+try_to_delete(Step *step, bool (*function)(void *step))
 {
-	MemoryContext context = CurrentMemoryContext;
-	ResourceOwner owner = CurrentResourceOwner;
-	volatile int deleted = 0;
-	volatile bool has_failed = false;
+	ErrorData *error = rs_in_subtransaction(function, step);
 
-	BeginInternalSubTransaction(NULL);
-	MemoryContextSwitchTo(context);
-	PG_TRY();
-	{
-		deleted = function(step);
-	}
-	PG_CATCH();
-	{
-		MemoryContextSwitchTo(context);
-		step->error = CopyErrorData();
-		FlushErrorState();
-		has_failed = true;
-	}
-	PG_END_TRY();
-	if (deleted > 0)
-		ReleaseCurrentSubTransaction();
-	else
-		RollbackAndReleaseCurrentSubTransaction();
-	MemoryContextSwitchTo(context);
-	CurrentResourceOwner = owner;
-	if (has_failed && rs_is_session_cancel(step->error))
-		ReThrowError(step->error);
-	step->result.deleted += deleted;
-	return !has_failed;
+	if (error == NULL)
+		return true;
+	if (rs_is_session_cancel(error))
+		ReThrowError(error);
+	step->error = error;
+	return false;
 }
 
 /* Delete the found rows one by one.  Return false if the pass should leave this table. */

@@ -15,6 +15,7 @@
 #include "backend/catalog/catalog.h"
 #include "backend/compat.h"
 #include "backend/shmem/shared.h"
+#include "backend/subtransaction.h"
 
 #include "access/xact.h"
 #include "funcapi.h"
@@ -33,12 +34,6 @@ typedef struct Wait
 	bool raises; /* otherwise an error makes its subscription due */
 } Wait;
 
-typedef enum Step
-{
-	STEP_POLL,
-	STEP_PRUNE
-} Step;
-
 /* Check the call, and return the end of its timeout. */
 static TimestampTz
 check_call(FunctionCallInfo fcinfo, const char *first_argument)
@@ -56,35 +51,30 @@ check_call(FunctionCallInfo fcinfo, const char *first_argument)
 		   rs_interval_microseconds(PG_GETARG_INTERVAL_P(1), "timeout", 0, RS_MAX_INTERVAL);
 }
 
-/* Take a step in a subtransaction.  Only pruning keeps its writes and locks. */
-static void
-take_step(const Wait *wait, RsAwaited *awaited, Step step)
+/* Poll a subscription.  The rollback frees the locks and the memory of a trial claim. */
+static bool
+poll_step(void *awaited)
 {
-	MemoryContext context = CurrentMemoryContext;
-	ResourceOwner owner = CurrentResourceOwner;
-	ErrorData *volatile error = NULL;
+	MemoryContextSwitchTo(CurTransactionContext);
+	rs_claim_poll(awaited);
+	return false;
+}
 
-	BeginInternalSubTransaction(NULL);
-	PG_TRY();
-	{
-		if (step == STEP_PRUNE)
-			rs_claim_prune(awaited->name);
-		else
-			rs_claim_poll(awaited);
-	}
-	PG_CATCH();
-	{
-		MemoryContextSwitchTo(context);
-		error = CopyErrorData();
-		FlushErrorState();
-	}
-	PG_END_TRY();
-	if (step == STEP_PRUNE && error == NULL)
-		ReleaseCurrentSubTransaction();
-	else
-		RollbackAndReleaseCurrentSubTransaction();
-	MemoryContextSwitchTo(context);
-	CurrentResourceOwner = owner;
+/* Prune a subscription's queue, and keep the writes. */
+static bool
+prune_step(void *awaited)
+{
+	MemoryContextSwitchTo(CurTransactionContext);
+	rs_claim_prune(((RsAwaited *) awaited)->name);
+	return true;
+}
+
+/* Take one of these steps in a subtransaction. */
+static void
+take_step(const Wait *wait, RsAwaited *awaited, bool (*step)(void *awaited))
+{
+	ErrorData *error = rs_in_subtransaction(step, awaited);
+
 	if (error == NULL)
 		return;
 	if (wait->raises || rs_is_session_cancel(error))
@@ -100,7 +90,7 @@ poll_all(const Wait *wait)
 	for (int i = 0; i < wait->count; i++)
 	{
 		CHECK_FOR_INTERRUPTS();
-		take_step(wait, &wait->awaited[i], STEP_POLL);
+		take_step(wait, &wait->awaited[i], poll_step);
 	}
 	/* After a trial claim, a commit would wait for the disk. */
 	if (TransactionIdIsValid(GetTopTransactionIdIfAny()))
@@ -118,7 +108,7 @@ prune_all(const Wait *wait)
 		if (!wait->awaited[i].must_prune)
 			continue;
 		rs_set_isolation(RS_ISOLATION_READ_COMMITTED);
-		take_step(wait, &wait->awaited[i], STEP_PRUNE);
+		take_step(wait, &wait->awaited[i], prune_step);
 		SPI_commit();
 	}
 }

@@ -22,6 +22,7 @@
 #include "backend/delivery/delivery.h"
 #include "backend/shmem/shared.h"
 #include "backend/shmem/shmem.h"
+#include "backend/subtransaction.h"
 #include "backend/text_form.h"
 
 #include "access/xact.h"
@@ -59,6 +60,7 @@ typedef struct Cancel
 	Oid role;            /* executes the statements */
 	Oid types[ARGUMENT_COUNT];
 	Datum values[ARGUMENT_COUNT];
+	int timeout; /* of the next wait for the row's lock, in milliseconds */
 	bool is_ended;
 } Cancel;
 
@@ -236,57 +238,43 @@ set_timeout_of_nodes(int msec)
 		elog(ERROR, "could not set lock_timeout");
 }
 
-/* Call end_row with another lock_timeout. */
-static void
-end_row_within(Cancel *cancel, int msec)
+/* Call end_row with cancel->timeout as lock_timeout.  Return true for rs_in_subtransaction. */
+static bool
+end_row_in_time(void *arg)
 {
+	Cancel *cancel = arg;
 	int callers_timeout = LockTimeout;
 	int nest_level = NewGUCNestLevel();
 
-	rs_use_setting("lock_timeout", psprintf("%d", msec));
+	/* Let a rollback free the memory of this try. */
+	MemoryContextSwitchTo(CurTransactionContext);
+	rs_use_setting("lock_timeout", psprintf("%d", cancel->timeout));
 	if (cancel->queue.is_distributed)
-		set_timeout_of_nodes(msec);
+		set_timeout_of_nodes(cancel->timeout);
 	end_row(cancel);
 	if (cancel->queue.is_distributed)
 		set_timeout_of_nodes(callers_timeout);
 	AtEOXact_GUC(false, nest_level);
 	/* A timeout that came together with the lock must not reach the caller. */
 	CHECK_FOR_INTERRUPTS();
+	return true;
 }
 
-/* Call end_row_within in a subtransaction.  Return false if the timeout has passed. */
-static bool
+/* Call end_row in a subtransaction.  Return NULL, or the error if the timeout has passed. */
+static ErrorData *
 try_to_end_row(Cancel *cancel, int msec)
 {
-	MemoryContext context = CurrentMemoryContext;
-	ResourceOwner owner = CurrentResourceOwner;
 	TimestampTz deadline = TimestampTzPlusMilliseconds(GetCurrentTimestamp(), msec);
-	ErrorData *volatile error = NULL;
+	ErrorData *error;
 
-	BeginInternalSubTransaction(NULL);
-	PG_TRY();
-	{
-		end_row_within(cancel, msec);
-		ReleaseCurrentSubTransaction();
-	}
-	PG_CATCH();
-	{
-		MemoryContextSwitchTo(context);
-		error = CopyErrorData();
-		FlushErrorState();
-		RollbackAndReleaseCurrentSubTransaction();
-	}
-	PG_END_TRY();
-	MemoryContextSwitchTo(context);
-	CurrentResourceOwner = owner;
-
+	cancel->timeout = msec;
+	error = rs_in_subtransaction(end_row_in_time, cancel);
 	if (error == NULL)
-		return true;
+		return NULL;
 	/* Before the deadline, that error comes from a trigger, and would come again. */
 	if (error->sqlerrcode != ERRCODE_LOCK_NOT_AVAILABLE || GetCurrentTimestamp() < deadline)
 		ReThrowError(error);
-	FreeErrorData(error);
-	return false;
+	return error;
 }
 
 /*
@@ -299,16 +287,17 @@ end_row_with_interrupts(Cancel *cancel)
 	int64 longest = Min(2 * (int64) DeadlockTimeout + FIRST_WAIT_MSEC, INT_MAX);
 	int64 remaining = LockTimeout > 0 ? LockTimeout : PG_INT64_MAX;
 	int64 msec = FIRST_WAIT_MSEC;
+	ErrorData *timeout;
 
-	while (msec < remaining)
+	while ((timeout = try_to_end_row(cancel, (int) Min(msec, remaining))) != NULL)
 	{
-		if (try_to_end_row(cancel, (int) msec))
-			return;
+		if (msec >= remaining)
+			ReThrowError(timeout);
+		FreeErrorData(timeout);
 		(void) interrupt_handler(cancel);
 		remaining -= msec;
 		msec = Min(2 * msec, longest);
 	}
-	end_row_within(cancel, (int) remaining);
 }
 
 /* End the task.  Return false if it is missing, or has ended in another way than as dead. */

@@ -19,6 +19,7 @@
 #include "backend/catalog/own_statement.h"
 #include "backend/compat.h"
 #include "backend/deadlock.h"
+#include "backend/subtransaction.h"
 
 #include "access/xact.h"
 #include "catalog/namespace.h"
@@ -49,6 +50,7 @@ typedef struct Analysis
 	int32 subscription; /* 0: it is for explain, whose arguments are the next two */
 	Oid view;
 	NullableDatum given_key;
+	int patience; /* its lock_timeout, in milliseconds */
 
 	List *key;
 	List *costs;              /* of RsCost */
@@ -111,14 +113,12 @@ enter_preview(Oid view, NullableDatum key)
 
 /* Return the derived table with its costs.  The caller must roll back its subtransaction. */
 static const RsDerived *
-find_costs(const Cache *cache, const Analysis *analysis)
+find_costs(const Analysis *analysis)
 {
-	/* Give up before the check for deadlocks can abort a migration that waits for us. */
-	int patience = cache->has_timed_out ? 1 : Max(rs_usual_deadlock_timeout() / 2, 1);
 	RsDerived *derived;
 
 	XactReadOnly = true;
-	rs_use_setting("lock_timeout", psprintf("%d", patience));
+	rs_use_setting("lock_timeout", psprintf("%d", analysis->patience));
 	if (analysis->subscription != 0)
 		derived = enter_stored(analysis->subscription);
 	else
@@ -149,36 +149,31 @@ copy_costs(const List *costs)
 	return copies;
 }
 
+/* Set the key and the costs of an analysis.  Return false, so that a rollback frees all else. */
+static bool
+fill_in(void *arg)
+{
+	Analysis *analysis = arg;
+	MemoryContext context = MemoryContextSwitchTo(CurTransactionContext);
+	const RsDerived *derived = find_costs(analysis);
+
+	MemoryContextSwitchTo(context);
+	analysis->key = rs_copy_node(derived->definition.key);
+	analysis->costs = copy_costs(derived->costs);
+	return false;
+}
+
 /* Answer a request.  Raise an error only if the query or its transaction must end. */
 static Analysis *
 analyze(Cache *cache, const Analysis *request)
 {
-	MemoryContext context = CurrentMemoryContext;
-	ResourceOwner owner = CurrentResourceOwner;
 	Analysis *analysis = palloc0(sizeof(Analysis));
-	ErrorData *volatile error = NULL;
+	ErrorData *error;
 
 	*analysis = *request;
-	BeginInternalSubTransaction(NULL);
-	MemoryContextSwitchTo(CurTransactionContext);
-	PG_TRY();
-	{
-		const RsDerived *derived = find_costs(cache, request);
-
-		MemoryContextSwitchTo(context);
-		analysis->key = rs_copy_node(derived->definition.key);
-		analysis->costs = copy_costs(derived->costs);
-	}
-	PG_CATCH();
-	{
-		MemoryContextSwitchTo(context);
-		error = CopyErrorData();
-		FlushErrorState();
-	}
-	PG_END_TRY();
-	RollbackAndReleaseCurrentSubTransaction();
-	MemoryContextSwitchTo(context);
-	CurrentResourceOwner = owner;
+	/* Give up before the check for deadlocks can abort a migration that waits for us. */
+	analysis->patience = cache->has_timed_out ? 1 : Max(rs_usual_deadlock_timeout() / 2, 1);
+	error = rs_in_subtransaction(fill_in, analysis);
 	if (error == NULL)
 		return analysis;
 	if (ERRCODE_TO_CATEGORY(error->sqlerrcode) == ERRCODE_OPERATOR_INTERVENTION)

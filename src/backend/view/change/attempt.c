@@ -12,6 +12,7 @@
 #include "postgres.h"
 
 #include "backend/view/change/run.h"
+#include "backend/subtransaction.h"
 
 #include "utils/builtins.h"
 #include "utils/inval.h"
@@ -32,31 +33,28 @@ is_fatal(const RsRun *run, const ErrorData *error)
 	return error->sqlerrcode == ERRCODE_QUERY_CANCELED;
 }
 
+/* The arguments of rs_attempt. */
+typedef struct Attempt
+{
+	RsRun *run;
+	void (*work)(RsRun *run, void *arg);
+	void *arg;
+} Attempt;
+
+static bool
+call_work(void *arg)
+{
+	const Attempt *attempt = arg;
+
+	attempt->work(attempt->run, attempt->arg);
+	return true;
+}
+
 ErrorData *
 rs_attempt(RsRun *run, void (*work)(RsRun *run, void *arg), void *arg)
 {
-	MemoryContext context = CurrentMemoryContext;
-	ResourceOwner owner = CurrentResourceOwner;
-	ErrorData *volatile error = NULL;
+	ErrorData *error = rs_in_subtransaction(call_work, &(Attempt){run, work, arg});
 
-	BeginInternalSubTransaction(NULL);
-	/* The results of the work belong in the caller's context, not in the subtransaction's. */
-	MemoryContextSwitchTo(context);
-	PG_TRY();
-	{
-		work(run, arg);
-		ReleaseCurrentSubTransaction();
-	}
-	PG_CATCH();
-	{
-		MemoryContextSwitchTo(context);
-		error = CopyErrorData();
-		FlushErrorState();
-		RollbackAndReleaseCurrentSubTransaction();
-	}
-	PG_END_TRY();
-	MemoryContextSwitchTo(context);
-	CurrentResourceOwner = owner;
 	if (error != NULL && is_fatal(run, error))
 		ReThrowError(error);
 	return error;
