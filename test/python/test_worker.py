@@ -126,6 +126,25 @@ def test_each_failure_is_logged_with_name_and_id(db, work, caplog):
 
 
 @pytest.mark.long
+def test_the_log_names_each_dead_task_once(db, work, caplog):
+    def fail(kind):
+        raise getattr(pg_ruststream, kind, ValueError)()
+
+    pg_ruststream.queue(retry_delay="1 ms")
+    pg_ruststream.queue("lossy", on_error="discard")
+    choices = dict(max_attempts=2), dict(max_attempts=3), dict(queue="lossy")
+    failing = [pg_ruststream.task(name=str(each), **each)(fail) for each in choices]
+    work()
+    for task in failing:
+        task.enqueue_many(db.connection, [("error",), ("Discard",), ("DeadLetter",)])
+    failing[0].enqueue(db.connection, "Retry")
+    db.until(EMPTY)
+    db.until(lambda: caplog.text.count("is dead") >= 6)
+    logged = re.findall(r"task (\d+) .* is dead", caplog.text)
+    assert sorted(map(int, logged)) == db.tasks("id", "outcome = 'dead'")
+
+
+@pytest.mark.long
 def test_row_locks(db, work, caplog):
     db.execute(
         "SELECT ruststream.create_queue('q');"

@@ -78,6 +78,7 @@ class Subscription:
     lease_column: str | None
     max_attempts: int | None
     has_dead_letters: bool
+    on_error: str | None
     slot: float | None  # rate_period / rate_limit, in seconds
     table: str  # quoted
     id_column: str
@@ -141,7 +142,7 @@ _DESCRIBE = """
     SELECT CASE WHEN q.locked_until_column IS NOT NULL
             THEN extract(epoch FROM s.lease)::float8 END,
         q.locked_until_column, s.max_attempts,
-        coalesce(s.dead_letter, q.outcome_column) IS NOT NULL,
+        coalesce(s.dead_letter, q.outcome_column) IS NOT NULL, s.on_error::text,
         extract(epoch FROM s.rate_period)::float8 / s.rate_limit,
         s.queue::text, q.id_column,
         CASE WHEN current_setting('server_encoding') IN ('UTF8', 'SQL_ASCII', client)
@@ -258,6 +259,9 @@ async def fail(
             records = results.fail(delivery, type(error), detail[-8000:], has_ended)
             if records and not isinstance(error, Snooze):
                 await adapter.run(connection, *records)
+        action = subscription.on_error if outcome[0] == "failed" else outcome[0]
+        if has_ended and action != "discard":
+            log.error("%s is dead: fix the cause, and redrive it", label(delivery))
         return has_ended
 
     try:
