@@ -68,6 +68,44 @@ def test_bad_input_spares_the_transaction(db, insert):
 
 
 @pytest.mark.long
+def test_first_mistakes_name_their_remedy(db, url):
+    task = pg_ruststream.task(delay=3600)(lambda session: None)
+    for method in task.delay, task.apply_async:
+        with pytest.raises(TypeError, match="call enqueue"):
+            method(1)
+    with pytest.raises(TypeError, match="first argument"):
+        task.enqueue(1)
+    with pytest.raises(TypeError, match="seconds"):
+        pg_ruststream.task(timeout=timedelta(minutes=1))(print)
+    for function in pg_ruststream.apply, pg_ruststream.Worker:
+        with pytest.raises(ValueError, match="begin with postgresql://$"):
+            function("postgresql+asyncpg://app:secret@/shop")
+    pg_ruststream.apply(url)
+    worker = pg_ruststream.Worker(url)
+    worker.stop()
+    with pytest.raises(TypeError, match="--engine"):
+        worker.run()
+    task.enqueue(db.connection)
+    assert db.tasks("retry_after > now() + '59 min'") == [True]
+
+
+@pytest.mark.long
+def test_before_the_first_apply(db):
+    async def call_async(function):
+        async with async_transaction("asyncpg", "Session", "postgres") as (session, _):
+            with pytest.raises(LookupError, match="pg_ruststream apply"):
+                await function(session, 1)
+
+    task = pg_ruststream.task(print)
+    for function in task.enqueue, cancel:
+        with transaction("psycopg", "postgres") as connection:
+            with pytest.raises(LookupError, match="pg_ruststream apply"):
+                function(connection, 1)
+    for function in task.enqueue_async, cancel_async:
+        asyncio.run(call_async(function))
+
+
+@pytest.mark.long
 def test_what_jsonb_does_to_arguments(db):
     seen = []
     task = pg_ruststream.task(lambda connection, *args: seen.extend(args))

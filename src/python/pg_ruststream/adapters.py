@@ -26,6 +26,19 @@ from psycopg.rows import tuple_row
 OPTIONS: dict[str, Any] = {"prepare_threshold": None}
 
 
+def sqlstate(error: BaseException | None) -> str | None:
+    """Return the SQLSTATE of an error, which a framework may have wrapped."""
+    if error is None:
+        return None
+    return getattr(error, "sqlstate", None) or sqlstate(error.__cause__)
+
+
+def check_url(url: str) -> None:
+    """Refuse a URL of SQLAlchemy, for which libpq's error would show the password."""
+    if url.startswith("postgresql+"):
+        raise ValueError("the URL names a driver: let it begin with postgresql://")
+
+
 def check_encoding(connection: Any) -> None:
     """Raise an error if psycopg would return each text as bytes."""
     if connection.pgconn.parameter_status(b"client_encoding") == b"SQL_ASCII":

@@ -21,8 +21,8 @@ from psycopg.pq import TransactionStatus
 from psycopg.transaction import OutOfOrderTransactionNesting
 
 from . import hooks, results
-from .adapters import AsyncAdapter, Blocking, entered, run_blocking
-from .deliveries import Subscription, TransactionEnded, settlement, sqlstate
+from .adapters import AsyncAdapter, Blocking, entered, run_blocking, sqlstate
+from .deliveries import Subscription, TransactionEnded, settlement
 from .pool import Permits, wait
 from .tasks import Delivery, Handler, Task
 

@@ -50,7 +50,8 @@ def query(connection: Any, statement: str, values: Values) -> list[Any]:
         return connection.execute(*_for_sqlalchemy(statement, values)).all()
     raise TypeError(
         f"{type(connection).__name__} is not a synchronous connection or session:"
-        " pass one, or use the function whose name ends in _async"
+        " pass one of psycopg 3, SQLAlchemy or Django as the first argument,"
+        " or use the function whose name ends in _async"
     )
 
 
@@ -73,5 +74,5 @@ async def query_async(connection: Any, statement: str, values: Values) -> list[A
         return (await connection.execute(*_for_sqlalchemy(statement, values))).all()
     raise TypeError(
         f"{type(connection).__name__} is not an async connection or session:"
-        " pass one, or use the function without _async"
+        " pass one as the first argument, or use the function without _async"
     )

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 from psycopg import sql
 
-from .adapters import adapt, execute
+from .adapters import adapt, check_url, execute
 from .extension import create as create_extension
 
 # Migration tools propose to drop unknown tables in the schema "public".
@@ -28,6 +28,12 @@ _ROLES = """id partition_key priority retry_after attempt locked_until processed
     outcome unique_key published_at headers payload""".split()
 
 MAX_ATTEMPTS = 10
+
+# The hint of each error that apply fixes.
+APPLY = (
+    'apply the definitions with "python -m pg_ruststream apply MODULE",'
+    ' or in Django with "manage.py migrate"'
+)
 
 #: The queues of tasks, with the settings of their subscriptions.
 queues: dict[str, dict[str, Any]] = {}
@@ -180,6 +186,7 @@ def apply(
     the database is a temporary copy, pass its template.
     """
     if isinstance(database, str):
+        check_url(database)
         with psycopg.connect(database, autocommit=True) as connection:
             return apply(
                 connection,

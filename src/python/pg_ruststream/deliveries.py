@@ -15,7 +15,8 @@ from typing import Any
 from psycopg.sql import quote
 
 from . import definitions, results, tasks
-from .adapters import AsyncAdapter
+from .adapters import AsyncAdapter, sqlstate
+from .definitions import APPLY
 from .tasks import Delivery, Handler
 
 log = logging.getLogger("ruststream")
@@ -60,13 +61,6 @@ class TransactionEnded(Exception):
 
     def __init__(self) -> None:
         super().__init__("a handler must not commit or roll back its transaction")
-
-
-def sqlstate(error: BaseException | None) -> str | None:
-    """Return the SQLSTATE of an error, which a framework may have wrapped."""
-    if error is None:
-        return None
-    return getattr(error, "sqlstate", None) or sqlstate(error.__cause__)
 
 
 @dataclass(frozen=True)
@@ -167,7 +161,7 @@ async def load(
             raise ValueError(f"{name} is a queue of tasks, so it cannot have a handler")
         rows = is_installed and await adapter.run(connection, _DESCRIBE + quote(name))
         if not rows:
-            raise LookupError(f"subscription {name} is missing: apply the definitions")
+            raise LookupError(f"subscription {name} is missing: {APPLY}")
         subscription = Subscription(name, *rows[0])
         for handler in subscription.handlers():
             if handler.timeout and not subscription.lease:
@@ -175,7 +169,7 @@ async def load(
             if handler.max_attempts and not subscription.has_dead_letters:
                 raise ValueError(f"{name}: max_attempts needs an outcome_column")
             if (handler.max_attempts or 0) > (subscription.max_attempts or math.inf):
-                raise ValueError(f"{name} allows fewer attempts: apply the definitions")
+                raise ValueError(f"{name} allows fewer attempts: {APPLY}")
         found.append(subscription)
     return found
 

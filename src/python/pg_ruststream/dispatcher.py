@@ -19,9 +19,9 @@ from typing import Any
 import psycopg
 
 from . import results
-from .adapters import AsyncAdapter
+from .adapters import AsyncAdapter, sqlstate
 from .attempts import Attempt
-from .deliveries import LOCKED, Subscription, label, log, sqlstate
+from .deliveries import LOCKED, Subscription, label, log
 from .executor import Executor, Job
 from .leases import Lease, Leases
 from .locked import LockedQueue

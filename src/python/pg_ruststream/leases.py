@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import psycopg
 from psycopg.sql import Identifier, quote
 
-from .adapters import Blocking, run_blocking
+from .adapters import Blocking, run_blocking, sqlstate
 from .attempts import Attempt
 from .deliveries import (
     LEASE_LOST,
@@ -24,7 +24,6 @@ from .deliveries import (
     log,
     log_failure,
     settlement,
-    sqlstate,
 )
 from .sessions import RETRY_DELAY, Session
 

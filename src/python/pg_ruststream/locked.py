@@ -10,9 +10,9 @@ from typing import Any
 
 from psycopg.pq import TransactionStatus
 
-from .adapters import AsyncAdapter
+from .adapters import AsyncAdapter, sqlstate
 from .attempts import Attempt
-from .deliveries import READ_ONLY, Subscription, fail, log_failure, sqlstate
+from .deliveries import READ_ONLY, Subscription, fail, log_failure
 from .pool import Permits, wait
 
 

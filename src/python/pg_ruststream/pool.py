@@ -13,7 +13,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import PGconn, TransactionStatus
 from psycopg_pool import ConnectionPool, PoolTimeout
 
-from .adapters import OPTIONS, Adapter, AsyncAdapter, Blocking
+from .adapters import OPTIONS, Adapter, AsyncAdapter, Blocking, check_url
 from .network import keep_alive, with_connect_timeout
 
 # A task waits for an unreachable server in short tries, because the pool's own backoff
@@ -100,6 +100,7 @@ class Pooled(Adapter):
     """
 
     def __init__(self, url: str) -> None:
+        check_url(url)
         self.url = make_conninfo(**with_connect_timeout(conninfo_to_dict(url)))
         self.interrupted: set[Any] = set()
 

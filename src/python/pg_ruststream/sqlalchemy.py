@@ -17,8 +17,8 @@ from sqlalchemy.dialects.postgresql.psycopg import dialect as psycopg_dialect
 from sqlalchemy.orm import Session, scoped_session
 
 from . import attempts
-from .adapters import Adapter, AsyncAdapter
-from .deliveries import TransactionEnded, log, sqlstate
+from .adapters import Adapter, AsyncAdapter, sqlstate
+from .deliveries import TransactionEnded, log
 from .network import keep_alive, with_connect_timeout
 
 _NO_SUCH_SAVEPOINT = "25P01", "3B001"

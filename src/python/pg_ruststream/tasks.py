@@ -4,18 +4,19 @@ import hashlib
 import inspect
 import json
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Self, overload
+from typing import Any, NoReturn, Self, overload
 
 from psycopg import sql
 
 from . import callers, definitions, hooks
-from .adapters import execute
-from .definitions import MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
+from .adapters import execute, sqlstate
+from .definitions import APPLY, MAX_ATTEMPTS, QUEUES, SCHEMA, TABLE
 
 Function = Callable[..., Any]
 
@@ -35,6 +36,8 @@ _PUBLISH = f"""SELECT ruststream.publish(
     WHERE q.name OPERATOR(pg_catalog.=) {{}} ORDER BY t.number"""
 
 _CANCEL = f"SELECT ruststream.cancel('{TABLE}'::pg_catalog.regclass, {{}}, {{}})"
+
+_NO_SUCH_TABLE_OR_SCHEMA = "42P01", "3F000"
 
 
 @dataclass(eq=False)
@@ -56,15 +59,23 @@ class Handler:
     max_attempts: int | None = None
     timeout: float | None = None
 
+    def __post_init__(self) -> None:
+        # Otherwise only the worker would notice, and each attempt would fail.
+        if not isinstance(self.timeout, int | float | None):
+            raise TypeError("timeout takes a number of seconds")
+
     @cached_property
     def is_async(self) -> bool:
         return inspect.iscoroutinefunction(self.function)
 
     @cached_property
+    def first_parameter(self) -> str | None:
+        return next(iter(inspect.signature(self.function).parameters), None)
+
+    @property
     def takes_connection(self) -> bool:
         """Return true if the function's first parameter asks for the result of begin()."""
-        first = next(iter(inspect.signature(self.function).parameters), None)
-        return first in ("connection", "session")
+        return self.first_parameter in ("connection", "session")
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the function directly."""
@@ -90,7 +101,7 @@ class Task(Handler):
     queue: str = "default"
     max_attempts: int = MAX_ATTEMPTS
     priority: int = 0
-    delay: float | timedelta | None = None
+    run_in: float | timedelta | None = None  # the option "delay"
     run_at: datetime | None = None
     partition_key: str | int | None = None
     unique_key: str | int | None = None
@@ -115,7 +126,7 @@ class Task(Handler):
         )
         options = {k: v for k, v in options.items() if v is not None}
         if delay is not None or run_at is not None:  # Each replaces the other.
-            options.update(delay=delay, run_at=run_at)
+            options.update(run_in=delay, run_at=run_at)
         return replace(self, **options)
 
     def enqueue(self, connection: Any, /, *args: Any, **kwargs: Any) -> str | None:
@@ -145,6 +156,15 @@ class Task(Handler):
         """Do the same as enqueue_many, for an async connection or session."""
         return await self._publish_async(connection, self._payloads(items))
 
+    def delay(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """Raise a TypeError that names the replacement for this method of Celery."""
+        raise TypeError(
+            f"{self.name} needs your transaction: call enqueue(connection, ..),"
+            " or using(delay=60).enqueue(connection, ..) to run it later"
+        )
+
+    apply_async = delay
+
     def payload(self, args: Sequence[Any], kwargs: Any) -> dict[str, Any]:
         """Return the payload of a new task."""
         return {"task": self.name, "args": args, "kwargs": kwargs}
@@ -164,24 +184,24 @@ class Task(Handler):
 
     def _publish(self, connection: Any, payloads: list[Any]) -> list[Any]:
         call = hooks.Call("enqueue", self.name, self.queue)
-        with hooks.around(call):
+        with hooks.around(call), _needing_table():
             values = self._values(payloads, call.headers)
             return self._ids(payloads, callers.query(connection, _PUBLISH, values))
 
     async def _publish_async(self, connection: Any, payloads: list[Any]) -> list[Any]:
         call = hooks.Call("enqueue", self.name, self.queue)
-        with hooks.around(call):
+        with hooks.around(call), _needing_table():
             values = self._values(payloads, call.headers)
             rows = await callers.query_async(connection, _PUBLISH, values)
             return self._ids(payloads, rows)
 
     def _values(self, payloads: list[Any], headers: dict[str, str]) -> callers.Values:
         """Return the values of _PUBLISH.  An error here spares the caller's transaction."""
-        if self.run_at is not None and self.delay is not None:
+        if self.run_at is not None and self.run_in is not None:
             raise ValueError("pass either delay or run_at")
         if self.run_at is not None and self.run_at.utcoffset() is None:
             raise ValueError("run_at needs a time zone, as in datetime.now(UTC)")
-        delay = self.delay
+        delay = self.run_in
         if isinstance(delay, str):
             raise TypeError("delay takes seconds or a timedelta")
         if isinstance(delay, timedelta):
@@ -200,7 +220,7 @@ class Task(Handler):
 
     def _ids(self, payloads: list[Any], rows: list[Any]) -> list[Any]:
         if payloads and not rows:
-            raise LookupError(f"queue {self.queue} is missing: apply the definitions")
+            raise LookupError(f"queue {self.queue} is missing: {APPLY}")
         return [row[0] for row in rows]
 
     def create_publisher(
@@ -245,6 +265,17 @@ class Task(Handler):
         return signature
 
 
+@contextmanager
+def _needing_table() -> Iterator[None]:
+    """Turn the error of a statement that runs before the first apply into LookupError."""
+    try:
+        yield
+    except Exception as error:
+        if sqlstate(error) in _NO_SUCH_TABLE_OR_SCHEMA:
+            raise LookupError(f"the table of tasks is missing: {APPLY}") from error
+        raise
+
+
 def _json(value: Any) -> str:
     # A database with the encoding SQL_ASCII refuses escapes for other characters.
     return json.dumps(value, allow_nan=False, ensure_ascii=False)
@@ -256,14 +287,16 @@ def cancel(connection: Any, id: str | int, reason: str | None = None) -> bool:
     Return false if there is no such task.  After true and a commit, the task's
     transaction never commits.
     """
-    return callers.query(connection, _CANCEL, [str(int(id)), reason])[0][0]
+    with _needing_table():
+        return callers.query(connection, _CANCEL, [str(int(id)), reason])[0][0]
 
 
 async def cancel_async(
     connection: Any, id: str | int, reason: str | None = None
 ) -> bool:
     """Do the same as cancel, for an async connection or session."""
-    rows = await callers.query_async(connection, _CANCEL, [str(int(id)), reason])
+    with _needing_table():
+        rows = await callers.query_async(connection, _CANCEL, [str(int(id)), reason])
     return rows[0][0]
 
 
@@ -399,7 +432,9 @@ def task(**options: Any) -> Callable[[Function], Task]:
 
 
 def task(function: Function | None = None, /, **options: Any) -> Any:
-    """Turn a function into a Task.  The options are the fields of Task."""
+    """Turn a function into a Task.  The options are delay and the fields of Task."""
+    if "delay" in options:
+        options["run_in"] = options.pop("delay")
 
     def decorate(function: Function) -> Task:
         named: dict[str, Any] = {"name": name_of(function), **options}

@@ -11,7 +11,7 @@ import psycopg
 from psycopg.sql import quote
 
 from . import deliveries, results
-from .adapters import AsyncAdapter, AsyncGiven, Blocking, adapt, run_blocking
+from .adapters import AsyncAdapter, AsyncGiven, Blocking, adapt, run_blocking, sqlstate
 from .attempts import Attempt
 from .definitions import MAX_ATTEMPTS
 from .deliveries import Discard, Snooze, Subscription
@@ -97,7 +97,7 @@ class _Run:
                     self.adapter, connection, subscription, delivery, error
                 )
             except Exception as second:
-                if deliveries.sqlstate(second) != deliveries.LEASE_LOST:
+                if sqlstate(second) != deliveries.LEASE_LOST:
                     raise
                 return attempt, True  # A cancel or another claim has taken the task.
 

@@ -94,6 +94,7 @@ class Worker:
                 self.subscriptions = run_blocking(
                     deliveries.load(Blocking(self.session), connection, self.queues)
                 )
+            self._check_sessions()
             # Our claims would succeed, but the acks of the tasks would fail until they died.
             [(level,)] = self.session.run("SHOW default_transaction_isolation")
             if level in ("repeatable read", "serializable"):
@@ -108,6 +109,17 @@ class Worker:
         except BaseException:
             self.session.close()
             raise
+
+    def _check_sessions(self) -> None:
+        """Raise TypeError if a task expects a Session, but would get a connection."""
+        if not isinstance(self.adapter, Pooled):
+            return
+        for subscription in self.subscriptions:
+            if any(h.first_parameter == "session" for h in subscription.handlers()):
+                raise TypeError(
+                    f"a task of {subscription.name} takes a session:"
+                    " give the worker an engine, as with --engine MODULE:NAME"
+                )
 
     def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
         with closing(self.session), children.terminable(), ExitStack() as stack:

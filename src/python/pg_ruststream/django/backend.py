@@ -105,7 +105,7 @@ class Backend(BaseTaskBackend):
             name=task.module_path,
             queue=task.queue_name,
             priority=-task.priority,  # Django runs the larger number first.
-            delay=task.run_after and max(task.run_after - timezone.now(), timedelta()),
+            run_in=task.run_after and max(task.run_after - timezone.now(), timedelta()),
             partition_key=key,
             result=using if self.supports_get_result else None,
         )
