@@ -168,8 +168,30 @@ def test_tasks_wait_for_the_smaller_pool(db, stack, work, caplog, ours, theirs):
         insert.enqueue(db.connection, n)
     db.until(lambda: len(db.done()) == 5 or db.failures())
     assert db.failures() == []
-    assert max(counts) <= 1 + 3
+    pools = 2 if theirs < ours else 1
+    assert max(counts) <= pools + 2  # The dispatcher and the waiter have one each.
     assert ("pool is full" in caplog.text) == (theirs < ours)
+
+
+@one_edition
+@engines
+def test_tasks_whose_own_sessions_fill_the_pool(db, stack, work):
+    engine = stack.database(pool_size=3, max_overflow=0, pool_timeout=0.02)
+    insert = stack.inserter(before=threading.Barrier(3, timeout=20).wait)
+
+    def hold(n):
+        with engine.connect():
+            insert(n)
+
+    async def hold_async(n):
+        async with engine.connect():
+            await insert(n)
+
+    task = pg_ruststream.task(hold_async if stack.is_async else hold)
+    work(engine, concurrency=3, pool_size=1)
+    task.enqueue_many(db.connection, [(n,) for n in range(6)])
+    db.until(ENDED)
+    assert (db.done(), db.failures()) == (list(range(6)), [])
 
 
 @one_edition

@@ -4,6 +4,7 @@ The driver begins a task's transaction, and the session uses only savepoints ins
 """
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
@@ -12,9 +13,10 @@ from weakref import WeakSet
 
 import psycopg
 from psycopg.pq import Conninfo, TransactionStatus
-from sqlalchemy import Connection, Engine, event, exc
+from sqlalchemy import Connection, Engine, Pool, event, exc
 from sqlalchemy.dialects.postgresql.psycopg import dialect as psycopg_dialect
 from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.util import greenlet_spawn
 
 from . import attempts
 from .adapters import Adapter, AsyncAdapter, sqlstate
@@ -22,6 +24,8 @@ from .deliveries import TransactionEnded, log
 from .network import keep_alive, with_connect_timeout
 
 _NO_SUCH_SAVEPOINT = "25P01", "3B001"
+
+_PAUSE = 0.01  # seconds after each timeout of a pool, which may be zero
 
 _watched: WeakSet[Engine] = WeakSet()
 
@@ -65,13 +69,36 @@ def _check_driver(bind: Any) -> None:
         raise TypeError("the engine needs postgresql+psycopg or postgresql+asyncpg")
 
 
-def _pauses() -> Iterator[float]:
-    """Yield the seconds to sleep after each timeout of the pool, which may be zero."""
-    log.warning(
-        "the engine's pool is full: a task must close its sessions before begin"
-    )
-    while True:
-        yield 0.01
+class _Source:
+    """The pool for the tasks' transactions: the engine's, or a copy after its first timeout.
+
+    Tasks that keep a session of their own while they wait in begin can hold the whole
+    pool, and would wait for each other forever.  Only begin uses the copy, so no task
+    that waits for the copy holds a part of it.  The worker's pool_size still applies.
+    """
+
+    def __init__(self) -> None:
+        self.copy: Pool | None = None
+        self.lock = threading.Lock()  # lets only one thread create the copy
+
+    def connect(self, engine: Engine) -> Connection | None:
+        """Return a connection, or None after the pool's timeout."""
+        with suppress(exc.TimeoutError):
+            if self.copy is None:
+                return engine.connect()
+            return Connection(engine, self.copy.connect())
+        with self.lock:
+            if self.copy is None:
+                self.copy = engine.pool.recreate()
+                log.warning(
+                    "the engine's pool is full, so begin now uses a second pool:"
+                    " let tasks close their own sessions before begin"
+                )
+        return None
+
+    def close(self) -> None:
+        if self.copy is not None:
+            self.copy.dispose()
 
 
 def _flush(session: Session, transaction: Any) -> None:
@@ -92,6 +119,7 @@ class SQLAlchemy(Adapter):
     def __init__(self, bind: Any) -> None:
         self.bind = bind
         self.lent: dict[Any, Connection] = {}
+        self.source = _Source()
 
     def connect(self, **options: Any) -> psycopg.Connection[Any]:
         if not isinstance(self.bind, Engine):
@@ -108,6 +136,9 @@ class SQLAlchemy(Adapter):
 
     def open(self, pool_size: int) -> None:
         _watch(self.bind)
+
+    def close(self) -> None:
+        self.source.close()
 
     @contextmanager
     def connection(self) -> Iterator[Any]:
@@ -128,11 +159,9 @@ class SQLAlchemy(Adapter):
 
     def take(self) -> Connection:
         """Wait for the pool without a limit, because a timeout would cost an attempt."""
-        pauses = _pauses()
-        while True:
-            with suppress(exc.TimeoutError):
-                return self.bind.connect()
-            time.sleep(next(pauses))
+        while (connection := self.source.connect(self.bind)) is None:
+            time.sleep(_PAUSE)
+        return connection
 
     @contextmanager
     def lend(self, outer: Connection) -> Iterator[Any]:
@@ -212,6 +241,7 @@ class _Async(AsyncAdapter):
         self.bind = bind
         self.is_session = not hasattr(bind, "dialect")
         self.lent: dict[Any, Any] = {}
+        self.source = _Source()
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Any]:
@@ -234,11 +264,12 @@ class _Async(AsyncAdapter):
             yield inner
 
     async def take(self) -> Any:
-        pauses = _pauses()
-        while True:
-            with suppress(exc.TimeoutError):
-                return await self.bind.connect()
-            await asyncio.sleep(next(pauses))
+        from sqlalchemy.ext.asyncio import AsyncConnection
+
+        engine = self.bind.sync_engine
+        while (connection := await greenlet_spawn(self.source.connect, engine)) is None:
+            await asyncio.sleep(_PAUSE)
+        return AsyncConnection(self.bind, connection)
 
     @asynccontextmanager
     async def lend(self, outer: Any) -> AsyncIterator[Any]:
@@ -273,6 +304,7 @@ class _Async(AsyncAdapter):
 
     async def close(self) -> None:
         """Close the idle connections before their loop ends.  The engine stays usable."""
+        await greenlet_spawn(self.source.close)
         await self.bind.dispose()
 
 
